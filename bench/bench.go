@@ -32,37 +32,37 @@ const (
 const (
 	MaxDevices       = api.MaxBatch
 	MaxDuration      = 12 * time.Hour
-	MinSize, MaxSize = 64, 1420 // of a packet, in bytes
+	MinSize, MaxSize = 64, 1420 // packet size, in bytes
 )
 
-// Config describes a run. The caller keeps it within the limits; fields that its kind does not use may be zero.
+// Config describes a run. The caller must keep it within the limits. Fields that the run's Kind does not use may be zero.
 type Config struct {
 	Kind    string
-	Devices int           // for Writes: the writers, which have a device each
-	Timeout time.Duration // until a device that gets no answer is given up
+	Devices int           // for Writes: the number of writers, each with one device
+	Timeout time.Duration // how long to wait for a device that gets no reply
 	File    api.FileOptions
-	Ping    netip.Addr // IPv4 address that the devices ping; zero: the first of the pool, which the gateways have
+	Ping    netip.Addr // IPv4 address to ping; zero means the pool's first address, which is the gateways'
 
-	Window   time.Duration // Connect: all devices knock within it
+	Window   time.Duration // Connect: all devices start their handshake within this time
 	Duration time.Duration // Traffic and Writes
-	Rate     float64       // Traffic: bits per second that all devices send together, counted inside the tunnel
-	Size     int           // Traffic: bytes of a packet
-	Interval time.Duration // Failover and Drain: between the pings of a device; 0: as short as is harmless
-	Target   string        // Failover and Drain: name of the gateway; "": the busiest but for the one that is asked
+	Rate     float64       // Traffic: total bits per second of all devices, counted inside the tunnel
+	Size     int           // Traffic: packet size in bytes
+	Interval time.Duration // Failover and Drain: time between a device's pings; 0 means the shortest safe value
+	Target   string        // Failover and Drain: gateway name; "" means the busiest, sparing the one used for API calls
 
-	Command  string // with which a person reaches this cluster, for hints: "gatemesh --server URL"
+	Command  string // CLI prefix for this cluster, used in hints: "gatemesh --server URL"
 	Progress *Progress
 }
 
-// interval returns the time between the pings of each of that many devices, for Failover and Drain.
+// interval returns the time between one device's pings in Failover and Drain, given the number of devices.
 func (c Config) interval(devices int) time.Duration {
 	return cmp.Or(c.Interval, max(minInterval, time.Duration(devices)*minPingGap))
 }
 
-// run is one run.
+// run holds the state of one benchmark run.
 type run struct {
 	Config
-	name    string // its devices' names begin with it
+	name    string // prefix of the run's device names
 	cluster *Cluster
 	api     *caller
 	members []api.Gateway // at the start
@@ -70,15 +70,15 @@ type run struct {
 	meter   loadMeter
 	result  Result
 
-	ids    []string // public keys of the devices that a gateway was asked to add
-	unsure bool     // it has not answered
+	ids    []string // public keys of the devices that the run has tried to add
+	unsure bool     // the last request to add devices got no response
 
-	full atomic.Pointer[error] // a gateway's disk has become nearly full; nil: none has
+	full atomic.Pointer[error] // set once a gateway's disk is nearly full
 
 	mu     sync.Mutex // guards the fields below
 	events []event
 	killed string // name of the gateway that this process has killed
-	lost   string // name of the last gateway that was seen to go
+	lost   string // name of the last gateway that was seen to go down
 }
 
 type event struct {
@@ -88,9 +88,9 @@ type event struct {
 
 var errInterrupted = errors.New("interrupted")
 
-// Run adds devices to a cluster, measures, and removes them again, also if ctx ends first. There is a result whenever
-// something was measured, and it may come with an error: a device was not served, the run was cut short, or devices
-// are left in the cluster.
+// Run adds devices to a cluster, measures, and removes the devices again, even if ctx is cancelled. It returns a result whenever
+// something was measured, possibly together with an error: a device was not served, the run was interrupted, or devices remain
+// in the cluster.
 func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
 	r := &run{Config: cfg, name: "bench-" + strings.ToLower(rand.Text()[:6]), cluster: c, api: c.newCaller()}
 	defer r.api.close()
@@ -98,7 +98,7 @@ func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
 	if c.own == nil {
 		r.Progress.say("loading the cluster of gateway %s, which has %s and %s", c.status.Gateway,
 			count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"))
-		defer context.AfterFunc(ctx, func() { r.Progress.say("undoing what this run has changed; a second Ctrl-C gives that up") })()
+		defer context.AfterFunc(ctx, func() { r.Progress.say("undoing what this run has changed; a second Ctrl-C aborts the cleanup") })()
 	}
 	err := r.check(ctx)
 	if err == nil {
@@ -111,7 +111,7 @@ func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
 		r.result.Failure = err.Error()
 	}
 	if left := r.cleanUp(context.WithoutCancel(ctx)); left != nil {
-		r.tell(err)
+		r.printError(err)
 		r.result.Failure, err = strings.TrimPrefix(r.result.Failure+"; "+left.Error(), "; "), left
 	}
 	r.Progress.show(nil)
@@ -121,8 +121,8 @@ func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
 	return &r.result, err
 }
 
-// tell prints an error whose place a graver one takes.
-func (r *run) tell(err error) {
+// printError prints an error that a more serious error is about to replace.
+func (r *run) printError(err error) {
 	if err == nil {
 		return
 	}
@@ -132,7 +132,7 @@ func (r *run) tell(err error) {
 	}
 }
 
-// measure has the devices and the watch over the gateways run while it does what the kind of the run asks for.
+// measure enrols and starts the devices, starts watching the gateways, and runs the measurement for r.Kind.
 func (r *run) measure(ctx context.Context) (err error) {
 	background, stop := context.WithCancel(context.WithoutCancel(ctx))
 	var g errgroup.Group
@@ -141,7 +141,7 @@ func (r *run) measure(ctx context.Context) (err error) {
 		err = errors.Join(err, g.Wait())
 		r.fleet.close()
 	}()
-	if r.Kind != Writes { // before any device is added, as this can fail
+	if r.Kind != Writes { // this can fail, so do it before adding devices
 		if err := r.fleet.open(r.Devices, r.cluster.own != nil); err != nil {
 			return err
 		}
@@ -172,7 +172,7 @@ func (r *run) measure(ctx context.Context) (err error) {
 	return r.drain(ctx)
 }
 
-// note records an event, and tells of it at once.
+// note records an event and prints it.
 func (r *run) note(format string, args ...any) {
 	text := fmt.Sprintf(format, args...)
 	r.mu.Lock()
@@ -181,7 +181,7 @@ func (r *run) note(format string, args ...any) {
 	r.Progress.say("%s", text)
 }
 
-// until reports whether done has become true within that time, and before ctx ended.
+// until polls done, and reports whether it became true within the given time and before ctx was done.
 func until(ctx context.Context, within time.Duration, done func() bool) bool {
 	for end := time.Now().Add(within); !done(); {
 		if !time.Now().Before(end) || loop.Sleep(ctx, 20*time.Millisecond) != nil {
@@ -191,7 +191,7 @@ func until(ctx context.Context, within time.Duration, done func() bool) bool {
 	return true
 }
 
-// inParallel calls f with each number below n, on all cores, until it fails or ctx ends.
+// inParallel calls f(i) for each i below n, on all cores. It stops at the first error, or when ctx is done.
 func inParallel(ctx context.Context, n int, f func(i int) error) error {
 	g, ctx := errgroup.WithContext(ctx)
 	cores := runtime.GOMAXPROCS(0)

@@ -11,10 +11,10 @@ import (
 	"gatemesh/node/api"
 )
 
-// spareFiles is what a run needs beside the devices' sockets: connections to gateways, pipes, the report.
+// spareFiles is the number of file descriptors needed besides the devices' sockets: API connections, pipes, the report.
 const spareFiles = removers + 64
 
-// CheckFiles returns an error if this process may not open a socket for each of that many devices.
+// CheckFiles returns an error if the limit of open files does not allow one socket per device.
 func CheckFiles(devices int) error {
 	if limit := fileLimit(); devices+spareFiles > limit {
 		return api.Hintf(fmt.Sprintf("raise the limit with `ulimit -n %d`, which may need root, or use fewer", devices+spareFiles),
@@ -23,7 +23,7 @@ func CheckFiles(devices int) error {
 	return nil
 }
 
-// Describe says what a run would do to a cluster that is in use.
+// Describe returns a description of what a run would do to a running cluster.
 func Describe(cfg Config, c *Cluster) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "Gateway %s is in a cluster of %s with %s, %d connected. There this run would:\n",
@@ -35,7 +35,7 @@ func Describe(cfg Config, c *Cluster) string {
 	}
 	switch cfg.Kind {
 	case Connect:
-		step("have them knock within %s, which may delay the handshakes of other devices", span(cfg.Window))
+		step("have them all connect within %s, which may delay the handshakes of other devices", span(cfg.Window))
 	case Traffic:
 		step("have them send %s (%.0f pings a second) for %s, and get as much back", bitRate(cfg.Rate), cfg.Rate/float64(8*cfg.Size), span(cfg.Duration))
 	case Failover:
@@ -58,7 +58,7 @@ func targetText(name string) string {
 	return "gateway " + name
 }
 
-// check refuses a run that cannot work in this cluster.
+// check returns an error if the run cannot work in this cluster.
 func (r *run) check(ctx context.Context) (err error) {
 	if r.members, err = r.api.gateways(ctx); err != nil {
 		return err
@@ -67,7 +67,7 @@ func (r *run) check(ctx context.Context) (err error) {
 		if err := checkDisks(r.members); err != nil {
 			return err
 		}
-		// Not every role that may change devices may ask this.
+		// Check the permission: not every role that may change devices may read the sync status.
 		return r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
 			_, err := api.SyncStatus.Call(ctx, s, "", nil)
 			return err
@@ -76,26 +76,27 @@ func (r *run) check(ctx context.Context) (err error) {
 	if !r.Ping.IsValid() {
 		pool, err := netip.ParsePrefix(r.cluster.status.Pool)
 		if err != nil || !pool.Addr().Is4() {
-			return api.Hintf("name an address that answers pings with --ping", "the cluster's pool %.50q is no IPv4 prefix", r.cluster.status.Pool)
+			return api.Hintf("name an address that answers pings with --ping", "the cluster's pool %.50q is not an IPv4 prefix", r.cluster.status.Pool)
 		}
 		r.Ping = pool.Addr().Next()
 	}
 	return cmp.Or(checkRoom(r.Config, r.members), r.checkNotOnlyServer(r.Target))
 }
 
-// checkNotOnlyServer refuses to have a person stop the only gateway at which the run can remove its devices.
+// checkNotOnlyServer returns an error if the user would have to stop the only gateway through which the run can remove its
+// devices.
 func (r *run) checkNotOnlyServer(target string) error {
 	if r.Kind != Failover || r.cluster.own != nil || len(r.cluster.servers) > 1 || target != r.cluster.asked() {
 		return nil
 	}
-	return api.Hintf("use --server, another --target or more --devices", "gateway %s cannot be the one to stop: this run can ask no other", target)
+	return api.Hintf("use --server, another --target or more --devices", "gateway %s cannot be the one to stop: this run has no API access to any other", target)
 }
 
-// checkDisks returns an error if a gateway refuses changes for lack of room.
+// checkDisks returns an error if a gateway refuses changes because its disk is nearly full.
 func checkDisks(gateways []api.Gateway) error {
 	for _, g := range gateways {
 		if g.State == api.Alive && g.ReadOnly {
-			return api.Hintf("make room there first", "the disk of gateway %s is nearly full", g.Name)
+			return api.Hintf("free disk space there first", "the disk of gateway %s is nearly full", g.Name)
 		}
 	}
 	return nil
@@ -103,8 +104,8 @@ func checkDisks(gateways []api.Gateway) error {
 
 func takesDevices(g api.Gateway) bool { return g.State == api.Alive && g.Serving && !g.Draining }
 
-// checkRoom returns an error unless the gateways can serve the run's devices beside their own, and without any gateway
-// that the run may take away.
+// checkRoom returns an error unless the gateways have capacity for the run's devices in addition to their own, even after a
+// Failover or Drain run takes one gateway away.
 func checkRoom(cfg Config, gateways []api.Gateway) error {
 	const list = "`gatemesh gateway list` shows their state"
 	serving := slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool { return !takesDevices(g) })

@@ -12,26 +12,26 @@ import (
 	"gatemesh/node/loop"
 )
 
-// How long one gateway may take to answer before the next is asked.
+// API timeouts, after which the next gateway is tried.
 const (
 	quickAnswer = 3 * time.Second
-	slowAnswer  = 15 * time.Second // a change, or a list of all devices
+	slowAnswer  = 15 * time.Second // for a change, or a list of all devices
 )
 
-// Cluster is the gateways that a run loads.
+// Cluster is the set of gateways under test.
 type Cluster struct {
 	dial    func(address string) (*api.Client, error)
 	servers []server
-	current atomic.Int32 // index of the server that has answered last
-	status  api.Status   // at the first server, before the run
-	own     *processes   // nil: the cluster is somebody's
+	current atomic.Int32 // index of the server that answered last
+	status  api.Status   // of the first server, before the run
+	own     *processes   // nil unless Start created the cluster
 }
 
 // server is the address of a gateway's API.
 type server struct{ gateway, address string }
 
-// Reach returns the cluster of a running gateway. dial returns a new client of that gateway for the address "", and
-// of another gateway for the URL of its admin port; others is false if it cannot do the latter.
+// Reach returns the cluster of a running gateway. dial("") must return a new client for that gateway. If others is true, dial
+// must also accept the admin port URL of any other gateway.
 func Reach(ctx context.Context, dial func(address string) (*api.Client, error), others bool) (*Cluster, error) {
 	first, err := dial("")
 	if err != nil {
@@ -52,7 +52,7 @@ func Reach(ctx context.Context, dial func(address string) (*api.Client, error), 
 	return c, err
 }
 
-// Close ends the gateways that Start has started, and deletes their data.
+// Close kills the gateways that Start has started, and deletes their data.
 func (c *Cluster) Close() error {
 	if c.own == nil {
 		return nil
@@ -60,13 +60,14 @@ func (c *Cluster) Close() error {
 	return c.own.close()
 }
 
-// asked returns the name of the gateway that has answered last.
+// asked returns the name of the gateway that answered last.
 func (c *Cluster) asked() string { return c.servers[c.current.Load()].gateway }
 
-// caller asks a cluster. It is for one goroutine, which so keeps its connections: a shared client keeps only two.
+// caller sends API requests to a cluster. Each goroutine has its own caller, so that its connections are reused: a shared client
+// keeps only two.
 type caller struct {
 	*Cluster
-	clients []*api.Client // by server; nil: not dialled yet
+	clients []*api.Client // by server index; nil until dialled
 }
 
 func (c *Cluster) newCaller() *caller { return &caller{c, make([]*api.Client, len(c.servers))} }
@@ -79,10 +80,10 @@ func (c *caller) close() {
 	}
 }
 
-// request is something to ask of a gateway.
+// request is an API request to a gateway.
 type request func(context.Context, *api.Client) error
 
-// askAt asks at one server.
+// askAt sends a request to one server, with a timeout.
 func (c *caller) askAt(ctx context.Context, server int, within time.Duration, f request) (err error) {
 	if c.clients[server] == nil {
 		if c.clients[server], err = c.dial(c.servers[server].address); err != nil {
@@ -94,7 +95,7 @@ func (c *caller) askAt(ctx context.Context, server int, within time.Duration, f 
 	return f(ctx, c.clients[server])
 }
 
-// ask asks one gateway after the other until one answers, so f must do no harm if it is repeated.
+// ask tries the gateways in turn until one answers, so f must be safe to repeat.
 func (c *caller) ask(ctx context.Context, within time.Duration, f request) (first error) {
 	from := int(c.current.Load())
 	for i := range c.servers {
@@ -111,7 +112,7 @@ func (c *caller) ask(ctx context.Context, within time.Duration, f request) (firs
 	return first
 }
 
-// refusal returns the code with which a gateway has refused a request; "" if none has answered.
+// refusal returns the API error code of err, or "" if no gateway answered.
 func refusal(err error) api.Code {
 	if e, ok := errors.AsType[*api.Error](err); ok {
 		return e.Code
@@ -119,12 +120,13 @@ func refusal(err error) api.Code {
 	return ""
 }
 
-// denied reports whether asking again is of no use.
+// denied reports whether err is an authentication or permission error, for which a retry is pointless.
 func denied(err error) bool {
 	return refusal(err) == api.Forbidden || refusal(err) == api.Unauthenticated
 }
 
-// gateways is impatient at first, so that the others soon tell of a gateway that has frozen.
+// gateways lists the gateways. The first attempt has a short timeout, so that the other gateways can quickly report a frozen
+// one.
 func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
 	list := func(ctx context.Context, s *api.Client) (err error) {
 		all, err = api.ListGateways.Call(ctx, s, "", nil)
@@ -136,7 +138,7 @@ func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
 	return all, err
 }
 
-// devices returns those whose names, or other texts, contain the name of a run.
+// devices returns the devices whose name or other text fields contain the run's name.
 func (c *caller) devices(ctx context.Context, run string) (all []api.Device, err error) {
 	err = c.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) (err error) {
 		all, err = api.ListDevices.Call(ctx, s, "", api.DeviceQuery{Page: api.Page{Search: run}})
@@ -145,7 +147,7 @@ func (c *caller) devices(ctx context.Context, run string) (all []api.Device, err
 	return all, err
 }
 
-// awaitCopies returns when all gateways that are connected to the one that is asked have acknowledged its changes.
+// awaitCopies waits until all gateways connected to the queried gateway have acknowledged its changes.
 func (c *caller) awaitCopies(ctx context.Context) error {
 	return c.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
 		for began := time.Now(); ; {
@@ -153,12 +155,12 @@ func (c *caller) awaitCopies(ctx context.Context) error {
 			if err != nil || !slices.ContainsFunc(sync.Peers, func(p api.SyncPeer) bool { return p.Linked && p.Behind > 0 }) {
 				return err
 			}
-			time.Sleep(min(time.Since(began)/10, 100*time.Millisecond)) // asking costs the gateway time, too
+			time.Sleep(min(time.Since(began)/10, 100*time.Millisecond)) // back off: polling also loads the gateway
 		}
 	})
 }
 
-// watch tells of gateways that go and come, until ctx ends.
+// watch reports gateways that go down or come up, until ctx is done.
 func (r *run) watch(ctx context.Context) {
 	c := r.cluster.newCaller()
 	defer c.close()
@@ -172,9 +174,9 @@ func (r *run) watch(ctx context.Context) {
 		case ctx.Err() != nil:
 			return
 		case err != nil && answers && len(c.servers) == 1:
-			r.wentAway(c.asked(), "gateway %s does not answer, and no other can be asked; the run goes on")
+			r.wentAway(c.asked(), "gateway %s does not answer, and no other can be asked; the run continues")
 		case err != nil && answers:
-			r.wentAway(c.asked(), "neither gateway %s nor any other answers; the run goes on")
+			r.wentAway(c.asked(), "neither gateway %s nor any other answers; the run continues")
 		case err == nil && !answers:
 			r.note("the cluster answers again")
 		}
@@ -189,13 +191,14 @@ func (r *run) watch(ctx context.Context) {
 			case g.State == api.Alive:
 				r.note("gateway %s is up", g.Name)
 			case was == api.Alive:
-				r.wentAway(g.Name, "gateway %s has "+g.State+"; the run goes on")
+				r.wentAway(g.Name, "gateway %s has "+g.State+"; the run continues")
 			}
 		}
 	}
 }
 
-// wentAway notes the loss of a gateway, unless this process has caused it. format has a place for its name.
+// wentAway records that a gateway is down, and prints an event unless this process killed it. format has one verb, for the
+// gateway's name.
 func (r *run) wentAway(gateway, format string) {
 	r.mu.Lock()
 	expected := gateway == r.killed
@@ -206,8 +209,8 @@ func (r *run) wentAway(gateway, format string) {
 	}
 }
 
-// lastLost returns the name of the last gateway that was seen to go; "": none.
-func (r *run) lastLost() string {
+// lastDown returns the name of the last gateway that was seen to go down, or "".
+func (r *run) lastDown() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.lost

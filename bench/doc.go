@@ -1,7 +1,7 @@
 // Package bench measures whole gateways from the outside.
 //
-// It is the load generator behind `gatemesh bench`, see docs/bench.md. [Start] starts a cluster of child processes and
-// [Reach] finds a running one. [Run] then adds devices by the API, measures with them over UDP, and removes them again.
+// It is the load generator behind `gatemesh bench`, see docs/bench.md. [Start] starts a cluster of child processes and [Reach]
+// connects to a running cluster. [Run] then adds devices through the API, measures with them over UDP, and removes them again.
 //
 // Its test files have Go benchmarks:
 //
@@ -9,10 +9,9 @@
 //	gateway_test.go    the engine between two edges in memory: packets, sessions
 //	handshake_test.go  the same: handshakes as responder
 //
-// The last two also measure wireguard-go's device in the same run. Benchmarks of single parts are beside their code:
+// The last two also measure wireguard-go's device in the same run. Benchmarks of individual components are next to their code:
 // encryption, handshake steps and timers in vpn, super-packets in vpn/tun, steering in node/session, placement in
-// cluster/placement, the store in cluster. Command peers, a module of its own, measures processes in network
-// namespaces.
+// cluster/placement, the store in cluster. The command peers, a separate module, measures processes in network namespaces.
 //
 //	just bench  # six runs to new.txt, against baseline.txt, whose first lines name the machine, the date and the load
 //	just peers  # against wireguard-go, the Tailscale fork and OpenVPN

@@ -20,9 +20,9 @@ import (
 )
 
 const (
-	tag = "gatemesh-bench" // of the devices of all runs
-	// life is when the devices of a run that was killed expire. Their keys have died with it, so there is no hurry, and
-	// an earlier date would raise the alert that devices expire soon.
+	tag = "gatemesh-bench" // set on the devices of every run
+	// life is the lifetime of a run's devices, in case the run is killed. Their private keys die with the run, so there is no
+	// hurry, and a shorter lifetime would trigger the alert for devices that expire soon.
 	life = api.ExpiryWarning + 24*time.Hour
 
 	perBatch = 1000
@@ -30,12 +30,12 @@ const (
 	retryGap = 200 * time.Millisecond
 )
 
-// retryFor is how long a cluster may fail to undo anything; it may be restarting. Tests shorten it.
+// retryFor is how long cleanup is retried without progress; the cluster may be restarting. Tests shorten it.
 var retryFor = 10 * time.Second
 
 var errListed = errors.New("the cluster still lists them")
 
-// file is what a device needs to connect.
+// file is a device's configuration and key pair.
 type file struct {
 	api.Enrolment
 	key client.KeyPair
@@ -58,7 +58,7 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 		})
 	}
 	if r.cluster.own == nil {
-		if _, err := r.plan(ctx, all); err != nil { // a pool that is too small is found before anything is added
+		if _, err := r.plan(ctx, all); err != nil { // detects a pool that is too small before anything is added
 			return nil, err
 		}
 		r.Progress.say("this run is called %s; if it is killed, remove its devices with: %s", r.name, r.cleanCommand())
@@ -73,11 +73,11 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 		}
 		added.Store(int64(len(files)))
 	}
-	_ = r.api.awaitCopies(ctx) // an operator may not ask; then a gateway may refuse a first handshake
+	_ = r.api.awaitCopies(ctx) // operators may not query this; a gateway may then refuse a first handshake
 	return files, ctx.Err()
 }
 
-// plan checks a batch at the first gateway, which the files so name, as those of `gatemesh device add` do.
+// plan validates a batch at the first gateway, so the configurations name that gateway, as with `gatemesh device add`.
 func (r *run) plan(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
 	err = r.api.askAt(ctx, 0, time.Minute, func(ctx context.Context, s *api.Client) (err error) {
 		plan, err = api.PlanDevices.Call(ctx, s, "", b)
@@ -89,8 +89,8 @@ func (r *run) plan(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan,
 	return plan, err
 }
 
-// add adds a batch. Once the request is under way, the end of ctx does not cancel it: the gateway might go on adding
-// devices after they were looked for to be removed.
+// add adds a batch of devices. Cancelling ctx does not abort a request in flight, since the gateway might keep adding devices
+// after the cleanup has listed them.
 func (r *run) add(ctx context.Context, b api.DeviceBatch) (api.DevicePlan, error) {
 	plan, err := r.plan(ctx, b)
 	if err != nil {
@@ -108,7 +108,7 @@ func (r *run) add(ctx context.Context, b api.DeviceBatch) (api.DevicePlan, error
 
 func (r *run) cleanCommand() string { return r.Command + " bench clean " + r.name }
 
-// cleanUp removes the devices that the run has added, or may have. It knows them by their keys, which nobody else has.
+// cleanUp removes the devices that the run has or may have added. It identifies them by their keys, which are unique to the run.
 func (r *run) cleanUp(ctx context.Context) error {
 	if r.cluster.own != nil || len(r.ids) == 0 {
 		return nil
@@ -123,16 +123,16 @@ func (r *run) cleanUp(ctx context.Context) error {
 		return api.Hintf("remove them with `"+r.cleanCommand()+"`", "%w", err)
 	case r.unsure || r.cluster.current.Load() != 0 && removed < len(r.ids):
 		return api.Hintf("when it is back, remove them with `"+r.cleanCommand()+"`",
-			"gateway %s fell silent, and may have devices of this run that the others lack", r.cluster.servers[0].gateway)
+			"gateway %s stopped responding, and may have devices of this run that the others lack", r.cluster.servers[0].gateway)
 	}
 	r.Progress.say("removed %s", count(removed, "device"))
 	return nil
 }
 
-// IsRun reports whether a run may have that name.
+// IsRun reports whether name is a valid name for a run.
 func IsRun(name string) bool { return regexp.MustCompile(`^bench-[a-z2-7]{6}$`).MatchString(name) }
 
-// Clean removes the devices that a run has left behind, and returns how many. It knows them by name and tag.
+// Clean removes the devices that a run has left behind, identified by name and tag, and returns their number.
 func Clean(ctx context.Context, c *Cluster, name string, progress *Progress) (int, error) {
 	defer progress.show(nil)
 	r := &run{Config: Config{Progress: progress}, name: name, cluster: c, api: c.newCaller()}
@@ -141,8 +141,8 @@ func Clean(ctx context.Context, c *Cluster, name string, progress *Progress) (in
 	return r.remove(ctx, func(d api.Device) bool { return named.MatchString(d.Name) && slices.Contains(d.Tags, tag) })
 }
 
-// remove removes the devices of r.ids, and then those of the run that match, until the cluster lists none: a gateway may
-// die before it has passed a removal on.
+// remove removes the devices in r.ids, and then the run's devices that match, until the cluster lists none. It must repeat
+// because a gateway may die before it has replicated a removal.
 func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, error) {
 	var removed atomic.Int64
 	r.Progress.show(func() string { return fmt.Sprintf("removing devices: %d so far", removed.Load()) })
@@ -151,7 +151,7 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 	for fewest, done := math.MaxInt, -1; ; {
 		failure := r.cluster.removeEach(ctx, ids, &removed)
 		if failure == nil && len(ids) > 0 {
-			_ = r.api.awaitCopies(ctx) // an operator may not ask; if the gateway has died, the list is another's
+			_ = r.api.awaitCopies(ctx) // operators may not query this; if the gateway has died, another one is listed next
 		}
 		listed, err := r.api.devices(ctx, r.name)
 		if err == nil {
@@ -168,7 +168,7 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 				advanced, fewest = time.Now(), len(ids)
 			}
 		}
-		// Removals beyond the number of devices are repeated ones, which do not hold.
+		// Removals beyond the number of devices are repeats that did not persist, so they are not progress.
 		most = max(most, len(ids))
 		if n := min(int(removed.Load()), most); n > done {
 			advanced, done = time.Now(), n
@@ -180,7 +180,7 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 	}
 }
 
-// removeEach stops at the first failure, since the next request would most likely wait as long in vain.
+// removeEach removes devices concurrently. It stops at the first failure, since further requests would most likely time out too.
 func (c *Cluster) removeEach(ctx context.Context, ids []string, removed *atomic.Int64) error {
 	var next atomic.Int64
 	var failed atomic.Bool

@@ -23,28 +23,28 @@ import (
 	"gatemesh/vpn/client"
 )
 
-// A ping carries its number and the time at which it was sent; zeros follow.
+// A ping's payload is its sequence number and send time, followed by zeros.
 const (
 	pingData = header.IPv4MinimumSize + header.ICMPv4MinimumSize
 	pingHead = pingData + 16
 )
 
-// fleet is the devices of a run. Its times count from epoch, so that none is 0.
+// fleet holds the devices of a run. Its times are offsets from epoch, and are never 0.
 type fleet struct {
 	epoch    time.Time
 	sockets  []*net.UDPConn
 	devices  []*fleetDevice
-	endpoint netip.AddrPort // of their files
-	target   netip.Addr     // of their pings
+	endpoint netip.AddrPort // the cluster's endpoint in the devices' configurations
+	target   netip.Addr     // address that the devices ping
 
-	served      atomic.Int64 // devices that have had an answer
-	untilServed histogram    // from a device's first try to its first answer
+	served      atomic.Int64 // number of devices that have had a reply
+	untilServed histogram    // time from a device's first initiation to its first reply
 	serving     timeline
 
-	pings atomic.Pointer[pings] // that are being counted; nil: none yet
+	pings atomic.Pointer[pings] // counters of the current measurement; nil if there is none
 }
 
-// pings counts those that were sent from some time on.
+// pings counts the pings sent since a start time, and their replies.
 type pings struct {
 	from           time.Duration
 	sent, answered atomic.Int64
@@ -52,7 +52,7 @@ type pings struct {
 	answers        timeline
 }
 
-// fleetDevice is a client, and what has become of its pings.
+// fleetDevice is a client with its ping statistics.
 type fleetDevice struct {
 	*client.Device
 	id      string
@@ -60,17 +60,17 @@ type fleetDevice struct {
 	sent    atomic.Uint64
 
 	mu   sync.Mutex    // guards the fields below
-	seen replay.Filter // numbers of the pings that were answered
+	seen replay.Filter // sequence numbers of the answered pings
 	record
 }
 
-// record holds times of one device; 0: not yet.
+// record holds the timestamps of one device. 0 means not yet.
 type record struct {
-	knocked  time.Duration
-	served   time.Duration
-	heard    time.Duration // its last answer
-	answered time.Duration // when the latest ping that has an answer was sent
-	gap      time.Duration // the longest time without an answer, while pings are counted
+	initiated time.Duration
+	served    time.Duration
+	heard     time.Duration // time of the last reply
+	answered  time.Duration // send time of the latest answered ping
+	gap       time.Duration // longest time without a reply while pings are counted
 }
 
 func (d *fleetDevice) read() record {
@@ -93,7 +93,7 @@ func (f *fleet) open(n int, loopback bool) error {
 			return api.Hintf("use fewer, or run on several machines", "%s need a UDP port each, but this machine gave only %d: %w",
 				count(n, "device"), len(f.sockets), err)
 		}
-		_ = s.SetReadBuffer(1 << 20) // so that a short stall of this process is no loss; the system may give less
+		_ = s.SetReadBuffer(1 << 20) // avoids loss during short stalls; the OS may grant less
 		f.sockets = append(f.sockets, s)
 	}
 	return nil
@@ -105,7 +105,7 @@ func (f *fleet) close() {
 	}
 }
 
-// configure makes a device of each socket and file.
+// configure creates a device from each socket and configuration.
 func (f *fleet) configure(ctx context.Context, files []file, target netip.Addr) error {
 	endpoints := map[string]netip.AddrPort{}
 	for _, file := range files {
@@ -127,7 +127,7 @@ func (f *fleet) configure(ctx context.Context, files []file, target netip.Addr) 
 	})
 }
 
-// peersOf returns the cluster's peer, and then the spare ones.
+// peersOf returns the cluster's peer, followed by the backup peers.
 func peersOf(e api.Enrolment) []api.BackupGateway {
 	return append([]api.BackupGateway{{PublicKey: e.PublicKey, Endpoint: e.Endpoint}}, e.Backups...)
 }
@@ -158,7 +158,7 @@ func (f *fleet) newDevice(socket client.Conn, file file, endpoints map[string]ne
 		cfg.Peers = append(cfg.Peers, client.Peer{Key: key, Endpoint: endpoints[p.Endpoint]})
 	}
 	if d.Device, err = client.New(socket, cfg); err != nil {
-		return nil, fmt.Errorf("a device's file: %w", err)
+		return nil, fmt.Errorf("a device's configuration: %w", err)
 	}
 	return d, nil
 }
@@ -171,7 +171,7 @@ func parseKey(text string) ([32]byte, error) {
 	return [32]byte(b), nil
 }
 
-// ping makes packet, which is zeros after pingHead, the device's next echo request.
+// ping writes the device's next echo request into packet, which must be all zeros after pingHead.
 func (f *fleet) ping(d *fleetDevice, packet []byte) []byte {
 	clear(packet[:pingHead])
 	ip, icmp, number := header.IPv4(packet), header.ICMPv4(packet[header.IPv4MinimumSize:pingHead]), d.sent.Add(1)
@@ -189,7 +189,7 @@ func (f *fleet) ping(d *fleetDevice, packet []byte) []byte {
 	return packet
 }
 
-// receive counts a packet if it is the first answer to one of the device's pings.
+// receive counts a packet if it is the first reply to one of the device's pings.
 func (f *fleet) receive(d *fleetDevice, packet []byte) {
 	if len(packet) < pingHead || packet[0] != 0x45 || header.IPv4(packet).TransportProtocol() != header.ICMPv4ProtocolNumber ||
 		header.ICMPv4(packet[header.IPv4MinimumSize:]).Type() != header.ICMPv4EchoReply {
@@ -204,7 +204,7 @@ func (f *fleet) receive(d *fleetDevice, packet []byte) {
 	}
 	if d.served == 0 {
 		d.served = now
-		f.untilServed.add(now - d.knocked)
+		f.untilServed.add(now - d.initiated)
 		f.serving.add(now)
 		f.served.Add(1)
 	}
@@ -217,7 +217,7 @@ func (f *fleet) receive(d *fleetDevice, packet []byte) {
 	d.heard, d.answered = now, max(d.answered, sent)
 }
 
-// those returns the devices whose record passes a test.
-func those(devices []*fleetDevice, test func(record) bool) []*fleetDevice {
+// filterDevices returns the devices whose record satisfies test.
+func filterDevices(devices []*fleetDevice, test func(record) bool) []*fleetDevice {
 	return slices.DeleteFunc(slices.Clone(devices), func(d *fleetDevice) bool { return !test(d.read()) })
 }

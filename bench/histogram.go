@@ -7,13 +7,13 @@ import (
 	"time"
 )
 
-// A histogram has a bucket for each number of microseconds with three digits: 0 to 999, 1000 to 9990, and so on.
+// A histogram has one bucket per value in microseconds with three significant digits: 0 to 999, 1000 to 9990, and so on.
 const (
 	perDecade = 900
 	buckets   = 1000 + 9*perDecade // 11 days
 )
 
-// histogram counts durations in constant space. The zero value is empty; goroutines may share it.
+// histogram counts durations in constant space. The zero value is empty. It is safe for concurrent use.
 type histogram struct {
 	mu            sync.Mutex
 	counts        [buckets]int
@@ -29,7 +29,7 @@ func bucketOf(d time.Duration) int {
 	return min(decade*perDecade+int(digits), buckets-1)
 }
 
-// floorOf returns the shortest duration of a bucket.
+// floorOf returns the lower bound of a bucket.
 func floorOf(bucket int) time.Duration {
 	unit := time.Microsecond
 	for ; bucket >= 1000; bucket -= perDecade {
@@ -49,7 +49,7 @@ func (h *histogram) add(d time.Duration) {
 	h.count, h.sum, h.max = h.count+1, h.sum+d, max(h.max, d)
 }
 
-// quantile returns a duration that a share q of all do not exceed. It is too long by 1 % or a microsecond at most.
+// quantile returns the q-quantile. It overestimates by at most 1 % or one microsecond.
 func (h *histogram) quantile(q float64) time.Duration {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -69,7 +69,7 @@ func (h *histogram) summary(key, label string) Distribution {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	d.Count, d.Min, d.Max, d.Histogram = h.count, milliseconds(h.min), milliseconds(h.max), []Bin{}
-	// The finest scale that fits a screen. All steps are edges of buckets.
+	// Use the finest scale that fits on a screen. All steps are bucket boundaries.
 	for _, steps := range [][]time.Duration{{10, 12, 15, 20, 25, 30, 40, 50, 60, 80}, {10, 15, 20, 30, 50, 70}, {10, 20, 50}} {
 		if d.Histogram = h.bins(steps); len(d.Histogram) <= 12 {
 			break
@@ -78,7 +78,8 @@ func (h *histogram) summary(key, label string) Distribution {
 	return d
 }
 
-// bins returns those from the shortest to the longest duration, with edges at steps microseconds times powers of ten.
+// bins returns bins that cover the shortest to the longest duration. Their edges are steps, in microseconds, times powers of
+// ten.
 func (h *histogram) bins(steps []time.Duration) []Bin {
 	all, from := []Bin{}, time.Duration(0)
 	for i, unit, left := 0, time.Microsecond, h.count; left > 0; i++ {
@@ -102,11 +103,11 @@ func (h *histogram) bins(steps []time.Duration) []Bin {
 }
 
 const (
-	tick      = 20 * time.Millisecond // of a timeline
-	maxPoints = 200                   // of a result's
+	tick      = 20 * time.Millisecond // resolution of a timeline
+	maxPoints = 200                   // in a result's timeline
 )
 
-// timeline counts events by their time on a fleet's clock. The zero value is empty; goroutines may share it.
+// timeline counts events by their time on a fleet's clock. The zero value is empty. It is safe for concurrent use.
 type timeline struct {
 	mu     sync.Mutex
 	counts []int32
@@ -122,7 +123,7 @@ func (t *timeline) add(at time.Duration) {
 	t.counts[i]++
 }
 
-// rates returns the events per second in whole steps between two times.
+// rates returns the events per second for each whole step between from and to.
 func (t *timeline) rates(from, to time.Duration) (step time.Duration, perSecond []float64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -141,7 +142,7 @@ func (t *timeline) rates(from, to time.Duration) (step time.Duration, perSecond 
 	return step, perSecond
 }
 
-// timeline returns the part of t from the beginning of the measurement until the load has stopped.
+// timeline returns the part of t from the start of the measurement until the load stopped.
 func (r *run) timeline(label string, t *timeline, stopped time.Duration) Timeline {
 	step, rates := t.rates(r.meter.began.Sub(r.fleet.epoch), stopped)
 	return Timeline{label, step.Seconds(), rates}

@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// pageHead has the colours of the web page. Its policy lets the file load nothing and run nothing.
+// pageHead uses the colours of the admin web page. Its Content-Security-Policy forbids scripts and external resources.
 const pageHead = `<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -50,10 +50,10 @@ svg path { fill: var(--accent-weak); stroke: var(--accent); stroke-width: 1.5; s
 </style>
 `
 
-// page writes HTML. It takes no template: that package keeps the linker from dropping unused methods of the whole program.
+// page writes HTML. It avoids html/template, which keeps the linker from dropping unused methods in the whole program.
 type page struct{ strings.Builder }
 
-// printf escapes all strings among args.
+// printf formats like fmt.Printf, and HTML-escapes all string arguments.
 func (p *page) printf(format string, args ...any) {
 	for i, a := range args {
 		if s, ok := a.(string); ok {
@@ -63,7 +63,7 @@ func (p *page) printf(format string, args ...any) {
 	fmt.Fprintf(p, format, args...)
 }
 
-// HTML returns the result as a page that needs no other file.
+// HTML returns the result as a self-contained page.
 func (r *Result) HTML() string {
 	var p page
 	p.WriteString(pageHead)
@@ -121,7 +121,7 @@ func (p *page) histogram(d Distribution) {
 	}
 	p.printf("<section><h2>%s</h2><table class=bars>\n", d.Label)
 	for _, b := range d.Histogram {
-		width := math.Ceil(400*float64(b.Count)/float64(d.tallest())) / 4 // so that one among millions is seen
+		width := math.Ceil(400*float64(b.Count)/float64(d.tallest())) / 4 // round up, so that tiny counts stay visible
 		p.printf("<tr><td>%s</td><td>%d</td><td><i style=\"width: %g%%\"></i></td></tr>\n", b.label(), b.Count, width)
 	}
 	p.printf("</table></section>\n")
@@ -156,7 +156,7 @@ func (p *page) timeline(t Timeline, events []Event) {
 	p.printf("</svg></section>\n")
 }
 
-// roundStep returns the least of 1, 2 and 5 times a power of ten that is not below v.
+// roundStep rounds v up to 1, 2 or 5 times a power of ten.
 func roundStep(v float64) float64 {
 	unit := math.Pow(10, math.Floor(math.Log10(v)))
 	for _, factor := range []float64{1, 2, 5} {

@@ -16,29 +16,29 @@ import (
 )
 
 const (
-	// tooLate is when a ping is left out. Catching up would send a burst that nobody asked for.
+	// tooLate is the delay beyond which a ping is skipped. Catching up would send an unintended burst.
 	tooLate = 100 * time.Millisecond
-	// harmlessLag is how long the generator may wait for a core before the times that it measures are its own.
+	// harmlessLag is the scheduling delay above which the generator distorts the measured times.
 	harmlessLag = 20 * time.Millisecond
 )
 
-// loadMeter measures what a run costs, and whether the generator keeps up with it.
+// loadMeter measures a run's CPU usage, and whether the generator keeps up.
 type loadMeter struct {
 	began, ended time.Time
 	before       usage
-	late         histogram // how long after their time packets were sent
+	late         histogram // delay between a packet's scheduled and actual send time
 	due, skipped atomic.Int64
 }
 
-// usage is what the processes have used since they started.
+// usage is the cumulative resource usage of the processes.
 type usage struct {
 	generator time.Duration
-	gateways  map[string]time.Duration // by name, of those that tell
+	gateways  map[string]time.Duration // CPU time by name, for the gateways that report it
 	waits     *metrics.Float64Histogram
 }
 
-// pace calls a sender with each number below n, gap nanoseconds after the last, until ctx ends. It uses half of the
-// cores, each with a sender of its own: the answers need the others. If maySkip, it leaves out what is too late.
+// pace calls a sender for each i below n, gap nanoseconds apart, until ctx is done. It runs one sender on each of half the
+// cores, leaving the rest for replies. If maySkip is true, calls delayed by more than tooLate are skipped.
 func (m *loadMeter) pace(ctx context.Context, n int64, gap float64, maySkip bool, newSender func() func(i int64)) {
 	began, workers := time.Now(), int64(max(1, runtime.GOMAXPROCS(0)/2))
 	var all sync.WaitGroup
@@ -73,7 +73,7 @@ func (r *run) usage(ctx context.Context) usage {
 	for i, d := range r.cluster.servers {
 		all.Go(func() {
 			var text bytes.Buffer
-			_ = r.api.askAt(ctx, i, quickAnswer, func(ctx context.Context, s *api.Client) error { // it may be dead, or out of reach
+			_ = r.api.askAt(ctx, i, quickAnswer, func(ctx context.Context, s *api.Client) error { // the gateway may be dead or unreachable
 				return api.Metrics.Call(ctx, s, api.MetricsQuery{}, &text)
 			})
 			_, value, _ := strings.Cut(text.String(), "\nprocess_cpu_seconds_total ")
@@ -91,12 +91,12 @@ func (r *run) usage(ctx context.Context) usage {
 
 // begin starts the measurement.
 func (r *run) begin(ctx context.Context) {
-	runtime.GC() // of what the preparation has left
+	runtime.GC() // collect the garbage from the setup
 	r.meter = loadMeter{before: r.usage(ctx)}
 	r.meter.began = time.Now()
 }
 
-// end ends the measurement, and adds to the result what all kinds of runs have.
+// end ends the measurement, and fills in the result fields common to all kinds of runs.
 func (r *run) end(ctx context.Context) {
 	r.meter.ended = time.Now()
 	r.Progress.show(func() string { return "collecting the results" })
@@ -117,7 +117,7 @@ func (r *run) end(ctx context.Context) {
 			continue
 		}
 		load := Gateway{Name: g.Name}
-		if before, ok := m.before.gateways[g.Name]; ok && after.gateways[g.Name] >= max(before, 1) { // else it has died or restarted
+		if before, ok := m.before.gateways[g.Name]; ok && after.gateways[g.Name] >= max(before, 1) { // otherwise the gateway has died or restarted
 			load.CPU = new((after.gateways[g.Name] - before).Seconds())
 		}
 		res.Gateways = append(res.Gateways, load)
@@ -132,7 +132,7 @@ func (r *run) end(ctx context.Context) {
 	}
 }
 
-// longWait returns how long one in a hundred goroutines has at least waited for a core, between two readings.
+// longWait returns a lower bound for the 99th percentile of goroutine scheduling latency between two readings.
 func longWait(before, after *metrics.Float64Histogram) time.Duration {
 	var all, longer uint64
 	for i := range after.Counts {
@@ -146,7 +146,8 @@ func longWait(before, after *metrics.Float64Histogram) time.Duration {
 	return 0
 }
 
-// bottleneck says why a result shows the limits of the generator or its machine rather than of the gateways; "": it does not.
+// bottleneck returns a note if the result was limited by the generator or its machine rather than by the gateways, and otherwise
+// "".
 func bottleneck(r *Result) string {
 	g, all := r.Generator, r.Generator.CPU
 	for _, gateway := range r.Gateways {
@@ -164,9 +165,9 @@ func bottleneck(r *Result) string {
 	case all >= 0.85*available:
 		return "The generator's machine was the bottleneck: its cores were busy nearly all the time." + advice
 	case g.Lag >= milliseconds(harmlessLag) && r.Kind == Connect:
-		return fmt.Sprintf("The generator was a bottleneck: it was %s and more late, which thins the storm and may lengthen the times.", ms(g.Lag)) + advice
+		return fmt.Sprintf("The generator was a bottleneck: it lagged by %s or more, which spreads out the handshakes and may lengthen the times.", ms(g.Lag)) + advice
 	case g.Lag >= milliseconds(harmlessLag):
-		return fmt.Sprintf("The generator was a bottleneck: it waited %s and more for a core, which is part of the longer times.", ms(g.Lag)) + advice
+		return fmt.Sprintf("The generator was a bottleneck: it waited %s or more for a core, which is part of the longer times.", ms(g.Lag)) + advice
 	}
 	return ""
 }

@@ -14,24 +14,24 @@ import (
 )
 
 const (
-	minInterval = 10 * time.Millisecond  // between the pings of a device, unless the Config names another
-	minPingGap  = 200 * time.Microsecond // and between any two pings
-	calm        = time.Second            // before the gateway goes
-	forPerson   = 5 * time.Minute        // to stop a gateway
+	minInterval = 10 * time.Millisecond  // between one device's pings, unless Config.Interval is set
+	minPingGap  = 200 * time.Microsecond // between any two pings
+	calm        = time.Second            // warm-up before the gateway is taken down
+	forPerson   = 5 * time.Minute        // time for the user to stop a gateway
 	forDrain    = 2 * time.Minute
 )
 
-// outage is what the devices have seen of a gateway that went.
+// outage is what the devices observed while a gateway went down.
 type outage struct {
 	gateway      string
-	moved        int          // devices that it has served
-	silent       int          // devices, of any gateway, that got no answers in the end
-	gaps, others Distribution // of its devices and of the others, without the silent ones
+	moved        int          // number of devices that the gateway served
+	silent       int          // devices, of any gateway, that got no replies at the end
+	gaps, others Distribution // longest gaps of the gateway's devices and of the others, excluding silent devices
 	pings        *pings
-	stopped      time.Duration // the pings
+	stopped      time.Duration // when the pings stopped
 }
 
-// failover measures how long devices go without answers when their gateway dies.
+// failover measures how long devices get no replies when their gateway dies.
 func (r *run) failover(ctx context.Context) error {
 	cause, verb := r.askToStop, "is stopped"
 	if r.cluster.own != nil {
@@ -46,19 +46,19 @@ func (r *run) failover(ctx context.Context) error {
 		r.result.Summary += fmt.Sprintf(": half after at most %s without an answer, the last after %s", ms(o.gaps.Median), ms(o.gaps.Max))
 	}
 	r.result.Summary += "."
-	gateways, _ := r.api.gateways(ctx) // without them the result stands as it is
-	return cmp.Or(r.judge(o), r.judgeCause(o, gateways))
+	gateways, _ := r.api.gateways(ctx) // on error, checkFailover skips its state checks
+	return cmp.Or(r.checkRecovery(o), r.checkFailover(o, gateways))
 }
 
-// judgeCause returns an error if the run has measured no failover.
-func (r *run) judgeCause(o outage, gateways []api.Gateway) error {
+// checkFailover returns an error if what the run measured was not a failover.
+func (r *run) checkFailover(o outage, gateways []api.Gateway) error {
 	const again = "run it again, and `kill -9` the gateway that it names"
 	switch i := slices.IndexFunc(gateways, func(g api.Gateway) bool { return g.Name == o.gateway }); {
 	case o.moved == 0:
 		return api.Hintf(again, "no failover was measured: gateway %s served none of the run's devices", o.gateway)
 	case i < 0 || r.cluster.own != nil:
 	case gateways[i].State == api.Left, gateways[i].State == api.Stopped:
-		return api.Hintf(again, "no failover was measured: gateway %s has stopped in good order", o.gateway)
+		return api.Hintf(again, "no failover was measured: gateway %s has shut down gracefully", o.gateway)
 	case gateways[i].State == api.Alive:
 		r.result.Notes = append(r.result.Notes, fmt.Sprintf("Gateway %s is up again. Unless it was killed and has restarted, this was no failover.", o.gateway))
 	}
@@ -74,7 +74,7 @@ func (r *run) kill(_ context.Context, target api.Gateway) (string, error) {
 	return target.Name, nil
 }
 
-// askToStop waits until a person has stopped a gateway, whichever that is.
+// askToStop asks the user to stop target, and waits until any gateway is down.
 func (r *run) askToStop(ctx context.Context, target api.Gateway) (string, error) {
 	r.mu.Lock()
 	r.lost = ""
@@ -82,10 +82,10 @@ func (r *run) askToStop(ctx context.Context, target api.Gateway) (string, error)
 	r.Progress.say("Stop gateway %s on host %s now: `kill -9` its process, or cut its power or network. Ctrl-C there would drain it instead.",
 		target.Name, target.Hostname)
 	r.Progress.show(func() string { return "waiting for you to stop gateway " + target.Name })
-	if !until(ctx, forPerson, func() bool { return r.lastLost() != "" }) {
+	if !until(ctx, forPerson, func() bool { return r.lastDown() != "" }) {
 		return "", cmp.Or(ctx.Err(), error(api.Hintf("run it again, and stop one when it says so", "no gateway has stopped within %s", span(forPerson))))
 	}
-	return r.lastLost(), nil
+	return r.lastDown(), nil
 }
 
 // drain measures what devices lose when their gateway is drained.
@@ -126,11 +126,11 @@ func (r *run) drain(ctx context.Context) (err error) {
 	for _, l := range drained.LeftBehind {
 		res.Notes = append(res.Notes, fmt.Sprintf("%s left behind: %s.", count(len(l.Devices)+l.Unnamed, "device"), l.Reason))
 	}
-	return r.judge(o)
+	return r.checkRecovery(o)
 }
 
-// askDrain returns when the request has, also if ctx ends: were it cancelled, it could reach the gateway after the last
-// one that undoes it. The end of ctx undoes the drain meanwhile, and no further gateway is asked.
+// askDrain drains g. It waits for the request to finish even if ctx is cancelled, since a cancelled request could reach the
+// gateway after the final undo. Cancelling ctx sends an undo concurrently, and prevents retries at other gateways.
 func (r *run) askDrain(ctx context.Context, g api.Gateway) (drained api.Drained, err error) {
 	undone := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
@@ -160,7 +160,7 @@ func (c *caller) endDrain(ctx context.Context, g api.Gateway) error {
 
 func (r *run) undrainCommand(g api.Gateway) string { return r.Command + " drain --undo " + g.ID }
 
-// undrain ends a drain. It returns the run's error unless it fails itself.
+// undrain undoes a drain. earlier is the run's error so far, which undrain returns unless it fails itself.
 func (r *run) undrain(ctx context.Context, g api.Gateway, earlier error) error {
 	if r.cluster.own != nil {
 		return earlier
@@ -171,15 +171,15 @@ func (r *run) undrain(ctx context.Context, g api.Gateway, earlier error) error {
 		err = r.api.endDrain(ctx, g)
 	}
 	if err != nil {
-		r.tell(earlier)
+		r.printError(earlier)
 		return api.Hintf("end that with `"+r.undrainCommand(g)+"`, or restart it", "gateway %s may still be drained: %w", g.Name, err)
 	}
 	r.Progress.say("gateway %s takes devices again", g.Name)
 	return earlier
 }
 
-// outage has all devices ping while cause takes a gateway away, and until they are served again. cause returns the name
-// of the gateway once that serves no more.
+// outage has all devices ping while cause takes a gateway down, until they are served again. cause returns the gateway's name
+// once the gateway has stopped serving.
 func (r *run) outage(ctx context.Context, verb string, cause func(context.Context, api.Gateway) (string, error)) (o outage, err error) {
 	devices, err := r.connectAll(ctx)
 	if err != nil {
@@ -231,8 +231,8 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 	return o, nil
 }
 
-// chooseTarget returns the gateway that is to go: the one that is named, or the one with most of the run's devices. The
-// gateway that is asked comes last, since it may be the only one at which the devices can be removed.
+// chooseTarget returns the gateway to take down: the named one, or else the one with the most of the run's devices. The gateway
+// used for API calls is the last choice, since it may be the only one through which the devices can be removed.
 func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked string) (api.Gateway, error) {
 	gateways = slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool {
 		return !takesDevices(g) || servedBy(g.Name, owners) == 0 || named != "" && g.Name != named
@@ -249,7 +249,8 @@ func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked
 	return slices.MaxFunc(gateways, func(a, b api.Gateway) int { return weight(a) - weight(b) }), nil
 }
 
-// sortDevices tells the gateway's devices from the others, and those with an answer since some time from the silent.
+// sortDevices records the longest gaps of the gateway's devices and of the others. Devices without a reply to a ping sent at or
+// after since count as silent.
 func (o *outage) sortDevices(devices []*fleetDevice, owners map[string]string, since time.Duration) {
 	var gaps, others histogram
 	for _, d := range devices {
@@ -278,10 +279,10 @@ func (r *run) reportOutage(o outage, interval time.Duration) {
 	res.Notes = append(res.Notes, fmt.Sprintf("A gap is the time between two answers to a device, so %s (--interval) is no interruption.", span(interval)))
 }
 
-// judge returns an error if devices were without service in the end.
-func (r *run) judge(o outage) error {
+// checkRecovery returns an error if any device was without service at the end.
+func (r *run) checkRecovery(o outage) error {
 	if o.silent > 0 {
-		return r.shortfall("%s still without answers %s after gateway %s went", share(o.silent, r.Devices, "device"), span(r.Timeout), o.gateway)
+		return r.shortfall("%s still without answers %s after gateway %s went down", share(o.silent, r.Devices, "device"), span(r.Timeout), o.gateway)
 	}
 	return r.unserved()
 }

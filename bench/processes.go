@@ -22,12 +22,12 @@ import (
 
 const (
 	startTimeout   = 30 * time.Second
-	stopWithoutRun = 3 * time.Second // for a gateway whose run is gone to stop in good order
-	minCapacity    = 1024            // as a gateway has by default
+	stopWithoutRun = 3 * time.Second // time for a graceful shutdown after the run's process has exited
+	minCapacity    = 1024            // a gateway's default capacity
 	dirPrefix      = "gatemesh-bench-"
 )
 
-// processes are the gateways of a run's own cluster.
+// processes holds the gateway processes that Start has started.
 type processes struct {
 	dir string
 	all []*process
@@ -37,20 +37,20 @@ type process struct {
 	name, data string
 	mesh       string
 	cmd        *exec.Cmd
-	log        lastWords
-	ended      chan struct{} // closed once the process has, after which log may be read
+	log        logTail
+	ended      chan struct{} // closed when the process has exited; log may be read afterwards
 }
 
 func (p *process) socket() string { return filepath.Join(p.data, "s") }
 
-// Start starts a cluster with room for that many devices at each gateway. command must run `gatemesh up` with the flags
-// that follow it, inside [Tethered]. The caller closes the cluster.
+// Start starts a cluster in which each gateway has capacity for the given number of devices. command must run `gatemesh up`
+// inside [Tethered], with the flags that Start appends. The caller must close the cluster.
 func Start(ctx context.Context, command []string, gateways, devices int, progress *Progress) (_ *Cluster, err error) {
 	progress.show(func() string { return "starting " + count(gateways, "gateway") })
 	defer progress.show(nil)
 	dir, err := os.MkdirTemp("", dirPrefix)
 	if err != nil {
-		return nil, api.Hintf("TMPDIR names another place", "make a directory for the gateways: %w", err)
+		return nil, api.Hintf("set TMPDIR to another directory", "create a directory for the gateways: %w", err)
 	}
 	c := &Cluster{own: &processes{dir: dir}, dial: func(path string) (*api.Client, error) { return api.NewClient(path), nil }}
 	defer func() {
@@ -82,13 +82,13 @@ func Start(ctx context.Context, command []string, gateways, devices int, progres
 	return c, nil
 }
 
-// startAll starts a gateway that creates the cluster, and then those that join it.
+// startAll starts one gateway that creates the cluster, and then the others, which join it.
 func (ps *processes) startAll(ctx context.Context, command []string, gateways int) error {
 	ports, err := freePorts(2 * gateways)
 	if err != nil {
 		return err
 	}
-	// What configures this machine's real gateway, or tells systemd of it, is not for these.
+	// Drop the variables meant for this machine's real gateway, including systemd's notification socket.
 	env := slices.DeleteFunc(os.Environ(), func(v string) bool {
 		return strings.HasPrefix(v, "GATEMESH_") || strings.HasPrefix(v, "NOTIFY_SOCKET=")
 	})
@@ -117,8 +117,8 @@ func (ps *processes) startAll(ctx context.Context, command []string, gateways in
 
 func (p *process) start() error {
 	p.cmd.Stderr = &p.log
-	p.cmd.SysProcAttr = ownGroup() // Ctrl-C is for the run, which ends its gateways when it needs them no more
-	// Nothing is written to this pipe. The system closes it when this process ends, however that happens.
+	p.cmd.SysProcAttr = ownGroup() // Ctrl-C must reach only the run, which stops its gateways itself
+	// Nothing is written to this pipe. The OS closes it when this process exits for any reason, which stops the gateway.
 	if _, err := p.cmd.StdinPipe(); err != nil {
 		return err
 	}
@@ -126,13 +126,13 @@ func (p *process) start() error {
 		return err
 	}
 	go func() {
-		_ = p.cmd.Wait() // its log says more
+		_ = p.cmd.Wait() // the log has the reason
 		close(p.ended)
 	}()
 	return nil
 }
 
-// await asks a gateway that is starting until it is ready.
+// await polls a starting gateway until ready returns true.
 func (p *process) await(ctx context.Context, ready func(*api.Client) bool) error {
 	s, ended := api.NewClient(p.socket()), false
 	defer s.Close()
@@ -148,16 +148,16 @@ func (p *process) await(ctx context.Context, ready func(*api.Client) bool) error
 		return nil
 	}
 	p.kill()
-	return api.Hintf("try again, or have TMPDIR name a short path with room for its data", "gateway %s did not start: %s", p.name, p.log.reason())
+	return api.Hintf("try again, or set TMPDIR to a short path with room for its data", "gateway %s did not start: %s", p.name, p.log.reason())
 }
 
-// kill ends the process at once, and returns when it is gone.
+// kill kills the process and waits for it to exit.
 func (p *process) kill() {
-	_ = p.cmd.Process.Kill() // it may have ended
+	_ = p.cmd.Process.Kill() // it may have exited already
 	<-p.ended
 }
 
-// kill kills the gateway of that name, and deletes its data, which it can do no more if this process is killed next.
+// kill kills the named gateway and deletes its data at once, since nobody else would if this process were killed next.
 func (ps *processes) kill(name string) {
 	p := ps.all[slices.IndexFunc(ps.all, func(p *process) bool { return p.name == name })]
 	p.kill()
@@ -166,7 +166,7 @@ func (ps *processes) kill(name string) {
 
 func (ps *processes) close() error {
 	for _, p := range ps.all {
-		_ = p.cmd.Process.Kill() // all at once, or the last ones take over all devices
+		_ = p.cmd.Process.Kill() // kill all first, or the survivors would take over the devices
 	}
 	for _, p := range ps.all {
 		<-p.ended
@@ -174,7 +174,7 @@ func (ps *processes) close() error {
 	return os.RemoveAll(ps.dir)
 }
 
-// freePorts returns different ports that are free for TCP and UDP just now.
+// freePorts returns n distinct ports that are currently free for both TCP and UDP.
 func freePorts(n int) (ports []string, err error) {
 	for tries := 0; len(ports) < n && tries < n+100; tries++ {
 		var l net.Listener
@@ -194,18 +194,18 @@ func freePorts(n int) (ports []string, err error) {
 	return ports, nil
 }
 
-// lastWords keeps the end of a log.
-type lastWords struct{ text []byte }
+// logTail keeps the end of a log.
+type logTail struct{ text []byte }
 
-func (w *lastWords) Write(b []byte) (int, error) {
+func (w *logTail) Write(b []byte) (int, error) {
 	const keep = 4096
 	w.text = append(w.text, b...)
 	w.text = w.text[max(0, len(w.text)-keep):]
 	return len(b), nil
 }
 
-// reason returns the error with which the program has ended, or else its last line.
-func (w *lastWords) reason() string {
+// reason returns the error that the program exited with, or else the last line of its log.
+func (w *logTail) reason() string {
 	lines := bytes.Split(bytes.TrimSpace(w.text), []byte("\n"))
 	for _, line := range lines {
 		if reason, ok := bytes.CutPrefix(line, []byte("gatemesh: ")); ok {
@@ -215,9 +215,9 @@ func (w *lastWords) reason() string {
 	return string(lines[len(lines)-1])
 }
 
-// Tethered runs a gateway in a process that Start has started, and ends it when tether, its standard input, ends. It
-// makes the data directory, and deletes it afterwards: so it deletes none that was there. That must be in the directory
-// of a run, which goes with its last gateway.
+// Tethered runs a gateway in a child process of Start, and stops it when tether, its standard input, is closed. It creates the
+// data directory and deletes it afterwards, so it never deletes an existing one. data must be inside a run's directory, which
+// the last gateway removes.
 func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(context.Context) error) error {
 	if !strings.HasPrefix(filepath.Base(filepath.Dir(data)), dirPrefix) || data != filepath.Clean(data) {
 		return fmt.Errorf("%q is not in the directory of a run", data)
@@ -226,14 +226,14 @@ func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(c
 		return err
 	}
 	remove := func() {
-		_ = os.RemoveAll(data)            // nobody is there to be told
+		_ = os.RemoveAll(data)            // there is nowhere to report an error
 		_ = os.Remove(filepath.Dir(data)) // succeeds for the last gateway
 	}
 	defer remove()
-	signal.Ignore(syscall.SIGPIPE) // its log leads to the run, too
+	signal.Ignore(syscall.SIGPIPE) // the log is also a pipe to the run
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	go func() { // a read cannot be interrupted; the process ends without it
+	go func() { // the read cannot be interrupted; it ends with the process
 		_, _ = io.Copy(io.Discard, tether)
 		stop()
 		time.Sleep(stopWithoutRun)

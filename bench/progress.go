@@ -12,30 +12,30 @@ import (
 	"gatemesh/node/loop"
 )
 
-// maxQueued is how many bytes may wait for an output that blocks. Further text is dropped.
+// maxQueued is how many bytes are buffered while the output blocks. Further text is dropped.
 const maxQueued = 64 << 10
 
-// Progress tells a person what a run is doing: in one line that changes at a terminal, and in a line every few
-// seconds elsewhere. Only Run writes, so that an output that blocks does not keep a run from undoing its changes.
+// Progress shows the user what a run is doing: as one updating line on a terminal, and otherwise as a new line every few
+// seconds. Only Run writes to the output, so a blocked output cannot keep a run from undoing its changes.
 type Progress struct {
 	out   io.Writer
-	width int // of the terminal; 0: out is none
+	width int // terminal width; 0 if out is not a terminal
 	wake  chan struct{}
 
 	mu     sync.Mutex // guards the fields below
 	queue  bytes.Buffer
-	status func() string // nil: nothing is going on
-	shown  int           // characters of the terminal's line
-	lines  int           // written elsewhere for this status
-	since  time.Time     // of this status
+	status func() string // nil when idle
+	shown  int           // length of the status line on the terminal
+	lines  int           // lines written for this status, if out is not a terminal
+	since  time.Time     // when this status was set
 }
 
-// NewProgress returns a Progress that writes to a terminal of that many columns, or for 0 to anything else.
+// NewProgress returns a Progress that writes to out. width is the terminal's width, or 0 if out is not a terminal.
 func NewProgress(out io.Writer, width int) *Progress {
 	return &Progress{out: out, width: width, wake: make(chan struct{}, 1)}
 }
 
-// Run writes what is said, and keeps the line up to date, until ctx ends and all is written.
+// Run writes queued messages and updates the status line until ctx is done, and then flushes the rest.
 func (p *Progress) Run(ctx context.Context) {
 	ticker := time.NewTicker(200 * time.Millisecond)
 	defer ticker.Stop()
@@ -60,7 +60,7 @@ func (p *Progress) flush() {
 	p.queue.Reset()
 	p.mu.Unlock()
 	if text != "" {
-		_, _ = io.WriteString(p.out, text) // there is no other place to tell
+		_, _ = io.WriteString(p.out, text) // there is nowhere to report an error
 	}
 }
 
@@ -72,7 +72,7 @@ func (p *Progress) printf(format string, args ...any) {
 	loop.Wake(p.wake)
 }
 
-// show replaces the function that says what is going on. Any goroutine may call that.
+// show sets the function that returns the status line. That function may be called from any goroutine.
 func (p *Progress) show(status func() string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -81,7 +81,7 @@ func (p *Progress) show(status func() string) {
 	p.draw()
 }
 
-// say writes a line that stays.
+// say prints a permanent line.
 func (p *Progress) say(format string, args ...any) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -92,12 +92,12 @@ func (p *Progress) say(format string, args ...any) {
 func (p *Progress) draw() {
 	switch {
 	case p.status == nil:
-	case p.width > 0: // without escape sequences, which not every console of Windows knows
+	case p.width > 0: // no escape sequences: some Windows consoles lack them
 		line := []rune(printable(p.status()))
 		line = line[:min(len(line), p.width-1)]
 		p.printf("\r%-*s", p.shown, string(line))
 		p.shown = len(line)
-	case time.Since(p.since) >= time.Second/2+time.Duration(p.lines*p.lines)*2*time.Second: // ever more seldom, for a run of hours
+	case time.Since(p.since) >= time.Second/2+time.Duration(p.lines*p.lines)*2*time.Second: // growing intervals, since a run may take hours
 		p.printf("%s\n", printable(p.status()))
 		p.lines++
 	}

@@ -14,21 +14,21 @@ import (
 type Result struct {
 	Kind    string    `json:"kind"`
 	Title   string    `json:"title"`             // what was done
-	Summary string    `json:"summary"`           // what came of it, in whole sentences
+	Summary string    `json:"summary"`           // the outcome, in whole sentences
 	Failure string    `json:"failure,omitempty"` // the error of the run
 	Started time.Time `json:"started"`
-	Seconds float64   `json:"seconds"` // of the measurement, without preparing and cleaning up
+	Seconds float64   `json:"seconds"` // duration of the measurement, without setup and cleanup
 	Devices int       `json:"devices"`
 	Own     bool      `json:"own_cluster"` // the gateways were started for the run, on the generator's machine
-	Version string    `json:"version"`     // of the gateway that was asked
+	Version string    `json:"version"`     // of the gateway used for API calls
 
 	Figures   Figures       `json:"figures"`
-	Times     Distributions `json:"times"` // the first is what the run is about
+	Times     Distributions `json:"times"` // the first is the run's main measurement
 	Timeline  Timeline      `json:"timeline"`
 	Gateways  []Gateway     `json:"gateways"`
 	Generator Generator     `json:"generator"`
 	Events    []Event       `json:"events,omitempty"`
-	Notes     []string      `json:"notes,omitempty"` // for reading the figures, in whole sentences
+	Notes     []string      `json:"notes,omitempty"` // help in interpreting the figures, in whole sentences
 }
 
 // Figures are single numbers. In JSON they are an object.
@@ -37,7 +37,7 @@ type Figures []figure
 type figure struct {
 	key         string
 	value       float64
-	label, text string // for people; "": it is for programs only
+	label, text string // human-readable; "" for a figure that appears only in JSON
 }
 
 func (r *Result) figure(key, label string, value float64, text string) {
@@ -53,7 +53,7 @@ func (all Figures) MarshalJSON() ([]byte, error) {
 	return json.Marshal(byKey)
 }
 
-// Distributions are an object in JSON.
+// Distributions is encoded as a JSON object.
 type Distributions []Distribution
 
 // MarshalJSON implements [json.Marshaler].
@@ -65,7 +65,7 @@ func (all Distributions) MarshalJSON() ([]byte, error) {
 	return json.Marshal(byKey)
 }
 
-// Distribution describes durations, in milliseconds. All are 0 if Count is.
+// Distribution summarises durations, in milliseconds. All values are 0 if Count is 0.
 type Distribution struct {
 	key       string
 	Label     string  `json:"label"`
@@ -92,33 +92,33 @@ type Timeline struct {
 	PerSecond []float64 `json:"per_second"`
 }
 
-// Gateway is one gateway's part in a run. What is nil is not known, or does not apply.
+// Gateway holds one gateway's figures for a run. A nil field is unknown or does not apply.
 type Gateway struct {
 	Name    string   `json:"name"`
-	Before  *int     `json:"devices_before,omitempty"` // of the run, before a gateway went
-	Devices *int     `json:"devices,omitempty"`        // of the run, at its end
-	CPU     *float64 `json:"cpu_s,omitempty"`          // for all that it did meanwhile
+	Before  *int     `json:"devices_before,omitempty"` // the run's devices before the outage
+	Devices *int     `json:"devices,omitempty"`        // the run's devices at the end
+	CPU     *float64 `json:"cpu_s,omitempty"`          // total CPU time during the measurement
 }
 
-// Generator is the part of this process.
+// Generator holds the figures of the load generator, which is this process.
 type Generator struct {
 	System     string  `json:"system"`
 	Cores      int     `json:"cores"`
 	CPU        float64 `json:"cpu_s"`
-	Lag        float64 `json:"lag_p99_ms"`           // how long it waited for a core, one time in a hundred
-	Unsent     float64 `json:"unsent_percent"`       // of the pings, left out because it was late
-	Bottleneck string  `json:"bottleneck,omitempty"` // why the result shows its limits; "": it does not
+	Lag        float64 `json:"lag_p99_ms"`           // 99th percentile of its scheduling delay
+	Unsent     float64 `json:"unsent_percent"`       // share of pings skipped because it lagged
+	Bottleneck string  `json:"bottleneck,omitempty"` // why it limited the result; "" if it did not
 }
 
 // Event is something that happened during a run.
 type Event struct {
-	At   float64 `json:"at_s"` // from the beginning of the measurement; 0: before it
+	At   float64 `json:"at_s"` // seconds since the start of the measurement; 0 if earlier
 	Text string  `json:"text"`
 }
 
 func milliseconds(d time.Duration) float64 { return float64(d.Microseconds()) / 1000 }
 
-// digits writes a number with three significant digits, or all before the point.
+// digits formats v with three significant digits, or as an integer if it has more digits before the point.
 func digits(v float64) string {
 	if v >= 999.5 || v <= 0 {
 		return strconv.FormatFloat(v, 'f', 0, 64)
@@ -127,7 +127,7 @@ func digits(v float64) string {
 	return strconv.FormatFloat(rounded, 'f', -1, 64)
 }
 
-// ms writes milliseconds as people read them.
+// ms formats milliseconds in a readable unit.
 func ms(v float64) string {
 	switch {
 	case v < 999.5:
@@ -156,10 +156,10 @@ func count(n int, noun string) string {
 	return fmt.Sprint(n, " ", noun)
 }
 
-// share writes how many of all a sentence is about.
+// share formats a count such as "3 of 5 devices".
 func share(n, all int, noun string) string { return fmt.Sprint(n, " of ", count(all, noun)) }
 
-// printable replaces what could steer a terminal. Names and errors come from gateways.
+// printable replaces non-printable characters, which could control a terminal. Names and errors come from gateways.
 func printable(s string) string {
 	return strings.Map(func(r rune) rune {
 		if !unicode.IsPrint(r) {

@@ -50,7 +50,7 @@ func TestHistogram(t *testing.T) {
 func TestAnswersAreCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &fleet{epoch: time.Now(), target: netip.MustParseAddr("10.0.0.1")}
-		d := &fleetDevice{address: netip.MustParseAddr("10.0.0.2"), record: record{knocked: time.Second}}
+		d := &fleetDevice{address: netip.MustParseAddr("10.0.0.2"), record: record{initiated: time.Second}}
 		time.Sleep(time.Second)
 		early := vpntest.EchoReply(f.ping(d, make([]byte, MinSize)))
 		time.Sleep(time.Second)
@@ -114,7 +114,7 @@ func TestSlowGeneratorSaysSo(t *testing.T) {
 		{Result{Gateways: gateways, Generator: Generator{CPU: 4}, Own: true}, "busy nearly all the time"},
 		{Result{Generator: Generator{CPU: 18}}, "busy nearly all the time"},
 		{Result{Generator: Generator{Lag: 30}}, "waited 30 ms"},
-		{Result{Kind: Connect, Generator: Generator{Lag: 30}}, "thins the storm"},
+		{Result{Kind: Connect, Generator: Generator{Lag: 30}}, "spreads out the handshakes"},
 	} {
 		c.Seconds, c.Generator.Cores = 10, 2
 		if got := bottleneck(&c.Result); !strings.Contains(got, c.want) || c.want == "" && got != "" {
@@ -182,14 +182,14 @@ func TestBlockedOutputHoldsNobodyUp(t *testing.T) {
 	})
 }
 
-func TestNoFailoverIsTold(t *testing.T) {
+func TestNoFailoverIsReported(t *testing.T) {
 	for _, c := range []struct {
 		state        string
 		moved, notes int
 		fails        bool
 	}{{api.Failed, 1, 0, false}, {api.Failed, 0, 0, true}, {api.Left, 1, 0, true}, {api.Stopped, 1, 0, true}, {api.Alive, 1, 1, false}} {
 		r := &run{cluster: &Cluster{}}
-		err := r.judgeCause(outage{gateway: "a", moved: c.moved}, []api.Gateway{{Name: "a", State: c.state}})
+		err := r.checkFailover(outage{gateway: "a", moved: c.moved}, []api.Gateway{{Name: "a", State: c.state}})
 		if (err != nil) != c.fails || len(r.result.Notes) != c.notes {
 			t.Errorf("%+v: %v, %q", c, err, r.result.Notes)
 		}

@@ -14,7 +14,7 @@ const (
 	noBreak   = "\u00a0"
 )
 
-// table is rows of cells. The first is its head, which may be nil.
+// table holds rows of cells. The first row is the header, and may be nil.
 type table [][]string
 
 // place says where the run took place.
@@ -45,7 +45,7 @@ func (r *Result) timeTable() table {
 	return t
 }
 
-// gatewayTable has only the columns of which something is known.
+// gatewayTable returns the table of gateways, without the columns that have no data.
 func (r *Result) gatewayTable() table {
 	cpu := func(seconds float64) string {
 		return fmt.Sprintf("%.2f s, %.0f %% of a core", seconds, 100*seconds/max(r.Seconds, 1e-3))
@@ -116,7 +116,7 @@ func (r *Result) Text() string {
 	return b.String()
 }
 
-// text returns the table after an empty line, or nothing if it has no rows.
+// text returns the table preceded by an empty line, or "" if it has no rows.
 func (t table) text() string {
 	if len(t) < 2 {
 		return ""
@@ -134,11 +134,11 @@ func (t table) text() string {
 			fmt.Fprintln(w, strings.Join(cells, "\t"))
 		}
 	}
-	_ = w.Flush() // into memory
+	_ = w.Flush() // writing to memory cannot fail
 	return "\n" + b.String()
 }
 
-// glueUnits puts a space that does not break between numbers and their units.
+// glueUnits puts a no-break space between numbers and their units.
 func glueUnits(s string) string {
 	return strings.NewReplacer(" %", noBreak+"%", " ms", noBreak+"ms", " Mbit", noBreak+"Mbit").Replace(s)
 }

@@ -8,10 +8,10 @@ import (
 	"time"
 )
 
-// linger is how long the answers to the last pings are awaited before they count as lost.
+// linger is how long to wait for replies to the last pings before they count as lost.
 const linger = time.Second
 
-// traffic measures how much of a steady load comes back, and how soon.
+// traffic measures throughput, loss and round-trip times under a steady load.
 func (r *run) traffic(ctx context.Context) error {
 	devices, err := r.connectAll(ctx)
 	if err != nil {
@@ -35,7 +35,7 @@ func (r *run) traffic(ctx context.Context) error {
 	r.end(ctx)
 	p.await()
 	f.pings.Store(nil)
-	answering := elapsed // a gateway with a backlog answers for longer than it is asked
+	answering := elapsed // a backlogged gateway keeps replying after the load stops
 	for _, d := range devices {
 		answering = max(answering, d.read().heard-p.from)
 	}
@@ -59,8 +59,8 @@ func (r *run) traffic(ctx context.Context) error {
 	return cmp.Or(ctx.Err(), r.unserved())
 }
 
-// probe pings the devices that are silent since some time, and returns how many stay so. Under load that may have
-// been mere loss, or not their turn.
+// probe pings the devices that have had no reply since the given time, and returns how many stay silent. Under load, silence may
+// just mean packet loss, or that it was not the device's turn to send.
 func (r *run) probe(ctx context.Context, devices []*fleetDevice, since time.Duration) int {
 	r.Progress.show(func() string { return "waiting for devices without answers" })
 	packet := make([]byte, MinSize)
@@ -82,7 +82,8 @@ func (f *fleet) countPings() *pings {
 	return p
 }
 
-// sendPings has the devices in turn send n pings of that size, gap nanoseconds apart, or fewer if ctx ends.
+// sendPings sends n pings of the given size, round-robin over the devices and gap nanoseconds apart. It stops early if ctx is
+// done.
 func (r *run) sendPings(ctx context.Context, devices []*fleetDevice, n int64, gap float64, size int) {
 	p := r.fleet.pings.Load()
 	r.meter.pace(ctx, n, gap, true, func() func(int64) {
@@ -95,7 +96,7 @@ func (r *run) sendPings(ctx context.Context, devices []*fleetDevice, n int64, ga
 	})
 }
 
-// await waits for the answers that are still under way. It does so also after Ctrl-C, or they would count as lost.
+// await waits for the replies still in flight. It does so even after Ctrl-C, or they would count as lost.
 func (p *pings) await() {
 	until(context.Background(), linger, func() bool { return p.lost() == 0 })
 }
@@ -112,10 +113,10 @@ func (p *pings) report(res *Result) {
 	res.figure("pings_lost", "pings lost", float64(lost), text)
 }
 
-// settleTime is a time in which a device that is served and pings at that interval certainly has an answer.
+// settleTime returns how long a served device that pings at interval needs, at most, to get a reply.
 func settleTime(interval time.Duration) time.Duration { return max(2*time.Second, 3*interval) }
 
-// silent returns the devices that have no answer to any ping from some time on.
+// silent returns the devices without a reply to any ping sent at or after since.
 func silent(devices []*fleetDevice, since time.Duration) []*fleetDevice {
-	return those(devices, func(d record) bool { return d.answered < since })
+	return filterDevices(devices, func(d record) bool { return d.answered < since })
 }

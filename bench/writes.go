@@ -12,16 +12,16 @@ import (
 	"gatemesh/node/loop"
 )
 
-// writeCounts is what has become of the writes of a run.
+// writeCounts holds the write statistics of a run.
 type writeCounts struct {
 	done, failed    atomic.Int64
 	lastFailure     atomic.Pointer[error]
 	times           timeline
-	alone, together histogram // until a write is acknowledged
+	alone, together histogram // time until a write is acknowledged, with one writer and with all
 	everywhere      histogram
 }
 
-// writes measures changes of the configuration: for half of the time one after the other, then by all writers at once.
+// writes measures configuration changes: sequentially for half of the time, then with all writers at once.
 func (r *run) writes(ctx context.Context) error {
 	var w writeCounts
 	var writers sync.WaitGroup
@@ -29,7 +29,7 @@ func (r *run) writes(ctx context.Context) error {
 	for i := range callers {
 		callers[i] = r.cluster.newCaller()
 		defer callers[i].close()
-		writers.Go(func() { _, _ = callers[i].gateways(ctx) }) // connects, which is not to be measured
+		writers.Go(func() { _, _ = callers[i].gateways(ctx) }) // connect before the measurement starts
 	}
 	writers.Wait()
 	r.begin(ctx)
@@ -79,7 +79,7 @@ func (r *run) writeAlone(ctx context.Context, w *writeCounts) {
 	}
 }
 
-// reportWrites takes the changes per second of all writers together.
+// reportWrites fills in the result. rate is the changes per second of all writers together.
 func (r *run) reportWrites(w *writeCounts, rate float64) {
 	res, writers := &r.result, count(r.Devices, "writer")
 	res.Title = fmt.Sprintf("changes to devices for %s, first by one writer and then by %d", span(r.Duration), r.Devices)
@@ -100,8 +100,8 @@ func (r *run) reportWrites(w *writeCounts, rate float64) {
 	res.figure("writes_failed", "changes failed", float64(failed), fmt.Sprintf("%d of %d", failed, failed+done))
 }
 
-// write changes the note of a device, and reports whether that was acknowledged. The end of ctx does not cancel it:
-// nobody would know whether it counts.
+// write changes a device's note, and reports whether the change was acknowledged. Cancelling ctx does not abort the request,
+// since its outcome would then be unknown.
 func (r *run) write(ctx context.Context, c *caller, id string, w *writeCounts, times *histogram) bool {
 	began := time.Now()
 	change := api.DetailChange{Devices: []string{id}, Details: api.Details{Note: new(fmt.Sprint("changed by `gatemesh bench`: ", began.UnixNano()))}}
@@ -109,7 +109,7 @@ func (r *run) write(ctx context.Context, c *caller, id string, w *writeCounts, t
 	if err != nil {
 		w.failed.Add(1)
 		w.lastFailure.Store(&err)
-		_ = loop.Sleep(ctx, 100*time.Millisecond) // the caller looks at ctx
+		_ = loop.Sleep(ctx, 100*time.Millisecond) // the caller checks ctx
 		return false
 	}
 	times.add(time.Since(began))

@@ -11,23 +11,23 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// During a partition two gateways may give two devices the same address. Every replica then decides alike: the device
-// with the older stamp keeps the address, and the other one shows no address of that family until it gets a new one.
+// During a partition two gateways may assign the same address to two devices. Every replica resolves this the same way: the
+// older stamp keeps the address, and the other device has no address of that family until it is reassigned.
 //
-// The gateway that wrote the losing address assigns the new one as soon as it sees the conflict. If it is gone for
-// good, any other gateway does so, conflictDelay to 2*conflictDelay after it saw the conflict. If two do so at once,
-// the later stamp wins, as in any field. Each picks an address that it sees free, so the conflicts end.
+// The gateway that wrote the losing address reassigns it as soon as it sees the conflict. In case that gateway is gone, any
+// other does so conflictDelay to 2*conflictDelay after seeing the conflict. Of two concurrent reassignments the later stamp
+// wins. Each gateway picks an address that is free in its view, so the process terminates.
 const conflictDelay = 10 * time.Second
 
-// missingAddressDelay is how long a device may lack an address of a family before any gateway assigns one. It is long
-// because the address may still be on its way, and a device must not get two.
+// missingAddressDelay is how long a device may lack an address of a family before any gateway assigns one. It is long because
+// the address may not have been replicated yet, and a device must not get two.
 const missingAddressDelay = 10 * time.Minute
 
-// maxReassigned limits how many devices get a new address in one go because of one conflict.
+// maxReassigned limits how many devices one pass reassigns per conflict.
 const maxReassigned = 1000
 
-// addressConflicts maps index keys (atAddressConflict, atMissingAddress) to the time from which any gateway may
-// resolve them; zero: not looked at yet.
+// addressConflicts maps index keys (atAddressConflict, atMissingAddress) to the time after which any gateway may resolve them.
+// The time is zero for keys not examined yet.
 type addressConflicts map[string]time.Time
 
 func (c addressConflicts) load(txn snapshot) {
@@ -49,7 +49,7 @@ func (c addressConflicts) note(key string, set bool) {
 	}
 }
 
-// wait returns the time until the next one is due, at most an hour.
+// wait returns the time until the next entry is due, at most an hour.
 func (c addressConflicts) wait(now time.Time) time.Duration {
 	wait := time.Hour
 	for _, due := range c {
@@ -107,7 +107,8 @@ func (s *Store) reassign(key string, all bool) error {
 	return nil
 }
 
-// reassignLoser assigns a new address to one device that lost this one, and reports whether there was one.
+// reassignLoser assigns a new address to one device that lost the conflicting address, and reports whether it found such a
+// device.
 func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 	a, ok := netip.AddrFromSlice(conflict)
 	if !ok {
@@ -182,13 +183,13 @@ type AddressClaim struct {
 	Address netip.Addr
 	Device  Key
 	Name    string
-	Keeps   bool      // the oldest, which keeps the address; the others get new ones
+	Keeps   bool      // this is the oldest claim, which wins; the others get new addresses
 	By      GatewayID // gateway that assigned it
 	At      time.Time
 }
 
-// AddressConflicts returns the devices of all addresses that more than one device has. Conflicts are normally
-// resolved within seconds after a partition heals.
+// AddressConflicts returns the claims on all addresses that several devices share. Conflicts are normally resolved within
+// seconds after a partition heals.
 func (s *Store) AddressConflicts() (all []AddressClaim, err error) {
 	err = s.View(func(txn snapshot) error {
 		it := txn.NewIterator(crdt.KeysOnly([]byte{atAddressConflict}))

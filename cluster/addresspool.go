@@ -57,7 +57,7 @@ func Allocate(pool netip.Prefix, key Key, taken func(netip.Addr) bool) (netip.Ad
 	return allocate4(pool, key, nil, taken)
 }
 
-// allocate4 is Allocate without the addresses that rules single out.
+// allocate4 is like Allocate, but skips addresses that rules name specifically.
 func allocate4(pool netip.Prefix, key Key, named *namedPrefixes, taken func(netip.Addr) bool) (netip.Addr, error) {
 	if err := ValidatePool(pool); err != nil {
 		return netip.Addr{}, err
@@ -81,7 +81,8 @@ func address4(pool netip.Prefix, key Key) netip.Addr {
 	return netip.AddrFrom4(b)
 }
 
-// Address6 returns the IPv6 address of a device: the prefix and a hash of the key, but neither of the first two.
+// Address6 returns the IPv6 address of a device: the prefix plus a hash of the key. It is never one of the prefix's first two
+// addresses.
 func Address6(ula netip.Prefix, key Key) netip.Addr {
 	b := ula.Addr().As16()
 	host := hashKey("gatemesh device IPv6 v1", key)[0] & (^uint64(0) >> max(ula.Bits()-64, 0))
@@ -92,14 +93,14 @@ func Address6(ula netip.Prefix, key Key) netip.Addr {
 	return netip.AddrFrom16(b)
 }
 
-// allocate6 returns the first free address from Address6 on, or the zero address. Even in a /64 that may be taken: a
-// device keeps its address when it gets a new key.
+// allocate6 returns the first free address starting at Address6, or the zero address. Collisions occur even in a /64, because a
+// rekeyed device keeps its address.
 func allocate6(prefix netip.Prefix, key Key, named *namedPrefixes, taken func(netip.Addr) bool) netip.Addr {
 	return firstFree(prefix, searchStart(prefix, key, named, Address6), named, 1<<16, taken)
 }
 
-// searchStart returns the address of a key. While rules single that out it hashes the key again, a limited number of times:
-// otherwise all keys within a named prefix would compete for the first address behind it.
+// searchStart returns the address at which allocation for key starts. While a rule names that address specifically, it rehashes
+// the key, up to 256 times. Otherwise all keys that hash into a named prefix would compete for the first address after it.
 func searchStart(prefix netip.Prefix, key Key, named *namedPrefixes, address func(netip.Prefix, Key) netip.Addr) (a netip.Addr) {
 	for range 256 {
 		a = address(prefix, key)
@@ -111,8 +112,8 @@ func searchStart(prefix netip.Prefix, key Key, named *namedPrefixes, address fun
 	return a
 }
 
-// firstFree searches a prefix once, from start on and round its end, and skips the network address. It returns the zero address if
-// none is free, or after limit steps. A prefix that rules single out takes one step.
+// firstFree searches a prefix from start, wrapping around once and skipping the network address. It returns the zero address if
+// none is free within limit steps. Skipping a prefix that a rule names counts as one step.
 func firstFree(prefix netip.Prefix, start netip.Addr, named *namedPrefixes, limit int, taken func(netip.Addr) bool) netip.Addr {
 	a, wrapped := start, false
 	for range limit {

@@ -17,8 +17,8 @@ import (
 // Fields of an admission.
 const (
 	fieldAdmission = "admission"
-	fieldEvicted   = "evicted/" // followed by the node that evicted it, the only one that writes this field
-	fieldRemoved   = "removed/" // likewise
+	fieldEvicted   = "evicted/" // followed by the ID of the evicting gateway, the field's only writer
+	fieldRemoved   = "removed/" // followed by the ID of the removing gateway
 	fieldLeft      = "left"     // set once the gateway has left for good
 )
 
@@ -29,7 +29,7 @@ var _ = declare(kind{
 	fields: []field{
 		{name: fieldAdmission},
 		{name: fieldLeft},
-		{name: fieldEvicted + "*", flags: revokes | crdt.Unbounded}, // full or not, it can be evicted
+		{name: fieldEvicted + "*", flags: revokes | crdt.Unbounded}, // eviction must work even at the size limit
 		{name: "*", flags: revokes},
 	},
 	title: func(id []byte, e *entity) string { a, _ := decodeAdmission(id, e); return a.Name },
@@ -51,7 +51,7 @@ func auditAdmission(rec *AuditRecord, _ []byte, was, is *entity) {
 
 // Admission makes a gateway a member.
 type Admission struct {
-	Key       ed25519.PublicKey // of the gateway, whose node is NodeOf(Key)
+	Key       ed25519.PublicKey // the gateway's key; its ID is NodeOf(Key)
 	Name      string            // at the time of admission; at most 255 bytes
 	Sponsor   GatewayID
 	At        time.Time // to the millisecond
@@ -104,7 +104,7 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 	})
 }
 
-// indexAdmission records when this replica first has the admission of a gateway, and that the admissions have changed.
+// indexAdmission records when this replica first saw an admission, and increments the admissions version.
 func (t *tx) indexAdmission(r ref) error {
 	if t.Before(r).Get(fieldAdmission) == nil && t.Stored(r).Get(fieldAdmission) != nil {
 		t.SetNumber(crdt.KeyAt(atFirstSeen, r.ID()), t.Time>>16)
@@ -121,7 +121,7 @@ func (s *Store) Admitted(n GatewayID) (a Admission, ok bool, err error) {
 	return a, ok, err
 }
 
-// hasEviction reports whether any gateway evicted this one, even if that eviction is ignored.
+// hasEviction reports whether an admission entity holds an eviction, even an ignored one.
 func hasEviction(e *entity) bool {
 	return slices.ContainsFunc(e.Cells, func(c cell) bool { return strings.HasPrefix(c.Field, fieldEvicted) })
 }
@@ -135,8 +135,8 @@ func (s *Store) Departed(n GatewayID) (yes bool, err error) {
 	return yes, err
 }
 
-// Leave ends this gateway's admission for good, so that no member waits for it any more. It returns an error that
-// wraps ErrNotFound if it has none.
+// Leave permanently ends this gateway's membership, so that no member waits for it any more. The error wraps ErrNotFound if the
+// gateway has no admission.
 func (s *Store) Leave(ctx context.Context) error {
 	return s.updateAlways(ctx, func(t *tx) error {
 		e, err := t.Entity(admissionRef(s.node))
@@ -203,8 +203,8 @@ const (
 	statementContext = "gatemesh admission statement v1\x00"
 )
 
-// SignAdmission returns the sponsor's signed statement that it admitted a gateway to a cluster. Members that have not
-// received the admission yet accept the newcomer by it. at is kept to the millisecond.
+// SignAdmission returns the sponsor's signed statement that it admitted a gateway to a cluster. Members that have not received
+// the admission yet accept the statement as proof. at is truncated to milliseconds.
 func SignAdmission(sponsor ed25519.PrivateKey, cluster [16]byte, newcomer ed25519.PublicKey, at time.Time) []byte {
 	b := make([]byte, 0, statementSize)
 	b = append(b, statementVersion)

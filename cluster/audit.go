@@ -44,14 +44,14 @@ func WithActor(ctx context.Context, a Actor) context.Context {
 // ActorOf returns the actor of ctx; the zero value if it has none.
 func ActorOf(ctx context.Context) Actor { return *cmp.Or(actorOf(ctx), &Actor{}) }
 
-// actorOf returns nil if ctx has none.
+// actorOf returns the actor of ctx, or nil.
 func actorOf(ctx context.Context) *Actor {
 	a, _ := ctx.Value(actorKey{}).(*Actor)
 	return a
 }
 
-// AuditRecord describes what one transaction changed in one entity. The records that a gateway writes between two
-// starts form a hash chain; the first one names the last one from before the start.
+// AuditRecord describes what one transaction changed in one entity. The records of one run of a gateway form a hash chain, whose
+// first record links to the last record of the previous run.
 type AuditRecord struct {
 	Origin  GatewayID
 	Run     uint64 // incarnation of the origin
@@ -96,8 +96,8 @@ const (
 	auditIDSize  = len(crdt.ReplicaID{}) + 8
 )
 
-// An entity of kind "audit-cut", whose ID is a replica, says that the records up to its rank were deleted, and holds
-// the hash of the last of them.
+// An entity of kind "audit-cut" marks where a chain was truncated. Its ID is the replica; its rank and value are the seq and
+// hash of the last deleted record.
 const (
 	kindAuditCut = "audit-cut"
 	fieldCut     = "cut"

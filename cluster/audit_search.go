@@ -15,13 +15,13 @@ import (
 
 // AuditQuery selects records. Its zero value selects all.
 type AuditQuery struct {
-	Since, Until time.Time // both count; zero: no limit
-	Security     bool      // only those of the level AuditSecurity
-	Last         int       // only so many of the newest; 0: all
+	Since, Until time.Time // inclusive; zero: no limit
+	Security     bool      // only records of level AuditSecurity
+	Last         int       // only the newest Last records; 0: all
 }
 
-// SearchAudit returns records by time, then origin, run and seq. It leaves out altered ones, which VerifyAudit reports. It
-// passes over all records, because times fall in a chain where a clock was corrected, but it decodes and keeps little more
+// SearchAudit returns the matching records, sorted by time, origin, run and seq. It omits altered records, which VerifyAudit
+// reports. It scans all records, because a clock correction breaks the time order of a chain, but decodes and keeps few more
 // than it returns.
 func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 	trim := func() {
@@ -33,7 +33,7 @@ func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 	}
 	err = s.View(func(txn snapshot) error {
 		prefix := append(crdt.KeyAt(crdt.AtEntity, crdt.KindPrefix(kindAudit)), byte(auditIDSize))
-		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true}) // so that q.Since rises early
+		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true}) // newest first, so that trim raises q.Since early
 		defer it.Close()
 		for it.Seek(slices.Concat(prefix, bytes.Repeat([]byte{0xff}, auditIDSize))); it.Valid(); it.Next() {
 			err := it.Item().Value(func(b []byte) error {
@@ -62,7 +62,7 @@ func compareAuditRecords(a, b AuditRecord) int {
 	return cmp.Or(a.Time.Compare(b.Time), bytes.Compare(a.Origin[:], b.Origin[:]), cmp.Compare(a.Run, b.Run), cmp.Compare(a.Seq, b.Seq))
 }
 
-// appendIfWanted takes the ID and the value of a record's cell.
+// appendIfWanted appends the record with the given ID and cell value to found if it matches q.
 func (q *AuditQuery) appendIfWanted(found []AuditRecord, id, value []byte) []AuditRecord {
 	outside := func(t time.Time) bool { return t.Before(q.Since) || !q.Until.IsZero() && t.After(q.Until) }
 	if t, ok := peekAuditTime(value); ok && outside(t) {
@@ -75,9 +75,9 @@ func (q *AuditQuery) appendIfWanted(found []AuditRecord, id, value []byte) []Aud
 	return append(found, r)
 }
 
-// peekAuditTime returns the time with which a wireAudit begins. It checks no hash.
+// peekAuditTime returns the time of an encoded record without decoding the rest or checking the hash.
 func peekAuditTime(value []byte) (time.Time, bool) {
-	const start = len(AuditRecord{}.Hash) + 1                                // after the head of the map
+	const start = len(AuditRecord{}.Hash) + 1                                // after the CBOR map header
 	ms, ok := bytes.CutPrefix(value[min(start, len(value)):], []byte{1, 27}) // key 1, a number of 8 bytes
 	if !ok || len(ms) < 8 {
 		return time.Time{}, false

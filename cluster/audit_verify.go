@@ -25,9 +25,8 @@ func (f AuditFault) Error() string {
 	return fmt.Sprintf("record %s/%x/%d %s", f.Origin, f.Run, f.Seq, f.Reason)
 }
 
-// AuditRecords yields all records of one committed state, chain by chain, in order. An altered one comes with an
-// AuditFault as its error, and only its Origin, Run and Seq are valid. Any other error ends the sequence. Close waits
-// until the sequence has ended.
+// AuditRecords yields all records of one snapshot, chain by chain, in order. An altered record is yielded with an AuditFault,
+// and only its Origin, Run and Seq are valid. Any other error ends the sequence. Close waits until the sequence has ended.
 func (s *Store) AuditRecords() iter.Seq2[AuditRecord, error] {
 	return func(yield func(AuditRecord, error) bool) {
 		err := s.View(func(txn snapshot) error {
@@ -187,9 +186,9 @@ func (v *verifier) end() []AuditFault {
 // cutsPerWrite limits one transaction of CutAudit.
 const cutsPerWrite = 256
 
-// CutAudit deletes records from the start of each chain and keeps the hash of the last one deleted: records of this
-// gateway from before own, and records of others from before others, in case their gateway is gone. It returns how
-// many.
+// CutAudit deletes old records from the start of each chain, and keeps the hash of the last deleted record. own is the cutoff
+// time for this gateway's records; others is the cutoff for other gateways', which may be gone. It returns the number of deleted
+// records.
 func (s *Store) CutAudit(ctx context.Context, own, others time.Time) (n int, err error) {
 	var old []AuditRecord
 	var kept chain // chain whose remaining records are kept
@@ -250,5 +249,5 @@ func (t *tx) cut(rs []AuditRecord) error {
 	return nil
 }
 
-// errStopped says that the consumer ended a sequence.
+// errStopped means that the consumer stopped an iteration.
 var errStopped = errors.New("stopped by the consumer")

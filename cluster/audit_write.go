@@ -14,8 +14,8 @@ import (
 // metaAudit holds the end of this gateway's chain: replica, seq and hash of the last record.
 var metaAudit = []byte("maudit")
 
-// RecordAudit logs an event that changes nothing here, such as showing a secret. It does nothing if ctx has no actor
-// or the audit log is off.
+// RecordAudit logs an event that does not change the store, such as revealing a secret. It does nothing if ctx has no actor or
+// the audit log is off.
 func (s *Store) RecordAudit(ctx context.Context, action, object string) error {
 	a := actorOf(ctx)
 	if a == nil {

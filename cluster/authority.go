@@ -13,15 +13,15 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// The key of the cluster's certificate authority is stored like the other shared keys, so no gateway gets it before the
-// eviction that has caused it. It is not in the [Keyring]: it is never rotated in steps.
+// authorityKey is the key of the cluster's certificate authority. It is stored as a shared key, so that no gateway receives a
+// new key before the eviction that caused it. It is not in the [Keyring], because it has no staged rotation.
 const authorityKey KeyKind = "authority"
 
 // ErrNotMember is returned for a write that the members would ignore: this gateway is evicted or suspended.
-var ErrNotMember = errors.New("this gateway is no valid member")
+var ErrNotMember = errors.New("this gateway is not a valid member")
 
-// AuthorityKey returns the key of the certificate authority, which no evicted gateway has. If there is none, it makes
-// one; that may fail with ErrReadOnly or ErrNotMember.
+// AuthorityKey returns a key for the certificate authority that no evicted gateway has. If there is none, it generates one,
+// which may fail with ErrReadOnly or ErrNotMember.
 func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		k, _, err = readAuthorityKey(txn, v)
@@ -47,14 +47,14 @@ func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
 		if err := t.addKey(&k); err != nil {
 			return err
 		}
-		k, _, err = readAuthorityKey(t, &v) // as others read it
+		k, _, err = readAuthorityKey(t, &v) // re-read, to return what other callers get
 		return err
 	})
 	return k, err
 }
 
-// readAuthorityKey returns the oldest safe key, or the zero key. So one that is made in a partition does not displace the
-// one that browsers trust. used says that the cluster has ever had one.
+// readAuthorityKey returns the oldest safe key, or the zero key. The oldest wins so that a key generated during a partition does
+// not replace the one that browsers trust. used reports whether the cluster has ever had an authority key.
 func readAuthorityKey(s source, v *evictionEffects) (oldest SharedKey, used bool, err error) {
 	err = crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)
@@ -79,7 +79,7 @@ const maxAdminNames = 32
 
 var hostName = regexp.MustCompile(`^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z]([a-z0-9-]{0,61}[a-z0-9])?$`)
 
-// CertificateName returns a host's name or address as a certificate has it, or false if none can.
+// CertificateName normalizes a host name or address for use in a certificate, and reports whether it is allowed there.
 func CertificateName(host string) (string, bool) {
 	if a, err := netip.ParseAddr(host); err == nil {
 		a = a.Unmap().WithZone("")
@@ -89,14 +89,14 @@ func CertificateName(host string) (string, bool) {
 	return host, len(host) <= 253 && hostName.MatchString(host) && !strings.HasSuffix(host, ".localhost")
 }
 
-// ParseAdminNames reads at most 32 names and addresses, separated by white space or commas. *.ZONE stands for ZONE, which
-// has at least two labels, and all below it.
+// ParseAdminNames parses at most 32 names and addresses, separated by white space or commas. *.ZONE matches ZONE and all its
+// subdomains; ZONE needs at least two labels.
 func ParseAdminNames(s string) (names []string, err error) {
 	for _, f := range splitList(s) {
 		host, zone := strings.CutPrefix(f, "*.")
 		name, ok := CertificateName(host)
 		if !ok || zone && !(hostName.MatchString(name) && strings.Contains(name, ".")) {
-			return nil, fmt.Errorf("%q is no address and no name such as vpn.example.com or *.vpn.example.com", f)
+			return nil, fmt.Errorf("%q is neither an address nor a name such as vpn.example.com or *.vpn.example.com", f)
 		}
 		if zone {
 			name = "*." + name

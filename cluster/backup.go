@@ -24,7 +24,7 @@ import (
 //	         a  the address of a connected device: its key, then ADDRESS:PORT as text
 //	         e  CBOR: counts, SHA-256 of everything before this frame; the last frame
 //
-// It holds nothing that belongs to one disk, such as the identity or device timestamps. It is not encrypted.
+// A backup holds no disk-local data, such as the identity or device timestamps. It is not encrypted.
 const (
 	backupMagic  = "gatemesh backup\n"
 	backupFormat = 2        // 1 was never released
@@ -35,7 +35,7 @@ const (
 	frameAddress = 'a'
 	frameEnd     = 'e'
 
-	maxEndpoints = 1 << 20 // that are read; further ones are skipped
+	maxEndpoints = 1 << 20 // further endpoints are skipped on reading
 )
 
 // Backup describes a backup.
@@ -72,7 +72,7 @@ func (b *Backup) count(cells []crdt.PlacedCell) {
 	}
 }
 
-// addEndpoint takes the body of a frameAddress, and reports whether it is well-formed.
+// addEndpoint adds the endpoint in the body of a frameAddress, and reports whether the body is well-formed.
 func (b *Backup) addEndpoint(body []byte) bool {
 	const size = len(Key{})
 	at, err := netip.ParseAddrPort(string(body[min(size, len(body)):]))
@@ -88,8 +88,8 @@ func (b *Backup) addEndpoint(body []byte) bool {
 	return true
 }
 
-// Backup writes one committed state. b gives all but the counts, which the result has. Changes go on
-// meanwhile, but Close waits. After an error the stream is incomplete, and ReadBackup refuses it.
+// Backup writes one snapshot to w. b supplies the metadata; the result is b with the counts filled in. Writes continue
+// meanwhile, but Close waits. After an error the stream is incomplete, and ReadBackup rejects it.
 func (s *Store) Backup(w io.Writer, b Backup) (Backup, error) {
 	b.Cells, b.Devices = 0, 0
 	bw := &backupWriter{w: w, sum: sha256.New()}
@@ -153,8 +153,8 @@ func (e *BackupError) Error() string {
 	return fmt.Sprintf("backup %s at byte %d", e.Reason, e.Offset)
 }
 
-// ReadBackup checks a backup and passes its parts to part in order, if that is not nil. Only its return tells whether
-// the whole backup is intact. Errors: *BackupError, ErrOldBackup, or what r or part returned. The slice belongs to part.
+// ReadBackup verifies a backup and, unless part is nil, calls it with each part in order; part owns the slice. The backup is
+// known to be intact only when ReadBackup returns nil. Errors: *BackupError, ErrOldBackup, or an error of r or part.
 func ReadBackup(r io.Reader, part func([]byte) error) (Backup, error) {
 	br := &backupReader{r: bufio.NewReaderSize(io.LimitReader(r, maxBackup), 64<<10), sum: sha256.New()}
 	b, err := br.read(part)
@@ -195,7 +195,7 @@ func (r *backupReader) frame() (kind byte, body []byte, err error) {
 	}
 	n := binary.BigEndian.Uint32(head)
 	if n > crdt.MaxPart {
-		return 0, nil, r.fault("has a frame beyond its limit")
+		return 0, nil, r.fault("has an oversized frame")
 	}
 	body, err = r.raw(int(n))
 	return head[4], body, err
@@ -207,7 +207,7 @@ func (r *backupReader) read(part func([]byte) error) (b Backup, err error) {
 		return b, err
 	}
 	if string(magic) != backupMagic {
-		return b, r.fault("has no beginning of a gatemesh backup")
+		return b, r.fault("does not start like a gatemesh backup")
 	}
 	if b, err = r.head(); err != nil {
 		return b, err
@@ -269,20 +269,20 @@ func (r *backupReader) end(body []byte, b Backup, sum []byte) error {
 		return r.fault("has a damaged end")
 	}
 	if string(e.Sum) != string(sum) || e.Cells != b.Cells || e.Devices != b.Devices {
-		return r.fault("was altered: its checksum is another")
+		return r.fault("was altered: its checksum does not match")
 	}
 	if _, err := r.r.ReadByte(); !errors.Is(err, io.EOF) {
 		if err != nil {
 			return err
 		}
-		return r.fault("goes on after its end")
+		return r.fault("has trailing data")
 	}
 	return nil
 }
 
-// Restore merges a backup, which ReadBackup should have checked before. Cells that this store has, or had and
-// replaced, change nothing: newer values stay, and deleted entities stay deleted even if their tombstones are gone.
-// It blocks until Run runs. When ctx ends, it stops between two parts; what was merged by then stays.
+// Restore merges a backup, which the caller should first verify with ReadBackup. Cells that this store already covers change
+// nothing: newer values stay, and deleted entities stay deleted even if their tombstones are purged. Restore blocks until Run is
+// running. If ctx is canceled, it stops between two parts and keeps what was merged.
 func (s *Store) Restore(ctx context.Context, r io.Reader) (Backup, error) {
 	b, err := ReadBackup(r, func(data []byte) error {
 		if ctx.Err() != nil {

@@ -11,23 +11,23 @@ import (
 	"github.com/gaissmai/bart"
 )
 
-// A branch is a device with networks behind it. Prefixes may nest, see Ranges. Equal prefixes are refused when they are
-// written, but a healed partition or an import can leave some. Every replica then decides alike: the pool, the networks behind
-// gateways and the gateways' own addresses go before any branch, and of two branches the older claim wins. The loser keeps
-// its cell, so its network is routed as soon as the obstacle is gone.
+// A branch is a device with networks behind it. Prefixes may nest, see Ranges. Duplicate prefixes are rejected on write, but a
+// healed partition or an import can leave some. Every replica resolves them the same way: the pool, the networks behind gateways
+// and the gateways' own addresses take precedence over branches, and of two branches the older claim wins. The losing claim
+// stays stored, and takes effect once the obstacle is gone.
 
 // Branch is a device that claims networks.
 type Branch struct {
 	Key      Key
 	Name     string
-	Prefixes []netip.Prefix  // those of its claim that are in effect
-	Unusable []*BranchError  // the others
+	Prefixes []netip.Prefix  // claimed prefixes that are in effect
+	Unusable []*BranchError  // claimed prefixes that are not
 	Networks []netip.Prefix  // what is routed to it: Prefixes without the longer prefixes of others
 	Mapped   []BranchNetwork // those of Prefixes that have a LAN
 }
 
-// Reserved returns the unusable prefixes that a branch could have. No shorter prefix except a default route gets their
-// addresses: the rules of that network or branch would then hold for them.
+// Reserved returns the unusable prefixes that are valid in themselves. Their addresses do not fall to a shorter prefix, except a
+// default route; otherwise the rules of that prefix's network or branch would apply to them.
 func (b Branch) Reserved() (all []netip.Prefix) {
 	for _, e := range b.Unusable {
 		if unfitPrefix(e.Network) == "" {
@@ -54,7 +54,7 @@ func (e *BranchError) Refusal() (code, hint string) {
 		"map a free range of the same size to it, as in 10.77.5.0/24=192.168.1.0/24"
 }
 
-// branchClaim is what a device's cells say about its networks. The zero value: it has none.
+// branchClaim is the networks that a device claims. The zero value claims none.
 type branchClaim struct {
 	key      Key
 	name     string
@@ -62,7 +62,7 @@ type branchClaim struct {
 	since    uint64 // hybrid time
 }
 
-// sinceMark and a hybrid time follow the prefixes in fieldNetworks if the claim is older than its cell, as after a new key.
+// sinceMark and a hybrid time follow the prefixes in fieldNetworks if the claim is older than its cell, as after a rekey.
 const sinceMark = " since="
 
 func branchClaimOf(key Key, e *entity) branchClaim {
@@ -76,12 +76,12 @@ func branchClaimOf(key Key, e *entity) branchClaim {
 	return branchClaim{key, string(e.Value(fieldName)), networks[:min(len(networks), MaxNetworks)], cmp.Or(since, c.Stamp.Time)}
 }
 
-// value returns fieldNetworks for a claim that keeps its age.
+// value encodes the claim for fieldNetworks, preserving its age.
 func (c branchClaim) value() []byte {
 	return []byte(joinNetworks(c.networks) + sinceMark + strconv.FormatUint(c.since, 10))
 }
 
-// obstacle is a range that no branch may overlap with a prefix whose length is from minBits to maxBits.
+// obstacle is a range that branch prefixes of length minBits to maxBits must not overlap.
 type obstacle struct {
 	prefix           netip.Prefix
 	minBits, maxBits int
@@ -93,7 +93,7 @@ func (o obstacle) blocks(p netip.Prefix) bool {
 	return o.prefix.Overlaps(p) && o.minBits <= p.Bits() && p.Bits() <= o.maxBits
 }
 
-// obstacleTo returns why no device can have a network; "": one can.
+// obstacleTo returns why no device can claim a network, or "" if it can be claimed.
 func obstacleTo(network netip.Prefix, obstacles []obstacle) string {
 	if reason := unfitPrefix(network); reason != "" {
 		return reason
@@ -131,8 +131,8 @@ func (g Gateway) addresses() []netip.Addr {
 	return all
 }
 
-// gatewayObstacles returns the addresses that would be unreachable for gateways if they led into the tunnel. A branch may
-// surround a network that has such an address.
+// gatewayObstacles returns the gateway addresses, which would be unreachable for gateways if routed into the tunnel. A branch
+// may still enclose a named network that contains such an address.
 func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 	for _, g := range gateways {
 		for _, a := range g.addresses() {
@@ -150,13 +150,13 @@ func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 	return all
 }
 
-// branchTable is the outcome of all claims. It does not change.
+// branchTable is the immutable result of resolving all claims.
 type branchTable struct {
 	all      []Branch // by name, then key
 	byKey    map[Key]Branch
-	holders  bart.Table[Key] // by Networks
-	prefixes []netip.Prefix  // the Prefixes of all, the oldest claim first
-	reserved []netip.Prefix  // the Reserved prefixes of all
+	holders  bart.Table[Key] // maps routed networks to their branch
+	prefixes []netip.Prefix  // Prefixes of all branches, oldest claim first
+	reserved []netip.Prefix  // Reserved prefixes of all branches
 }
 
 // settleBranches decides which networks are routed. It sorts claims.
@@ -187,7 +187,7 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 	return t
 }
 
-// route gives each branch its Networks.
+// route computes the Networks of each branch.
 func (t *branchTable) route(obstacles []obstacle) {
 	var others []netip.Prefix
 	for _, o := range obstacles {
@@ -217,7 +217,7 @@ func (t *branchTable) find(match func(netip.Prefix) bool) (Branch, netip.Prefix,
 	return Branch{}, netip.Prefix{}, false
 }
 
-// ParseBranchSummary reads at most 16 prefixes that a branch could have.
+// ParseBranchSummary parses at most 16 prefixes, each of which must be valid for a branch.
 func ParseBranchSummary(s string) ([]netip.Prefix, error) {
 	all, err := parsePrefixes(s, 16)
 	for _, p := range all {

@@ -12,13 +12,13 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// KindBranch is the Kind of a Ref that tells subscribers that a device's entry in [Store.Branches] has other prefixes or
-// another name. The device's own Ref comes with it, also if the cause lies elsewhere. Nothing is stored under this kind.
+// KindBranch is the Ref.Kind that notifies subscribers of a changed name or prefixes in [Store.Branches]. The device's own Ref
+// is always sent too, even if the device itself did not change. Nothing is stored under this kind.
 const KindBranch = "branch"
 
 var _ = declare(kind{name: KindBranch, Kind: crdt.Kind{IDSize: len(Key{})}, idText: keyID})
 
-// branchIndex is in memory only; loadBranches builds it.
+// branchIndex is the in-memory index of branches, built by loadBranches.
 type branchIndex struct {
 	table   atomic.Pointer[branchTable]
 	writing chan struct{} // capacity 1: held from the check of new networks until they are written
@@ -27,24 +27,24 @@ type branchIndex struct {
 	claims map[Key]branchClaim
 }
 
-// Branches returns all devices that claim networks, disabled ones too, by name. It reads nothing. The slices are shared:
-// read only. See KindBranch for changes.
+// Branches returns all devices that claim networks, including disabled ones, sorted by name. It does no I/O. The slices are
+// shared and must not be modified. See KindBranch for change notifications.
 func (s *Store) Branches() []Branch { return s.branches.table.Load().all }
 
-// BranchPrefixes returns the Prefixes of all branches, the oldest claim first, and their Reserved prefixes at the same moment.
-// The slices are shared: read only.
+// BranchPrefixes returns the Prefixes of all branches, oldest claim first, and the Reserved prefixes of the same state. The
+// slices are shared and must not be modified.
 func (s *Store) BranchPrefixes() (usable, reserved []netip.Prefix) {
 	t := s.branches.table.Load()
 	return t.prefixes, t.reserved
 }
 
-// Branch returns a device's entry in Branches, or the zero value. It reads nothing.
+// Branch returns a device's entry in Branches, or the zero value. It does no I/O.
 func (s *Store) Branch(key Key) Branch { return s.branches.table.Load().byKey[key] }
 
-// BranchAt returns the key of the device behind which an address lies. It is cheap enough for the packet path.
+// BranchAt returns the key of the branch to which an address is routed. It is cheap enough for the packet path.
 func (s *Store) BranchAt(a netip.Addr) (Key, bool) { return s.branches.table.Load().holders.Lookup(a) }
 
-// BranchID is BranchAt for quotas: the key as a string, or "".
+// BranchID is like BranchAt, but returns the key as a string for quotas, or "".
 func (s *Store) BranchID(a netip.Addr) string {
 	if key, ok := s.BranchAt(a); ok {
 		return string(key[:])
@@ -52,7 +52,7 @@ func (s *Store) BranchID(a netip.Addr) string {
 	return ""
 }
 
-// loadBranches settles the claims that loadDevices has noted.
+// loadBranches builds the branch table from the claims that loadDevices recorded.
 func (s *Store) loadBranches() (err error) {
 	s.branches.writing = make(chan struct{}, 1)
 	s.branches.table.Store(&branchTable{})
@@ -76,7 +76,7 @@ func (x *branchIndex) note(key Key, e *entity) bool {
 	return true
 }
 
-// follow notes the claims of a commit, and reports whether branches have to be settled again.
+// follow records the claims changed by a commit, and reports whether the branch table must be rebuilt.
 func (x *branchIndex) follow(changes []crdt.ChangedEntity) (stale bool) {
 	for _, c := range changes {
 		switch r, kind := c.Ref, c.Ref.Kind(); {
@@ -90,7 +90,7 @@ func (x *branchIndex) follow(changes []crdt.ChangedEntity) (stale bool) {
 	return stale
 }
 
-// settleBranches publishes a new table, and returns the devices for which it differs.
+// settleBranches rebuilds and publishes the branch table, and returns the devices whose entries changed.
 func (s *Store) settleBranches() (changed []Key, err error) {
 	obstacles, err := s.branchObstacles(NetworkEdits{})
 	if err != nil {
@@ -108,7 +108,7 @@ func (s *Store) settleBranches() (changed []Key, err error) {
 	return changed, nil
 }
 
-// publishBranches settles the branches after a commit, and returns those that differ.
+// publishBranches rebuilds the branch table after a commit, and returns the refs of the changed branches.
 func (s *Store) publishBranches() (changed []Ref) {
 	keys, err := s.settleBranches()
 	if err != nil && !errors.Is(err, ErrClosed) {
@@ -120,10 +120,10 @@ func (s *Store) publishBranches() (changed []Ref) {
 	return changed
 }
 
-// branchObstacles returns what goes before all branches, as committed and then changed by edits.
+// branchObstacles returns the ranges that take precedence over branches, in the committed state with edits applied.
 func (s *Store) branchObstacles(edits NetworkEdits) ([]obstacle, error) {
 	pool, err1 := s.Pool()
-	if errors.Is(err1, ErrNoPool) { // it has not arrived yet
+	if errors.Is(err1, ErrNoPool) { // the pool has not been replicated yet
 		err1 = nil
 	}
 	gateways, err2 := s.Gateways()

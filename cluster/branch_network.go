@@ -10,7 +10,7 @@ import (
 // BranchNetwork is a network behind a device. Its text is PREFIX, or PREFIX=LAN if it is mapped.
 type BranchNetwork struct {
 	Prefix netip.Prefix // as the cluster sees it
-	LAN    netip.Prefix // the addresses that its hosts have, if gateways map them to Prefix; zero: they have those of Prefix
+	LAN    netip.Prefix // the hosts' real addresses, which gateways map to Prefix; zero if not mapped
 }
 
 func (n BranchNetwork) String() string {
@@ -20,7 +20,7 @@ func (n BranchNetwork) String() string {
 	return n.Prefix.String()
 }
 
-// Local returns the addresses that the hosts have.
+// Local returns the hosts' real addresses.
 func (n BranchNetwork) Local() netip.Prefix { return cmp.Or(n.LAN, n.Prefix) }
 
 // BranchPrefixesOf returns the Prefix of each network.
@@ -31,7 +31,7 @@ func BranchPrefixesOf(networks []BranchNetwork) (all []netip.Prefix) {
 	return all
 }
 
-// Unmapped returns networks whose hosts have the addresses of these prefixes; nil for nil.
+// Unmapped converts prefixes to networks without a mapping. It returns nil for nil.
 func Unmapped(prefixes []netip.Prefix) []BranchNetwork {
 	if prefixes == nil {
 		return nil
@@ -43,10 +43,10 @@ func Unmapped(prefixes []netip.Prefix) []BranchNetwork {
 	return all
 }
 
-// maxMapped is how many networks of one device may be mapped. The engine goes through them for each packet.
+// maxMapped limits the mapped networks of one device. The engine scans them for each packet.
 const maxMapped = 16
 
-// unfitMapping returns why a network cannot be mapped; "": it can, or is not mapped. own is all networks of its device.
+// unfitMapping returns why the network's mapping is invalid, or "" if it is valid or absent. own is all networks of the device.
 func (n BranchNetwork) unfitMapping(own []BranchNetwork, obstacles []obstacle) string {
 	switch {
 	case !n.LAN.IsValid():

@@ -10,12 +10,13 @@ import (
 	"slices"
 )
 
-// claimsNetworks reports whether an edit gives a device networks that have to be checked. An import takes what it finds.
+// claimsNetworks reports whether an edit assigns networks that must be checked. Imported networks are not checked.
 func (e DeviceEdit) claimsNetworks() bool {
 	return e.New != nil && !e.imported && len(e.New.Networks) > 0 && (e.Old == nil || e.New.ChangesNetworks(e.Old))
 }
 
-// claiming calls write unless CheckBranches refuses. Of two requests for one network at this gateway, one is refused.
+// claiming calls write if CheckBranches accepts c. It serializes local claims, so that only one of two requests for a network
+// succeeds.
 func (s *Store) claiming(ctx context.Context, c Change, write func() error) error {
 	if !slices.ContainsFunc(c.Devices, DeviceEdit.claimsNetworks) {
 		return write()
@@ -33,9 +34,9 @@ func (s *Store) claiming(ctx context.Context, c Change, write func() error) erro
 	return write()
 }
 
-// CheckBranches returns why Apply would refuse the networks that edits give to devices, once networks is applied: a
-// *BranchError or a *LimitError. Without networks.Force it returns a *NetworkError if a branch that stays would no longer be
-// routed. It writes nothing.
+// CheckBranches reports whether Apply would reject the networks that edits assign to devices, after networks is applied; the
+// error is a *BranchError or a *LimitError. Unless networks.Force is set, it returns a *NetworkError if a remaining branch would
+// no longer be routed. It writes nothing.
 func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, networks NetworkEdits) error {
 	claiming := filter(edits, DeviceEdit.claimsNetworks)
 	mustStay := len(networks.Put)+len(networks.Remove) > 0 && !networks.Force
@@ -56,7 +57,7 @@ func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, ne
 			return &LimitError{What: fmt.Sprintf("number of networks of device %q", e.New.Name), Got: n, Max: MaxNetworks}
 		}
 		for _, network := range e.New.Networks {
-			if reason := unfitPrefix(network.Prefix); reason != "" { // settling forgives host bits
+			if reason := unfitPrefix(network.Prefix); reason != "" { // settleBranches ignores host bits
 				return &BranchError{e.New.Name, network.Prefix, reason}
 			}
 		}
@@ -81,7 +82,7 @@ func (x *branchIndex) claimsAfter(edits []DeviceEdit) []branchClaim {
 		switch {
 		case e.Old != nil && (e.New == nil || e.New.ChangesNetworks(e.Old)):
 			delete(claims, e.Old.Key)
-		case e.Old == nil && claims[e.New.Key].name == e.New.Name: // a request that is repeated
+		case e.Old == nil && claims[e.New.Key].name == e.New.Name: // a retried request
 			delete(claims, e.New.Key)
 		}
 	}
@@ -92,8 +93,8 @@ func (x *branchIndex) claimsAfter(edits []DeviceEdit) []branchClaim {
 	return all
 }
 
-// ImportedBranches returns what would become of the networks behind the devices of an import, in a cluster that has nothing
-// else. Of two with the same prefix, the store may choose the other one.
+// ImportedBranches returns the branches that the import would create in an empty cluster. If two devices claim the same prefix,
+// the store may pick a different winner.
 func (im *Import) ImportedBranches() []Branch {
 	var claims []branchClaim
 	for _, d := range im.Devices {

@@ -15,13 +15,13 @@ import (
 type Change struct {
 	Networks NetworkEdits
 	Settings map[string][]byte
-	Devices  []DeviceEdit // of PlanDevices
+	Devices  []DeviceEdit // from PlanDevices
 	Rules    RuleChange
 }
 
-// Apply makes a change in one transaction. A change that is too large for one is validated whole and then written in
-// several; only a concurrent write, a failing disk or the end of ctx can stop it halfway. Errors: ErrDevicesChanged,
-// ErrPoolFull, ErrNoPool, *AddressError, and those of ApplyNetworks, SetSettings, CheckBranches and ChangeRules.
+// Apply makes a change in one transaction. A change that is too large is validated as a whole and then written in several; only
+// a concurrent write, a disk failure or cancellation of ctx can stop it halfway. Errors: ErrDevicesChanged, ErrPoolFull,
+// ErrNoPool, *AddressError, and those of ApplyNetworks, SetSettings, CheckBranches and ChangeRules.
 func (s *Store) Apply(ctx context.Context, c Change) error {
 	var steps []step
 	if len(c.Networks.Put)+len(c.Networks.Remove) > 0 {
@@ -38,7 +38,7 @@ func (s *Store) Apply(ctx context.Context, c Change) error {
 // the committer, so it must neither read the committer's state nor have an effect outside the transaction.
 type step func(*tx) error
 
-// stepsPerWrite is the number of steps with which a transaction of a split change is first tried.
+// stepsPerWrite is the initial number of steps per transaction when a change is split.
 const stepsPerWrite = 64
 
 // sequence returns a step that runs steps in order until one fails.

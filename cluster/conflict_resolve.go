@@ -36,12 +36,12 @@ const (
 type Conflict struct {
 	ID     string // 32 hex digits; the same at every gateway
 	Reason Reason
-	Ref    Ref          // of SameName, the ID is the name
+	Ref    Ref          // for SameName, Ref.ID is the name
 	Name   string       // of the device or gateway, "" if it has none
 	Field  string       // "name", "psk", "enabled", "value", "address", "public", "capacity"; "" for a whole entity
-	Stands ConflictSide // what is shown
-	Other  ConflictSide // what is not
-	IDs    []string     // of SameName: the device keys
+	Stands ConflictSide // the write in effect
+	Other  ConflictSide // the lost or held write
+	IDs    []string     // for SameName, the device keys
 	order  crdt.Stamp
 }
 
@@ -57,13 +57,13 @@ type ConflictSide struct {
 // Conflicts returns all conflicts, the oldest first.
 func (s *Store) Conflicts() ([]Conflict, error) { return s.sortedConflicts("") }
 
-// ConflictsAbout returns the conflicts of one device, the oldest first. It does not pass over all names, as Conflicts does.
+// ConflictsAbout returns the conflicts of one device, oldest first. Unlike Conflicts, it does not scan all names.
 func (s *Store) ConflictsAbout(d Device) ([]Conflict, error) {
 	all, err := s.sortedConflicts(d.Name)
 	return slices.DeleteFunc(all, func(c Conflict) bool { return !slices.Contains(c.Devices(), KeyString(d.Key)) }), err
 }
 
-// Devices returns the keys of the devices that it is about, in base64.
+// Devices returns the base64 keys of the devices involved in the conflict.
 func (c Conflict) Devices() []string {
 	if c.Ref.Kind == kindDevice && c.Reason != SameName {
 		return []string{c.Ref.ID}
@@ -80,7 +80,7 @@ func (s *Store) sortedConflicts(prefix string) (all []Conflict, err error) {
 	return all, err
 }
 
-// readConflicts looks for SameName only among the names that begin with prefix.
+// readConflicts returns the conflicts, unsorted. It checks only names that begin with prefix for SameName.
 func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 	r := txn
 	err = crdt.EachOf(txn, crdt.KindConflict, func(id []byte, e *entity) error {
@@ -231,9 +231,8 @@ type ChoiceError struct {
 
 func (e *ChoiceError) Error() string { return e.Reason }
 
-// ResolveConflict ends a conflict by writing the current value again, or with other the lost one, so that both writes
-// count as seen. Errors: ErrNotFound (wrapped), *AmbiguousError, *ChoiceError, or those of the write, such as
-// *ExistsError.
+// ResolveConflict resolves a conflict by rewriting the current value, or the lost value if other is set, so that both writes are
+// superseded. Errors: ErrNotFound (wrapped), *AmbiguousError, *ChoiceError, or those of the write, such as *ExistsError.
 func (s *Store) ResolveConflict(ctx context.Context, id string, other bool) (Conflict, error) {
 	c, err := s.FindConflict(id)
 	if err != nil {
@@ -310,7 +309,7 @@ func (t *tx) rewriteLost(l *crdt.LostWrite) error {
 	return t.Write(l.Ref, cell{Field: l.Cell.Field, Value: l.Cell.Value, Supersedes: l.Cell.History()})
 }
 
-// resolveFuture writes the shown or, with other, the held values again, stamped now.
+// resolveFuture rewrites the shown values, or the held values if other is set, with a current stamp.
 func (t *tx) resolveFuture(c Conflict, other bool) error {
 	r := settingRef(c.Ref.ID)
 	if c.Ref.Kind == kindDevice {

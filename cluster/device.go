@@ -18,11 +18,11 @@ const (
 	fieldName    = "name"
 	fieldCreated = "created" // Unix milliseconds, decimal
 	fieldPSK     = "psk"     // 32 bytes or none
-	// fieldClockReset is the time of the last DeviceChange.ResetClock, like fieldCreated. The cell's rank names the reset.
+	// fieldClockReset is the time of the last DeviceChange.ResetClock, encoded like fieldCreated. The cell's rank identifies the
+	// reset.
 	fieldClockReset = "clock-reset"
-	// fieldOff is followed by the node that disabled the device. The cell's rank is a causal length: odd means
-	// disabled, even enabled again. The device is enabled if no rank is odd, so enabling it does not undo a disable
-	// that was made elsewhere at the same time.
+	// fieldOff is followed by the ID of the gateway that disabled the device. An odd rank means disabled, an even rank enabled
+	// again. The device is enabled if no rank is odd, so enabling does not undo a concurrent disable at another gateway.
 	fieldOff = "off/"
 )
 
@@ -36,13 +36,13 @@ const minPrefix = 6
 type Device struct {
 	Key          Key
 	Name         string
-	Addresses    []netip.Addr    // IPv4 first; without one that an older device keeps, see AddressConflicts
-	Exact        bool            // it is meant to have other than one address of each family
-	Networks     []BranchNetwork // behind it, as claimed; see Store.Branch for those that are routed
+	Addresses    []netip.Addr    // IPv4 first; omits addresses lost to an older device, see AddressConflicts
+	Exact        bool            // it deliberately does not have exactly one address per family
+	Networks     []BranchNetwork // claimed networks behind it; see Store.Branch for those that are routed
 	PresharedKey Key             // zero: none
 	Enabled      bool
 	Created      time.Time // to the millisecond
-	RuleID       string    // by which rules name it; "": none ever has
+	RuleID       string    // identifies it in rules; "" if no rule has ever named it
 	Enrolment    Enrolment
 	Details
 }
@@ -72,7 +72,7 @@ var _ = declare(kind{
 	}...),
 })
 
-// offFlags are those of the fields that disable a device. auditDevice logs their combined effect.
+// offFlags are the flags of the fields that disable a device. auditDevice logs the combined effect of these fields.
 const offFlags = public | revokes | unaudited | crdt.Toggle
 
 // detailFields declares a field for each of the details.
@@ -122,7 +122,7 @@ func claimedDevice(key Key, e *entity) Device {
 	return d
 }
 
-// deviceOf is claimedDevice without the addresses that older devices keep.
+// deviceOf is like claimedDevice, but omits addresses lost to older devices.
 func deviceOf(r reader, key Key, e *entity) (Device, error) {
 	d := claimedDevice(key, e)
 	claimed := d.Addresses
@@ -139,7 +139,7 @@ func deviceOf(r reader, key Key, e *entity) (Device, error) {
 	return d, nil
 }
 
-// isOff reports whether a field is one by which an administrator disables a device.
+// isOff reports whether a field is one that disables a device.
 func isOff(field string) bool { return strings.HasPrefix(field, fieldOff) }
 
 func enabled(e *entity) bool {

@@ -6,22 +6,22 @@ import (
 	"time"
 )
 
-// Access is what a handshake needs to know of a device.
+// Access holds the device data that a handshake needs.
 type Access struct {
 	PresharedKey Key            // zero: none
 	Addresses    []netip.Prefix // Device.Addresses, each as a prefix of full length
-	Backups      []GatewayID    // the backup gateways of its client, or else of its last file
-	Endpoint     netip.Addr     // of its last file; invalid: a host name, or not known
+	Backups      []GatewayID    // backup gateways of its client, or else of its last configuration file
+	Endpoint     netip.Addr     // from its last configuration file; invalid if a host name or unknown
 	Received     Received       // see SaveTimestamps; without a timestamp if there is none since the last reset
 	Expires      time.Time      // zero: never
 	Keepalive    uint16         // in seconds; 0: never
-	MTU          uint16         // that its file names, or else SettingDeviceMTU; 0: neither does
+	MTU          uint16         // from its configuration file, or else SettingDeviceMTU; 0 if neither is set
 	Enabled      bool
 	HasClient    bool // see DeviceFile.Client
 }
 
-// Access returns what a handshake needs to know of a device, or an error that wraps ErrNotFound. It does not read the
-// database. A change shows here before subscribers or its writer learn of it.
+// Access returns the device data that a handshake needs, or an error that wraps ErrNotFound. It does not read the database. A
+// change is visible here before subscribers or the writer are notified.
 func (s *Store) Access(key Key) (Access, error) {
 	x := &s.devices
 	x.mu.RLock()

@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// Each address of a device is a field: fieldIPv4 and fieldIPv6 for the first of a family, "ip4/2" and so on for further
-// ones. A field without a cell has not arrived yet; an empty one says that the device has no such address.
+// Each address of a device is a field: fieldIPv4 and fieldIPv6 for the first of a family, "ip4/2" and so on for more. A missing
+// cell has not been replicated yet; an empty cell means that the device has no such address.
 const (
 	fieldIPv4     = "ip4"      // 4 bytes
 	fieldIPv6     = "ip6"      // 16 bytes
@@ -22,7 +22,7 @@ var families = [...]string{fieldIPv4, fieldIPv6}
 // MaxNetworks is the maximum number of networks behind one device.
 const MaxNetworks = 1024
 
-const maxAddresses = 16 // of one device, and of the gateways
+const maxAddresses = 16 // per device; also limits the gateways' own addresses
 
 var tooManyAddresses = fmt.Sprintf("is beyond the %d that a device can have", maxAddresses)
 
@@ -39,7 +39,7 @@ func isAddressField(field string) bool {
 	return family == fieldIPv4 || family == fieldIPv6
 }
 
-// addressFields returns those that a device has cells for, IPv4 first. e may be nil.
+// addressFields returns the address fields for which a device has cells, IPv4 first. e may be nil.
 func addressFields(e *entity) (fields []string) {
 	if e == nil {
 		return nil
@@ -52,7 +52,7 @@ func addressFields(e *entity) (fields []string) {
 	return fields
 }
 
-// addressOf returns the address field of a device, invalid if it is deleted or has none.
+// addressOf returns the address in a field of a device. It is invalid if the device is deleted or the field holds no address.
 func addressOf(e *entity, field string) netip.Addr {
 	a, ok := netip.AddrFromSlice(e.Value(field))
 	if !ok || !e.Alive() || !strings.HasPrefix(field, familyOf(a)) {
@@ -83,23 +83,23 @@ func claimOf(e *entity, a netip.Addr) *cell {
 	return nil
 }
 
-// goesWithout reports whether a device is meant to have no address in a field.
-func goesWithout(e *entity, field string) bool {
+// omitsAddress reports whether an address field is deliberately empty.
+func omitsAddress(e *entity, field string) bool {
 	c := e.Get(field)
 	return c != nil && len(c.Value) == 0
 }
 
 // misses reports whether a device lacks an address that it should have.
 func misses(e *entity, family string) bool {
-	return !addressOf(e, family).IsValid() && !goesWithout(e, family)
+	return !addressOf(e, family).IsValid() && !omitsAddress(e, family)
 }
 
-// isExact reports whether a device is meant to have other than one address of each family.
+// isExact computes Device.Exact.
 func isExact(e *entity) bool {
-	return slices.ContainsFunc(families[:], func(f string) bool { return goesWithout(e, f) || len(e.Value(f+"/2")) > 0 })
+	return slices.ContainsFunc(families[:], func(f string) bool { return omitsAddress(e, f) || len(e.Value(f+"/2")) > 0 })
 }
 
-// addressCells returns the fields that give a device the wanted addresses and networks. e is the device; nil: a new one.
+// addressCells returns the fields that give a device the desired addresses and networks. e is the device, or nil for a new one.
 func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 	fields, count := map[string][]byte{}, map[string]int{}
 	if w.Exact {
@@ -135,7 +135,7 @@ func (w *DesiredDevice) ChangesAddresses(d *Device) bool {
 		slices.ContainsFunc(w.Addresses, func(a netip.Addr) bool { return !slices.Contains(d.Addresses, a) })
 }
 
-// ChangesNetworks reports whether d would get other networks.
+// ChangesNetworks reports whether applying w would change the networks of d.
 func (w *DesiredDevice) ChangesNetworks(d *Device) bool {
 	return w.Networks != nil && !slices.Equal(w.Networks, d.Networks)
 }

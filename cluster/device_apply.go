@@ -29,18 +29,18 @@ func (e *AddressError) Refusal() (code, hint string) {
 	return "invalid", "leave its addresses out to have one allocated"
 }
 
-// DesiredDevice is a device as an administrator wants it.
+// DesiredDevice is the desired state of a device.
 type DesiredDevice struct {
 	Name         string
 	Key          Key
 	Addresses    []netip.Addr    // at most one of each family; a missing one is kept or allocated
-	Exact        bool            // it has Addresses and no others, however many of a family they are
+	Exact        bool            // the device gets exactly Addresses, in any number per family
 	Networks     []BranchNetwork // behind it, at most MaxNetworks; nil: unchanged
 	Enabled      bool
 	PresharedKey *Key              // nil: unchanged; zero: none
-	Details      map[string]string // as of Details.Texts or NormalDetails; missing: unchanged; "": none
+	Details      map[string]string // as from Details.Texts or NormalDetails; missing: unchanged; "": none
 	File         DeviceFile        // recorded when the device is added; zero: none
-	Created      time.Time         // likewise; zero: now
+	Created      time.Time         // recorded when the device is added; zero: now
 }
 
 // DeviceEdit is one change of a device.
@@ -98,7 +98,7 @@ func PlanDevices(have []Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, 
 	return append(removals, edits...), nil
 }
 
-// keeps returns the addresses that a device keeps because no others are wanted.
+// keeps returns the addresses that old keeps because w names none of their family.
 func (w *DesiredDevice) keeps(old *Device) []netip.Addr {
 	if old == nil || w.Exact {
 		return nil
@@ -161,7 +161,7 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 	return nil
 }
 
-// editSteps returns a step for each edit of a plan. No step allocates an address that the plan names.
+// editSteps returns a step for each edit of a plan. Addresses that the plan assigns explicitly are never allocated.
 func (s *Store) editSteps(edits []DeviceEdit) []step {
 	devices, addresses, created := map[Key]bool{}, map[netip.Addr]struct{}{}, s.now()
 	for _, e := range edits {

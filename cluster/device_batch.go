@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// BatchError says which of several new devices is refused.
+// BatchError identifies the rejected device in a batch of new devices.
 type BatchError struct {
 	Index int // from 0
 	Err   error
@@ -19,8 +19,8 @@ type BatchError struct {
 func (e *BatchError) Error() string { return fmt.Sprintf("device %d: %v", e.Index+1, e.Err) }
 func (e *BatchError) Unwrap() error { return e.Err }
 
-// ChooseAddresses sets the Addresses that new devices would get now. It writes and reserves nothing. Errors:
-// a *BatchError around an error of AddDevice.
+// ChooseAddresses fills in the Addresses that the new devices would get now. It writes and reserves nothing. It returns a
+// *BatchError that wraps an error of AddDevice.
 func (s *Store) ChooseAddresses(want []DesiredDevice) error {
 	return s.View(func(txn snapshot) error {
 		t := s.newTx(s.NewTx(txn))
@@ -56,8 +56,8 @@ func (t *tx) chooseAddresses(w *DesiredDevice) error {
 	return nil
 }
 
-// AddDevices adds those devices whose keys are not there yet, so it can be repeated after a failure. Errors: those of
-// PlanDevices and Apply.
+// AddDevices adds the devices whose keys do not exist yet, so it can be retried after a failure. Errors: those of PlanDevices
+// and Apply.
 func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 	pool, err := s.Pool()
 	if err != nil {
@@ -77,7 +77,7 @@ func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 	return s.Apply(ctx, Change{Devices: edits})
 }
 
-// DeviceChange changes the fields of a device that are not nil.
+// DeviceChange is a partial update of a device. Nil fields are left unchanged.
 type DeviceChange struct {
 	Name *string
 	// Enabled enables or disables the device. Enabling does not undo a concurrent disable on another gateway.
@@ -85,7 +85,7 @@ type DeviceChange struct {
 	Networks   []BranchNetwork   // replace those behind the device; an empty list clears them
 	Details    map[string]string // as in a DesiredDevice
 	Tag, Untag []string          // added and removed after Details are set
-	ResetClock bool              // voids the timestamps that any gateway has received from the device
+	ResetClock bool              // invalidates the handshake timestamps received from the device at all gateways
 }
 
 // TagsOf returns the tags that a device has after the change, or a *DetailError.
@@ -98,8 +98,8 @@ func (c DeviceChange) TagsOf(d Details) (Tags, error) {
 	return d.Tags.With(c.Tag, c.Untag)
 }
 
-// ChangeDevices makes the same change to each device, all or nothing as Apply does. A name or networks are for one device
-// only. Errors: ErrNotFound (wrapped), *NameError, *ExistsError, *DetailError, *BranchError, *LimitError, *OwnerDisabledError.
+// ChangeDevices applies the same change to each device, atomically like Apply. Name and Networks require a single device.
+// Errors: ErrNotFound (wrapped), *NameError, *ExistsError, *DetailError, *BranchError, *LimitError, *OwnerDisabledError.
 func (s *Store) ChangeDevices(ctx context.Context, keys []Key, c DeviceChange) error {
 	var claims Change
 	if c.Networks != nil || c.Name != nil {
@@ -151,7 +151,7 @@ func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {
 	return t.disable(key, e)
 }
 
-// updateEach runs a change for each device, all or nothing as Apply does.
+// updateEach runs a change for each device, atomically like Apply.
 func (s *Store) updateEach(ctx context.Context, keys []Key, change func(*tx, Key) error) error {
 	return s.updateAll(ctx, stepsFor(keys, change))
 }

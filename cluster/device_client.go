@@ -10,10 +10,11 @@ import (
 	"strings"
 )
 
-// fieldClient is a Client in CBOR. It is no change of an administrator, so neither conflicts nor the audit log list it.
+// fieldClient is a Client in CBOR. Administrators do not write it, so it appears neither in conflicts nor in the audit log.
 const fieldClient = "client"
 
-// Client is what is known of a program that follows the cluster on a device. Its texts are printable lines.
+// Client describes the client program on a device, which tracks the cluster's configuration. Its strings are single printable
+// lines.
 type Client struct {
 	Version  string          `cbor:"1,keyasint,omitempty"`
 	OS       string          `cbor:"2,keyasint,omitempty"`
@@ -21,13 +22,13 @@ type Client struct {
 	Backups  []BackupGateway `cbor:"4,keyasint,omitempty"` // in the last configuration that it has acknowledged
 }
 
-// Equal reports whether c says the same as other, which may be nil.
+// Equal reports whether c equals other, which may be nil.
 func (c Client) Equal(other *Client) bool {
 	return other != nil && c.Version == other.Version && c.OS == other.OS && c.Hostname == other.Hostname &&
 		slices.Equal(c.Backups, other.Backups)
 }
 
-// decodeClient returns nil for a missing or malformed one.
+// decodeClient decodes fieldClient. It returns nil if b is empty or malformed.
 func decodeClient(b []byte) *Client {
 	if len(b) == 0 {
 		return nil
@@ -59,7 +60,7 @@ func (s *Store) SetClients(ctx context.Context, byDevice map[Key]*Client) error 
 	})
 }
 
-// SettingClientBalancers is for ParseBalancers.
+// SettingClientBalancers assigns load balancers to tags; see ParseBalancers.
 const SettingClientBalancers = "client-balancers"
 
 const maxBalancers = 256
@@ -67,7 +68,7 @@ const maxBalancers = 256
 // Balancer is the endpoint that the clients of devices with a tag try first.
 type Balancer struct{ Tag, Endpoint string }
 
-// Balancers are in the order of their precedence, with one for a tag at most.
+// Balancers is ordered by precedence, and has at most one entry per tag.
 type Balancers []Balancer
 
 // ParseBalancers reads a list such as "kiosk=lb.example.org:51820, sales=192.0.2.1:51820".
@@ -93,7 +94,7 @@ func ParseBalancers(s string) (all Balancers, err error) {
 	return all, nil
 }
 
-// For returns the endpoint of the first balancer for any of the tags of a device; "": there is none.
+// For returns the endpoint of the first balancer that matches one of tags, or "".
 func (all Balancers) For(tags Tags) string {
 	if i := slices.IndexFunc(all, func(b Balancer) bool { return tags.Has(b.Tag) }); i >= 0 {
 		return all[i].Endpoint

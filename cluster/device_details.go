@@ -16,7 +16,7 @@ import (
 const (
 	DetailNote      = "note"
 	DetailExpires   = "expires" // RFC 3339
-	DetailEndpoint  = "call-at" // for people, "endpoint" is the line in the device's file
+	DetailEndpoint  = "call-at" // to users, "endpoint" means the line in the configuration file
 	DetailKeepalive = "keepalive"
 	DetailOwner     = "owner" // Details.OwnerID, a space, and Details.Owner
 	DetailTags      = "tags"
@@ -25,27 +25,27 @@ const (
 // MaxNote is the maximum length of a note in bytes.
 const MaxNote = 1024
 
-// Details are the fields that a device may lack. Each is one cell, whose text people can read.
+// Details are the optional fields of a device. Each is one cell with human-readable text.
 type Details struct {
 	Note           string    // one printable line
 	Expires        time.Time // from then on the device is refused; to the second; zero: never
-	Endpoint       string    // host:port at which it is called while nobody serves it
-	Keepalive      uint16    // seconds of silence after which its owner sends it a keepalive; 0: never
+	Endpoint       string    // host:port to which gateways initiate handshakes while it has no session
+	Keepalive      uint16    // idle seconds after which its gateway sends it a keepalive; 0: never
 	Owner, OwnerID string    // name and ID, 32 hex digits, of the person who may remove it
-	Tags           Tags      // by which rules and policies select it
+	Tags           Tags      // used by rules and policies to select it
 }
 
-// ExpiredAt reports whether the device has an expiry, and that is not after now.
+// ExpiredAt reports whether the device has expired at now.
 func (d Details) ExpiredAt(now time.Time) bool { return !d.Expires.IsZero() && !now.Before(d.Expires) }
 
-// detail converts one of the Details. The empty text stands for the zero value, and parse never gets it.
+// detail converts one field of Details to and from text. The empty text means the zero value, and is never passed to parse.
 type detail struct {
 	text  func(Details) string
 	parse func(*Details, string) error
 }
 
-// details has all of them. One that is added here is read with the device, is written by Apply, survives a new
-// key, and appears in the audit log and in conflicts.
+// details lists all fields of Details. An entry added here is read with the device, is written by Apply, survives a rekey, and
+// appears in the audit log and in conflicts.
 var details = map[string]detail{
 	DetailNote:      {func(d Details) string { return d.Note }, (*Details).parseNote},
 	DetailExpires:   {Details.expiresText, (*Details).parseExpires},
@@ -142,7 +142,7 @@ func (d Details) Texts() map[string]string {
 // detailsOf returns the details of a device. Cells are replicated unchecked, so it skips invalid ones.
 func detailsOf(e *entity) Details {
 	if !slices.ContainsFunc(e.Cells, func(c cell) bool { return isDetail(c.Field) }) {
-		return Details{} // without the allocation of d
+		return Details{} // avoids allocating d
 	}
 	var d Details
 	for _, name := range detailNames {
@@ -172,7 +172,7 @@ func (e *DetailError) Error() string { return fmt.Sprintf("invalid %q: %v", e.De
 // Refusal implements [Refusal].
 func (e *DetailError) Refusal() (code, hint string) { return "invalid", "" }
 
-// NormalDetails returns texts of details as [Details.Texts] writes them, or a *DetailError. Empty ones stay.
+// NormalDetails normalizes detail texts to the form of [Details.Texts], or returns a *DetailError. Empty texts are kept.
 func NormalDetails(texts map[string]string) (map[string]string, error) {
 	normal := maps.Clone(texts)
 	for name, text := range texts {
@@ -192,7 +192,7 @@ func NormalDetails(texts map[string]string) (map[string]string, error) {
 	return normal, nil
 }
 
-// putDetails writes those texts that differ. The transaction must have read the device.
+// putDetails writes the details that have changed. The transaction must have read the device.
 func (t *tx) putDetails(key Key, texts map[string]string) error {
 	texts, err := NormalDetails(texts)
 	if err != nil {

@@ -9,21 +9,21 @@ import (
 	"strings"
 )
 
-// fieldFile is a DeviceFile in CBOR. It is one cell, so that two files written at once are not mixed.
+// fieldFile is a DeviceFile in CBOR. It is one cell, so that concurrent writes are not mixed.
 const fieldFile = "file"
 
-// MaxBackups is how many backup gateways a device's file names at most.
+// MaxBackups is the maximum number of backup gateways in a configuration file.
 const MaxBackups = 3
 
-// DeviceFile is what the last WireGuard configuration written for a device says, without secrets. Whether the device
-// uses that file is not known. The zero value means that none was recorded.
+// DeviceFile describes the last WireGuard configuration file generated for a device, without secrets. The device does not
+// necessarily use that file. The zero value means that none was recorded.
 type DeviceFile struct {
 	ClusterKey Key             `cbor:"1,keyasint"`           // public half of the cluster's WireGuard key
 	Endpoint   string          `cbor:"2,keyasint"`           // host:port of the cluster's peer; "": unknown, as after an import
-	Gateway    GatewayID       `cbor:"3,keyasint"`           // whose address Endpoint was; zero: nobody's, such as a virtual one
+	Gateway    GatewayID       `cbor:"3,keyasint"`           // gateway at Endpoint; zero if none, as for a virtual address
 	Backups    []BackupGateway `cbor:"4,keyasint,omitempty"` // at most MaxBackups
 
-	// What the administrator chose.
+	// Options chosen by the administrator.
 	AllowedIPs []netip.Prefix `cbor:"5,keyasint,omitempty"` // none: the setting device-allowed-ips
 	MTU        int            `cbor:"6,keyasint,omitempty"` // in bytes; 0: the setting device-mtu
 	IPv4Only   bool           `cbor:"7,keyasint,omitempty"`
@@ -38,7 +38,7 @@ type DeviceFile struct {
 	// Imported says that another program wrote the file, so it may have options that are not recorded here.
 	Imported bool `cbor:"12,keyasint,omitempty"`
 
-	// Settings is a hash of the cluster's settings that the file's DNS and MTU lines come from; 0: they come from none.
+	// Settings is a hash of the cluster settings from which the DNS and MTU lines were derived, or 0 if none were used.
 	Settings uint64 `cbor:"13,keyasint,omitempty"`
 
 	// Renewed says that an earlier file for the same key names other backup gateways. The device may still use that file.
@@ -53,7 +53,7 @@ type DeviceFile struct {
 	Client *Client `cbor:"-"`
 }
 
-// BackupGateway is a gateway that a device's file names as a spare peer.
+// BackupGateway is a gateway that a configuration file lists as a backup peer.
 type BackupGateway struct {
 	Node     GatewayID `cbor:"1,keyasint"`
 	Endpoint string    `cbor:"2,keyasint"` // host:port
@@ -64,7 +64,7 @@ func (f DeviceFile) Names(n GatewayID) bool {
 	return slices.ContainsFunc(f.Backups, func(b BackupGateway) bool { return b.Node == n })
 }
 
-// endpoints lists where the file leads, for the audit log.
+// endpoints lists the file's endpoints, for the audit log.
 func (f DeviceFile) endpoints() string {
 	all := []string{f.Endpoint}
 	for _, b := range f.Backups {
@@ -73,7 +73,7 @@ func (f DeviceFile) endpoints() string {
 	return strings.Join(all, ", ")
 }
 
-// decodeDeviceFile returns the zero value for a missing or malformed one.
+// decodeDeviceFile decodes fieldFile. It returns the zero value if b is empty or malformed.
 func decodeDeviceFile(b []byte) (f DeviceFile) {
 	invalid := func(p netip.Prefix) bool { return !p.IsValid() }
 	if decoder.Unmarshal(b, &f) != nil || len(f.Backups) > MaxBackups || slices.ContainsFunc(f.AllowedIPs, invalid) {
@@ -82,8 +82,8 @@ func decodeDeviceFile(b []byte) (f DeviceFile) {
 	return f
 }
 
-// DeviceFile returns what a device's last file says; the zero value also if there is no such device. Its slices and its
-// Client are shared: read only.
+// DeviceFile returns the record of a device's last configuration file, or the zero value if there is no such file or device. Its
+// slices and Client are shared and must not be modified.
 func (s *Store) DeviceFile(key Key) DeviceFile {
 	if d, err := s.DeviceRecord(key); err == nil {
 		return *d.File
@@ -107,8 +107,8 @@ func (s *Store) SetDeviceFile(ctx context.Context, key Key, f DeviceFile) error 
 	})
 }
 
-// putDeviceFile writes nothing for the zero value, and never replaces a file by one without an endpoint. The
-// transaction must have read the device.
+// putDeviceFile records a device's configuration file. It ignores the zero value, and never replaces a file by one without an
+// endpoint. The transaction must have read the device.
 func (t *tx) putDeviceFile(key Key, f DeviceFile) error {
 	if f.Endpoint == "" && (f.ClusterKey == Key{} || t.Stored(deviceRef(key)).Get(fieldFile) != nil) {
 		return nil
@@ -126,7 +126,7 @@ func (t *tx) putDeviceFile(key Key, f DeviceFile) error {
 // maxDNS limits the entries of a file's DNS line.
 const maxDNS = 16
 
-// searchDomain ends in a label that begins with a letter, so that a mistyped address is none.
+// searchDomain matches a search domain. The last label must begin with a letter, so that a mistyped address does not match.
 var searchDomain = regexp.MustCompile(`^~?(\w[\w-]*\.)*[a-zA-Z][\w-]*\.?$`)
 
 // ParseDNS reads at most 16 addresses of resolvers and search domains, separated by commas or spaces. "none" is the
@@ -147,7 +147,7 @@ func ParseDNS(s string) ([]string, error) {
 	return all, nil
 }
 
-// allowCluster is the word among allowed IPs that stands for the pool and the networks behind gateways and devices.
+// allowCluster is the keyword in allowed IPs for the pool and all networks behind gateways and devices.
 const allowCluster = "cluster"
 
 // ParseAllowedIPs reads the setting device-allowed-ips: at most 1024 prefixes, written as for ParseHosts, and perhaps the

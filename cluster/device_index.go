@@ -113,7 +113,7 @@ func (t *tx) reindexAddresses(key Key, was, is []netip.Addr) error {
 		}
 		if len(claims) > 1 {
 			t.SetKey(addressConflictKey(a), []byte{})
-		} else if released { // only that can end a conflict
+		} else if released { // only a release can end a conflict
 			t.DeleteKey(addressConflictKey(a))
 		}
 		for _, k := range claims {

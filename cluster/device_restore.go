@@ -8,13 +8,13 @@ import (
 	"strings"
 )
 
-// RemovedDevice is all that a device was when it was removed. A tombstone keeps nothing of that.
+// RemovedDevice is the full state of a device at its removal, which a tombstone does not keep.
 type RemovedDevice struct {
 	Device
 	fields map[string][]byte
 }
 
-// TakeDevice is RemoveDevice that returns what RestoreDevice needs.
+// TakeDevice is like RemoveDevice, but returns the state that RestoreDevice needs.
 func (s *Store) TakeDevice(ctx context.Context, key Key) (RemovedDevice, error) {
 	var r RemovedDevice
 	err := s.update(ctx, func(t *tx) (err error) {
@@ -33,7 +33,7 @@ func (s *Store) TakeDevice(ctx context.Context, key Key) (RemovedDevice, error) 
 				r.fields[c.Field] = slices.Clone(c.Value)
 			}
 		}
-		if len(r.Networks) > 0 { // without sinceMark: who has taken them meanwhile keeps them
+		if len(r.Networks) > 0 { // drop sinceMark, so that a claim made in the meantime wins
 			r.fields[fieldNetworks] = []byte(joinNetworks(r.Networks))
 		}
 		return t.removeDevice(key)
@@ -44,8 +44,8 @@ func (s *Store) TakeDevice(ctx context.Context, key Key) (RemovedDevice, error) 
 	return r, nil
 }
 
-// RestoreDevice adds a removed device again, as it was, in one transaction. It returns an *ExistsError (name or key) or
-// an *AddressError if something of it has been taken meanwhile.
+// RestoreDevice re-adds a removed device in one transaction. It returns an *ExistsError if the name or key has been taken
+// meanwhile, or an *AddressError if an address has.
 func (s *Store) RestoreDevice(ctx context.Context, r RemovedDevice) error {
 	return s.update(ctx, func(t *tx) error {
 		if err := cmp.Or(t.checkKeyFree(r.Key), t.checkNameFree(r.Name, r.Key), t.checkAddressesFree(r.Device)); err != nil {
@@ -58,7 +58,7 @@ func (s *Store) RestoreDevice(ctx context.Context, r RemovedDevice) error {
 	})
 }
 
-// checkAddressesFree returns an *AddressError unless a device that does not exist can have its addresses.
+// checkAddressesFree returns an *AddressError unless the addresses of the removed device d are available.
 func (t *tx) checkAddressesFree(d Device) error {
 	pool, err1 := t.pool()
 	hosts, err2 := t.reservations()

@@ -123,8 +123,8 @@ func (s *Store) newRecord(key Key, e, stored *entity) *DeviceRecord {
 	return d
 }
 
-// keepsAddress reports whether a device has an address that it claims. It reads the database only for an address that
-// several devices claim, and denies the address if that fails.
+// keepsAddress reports whether a device wins an address that it claims. It reads the database only if several devices claim the
+// address, and returns false if that read fails.
 func (s *Store) keepsAddress(key Key, a netip.Addr) bool {
 	if _, contested := s.addressConflicts[string(addressConflictKey(a))]; !contested {
 		return true

@@ -13,16 +13,16 @@ const MaxTags = 32
 
 // Tags are the tags of a device: sorted, and separated by commas.
 //
-// They are one cell, so two edits in a partition end in the tags of one of them and a conflict, never in a union that
-// nobody meant. An edit that takes a tag away raises the cell's rank, and so wins over one that only adds.
+// The tags are one cell, so concurrent edits yield the tags of one edit and a conflict, never an unintended union. An edit that
+// removes a tag raises the cell's rank, and so wins over an edit that only adds.
 type Tags string
 
 var tagText = regexp.MustCompile(`^[a-z0-9]([a-z0-9_.-]{0,30}[a-z0-9])?$`)
 
-// CheckTag returns why a text is no tag.
+// CheckTag returns an error if tag is not a valid tag.
 func CheckTag(tag string) error {
 	if !tagText.MatchString(tag) {
-		return fmt.Errorf("%.40q is no tag: want up to 32 small letters, digits, '-', '_' and '.'", tag)
+		return fmt.Errorf("%.40q is not a valid tag: want up to 32 lower-case letters, digits, '-', '_' and '.'", tag)
 	}
 	return nil
 }
@@ -35,7 +35,7 @@ func (t Tags) List() []string {
 	return strings.Split(string(t), ",")
 }
 
-// Has reports whether a tag is among them. It does not allocate.
+// Has reports whether t contains tag. It does not allocate.
 func (t Tags) Has(tag string) bool {
 	for have := range strings.SplitSeq(string(t), ",") {
 		if have == tag {

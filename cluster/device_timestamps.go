@@ -17,8 +17,8 @@ const timestampsPerWrite = 2048
 
 func timestampKey(k Key) []byte { return crdt.KeyAt(atTimestamp, k[:]) }
 
-// Received is the greatest TAI64N received from a device since a reset of its clock. Copies merge by maximum and the
-// reset counts first, so no copy from before a reset can undo it.
+// Received is the greatest TAI64N timestamp received from a device since its last clock reset. Values merge by maximum,
+// comparing Reset first, so an older value cannot undo a reset.
 type Received struct {
 	Reset     uint64   `cbor:"1,keyasint"` // grows with each DeviceChange.ResetClock; 0: none
 	Timestamp [12]byte `cbor:"2,keyasint"`
@@ -29,7 +29,7 @@ func (r Received) After(o Received) bool {
 	return cmp.Or(cmp.Compare(r.Reset, o.Reset), bytes.Compare(r.Timestamp[:], o.Timestamp[:])) > 0
 }
 
-// Max returns the one that supersedes the other.
+// Max returns the newer of r and o.
 func (r Received) Max(o Received) Received {
 	if o.After(r) {
 		return o
@@ -44,7 +44,7 @@ func decodeReceived(b []byte) (r Received) {
 	return r
 }
 
-// resetClock carries out [DeviceChange.ResetClock].
+// resetClock implements [DeviceChange.ResetClock].
 func (t *tx) resetClock(key Key, e *entity, now time.Time) error {
 	rank := t.Time // above resets that this gateway has not seen
 	if c := e.Get(fieldClockReset); c != nil {
@@ -65,7 +65,7 @@ func (s *Store) SaveTimestamps(ctx context.Context, clocks map[Key]Received) err
 	return nil
 }
 
-// saveTimestamps reads the database only for devices that an uncommitted write has changed.
+// saveTimestamps stores the timestamps of keys. It reads the database only for devices with uncommitted changes.
 func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received, committed *deviceTable) error {
 	for _, k := range keys {
 		committed.mu.RLock()

@@ -42,7 +42,7 @@ func (s *Store) AddDeviceWithFile(
 	return s.AddDesiredDevice(ctx, DesiredDevice{Name: name, Key: key, File: f, Details: details, Networks: Unmapped(networks)})
 }
 
-// AddDesiredDevice is AddDeviceWithFile with the preshared key. It uses no other fields of want.
+// AddDesiredDevice is like AddDeviceWithFile, but also sets the preshared key. It ignores the remaining fields of want.
 func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Device, err error) {
 	name, key, f, details, networks := want.Name, want.Key, want.File, want.Details, want.Networks
 	if err := checkName(name); err != nil {
@@ -68,7 +68,7 @@ func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Dev
 	return d, err
 }
 
-// updateDevice is update for transactions that return a device. It records f as the file of that device.
+// updateDevice is like update, for transactions that return a device. It records f as the device's configuration file.
 func (s *Store) updateDevice(ctx context.Context, f DeviceFile, run func(*tx) (Device, error)) (Device, error) {
 	var d Device
 	err := s.update(ctx, func(t *tx) (err error) {
@@ -95,7 +95,7 @@ func (t *tx) addDevice(name string, key Key, psk *Key, created time.Time) (Devic
 	return t.createDevice(key, fields)
 }
 
-// replacePSK changes the preshared key among the fields of a new generation. nil: it stays; zero: there is none.
+// replacePSK sets the preshared key in the fields of a new generation. A nil psk keeps the key; a zero psk removes it.
 func replacePSK(fields map[string][]byte, psk *Key) {
 	switch {
 	case psk == nil:
@@ -142,8 +142,8 @@ func (t *tx) allocateMissing(key Key, fields map[string][]byte) error {
 	return nil
 }
 
-// allocating reads a transaction in which a device gets addresses of its own. The address index is updated only at
-// the end of the transaction.
+// allocating is a reader that reports key as the holder of every address. It is needed because the address index is updated only
+// at the end of the transaction.
 type allocating struct {
 	*tx
 	key Key
@@ -179,8 +179,8 @@ func (t *tx) checkKeyFree(key Key) error {
 	return nil
 }
 
-// allocate returns a free address for a field, and none that a rule singles out: whoever chooses the key chooses where the
-// search begins. If an imported IPv6 prefix is full, which cannot grow, it returns the zero address: the device goes without.
+// allocate returns a free address for a field. It skips addresses that a rule names specifically, because a user can steer the
+// search by choosing the key. If an imported IPv6 prefix is full, it returns the zero address, since that prefix cannot grow.
 func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 	if t.allocatesIn == nil {
 		pool, err := t.pool()
@@ -256,8 +256,8 @@ func (t *tx) removeDevice(key Key) error {
 	return t.Write(deviceRef(key), cell{Generation: e.Generation() + 1})
 }
 
-// disable raises the rank of this node's fieldOff to the next odd one, even if it is odd already, so that an enable
-// that is on its way does not undo it.
+// disable raises the rank of this gateway's fieldOff to the next odd number, even if it is already odd, so that a concurrent
+// enable does not undo it.
 func (t *tx) disable(key Key, e *entity) error {
 	field := fieldOff + t.Replica.Node().String()
 	rank := uint64(1)
@@ -267,7 +267,7 @@ func (t *tx) disable(key Key, e *entity) error {
 	return t.Write(deviceRef(key), cell{Field: field, Rank: rank})
 }
 
-// enable raises every odd rank to an even one. It returns an *OwnerDisabledError.
+// enable raises every odd fieldOff rank to an even one. It may return an *OwnerDisabledError.
 func (t *tx) enable(key Key, e *entity) error {
 	if err := t.checkOwnerEnabled(e); err != nil {
 		return err
@@ -317,7 +317,7 @@ func (t *tx) rekeyDevice(old, key Key, psk *Key) (Device, error) {
 	}
 	replacePSK(fields, psk)
 	for _, f := range addressFields(e) {
-		if goesWithout(e, f) || slices.Contains(was.Addresses, addressOf(e, f)) {
+		if omitsAddress(e, f) || slices.Contains(was.Addresses, addressOf(e, f)) {
 			fields[f] = e.Value(f)
 		}
 	}

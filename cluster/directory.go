@@ -12,14 +12,14 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// Settings that name a company's directories. They are not public, so every version hides them. Each is one cell: two
-// writes that were merged could send the password for one server to another.
+// Settings that configure identity directories. They are not public, so every version hides them. Each is one cell, because a
+// merge of two writes could send one server's password to another server.
 const (
 	SettingLDAP = "ldap"
 	SettingOIDC = "oidc"
 )
 
-// AlertPrefix begins the names of the settings of alerts. Their values are a Directory, too.
+// AlertPrefix is the name prefix of alert settings. Their values are also encoded as a Directory.
 const AlertPrefix = "alert-"
 
 func isDirectory(setting string) bool {
@@ -30,8 +30,8 @@ func isDirectory(setting string) bool {
 type Directory struct {
 	Summary  string // one line without secrets, for the audit log
 	Settings []byte // in the caller's encoding; nil: there is no such directory
-	// Suspended says that an evicted or invalid gateway has written the setting, or that it was written while
-	// an evicted gateway was in the wrong hands. The other fields are empty then.
+	// Suspended means that an evicted or invalid gateway wrote the setting, or that it was written while an evicted gateway was
+	// compromised. The other fields are then empty.
 	Suspended bool
 }
 
@@ -74,11 +74,11 @@ func (s *Store) Directory(setting string) (d Directory, err error) {
 	return d, err
 }
 
-// suspendsDirectory returns Directory.Suspended. A thief who has named a directory of their own could log in again after
-// the eviction. c may be nil.
+// suspendsDirectory computes Directory.Suspended. Without it, an attacker who configured their own directory could log in again
+// after the eviction. c may be nil.
 func (v *evictionEffects) suspendsDirectory(s source, setting string, c *cell) (bool, error) {
 	if (setting == SettingLDAP || setting == SettingOIDC) && c != nil && len(c.Value) > 0 {
-		if _, known := decodeDirectory(c.Value); v.inStolenPeriod(c, known) {
+		if _, known := decodeDirectory(c.Value); v.inCompromisedPeriod(c, known) {
 			return true, nil
 		}
 	}
@@ -102,7 +102,7 @@ func (s *Store) AlertSettings() (map[string]Directory, error) {
 	return all, err
 }
 
-// SetDirectories writes the settings that change or are suspended. It may return an error that wraps ErrTooLarge.
+// SetDirectories writes the settings that differ or are suspended. It may return an error that wraps ErrTooLarge.
 func (s *Store) SetDirectories(ctx context.Context, bySetting map[string]Directory) error {
 	return s.update(ctx, func(t *tx) error {
 		v, err := readEvictionEffects(t)

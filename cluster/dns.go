@@ -12,9 +12,9 @@ import (
 
 // Settings of the name servers.
 const (
-	SettingDNS           = "dns"             // "on" or "off": the one inside the tunnel
-	SettingDNSDomain     = "dns-domain"      // below which devices and gateways have their names
-	SettingDNSResolvers  = "dns-resolvers"   // for ParseResolvers; empty: those of each gateway's host
+	SettingDNS           = "dns"             // "on" or "off": the name server inside the tunnel
+	SettingDNSDomain     = "dns-domain"      // parent domain of device and gateway names
+	SettingDNSResolvers  = "dns-resolvers"   // for ParseResolvers; empty: the resolvers of each gateway's host
 	SettingDNSPublicName = "dns-public-name" // NAME or NAME:PORT; empty: the cluster has none
 )
 
@@ -28,18 +28,18 @@ const (
 // DefaultDNSDomain is the value of SettingDNSDomain while that is not set.
 const DefaultDNSDomain = "gatemesh.internal"
 
-// DNS is the settings of the name servers. Domains are in lower case, without the final dot.
+// DNS holds the name server settings. Domains are in lower case, without the final dot.
 type DNS struct {
 	Inside     bool
 	Domain     string
 	Resolvers  []Resolver
 	PublicName string // "": none
-	PublicPort uint16 // at which the gateways of that name serve devices
+	PublicPort uint16 // device port of the gateways under PublicName
 }
 
-// Resolver is a name server that is asked about a domain and all below it.
+// Resolver is an upstream name server for a domain and its subdomains.
 type Resolver struct {
-	Domain string // "": about whatever no other is asked
+	Domain string // "": the default resolver
 	Addr   netip.AddrPort
 }
 
@@ -52,8 +52,8 @@ func (r Resolver) String() string {
 	return strings.TrimPrefix(r.Domain+"="+text, "=")
 }
 
-// DNS returns the settings of the name servers, as they would be after changes, which may be nil. They are replicated
-// unchecked: an invalid one counts as not set.
+// DNS returns the name server settings with changes applied; changes may be nil. Settings are replicated unchecked, so an
+// invalid value counts as unset.
 func (s *Store) DNS(changes map[string][]byte) (d DNS, err error) {
 	value := func(name string) string {
 		if v, ok := changes[name]; ok {
@@ -72,7 +72,7 @@ func (s *Store) DNS(changes map[string][]byte) (d DNS, err error) {
 	return d, err
 }
 
-// domainSyntax ends in a label that begins with a letter, so that an address is none.
+// domainSyntax matches a domain. The last label must begin with a letter, so that an IP address does not match.
 var domainSyntax = regexp.MustCompile(`^(\w([\w-]{0,61}\w)?\.)*[a-zA-Z]([\w-]{0,61}\w)?$`)
 
 func parseDomain(s string) (string, error) {
@@ -82,12 +82,12 @@ func parseDomain(s string) (string, error) {
 	return strings.ToLower(s), nil
 }
 
-// parseOwnDomain is parseDomain for a domain that devices have to send to a name server.
+// parseOwnDomain is like parseDomain, but rejects special-use domains that devices do not send to a name server.
 func parseOwnDomain(s string) (string, error) {
 	domain, err := parseDomain(s)
 	switch last := domain[strings.LastIndex(domain, ".")+1:]; last {
 	case "local", "localhost", "invalid", "onion": // RFC 6761, 6762, 7686
-		return "", fmt.Errorf("many devices ask no name server about .%s; use a domain such as %s", last, DefaultDNSDomain)
+		return "", fmt.Errorf("many devices do not send DNS queries for .%s; use a domain such as %s", last, DefaultDNSDomain)
 	}
 	return domain, err
 }
@@ -100,7 +100,7 @@ func parsePort(s string) (uint16, error) {
 	return uint16(n), nil
 }
 
-// parsePublicName returns port 0 for a name without one.
+// parsePublicName parses NAME[:PORT]. port is 0 if omitted.
 func parsePublicName(s string) (name string, port uint16, err error) {
 	s, text, hasPort := strings.Cut(s, ":")
 	if name, err = parseOwnDomain(s); err == nil && hasPort {
@@ -149,8 +149,8 @@ func parseResolver(s string) (netip.AddrPort, error) {
 	switch a := at.Addr().Unmap(); {
 	case !a.IsValid() || a.IsUnspecified() || a.IsMulticast() || a.Zone() != "" || at.Port() == 0:
 		return at, fmt.Errorf("%.80q is not a resolver such as 10.0.0.53 or corp.example.org=10.0.0.53:5353", s)
-	case a.IsLinkLocalUnicast() && at.Port() != dnsPort: // clouds hand out credentials at other ports
-		return at, fmt.Errorf("at link-local address %s only port 53 can be asked", a)
+	case a.IsLinkLocalUnicast() && at.Port() != dnsPort: // cloud metadata services serve credentials on other ports
+		return at, fmt.Errorf("at link-local address %s only port 53 is allowed", a)
 	default:
 		return netip.AddrPortFrom(a, at.Port()), nil
 	}

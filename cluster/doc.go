@@ -1,9 +1,8 @@
-// Package cluster is the replicated configuration: devices, gateways, settings,
-// users, logins, tokens, shared keys and the audit log. Every gateway has a full
-// copy on disk, accepts changes without asking the others, and merges theirs.
+// Package cluster is the replicated configuration: devices, gateways, settings, users, logins, tokens, shared keys and the audit
+// log. Every gateway has a full copy on disk, accepts changes without coordination, and merges the changes of the others.
 //
-// The package knows nothing of networks. Replicas synchronize through four methods
-// of [Store]: Digest, Delta, Merge and Changed; the caller carries the bytes.
+// The package does no networking. Replicas synchronize through four methods of [Store]: Digest, Delta, Merge and Changed; the
+// caller transports the bytes.
 //
 // Package crdt does the storing and merging; read its documentation first. This package gives the entities their meaning.
 // Each kind of entity is declared once, in the file that reads and writes it:
@@ -12,7 +11,7 @@
 //	store.go         the store, local indexes, transactions
 //	user.go          a typical kind
 //	audit*.go        the audit log
-//	eviction*.go     who is a member
+//	eviction.go      who is a member
 //
 // docs/replication.md explains why this converges, what can be lost, and how
 // evictions, tokens and keys survive a partition.

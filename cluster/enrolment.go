@@ -13,16 +13,16 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// An enrol key is a grant with which devices add themselves, at any gateway. Its uses are a grow-only counter: each gateway
-// counts its own in the rank of a cell, fieldUsed and its node, and refuses a device when the sum that it knows has reached
-// the limit. So gateways that have not heard of each other's uses can together exceed the limit. A second such
-// counter, fieldRefunded, takes back the uses of devices that two gateways have added at the same time.
+// An enrol key is a grant with which devices add themselves at any gateway. Its uses are a grow-only counter: each gateway
+// counts in the rank of its own fieldUsed cell, and refuses a device once the sum that it knows reaches the limit. So concurrent
+// uses at several gateways can exceed the limit. A second counter, fieldRefunded, subtracts the duplicate use when two gateways
+// enrol the same device concurrently.
 
 const (
 	// fieldEnrolment is the ID of the enrol key with which a device was added, followed by ephemeralMark if that applies.
 	fieldEnrolment = "enrolment"
 	ephemeralMark  = " ephemeral"
-	// fieldRefunded and a node is a field of an enrol key.
+	// fieldRefunded is a field of an enrol key, followed by a gateway ID.
 	fieldRefunded = "refunded/"
 	// fieldUnapproved disables a device until it is enabled for the first time.
 	fieldUnapproved = fieldOff + "approval"
@@ -42,7 +42,7 @@ type EnrolTerms struct {
 	WireGuard KeyID `cbor:"5,keyasint"`
 }
 
-// Enrolment says how a device has added itself. It is zero for a device that somebody else has added.
+// Enrolment describes how a device enrolled itself. It is zero for devices added in other ways.
 type Enrolment struct {
 	Key       GrantID // of the enrol key, which may be gone
 	Ephemeral bool
@@ -78,7 +78,8 @@ func (v *evictionEffects) enrolKeyEnded(s source, g *Grant) (bool, error) {
 	return !slices.ContainsFunc(r.Of(WireGuardKey), func(k SharedKey) bool { return k.ID == g.Enrol.WireGuard }), err
 }
 
-// CheckEnrolment returns why no further device can enrol with an enrol key: ErrRevoked if it is void, ErrExpired or ErrSpent.
+// CheckEnrolment returns nil if another device can enrol with the key, and otherwise ErrRevoked (the key is void), ErrExpired or
+// ErrSpent.
 func (g Grant) CheckEnrolment(now time.Time) error {
 	switch {
 	case g.Void:
@@ -91,11 +92,11 @@ func (g Grant) CheckEnrolment(now time.Time) error {
 	return nil
 }
 
-// Applicant is a device that asks to be enrolled.
+// Applicant is a device that requests enrolment.
 type Applicant struct {
 	Key, PresharedKey Key
 	File              DeviceFile
-	Client            Client // the device's name is made of its Hostname
+	Client            Client // the device's name is derived from its Hostname
 }
 
 // EnrolDevice adds a device and counts the use of the enrol key in one transaction. Errors: ErrNotFound (wrapped) for the
@@ -160,8 +161,8 @@ func (t *tx) increment(r ref, e *entity, counter string) error {
 	return t.Write(r, count)
 }
 
-// RefundIfReplaced takes back the use that this gateway has counted for a device, if another gateway's enrolment of the same
-// device has replaced its own. It reports whether that was so; then it must not be called again. It usually only reads.
+// RefundIfReplaced refunds the use that this gateway counted for a device, if another gateway's enrolment of the same device has
+// won. Once it has reported true, it must not be called again for the device. It usually only reads.
 func (s *Store) RefundIfReplaced(ctx context.Context, id GrantID, device Key) (replaced bool, err error) {
 	err = s.View(func(txn snapshot) error {
 		e, err := crdt.ReadEntity(txn, deviceRef(device))
@@ -195,8 +196,8 @@ func nameOfHost(host string) string {
 	return cmp.Or(strings.Trim(name[:min(len(name), maxHostName)], "-"), "device")
 }
 
-// freeName returns name if no other device has it, and otherwise name with a suffix from the device's key. So gateways that
-// rename a device at the same time agree. It returns an *ExistsError if those are taken, too.
+// freeName returns name if no other device has it, and otherwise name with a suffix derived from the key, so that concurrent
+// renames agree. It returns an *ExistsError if all candidates are taken.
 func (t *tx) freeName(name string, key Key) (free string, err error) {
 	stem := name[:min(len(name), maxHostName)] + "-"
 	for _, free = range []string{name, stem + hex.EncodeToString(key[:3]), stem + hex.EncodeToString(key[:7])} {
@@ -208,8 +209,8 @@ func (t *tx) freeName(name string, key Key) (free string, err error) {
 	return free, err
 }
 
-// SettleName renames the enrolled devices that share a name with another device, as after concurrent enrolments at
-// different gateways. A device that somebody has added keeps the name, or else the oldest. It usually only reads.
+// SettleName renames the enrolled devices that share a name with another device, as after concurrent enrolments. A manually
+// added device keeps the name, or else the oldest device does. It usually only reads.
 func (s *Store) SettleName(ctx context.Context, name string) error {
 	var losers []Key
 	err := s.View(func(txn snapshot) (err error) {
@@ -219,7 +220,7 @@ func (s *Store) SettleName(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	for _, key := range losers { // one transaction each, since the index of names changes only at its end
+	for _, key := range losers { // one transaction each, since the name index is updated only when a transaction ends
 		err := s.update(ctx, func(t *tx) error {
 			if still, err := nameLosers(t, name); err != nil || !slices.Contains(still, key) {
 				return err
@@ -272,7 +273,7 @@ func (s *Store) EnrolledDevices() []Key {
 	return s.DevicesWhere(func(d *DeviceRecord) bool { return d.Enrolment != Enrolment{} })
 }
 
-// HasEnrolKeys reports whether there is an enrol key, even one that is no longer open.
+// HasEnrolKeys reports whether any enrol key exists, even an unusable one.
 func (s *Store) HasEnrolKeys() (found bool, err error) {
 	err = s.View(func(txn snapshot) error {
 		return crdt.EachOf(txn, string(GrantEnrolKey), func(_ []byte, e *entity) error {

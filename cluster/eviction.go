@@ -14,21 +14,21 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// An eviction is a field of an admission, named after the gateway that evicted. Its value says when, and which writes
-// of the evicted gateway were known then.
+// An eviction is a field of an admission, named after the evicting gateway. Its value records the time, and which writes of the
+// evicted gateway were known then.
 //
-// Members refuse an evicted gateway's connections, so what it writes later arrives at most through members that did
-// not know of the eviction yet. Such writes stay, because what they overwrote is gone, and are listed for review. But
-// those about members, evictions, keys and passwords are ignored by every replica. Otherwise one side of a partition
-// could admit, for good, gateways that the evicted one vouched for.
+// Members refuse an evicted gateway's connections, so its later writes can arrive only through members that have not seen the
+// eviction yet. Such writes stay, because the overwritten values are gone, and are listed for review. But every replica ignores
+// those that concern members, evictions, keys and passwords. Otherwise one side of a partition could permanently admit gateways
+// that the evicted gateway sponsored.
 
-// Eviction ends a gateway's membership for good.
+// Eviction permanently ends a gateway's membership.
 type Eviction struct {
 	Node GatewayID
 	Name string // at the time of its admission
 	By   GatewayID
 	At   time.Time // to the millisecond
-	// Since is when the gateway may have fallen into the wrong hands, as the administrator has named it; zero: not named.
+	// Since is the earliest time of compromise, as given by the administrator; zero if not given.
 	Since       time.Time
 	at          crdt.Stamp
 	knownWrites crdt.Vector
@@ -40,15 +40,15 @@ type Eviction struct {
 type wireEviction struct {
 	At          int64           `cbor:"1,keyasint"` // Unix milliseconds
 	KnownWrites crdt.WireDigest `cbor:"2,keyasint"` // vector of the evicted gateway's writes
-	// Trusted has the gateways that stay members: those that its writer knew, except for those that joined since Since.
-	// Any other gateway may have joined with the stolen key, and needs an admission by a member that knows the eviction.
+	// Trusted lists the gateways that stay members: those known to the writer, except any that joined at or after Since. Other
+	// gateways may have joined with the stolen key, and must be readmitted by a member that has seen the eviction.
 	Trusted [][]byte `cbor:"3,keyasint"`
 	Since   int64    `cbor:"4,keyasint,omitempty"` // Unix milliseconds
 	Salt    []byte   `cbor:"5,keyasint,omitempty"` // random, so that nobody can guess the hash of the cell
 }
 
-// decodeEviction reads an eviction from a cell; ok is false if the cell is none. If the value is malformed, none of
-// the evicted gateway's writes count as known.
+// decodeEviction decodes an eviction; ok is false if the cell is not one. If the value is malformed, none of the evicted
+// gateway's writes count as known.
 func decodeEviction(n GatewayID, c *cell) (v Eviction, ok bool) {
 	by, isEviction := strings.CutPrefix(c.Field, fieldEvicted)
 	v = Eviction{Node: n, By: c.Stamp.Replica.Node(), At: c.Stamp.WallTime(), at: c.Stamp, hash: c.Hash(admissionRef(n))}
@@ -80,14 +80,14 @@ func decodeEviction(n GatewayID, c *cell) (v Eviction, ok bool) {
 // unseenAtEviction reports whether a write of the evicted gateway was not known when it was evicted.
 func (v *Eviction) unseenAtEviction(c *cell) bool { return c.Seq > v.knownWrites[c.Stamp.Replica] }
 
-// EvictAndRotateKeys ends a gateway's membership, whatever is written about it elsewhere at the same time. It returns an error
-// that wraps ErrNotFound.
+// EvictAndRotateKeys ends a gateway's membership, regardless of concurrent writes. It may return an error that wraps
+// ErrNotFound.
 //
 // It creates a new key of each kind in the same transaction. The old cluster keys are invalid
 // at once, the old gossip keys when all present members have the new one. Old WireGuard keys stay until retired.
 //
-// Unless since is zero, the other gateways that joined at or after that time are suspended, and so get no new key until a
-// member admits them again. If this gateway itself joined since then, it cannot tell, and all others are suspended.
+// Unless since is zero, other gateways that joined at or after since are suspended, and get no new key until a member readmits
+// them. If this gateway itself joined after since, it cannot tell when the others joined, and suspends them all.
 //
 // The secrets of invalid keys are overwritten afterwards, since they may be too many for one transaction.
 func (s *Store) EvictAndRotateKeys(ctx context.Context, n GatewayID, since time.Time) error {
@@ -116,7 +116,7 @@ func (s *Store) EvictAndRotateKeys(ctx context.Context, n GatewayID, since time.
 	return err
 }
 
-// evict returns false if the gateway was evicted before.
+// evict writes the eviction of n. It returns false if n is already evicted.
 func (s *Store) evict(t *tx, n GatewayID, since time.Time) (done bool, err error) {
 	v, err := readEvictionEffects(t)
 	if err != nil {
@@ -161,7 +161,7 @@ func (t *tx) trustedGateways(v *evictionEffects, n GatewayID, since time.Time) (
 	all := [][]byte{}
 	for _, other := range admissionNodes(t) {
 		a, valid, err1 := v.admissionOf(t, other)
-		seen, err2 := crdt.ReadNumber(t, crdt.KeyAt(atFirstSeen, other[:])) // a.At is the sponsor's claim, and a stolen sponsor can lie
+		seen, err2 := crdt.ReadNumber(t, crdt.KeyAt(atFirstSeen, other[:])) // a.At comes from the sponsor, which may be compromised
 		if err := cmp.Or(err1, err2); err != nil {
 			return nil, err
 		}
@@ -194,8 +194,8 @@ func (s *Store) Evictions() ([]Eviction, error) {
 	return all, err
 }
 
-// Suspended returns gateways that are not members until another member admits them, sorted by node: an eviction does not
-// list them as trusted, and their admission does not know that eviction.
+// Suspended returns the gateways that must be readmitted to be members, sorted by ID. A gateway is suspended if an eviction does
+// not list it as trusted, and its admission was written without knowledge of that eviction.
 func (s *Store) Suspended() (all []Admission, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		return v.each(txn, func(a Admission, valid bool) {
@@ -207,8 +207,9 @@ func (s *Store) Suspended() (all []Admission, err error) {
 	return all, err
 }
 
-// ExclusionCause returns the eviction or removal because of which n is no member: by evicted or removed subject. subject is n, or
-// the gateway whose eviction suspended n. ok is false if n is a member, or if no single eviction or removal is the cause.
+// ExclusionCause returns the eviction or removal because of which n is not a member. by is the gateway that issued it. subject
+// is its target: n, or the gateway whose eviction suspended n. ok is false if n is a member, or if no single eviction or removal
+// is the cause.
 func (s *Store) ExclusionCause(n GatewayID) (subject, by GatewayID, ok bool, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		if x, evicted := v.evicted[n]; evicted {
@@ -223,7 +224,7 @@ func (s *Store) ExclusionCause(n GatewayID) (subject, by GatewayID, ok bool, err
 		if err != nil || valid {
 			return err
 		}
-		for _, x := range v.counted { // the newest, which n is least likely to have
+		for _, x := range v.counted { // pick the newest, which n is least likely to have seen
 			if x.suspends(n, a.knownEvictions) {
 				subject, by, ok = x.Node, x.By, true
 			}

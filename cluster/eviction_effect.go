@@ -10,11 +10,11 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// evictionEffects are the evictions that count, and their consequences.
+// evictionEffects holds the effective evictions and removals.
 type evictionEffects struct {
-	// If several gateways evicted the same one, only writes that none of them knew are unseen.
+	// Evictions by evicted gateway. If a gateway was evicted several times, the known writes are the union.
 	evicted map[GatewayID]Eviction
-	// Every eviction that counts, also several of one gateway.
+	// All effective evictions, including repeated evictions of one gateway.
 	counted []Eviction
 	// Hashes of all evictions, even ignored ones, sorted. Only a gateway that received an eviction can know its hash.
 	hashes []uint64
@@ -56,8 +56,8 @@ func (t *tx) raiseAdmissionsVersion() error {
 	return err
 }
 
-// readEvictionEffects decides which evictions count. It goes through them by stamp and skips those that are ignored
-// because of earlier ones. So an evicted gateway cannot evict in return, nor can gateways that it let in.
+// readEvictionEffects computes which evictions are effective. It processes them in stamp order and skips those that earlier ones
+// invalidate. So neither an evicted gateway nor the gateways that it admitted can evict in return.
 func readEvictionEffects(s source) (evictionEffects, error) {
 	v := evictionEffects{evicted: map[GatewayID]Eviction{}}
 	type written struct {
@@ -113,7 +113,7 @@ func readEvictionEffects(s source) (evictionEffects, error) {
 	return v, err
 }
 
-// with adds what another gateway that evicted the same one knew.
+// with returns v merged with the known writes of o, another eviction of the same gateway.
 func (v Eviction) with(o *Eviction) Eviction {
 	known := maps.Clone(o.knownWrites)
 	for a, seq := range v.knownWrites {
@@ -126,7 +126,7 @@ func (v Eviction) with(o *Eviction) Eviction {
 	return v
 }
 
-// hash identifies the set of all evictions, and which of them count; nil: none.
+// hash identifies the set of all evictions and which of them are effective. It is nil if there are none.
 func (v *evictionEffects) hash() []byte {
 	if len(v.hashes) == 0 {
 		return nil
@@ -135,7 +135,7 @@ func (v *evictionEffects) hash() []byte {
 	for _, p := range v.hashes {
 		b = binary.BigEndian.AppendUint64(b, p)
 	}
-	for _, x := range v.counted { // one may begin to count when its writer is admitted again
+	for _, x := range v.counted { // an eviction may become effective when its writer is readmitted
 		b = binary.BigEndian.AppendUint64(b, x.hash)
 	}
 	h := sha256.Sum256(b)
@@ -188,9 +188,9 @@ func (v *evictionEffects) memberAdmission(s source, n GatewayID) (Admission, boo
 // admissionOf returns the admission of a gateway, even if the gateway has left or was evicted, and whether it is
 // valid.
 //
-// Each eviction must either list the gateway as trusted, or have been known to the writer of the admission. If no eviction
-// lists the gateway, that writer must be the gateway itself, a valid member, or a gateway that was evicted by one that
-// already had this admission. Gateways that only admitted each other are not members.
+// Each eviction must either list the gateway as trusted, or have been known to the writer of the admission. If no eviction lists
+// the gateway, that writer must be the gateway itself, a valid member, or an evicted gateway whose evictor already had this
+// admission. Gateways that only admitted each other are not members.
 func (v *evictionEffects) admissionOf(s source, n GatewayID) (Admission, bool, error) {
 	var first Admission
 	for seen := map[GatewayID]bool{}; !seen[n]; {
@@ -224,8 +224,8 @@ func (v *evictionEffects) admissionOf(s source, n GatewayID) (Admission, bool, e
 	return first, false, nil
 }
 
-// screen reports whether any eviction lists a gateway as trusted, and whether each one either does or is among the known
-// ones.
+// screen checks gateway n against the evictions. passes means that none suspends it, listed that in addition at least one lists
+// it as trusted. known is the evictions that its admission names.
 func (v *evictionEffects) screen(n GatewayID, known []uint64) (listed, passes bool) {
 	for _, x := range v.counted {
 		if x.suspends(n, known) {
@@ -242,10 +242,10 @@ func (v *Eviction) suspends(n GatewayID, known []uint64) bool {
 	return v.trusted != nil && !v.trusted[n] && !slices.Contains(known, v.hash)
 }
 
-// inStolenPeriod reports whether a cell may be the work of somebody who had an evicted gateway's secrets: its writer did
-// not know the eviction, and wrote it after the time that the administrator has named, or else after the eviction. If a time
-// was named, the stamps of the evicted gateway itself prove nothing. known has the evictions that the writer knew.
-func (v *evictionEffects) inStolenPeriod(c *cell, known []uint64) bool {
+// inCompromisedPeriod reports whether a cell may have been written with an evicted gateway's secrets: its writer had not seen the
+// eviction, and its stamp is after Eviction.Since, or after the eviction if Since is zero. If Since is set, the evicted
+// gateway's own stamps are not trusted. known is the evictions that the writer had seen.
+func (v *evictionEffects) inCompromisedPeriod(c *cell, known []uint64) bool {
 	return slices.ContainsFunc(v.counted, func(x Eviction) bool {
 		late := !c.Stamp.WallTime().Before(cmp.Or(x.Since, x.At))
 		return !slices.Contains(known, x.hash) && (late || !x.Since.IsZero() && c.Stamp.Replica.Node() == x.Node)

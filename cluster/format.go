@@ -25,7 +25,7 @@ func (e *OldFormatError) Error() string {
 		strings.Join(e.Gateways, ", "))
 }
 
-// Hint says what to do.
+// Hint returns advice for the user.
 func (e *OldFormatError) Hint() string {
 	return "update these gateways first, or remove those that are gone for good"
 }

@@ -15,8 +15,8 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// Gateway is a gateway's entry: what it reports about itself, and what an administrator may change of it on any
-// gateway. Each field is replicated on its own.
+// Gateway is a gateway's record: what it reports about itself, and what an administrator may change from any gateway. Each field
+// is replicated separately.
 type Gateway struct {
 	Node     GatewayID
 	Name     string
@@ -29,37 +29,37 @@ type Gateway struct {
 	Version  string
 	Started  time.Time // to the millisecond; zero: never
 	Standby  bool      // it serves devices only while no active gateway has room
-	Told     string    // settings at its last start, in its own encoding; only the gateway itself reads it
+	Told     string    // last applied settings, in an encoding that only the gateway itself reads
 	Format   int       // newest data format that it understands; 0: not reported, which means 1
 
-	WireGuard Key // public half of its gateway key, by which device files name it as a backup; zero: it has none
+	WireGuard Key // public gateway key, used for its backup peer in configuration files; zero: none
 
 	Admin     string         // URL of its web page; "": it has none
 	AdminURL  string         // URL of that page at a reverse proxy; "": there is none
-	Dataplane string         // the one that it uses; "": not reported
-	Virtual   []netip.Addr   // addresses that it holds in turn with others
-	Further   []netip.Addr   // its host's addresses beside those of Mesh; the rules guard its ports there, too
+	Dataplane string         // data plane in use; "": not reported
+	Virtual   []netip.Addr   // virtual addresses that it shares with other gateways
+	Further   []netip.Addr   // host addresses other than Mesh; the rules protect its ports there too
 	Links     []netip.Prefix // the on-link prefixes of its host; the rules do not count them as internet
 	DNS       string         // [address]:port at which it answers for the cluster's public name; "": it does not
 
-	HealthPort uint16         // TCP, at which it tells anybody how it is; 0: none
-	Probe      netip.AddrPort // what it must reach to serve devices; port 0: by ICMP echo, else by TCP; zero: nothing
+	HealthPort uint16         // TCP port of the unauthenticated health check; 0: none
+	Probe      netip.AddrPort // uplink probe target; port 0: ICMP echo, else TCP; zero: no probe
 
-	Site string // where it stands, such as berlin; "": nowhere in particular
+	Site string // location, such as berlin; "": none
 
-	// NoNAT are the sources whose packets leave its host with their own addresses, whatever their destination.
+	// NoNAT lists the source prefixes that the host never masquerades, whatever the destination.
 	NoNAT []netip.Prefix
 
 	// TCP is where devices reach its device port: HOST:PORT, :PORT at the host of Public, or TCPOff; "": at Public.
 	TCP string
 
-	Ephemeral bool // its data directory does not last
+	Ephemeral bool // its data directory is not persistent
 }
 
 // TCPOff is the value of Gateway.TCP for a gateway without a device port.
 const TCPOff = "off"
 
-// TCPEndpoint returns the HOST:PORT at which devices reach the gateway's device port while that is open; "": nowhere.
+// TCPEndpoint returns the HOST:PORT at which devices reach the gateway's device port, or "" if there is none.
 func (g Gateway) TCPEndpoint() string {
 	switch host, _, err := net.SplitHostPort(g.Public); {
 	case g.TCP == TCPOff:
@@ -74,7 +74,7 @@ func (g Gateway) TCPEndpoint() string {
 	return ""
 }
 
-// HasGatewayKey reports whether the gateway answers under its own key.
+// HasGatewayKey reports whether the gateway accepts handshakes for a key of its own.
 func (g Gateway) HasGatewayKey() bool { return g.WireGuard != Key{} }
 
 const kindGateway = "gateway" // the ID is the gateway's
@@ -114,7 +114,7 @@ var gatewayTable = declareTable(
 
 const roleActive, roleStandby = "active", "standby"
 
-// ProbeText returns ADDRESS, or ADDRESS:PORT for TCP, as people write what is probed; "" for zero.
+// ProbeText formats a probe target as ADDRESS, or ADDRESS:PORT for TCP. It returns "" for the zero value.
 func ProbeText(to netip.AddrPort) string {
 	switch {
 	case to.Port() != 0:
@@ -173,7 +173,7 @@ func keyText(k Key) string {
 	return KeyString(k)
 }
 
-// keyOfText returns zero for malformed text. Unlike ParseKey it costs no X25519.
+// keyOfText parses a base64 key, and returns zero for malformed text. Unlike ParseKey, it does not reject low-order points.
 func keyOfText(s string) Key {
 	if b, err := base64.StdEncoding.DecodeString(s); err == nil && len(b) == len(Key{}) {
 		return Key(b)
@@ -216,8 +216,8 @@ func parseTime(s string) time.Time {
 
 func gatewayRef(n GatewayID) ref { return crdt.RefOf(kindGateway, n[:]) }
 
-// EditGateway lets edit change the stored entry, in one transaction. edit may be called several times and must not do
-// anything else.
+// EditGateway applies edit to a gateway's record in one transaction. edit may be called several times, and must have no side
+// effects.
 func (s *Store) EditGateway(ctx context.Context, n GatewayID, edit func(*Gateway)) error {
 	if n.IsZero() {
 		return fmt.Errorf("gateway without a node: %w", ErrNotFound)
@@ -277,8 +277,8 @@ func (s *Store) Gateways() ([]Gateway, error) {
 	return gs, err
 }
 
-// AdmittedGateways returns all gateways that were ever admitted and not evicted, by node. One that died before it wrote
-// its entry has the name of its admission.
+// AdmittedGateways returns all gateways that were ever admitted and not evicted, sorted by ID. A gateway that never wrote its
+// record gets the name from its admission.
 func (s *Store) AdmittedGateways() (all []Gateway, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		return crdt.EachOf(txn, kindAdmission, func(id []byte, e *entity) error {

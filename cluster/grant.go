@@ -13,7 +13,7 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// A grant lets the holder of a secret in. It is stored under the hash of the secret, and revoked by deleting it.
+// A grant gives access to the holder of a secret. It is stored under the hash of the secret, and revoked by deleting it.
 
 // GrantKind is the kind of a [Grant], and of its entity.
 type GrantKind string
@@ -33,8 +33,8 @@ var grantTables = map[GrantKind]table[GrantState]{
 	GrantEnrolKey:   declareGrant(kind{name: string(GrantEnrolKey)}, revokes),
 }
 
-// declareGrant declares a kind of grant, with the flags of its deletion. Grants are left out of a restore: only a member that
-// still has them knows that they were not revoked since the backup.
+// declareGrant declares a kind of grant; deletion holds the flags of the cell that deletes it. A restore skips grants, because
+// they may have been revoked since the backup.
 func declareGrant(k kind, deletion crdt.Flags) table[GrantState] {
 	k.NotRestored = true
 	k.fields = []field{{name: existence, flags: deletion}, {name: fieldName, flags: public}, {name: fieldTerms}}
@@ -80,27 +80,27 @@ type Grant struct {
 	Kind             GrantKind
 	ID               GrantID
 	Name             string            // of the person, the token, or the invited device
-	Method           string            // by which a person has logged in
-	Person           string            // what identifies the person for that method, for good; in other grants, the PersonID of the maker
-	From             string            // the address of a login; who has made another grant
+	Method           string            // login method
+	Person           string            // in a login, the person's permanent ID for Method; otherwise the creator's PersonID
+	From             string            // in a login, the client address; otherwise the creator
 	Details          map[string]string // of an invited device
 	Created, Expires time.Time         // to the millisecond
 	Enrol            EnrolTerms        // of an enrol key
 	Used             int               // how many devices have enrolled with it, as far as this gateway knows
 	GrantState
 
-	// Void says that an evicted gateway has written it, or that it is from before an eviction: that gateway may have seen
-	// the secret in a request, or have had another gateway make the grant. An enrol key is also void once its
-	// WireGuard key is retired.
+	// Void means that an evicted gateway wrote the grant, or that the grant predates an eviction: the evicted gateway may have
+	// seen the secret in a request, or had another gateway create the grant. An enrol key is also void once its WireGuard key is
+	// retired.
 	Void bool
 }
 
-// GrantState is what may change in a grant.
+// GrantState is the mutable part of a grant.
 type GrantState struct {
 	Role    string
 	Seal    string // User.Seal, in the login of a user
-	Secret  []byte // with which a directory is asked about the person again
-	SpentBy string // ID of the login for which an invitation was spent; of two at the same time, one stays
+	Secret  []byte // used to query the directory about the person again
+	SpentBy string // ID of the login that used an invitation; of concurrent uses, one wins
 	Added   string // key of the device that was added with an invitation
 }
 
@@ -112,7 +112,7 @@ type wireTerms struct {
 	Person    []byte            `cbor:"4,keyasint,omitempty"`
 	From      string            `cbor:"5,keyasint,omitempty"`
 	Details   map[string]string `cbor:"6,keyasint,omitempty"`
-	Evictions []byte            `cbor:"7,keyasint,omitempty"` // hash of those that were known
+	Evictions []byte            `cbor:"7,keyasint,omitempty"` // hash of the evictions known to the writer
 	Enrol     EnrolTerms        `cbor:"8,keyasint,omitzero"`
 }
 
@@ -143,8 +143,8 @@ func (s *Store) AddGrant(ctx context.Context, g Grant) error {
 	})
 }
 
-// ChangeGrant stores what change makes of a grant's state, unless it returns an error. change runs in the committer,
-// possibly twice. For a grant that is gone the error wraps ErrNotFound.
+// ChangeGrant applies change to a grant's state and stores the result, unless change fails. change runs in the committer,
+// possibly twice. If the grant does not exist, the error wraps ErrNotFound.
 func (s *Store) ChangeGrant(ctx context.Context, kind GrantKind, id GrantID, change func(*GrantState) error) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := grantTables[kind].existing(t, id[:])
@@ -159,7 +159,7 @@ func (s *Store) ChangeGrant(ctx context.Context, kind GrantKind, id GrantID, cha
 	})
 }
 
-// RevokeGrants deletes those of the grants that exist.
+// RevokeGrants deletes the given grants, skipping those that do not exist.
 func (s *Store) RevokeGrants(ctx context.Context, kind GrantKind, ids ...GrantID) error {
 	return s.update(ctx, func(t *tx) error { return t.deleteGrants(kind, ids) })
 }
@@ -173,8 +173,8 @@ func (t *tx) deleteGrants(kind GrantKind, ids []GrantID) error {
 	return nil
 }
 
-// PurgeGrants deletes grants that expired before a time, without audit records. It leaves those of other members to
-// them, so that each is deleted once, and by the clock that has set its expiry.
+// PurgeGrants deletes grants that expired before a time, without audit records. It skips grants written by other current
+// members, so that each grant is deleted once, by the clock that set its expiry.
 func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Time) error {
 	var ids []GrantID
 	err := s.viewMembership(func(txn snapshot, v *evictionEffects) error {
@@ -199,7 +199,7 @@ func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Tim
 	return err
 }
 
-// Grant returns a grant, even an expired one, or an error that wraps ErrNotFound. Without evictions it is two point reads.
+// Grant returns a grant, even an expired one, or an error that wraps ErrNotFound. Without evictions it costs two point reads.
 func (s *Store) Grant(kind GrantKind, id GrantID) (g Grant, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		g, err = v.readGrant(txn, kind, id)
@@ -266,7 +266,7 @@ func (v *evictionEffects) grantOf(s source, kind GrantKind, id GrantID, w *wireT
 	return g, err
 }
 
-// grantAction returns the action and the changes of a grant for the audit log; no action: nothing to log.
+// grantAction returns the audit action and changes for a grant. An empty action means that there is nothing to log.
 func grantAction(r ref, was, is *entity) (action string, changes []FieldChange) {
 	if before, after := auditText(r, was.Get(fieldRole)), auditText(r, is.Get(fieldRole)); before != after {
 		changes = append(changes, FieldChange{fieldRole, before, after})

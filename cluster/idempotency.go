@@ -19,7 +19,7 @@ const (
 	maxExpired         = 1000     // in one transaction
 )
 
-// ErrRepeated says that a write with the same IdempotencyKey was done before.
+// ErrRepeated means that a write with the same IdempotencyKey has already been made.
 var ErrRepeated = errors.New("already done")
 
 // IdempotencyKey identifies a request that its sender may repeat.
@@ -93,7 +93,7 @@ func (s *Store) Answer(id IdempotencyKey) (answer []byte, err error) {
 	return answer, err
 }
 
-// idempotencyLog lists the stored keys, oldest first. A key is in it twice after its answer was stored.
+// idempotencyLog lists the stored keys, oldest first. A key appears twice once its answer is stored.
 type idempotencyLog struct {
 	order []rememberedKey
 	at    map[IdempotencyKey]uint64

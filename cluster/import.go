@@ -16,23 +16,23 @@ const SettingImport = "import"
 
 const importBegun, importDone = "begun", "done"
 
-// ErrRetiredKey says that a server's key was this cluster's before, and has ended for good.
+// ErrRetiredKey means that the cluster once used the server's key and has permanently retired it.
 var ErrRetiredKey = errors.New("this cluster has retired the server's key")
 
-// Import is a WireGuard server as the store takes it.
+// Import describes a WireGuard server to import.
 type Import struct {
 	PublicKey  Key
 	PrivateKey Key  // zero: unknown, which only CheckImport accepts
-	Pool       Pool // of [Pool.Fit]
+	Pool       Pool // from [Pool.Fit]
 	Settings   map[string][]byte
 	Devices    []DesiredDevice
-	Gateway    func(*Gateway) // edits the entry of this gateway, as for EditGateway; nil: it stays
+	Gateway    func(*Gateway) // edits this gateway's record, as in EditGateway; may be nil
 }
 
-// ImportState is the cluster's last import. The zero value: there was none.
+// ImportState describes the cluster's last import. It is zero if there was none.
 type ImportState struct {
 	PublicKey Key  // of the server
-	Done      bool // false: it runs, or was interrupted
+	Done      bool // false: running or interrupted
 }
 
 // HasDevicesError says that a cluster has devices, which an import would lock out by replacing its key.
@@ -55,16 +55,17 @@ func (s *Store) ImportState() (ImportState, error) {
 	return ImportState{keyOfText(key), phase == importDone}, err
 }
 
-// Check returns why no cluster could take the devices. Errors: those of PlanDevices.
+// Check validates the devices independently of any cluster. Errors: those of PlanDevices.
 func (im *Import) Check() error { return checkDesired(im.Devices, im.Pool) }
 
-// CheckImport returns why Import would refuse. It writes nothing.
+// CheckImport returns the error with which Import would reject im. It writes nothing.
 func (s *Store) CheckImport(im *Import) error {
 	_, err := s.planImport(im)
 	return err
 }
 
-// planImport returns the edits of an import. Only an interrupted one of the same server may find devices.
+// planImport returns the edits of an import. The cluster must have no devices, except from an interrupted import of the same
+// server.
 func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
 	state, err := s.ImportState()
 	if err != nil {
@@ -95,9 +96,9 @@ func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
 	return edits, err
 }
 
-// Import makes a server this cluster, which must have no devices. That takes several transactions; after a failure
-// the same call finishes it. The key comes first, so that a device which is added meanwhile gets it. The pool comes last,
-// so that no gateway takes the address of a client whose device is not there yet for one that its host needs.
+// Import imports a server into this cluster, which must have no devices. It takes several transactions; after a failure,
+// repeating the call completes it. The key is written first, so that devices added meanwhile get it. The pool is written last,
+// so that no gateway reserves for its host the address of a peer that is not imported yet.
 //
 // Errors: *HasDevicesError, ErrRetiredKey, and those of PlanDevices and Apply.
 func (s *Store) Import(ctx context.Context, im *Import) error {
@@ -127,7 +128,7 @@ func (s *Store) beginImport(ctx context.Context, im *Import) error {
 		if err := errors.Join(err, err2); err != nil {
 			return err
 		}
-		if n > 0 && !slices.Equal(was, im.mark(importBegun)[SettingImport]) { // one was added since the plan
+		if n > 0 && !slices.Equal(was, im.mark(importBegun)[SettingImport]) { // a device was added since the plan
 			return &HasDevicesError{}
 		}
 		if err := s.installKey(t, im.PrivateKey); err != nil {
@@ -141,7 +142,7 @@ func (s *Store) beginImport(ctx context.Context, im *Import) error {
 	return s.updateAll(ctx, append(steps, s.editSteps(edits)...))
 }
 
-// endImport writes the pool and the settings, unless what another gateway wrote meanwhile has locked clients out.
+// endImport writes the pool and the settings. It fails if concurrent writes of another gateway have locked imported devices out.
 func (s *Store) endImport(ctx context.Context, im *Import) error {
 	state, err := s.ImportState()
 	if err != nil {

@@ -28,17 +28,17 @@ func ParseMaxInstances(value []byte) (int, error) {
 	return n, nil
 }
 
-// Instance is a running member, as Serving needs it.
+// Instance describes a running member for Serving.
 type Instance struct {
 	Node  GatewayID
 	At    time.Time // of its admission, to the millisecond
 	Limit int       // max-instances as the sponsor knew it; 0: no limit
 }
 
-// Serving returns the members that may serve devices, in the order of their admission: those whose position is within
-// the current limit or within the one at their admission; 0 means no limit. So lowering the limit stops no gateway
-// that serves. If both sides of a partition admitted the last one, the later of the two stops. The result does not
-// depend on the order of members; duplicates count once, by the earliest admission.
+// Serving returns the members that may serve devices, in order of admission. A member may serve if its position is within the
+// current limit or the limit at its admission (0 means no limit), so lowering the limit stops no serving gateway. If both sides
+// of a partition filled the last slot, the later admission loses. The order of members does not matter; duplicates count once,
+// with the earliest admission.
 func Serving(members []Instance, limit int) []GatewayID {
 	members = slices.Clone(members)
 	slices.SortFunc(members, func(a, b Instance) int {

@@ -16,7 +16,7 @@ const (
 	JoinKey   KeyKind = "cluster" // proves that a new gateway may join
 )
 
-// KeyKinds lists the kinds whose rotation the members finish by themselves. [WireGuardKey] is not one of them.
+// KeyKinds lists the kinds whose rotation completes automatically, which excludes [WireGuardKey].
 var KeyKinds = []KeyKind{GossipKey, JoinKey}
 
 // SharedKey is a valid key that all gateways share.
@@ -24,7 +24,7 @@ type SharedKey struct {
 	ID         KeyID
 	Kind       KeyKind
 	Secret     [32]byte
-	Generation uint64 // 0 for a cluster's first key; a new key has more than all that its creator knew
+	Generation uint64 // 0 for a cluster's first key; above all generations that the creator knew
 	Made       time.Time
 	By         GatewayID
 	// Urgent says that an older key has leaked: its removal does not wait for absent members.
@@ -34,10 +34,11 @@ type SharedKey struct {
 	Safe bool
 
 	knownEvictions []byte // hash of the evictions that its creator knew
-	suspect        bool   // an evicted or suspended gateway has made it
+	suspect        bool   // created by an evicted or suspended gateway
 }
 
-// newer orders the keys of one kind. Safe keys come first. Of two keys made during a partition, the ID decides.
+// newer reports whether k takes precedence over o, a key of the same kind. Safe keys come first. The ID breaks ties between keys
+// created during a partition.
 func (k *SharedKey) newer(o *SharedKey) bool {
 	if k.Safe != o.Safe {
 		return k.Safe
@@ -58,7 +59,7 @@ type KeyStatus struct {
 type Keyring struct {
 	Keys      []SharedKey       // valid keys, newest first
 	Former    map[KeyID]KeyKind // keys that are no longer valid
-	Undeleted []SharedKey       // of those, keys whose secrets are not deleted yet
+	Undeleted []SharedKey       // former keys whose secrets are not deleted yet
 	Status    map[GatewayID]map[KeyKind]KeyStatus
 }
 
@@ -72,7 +73,7 @@ func (r *Keyring) HasSafeKey(kind KeyKind) bool {
 	return slices.ContainsFunc(r.Keys, func(k SharedKey) bool { return k.Kind == kind && k.Safe })
 }
 
-// UnsafeKinds returns the kinds without a safe key. There are none before the cluster has its first keys.
+// UnsafeKinds returns the kinds without a safe key. It returns nil before the cluster has its first keys.
 func (r *Keyring) UnsafeKinds() (kinds []KeyKind) {
 	if len(r.Keys)+len(r.Former) == 0 {
 		return nil
@@ -101,8 +102,8 @@ type RotationStep struct {
 	WaitsFor []GatewayID // members that the removal of the oldest key waits for, sorted; nil if there is one key
 }
 
-// NextRotationStep decides what self does next. members are all admitted gateways, present those that self is
-// connected to. Members with the same data decide alike, so no leader is needed. Absent members take no part: they
+// NextRotationStep returns the next step for self. members lists all admitted gateways, and present reports whether self is
+// connected to one. Members with the same data reach the same result, so no leader is needed. Absent members take no part: they
 // get the valid keys when they return, over links that do not depend on these keys.
 func NextRotationStep(r *Keyring, kind KeyKind, self GatewayID, members []GatewayID, present func(GatewayID) bool) RotationStep {
 	t := RotationStep{Accept: r.Of(kind)}
@@ -143,7 +144,7 @@ func (r *Keyring) installed(k *SharedKey, self GatewayID, members []GatewayID, p
 	return true
 }
 
-// waitingFor returns the members, sorted, that the removal of keys[old] waits for: they use no newer key.
+// waitingFor returns the members that block the removal of keys[old] because they use no newer key, sorted.
 func (r *Keyring) waitingFor(keys []SharedKey, old int, members []GatewayID, present func(GatewayID) bool) (waits []GatewayID) {
 	urgent, behind := false, []GatewayID(nil)
 	for _, k := range keys[:old] {

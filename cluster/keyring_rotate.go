@@ -10,8 +10,8 @@ import (
 // maxDeletedKeys limits the keys that are deleted in one transaction.
 const maxDeletedKeys = 100
 
-// RotateKey creates a key of a kind that replaces all existing ones. urgent and skipped are as in [SharedKey]. It
-// returns a *LimitError if there are MaxKeys keys already.
+// RotateKey creates a key that replaces all existing keys of its kind. urgent and behind set [SharedKey.Urgent] and
+// [SharedKey.Skipped]. It returns a *LimitError if there are already MaxKeys keys.
 func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind ...GatewayID) (k SharedKey, err error) {
 	err = s.update(ctx, func(t *tx) error {
 		v, r, err := t.keyring()
@@ -114,7 +114,7 @@ func (t *tx) addKey(k *SharedKey) error {
 	return t.Put(keyRef(k.ID), fieldSecret, value)
 }
 
-// SkipMembers lets the removal of keys older than this one not wait for members.
+// SkipMembers allows keys older than id to be removed without waiting for the given members.
 func (s *Store) SkipMembers(ctx context.Context, id KeyID, members ...GatewayID) error {
 	return s.update(ctx, func(t *tx) error { return t.skipMembers(id, members) })
 }

@@ -14,18 +14,18 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// A shared key is an entity of kind "key", whose ID is a hash of the secret. To delete the secret for good, it is
-// overwritten by a cell of higher rank, and the ID remains. A cluster's first keys are settings. What a member
-// reports about its keys is an entity of kind "ring", which only that member writes.
+// A shared key is an entity of kind "key", whose ID is a hash of the secret. To delete the secret permanently, a cell of higher
+// rank overwrites it; the ID remains. A cluster's first keys are stored as settings. Each member reports its key status in an
+// entity of kind "ring", which only that member writes.
 const (
 	kindKey        = "key"
 	kindKeyStatus  = "ring"
 	fieldSecret    = "secret"  // rank 0: the key; rank 1: deleted
-	fieldSkipped   = "behind/" // followed by a node: its removal of older keys does not wait for it
+	fieldSkipped   = "behind/" // followed by the ID of a member in SharedKey.Skipped
 	fieldKeyStatus = "ring"
 
-	// maxGeneration limits a key's generation, and maxGenerationStep by how much it may exceed the previous one. Keys
-	// beyond that are ignored: they would leave no room for newer ones.
+	// maxGeneration limits a key's generation, and maxGenerationStep its distance from the previous one. Keys beyond these
+	// limits are ignored, because they could exhaust the generations.
 	maxGeneration     = 1 << 30 // fits the int of a 32-bit system
 	maxGenerationStep = 1000
 
@@ -34,7 +34,8 @@ const (
 )
 
 var (
-	// A gateway that got a key before the eviction that caused it would pass it on to the evicted gateway. So keys are sent last.
+	// Keys are sent last: a gateway that received a new key before the eviction that caused it would forward it to the evicted
+	// gateway.
 	_ = declare(kind{
 		name: kindKey, Kind: crdt.Kind{SendLast: true}, automatic: true, audit: auditKey,
 		fields: []field{{name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"}},
@@ -116,7 +117,7 @@ func decodeSharedKey(id []byte, e *entity) (k SharedKey, gone, ok bool) {
 	return k, false, KeyIDOf(k.Kind, k.Secret) == k.ID
 }
 
-// decodeKeyStatus reads what a member reports. Malformed data counts as nothing.
+// decodeKeyStatus decodes a member's key status. It returns nil for malformed data.
 func decodeKeyStatus(e *entity) map[KeyKind]KeyStatus {
 	var ws []wireKeyStatus
 	if decoder.Unmarshal(e.Value(fieldKeyStatus), &ws) != nil {
@@ -163,7 +164,7 @@ func readKeyring(s source, v *evictionEffects) (Keyring, error) {
 		switch {
 		case gone:
 			r.Former[k.ID] = k.Kind
-		case ignored && k.Kind == WireGuardKey: // files may have it, and it lets nobody in
+		case ignored && k.Kind == WireGuardKey: // configuration files may use it, and it grants no access
 			k.suspect = true
 			r.Keys = append(r.Keys, k)
 		case ignored:

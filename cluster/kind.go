@@ -14,9 +14,8 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// A kind declares all that the store needs to know about one type of entity. Replication, the audit log, conflicts, the review
-// of an evicted gateway's writes and the notifications of subscribers follow from the declaration. Each kind is declared in the
-// file that reads and writes it.
+// A kind declares one type of entity to the store. The declaration drives replication, the audit log, conflicts, the review of
+// an evicted gateway's writes, and subscriber notifications. Each kind is declared in the file that reads and writes it.
 type kind struct {
 	crdt.Kind // how it is replicated; declare sets Flags
 
@@ -24,7 +23,7 @@ type kind struct {
 	fields []field    // the first match counts; an undeclared field has no flags, and so is secret
 	flags  crdt.Flags // apply to every field, declared or not: unaudited, unreviewed
 
-	automatic bool // gateways write it without being asked, so it does not count for IsConfigured
+	automatic bool // gateways write it on their own, so IsConfigured ignores it
 	silent    bool // subscribers are not notified
 
 	// The functions may be nil.
@@ -33,7 +32,7 @@ type kind struct {
 	idText func(id []byte) string
 	// flagsOf returns further flags for the declared fields of one entity.
 	flagsOf func(id string) crdt.Flags
-	// title returns the name of an entity for people; the default is the field "name", if that is public.
+	// title returns the display name of an entity; the default is the field "name", if that is public.
 	title func(id []byte, e *entity) string
 	// audit adjusts the record of a change, whose Object is still only the title. An empty Action drops the record.
 	audit func(rec *AuditRecord, id []byte, was, is *entity)
@@ -41,7 +40,7 @@ type kind struct {
 	index func(*tx, ref) error
 }
 
-// existence is the name by which a kind declares the cell that creates and deletes an entity.
+// existence is the field name of the generation cell, which creates and deletes an entity.
 const existence = ""
 
 // A field declares one field of a kind. Its value is secret unless it has the flag public.
@@ -55,7 +54,7 @@ type field struct {
 // Flags of fields.
 const (
 	public      = crdt.FirstFreeFlag << iota // the audit log and conflicts show the value
-	revokes                                  // a change may take a right away, see MissingRevocations
+	revokes                                  // a change may revoke access, see MissingRevocations
 	unaudited                                // the audit log leaves out changes
 	unreviewed                               // WritesBy leaves out changes
 	keptOnRekey                              // a device keeps the value when it gets a new key
@@ -129,8 +128,8 @@ func hasFlag(r ref, name string, flag crdt.Flags) bool {
 	return (f.flags|k.flags&^public)&flag != 0
 }
 
-// publicText returns the value of a cell as people may see it. ok is false for a secret, and for a value that is not one
-// printable line. All values in the audit log and in conflicts come from here, except those that a kind's audit function adds.
+// publicText returns the display text of a cell. ok is false for a secret, and for a value that is not one printable line. All
+// values in the audit log and in conflicts come from here, except those that a kind's audit function adds.
 func publicText(r ref, c *cell) (text string, ok bool) {
 	if !hasFlag(r, c.Field, public) {
 		return "", false
@@ -162,7 +161,7 @@ func publicRef(r ref) Ref {
 // labelOf returns the name of a field in conflicts and reviews.
 func labelOf(r ref, name string) string { return cmp.Or(kindOf(r).field(name).label, name) }
 
-// titleOf returns the name of an entity for people, "" if it has none.
+// titleOf returns the display name of an entity, or "".
 func titleOf(r ref, e *entity) string {
 	if title := kindOf(r).title; title != nil {
 		return title(r.ID(), e)
@@ -177,7 +176,7 @@ func titleOf(r ref, e *entity) string {
 func nameID(id []byte) string { return string(id) }
 func keyID(id []byte) string  { return KeyString(Key(id)) }
 
-// A table is a kind whose fields are stored from, and read into, the fields of a T.
+// A table is a kind whose fields map to the fields of a struct T.
 type table[T any] struct {
 	*kind
 	columns []column[T]
@@ -209,7 +208,7 @@ func asList[V fmt.Stringer](parse func(string) (V, error)) codec[[]V] {
 	return codec[[]V]{joinAddrs[V], func(s string) []V { return splitAddrs(s, parse) }}
 }
 
-// columnOf declares a field that holds the part of a T to which at points.
+// columnOf declares a column for the field of T that at returns a pointer to.
 func columnOf[T, V any](name string, flags crdt.Flags, c codec[V], at func(*T) *V) column[T] {
 	return column[T]{
 		field{name: name, flags: flags},
@@ -218,7 +217,7 @@ func columnOf[T, V any](name string, flags crdt.Flags, c codec[V], at func(*T) *
 	}
 }
 
-// declareTable is declare for a kind with columns. k.fields has the fields that are read and written by code of their own.
+// declareTable declares a kind with columns. k.fields lists any further fields, which the table does not read or write.
 func declareTable[T any](k kind, columns ...column[T]) table[T] {
 	for _, c := range columns {
 		k.fields = slices.Insert(k.fields, 0, c.field)

@@ -10,8 +10,8 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// KindNetwork is Ref.Kind of a network. Its ID is the name. The whole definition is one field, so that concurrent
-// changes cannot be merged into a network that nobody has checked.
+// KindNetwork is the Ref.Kind of a network, whose ID is its name. The whole definition is one field, so that concurrent changes
+// cannot merge into an unvalidated network.
 const KindNetwork = "network"
 
 var networkKind = declare(kind{
@@ -22,16 +22,16 @@ var networkKind = declare(kind{
 // Network is a named range of addresses behind gateways.
 type Network struct {
 	Name     string
-	Prefixes []netip.Prefix // those in effect: no other network has the same, and none lies in the pool
+	Prefixes []netip.Prefix // prefixes in effect: not taken by another network, and not within the pool
 	Via      []GatewayID    // the members that offer it
-	Probe    netip.AddrPort // what they try to reach in it; port 0: by ICMP echo, else by TCP; zero: nothing
+	Probe    netip.AddrPort // probe target; port 0: ICMP echo, else TCP; zero: no probe
 	Routed   bool           // packets keep the device's address, instead of being masqueraded
 
-	Routes   []netip.Prefix // the parts of Prefixes that lead to Via, see route
+	Routes   []netip.Prefix // the parts of Prefixes that are routed to Via, see route
 	Shadowed []Overlap      // prefixes without effect, after changes on both sides of a partition
 }
 
-// Overlap says that a prefix is that of another network, or lies in the pool.
+// Overlap describes a prefix that another network already has, or that is within the pool.
 type Overlap struct {
 	Prefix netip.Prefix
 	With   string // such as `network "servers"`
@@ -90,13 +90,13 @@ func decodeNetwork(name string, value []byte) Network {
 	return n
 }
 
-// contains reports whether an address lies in one of the prefixes, and routers forward packets to it.
+// contains reports whether a is a routable address within one of the prefixes.
 func (n Network) contains(a netip.Addr) bool {
 	return anyContains(n.Prefixes, a) && unfitPrefix(prefixAt(a, a.BitLen())) == ""
 }
 
-// Networks returns all networks, by name. Of two with the same prefix, the older one has it; the pool goes before both.
-// The result changes with networks, branches, gateways, admissions and the setting "pool".
+// Networks returns all networks, sorted by name. If two have the same prefix, the older one wins; the pool takes precedence over
+// both. The result depends on networks, branches, gateways, admissions and the setting "pool".
 func (s *Store) Networks() ([]Network, error) {
 	all, pool, err := s.networksAfter(NetworkEdits{})
 	if err != nil || len(all) == 0 {
@@ -112,7 +112,7 @@ func (s *Store) Networks() ([]Network, error) {
 	return all, nil
 }
 
-// NetworksWithoutRoutes is Networks for callers that need no Routes, of which a default route can have thousands.
+// NetworksWithoutRoutes is like Networks, but does not compute Routes, of which a default route can have thousands.
 func (s *Store) NetworksWithoutRoutes() ([]Network, error) {
 	all, _, err := s.networksAfter(NetworkEdits{})
 	return all, err
@@ -144,9 +144,10 @@ func (s *Store) networksAfter(edits NetworkEdits) (all []Network, pool Pool, err
 	return all, pool, nil
 }
 
-// route gives each network its Routes: its Prefixes without the pool and the longer prefixes of other networks and of branches.
-// A default route has all that is routed nowhere else, so also the Reserved prefixes of branches, which would otherwise leave
-// with another outer address. It lacks the addresses of gateways, so that administrators reach them while its exits are dead.
+// route computes each network's Routes: its Prefixes minus the pool and the longer prefixes of other networks and branches. A
+// default route gets everything not routed elsewhere. That includes the Reserved prefixes of branches, whose traffic would
+// otherwise leave with a different public address. It excludes gateway addresses, so that administrators reach them while its
+// exits are down.
 func route(networks []Network, pool Pool, branches *branchTable, gateways []Gateway) {
 	taken := slices.Concat(pool.All(), branches.prefixes, branches.reserved)
 	for _, n := range networks {
@@ -191,7 +192,7 @@ func (v *evictionEffects) networks(s source) (all []Network, err error) {
 	return all, err
 }
 
-// shadow moves the prefixes that lie in the pool, or that an earlier network has, to Shadowed.
+// shadow moves to Shadowed the prefixes that are within the pool or belong to an earlier network.
 func shadow(all []Network, pool []netip.Prefix) {
 	for i := range all {
 		n := &all[i]
@@ -217,7 +218,7 @@ func findOverlap(p netip.Prefix, networks []Network, pool []netip.Prefix) (Overl
 	return Overlap{}, false
 }
 
-// networks is evictionEffects.networks as this transaction has changed them.
+// networks is like evictionEffects.networks, but includes this transaction's changes.
 func (t *tx) networks() ([]Network, error) {
 	v, err := readEvictionEffects(t)
 	if err != nil {

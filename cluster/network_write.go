@@ -16,7 +16,7 @@ const (
 	MaxVia             = 64 // gateways that offer one network
 )
 
-// NetworkError says why a network cannot be as it was asked for.
+// NetworkError explains why a network change is rejected.
 type NetworkError struct {
 	Name, Reason string
 	Advice       string // what to do instead
@@ -27,7 +27,7 @@ func (e *NetworkError) Error() string { return fmt.Sprintf("network %q %s", e.Na
 // Refusal implements [Refusal].
 func (e *NetworkError) Refusal() (code, hint string) { return "invalid", e.Advice }
 
-// notForNetworks are the ranges whose packets no router passes on, RFC 6890.
+// notForNetworks lists the ranges that routers do not forward (RFC 6890).
 var notForNetworks = []struct {
 	prefix netip.Prefix
 	what   string
@@ -44,7 +44,7 @@ var notForNetworks = []struct {
 	{netip.MustParsePrefix("ff00::/8"), "multicast"},
 }
 
-// unfitForNetwork is unfitPrefix for a network behind gateways, which may have a default route.
+// unfitForNetwork is like unfitPrefix, but allows a default route, as networks behind gateways do.
 func unfitForNetwork(p netip.Prefix) string {
 	if IsDefaultRoute(p) && p == p.Masked() {
 		return ""
@@ -52,7 +52,7 @@ func unfitForNetwork(p netip.Prefix) string {
 	return unfitPrefix(p)
 }
 
-// unfitPrefix returns why no branch can have a prefix, "" if one can.
+// unfitPrefix returns why a prefix is invalid for a branch, or "" if it is valid.
 func unfitPrefix(p netip.Prefix) string {
 	switch {
 	case !p.IsValid():
@@ -70,7 +70,7 @@ func unfitPrefix(p netip.Prefix) string {
 	return ""
 }
 
-// check returns what is wrong with a network by itself.
+// check validates a network in isolation.
 func (n Network) check() error {
 	switch {
 	case len(n.Prefixes) == 0 || len(n.Prefixes) > MaxNetworkPrefixes:
@@ -111,8 +111,8 @@ func (s *Store) AddNetwork(ctx context.Context, n Network) error {
 	})
 }
 
-// EditNetwork lets edit change a network, but for its name. edit gets the shadowed prefixes among Prefixes. It may be
-// called several times and must not do anything else. Errors: ErrNotFound (wrapped), those of edit and of AddNetwork.
+// EditNetwork applies edit to a network, whose Prefixes include the shadowed ones. edit must not change the name or have side
+// effects; it may be called several times. Errors: ErrNotFound (wrapped), and those of edit and AddNetwork.
 func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*Network) error) error {
 	return s.update(ctx, func(t *tx) error {
 		n, err := t.network(name)
@@ -133,9 +133,9 @@ func (s *Store) RemoveNetwork(ctx context.Context, name string, force bool) erro
 
 // NetworkEdits are changes that are checked as a whole, so that a prefix can pass from one network to another.
 type NetworkEdits struct {
-	Put    []Network // are added, or replace those of their names
+	Put    []Network // networks to add, or to replace by name
 	Remove []string
-	Force  bool // also if a branch is then no longer routed
+	Force  bool // apply even if a branch is then no longer routed
 }
 
 // ApplyNetworks makes the edits in one transaction. Errors are those of AddNetwork and RemoveNetwork.
@@ -143,7 +143,7 @@ func (s *Store) ApplyNetworks(ctx context.Context, edits NetworkEdits) error {
 	return s.Apply(ctx, Change{Networks: edits})
 }
 
-// TryNetworks returns what ApplyNetworks would, and changes nothing.
+// TryNetworks is a dry run of ApplyNetworks.
 func (s *Store) TryNetworks(edits NetworkEdits) error {
 	if len(edits.Put)+len(edits.Remove) == 0 {
 		return nil
@@ -186,8 +186,8 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 	return cmp.Or(err1, err2, checkBranchesStay(t.branches, before, gatewayObstacles(gateways, after)))
 }
 
-// checkBranchesStay refuses to take a gateway's address out of a network if a branch surrounds it, see gatewayObstacles. branches
-// were settled with the networks before the change; obstacles are those after the change.
+// checkBranchesStay rejects taking a gateway's address out of a network that a branch encloses; see gatewayObstacles. branches
+// and before describe the state before the change, obstacles the state after it.
 func checkBranchesStay(branches *branchTable, before []Network, obstacles []obstacle) error {
 	for _, o := range obstacles {
 		b, prefix, found := branches.find(o.blocks)
@@ -208,7 +208,7 @@ func checkBranchesStay(branches *branchTable, before []Network, obstacles []obst
 	return nil
 }
 
-// putNetwork writes a network, and returns what it was; zero: it is new.
+// putNetwork writes a network, and returns its previous value, or zero if it is new.
 func (t *tx) putNetwork(n Network) (was Network, err error) {
 	if err := n.check(); err != nil {
 		return was, err
@@ -236,8 +236,8 @@ func (t *tx) network(name string) (Network, error) {
 	return all[i], nil
 }
 
-// checkNetwork returns what speaks against changing was into n. What stays is not checked again, so that a network that
-// a partition has left overlapping can still be changed.
+// checkNetwork validates a change of a network against its previous value. Unchanged prefixes are not rechecked, so that a
+// network left overlapping by a partition can still be edited.
 func (s *Store) checkNetwork(t *tx, was, n Network) error {
 	all, err := t.networks()
 	if err != nil {

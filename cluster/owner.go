@@ -12,12 +12,12 @@ import (
 )
 
 const (
-	// kindOwner is the record of a person who can own devices. It is one cell, and is never deleted: a device that was added
-	// at another gateway while its owner was removed may arrive at any later time.
+	// kindOwner is the record of a person who can own devices. It is one cell, and is never deleted, because a device added
+	// concurrently with its owner's removal may be replicated at any later time.
 	kindOwner = "owner" // the ID is Owner.ID, decoded
 
-	// fieldOwnerOff disables a device because of its owner. All gateways write this same field, and it is separate from the
-	// fields of administrators, so that enabling the owner leaves their decisions in place.
+	// fieldOwnerOff disables a device because its owner is disabled. All gateways write this same field. It is separate from the
+	// administrators' fields, so that enabling the owner does not override them.
 	fieldOwnerOff = fieldOff + "owner"
 )
 
@@ -32,7 +32,7 @@ type Owner struct {
 	Name   string `cbor:"3,keyasint"`
 	// Disabled says that the person's devices must not connect. For a user it is derived: the user is disabled or removed.
 	Disabled bool   `cbor:"4,keyasint,omitempty"`
-	Secret   []byte `cbor:"5,keyasint,omitempty"` // for asking the directory about the person, in the caller's encoding
+	Secret   []byte `cbor:"5,keyasint,omitempty"` // for directory queries about the person, in the caller's encoding
 }
 
 // PersonID returns 32 hex digits that identify a person across all login methods.
@@ -54,7 +54,7 @@ func (e *OwnerDisabledError) Error() string {
 // Refusal implements [Refusal].
 func (e *OwnerDisabledError) Refusal() (code, hint string) { return "invalid", e.Hint() }
 
-// Hint says what to do.
+// Hint returns advice for the user.
 func (e *OwnerDisabledError) Hint() string {
 	return "enable the owner, or first detach the device: `gatemesh device set --no-owner " + e.Device + "`"
 }
@@ -121,8 +121,8 @@ func (s *Store) Owners() (all []Owner, err error) {
 	return all, err
 }
 
-// ChangeOwner stores what change makes of the record of a person in a directory, and creates the record if it is missing.
-// change runs in the committer, possibly twice. The devices are not changed, see SetOwnedDevices.
+// ChangeOwner applies change to the record of a person in a directory, creating the record if needed. change runs in the
+// committer, possibly twice. Devices are not changed; see SetOwnedDevices.
 func (s *Store) ChangeOwner(ctx context.Context, method, person string, change func(*Owner)) error {
 	return s.update(ctx, func(t *tx) error {
 		o, err := readOwner(t, PersonID(method, person))
@@ -143,8 +143,8 @@ func (t *tx) putOwner(o Owner) error {
 	return t.PutChanged(ownerRef(PersonID(o.Method, o.Person)), map[string][]byte{fieldValue: value})
 }
 
-// SetOwnedDevices disables those of the devices whose owner is disabled, and undoes that for those whose owner is not. A
-// device that an administrator has disabled stays disabled. Missing devices are skipped.
+// SetOwnedDevices disables or re-enables each device to match the state of its owner. A device that an administrator has
+// disabled stays disabled. Missing devices are skipped.
 func (s *Store) SetOwnedDevices(ctx context.Context, keys []Key) error {
 	return s.updateEach(ctx, keys, func(t *tx, key Key) error {
 		e, err := t.aliveDevice(key)
@@ -165,8 +165,8 @@ func (s *Store) SetOwnedDevices(ctx context.Context, keys []Key) error {
 	})
 }
 
-// RemoveOwnDevice is RemoveDevice on behalf of the owner, who must not get rid of a restriction by adding the key again. A
-// device that expires later is disabled instead. For one that is disabled or has expired it returns ErrRestricted.
+// RemoveOwnDevice removes a device on behalf of its owner. So that the owner cannot lift a restriction by re-adding the key, a
+// device with a future expiry is disabled instead, and a disabled or expired device gives ErrRestricted.
 func (s *Store) RemoveOwnDevice(ctx context.Context, key Key, now time.Time) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := t.aliveDevice(key)

@@ -12,19 +12,19 @@ import (
 // Settings that decide which gateway serves a device.
 const (
 	SettingPolicy = "policy"
-	// SettingPreferences is for ParsePreferences. They are one cell because their order counts: two edits in a partition
-	// end in one of the two lists and a conflict.
+	// SettingPreferences holds all preferences; see ParsePreferences. They are one cell because their order matters: concurrent
+	// edits yield one of the two lists and a conflict.
 	SettingPreferences = "policy-preferences"
 )
 
 // Values of SettingPolicy: how devices that connect are shared among gateways.
 const (
-	LeastLoaded = "least-loaded" // to one with little load for its capacity
+	LeastLoaded = "least-loaded" // to a gateway with low load relative to its capacity
 	RoundRobin  = "round-robin"  // to each in turn
 	Weighted    = "weighted"     // in turn, in proportion to the capacities
 )
 
-// Policies lists them, the default first.
+// Policies lists the values of SettingPolicy, the default first.
 var Policies = []string{LeastLoaded, RoundRobin, Weighted}
 
 const (
@@ -34,7 +34,7 @@ const (
 
 var gatewayNameText = regexp.MustCompile(`^[A-Za-z0-9_.-]{1,63}$`)
 
-// CheckSite returns why a text is not the name of a site. "none" is the word for no site.
+// CheckSite returns an error if site is not a valid site name. "none" is reserved for no site.
 func CheckSite(site string) error {
 	if CheckTag(site) != nil || site == "none" {
 		return fmt.Errorf("%.40q is not a valid site name", site)
@@ -42,11 +42,11 @@ func CheckSite(site string) error {
 	return nil
 }
 
-// Preference says where the devices with a tag are served if possible. It names a gateway or a site, so it also holds for
-// a gateway that is set up again under its old name.
+// Preference names the gateway or site that should serve the devices with a tag. It uses names, so it also applies to a gateway
+// that is reinstalled under its old name.
 type Preference struct {
 	Tag           string
-	Gateway, Site string // one of them
+	Gateway, Site string // exactly one is set
 }
 
 // NewPreference reads a target, which is GATEWAY or site:SITE.
@@ -73,7 +73,7 @@ func (p Preference) Includes(g Gateway) bool {
 	return p.Gateway != "" && p.Gateway == g.Name || p.Site != "" && p.Site == g.Site
 }
 
-// Preferences are in the order of their precedence, with one for a tag at most.
+// Preferences is ordered by precedence, and has at most one entry per tag.
 type Preferences []Preference
 
 // ParsePreferences reads a list such as "branch=gwa, sales=site:berlin".
@@ -109,7 +109,7 @@ func (all Preferences) Index(tag string) int {
 	return slices.IndexFunc(all, func(p Preference) bool { return p.Tag == tag })
 }
 
-// For returns the first preference for any of the tags of a device; zero: there is none.
+// For returns the first preference that matches one of tags, or the zero value.
 func (all Preferences) For(tags Tags) Preference {
 	if i := slices.IndexFunc(all, func(p Preference) bool { return tags.Has(p.Tag) }); i >= 0 {
 		return all[i]
@@ -126,8 +126,8 @@ func (s *Store) Preferences() (Preferences, error) {
 	return ParsePreferences(text)
 }
 
-// EditPreferences stores what edit makes of the preferences, in one transaction. edit may be called several times and must
-// not do anything else. It may fail with a *LimitError.
+// EditPreferences applies edit to the preferences in one transaction. edit may be called several times, and must have no side
+// effects. EditPreferences may return a *LimitError.
 func (s *Store) EditPreferences(ctx context.Context, edit func(Preferences) Preferences) error {
 	return s.update(ctx, func(t *tx) error { return t.editPreferences(edit) })
 }

@@ -11,21 +11,20 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// The value of the setting "pool" is the prefix for new devices. A change also writes the old and the new prefix to
-// fields of their own, which only an import empties. So of two concurrent changes one wins the value, as in any setting,
-// and both prefixes stay in the pool.
+// The value of the setting "pool" is the prefix for new devices. A change also writes the old and the new prefix to separate
+// fields, which only an import clears. So after two concurrent changes one value wins, but both prefixes stay in the pool.
 const (
 	fieldPrefix = "prefix " // followed by the prefix
 	maxPrefixes = 64
 )
 
-// Pool is where the addresses of devices come from.
+// Pool holds the prefixes from which device addresses are allocated.
 type Pool struct {
 	Prefixes []netip.Prefix // at least one; new devices get IPv4 addresses from the first. They may overlap.
 	ULA      netip.Prefix   // new devices get IPv6 addresses from it; unique local unless it was imported
 
-	Imported []netip.Prefix // those of the above that came with a WireGuard server: of any family and length
-	Own      []netip.Prefix // that server's addresses, now the gateways', as on its interface: 10.8.0.254/24
+	Imported []netip.Prefix // prefixes above that came from an imported server; any family and length
+	Own      []netip.Prefix // the imported server's interface addresses, now the gateways': 10.8.0.254/24
 }
 
 // With returns the pool in which new devices get addresses from prefix.
@@ -50,8 +49,8 @@ func (p Pool) Gateway(prefix netip.Prefix) []netip.Prefix {
 	return []netip.Prefix{netip.PrefixFrom(GatewayAddress(prefix), prefix.Bits())}
 }
 
-// Local returns the addresses that a gateway's host takes for itself with a prefix: those of [Pool.Gateway], and the
-// broadcast addresses of their networks.
+// Local returns the addresses in a prefix that are local to a gateway's host: those of [Pool.Gateway], and the broadcast
+// addresses of their networks.
 func (p Pool) Local(prefix netip.Prefix) (own, broadcasts []netip.Addr) {
 	for _, q := range p.Gateway(prefix) {
 		own = append(own, q.Addr())
@@ -132,7 +131,7 @@ func (s *Store) Pool() (p Pool, err error) {
 	return p, err
 }
 
-// PoolInUse is Pool without the earlier prefixes in which no device has an address: what gateways must route.
+// PoolInUse is like Pool, but omits former prefixes in which no device has an address. Gateways must route the result.
 func (s *Store) PoolInUse() (Pool, error) {
 	p, err := s.Pool()
 	if err != nil {
@@ -226,7 +225,7 @@ func poolOf(r reader, e *entity) (p Pool, err error) {
 	return p.withImported().With(current), nil
 }
 
-// growPool keeps the prefixes before the setting "pool" gets a new value. Errors: *PoolError.
+// growPool validates a new value of the setting "pool", and records the old and the new prefix. Errors: *PoolError.
 func (t *tx) growPool(value string) error {
 	was, err := t.pool()
 	if errors.Is(err, ErrNoPool) {

@@ -17,9 +17,9 @@ const (
 // maxPoolBits6 is the length of the smallest IPv6 prefix from which new devices get addresses.
 const maxPoolBits6 = 120
 
-// Fit returns the pool that replaces p when a WireGuard server is imported. server is its own addresses, each with the
-// length of its network; peers is the addresses of all its peers. For a family in which the server has no room, new
-// devices keep the prefix of p. notes are sentences about what was guessed or will differ; for peers see [Pool.Sort].
+// Fit returns the pool that replaces p when a WireGuard server is imported. server lists its interface addresses with prefix
+// lengths, and peers the addresses of all its peers. If the server has no room in a family, new devices keep using the prefix of
+// p. notes tell the user what was guessed or will differ; for peers, see [Pool.Sort].
 func (p Pool) Fit(server []netip.Prefix, peers []netip.Addr) (fit Pool, notes []string) {
 	for _, own := range server {
 		switch {
@@ -40,8 +40,8 @@ func (p Pool) Fit(server []netip.Prefix, peers []netip.Addr) (fit Pool, notes []
 	return fit.withImported().With(ipv4), notes
 }
 
-// makeRoom returns the prefix of a family for new devices: the server's first that is large enough, else a private
-// network around the server or its peers, which it adds to p, else fallback.
+// makeRoom returns the prefix of a family for new devices. It prefers the server's first prefix that is large enough, then a
+// private network around the server or its peers (which it adds to p), then fallback.
 func (p *Pool) makeRoom(family func(netip.Addr) bool, peers []netip.Addr, fallback netip.Prefix) (_ netip.Prefix, notes []string) {
 	var own []netip.Addr
 	for _, q := range filter(p.Own, func(q netip.Prefix) bool { return family(q.Addr()) }) {
@@ -85,8 +85,8 @@ func networkAround(all []netip.Addr) netip.Prefix {
 	return network
 }
 
-// cover returns a prefix for each address, as wg-quick adds a route for each. If those are too many, private addresses
-// share wider ones. What is still beyond the limit is left out.
+// cover returns a host prefix for each address, like the routes of wg-quick. If there are too many, private addresses are
+// aggregated into wider prefixes, and any excess is dropped.
 func cover(addresses []netip.Addr) (all []netip.Prefix) {
 	const limit = maxPrefixes / 2 // the pool must still be able to grow
 	for _, bits := range [][2]int{{32, 128}, {24, 64}, {16, 48}} {
@@ -139,7 +139,7 @@ func (p Pool) withImported() Pool {
 	return p
 }
 
-// Sort divides the addresses of an imported peer into those that its device can have and the others.
+// Sort splits the addresses of an imported peer into usable and unusable ones.
 func (p Pool) Sort(device string, addresses []netip.Addr) (fit []netip.Addr, misfits []*AddressError) {
 	for _, a := range addresses {
 		reason := p.checkAddress(a)
@@ -162,8 +162,8 @@ func (p Pool) Sort(device string, addresses []netip.Addr) (fit []netip.Addr, mis
 	return fit, misfits
 }
 
-// FitMTU returns the value of SettingGatewayMTU for a server whose interface has an MTU (bytes; 0: not set), or "" if
-// the default will do. note says what will differ; "": nothing.
+// FitMTU returns the value of SettingGatewayMTU for a server's MTU in bytes (0 if unset), or "" if the default suffices. note
+// describes any difference from the server.
 func FitMTU(mtu int) (value, note string) {
 	switch {
 	case mtu == 0 || mtu >= maxGatewayMTU:

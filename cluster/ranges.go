@@ -7,12 +7,12 @@ import (
 	"go4.org/netipx"
 )
 
-// Ranges is a sorted list of the prefixes of the pool, of networks and of branches. An address belongs to the longest prefix
-// that contains it. Routes, source checks and rules are made from what [Ranges.Remaining] returns, so none of them sees an
-// overlap, and the addresses of an inner range never fall to the outer range while the inner range is unreachable.
+// Ranges is a sorted list of the prefixes of the pool, networks and branches. An address belongs to the longest prefix that
+// contains it. Routes, source checks and rules are built from [Ranges.Remaining], so they never see overlaps, and traffic for an
+// unreachable inner range never falls back to the outer range.
 type Ranges []netip.Prefix
 
-// NewRanges returns the Ranges of these prefixes. No default route has the addresses that routers do not forward.
+// NewRanges returns the Ranges of the given prefixes. It adds the unroutable ranges, so that default routes exclude them.
 func NewRanges(lists ...[]netip.Prefix) Ranges {
 	all := slices.Concat(lists...)
 	for _, r := range notForNetworks {
@@ -35,7 +35,7 @@ func (r Ranges) Remaining(own []netip.Prefix) (remaining []netip.Prefix) {
 		for _, q := range inner {
 			b.RemovePrefix(q)
 		}
-		set, _ := b.IPSet() // the error is about invalid prefixes, which contain nothing
+		set, _ := b.IPSet() // fails only for invalid prefixes, which are empty
 		remaining = append(remaining, set.Prefixes()...)
 	}
 	return remaining

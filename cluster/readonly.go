@@ -2,16 +2,16 @@ package cluster
 
 import "gatemesh/cluster/disk"
 
-// ReadOnlyReason says why the store refuses changes, other than a full disk: this gateway leaves or was evicted. It wraps
-// ErrReadOnly.
+// ReadOnlyReason is the error of a store that is read-only because this gateway is leaving or was evicted, as opposed to a full
+// disk. It wraps ErrReadOnly.
 type ReadOnlyReason struct {
-	Reason string // in words
+	Reason string // human-readable
 	Advice string // what to do
 }
 
 func (e *ReadOnlyReason) Error() string { return e.Reason }
 
-// Hint says what to do.
+// Hint returns advice for the user.
 func (e *ReadOnlyReason) Hint() string { return e.Advice }
 
 func (e *ReadOnlyReason) Unwrap() error { return ErrReadOnly }
@@ -26,7 +26,7 @@ func (s *Store) ReplaceReadOnlyReason(e *ReadOnlyReason) { s.readOnlyReason.Stor
 // ClearReadOnly makes the store accept changes again if it refuses them with e.
 func (s *Store) ClearReadOnly(e *ReadOnlyReason) { s.readOnlyReason.CompareAndSwap(e, nil) }
 
-// unlessReadOnly is run, unless the store is read-only when its turn comes.
+// unlessReadOnly wraps run so that it fails if the store is read-only when the transaction starts.
 func (s *Store) unlessReadOnly(run func(*tx) error) func(*tx) error {
 	return func(t *tx) error {
 		if e := s.readOnlyReason.Load(); e != nil {

@@ -10,8 +10,8 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// A removal is a field of an admission, named after the gateway that removed. It is Leave on behalf of a gateway that is
-// gone. Unlike an eviction it casts no doubt on keys, passwords, or anything that the gateway wrote.
+// A removal is a field of an admission, named after the removing gateway. It acts like Leave on behalf of a dead gateway. Unlike
+// an eviction, it does not invalidate keys, passwords, or the gateway's writes.
 
 // isRemoval reports whether a cell of an admission is a removal.
 func isRemoval(c *cell) bool {
@@ -19,12 +19,13 @@ func isRemoval(c *cell) bool {
 	return ok && by == c.Stamp.Replica.Node().String()
 }
 
-// hasRemoval reports whether any gateway removed this one, even if that removal is ignored.
+// hasRemoval reports whether an admission entity holds a removal, even an ignored one.
 func hasRemoval(e *entity) bool {
 	return slices.ContainsFunc(e.Cells, func(c cell) bool { return isRemoval(&c) })
 }
 
-// addRemovals takes in the removals that count. All evictions must be known: an evicted gateway cannot remove in return.
+// addRemovals records the effective removals. v must already hold all evictions, so that an evicted gateway cannot remove
+// others.
 func (v *evictionEffects) addRemovals(s source, cells map[GatewayID][]cell) error {
 	v.removed = map[GatewayID]crdt.Stamp{}
 	for n, all := range cells {

@@ -6,9 +6,9 @@ import (
 	"slices"
 )
 
-// ReplaceGateway has this gateway take the place of another one, in one transaction: it becomes an exit of that gateway's
-// networks, edit copies settings from the old entry into the own one, and the old gateway is removed. edit may be called several
-// times and must not do anything else. It returns an error that wraps ErrNotFound.
+// ReplaceGateway replaces gateway old with this gateway in one transaction: this gateway becomes an exit of old's networks, edit
+// copies settings from old's record, and old is removed. edit may be called several times, and must have no side effects. The
+// error may wrap ErrNotFound.
 func (s *Store) ReplaceGateway(ctx context.Context, old GatewayID, edit func(own *Gateway, old Gateway)) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := t.Entity(gatewayRef(old))

@@ -7,14 +7,14 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// fieldReserved in a gateway's entry lists what its host needs outside the tunnel, separated by spaces.
+// fieldReserved in a gateway's record lists the prefixes that its host uses outside the tunnel, separated by spaces.
 const fieldReserved = "reserved"
 
 // MaxReserved is the number of prefixes that one gateway can reserve.
 const MaxReserved = 256
 
-// Reserve replaces the addresses that this gateway's host needs for itself. No gateway gives them to a device until
-// this one has departed; a device that has one keeps it. Prefixes beyond MaxReserved are ignored.
+// Reserve replaces the prefixes that this gateway's host needs for itself. While this gateway is a member, no device is
+// allocated an address in them; existing devices keep theirs. Prefixes beyond MaxReserved are ignored.
 func (s *Store) Reserve(ctx context.Context, prefixes []netip.Prefix) error {
 	r, value := gatewayRef(s.node), []byte(joinPrefixes(prefixes[:min(len(prefixes), MaxReserved)], " "))
 	return s.update(ctx, func(t *tx) error { return t.PutChanged(r, map[string][]byte{fieldReserved: value}) })
@@ -33,17 +33,17 @@ func (all reservations) holder(a netip.Addr) (string, bool) {
 	return "", false
 }
 
-// reservations returns those of all members, as committed.
+// reservations returns the committed reservations of all members.
 func (t *tx) reservations() (reservations, error) {
-	if t.ofHosts != nil {
-		return t.ofHosts, nil
+	if t.hostReservations != nil {
+		return t.hostReservations, nil
 	}
 	v, err := readEvictionEffects(t.Committed())
 	if err != nil {
 		return nil, err
 	}
-	t.ofHosts = reservations{}
-	return t.ofHosts, crdt.EachIn(t.Committed(), kindGateway, func(id []byte, e *entity) error {
+	t.hostReservations = reservations{}
+	return t.hostReservations, crdt.EachIn(t.Committed(), kindGateway, func(id []byte, e *entity) error {
 		if len(id) != len(GatewayID{}) || len(e.Value(fieldReserved)) == 0 {
 			return nil
 		}
@@ -51,7 +51,7 @@ func (t *tx) reservations() (reservations, error) {
 			return err
 		}
 		for _, p := range splitPrefixes(e.Value(fieldReserved)) {
-			t.ofHosts[p] = string(e.Value(fieldName))
+			t.hostReservations[p] = string(e.Value(fieldName))
 		}
 		return nil
 	})

@@ -6,9 +6,9 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// MissingRevocations returns in how many entities a gateway, by its digest, lacks a change that may take a right away: a
-// removal, a disabled device or user, a changed tag or password, a default of deny, an eviction, an ended key or token. It
-// counts only the changes of other gateways that are in the digest upTo, and looks at no more than 10,000 such cells.
+// MissingRevocations returns the number of entities in which a gateway, according to its digest, lacks a change that may revoke
+// access: a removal, a disabled device or user, a changed tag or password, a default of deny, an eviction, or a revoked key or
+// token. It counts only changes by other gateways that the digest upTo covers, and examines at most 10,000 cells.
 func (s *Store) MissingRevocations(gateway GatewayID, digest, upTo []byte) (int, error) {
 	theirs, err1 := crdt.DecodeDigest(digest)
 	limit, err2 := crdt.DecodeDigest(upTo)
@@ -38,8 +38,8 @@ func (s *Store) MissingRevocations(gateway GatewayID, digest, upTo []byte) (int,
 	return len(found), err
 }
 
-// isRevocation reports whether a cell of a field with the flag revokes may take a right away. Where that depends on the value
-// that the cell has replaced, the answer is yes.
+// isRevocation reports whether a cell of a field with the flag revokes may revoke access. If that depends on the replaced value,
+// it returns true.
 func isRevocation(r ref, e *entity, c *cell) bool {
 	switch {
 	case c.Field == "":

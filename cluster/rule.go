@@ -28,8 +28,8 @@ const (
 const (
 	fieldEnds   = "ends"   // From, a space, and To
 	fieldExpect = "expect" // Rule.Expect
-	// fieldRuleID is written to a device when a rule first names it. It goes with a new key and comes back with a restore,
-	// and no other device gets it, whether that takes the name or the old key.
+	// fieldRuleID is written to a device when a rule first names it. It survives a rekey and a restore. Another device that
+	// takes the name or the old key does not inherit it.
 	fieldRuleID = "rule-id"
 )
 
@@ -53,17 +53,17 @@ const (
 	Deny  Verdict = "deny"
 )
 
-// Rule allows the flows from one end to the other. With Expect it is an expectation, which allows nothing: it says what
-// the rules must decide about these flows.
+// Rule allows the flows from From to To. If Expect is set, it is an expectation instead: it allows nothing, and asserts the
+// verdict of the rules for these flows.
 type Rule struct {
-	// ID is 32 hex digits that follow from the ends, so the same rule written at two gateways is one rule.
+	// ID is 32 hex digits derived from From and To, so the same rule written at two gateways is one rule.
 	ID       string
 	From, To Selector // only To has ports
 	Note     string
 	Expect   Verdict
 }
 
-// NewRule returns a rule or, with a verdict, an expectation. The devices of its ends must have been looked up.
+// NewRule returns a rule, or an expectation if expect is set. Device selectors must already be resolved to a RuleID.
 func NewRule(from, to Selector, note string, expect Verdict) (Rule, error) {
 	r := Rule{From: from, To: to, Note: note, Expect: expect}
 	if err := new(Details).parseNote(note); err != nil {
@@ -116,11 +116,11 @@ func (s *Store) SelectableDevices() []Key {
 	return s.DevicesWhere(func(d *DeviceRecord) bool { return d.Tags != "" || d.RuleID != "" })
 }
 
-// Rulebook is what administrators have said about flows.
+// Rulebook holds the defaults, rules and expectations.
 type Rulebook struct {
 	Defaults
 	Rules, Expectations []Rule   // the oldest first
-	Unreadable          []string // IDs of those that this version cannot read; they allow nothing
+	Unreadable          []string // IDs of entries that this version cannot decode; they allow nothing
 }
 
 // Rulebook returns defaults, rules and expectations of one committed state.
@@ -149,7 +149,7 @@ func (s *Store) Rulebook() (b Rulebook, err error) {
 	return b, err
 }
 
-// decodeRule refuses a rule with a field that it does not know: that may narrow what the rule allows.
+// decodeRule decodes a rule. It rejects a rule with an unknown field, because the field might restrict the rule.
 func decodeRule(kind string, id []byte, e *entity) (Rule, bool) {
 	if slices.ContainsFunc(e.Cells, func(c cell) bool { return kinds[kind].field(c.Field).name != c.Field }) {
 		return Rule{}, false
@@ -163,7 +163,7 @@ func decodeRule(kind string, id []byte, e *entity) (Rule, bool) {
 
 // RuleChange is a change of the Rulebook.
 type RuleChange struct {
-	Put      []Rule   // of NewRule; one that exists gets the note and the verdict
+	Put      []Rule   // from NewRule; an existing rule gets the new note and verdict
 	Remove   []string // IDs
 	Defaults          // "": unchanged
 	Named    []Key    // the devices that Put names and that have no RuleID yet
@@ -185,7 +185,7 @@ func (b Rulebook) With(c RuleChange) Rulebook {
 			continue
 		}
 		if is, ok := put[r.ID]; ok {
-			r, removed[r.ID] = is, true // not a second time
+			r, removed[r.ID] = is, true // skip later duplicates
 		}
 		if r.Expect == "" {
 			after.Rules = append(after.Rules, r)
@@ -196,8 +196,8 @@ func (b Rulebook) With(c RuleChange) Rulebook {
 	return after
 }
 
-// ChangeRules makes a change. A large one takes several transactions, in an order in which no flow stops that is allowed
-// before and after. Errors: ErrNotFound (wrapped) for a device.
+// ChangeRules applies a change. A large change takes several transactions, ordered so that flows allowed both before and after
+// are never interrupted. Errors: ErrNotFound (wrapped) for a device.
 func (s *Store) ChangeRules(ctx context.Context, c RuleChange) error {
 	return s.updateAll(ctx, c.steps())
 }

@@ -8,20 +8,20 @@ const (
 	settingDefaultNetworks = "default-networks"
 )
 
-// Defaults say what happens to flows that no rule allows. A cluster that has imported a server before it had a rule has
-// the zero value until an administrator sets a default: the server's clients go on reaching each other and all networks.
+// Defaults are the verdicts for flows that no rule allows. If a cluster imports a server before it has a rule, no defaults are
+// set (the zero value): the server's clients keep reaching each other and all networks.
 type Defaults struct {
 	Devices  Verdict // between devices, and the networks behind them
-	Networks Verdict // from those to what lies behind gateways, and from routed networks to those
+	Networks Verdict // from devices and their networks to networks behind gateways, and back from routed networks
 }
 
-// FirstDefaults are those of a new cluster.
+// FirstDefaults are the defaults of a new cluster.
 var FirstDefaults = Defaults{Devices: Deny, Networks: Allow}
 
 // Unset reports whether there are no defaults.
 func (d Defaults) Unset() bool { return d == Defaults{} }
 
-// with returns the defaults after some were set. A first one leaves the other as things were: allowed.
+// with returns d overridden by the non-empty fields of set. If only one default has been set, the other becomes Allow.
 func (d Defaults) with(set Defaults) Defaults {
 	if set.Unset() {
 		return d
@@ -52,7 +52,7 @@ func readDefaults(r reader) (Defaults, error) {
 	return d, cmp.Or(err, failed)
 }
 
-// readDefaultsOver returns d with the defaults that are stored. It takes what it cannot read for Deny.
+// readDefaultsOver returns d overridden by the stored defaults. An unknown value counts as Deny.
 func readDefaultsOver(r reader, d Defaults) (_ Defaults, err error) {
 	read := func(name string) (v Verdict) {
 		value, ok, failed := readSetting(r, name)
@@ -69,8 +69,8 @@ func readDefaultsOver(r reader, d Defaults) (_ Defaults, err error) {
 	return d, err
 }
 
-// putDefaults stores both, so that a later import changes neither. A Deny raises the rank of its cell: it wins over an
-// Allow that is written elsewhere at the same time.
+// putDefaults stores both defaults, so that a later import changes neither. A Deny raises the rank of its cell, so it wins over
+// a concurrent Allow.
 func (t *tx) putDefaults(set Defaults) error {
 	was, err := readDefaults(t)
 	if err != nil {

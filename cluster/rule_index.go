@@ -9,18 +9,18 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// ruleIndex knows the addresses that rules name, so that no new device gets what a rule gives to an address. It is in memory
-// only; loadRuleIndex builds it.
+// ruleIndex tracks the addresses that rules name, so that a new device does not inherit the access granted to an address. It is
+// in memory only; loadRuleIndex builds it.
 type ruleIndex struct {
 	named  atomic.Pointer[namedPrefixes]
 	byRule map[string][]netip.Prefix // by ID; only the committer changes it
 }
 
-// namedPrefixes has each prefix that a rule names. It does not change.
+// namedPrefixes is the immutable set of prefixes that rules name.
 type namedPrefixes struct{ prefixes bart.Table[netip.Prefix] }
 
-// singlesOut returns a prefix by which a rule names an address. pool is the prefix from which new devices get addresses of that
-// family: a rule for all of it does not count, because any new device has what that rule gives. n may be nil.
+// singlesOut returns a prefix by which a rule names the address specifically. pool is the allocation prefix of the address's
+// family. A prefix that covers all of pool does not count, because its rule applies to every new device. n may be nil.
 func (n *namedPrefixes) singlesOut(a netip.Addr, pool netip.Prefix) (_ netip.Prefix, ok bool) {
 	if n == nil {
 		return netip.Prefix{}, false
@@ -29,8 +29,8 @@ func (n *namedPrefixes) singlesOut(a netip.Addr, pool netip.Prefix) (_ netip.Pre
 	return p, ok && (p.Bits() > pool.Bits() || !p.Contains(pool.Addr()))
 }
 
-// NamedByRules returns a function that reports whether a rule names an address, alone or in a prefix, unless that prefix also has
-// all addresses that new devices may get. Such an address is never allocated. Errors: those of Pool.
+// NamedByRules returns a function that reports whether a rule names an address, alone or in a prefix that does not cover the
+// whole allocation prefix. Such an address is never allocated. Errors: those of Pool.
 func (s *Store) NamedByRules() (func(netip.Addr) bool, error) {
 	pool, err := s.Pool()
 	if err != nil {
@@ -58,7 +58,7 @@ func (s *Store) loadRuleIndex() error {
 	return err
 }
 
-// follow notes the rules of a commit.
+// follow updates the index with the rules changed by a commit.
 func (x *ruleIndex) follow(changes []crdt.ChangedEntity) {
 	stale := false
 	for _, c := range changes {

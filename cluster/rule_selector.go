@@ -10,14 +10,14 @@ import (
 	"strings"
 )
 
-// SelectorKind says how a [Selector] chooses addresses. It is the word that people write.
+// SelectorKind is the type of a [Selector], spelled as users write it.
 type SelectorKind string
 
 // The kinds of selectors.
 const (
-	SelectDevice   SelectorKind = "device"  // and the networks behind it
-	SelectTag      SelectorKind = "tag"     // likewise for all devices that have it
-	SelectNetwork  SelectorKind = "network" // behind gateways
+	SelectDevice   SelectorKind = "device"  // a device and the networks behind it
+	SelectTag      SelectorKind = "tag"     // all devices with a tag, and their networks
+	SelectNetwork  SelectorKind = "network" // a network behind gateways
 	SelectPrefix   SelectorKind = "prefix"
 	SelectDevices  SelectorKind = "devices"
 	SelectGateways SelectorKind = "gateways"
@@ -36,13 +36,13 @@ const (
 // Selector is one end of a rule.
 type Selector struct {
 	Kind   SelectorKind
-	Name   string       // of the tag or network; of a device, the one that it had when the rule was written
-	Device string       // its RuleID; "": the name was not looked up yet
+	Name   string       // of the tag or network, or of the device when the rule was written
+	Device string       // the device's RuleID; "": Name is not resolved yet
 	Prefix netip.Prefix // of SelectPrefix
 	Ports  []Ports      // sorted; none: all protocols
 }
 
-// Ports are destination ports of one protocol. ICMP has all of them.
+// Ports is a range of destination ports of one protocol. For ICMP it is always the full range.
 type Ports struct {
 	Protocol    string // "tcp", "udp" or "icmp"
 	First, Last uint16
@@ -50,9 +50,9 @@ type Ports struct {
 
 func (p Ports) isAll() bool { return p.First == 0 && p.Last == 65535 }
 
-// ParseSelector reads anna, device:anna, tag:branch, network:servers, 10.0.0.0/8, fd00::1, devices, gateways, internet or
-// any. Ports may follow a colon, as in tcp/443,8000-8100,udp/53,icmp. They always begin with a protocol, so no IPv6
-// address reads as one with a port; before ports it stands in brackets.
+// ParseSelector parses anna, device:anna, tag:branch, network:servers, 10.0.0.0/8, fd00::1, devices, gateways, internet or any.
+// Ports may follow a colon, as in tcp/443,8000-8100,udp/53,icmp. They always begin with a protocol, so they cannot be confused
+// with part of an IPv6 address. An IPv6 address with ports must be in brackets.
 func ParseSelector(text string) (s Selector, err error) {
 	if len(text) > maxSelector {
 		return s, fmt.Errorf("it is longer than %d bytes", maxSelector)
@@ -75,9 +75,9 @@ func ParseSelector(text string) (s Selector, err error) {
 		host, ports, hasPorts = strings.Cut(ports, ":")
 		s, err = parseNamedSelector(kind, host)
 	case strings.Contains(text, "::") || strings.Count(text, ":") > 6:
-		err = errors.New("before ports an IPv6 address stands in brackets, as in [fd00::5]:tcp/443")
+		err = errors.New("an IPv6 address with ports must be in brackets, as in [fd00::5]:tcp/443")
 	case strings.Contains(ports, ":"):
-		err = fmt.Errorf("%.40q is none of device, tag and network", host)
+		err = fmt.Errorf("%.40q is not device, tag or network", host)
 	case slices.Contains(selectorWords, kind):
 		s.Kind = kind
 	default:
@@ -94,7 +94,7 @@ func ParseSelector(text string) (s Selector, err error) {
 	return s, err
 }
 
-// parseAddressSelector reports whether the text is an address or a prefix at all.
+// parseAddressSelector parses an address or prefix. ok is false if text is neither.
 func parseAddressSelector(text string) (s Selector, ok bool, err error) {
 	p, err := netip.ParsePrefix(text)
 	if a, notAddr := netip.ParseAddr(text); notAddr == nil && a.Zone() == "" {

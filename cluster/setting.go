@@ -21,7 +21,8 @@ var _ = declare(kind{
 	fields: []field{{name: fieldValue, flags: conflicts}, {name: fieldPrefix + "*"}, {name: fieldImported}, {name: fieldOwn}},
 })
 
-// settingFlags says which settings may be shown, and which have a say in who may do what. All others count as secrets.
+// settingFlags returns whether a setting is public, and whether it affects access rights. Settings that are not public count as
+// secrets.
 func settingFlags(name string) (flags crdt.Flags) {
 	if _, ok := FindAdminSetting(name); ok || name == settingULA || name == SettingImport || isDefault(name) {
 		flags |= public
@@ -56,43 +57,45 @@ const (
 	SettingJoinHosts = "join-hosts" // prefixes, separated by commas; empty: anywhere
 )
 
-// Settings for the files of devices that have no value of their own.
+// Defaults for the configuration files of devices without a value of their own.
 const (
 	SettingDeviceAllowedIPs = "device-allowed-ips" // for ParseAllowedIPs; empty: all destinations
 	SettingDeviceDNS        = "device-dns"         // for ParseDNS; empty: the device keeps its resolver
 	SettingDeviceMTU        = "device-mtu"         // in bytes; empty: the device chooses
 )
 
-// SettingBranchSummary has prefixes that files route in place of the branches inside them, for ParseBranchSummary.
+// SettingBranchSummary lists summary prefixes that configuration files route instead of the branches within them; see
+// ParseBranchSummary.
 const SettingBranchSummary = "branch-summary"
 
-// SettingLoadBalancer describes what stands in front of gateways that share a public address.
+// SettingLoadBalancer describes the load balancer in front of gateways that share a public address.
 const SettingLoadBalancer = "load-balancer"
 
 // Values of SettingLoadBalancer. While it is not set, gateways act as with BalancerAbsent.
 const (
-	BalancerHealthChecked = "health-checked" // a balancer that asks /readyz
+	BalancerHealthChecked = "health-checked" // a balancer that checks /readyz
 	BalancerUnchecked     = "unchecked"      // a balancer without a health check
 	BalancerAbsent        = "absent"         // no balancer: the address is a name with a record for each gateway
 )
 
-// SettingGatewayNAT describes the NAT between the gateways and the internet. While it is not set, a new flow of a gateway behind
-// a NAT is taken to leave from any address.
+// SettingGatewayNAT describes the NAT between the gateways and the internet. If it is unset, a new flow from a gateway behind a
+// NAT is assumed to get an arbitrary source address.
 const SettingGatewayNAT = "gateway-nat"
 
 // Values of SettingGatewayNAT.
 const (
 	NATOneToOne = "one-to-one" // all that a gateway sends to the internet leaves from its public address and port
-	NATAbsent   = "absent"     // a public name that resolves to a private address does so for devices, too
+	NATAbsent   = "absent"     // a public name that resolves to a private address also does so for devices
 )
 
-// Settings for people.
+// Settings for users and logins.
 const (
-	SettingLoginHours = "login-hours" // for which a new login is good, decimal
-	SettingOwnDevices = "own-devices" // that a person may add, decimal
-	SettingTOTPRoles  = "totp-roles"  // whose users must use one-time codes, separated by commas
+	SettingLoginHours = "login-hours" // lifetime of a new login, decimal
+	SettingOwnDevices = "own-devices" // number of devices that a person may add, decimal
+	SettingTOTPRoles  = "totp-roles"  // roles that require one-time codes, separated by commas
 
-	// SettingOwnerGraceHours is how long the devices of a person work whom the directory does not confirm, decimal.
+	// SettingOwnerGraceHours is how long a person's devices keep working while the directory does not confirm the person,
+	// decimal.
 	SettingOwnerGraceHours = "owner-grace-hours"
 )
 
@@ -126,16 +129,16 @@ type AdminSetting struct {
 	Check   func(string) error // returns why a value is invalid
 }
 
-// AdminSettings lists all of them, by name. One that is added here appears in `gatemesh cluster`, in `gatemesh config`
-// and in the audit log. [Store.AdminSetting] reads its value where it has its effect.
+// AdminSettings lists the settings that administrators may change, sorted by name. An entry added here appears in `gatemesh
+// cluster`, `gatemesh config` and the audit log. Read its value with [Store.AdminSetting].
 var AdminSettings = []AdminSetting{
-	{SettingAdminNames, "", "none", "further names of the web page, for the cluster's certificate authority", parses(ParseAdminNames)},
+	{SettingAdminNames, "", "none", "additional host names of the web page, for the cluster's certificate authority", parses(ParseAdminNames)},
 	{SettingAuditDays, strconv.Itoa(DefaultAuditDays), "", "days for which audit records are kept", between(1, 3650)},
 	{
 		SettingAuditLevel, AuditAll, "", "changes that the audit log records: all, security or off",
 		oneOf(AuditAll, AuditSecurity, AuditOff),
 	},
-	{SettingBranchSummary, "", "none", "prefixes with room for all branches, so that a new branch outdates no file", parses(ParseBranchSummary)},
+	{SettingBranchSummary, "", "none", "prefixes that cover all branches, so that a new branch needs no new configuration files", parses(ParseBranchSummary)},
 	{SettingClientBalancers, "", "none", "balancers that the clients of tagged devices try first: TAG=HOST:PORT, …", parses(ParseBalancers)},
 	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs},
 	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},
@@ -143,13 +146,13 @@ var AdminSettings = []AdminSetting{
 	{SettingDNS, "off", "", "whether gateways answer DNS queries inside the tunnel: on or off", oneOf("on", "off")},
 	{SettingDNSDomain, DefaultDNSDomain, "", "domain in which devices and gateways have their names", parses(parseOwnDomain)},
 	{SettingDNSPublicName, "", "none", "NAME[:PORT] of the cluster in new device files; see `gatemesh dns`", orNone(checkPublicName)},
-	{SettingDNSResolvers, "", "host", "who is asked about other names: [DOMAIN=]ADDRESS[:PORT], …", parses(ParseResolvers)},
+	{SettingDNSResolvers, "", "host", "upstream resolvers for other names: [DOMAIN=]ADDRESS[:PORT], …", parses(ParseResolvers)},
 	{SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start", orNone(between(minGatewayMTU, maxGatewayMTU))},
 	{SettingGatewayNAT, "", "unset", "NAT between the gateways and the internet: one-to-one or absent", orNone(oneOf(NATOneToOne, NATAbsent))},
 	{SettingGatewayPort, "", "default", "UDP port of gateways without --listen, from their next start", orNone(between(1, 65535))},
 	{SettingHistoryDays, "90", "", "days for which events and traffic are kept", between(1, 3650)},
-	{SettingHistoryDetailDays, "7", "", "days for which traffic is kept in steps of 5 minutes, not by the hour", between(1, 3650)},
-	{SettingHistoryMB, "1000", "", "megabytes that the history may take at each gateway; the oldest days go first", between(10, 1_000_000)},
+	{SettingHistoryDetailDays, "7", "", "days for which traffic is kept in 5-minute intervals instead of hourly", between(1, 3650)},
+	{SettingHistoryMB, "1000", "", "megabytes that the history may take at each gateway; the oldest days are deleted first", between(10, 1_000_000)},
 	{SettingJoinHosts, "", "any", "prefixes from which gateways may join", parses(ParseHosts)},
 	{SettingJoins, "on", "", "whether new gateways may join: on or off", oneOf("on", "off")},
 	{
@@ -194,7 +197,7 @@ func between(low, high int) func(string) error {
 	}
 }
 
-// orNone accepts the empty value, too.
+// orNone wraps check to also accept the empty value.
 func orNone(check func(string) error) func(string) error {
 	return func(s string) error {
 		if s == "" {

@@ -61,8 +61,8 @@ var encoder, decoder = crdt.Encoder, crdt.Decoder
 //	a address                  keys of the devices with an address, sorted
 //	x address                  an address that several devices have
 //	l key                      a device that lacks an address of a family
-//	o key                      an idempotency key, see idempotency.go
-//	t key                      last TAI64N received from a device, see device_timestamps.go
+//	o key                      an idempotency key, see change.go
+//	t key                      last TAI64N received from a device, see device_table.go
 //	j node                     when this replica first had a gateway's admission, in Unix milliseconds
 const (
 	atName            = 'n'
@@ -118,7 +118,7 @@ type Store struct {
 	random io.Reader
 
 	confirmed  atomic.Bool // tokens may be used, see ConfirmTokens
-	tokenLeads sync.Map    // TokenID to the time.Duration by which SteadyNow was ahead of the wall clock when the token was created
+	tokenLeads sync.Map    // TokenID to time.Duration: SteadyNow minus the wall clock when the token was created
 
 	devices        deviceTable
 	readOnlyReason atomic.Pointer[ReadOnlyReason] // nil: changes are accepted
@@ -157,7 +157,7 @@ func Open(cfg Config) (_ *Store, err error) {
 	return s, nil
 }
 
-// load reads what is kept in memory.
+// load initializes the in-memory state.
 func (s *Store) load() error {
 	err := s.View(func(txn snapshot) error {
 		s.addressConflicts.load(txn)
@@ -166,7 +166,7 @@ func (s *Store) load() error {
 	return cmp.Or(err, s.loadBranches(), s.loadRuleIndex())
 }
 
-// updateIndexes ends a transaction.
+// updateIndexes runs the index function of each changed entity, at the end of a transaction.
 func (s *Store) updateIndexes(t *tx) error {
 	for _, r := range t.Changed() {
 		if index := kindOf(r).index; index != nil {
@@ -178,7 +178,7 @@ func (s *Store) updateIndexes(t *tx) error {
 	return nil
 }
 
-// remember updates what is kept in memory after a commit.
+// remember updates the in-memory state after a commit.
 func (s *Store) remember(group crdt.Overlay, changes []crdt.ChangedEntity) {
 	for k, v := range group {
 		switch k[0] {
@@ -211,24 +211,24 @@ func (s *Store) maintain(ctx context.Context, now time.Time) error {
 	s.actor = actorOf(ctx)
 	if s.addressConflicts.wait(now) == 0 {
 		if err := s.reassignDue(now); err != nil {
-			return fmt.Errorf("settle addresses: %w", err)
+			return fmt.Errorf("resolve address conflicts: %w", err)
 		}
 	}
 	if err := s.expireIdempotencyKeys(); err != nil {
-		return fmt.Errorf("forget requests: %w", err)
+		return fmt.Errorf("expire idempotency keys: %w", err)
 	}
 	return nil
 }
 
-// tx is a transaction with what it has learned about addresses.
+// tx is a transaction with cached state for address allocation.
 type tx struct {
 	*crdt.Tx
-	branches    *branchTable            // as committed; nil: unknown
-	named       *namedPrefixes          // likewise
-	allocated   map[netip.Addr]struct{} // addresses allocated so far; may be nil
-	reserved    map[netip.Addr]struct{} // addresses that must not be allocated; read-only
-	ofHosts     reservations            // nil: not read yet
-	allocatesIn *Pool                   // as it was at the first allocation; nil: there was none
+	branches         *branchTable            // as committed; nil: unknown
+	named            *namedPrefixes          // likewise
+	allocated        map[netip.Addr]struct{} // addresses allocated so far; may be nil
+	reserved         map[netip.Addr]struct{} // addresses that must not be allocated; read-only
+	hostReservations reservations            // cached by reservations; nil: not read yet
+	allocatesIn      *Pool                   // the pool at the first allocation; nil before that
 }
 
 // newTx extends a transaction of package crdt.
@@ -241,19 +241,19 @@ func (s *Store) adapt(run func(*tx) error) func(*crdt.Tx) error {
 	return func(t *crdt.Tx) error { return run(s.newTx(t)) }
 }
 
-// submit is update without the audit log, the idempotency key and the check for a read-only store.
+// submit is like update, but skips the audit log, the idempotency key and the read-only check.
 func (s *Store) submit(ctx context.Context, run func(*tx) error) error {
 	return s.Submit(ctx, s.adapt(run))
 }
 
-// updateNow is submit for maintain.
+// updateNow is like submit, for use within maintain.
 func (s *Store) updateNow(run func(*tx) error) error { return s.SubmitNow(s.adapt(run)) }
 
-// updateAlways is update even if the store is read-only, except for a full disk.
+// updateAlways is like update, but also works on a read-only store, unless the disk is full.
 func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
 	run, actor := s.idempotent(ctx, run), actorOf(ctx)
 	return s.submit(ctx, func(t *tx) error {
-		if ctx.Err() != nil { // t has its stamp already, so it is older than what the caller does after giving up
+		if ctx.Err() != nil { // t is already stamped, so it orders before whatever the caller writes after canceling
 			return context.Cause(ctx)
 		}
 		if err := run(t); err != nil || actor == nil {
@@ -272,8 +272,8 @@ func (s *Store) Subscribe(fn func([]Ref)) {
 	s.subscribers = append(s.subscribers[:len(s.subscribers):len(s.subscribers)], fn)
 }
 
-// IsConfigured reports whether the store holds more than gateways write by themselves: members, keys, the audit log and the
-// settings in initial. Logins do not count; deleted entities count until their tombstones are collected.
+// IsConfigured reports whether the store holds anything besides members, keys, logins, the audit log and the settings in
+// initial. Deleted entities count until their tombstones are purged.
 func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
 	err = s.View(func(txn snapshot) error {
 		return crdt.EachEntity(txn, nil, func(r ref, _ *entity) error {
@@ -300,8 +300,8 @@ func (s *Store) notify(refs []Ref) {
 	}
 }
 
-// update runs a local transaction and waits until it is durable. If ctx ends before its turn, it is not begun; if
-// ctx ends later, it may still be committed.
+// update runs a local transaction and waits until it is durable. If ctx is canceled before the transaction starts, it does not
+// run; if later, it may still be committed.
 func (s *Store) update(ctx context.Context, run func(*tx) error) error {
 	return s.updateAlways(ctx, s.unlessReadOnly(run))
 }

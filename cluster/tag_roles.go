@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// SettingTagRoles is for ParseTagRoles.
+// SettingTagRoles lists the roles that may assign each tag; see ParseTagRoles.
 const SettingTagRoles = "tag-roles"
 
 // maxTagRoles limits the tags of SettingTagRoles.

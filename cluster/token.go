@@ -15,14 +15,13 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// A join token has a limited number of uses in the whole cluster, even during a partition. So only its issuer grants
-// them, and only from the disk on which the token was created. A use is durable before it is granted.
+// A join token has a limited number of uses in the whole cluster, even during a partition. So only its issuer grants uses, and
+// only from the disk on which the token was created. A use is durable before it is granted.
 //
-// A store that was created again, for example from a backup, is another disk and cannot grant uses of earlier tokens.
-// A disk that was rolled back looks like the old one, so two rules limit the damage. No use is granted before
-// ConfirmTokens, that is until the gateway has caught up with a peer or knows that it has none. And a store that
-// receives a write of its own gateway which it does not know changes its disk ID for good. So a token can be used too
-// often only if no peer heard since knows of the lost uses.
+// A recreated store, for example from a backup, has a new disk ID and cannot grant uses of earlier tokens. A rolled-back disk
+// keeps its ID, so two rules limit the damage. First, no use is granted before ConfirmTokens, that is, until the gateway has
+// caught up with a peer or knows that it has none. Second, a store that receives an unknown write of its own gateway changes its
+// disk ID. So a token can be overused only if no peer contacted since the rollback knows of the lost uses.
 //
 // A use is a field named after the gateway that used the token, so repeating it does not count twice.
 
@@ -108,7 +107,7 @@ func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, e
 	}
 	var id TokenID
 	_, _ = rand.Read(id[:])                                     // never fails, crypto/rand
-	if lead := s.SteadyNow().Sub(s.now()); lead > time.Second { // the expiry is meant by the wall clock as it is set now
+	if lead := s.SteadyNow().Sub(s.now()); lead > time.Second { // expires refers to the wall clock as it is set now
 		s.tokenLeads.Store(id, lead)
 	}
 	w := wireMint{
@@ -153,14 +152,14 @@ func (t *tx) newDisk() []byte {
 	return b
 }
 
-// ConfirmTokens allows SpendToken. Call it when this gateway has received everything that one peer knew since the
-// store was opened, or is the only member. It does not block.
+// ConfirmTokens enables SpendToken. Call it once this gateway has fully synced with one peer since the store was opened, or is
+// the only member. It does not block.
 func (s *Store) ConfirmTokens() { s.confirmed.Store(true) }
 
 // TokensConfirmed reports whether ConfirmTokens was called.
 func (s *Store) TokensConfirmed() bool { return s.confirmed.Load() }
 
-// voidTokens is called when this disk was rolled back, or another copy of it ran. Tokens created here cannot be used any more.
+// voidTokens invalidates the tokens created on this disk. It is called when the disk was rolled back or a clone has run.
 func (s *Store) voidTokens(t *tx) error {
 	if b, err := t.Get(metaDisk); err != nil || b == nil {
 		return err
@@ -225,8 +224,8 @@ func (s *Store) checkUse(w *wireMint, e *entity, disk []byte, hash [32]byte, by 
 	return nil
 }
 
-// RevokeToken revokes a token for good, on any gateway. The issuer may still grant uses until it hears of it. It
-// returns an error that wraps ErrNotFound.
+// RevokeToken permanently revokes a token; any gateway may do so. The issuer may still grant uses until it receives the
+// revocation. The error may wrap ErrNotFound.
 func (s *Store) RevokeToken(ctx context.Context, id TokenID) error {
 	return s.update(ctx, func(t *tx) error { return t.revokeToken(id) })
 }
@@ -306,7 +305,7 @@ func decodeToken(e *entity) (w wireMint, ok bool) {
 	return w, len(w.Issuer) == len(GatewayID{}) && len(w.Disk) == len(TokenID{}) && len(w.Hash) == 32 && w.Uses >= 1 && w.Uses <= MaxUses
 }
 
-// auditToken sets the action, and the note of the token as its name.
+// auditToken sets the record's action, and uses the token's note as its object.
 func auditToken(rec *AuditRecord, _ []byte, was, is *entity) {
 	before, minted := decodeToken(was)
 	now, there := decodeToken(is)
@@ -349,8 +348,8 @@ func tokenOf(id TokenID, w *wireMint, e *entity) Token {
 	return tok
 }
 
-// TokenNow returns the time to compare a token's expiry with: that of the wall clock, had it not been set back since
-// the token was made here, or else since the store was opened.
+// TokenNow returns the time to compare a token's expiry with: the wall clock, ignoring backward steps since the token was
+// created here or, failing that, since the store was opened.
 func (s *Store) TokenNow(id TokenID) time.Time {
 	now, wall := s.SteadyNow(), s.now()
 	stored, _ := s.tokenLeads.Load(id)

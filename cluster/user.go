@@ -32,10 +32,10 @@ var ErrCodeUsed = errors.New("code was used before")
 // RoleAdmin is the role of a user with all permissions.
 const RoleAdmin = "admin"
 
-// roleLeast replaces a role that an evicted gateway has written: the role before it is not known any more.
+// roleLeast replaces a role that an evicted gateway wrote, since the previous role is lost.
 const roleLeast = "user"
 
-// User is a person whose password the cluster keeps.
+// User is a local account, whose password hash the cluster stores.
 type User struct {
 	ID            string // differs from that of an earlier user with the same name
 	Name          string
@@ -45,7 +45,7 @@ type User struct {
 	Created       time.Time
 	Disabled      bool // the user cannot log in, and their devices cannot connect
 	RecoveryCodes int  // how many are unused
-	// Seal changes with every write of the password, of TOTP or of Disabled, and so ends the logins that were made before.
+	// Seal changes with every write of the password, TOTP or Disabled, which invalidates earlier logins.
 	Seal string
 	// Suspended says that the role, the password, TOTP or Disabled was written by an evicted or invalid gateway and is ignored,
 	// see evictionEffects.ignored. The user cannot log in until a member sets a new password.
@@ -111,17 +111,17 @@ func (s *Store) SetPassword(ctx context.Context, name, verifier string) error {
 	return s.ChangeUser(ctx, name, UserChange{Verifier: &verifier})
 }
 
-// UserChange changes those fields of a User that are not nil.
+// UserChange is a partial update of a User. Nil fields are left unchanged.
 type UserChange struct {
 	Role, Verifier, TOTP *string
 	Disabled             *bool // the caller then calls SetOwnedDevices
-	// RecoveryCodes are hashes that replace all present ones. A change of TOTP without them leaves none.
+	// RecoveryCodes are hashes that replace all existing codes. Changing TOTP without them deletes all codes.
 	RecoveryCodes [][]byte
-	// By is the user's own login that asks for the change, and outlasts it; zero: none.
+	// By is the user's own login that requests the change, and stays valid after it; zero: none.
 	By GrantID
 }
 
-// ChangeUser returns an error that wraps ErrNotFound, also if c.By has ended.
+// ChangeUser applies c to a user. The error wraps ErrNotFound if the user does not exist or the login c.By has ended.
 func (s *Store) ChangeUser(ctx context.Context, name string, c UserChange) error {
 	for _, text := range []*string{c.Role, c.Verifier, c.TOTP} {
 		if text != nil && len(*text) > maxVerifier {
@@ -186,7 +186,7 @@ func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 	)
 }
 
-// sealOf returns User.Seal. It hashes the stamps, since a value may come back.
+// sealOf returns User.Seal. It hashes stamps, not values, since a field may return to an earlier value.
 func sealOf(e *entity) string {
 	var b []byte
 	for _, field := range []string{"", fieldPassword, fieldTOTP, fieldDisabled} {
@@ -219,7 +219,7 @@ func (s *Store) UseCode(ctx context.Context, name string, step, oldest uint64) e
 	})
 }
 
-// replaceIgnored writes a field if it is ignored, so that it counts again.
+// replaceIgnored overwrites a field if its cell is ignored because of an eviction.
 func (t *tx) replaceIgnored(r ref, field string, value []byte) error {
 	v, err := readEvictionEffects(t)
 	if err != nil {
@@ -291,8 +291,8 @@ func (v *evictionEffects) userOf(s source, name string, e *entity) (User, error)
 	return u, err
 }
 
-// evictionsMark separates the password hash from the hash of the evictions that were known when it was set. Without
-// evictions, both are missing.
+// evictionsMark separates the password hash from the hash of the evictions known when it was set. If there were no evictions,
+// the mark and that hash are omitted.
 const evictionsMark = "\x00"
 
 // passwordValue returns the value of fieldPassword for a password set now.

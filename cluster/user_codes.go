@@ -14,8 +14,8 @@ const RecoveryCodes = 10
 // ErrNoRecoveryCode says that a recovery code is wrong or was used before.
 var ErrNoRecoveryCode = errors.New("no such recovery code")
 
-// recoveryField returns the field with the hash of one recovery code; it is empty once the code is used. Each code has a cell
-// of its own, so that uses at two gateways at the same time both count.
+// recoveryField returns the field that holds the hash of one recovery code, and is empty once the code is used. Each code has
+// its own cell, so that concurrent uses at two gateways both count.
 func recoveryField(i int) string { return "recovery-code/" + strconv.Itoa(i) }
 
 // putRecoveryCodes replaces all of a user's recovery codes with up to RecoveryCodes hashes.
@@ -29,7 +29,7 @@ func (t *tx) putRecoveryCodes(r ref, hashes [][]byte) error {
 	return t.PutChanged(r, fields)
 }
 
-// unusedRecoveryCodes returns their cells, without those that an evicted gateway has written.
+// unusedRecoveryCodes returns the cells of a user's unused recovery codes, except those ignored because of an eviction.
 func (v *evictionEffects) unusedRecoveryCodes(s source, user *entity) (cells []cell, err error) {
 	for i := range RecoveryCodes {
 		c := user.Get(recoveryField(i))

@@ -9,19 +9,19 @@ import (
 	"slices"
 )
 
-// WireGuardKey is the kind of the key with which all gateways answer devices. Devices have its public half in their
-// files, so no gateway ever removes one by itself: it stays valid until an administrator retires it.
+// WireGuardKey is the kind of the key that all gateways use for handshakes with devices. Its public half is in configuration
+// files, so it is never removed automatically: it stays valid until an administrator retires it.
 const WireGuardKey KeyKind = "wireguard"
 
 const (
-	// maxWireGuardKeys limits how many are read. Only evictions and healed partitions lead beyond MaxKeys.
+	// maxWireGuardKeys limits how many keys are read. Only evictions and healed partitions can exceed MaxKeys.
 	maxWireGuardKeys = 4 * MaxKeys
 
-	// fieldKeyInUse is DeviceFile.KeyInUse as text. While a device lacks it, that is the key of its file.
+	// fieldKeyInUse is DeviceFile.KeyInUse as text. If it is missing, the key of the configuration file applies.
 	fieldKeyInUse = "wireguard-key"
 )
 
-// ErrCurrentKey says that the key which new files get cannot be retired.
+// ErrCurrentKey means that a key cannot be retired because new configuration files use it.
 var ErrCurrentKey = errors.New("is the current key")
 
 // KeyPair is a WireGuard key of the cluster.
@@ -46,8 +46,8 @@ func (keys WireGuardKeys) Index(public Key) int {
 // Rotated reports whether the cluster has ever had more than its first key.
 func (keys WireGuardKeys) Rotated() bool { return len(keys) != 1 || keys[0].Generation > 0 }
 
-// WireGuardKeys returns the valid keys. There are none before a join, and for a moment if the sides of a partition have
-// retired each other's.
+// WireGuardKeys returns the valid keys. The result is empty before a join, and briefly if the sides of a partition have retired
+// each other's keys.
 func (s *Store) WireGuardKeys() (keys WireGuardKeys, err error) {
 	r, err := s.Keyring()
 	if err != nil {
@@ -60,7 +60,7 @@ func (s *Store) WireGuardKeys() (keys WireGuardKeys, err error) {
 	return keys, nil
 }
 
-// RetireWireGuardKeys ends keys for good and deletes their secrets. It skips those that are not valid. It may fail with
+// RetireWireGuardKeys permanently retires keys and deletes their secrets. It skips keys that are not valid. It may fail with
 // ErrCurrentKey.
 func (s *Store) RetireWireGuardKeys(ctx context.Context, ids ...KeyID) error {
 	return s.update(ctx, func(t *tx) error {
@@ -99,8 +99,8 @@ func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
 	})
 }
 
-// keepKeyInUse is called before a device's file is replaced by one with the key next. The device goes on with its old
-// file until a handshake shows otherwise.
+// keepKeyInUse preserves KeyInUse before a device gets a new configuration file with the key next. The device is assumed to use
+// its old file until a handshake shows otherwise.
 func (t *tx) keepKeyInUse(device, next Key) error {
 	e := t.Shown(deviceRef(device))
 	inUse := fileOf(e).KeyInUse

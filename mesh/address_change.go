@@ -15,18 +15,18 @@ import (
 
 const (
 	addrCheckInterval = time.Second // how often the host's addresses are read
-	// addrChecks is how many checks in a row must choose an address before it replaces a routable
-	// one: an interface that is being reconfigured has none, or another one, for a moment.
+	// addrChecks is how many consecutive checks must choose a new address before it replaces a routable one. An interface that
+	// is being reconfigured briefly has no address, or a different one.
 	addrChecks = 3
 )
 
 var errAddrChanged = errors.New("address of this gateway changed")
 
-// Addrs are the addresses of its host that a gateway uses. They are the one of Config.Listen if that
-// names one. Otherwise they follow the host, and are 127.0.0.1 until it has a network.
+// Addrs are the host addresses that a gateway uses. If Config.Listen names an address, that address is used. Otherwise they
+// track the host's addresses, and are 127.0.0.1 until the host has a network.
 type Addrs struct {
 	Local   netip.AddrPort // where the mesh listens, on the network that leads to the members
-	Default netip.Addr     // where all others most likely reach the host
+	Default netip.Addr     // where other clients most likely reach the host
 	Fixed   bool           // Config.Listen names the address
 	Missing bool           // the host has lost Local, or had no network yet
 }
@@ -38,8 +38,8 @@ func (m *Mesh) Addrs() Addrs {
 	return m.own
 }
 
-// chooseAddr returns the address to use in place of current. host is from Network.Addrs; toMembers
-// are the sources of the routes to the members.
+// chooseAddr returns the address to use in place of current. host is the result of Network.Addrs; toMembers are the source
+// addresses of the routes to the members.
 func chooseAddr(current netip.Addr, host []netip.Prefix, toMembers []netip.Addr) netip.Addr {
 	good := slices.DeleteFunc(slices.Clone(host), func(p netip.Prefix) bool {
 		return !p.Addr().IsGlobalUnicast() || !slices.Contains(toMembers, p.Addr())
@@ -49,20 +49,20 @@ func chooseAddr(current netip.Addr, host []netip.Prefix, toMembers []netip.Addr)
 	}
 	switch {
 	case len(good) == 0, current.IsGlobalUnicast() && !good[0].Addr().IsGlobalUnicast():
-		return current // it may come back
+		return current // the current address may come back
 	case indexAddr(host, current) >= 0 && slices.ContainsFunc(good, func(p netip.Prefix) bool { return p.Contains(current) }):
 		return current
 	}
 	return good[0].Addr()
 }
 
-// steadyAddr is an address that changes only to one that lasts.
-type steadyAddr struct {
+// debouncedAddr is an address that changes only after the new value has been stable for addrChecks checks.
+type debouncedAddr struct {
 	addr, next netip.Addr
-	checks     int // in a row that chose next
+	checks     int // consecutive checks that chose next
 }
 
-func (s *steadyAddr) propose(a netip.Addr) {
+func (s *debouncedAddr) propose(a netip.Addr) {
 	if a != s.next {
 		s.next, s.checks = a, 0
 	}
@@ -71,8 +71,8 @@ func (s *steadyAddr) propose(a netip.Addr) {
 	}
 }
 
-// hostFollower chooses a gateway's addresses again when the host's have changed. It does not when
-// members move: two gateways could chase each other from network to network forever.
+// hostFollower reselects the gateway's addresses when the host's addresses change. It ignores address changes of other members,
+// or two gateways could chase each other from network to network forever.
 type hostFollower struct {
 	network Network
 	members func() []netip.AddrPort // may be nil
@@ -80,15 +80,15 @@ type hostFollower struct {
 
 	host             []netip.Prefix // at the last check
 	unchanged        int            // checks since host changed
-	local, byDefault steadyAddr
+	local, byDefault debouncedAddr
 }
 
 func newHostFollower(cfg Config, bound netip.AddrPort) *hostFollower {
-	loopback := steadyAddr{addr: netip.AddrFrom4([4]byte{127, 0, 0, 1})}
+	loopback := debouncedAddr{addr: netip.AddrFrom4([4]byte{127, 0, 0, 1})}
 	return &hostFollower{network: cfg.Network, members: cfg.KnownAddrs, bound: bound, local: loopback, byDefault: loopback}
 }
 
-// check returns the addresses to use now, and whether the host's have changed since the last call.
+// check returns the addresses to use now, and whether the host's addresses have changed since the last call.
 func (f *hostFollower) check() (own Addrs, changed bool) {
 	host := f.network.Addrs()
 	f.unchanged++
@@ -98,7 +98,7 @@ func (f *hostFollower) check() (own Addrs, changed bool) {
 	if a := f.bound.Addr(); a.IsValid() && !a.IsUnspecified() {
 		return Addrs{Local: f.bound, Default: a, Fixed: true, Missing: !a.IsLoopback() && !f.network.Local(a)}, changed
 	}
-	if f.unchanged < 2 || f.local.next != f.local.addr { // twice: routes come after addresses
+	if f.unchanged < 2 || f.local.next != f.local.addr { // twice: routes appear after addresses
 		f.local.propose(chooseAddr(f.local.addr, host, f.sourcesToMembers()))
 	}
 	f.byDefault.propose(chooseAddr(f.byDefault.addr, host, nil))
@@ -118,7 +118,7 @@ func (f *hostFollower) sourcesToMembers() (sources []netip.Addr) {
 	return sources
 }
 
-// watchAddr keeps Addr and Addrs true while the host changes.
+// watchAddr updates Addr and Addrs when the host's addresses change.
 func (m *Mesh) watchAddr(ctx context.Context) error {
 	var host *loop.Host // nil: the addresses are read each time
 	if m.cfg.Network == System {
@@ -133,7 +133,7 @@ func (m *Mesh) watchAddr(ctx context.Context) error {
 		if quiet <= addrChecks {
 			own, changed = m.follower.check()
 		}
-		if wait = addrCheckInterval; quiet > addrChecks && m.Resting() && !own.Missing {
+		if wait = addrCheckInterval; quiet > addrChecks && m.IsSingleGateway() && !own.Missing {
 			wait = loop.Until(loop.Period)
 		}
 		m.mu.Lock()
@@ -153,8 +153,8 @@ func (m *Mesh) watchAddr(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// changeAddr advertises a new address: it closes all links, so that new ones announce it, and
-// restarts serf under a new name.
+// changeAddr advertises a new address. It closes all links, so that their replacements announce the address, and restarts serf
+// under a new name.
 func (m *Mesh) changeAddr(to netip.AddrPort) error {
 	boot, err := newBoot()
 	if err != nil {
@@ -170,14 +170,14 @@ func (m *Mesh) changeAddr(to netip.AddrPort) error {
 	return nil
 }
 
-// currentAddr returns the advertised address and the number in this gateway's serf name.
+// currentAddr returns the advertised address and the boot number in this gateway's serf name.
 func (m *Mesh) currentAddr() (netip.AddrPort, uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.addr, m.gossipBoot
 }
 
-// newBoot returns a random number for a process or an instance of serf.
+// newBoot returns a random boot number, which identifies a process or an instance of serf.
 func newBoot() (uint64, error) {
 	var b [8]byte
 	if _, err := rand.Read(b[:]); err != nil {

@@ -11,9 +11,8 @@ import (
 	"time"
 )
 
-// Adoption: a member takes over a gateway that belongs to no cluster or to another one. An
-// administrator reads a code on that gateway and enters it at the member; both sides prove that
-// they know it.
+// In an adoption, a member takes over a gateway that belongs to no cluster or to another cluster. An administrator reads a code
+// on that gateway and enters it at the member; both sides prove that they know the code.
 //
 //	member                                      adopted gateway
 //	TLS: both node keys are proven
@@ -22,30 +21,28 @@ import (
 //	offer, after the administrator's consent ──►
 //	                  ◄───────────────────────── answer
 
-// credentialAdoption is the kind of credential of an adoption code. The adopted gateway is the
-// newcomer in the proofs.
+// credentialAdoption is the Credential.Kind of an adoption code. In the proofs, the adopted gateway has the newcomer's role.
 const credentialAdoption = "adoption"
 
 const (
 	maxAdoptBody      = 16 << 10             // a description, an offer or an answer
-	adoptLimit        = maxAdoptBody + 1<<10 // a frame with one of these
+	adoptLimit        = maxAdoptBody + 1<<10 // a frame with such a body
 	adoptFrameTimeout = 30 * time.Second     // for each frame, including the work before it is sent
 )
 
 // ErrWrongCode means that the two sides do not know the same adoption code.
 var ErrWrongCode = errors.New("wrong adoption code")
 
-// Adoptee answers for a gateway that may be adopted. Errors are sent to the other side, see
-// RefusedError.
+// Adoptee is the adopted gateway's side of an adoption. Errors of its methods are sent to the adopting member, see RefusedError.
 type Adoptee interface {
-	// Code returns the secret of the adoption code. It counts as a wrong attempt from this address
-	// until Proven is called.
+	// Code returns the secret of the adoption code. The call counts as a failed attempt from the given address until Proven is
+	// called.
 	Code(from netip.Addr) (secret [32]byte, err error)
-	// Proven is called when the address has proven the code. It returns a description of this
-	// gateway, at most 16 KiB.
+	// Proven is called when the client at the given address has proven the code. It returns a description of this gateway, at
+	// most 16 KiB.
 	Proven(from netip.Addr) (about []byte, err error)
-	// Accept records on disk that this gateway accepts an offer, and returns the answer, at most 16
-	// KiB. secret is the one that was proven.
+	// Accept records on disk that this gateway accepts an offer, and returns the answer, at most 16 KiB. secret is the secret
+	// that the member has proven.
 	Accept(ctx context.Context, secret [32]byte, offer []byte) (answer []byte, err error)
 	// Answered is called after Accept succeeded and its answer was sent, or could not be sent.
 	Answered()
@@ -55,7 +52,7 @@ type Adoptee interface {
 type AdoptConfig struct {
 	Key     ed25519.PrivateKey // this gateway's private key
 	Secret  [32]byte           // of the adoption code; proven, never sent
-	Gateway GatewayID          // expected gateway; another one is sent nothing; zero means any
+	Gateway GatewayID          // expected gateway; any other is sent nothing; zero accepts any
 	Network Network            // nil means System
 }
 
@@ -97,9 +94,8 @@ func parseOfferBody(body []byte) (offerBody, error) {
 // other gateway's ID and description and returns the offer, within 30 seconds. Adopt returns the
 // answer to the offer. If the offer is nil, it returns nil and nothing has changed.
 //
-// Errors are ErrWrongCode, ErrNotMember if the gateway cannot be adopted, *WrongGatewayError,
-// *RefusedError, the error of decide, and wrapped ones of the network. After an error of the
-// network the offer may have been accepted.
+// Errors are ErrWrongCode, ErrNotMember if the gateway cannot be adopted, *WrongGatewayError, *RefusedError, the error of
+// decide, and wrapped network errors. After a network error the offer may have been accepted.
 func Adopt(
 	ctx context.Context, cfg AdoptConfig, addr netip.AddrPort,
 	decide func(id GatewayID, about []byte) (offer []byte, err error),
@@ -192,7 +188,7 @@ func (m *Mesh) serveAdopt(ctx context.Context, s *unauthenticatedConn, w *wire) 
 	}
 	k, body, err := w.read(adoptLimit, 2*adoptFrameTimeout)
 	if err != nil || k != kindOffer {
-		return err // no offer: it only wanted the description
+		return err // no offer: the member only wanted the description
 	}
 	offer, err := parseOfferBody(body)
 	if err != nil {

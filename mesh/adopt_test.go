@@ -291,7 +291,7 @@ func (r *relay) pass(h mesh.Network, in net.Conn, to netip.AddrPort, cfg *tls.Co
 
 // A man in the middle of an adoption cannot use the proofs, because each connection has its own
 // exporter. It learns neither the code nor the offer.
-func TestAdoptThroughAMiddle(t *testing.T) {
+func TestAdoptWithManInTheMiddle(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		c := &adoptee{code: [32]byte{7}}
@@ -348,7 +348,7 @@ func replay(t *testing.T, h mesh.Network, to netip.AddrPort, b []byte) []byte {
 }
 
 // A man in the middle has another fingerprint, so the newcomer does not send the password.
-func TestLoginThroughAMiddle(t *testing.T) {
+func TestLoginWithManInTheMiddle(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		asked := 0

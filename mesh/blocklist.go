@@ -13,18 +13,17 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Config.Admit returns these for former members. ErrEvicted is final; after ErrSuspended the
-// gateway may be admitted again. ErrRemoved is an ErrEvicted without blame.
+// Config.Admit returns these errors for former members. ErrEvicted is permanent; after ErrSuspended the gateway may be admitted
+// again. ErrRemoved wraps ErrEvicted and means that the gateway was removed as dead, not as compromised.
 var (
 	ErrRemoved   = fmt.Errorf("%w: %s", ErrEvicted, refusedRemoved)
 	ErrEvicted   = errors.New("evicted")
 	ErrSuspended = errors.New("suspended after an eviction")
 )
 
-// Block disconnects the given members and refuses them from now on. Each is told why, removed from
-// gossip, no longer dialed, and reported as Left, even if it was Down. What it sent and was not
-// merged yet is discarded. The list replaces the last one: a member that is no longer on it may
-// reconnect. Block does not wait and may be called before Run.
+// Block disconnects the given members and refuses them from now on. Each member is sent the reason, removed from gossip, no
+// longer dialed, and reported as Left, even if it was Down. Its data that is not merged yet is discarded. Each call replaces the
+// previous list, so a member that is no longer listed may reconnect. Block does not wait and may be called before Run.
 func (m *Mesh) Block(ids ...GatewayID) {
 	m.mu.Lock()
 	maps.DeleteFunc(m.blocked, func(id GatewayID, _ struct{}) bool { return !slices.Contains(ids, id) })
@@ -52,15 +51,15 @@ func (m *Mesh) Block(ids ...GatewayID) {
 	m.pruneBlocked()
 }
 
-// Recheck asks Config.Admit again about every linked peer. Links to evicted and suspended ones are
-// closed at once, links to other refused ones after leaveGrace; those peers are Down and may come
-// back. Peers with which a link was refused are dialed again now. Recheck blocks only for Admit.
+// Recheck calls Config.Admit again for every linked peer. It closes the links to evicted and suspended peers at once, and the
+// links to other refused peers after leaveGrace; such peers are Down and may reconnect. Peers whose last link attempt was
+// refused are redialed now. Recheck blocks only for Admit.
 func (m *Mesh) Recheck() {
 	m.mu.Lock()
 	m.rechecks++
 	for _, p := range m.peers {
 		if !p.refusedAt.IsZero() {
-			p.refusedAt, p.nextDial = time.Time{}, time.Now() // it may be waiting for this gateway's decision
+			p.refusedAt, p.nextDial = time.Time{}, time.Now() // the peer may be waiting for our decision
 		}
 	}
 	m.mu.Unlock()
@@ -70,11 +69,11 @@ func (m *Mesh) Recheck() {
 	}
 }
 
-// leaveGrace is how long the link of a peer that has left the cluster stays open, so that the peer can
-// see its last changes acknowledged. It gets no data meanwhile, see checkAdmitted.
+// leaveGrace is how long the link to a peer that has left the cluster stays open, so that the peer can see its last changes
+// acknowledged. The peer receives no data meanwhile, see checkAdmitted.
 const leaveGrace = 10 * time.Second
 
-// recheckLink ends a link whose peer is no longer admitted.
+// recheckLink closes l if its peer is no longer admitted.
 func (m *Mesh) recheckLink(l *link) {
 	switch err := m.checkAdmitted(l); {
 	case errors.Is(err, ErrEvicted):
@@ -95,7 +94,7 @@ func (m *Mesh) recheckLink(l *link) {
 	}
 }
 
-// expel ends a link, tells the peer why, and reports the peer as Down.
+// expel closes a link, sends the peer the reason, and reports the peer as Down.
 func (m *Mesh) expel(l *link, why reason) {
 	m.mu.Lock()
 	if p := m.peers[l.id]; p != nil && p.link == l {
@@ -127,7 +126,7 @@ func (m *Mesh) pruneBlocked() {
 	}
 }
 
-// block ends a link: whatever still arrives is ignored, and the peer is sent the reason.
+// block sends the peer the reason and closes the link. Frames that still arrive are ignored.
 func (l *link) block(why reason) {
 	l.blocked.Store(true)
 	l.mu.Lock()
@@ -148,8 +147,8 @@ func (m *Mesh) exclusionCause(peer GatewayID, why reason) []byte {
 	return m.cfg.ExclusionCause(peer)
 }
 
-// checkAdmitted returns an error if the peer of a link would not be admitted now. Such a peer gets
-// neither parts of a state nor answers.
+// checkAdmitted returns an error if the peer of l would not be admitted now. Such a peer receives neither state data nor answers
+// to calls.
 func (m *Mesh) checkAdmitted(l *link) error {
 	if m.cfg.Admit == nil {
 		return nil
@@ -160,8 +159,8 @@ func (m *Mesh) checkAdmitted(l *link) error {
 	return nil
 }
 
-// onRefusal decodes the refusal of an authenticated peer. Only a member is believed when it says
-// that this gateway was evicted: anybody could claim that.
+// onRefusal decodes a refusal from an authenticated peer. A claim that this gateway was evicted is trusted only if the peer is a
+// member, because anybody could send it.
 func (m *Mesh) onRefusal(peer ed25519.PublicKey, body []byte) error {
 	err := parseRefusal(body)
 	var no *RefusedError
@@ -191,9 +190,9 @@ const maxRefusals = 64
 type Refusal struct {
 	Addr   netip.AddrPort
 	ID     GatewayID // zero if unknown
-	Reason string    // for people
+	Reason string    // human-readable
 	ByUs   bool
-	At     time.Time // the last time
+	At     time.Time // time of the latest refusal
 }
 
 // recordRefusal remembers err if it is a refusal worth showing.
@@ -212,8 +211,7 @@ func (m *Mesh) recordRefusal(a netip.AddrPort, id GatewayID, err error, byUs boo
 	m.refusals = append(m.refusals, Refusal{Addr: a, ID: id, Reason: no.Reason, ByUs: byUs || no.byUs, At: time.Now()})
 }
 
-// Refusals returns the last refusal for each address and key, oldest first, without those of peers
-// that are linked now.
+// Refusals returns the latest refusal for each address and key, oldest first. Peers that are linked now are omitted.
 func (m *Mesh) Refusals() []Refusal {
 	m.mu.Lock()
 	defer m.mu.Unlock()

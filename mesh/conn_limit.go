@@ -12,14 +12,14 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// Limits of connections before the other side has authenticated.
+// Limits for connections whose remote side has not authenticated yet.
 const (
-	maxUnauthenticated      = 256 // in all, not counting addresses of members
+	maxUnauthenticated      = 256 // in total, not counting addresses of members
 	maxUnauthenticatedPerIP = 32  // from one source, see sourcePrefix
 	peekTimeout             = 5 * time.Second
 	helloBytes              = 64 << 10 // until the hello is read; a certificate takes 300
-	gossipStreamLimit       = 1 << 20  // one stream of memberlist: 3,000 members
-	gossipBytes             = 16 << 20 // all open streams together; memberlist keeps the bytes twice
+	gossipStreamLimit       = 1 << 20  // one memberlist stream: 3,000 members
+	gossipBytes             = 16 << 20 // all open streams together; memberlist holds two copies
 
 	// A TLS handshake costs about half a millisecond of CPU. Beyond this rate connections wait, and
 	// are closed after handshakeWait.
@@ -28,8 +28,8 @@ const (
 	handshakeWait  = time.Second
 )
 
-// unauthenticatedConn is an accepted connection before its other side has authenticated. It counts
-// against the limits until it is closed or authenticated.
+// unauthenticatedConn is an accepted connection whose remote side has not authenticated yet. It counts against the limits until
+// it is closed or authenticated.
 type unauthenticatedConn struct {
 	net.Conn
 	from     netip.AddrPort
@@ -38,7 +38,7 @@ type unauthenticatedConn struct {
 	source   netip.Prefix // see sourcePrefix
 	released sync.Once
 	first    []byte // read by peek, returned by Read
-	quota    int64  // bytes that may still be read; 0 means no limit, negative none left
+	quota    int64  // bytes that may still be read; 0: unlimited; negative: exhausted
 
 	mu     sync.Mutex // guards the fields below
 	gossip bool       // reads count against gossipBytes
@@ -63,7 +63,7 @@ func (s *unauthenticatedConn) peek() (byte, error) {
 // may call it.
 func (s *unauthenticatedConn) limit(n int64) { s.quota = n }
 
-// limitGossip sets the limits of a stream of memberlist.
+// limitGossip applies the limits for a memberlist stream.
 func (s *unauthenticatedConn) limitGossip() {
 	s.limit(gossipStreamLimit)
 	s.mu.Lock()
@@ -93,8 +93,8 @@ func (s *unauthenticatedConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// countGossip counts n bytes if this is a stream of memberlist, and reports whether all such
-// streams are within gossipBytes.
+// countGossip counts n bytes if this is a memberlist stream, and reports whether all such streams together are within
+// gossipBytes.
 func (s *unauthenticatedConn) countGossip(n int) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -113,7 +113,7 @@ func (s *unauthenticatedConn) authenticated() {
 
 func (s *unauthenticatedConn) release() { s.released.Do(func() { s.limiter.release(s) }) }
 
-// Close implements [net.Conn] and no longer counts the connection.
+// Close implements [net.Conn] and releases the connection's slot.
 func (s *unauthenticatedConn) Close() error {
 	s.mu.Lock()
 	if !s.closed {
@@ -133,9 +133,8 @@ func (s *unauthenticatedConn) CloseWrite() error {
 	return errors.ErrUnsupported
 }
 
-// connLimiter limits unauthenticated connections: their number, their TLS handshakes and the gossip
-// read from them. Connections from addresses of members have places of their own, so a flood from
-// elsewhere cannot displace them.
+// connLimiter limits unauthenticated connections: their number, the rate of their TLS handshakes and the gossip bytes read from
+// them. Connections from member addresses have separate slots, so a flood from elsewhere cannot displace them.
 type connLimiter struct {
 	isPeer func(netip.Addr) bool // reports whether a member is at the address; called without a lock; may be nil
 
@@ -146,22 +145,22 @@ type connLimiter struct {
 	handshakes *rate.Limiter // nil before the first handshake
 }
 
-// sourcePrefix returns what a connection counts as: its address or, for a global IPv6 address that
-// is not a member's, the /64, in which one host may have any number of addresses. Private and
-// link-local addresses count one by one, because all gateways of a LAN share a /64.
+// sourcePrefix returns the prefix under which a connection is counted. That is the address itself or, for a global IPv6 address
+// of a non-member, its /64, in which one host may have any number of addresses. Private and link-local addresses are counted
+// individually, because all gateways of a LAN share a /64.
 func sourcePrefix(a netip.Addr, isMember bool) netip.Prefix {
 	a = a.Unmap().WithZone("")
 	bits := a.BitLen()
 	if a.Is6() && !isMember && !a.IsLinkLocalUnicast() && !a.IsPrivate() && !a.IsLoopback() {
 		bits = 64
 	}
-	p, _ := a.Prefix(bits) // the zero Addr gives the zero Prefix, which is one more source
+	p, _ := a.Prefix(bits) // the zero Addr yields the zero Prefix, a source like any other
 	return p
 }
 
-// acquire admits s if its source has fewer than maxUnauthenticatedPerIP connections. If the total
-// is reached, it returns another connection in out, chosen at random, which the caller closes: if
-// new connections were refused instead, a flood of silent ones would lock out everybody.
+// acquire admits s if its source has fewer than maxUnauthenticatedPerIP connections. If the total limit is reached, it returns a
+// random other connection in out, which the caller closes. Refusing new connections instead would let a flood of idle
+// connections lock everybody out.
 func (l *connLimiter) acquire(s *unauthenticatedConn) (ok bool, out *unauthenticatedConn) {
 	s.fromPeer = l.isPeer != nil && l.isPeer(s.from.Addr())
 	s.source = sourcePrefix(s.from.Addr(), s.fromPeer)
@@ -186,7 +185,7 @@ func (l *connLimiter) acquire(s *unauthenticatedConn) (ok bool, out *unauthentic
 	return true, out
 }
 
-// release gives back the place of s.
+// release frees the slot of s.
 func (l *connLimiter) release(s *unauthenticatedConn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

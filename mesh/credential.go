@@ -18,10 +18,10 @@ const (
 // Credential is the secret with which a newcomer joins. Both sides prove that they know it.
 type Credential struct {
 	Kind   string   // at most 64 bytes; "" means CredentialKey
-	ID     []byte   // which one of its kind, at most 4 KiB; sent in the clear to the member
+	ID     []byte   // identifies the credential within its kind; at most 4 KiB; not secret from the member
 	Secret [32]byte // proven, never sent
-	// Fingerprint is the start of the SHA-256 of the expected member's key, at least 16 bytes.
-	// Another gateway is sent nothing. If it is nil, any member will do.
+	// Fingerprint is a prefix of the SHA-256 of the expected member's key, at least 16 bytes. Any other gateway is sent nothing.
+	// If Fingerprint is nil, any member is accepted.
 	Fingerprint []byte
 }
 
@@ -51,7 +51,7 @@ func (c Credential) isExpected(key ed25519.PublicKey) bool {
 	return c.Fingerprint == nil || string(sum[:len(c.Fingerprint)]) == string(c.Fingerprint)
 }
 
-// side is part of a proof, so that neither side can reflect the other's.
+// side names the prover in a proof, so that neither side can reflect the other side's proof.
 type side string
 
 const (
@@ -59,9 +59,8 @@ const (
 	memberSide   side = "member"
 )
 
-// prove returns one side's proof of the credential: an HMAC-SHA256 of TLS's exporter (RFC 8446
-// section 7.5, RFC 9266), both node keys and the ID. The exporter differs for each connection, so a
-// man in the middle cannot pass the proof on.
+// prove returns one side's proof of the credential: an HMAC-SHA256 of the TLS exporter value (RFC 8446 section 7.5, RFC 9266),
+// both node keys and the ID. The exporter value differs for each connection, so a man in the middle cannot forward the proof.
 func (c Credential) prove(w *wire, by side, newcomer, member ed25519.PublicKey) ([]byte, error) {
 	state := w.conn.ConnectionState()
 	exporter, err := state.ExportKeyingMaterial("EXPORTER-gatemesh-join", nil, 32)
@@ -84,8 +83,7 @@ func (c Credential) prove(w *wire, by side, newcomer, member ed25519.PublicKey) 
 	return mac.Sum(nil), nil
 }
 
-// verify returns the credential with the secret that the other side has proven, if it is one of
-// secrets.
+// verify checks the other side's proof against each of secrets. On a match it returns the credential with that secret, and true.
 func (c Credential) verify(w *wire, secrets [][32]byte, theirs []byte, newcomer, member ed25519.PublicKey) (
 	Credential, bool, error,
 ) {

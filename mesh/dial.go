@@ -11,9 +11,9 @@ import (
 	"time"
 )
 
-var errAnotherGateway = errors.New("another gateway answers")
+var errAnotherGateway = errors.New("connected to an unexpected gateway")
 
-// isConnRefused reports whether a host answered that nothing listens there.
+// isConnRefused reports whether err means that the remote host refused or reset the connection.
 func isConnRefused(err error) bool {
 	// 10061 and 10054 are WSAECONNREFUSED and WSAECONNRESET. Package syscall does not map them to
 	// the portable errors.
@@ -22,8 +22,8 @@ func isConnRefused(err error) bool {
 		errors.As(err, &errno) && (errno == 10061 || errno == 10054)
 }
 
-// dialLink dials a, makes a link and returns the ID of the gateway there. It is no error if that
-// gateway is linked already or a better link replaces this one.
+// dialLink dials a, establishes a link and returns the ID of the remote gateway. It is not an error if that gateway is already
+// linked or a preferred link replaces the new one.
 func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Duration) (GatewayID, error) {
 	m.mu.Lock()
 	m.dialing[a]++
@@ -42,7 +42,7 @@ func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Dura
 	m.mu.Unlock()
 	if err != nil && ctx.Err() == nil {
 		m.recordRefusal(a, id, err, false)
-		m.log.Debug("no link", "addr", a, "err", err)
+		m.log.Debug("cannot establish link", "addr", a, "err", err)
 	}
 	return id, err
 }
@@ -55,7 +55,7 @@ func (m *Mesh) dialControl(ctx context.Context, a netip.AddrPort, timeout time.D
 	return m.openLink(ctx, w, a)
 }
 
-// openLink makes a link of a connection that this gateway dialed, or closes it.
+// openLink turns a connection that this gateway dialed into a link, or closes the connection.
 func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (GatewayID, error) {
 	id := IDOf(w.key)
 	if id == m.self.id {
@@ -107,8 +107,8 @@ func (m *Mesh) dialWire(ctx context.Context, a netip.AddrPort, timeout time.Dura
 	return m.self.handshake(ctx, raw, true, protoLink)
 }
 
-// lockDial reserves the right to make a link to id. It returns false if another attempt is in
-// progress or a link exists that ours would not replace.
+// lockDial reserves the right to establish a link to id. It returns false if another attempt is in progress, or if a link exists
+// that the new link would not replace.
 func (m *Mesh) lockDial(id GatewayID, w *wire) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -169,13 +169,13 @@ func (m *Mesh) exchangeHellos(w *wire, ours hello) (hello, time.Duration, error)
 	return theirs, rtt, nil
 }
 
-// refuse sends the reason to the sender of a hello and returns it as an error.
+// refuse sends a refusal to the sender of a hello and returns the refusal as an error.
 func (m *Mesh) refuse(w *wire, theirs hello, code reason) error {
 	e := &RefusedError{Reason: "by us: " + code.String(), code: code, byUs: true}
 	text := ""
 	if _, ok := commonVersion(theirs.ProtoMin, theirs.ProtoMax); !ok && code == refusedVersion {
 		text = versionMismatch(theirs.ProtoMin, theirs.ProtoMax)
-		e.Reason += fmt.Sprintf(": it speaks %s of the protocol, we %s", versionRange(theirs.ProtoMin, theirs.ProtoMax),
+		e.Reason += fmt.Sprintf(": the peer supports protocol version %s, this gateway %s", versionRange(theirs.ProtoMin, theirs.ProtoMax),
 			versionRange(protoMin, protoMax))
 	}
 	w.refuseWith(refusal{Code: code, Text: clipText(text, maxReason), Cause: m.exclusionCause(IDOf(w.key), code)})
@@ -211,7 +211,7 @@ func (m *Mesh) checkHello(w *wire, theirs hello) reason {
 	return 0
 }
 
-// keepBulk redials the bulk connection as long as the link lasts.
+// keepBulk redials the bulk connection until the link closes.
 func (l *link) keepBulk(ctx context.Context) {
 	backoff := time.Duration(0)
 	for {
@@ -222,7 +222,7 @@ func (l *link) keepBulk(ctx context.Context) {
 		}
 		began := time.Now()
 		err := l.dialBulk(ctx)
-		l.mesh.log.Debug("bulk ended", "peer", l.id, "err", err)
+		l.mesh.log.Debug("bulk connection closed", "peer", l.id, "err", err)
 		if backoff = min(max(2*backoff, retryMin), retryMax); time.Since(began) > time.Minute {
 			backoff = retryMin
 		}
@@ -231,7 +231,7 @@ func (l *link) keepBulk(ctx context.Context) {
 
 // dialBulk opens a bulk connection and serves it until it ends.
 func (l *link) dialBulk(ctx context.Context) error {
-	w, err := l.dialFurther(ctx, classBulk)
+	w, err := l.dialExtra(ctx, classBulk)
 	if err != nil {
 		return err
 	}
@@ -241,8 +241,8 @@ func (l *link) dialBulk(ctx context.Context) error {
 	return l.bulk(w)
 }
 
-// dialFurther opens a further connection of a link that this gateway dialed, the same way.
-func (l *link) dialFurther(ctx context.Context, c class) (w *wire, err error) {
+// dialExtra opens an additional connection for a link that this gateway dialed, over the same route as the control connection.
+func (l *link) dialExtra(ctx context.Context, c class) (w *wire, err error) {
 	if l.isDirect() {
 		w, err = l.mesh.dialWire(ctx, l.addr, dialTimeout)
 	} else {
@@ -270,7 +270,7 @@ func (l *link) attach(w *wire, c class) error {
 		return err
 	}
 	if theirs.Boot != l.hello.Boot {
-		return errors.New("another process answers")
+		return errors.New("connected to a different process of the peer")
 	}
 	return w.write(controlTimeout, encode(kindOpen, nil))
 }

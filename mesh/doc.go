@@ -1,8 +1,8 @@
 // Package mesh connects the gateways of a cluster. It authenticates them, detects failures,
 // replicates states and admits new members.
 //
-// It does not know what it carries: replicated data implements [State], [Config.Admit] decides who
-// is a member, and [Config.Heartbeat] makes the payload of heartbeats.
+// The package is independent of the data that it carries: replicated data implements [State], [Config.Admit] decides who is a
+// member, and [Config.Heartbeat] supplies the payload of heartbeats.
 //
 //	            one port, TCP and UDP
 //	UDP ───────────────────────────────► serf (gossip membership)
@@ -12,17 +12,16 @@
 //	                  │                 └─ gatemesh-adopt/1  another cluster that adopts this gateway
 //	                  └─ other ─────────► serf (push/pull)
 //
-// Each pair of members has one link of two TLS connections: control carries heartbeats and small
-// messages, bulk carries states, so a large transfer never delays a heartbeat. Both ends prove
-// their Ed25519 keys and use the newest version of the protocol that both speak.
+// Each pair of members has one link, which consists of two TLS connections. The control connection carries heartbeats and small
+// messages, and the bulk connection carries states, so a large transfer never delays a heartbeat. Both ends prove their Ed25519
+// keys and use the newest protocol version that both support.
 //
-// Two members that cannot reach each other run these connections through a third one that is
-// linked to both, the relay. It cannot read them. They keep dialing, and a direct link replaces the
-// relayed one.
+// Two members that cannot reach each other run these connections through a relay: a third member that is linked to both. The
+// relay cannot read the traffic. The two members keep dialing each other, and a direct link replaces the relayed link.
 //
 // # Failure detection
 //
-// serf finds members, but takes seconds to notice a failure. The links are faster:
+// serf discovers members, but takes seconds to detect a failure. Links detect it faster:
 //
 //	           link authenticated
 //	  ┌──────────────────────────────────────┐
@@ -33,6 +32,6 @@
 //	  └── no heartbeat for max(600 ms, 4 RTT) ─┴► ask witnesses ─ one hears it ─► alive
 //	                                                 └ none does, or none there ─► Down
 //
-// [Down] is fast and may be wrong, so reactions to it must be safe for a peer that still runs.
-// A member that is down is dialed forever.
+// [Down] is reported quickly and may be a false positive, so reactions to it must be safe if the peer still runs. A member that
+// is down is redialed forever.
 package mesh

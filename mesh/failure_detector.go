@@ -2,37 +2,37 @@ package mesh
 
 import "time"
 
-// Times of the failure detector.
+// Timing of the failure detector.
 const (
 	heartbeatInterval = 200 * time.Millisecond
 	minSuspectAfter   = 600 * time.Millisecond // three heartbeats
 	suspectRTTs       = 4
-	freshHeartbeat    = 2 * heartbeatInterval // a peer that was heard within this time is certainly alive
-	allSilentGrace    = 2 * heartbeatInterval // added when no peer is heard: the fault may be here
+	freshHeartbeat    = 2 * heartbeatInterval // a peer with a heartbeat this recent is certainly alive
+	allSilentGrace    = 2 * heartbeatInterval // added when all peers are silent: the fault may be local
 	witnessTimeout    = 200 * time.Millisecond
 	witnessRetry      = 500 * time.Millisecond
-	relinkAfter       = 2 * time.Second // our link is silent, but witnesses hear the peer
-	stallGap          = time.Second     // of the heartbeat loop: this process did not run
+	relinkAfter       = 2 * time.Second // redial if our link is silent but witnesses still reach the peer
+	stallGap          = time.Second     // a longer gap in the heartbeat loop means that this process was suspended
 )
 
-// suspectAfter returns the silence after which a peer is suspected.
+// suspectAfter returns the time without heartbeats after which a peer is suspected.
 func suspectAfter(rtt time.Duration) time.Duration { return max(minSuspectAfter, suspectRTTs*rtt) }
 
-// evidence is what is known at one moment about a peer that is up.
+// evidence is the failure detector's input for one peer that is up.
 type evidence struct {
 	silence      time.Duration // since its last heartbeat
 	rtt          time.Duration
 	linked       bool
-	gossipDead   bool          // serf gave it up, and nobody can relay to it
+	gossipDead   bool          // serf declared the peer dead, and no member can relay to it
 	asked        bool          // witnesses were asked
 	waited       time.Duration // since they were asked
 	witnesses    int           // other peers that are linked and not suspected
 	othersSilent int           // other peers that are up and suspected
-	heardBy      int           // witnesses that said that they hear it
-	missedBy     int           // witnesses that said that they do not
+	heardBy      int           // witnesses that receive the peer's heartbeats
+	missedBy     int           // witnesses that do not receive them
 }
 
-// peerState is the conclusion from evidence.
+// peerState is the result of evaluatePeer.
 type peerState uint8
 
 const (
@@ -42,8 +42,8 @@ const (
 	peerDead
 )
 
-// evaluatePeer returns the state of a peer and when to evaluate it again. Like SWIM it asks other
-// members before it gives up a peer (Das et al., 2002).
+// evaluatePeer returns the state of a peer and when to evaluate it again. Like SWIM (Das et al., 2002), it queries other
+// members, the witnesses, before it declares a peer dead.
 func evaluatePeer(e evidence) (peerState, time.Duration) {
 	window := suspectAfter(e.rtt)
 	if e.witnesses == 0 && e.othersSilent > 0 {

@@ -36,15 +36,15 @@ const (
 	gossipAlive
 )
 
-// gossipNode is one name in serf, which stands for one process of a member.
+// gossipNode is one serf node. It represents one process of a member.
 type gossipNode struct {
 	id     GatewayID
 	boot   uint64
 	status gossipStatus
 }
 
-// nodeName returns the name of a process in serf. It differs after each start, because serf takes a
-// known name at a new address for a conflict, and would keep the state of the old process.
+// nodeName returns the serf name of a process. The name changes with each start, because serf treats a known name at a new
+// address as a conflict, and would keep the state of the old process.
 func nodeName(id GatewayID, boot uint64) string {
 	return fmt.Sprintf("%s-%016x", id, boot)
 }
@@ -62,8 +62,8 @@ func parseNodeName(s string) (GatewayID, uint64, bool) {
 	return id, boot, true
 }
 
-// label separates clusters that share a network. It is memberlist's Label, at most 255 bytes, and
-// authenticated.
+// label returns memberlist's Label, which separates clusters that share a network. A label is authenticated and has at most 255
+// bytes.
 func label(cluster [16]byte) string { return "gm-" + hex.EncodeToString(cluster[:4]) }
 
 // gossipConfig returns a configuration of serf for membership only.
@@ -142,7 +142,7 @@ func (o supersededTimeout) ReconnectTimeout(member *serf.Member, timeout time.Du
 func (m *Mesh) runGossip(ctx context.Context) error {
 	release := context.AfterFunc(ctx, m.transport.stop)
 	defer release()
-	loop.Wait(ctx, m.Awake(), nil)
+	loop.Wait(ctx, m.SingleGatewayEnded(), nil)
 	for ctx.Err() == nil {
 		if err := m.runSerf(ctx); err != nil {
 			return err
@@ -155,11 +155,10 @@ func (m *Mesh) runGossip(ctx context.Context) error {
 func (m *Mesh) runSerf(ctx context.Context) error {
 	m.resetGossip()
 	select {
-	case <-m.addrChanged: // during the rest
+	case <-m.addrChanged: // changed in single-gateway mode
 	default:
 	}
-	// serf sends events with its locks held. The buffer takes those that arrive after the loop
-	// below has ended.
+	// serf sends events with its locks held. The buffer absorbs events that arrive after the loop below has returned.
 	events := make(chan serf.Event, 1024)
 	s, err := serf.Create(m.gossipConfig(events))
 	if err != nil {
@@ -177,7 +176,7 @@ func (m *Mesh) runSerf(ctx context.Context) error {
 				left <- s.Leave()
 			case name := <-m.pruneNames:
 				if err := s.RemoveFailedNodePrune(name); err != nil {
-					m.log.Debug("serf did not forget", "name", name, "err", err)
+					m.log.Debug("cannot remove node from serf", "name", name, "err", err)
 				}
 			case <-m.addrChanged:
 				return
@@ -220,11 +219,11 @@ func (m *Mesh) joinSerf(s *serf.Serf, a netip.AddrPort) {
 	}
 	// memberlist would resolve an address with a zone as a host name.
 	if _, err := s.Join([]string{netip.AddrPortFrom(a.Addr().WithZone(""), a.Port()).String()}, true); err != nil {
-		m.log.Debug("serf did not join", "addr", a, "err", err)
+		m.log.Debug("serf join failed", "addr", a, "err", err)
 	}
 }
 
-// joinGossip queues a joinSerf with the peer of a link that we dialed, unless serf sees it alive.
+// joinGossip queues a joinSerf call for the peer of a link that we dialed, unless serf already lists the peer as alive.
 func (m *Mesh) joinGossip(l *link) {
 	m.mu.Lock()
 	n := m.gossipNodes[nodeName(l.id, l.hello.gossip())]
@@ -248,7 +247,7 @@ func (m *Mesh) joinMissing() {
 	}
 }
 
-// gossipKnows reports whether serf sees the process that is linked at a alive.
+// gossipKnows reports whether serf lists the process that is linked at a as alive.
 func (m *Mesh) gossipKnows(a netip.AddrPort) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -321,7 +320,7 @@ func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) *link {
 	return l
 }
 
-// learnAddr takes address and name of a peer from its tags. The caller holds m.mu.
+// learnAddr sets the address and name of a peer from its serf tags. The caller holds m.mu.
 func (m *Mesh) learnAddr(p *peer, member serf.Member) {
 	if len(p.name) == 0 {
 		p.name = clip(member.Tags[tagName])
@@ -339,15 +338,14 @@ func (m *Mesh) learnAddr(p *peer, member serf.Member) {
 		if p.down {
 			m.redialSoon(p, time.Now())
 		} else {
-			p.nextDial = time.Time{} // it lives: dial it like a new peer
+			p.nextDial = time.Time{} // alive: dial it like a new peer
 		}
 	}
 	p.addAddr(a, false)
 }
 
-// SetGossipKeys replaces the keys that encrypt gossip: the first one encrypts, all decrypt. They
-// prove nothing about the sender. keys must not be empty. Only one goroutine may call this at a
-// time.
+// SetGossipKeys replaces the keys that encrypt gossip. The first key encrypts; all keys decrypt. The keys do not authenticate
+// the sender. keys must not be empty. Calls must not be concurrent.
 func (m *Mesh) SetGossipKeys(keys [][32]byte) error {
 	for _, k := range keys {
 		if err := m.keyring.AddKey(k[:]); err != nil {
@@ -369,11 +367,11 @@ func (m *Mesh) SetGossipKeys(keys [][32]byte) error {
 	return nil
 }
 
-// gossipLog receives the log of serf and memberlist. Their warnings and errors are logged at level
-// Debug, because the next probe or exchange repairs what they report.
+// gossipLog receives the log output of serf and memberlist. Their warnings and errors are logged at level Debug, because the
+// next probe or exchange repairs the problem.
 type gossipLog struct {
 	log     *slog.Logger
-	limited *LimitedLog // for the one that an administrator must see
+	limited *LimitedLog // for decryption errors, which an administrator must see
 }
 
 // Write receives one line from package log.
@@ -385,7 +383,7 @@ func (g gossipLog) Write(line []byte) (int, error) {
 	for _, level := range []string{"[WARN] ", "[ERR] ", "[ERROR] "} {
 		text = strings.TrimPrefix(text, level)
 	}
-	// A peer with another gossip key is never heard, and nothing else would say why.
+	// Gossip from a peer with a different key is dropped, and only this message shows why.
 	if strings.Contains(text, "decrypt") {
 		g.limited.Warn("gossip message encrypted with an unknown key", "said", text)
 		return len(line), nil

@@ -14,8 +14,8 @@ import (
 	"gatemesh/node/loop"
 )
 
-// transport gives memberlist the datagrams of the port and those streams that do not begin with a
-// TLS handshake.
+// transport implements memberlist.Transport. It receives the port's datagrams, and the TCP streams that do not begin with a TLS
+// handshake.
 type transport struct {
 	port       *port
 	advertise  netip.AddrPort
@@ -23,13 +23,13 @@ type transport struct {
 	onDatagram func(netip.AddrPort) // called with the source of each datagram; must not block
 	packets    chan *memberlist.Packet
 	streams    chan net.Conn
-	ctx        context.Context // ends connections that memberlist dialed
+	ctx        context.Context // cancelling it closes the connections that memberlist dialed
 	stop       context.CancelFunc
 }
 
 var _ memberlist.Transport = (*transport)(nil)
 
-// maxPacket is above the size of memberlist's datagrams (UDPBufferSize and encryption).
+// maxPacket exceeds the size of memberlist's datagrams (UDPBufferSize plus encryption overhead).
 const maxPacket = 2048
 
 // hasLabel is the first byte of memberlist's label header (hasLabelMsg in its net.go). The label's
@@ -47,8 +47,7 @@ func newTransport(p *port, advertise netip.AddrPort, label string, heard func(ne
 	return t
 }
 
-// receive passes datagrams to memberlist until the port is closed or ctx ends. If memberlist is too
-// slow, they are dropped.
+// receive passes datagrams to memberlist until the port is closed or ctx ends. If memberlist is too slow, datagrams are dropped.
 func (t *transport) receive(ctx context.Context) error {
 	buf := make([]byte, maxPacket)
 	for {
@@ -87,7 +86,7 @@ func (t *transport) takeStream(s *unauthenticatedConn) {
 	}
 }
 
-// drain closes the connections that memberlist dialed and those that it did not take.
+// drain closes the connections that memberlist dialed and the incoming connections that it has not accepted.
 func (t *transport) drain() {
 	t.stop()
 	for {

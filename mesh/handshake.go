@@ -13,12 +13,12 @@ type class uint8
 const (
 	classControl  class = 1
 	classBulk     class = 2
-	classLeg      class = 3 // see leg
-	classCallBack class = 4 // a leg that the accepting side asked for
+	classRelay    class = 3 // see relayConn
+	classCallBack class = 4 // a relayConn that the accepting side requested
 )
 
-// hello is the first frame in each direction on a connection of a link. TLS has proven the sender's
-// key, but not that it is a member.
+// hello is the first frame in each direction on every connection of a link. At that point TLS has proven the sender's key, but
+// not its membership.
 type hello struct {
 	Cluster  []byte         `cbor:"1,keyasint"` // 16 bytes
 	ProtoMin uint           `cbor:"2,keyasint"`
@@ -28,13 +28,13 @@ type hello struct {
 	Voucher  []byte         `cbor:"6,keyasint,omitempty"`
 	Class    class          `cbor:"7,keyasint"`
 	Addr     netip.AddrPort `cbor:"8,keyasint"`            // where the sender listens
-	Boot     uint64         `cbor:"9,keyasint"`            // random number of the sender's process
-	Link     []byte         `cbor:"10,keyasint"`           // 16 random bytes of the dialer; the same on control and bulk
-	States   []string       `cbor:"11,keyasint,omitempty"` // names
-	Gossip   uint64         `cbor:"12,keyasint,omitempty"` // number in the sender's serf name; 0 if equal to Boot
+	Boot     uint64         `cbor:"9,keyasint"`            // boot number of the sender's process
+	Link     []byte         `cbor:"10,keyasint"`           // link ID: 16 random bytes chosen by the dialer; the same on control and bulk
+	States   []string       `cbor:"11,keyasint,omitempty"` // names of the sender's states
+	Gossip   uint64         `cbor:"12,keyasint,omitempty"` // boot number in the sender's serf name; 0 if equal to Boot
 }
 
-// gossip returns the number in the sender's serf name.
+// gossip returns the boot number in the sender's serf name.
 func (h hello) gossip() uint64 {
 	if h.Gossip != 0 {
 		return h.Gossip
@@ -74,10 +74,10 @@ const (
 	refusedNobody    reason = 8 // this gateway cannot admit anybody
 	refusedPolicy    reason = 9 // authenticated, but refused by policy; the text says why
 	refusedLeaving   reason = 10
-	refusedEvicted   reason = 20 // the key was evicted for good
+	refusedEvicted   reason = 20 // the key was evicted permanently
 	refusedSuspended reason = 21 // the key is suspended and may be admitted again
 	refusedRemoved   reason = 22 // the gateway was removed as dead; final, like refusedEvicted
-	refusedFailed    reason = 11 // authenticated, but an error occurred; the text says which
+	refusedFailed    reason = 11 // authenticated, but an error occurred; the text has the details
 )
 
 func (r reason) String() string {
@@ -89,7 +89,7 @@ func (r reason) String() string {
 	case refusedAdmission:
 		return "not admitted"
 	case refusedDuplicate:
-		return "a better link exists"
+		return "a preferred link exists"
 	case refusedSelf:
 		return "a gateway dialed itself"
 	case refusedLink:
@@ -105,11 +105,11 @@ func (r reason) String() string {
 	case refusedEvicted:
 		return "evicted"
 	case refusedRemoved:
-		return "removed as gone"
+		return "removed as dead"
 	case refusedSuspended:
 		return "admission suspended"
 	case refusedFailed:
-		return "that gateway failed"
+		return "error at the other gateway"
 	}
 	return fmt.Sprintf("reason %d", uint8(r))
 }
@@ -127,13 +127,12 @@ func (r reason) excludes() bool {
 	return r == refusedEvicted || r == refusedRemoved || r == refusedSuspended
 }
 
-// RefusedError means that the other gateway refused this one. When Config.Secrets, Accept, Login or
-// an Adoptee return it, its texts are sent as they are.
+// RefusedError means that the other gateway refused this gateway. If Config.Secrets, Config.Accept, Config.Login or an Adoptee
+// returns a RefusedError, its Reason and Hint are sent unchanged.
 type RefusedError struct {
-	Reason string // for people, at most 256 bytes
+	Reason string // human-readable, at most 256 bytes
 	Hint   string // what to do about it, at most 256 bytes; may be empty
-	// Final is set by Join if a member that has authenticated itself refused by policy: trying
-	// again is useless.
+	// Final is set by Join if an authenticated member refused by policy, so that retrying is useless.
 	Final bool
 	code  reason
 	cause []byte
@@ -146,8 +145,7 @@ func (e *RefusedError) Error() string { return "refused: " + e.Reason }
 // VersionMismatch reports whether the gateways have no version of the protocol in common.
 func (e *RefusedError) VersionMismatch() bool { return e.code == refusedVersion }
 
-// parseRefusal decodes a refusal. It always returns an error: a *RefusedError, or what is
-// malformed.
+// parseRefusal decodes a refusal. It always returns an error: a *RefusedError, or a decoding error.
 func parseRefusal(body []byte) error {
 	var r refusal
 	if err := decode(body, &r); err != nil {
@@ -156,7 +154,7 @@ func parseRefusal(body []byte) error {
 	if len(r.Text) > maxReason || len(r.Hint) > maxReason || len(r.Cause) > maxReason {
 		return fmt.Errorf("%w: refusal out of bounds", errFrame)
 	}
-	printable := func(c rune) rune { // the sender may be a stranger, and the reader a terminal
+	printable := func(c rune) rune { // the text may be unauthenticated, and may be printed to a terminal
 		if !unicode.IsPrint(c) {
 			return '?'
 		}

@@ -11,11 +11,11 @@ import (
 type heartbeat struct {
 	Seq     uint64 `cbor:"1,keyasint"`
 	Payload []byte `cbor:"2,keyasint,omitempty"`
-	Echo    uint64 `cbor:"3,keyasint,omitempty"` // last Seq that came from the other side; 0 if none
-	Held    int64  `cbor:"4,keyasint,omitempty"` // microseconds between its arrival and this heartbeat
+	Echo    uint64 `cbor:"3,keyasint,omitempty"` // last Seq received from the peer; 0 if none
+	Held    int64  `cbor:"4,keyasint,omitempty"` // microseconds between receiving that Seq and sending this heartbeat
 }
 
-// witnessQuery is the body of kindWitnessQuery. It asks whether the receiver hears a peer.
+// witnessQuery is the body of kindWitnessQuery. It asks whether the receiver still gets heartbeats from a peer.
 type witnessQuery struct {
 	ID []byte `cbor:"1,keyasint"`
 }
@@ -26,44 +26,42 @@ type witnessReply struct {
 	Hear bool   `cbor:"2,keyasint,omitempty"`
 }
 
-// maxLateness is how late the heartbeat loop may run before the delay is subtracted from the
-// silence of the peers.
+// maxLateness is how late the heartbeat loop may run before its delay is discounted, see discountDelay.
 const maxLateness = 50 * time.Millisecond
 
-// runHeartbeats sends heartbeats and runs the failure detector. Its goroutine never waits for
-// anything else, so a gap in the loop means that this process did not run, and says nothing about
-// the peers.
+// runHeartbeats sends heartbeats and runs the failure detector. The goroutine never blocks on anything else, so a gap in the
+// loop means that this process was suspended, and says nothing about the peers.
 func (m *Mesh) runHeartbeats(ctx context.Context) error {
 	var seq uint64
 	last := time.Now()
-	due, interval, awake := last, heartbeatInterval, m.Awake()
+	due, interval, singleEnded := last, heartbeatInterval, m.SingleGatewayEnded()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	defer m.rest.beat() // installLink must not wait for a loop that has ended
+	defer m.singleMode.beat() // installLink must not wait for a loop that has returned
 	for {
 		select {
 		case <-timer.C:
 		case <-m.witnessed:
 		case <-m.beatNow:
 			due = time.Time{}
-		case <-awake:
-			awake, due = nil, time.Time{}
+		case <-singleEnded:
+			singleEnded, due = nil, time.Time{}
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 		now := time.Now()
-		switch gap := now.Sub(last) - (interval - heartbeatInterval); { // as if it had not rested
+		switch gap := now.Sub(last) - (interval - heartbeatInterval); { // discount the longer interval of single-gateway mode
 		case gap > stallGap:
 			m.onStall(gap, now)
 		case gap > heartbeatInterval+maxLateness:
-			m.excuseDelay(gap, now)
+			m.discountDelay(gap, now)
 		}
 		last = now
 		m.mu.Lock()
 		m.lastTick = now
 		m.mu.Unlock()
-		if m.Resting() {
-			m.sendHeartbeats(seq) // to no link, but the caller counts on being asked
+		if m.IsSingleGateway() {
+			m.sendHeartbeats(seq) // there are no links, but Config.Heartbeat must still be called
 			interval = loop.Until(loop.Period)
 			timer.Reset(interval)
 			continue
@@ -71,7 +69,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		if interval = heartbeatInterval; !now.Before(due) {
 			seq++
 			m.sendHeartbeats(seq)
-			m.rest.beat()
+			m.singleMode.beat()
 			due = now.Add(heartbeatInterval)
 		}
 		wait := min(m.checkPeers(now), due.Sub(now))
@@ -80,12 +78,12 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 	}
 }
 
-// HeartbeatNow sends the next heartbeat early, because its payload has news. It does not block.
+// HeartbeatNow sends the next heartbeat early, for use when its payload has changed. It does not block.
 func (m *Mesh) HeartbeatNow() {
 	loop.Wake(m.beatNow)
 }
 
-// sendHeartbeats gives every link its next heartbeat.
+// sendHeartbeats queues the next heartbeat on every link.
 func (m *Mesh) sendHeartbeats(seq uint64) {
 	var payload []byte
 	if m.cfg.Heartbeat != nil {
@@ -122,8 +120,7 @@ func (m *Mesh) linkTo(id GatewayID) *link {
 	return nil
 }
 
-// onStall closes all links after a gap in the heartbeat loop: the peers may have given up this
-// gateway meanwhile.
+// onStall closes all links after a gap in the heartbeat loop, because the peers may have declared this gateway down meanwhile.
 func (m *Mesh) onStall(gap time.Duration, now time.Time) {
 	m.mu.Lock()
 	var links []*link
@@ -144,8 +141,8 @@ func (m *Mesh) onStall(gap time.Duration, now time.Time) {
 	}
 }
 
-// excuseDelay subtracts a delay of this process from the silence of the peers.
-func (m *Mesh) excuseDelay(late time.Duration, now time.Time) {
+// discountDelay advances lastHeard of all peers, so that a delay of this process does not count against them.
+func (m *Mesh) discountDelay(late time.Duration, now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, p := range m.peers {
@@ -162,7 +159,7 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 	var dead []*link
 	m.mu.Lock()
 	for _, p := range m.peers {
-		if !p.up || m.leaving { // after this gateway's goodbye, live peers are silent too
+		if !p.up || m.leaving { // after our goodbye, live peers stop sending too
 			continue
 		}
 		e := m.gatherEvidence(p, now)
@@ -200,13 +197,12 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 	return wait
 }
 
-// askWitnesses asks all peers that are not suspected themselves whether they hear the suspected
-// ones.
+// askWitnesses asks all unsuspected peers whether they still receive heartbeats from the suspected peers.
 func (m *Mesh) askWitnesses(suspected []GatewayID, now time.Time) {
 	var witnesses []*link
 	m.mu.Lock()
 	for _, p := range m.peers {
-		if p.canTestify(now) {
+		if p.canWitness(now) {
 			witnesses = append(witnesses, p.link)
 		}
 	}
@@ -214,19 +210,19 @@ func (m *Mesh) askWitnesses(suspected []GatewayID, now time.Time) {
 	for _, id := range suspected {
 		for _, l := range witnesses {
 			if l.id != id {
-				// If its queue is full, this witness does not count.
+				// A witness whose queue is full is skipped.
 				_ = l.put(encode(kindWitnessQuery, witnessQuery{id[:]}))
 			}
 		}
 	}
 }
 
-// canTestify reports whether p is linked and not suspected itself.
-func (p *peer) canTestify(now time.Time) bool {
+// canWitness reports whether p is linked and not suspected.
+func (p *peer) canWitness(now time.Time) bool {
 	return p.link != nil && now.Sub(p.lastHeard) < suspectAfter(p.rtt)
 }
 
-// isFresh reports whether p was heard within the last heartbeats.
+// isFresh reports whether p is linked and has sent a heartbeat recently.
 func (p *peer) isFresh(now time.Time) bool {
 	return p.link != nil && now.Sub(p.lastHeard) < freshHeartbeat+p.rtt
 }
@@ -235,14 +231,14 @@ func (p *peer) isFresh(now time.Time) bool {
 func (m *Mesh) gatherEvidence(p *peer, now time.Time) evidence {
 	e := evidence{
 		silence: now.Sub(p.lastHeard), rtt: p.rtt, linked: p.link != nil,
-		gossipDead: (p.gossip == gossipFailed || p.gossip == gossipLeft) && len(relaysTo(p.id, m.carriers(), now)) == 0,
+		gossipDead: (p.gossip == gossipFailed || p.gossip == gossipLeft) && len(relaysTo(p.id, m.directPeers(), now)) == 0,
 		asked:      !p.askedAt.IsZero(),
 	}
 	if e.asked {
 		e.waited = now.Sub(p.askedAt)
 	}
 	for _, w := range m.peers {
-		if w == p || !w.canTestify(now) {
+		if w == p || !w.canWitness(now) {
 			if w != p && w.up {
 				e.othersSilent++
 			}
@@ -260,7 +256,7 @@ func (m *Mesh) gatherEvidence(p *peer, now time.Time) evidence {
 	return e
 }
 
-// onWitnessQuery tells a peer whether this gateway hears another one.
+// onWitnessQuery answers whether this gateway receives heartbeats from the queried peer.
 func (m *Mesh) onWitnessQuery(l *link, body []byte) error {
 	var q witnessQuery
 	if err := decode(body, &q); err != nil {

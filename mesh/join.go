@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// joinState is the state that a newcomer receives in full.
+// joinState is the name of the state that a newcomer receives in full.
 const joinState = "config"
 
 const (
@@ -23,11 +23,10 @@ const (
 // Errors of Join.
 var (
 	// ErrWrongKey means that the two sides do not know the same secret.
-	ErrWrongKey = errors.New("the cluster there has another key")
-	// ErrWrongMember means that the gateway there does not have Credential.Fingerprint. It was sent
-	// nothing.
-	ErrWrongMember = errors.New("another gateway answers there")
-	// ErrNotMember means that the gateway there cannot admit anybody. Config.Accept may return it.
+	ErrWrongKey = errors.New("the remote cluster has another key")
+	// ErrWrongMember means that the remote gateway does not match Credential.Fingerprint. Nothing was sent to it.
+	ErrWrongMember = errors.New("the gateway at that address is not the expected one")
+	// ErrNotMember means that the remote gateway cannot admit other gateways. Config.Accept may return it.
 	ErrNotMember = errors.New("that gateway cannot admit others")
 )
 
@@ -49,8 +48,8 @@ type JoinConfig struct {
 	Format     int              // the newest data format that this gateway understands, for Config.Accept
 	Now        func() time.Time // this gateway's clock, which the member compares with its own; nil means time.Now
 	Network    Network          // nil means System
-	// Accepted receives the result of the member's Config.Accept before any part of the state
-	// arrives. If it returns an error, Join ends with that. It may be nil.
+	// Accepted receives the result of the member's Config.Accept before any part of the state arrives. If it returns an error,
+	// Join fails with that error. It may be nil.
 	Accepted func(data []byte) error
 	State    State        // receives all of "config"
 	Log      *slog.Logger // nil means slog.Default
@@ -117,8 +116,8 @@ func parseAcceptBody(body []byte) (acceptBody, error) {
 // member's whole "config" is merged into cfg.State. Join returns the result of the member's
 // Config.Accept and the local address of the connection.
 //
-// Errors are ErrWrongKey, ErrWrongMember, ErrNotMember, *RefusedError, and wrapped ones of the
-// network and of cfg.State. After an error the state may be incomplete; joining again completes it.
+// Errors are ErrWrongKey, ErrWrongMember, ErrNotMember, *RefusedError, and wrapped errors of the network and of cfg.State. After
+// an error the state may be incomplete; joining again completes it.
 func Join(ctx context.Context, cfg JoinConfig, addr netip.AddrPort) (data []byte, local netip.Addr, err error) {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
@@ -263,16 +262,15 @@ func (w *wire) receive(s State) error {
 	}
 }
 
-// replyMargin is subtracted from the timeout of a request on the side that handles it, so that its
-// answer arrives in time.
+// replyMargin is subtracted from the timeout of a request on the handling side, so that the answer arrives in time.
 const replyMargin = 5 * time.Second
 
-// WrongGatewayError means that the gateway at an address has another key than expected.
+// WrongGatewayError means that the gateway at an address does not have the expected key.
 type WrongGatewayError struct{ Want, Got GatewayID }
 
 // Error implements error.
 func (e *WrongGatewayError) Error() string {
-	return fmt.Sprintf("the gateway there has the fingerprint %s, not %s", e.Got, e.Want)
+	return fmt.Sprintf("the remote gateway has the fingerprint %s, not %s", e.Got, e.Want)
 }
 
 // Identify returns the ID of the gateway at addr, as proven by TLS. Nothing else is sent.
@@ -287,8 +285,7 @@ func Identify(ctx context.Context, key ed25519.PrivateKey, network Network, addr
 	return id, nil
 }
 
-// withTLS connects to the gateway at addr and calls talk, which must end when the connection is
-// closed: that happens when ctx ends.
+// withTLS connects to the gateway at addr and calls talk. The connection is closed when ctx ends; talk must return then.
 func withTLS(
 	ctx context.Context, key ed25519.PrivateKey, network Network, addr netip.AddrPort, proto string,
 	talk func(*wire, identity) error,

@@ -86,7 +86,7 @@ func (m *Mesh) acceptNewcomer(ctx context.Context, w *wire, n Newcomer) error {
 	if s := m.cfg.States[joinState]; s != nil {
 		for data, err := range s.Delta(nil) {
 			if err != nil {
-				w.refuse(refusedFailed, "cannot read its state")
+				w.refuse(refusedFailed, "cannot read the replicated state")
 				return fmt.Errorf("read state: %w", err)
 			}
 			if err := w.write(joinFrameTimeout, encode(kindPart, part{joinState, data})); err != nil {
@@ -97,7 +97,7 @@ func (m *Mesh) acceptNewcomer(ctx context.Context, w *wire, n Newcomer) error {
 	if err := w.write(joinFrameTimeout, encode(kindEnd, end{Name: joinState})); err != nil {
 		return fmt.Errorf("send state: %w", err)
 	}
-	if _, _, err := w.read(helloLimit, joinFrameTimeout); err != nil { // kindDone; other frames are as good
+	if _, _, err := w.read(helloLimit, joinFrameTimeout); err != nil { // expects kindDone, but accepts any frame
 		return fmt.Errorf("read confirmation: %w", err)
 	}
 	return nil

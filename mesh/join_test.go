@@ -239,7 +239,7 @@ func TestJoinAtAnImpostor(t *testing.T) {
 	})
 }
 
-func TestNewIsParticular(t *testing.T) {
+func TestNewRejectsInvalidConfig(t *testing.T) {
 	n := meshtest.NewNetwork(1)
 	h := n.Host(meshtest.Addr(1))
 	good := mesh.Config{Key: key("a"), Network: h, Listen: ":7946"}

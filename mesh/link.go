@@ -19,9 +19,9 @@ const (
 	goodbyeTimeout = 250 * time.Millisecond
 )
 
-// Reasons why links end.
+// Reasons for closing a link.
 var (
-	errReplaced        = errors.New("replaced by a better link")
+	errReplaced        = errors.New("replaced by a preferred link")
 	errPeerGone        = errors.New("peer is down")
 	errStalled         = errors.New("this process was suspended")
 	errGoodbyeSent     = errors.New("this gateway disconnected")
@@ -29,8 +29,8 @@ var (
 	errBlocked         = errors.New("peer is blocked")
 )
 
-// link joins us to one peer: a control connection, and a bulk connection that
-// comes and goes with it. It dies once; a new one is made then.
+// link is the connection pair to one peer: a control connection, and a bulk connection that exists only while the control
+// connection does. A closed link is never reused; a new link replaces it.
 //
 //	control ─ reader ─┬─► heartbeats, witnesses
 //	                  ├─► inbox ─► one handler after the other
@@ -55,13 +55,13 @@ type link struct {
 	inbox      chan message   // closed by the reader
 	done       chan struct{}
 
-	blocked  atomic.Bool // ignore what arrives, see block
-	expiring atomic.Bool // it ends after leaveGrace, unless its peer is admitted again
+	blocked  atomic.Bool // ignore incoming frames, see block
+	expiring atomic.Bool // closes after leaveGrace, unless the peer is admitted again
 
-	legs       atomic.Int32       // open or being dialed
-	calledBack chan *leg          // unbuffered: legs for askForLeg
-	neighbors  map[GatewayID]bool // to which the peer can relay; guarded by Mesh.mu
-	told       []byte             // the last kindNeighbors sent; guarded by Mesh.mu
+	relayConns    atomic.Int32       // number open or being dialed
+	calledBack    chan *relayConn    // unbuffered: delivers to requestRelayConn
+	neighbors     map[GatewayID]bool // members to which the peer can relay; guarded by Mesh.mu
+	sentNeighbors []byte             // the last kindNeighbors sent; guarded by Mesh.mu
 
 	mu        sync.Mutex // guards the fields below
 	closed    bool
@@ -86,7 +86,7 @@ func newLink(m *Mesh, w *wire, theirs hello, dialer GatewayID, addr netip.AddrPo
 		mesh:  m, id: IDOf(w.key), key: w.key, hello: theirs, dialer: dialer, addr: addr, control: w,
 		out: make(chan []byte, queueLen), heartbeats: make(chan heartbeat, 1), final: make(chan []byte, 1),
 		inbox: make(chan message, inboxLen), done: make(chan struct{}),
-		calls: map[uint64]chan answer{}, calledBack: make(chan *leg),
+		calls: map[uint64]chan answer{}, calledBack: make(chan *relayConn),
 	}
 }
 
@@ -109,7 +109,7 @@ func (l *link) run(ctx context.Context) {
 	_ = g.Wait()
 }
 
-// close ends the link. Only the first cause is kept.
+// close closes the link. Only the first cause is kept.
 func (l *link) close(cause error) {
 	l.mu.Lock()
 	if l.closed {
@@ -150,7 +150,7 @@ func (l *link) putHeartbeat(b heartbeat) {
 	}
 }
 
-// goodbye makes a frame of kind k the last one of the link.
+// goodbye queues a frame of kind k as the last frame of the link.
 func (l *link) goodbye(k kind) { l.sendFinal(encode(k, nil)) }
 
 func (l *link) sendFinal(frame []byte) {
@@ -178,7 +178,7 @@ func (l *link) write() error {
 			if err := l.control.write(goodbyeTimeout, f); err != nil {
 				return err
 			}
-			// The reader ends the link when the peer closes its side.
+			// The reader closes the link when the peer closes its side.
 			l.control.closeWrite()
 			<-l.done
 			return errGoodbyeSent
@@ -208,7 +208,7 @@ func (l *link) batch(frames [][]byte) [][]byte {
 	return frames
 }
 
-// stampHeartbeat completes a heartbeat just before it is sent.
+// stampHeartbeat fills in the echo fields of a heartbeat just before it is sent, and encodes it.
 func (l *link) stampHeartbeat(b heartbeat) []byte {
 	now := time.Now()
 	l.mu.Lock()
@@ -266,10 +266,10 @@ func (l *link) read(ctx context.Context, calls *errgroup.Group) error {
 		case kindAnswer:
 			err = l.onAnswer(body)
 		case kindClosing:
-			l.mesh.markGone(l.id, l, Down, "it stops")
+			l.mesh.markGone(l.id, l, Down, "peer is shutting down")
 			return errGoodbyeReceived
 		case kindLeaving:
-			l.mesh.markGone(l.id, l, Left, "it leaves")
+			l.mesh.markGone(l.id, l, Left, "peer is leaving the cluster")
 			return errGoodbyeReceived
 		case kindRefuse:
 			return l.mesh.onRefusal(l.key, body)

@@ -8,16 +8,16 @@ import (
 	"slices"
 )
 
-// A link-local IPv6 address is valid on one link only (RFC 4007), and a socket needs the zone.
-// Gateways exchange such addresses without zones, because each host names its links differently. So
-// a dial or a packet to one tries all links of the host; at most one leads there.
+// A link-local IPv6 address is valid on one network link only (RFC 4007), and a socket needs its zone. Gateways exchange such
+// addresses without zones, because interface names differ between hosts. So a dial or a packet to such an address is tried on
+// all interfaces; at most one reaches the peer.
 
-// maxLinks limits the links to try.
+// maxLinks limits the number of interfaces to try.
 const maxLinks = 16
 
-var errNoLink = errors.New("no link for a link-local address")
+var errNoLink = errors.New("no interface for a link-local address")
 
-// onLinks returns a, or a with the zone of each link if it is link-local and has none.
+// onLinks returns a copy of a for each interface's zone if a is link-local and has no zone. Otherwise it returns only a.
 func onLinks(a netip.AddrPort) []netip.AddrPort {
 	ip := a.Addr()
 	if !ip.Is6() || !ip.IsLinkLocalUnicast() || ip.Zone() != "" {

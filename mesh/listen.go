@@ -132,7 +132,7 @@ func (m *Mesh) serveConn(ctx context.Context, s *unauthenticatedConn) {
 		return
 	}
 	if first == hasLabel {
-		m.Wake()
+		m.EndSingleGateway()
 		m.transport.takeStream(s)
 		return
 	}
@@ -162,9 +162,9 @@ func (m *Mesh) serveConn(ctx context.Context, s *unauthenticatedConn) {
 	}
 }
 
-// serveLink answers a gateway that dials a link. The link starts only after the dialer has accepted
-// our hello, too. from is zero for a relayed connection, authenticated lifts its limits, and release
-// detaches it from ctx.
+// serveLink serves an incoming link connection. The link starts only after the dialer has also accepted our hello. from is zero
+// for a relayed connection. The callback authenticated lifts the connection's limits, and release detaches the connection from
+// ctx.
 func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, authenticated func(), release func() bool) error {
 	body, err := w.readFirst(kindHello)
 	if err != nil {
@@ -201,8 +201,8 @@ func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, auth
 		if theirs.Class == classBulk {
 			return l.bulk(w)
 		}
-		release() // a leg ends with its link
-		return l.acceptLeg(ctx, w, theirs.Class)
+		release() // a relay connection closes with its link
+		return l.acceptRelayConn(ctx, w, theirs.Class)
 	}
 	l := newLink(m, w, theirs, IDOf(w.key), from)
 	if !m.installLink(l, ours) {
@@ -210,7 +210,7 @@ func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, auth
 		return nil
 	}
 	authenticated()
-	release() // the link ends with a goodbye instead
+	release() // the link closes with a goodbye frame instead
 	l.run(ctx)
 	return nil
 }
@@ -241,8 +241,8 @@ func (m *Mesh) checkDialer(w *wire, theirs hello) reason {
 	return 0
 }
 
-// linkFor returns the link to which a further connection belongs, by the random ID that the dialer
-// gave it; nil if that link is gone.
+// linkFor returns the link to which an additional connection belongs, by the link ID in its hello. It returns nil if that link
+// is gone.
 func (m *Mesh) linkFor(w *wire, theirs hello) *link {
 	l := m.linkTo(IDOf(w.key))
 	if l == nil || l.dialer != l.id || l.control.via != w.via ||

@@ -9,8 +9,8 @@ import (
 	"unicode/utf8"
 )
 
-// Login: a newcomer sends an administrator's name and password to a member and gets a join token. A
-// man in the middle could read the password, so the newcomer must know the member's key beforehand.
+// In a login, a newcomer sends an administrator's name and password to a member and receives a join token. A man in the middle
+// could read the password, so the newcomer must know the member's key beforehand.
 
 const (
 	maxUser      = 64
@@ -24,7 +24,7 @@ const (
 // LoginConfig configures Login.
 type LoginConfig struct {
 	Key            ed25519.PrivateKey // this gateway's private key
-	Member         GatewayID          // expected member; another one is sent nothing
+	Member         GatewayID          // expected member; any other is sent nothing
 	Name, Version  string
 	User, Password string  // at most 64 and 256 bytes
 	Code           string  // the user's one-time code or a recovery code, at most 32 bytes; "": none
@@ -70,13 +70,12 @@ func parseGrantBody(body []byte) (grantBody, error) {
 	return g, nil
 }
 
-// Login logs in at the member at addr and returns the result of its Config.Login. Errors are
-// *WrongGatewayError, ErrNotMember if that gateway has no logins, *RefusedError, and wrapped ones
-// of the network.
+// Login logs in at the member at addr and returns the result of the member's Config.Login. Errors are *WrongGatewayError,
+// ErrNotMember if that gateway accepts no logins, *RefusedError, and wrapped network errors.
 func Login(ctx context.Context, cfg LoginConfig, addr netip.AddrPort) ([]byte, error) {
 	if len(cfg.User) > maxUser || len(cfg.Password) > maxPassword || len(cfg.Code) > maxCode ||
 		!utf8.ValidString(cfg.User+cfg.Password+cfg.Code) {
-		return nil, fmt.Errorf("log in: a name has at most %d bytes of UTF-8, a password %d, a code %d", maxUser, maxPassword, maxCode)
+		return nil, fmt.Errorf("log in: name, password and code must be UTF-8 of at most %d, %d and %d bytes", maxUser, maxPassword, maxCode)
 	}
 	var grant []byte
 	err := withTLS(ctx, cfg.Key, cfg.Network, addr, protoLogin, func(w *wire, _ identity) error {
@@ -104,8 +103,7 @@ func Login(ctx context.Context, cfg LoginConfig, addr netip.AddrPort) ([]byte, e
 	return grant, nil
 }
 
-// serveLogin answers a newcomer that logs in. The connection stays limited while the password is
-// checked.
+// serveLogin serves a newcomer's login. The limits for unauthenticated connections still apply while the password is checked.
 func (m *Mesh) serveLogin(ctx context.Context, s *unauthenticatedConn, w *wire) error {
 	body, err := w.readFirst(kindLogin)
 	if err != nil {

@@ -6,9 +6,8 @@ import (
 	"time"
 )
 
-// LimitedLog logs warnings that unauthenticated hosts can cause, so that they cannot fill the log.
-// It writes each message at most once a minute, with the number of those left out, which are logged
-// at level Debug.
+// LimitedLog rate-limits warnings that unauthenticated hosts can cause, so that they cannot fill the log. It writes each message
+// at most once a minute, with a count of the suppressed repeats. Repeats are logged at level Debug.
 type LimitedLog struct {
 	log *slog.Logger
 

@@ -40,7 +40,7 @@ func parseID(s string) (GatewayID, bool) {
 	return id, true
 }
 
-// Status is how a member looks from this gateway.
+// Status is the status of a member as seen by this gateway.
 type Status uint8
 
 // The values of Status; the third is [Left].
@@ -49,8 +49,7 @@ const (
 	Failed Status = 2 // neither
 )
 
-// Left is both a Status (the member said that it leaves the cluster) and the EventKind that
-// announces it.
+// Left is both a Status (the member has announced that it leaves the cluster) and the EventKind that reports this status.
 const Left = 3
 
 // String returns alive, failed or left.
@@ -69,16 +68,16 @@ func (s Status) String() string {
 // Member is another gateway, as this one sees it.
 type Member struct {
 	ID            GatewayID
-	Key           ed25519.PublicKey // nil until it was linked once
+	Key           ed25519.PublicKey // nil until the first link
 	Name, Version string
-	Addr          netip.AddrPort // where it listens, as it says
+	Addr          netip.AddrPort // its advertised listen address
 	Status        Status
 	Linked        bool          // a link to it is up
-	Relay         GatewayID     // the member through which the link runs; zero if it is direct, or there is none
-	Exited        bool          // Failed, and known not to run: it said so, or its host refuses connections
-	Stopped       bool          // Exited, and it said so: it did not die
+	Relay         GatewayID     // the member that relays the link; zero if the link is direct or absent
+	Exited        bool          // Failed and known not to run: it said goodbye, or its host refuses connections
+	Stopped       bool          // Exited after a goodbye, not by a crash
 	Protocol      uint          // version of the protocol on the link; 0 without a link
-	Synced        bool          // all that it had when the link came up is merged
+	Synced        bool          // all state that it had when the link came up is merged
 	RTT           time.Duration // smoothed; 0 if not measured
 	Heartbeat     []byte        // payload of its last heartbeat; read-only
 	HeartbeatAge  time.Duration // time since that heartbeat
@@ -88,18 +87,18 @@ type Member struct {
 // EventKind is the kind of an Event.
 type EventKind uint8
 
-// The values of EventKind; the third is [Left]. The first event of a member is Up, and between two
-// Up there is a Down or a Left.
+// The values of EventKind; the third is [Left]. The first event for a member is Up, and two Up events are always separated by
+// Down or Left.
 const (
 	Up        EventKind = 1 // a link to it is authenticated
-	Down      EventKind = 2 // the failure detector gave it up, or it said that it stops
+	Down      EventKind = 2 // the failure detector declared it dead, or it announced its shutdown
 	Heartbeat EventKind = 4 // a heartbeat with a payload arrived
 	Synced    EventKind = 5 // every state was exchanged completely over a new link
-	// Stalled means that this process did not run for more than a second. All links are closed and
-	// made again, so every peer gets another Synced, or a Down.
+	// Stalled means that this process was suspended for more than a second. All links are closed and reestablished, so every
+	// peer gets another Synced event, or a Down event.
 	Stalled EventKind = 6
-	// RefusedByPeer means that a gateway which is a member here refuses this one: because it was
-	// evicted, or until it is admitted again.
+	// RefusedByPeer means that a member refuses this gateway, because this gateway was evicted or is suspended until it is
+	// admitted again.
 	RefusedByPeer EventKind = 7
 )
 
@@ -129,13 +128,13 @@ type Event struct {
 	Kind    EventKind
 	Member  Member        // zero for Stalled; only ID and Key for RefusedByPeer
 	Gap     time.Duration // for Stalled: how long this process did not run
-	Evicted bool          // for RefusedByPeer: evicted for good
+	Evicted bool          // for RefusedByPeer: evicted permanently
 	Removed bool          // with Evicted: see ErrRemoved
 	Cause   []byte        // for RefusedByPeer: what the peer's Config.ExclusionCause returned; may be nil
 }
 
-// maxEvents bounds the queue of events. When it is full, heartbeats are dropped: the next one
-// replaces them anyway.
+// maxEvents bounds the event queue. When the queue is full, Heartbeat events are dropped; the next heartbeat supersedes them
+// anyway.
 const maxEvents = 4096
 
 // queueEvent queues an event about p. The caller holds m.mu.
@@ -147,7 +146,7 @@ func (m *Mesh) queueEvent(k EventKind, p *peer) {
 	loop.Wake(m.eventsReady)
 }
 
-// deliverEvents calls Config.Events for one event after the other.
+// deliverEvents calls Config.Events for each queued event, in order.
 func (m *Mesh) deliverEvents(ctx context.Context) error {
 	for loop.Wait(ctx, m.eventsReady, nil) {
 		m.mu.Lock()

@@ -25,24 +25,22 @@ const DefaultListen = ":7946"
 // with a lock of the mesh held.
 type Config struct {
 	Key     ed25519.PrivateKey // this gateway's private key; required
-	Name    string             // shown to people; cut to 64 bytes
-	Version string             // of this program, shown to people; cut to 64 bytes
+	Name    string             // for display; truncated to 64 bytes
+	Version string             // program version, for display; truncated to 64 bytes
 
 	Cluster   [16]byte // the cluster that this gateway belongs to
 	GossipKey [32]byte // encrypts gossip; see SetGossipKeys
 
-	// Secrets returns the secrets of which a newcomer must prove one, for the kind and ID of the
-	// credential that it names. It runs before the newcomer has proven anything: id is untrusted,
-	// at most 4 KiB. The newcomer is sent the text of an error; return a RefusedError for a
-	// decision. If Secrets is nil, nobody can join here.
+	// Secrets returns the valid secrets for the credential that a newcomer names by kind and ID; the newcomer must prove one of
+	// them. Secrets runs before authentication, so id is untrusted; it has at most 4 KiB. The text of an error is sent to the
+	// newcomer; return a RefusedError for a policy decision. If Secrets is nil, nobody can join here.
 	Secrets func(kind string, id []byte) ([][32]byte, error)
 
 	Listen  string  // [host]:port for TCP and UDP; "" means DefaultListen
 	Network Network // nil means System
 
-	// Advertise returns where other gateways reach this one if that is not an address of the host,
-	// as behind a port forward. It is called each second and must not block. If it is nil or
-	// returns zero, an address of the host is advertised.
+	// Advertise returns the address at which other gateways reach this gateway if that is not a host address, as behind a port
+	// forward. It is called every second and must not block. If it is nil or returns zero, a host address is advertised.
 	Advertise func() netip.AddrPort
 
 	// AddrsChanged is called when [Mesh.Addrs] or the addresses of the host have changed. It must
@@ -53,37 +51,35 @@ type Config struct {
 	// newcomer receives the one called "config" when it joins.
 	States map[string]State
 
-	// ExclusionCause returns what to tell an evicted, removed or suspended peer about the cause: at most
-	// 256 bytes, which arrive as Event.Cause. It may be nil, and may return nil.
+	// ExclusionCause returns the cause to send to an evicted, removed or suspended peer: at most 256 bytes, which the peer
+	// receives as Event.Cause. It may be nil, and may return nil.
 	ExclusionCause func(peer GatewayID) []byte
 
-	// Admit returns nil if the holder of the key is a member of the cluster, or the reason why it
-	// is not. The peer is told if that is ErrEvicted or ErrSuspended. voucher is what the peer got
-	// from the gateway that admitted it, at most 4 KiB, or nil. If Admit is nil, every key is
-	// admitted.
+	// Admit returns nil if the holder of the key is a cluster member, and otherwise the reason for refusing it. The peer is
+	// notified if the reason is ErrEvicted or ErrSuspended. voucher is what the peer received from the gateway that admitted it:
+	// at most 4 KiB, or nil. If Admit is nil, every key is admitted.
 	Admit   func(peer ed25519.PublicKey, voucher []byte) error
 	Voucher []byte // sent to peers, for their Admit; at most 4 KiB
 
-	// Accept records on disk that a newcomer is admitted, once that has proven its credential, and
-	// returns data for it, at most 64 KiB. The newcomer is told the error, see RefusedError.
-	// ErrNotMember means that this gateway cannot admit anybody; so does a nil Accept.
+	// Accept is called after a newcomer has proven its credential. It records the admission on disk and returns data for the
+	// newcomer, at most 64 KiB. An error is sent to the newcomer, see RefusedError. If Accept is nil or returns ErrNotMember,
+	// this gateway cannot admit anybody.
 	Accept func(ctx context.Context, n Newcomer) ([]byte, error)
 
 	// Adoption lets members of other clusters adopt this gateway. If it is nil, they cannot.
 	Adoption Adoptee
 
-	// Login checks an administrator's name, password and one-time code for a newcomer, and returns
-	// the join token for it, at most 16 KiB. The newcomer is told the error, see RefusedError. If Login is nil,
-	// nobody can log in here.
+	// Login checks an administrator's name, password and one-time code, and returns a join token for the newcomer, at most 16
+	// KiB. An error is sent to the newcomer, see RefusedError. If Login is nil, nobody can log in here.
 	Login func(ctx context.Context, n Newcomer, user, password, code string) ([]byte, error)
 
 	// Heartbeat returns the payload of the next heartbeat, at most 4 KiB. It is called every 200 ms
 	// and must not block. If it is nil, heartbeats are empty.
 	Heartbeat func() []byte
 
-	// Rest says that this is the only gateway. Until another one shows up, or [Mesh.Wake] is called,
+	// SingleGateway says that this is the only gateway. Until another one shows up, or [Mesh.Wake] is called,
 	// Heartbeat and Advertise are called only every [loop.Period], and gossip does not run.
-	Rest bool
+	SingleGateway bool
 
 	// KnownAddrs returns every address at which a member was ever seen. The mesh keeps dialing
 	// them. It is called every few seconds and may read from disk. It may be nil.
@@ -102,8 +98,8 @@ type Newcomer struct {
 	Addr          netip.AddrPort // the remote address of its connection
 	Kind          string         // of the credential
 	ID            []byte         // of the credential
-	Time          time.Time      // its clock when it asked; zero if it did not say
-	Format        int            // see JoinConfig; 0 if it did not say
+	Time          time.Time      // its clock at the time of the request; zero if not sent
+	Format        int            // see JoinConfig; 0 if not sent
 }
 
 func (c Config) withDefaults() (Config, error) {
@@ -148,7 +144,7 @@ func clipText(s string, n int) string { return strings.ToValidUTF8(s[:min(len(s)
 type Mesh struct {
 	cfg           Config
 	self          identity
-	boot          uint64 // random number of this process
+	boot          uint64 // boot number of this process, see newBoot
 	port          *port
 	transport     *transport
 	follower      *hostFollower // used by New, then by watchAddr
@@ -160,7 +156,7 @@ type Mesh struct {
 	leaveRequests chan chan error          // handled by the goroutine that calls serf
 	pruneNames    chan string              // names that serf shall forget
 	keyring       *memberlist.Keyring      // of serf
-	rest          *rest
+	singleMode    *singleMode
 
 	connects    chan []netip.AddrPort // addresses to dial now
 	sightings   chan netip.AddrPort   // addresses to dial once
@@ -168,7 +164,7 @@ type Mesh struct {
 	gossipJoins chan netip.AddrPort   // addresses for serf's Join
 	merged      chan struct{}         // buffered 1: data from a peer was merged
 	eventsReady chan struct{}         // buffered 1: events are queued
-	witnessed   chan struct{}         // buffered 1: a witness answered, or a link came or went here or at a peer
+	witnessed   chan struct{}         // buffered 1: a witness answered, or a link of this gateway or a peer changed
 	beatNow     chan struct{}         // buffered 1: send a heartbeat early
 	addrChanged chan struct{}         // buffered 1: restart serf with the new address
 
@@ -178,7 +174,7 @@ type Mesh struct {
 	mu          sync.Mutex     // guards the fields below
 	addr        netip.AddrPort // where other gateways reach this one
 	own         Addrs
-	gossipBoot  uint64 // number in this gateway's serf name: boot, or a new one after addr changed
+	gossipBoot  uint64 // boot number in our serf name: boot, or a new one after addr changed
 	state       runState
 	stop        context.CancelFunc // cancels Run
 	leaving     bool               // a goodbye was sent; no new links
@@ -232,7 +228,7 @@ func New(cfg Config) (*Mesh, error) {
 		beatNow:   make(chan struct{}, 1),
 		sightings: make(chan netip.AddrPort, maxDials), done: make(chan struct{}),
 		peers: map[GatewayID]*peer{}, gossipNodes: map[string]gossipNode{},
-		idAt: map[netip.AddrPort]GatewayID{}, dialing: map[netip.AddrPort]int{}, rest: newRest(cfg.Rest),
+		idAt: map[netip.AddrPort]GatewayID{}, dialing: map[netip.AddrPort]int{}, singleMode: newSingleMode(cfg.SingleGateway),
 	}
 	for _, name := range m.stateNames {
 		m.mergeSlots[name] = make(chan struct{}, maxMerges)
@@ -258,15 +254,15 @@ func (m *Mesh) Addr() netip.AddrPort {
 // ID returns the ID of this gateway.
 func (m *Mesh) ID() GatewayID { return m.self.id }
 
-// Run runs the mesh until ctx ends, Close is called or a part fails. Then it tells the peers that
-// this process stops. Run may be called once. It returns nil when ctx has ended.
+// Run runs the mesh until ctx ends, Close is called or a component fails. Then it notifies the peers of the shutdown. Run may be
+// called once. It returns nil if ctx has ended.
 func (m *Mesh) Run(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	m.mu.Lock()
 	if m.state != built {
 		m.mu.Unlock()
-		return errors.New("mesh has run before or is closed")
+		return errors.New("mesh was already started or is closed")
 	}
 	m.state, m.stop = running, stop
 	m.mu.Unlock()
@@ -291,19 +287,19 @@ func (m *Mesh) Run(ctx context.Context) error {
 	err := g.Wait()
 	m.transport.drain()
 	if ctx.Err() != nil {
-		return nil // asked to end, and it did
+		return nil // a requested shutdown is not an error
 	}
 	return err
 }
 
-// shutDown waits for the end of ctx, tells the peers and closes the port.
+// shutDown waits until ctx ends, notifies the peers and closes the port.
 func (m *Mesh) shutDown(ctx context.Context) error {
 	<-ctx.Done()
 	m.goodbye(kindClosing)
 	return m.port.close()
 }
 
-// Close ends Run, waits for it and closes the port. It may be called more than once.
+// Close stops Run, waits for it and closes the port. It may be called more than once.
 func (m *Mesh) Close() error {
 	m.mu.Lock()
 	was, stop := m.state, m.stop
@@ -319,15 +315,14 @@ func (m *Mesh) Close() error {
 	return m.port.close()
 }
 
-// Leave announces that this gateway leaves the cluster: to linked peers, which see it as Left at
-// once, and to the others through serf. That takes about two seconds, or until ctx ends. No links
-// are made afterwards. Call Close to end the rest.
+// Leave announces that this gateway leaves the cluster. Linked peers see it as Left at once; the others learn it through serf.
+// Leave blocks for about two seconds, or until ctx ends. No links are established afterwards. The caller must still call Close.
 func (m *Mesh) Leave(ctx context.Context) error {
 	m.goodbye(kindLeaving)
 	m.mu.Lock()
 	running := m.state == running
 	m.mu.Unlock()
-	if !running || m.Resting() { // there is nobody to tell
+	if !running || m.IsSingleGateway() { // there are no peers to notify
 		return nil
 	}
 	left := make(chan error, 1)
@@ -351,8 +346,7 @@ func (m *Mesh) Leave(ctx context.Context) error {
 	}
 }
 
-// goodbye sends a last frame of kind k on every link and closes it, within 250 ms. No links are
-// made afterwards.
+// goodbye sends a last frame of kind k on every link and closes the links, within 250 ms. No links are established afterwards.
 func (m *Mesh) goodbye(k kind) {
 	m.mu.Lock()
 	m.leaving = true

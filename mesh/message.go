@@ -41,9 +41,9 @@ func (e *RemoteError) Error() string { return e.Text }
 // Handler handles a message from a member. It owns payload. For a Call, its result is the answer,
 // at most [MaxAnswer] bytes, or an error whose text is sent back; for a Send it is ignored.
 //
-// Messages sent over one link are handled one after the other, in order. If too many wait, new ones
-// are dropped. Calls are handled concurrently, up to a limit, and their ctx ends with the link. A call
-// that has waited while this process was suspended is not handled.
+// Messages sent over one link are handled sequentially, in order. If too many are queued, new messages are dropped. Calls are
+// handled concurrently, up to a limit, and their ctx is cancelled when the link closes. A call that was pending while this
+// process was suspended is not handled.
 type Handler func(ctx context.Context, from GatewayID, payload []byte) ([]byte, error)
 
 // Handle sets the handler for a kind of message. It must be called before Run.
@@ -62,8 +62,8 @@ func (m *Mesh) Send(to GatewayID, kind string, payload []byte) error {
 	return l.put(encode(kindSend, message{Kind: kind, Payload: payload}))
 }
 
-// Call sends a message and waits for the answer. Errors are those of Send, ErrUnknownKind,
-// *RemoteError and those of ctx. After ErrNotLinked the peer may have handled the call or not.
+// Call sends a message and waits for the answer. Errors are those of Send, ErrUnknownKind, *RemoteError and the error of ctx.
+// After ErrNotLinked it is unknown whether the peer has handled the call.
 func (m *Mesh) Call(ctx context.Context, to GatewayID, kind string, payload []byte) ([]byte, error) {
 	if len(payload) > MaxMessage || len(kind) > maxNameLen {
 		return nil, ErrTooLong
@@ -195,11 +195,11 @@ func (l *link) onCall(ctx context.Context, calls *errgroup.Group, body []byte) e
 	return nil
 }
 
-// abandoned reports whether the peer waits for no answer any more: the link is closed, or this process was suspended
-// and onStall is about to close it.
+// abandoned reports whether the peer has stopped waiting for answers: the link is closed, or this process was suspended and
+// onStall is about to close the link.
 func (l *link) abandoned() bool {
 	l.mesh.mu.Lock()
-	tick := l.mesh.lastTick // first: it moves on after onStall
+	tick := l.mesh.lastTick // read first: lastTick advances after onStall
 	l.mesh.mu.Unlock()
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -256,8 +256,7 @@ func (l *link) forgetCall(id uint64) {
 	delete(l.calls, id)
 }
 
-// kind is the type of a frame. Unknown kinds are ignored, so that newer members can add some.
-// Numbers are never reused.
+// kind is the type of a frame. Unknown kinds are ignored, so that newer versions can add kinds. Numbers are never reused.
 type kind uint8
 
 const (
@@ -266,18 +265,18 @@ const (
 	kindOpen   kind = 3 // dialer: accepts the other side's hello
 
 	kindHeartbeat    kind = 8  // control: heartbeat
-	kindWitnessQuery kind = 9  // control: do you hear this member?
-	kindWitnessReply kind = 10 // control: answer to that
+	kindWitnessQuery kind = 9  // control: do you receive heartbeats from this member?
+	kindWitnessReply kind = 10 // control: answer to kindWitnessQuery
 	kindSend         kind = 11 // control: message
 	kindCall         kind = 12 // control: message that expects an answer
-	kindAnswer       kind = 13 // control: answer to that
+	kindAnswer       kind = 13 // control: answer to kindCall
 	kindClosing      kind = 14 // control: this process stops
 	kindLeaving      kind = 15 // control: this gateway leaves the cluster
 	kindNeighbors    kind = 16 // control: the members to which this gateway can relay
-	kindCallBack     kind = 17 // control: dial a leg for me
+	kindCallBack     kind = 17 // control: dial a relay connection to me
 
-	kindRelayTo kind = 20 // leg: pass what follows on to this member
-	kindRelayed kind = 21 // leg: what follows comes from another member
+	kindRelayTo kind = 20 // relay: forward the following bytes to this member
+	kindRelayed kind = 21 // relay: the following bytes come from another member
 
 	kindDigest kind = 24 // bulk: digest of a state
 	kindPart   kind = 25 // bulk, join: part of a delta
@@ -332,8 +331,8 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// encode returns a frame of kind k. A nil body is empty. It panics if body cannot be encoded, which
-// no type of this package causes.
+// encode returns a frame of kind k. A nil body is encoded as empty. encode panics if body cannot be encoded, which never happens
+// for the types of this package.
 func encode(k kind, body any) []byte {
 	var b []byte
 	if body != nil {
@@ -354,8 +353,8 @@ func decode(body []byte, v any) error {
 	return nil
 }
 
-// readFrame reads one frame with a body of at most limit bytes. It allocates memory as bytes
-// arrive, whatever length the header promises. The caller owns the body.
+// readFrame reads one frame with a body of at most limit bytes. It allocates memory only as bytes arrive, regardless of the
+// length in the header. The caller owns the body.
 func readFrame(r io.Reader, limit int) (kind, []byte, error) {
 	var h [frameHeader]byte
 	if _, err := io.ReadFull(r, h[:]); err != nil {

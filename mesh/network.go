@@ -10,21 +10,21 @@ import (
 	"time"
 )
 
-// Network opens sockets. [System] is the operating system's; package meshtest has one in memory.
-// Methods may be called from several goroutines.
+// Network opens sockets. [System] uses the operating system; package meshtest has an in-memory implementation. Methods may be
+// called concurrently.
 type Network interface {
 	// ListenPacket opens a UDP socket at addr, [host]:port.
 	ListenPacket(addr string) (net.PacketConn, error)
 	// Listen opens a TCP listener at addr, [host]:port.
 	Listen(addr string) (net.Listener, error)
-	// Dial opens a TCP connection, or fails when ctx ends. Here and for sent packets, a link-local
-	// address may lack its zone.
+	// Dial opens a TCP connection, or fails when ctx ends. A link-local address may lack its zone, here and as the destination
+	// of a packet.
 	Dial(ctx context.Context, addr netip.AddrPort) (net.Conn, error)
 	// Source returns the local address that the system uses to reach to; the zero Addr if there is
 	// no route.
 	Source(to netip.Addr) netip.Addr
-	// Addrs returns the addresses at which other hosts may reach this one, with the lengths of
-	// their subnets, the most likely first. Those of loopback and container bridges are left out.
+	// Addrs returns the addresses at which other hosts may reach this host, with their prefix lengths, the most likely address
+	// first. Loopback and container bridge addresses are omitted.
 	Addrs() []netip.Prefix
 	// Local reports whether a is an address of this host.
 	Local(a netip.Addr) bool
@@ -35,8 +35,8 @@ var System Network = system{}
 
 type system struct{}
 
-// maxPayload is the most bytes in a TCP segment or a datagram. With headers they fit the 1,280 that
-// every IPv6 path carries: tunnels between gateways often drop larger packets without an ICMP error.
+// maxPayload is the maximum payload of a TCP segment or a datagram, in bytes. With headers it fits the minimum IPv6 MTU of
+// 1,280. Tunnels between gateways often drop larger packets without an ICMP error.
 const maxPayload = 1200
 
 func (system) ListenPacket(addr string) (net.PacketConn, error) {
@@ -54,7 +54,7 @@ func (system) Listen(addr string) (net.Listener, error) {
 }
 
 func (system) Dial(ctx context.Context, addr netip.AddrPort) (net.Conn, error) {
-	// For joins and logins. On links, heartbeats detect a dead peer much earlier.
+	// The keepalive is for joins and logins. On links, heartbeats detect a dead peer much earlier.
 	d := net.Dialer{KeepAlive: 15 * time.Second, Control: limitSegments}
 	return dialAny(ctx, d, onLinks(addr))
 }
@@ -90,8 +90,7 @@ func (system) Source(to netip.Addr) netip.Addr {
 	return local.AddrPort().Addr().Unmap().WithZone("")
 }
 
-// Addrs implements [Network]. The source of the default route is first, whatever its interface is
-// called.
+// Addrs implements [Network]. The source address of the default route comes first, regardless of its interface's name.
 func (s system) Addrs() []netip.Prefix {
 	all := rankedAddrs()
 	// Documentation addresses (RFC 5737, RFC 3849) are reached by the default route.
@@ -110,14 +109,14 @@ func (s system) Addrs() []netip.Prefix {
 	return all
 }
 
-// indexAddr returns where a is in a result of Addrs, or -1.
+// indexAddr returns the index of a in a result of Addrs, or -1.
 func indexAddr(addrs []netip.Prefix, a netip.Addr) int {
 	return slices.IndexFunc(addrs, func(p netip.Prefix) bool { return p.Addr() == a })
 }
 
-// rankedAddrs returns the useful addresses of the interfaces that are up, by falling addrRank.
+// rankedAddrs returns the usable addresses of the interfaces that are up, by descending addrRank.
 func rankedAddrs() (all []netip.Prefix) {
-	cards, _ := net.Interfaces() // what cannot be read has no addresses
+	cards, _ := net.Interfaces() // on error there are no addresses
 	rank := map[netip.Prefix]int{}
 	for _, c := range cards {
 		if c.Flags&net.FlagUp == 0 || innerInterface.MatchString(c.Name) {
@@ -136,15 +135,15 @@ func rankedAddrs() (all []netip.Prefix) {
 }
 
 var (
-	// innerInterface matches the names of interfaces that lead to containers, virtual machines and
-	// devices. Other hosts have the same addresses on theirs.
+	// innerInterface matches the names of interfaces that lead to containers, virtual machines and devices. Their addresses are
+	// not unique: other hosts use the same ones.
 	innerInterface = regexp.MustCompile(
 		`^(docker|br-[0-9a-f]{12}$|veth|virbr|vmnet|vboxnet|cni|podman|lxc|lxd|incus|flannel|cali|cilium|kube-|gatemesh)`)
 	tunnelInterface = regexp.MustCompile(`^(tun|tap|wg|utun)`)
 )
 
-// addrRank ranks an address for being reached from the LAN: IPv4 before IPv6, real interfaces
-// before tunnels. 0 means useless.
+// addrRank ranks an address by how likely it is reachable from the LAN: IPv4 before IPv6, physical interfaces before tunnels. 0
+// means unusable.
 func addrRank(name string, flags net.Flags, ip netip.Addr) int {
 	within := flags&(net.FlagPointToPoint|net.FlagLoopback) != 0 || tunnelInterface.MatchString(name)
 	r := 0

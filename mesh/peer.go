@@ -14,24 +14,24 @@ const (
 	maxPeers     = 4096 // serf's members are not authenticated, so their number must be bounded
 )
 
-// peer is what this gateway knows about another one. Mesh.mu guards all fields.
+// peer is this gateway's state for another gateway. Mesh.mu guards all fields.
 type peer struct {
 	id            GatewayID
 	key           ed25519.PublicKey
 	name, version string
 	boot          uint64           // of the last linked process
-	gossipBoot    uint64           // number in its serf name
-	addr          netip.AddrPort   // where it listens, as it says
+	gossipBoot    uint64           // boot number in its serf name
+	addr          netip.AddrPort   // its advertised listen address
 	addrs         []netip.AddrPort // where it may be reached, the best first
 	listenAddr    netip.AddrPort   // where the last linked process certainly listens; zero if unknown
 
 	link       *link // nil if not linked
-	dialLocked bool  // we are making a link to it, see lockDial
+	dialLocked bool  // a link to it is being established, see lockDial
 	up         bool  // after Up, until Down or Left
 	down       bool  // after Down, until Up
 	exited     bool  // see Member.Exited
 	stopped    bool  // see Member.Stopped
-	left       bool  // it said that it leaves the cluster
+	left       bool  // it announced that it leaves the cluster
 	synced     bool
 	gossip     gossipStatus // the best status of its names in serf
 	since      time.Time    // when lastStatus changed
@@ -43,7 +43,7 @@ type peer struct {
 	heartbeatAt time.Time
 
 	askedAt time.Time          // when witnesses were asked; zero if they were not
-	replies map[GatewayID]bool // of witnesses: whether they hear it
+	replies map[GatewayID]bool // by witness: whether the witness receives its heartbeats
 
 	downSince   time.Time // when it went down; valid while down
 	dials       int       // dials in progress
@@ -52,15 +52,15 @@ type peer struct {
 	refusedAt   time.Time // when one side refused the other
 	backoff     time.Duration
 	nextDial    time.Time // when to dial it again
-	hostRefused bool      // since its last link ended, its host refused a connection: ours, or its relay's
+	hostRefused bool      // since the last link closed, its host refused a connection from us or from the relay
 
 	via          GatewayID // the relay of its last link; zero if that was direct
-	relayAt      time.Time // when to dial it through a relay; zero while there is none, or no need
+	relayAt      time.Time // when to dial it through a relay; zero if no relay is available or needed
 	relayBackoff time.Duration
 	relayDialing bool
 }
 
-// status derives the status that others see.
+// status returns the Status to report for p.
 func (p *peer) status() Status {
 	switch {
 	case p.left:
@@ -73,7 +73,7 @@ func (p *peer) status() Status {
 	return Failed
 }
 
-// updateStatus sets since when the status has changed.
+// updateStatus updates lastStatus and since if the status has changed.
 func (p *peer) updateStatus(now time.Time) {
 	if s := p.status(); s != p.lastStatus {
 		p.lastStatus, p.since = s, now
@@ -97,7 +97,7 @@ func (p *peer) member(now time.Time) Member {
 	return m
 }
 
-// addAddr adds an address of p. first puts it at the front: p was reached there just now.
+// addAddr adds an address of p. If first is set, p was just reached at the address, which is then put first.
 func (p *peer) addAddr(a netip.AddrPort, first bool) {
 	if !a.IsValid() || a.Port() == 0 || a.Addr().IsUnspecified() {
 		return
@@ -129,8 +129,7 @@ func (m *Mesh) peer(id GatewayID) *peer {
 	return p
 }
 
-// isPeerAddr reports whether a is a known address of a member: of one that was linked, or from
-// Config.KnownAddrs.
+// isPeerAddr reports whether a is an address of a member that was linked before, or is in Config.KnownAddrs.
 func (m *Mesh) isPeerAddr(a netip.Addr) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -145,11 +144,11 @@ func (m *Mesh) isPeerAddr(a netip.Addr) bool {
 	return false
 }
 
-// installLink makes l, on which this gateway sent the hello ours, the link to its peer. It returns
-// false if the caller must close l: the existing link is better, or this gateway is leaving.
+// installLink makes l the link to its peer; ours is the hello that this gateway sent on l. It returns false if the caller must
+// close l, because the existing link is preferred or this gateway is leaving.
 func (m *Mesh) installLink(l *link, ours hello) bool {
-	m.Wake()
-	<-m.rest.beating // what a resting heartbeat has allowed must end before the peer learns anything
+	m.EndSingleGateway()
+	<-m.singleMode.firstHeartbeat // first let a heartbeat cancel the long send lease of single-gateway mode
 	now := time.Now()
 	m.mu.Lock()
 	p := m.peer(l.id)
@@ -174,7 +173,7 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	if l.dialer == m.self.id {
 		p.addAddr(l.addr, true)
 		p.listenAddr = l.addr
-	} else if l.addr.Addr() == l.hello.Addr.Addr() { // no NAT between us, and it has not moved
+	} else if l.addr.Addr() == l.hello.Addr.Addr() { // no NAT in between, and its address has not changed
 		p.listenAddr = l.hello.Addr
 	}
 	p.addAddr(l.hello.Addr, false)
@@ -205,8 +204,8 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	return true
 }
 
-// endIfOutdated ends a new link if the peer's membership or this gateway's address changed during
-// the handshake. Recheck and changeAddr miss such a link, because it was not installed yet.
+// endIfOutdated closes a new link if the peer's membership or this gateway's address changed during the handshake. Recheck and
+// changeAddr miss such a link, because it was not installed yet.
 func (m *Mesh) endIfOutdated(l *link, ours hello) {
 	m.recheckLink(l)
 	if _, boot := m.currentAddr(); boot != ours.Gossip {
@@ -214,9 +213,9 @@ func (m *Mesh) endIfOutdated(l *link, ours hello) {
 	}
 }
 
-// yieldsTo reports whether a link over w replaces l although l works. Both ends must choose the
-// same: a direct link wins, then the dialer with the lower ID. Of two links by the same dialer the
-// newer wins, because it only dials again when it has lost the first.
+// yieldsTo reports whether a new link over w replaces the working link l. Both ends must decide alike: a direct link wins, then
+// the dialer with the lower ID. Of two links with the same dialer the newer wins, because a gateway redials only after it has
+// lost the first link.
 func (l *link) yieldsTo(w *wire, dialer GatewayID) bool {
 	if direct := w.via == nil; direct != l.isDirect() {
 		return direct
@@ -224,8 +223,7 @@ func (l *link) yieldsTo(w *wire, dialer GatewayID) bool {
 	return dialer.Compare(l.dialer) <= 0
 }
 
-// onLinkClosed is called by a link that was closed. If its peer was up, it is dialed at once to
-// find out whether it lives.
+// onLinkClosed is called when a link has closed. A peer that was up is redialed at once to find out whether it is alive.
 func (m *Mesh) onLinkClosed(l *link) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -259,8 +257,8 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 	return l
 }
 
-// markGone records that a peer has exited, if l is still its link; a nil l means that it has none.
-// The caller does not hold m.mu.
+// markGone records that a peer has exited, provided that l is still its link (nil if it has no link). The caller does not hold
+// m.mu.
 func (m *Mesh) markGone(id GatewayID, l *link, k EventKind, why string) {
 	m.mu.Lock()
 	p := m.peers[id]

@@ -19,18 +19,18 @@ const (
 	retryMax           = 5 * time.Second
 	addrStagger        = 100 * time.Millisecond // between two addresses of the same peer
 	redialSpread       = 100 * time.Millisecond // spreads the dials of many gateways to one
-	redialSoonInterval = time.Second            // for the same peer
+	redialSoonInterval = time.Second            // minimum time between two redialSoon dials of one peer
 	higherIDDelay      = time.Second            // lets the gateway with the lower ID dial first
 	rejoinMin          = 2 * time.Second
 	rejoinMax          = 5 * time.Second
-	restingRejoin      = 10 * loop.Period
+	singleModeRejoin   = 10 * loop.Period
 	maxDials           = 32
 	maxSeeds           = 64
-	maxAddrs           = 4096 // entries of maps by address
+	maxAddrs           = 4096 // size limit of the maps keyed by address
 )
 
-// Connect dials addrs now and keeps dialing them, like those of Config.KnownAddrs. It does not
-// block and may be called before Run. If many calls are pending, further ones are dropped.
+// Connect dials addrs now and keeps redialing them, like the addresses of Config.KnownAddrs. It does not block and may be called
+// before Run. If many calls are pending, further calls are dropped.
 func (m *Mesh) Connect(addrs []netip.AddrPort) {
 	select {
 	case m.connects <- slices.Clone(addrs):
@@ -38,8 +38,8 @@ func (m *Mesh) Connect(addrs []netip.AddrPort) {
 	}
 }
 
-// SeenAt dials a once unless id is linked directly: somebody says that id listens there. That need
-// not be true, because links are authenticated. SeenAt does not block.
+// SeenAt reports that id may be listening at a, and dials a once unless id is linked directly. A false report is harmless,
+// because links are authenticated. SeenAt does not block.
 func (m *Mesh) SeenAt(id GatewayID, a netip.AddrPort) {
 	if id == m.self.id || m.isBlocked(id) || m.linkTo(id).isDirect() {
 		return
@@ -55,23 +55,23 @@ func (m *Mesh) SeenAt(id GatewayID, a netip.AddrPort) {
 	}
 }
 
-// redial keeps trying to link all members: known peers with growing pauses, and forever one random
-// address at which no linked peer is.
+// redial keeps trying to link all members. It redials known peers with backoff, and periodically dials one random known address
+// that belongs to no linked peer.
 func (m *Mesh) redial(ctx context.Context) error {
 	rejoin, first := time.Now(), true
 	dialed := map[netip.AddrPort]int{} // dials so far, by address
 	var seeds []netip.AddrPort
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	var awake <-chan struct{} // nil: it does not rest
-	if m.Resting() {
-		awake = m.Awake()
+	var singleEnded <-chan struct{} // nil outside single-gateway mode
+	if m.IsSingleGateway() {
+		singleEnded = m.SingleGatewayEnded()
 	}
 	for {
 		select {
 		case addrs := <-m.connects:
 			if len(addrs) > 0 {
-				m.Wake()
+				m.EndSingleGateway()
 			}
 			for _, a := range addrs {
 				if len(seeds) < maxSeeds && !slices.Contains(seeds, a) {
@@ -83,8 +83,8 @@ func (m *Mesh) redial(ctx context.Context) error {
 		case a := <-m.sightings:
 			m.dialAddr(ctx, a)
 			continue
-		case <-awake:
-			awake, rejoin = nil, time.Now().Add(rejoinMin)
+		case <-singleEnded:
+			singleEnded, rejoin = nil, time.Now().Add(rejoinMin)
 		case <-m.dialDue:
 		case <-timer.C:
 		case <-ctx.Done():
@@ -96,8 +96,8 @@ func (m *Mesh) redial(ctx context.Context) error {
 			first = false
 			m.joinMissing()
 			rejoin = now.Add(rejoinMin + mrand.N(rejoinMax-rejoinMin))
-			if m.Resting() {
-				rejoin = now.Add(loop.Until(restingRejoin))
+			if m.IsSingleGateway() {
+				rejoin = now.Add(loop.Until(singleModeRejoin))
 			}
 		}
 		next := m.dialPeers(ctx, now)
@@ -108,7 +108,7 @@ func (m *Mesh) redial(ctx context.Context) error {
 	}
 }
 
-// dialPeers dials all peers that are due and returns when the next one is.
+// dialPeers dials all peers that are due and returns when the next peer is due.
 func (m *Mesh) dialPeers(ctx context.Context, now time.Time) time.Time {
 	var next time.Time
 	var due []*peer
@@ -146,9 +146,9 @@ func (p *peer) wantsLink() bool {
 	return !p.link.isDirect() && !p.left && len(p.addrs) > 0 && (p.up || p.down || p.gossip == gossipAlive)
 }
 
-// redialSchedule returns the TCP timeout and the mean pause between dials for a peer that went down
-// some time ago. At first it is dialed often: after a short network partition the links must be
-// back before both sides have taken over each other's devices.
+// redialSchedule returns the TCP timeout and the mean pause between dials, given how long a peer has been down. At first the
+// peer is dialed often: after a short network partition the links must be back before both sides have taken over each other's
+// devices.
 func redialSchedule(absent, rtt time.Duration) (timeout, pause time.Duration) {
 	switch {
 	case absent < 30*time.Second:
@@ -161,8 +161,8 @@ func redialSchedule(absent, rtt time.Duration) (timeout, pause time.Duration) {
 	return dialTimeout, retryMax
 }
 
-// dialPeer dials the addresses of p, staggered, until p answers or all have failed. If p was up,
-// this checks whether it lives after its link broke.
+// dialPeer dials the addresses of p, staggered, until p answers or all dials have failed. If p was up, the dial tests whether p
+// is still alive after its link broke.
 func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 	now := time.Now()
 	m.mu.Lock()
@@ -182,7 +182,7 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 			break
 		}
 		var no *RefusedError
-		if errors.As(r.err, &no) { // it lives, and will not change its mind soon
+		if errors.As(r.err, &no) { // alive, and likely to refuse again
 			m.mu.Lock()
 			if checks == m.rechecks {
 				pause, p.refusedAt = retryMax, time.Now()
@@ -204,8 +204,8 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 	loop.Wake(m.dialDue)
 }
 
-// scheduleDial sets when to dial p again, after about pause; 0 means with growing pauses. The
-// caller holds Mesh.mu.
+// scheduleDial schedules the next dial of p after about pause, or with exponential backoff if pause is 0. The caller holds
+// Mesh.mu.
 func (p *peer) scheduleDial(pause time.Duration) {
 	if p.link.isDirect() || p.redialNow {
 		return
@@ -221,7 +221,7 @@ func (p *peer) scheduleDial(pause time.Duration) {
 
 type dialResult struct {
 	addr netip.AddrPort
-	id   GatewayID // of the gateway there
+	id   GatewayID // of the gateway that answered
 	err  error
 }
 
@@ -245,8 +245,8 @@ func (m *Mesh) dialStaggered(ctx context.Context, addrs []netip.AddrPort, timeou
 	return all, stop
 }
 
-// redialSoon dials p within a moment, even though a dial may be in progress, because there was a
-// sign of life. The caller holds m.mu.
+// redialSoon is called after a sign of life from p. It schedules a prompt dial, even if another dial is in progress. The caller
+// holds m.mu.
 func (m *Mesh) redialSoon(p *peer, now time.Time) {
 	if !p.down || !p.wantsLink() || now.Sub(p.redialNowAt) < redialSoonInterval || now.Sub(p.refusedAt) < retryMax {
 		return
@@ -261,7 +261,7 @@ func (m *Mesh) redialSoon(p *peer, now time.Time) {
 // onDatagram is called for each datagram of the cluster. Its source is not authenticated, so it
 // only triggers a dial.
 func (m *Mesh) onDatagram(a netip.AddrPort) {
-	m.Wake()
+	m.EndSingleGateway()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if p := m.peers[m.idAt[a]]; p != nil {
@@ -284,8 +284,8 @@ func (m *Mesh) readKnownAddrs() []netip.AddrPort {
 	return list
 }
 
-// dialKnownAddrs dials one of the addresses at which no linked peer is, at random among those
-// dialed least often; or all of them if all is set.
+// dialKnownAddrs dials one known address that belongs to no linked peer, chosen at random among those dialed least often. If all
+// is set, it dials all such addresses.
 func (m *Mesh) dialKnownAddrs(ctx context.Context, seeds []netip.AddrPort, dialed map[netip.AddrPort]int, all bool) {
 	addrs := append(slices.Clone(seeds), m.readKnownAddrs()...)
 	m.mu.Lock()

@@ -13,14 +13,13 @@ import (
 	"gatemesh/node/loop"
 )
 
-// How long direct dials have before a relay is used.
+// How long direct dials are tried before a relay is used.
 const (
-	relayLostAfter = 2 * probeTimeout            // a peer that was linked directly
-	relayNewAfter  = higherIDDelay + dialTimeout // a peer that was never linked
+	relayKnownAfter = 2 * probeTimeout            // a peer that was linked directly
+	relayNewAfter   = higherIDDelay + dialTimeout // a peer that was never linked
 )
 
-// neighbors is the body of kindNeighbors, which is sent whenever it changes. Its fields are IDs, one
-// after the other.
+// neighbors is the body of kindNeighbors, which is sent whenever its content changes. Its fields are concatenated IDs.
 type neighbors struct {
 	Heard   []byte `cbor:"1,keyasint,omitempty"` // the sender can relay to these
 	Refused []byte `cbor:"2,keyasint,omitempty"` // see peer.hostRefused
@@ -45,11 +44,11 @@ func splitIDs(b []byte) (map[GatewayID]bool, error) {
 	return ids, nil
 }
 
-// tellNeighbors sends kindNeighbors to the peers that have not got the newest. The caller holds m.mu.
-func (m *Mesh) tellNeighbors(now time.Time) {
+// sendNeighbors sends kindNeighbors to the peers that do not have the current list. The caller holds m.mu.
+func (m *Mesh) sendNeighbors(now time.Time) {
 	var heard, refused []GatewayID
 	for id, p := range m.peers {
-		if p.link.isDirect() && p.canTestify(now) {
+		if p.link.isDirect() && p.canWitness(now) {
 			heard = append(heard, id)
 		} else if p.hostRefused {
 			refused = append(refused, id)
@@ -57,14 +56,14 @@ func (m *Mesh) tellNeighbors(now time.Time) {
 	}
 	frame := encode(kindNeighbors, neighbors{joinIDs(heard), joinIDs(refused)})
 	for _, p := range m.peers {
-		if l := p.link; l.isDirect() && !bytes.Equal(l.told, frame) && l.put(frame) == nil {
-			l.told = frame
+		if l := p.link; l.isDirect() && !bytes.Equal(l.sentNeighbors, frame) && l.put(frame) == nil {
+			l.sentNeighbors = frame
 		}
 	}
 }
 
-// onNeighbors records where a peer can relay to. Gossip does not tell of all of them: it gives up
-// members that its datagrams do not reach.
+// onNeighbors records the members to which a peer can relay. Gossip may not list all of them, because it drops members that its
+// datagrams do not reach.
 func (m *Mesh) onNeighbors(l *link, body []byte) error {
 	var n neighbors
 	if err := decode(body, &n); err != nil {
@@ -86,7 +85,7 @@ func (m *Mesh) onNeighbors(l *link, body []byte) error {
 		m.peer(id)
 	}
 	for id := range refused {
-		if p := m.peers[id]; p != nil && p.up && p.via == l.id { // we cannot ask that host ourselves
+		if p := m.peers[id]; p != nil && p.up && p.via == l.id { // we cannot dial that host directly
 			p.hostRefused = true
 		}
 	}
@@ -94,8 +93,8 @@ func (m *Mesh) onNeighbors(l *link, body []byte) error {
 	return nil
 }
 
-// carriers returns the peers whose links carry legs. The caller holds m.mu.
-func (m *Mesh) carriers() (list []*peer) {
+// directPeers returns the directly linked peers, which can act as relays. The caller holds m.mu.
+func (m *Mesh) directPeers() (list []*peer) {
 	for _, p := range m.peers {
 		if p.link.isDirect() {
 			list = append(list, p)
@@ -104,13 +103,13 @@ func (m *Mesh) carriers() (list []*peer) {
 	return list
 }
 
-// relaysTo returns the carriers that can relay to id now. The caller holds Mesh.mu.
-func relaysTo(id GatewayID, carriers []*peer, now time.Time) []*peer {
-	return slices.DeleteFunc(slices.Clone(carriers), func(p *peer) bool { return !p.canTestify(now) || !p.link.neighbors[id] })
+// relaysTo returns those of directPeers that can relay to id now. The caller holds Mesh.mu.
+func relaysTo(id GatewayID, directPeers []*peer, now time.Time) []*peer {
+	return slices.DeleteFunc(slices.Clone(directPeers), func(p *peer) bool { return !p.canWitness(now) || !p.link.neighbors[id] })
 }
 
-// onHostRefused records that nothing listens where p did. Either its process is gone or a firewall
-// between us answers; checkUnlinked tells which.
+// onHostRefused records that a connection to p's listen address was refused. Either p's process is gone or a firewall rejected
+// the connection; checkUnlinked decides which.
 func (m *Mesh) onHostRefused(p *peer) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -120,18 +119,18 @@ func (m *Mesh) onHostRefused(p *peer) {
 	}
 }
 
-// checkUnlinked looks for a relay to each peer that has no link. A peer whose host refuses and to
-// which nobody can relay is down.
+// checkUnlinked looks for a relay to each peer that has no link. A peer is down if its host refuses connections and no member
+// can relay to it.
 func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
 	var gone []GatewayID
 	m.mu.Lock()
-	m.tellNeighbors(now)
-	carriers := m.carriers()
+	m.sendNeighbors(now)
+	directPeers := m.directPeers()
 	for id, p := range m.peers {
 		if p.link != nil || p.left || m.leaving {
 			continue
 		}
-		if relays := relaysTo(id, carriers, now); len(relays) > 0 {
+		if relays := relaysTo(id, directPeers, now); len(relays) > 0 {
 			m.relayWhenDue(ctx, p, relays, now)
 			continue
 		}
@@ -139,23 +138,23 @@ func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
 		if p.up && p.hostRefused {
 			gone = append(gone, id)
 		}
-		named := slices.ContainsFunc(carriers, func(c *peer) bool { return c.link.neighbors[id] })
+		named := slices.ContainsFunc(directPeers, func(c *peer) bool { return c.link.neighbors[id] })
 		if !named && p.key == nil && len(p.addrs) == 0 && p.gossip == gossipUnknown && !p.dialLocked {
 			delete(m.peers, id) // only a relay knew of it
 		}
 	}
 	m.mu.Unlock()
 	for _, id := range gone {
-		m.markGone(id, nil, Down, "its host refuses")
+		m.markGone(id, nil, Down, "connection refused")
 	}
 }
 
-// relayDelay returns how long after a relay was found it is used. The lower ID goes first.
+// relayDelay returns how long to wait between finding a relay and using it. The gateway with the lower ID dials first.
 func (p *peer) relayDelay(self GatewayID) (d time.Duration) {
 	if p.key == nil {
 		d = relayNewAfter
 	} else if p.via == (GatewayID{}) {
-		d = relayLostAfter
+		d = relayKnownAfter
 	}
 	if self.Compare(p.id) > 0 {
 		d += 2 * heartbeatInterval
@@ -163,8 +162,8 @@ func (p *peer) relayDelay(self GatewayID) (d time.Duration) {
 	return d
 }
 
-// relayWhenDue dials p through the nearest of relays, and after a failure through any, with growing
-// pauses. The caller holds m.mu.
+// relayWhenDue dials p through the relay with the lowest RTT, and after a failure through a random relay, with backoff. The
+// caller holds m.mu.
 func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, relays []*peer, now time.Time) {
 	if p.relayAt.IsZero() {
 		p.relayAt = now.Add(p.relayDelay(m.self.id))
@@ -203,7 +202,7 @@ func (l *link) relayID() GatewayID {
 	return l.control.via.id
 }
 
-// logRoute logs that a new link goes another way than the last one.
+// logRoute logs that a new link takes a different route than the previous link.
 func (l *link) logRoute() {
 	if l.isDirect() {
 		l.mesh.log.Info("gateway connected directly again", "gateway", l.hello.Name, "id", l.id)

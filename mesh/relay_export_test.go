@@ -5,11 +5,11 @@ import (
 	"net"
 )
 
-const MaxLegs = maxLegs
+const MaxRelayConns = maxRelayConns
 
-// OpenLeg asks relay for a connection to a member, as a gateway would that keeps to no limit.
-func (m *Mesh) OpenLeg(ctx context.Context, relay, to GatewayID) (net.Conn, error) {
+// OpenRelayConn asks relay for a connection to a member, as a gateway would that keeps to no limit.
+func (m *Mesh) OpenRelayConn(ctx context.Context, relay, to GatewayID) (net.Conn, error) {
 	l := m.linkTo(relay)
-	l.legs.Store(0)
-	return l.openLeg(ctx, encode(kindRelayTo, relayTo{to[:]}))
+	l.relayConns.Store(0)
+	return l.openRelayConn(ctx, encode(kindRelayTo, relayTo{to[:]}))
 }

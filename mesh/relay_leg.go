@@ -11,47 +11,48 @@ import (
 	"time"
 )
 
-// maxLegs bounds the legs of one link. A relayed link takes two: control and bulk.
-const maxLegs = 256
+// maxRelayConns limits the relay connections of one link. A relayed link needs two: control and bulk.
+const maxRelayConns = 256
 
 var errNoRelay = errors.New("no direct link that can relay")
 
-// leg is a further connection of a direct link. A relay joins two of them, and the gateways at the
-// far ends run TLS through both, as they would through TCP.
+// relayConn is a relay connection: an additional connection of a direct link. A relay splices two of them, and the gateways at
+// the far ends run TLS through both, as they would over TCP.
 //
-//	a ══ leg: kindRelayTo b ══► relay ══ leg: kindRelayed ══► b
+//	a ══════ kindRelayTo b ═══► relay ═════ kindRelayed ════► b
 //	└────────────── TLS: control or bulk of a and b ──────────┘
 //
-// Each has a TCP connection of its own, so the relay queues nothing and its heartbeats wait for
-// nobody. Only the dialer of the link dials legs, because it may be behind a NAT; the other side
-// asks it to with kindCallBack.
-type leg struct {
+// Each relayConn is a separate TCP connection, so the relay queues nothing and its heartbeats are not delayed. Only the dialer
+// of the link dials relay connections, because it may be behind a NAT; the other side requests them with kindCallBack.
+type relayConn struct {
 	net.Conn // TLS with the peer of the link
 	wire     *wire
 	closing  sync.Once
 	closed   chan struct{}
 }
 
-func newLeg(w *wire) *leg { return &leg{Conn: w.conn, wire: w, closed: make(chan struct{})} }
+func newRelayConn(w *wire) *relayConn {
+	return &relayConn{Conn: w.conn, wire: w, closed: make(chan struct{})}
+}
 
 // Read implements [net.Conn].
-func (g *leg) Read(b []byte) (int, error) { return g.wire.r.Read(b) }
+func (g *relayConn) Read(b []byte) (int, error) { return g.wire.r.Read(b) }
 
 // CloseWrite closes the sending direction.
-func (g *leg) CloseWrite() error {
+func (g *relayConn) CloseWrite() error {
 	g.wire.closeWrite()
 	return nil
 }
 
 // Close implements [net.Conn].
-func (g *leg) Close() error {
+func (g *relayConn) Close() error {
 	g.wire.close()
 	g.closing.Do(func() { close(g.closed) })
 	return nil
 }
 
-// relayTo is the body of kindRelayTo. It names a member, never an address: a relay reaches nothing
-// but those to which it is linked.
+// relayTo is the body of kindRelayTo. It names a member, never an address, so a relay can reach only the members to which it is
+// linked.
 type relayTo struct {
 	ID []byte `cbor:"1,keyasint"`
 }
@@ -67,22 +68,22 @@ func parseRelayTo(body []byte) (GatewayID, error) {
 	return GatewayID(to.ID), nil
 }
 
-// reserveLeg takes a place for a leg, which holdLeg gives back.
-func (l *link) reserveLeg() error {
+// reserveRelayConn takes a slot for a relay connection. holdRelayConn releases the slot.
+func (l *link) reserveRelayConn() error {
 	if !l.isDirect() || l.blocked.Load() {
 		return errNoRelay
 	}
-	if l.legs.Add(1) > maxLegs {
-		l.legs.Add(-1)
+	if l.relayConns.Add(1) > maxRelayConns {
+		l.relayConns.Add(-1)
 		return ErrBusy
 	}
 	return nil
 }
 
-// holdLeg returns when g is closed. It closes g after the link has ended, and a goodbye had time to
-// pass.
-func (l *link) holdLeg(g *leg) {
-	defer l.legs.Add(-1)
+// holdRelayConn blocks until g is closed. If the link closes first, it closes g after goodbyeTimeout, so that a goodbye frame
+// can still pass.
+func (l *link) holdRelayConn(g *relayConn) {
+	defer l.relayConns.Add(-1)
 	select {
 	case <-l.done:
 		defer time.AfterFunc(goodbyeTimeout, func() { g.Close() }).Stop()
@@ -91,23 +92,23 @@ func (l *link) holdLeg(g *leg) {
 	}
 }
 
-// dialLeg dials a leg of a link that this gateway dialed.
-func (l *link) dialLeg(ctx context.Context, c class) (*leg, error) {
-	if err := l.reserveLeg(); err != nil {
+// dialRelayConn dials a relay connection for a link that this gateway dialed.
+func (l *link) dialRelayConn(ctx context.Context, c class) (*relayConn, error) {
+	if err := l.reserveRelayConn(); err != nil {
 		return nil, err
 	}
-	w, err := l.dialFurther(ctx, c)
+	w, err := l.dialExtra(ctx, c)
 	if err != nil {
-		l.legs.Add(-1)
+		l.relayConns.Add(-1)
 		return nil, err
 	}
-	g := newLeg(w)
-	l.mesh.spawn(func() { l.holdLeg(g) })
+	g := newRelayConn(w)
+	l.mesh.spawn(func() { l.holdRelayConn(g) })
 	return g, nil
 }
 
-// askForLeg has the dialer of the link dial a leg.
-func (l *link) askForLeg(ctx context.Context) (*leg, error) {
+// requestRelayConn asks the dialer of the link to dial a relay connection, and waits for that connection.
+func (l *link) requestRelayConn(ctx context.Context) (*relayConn, error) {
 	if err := l.put(encode(kindCallBack, nil)); err != nil {
 		return nil, err
 	}
@@ -117,68 +118,68 @@ func (l *link) askForLeg(ctx context.Context) (*leg, error) {
 	case <-l.done:
 		return nil, ErrNotLinked
 	case <-time.After(handshakeTimeout):
-		return nil, errors.New("peer did not call back")
+		return nil, errors.New("peer did not open the requested relay connection")
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 }
 
-// openLeg returns a new leg without deadlines on which the frame first was sent. l may be nil.
-func (l *link) openLeg(ctx context.Context, first []byte) (g *leg, err error) {
+// openRelayConn opens a relay connection, sends its first frame and clears its deadlines. l may be nil.
+func (l *link) openRelayConn(ctx context.Context, first []byte) (g *relayConn, err error) {
 	switch {
 	case !l.isDirect():
 		err = errNoRelay
 	case l.dialer == l.id:
-		g, err = l.askForLeg(ctx)
+		g, err = l.requestRelayConn(ctx)
 	default:
-		g, err = l.dialLeg(ctx, classLeg)
+		g, err = l.dialRelayConn(ctx, classRelay)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("open leg: %w", err)
+		return nil, fmt.Errorf("open relay connection: %w", err)
 	}
 	if err := errors.Join(g.wire.write(controlTimeout, first), g.SetDeadline(time.Time{})); err != nil {
 		g.Close()
-		return nil, fmt.Errorf("open leg: %w", err)
+		return nil, fmt.Errorf("open relay connection: %w", err)
 	}
 	return g, nil
 }
 
-// onCallBack dials a leg for the peer and serves it.
+// onCallBack dials a relay connection at the peer's request and serves it.
 func (l *link) onCallBack(ctx context.Context) {
-	if l.dialer == l.id || l.legs.Load() >= maxLegs {
+	if l.dialer == l.id || l.relayConns.Load() >= maxRelayConns {
 		return
 	}
 	l.mesh.spawn(func() {
-		g, err := l.dialLeg(ctx, classCallBack)
+		g, err := l.dialRelayConn(ctx, classCallBack)
 		if err == nil {
-			err = l.serveLeg(ctx, g)
+			err = l.serveRelayConn(ctx, g)
 		}
-		l.mesh.log.Debug("leg ended", "peer", l.id, "err", err)
+		l.mesh.log.Debug("relay connection closed", "peer", l.id, "err", err)
 	})
 }
 
-// acceptLeg takes a leg that the peer dialed, and returns when it is closed.
-func (l *link) acceptLeg(ctx context.Context, w *wire, c class) error {
-	if err := l.reserveLeg(); err != nil {
+// acceptRelayConn serves a relay connection that the peer dialed, and returns when the connection is closed.
+func (l *link) acceptRelayConn(ctx context.Context, w *wire, c class) error {
+	if err := l.reserveRelayConn(); err != nil {
 		return err
 	}
-	g := newLeg(w)
+	g := newRelayConn(w)
 	defer g.Close()
-	l.mesh.spawn(func() { l.holdLeg(g) })
-	if c == classLeg {
-		return l.serveLeg(ctx, g)
+	l.mesh.spawn(func() { l.holdRelayConn(g) })
+	if c == classRelay {
+		return l.serveRelayConn(ctx, g)
 	}
 	select {
 	case l.calledBack <- g:
 		<-g.closed
 		return nil
 	case <-time.After(goodbyeTimeout):
-		return errors.New("nobody waits for this leg")
+		return errors.New("unexpected relay connection")
 	}
 }
 
-// serveLeg does what the first frame of a leg asks for, and closes it.
-func (l *link) serveLeg(ctx context.Context, g *leg) error {
+// serveRelayConn handles a relay connection according to its first frame, and then closes it.
+func (l *link) serveRelayConn(ctx context.Context, g *relayConn) error {
 	defer g.Close()
 	release := context.AfterFunc(ctx, func() { g.Close() })
 	defer release()
@@ -192,12 +193,12 @@ func (l *link) serveLeg(ctx context.Context, g *leg) error {
 		if err != nil {
 			return err
 		}
-		onward, err := l.mesh.linkTo(to).openLeg(ctx, encode(kindRelayed, nil))
+		onward, err := l.mesh.linkTo(to).openRelayConn(ctx, encode(kindRelayed, nil))
 		if err != nil {
 			return err
 		}
 		defer onward.Close()
-		release() // a goodbye may still be under way when the link ends
+		release() // a goodbye may still be in transit when the link closes
 		splice(g, onward)
 		return nil
 	case kindRelayed:
@@ -208,13 +209,13 @@ func (l *link) serveLeg(ctx context.Context, g *leg) error {
 		w.via = l
 		return l.mesh.serveLink(ctx, w, netip.AddrPort{}, func() {}, release)
 	}
-	return fmt.Errorf("%w: kind %d on a leg", errFrame, k)
+	return fmt.Errorf("%w: kind %d on a relay connection", errFrame, k)
 }
 
-// splice copies bytes both ways until one way has ended, and the other had a moment to finish.
-func splice(a, b *leg) {
-	pass := func(to, from *leg) {
-		_, _ = io.Copy(to, from) // the far ends notice that it ended
+// splice copies bytes in both directions. When one direction ends, the other has goodbyeTimeout to finish.
+func splice(a, b *relayConn) {
+	pass := func(to, from *relayConn) {
+		_, _ = io.Copy(to, from) // the far ends detect the close
 		to.wire.closeWrite()
 		end := time.Now().Add(goodbyeTimeout)
 		_, _ = to.SetReadDeadline(end), from.SetWriteDeadline(end)
@@ -227,7 +228,7 @@ func splice(a, b *leg) {
 
 // dialThrough opens an authenticated connection to a member, with the peer of l as the relay.
 func (l *link) dialThrough(ctx context.Context, to GatewayID) (*wire, error) {
-	g, err := l.openLeg(ctx, encode(kindRelayTo, relayTo{to[:]}))
+	g, err := l.openRelayConn(ctx, encode(kindRelayTo, relayTo{to[:]}))
 	if err != nil {
 		return nil, err
 	}

@@ -209,7 +209,7 @@ func TestRelayIsBounded(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		a, b, c := three(t, meshtest.NewNetwork(1))
 		kept := func(to mesh.GatewayID) bool {
-			conn, err := a.mesh.OpenLeg(t.Context(), c.id(), to)
+			conn, err := a.mesh.OpenRelayConn(t.Context(), c.id(), to)
 			if err != nil {
 				return false
 			}
@@ -220,15 +220,15 @@ func TestRelayIsBounded(t *testing.T) {
 		if kept(mesh.GatewayID{1}) {
 			t.Error("relayed to a stranger")
 		}
-		legs := 0
-		for legs <= mesh.MaxLegs && kept(b.id()) {
-			legs++
+		relayConns := 0
+		for relayConns <= mesh.MaxRelayConns && kept(b.id()) {
+			relayConns++
 		}
-		if legs != mesh.MaxLegs {
-			t.Errorf("%d legs are kept", legs)
+		if relayConns != mesh.MaxRelayConns {
+			t.Errorf("%d relay connections are kept", relayConns)
 		}
 		if time.Sleep(10 * time.Second); !kept(b.id()) {
-			t.Error("silent legs keep their places")
+			t.Error("idle relay connections keep their slots")
 		}
 		neverDown(t, a, c)
 		closeAll(a, b, c)

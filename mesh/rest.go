@@ -2,37 +2,37 @@ package mesh
 
 import "sync"
 
-// rest is the time in which a gateway has never had another one to talk to. It runs no gossip, and its heartbeats are
+// singleMode is the time in which a gateway has never had another one to talk to. It runs no gossip, and its heartbeats are
 // loop.Period apart. It ends once and for all, so a gateway that has peers, or has lost them, never depends on it.
 //
-//	        Wake, a link, gossip         a heartbeat has run
-//	resting ────────────────────► awake ────────────────────► links may start
-type rest struct {
-	awake, beating chan struct{}
-	wake, beat     func() // close them, once
+//	        End…, a link, gossip         a heartbeat has run
+//	single ─────────────────────► ended ────────────────────► links may start
+type singleMode struct {
+	singleEnded, firstHeartbeat chan struct{}
+	end, beat                   func() // close the channels, once
 }
 
-func newRest(resting bool) *rest {
-	r := &rest{awake: make(chan struct{}), beating: make(chan struct{})}
-	r.wake, r.beat = sync.OnceFunc(func() { close(r.awake) }), sync.OnceFunc(func() { close(r.beating) })
-	if !resting {
-		r.wake()
+func newSingleMode(single bool) *singleMode {
+	r := &singleMode{singleEnded: make(chan struct{}), firstHeartbeat: make(chan struct{})}
+	r.end, r.beat = sync.OnceFunc(func() { close(r.singleEnded) }), sync.OnceFunc(func() { close(r.firstHeartbeat) })
+	if !single {
+		r.end()
 		r.beat()
 	}
 	return r
 }
 
-// Wake ends the rest that Config.Rest allows. It does not block.
-func (m *Mesh) Wake() { m.rest.wake() }
+// EndSingleGateway ends single-gateway mode, see Config.SingleGateway. It does not block.
+func (m *Mesh) EndSingleGateway() { m.singleMode.end() }
 
-// Awake returns a channel that is closed when the mesh does not rest, or no longer.
-func (m *Mesh) Awake() <-chan struct{} { return m.rest.awake }
+// SingleGatewayEnded returns a channel that is closed when the mesh is not, or no longer, in single-gateway mode.
+func (m *Mesh) SingleGatewayEnded() <-chan struct{} { return m.singleMode.singleEnded }
 
-// Resting reports whether the mesh rests: then no other gateway was ever linked to it. Before the first one is,
-// Config.Heartbeat is called with Resting false.
-func (m *Mesh) Resting() bool {
+// IsSingleGateway reports whether the mesh is in single-gateway mode, which implies that no peer was ever linked. Before the
+// first link starts, Config.Heartbeat is called with IsSingleGateway false.
+func (m *Mesh) IsSingleGateway() bool {
 	select {
-	case <-m.rest.awake:
+	case <-m.singleMode.singleEnded:
 		return false
 	default:
 		return true

@@ -10,58 +10,58 @@ import (
 	"gatemesh/node/loop"
 )
 
-// A single gateway is seldom asked for a heartbeat, and takes that for no stall. Before its first peer is up it has been
-// asked as one that does not rest, and from then on it is like any other.
-func TestRest(t *testing.T) {
+// In single-gateway mode heartbeats are rare, and the gaps do not count as stalls. Before the first peer is up,
+// Config.Heartbeat is called with the mode ended.
+func TestSingleGatewayMode(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n, began := meshtest.NewNetwork(1), time.Now()
 		var a *gateway
-		var resting, awake atomic.Int64
+		var singleBeats, singleEnded atomic.Int64
 		a = build(t, n, "a", 1, func(c *mesh.Config) {
-			c.Rest = true
+			c.SingleGateway = true
 			c.Heartbeat = func() []byte {
-				if a.mesh.Resting() {
-					resting.Add(1)
-				} else if awake.Load() > 0 {
-					awake.Add(1)
+				if a.mesh.IsSingleGateway() {
+					singleBeats.Add(1)
+				} else if singleEnded.Load() > 0 {
+					singleEnded.Add(1)
 				} else {
 					time.Sleep(100 * time.Millisecond) // a link would be up by now
 					if a.count(mesh.Up, nil, began) > 0 {
-						t.Error("a peer is up before the first heartbeat after the rest")
+						t.Error("a peer is up before the first heartbeat after single-gateway mode")
 					}
-					awake.Add(1)
+					singleEnded.Add(1)
 				}
 				return nil
 			}
 		})
 		a.launch()
 		time.Sleep(time.Hour + loop.Period/2)
-		if got, want := resting.Load(), int64(time.Hour/loop.Period); got < want || got > want+2 || awake.Load() > 0 {
-			t.Errorf("%d heartbeats in an hour of rest, want %d; %d others", got, want, awake.Load())
+		if got, want := singleBeats.Load(), int64(time.Hour/loop.Period); got < want || got > want+2 || singleEnded.Load() > 0 {
+			t.Errorf("%d heartbeats in an hour of single-gateway mode, want %d; %d others", got, want, singleEnded.Load())
 		}
 
 		b := start(t, n, "b", 2)
 		b.mesh.Connect(addrs(a))
 		within(t, time.Second, "meshed", func() bool { return meshed(a, b) })
-		was := awake.Load()
+		was := singleEnded.Load()
 		time.Sleep(10 * time.Second)
-		if got := awake.Load() - was; got < 49 || got > 51 {
+		if got := singleEnded.Load() - was; got < 49 || got > 51 {
 			t.Errorf("%d heartbeats in 10 s with a peer", got)
 		}
 		if a.count(mesh.Stalled, nil, began)+a.count(mesh.Down, nil, began)+b.count(mesh.Down, nil, began) > 0 {
-			t.Error("the rest was taken for a fault")
+			t.Error("single-gateway mode was taken for a fault")
 		}
 		closeAll(a, b)
 	})
 }
 
-func TestStalledAtRest(t *testing.T) {
+func TestStalledInSingleGatewayMode(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		const freeze = 20 * time.Second
 		var frozen atomic.Bool
 		began := time.Now()
 		a := start(t, meshtest.NewNetwork(1), "a", 1, func(c *mesh.Config) {
-			c.Rest = true
+			c.SingleGateway = true
 			c.Heartbeat = func() []byte {
 				if frozen.CompareAndSwap(true, false) {
 					time.Sleep(freeze)

@@ -29,7 +29,7 @@ func storm(t *testing.T, net *meshtest.Network, n int) ([]*gateway, time.Duratio
 	return list, within(t, 10*time.Second, "one mesh of all", func() bool { return meshed(list...) })
 }
 
-func TestStormOfStarts(t *testing.T) {
+func TestSimultaneousStarts(t *testing.T) {
 	for _, c := range []struct {
 		n    int
 		loss float64

@@ -22,25 +22,25 @@ type State interface {
 	// sequence.
 	Delta(digest []byte) iter.Seq2[[]byte, error]
 
-	// Merge merges one part of a delta. It may block to write to disk. behind reports that data
-	// between this part and the local replica is missing. An error whose method Temporary returns true,
-	// such as that of a full disk, is not logged: the state says itself when that begins and ends.
+	// Merge merges one part of a delta. It may block to write to disk. behind reports that data between this part and the local
+	// replica is missing. An error whose Temporary method returns true, such as a full disk, is not logged by the mesh; the
+	// State logs when that condition begins and ends.
 	Merge(part []byte) (behind bool, err error)
 
 	// Changed returns a channel of capacity 1 that receives a value after local changes.
 	Changed() <-chan struct{}
 }
 
-// Progress tells how far a linked peer is with one state.
+// Progress is the replication progress of a linked peer for one state.
 type Progress struct {
 	Peer     GatewayID
 	Digest   []byte    // its last digest, read-only; nil if none arrived on this link
 	DigestAt time.Time // when that arrived; zero if none did
-	// Unsaved says that the peer has some of what Digest describes in memory only. A State reports that with a method
-	// Unsaved() bool.
+	// Unsaved reports that some of the data described by Digest is only in the peer's memory. A State signals this with an
+	// optional method Unsaved() bool.
 	Unsaved bool
-	// FailedDeltas counts failed transfers since the link is up, in both directions: the peer did
-	// not merge a delta or acknowledge it in time, or one of its parts could not be merged here.
+	// FailedDeltas counts the failed deltas in both directions since the link came up: the peer did not merge or acknowledge a
+	// delta in time, or a part from the peer could not be merged here.
 	FailedDeltas uint64
 }
 
@@ -62,7 +62,7 @@ const (
 	spreadDelay   = 100 * time.Millisecond
 	ackTimeout    = 30 * time.Second      // for the peer to acknowledge a delta
 	maxMerges     = 4                     // concurrent merges into one state
-	deltaInterval = 10 * time.Millisecond // between two deltas to one peer, after deltaBurst of them
+	deltaInterval = 10 * time.Millisecond // minimum time between deltas to one peer, after a burst of deltaBurst
 	deltaBurst    = 64
 )
 
@@ -90,8 +90,8 @@ func (m *Mesh) pushChanges(ctx context.Context, name string) error {
 	return ctx.Err()
 }
 
-// spreadDigests sends digests to all peers a moment after a peer's data was merged, so that those
-// who lack it can ask.
+// spreadDigests sends digests to all peers shortly after data from a peer was merged, so that peers that lack the data can
+// request it.
 func (m *Mesh) spreadDigests(ctx context.Context) error {
 	for loop.Wait(ctx, m.merged, nil) {
 		if loop.Sleep(ctx, spreadDelay+mrand.N(spreadDelay/2)) != nil {
@@ -108,8 +108,7 @@ func (m *Mesh) spreadDigests(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// Resync exchanges digests with all linked peers now. It returns when what they had is merged, or
-// with the error of ctx.
+// Resync exchanges digests with all linked peers now. It returns when their data is merged, or with the error of ctx.
 func (m *Mesh) Resync(ctx context.Context) error {
 	for _, x := range m.syncConns() {
 		var answers []chan struct{}

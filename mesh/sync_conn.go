@@ -214,9 +214,8 @@ type deltaStream struct {
 	parts  int
 }
 
-// write sends digests and deltas. Deltas of several states take turns, part by part, so that a
-// small state does not wait for a large one. A delta costs more than most changes, so in a storm of
-// them it waits for more.
+// write sends digests and deltas. Deltas of several states are interleaved part by part, so that a small state does not wait for
+// a large state. A delta costs more than most changes, so deltas are rate-limited, which batches a burst of changes.
 func (x *syncConn) write() error {
 	var streams []*deltaStream
 	defer func() {
@@ -249,7 +248,7 @@ func (x *syncConn) write() error {
 		select {
 		case <-x.wakeWriter:
 		case <-period.C:
-			// In the middle of a delta our digest is useless to the peer.
+			// While a delta is being merged, our digest is useless to the peer.
 			x.update("", func(r *stateSync) { r.periodic = !r.merging })
 			period.Reset(digestPeriod/2 + mrand.N(digestPeriod))
 		case <-x.done:
@@ -260,8 +259,8 @@ func (x *syncConn) write() error {
 	}
 }
 
-// beginDeltas sends the digests that are due and returns the deltas to send. The caller must stop each of
-// these deltas, also if the error is not nil.
+// beginDeltas sends the digests that are due and returns the deltas to send. The caller must stop each returned delta, even if
+// the error is not nil.
 func (x *syncConn) beginDeltas() ([]*deltaStream, error) {
 	var begun []*deltaStream
 	for _, r := range x.states {
@@ -281,7 +280,7 @@ func (x *syncConn) beginDeltas() ([]*deltaStream, error) {
 		if s.digest {
 			d := digest{Name: r.name, Have: ours, Want: s.want, Ack: s.ack, Ask: s.ask}
 			if state, ok := r.state.(interface{ Unsaved() bool }); ok {
-				d.Unsaved = state.Unsaved() // after Digest, so that it covers all of ours
+				d.Unsaved = state.Unsaved() // after Digest, so that it covers everything in that digest
 			}
 			if err := x.wire.write(bulkTimeout, encode(kindDigest, d)); err != nil {
 				return begun, fmt.Errorf("write bulk: %w", err)
@@ -309,8 +308,8 @@ func (x *syncConn) sendPart(s *deltaStream) (bool, error) {
 	if err != nil {
 		x.link.mesh.log.Error("cannot read state", "state", s.state.name, "err", err)
 	} else if ok && x.link.mesh.checkAdmitted(x.link) == nil {
-		// Otherwise the peer was evicted or has left meanwhile, and Recheck ends its link. It must not get
-		// what was written afterwards, such as the keys that replace those it knows.
+		// A peer that is no longer admitted was evicted or has left, and Recheck closes its link. It must not receive later
+		// writes, such as the keys that replace the keys it knows.
 		s.parts++
 		if err := x.wire.write(bulkTimeout, encode(kindPart, part{s.state.name, data})); err != nil {
 			s.stop()

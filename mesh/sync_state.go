@@ -10,7 +10,7 @@ import (
 type digest struct {
 	Name    string `cbor:"1,keyasint"`
 	Have    []byte `cbor:"2,keyasint,omitempty"`
-	Want    bool   `cbor:"3,keyasint,omitempty"` // send an end even if nothing is missing
+	Want    bool   `cbor:"3,keyasint,omitempty"` // send kindEnd even if nothing is missing
 	Ack     bool   `cbor:"4,keyasint,omitempty"` // the last delta is merged
 	Ask     bool   `cbor:"5,keyasint,omitempty"` // send your digest if it differs
 	Unsaved bool   `cbor:"6,keyasint,omitempty"` // see Progress.Unsaved
@@ -69,37 +69,37 @@ func parseEnd(body []byte) (end, error) {
 //	digest (ack)  ───────────────────►
 //	              ◄─── changes since then, if any
 //
-// Local changes are pushed in the same way, without the first line. At most one delta is in flight
-// in each direction, and the next one is computed from the digest that acknowledges it. So a slow
-// peer gets no more than it can take, and records that change repeatedly are sent once.
+// Local changes are pushed in the same way, without the first message. At most one delta is in flight in each direction, and the
+// next delta is computed from the digest that acknowledges it. So a slow peer is not overloaded, and records that change
+// repeatedly are sent once.
 //
 // The mutex of the syncConn guards all fields.
 type stateSync struct {
 	name  string
 	state State
 
-	ask         bool // send our digest and ask for an end
-	ack         bool // send our digest: their delta is merged
-	offer       bool // send our digest if they may lack something
+	ask         bool // send our digest and request kindEnd
+	ack         bool // send our digest to acknowledge the peer's delta
+	offer       bool // send our digest if the peer may lack something
 	periodic    bool // send our digest: the period is over
-	owesEnd     bool // they asked for an end
+	owesEnd     bool // the peer requested kindEnd
 	changed     bool // our state has changed
-	digestCame  bool // a new digest of theirs arrived
-	digestAsked bool // and it asked for ours
+	digestCame  bool // a new digest arrived from the peer
+	digestAsked bool // that digest requested ours
 
 	known     bool      // theirs is valid
-	theirs    []byte    // their last digest
+	theirs    []byte    // the peer's last digest
 	unsaved   bool      // see Progress.Unsaved
 	sent      []byte    // the last digest that we sent
-	deltaBase []byte    // their digest from which the last delta was computed
-	stuck     bool      // they acknowledged a delta, but their digest is still deltaBase
+	deltaBase []byte    // the peer's digest from which the last delta was computed
+	stuck     bool      // the peer acknowledged a delta, but its digest is still deltaBase
 	sending   bool      // a delta is being sent
 	inFlight  time.Time // when the last delta was sent; zero if acknowledged
 	theirsAt  time.Time // when theirs arrived
 	failures  uint64    // see Progress.FailedDeltas
 
-	merging bool // a delta of theirs is arriving
-	behind  bool // Merge said that something is missing
+	merging bool // a delta from the peer is arriving
+	behind  bool // Merge reported missing data
 	failed  bool // Merge failed for a part
 	waiters []chan struct{}
 	synced  bool // a complete answer was merged
@@ -116,7 +116,7 @@ func (r *stateSync) onDigest(d digest, now time.Time) {
 			r.failures++
 		}
 	case flying && (r.sending || now.Sub(r.inFlight) < ackTimeout):
-		// It was sent before our delta arrived.
+		// The digest was sent before our delta arrived.
 		return
 	default:
 		if flying {
@@ -132,17 +132,16 @@ func (r *stateSync) onDigest(d digest, now time.Time) {
 type step struct {
 	digest         bool // our digest, with the flags below
 	want, ack, ask bool
-	delta          bool   // everything that is missing in from
-	from           []byte // their digest
-	end            bool   // an end that answers their digest, after the delta if there is one
+	delta          bool   // everything that the peer lacks, according to its digest
+	from           []byte // the peer's digest
+	end            bool   // a kindEnd that answers the peer's digest, after the delta if any
 }
 
-// nextStep returns the next step and clears what it covers. ours is the current digest of the
-// state.
+// nextStep returns what to send next and clears the flags that this satisfies. ours is the current digest of the state.
 func (r *stateSync) nextStep(ours []byte, now time.Time) step {
 	var s step
 	differ := !r.known || !bytes.Equal(r.theirs, ours)
-	fresh := !bytes.Equal(r.sent, ours) // they have not seen it
+	fresh := !bytes.Equal(r.sent, ours) // the peer has not seen this digest
 	s.want, s.ack, s.ask = r.ask || r.periodic && !r.synced, r.ack, r.periodic || r.offer
 	s.digest = r.ask || r.ack || r.periodic || differ && (r.digestAsked || fresh && (r.offer || r.digestCame))
 	r.ask, r.ack, r.offer, r.periodic, r.digestAsked = false, false, false, false, false
@@ -150,7 +149,7 @@ func (r *stateSync) nextStep(ours []byte, now time.Time) step {
 		r.sent = ours
 	}
 	if r.sending || !r.inFlight.IsZero() || !r.known {
-		return s // changed, digestCame and owesEnd stay set until then
+		return s // changed, digestCame and owesEnd stay set for a later step
 	}
 	s.delta = differ && (r.changed || (r.digestCame || r.owesEnd) && !r.stuck)
 	s.from, s.end = r.theirs, r.owesEnd

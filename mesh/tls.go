@@ -16,7 +16,7 @@ import (
 	"time"
 )
 
-// Application protocols (RFC 7301). They tell what a connection is for.
+// ALPN protocol IDs (RFC 7301). They identify the purpose of a connection.
 const (
 	protoLink  = "gatemesh-link/1"
 	protoJoin  = "gatemesh-join/1"
@@ -48,7 +48,7 @@ func newIdentity(key ed25519.PrivateKey) (identity, error) {
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, public, key)
 	if err != nil {
-		return identity{}, fmt.Errorf("make certificate: %w", err)
+		return identity{}, fmt.Errorf("create certificate: %w", err)
 	}
 	return identity{id, key, tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}}, nil
 }
@@ -74,7 +74,7 @@ func (i identity) config(protos ...string) *tls.Config {
 // peerKey returns the key that the other side has proven.
 func peerKey(s tls.ConnectionState) (ed25519.PublicKey, error) {
 	if len(s.PeerCertificates) != 1 {
-		return nil, fmt.Errorf("peer shows %d certificates", len(s.PeerCertificates))
+		return nil, fmt.Errorf("peer sent %d certificates, want 1", len(s.PeerCertificates))
 	}
 	key, ok := s.PeerCertificates[0].PublicKey.(ed25519.PublicKey)
 	if !ok {
@@ -91,7 +91,7 @@ type wire struct {
 	r     *bufio.Reader
 	proto string
 	key   ed25519.PublicKey // of the other side
-	via   *link             // to the relay through which it runs; nil if it is direct
+	via   *link             // link to the relay; nil if the connection is direct
 }
 
 // handshake runs the TLS handshake on raw, as a client of protos[0] or as a server of all protos.
@@ -168,7 +168,7 @@ func (w *wire) refuse(code reason, text string) {
 	w.refuseWith(refusal{Code: code, Text: clipText(text, maxReason)})
 }
 
-// refuseFor refuses because of err: with its texts if it is a RefusedError, else as a failure.
+// refuseFor sends a refusal for err: a policy refusal if err is a RefusedError, and refusedFailed otherwise.
 func (w *wire) refuseFor(err error) {
 	r := refusal{Code: refusedFailed, Text: err.Error()}
 	var no *RefusedError
@@ -180,7 +180,7 @@ func (w *wire) refuseFor(err error) {
 }
 
 func (w *wire) refuseWith(r refusal) {
-	// If this does not arrive, the closed connection says enough.
+	// The error is ignored: the closed connection also signals the refusal.
 	_ = w.write(time.Second, encode(kindRefuse, r))
 	w.finish()
 }

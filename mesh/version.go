@@ -2,15 +2,13 @@ package mesh
 
 import "fmt"
 
-// protoMin is the oldest version of the protocol that this program speaks, protoMax the newest.
-// Version 1 was never released.
+// protoMin and protoMax are the oldest and newest protocol versions that this program supports. Version 1 was never released.
 const protoMin = 2
 
-// Protocol returns the versions of the protocol that this program speaks.
+// Protocol returns the range of protocol versions that this program supports.
 func Protocol() (oldest, newest uint) { return protoMin, protoMax }
 
-// commonVersion returns the newest version that this program shares with a peer that speaks oldest
-// to newest.
+// commonVersion returns the newest version that this program shares with a peer that supports oldest to newest.
 func commonVersion(oldest, newest uint) (version uint, ok bool) {
 	return min(newest, protoMax), oldest <= protoMax && newest >= protoMin
 }
@@ -21,7 +19,7 @@ func versionMismatch(oldest, newest uint) string {
 	if newest < protoMin {
 		what = "old"
 	}
-	return fmt.Sprintf("your version is too %s: you speak %s of the protocol, the other side %s",
+	return fmt.Sprintf("your version is too %s: you support protocol version %s, the other side %s",
 		what, versionRange(oldest, newest), versionRange(protoMin, protoMax))
 }
 

@@ -18,8 +18,8 @@ func TestCommonVersion(t *testing.T) {
 		{protoMin, protoMax, protoMax, true, ""},
 		{protoMin, protoMax + 3, protoMax, true, ""},
 		{0, protoMin, protoMin, true, ""},
-		{protoMax + 1, protoMax + 2, 0, false, "too new: you speak 3 to 4 of the protocol, the other side 2"},
-		{1, 1, 0, false, "too old: you speak 1 of the protocol, the other side 2"},
+		{protoMax + 1, protoMax + 2, 0, false, "too new: you support protocol version 3 to 4, the other side 2"},
+		{1, 1, 0, false, "too old: you support protocol version 1, the other side 2"},
 	} {
 		version, ok := commonVersion(x.oldest, x.newest)
 		if ok != x.ok || ok && version != x.version {
@@ -75,7 +75,7 @@ func TestForeignVersion(t *testing.T) {
 		w.close()
 		var no *RefusedError
 		if err := parseRefusal(body); !errors.As(err, &no) || !no.VersionMismatch() ||
-			!strings.Contains(no.Reason, "too new: you speak 70 to 80") {
+			!strings.Contains(no.Reason, "too new: you support protocol version 70 to 80") {
 			t.Errorf("%s: %v", proto, err)
 		}
 	}
@@ -83,7 +83,7 @@ func TestForeignVersion(t *testing.T) {
 		time.Sleep(time.Millisecond)
 	}
 	if r := m.Refusals()[0]; !r.ByUs || r.ID != self.id || !strings.Contains(r.Reason,
-		"it speaks 70 to 80 of the protocol") {
+		"the peer supports protocol version 70 to 80") {
 		t.Errorf("%+v", r)
 	}
 }

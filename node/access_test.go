@@ -79,7 +79,7 @@ func TestLoginAcrossGateways(t *testing.T) {
 		time.Sleep(9 * time.Minute)
 		letsIn(t, b, before.Token, "")
 		time.Sleep(time.Minute)
-		letsIn(t, b, before.Token, "has not heard of another one")
+		letsIn(t, b, before.Token, "has been unreachable for 10 minutes")
 		letsIn(t, b, during.Token, "")
 		letsIn(t, b, token.Secret, "")
 

@@ -187,7 +187,7 @@ func TestEncryptedBackup(t *testing.T) {
 		good := encrypt(plain.Bytes(), quick)
 		for want, q := range map[string]api.EncryptedRestore{
 			"wrong passphrase":         {File: good, Passphrase: "wrong"},
-			"is no backup":             {File: []byte("PrivateKey = secret\n")},
+			"is not a backup":          {File: []byte("PrivateKey = secret\n")},
 			"or it is damaged":         {File: good[:len(good)-1]},
 			"encrypted for recipients": {File: encrypt(plain.Bytes(), succeeds(age.GenerateX25519Identity()).Recipient())},
 			"too much memory":          {File: bytes.Replace(good, []byte(" 10\n"), []byte(" 19\n"), 1)},

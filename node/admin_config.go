@@ -17,7 +17,7 @@ import (
 	"gatemesh/node/membership"
 )
 
-// validateAdmin returns an error for an admin port that no host could serve.
+// validateAdmin checks and normalizes the options of the admin port.
 func (c *Config) validateAdmin() error {
 	if c.Admin == "" {
 		c.AdminCert, c.AdminKey, c.AdminDomain, c.AdminURL = "", "", "", ""
@@ -32,9 +32,9 @@ func (c *Config) validateAdmin() error {
 		return api.Hintf("use --admin "+DefaultAdmin+", --admin ADDRESS:PORT or --admin off",
 			"admin address %.80q is not [ADDR]:PORT", c.Admin)
 	case (c.AdminCert == "") != (c.AdminKey == ""):
-		return api.Hintf("give both; they may name the same file", "--admin-cert and --admin-key belong together")
+		return api.Hintf("give both; they may name the same file", "--admin-cert and --admin-key must be given together")
 	case c.AdminCert != "" && c.AdminDomain != "":
-		return api.Hintf("add --admin-cert none or --admin-domain none", "the certificate comes from --admin-cert or by --admin-domain")
+		return api.Hintf("add --admin-cert none or --admin-domain none", "--admin-cert and --admin-domain exclude each other")
 	case c.AdminDomain != "" && (!valid || !strings.Contains(domain, ".") || net.ParseIP(domain) != nil):
 		return api.Hintf("use one such as vpn.example.com", "--admin-domain %.80q is not a domain name", c.AdminDomain)
 	case c.AdminACME != "" && (notURL != nil || directory.Scheme != "https" || directory.Host == ""):
@@ -44,7 +44,7 @@ func (c *Config) validateAdmin() error {
 	return c.validateProxy()
 }
 
-// adminURLForm is what AdminURL can be. Its path needs no escaping.
+// adminURLForm matches a valid AdminURL. A matching path needs no escaping.
 var adminURLForm = regexp.MustCompile(`^https://[\w.:\[\]-]+(/[\w-][\w.-]*)*$`)
 
 // validateProxy checks AdminURL and TrustedProxies, and removes a final slash from the URL.
@@ -60,12 +60,12 @@ func (c *Config) validateProxy() error {
 	case u == nil || len(c.AdminURL) > 512 || !adminURLForm.MatchString(c.AdminURL):
 		return api.Hintf("use one such as https://vpn.example.com or https://example.com/vpn", "--admin-url is not https://HOST[:PORT][/PATH]")
 	case strings.HasPrefix(u.Path+"/", "/api/"):
-		return api.Hintf("choose another path", "the path of --admin-url cannot begin with /api, which is that of the API")
+		return api.Hintf("choose another path", "the path of --admin-url cannot begin with /api, which is reserved for the API")
 	}
 	return nil
 }
 
-// adminURL returns AdminURL; nil: there is none, or it is malformed.
+// adminURL returns the parsed AdminURL, or nil if it is unset or malformed.
 func (c *Config) adminURL() *url.URL {
 	u, err := url.Parse(c.AdminURL)
 	if err != nil || u.Hostname() == "" {
@@ -74,8 +74,8 @@ func (c *Config) adminURL() *url.URL {
 	return u
 }
 
-// probeAdminPort fails for bad files, or if a port that was asked for is taken, before the gateway joins a cluster. An
-// address that the host lacks may still come: by DHCP, with the tunnel, or as a virtual one.
+// probeAdminPort runs before the gateway joins a cluster. It fails if the certificate files are invalid, or if an explicitly
+// configured port is in use. A missing address is no error: DHCP, the tunnel or a virtual address may add it later.
 func probeAdminPort(cfg *Config) error {
 	if cfg.AdminCert != "" {
 		if err := (certificate.Files{Cert: cfg.AdminCert, Key: cfg.AdminKey}).Check(cfg.Now()); err != nil {
@@ -95,13 +95,13 @@ func probeAdminPort(cfg *Config) error {
 	return l.Close()
 }
 
-// adminAddress returns where a port is reached that listens at a valid address, on a host that has the address own.
+// adminAddress returns the host and port for the admin URL, given a valid listen address and the host's own address.
 func adminAddress(listen string, own netip.Addr) (host string, port uint16) {
 	host, port, _ = membership.SplitPort(listen)
 	switch a, _ := netip.ParseAddr(host); {
 	case host != "" && !a.IsUnspecified():
 		return host, port
-	case own.IsGlobalUnicast() || own.Is4() && own.IsLinkLocalUnicast(): // browsers take no zone in a URL
+	case own.IsGlobalUnicast() || own.Is4() && own.IsLinkLocalUnicast(): // browsers reject IPv6 zones in URLs
 		return own.String(), port
 	}
 	return "localhost", port

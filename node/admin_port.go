@@ -22,12 +22,12 @@ import (
 )
 
 const (
-	adminRetry   = 15 * time.Second // between tries to listen
-	adminRefresh = time.Minute      // between looks at the clock and at the files of the certificate
+	adminRetry   = 15 * time.Second // between attempts to listen
+	adminRefresh = time.Minute      // between checks of certificate expiry and files
 )
 
-// adminPort keeps the admin port open, its certificates current, and the gateway's entry true about both. What goes wrong
-// with it after the start is a warning: devices do not need it.
+// adminPort keeps the admin port open, renews its certificates, and publishes its URL in the gateway's store entry. Failures
+// after startup are only warnings, because devices do not need the port.
 type adminPort struct {
 	cfg          *Config
 	self         cluster.GatewayID
@@ -39,15 +39,15 @@ type adminPort struct {
 
 	changed  chan struct{}             // capacity 1
 	listener net.Listener              // nil: not open; used by openAdmin, then by serve
-	closed   atomic.Pointer[api.Check] // why the port is not open; nil: it is, or it is off
+	closed   atomic.Pointer[api.Check] // why the port is not open; nil: open or disabled
 	url      atomic.Pointer[string]    // "": the port is off or not open
 
 	mu        sync.Mutex // held during update; guards the fields below
-	published *string    // the URL in the entry; nil: not written since the start
+	published *string    // the URL in the store entry; nil: not written since startup
 	logged    api.AdminPort
 }
 
-// openAdmin opens the admin port if it is wanted and free. The gateway's entry has been written.
+// openAdmin opens the admin port if it is enabled and free. The gateway's store entry must exist.
 func (n *Node) openAdmin(ctx context.Context, peers *mesh.Mesh, dataplane string) (*adminPort, error) {
 	certificates, err := certificate.New(certificate.Config{
 		Store: n.store, Identity: n.key, Data: n.cfg.Data, Now: n.cfg.Now, Log: n.log,
@@ -65,7 +65,7 @@ func (n *Node) openAdmin(ctx context.Context, peers *mesh.Mesh, dataplane string
 		p.listen()
 	}
 	if l := p.listener; l != nil {
-		n.onClose("admin port", func() error { _ = l.Close(); return nil }) // serve has closed it, if it has run
+		n.onClose("admin port", func() error { _ = l.Close(); return nil }) // serve may have closed it already
 	}
 	return p, p.update(ctx, n.cfg.Admin != "")
 }
@@ -81,7 +81,7 @@ func (p *adminPort) listen() {
 	p.closed.Store(nil)
 }
 
-// setClosed notes why the port is not open, and warns once.
+// setClosed records why the port is not open, and logs a warning the first time.
 func (p *adminPort) setClosed(err error) {
 	for errors.Unwrap(err) != nil {
 		err = errors.Unwrap(err)
@@ -95,7 +95,7 @@ func (p *adminPort) setClosed(err error) {
 	}
 }
 
-// answerFunc answers requests until ctx ends or the listener fails, and closes it.
+// answerFunc serves requests until ctx ends or the listener fails, and then closes the listener.
 type answerFunc func(context.Context, net.Listener, *tls.Config) error
 
 // serve serves the port whenever it is open, until ctx ends.
@@ -114,7 +114,7 @@ func (p *adminPort) serve(ctx context.Context, answer answerFunc) error {
 	return nil
 }
 
-// serveOpen serves the listener until it is closed. Only meanwhile ACME can prove a domain.
+// serveOpen serves the listener until it is closed. ACME challenges can be answered only during this time.
 func (p *adminPort) serveOpen(ctx context.Context, answer answerFunc) {
 	ctx, stop := context.WithCancel(ctx)
 	var g errgroup.Group
@@ -141,7 +141,7 @@ func (p *adminPort) follow(ctx context.Context) error {
 	return nil
 }
 
-// update publishes what has changed, and then has the certificates follow if they are needed.
+// update publishes the gateway's entry and, if certificates is set, updates the certificates to match it.
 func (p *adminPort) update(ctx context.Context, certificates bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -160,7 +160,8 @@ func (p *adminPort) update(ctx context.Context, certificates bool) error {
 	return nil
 }
 
-// publish writes the gateway's entry once for each URL. It returns the entry, on a full disk as it should be.
+// publish writes the gateway's store entry whenever the URL has changed. It returns the intended entry, even if a full disk
+// prevented the write.
 func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
 	own, err := p.store.Gateway(p.self)
 	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // not found: the disk has been full since the gateway joined
@@ -188,7 +189,7 @@ func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
 	return own, nil
 }
 
-// describe is service.Running.Admin.
+// describe implements service.Running.Admin.
 func (p *adminPort) describe() *api.AdminPort {
 	if address := *p.url.Load(); address != "" {
 		is := p.certificates.Describe(address)
@@ -198,7 +199,7 @@ func (p *adminPort) describe() *api.AdminPort {
 	return nil
 }
 
-// authority is service.Running.Authority.
+// authority implements service.Running.Authority.
 func (p *adminPort) authority(ctx context.Context) (api.Authority, error) {
 	if err := p.update(ctx, true); err != nil {
 		return api.Authority{}, err
@@ -206,7 +207,7 @@ func (p *adminPort) authority(ctx context.Context) (api.Authority, error) {
 	return p.certificates.Authority()
 }
 
-// check is service.Running.CheckAdmin.
+// check implements service.Running.CheckAdmin.
 func (p *adminPort) check() []api.Check {
 	if c := p.closed.Load(); c != nil {
 		return []api.Check{*c}

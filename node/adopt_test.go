@@ -331,7 +331,7 @@ func TestDeviceAddedDuringAdoption(t *testing.T) {
 		w.Wait("x is ready", 10*time.Second, func() bool { return x.Ready(1) })
 		where := at(t, x)
 		adopting = true
-		if _, err := a.AddGateway(ctx, where); !refused(err, "it has 1 devices by now, not 0") || !added {
+		if _, err := a.AddGateway(ctx, where); !refused(err, "it now has 1 devices, not 0") || !added {
 			t.Errorf("added: %v; %v", added, err)
 		}
 		w.Enrol(x, "tablet") // changes are taken on

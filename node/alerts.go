@@ -12,10 +12,10 @@ import (
 	"gatemesh/node/monitor/alert/notify"
 )
 
-// alertsFile lies in the store's directory, so that it goes with the store when the gateway leaves its cluster.
+// alertsFile is in the store's directory, so that it is removed with the store when the gateway leaves its cluster.
 const alertsFile = "alerts"
 
-// newAlerts builds what raises and sends alerts. The mesh must not run yet.
+// newAlerts creates the alert manager. The mesh must not be running yet.
 func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Manager {
 	m := alert.New(alert.Config{
 		Self: n.self, Cluster: membership.ClusterName(joined.ID), Store: n.store, Now: n.cfg.Now, Log: n.log,

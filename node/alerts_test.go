@@ -356,7 +356,7 @@ func TestFailingReceivers(t *testing.T) {
 		a.want(3*time.Second, down(victim.Name))
 		m := a.want(2*time.Minute, about(notify.Firing, "receiver-failing", at.Name, at.Name))[0]
 		shown := fmt.Sprint(m, a.overview(at).Alarms)
-		for _, want := range []string{`"broken" gets no alerts: broken: it answers 500`, `"deaf" gets no alerts: deaf: no answer within 10s`} {
+		for _, want := range []string{`"broken" gets no alerts: broken: the server answers 500`, `"deaf" gets no alerts: deaf: no answer within 10s`} {
 			if strings.Count(shown, want) != 2 {
 				a.t.Errorf("%q is not in the message and the overview: %s", want, shown)
 			}

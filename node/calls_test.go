@@ -65,7 +65,7 @@ func (f *fleet) calledByName() *nodetest.Device {
 	return d
 }
 
-func TestCalls(t *testing.T) {
+func TestOutgoingHandshakes(t *testing.T) {
 	t.Parallel()
 	const initiation, transport = 1, 4
 	withFleet(t, "one gateway calls, and only the owner sends keepalives", 3, 0, func(f *fleet) {

@@ -29,7 +29,7 @@ import (
 const (
 	DefaultPort      = 51820
 	DefaultMesh      = mesh.DefaultListen
-	DefaultAdmin     = ":7443" // of the command line; a Config without Admin has no admin port
+	DefaultAdmin     = ":7443" // command-line default; an empty Config.Admin disables the admin port
 	DefaultCapacity  = membership.DefaultCapacity
 	DefaultPool      = membership.DefaultPool
 	DefaultDataplane = DataplaneAuto
@@ -38,94 +38,96 @@ const (
 	LetsEncrypt       = "letsencrypt" // default of --admin-acme; Config.AdminACME is then empty
 )
 
-// How the packets of devices leave the gateway.
+// Values of Config.Dataplane.
 const (
 	DataplaneAuto      = "auto"      // a TUN device if this user may open one, otherwise userspace
 	DataplaneTUN       = "tun"       // through a TUN device and the kernel's routing
 	DataplaneUserspace = "userspace" // through sockets that this process opens, without privileges
 )
 
-// Where multicast DNS is used. It is never used on an interface on which the mesh does not listen.
+// Values of Config.MDNS. Multicast DNS is only ever used on interfaces on which the mesh listens.
 const (
 	MDNSAuto = "auto" // on private networks
 	MDNSOn   = "on"   // also on interfaces with public addresses
 	MDNSOff  = "off"  // nowhere
 )
 
-// Config is what a gateway is started with. Zero fields mean what the comments say.
+// Config holds the startup options of a gateway. The comments give the meaning of zero values.
 type Config struct {
 	Data      string                 // data directory; required
-	Name      string                 // of this gateway; "": the host's name, made unique
-	Listen    string                 // :PORT, UDP, for devices; "": the cluster's, or else DefaultPort
-	Public    string                 // host:port at which devices reach it; "": the host of MeshPublic or Mesh, or this one
+	Name      string                 // gateway name; "": the host name, made unique
+	Listen    string                 // UDP :PORT for devices; "": the cluster's setting, or else DefaultPort
+	Public    string                 // host:port that devices connect to; "": the host of MeshPublic or Mesh, or this host
 	Mesh      string                 // [host]:port for other gateways, TCP and UDP; "": DefaultMesh
-	Key       *membership.ClusterKey // joins a cluster on the LAN that has this key, or creates one; nil: creates one
-	Join      string                 // host[:port] of members to join, separated by commas; "": looks on the LAN
-	Token     *membership.JoinToken  // joins with it instead of Key and Join; nil: none
-	Login     *membership.Login      // gets a token from the member at Join; nil: no login
-	Capacity  int                    // devices that it serves at most; 0: DefaultCapacity
-	Replace   string                 // name or ID of a lost gateway whose place a joining gateway, or RestoreInto, takes
+	Key       *membership.ClusterKey // joins a LAN cluster that has this key, or else creates it; nil: creates a cluster
+	Join      string                 // comma-separated host[:port] of members to join; "": searches the LAN
+	Token     *membership.JoinToken  // replaces Key and Join; may be nil
+	Login     *membership.Login      // obtains a join token from the member at Join; may be nil
+	Capacity  int                    // maximum number of devices served; 0: DefaultCapacity
+	Replace   string                 // name or ID of a dead gateway to replace when joining, or in RestoreInto
 	Standby   bool                   // takes devices only while no active gateway has room
-	Site      string                 // where it stands, such as berlin; "": nowhere in particular
+	Site      string                 // location, such as berlin; "": none
 	Pool      netip.Prefix           // IPv4 addresses for devices of a new cluster; zero: DefaultPool
 	Dataplane string                 // one of the constants above; "": DataplaneAuto
 	Socket    string                 // path of the control socket; "": SocketName in Data
 	Version   string                 // of this program
-	Horizon   time.Duration          // for which a gateway may be away and still receive deletions; < 1 s: 30 days
+	Horizon   time.Duration          // longest absence after which a gateway still receives deletions; < 1 s: 30 days
 	Log       *slog.Logger           // nil: no log
-	Started   func(Started)          // is called once, when the cluster is known; nil: nothing
-	Ready     func()                 // is called once, when the gateway serves devices; nil: nothing
+	Started   func(Started)          // called once the cluster is known; may be nil
+	Ready     func()                 // called once the gateway serves devices; may be nil
 
-	// BootstrapExpect lets the gateways at Join create the cluster, once so many of them answer and all are new; 0: never.
+	// BootstrapExpect lets the gateways at Join create the cluster once this many of them respond and all are new; 0: never.
 	BootstrapExpect int
-	// Ephemeral says that Data does not last. The gateway leaves its cluster when it stops, and is no backup gateway.
+	// Ephemeral means that Data is not persistent. The gateway leaves its cluster when it stops, and is never a backup gateway.
 	Ephemeral bool
-	// Container says that the gateway runs in a container, whose own address is rarely the one for devices.
+	// Container means that the gateway runs in a container, whose own address is rarely reachable by devices.
 	Container bool
-	// Import is a server that the cluster becomes before any device is answered, unless it has before; nil: none.
+	// Import is a WireGuard server to import before any device is served, unless it was imported earlier; may be nil.
 	Import *api.WireGuardServer
-	// ForgetEviction starts a gateway that stopped because members said that it was evicted. If they are right, it stops again.
+	// ForgetEviction starts a gateway that stopped because members reported its eviction. If it really was evicted, it stops
+	// again.
 	ForgetEviction bool
-	// AllowLocalServers lets receivers of alerts, directories, probes and resolvers have loopback and link-local addresses.
+	// AllowLocalServers allows loopback and link-local addresses for alert receivers, directories, probes and resolvers.
 	AllowLocalServers bool
-	// OpenFirewall permits rules in the host's firewall that let the packets of devices be forwarded.
+	// OpenFirewall allows adding rules to the host's firewall so that device traffic is forwarded.
 	OpenFirewall bool
-	// Forwarding says what the host forwards besides the packets of devices, see tun.Forwarding; "": DefaultForwarding.
+	// Forwarding selects what the host forwards besides device traffic, see tun.Forwarding; "": DefaultForwarding.
 	Forwarding string
 	// MeshPublic is the host:port at which other gateways reach Mesh through a port forward; "": there is none.
 	MeshPublic string
-	// Virtual are the addresses that this gateway holds in turn with others, each with the length of its network's prefix.
+	// Virtual lists the virtual addresses that this gateway shares with others, each with the prefix length of its network.
 	Virtual []netip.Prefix
 	// VirtualHook is a program with arguments, see vip.Config.Hook; nil: none.
 	VirtualHook []string
-	// DNS is the [address]:port at which it answers for the cluster's public name, UDP and TCP; "": it does not.
+	// DNS is the UDP and TCP [address]:port of the name server for the cluster's public name; "": disabled.
 	DNS string
-	// Health is the [address]:port, TCP, at which it tells anybody how it is, without TLS; "": only the admin port does.
+	// Health is the TCP [address]:port for unauthenticated plain-HTTP health checks; "": only the admin port serves them.
 	Health string
-	// HealthMetrics has that port serve /metrics, too.
+	// HealthMetrics also serves /metrics on the health port.
 	HealthMetrics bool
 
 	// TCP is the [address]:port of the device port (package deviceport), or TCPOff; "": TCPAuto.
 	TCP string
-	// TCPPublic is the host:port at which devices reach that port, as through a reverse proxy; "": at the host of Public.
+	// TCPPublic is the host:port at which devices reach the device port, for example through a reverse proxy; "": the host of
+	// Public.
 	TCPPublic string
 
 	// Admin is the [address]:port of the web page and the API, TCP; "": there is none.
 	Admin string
-	// AdminOptional lets the gateway start while that port is taken.
+	// AdminOptional lets the gateway start even if the admin port is in use.
 	AdminOptional bool
-	// AdminCert and AdminKey are files with the certificate of that port; "": the cluster's authority signs one.
+	// AdminCert and AdminKey are the certificate and key files of the admin port; "": the cluster's CA issues a certificate.
 	AdminCert, AdminKey string
-	// AdminDomain is a name for which the directory at AdminACME issues one; "": none, and Let's Encrypt.
+	// AdminDomain is the domain for an ACME certificate; "": none. AdminACME is the ACME directory URL; "": Let's Encrypt.
 	AdminDomain, AdminACME string
 	// AdminURL is where browsers find the page behind a reverse proxy, https://HOST[:PORT][/PATH]; "": there is no proxy.
 	AdminURL string
-	// TrustedProxies are the addresses whose X-Forwarded-For names the client at the admin port; nil: none.
+	// TrustedProxies are the addresses whose X-Forwarded-For header the admin port trusts; nil: none.
 	TrustedProxies []netip.Prefix
-	// MDNS says where the gateway announces itself and looks for others, one of the constants above; "": MDNSAuto.
+	// MDNS selects the interfaces for announcing and discovering gateways, see the constants above; "": MDNSAuto.
 	MDNS string
 
-	// Tests replace the machine with these. Zero fields mean the machine.
+	// The remaining fields are test hooks. Zero values select the real system.
 	Network mesh.Network
 	LAN     discovery.LAN
 	Bind    conn.Bind
@@ -134,15 +136,15 @@ type Config struct {
 	Control net.Listener                                        // instead of the control socket
 	Probe   func(ctx context.Context, toward []netip.Addr) bool // see session.Config
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
-	DialDNS func(ctx context.Context, network, address string) (net.Conn, error) // to resolvers
+	DialDNS func(ctx context.Context, network, address string) (net.Conn, error) // dials upstream resolvers
 	Link    vip.OpenFunc
-	Host    string // the same for gateways that die together
+	Host    string // identifies the machine; gateways with the same Host fail together
 	Now     func() time.Time
 	Disk    func(dir string) (free, total uint64, err error) // in bytes, of the store's volume
 
-	ProbeExit func(context.Context, netip.AddrPort) error // see network.Probe; for networks, and for the gateway's own probe
+	ProbeExit func(context.Context, netip.AddrPort) error // see network.Probe; used for the probes of networks and of the uplink
 
-	DialAlerts func(ctx context.Context, network, address string) (net.Conn, error) // to receivers
+	DialAlerts func(ctx context.Context, network, address string) (net.Conn, error) // dials alert receivers
 }
 
 // A Flag declares a flag of `gatemesh up`. The command line, the environment variable, the key in the configuration file, the
@@ -224,24 +226,25 @@ func (c *Config) Flags() (all []Flag) {
 	return all
 }
 
-// Started tells how a gateway came to its cluster.
+// Started describes how a gateway started.
 type Started struct {
-	Created  bool                  // it created the cluster just now
-	Joined   bool                  // it was admitted just now
-	Imported bool                  // it carried out Config.Import just now
-	Key      membership.ClusterKey // the current one; zero: none is valid
+	Created  bool                  // this start created the cluster
+	Joined   bool                  // this start joined the cluster
+	Imported bool                  // this start performed Config.Import
+	Key      membership.ClusterKey // the current cluster key; zero: none is valid
 	Mesh     netip.AddrPort        // address for other gateways
 	Public   string                // host:port for devices
-	Admin    *api.AdminPort        // nil: it is off, or its port is taken
-	// PrivateEndpoint says that Public is a private address that nobody has chosen.
+	Admin    *api.AdminPort        // nil: the admin port is disabled or in use
+	// PrivateEndpoint means that Public is a private address that was detected, not configured.
 	PrivateEndpoint bool
-	// NeedsJoin says that gateways on other hosts cannot find this one by multicast DNS.
+	// NeedsJoin means that gateways on other hosts cannot find this gateway by multicast DNS.
 	NeedsJoin bool
-	// SetupLink makes the link for the first administrator; nil: the cluster has one, or there is no Admin.
+	// SetupLink creates the link that sets up the first administrator; nil if there is an administrator already, or Admin is
+	// nil.
 	SetupLink func() (api.Link, error)
 }
 
-// Validate sets defaults, and returns an error for values with which no gateway can run.
+// Validate sets defaults and rejects invalid values.
 func (c *Config) Validate() error {
 	set := func(s *string, def string) {
 		if *s == "" {
@@ -338,11 +341,11 @@ func (c *Config) chooseLAN() error {
 		c.LAN = discovery.Empty{}
 	case "", MDNSAuto, MDNSOn:
 		if c.LAN == nil {
-			host, _, _ := membership.SplitPort(c.Mesh) // was checked
+			host, _, _ := membership.SplitPort(c.Mesh) // already validated
 			c.LAN = discovery.MDNS{Host: host, Public: c.MDNS == MDNSOn}
 		}
 	default:
-		return api.Hintf("use auto, on or off", "there is no mode %q of multicast DNS", c.MDNS)
+		return api.Hintf("use auto, on or off", "there is no multicast DNS mode %q", c.MDNS)
 	}
 	return nil
 }
@@ -359,8 +362,8 @@ func (c *Config) listenPort(fallback uint16) (uint16, error) {
 	return port, nil
 }
 
-// Reset returns the configuration with which a gateway starts again after [membership.ErrReset]. What it was told about
-// the cluster that it has left is removed.
+// Reset returns the configuration for the restart after [membership.ErrReset], without the options that refer to the former
+// cluster.
 func (c Config) Reset() Config {
 	c.Key, c.Join, c.Token, c.Login, c.Pool, c.Import = nil, "", nil, nil, netip.Prefix{}, nil
 	c.Replace, c.BootstrapExpect = "", 0
@@ -369,7 +372,8 @@ func (c Config) Reset() Config {
 
 func (c *Config) outbound() outbound.Dialer { return outbound.Dialer{AllowLocal: c.AllowLocalServers} }
 
-// probeExit is ProbeExit for the addresses that outbound allows. Another gateway may have stored any address.
+// probeExit calls ProbeExit if the outbound policy allows the address. The address is untrusted: another gateway may have stored
+// it.
 func (c *Config) probeExit(ctx context.Context, to netip.AddrPort) error {
 	if err := c.outbound().CheckProbe(to); err != nil {
 		return err
@@ -377,7 +381,7 @@ func (c *Config) probeExit(ctx context.Context, to netip.AddrPort) error {
 	return c.ProbeExit(ctx, to)
 }
 
-// dialDNS is DialDNS for the addresses that outbound allows.
+// dialDNS calls DialDNS if the outbound policy allows the address.
 func (c *Config) dialDNS(ctx context.Context, protocol, address string) (net.Conn, error) {
 	at, err := netip.ParseAddrPort(address)
 	if err == nil {

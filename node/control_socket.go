@@ -18,10 +18,10 @@ import (
 // SocketName is the control socket's name in the data directory.
 const SocketName = "gatemesh.sock"
 
-// maxSocketPath is how long the path of a unix socket can be on every system. macOS has 104 bytes with the final zero.
+// maxSocketPath is the longest portable Unix socket path. macOS allows 104 bytes, including the trailing NUL.
 const maxSocketPath = 103
 
-// listenControl opens the control socket, for this user only. It replaces the socket of a process that crashed.
+// listenControl opens the control socket, accessible to this user only. It replaces a stale socket left by a crash.
 func listenControl(cfg *Config) (net.Listener, error) {
 	if cfg.Control != nil {
 		return cfg.Control, nil
@@ -80,7 +80,7 @@ func (n *Node) serveAPI(ctx context.Context, l net.Listener) error {
 	return nil
 }
 
-// connContext is an [http.Server]'s ConnContext: the audit names the user and the process that sent a request.
+// connContext implements [http.Server.ConnContext]. It attaches the peer's user and process ID for the audit log.
 func connContext(ctx context.Context, c net.Conn) context.Context {
 	a := cluster.Actor{Name: "unknown", Source: "control socket"}
 	if name, pid, ok := peerOf(c); ok {

@@ -21,7 +21,7 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// dataplane is what the packets of devices leave this gateway by: a TUN device, or sockets in user space.
+// dataplane manages the interface through which device traffic leaves this gateway: a TUN device or the userspace stack.
 type dataplane struct {
 	cfg    *Config
 	pool   *poolRouter
@@ -29,14 +29,14 @@ type dataplane struct {
 	mtu    int          // bytes
 	port   uint16       // UDP, for devices; 0: any
 	kind   string       // DataplaneTUN or DataplaneUserspace
-	device wgtun.Device // the first one
+	device wgtun.Device // the device opened at startup
 
-	engine   atomic.Pointer[vpn.Gateway] // nil until it runs
-	kernel   atomic.Pointer[tun.Kernel]  // the current TUN device; nil: none of the kernel
-	reported tun.Host                    // what onHost saw last
+	engine   atomic.Pointer[vpn.Gateway] // nil until run is called
+	kernel   atomic.Pointer[tun.Kernel]  // the current kernel TUN device; nil: none
+	reported tun.Host                    // the state last passed to onHost
 }
 
-// openDataplane opens a TUN device where that is configured and permitted, or else the user space.
+// openDataplane opens a TUN device if that is configured and permitted, and otherwise the userspace stack.
 func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup) (*dataplane, error) {
 	d := &dataplane{cfg: cfg, pool: pool, routes: routes, mtu: s.mtu, port: s.port, kind: cfg.Dataplane, device: cfg.TUN}
 	if cfg.TUN != nil {
@@ -71,7 +71,7 @@ func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	return dev, nil
 }
 
-// guards is tun.UserspaceConfig.Guards.
+// guards implements tun.UserspaceConfig.Guards.
 func (d *dataplane) guards(protocol uint8, src netip.Addr, dst netip.AddrPort) bool {
 	engine := d.engine.Load()
 	return engine == nil || engine.Guards(&filter.Packet{Src: src, Dst: dst.Addr(), DstPort: dst.Port(), Protocol: protocol})
@@ -109,14 +109,14 @@ func (d *dataplane) reopen() (wgtun.Device, error) {
 }
 
 const (
-	reopenMin     = 100 * time.Millisecond // pause between attempts to open the data plane again; doubles up to
-	reopenMax     = 5 * time.Second        // this
-	reopenReset   = time.Minute            // after so long without a failure the pause starts from reopenMin
-	evacuateAfter = 500 * time.Millisecond // without a data plane, devices move to other gateways
+	reopenMin     = 100 * time.Millisecond // initial backoff between attempts to reopen the data plane
+	reopenMax     = 5 * time.Second        // maximum backoff
+	reopenReset   = time.Minute            // time without a failure after which the backoff is reset
+	evacuateAfter = 500 * time.Millisecond // outage after which devices move to other gateways
 )
 
-// run runs the engine. When the TUN device or the socket fails, this gateway takes no new devices until both are open
-// again. Sessions that no other gateway took over by then continue.
+// run runs the engine. When the TUN device or the socket fails, this gateway accepts no new devices until both are reopened.
+// Sessions that no other gateway has taken over by then continue.
 //
 //	       vpn.ErrTUN, vpn.ErrSocket         for longer than evacuateAfter
 //	serving ────────────────────► DataplaneDown ────────────────────► DataplaneLost
@@ -153,7 +153,7 @@ func reopenHint(err error) string {
 	return "find out what removed the interface or set it down, such as a network manager; it is created again"
 }
 
-// recover tries until the data plane is open, or ctx ends. It returns the first pause for the next failure.
+// recover retries until the data plane is open or ctx ends. It returns the initial backoff for the next failure.
 func (d *dataplane) recover(ctx context.Context, engine *vpn.Gateway, sessions *session.Manager, pause time.Duration) time.Duration {
 	evacuate := time.NewTimer(evacuateAfter)
 	defer evacuate.Stop()
@@ -167,7 +167,7 @@ func (d *dataplane) recover(ctx context.Context, engine *vpn.Gateway, sessions *
 		if err == nil {
 			return min(2*pause, reopenMax)
 		}
-		if last != err.Error() { // once per reason
+		if last != err.Error() { // log each error once
 			last = err.Error()
 			d.cfg.Log.Warn("cannot open the data plane, retrying", "err", err)
 		}
@@ -193,7 +193,7 @@ func (c *Config) triesTUN() bool {
 		c.Dataplane == DataplaneAuto && tun.Privileged())
 }
 
-// checkPool returns why the pool should not get a prefix, as far as this host is concerned.
+// checkPool returns an error if adding prefix to the pool would conflict with this host's addresses or routes.
 func (n *Node) checkPool(prefix netip.Prefix) error {
 	if !n.cfg.triesTUN() {
 		return nil
@@ -217,7 +217,7 @@ func explainTUN(err error, container bool) error {
 	return fmt.Errorf("open TUN device: %w", err)
 }
 
-// probePorts returns an error if a port is taken. It runs before a cluster is joined.
+// probePorts returns an error if a port is in use. It runs before the gateway joins a cluster.
 func probePorts(cfg *Config, devices uint16) error {
 	if err := probeDevicePort(cfg, devices); err != nil {
 		return err
@@ -261,7 +261,7 @@ func probeDevicePort(cfg *Config, port uint16) error {
 	return c.Close()
 }
 
-// explainPort names the flag of a port that another process uses.
+// explainPort adds a hint with the relevant flag to a port-in-use error.
 func explainPort(err error) error {
 	var device *vpn.PortError
 	var gateways *mesh.PortError
@@ -275,7 +275,7 @@ func explainPort(err error) error {
 }
 
 func portInUse(network, addr, flag string, err error) error {
-	for errors.Unwrap(err) != nil { // of "listen udp :51820: bind: address already in use" the end is enough
+	for errors.Unwrap(err) != nil { // keep only the end of "listen udp :51820: bind: address already in use"
 		err = errors.Unwrap(err)
 	}
 	return api.Hintf("free it, or choose another with "+flag, "%s port %s is not free: %w", network, addr, err)

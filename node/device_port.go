@@ -19,13 +19,13 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// Values of Config.TCP beside an address.
+// Special values of Config.TCP.
 const (
-	TCPAuto = "auto" // the WireGuard port's number, open while the cluster has use for it
+	TCPAuto = "auto" // same number as the WireGuard port; open only while the cluster needs it
 	TCPOff  = cluster.TCPOff
 )
 
-// validateTCP returns an error for a device port that no host could serve, and gives its address one form.
+// validateTCP checks and normalizes the addresses of the device port.
 func (c *Config) validateTCP() error {
 	if c.TCPPublic != "" {
 		host, port, _ := membership.SplitPort(c.TCPPublic)
@@ -52,21 +52,21 @@ func (c *Config) publishedTCP() string {
 	case c.TCPPublic != "" || c.TCP == TCPAuto:
 		return c.TCPPublic
 	}
-	_, port, _ := membership.SplitPort(c.TCP) // was checked
+	_, port, _ := membership.SplitPort(c.TCP) // already validated
 	return fmt.Sprintf(":%d", port)
 }
 
-// devicePort is the TCP port for devices, with what decides whether it is open.
+// devicePort is the TCP port for devices, and the state that decides whether it is open.
 type devicePort struct {
 	*deviceport.Port
 	cfg     *Config
 	store   *cluster.Store
-	address string                     // at which it listens
-	clients map[cluster.Key]bool       // devices that follow the cluster; nil: not read yet. Only wanted uses it
-	changed *loop.Pending[cluster.Key] // devices, since wanted has read them
+	address string                     // listen address
+	clients map[cluster.Key]bool       // devices that run the gatemesh client; nil: not read yet. Only wanted uses it
+	changed *loop.Pending[cluster.Key] // devices changed since the last call of wanted
 }
 
-// newDevicePort publishes the port's address and returns the port, which its Run opens. The gateway's entry has been written.
+// newDevicePort publishes the port's address and returns the port; Run opens it. The gateway's store entry must exist.
 func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Gateway) (*devicePort, error) {
 	p := &devicePort{cfg: &n.cfg, store: n.store, address: n.cfg.TCP, changed: loop.NewPending[cluster.Key]()}
 	if p.address == TCPAuto {
@@ -98,7 +98,7 @@ func (p *devicePort) onChange(refs []cluster.Ref) {
 	p.Changed()
 }
 
-// wanted is deviceport.Config.Wanted. An administrator who names an address opens the port for good.
+// wanted implements deviceport.Config.Wanted. With an explicitly configured address the port is always open.
 func (p *devicePort) wanted() (bool, error) {
 	if p.cfg.TCP != TCPAuto {
 		return p.cfg.TCP != TCPOff, nil
@@ -109,7 +109,8 @@ func (p *devicePort) wanted() (bool, error) {
 	return p.store.HasEnrolKeys()
 }
 
-// hasClients reports whether a device follows the cluster. It reads all devices once, and then those that have changed.
+// hasClients reports whether any device runs the gatemesh client. The first call reads all devices, later calls only the changed
+// ones.
 func (p *devicePort) hasClients() bool {
 	changed := p.changed.Take()
 	if p.clients == nil {
@@ -124,7 +125,7 @@ func (p *devicePort) hasClients() bool {
 	return len(p.clients) > 0
 }
 
-// secrets is deviceport.Config.Secrets.
+// secrets implements deviceport.Config.Secrets.
 func (p *devicePort) secrets() (secrets [][32]byte, err error) {
 	keys, err := p.store.WireGuardKeys()
 	for _, k := range keys {
@@ -133,7 +134,7 @@ func (p *devicePort) secrets() (secrets [][32]byte, err error) {
 	return secrets, err
 }
 
-// check is service.Running.CheckDevicePort. It says nothing while the port is not wanted.
+// check implements service.Running.CheckDevicePort. It returns nil while the port is not needed.
 func (p *devicePort) check() []api.Check {
 	switch s := p.State(); {
 	case s.Err != nil:

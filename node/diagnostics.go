@@ -30,7 +30,7 @@ func (n *Node) ownDiagnostics(log *diagnostics.Log) service.OwnDiagnostics {
 	if c.Key != nil {
 		own.Secrets = append(own.Secrets, string(c.Key[:]))
 	}
-	for _, arg := range c.VirtualHook[min(1, len(c.VirtualHook)):] { // any may hold the password of a cloud
+	for _, arg := range c.VirtualHook[min(1, len(c.VirtualHook)):] { // any argument may hold a cloud credential
 		_, value, _ := strings.Cut(arg, "=")
 		own.Secrets = append(own.Secrets, arg, value)
 	}

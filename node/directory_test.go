@@ -260,7 +260,7 @@ func TestDirectorySecrets(t *testing.T) {
 		thief.Kill()
 		evicted := c.sent(a.EvictGateway(ctx, thief.Name, api.EvictOptions{}))
 		a.Reconnect()
-		c.Wait("a has heard of them", time.Minute, func() bool { return strings.Contains(c.sent(a.Status(ctx)), "do not count") })
+		c.Wait("a has heard of them", time.Minute, func() bool { return strings.Contains(c.sent(a.Status(ctx)), "settings are ignored") })
 		time.Sleep(2 * time.Second)
 		for _, g := range []*nodetest.Gateway{a, b} {
 			if m, err := g.LoginMethods(ctx); err != nil || m.LDAP || m.OIDC != "" {
@@ -280,6 +280,6 @@ func TestDirectorySecrets(t *testing.T) {
 		if i := slices.IndexFunc(shown, func(s string) bool { return strings.Contains(s, "hush") }); i >= 0 || c.Logged("hush") > 0 {
 			t.Errorf("a secret is in the log, or in answer %d", i)
 		}
-		c.wantStatus(a, "do not count", false)
+		c.wantStatus(a, "settings are ignored", false)
 	})
 }

@@ -16,7 +16,7 @@ import (
 	"gatemesh/vpn"
 )
 
-// validateDNS returns an error for an address at which the outside server could not listen, and gives it one form.
+// validateDNS checks and normalizes the listen address of the outside DNS server.
 func (c *Config) validateDNS() error {
 	if c.DNS == "" {
 		return nil
@@ -33,18 +33,18 @@ func (c *Config) validateDNS() error {
 	return nil
 }
 
-// listenDNS opens the sockets of the outside server; nil if there is none.
+// listenDNS opens the sockets of the outside DNS server. It returns nil if that server is disabled.
 func (n *Node) listenDNS() (s *dns.Sockets, err error) {
 	if n.cfg.DNS == "" {
 		return nil, nil
 	}
 	s, network := new(dns.Sockets), cmp.Or(n.cfg.Network, mesh.System)
 	if s.UDP, err = network.ListenPacket(n.cfg.DNS); err == nil {
-		n.onClose("DNS socket", func() error { s.UDP.Close(); return nil }) // closed already, if the gateway has run
+		n.onClose("DNS socket", func() error { s.UDP.Close(); return nil }) // may be closed already
 		s.TCP, err = network.Listen(n.cfg.DNS)
 	}
 	if err != nil {
-		const hint = "name one address of this host: systemd-resolved has port 53 at 127.0.0.53, " +
+		const hint = "name one address of this host: systemd-resolved uses port 53 at 127.0.0.53, " +
 			"and ports below 1024 need root or CAP_NET_BIND_SERVICE"
 		return nil, api.Hintf(hint, "cannot answer DNS queries at --dns %s: %w", n.cfg.DNS, err)
 	}
@@ -52,7 +52,8 @@ func (n *Node) listenDNS() (s *dns.Sockets, err error) {
 	return s, nil
 }
 
-// openDNS builds both name servers, and tells the cluster about the outside one. The gateway's entry must have been written.
+// openDNS creates the inside and outside DNS servers, and publishes the outside server's address. The gateway's store entry must
+// exist.
 func (n *Node) openDNS(ctx context.Context, outside *dns.Sockets, engine *vpn.Gateway, peers *mesh.Mesh) (*dns.Server, error) {
 	if own, err := n.store.Gateway(n.self); err == nil && own.DNS != n.cfg.DNS {
 		err := n.store.EditGateway(ctx, n.self, func(g *cluster.Gateway) { g.DNS = n.cfg.DNS })

@@ -1,4 +1,4 @@
-// Package node starts, connects and stops the parts of one gateway. [Node.run] is the wiring, and the place to look first.
+// Package node wires together, starts and stops the components of one gateway. Start reading at [Node.run].
 //
 //		       administrator                          other gateways
 //		             │                                       │
@@ -15,5 +15,5 @@
 //	  - service answers requests on the control socket,
 //	  - datadir knows the files in the data directory.
 //
-// A change in the store reaches the running parts through the reconciler, whichever gateway made it.
+// The reconciler applies every store change, local or replicated, to the running components.
 package node

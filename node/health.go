@@ -23,10 +23,10 @@ import (
 	"gatemesh/node/session"
 )
 
-// healthRetry is the pause between tries to open the health port.
+// healthRetry is the interval between attempts to open the health port.
 const healthRetry = 2 * time.Second
 
-// validateHealth returns an error for a health port that no host could serve, and gives its address one form.
+// validateHealth checks and normalizes the address of the health port.
 func (c *Config) validateHealth() error {
 	if c.Health == "" {
 		return nil
@@ -45,7 +45,7 @@ func (c *Config) healthPort() uint16 {
 	return port
 }
 
-// plainRoutes returns what the health port serves, by pattern. It is served while the gateway still joins, too.
+// plainRoutes returns the handlers of the health port by URL pattern. They are served even while the gateway is still joining.
 func (n *Node) plainRoutes() map[string]http.Handler {
 	routes := health.Routes(n.Health())
 	if n.cfg.HealthMetrics {
@@ -54,8 +54,8 @@ func (n *Node) plainRoutes() map[string]http.Handler {
 	return routes
 }
 
-// openHealth serves the health port, if there is one. A port that is taken ends the start; an address that the host lacks may
-// still come, and devices are served without it.
+// openHealth serves the health port, if configured. A port that is in use fails the startup. If the host lacks the address,
+// openHealth keeps retrying in the background and devices are served meanwhile.
 func (n *Node) openHealth(ctx context.Context, g *errgroup.Group) error {
 	if n.cfg.Health == "" {
 		return nil
@@ -84,7 +84,8 @@ func (n *Node) openHealth(ctx context.Context, g *errgroup.Group) error {
 	return nil
 }
 
-// publishHealthPort has the other gateways keep their devices from it. The gateway's entry must have been written.
+// publishHealthPort stores the health port, so that other gateways block their devices' access to it. The gateway's store entry
+// must exist.
 func (n *Node) publishHealthPort(ctx context.Context) error {
 	port := n.cfg.healthPort()
 	if own, err := n.store.Gateway(n.self); err == nil && own.HealthPort != port {
@@ -96,7 +97,7 @@ func (n *Node) publishHealthPort(ctx context.Context) error {
 	return nil
 }
 
-// Health returns what load balancers and systemd are told. It can be used from the start, and after Close.
+// Health returns the health state reported to load balancers and systemd. It can be used before Run and after Close.
 func (n *Node) Health() health.Gateway { return gatewayHealth{n.liveness, n} }
 
 type gatewayHealth struct {
@@ -108,7 +109,7 @@ func (h gatewayHealth) State() (role, reason string) {
 	state, reason := h.n.sessions.HealthState()
 	switch {
 	case state != session.StateStopping && h.n.runCtx.Err() != nil:
-		state, reason = session.StateStopping, "the gateway ends"
+		state, reason = session.StateStopping, "the gateway is stopping"
 	case state == session.StateStarting && !h.n.connected.Load():
 		reason = "waiting for its network or its cluster"
 	}
@@ -120,7 +121,7 @@ func (h gatewayHealth) Components() []health.Component {
 	return []health.Component{
 		health.Check("start", has(session.Starting), "it has not synced with its cluster yet"),
 		health.Check("membership", h.n.membership.Silenced() || has(session.Surplus), "the cluster does not let it serve devices"),
-		health.Check("mesh", has(session.Isolated), "it has lost other gateways and hears no device"),
+		health.Check("mesh", has(session.Isolated), "it cannot reach other gateways and receives nothing from devices"),
 		health.Check("dataplane", has(session.DataplaneDown), "its TUN device or its socket has failed"),
 		health.Check("host", has(session.HostBroken) || h.n.connected.Load() && h.n.paths.Fails(), "it does not forward the packets of devices"),
 		health.Check("probe", h.n.uplink.Fails(), "the network behind it does not answer"),
@@ -128,14 +129,14 @@ func (h gatewayHealth) Components() []health.Component {
 	}
 }
 
-// servePlainMetrics answers anybody, so it names no device.
+// servePlainMetrics serves metrics without authentication, and therefore without per-device series.
 func (n *Node) servePlainMetrics(w http.ResponseWriter, r *http.Request) {
 	if r.URL.Query().Has("devices") {
-		http.Error(w, "the series of devices are served only at the admin port, with an API token", http.StatusForbidden)
+		http.Error(w, "per-device series are served only at the admin port, with an API token", http.StatusForbidden)
 		return
 	}
 	b, err := n.service.SharedMetrics(r.Context())
-	if err != nil { // it may name paths
+	if err != nil { // the error may reveal file paths
 		http.Error(w, "there are no metrics now; `gatemesh metrics` at the gateway says why", http.StatusServiceUnavailable)
 		return
 	}

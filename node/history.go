@@ -22,15 +22,15 @@ import (
 	"gatemesh/vpn"
 )
 
-// chronicle tells the history what this gateway does and sees.
-type chronicle struct {
+// eventRecorder writes gateway and mesh events to the history.
+type eventRecorder struct {
 	*history.History
-	self cluster.GatewayID
-	lost sync.Map // mesh.GatewayID of the gateways that are down
+	self      cluster.GatewayID
+	downPeers sync.Map // mesh.GatewayID of the gateways that are down
 }
 
 func (n *Node) openHistory() {
-	n.history = &chronicle{self: n.self, History: history.New(history.Config{
+	n.history = &eventRecorder{self: n.self, History: history.New(history.Config{
 		Self: n.self, Dir: filepath.Join(n.cfg.Data, datadir.HistoryDir), Limits: n.historyLimits, Spare: n.spareForHistory,
 		Now: n.cfg.Now, Log: n.log,
 	})}
@@ -44,7 +44,7 @@ func (n *Node) openHistory() {
 	})
 }
 
-// historyLimits keeps all where a setting cannot be read: what is deleted does not come back.
+// historyLimits returns the retention limits. An unreadable setting counts as unlimited, because deletion is irreversible.
 func (n *Node) historyLimits() history.Limits {
 	number := func(name string) int {
 		text, err := n.store.AdminSetting(name)
@@ -60,7 +60,8 @@ func (n *Node) historyLimits() history.Limits {
 	}
 }
 
-// spareForHistory has the history give way well before the store would refuse changes.
+// spareForHistory returns the disk space that the history may still use. The margin makes the history shrink well before the
+// store turns read-only.
 func (n *Node) spareForHistory() int64 {
 	free, _, err := disk.Measure(n.cfg.Data)
 	if err != nil {
@@ -69,7 +70,7 @@ func (n *Node) spareForHistory() int64 {
 	return int64(min(free, math.MaxInt64)) - int64(n.store.Room().Needed*3/2)
 }
 
-// startHistory connects the history and records this start. The mesh does not run yet.
+// startHistory attaches the history to the engine and the mesh, and records the start event. The mesh must not be running yet.
 func (n *Node) startHistory(engine *vpn.Gateway, peers *mesh.Mesh) {
 	n.history.Handle(peers)
 	e := history.Event{Kind: api.EventStarted, Gateway: n.self, Name: n.membership.Self().Name, Text: "version " + n.cfg.Version}
@@ -83,7 +84,7 @@ func (n *Node) startHistory(engine *vpn.Gateway, peers *mesh.Mesh) {
 	n.history.Attach(servedCounter{engine, n.sessions}, peers)
 }
 
-// servedCounter is the engine with a count that has each device at one gateway only, so that the history can add counts up.
+// servedCounter wraps the engine so that each device is counted at only one gateway, and the history can sum the counts.
 type servedCounter struct {
 	*vpn.Gateway
 	sessions *session.Manager
@@ -91,7 +92,7 @@ type servedCounter struct {
 
 func (c servedCounter) Count() int { return c.sessions.Served() }
 
-// uptime returns for how long the host has run, where Linux says so.
+// uptime returns the host's uptime. It works on Linux only.
 func uptime() (time.Duration, bool) {
 	var seconds float64
 	b, _ := os.ReadFile("/proc/uptime")
@@ -99,23 +100,24 @@ func uptime() (time.Duration, bool) {
 	return time.Duration(seconds * float64(time.Second)), err == nil
 }
 
-// stop records that this gateway ends, while the others can still be told. ctx has ended if a part has failed.
-func (c *chronicle) stop(ctx context.Context) {
+// stop records the stop event and flushes it while other gateways are still connected. If a component has failed, ctx is already
+// cancelled.
+func (c *eventRecorder) stop(ctx context.Context) {
 	if err := context.Cause(ctx); err != nil {
-		c.Record(history.Event{Kind: api.EventUnready, Gateway: c.self, Text: "it ends with an error: " + api.HideSecrets(err.Error())})
+		c.Record(history.Event{Kind: api.EventUnready, Gateway: c.self, Text: "it stopped with an error: " + api.HideSecrets(err.Error())})
 	}
 	c.Record(history.Event{Kind: api.EventStopped, Gateway: c.self})
 	c.Flush(ctx)
 }
 
-// onEvent keeps those events of `gatemesh monitor` that are rare, and that the history has from nowhere else.
-func (c *chronicle) onEvent(e api.Event) {
+// onEvent records the infrequent `gatemesh monitor` events for which the history has no other source.
+func (c *eventRecorder) onEvent(e api.Event) {
 	switch e.Kind {
 	case api.EventDrained:
 		if e.Text = ""; e.Count == 0 {
 			return
 		}
-	case api.EventRotated: // all gateways do it, and it is one event
+	case api.EventRotated: // every gateway reports it; record it as one event
 		e.GatewayID = ""
 	case api.EventReady, api.EventUnready, api.EventProbe, api.EventDraining, api.EventLeft, api.EventExpired, api.EventFiring, api.EventSolved:
 	default:
@@ -125,12 +127,12 @@ func (c *chronicle) onEvent(e api.Event) {
 	c.Record(history.Event{Kind: e.Kind, Gateway: about, Text: e.Text, Devices: e.Count})
 }
 
-func (c *chronicle) onMeshEvent(e mesh.Event, doubtful bool) {
+func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {
 	c.OnMeshEvent(e)
 	about := cluster.GatewayID(e.Member.ID)
 	switch e.Kind {
 	case mesh.Down:
-		down := history.Event{Kind: api.EventFailed, Gateway: about, Text: "it fell silent; its host or the network has failed"}
+		down := history.Event{Kind: api.EventFailed, Gateway: about, Text: "it stopped responding; its host or the network has failed"}
 		if e.Member.Stopped {
 			down.Kind, down.Text = api.EventStopped, ""
 		} else if e.Member.Exited {
@@ -138,10 +140,10 @@ func (c *chronicle) onMeshEvent(e mesh.Event, doubtful bool) {
 		} else if doubtful {
 			down.Kind, down.Text = api.EventUnreachable, ""
 		}
-		c.lost.Store(e.Member.ID, true)
+		c.downPeers.Store(e.Member.ID, true)
 		c.Record(down)
 	case mesh.Up:
-		if _, was := c.lost.LoadAndDelete(e.Member.ID); was {
+		if _, was := c.downPeers.LoadAndDelete(e.Member.ID); was {
 			c.Record(history.Event{Kind: api.EventUp, Gateway: about})
 		}
 	case mesh.Stalled:
@@ -151,8 +153,8 @@ func (c *chronicle) onMeshEvent(e mesh.Event, doubtful bool) {
 	}
 }
 
-// onArrival is [session.Config.Arrived].
-func (c *chronicle) onArrival(a session.Arrival) {
+// onArrival implements [session.Config.Arrived].
+func (c *eventRecorder) onArrival(a session.Migration) {
 	c.Record(history.Event{
 		Time: cmp.Or(a.Time, 1), Kind: a.Cause, Gateway: a.From, Devices: int(a.Devices), Gap: a.Gap, Version: a.Version,
 	})

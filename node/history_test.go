@@ -61,10 +61,10 @@ func TestHistory(t *testing.T) {
 		second.Stop()
 		talk()
 		for range 2 { // the second time from its disk
-			f.tells(f.history(third, ""), "c joined", "a and b lost c: it fell silent", "took over 2 devices of c, at most",
+			f.tells(f.history(third, ""), "c joined", "a and b lost contact with c: it stopped responding", "took over 2 devices of c, at most",
 				second.Name+" began to drain", second.Name+" was stopped")
 			h := f.history(third, d.Name)
-			f.tells(h, "lost c", "took over", fmt.Sprintf("%s handed", second.Name))
+			f.tells(h, "lost contact with c", "took over", fmt.Sprintf("%s handed", second.Name))
 			var stays []string
 			for _, s := range h.Stays[:min(3, len(h.Stays))] {
 				stays = append(stays, s.Gateway+" "+s.Cause)
@@ -109,6 +109,6 @@ func TestHistory(t *testing.T) {
 			f.t.Fatal(err)
 		}
 		time.Sleep(time.Second)
-		f.tells(f.history(a, "b"), "b started", "a lost b", "b was evicted at a")
+		f.tells(f.history(a, "b"), "b started", "a lost contact with b", "b was evicted at a")
 	})
 }

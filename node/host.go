@@ -14,7 +14,7 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// serve runs the engine on the current device, and meanwhile keeps the host set up for it.
+// serve runs the engine on the current device, and maintains the host's network configuration meanwhile.
 func (d *dataplane) serve(ctx context.Context, engine *vpn.Gateway, sessions *session.Manager) error {
 	watch, stop := context.WithCancel(ctx)
 	defer stop()
@@ -26,19 +26,19 @@ func (d *dataplane) serve(ctx context.Context, engine *vpn.Gateway, sessions *se
 	return g.Wait()
 }
 
-// onHost hands the devices over while the host is not set up, and logs when a problem begins or ends.
+// onHost moves devices to other gateways while the host's configuration is broken, and logs when a problem begins or ends.
 func (d *dataplane) onHost(h tun.Host, sessions *session.Manager) {
 	log, was := d.cfg.Log, d.reported
 	d.reported = h
 	var why string
 	if h.Fault != nil {
-		why = "its host cannot be kept set up to forward: " + h.Fault.Error()
+		why = "its host cannot be configured for forwarding: " + h.Fault.Error()
 	}
 	switch changed := sessions.SetFault(session.HostBroken, why); {
 	case changed && h.Fault != nil:
-		log.Error("cannot keep the host set up; devices move to other gateways", "err", h.Fault, "hint", service.CheckForwarding(h).Hint)
+		log.Error("cannot configure the host for forwarding; devices move to other gateways", "err", h.Fault, "hint", service.CheckForwarding(h).Hint)
 	case changed:
-		log.Info("host is set up again; serving devices")
+		log.Info("host is configured again; serving devices")
 	}
 	switch c := service.CheckFirewall(h); {
 	case (len(h.Blocking) > 0) == (len(was.Blocking) > 0):
@@ -57,7 +57,7 @@ func (d *dataplane) host() (tun.Host, bool) {
 	return tun.Host{}, false
 }
 
-// checkEcho returns why the userspace data plane cannot ping. The device of [Config.TUN] uses no sockets of this host.
+// checkEcho returns an error if the userspace data plane cannot send pings. A [Config.TUN] test device needs no host sockets.
 func (d *dataplane) checkEcho() error {
 	if d.cfg.TUN != nil {
 		return nil
@@ -65,16 +65,17 @@ func (d *dataplane) checkEcho() error {
 	return tun.CheckEcho()
 }
 
-// thisHost identifies the machine. Containers and namespaces have names of their own, but share the kernel's boot ID.
+// thisHost identifies the machine. It prefers the kernel's boot ID, which containers and namespaces share despite different host
+// names.
 func thisHost() string {
 	if id, err := os.ReadFile("/proc/sys/kernel/random/boot_id"); err == nil {
 		return string(id)
 	}
-	name, _ := os.Hostname() // without one, gateways count as sharing a host: the safe side
+	name, _ := os.Hostname() // on error, gateways count as sharing a host, which is the safe assumption
 	return name
 }
 
-// hostID is short enough for each heartbeat.
+// hostID hashes host to a value short enough to send in every heartbeat.
 func hostID(host string) uint64 {
 	sum := sha256.Sum256([]byte(host))
 	return binary.BigEndian.Uint64(sum[:])

@@ -21,13 +21,14 @@ var ErrRestart = errors.New("an import has changed the port or the MTU")
 
 const hintStopServer = "nothing was imported; first stop the old server for good, as with `systemctl disable --now wg-quick@INTERFACE`"
 
-// setup is what a gateway cannot change while it runs.
+// setup holds the parameters that can only change with a restart.
 type setup struct {
 	port uint16 // UDP, for devices; 0: any
 	mtu  int    // bytes
 }
 
-// readSetup returns what the gateway would start with now. Settings are replicated unchecked, so it ignores invalid ones.
+// readSetup returns the setup that a start would use now. It ignores invalid settings, because replication does not validate
+// them.
 func (n *Node) readSetup() (s setup, err error) {
 	number := func(name string, fallback int) int {
 		text, failure := n.store.AdminSetting(name)
@@ -42,7 +43,7 @@ func (n *Node) readSetup() (s setup, err error) {
 	return s, err
 }
 
-// PlanImport returns what a gateway with this configuration would make of a server. It changes nothing.
+// PlanImport returns the plan for importing server into a gateway with this configuration. It changes nothing.
 func PlanImport(cfg Config, server api.WireGuardServer) (api.ImportPlan, error) {
 	if err := cfg.Validate(); err != nil {
 		return api.ImportPlan{}, err
@@ -59,8 +60,8 @@ func PlanImport(cfg Config, server api.WireGuardServer) (api.ImportPlan, error) 
 
 func defaultPool() cluster.Pool { return cluster.Pool{}.With(netip.MustParsePrefix(DefaultPool)) }
 
-// importIsDue reports whether Config.Import is yet to be carried out. A unit file names it at every start, and must not
-// bring back the devices that were removed since.
+// importIsDue reports whether Config.Import is still pending. A systemd unit passes --import at every start, and repeating the
+// import would restore devices that were removed since.
 func (n *Node) importIsDue() (bool, error) {
 	if n.cfg.Import == nil || n.dir.State().Adopted != "" {
 		return false, nil
@@ -69,7 +70,7 @@ func (n *Node) importIsDue() (bool, error) {
 	return !last.Done || cluster.KeyString(last.PublicKey) != n.cfg.Import.PublicKey, err
 }
 
-// prepareImport returns the setup as far as it is known before a join. It refuses an import that this host cannot take,
+// prepareImport returns the setup as far as it is known before joining. It rejects an import that conflicts with this host,
 // before any cluster is created.
 func (n *Node) prepareImport() (setup, error) {
 	s, err := n.readSetup()
@@ -82,8 +83,8 @@ func (n *Node) prepareImport() (setup, error) {
 	return s, n.checkImport(n.cfg.Import.Port, pool, 0)
 }
 
-// checkImport returns why this host cannot take a server's port or networks. bound is the port that the gateway has
-// open already; 0: none.
+// checkImport returns an error if the imported server's port or networks conflict with this host. bound is the port that the
+// gateway already has open, or 0.
 func (n *Node) checkImport(port uint16, pool cluster.Pool, bound uint16) error {
 	if err := checkServerPort(&n.cfg, port, bound); err != nil {
 		return err
@@ -92,7 +93,7 @@ func (n *Node) checkImport(port uint16, pool cluster.Pool, bound uint16) error {
 		return nil
 	}
 	if err := n.pool.checkImported(pool); err != nil {
-		return api.Errorf(api.Unavailable, hintStopServer+"; else take that address or route away", "%v", err)
+		return api.Errorf(api.Unavailable, hintStopServer+"; otherwise remove that address or route", "%v", err)
 	}
 	return nil
 }
@@ -119,7 +120,8 @@ func (n *Node) checkFirstPool(prefix netip.Prefix) error {
 	return n.checkPool(prefix)
 }
 
-// importAtStart carries out Config.Import. The mesh does not run yet, so other gateways cannot say whether they have devices.
+// importAtStart performs Config.Import. The mesh is not running yet, so other gateways cannot be asked whether they have
+// devices.
 func (n *Node) importAtStart(ctx context.Context) (imported bool, err error) {
 	if due, err := n.importIsDue(); err != nil || !due {
 		if err == nil && n.cfg.Import != nil {
@@ -138,31 +140,32 @@ func (n *Node) importAtStart(ctx context.Context) (imported bool, err error) {
 	return true, n.service.ImportAtStart(ctx, *n.cfg.Import)
 }
 
-// checkRestart warns while a gateway would start with another setup than it runs with.
+// checkRestart warns if the running setup differs from the one that a restart would use.
 func (n *Node) checkRestart(running setup) []api.Check {
 	wanted, err := n.readSetup()
 	if err != nil || wanted == running {
 		return nil
 	}
 	return []api.Check{{
-		Name: api.RestartCheck, Result: api.Warn, Hint: fmt.Sprintf("see that port %d is free, and restart this gateway", wanted.port),
+		Name: api.RestartCheck, Result: api.Warn, Hint: fmt.Sprintf("make sure that port %d is free, and restart this gateway", wanted.port),
 		Text: fmt.Sprintf("this gateway runs with port %d and MTU %d; the cluster's settings ask for port %d and MTU %d",
 			running.port, running.mtu, wanted.port, wanted.mtu),
 	}}
 }
 
-// watchImports returns a channel that gets a value when an import begins or ends, at whichever gateway.
+// watchImports returns a channel that is signalled when an import begins or ends on any gateway.
 func (n *Node) watchImports() <-chan struct{} {
 	changed := make(chan struct{}, 1)
 	loop.Follow(n.store.Subscribe, func(r cluster.Ref) bool { return r == cluster.Ref{Kind: "setting", ID: cluster.SettingImport} }, changed)
 	return changed
 }
 
-// restartPause lets the import be answered and replicated, and separates the tries for a port that the old server holds.
+// restartPause gives an import time to be answered and replicated. It is also the retry interval while the old server still
+// holds the port.
 const restartPause = time.Second
 
-// restartAfterImport ends the gateway with ErrRestart when an import has changed its setup. The cluster had no devices,
-// so all gateways may restart at once. An administrator's later change waits for the next start instead.
+// restartAfterImport stops the gateway with ErrRestart when an import has changed its setup. The cluster had no devices, so all
+// gateways may restart at once. A later change by an administrator takes effect only at the next start.
 func (n *Node) restartAfterImport(ctx context.Context, imported <-chan struct{}, running setup) error {
 	var due <-chan time.Time
 	for {

@@ -122,7 +122,7 @@ func TestJoinByLogin(t *testing.T) {
 			`user "anna" exists`) {
 			t.Errorf("twice: %v", err)
 		}
-		if _, err := a.AddUser(ctx, api.NewUser{Name: "carl", Password: "kurz"}); !refused(err, "cannot be a password") {
+		if _, err := a.AddUser(ctx, api.NewUser{Name: "carl", Password: "kurz"}); !refused(err, "the password is too short") {
 			t.Errorf("short: %v", err)
 		}
 		time.Sleep(time.Second)

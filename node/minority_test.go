@@ -164,7 +164,7 @@ func TestMinorityTriesOneDevice(t *testing.T) {
 }
 
 // The last survivor does not mistake a distant or sleeping device for one that its owner has called back.
-func TestTrialOfLoneSurvivor(t *testing.T) {
+func TestLoneSurvivorSendsTestHandshake(t *testing.T) {
 	t.Parallel()
 	othersFail := func(f *fleet) {
 		for _, g := range f.gateways[:2] {
@@ -196,7 +196,7 @@ func TestTrialOfLoneSurvivor(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		othersFail(f)
 		time.Sleep(4 * time.Second)
-		if f.Logged("no device and few or no gateways are heard") > 2 { // the other two hear nothing
+		if f.Logged("no device and few or no gateways are reachable") > 2 { // the other two hear nothing
 			f.t.Error("the survivor has isolated itself")
 		}
 		f.repliesWithin(110*time.Millisecond, own)
@@ -204,9 +204,9 @@ func TestTrialOfLoneSurvivor(t *testing.T) {
 }
 
 // Two of five gateways try the same device. Both pass if the other three are dead, and neither does if those live.
-func TestTrialsOfTwoGateways(t *testing.T) {
+func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
 	t.Parallel()
-	const recalled = "a device was called back"
+	const recalled = "a device was taken back"
 	split := func(f *fleet) (two, three []*nodetest.Gateway) {
 		owner := f.devices[0].At(f.t, f.gateways...)
 		for _, g := range f.gateways {
@@ -251,7 +251,7 @@ func TestTrialsOfTwoGateways(t *testing.T) {
 }
 
 // A gateway that has lost its mesh port does not mute itself while it owns a quiet device that cannot move.
-func TestMinorityKeepsPinnedDevice(t *testing.T) {
+func TestMinorityKeepsNonRoamingDevice(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "behind a symmetric NAT", 3, 0, func(f *fleet) {
 		f.oldFiles(nodetest.Behind(vpntest.Symmetric))
@@ -270,7 +270,7 @@ func TestMinorityKeepsPinnedDevice(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		f.Net.Cut(f.sides(g))
 		time.Sleep(8 * time.Second)
-		if f.Logged("no device and few or no gateways are heard") > 0 {
+		if f.Logged("no device and few or no gateways are reachable") > 0 {
 			f.t.Error("the gateway has isolated itself")
 		}
 		f.repliesWithin(110*time.Millisecond, pinned)

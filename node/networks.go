@@ -16,14 +16,14 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// followNetworks builds the parts that tell the engine where packets go and which may pass, and returns their Run methods. The
-// mesh does not run yet.
+// followNetworks creates the components that maintain the engine's routing state, and returns their Run methods. The mesh must
+// not be running yet.
 func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(context.Context) error {
 	owners := network.NewOwners(network.OwnersConfig{
 		Self: n.self, Table: n.sessions.Table(), Lookup: n.sessions.Lookup, Set: engine.SetOwners,
 	})
 	runOwners := func(ctx context.Context) error {
-		loop.Wait(ctx, peers.Awake(), nil) // a single gateway owns all devices
+		loop.Wait(ctx, peers.SingleGatewayEnded(), nil) // a single gateway owns all devices
 		n.store.Subscribe(owners.OnChange)
 		return owners.Run(ctx)
 	}
@@ -37,7 +37,8 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 	return []func(context.Context) error{runOwners, n.trunks.Run, n.exits.Run, n.uplink.Run, n.paths.Run, n.host.Run}
 }
 
-// reportExit is [session.Config.Exit]. A fence lasts seconds at most, which flows survive better than another exit.
+// reportExit implements [session.Config.Exit]. A fenced gateway stays usable as an exit: a fence lasts seconds at most, which
+// disturbs flows less than a change of exit.
 func (n *Node) reportExit(fenced bool) []byte {
 	fitness := network.Fit
 	switch {
@@ -49,7 +50,7 @@ func (n *Node) reportExit(fenced bool) []byte {
 	return n.exits.Heartbeat(fitness, n.sessions.Has(session.UplinkDown))
 }
 
-// newRules gives the engine its filter. The engine must not run yet.
+// newRules installs the packet filter in the engine, which must not be running yet.
 func (n *Node) newRules(engine *vpn.Gateway, peers *mesh.Mesh) (*network.Rules, error) {
 	addresses := n.hostAddresses()
 	host := func() (network.OwnHost, error) {
@@ -66,9 +67,10 @@ func (n *Node) newRules(engine *vpn.Gateway, peers *mesh.Mesh) (*network.Rules, 
 	return network.NewRules(network.RulesConfig{Store: n.store, Self: n.self, SetFilter: engine.SetFilter, Host: host, Log: n.log})
 }
 
-// hostAddresses returns a function for one goroutine at a time, which calls readAddresses only after a change of the host.
+// hostAddresses returns a function that caches readAddresses until the host's network changes. It is not safe for concurrent
+// use.
 func (n *Node) hostAddresses() func() (network.OwnHost, error) {
-	if n.cfg.Bind != nil { // a test's network
+	if n.cfg.Bind != nil { // simulated network in tests
 		return n.readAddresses
 	}
 	host := loop.WatchHost()
@@ -82,9 +84,9 @@ func (n *Node) hostAddresses() func() (network.OwnHost, error) {
 	}
 }
 
-// readAddresses returns the addresses and on-link prefixes of all interfaces, also of loopback and of bridges for containers.
+// readAddresses returns the addresses and on-link prefixes of all interfaces, including loopback and container bridges.
 func (n *Node) readAddresses() (network.OwnHost, error) {
-	if n.cfg.Bind != nil && n.cfg.Network != nil { // a test's network
+	if n.cfg.Bind != nil && n.cfg.Network != nil { // simulated network in tests
 		return network.HostWith(n.cfg.Network.Addrs(), nil), nil
 	}
 	addresses, err := net.InterfaceAddrs()
@@ -104,7 +106,7 @@ func (n *Node) readAddresses() (network.OwnHost, error) {
 	return network.HostWith(all, routes), nil
 }
 
-// outside returns the parts of the pool that the host keeps for itself.
+// outside returns the parts of the pool that are excluded from the tunnel because the host uses them.
 func (r *poolRouter) outside() []netip.Prefix {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -4,5 +4,5 @@ package node
 
 import "context"
 
-// runNext is what a version to come does more than this one; see next_on.go.
+// runNext does nothing. Builds that simulate a future version replace it; see next_on.go.
 func (n *Node) runNext(context.Context) error { return nil }

@@ -13,8 +13,9 @@ import (
 	"gatemesh/node/loop"
 )
 
-// runNext writes what the file "next" in the data directory says, of a kind that only this version knows, as soon as
-// all gateways understand it, and logs what there is of it. Tests of mixed versions read the log.
+// runNext simulates a future version for mixed-version tests, which read its log. It stores the contents of the file "next" in
+// the data directory as an entity kind unknown to older versions, as soon as all gateways support that kind, and logs the stored
+// values.
 func (n *Node) runNext(ctx context.Context) error {
 	var known []string
 	written, refused := "", ""

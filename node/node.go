@@ -45,7 +45,7 @@ type Node struct {
 	closers []closer
 
 	events     *service.Events
-	history    *chronicle
+	history    *eventRecorder
 	membership *membership.Manager
 	sessions   *session.Manager
 	access     *access.Manager
@@ -65,10 +65,10 @@ type Node struct {
 
 	probeFaults probeFaults
 
-	runCtx    context.Context    // ends when Run is to end
-	endRun    context.CancelFunc // ends runCtx
-	connected atomic.Bool        // run has connected the parts
-	restarts  atomic.Bool        // Run ends with ErrRestart
+	runCtx    context.Context    // cancelled to make Run return
+	endRun    context.CancelFunc // cancels runCtx
+	connected atomic.Bool        // run has wired up the components
+	restarts  atomic.Bool        // Run returns ErrRestart
 }
 
 type closer struct {
@@ -76,7 +76,7 @@ type closer struct {
 	close func() error
 }
 
-// New opens the data directory. Close frees what it opened, also after an error.
+// New opens the data directory and creates the components. The caller must call Close; on error, New has done so itself.
 func New(cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -112,7 +112,7 @@ func New(cfg Config) (*Node, error) {
 	})
 	n.virtual = vip.New(vip.Config{
 		Self: n.self, Addresses: cfg.Virtual, Hook: cfg.VirtualHook, Open: cfg.Link, Log: n.log,
-		Standing:      func() vip.Standing { return n.sessions.Standing() },
+		Fitness:       func() vip.Fitness { return n.sessions.Fitness() },
 		ClaimsChanged: func() { n.sessions.OnOwnClaims() },
 		StatusChanged: func() { n.sessions.OnHolders() },
 	})
@@ -123,7 +123,7 @@ func New(cfg Config) (*Node, error) {
 			return own.Capacity, own.Standby
 		},
 		Silenced: n.membership.Silenced, Publish: n.events.Publish, EventsWanted: n.events.Wanted,
-		Arrived: n.history.onArrival, Exit: n.reportExit, Uplink: n.reportUplink, Probe: cfg.Probe, Resolve: cfg.Resolve,
+		Migrated: n.history.onArrival, Exit: n.reportExit, Uplink: n.reportUplink, Probe: cfg.Probe, Resolve: cfg.Resolve,
 		IsLocal:  func(a netip.Addr) bool { return cmp.Or(cfg.Network, mesh.System).Local(a) },
 		TookOver: func(devices []cluster.Key) { n.clients.Serving(devices...) },
 	})
@@ -146,7 +146,7 @@ func New(cfg Config) (*Node, error) {
 	return n, nil
 }
 
-// onClose registers what Close frees, last first.
+// onClose registers a function for Close, which calls them in reverse order.
 func (n *Node) onClose(name string, f func() error) {
 	n.closers = append(n.closers, closer{name, f})
 }
@@ -163,14 +163,15 @@ func (n *Node) Close() error {
 	return errors.Join(errs...)
 }
 
-// Service returns what answers the requests of administrators. It can be used from the start.
+// Service returns the service that handles administrators' requests. It can be used before Run.
 func (n *Node) Service() *service.Service { return n.service }
 
-// Run joins or creates a cluster and serves devices. When ctx ends it moves them to other gateways and returns nil. It
-// returns an error if a part fails, [ErrRestart] if the gateway is to start again, [membership.ErrReset] if it is to do so
-// in another cluster, [membership.ErrStartAnew] if as a new gateway, and [membership.ErrLeft] if it has left its cluster for good.
+// Run joins or creates a cluster and serves devices. When ctx ends, Run moves the devices to other gateways and returns nil.
+// Otherwise it returns the error of a failed component, [ErrRestart] if the gateway must restart, [membership.ErrReset] if it
+// must restart in another cluster, [membership.ErrStartAnew] if it must restart as a new gateway, or [membership.ErrLeft] if it
+// has left its cluster permanently.
 func (n *Node) Run(ctx context.Context) error {
-	// The parts outlive ctx: moving the devices needs them.
+	// The components outlive ctx, because they are needed to move the devices.
 	inner, stop := context.WithCancel(cluster.WithActor(context.WithoutCancel(ctx), service.Actor))
 	defer stop()
 	g, gctx := errgroup.WithContext(inner)
@@ -179,7 +180,7 @@ func (n *Node) Run(ctx context.Context) error {
 	g.Go(func() error {
 		defer stop()
 		select {
-		case <-gctx.Done(): // a part has failed
+		case <-gctx.Done(): // a component has failed
 		case <-n.runCtx.Done():
 			if n.connected.Load() {
 				n.sessions.Shutdown(gctx)
@@ -187,7 +188,7 @@ func (n *Node) Run(ctx context.Context) error {
 		}
 		if n.connected.Load() {
 			n.history.stop(gctx)
-			if n.cfg.Ephemeral && ctx.Err() != nil { // not at a restart within the process
+			if n.cfg.Ephemeral && ctx.Err() != nil { // not for an in-process restart
 				n.service.LeaveAtStop(gctx)
 			}
 		}
@@ -208,7 +209,7 @@ func (n *Node) Run(ctx context.Context) error {
 	return cmp.Or(n.membership.Outcome(), err)
 }
 
-// run connects the parts and starts them.
+// run wires up the components and starts them.
 func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err := n.openHealth(ctx, g); err != nil {
 		return err
@@ -249,7 +250,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err != nil {
 		return err
 	}
-	if setup, err = n.readSetup(); err != nil { // the cluster is known now
+	if setup, err = n.readSetup(); err != nil { // the cluster's settings are known now
 		return err
 	}
 	admission, _, err := n.store.Admitted(n.self)
@@ -268,8 +269,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
 		ExclusionCause: n.membership.ExclusionCause,
 		Adoption:       n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
-		Rest:      n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address lasts only while heartbeats renew it
-		Heartbeat: n.sessions.Heartbeat, Events: n.onMeshEvent, Log: n.log.With("component", "mesh"),
+		SingleGateway: n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address lasts only while heartbeats renew it
+		Heartbeat:     n.sessions.Heartbeat, Events: n.onMeshEvent, Log: n.log.With("component", "mesh"),
 	})
 	if err != nil {
 		return explainPort(err)
@@ -291,10 +292,10 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		ClusterKeys: keys, GatewayKey: gatewayKey, Port: setup.port, MTU: setup.mtu, Bind: n.cfg.Bind, TUN: plane.device,
 		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Control: n.clients.Answer, ControlAddrs: control.ServerAddrs(),
 		Notify:  func(e vpn.Event) { n.sessions.OnEvent(e); tracker.onEvent(e); n.clients.OnEvent(e) },
-		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, Pinhole: n.sessions.OnPinhole,
-		StrayResponse: n.sessions.OnStrayResponse, StrayPinholes: n.sessions.OnStrayPinholes, Virtual: n.sessions.IsVirtual,
+		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, BackupPeer: n.sessions.OnBackupPeer,
+		UnknownResponse: n.sessions.OnUnknownResponse, UnknownBackupPeers: n.sessions.OnUnknownBackupPeers, Virtual: n.sessions.IsVirtual,
 		Wanted: n.sessions.OnWanted,
-		Now:    n.store.Now, // never goes back, also across a restart: devices ignore older timestamps
+		Now:    n.store.Now, // monotonic across restarts; devices ignore older timestamps
 		Log:    n.log.With("component", "vpn"),
 	})
 	if err != nil {
@@ -341,7 +342,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host, CheckEcho: plane.checkEcho,
 		Engine: engine, Mesh: peers, Replication: replicas, Rules: n.rules, Uplink: n.uplink, DNS: names, Alerts: n.alerts,
-		CheckPool: n.checkPool, PoolState: n.pool.standing, Exits: n.exits.Describe, CheckRoutes: n.host.Check, MTU: setup.mtu,
+		CheckPool: n.checkPool, PoolState: n.pool.lastCheck, Exits: n.exits.Describe, CheckRoutes: n.host.Check, MTU: setup.mtu,
 		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
 		CheckRestart: func() []api.Check { return n.checkRestart(setup) },
 		Admin:        web.describe, CheckAdmin: web.check, Authority: web.authority, CheckDevicePort: tcp.check, Paths: n.paths,
@@ -382,7 +383,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	return nil
 }
 
-// reportStart tells the caller and the log how the gateway started.
+// reportStart calls Config.Started and logs the start.
 func (n *Node) reportStart(
 	ctx context.Context, joined membership.Cluster, imported bool, dataplane string, engine *vpn.Gateway, peers *mesh.Mesh, web *api.AdminPort,
 ) {
@@ -409,16 +410,16 @@ func (n *Node) isAlone() bool {
 	return err == nil && len(all) < 2
 }
 
-// readyWait bounds how long a gateway waits for the state of a peer before it serves devices. Alone it serves, too.
+// readyWait bounds the wait for a peer's state at startup. After it, the gateway serves devices even if no peer has responded.
 const readyWait = 2 * time.Second
 
-// becomeReady begins to serve devices once this gateway knows what the others know, and then finishes a restore or replacement.
+// becomeReady starts serving devices once this gateway has synced with its peers, and then completes a restore or replacement.
 func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error {
 	wait := readyWait
 	if n.isAlone() {
 		wait = 0
 	}
-	n.uplink.WaitJudged(ctx) // or it would get devices, only to hand them back
+	n.uplink.WaitDecided(ctx) // otherwise it might accept devices only to move them away again
 	if err := n.sessions.WaitSynced(ctx, wait); err != nil {
 		return nil // the gateway is being stopped
 	}
@@ -430,12 +431,12 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 		n.cfg.Ready()
 	}
 	var g errgroup.Group
-	g.Go(func() error { n.callRestored(ctx); return nil })
+	g.Go(func() error { n.reconnectRestored(ctx); return nil })
 	n.membership.ReplaceAtStart(ctx, n.cfg.Replace)
 	return g.Wait()
 }
 
-// onMeshEvent hands an event of the mesh to all parts that follow the other gateways.
+// onMeshEvent dispatches a mesh event to the components that track other gateways.
 func (n *Node) onMeshEvent(e mesh.Event) {
 	id := cluster.GatewayID(e.Member.ID)
 	switch e.Kind {
@@ -452,10 +453,10 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	if e.Kind == mesh.Synced || e.Kind == mesh.Down || e.Kind == mesh.Left {
 		n.access.OnContact(id, e.Kind == mesh.Synced)
 	}
-	doubtful := e.Kind == mesh.Down && !e.Member.Exited && n.sessions.Outnumbered() // the fault may be here
+	doubtful := e.Kind == mesh.Down && !e.Member.Exited && n.sessions.Outnumbered() // this gateway may be the one that is cut off
 	n.events.PublishMember(e, doubtful)
 	n.history.onMeshEvent(e, doubtful)
-	draining := n.sessions.Peer(id).Draining // the sessions forget the report of one that is down
+	draining := n.sessions.Peer(id).Draining // read first: OnPeer discards the report of a gateway that is down
 	n.sessions.OnPeer(e)
 	n.onPeerReport(e)
 	n.trunks.OnMeshEvent(e)
@@ -464,5 +465,5 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 		n.clients.GatewaysChanged()
 		n.changes.onMembers()
 	}
-	n.alerts.OnPeer(e, draining, doubtful) // after the membership, which may have silenced this gateway
+	n.alerts.OnPeer(e, draining, doubtful) // after membership, which may have silenced this gateway
 }

@@ -12,7 +12,7 @@ import (
 	"gatemesh/node/service"
 )
 
-// CheckOffline checks what can be seen of a gateway that does not run: its data directory, its ports and its host.
+// CheckOffline checks the data directory, ports and host of a gateway that is not running.
 func CheckOffline(cfg Config) ([]api.Check, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -29,7 +29,7 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 		}
 		all = append(all, c)
 	}
-	port, _ := cfg.listenPort(DefaultPort) // was validated
+	port, _ := cfg.listenPort(DefaultPort) // already validated
 	c := api.Check{
 		Name: "ports", Result: api.OK,
 		Text: fmt.Sprintf(":%d (UDP, devices) and %s (TCP and UDP, gateways) are free", port, cfg.Mesh),
@@ -44,7 +44,7 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 	return append(append(all, c), service.CheckHost(cfg.triesTUN(), cfg.OpenFirewall)...), nil
 }
 
-// existingParent returns a directory, or the nearest one above it that exists.
+// existingParent returns dir if it exists, and otherwise its nearest existing ancestor.
 func existingParent(dir string) string {
 	for {
 		if _, err := os.Stat(dir); err == nil || filepath.Dir(dir) == dir {
@@ -58,7 +58,7 @@ func existingParent(dir string) string {
 // it understands.
 func Compatibility() (protocol string, format int) { return service.Compatibility() }
 
-// CheckBackup reads a backup to its end and returns what is in it.
+// CheckBackup reads a whole backup and returns a summary of its contents.
 func CheckBackup(r io.Reader) (api.Restored, error) { return service.CheckBackup(r) }
 
 // ExplainBackup adds a hint to an error of [CheckBackup].

@@ -52,7 +52,8 @@ func (n *Node) open() (err error) {
 	return n.openStore()
 }
 
-// resetRemovedEphemeral has an ephemeral gateway that was removed in its absence start as a new gateway.
+// resetRemovedEphemeral schedules a reset if this ephemeral gateway was removed while it was down, so that it starts as a new
+// gateway.
 func (n *Node) resetRemovedEphemeral() error {
 	state := n.dir.State()
 	if !n.cfg.Ephemeral || state.Reset != nil {
@@ -74,7 +75,7 @@ func (n *Node) resetRemovedEphemeral() error {
 	return nil
 }
 
-// checkData returns why this version cannot use a data directory, with a hint. It changes nothing.
+// checkData returns an error with a hint if this version cannot use the data directory. It changes nothing.
 func checkData(dir string) error {
 	var path *fs.PathError
 	switch err := datadir.Check(dir); {
@@ -98,7 +99,7 @@ const serviceUser = "gatemesh"
 const damageHint = "nothing was changed; put back a backup, or move the directory away and start with an empty one " +
 	"and --key or --join: the other gateways have the rest"
 
-// openStore opens the store for the key that the directory holds.
+// openStore loads the gateway's identity key and opens the store.
 func (n *Node) openStore() (err error) {
 	cfg := &n.cfg
 	n.key, err = datadir.Identity(cfg.Data)
@@ -108,7 +109,7 @@ func (n *Node) openStore() (err error) {
 	} else if err != nil {
 		return err
 	}
-	store := filepath.Join(cfg.Data, datadir.StoreDir) // no access for others, whatever the modes of the files in it
+	store := filepath.Join(cfg.Data, datadir.StoreDir) // mode 0700 protects the files in it, whatever their modes
 	if err := errors.Join(os.MkdirAll(store, 0o700), os.Chmod(store, 0o700)); err != nil {
 		return unwritable(err)
 	}
@@ -127,7 +128,7 @@ func (n *Node) openStore() (err error) {
 	return nil
 }
 
-// explainStore adds what to do about a store that does not open.
+// explainStore adds a hint to an error from opening the store.
 func (n *Node) explainStore(err error) error {
 	var format *cluster.FormatError
 	var inUse *cluster.InUseError

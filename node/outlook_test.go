@@ -91,7 +91,7 @@ func failoverWarning(t *testing.T, g *nodetest.Gateway) string {
 	return ""
 }
 
-func TestOutlookComesTrue(t *testing.T) {
+func TestFailoverOptionsComeTrue(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "the configured gateway dies", 3, 0, func(f *fleet) {
 		f.everyKind()

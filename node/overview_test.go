@@ -48,7 +48,7 @@ func (f *fleet) unanswered() (names []string) {
 	return names
 }
 
-func TestVerdictComesTrue(t *testing.T) {
+func TestAssessmentComesTrue(t *testing.T) {
 	t.Parallel()
 	for victim := range testenv.Size(1, 3) {
 		withFleet(t, fmt.Sprint("yes, and gateway ", victim, " dies"), 3, 0, func(f *fleet) {

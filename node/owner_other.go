@@ -2,5 +2,5 @@
 
 package node
 
-// checkOwner returns nil: only Linux has a service with a user of its own.
+// checkOwner returns nil: the service has a dedicated user only on Linux.
 func checkOwner(_, _ string) error { return nil }

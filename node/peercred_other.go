@@ -4,5 +4,5 @@ package node
 
 import "net"
 
-// peerOf does not know who is at the other end.
+// peerOf returns false: peer credentials are not supported on this system.
 func peerOf(net.Conn) (name string, pid int, ok bool) { return "", 0, false }

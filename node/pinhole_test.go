@@ -59,7 +59,7 @@ func callsIn(seen *tapped) int {
 	return len(slices.DeleteFunc(seen.take(1), func(d vpntest.Datagram) bool { return d.To.Port() == nodetest.DevicePort }))
 }
 
-func TestPinholeSteering(t *testing.T) {
+func TestBackupPeerSteering(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "a crowd boots at once", 3, 0, func(f *fleet) {
 		const n = 18
@@ -97,7 +97,7 @@ func TestPinholeSteering(t *testing.T) {
 	})
 }
 
-func TestPinholeFailover(t *testing.T) {
+func TestBackupPeerFailover(t *testing.T) {
 	t.Parallel()
 	withLongFleet(t, "killed, then drained", 3, 0, func(f *fleet) {
 		f.homes(3, f.gateways...)
@@ -165,7 +165,7 @@ func TestPinholeFailover(t *testing.T) {
 	})
 }
 
-func TestPinholeKnock(t *testing.T) {
+func TestBackupPeerInitiation(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(*nodetest.Gateway){"killed": (*nodetest.Gateway).Kill, "lost": (*nodetest.Gateway).Disconnect} {
 		for _, n := range []int{2, 3} {

@@ -21,31 +21,31 @@ import (
 )
 
 const (
-	nameServerInterval = loop.Period            // between looks at the name servers, which DHCP may bring late
-	hostRouteInterval  = time.Minute            // between looks at the routes, of which a host may have very many
-	poolPause          = 100 * time.Millisecond // between two updates, however many devices are being added
-	maxPeers           = 128                    // kept outside the tunnel; each costs up to 24 routes
+	nameServerInterval = loop.Period            // between checks of the name servers, which DHCP may set late
+	hostRouteInterval  = time.Minute            // between reads of the routing table, which may be large
+	poolPause          = 100 * time.Millisecond // minimum time between updates, to batch device additions
+	maxPeers           = 128                    // peer addresses excluded from the tunnel; each costs up to 24 routes
 )
 
-// poolRouter has the data plane follow the cluster's pool, around the addresses that the host needs for itself. In
-// userspace nothing is routed, so the host needs none.
+// poolRouter routes the cluster's address pool into the data plane, except for addresses that the host itself uses. The
+// userspace data plane installs no routes, so it needs no exceptions.
 type poolRouter struct {
 	store    *cluster.Store
 	log      *slog.Logger
 	changed  chan struct{}             // capacity 1
 	problem  atomic.Pointer[api.Check] // nil before the first update
-	reserved []netip.Prefix            // in the store; nil: unknown. Only update uses it.
+	reserved []netip.Prefix            // as written to the store; nil: unknown. Only update uses it.
 
 	mu      sync.Mutex   // guards the fields below
-	device  wgtun.Device // nil: none yet, or that of a test
-	name    string       // of the kernel's interface, while there is one
+	device  wgtun.Device // nil: not open yet, or a test device
+	name    string       // kernel interface name; "": none
 	pool    cluster.Pool
 	host    hostUses
 	plan    poolPlan
-	applied bool // the device has the plan
+	applied bool // plan has been applied to device
 }
 
-// hostUses is what the host needs. Routes and peers are those within the pool.
+// hostUses lists the addresses that the host depends on. Routes and peers are limited to those within the pool.
 type hostUses struct {
 	servers, hops, routes, peers []tun.Use
 	read                         time.Time
@@ -59,8 +59,8 @@ func newPoolRouter(store *cluster.Store, log *slog.Logger) *poolRouter {
 	return r
 }
 
-// readHost finds what the host needs of some prefixes. Once an address is routed, whoever connects from it is a device.
-// So peers are looked for only before that, and then remembered.
+// readHost finds the addresses within prefixes that the host depends on. Once a prefix is routed into the tunnel, connections
+// from it come from devices, so peers are detected only before that and then remembered.
 func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 	routed := func(u tun.Use) bool { return slices.ContainsFunc(r.plan.routed, u.Prefix.Overlaps) }
 	h = hostUses{servers: tun.NameServers(), read: time.Now()}
@@ -82,20 +82,20 @@ func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 			r.log.Warn("not all connections of this host could be checked against the pool", "err", err)
 		}
 		h.peers = append(h.peers, slices.DeleteFunc(peers, func(u tun.Use) bool {
-			_, err := r.store.DeviceIn(u.Prefix) // its connections outlive a restart of the gateway
+			_, err := r.store.DeviceIn(u.Prefix) // a device's connections outlive a restart of the gateway
 			return err == nil || routed(u)
 		})...)
 	}
 	if len(h.peers) > maxPeers {
-		r.log.Warn("too many peers of this host lie in the pool: some are cut off", "peers", nameUses(h.peers[maxPeers:]))
+		r.log.Warn("too many peers of this host are within the pool: some become unreachable", "peers", nameUses(h.peers[maxPeers:]))
 		h.peers = h.peers[:maxPeers]
 	}
 	return h, nil
 }
 
-// members returns the addresses of the gateways, to which no connection is left after a restart.
+// members returns the mesh addresses of all gateways. After a restart they cannot be found among the host's open connections.
 func (r *poolRouter) members(pool cluster.Pool) (all []tun.Use, err error) {
-	inner := innerAddresses(pool) // one that announces these must not stop all others
+	inner := innerAddresses(pool) // skipped, or a gateway that advertises one would break the pool on all others
 	gateways, err := r.store.Gateways()
 	for _, g := range gateways {
 		for _, at := range g.Mesh {
@@ -107,8 +107,8 @@ func (r *poolRouter) members(pool cluster.Pool) (all []tun.Use, err error) {
 	return all, err
 }
 
-// check returns why this host's kernel should not get a further prefix. It is stricter than planPool, because the
-// administrator can still choose another.
+// check returns an error if prefix should not be added to the pool on this host. It is stricter than planPool, because the
+// administrator can still choose another prefix.
 func (r *poolRouter) check(prefix netip.Prefix) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -128,8 +128,8 @@ func (r *poolRouter) check(prefix netip.Prefix) error {
 	return nil
 }
 
-// checkImported returns why this host's kernel cannot take the pool of a server. Its clients keep their addresses, so
-// only what planPool refuses counts. Their connections may outlast the server, and do not.
+// checkImported returns an error if this host cannot route the pool of an imported server. The server's clients must keep their
+// addresses, so only collisions found by planPool count. Open connections are ignored: they may be left over from those clients.
 func (r *poolRouter) checkImported(pool cluster.Pool) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -173,12 +173,12 @@ func (r *poolRouter) replan(kernel bool) error {
 func (r *poolRouter) hostIsStale() bool {
 	limit := hostRouteInterval
 	if len(r.plan.collisions) > 0 {
-		limit = time.Second // whoever mends it wants to see that soon
+		limit = time.Second // notice a fix quickly
 	}
 	return time.Since(r.host.read) > limit || !slices.Equal(tun.NameServers(), r.host.servers)
 }
 
-// openTUN opens the kernel's interface with the pool's prefixes. It refuses if it can route none of them.
+// openTUN opens the kernel TUN device with the pool's prefixes. It fails if none of them can be routed.
 func (r *poolRouter) openTUN(c tun.Config) (*tun.Kernel, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -196,7 +196,7 @@ func (r *poolRouter) openTUN(c tun.Config) (*tun.Kernel, error) {
 		return nil, err
 	}
 	r.device = dev
-	r.name, _ = dev.Name() // fails only if the interface is gone, and then another is opened
+	r.name, _ = dev.Name() // fails only if the interface is gone, in which case it is reopened
 	return dev, nil
 }
 
@@ -215,7 +215,7 @@ func (r *poolRouter) openUserspace(c tun.UserspaceConfig) (*tun.Userspace, error
 	return dev, err
 }
 
-// run follows the store and the host until ctx ends.
+// run applies changes of the store and the host until ctx ends.
 func (r *poolRouter) run(ctx context.Context) error {
 	var tick <-chan time.Time
 	r.mu.Lock()
@@ -242,20 +242,20 @@ func (r *poolRouter) run(ctx context.Context) error {
 	}
 }
 
-// update makes the data plane, the reservations and the standing check match the pool and the host.
+// update brings the data plane, the address reservations and the pool check in line with the pool and the host.
 func (r *poolRouter) update(ctx context.Context) {
 	r.mu.Lock()
 	err := r.replan(r.name != "")
 	if err == nil && !r.applied {
 		err = r.apply()
 	}
-	// Name servers and next hops wherever they lie: the first device of a new prefix may come together with it.
+	// Reserve name servers and next hops even outside the pool: a new prefix may arrive together with its first device.
 	reserve := prefixesOf(slices.Concat(r.host.servers, r.plan.outside, r.host.hops))
 	c := r.diagnose(err)
 	r.mu.Unlock()
 
 	if r.reserved == nil || !slices.Equal(reserve, r.reserved) {
-		if r.store.Reserve(ctx, reserve) == nil { // else the store says why it is read-only, and the next update tries again
+		if r.store.Reserve(ctx, reserve) == nil { // on failure the store is read-only and reports why; the next update retries
 			r.reserved = append([]netip.Prefix{}, reserve...)
 		}
 	}
@@ -267,7 +267,7 @@ func (r *poolRouter) update(ctx context.Context) {
 	}
 }
 
-// apply gives the plan to the data plane.
+// apply configures the data plane according to r.plan.
 func (r *poolRouter) apply() (err error) {
 	switch dev := r.device.(type) {
 	case *tun.Kernel:
@@ -279,7 +279,7 @@ func (r *poolRouter) apply() (err error) {
 		err = dev.SetAddresses(r.plan.addresses())
 		for _, p := range r.plan.routed {
 			if routes, err := tun.OverlappingRoutes(p, ""); err == nil && len(routes) > 0 {
-				r.log.Warn("the pool overlaps routes of this host: devices cannot reach what lies behind them",
+				r.log.Warn("the pool overlaps routes of this host: devices cannot reach the destinations of those routes",
 					"pool", p, "routes", nameUses(routes))
 			}
 		}

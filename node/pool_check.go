@@ -8,10 +8,10 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// standing returns the result of the last update. There must have been one.
-func (r *poolRouter) standing() api.Check { return *r.problem.Load() }
+// lastCheck returns the result of the last update. update must have been called.
+func (r *poolRouter) lastCheck() api.Check { return *r.problem.Load() }
 
-// diagnose returns the gravest problem of the pool at this gateway. failure is that of the update, or nil.
+// diagnose returns the most serious problem of the pool at this gateway. failure is the error of the last update, or nil.
 func (r *poolRouter) diagnose(failure error) api.Check {
 	problem := func(hint, format string, args ...any) api.Check {
 		return api.Check{Name: "pool", Result: api.Fail, Text: fmt.Sprintf(format, args...), Hint: hint}
@@ -28,7 +28,7 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 			"%v: %s", c, effect)
 	}
 	taken := slices.Clone(r.plan.outside)
-	for _, p := range r.plan.routed { // a device has these if it was added during a split, and the prefix on the other side
+	for _, p := range r.plan.routed { // a device can have one of these addresses if it and the prefix were added on different sides of a partition
 		own, broadcasts := r.pool.Local(p)
 		for _, a := range own {
 			taken = append(taken, tun.UseOf("inner address", a))

@@ -10,16 +10,16 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// poolPlan is how the pool and what the host needs for itself fit together.
+// poolPlan says which parts of the pool are routed into the tunnel on this host.
 type poolPlan struct {
-	routed     []netip.Prefix // those of the pool's Prefixes that lead into the tunnel
-	outside    []tun.Use      // except for these
+	routed     []netip.Prefix // the pool's prefixes that are routed into the tunnel
+	outside    []tun.Use      // exceptions within routed, which the host uses
 	masquerade []netip.Prefix // routed, and the pool's ULA
-	own        []netip.Prefix // the gateway's addresses in them
+	own        []netip.Prefix // the gateway's addresses in those prefixes
 	collisions []collision
 }
 
-// collision is a prefix in which the host needs more than can be kept outside the tunnel.
+// collision is a pool prefix whose conflict with the host's addresses cannot be resolved by exceptions.
 type collision struct {
 	prefix netip.Prefix
 	uses   []tun.Use
@@ -29,15 +29,14 @@ func (c collision) Error() string {
 	return fmt.Sprintf("the pool %s collides with this host's %s", c.prefix, nameUses(c.uses))
 }
 
-// planPool decides what leads into the tunnel. The host keeps what it uses. Where that includes all of a prefix, or an
-// address which the interface itself would take, the prefix is left out, unless it is routed already: its devices work,
-// and go on.
+// planPool decides what is routed into the tunnel. Addresses that the host uses are excluded. If the host uses a whole prefix,
+// or an address that the interface itself needs, the prefix is omitted, unless it is already routed and has working devices.
 func planPool(pool cluster.Pool, routed []netip.Prefix, uses []tun.Use) (plan poolPlan) {
 	for _, p := range pool.Prefixes {
-		c, own := collision{prefix: p}, slices.Concat(pool.Local(p)) // to Linux the network address is like any other
+		c, own := collision{prefix: p}, slices.Concat(pool.Local(p)) // Linux treats the network address like any other
 		for _, u := range uses {
 			if u.Prefix.Bits() < p.Bits() && slices.Contains(pool.Imported, p) {
-				continue // the server's more specific route won against it, too
+				continue // the imported server's more specific route overrode it, too
 			}
 			if u.Prefix == p || slices.ContainsFunc(own, u.Prefix.Contains) {
 				c.uses = append(c.uses, u)
@@ -62,7 +61,7 @@ func planPool(pool cluster.Pool, routed []netip.Prefix, uses []tun.Use) (plan po
 	return plan
 }
 
-// innerAddresses returns those of every gateway inside the tunnel, each with the length of its network.
+// innerAddresses returns the in-tunnel addresses that all gateways share, each with the prefix length of its network.
 func innerAddresses(pool cluster.Pool) (all []netip.Prefix) {
 	for _, p := range pool.All() {
 		for _, own := range pool.Gateway(p) {
@@ -74,12 +73,12 @@ func innerAddresses(pool cluster.Pool) (all []netip.Prefix) {
 	return all
 }
 
-// sameSetUp reports whether two plans ask the same of the data plane.
+// sameSetUp reports whether two plans need the same data plane configuration.
 func (p poolPlan) sameSetUp(q poolPlan) bool {
 	return slices.Equal(p.own, q.own) && slices.Equal(p.masquerade, q.masquerade) && slices.Equal(p.outside, q.outside)
 }
 
-// addresses returns those of the gateway inside the tunnel.
+// addresses returns the gateway's in-tunnel addresses.
 func (p poolPlan) addresses() (all []netip.Addr) {
 	for _, q := range p.own {
 		if !slices.Contains(all, q.Addr()) { // prefixes may overlap
@@ -98,7 +97,7 @@ func prefixesOf(uses []tun.Use) (all []netip.Prefix) {
 	return all
 }
 
-// nameUses names the first few.
+// nameUses formats the first few uses for a message.
 func nameUses(uses []tun.Use) string {
 	const few = 8
 	var names []string

@@ -14,15 +14,15 @@ import (
 
 const probeTimeout = 500 * time.Millisecond
 
-// probeNetwork reports whether this host receives anything on the interfaces that lead to some addresses. So that there
-// is something to receive, the kernel asks the next hops by ARP or neighbour solicitation. Where it cannot be made to ask,
-// for lack of privileges or on a link without neighbours, the answer is true. Without addresses it asks
-// the default IPv4 router, if there is one: a deaf gateway without devices must not take a virtual address.
+// probeNetwork reports whether this host receives any packet on the interfaces that lead to toward. To provoke a reply, it makes
+// the kernel send ARP requests or neighbour solicitations to the next hops. If that is impossible (no privileges, or a link
+// without neighbours), it returns true. If toward is empty it probes the default IPv4 router, if any: a gateway that has no
+// devices and receives nothing must not take a virtual address.
 func probeNetwork(ctx context.Context, toward []netip.Addr) bool {
 	if len(toward) == 0 {
 		toward = defaultRouters()
 	}
-	received := map[int]uint64{} // packets so far, by interface
+	received := map[int]uint64{} // initial packet count by interface
 	for _, a := range toward {
 		routes, err := netlink.RouteGet(a.AsSlice())
 		if err != nil || len(routes) == 0 {
@@ -70,7 +70,7 @@ func packetsReceived(link netlink.Link) uint64 {
 	return 0
 }
 
-// solicit has the kernel ask for a neighbour now, even if it knows the answer, and reports whether it does.
+// solicit makes the kernel resolve a neighbour now, even if it is cached, and reports whether that worked.
 func solicit(index int, hop net.IP) bool {
 	known, err := netlink.NeighList(index, netlink.FAMILY_ALL)
 	if err != nil {
@@ -80,7 +80,7 @@ func solicit(index int, hop net.IP) bool {
 	switch i := slices.IndexFunc(known, func(k netlink.Neigh) bool { return k.IP.Equal(hop) }); {
 	case i < 0:
 	case known[i].State&(netlink.NUD_PERMANENT|netlink.NUD_NOARP) != 0, known[i].Flags&netlink.NTF_EXT_LEARNED != 0:
-		return false // somebody else keeps the entry
+		return false // the entry is static or managed externally
 	case len(known[i].HardwareAddr) > 0:
 		n = known[i]
 		n.State = netlink.NUD_PROBE

@@ -7,5 +7,5 @@ import (
 	"net/netip"
 )
 
-// probeNetwork cannot ask here, so the devices' answers alone decide.
+// probeNetwork is not supported here and returns true, so only the devices' responses decide.
 func probeNetwork(context.Context, []netip.Addr) bool { return true }

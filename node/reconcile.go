@@ -18,8 +18,7 @@ import (
 	"gatemesh/vpn"
 )
 
-// reconciler brings the running parts in line with the store after each change, whether an administrator made it here
-// or another gateway sent it.
+// reconciler applies store changes, local or replicated, to the running components.
 type reconciler struct {
 	self       cluster.GatewayID
 	store      *cluster.Store
@@ -77,8 +76,8 @@ func (r *reconciler) run(ctx context.Context) error {
 	}
 }
 
-// setOutdated takes this gateway out of service while it lacks changes that may be revocations. Devices that cannot
-// move to another gateway stay connected, but none of their flows passes.
+// setOutdated takes this gateway out of service while it is missing changes, which may include revocations. Devices that cannot
+// move to another gateway stay connected, but all their flows are dropped.
 func (n *Node) setOutdated(is bool) {
 	n.rules.SetOutdated(is)
 	var why string
@@ -93,8 +92,8 @@ func (n *Node) setOutdated(is bool) {
 	}
 }
 
-// countInstances stops this gateway from serving devices if more gateways run than max-instances allows and it is
-// one of those that were admitted last, and lets it serve again otherwise.
+// countInstances enforces max-instances: if too many gateways run, the most recently admitted ones stop serving devices until
+// the count is within the limit again.
 func (r *reconciler) countInstances() {
 	limit, err := r.store.MaxInstances()
 	admissions, err2 := r.store.Admissions()
@@ -103,7 +102,7 @@ func (r *reconciler) countInstances() {
 		return
 	}
 	if len(admissions) > 1 {
-		r.mesh.Wake()
+		r.mesh.EndSingleGateway()
 	}
 	var members []cluster.Instance
 	running := r.membership.Running()
@@ -122,7 +121,7 @@ func (r *reconciler) countInstances() {
 	switch changed := r.sessions.SetFault(session.Surplus, why); {
 	case changed && !surplus:
 		r.log.Info("within max-instances again; serving devices")
-	case changed && limit > 0: // else this gateway is leaving the cluster
+	case changed && limit > 0: // otherwise this gateway is leaving the cluster
 		r.log.Warn("more gateways than max-instances allows, and this one was admitted last: it serves no devices",
 			"instances", len(members), "max", limit)
 	}

@@ -82,8 +82,8 @@ var withoutTwoParts = map[string][]fmt.Stringer{
 	"it changes no configuration": {
 		api.PlanDevices, api.InspectGateway, api.TestReceivers, api.TestDirectory, api.EncryptedBackup, api.ShowAdoptionCode, api.DrainGateway,
 	},
-	"it has one value, perhaps with force": {api.SetPolicy, api.SetRole, api.SetPassword, api.ResolveConflict, api.RetireKey, api.ResetGateway},
-	"it has only credentials":              {api.LogIn, api.LogInWithCode, api.RenewOwnRecoveryCodes, api.AddGateway, api.JoinCluster},
+	"it has one value, perhaps with force":                             {api.SetPolicy, api.SetRole, api.SetPassword, api.ResolveConflict, api.RetireKey, api.ResetGateway},
+	"it has only credentials":                                          {api.LogIn, api.LogInWithCode, api.RenewOwnRecoveryCodes, api.AddGateway, api.JoinCluster},
 	"it has one file, which is read to its end before the first write": {api.Restore, api.RestoreEncrypted},
 }
 

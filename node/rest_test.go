@@ -11,7 +11,7 @@ import (
 
 // A gateway that has been the only one for long loses no packet, when it is alone or when another joins. The newcomer
 // gets the sessions from before, and takes them over as fast as in any pair.
-func TestJoinAfterRest(t *testing.T) {
+func TestJoinEndsSingleGatewayMode(t *testing.T) {
 	t.Parallel()
 	failover := func(alone time.Duration) (gap time.Duration) {
 		synctest.Test(t, func(t *testing.T) {

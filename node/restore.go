@@ -21,12 +21,12 @@ import (
 	"gatemesh/node/service"
 )
 
-// endpointsName is the file in the data directory that has cluster.Backup.Endpoints, in CBOR.
+// endpointsName is the file in the data directory that holds cluster.Backup.Endpoints, in CBOR.
 const endpointsName = "endpoints"
 
-// RestoreInto makes a data directory from a backup that was checked before. The directory must be empty or missing. It
-// becomes that of a new gateway in the backup's cluster, which starts alone and is admitted by the old members as soon
-// as they answer. With cfg.Replace it takes the place of that gateway. After an error the directory is as it was.
+// RestoreInto creates a data directory from a backup that has already been checked. The directory must be empty or missing. The
+// result is a new gateway in the backup's cluster, which starts alone and is admitted by the old members once they respond. With
+// cfg.Replace it replaces that gateway. On error the directory is left unchanged.
 func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored, err error) {
 	entries, err := os.ReadDir(cfg.Data)
 	switch {
@@ -39,7 +39,7 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 	missing := err != nil
 	n, err := New(cfg)
 	if err != nil {
-		return out, err // the files in the directory may be of another gateway that started just now
+		return out, err // do not clean up: the files may belong to another gateway that has just started
 	}
 	defer func() {
 		if err != nil {
@@ -53,7 +53,7 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 	if out = service.Summary(b); err == nil {
 		err = n.takePlace(ctx, &out)
 	}
-	if err == nil { // last: without its admission the gateway refuses to start, so a crash leaves no half of a restore
+	if err == nil { // last: the gateway refuses to start without its admission, so a partial restore never runs
 		err = n.admitRestored(ctx, b.Cluster)
 	}
 	stop()
@@ -61,7 +61,7 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 }
 
 func (n *Node) restoreInto(ctx context.Context, r io.Reader) (cluster.Backup, error) {
-	// First: after a crash the next start must not take the directory for complete.
+	// Mark the restore first, so that a start after a crash does not treat the directory as complete.
 	if err := n.dir.Apply(datadir.BeginRestore(n.cfg.Now())); err != nil {
 		return cluster.Backup{}, err
 	}
@@ -88,7 +88,7 @@ func (n *Node) admitRestored(ctx context.Context, id [16]byte) error {
 	return err
 }
 
-// clearDir removes the contents of a directory, and the directory itself if it is to be missing.
+// clearDir removes the contents of dir and, if missing is set, dir itself.
 func clearDir(dir string, missing bool) error {
 	if missing {
 		return os.RemoveAll(dir)
@@ -100,13 +100,14 @@ func clearDir(dir string, missing bool) error {
 	return err
 }
 
-// takePlace replaces the gateway that Config.Replace names, or else finds the one that ran on this host.
+// takePlace replaces the gateway named by Config.Replace. Without that option it only reports which former gateway ran on this
+// host.
 func (n *Node) takePlace(ctx context.Context, out *api.Restored) (err error) {
 	if n.cfg.Replace != "" {
 		out.Replaced, err = membership.Replace(ctx, n.store, n.self, n.cfg.Replace)
 		return err
 	}
-	hostname, _ := os.Hostname() // without name or addresses nothing is proposed
+	hostname, _ := os.Hostname() // on error, no former gateway is suggested
 	own, _ := net.InterfaceAddrs()
 	var addrs []netip.Addr
 	for _, a := range own {
@@ -129,18 +130,19 @@ func (n *Node) saveEndpoints(all map[cluster.Key]netip.AddrPort) error {
 	return nil
 }
 
-// callRestored calls the devices that were connected when the backup was made. If ctx ends first, the next start calls again.
-func (n *Node) callRestored(ctx context.Context) {
+// reconnectRestored initiates handshakes with the devices that were connected when the backup was made. If ctx ends first, the next
+// start retries.
+func (n *Node) reconnectRestored(ctx context.Context) {
 	path := filepath.Join(n.cfg.Data, endpointsName)
 	var all map[cluster.Key]netip.AddrPort
 	b, err := os.ReadFile(path)
 	if err == nil {
 		err = cbor.Unmarshal(b, &all)
 	}
-	if err == nil && n.sessions.CallRestored(ctx, all) == nil {
+	if err == nil && n.sessions.DialRestored(ctx, all) == nil {
 		err = os.Remove(path)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		n.log.Warn("cannot call the devices of the backup", "err", err)
+		n.log.Warn("cannot initiate handshakes with the devices in the backup", "err", err)
 	}
 }

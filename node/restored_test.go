@@ -194,7 +194,7 @@ func TestLivingGatewayIsNotReplaced(t *testing.T) {
 		c.Start()
 		w.WaitReady(10*time.Second, a, c)
 		b.Start(replaceA)
-		w.Wait("the refusal", 20*time.Second, func() bool { return w.Logged("it is alive") == 1 })
+		w.Wait("the refusal", 20*time.Second, func() bool { return w.Logged("the gateway to replace is alive") == 1 })
 		a.Kill()
 		b.Stop()
 		b.Start(replaceA) // the flag has stayed

@@ -49,7 +49,7 @@ func TestLoneGatewayFollowsJoinFlags(t *testing.T) {
 
 		set(t, a, "joins", "on")
 		for _, g := range []*nodetest.Gateway{same, other} {
-			if err := failure(w, g, noLAN, join); !errors.Is(err, membership.ErrSwitched) {
+			if err := failure(w, g, noLAN, join); !errors.Is(err, membership.ErrRejoined) {
 				t.Fatalf("%s: %v", g.Name, err)
 			}
 			g.Start(noLAN, noKey)

@@ -81,8 +81,8 @@ func TestJoinClusterRefused(t *testing.T) {
 			f.t.Errorf("the first step of a login: %+v, %v", out, err)
 		}
 		key, wrong := f.Key.String(), membership.NewClusterKey().String()
-		isRefused(api.Join{}, "one way to join")
-		isRefused(api.Join{Key: key, Token: "x"}, "one way to join")
+		isRefused(api.Join{}, "exactly one join method")
+		isRefused(api.Join{Key: key, Token: "x"}, "exactly one join method")
 		isRefused(api.Join{Key: key[:40]}, "not a cluster key")
 		isRefused(api.Join{Key: key, Address: key}, "not HOST")
 		isRefused(api.Join{Key: wrong}, "on this LAN")
@@ -110,7 +110,7 @@ func TestJoinClusterRefused(t *testing.T) {
 		isRefused(byKey(f, a), "joins are switched off")
 		a.Kill()
 		y.Kill()
-		isRefused(used, "no gateway that the join token names")
+		isRefused(used, "none of the gateways in the join token")
 
 		own, z := keyOf(f.t, x), f.Gateway(7, "z")
 		z.Start(func(c *node.Config) { c.Key = &own }) // x takes changes again

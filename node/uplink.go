@@ -13,13 +13,13 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// probeFaults has the reasons for [session.UplinkDown], which holds while there is any.
+// probeFaults holds the reasons for [session.UplinkDown], which is set while either is non-empty.
 type probeFaults struct {
-	mu           sync.Mutex // guards the fields below, and orders the changes of the condition
+	mu           sync.Mutex // guards the fields below, and serializes calls of SetFault
 	uplink, path string
 }
 
-// setProbeFault sets one of the reasons in n.probeFaults; "" ends it.
+// setProbeFault sets one of the reasons in n.probeFaults; "" clears it.
 func (n *Node) setProbeFault(reason *string, why string) {
 	f := &n.probeFaults
 	f.mu.Lock()
@@ -28,7 +28,7 @@ func (n *Node) setProbeFault(reason *string, why string) {
 	n.sessions.SetFault(session.UplinkDown, cmp.Or(f.uplink, f.path))
 }
 
-// newUplink builds what hands the devices over while the gateway's probe fails.
+// newUplink creates the uplink monitor, which moves devices to other gateways while this gateway's probe fails.
 func (n *Node) newUplink() *network.Uplink {
 	return network.NewUplink(network.UplinkConfig{
 		Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Publish: n.events.Publish, Log: n.log,
@@ -36,7 +36,7 @@ func (n *Node) newUplink() *network.Uplink {
 	})
 }
 
-// newPaths builds what probes the ways that the packets of devices take.
+// newPaths creates the prober for the paths that device traffic takes.
 func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
 	var host *loop.Host
 	if plane.kernel.Load() != nil {
@@ -56,7 +56,7 @@ func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
 	})
 }
 
-// reportUplink is [session.Config.Uplink]. A silenced gateway is no help to one whose probe fails.
+// reportUplink implements [session.Config.Uplink]. A silenced gateway reports nothing, because it cannot take over devices.
 func (n *Node) reportUplink() (uplink, paths []byte) {
 	if n.membership.Silenced() {
 		return nil, nil
@@ -64,7 +64,7 @@ func (n *Node) reportUplink() (uplink, paths []byte) {
 	return n.uplink.Heartbeat(), n.paths.Heartbeat()
 }
 
-// onPeerReport passes on what heartbeats say about the networks behind another gateway.
+// onPeerReport passes another gateway's heartbeat reports to the exit, uplink and path trackers.
 func (n *Node) onPeerReport(e mesh.Event) {
 	p := n.sessions.Peer(cluster.GatewayID(e.Member.ID))
 	n.exits.OnPeer(e, p.Exit)

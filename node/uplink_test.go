@@ -147,7 +147,7 @@ func TestUplink(t *testing.T) {
 		u.reachWithin(3 * time.Second)
 		u.wantReady("cut", false, true, true)
 		u.suffer(a, 300*time.Millisecond, 300*time.Millisecond, func() { time.Sleep(time.Second) }) // their keys are renewed
-		u.wantProblem(a, "leaves its devices to others")
+		u.wantProblem(a, "leaves its devices to other gateways")
 		u.devices = append(u.devices, u.oldFile(20)(nodetest.Behind(vpntest.Symmetric)))
 		if !u.devices[len(u.devices)-1].Ping(behind, time.Second) {
 			u.t.Error("a new device that knocks there does not reach the host")

@@ -27,16 +27,16 @@ import (
 )
 
 var (
-	verdictClusters = flag.Int("node.verdicts", 0, "random clusters in TestVerdictAgainstKills; 0: a few")
+	verdictClusters = flag.Int("node.verdicts", 0, "random clusters in TestAssessmentAgainstKills; 0: a few")
 	verdictSeed     = flag.Uint64("node.verdict-seed", 1, "seed of the first of these clusters")
 )
 
 // recoveryTime is how long devices get to recover from a kill. It covers a client's new handshake and a keepalive.
 const recoveryTime = 30 * time.Second
 
-// TestVerdictAgainstKills builds random clusters, kills each host in turn, and compares what real packets reach before and
+// TestAssessmentAgainstKills builds random clusters, kills each host in turn, and compares what real packets reach before and
 // after with what the gateways had predicted. Nothing here uses the verdict's model.
-func TestVerdictAgainstKills(t *testing.T) {
+func TestAssessmentAgainstKills(t *testing.T) {
 	t.Parallel()
 	seeds := []uint64{2, 11} // two cheap clusters
 	if n := cmp.Or(*verdictClusters, testenv.Size(0, 16)); n > 0 {
@@ -57,7 +57,7 @@ func TestVerdictAgainstKills(t *testing.T) {
 	}
 }
 
-func TestVerdictOnNetworks(t *testing.T) {
+func TestAssessmentOfNetworks(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "one of two exits is dead", 4, 0, func(f *fleet) {
 		prefixes := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
@@ -75,7 +75,7 @@ func TestVerdictOnNetworks(t *testing.T) {
 
 // A load balancer, or a script that looks the endpoint up again, leads a device to its new gateway. That does not show that
 // the device would follow by itself.
-func TestVerdictAfterRedirection(t *testing.T) {
+func TestAssessmentAfterRedirection(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "behind a router", 1, 0, func(f *fleet) {
 		a := f.gateways[0]

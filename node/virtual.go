@@ -12,7 +12,7 @@ import (
 	"gatemesh/node/session/vip"
 )
 
-// validateVirtual returns an error for virtual addresses that no host could hold.
+// validateVirtual checks the virtual addresses and their hook.
 func (c *Config) validateVirtual() error {
 	const hint = "choose a free address on the gateways' network, such as 192.0.2.100/24"
 	switch n := len(c.Virtual); {
@@ -39,7 +39,8 @@ func (c *Config) validateVirtual() error {
 	return nil
 }
 
-// prepareVirtual checks the virtual addresses as soon as the host has a network. At boot a gateway may be faster than DHCP.
+// prepareVirtual waits for the host's network and checks the virtual addresses. At boot the gateway may start before DHCP
+// completes.
 func (n *Node) prepareVirtual(ctx context.Context) error {
 	const hint = "bring the host's network up, or start with --virtual-address none"
 	err := n.virtual.Prepare(ctx)
@@ -63,7 +64,7 @@ func hasAddr(list []netip.Prefix, a netip.Addr) bool {
 	return slices.ContainsFunc(list, func(p netip.Prefix) bool { return p.Addr() == a })
 }
 
-// withoutVirtual is a network whose host seems to lack the virtual addresses, so that none becomes the gateway's own.
+// withoutVirtual is a mesh.Network that hides the virtual addresses, so that the gateway never advertises one as its own.
 type withoutVirtual struct {
 	mesh.Network
 	virtual []netip.Prefix

@@ -13,24 +13,24 @@ import (
 	"gatemesh/vpn"
 )
 
-// keyTracker gives the cluster's WireGuard keys to the engine, and records in the store which of them each device uses.
+// keyTracker passes the cluster's WireGuard keys to the engine, and records in the store which key each device uses.
 type keyTracker struct {
 	store     *cluster.Store
 	log       *slog.Logger
 	changed   chan struct{}         // capacity 1: the keys may have changed
 	confirmed chan struct{}         // capacity 1: inUse has entries
-	keys      cluster.WireGuardKeys // those of the engine
-	changes   map[cluster.Key]int   // recorded in this changePeriod, by device
+	keys      cluster.WireGuardKeys // the keys that the engine has
+	changes   map[cluster.Key]int   // key changes recorded in this changePeriod, by device
 
 	mu    sync.Mutex                  // guards the field below
-	inUse map[cluster.Key]cluster.Key // by device; not compared with the store yet
+	inUse map[cluster.Key]cluster.Key // cluster key by device; not yet compared with the store
 }
 
 const (
-	recordDelay = 200 * time.Millisecond // for which handshakes are collected for one write
+	recordDelay = 200 * time.Millisecond // batches handshakes into one write
 
-	// Each change of a device's key in use leaves an audit record at every gateway. Beyond maxChanges in a changePeriod
-	// only those to an older key are recorded: they keep that key from being retired.
+	// Each change of a device's key in use creates an audit record on every gateway. After maxChanges in a changePeriod, only
+	// changes to an older key are recorded, because they prevent that key from being retired.
 	maxChanges   = 4
 	changePeriod = time.Hour
 )
@@ -42,7 +42,7 @@ func newKeyTracker(store *cluster.Store, log *slog.Logger) *keyTracker {
 	}
 }
 
-// onEvent notes the key of a confirmed handshake. It does not block.
+// onEvent records the cluster key of a confirmed handshake. It does not block.
 func (t *keyTracker) onEvent(e vpn.Event) {
 	if e.Kind != vpn.Confirmed {
 		return
@@ -53,7 +53,7 @@ func (t *keyTracker) onEvent(e vpn.Event) {
 	loop.Wake(t.confirmed)
 }
 
-// run fails if the keys cannot be read: the engine might go on under a retired one.
+// run tracks the keys until ctx ends. It fails if they cannot be read, because the engine might keep using a retired key.
 func (t *keyTracker) run(ctx context.Context, engine *vpn.Gateway) error {
 	period := time.NewTicker(changePeriod)
 	defer period.Stop()
@@ -95,7 +95,7 @@ func (t *keyTracker) read() (keys []vpn.ClusterKey, err error) {
 	return keys, err
 }
 
-// record writes down the devices that have changed to another key.
+// record stores the key in use of each device whose key has changed.
 func (t *keyTracker) record(ctx context.Context) error {
 	t.mu.Lock()
 	inUse := t.inUse

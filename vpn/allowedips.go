@@ -6,16 +6,16 @@ import (
 	"sync"
 )
 
-// allowedIPs finds the device that has an inner address (whitepaper §2, cryptokey routing). Readers take no lock.
+// allowedIPs maps inner addresses to devices (whitepaper §2, cryptokey routing). Readers take no lock.
 type allowedIPs struct {
 	prefixTable[peer]
 	mu sync.Mutex // serializes writers
 }
 
-// insert assigns the prefixes to p, also if others have them.
+// insert assigns the prefixes to p, even if other devices have them.
 func (a *allowedIPs) insert(p *peer, prefixes []netip.Prefix) { a.put(p, prefixes, true) }
 
-// insertFree assigns those of the prefixes to p that no device has.
+// insertFree assigns only the unassigned prefixes to p.
 func (a *allowedIPs) insertFree(p *peer, prefixes []netip.Prefix) { a.put(p, prefixes, false) }
 
 func (a *allowedIPs) put(p *peer, prefixes []netip.Prefix, take bool) {
@@ -28,7 +28,7 @@ func (a *allowedIPs) put(p *peer, prefixes []netip.Prefix, take bool) {
 	}
 }
 
-// remove removes those of the prefixes that p still has.
+// remove removes the prefixes that are still assigned to p.
 func (a *allowedIPs) remove(p *peer, prefixes []netip.Prefix) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -39,8 +39,8 @@ func (a *allowedIPs) remove(p *peer, prefixes []netip.Prefix) {
 	}
 }
 
-// canonical returns the valid prefixes, masked, IPv4-mapped ones as IPv4. If all are so already, it returns
-// its argument.
+// canonical returns the valid prefixes, masked and with IPv4-mapped prefixes converted to IPv4. It returns its argument if
+// nothing changes.
 func canonical(prefixes []netip.Prefix) []netip.Prefix {
 	if !slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return !p.IsValid() || p.Addr().Is4In6() || p != p.Masked() }) {
 		return prefixes

@@ -8,20 +8,20 @@ import (
 	"time"
 )
 
-// A load balancer moves the flow of a device to another gateway without notice, and often to another source port. From
-// that moment the old route is closed, so the new route must work at once.
+// A load balancer moves a device's flow to another gateway without notice, often with a new source port. The old route stops
+// working at that moment, so the new route must work at once.
 
 const (
-	// candidateRetry is how long an initiation to a candidate address may go unanswered while the device sends from there.
+	// candidateRetry is the minimum time between two initiations to the same candidate address.
 	candidateRetry = time.Second
-	// candidateInterval is the least time between the first two initiations that candidates cause. The time doubles with each
-	// further initiation: replays may come from any address, and an initiation cancels the handshake that is under way.
-	candidateInterval = 200 * time.Millisecond
-	maxCandidateCalls = 6 // from which on the interval exceeds RekeyTimeout, so that a retransmission comes first
+	// candidateInterval is the minimum time between the first two initiations triggered by candidate addresses. It doubles with
+	// each further initiation, because replays may come from any address and each initiation cancels the handshake in progress.
+	candidateInterval    = 200 * time.Millisecond
+	maxCandidateAttempts = 6 // the interval then exceeds RekeyTimeout, so a retransmission comes first
 
-	maxEarlyMessages = 1024        // that wait for their channels
+	maxEarlyMessages = 1024        // messages waiting for their proxy channel to open
 	maxEarlySize     = 2048        // bytes; more than any tunnel MTU needs
-	earlyLifetime    = time.Second // after which a message is no longer passed on
+	earlyLifetime    = time.Second // older messages are dropped
 )
 
 // SetBehindBalancer tells the engine whether devices reach it through a load balancer.
@@ -34,7 +34,7 @@ func (g *Gateway) Renew(k Key) {
 	}
 }
 
-// PassedWithin reports whether this gateway, as a proxy, has passed on a datagram of a device within the last d.
+// PassedWithin reports whether this gateway has proxied a datagram from the device within the last d.
 func (g *Gateway) PassedWithin(k Key, d time.Duration) bool {
 	return slices.ContainsFunc(g.channels.list([]Key{k}), func(c *channel) bool {
 		at := time.Duration(c.passed.Load())
@@ -42,21 +42,21 @@ func (g *Gateway) PassedWithin(k Key, d time.Duration) bool {
 	})
 }
 
-// callCandidate starts a handshake that goes to a candidate address, too. It does not wait for RekeyTimeout, because the last
-// initiation has most likely gone to an address that the device has left. Called with p.mu held.
-func (g *Gateway) callCandidate(p *peer, from *endpoint) {
+// initiateToCandidate starts a handshake that is also sent to a candidate address. It does not wait for RekeyTimeout, because
+// the last initiation probably went to an address that the device has left. Called with p.mu held.
+func (g *Gateway) initiateToCandidate(p *peer, from *endpoint) {
 	now := g.now()
 	age := now - time.Duration(p.sentHandshake.Load())
 	known := p.candidate
 	if known == nil {
-		p.candidateCalls = 0
-	} else if age < candidateInterval<<(p.candidateCalls-1) || age < candidateRetry && known.route() == from.route() {
-		if p.candidateCalls == maxCandidateCalls {
+		p.candidateAttempts = 0
+	} else if age < candidateInterval<<(p.candidateAttempts-1) || age < candidateRetry && known.route() == from.route() {
+		if p.candidateAttempts == maxCandidateAttempts {
 			p.candidate = from // for the next retransmission
 		}
 		return
 	}
-	p.candidate, p.candidateCalls = from, min(p.candidateCalls+1, maxCandidateCalls)
+	p.candidate, p.candidateAttempts = from, min(p.candidateAttempts+1, maxCandidateAttempts)
 	p.sentHandshake.Store(0)
 	g.requestHandshake(p, now)
 }
@@ -74,8 +74,8 @@ func (p *peer) destinations() (to []*endpoint) {
 	return append(to, known)
 }
 
-// earlyMessages holds what owners have sent into channels that this proxy has not opened yet. The request to open a
-// channel takes the mesh, and the owner's first answer overtakes it.
+// earlyMessages buffers messages that owners sent on channels which this proxy has not opened yet. The request to open a channel
+// travels over the mesh, so the owner's first reply can overtake it.
 type earlyMessages struct {
 	mu      sync.Mutex     // guards the field below
 	waiting []earlyMessage // oldest first
@@ -87,7 +87,7 @@ type earlyMessage struct {
 	arrived time.Duration // on the engine's clock
 }
 
-// put copies a message. It drops the oldest message if there is no room.
+// put stores a copy of a message. It drops the oldest message if the buffer is full.
 func (e *earlyMessages) put(channel channelID, m []byte, now time.Duration) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -97,7 +97,7 @@ func (e *earlyMessages) put(channel channelID, m []byte, now time.Duration) {
 	e.waiting = append(e.waiting, earlyMessage{channel, bytes.Clone(m), now})
 }
 
-// take removes and returns the messages of a channel, and drops all that have waited for too long.
+// take removes and returns the messages of a channel, and drops all expired messages.
 func (e *earlyMessages) take(channel channelID, now time.Duration) (messages [][]byte) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -111,7 +111,8 @@ func (e *earlyMessages) take(channel channelID, now time.Duration) (messages [][
 	return messages
 }
 
-// holdEarly keeps a message for a channel that is not open, and reports whether it has. header is that of its datagram.
+// holdEarly buffers a message for a channel that is not open yet, and reports whether it did. header is the datagram's channel
+// header.
 func (g *Gateway) holdEarly(m []byte, header uint32, from *partner, now time.Duration) bool {
 	if from == nil || header&directionMask != toProxy || len(m) > maxEarlySize {
 		return false
@@ -122,7 +123,7 @@ func (g *Gateway) holdEarly(m []byte, header uint32, from *partner, now time.Dur
 	return true
 }
 
-// passEarly passes on the messages that wait for a channel, if the channel is open.
+// passEarly forwards a channel's buffered messages if the channel is open.
 func (g *Gateway) passEarly(id channelID) {
 	g.channels.mu.RLock()
 	c := g.channels.byID[id]

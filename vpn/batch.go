@@ -13,18 +13,18 @@ import (
 	"gatemesh/vpn/udp"
 )
 
-// Packets pass without being copied between buffers if the bind is a udp.SegmentBind or the TUN a tun.MultiQueue, as on
-// Linux. Otherwise their portable functions are used, independently of each other. A shard is one socket of each
-// address family and one queue of the TUN, each with a goroutine. A device's packets may come through any shard.
+// Packets are not copied between buffers if the bind is a udp.SegmentBind or the TUN is a tun.MultiQueue, as on Linux. Otherwise
+// the bind or the TUN falls back to its portable functions. A shard is one socket per address family and one TUN queue, each
+// with its own goroutine. A device's packets may arrive on any shard.
 //
 //	socket ─ many datagrams of one sender in one buffer ─► open each in place ─► BatchWriter ─ vnet header, pieces ─► queue
 //	socket ◄─ messages side by side, one UDP_SEGMENT ◄─ seal each in place ◄─ Splitter ◄─ vnet header, super-packet ─ queue
 
-// sealBuffer has room for the packets of one read from the TUN, and at least for one packet, when they are sealed.
+// sealBuffer is the size of the buffer for the sealed packets of one TUN read. It holds at least one packet.
 const sealBuffer = 2 << 16
 
-// maxSealed bounds the packets of a batch. Small ones would wait too long, and their counters be too far ahead of another
-// queue's for the device's replay window.
+// maxSealed limits the packets per batch. Without it, small packets would wait too long, and their counters would run too far
+// ahead of another queue's counters for the device's replay window.
 const maxSealed = 512
 
 // movePackets starts the goroutines that move packets.
@@ -114,7 +114,8 @@ func (r *receiver) segments(s *udp.Segments, now time.Duration) {
 	}
 }
 
-// transmitSupers is transmit for a queue of super-packets. Packets that are available at once are sent together.
+// transmitSupers is like transmit, for a TUN queue that delivers GSO super-packets. Packets that are ready together are sent as
+// a batch.
 func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<- *part) error {
 	in := make([]byte, tun.VnetSize+1<<16)
 	t := &superTransmitter{transmitter: transmitter{g: g, team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
@@ -136,7 +137,7 @@ func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<-
 	}
 }
 
-// superTransmitter collects packets side by side, each with room for what sealing adds.
+// superTransmitter collects packets in one contiguous buffer, each with room for header, padding and tag.
 type superTransmitter struct {
 	transmitter
 	splitter tun.Splitter
@@ -147,7 +148,7 @@ type superTransmitter struct {
 	began    time.Duration // when the first packet was read
 }
 
-// take splits a packet with its vnet header.
+// take splits a super-packet, which starts with its vnet header, and collects the pieces.
 func (t *superTransmitter) take(b []byte) {
 	if t.splitter.Begin(b) != nil {
 		t.g.count.badPacket.Add(1)

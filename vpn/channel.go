@@ -15,15 +15,15 @@ const (
 	maxChannelNumber  = 1<<24 - 1
 	maxChannels       = 1 << 17
 	channelsPerDevice = 8
-	channelLinger     = RekeyTimeout // a device that has not used a channel by then sends another initiation
+	channelLinger     = RekeyTimeout // a device that has not used the channel by then sends a new initiation
 )
 
-// Channel is this gateway's end of the way on which a proxy passes the datagrams of one device to its owner and back,
-// without keys. No datagram opens or changes one.
+// Channel is this gateway's end of a proxy channel, over which a proxy forwards one device's encrypted datagrams to the owner
+// and back. Datagrams cannot open or change a channel.
 type Channel struct {
 	Device  Key
-	Addr    netip.AddrPort // of the device, as the proxy sees it
-	Local   netip.Addr     // of the proxy, that the device sends to; invalid: not known
+	Addr    netip.AddrPort // the device's address, as the proxy sees it
+	Local   netip.Addr     // the proxy's address that the device sends to; invalid: unknown
 	Partner PartnerID      // the gateway at the other end
 	AtProxy bool           // this gateway is the proxy; false: the owner
 }
@@ -33,12 +33,12 @@ type channel struct {
 	Channel
 	number  uint32
 	partner *partner
-	device  *endpoint     // at the owner it leads through this channel
-	needed  time.Duration // last, on the engine's clock; guarded by channelTable.mu
-	passed  atomic.Int64  // when the proxy last passed on a datagram of the device, on the engine's clock; 0: never
+	device  *endpoint     // the device's endpoint; at the owner, it sends through this channel
+	needed  time.Duration // last use, on the engine's clock; guarded by channelTable.mu
+	passed  atomic.Int64  // when the proxy last forwarded a datagram from the device, on the engine's clock; 0: never
 }
 
-// channelID is what a datagram between gateways tells of its channel.
+// channelID identifies the channel of a datagram between two gateways.
 type channelID struct {
 	partner *partner
 	number  uint32
@@ -47,11 +47,12 @@ type channelID struct {
 
 func (c *channel) id() channelID { return channelID{c.partner, c.number, c.AtProxy} }
 
-// uplinks are the channels into which a proxy passes what comes from one address; nil: none. The source of an initiation
-// may be forged, so a new channel only gets a copy until a session uses it.
+// uplinks are the channels on which a proxy forwards datagrams from one source address; nil: none. The source of an initiation
+// may be forged, so a new channel only receives copies until a session uses it.
 type uplinks struct{ inUse, newest *channel }
 
-// use notes that a session uses c. It displaces no other device, for a device can roam to a forged address.
+// use records that a session uses c. It does not replace another device's channel, because a device can roam to a forged
+// address.
 func (u *uplinks) use(c *channel) {
 	if u.inUse == nil || u.inUse.Device == c.Device {
 		u.inUse = c
@@ -60,7 +61,7 @@ func (u *uplinks) use(c *channel) {
 	}
 }
 
-// channelTable has the open channels and their partners.
+// channelTable holds the open channels and the gateways at their other ends.
 type channelTable struct {
 	proxying atomic.Bool // byAddr is not empty
 
@@ -86,9 +87,9 @@ var (
 	errChannels      = errors.New("too many channels")
 )
 
-// OpenChannel opens this end of a channel with a gateway that was given to Probe, and returns its number. The first end is
-// opened with number 0 and draws one, or keeps the one that it has; the other end needs the same. See ReviewChannels
-// for how long it stays open.
+// OpenChannel opens this end of a channel to a gateway that was passed to Probe, and returns the channel number. Open the first
+// end with number 0, which picks a random number or keeps the existing one, and the other end with the returned number. See
+// ReviewChannels for how long a channel stays open.
 func (g *Gateway) OpenChannel(c Channel, number uint32) (uint32, error) {
 	device, err := g.directEndpoint(c.Addr, c.Local)
 	if err != nil {
@@ -133,7 +134,7 @@ func (t *channelTable) open(c *channel) (uint32, error) {
 	return c.number, nil
 }
 
-// link changes the uplinks at the address of c, if this gateway is its proxy. Called with mu held.
+// link applies change to the uplinks of c's address, if this gateway is c's proxy. Called with mu held.
 func (t *channelTable) link(c *channel, change func(*uplinks)) {
 	if !c.AtProxy {
 		return
@@ -163,7 +164,7 @@ func (t *channelTable) close(c *channel) {
 	})
 }
 
-// ReviewChannels asks which channels a session uses: those of the given devices, or all if none is given. It closes those
+// ReviewChannels calls inUse for the channels of the given devices, or for all channels if none is given. It closes channels
 // that were neither used nor opened within RekeyTimeout. Call it about once a second. No lock is held during inUse.
 func (g *Gateway) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
 	t := g.channels
@@ -217,7 +218,7 @@ func (t *channelTable) findLocked(c Channel) *channel {
 	return nil
 }
 
-// numbered returns the channel that the gateway at an address means, or nil.
+// numbered returns the channel with the given number to the gateway at address from, or nil.
 func (t *channelTable) numbered(from netip.AddrPort, number uint32, atProxy bool) *channel {
 	t.mu.RLock()
 	defer t.mu.RUnlock()

@@ -6,21 +6,22 @@ import (
 	"sync/atomic"
 )
 
-// ClusterKey is one of the cluster's WireGuard keys. There are several while devices get new files.
+// ClusterKey is one of the cluster's WireGuard keys. There are several during a key rotation, until all devices have new
+// configuration files.
 type ClusterKey struct {
 	Private Key
-	First   bool // the cluster was created with it. Exports do not name this key, which makes them shorter
+	First   bool // the cluster's original key. Exports omit it to save space
 }
 
 // clusterIdentity is a ClusterKey with the values derived from it.
 type clusterIdentity struct {
 	*identity
 	cookies *cookies
-	name    Key         // in exports: the public key, or zero for the first key
-	retired atomic.Bool // set before its keypairs are erased; whoever adds one checks it under the peer's lock
+	name    Key         // identifies the key in exports: the public key, or zero for the first key
+	retired atomic.Bool // set before its keypairs are erased; check it under the peer's lock before adding a keypair
 }
 
-// clusterIdentities are the keys under which devices are answered.
+// clusterIdentities holds the cluster keys that the gateway accepts handshakes for.
 type clusterIdentities struct {
 	list atomic.Pointer[[]*clusterIdentity] // the current one first; never empty
 	mu   sync.Mutex                         // held by SetClusterKeys
@@ -38,13 +39,13 @@ func (c *clusterIdentities) find(match func(*clusterIdentity) bool) *clusterIden
 	return nil
 }
 
-// addressed reports whether mac1 of an initiation or a response is that of one of the keys.
+// addressed reports whether mac1 of an initiation or response matches one of the keys.
 func (c *clusterIdentities) addressed(m []byte) bool {
 	return c.find(func(id *clusterIdentity) bool { return checkMAC1(&id.mac1Key, m) }) != nil
 }
 
-// of returns the key of a message that addressed has accepted. If that key was retired since, it returns one that does
-// not open the message.
+// of returns the key that a message is addressed to; addressed must have accepted the message. If that key has been retired
+// since, it returns another key, which will fail to decrypt the message.
 func (c *clusterIdentities) of(m []byte) *clusterIdentity {
 	all := c.all()
 	for _, id := range all[1:] {
@@ -55,18 +56,17 @@ func (c *clusterIdentities) of(m []byte) *clusterIdentity {
 	return all[0]
 }
 
-// SetClusterKeys replaces the keys under which devices are answered, at first those of Config. keys[0] is the
-// current one. Sessions and imports under a key that is not among them end before it returns. After an error nothing
-// has changed.
+// SetClusterKeys replaces the cluster keys that the gateway accepts, initially those in Config. keys[0] is the current key.
+// Sessions and imports under any other key end before it returns. On error, nothing changes.
 //
-// Whoever has one of the private keys can forge any device's initiation to it, though not finish the handshake, and a
-// timestamp from the future would lock the device out. Old keys may have leaked, so under them a timestamp counts only
-// when its handshake is confirmed.
+// Anyone with a cluster private key can forge any device's initiation to that key, though not finish the handshake. A forged
+// future timestamp would lock the device out. Old keys may have leaked, so under an old key a timestamp is recorded only once
+// its handshake is confirmed.
 func (g *Gateway) SetClusterKeys(keys ...ClusterKey) error {
 	g.identities.mu.Lock()
 	defer g.identities.mu.Unlock()
 	if len(keys) == 0 {
-		keys = []ClusterKey{{Private: newEphemeral().scalar}} // that no device knows
+		keys = []ClusterKey{{Private: newEphemeral().scalar}} // a random key that no device knows
 	}
 	var before, after []*clusterIdentity
 	if list := g.identities.list.Load(); list != nil {
@@ -104,7 +104,8 @@ func newClusterIdentity(k ClusterKey) (*clusterIdentity, error) {
 	return id, nil
 }
 
-// retire erases all that was made with a key. The key itself is left to the garbage collector: crypto/ecdh cannot erase.
+// retire erases all state derived from a key. The key itself is left to the garbage collector, because crypto/ecdh cannot erase
+// it.
 func (g *Gateway) retire(id *clusterIdentity) {
 	id.retired.Store(true)
 	g.imports.dropUnder(id)
@@ -116,7 +117,8 @@ func (g *Gateway) retire(id *clusterIdentity) {
 	g.staticSecrets.erase()
 }
 
-// eraseUnder erases what p has made with a key, except the current keypair, and reports whether that is under the key.
+// eraseUnder erases p's state derived from a key, except the current keypair. It reports whether the current keypair uses that
+// key.
 func (g *Gateway) eraseUnder(p *peer, id *clusterIdentity) (inUse bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -126,8 +128,8 @@ func (g *Gateway) eraseUnder(p *peer, id *clusterIdentity) (inUse bool) {
 			*kp = nil
 		}
 	}
-	if len(p.twins) > 0 && p.twins[0].identity == id {
-		g.eraseTwins(p)
+	if len(p.alternates) > 0 && p.alternates[0].identity == id {
+		g.eraseAlternates(p)
 	}
 	if p.secretOf == id {
 		p.secret, p.secretOf = [32]byte{}, nil
@@ -158,8 +160,8 @@ func (g *Gateway) likelyIdentity(p *peer) *clusterIdentity {
 	return g.identities.current()
 }
 
-// initiateUnderOtherKeys repeats the initiation that was just sent under each of the cluster's other keys, because
-// nobody knows which file a silent device has by now. It ignores all but one. A plain rekey needs none of this.
+// initiateUnderOtherKeys repeats the initiation just sent under each of the other cluster keys, because a silent device may have
+// any of them in its configuration file. The device ignores all but one. It does nothing for a plain rekey.
 func (g *Gateway) initiateUnderOtherKeys(p *peer, q initiationRequest, to []*endpoint) {
 	if kp := p.current.Load(); kp != nil && kp.confirmed.Load() && !q.retry && q.target == nil {
 		return
@@ -187,7 +189,7 @@ func (g *Gateway) addInitiation(p *peer, id *clusterIdentity) []byte {
 	return m[:]
 }
 
-// under returns the initiation of a handshake that was made under a key; nil: there is none. out may be nil.
+// under returns the handshake's initiation for the given key, or nil. out may be nil.
 func (out *outgoing) under(id *clusterIdentity) *outgoing {
 	for out != nil && out.identity != id.identity {
 		out = out.other

@@ -71,11 +71,11 @@ func TestClusterKeysSideBySide(t *testing.T) {
 	})
 }
 
-func TestClusterKeysCallFindsTheFile(t *testing.T) {
+func TestInitiateTriesAllClusterKeys(t *testing.T) {
 	rotating(t, func(t *testing.T, r *rotation) {
 		var nowhere netip.AddrPort
 		changed := r.changeFile(nowhere)
-		r.a.Recall(changed.key, 0)
+		r.a.Rehandshake(changed.key, 0)
 		time.Sleep(10 * time.Millisecond)
 		changed.ping(t)
 		for _, c := range []*client{r.client(2, nowhere), r.client(3, nowhere, r.newFile)} {

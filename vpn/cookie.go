@@ -12,18 +12,17 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 )
 
-// cookies makes and checks the cookies by which a device proves under load that it can receive at its address
-// (whitepaper §5.4.7). All gateways of a cluster accept each other's cookies without exchanging anything: the secrets
-// follow from the cluster's private key and the current slot of two minutes. A gateway makes cookies under the secret
-// of the current slot and also accepts those of its neighbours, so clocks may differ by up to two minutes.
-// Slots follow the host's clock: Config.Now may stand still after that was set back.
+// cookies creates and checks the cookies with which a device proves its source address under load (whitepaper §5.4.7). Gateways
+// accept each other's cookies without coordination, because the secrets are derived from the cluster's private key and a
+// two-minute time slot. Cookies of the two adjacent slots are accepted too, so clocks may differ by up to two minutes. Slots use
+// the host's clock, because Config.Now may stand still after that clock was set back.
 type cookies struct {
-	aead    cipher.AEAD // of cookie replies
-	key     [32]byte    // from which the secrets are derived
+	aead    cipher.AEAD // encrypts cookie replies
+	key     [32]byte    // the secrets are derived from this key
 	secrets atomic.Pointer[cookieSecrets]
 }
 
-// cookieSecrets are the secrets of a slot, of the one before and of the one after.
+// cookieSecrets holds the secrets of a time slot and of its two neighbours.
 type cookieSecrets struct {
 	slot                  int64
 	current, before, next [32]byte
@@ -33,7 +32,7 @@ const (
 	cookieQueue  = 8192                // initiations that wait for a cookie reply
 	cookieRate   = 20_000              // cookie replies per second
 	cookieSlot   = 120                 // seconds
-	labelSecrets = "gatemesh cookies1" // no message of the protocol is hashed with it
+	labelSecrets = "gatemesh cookies1" // differs from every label of the protocol
 )
 
 func newCookies(id *identity) *cookies {
@@ -72,7 +71,7 @@ func cookie(secret *[32]byte, of netip.AddrPort) [macSize]byte {
 	return mac(secret[:], b[:])
 }
 
-// checkMAC2 reports whether mac2 of an initiation proves that its sender has received a cookie at that address.
+// checkMAC2 reports whether an initiation's mac2 proves that the sender received a cookie at address from.
 func (c *cookies) checkMAC2(m []byte, from netip.AddrPort, now time.Time) bool {
 	at := len(m) - macSize
 	if [macSize]byte(m[at:]) == [macSize]byte{} {
@@ -89,7 +88,7 @@ func (c *cookies) checkMAC2(m []byte, from netip.AddrPort, now time.Time) bool {
 	return false
 }
 
-// reply makes the cookie reply to an initiation.
+// reply creates the cookie reply to an initiation.
 func (c *cookies) reply(d *handshakeMessage, now time.Time) (m [cookieSize]byte) {
 	le.PutUint32(m[:], typeCookie)
 	copy(m[4:], d.bytes[4:8])
@@ -99,8 +98,7 @@ func (c *cookies) reply(d *handshakeMessage, now time.Time) (m [cookieSize]byte)
 	return m
 }
 
-// sendCookies sends cookie replies, at most cookieRate per second. A reply has less than half the size of the
-// initiation.
+// sendCookies sends cookie replies, at most cookieRate per second. A reply is less than half the size of an initiation.
 func (g *Gateway) sendCookies(ctx context.Context) error {
 	var limit tokenBucket
 	for {
@@ -121,8 +119,8 @@ func (g *Gateway) sendCookies(ctx context.Context) error {
 
 // cookiesFor returns the cookies of the key that an initiation is addressed to.
 func (g *Gateway) cookiesFor(d *handshakeMessage) *cookies {
-	if d.pinhole {
-		return g.pinholes.cookies
+	if d.backupPeer {
+		return g.backupPeers.cookies
 	}
 	return g.identities.of(d.message()).cookies
 }
@@ -134,8 +132,8 @@ func (g *Gateway) sendCookie(d *handshakeMessage) {
 	}
 }
 
-// putMACs completes a handshake message to p with mac1, and with mac2 while there is a fresh cookie (whitepaper
-// §5.4.4). Called with p.mu held.
+// putMACs adds mac1 to a handshake message for p, and mac2 if there is a fresh cookie (whitepaper §5.4.4). Called with p.mu
+// held.
 func (g *Gateway) putMACs(p *peer, m []byte) {
 	p.lastMAC1, p.hasLastMAC1 = putMAC1(&p.mac1Key, m), true
 	if p.cookieAt != 0 && g.now()-p.cookieAt < cookieLifetime {
@@ -144,8 +142,7 @@ func (g *Gateway) putMACs(p *peer, m []byte) {
 	}
 }
 
-// handleCookie keeps the cookie of a device under load. The next handshake message, which the timer sends, carries it
-// (whitepaper §5.4.7).
+// handleCookie stores the cookie from a device that is under load. The next retransmission uses it (whitepaper §5.4.7).
 func (g *Gateway) handleCookie(m []byte) {
 	p := g.awaitingPeer(m)
 	if p == nil {

@@ -5,18 +5,18 @@ import (
 	"time"
 )
 
-// Two gateways must never send with the same key and counter. So a key's 2^60 counters are divided: a gateway sends in
-// the first of 32 subranges of its range, and each export gives the next one away, which the receiver divides again.
-// The counters of a successor are therefore always above those of its predecessors, and the device accepts them.
+// Two gateways must never send with the same key and counter, so a key's 2^60 counters are divided among them. A gateway sends
+// in the first of 32 subranges of its range. Each export hands the next subrange to the successor, which divides it again. A
+// successor's counters are therefore always above its predecessors', and the device accepts them.
 //
 //	fresh key  │0 owner sends│1 first export            │2 second export │ … │31│
 //	                         │0 successor sends│1│ … │31│
 const (
 	subrangeBits   = 5
 	maxRangeDepth  = 4                   // takeovers of one key; the last subrange has 2^35 counters
-	maxSubranges   = 1<<subrangeBits - 1 // exports of one range
-	maxStartOffset = 1 << 30             // a successor starts at random below this: 32-bit kernels compute distances in the replay window modulo 2^37
-	counterMargin  = 1 << 32             // what a gateway sends in RejectAfterTime at 20 million messages per second
+	maxSubranges   = 1<<subrangeBits - 1 // exports per range
+	maxStartOffset = 1 << 30             // limit of a successor's random start offset: 32-bit kernels compute replay window distances modulo 2^37
+	counterMargin  = 1 << 32             // messages sent in RejectAfterTime at 20 million per second
 )
 
 // counterRange is a range of a key's send counters. Its size follows from depth, the number of divisions; the zero
@@ -31,7 +31,7 @@ func (r counterRange) size() uint64 { return RekeyAfterMessages >> (subrangeBits
 // end is the first counter that the holder of the range must not use itself.
 func (r counterRange) end() uint64 { return r.first + r.size()>>subrangeBits }
 
-// subrange is what the n-th export gives away, beginning with 1; ok is false if there is no such subrange.
+// subrange returns the range that the n-th export hands over, counting from 1; ok is false if there is no such subrange.
 func (r counterRange) subrange(n int) (sub counterRange, ok bool) {
 	if r.depth >= maxRangeDepth || n < 1 || n > maxSubranges {
 		return counterRange{}, false
@@ -55,9 +55,9 @@ type minCounter struct {
 
 const minCounterSize = 16 + 8
 
-// MinCounters reports how far the counters of exported keys were received here, so that the successor does not accept
-// replays. It calls fn with what has changed since the last call for the keys exported to incarnation to, in chunks of
-// at most size bytes, to be sent like exports. fn must not keep the chunk.
+// MinCounters reports the highest counters received under exported keys, so that the successor can refuse replays. For the keys
+// exported to the given incarnation, it calls fn with the changes since the last call, in chunks of at most size bytes. Send the
+// chunks like exports. fn must not retain a chunk.
 func (g *Gateway) MinCounters(to uint64, size int, fn func(chunk []byte)) {
 	chunk := make([]byte, 0, max(size, minCounterSize))
 	for _, m := range g.imports.takeUnreported(to, g.now()) {
@@ -87,8 +87,8 @@ func (g *Gateway) RaiseMinCounters(chunk []byte) error {
 	return nil
 }
 
-// noteAccepted notes that messages under kp were accepted. The packet path calls it once per run of messages; it takes
-// a lock only about once per second and session.
+// noteAccepted records that messages were accepted under kp. The packet path calls it once per run of messages; it takes a lock
+// only about once per second and session.
 func (m *importedSessions) noteAccepted(kp *keypair) {
 	s := kp.lastExport.Load()
 	if s == nil || s.to == 0 || !s.reported.Load() || !s.reported.Swap(false) {
@@ -108,7 +108,7 @@ func (m *importedSessions) takeUnreported(to uint64, now time.Duration) (counter
 	for _, kp := range m.unreported {
 		switch s := kp.lastExport.Load(); {
 		case kp.expired(now):
-		case s.to == to && !s.reported.Load(): // else exported again, with the current minimum
+		case s.to == to && !s.reported.Load(): // otherwise a newer export has carried the current minimum
 			s.reported.Store(true) // before the counter is read, so that later messages are reported next time
 			counters = append(counters, minCounter{s.id, kp.opener.minForSuccessor()})
 		case s.to != to:

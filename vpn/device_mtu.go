@@ -8,14 +8,14 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// tooBigInterval is the mean time between two errors about packets for one device. A second's worth may be sent at once.
+// tooBigInterval is the mean time between two ICMP "packet too big" errors for one device. The burst is one second's worth.
 const tooBigInterval = 10 * time.Millisecond
 
 // mtuOf returns a device's MTU, or the gateway's if that is less.
 func (g *Gateway) mtuOf(p *peer) int { return min(g.cfg.MTU, cmp.Or(int(p.mtu.Load()), g.cfg.MTU)) }
 
-// fitMTU lowers the segment size in the SYNs for a device with a small MTU, and tells the senders of larger packets that MTU.
-// Those packets are sent all the same: the device's line may carry fragments, and not every sender learns from the error.
+// fitMTU clamps the MSS in SYNs for a device with a small MTU, and sends an ICMP "packet too big" error for larger packets.
+// Those packets are still sent: the device's link may carry fragments, and not every sender reacts to the error.
 func (t *transmitter) fitMTU(to *peer, buffers [][]byte, sizes []int, now time.Duration) {
 	mtu := t.g.mtuOf(to)
 	var p, told filter.Packet
@@ -34,7 +34,7 @@ func (t *transmitter) fitMTU(to *peer, buffers [][]byte, sizes []int, now time.D
 		}
 		if answer := tun.TooBig(packet, mtu); answer != nil {
 			told = p
-			to.tooBigDue.Store(int64(due)) // a race lets one more error pass
+			to.tooBigDue.Store(int64(due)) // a race can allow one extra error
 			t.sendAs(to, answer, now)
 		}
 	}

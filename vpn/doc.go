@@ -2,9 +2,9 @@
 // and moves sessions between gateways without a handshake. It speaks the unchanged protocol with stock clients (J. A.
 // Donenfeld, "WireGuard: Next Generation Kernel Network Tunnel", the whitepaper, revision e2da747).
 //
-// The package knows nothing of clusters. It asks its [Config] which devices are enrolled ([LookupFunc]) and which gateway
-// answers an initiation ([SteerFunc]), and is told with [Gateway.Pause], [Gateway.Drop] and [Gateway.Initiate] when a device
-// changes its gateway.
+// The package knows nothing about clusters. Callbacks in [Config] say which devices are enrolled ([LookupFunc]) and which
+// gateway answers an initiation ([SteerFunc]). The caller uses [Gateway.Pause], [Gateway.Drop] and [Gateway.Initiate] when a
+// device moves to another gateway.
 //
 //	UDP ─► transport  ─► index ─► decrypt ─► replay window ─► allowed IP ─► TUN      receive.go, one goroutine per socket
 //	   └─► handshake  ─► mac1 ─► cookie ─► fair queues ─► worker ─► SteerFunc        handshake_queue.go, respond.go
@@ -24,9 +24,9 @@
 // The source address of an unconfirmed initiation is only a candidate: the response goes there, but data keeps going to the
 // confirmed address until a packet proves possession of the new keys.
 //
-// Locks are held for computation only, never across a callback or a system call. Order, where two are held: peer.mu first,
-// then one of the others; importedSessions.mu, then opener.mu. Gateway.mu, handshakeQueue.mu and Gateway.life are held alone,
-// except that Reopen opens the port under Gateway.life.
+// Locks are never held across a callback or a system call. Lock order: peer.mu before any other lock, and importedSessions.mu
+// before opener.mu. Gateway.mu, handshakeQueue.mu and Gateway.life are held alone. As an exception, Reopen opens the port under
+// Gateway.life.
 //
 // docs/engine.md explains floods, batching, faults and the transfer of sessions. docs/wireguard.md lists every rule of the
 // protocol with its file and tests.

@@ -9,13 +9,13 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// Echoes are packets of a chosen size that the engine sends where the packets of devices go: into the TUN, or to the WireGuard
-// port of another gateway. Ordinary packets pay nothing for them: responses are looked for among the packets that would be dropped.
+// Echoes are test packets of a chosen size that follow the path of device packets: into the TUN, or to another gateway's
+// WireGuard port. They add no cost to other packets, because only packets that would be dropped are checked for echo responses.
 
-// MinEchoSize is the least size of an echo, in bytes.
+// MinEchoSize is the minimum size of an echo, in bytes.
 const MinEchoSize = 64
 
-// echoTable has the echoes that wait for a response.
+// echoTable holds the echoes that await a response.
 type echoTable struct {
 	mu      sync.Mutex          // guards the field below
 	waiting map[uint32]chan int // by a random ID; see respond
@@ -46,7 +46,8 @@ func (t *echoTable) exchange(ctx context.Context, send func(id uint32)) (mtu int
 	}
 }
 
-// respond reports whether an echo waits for the ID. mtu is 0 for a reply, or else the size that the echo has exceeded.
+// respond delivers the response to an echo and reports whether the echo was waiting. mtu is 0 for a reply, or else the MTU that
+// the echo exceeded.
 func (t *echoTable) respond(id uint32, mtu int) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -58,12 +59,12 @@ func (t *echoTable) respond(id uint32, mtu int) bool {
 	return ok
 }
 
-// EchoHost writes an ICMP echo request of size bytes to the TUN, as if a device had sent it, and reports whether the reply comes
-// out of the TUN before ctx ends. No device may have the address from. Like a device, it obeys path MTU discovery (RFC 1191).
+// EchoHost writes an ICMP echo request of size bytes to the TUN, as if a device had sent it, and reports whether the reply
+// arrives before ctx is done. from must not be a device's address. Like a device, it follows path MTU discovery (RFC 1191).
 func (g *Gateway) EchoHost(ctx context.Context, from, to netip.Addr, size int) bool {
 	for size >= MinEchoSize {
 		mtu, responded := g.echoes.exchange(ctx, func(id uint32) {
-			_, _ = g.tun().Write([][]byte{tun.EchoRequest(from, to, id, size, headerSize)}, headerSize) // no reply follows
+			_, _ = g.tun().Write([][]byte{tun.EchoRequest(from, to, id, size, headerSize)}, headerSize) // a failure shows as a missing reply
 		})
 		if !responded || mtu == 0 || mtu >= size {
 			return responded && mtu == 0
@@ -73,14 +74,14 @@ func (g *Gateway) EchoHost(ctx context.Context, from, to netip.Addr, size int) b
 	return false
 }
 
-// takeEcho reports whether a packet of the TUN is a response for EchoHost.
+// takeEcho reports whether a packet from the TUN is a response to EchoHost, and delivers it if so.
 func (g *Gateway) takeEcho(packet []byte) bool {
 	id, mtu, ok := tun.EchoResponse(packet)
 	return ok && g.echoes.respond(id, mtu)
 }
 
-// EchoPartner sends a gateway that was given to Probe a datagram as large as that of a packet of size bytes, at least
-// MinEchoSize. It reports whether the datagram comes back whole before ctx ends.
+// EchoPartner sends an echo to a gateway that was passed to Probe, and reports whether it comes back whole before ctx is done.
+// The datagram is as large as one that carries a packet of size bytes; size is at least MinEchoSize.
 func (g *Gateway) EchoPartner(ctx context.Context, id PartnerID, size int) bool {
 	p := g.channels.partner(id)
 	if p == nil {
@@ -94,9 +95,9 @@ func (g *Gateway) EchoPartner(ctx context.Context, id PartnerID, size int) bool 
 	return responded
 }
 
-// SetLinkMTU says that only packets of up to size bytes fit into the datagrams to another gateway; 0: all do. The trunk then
-// lowers the segment size of TCP connections, and larger packets take the detour.
+// SetLinkMTU sets the size of the largest packet that fits into a datagram to another gateway; 0: no limit. The trunk then
+// clamps the TCP MSS, and sends larger packets over the mesh fallback.
 func (g *Gateway) SetLinkMTU(id PartnerID, size int) { g.trunkTo(id).mtu.Store(int32(size)) }
 
-// LinkMTU returns what SetLinkMTU has set.
+// LinkMTU returns the value set by SetLinkMTU.
 func (g *Gateway) LinkMTU(id PartnerID) int { return int(g.trunkTo(id).mtu.Load()) }

@@ -10,21 +10,20 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 )
 
-// endpoint is an address as the bind needs it, with the parts that are compared for each packet. Only single and bare
-// change.
+// endpoint wraps a conn.Endpoint and caches the fields that are compared for each packet. Only single and bare are mutable.
 type endpoint struct {
 	conn.Endpoint
 	addr   netip.AddrPort
 	src    netip.Addr                    // our address that the device sends to; invalid: not known
-	single atomic.Bool                   // send one message at a time, because the kernel refused a batch; the next handshake makes a new endpoint
-	bare   atomic.Pointer[conn.Endpoint] // without src, because the kernel refused it; nil: it did not
+	single atomic.Bool                   // the kernel refused a batch: send messages one by one until the next handshake
+	bare   atomic.Pointer[conn.Endpoint] // the endpoint without src, once the kernel has refused src; else nil
 
-	via      *channel      // through which messages go; then addr and src are as the proxy sees them. nil: none
+	via      *channel      // the proxy channel, or nil; if set, addr and src are as the proxy sees them
 	direct   *endpoint     // see Route.Direct; nil: no trial
 	trialEnd time.Duration // on the engine's clock
 }
 
-// SrcIP implements conn.Endpoint: an endpoint stands for the sender of messages that no socket received from the device.
+// SrcIP implements conn.Endpoint, so that an endpoint can be the sender of proxied or injected messages.
 func (e *endpoint) SrcIP() netip.Addr { return e.src }
 
 func newEndpoint(ep conn.Endpoint) *endpoint {
@@ -34,7 +33,7 @@ func newEndpoint(ep conn.Endpoint) *endpoint {
 	return &endpoint{Endpoint: ep, addr: addrPort(ep), src: ep.SrcIP()}
 }
 
-// form is what to pass to the bind.
+// form returns the conn.Endpoint to pass to the bind.
 func (e *endpoint) form() conn.Endpoint {
 	if bare := e.bare.Load(); bare != nil {
 		return *bare
@@ -42,9 +41,8 @@ func (e *endpoint) form() conn.Endpoint {
 	return e.Endpoint
 }
 
-// unbindSource lets the kernel choose the source address from now on, because sending from src failed: the host may
-// have lost the address or its interface. It reports whether that is new, so that it is worth to send again. The
-// device's next message sets src again.
+// unbindSource lets the kernel choose the source address after sending from src failed: the host may have lost the address or
+// its interface. It reports whether anything changed, so that a retry is worthwhile. The device's next message sets src again.
 func (g *Gateway) unbindSource(e *endpoint) bool {
 	if !e.src.IsValid() || e.bare.Load() != nil {
 		return false

@@ -13,14 +13,13 @@ const (
 	// Answered: the gateway accepted an initiation of the device and is about to send the response. The device is not
 	// known to have received it.
 	Answered EventKind = iota + 1
-	// Confirmed: new keys are in use, after each rekey too. As responder, the gateway received the first transport
-	// message under them; as initiator, it received the response. With Imported: the first message under the keys of a
-	// takeover came in; reported once per takeover.
+	// Confirmed: new keys are in use; also reported after each rekey. As responder, the gateway received the first transport
+	// message under the keys; as initiator, it received the response. With Imported set, the first message under the keys of a
+	// takeover has arrived; this is reported once per takeover.
 	Confirmed
 	// Roamed: the confirmed route changed without new keys. Several changes may be reported as one.
 	Roamed
-	// Initiating: the gateway is about to send an initiation with the timestamp Event.Sent. It leaves after Notify has
-	// returned.
+	// Initiating: the gateway is about to send an initiation with the timestamp Event.Sent. It is sent after Notify returns.
 	Initiating
 	// HeardWhilePaused: a device that another gateway serves still sends to this one (see Pause and Export).
 	HeardWhilePaused
@@ -60,9 +59,9 @@ type Event struct {
 	Sent       Timestamp      // latest TAI64N that any gateway is known to have sent to it
 	Initiator  bool           // the gateway started the handshake
 	Index      uint32         // receiver index of the current keys; 0: none
-	ClusterKey Key            // public; the cluster's key with which they were made
-	Imported   bool           // of Confirmed: the keys are those of a takeover
-	Dropped    bool           // of Ended: by Drop or Refresh; false: the keys expired or the handshake failed
+	ClusterKey Key            // public cluster key with which the current keys were negotiated
+	Imported   bool           // for Confirmed: the keys come from a takeover
+	Dropped    bool           // for Ended: caused by Drop or Refresh; false: the keys expired or the handshake failed
 	At         time.Time      // wall clock
 }
 
@@ -71,8 +70,8 @@ func (e *Event) setRoute(to *endpoint) {
 	e.Endpoint, e.Local, e.Proxy = r.Addr, r.Local, r.Proxy
 }
 
-// eventQueue keeps events until notify passes them on, so that neither the packet path nor a lock waits for
-// Config.Notify. Its length is limited to a few events per handshake: all address changes of a device share one event.
+// eventQueue buffers events for notify, so that Config.Notify never blocks the packet path or a lock holder. It holds at most a
+// few events per handshake, because all address changes of a device share one event.
 type eventQueue struct {
 	wake chan struct{} // capacity 1
 
@@ -83,8 +82,8 @@ type eventQueue struct {
 // queuedEvent is an event that was not reported yet.
 type queuedEvent struct {
 	Event
-	roamer *peer    // of Roamed: whose address is read when the event is reported; else nil
-	keys   *keypair // of Confirmed with new keys, else nil
+	roamer *peer    // for Roamed: the peer whose address is read at delivery; else nil
+	keys   *keypair // for Confirmed with new keys; else nil
 }
 
 func newEventQueue() *eventQueue { return &eventQueue{wake: make(chan struct{}, 1)} }
@@ -104,7 +103,7 @@ func (o *eventQueue) take() []*queuedEvent {
 	return notices
 }
 
-// current returns the event with the address of the device as it is now.
+// current returns the event, updated with the device's current address.
 func (n *queuedEvent) current() Event {
 	p := n.roamer
 	if p == nil {

@@ -2,9 +2,9 @@ package vpn
 
 import "net/netip"
 
-// fairQueue is a bounded queue of handshake messages that serves sources in turn. A source is an IPv4 address or the
-// /64 of an IPv6 address. When it is full, it drops the oldest message of the source that has most waiting. It is not
-// for concurrent use.
+// fairQueue is a bounded queue of handshake messages that serves sources round-robin. A source is an IPv4 address or an IPv6
+// /64. When the queue is full, it drops the oldest message of the source with the most messages. It is not safe for concurrent
+// use.
 //
 //	sources  203.0.113.7   │ 1 2 3 4 5 │ ◄─ loses 1 when there is no room
 //	         2001:db8::/64 │ 1 │
@@ -12,18 +12,18 @@ import "net/netip"
 type fairQueue struct {
 	limit   int // messages; set once
 	size    int
-	grown   bool                         // its maps have become large, and maps never shrink
-	sources map[netip.Addr]*source       // that have messages waiting
-	longest priorityQueue[*source]       // the same
-	turns   []*source                    // the same sources; the next one first
+	grown   bool                         // the maps are large: replace them once empty, since maps never shrink
+	sources map[netip.Addr]*source       // sources with waiting messages
+	longest priorityQueue[*source]       // the same sources, longest queue first
+	turns   []*source                    // the same sources, in round-robin order
 	newest  map[sender]*handshakeMessage // latest waiting message of each sender
 }
 
 // sender identifies the messages of one type from one address and port.
 type sender struct {
-	addr    netip.AddrPort
-	kind    uint32
-	pinhole bool // a device initiates to both keys at once
+	addr       netip.AddrPort
+	kind       uint32
+	backupPeer bool // a device initiates to the cluster key and the gateway key at once
 }
 
 type source struct {
@@ -40,7 +40,7 @@ func newFairQueue(limit int) fairQueue {
 	return fairQueue{limit: limit, sources: make(map[netip.Addr]*source), newest: make(map[sender]*handshakeMessage)}
 }
 
-// sourceOf is the source that an address belongs to.
+// sourceOf returns the source of an address: the address itself for IPv4, its /64 for IPv6.
 func sourceOf(a netip.Addr) netip.Addr {
 	if a.Is4() {
 		return a
@@ -72,12 +72,12 @@ func (q *fairQueue) push(d *handshakeMessage) bool {
 	q.size++
 	q.grown = q.grown || q.size > 256
 	if full {
-		q.shift(q.longest[0]) // it has two or more
+		q.shift(q.longest[0]) // that source has at least two messages
 	}
 	return !full
 }
 
-// replace puts a message in the place of the one that waits from the same sender, and reports whether there was one.
+// replace overwrites the sender's waiting message with d, and reports whether there was one.
 func (q *fairQueue) replace(d *handshakeMessage) bool {
 	waiting := q.newest[d.sender()]
 	if waiting != nil {
@@ -86,7 +86,7 @@ func (q *fairQueue) replace(d *handshakeMessage) bool {
 	return waiting != nil
 }
 
-// pop returns the next message; nil: none waits.
+// pop returns the next message, or nil if the queue is empty.
 func (q *fairQueue) pop() *handshakeMessage {
 	if len(q.turns) == 0 {
 		return nil

@@ -142,7 +142,7 @@ func TestSenderHasOnePlaceUnderLoad(t *testing.T) {
 // TestNoQueueStarves fills all of them.
 func TestNoQueueStarves(t *testing.T) {
 	q := newHandshakeQueue()
-	for i, queue := range []*fairQueue{&q.priority, &q.regular, &q.steered, &q.spare} {
+	for i, queue := range []*fairQueue{&q.priority, &q.regular, &q.steered, &q.backup} {
 		for j := range uint32(1000) {
 			q.put(queue, from(netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, byte(i), byte(j >> 8), byte(j)}), 1), 0), 1)
 		}
@@ -169,23 +169,23 @@ func taken(q *handshakeQueue) *handshakeMessage {
 	return d
 }
 
-// knock is an initiation from the nth port of one address.
-func knock(n int) *handshakeMessage {
+// initiationFrom is an initiation from the nth port of one address.
+func initiationFrom(n int) *handshakeMessage {
 	d := from(netip.AddrPortFrom(netip.MustParseAddr("203.0.113.1"), uint16(n)), 0)
 	d.size = initiationSize
 	le.PutUint32(d.bytes[:], typeInitiation)
 	return d
 }
 
-// TestStormIsNoFlood has initiations arrive three times as fast as a worker takes them.
-func TestStormIsNoFlood(t *testing.T) {
+// TestReconnectBurstIsNoFlood has initiations arrive three times as fast as a worker takes them.
+func TestReconnectBurstIsNoFlood(t *testing.T) {
 	for _, c := range []struct {
 		forged int // of ten
 		loaded bool
 	}{{0, false}, {4, false}, {6, true}, {10, true}} {
 		q := newHandshakeQueue()
 		for n := range 30_000 {
-			q.put(&q.regular, knock(n), 1)
+			q.put(&q.regular, initiationFrom(n), 1)
 			if n%3 == 2 && taken(q) != nil && n/3%10 >= c.forged {
 				q.authentic()
 			}
@@ -202,15 +202,15 @@ func TestStormIsNoFlood(t *testing.T) {
 func TestOldFloodIsForgotten(t *testing.T) {
 	q := newHandshakeQueue()
 	for n := range loadThreshold / 2 {
-		q.put(&q.regular, knock(n), 1)
+		q.put(&q.regular, initiationFrom(n), 1)
 	}
 	for taken(q) != nil {
 	}
 	for n := range 2 * loadThreshold {
-		q.put(&q.regular, knock(n), 1)
+		q.put(&q.regular, initiationFrom(n), 1)
 	}
 	if q.underLoad(1) {
-		t.Error("a storm needs cookies for what came before it")
+		t.Error("a reconnect burst needs cookies because of an earlier flood")
 	}
 }
 
@@ -221,7 +221,7 @@ func TestAuthenticFloodNeedsCookies(t *testing.T) {
 		if q.underLoad(1) {
 			t.Fatalf("under load with %d waiting", n)
 		}
-		q.put(&q.spare, knock(n), 1)
+		q.put(&q.backup, initiationFrom(n), 1)
 	}
 	if !q.underLoad(1) {
 		t.Error("not under load with a full queue")
@@ -229,14 +229,14 @@ func TestAuthenticFloodNeedsCookies(t *testing.T) {
 
 	q = newHandshakeQueue() // of a slow machine
 	for n := range loadThreshold {
-		q.put(&q.regular, knock(n), 1)
+		q.put(&q.regular, initiationFrom(n), 1)
 	}
-	fresh, late := knock(loadThreshold), 2+maxWait
+	fresh, late := initiationFrom(loadThreshold), 2+maxWait
 	q.put(&q.regular, fresh, 2)
 	if d, expired := q.take(late); d != fresh || expired != loadThreshold {
 		t.Errorf("%d have expired", expired)
 	}
-	if q.put(&q.regular, knock(0), late); !q.underLoad(late) {
+	if q.put(&q.regular, initiationFrom(0), late); !q.underLoad(late) {
 		t.Error("not under load although initiations expire")
 	}
 }

@@ -9,7 +9,8 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// A device's flows follow its session: the gateway that was given the last export gets all of them, and then what changes.
+// A device's flow table follows its session: the gateway that received the last export gets all flows, and then incremental
+// changes.
 //
 // The format of a chunk. The length is little endian, the piece is that of [filter.Flows.Copies].
 //
@@ -19,26 +20,26 @@ const (
 	minFlowChunk     = flowRecordHeader + filter.MinCopy
 	maxFlowChunk     = 1 << 16
 
-	// A copy lasts as long as a silent device can be taken over. Each export renews it.
+	// A copy is kept for as long as a silent device can be taken over. Each export renews it.
 	flowCopyLifetime = eraseAfter + time.Minute
 	flowCopySweep    = time.Minute
 )
 
-// flowSuccessor says where the flows of a peer are copied to.
+// flowSuccessor identifies the gateway to which a peer's flows are copied.
 type flowSuccessor struct {
 	incarnation uint64      // 0: nowhere; guarded by dueFlows.mu
 	lacksAll    bool        // guarded by dueFlows.mu
 	noted       atomic.Bool // the packet path need not report another change
 }
 
-// dueFlows are the peers whose successors lack flows.
+// dueFlows is the set of peers with flows that are not yet copied to their successor.
 type dueFlows struct {
-	mu    sync.Mutex // taken after a peer's
+	mu    sync.Mutex // lock order: after peer.mu
 	peers map[*peer]struct{}
 }
 
-// note notes that p's flows may have changed. The packet path calls it once per run; it takes a lock at most once between
-// two copies.
+// note records that p's flows may have changed. The packet path calls it once per run; it takes a lock at most once between two
+// copies.
 func (d *dueFlows) note(p *peer) {
 	if p.flows.Changed() && !p.successor.noted.Load() {
 		d.mu.Lock()
@@ -59,7 +60,7 @@ func (d *dueFlows) add(p *peer) {
 	d.peers[p] = struct{}{}
 }
 
-// direct makes to the successor of p. It is to get all flows if it is a new one, or if again is set.
+// direct sets p's successor. All flows become due if the successor has changed or again is true.
 func (d *dueFlows) direct(p *peer, to uint64, again bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -69,7 +70,7 @@ func (d *dueFlows) direct(p *peer, to uint64, again bool) {
 	d.add(p)
 }
 
-// list returns the peers that are due for a successor.
+// list returns the peers that have flows due for the given successor.
 func (d *dueFlows) list(to uint64) (peers []*peer) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -83,7 +84,7 @@ func (d *dueFlows) list(to uint64) (peers []*peer) {
 	return peers
 }
 
-// take removes p, unless it has another successor meanwhile.
+// take removes p from the set, unless its successor has changed meanwhile.
 func (d *dueFlows) take(p *peer, to uint64) (all, ok bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -97,7 +98,7 @@ func (d *dueFlows) take(p *peer, to uint64) (all, ok bool) {
 	return all, true
 }
 
-// lost notes that flows of these peers may not have arrived.
+// lost marks all flows of these peers as due, after a failed send.
 func (d *dueFlows) lost(peers []*peer) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -110,11 +111,12 @@ func (d *dueFlows) lost(peers []*peer) {
 // FlowsDue reports whether ExportFlows may have something for that incarnation.
 func (g *Gateway) FlowsDue(to uint64) bool { return len(g.dueFlows.list(to)) > 0 }
 
-// ExportFlows passes to send the flows that incarnation to lacks: of the devices that are named, whose successor it
-// becomes; if none is, of those that were last exported to it.
+// ExportFlows calls send with the flows that the given incarnation does not have yet. If devices are given, it exports their
+// flows and makes that incarnation their successor. Otherwise it exports the flows of all devices last exported to that
+// incarnation.
 //
-// A chunk has at most size bytes, which must be at least 112. It is a secret, for ImportFlows; send must not keep it. The
-// first error of send ends the call and is returned; what was not sent stays due.
+// A chunk has at most size bytes; size must be at least 112. Chunks are secret input for ImportFlows, and send must not retain
+// them. ExportFlows returns at the first error from send; unsent flows stay due.
 func (g *Gateway) ExportFlows(to uint64, size int, send func(chunk []byte) error, devices ...Key) error {
 	var peers []*peer
 	if len(devices) == 0 {
@@ -156,8 +158,8 @@ func (g *Gateway) ExportFlows(to uint64, size int, send func(chunk []byte) error
 	return err
 }
 
-// ImportFlows keeps the flows in a chunk of another gateway's ExportFlows until their devices are served here, after
-// TakeOver or any handshake. It skips devices that are not enrolled, and stops at what is malformed.
+// ImportFlows stores the flows in a chunk from another gateway's ExportFlows until their devices are served here, after TakeOver
+// or any handshake. It skips devices that are not enrolled, and stops at the first malformed record.
 func (g *Gateway) ImportFlows(chunk []byte) error {
 	for len(chunk) > 0 {
 		if len(chunk) < flowRecordHeader || len(chunk) < flowRecordHeader+int(le.Uint16(chunk[32:])) {
@@ -184,7 +186,7 @@ func (g *Gateway) ImportFlows(chunk []byte) error {
 
 // importedFlows are the flows of devices that other gateways serve.
 type importedFlows struct {
-	mu       sync.Mutex // taken after a peer's
+	mu       sync.Mutex // lock order: after peer.mu
 	byDevice map[Key]*flowCopy
 	sweepAt  time.Duration
 }
@@ -194,7 +196,8 @@ type flowCopy struct {
 	until time.Duration
 }
 
-// renew returns the copy of a device, with its full lifetime; nil: there is none, and it is not to be created or has no room.
+// renew extends the lifetime of a device's copy and returns it. It returns nil if there is no copy and either create is false or
+// the table is full.
 func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flows {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -213,8 +216,8 @@ func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flo
 	return &c.Flows
 }
 
-// giveTo gives p the flows that were copied here. The copy stays until p has keys: a handshake may fail, and the owner
-// go on. Called with p.mu held.
+// giveTo merges the imported flows into p. The copy is kept until p has keys, because the handshake may fail and the owner
+// continue. Called with p.mu held.
 func (m *importedFlows) giveTo(p *peer, now time.Duration) {
 	m.mu.Lock()
 	c := m.byDevice[p.key]

@@ -16,18 +16,18 @@ import (
 //	a device at another gateway    the trunk to that one
 //	a device without a session     nowhere; the sender gets an ICMP error
 //	a network                      the exit of its flow, else the nearest: a trunk, or the TUN
-//	anything else                  the TUN, unless its flow came in by a trunk
+//	anything else                  the TUN, unless its flow arrived on a trunk
 //
-// The filter sees each packet at the gateway of a device, where the device's flows are: as it comes from the device, and
-// before it goes to it.
+// The filter runs at the gateway that serves a device, because the device's flows are there. It checks packets both from and to
+// the device.
 
 const dnsPort = 53
 
 // hop is where a packet goes next. The zero value drops it.
 type hop struct {
 	kind  hopKind
-	peer  *peer  // of toPeer
-	trunk *trunk // of toTrunk
+	peer  *peer  // for toPeer
+	trunk *trunk // for toTrunk
 }
 
 type hopKind uint8
@@ -43,10 +43,10 @@ const (
 	toTrunk
 )
 
-// deviceHop returns the way to the device that has an address, or unreachable.
+// deviceHop returns the next hop towards the device with address dst, or unreachable.
 func (g *Gateway) deviceHop(dst netip.Addr) hop {
 	p := g.allowed.lookup(dst)
-	if p == nil || p.paused.Load() && !p.transferred.Load() { // a transfer keeps its packets in order by itself
+	if p == nil || p.paused.Load() && !p.transferred.Load() { // a transferred peer forwards its packets itself, in order
 		if t := g.routes.owners.lookup(dst); t != nil {
 			return hop{kind: toTrunk, trunk: t}
 		}
@@ -57,7 +57,7 @@ func (g *Gateway) deviceHop(dst netip.Addr) hop {
 	return hop{kind: toPeer, peer: p}
 }
 
-// filtered returns h, unless it leads to a device here that must not get the packet.
+// filtered returns h, or a dropping hop if h leads to a local device and the filter denies the packet.
 func (h hop) filtered(f *policy, p *filter.Packet, now time.Duration) hop {
 	if h.kind == toPeer && !f.Pass(p, filter.ToDevice, &h.peer.flows, now) {
 		return hop{}
@@ -65,8 +65,8 @@ func (h hop) filtered(f *policy, p *filter.Packet, now time.Duration) hop {
 	return h
 }
 
-// loops reports whether p is addressed to the endpoint of the device to which h leads. The host routes the gateway's datagrams
-// into the TUN if the device has sent from an address inside the tunnel, and each datagram would come back inside the next.
+// loops reports whether p is addressed to the outer endpoint of h's device. If a device has sent from an address inside the
+// tunnel, the host routes the gateway's datagrams into the TUN, and they would be encapsulated again without end.
 func (h hop) loops(p *filter.Packet) bool {
 	if h.kind != toPeer || p.Protocol != filter.UDP {
 		return false
@@ -80,12 +80,12 @@ func (g *Gateway) isControl(a netip.Addr) bool {
 	return a == g.cfg.ControlAddrs[0] || a == g.cfg.ControlAddrs[1]
 }
 
-// fromDevice decides about a packet of a device.
+// fromDevice returns the next hop for a packet from a device.
 func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop {
 	f := g.routes.policy.Load()
 	about, isError := p.About()
 	foreign := g.allowed.lookup(p.Src) != from || isError && g.allowed.lookup(about) != from
-	if foreign && !g.isControl(p.Dst) || g.isControl(p.Src) { // a client asks for its new address from its old one
+	if foreign && !g.isControl(p.Dst) || g.isControl(p.Src) { // a client requests its new address using its old address
 		return hop{kind: badSource}
 	}
 	if g.isControl(p.Dst) {
@@ -94,7 +94,7 @@ func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) ho
 		}
 		return hop{kind: toControl}
 	}
-	passes, forDevice := f.Judge(p, filter.FromDevice, &from.flows, now)
+	passes, forDevice := f.Evaluate(p, filter.FromDevice, &from.flows, now)
 	switch {
 	case !passes:
 		return hop{}
@@ -111,7 +111,8 @@ func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) ho
 	return h.filtered(f, p, now)
 }
 
-// exitHop returns the way to an address behind gateways. A flow keeps its exit, for only that one has its NAT mapping.
+// exitHop returns the next hop towards an address behind gateways. A flow keeps its exit, because only that exit has its NAT
+// mapping.
 func (g *Gateway) exitHop(flows *filter.Flows, p *filter.Packet, now time.Duration) hop {
 	pinned := flows.Exit(p, now)
 	exits, named := g.routes.networks.Load().Lookup(p.Dst)
@@ -133,7 +134,7 @@ func (g *Gateway) exitHop(flows *filter.Flows, p *filter.Packet, now time.Durati
 	return hop{kind: toTrunk, trunk: t}
 }
 
-// fromGateway decides about a packet that came by a trunk.
+// fromGateway returns the next hop for a packet from a trunk.
 func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) hop {
 	if g.isControl(p.Src) {
 		return hop{kind: badSource}
@@ -142,12 +143,12 @@ func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) 
 	h := g.deviceHop(p.Dst).filtered(f, p, now)
 	switch {
 	case h.kind == toPeer && !f.IsDevice(p.Src) && !g.routes.networks.Load().Contains(p.Src):
-		// No route says where that source lies, and every gateway has the same inner addresses.
+		// Pin replies to this trunk: no route covers the source, and all gateways have the same inner addresses.
 		h.peer.flows.Pin(p, filter.ToDevice, filter.ExitOf(from.id), now)
-	case h.trunk == from: // the two disagree about a device that is moving
+	case h.trunk == from: // the two gateways disagree about a migrating device
 		return hop{kind: unreachable}
 	case h.kind != unreachable || f.IsDevice(p.Dst):
-	case f.Guards(p): // only this gateway knows all its addresses
+	case f.Guards(p): // only this gateway knows all of its own addresses
 		return hop{}
 	default:
 		return hop{kind: toTUN}
@@ -155,7 +156,7 @@ func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) 
 	return h
 }
 
-// fromHost decides about a packet of the TUN.
+// fromHost returns the next hop for a packet from the TUN.
 func (g *Gateway) fromHost(p *filter.Packet, now time.Duration) hop {
 	if g.isControl(p.Src) {
 		return hop{kind: badSource}
@@ -167,7 +168,7 @@ func (g *Gateway) fromHost(p *filter.Packet, now time.Duration) hop {
 	case f.hairpin:
 		return h.filtered(f, p, now)
 	case h.kind == toPeer && f.Pass(p, filter.FromNetwork, &h.peer.flows, now):
-	case f.IsDevice(p.Src): // it would have that device's rights
+	case f.IsDevice(p.Src): // a spoofed source would get that device's permissions
 		return hop{kind: badSource}
 	case h.kind == toPeer:
 		return hop{}
@@ -175,17 +176,16 @@ func (g *Gateway) fromHost(p *filter.Packet, now time.Duration) hop {
 	return h
 }
 
-// decision spares the packets that follow one of the same flow all lookups. It lasts until the batch ends, so that a
-// change of rules or routes holds at once.
+// decision caches the last routing result, so that consecutive packets of a flow need no lookups. It is cleared after each
+// batch, so that changes to rules or routes take effect at once.
 type decision struct {
-	peer   *peer  // that the packet came from
-	trunk  *trunk // or this
+	peer   *peer  // the peer that sent the packet
+	trunk  *trunk // or the trunk that it arrived on
 	packet filter.Packet
 	hop    hop
 }
 
-// onward is a run of received packets that go the same way, to a device or into a trunk. They are sealed in the buffers in
-// which they were opened.
+// onward is a run of received packets with the same next hop, a device or a trunk. They are re-encrypted in place.
 type onward struct {
 	transmitter
 	hop     hop
@@ -193,7 +193,7 @@ type onward struct {
 	sizes   []int
 }
 
-// fromPeer routes the packet in m, an opened message of a device.
+// fromPeer routes the packet in m, a decrypted message from a device.
 func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 	g, last := r.g, &r.last
 	if mappings := from.mappings.Load(); mappings != nil {
@@ -214,7 +214,7 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 	}
 	switch h, packet := last.hop, m[headerSize:][:n]; {
 	case h.kind == toTUN && p.Src.Is6() && g.refuses(packet), h.kind == unreachable && !g.wanted(packet):
-		r.finishRun(now) // the answer goes to where the device is now
+		r.finishRun(now) // update the endpoint first, so that the error goes to the device's current address
 		g.refuse(from, packet, now)
 	case h.kind == toResolver, h.kind == toControl:
 		r.answer(h.kind, from, packet, now)
@@ -223,7 +223,7 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 	}
 }
 
-// fromTrunk routes the packet in m, an opened message of another gateway.
+// fromTrunk routes the packet in m, a decrypted message from another gateway.
 func (r *receiver) fromTrunk(from *trunk, m []byte, now time.Duration) {
 	g, last := r.g, &r.last
 	var p filter.Packet
@@ -238,7 +238,7 @@ func (r *receiver) fromTrunk(from *trunk, m []byte, now time.Duration) {
 		last.hop = g.fromGateway(from, &last.packet, now)
 	}
 	h, packet := last.hop, m[headerSize:][:n]
-	if h.kind == toTrunk && !tun.DecrementTTL(packet) { // three gateways may disagree in a circle
+	if h.kind == toTrunk && !tun.DecrementTTL(packet) { // three gateways can form a routing loop
 		h.kind = unreachable
 	}
 	if h.kind == toTUN && p.Src.Is6() && g.refuses(packet) {
@@ -254,7 +254,7 @@ func (r *receiver) forward(h hop, m []byte, n int, now time.Duration) {
 	case toTUN:
 		r.out = append(r.out, m[:headerSize+n])
 	case toPeer, toTrunk:
-		if r.last.packet.SYN { // the host does this for what passes the TUN
+		if r.last.packet.SYN { // the host clamps only packets that pass through the TUN
 			tun.ClampMSS(m[headerSize:][:n], r.g.cfg.MTU)
 		}
 		o := &r.onward
@@ -279,9 +279,9 @@ func (r *receiver) sendOnward(now time.Duration) {
 	o.hop, o.buffers, o.sizes = hop{}, o.buffers[:0], o.sizes[:0]
 }
 
-// answer passes a packet to the resolver or to Config.Control, and sends the answer if there is one at once.
+// answer passes a packet to the resolver or to Config.Control, and sends any immediate answer.
 func (r *receiver) answer(to hopKind, from *peer, packet []byte, now time.Duration) {
-	const most = 2048 // bytes of an answer that needs no allocation
+	const most = 2048 // answers up to this size need no allocation
 	if cap(r.answers)-len(r.answers) < most {
 		r.sendOnward(now)
 		r.answers = slices.Grow(r.answers[:0], 16*most)
@@ -289,7 +289,7 @@ func (r *receiver) answer(to hopKind, from *peer, packet []byte, now time.Durati
 	b := r.answers[len(r.answers):][:headerSize]
 	if to == toControl {
 		b = r.g.cfg.Control(from.key, b, packet)
-	} else if query := r.g.routes.resolver.Load().query; query != nil { // else switched off meanwhile
+	} else if query := r.g.routes.resolver.Load().query; query != nil { // nil if the resolver was disabled meanwhile
 		b = query(b, packet)
 	}
 	n := len(b) - headerSize
@@ -313,15 +313,15 @@ func (g *Gateway) countDropped(h hop) {
 	}
 }
 
-// withRoom returns a copy of a packet where an opened message would have it.
+// withRoom returns a copy of a packet at offset headerSize, with room for padding and tag.
 func withRoom(packet []byte) []byte {
 	b := make([]byte, headerSize+len(packet)+paddingMultiple+tagSize)
 	copy(b[headerSize:], packet)
 	return b
 }
 
-// Send sends an IP packet of this gateway's own to the device that has its destination, at whichever gateway. It copies the
-// packet and does not block.
+// Send sends a locally generated IP packet to the device with its destination address, whichever gateway serves that device. It
+// copies the packet and does not block.
 func (g *Gateway) Send(packet []byte) {
 	packet, _, dst, ok := tun.ParseIP(packet)
 	if !ok {

@@ -40,7 +40,7 @@ type Gateway struct {
 	dev     atomic.Pointer[wgtun.Device] // written by New and Reopen
 	receive []conn.ReceiveFunc
 	port    uint16
-	batch   int // of the bind
+	batch   int // the bind's batch size
 
 	incarnation        uint64
 	allowed            allowedIPs
@@ -57,7 +57,7 @@ type Gateway struct {
 	unknownIndices     *unknownIndexLimiter
 	handshakes         *handshakeQueue
 	identities         clusterIdentities
-	pinholes           *pinholeTable
+	backupPeers        *backupPeerTable
 	channels           *channelTable
 	echoes             echoTable
 	streams            streamTable
@@ -65,14 +65,14 @@ type Gateway struct {
 	staticSecrets      staticSecretCache
 	sendDeadline       atomic.Int64                         // on the engine's clock; see SetSendDeadline
 	partitionSuspected atomic.Bool                          // see SetPartitionSuspected
-	strayWatch         atomic.Pointer[func(netip.AddrPort)] // see WatchStrays
+	unknownSourceWatch atomic.Pointer[func(netip.AddrPort)] // see WatchUnknownSources
 	deferRenewals      atomic.Bool
 	behindBalancer     atomic.Bool
 	early              earlyMessages
 	clockAdvance       atomic.Int64  // sum of AdvanceClock
 	staged             atomic.Int64  // packets of all devices that wait for keys
 	confirmed          atomic.Int64  // devices with a current keypair
-	generation         atomic.Uint64 // raised by Refresh when the answers of Lookup may have changed
+	generation         atomic.Uint64 // incremented by Refresh, when the results of Lookup may have changed
 	exported           atomic.Uint64 // number of the last export
 	lastRenewal        atomic.Int64  // when the last handshake after a takeover was scheduled, on the engine's clock
 	count              counters
@@ -119,8 +119,8 @@ func New(cfg Config) (*Gateway, error) {
 	if cfg.Notify == nil {
 		cfg.Notify = func(Event) {}
 	}
-	if cfg.Pinhole == nil {
-		cfg.Pinhole = func(PinholeEvent) {}
+	if cfg.BackupPeer == nil {
+		cfg.BackupPeer = func(BackupPeerEvent) {}
 	}
 	g := &Gateway{
 		cfg:            cfg,
@@ -166,7 +166,7 @@ func (g *Gateway) open() (err error) {
 	}
 	clear(g.cfg.PrivateKey[:])
 	g.cfg.ClusterKeys = nil
-	if g.pinholes, err = newPinholeTable(g.cfg.GatewayKey); err != nil {
+	if g.backupPeers, err = newBackupPeerTable(g.cfg.GatewayKey); err != nil {
 		return err
 	}
 	clear(g.cfg.GatewayKey[:])
@@ -202,15 +202,16 @@ func (g *Gateway) Run(ctx context.Context) error {
 	group.Go(func() error { return g.runTimers(ctx) })
 	group.Go(func() error { return g.notify(ctx) })
 	group.Go(func() error { return g.watchTUN(ctx) })
-	group.Go(func() error { return g.watchPinholes(ctx) })
+	group.Go(func() error { return g.watchBackupPeers(ctx) })
 	return group.Wait()
 }
 
-// workers is the number of handshake workers. One processor is left to packets: when handshakes keep all processors
+// workers returns the number of handshake workers. One processor is reserved for packets: when handshakes keep all processors
 // busy, Go's scheduler polls the sockets only every 10 ms.
 func workers(processors int) int { return max(1, min(processors-1, 8)) }
 
-// beginRun notes that Run begins, if that is possible now, and returns the function that closes the bind and the TUN.
+// beginRun marks the gateway as running, or fails if it cannot run now. It returns the function that closes the bind and the
+// TUN.
 func (g *Gateway) beginRun() (closeIO func() error, err error) {
 	g.life.Lock()
 	defer g.life.Unlock()
@@ -232,7 +233,7 @@ func (g *Gateway) endRun() {
 	g.life.running.Done()
 }
 
-// unblock ends the goroutines that read from the socket or the TUN, by closing both.
+// unblock waits for ctx or Close, and then closes the socket and the TUN to stop the goroutines that read them.
 func (g *Gateway) unblock(ctx context.Context, cancel context.CancelFunc, closeIO func() error) error {
 	select {
 	case <-ctx.Done():
@@ -260,8 +261,8 @@ func (g *Gateway) notify(ctx context.Context) error {
 	}
 }
 
-// Close ends Run and waits for it, closes the port and the TUN, and erases all keys. No events are reported afterwards.
-// The error is that of closing the port and the TUN, also when Run has closed them.
+// Close stops Run and waits for it, closes the port and the TUN, and erases all keys. No events are reported afterwards. It
+// returns the error from closing the port and the TUN, even if Run closed them.
 func (g *Gateway) Close() error {
 	g.life.Lock()
 	if !g.life.isClosed {
@@ -280,11 +281,11 @@ func (g *Gateway) Close() error {
 	g.SetTrunks()
 	g.staticSecrets.erase()
 	g.imports.clear()
-	g.pinholes.drop(g.pinholes.devices()...)
+	g.backupPeers.drop(g.backupPeers.devices()...)
 	return err
 }
 
-// tun is the device in use: that of Config until Reopen.
+// tun returns the current TUN device, which Reopen replaces.
 func (g *Gateway) tun() wgtun.Device { return *g.dev.Load() }
 
 // Port is the UDP port in use.
@@ -296,9 +297,9 @@ func (g *Gateway) now() time.Duration {
 	return time.Since(g.start) + time.Duration(g.clockAdvance.Load())
 }
 
-// SetSendDeadline allows handshake and transport messages to leave until deadline, which must be made from time.Now:
-// steps of the wall clock do not matter. The zero time stops sending at once, and before the first call nothing is
-// sent. Data that may not leave is lost; handshakes are retried.
+// SetSendDeadline allows handshake and transport messages to be sent until deadline. Derive deadline from time.Now, so that wall
+// clock steps do not affect it. The zero time stops sending at once, and nothing is sent before the first call. After the
+// deadline, data is dropped and handshakes are retried.
 func (g *Gateway) SetSendDeadline(deadline time.Time) {
 	if deadline.IsZero() {
 		g.sendDeadline.Store(0)
@@ -307,8 +308,8 @@ func (g *Gateway) SetSendDeadline(deadline time.Time) {
 	g.sendDeadline.Store(int64(deadline.Sub(g.start)) + g.clockAdvance.Load())
 }
 
-// AdvanceClock adds the time for which the host was suspended to the engine's clock, because the monotonic clock stood
-// still meanwhile: keys are older by d, and the send deadline may have passed. It ignores d <= 0.
+// AdvanceClock adds d, the time for which the host was suspended, to the engine's clock, because the monotonic clock stops
+// during a suspend. Keys age by d, and the send deadline may pass. It ignores d <= 0.
 func (g *Gateway) AdvanceClock(d time.Duration) {
 	if d <= 0 {
 		return
@@ -317,8 +318,8 @@ func (g *Gateway) AdvanceClock(d time.Duration) {
 	wake(g.schedule.wake)
 }
 
-// send sends sealed messages unless the send deadline has passed, and reports whether it did. It compares the deadline
-// after sealing, once per batch, so that a process that was stopped sends nothing when it continues.
+// send sends sealed messages unless the send deadline has passed, and reports whether it did. The deadline is checked after
+// sealing, once per batch, so that a stopped process sends nothing when it resumes.
 func (g *Gateway) send(messages [][]byte, to *endpoint) bool {
 	if to.via != nil {
 		return (to.direct == nil || g.send(messages, to.direct)) && g.sendThrough(to.via, messages)
@@ -341,7 +342,7 @@ func (g *Gateway) sendUnfenced(messages [][]byte, to *endpoint) {
 		err := g.write(messages[:n], to.form())
 		if n > 1 && tooLarge(err) {
 			to.single.Store(true)
-			continue // sends all again: the device drops those that did leave as replays
+			continue // resend all: the device drops duplicates as replays
 		}
 		if sourceRefused(err) && g.unbindSource(to) {
 			continue
@@ -353,8 +354,8 @@ func (g *Gateway) sendUnfenced(messages [][]byte, to *endpoint) {
 	}
 }
 
-// tooLarge reports whether the kernel may have refused a batch because its segments exceed the path's MTU: segmentation
-// offload does not fragment. Which error it returns depends on its version.
+// tooLarge reports whether the kernel may have refused a batch because its segments exceed the path MTU: segmentation offload
+// does not fragment. The errno depends on the kernel version.
 func tooLarge(err error) bool {
 	return errors.Is(err, syscall.EMSGSIZE) || errors.Is(err, syscall.EINVAL)
 }
@@ -374,18 +375,17 @@ func (g *Gateway) sendFailed(to *endpoint, err error) {
 // fenced reports whether the send deadline has passed.
 func (g *Gateway) fenced() bool { return int64(g.now()) >= g.sendDeadline.Load() }
 
-// Run returns errors that wrap one of these when it ends before its context. Sessions are kept; Reopen and another Run
-// continue them.
+// Run wraps one of these errors if it stops before its context is done. Sessions are kept; call Reopen and Run to continue them.
 var (
 	ErrSocket = errors.New("UDP socket failed")
 	ErrTUN    = errors.New("TUN failed")
 )
 
-// minDownTime is how long the TUN must be down to have failed: it also reports that it is down while it is being set up.
+// minDownTime is how long the TUN must be down to count as failed. It also reports down briefly during setup.
 const minDownTime = time.Second
 
-// Reopen opens the port again and replaces the TUN after Run has returned ErrSocket or ErrTUN. Then Run may be called
-// again. The TUN belongs to the Gateway from here on, also when Reopen fails. It may be called again after an error.
+// Reopen reopens the port and replaces the TUN after Run has returned ErrSocket or ErrTUN, so that Run can be called again. The
+// Gateway takes ownership of dev, even if Reopen fails. Reopen may be retried after an error.
 func (g *Gateway) Reopen(dev wgtun.Device) error {
 	g.life.Lock()
 	defer g.life.Unlock()
@@ -411,7 +411,7 @@ func (g *Gateway) ioCloser() func() error {
 	return sync.OnceValue(func() error { return errors.Join(bind.Close(), dev.Close()) })
 }
 
-// watchTUN returns an error when somebody has set the interface down: packets of devices would be lost there.
+// watchTUN returns an error when the interface is set down, because it would drop the packets of devices.
 func (g *Gateway) watchTUN(ctx context.Context) error {
 	down := time.NewTimer(time.Hour)
 	down.Stop()

@@ -10,7 +10,7 @@ var errHandshake = errors.New("handshake message does not authenticate")
 // identity is a static key of ours with the values derived from it.
 type identity struct {
 	privateKey
-	mac1Key [32]byte // of mac1 in messages to us
+	mac1Key [32]byte // mac1 key for messages to us
 }
 
 func newIdentity(private Key) (*identity, error) {
@@ -24,8 +24,8 @@ func newIdentity(private Key) (*identity, error) {
 // staticKey is a device's static key with the values derived from it.
 type staticKey struct {
 	key       Key
-	mac1Key   [32]byte // of mac1 in messages to it
-	cookieKey [32]byte // of cookie replies from it
+	mac1Key   [32]byte // mac1 key for messages to the device
+	cookieKey [32]byte // key for cookie replies from the device
 }
 
 func newStaticKey(key Key) *staticKey {
@@ -41,8 +41,8 @@ type keys struct {
 	local, remote uint32 // receiver indices: of the gateway and of the device
 }
 
-// incoming is an initiation that opened with our key. It names a device, but only its timestamp proves that the device
-// sent it.
+// incoming is a received initiation whose static key field has been decrypted. The device that it names is authenticated only
+// when the timestamp decrypts too.
 type incoming struct {
 	symmetric
 	device    Key
@@ -52,7 +52,7 @@ type incoming struct {
 	verified  Timestamp // after authentication; zero before
 }
 
-// openInitiation decrypts the device's key in an initiation whose length, type and mac1 are right. It costs one X25519.
+// openInitiation decrypts the device's key in an initiation with valid length, type and mac1. It costs one X25519.
 func (id *identity) openInitiation(m []byte) (*incoming, error) {
 	in := &incoming{symmetric: newSymmetric(id.public), ephemeral: Key(m[8:40]), sender: le.Uint32(m[4:]), timestamp: [28]byte(m[88:116])}
 	in.mixHash(m[8:40])
@@ -78,7 +78,7 @@ func (in *incoming) openTimestamp(static *[32]byte) (ts Timestamp, err error) {
 	return ts, nil
 }
 
-// respond makes the response, without macs, and the keys. It uses up the state of in and costs three X25519.
+// respond creates the response, without MACs, and the keys. It consumes the state of in and costs three X25519 operations.
 func (in *incoming) respond(device Key, psk *Key, local uint32) (m [responseSize]byte, k keys, err error) {
 	ephemeral := newEphemeral()
 	defer ephemeral.erase()
@@ -110,7 +110,7 @@ type outgoing struct {
 	local     uint32
 	created   time.Duration // since start
 	identity  *identity
-	other     *outgoing // the same under another of the cluster's keys; nil: none
+	other     *outgoing // the same initiation under another cluster key; nil: none
 }
 
 func (out *outgoing) erase() {
@@ -118,15 +118,15 @@ func (out *outgoing) erase() {
 	out.ephemeral.erase()
 }
 
-// timedOut reports whether a response comes too late. Usually the next initiation has replaced this one by then, but
-// there is none if the device's own handshake was confirmed meanwhile. Without this limit an attacker could hold the
-// response back and complete the handshake at any time. Before the limit it is accepted, because the device relies on
-// its keys.
+// timedOut reports whether it is too late for a response. Usually a retransmission has replaced this initiation by then, but
+// there is none if the device's own handshake was confirmed meanwhile. Without this limit, an attacker could hold back the
+// response and complete the handshake at any time. An earlier response must be accepted, because the device relies on the new
+// keys.
 func (out *outgoing) timedOut(now time.Duration) bool {
 	return now-out.created > RekeyTimeout+rekeyTimeoutJitter
 }
 
-// initiate makes an initiation, without macs. It costs two X25519.
+// initiate creates an initiation, without MACs. It costs two X25519 operations.
 func (id *identity) initiate(r *staticKey, secret *[32]byte, local uint32, ts Timestamp) (m [initiationSize]byte, out *outgoing, err error) {
 	out = &outgoing{symmetric: newSymmetric(r.key), ephemeral: newEphemeral(), local: local, identity: id}
 	le.PutUint32(m[:], typeInitiation)
@@ -146,8 +146,8 @@ func (id *identity) initiate(r *staticKey, secret *[32]byte, local uint32, ts Ti
 	return m, out, nil
 }
 
-// finish authenticates a response, whose length, type and mac1 are right, and makes the keys. out is a copy of the
-// state, because a forged response must not use it up. It costs two X25519.
+// finish authenticates a response with valid length, type and mac1, and derives the keys. out is passed by value, so that a
+// forged response cannot consume the state. It costs two X25519 operations.
 func (id *identity) finish(out outgoing, psk *Key, m []byte) (k keys, err error) {
 	defer out.erase()
 	out.mixHash(m[12:44])

@@ -10,23 +10,22 @@ import (
 
 const (
 	priorityQueueSize = 4096
-	queueSize         = 1 << 15                    // of the other queues: all devices of a large site may knock at once
-	maxWait           = RekeyTimeout - time.Second // of a message; a little later its sender has given it up
-	loadThreshold     = 1024                       // initiations waiting from which on a flood makes cookies required
-	floodDoubt        = 64                         // handshakeQueue.doubt from which on they count as a flood
-	loadLatch         = time.Second                // how long cookies stay required at least
+	queueSize         = 1 << 15                    // of each other queue: all devices of a large site may initiate at once
+	maxWait           = RekeyTimeout - time.Second // maximum time in a queue; the sender gives up soon after
+	loadThreshold     = 1024                       // queue length from which a flood triggers cookies
+	floodSuspects     = 64                         // value of handshakeQueue.suspects that indicates a flood
+	loadLatch         = time.Second                // minimum time for which cookies stay required
 )
 
-// handshakeMessage is a received handshake message that waits for a worker. Its length fits its type, and mac1 is
-// right, if the type has one.
+// handshakeMessage is a received handshake message that waits for a worker. Its length and, if it has one, its mac1 are valid.
 type handshakeMessage struct {
-	bytes    [initiationSize]byte
-	size     int
-	from     conn.Endpoint
-	addr     netip.AddrPort // of from
-	queued   time.Duration  // when, on the engine's clock
-	injected bool           // passed here by another gateway: not to be steered again
-	pinhole  bool           // addressed to the gateway key
+	bytes      [initiationSize]byte
+	size       int
+	from       conn.Endpoint
+	addr       netip.AddrPort // of from
+	queued     time.Duration  // time of enqueuing, on the engine's clock
+	injected   bool           // passed here by another gateway: not to be steered again
+	backupPeer bool           // addressed to the gateway key
 }
 
 func newHandshakeMessage(m []byte, from conn.Endpoint, injected bool) *handshakeMessage {
@@ -37,72 +36,72 @@ func newHandshakeMessage(m []byte, from conn.Endpoint, injected bool) *handshake
 
 func (d *handshakeMessage) message() []byte { return d.bytes[:d.size] }
 func (d *handshakeMessage) sender() sender {
-	return sender{d.addr, messageType(d.message()), d.pinhole}
+	return sender{d.addr, messageType(d.message()), d.backupPeer}
 }
 
-// handshakeQueue is where handshake messages wait for a worker. There are several queues, so that a flood of one kind
-// cannot displace the others:
+// handshakeQueue holds the handshake messages that wait for a worker. It has several queues, so that a flood of one kind cannot
+// displace the others:
 //
 //	priority  answers to our own messages; few initiations from each known address of a device   three turns of four
 //	regular   other initiations; under load only with a valid cookie                             ┐ the rest, and turns
 //	steered   initiations that another gateway has passed here                                   ┘ that priority leaves
-//	spare     like regular, but to the gateway key: a device can do without them for a while     before all, one turn of 17
+//	backup    like regular, but from backup peers to the gateway key; these are less urgent      before all, one turn of 17
 //
-// A cookie delays a device by 5 s, and helps only against forged initiations. After a power cut thousands of authentic
-// ones arrive at once, and are better off waiting. So the length of the queues does not tell load. The gateway is under
+// A cookie delays a device by 5 s and helps only against forged initiations. After a power cut, thousands of authentic
+// initiations arrive at once, and queuing serves them better. So queue length alone does not indicate load. The gateway is under
 // load for one second
 //
-//   - when loadThreshold initiations wait and most of the recent ones were not authentic or repeated their sender;
+//   - when loadThreshold initiations wait and most recent ones failed authentication or came from an already queued sender;
 //   - when a queue is full;
-//   - whenever loadThreshold were rejected: asked for a cookie, replaced, or dropped after maxWait.
+//   - whenever loadThreshold initiations were rejected: sent a cookie, replaced, or dropped after maxWait.
 //
-// Under load, and always in priority, a newer initiation replaces the one that waits from the same address and port: a
-// device needs only one answer, and nobody gets more than one place, not even behind the address of a NAT. So an
-// attacker who forges a device's address and port can displace its initiation. The cookie reply then goes to the
-// device, which tries again after 5 s. Preventing that would cost the computations that cookies save.
+// Under load, and always in the priority queue, a new initiation replaces a waiting one from the same address and port. A device
+// needs only one response, so no sender gets more than one slot, even behind a NAT. An attacker who forges a device's address
+// and port can therefore displace its initiation. The cookie reply then goes to the device, which retries after 5 s. Preventing
+// this would cost the computations that cookies save.
 type handshakeQueue struct {
 	wake        chan struct{} // capacity 1: a message waits for a worker
 	wakeCookies chan struct{} // capacity 1: an initiation waits for a cookie reply
 
-	mu                                sync.Mutex // guards the fields below
-	priority, regular, steered, spare fairQueue
-	needCookie                        fairQueue // get a cookie reply
-	turn                              uint
-	doubt                             int           // by how many the suspect initiations outnumber the authentic ones, since nothing waited
-	loadedUntil                       time.Duration // on the engine's clock; 0: never under load
-	rejected                          int           // regular initiations without a place since loadedUntil was set
-	loadedTime                        time.Duration // sum of all time under load
+	mu                                 sync.Mutex // guards the fields below
+	priority, regular, steered, backup fairQueue
+	needCookie                         fairQueue // initiations to answer with a cookie reply
+	turn                               uint
+	suspects                           int           // suspect minus authentic initiations since the queues were last empty
+	loadedUntil                        time.Duration // on the engine's clock; 0: never under load
+	rejected                           int           // regular initiations rejected since loadedUntil was set
+	loadedTime                         time.Duration // sum of all time under load
 }
 
 func newHandshakeQueue() *handshakeQueue {
 	return &handshakeQueue{
 		wake: make(chan struct{}, 1), wakeCookies: make(chan struct{}, 1),
 		priority: newFairQueue(priorityQueueSize), regular: newFairQueue(queueSize), steered: newFairQueue(queueSize),
-		spare: newFairQueue(queueSize), needCookie: newFairQueue(cookieQueue),
+		backup: newFairQueue(queueSize), needCookie: newFairQueue(cookieQueue),
 	}
 }
 
-// enqueue passes a handshake message to the workers. It copies the message and never blocks. Messages that answer
-// nothing or have a wrong mac1 are dropped before they take a place.
+// enqueue passes a copy of a handshake message to the workers. It never blocks. Unsolicited replies and messages with a wrong
+// mac1 are dropped before they are queued.
 func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 	kind := messageType(m)
-	pinhole := !injected && !IsStream(addrPort(from)) && (g.pinholes.addressed(m) || g.answeredTrunk(m) != nil)
-	if kind != typeInitiation && !pinhole && g.awaitingPeer(m) == nil {
+	backupPeer := !injected && !IsStream(addrPort(from)) && (g.backupPeers.addressed(m) || g.answeredTrunk(m) != nil)
+	if kind != typeInitiation && !backupPeer && g.awaitingPeer(m) == nil {
 		g.count.badHandshake.Add(1)
-		g.reportStrayResponse(m, from)
+		g.reportUnknownResponse(m, from)
 		return
 	}
-	if kind != typeCookie && !pinhole && !g.identities.addressed(m) {
+	if kind != typeCookie && !backupPeer && !g.identities.addressed(m) {
 		g.count.badMAC.Add(1)
-		g.reportStray(from)
+		g.reportUnknownSource(from)
 		return
 	}
-	if kind == typeInitiation && !pinhole {
+	if kind == typeInitiation && !backupPeer {
 		g.count.initiationsReceived.Add(1)
 	}
 	now := g.now()
 	d := newHandshakeMessage(m, from, injected)
-	d.pinhole = pinhole
+	d.backupPeer = backupPeer
 	queue, full := &g.handshakes.regular, &g.count.queueFull
 	switch {
 	case injected:
@@ -114,8 +113,8 @@ func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 			g.count.badCookie.Add(1)
 		}
 		queue, full = &g.handshakes.needCookie, &g.count.cookiesHeld
-	case pinhole:
-		queue = &g.handshakes.spare
+	case backupPeer:
+		queue = &g.handshakes.backup
 	}
 	replaced, dropped := g.handshakes.put(queue, d, now)
 	switch {
@@ -126,7 +125,7 @@ func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 	}
 }
 
-// awaitingPeer returns the device that a response or cookie reply may come from; nil: none.
+// awaitingPeer returns the peer from which a response or cookie reply is expected, or nil.
 func (g *Gateway) awaitingPeer(m []byte) *peer {
 	if messageType(m) == typeResponse {
 		return g.pending.get(le.Uint32(m[8:]))
@@ -153,7 +152,7 @@ func (q *handshakeQueue) put(queue *fairQueue, d *handshakeMessage, now time.Dur
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	d.queued = now
-	unproven := queue == &q.regular || queue == &q.spare
+	unproven := queue == &q.regular || queue == &q.backup
 	if unproven && queue.newest[d.sender()] != nil {
 		q.suspect()
 	}
@@ -165,7 +164,7 @@ func (q *handshakeQueue) put(queue *fairQueue, d *handshakeMessage, now time.Dur
 	if !replaced {
 		dropped = !queue.push(d)
 	}
-	flood := q.regular.size+q.spare.size >= loadThreshold && q.doubt >= floodDoubt
+	flood := q.regular.size+q.backup.size >= loadThreshold && q.suspects >= floodSuspects
 	if flood || dropped && unproven || q.rejected >= loadThreshold {
 		q.loadedTime += now + loadLatch - max(now, q.loadedUntil)
 		q.loadedUntil, q.rejected = now+loadLatch, 0
@@ -179,16 +178,16 @@ func (q *handshakeQueue) put(queue *fairQueue, d *handshakeMessage, now time.Dur
 }
 
 // suspect counts an initiation as forged. Called with mu held.
-func (q *handshakeQueue) suspect() { q.doubt = min(q.doubt+1, 2*floodDoubt) }
+func (q *handshakeQueue) suspect() { q.suspects = min(q.suspects+1, 2*floodSuspects) }
 
-// authentic notes that an initiation which was taken has proven to be a device's new one.
+// authentic records that a dequeued initiation was authentic and not a replay.
 func (q *handshakeQueue) authentic() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.doubt = max(q.doubt-2, 0) // take has suspected it
+	q.suspects = max(q.suspects-2, 0) // also undoes the increment in take
 }
 
-// take returns the next message for a worker; nil: none waits. expired counts those that have waited for too long.
+// take returns the next message for a worker, or nil. expired counts the messages dropped after maxWait.
 func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -203,8 +202,8 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 			break
 		}
 	}
-	if q.priority.size+q.regular.size+q.steered.size+q.spare.size == 0 {
-		q.doubt = 0
+	if q.priority.size+q.regular.size+q.steered.size+q.backup.size == 0 {
+		q.suspects = 0
 		return d, expired
 	}
 	if messageType(d.message()) == typeInitiation && !d.injected {
@@ -214,42 +213,42 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 	return d, expired
 }
 
-// nextTurn returns the queues in the order in which they are asked. Called with mu held.
+// nextTurn returns the queues in the order in which to poll them. Called with mu held.
 func (q *handshakeQueue) nextTurn() [4]*fairQueue {
 	q.turn = (q.turn + 1) % 17
 	switch {
 	case q.turn == 0:
-		return [4]*fairQueue{&q.spare, &q.priority, &q.regular, &q.steered}
+		return [4]*fairQueue{&q.backup, &q.priority, &q.regular, &q.steered}
 	case q.turn%8 == 0:
-		return [4]*fairQueue{&q.regular, &q.steered, &q.priority, &q.spare}
+		return [4]*fairQueue{&q.regular, &q.steered, &q.priority, &q.backup}
 	case q.turn%8 == 4:
-		return [4]*fairQueue{&q.steered, &q.regular, &q.priority, &q.spare}
+		return [4]*fairQueue{&q.steered, &q.regular, &q.priority, &q.backup}
 	case q.turn%2 == 1:
-		return [4]*fairQueue{&q.priority, &q.steered, &q.regular, &q.spare}
+		return [4]*fairQueue{&q.priority, &q.steered, &q.regular, &q.backup}
 	}
-	return [4]*fairQueue{&q.priority, &q.regular, &q.steered, &q.spare}
+	return [4]*fairQueue{&q.priority, &q.regular, &q.steered, &q.backup}
 }
 
-// takeHandshake is take that counts what it drops.
+// takeHandshake calls take and counts the expired messages.
 func (g *Gateway) takeHandshake() *handshakeMessage {
 	d, expired := g.handshakes.take(g.now())
 	g.count.queueFull.Add(expired)
 	return d
 }
 
-// Waiting returns how many initiations from unknown addresses wait for a worker: most are sessions to come. It returns 0
+// Waiting returns the number of queued initiations from unknown addresses, most of which will become sessions. It returns 0
 // during a flood.
 func (g *Gateway) Waiting() int {
 	q, now := g.handshakes, g.now()
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.doubt >= floodDoubt || now < q.loadedUntil {
+	if q.suspects >= floodSuspects || now < q.loadedUntil {
 		return 0
 	}
 	return q.regular.size
 }
 
-// takeNeedCookie returns the next initiation to answer with a cookie; nil: none waits.
+// takeNeedCookie returns the next initiation to answer with a cookie, or nil.
 func (q *handshakeQueue) takeNeedCookie() *handshakeMessage {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -260,7 +259,7 @@ func (q *handshakeQueue) takeNeedCookie() *handshakeMessage {
 	return d
 }
 
-// wake fills a channel of capacity 1.
+// wake signals a channel of capacity 1 without blocking.
 func wake(c chan struct{}) {
 	select {
 	case c <- struct{}{}:

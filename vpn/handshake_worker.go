@@ -12,8 +12,8 @@ import (
 	"gatemesh/vpn/poll"
 )
 
-// Inject answers an initiation of device k that another gateway has received and passed here: by that route, and without
-// calling Config.Steer. It copies the message, never blocks, and drops it if too many are waiting.
+// Inject answers an initiation from device k that another gateway has forwarded here. It responds on route from, without calling
+// Config.Steer. It copies the message, never blocks, and drops the message if the queue is full.
 func (g *Gateway) Inject(k Key, initiation []byte, from Route) {
 	if messageType(initiation) != typeInitiation {
 		g.count.malformed.Add(1)
@@ -39,12 +39,11 @@ func (g *Gateway) parseEndpoint(addr netip.AddrPort) (conn.Endpoint, error) {
 	return g.cfg.Bind.ParseEndpoint(netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port()).String())
 }
 
-// Initiate starts a handshake with a device by that route now, whatever was tried before, and retransmits by
-// WireGuard's rules for RekeyAttemptTime. It never blocks. It leaves a handshake alone that was started with the same
-// route within RekeyTimeout.
+// Initiate starts a handshake with a device on the given route, regardless of earlier attempts, and retransmits for
+// RekeyAttemptTime. It never blocks. It does nothing if a handshake on the same route was started within RekeyTimeout.
 func (g *Gateway) Initiate(k Key, to Route) { g.requestInitiate(k, to, false) }
 
-// InitiateOnce is Initiate without retransmissions, for an address at which the device may not be.
+// InitiateOnce is like Initiate without retransmissions. Use it if the device's address is uncertain.
 func (g *Gateway) InitiateOnce(k Key, to Route) { g.requestInitiate(k, to, true) }
 
 func (g *Gateway) requestInitiate(k Key, to Route, once bool) {
@@ -77,41 +76,42 @@ func (g *Gateway) queueInitiation(p *peer, retry bool) {
 	}
 }
 
-// maxRequests is how many initiations wait for a worker.
+// maxRequests limits the outgoing initiations that wait for a worker.
 const maxRequests = 1 << 17
 
 // initiationRequest is an initiation to be sent.
 type initiationRequest struct {
 	key    Key
 	peer   *peer         // nil: a call of Initiate
-	target *endpoint     // of Initiate
-	call   *initiateCall // of Initiate, once it is queued
+	target *endpoint     // set by Initiate
+	call   *initiateCall // set when an Initiate request is queued
 	retry  bool          // a retransmission
-	once   bool          // of InitiateOnce
+	once   bool          // set by InitiateOnce
 }
 
 // initiateCall is a call of Initiate that waits for a worker, or whose worker has not started the handshake yet.
 type initiateCall struct {
-	target *endpoint // of the latest call
-	once   bool      // the same
+	target *endpoint // from the latest call
+	once   bool      // from the latest call
 	queued bool
 }
 
-// initiationQueue holds the initiations that wait for a worker: for each device at most one of Initiate and one of its
-// session.
+// initiationQueue holds the outgoing initiations that wait for a worker. Each device has at most one from Initiate and one from
+// its session.
 type initiationQueue struct {
 	wake chan struct{} // capacity 1: there is something to take
 
 	mu    sync.Mutex // guards the fields below
 	queue []initiationRequest
-	calls map[Key]*initiateCall // not cancelled
+	calls map[Key]*initiateCall // pending Initiate calls that were not cancelled
 }
 
 func newInitiationQueue() *initiationQueue {
 	return &initiationQueue{wake: make(chan struct{}, 1), calls: make(map[Key]*initiateCall)}
 }
 
-// put reports whether there was room. If an Initiate of the device waits already, it gets the new address.
+// put queues a request and reports whether there was room. If an Initiate for the device is already queued, only its address is
+// updated.
 func (r *initiationQueue) put(q initiationRequest) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -158,21 +158,20 @@ func (r *initiationQueue) take() (q initiationRequest, ok bool) {
 	return q, ok
 }
 
-// begin ends the waiting of an Initiate that was taken, and reports whether it still holds, that is, was not cancelled
-// meanwhile.
+// begin marks a dequeued Initiate as started. It returns false if the request was cancelled meanwhile.
 func (r *initiationQueue) begin(q initiationRequest) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.calls[q.key] != q.call {
 		return false
 	}
-	if !q.call.queued { // else it was called again
+	if !q.call.queued { // otherwise Initiate was called again
 		delete(r.calls, q.key)
 	}
 	return true
 }
 
-// cancel forgets an Initiate of the device that has not started.
+// cancel discards the device's Initiate request if it has not started.
 func (r *initiationQueue) cancel(k Key) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -200,17 +199,16 @@ func (g *Gateway) handshakeWorker(ctx context.Context) error {
 	}
 }
 
-// handleHandshake handles a received handshake message.
 func (g *Gateway) handleHandshake(d *handshakeMessage) {
 	m := d.message()
 	switch kind := messageType(m); {
-	case kind == typeInitiation && d.pinhole:
-		g.handlePinholeInitiation(d)
-	case kind == typeResponse && d.pinhole:
+	case kind == typeInitiation && d.backupPeer:
+		g.handleBackupPeerInitiation(d)
+	case kind == typeResponse && d.backupPeer:
 		if p := g.answeredTrunk(m); p != nil {
 			g.finishTrunk(p, m, newEndpoint(d.from))
 		} else {
-			g.handlePinholeResponse(d)
+			g.handleBackupPeerResponse(d)
 		}
 	case kind == typeInitiation:
 		g.handleInitiation(d)

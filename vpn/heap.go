@@ -1,13 +1,12 @@
 package vpn
 
-// ordered is an item of a priorityQueue. It has the place for its own position, so that it can be moved and removed
-// without a search.
+// ordered is an item of a priorityQueue. It stores its own position, so that it can be moved or removed without a search.
 type ordered[T any] interface {
 	before(T) bool
 	position() *int
 }
 
-// priorityQueue is a binary heap: the item that is before all others is at index 0. The zero value is empty.
+// priorityQueue is a binary min-heap, ordered by the items' before method. The zero value is empty.
 type priorityQueue[T ordered[T]] []T
 
 func (q *priorityQueue[T]) push(x T) {
@@ -43,7 +42,7 @@ func (q *priorityQueue[T]) remove(x T) {
 	}
 }
 
-// up moves x from i towards the front and returns where it stays.
+// up moves x from position i towards the root and returns its final position.
 func (q *priorityQueue[T]) up(i int, x T) int {
 	items := *q
 	for i > 0 {

@@ -10,33 +10,33 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// A goroutine that one heavy device saturates divides its batches into parts. Helpers on other cores run the cipher
-// over some, and nothing else: counters, replay window, routing and writing stay with the goroutine, in the order of the
-// batch.
+// A goroutine that is saturated by one busy device divides its batches into parts. Helper goroutines on other cores encrypt or
+// decrypt some of the parts, and do nothing else. Counters, replay window, routing and writing stay with the original goroutine,
+// in batch order.
 //
 //	goroutine  read ─ offer ─ cipher 0 ─ write 0 ─ write 1 ─ write 2 ─ cipher 4 ─ write 3 ─ write 4
 //	helper                 └─── cipher 1 ─ cipher 2 ─ cipher 3
 
 const (
-	partSize   = 1<<16 - 1 - 20 - 8 // bytes of messages, at most: one system call sends them
-	maxParts   = 8                  // of a batch
-	minShared  = 3 * partSize       // bytes of a batch; a smaller one is done before a helper is awake
+	partSize   = 1<<16 - 1 - 20 - 8 // maximum bytes per part: what one system call can send
+	maxParts   = 8                  // per batch
+	minShared  = 3 * partSize       // minimum batch size in bytes; a smaller batch is done before a helper wakes up
 	maxHelpers = maxParts - 1
 )
 
-// part is transport messages under one key, with their headers. It has a copy of the key, so that no lock is held.
+// part is a group of transport messages under one key, with their headers. It holds a copy of the key, so that it needs no lock.
 type part struct {
 	messages  [][]byte
-	seals     bool   // else it opens
-	authentic []bool // of each opened message
+	seals     bool   // true: encrypt; false: decrypt
+	authentic []bool // decryption result of each message
 
 	aead  cipher.AEAD
 	key   *Key // inside aead; zero between batches
 	nonce [chacha20poly1305.NonceSize]byte
 
-	free atomic.Bool        // offered, and nobody has begun; who resets it runs the part
-	done chan time.Duration // a helper has run it in that time
-	ran  bool               // by the goroutine that offered it
+	free atomic.Bool        // offered and unclaimed; the goroutine that clears the flag runs the part
+	done chan time.Duration // receives the time that a helper spent on the part
+	ran  bool               // the offering goroutine ran the part itself
 }
 
 // run seals or opens the messages in place, and erases the key.
@@ -54,7 +54,7 @@ func (p *part) run() {
 	clear(p.key[:])
 }
 
-// startHelpers starts n helpers, and returns where parts are offered to them; nil if n is 0.
+// startHelpers starts n helpers and returns the channel on which to offer them parts; nil if n is 0.
 func (g *Gateway) startHelpers(ctx context.Context, group *errgroup.Group, n int) chan<- *part {
 	if n == 0 {
 		return nil
@@ -73,7 +73,7 @@ func (g *Gateway) help(ctx context.Context, offers <-chan *part) error {
 		case <-ctx.Done():
 			return nil
 		case p := <-offers:
-			if p.free.CompareAndSwap(true, false) { // an old offer may win a part of a later batch, which is as good
+			if p.free.CompareAndSwap(true, false) { // a stale offer may claim the part in a later batch, which is harmless
 				began := time.Now()
 				p.run()
 				g.count.helped.Add(uint64(len(p.messages)))
@@ -83,11 +83,11 @@ func (g *Gateway) help(ctx context.Context, offers <-chan *part) error {
 	}
 }
 
-// team is how one goroutine shares its batches. The zero value never does.
+// team holds the state with which one goroutine shares its batches with helpers. The zero value never shares.
 type team struct {
 	offers chan<- *part // nil: there are no helpers
 	load   load
-	parts  []*part // made when first needed
+	parts  []*part // allocated on first use
 	n      int     // parts of this batch
 	effort effort  // of this batch
 }
@@ -95,7 +95,8 @@ type team struct {
 // shares reports whether batches are to be shared now.
 func (t *team) shares() bool { return t.load.shares && t.offers != nil }
 
-// next returns an empty part, which counts after add. It is nil if x/crypto hides its keys.
+// next returns an empty part, which joins the batch when add is called. It returns nil if the key inside x/crypto's cipher is
+// not accessible.
 func (t *team) next(seals bool) *part {
 	if t.n == len(t.parts) {
 		aead := newAEAD(new(Key))
@@ -110,7 +111,8 @@ func (t *team) next(seals bool) *part {
 	return p
 }
 
-// add offers the part that next has returned. The goroutine keeps the first one, which it needs at once.
+// add offers the part returned by next to the helpers. The first part of a batch is not offered, because the goroutine needs it
+// at once.
 func (t *team) add(p *part) {
 	p.free.Store(true)
 	if t.n++; t.n > 1 {
@@ -121,8 +123,8 @@ func (t *team) add(p *part) {
 	}
 }
 
-// await returns part i when it has been run; it must be called for each, in order. Rather than wait for a helper, the
-// goroutine runs later parts itself.
+// await returns part i once it has been run. Call it for each part, in order. Instead of waiting for a helper, the goroutine
+// runs later parts itself.
 func (t *team) await(i int) *part {
 	p := t.parts[i]
 	for _, later := range t.parts[i:t.n] {
@@ -142,7 +144,7 @@ func (t *team) await(i int) *part {
 	return p
 }
 
-// finish follows the last await of parts that were made since began.
+// finish ends a shared batch that started at began. Call it after the last await.
 func (t *team) finish(began, now time.Duration) {
 	t.effort.shared += now - began
 	t.n = 0

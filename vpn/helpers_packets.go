@@ -6,9 +6,10 @@ import (
 	"gatemesh/vpn/udp"
 )
 
-// receiveShared is receiveBatch with helpers. It writes each buffer's packets while they open the next ones.
+// receiveShared is like receiveBatch, with helpers. It writes each buffer's packets while the helpers decrypt the following
+// buffers.
 func (r *receiver) receiveShared(t *team, batch []udp.Segments, now time.Duration) {
-	var keypairs [maxParts]*keypair // of the buffers that are parts
+	var keypairs [maxParts]*keypair // for each buffer that became a part
 	for i := range min(len(batch), maxParts) {
 		keypairs[i] = r.offer(t, &batch[i], now)
 	}
@@ -34,8 +35,8 @@ func (r *receiver) receiveShared(t *team, batch []udp.Segments, now time.Duratio
 	t.finish(now, r.g.now())
 }
 
-// offer makes a part of a buffer that has only transport messages under one keypair, and returns that. It returns nil
-// for all others, and where a message may be needed again after it has failed to open.
+// offer turns a buffer into a part if it holds only transport messages under one keypair, and returns that keypair. It returns
+// nil for other buffers, and if a message may be needed again after a failed decryption.
 func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 	g, b := r.g, s.Buffer[:s.N]
 	if len(b) < keepaliveSize || g.channels.proxying.Load() && g.channels.uplinksOf(addrPort(s.From)) != (uplinks{}) {
@@ -61,8 +62,8 @@ func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 	return kp
 }
 
-// sendShared is sendRun with helpers. It sends each part while they seal the next ones. It returns how many packets it
-// has dealt with: fewer than all if kp gives no more counters.
+// sendShared is like sendRun, with helpers. It sends each part while the helpers encrypt the following parts. It returns the
+// number of packets handled, which is short if kp runs out of counters.
 func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes []int, now time.Duration) (done int) {
 	g, began := t.g, t.g.now()
 	for done < len(buffers) {
@@ -105,7 +106,7 @@ func (p *part) fill(buffers [][]byte, sizes []int, mtu int) int {
 	return len(buffers)
 }
 
-// worthSharing reports whether packets of these sizes make enough parts.
+// worthSharing reports whether packets of these sizes total at least minShared bytes.
 func worthSharing(sizes []int) bool {
 	bytes := 0
 	for _, n := range sizes {

@@ -6,18 +6,18 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// unreachablePerSecond is how many errors a transmitting goroutine sends at most.
+// unreachablePerSecond limits the ICMP errors of each transmitting goroutine.
 const unreachablePerSecond = 100
 
-// unreachables tells senders behind the TUN, at a limited rate, that a device has no session here. It belongs to one
-// transmitting goroutine.
+// unreachables collects rate-limited ICMP errors for senders behind the TUN whose destination device has no session. It belongs
+// to one transmitting goroutine.
 type unreachables struct {
 	errors [][]byte      // to be written, at offset headerSize
 	second time.Duration // start of the current second
 	sent   int           // errors in the current second
 }
 
-// add makes an error about packet, an IP packet that could not be delivered. It copies.
+// add queues an ICMP error about an undeliverable IP packet. It does not retain the packet.
 func (u *unreachables) add(packet []byte, now time.Duration) {
 	if now-u.second >= time.Second {
 		u.second, u.sent = now, 0
@@ -31,7 +31,7 @@ func (u *unreachables) add(packet []byte, now time.Duration) {
 	}
 }
 
-// wanted asks Config.Wanted about the destination of a packet.
+// wanted calls Config.Wanted with the destination of a packet.
 func (g *Gateway) wanted(packet []byte) bool {
 	_, _, dst, ok := tun.ParseIP(packet)
 	return ok && g.cfg.Wanted != nil && g.cfg.Wanted(dst)
@@ -52,14 +52,14 @@ func (t *transmitter) writeUnreachables() {
 	u.errors = u.errors[:0]
 }
 
-// refuses reports whether the TUN knows that the host cannot carry an IPv6 packet of a device.
+// refuses reports whether the TUN knows that the host cannot forward a device's IPv6 packet.
 func (g *Gateway) refuses(packet []byte) bool {
 	dev, ok := g.tun().(interface{ Refuses(packet []byte) bool })
 	return ok && dev.Refuses(packet)
 }
 
-// refuse tells a device that the destination of its packet is unreachable, so that its program tries IPv4 at once. The
-// rate is the device's own: the packet was authenticated, and nobody else gets the answer.
+// refuse sends a device an ICMP unreachable error, so that the application falls back to IPv4 at once. It needs no rate limit:
+// the packet was authenticated, and only its sender gets the error.
 func (g *Gateway) refuse(p *peer, packet []byte, now time.Duration) {
 	if b := tun.Unreachable(packet, 0); b != nil {
 		if m := p.mappings.Load(); m != nil {
@@ -69,7 +69,7 @@ func (g *Gateway) refuse(p *peer, packet []byte, now time.Duration) {
 	}
 }
 
-// refuseByTrunk is refuse at an exit, for a device of another gateway.
+// refuseByTrunk is like refuse, at an exit, for a device that another gateway serves.
 func (r *receiver) refuseByTrunk(from *trunk, packet []byte, now time.Duration) {
 	if b := tun.Unreachable(packet, 0); b != nil {
 		r.forward(hop{kind: toTrunk, trunk: from}, withRoom(b), len(b), now)

@@ -7,15 +7,15 @@ import (
 	"sync/atomic"
 )
 
-// A receiver index is twelve random bits above a slot of the table, so that the packet path finds a keypair with two
-// loads and without a lock. Slots are random, too: an index reveals nothing about the number of devices, and late
-// packets do not meet the next keypair.
+// A receiver index is a table slot with twelve random bits above it, so the packet path finds a keypair with two loads and no
+// lock. Slots are chosen at random too, so an index reveals nothing about the number of devices, and late packets do not hit the
+// slot's next keypair.
 //
 //	31        20 19     10 9       0
 //	│ random tag │  page  │  entry  │
 //
-// The index of imported keys was chosen by another gateway. They are chained behind other keypairs of the same slot. If
-// even the indices are equal, a message is tried under each keypair.
+// Imported keypairs have indices chosen by another gateway, so keypairs that share a slot are chained. If their whole indices
+// collide, a message is tried under each keypair.
 const (
 	entryBits = 10
 	pageBits  = 10
@@ -30,9 +30,9 @@ var errIndices = errors.New("receiver indices used up")
 type indexTable struct {
 	pages [1 << pageBits]atomic.Pointer[indexPage]
 
-	mu   sync.Mutex // guards the fields below, what pages reserve, and writing their keypairs and chains
-	free []uint32   // free slots of the pages made so far
-	made uint32     // pages made so far
+	mu   sync.Mutex // guards the fields below, indexPage.reserved, and writes to keypairs and chains
+	free []uint32   // free slots in the pages that grow has added
+	made uint32     // number of pages added by grow
 }
 
 type indexPage struct {
@@ -94,7 +94,7 @@ func (t *indexTable) grow() {
 	t.made++
 }
 
-// page returns a page and makes it if necessary. Called with mu held.
+// page returns page n, allocating it if necessary. Called with mu held.
 func (t *indexTable) page(n uint32) *indexPage {
 	page := t.pages[n].Load()
 	if page == nil {
@@ -113,8 +113,8 @@ func (t *indexTable) put(kp *keypair) {
 	slot.Store(kp)
 }
 
-// remove removes a keypair if it is there. Its index stays reserved. A concurrent reader that stands on kp still finds
-// the rest of the chain.
+// remove removes a keypair if present. Its index stays reserved. A concurrent reader that has reached kp can still follow the
+// rest of the chain.
 func (t *indexTable) remove(kp *keypair) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

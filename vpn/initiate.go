@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// pendingHandshakes finds the device whose response is awaited, by our receiver index.
+// pendingHandshakes maps our receiver index to the peer whose response is awaited.
 type pendingHandshakes struct {
 	mu    sync.Mutex // guards the field below
 	peers map[uint32]*peer
@@ -32,7 +32,7 @@ func (h *pendingHandshakes) remove(index uint32) {
 	delete(h.peers, index)
 }
 
-// initiate makes and sends an initiation.
+// initiate creates and sends an initiation.
 func (g *Gateway) initiate(q initiationRequest) {
 	if q.peer != nil && q.peer.trunk != nil {
 		g.initiateTrunk(q.peer)
@@ -82,7 +82,7 @@ func (g *Gateway) initiate(q initiationRequest) {
 	g.initiateUnderOtherKeys(p, q, to)
 }
 
-// sendInitiation sends an initiation to each endpoint, and reports whether any copy has left.
+// sendInitiation sends an initiation to each endpoint, and reports whether any copy was sent.
 func (g *Gateway) sendInitiation(p *peer, m []byte, to []*endpoint) (sent bool) {
 	for _, e := range to {
 		if g.sendHandshake(p, m, e) {
@@ -94,7 +94,7 @@ func (g *Gateway) sendInitiation(p *peer, m []byte, to []*endpoint) (sent bool) 
 	return sent
 }
 
-// peerToInitiate returns the state of the device, which Initiate makes if there is none.
+// peerToInitiate returns the device's peer, and creates it if necessary for an Initiate request.
 func (g *Gateway) peerToInitiate(q initiationRequest, d Device) (*peer, error) {
 	if q.peer != nil {
 		return q.peer, nil
@@ -123,14 +123,14 @@ func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to []
 		return nil, false
 	}
 	if !wanted {
-		g.schedule.at(p, now) // p may have been made for this request only
+		g.schedule.at(p, now) // p may have been created only for this request: let the timer remove it
 		return nil, false
 	}
 	if p.paused.Load() { // Pause was called after Initiate
 		return nil, false
 	}
-	// A device that has received an initiation sends its packets here, but its response may be lost. So a retry is sent
-	// even if a new handshake could not be started now.
+	// A device that has received an initiation sends its packets here, but its response may be lost. So a retransmission is sent
+	// even when a new handshake is not allowed.
 	if q.target == nil && p.target == nil && !q.retry && !g.mayInitiate(p, now) {
 		return nil, false
 	}
@@ -156,7 +156,7 @@ func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to []
 	return to, true
 }
 
-// resetAttempts gives a new handshake its retransmissions. Called with p.mu held.
+// resetAttempts resets the retransmission count for a new handshake. Called with p.mu held.
 func (q initiationRequest) resetAttempts(p *peer) {
 	if q.once {
 		p.attempts = maxAttempts
@@ -165,8 +165,8 @@ func (q initiationRequest) resetAttempts(p *peer) {
 	}
 }
 
-// retryAfterTimeout schedules a retransmission for RekeyTimeout after the last handshake message, which may have been
-// our response, if something waits for a handshake and none is scheduled. Called with p.mu held.
+// retryAfterTimeout schedules a retransmission if a handshake is needed and none is scheduled. It is due RekeyTimeout after our
+// last initiation or response. Called with p.mu held.
 func (g *Gateway) retryAfterTimeout(p *peer, q initiationRequest, sent time.Duration) {
 	if p.timers.retransmit.Load() != 0 || !q.retry && q.target == nil && len(p.staged) == 0 {
 		return
@@ -177,8 +177,8 @@ func (g *Gateway) retryAfterTimeout(p *peer, q initiationRequest, sent time.Dura
 	g.schedule.at(p, at)
 }
 
-// retrySoon tries an initiation again soon that the send deadline held back, unless p is paused by now. It does not
-// count as an attempt, because nothing was sent.
+// retrySoon reschedules an initiation that the send deadline blocked, unless p has been paused. This does not count as an
+// attempt, because nothing was sent.
 func (g *Gateway) retrySoon(p *peer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -196,12 +196,13 @@ func (g *Gateway) retrySoon(p *peer) {
 	g.schedule.at(p, at)
 }
 
-// makeInitiation makes the next initiation to p and registers p for the response. The event reports the timestamp.
+// makeInitiation creates the next initiation to p and registers p for the response. The event reports the timestamp.
 func (g *Gateway) makeInitiation(p *peer, to *endpoint) ([initiationSize]byte, Event, error) {
 	return g.makeDatedInitiation(p, to, g.cfg.Now())
 }
 
-// makeDatedInitiation is makeInitiation with a given timestamp. If that is too early, the least that follows the last is used.
+// makeDatedInitiation is like makeInitiation with a given timestamp. If date is not after the last timestamp sent, the next
+// possible timestamp is used.
 func (g *Gateway) makeDatedInitiation(p *peer, to *endpoint, date time.Time) (m [initiationSize]byte, e Event, err error) {
 	local, err := g.indices.reserve()
 	if err != nil {
@@ -249,7 +250,7 @@ func (g *Gateway) makeDatedInitiation(p *peer, to *endpoint, date time.Time) (m 
 	return m, e, nil
 }
 
-// cancelHandshake forgets the handshake that p has started, if there is one. Called with p.mu held.
+// cancelHandshake discards our pending handshake with p, if any. Called with p.mu held.
 func (g *Gateway) cancelHandshake(p *peer) {
 	if p.pending != nil {
 		g.pending.remove(p.pending.local)
@@ -259,7 +260,7 @@ func (g *Gateway) cancelHandshake(p *peer) {
 	}
 }
 
-// handleResponse finishes our handshake. The device is at the address that the response came from.
+// handleResponse completes a handshake that we initiated. The response's source becomes the device's address.
 func (g *Gateway) handleResponse(m []byte, from *endpoint) {
 	p := g.pending.get(le.Uint32(m[8:]))
 	if p == nil || p.trunk != nil {
@@ -288,8 +289,8 @@ func (g *Gateway) handleResponse(m []byte, from *endpoint) {
 	g.complete(p, out, newKeypair(p, id, &k, g.now(), true), from)
 }
 
-// complete makes the keypair of our handshake the current one and sends at once, because the device may not send before
-// it has received a message under the new keys (whitepaper §5.4.5).
+// complete installs the keypair of our handshake as the current keypair and sends at once, because the device must not send
+// before it has received a message under the new keys (whitepaper §5.4.5).
 func (g *Gateway) complete(p *peer, out *outgoing, kp *keypair, from *endpoint) {
 	p.mu.Lock()
 	if p.dead.Load() || p.pending != out || kp.identity.retired.Load() {

@@ -5,21 +5,21 @@ import (
 	"time"
 )
 
-// A device whose clock went back is refused until an administrator resets its clock: see Device.ClockReset. From then
-// on, initiations that somebody recorded earlier look new, and one of them would lock the device out again. So the
-// timestamp of such a device counts only when the handshake is confirmed, which takes the initiator's ephemeral key.
+// A device whose clock went back is refused until an administrator resets its clock: see Device.ClockReset. After a reset,
+// previously recorded initiations look new, and replaying one would lock the device out again. So such a device's timestamp is
+// recorded only once the handshake is confirmed, which requires the initiator's ephemeral key.
 
-// maxUnconfirmed is how many recorded initiations a session remembers. Each answer to one displaces a handshake that
-// the device may be making at that moment, so they are not answered twice.
+// maxUnconfirmed is how many unconfirmed timestamps a session remembers, so that no replayed initiation is answered twice. Each
+// answer displaces any handshake that the device has in progress.
 const maxUnconfirmed = 1024
 
-// initiationFilter tells a device's new initiations from replays. The lock of what embeds it guards it.
+// initiationFilter detects replayed initiations of one device. The lock of the embedding struct guards it.
 type initiationFilter struct {
-	received       Timestamp     // the latest known
-	lastCounted    bool          // the last one accepted went into received, not into unconfirmed
-	clockReset     uint64        // that received belongs to
-	unconfirmed    []Timestamp   // answered since then, oldest first
-	lastInitiation time.Duration // when the last one was accepted, on the engine's clock
+	received       Timestamp     // the latest known timestamp
+	lastCounted    bool          // the last accepted timestamp is in received, not in unconfirmed
+	clockReset     uint64        // the Device.ClockReset that received belongs to
+	unconfirmed    []Timestamp   // timestamps of answered but unconfirmed initiations, oldest first
+	lastInitiation time.Duration // when the last initiation was accepted, on the engine's clock
 }
 
 // checkTimestamp refuses replays, and initiations that follow the last accepted one too soon (whitepaper §5.1).
@@ -34,7 +34,7 @@ func (f *initiationFilter) checkTimestamp(ts Timestamp, d Device, now time.Durat
 	return nil
 }
 
-// mergeReceived takes a timestamp that was received after the given reset.
+// mergeReceived merges a timestamp that was received after the given clock reset.
 func (f *initiationFilter) mergeReceived(reset uint64, ts Timestamp) {
 	switch {
 	case reset > f.clockReset:
@@ -44,7 +44,7 @@ func (f *initiationFilter) mergeReceived(reset uint64, ts Timestamp) {
 	}
 }
 
-// noteAnswered makes sure that an initiation is not answered again.
+// noteAnswered records a timestamp, so that its initiation is not answered again.
 func (f *initiationFilter) noteAnswered(ts Timestamp) {
 	if f.clockReset == 0 {
 		f.received, f.lastCounted = ts, true
@@ -53,7 +53,7 @@ func (f *initiationFilter) noteAnswered(ts Timestamp) {
 	f.noteUnconfirmed(ts)
 }
 
-// noteUnconfirmed is noteAnswered for a timestamp that counts only when its handshake is confirmed.
+// noteUnconfirmed is like noteAnswered, but advances received only once the handshake is confirmed.
 func (f *initiationFilter) noteUnconfirmed(ts Timestamp) {
 	f.lastCounted = false
 	f.unconfirmed = append(f.unconfirmed[max(0, len(f.unconfirmed)+1-maxUnconfirmed):], ts)

@@ -10,18 +10,18 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 )
 
-// keypair is the keys of one session for both directions. Plain fields are set before it is published.
+// keypair holds a session's keys for both directions. Its non-atomic fields are set before it is published.
 type keypair struct {
 	peer         *peer
 	identity     *clusterIdentity // our key in the handshake
 	local        uint32           // receiver index in messages to us
-	created      time.Duration    // on the engine's clock; if imported, not later than the keys were made
+	created      time.Duration    // on the engine's clock; for imported keys, derived from their age at export
 	initiator    bool
 	foreignIndex bool                      // another gateway has chosen local
 	confirmed    atomic.Bool               // the device has proven to this gateway that it has the keys
-	imported     atomic.Bool               // taken over: a new address is only a candidate
+	imported     atomic.Bool               // the keys were taken over, so a new source address is only a candidate
 	unreported   atomic.Bool               // the Confirmed event of these keys was not reported yet
-	lastExport   atomic.Pointer[keyExport] // or the import; nil: neither exported nor imported
+	lastExport   atomic.Pointer[keyExport] // the last export or the import; nil: neither has happened
 	chain        atomic.Pointer[keypair]   // next keypair in the same slot of the index table
 	sealer       sealer
 	opener       opener
@@ -52,13 +52,13 @@ func (kp *keypair) stale(now time.Duration) bool {
 	return kp.sealer.next.Load()+counterMargin > kp.sealer.limit.Load() || kp.initiator && now-kp.created > RekeyAfterTime
 }
 
-// erase overwrites both keys, after packets that are being sealed or opened. A part erases its own copy when it has run.
+// erase overwrites both keys, once running seal and open calls have finished. A helper's part erases its own copy after use.
 func (kp *keypair) erase() {
 	kp.sealer.erase()
 	kp.opener.erase()
 }
 
-// keyMutex is a mutex that counts how often somebody had to wait for it.
+// keyMutex is a mutex that counts contended Lock calls.
 type keyMutex struct {
 	sync.Mutex
 	waits atomic.Uint32
@@ -71,7 +71,7 @@ func (m *keyMutex) Lock() {
 	}
 }
 
-// countWaits moves the waits so far to a counter of the gateway.
+// countWaits adds the contention count to a gateway counter and resets it.
 func (m *keyMutex) countWaits(to *atomic.Uint64) {
 	if m.waits.Load() != 0 {
 		to.Add(uint64(m.waits.Swap(0)))
@@ -93,8 +93,8 @@ type sealer struct {
 	stopped        bool // nothing is sealed
 }
 
-// seal makes a transport message in place. The packet is at b[headerSize:], padded and n bytes long; b needs capacity
-// for tagSize more bytes. It returns false if the keys are erased or stopped, or their counters used up.
+// seal turns a packet into a transport message in place. The packet is at b[headerSize:], padded and n bytes long; b needs
+// capacity for tagSize more bytes. It returns false if the keys are erased or stopped, or their counters are used up.
 func (s *sealer) seal(b []byte, n int) ([]byte, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -115,8 +115,8 @@ func (s *sealer) putHeader(b []byte, counter uint64) {
 	le.PutUint64(b[8:], counter)
 }
 
-// reserve gives each message a header with a counter of its own, and copies the key, with which the caller seals each
-// once. It does nothing and returns false where seal would refuse one of them.
+// reserve writes a header with a unique counter into each message and copies the key. The caller must seal each message exactly
+// once. If seal would refuse any of the messages, reserve does nothing and returns false.
 func (s *sealer) reserve(messages [][]byte, key *Key) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -133,8 +133,8 @@ func (s *sealer) reserve(messages [][]byte, key *Key) bool {
 	return true
 }
 
-// exportKey returns the key with the next subrange of its counters, which this gateway never uses from now on. If stop
-// is set, nothing is sealed any more.
+// exportKey returns the key and the next subrange of its counters, which this gateway will never use. If stop is set, sealing
+// stops.
 func (s *sealer) exportKey(stop bool) (key Key, sub counterRange, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -147,8 +147,8 @@ func (s *sealer) exportKey(stop bool) (key Key, sub counterRange, ok bool) {
 	return *raw, sub, true
 }
 
-// advance continues at counter from in a range that another gateway has given back. It returns false if the range is
-// not above all counters used here.
+// advance switches to a counter range that another gateway has exported back, starting at counter from. It returns false if the
+// range is not above all counters used here.
 func (s *sealer) advance(to counterRange, from uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -161,7 +161,7 @@ func (s *sealer) advance(to counterRange, from uint64) bool {
 	return true
 }
 
-// setStopped stops or resumes sealing. Resuming is safe: counters that were given away stay above the limit.
+// setStopped stops or resumes sealing. Resuming is safe, because exported counters are above the limit.
 func (s *sealer) setStopped(stopped bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -180,12 +180,12 @@ type opener struct {
 	mu         keyMutex // guards the fields below
 	nonce      [chacha20poly1305.NonceSize]byte
 	aead       cipher.AEAD // nil: erased
-	minCounter uint64      // lower ones are refused
+	minCounter uint64      // lower counters are refused
 	top        uint64      // one above the greatest accepted counter
 	window     window
 }
 
-// openResult is what became of a transport message.
+// openResult is the outcome of decrypting a transport message.
 type openResult int
 
 const (
@@ -215,14 +215,14 @@ func (o *opener) open(m []byte) ([]byte, openResult) {
 	return plain, opened
 }
 
-// hasAccepted reports whether a message has come under these keys.
+// hasAccepted reports whether any message has been accepted under these keys.
 func (o *opener) hasAccepted() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.top > 0
 }
 
-// accept is the rest of open for a message that has proven authentic under a copy of the key.
+// accept does the replay check of open for a message that was already authenticated with a copy of the key.
 func (o *opener) accept(m []byte) openResult {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -256,7 +256,7 @@ func (o *opener) authentic(m []byte) bool {
 	return err == nil
 }
 
-// minForSuccessor is the lowest counter that another holder of the keys must accept.
+// minForSuccessor returns the lowest counter that a successor may accept under these keys.
 func (o *opener) minForSuccessor() uint64 {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -7,16 +7,16 @@ import (
 	"time"
 )
 
-// Initiations from a known address have priority, but only a few of them, because the address may be forged. A device
-// sends one in 5 s. Further ones are treated like those from unknown addresses.
+// Initiations from a known address have priority, but at a limited rate, because the address may be forged. A real device sends
+// one every 5 s. Excess initiations are treated like those from unknown addresses.
 const (
 	priorityRate  = 5 // per second and address
 	priorityBurst = 5
-	prioritySlots = 4096 // of limits, which addresses share by their hash
+	prioritySlots = 4096 // token buckets, which addresses share by hash
 )
 
-// knownSources is the set of addresses of devices with a session, as keyed hashes. If two devices had the same address,
-// it is removed with the first of them. That only costs the other one its priority.
+// knownSources is the set of addresses of devices with a session, stored as keyed hashes. If two devices share an address, the
+// first to leave removes it, which only costs the other device its priority.
 type knownSources struct {
 	seed maphash.Seed // set once
 
@@ -37,8 +37,8 @@ func (s *knownSources) has(addr netip.AddrPort) bool {
 	return ok
 }
 
-// hasPriority reports whether an initiation from that address is handled before others.
-// Devices whose proxy this gateway is count as known, and so do other gateways.
+// hasPriority reports whether an initiation from addr goes into the priority queue. Devices that this gateway proxies and other
+// gateways also count as known sources.
 func (g *Gateway) hasPriority(addr netip.AddrPort, now time.Duration) bool {
 	s := g.knownSources
 	if !s.has(addr) && g.channels.uplinksOf(addr).inUse == nil && g.channels.partnerAt(addr) == nil {
@@ -65,6 +65,6 @@ func (s *knownSources) move(from, to *endpoint) {
 	}
 }
 
-// setEndpoint sets the confirmed address of a device. Only writes that keep the address may bypass it. Called with p.mu
-// held.
+// setEndpoint sets a device's confirmed address and updates knownSources. Writes that keep the address may bypass it. Called
+// with p.mu held.
 func (g *Gateway) setEndpoint(p *peer, at *endpoint) { g.knownSources.move(p.endpoint.Swap(at), at) }

@@ -3,31 +3,31 @@ package vpn
 import "time"
 
 const (
-	loadPeriod = 10 * time.Millisecond // over which a goroutine's load is judged
-	minStreak  = 3                     // saturated periods in a row; fewer are a burst, or the goroutine was preempted
-	minRest    = 100 * time.Millisecond
-	maxRest    = 64 * minRest
+	loadPeriod    = 10 * time.Millisecond // interval over which a goroutine's load is measured
+	minStreak     = 3                     // consecutive saturated periods before sharing; fewer may be a burst or preemption
+	minSuspension = 100 * time.Millisecond
+	maxSuspension = 64 * minSuspension
 )
 
-// effort is the time that batches took.
+// effort is the time spent on batches.
 type effort struct {
-	busy   time.Duration // of their goroutine, from the read until the last write
-	shared time.Duration // of busy, in batches that were offered to helpers
-	waited time.Duration // of shared, for helpers
-	helped time.Duration // that helpers worked
+	busy   time.Duration // by the goroutine, from the read until the last write
+	shared time.Duration // part of busy spent in batches that were offered to helpers
+	waited time.Duration // part of shared spent waiting for helpers
+	helped time.Duration // by helpers
 }
 
-// load decides whether a goroutine of the packet path shares its batches with helpers. It does while it would be
-// saturated alone. Whether other cores idle shows only by trying: if helpers come late or are preempted, they save
-// nothing, and the goroutine rests from sharing, four times as long after each failure. The zero value is ready.
+// load decides whether a packet path goroutine shares its batches with helpers. It shares while it would be saturated alone.
+// Only trying reveals whether other cores are idle: if helpers are late or preempted, they save nothing, and the goroutine
+// suspends sharing, four times as long after each failure. The zero value is ready.
 type load struct {
 	shares bool
 
-	began  time.Duration // the period
-	sum    effort
-	streak int
-	rest   time.Duration // after the last failure
-	resume time.Duration // when that ends
+	began      time.Duration // start of the current period
+	sum        effort
+	streak     int
+	suspension time.Duration // how long sharing is suspended after the last failure
+	resume     time.Duration // when sharing may resume
 }
 
 // add records a batch that has ended now.
@@ -40,12 +40,12 @@ func (l *load) add(e effort, now time.Duration) {
 	}
 	saved := s.helped - s.waited
 	switch {
-	case s.shared < loadPeriod/4: // too little to tell
+	case s.shared < loadPeriod/4: // too little data
 	case saved < s.shared/8:
-		l.rest = min(max(4*l.rest, minRest), maxRest)
-		l.resume = now + l.rest
+		l.suspension = min(max(4*l.suspension, minSuspension), maxSuspension)
+		l.resume = now + l.suspension
 	default:
-		l.rest = max(l.rest-period, 0)
+		l.suspension = max(l.suspension-period, 0)
 	}
 	if l.streak = min(l.streak+1, minStreak); s.busy+saved < period*4/5 { // reading takes most of the last fifth
 		l.streak = 0

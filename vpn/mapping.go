@@ -6,8 +6,8 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// The gateway that serves a device translates its packets right after it opens them, and right before it seals them. So source
-// checks, rules, flows and trunks see only the cluster's addresses.
+// The gateway that serves a device translates its packets right after decryption and right before encryption. Source checks,
+// rules, flows and trunks therefore see only the cluster's addresses.
 
 func (p *peer) setMappings(m tun.Mappings) {
 	if len(m) == 0 {
@@ -28,7 +28,7 @@ func (p *peer) toLAN(buffers [][]byte, sizes []int) {
 	}
 }
 
-// inLAN reports whether a destination is one that toLAN makes.
+// inLAN reports whether a is a LAN address, that is, a possible result of toLAN.
 func (p *peer) inLAN(a netip.Addr) bool {
 	m := p.mappings.Load()
 	return m != nil && m.InLAN(a)

@@ -35,7 +35,7 @@ var (
 	be = binary.BigEndian
 )
 
-// messageType returns the type of a datagram whose length is right for it, else 0.
+// messageType returns the type of a datagram, or 0 if the type is unknown or the length is wrong.
 func messageType(b []byte) uint32 {
 	if len(b) < keepaliveSize {
 		return 0
@@ -50,8 +50,8 @@ func messageType(b []byte) uint32 {
 	return 0
 }
 
-// padded returns the length of a packet of n bytes after padding: a multiple of 16, but at most the MTU. A packet beyond the MTU
-// is not padded: it exceeds a device's MTU, and padding could make it exceed the gateway's, too.
+// padded returns the padded length of a packet of n bytes: a multiple of 16, but at most the MTU. A packet larger than the
+// device's MTU is not padded, because padding could make it exceed the gateway's MTU too.
 func padded(n, mtu int) int {
 	return max(n, min((n+paddingMultiple-1)&^(paddingMultiple-1), mtu))
 }
@@ -63,7 +63,7 @@ const (
 	RekeyAfterTime      = 120 * time.Second // §6.2: an initiator that sends starts a handshake when its keys have this age
 	RejectAfterTime     = 180 * time.Second // §6.2: keys of this age are neither used for sending nor accepted
 	RekeyAttemptTime    = 90 * time.Second  // §6.4: a handshake is given up after this time
-	RekeyTimeout        = 5 * time.Second   // §6.1: the least time between two initiations
+	RekeyTimeout        = 5 * time.Second   // §6.1: the minimum time between two initiations
 	KeepaliveTimeout    = 10 * time.Second  // §6.5: a keepalive is sent this long after data was received, if nothing else was sent
 )
 
@@ -74,7 +74,7 @@ const (
 	rekeyOnReceive     = RejectAfterTime - KeepaliveTimeout - RekeyTimeout // §6.2: an initiator that only receives starts a handshake at this age
 	newHandshakeAfter  = KeepaliveTimeout + RekeyTimeout                   // §6.5: after data was sent and nothing received
 	eraseAfter         = 3 * RejectAfterTime                               // §6.3: the state of an idle device is erased
-	initiationInterval = time.Second / 50                                  // §5.1: accepted initiations per device
-	cookieLifetime     = 120 * time.Second                                 // §5.4.7: use of a received cookie
+	initiationInterval = time.Second / 50                                  // §5.1: minimum time between accepted initiations of a device
+	cookieLifetime     = 120 * time.Second                                 // §5.4.7: how long a received cookie is used
 	paddingMultiple    = 16                                                // §5.4.6
 )

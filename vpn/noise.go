@@ -92,7 +92,7 @@ func (s *symmetric) mixPSK(psk *Key) (key [32]byte) {
 	return key
 }
 
-// seal appends the encrypted plaintext to dst[:0] and mixes it in. A key seals once.
+// seal appends the encrypted plaintext to dst[:0] and mixes it into the hash. It erases the key.
 func (s *symmetric) seal(key *[32]byte, dst, plaintext []byte) {
 	sealed := newAEAD(key).Seal(dst[:0], zeroNonce[:], plaintext, s.hash[:])
 	s.mixHash(sealed)
@@ -119,7 +119,7 @@ func (s *symmetric) erase() {
 	clear(s.hash[:])
 }
 
-// newAEAD copies the key.
+// newAEAD returns a ChaCha20-Poly1305 cipher with a copy of the key.
 func newAEAD(key *[32]byte) cipher.AEAD {
 	aead, err := chacha20poly1305.New(key[:])
 	if err != nil {

@@ -10,13 +10,13 @@ import (
 
 const (
 	probeInterval = 3 * time.Second        // while a partner answers
-	probeRetry    = 900 * time.Millisecond // while it does not
-	probeTimeout  = 2 * probeInterval      // after its last answer
+	probeRetry    = 900 * time.Millisecond // while a partner does not answer
+	probeTimeout  = 2 * probeInterval      // a partner is unreachable this long after its last answer
 	flushTimeout  = 100 * time.Millisecond
 )
 
-// A probe has the size of a keepalive: typeProbe or typeProbeAnswer, then a random token that the answer repeats. That of
-// EchoPartner goes on with the ID of the echo and padding, which the answer repeats too.
+// A probe has the size of a keepalive: typeProbe or typeProbeAnswer, then a random token that the answer repeats. EchoPartner
+// appends the echo's ID and padding, which the answer repeats too.
 const (
 	typeProbe       = toOwner
 	typeProbeAnswer = toProxy
@@ -25,17 +25,17 @@ const (
 // PartnerID names another gateway of the cluster.
 type PartnerID = [16]byte
 
-// partner is another gateway, at the far end of channels. That the mesh reaches it does not mean that its WireGuard port
-// can be reached, so it is probed.
+// partner is another gateway, at the far end of proxy channels. Its WireGuard port may be unreachable even if the mesh reaches
+// it, so the port is probed.
 type partner struct {
 	token    [keepaliveSize - 4]byte
 	endpoint atomic.Pointer[endpoint]
 	probed   atomic.Int64 // on the engine's clock; 0: never
-	answered atomic.Int64 // the same
+	answered atomic.Int64 // on the engine's clock; 0: never
 }
 
-// Probe tells where another gateway has its WireGuard port, and which address of this one it knows. Call it at least once
-// a second: it sends a probe when one is due. Datagrams of that gateway are accepted from addr only.
+// Probe sends a probe, if one is due, from address local to another gateway's WireGuard port at addr. Call it at least once a
+// second. Datagrams from that gateway are accepted from addr only.
 func (g *Gateway) Probe(id PartnerID, addr netip.AddrPort, local netip.Addr) {
 	p, now := g.channels.partner(id), g.now()
 	if p != nil && p.endpoint.Load().addr == addr &&
@@ -55,7 +55,8 @@ func (g *Gateway) Reaches(id PartnerID) bool {
 	return p != nil && g.now()-time.Duration(p.answered.Load()) < probeTimeout
 }
 
-// Flush waits, for 100 ms at most, until a proxy has passed on what was sent to it: a probe queues behind that.
+// Flush waits up to 100 ms until a proxy has forwarded everything sent to it. It sends a probe, which queues behind the data,
+// and waits for the answer.
 func (g *Gateway) Flush(proxy PartnerID) {
 	if !g.Reaches(proxy) {
 		return
@@ -67,11 +68,11 @@ func (g *Gateway) Flush(proxy PartnerID) {
 	}
 }
 
-// sendProbe ignores the fence, which protects devices.
+// sendProbe sends a probe or its answer. It ignores the fence, which applies only to messages for devices.
 func (g *Gateway) sendProbe(p *partner, kind uint32, body []byte) {
 	m, to := [][]byte{append(le.AppendUint32(nil, kind), body...)}, p.endpoint.Load()
 	if err := g.cfg.Bind.Send(m, to.form()); sourceRefused(err) && g.unbindSource(to) {
-		_ = g.cfg.Bind.Send(m, to.form()) // Reaches tells
+		_ = g.cfg.Bind.Send(m, to.form()) // a failure shows in Reaches
 	}
 }
 
@@ -84,7 +85,7 @@ func (g *Gateway) handleProbe(m []byte, from netip.AddrPort, now time.Duration) 
 	case le.Uint32(m) == typeProbe:
 		g.sendProbe(p, typeProbeAnswer, m[4:])
 		if len(m) == keepaliveSize && now-time.Duration(p.answered.Load()) >= probeTimeout && p.probed.Swap(0) != 0 {
-			g.sendProbe(p, typeProbe, p.token[:]) // our last one may have come before it knew us
+			g.sendProbe(p, typeProbe, p.token[:]) // our last probe may have arrived before the partner knew us
 		}
 	case subtle.ConstantTimeCompare(m[4:keepaliveSize], p.token[:]) != 1:
 		return false

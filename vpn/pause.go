@@ -7,7 +7,7 @@ import (
 )
 
 const (
-	pauseGrace     = 600 * time.Millisecond // after Pause, for the last messages of the takeover and a round trip
+	pauseGrace     = 600 * time.Millisecond // delay of HeardWhilePaused after Pause: covers the takeover's last messages and a round trip
 	transferGrace  = 200 * time.Millisecond // the same after a final export
 	heardInterval  = 100 * time.Millisecond // between two reports about a transferred device
 	partitionGrace = 2 * time.Second        // a device heard within this time is served here, even if other gateways are unreachable
@@ -20,13 +20,13 @@ const (
 //	sending ─────────────► paused ─┬─ Unpause, Initiate, TakeOver, new keys ─► sending
 //	           final Export        └─ Drop, end of the keys ─► (nothing)
 //
-// Unpause is safe after a final export: the counters that were given away are above all that this gateway uses. The
-// device accepts its packets until it has received one from the successor.
+// Unpause is safe after a final export, because the exported counters are above all that this gateway uses. The device accepts
+// this gateway's packets until it has received one from the successor.
 
-// Pause stops sending to a device that another gateway owns now; received messages are still opened. If the device
-// still sends to this gateway 600 ms later, HeardWhilePaused is reported once. Unpause, Initiate, TakeOver and new
-// keys, which a handshake started by the device makes, end the pause; Drop and the end of the keys end the session.
-// After a final export Pause does nothing: packets are forwarded then, so the successor is known.
+// Pause stops sending to a device that another gateway now owns; received messages are still decrypted. If the device still
+// sends to this gateway 600 ms later, HeardWhilePaused is reported once. Unpause, Initiate and TakeOver end the pause, and so do
+// new keys from a handshake that the device initiated. Drop and key expiry end the session. After a final export Pause does
+// nothing, because packets are then forwarded to the known successor.
 func (g *Gateway) Pause(k Key) {
 	p := g.peer(k)
 	if p == nil {
@@ -52,13 +52,13 @@ func (g *Gateway) Unpause(k Key) {
 	}
 }
 
-// SetPartitionSuspected tells whether a gateway is unreachable that may serve the same devices. While one is, this
-// gateway starts no handshake with a device that it has not heard for 2 s, as long as it has keys of its own.
-// Handshakes in progress and those of Initiate continue.
+// SetPartitionSuspected sets whether a gateway that may serve the same devices is unreachable. While it is set, this gateway
+// starts no handshake with a device that has been silent for 2 s, as long as it has usable keys that it negotiated itself.
+// Handshakes in progress and Initiate are not affected.
 func (g *Gateway) SetPartitionSuspected(suspected bool) { g.partitionSuspected.Store(suspected) }
 
-// pausePeer pauses p and returns the packets that waited for keys. It cancels our own handshake, since no other gateway
-// would have its keys. It does not cancel one that the device has started. Called with p.mu held.
+// pausePeer pauses p and returns its staged packets. It cancels our own handshake, because no other gateway would have the
+// resulting keys, but not a handshake that the device initiated. Called with p.mu held.
 func (g *Gateway) pausePeer(p *peer) (staged [][]byte) {
 	p.paused.Store(true)
 	p.target = nil
@@ -142,16 +142,16 @@ func (g *Gateway) Deliver(k Key, packet []byte) bool {
 	return true
 }
 
-// Keepalive sends the device an empty message now, if there are keys. A device sends to the gateway that it heard last,
-// so this brings back one that a late packet of its former gateway has misled. After a takeover that the device has not
-// confirmed, it is sent one under each key.
+// Keepalive sends the device an empty message now, if there are keys. A device sends to the gateway that it last received from,
+// so this brings back a device that followed a late packet from its former gateway. After an unconfirmed takeover, one message
+// is sent under each key.
 func (g *Gateway) Keepalive(k Key) {
 	if p := g.peer(k); p != nil {
 		g.sendKeepalive(p)
 	}
 }
 
-// CancelInitiate ends the retransmissions of Initiate, because the device's own gateway is available after all. It does
+// CancelInitiate stops the retransmissions of Initiate, for when the device's own gateway turns out to be available. It does
 // nothing if the device has keys here.
 func (g *Gateway) CancelInitiate(k Key) {
 	p := g.peer(k)

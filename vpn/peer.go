@@ -14,8 +14,8 @@ import (
 type peer struct {
 	*staticKey
 	trunk    *trunk           // nil: the peer is a device
-	secret   [32]byte         // X25519 of both static keys; guarded by mu; zero after the end or as long as no handshake needed it
-	secretOf *clusterIdentity // our key in secret; guarded by mu
+	secret   [32]byte         // shared secret of the static keys; guarded by mu; zero until a handshake needs it, and after the session
+	secretOf *clusterIdentity // the cluster key from which secret was computed; guarded by mu
 
 	// Read by the packet path without a lock; written under mu.
 	endpoint atomic.Pointer[endpoint]     // confirmed address; nil: none yet
@@ -24,10 +24,10 @@ type peer struct {
 	dead     atomic.Bool                  // the session has ended: nothing may be sent or accepted any more
 
 	paused          atomic.Bool  // nothing is sealed
-	transferred     atomic.Bool  // paused because a final export gave the session away
+	transferred     atomic.Bool  // paused because a final export transferred the session
 	mtu             atomic.Int32 // see Device
-	tooBigDue       atomic.Int64 // when the errors of fitMTU would have been sent at their mean rate, on the engine's clock
-	reportHeardFrom atomic.Int64 // from when on HeardWhilePaused is reported, on the engine's clock; 0: not paused; written under mu
+	tooBigDue       atomic.Int64 // rate limiter state for the ICMP errors of fitMTU, on the engine's clock
+	reportHeardFrom atomic.Int64 // earliest time to report HeardWhilePaused, on the engine's clock; 0: not paused; written under mu
 	heard           atomic.Int64 // when the last authenticated message came in or the device was taken over, on the engine's clock; 0: never
 
 	timers    timers
@@ -35,44 +35,44 @@ type peer struct {
 	successor flowSuccessor
 	rxBytes   atomic.Uint64
 	txBytes   atomic.Uint64
-	takenRx   atomic.Uint64 // of rxBytes, by TakeUsage; written under mu
+	takenRx   atomic.Uint64 // value of rxBytes at the last TakeUsage; written under mu
 	takenTx   atomic.Uint64
 
 	sentHandshake  atomic.Int64 // when the last initiation or response was sent, on the engine's clock; 0: never
 	rekeyRequested atomic.Bool  // the current keypair's last-minute handshake (rekeyOnReceive) was requested
 	queued         atomic.Bool  // an initiation waits for a worker
 
-	mu             sync.Mutex // guards the fields below
-	previous, next *keypair
-	twins          []*keypair // of the last keypair that a response made; see RepeatResponse. Of a trunk: its former keys
-	pending        *outgoing  // our initiation that has no response yet
-	target         *endpoint  // where Initiate sends to; nil: the confirmed address
-	candidate      *endpoint  // unconfirmed address from which messages under imported keys came last
-	psk            Key
-	addresses      []netip.Prefix
-	keepalive      time.Duration        // see Device
-	sent           Timestamp            // latest known of the whole cluster
-	nextTimestamp  Timestamp            // of the initiation that made next
-	response       *unconfirmedResponse // to that initiation, until the device confirms it
-	held           *heldHandshake       // nil: none
-	roamedEvent    *queuedEvent         // not reported yet; nil: none
-	handshake      time.Time
-	since          time.Time
-	staged         [][]byte // packets that wait for keys, oldest first, each with room for header, padding and tag
-	cookie         [macSize]byte
-	cookieAt       time.Duration // 0: no cookie
-	lastMAC1       [macSize]byte
-	attempts       int32 // beside the booleans, to save padding
-	candidateCalls uint8 // handshakes that candidates have caused since the takeover, up to maxCandidateCalls
-	hasLastMAC1    bool
-	routed         bool // addresses are in allowedIPs
-	established    bool // was confirmed, or started by Initiate: Ended will be reported
+	mu                sync.Mutex // guards the fields below
+	previous, next    *keypair
+	alternates        []*keypair // keypairs of repeated responses; see RepeatResponse. For a trunk: its former keypairs
+	pending           *outgoing  // our initiation that has no response yet
+	target            *endpoint  // where Initiate sends to; nil: the confirmed address
+	candidate         *endpoint  // unconfirmed source address of the last message under imported keys
+	psk               Key
+	addresses         []netip.Prefix
+	keepalive         time.Duration        // see Device
+	sent              Timestamp            // latest timestamp that any gateway is known to have sent
+	nextTimestamp     Timestamp            // timestamp of the initiation that created next
+	response          *unconfirmedResponse // our response to that initiation, until the device confirms it
+	held              *heldHandshake       // nil: none
+	roamedEvent       *queuedEvent         // not reported yet; nil: none
+	handshake         time.Time
+	since             time.Time
+	staged            [][]byte // packets that wait for keys, oldest first, each with room for header, padding and tag
+	cookie            [macSize]byte
+	cookieAt          time.Duration // 0: no cookie
+	lastMAC1          [macSize]byte
+	attempts          int32 // beside the booleans, to save padding
+	candidateAttempts uint8 // initiations triggered by candidates since the takeover, up to maxCandidateAttempts
+	hasLastMAC1       bool
+	routed            bool // addresses are in allowedIPs
+	established       bool // was confirmed, or started by Initiate: Ended will be reported
 	initiationFilter
 	schedulePosition
 }
 
-// install adds a new keypair (whitepaper §6.3) and returns those that are not needed any more. As initiator, the
-// gateway uses it at once; as responder, it keeps it as next until the device's first packet. Called with mu held.
+// install adds a new keypair (whitepaper §6.3) and returns the keypairs that it replaces. As initiator, the gateway uses the new
+// keypair at once; as responder, it keeps it as next until the device's first packet. Called with mu held.
 //
 //	initiator  next ─► previous (or current ─► previous), new ─► current
 //	responder  new ─► next; on its first packet current ─► previous, next ─► current
@@ -105,8 +105,8 @@ func (p *peer) promote(kp *keypair) (retired *keypair) {
 	return retired
 }
 
-// expire removes the keypairs that are too old for any use and returns them. If only the previous one is left, it
-// becomes the current one. Called with mu held.
+// expire removes and returns the expired keypairs. If only the previous keypair is left, it becomes the current keypair. Called
+// with mu held.
 func (p *peer) expire(now time.Duration) (retired [3]*keypair) {
 	if kp := p.previous; kp != nil && kp.expired(now) {
 		retired[1], p.previous = kp, nil

@@ -10,11 +10,10 @@ import (
 // maxCachedSecrets is the size of each of the cache's two generations.
 const maxCachedSecrets = 1 << 14
 
-// staticSecretCache keeps the static shared secrets of devices without a session: it has ended, as in a power cut, or
-// their initiations failed authentication or were passed to another gateway. The next initiation which names such a
-// device costs one X25519 less. That makes a flood with the keys of enrolled devices no more expensive than one with
-// unknown keys, and no device has to be blocked for what others send in its name. The cache holds the secrets used
-// last, in two generations, until Refresh finds that the device is gone.
+// staticSecretCache caches the static shared secrets of devices without a session: the session has ended, as in a power cut, or
+// the device's initiations failed authentication or were steered elsewhere. A hit saves one X25519. A flood that names enrolled
+// devices therefore costs no more than a flood with unknown keys, and no device has to be blocked because others forge its name.
+// The cache keeps the most recently used secrets in two generations. Refresh removes deleted devices.
 type staticSecretCache struct {
 	mu         sync.Mutex // guards the fields below and what they point to
 	young, old map[Key]*cachedSecret
@@ -42,9 +41,9 @@ func (r *staticSecretCache) get(k Key) (d cachedSecret, ok bool) {
 	return d, true
 }
 
-// put keeps the secret of p. Called with p.mu held.
+// put caches p's secret. Called with p.mu held.
 func (r *staticSecretCache) put(p *peer) {
-	if p.secret == [32]byte{} { // dead
+	if p.secret == [32]byte{} { // the session has ended
 		return
 	}
 	r.mu.Lock()
@@ -56,7 +55,7 @@ func (r *staticSecretCache) put(p *peer) {
 	}
 }
 
-// noteSteered reports whether an initiation of a device that was just put is the first one in a second to be passed on.
+// noteSteered reports whether this is the device's first steered initiation within a second. Call it right after put.
 func (r *staticSecretCache) noteSteered(k Key, now time.Duration) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -9,73 +9,74 @@ import (
 	"time"
 )
 
-// A pinhole is a spare peer in a device's file: it has this gateway's own key, no allowed IPs and a persistent
-// keepalive. A client uses one socket for all peers, so these keepalives hold the device's NAT open for messages under
-// the cluster's key, too, and show the address that leads there.
+// A backup peer is an extra peer in a device's configuration file, with this gateway's own key, no allowed IPs and a persistent
+// keepalive. A client uses one socket for all peers, so these keepalives also keep the device's NAT mapping open for messages
+// under the cluster key, and reveal the address of that mapping.
 //
-// The gateway only listens. It keeps no sending key, and no packet of a pinhole reaches the TUN.
+// The gateway only receives from a backup peer. It keeps no sending key, and none of the peer's packets reach the TUN.
 
 const (
-	// pinholeTimeout is how long a path counts as open: one keepalive of those that come every 25 s may be lost.
-	pinholeTimeout = 55 * time.Second
-	// PinholeDelay is the resolution of pinholeTimeout, and how long the event of a plain keepalive may wait.
-	PinholeDelay = time.Second
+	// backupPeerTimeout is how long a NAT mapping counts as open after a keepalive. Keepalives come every 25 s, so one may be
+	// lost.
+	backupPeerTimeout = 55 * time.Second
+	// BackupPeerDelay is the resolution of backupPeerTimeout, and the maximum delay of the event for a plain keepalive.
+	BackupPeerDelay = time.Second
 )
 
-// PinholeEvent is passed to Config.Pinhole when a device's keepalive came in or its path closed. Several may be reported
-// as one.
-type PinholeEvent struct {
+// BackupPeerEvent is passed to Config.BackupPeer when a backup peer's keepalive arrives or its NAT mapping closes. Several
+// events may be merged into one.
+type BackupPeerEvent struct {
 	Device   Key
-	Endpoint netip.AddrPort // at which this gateway reaches the device; invalid: the path has closed
-	Knock    bool           // the device confirmed new keys: it has booted or rekeyed
+	Endpoint netip.AddrPort // where this gateway reaches the device; invalid: the NAT mapping has closed
+	NewKeys  bool           // the device confirmed new keys: it has booted or rekeyed
 
-	Rekey     bool      // of a Knock: the keys were due, and in use until now at the same address, so it has not booted
-	Initiated time.Time // of a Knock: the timestamp of its initiation, by the device's clock
+	Rekey     bool      // with NewKeys: a scheduled rekey from the same address, so the device has not booted
+	Initiated time.Time // with NewKeys: the timestamp of the initiation, by the device's clock
 }
 
-// pinhole is the state of one device's spare peer.
-type pinhole struct {
+// backupPeer is the state of one device's backup peer.
+type backupPeer struct {
 	device Key
 	secret [32]byte // X25519 of the device's key and the gateway key
 	initiationFilter
-	current, next pinholeKey
-	addr          netip.AddrPort // invalid: closed
-	heard         time.Duration  // on the engine's clock
-	nextTimestamp Timestamp      // of the initiation that made next
-	queued, knock bool           // an event waits; it is a knock
-	rekey         bool           // see PinholeEvent
+	current, next   backupPeerKey
+	addr            netip.AddrPort // of the NAT mapping; invalid: closed
+	heard           time.Duration  // last keepalive, on the engine's clock
+	nextTimestamp   Timestamp      // timestamp of the initiation that created next
+	queued, newKeys bool           // an event is queued; that event reports new keys
+	rekey           bool           // see BackupPeerEvent
 }
 
-// pinholeKey is the receiving half of a keypair.
-type pinholeKey struct {
+// backupPeerKey is the receiving half of a keypair.
+type backupPeerKey struct {
 	key     [32]byte
-	from    netip.AddrPort // of the initiation
+	from    netip.AddrPort // source of the initiation
 	created time.Duration  // on the engine's clock
-	counter uint64         // the lowest that is no replay. Keepalives are too far apart to need a window
+	counter uint64         // lowest acceptable counter; keepalives are too far apart to need a replay window
 	index   uint32         // 0: there is no key
 }
 
-// pinholeTable holds the pinholes of all devices that initiated within eraseAfter.
-type pinholeTable struct {
+// backupPeerTable holds the backup peers of all devices that initiated within eraseAfter.
+type backupPeerTable struct {
 	identity *identity // of the gateway key; nil: there is none
 	cookies  *cookies
 	started  time.Time
-	wake     chan struct{} // capacity 1: an event must not wait
+	wake     chan struct{} // capacity 1: an event is urgent
 	filled   chan struct{} // capacity 1: needsSweep may have become true
 
-	mu       sync.Mutex // guards the fields below and what they point to
-	byDevice map[Key]*pinhole
-	byIndex  map[uint32]*pinhole
-	changed  []*pinhole             // those that are queued
-	former   map[Key]netip.AddrPort // that wait to be resumed
-	resuming map[uint32]*resumption // by our index
-	strays   []netip.AddrPort       // see StrayPinholesFunc
+	mu             sync.Mutex // guards the fields below and what they point to
+	byDevice       map[Key]*backupPeer
+	byIndex        map[uint32]*backupPeer
+	changed        []*backupPeer          // peers with a queued event
+	former         map[Key]netip.AddrPort // addresses that wait for a ResumeBackupPeer handshake
+	resuming       map[uint32]*resumption // by our index
+	unknownSources []netip.AddrPort       // see UnknownBackupPeersFunc
 }
 
-// newPinholeTable returns a table that stays empty if the key is zero.
-func newPinholeTable(private Key) (t *pinholeTable, err error) {
-	t = &pinholeTable{
-		wake: make(chan struct{}, 1), filled: make(chan struct{}, 1), byDevice: map[Key]*pinhole{}, byIndex: map[uint32]*pinhole{},
+// newBackupPeerTable returns a table that stays empty if the key is zero.
+func newBackupPeerTable(private Key) (t *backupPeerTable, err error) {
+	t = &backupPeerTable{
+		wake: make(chan struct{}, 1), filled: make(chan struct{}, 1), byDevice: map[Key]*backupPeer{}, byIndex: map[uint32]*backupPeer{},
 		resuming: map[uint32]*resumption{}, started: time.Now(),
 	}
 	if private == (Key{}) {
@@ -88,9 +89,9 @@ func newPinholeTable(private Key) (t *pinholeTable, err error) {
 	return t, nil
 }
 
-// Pinhole returns the address from which the keepalives of a device's spare peer come, if they do.
-func (g *Gateway) Pinhole(k Key) (addr netip.AddrPort, open bool) {
-	t := g.pinholes
+// BackupPeer returns the source address of the keepalives of a device's backup peer, and whether its NAT mapping is open.
+func (g *Gateway) BackupPeer(k Key) (addr netip.AddrPort, open bool) {
+	t := g.backupPeers
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if h := t.byDevice[k]; h != nil {
@@ -99,9 +100,10 @@ func (g *Gateway) Pinhole(k Key) (addr netip.AddrPort, open bool) {
 	return addr, addr.IsValid()
 }
 
-// ClosePinhole closes the path to a device that has left addr, if it still leads there. The next keepalive opens it.
-func (g *Gateway) ClosePinhole(k Key, addr netip.AddrPort) {
-	t := g.pinholes
+// CloseBackupPeer marks a backup peer's NAT mapping as closed if its address is still addr, which the device has left. The next
+// keepalive reopens it.
+func (g *Gateway) CloseBackupPeer(k Key, addr netip.AddrPort) {
+	t := g.backupPeers
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if h := t.byDevice[k]; h != nil && h.addr == addr {
@@ -109,78 +111,79 @@ func (g *Gateway) ClosePinhole(k Key, addr netip.AddrPort) {
 	}
 }
 
-// watchPinholes closes silent pinholes, resumes former ones, and passes events to Config.Pinhole, until ctx is done.
-func (g *Gateway) watchPinholes(ctx context.Context) error {
+// watchBackupPeers expires silent backup peers, sends resumption handshakes, and passes events to Config.BackupPeer, until ctx
+// is done.
+func (g *Gateway) watchBackupPeers(ctx context.Context) error {
 	var sweep <-chan time.Time
 	for began := time.Now(); ; {
-		if sweep == nil && g.pinholes.needsSweep() {
-			sweep = time.After(PinholeDelay - time.Since(began)%PinholeDelay)
+		if sweep == nil && g.backupPeers.needsSweep() {
+			sweep = time.After(BackupPeerDelay - time.Since(began)%BackupPeerDelay)
 		}
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-sweep:
 			sweep = nil
-			g.pinholes.expire(g.now())
-			if strays := g.pinholes.takeStrays(); len(strays) > 0 && g.cfg.StrayPinholes != nil {
-				g.cfg.StrayPinholes(strays)
+			g.backupPeers.expire(g.now())
+			if unknownSources := g.backupPeers.takeUnknownSources(); len(unknownSources) > 0 && g.cfg.UnknownBackupPeers != nil {
+				g.cfg.UnknownBackupPeers(unknownSources)
 			}
-			for k, addr := range g.pinholes.nextFormer(g.now()) {
-				if err := g.initiatePinhole(k, addr); err != nil {
-					g.cfg.Log.Debug("resume pinhole", "to", addr, "error", err)
+			for k, addr := range g.backupPeers.nextFormer(g.now()) {
+				if err := g.initiateBackupPeer(k, addr); err != nil {
+					g.cfg.Log.Debug("resume backup peer", "to", addr, "error", err)
 				}
 			}
-		case <-g.pinholes.filled:
+		case <-g.backupPeers.filled:
 			continue
-		case <-g.pinholes.wake:
+		case <-g.backupPeers.wake:
 		}
-		for _, e := range g.pinholes.takeEvents() {
-			g.cfg.Pinhole(e)
+		for _, e := range g.backupPeers.takeEvents() {
+			g.cfg.BackupPeer(e)
 		}
 	}
 }
 
 // needsSweep reports whether the table holds anything.
-func (t *pinholeTable) needsSweep() bool {
+func (t *backupPeerTable) needsSweep() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return len(t.byDevice)+len(t.changed)+len(t.former)+len(t.resuming)+len(t.strays) > 0
+	return len(t.byDevice)+len(t.changed)+len(t.former)+len(t.resuming)+len(t.unknownSources) > 0
 }
 
-func (t *pinholeTable) takeEvents() []PinholeEvent {
+func (t *backupPeerTable) takeEvents() []BackupPeerEvent {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	events := make([]PinholeEvent, len(t.changed))
+	events := make([]BackupPeerEvent, len(t.changed))
 	for i, h := range t.changed {
-		events[i] = PinholeEvent{Device: h.device, Endpoint: h.addr, Knock: h.knock && h.addr.IsValid()}
-		if events[i].Knock {
+		events[i] = BackupPeerEvent{Device: h.device, Endpoint: h.addr, NewKeys: h.newKeys && h.addr.IsValid()}
+		if events[i].NewKeys {
 			events[i].Rekey, events[i].Initiated = h.rekey, TimeOf(h.nextTimestamp)
 		}
-		h.queued, h.knock = false, false
+		h.queued, h.newKeys = false, false
 	}
 	t.changed = nil
 	return events
 }
 
-// report sets the address of a pinhole and queues an event. Called with mu held.
-func (t *pinholeTable) report(h *pinhole, addr netip.AddrPort) {
+// report sets the address of a backup peer and queues an event. Called with mu held.
+func (t *backupPeerTable) report(h *backupPeer, addr netip.AddrPort) {
 	if !addr.IsValid() && !h.addr.IsValid() {
 		return
 	}
 	if !h.queued {
 		h.queued, t.changed = true, append(t.changed, h)
 	}
-	if h.knock || h.addr != addr {
+	if h.newKeys || h.addr != addr {
 		wake(t.wake)
 	}
 	h.addr = addr
 }
 
-func (t *pinholeTable) expire(now time.Duration) {
+func (t *backupPeerTable) expire(now time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, h := range t.byDevice {
-		for _, k := range [...]*pinholeKey{&h.current, &h.next} {
+		for _, k := range [...]*backupPeerKey{&h.current, &h.next} {
 			if k.index != 0 && now-k.created >= RejectAfterTime {
 				t.eraseKey(k)
 			}
@@ -188,21 +191,21 @@ func (t *pinholeTable) expire(now time.Duration) {
 		switch {
 		case now-h.lastInitiation >= eraseAfter:
 			t.erase(h)
-		case now-h.heard >= pinholeTimeout:
+		case now-h.heard >= backupPeerTimeout:
 			t.report(h, netip.AddrPort{})
 		}
 	}
 }
 
-// devices returns those that have an entry, open or not.
-func (t *pinholeTable) devices() []Key {
+// devices returns the devices that have an entry, whether their NAT mapping is open or not.
+func (t *backupPeerTable) devices() []Key {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return slices.Collect(maps.Keys(t.byDevice))
 }
 
-// drop closes the pinholes of devices and erases their keys.
-func (t *pinholeTable) drop(devices ...Key) {
+// drop removes the backup peers of the devices and erases their keys.
+func (t *backupPeerTable) drop(devices ...Key) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, k := range devices {
@@ -213,7 +216,7 @@ func (t *pinholeTable) drop(devices ...Key) {
 }
 
 // erase is called with mu held.
-func (t *pinholeTable) erase(h *pinhole) {
+func (t *backupPeerTable) erase(h *backupPeer) {
 	t.report(h, netip.AddrPort{})
 	t.eraseKey(&h.current)
 	t.eraseKey(&h.next)
@@ -222,7 +225,7 @@ func (t *pinholeTable) erase(h *pinhole) {
 }
 
 // eraseKey is called with mu held.
-func (t *pinholeTable) eraseKey(k *pinholeKey) {
+func (t *backupPeerTable) eraseKey(k *backupPeerKey) {
 	delete(t.byIndex, k.index)
-	*k = pinholeKey{}
+	*k = backupPeerKey{}
 }

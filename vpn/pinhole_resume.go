@@ -5,13 +5,13 @@ import (
 	"time"
 )
 
-// A gateway that has restarted cannot read a spare peer's keepalives, and the client does not notice that before it rekeys,
-// two minutes later. If the device moved meanwhile, the gateway would lose it. So the gateway initiates, once.
+// A restarted gateway cannot decrypt a backup peer's keepalives, and the client does not notice until it rekeys two minutes
+// later. If the device roamed meanwhile, the gateway would lose its address. So the gateway initiates one handshake itself.
 
-// resumeBatch is how many pinholes are resumed each PinholeDelay. Each costs five X25519.
+// resumeBatch is how many backup peers are resumed per BackupPeerDelay. Each costs five X25519 operations.
 const resumeBatch = 500
 
-// resumption is an initiation to a spare peer that waits for its response.
+// resumption is an initiation to a backup peer that waits for its response.
 type resumption struct {
 	*outgoing
 	device Key
@@ -19,10 +19,10 @@ type resumption struct {
 	addr   netip.AddrPort
 }
 
-// ResumePinhole starts a handshake with a device's spare peer, at an address where it may be, unless the
-// pinhole opens before its turn. A response from there opens it. ResumePinhole does not block.
-func (g *Gateway) ResumePinhole(k Key, addr netip.AddrPort) {
-	t := g.pinholes
+// ResumeBackupPeer queues a handshake with a device's backup peer at a likely address. The handshake is skipped if the NAT
+// mapping opens first. A response from addr opens the mapping. ResumeBackupPeer does not block.
+func (g *Gateway) ResumeBackupPeer(k Key, addr netip.AddrPort) {
+	t := g.backupPeers
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.former == nil {
@@ -34,24 +34,24 @@ func (g *Gateway) ResumePinhole(k Key, addr netip.AddrPort) {
 	}
 }
 
-// noteStray notes the source of a message that may be under the keys of an earlier process, once the known addresses have
-// been tried. Called with mu held.
-func (t *pinholeTable) noteStray(from netip.AddrPort) {
-	if len(t.former) == 0 && len(t.strays) < resumeBatch && time.Since(t.started) < RejectAfterTime {
-		t.strays = append(t.strays, from)
+// noteUnknownSource records the source of a message that may use the keys of a previous process. It does so only after all known
+// addresses have been tried. Called with mu held.
+func (t *backupPeerTable) noteUnknownSource(from netip.AddrPort) {
+	if len(t.former) == 0 && len(t.unknownSources) < resumeBatch && time.Since(t.started) < RejectAfterTime {
+		t.unknownSources = append(t.unknownSources, from)
 		wake(t.filled)
 	}
 }
 
-func (t *pinholeTable) takeStrays() (strays []netip.AddrPort) {
+func (t *backupPeerTable) takeUnknownSources() (unknownSources []netip.AddrPort) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	strays, t.strays = t.strays, nil
-	return strays
+	unknownSources, t.unknownSources = t.unknownSources, nil
+	return unknownSources
 }
 
-// nextFormer gives up the resumptions that got no response, and returns the pinholes whose turn it is.
-func (t *pinholeTable) nextFormer(now time.Duration) map[Key]netip.AddrPort {
+// nextFormer drops the resumptions that have timed out, and returns the next batch of backup peers to resume.
+func (t *backupPeerTable) nextFormer(now time.Duration) map[Key]netip.AddrPort {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, r := range t.resuming {
@@ -69,19 +69,19 @@ func (t *pinholeTable) nextFormer(now time.Duration) map[Key]netip.AddrPort {
 		}
 		delete(t.former, k)
 	}
-	t.former = nil // a map keeps the room that a crowd took
+	t.former = nil // release the memory: maps never shrink
 	return batch
 }
 
 // endResumption is called with mu held.
-func (t *pinholeTable) endResumption(r *resumption) {
+func (t *backupPeerTable) endResumption(r *resumption) {
 	delete(t.resuming, r.local)
 	r.erase()
 	clear(r.secret[:])
 }
 
-func (g *Gateway) initiatePinhole(k Key, addr netip.AddrPort) error {
-	t, static := g.pinholes, newStaticKey(k)
+func (g *Gateway) initiateBackupPeer(k Key, addr netip.AddrPort) error {
+	t, static := g.backupPeers, newStaticKey(k)
 	to, err := g.parseEndpoint(addr)
 	if err != nil {
 		return err
@@ -103,8 +103,8 @@ func (g *Gateway) initiatePinhole(k Key, addr netip.AddrPort) error {
 	return g.cfg.Bind.Send([][]byte{m[:]}, to)
 }
 
-// resumed returns the resumption that a message claims to answer, and a copy of its state; nil: none.
-func (t *pinholeTable) resumed(m []byte) (r *resumption, state outgoing) {
+// resumed returns the resumption that a message claims to answer, or nil, and a copy of its state.
+func (t *backupPeerTable) resumed(m []byte) (r *resumption, state outgoing) {
 	if messageType(m) != typeResponse {
 		return nil, state
 	}
@@ -116,9 +116,10 @@ func (t *pinholeTable) resumed(m []byte) (r *resumption, state outgoing) {
 	return r, state
 }
 
-// handlePinholeResponse opens a pinhole, and confirms its keys by the only message that is ever sealed with them here.
-func (g *Gateway) handlePinholeResponse(d *handshakeMessage) {
-	r, state := g.pinholes.resumed(d.message())
+// handleBackupPeerResponse completes a resumption. It confirms the keys with a keepalive, the only message that the gateway ever
+// sends under them.
+func (g *Gateway) handleBackupPeerResponse(d *handshakeMessage) {
+	r, state := g.backupPeers.resumed(d.message())
 	defer state.erase()
 	if r == nil || d.addr != r.addr {
 		g.count.badHandshake.Add(1)
@@ -126,8 +127,8 @@ func (g *Gateway) handlePinholeResponse(d *handshakeMessage) {
 	}
 	defer g.refreshIfChanged(r.device, g.generation.Load())
 	device, enrolled := g.cfg.Lookup(r.device)
-	k, err := g.pinholes.identity.finish(state, &device.PresharedKey, d.message())
-	if !enrolled || err != nil || !g.pinholes.reopen(r, &k, g.now()) {
+	k, err := g.backupPeers.identity.finish(state, &device.PresharedKey, d.message())
+	if !enrolled || err != nil || !g.backupPeers.reopen(r, &k, g.now()) {
 		g.count.badHandshake.Add(1)
 		return
 	}
@@ -139,9 +140,9 @@ func (g *Gateway) handlePinholeResponse(d *handshakeMessage) {
 	}
 }
 
-// reopen ends a resumption with its keys. It reports false if that has ended already, or if the device's own handshake was
-// faster: unconfirmed, these keys do not replace those.
-func (t *pinholeTable) reopen(r *resumption, k *keys, now time.Duration) bool {
+// reopen completes a resumption and installs its keys. It returns false if the resumption has already ended, or if the device's
+// own handshake finished first: unconfirmed keys must not replace confirmed keys.
+func (t *backupPeerTable) reopen(r *resumption, k *keys, now time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	h := t.byDevice[r.device]
@@ -149,11 +150,11 @@ func (t *pinholeTable) reopen(r *resumption, k *keys, now time.Duration) bool {
 		return false
 	}
 	if h == nil {
-		h = &pinhole{device: r.device, secret: r.secret}
+		h = &backupPeer{device: r.device, secret: r.secret}
 	}
 	t.endResumption(r)
 	t.eraseKey(&h.current)
-	h.current = pinholeKey{key: k.receive, from: r.addr, created: now, index: r.local}
+	h.current = backupPeerKey{key: k.receive, from: r.addr, created: now, index: r.local}
 	h.heard, h.lastInitiation = now, now-initiationInterval
 	t.byDevice[h.device], t.byIndex[r.local] = h, h
 	t.report(h, r.addr)

@@ -20,8 +20,8 @@ var (
 	nowhere   netip.AddrPort
 )
 
-// sparePeer is a device's end of a pinhole to a gateway that is not running. It is also that gateway's bind.
-type sparePeer struct {
+// testBackupPeer is a device's backup peer for a gateway that is not running. It is also that gateway's bind.
+type testBackupPeer struct {
 	conn.Bind
 	tb       testing.TB
 	g        *Gateway
@@ -35,32 +35,32 @@ type sparePeer struct {
 	received []byte // from the gateway, last
 }
 
-func newSparePeer(tb testing.TB) *sparePeer {
-	s := &sparePeer{tb: tb, g: idle(tb)}
+func newSparePeer(tb testing.TB) *testBackupPeer {
+	s := &testBackupPeer{tb: tb, g: idle(tb)}
 	private, public := vpntest.NewKey()
 	s.device = Device{Key: public, PresharedKey: Key{1}}
 	s.id, _ = newIdentity(private)
 	private, public = vpntest.NewKey()
-	s.g.pinholes, _ = newPinholeTable(private)
+	s.g.backupPeers, _ = newBackupPeerTable(private)
 	s.to, s.secret, _ = s.id.newRemote(public)
 	s.Bind, s.g.cfg.Bind = s.g.cfg.Bind, s
 	s.g.cfg.Lookup = func(k Key) (Device, bool) { return s.device, k == s.device.Key && !s.removed }
 	return s
 }
 
-func (s *sparePeer) Send(m [][]byte, _ conn.Endpoint) error {
+func (s *testBackupPeer) Send(m [][]byte, _ conn.Endpoint) error {
 	s.received = bytes.Clone(m[0])
 	return nil
 }
 
 // deliver returns the gateway's answer to a datagram; nil: none.
-func (s *sparePeer) deliver(m []byte, from netip.AddrPort) []byte {
+func (s *testBackupPeer) deliver(m []byte, from netip.AddrPort) []byte {
 	s.received = nil
 	s.wait(2 * initiationInterval)
 	r := &receiver{g: s.g}
 	r.datagram(bytes.Clone(m), len(m), &vpntest.Endpoint{AddrPort: from}, s.g.now())
 	if len(r.out) > 0 {
-		s.tb.Fatal("a packet of a pinhole went to the TUN")
+		s.tb.Fatal("a packet of a backup peer went to the TUN")
 	}
 	if d := s.g.takeHandshake(); d != nil {
 		s.g.handleHandshake(d)
@@ -71,14 +71,14 @@ func (s *sparePeer) deliver(m []byte, from netip.AddrPort) []byte {
 	return s.received
 }
 
-func (s *sparePeer) wait(d time.Duration) {
+func (s *testBackupPeer) wait(d time.Duration) {
 	s.g.AdvanceClock(d)
-	s.g.pinholes.expire(s.g.now())
+	s.g.backupPeers.expire(s.g.now())
 }
 
 func atSecond(n int64) Timestamp { return stamp(time.Unix(1e9+n, 0)) }
 
-func (s *sparePeer) initiation(second int64) []byte {
+func (s *testBackupPeer) initiation(second int64) []byte {
 	m, out, _ := s.id.initiate(s.to, &s.secret, 7, atSecond(second))
 	putMAC1(&s.to.mac1Key, m[:])
 	s.pending = out
@@ -86,7 +86,7 @@ func (s *sparePeer) initiation(second int64) []byte {
 }
 
 // handshake sends the initiation that was made last.
-func (s *sparePeer) handshake(initiation []byte) {
+func (s *testBackupPeer) handshake(initiation []byte) {
 	s.tb.Helper()
 	m := s.deliver(initiation, router)
 	if messageType(m) != typeResponse || !checkMAC1(&s.id.mac1Key, m) {
@@ -99,33 +99,33 @@ func (s *sparePeer) handshake(initiation []byte) {
 	s.keys = newKeypair(nil, nil, &k, 0, true)
 }
 
-func (s *sparePeer) transport(size int) []byte {
+func (s *testBackupPeer) transport(size int) []byte {
 	m, _ := s.keys.sealer.seal(make([]byte, keepaliveSize+size), size)
 	return m
 }
 
-func (s *sparePeer) open(second int64) {
+func (s *testBackupPeer) open(second int64) {
 	s.tb.Helper()
 	s.handshake(s.initiation(second))
 	s.deliver(s.transport(0), router)
-	s.leads("after a knock", router)
+	s.leads("after a handshake", router)
 }
 
-func (s *sparePeer) leads(when string, want netip.AddrPort) {
+func (s *testBackupPeer) leads(when string, want netip.AddrPort) {
 	s.tb.Helper()
-	if got, open := s.g.Pinhole(s.device.Key); got != want || open != want.IsValid() {
+	if got, open := s.g.BackupPeer(s.device.Key); got != want || open != want.IsValid() {
 		s.tb.Fatalf("%s the path leads to %v, want %v", when, got, want)
 	}
 }
 
-func (s *sparePeer) reported(at netip.AddrPort, knock bool) {
+func (s *testBackupPeer) reported(at netip.AddrPort, newKeys bool) {
 	s.tb.Helper()
-	if got := s.g.pinholes.takeEvents(); len(got) != 1 || got[0].Device != s.device.Key || got[0].Endpoint != at || got[0].Knock != knock {
-		s.tb.Fatalf("events are %v, want one at %v with Knock %v", got, at, knock)
+	if got := s.g.backupPeers.takeEvents(); len(got) != 1 || got[0].Device != s.device.Key || got[0].Endpoint != at || got[0].NewKeys != newKeys {
+		s.tb.Fatalf("events are %v, want one at %v with NewKeys %v", got, at, newKeys)
 	}
 }
 
-func TestPinholeLife(t *testing.T) {
+func TestBackupPeerLife(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newSparePeer(t)
 		s.g.SetSendDeadline(time.Time{})
@@ -144,19 +144,19 @@ func TestPinholeLife(t *testing.T) {
 		s.reported(router, true)
 		s.deliver(old, rebooted)
 		s.leads("after a keepalive under former keys", router)
-		s.wait(pinholeTimeout)
+		s.wait(backupPeerTimeout)
 		s.reported(nowhere, false)
-		s.wait(RejectAfterTime - pinholeTimeout)
+		s.wait(RejectAfterTime - backupPeerTimeout)
 		s.deliver(s.transport(0), router)
 		s.leads("after a keepalive under expired keys", nowhere)
 		s.wait(eraseAfter)
-		if n := len(s.g.pinholes.byDevice) + len(s.g.pinholes.byIndex) + len(s.g.allPeers()); n != 0 {
+		if n := len(s.g.backupPeers.byDevice) + len(s.g.backupPeers.byIndex) + len(s.g.allPeers()); n != 0 {
 			t.Errorf("%d entries are left", n)
 		}
 	})
 }
 
-func TestPinholeTellsRekeyFromBoot(t *testing.T) {
+func TestBackupPeerTellsRekeyFromBoot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for name, c := range map[string]struct {
 			age, silence time.Duration
@@ -176,26 +176,26 @@ func TestPinholeTellsRekeyFromBoot(t *testing.T) {
 			s.deliver(s.transport(0), c.from)
 			s.wait(c.silence)
 			s.open(200)
-			if e := s.g.pinholes.takeEvents()[0]; e.Rekey != c.rekey || stamp(e.Initiated) != atSecond(200) {
+			if e := s.g.backupPeers.takeEvents()[0]; e.Rekey != c.rekey || stamp(e.Initiated) != atSecond(200) {
 				t.Errorf("%s: %+v", name, e)
 			}
 		}
 	})
 }
 
-func TestClosePinholeVoidsLateEvent(t *testing.T) {
+func TestCloseBackupPeerVoidsLateEvent(t *testing.T) {
 	s := newSparePeer(t)
 	s.open(0)
-	s.g.ClosePinhole(s.device.Key, rebooted)
+	s.g.CloseBackupPeer(s.device.Key, rebooted)
 	s.reported(router, true)
 	s.deliver(s.transport(0), router)
-	s.g.ClosePinhole(s.device.Key, router)
+	s.g.CloseBackupPeer(s.device.Key, router)
 	s.reported(nowhere, false)
 	s.deliver(s.transport(0), rebooted)
 	s.reported(rebooted, false)
 }
 
-func TestPinholeIgnoresReplays(t *testing.T) {
+func TestBackupPeerIgnoresReplays(t *testing.T) {
 	s := newSparePeer(t)
 	initiation := s.initiation(0)
 	s.handshake(initiation)
@@ -214,18 +214,18 @@ func TestPinholeIgnoresReplays(t *testing.T) {
 	}
 	s.deliver(s.initiation(1), elsewhere)
 	s.leads("after an initiation that was held back", router)
-	s.wait(pinholeTimeout)
+	s.wait(backupPeerTimeout)
 	s.deliver(second, router)
 	s.leads("after a replay with a forged source", nowhere)
 }
 
-func TestPinholeTimestamps(t *testing.T) {
+func TestBackupPeerTimestamps(t *testing.T) {
 	s := newSparePeer(t)
 	s.device.Received = atSecond(1000)
 	if s.deliver(s.initiation(900), elsewhere) != nil {
 		t.Error("a gateway that has just started answers an old recording")
 	}
-	s.g.pinholes.started = TimeOf(atSecond(1000))
+	s.g.backupPeers.started = TimeOf(atSecond(1000))
 	if s.deliver(s.initiation(999), elsewhere) != nil {
 		t.Error("it answers one from just before its start")
 	}
@@ -236,7 +236,7 @@ func TestPinholeTimestamps(t *testing.T) {
 	s.open(5)
 }
 
-func TestPinholeOfRemovedDevice(t *testing.T) {
+func TestBackupPeerOfRemovedDevice(t *testing.T) {
 	s := newSparePeer(t)
 	s.open(0)
 	s.removed = true
@@ -249,7 +249,7 @@ func TestPinholeOfRemovedDevice(t *testing.T) {
 	s.leads("in the end", nowhere)
 }
 
-func TestPinholeUnderLoad(t *testing.T) {
+func TestBackupPeerUnderLoad(t *testing.T) {
 	s := newSparePeer(t)
 	s.g.handshakes.loadedUntil = s.g.now() + time.Hour
 	m := s.initiation(0)
@@ -265,17 +265,17 @@ func TestPinholeUnderLoad(t *testing.T) {
 	mac2 := mac(cookie, m[:132])
 	s.handshake(append(m[:132], mac2[:]...))
 
-	for _, pinhole := range []bool{false, true} {
+	for _, backupPeer := range []bool{false, true} {
 		d := newHandshakeMessage(m, &vpntest.Endpoint{AddrPort: router}, false)
-		d.pinhole = pinhole
+		d.backupPeer = backupPeer
 		if replaced, _ := s.g.handshakes.put(&s.g.handshakes.priority, d, s.g.now()); replaced {
 			t.Error("a device's initiations to two keys displace each other")
 		}
 	}
 }
 
-// FuzzPinhole sends datagrams with what an eavesdropper knows: the receiver index and the public gateway key.
-func FuzzPinhole(f *testing.F) {
+// FuzzBackupPeer sends datagrams with what an eavesdropper knows: the receiver index and the public gateway key.
+func FuzzBackupPeer(f *testing.F) {
 	f.Add(append([]byte{4, 0, 0, 0, 0, 0, 0, 0, 9}, make([]byte, keepaliveSize-9)...))
 	f.Add(append([]byte{1}, make([]byte, initiationSize-1)...))
 	f.Fuzz(func(t *testing.T, m []byte) {

@@ -8,27 +8,26 @@ import (
 	"github.com/gaissmai/bart"
 )
 
-// prefixTable finds the value of the longest prefix that contains an address. Readers take no lock; writers must take
-// turns. The zero value is empty.
+// prefixTable is a longest-prefix-match table. Readers take no lock; the caller must serialize writers. The zero value is empty.
 //
-// A change of a trie that readers share copies a path through it, 4 KB for a device among thousands. Nearly all prefixes
-// are single addresses, so those are in a hash table, which changes in place.
+// Each update of the copy-on-write trie copies a path, about 4 KB with thousands of devices. Nearly all prefixes are single
+// addresses, so those are kept in a hash table that is updated in place.
 type prefixTable[T any] struct {
 	buckets  atomic.Pointer[hostBuckets[T]] // nil: there are none yet
-	hosts    int                            // in buckets
+	hosts    int                            // number of entries in buckets
 	networks atomic.Pointer[bart.Table[*T]] // nil: there are none yet
 }
 
-// hostBuckets are chains of hosts. Their number is a power of two.
+// hostBuckets is a chained hash table of single addresses. Its length is a power of two.
 type hostBuckets[T any] []atomic.Pointer[host[T]]
 
 type host[T any] struct {
 	addr  netip.Addr
 	value *T
-	next  atomic.Pointer[host[T]] // stays when the host is removed: a reader may stand on it
+	next  atomic.Pointer[host[T]] // kept after removal, for concurrent readers
 }
 
-// find returns an address's host, or nil, and the link that leads or would lead to it.
+// find returns the entry for addr, or nil, and the link that points or would point to it.
 func (b hostBuckets[T]) find(addr netip.Addr) (*host[T], *atomic.Pointer[host[T]]) {
 	a := addr.As16() // the hash needs no key: only the cluster chooses what is in the table
 	hi, lo := bits.Mul64(le.Uint64(a[:])^0x9e3779b97f4a7c15, be.Uint64(a[8:])^0xd6e8feb86659fd93)
@@ -107,7 +106,7 @@ func (t *prefixTable[T]) setHost(addr netip.Addr, v *T) {
 	link.Store(next)
 }
 
-// resized returns the buckets, new ones if there are too few or far too many.
+// resized returns the buckets, after rehashing if there are too few or far too many.
 func (t *prefixTable[T]) resized() hostBuckets[T] {
 	var old hostBuckets[T]
 	if b := t.buckets.Load(); b != nil {

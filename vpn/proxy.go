@@ -6,21 +6,20 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 )
 
-// Between a proxy and an owner, the three reserved bytes of a WireGuard message carry the number of its channel, much
-// like TURN's ChannelData (RFC 8656, section 12.4). So it does not grow, and is passed on from the buffer that it was
-// received in.
+// Between a proxy and an owner, the three reserved bytes of a WireGuard message carry the channel number, much like TURN's
+// ChannelData (RFC 8656, section 12.4). The message does not grow, so it is forwarded straight from the receive buffer.
 //
 //	device ── type │ 0 0 0 │ … ──► proxy ── toOwner + type │ number │ … ──► owner
 //	device ◄─ type │ 0 0 0 │ … ─── proxy ◄─ toProxy + type │ number │ … ─── owner
 //
-// Initiations of devices take the mesh instead, because the proxy steers them.
+// Initiations from devices travel over the mesh instead, because the proxy steers them.
 const (
 	toOwner       = 0x80
 	toProxy       = 0xc0
 	directionMask = 0xc0
 )
 
-// proxying is the part of a receiver that passes datagrams on. It remembers its lookups until the batch ends.
+// proxying is the receiver's state for proxied datagrams. It caches lookups until the batch ends.
 type proxying struct {
 	source  conn.Endpoint // of the last datagram from a device
 	uplinks uplinks       // of source
@@ -29,12 +28,12 @@ type proxying struct {
 	header  uint32        // of that datagram
 	channel *channel      // of sender and header
 
-	passed [][]byte // the current run of messages that go the same way
-	way    way
+	passed      [][]byte // the current run of messages with the same target
+	proxyTarget proxyTarget
 }
 
-// way is where a proxy passes a message: to a device, or else to owners.
-type way struct {
+// proxyTarget is where a proxy forwards a message: to a device, or else to owners.
+type proxyTarget struct {
 	device *endpoint
 	owners uplinks
 }
@@ -47,7 +46,7 @@ func channelOf(from conn.Endpoint) *channel {
 	return nil
 }
 
-// fromPartner handles a datagram that is no WireGuard message, and reports whether another gateway has sent it.
+// fromPartner handles a datagram that is not a plain WireGuard message, and reports whether another gateway sent it.
 func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) bool {
 	if len(m) < keepaliveSize || m[0]&toOwner == 0 {
 		return false
@@ -68,7 +67,7 @@ func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) 
 	case c == nil:
 		return r.g.holdEarly(m, header, r.g.channels.partnerAt(addrPort(from)), now)
 	case c.AtProxy:
-		r.pass(m, way{device: c.device})
+		r.pass(m, proxyTarget{device: c.device})
 	case kind == typeInitiation:
 		return false
 	case !r.g.awaitsFrom(c.Device, m):
@@ -81,7 +80,7 @@ func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) 
 	return true
 }
 
-// awaitsFrom reports whether the receiver index of a message, which is no initiation, belongs to that device here.
+// awaitsFrom reports whether the receiver index of a message belongs to device k at this gateway. m must not be an initiation.
 func (g *Gateway) awaitsFrom(k Key, m []byte) bool {
 	if m[0] != typeTransport {
 		p := g.awaitingPeer(m)
@@ -94,8 +93,8 @@ func (g *Gateway) awaitsFrom(k Key, m []byte) bool {
 	return kp != nil
 }
 
-// passToOwner passes a message that is no initiation into the channels of its source, unless it is for this gateway. It
-// reports whether the message is dealt with.
+// passToOwner forwards a message on the proxy channels of its source, unless the message is for this gateway. It reports whether
+// the message needs no further handling. m must not be an initiation.
 func (r *receiver) passToOwner(m []byte, from conn.Endpoint, now time.Duration) bool {
 	g, x := r.g, &r.proxy
 	if !g.channels.proxying.Load() {
@@ -107,21 +106,21 @@ func (r *receiver) passToOwner(m []byte, from conn.Endpoint, now time.Duration) 
 	switch {
 	case x.uplinks == uplinks{}:
 		return false
-	case m[0] == typeResponse && g.pinholes.addressed(m):
+	case m[0] == typeResponse && g.backupPeers.addressed(m):
 		return false
 	case m[0] != typeTransport:
-		r.pass(m, way{owners: x.uplinks}) // only a worker can tell whose it is
+		r.pass(m, proxyTarget{owners: x.uplinks}) // only a worker can tell which gateway it is for
 		return g.awaitingPeer(m) == nil
 	case r.opensHere(m):
 		return false
-	case !g.pinholeMessage(m, from, now):
-		r.pass(m, way{owners: x.uplinks})
+	case !g.handleBackupPeerMessage(m, from, now):
+		r.pass(m, proxyTarget{owners: x.uplinks})
 	}
 	return true
 }
 
-// opensHere reports whether this gateway has the keys of a transport message. Its receiver index does not tell: the owner
-// may have drawn one that is in use here, too.
+// opensHere reports whether this gateway has the keys of a transport message. The receiver index is not enough, because the
+// owner may have picked an index that is also in use here.
 func (r *receiver) opensHere(m []byte) bool {
 	for kp := r.g.indices.get(le.Uint32(m[4:])); kp != nil; kp = kp.nextSameIndex() {
 		if r.spare = append(r.spare[:0], m...); kp.opener.authentic(r.spare) {
@@ -132,17 +131,17 @@ func (r *receiver) opensHere(m []byte) bool {
 }
 
 // pass adds a message to the current run, or begins one.
-func (r *receiver) pass(m []byte, to way) {
-	if to != r.proxy.way {
+func (r *receiver) pass(m []byte, to proxyTarget) {
+	if to != r.proxy.proxyTarget {
 		r.sendPassed()
-		r.proxy.way = to
+		r.proxy.proxyTarget = to
 	}
 	r.proxy.passed = append(r.proxy.passed, m)
 }
 
 // sendPassed sends the current run.
 func (r *receiver) sendPassed() {
-	g, messages, to := r.g, r.proxy.passed, r.proxy.way
+	g, messages, to := r.g, r.proxy.passed, r.proxy.proxyTarget
 	if len(messages) == 0 {
 		return
 	}
@@ -161,7 +160,7 @@ func (r *receiver) sendPassed() {
 	r.proxy.passed = messages[:0]
 }
 
-// sendThrough is send to the other end of a channel. It changes the messages only during the call.
+// sendThrough sends messages to the other end of a channel. It modifies their headers, and restores them before it returns.
 func (g *Gateway) sendThrough(c *channel, messages [][]byte) bool {
 	header := c.number<<8 | toProxy
 	if c.AtProxy {

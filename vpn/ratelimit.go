@@ -10,9 +10,9 @@ import (
 
 const (
 	minBackoff   = time.Millisecond      // pause after the first failed read; doubled after each further one
-	maxBackoff   = time.Second           // up to this
-	failsAtOnce  = 50 * time.Millisecond // a read that failed later than this had waited for data
-	failingFor   = 5 * time.Second       // reads that only fail for this long have failed for good
+	maxBackoff   = time.Second           // maximum pause
+	failsAtOnce  = 50 * time.Millisecond // a read that takes longer to fail has waited for data
+	failingFor   = 5 * time.Second       // reads that keep failing for this long have failed permanently
 	warnInterval = time.Minute           // between two warnings of one reading goroutine
 )
 
@@ -22,7 +22,7 @@ type backoff struct {
 	log    *slog.Logger
 	wait   time.Duration
 	warned time.Time // zero: never
-	first  time.Time // of the failures that came without waiting for data; zero: none
+	first  time.Time // start of the current series of immediate failures; zero: none
 	until  time.Time // end of the last pause
 }
 
@@ -45,8 +45,8 @@ func (b *backoff) failed(ctx context.Context, doing string, err error) bool {
 	return awake
 }
 
-// lasting reports whether reads have failed for failingFor, each without waiting for data. Failures after a wait do not
-// add up: a host without traffic may see those. Neither do shortage of memory and datagrams that could not be parsed.
+// lasting reports whether reads have failed immediately for failingFor. Failures after waiting for data do not count, because an
+// idle host may see those. Neither do memory shortages and unparsable datagrams.
 func (b *backoff) lasting() bool { return !b.first.IsZero() && b.until.Sub(b.first) >= failingFor }
 
 func (b *backoff) succeeded() { b.wait, b.first = 0, time.Time{} }
@@ -63,11 +63,11 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// tokenBucket limits a rate. It stores when it was empty last: the tokens in it are the time since then, times the
-// rate.
+// tokenBucket is a rate limiter. It stores only the time at which it was empty; its token count is the time since then,
+// multiplied by the rate.
 type tokenBucket struct{ empty time.Duration }
 
-// take takes a token if there is one; at most burst of them add up.
+// take takes a token if there is one. At most burst tokens accumulate.
 func (b *tokenBucket) take(rate, burst int, now time.Duration) bool {
 	each := time.Second / time.Duration(rate)
 	b.empty = max(b.empty, now-each*time.Duration(burst))

@@ -6,11 +6,11 @@ import (
 )
 
 const (
-	recallTimeout = 500 * time.Millisecond // after which Recall replaces an initiation that has no response
-	presentWithin = 300 * time.Millisecond // a device that was heard within this time still sends here
+	rehandshakeTimeout = 500 * time.Millisecond // after this, Rehandshake replaces an unanswered initiation
+	presentWithin      = 300 * time.Millisecond // a device that was heard within this time still sends here
 )
 
-// Silences yields each device to which this gateway sends, with the time since it was heard or taken over.
+// Silences yields each device to which this gateway sends, with the time since its last message or its takeover.
 func (g *Gateway) Silences() iter.Seq2[Key, time.Duration] {
 	return func(yield func(Key, time.Duration) bool) {
 		now := g.now()
@@ -22,11 +22,11 @@ func (g *Gateway) Silences() iter.Seq2[Key, time.Duration] {
 	}
 }
 
-// Recall starts a handshake at a device's confirmed address, which brings the device back from any other gateway. Unlike
-// Initiate it leaves a paused device alone, and does not wait for RekeyTimeout: a device keeps one handshake only, so the
-// initiation of another gateway may have replaced ours. lead is how far that gateway's clock may be ahead: the device
-// ignores an initiation that is dated before the last one. Recall never blocks.
-func (g *Gateway) Recall(k Key, lead time.Duration) {
+// Rehandshake starts a handshake at a device's confirmed address, which brings the device back from any other gateway. Unlike
+// Initiate, it ignores paused devices and does not wait for RekeyTimeout: a device keeps only one handshake, so another
+// gateway's initiation may have replaced ours. lead is how far that gateway's clock may be ahead; the device ignores an
+// initiation with an older timestamp than the last. Rehandshake never blocks.
+func (g *Gateway) Rehandshake(k Key, lead time.Duration) {
 	p := g.peer(k)
 	if p == nil {
 		return
@@ -34,7 +34,7 @@ func (g *Gateway) Recall(k Key, lead time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	at := p.endpoint.Load()
-	if at == nil || p.paused.Load() || g.now()-time.Duration(p.sentHandshake.Load()) < recallTimeout {
+	if at == nil || p.paused.Load() || g.now()-time.Duration(p.sentHandshake.Load()) < rehandshakeTimeout {
 		return
 	}
 	p.sentHandshake.Store(0)
@@ -42,9 +42,9 @@ func (g *Gateway) Recall(k Key, lead time.Duration) {
 	g.queueInitiation(p, true)
 }
 
-// Recheck sends one initiation to a device that has a session, with the least timestamp that follows this gateway's last
-// one. A device that has accepted an initiation of another gateway since then ignores it, and stays there.
-// [Gateway.KeyedWithin] tells whether the device has answered.
+// Recheck sends one initiation to a device that has a session, with the smallest timestamp after this gateway's last. A device
+// that has since accepted another gateway's initiation ignores it and stays with that gateway. [Gateway.KeyedWithin] reports
+// whether the device has answered.
 func (g *Gateway) Recheck(k Key) {
 	p := g.peer(k)
 	if p == nil || p.current.Load() == nil {
@@ -57,17 +57,17 @@ func (g *Gateway) Recheck(k Key) {
 	}
 }
 
-// Call is Initiate for a device that has just shown itself on that route. It does not wait for RekeyTimeout: the last
-// initiation may have been sent while the device was off.
-func (g *Gateway) Call(k Key, to Route) {
+// InitiateNow is like Initiate, for a device that was just seen on the given route. It does not wait for RekeyTimeout, because
+// the last initiation may have been sent while the device was off.
+func (g *Gateway) InitiateNow(k Key, to Route) {
 	if p := g.peer(k); p != nil {
 		p.sentHandshake.Store(0)
 	}
 	g.Initiate(k, to)
 }
 
-// DeferRenewals tells whether unreachable gateways have the better right to the devices. While they do, the keys of a
-// takeover are not renewed with a device that has come and gone silent again: the handshake would draw it away from them.
+// DeferRenewals sets whether this gateway yields to unreachable gateways. While it is set, imported keys are not renewed for a
+// device that confirmed the takeover and then fell silent, because the handshake would pull the device away from those gateways.
 func (g *Gateway) DeferRenewals(on bool) { g.deferRenewals.Store(on) }
 
 // mayRenew reports whether kp, the keys of a takeover, may be replaced now.

@@ -22,7 +22,7 @@ const bufferSize = 1<<16 - 1 + headerSize + tagSize + paddingMultiple
 type receiver struct {
 	g     *Gateway
 	out   [][]byte         // packets of this batch for the TUN, at offset headerSize
-	super *tun.BatchWriter // writes them; nil: the TUN's Write does
+	super *tun.BatchWriter // writes out; nil: use the TUN's Write
 
 	injected bool            // messages were passed here by another gateway
 	spare    []byte          // copy of a message to try it under several keys
@@ -31,18 +31,18 @@ type receiver struct {
 
 	last    decision
 	onward  onward
-	answers []byte // of the resolver and of Config.Control, while they wait in onward
+	answers []byte // buffer for answers of the resolver and Config.Control that wait in onward
 
 	// the current run of messages under one keypair
 	run   *keypair
-	from  conn.Endpoint // of its last message
+	from  conn.Endpoint // source of the run's last message
 	bytes uint64
 	count uint64
 	data  bool
 }
 
-// receiveFrom handles what one socket receives. It ends only if the socket is closed or fails for good: no datagram and
-// no temporary shortage on the host may stop a gateway.
+// receiveFrom is the receive loop of one socket. It returns only if the socket is closed or fails permanently: neither a
+// datagram nor a temporary resource shortage may stop a gateway.
 func (g *Gateway) receiveFrom(ctx context.Context, receive conn.ReceiveFunc, out *tun.BatchWriter) error {
 	buffers, sizes, endpoints := makeBuffers(g.batch), make([]int, g.batch), make([]conn.Endpoint, g.batch)
 	r := &receiver{g: g, out: make([][]byte, 0, g.batch), super: out}
@@ -66,9 +66,10 @@ func (g *Gateway) receiveFrom(ctx context.Context, receive conn.ReceiveFunc, out
 	}
 }
 
-// receiveFailed reports whether an error of the socket ends its goroutine, and with which error; if not, it has paused.
+// receiveFailed handles a socket error. It reports whether the receive loop must stop, and with which error; otherwise it backs
+// off first.
 func (g *Gateway) receiveFailed(ctx context.Context, err error, pause *backoff) (bool, error) {
-	var socket net.Error // syscall.Errno is one, too
+	var socket net.Error // syscall.Errno implements net.Error too
 	switch {
 	case ctx.Err() != nil:
 		return true, nil
@@ -97,7 +98,7 @@ func makeBuffers(n int) [][]byte {
 	return buffers
 }
 
-// datagram handles one datagram of the batch. It may overwrite it.
+// datagram handles one datagram of the batch, and may overwrite it.
 func (r *receiver) datagram(buffer []byte, size int, from conn.Endpoint, now time.Duration) {
 	g := r.g
 	m := buffer[:size]
@@ -114,8 +115,8 @@ func (r *receiver) datagram(buffer []byte, size int, from conn.Endpoint, now tim
 	}
 }
 
-// unmapEndpoint turns an IPv4-mapped address into an IPv4 one. Endpoints of the module's bind have them, and answers
-// would leave by the IPv6 socket.
+// unmapEndpoint converts an IPv4-mapped address to IPv4. wireguard-go's bind returns such addresses, and replies to them would
+// use the IPv6 socket.
 func unmapEndpoint(ep conn.Endpoint) conn.Endpoint {
 	if e, ok := ep.(*conn.StdNetEndpoint); ok && e.Addr().Is4In6() {
 		e.AddrPort = netip.AddrPortFrom(e.Addr().Unmap(), e.Port())
@@ -132,7 +133,7 @@ func (r *receiver) transport(m []byte, from conn.Endpoint, now time.Duration) {
 			g.count.unknownIndex.Add(1)
 			return
 		}
-		if !g.pinholeMessage(m, from, now) {
+		if !g.handleBackupPeerMessage(m, from, now) {
 			g.reportUnknownIndex(m, from, now)
 		}
 		return
@@ -141,7 +142,7 @@ func (r *receiver) transport(m []byte, from conn.Endpoint, now time.Duration) {
 	r.opened(kp, m, result, from, now)
 }
 
-// opened counts a message that did not open, or routes its packet.
+// opened handles the result of decrypting a message: it counts a failure, or routes the packet.
 func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.Endpoint, now time.Duration) {
 	g := r.g
 	switch result {
@@ -182,8 +183,8 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 	}
 }
 
-// open opens m in place under kp or another keypair with the same receiver index. A failed attempt destroys the
-// message, so all but the last are made on a copy.
+// open decrypts m in place under kp or another keypair with the same receiver index. A failed attempt destroys the message, so
+// all attempts but the last use a copy.
 func (r *receiver) open(kp *keypair, m []byte, now time.Duration) (*keypair, openResult) {
 	for next := kp.nextSameIndex(); next != nil; kp, next = next, next.nextSameIndex() {
 		if kp.expired(now) {
@@ -203,7 +204,7 @@ func (r *receiver) open(kp *keypair, m []byte, now time.Duration) (*keypair, ope
 	return kp, result
 }
 
-// finishRun does once per run of messages what every authenticated message requires.
+// finishRun updates timers, counters and the endpoint, once for a whole run of authenticated messages.
 func (r *receiver) finishRun(now time.Duration) {
 	switch {
 	case r.run == nil:

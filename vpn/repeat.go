@@ -5,29 +5,29 @@ import (
 	"time"
 )
 
-// A NAT may drop a response, so the gateway repeats it by other routes until the device confirms. No two copies are alike:
-// each has its own ephemeral key and so its own keypair, a twin of the first. A client that takes two of them then
-// cannot use a counter twice under one key. Copies keep their distance, because each costs three X25519.
+// A NAT may drop a response, so the gateway repeats it on other routes until the device confirms. Each copy has its own
+// ephemeral key, and therefore its own alternate keypair. A client that accepts two copies then cannot reuse a counter under one
+// key. Copies are spaced out, because each costs three X25519 operations.
 const (
-	// repeatGap applies to the first copy to a port, if the device knocked at another gateway. Behind a symmetric
-	// NAT only this copy arrives, and the device waits for it.
+	// repeatGap is the delay of the first copy to a port, if the device sent its initiation to another gateway. Behind a
+	// symmetric NAT only this copy arrives, and the device is waiting for it.
 	repeatGap = 5 * time.Millisecond
-	// repeatWait applies otherwise, when an earlier copy has most likely arrived.
+	// repeatWait is the delay in all other cases, when an earlier copy has probably arrived.
 	repeatWait = 40 * time.Millisecond
 	maxCopies  = 4
 )
 
-// unconfirmedResponse is the response that made a peer's next keypair.
+// unconfirmedResponse is the response that created a peer's next keypair.
 type unconfirmedResponse struct {
 	initiation incoming      // authenticated, as it was before the first copy
-	sent       time.Duration // the last copy, on the engine's clock; 0: the first is about to leave
-	ports      []uint16      // that copies went to
-	arrived    bool          // most likely, for a copy went back the way that the initiation came
+	sent       time.Duration // when the last copy was sent, on the engine's clock; 0: none yet
+	ports      []uint16      // destination ports of the copies so far
+	arrived    bool          // a copy was sent on the initiation's route, so it probably arrived
 	repeat     *endpoint     // where the next copy goes; nil: there is none
 }
 
-// RepeatResponse sends the response to the device's last initiation once more, by a direct route, because a NAT may have dropped
-// the first. The copy leaves within 40 ms, unless the device has confirmed by then. RepeatResponse does not block.
+// RepeatResponse resends the response to the device's last initiation on a direct route, because a NAT may have dropped the
+// first. The copy is sent within 40 ms, unless the device has confirmed by then. RepeatResponse does not block.
 func (g *Gateway) RepeatResponse(k Key, to Route) {
 	ep, err := g.directEndpoint(to.Addr, to.Local)
 	p := g.peer(k)
@@ -42,7 +42,7 @@ func (g *Gateway) RepeatResponse(k Key, to Route) {
 	}
 }
 
-// responded notes that a copy of p's response has left for a port; 0: back the way that the initiation came.
+// responded records that a copy of the response to p was sent to a port; 0 means the route on which the initiation arrived.
 func (g *Gateway) responded(p *peer, port uint16) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -76,7 +76,7 @@ func (g *Gateway) sendRepeat(p *peer, now time.Duration) {
 	}
 	to := r.repeat
 	r.repeat = nil
-	if held := p.timers.held.Load(); held != 0 { // the copy for the proxy keeps its distance, too
+	if held := p.timers.held.Load(); held != 0 { // keep the copy for the proxy spaced out too
 		p.timers.held.Store(max(held, int64(now+repeatWait)))
 	}
 	p.mu.Unlock()
@@ -86,13 +86,14 @@ func (g *Gateway) sendRepeat(p *peer, now time.Duration) {
 
 // respondAgain sends a copy of the response that p has not confirmed.
 func (g *Gateway) respondAgain(p *peer, to *endpoint) {
-	if m := g.makeTwin(p); m != nil {
+	if m := g.makeAlternate(p); m != nil {
 		g.sendResponse(p, m, to)
 	}
 }
 
-// makeTwin adds a twin of p's next keypair and returns its response; nil: there is no need, or no index.
-func (g *Gateway) makeTwin(p *peer) []byte {
+// makeAlternate adds an alternate to p's next keypair and returns its response. It returns nil if none is needed or no index is
+// free.
+func (g *Gateway) makeAlternate(p *peer) []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.response == nil || p.next == nil {
@@ -108,29 +109,29 @@ func (g *Gateway) makeTwin(p *peer) []byte {
 		g.indices.release(local)
 		return nil
 	}
-	twin := newKeypair(p, p.next.identity, &k, p.next.created, false)
-	p.twins = append(p.twins, twin)
-	g.indices.put(twin)
+	alternate := newKeypair(p, p.next.identity, &k, p.next.created, false)
+	p.alternates = append(p.alternates, alternate)
+	g.indices.put(alternate)
 	g.putMACs(p, m[:])
 	return m[:]
 }
 
-// chooseTwin handles the first packet under kp if that is a twin: it becomes the next keypair. If the device has confirmed
-// other keys already, it has taken two copies and may receive under either, so a handshake settles it. Called with p.mu
-// held.
-func (g *Gateway) chooseTwin(p *peer, kp *keypair) {
-	switch i := slices.Index(p.twins, kp); {
+// chooseAlternate handles the first packet under kp if kp is an alternate keypair: kp becomes the next keypair. If the device
+// has already confirmed other keys, it has accepted two copies and may use either, so a new handshake is started. Called with
+// p.mu held.
+func (g *Gateway) chooseAlternate(p *peer, kp *keypair) {
+	switch i := slices.Index(p.alternates, kp); {
 	case i < 0:
 	case p.next != nil:
-		p.next, p.twins[i] = kp, p.next
+		p.next, p.alternates[i] = kp, p.next
 	case !kp.confirmed.Swap(true):
 		p.sentHandshake.Store(0)
 		g.requestHandshake(p, g.now())
 	}
 }
 
-// eraseTwins is called with p.mu held.
-func (g *Gateway) eraseTwins(p *peer) {
-	g.eraseKeypairs(p.twins...)
-	p.twins = nil
+// eraseAlternates erases p's alternate keypairs. Called with p.mu held.
+func (g *Gateway) eraseAlternates(p *peer) {
+	g.eraseKeypairs(p.alternates...)
+	p.alternates = nil
 }

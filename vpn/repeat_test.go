@@ -13,9 +13,9 @@ func TestCopiesOfResponseKeepApart(t *testing.T) {
 		to       netip.AddrPort
 		after    time.Duration
 	}{
-		"symmetric NAT":   {true, router, repeatGap},
-		"port kept":       {true, intruder.AddrPort, repeatWait},
-		"it knocked here": {false, router, repeatWait},
+		"symmetric NAT":     {true, router, repeatGap},
+		"port kept":         {true, intruder.AddrPort, repeatWait},
+		"it initiated here": {false, router, repeatWait},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)

@@ -6,8 +6,8 @@ import "golang.zx2c4.com/wireguard/replay"
 // a few keepalives under a key.
 const smallWindow = 256
 
-// window is a replay window. It begins small and becomes the module's filter (RFC 6479, 8128 counters, 1 KB) with the
-// first counter beyond smallWindow. The zero value is ready.
+// window is a replay window. It starts as a small bitmap, and switches to wireguard-go's filter (RFC 6479, 8128 counters, 1 KB)
+// at the first counter beyond smallWindow. The zero value is ready.
 type window struct {
 	seen  [smallWindow / 64]uint64 // one bit for each counter below smallWindow, while whole is nil
 	whole *replay.Filter

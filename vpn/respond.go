@@ -11,8 +11,9 @@ var (
 	errDead        = errors.New("session was dropped meanwhile")
 )
 
-// handleInitiation answers an initiation or lets another gateway do it. The cheapest checks come first: one X25519
-// opens it, at most one more authenticates the device, and only then follow Config.Steer and the three of the response.
+// handleInitiation answers an initiation or steers it to another gateway. The cheapest checks come first: one X25519 decrypts
+// it, and at most one more authenticates the device. Only then come Config.Steer and the three X25519 operations of the
+// response.
 func (g *Gateway) handleInitiation(d *handshakeMessage) {
 	m := d.message()
 	id := g.identities.of(m)
@@ -42,7 +43,7 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		p.mu.Lock()
 		g.staticSecrets.put(p)
 		p.mu.Unlock()
-		if g.staticSecrets.noteSteered(in.device, g.now()) { // it leaves no timestamp here, so a replay would pass again
+		if g.staticSecrets.noteSteered(in.device, g.now()) { // at most once a second: steering records no timestamp, so replays get here too
 			g.handshakes.authentic()
 		}
 		g.refreshIfChanged(in.device, generation)
@@ -84,9 +85,9 @@ func (g *Gateway) countRefused(err error) {
 	}
 }
 
-// authenticate verifies that the device which an initiation names has sent it, and refuses replays and floods. The
-// initiation leaves no trace in the device's state, which it returns; if there is none, it returns a new one that is
-// not published. That costs one X25519.
+// authenticate verifies that an initiation comes from the device it names, and refuses replays and floods. It returns the
+// device's peer without recording the initiation. If there is no peer, it returns a new, unpublished one, which costs one
+// X25519.
 func (g *Gateway) authenticate(id *clusterIdentity, in *incoming, d Device) (p *peer, err error) {
 	if p = g.peer(d.Key); p == nil {
 		if p, err = g.newPeer(d, id); err != nil {
@@ -110,7 +111,7 @@ func (g *Gateway) authenticate(id *clusterIdentity, in *incoming, d Device) (p *
 	return p, err
 }
 
-// acceptInitiation makes the keys and the response for an authenticated device.
+// acceptInitiation creates the keys and the response for an authenticated device.
 func (g *Gateway) acceptInitiation(id *clusterIdentity, in *incoming, p *peer, d Device, from *endpoint) (_ *peer, response []byte, err error) {
 	live := g.addPeer(p)
 	if live != p { // another worker has answered another initiation of the device
@@ -147,7 +148,7 @@ func (g *Gateway) sendResponse(p *peer, m []byte, to *endpoint) {
 	p.timers.anySent()
 }
 
-// recordTimestamp records the timestamp of an initiation, so that neither this one nor an older one is accepted again.
+// recordTimestamp records an initiation's timestamp, so that neither this initiation nor an older one is accepted again.
 func (g *Gateway) recordTimestamp(p *peer, id *clusterIdentity, ts Timestamp, d Device) (psk Key, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -179,7 +180,7 @@ func (g *Gateway) installNext(p *peer, in incoming, kp *keypair, m []byte, from 
 	g.putMACs(p, m)
 	retired := p.install(kp)
 	p.nextTimestamp, p.response = in.verified, &unconfirmedResponse{initiation: in}
-	g.eraseTwins(p)
+	g.eraseAlternates(p)
 	p.timers.repeat.Store(0)
 	g.indices.put(kp)
 	g.eraseKeypairs(retired[:]...)
@@ -209,7 +210,7 @@ func (g *Gateway) confirmKeypair(kp *keypair, from *endpoint) {
 	if !p.dead.Load() && kp.imported.Load() {
 		g.confirmTakeover(p, kp, from)
 	}
-	g.chooseTwin(p, kp)
+	g.chooseAlternate(p, kp)
 	if p.dead.Load() || p.next != kp {
 		p.mu.Unlock()
 		return
@@ -225,7 +226,7 @@ func (g *Gateway) confirmKeypair(kp *keypair, from *endpoint) {
 	g.sendStaged(p, staged)
 }
 
-// markConfirmed notes that the device has the current keys and is at that address, and reports it. Called with p.mu
+// markConfirmed records that the device has the current keys and is at address from, and reports Confirmed. Called with p.mu
 // held.
 func (g *Gateway) markConfirmed(p *peer, from *endpoint) {
 	g.setEndpoint(p, from)
@@ -247,9 +248,8 @@ func (g *Gateway) markConfirmed(p *peer, from *endpoint) {
 	p.roamedEvent = nil // later address changes are reported after this event
 }
 
-// endpointChanged handles a message under kp that came from another address than the confirmed one. If another gateway
-// received it (injected), this one may not reach the device there because of a NAT. So the address stays, and a
-// keepalive brings the device back.
+// endpointChanged handles a message under kp whose source is not the confirmed address. If another gateway received the message
+// (injected), a NAT may block this gateway from that source. The address is then kept, and a keepalive brings the device back.
 func (g *Gateway) endpointChanged(kp *keypair, from *endpoint, injected bool) {
 	p := kp.peer
 	at := p.endpoint.Load()
@@ -266,8 +266,8 @@ func (g *Gateway) endpointChanged(kp *keypair, from *endpoint, injected bool) {
 	}
 }
 
-// roam sets the device's address to the source of a packet under confirmed keys. A handshake of Initiate that goes
-// elsewhere starts again at the new address.
+// roam sets the device's address to the source of a packet under confirmed keys. If an Initiate handshake is in progress to
+// another address, it restarts at the new address.
 func (g *Gateway) roam(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -279,9 +279,9 @@ func (g *Gateway) roam(p *peer, from *endpoint) {
 	g.moveEndpoint(p, from)
 }
 
-// noteCandidate is roam for imported keys. The message may be a replay of one that the device sent to its former
-// gateway, so the new address is only a candidate. The next handshake, which starts now, goes there too. A device
-// keeps to the imported keys until it has received a message under the new keys, and may move just before that.
+// noteCandidate is like roam, for imported keys. The message may be a replay of one sent to the former gateway, so the new
+// address is only a candidate, and a handshake is started that goes there too. A device uses the imported keys until it receives
+// a message under the new keys, and may roam just before that.
 func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -292,6 +292,6 @@ func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 		g.moveEndpoint(p, from)
 	case current == nil || !current.imported.Load() && current.opener.hasAccepted(): // a message under older keys is late, or a replay
 	default:
-		g.callCandidate(p, from)
+		g.initiateToCandidate(p, from)
 	}
 }

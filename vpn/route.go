@@ -10,24 +10,24 @@ import (
 )
 
 const (
-	// headStart is how long a handshake message that was sent directly may go unanswered before the proxy gets it, too. The
-	// device follows the copy that comes first.
+	// headStart is how long a directly sent handshake message may go unanswered before it is also sent through the proxy. The
+	// device follows the copy that arrives first.
 	headStart = 100 * time.Millisecond
-	// DirectTrial is for how long Route.Direct is tried at least.
+	// DirectTrial is the minimum time for which Route.Direct is tried.
 	DirectTrial = time.Second
 )
 
-// Route is the way between this gateway and a device.
+// Route is the network path between this gateway and a device.
 type Route struct {
-	Addr  netip.AddrPort // of the device, as the gateway that it sends to sees it
-	Local netip.Addr     // that it sends to, and that answers leave from; invalid: the kernel chooses
-	Proxy PartnerID      // that it sends to; zero: this gateway. A Channel with this route must be open
+	Addr  netip.AddrPort // the device's address, as its entry gateway sees it
+	Local netip.Addr     // the address that the device sends to and replies come from; invalid: the kernel chooses
+	Proxy PartnerID      // the entry gateway; zero: this gateway. A Channel with this route must be open
 
-	// Direct, with a Proxy, is where the device may be reached without it; invalid: it is not tried. Each message goes
-	// there first. A device that gets both copies drops the second as a replay, and so follows the first. The trial ends
-	// with a message from there, or with one through the proxy after DirectTrial.
+	// Direct is an address at which the device may be reachable without the Proxy; invalid: none is tried. During the trial,
+	// each message is sent there first. A device that gets both copies drops the second as a replay, and so follows the first.
+	// The trial ends with a message from Direct, or with a message through the proxy after DirectTrial.
 	Direct netip.AddrPort
-	// DirectLocal is to Direct what Local is to Addr.
+	// DirectLocal is the local address to use with Direct.
 	DirectLocal netip.Addr
 }
 
@@ -45,7 +45,7 @@ func (g *Gateway) endpointOf(k Key, r Route) (*endpoint, error) {
 	return g.withTrial(c, Route{Addr: r.Direct, Local: r.DirectLocal}, DirectTrial), nil
 }
 
-// directEndpoint ignores local if the bind cannot choose its source address.
+// directEndpoint returns an endpoint that uses no proxy. It ignores local if the bind cannot choose its source address.
 func (g *Gateway) directEndpoint(addr netip.AddrPort, local netip.Addr) (*endpoint, error) {
 	ep, err := g.parseEndpoint(addr)
 	if err != nil {
@@ -60,8 +60,8 @@ func (g *Gateway) directEndpoint(addr netip.AddrPort, local netip.Addr) (*endpoi
 	return newEndpoint(ep), nil
 }
 
-// withTrial returns the endpoint of a channel that tries a direct route first, if that is usable. A device that needs a stream
-// gets no trial: it may receive UDP that it cannot answer.
+// withTrial returns an endpoint for channel c that first tries the given direct route, if that route is usable. A device on a
+// TCP stream gets no trial, because it may receive UDP but be unable to answer.
 func (g *Gateway) withTrial(c *channel, to Route, d time.Duration) *endpoint {
 	direct, err := g.directEndpoint(to.Addr, to.Local)
 	if err != nil || IsStream(c.Addr) || IsStream(to.Addr) {
@@ -70,7 +70,7 @@ func (g *Gateway) withTrial(c *channel, to Route, d time.Duration) *endpoint {
 	return &endpoint{Endpoint: c.device.Endpoint, addr: c.Addr, src: c.Local, via: c, direct: direct, trialEnd: g.now() + d}
 }
 
-// route leaves out Direct.
+// route returns e as a Route, without Direct.
 func (e *endpoint) route() Route {
 	r := Route{Addr: e.addr, Local: e.src}
 	if e.via != nil {
@@ -84,13 +84,14 @@ func (e *endpoint) leadsTo(addr netip.AddrPort) bool {
 	return e.addr == addr || e.direct != nil && e.direct.addr == addr
 }
 
-// answers reports whether e is still the way to answer a message that came from there.
+// answers reports whether e is still the right endpoint for replying to a message from the given source.
 func (e *endpoint) answers(from conn.Endpoint, now time.Duration) bool {
 	return e.addr == addrPort(from) && e.src == from.SrcIP() && e.via == channelOf(from) &&
 		e.bare.Load() == nil && (e.direct == nil || now < e.trialEnd)
 }
 
-// TryDirect begins a trial (see Route.Direct) of at least d with a keepalive, if a proxy passes the device's messages on.
+// TryDirect starts a trial of a direct route (see Route.Direct) for at least d, and sends a keepalive. It does nothing unless
+// the device is proxied.
 func (g *Gateway) TryDirect(k Key, to Route, d time.Duration) {
 	p := g.peer(k)
 	if p == nil {
@@ -108,7 +109,7 @@ func (g *Gateway) TryDirect(k Key, to Route, d time.Duration) {
 	}
 }
 
-// Reroute sends to a device by another route from now on, beginning with a keepalive, and reports Roamed.
+// Reroute switches a device to another route, sends a keepalive on it, and reports Roamed.
 func (g *Gateway) Reroute(k Key, r Route) {
 	to, err := g.endpointOf(k, r)
 	p := g.peer(k)
@@ -126,7 +127,7 @@ func (g *Gateway) Reroute(k Key, r Route) {
 	g.sendKeepalive(p)
 }
 
-// moveEndpoint is setEndpoint that reports Roamed if the route changes. Called with p.mu held.
+// moveEndpoint calls setEndpoint and reports Roamed if the route changes. Called with p.mu held.
 func (g *Gateway) moveEndpoint(p *peer, to *endpoint) {
 	if p.dead.Load() {
 		return
@@ -139,14 +140,14 @@ func (g *Gateway) moveEndpoint(p *peer, to *endpoint) {
 	}
 }
 
-// heldHandshake is a handshake whose copy for the proxy waits for headStart.
+// heldHandshake is a handshake whose copy through the proxy is delayed by headStart.
 type heldHandshake struct {
-	index    uint32   // of the sender
+	index    uint32   // the sender index
 	messages [][]byte // several if the cluster has several keys
 	via      *channel
 }
 
-// sendHandshake is send for an initiation or a response.
+// sendHandshake sends an initiation or a response. During a trial it sends directly, and delays the copy through the proxy.
 func (g *Gateway) sendHandshake(p *peer, m []byte, to *endpoint) bool {
 	if to.direct == nil {
 		return g.send([][]byte{m}, to)

@@ -11,7 +11,7 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// routes is what the packet path knows beyond the devices that are served here. Readers take no lock.
+// routes holds the packet path's routing state, apart from the devices served here. Readers take no lock.
 type routes struct {
 	policy   atomic.Pointer[policy]
 	owners   prefixTable[trunk] // addresses of devices at other gateways
@@ -43,15 +43,15 @@ func (r *routes) init() {
 	r.resolver.Store(new(resolver))
 }
 
-// SetFilter replaces the rules, for standing flows too. With hairpin, packets from one device to another pass through the
-// TUN, and so through the host's firewall, unless it is the userspace stack, which sends nothing back. Before the first call
-// all packets pass, by hairpin.
+// SetFilter replaces the rules, also for existing flows. With hairpin, packets between devices pass through the TUN and so
+// through the host's firewall. hairpin is ignored for the userspace stack, which cannot send them back. Before the first call,
+// all packets pass and hairpin is on.
 func (g *Gateway) SetFilter(f *filter.Filter, hairpin bool) {
 	_, userspace := g.tun().(*tun.Userspace)
 	g.routes.policy.Store(&policy{f, hairpin && !userspace})
 }
 
-// Guards is [filter.Filter.Guards] of the current rules, and true while there are none.
+// Guards calls [filter.Filter.Guards] on the current filter. It returns true if there is no filter.
 func (g *Gateway) Guards(p *filter.Packet) bool {
 	f := g.routes.policy.Load().Filter
 	return f == nil || f.Guards(p)
@@ -60,11 +60,11 @@ func (g *Gateway) Guards(p *filter.Packet) bool {
 // Owner says which other gateway serves the addresses of a device, or the networks behind it.
 type Owner struct {
 	Prefixes []netip.Prefix
-	Gateway  PartnerID // zero: none does
+	Gateway  PartnerID // zero: no other gateway
 }
 
-// SetOwners applies changes. Of several for one prefix, packets see only the last. A session here that is not paused goes
-// before them.
+// SetOwners updates the routes to devices at other gateways. Of several changes to one prefix, only the last takes effect. An
+// unpaused local session takes precedence over these routes.
 func (g *Gateway) SetOwners(changes ...Owner) {
 	last := make(map[netip.Prefix]*trunk, len(changes))
 	r := &g.routes
@@ -85,11 +85,11 @@ func (g *Gateway) SetOwners(changes ...Owner) {
 // Network is a range of addresses behind gateways.
 type Network struct {
 	Prefix netip.Prefix
-	Exits  []PartnerID // the gateways that reach it now, nearest first. Without any it is unreachable
+	Exits  []PartnerID // the gateways that reach it now, nearest first; empty: unreachable
 }
 
-// SetNetworks replaces all networks. self names this gateway among the exits. A new flow takes the nearest exit, and keeps
-// it for as long as it is listed. Packets for other addresses go to this gateway's TUN.
+// SetNetworks replaces all networks. self is this gateway's ID. A new flow takes the nearest exit, and keeps that exit for as
+// long as it is listed. Packets for other addresses go to this gateway's TUN.
 func (g *Gateway) SetNetworks(self PartnerID, networks []Network) {
 	t := new(bart.Table[[]exit])
 	for _, n := range networks {
@@ -104,12 +104,13 @@ func (g *Gateway) SetNetworks(self PartnerID, networks []Network) {
 	g.routes.networks.Store(t)
 }
 
-// QueryFunc receives an IP packet of a device for port 53 of the resolver, UDP or TCP. The packet path calls it, from
-// several goroutines: it must not block, and must copy what it keeps. It may append an IP packet for that device to
-// answer and return it, or return nil, and use [Gateway.Send] later.
+// QueryFunc receives a device's UDP or TCP packet for port 53 of the resolver. The packet path calls it from several goroutines:
+// it must not block, and must copy what it keeps. To reply, it appends an IP packet to answer and returns the result, or returns
+// nil and calls [Gateway.Send] later.
 type QueryFunc func(answer, packet []byte) []byte
 
-// SetResolver passes what devices send to port 53 of these addresses to query, instead of the TUN. None: nothing is.
+// SetResolver diverts the packets that devices send to port 53 of these addresses from the TUN to query. An empty list disables
+// the resolver.
 func (g *Gateway) SetResolver(addresses []netip.Addr, query QueryFunc) {
 	g.routes.resolver.Store(&resolver{addresses, query})
 }

@@ -10,16 +10,16 @@ import (
 	"golang.org/x/crypto/blake2s"
 )
 
-// ErrNoSession means that there are no usable keys of the device.
+// ErrNoSession means that the gateway has no usable keys for the device.
 var ErrNoSession = errors.New("no session with that device")
 
-// ErrNoCounterRange means that the counters of the session's keys cannot be divided any further, so the session can be
-// exported only with new keys. Export has requested a handshake. That has no effect within RekeyTimeout of the last one
-// or while SetPartitionSuspected forbids it: call Export again later.
+// ErrNoCounterRange means that the session's counters cannot be divided further, so the session needs new keys before it can be
+// exported. Export has requested a handshake, but that request is ignored within RekeyTimeout of the last handshake or while
+// SetPartitionSuspected forbids it. Call Export again later.
 var ErrNoCounterRange = errors.New("session cannot be exported before its next handshake")
 
-// ErrBusy means that a handshake with the device is in progress, or that its confirmation was not reported yet. No other
-// gateway would have the new keys.
+// ErrBusy means that a handshake with the device is in progress, or that its confirmation has not been reported yet. The
+// successor would not get the new keys.
 var ErrBusy = errors.New("a handshake with that device is in progress")
 
 // handshakeReplyTime is how long after our last initiation or response a handshake is regarded as in progress. A device
@@ -40,14 +40,14 @@ func (g *Gateway) Incarnation() uint64 { return g.incarnation }
 // Export returns what another gateway, the successor, needs to continue the confirmed session of a device without a
 // handshake. to is the successor's incarnation.
 //
-// The result is a secret. Send it only to that gateway, over an authenticated and encrypted connection, and never write
-// it to a disk. It must be imported within 1 s, or the successor would use the keys too long. Each call gives away
-// another range of the keys' counters for good, so each attempt to send needs its own export. The preshared key is not
-// included: the successor looks the device up itself.
+// The result is secret. Send it only to the successor, over an authenticated and encrypted connection, and never write it to
+// disk. It must be imported within 1 s, or the successor would use the keys for too long. Each call permanently gives up another
+// range of the keys' counters, so each attempt to send needs its own export. The preshared key is not included: the successor
+// looks the device up itself.
 //
-// A final export transfers the session. This gateway first stops sending under the keys but still opens what it
-// receives, and passes packets for the device to Config.Forward, until Drop, Unpause, new keys or the end of the keys.
-// If the device still sends to this gateway 200 ms later, HeardWhilePaused is reported, and repeated every 100 ms.
+// A final export transfers the session. This gateway stops sending under the keys, still decrypts what it receives, and passes
+// packets for the device to Config.Forward, until Drop, Unpause, new keys or key expiry. If the device still sends to this
+// gateway 200 ms later, HeardWhilePaused is reported every 100 ms.
 //
 // Errors: ErrNoSession, also if the device is paused; ErrNoCounterRange; and, if final, ErrBusy.
 func (g *Gateway) Export(k Key, to uint64, final bool) ([]byte, error) {
@@ -99,7 +99,7 @@ func (g *Gateway) exportSession(p *peer, to uint64, final bool, now time.Duratio
 		if kp == nil || kp.expired(now) || !kp.confirmed.Load() && !kp.imported.Load() {
 			continue
 		}
-		if kp.created > current.created || kp.identity != current.identity { // an export begins with the youngest keys, and has one identity
+		if kp.created > current.created || kp.identity != current.identity { // an export starts with the newest keypair and uses one cluster key
 			continue
 		}
 		if pair, ok := g.exportKeypair(kp, to, final, now); ok {
@@ -113,8 +113,7 @@ func (g *Gateway) exportSession(p *peer, to uint64, final bool, now time.Duratio
 	return s, nil
 }
 
-// handshakePending reports whether an answer of the device to a handshake message of ours may be on its way. Called
-// with mu held.
+// handshakePending reports whether the device's reply to one of our handshake messages may be in flight. Called with mu held.
 func (p *peer) handshakePending(now time.Duration) bool {
 	return p.next != nil && now-p.next.created < handshakeReplyTime || p.pending != nil && now-p.pending.created < handshakeReplyTime
 }
@@ -136,16 +135,16 @@ func (g *Gateway) exportKeypair(kp *keypair, to uint64, final bool, now time.Dur
 	}, true
 }
 
-// Import stores an export until TakeOver, a newer export or the end of its keys, and returns its device. Until TakeOver
-// nothing is sent or accepted under the keys. It copies the export. It refuses exports that are malformed, too old,
-// made for another incarnation, of a device that is not enrolled, or whose counters overlap with an earlier import.
-// Drop does not remove an import: it belongs to another gateway's session.
+// Import stores a copy of an export and returns its device. The copy is kept until TakeOver, a newer export or key expiry;
+// before TakeOver, nothing is sent or accepted under its keys. Import refuses exports that are malformed, too old, for another
+// incarnation or an unenrolled device, or whose counters overlap an earlier import. Drop does not remove an import, which
+// belongs to another gateway's session.
 func (g *Gateway) Import(export []byte) (Key, error) {
 	h, err := g.parseImport(export)
 	if err == nil {
 		var next time.Duration
 		if next, err = g.imports.put(h); err == nil {
-			if next == h.at { // else a timer fires before
+			if next == h.at { // otherwise an earlier timer is already set
 				wake(g.schedule.wake)
 			}
 			g.count.imports.Add(1)
@@ -157,7 +156,7 @@ func (g *Gateway) Import(export []byte) (Key, error) {
 	return Key{}, fmt.Errorf("import session: %w", err)
 }
 
-// parseImport makes all checks that need no comparison with other imports.
+// parseImport decodes an export and runs the checks that do not depend on other imports.
 func (g *Gateway) parseImport(export []byte) (*importedSession, error) {
 	s, err := decode(export)
 	if err != nil {
@@ -191,17 +190,16 @@ func (g *Gateway) parseImport(export []byte) (*importedSession, error) {
 // HasImport reports whether a session of the device can be taken over.
 func (g *Gateway) HasImport(k Key) bool { return g.imports.has(k) }
 
-// ExpireImports erases imports whose keys are too old. Run does that by itself; call it while the Gateway is not
-// running.
+// ExpireImports erases imports whose keys are too old. Run does this automatically; call it while the Gateway is not running.
 func (g *Gateway) ExpireImports() { g.imports.expire(g.now()) }
 
 // Reasons to refuse an import.
 var (
 	errMalformed   = errors.New("malformed")
-	errIncarnation = errors.New("made for another incarnation")
+	errIncarnation = errors.New("export is for another gateway process")
 	errTooOld      = errors.New("keys are too old")
 	errNotEnrolled = errors.New("device is not enrolled")
-	errClusterKey  = errors.New("made with an unknown or retired key of the cluster")
+	errClusterKey  = errors.New("export uses an unknown or retired cluster key")
 	errOverlap     = errors.New("counters overlap with those of an earlier import")
 	errReplaced    = errors.New("a newer export was imported")
 	errFull        = errors.New("too many imported sessions")
@@ -214,7 +212,7 @@ var (
 //	keypair   send │ receive │ local │ remote │ age ms │ initiator │ depth │ first counter │ minimum
 //	            32        32       4        4        4           1       1               8       8   = 94
 //
-// The cluster's public key follows, 32 bytes, unless the session was made with its first one.
+// The public cluster key (32 bytes) follows, unless the session uses the cluster's first key.
 const (
 	exportVersion     = 1
 	exportHeaderSize  = 101
@@ -225,13 +223,13 @@ const (
 // exportedSession is the content of an export.
 type exportedSession struct {
 	to, from   uint64 // incarnations
-	number     uint64 // of the export, counted by from
+	number     uint64 // sequence number of the export at incarnation from
 	device     Key
-	clusterKey Key // public; zero: the first
+	clusterKey Key // public key; zero: the cluster's first key
 	received   Timestamp
 	sent       Timestamp
 	address    netip.AddrPort // invalid: none
-	n          int            // keypairs
+	n          int            // number of keypairs
 	pairs      [maxExportedPairs]exportedKeypair
 }
 
@@ -240,7 +238,7 @@ type exportedKeypair struct {
 	id            keyID
 	send, receive Key
 	local, remote uint32
-	age           time.Duration // when it was exported or imported
+	age           time.Duration // age at the time of the export
 	initiator     bool
 	counters      counterRange
 	minCounter    uint64
@@ -265,7 +263,7 @@ func (s *exportedSession) erase() {
 	}
 }
 
-// encode returns the export. It rounds ages up, so that the successor does not take keys for younger than they are.
+// encode serializes the export. It rounds ages up, so that the successor never underestimates the age of a key.
 func (s *exportedSession) encode() []byte {
 	b := make([]byte, 0, exportHeaderSize+s.n*exportKeypairSize+len(s.clusterKey))
 	b = append(b, exportVersion, byte(s.n))

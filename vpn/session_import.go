@@ -12,14 +12,14 @@ const (
 	renewalRate   = 500 // per second
 )
 
-// TakeOver continues the imported session of a device: from now on this gateway seals and opens under its keys. Call it
-// after the cluster has recorded this gateway as the device's owner. The device receives an empty message under each of
-// the keys, which makes it send its packets here. New keys follow within seconds.
+// TakeOver activates a device's imported session: from now on this gateway encrypts and decrypts under its keys. Call it after
+// the cluster has recorded this gateway as the owner. The device is sent an empty message under each key, which makes it send
+// its packets here. New keys follow within seconds.
 //
-// to leads to the device; if it has no address, that of the export is used. If there is a session already, the
-// younger keys of both are used for sending. TakeOver calls Lookup but does not block otherwise. It returns
-// ErrNoSession if there is no usable import or the device is not enrolled any more; then only Initiate is left. The
-// first message from the device is reported as Confirmed with Imported set.
+// to is the route to the device; if it has no address, the export's address is used. If a session already exists, the newest
+// keys are used for sending. TakeOver calls Lookup but does not block otherwise. It returns ErrNoSession if there is no usable
+// import or the device is no longer enrolled; the caller must then fall back to Initiate. The first message from the device is
+// reported as Confirmed with Imported set.
 func (g *Gateway) TakeOver(k Key, to Route) error {
 	h := g.imports.take(k)
 	if h == nil {
@@ -44,8 +44,7 @@ func (g *Gateway) TakeOver(k Key, to Route) error {
 	return nil
 }
 
-// newTakenOverPeer makes the state of a device without the X25519 for its handshakes, which the first of them makes up
-// for.
+// newTakenOverPeer creates a peer, and defers the X25519 for the static shared secret to its first handshake.
 func (g *Gateway) newTakenOverPeer(d Device) *peer {
 	p := &peer{staticKey: newStaticKey(d.Key)}
 	p.setDevice(d)
@@ -73,7 +72,7 @@ func (g *Gateway) useImport(p *peer, d Device, h *importedSession, to Route) boo
 		g.confirmed.Add(1)
 	}
 	if !usable || current.expired(now) {
-		g.schedule.at(p, now) // p may have been made for this takeover only
+		g.schedule.at(p, now) // p may have been created only for this takeover: let the timer remove it
 		return false
 	}
 	g.setTakenOverEndpoint(p, h, to)
@@ -103,11 +102,11 @@ func (g *Gateway) useImportedKeypair(p *peer, id *clusterIdentity, from *exporte
 		kp = newImportedKeypair(p, id, from, created, start)
 		retired := p.addKeypair(kp)
 		g.eraseKeypairs(retired)
-		if retired == kp { // p has two younger ones
+		if retired == kp { // p has two newer keypairs
 			return false
 		}
 		g.imports.trackKeypair(kp, from.id)
-		g.indices.put(kp) // last, so that received messages meet the minimum counter
+		g.indices.put(kp) // last, so that the minimum counter applies to all received messages
 		return true
 	}
 	kp.opener.raiseMinCounter(from.minCounter)
@@ -147,8 +146,8 @@ func (p *peer) keypairByID(id keyID) *keypair {
 	return nil
 }
 
-// addKeypair makes kp the current or previous keypair, according to its age, and returns the one that is not needed any
-// more, which may be kp. Called with mu held.
+// addKeypair installs kp as the current or previous keypair, depending on its age. It returns the keypair to erase, which may be
+// kp. Called with mu held.
 func (p *peer) addKeypair(kp *keypair) (retired *keypair) {
 	current, previous := p.current.Load(), p.previous
 	switch {
@@ -168,9 +167,8 @@ func (p *peer) addKeypair(kp *keypair) (retired *keypair) {
 	return kp
 }
 
-// setTakenOverEndpoint sets the address of a device after a takeover and ends retransmissions of an earlier Initiate; a
-// response that is on its way is still accepted. It keeps an address that was confirmed here under newer keys. Called
-// with p.mu held.
+// setTakenOverEndpoint sets a device's address after a takeover, unless an address was confirmed here under newer keys. It stops
+// the retransmissions of an earlier Initiate; a response in flight is still accepted. Called with p.mu held.
 func (g *Gateway) setTakenOverEndpoint(p *peer, h *importedSession, to Route) {
 	if p.endpoint.Load() != nil && !p.current.Load().imported.Load() {
 		return
@@ -199,7 +197,7 @@ func (g *Gateway) scheduleRenewal(p *peer, now time.Duration) {
 	g.schedule.at(p, at)
 }
 
-// renew requests new keys if p still uses those of the takeover.
+// renew requests a handshake if p still uses imported keys.
 func (g *Gateway) renew(p *peer, now time.Duration) {
 	kp := p.current.Load()
 	if kp == nil || !kp.imported.Load() || p.timers.retransmit.Load() != 0 {
@@ -217,8 +215,8 @@ func (g *Gateway) renew(p *peer, now time.Duration) {
 	}
 }
 
-// announceTakeover sends an empty message under each imported key, the previous one first. The device accepts packets
-// that its former gateway sends under a key only until it has received one from here: their counters are lower.
+// announceTakeover sends an empty message under each imported keypair, the previous keypair first. After that, the device
+// rejects its former gateway's packets under those keys, because their counters are lower.
 func (g *Gateway) announceTakeover(p *peer) {
 	now := g.now()
 	var messages [][]byte
@@ -247,9 +245,8 @@ func (g *Gateway) announceTakeover(p *peer) {
 	p.timers.anySent()
 }
 
-// sendLastKeepalive sends an empty message under imported keys that are about to be replaced, to the address from which
-// the device was heard just now. Otherwise late packets of the former gateway under those keys could still mislead the
-// device.
+// sendLastKeepalive sends an empty message under imported keys that are about to be replaced, to the device's latest source
+// address. Otherwise late packets from the former gateway under those keys could still make the device roam back.
 func (g *Gateway) sendLastKeepalive(p *peer, to *endpoint) {
 	p.mu.Lock()
 	kp := p.current.Load()
@@ -267,11 +264,11 @@ func (g *Gateway) sendLastKeepalive(p *peer, to *endpoint) {
 	p.txBytes.Add(keepaliveSize)
 }
 
-// confirmTakeover notes that a message under kp, an imported keypair, came in, and reports the takeover as confirmed on
-// the first one. It counts only messages from the device's known address: others may have been sent to the former
-// gateway, which may still run, and delayed on the way. For those only new keys are a confirmation. An attacker who
-// forges the known address can still deceive this gateway with a message that the former gateway did not receive, or
-// received within the last second. Called with p.mu held.
+// confirmTakeover handles a message under the imported keypair kp, and reports the takeover as confirmed on the first such
+// message. Only messages from the device's known address count: others may be delayed messages to the former gateway, which may
+// still be running. From other addresses, only new keys confirm the takeover. An attacker who forges the known address can still
+// deceive this gateway with a message that the former gateway did not receive, or received within the last second. Called with
+// p.mu held.
 func (g *Gateway) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 	current := p.current.Load()
 	if at := p.endpoint.Load(); at != nil && !at.leadsTo(from.addr) {
@@ -280,7 +277,7 @@ func (g *Gateway) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 	if kp != current && kp != p.previous || kp.confirmed.Swap(true) || !current.imported.Load() {
 		return
 	}
-	for _, kp := range [...]*keypair{current, p.previous} { // a device uses one of them
+	for _, kp := range [...]*keypair{current, p.previous} { // the device uses only one of the two
 		if kp != nil && kp.imported.Load() {
 			kp.confirmed.Store(true)
 		}

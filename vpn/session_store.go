@@ -7,14 +7,14 @@ import (
 )
 
 const (
-	maxImportedSessions = 1 << 17                 // imported sessions
-	maxKeyRecords       = 4 * maxImportedSessions // above which imports are refused
+	maxImportedSessions = 1 << 17
+	maxKeyRecords       = 4 * maxImportedSessions // imports are refused above this number
 	keyRecordLifetime   = 200 * time.Second       // from the creation of the keys: 20 s more than they are valid
-	maxTransit          = time.Second             // from Export to Import; the importer takes the keys for younger by that time
+	maxTransit          = time.Second             // from Export to Import; the importer underestimates the keys' age by this time
 )
 
-// importedSessions keeps imported sessions until they are taken over. For every key that was imported or exported it
-// also remembers which counters were used, so that no gateway ever uses one again.
+// importedSessions keeps imported sessions until they are taken over. It also records which counters were used for every
+// imported or exported key, so that no counter is ever reused.
 //
 //	Import ─► stored ─┬─ TakeOver ─► in use
 //	                  ├─ newer import of the device ─► erased
@@ -25,7 +25,7 @@ type importedSessions struct {
 	records       map[keyID]*keyRecord
 	sessionExpiry priorityQueue[*importedSession]
 	recordExpiry  priorityQueue[*keyRecord]
-	unreported    []*keypair    // exported, and accepted messages since their successor was told the minimum counter
+	unreported    []*keypair    // exported keypairs whose successor needs a new minimum counter
 	pruned        time.Duration // when expired keypairs were last removed from unreported
 	closed        bool
 }
@@ -38,16 +38,16 @@ type importedSession struct {
 	deadline
 }
 
-// keyRecord is what is remembered of a key that was exported or imported.
+// keyRecord tracks the counters of a key that was exported or imported.
 type keyRecord struct {
 	id         keyID
 	limit      uint64   // above all counters that this gateway was allowed to use
 	minCounter uint64   // the greatest minimum that another gateway has reported
-	inUse      *keypair // the keypair here that has this key; nil: none
+	inUse      *keypair // the local keypair with this key; nil: none
 	deadline
 }
 
-// expire erases the keypairs that are too old (the last one is the oldest) and sets the deadline for the next.
+// expire erases the expired keypairs, oldest (last) first, and sets the deadline for the next expiry.
 func (h *importedSession) expire(now time.Duration) {
 	n := h.n
 	for n > 0 && now-h.created[n-1] >= RejectAfterTime {
@@ -67,7 +67,8 @@ func (h *importedSession) truncate(n int) {
 	}
 }
 
-// supersedes reports whether h must stay: other was exported earlier by the same gateway, or by an owner before h's.
+// supersedes reports whether h is newer than other, that is, other was exported earlier by the same gateway or by an earlier
+// owner.
 func (h *importedSession) supersedes(other *importedSession) bool {
 	if h.from == other.from {
 		return h.number >= other.number
@@ -79,9 +80,8 @@ func newImportedSessions() *importedSessions {
 	return &importedSessions{byDevice: make(map[Key]*importedSession), records: make(map[keyID]*keyRecord)}
 }
 
-// put stores an import in place of the device's last one. It drops previous keys whose counters may overlap with some
-// that were stored here before (the gateways before h's owner had them, too), because the current keys are what
-// matters. next is when to call expire.
+// put stores an import, replacing the device's earlier import. If the counters of the previous keypair may overlap an earlier
+// import, which happens if earlier owners had that keypair too, only the current keypair is kept. next is when to call expire.
 func (m *importedSessions) put(h *importedSession) (next time.Duration, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -120,7 +120,7 @@ func (m *importedSessions) overlaps(p *exportedKeypair) bool {
 	return k != nil && p.counters.first < k.limit
 }
 
-// record returns the record of a key that was created at that time. Called with mu held.
+// record returns the record of a key with the given creation time, adding it if necessary. Called with mu held.
 func (m *importedSessions) record(id keyID, created time.Duration) *keyRecord {
 	k := m.records[id]
 	if k == nil {
@@ -141,8 +141,7 @@ func (m *importedSessions) erase(h *importedSession) {
 	h.erase()
 }
 
-// take removes the import of a device and returns it with the minimum counters known by now; nil: there is none. The
-// caller must erase it.
+// take removes and returns a device's import, updated with the latest minimum counters, or nil. The caller must erase it.
 func (m *importedSessions) take(device Key) *importedSession {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -225,7 +224,7 @@ func (m *importedSessions) expire(now time.Duration) (next time.Duration) {
 		k := m.recordExpiry.pop()
 		delete(m.records, k.id)
 	}
-	if now-m.pruned >= keyRecordLifetime-RejectAfterTime { // early enough for the last records
+	if now-m.pruned >= keyRecordLifetime-RejectAfterTime { // often enough to run before the last records expire
 		m.pruned = now
 		m.unreported = slices.DeleteFunc(m.unreported, func(kp *keypair) bool { return kp.expired(now) })
 	}
@@ -255,7 +254,7 @@ func (m *importedSessions) clear() {
 	m.sessionExpiry, m.unreported = nil, nil
 }
 
-// deadline is when an entry of importedSessions expires, and its position among the others.
+// deadline is the expiry time and heap position of an entry in importedSessions.
 type deadline struct {
 	at    time.Duration // since start
 	index int

@@ -10,7 +10,7 @@ import (
 type Session struct {
 	Device           Key
 	Endpoint         netip.AddrPort // confirmed address; invalid: none yet
-	Handshake        time.Time      // that made the current or last keys, wall clock; zero: none yet
+	Handshake        time.Time      // wall clock time of the last handshake; zero: none yet
 	Since            time.Time      // first confirmation in this gateway, wall clock; zero: none yet
 	RxBytes, TxBytes uint64         // of whole messages, including handshakes
 	Confirmed        bool           // there are usable keys
@@ -36,7 +36,7 @@ func (g *Gateway) Session(k Key) Session {
 	return Session{}
 }
 
-// RouteOf returns the route on which a device was heard last; the zero value if there is none.
+// RouteOf returns the route on which a device's last message arrived, or the zero value.
 func (g *Gateway) RouteOf(k Key) Route {
 	if p := g.peer(k); p != nil {
 		if at := p.endpoint.Load(); at != nil {
@@ -65,13 +65,13 @@ func (p *peer) session(now time.Duration) Session {
 // Count is the number of devices with usable keys.
 func (g *Gateway) Count() int { return int(g.confirmed.Load()) }
 
-// HeardWithin reports whether a device was heard or taken over within the last d, which is below an hour.
+// HeardWithin reports whether a device sent a message or was taken over within the last d. d must be less than an hour.
 func (g *Gateway) HeardWithin(k Key, d time.Duration) bool {
 	p := g.peer(k)
 	return p != nil && g.now()-time.Duration(p.heard.Load()) <= d
 }
 
-// KeyedWithin reports whether a device's current keys were made within the last d, whatever the wall clock did.
+// KeyedWithin reports whether a device's current keys were created within the last d. Wall clock steps do not affect it.
 func (g *Gateway) KeyedWithin(k Key, d time.Duration) bool {
 	p := g.peer(k)
 	if p == nil {
@@ -97,7 +97,7 @@ func (g *Gateway) peer(k Key) *peer {
 	return g.peers[k]
 }
 
-// newPeer makes the state of a device. It costs one X25519 unless the secret is cached.
+// newPeer creates the state of a device. It costs one X25519 unless the secret is cached.
 func (g *Gateway) newPeer(d Device, id *clusterIdentity) (*peer, error) {
 	kept, _ := g.staticSecrets.get(d.Key)
 	p := &peer{staticKey: newStaticKey(d.Key), secret: kept.secret, secretOf: kept.of}
@@ -133,7 +133,7 @@ func (g *Gateway) addPeer(p *peer) *peer {
 	return p
 }
 
-// setDevice takes over what the cluster knows. Called with p.mu held, or before p is published.
+// setDevice copies the cluster's settings and timestamps for the device into p. Called with p.mu held, or before p is published.
 func (p *peer) setDevice(d Device) {
 	p.psk, p.keepalive = d.PresharedKey, d.Keepalive
 	p.mtu.Store(int32(d.MTU))
@@ -161,9 +161,8 @@ func (g *Gateway) releaseAddresses(p *peer, d Device) (changed bool) {
 	return changed
 }
 
-// assignAddresses is the second half of applyDevice. If p's addresses have changed, it takes them from any other
-// device; if not, it takes only free ones, since another device may have had one of them meanwhile. Called with p.mu
-// held.
+// assignAddresses is the second half of applyDevice. If p's addresses have changed, it takes them even from other devices.
+// Otherwise it takes only unassigned addresses, which another device may have held temporarily. Called with p.mu held.
 func (g *Gateway) assignAddresses(p *peer, changed bool) {
 	switch {
 	case !p.routed:
@@ -181,10 +180,9 @@ func (g *Gateway) route(p *peer) {
 	g.allowed.insert(p, p.addresses)
 }
 
-// Refresh applies changes of the store: it looks the given devices up again, or all that the engine knows if none is
-// given. It ends the sessions of devices that are gone or disabled and applies changed addresses at once, changed
-// preshared keys with the next handshake. Handshakes in progress that used the old answer of Lookup are checked again
-// by their worker.
+// Refresh applies changes in the store. It looks up the given devices again, or all known devices if none is given. It ends the
+// sessions of removed or disabled devices. Address changes apply at once, preshared key changes with the next handshake. A
+// worker whose handshake used an outdated Lookup result repeats the lookup.
 func (g *Gateway) Refresh(keys ...Key) {
 	g.generation.Add(1) // first, so that a worker that adds a device from now on notices it
 	if len(keys) == 0 {
@@ -192,22 +190,22 @@ func (g *Gateway) Refresh(keys ...Key) {
 			keys = append(keys, p.key)
 		}
 		keys = append(keys, g.imports.devices()...) // duplicates are harmless
-		keys = append(keys, g.pinholes.devices()...)
+		keys = append(keys, g.backupPeers.devices()...)
 		keys = append(keys, g.staticSecrets.devices()...)
 	}
 	g.refresh(keys...)
 }
 
-// refreshIfChanged looks a device up again if Refresh was called since the generation in which its handshake looked it
-// up: Refresh may not have found the session yet.
+// refreshIfChanged looks a device up again if Refresh has been called since the handshake's own lookup, because Refresh may not
+// have seen the new session yet.
 func (g *Gateway) refreshIfChanged(k Key, generation uint64) {
 	if g.generation.Load() != generation {
 		g.refresh(k)
 	}
 }
 
-// refresh releases all addresses that devices have lost before it assigns any, so that an address that moves from one
-// device to another is not lost, whatever the order of keys.
+// refresh looks up the devices and applies the results. It releases old addresses before it assigns new ones, so that an address
+// can move between devices regardless of the order of keys.
 func (g *Gateway) refresh(keys ...Key) {
 	type refreshed struct {
 		*peer
@@ -218,11 +216,11 @@ func (g *Gateway) refresh(keys ...Key) {
 		d, ok := g.cfg.Lookup(k)
 		if !ok {
 			g.imports.drop(k)
-			g.pinholes.drop(k)
+			g.backupPeers.drop(k)
 			if p := g.peer(k); p != nil {
 				g.endSession(p, true)
 			}
-			g.staticSecrets.drop(k) // last: the end of a session leaves its secret there
+			g.staticSecrets.drop(k) // last, because endSession caches the secret
 			continue
 		}
 		p := g.peer(k)
@@ -244,10 +242,10 @@ func (g *Gateway) refresh(keys ...Key) {
 	}
 }
 
-// Drop ends a session at once, because another gateway has a newer one: it sends nothing more and erases the keys. It
-// also cancels an Initiate that has not started. An import that was not taken over stays.
+// Drop ends a session at once, for when another gateway has a newer session. It stops sending, erases the keys, and cancels an
+// Initiate that has not started. An import that was not taken over is kept.
 func (g *Gateway) Drop(k Key) {
-	g.initiations.cancel(k) // first: a takeover that begins before has a session that is found
+	g.initiations.cancel(k) // first: an Initiate that has already begun has a peer, which is found below
 	if p := g.peer(k); p != nil {
 		g.endSession(p, true)
 	}
@@ -260,7 +258,7 @@ func (g *Gateway) endSession(p *peer, dropped bool) {
 		p.mu.Unlock()
 		return
 	}
-	if p.established { // before the device's next session can begin, which waits for dead
+	if p.established { // before setting dead, so that Ended precedes the events of the next session
 		gone := p.event(Ended, g.cfg.Now())
 		gone.Dropped, gone.Initiator = dropped, gone.Initiator || p.handshake.IsZero()
 		g.events.put(&queuedEvent{Event: gone})
@@ -277,7 +275,7 @@ func (g *Gateway) endSession(p *peer, dropped bool) {
 	}
 	g.eraseKeypairs(current, p.previous, p.next)
 	p.previous, p.next = nil, nil
-	g.eraseTwins(p)
+	g.eraseAlternates(p)
 	g.cancelHandshake(p)
 	g.dropStaged(p)
 	if p.routed {
@@ -311,7 +309,7 @@ func (g *Gateway) eraseKeypairs(keypairs ...*keypair) {
 	}
 }
 
-// event returns an event with what p knows. Called with mu held.
+// event returns an event filled with p's current state. Called with mu held.
 func (p *peer) event(kind EventKind, at time.Time) Event {
 	e := Event{Kind: kind, Device: p.key, Received: p.received, ClockReset: p.clockReset, Sent: p.sent, At: at}
 	if ep := p.endpoint.Load(); ep != nil {

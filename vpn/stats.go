@@ -11,23 +11,23 @@ type Stats struct {
 	RxPackets, RxBytes uint64 // authenticated and not replayed
 	TxPackets, TxBytes uint64
 
-	InitiationsReceived uint64 // with a right mac1
+	InitiationsReceived uint64 // with a valid mac1
 	InitiationsInjected uint64 // of these, passed here by Inject
 	InitiationsSteered  uint64 // of these, passed to another gateway
 	InitiationsSent     uint64
 	ResponsesSent       uint64
 	ResponsesReceived   uint64 // authenticated
 	CookiesReceived     uint64 // authenticated
-	CookiesSent         uint64 // instead of an answer, under load
+	CookiesSent         uint64 // sent instead of a response, under load
 	Confirmed           uint64 // handshakes confirmed, both roles
 	GivenUp             uint64 // handshakes given up
 
-	PinholeResponses  uint64 // to initiations to the gateway key, which the counters above leave out
-	PinholeKeepalives uint64 // authenticated and not replayed
+	BackupPeerResponses  uint64 // responses to initiations to the gateway key; not included in the counters above
+	BackupPeerKeepalives uint64 // authenticated and not replayed
 
-	PassedToOwners  uint64 // messages that this gateway passed on as a proxy
+	PassedToOwners  uint64 // messages that this gateway forwarded as a proxy
 	PassedToDevices uint64
-	PassedInVain    uint64 // messages that a proxy passed here under a receiver index that their device does not have here
+	PassedInVain    uint64 // proxied messages whose receiver index does not belong to their device here
 
 	Malformed           uint64 // datagrams of unknown type or wrong length, or that the bind could not parse
 	BadMAC              uint64 // handshake messages whose mac1 is wrong
@@ -35,7 +35,7 @@ type Stats struct {
 	CookiesHeld         uint64 // cookie replies not sent because there were too many
 	Replaced            uint64 // handshake messages replaced by a newer one of the same sender
 	QueueFull           uint64 // handshake messages dropped because too many waited, or they had waited for too long
-	BadHandshake        uint64 // handshake messages that do not authenticate, or answer nothing
+	BadHandshake        uint64 // handshake messages that fail authentication, or are unsolicited replies
 	UnknownDevice       uint64 // initiations of devices that Lookup did not find
 	StaleTimestamp      uint64 // initiations refused as replays
 	TooFrequent         uint64 // initiations above 50 per second and device
@@ -47,7 +47,7 @@ type Stats struct {
 	BadSource           uint64 // packets whose inner source address is not the sender's
 	Denied              uint64 // packets that the filter dropped
 	NoSession           uint64 // packets for an address without a session
-	Unreachable         uint64 // ICMP errors sent about them
+	Unreachable         uint64 // ICMP errors sent about NoSession packets
 	Overflow            uint64 // packets dropped while they waited for keys
 	Fenced              uint64 // messages not sent because of the send deadline
 	SendErrors          uint64
@@ -64,18 +64,18 @@ type Stats struct {
 	UnknownIndexDropped uint64 // of UnknownIndex, not reported because there were too many
 	RequestsDropped     uint64 // initiations not sent because too many waited for a worker
 
-	Helped    uint64 // transport messages that were sealed or opened on another core, for a saturated one
-	LockWaits uint64 // times that a goroutine waited for a key of a session, because another one was using it
+	Helped    uint64 // transport messages that a helper encrypted or decrypted for a saturated core
+	LockWaits uint64 // times that a goroutine waited for the lock of a session key
 
 	UnderLoad time.Duration // time during which unknown addresses needed a cookie
 }
 
-// counters are the fields of Stats while they change.
+// counters holds the live values of Stats.
 type counters struct {
 	rxPackets, rxBytes, txPackets, txBytes                                                 atomic.Uint64
 	initiationsReceived, initiationsInjected, initiationsSteered, initiationsSent          atomic.Uint64
 	responsesSent, responsesReceived, cookiesReceived, cookiesSent, confirmed, givenUp     atomic.Uint64
-	pinholeResponses, pinholeKeepalives                                                    atomic.Uint64
+	backupPeerResponses, backupPeerKeepalives                                              atomic.Uint64
 	passedToOwners, passedToDevices, passedInVain                                          atomic.Uint64
 	badCookie, cookiesHeld, replaced                                                       atomic.Uint64
 	malformed, badMAC, queueFull, badHandshake, unknownDevice, staleTimestamp, tooFrequent atomic.Uint64
@@ -96,7 +96,7 @@ func (g *Gateway) Stats() Stats {
 		InitiationsSteered: c.initiationsSteered.Load(), InitiationsSent: c.initiationsSent.Load(),
 		ResponsesSent: c.responsesSent.Load(), ResponsesReceived: c.responsesReceived.Load(),
 		CookiesReceived: c.cookiesReceived.Load(), CookiesSent: c.cookiesSent.Load(), Confirmed: c.confirmed.Load(), GivenUp: c.givenUp.Load(),
-		PinholeResponses: c.pinholeResponses.Load(), PinholeKeepalives: c.pinholeKeepalives.Load(),
+		BackupPeerResponses: c.backupPeerResponses.Load(), BackupPeerKeepalives: c.backupPeerKeepalives.Load(),
 		PassedToOwners: c.passedToOwners.Load(), PassedToDevices: c.passedToDevices.Load(), PassedInVain: c.passedInVain.Load(),
 		BadCookie: c.badCookie.Load(), CookiesHeld: c.cookiesHeld.Load(), Replaced: c.replaced.Load(), UnderLoad: g.handshakes.timeLoaded(g.now()),
 		Malformed: c.malformed.Load(), BadMAC: c.badMAC.Load(), QueueFull: c.queueFull.Load(), BadHandshake: c.badHandshake.Load(),

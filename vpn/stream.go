@@ -11,18 +11,18 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// A stream is a TCP connection that carries the datagrams of one device. It has an address of its own, which takes the
-// place of the device's UDP address in the engine and in the whole cluster. So roaming, proxies and failover work as for a
-// device behind a NAT that lets only one gateway in. The address is in ff00::/8, which is multicast and therefore never
-// the source of a datagram (RFC 4291, section 2.7):
+// A stream is a TCP connection that carries the datagrams of one device. It gets a synthetic address, which replaces the
+// device's UDP address in the engine and across the cluster. Roaming, proxies and failover then work as for a device behind a
+// NAT that admits only one gateway. The address is in the multicast range ff00::/8, so it is never the source of a real datagram
+// (RFC 4291, section 2.7):
 //
 //	ff │ ff ff ff, the IPv4 address, 00 │ 7 random bytes      with the TCP source port
 //	ff │ the /64 of the IPv6 address    │ 7 random bytes
 //
-// Limits per /64 therefore apply to an IPv4 address or a /56. The random bytes keep connections apart that have the same
-// source, such as those of reverse proxies on the loopback interfaces of two gateways.
+// Limits per /64 therefore apply to an IPv4 address or a /56. The random bytes distinguish connections with the same source,
+// such as those from reverse proxies on the loopback interfaces of two gateways.
 
-// IsStream reports whether an address of a device is that of a [Stream]. Only the gateway with the connection reaches it.
+// IsStream reports whether a device's address belongs to a [Stream]. Only the gateway that holds the connection can send to it.
 func IsStream(addr netip.AddrPort) bool { return addr.Addr().Is6() && addr.Addr().As16()[0] == 0xff }
 
 func newStreamAddr(source netip.AddrPort) netip.AddrPort {
@@ -36,7 +36,7 @@ func newStreamAddr(source netip.AddrPort) netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom16(b), source.Port())
 }
 
-// SourceIP returns the IP address that a device's datagrams come from. Of a stream over IPv6 only the /64 is known.
+// SourceIP returns the IP address that a device's datagrams come from. For a stream over IPv6, only the /64 is known.
 func SourceIP(addr netip.AddrPort) netip.Addr {
 	b := addr.Addr().As16()
 	switch {
@@ -50,7 +50,7 @@ func SourceIP(addr netip.AddrPort) netip.Addr {
 	return netip.AddrFrom16(network)
 }
 
-// AddrText returns the address of a device for people: HOST:PORT, and for a stream HOST:PORT/tcp.
+// AddrText formats a device's address for display: HOST:PORT, or HOST:PORT/tcp for a stream.
 func AddrText(addr netip.AddrPort) string {
 	if IsStream(addr) {
 		return netip.AddrPortFrom(SourceIP(addr), addr.Port()).String() + "/tcp"
@@ -68,10 +68,10 @@ func (e *streamEndpoint) DstToString() string { return e.String() }
 func (e *streamEndpoint) DstIP() netip.Addr   { return e.Addr() }
 func (e *streamEndpoint) DstToBytes() []byte  { return e.AppendTo(nil) }
 
-// streamTable has the open streams.
+// streamTable holds the open streams.
 type streamTable struct {
 	open      sync.Map                       // *Stream by its netip.AddrPort
-	receivers atomic.Pointer[chan *receiver] // idle ones, which all streams share; nil: Run is not running
+	receivers atomic.Pointer[chan *receiver] // pool of idle receivers, shared by all streams; nil: Run is not running
 }
 
 // startStreams makes one receiver for each shard.
@@ -98,8 +98,8 @@ func (g *Gateway) OpenStream(source netip.AddrPort, send func(datagrams [][]byte
 	return s
 }
 
-// Receive handles datagrams as if a socket had received them, and may overwrite them. It drops what only other gateways
-// send, and everything while Run is not running.
+// Receive handles datagrams as if a socket had received them, and may overwrite them. It drops gateway-to-gateway messages, and
+// drops everything while Run is not running.
 func (s *Stream) Receive(datagrams [][]byte) {
 	g := s.g
 	receivers := g.streams.receivers.Load()
@@ -119,8 +119,8 @@ func (s *Stream) Receive(datagrams [][]byte) {
 	*receivers <- r
 }
 
-// InUse reports whether the stream is the confirmed address of a session, here or at a gateway whose proxy this one is.
-// A device has one such address.
+// InUse reports whether the stream is the confirmed address of a session, either here or at an owner for which this gateway is
+// the proxy. A device has only one confirmed address.
 func (s *Stream) InUse() bool {
 	return s.g.knownSources.has(s.from.AddrPort) || s.g.channels.uplinksOf(s.from.AddrPort).inUse != nil
 }
@@ -128,7 +128,7 @@ func (s *Stream) InUse() bool {
 // Close removes the stream. The session stays, and what is sent to the stream's address is lost.
 func (s *Stream) Close() { s.g.streams.open.Delete(s.from.AddrPort) }
 
-// write is the bind's Send, also for the address of a stream.
+// write sends messages through the bind, or through the stream if to is a stream address.
 func (g *Gateway) write(messages [][]byte, to conn.Endpoint) error {
 	e, ok := to.(*streamEndpoint)
 	if !ok {

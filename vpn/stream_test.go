@@ -68,7 +68,7 @@ func TestStreamCarriesASession(t *testing.T) {
 	}
 }
 
-func TestStreamOpensNoPinhole(t *testing.T) {
+func TestStreamOpensNoBackupPeer(t *testing.T) {
 	bubbleOn(t, []string{"portable"}, func(t *testing.T, w *world) {
 		private, public := vpntest.NewKey()
 		g := w.gateway("192.0.2.1", func(c *vpn.Config) { c.GatewayKey = private })
@@ -77,12 +77,12 @@ func TestStreamOpensNoPinhole(t *testing.T) {
 		for i, at := range []netip.AddrPort{streamAt, g.addr} {
 			c := w.client(i+1, g.addr, func(c *vpntest.ClientConfig, _ *vpn.Device) { c.Spares = []vpntest.Spare{{Key: public, Endpoint: at}} })
 			time.Sleep(6 * time.Second)
-			if _, open := g.Pinhole(c.key); open != (at == g.addr) {
+			if _, open := g.BackupPeer(c.key); open != (at == g.addr) {
 				t.Errorf("through %v: open: %v", at, open)
 			}
 		}
-		if s := g.Stats(); s.PinholeResponses != 1 {
-			t.Errorf("%d responses to spare peers", s.PinholeResponses)
+		if s := g.Stats(); s.BackupPeerResponses != 1 {
+			t.Errorf("%d responses to backup peers", s.BackupPeerResponses)
 		}
 	})
 }

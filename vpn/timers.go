@@ -32,7 +32,7 @@ type timers struct {
 	persistent       atomic.Int64
 }
 
-// dataSent is called after a packet was sent that is no keepalive. It returns a deadline to schedule, or 0.
+// dataSent is called after sending a packet other than a keepalive. It returns a deadline to schedule, or 0.
 func (t *timers) dataSent(now time.Duration) time.Duration {
 	if t.handshake.Load() != 0 {
 		return 0
@@ -42,7 +42,7 @@ func (t *timers) dataSent(now time.Duration) time.Duration {
 	return at
 }
 
-// dataReceived is called after a packet was accepted that is no keepalive. It returns a deadline to schedule, or 0.
+// dataReceived is called after accepting a packet other than a keepalive. It returns a deadline to schedule, or 0.
 func (t *timers) dataReceived(now time.Duration) time.Duration {
 	if t.keepalive.Load() != 0 {
 		if !t.anotherKeepalive.Load() {
@@ -96,8 +96,8 @@ func earliest(a, b time.Duration) time.Duration {
 
 func jitter() time.Duration { return rand.N(rekeyTimeoutJitter) }
 
-// schedule orders devices by their next deadline. The packet path takes its lock only to schedule an earlier deadline
-// than the device has, that is about once in ten seconds for a busy device.
+// schedule orders devices by their next deadline. The packet path takes its lock only to move a device's deadline earlier, which
+// happens about once in ten seconds for a busy device.
 type schedule struct {
 	wake chan struct{} // capacity 1: the first deadline or the clock has changed
 
@@ -134,8 +134,8 @@ func (s *schedule) at(p *peer, when time.Duration) {
 	}
 }
 
-// pop removes a device that is due and returns it. If none is, p is nil and next is when the first one will be; 0: none
-// is scheduled.
+// pop removes and returns a device that is due. If there is none, p is nil and next is the earliest deadline, or 0 if the
+// schedule is empty.
 func (s *schedule) pop(now time.Duration) (p *peer, next time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -192,7 +192,7 @@ func (g *Gateway) runTimers(ctx context.Context) error {
 	}
 }
 
-// fireTimers does what p's timers ask for and schedules p again.
+// fireTimers handles p's due timers and reschedules p.
 func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 	if p.dead.Load() {
 		return
@@ -239,11 +239,11 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 	}
 }
 
-// manyDevices is the number of devices from which a wake-up for each expired key would show in an idle gateway.
+// manyDevices is the number of devices from which one wake-up per expired key would be a noticeable load on an idle gateway.
 const manyDevices = 1000
 
-// eraseAt returns when to erase keys that expire at some time: among many, with all others of that second. They are not
-// used meanwhile.
+// eraseAt returns when to erase keys that expire at expiry. With many devices it rounds up to a full second, to batch the
+// wake-ups. Expired keys are never used, even before they are erased.
 func (g *Gateway) eraseAt(expiry time.Duration) time.Duration {
 	if g.confirmed.Load() < manyDevices {
 		return expiry
@@ -261,8 +261,8 @@ func (g *Gateway) schedulePersistent(p *peer, since time.Duration) {
 	g.schedule.at(p, since+p.keepalive)
 }
 
-// sendPersistent sends a persistent keepalive unless p was heard within the interval. Checking that here spares the
-// packet path a timer. Pause and send deadline stop it like any other message.
+// sendPersistent sends a persistent keepalive unless p has sent a message within the interval. Checking this here saves a timer
+// update on the packet path. Pause and the send deadline block it like any other message.
 func (g *Gateway) sendPersistent(p *peer, now time.Duration) {
 	p.mu.Lock()
 	since := time.Duration(p.heard.Load())
@@ -291,8 +291,8 @@ func (g *Gateway) expire(p *peer, now time.Duration) (forget bool) {
 		g.confirmed.Add(-1)
 	}
 	g.eraseKeypairs(retired[:]...)
-	if len(p.twins) > 0 && p.twins[0].expired(now) {
-		g.eraseTwins(p)
+	if len(p.alternates) > 0 && p.alternates[0].expired(now) {
+		g.eraseAlternates(p)
 	}
 	if p.paused.Load() && p.hasNoKeys() {
 		return true
@@ -319,8 +319,8 @@ func (g *Gateway) expire(p *peer, now time.Duration) (forget bool) {
 	return p.hasNoKeys() && p.endpoint.Load() == nil && p.timers.retransmit.Load() == 0 && !p.queued.Load()
 }
 
-// clearSource forgets which of our addresses the device sends to, in case messages from there do not reach it any more.
-// Called with p.mu held.
+// clearSource resets the local source address for a device, in case messages from that address no longer reach it. Called with
+// p.mu held.
 func (g *Gateway) clearSource(p *peer) {
 	old := p.endpoint.Load()
 	if old == nil || !old.src.IsValid() || old.via != nil || g.cfg.Virtual != nil && g.cfg.Virtual(old.src) {

@@ -15,14 +15,14 @@ const (
 	whitenerLow = 1<<24 - 1 // these bits of the nanoseconds are cleared as in wireguard-go, against timing leaks
 )
 
-// stamp is the label of a wall clock time.
+// stamp converts a wall clock time to a TAI64N timestamp.
 func stamp(t time.Time) (ts Timestamp) {
 	be.PutUint64(ts[:], tai64Base+uint64(t.Unix()))
 	be.PutUint32(ts[8:], uint32(t.Nanosecond())&^whitenerLow)
 	return ts
 }
 
-// TimeOf is the wall clock time of a label.
+// TimeOf converts a TAI64N timestamp to a wall clock time.
 func TimeOf(ts Timestamp) time.Time {
 	return time.Unix(int64(be.Uint64(ts[:])-tai64Base), int64(be.Uint32(ts[8:])))
 }
@@ -37,7 +37,7 @@ func later(a, b Timestamp) Timestamp {
 	return a
 }
 
-// successor is the next label after ts; ok is false if there is none.
+// successor returns the smallest timestamp after ts; ok is false on overflow.
 func successor(ts Timestamp) (next Timestamp, ok bool) {
 	seconds, nanos := be.Uint64(ts[:]), be.Uint32(ts[8:])
 	if nanos+1 < nanosecond {
@@ -50,7 +50,8 @@ func successor(ts Timestamp) (next Timestamp, ok bool) {
 	return next, after(next, ts)
 }
 
-// nextSent is the label of the next initiation: later than now and last, so that a clock that is behind delays nothing.
+// nextSent returns the timestamp for the next initiation: now, or just after last if the clock is behind, so that a slow clock
+// delays nothing.
 func nextSent(now time.Time, last Timestamp) (Timestamp, bool) {
 	ts := stamp(now)
 	if after(ts, last) {

@@ -14,8 +14,8 @@ import (
 
 const (
 	stagedPerPeer = 16                     // packets of one device that wait for keys
-	stagedTotal   = 4096                   // of all devices
-	fenceRetry    = 500 * time.Millisecond // after which messages that the send deadline held back are tried again
+	stagedTotal   = 4096                   // the same, for all devices together
+	fenceRetry    = 500 * time.Millisecond // retry delay for messages that the send deadline blocked
 )
 
 // transmitter is the state of one transmitting goroutine.
@@ -26,8 +26,8 @@ type transmitter struct {
 	unreachables
 }
 
-// transmit seals and sends the packets of the TUN. It ends only if the TUN is closed or fails for good: an error about
-// one packet stops no other.
+// transmit encrypts and sends the packets read from the TUN. It returns only if the TUN is closed or fails permanently; an error
+// for one packet does not affect others.
 func (g *Gateway) transmit(ctx context.Context) error {
 	n := g.tun().BatchSize()
 	buffers, sizes := makeBuffers(n), make([]int, n)
@@ -44,7 +44,8 @@ func (g *Gateway) transmit(ctx context.Context) error {
 	}
 }
 
-// readFailed reports whether an error of the TUN ends its goroutine, and with which error; if not, it has paused.
+// readFailed handles a TUN error. It reports whether the read loop must stop, and with which error; otherwise it backs off
+// first.
 func (g *Gateway) readFailed(ctx context.Context, err error, pause *backoff) (bool, error) {
 	switch {
 	case ctx.Err() != nil:
@@ -161,8 +162,8 @@ func pad(b []byte, n, mtu int) int {
 	return size
 }
 
-// sendData sends transport messages to the confirmed address and does once for all of them what every authenticated
-// message requires. It reports whether they were sent. kp is nil if its counters were used up meanwhile.
+// sendData sends transport messages to the confirmed address, and updates timers and counters once for all of them. It reports
+// whether they were sent. kp is nil if its counters were used up meanwhile.
 func (g *Gateway) sendData(p *peer, kp *keypair, messages [][]byte, bytes int, data bool, now time.Duration) bool {
 	to := p.endpoint.Load()
 	if to == nil || p.dead.Load() || !g.send(messages, to) {
@@ -207,8 +208,8 @@ func (g *Gateway) sendKeepalive(p *peer) {
 	}
 }
 
-// retryKeepalive schedules a keepalive in place of messages that were not sent: the device may wait for the first one
-// under new keys.
+// retryKeepalive schedules a keepalive after a failed send, because the device may be waiting for the first message under new
+// keys.
 func (g *Gateway) retryKeepalive(p *peer, now time.Duration) {
 	at := now + fenceRetry
 	p.timers.keepalive.Store(int64(at))
@@ -226,7 +227,7 @@ func (g *Gateway) stage(p *peer, packet []byte, now time.Duration) {
 	switch {
 	case p.dead.Load():
 		g.count.noSession.Add(1)
-	case paused: // meanwhile
+	case paused: // paused meanwhile; handled below
 	case p.current.Load().usable(now): // a handshake has finished meanwhile
 		staged = append(g.takeStaged(p), b)
 	case len(p.staged) < stagedPerPeer && g.staged.Load() < stagedTotal:

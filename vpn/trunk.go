@@ -11,36 +11,36 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// Trunk is another member of the cluster, as far as the tunnel to it is concerned.
+// Trunk describes another cluster member, for the tunnel to that member.
 type Trunk struct {
 	ID          PartnerID
-	Key         Key              // public half of its gateway key
+	Key         Key              // its public gateway key
 	Alive       bool             // false: packets for it are dropped
-	Incarnation uint64           // of its engine. With another one it has lost its keys, and its clock may have gone back
-	Addrs       []netip.AddrPort // at which its WireGuard port may be reached, the most likely first
+	Incarnation uint64           // of its engine. A change means that it has lost its keys, and its clock may have gone back
+	Addrs       []netip.AddrPort // candidate addresses of its WireGuard port, the most likely first
 
-	// Detour takes a packet to it by another way while WireGuard's datagrams do not arrive, and reports whether there was
-	// room. See [Gateway.FromDetour]. The packet path calls it: it must not block, and must copy what it keeps.
-	Detour func(packet []byte) bool
+	// Fallback sends a packet over the mesh while WireGuard datagrams do not get through, and reports whether there was room.
+	// See [Gateway.FromFallback]. The packet path calls it: it must not block, and must copy what it keeps.
+	Fallback func(packet []byte) bool
 }
 
 // trunk is the tunnel to another gateway. Its times are on the engine's clock.
 type trunk struct {
 	id     PartnerID
-	member atomic.Pointer[trunkMember] // nil: the gateway is none, or not known yet
+	member atomic.Pointer[trunkMember] // nil: the gateway is not a member, or not known yet
 
-	awaited     atomic.Int64 // when the first packet was sent since the gateway was last heard; 0: none
-	nextAttempt atomic.Int64 // before which no handshake is started
+	awaited     atomic.Int64 // when the oldest unanswered packet was sent; 0: none
+	nextAttempt atomic.Int64 // earliest time for the next handshake
 	mtu         atomic.Int32 // see SetLinkMTU
 
-	lastAttempt  time.Duration // of a handshake; guarded by the peer's lock
-	requestWaits atomic.Bool   // AskLiveness has asked for the handshake
+	lastAttempt  time.Duration // time of the last handshake attempt; guarded by the peer's lock
+	requestWaits atomic.Bool   // a liveness request waits for the handshake
 	liveness     atomic.Pointer[livenessResult]
 
-	rxBytes, txBytes, detoured, dropped atomic.Uint64 // see TrunkStats
+	rxBytes, txBytes, viaFallback, dropped atomic.Uint64 // see TrunkStats
 }
 
-// trunkMember is a Trunk with its session. It does not change.
+// trunkMember is a Trunk with its session. It is immutable.
 type trunkMember struct {
 	Trunk
 	peer *peer
@@ -62,15 +62,15 @@ type trunkIndex struct {
 	byExit map[filter.Exit]*trunk // only those that are alive
 }
 
-// openTrunks makes trunks possible if there is a gateway key, and keeps the keys of gateways from counting as those of devices.
+// openTrunks enables trunks if there is a gateway key, and wraps Config.Lookup so that a gateway's key never matches a device.
 func (g *Gateway) openTrunks() {
 	t := &g.trunks
 	t.byID = map[PartnerID]*trunk{}
 	t.index.Store(new(trunkIndex))
-	if g.pinholes.identity == nil {
+	if g.backupPeers.identity == nil {
 		return
 	}
-	t.identity = &clusterIdentity{identity: g.pinholes.identity}
+	t.identity = &clusterIdentity{identity: g.backupPeers.identity}
 	lookup := g.cfg.Lookup
 	g.cfg.Lookup = func(k Key) (Device, bool) {
 		if t.index.Load().byKey[k] != nil || k == t.identity.public {
@@ -80,8 +80,8 @@ func (g *Gateway) openTrunks() {
 	}
 }
 
-// trunkTo returns the trunk to a gateway. It is the same one for as long as the engine lives, also while the gateway is
-// down or not known yet; its packets are dropped then. It is not for the packet path.
+// trunkTo returns the trunk to a gateway. The result is the same for the engine's lifetime, even while the gateway is down or
+// unknown; the trunk then drops packets. Do not call it on the packet path.
 func (g *Gateway) trunkTo(id PartnerID) *trunk {
 	g.trunks.mu.Lock()
 	defer g.trunks.mu.Unlock()
@@ -96,11 +96,12 @@ func (t *trunkTable) to(id PartnerID) *trunk {
 	return t.byID[id]
 }
 
-// trunkOf returns the trunk to the living gateway with that exit, or nil. It takes no lock.
+// trunkOf returns the trunk to the live gateway with exit e, or nil. It takes no lock.
 func (g *Gateway) trunkOf(e filter.Exit) *trunk { return g.trunks.index.Load().byExit[e] }
 
-// SetTrunks replaces the gateways that have a trunk to this one. The keys of all others are erased before it returns. No
-// datagram is sent before there is a packet. A device with the key of one of these gateways counts as unknown.
+// SetTrunks replaces the set of gateways that have a trunk to this gateway. The keys of all other trunks are erased before it
+// returns. A trunk sends nothing until there is a packet for it. A device with the key of one of these gateways is treated as
+// unknown.
 func (g *Gateway) SetTrunks(members ...Trunk) {
 	if added := g.setTrunks(members); len(added) > 0 {
 		g.Refresh(added...)
@@ -147,7 +148,8 @@ func (g *Gateway) setMember(t *trunk, m Trunk) {
 	defer p.mu.Unlock()
 	restarted := m.Alive && !old.Alive || m.Incarnation != old.Incarnation
 	if restarted {
-		// The keys are only doubted, not erased: they may be newer than this news, and then the other end uses them.
+		// Stop relying on the keys, but do not erase them: they may have been negotiated after the restart, and the other end
+		// then uses them.
 		p.heard.Store(0)
 		p.mergeReceived(p.clockReset+1, Timestamp{})
 	}
@@ -167,18 +169,18 @@ func (g *Gateway) endTrunk(t *trunk) {
 // TrunkStats is the state of a trunk. Bytes are those of the packets inside, since New.
 type TrunkStats struct {
 	Up      bool // the gateway is a member, and alive
-	Direct  bool // packets travel as WireGuard's datagrams, or would as far as is known; false: by the detour
+	Direct  bool // packets are, or would be, sent as WireGuard datagrams; false: over the mesh fallback
 	RxBytes uint64
 	TxBytes uint64
 
-	DetourBytes uint64 // of TxBytes
-	Dropped     uint64 // packets: the gateway was down, the detour full, or they were a trunk's own datagrams
+	FallbackBytes uint64 // the part of TxBytes sent over the mesh fallback
+	Dropped       uint64 // packets: the gateway was down, the fallback queue full, or they were a trunk's own datagrams
 }
 
 // TrunkStats returns the state of the trunk to a gateway.
 func (g *Gateway) TrunkStats(id PartnerID) TrunkStats {
 	t, now := g.trunkTo(id), g.now()
-	s := TrunkStats{RxBytes: t.rxBytes.Load(), TxBytes: t.txBytes.Load(), DetourBytes: t.detoured.Load(), Dropped: t.dropped.Load()}
+	s := TrunkStats{RxBytes: t.rxBytes.Load(), TxBytes: t.txBytes.Load(), FallbackBytes: t.viaFallback.Load(), Dropped: t.dropped.Load()}
 	m := t.member.Load()
 	if s.Up = m != nil && m.Alive; !s.Up {
 		return s

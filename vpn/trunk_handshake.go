@@ -5,19 +5,20 @@ import (
 	"time"
 )
 
-// A trunk's handshake is WireGuard's, under both gateway keys. Unlike a device and its gateway, the two ends often begin at the
-// same moment. So each sends under the keys that were confirmed last, and opens under a few former ones, which it keeps as
-// twins: it does not matter which keys the other end has chosen.
+// A trunk uses WireGuard's handshake with the two gateway keys. Unlike a device and its gateway, both ends often initiate at the
+// same moment. So each end sends under the most recently confirmed keypair, and also accepts a few former keypairs, kept in
+// peer.alternates. It then does not matter which keypair the other end has chosen.
 
 const (
 	trunkRetry    = 500 * time.Millisecond // after the first initiation; doubles up to RekeyTimeout
 	maxFormerKeys = 4
 )
 
-// trunkPSK is no secret. It keeps a handshake that one end takes for a pinhole's from making a trunk at the other.
+// trunkPSK is not secret. It separates trunk handshakes from backup peer handshakes, which use the same gateway key.
 var trunkPSK = hash([]byte("gatemesh trunk v1"), nil)
 
-// dueAtTrunk is stale for a trunk. The responder follows later: after crossed handshakes both ends may be one.
+// dueAtTrunk reports whether a trunk's keypair needs a rekey. Unlike in stale, the responder rekeys too, a little later, because
+// after crossed handshakes both ends may be responders.
 func (kp *keypair) dueAtTrunk(now time.Duration) bool {
 	return kp.stale(now) || now-kp.created > RekeyAfterTime+newHandshakeAfter
 }
@@ -29,7 +30,8 @@ func (g *Gateway) requestTrunk(p *peer, now time.Duration) {
 	}
 }
 
-// initiateTrunk sends an initiation: the first to the most likely address, later ones to all. The next packet repeats it.
+// initiateTrunk sends an initiation: the first attempt to the most likely address, later attempts to all addresses. The next
+// packet, not a timer, triggers a retry.
 func (g *Gateway) initiateTrunk(p *peer) {
 	defer p.queued.Store(false)
 	member, now := p.trunk.member.Load(), g.now()
@@ -49,16 +51,16 @@ func (g *Gateway) initiateTrunk(p *peer) {
 	}
 	m, _, err := g.makeInitiation(p, targets[0])
 	if err != nil {
-		g.cfg.Log.Debug("make initiation of trunk", "error", err)
+		g.cfg.Log.Debug("create trunk initiation", "error", err)
 		return
 	}
-	g.schedule.at(p, now+2*RekeyTimeout) // to forget it
+	g.schedule.at(p, now+2*RekeyTimeout) // to discard the handshake if it gets no response
 	for _, to := range targets {
 		g.sendUnfenced([][]byte{m[:]}, to)
 	}
 }
 
-// trunkTargets returns where a gateway may be, beginning with where it was last.
+// trunkTargets returns a gateway's candidate addresses, the last confirmed address first.
 func (g *Gateway) trunkTargets(m *trunkMember) (targets []*endpoint) {
 	addrs := m.Addrs
 	if at := m.peer.endpoint.Load(); at != nil {
@@ -86,8 +88,8 @@ func (g *Gateway) answerTrunk(t *trunk, in *incoming, from *endpoint) {
 	g.sendUnfenced([][]byte{m}, from)
 }
 
-// acceptTrunk authenticates an initiation, and makes the next keypair and the response. Its timestamp counts only when the
-// keys are confirmed, as after the reset of a device's clock.
+// acceptTrunk authenticates an initiation, and creates the next keypair and the response. The timestamp is recorded only once
+// the keys are confirmed, as after a device's clock reset.
 func (g *Gateway) acceptTrunk(p *peer, in *incoming, from *endpoint) ([]byte, error) {
 	id, now := g.trunks.identity, g.now()
 	p.mu.Lock()
@@ -175,15 +177,15 @@ func (g *Gateway) confirmTrunk(kp *keypair) {
 	}
 }
 
-// useAtTrunk makes kp, which the other gateway has, the current keypair. Called with p.mu held.
+// useAtTrunk installs kp, which the other gateway is known to have, as the current keypair. Called with p.mu held.
 func (g *Gateway) useAtTrunk(p *peer, kp *keypair, at *endpoint, now time.Duration) {
 	g.setEndpoint(p, at)
 	if old := p.current.Swap(kp); old != nil {
-		p.twins = append(p.twins, old)
+		p.alternates = append(p.alternates, old)
 	}
-	if len(p.twins) > maxFormerKeys {
-		g.eraseKeypairs(p.twins[0])
-		p.twins = slices.Delete(p.twins, 0, 1)
+	if len(p.alternates) > maxFormerKeys {
+		g.eraseKeypairs(p.alternates[0])
+		p.alternates = slices.Delete(p.alternates, 0, 1)
 	}
 	p.attempts = 0
 	g.heardTrunk(p, false, now)
@@ -200,7 +202,7 @@ func (g *Gateway) fireTrunkTimers(p *peer, now time.Duration) {
 	retired := p.expire(now)
 	g.eraseKeypairs(retired[:]...)
 	at := earliest(p.timers.next(), p.nextExpiry())
-	p.twins = slices.DeleteFunc(p.twins, func(kp *keypair) bool {
+	p.alternates = slices.DeleteFunc(p.alternates, func(kp *keypair) bool {
 		if kp.expired(now) {
 			g.eraseKeypairs(kp)
 			return true

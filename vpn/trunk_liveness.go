@@ -2,11 +2,11 @@ package vpn
 
 import "time"
 
-// A gateway that has lost another one in the mesh can ask it through their trunk whether it still serves devices. Request
-// and reply are transport messages, so they are authenticated, and a replayed one is dropped. The reply repeats the time of
-// the request, so one that was delayed counts as old. The first byte tells them from IP packets.
+// If a gateway is unreachable in the mesh, a liveness request over the trunk can check whether it still serves devices. Request
+// and reply are transport messages, so they are authenticated and replay-protected. The reply repeats the time of the request,
+// so a delayed reply counts as old. The first byte distinguishes both from IP packets.
 //
-//	kind (1 byte) │ Liveness (1; 0 in a request) │ zeros (6) │ time of the request on the asker's clock (8)
+//	kind (1 byte) │ Liveness (1; 0 in a request) │ zeros (6) │ time of the request on the requester's clock (8)
 const (
 	livenessRequest = 1
 	livenessReply   = 2
@@ -18,9 +18,9 @@ type Liveness uint8
 
 // The values of Liveness.
 const (
-	NoReply    Liveness = iota // it serves no devices, or is not reached
-	Serving                    // it serves the devices that it has
-	TakingOver                 // it also takes over those of gateways that it has lost
+	NoReply    Liveness = iota // the gateway serves no devices, or is unreachable
+	Serving                    // the gateway serves its own devices
+	TakingOver                 // the gateway also takes over the devices of unreachable gateways
 )
 
 // livenessResult is the reply to the latest request that was answered.
@@ -29,11 +29,11 @@ type livenessResult struct {
 	asked time.Duration
 }
 
-// SetLiveness sets the reply to other gateways. None is sent after the send deadline.
+// SetLiveness sets the reply to liveness requests. No reply is sent after the send deadline.
 func (g *Gateway) SetLiveness(l Liveness) { g.trunks.liveness.Store(uint32(l)) }
 
-// AskLiveness sends one request to a member, also to one that is not [Trunk.Alive]. If the trunk does not work, it starts a
-// handshake at all addresses of that gateway, and the request follows the handshake.
+// AskLiveness sends one liveness request to a member, even if it is not [Trunk.Alive]. If the trunk is not working, it starts a
+// handshake at all of that gateway's addresses, and sends the request after the handshake.
 func (g *Gateway) AskLiveness(id PartnerID) {
 	t, now := g.trunkTo(id), g.now()
 	m := t.member.Load()
@@ -62,7 +62,7 @@ func (g *Gateway) LivenessOf(id PartnerID, maxAge time.Duration) Liveness {
 	return NoReply
 }
 
-// sendLiveness sends nothing without usable keys.
+// sendLiveness sends a liveness request or reply, if there are usable keys.
 func (g *Gateway) sendLiveness(p *peer, kind byte, l Liveness, asked time.Duration) {
 	kp := p.current.Load()
 	if !kp.usable(g.now()) {

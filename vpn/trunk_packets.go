@@ -9,19 +9,19 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// A trunk sends WireGuard's datagrams only while the other end is known to get them. Otherwise packets take the detour, and
-// each asks for a handshake. So no packet waits for keys, and a trunk without packets is silent.
+// A trunk sends WireGuard datagrams only while the other end is known to receive them. Otherwise packets take the mesh fallback,
+// and each requests a handshake. So no packet waits for keys, and an idle trunk sends nothing.
 //
 //	         handshake, or any message of the other gateway
-//	detour ◄───────────────────────────────────────────────► direct
+//	fallback ◄─────────────────────────────────────────────► direct
 //	         no answer, idle, keys expired, it has restarted
 const (
-	trunkKeepalive = 250 * time.Millisecond // after a packet came in, if nothing was sent: KeepaliveTimeout would hide a loss too long
-	trunkSilence   = time.Second            // after a packet was sent, without a message in return
-	trunkIdle      = 20 * time.Second       // after the last message a NAT may have forgotten the way
+	trunkKeepalive = 250 * time.Millisecond // keepalive delay after a received packet; KeepaliveTimeout would detect a failure too late
+	trunkSilence   = time.Second            // a sent packet must be answered within this time
+	trunkIdle      = 20 * time.Second       // after this idle time, a NAT mapping may have expired
 )
 
-// carries reports whether packets go as datagrams now. p is the trunk's peer.
+// carries reports whether packets are currently sent as WireGuard datagrams. p is the trunk's peer.
 func (t *trunk) carries(p *peer, now time.Duration) bool {
 	awaited := time.Duration(t.awaited.Load())
 	return now-time.Duration(p.heard.Load()) < trunkIdle && (awaited == 0 || now-awaited < trunkSilence) && p.current.Load().usable(now)
@@ -35,7 +35,7 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 	if alive && to.carries(m.peer, now) {
 		kp = m.peer.current.Load()
 	}
-	var sent, detoured, dropped uint64
+	var sent, viaFallback, dropped uint64
 	mtu := int(to.mtu.Load())
 	t.out = t.out[:0]
 	for i, b := range buffers {
@@ -57,13 +57,13 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 				continue
 			}
 		}
-		if m.Detour(packet) {
-			detoured += uint64(n)
+		if m.Fallback(packet) {
+			viaFallback += uint64(n)
 		} else {
 			dropped++
 		}
 	}
-	to.txBytes.Add(sent + detoured)
+	to.txBytes.Add(sent + viaFallback)
 	if len(t.out) > 0 {
 		if to.awaited.Load() == 0 {
 			to.awaited.Store(int64(now))
@@ -71,17 +71,17 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 		g.sendSealed(m.peer, t.out)
 		kp.sealer.mu.countWaits(&g.count.lockWaits)
 	}
-	if detoured+dropped > 0 {
-		to.detoured.Add(detoured)
+	if viaFallback+dropped > 0 {
+		to.viaFallback.Add(viaFallback)
 		to.dropped.Add(dropped)
 	}
-	if detoured > 0 && (kp == nil || mtu == 0) || kp != nil && kp.dueAtTrunk(now) {
+	if viaFallback > 0 && (kp == nil || mtu == 0) || kp != nil && kp.dueAtTrunk(now) {
 		g.requestTrunk(m.peer, now)
 	}
 }
 
-// isTrunkDatagram reports whether a packet is UDP from the WireGuard port to that of another gateway. The host sends those into
-// the TUN if a network includes a gateway's address, and each would come back inside the next.
+// isTrunkDatagram reports whether a packet is UDP from our WireGuard port to another gateway's WireGuard port. The host routes
+// these into the TUN if a network includes a gateway's address, and they would be encapsulated again without end.
 func (g *Gateway) isTrunkDatagram(packet []byte) bool {
 	var dst netip.Addr
 	var udp []byte
@@ -110,8 +110,8 @@ func (g *Gateway) isTrunkAddr(addr netip.AddrPort) bool {
 	return false
 }
 
-// sendSealed sends transport messages of a trunk. The fence does not apply: it keeps two gateways from sending to one device,
-// and nobody else has these keys.
+// sendSealed sends a trunk's transport messages. The fence does not apply: it keeps two gateways from sending to one device, but
+// no other gateway has these keys.
 func (g *Gateway) sendSealed(p *peer, messages [][]byte) {
 	p.timers.anySent() // first: a packet that comes in from now on needs another answer
 	if to := p.endpoint.Load(); to != nil {
@@ -127,7 +127,7 @@ func (g *Gateway) sendTrunkKeepalive(p *peer, now time.Duration) {
 	}
 }
 
-// heardTrunk is finishRun for a trunk. The address stays: only a handshake moves it.
+// heardTrunk is finishRun for a trunk. It keeps the address, which only a handshake changes.
 func (g *Gateway) heardTrunk(p *peer, data bool, now time.Duration) {
 	p.heard.Store(int64(now))
 	if p.trunk.awaited.Load() != 0 {
@@ -139,9 +139,9 @@ func (g *Gateway) heardTrunk(p *peer, data bool, now time.Duration) {
 	}
 }
 
-// FromDetour handles packets that another gateway has given to its Trunk.Detour. The caller has authenticated that gateway.
-// It copies the packets.
-func (g *Gateway) FromDetour(from PartnerID, packets [][]byte) {
+// FromFallback handles packets that another gateway has sent through its Trunk.Fallback. The caller must have authenticated that
+// gateway. It copies the packets.
+func (g *Gateway) FromFallback(from PartnerID, packets [][]byte) {
 	t, now := g.trunkTo(from), g.now()
 	m := t.member.Load()
 	if m == nil {
@@ -152,7 +152,7 @@ func (g *Gateway) FromDetour(from PartnerID, packets [][]byte) {
 		r.fromTrunk(t, withRoom(packet)[:headerSize+len(packet)+tagSize], now)
 	}
 	r.flush(now)
-	if !t.carries(m.peer, now) { // behind a NAT only this end can begin
+	if !t.carries(m.peer, now) { // if this end is behind a NAT, only it can initiate
 		g.requestTrunk(m.peer, now)
 	}
 }

@@ -12,14 +12,14 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// site is a gateway with a gateway key and a network behind it, whose detour takes 1 ms.
+// site is a gateway with a gateway key and a network behind it, whose mesh fallback takes 1 ms.
 type site struct {
 	*gateway
 	id              vpn.PartnerID
 	private, public vpn.Key
 	lan             netip.Addr
 	got             atomic.Int64 // packets that reached its TUN
-	strays          atomic.Int64 // calls of Config.Unknown
+	unknownSources  atomic.Int64 // calls of Config.Unknown
 }
 
 func (w *world) site(n byte) *site {
@@ -32,7 +32,7 @@ func (w *world) site(n byte) *site {
 func (s *site) start(w *world, clock time.Duration) {
 	s.gateway = w.gateway(netip.AddrFrom4([4]byte{192, 0, 2, s.id[0]}).String(), func(c *vpn.Config) {
 		c.GatewayKey, c.Now = s.private, func() time.Time { return time.Now().Add(clock) }
-		c.Unknown = func(uint32, vpn.Route, []byte) { s.strays.Add(1) }
+		c.Unknown = func(uint32, vpn.Route, []byte) { s.unknownSources.Add(1) }
 	})
 	s.tun.Handle(func([]byte) { s.got.Add(1) })
 }
@@ -44,9 +44,9 @@ func (s *site) meet(o *site, addrs ...netip.AddrPort) {
 	}
 	far := o.Gateway
 	s.SetOwners(vpn.Owner{Prefixes: []netip.Prefix{netip.PrefixFrom(o.lan, 24)}, Gateway: o.id})
-	s.SetTrunks(vpn.Trunk{ID: o.id, Key: o.public, Alive: true, Incarnation: o.Incarnation(), Addrs: addrs, Detour: func(p []byte) bool {
+	s.SetTrunks(vpn.Trunk{ID: o.id, Key: o.public, Alive: true, Incarnation: o.Incarnation(), Addrs: addrs, Fallback: func(p []byte) bool {
 		p = slices.Clone(p)
-		time.AfterFunc(time.Millisecond, func() { far.FromDetour(s.id, [][]byte{p}) })
+		time.AfterFunc(time.Millisecond, func() { far.FromFallback(s.id, [][]byte{p}) })
 		return true
 	}})
 }
@@ -60,12 +60,12 @@ func (w *world) twoSites() (a, b *site) {
 
 const trunkPacket = 100 // bytes
 
-// flow sends n packets in each direction, a pause apart, and returns how many were lost and how many took the detour.
-func flow(n int, pause time.Duration, directions ...[2]*site) (lost, detoured int) {
+// flow sends n packets in each direction, a pause apart, and returns how many were lost and how many took the mesh fallback.
+func flow(n int, pause time.Duration, directions ...[2]*site) (lost, viaFallback int) {
 	count := func(sign int) {
 		for _, d := range directions {
 			lost -= sign * int(d[1].got.Load())
-			detoured += sign * int(d[0].TrunkStats(d[1].id).DetourBytes) / trunkPacket
+			viaFallback += sign * int(d[0].TrunkStats(d[1].id).FallbackBytes) / trunkPacket
 		}
 	}
 	count(-1)
@@ -79,16 +79,16 @@ func flow(n int, pause time.Duration, directions ...[2]*site) (lost, detoured in
 	time.Sleep(10 * time.Millisecond)
 	synctest.Wait()
 	count(1)
-	return lost, detoured
+	return lost, viaFallback
 }
 
 func oneWay(a, b *site) [][2]*site   { return [][2]*site{{a, b}} }
 func bothWays(a, b *site) [][2]*site { return [][2]*site{{a, b}, {b, a}} }
 
-func wantFlow(t *testing.T, what string, n int, pause time.Duration, directions [][2]*site, maxLost, maxDetoured int) {
+func wantFlow(t *testing.T, what string, n int, pause time.Duration, directions [][2]*site, maxLost, maxViaFallback int) {
 	t.Helper()
-	if lost, detoured := flow(n, pause, directions...); lost < 0 || lost > maxLost || detoured > maxDetoured {
-		t.Errorf("%s: %d packets lost and %d detoured, want at most %d and %d", what, lost, detoured, maxLost, maxDetoured)
+	if lost, viaFallback := flow(n, pause, directions...); lost < 0 || lost > maxLost || viaFallback > maxViaFallback {
+		t.Errorf("%s: %d packets lost and %d by the fallback, want at most %d and %d", what, lost, viaFallback, maxLost, maxViaFallback)
 	}
 }
 
@@ -137,11 +137,11 @@ func TestTrunkRekeys(t *testing.T) {
 				w.net.SetFaults(vpntest.Faults{Latency: 150 * time.Millisecond}) // so that packets are always under way
 				a, b := w.twoSites()
 				lost, _ := flow(10, 100*time.Millisecond, directions(a, b)...)
-				more, detoured := flow(4500, 100*time.Millisecond, directions(a, b)...)
+				more, viaFallback := flow(4500, 100*time.Millisecond, directions(a, b)...)
 				last, _ := flow(1, time.Second, directions(a, b)...)
 				initiations := w.count(a.addr.Addr(), 1) + w.count(b.addr.Addr(), 1)
-				if lost += more + last; lost != 0 || detoured != 0 || initiations < 4 || initiations > 8 {
-					t.Errorf("%d packets lost, %d detoured, %d initiations", lost, detoured, initiations)
+				if lost += more + last; lost != 0 || viaFallback != 0 || initiations < 4 || initiations > 8 {
+					t.Errorf("%d packets lost, %d by the fallback, %d initiations", lost, viaFallback, initiations)
 				}
 			})
 		})
@@ -176,7 +176,7 @@ func TestTrunkAfterRestart(t *testing.T) {
 		b.start(w, 0)
 		b.meet(a)
 		wantFlow(t, "without the news", 30, 100*time.Millisecond, oneWay(a, b), 10, 20)
-		if b.strays.Load() != 0 {
+		if b.unknownSources.Load() != 0 {
 			t.Error("messages under the former keys were taken for a device's")
 		}
 	})
@@ -190,7 +190,7 @@ func TestTrunkWithoutDirectWay(t *testing.T) {
 		w.net.Deafen(b.addr.Addr(), true)
 		wantFlow(t, "one direction fails", 30, pause, bothWays(a, b), 21, 60)
 		before := w.count(a.addr.Addr(), 1)
-		wantFlow(t, "by the detour", 600, pause, bothWays(a, b), 0, 1200)
+		wantFlow(t, "by the fallback", 600, pause, bothWays(a, b), 0, 1200)
 		if n := w.count(a.addr.Addr(), 1) - before; n > 15 || a.TrunkStats(b.id).Direct {
 			t.Errorf("%d initiations in a minute, %+v", n, a.TrunkStats(b.id))
 		}
@@ -220,9 +220,9 @@ func TestTrunkIsForMembers(t *testing.T) {
 		if lost, _ := flow(30, 100*time.Millisecond, bothWays(a, b)...); lost != 60 {
 			t.Errorf("%d packets passed to or from a gateway that is no member", 60-lost)
 		}
-		// Its key is still enrolled, so a answers it as a pinhole.
-		if _, open := a.Pinhole(b.public); open || b.TrunkStats(a.id).Direct {
-			t.Error("a pinhole was taken for a trunk")
+		// Its key is still enrolled, so a answers it as a backup peer.
+		if _, open := a.BackupPeer(b.public); open || b.TrunkStats(a.id).Direct {
+			t.Error("a backup peer was taken for a trunk")
 		}
 	})
 }

@@ -13,10 +13,10 @@ import (
 // Limits of the messages passed to Config.Unknown, per second.
 const (
 	unknownRate  = 2000 // in total
-	unknownSlots = 1024 // of limits, which sources share by their hash
-	sourceRate   = 50   // of one source
+	unknownSlots = 1024 // token buckets, which sources share by hash
+	sourceRate   = 50   // per source
 	sourceBurst  = 10
-	addressRate  = 500 // of all ports of one address, behind a load balancer
+	addressRate  = 500 // for all ports of one address, behind a load balancer
 	addressBurst = 100
 )
 
@@ -25,7 +25,7 @@ type unknownIndexLimiter struct {
 	seed maphash.Seed
 
 	mu        sync.Mutex    // guards the fields below
-	lifted    time.Duration // until when there is no limit
+	lifted    time.Duration // the limits are suspended until this time
 	total     tokenBucket
 	sources   [unknownSlots]tokenBucket
 	addresses [unknownSlots]tokenBucket // used only behind a load balancer
@@ -35,9 +35,9 @@ func newUnknownIndexLimiter() *unknownIndexLimiter {
 	return &unknownIndexLimiter{seed: maphash.MakeSeed()}
 }
 
-// allow reports whether one more message from an address may be reported. The hash is keyed, so an attacker cannot
-// choose whose limit it shares. An IPv6 /64 counts as one address. A load balancer may give all devices one address, so
-// behind a balancer each port is a source, and the address has a larger limit.
+// allow reports whether one more message from an address may be reported. The hash is keyed, so an attacker cannot choose whose
+// limit to share. An IPv6 /64 counts as one address. A load balancer may give all devices one address, so behind a balancer each
+// port is a source, and the address has a larger limit.
 func (s *unknownIndexLimiter) allow(from netip.AddrPort, behindBalancer bool, now time.Duration) bool {
 	address := maphash.Comparable(s.seed, sourceOf(from.Addr())) % unknownSlots
 	source := address
@@ -51,14 +51,14 @@ func (s *unknownIndexLimiter) allow(from netip.AddrPort, behindBalancer bool, no
 		s.total.take(unknownRate, unknownRate/10, now)
 }
 
-// ExpectUnknown lifts the limits on messages for Config.Unknown for a time, in which that has to bound its own work.
+// ExpectUnknown suspends the rate limits for Config.Unknown for d. Meanwhile Config.Unknown must limit its own work.
 func (g *Gateway) ExpectUnknown(d time.Duration) {
 	g.unknownIndices.mu.Lock()
 	defer g.unknownIndices.mu.Unlock()
 	g.unknownIndices.lifted = g.now() + d
 }
 
-// reportUnknownIndex passes a transport message to Config.Unknown whose receiver index nobody has here.
+// reportUnknownIndex passes a transport message with an unknown receiver index to Config.Unknown.
 func (g *Gateway) reportUnknownIndex(m []byte, from conn.Endpoint, now time.Duration) {
 	g.count.unknownIndex.Add(1)
 	if g.cfg.Unknown == nil {
@@ -69,37 +69,37 @@ func (g *Gateway) reportUnknownIndex(m []byte, from conn.Endpoint, now time.Dura
 		g.count.unknownIndexDropped.Add(1)
 		return
 	}
-	if !g.isTrunkAddr(addr) { // else it is under a trunk's former keys, and says nothing about a device
+	if !g.isTrunkAddr(addr) { // otherwise it uses a trunk's former keys, and is not from a device
 		g.cfg.Unknown(le.Uint32(m[4:]), Route{Addr: addr, Local: from.SrcIP()}, m)
 	}
 }
 
-// reportStrayResponse passes the source of a handshake message that nobody awaits to Config.StrayResponse, if it is one.
-func (g *Gateway) reportStrayResponse(m []byte, from conn.Endpoint) {
-	if g.cfg.StrayResponse == nil || messageType(m) != typeResponse {
+// reportUnknownResponse passes the source of an unsolicited response to Config.UnknownResponse. It ignores other message types.
+func (g *Gateway) reportUnknownResponse(m []byte, from conn.Endpoint) {
+	if g.cfg.UnknownResponse == nil || messageType(m) != typeResponse {
 		return
 	}
 	if addr := addrPort(from); g.identities.addressed(m) && g.unknownIndices.allow(addr, g.behindBalancer.Load(), g.now()) {
-		g.cfg.StrayResponse(addr)
+		g.cfg.UnknownResponse(addr)
 	}
 }
 
-// WatchStrays has f receive the sources of messages that spare peers may have sent to a former gateway at this address:
-// handshakes for an unknown key, and keepalives under an unknown index. The sources may be forged, and their rate is not limited.
-// f must not block or call the Gateway. A nil function ends the watch.
-func (g *Gateway) WatchStrays(f func(from netip.AddrPort)) { g.strayWatch.Store(&f) }
+// WatchUnknownSources registers f to receive the sources of messages that backup peers may have sent to a former gateway at this
+// address: handshakes for an unknown key, and keepalives with an unknown index. The sources may be forged, and are not
+// rate-limited. f must not block or call the Gateway. A nil f ends the watch.
+func (g *Gateway) WatchUnknownSources(f func(from netip.AddrPort)) { g.unknownSourceWatch.Store(&f) }
 
-func (g *Gateway) reportStray(from conn.Endpoint) {
-	if f := g.strayWatch.Load(); f != nil && *f != nil {
+func (g *Gateway) reportUnknownSource(from conn.Endpoint) {
+	if f := g.unknownSourceWatch.Load(); f != nil && *f != nil {
 		(*f)(addrPort(from))
 	}
 }
 
-// InjectTransport opens a transport message that another gateway has received from addr but does not know. It copies
-// the message. If its receiver index is unknown here, too, the message is dropped.
+// InjectTransport handles a transport message that another gateway received from addr with an unknown receiver index. It copies
+// the message, and drops it if the index is unknown here too.
 //
-// If the message is authentic and new, reroute is asked for a route to its device, and the message counts as having come
-// that way. With a nil function or the zero Route the device's route stays.
+// If the message is authentic and not a replay, it counts as having arrived on the route that reroute returns for its device. If
+// reroute is nil or returns the zero Route, the device's route is unchanged.
 func (g *Gateway) InjectTransport(m []byte, addr netip.AddrPort, reroute func(Key) Route) {
 	ep, err := g.parseEndpoint(addr)
 	if err != nil || messageType(m) != typeTransport || len(m) > bufferSize {

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// Usage is what one session has carried since TakeUsage last returned it.
+// Usage is the traffic of one session since TakeUsage last returned it.
 type Usage struct {
 	Device           Key
 	RxBytes, TxBytes uint64         // of whole messages, including handshakes
@@ -14,16 +14,16 @@ type Usage struct {
 	Since, Heard     time.Time      // first confirmation and last message, wall clock; zero: it was never confirmed
 }
 
-// endedUsage keeps the last bytes of sessions that have ended.
+// endedUsage holds the unreported traffic of ended sessions.
 type endedUsage struct {
 	mu     sync.Mutex // guards the fields below
-	wanted bool       // TakeUsage was called: without a reader the list would grow for ever
+	wanted bool       // TakeUsage has been called; without a reader the list would grow forever
 	list   []Usage
 }
 
-// TakeUsage returns the sessions that are new, have ended, or have carried at least that many bytes, so that each byte is
-// returned once. It reads counters that the packet path keeps anyway. It must be called from one goroutine at a time, and
-// regularly after the first call. The slice belongs to the caller.
+// TakeUsage returns the usage of sessions that are new, have ended, or have carried at least the given number of bytes. Each
+// byte is returned once. It adds no cost to the packet path. It must be called from one goroutine at a time, and regularly after
+// the first call. The slice belongs to the caller.
 func (g *Gateway) TakeUsage(least uint64) []Usage {
 	var live []Usage
 	for _, p := range g.peersWithUsage(least) {
@@ -40,7 +40,8 @@ func (g *Gateway) TakeUsage(least uint64) []Usage {
 	return append(ended, live...)
 }
 
-// peersWithUsage returns those that are new or have carried at least that many bytes. Idle ones cost no garbage.
+// peersWithUsage returns the peers that are new or have carried at least the given number of bytes. Idle peers cause no
+// allocation.
 func (g *Gateway) peersWithUsage(least uint64) (peers []*peer) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -52,7 +53,7 @@ func (g *Gateway) peersWithUsage(least uint64) (peers []*peer) {
 	return peers
 }
 
-// usageOf takes what p has carried. Called with p.mu held.
+// usageOf returns p's traffic since the last call and marks it as reported. Called with p.mu held.
 func (g *Gateway) usageOf(p *peer) Usage {
 	rx, tx := p.rxBytes.Load(), p.txBytes.Load()
 	u := Usage{Device: p.key, RxBytes: rx - p.takenRx.Swap(rx), TxBytes: tx - p.takenTx.Swap(tx), Since: p.since, Heard: p.handshake}
@@ -65,7 +66,7 @@ func (g *Gateway) usageOf(p *peer) Usage {
 	return u
 }
 
-// keepUsage notes the last bytes of a session that ends. Called with p.mu held.
+// keepUsage saves the unreported traffic of an ending session. Called with p.mu held.
 func (g *Gateway) keepUsage(p *peer) {
 	g.ended.mu.Lock()
 	defer g.ended.mu.Unlock()

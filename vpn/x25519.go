@@ -9,9 +9,9 @@ import (
 	"github.com/cloudflare/circl/dh/x25519"
 )
 
-// useCIRCL chooses the faster of two libraries for X25519 (RFC 7748), which is most of a handshake's cost. CIRCL has
-// assembly for amd64 and needs 0.6 of the time of crypto/ecdh there. Its portable code is no faster with 64 bits, and
-// slower with 32. BenchmarkX25519 compares them.
+// useCIRCL chooses the faster of two libraries for X25519 (RFC 7748), which is most of a handshake's cost. On amd64, CIRCL's
+// assembly takes 60 % of the time of crypto/ecdh. Its portable code is no faster on 64-bit systems, and slower on 32-bit
+// systems. BenchmarkX25519 compares them.
 const useCIRCL = runtime.GOARCH == "amd64"
 
 var errLowOrder = errors.New("public key of low order")
@@ -19,10 +19,10 @@ var errLowOrder = errors.New("public key of low order")
 // privateKey is an X25519 key with its public half.
 type privateKey struct {
 	scalar, public Key
-	parsed         *ecdh.PrivateKey // nil: CIRCL computes
+	parsed         *ecdh.PrivateKey // nil if CIRCL is used
 }
 
-// newPrivateKey costs one X25519.
+// newPrivateKey derives the public key, which costs one X25519.
 func newPrivateKey(scalar Key, circl bool) (k privateKey) {
 	k.scalar = scalar
 	if circl {
@@ -64,5 +64,5 @@ func (k *privateKey) dh(public Key) (secret [32]byte, err error) {
 	return [32]byte(shared), nil
 }
 
-// erase overwrites the key. The copy inside crypto/ecdh is out of reach.
+// erase overwrites the key. The copy inside crypto/ecdh cannot be erased.
 func (k *privateKey) erase() { *k = privateKey{} }

@@ -21,8 +21,8 @@ const (
 	maxCell  = MaxValue + 4<<10
 	maxArray = 8192 // elements of an array in CBOR
 
-	// maxEntity limits in bytes what a local write may make of an entity: a quarter of what a commit can hold, so
-	// that it still fits one after several gateways have added to it during a partition.
+	// maxEntity limits the size in bytes of an entity after a local write. It is a quarter of a commit, so that the entity still
+	// fits one after several gateways have added to it during a partition.
 	maxEntity = 256 << 10
 )
 
@@ -46,7 +46,7 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// ReplicaID identifies one run of a gateway's store: 16 bytes of node, 8 of incarnation.
+// ReplicaID identifies one run of a gateway's store: 16 bytes of gateway ID, then 8 bytes of incarnation.
 type ReplicaID [24]byte
 
 func NewReplicaID(n GatewayID, incarnation uint64) (a ReplicaID) {
@@ -80,8 +80,8 @@ func (s Stamp) Append(b []byte) []byte {
 // WallTime returns the stamp's time to the millisecond.
 func (s Stamp) WallTime() time.Time { return time.UnixMilli(int64(s.Time >> 16)).UTC() }
 
-// maxSupersedes limits how many nodes a cell's history names. If a write of a node that was left out arrives again,
-// it is listed as a conflict by mistake.
+// maxSupersedes limits the number of nodes in a cell's history. If a write of an omitted node arrives again, it is wrongly
+// listed as a conflict.
 const maxSupersedes = 16
 
 // newestPerNode returns the newest stamp of each node, ascending by node. It does not change its arguments.
@@ -104,19 +104,18 @@ func newestPerNode(stamps ...[]Stamp) (all []Stamp) {
 	return all
 }
 
-// History returns the stamps of a cell and of what it supersedes.
+// History returns the newest stamp per node among the cell and the writes that it supersedes.
 func (c *Cell) History() []Stamp { return newestPerNode(c.Supersedes, []Stamp{c.Stamp}) }
 
-// saw reports whether the writer of c knew o or a later write of o's node. A node's writes of a field are ordered by
-// stamp, so the newest one stands for the others.
+// saw reports whether the writer of c had seen o, or a later write by o's node. A node's writes to a field are ordered by stamp,
+// so comparing with the newest is enough.
 func (c *Cell) saw(o *Cell) bool {
 	return slices.ContainsFunc(c.Supersedes, func(s Stamp) bool {
 		return s.Replica.Node() == o.Stamp.Replica.Node() && s.Time >= o.Stamp.Time
 	})
 }
 
-// Cell is one field of one entity. It is never modified: raw is the encoding made by its writer, which is stored and
-// forwarded as it is.
+// Cell is one field of one entity. It is immutable: Raw is the writer's encoding, which is stored and forwarded unchanged.
 type Cell struct {
 	Field      string
 	Generation uint64
@@ -138,8 +137,7 @@ func (c *Cell) Compare(o *Cell) int {
 	)
 }
 
-// Hash returns 64 bits of the SHA-256 of a cell and its entity. The hash of a state is the exclusive or of its cells'
-// hashes.
+// Hash returns 64 bits of the SHA-256 of the entity's ref and the cell. The state hash is the XOR of all cell hashes.
 func (c *Cell) Hash(r Ref) uint64 {
 	sum := sha256.Sum256(append(append(make([]byte, 0, 512), r...), c.Raw...))
 	return binary.BigEndian.Uint64(sum[:])
@@ -148,10 +146,10 @@ func (c *Cell) Hash(r Ref) uint64 {
 // Kinds of the entities that this package writes itself.
 const (
 	KindConflict = "conflict"
-	KindAck      = "have" // a member's acknowledgement, see gc_ack.go
+	KindAck      = "have" // a member's acknowledgement, see gc.go
 )
 
-// Ref is the kind and ID of an entity, each after its length.
+// Ref identifies an entity: its kind and ID, each prefixed with a length byte.
 type Ref string
 
 func RefOf(kind string, id []byte) Ref {
@@ -199,8 +197,7 @@ func (e *Entity) Value(field string) []byte {
 	return nil
 }
 
-// Generation returns the causal length: odd while the entity exists, even after a deletion, 0 if it was never
-// created.
+// Generation returns the causal length of the entity: odd while it exists, even after a deletion, 0 if it was never created.
 func (e *Entity) Generation() uint64 {
 	if len(e.Cells) > 0 && e.Cells[0].Field == "" {
 		return e.Cells[0].Generation
@@ -238,7 +235,7 @@ func (e *Entity) Merge(c Cell) (taken bool, gone []Cell) {
 	return true, gone
 }
 
-// size returns the bytes of its cells.
+// size returns the total encoded size of the entity's cells.
 func (e *Entity) size() (n int) {
 	for i := range e.Cells {
 		n += len(e.Cells[i].Raw)

@@ -8,7 +8,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 )
 
-// wireCell is a cell in CBOR. Unknown keys are preserved in cell.raw.
+// wireCell is a cell in CBOR. Unknown keys are preserved in Cell.Raw.
 type wireCell struct {
 	Field      string `cbor:"1,keyasint"`
 	Generation uint64 `cbor:"2,keyasint,omitempty"`
@@ -30,7 +30,7 @@ func (c Cell) Encoded() Cell {
 	return c
 }
 
-// decodeCell reads a cell. It keeps raw.
+// decodeCell decodes a cell. The result retains raw.
 func decodeCell(raw []byte) (Cell, error) {
 	if len(raw) > maxCell {
 		return Cell{}, fmt.Errorf("cell of %d bytes: %w", len(raw), ErrInvalidPart)

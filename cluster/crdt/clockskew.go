@@ -2,15 +2,13 @@ package crdt
 
 import "time"
 
-// A cell stamped more than maxClockLead ahead of the wall clock comes from a gateway with a wrong date; a wrong time
-// zone is off by less. It is stored, counted and forwarded like any other, because what replicas agree on must not
-// depend on their clocks. But it is held back: readers get a copy of the entity without such cells until their time
-// has come. That copy is local to this disk. If a replica never had the cells that a future one replaced, it shows
-// the field as not set.
+// A cell stamped more than maxClockLead ahead of the wall clock comes from a gateway with a wrong date (a wrong time zone is off
+// by less). The cell is stored, counted and forwarded as usual, because convergence must not depend on clocks. But it is held
+// back: until the clock catches up, readers get a local copy of the entity without it, the shown copy. If a replica never had
+// the cell that the held cell replaced, the field reads as unset.
 //
-// A local edit must win over a held cell without being stamped in the future itself. So it takes a greater rank
-// instead of a later stamp, and later edits keep that rank. If the entity's generation is from the future, the entity
-// as shown is written again in a new generation before the edit.
+// A local edit must win over a held cell without a future stamp of its own. So it takes a greater rank instead, and later edits
+// keep that rank. If the entity's generation is held, the shown copy is first rewritten in a new generation.
 const maxClockLead = 24 * time.Hour
 
 // futureLimit returns the hybrid time above which cells are held back.
@@ -60,8 +58,7 @@ func (t *Tx) Shown(r Ref) *Entity {
 	return t.entities[r]
 }
 
-// holdBack updates the shown copy after a cell was applied. was is the entity before, needed only for a cell from the
-// future.
+// holdBack updates the shown copy after c was applied. was is the entity before that; it is needed only if c has a future stamp.
 func (t *Tx) holdBack(r Ref, was *Entity, c Cell, taken bool) {
 	far := c.Stamp.Time > t.futureLimit
 	switch h := t.Held[r]; {
@@ -88,7 +85,7 @@ func (t *Tx) storeHeld(r Ref) {
 	t.SetKey(HeldKey(r), h.Encode())
 }
 
-// RestoreShown writes the shown entity in a new generation if the stored one is from the future.
+// RestoreShown rewrites the shown copy in a new generation if the stored generation is held back.
 func (t *Tx) RestoreShown(r Ref) error {
 	e, h := t.entities[r], t.Held[r]
 	if h == nil || e.Generation() == h.Generation() {
@@ -118,7 +115,7 @@ func (t *Tx) CopyFields(r Ref, cells []Cell) error {
 // releaseInterval is how often held cells are checked.
 const releaseInterval = time.Minute
 
-// releaseHeld shows cells whose time has come.
+// releaseHeld makes held cells visible once their stamps are no longer too far ahead.
 func (s *Store) releaseHeld(now time.Time) error {
 	if s.held == 0 || now.Before(s.releaseAt) {
 		return nil

@@ -5,15 +5,15 @@ import (
 	"time"
 )
 
-// steadyClock is the wall clock as if it had never been set back since the store was opened. Nobody knows whether the
-// time before or after such a step is the right one, so it serves only where the later time is the safe one: tokens
-// expire by it, and the changes of other gateways, such as the removal of a device, are not held back.
+// steadyClock is the wall clock without the backward steps since the store was opened. The time before a step may be the wrong
+// one, so it is used only where a later time is safer: to expire tokens, and to avoid holding back changes of other gateways,
+// such as the removal of a device.
 type steadyClock struct {
 	wall   func() time.Time
 	opened time.Time // monotonic
 
 	mu     sync.Mutex // guards the fields below
-	origin time.Time  // the latest that the wall clock has implied for opened
+	origin time.Time  // latest wall time computed for opened
 }
 
 func newSteadyClock(wall func() time.Time) *steadyClock {

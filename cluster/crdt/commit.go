@@ -12,7 +12,7 @@ const (
 	// maxEntries and maxBytes limit one Badger transaction, below Badger's own limits of 15 % of a memory table.
 	maxEntries = 10_000
 	maxBytes   = 1 << 20
-	largeGroup = maxBytes / 8 // bytes from which on writing a group takes longer than flushing it
+	largeGroup = maxBytes / 8 // size in bytes above which writing a group takes longer than syncing it
 )
 
 // request is one transaction for the committer.
@@ -20,11 +20,11 @@ type request struct {
 	run      func(*Tx) error // may run more than once; nil: only raise the clock's ceiling
 	failed   func()          // called by the committer when run's writes are lost; may be nil
 	local    bool            // to be pushed to other gateways
-	received bool            // merges what another gateway sent, so it may be kept in memory, see unsavedWrites
+	received bool            // merges remote data, so it may be kept in memory; see unsavedWrites
 	done     chan error      // buffered 1
 }
 
-// abandon reports that the writes of the last run are lost.
+// abandon notifies the request that the writes of its last run were discarded.
 func (r *request) abandon() {
 	if r.failed != nil {
 		r.failed()
@@ -44,7 +44,7 @@ func (s *Store) Run(ctx context.Context) error {
 	}
 	defer s.leave()
 	if !s.running.CompareAndSwap(false, true) {
-		return errors.New("committer runs already")
+		return errors.New("committer is already running")
 	}
 	defer s.stopOnce.Do(func() { close(s.stopped) })
 	p := &s.pipeline
@@ -69,7 +69,7 @@ func (s *Store) Run(ctx context.Context) error {
 		case <-s.raise:
 			p.apply(newRequest(nil))
 		case <-look:
-			_ = s.volume.Check() // writes report it
+			_ = s.volume.Check() // later writes return the error
 			s.volume.GrowBallast()
 			look = s.volume.NextCheck()
 		case <-timer.C:
@@ -87,7 +87,7 @@ func (s *Store) Run(ctx context.Context) error {
 	}
 }
 
-// wait returns the time until the committer has work of its own.
+// wait returns the time until the next maintenance.
 func (s *Store) wait() time.Duration {
 	if s.volume.ReadOnly() {
 		return time.Hour // or until there is room
@@ -95,7 +95,7 @@ func (s *Store) wait() time.Duration {
 	return s.schema.NextMaintenance(time.Now())
 }
 
-// maintain does the committer's own work, if there is any, while no commit is under way.
+// maintain runs the committer's pending maintenance.
 func (s *Store) maintain(ctx context.Context) error {
 	if s.volume.ReadOnly() {
 		return nil
@@ -109,14 +109,14 @@ func (s *Store) maintain(ctx context.Context) error {
 	}
 	now := time.Now()
 	if err := errors.Join(s.releaseHeld(now), s.trimConflicts()); err != nil {
-		return fmt.Errorf("keep house: %w", err)
+		return fmt.Errorf("release held cells and trim conflicts: %w", err)
 	}
 	if err := s.schema.Maintain(ctx, now); err != nil {
 		return err
 	}
 	if s.purgeDue {
 		if err := s.purgeTombstones(); err != nil {
-			return fmt.Errorf("collect deletions: %w", err)
+			return fmt.Errorf("purge tombstones: %w", err)
 		}
 	}
 	return nil
@@ -143,7 +143,7 @@ func (s *Store) flush(o Overlay) error {
 	return <-done
 }
 
-// send hands an overlay to Badger, which reports on done whether it is durable. It does not wait for the disk.
+// send starts an asynchronous Badger commit of o. The result is sent on done.
 func (s *Store) send(o Overlay, done chan<- error) error {
 	txn := s.db.NewTransaction(true)
 	if err := o.copyTo(txn); err != nil {
@@ -154,7 +154,7 @@ func (s *Store) send(o Overlay, done chan<- error) error {
 	return nil
 }
 
-// publish makes a commit visible to readers, then notifies the mesh, the subscribers and at last the writers.
+// publish makes a commit visible to readers, then notifies the mesh, the subscribers and finally the writers.
 func (s *Store) publish(g *group) {
 	s.commits.Add(1)
 	s.schema.Committed(g.writes, g.changes)
@@ -174,8 +174,8 @@ func (s *Store) Submit(ctx context.Context, run func(*Tx) error) error {
 	return s.enqueue(ctx, newRequest(run))
 }
 
-// Barrier returns when all earlier changes are durable and visible, or have failed. After it, nothing that this gateway
-// wrote to a read-only store changes, except by Leave. It blocks and fails as a write does.
+// Barrier waits until all earlier changes are durable and visible, or have failed. After that, a read-only store makes no more
+// local writes, except for Leave. Barrier blocks and fails like a write.
 func (s *Store) Barrier(ctx context.Context) error { return s.enqueue(ctx, newRequest(nil)) }
 
 // enqueue hands a request to the committer and waits for the result.

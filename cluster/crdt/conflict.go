@@ -9,19 +9,19 @@ import (
 	"github.com/fxamacker/cbor/v2"
 )
 
-// A conflict is a write that was overwritten by another whose writer had not seen it. The replica on which the two
-// meet lists it in the same transaction, as an entity named by a hash of the lost cell. So it is one conflict however
-// many replicas detect it, and all list the same. The entity's generation is 1 while it is listed, and 2 for good
-// once it was resolved or dropped, so a replica that receives the lost cell later does not list it again.
+// A conflict is a write that was overwritten by a concurrent write. The replica that merges the two records the conflict in the
+// same transaction, as an entity whose ID is a hash of the lost cell. So all replicas that detect the conflict create the same
+// entity. Its generation is 1 while it is listed, and permanently 2 once it is resolved or dropped, so that a late arrival of
+// the lost cell does not list it again.
 //
-// A replica keeps its own cell until another supersedes it there. Either that one's writer had seen the cell, or the
-// replica lists the conflict. So no conflict is missed as long as one replica that had the cell survives.
+// A replica keeps its own cell until it merges one that supersedes it. Either the new cell's writer had seen the old cell, or
+// the replica lists the conflict. So no conflict is missed while one replica that had the cell survives.
 
 const (
 	FieldLost = "lost"
-	// MaxConflicts limits how many are listed; the oldest are dropped.
+	// MaxConflicts limits the number of listed conflicts; the oldest are dropped.
 	MaxConflicts = 1000
-	// maxLost is the size up to which a lost cell is stored in its conflict; of a larger one the value is left out.
+	// maxLost is the largest lost cell, in bytes, that a conflict stores in full. Larger cells are stored without their value.
 	maxLost = MaxValue - 1024
 )
 
@@ -34,8 +34,8 @@ type wireLostWrite struct {
 	Omitted bool // the cell's value was too large
 }
 
-// noteLosses collects the writes that c overwrote, or that overwrote c, without their writers having seen each other.
-// e is the entity after merging c.
+// noteLosses collects the concurrent writes that c overwrote, or c itself if it lost to a concurrent write. e is the entity
+// after merging c.
 func (t *Tx) noteLosses(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	kind := t.schema.Kinds.Of(r)
 	for i := range gone {

@@ -45,9 +45,9 @@ type wirePlacedCell struct {
 // modified.
 func (s *Store) Digest() []byte { return *s.digest.Load() }
 
-// Delta yields the cells that the holder of a digest lacks, in parts of at most 256 KiB, all of one committed state.
-// It yields nothing if none are missing; nil is the digest of an empty store. An error ends the sequence,
-// ErrInvalidPart for a malformed digest. The parts belong to the caller. Close waits until the sequence has ended.
+// Delta yields the cells that a replica with the given digest lacks, in parts of at most 256 KiB, read from one snapshot. It
+// yields nothing if none are missing; nil is the digest of an empty store. An error ends the sequence; a malformed digest gives
+// ErrInvalidPart. The caller owns the parts. Close waits until the sequence has ended.
 func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		from, err := DecodeDigest(digest)
@@ -60,7 +60,7 @@ func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	}
 }
 
-// errStopped says that the consumer ended a sequence.
+// errStopped means that the consumer stopped an iteration.
 var errStopped = errors.New("stopped by the consumer")
 
 func (s *Store) delta(txn Snapshot, from Vector, yield func([]byte, error) bool) error {
@@ -72,7 +72,7 @@ func (s *Store) delta(txn Snapshot, from Vector, yield func([]byte, error) bool)
 		s.suspectClone(own)
 	}
 	to := vectorOf(heads)
-	if len(from) == 0 { // also replicas whose cells are all gone, so that the receiver does not take those from others
+	if len(from) == 0 { // include replicas without cells, so that the receiver rejects their old cells from other peers
 		to = withEmptyReplicas(to, heads, maxReplicas)
 	}
 	p := &packer{yield: yield, kinds: s.schema.Kinds, limit: s.part - partOverhead}
@@ -90,13 +90,13 @@ func (s *Store) delta(txn Snapshot, from Vector, yield func([]byte, error) bool)
 type packer struct {
 	yield func([]byte, error) bool
 	kinds Kinds
-	limit int // bytes of a part with several transactions
+	limit int // maximum bytes of a part that holds several transactions
 	id    [8]byte
 	index uint64
 
-	part, transaction         []wirePlacedCell // finished, and of the current transaction
+	part, transaction         []wirePlacedCell // cells of finished transactions, and of the current one
 	partSize, transactionSize int
-	deferred                  []wirePlacedCell // of the transactions that wait for addDeferred
+	deferred                  []wirePlacedCell // cells held for addDeferred
 
 	entityRef Ref // last entity read
 	entity    *Entity
@@ -135,7 +135,7 @@ func (p *packer) addMissing(txn Snapshot, from Vector) error {
 	return p.addDeferred()
 }
 
-// addDeferred ends the delta with the transactions that have cells of a kind with SendLast, and these with those cells.
+// addDeferred appends the transactions that contain cells of a SendLast kind. The SendLast cells go at the very end.
 func (p *packer) addDeferred() error {
 	last := slices.DeleteFunc(slices.Clone(p.deferred), func(c wirePlacedCell) bool { return !p.sendsLast(c) })
 	for _, c := range append(slices.DeleteFunc(p.deferred, p.sendsLast), last...) {
@@ -171,7 +171,7 @@ func (p *packer) add(r Reader, at Ref, field string) error {
 // addCell adds a cell to the current transaction.
 func (p *packer) addCell(c wirePlacedCell) (full bool) {
 	p.transaction = append(p.transaction, c)
-	p.transactionSize += 2 + len(c.Kind) + len(c.ID) + len(c.Cell) + cellOverhead // a ref has two lengths
+	p.transactionSize += 2 + len(c.Kind) + len(c.ID) + len(c.Cell) + cellOverhead // a ref has two length bytes
 	return p.transactionSize > maxTransaction || len(p.transaction) == maxPartCells/2
 }
 

@@ -1,6 +1,6 @@
-// Package crdt is a replicated store of entities on Badger. Every replica has a full copy, accepts writes without asking the
-// others, and merges theirs. The package knows neither the network nor what the entities mean: its user declares their kinds
-// in a [Schema], and carries the bytes of [Store.Digest], [Store.Delta] and [Store.Merge] between the replicas.
+// Package crdt is a replicated store of entities on Badger. Every replica has a full copy, accepts writes without coordination,
+// and merges the writes of the others. The package does no networking and does not interpret entities: the caller declares their
+// kinds in a [Schema], and transports the bytes of [Store.Digest], [Store.Delta] and [Store.Merge].
 //
 // An entity (a device, a setting) consists of cells, one for each field:
 //
@@ -11,31 +11,26 @@
 //	         replica, seq           the dot: who wrote it, and the number of the write
 //	         supersedes             stamps of the writes that its writer had seen
 //
-// Of two cells of a field, the one with the greater (generation, rank, stamp) wins
-// everywhere. So merging is commutative, associative and idempotent: the cells form
-// a CRDT. A version vector says which writes a replica has, and so which cells
-// another one lacks.
+// Of two cells of a field, the one with the greater (generation, rank, stamp) wins everywhere. So merging is commutative,
+// associative and idempotent: the cells form a CRDT. A version vector records which writes a replica has, so a peer can compute
+// which cells it lacks.
 //
-// Read the files in this order. The first nine are the core:
+// Read the files in this order. The first eight are the core:
 //
 //	cell.go          cells, entities, and the merge rule, [Entity.Merge]
-//	hlc.go           the hybrid logical clock that stamps cells
-//	schema.go        what the user of the package declares
+//	hlc.go           the hybrid logical clock that stamps cells; cells stamped far in the future
+//	store.go         the store, and the schema that the caller declares
 //	layout.go        keys in Badger, and reading them
 //	tx.go            a transaction: a local write becomes a cell, and every cell is applied
-//	commit.go        the committer, [Store.Run], which runs all transactions (in groups: group_commit.go)
-//	vector.go        version vectors and digests
-//	delta.go         the cells that a peer lacks
-//	merge.go         received deltas, and when the vector advances
+//	commit.go        the committer, [Store.Run], which runs all transactions in groups; a full disk
+//	delta.go         version vectors, digests, and the cells that a peer lacks
+//	merge.go         received deltas, and when the vector advances; cloned machines
 //
-// Each of the others handles one further case:
+// The other files each handle one special case:
 //
 //	conflict.go      a write loses to a concurrent one
-//	gc.go            tombstones are purged when all members have acknowledged them (gc_ack.go)
+//	gc.go            tombstones are purged when all members have acknowledged them
 //	fullsync.go      a replica returns after tombstones were purged without it
-//	clockskew.go     a cell is stamped far in the future; clockstep.go: the wall clock is set back
-//	incarnation.go   a running machine was cloned
-//	unsaved.go       the disk is full
 //	repair.go        replicas with equal vectors have different cells
 //
 // docs/replication.md explains why this converges and what can be lost. The simulator that tests it is in package cluster.

@@ -6,11 +6,11 @@ import (
 	"sync"
 )
 
-// Full sync. Tombstones are purged once all members have them, so a replica that was away for too long would keep
-// deleted records. It asks a peer for everything (an empty digest) and removes what the peer's version vector covers
-// but the peer no longer has. Its own writes made meanwhile are beyond that vector and stay.
+// Full sync. A replica that was absent for too long has missed purged tombstones, and would keep deleted entities. So it
+// requests all cells from a peer (with an empty digest), and drops those that the peer's version vector covers but the peer no
+// longer has. The replica's own writes from its absence are above that vector, and stay.
 
-// maxFullDeltas limits how many incoming deltas are followed at once.
+// maxFullDeltas limits how many incoming deltas are tracked at once.
 const maxFullDeltas = 8
 
 // fullSync tracks the deltas that may serve as a full sync.
@@ -21,7 +21,7 @@ type fullSync struct {
 	seen               map[uint64]*fullDelta
 }
 
-// fullDelta is a delta that was received from its first part on.
+// fullDelta is an incoming delta that has been received without gaps so far.
 type fullDelta struct {
 	next   uint64              // next part expected
 	hashes map[uint64]struct{} // of the cells received
@@ -33,7 +33,7 @@ func (w *fullSync) isRequested() bool {
 	return w.requested
 }
 
-// request asks for a full sync from now on. Parts that came before do not count.
+// request marks a full sync as needed. Parts received earlier do not count toward it.
 func (w *fullSync) request() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -42,7 +42,7 @@ func (w *fullSync) request() {
 	}
 }
 
-// observe records a part if its delta was received from the first part on.
+// observe records the cell hashes of a part, if all earlier parts of its delta were received.
 func (w *fullSync) observe(p part) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -96,8 +96,8 @@ func (w *fullSync) isRestored() bool {
 	return w.restoredFromBackup
 }
 
-// MarkRestored records, durably, that the cells came from a backup. When this replica meets a member, it drops what
-// was deleted since. It blocks until Run runs.
+// MarkRestored durably records that the cells came from a backup. The replica then does a full sync with the next member that it
+// reaches, which drops what was deleted since. MarkRestored blocks until Run is running.
 func (s *Store) MarkRestored(ctx context.Context) error {
 	return s.Submit(ctx, func(t *Tx) error {
 		s.markRestored(t)
@@ -105,7 +105,7 @@ func (s *Store) MarkRestored(ctx context.Context) error {
 	})
 }
 
-// markRestored takes effect at once, and durably with the transaction.
+// markRestored sets the restored flag: in memory at once, on disk when t commits.
 func (s *Store) markRestored(t *Tx) {
 	t.SetKey(MetaRestored, []byte{})
 	s.fullSync.mu.Lock()
@@ -113,9 +113,9 @@ func (s *Store) markRestored(t *Tx) {
 	s.fullSync.restoredFromBackup = true
 }
 
-// needsFullSync reports whether members may have purged tombstones that this replica never had: they stopped waiting
-// for it, or it lost its own acknowledgement because its disk was rolled back. It is called with the last part of a
-// delta, before the vector advances. A peer that purged tombstones has sent the acknowledgements that allowed it.
+// needsFullSync reports whether members may have purged tombstones that this replica never had: they excluded it, or a disk
+// rollback lost its own acknowledgement. It is called for the last part of a delta, before the vector advances. By then a peer
+// that purged tombstones has sent the acknowledgements that allowed the purge.
 func (s *Store) needsFullSync(t *Tx, p *part) (bool, error) {
 	if s.fullSync.isRestored() || s.fullSync.isRequested() {
 		return true, nil
@@ -145,7 +145,7 @@ func (s *Store) needsFullSync(t *Tx, p *part) (bool, error) {
 	return false, nil
 }
 
-// endFullSync ends the request in the transaction that advances the vector.
+// endFullSync completes the full sync. t is the transaction that advances the vector.
 func (s *Store) endFullSync(t *Tx) error {
 	s.fullSync.finish()
 	if b, err := t.Get(MetaRestored); err != nil {
@@ -156,8 +156,8 @@ func (s *Store) endFullSync(t *Tx) error {
 	return nil
 }
 
-// dropPurged drops the cells that a full sync's sender covers but no longer has. Local edits of deleted entities stay
-// without their generation, and are purged as tombstones.
+// dropPurged drops the cells that the sender of a full sync covers with its vector but no longer has. Local edits of deleted
+// entities remain without a generation cell, and are later purged as tombstones.
 func (s *Store) dropPurged(received map[uint64]struct{}, to Vector) error {
 	var gone []PlacedCell
 	err := s.View(func(txn Snapshot) error {
@@ -184,7 +184,7 @@ func (s *Store) dropPurged(received map[uint64]struct{}, to Vector) error {
 	return nil
 }
 
-// DropAll drops those of the cells that did not change since.
+// DropAll drops the given cells, except those that have been replaced meanwhile.
 func (t *Tx) DropAll(gone []PlacedCell) error {
 	for _, g := range gone {
 		e, err := t.Entity(g.Ref)

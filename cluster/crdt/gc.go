@@ -16,7 +16,7 @@ const purgeBatch = 256
 // members maps every gateway that was admitted to its last acknowledgement.
 type members map[GatewayID]ack
 
-// awaited returns the members whose acknowledgement is needed: all that no other member excludes.
+// awaited returns the members whose acknowledgement is needed: those that no other member has excluded.
 func (m members) awaited() (nodes []GatewayID) {
 	for n, own := range m {
 		out := false
@@ -56,7 +56,7 @@ type tombstone struct {
 	cells []Cell // the generation first
 }
 
-// covered reports whether a vector covers all its cells.
+// covered reports whether v covers all cells of the tombstone.
 func (m *tombstone) covered(v Vector) bool {
 	for i := range m.cells {
 		if v[m.cells[i].Stamp.Replica] < m.cells[i].Seq {
@@ -66,7 +66,7 @@ func (m *tombstone) covered(v Vector) bool {
 	return true
 }
 
-// capBelow lowers a vector so that it covers none of its cells.
+// capBelow lowers v so that it covers no cell of the tombstone.
 func (m *tombstone) capBelow(v Vector) {
 	for i := range m.cells {
 		a, below := m.cells[i].Stamp.Replica, m.cells[i].Seq-1
@@ -78,8 +78,8 @@ func (m *tombstone) capBelow(v Vector) {
 
 func TombstoneKey(r Ref) []byte { return KeyAt(atTombstone, r) }
 
-// IsTombstone reports whether an entity is deleted. Edits without a generation count, too: once the vector covers
-// them, they belong to an entity that was deleted and purged.
+// IsTombstone reports whether an entity is deleted. Edits without a generation cell also count: once the vector covers them,
+// their entity must have been deleted and purged.
 func (e *Entity) IsTombstone() bool {
 	if e.Generation() > 0 {
 		return !e.Alive()
@@ -87,7 +87,7 @@ func (e *Entity) IsTombstone() bool {
 	return len(e.Cells) > 0 && !slices.ContainsFunc(e.Cells, func(c Cell) bool { return c.Generation == 0 })
 }
 
-// reindexTombstone updates the index of tombstones. It precedes storeHeld, which forgets whether cells were held.
+// reindexTombstone updates the tombstone index. It must run before storeHeld, which may clear t.Held[r].
 func (t *Tx) reindexTombstone(r Ref) error {
 	is := t.entities[r].IsTombstone()
 	if !is && t.Held[r] == nil && !t.shownBefore[r].IsTombstone() {
@@ -135,9 +135,8 @@ func (s *Store) CountTombstones() (n int, err error) {
 	return n, err
 }
 
-// AcknowledgeTombstones tells the other members which tombstones this replica has, so that all can purge them. It
-// excludes members that are behind for longer than maxAbsence. Call it regularly; it writes only if there is
-// something new.
+// AcknowledgeTombstones publishes which tombstones this replica has, so that all members can purge them. It excludes members
+// that have lagged for longer than maxAbsence. Call it regularly; it writes only if something has changed.
 func (s *Store) AcknowledgeTombstones(ctx context.Context, maxAbsence time.Duration) error {
 	r := newRequest(func(t *Tx) error { return s.acknowledge(t, maxAbsence, false) })
 	if err := s.enqueue(ctx, r); err != nil {
@@ -169,9 +168,9 @@ func (s *Store) purgeTombstones() error {
 	return err
 }
 
-// purgeable returns the vector up to which all members have everything. It is empty, and asked for again, while this
-// replica lacks writes that a member had when it acknowledged, since these may admit another member. It does not wait
-// for writes of departed members.
+// purgeable returns the vector that all members have acknowledged. While this replica lacks writes that a member made before
+// acknowledging, the result is empty and purgeDue stays set, because those writes may admit another member. Writes of departed
+// members are not awaited.
 func (s *Store) purgeable() (cut Vector, err error) {
 	err = s.read(func(txn Snapshot) error {
 		t := s.NewTx(txn)

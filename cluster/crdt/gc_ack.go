@@ -13,18 +13,17 @@ const fieldAck = "have"
 
 // ack is a member's acknowledgement.
 type ack struct {
-	replica      ReplicaID // of the cell that holds it; zero: the member never acknowledged anything
+	replica      ReplicaID // dot of the cell, with seq; zero if the member never acknowledged
 	seq          uint64
 	time         uint64 // hybrid time of the cell
 	acknowledged Vector // the member has every write up to here, or one that supersedes it
 	excluded     []exclusion
-	rolledBack   []exclusion // still awaited, but told to do a full sync
+	rolledBack   []exclusion // members that are still awaited, but must do a full sync
 	departed     bool        // left, removed or evicted
 }
 
-// exclusion says that tombstones are purged without waiting for a member, because it departed or was absent for too
-// long. It ends when the member acknowledges the cell that holds the exclusion. The member then knows that it needs a
-// full sync.
+// exclusion records that tombstones are purged without waiting for a member that has departed or was absent for too long. It
+// ends when the member acknowledges the cell that holds the exclusion; the member then knows that it needs a full sync.
 type exclusion struct {
 	node    GatewayID
 	replica ReplicaID
@@ -53,7 +52,7 @@ type wireAck struct {
 type wireExclusion struct {
 	_       struct{} `cbor:",toarray"`
 	Node    []byte
-	Replica []byte // empty: that of the cell that holds it; Seq likewise
+	Replica []byte // empty: Replica and Seq are those of the enclosing cell
 	Seq     uint64
 }
 
@@ -137,7 +136,7 @@ func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
 	return s.acknowledgeWith(t, nil, maxAbsence, force)
 }
 
-// acknowledgeWith also marks members as rolled back.
+// acknowledgeWith is like acknowledge, but also marks members as rolled back.
 func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbsence time.Duration, force bool) error {
 	all, err := s.members(t)
 	if err != nil {
@@ -155,7 +154,7 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbs
 	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[GatewayID]exclusion{}
 	err = s.eachTombstone(func(m tombstone) bool {
 		if m.cells[0].Generation >= t.Time {
-			m.capBelow(have) // a new generation of ours would be below it
+			m.capBelow(have) // our clock would create a generation below this one
 			return true
 		}
 		wanted = wanted || !m.covered(own.acknowledged)
@@ -170,7 +169,7 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbs
 	if err != nil {
 		return err
 	}
-	for _, n := range awaited { // its last writes never arrived
+	for _, n := range awaited { // exclude members whose last writes never arrived
 		if a := all[n]; n != s.node && a.seq > 0 && s.heads[a.replica].Seq < a.seq && a.time < old {
 			out[n], wanted = exclusion{node: n}, true
 		}
@@ -178,7 +177,7 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbs
 	if !wanted {
 		return nil
 	}
-	for _, o := range own.excluded { // until they return
+	for _, o := range own.excluded { // keep exclusions until the members return
 		if a, ok := all[o.node]; ok && !a.ends(o) {
 			out[o.node] = o
 		}
@@ -195,9 +194,8 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbs
 	return s.writeAck(t, ack{acknowledged: have, excluded: slices.Collect(maps.Values(out)), rolledBack: slices.Collect(maps.Values(toSync))})
 }
 
-// noteRollback detects a member whose disk was rolled back: one of its acknowledgements replaced another without
-// having seen it. Others may have purged tombstones because of the lost one, and the next acknowledgement may hide
-// that.
+// noteRollback detects a member whose disk was rolled back: two of its acknowledgements are concurrent. Other members may have
+// purged tombstones based on the lost acknowledgement, and the member's next one may hide that.
 func (t *Tx) noteRollback(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	if r.Kind() != KindAck || c.Field != fieldAck || len(r.ID()) != len(GatewayID{}) {
 		return
@@ -215,8 +213,8 @@ func (t *Tx) noteRollback(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	t.rolledBack[GatewayID(r.ID())] = struct{}{}
 }
 
-// syncRolledBack makes rolled back members do a full sync: this replica itself, or others by marking them in our
-// acknowledgement.
+// syncRolledBack triggers a full sync of rolled-back members. This replica marks itself as restored; other members are marked in
+// our acknowledgement.
 func (s *Store) syncRolledBack(t *Tx) error {
 	if len(t.rolledBack) == 0 {
 		return nil

@@ -16,8 +16,8 @@ const (
 	maxYields = 8
 )
 
-// pipeline applies and commits groups of requests. While one group is being synced to disk, the next is applied in
-// memory on top of it; if the first fails, so does the second. Writers get their answer when their group is durable.
+// pipeline applies and commits groups of requests. While one group is being synced to disk, the next is applied in memory on top
+// of it; if the first fails, so does the second. Writers get their result when their group is durable.
 //
 //	requests ─► next ─► committing ─► answered
 //
@@ -26,27 +26,27 @@ type pipeline struct {
 	store      *Store
 	send       func(o Overlay, done chan<- error) error // [Store.send], replaced in tests of failures
 	base       *badger.Txn                              // committed state before the group in committing; nil: not open
-	tx         *Tx                                      // empty between two requests
+	tx         *Tx                                      // reused; empty between requests
 	next       *group
 	committing *group     // nil: none
 	committed  chan error // buffered 1: result of committing
 	deferred   *request   // did not fit into next
 	last       int        // requests in the previous group
-	internal   bool       // next is the committer's own work, which must not stop halfway on a nearly full disk
+	internal   bool       // next holds maintenance, which must not stop halfway on a nearly full disk
 }
 
-// group is a number of requests committed together.
+// group is a batch of requests that are committed together.
 type group struct {
 	writes  Overlay
 	bytes   int
 	done    []*request      // in the order in which they were applied
-	failed  []error         // result of each
-	ceiling uint64          // of the clock, committed with the group
+	failed  []error         // result of each request in done
+	ceiling uint64          // clock ceiling committed with the group
 	changes []ChangedEntity // in the order of the requests
-	push    bool            // other gateways lack some of them
+	push    bool            // some changes must be pushed to other gateways
 }
 
-// ChangedEntity is an entity as a transaction has left it for readers.
+// ChangedEntity is an entity as readers see it after a transaction.
 type ChangedEntity struct {
 	Ref    Ref
 	Shown  *Entity
@@ -55,7 +55,7 @@ type ChangedEntity struct {
 
 func newGroup() *group { return &group{writes: Overlay{}} }
 
-// successor returns an empty group with room for as much as g has, unless that is much.
+// successor returns an empty group, preallocated to the size of g up to a limit.
 func (g *group) successor() *group {
 	n := len(g.done)
 	return &group{writes: make(Overlay, min(len(g.writes), 4*MaxGroup)), done: make([]*request, 0, n), failed: make([]error, 0, n)}
@@ -69,9 +69,8 @@ func (p *pipeline) inlet() <-chan *request {
 	return p.store.requests
 }
 
-// gather applies waiting requests. Writers that were answered together tend to write again together. So if the group
-// is smaller than the last one, it yields to them first. A large group does not wait for more: the next one can be
-// prepared while it is written.
+// gather applies waiting requests. Writers of one group tend to write again at the same time, so gather yields to them if the
+// group is smaller than the previous one. A large group does not wait: the next can be prepared while it is written.
 func (p *pipeline) gather() {
 	for n := 0; p.committing != nil || p.next.bytes < largeGroup; {
 		select {
@@ -93,7 +92,7 @@ func (p *pipeline) apply(r *request) {
 	s, g := p.store, p.next
 	err := p.openBase()
 	if full := s.volume.Refusal(); full != nil && r.run != nil && !r.received && !p.internal {
-		err = full // now, so that the rest of the group can be kept in memory
+		err = full // fail now, so that the rest of the group can be kept in memory
 	}
 	if err != nil {
 		g.done, g.failed = append(g.done, r), append(g.failed, err)
@@ -127,7 +126,7 @@ func (p *pipeline) apply(r *request) {
 	}
 }
 
-// reader returns the state that next builds on.
+// reader returns the state on top of which p.next is applied.
 func (p *pipeline) reader() Source {
 	if p.committing == nil {
 		return Snapshot{p.base}
@@ -156,7 +155,7 @@ func (p *pipeline) commit() error {
 	if len(g.done) == 0 {
 		return err
 	}
-	err = cmp.Or(err, p.openBase()) // opened later, it would wait for this group
+	err = cmp.Or(err, p.openBase()) // if opened later, the snapshot would wait for this commit
 	if ceiling, raised := s.clock.ceilingFor(); raised {
 		g.writes[string(MetaCeiling)], g.ceiling = Number(ceiling), ceiling
 	}
@@ -188,7 +187,7 @@ func (p *pipeline) retry() {
 	}
 }
 
-// finish handles the result of the commit under way. An error goes to all waiting writers.
+// finish handles the result of the commit in flight. An error is returned to all waiting writers.
 func (p *pipeline) finish(err error) error {
 	g := p.committing
 	p.closeBase()
@@ -209,7 +208,7 @@ func (p *pipeline) finish(err error) error {
 	return nil
 }
 
-// refuse answers requests whose writes are lost.
+// refuse fails all requests of a group with err.
 func (p *pipeline) refuse(g *group, err error) {
 	for i, r := range g.done {
 		if g.failed[i] == nil {
@@ -234,7 +233,7 @@ func (p *pipeline) drain() error {
 	}
 }
 
-// openBase opens the state that is read, unless it is open.
+// openBase opens the base snapshot, unless it is already open.
 func (p *pipeline) openBase() (err error) {
 	if p.base == nil {
 		p.base, err = p.store.begin()
@@ -242,7 +241,7 @@ func (p *pipeline) openBase() (err error) {
 	return err
 }
 
-// closeBase releases the state that is read. The next one is newer.
+// closeBase releases the base snapshot, so that the next one sees newer commits.
 func (p *pipeline) closeBase() {
 	if p.base != nil {
 		p.base.Discard()
@@ -250,8 +249,8 @@ func (p *pipeline) closeBase() {
 	}
 }
 
-// SubmitNow runs a transaction of the committer itself, after all accepted requests. Only [Schema.Maintain] and the committer may
-// call it.
+// SubmitNow runs a transaction from within the committer, after all accepted requests. Only [Schema.Maintain] and the committer
+// may call it.
 func (s *Store) SubmitNow(run func(*Tx) error) error {
 	p := &s.pipeline
 	if err := p.drain(); err != nil {

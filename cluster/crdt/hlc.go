@@ -15,7 +15,7 @@ const (
 	// stamps of a gateway that restarts right after a crash.
 	reserve = MaxOffset
 
-	MaxCount = 1 << 63 // limit of every number in a cell; more is damage
+	MaxCount = 1 << 63 // upper bound of every number in a cell; larger means corrupt
 )
 
 // WallTime converts to hybrid time: 48 bit Unix milliseconds, 16 bit counter.
@@ -37,8 +37,8 @@ type clock struct {
 
 	mu      sync.Mutex // guards the fields below
 	last    uint64     // greatest time returned or received
-	ceiling uint64     // stored; times above it are returned only until the next one is stored
-	near    uint64     // last time returned instead of one above the limit
+	ceiling uint64     // stored on disk; a time above it makes the next commit raise it
+	near    uint64     // last substitute time returned by nextWithin
 }
 
 func newClock(now func() time.Time, ceiling uint64) *clock {
@@ -54,8 +54,8 @@ func (c *clock) next() (t uint64, above bool) {
 	return c.last, c.last > c.ceiling
 }
 
-// nextWithin returns a time for a write, at most limit. If the wall clock was ahead and was corrected, next would
-// still return times from the future. Such a write wins by its rank instead.
+// nextWithin returns a time for a write, at most limit. After a fast wall clock is corrected, next still returns future times;
+// nextWithin then uses the wall clock, and the write wins by rank instead.
 func (c *clock) nextWithin(limit uint64) uint64 {
 	t, _ := c.next()
 	if t <= limit {
@@ -97,8 +97,8 @@ func (c *clock) raised(ceiling uint64) {
 // than all earlier ones, even after a restart with the wall clock set back. It does not block.
 func (s *Store) Stamp() uint64 { return s.StampAfter(0) }
 
-// StampAfter is Stamp for an event that was caused by another one: the result is greater than that one's stamp, even
-// if another gateway with a fast clock made it. Such a stamp pushes our clock at most 500 ms ahead.
+// StampAfter is like Stamp, but the result is also greater than seen, the stamp of a causally earlier event, even if that came
+// from a gateway with a fast clock. seen pushes our clock at most 500 ms ahead.
 func (s *Store) StampAfter(seen uint64) uint64 {
 	if seen > 0 {
 		s.clock.see(seen)
@@ -110,6 +110,6 @@ func (s *Store) StampAfter(seen uint64) uint64 {
 	return max(t, seen+1)
 }
 
-// Now returns the time of the hybrid logical clock to the millisecond. It never goes back, even after a restart with
-// the wall clock set back, and is at most 500 ms ahead of the wall clock because of other gateways.
+// Now returns the time of the hybrid logical clock to the millisecond. It never goes back, even after a restart with the wall
+// clock set back. Other gateways can push it at most 500 ms ahead of the wall clock.
 func (s *Store) Now() time.Time { return time.UnixMilli(int64(s.Stamp() >> 16)) }

@@ -10,13 +10,13 @@ import (
 // GatewayID identifies a gateway: the first 16 bytes of the SHA-256 of its Ed25519 public key.
 type GatewayID [16]byte
 
-// NodeOf returns the node of a public key.
+// NodeOf returns the gateway ID of a public key.
 func NodeOf(key ed25519.PublicKey) GatewayID {
 	sum := sha256.Sum256(key)
 	return GatewayID(sum[:16])
 }
 
-// ParseNode reads 32 lower-case hex digits, as String writes them.
+// ParseNode parses a gateway ID: 32 lower-case hex digits.
 func ParseNode(s string) (GatewayID, error) {
 	var n GatewayID
 	b, err := hex.DecodeString(s)

@@ -1,7 +1,7 @@
 package crdt
 
-// renewIncarnation takes a new incarnation after another copy of this machine wrote with the same one. It rewrites
-// our cells under the new incarnation and resets the old one's head, so that the other copy's cells can be merged.
+// renewIncarnation switches to a new incarnation after a clone of this machine wrote with the current one. It rewrites our cells
+// under the new incarnation and resets the old head, so that the clone's cells can be merged.
 func (s *Store) renewIncarnation() error {
 	if err := s.pipeline.drain(); err != nil {
 		return err

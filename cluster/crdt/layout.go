@@ -11,14 +11,14 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// Keys in Badger. All numbers are big-endian. Other first bytes, and other names after m, are free for the user of the package.
+// Key layout in Badger. All numbers are big-endian. The caller may use other first bytes, and other names after m.
 //
 //	e ref                      an entity: its cells
 //	d replica seq ref field    the dot of a stored cell: its writer, and the number of the write
 //	h replica                  the head of a replica: seq (8), number of its stored cells (8)
 //	g ref                      a tombstone, see gc.go
 //	m name                     a number or text about the store itself
-//	f ref                      an entity without its held cells, see clockskew.go
+//	f ref                      an entity without its held cells, see hlc.go
 const (
 	AtEntity    = 'e'
 	AtDot       = 'd'
@@ -31,12 +31,12 @@ const (
 var (
 	MetaFormat    = []byte("mformat")
 	MetaCeiling   = []byte("mceiling")
-	MetaStateHash = []byte("mprint") // exclusive or of the hashes of all cells
+	MetaStateHash = []byte("mprint") // XOR of all cell hashes
 	MetaConflicts = []byte("mconflicts")
 	MetaRestored  = []byte("mforeign") // the cells came from a backup, see fullsync.go
 )
 
-// KeyAt returns a key of the database, made with one allocation.
+// KeyAt returns the database key with prefix at, using one allocation.
 func KeyAt[T ~string | ~[]byte](at byte, rest T) []byte {
 	return append(append(make([]byte, 0, 1+len(rest)), at), rest...)
 }
@@ -51,7 +51,7 @@ func DotKey(r Ref, c *Cell) []byte {
 	return append(b, c.Field...)
 }
 
-// dotsAbove returns the key at which the dots of a replica above a seq begin.
+// dotsAbove returns the seek key for the dots of replica a above seq.
 func dotsAbove(a ReplicaID, seq uint64) []byte {
 	return binary.BigEndian.AppendUint64(append([]byte{AtDot}, a[:]...), seq+1)
 }
@@ -69,9 +69,9 @@ func CutDot(b []byte) (a ReplicaID, seq uint64, r Ref, field string, ok bool) {
 
 func HeadKey(a ReplicaID) []byte { return KeyAt(AtHead, a[:]) }
 
-// Head is how much this store has of a replica's writes.
+// Head records how many of a replica's writes this store has.
 type Head struct {
-	Seq   uint64 // every cell up to it is here, or one that supersedes it
+	Seq   uint64 // every cell up to Seq is stored or superseded
 	Cells uint64 // number of stored cells
 }
 
@@ -129,7 +129,7 @@ func ReadNumber(r Reader, key []byte) (uint64, error) {
 // Overlay holds uncommitted writes; nil deletes.
 type Overlay map[string][]byte
 
-// bytes estimates the size that Badger will count.
+// bytes estimates the size of the overlay as Badger counts it.
 func (o Overlay) bytes() (n int) {
 	for k, v := range o {
 		n += len(k) + len(v) + 16
@@ -137,7 +137,7 @@ func (o Overlay) bytes() (n int) {
 	return n
 }
 
-// copyTo makes the writes in a Badger transaction, which keeps the values.
+// copyTo applies the writes to a Badger transaction, which retains the values.
 func (o Overlay) copyTo(txn *badger.Txn) (err error) {
 	for k, v := range o {
 		if v == nil {

@@ -27,10 +27,10 @@ type part struct {
 	cellsOnly bool // the part belongs to no delta
 	repair    bool // merge also cells that the vector covers
 	fullSync  bool // set by merge: the delta is a full sync, so cells missing in it must be dropped first
-	purged    bool // those cells were dropped
+	purged    bool // the missing cells have been dropped
 }
 
-// DecodePart reads a part. It keeps b.
+// DecodePart decodes a part. The result retains b.
 func DecodePart(b []byte) (part, error) {
 	if len(b) > MaxPart {
 		return part{}, fmt.Errorf("%w: part of %d bytes", ErrInvalidPart, len(b))
@@ -64,10 +64,9 @@ func DecodePart(b []byte) (part, error) {
 	return p, err
 }
 
-// Merge merges one part of a delta and returns when it is durable or, on a full disk, in memory: see Unsaved and
-// Outdated. behind says that earlier parts are missing, so this replica should request a delta for its digest. An invalid
-// part changes nothing and gives an error that wraps ErrInvalidPart. The slice must not be modified meanwhile. Merge blocks
-// until Run runs.
+// Merge merges one part of a delta. It returns when the part is durable or, on a full disk, in memory (see Unsaved and
+// Outdated). behind means that earlier parts are missing, so the caller should request a new delta. An invalid part changes
+// nothing, and the error wraps ErrInvalidPart. b must not be modified during the call. Merge blocks until Run is running.
 func (s *Store) Merge(b []byte) (behind bool, err error) {
 	p, err := DecodePart(b)
 	if err != nil {
@@ -80,7 +79,7 @@ func (s *Store) Merge(b []byte) (behind bool, err error) {
 	s.fullSync.observe(p)
 	p.received = true
 	behind, err = s.mergePart(p)
-	if errors.Is(err, disk.ErrReadOnly) { // perhaps only because a local change was in the same group when the disk filled
+	if errors.Is(err, disk.ErrReadOnly) { // retry: a local change in the same group may have caused the refusal
 		behind, err = s.mergePart(p)
 	}
 	if errors.Is(err, disk.ErrReadOnly) {
@@ -89,8 +88,7 @@ func (s *Store) Merge(b []byte) (behind bool, err error) {
 	return behind, err
 }
 
-// mergePart merges a part, in halves if it is too large for one transaction because its cells belong to large
-// entities.
+// mergePart merges a part. It splits the part in halves if large entities make it too big for one transaction.
 func (s *Store) mergePart(p part) (behind bool, err error) {
 	r := newRequest(func(t *Tx) (err error) {
 		behind, err = s.merge(t, &p)
@@ -126,7 +124,7 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 	return behind, nil
 }
 
-// merge is Merge in the committer.
+// merge is the transaction of Merge.
 func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 	if err := s.detectRollback(t, p.cells); err != nil {
 		return false, err
@@ -139,7 +137,7 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 		s.clock.see(r.Cell.Stamp.Time)
 		if known, err := t.isCovered(&r.Cell); err != nil {
 			return false, err
-		} else if known && !p.repair && !(kind.revives(&r.Cell) && s.fullSync.isRestored()) { // RestorePart has left those out
+		} else if known && !p.repair && !(kind.revives(&r.Cell) && s.fullSync.isRestored()) { // RestorePart skipped these
 			continue // stored, superseded, or deleted and purged
 		}
 		if err := t.apply(r.Ref, r.Cell); err != nil {
@@ -213,7 +211,7 @@ func (s *Store) mayAdvance(t *Tx, p *part) (bool, error) {
 	return !forgot, nil
 }
 
-// detectClone looks for writes of our incarnation that we did not make.
+// detectClone sets s.cloned if the part has writes of our incarnation that we did not make.
 func (s *Store) detectClone(t *Tx, p *part) error {
 	own, err := t.head(t.Replica)
 	if err != nil {
@@ -239,7 +237,7 @@ func (s *Store) suspectClone(a ReplicaID) {
 // maxDeltas limits how many incoming deltas are tracked.
 const maxDeltas = 256
 
-// incomingDeltas tracks the progress of incoming deltas. One that was dropped is requested again.
+// incomingDeltas tracks the progress of incoming deltas. A delta that is dropped from it is requested again.
 type incomingDeltas struct {
 	next  map[uint64]uint64
 	order []uint64 // oldest first
@@ -272,8 +270,8 @@ func (d *incomingDeltas) drop(id uint64) {
 	d.order = slices.DeleteFunc(d.order, func(o uint64) bool { return o == id })
 }
 
-// detectRollback looks for writes of this gateway that this disk does not have: it was rolled back, or another copy
-// of it ran.
+// detectRollback calls Schema.OwnWritesLost if rs has writes of this gateway that are not on this disk: the disk was rolled
+// back, or a clone has run.
 func (s *Store) detectRollback(t *Tx, rs []PlacedCell) error {
 	for _, r := range rs {
 		a := r.Cell.Stamp.Replica
@@ -296,8 +294,8 @@ func (s *Store) detectRollback(t *Tx, rs []PlacedCell) error {
 	return nil
 }
 
-// RestorePart merges a part like one from a member, except that it cannot serve as a full sync. See
-// [Kind.NotRestored] for what is left out.
+// RestorePart merges a part of a backup. Unlike in Merge, the part cannot serve as a full sync. See [Kind.NotRestored] for the
+// cells that are skipped.
 func (s *Store) RestorePart(data []byte) error {
 	p, err := DecodePart(data)
 	if err != nil {

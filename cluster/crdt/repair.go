@@ -8,9 +8,9 @@ import (
 	"fmt"
 )
 
-// Anti-entropy repair. Replicas with equal vectors must have equal cells; otherwise a disk or this code is broken.
-// Comparing the hashes of 256 buckets finds the differences, and the replicas exchange the cells of these buckets. A
-// cell that only one of them has is restored on the other: a machine must not decide that it should be deleted.
+// Anti-entropy repair. Replicas with equal vectors must have equal cells, unless a disk or this code is broken. The replicas
+// compare the hashes of 256 buckets, and exchange the cells of those that differ. A cell that only one replica has is restored
+// on the other: repair never deletes data.
 
 // BucketHashes has one hash for each bucket. An entity's bucket is the first byte of its ref's SHA-256.
 type BucketHashes [256]uint64
@@ -46,8 +46,8 @@ func (s *Store) BucketHashes() (b BucketHashes, err error) {
 	return b, err
 }
 
-// RepairPage returns cells of some buckets as one part of at most 256 KiB for RepairCells. It starts after the
-// position after; nil is the start. upTo is the position reached, nil at the end.
+// RepairPage returns cells of the given buckets as one part of at most 256 KiB, for RepairCells. after is the cursor to resume
+// from, nil at the start. upTo is the next cursor, nil at the end.
 func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error) {
 	if s.fullSync.isRequested() {
 		return nil, nil, ErrNeedsFullSync
@@ -112,16 +112,16 @@ func (s *Store) RepairCells(b []byte) (changed int, err error) {
 	})
 	r.local = false
 	if err := s.enqueue(context.Background(), r); err != nil {
-		return 0, fmt.Errorf("mend: %w", err)
+		return 0, fmt.Errorf("repair: %w", err)
 	}
 	return changed, nil
 }
 
-// MaxMissing is the most that Missing counts.
+// MaxMissing is the count at which Missing stops.
 const MaxMissing = 10_000
 
-// Missing returns how many cells the holder of a digest lacks, up to 10,000, and how many of its writes are missing
-// here.
+// Missing returns how many cells a replica with the given digest lacks, up to MaxMissing, and by how many writes that replica is
+// ahead of this one.
 func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
 	theirs, err := DecodeDigest(digest)
 	if err != nil {
@@ -178,7 +178,7 @@ type Mark struct {
 // Mark returns the position after this replica's last write.
 func (s *Store) Mark() Mark { return *s.mark.Load() }
 
-// In reports whether the holder of a digest has all writes up to the mark.
+// In reports whether a digest covers all writes up to the mark.
 func (m Mark) In(digest []byte) bool {
 	v, err := DecodeDigest(digest)
 	return err == nil && v[m.replica] >= m.seq

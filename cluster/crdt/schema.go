@@ -6,23 +6,23 @@ import (
 	"time"
 )
 
-// Schema is all that a store knows about the meaning of its entities. All functions must be set. The committer calls them, so
-// they may read the store, but must not block or call Submit. DryRun calls MayWrite and Finish, too.
+// Schema defines the meaning of a store's entities. All functions must be set. The committer calls them, so they may read the
+// store, but must not block or call Submit. DryRun also calls MayWrite and Finish.
 type Schema struct {
 	Kinds Kinds
 
-	// MayWrite returns why a local write of an entity of a kind is refused, or nil.
+	// MayWrite returns an error if local writes of a kind are not allowed.
 	MayWrite func(kind string) error
 	// Members returns every gateway that was admitted, and whether it has departed. Tombstones are kept until the members have
 	// acknowledged them.
 	Members func(Source) (departed map[GatewayID]bool, err error)
-	// OwnWritesLost is called in a merge that brings writes of this gateway which this disk does not have.
+	// OwnWritesLost is called when a merge receives writes of this gateway that are missing from this disk.
 	OwnWritesLost func(*Tx) error
 	// Finish updates local indexes at the end of each transaction, local or merged. It must not write cells.
 	Finish func(*Tx) error
-	// Committed gets the keys and entities that a commit has written, before Digest changes. A nil value is a deletion.
+	// Committed receives the keys and entities written by a commit, before Digest changes. A nil value is a deletion.
 	Committed func(Overlay, []ChangedEntity)
-	// Changed gets the entities that a commit has changed, after Digest has changed and before the writers return.
+	// Changed receives the entities changed by a commit, after Digest has changed and before the writers return.
 	Changed func([]ChangedEntity)
 	// Maintain is called between commits with the context of Run, and may call SubmitNow. An error ends Run.
 	Maintain func(ctx context.Context, now time.Time) error
@@ -41,12 +41,12 @@ func (all Kinds) Of(r Ref) Kind {
 	return Kind{}
 }
 
-// Kind holds the rules by which the entities of one kind are replicated. None of them changes which of two cells wins.
+// Kind holds the replication rules for one kind of entity. None of them affects which of two cells wins.
 type Kind struct {
-	IDSize      int  // in bytes; an entity with another ID counts as one of an unknown kind; 0: any size
-	HoldBack    bool // readers do not get cells that are stamped far in the future, see clockskew.go
+	IDSize      int  // in bytes, 0 for any; an entity with another ID size is treated as of unknown kind
+	HoldBack    bool // hide cells stamped far in the future from readers; see hlc.go
 	SendLast    bool // its cells come last in a delta
-	NotRestored bool // RestorePart leaves out entities that exist: they may have been deleted since the backup
+	NotRestored bool // RestorePart skips live entities, which may have been deleted since the backup
 	Membership  bool // a change may alter the result of Schema.Members
 
 	// Flags returns the flags of a field. If it is nil, no field has any.
@@ -58,10 +58,10 @@ type Kind struct {
 // Flags are properties of a field.
 type Flags uint32
 
-// The flags of this package. Its user may define more, from FirstFreeFlag upwards.
+// Flags known to this package. The caller may define more, starting at FirstFreeFlag.
 const (
-	ListConflicts Flags = 1 << iota // a write that loses to a concurrent one is listed, see conflict.go
-	Toggle                          // the field's meaning is whether its rank is odd, not its value
+	ListConflicts Flags = 1 << iota // list a write that loses to a concurrent one; see conflict.go
+	Toggle                          // the field is a boolean: the parity of its rank
 	Unbounded                       // the field can be written even if its entity has reached the size limit
 	FirstFreeFlag
 )

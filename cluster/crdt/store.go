@@ -70,10 +70,10 @@ type Store struct {
 	log    *slog.Logger
 	db     *badger.DB
 	clock  *clock
-	random io.Reader // of incarnations
+	random io.Reader // source of incarnations
 	part   int       // size limit of the parts that Delta makes
 
-	requests chan *request // unbuffered: an accepted request is answered
+	requests chan *request // unbuffered, so every accepted request gets a result
 	raise    chan struct{} // buffered 1: the clock is above its stored ceiling
 	changed  chan struct{} // buffered 1: there are local writes to push
 	closing  chan struct{} // closed by Close
@@ -139,7 +139,7 @@ func (s *Store) newIncarnation() {
 	s.replica.Store(&a)
 }
 
-// load reads what is kept in memory, and writes the format of a new store.
+// load initializes the in-memory state, and writes the format version to a new store.
 func (s *Store) load(now func() time.Time) error {
 	var found, ceiling uint64
 	err := s.read(func(txn Snapshot) error {
@@ -182,7 +182,7 @@ func (s *Store) load(now func() time.Time) error {
 	return nil
 }
 
-// remember updates what is kept in memory after a commit.
+// remember updates the in-memory state after a commit.
 func (s *Store) remember(group Overlay) {
 	for k, v := range group {
 		switch k[0] {
@@ -205,7 +205,7 @@ func (s *Store) remember(group Overlay) {
 	s.publishState()
 }
 
-// publishState updates the values that are returned without reading.
+// publishState updates the cached results of Digest and Mark.
 func (s *Store) publishState() {
 	v := vectorOf(s.heads)
 	if s.fullSync.isRequested() {
@@ -265,7 +265,7 @@ func (s *Store) View(fn func(Snapshot) error) error {
 	return s.read(fn)
 }
 
-// Changed receives a value after local writes.
+// Changed returns a channel that receives a value after local writes.
 func (s *Store) Changed() <-chan struct{} { return s.changed }
 
 // IsEmpty reports whether the store has no entities.
@@ -280,7 +280,7 @@ func (s *Store) IsEmpty() (blank bool, err error) {
 	return blank, err
 }
 
-// NotifyChanged sends a value on Changed, unless one is waiting.
+// NotifyChanged signals the Changed channel without blocking.
 func (s *Store) NotifyChanged() { loop.Wake(s.changed) }
 
 // Replica returns the ID under which this store writes.

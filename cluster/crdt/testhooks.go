@@ -2,10 +2,10 @@ package crdt
 
 import "time"
 
-// TestHooks gives simulators and fault injection in other packages access to the inside of a store.
+// TestHooks exposes store internals to simulators and fault injection in other packages.
 type TestHooks struct{ Store *Store }
 
-// Overwrite writes keys to the database without the store's knowledge. A nil value deletes a key.
+// Overwrite writes keys directly to the database, bypassing the store. A nil value deletes a key.
 func (h TestHooks) Overwrite(o Overlay) error { return h.Store.flush(o) }
 
 // Reload reads the database again, as Open does. It must precede Run.
@@ -14,7 +14,7 @@ func (h TestHooks) Reload() error { return h.Store.load(h.Store.clock.now) }
 // SetPartSize sets the size in bytes at which Delta starts a new part. It must precede Run.
 func (h TestHooks) SetPartSize(n int) { h.Store.part = n }
 
-// InterceptCommits makes send responsible for writing each group and reporting on done. It must precede Run.
+// InterceptCommits replaces the function that writes each group and reports the result on done. It must precede Run.
 func (h TestHooks) InterceptCommits(send func(o Overlay, done chan<- error) error) {
 	h.Store.pipeline.send = send
 }
@@ -51,7 +51,8 @@ func (TestHooks) Excludes(s Source, by, member GatewayID) (bool, error) {
 	return excluded, nil
 }
 
-// TxAfter returns a transaction that follows the uncommitted writes of its group and of the group before, and its own writes.
+// TxAfter returns a transaction on top of the uncommitted writes of its own and the previous group, and the overlay that
+// receives its writes.
 func (TestHooks) TxAfter(group, committing Overlay) (*Tx, Overlay) {
 	t := &Tx{group: group, read: layered{over: committing}, mine: Overlay{}}
 	return t, t.mine

@@ -7,7 +7,7 @@ import (
 	"slices"
 )
 
-// Tx is one transaction in the committer. It sees the earlier ones of the same group.
+// Tx is one transaction in the committer. It sees the writes of earlier transactions in its group.
 type Tx struct {
 	schema  *Schema
 	read    Source  // committed state
@@ -15,30 +15,30 @@ type Tx struct {
 	mine    Overlay
 	Replica ReplicaID
 	Time    uint64 // hybrid time of local writes
-	// Cells stamped later are held back, see clockskew.go.
+	// Cells stamped after futureLimit are held back; see hlc.go.
 	futureLimit uint64
-	stampLimit  uint64 // of local writes; lower after the wall clock was set back
+	stampLimit  uint64 // maximum stamp of local writes; below futureLimit if the wall clock was set back
 
 	seq         uint64          // of local writes; 0 before the first
 	written     int             // bytes of local cells
-	shownBefore map[Ref]*Entity // as readers got it before
+	shownBefore map[Ref]*Entity // entities as readers saw them before the transaction
 	entities    map[Ref]*Entity
-	Held        map[Ref]*Entity        // as readers get it, if it has held cells
+	Held        map[Ref]*Entity        // shown copies of entities with held cells
 	refs        map[Ref]struct{}       // changed entities
-	heads       map[ReplicaID]txHead   // that were read; finish writes the changed ones
-	hashes      uint64                 // exclusive or of the hashes of the cells that came and went
-	losses      []PlacedCell           // writes that were overwritten without having been seen
+	heads       map[ReplicaID]txHead   // heads read so far; finish writes the changed ones
+	hashes      uint64                 // XOR of the hashes of added and removed cells
+	losses      []PlacedCell           // writes that lost to concurrent ones
 	applied     func()                 // see OnApplied; may be nil
 	rolledBack  map[GatewayID]struct{} // members whose disk was rolled back; may be nil
 }
 
-// txHead is a head as a transaction has it.
+// txHead is a head cached in a transaction.
 type txHead struct {
 	Head
 	changed bool
 }
 
-// NewTx returns a transaction on a state that is never committed, to find out what a change would do.
+// NewTx returns a transaction on read that is never committed, for evaluating a change.
 func (s *Store) NewTx(read Source) *Tx {
 	t := &Tx{schema: &s.schema}
 	t.reset()
@@ -58,14 +58,14 @@ func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error
 		return err
 	}
 	for key, value := range t.mine {
-		if key[0] != AtDot { // most of the keys, and no transaction reads them
+		if key[0] != AtDot { // dots are most of the keys, and no transaction reads them
 			earlier[key] = value
 		}
 	}
 	return nil
 }
 
-// reset empties t for the next transaction. It keeps the maps of a small one, which are most of what a small write allocates.
+// reset clears t for the next transaction. It reuses small maps, which are most of the allocations of a small write.
 func (t *Tx) reset() {
 	*t = Tx{
 		schema: t.schema,
@@ -74,7 +74,7 @@ func (t *Tx) reset() {
 	}
 }
 
-// emptied returns m without entries, or a new map if m is nil or has grown: that would stay slow to clear and to range over.
+// emptied clears and returns m. It returns a new map if m is nil or large, because a large map stays slow to clear and iterate.
 func emptied[M ~map[K]V, K comparable, V any](m M) M {
 	if m == nil || len(m) > 8 {
 		return M{}
@@ -102,7 +102,7 @@ func (t *Tx) Uncommitted(key []byte) bool {
 	return mine || group || earlier
 }
 
-// SetKey writes a key of the database, which is not replicated. See layout.go for the keys of this package.
+// SetKey writes a local database key, which is not replicated. See layout.go for the keys that this package uses.
 func (t *Tx) SetKey(key, value []byte) { t.mine[string(key)] = value }
 
 // DeleteKey deletes a key of the database.
@@ -139,7 +139,7 @@ func (t *Tx) Entity(r Ref) (*Entity, error) {
 // Stored returns an entity with its held cells, as this transaction has changed it. The transaction must have read it.
 func (t *Tx) Stored(r Ref) *Entity { return t.entities[r] }
 
-// Before returns an entity as readers got it before this transaction. The transaction must have read it.
+// Before returns an entity as readers saw it before this transaction. The transaction must have read it.
 func (t *Tx) Before(r Ref) *Entity { return t.shownBefore[r] }
 
 // HasHeld reports whether an entity that the transaction has read has held cells.
@@ -186,7 +186,7 @@ func (t *Tx) apply(r Ref, c Cell) error {
 	return t.account(r, &c, 1)
 }
 
-// account adds a cell to the counters and hashes, or removes it.
+// account adds a cell to the cell count and the state hash (n = 1), or removes it (n = -1).
 func (t *Tx) account(r Ref, c *Cell, n int) error {
 	h, err := t.head(c.Stamp.Replica)
 	if err != nil {
@@ -255,8 +255,8 @@ func (t *Tx) PutChanged(r Ref, fields map[string][]byte) error {
 	return nil
 }
 
-// NextGeneration returns the causal length of an entity that is created after old. It is odd, and at least the
-// clock's time: so it is above any tombstone, even one that was purged elsewhere.
+// NextGeneration returns the generation for an entity that is created after generation old. The result is odd and at least now,
+// so it is above any tombstone, even one that was purged elsewhere.
 func NextGeneration(old, now uint64) uint64 { return max(old+1, now) | 1 }
 
 // Create starts a new generation of an entity, without fields, unless the entity exists.
@@ -277,8 +277,8 @@ func (t *Tx) Delete(r Ref) error {
 	return t.Write(r, Cell{Generation: e.Generation() + 1})
 }
 
-// Write stamps a cell and applies it. Generation 0 means the current one. c.supersedes may name writes that the cell
-// has seen besides those in the store.
+// Write stamps a cell and applies it. Generation 0 means the current one. c.Supersedes may list further superseded writes
+// besides those in the store.
 func (t *Tx) Write(r Ref, c Cell) error {
 	if len(c.Value) > MaxValue || len(r.ID()) > MaxID || len(c.Field) > maxField {
 		return fmt.Errorf("%s %s: value %w: at most %d bytes", r.Kind(), c.Field, ErrTooLarge, MaxValue)
@@ -306,7 +306,7 @@ func (t *Tx) Write(r Ref, c Cell) error {
 			c.Rank = max(c.Rank, old.Rank)
 			c.Stamp.Time = max(c.Stamp.Time, old.Stamp.Time+1)
 		case c.Rank <= old.Rank:
-			c.Rank += (old.Rank-c.Rank)/2*2 + 2 // keep a causal length odd or even
+			c.Rank += (old.Rank-c.Rank)/2*2 + 2 // preserve the parity of the rank
 		}
 	}
 	if t.seq == 0 {

@@ -10,11 +10,11 @@ import (
 	"gatemesh/node/loop"
 )
 
-// unsavedWrites are the changes that other gateways sent while the disk was full. They are kept in memory, where every
-// reader sees them, so that a revocation holds at this gateway, too. When there is room they go to the disk in one
-// transaction, before any other write. If the process ends first, the other gateways send them again.
+// unsavedWrites holds the changes received from other gateways while the disk is full. All readers see them, so revocations
+// still take effect. When there is room, they are saved in one transaction before any other write. If the process exits first,
+// the other gateways send them again.
 //
-// They are limited to one transaction. A change beyond that limit is refused, and the store is outdated.
+// The changes must fit one transaction. Further changes are refused, and the store becomes outdated.
 type unsavedWrites struct {
 	writes  atomic.Pointer[Overlay] // never modified once stored; nil: none
 	state   atomic.Int32            // one of the constants below
@@ -24,11 +24,11 @@ type unsavedWrites struct {
 const (
 	upToDate   int32 = iota
 	outdated         // a change was refused
-	catchingUp       // and the disk has room again
+	catchingUp       // outdated, but the disk has room again
 )
 
-// add keeps the writes of a group in memory, and reports whether it did. It keeps only what other gateways sent: a local
-// change is acknowledged as durable.
+// add keeps the writes of a group in memory, and reports whether it did. It refuses groups with local changes, because those
+// must be durable when acknowledged.
 func (u *unsavedWrites) add(g *group) bool {
 	for i, r := range g.done {
 		if r.run != nil && !r.received && g.failed[i] == nil {
@@ -80,7 +80,7 @@ func (s *Store) begin() (*badger.Txn, error) {
 	for {
 		writes := s.unsaved.writes.Load()
 		txn := s.db.NewTransaction(writes != nil)
-		if s.unsaved.writes.Load() != writes { // txn may be older or newer than the state that the writes build on
+		if s.unsaved.writes.Load() != writes { // txn may not match the state that writes is based on
 			txn.Discard()
 			continue
 		}
@@ -95,7 +95,7 @@ func (s *Store) begin() (*badger.Txn, error) {
 	}
 }
 
-// read runs fn on the committed state. Callers outside the committer use view.
+// read runs fn on the committed state. Callers outside the committer use View.
 func (s *Store) read(fn func(Snapshot) error) error {
 	txn, err := s.begin()
 	if err != nil {
@@ -108,12 +108,12 @@ func (s *Store) read(fn func(Snapshot) error) error {
 // Unsaved reports whether some of what Digest describes is in memory only, because the disk is full.
 func (s *Store) Unsaved() bool { return s.unsaved.writes.Load() != nil }
 
-// Outdated reports whether the store has refused changes of other gateways, because they fit neither the disk nor the
-// memory. Any of those changes may be a revocation. It is true until CaughtUp.
+// Outdated reports whether the store has refused changes of other gateways because they fit neither on disk nor in memory. Any
+// of them may be a revocation. It stays true until CaughtUp is called.
 func (s *Store) Outdated() bool { return s.unsaved.state.Load() != upToDate }
 
-// CaughtUp says that the other gateways were asked for their changes since the disk has had room again. It does nothing if
-// the disk is still full.
+// CaughtUp records that the caller has synced with the other gateways since the disk regained room. It does nothing while the
+// disk is full.
 func (s *Store) CaughtUp() { s.unsaved.state.CompareAndSwap(catchingUp, upToDate) }
 
 // OutdatedChanged receives a value when the store becomes outdated, and when the disk of an outdated store has room again.

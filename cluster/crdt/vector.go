@@ -14,8 +14,8 @@ const maxReplicas = 1600
 // Vector is a version vector: for each replica, the seq up to which all writes are known.
 type Vector map[ReplicaID]uint64
 
-// vectorOf leaves out replicas without stored cells. A missing entry only causes the peer to send what it has of that
-// replica.
+// vectorOf returns the version vector of heads, without replicas that have no stored cells. A missing entry is harmless: the
+// peer just sends its cells of that replica.
 func vectorOf(heads map[ReplicaID]Head) Vector {
 	v := Vector{}
 	for a, h := range heads {
@@ -36,8 +36,8 @@ func (v Vector) covers(o Vector) bool {
 	return true
 }
 
-// WireDigest is a digest in CBOR: a vector and the state hash. The hash tells apart states with equal vectors that
-// hold different cells beyond them.
+// WireDigest is a digest in CBOR: a version vector and the state hash. The hash distinguishes states that have equal vectors but
+// different cells above the vector.
 type WireDigest struct {
 	_         struct{} `cbor:",toarray"`
 	Replicas  []byte   // 24 bytes each, sorted
@@ -79,7 +79,7 @@ func (v Vector) digest(stateHash uint64) []byte {
 	return must(Encoder.Marshal(v.Wire(stateHash)))
 }
 
-// DecodeDigest reads a digest; no bytes are the digest of an empty store.
+// DecodeDigest returns the vector of a digest. Empty input is the digest of an empty store.
 func DecodeDigest(b []byte) (Vector, error) {
 	if len(b) == 0 {
 		return Vector{}, nil
@@ -113,8 +113,8 @@ func ReadHeads(txn Snapshot) (map[ReplicaID]Head, error) {
 	return heads, nil
 }
 
-// KnownWritesOf returns the vector of a gateway's writes. It leaves out incarnations without stored cells and, if
-// there are too many, those with the fewest.
+// KnownWritesOf returns the vector of a gateway's writes. It omits incarnations without stored cells and, beyond maxReplicas,
+// those with the fewest cells.
 func (s *Store) KnownWritesOf(t *Tx, n GatewayID) (Vector, error) {
 	heads := map[ReplicaID]Head{}
 	for a := range s.heads {

@@ -7,7 +7,7 @@ import (
 	"os"
 )
 
-// allocate resizes a file, and writes zeros to what it gains. If there is no room the file keeps its size.
+// allocate resizes a file, and fills any added part with zeros. If there is no room the file keeps its size.
 func allocate(path string, size int64) error {
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {

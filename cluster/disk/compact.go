@@ -12,17 +12,17 @@ import (
 )
 
 const (
-	maxNewTables  = 2                // of level 0, each made of one log; more are compacted
-	manyNewTables = 10               // compaction is overdue: at 15 Badger holds up writes, and with them its own Open
+	maxNewTables  = 2                // level-0 tables, one per flushed log; more trigger a compaction
+	manyNewTables = 10               // compaction is overdue: at 15 Badger stalls writes, even in Open
 	compactRetry  = 10 * time.Second // after a failure
 )
 
-// compactor merges Badger's tables when there are new ones. Badger's own compactors look for work 40 times a second.
+// compactor compacts Badger's tables on demand. It replaces Badger's own compactors, which poll 40 times a second.
 type compactor struct {
 	db    *badger.DB
-	spare func() uint64 // bytes that it may use on the volume
+	spare func() uint64 // disk space that a compaction may use, in bytes
 	due   chan struct{} // capacity 1
-	stop  func()        // waits for a compaction that is under way
+	stop  func()        // waits for a running compaction
 }
 
 func startCompactor(db *badger.DB, spare func() uint64, log *slog.Logger) *compactor {
@@ -33,8 +33,9 @@ func startCompactor(db *badger.DB, spare func() uint64, log *slog.Logger) *compa
 	return c
 }
 
-// look does not block. Badger holds up writes at 15 new tables, so it must be called before each commit.
-func (c *compactor) look() {
+// trigger schedules a compaction if one is due, without blocking. It must be called before each commit, since Badger stalls
+// writes at 15 level-0 tables.
+func (c *compactor) trigger() {
 	if c.newTables() > maxNewTables {
 		loop.Wake(c.due)
 	}
@@ -42,7 +43,7 @@ func (c *compactor) look() {
 
 func (c *compactor) newTables() int { return c.db.Levels()[0].NumTables }
 
-// room returns the bytes that a compaction needs at most: it may write all tables again before it removes them.
+// room returns the worst-case disk space for a compaction, which may rewrite all tables before it removes the old ones.
 func (c *compactor) room() (bytes uint64) {
 	for _, t := range c.db.Tables() {
 		bytes += uint64(max(t.UncompressedSize, t.OnDiskSize))
@@ -56,13 +57,13 @@ func (c *compactor) run(ctx context.Context, log *slog.Logger) {
 		case <-ctx.Done():
 			return
 		case <-due:
-		case <-again: // without look: the writer may be held up by now
+		case <-again: // do not wait for trigger: the writer may be stalled by now
 		}
 		due, again = c.due, nil
 		if c.room() > c.spare() {
 			due, again = nil, time.After(compactRetry)
 		} else if err := c.db.Flatten(1); err != nil {
-			log.Warn("cannot compact the store; it is tried again", "err", err)
+			log.Warn("cannot compact the store; will retry", "err", err)
 			due, again = nil, time.After(compactRetry)
 		}
 	}

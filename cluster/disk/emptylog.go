@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// removeEmptyLogs removes Badger's logs of 0 bytes. The caller has locked the directory.
+// removeEmptyLogs removes Badger's zero-length log files. The caller must hold the directory lock.
 //
 // Badger truncates a log before it removes it, and sizes a new one after it created it. A crash in between makes its
 // next Open fail with "Create a new file" (dgraph-io/badger#2207). An empty log holds no acknowledged write.

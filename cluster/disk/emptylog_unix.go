@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// lockDir takes the same lock as Badger, which keeps other processes out of the directory until unlock. It does not
-// wait; ok is false if another process has the lock.
+// lockDir takes Badger's directory lock, which excludes other processes until unlock is called. It does not wait; ok is false if
+// another process has the lock.
 func lockDir(dir string) (unlock func(), ok bool) {
 	f, err := os.Open(dir)
 	if err != nil {

@@ -34,10 +34,10 @@ func (e *ReadOnlyError) Error() string {
 
 func (e *ReadOnlyError) Unwrap() error { return ErrReadOnly }
 
-// Temporary says that the same write can succeed later.
+// Temporary reports that the same write can succeed later.
 func (e *ReadOnlyError) Temporary() bool { return true }
 
-// Hint says what to do.
+// Hint tells the user how to fix the problem.
 func (e *ReadOnlyError) Hint() string {
 	return fmt.Sprintf("free space on the volume of %s; writing then resumes by itself", e.Dir)
 }
@@ -51,7 +51,7 @@ type DamageError struct {
 }
 
 func (e *DamageError) Error() string {
-	why := strings.Join(strings.Fields(e.Err.Error()), " ") // Badger's have several lines
+	why := strings.Join(strings.Fields(e.Err.Error()), " ") // Badger's errors span several lines
 	if e.File == "" {
 		return fmt.Sprintf("open store %s: %s", e.Dir, why)
 	}

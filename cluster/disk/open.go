@@ -1,9 +1,8 @@
-// Package disk opens Badger only if its files are sound and the volume has room.
+// Package disk opens a Badger database, after checking that its files are intact and that the volume has free space.
 //
-// Badger panics at some damage, silently drops what follows a damaged log entry,
-// and writes through memory maps of sparse files, so that a full volume kills the
-// process. Open checks for all of this first. A Volume then says when to stop
-// writing, early enough for what Badger writes in the background.
+// Badger panics on some kinds of corruption, and silently drops everything after a damaged log entry. It also writes through
+// memory maps of sparse files, so a full volume kills the process. Open checks for all of this first. A Volume then reports when
+// to stop writing, early enough to leave space for Badger's background writes.
 package disk
 
 import (
@@ -21,7 +20,7 @@ import (
 	badgeroptions "github.com/dgraph-io/badger/v4/options"
 )
 
-// closeTimeout ends the wait for Badger to close: it never returns once its directory is gone.
+// closeTimeout limits the wait for Badger's Close, which never returns if the directory was removed.
 const closeTimeout = 10 * time.Second
 
 // Open opens the database in dir, which is created if missing; "" keeps everything in memory. measure returns the free
@@ -35,7 +34,7 @@ func Open(dir string, measure func(string) (free, total uint64, err error), log 
 	}
 	v := newVolume(dir, measure, log)
 	had := v.ballast()
-	if unlock, ok := lockDir(dir); ok { // otherwise another process has it, and Badger reports that
+	if unlock, ok := lockDir(dir); ok { // if another process has the lock, Badger reports that
 		err := verify(dir)
 		if err == nil {
 			err = v.freeForOpen()
@@ -50,7 +49,7 @@ func Open(dir string, measure func(string) (free, total uint64, err error), log 
 	}
 	o := options(dir, log)
 	if listedNewTables(dir) >= manyNewTables {
-		o = o.WithNumCompactors(2) // ours starts too late
+		o = o.WithNumCompactors(2) // our compactor starts only after Badger's Open
 	}
 	db, err := openBadger(o)
 	v.restoreBallast(had)
@@ -61,7 +60,7 @@ func Open(dir string, measure func(string) (free, total uint64, err error), log 
 		return nil, nil, damageError(dir, err)
 	}
 	v.compactor = startCompactor(db, v.spare, log)
-	_ = v.Check() // sets the mode; writes report it
+	_ = v.Check() // sets the read-only state; later writes report the error
 	return db, v, nil
 }
 
@@ -81,7 +80,7 @@ func listedNewTables(dir string) (n int) {
 	return n
 }
 
-// openBadger turns Badger's panics at damaged files into errors.
+// openBadger calls badger.Open, and converts its panics on damaged files to errors.
 func openBadger(o badger.Options) (db *badger.DB, err error) {
 	defer func() {
 		if p := recover(); p != nil {
@@ -91,7 +90,7 @@ func openBadger(o badger.Options) (db *badger.DB, err error) {
 	return badger.Open(o)
 }
 
-// damageError names the damaged file, if Badger's error tells it.
+// damageError wraps err in a *DamageError, with the file name if err reveals it.
 func damageError(dir string, err error) error {
 	e := &DamageError{Dir: dir, Err: err}
 	var path *fs.PathError
@@ -104,10 +103,10 @@ func damageError(dir string, err error) error {
 	return e
 }
 
-// Close closes the database in dir. Without room for that it leaves the database open: every acknowledged write is in
-// its logs, which the next Open reads as after a crash.
+// Close closes the database in dir. If there is not enough disk space for that, it leaves the database open: all acknowledged
+// writes are in the logs, which the next Open replays as after a crash.
 func (v *Volume) Close(db *badger.DB, dir string) error {
-	v.compactor.stop() // on a slow disk that takes longer than closeTimeout
+	v.compactor.stop() // outside the timeout: on a slow disk this can exceed closeTimeout
 	done := make(chan error, 1)
 	go func() { done <- v.close(db, dir) }()
 	timeout := time.NewTimer(closeTimeout)
@@ -132,8 +131,8 @@ func (v *Volume) close(db *badger.DB, dir string) error {
 	return db.Close()
 }
 
-// options sizes Badger for a gateway. Tables that are not compressed are read where the kernel keeps them, so they need
-// no caches, each of which has a ticker.
+// options sizes Badger for a gateway. Uncompressed tables are read directly from the page cache, so Badger's caches, each of
+// which runs a ticker, are not needed.
 func options(dir string, log *slog.Logger) badger.Options {
 	o := badger.DefaultOptions(dir)
 	if strconv.IntSize == 32 {
@@ -156,7 +155,7 @@ func options(dir string, log *slog.Logger) badger.Options {
 		WithLogger(badgerLog{log})
 }
 
-// lockOwner returns the process that Badger's lock file names, 0 if unknown.
+// lockOwner returns the PID in Badger's lock file, or 0 if unknown.
 func lockOwner(dir string) int {
 	b, err := os.ReadFile(filepath.Join(dir, "LOCK"))
 	if err != nil {
@@ -169,7 +168,7 @@ func lockOwner(dir string) int {
 	return pid
 }
 
-// badgerLog passes on Badger's errors and warnings.
+// badgerLog forwards Badger's errors and warnings to slog.
 type badgerLog struct{ log *slog.Logger }
 
 func (b badgerLog) Errorf(f string, a ...any) {

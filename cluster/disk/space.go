@@ -14,9 +14,9 @@ import (
 	"gatemesh/node/loop"
 )
 
-// On a full volume the kernel kills the process at a write to a sparse memory-mapped file, and again at every start,
-// since opening writes too. So writes stop while Badger still has room for its background work. A ballast file, empty
-// but with allocated blocks, is shrunk if opening or closing needs more room than there is.
+// On a full volume, a write to a sparse memory-mapped file kills the process. That repeats at every start, since opening also
+// writes. So writes are refused while Badger still has space for its background work. A preallocated ballast file is shrunk if
+// opening or closing needs more space than is free.
 //
 //	free space   0 ────── minFree ── resumeFree ──────
 //	writes         refused        unchanged     accepted
@@ -25,7 +25,7 @@ import (
 const (
 	// BallastFile is the name of the ballast in the store's directory.
 	BallastFile = "BALLAST"
-	// CheckInterval is how often free space is to be checked while there is little; see [Volume.NextCheck].
+	// CheckInterval is how often free space is checked while it is low; see [Volume.NextCheck].
 	CheckInterval = time.Second
 
 	maxBallast  = 64 << 20 // for opening with three full logs
@@ -37,13 +37,13 @@ const (
 type Room struct {
 	ReadOnly bool   // writes are refused
 	Free     uint64 // bytes; 0 if unknown
-	Needed   uint64 // free bytes from which writes are accepted again
+	Needed   uint64 // free bytes required before writes are accepted again
 }
 
-// Volume watches the free space of a store's directory. Room, Refusal and ReadOnly may be called from several
-// goroutines, the other methods from one.
+// Volume monitors the free space for a store's directory. Room, Refusal and ReadOnly are safe for concurrent use; the other
+// methods are not.
 type Volume struct {
-	dir                 string // "": in memory or not measurable, never full
+	dir                 string // "" if in memory or not measurable; then never full
 	log                 *slog.Logger
 	measure             func(dir string) (free, total uint64, err error)
 	minFree, resumeFree uint64
@@ -79,22 +79,22 @@ func limitsOf(total uint64) (minFree, ballast uint64) {
 	return min(maxMinFree, total/4), min(total/50, maxBallast)
 }
 
-// nextReadOnly returns the mode after a measurement. Between the two marks it stays as it was.
+// nextReadOnly returns the read-only state after a measurement. Between minFree and resumeFree the state does not change.
 func nextReadOnly(was bool, free, minFree, resumeFree uint64) bool {
 	return free < minFree || was && free < resumeFree
 }
 
-// Check measures the free space. It returns a *ReadOnlyError if nothing may be written now; otherwise it has new tables
-// compacted in the background. It must be called before each write, and at NextCheck.
+// Check measures the free space, and returns a *ReadOnlyError if writes must be refused. Otherwise it starts a background
+// compaction if one is due. It must be called before each write, and when NextCheck fires.
 func (v *Volume) Check() error {
 	err := v.checkSpace()
 	if err == nil {
-		v.compactor.look()
+		v.compactor.trigger()
 	}
 	return err
 }
 
-// NextCheck returns when to call Check without a write.
+// NextCheck returns a channel that fires when the next periodic Check is due.
 func (v *Volume) NextCheck() <-chan time.Time {
 	if v.dir != "" && v.free.Load() < 4*v.minFree {
 		return time.After(CheckInterval)
@@ -130,7 +130,8 @@ func (v *Volume) checkSpace() error {
 	return v.Refusal()
 }
 
-// spare returns what a compaction may use of the free space at the last Check. The rest is for a log and its table.
+// spare returns how much of the free space, as of the last Check, a compaction may use. The rest is reserved for one log and its
+// table.
 func (v *Volume) spare() uint64 {
 	if v.dir == "" {
 		return math.MaxUint64
@@ -154,7 +155,7 @@ func (v *Volume) Room() Room {
 	return Room{ReadOnly: v.readOnly.Load(), Free: v.free.Load(), Needed: v.needed.Load()}
 }
 
-// GrowBallast gives the ballast its full size once there is room for it.
+// GrowBallast grows the ballast to its full size if there is room.
 func (v *Volume) GrowBallast() {
 	if v.dir == "" {
 		return
@@ -164,7 +165,7 @@ func (v *Volume) GrowBallast() {
 	}
 }
 
-// freeForOpen shrinks the ballast by what opening needs. restoreBallast takes back what was not used.
+// freeForOpen shrinks the ballast as far as opening the database requires. restoreBallast reclaims what was not used.
 func (v *Volume) freeForOpen() error {
 	if v.dir == "" {
 		return nil
@@ -184,7 +185,7 @@ func (v *Volume) freeForOpen() error {
 	return nil
 }
 
-// restoreBallast gives the ballast its size from before opening, or what there is room for.
+// restoreBallast grows the ballast back to its size before opening, as far as there is room.
 func (v *Volume) restoreBallast(had uint64) {
 	has := v.ballast()
 	if v.dir == "" || has >= had {
@@ -221,7 +222,7 @@ func (v *Volume) ballast() uint64 {
 	return uint64(max(info.Size(), 0))
 }
 
-// resizeBallast only logs a failure: the store works without a ballast.
+// resizeBallast resizes the ballast. A failure is only logged, since the store works without a ballast.
 func (v *Volume) resizeBallast(size uint64) {
 	path := filepath.Join(v.dir, BallastFile)
 	var err error
@@ -251,7 +252,7 @@ func bytesOf(dir, suffix string) (n uint64) {
 	return n
 }
 
-// MinFree returns the free bytes of a volume below which a store on it refuses writes.
+// MinFree returns the free space below which a store refuses writes, for a volume of total bytes.
 func MinFree(total uint64) uint64 {
 	minFree, _ := limitsOf(total)
 	return minFree

@@ -9,14 +9,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Measure returns the size of the volume that holds a directory, and what this user may still fill of it, in bytes.
+// Measure returns the bytes available to this user on the volume that holds dir, and the volume's total size.
 func Measure(dir string) (free, total uint64, err error) {
 	var st unix.Statfs_t
 	if err := unix.Statfs(dir, &st); err != nil {
 		return 0, 0, &fs.PathError{Op: "statfs", Path: dir, Err: err}
 	}
 	size := uint64(st.Bsize)
-	return uint64(max(st.Bavail, 0)) * size, st.Blocks * size, nil // FreeBSD counts below 0 while root's reserve is in use
+	return uint64(max(st.Bavail, 0)) * size, st.Blocks * size, nil // on FreeBSD Bavail is negative while root's reserve is in use
 }
 
 // blocksOf returns the bytes that a file takes on the disk.

@@ -6,7 +6,7 @@ import (
 	"golang.org/x/sys/windows"
 )
 
-// Measure returns the size of the volume that holds a directory, and what this user may still fill of it, in bytes.
+// Measure returns the bytes available to this user on the volume that holds dir, and the volume's total size.
 func Measure(dir string) (free, total uint64, err error) {
 	path, err := windows.UTF16PtrFromString(dir)
 	if err == nil {

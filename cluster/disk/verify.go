@@ -16,9 +16,9 @@ import (
 	"github.com/dgraph-io/ristretto/v2/z"
 )
 
-// verify checks Badger's files before Badger reads them, since Badger panics at a damaged table in a goroutine of its
-// own, and silently drops what follows a damaged log entry. It changes nothing and returns a *DamageError. The caller
-// has locked the directory.
+// verify checks Badger's files before Badger opens them, since Badger panics in a background goroutine on a damaged table, and
+// silently drops everything after a damaged log entry. It changes nothing. The error is a *DamageError. The caller must hold the
+// directory lock.
 func verify(dir string) error {
 	if err := verifyFiles(dir); err != nil {
 		return err
@@ -28,7 +28,7 @@ func verify(dir string) error {
 	}
 	logs, err := filepath.Glob(filepath.Join(dir, "*.mem"))
 	if err != nil {
-		return nil // a directory with a name that is no pattern: Badger reports it
+		return nil // dir is not a valid glob pattern; leave the checks to Badger
 	}
 	for _, path := range logs {
 		b, err := os.ReadFile(path)
@@ -42,7 +42,7 @@ func verify(dir string) error {
 	return nil
 }
 
-// verifyFiles fails if a file cannot be opened for writing: for some files Badger would end the process.
+// verifyFiles fails if a file cannot be opened for writing. For some files, Badger would exit the process.
 func verifyFiles(dir string) error {
 	files, err := os.ReadDir(dir)
 	if err != nil {
@@ -99,12 +99,12 @@ func verifyEmpty(dir string) error {
 	return &DamageError{Dir: dir, File: badger.ManifestFilename, Err: err}
 }
 
-// unlistedTable returns a table that the manifest does not list although no other file has its entries, "" if there is
+// unlistedTable returns a table that is missing from the manifest and holds entries that no other file has, or "" if there is
 // none.
 //
-// A crash between writing a table and listing it leaves an unlisted table, too, but its source still exists: either the
-// listed tables that were compacted into it, so its versions are not above theirs, or the log that was flushed to it, so
-// they are not below that log's first.
+// A crash between writing a table and updating the manifest also leaves an unlisted table, but then its source still exists.
+// After a compaction, the table's versions are not above those of the listed tables. After a flush, they are not below the first
+// version in the log.
 func unlistedTable(dir string, m badger.Manifest) string {
 	var named uint64
 	for id, t := range m.Tables {
@@ -136,7 +136,7 @@ func lastVersion(path string, c badgeroptions.CompressionType) (v uint64, err er
 	return v, err
 }
 
-// firstLogged returns the lowest version at the start of a log, math.MaxUint64 if there is no log.
+// firstLogged returns the lowest version among the logs' first entries, or math.MaxUint64 if there is no log.
 func firstLogged(dir string) uint64 {
 	first := uint64(math.MaxUint64)
 	logs, _ := filepath.Glob(filepath.Join(dir, "*.mem"))
@@ -157,7 +157,7 @@ func verifyTable(path string, c badgeroptions.CompressionType) error {
 	return withTable(path, c, (*badgertable.Table).VerifyChecksum)
 }
 
-// withTable opens a table. It turns Badger's panics at damage into an error.
+// withTable opens a table and calls fn with it. It converts Badger's panics on damaged tables to errors.
 func withTable(path string, c badgeroptions.CompressionType, fn func(*badgertable.Table) error) (err error) {
 	f, err := z.OpenMmapFile(path, os.O_RDONLY, 0)
 	if err != nil {
@@ -195,7 +195,7 @@ func cutEntry(b []byte) (size int, meta byte, version uint64) {
 	if len(b) < n {
 		return 0, 0, 0
 	}
-	var lengths [3]uint64 // of key and value, and the expiry
+	var lengths [3]uint64 // key length, value length, expiry
 	for i := range lengths {
 		v, m := binary.Uvarint(b[n:])
 		if m <= 0 {
@@ -215,12 +215,12 @@ func cutEntry(b []byte) (size int, meta byte, version uint64) {
 	return end + 4, b[0], version
 }
 
-// verifyLog tells a log that a crash cut off from a damaged one (ok is false), and returns the offset at which the
-// readable entries end. Badger writes a transaction only after the last one is on the disk. So unreadable bytes may be
-// followed by entries of the same transaction, but not of a later one.
+// verifyLog distinguishes a log that a crash truncated (ok is true) from a damaged log, and returns the offset at which the
+// readable entries end. Badger writes a transaction only after the previous one is on disk. So after a crash, unreadable bytes
+// may be followed by entries of the same transaction, but not of a later one.
 func verifyLog(b []byte) (at int, ok bool) {
 	at = logHeader
-	var torn uint64 // version of the transaction that a crash may have cut off; 0: any
+	var torn uint64 // version of the transaction that a crash may have cut off; 0 if unknown
 	for at < len(b) {
 		size, meta, version := cutEntry(b[at:])
 		if size == 0 {

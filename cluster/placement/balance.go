@@ -1,3 +1,4 @@
+// Package placement decides which gateway serves a device and which gateways succeed it, and holds the session table.
 package placement
 
 import (
@@ -12,8 +13,8 @@ import (
 const (
 	// MaxLoadAge is the age from which a load report is ignored.
 	MaxLoadAge = 3 * time.Second
-	// drawTwoBelow is the number of own sessions below which two peers are drawn: with few sessions, a single random
-	// peer is too often not the best.
+	// drawTwoBelow is the local session count below which Choose samples two peers instead of one. With few sessions, a single
+	// random peer is too often a poor choice.
 	drawTwoBelow = 64
 	// growthHorizon limits for how long the reported growth is extrapolated.
 	growthHorizon = 2 * time.Second
@@ -25,11 +26,11 @@ const (
 type Load struct {
 	Node     cluster.GatewayID
 	Sessions int           // reported
-	Pending  int           // devices sent to it that are not in its report yet
-	Arriving int           // further ones that may become sessions; they count for the balance, but fill no gateway
-	Growth   float64       // sessions per second that it gets from others
+	Pending  int           // steered to it, but not yet in its report
+	Arriving int           // handshakes in progress; they count for balancing, but not against Capacity
+	Growth   float64       // sessions per second that other gateways steer to it
 	Age      time.Duration // of the report
-	Capacity int           // maximum number of sessions that it wants; 0 or less: none
+	Capacity int           // maximum number of sessions; 0 or less: accepts none
 	Draining bool
 	Standby  bool // it takes devices only while no active gateway has room
 }
@@ -40,7 +41,7 @@ func (l Load) expected() float64 {
 	return float64(l.Sessions+l.Pending) + max(l.Growth, 0)*age
 }
 
-// hasRoom reports whether devices may be sent to a peer.
+// hasRoom reports whether new devices may be steered to the gateway.
 func (l Load) hasRoom() bool {
 	return !l.Draining && l.Age < MaxLoadAge && l.Capacity > 0 && l.expected() < float64(l.Capacity)
 }
@@ -96,9 +97,9 @@ func ActiveHasRoom(own Load, peers []Load) bool {
 	return slices.ContainsFunc(peers, func(l Load) bool { return l.Node != own.Node && !l.Standby && l.hasRoom() })
 }
 
-// Owed returns how many of its sessions this gateway should give to a peer, so that all active gateways end up with the
-// same load for their capacity. Those above that load fill the peer in proportion to their excess, so they need not agree
-// on anything. A move ends a device's connections: an excess below two sessions or a sixteenth is not worth that.
+// Owed returns how many sessions this gateway should transfer to the given peer, so that all active gateways end up equally
+// loaded relative to their capacity. Each overloaded gateway contributes in proportion to its excess, so no coordination is
+// needed. A transfer breaks a device's connections, so an excess below two sessions or 1/16 of the sessions is ignored.
 func Owed(own Load, peers []Load, to cluster.GatewayID) int {
 	active := slices.DeleteFunc(append(slices.Clone(peers), own), func(l Load) bool {
 		return l.Standby || l.Draining || l.Capacity <= 0 || l.Age >= MaxLoadAge
@@ -125,8 +126,8 @@ func Owed(own Load, peers []Load, to cluster.GatewayID) int {
 // share returns the expected load relative to the capacity.
 func (l Load) share() float64 { return (l.expected() + float64(l.Arriving)) / float64(l.Capacity) }
 
-// draw returns the index of a random peer with room, weighted by capacity, or -1. It considers only the given role
-// and neither self nor index but.
+// draw returns the index of a random peer with room, weighted by capacity, or -1. It considers only peers with the given role.
+// It never picks this gateway or peers[but].
 func draw(peers []Load, self cluster.GatewayID, but int, standby bool, rnd *rand.Rand) int {
 	chosen, total := -1, 0
 	for i := range peers {
@@ -142,20 +143,20 @@ func draw(peers []Load, self cluster.GatewayID, but int, standby bool, rnd *rand
 	return chosen
 }
 
-// PeerLoad computes a peer's Load from its reports. The zero value returns a Load that is too old to be used. It has
-// no clock and no lock.
+// PeerLoad estimates a peer's Load from its reports. The zero value returns a Load that is too old to be used. PeerLoad reads no
+// clock and is not safe for concurrent use.
 //
-// A report has the number of sessions, and how many of the devices that we sent the peer has counted so far. So no
-// clocks need to be compared.
+// A report contains the peer's session count and how many of the devices that we steered to it are included. This avoids
+// comparing clocks.
 type PeerLoad struct {
 	sessions int       // as reported
 	growth   float64   // from other gateways, see Load.Growth
 	at       time.Time // when the report was made
-	counted  uint64    // devices from us that the report includes
-	sent     uint64    // devices that we sent, in the same count
+	counted  uint64    // devices steered by us that the report includes
+	sent     uint64    // devices steered by us, comparable to counted
 
-	told   int // see Told, with the devices sent since
-	toldAt time.Time
+	total   int // see SetTotal; includes the devices sent since
+	totalAt time.Time
 
 	recent, before int       // devices sent in the current and the previous window of MaxLoadAge
 	windowStart    time.Time // start of the current window
@@ -166,12 +167,12 @@ func (o *PeerLoad) Sent(at time.Time) {
 	o.moveWindow(at)
 	o.sent++
 	o.recent++
-	o.told++
+	o.total++
 }
 
-// Told takes what the peer itself counts when it places a device: its sessions and those about to begin. Without
-// it each gateway would seem to itself the most loaded one in a storm, and all would pass their devices to each other.
-func (o *PeerLoad) Told(at time.Time, load int) { o.told, o.toldAt = load, at }
+// SetTotal records the load that the peer itself uses for placement: its sessions plus its handshakes in progress. Without it,
+// each gateway would consider itself the most loaded during a reconnect burst, and all would steer their devices to each other.
+func (o *PeerLoad) SetTotal(at time.Time, load int) { o.total, o.totalAt = load, at }
 
 // moveWindow starts a new window when the current one is over.
 func (o *PeerLoad) moveWindow(at time.Time) {
@@ -183,8 +184,8 @@ func (o *PeerLoad) moveWindow(at time.Time) {
 	}
 }
 
-// Report updates the load with a report. at is its time by our clock: the time of receipt less half a round trip.
-// counted is how many of the devices that we sent were confirmed since the peer started to count.
+// Report updates the estimate from a load report. at is the report's time by our clock: the time of receipt minus half a round
+// trip. counted is the peer's running total of confirmed devices that we steered to it.
 func (o *PeerLoad) Report(at time.Time, sessions int, counted uint64) {
 	if o.at.IsZero() || counted < o.counted {
 		o.sent = counted // first report, or the peer restarted
@@ -195,8 +196,8 @@ func (o *PeerLoad) Report(at time.Time, sessions int, counted uint64) {
 	o.at, o.sessions, o.counted = at, sessions, counted
 }
 
-// Load returns the peer's load at a time. A device that the peer has not counted after one to two MaxLoadAge is taken
-// as lost.
+// Load returns the peer's estimated load at the given time. A steered device that the peer has not counted after one to two
+// times MaxLoadAge is no longer included.
 func (o *PeerLoad) Load(n cluster.GatewayID, capacity int, draining bool, at time.Time) Load {
 	l := Load{
 		Node: n, Sessions: o.sessions, Growth: o.growth, Age: MaxLoadAge,
@@ -209,9 +210,9 @@ func (o *PeerLoad) Load(n cluster.GatewayID, capacity int, draining bool, at tim
 		o.moveWindow(at)
 		l.Pending = min(int(o.sent-o.counted), o.recent+o.before)
 	}
-	if !o.toldAt.IsZero() {
-		grown := max(o.growth, 0) * min(max(o.toldAt.Sub(o.at), 0), growthHorizon).Seconds() // expected adds it
-		l.Arriving = max(o.told-o.sessions-l.Pending-int(grown), 0)
+	if !o.totalAt.IsZero() {
+		grown := max(o.growth, 0) * min(max(o.totalAt.Sub(o.at), 0), growthHorizon).Seconds() // already included by expected
+		l.Arriving = max(o.total-o.sessions-l.Pending-int(grown), 0)
 	}
 	return l
 }

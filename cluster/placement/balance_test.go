@@ -107,7 +107,7 @@ func (s *simulation) send(i int) {
 		g.sent[j] = max(g.sent[j], s.now+s.delay(s.rnd))
 		s.at(g.sent[j], func() {
 			peer.peerLoads[i].Report(made, sessions, counted)
-			peer.peerLoads[i].Told(made, load)
+			peer.peerLoads[i].SetTotal(made, load)
 		})
 	}
 }
@@ -129,7 +129,7 @@ func (s *simulation) arrive(at time.Duration, entry int) {
 			open := s.paths()
 			reaches = func(n cluster.GatewayID) bool { return slices.Contains(open, n) }
 		}
-		wish := Wish{Policy: s.policy, Reaches: reaches}
+		wish := Criteria{Policy: s.policy, Reaches: reaches}
 		if s.groups != nil {
 			wish.Groups = s.groups(entry)
 		}
@@ -150,7 +150,7 @@ func (s *simulation) arrive(at time.Duration, entry int) {
 		late := 30*time.Millisecond + time.Duration(s.rnd.Int64N(int64(120*time.Millisecond)))
 		s.at(s.now+late/10, func() {
 			s.gateways[i].answering++
-			s.gateways[i].peerLoads[entry].Told(s.wall(), own.Sessions)
+			s.gateways[i].peerLoads[entry].SetTotal(s.wall(), own.Sessions)
 		})
 		s.at(s.now+late, func() {
 			s.gateways[i].answering--

@@ -10,26 +10,27 @@ import (
 	"gatemesh/cluster"
 )
 
-// maxCredit bounds the turns that a gateway can be ahead or behind because devices had no path to it or to the others.
+// maxCredit bounds how many round-robin turns a gateway can be ahead or behind. Such a lead builds up when devices can reach
+// only some gateways.
 const maxCredit = 8
 
 // Group is a set of gateways, such as those of a site.
 type Group func(cluster.GatewayID) bool
 
-// Wish is what decides on the gateway of a device besides the loads.
-type Wish struct {
+// Criteria holds the inputs, other than load, for choosing a device's gateway.
+type Criteria struct {
 	Policy  string            // one of cluster.Policies; any other means cluster.LeastLoaded
-	Groups  []Group           // the first one that has an active gateway with room gets the device; without one, any gateway
+	Groups  []Group           // the first group with an active gateway that has room is used; if none has, any gateway
 	Reaches Group             // see Reaching; nil: all
-	Last    cluster.GatewayID // served the device before, and may still have the state of its connections; zero: none
+	Last    cluster.GatewayID // previous owner, which may still have the device's connection state; zero: none
 }
 
-// PrefersLast reports whether Caller would choose Last among these loads. It changes loads.
-func (w Wish) PrefersLast(loads []Load) bool { return w.returnsToLast(w.narrow(loads)) }
+// PrefersLast reports whether Initiator would choose Last among loads. It modifies loads.
+func (w Criteria) PrefersLast(loads []Load) bool { return w.returnsToLast(w.narrow(loads)) }
 
-// returnsToLast reports whether Last is among the loads, and can take the device without getting ahead of the average by
-// more than chance explains: devices wake in random order, so the sessions of a gateway vary by their square root.
-func (w Wish) returnsToLast(loads []Load) bool {
+// returnsToLast reports whether Last is among loads and can take the device without exceeding the average load by more than
+// random variation. Devices wake in random order, so a gateway's session count varies by about its square root.
+func (w Criteria) returnsToLast(loads []Load) bool {
 	var last Load
 	var sessions, capacity float64
 	for _, l := range loads {
@@ -48,8 +49,8 @@ func (w Wish) returnsToLast(loads []Load) bool {
 	return after-(sessions+1)*float64(last.Capacity)/capacity < 2+math.Sqrt(after)
 }
 
-// narrow deletes the loads outside the group that gets the device.
-func (w Wish) narrow(loads []Load) []Load {
+// narrow reduces loads, in place, to the first group that has an active gateway with room.
+func (w Criteria) narrow(loads []Load) []Load {
 	for _, in := range w.Groups {
 		if slices.ContainsFunc(loads, func(l Load) bool { return in(l.Node) && !l.Standby && l.hasRoom() }) {
 			return slices.DeleteFunc(loads, func(l Load) bool { return !in(l.Node) })
@@ -58,11 +59,11 @@ func (w Wish) narrow(loads []Load) []Load {
 	return loads
 }
 
-// Placer applies policies at one gateway. It remembers whose turn it is, and has no clock and no lock. Each gateway deals
-// out the devices that come to it, so the shares are right without any agreement.
+// Placer applies the placement policy at one gateway and holds the round-robin state. Each gateway distributes the devices that
+// contact it, so the shares are right without coordination. Placer reads no clock and is not safe for concurrent use.
 type Placer struct {
 	self   cluster.GatewayID
-	credit map[cluster.GatewayID]float64 // turns that a gateway is owed
+	credit map[cluster.GatewayID]float64 // round-robin credit, in devices
 }
 
 // NewPlacer returns the Placer of a gateway.
@@ -70,8 +71,9 @@ func NewPlacer(self cluster.GatewayID) *Placer {
 	return &Placer{self: self, credit: map[cluster.GatewayID]float64{}}
 }
 
-// Place is Choose for a wish, with the same promises about draining, full and standby gateways. It changes peers.
-func (p *Placer) Place(w Wish, own Load, peers []Load, rnd *rand.Rand) (target cluster.GatewayID, here bool) {
+// Place is like Choose, but also applies the criteria w. Draining, full and standby gateways are treated as in Choose. It
+// modifies peers.
+func (p *Placer) Place(w Criteria, own Load, peers []Load, rnd *rand.Rand) (target cluster.GatewayID, here bool) {
 	loads := w.narrow(append(peers, own))
 	if w.returnsToLast(loads) && (w.Last == own.Node || w.Reaches == nil || w.Reaches(w.Last)) {
 		return w.Last, w.Last == own.Node
@@ -80,7 +82,7 @@ func (p *Placer) Place(w Wish, own Load, peers []Load, rnd *rand.Rand) (target c
 	if last := len(loads) - 1; loads[last].Node == own.Node {
 		peers = loads[:last]
 	} else {
-		own.Draining = true // for this device
+		own.Draining = true // excludes this gateway for this device
 	}
 	if w.Reaches != nil {
 		peers = Reaching(own, slices.Clone(peers), w.Reaches)
@@ -91,8 +93,9 @@ func (p *Placer) Place(w Wish, own Load, peers []Load, rnd *rand.Rand) (target c
 	return Choose(own, peers, rnd)
 }
 
-// Caller is LeastLoaded for a wish. It changes loads.
-func (p *Placer) Caller(w Wish, loads []Load) (cluster.GatewayID, bool) {
+// Initiator chooses the gateway that initiates a handshake with a device. It is like LeastLoaded, but also applies the criteria
+// w. It modifies loads.
+func (p *Placer) Initiator(w Criteria, loads []Load) (cluster.GatewayID, bool) {
 	if loads = w.narrow(loads); w.returnsToLast(loads) {
 		return w.Last, true
 	}
@@ -102,9 +105,10 @@ func (p *Placer) Caller(w Wish, loads []Load) (cluster.GatewayID, bool) {
 	return LeastLoaded(loads)
 }
 
-// turn returns which of some gateways is next, and false if the policy takes no turns or none of them has room. It is the
-// smooth weighted round-robin of nginx: all earn their share of each device, and the one with the most credit pays for it.
-// One that is not among some, or has no room, keeps its credit; the latter earns none, so it gets no burst afterwards.
+// turn picks the next of the candidate gateways (some). It returns false if the policy is not round-robin or no candidate has
+// room. It implements nginx's smooth weighted round-robin: every gateway earns its share of credit, and the candidate with the
+// most credit is chosen and charged. A gateway without room keeps its credit but earns none, so it gets no burst of devices
+// later.
 func (p *Placer) turn(policy string, all, some []Load) (cluster.GatewayID, bool) {
 	if policy != cluster.RoundRobin && policy != cluster.Weighted {
 		return cluster.GatewayID{}, false
@@ -137,7 +141,8 @@ func (p *Placer) turn(policy string, all, some []Load) (cluster.GatewayID, bool)
 	return next, true
 }
 
-// compareFromSelf orders gateways in a circle that begins with this one, so that not all begin their turns with the same.
+// compareFromSelf orders gateway IDs cyclically, starting at this gateway, so that each gateway starts its round-robin at a
+// different one.
 func (p *Placer) compareFromSelf(a, b cluster.GatewayID) int {
 	wraps := func(n cluster.GatewayID) bool { return bytes.Compare(n[:], p.self[:]) < 0 }
 	if wraps(a) != wraps(b) {

@@ -21,27 +21,27 @@ func TestReturnToLastGateway(t *testing.T) {
 	for name, c := range map[string]struct {
 		others int // sessions of each of the two other gateways
 		load   Load
-		wish   Wish
+		wish   Criteria
 		want   bool
 	}{
 		"a little ahead":       {load: Load{Sessions: 3}, want: true},
 		"too far ahead":        {load: Load{Sessions: 6}},
 		"busy, a little ahead": {others: 500, load: Load{Sessions: 530}, want: true},
 		"busy, too far ahead":  {others: 500, load: Load{Sessions: 540}},
-		"round-robin":          {wish: Wish{Policy: cluster.RoundRobin}, want: true},
+		"round-robin":          {wish: Criteria{Policy: cluster.RoundRobin}, want: true},
 		"draining":             {load: Load{Draining: true}},
 		"standby":              {load: Load{Standby: true}},
 		"silent":               {load: Load{Age: MaxLoadAge}},
 		"full":                 {others: 999, load: Load{Sessions: 1000}},
-		"at another site":      {wish: Wish{Groups: []Group{groupOf(0, 2)}}},
-		"no path":              {wish: Wish{Reaches: groupOf(0, 2)}},
+		"at another site":      {wish: Criteria{Groups: []Group{groupOf(0, 2)}}},
+		"no path":              {wish: Criteria{Reaches: groupOf(0, 2)}},
 	} {
 		c.load.Node, c.load.Capacity, c.wish.Last = last, 1000, last
 		own, other := Load{Node: testNode(0), Sessions: c.others, Capacity: 1000}, Load{Node: testNode(2), Sessions: c.others, Capacity: 1000}
 		if got, _ := NewPlacer(own.Node).Place(c.wish, own, []Load{c.load, other}, rand.New(rand.NewPCG(1, 1))); (got == last) != c.want {
 			t.Errorf("%s: placed at %v", name, got)
 		}
-		if got, _ := NewPlacer(own.Node).Caller(c.wish, []Load{own, c.load, other}); (got == last) != c.want && c.wish.Reaches == nil {
+		if got, _ := NewPlacer(own.Node).Initiator(c.wish, []Load{own, c.load, other}); (got == last) != c.want && c.wish.Reaches == nil {
 			t.Errorf("%s: called by %v", name, got)
 		}
 	}
@@ -118,7 +118,7 @@ func TestNoPolicyChoosesTheUnfit(t *testing.T) {
 			}
 		}
 		some := func() Group { return groupOf(rnd.IntN(5), rnd.IntN(5)) }
-		w := Wish{Policy: cluster.Policies[rnd.IntN(3)], Groups: []Group{some(), some()}[:rnd.IntN(3)]}
+		w := Criteria{Policy: cluster.Policies[rnd.IntN(3)], Groups: []Group{some(), some()}[:rnd.IntN(3)]}
 		if rnd.IntN(2) == 0 {
 			w.Reaches = some()
 		}
@@ -132,7 +132,7 @@ func TestNoPolicyChoosesTheUnfit(t *testing.T) {
 			fit = filter(loads, Load.hasRoom)
 		}
 		target, here := placer.Place(w, loads[0], slices.Clone(loads[1:]), rnd)
-		caller, _ := placer.Caller(w, slices.Clone(loads))
+		caller, _ := placer.Initiator(w, slices.Clone(loads))
 		isFit := func(n cluster.GatewayID) bool {
 			return slices.ContainsFunc(fit, func(l Load) bool { return l.Node == n })
 		}
@@ -146,7 +146,7 @@ func TestTurnsAfterAnAbsence(t *testing.T) {
 	placer, got := NewPlacer(testNode(0)), map[cluster.GatewayID]int{}
 	for i := range 106 {
 		peers := []Load{{Node: testNode(1), Capacity: 9}, {Node: testNode(2), Capacity: 9, Draining: i < 100}}
-		if target, _ := placer.Place(Wish{Policy: cluster.RoundRobin}, Load{Node: testNode(0), Capacity: 9}, peers, nil); i >= 100 {
+		if target, _ := placer.Place(Criteria{Policy: cluster.RoundRobin}, Load{Node: testNode(0), Capacity: 9}, peers, nil); i >= 100 {
 			got[target]++
 		}
 	}

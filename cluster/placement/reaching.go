@@ -7,13 +7,13 @@ import (
 	"gatemesh/cluster"
 )
 
-// reachSlack is the number of sessions below which an imbalance is not worth a gateway that may not reach a device.
+// reachSlack is the imbalance, in sessions, that is tolerated before a gateway that may not reach the device is considered.
 const reachSlack = 8
 
-// Reaching returns the peers among which Choose should choose for a device that knocked here: those that are known to
-// reach it. Any other may need a proxy, so it stays only if it has less than half the load of each of them and of this
-// gateway, or if none of these is active and has room. That way a new gateway gets devices whose files do not name it.
-// Reaching changes peers.
+// Reaching filters peers, in place, down to the candidates for Choose. It keeps the peers that are known to reach the device.
+// Any other peer may need a proxy, so it is kept only if its load is less than half that of this gateway and of every reaching
+// peer, or if none of those is active and has room. This lets a new gateway get devices whose configuration files do not list
+// it.
 func Reaching(own Load, peers []Load, reaches func(cluster.GatewayID) bool) []Load {
 	least := own
 	for _, l := range peers {

@@ -6,25 +6,27 @@ import (
 	"gatemesh/cluster"
 )
 
-// Roaming is what a device did when another gateway than the one that it sends to last wrote to it.
+// Roaming records whether a device switched its endpoint to ("followed") another gateway the last time that one sent to it
+// directly.
 type Roaming uint8
 
 // The values of Roaming. They are sent to other gateways.
 const (
-	RoamingUnknown Roaming = iota // no other gateway has tried, or only through a pinhole
-	Follows                       // it followed without a pinhole: any gateway reaches it
-	Filtered                      // it did not follow without a pinhole, as behind a NAT
-	Fixed                         // it did not follow even through a pinhole: its client does not roam
-	Missed                        // it did not follow through a pinhole that may be out of date; Fixed after a second miss
+	RoamingUnknown Roaming = iota // never tried, or only through a backup peer's NAT mapping
+	Follows                       // followed without a NAT mapping: any gateway can reach it
+	Filtered                      // did not follow without a NAT mapping, as is usual behind a NAT
+	Fixed                         // did not follow even with a NAT mapping: its client does not roam
+	Missed                        // did not follow with a possibly stale NAT mapping; a second miss makes it Fixed
 )
 
-// IgnoresPaths reports whether a device has not followed through a pinhole.
+// IgnoresPaths reports whether the device failed to follow a gateway for which it had a NAT mapping.
 func (r Roaming) IgnoresPaths() bool { return r == Fixed || r == Missed }
 
-// After returns what is known once a device has followed a gateway, or has not. pinhole: it had one to that gateway.
-func (r Roaming) After(followed, pinhole bool) Roaming {
+// After returns the new state after a device has or has not followed a gateway. hasMapping says whether the device had a NAT
+// mapping for that gateway.
+func (r Roaming) After(followed, hasMapping bool) Roaming {
 	switch {
-	case followed && !pinhole:
+	case followed && !hasMapping:
 		return Follows
 	case followed && r.IgnoresPaths():
 		return RoamingUnknown
@@ -32,13 +34,14 @@ func (r Roaming) After(followed, pinhole bool) Roaming {
 		return r
 	case r == Fixed:
 		return Fixed
-	case pinhole:
+	case hasMapping:
 		return Missed
 	}
 	return Filtered
 }
 
-// RoamingAt returns what is still known of the device when it is at that address: another network has another router.
+// RoamingAt returns the Roaming state that applies when the device is at the given address. A new IP address implies another
+// router, so every state but Fixed is reset.
 func (s Session) RoamingAt(at netip.AddrPort) Roaming {
 	if s.Roaming != Fixed && at.Addr() != s.Endpoint.Addr() {
 		return RoamingUnknown
@@ -46,17 +49,17 @@ func (s Session) RoamingAt(at netip.AddrPort) Roaming {
 	return s.Roaming
 }
 
-// Front returns the gateway that the device sends to.
-func (s Session) Front() cluster.GatewayID {
+// Entry returns the entry gateway, which the device sends to: its proxy if it has one, otherwise its owner.
+func (s Session) Entry() cluster.GatewayID {
 	if s.Proxy.IsZero() {
 		return s.Owner
 	}
 	return s.Proxy
 }
 
-// WorthProxying reports whether a pinned device should go to the target that Choose has drawn, although this gateway must
-// then pass its datagrams on. That costs about half of what serving costs and adds a hop, so this gateway must be unable
-// to take the device, or be ahead of the target by an eighth and two sessions.
+// WorthProxying reports whether a non-roaming device should go to the target picked by Choose, although this gateway must then
+// proxy it. Proxying costs about half as much as serving and adds a hop. It is worthwhile only if this gateway cannot take the
+// device, or its load exceeds the target's by an eighth plus two sessions.
 func WorthProxying(own, target Load) bool {
 	if own.isFull() || own.Standby && !target.Standby {
 		return true

@@ -6,15 +6,15 @@ import (
 	"gatemesh/cluster"
 )
 
-// Overflow is the share of a gateway's devices for which the rest of its site has no room, in sixteenths. The gateway tells
-// it in its heartbeats, so that all agree after its death on which devices leave the site.
+// Overflow is the share of a gateway's devices, in sixteenths, for which the rest of its site has no room. It is sent in
+// heartbeats, so that after the gateway fails all others agree on which devices leave the site.
 type Overflow uint8
 
 // MaxOverflow stands for all devices.
 const MaxOverflow Overflow = 16
 
-// Next returns the Overflow of a gateway with that many sessions. site is the other gateways of its site. It rises at once
-// and falls only with some room to spare, for each change gives devices other successors and so costs copies.
+// Next returns the new Overflow of a gateway with the given number of sessions. site holds the other gateways of its site. The
+// value rises at once but falls with hysteresis, because each change assigns new successors and causes session copies.
 func (o Overflow) Next(sessions int, site []Load) Overflow {
 	var room int64
 	for _, l := range site {
@@ -36,18 +36,18 @@ func (o Overflow) includes(device cluster.Key) bool {
 	return o > 0 && uniform(device, cluster.GatewayID{}) < float64(o)/float64(MaxOverflow)
 }
 
-// Site is that of a gateway whose devices are taken over.
+// Site describes the site of a gateway whose devices are being taken over.
 type Site struct {
 	Has      Group
 	Overflow Overflow
 }
 
-// First moves the gateways of the site to the front of a device's successors, or the others if the site has no room for the
-// device. It moves none that is full, none that is a standby before an active one, and none without an open path before
-// one with. ranked is made of candidates; First changes and returns it.
+// First reorders ranked, the successors of a device, so that the site's gateways come first, or the other gateways if the site
+// has no room for the device. It never promotes a full gateway, a standby over an active one, or a gateway without a NAT mapping
+// (see open) over one that has it. Every entry of ranked must be in candidates. First modifies and returns ranked.
 //
-// The gateway that was first stays second at least. So however gateways disagree about sites, as while a change spreads,
-// that one takes the device over no later than a second successor does.
+// The gateway that was first ends up no lower than second. So even if gateways disagree about sites, as while a change
+// replicates, the takeover is delayed by at most one rank.
 func (s Site) First(device cluster.Key, ranked []cluster.GatewayID, candidates []Candidate, open Group) []cluster.GatewayID {
 	if len(ranked) < 2 {
 		return ranked
@@ -64,9 +64,9 @@ func (s Site) First(device cluster.Key, ranked []cluster.GatewayID, candidates [
 	return ranked
 }
 
-// Backups returns up to n gateways for a device's file: the first of ranked, then others of its site, but one of another
-// site at least, so that the device outlives the loss of a site. site returns "" for a gateway without one. Only those
-// that are fit move ahead. It changes ranked.
+// Backups returns up to n backup gateways for a device's configuration file: ranked[0], then others of its site, but at least
+// one of another site, so that the device survives the loss of a site. site returns "" for a gateway without a site. Only
+// gateways in fit are promoted. It modifies ranked.
 func Backups(ranked []cluster.GatewayID, n int, site func(cluster.GatewayID) string, fit Group) []cluster.GatewayID {
 	if len(ranked) <= n {
 		return ranked

@@ -16,7 +16,7 @@ type Candidate struct {
 	Node     cluster.GatewayID
 	Capacity int
 	Standby  bool // takes over only if no active gateway has room
-	Full     bool // as it reports; matters only if a standby gateway has room
+	Full     bool // self-reported; matters only if a standby gateway has room
 }
 
 // rank returns the priority of a candidate, lower first. spare says that a standby gateway has room.
@@ -32,11 +32,10 @@ func (w Candidate) rank(spare bool) int {
 	return 0
 }
 
-// Successors returns the gateways that may take over a device of a dead one, the preferred one first. It uses
-// rendezvous hashing weighted by capacity: gateways that see the same peers agree without communicating, a gateway
-// that comes or goes does not move the devices of others, and each takes over in proportion to its capacity. Active
-// gateways come before standby ones, unless they are full and a standby has room. The dead one and those without
-// capacity are left out.
+// Successors returns the gateways that may take over a device from a dead gateway, in order of preference. It uses rendezvous
+// hashing weighted by capacity: gateways that see the same peers agree without communicating, each takes over in proportion to
+// its capacity, and adding or removing a gateway does not reassign the devices of others. Active gateways come before standby
+// ones, unless they are full and a standby has room. The dead gateway and gateways without capacity are omitted.
 func Successors(device cluster.Key, dead cluster.GatewayID, alive []Candidate) []cluster.GatewayID {
 	type ranked struct {
 		node  cluster.GatewayID
@@ -63,8 +62,8 @@ func Successors(device cluster.Key, dead cluster.GatewayID, alive []Candidate) [
 	return slices.Compact(nodes)
 }
 
-// Prefer moves the gateways that reach a device to the front of its successors, and keeps their order otherwise. It
-// changes ranked and returns it.
+// Prefer moves the gateways for which reaches returns true to the start of ranked, otherwise preserving the order. It modifies
+// and returns ranked.
 func Prefer(ranked []cluster.GatewayID, reaches func(cluster.GatewayID) bool) []cluster.GatewayID {
 	front := 0
 	for i, n := range ranked {

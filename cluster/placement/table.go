@@ -13,23 +13,23 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Session is a table row: a gateway serves a device, or did.
+// Session is a row of the Table. It records that a gateway serves, or has served, a device.
 type Session struct {
 	Device    cluster.Key
 	Owner     cluster.GatewayID
 	Epoch     uint64            // see Store.Stamp; the row with the greatest (Epoch, Owner) owns the device
-	Claimed   bool              // taken over by the owner, which has not heard from the device since
+	Claimed   bool              // taken over, and the new owner has received nothing from the device yet
 	Released  bool              // the owner stopped serving: keys expired, device removed or transferred
 	Index     uint32            // receiver index of the owner's current keys; 0: none
 	Previous  uint32            // receiver index of the previous keys, which late messages may use; 0: none
-	Endpoint  netip.AddrPort    // confirmed address of the device, as Front sees it
-	Proxy     cluster.GatewayID // that the device sends to, and that passes its datagrams on; zero: it sends to the owner
-	Local     netip.Addr        // of Front, that the device sends to; invalid: not known
+	Endpoint  netip.AddrPort    // confirmed address of the device, as the entry gateway sees it
+	Proxy     cluster.GatewayID // gateway that forwards the device's datagrams; zero: it sends to the owner
+	Local     netip.Addr        // entry gateway's address that the device sends to; invalid: unknown
 	Roaming   Roaming
 	Since     time.Time // to the millisecond, like Handshake
-	Handshake time.Time // last one; old sessions expire by it
+	Handshake time.Time // time of the last handshake, by which rows expire
 	Received  [12]byte  // greatest TAI64N received from the device that the owner knows
-	Reset     uint64    // of the device's clock, that Received belongs to
+	Reset     uint64    // clock reset that Received belongs to
 	Sent      [12]byte  // greatest TAI64N sent to the device
 }
 
@@ -37,7 +37,7 @@ func (s *Session) received() cluster.Received {
 	return cluster.Received{Reset: s.Reset, Timestamp: s.Received}
 }
 
-// MergeReceived sets Received and Reset unless they supersede r.
+// MergeReceived sets Received and Reset from r if r is newer.
 func (s *Session) MergeReceived(r cluster.Received) {
 	if r.After(s.received()) {
 		s.Reset, s.Received = r.Reset, r.Timestamp
@@ -72,7 +72,7 @@ type row struct {
 	next     *row
 }
 
-// writerRows has the last row of each device that one writer wrote.
+// writerRows holds one writer's latest row for each device.
 type writerRows struct {
 	writer
 	head  uint64 // all rows up to this seq were received
@@ -84,9 +84,9 @@ type writerRows struct {
 // Table records which gateway serves which device. It is replicated in memory only and lost when all gateways stop.
 // Its methods may be called from several goroutines and do not block.
 //
-// Each gateway writes only its own rows, numbered by seq; a later row replaces the earlier one of the same device.
-// Only rows of a gateway's latest run can own devices. Older ones are kept for their handshake timestamps until they
-// expire. An expired row does not come back: its seq is known as received, or its age is beyond the limit.
+// Each gateway writes only its own rows, numbered by seq; a later row replaces the earlier one of the same device. Only rows of
+// a gateway's latest run can own devices. Rows of older runs are kept for their handshake timestamps until they expire. An
+// expired row is never merged again, because its seq is already covered or it is too old.
 type Table struct {
 	log     *slog.Logger
 	changed chan struct{}
@@ -103,7 +103,7 @@ type Table struct {
 	oldest      time.Time                 // rows with an earlier handshake are ignored
 	subscribers []func(Session)
 	moves       []cluster.Key // see TakeMoves
-	moved       chan struct{} // capacity 1; nil: nobody takes moves
+	moved       chan struct{} // capacity 1; nil until WatchMoves is called
 }
 
 // NewTable returns an empty table. incarnation must be greater than at the last start, such as a stamp taken now.
@@ -130,8 +130,8 @@ func (t *Table) Put(s Session) {
 	loop.Wake(t.changed)
 }
 
-// Confirm writes a row of this gateway that owns the device, whatever the clocks say: its Epoch is the stamp, or
-// higher if needed.
+// Confirm writes a row that makes this gateway the device's owner. The row's Epoch is stamp, or higher if that is needed to
+// outrank all known rows, so clock skew does not matter.
 func (t *Table) Confirm(s Session, stamp uint64) {
 	t.mu.Lock()
 	s.Claimed, s.Epoch = false, t.nextEpoch(s.Device, stamp)
@@ -140,7 +140,7 @@ func (t *Table) Confirm(s Session, stamp uint64) {
 	loop.Wake(t.changed)
 }
 
-// put needs mu.
+// put writes a row of this gateway. t.mu is held.
 func (t *Table) put(s Session) {
 	s.Since, s.Handshake = toMillisecond(s.Since), toMillisecond(s.Handshake)
 	c := t.writers[t.self]
@@ -167,7 +167,7 @@ func toMillisecond(at time.Time) time.Time {
 	return time.UnixMilli(at.UnixMilli()).UTC()
 }
 
-// Changed receives a value after this gateway wrote a row.
+// Changed returns a channel that receives a value after this gateway has written a row.
 func (t *Table) Changed() <-chan struct{} { return t.changed }
 
 // Owner returns the session of the gateway that serves a device, and false if there is none.
@@ -241,7 +241,8 @@ func (t *Table) Count(n cluster.GatewayID) int {
 	return t.counts[n]
 }
 
-// Turnover returns how often a row has given a device an owner, another one, or none. New keys alone do not count.
+// Turnover returns how often a written or merged row has changed a device's owner, including to or from none. Rekeys do not
+// count.
 func (t *Table) Turnover() uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -265,8 +266,8 @@ func laterTimestamp(a, b [12]byte) [12]byte {
 	return a
 }
 
-// Subscribe calls fn after Merge for each device whose owner or row changed because of other gateways. It gets the
-// new owner's session or, if there is none, the last one with Released set. fn must not block.
+// Subscribe registers fn to be called after Merge for each device whose owner or owning row has changed. fn receives the owner's
+// session or, if there is no owner, the latest session with Released set. fn must not block.
 func (t *Table) Subscribe(fn func(Session)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -293,8 +294,8 @@ func (t *Table) Expire(before time.Time) {
 	}
 }
 
-// writerOf returns the rows of a writer, creating them if needed. From then on, rows of the gateway's earlier runs
-// own nothing.
+// writerOf returns the rows of a writer, creating them if needed. Once a newer run of a gateway is known, the rows of its
+// earlier runs own no devices.
 func (t *Table) writerOf(at writer) *writerRows {
 	if c := t.writers[at]; c != nil {
 		return c
@@ -320,7 +321,7 @@ func (t *Table) writerOf(at writer) *writerRows {
 	return c
 }
 
-// recount adds n to the number of devices of a device's owner.
+// recount adds n to the device count of the gateway that owns k.
 func (t *Table) recount(k cluster.Key, n int) {
 	if r := t.owner(k); r != nil {
 		t.counts[r.Owner] += n

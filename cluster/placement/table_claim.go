@@ -5,9 +5,9 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Claim takes over devices for this gateway. Like Confirm it writes rows that own their device, but with Claimed set,
-// and above the given Epoch, which others may not know yet. After a claim this gateway may send to the device.
-// Another gateway's session with it ends only when the device confirms. Thousands of claims are pushed at once.
+// Claim takes over devices for this gateway, which may then send to them. Like Confirm it writes owning rows, but with Claimed
+// set and an Epoch above that of the given session, which may not have replicated yet. The previous owner's session ends only
+// when the device confirms. All claims are replicated in one batch.
 func (t *Table) Claim(sessions []Session, stamp uint64) {
 	t.mu.Lock()
 	for _, s := range sessions {
@@ -18,7 +18,8 @@ func (t *Table) Claim(sessions []Session, stamp uint64) {
 	loop.Wake(t.changed)
 }
 
-// Withdraw takes back this gateway's claim on a device. Its row falls below all others, so the previous owner owns again.
+// Withdraw revokes this gateway's claim on a device. Its row then ranks below all others, so ownership reverts to the previous
+// owner.
 func (t *Table) Withdraw(k cluster.Key) {
 	t.mu.Lock()
 	if r := t.writers[t.self].rows[k]; r != nil {
@@ -30,7 +31,7 @@ func (t *Table) Withdraw(k cluster.Key) {
 	loop.Wake(t.changed)
 }
 
-// nextEpoch returns an epoch greater than all known of a device, at least stamp. It needs mu.
+// nextEpoch returns an epoch that is at least stamp and greater than all known epochs of a device. t.mu is held.
 func (t *Table) nextEpoch(k cluster.Key, stamp uint64) uint64 {
 	if r := t.latest(k); r != nil {
 		return max(stamp, r.Epoch+1)
@@ -65,7 +66,7 @@ func (t *Table) ByIndex(index uint32) (Session, bool) {
 	return r.Session, true
 }
 
-// addIndices needs mu.
+// addIndices records the receiver indices of s. t.mu is held.
 func (t *Table) addIndices(s Session) {
 	for _, i := range [2]uint32{s.Index, s.Previous} {
 		if i != 0 {
@@ -74,7 +75,7 @@ func (t *Table) addIndices(s Session) {
 	}
 }
 
-// removeIndices keeps indices that other rows of the device also have. It needs mu.
+// removeIndices removes the receiver indices of s, except those that other rows of the device also have. t.mu is held.
 func (t *Table) removeIndices(s Session) {
 	for _, i := range [2]uint32{s.Index, s.Previous} {
 		if k, ok := t.indices[i]; !ok || k != s.Device {
@@ -89,7 +90,7 @@ func (t *Table) removeIndices(s Session) {
 	}
 }
 
-// noteTimestamp records that a row raises the greatest TAI64N received from its device. It needs mu.
+// noteTimestamp marks the device for RisenTimestamps if s raises its greatest received TAI64N. t.mu is held.
 func (t *Table) noteTimestamp(s Session) {
 	var known cluster.Received
 	for _, r := range t.devices[s.Device] {
@@ -100,8 +101,8 @@ func (t *Table) noteTimestamp(s Session) {
 	}
 }
 
-// RisenTimestamps returns the greatest TAI64N received from each device for which it rose since the last call, to be
-// stored with Store.SaveTimestamps.
+// RisenTimestamps returns the greatest received TAI64N of each device for which it has increased since the last call. The caller
+// stores them with Store.SaveTimestamps.
 func (t *Table) RisenTimestamps() map[cluster.Key]cluster.Received {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -113,11 +114,11 @@ func (t *Table) RisenTimestamps() map[cluster.Key]cluster.Received {
 		}
 		out[k] = received
 	}
-	t.risen = map[cluster.Key]struct{}{} // clear would keep the room that a storm took
+	t.risen = map[cluster.Key]struct{}{} // clear would not free the memory after a reconnect burst
 	return out
 }
 
-// KeepRisen makes the next RisenTimestamps return the same devices again, because storing them failed.
+// KeepRisen makes the next RisenTimestamps return these devices again. Call it if storing their timestamps failed.
 func (t *Table) KeepRisen(clocks map[cluster.Key]cluster.Received) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -126,7 +127,8 @@ func (t *Table) KeepRisen(clocks map[cluster.Key]cluster.Received) {
 	}
 }
 
-// ClaimWithdrawn reports whether another gateway has withdrawn a claim under the keys of a session. It may have used them.
+// ClaimWithdrawn reports whether another gateway claimed the session with its current keys and then withdrew. That gateway may
+// have sent with those keys.
 func (t *Table) ClaimWithdrawn(s Session) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -5,14 +5,14 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Move says who owns a device whose owner may have changed.
+// Move holds the current owner of a device whose owner may have changed.
 type Move struct {
 	Device cluster.Key
 	Owner  cluster.GatewayID // zero: nobody
 }
 
-// WatchMoves returns a channel that receives a value when TakeMoves has something: at first all devices, then those that
-// got an owner, another one or none, by whichever gateway's row or by its expiry. It is for one caller.
+// WatchMoves returns a channel that receives a value when TakeMoves has results. The first results cover all devices; later ones
+// cover devices whose owner changed through any gateway's row or through expiry. Only one watcher is supported.
 func (t *Table) WatchMoves() <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -23,7 +23,7 @@ func (t *Table) WatchMoves() <-chan struct{} {
 	return t.moved
 }
 
-// noteMove needs mu.
+// noteMove queues a device for TakeMoves. t.mu is held.
 func (t *Table) noteMove(k cluster.Key) {
 	if t.moved == nil {
 		return
@@ -33,7 +33,7 @@ func (t *Table) noteMove(k cluster.Key) {
 	}
 }
 
-// TakeMoves returns the moves since the last call, each with the present owner. A device may appear several times.
+// TakeMoves returns the owner changes since the last call, each with the current owner. A device may appear several times.
 func (t *Table) TakeMoves() []Move {
 	t.mu.Lock()
 	defer t.mu.Unlock()

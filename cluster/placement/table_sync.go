@@ -19,7 +19,7 @@ const (
 	maxWriters = 1024 // in a digest or part
 	maxRows    = 1024 // in a part
 	maxPart    = 256 << 10
-	maxNumber  = 1 << 63 // limit of every number in a row; more is damage
+	maxNumber  = 1 << 63 // exclusive limit of every number in a row
 )
 
 // Deterministic CBOR (RFC 8949, section 4.2.1), with limits.
@@ -41,8 +41,8 @@ func codec() (cbor.EncMode, cbor.DecMode) {
 	return e, d
 }
 
-// wireWriter is a writer with its head (in To), or with rows, in CBOR. Rows are sorted by seq and are all that the
-// writer has between From and To.
+// wireWriter is the CBOR form of a writer. In a digest, To is its head. In a part, Rows holds all its rows with From < seq <=
+// To, sorted by seq.
 type wireWriter struct {
 	Node        []byte    `cbor:"1,keyasint"`
 	Incarnation uint64    `cbor:"2,keyasint"`
@@ -128,8 +128,8 @@ func decodeSessionDigest(b []byte) (map[writer]uint64, error) {
 	return known, nil
 }
 
-// Delta yields the rows that the holder of a digest lacks, in parts, and nothing if none are missing; nil is the
-// digest of an empty table. An error that wraps ErrInvalidPart ends the sequence. The parts belong to the caller.
+// Delta yields, in parts, the rows that a table with the given digest lacks; nil is the digest of an empty table. An error
+// wrapping ErrInvalidPart ends the sequence. The caller owns the parts.
 func (t *Table) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		known, err := decodeSessionDigest(digest)
@@ -148,7 +148,7 @@ func (t *Table) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	}
 }
 
-// missing copies the rows above the given heads.
+// missing returns copies of the rows whose seq is above their writer's head in known.
 func (t *Table) missing(known map[writer]uint64) (w []wireWriter) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -316,12 +316,12 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 		}
 		behind = t.mergeRows(p, &watch) || behind
 	}
-	told, subscribers := watch.changes(), t.subscribers
+	changes, subscribers := watch.changes(), t.subscribers
 	t.mu.Unlock()
 	if renamed {
 		loop.Wake(t.changed)
 	}
-	for _, s := range told {
+	for _, s := range changes {
 		for _, fn := range subscribers {
 			fn(s)
 		}
@@ -329,8 +329,8 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 	return behind, nil
 }
 
-// mergeRows merges the rows of one writer, and reports whether earlier ones are missing. In that case the head stays,
-// so they are requested again.
+// mergeRows merges the rows of one writer and reports whether earlier rows are missing. If so, the head is not advanced, so that
+// they are requested again.
 func (t *Table) mergeRows(p sessionRows, w *ownerChanges) (behind bool) {
 	if old := t.newest[p.at.node]; old != nil && old.incarnation < p.at.incarnation {
 		for k := range old.rows {
@@ -356,8 +356,8 @@ func (t *Table) mergeRows(p sessionRows, w *ownerChanges) (behind bool) {
 	return false
 }
 
-// raiseIncarnation gives our rows a newer incarnation. Another gateway has rows of a later run of ours, which happens
-// if the clock was set back and the store was lost.
+// raiseIncarnation rewrites our rows under a higher incarnation. This is needed when a peer has rows from an earlier run of this
+// gateway with a higher incarnation, which happens if the clock was set back and the store was lost.
 func (t *Table) raiseIncarnation(incarnation uint64) {
 	t.log.Warn("clock is behind that of an earlier run of this gateway", "incarnation", incarnation)
 	old := t.writers[t.self]

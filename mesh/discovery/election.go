@@ -11,12 +11,12 @@ import (
 	"gatemesh/mesh"
 )
 
-// Times of the election.
+// Timing of the election.
 const (
 	listenTime    = 2 * time.Second        // no cluster is created earlier
-	foundingTime  = 300 * time.Millisecond // how long the founder announces that before it creates the cluster
+	foundingTime  = 300 * time.Millisecond // how long a founder announces its role before it creates the cluster
 	candidateGone = 3 * time.Second        // a candidate that is silent for this long is gone
-	founderGone   = 15 * time.Second       // a founder is busy creating the cluster
+	founderGone   = 15 * time.Second       // longer, because a founder is busy creating the cluster
 	maxCandidates = 64
 )
 
@@ -25,18 +25,18 @@ type role uint8
 
 const (
 	roleCandidate role = 1 // looks for a cluster
-	roleFounder   role = 2 // is about to create one
+	roleFounder   role = 2 // is about to create the cluster
 	roleMember    role = 3
 )
 
-// beacon is what a gateway announces on the LAN. Only holders of the cluster key can create or
-// verify one. Beacons can be replayed, so they prove nothing about the sender: a replayed one costs
-// a failed join, or makes a candidate look present until others see that its count does not rise.
+// beacon is a gateway's announcement on the LAN. Only holders of the cluster key can create or verify a beacon. Beacons can be
+// replayed, so they prove nothing about the sender. A replay causes a failed join, or makes a candidate look present until the
+// others see that its count does not increase.
 type beacon struct {
 	role  role
 	id    mesh.GatewayID
-	boot  uint64 // of the process
-	count uint32 // rises with each beacon of the process
+	boot  uint64 // boot number of the process
+	count uint32 // increases with each beacon of the process
 	// Members only: the first bytes of the cluster's ID, and its creation time in Unix seconds.
 	cluster [8]byte
 	created uint32
@@ -57,7 +57,7 @@ var (
 func beaconKey(clusterKey [32]byte) []byte {
 	key, err := hkdf.Key(sha256.New, clusterKey[:], nil, "gatemesh lan hint v1", sha256.Size)
 	if err != nil {
-		panic(err) // only possible for lengths that SHA-256 does not have
+		panic(err) // only fails for an invalid key length
 	}
 	return key
 }
@@ -96,7 +96,7 @@ func openBeacon(key, b []byte, port uint16) (beacon, error) {
 	}, nil
 }
 
-// beaconID returns the sender that a beacon of the right length names.
+// beaconID returns the sender ID in a beacon, which must have the right length.
 func beaconID(b []byte) mesh.GatewayID { return mesh.GatewayID(b[2:18]) }
 
 // election decides which of several gateways that start with the same cluster key creates the
@@ -115,11 +115,11 @@ type election struct {
 
 type candidate struct {
 	beacon beacon
-	at     time.Duration // when its count last rose
+	at     time.Duration // when its count last increased
 }
 
-// hear records the beacon of another candidate or founder.
-func (e *election) hear(h beacon, now time.Duration) {
+// observe records the beacon of another candidate or founder.
+func (e *election) observe(h beacon, now time.Duration) {
 	if h.id == e.self || h.role != roleCandidate && h.role != roleFounder {
 		return
 	}

@@ -19,16 +19,16 @@ func TestElection(t *testing.T) {
 	e := election{self: mid}
 	as, begin := at(&e, 1000)
 	expect("listening", as, roleCandidate, begin, false)
-	e.hear(beacon{role: roleCandidate, id: high, count: 1}, 0)
+	e.observe(beacon{role: roleCandidate, id: high, count: 1}, 0)
 	as, begin = at(&e, 1750)
 	expect("the lowest", as, roleFounder, begin, false)
-	e.hear(beacon{role: roleCandidate, id: low, count: 1}, 1800*time.Millisecond)
+	e.observe(beacon{role: roleCandidate, id: low, count: 1}, 1800*time.Millisecond)
 	as, begin = at(&e, 1900)
 	expect("a lower one comes too late", as, roleFounder, begin, false)
-	e.hear(beacon{role: roleFounder, id: high, count: 2}, 1900*time.Millisecond)
+	e.observe(beacon{role: roleFounder, id: high, count: 2}, 1900*time.Millisecond)
 	as, begin = at(&e, 2100)
 	expect("a higher claim does not count", as, roleFounder, begin, true)
-	e.hear(beacon{role: roleFounder, id: low, count: 2}, 2100*time.Millisecond)
+	e.observe(beacon{role: roleFounder, id: low, count: 2}, 2100*time.Millisecond)
 	as, begin = at(&e, 2200)
 	expect("a lower claim does", as, roleCandidate, begin, false)
 	as, begin = at(&e, 16000)
@@ -38,12 +38,12 @@ func TestElection(t *testing.T) {
 
 	e = election{self: mid}
 	for i := range 1000 {
-		e.hear(beacon{role: roleCandidate, id: mesh.GatewayID{0, byte(i), byte(i >> 8)}, count: 1}, 0)
+		e.observe(beacon{role: roleCandidate, id: mesh.GatewayID{0, byte(i), byte(i >> 8)}, count: 1}, 0)
 	}
 	if len(e.others) > maxCandidates {
 		t.Errorf("%d starters are remembered", len(e.others))
 	}
-	e.hear(beacon{role: roleCandidate, id: mesh.GatewayID{0, 1}, count: 1}, 2*time.Second) // replayed
+	e.observe(beacon{role: roleCandidate, id: mesh.GatewayID{0, 1}, count: 1}, 2*time.Second) // replayed
 	if as, _ = at(&e, 3100); as != roleFounder {
 		t.Error("a count that does not rise is taken for life")
 	}

@@ -7,7 +7,7 @@ import (
 	"net/netip"
 )
 
-// Empty is a [LAN] on which nobody else is. It opens no socket.
+// Empty is a [LAN] without other hosts. It opens no socket.
 type Empty struct{}
 
 // Open implements [LAN].

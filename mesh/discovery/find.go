@@ -1,5 +1,5 @@
-// Package discovery finds the gateways of a cluster on the LAN by multicast DNS. If several gateways
-// start with the same cluster key and there is no cluster yet, it elects the one that creates it.
+// Package discovery finds the gateways of a cluster on the LAN by multicast DNS. If several gateways start with the same cluster
+// key and there is no cluster yet, it elects one gateway to create the cluster.
 //
 // Each gateway announces a beacon that is authenticated with the cluster key. Beacons can be
 // replayed, so a found address proves nothing: package mesh authenticates the gateway there.
@@ -24,7 +24,7 @@ import (
 
 const (
 	beaconInterval  = 250 * time.Millisecond // of candidates and new members
-	collectMember   = 200 * time.Millisecond // after the first member, for others to answer
+	collectMember   = 200 * time.Millisecond // wait for further members after the first has answered
 	maxFound        = 32
 	memberBeacons   = 12 // sent by a new member
 	founderBeacons  = 4  // sent by a founder just before it creates the cluster
@@ -37,12 +37,12 @@ type Config struct {
 	ClusterKey [32]byte           // only gateways with the same key find each other
 	Cluster    [16]byte           // for members: the ID of their cluster
 	Created    time.Time          // for members: when the cluster was created
-	Port       uint16             // on which this gateway's mesh listens, or will
+	Port       uint16             // on which this gateway's mesh listens or will listen
 	LAN        LAN                // nil means the zero MDNS
 	Log        *slog.Logger       // nil means slog.Default
 }
 
-// LAN gives access to multicast. [MDNS] is the real one; package meshtest has one in memory.
+// LAN provides multicast. [MDNS] is the real implementation; package meshtest has an in-memory one.
 type LAN interface {
 	// Open starts multicast for a gateway that listens on port. name must be unique on the LAN.
 	Open(name string, port uint16, log *slog.Logger) (Conn, error)
@@ -50,24 +50,22 @@ type LAN interface {
 
 // Conn is an open LAN. One goroutine may call Announce and one Receive.
 type Conn interface {
-	// Announce replaces the beacon of this gateway, at most 64 bytes. It is sent now, and later to
-	// everyone who asks. Announce does not block.
+	// Announce replaces the beacon of this gateway, at most 64 bytes. The beacon is sent now, and later in response to queries.
+	// Announce does not block.
 	Announce(beacon []byte) error
-	// Receive returns the next beacon of another gateway and the address at which that listens. It
-	// returns an error when ctx ends or the Conn is closed. The first call starts to ask for
-	// beacons. The same beacon may arrive many times; others may get lost or be forged.
+	// Receive returns the next beacon of another gateway and that gateway's listen address. It returns an error when ctx ends or
+	// the Conn is closed. The first call starts querying for beacons. Beacons may be duplicated, lost or forged.
 	Receive(ctx context.Context) (beacon []byte, from netip.AddrPort, err error)
 	Close() error
 }
 
 // Find returns the addresses of members of the cluster on the LAN.
 //
-// If there are none, it elects one of the gateways that look for the cluster with the same key. For
-// that one Find returns nil and no error, after two seconds at the earliest: it must create the
-// cluster. For the others it returns when the new member announces itself, or elects another if
-// that never happens.
+// If there are no members, Find elects one of the gateways that search with the same key. At the winner, Find returns nil and no
+// error, after at least two seconds, and the caller must create the cluster. At the other gateways, Find returns when the new
+// member announces itself; if it never does, the election is repeated.
 //
-// Nothing is authenticated yet: the addresses may be wrong, and members may refuse.
+// The result is not authenticated: the addresses may be wrong, and members may refuse.
 func Find(ctx context.Context, cfg Config) ([]netip.AddrPort, error) {
 	f, err := cfg.open()
 	if err != nil {
@@ -168,7 +166,7 @@ func (f *finder) announce(r role) error {
 	return nil
 }
 
-// listen passes on the beacons of other gateways with our key, until ctx ends or the LAN fails.
+// listen sends the beacons of other gateways with our key to seen, until ctx ends or the LAN fails.
 func (f *finder) listen(ctx context.Context, seen chan<- receivedBeacon, ended chan<- struct{}) {
 	defer close(ended)
 	for {
@@ -207,7 +205,7 @@ func (f *finder) elect(ctx context.Context, seen <-chan receivedBeacon) ([]netip
 		case s := <-seen:
 			odd = !odd // only ticks count
 			if s.beacon.role != roleMember {
-				e.hear(s.beacon, time.Since(began))
+				e.observe(s.beacon, time.Since(began))
 			} else if len(found) < maxFound && !slices.Contains(found, s.from) {
 				found = append(found, s.from)
 				if enough == nil {
@@ -227,8 +225,7 @@ func (f *finder) elect(ctx context.Context, seen <-chan receivedBeacon) ([]netip
 		was := as
 		var begin bool
 		if as, begin = e.decide(time.Since(began)); begin {
-			// Repeat it a few times, because others must not found a cluster before this gateway is
-			// a member.
+			// Repeat the founder beacon, so that no other gateway creates a cluster before this gateway is a member.
 			last, cancel := context.WithTimeout(ctx, founderBeacons*founderInterval)
 			defer cancel()
 			return nil, f.repeat(last, as, founderInterval, founderBeacons)

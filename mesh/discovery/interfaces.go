@@ -14,8 +14,8 @@ type link struct {
 	addrs []netip.Addr
 }
 
-// Interfaces returns the names of the interfaces on which m works now. With only the loopback interface, it finds only
-// the gateways of this host.
+// Interfaces returns the names of the interfaces that m currently uses. If that is only the loopback interface, m finds only
+// gateways on this host.
 func (m MDNS) Interfaces() (names []string, err error) {
 	chosen, _, err := m.interfaces()
 	for _, i := range chosen {
@@ -24,20 +24,20 @@ func (m MDNS) Interfaces() (names []string, err error) {
 	return names, err
 }
 
-// NeedsJoin reports whether gateways on other hosts cannot find this one on lan: multicast DNS is off, or has no interface
-// but loopback although the mesh listens on others.
+// NeedsJoin reports whether gateways on other hosts cannot discover this gateway on lan, because multicast DNS is off, or runs
+// only on loopback although the mesh listens on other interfaces.
 func NeedsJoin(lan LAN) bool {
 	switch lan := lan.(type) {
 	case Empty:
 		return true
 	case MDNS:
-		chosen, bound, _ := lan.interfaces() // after an error there are none
+		chosen, bound, _ := lan.interfaces() // on error, chosen is empty
 		return !bound.IsLoopback() && !slices.ContainsFunc(chosen, func(i net.Interface) bool { return i.Flags&net.FlagLoopback == 0 })
 	}
 	return false
 }
 
-// interfaces returns the interfaces to use, and the address of m.Host; zero: the mesh listens on all addresses.
+// interfaces returns the interfaces to use and the address of m.Host, which is zero if the mesh listens on all addresses.
 func (m MDNS) interfaces() (chosen []net.Interface, bound netip.Addr, err error) {
 	if m.Host != "" {
 		a, err := net.ResolveUDPAddr("udp", net.JoinHostPort(m.Host, "0"))
@@ -69,7 +69,7 @@ func (m MDNS) interfaces() (chosen []net.Interface, bound netip.Addr, err error)
 	return chooseInterfaces(links, bound, m.Public), bound, nil
 }
 
-// chooseInterfaces returns the links on which the mesh listens and that may be used, or else the loopback interface.
+// chooseInterfaces returns the permitted interfaces on which the mesh listens, or the loopback interface if there are none.
 func chooseInterfaces(links []link, bound netip.Addr, public bool) (chosen []net.Interface) {
 	var loopback []net.Interface
 	for _, l := range links {
@@ -89,8 +89,9 @@ func chooseInterfaces(links []link, bound netip.Addr, public bool) (chosen []net
 	return chosen
 }
 
-// isPublicLink reports whether strangers may share a link on which the host has these addresses. IPv4 decides if there is
-// any, because private LANs have global IPv6 addresses too. Without IPv4, a unique local address marks a private LAN.
+// isPublicLink reports whether untrusted hosts may share the network of an interface with these addresses. If there are IPv4
+// addresses, only they count, because private LANs have global IPv6 addresses too. Without IPv4, a unique local address marks a
+// private LAN.
 func isPublicLink(addrs []netip.Addr) bool {
 	var v4, v6 []netip.Addr
 	for _, a := range addrs {
@@ -114,7 +115,7 @@ var testRanges = []netip.Prefix{
 	netip.MustParsePrefix("198.18.0.0/15"), netip.MustParsePrefix("2001:db8::/32"),
 }
 
-// isPublic includes 100.64.0.0/10, which a provider's customers share (RFC 6598).
+// isPublic reports whether a is a public address. That includes 100.64.0.0/10, which a provider's customers share (RFC 6598).
 func isPublic(a netip.Addr) bool {
 	return !a.IsPrivate() && !slices.ContainsFunc(testRanges, func(p netip.Prefix) bool { return p.Contains(a) })
 }

@@ -12,7 +12,7 @@ import (
 // Gateway is a gateway that announces itself on the LAN.
 type Gateway struct {
 	Addr   netip.AddrPort // where it listens
-	ID     mesh.GatewayID // as it says; zero if its beacon is malformed
+	ID     mesh.GatewayID // as claimed by the beacon; zero if the beacon is malformed
 	Ours   bool           // it has our cluster key; if not, the fields below are zero
 	Member bool           // it belongs to a cluster; if not, it looks for one
 

@@ -78,7 +78,7 @@ type mdnsConn struct {
 	interfaces []string   // interfaces and addresses when mdns was started
 }
 
-// open starts mDNS on the current interfaces. The caller holds c.mu or is the only one that has c.
+// open starts mDNS on the current interfaces. The caller holds c.mu or has exclusive access to c.
 func (c *mdnsConn) open() error {
 	c.interfaces = interfaces()
 	c.offline = !slices.ContainsFunc(mesh.System.Addrs(), func(p netip.Prefix) bool { return p.Addr().IsGlobalUnicast() })
@@ -86,7 +86,7 @@ func (c *mdnsConn) open() error {
 	if err != nil {
 		return err
 	}
-	if len(chosen) == 0 { // pion/mdns would take all
+	if len(chosen) == 0 { // pion/mdns would use all interfaces
 		return errors.New("no interface for multicast DNS")
 	}
 	conn, err := c.dial(chosen, bound)
@@ -127,8 +127,8 @@ func (c *mdnsConn) listen() error {
 
 // dial opens sockets for IPv4 and IPv6, as far as available. It announces bound, unless that is zero.
 //
-// pion/mdns answers only queries that arrive on its interfaces, but also those from beyond a router, which RFC 6762
-// section 5.5 forbids. Its answers leave by these sockets, so a hop limit of 1 keeps them on the link.
+// pion/mdns answers only queries that arrive on its interfaces, but that includes queries from beyond a router, which RFC 6762
+// section 5.5 forbids. Its answers are sent from these sockets, so a hop limit of 1 keeps them on the local link.
 func (c *mdnsConn) dial(interfaces []net.Interface, bound netip.Addr) (*mdns.Conn, error) {
 	var p4 *ipv4.PacketConn
 	var p6 *ipv6.PacketConn
@@ -280,10 +280,10 @@ func (c *mdnsConn) follow(ctx context.Context, host *loop.Host) {
 	}
 }
 
-// interfaces lists the interfaces that are up and the host's addresses. It asks the system twice,
-// however many containers there are.
+// interfaces lists the interfaces that are up and the host's addresses. It queries the system only twice, regardless of the
+// number of interfaces.
 func interfaces() (s []string) {
-	list, _ := net.Interfaces() // what cannot be read is not there
+	list, _ := net.Interfaces() // on error the list is empty
 	for _, i := range list {
 		if i.Flags&net.FlagUp != 0 {
 			s = append(s, fmt.Sprint(i.Index))
@@ -296,7 +296,7 @@ func interfaces() (s []string) {
 	return s
 }
 
-// mdnsLoggers passes the log of pion/mdns on, at level Debug.
+// mdnsLoggers forwards the log output of pion/mdns at level Debug.
 type mdnsLoggers struct{ log *slog.Logger }
 
 // NewLogger implements [logging.LoggerFactory].

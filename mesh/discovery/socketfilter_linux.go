@@ -11,8 +11,8 @@ import (
 // loopbackIndex is the index of lo in every network namespace.
 const loopbackIndex = 1
 
-// restrictTo makes the kernel drop a socket's datagrams unless they arrive on one of the interfaces, or from this host. The
-// socket listens at all addresses, and pion/mdns parses a datagram before it looks at the interface.
+// restrictTo attaches a socket filter that drops datagrams unless they arrive on one of the interfaces or on loopback. The
+// socket listens on all addresses, and pion/mdns parses a datagram before it checks the interface.
 func restrictTo(socket bpf.Setter, interfaces []net.Interface) error {
 	program := []bpf.Instruction{bpf.LoadExtension{Num: bpf.ExtInterfaceIndex}}
 	for _, i := range append([]net.Interface{{Index: loopbackIndex}}, interfaces...) {

@@ -165,7 +165,7 @@ func TestBrowserBackup(t *testing.T) {
 	p.upload("Backup file", s.file("holiday.jpg", []byte("\xff\xd8\xff\xe0 a beach")))
 	p.fill("Its passphrase", password)
 	p.click("Check backup")
-	p.inspect("The file is no backup")
+	p.inspect("The file is not a backup")
 
 	p.fill("Passphrase", password)
 	p.fill("Repeat passphrase", password)

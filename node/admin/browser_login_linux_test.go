@@ -208,7 +208,7 @@ func TestBrowserInvitation(t *testing.T) {
 	oscar.see("No open invitations", "1 device, 1 connected")
 
 	late.click("Get my configuration")
-	late.inspect("Ask who has sent it for another")
+	late.inspect("Ask the sender for a new invitation")
 	if devices := g.Devices(); len(devices) != 1 {
 		t.Errorf("the invitation has made %v", devices)
 	}

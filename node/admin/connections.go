@@ -7,11 +7,11 @@ import (
 	"sync"
 )
 
-// maxConnections bounds the memory and the file descriptors that callers can take from the gateway's real work.
+// maxConnections limits the memory and file descriptors that clients of the admin port can consume.
 const maxConnections = 512
 
-// fairListener keeps at most maxConnections open. To make room it closes the oldest connection of the host that has the
-// most, so that a crowd of idle connections keeps nobody else out.
+// fairListener keeps at most maxConnections open. To make room it closes the oldest connection of the host that has the most, so
+// that one host's idle connections cannot lock others out.
 type fairListener struct {
 	net.Listener
 	mu     sync.Mutex                   // guards the fields below
@@ -44,7 +44,7 @@ func (l *fairListener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// add returns the connection that must go for c, if any.
+// add registers c and returns the connection to close to make room for it, if any.
 func (l *fairListener) add(c *fairConn) (victim *fairConn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -60,7 +60,7 @@ func describeOperation(op *api.Operation, schemas huma.Registry) *huma.Operation
 		out.RequestBody = &huma.RequestBody{Required: true, Content: content(op.In, schemas)}
 	}
 	if op.Out == nil {
-		out.Responses["303"] = &huma.Response{Description: "the next page"}
+		out.Responses["303"] = &huma.Response{Description: "redirect to the next page"}
 		return out
 	}
 	done := &huma.Response{Description: "done", Content: content(op.Out, schemas)}
@@ -75,8 +75,8 @@ func describeOperation(op *api.Operation, schemas huma.Registry) *huma.Operation
 	return out
 }
 
-// meanings describes the parameters that many operations have.
-var meanings = map[string]string{
+// paramDescriptions describes the query parameters that many operations share.
+var paramDescriptions = map[string]string{
 	"q":      "words that an item must all contain",
 	"sort":   `name of a field, with "-" before it for descending order`,
 	"offset": "items to skip",
@@ -92,12 +92,12 @@ func parameters(op *api.Operation, schemas huma.Registry) (all []*huma.Param) {
 	if op.Idempotent() {
 		all = append(all, &huma.Param{
 			Name: api.IdempotencyHeader, In: "header", Schema: text,
-			Description: "up to 64 bytes; a repetition at the same gateway within a day gets the first answer and changes nothing",
+			Description: "up to 64 bytes; a retry at the same gateway within a day gets the first response and changes nothing",
 		})
 	}
 	for _, f := range op.Query {
 		name := f.Tag.Get("query")
-		all = append(all, &huma.Param{Name: name, In: "query", Description: meanings[name], Schema: schemas.Schema(f.Type, true, "")})
+		all = append(all, &huma.Param{Name: name, In: "query", Description: paramDescriptions[name], Schema: schemas.Schema(f.Type, true, "")})
 	}
 	return all
 }
@@ -112,8 +112,8 @@ func content(t reflect.Type, schemas huma.Registry) map[string]*huma.MediaType {
 	return map[string]*huma.MediaType{"application/json": {Schema: schemas.Schema(t, true, "")}}
 }
 
-// allowZeroValues makes an object's schema say what encoding/json does: any field may be missing, and one that is a map
-// or refers to another object may be null. Later versions may add fields.
+// allowZeroValues makes an object's schema match encoding/json: any field may be missing, and a map or a reference to another
+// object may be null. It also allows the fields that later versions may add.
 func allowZeroValues(s *huma.Schema) {
 	s.Required, s.AdditionalProperties = nil, nil
 	for _, name := range slices.Collect(maps.Keys(s.Properties)) {

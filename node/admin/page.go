@@ -26,10 +26,10 @@ type pageFile struct {
 	etag, contentType string
 }
 
-// pageFiles returns them by their path in a URL. A gateway whose page nobody opens spends no memory on it.
+// pageFiles returns the page's files by URL path. It loads them on first use, so an unused page costs no memory.
 var pageFiles = sync.OnceValue(func() map[string]pageFile {
 	files := map[string]pageFile{}
-	names, _ := fs.Glob(dist, "web/dist/*") // nothing can fail in memory
+	names, _ := fs.Glob(dist, "web/dist/*") // reading an embed.FS cannot fail
 	for _, name := range names {
 		plain, _ := dist.ReadFile(name)
 		var compressed bytes.Buffer
@@ -37,7 +37,7 @@ var pageFiles = sync.OnceValue(func() map[string]pageFile {
 		_, _ = z.Write(plain)
 		_ = z.Close()
 		contentType := mime.TypeByExtension(path.Ext(name))
-		if path.Ext(name) == ".js" { // the registry of Windows may call it text/plain
+		if path.Ext(name) == ".js" { // the Windows registry may map .js to text/plain
 			contentType = "text/javascript; charset=utf-8"
 		}
 		url := "/" + strings.TrimSuffix(path.Base(name), "index.html")
@@ -54,7 +54,7 @@ func servePage(w http.ResponseWriter, r *http.Request) {
 	}
 	h, body := w.Header(), f.plain
 	h.Set("Content-Type", f.contentType)
-	h.Set("Cache-Control", "no-cache") // an update of the gateway shows at once
+	h.Set("Cache-Control", "no-cache") // so that a gateway update shows immediately
 	h.Set("ETag", f.etag)
 	h.Set("Vary", "Accept-Encoding")
 	if strings.Contains(r.Header.Get("Accept-Encoding"), "gzip") {

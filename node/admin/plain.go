@@ -9,11 +9,11 @@ import (
 	"time"
 )
 
-// plainTimeout bounds the answer to a request on a plain port, and the wait for the next.
+// plainTimeout is the write and idle timeout of a plain HTTP port.
 const plainTimeout = time.Minute
 
-// ServePlain answers anybody on l, without TLS, until ctx ends, and closes l. routes has handlers by their patterns for
-// [http.ServeMux].
+// ServePlain serves routes on l without TLS or authentication until ctx ends, and closes l. routes maps [http.ServeMux] patterns
+// to handlers.
 func ServePlain(ctx context.Context, l net.Listener, routes map[string]http.Handler, log *slog.Logger) error {
 	srv := &http.Server{
 		Handler: newMux(routes), ReadTimeout: headerTimeout, WriteTimeout: plainTimeout, IdleTimeout: plainTimeout, MaxHeaderBytes: maxHeader,

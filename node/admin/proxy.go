@@ -10,16 +10,16 @@ import (
 	"gatemesh/node/api"
 )
 
-// Proxy describes a reverse proxy in front of the admin port. The zero value: there is none.
+// Proxy describes a reverse proxy in front of the admin port. The zero value means no proxy.
 type Proxy struct {
-	// URL is where browsers find the page: https, a host, and a path without a final slash; nil: where the request was sent.
+	// URL is the page's public URL: https, a host, and a path without a trailing slash. If it is nil, the request's host is
+	// used.
 	URL *url.URL
-	// Trusted are the addresses whose X-Forwarded-For counts. No other forwarded header is read.
+	// Trusted lists the addresses whose X-Forwarded-For header is trusted. No other forwarding header is read.
 	Trusted []netip.Prefix
 }
 
-// unwrap passes each request on as its client has sent it: from the client's address, and without the path of URL. A proxy
-// may have removed that path already.
+// unwrap restores each request's client address and strips the path of URL, unless the proxy has already stripped it.
 func (p Proxy) unwrap(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ctx, handler := r.Context(), next
@@ -41,8 +41,8 @@ func (p Proxy) unwrap(next http.Handler) http.Handler {
 	})
 }
 
-// client returns the address of the client behind peer. Each proxy appends the address of its own peer to the header, so
-// the entries are believed from the end, as long as a trusted proxy has written them. The rest is the client's invention.
+// client returns the address of the client behind peer. Each proxy appends its own peer's address to the header, so the entries
+// are read from the end while they come from a trusted proxy. The client may have forged the rest.
 func (p Proxy) client(peer netip.Addr, forwardedFor []string) netip.Addr {
 	for list := strings.Join(forwardedFor, ","); p.trusts(peer); {
 		comma := strings.LastIndexByte(list, ',')

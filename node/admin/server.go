@@ -30,17 +30,17 @@ type Config struct {
 	Identify func(context.Context, api.Caller) context.Context // see api.RemoteHandler
 	Version  string                                            // of this program
 	Log      *slog.Logger
-	Open     map[string]http.Handler // what needs no login, by pattern
+	Open     map[string]http.Handler // handlers that need no login, by pattern
 	Proxy    Proxy
 }
 
-// Limits for callers, who may be anybody.
+// Limits for untrusted clients.
 const (
 	headerTimeout = 10 * time.Second // includes the TLS handshake
 	bodyTimeout   = 10 * time.Second // for a caller without a login
 	maxHeader     = 32 << 10         // bytes
-	maxFrame      = 16 << 10         // bytes, of HTTP/2; this and the next are held for each of maxConnections
-	maxUnread     = 128 << 10        // bytes of bodies
+	maxFrame      = 16 << 10         // bytes per HTTP/2 frame; buffered per connection, like maxUnread
+	maxUnread     = 128 << 10        // bytes of unread request bodies
 )
 
 // Serve answers requests on l until ctx ends, and closes l.
@@ -57,7 +57,7 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 		BaseContext: func(net.Listener) context.Context { return stopping },
 		ErrorLog:    slog.NewLogLogger(cfg.Log.Handler(), slog.LevelDebug), // mostly browsers that distrust the certificate
 	}
-	defer srv.Close() // the connections that are left, also after l has failed
+	defer srv.Close() // closes the remaining connections, also after l has failed
 	served := make(chan error, 1)
 	go func() { served <- srv.ServeTLS(limitConnections(l), "", "") }()
 	select {
@@ -65,7 +65,7 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 		return fmt.Errorf("admin port: %w", err)
 	case <-ctx.Done():
 	}
-	grace, cancel := context.WithTimeout(stopping, time.Second) // for the answer to a request that has caused the stop
+	grace, cancel := context.WithTimeout(stopping, time.Second) // lets the request that caused the stop get its response
 	defer cancel()
 	_ = srv.Shutdown(grace) // fails if requests take longer
 	if err := <-served; !errors.Is(err, http.ErrServerClosed) {
@@ -74,7 +74,7 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 	return nil
 }
 
-// endReads ends requests that change nothing as soon as ctx ends, so that no stream delays the stop.
+// endReads cancels GET requests as soon as ctx ends, so that no stream delays shutdown.
 func endReads(ctx context.Context, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodGet {
@@ -91,13 +91,13 @@ func endReads(ctx context.Context, next http.Handler) http.Handler {
 const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-// Handler is what Serve serves.
+// Handler returns the handler that Serve uses.
 func Handler(cfg Config) http.Handler {
 	operations := api.RemoteHandler(cfg.Service, cfg.Identify, cfg.Log)
 	document := sync.OnceValues(func() ([]byte, error) { return describe(cfg.Version) })
 	mux := newMux(cfg.Open)
 	mux.Handle("/api/", http.StripPrefix("/api", operations))
-	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) { // where Prometheus looks
+	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) { // Prometheus's default path
 		r = r.Clone(r.Context())
 		r.URL.Path, r.URL.RawPath = "/v1/metrics", ""
 		operations.ServeHTTP(w, r)
@@ -113,7 +113,7 @@ func Handler(cfg Config) http.Handler {
 			return
 		}
 		w.Header().Set("Content-Type", "application/openapi+json")
-		_, _ = w.Write(b) // the client went away
+		_, _ = w.Write(b) // fails only if the client has disconnected
 	})
 	mux.HandleFunc("/", servePage)
 

@@ -2,42 +2,42 @@ package api
 
 import "time"
 
-// These operations change what people may do. A login's ref is the beginning of its ID, at least 6 digits.
+// These operations manage users' access and logins. A login's ref is a prefix of its ID, at least 6 digits.
 var (
-	// ChangeUser takes effect in the user's logins at once.
+	// ChangeUser changes a user. The change applies to existing logins immediately.
 	ChangeUser = op[UserChange, User]("PATCH /v1/users/{ref}", admins,
 		"Change a user's role, disable or enable them, or switch their one-time codes off", conditional)
 	// RenewRecoveryCodes replaces all recovery codes of a user who has one-time codes.
 	RenewRecoveryCodes = op[None, RecoveryCodes]("POST /v1/users/{ref}/recovery", admins, "Replace a user's recovery codes")
-	// ListLogins returns those that are valid, the oldest first.
-	ListLogins  = list[None, Login]("GET /v1/logins", admins, "List who is logged in", beforeStart)
+	// ListLogins returns the valid logins, oldest first.
+	ListLogins  = list[None, Login]("GET /v1/logins", admins, "List active logins", beforeStart)
 	RevokeLogin = op[None, None]("DELETE /v1/logins/{ref}", admins, "End a login")
 )
 
 // UserChange changes the fields that are set.
 type UserChange struct {
 	Role      *string `json:"role,omitempty" arg:"ROLE"`
-	ResetTOTP bool    `json:"reset_totp,omitempty"` // the password alone is enough again, as after a lost phone
+	ResetTOTP bool    `json:"reset_totp,omitempty"` // turn one-time codes off, as after a lost phone
 	// Disabled set to true ends the user's logins and invitations, and disables their own devices. Set to false it enables
 	// those devices again, except those that were also disabled individually.
 	Disabled *bool `json:"disabled,omitempty"`
 }
 
-// Login is a person's stay in one browser.
+// Login is a person's authenticated browser session.
 type Login struct {
 	ID      string    `json:"id"`
 	Name    string    `json:"name"`
 	Role    string    `json:"role"`
-	Method  string    `json:"method"`  // as of a Caller
-	Address string    `json:"address"` // that it was made from
+	Method  string    `json:"method"`  // see Caller.Method
+	Address string    `json:"address"` // client address at login
 	Created time.Time `json:"created"`
 	Expires time.Time `json:"expires"`
 }
 
-// These operations manage the secrets with which programs call the API. A ref is a name, or the beginning of an ID.
+// These operations manage API tokens. A ref is a name or an ID prefix.
 var (
 	CreateAPIToken = op[NewAPIToken, MintedAPIToken]("POST /v1/api-tokens", admins, "Create an API token")
-	// ListAPITokens returns them without their secrets, the oldest first.
+	// ListAPITokens returns all API tokens without their secrets, oldest first.
 	ListAPITokens  = list[None, APIToken]("GET /v1/api-tokens", admins, "List API tokens", beforeStart)
 	RevokeAPIToken = op[None, None]("DELETE /v1/api-tokens/{ref}", admins, "Revoke an API token")
 )
@@ -45,7 +45,7 @@ var (
 // NewAPIToken describes a token to create.
 type NewAPIToken struct {
 	Name string `json:"name" arg:"NAME"`
-	Role string `json:"role" flag:"role ROLE" help:"admin, operator or viewer" preset:"viewer"`
+	Role string `json:"role" flag:"role ROLE" help:"role of the token: admin, operator or viewer" preset:"viewer"`
 	TTL  int    `json:"ttl" flag:"ttl DURATION" help:"validity; 1m to 87600h (default 2160h, 90 days)" min:"1"` // seconds; 0: 90 days
 }
 

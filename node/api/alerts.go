@@ -2,21 +2,21 @@ package api
 
 import "time"
 
-// These operations manage what the cluster tells people by itself.
+// These operations manage alerts and their notifications.
 var (
-	// ListAlerts returns those that fire, the critical ones first, and then the solved ones, the newest first.
+	// ListAlerts returns the firing alerts, critical first, and then the resolved alerts, newest first.
 	ListAlerts      = op[AlertQuery, []ClusterAlert]("GET /v1/alerts", staff, "List alerts")
 	ListAlertRules  = list[None, AlertRule]("GET /v1/alert-rules", staff, "List the rules for alerts")
-	ChangeAlertRule = op[AlertRuleChange, AlertRule]("PATCH /v1/alert-rules/{ref}", admins, "Change such a rule")
+	ChangeAlertRule = op[AlertRuleChange, AlertRule]("PATCH /v1/alert-rules/{ref}", admins, "Change an alert rule")
 	ListReceivers   = list[None, Receiver]("GET /v1/receivers", staff, "List the receivers of alerts, without secrets")
 	AddReceiver     = op[NewReceiver, Receiver]("POST /v1/receivers", admins, "Add a receiver")
 	RemoveReceiver  = op[None, None]("DELETE /v1/receivers/{ref}", admins, "Remove a receiver")
 	// TestReceivers sends a message from this gateway, and returns one Check for each receiver.
 	TestReceivers = op[ReceiverTest, []Check]("POST /v1/alerts/test", admins, "Send a test alert")
-	// ListSilences returns those that have not ended.
+	// ListSilences returns the active silences.
 	ListSilences = list[None, Silence]("GET /v1/silences", staff, "List silences")
-	// AddSilence replaces a silence for the same alerts.
-	AddSilence    = op[NewSilence, Silence]("POST /v1/silences", admins, "Hold alerts back for a time")
+	// AddSilence adds a silence, replacing any silence for the same alerts.
+	AddSilence    = op[NewSilence, Silence]("POST /v1/silences", admins, "Silence alerts for a time")
 	RemoveSilence = op[None, None]("DELETE /v1/silences/{ref}", admins, "End a silence")
 )
 
@@ -26,7 +26,7 @@ const (
 	SeverityCritical = "critical"
 )
 
-// Severities lists them, the lower first.
+// Severities lists the severities in ascending order.
 var Severities = []string{SeverityWarning, SeverityCritical}
 
 // AlertCategories lists the categories of alerts.
@@ -34,24 +34,24 @@ var AlertCategories = []string{"cluster", "tunnels", "replication", "cpu", "disk
 
 // AlertQuery selects alerts.
 type AlertQuery struct {
-	All bool `query:"all" flag:"all" help:"also those that were solved in the last 30 days"`
+	All bool `query:"all" flag:"all" help:"include alerts that were resolved in the last 30 days"`
 }
 
-// ClusterAlert is one episode of a problem. All gateways know it by the same ID.
+// ClusterAlert is one occurrence of a problem. It has the same ID on all gateways.
 type ClusterAlert struct {
 	ID        string     `json:"id"`
 	Rule      string     `json:"rule"`
 	Category  string     `json:"category"`
 	Severity  string     `json:"severity"`
-	Gateway   string     `json:"gateway"` // name of the one that has the problem; "": the whole cluster
+	Gateway   string     `json:"gateway"` // name of the affected gateway; "": the whole cluster
 	GatewayID string     `json:"gateway_id"`
-	Text      string     `json:"text"` // one line, as of its beginning
+	Text      string     `json:"text"` // one line, as of when the alert fired
 	Hint      string     `json:"hint"`
 	Since     time.Time  `json:"since"`
-	Solved    *time.Time `json:"solved"` // nil: it fires
+	Solved    *time.Time `json:"solved"` // when it was resolved; nil: still firing
 
-	Details    []string `json:"details,omitempty"`     // what has followed from it
-	Cause      string   `json:"cause,omitempty"`       // ID of the alert from which it follows; it is not sent by itself then
+	Details    []string `json:"details,omitempty"`     // consequences of the problem
+	Cause      string   `json:"cause,omitempty"`       // ID of the alert that caused this one, which is then not sent separately
 	SilencedBy string   `json:"silenced_by,omitempty"` // ID of a Silence
 	SentTo     []string `json:"sent_to,omitempty"`     // names of receivers
 }
@@ -63,8 +63,8 @@ type AlertRule struct {
 	Meaning   string `json:"meaning"`
 	Enabled   bool   `json:"enabled"`
 	Severity  string `json:"severity"`
-	Wait      int    `json:"wait_seconds"`   // for which the problem must last
-	Settle    int    `json:"settle_seconds"` // for which it must be gone, if it has come three times within an hour
+	Wait      int    `json:"wait_seconds"`   // how long the problem must last
+	Settle    int    `json:"settle_seconds"` // how long a flapping problem (three times in an hour) must be absent
 	Threshold int    `json:"threshold"`      // in Unit
 	Unit      string `json:"unit"`           // "": the rule has no threshold
 	Changed   bool   `json:"changed"`        // it differs from the default
@@ -72,12 +72,12 @@ type AlertRule struct {
 
 // AlertRuleChange changes the fields of an [AlertRule] that are not nil.
 type AlertRuleChange struct {
-	Reset     bool    `json:"reset,omitempty" flag:"reset" help:"return to the defaults"` // to the default, before the other changes
+	Reset     bool    `json:"reset,omitempty" flag:"reset" help:"return to the defaults"` // applied before the other changes
 	Enabled   *bool   `json:"enabled,omitempty"`
 	Severity  *string `json:"severity,omitempty" flag:"severity LEVEL" help:"warning or critical"`
-	Wait      *int    `json:"wait_seconds,omitempty" flag:"wait DURATION" help:"for which the problem must last"`
-	Settle    *int    `json:"settle_seconds,omitempty" flag:"settle DURATION" help:"for which it must be gone, if it has come three times within an hour"`
-	Threshold *int    `json:"threshold,omitempty" flag:"threshold NUMBER" help:"in the rule's unit"`
+	Wait      *int    `json:"wait_seconds,omitempty" flag:"wait DURATION" help:"how long the problem must last before the alert fires"`
+	Settle    *int    `json:"settle_seconds,omitempty" flag:"settle DURATION" help:"how long a problem that occurred three times in an hour must be absent to count as resolved"`
+	Threshold *int    `json:"threshold,omitempty" flag:"threshold NUMBER" help:"threshold, in the rule's unit"`
 }
 
 // Kinds of a receiver.
@@ -94,7 +94,7 @@ const (
 	ToAlertmanager = "alertmanager"
 )
 
-// ReceiverKinds lists them.
+// ReceiverKinds lists all kinds of receiver.
 var ReceiverKinds = []string{ToEmail, ToWebhook, ToSlack, ToTeams, ToDiscord, ToNtfy, ToPagerDuty, ToOpsgenie, ToSyslog, ToAlertmanager}
 
 // How syslog messages are separated on a TCP connection (RFC 6587 section 3.4).
@@ -103,23 +103,23 @@ const (
 	FramingNewline       = "newline"
 )
 
-// NewReceiver describes where alerts go. URL, Secret and Key are never shown again.
+// NewReceiver describes a destination for alerts. URL, Secret and Key are never returned.
 type NewReceiver struct {
 	Name string `json:"name" arg:"NAME"`
 	Kind string `json:"kind" arg:"KIND"` // one of ReceiverKinds
 	// URL is smtp:// (STARTTLS), smtps:// or smtp+plain://HOST[:PORT] for e-mail; udp://, tcp:// or tls://HOST[:PORT] for syslog;
 	// else http(s)://. PagerDuty and Opsgenie have a default.
-	URL         string   `json:"url,omitempty" flag:"url URL" help:"of the server, or file:PATH"`
-	User        string   `json:"user,omitempty" flag:"user NAME" help:"with which gateways log in"`
-	Secret      string   `json:"secret,omitempty"`                                                                                                                            // User's password; without a User the service's key, or a bearer token
-	CA          string   `json:"ca,omitempty" multiline:"true" flag:"ca PATH" help:"PEM file of the authority that has signed the server's certificate (default the host's)"` // PEM; "": those that the host trusts
-	Certificate string   `json:"certificate,omitempty" multiline:"true" flag:"cert PATH" help:"PEM file of a client certificate, if the server wants one"`
-	Key         string   `json:"key,omitempty" multiline:"true" flag:"key PATH" help:"PEM file of its private key"` // PEM, of Certificate
+	URL         string   `json:"url,omitempty" flag:"url URL" help:"the server's URL, or file:PATH"`
+	User        string   `json:"user,omitempty" flag:"user NAME" help:"user name for logging in to the server"`
+	Secret      string   `json:"secret,omitempty"`                                                                                                                       // User's password; without a User the service's key, or a bearer token
+	CA          string   `json:"ca,omitempty" multiline:"true" flag:"ca PATH" help:"PEM file of the CA that signed the server's certificate (default the system's CAs)"` // PEM; "": the system's CAs
+	Certificate string   `json:"certificate,omitempty" multiline:"true" flag:"cert PATH" help:"PEM file of a client certificate, if the server requires one"`
+	Key         string   `json:"key,omitempty" multiline:"true" flag:"key PATH" help:"PEM file of the client certificate's private key"` // PEM
 	Framing     string   `json:"framing,omitempty" flag:"framing METHOD" help:"for syslog over TCP or TLS: octet-counting or newline (default octet-counting)"`
 	From        string   `json:"from,omitempty" flag:"from ADDRESS" help:"sender of e-mail"`
-	To          []string `json:"to,omitempty" flag:"to ADDRESSES" help:"its recipients, separated by commas"`
-	Categories  []string `json:"categories,omitempty"`                                                                                           // none: all
-	Severity    string   `json:"severity,omitempty" flag:"severity LEVEL" help:"the lowest that it gets: warning or critical (default warning)"` // the lowest that it gets; "": all
+	To          []string `json:"to,omitempty" flag:"to ADDRESSES" help:"recipients of e-mail, separated by commas"`
+	Categories  []string `json:"categories,omitempty"`                                                                                            // none: all
+	Severity    string   `json:"severity,omitempty" flag:"severity LEVEL" help:"minimum severity to send: warning or critical (default warning)"` // "": all
 }
 
 // Receiver is a [NewReceiver] without its secrets.
@@ -130,24 +130,24 @@ type Receiver struct {
 	To         []string `json:"to,omitempty"`
 	Categories []string `json:"categories,omitempty"`
 	Severity   string   `json:"severity"`
-	Problem    string   `json:"problem,omitempty"` // why messages do not reach it
+	Problem    string   `json:"problem,omitempty"` // why delivery fails
 }
 
-// ReceiverTest says who gets a test message.
+// ReceiverTest selects the receivers of a test message.
 type ReceiverTest struct {
 	Receiver string `json:"receiver,omitempty" arg:"[RECEIVER]"` // "": all
 }
 
-// NewSilence holds back the alerts that match all of Rule, Category and Gateway; "" matches any.
+// NewSilence silences the alerts that match all of Rule, Category and Gateway; "" matches any.
 type NewSilence struct {
 	Rule     string `json:"rule,omitempty" flag:"rule NAME" help:"only the alerts of this rule"`
 	Category string `json:"category,omitempty" flag:"category NAME" help:"only the alerts of this category"`
 	Gateway  string `json:"gateway,omitempty" flag:"gateway NAME" help:"only the alerts of this gateway"` // name or ID
 	Seconds  int    `json:"seconds" arg:"DURATION"`
-	Comment  string `json:"comment,omitempty" flag:"comment TEXT" help:"why"`
+	Comment  string `json:"comment,omitempty" flag:"comment TEXT" help:"reason for the silence"`
 }
 
-// Silence holds alerts back for a time. Those that still fire at its end are sent then.
+// Silence suppresses notifications for a time. Alerts that are still firing when it expires are sent then.
 type Silence struct {
 	ID        string    `json:"id"`
 	Rule      string    `json:"rule"`

@@ -15,11 +15,12 @@ var (
 // These operations list and drain gateways.
 var (
 	ListGateways = list[None, Gateway]("GET /v1/gateways", staff, "List gateways")
-	// DrainGateway moves the devices of a gateway to others, or ends that. It returns when all are moved that can be.
+	// DrainGateway moves a gateway's devices to other gateways, or undoes a drain. It returns when all movable devices have
+	// moved.
 	DrainGateway = op[Drain, Drained]("POST /v1/drain", admins, "Move a gateway's devices to others", untimed)
 )
 
-// These operations manage devices. A ref is a name, a public key, or the unambiguous beginning of a public key.
+// These operations manage devices. A ref is a name, a public key, or a unique prefix of a public key.
 var (
 	// ListDevices returns a page of the devices that match.
 	ListDevices  = list[DeviceQuery, Device]("GET /v1/devices", staff, "List devices", untimed)
@@ -27,27 +28,27 @@ var (
 	AddDevice    = op[NewDevice, Enrolment]("POST /v1/devices", operators, "Add a device")
 	ChangeDevice = op[DeviceChange, Device]("PATCH /v1/devices/{ref}", operators, "Change a device", conditional)
 	RekeyDevice  = op[NewKey, Enrolment]("POST /v1/devices/{ref}/rekey", operators, "Give a device another key")
-	// RenewDeviceFile chooses the gateways of a device's file again, and records them.
-	RenewDeviceFile = op[FileOptions, Enrolment]("POST /v1/devices/{ref}/file", operators, "Renew a device's file")
+	// RenewDeviceFile selects and records a new set of gateways for a device's configuration file.
+	RenewDeviceFile = op[FileOptions, Enrolment]("POST /v1/devices/{ref}/file", operators, "Renew a device's configuration file")
 	RemoveDevice    = op[None, None]("DELETE /v1/devices/{ref}", operators, "Remove a device")
-	// RestoreDevice undoes a RemoveDevice of the last UndoTime at this gateway. The device's file works again.
+	// RestoreDevice undoes a RemoveDevice made at this gateway within UndoTime. The device's configuration works again.
 	RestoreDevice = op[None, Device]("POST /v1/devices/{ref}/restore", operators, "Undo the removal of a device")
 )
 
 // UndoTime is how long a removed device can be restored.
 const UndoTime = 10 * time.Minute
 
-// DeviceQuery selects devices. Page.Search looks at name, note, owner, tags, addresses and the beginning of the key; a word
-// such as tag:branch is that very tag. Page.Sort is one of DeviceSorts; the default is name.
+// DeviceQuery selects devices. Page.Search matches name, note, owner, tags, addresses and a key prefix; a word such as
+// tag:branch matches exactly that tag. Page.Sort is one of DeviceSorts; the default is name.
 type DeviceQuery struct {
 	Page
 	State   string `query:"state"`   // one of DeviceStates; "": any
-	Gateway string `query:"gateway"` // name of the one that serves it; "": any
+	Gateway string `query:"gateway"` // name of the serving gateway; "": any
 }
 
-// DeviceStates are the values of DeviceQuery.State. "offline" devices could connect, and "pending" ones await approval.
-// "dependent" ones are those that a [Loss] counts as cut off. "problems" are devices with Problems or Conflicts, and the dependent ones.
-// "stranded" ones have the problem FileStranded.
+// DeviceStates are the values of DeviceQuery.State. "offline" devices are allowed to connect but are not connected. "pending"
+// devices await approval. "dependent" devices are those that a [Loss] counts as cut off. "problems" selects dependent devices
+// and those with Problems or Conflicts. "stranded" devices have the problem FileStranded.
 var DeviceStates = []string{"connected", "offline", "pending", "disabled", "expired", "dependent", "stranded", "problems"}
 
 // DeviceSorts are the values of DeviceQuery.Sort.
@@ -55,7 +56,7 @@ var DeviceSorts = []string{"name", "address", "gateway", "last_handshake", "traf
 
 // DuplicateCluster is another cluster on this gateway's LAN that was created separately with the same key.
 type DuplicateCluster struct {
-	Cluster string    `json:"cluster"` // beginning of its ID
+	Cluster string    `json:"cluster"` // prefix of its ID
 	Created time.Time `json:"created"`
 	Gateway string    `json:"gateway"` // address of the member that was seen last
 	Older   bool      `json:"older"`   // older than this cluster
@@ -64,14 +65,14 @@ type DuplicateCluster struct {
 // Status is the cluster as one gateway sees it.
 type Status struct {
 	Cluster   string `json:"cluster"`   // cluster ID
-	Gateway   string `json:"gateway"`   // name of the gateway that answers
+	Gateway   string `json:"gateway"`   // name of the responding gateway
 	ID        string `json:"id"`        // its ID
-	Ready     bool   `json:"ready"`     // it takes devices: State is active or standby
-	NotReady  string `json:"not_ready"` // why not
+	Ready     bool   `json:"ready"`     // it accepts devices: State is active or standby
+	NotReady  string `json:"not_ready"` // why Ready is false
 	State     string `json:"state"`     // starting, active, standby, draining, unavailable, silenced or stopping
 	Reason    string `json:"reason"`    // why it is in State; "" for active and standby, unless it was restored
-	Gateways  int    `json:"gateways"`  // alive, including this one
-	Devices   int    `json:"devices"`   // added
+	Gateways  int    `json:"gateways"`  // live gateways, including this one
+	Devices   int    `json:"devices"`   // all devices, connected or not
 	Sessions  int    `json:"sessions"`  // connected devices of the whole cluster
 	Dataplane string `json:"dataplane"` // "tun" or "userspace"
 	PublicKey string `json:"public_key"`
@@ -79,37 +80,38 @@ type Status struct {
 	Version   string `json:"version"`
 	Role      string `json:"role"`     // Active or Standby
 	Site      string `json:"site"`     // of this gateway; "": none
-	Protocol  string `json:"protocol"` // protocol versions that it speaks: "2", "2-3"
-	Format    int    `json:"format"`   // newest data format that it understands
-	// Virtual lists the virtual addresses of the living gateways.
+	Protocol  string `json:"protocol"` // supported protocol versions: "2", "2-3"
+	Format    int    `json:"format"`   // newest supported data format
+	// Virtual lists the virtual addresses of the live gateways.
 	Virtual []VirtualAddress `json:"virtual_addresses"`
 	// Failed names the members that are neither alive nor Stopped.
 	Failed []string `json:"failed"`
-	// Stopped names the members that have ended in good order.
+	// Stopped names the members that shut down cleanly.
 	Stopped []string `json:"stopped"`
-	// Older names the gateways that do not understand that format yet. Until they are updated it is not used.
+	// Older names the gateways that do not support Format yet. That format is not used until they are updated.
 	Older []string `json:"older"`
 	// AuthFailures counts packets that did not authenticate in this gateway's sessions since it started.
 	AuthFailures uint64             `json:"auth_failures"`
 	Disk         Disk               `json:"disk"`
 	Duplicates   []DuplicateCluster `json:"duplicates,omitempty"`
-	// Problems lists what is wrong now, as far as the gateway knows without probing. Doctor reports them, too.
+	// Problems lists the current problems that the gateway detects without probing. Doctor reports them too.
 	Problems []Check `json:"problems"`
 
-	Admin *AdminPort `json:"admin"` // nil: it is off
+	Admin *AdminPort `json:"admin"` // nil: the admin port is off
 	// EarlierPools are the prefixes besides Pool in which devices still have addresses.
 	EarlierPools []string `json:"earlier_pools"`
 
-	// PrivateEndpoint is the address that device files get, if it is a private one that nobody has chosen; else "".
+	// PrivateEndpoint is the endpoint in device configurations if that is an automatically chosen private address, and ""
+	// otherwise.
 	PrivateEndpoint string `json:"private_endpoint"`
 	Container       bool   `json:"container"` // the gateway runs in a container
 }
 
-// Disk is the volume of a gateway's data.
+// Disk describes the file system of a gateway's data directory.
 type Disk struct {
 	ReadOnly bool   `json:"read_only"` // nearly full: changes are refused, devices are still served
 	Free     uint64 `json:"free"`      // bytes; 0 if unknown
-	Needed   uint64 `json:"needed"`    // free bytes from which on changes are accepted again
+	Needed   uint64 `json:"needed"`    // free bytes required to accept changes again
 }
 
 // ClusterKey is the secret with which gateways join.
@@ -122,9 +124,9 @@ const (
 	Alive  = "alive"
 	Failed = "failed"
 	Left   = "left"
-	// Stopped is the state of a gateway that has ended in good order, as by SIGTERM.
+	// Stopped is the state of a gateway that shut down cleanly, as on SIGTERM.
 	Stopped = "stopped"
-	// Suspended is the state of a gateway that an eviction has left without keys until it is admitted again.
+	// Suspended is the state of a gateway that gets no new keys after an eviction, until it is admitted again.
 	Suspended = "suspended"
 )
 
@@ -156,47 +158,48 @@ type Gateway struct {
 	NoNAT []netip.Prefix `json:"no_nat"` // sources that it does not masquerade
 
 	Addresses  []string   `json:"addresses"`   // where other gateways may reach it
-	Holds      []string   `json:"holds"`       // virtual addresses
-	AdmittedBy string     `json:"admitted_by"` // name of a gateway; "" if this one is not a member
+	Holds      []string   `json:"holds"`       // virtual addresses that it holds
+	AdmittedBy string     `json:"admitted_by"` // name of the admitting gateway; "" for a non-member
 	Admitted   *time.Time `json:"admitted"`
-	// Since is when this gateway saw it enter its state; for this gateway itself, when it started.
+	// Since is when the responding gateway saw this gateway enter State. For the responding gateway it is the start time.
 	Since       *time.Time `json:"since"`
-	RoundTrip   *float64   `json:"round_trip_ms"`   // nil: it is this gateway, or not connected
+	RoundTrip   *float64   `json:"round_trip_ms"`   // nil for the responding gateway, or if not connected
 	ClockOffset *float64   `json:"clock_offset_ms"` // how far its clock is ahead of this gateway's; nil: unknown
-	Protocol    uint       `json:"protocol"`        // spoken with this gateway; 0: not connected
-	Relay       string     `json:"relay"`           // name of the gateway through which this one reaches it; "": none
-	Format      int        `json:"format"`          // newest data format that it understands
+	Protocol    uint       `json:"protocol"`        // protocol version in use with it; 0: not connected
+	Relay       string     `json:"relay"`           // name of the relay through which it is reached; "": none
+	Format      int        `json:"format"`          // newest supported data format
 	Trunk       Trunk      `json:"trunk"`
 }
 
 // States of a trunk.
 const (
 	TrunkDirect = "direct" // WireGuard between the two gateways
-	TrunkMesh   = "mesh"   // over their mesh connection, because WireGuard does not get through
-	TrunkNone   = "none"   // it is this gateway, or is not alive
+	TrunkMesh   = "mesh"   // over their mesh connection, because WireGuard is blocked
+	TrunkNone   = "none"   // the responding gateway itself, or one that is not alive
 )
 
-// Trunk is the tunnel in which the gateway that answers exchanges packets with another one. It counts since it started.
+// Trunk describes the tunnel between the responding gateway and another gateway. The counters start when the responding gateway
+// starts.
 type Trunk struct {
 	State     string `json:"state"` // TrunkDirect, TrunkMesh or TrunkNone
 	RxBytes   uint64 `json:"rx_bytes"`
 	TxBytes   uint64 `json:"tx_bytes"`
-	MeshBytes uint64 `json:"mesh_bytes"` // of TxBytes
+	MeshBytes uint64 `json:"mesh_bytes"` // the part of TxBytes sent over the mesh
 	Dropped   uint64 `json:"dropped"`    // packets
 }
 
-// Drain starts or ends a drain.
+// Drain starts or undoes a drain.
 type Drain struct {
 	Undo    bool   `json:"undo" flag:"undo" help:"serve devices again"`
-	Gateway string `json:"gateway,omitempty" arg:"[GATEWAY]"` // name or ID; "": the one that is asked
+	Gateway string `json:"gateway,omitempty" arg:"[GATEWAY]"` // name or ID; "": the responding gateway
 }
 
 // Drained is the result of a drain.
 type Drained struct {
-	Moved int `json:"moved"` // devices that other gateways have contact to
+	Moved int `json:"moved"` // devices that other gateways have reached
 	Left  int `json:"left"`  // devices that have not moved yet
 
-	LeftBehind []LeftBehind `json:"left_behind,omitempty"` // who they are
+	LeftBehind []LeftBehind `json:"left_behind,omitempty"` // the devices counted in Left
 }
 
 // Device is a device and where it is connected.
@@ -204,20 +207,21 @@ type Device struct {
 	Name          string          `json:"name"`
 	ID            string          `json:"id"` // public key
 	Addresses     []string        `json:"addresses"`
-	Networks      []BranchNetwork `json:"networks,omitempty"` // behind it
-	Unrouted      []string        `json:"unrouted,omitempty"` // those of them that are not routed, each with the reason
+	Networks      []BranchNetwork `json:"networks,omitempty"` // networks behind the device
+	Unrouted      []string        `json:"unrouted,omitempty"` // the Networks that are not routed, each with the reason
 	Gateway       string          `json:"gateway"`            // name of its gateway; "" if not connected
 	Endpoint      string          `json:"endpoint"`           // HOST:PORT, with /tcp after it over WebSocket; "" if not connected
 	LastHandshake *time.Time      `json:"last_handshake"`     // nil: unknown to all running gateways
-	Since         *time.Time      `json:"since"`              // from when its gateway has served it; nil: not connected, or unknown
+	Since         *time.Time      `json:"since"`              // when its gateway began serving it; nil: not connected, or unknown
 	RxBytes       uint64          `json:"rx_bytes"`           // received from the device
 	TxBytes       uint64          `json:"tx_bytes"`           // sent to the device
 	Enabled       bool            `json:"enabled"`
 	Problems      []string        `json:"problems"` // ClockWentBack, UsedTwice (Status says more), ExpiresSoon, NetworkUnrouted, FileProblems
 
-	Conflicts []string `json:"conflicts,omitempty"` // IDs of those about it
+	Conflicts []string `json:"conflicts,omitempty"` // IDs of the conflicts that involve it
 
-	// Silent means that its gateway has a session with it, but has not heard it for longer than the keepalive of 25 s.
+	// Silent means that the device has a session, but its gateway has received nothing from it for longer than the 25 s
+	// keepalive interval.
 	Silent bool `json:"silent,omitempty"`
 
 	// All fields of Details are set, except that Tags may be nil. Owner and Expires hide its fields of these names.
@@ -229,10 +233,10 @@ type Device struct {
 	File  *DeviceFile `json:"file"`  // nil: none was recorded
 	Reach *Reach      `json:"reach"` // nil: not connected
 
-	Client    *DeviceClient    `json:"client,omitempty"`    // nil: it uses its file, as stock WireGuard does
-	Enrolment *DeviceEnrolment `json:"enrolment,omitempty"` // nil: somebody else has added it
+	Client    *DeviceClient    `json:"client,omitempty"`    // nil: a stock WireGuard client
+	Enrolment *DeviceEnrolment `json:"enrolment,omitempty"` // nil: it was not added with an enrol key
 
-	Preference *Preference `json:"preference,omitempty"` // that counts for it; nil: none, or it is in a list
+	Preference *Preference `json:"preference,omitempty"` // the preference that applies; nil if none, and in lists
 }
 
 // Problems of a device.
@@ -244,20 +248,20 @@ const (
 	NetworkUnrouted = "network not routed" // see Device.Unrouted
 )
 
-// ExpiryWarning is how long before a device expires the gateways warn of it.
+// ExpiryWarning is how long before a device's expiry the gateways start to warn.
 const ExpiryWarning = 14 * 24 * time.Hour
 
-// ExpiryText returns an expiry as people read it, in the local time zone.
+// ExpiryText formats an expiry for display, in the local time zone.
 func ExpiryText(at time.Time) string { return at.Local().Format("2006-01-02 15:04 MST") }
 
 // NewDevice describes a device to add.
 type NewDevice struct {
 	Name      string `json:"name"`
-	PublicKey string `json:"public_key"` // base64; the client makes the key pair and keeps the private key
+	PublicKey string `json:"public_key"` // base64; the client generates the key pair and keeps the private key
 	Details
-	Networks []BranchNetwork `json:"networks,omitempty"` // behind it; for administrators only
+	Networks []BranchNetwork `json:"networks,omitempty"` // networks behind the device; administrators only
 	File     FileOptions     `json:"file,omitzero"`
-	// NoPresharedKey leaves out the preshared key that the gateway makes otherwise, for a client that takes none.
+	// NoPresharedKey stops the gateway from generating a preshared key, for a client that does not support one.
 	NoPresharedKey bool `json:"no_preshared_key,omitempty"`
 }
 
@@ -273,7 +277,7 @@ type DeviceChange struct {
 	Name    *string `json:"name,omitempty"`
 	Enabled *bool   `json:"enabled,omitempty"`
 	Details
-	// Networks replaces those behind the device; an empty list clears them. It is for administrators only.
+	// Networks replaces the networks behind the device; an empty list clears them. It is for administrators only.
 	Networks []BranchNetwork `json:"networks,omitzero"`
 	// ResetClock makes all gateways forget the timestamps of the device's handshakes.
 	ResetClock bool `json:"reset_clock,omitempty"`

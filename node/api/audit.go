@@ -14,16 +14,16 @@ var (
 type AuditQuery struct {
 	Since time.Time `query:"since" flag:"since TIME" help:"first time to show: 2006-01-02, 2006-01-02T15:04:05Z, or 24h for the last day"`
 	Until time.Time `query:"until"`                                                        // zero: no end
-	Level string    `query:"level" flag:"level LEVEL" help:"all or security" preset:"all"` // "security": only those; else all
+	Level string    `query:"level" flag:"level LEVEL" help:"all or security" preset:"all"` // "security": only security records; else all
 	Last  int       `query:"last"`                                                         // number of newest records; 0: all
 }
 
-// AuditRecord is one change at one gateway. The records of a gateway's run form a chain of hashes.
+// AuditRecord is one change at one gateway. The records of each run of a gateway form a hash chain.
 type AuditRecord struct {
 	Time     time.Time     `json:"time"`
 	Gateway  string        `json:"gateway"` // its name, or its ID if it has none
 	Origin   string        `json:"origin"`  // id of the gateway
-	Run      string        `json:"run"`     // random ID of the time between two starts of that gateway
+	Run      string        `json:"run"`     // random ID, new at each start of that gateway
 	Seq      uint64        `json:"seq"`     // in the run, from 1
 	Level    string        `json:"level"`   // "security" or "all"
 	Actor    string        `json:"actor"`
@@ -31,11 +31,11 @@ type AuditRecord struct {
 	Action   string        `json:"action"`
 	Object   string        `json:"object"`
 	Changes  []AuditChange `json:"changes,omitempty"`
-	Previous string        `json:"previous"` // hash of the record before, hex
+	Previous string        `json:"previous"` // hash of the previous record, hex
 	Hash     string        `json:"hash"`     // hex
 }
 
-// AuditChange is a field before and after the change. Of secrets it only says that they were set.
+// AuditChange holds a field's value before and after a change. For a secret it records only that a value was set.
 type AuditChange struct {
 	Field  string `json:"field"`
 	Before string `json:"before"`

@@ -15,28 +15,29 @@ var (
 	Backup = download[None]("GET /v1/backup", admins, "Get a backup, not encrypted", untimed)
 	// Restore merges a backup into the cluster. It refuses a damaged one, or one of another cluster, before it changes
 	// anything.
-	Restore = op[io.Reader, Restored]("POST /v1/restore", admins, "Merge such a backup into the cluster", untimed)
+	Restore = op[io.Reader, Restored]("POST /v1/restore", admins, "Merge an unencrypted backup into the cluster", untimed)
 )
 
 // Restored describes a backup and what it changed.
 type Restored struct {
 	Cluster string    `json:"cluster"` // cluster ID
 	Made    time.Time `json:"made"`
-	Version string    `json:"version"` // of the program that made it
+	Version string    `json:"version"` // version of the program that wrote it
 	Records uint64    `json:"records"` // in the backup
 	Devices uint64    `json:"devices"` // in the backup
 	Before  int       `json:"before"`  // devices of the cluster before the restore
-	After   int       `json:"after"`   // and after
+	After   int       `json:"after"`   // devices of the cluster after the restore
 
-	// Of a restore into a data directory: the gateway whose place the new one has taken, or else the one that ran on this host.
+	// These are set only by a restore into a data directory. Replaced names the gateway that the new one replaces; otherwise
+	// FormerOnHost names the gateway that used to run on this host.
 	Replaced     string `json:"replaced,omitempty"`
 	FormerOnHost string `json:"former_on_host,omitempty"`
 }
 
-// These operations are Backup and Restore for browsers, which cannot encrypt. The files are those of `gatemesh backup`.
+// These operations are Backup and Restore for browsers, which cannot encrypt. They use the file format of `gatemesh backup`.
 var (
 	EncryptedBackup = download[Passphrase]("POST /v1/backup/encrypted", admins, "Get a backup, encrypted with a passphrase", httpsOnly)
-	// RestoreEncrypted is Restore. With DryRun it only checks the backup and says what is in it.
+	// RestoreEncrypted is like Restore. With DryRun it only verifies the backup and describes its contents.
 	RestoreEncrypted = op[EncryptedRestore, Restored]("POST /v1/restore/encrypted", admins,
 		"Merge an encrypted backup into the cluster", largeBody, httpsOnly)
 )
@@ -81,7 +82,7 @@ func (o Download[In]) Call(ctx context.Context, c *Client, in In, w io.Writer) e
 	return err
 }
 
-// Serve registers a function that writes its answer as it goes.
+// Serve registers a handler that streams its response.
 func (o Download[In]) Serve(mux *Router, f func(context.Context, In, io.Writer) error) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		in, err := readInput[In](o.Operation, w, r)
@@ -90,7 +91,7 @@ func (o Download[In]) Serve(mux *Router, f func(context.Context, In, io.Writer) 
 		}
 		w.Header().Set("Content-Type", "application/octet-stream")
 		out := &startedWriter{w: w}
-		if err = f(r.Context(), in, out); err != nil && out.started { // cut the answer off, or the client would take it as complete
+		if err = f(r.Context(), in, out); err != nil && out.started { // abort, or the client would take the response as complete
 			mux.log.Error("request", "route", o.String(), "err", err)
 			panic(http.ErrAbortHandler)
 		}

@@ -10,8 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// bootClock returns the time since the host booted, and a name that all processes with the same clock get; "" if there
-// is no such clock.
+// bootClock returns the time since boot, and a name that is the same for all processes that share this clock. The name is "" if
+// the clock is unavailable.
 func bootClock() (name string, now time.Duration) {
 	var t unix.Timespec
 	if unix.ClockGettime(unix.CLOCK_BOOTTIME, &t) != nil {

@@ -4,5 +4,5 @@ package api
 
 import "time"
 
-// bootClock is not implemented here. A client still hangs up at its deadline.
+// bootClock is not implemented on this platform. A client still disconnects at its deadline.
 func bootClock() (name string, now time.Duration) { return "", 0 }

@@ -7,10 +7,10 @@ import (
 	"strings"
 )
 
-// BranchNetwork is a network behind a device. Its text is PREFIX, or PREFIX=LAN if it is mapped.
+// BranchNetwork is a network behind a device. Its text form is PREFIX, or PREFIX=LAN if it is mapped.
 type BranchNetwork struct {
 	Prefix netip.Prefix // as the cluster sees it
-	LAN    netip.Prefix // the addresses that its hosts have, if gateways map them to Prefix; zero: they have those of Prefix
+	LAN    netip.Prefix // the hosts' real addresses, which gateways map to Prefix; zero: no mapping
 }
 
 func (n BranchNetwork) String() string {
@@ -20,7 +20,7 @@ func (n BranchNetwork) String() string {
 	return n.Prefix.String()
 }
 
-// Local returns the addresses that the hosts have.
+// Local returns the hosts' real addresses.
 func (n BranchNetwork) Local() netip.Prefix { return cmp.Or(n.LAN, n.Prefix) }
 
 // MarshalText implements [encoding.TextMarshaler].
@@ -38,7 +38,7 @@ func (n *BranchNetwork) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// JoinNetworks lists networks for people.
+// JoinNetworks formats networks as a comma-separated list.
 func JoinNetworks(networks []BranchNetwork) string {
 	texts := make([]string, len(networks))
 	for i, n := range networks {

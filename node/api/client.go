@@ -16,7 +16,7 @@ import (
 	"gatemesh/node/membership/private"
 )
 
-// maxAnswer bounds what a client reads of an answer, in bytes.
+// maxAnswer is the maximum size of a response that a client reads, in bytes.
 const maxAnswer = 256 << 20
 
 // ErrNotRunning is returned by a [Client] if no gateway listens on its socket.
@@ -28,7 +28,7 @@ var ErrNotAllowed = errors.New("the gateway's socket belongs to another user")
 // Client is a connection to a gateway over a unix socket or HTTPS. See [Op.Call].
 type Client struct {
 	where string // the socket's path or the server's URL, for errors
-	base  string // stands before /v1/ in URLs
+	base  string // URL prefix before /v1/
 	token string // API token; "": the gateway is on this machine
 	http  http.Client
 	// OnStored, if not nil, is called after each change with the number of gateways that have stored it. Set it before the
@@ -69,8 +69,8 @@ func (op *Operation) encode(ref string, in any) (path string, body []byte, err e
 	return path, body, nil
 }
 
-// call returns the successful response to an operation, whose body the caller closes. If the connection breaks, call sends
-// the request once more, unless the input is a file.
+// call sends an operation's request and returns the successful response, whose body the caller closes. If the connection breaks,
+// call retries once, unless the input is a file.
 func (c *Client) call(ctx context.Context, op *Operation, ref string, in any) (*http.Response, error) {
 	if file, ok := in.(io.Reader); ok {
 		return c.send(ctx, op.Method, op.Path, file)
@@ -80,12 +80,12 @@ func (c *Client) call(ctx context.Context, op *Operation, ref string, in any) (*
 		return nil, err
 	}
 	key := newIdempotencyKey()
-	if len(body) > maxBody { // no gateway remembers its answer; repeating such a request changes nothing
+	if len(body) > maxBody { // too large for the response cache; repeating such a request is harmless
 		key = ""
 	}
-	resp, err := c.ask(ctx, op.Method, path, key, bytes.NewReader(body))
+	resp, err := c.roundTrip(ctx, op.Method, path, key, bytes.NewReader(body))
 	if err != nil && dialing(err) == nil && ctx.Err() == nil {
-		if again, err2 := c.ask(ctx, op.Method, path, key, bytes.NewReader(body)); err2 == nil {
+		if again, err2 := c.roundTrip(ctx, op.Method, path, key, bytes.NewReader(body)); err2 == nil {
 			resp, err = again, nil
 		}
 	}
@@ -97,12 +97,12 @@ func (c *Client) call(ctx context.Context, op *Operation, ref string, in any) (*
 
 // send sends one request and returns a successful response, whose body the caller closes.
 func (c *Client) send(ctx context.Context, method, path string, body io.Reader) (*http.Response, error) {
-	resp, err := c.ask(ctx, method, path, "", body)
+	resp, err := c.roundTrip(ctx, method, path, "", body)
 	return c.accept(resp, err)
 }
 
-// ask sends a request, with its idempotency key if it has one.
-func (c *Client) ask(ctx context.Context, method, path, key string, body io.Reader) (*http.Response, error) {
+// roundTrip sends a request, with the idempotency key unless that is "".
+func (c *Client) roundTrip(ctx context.Context, method, path, key string, body io.Reader) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, method, c.base+path, body)
 	if err != nil {
 		return nil, fmt.Errorf("build request: %w", err)
@@ -147,7 +147,7 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 	return nil, e
 }
 
-// answer decodes a response.
+// answer decodes a JSON response and closes its body.
 func answer[Out any](resp *http.Response) (out Out, err error) {
 	defer resp.Body.Close()
 	if err := json.NewDecoder(io.LimitReader(resp.Body, maxAnswer)).Decode(&out); err != nil {
@@ -157,7 +157,7 @@ func answer[Out any](resp *http.Response) (out Out, err error) {
 	return out, nil
 }
 
-// dialing returns err if it comes from connecting: then no request was sent.
+// dialing returns the dial error in err, or nil. After a dial error no request was sent.
 func dialing(err error) error {
 	var op *net.OpError
 	if errors.As(err, &op) && op.Op == "dial" {
@@ -176,5 +176,5 @@ func (c *Client) explain(err error) error {
 	if op := dialing(err); op != nil {
 		return fmt.Errorf("%w: %w", ErrNotRunning, op)
 	}
-	return fmt.Errorf("ask the gateway at %s: %w", c.where, err)
+	return fmt.Errorf("request to the gateway at %s: %w", c.where, err)
 }

@@ -13,11 +13,11 @@ import (
 	"time"
 )
 
-// Trust says which certificates a client accepts. Its zero value accepts those that the host trusts.
+// Trust says which certificates a client accepts. The zero value uses the system's CAs.
 type Trust struct {
 	Authorities *x509.CertPool
-	// Fingerprint is the SHA-256 of the gateway's certificate or of the authority that has signed it, or of the public key
-	// of either. With it, the name in the certificate does not matter.
+	// Fingerprint is the SHA-256 of the gateway's certificate, of its CA's certificate, or of the public key of either. If it is
+	// set, the host name is not verified.
 	Fingerprint []byte
 }
 
@@ -38,7 +38,7 @@ func NewRemoteClient(server, token string, trust Trust) (*Client, error) {
 	}
 	config := &tls.Config{RootCAs: trust.Authorities}
 	if trust.Fingerprint != nil {
-		config.InsecureSkipVerify = true // VerifyConnection does it
+		config.InsecureSkipVerify = true // VerifyConnection checks the pin instead
 		config.VerifyConnection = func(s tls.ConnectionState) error { return verifyPinned(s.PeerCertificates, trust.Fingerprint) }
 	}
 	where := "https://" + u.Host + strings.TrimRight(u.EscapedPath(), "/")
@@ -50,7 +50,7 @@ func NewRemoteClient(server, token string, trust Trust) (*Client, error) {
 
 var errFingerprint = errors.New("its certificate has another fingerprint")
 
-// verifyPinned accepts a chain whose first certificate has the fingerprint, or was signed by a later one that has it.
+// verifyPinned accepts a chain whose leaf has the fingerprint, or is signed by a certificate in the chain that has it.
 func verifyPinned(chain []*x509.Certificate, fingerprint []byte) error {
 	roots, others := x509.NewCertPool(), x509.NewCertPool()
 	for i, c := range chain {
@@ -73,7 +73,7 @@ func verifyPinned(chain []*x509.Certificate, fingerprint []byte) error {
 	return nil
 }
 
-// explainRemote says why a request over HTTPS got no answer.
+// explainRemote adds a hint to the error of an HTTPS request that got no response.
 func (c *Client) explainRemote(err error) error {
 	if e, ok := errors.AsType[*url.Error](err); ok {
 		err = e.Err
@@ -86,7 +86,7 @@ func (c *Client) explainRemote(err error) error {
 		return Hintf(fingerprint, "the server at %s is not trusted: %w", c.where, e.Err)
 	}
 	if dialing(err) != nil {
-		return Hintf("check the address and the port, 7443 by default, or ask another gateway", "no gateway answers at %s: %w", c.where, err)
+		return Hintf("check the address and the port, 7443 by default, or try another gateway", "no gateway answers at %s: %w", c.where, err)
 	}
-	return fmt.Errorf("ask the gateway at %s: %w", c.where, err)
+	return fmt.Errorf("request to the gateway at %s: %w", c.where, err)
 }

@@ -2,35 +2,35 @@ package api
 
 import "time"
 
-// These operations list and end conflicts: changes that gateways made without knowing of each other.
+// These operations list and resolve conflicts: concurrent changes at different gateways.
 var (
 	// ListConflicts returns all conflicts, oldest first. All gateways return the same.
 	ListConflicts = list[None, Conflict]("GET /v1/conflicts", viewers, "List conflicts")
-	// ResolveConflict ends a conflict. The ref is the beginning of its ID, at least 6 digits.
+	// ResolveConflict resolves a conflict. The ref is a prefix of its ID, at least 6 digits.
 	ResolveConflict = op[Resolution, Conflict]("POST /v1/conflicts/{ref}/resolve", admins, "Resolve a conflict")
 )
 
-// ListAddresses returns the addresses of all devices, and devices that lost one to another.
+// ListAddresses returns the addresses of all devices, including addresses that a device lost to another device.
 var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the addresses of devices")
 
-// Conflict is two changes made without knowing of each other, or one that is dated in the future and does not count yet.
+// Conflict is a pair of concurrent changes, or a change that is dated in the future and not yet in effect.
 type Conflict struct {
 	ID     string   `json:"id"`
 	Reason string   `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "future"
 	Kind   string   `json:"kind"`   // "device", "gateway" or "setting"
 	Object string   `json:"object"` // public key, ID of a gateway, name of a setting, or name of several devices
-	Name   string   `json:"name"`   // its name for people
+	Name   string   `json:"name"`   // display name of Object
 	Field  string   `json:"field"`
 	Stands Side     `json:"stands"`
 	Other  Side     `json:"other"`
-	IDs    []string `json:"ids,omitempty"` // of "same name": the devices
+	IDs    []string `json:"ids,omitempty"` // for "same name": the devices
 }
 
-// Side is one of the two values.
+// Side is one of the two values of a [Conflict].
 type Side struct {
 	Value   string     `json:"value"`
 	Secret  bool       `json:"secret,omitempty"` // Value is left out
-	Gateway string     `json:"gateway"`          // name of the one that wrote it, or its ID
+	Gateway string     `json:"gateway"`          // name or ID of the gateway that wrote it
 	At      *time.Time `json:"at"`               // by that gateway's clock; nil: nothing was written
 }
 

@@ -9,23 +9,23 @@ import (
 	"time"
 )
 
-// A request may wait for long in the backlog of a gateway that is frozen, or for its disk. Its caller gives up and makes
-// other changes at other gateways. Carried out later, the request would count as the newest change and undo them. So
-// nothing is begun for a caller who has gone, or after the caller's deadline.
+// A request may wait a long time in the backlog of a frozen gateway, or for the disk. Meanwhile its caller gives up and makes
+// other changes at other gateways. If the request ran later, it would count as the newest change and overwrite those. So a
+// change is not started after its caller has disconnected or its deadline has passed.
 
 // answerTimeout is how long a client waits for an answer, unless the work grows with the number of devices.
 const answerTimeout = 30 * time.Second
 
-// deadlineHeader holds the name of a boot clock and the nanoseconds on it at which the client gives up. Unlike the wall
-// clock nobody sets it, and unlike the monotonic clock it runs while the host sleeps.
+// deadlineHeader holds the name of a boot clock and the client's deadline on that clock, in nanoseconds. Unlike the wall clock,
+// the boot clock cannot be set, and unlike the monotonic clock it runs while the host sleeps.
 const deadlineHeader = "Gatemesh-Deadline"
 
 var (
 	errCallerGone = Errorf(Unavailable, "repeat it", "the request was dropped: its caller has gone")
-	errTooLate    = Errorf(Unavailable, "repeat it", "the request was dropped: the gateway got to it after its deadline")
+	errTooLate    = Errorf(Unavailable, "repeat it", "the request was dropped: its deadline passed before the gateway could start it")
 )
 
-// setDeadline tells the gateway the deadline of a request's context.
+// setDeadline sets deadlineHeader from the deadline of the request's context.
 func setDeadline(r *http.Request) {
 	clock, now := bootClock()
 	if at, ok := r.Context().Deadline(); ok && clock != "" {
@@ -33,8 +33,8 @@ func setDeadline(r *http.Request) {
 	}
 }
 
-// pastDeadline reports whether the time in a deadlineHeader has come. One of another clock, as over a forwarded socket,
-// never does.
+// pastDeadline reports whether the deadline in a deadlineHeader has passed. A deadline on another clock, as over a forwarded
+// socket, never passes.
 func pastDeadline(header string) bool {
 	var theirs string
 	var at time.Duration
@@ -45,13 +45,13 @@ func pastDeadline(header string) bool {
 
 type connKey struct{}
 
-// WithConn is an [http.Server]'s ConnContext with which [Handler] sees at once that a caller has gone.
+// WithConn is an [http.Server.ConnContext] function that lets [Handler] detect a disconnected caller immediately.
 func WithConn(ctx context.Context, c net.Conn) context.Context {
 	return context.WithValue(ctx, connKey{}, c)
 }
 
-// callerContext ends when nobody waits for the answer to a request. Its Err asks the kernel: package http notices a
-// closed connection in a goroutine of its own, which after a freeze may run too late.
+// callerContext is cancelled when the caller no longer waits for the response. Its Err method polls the socket, because package
+// http detects a closed connection in a separate goroutine, which may run too late after a freeze.
 type callerContext struct {
 	context.Context
 	cancel   context.CancelCauseFunc
@@ -67,7 +67,7 @@ func (c callerContext) Err() error {
 	return c.Context.Err()
 }
 
-// dropAbandoned passes a change on to next only if its caller still waits, and with a callerContext.
+// dropAbandoned rejects a change whose caller no longer waits. It passes other requests to next with a callerContext.
 func dropAbandoned(next http.Handler, log *slog.Logger) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		inner, cancel := context.WithCancelCause(r.Context())
@@ -82,9 +82,9 @@ func dropAbandoned(next http.Handler, log *slog.Logger) http.Handler {
 	})
 }
 
-// unanswered is the error of a request whose context ended before the answer came.
+// unanswered returns the error for a request whose context ended before the response arrived.
 func (c *Client) unanswered(ctx context.Context, method string) error {
-	hint := "it may be frozen, overloaded or waiting for its disk: look at its log"
+	hint := "the gateway may be frozen, overloaded or waiting for its disk: look at its log"
 	if method != http.MethodGet {
 		hint = "it will not begin this change any more, but may have made it already: check before you repeat it"
 	}

@@ -13,12 +13,12 @@ import (
 // configuration file and, with the tag "command", on the command line: "set" is `device set`, "add" is `device add` as well.
 // The tag "value" names the flag's argument. The field's type is a pointer to a string or an int, or a list of strings.
 type Details struct {
-	Note      *string  `json:"note,omitzero" toml:"note,omitzero" command:"add" value:"TEXT" help:"one line for administrators, such as the owner"`
+	Note      *string  `json:"note,omitzero" toml:"note,omitzero" command:"add" value:"TEXT" help:"one-line note for administrators, such as the owner"`
 	Expires   *string  `json:"expires,omitzero" toml:"expires,omitzero" help:"when access ends, in RFC 3339; '': never"`
-	CallAt    *string  `json:"call_at,omitzero" toml:"call-at,omitzero" command:"set" value:"HOST:PORT" help:"at which the device is called while it is not connected; '': nowhere"`
-	Keepalive *int     `json:"keepalive,omitzero" toml:"keepalive,omitzero" command:"set" value:"SECONDS" help:"of silence after which its gateway sends the device a keepalive; 0: never"`
+	CallAt    *string  `json:"call_at,omitzero" toml:"call-at,omitzero" command:"set" value:"HOST:PORT" help:"address at which gateways initiate a handshake while the device is not connected; '': none"`
+	Keepalive *int     `json:"keepalive,omitzero" toml:"keepalive,omitzero" command:"set" value:"SECONDS" help:"idle time after which the gateway sends the device a keepalive; 0: never"`
 	Owner     *string  `json:"owner,omitzero" toml:"owner,omitzero" help:"the ID of the person who owns the device, a space, and their name; '': nobody"`
-	Tags      []string `json:"tags,omitzero" toml:"tags,omitzero" help:"by which rules and policies select the device"`
+	Tags      []string `json:"tags,omitzero" toml:"tags,omitzero" help:"tags by which rules and policies select the device"`
 }
 
 // DetailFields maps the name of each detail, which is its key in a configuration file, to its field of [Details]. Callers
@@ -32,7 +32,7 @@ var DetailFields = func() map[string]reflect.StructField {
 	return fields
 }()
 
-// Texts returns the fields that are not nil by name, as the store takes them. Lists are separated by commas.
+// Texts returns the non-nil fields by name, in the store's text form. Lists are comma-separated.
 func (d Details) Texts() map[string]string {
 	texts, v := map[string]string{}, reflect.ValueOf(d)
 	for name, f := range DetailFields {

@@ -7,25 +7,26 @@ import (
 	"slices"
 )
 
-// maxAllowedIPs bounds what every gateway stores of a file.
+// maxAllowedIPs limits the allowed IPs of a device's configuration, which every gateway stores.
 const maxAllowedIPs = 1024
 
 // Limits of the MTU inside the tunnel, in bytes.
 const (
 	minMTU4 = 576  // RFC 791
 	minMTU6 = 1280 // RFC 8200
-	maxMTU  = 1420 // that of the gateways
+	maxMTU  = 1420 // the gateways' MTU
 )
 
-// FileOptions are the choices for a device's WireGuard configuration. Those that are nil stay as in its last one.
+// FileOptions are the options for a device's WireGuard configuration. Nil fields keep their values from the previous
+// configuration.
 type FileOptions struct {
-	Endpoint   *string        `json:"endpoint,omitempty"`    // host:port; "": that of the gateway that is asked
-	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // at first: the setting device-allowed-ips
+	Endpoint   *string        `json:"endpoint,omitempty"`    // host:port; "": that of the responding gateway
+	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // initially the setting device-allowed-ips
 	DNS        *string        `json:"dns,omitempty"`         // resolvers and search domains with commas, or "none"; "": the setting device-dns
 	MTU        *int           `json:"mtu,omitempty"`         // inside the tunnel, in bytes; 0: the setting device-mtu
 	IPv4Only   *bool          `json:"ipv4_only,omitempty"`
 	NoBackups  *bool          `json:"no_backup_gateways,omitempty"`
-	// AllowCluster adds the pool and the networks behind gateways and devices to AllowedIPs. The two are replaced together.
+	// AllowCluster adds the pool and the networks behind gateways and devices to AllowedIPs. Setting either field replaces both.
 	AllowCluster bool `json:"allow_cluster,omitempty"`
 }
 
@@ -51,21 +52,22 @@ type Enrolment struct {
 	Endpoint     string          `json:"endpoint"`      // host:port
 	AllowedIPs   []netip.Prefix  `json:"allowed_ips"`   // none: all destinations
 	DNS          []string        `json:"dns"`           // resolvers and search domains
-	InsideDNS    bool            `json:"inside_dns"`    // they are the cluster's own, which only the tunnel leads to
+	InsideDNS    bool            `json:"inside_dns"`    // DNS is the cluster's own, reachable only through the tunnel
 	Keepalive    int             `json:"keepalive"`     // seconds, for all peers
 	MTU          int             `json:"mtu"`           // inside the tunnel, in bytes; 0: the device chooses
 	IPv4Only     bool            `json:"ipv4_only"`     // IPv6 addresses and destinations are to be left out
 	Backups      []BackupGateway `json:"backup_gateways"`
-	// FollowsNetworks says that AllowedIPs were worked out from the cluster's networks, and replace those of an old file.
+	// FollowsNetworks says that AllowedIPs were derived from the cluster's networks, and replace those in an old configuration.
 	FollowsNetworks bool `json:"follows_networks,omitempty"`
-	// Text is all of it as a file for wg-quick and the apps, with KeyPlaceholder for the private key.
+	// Text is the complete configuration file for wg-quick and the apps, with KeyPlaceholder for the private key.
 	Text string `json:"text,omitempty" multiline:"true"`
 }
 
-// KeyPlaceholder stands for the private key in a device's file. No gateway ever sees that key.
+// KeyPlaceholder replaces the private key in a device's configuration file. No gateway ever sees that key.
 const KeyPlaceholder = "<private key>"
 
-// BackupGateway is a further peer without allowed IPs. The device's keepalives to it hold a router open for that gateway.
+// BackupGateway is an additional peer without allowed IPs. The device's keepalives to it keep a NAT mapping open for that
+// gateway.
 type BackupGateway struct {
 	Name      string `json:"name"`
 	PublicKey string `json:"public_key"` // the gateway's own key
@@ -75,32 +77,32 @@ type BackupGateway struct {
 // DeviceFile is the last configuration that was written for a device. The device may still use an earlier one.
 type DeviceFile struct {
 	Endpoint  string   `json:"endpoint"`
-	Backups   []string `json:"backup_gateways"`    // names; with a DeviceClient, those that the client has
-	NoBackups bool     `json:"no_backup_gateways"` // they were left out on purpose, and will be again
+	Backups   []string `json:"backup_gateways"`    // gateway names; with a DeviceClient, those that the client uses
+	NoBackups bool     `json:"no_backup_gateways"` // backup gateways are omitted on purpose, also on renewal
 }
 
-// DeviceClient is what a client that follows the cluster has said about itself; the gateways cannot verify it. Such a
-// device has none of the FileProblems but FileOldKey, until its next connection, and FileRetiredKey.
+// DeviceClient is what a `gatemesh connect` client has reported about itself; the gateways cannot verify it. Of the
+// FileProblems, such a device can have only FileOldKey (until its next connection) and FileRetiredKey.
 type DeviceClient struct {
 	Version  string `json:"version"`
 	OS       string `json:"os"`
 	Hostname string `json:"hostname"`
 }
 
-// Problems of a device that a new file ends.
+// Problems of a device that a new configuration file fixes.
 const (
-	FileNamesFormer  = "file names former gateway"     // one that was evicted or removed, or has left
+	FileNamesFormer  = "file names former gateway"     // a gateway that was evicted or removed, or has left
 	FileOldEndpoint  = "file has old endpoint"         // a gateway's public address has changed
-	FileLacksBackups = "file lacks backups"            // it names fewer than two living gateways, or one site only; a new one would name more
+	FileLacksBackups = "file lacks backups"            // fewer than two live gateways, or only one site; a new file would have more
 	FileOldRoutes    = "file has old routes"           // networks have changed, and its allowed IPs depend on them
 	FileOldSettings  = "file has old settings"         // a new one would have another DNS or MTU line
 	FileStranded     = "file names no running gateway" // so the device cannot connect
-	FileNotInUse     = "new file not in use"           // it was renewed, but the connected device holds no path open to one of its backup gateways
-	FileOldKey       = "uses old key"                  // not the cluster's current WireGuard key, by its last handshake
-	FileRetiredKey   = "uses retired key"              // so it is not answered
+	FileNotInUse     = "new file not in use"           // renewed, but the connected device has no NAT mapping to one of its backup gateways
+	FileOldKey       = "uses old key"                  // its last handshake did not use the cluster's current WireGuard key
+	FileRetiredKey   = "uses retired key"              // so its handshakes are ignored
 )
 
-// FileProblems lists them.
+// FileProblems lists the problems that a new configuration file fixes.
 var FileProblems = []string{
 	FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldRoutes, FileOldSettings, FileStranded, FileNotInUse, FileOldKey, FileRetiredKey,
 }

@@ -9,17 +9,17 @@ import (
 
 // Diagnostics returns one archive about all gateways, without secrets. It takes some seconds, and at most two minutes.
 var Diagnostics = op[DiagnosticsQuery, Archive]("GET /v1/diagnostics", admins,
-	"Get an archive about all gateways, for a bug report", timeout(diagnosticsTimeout), beforeStart)
+	"Get a diagnostics archive of all gateways, for a bug report", timeout(diagnosticsTimeout), beforeStart)
 
-// DiagnosticsQuery says what an [Archive] may tell.
+// DiagnosticsQuery selects what an [Archive] may reveal.
 type DiagnosticsQuery struct {
-	KeepNames bool `query:"keep_names"` // of people, devices and hosts, and public addresses; else they get pseudonyms
+	KeepNames bool `query:"keep_names"` // don't pseudonymise people, devices, hosts and public addresses
 }
 
 // Archive is the diagnostics of a cluster.
 type Archive struct {
 	Made     time.Time         `json:"made"`
-	Gateways []ArchivedGateway `json:"gateways"` // the one that was asked comes first
+	Gateways []ArchivedGateway `json:"gateways"` // the responding gateway first
 	Privacy  []string          `json:"privacy"`  // sentences about what is left out, and what is not
 	Zip      []byte            `json:"zip,omitempty"`
 }
@@ -38,7 +38,7 @@ type ArchivedFile struct {
 	Problem string `json:"problem,omitempty"` // why it is empty or incomplete
 }
 
-// Listing returns the contents as people read them.
+// Listing returns the archive's table of contents as text.
 func (a Archive) Listing() string {
 	var b strings.Builder
 	w := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
@@ -50,7 +50,7 @@ func (a Archive) Listing() string {
 			fmt.Fprintln(w, strings.TrimSpace(fmt.Sprintf("%s/%s\t%7d B  %s", g.Name, f.Name, f.Size, f.Problem)))
 		}
 	}
-	_ = w.Flush() // a Builder takes everything
+	_ = w.Flush() // writing to a Builder cannot fail
 	return b.String() + "\n" + strings.Join(a.Privacy, "\n") + "\n"
 }
 

@@ -18,7 +18,8 @@ type Check struct {
 	Hint   string `json:"hint"`   // what to do; "" for nothing
 }
 
-// PrivateEndpointCheck describes Status.PrivateEndpoint. Only in a container is that likely to be wrong, and a warning.
+// PrivateEndpointCheck returns the Check for Status.PrivateEndpoint. It is a warning only in a container, where a private
+// endpoint is probably wrong.
 func PrivateEndpointCheck(endpoint string, container bool) Check {
 	c := Check{
 		Name: "endpoint", Result: OK,
@@ -31,7 +32,7 @@ func PrivateEndpointCheck(endpoint string, container bool) Check {
 	return c
 }
 
-// AddressCheck is the name of the Check that warns while a gateway has no good address to tell others.
+// AddressCheck is the name of the Check that warns while a gateway has no good address to advertise.
 const AddressCheck = "address"
 
 // DevicePortCheck is the name of the check of the TCP port for devices.

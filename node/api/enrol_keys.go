@@ -17,13 +17,13 @@ const MaxEnrolUses = 1_000_000
 
 // NewEnrolKey describes an enrol key to create. Zero values are the defaults.
 type NewEnrolKey struct {
-	Name      string   `json:"name,omitempty" flag:"name NAME" help:"of the key (default made of its id)"`
-	TTL       int      `json:"ttl,omitempty"`                                                                           // seconds; default 30 days
-	Uses      int      `json:"uses,omitempty" flag:"uses N" help:"number of devices that may enrol" preset:"1" min:"1"` // devices that may enrol; default 1
-	Tags      []string `json:"tags,omitempty" flag:"tag TAG" help:"of the devices; may be repeated" repeat:"true"`
+	Name      string   `json:"name,omitempty" flag:"name NAME" help:"name of the key (default derived from its id)"`
+	TTL       int      `json:"ttl,omitempty"` // seconds; default 30 days
+	Uses      int      `json:"uses,omitempty" flag:"uses N" help:"number of devices that may enrol" preset:"1" min:"1"`
+	Tags      []string `json:"tags,omitempty" flag:"tag TAG" help:"tag for the enrolled devices; may be repeated" repeat:"true"`
 	Approve   bool     `json:"approve,omitempty" flag:"approve" help:"each device waits for 'gatemesh device approve'"`
 	Ephemeral bool     `json:"ephemeral,omitempty" flag:"ephemeral" help:"each device is removed 30 minutes after its last session"`
-	Addresses []string `json:"addresses,omitempty" flag:"address HOST:PORT" help:"another TCP address to enrol at, such as a balancer; may be repeated" repeat:"true"` // further HOST:PORT of the device port, such as a balancer's; tried first
+	Addresses []string `json:"addresses,omitempty" flag:"address HOST:PORT" help:"another TCP address to enrol at, such as a balancer; may be repeated" repeat:"true"` // tried first
 }
 
 // EnrolKey is a key with which devices add themselves.
@@ -31,8 +31,8 @@ type EnrolKey struct {
 	ID        string    `json:"id"`
 	Name      string    `json:"name"`
 	State     string    `json:"state"` // TokenOpen, TokenUsed, TokenExpired or TokenSuspended
-	Uses      int       `json:"uses"`  // allowed
-	Spent     int       `json:"spent"` // exceeds Uses if gateways have not heard of each other's enrolments in time
+	Uses      int       `json:"uses"`  // maximum number of uses
+	Spent     int       `json:"spent"` // may exceed Uses after concurrent enrolments at different gateways
 	Tags      []string  `json:"tags,omitempty"`
 	Approve   bool      `json:"approve"`
 	Ephemeral bool      `json:"ephemeral"`
@@ -50,7 +50,7 @@ type MintedEnrolKey struct {
 
 func (MintedEnrolKey) shownOnce() {}
 
-// DeviceEnrolment says how a device has added itself.
+// DeviceEnrolment describes how a device enrolled.
 type DeviceEnrolment struct {
 	Key       string `json:"key"`       // ID of the enrol key
 	Ephemeral bool   `json:"ephemeral"` // it is removed some time after its last session

@@ -13,11 +13,11 @@ type Code string
 
 // Codes of an [Error].
 const (
-	Invalid         Code = "invalid"         // the request is wrong as it is
-	NotFound        Code = "not_found"       // nothing has that name
-	Ambiguous       Code = "ambiguous"       // several things have it
+	Invalid         Code = "invalid"         // the request is invalid
+	NotFound        Code = "not_found"       // no object has that name
+	Ambiguous       Code = "ambiguous"       // several objects match
 	Exists          Code = "exists"          // the name or key is taken
-	Stale           Code = "stale"           // somebody else has changed it meanwhile, see Error.Fields
+	Stale           Code = "stale"           // changed concurrently; see Error.Fields
 	Unauthenticated Code = "unauthenticated" // no valid login or token, or a wrong password
 	NeedsCode       Code = "needs_code"      // the password is right; the one-time code is missing or wrong
 	Forbidden       Code = "forbidden"       // the role is too low
@@ -26,12 +26,12 @@ const (
 	Internal        Code = "internal"        // a fault of the gateway
 )
 
-// Error says in one line what went wrong, and in another what to do.
+// Error is an API error: a one-line message and an optional one-line hint.
 type Error struct {
 	Code    Code         `json:"code"` // "": not known, sent as Internal
 	Message string       `json:"message"`
 	Hint    string       `json:"hint,omitempty"`   // one line, no period
-	Fields  []StaleField `json:"fields,omitempty"` // of Stale
+	Fields  []StaleField `json:"fields,omitempty"` // only with code Stale
 
 	cause error // what Unwrap returns; nil: none
 }
@@ -44,7 +44,7 @@ func Errorf(code Code, hint, format string, args ...any) *Error {
 	return &Error{Code: code, Message: fmt.Sprintf(format, args...), Hint: hint}
 }
 
-// Hintf adds a hint to an error that may wrap others, as fmt.Errorf does. It has no Code.
+// Hintf is like fmt.Errorf, but returns an Error with a hint and no Code.
 func Hintf(hint, format string, args ...any) *Error {
 	err := fmt.Errorf(format, args...)
 	return &Error{Message: err.Error(), Hint: hint, cause: err}
@@ -64,7 +64,7 @@ var statusOf = map[Code]int{
 	Internal:        http.StatusInternalServerError,
 }
 
-// Problem is an [Error] as it is sent: RFC 9457, with code, hint and fields as extensions.
+// Problem is the wire format of an [Error]: RFC 9457, with code, hint and fields as extensions.
 type Problem struct {
 	Title  string       `json:"title"`
 	Status int          `json:"status"`
@@ -74,13 +74,13 @@ type Problem struct {
 	Fields []StaleField `json:"fields,omitempty"`
 }
 
-// secretInText matches the secrets that gatemesh makes: cluster keys, and join, API, login and other tokens.
+// secretInText matches the secrets that gatemesh generates: cluster keys, and join, API, login and other tokens.
 var secretInText = regexp.MustCompile(`(gm[a-z]1-)[\w-]+`)
 
-// quotedKey matches a WireGuard key that an error quotes, also a mistyped one. Nothing tells a private one from a public one.
+// quotedKey matches a quoted WireGuard key, even a mistyped one. Private and public keys are indistinguishable.
 var quotedKey = regexp.MustCompile(`"[^"]?[A-Za-z0-9+/][^"\s]{38,46}=[^"]{0,2}"`)
 
-// HideSecrets shortens such secrets in the text of an error. Errors quote input, which may be a secret in the wrong place.
+// HideSecrets redacts tokens and keys in an error message. Errors quote input, which may be a misplaced secret.
 func HideSecrets(text string) string {
 	return quotedKey.ReplaceAllString(secretInText.ReplaceAllString(text, "$1…"), `"…="`)
 }
@@ -95,10 +95,10 @@ func Refuse(w http.ResponseWriter, err error) {
 	}
 	w.Header().Set("Content-Type", "application/problem+json")
 	w.WriteHeader(status)
-	_ = json.NewEncoder(w).Encode(Problem{http.StatusText(status), status, e.Message, e.Code, e.Hint, e.Fields}) // the client went away
+	_ = json.NewEncoder(w).Encode(Problem{http.StatusText(status), status, e.Message, e.Code, e.Hint, e.Fields}) // fails only if the client has disconnected
 }
 
-// asError returns err as one that can be sent. An error with a Hint method describes a state that passes.
+// asError converts err to an Error with a Code. An error with a Hint method is temporary, and becomes Unavailable.
 func asError(err error) *Error {
 	var e *Error
 	if errors.As(err, &e) && e.Code != "" {

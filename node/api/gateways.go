@@ -8,23 +8,22 @@ const (
 
 // States of the probe of a gateway.
 const (
-	ProbeUnknown    = "unknown" // it has not tried yet, or is not alive
+	ProbeUnknown    = "unknown" // not probed yet, or the gateway is not alive
 	ProbeAnswered   = "answered"
 	ProbeFailing    = "failing"
 	ProbeRecovering = "recovering" // answered again, for less than 10 s
 )
 
-// These operations change any gateway from any other. A ref is a name, an ID, or the unambiguous beginning of an ID.
+// These operations change a gateway and can be called at any gateway. A ref is a name, an ID, or a unique ID prefix.
 var (
 	ChangeGateway = op[GatewayChange, Gateway]("PATCH /v1/gateways/{ref}", admins, "Change a gateway", conditional)
 	// SetRole makes a gateway active or standby.
 	SetRole = op[RoleChange, RoleChanged]("POST /v1/gateways/{ref}/role", admins, "Make a gateway active or standby")
-	// RemoveGateway ends the membership of a gateway that is gone, for good. It refuses one that is alive, and replaces
-	// no key.
+	// RemoveGateway permanently removes a dead gateway from the cluster. It refuses a live gateway, and replaces no key.
 	RemoveGateway = op[None, RemovedGateway]("DELETE /v1/gateways/{ref}", admins, "Remove a dead gateway")
 )
 
-// RemovedGateway is a gateway that is a member no longer.
+// RemovedGateway is the result of [RemoveGateway].
 type RemovedGateway struct {
 	Name string `json:"name"`
 	ID   string `json:"id"`
@@ -34,22 +33,22 @@ type RemovedGateway struct {
 type GatewayChange struct {
 	Public   *string `json:"public,omitempty" flag:"public HOST:PORT" help:"address that devices connect to"`
 	Name     *string `json:"name,omitempty" flag:"name NEWNAME" help:"new name"`
-	Capacity *int    `json:"capacity,omitempty" flag:"capacity N" help:"devices to serve at most"`
-	Site     *string `json:"site,omitempty" flag:"site SITE" help:"where it stands, or none" empty:"none"` // "": none
-	// Probe is as in Gateway. The answer waits up to 3 s for its ProbeState.
-	Probe *string `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"a host behind it that it pings, or connects to by TCP; or none" empty:"none"`
-	// NoNAT are the sources that it does not masquerade: prefixes, separated by commas; "": none.
-	NoNAT *string `json:"no_nat,omitempty" flag:"no-nat PREFIX,…" help:"addresses of devices that it does not masquerade, or none" empty:"none"`
+	Capacity *int    `json:"capacity,omitempty" flag:"capacity N" help:"maximum number of devices to serve"`
+	Site     *string `json:"site,omitempty" flag:"site SITE" help:"the gateway's site, or none" empty:"none"` // "": none
+	// Probe is as in Gateway. The response waits up to 3 s for the first probe result.
+	Probe *string `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"host behind the gateway to check by ping, or by TCP with a port; or none" empty:"none"`
+	// NoNAT lists the source prefixes that the gateway does not masquerade, separated by commas; "": none.
+	NoNAT *string `json:"no_nat,omitempty" flag:"no-nat PREFIX,…" help:"device addresses that the gateway does not masquerade, or none" empty:"none"`
 }
 
-// RoleChange is the wanted role.
+// RoleChange is the input of [SetRole].
 type RoleChange struct {
 	Role  string `json:"role"` // Active or Standby
-	Force bool   `json:"force" flag:"force" help:"ignore what prevents it; a warning says what that is"`
+	Force bool   `json:"force" flag:"force" help:"change the role even if a check fails; a warning names the problem"`
 }
 
-// RoleChanged is the result.
+// RoleChanged is the result of [SetRole].
 type RoleChanged struct {
 	Gateway Gateway `json:"gateway"`
-	Warning string  `json:"warning"` // what Force has ignored; "" for nothing
+	Warning string  `json:"warning"` // the obstacle that Force overrode, or ""
 }

@@ -12,32 +12,32 @@ import (
 // maxBody bounds a request's body, in bytes.
 const maxBody = 64 << 10
 
-// Service answers operations.
+// Service implements the operations.
 type Service interface {
 	// Routes registers the handler of each operation, mostly with [Op.Serve].
 	Routes(*Router)
 }
 
-// Starter is implemented by a [Service] that gets requests before it can answer most of them.
+// Starter is implemented by a [Service] that receives requests before it has finished starting.
 type Starter interface {
-	// Started returns nil if the Service answers all operations, and otherwise the reason to refuse a request.
+	// Started returns nil once the Service can handle all operations, and otherwise the error to respond with.
 	Started() error
 }
 
-// Handler serves s as JSON over HTTP under /v1/, to a caller who may do everything: it is for the control socket. If s is
-// also an [AnswerCache], a repeated request that changes something gets the first answer and is not carried out again. A
-// change whose caller no longer waits is not begun.
+// Handler serves s as JSON over HTTP under /v1/, without authorization: it is for the control socket. If s is also an
+// [AnswerCache], a repeated change gets the cached response and is not executed again. A change is not started if its caller no
+// longer waits.
 func Handler(s Service, log *slog.Logger) http.Handler {
 	mux := &Router{service: s, log: log}
 	s.Routes(mux)
 	return &mux.mux
 }
 
-// Router collects operations, and gives each of them what all have in common.
+// Router registers operations and wraps each in the common middleware.
 type Router struct {
 	service any
 	log     *slog.Logger
-	guard   func(*Operation, http.Handler) http.Handler // lets those through who may call it; nil on the control socket
+	guard   func(*Operation, http.Handler) http.Handler // authorization middleware; nil on the control socket
 	mux     http.ServeMux
 }
 
@@ -60,19 +60,19 @@ func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Reques
 		if asError(err).Code == Internal && r.Context().Err() == nil {
 			m.log.Error("request", "route", op.String(), "err", HideSecrets(err.Error()))
 			if op.Audience == Anybody {
-				err = Errorf(Internal, "its log says why", "the gateway could not answer")
+				err = Errorf(Internal, "see the gateway's log", "the gateway could not answer")
 			}
 		}
 		Refuse(w, err)
 	})
 	if w, ok := m.service.(Writes); ok && op.Out != rawBytes {
-		h = tellStored(w, h)
+		h = withStoredHeader(w, h)
 	}
 	if cache, ok := m.service.(AnswerCache); ok && op.Idempotent() {
 		h = idempotent(h, cache, m.log)
 	}
 	dropped := m.log
-	if op.Audience == Anybody { // who could fill the log by hanging up
+	if op.Audience == Anybody { // anybody could flood the log by disconnecting
 		dropped = slog.New(slog.DiscardHandler)
 	}
 	if h = dropAbandoned(h, dropped); m.guard != nil {
@@ -101,7 +101,7 @@ func readBody[In any](w http.ResponseWriter, r *http.Request, limit int64) (in I
 	body := http.MaxBytesReader(w, r.Body, limit)
 	if _, none := any(in).(None); !none {
 		err = decode(body, &in)
-	} else if r.ContentLength != 0 { // HTTP/2 resets a stream whose body is unread, and curl then drops the answer
+	} else if r.ContentLength != 0 { // HTTP/2 resets a stream whose body is unread, and curl then drops the response
 		_, err = io.Copy(io.Discard, body)
 	}
 	var refusal *Error
@@ -111,7 +111,7 @@ func readBody[In any](w http.ResponseWriter, r *http.Request, limit int64) (in I
 	switch {
 	case err == nil:
 		return in, nil
-	case errors.As(err, &refusal): // of a recheckedBody
+	case errors.As(err, &refusal): // from a recheckedBody
 		return in, refusal
 	case errors.As(err, &large):
 		return in, Errorf(Invalid, "", "request: it is longer than %d bytes", large.Limit)
@@ -145,7 +145,7 @@ func decode(r io.Reader, v any) error {
 	return nil
 }
 
-// replyWith sends v, unless there is an error.
+// replyWith sends v as JSON if err is nil, and otherwise returns err.
 func replyWith(w http.ResponseWriter, v any, err error) error {
 	if err != nil {
 		return err
@@ -155,6 +155,6 @@ func replyWith(w http.ResponseWriter, v any, err error) error {
 	}
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(http.StatusOK)
-	_ = json.NewEncoder(w).Encode(v) // the client went away
+	_ = json.NewEncoder(w).Encode(v) // fails only if the client has disconnected
 	return nil
 }

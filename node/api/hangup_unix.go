@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// hungUp reports whether the other end has closed c, even if what it sent is not read yet. It does not block.
+// hungUp reports whether the peer has closed c, even if unread data remains. It does not block.
 func hungUp(c *net.UnixConn) (yes bool) {
 	raw, err := c.SyscallConn()
 	if err != nil {

@@ -2,69 +2,69 @@ package api
 
 import "time"
 
-// ShowHistory answers from this gateway's copy, which has events at once, and traffic after five minutes at most.
+// ShowHistory reads this gateway's copy of the history. Events appear immediately, traffic within five minutes.
 var ShowHistory = op[HistoryQuery, History]("GET /v1/history", staff, "Show events and traffic of the cluster, a gateway or a device")
 
-// Kinds of events that only the history has, besides the causes of a [Move].
+// Kinds of event that occur only in the history. The causes of a [Move] are event kinds too.
 const (
-	EventStarted   = "started"   // a gateway's process has begun
-	EventRecovered = "recovered" // likewise, after a run that did not end as it should
-	EventStopped   = "stopped"   // it has ended as it should
-	EventStalled   = "suspended" // it did not run for a while
-	EventCutOff    = "cut off"   // it ran, but did not reach the larger part of the cluster for a while
+	EventStarted   = "started"   // a gateway process started
+	EventRecovered = "recovered" // it started after an unclean shutdown
+	EventStopped   = "stopped"   // it shut down cleanly
+	EventStalled   = "suspended" // it was suspended or frozen for a while
+	EventCutOff    = "cut off"   // it ran, but could not reach the majority for a while
 	EventRekeyed   = "rekeyed"   // a device got another key
 )
 
 // HistoryQuery selects a part of the history. Its zero value is the cluster's last day.
 type HistoryQuery struct {
-	Of    string    `query:"of"`    // a device or a gateway, by name or ID; device/NAME or gateway/NAME if both have it
+	Of    string    `query:"of"`    // name or ID of a device or gateway; device/NAME or gateway/NAME if ambiguous
 	Since time.Time `query:"since"` // zero: a day before Until
 	Until time.Time `query:"until"` // zero: now
-	Step  int       `query:"step"`  // of the traffic in seconds, a multiple of 300; 0: 300 for up to two days, else 3600
+	Step  int       `query:"step"`  // traffic interval in seconds, a multiple of 300; 0: 300 for up to two days, else 3600
 }
 
 // History is what all gateways have recorded of a device, a gateway or the cluster. Its lists are oldest first.
 type History struct {
-	Device  string         `json:"device,omitempty"`
-	Gateway string         `json:"gateway,omitempty"`
-	Since   time.Time      `json:"since"`
-	Until   time.Time      `json:"until"`
-	Events  []HistoryEvent `json:"events"`  // of a device: those of the cluster, and of its gateways while they served it
-	Stays   []Stay         `json:"stays"`   // of a device
-	Omitted int            `json:"omitted"` // older events and stays, beyond 1,000 of each
-	Step    int            `json:"step"`    // in seconds; whole hours if part of the time is kept only by the hour
-	Traffic []TrafficStep  `json:"traffic"` // every step that overlaps the time
-	Rx      uint64         `json:"rx"`      // sum of Traffic
-	Tx      uint64         `json:"tx"`
-	Warning string         `json:"warning,omitempty"` // why something may be missing
+	Device  string            `json:"device,omitempty"`
+	Gateway string            `json:"gateway,omitempty"`
+	Since   time.Time         `json:"since"`
+	Until   time.Time         `json:"until"`
+	Events  []HistoryEvent    `json:"events"`  // for a device: events of the cluster, and of its gateways while they served it
+	Stays   []SessionRecord   `json:"stays"`   // only for a device
+	Omitted int               `json:"omitted"` // older events and session records beyond the limit of 1,000 each
+	Step    int               `json:"step"`    // traffic interval in seconds; whole hours if some data is only hourly
+	Traffic []TrafficInterval `json:"traffic"` // every interval that overlaps the period
+	Rx      uint64            `json:"rx"`      // sum of Traffic
+	Tx      uint64            `json:"tx"`
+	Warning string            `json:"warning,omitempty"` // why something may be missing
 }
 
-// HistoryEvent is something that happened, as all gateways together saw it.
+// HistoryEvent is an event, merged from the records of all gateways.
 type HistoryEvent struct {
 	Time    time.Time `json:"time"`
-	Kind    string    `json:"kind"`              // of an Event, or the cause of a Move
-	Trouble bool      `json:"trouble"`           // it can explain a complaint
-	Gateway string    `json:"gateway,omitempty"` // that it is about
-	Text    string    `json:"text"`              // a sentence for people, with all the rest
-	By      []string  `json:"by"`                // gateways that recorded it; of a move: that took the devices
+	Kind    string    `json:"kind"`              // an Event kind, or the cause of a Move
+	Trouble bool      `json:"trouble"`           // it may have affected users
+	Gateway string    `json:"gateway,omitempty"` // the gateway concerned
+	Text    string    `json:"text"`              // the whole event as a sentence
+	By      []string  `json:"by"`                // gateways that recorded it; for a migration, those that took the devices
 	Devices int       `json:"devices,omitempty"`
 	Gap     *float64  `json:"gap_ms,omitempty"` // see Move
 }
 
-// Stay is a time in which one gateway served a device.
-type Stay struct {
+// SessionRecord is a period in which one gateway served a device.
+type SessionRecord struct {
 	Gateway  string     `json:"gateway"`
 	From     time.Time  `json:"from"`
-	Until    *time.Time `json:"until"`    // when it last heard the device, or gave it away; nil: it still serves it
-	Endpoint string     `json:"endpoint"` // the last one
-	Cause    string     `json:"cause"`    // of the Move by which the device came; "": it connected
+	Until    *time.Time `json:"until"`    // last packet from the device, or its transfer; nil: still served
+	Endpoint string     `json:"endpoint"` // the device's last endpoint
+	Cause    string     `json:"cause"`    // cause of the Move that brought the device here; "": it connected
 }
 
-// TrafficStep is the traffic of one step, summed over gateways. Bytes are those of WireGuard messages, as `wg show` counts
-// them, and within 0.1 %.
-type TrafficStep struct {
-	Time    time.Time `json:"time"`    // of its beginning
+// TrafficInterval is the traffic of one interval, summed over gateways. It counts the bytes of WireGuard messages, as `wg show`
+// does, and is accurate to 0.1 %.
+type TrafficInterval struct {
+	Time    time.Time `json:"time"`    // start of the interval
 	Rx      uint64    `json:"rx"`      // bytes from devices
 	Tx      uint64    `json:"tx"`      // bytes to devices
-	Devices float64   `json:"devices"` // connected on average, or now if the step has not ended; 0 in the history of a device
+	Devices float64   `json:"devices"` // average connected, or current if the interval is open; 0 in a device's history
 }

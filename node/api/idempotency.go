@@ -13,25 +13,25 @@ import (
 	"regexp"
 )
 
-// IdempotencyHeader carries a key for a request that changes something. A client that gets no answer repeats the request
-// with the same key: it is carried out once, and gets the first answer. The key does not connect different requests.
+// IdempotencyHeader carries a client-chosen key for a change. A client that gets no response retries with the same key: the
+// request is executed once, and the retry gets the first response. Different requests with the same key are independent.
 const IdempotencyHeader = "Idempotency-Key"
 
 // maxIdempotencyKey bounds the key, in bytes.
 const maxIdempotencyKey = 64
 
-// presharedKey matches answers that are not stored, because the secret would outlive its device on the disk. The service
-// builds such an answer again for a repeated request, and does not repeat the write.
+// presharedKey matches responses that must not be cached, because the secret would stay on disk after its device is removed. For
+// a retry, the service rebuilds such a response without repeating the write.
 var presharedKey = regexp.MustCompile(`"preshared_key":\s*"[^"]`)
 
 // Request is a hash of a request and its key.
 type Request [16]byte
 
-// AnswerCache stores answers for a day.
+// AnswerCache caches responses for a day.
 type AnswerCache interface {
-	// Recall returns the answer to a request, nil if none is known.
+	// Recall returns the cached response to a request, or nil.
 	Recall(ctx context.Context, r Request) (answer []byte, err error)
-	// Remember stores the answer to a request.
+	// Remember caches the response to a request.
 	Remember(ctx context.Context, r Request, answer []byte) error
 }
 
@@ -43,7 +43,7 @@ func RequestOf(ctx context.Context) (Request, bool) {
 	return r, ok
 }
 
-// idempotent answers a repeated request from m.
+// idempotent serves a repeated request from the cache m.
 func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		key := r.Header.Get(IdempotencyHeader)
@@ -56,7 +56,7 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 			return
 		}
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
-		if refusal, ok := errors.AsType[*Error](err); ok { // of a recheckedBody
+		if refusal, ok := errors.AsType[*Error](err); ok { // from a recheckedBody
 			Refuse(w, refusal)
 			return
 		} else if err != nil {
@@ -65,26 +65,26 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 		}
 		id := requestID(CallerOf(r.Context()).ID+" "+key, r.Method, r.URL.Path, body)
 		if answer, err := m.Recall(r.Context(), id); err != nil {
-			log.Error("recall an answer", "err", err)
+			log.Error("cannot read the cached response to a request", "err", err)
 		} else if answer != nil {
 			w.Header().Set("Content-Type", "application/json")
-			_, _ = w.Write(answer) // the client went away
+			_, _ = w.Write(answer) // fails only if the client has disconnected
 			return
 		}
 		r.Body = io.NopCloser(bytes.NewReader(body))
 		kept := &answerRecorder{ResponseWriter: w}
 		next.ServeHTTP(kept, r.WithContext(context.WithValue(r.Context(), requestKey{}, id)))
 		if !kept.refused && !presharedKey.Match(kept.answer.Bytes()) {
-			// The client may be gone; then it repeats the request.
+			// Cache the response even if the client has disconnected: it will retry.
 			if err := m.Remember(context.WithoutCancel(r.Context()), id, kept.answer.Bytes()); err != nil {
-				log.Warn("cannot save the answer to a request", "err", err)
+				log.Warn("cannot cache the response to a request", "err", err)
 			}
 		}
 		kept.send()
 	})
 }
 
-// answerRecorder holds an answer back until it is stored.
+// answerRecorder buffers a response until it has been cached.
 type answerRecorder struct {
 	http.ResponseWriter
 	answer  bytes.Buffer
@@ -102,10 +102,10 @@ func (k *answerRecorder) send() {
 	if k.status != 0 {
 		k.ResponseWriter.WriteHeader(k.status)
 	}
-	_, _ = k.ResponseWriter.Write(k.answer.Bytes()) // the client went away
+	_, _ = k.ResponseWriter.Write(k.answer.Bytes()) // fails only if the client has disconnected
 }
 
-// requestID hashes a request. The lengths separate its parts.
+// requestID hashes a request. Length prefixes keep the parts unambiguous.
 func requestID(key, method, path string, body []byte) Request {
 	h := sha256.New()
 	fmt.Fprintf(h, "%d %s %s %d %s ", len(key), key, method, len(path), path)

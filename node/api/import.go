@@ -6,31 +6,31 @@ import (
 	"time"
 )
 
-// ImportServer gives a cluster without devices the server's key, port, networks and peers. After a failure the same request
-// finishes it. Gateways whose port or MTU changes restart a second later.
+// ImportServer imports a WireGuard server's key, port, networks and peers into a cluster without devices. After a failure,
+// repeating the request completes the import. Gateways whose port or MTU changes restart a second later.
 var ImportServer = op[Import, ImportPlan]("POST /v1/import", admins, "Import a WireGuard server", untimed, largeBody)
 
-// Import asks for an import.
+// Import is the input of [ImportServer].
 type Import struct {
 	Server WireGuardServer `json:"server"`
 	DryRun bool            `json:"dry_run"` // change nothing, and ignore the server's secrets
 }
 
-// ImportPlan is what an import makes of a server, besides its key and its peers.
+// ImportPlan is the configuration that an import derives from a server, apart from its key and peers.
 type ImportPlan struct {
 	Pool      []netip.Prefix    `json:"pool"`               // from which new devices get their addresses
-	NoNAT     []netip.Prefix    `json:"no_nat"`             // sources that the gateway which imports does not masquerade
-	Settings  map[string]string `json:"settings"`           // of the cluster
-	Capacity  int               `json:"capacity"`           // that a gateway needs to serve all clients; 0: the default will do
-	Warnings  []string          `json:"warnings"`           // what gateways cannot do as the server did
+	NoNAT     []netip.Prefix    `json:"no_nat"`             // sources that the importing gateway does not masquerade
+	Settings  map[string]string `json:"settings"`           // cluster settings
+	Capacity  int               `json:"capacity"`           // capacity needed to serve all clients; 0: the default suffices
+	Warnings  []string          `json:"warnings"`           // server behaviour that gateways cannot reproduce
 	Userspace string            `json:"userspace"`          // why this gateway has no TUN interface; "": it has one
-	Obstacle  *Error            `json:"obstacle,omitempty"` // of a dry run: why the import would be refused now
+	Obstacle  *Error            `json:"obstacle,omitempty"` // in a dry run: why the import would be refused now
 }
 
-// RestartCheck names the [Check] of a gateway that runs with another port or MTU than the cluster's.
+// RestartCheck names the [Check] of a gateway whose port or MTU differs from the cluster's setting.
 const RestartCheck = "restart"
 
-// WireGuardServer is a server that is to become the cluster, as its own software runs it.
+// WireGuardServer is the configuration of an existing WireGuard server that is to be imported.
 type WireGuardServer struct {
 	Kind       string `json:"kind"`        // the software that wrote its files: "wg-quick", "wg-easy 15", …
 	PrivateKey string `json:"private_key"` // base64; "": the files lack it, which only a dry run accepts
@@ -38,12 +38,13 @@ type WireGuardServer struct {
 	Port       uint16 `json:"port"`        // 0: the files name none
 	Public     string `json:"public"`      // HOST:PORT that its clients send to; "": unknown
 	MTU        int    `json:"mtu"`         // of its interface, in bytes; 0: not set
-	// Addresses are its own inside the tunnel, each with the length of its network: 10.8.0.1/24.
+	// Addresses are the server's tunnel addresses with their prefix lengths, such as 10.8.0.1/24.
 	Addresses []netip.Prefix `json:"addresses"`
-	// NAT4 and NAT6 say that its files translate some addresses of its clients, or have a hook that may. Its host's firewall may do so in any case.
+	// NAT4 and NAT6 say that the server's files configure NAT for some clients, or have a hook that might. The host's firewall
+	// may do NAT regardless.
 	NAT4 bool `json:"nat4,omitempty"`
 	NAT6 bool `json:"nat6,omitempty"`
-	// Defaults is what its software writes into the files of new clients.
+	// Defaults holds the settings that the server's software writes into new client configurations.
 	Defaults ClientSettings  `json:"defaults"`
 	Peers    []WireGuardPeer `json:"peers"`
 }
@@ -69,9 +70,9 @@ type WireGuardPeer struct {
 	Note         string         `json:"note"`          // its name at the server if that differs, its owner, remarks
 	PublicKey    string         `json:"public_key"`    // base64
 	PresharedKey string         `json:"preshared_key"` // base64; "": none
-	Addresses    []netip.Addr   `json:"addresses"`     // its allowed IPs that are one address each, IPv4 first; may be none
-	Networks     []netip.Prefix `json:"networks"`      // its other allowed IPs: what lies behind it
-	Endpoint     string         `json:"endpoint"`      // HOST:PORT at which the server calls it, or saw it last; "": none
+	Addresses    []netip.Addr   `json:"addresses"`     // its single-address allowed IPs, IPv4 first; may be empty
+	Networks     []netip.Prefix `json:"networks"`      // its other allowed IPs: the networks behind it
+	Endpoint     string         `json:"endpoint"`      // configured or last seen HOST:PORT; "": none
 	Keepalive    uint16         `json:"keepalive"`     // seconds between the server's keepalives; 0: none
 	Disabled     bool           `json:"disabled"`
 	Created      time.Time      `json:"created,omitzero"` // zero: unknown
@@ -79,7 +80,7 @@ type WireGuardPeer struct {
 	Client       ClientSettings `json:"client,omitzero"`  // where its file differs from the server's defaults
 }
 
-// ClientSettings are lines of a client's file that the server's software knows. Zero values are unknown.
+// ClientSettings are the settings of a client's configuration that the server's software knows. Zero values are unknown.
 type ClientSettings struct {
 	DNS        []string       `json:"dns,omitempty"`         // addresses and search domains
 	MTU        int            `json:"mtu,omitempty"`         // bytes

@@ -11,15 +11,15 @@ var (
 	ShowKeyRing = op[None, KeyRing]("GET /v1/keys", viewers, "List the cluster's keys, without secrets")
 	// RotateKey replaces the keys of a kind.
 	RotateKey = op[Rotation, KeyRing]("POST /v1/keys/{ref}/rotate", admins, "Replace a key")
-	// RetireKey ends the old WireGuard key with that ID, or all old ones for KeyWireGuard, and returns them.
-	RetireKey = op[Retirement, []Key]("POST /v1/keys/{ref}/retire", admins, "End an old WireGuard key")
+	// RetireKey retires the old WireGuard key with the given ID, or all old ones for KeyWireGuard, and returns the retired keys.
+	RetireKey = op[Retirement, []Key]("POST /v1/keys/{ref}/retire", admins, "Retire an old WireGuard key")
 )
 
 // Kinds of keys.
 const (
 	KeyGossip    = "gossip"    // encrypts gossip
-	KeyCluster   = "cluster"   // proven by gateways that join
-	KeyWireGuard = "wireguard" // answers devices, which have its public half in their files
+	KeyCluster   = "cluster"   // authenticates gateways that join
+	KeyWireGuard = "wireguard" // for handshakes with devices, whose configurations have the public key
 )
 
 // States of a key.
@@ -31,11 +31,11 @@ const (
 
 // KeyRing is all valid keys, newest first.
 type KeyRing struct {
-	Gateway string      `json:"gateway"` // name of the gateway that answers
+	Gateway string      `json:"gateway"` // name of the responding gateway
 	Keys    []Key       `json:"keys"`
 	Status  []KeyStatus `json:"status"` // one per kind in Keys
 
-	// WireGuard keys are apart: their rotation waits for devices, not for gateways.
+	// WireGuard lists the WireGuard keys separately, because their rotation waits for devices, not for gateways.
 	WireGuard []Key `json:"wireguard"`
 }
 
@@ -44,7 +44,7 @@ type Key struct {
 	Kind    string     `json:"kind"`
 	ID      string     `json:"id"`
 	State   string     `json:"state"` // KeyNew, KeyInUse or KeyOld
-	Made    *time.Time `json:"made"`  // nil: when the cluster was created
+	Made    *time.Time `json:"made"`  // nil: created with the cluster
 	By      string     `json:"by"`    // name of the gateway that made it; "" if Made is nil
 	Held    int        `json:"held"`  // number of gateways that accept it
 	Used    int        `json:"used"`  // number of gateways that use it
@@ -52,10 +52,10 @@ type Key struct {
 	Urgent  bool       `json:"urgent"`
 	Skipped []string   `json:"skipped"` // names of gateways that the rotation does not wait for
 
-	// Of WireGuard keys only, for which Held, Used and Of are 0.
+	// The remaining fields are set only for WireGuard keys, for which Held, Used and Of are 0.
 	PublicKey string   `json:"public_key,omitempty"`
 	Exposed   bool     `json:"exposed,omitempty"` // an evicted gateway may know it
-	Devices   []string `json:"devices,omitempty"` // of an old key: names of those that use it, or may yet load a file with it
+	Devices   []string `json:"devices,omitempty"` // for an old key: devices that use it, or may still load a configuration with it
 }
 
 // DevicesOf returns the names of the devices that need any of the keys, sorted.
@@ -84,12 +84,12 @@ type KeyWait struct {
 
 // Rotation are the options of a rotation.
 type Rotation struct {
-	// Skip names gateways, by name or ID, that the rotation does not wait for. If one is under way, it continues without
-	// them and no further key is made.
+	// Skip names gateways, by name or ID, that the rotation does not wait for. If a rotation is in progress, it continues
+	// without them and no new key is generated.
 	Skip []string `json:"skip,omitempty" flag:"force GATEWAY" help:"do not wait for this gateway; may be repeated" repeat:"true"`
 }
 
 // Retirement are the options of RetireKey.
 type Retirement struct {
-	Force bool `json:"force,omitempty" flag:"force" help:"retire it even if that locks devices out"` // even if devices need the key or gateways are offline
+	Force bool `json:"force,omitempty" flag:"force" help:"retire the key even if that locks devices out"` // even if devices need the key or gateways are offline
 }

@@ -8,9 +8,9 @@ import (
 // OneLine replaces each line feed by a space.
 func OneLine(text string) string { return strings.ReplaceAll(text, "\n", " ") }
 
-// joinLines applies OneLine to all text in the decoded answer that p points to, except in fields with the tag
-// `multiline:"true"`. Other gateways can write any text, and must not be able to add lines to the output of a command. That
-// cannot be prevented where the output is written, since a command's own line feeds look the same there.
+// joinLines applies OneLine to all strings in the decoded response that p points to, except in fields tagged `multiline:"true"`.
+// Other gateways can write any text, and must not be able to inject lines into a command's output. The output writer cannot
+// prevent that, because it cannot tell their line feeds from the command's own.
 func joinLines(p any) { joinLinesIn(reflect.ValueOf(p)) }
 
 func joinLinesIn(v reflect.Value) {

@@ -10,20 +10,20 @@ import (
 // These operations start and end logins. [ServeLogins] and [ServeOpenID] serve those that use cookies.
 var (
 	ShowLoginMethods = op[None, LoginMethods]("GET /v1/login", Anybody, "List the ways to log in", httpsOnly)
-	ShowCaller       = op[None, Caller]("GET /v1/me", people, "Show who is asking", httpsOnly, forTOTPSetup)
+	ShowCaller       = op[None, Caller]("GET /v1/me", people, "Show the authenticated caller", httpsOnly, forTOTPSetup)
 	LogIn            = op[Credentials, Caller]("POST /v1/login", Anybody, "Log in with a password", httpsOnly)
 	LogInWithCode    = op[LinkCode, Caller]("POST /v1/login/code", Anybody, "Log in with the code of a setup link or an invitation", httpsOnly)
 	LogOut           = op[None, None]("DELETE /v1/login", people, "Log out", httpsOnly, forTOTPSetup)
-	BeginOpenID      = op[None, None]("GET /v1/login/oidc", Anybody, "Go to the OpenID provider", httpsOnly, redirects)
-	FinishOpenID     = op[OpenIDCallback, None]("GET /v1/login/oidc/callback", Anybody, "Come back from the OpenID provider", httpsOnly, redirects)
+	BeginOpenID      = op[None, None]("GET /v1/login/oidc", Anybody, "Redirect to the OpenID provider", httpsOnly, redirects)
+	FinishOpenID     = op[OpenIDCallback, None]("GET /v1/login/oidc/callback", Anybody, "Complete an OpenID login", httpsOnly, redirects)
 )
 
-// Logins lets people in. The token of a login travels in a cookie that scripts cannot read.
+// Logins authenticates people. A login's token is kept in an HttpOnly cookie.
 type Logins interface {
 	// Login checks the password of a user, or else of a person in the LDAP directory. Its errors have the codes
 	// Unauthenticated, NeedsCode, Forbidden (no group has a role), TooMany and Unavailable (the directory).
 	Login(ctx context.Context, c Credentials) (NewLogin, error)
-	// LoginWithCode spends the code of a setup link or an invitation.
+	// LoginWithCode redeems the code of a setup link or an invitation.
 	LoginWithCode(ctx context.Context, c LinkCode) (NewLogin, error)
 	RevokeLogin(ctx context.Context, ref string) error
 }
@@ -32,19 +32,19 @@ type Logins interface {
 type LoginMethods struct {
 	Setup bool   `json:"setup"` // the cluster has no administrator yet, and waits for its setup link
 	LDAP  bool   `json:"ldap"`
-	OIDC  string `json:"oidc"` // the provider's name for people; "": there is none
+	OIDC  string `json:"oidc"` // the provider's display name; "": none
 }
 
-// Credentials are what a person types.
+// Credentials are the input of a password login.
 type Credentials struct {
 	Name     string `json:"name"`
 	Password string `json:"password"`
 	Code     string `json:"code,omitempty"` // one-time code (RFC 6238), or a recovery code
-	// Browser is NewLogin.Browser of an earlier login. With it, the wrong passwords of others lock nobody out.
+	// Browser is NewLogin.Browser from an earlier login. A known browser is not locked out by other clients' wrong passwords.
 	Browser string `json:"-"`
 }
 
-// LinkCode is what stands after the last slash of a link.
+// LinkCode is the code after the last slash of a [Link].
 type LinkCode struct {
 	Code string `json:"code"`
 }
@@ -53,10 +53,10 @@ type LinkCode struct {
 type NewLogin struct {
 	Caller
 	Token   string
-	Browser string // "": the browser keeps what it has
+	Browser string // "": leave the browser's cookie unchanged
 }
 
-// OpenIDLogins lets people in whom an OpenID provider knows. No gateway keeps state between the two steps.
+// OpenIDLogins authenticates people through an OpenID provider. No gateway keeps state between the two steps.
 type OpenIDLogins interface {
 	BeginOpenID(ctx context.Context) (OpenIDStart, error)
 	FinishOpenID(ctx context.Context, c OpenIDCallback) (NewLogin, error)
@@ -65,21 +65,22 @@ type OpenIDLogins interface {
 // OpenIDCallbackPath follows Caller.Origin in the redirect URI.
 const OpenIDCallbackPath = "/api/v1/login/oidc/callback"
 
-// OpenIDStart sends a browser to the provider.
+// OpenIDStart is the redirect that sends a browser to the provider.
 type OpenIDStart struct {
 	URL    string
-	Secret string // that the browser keeps meanwhile; fit for a cookie
+	Secret string // kept in a cookie until the callback
 }
 
-// OpenIDCallback is what a browser brings back: OpenID Connect Core 1.0, sections 3.1.2.5 and 3.1.2.6.
+// OpenIDCallback is the provider's authentication response: OpenID Connect Core 1.0, sections 3.1.2.5 and 3.1.2.6.
 type OpenIDCallback struct {
 	Code   string `query:"code"`
 	State  string `query:"state"`
 	Error  string `query:"error"`
-	Secret string // of OpenIDStart
+	Secret string // OpenIDStart.Secret
 }
 
-// setCookie sets a cookie for some time; a negative one deletes it. Lax ones come back from the provider's site, too.
+// setCookie sets a cookie with the given lifetime; a negative lifetime deletes it. SameSite=Lax cookies are also sent on the
+// redirect from the provider.
 func setCookie(w http.ResponseWriter, name, value string, life time.Duration, site http.SameSite) {
 	http.SetCookie(w, &http.Cookie{
 		Name: name, Value: value, Path: "/", MaxAge: int(life.Seconds()), Secure: true, HttpOnly: true, SameSite: site,
@@ -127,8 +128,8 @@ func ServeLogins(mux *Router, s Logins) {
 	})
 }
 
-// RefusalCookie tells the page, in the form of a URL's query, the detail and hint of a failed login by OpenID. In a URL,
-// anybody could make the page show their words.
+// RefusalCookie passes the detail and hint of a failed OpenID login to the page, encoded like a URL query. It is a cookie
+// because URL parameters would let anybody put text on the page.
 const RefusalCookie = "__Host-gatemesh-refusal"
 
 // ServeOpenID serves [BeginOpenID] and [FinishOpenID].
@@ -138,7 +139,7 @@ func ServeOpenID(mux *Router, s OpenIDLogins) {
 			e := asError(err)
 			if e.Code == Internal {
 				mux.log.Error("request", "route", r.Pattern, "err", err)
-				e = Errorf(Internal, "its log says why", "the gateway could not answer")
+				e = Errorf(Internal, "see the gateway's log", "the gateway could not answer")
 			}
 			why := url.Values{"detail": {e.Message}, "hint": {e.Hint}}.Encode()
 			http.SetCookie(w, &http.Cookie{Name: RefusalCookie, Value: why, Path: "/", MaxAge: 60, Secure: true, SameSite: http.SameSiteLaxMode})

@@ -8,16 +8,16 @@ import (
 	"github.com/prometheus/common/expfmt"
 )
 
-// Metrics writes the metrics of this gateway. It asks no other one, and writes nothing if it cannot read them.
+// Metrics writes the metrics of this gateway only. It writes nothing if it cannot collect them.
 var Metrics = download[MetricsQuery]("GET /v1/metrics", viewers, "Get this gateway's metrics for Prometheus; also at /metrics")
 
 // MetricsText is the media type of Prometheus text.
 const MetricsText = "text/plain; version=0.0.4; charset=utf-8"
 
-// MetricsQuery chooses metrics. Its zero value stands for those with a bounded number of series, as Prometheus text.
+// MetricsQuery selects metrics. The zero value selects the metrics with a bounded number of series, as Prometheus text.
 type MetricsQuery struct {
 	Devices bool          `query:"devices"` // add series for each device that this gateway serves
-	Format  expfmt.Format // a media type; over HTTP it follows from the header Accept
+	Format  expfmt.Format // a media type; over HTTP it is taken from the Accept header
 }
 
 // ServeMetrics serves [Metrics] in the format that the client accepts.
@@ -33,6 +33,6 @@ func ServeMetrics(mux *Router, write func(context.Context, MetricsQuery, io.Writ
 		if err := write(r.Context(), q, out); !out.started {
 			return err
 		}
-		return nil // or the client went away
+		return nil // an error now means that the client has disconnected
 	})
 }

@@ -13,25 +13,25 @@ import (
 
 // Monitor streams each event that this gateway sees from now on, until the request ends or the gateway stops. If the
 // client is too slow, events are dropped and replaced by one of kind EventMissed.
-var Monitor = stream[Event]("GET /v1/events", viewers, "Follow events", beforeStart)
+var Monitor = stream[Event]("GET /v1/events", viewers, "Stream events", beforeStart)
 
 // Kinds of an event.
 const (
 	EventJoined        = "joined"      // a gateway was admitted to the cluster
 	EventEvicted       = "evicted"     // a gateway was evicted
-	EventRemoved       = "removed"     // a gateway that is gone was removed
-	EventReset         = "reset"       // a gateway left the cluster for good
+	EventRemoved       = "removed"     // a dead gateway was removed
+	EventReset         = "reset"       // a gateway left the cluster permanently
 	EventRotated       = "rotated"     // this gateway uses a new key, or removed an old one
 	EventUp            = "up"          // a gateway is connected
 	EventFailed        = "failed"      // a gateway failed
-	EventUnreachable   = "unreachable" // a gateway fell silent with most others, so this one may be cut off
+	EventUnreachable   = "unreachable" // a gateway and most others stopped responding, so this one may be isolated
 	EventLeft          = "left"        // a gateway stopped
 	EventChanged       = "changed"     // name, public address, capacity, role or version of a gateway changed
 	EventReady         = "ready"       // this gateway serves devices
-	EventUnready       = "unready"     // this gateway takes no devices, for the reason in Text
-	EventProbe         = "probe"       // this gateway's probe fails but it keeps its devices, or that has ended
-	EventSteered       = "steered"     // a device's handshake was passed on to the gateway
-	EventConnected     = "connected"   // a device made new keys with this gateway
+	EventUnready       = "unready"     // this gateway accepts no devices, for the reason in Text
+	EventProbe         = "probe"       // this gateway's probe is failing but it keeps its devices, or that state has ended
+	EventSteered       = "steered"     // a device's handshake was forwarded to the gateway
+	EventConnected     = "connected"   // a device completed a handshake with this gateway
 	EventExpired       = "expired"     // devices have expired
 	EventTakenOver     = "taken over"  // this gateway took over devices of the gateway
 	EventDraining      = "draining"    // this gateway moves its devices to others
@@ -41,11 +41,11 @@ const (
 	EventAlert         = "alert"       // replication to a gateway has a problem, or devices expire soon
 	EventAlertResolved = "alert ended" // the problem is over
 	EventFiring        = "firing"      // the cluster has raised an alert
-	EventSolved        = "solved"      // an alert has ended
+	EventSolved        = "solved"      // an alert was resolved
 	EventMissed        = "missed"      // events were dropped: the client reads too slowly
 )
 
-// Event is something that happened.
+// Event is an event that a gateway has observed.
 type Event struct {
 	Time      time.Time `json:"time"`
 	Kind      string    `json:"kind"`
@@ -54,7 +54,7 @@ type Event struct {
 	Device    string    `json:"device,omitempty"` // its name; "" if the event is about none
 	DeviceID  string    `json:"device_id,omitempty"`
 	Count     int       `json:"count,omitempty"` // devices, or dropped events
-	Text      string    `json:"text,omitempty"`  // details for people
+	Text      string    `json:"text,omitempty"`  // human-readable details
 }
 
 // maxEvent bounds what a client reads of one event, in bytes.
@@ -83,7 +83,7 @@ func (o Stream[T]) Call(ctx context.Context, c *Client, f func(T) error) error {
 		var e T
 		if err := d.Decode(&e); err != nil {
 			if ctx.Err() != nil || errors.Is(err, io.EOF) && lines.N > 0 {
-				return nil // asked to end, or the gateway stops
+				return nil // cancelled, or the gateway is stopping
 			}
 			return fmt.Errorf("events of the gateway: %w", err)
 		}
@@ -96,17 +96,17 @@ func (o Stream[T]) Call(ctx context.Context, c *Client, f func(T) error) error {
 
 // Watch streams a Change at once, after changes (at most four times a second), and at least every two seconds. It ends as
 // Monitor does.
-var Watch = stream[Change]("GET /v1/changes", staff, "Follow what changes", httpsOnly)
+var Watch = stream[Change]("GET /v1/changes", staff, "Stream change notifications", httpsOnly)
 
 // Topics of a [Change].
 const (
 	TopicDevices  = "devices"  // a device was added, changed or removed
-	TopicSessions = "sessions" // a device has connected, moved or gone
+	TopicSessions = "sessions" // a device has connected, moved or disconnected
 	TopicGateways = "gateways"
 	TopicOther    = "other" // settings, users, tokens, keys, conflicts
 )
 
-// Change says what has changed since the last one. Without topics only time has passed.
+// Change lists the topics that changed since the previous Change. A Change without topics is a heartbeat.
 type Change struct {
 	Topics []string `json:"topics"`
 }
@@ -119,7 +119,7 @@ func (o Stream[T]) Serve(mux *Router, stream func(context.Context, func(T) error
 			contentType, format = "text/event-stream", "data: %s\n\n"
 		}
 		w.Header().Set("Content-Type", contentType)
-		w.Header().Set("X-Accel-Buffering", "no") // or nginx holds the values back until its buffer is full
+		w.Header().Set("X-Accel-Buffering", "no") // or nginx buffers the stream
 		rc := http.NewResponseController(w)
 		if err := rc.Flush(); err != nil { // the client waits for the header
 			return err
@@ -135,7 +135,7 @@ func (o Stream[T]) Serve(mux *Router, stream func(context.Context, func(T) error
 			return rc.Flush()
 		})
 		if err != nil && r.Context().Err() == nil {
-			mux.log.Debug("request", "route", o.String(), "err", err) // the client went away
+			mux.log.Debug("request", "route", o.String(), "err", err) // the client has disconnected
 		}
 		return nil
 	})

@@ -6,7 +6,7 @@ import (
 	"github.com/xrash/smetrics"
 )
 
-// Nearest returns the word of all that a mistyped one was meant to be; "" if none is near.
+// Nearest returns the candidate that is closest to a mistyped word, or "" if none is close.
 func Nearest(word string, all []string) string {
 	best, found := min(max(2, len(word)/3), len(word)/2)+1, ""
 	for _, w := range all {
@@ -17,9 +17,9 @@ func Nearest(word string, all []string) string {
 	return found
 }
 
-// DidYouMean returns a hint that names the Nearest word, or else the given one.
+// DidYouMean returns a hint that suggests the Nearest word, or hint if there is none.
 func DidYouMean(word string, all []string, hint string) string {
-	const maxWord = 128 // the search takes time by the length
+	const maxWord = 128 // the search time grows with the length
 	if len(word) > maxWord {
 		return hint
 	}

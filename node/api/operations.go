@@ -17,13 +17,13 @@ const (
 	RoleUser     = "user"     // manages their own devices
 )
 
-// Roles lists them. A person in several groups gets the first role that any of the groups has.
+// Roles lists all roles. A person in several groups gets the first role that any of the groups has.
 var Roles = []string{RoleAdmin, RoleOperator, RoleViewer, RoleUser}
 
-// Audience is who may call an operation over HTTPS. The control socket may call all that it has.
+// Audience is the set of roles that may call an operation over HTTPS. It is not checked on the control socket.
 type Audience uint8
 
-// One bit stands for each of Roles, in their order, and the next one for callers without a login.
+// An Audience has one bit for each of Roles, in order, and then one for callers without a login.
 const (
 	socketOnly Audience = 0
 	admins     Audience = 1
@@ -34,7 +34,7 @@ const (
 	Anybody             = people | 16
 )
 
-// Has reports whether it includes a role; "" is a caller without a login.
+// Has reports whether a includes role; "" is a caller without a login.
 func (a Audience) Has(role string) bool {
 	for i, r := range Roles {
 		if r == role {
@@ -53,11 +53,11 @@ type Operation struct {
 	Summary      string
 	Audience     Audience
 	Query        []reflect.StructField // the URL's parameters, named by the tag "query"
-	In, Out      reflect.Type          // of the bodies; []byte: not JSON; nil: none, or for Out a redirect
-	Paged        bool                  // the answer has a TotalHeader
-	Stream       bool                  // the answer is one Out after another, without end
+	In, Out      reflect.Type          // body types; []byte: not JSON; nil: no body, or for Out a redirect
+	Paged        bool                  // the response has a TotalHeader
+	Stream       bool                  // the response is an endless stream of Out values
 
-	timeout                              time.Duration // of the client; 0: none
+	timeout                              time.Duration // client timeout; 0: none
 	maxBody                              int64         // bytes
 	httpsOnly, beforeStart, forTOTPSetup bool          // see the options of these names
 }
@@ -68,14 +68,14 @@ func (op *Operation) String() string { return op.Method + " " + op.Path }
 // HasRef reports whether the path names an object.
 func (op *Operation) HasRef() bool { return strings.Contains(op.Path, "{ref}") }
 
-// Idempotent reports whether an [IdempotencyHeader] has an effect. Not so for logins and files, or where the answer has a
-// secret of which only the hash may be stored.
+// Idempotent reports whether an [IdempotencyHeader] has an effect. It has none for logins and files, or if the response contains
+// a secret of which only the hash may be stored.
 func (op *Operation) Idempotent() bool {
 	secret := op.Out != nil && op.Out.Implements(reflect.TypeFor[interface{ shownOnce() }]())
 	return op.Method != http.MethodGet && op.Audience != Anybody && op.In != rawBytes && op.Out != rawBytes && !secret
 }
 
-// An option sets what is unusual about an operation.
+// An option changes a default of an operation.
 type option func(*Operation)
 
 // timeout replaces answerTimeout as the time that a client waits.
@@ -102,7 +102,7 @@ func forTOTPSetup(op *Operation) { op.forTOTPSetup = true }
 // redirects says that the response sends a browser to another page.
 func redirects(op *Operation) { op.Out = nil }
 
-// None is the input or output of an operation that has none. Its value is always nil.
+// None is the type of an absent input or output. Its value is always nil.
 type None *struct{}
 
 // rawBytes is the type of a body that is not JSON.
@@ -135,7 +135,7 @@ func op[In, Out any](pattern string, who Audience, summary string, options ...op
 	return Op[In, Out]{Operation: o}
 }
 
-// list declares an operation that returns a list, of which the parameters of a [Page] select a part.
+// list declares an operation that returns a list and accepts the parameters of a [Page].
 func list[In, T any](pattern string, who Audience, summary string, options ...option) Op[In, []T] {
 	o := op[In, []T](pattern, who, summary, options...)
 	o.Paged, o.page = true, selectPage[T]

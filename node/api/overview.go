@@ -2,11 +2,12 @@ package api
 
 import "time"
 
-// These operations answer "is all well, and what if one gateway dies?".
+// These operations report the cluster's health, and whether it would survive the failure of one gateway.
 var (
-	// ShowOverview may be a second old; what it says of single devices, and the alarms of other gateways, some seconds.
-	ShowOverview = op[None, Overview]("GET /v1/overview", staff, "Say whether any one gateway may fail")
-	// ListLoad returns the cluster's load of the last day, oldest first, as far as this gateway has run.
+	// ShowOverview returns a result that may be a second old. Per-device data and other gateways' alarms may be a few seconds
+	// old.
+	ShowOverview = op[None, Overview]("GET /v1/overview", staff, "Show whether the cluster survives the failure of any one gateway")
+	// ListLoad returns the cluster's load over the last day, or since this gateway started, oldest first.
 	ListLoad = list[None, LoadSample]("GET /v1/overview/load", staff, "List traffic and connected devices over time")
 )
 
@@ -16,23 +17,23 @@ type Overview struct {
 	Gateways []Gateway `json:"gateways"`
 	// CanLoseOne says that every connected device keeps its connection, its networks and its names whichever gateway dies now.
 	CanLoseOne bool   `json:"can_lose_one"`
-	Because    string `json:"because"` // why, or why not: ends "You can(not) lose any one gateway, because …"
-	Hint       string `json:"hint"`    // what would make it true
-	Losses     []Loss `json:"losses"`  // one for each living gateway; those of one host die together
-	Moves      []Move `json:"moves"`   // the last ones that this gateway has seen, the newest first
-	// Alarms are the Problems of all living gateways, failed gateways, and open alerts of replication.
+	Because    string `json:"because"` // completes "You can(not) lose any one gateway, because …"
+	Hint       string `json:"hint"`    // how to make CanLoseOne true
+	Losses     []Loss `json:"losses"`  // one per live gateway; gateways on the same host fail together
+	Moves      []Move `json:"moves"`   // recent migrations that this gateway has seen, newest first
+	// Alarms are the Problems of all live gateways, failed gateways, and open replication alerts.
 	Alarms    []Alarm    `json:"alarms"`
 	Conflicts int        `json:"conflicts"`
 	Now       LoadSample `json:"now"`
-	Traffic   []Traffic  `json:"traffic"` // the share of each living gateway in Now
+	Traffic   []Traffic  `json:"traffic"` // each live gateway's share of Now
 }
 
 // Loss is what would happen if one gateway died now.
 type Loss struct {
 	Gateway string `json:"gateway"`
 	Safe    bool   `json:"safe"`
-	Devices int    `json:"devices"` // that would move
-	CutOff  int    `json:"cut_off"` // that would, or might, lose their connection
+	Devices int    `json:"devices"` // devices that would move
+	CutOff  int    `json:"cut_off"` // devices that would or might lose their connection
 	Reason  string `json:"reason"`  // if it is not safe
 }
 
@@ -45,19 +46,19 @@ type Traffic struct {
 
 // Causes of a [Move].
 const (
-	MoveFailover = "failover" // their gateway died, or was cut off
-	MoveDrain    = "drain"    // it gave all its devices away
-	MoveSpread   = "spread"   // it gave some away: to a new gateway, or as a standby to an active one
+	MoveFailover = "failover" // their gateway failed or was isolated
+	MoveDrain    = "drain"    // their gateway was drained
+	MoveSpread   = "spread"   // rebalancing: to a new gateway, or from a standby to an active gateway
 )
 
-// Move is devices that changed their gateway for one cause.
+// Move is a migration: a group of devices that changed gateways for the same cause.
 type Move struct {
 	Time    time.Time `json:"time"`
 	Cause   string    `json:"cause"` // MoveFailover, MoveDrain or MoveSpread
 	From    string    `json:"from"`
 	To      []string  `json:"to"`
 	Devices int       `json:"devices"`
-	Gap     *float64  `json:"gap_ms"` // of a failover: the longest time for which nobody served one; nil: unknown
+	Gap     *float64  `json:"gap_ms"` // for a failover: the longest outage of any device; nil: unknown
 }
 
 // Alarm is a problem, and the gateway that has it.

@@ -5,16 +5,16 @@ import "time"
 // These operations let the [Caller], who is a [User], change how they log in.
 var (
 	// ChangeOwnPassword ends the user's other logins.
-	ChangeOwnPassword = op[PasswordChange, None]("PUT /v1/me/password", people, "Change one's own password", httpsOnly)
-	// NewTOTP makes a secret for SetTOTP. It stores nothing.
-	NewTOTP = op[None, TOTPSecret]("POST /v1/me/totp", people, "Make a secret for one-time codes", httpsOnly, forTOTPSetup)
+	ChangeOwnPassword = op[PasswordChange, None]("PUT /v1/me/password", people, "Change the caller's password", httpsOnly)
+	// NewTOTP generates a secret for SetTOTP. It stores nothing.
+	NewTOTP = op[None, TOTPSecret]("POST /v1/me/totp", people, "Generate a secret for one-time codes", httpsOnly, forTOTPSetup)
 	// SetTOTP returns new recovery codes if it has switched one-time codes on.
-	SetTOTP = op[TOTPChange, RecoveryCodes]("PUT /v1/me/totp", people, "Switch one's own one-time codes on or off", httpsOnly, forTOTPSetup)
-	// RenewOwnRecoveryCodes replaces all of them.
-	RenewOwnRecoveryCodes = op[Confirmation, RecoveryCodes]("POST /v1/me/recovery-codes", people, "Replace one's own recovery codes", httpsOnly)
+	SetTOTP = op[TOTPChange, RecoveryCodes]("PUT /v1/me/totp", people, "Switch the caller's one-time codes on or off", httpsOnly, forTOTPSetup)
+	// RenewOwnRecoveryCodes replaces all of the user's recovery codes.
+	RenewOwnRecoveryCodes = op[Confirmation, RecoveryCodes]("POST /v1/me/recovery-codes", people, "Replace the caller's recovery codes", httpsOnly)
 )
 
-// PasswordChange is the present password and the next one.
+// PasswordChange holds the current and the new password.
 type PasswordChange struct {
 	Old string `json:"old"`
 	New string `json:"new"`
@@ -32,16 +32,16 @@ func (TOTPSecret) shownOnce() {}
 type TOTPChange struct {
 	Password string `json:"password"`
 	Secret   string `json:"secret"` // "": off
-	Code     string `json:"code"`   // of Secret; to switch them off, of the present one, or a recovery code
+	Code     string `json:"code"`   // a code for Secret; to switch off, a code for the current secret or a recovery code
 }
 
-// Confirmation proves again who the caller is.
+// Confirmation re-authenticates the caller.
 type Confirmation struct {
 	Password string `json:"password"`
 	Code     string `json:"code"` // a one-time code or a recovery code
 }
 
-// RecoveryCodes each replace a one-time code once, as after a lost phone. The cluster keeps only their hashes.
+// RecoveryCodes can each be used once instead of a one-time code, as after a lost phone. The cluster stores only their hashes.
 type RecoveryCodes struct {
 	Codes []string `json:"codes"`
 }
@@ -50,19 +50,19 @@ func (RecoveryCodes) shownOnce() {}
 
 // These operations manage the devices of the [Caller], and no other devices.
 var (
-	ListOwnDevices = op[None, OwnDeviceList]("GET /v1/me/devices", people, "List one's own devices", httpsOnly)
-	// AddOwnDevice may put the caller's name before the device's. For a caller with an invitation it works once, and the
-	// invitation names the device.
-	AddOwnDevice = op[NewOwnDevice, Enrolment]("POST /v1/me/devices", people, "Add a device of one's own", httpsOnly)
-	// RemoveOwnDevice only disables a device that has an expiry, and refuses one that is disabled or has expired.
+	ListOwnDevices = op[None, OwnDeviceList]("GET /v1/me/devices", people, "List the caller's devices", httpsOnly)
+	// AddOwnDevice adds a device, and may prefix its name with the caller's name. For a caller with an invitation it works once,
+	// and the invitation determines the name.
+	AddOwnDevice = op[NewOwnDevice, Enrolment]("POST /v1/me/devices", people, "Add a device owned by the caller", httpsOnly)
+	// RemoveOwnDevice removes a device, or only disables it if it has an expiry. It refuses a disabled or expired device.
 	RemoveOwnDevice = op[None, None]("DELETE /v1/me/devices/{ref}", people,
-		"Remove a device of one's own; one with an expiry is disabled", httpsOnly)
+		"Remove one of the caller's devices; a device with an expiry is disabled instead", httpsOnly)
 )
 
 // OwnDeviceList is a person's devices.
 type OwnDeviceList struct {
 	Devices []Device `json:"devices"`
-	Limit   int      `json:"limit"`   // of their number
+	Limit   int      `json:"limit"`   // maximum number of devices
 	Invited string   `json:"invited"` // name of the device that the caller's invitation is for; "": none
 }
 
@@ -72,11 +72,11 @@ type NewOwnDevice struct {
 	PublicKey string `json:"public_key"`
 }
 
-// These operations manage links with which somebody without an account adds one device. A ref is the device's name, or the
-// beginning of an ID.
+// These operations manage invitations: links with which somebody without an account adds one device. A ref is the device's name
+// or an ID prefix.
 var (
-	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations", operators, "Make a link with which somebody adds one device")
-	// ListInvitations returns those that are open, the oldest first.
+	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations", operators, "Create an invitation link for adding one device")
+	// ListInvitations returns the open invitations, oldest first.
 	ListInvitations  = list[None, Invitation]("GET /v1/invitations", operators, "List invitations", beforeStart)
 	RevokeInvitation = op[None, None]("DELETE /v1/invitations/{ref}", operators, "Revoke an invitation")
 )
@@ -97,7 +97,7 @@ type Invitation struct {
 	Expires   time.Time `json:"expires"`
 }
 
-// Link opens the web page for somebody without a password, once. Its code stands after the "#", which browsers do not
+// Link is a single-use link that opens the web page without a password. Its code is in the URL fragment, which browsers do not
 // send: https://HOST/#/setup/gms1-… or https://HOST/#/invite/gmi1-….
 type Link struct {
 	URL     string    `json:"url"`

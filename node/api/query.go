@@ -16,12 +16,12 @@ import (
 	"time"
 )
 
-// TotalHeader says how many items match, of which an answer has one page.
+// TotalHeader holds the total number of matching items, across all pages.
 const TotalHeader = "Gatemesh-Total"
 
 // Page selects a part of a list. Its zero value selects all, in the list's own order.
 type Page struct {
-	Search string `query:"q"`      // words that an item must all contain, in any case
+	Search string `query:"q"`      // words that an item must all contain, case-insensitive
 	Sort   string `query:"sort"`   // name of a field, with "-" before it for descending order
 	Offset int    `query:"offset"` // items to skip
 	Limit  int    `query:"limit"`  // items to return at most; 0: all
@@ -36,7 +36,7 @@ func (p Page) Bounds(n int) (from, to int) {
 	return from, from + min(p.Limit, n-from)
 }
 
-// ServePage is [Op.Serve] for a function that selects the [Page] itself, and also returns the number of all matches.
+// ServePage is like [Op.Serve], for a function that applies the [Page] itself and also returns the total number of matches.
 func ServePage[Q, T any](mux *Router, o Op[Q, []T], f func(context.Context, Q) ([]T, int, error)) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		q, err := readInput[Q](o.Operation, w, r)
@@ -60,7 +60,8 @@ func replyPage(w http.ResponseWriter, page any, total int, err error) error {
 	return replyWith(w, page, nil)
 }
 
-// selectPage searches the text fields of structs and sorts them by the JSON name of a field. It reorders all.
+// selectPage searches the string fields of the items, sorts the matches by the field with the given JSON name, and returns one
+// page. It modifies the slice in place.
 func selectPage[T any](all []T, p Page) (page []T, total int, err error) {
 	fields := reflect.VisibleFields(reflect.TypeFor[T]())
 	if words := strings.Fields(strings.ToLower(p.Search)); len(words) > 0 {
@@ -102,7 +103,7 @@ func searchText(item reflect.Value, fields []reflect.StructField) string {
 	return strings.ToLower(text.String())
 }
 
-// comparer returns how values of a type are ordered; nil: not at all.
+// comparer returns the comparison function for type t, or nil if t is not sortable.
 func comparer(t reflect.Type) func(a, b reflect.Value) int {
 	switch reflect.Zero(t).Interface().(type) {
 	case string:
@@ -186,8 +187,8 @@ type StaleField struct {
 	Current  any    `json:"current"`
 }
 
-// ServeEdit is [Op.Serve] for a change that may have an expectQuery. read returns the thing as it is now. Edits at different
-// gateways that cross each other on the way become a [Conflict] instead.
+// ServeEdit is like [Op.Serve], for a change that may have an expectQuery. read returns the object's current state. Concurrent
+// edits at different gateways are not detected here, and become a [Conflict].
 func ServeEdit[In, Out, Thing any](mux *Router, o Op[In, Out], edit func(context.Context, string, In) (Out, error),
 	read func(context.Context, string) (Thing, error),
 ) {
@@ -213,7 +214,7 @@ func ServeEdit[In, Out, Thing any](mux *Router, o Op[In, Out], edit func(context
 	})
 }
 
-// mayOmit reports whether the JSON of a type lacks a field while that is empty.
+// mayOmit reports whether the JSON encoding of t omits field when it is empty.
 func mayOmit(t reflect.Type, field string) bool {
 	return t.Kind() == reflect.Struct && slices.ContainsFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool {
 		return strings.HasPrefix(f.Tag.Get("json"), field+",omit")

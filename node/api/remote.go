@@ -20,10 +20,10 @@ type WebService interface {
 	Authenticator
 }
 
-// Authenticator finds out who has sent a request over HTTPS.
+// Authenticator identifies the sender of an HTTPS request.
 type Authenticator interface {
-	// Authenticate returns the holder of a login's token or an API token, or an error with the code Unauthenticated. It
-	// is called for every request, again when its body has come, and every recheckInterval while a stream lasts.
+	// Authenticate returns the holder of a login token or API token, or an error with the code Unauthenticated. It is called for
+	// every request, again once the body has been read, and every recheckInterval during a stream.
 	Authenticate(ctx context.Context, token string) (Caller, error)
 }
 
@@ -37,9 +37,9 @@ const (
 	ByInvitation = "invitation"
 )
 
-// Caller is who has sent a request.
+// Caller is the sender of a request.
 type Caller struct {
-	ID      string    `json:"id"` // of the person or API token; another person with the same name has another one
+	ID      string    `json:"id"` // of the person or API token; unique even if names are the same
 	Name    string    `json:"name"`
 	Role    string    `json:"role"`   // one of Roles; "": not logged in
 	Method  string    `json:"method"` // ByPassword, …
@@ -50,9 +50,9 @@ type Caller struct {
 	TOTPMissing   bool `json:"totp_missing"`
 	RecoveryCodes int  `json:"recovery_codes"` // how many the user has left
 
-	Address netip.Addr     `json:"-"` // that the request came from
-	Local   netip.AddrPort `json:"-"` // at which it arrived
-	Origin  string         `json:"-"` // of the page: that of WithPageURL, or else https://HOST[:PORT] that the request was sent to
+	Address netip.Addr     `json:"-"` // source address of the request
+	Local   netip.AddrPort `json:"-"` // local address of the connection
+	Origin  string         `json:"-"` // the page's URL: from WithPageURL, or else the request's https://HOST[:PORT]
 }
 
 type callerKey struct{}
@@ -62,7 +62,7 @@ func WithCaller(ctx context.Context, c Caller) context.Context {
 	return context.WithValue(ctx, callerKey{}, c)
 }
 
-// CallerOf returns who has sent a request over HTTPS. On the control socket it is the zero value.
+// CallerOf returns the sender of an HTTPS request. On the control socket it returns the zero value.
 func CallerOf(ctx context.Context) Caller {
 	c, _ := ctx.Value(callerKey{}).(Caller)
 	return c
@@ -81,7 +81,7 @@ func pageURL(ctx context.Context) string {
 	return url
 }
 
-// Cookies. Their prefix makes browsers keep them for one host and for HTTPS only.
+// Cookie names. The __Host- prefix restricts a cookie to one host and to HTTPS.
 const (
 	LoginCookie   = "__Host-gatemesh"         // the token of a login
 	browserCookie = "__Host-gatemesh-browser" // Credentials.Browser
@@ -91,8 +91,8 @@ const (
 // recheckInterval is how often a long request is authenticated again, so that a revocation ends it.
 const recheckInterval = 500 * time.Millisecond
 
-// RemoteHandler is [Handler] for HTTPS: it serves each operation to its [Audience] only. identify adds
-// to the context of a request whatever else must know its caller.
+// RemoteHandler is like [Handler], for HTTPS: it serves each operation only to its [Audience]. identify adds the caller's
+// identity to the request's context for other packages.
 func RemoteHandler(s WebService, identify func(context.Context, Caller) context.Context, log *slog.Logger) http.Handler {
 	mux := &Router{service: s, log: log, guard: func(op *Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) }}
 	s.Routes(mux)
@@ -117,7 +117,8 @@ func cookie(r *http.Request, name string) string {
 	return ""
 }
 
-// authorize passes a request on if its caller belongs to the operation's audience, and cancels it when that ends.
+// authorize passes a request to next if its caller is in the operation's audience. It cancels a stream when the caller loses
+// access.
 func authorize(op *Operation, next http.Handler, a Authenticator, identify func(context.Context, Caller) context.Context) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		check := func() (Caller, error) {
@@ -138,7 +139,7 @@ func authorize(op *Operation, next http.Handler, a Authenticator, identify func(
 			Refuse(w, err)
 			return
 		}
-		from, _ := netip.ParseAddrPort(r.RemoteAddr) // always an address, over TCP
+		from, _ := netip.ParseAddrPort(r.RemoteAddr) // cannot fail over TCP
 		c.Address, c.Origin = from.Addr().Unmap(), cmp.Or(pageURL(r.Context()), "https://"+r.Host)
 		if at, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
 			c.Local, _ = netip.ParseAddrPort(at.String())
@@ -154,8 +155,8 @@ func authorize(op *Operation, next http.Handler, a Authenticator, identify func(
 	})
 }
 
-// recheckedBody ends with a refusal if its sender may no longer call the operation. A caller can hold a body back for as
-// long as they like, and no operation acts before it has read all of it.
+// recheckedBody authorizes the caller again at EOF, and returns an error if access was revoked. A caller can delay the body
+// indefinitely, and no operation acts before it has read the whole body.
 type recheckedBody struct {
 	io.ReadCloser
 	check func() (Caller, error)
@@ -171,7 +172,7 @@ func (b recheckedBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// cancelWhen asks every recheckInterval, until ctx ends.
+// cancelWhen polls revoked every recheckInterval until ctx ends, and calls cancel if it returns true.
 func cancelWhen(ctx context.Context, cancel func(), revoked func() bool) {
 	tick := time.NewTicker(recheckInterval)
 	defer tick.Stop()

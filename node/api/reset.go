@@ -6,14 +6,14 @@ var ResetGateway = op[Reset, ResetDone]("POST /v1/reset", admins, "Take this gat
 
 // Reset is a request to leave the cluster.
 type Reset struct {
-	Force bool `json:"force" flag:"force" help:"reset it although other gateways are connected"`
+	Force bool `json:"force" flag:"force" help:"reset the gateway even if other gateways are connected"`
 }
 
-// ResetDone is the result.
+// ResetDone is the result of [ResetGateway].
 type ResetDone struct {
-	Cluster string `json:"cluster"` // the one that it left
+	Cluster string `json:"cluster"` // the cluster that it left
 	Saved   string `json:"saved"`   // directory where the next start puts a copy of its data
-	Moved   int    `json:"moved"`   // devices that other gateways have contact to
+	Moved   int    `json:"moved"`   // devices that other gateways have reached
 	Left    int    `json:"left"`    // devices that have not moved yet
-	Told    int    `json:"told"`    // other gateways that know of it
+	Told    int    `json:"told"`    // other gateways that were notified
 }

@@ -6,16 +6,17 @@ import "time"
 var (
 	// SetupLink returns a link that makes its first visitor an administrator of this gateway, for SetupTime or until the
 	// cluster has one. It replaces the last link.
-	SetupLink = op[None, Link]("POST /v1/setup-link", socketOnly, "Make the link that sets a new cluster up")
-	// JoinCluster has this gateway, which must be alone and without devices, leave its cluster for another one. It
-	// returns when that cluster has accepted the secret. The gateway then starts again, as a member.
+	SetupLink = op[None, Link]("POST /v1/setup-link", socketOnly, "Create the setup link for a new cluster")
+	// JoinCluster makes this gateway, which must be alone and have no devices, leave its cluster and join another. It returns
+	// when that cluster has accepted the secret. The gateway then restarts as a member.
 	JoinCluster = op[Join, Joining]("POST /v1/join", admins, "Have this new gateway join another cluster", untimed)
 )
 
 // SetupTime is how long a setup link is valid.
 const SetupTime = 15 * time.Minute
 
-// Join names a cluster by one of: Token; Key, with Address or on the LAN; Address, User and Password.
+// Join identifies a cluster in one of three ways: by Token; by Key, with Address or by LAN discovery; or by Address, User and
+// Password.
 type Join struct {
 	Token    string `json:"token,omitempty"`
 	Key      string `json:"key,omitempty"`
@@ -23,7 +24,8 @@ type Join struct {
 	User     string `json:"user,omitempty"`
 	Password string `json:"password,omitempty"`
 	Code     string `json:"code,omitempty"` // the user's one-time code
-	// Fingerprint is the ID of the member that may get the password. Without it nothing is sent, and the answer has it.
+	// Fingerprint is the ID of the member that may receive the password. If it is empty, the password is not sent, and the
+	// response has the fingerprint to confirm.
 	Fingerprint string `json:"fingerprint,omitempty"`
 	Standby     bool   `json:"standby,omitempty"`
 }
@@ -34,11 +36,11 @@ type Joining struct {
 	Fingerprint string `json:"fingerprint"` // ID of the member
 }
 
-// ShowAuthority hands out what browsers must trust.
+// ShowAuthority returns the cluster's CA certificate, for browsers to trust.
 var ShowAuthority = op[None, Authority]("GET /v1/authority", people, "Get the certificate of the cluster's certificate authority")
 
-// Authority is the cluster's certificate authority. Its certificate changes with the cluster's names, its key and so its
-// Fingerprint only with an eviction.
+// Authority is the cluster's certificate authority. Its certificate is reissued when the cluster's names change. Its key, and so
+// its Fingerprint, changes only with an eviction.
 type Authority struct {
 	Certificate string    `json:"certificate" multiline:"true"` // PEM
 	Fingerprint string    `json:"fingerprint"`                  // SHA-256 of its public key (SubjectPublicKeyInfo), hex
@@ -59,6 +61,6 @@ type AdminPort struct {
 	Proxied     bool      `json:"proxied"`     // URL is that of --admin-url, where browsers see the proxy's certificate
 	Issuer      string    `json:"issuer"`      // IssuerCluster, IssuerFile or IssuerACME
 	Fingerprint string    `json:"fingerprint"` // SHA-256 of the gateway's certificate, hex, as browsers show it
-	Authority   string    `json:"authority"`   // Authority.Fingerprint; "": another authority has signed it
+	Authority   string    `json:"authority"`   // Authority.Fingerprint; "": signed by another CA
 	Expires     time.Time `json:"expires"`
 }

@@ -6,22 +6,23 @@ import (
 	"net/http"
 )
 
-// Stored is on how many of the members a change is stored.
+// Stored counts the members that have stored a change (On), and all members (Of).
 type Stored struct{ On, Of int }
 
-// Writes is implemented by a [Service] that knows on how many gateways its changes are stored. Answers to changes then have
-// a header "Gatemesh-Stored: 2/3".
+// Writes is implemented by a [Service] that knows how many gateways have stored its changes. Responses to changes then have a
+// header such as "Gatemesh-Stored: 2/3".
 type Writes interface {
 	// Position returns a comparable value that differs after every change.
 	Position() any
-	// Stored waits for the first other gateway, at most 300 ms; false means that nothing has changed since before.
+	// Stored waits up to 300 ms for one other gateway to store the changes made since position before. It returns false if there
+	// are none.
 	Stored(ctx context.Context, before any) (Stored, bool)
 }
 
 const storedHeader = "Gatemesh-Stored"
 
-// tellStored adds the header to the answers of next.
-func tellStored(w Writes, next http.Handler) http.Handler {
+// withStoredHeader adds storedHeader to the responses of next.
+func withStoredHeader(w Writes, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(out http.ResponseWriter, r *http.Request) {
 		if r.Method != http.MethodGet {
 			out = &storedWriter{ResponseWriter: out, ctx: r.Context(), writes: w, before: w.Position()}
@@ -30,7 +31,7 @@ func tellStored(w Writes, next http.Handler) http.Handler {
 	})
 }
 
-// storedWriter adds the header when the answer begins.
+// storedWriter adds storedHeader just before the response's headers are written.
 type storedWriter struct {
 	http.ResponseWriter
 	ctx    context.Context

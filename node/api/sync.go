@@ -2,14 +2,14 @@ package api
 
 import "time"
 
-// These operations report and repair the copies that other gateways have.
+// These operations report on and repair replication.
 var (
-	SyncStatus = op[None, Sync]("GET /v1/sync", viewers, "Show how far the other gateways are")
-	// Resync compares all data with a gateway, by name or ID, exchanges what differs, and returns then.
+	SyncStatus = op[None, Sync]("GET /v1/sync", viewers, "Show the replication state of the other gateways")
+	// Resync compares all data with a gateway, given by name or ID, and returns after exchanging the differences.
 	Resync = op[None, Resynced]("POST /v1/sync/{ref}", admins, "Compare all data with a gateway", untimed)
 )
 
-// Sync is how far the other gateways are, as this one sees it.
+// Sync is the replication state of the other gateways, as this gateway sees it.
 type Sync struct {
 	Gateway string     `json:"gateway"` // name of this gateway
 	Peers   []SyncPeer `json:"peers"`   // all other members, by name
@@ -18,7 +18,7 @@ type Sync struct {
 	Deletions int `json:"deletions"`
 }
 
-// SyncPeer is how far one other gateway is.
+// SyncPeer is the replication state of one other gateway.
 type SyncPeer struct {
 	Name        string     `json:"name"` // "" if unknown
 	ID          string     `json:"id"`
@@ -26,9 +26,9 @@ type SyncPeer struct {
 	InSync      bool       `json:"in_sync"`     // it has all changes that this gateway has
 	Behind      int        `json:"behind"`      // fields that it lacks, by its last report; at most 10,000
 	Ahead       uint64     `json:"ahead"`       // changes that it has and this gateway lacks
-	Revocations int        `json:"revocations"` // devices, rules, users and the like of which it lacks a change that takes a right away
+	Revocations int        `json:"revocations"` // objects (devices, rules, users, …) for which it lacks a revocation
 	Differs     bool       `json:"differs"`     // both have the same changes, but different data
-	Since       time.Time  `json:"since"`       // of the present value of InSync
+	Since       time.Time  `json:"since"`       // when InSync last changed
 	LastSeen    *time.Time `json:"last_seen"`   // its last report; nil: none since this gateway started
 	Failed      uint64     `json:"failed"`      // failed exchanges since it connected
 }
@@ -36,15 +36,15 @@ type SyncPeer struct {
 // Kinds of an [Alert].
 const (
 	AlertLag        = "lag"        // a gateway has been behind for too long
-	AlertRevocation = "revocation" // it lacks a change that takes a right away
+	AlertRevocation = "revocation" // it lacks a change that revokes access
 	AlertPush       = "push"       // exchanges with it fail
 	AlertDivergence = "divergence" // it has the same changes but different data
 )
 
-// Alert is a problem that an administrator should look at.
+// Alert is a replication problem that an administrator should look at.
 type Alert struct {
 	Kind     string     `json:"kind"`
-	Gateway  string     `json:"gateway"` // the one it is about
+	Gateway  string     `json:"gateway"` // the gateway concerned
 	ID       string     `json:"id"`
 	Text     string     `json:"text"`
 	Since    time.Time  `json:"since"`
@@ -53,7 +53,7 @@ type Alert struct {
 
 // Resynced is the result of a comparison.
 type Resynced struct {
-	Buckets  int `json:"buckets"`  // parts that differed, of 256
+	Buckets  int `json:"buckets"`  // hash buckets that differed, out of 256
 	Received int `json:"received"` // records that changed here
 	Sent     int `json:"sent"`     // records that changed there
 }

@@ -2,7 +2,7 @@ package api
 
 import "time"
 
-// These operations manage the people whose passwords the cluster keeps.
+// These operations manage local users, whose passwords the cluster stores.
 var (
 	ListUsers   = list[None, User]("GET /v1/users", admins, "List users")
 	AddUser     = op[NewUser, User]("POST /v1/users", admins, "Add a user")
@@ -23,10 +23,10 @@ type User struct {
 	Disabled      bool `json:"disabled"`       // the user cannot log in, and their devices cannot connect
 	// Devices are the names of the user's own devices, sorted. They are disabled when the user is disabled or removed.
 	Devices     []string `json:"devices"`
-	Invitations int      `json:"invitations"` // made by the user and not yet used; they are revoked then
-	JoinTokens  int      `json:"join_tokens"` // the same
-	// APITokens are the names of the open API tokens that the user has made, also with other tokens. They are
-	// suspended while the user is disabled or removed.
+	Invitations int      `json:"invitations"` // the user's unused invitations; revoked when the user is disabled or removed
+	JoinTokens  int      `json:"join_tokens"` // the user's unused join tokens; revoked likewise
+	// APITokens names the open API tokens that the user has created, directly or through other tokens. They are suspended while
+	// the user is disabled or removed.
 	APITokens []string `json:"api_tokens"`
 	// EnrolKeys are the names of the open enrol keys that the user has made. They enrol nothing while the user is disabled or removed.
 	EnrolKeys []string `json:"enrol_keys,omitempty"`

@@ -15,7 +15,7 @@ func adoptionCodeCommand() *cli.Command {
 	return derive(api.ShowAdoptionCode, cli.Command{
 		Name: "adoption-code", Usage: "print the code with which another cluster can adopt this gateway",
 		Description: "Run this at the gateway that is to change clusters, then `gatemesh gateway add` at a member of the new cluster.\n" +
-			"A gateway cannot be adopted before its code was shown. The code works once.",
+			"A gateway cannot be adopted until its code has been printed. The code can be used once.",
 	}, nil, func(o *output, code api.AdoptionCode) error {
 		warnOfAddress(o.Context, o.client)
 		o.notef("fingerprint %s\nat a member of the new cluster: gatemesh gateway add %s\n", code.Fingerprint, code.Mesh)
@@ -27,12 +27,12 @@ func gatewayAddCommand() *cli.Command {
 	return &cli.Command{
 		Name: "add", Usage: "adopt a gateway that runs in another cluster",
 		ArgsUsage: "HOST[:PORT]",
-		Description: "HOST[:PORT] is its mesh address. You need the code that `gatemesh adoption-code` prints there. The gateway gives\n" +
-			"up its old cluster; you see first what it loses, and it keeps a copy.",
+		Description: "HOST[:PORT] is that gateway's mesh address. You need the code that `gatemesh adoption-code` prints there. The gateway\n" +
+			"leaves its old cluster and keeps a copy of its data. The command first shows what the gateway will lose.",
 		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "code", Usage: "`file:PATH` file with its adoption code; " + fmt.Sprintf(fromEnvOrAsked, "GATEMESH_ADOPTION_CODE")},
+			&cli.StringFlag{Name: "code", Usage: "`file:PATH` file with the gateway's adoption code; " + fmt.Sprintf(fromEnvOrAsked, "GATEMESH_ADOPTION_CODE")},
 			yesFlag,
-			&cli.BoolFlag{Name: "force", Usage: "adopt it although other gateways are connected to it; they stay behind"},
+			&cli.BoolFlag{Name: "force", Usage: "adopt the gateway even if others are connected to it; they stay in the old cluster"},
 			jsonFlag,
 		},
 		Action: gatewayAdd,
@@ -59,7 +59,7 @@ func gatewayAdd(c *cli.Context) error {
 		}
 		fmt.Fprint(c.App.ErrWriter, candidateText(found))
 		if found.Connected > 0 && !at.Force {
-			return api.Hintf("add them one by one with --force, or remove it from that cluster first",
+			return api.Hintf("adopt the gateways one by one with --force, or remove this one from its cluster first",
 				"%d other gateways are connected to it", found.Connected)
 		}
 		if !c.Bool("yes") {
@@ -104,14 +104,14 @@ func printAdded(c *cli.Context, a api.AddedGateway) error {
 	return err
 }
 
-// confirmFingerprint returns nil if fingerprint is want; without want it asks.
+// confirmFingerprint returns nil if fingerprint equals want. If want is empty, it prompts the user.
 func confirmFingerprint(c *cli.Context, where fmt.Stringer, fingerprint, want string) error {
 	want = strings.ToLower(strings.TrimSpace(want))
 	switch {
 	case want == fingerprint:
 		return nil
 	case want != "":
-		return api.Hintf("somebody may intercept the connection: find out before you log in",
+		return api.Hintf("somebody may be intercepting the connection: investigate before you log in",
 			"the gateway at %s has the fingerprint %s, not %s", where, fingerprint, want)
 	}
 	fmt.Fprintf(c.App.ErrWriter, "The gateway at %s has the fingerprint\n\n    %s\n\n", where, fingerprint)
@@ -119,7 +119,7 @@ func confirmFingerprint(c *cli.Context, where fmt.Stringer, fingerprint, want st
 	return confirm(c, "Is it the same?", "--fingerprint "+fingerprint+" if `gatemesh gateway list` shows that ID")
 }
 
-// loginFlags are those of a join with an administrator's password.
+// loginFlags returns the flags for joining with an administrator's password.
 func loginFlags() []cli.Flag {
 	return []cli.Flag{
 		&cli.StringFlag{
@@ -127,11 +127,11 @@ func loginFlags() []cli.Flag {
 			EnvVars: env("USER"),
 		},
 		passwordFlag,
-		&cli.StringFlag{Name: "fingerprint", Usage: "`ID` expected ID of the gateway at --join; else you are asked", EnvVars: env("FINGERPRINT")},
+		&cli.StringFlag{Name: "fingerprint", Usage: "`ID` expected ID of the gateway at --join; without it you are asked to confirm the ID", EnvVars: env("FINGERPRINT")},
 	}
 }
 
-// login returns how to log in at a member; nil without --user.
+// login returns the credentials for logging in at a member, or nil without --user.
 func login(given upSettings) (*membership.Login, error) {
 	user, join, path := given.forThisStart("user"), given.forThisStart("join"), given.forThisStart(passwordFlag.Name)
 	switch {

@@ -17,7 +17,7 @@ var passphraseFlag = &cli.StringFlag{
 	Name: "passphrase-file", Usage: "`PATH` file with the passphrase; " + fmt.Sprintf(fromEnvOrAsked, passphraseEnv),
 }
 
-// readPassphrase returns the passphrase of a backup; other is the flag that makes it unnecessary.
+// readPassphrase returns the passphrase of a backup. other names the alternative flag, for the hint.
 func readPassphrase(c *cli.Context, other string, twice bool) (string, error) {
 	s := secret{
 		what: "passphrase", env: []string{passphraseEnv}, twice: twice,
@@ -44,14 +44,14 @@ func recipients(c *cli.Context) ([]age.Recipient, error) {
 	for _, s := range given {
 		rs, err := age.ParseRecipients(strings.NewReader(s))
 		if err != nil {
-			return nil, api.Hintf("`age-keygen` prints one: age1…", "--recipient is not an age recipient") // it may be an identity
+			return nil, api.Hintf("`age-keygen` prints one: age1…", "--recipient is not an age recipient") // don't quote it: it may be a private key
 		}
 		out = append(out, rs...)
 	}
 	return out, nil
 }
 
-// identities returns with what a backup is decrypted: --identity-file, else a passphrase.
+// identities returns the keys that decrypt a backup: those in --identity-file, or else a passphrase.
 func identities(c *cli.Context) ([]age.Identity, error) {
 	path := c.String("identity-file")
 	if path == "" {
@@ -70,8 +70,8 @@ func identities(c *cli.Context) ([]age.Identity, error) {
 		return nil, fmt.Errorf("read identities: %w", err)
 	}
 	ids, err := age.ParseIdentities(strings.NewReader(text))
-	if err != nil { // its text may quote the file
-		return nil, api.Hintf("`age-keygen -o FILE` makes one: AGE-SECRET-KEY-1…", "%s holds no age identity", path)
+	if err != nil { // err may quote the secret file
+		return nil, api.Hintf("`age-keygen -o FILE` creates one: AGE-SECRET-KEY-1…", "%s holds no age identity", path)
 	}
 	return ids, nil
 }

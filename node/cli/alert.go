@@ -15,20 +15,20 @@ import (
 
 func alertCommand() *cli.Command {
 	return &cli.Command{
-		Name: "alert", Usage: "see what is wrong, and have people told",
+		Name: "alert", Usage: "list alerts and configure notifications",
 		Subcommands: []*cli.Command{
 			derive(api.ListAlerts, cli.Command{
-				Name: "list", Usage: "list the alerts that fire",
+				Name: "list", Usage: "list firing alerts",
 			}, nil, printAlerts),
 			derive(api.TestReceivers, cli.Command{
-				Name: "test", Usage: "send a test alert and its end from this gateway", ArgsUsage: "[RECEIVER]",
-				Description: "The exit status is 1 if a receiver does not take them.",
+				Name: "test", Usage: "send a test alert and its resolution from this gateway", ArgsUsage: "[RECEIVER]",
+				Description: "The exit status is 1 if delivery to a receiver fails.",
 			}, nil, func(o *output, checks []api.Check) error {
 				return cmp.Or(o.printf("%s", checksText(checks)), failedChecks(checks, "follow the hints above and run it again"))
 			}),
 			derive(api.AddSilence, cli.Command{
-				Name: "silence", Usage: "send no alerts for a time", ArgsUsage: "DURATION",
-				Description: "Without flags it holds back all. What still fires at its end is sent then.\n" +
+				Name: "silence", Usage: "suppress notifications for a time", ArgsUsage: "DURATION",
+				Description: "Without flags, all alerts are silenced. Alerts that are still firing when the silence expires are sent then.\n" +
 					"Example: gatemesh alert silence 2h --gateway berlin --comment 'new disk'",
 			}, nil, printSilence),
 			derive(api.ListSilences, cli.Command{Name: "silences", Usage: "list the silences"}, nil, silenceTable),
@@ -39,8 +39,8 @@ func alertCommand() *cli.Command {
 				derive(api.ChangeAlertRule, cli.Command{
 					Name: "set", Usage: "change a rule", ArgsUsage: "NAME",
 					Flags: []cli.Flag{
-						&cli.BoolFlag{Name: "on", Usage: "raise its alerts"},
-						&cli.BoolFlag{Name: "off", Usage: "raise none, and end those that fire"},
+						&cli.BoolFlag{Name: "on", Usage: "enable the rule"},
+						&cli.BoolFlag{Name: "off", Usage: "disable the rule and resolve its firing alerts"},
 					},
 				}, readOnOff, printAlertRule),
 			}},
@@ -59,7 +59,7 @@ func printAlerts(o *output, alerts []api.ClusterAlert) error {
 		return table.Row{localTime(a.Since), dash(a.Gateway), problem, alertState(a), a.Rule, dash(strings.Join(a.SentTo, ",")), a.ID}
 	})(o, alerts)
 	if len(receivers) == 0 {
-		o.notef("nobody is told of alerts; `gatemesh alert receiver add` changes that\n")
+		o.notef("no alert receivers are configured; add one with `gatemesh alert receiver add`\n")
 	}
 	for _, r := range receivers {
 		if r.Problem != "" {
@@ -72,7 +72,7 @@ func printAlerts(o *output, alerts []api.ClusterAlert) error {
 func alertState(a api.ClusterAlert) string {
 	switch {
 	case a.Solved != nil:
-		return "solved after " + secondsText(int(a.Solved.Sub(a.Since).Seconds()))
+		return "resolved after " + secondsText(int(a.Solved.Sub(a.Since).Seconds()))
 	case a.SilencedBy != "":
 		return a.Severity + ", silenced"
 	case a.Cause != "":
@@ -81,7 +81,7 @@ func alertState(a api.ClusterAlert) string {
 	return a.Severity
 }
 
-// secondsText writes a duration without units that are zero at its end.
+// secondsText formats n seconds as a duration, omitting trailing zero units.
 func secondsText(n int) string {
 	s := (time.Duration(n) * time.Second).String()
 	if strings.HasSuffix(s, "m0s") {
@@ -90,7 +90,7 @@ func secondsText(n int) string {
 	return strings.Replace(s, "h0m", "h", 1)
 }
 
-// parseSeconds reads a duration, which may be in days.
+// parseSeconds parses a duration, which may be in days, and returns it in seconds.
 func parseSeconds(s string) (int, error) {
 	d, ok := parseSpan(s)
 	if !ok || d%time.Second != 0 || d > 1<<19*time.Hour {

@@ -19,16 +19,16 @@ var (
 )
 
 func receiverCommand() *cli.Command {
-	return &cli.Command{Name: "receiver", Usage: "manage where alerts go", Subcommands: []*cli.Command{
+	return &cli.Command{Name: "receiver", Usage: "manage the receivers of alerts", Subcommands: []*cli.Command{
 		derive(api.AddReceiver, cli.Command{
 			Name: "add", Usage: "add a receiver", ArgsUsage: "NAME KIND",
 			Description: "KIND is one of " + strings.Join(api.ReceiverKinds, ", ") + ".\n" +
-				"email has smtp:// (STARTTLS), smtps:// or smtp+plain://HOST[:PORT]; syslog has udp://, tcp:// or tls://HOST[:PORT].\n" +
-				"The URL of a webhook or chat is a secret: it comes from a file or GATEMESH_RECEIVER_URL, or you are asked.\n" +
+				"The URL for email is smtp:// (STARTTLS), smtps:// or smtp+plain://HOST[:PORT]; for syslog udp://, tcp:// or tls://HOST[:PORT].\n" +
+				"The URL of a webhook or chat is a secret: it is read from a file, from GATEMESH_RECEIVER_URL or from a prompt.\n" +
 				"Example: gatemesh alert receiver add ops email --url smtp://mail.example.org --from vpn@example.org --to ops@example.org",
 			Flags: []cli.Flag{
 				&cli.StringFlag{Name: "secret", Usage: "`file:PATH` password, key or token; " + fmt.Sprintf(fromEnvOrAsked, receiverSecret.env[0])},
-				&cli.StringFlag{Name: "categories", Usage: "`NAMES` some of " + strings.Join(api.AlertCategories, ", "), DefaultText: "all"},
+				&cli.StringFlag{Name: "categories", Usage: "`NAMES` categories to send, any of " + strings.Join(api.AlertCategories, ", "), DefaultText: "all"},
 			},
 		}, readReceiver, func(o *output, r api.Receiver) error {
 			return o.printf("added receiver %s: %s at %s; try it with `gatemesh alert test %[1]s`\n", r.Name, r.Kind, r.Server)
@@ -38,7 +38,7 @@ func receiverCommand() *cli.Command {
 	}}
 }
 
-// readReceiver replaces the paths that the flags give by the contents of the files.
+// readReceiver completes r from the flags, replacing file paths with the files' contents.
 func readReceiver(c *cli.Context, r *api.NewReceiver) error {
 	r.Categories = commaFields(c.String("categories"))
 	err := readReceiverSecrets(c, r)
@@ -50,7 +50,7 @@ func readReceiver(c *cli.Context, r *api.NewReceiver) error {
 	return err
 }
 
-// readReceiverSecrets asks only for what the kind of receiver needs. The gateway refuses a kind that it does not know.
+// readReceiverSecrets reads only the secrets that this kind of receiver needs. The gateway rejects unknown kinds.
 func readReceiverSecrets(c *cli.Context, r *api.NewReceiver) (err error) {
 	isSecret := slices.Contains([]string{api.ToWebhook, api.ToSlack, api.ToTeams, api.ToDiscord, api.ToNtfy}, r.Kind)
 	if isSecret || strings.HasPrefix(r.URL, "file:") || r.URL == "" && os.Getenv(receiverURL.env[0]) != "" {

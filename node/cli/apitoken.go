@@ -11,10 +11,10 @@ import (
 
 func apiTokenCommand() *cli.Command {
 	return &cli.Command{
-		Name: "api-token", Usage: "create and revoke tokens with which programs call the API",
+		Name: "api-token", Usage: "create and revoke API tokens for programs",
 		Subcommands: []*cli.Command{
 			derive(api.CreateAPIToken, cli.Command{
-				Name: "create", Usage: "print a new API token, once", ArgsUsage: "NAME",
+				Name: "create", Usage: "create an API token; it is printed only once", ArgsUsage: "NAME",
 			}, nil, printAPIToken),
 			derive(api.ListAPITokens, cli.Command{Name: "list", Usage: "list API tokens"}, nil, apiTokenTable),
 			derive(api.RevokeAPIToken, cli.Command{

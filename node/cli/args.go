@@ -7,17 +7,17 @@ import (
 	"github.com/urfave/cli/v2"
 )
 
-// commandLine is what somebody typed, taken apart.
+// commandLine is a parsed command line.
 type commandLine struct {
-	path    []*cli.Command // the command that is meant, below those that it belongs to; empty: the program itself
-	unknown string         // a word in the place of a command; "" if there is none
-	help    bool           // the help of the command is wanted
+	path    []*cli.Command // the command, preceded by its parents; empty for the program itself
+	unknown string         // an unknown command name, or ""
+	help    bool           // help was requested
 	args    []string       // as package cli expects them: flags before other arguments
 	err     error          // a flag that has no value, or an unknown one before any command
 }
 
-// parse finds the command that args call. It accepts flags before and after other arguments, those of the program
-// itself anywhere, and help as a flag or as a command at any level. After "--" nothing is a flag.
+// parse finds the command that args invoke. It accepts flags before and after other arguments, global flags anywhere, and help
+// as a flag or as a command at any level. After "--" nothing is a flag.
 func parse(app *cli.App, args []string) commandLine {
 	var l commandLine
 	var global, local, words []string
@@ -70,7 +70,7 @@ func parse(app *cli.App, args []string) commandLine {
 		}
 		words = append(words, word)
 	}
-	if len(rest) > 0 { // "--" before all arguments, or package flag takes it for one
+	if len(rest) > 0 { // put "--" first, or package flag treats it as an argument
 		words, rest = append([]string{"--"}, words...), rest[1:]
 	}
 	l.args = slices.Concat(args[:min(1, len(args))], global, local, words, rest)
@@ -88,7 +88,7 @@ func findFlag(flags []cli.Flag, name string) cli.Flag {
 // takesValue reports whether the argument after flag f is its value.
 func takesValue(f cli.Flag) bool {
 	d, ok := f.(cli.DocGenerationFlag)
-	return ok && d.TakesValue() && f.Names()[0] != watchName // --watch takes one after "=" only
+	return ok && d.TakesValue() && f.Names()[0] != watchName // --watch takes a value only after "="
 }
 
 // arguments returns the command's arguments, one for each word of its ArgsUsage. The last word may be "[OPTIONAL]", or

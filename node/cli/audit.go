@@ -60,7 +60,7 @@ func changesText(changes []api.AuditChange) string {
 	return strings.Join(text, ", ")
 }
 
-// auditValue returns the value of a field for people: records have times in Unix milliseconds.
+// auditValue formats a field's value for display. Records store times as Unix milliseconds.
 func auditValue(field, value string) string {
 	ms, err := strconv.ParseInt(value, 10, 64)
 	if err != nil || field != "created" && field != "started" {
@@ -93,6 +93,6 @@ func printAuditReport(o *output, r api.AuditReport) error {
 		return err
 	}
 	f := r.Faults[0]
-	return api.Hintf("run it at other gateways: one whose records are intact has the original",
+	return api.Hintf("run it at other gateways: a gateway that passes this check has the original record",
 		"record %d of gateway %s %s", f.Seq, f.Gateway, f.Reason)
 }

@@ -23,9 +23,9 @@ func backupCommand() *cli.Command {
 	return &cli.Command{
 		Name: "backup", Usage: "write the cluster's configuration to an encrypted file", ArgsUsage: "FILE|-",
 		Description: "The gateway keeps running. The file is encrypted with age (age-encryption.org), with a passphrase or for each\n" +
-			"--recipient. It holds the cluster's secrets, but not the gateway's own key. - writes to stdout.",
+			"--recipient. It contains the cluster's secrets, but not the gateway's own key. Use - to write to stdout.",
 		Flags: []cli.Flag{
-			&cli.StringSliceFlag{Name: "recipient", Usage: "`KEY` age public key that can decrypt it, age1…; may be repeated"},
+			&cli.StringSliceFlag{Name: "recipient", Usage: "`KEY` age public key to encrypt the backup for, age1…; may be repeated"},
 			passphraseFlag,
 		},
 		Action: backup,
@@ -62,7 +62,7 @@ func backup(c *cli.Context) error {
 	})
 }
 
-// encryptBackup writes an encrypted backup to w and checks it on the way, so that an incomplete one is an error.
+// encryptBackup writes an encrypted backup to w. It verifies the backup while streaming, so an incomplete backup is an error.
 func encryptBackup(ctx context.Context, s *api.Client, w io.Writer, to []age.Recipient) (b api.Restored, err error) {
 	enc, err := age.Encrypt(w, to...)
 	if err != nil {
@@ -77,7 +77,7 @@ func encryptBackup(ctx context.Context, s *api.Client, w io.Writer, to []age.Rec
 		checked <- err
 	}()
 	err = api.Backup.Call(ctx, s, nil, io.MultiWriter(enc, pw))
-	pw.CloseWithError(err) // nil: the end
+	pw.CloseWithError(err) // a nil error means EOF
 	if bad := <-checked; err == nil {
 		err = bad
 	}
@@ -90,12 +90,12 @@ func encryptBackup(ctx context.Context, s *api.Client, w io.Writer, to []age.Rec
 func restoreCommand() *cli.Command {
 	return &cli.Command{
 		Name: "restore", Usage: "restore a backup", ArgsUsage: "FILE|-",
-		Description: "If a gateway runs, the backup is merged into its cluster: lost records come back, newer ones stay, and what was\n" +
-			"deleted since stays deleted. If none runs, an empty data directory becomes that of a new gateway of the same\n" +
+		Description: "If a gateway is running, the backup is merged into its cluster: missing records are restored, newer ones are kept, and\n" +
+			"later deletions remain. Otherwise the backup is restored into an empty data directory, as a new gateway of the same\n" +
 			"cluster. Start it with `gatemesh up`; it serves devices at once and contacts the cluster's other members.\n" +
 			"After the loss of all gateways, restore one with --as, and start the others with `gatemesh up --replace NAME`.",
 		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "as", Usage: "`GATEWAY` that is lost: the new one takes its name, settings and networks, and ends its membership for good"},
+			&cli.StringFlag{Name: "as", Usage: "`GATEWAY` dead gateway to replace: take its name, settings and networks, and remove it permanently"},
 			&cli.StringFlag{Name: "identity-file", Usage: "`PATH` file with age identities, AGE-SECRET-KEY-1…"},
 			passphraseFlag,
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory", DefaultText: "as for up"},
@@ -146,7 +146,7 @@ func restore(c *cli.Context) error {
 		text := fmt.Sprintf("%s is a gateway of cluster %s as of %s: %s\n", dir, r.Cluster, made, count(r.Devices, "device"))
 		if r.Replaced != "" {
 			text += fmt.Sprintf("it has the name, settings and networks of %s\n"+
-				"if that gateway still runs, it stops for good as soon as this one reaches its cluster\n", api.OneLine(r.Replaced))
+				"if that gateway still runs, it stops permanently as soon as the new gateway reaches the cluster\n", api.OneLine(r.Replaced))
 		}
 		text += "start it with: " + start + "\n"
 		if name := api.OneLine(r.FormerOnHost); name != "" {
@@ -159,7 +159,7 @@ func restore(c *cli.Context) error {
 	return err
 }
 
-// restoreTo restores into the running gateway; if none runs, into a data directory, which it returns.
+// restoreTo restores into the running gateway. If none is running, it restores into a data directory and returns that directory.
 func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err error) {
 	errRunning := usagef("--as is for a restore into an empty data directory, not into a running gateway")
 	if isRemote(c) {
@@ -193,7 +193,7 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 	return out, dir, err
 }
 
-// openBackup opens a file; for "-" it copies stdin to a temporary one.
+// openBackup opens a backup file. For "-" it copies stdin to a temporary file.
 func openBackup(c *cli.Context, path string) (*os.File, error) {
 	if path != "-" {
 		return os.Open(path)
@@ -202,7 +202,7 @@ func openBackup(c *cli.Context, path string) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	_ = os.Remove(f.Name()) // Windows leaves it; what is in it is encrypted
+	_ = os.Remove(f.Name()) // fails on Windows; the contents are encrypted
 	if _, err := io.Copy(f, c.App.Reader); err != nil {
 		_ = f.Close()
 		return nil, fmt.Errorf("read stdin: %w", err)

@@ -17,7 +17,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// benchGateway is the hidden command that a run starts its own gateways with.
+// benchGateway is the hidden command with which a benchmark starts its temporary gateways.
 const benchGateway = "own-gateway"
 
 func benchCommand() *cli.Command {
@@ -26,29 +26,29 @@ func benchCommand() *cli.Command {
 	}
 	return &cli.Command{
 		Name: "bench", Usage: "measure a cluster with many WireGuard devices",
-		Description: "It starts gateways of its own on this machine, without privileges, and deletes them afterwards. With --running,\n" +
-			"--socket or --server it loads a running cluster instead: it says what it would do there, and does it with --yes.\n" +
+		Description: "It starts temporary gateways on this machine, without privileges, and deletes them afterwards. With --running,\n" +
+			"--socket or --server it puts load on a running cluster instead: it prints its plan, and runs it only with --yes.\n" +
 			"The devices that it adds are removed again, also after Ctrl-C. See docs/bench.md.",
 		Subcommands: []*cli.Command{
-			kind(bench.Connect, "how soon devices are served that all connect at once",
-				"As after a power cut. A device is served when its first ping is answered through the tunnel.",
-				devicesFlag(300), spanFlag("window", "1s", "within which all devices knock")),
-			kind(bench.Traffic, "throughput, loss and round-trip time",
+			kind(bench.Connect, "measure connection time when all devices connect at once",
+				"This simulates the end of a power cut. A device counts as served when its first ping is answered through the tunnel.",
+				devicesFlag(300), spanFlag("window", "1s", "period in which all devices start their handshakes")),
+			kind(bench.Traffic, "measure throughput, loss and round-trip time",
 				"The devices ping their gateways at a steady rate, so the same load goes each way. Raise --rate until pings are lost.",
-				devicesFlag(100), spanFlag("duration", "10s", "of the load"),
+				devicesFlag(100), spanFlag("duration", "10s", "length of the run"),
 				&cli.Float64Flag{Name: "rate", Value: 100, Usage: "`MBIT` megabits a second that all devices send together"},
-				&cli.IntFlag{Name: "size", Value: 1280, Usage: "`BYTES` of each packet"}),
-			kind(bench.Failover, "how long devices are cut off when their gateway dies",
-				"It kills one of its own gateways while all devices ping. In a running cluster it asks you to stop one.",
+				&cli.IntFlag{Name: "size", Value: 1280, Usage: "`BYTES` size of each packet"}),
+			kind(bench.Failover, "measure how long devices are offline when their gateway fails",
+				"It kills one of the temporary gateways while all devices ping. In a running cluster it asks you to stop one.",
 				outageFlags()...),
-			kind(bench.Drain, "what devices lose when their gateway is drained",
+			kind(bench.Drain, "measure packet loss when a gateway is drained",
 				"It drains a gateway while all devices ping, and undoes that afterwards.", outageFlags()...),
-			kind(bench.Writes, "changes per second, and how soon all gateways have one",
-				"It changes the notes of devices: for half of the time one after the other, then with all writers at once.",
-				&cli.IntFlag{Name: "writers", Value: 128, Usage: "`N` requests at a time"}, spanFlag("duration", "10s", "of the load")),
+			kind(bench.Writes, "measure changes per second and replication delay",
+				"It changes the notes of devices: sequentially for half of the time, then with all writers in parallel.",
+				&cli.IntFlag{Name: "writers", Value: 128, Usage: "`N` concurrent requests"}, spanFlag("duration", "10s", "length of the run")),
 			{
 				Name: "clean", Usage: "remove the devices of a run that was killed", ArgsUsage: "RUN", Action: benchClean,
-				Description: "RUN is the name that the run has printed, with which the names of its devices begin: bench-abcdef.",
+				Description: "RUN is the name that the run printed, such as bench-abcdef. It is the prefix of its devices' names.",
 			},
 			{Name: benchGateway, Usage: "run one of a benchmark's own gateways", Hidden: true, Flags: upCommand().Flags, Action: func(c *cli.Context) error {
 				return bench.Tethered(c.Context, os.Stdin, c.String("data"), func(ctx context.Context) error {
@@ -88,11 +88,11 @@ func benchRun(c *cli.Context) (err error) {
 	return err
 }
 
-// withProgress runs f, which has something to undo: neither a closed terminal nor a closed pipe ends the process.
+// withProgress runs f with a progress display. Neither SIGHUP nor SIGPIPE kills the process, because f has to clean up.
 func withProgress(c *cli.Context, f func(context.Context, *bench.Progress) error) error {
 	signal.Ignore(syscall.SIGPIPE)
 	ctx := c.Context
-	if !signal.Ignored(syscall.SIGHUP) { // as by nohup
+	if !signal.Ignored(syscall.SIGHUP) { // under nohup it stays ignored
 		var stop func()
 		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
 		defer stop()
@@ -106,7 +106,7 @@ func withProgress(c *cli.Context, f func(context.Context, *bench.Progress) error
 	return f(ctx, p)
 }
 
-// namesCluster reports whether a run is for a running cluster. --gateways overrides the environment.
+// namesCluster reports whether the benchmark targets a running cluster. --gateways overrides the environment.
 func namesCluster(c *cli.Context) bool {
 	inEnvironment := c.String(serverFlag.Name) != "" || c.String(socketFlag.Name) != ""
 	return c.Bool("running") || hasFlag(c, serverFlag) || hasFlag(c, socketFlag) || inEnvironment && !c.IsSet("gateways")
@@ -127,9 +127,9 @@ func benchCluster(ctx context.Context, c *cli.Context, cfg bench.Config) (*bench
 	fmt.Fprint(c.App.ErrWriter, bench.Describe(cfg, cluster))
 	own := "leave --running, --server and --socket out"
 	if !c.Bool("running") && !hasFlag(c, serverFlag) && !hasFlag(c, socketFlag) {
-		own = "the environment names this one, so add --gateways 3"
+		own = "add --gateways 3, since the environment selects this cluster"
 	}
-	return nil, api.Hintf("add --yes to do that; for a cluster of its own "+own, "nothing was done: this cluster is not the benchmark's own")
+	return nil, api.Hintf("add --yes to proceed; for a temporary cluster "+own, "nothing was done: a benchmark of a running cluster needs confirmation")
 }
 
 func reachCluster(ctx context.Context, c *cli.Context) (*bench.Cluster, error) {
@@ -140,7 +140,7 @@ func reachCluster(ctx context.Context, c *cli.Context) (*bench.Cluster, error) {
 	return bench.Reach(ctx, dial, isRemote(c))
 }
 
-// checkWritable fails now rather than after the run, and leaves what is at path as it is.
+// checkWritable checks before the run that path can be written. It leaves an existing file unchanged.
 func checkWritable(path string) error {
 	if path == "" {
 		return nil

@@ -14,11 +14,11 @@ const (
 	maxBenchWriters  = 1024
 )
 
-// Limits at a running cluster, where each change leaves an audit record and real devices share the gateways.
+// Limits for a running cluster, where each change leaves an audit record and real devices share the gateways.
 const (
 	maxRunningWriters = 256
 	maxRunningWrites  = time.Minute
-	maxRunningPings   = 50_000 // a second, in a run that is not about traffic
+	maxRunningPings   = 50_000 // per second, except in the traffic benchmark
 )
 
 func devicesFlag(n int) cli.Flag {
@@ -32,26 +32,26 @@ func spanFlag(name, value, usage string) cli.Flag {
 func outageFlags() []cli.Flag {
 	return []cli.Flag{
 		devicesFlag(100),
-		&cli.StringFlag{Name: "target", Usage: "`GATEWAY` that is to go", DefaultText: "a busy one"},
-		&cli.StringFlag{Name: "interval", Usage: "`DURATION` between the pings of a device", DefaultText: "10ms, or 5,000 pings a second in all"},
+		&cli.StringFlag{Name: "target", Usage: "`GATEWAY` gateway to stop or drain", DefaultText: "a busy one"},
+		&cli.StringFlag{Name: "interval", Usage: "`DURATION` time between the pings of a device", DefaultText: "10ms, or 5,000 pings a second in all"},
 	}
 }
 
-// benchFlags are those that the kinds of runs have in common.
+// benchFlags returns the flags that the benchmarks share.
 func benchFlags(kind string) (flags []cli.Flag) {
 	if kind != bench.Writes {
 		flags = []cli.Flag{
-			spanFlag("timeout", "30s", "after which a device without an answer is given up"),
-			&cli.BoolFlag{Name: "no-backup-gateways", Usage: "leave them out of the devices' files, which saves up to three handshakes each"},
-			&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` that the devices knock at", DefaultText: "that of the gateway that is asked"},
-			&cli.StringFlag{Name: "ping", Usage: "`ADDRESS` that the devices ping, IPv4", DefaultText: "the gateways', the first of the pool"},
+			spanFlag("timeout", "30s", "how long a device waits for a reply before it gives up"),
+			&cli.BoolFlag{Name: "no-backup-gateways", Usage: "configure no backup gateways, which saves up to three handshakes per device"},
+			&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` address that the devices connect to", DefaultText: "that of the queried gateway"},
+			&cli.StringFlag{Name: "ping", Usage: "`ADDRESS` IPv4 address that the devices ping", DefaultText: "the gateways' tunnel address, the first of the pool"},
 		}
 	}
 	return append(flags,
-		&cli.IntFlag{Name: "gateways", Value: 3, Usage: "`N` gateways of its own"},
-		&cli.BoolFlag{Name: "running", Usage: "load the cluster of this machine's gateway instead, as --socket and --server do"},
-		&cli.BoolFlag{Name: "yes", Usage: "do load that cluster"},
-		&cli.StringFlag{Name: "report", Usage: "`FILE` that gets the result as a web page"}, jsonFlag)
+		&cli.IntFlag{Name: "gateways", Value: 3, Usage: "`N` number of temporary gateways"},
+		&cli.BoolFlag{Name: "running", Usage: "use the cluster of this machine's gateway instead, as --socket and --server do"},
+		&cli.BoolFlag{Name: "yes", Usage: "confirm putting load on a running cluster"},
+		&cli.StringFlag{Name: "report", Usage: "`FILE` write the result to this file, as a web page"}, jsonFlag)
 }
 
 // benchConfig reads the flags of a run.
@@ -95,7 +95,7 @@ func benchConfig(c *cli.Context) (cfg bench.Config, err error) {
 	case cfg.Kind == bench.Traffic && !(rate >= 0.01 && rate <= 100_000):
 		return cfg, usagef("--rate is %v; use 0.01 to 100000 megabits a second", rate)
 	case c.IsSet("gateways") && namesCluster(c):
-		return cfg, usagef("--gateways is for a cluster of its own, not with --running, --server or --socket")
+		return cfg, usagef("--gateways is for a temporary cluster, not for use with --running, --server or --socket")
 	case c.String(tokenFlag.Name) != "" && !namesCluster(c):
 		return cfg, usagef("--token needs --server")
 	case namesCluster(c):
@@ -104,7 +104,7 @@ func benchConfig(c *cli.Context) (cfg bench.Config, err error) {
 	return cfg, nil
 }
 
-// checkRunning refuses what is too much for a running cluster, or may be meant for another.
+// checkRunning rejects a load that is too high for a running cluster, and an ambiguous choice of cluster.
 func checkRunning(c *cli.Context, cfg bench.Config) error {
 	switch {
 	case c.Bool("running") && isRemote(c):
@@ -138,7 +138,7 @@ func readBenchSpans(c *cli.Context, cfg *bench.Config) (err error) {
 	return nil
 }
 
-// askCommand returns the beginning of a command that reaches the same gateway as this one.
+// askCommand returns a command prefix, with global flags, that addresses the same gateway as this invocation.
 func askCommand(c *cli.Context) string {
 	command := self()
 	for _, f := range []*cli.StringFlag{socketFlag, serverFlag, tokenFlag, trustFlag} {

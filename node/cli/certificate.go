@@ -11,8 +11,8 @@ import (
 
 func certificateCommand() *cli.Command {
 	return derive(api.ShowAuthority, cli.Command{
-		Name: "certificate", Usage: "print the certificate of the cluster's authority, for browsers to trust",
-		Description: "It is valid only for the names and addresses of this cluster. Import it again for new ones,\n" +
+		Name: "certificate", Usage: "print the cluster's CA certificate, for browsers to trust",
+		Description: "It is valid only for the names and addresses of this cluster. Import it again when those change,\n" +
 			"and after an eviction.",
 	}, nil, func(o *output, a api.Authority) error {
 		o.notef("fingerprint %s\nvalid for   %s\n", a.Fingerprint, strings.Join(a.Names, ", "))

@@ -44,7 +44,7 @@ func Main(args []string, stdout, stderr io.Writer) int {
 	}
 
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	// After the first signal the next one ends the process at once.
+	// A second signal kills the process immediately.
 	release := context.AfterFunc(ctx, stop)
 	err := app.RunContext(ctx, l.args)
 	if release() {
@@ -56,7 +56,7 @@ func Main(args []string, stdout, stderr io.Writer) int {
 	return report(stderr, err, l.path)
 }
 
-// unknownCommand shows the commands of the level at which one was mistyped, and the error below them, where it is seen.
+// unknownCommand prints the help of the mistyped command's parent, and then the error, so that the error does not scroll away.
 func unknownCommand(app *cli.App, l commandLine) int {
 	commands := app.Commands
 	if len(l.path) > 0 {
@@ -70,7 +70,7 @@ func unknownCommand(app *cli.App, l commandLine) int {
 	return exitUsage
 }
 
-// usageError is an error of the command line itself.
+// usageError is an error in the command line.
 type usageError struct{ err error }
 
 func (e *usageError) Error() string { return e.err.Error() }
@@ -78,7 +78,7 @@ func (e *usageError) Unwrap() error { return e.err }
 
 func usagef(format string, args ...any) error { return &usageError{fmt.Errorf(format, args...)} }
 
-// statusError ends the program with a status of its own.
+// statusError is an error with a specific exit status.
 type statusError struct {
 	err    error
 	status int
@@ -87,7 +87,7 @@ type statusError struct {
 func (e *statusError) Error() string { return e.err.Error() }
 func (e *statusError) Unwrap() error { return e.err }
 
-// report writes the error of the command at path as people read it and returns the exit status.
+// report prints the error of the command at path, with a hint if there is one, and returns the exit status.
 func report(stderr io.Writer, err error, path []*cli.Command) int {
 	if !errors.Is(err, errDiffers) && !errors.Is(err, errDenied) && !errors.Is(err, command.ErrNotConnected) { // the command has printed why
 		fmt.Fprintf(stderr, "gatemesh: %s\n", api.HideSecrets(err.Error()))
@@ -106,7 +106,7 @@ func report(stderr io.Writer, err error, path []*cli.Command) int {
 	case errors.Is(err, api.ErrNotRunning):
 		hint = "start it with `" + self() + " up`, or name its socket with --socket"
 		if hasRootGateway() {
-			hint += "; one that root started needs sudo"
+			hint += "; use sudo for a gateway that root started"
 		}
 	case errors.Is(err, api.ErrNotAllowed):
 		hint = "run this as the gateway's user, with sudo for instance"
@@ -126,14 +126,14 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 	app := &cli.App{
 		Name:           programName,
 		Usage:          "a peer-to-peer mesh of WireGuard gateways",
-		Description:    "`gatemesh up` starts a gateway. The other commands ask the gateway that runs on this machine,\nor the one at --server.",
+		Description:    "`gatemesh up` starts a gateway. The other commands talk to the gateway that runs on this machine,\nor the one at --server.",
 		HideHelp:       true, // Main shows it
 		HideVersion:    true,
 		Writer:         stdout,
 		ErrWriter:      stderr,
 		Flags:          []cli.Flag{socketFlag, serverFlag, tokenFlag, trustFlag},
 		OnUsageError:   flagError,
-		ExitErrHandler: func(*cli.Context, error) {}, // Main reports
+		ExitErrHandler: func(*cli.Context, error) {}, // Main reports errors
 	}
 	for _, group := range []struct {
 		category string
@@ -162,7 +162,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 	return app
 }
 
-// prepare sets what is the same for a command and all below it.
+// prepare applies the common settings to c and all its subcommands.
 func prepare(c *cli.Command) {
 	c.OnUsageError, c.HideHelp = flagError, true
 	for _, s := range c.Subcommands {
@@ -170,7 +170,7 @@ func prepare(c *cli.Command) {
 	}
 }
 
-// flagError says in the words of this program what package flag found wrong.
+// flagError rewords an error of package flag in this program's style.
 func flagError(c *cli.Context, err error, _ bool) error {
 	text := err.Error()
 	if name, ok := strings.CutPrefix(text, "flag provided but not defined: -"); ok {

@@ -18,7 +18,7 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-var mergeFlag = &cli.BoolFlag{Name: "merge", Usage: "add and change only; keep all that the file omits"}
+var mergeFlag = &cli.BoolFlag{Name: "merge", Usage: "only add and change; keep everything that the file omits"}
 
 func configCommand() *cli.Command {
 	return &cli.Command{
@@ -41,12 +41,12 @@ func configCommand() *cli.Command {
 				Name: "apply", Usage: "change devices, rules and settings to match a file", ArgsUsage: "FILE|-",
 				Description: "Devices are matched by key, else by name. Settings and fields that the file omits stay as they are,\n" +
 					"but without --merge a device needs its key, and is enabled unless the file says otherwise.\n" +
-					"If the file omits devices, or its [rules] omit some, --merge keeps them and --remove removes them.",
+					"If the file omits devices, or its [rules] table omits rules, --merge keeps them and --remove removes them.",
 				Flags: []cli.Flag{
 					&cli.BoolFlag{Name: "dry-run", Usage: "show the changes without making them"},
 					mergeFlag,
 					&cli.BoolFlag{Name: "remove", Usage: "remove devices, networks and rules that are not in the file"},
-					&cli.BoolFlag{Name: "force", Usage: "also if that locks you out, or removes a network that rules name or a branch needs"},
+					&cli.BoolFlag{Name: "force", Usage: "apply even if it locks you out, or removes a network that a rule or a branch uses"},
 					jsonFlag,
 				},
 				Action: configApply,
@@ -55,7 +55,7 @@ func configCommand() *cli.Command {
 	}
 }
 
-// configFormat is the version of the file.
+// configFormat is the version of the file format.
 const configFormat = 1
 
 // configFile is the cluster's configuration in TOML.
@@ -67,7 +67,7 @@ type configFile struct {
 	Devices  []fileDevice   `toml:"device"`
 }
 
-// networkTable is an [api.NewNetwork].
+// networkTable is an [api.NewNetwork] in TOML.
 type networkTable struct {
 	Name     string         `toml:"name"`
 	Prefixes []netip.Prefix `toml:"prefixes"`
@@ -137,7 +137,7 @@ func toFile(cfg api.Config) configFile {
 	return f
 }
 
-// fromFile reads a file; settings are those that a cluster knows.
+// fromFile parses a configuration file. settings lists the valid setting names.
 func fromFile(b []byte, where string, settings []string) (cfg api.Config, err error) {
 	f := configFile{}
 	if err := decodeTOML(b, where, &f, configKeys); err != nil {
@@ -183,7 +183,7 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 	return cfg, err
 }
 
-// applyFile has the gateway apply the file that is the command's argument.
+// applyFile sends the file named by the command's argument to the gateway to be applied.
 func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 	path, err := oneArg(c)
 	if err != nil {

@@ -17,7 +17,7 @@ type rulesTable struct {
 type ruleTable struct {
 	From    string `toml:"from"`
 	To      string `toml:"to"`
-	Verdict string `toml:"verdict,omitempty"` // of an expectation
+	Verdict string `toml:"verdict,omitempty"` // only for an expectation
 	Note    string `toml:"note,omitempty"`
 }
 
@@ -38,7 +38,7 @@ func toRulesTable(rules *api.ConfigRules) *rulesTable {
 	return t
 }
 
-// rules refuses an expectation without a verdict, which would pass for a rule and allow what it names.
+// rules converts t to API form. It rejects an expectation without a verdict, which would be mistaken for an allow rule.
 func (t *rulesTable) rules(where string) (*api.ConfigRules, error) {
 	if t == nil {
 		return nil, nil // the file says nothing about rules

@@ -14,17 +14,17 @@ import (
 
 func conflictsCommand() *cli.Command {
 	return derive(api.ListConflicts, cli.Command{
-		Name: "conflicts", Usage: "list changes that gateways made without knowing of each other",
-		Description: "After a network split the newer of two changes counts, and the other one is listed here until it is resolved.\n" +
+		Name: "conflicts", Usage: "list conflicting changes that were made at different gateways",
+		Description: "After a network split the newer of two changes wins, and the other one is listed here until it is resolved.\n" +
 			"Also listed: devices with the same name, devices that got another address, and changes by a gateway whose\n" +
-			"clock is more than a day ahead. All gateways list the same; the newest 1000 are kept.",
+			"clock is more than a day ahead. All gateways list the same conflicts; the newest 1000 are kept.",
 		Subcommands: []*cli.Command{
 			derive(api.ListConflicts, cli.Command{
-				Name: "list", Usage: "list conflicts, as without a command",
+				Name: "list", Usage: "list conflicts (the default)",
 			}, nil, conflictTable),
 			derive(api.ResolveConflict, cli.Command{
-				Name: "resolve", Usage: "keep one of the two values and end the conflict", ArgsUsage: "ID",
-				Description: "ID is the beginning of a conflict's id, at least 6 digits.",
+				Name: "resolve", Usage: "resolve a conflict by keeping one of the two values", ArgsUsage: "ID",
+				Description: "ID is a prefix of a conflict's id, at least 6 digits.",
 			}, checkResolution, nil),
 		},
 	}, nil, conflictTable)
@@ -45,7 +45,7 @@ func checkResolution(_ *cli.Context, r *api.Resolution) error {
 	return nil
 }
 
-// sideText is a value on one line.
+// sideText formats one side's value on a single line.
 func sideText(s api.Side) string {
 	switch {
 	case s.Secret:

@@ -20,18 +20,18 @@ func deviceCommand() *cli.Command {
 	return &cli.Command{
 		Name:        "device",
 		Usage:       "add devices, and see where they are connected",
-		Description: "NAME may also be a device's public key, or the beginning of one.",
+		Description: "NAME may also be a device's public key, or a prefix of it.",
 		Subcommands: append([]*cli.Command{
 			deviceAddCommand(),
 			derive(api.ListDevices, cli.Command{
 				Name: "list", Usage: "list devices", ArgsUsage: "[WORD...]",
-				Description: "Each WORD must be in a device's name, note, owner, tags, addresses or networks, or begin its key.\n" +
-					"tag:branch is that very tag.",
+				Description: "Each WORD must be in a device's name, note, owner, tags, addresses or networks, or be a prefix of its key.\n" +
+					"tag:branch matches exactly that tag.",
 				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "state", Usage: "`STATE` only those that are: " + strings.Join(api.DeviceStates, ", ")},
-					&cli.StringFlag{Name: "gateway", Usage: "`NAME` only those that this gateway serves"},
-					&cli.StringFlag{Name: "sort", Usage: "`FIELD` order, or -FIELD for the greatest first: " + strings.Join(api.DeviceSorts, ", ")},
-					&cli.IntFlag{Name: "limit", Usage: "`N` list at most so many"},
+					&cli.StringFlag{Name: "state", Usage: "`STATE` only devices in this state: " + strings.Join(api.DeviceStates, ", ")},
+					&cli.StringFlag{Name: "gateway", Usage: "`NAME` only devices that this gateway serves"},
+					&cli.StringFlag{Name: "sort", Usage: "`FIELD` sort by this field, or -FIELD for descending order: " + strings.Join(api.DeviceSorts, ", ")},
+					&cli.IntFlag{Name: "limit", Usage: "`N` list at most N devices"},
 				},
 			}, readDeviceQuery, printDeviceList),
 			derive(api.ShowDevice, cli.Command{Name: "show", Usage: "show a device, how it is reached, and what a failure would do to it", ArgsUsage: ref}, nil,
@@ -45,8 +45,8 @@ func deviceCommand() *cli.Command {
 			derive(api.ChangeDevice, cli.Command{Name: "enable", Usage: "let a disabled device connect again", ArgsUsage: ref},
 				always(api.DeviceChange{Enabled: new(true)}), warnOfExpiry),
 			{
-				Name: "approve", Usage: "let a device connect that has enrolled and awaits approval", ArgsUsage: ref, Action: deviceApprove,
-				Description: "`gatemesh device list --state pending` lists them. `gatemesh device remove` rejects one.",
+				Name: "approve", Usage: "approve a device that has enrolled, so that it can connect", ArgsUsage: ref, Action: deviceApprove,
+				Description: "`gatemesh device list --state pending` lists the devices that await approval. `gatemesh device remove` rejects one.",
 			},
 			{
 				Name: "rekey", Usage: "replace a device's key and preshared key, and print its new configuration", ArgsUsage: ref,
@@ -57,11 +57,11 @@ func deviceCommand() *cli.Command {
 			}, always(api.DeviceChange{ResetClock: true}), warnOfExpiry),
 			derive(api.RemoveDevice, cli.Command{
 				Name: "remove", Aliases: removeAliases, Usage: "remove a device", ArgsUsage: ref,
-				Description: "`gatemesh device restore NAME` undoes it, for 10 minutes.",
+				Description: "`gatemesh device restore NAME` undoes the removal within 10 minutes.",
 			}, nil, nil),
 			derive(api.RestoreDevice, cli.Command{
-				Name: "restore", Usage: "undo the removal of a device; its file works again", ArgsUsage: ref,
-				Description: "For 10 minutes, at the gateway that removed it, unless that was restarted. NAME may be the whole public key.",
+				Name: "restore", Usage: "undo the removal of a device; its configuration works again", ArgsUsage: ref,
+				Description: "This works for 10 minutes at the gateway that removed the device, unless it has restarted. NAME may be the full public key.",
 			}, nil, nil),
 		}, invitationCommands()...),
 	}
@@ -102,7 +102,7 @@ func readDeviceQuery(c *cli.Context, q *api.DeviceQuery) error {
 }
 
 func printDeviceList(o *output, devices []api.Device) error {
-	if o.json != nil { // a table of thousands takes long
+	if o.json != nil { // skip the table, which is slow for thousands of devices
 		return nil
 	}
 	err := printDevices(o.stdout, devices, time.Now())
@@ -112,7 +112,7 @@ func printDeviceList(o *output, devices []api.Device) error {
 	return err
 }
 
-// printDevices has columns for tags, networks, expiry and note only if some device has one.
+// printDevices prints the device table. The tags, networks, expiry and note columns appear only if some device has a value.
 func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 	const maxNote = 32 // columns
 	var tagged, branches, expiries, notes bool
@@ -159,7 +159,7 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 }
 
 func needsFile(d api.Device) bool {
-	if d.Client != nil { // it gets the current key when it connects, unless its own is retired
+	if d.Client != nil { // our client fetches the current key on connecting, unless its key is retired
 		return slices.Contains(d.Problems, api.FileRetiredKey)
 	}
 	return slices.ContainsFunc(d.Problems, func(p string) bool { return slices.Contains(api.FileProblems, p) })

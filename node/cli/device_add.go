@@ -24,17 +24,17 @@ import (
 // maxNamesFile bounds a list of names, in bytes.
 const maxNamesFile = 16 << 20
 
-var namesFlag = &cli.StringFlag{Name: "file", Usage: "`FILE` with one name on each line; # begins a comment; - is standard input"}
+var namesFlag = &cli.StringFlag{Name: "file", Usage: "`FILE` read names from this file, one per line; # begins a comment; - is standard input"}
 
 func deviceAddCommand() *cli.Command {
 	own := []cli.Flag{
 		namesFlag, tagFlag, networksFlag,
-		&cli.StringFlag{Name: "out", Value: "devices", Usage: "`DIR` that gets a file NAME.conf for each device"},
-		&cli.BoolFlag{Name: "resume", Usage: "finish the command that was interrupted after it had filled --out"},
+		&cli.StringFlag{Name: "out", Value: "devices", Usage: "`DIR` directory in which to write NAME.conf for each device"},
+		&cli.BoolFlag{Name: "resume", Usage: "finish an interrupted run whose files are already in --out"},
 	}
 	return &cli.Command{
-		Name: "add", Usage: "add a device, or many, and make their WireGuard configurations", ArgsUsage: "NAME...",
-		Description: "The configuration of one device is printed. With several names, --file or --out they go into a directory.\n" +
+		Name: "add", Usage: "add one or more devices and generate their WireGuard configurations", ArgsUsage: "NAME...",
+		Description: "A single device's configuration is printed. With several names, --file or --out, files are written to a directory.\n" +
 			"No file is overwritten, and if one name is refused, no device is added.\n" + expiresHelp,
 		Flags: slices.Concat(own, detailFlags("add"), fileFlags(publicKeyFlag, noPresharedFlag), []cli.Flag{jsonFlag}), Action: deviceAdd,
 	}
@@ -84,12 +84,12 @@ func deviceAdd(c *cli.Context) (err error) {
 		err = ask(c, func(s *api.Client) error { return addBatch(c, s, b, dir) })
 	}
 	if err == nil {
-		tellExpiry(c, b.Details)
+		printExpiry(c, b.Details)
 	}
 	return err
 }
 
-// addOne adds a device and prints its file. If that does not reach standard output, it removes the device again.
+// addOne adds a device and prints its configuration. If printing fails, it removes the device again.
 func addOne(c *cli.Context, d api.NewDevice) error {
 	file, public, err := keyOfDevice(c)
 	if err != nil {
@@ -107,7 +107,7 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 			err = printFile(c, d.Name, wgquick.Text(e, file))
 		}
 		if err == nil && len(d.Networks) > 0 {
-			tellOfOldRoutes(c, s)
+			warnOfOldRoutes(c, s)
 		}
 		if err == nil || isFinal(err) || c.IsSet("public-key") {
 			return err
@@ -117,19 +117,19 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		if api.RemoveDevice.Do(ctx, s, public, nil) == nil {
 			return api.Hintf(d.Name+" was removed again, since nobody has its private key; repeat the command", "%w", err)
 		} else if added {
-			return api.Hintf(fmt.Sprintf("nobody has its private key; `gatemesh device rekey %s` makes a new one", d.Name), "%w", err)
+			return api.Hintf(fmt.Sprintf("nobody has its private key; `gatemesh device rekey %s` generates a new one", d.Name), "%w", err)
 		}
 		return err
 	})
 }
 
-// isFinal reports whether the gateway has refused a request, and would do so again.
+// isFinal reports whether the gateway rejected a request permanently, so that a retry is useless.
 func isFinal(err error) bool {
 	var e *api.Error
 	return errors.As(err, &e) && (e.Code == api.Invalid || e.Code == api.Exists)
 }
 
-// namedDevices returns the names among the arguments and in --file, at least one.
+// namedDevices returns the devices named in the arguments and in --file. It fails if there are none.
 func namedDevices(c *cli.Context) (all []api.BatchDevice, err error) {
 	for i, name := range c.Args().Slice() {
 		if i > 0 && strings.HasPrefix(name, "-") {
@@ -160,8 +160,8 @@ func namedDevices(c *cli.Context) (all []api.BatchDevice, err error) {
 	return append(all, listed...), err
 }
 
-// readNames reads a list in UTF-8, or in UTF-16 as PowerShell writes it. It refuses the lines that could hold a key, since
-// later errors quote names.
+// readNames reads a list of names in UTF-8, or in UTF-16 as PowerShell writes it. It rejects lines that could contain a key,
+// because later errors quote names.
 func readNames(r io.Reader, path string) (all []api.BatchDevice, err error) {
 	const hint = "write one name on each line: letters, digits, '-', '_' and '.'"
 	limited := &io.LimitedReader{R: r, N: maxNamesFile + 1}

@@ -19,21 +19,21 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// batchDir is the directory for the files of a batch. They have the only copies of the private keys, so they are on the
-// disk before a device is added, and are deleted only if their devices certainly do not exist.
+// batchDir is the directory for the configuration files of a batch. The files hold the only copies of the private keys, so they
+// are written to disk before any device is added, and deleted only if their devices certainly do not exist.
 type batchDir string
 
 func (dir batchDir) file(d api.BatchDevice) string { return filepath.Join(string(dir), d.Name+".conf") }
 
-// journal holds the batch from when its files are complete until the gateway has answered. It has the
-// preshared keys, and the same mode as the files.
+// journal returns the path of the file that records the batch until the gateway has responded. It is written after the
+// configuration files, contains the preshared keys, and has the same mode as those files.
 func (dir batchDir) journal() string { return filepath.Join(string(dir), "gatemesh-unfinished.json") }
 
 func (dir batchDir) resumeHint() string {
 	return fmt.Sprintf("`gatemesh device add --resume --out %s` adds the devices that are missing; keep the files there", dir)
 }
 
-// write creates the files of a plan and its journal durably, or none of them. keys are in the order of the plan.
+// write durably creates a plan's configuration files and its journal, all or nothing. keys are in the order of the plan.
 func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgquick.File) error {
 	journal, err := json.Marshal(plan.Batch)
 	if err != nil {
@@ -55,11 +55,11 @@ func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgqui
 
 func (dir batchDir) remove(devices []api.BatchDevice) {
 	for _, d := range devices {
-		_ = os.Remove(dir.file(d)) // a file without a device opens nothing
+		_ = os.Remove(dir.file(d)) // a leftover file grants no access
 	}
 }
 
-// setAside moves the files of devices into a new directory, and returns that.
+// setAside moves the devices' files into a new subdirectory and returns its path.
 func (dir batchDir) setAside(devices []api.BatchDevice) (string, error) {
 	aside, err := os.MkdirTemp(string(dir), "not-added-")
 	for i := 0; err == nil && i < len(devices); i++ {
@@ -68,7 +68,7 @@ func (dir batchDir) setAside(devices []api.BatchDevice) (string, error) {
 	return aside, err
 }
 
-// addBatch makes keys and files for the devices of b, and then adds them.
+// addBatch generates keys and configuration files for the devices of b, and then adds the devices.
 func addBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir) error {
 	if _, err := os.Lstat(dir.journal()); err == nil {
 		return api.Hintf(dir.resumeHint(), "an earlier `device add` into %s has not finished", dir)
@@ -98,7 +98,7 @@ func addBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir) er
 func resumeBatch(c *cli.Context, dir batchDir) error {
 	other := func(flag string) bool { return flag != "resume" && flag != "out" && flag != "json" }
 	if c.NArg() > 0 || slices.ContainsFunc(c.LocalFlagNames(), other) {
-		return usagef("--resume knows the names and options; give only --out")
+		return usagef("--resume reuses the saved names and options; give only --out")
 	}
 	text, err := os.ReadFile(dir.journal())
 	if errors.Is(err, fs.ErrNotExist) {
@@ -117,14 +117,14 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 	return ask(c, func(s *api.Client) error { return finishBatch(c, s, b, dir, "") })
 }
 
-// finishBatch adds devices whose files are written. endpoint is that of the files; "": not known.
+// finishBatch adds devices whose files have been written. endpoint is the endpoint in those files, or "" if unknown.
 func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, endpoint string) error {
 	if err := api.AddDevices.Do(c.Context, s, "", b); isFinal(err) {
 		return abandonBatch(c, s, b, dir, err)
 	} else if err != nil {
 		return api.Hintf(dir.resumeHint(), "%w", err)
 	}
-	if err := os.Remove(dir.journal()); err != nil && !errors.Is(err, fs.ErrNotExist) { // --resume may run beside it
+	if err := os.Remove(dir.journal()); err != nil && !errors.Is(err, fs.ErrNotExist) { // a concurrent --resume may have removed it
 		return err
 	}
 	warnOfAddress(c, s, endpoint)
@@ -147,7 +147,7 @@ func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir,
 	return err
 }
 
-// abandonBatch takes away the files of the devices that were not added, and returns the refusal with what is left to do.
+// abandonBatch removes the files of the devices that were not added, and returns refusal with a hint on how to proceed.
 func abandonBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, refusal error) error {
 	all, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	if err != nil {
@@ -160,15 +160,15 @@ func abandonBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir
 	missing := slices.DeleteFunc(slices.Clone(b.Devices), func(d api.BatchDevice) bool { return exists[d.PublicKey] })
 	hint := fmt.Sprintf("%d of %d devices were added, and only they have files in %s; add the others again",
 		len(b.Devices)-len(missing), len(b.Devices), dir)
-	if c.Bool("resume") { // perhaps at another gateway, which has not heard of all that the first one added
+	if c.Bool("resume") { // this may be another gateway, which lacks some devices that the first one added
 		aside, err := dir.setAside(missing)
 		if err != nil {
 			return errors.Join(refusal, err)
 		}
-		hint += fmt.Sprintf(". Their old files are in %s, in case a gateway that is away has added some", aside)
+		hint += fmt.Sprintf(". Their old files are in %s, in case an unreachable gateway has added some of them", aside)
 	} else {
 		dir.remove(missing)
 	}
-	_ = os.Remove(dir.journal()) // or the next command tells of it
+	_ = os.Remove(dir.journal()) // if this fails, the next command reports the journal
 	return api.Hintf(hint, "%w", refusal)
 }

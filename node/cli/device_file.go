@@ -23,24 +23,24 @@ import (
 
 // Limits, in bytes.
 const (
-	maxInterfaceName = 15   // Linux's; wg-quick names the interface after the file
+	maxInterfaceName = 15   // Linux's limit; wg-quick names the interface after the file
 	maxQR            = 2953 // ISO/IEC 18004, version 40 at level L
 	maxDeviceFile    = 1 << 20
 )
 
 var publicKeyFlag = &cli.StringFlag{
-	Name: "public-key", Usage: "`KEY` public key of a device that keeps its private key; else a key pair is made",
+	Name: "public-key", Usage: "`KEY` public key of a device that keeps its private key; by default a key pair is generated",
 }
 
-var noPresharedFlag = &cli.BoolFlag{Name: "no-preshared-key", Usage: "make no preshared key, for a client that takes none"}
+var noPresharedFlag = &cli.BoolFlag{Name: "no-preshared-key", Usage: "generate no preshared key, for a client that does not support one"}
 
-// fileFlags returns own and the flags of all commands that print a device's file.
+// fileFlags returns own, followed by the flags shared by all commands that print a device's configuration.
 func fileFlags(own ...cli.Flag) []cli.Flag {
 	return append(own,
-		&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` to connect to, such as a virtual address; else a gateway's public address"},
-		&cli.StringFlag{Name: "allowed-ips", Usage: "`PREFIXES` destinations routed through the tunnel; cluster: the pool and all networks; else the setting device-allowed-ips"},
-		&cli.StringFlag{Name: "dns", Usage: "`LIST` resolvers and search domains, or none; else the setting device-dns"},
-		&cli.IntFlag{Name: "mtu", Usage: "`BYTES` MTU inside the tunnel, such as 1280 for a narrow path; else the setting device-mtu"},
+		&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` address to connect to, such as a virtual address; default: a gateway's public address"},
+		&cli.StringFlag{Name: "allowed-ips", Usage: "`PREFIXES` destinations routed through the tunnel; cluster: the pool and all networks; default: the setting device-allowed-ips"},
+		&cli.StringFlag{Name: "dns", Usage: "`LIST` resolvers and search domains, or none; default: the setting device-dns"},
+		&cli.IntFlag{Name: "mtu", Usage: "`BYTES` MTU inside the tunnel, such as 1280 for a path with a small MTU; default: the setting device-mtu"},
 		&cli.BoolFlag{Name: "ipv4-only", Usage: "leave IPv6 out, for a device that has it switched off"},
 		&cli.BoolFlag{Name: "no-backup-gateways", Usage: "write one peer only, as some routers and Windows' kill switch need"},
 		&cli.BoolFlag{Name: "qr", Usage: "print the configuration as a QR code"},
@@ -50,12 +50,12 @@ func fileFlags(own ...cli.Flag) []cli.Flag {
 func deviceFileCommand() *cli.Command {
 	return &cli.Command{
 		Name: "file", Usage: "renew a device's configuration after gateways or networks have changed", ArgsUsage: "NAME",
-		Description: "The device keeps its key and stays connected. Options stay as they were last given.\n" +
+		Description: "The device keeps its key and stays connected. Options that you omit keep their last values.\n" +
 			"No gateway has the private key: --update and --from take it from the old file, along with your own lines.\n" +
-			"If that file is out of reach, `gatemesh device rekey` makes a complete one.",
+			"If you do not have the old file, `gatemesh device rekey` generates a complete new one.",
 		Flags: fileFlags(
-			&cli.StringFlag{Name: "update", Usage: "`FILE` of the device, to be rewritten in place"},
-			&cli.StringFlag{Name: "from", Usage: "`FILE` of the device, to be read only; - is standard input"},
+			&cli.StringFlag{Name: "update", Usage: "`FILE` the device's configuration file, to rewrite in place"},
+			&cli.StringFlag{Name: "from", Usage: "`FILE` the device's configuration file, only read; - is standard input"},
 		),
 		Action: deviceFile,
 	}
@@ -94,7 +94,7 @@ func parseFileOptions(c *cli.Context) (api.FileOptions, error) {
 	return o, nil
 }
 
-// keyOfDevice is newKey, unless the device keeps its own.
+// keyOfDevice returns the key given by --public-key, or else the result of newKey.
 func keyOfDevice(c *cli.Context) (file wgquick.File, public string, err error) {
 	if public = c.String("public-key"); public == "" {
 		return newKey()
@@ -105,11 +105,11 @@ func keyOfDevice(c *cli.Context) (file wgquick.File, public string, err error) {
 	return file, public, err
 }
 
-// newKey returns a file that has only a new private key, which no gateway ever gets.
+// newKey generates a key pair and returns a configuration that holds only the private key. That key is never sent to a gateway.
 func newKey() (file wgquick.File, public string, err error) {
 	k, err := ecdh.X25519().GenerateKey(rand.Reader)
 	if err != nil {
-		return file, "", fmt.Errorf("make device key: %w", err)
+		return file, "", fmt.Errorf("generate device key: %w", err)
 	}
 	text := base64.StdEncoding.EncodeToString
 	return wgquick.WithKey(text(k.Bytes())), text(k.PublicKey().Bytes()), nil
@@ -124,7 +124,7 @@ func printFile(c *cli.Context, name, text string) error {
 	switch {
 	case c.Bool("qr") && len(text) <= maxQR:
 		return printQR(c.App.Writer, c.App.ErrWriter, text)
-	case c.Bool("qr"): // no error: text may be the only copy of the private key
+	case c.Bool("qr"): // not an error: text may hold the only copy of the private key
 		fmt.Fprintf(c.App.ErrWriter, "warning: a QR code holds %d bytes, and this file has %d; here it is as text\n", maxQR, len(text))
 	case len(name) > maxInterfaceName:
 		warnOfFileName(c, name)
@@ -133,7 +133,7 @@ func printFile(c *cli.Context, name, text string) error {
 	return err
 }
 
-// printQR prints a file as a QR code. Comments are left out, because backup gateways make the code wide enough.
+// printQR prints a configuration as a QR code. It omits comments, because backup gateways already make the code large.
 func printQR(out, warn io.Writer, text string) error {
 	lines := slices.DeleteFunc(strings.Split(text, "\n"), func(l string) bool { return l == "" || l[0] == '#' })
 	var code strings.Builder
@@ -179,7 +179,7 @@ func deviceFile(c *cli.Context) error {
 		case was != "" && was != e.Endpoint && options.Endpoint == nil:
 			fmt.Fprintf(c.App.ErrWriter, "The endpoint is now %s.\nhint: --endpoint %q brings the old one back\n", e.Endpoint, was)
 		}
-		tellOfDroppedRoutes(c, old, e)
+		warnOfDroppedRoutes(c, old, e)
 		if path := c.String("update"); path != "" {
 			return replaceFile(c, path, wgquick.Text(e, old))
 		}
@@ -219,7 +219,8 @@ func readOldFile(c *cli.Context) (wgquick.File, error) {
 	return old, nil
 }
 
-// combine removes the lines of an old file that options replace. A file without an IPv6 address stays without one.
+// combine removes the lines of an old configuration that the options replace. A configuration without an IPv6 address stays
+// IPv4-only.
 func combine(old wgquick.File, o api.FileOptions) (wgquick.File, api.FileOptions) {
 	if o.DNS != nil {
 		old.Interface = old.Interface.With("DNS", "")
@@ -241,8 +242,8 @@ func combine(old wgquick.File, o api.FileOptions) (wgquick.File, api.FileOptions
 	return old, o
 }
 
-// checkFileIsOf refuses an old file whose private key is not that of the device ref. A file without one must have the
-// device's address.
+// checkFileIsOf verifies that an old configuration belongs to the device ref: by its private key or, if it has none, by its
+// address.
 func checkFileIsOf(c *cli.Context, s *api.Client, ref string, old wgquick.File) error {
 	if old.Peer == nil {
 		return nil
@@ -264,7 +265,7 @@ func checkFileIsOf(c *cli.Context, s *api.Client, ref string, old wgquick.File) 
 	return nil
 }
 
-// replaceFile replaces a device's file atomically, for it may have the only copy of the private key.
+// replaceFile replaces a configuration file atomically, because it may hold the only copy of the private key.
 func replaceFile(c *cli.Context, path, text string) error {
 	target, err := filepath.EvalSymlinks(path)
 	if err != nil {

@@ -12,15 +12,16 @@ import (
 	"gatemesh/node/api/wgquick"
 )
 
-var networksFlag = &cli.StringFlag{Name: "networks", Usage: "`PREFIXES` that lie behind the device, as behind a branch's router, each also as PREFIX=LAN; or none"}
+var networksFlag = &cli.StringFlag{Name: "networks", Usage: "`PREFIXES` networks behind the device (a branch router), each as PREFIX or as a mapping PREFIX=LAN; or none"}
 
-// parseNetworks reads networksFlag, for so many devices. It returns nil if the flag was not given.
+// parseNetworks reads networksFlag for a command that names the given number of devices. It returns nil if the flag was not
+// given.
 func parseNetworks(c *cli.Context, devices int) ([]api.BranchNetwork, error) {
 	switch {
 	case !c.IsSet("networks"):
 		return nil, nil
 	case devices > 1:
-		return nil, usagef("--networks is for one device: a network can be behind only one")
+		return nil, usagef("--networks is for one device: a network can be behind only one device")
 	case c.String("networks") == "none":
 		return []api.BranchNetwork{}, nil
 	}
@@ -37,8 +38,9 @@ func parseNetworks(c *cli.Context, devices int) ([]api.BranchNetwork, error) {
 	return networks, nil
 }
 
-// tellOfOldRoutes names the devices whose files do not fit the networks any more. The change is made, so it does not fail.
-func tellOfOldRoutes(c *cli.Context, s *api.Client) {
+// warnOfOldRoutes lists the devices whose configuration no longer matches the networks. It ignores errors, because the change
+// has already been made.
+func warnOfOldRoutes(c *cli.Context, s *api.Client) {
 	devices, _ := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	var names []string
 	for _, d := range devices {
@@ -57,8 +59,9 @@ func tellOfOldRoutes(c *cli.Context, s *api.Client) {
 		"hint: renew each with `gatemesh device file NAME --update FILE`, and load it on the device\n", strings.Join(names, ", "))
 }
 
-// tellOfDroppedRoutes names the destinations that an old file had and its successor lacks. They may have been added by hand.
-func tellOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.Enrolment) {
+// warnOfDroppedRoutes lists the allowed IPs that the old configuration had and the new one lacks. They may have been added by
+// hand.
+func warnOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.Enrolment) {
 	var dropped []string
 	for f := range strings.SplitSeq(old.Peer.Get("AllowedIPs"), ",") {
 		p, err := netip.ParsePrefix(strings.TrimSpace(f))
@@ -68,6 +71,6 @@ func tellOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.Enrolment) {
 		}
 	}
 	if list := strings.Join(dropped, ","); list != "" {
-		fmt.Fprintf(c.App.ErrWriter, "AllowedIPs no longer has all of %s.\nhint: if that is not meant, give --allowed-ips cluster,%[1]s\n", list)
+		fmt.Fprintf(c.App.ErrWriter, "AllowedIPs no longer has all of %s.\nhint: to keep them, give --allowed-ips cluster,%[1]s\n", list)
 	}
 }

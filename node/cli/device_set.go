@@ -17,11 +17,11 @@ import (
 const day = 24 * time.Hour
 
 const expiresHelp = "With --expires 2030-12-31 a device works through that day, until midnight in this host's time zone.\n" +
-	"90d and 12h count from now; 2030-12-31T18:00:00Z is that moment. `gatemesh status` warns 14 days before."
+	"90d and 12h count from now; 2030-12-31T18:00:00Z is an exact time. `gatemesh status` warns 14 days before."
 
 // detailFlags returns --expires and the flags of those [api.Details] whose tag "command" is one of scopes.
 func detailFlags(scopes ...string) []cli.Flag {
-	flags := []cli.Flag{&cli.StringFlag{Name: "expires", Usage: "`WHEN` access ends: a date, a time, a span such as 90d, or never"}}
+	flags := []cli.Flag{&cli.StringFlag{Name: "expires", Usage: "`WHEN` access ends: a date, a time, a duration such as 90d, or never"}}
 	for _, name := range slices.Sorted(maps.Keys(api.DetailFields)) {
 		if tag := api.DetailFields[name].Tag; slices.Contains(scopes, tag.Get("command")) {
 			flags = append(flags, &cli.StringFlag{Name: name, Usage: "`" + tag.Get("value") + "` " + tag.Get("help")})
@@ -31,16 +31,16 @@ func detailFlags(scopes ...string) []cli.Flag {
 }
 
 var (
-	tagFlag     = &cli.StringSliceFlag{Name: "tag", Usage: "`TAG` by which rules and policies select the device; several with commas"}
-	untagFlag   = &cli.StringSliceFlag{Name: "untag", Usage: "`TAG` to take away"}
-	noOwnerFlag = &cli.BoolFlag{Name: "no-owner", Usage: "detach the device from the person who has added it, so that it does not end with them"}
+	tagFlag     = &cli.StringSliceFlag{Name: "tag", Usage: "`TAG` tag to add, for use in rules and policies; separate several with commas"}
+	untagFlag   = &cli.StringSliceFlag{Name: "untag", Usage: "`TAG` tag to remove"}
+	noOwnerFlag = &cli.BoolFlag{Name: "no-owner", Usage: "detach the device from the person who added it, so that it is not disabled with them"}
 )
 
 func deviceSetCommand() *cli.Command {
 	return &cli.Command{
 		Name: "set", Usage: "change the tags, expiry, note or other details of devices", ArgsUsage: "NAME...",
-		Description: expiresHelp + "\nAn expired device that is renewed connects again with the file that it has.\n" +
-			"What is in that file, such as DNS and MTU, is changed by `gatemesh device file`.",
+		Description: expiresHelp + "\nAn expired device that is renewed connects again with its existing configuration.\n" +
+			"To change that configuration, such as DNS and MTU, use `gatemesh device file`.",
 		Flags:  slices.Concat([]cli.Flag{namesFlag, tagFlag, untagFlag, networksFlag}, detailFlags("add", "set"), []cli.Flag{noOwnerFlag, lockOutFlag}),
 		Action: deviceSet,
 	}
@@ -70,14 +70,14 @@ func deviceSet(c *cli.Context) error {
 	err = ask(c, func(s *api.Client) error {
 		err := api.SetDetails.Do(c.Context, s, "", change)
 		if err == nil && change.Networks != nil {
-			tellOfOldRoutes(c, s)
+			warnOfOldRoutes(c, s)
 		}
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	tellExpiry(c, change.Details)
+	printExpiry(c, change.Details)
 	return nil
 }
 
@@ -123,7 +123,7 @@ func parseExpiry(text string, now time.Time) (string, error) {
 	return at.UTC().Format(time.RFC3339), nil
 }
 
-// fixedExpiry turns a date into the end of that day in RFC 3339, and "never" into "". Other text stays.
+// fixedExpiry converts a date to the end of that day in RFC 3339, and "never" to "". It returns other text unchanged.
 func fixedExpiry(text string, zone *time.Location) string {
 	if text == "never" {
 		return ""
@@ -133,14 +133,14 @@ func fixedExpiry(text string, zone *time.Location) string {
 		return text
 	}
 	end := time.Date(d.Year(), d.Month(), d.Day()+1, 0, 0, 0, 0, zone)
-	if end.Day() == d.Day() { // summer time skips this midnight
+	if end.Day() == d.Day() { // daylight saving time skips this midnight
 		_, end = end.ZoneBounds()
 	}
 	return end.Format(time.RFC3339)
 }
 
-// tellExpiry says how --expires was understood.
-func tellExpiry(c *cli.Context, details api.Details) {
+// printExpiry prints the time that --expires resolved to.
+func printExpiry(c *cli.Context, details api.Details) {
 	if at, err := time.Parse(time.RFC3339, details.Texts()["expires"]); err == nil {
 		fmt.Fprintf(c.App.ErrWriter, "Access ends at %s.\n", api.ExpiryText(at))
 	}

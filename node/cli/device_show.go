@@ -73,7 +73,7 @@ func deviceText(d api.Device, now time.Time) string {
 	}
 	if r := d.Reach; r != nil {
 		row("reached", reachText(r))
-		row("open paths", dash(strings.Join(r.OpenPaths, ", ")))
+		row("NAT open", dash(strings.Join(r.OpenPaths, ", ")))
 		for _, f := range r.Failures {
 			row("failover", failureText(f, d))
 			if f.Hint != "" {
@@ -127,7 +127,7 @@ func failureText(f api.Failure, d api.Device) string {
 	return fmt.Sprintf("if %s dies, %s: %s", f.Gateway, then, f.Reason)
 }
 
-// deviceMarks is what follows the gateway of a device that has problems.
+// deviceMarks returns the device's problems in parentheses, to be appended to its gateway's name.
 func deviceMarks(d api.Device) string {
 	var marks []string
 	if d.Silent {

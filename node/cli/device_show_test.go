@@ -18,7 +18,7 @@ func TestShowProxiedDevice(t *testing.T) {
 	const end = `
 last file  not recorded
 reached    through a, which passes its packets on
-open paths -
+NAT open   -
 failover   if b dies, a takes over: this
 failover   if a dies, laptop is cut off: that
            hint: renew laptop

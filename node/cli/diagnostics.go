@@ -15,12 +15,12 @@ import (
 
 func diagnosticsCommand() *cli.Command {
 	return &cli.Command{
-		Name: "diagnostics", Usage: "write an archive about all gateways, for a bug report", ArgsUsage: "FILE|-",
+		Name: "diagnostics", Usage: "write a diagnostics archive of all gateways, for a bug report", ArgsUsage: "FILE|-",
 		Description: "The zip file has settings, state, metrics, routes and the last hour's log of each gateway, and no secrets. People,\n" +
-			"devices, host names and public addresses get pseudonyms. The contents are listed first. - writes to stdout.",
+			"devices, host names and public addresses get pseudonyms. The contents are listed first. Use - to write to stdout.",
 		Flags: []cli.Flag{
 			&cli.BoolFlag{Name: "list", Usage: "only list the contents"},
-			&cli.BoolFlag{Name: "keep-names", Usage: "use no pseudonyms; such a file is not for the public"},
+			&cli.BoolFlag{Name: "keep-names", Usage: "use no pseudonyms; do not publish such an archive"},
 			yesFlag, jsonFlag,
 		},
 		Action: diagnostics,
@@ -68,7 +68,7 @@ func diagnostics(c *cli.Context) error {
 	return nil
 }
 
-// archivePath returns where the archive goes; "" if it is only listed. It refuses early what would fail in the end.
+// archivePath returns the archive's destination, or "" with --list. It rejects a bad path before the archive is built.
 func archivePath(c *cli.Context) (string, error) {
 	if c.Bool("list") && c.NArg() == 0 {
 		return "", nil

@@ -32,32 +32,32 @@ func directoryCommand() *cli.Command {
 				Name: "ldap", Usage: "set the LDAP server or Active Directory controller", Description: changes, Action: directoryLDAP,
 				Flags: directoryFlags("DN",
 					&cli.StringFlag{Name: "url", Usage: "`URL` ldaps://HOST[:PORT], or ldap://HOST[:PORT] for StartTLS"},
-					&cli.StringFlag{Name: "bind-dn", Usage: "`DN` account with which gateways search"},
-					&cli.StringFlag{Name: "bind-password", Usage: "`file:PATH` its password; " + fmt.Sprintf(fromEnvOrAsked, bindPassword.env[0])},
-					&cli.StringFlag{Name: "base-dn", Usage: "`DN` under which people are searched"},
-					&cli.StringFlag{Name: "filter", Usage: "`FILTER` that finds a person by {name}", DefaultText: "by account name"},
+					&cli.StringFlag{Name: "bind-dn", Usage: "`DN` service account that gateways use to search"},
+					&cli.StringFlag{Name: "bind-password", Usage: "`file:PATH` password of that account; " + fmt.Sprintf(fromEnvOrAsked, bindPassword.env[0])},
+					&cli.StringFlag{Name: "base-dn", Usage: "`DN` base of the search for people"},
+					&cli.StringFlag{Name: "filter", Usage: "`FILTER` LDAP filter that finds a person by {name}", DefaultText: "by account name"},
 				),
 			},
 			{
 				Name: "oidc", Usage: "set the OpenID Connect provider", Description: changes, Action: directoryOIDC,
 				Flags: directoryFlags("NAME",
-					&cli.StringFlag{Name: "issuer", Usage: "`URL` of the provider, exactly as it calls itself"},
-					&cli.StringFlag{Name: "client-id", Usage: "`ID` under which gatemesh is registered there"},
-					&cli.StringFlag{Name: "client-secret", Usage: "`file:PATH` its secret; " + fmt.Sprintf(fromEnvOrAsked, clientSecret.env[0])},
-					&cli.StringFlag{Name: "name", Usage: "`TEXT` that the login page calls the provider", DefaultText: defaultProviderName},
-					&cli.StringFlag{Name: "groups-claim", Usage: "`CLAIM` that lists a person's groups", DefaultText: "groups"},
+					&cli.StringFlag{Name: "issuer", Usage: "`URL` the provider's issuer URL, exactly as it reports it"},
+					&cli.StringFlag{Name: "client-id", Usage: "`ID` client ID of gatemesh at the provider"},
+					&cli.StringFlag{Name: "client-secret", Usage: "`file:PATH` client secret; " + fmt.Sprintf(fromEnvOrAsked, clientSecret.env[0])},
+					&cli.StringFlag{Name: "name", Usage: "`TEXT` name of the provider on the login page", DefaultText: defaultProviderName},
+					&cli.StringFlag{Name: "groups-claim", Usage: "`CLAIM` claim that lists a person's groups", DefaultText: "groups"},
 					&cli.StringSliceFlag{
-						Name: "scope", Usage: "`NAMES` all scopes to request beside openid, separated by commas",
+						Name: "scope", Usage: "`NAMES` all scopes to request besides openid, separated by commas",
 						DefaultText: "those of profile,email,groups,offline_access that the provider lists",
 					},
 				),
 			},
 			{
-				Name: "test", Usage: "try the settings from this gateway", ArgsUsage: "[NAME]", Flags: []cli.Flag{jsonFlag}, Action: directoryTest,
+				Name: "test", Usage: "test the settings from this gateway", ArgsUsage: "[NAME]", Flags: []cli.Flag{jsonFlag}, Action: directoryTest,
 				Description: "With NAME it shows which role that person gets from the LDAP server. The exit status is 1 if a check fails.",
 			},
 			{
-				Name: "remove", Aliases: removeAliases, Usage: "remove a directory, and end its people's logins", ArgsUsage: "ldap|oidc",
+				Name: "remove", Aliases: removeAliases, Usage: "remove a directory, and log out everybody who logged in through it", ArgsUsage: "ldap|oidc",
 				Flags: []cli.Flag{yesFlag}, Action: directoryRemove,
 			},
 		},
@@ -66,11 +66,11 @@ func directoryCommand() *cli.Command {
 
 const defaultProviderName = "OpenID Connect"
 
-// directoryFlags adds those that both kinds have; group is how a group is named.
+// directoryFlags returns own, followed by the flags that LDAP and OIDC share. group is the help's placeholder for a group.
 func directoryFlags(group string, own ...cli.Flag) []cli.Flag {
 	return append(own,
 		&cli.StringFlag{
-			Name: "ca", Usage: "`PATH` PEM file of the authority that has signed the server's certificate", DefaultText: "the host's",
+			Name: "ca", Usage: "`PATH` PEM file of the CA that signed the server's certificate", DefaultText: "the system's CAs",
 		},
 		&cli.GenericFlag{
 			Name: "group", Value: &groupRoles{},
@@ -112,7 +112,8 @@ func applyDirectoryFlags(c *cli.Context, ca *string, groups *map[string]string, 
 	return err
 }
 
-// readUnlessKept returns "" if the gateway keeps its secret and no other is given.
+// readUnlessKept reads the secret that flag names. It returns "" if none is given and kept says that the gateway keeps its
+// stored secret.
 func (s secret) readUnlessKept(c *cli.Context, flag string, kept bool) (string, error) {
 	from := c.String(flag)
 	if from != "" && !strings.HasPrefix(from, "file:") {
@@ -161,7 +162,7 @@ func directoryOIDC(c *cli.Context) error {
 	})
 }
 
-// changeDirectory stores what change makes of the settings, if the part that it returns passes the test.
+// changeDirectory applies change to the directory settings and stores them, if the part that change returns passes the test.
 func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory, error)) error {
 	if err := noArgs(c); err != nil {
 		return err
@@ -182,7 +183,7 @@ func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory,
 	})
 }
 
-// tryDirectory prints the checks, and returns an error with the hint if one fails.
+// tryDirectory tests the settings and prints the checks. If a check fails, it returns an error with hint.
 func tryDirectory(c *cli.Context, s *api.Client, t api.DirectoryTest, hint string) error {
 	checks, err := api.TestDirectory.Call(c.Context, s, "", t)
 	if err != nil {

@@ -16,19 +16,19 @@ var dnsSettings = map[string]string{"inside": "dns", "domain": "dns-domain", "re
 
 func dnsCommand() *cli.Command {
 	return &cli.Command{
-		Name: "dns", Usage: "give names to devices, gateways and the cluster",
+		Name: "dns", Usage: "manage DNS names for devices, gateways and the cluster",
 		Subcommands: []*cli.Command{
 			derive(api.ShowDNS, cli.Command{Name: "show", Usage: "show both name servers, and the records for your zone"}, nil, printDNS),
 			{
 				Name: "set", Usage: "change the name servers",
-				Description: "Inside the tunnel the gateways answer for NAME.DOMAIN of each device and gateway, and ask resolvers about the rest.\n" +
-					"Outside, those that were started with `gatemesh up --dns ADDRESS:53` answer for the public name with healthy gateways.\n" +
-					"Files of devices that are made from then on use both.",
+				Description: "Inside the tunnel the gateways answer for NAME.DOMAIN of each device and gateway, and forward other queries to the resolvers.\n" +
+					"Outside, gateways started with `gatemesh up --dns ADDRESS:53` resolve the public name to healthy gateways.\n" +
+					"Device configurations that are generated afterwards use both.",
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "inside", Usage: "`on|off` answer inside the tunnel"},
-					&cli.StringFlag{Name: "domain", Usage: "`DOMAIN` of devices and gateways; at first gatemesh.internal"},
-					&cli.StringFlag{Name: "resolvers", Usage: "`LIST` such as 10.0.0.53,corp.example.org=10.1.0.53; host: those of each gateway's host"},
-					&cli.StringFlag{Name: "public-name", Usage: "`NAME[:PORT]` that leads to healthy gateways, or none"},
+					&cli.StringFlag{Name: "domain", Usage: "`DOMAIN` domain of devices and gateways; initially gatemesh.internal"},
+					&cli.StringFlag{Name: "resolvers", Usage: "`LIST` upstream resolvers, such as 10.0.0.53,corp.example.org=10.1.0.53; host: each gateway's system resolvers"},
+					&cli.StringFlag{Name: "public-name", Usage: "`NAME[:PORT]` DNS name that resolves to healthy gateways, or none"},
 					jsonFlag,
 				},
 				Action: dnsSet,
@@ -85,7 +85,7 @@ func dnsText(d api.DNS) string {
 	if _, parent, _ := strings.Cut(d.PublicName, "."); len(d.Records) > 0 {
 		fmt.Fprintf(&b, "\nPut these records into the zone of %s:\n\n    %s\n", parent, strings.Join(d.Records, "\n    "))
 		if otherPort {
-			b.WriteString("\nResolvers ask at port 53 only: forward it to --dns, UDP and TCP.\n")
+			b.WriteString("\nResolvers query only port 53: forward it to --dns, UDP and TCP.\n")
 		}
 	}
 	if len(d.Checks) > 0 {

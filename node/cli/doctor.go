@@ -46,7 +46,7 @@ func doctor(c *cli.Context) error {
 	return printChecks(c, checks, "follow the hints above and run it again")
 }
 
-// printChecks returns an error with the hint if a check fails.
+// printChecks prints the checks. If a check fails, it returns an error with hint.
 func printChecks(c *cli.Context, checks []api.Check, hint string) (err error) {
 	if c.Bool("json") {
 		err = printJSON(c.App.Writer, checks)
@@ -70,7 +70,7 @@ func failedChecks(checks []api.Check, hint string) error {
 	return api.Hintf(hint, "%d of %d checks fail", failed, len(checks))
 }
 
-// checkOffline checks what a gateway would meet here if it was started as the last time.
+// checkOffline runs the checks without a running gateway, using the flags saved at its last start.
 func checkOffline(c *cli.Context) ([]api.Check, error) {
 	data, _, err := dataDir(c.String("data"))
 	if err != nil {
@@ -104,13 +104,13 @@ func checkOffline(c *cli.Context) ([]api.Check, error) {
 	}}
 	if hasRootGateway() {
 		first = append(first, api.Check{
-			Name: "gateway", Result: api.Warn, Text: "root has started one, which this user cannot ask", Hint: "run this with sudo",
+			Name: "gateway", Result: api.Warn, Text: "root has started a gateway, which this user cannot access", Hint: "run this with sudo",
 		})
 	}
 	return append(first, checks...), nil
 }
 
-// checksText is one line for each check, and one for its hint.
+// checksText formats one line per check, and another for its hint.
 func checksText(checks []api.Check) string {
 	width := 0
 	for _, k := range checks {

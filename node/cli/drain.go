@@ -13,8 +13,8 @@ func drainCommand() *cli.Command {
 	return derive(api.DrainGateway, cli.Command{
 		Name: "drain", Usage: "move a gateway's devices to the other gateways", ArgsUsage: "[GATEWAY]",
 		Description: "For maintenance. The gateway serves no devices until --undo or a restart. No packets are lost. The command returns\n" +
-			"when the other gateways have contact to the devices; those that cannot be moved yet are retried. Stopping\n" +
-			"`gatemesh up` with Ctrl-C or SIGTERM drains it, too. GATEWAY is a name or an ID; without it, this gateway is meant.",
+			"when the other gateways have reached the devices; devices that cannot be moved yet are retried. Stopping\n" +
+			"`gatemesh up` with Ctrl-C or SIGTERM drains it, too. GATEWAY is a name or an ID; the default is this gateway.",
 	}, func(c *cli.Context, d *api.Drain) error {
 		if c.NArg() == 1 && d.Gateway == "" {
 			return usagef("GATEWAY is empty")
@@ -40,7 +40,7 @@ func printDrained(o *output, d api.Drained) error {
 	return api.Hintf("they work while "+it+" runs; stopping it may cut them off", "%s left behind", count(d.Left, "device"))
 }
 
-// maxNames is how many devices are named for one reason.
+// maxNames is the maximum number of devices listed per reason.
 const maxNames = 20
 
 func leftBehindText(all []api.LeftBehind) (text string) {

@@ -19,13 +19,13 @@ func enrolKeyCommand() *cli.Command {
 				Name: "create", Usage: "print a key for `gatemesh connect`",
 				Description: "Devices enrol with it at any gateway, over TCP, and are named by their host names. The key is shown only once.",
 				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "expires", Usage: "`WHEN` the key ends, such as 12h, 90d or 2030-12-31; its devices stay", DefaultText: "30d"},
+					&cli.StringFlag{Name: "expires", Usage: "`WHEN` the key expires, such as 12h, 90d or 2030-12-31; enrolled devices are not affected", DefaultText: "30d"},
 				},
 			}, readEnrolKeyExpiry, printEnrolKey),
 			derive(api.ListEnrolKeys, cli.Command{Name: "list", Usage: "list enrol keys"}, nil, enrolKeyTable),
 			derive(api.RevokeEnrolKey, cli.Command{
 				Name: "revoke", Aliases: removeAliases, Usage: "revoke an enrol key", ArgsUsage: "NAME",
-				Description: "NAME may also be the beginning of its id. Devices that have enrolled with it stay.",
+				Description: "NAME may also be a prefix of the key's id. Devices that have enrolled with the key are not affected.",
 			}, nil, nil),
 		},
 	}

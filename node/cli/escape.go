@@ -8,15 +8,14 @@ import (
 	"unicode/utf8"
 )
 
-// escapingWriter is what commands print to. Much of their text comes from other gateways, devices and directories, so it
-// replaces every character that could control a terminal by \uXXXX, which leaves the meaning of JSON unchanged. Line feeds
-// and tabs pass; api.Client has removed the line feeds from such text.
-// It may be used from several goroutines.
+// escapingWriter wraps the output of all commands. Much of that text comes from other gateways, devices and directories, so it
+// replaces terminal control characters with \uXXXX, which leaves the meaning of JSON unchanged. Line feeds and tabs pass
+// through; api.Client has already removed line feeds from untrusted text. It is safe for concurrent use.
 type escapingWriter struct {
 	w io.Writer
 
 	mu      sync.Mutex // guards partial
-	partial []byte     // the beginning of a character, from the end of the last write
+	partial []byte     // incomplete UTF-8 sequence at the end of the last write
 }
 
 // Write implements [io.Writer].
@@ -31,7 +30,7 @@ func (e *escapingWriter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// escapeControls returns text without control characters and invalid UTF-8, and the incomplete character at its end.
+// escapeControls escapes control characters and invalid UTF-8 in text. rest is an incomplete UTF-8 sequence at its end.
 func escapeControls(text []byte) (out, rest []byte) {
 	out = make([]byte, 0, len(text))
 	for len(text) > 0 && utf8.FullRune(text) {

@@ -14,16 +14,16 @@ import (
 
 func gatewayRemoveCommand() *cli.Command {
 	return derive(api.RemoveGateway, cli.Command{
-		Name: "remove", Aliases: []string{"rm", "delete"}, Usage: "remove a gateway that is dead for good", ArgsUsage: "NAME",
-		Description: "Nothing waits for it any more, and its name and its address are free. Its changes\n" +
+		Name: "remove", Aliases: []string{"rm", "delete"}, Usage: "remove a gateway that is permanently down", ArgsUsage: "NAME",
+		Description: "The cluster stops waiting for the gateway, and its name and address can be reused. Its changes\n" +
 			"and the gateways that it admitted stay; its join tokens are revoked. No key is replaced: if somebody else may\n" +
-			"have its disk, use `gatemesh gateway evict`, now or later. If it starts again, it is refused and ends.",
+			"have its disk, use `gatemesh gateway evict`, now or later. If it starts again, it is refused and exits.",
 		Flags: []cli.Flag{yesFlag},
 	}, func(c *cli.Context, _ *api.None) error {
 		if err := ask(c, func(s *api.Client) error { return warnOfStranded(c, s) }); err != nil {
 			return err
 		}
-		return confirmArg(c, "Remove %s for good?")
+		return confirmArg(c, "Remove %s permanently?")
 	}, func(o *output, g api.RemovedGateway) error {
 		err := o.printf("removed %s (%s)\n", dash(g.Name), g.ID)
 		o.notef("No key was replaced. If somebody else may have its disk: `gatemesh gateway evict %s`\n", g.ID)
@@ -31,7 +31,7 @@ func gatewayRemoveCommand() *cli.Command {
 	})
 }
 
-// warnOfStranded names the devices whose files lead to no running gateway.
+// warnOfStranded lists the devices whose configuration names no running gateway.
 func warnOfStranded(c *cli.Context, s *api.Client) error {
 	const few = 5
 	devices, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{State: "stranded"})
@@ -51,7 +51,7 @@ func warnOfStranded(c *cli.Context, s *api.Client) error {
 	return nil
 }
 
-// confirmArg returns nil after --yes, or after a yes to the question about the first argument.
+// confirmArg asks for confirmation unless --yes is set. question is a format for the first argument.
 func confirmArg(c *cli.Context, question string) error {
 	if c.Bool("yes") {
 		return nil
@@ -61,20 +61,20 @@ func confirmArg(c *cli.Context, question string) error {
 
 func evictCommand() *cli.Command {
 	return derive(api.EvictGateway, cli.Command{
-		Name: "evict", Usage: "shut out a gateway that is in the wrong hands, and replace the keys", ArgsUsage: "NAME",
+		Name: "evict", Usage: "ban a compromised gateway and replace the cluster's keys", ArgsUsage: "NAME",
 		Description: "For a gateway that is lost or stolen. Its devices move to the other gateways, the cluster key and the gossip key\n" +
-			"are replaced, and all join tokens, API tokens, enrol keys, invitations, logins and passwords end. Its recent changes stay and\n" +
+			"are replaced, and all join tokens, API tokens, enrol keys, invitations, logins and passwords are revoked. Its recent changes stay and\n" +
 			"are listed for review, here and by `gatemesh gateway evicted`. To take a gateway out of service use\n" +
 			"`gatemesh gateway reset` there instead, and for one that is dead `gatemesh gateway remove`.\n\n" +
-			"The thief may have joined a gateway of their own. With --since, gateways that joined since then get the new keys\n" +
+			"An attacker may have added a gateway of their own. With --since, gateways that joined since then get the new keys\n" +
 			"only after `gatemesh gateway admit`, and a directory that was set since then must be set again. Evict at a\n" +
-			"gateway that was a member before that time: a younger one cannot tell, and suspends all others.\n\n" +
-			"The cluster also gets a new WireGuard key. Every device needs a new file; then `gatemesh key retire wireguard`.",
+			"gateway that was a member before that time: a newer gateway cannot tell which are trustworthy, and suspends all others.\n\n" +
+			"The cluster also gets a new WireGuard key. Renew every device's configuration, then run `gatemesh key retire wireguard`.",
 		Flags: []cli.Flag{yesFlag},
 	}, func(c *cli.Context, e *api.EvictOptions) error {
-		question := "All passwords, API tokens, enrol keys and invitations will end, and every device will need a new file. Evict %s for good?"
+		question := "All passwords, API tokens, enrol keys and invitations will be revoked, and every device will need a new configuration. Evict %s permanently?"
 		if e.Since.IsZero() {
-			question = "Without --since every other gateway gets the new keys, also one that a thief has joined. " + question
+			question = "Without --since every other gateway gets the new keys, including any that an attacker has added. " + question
 		}
 		return confirmArg(c, question)
 	}, toStdout(printEviction))
@@ -122,7 +122,7 @@ func printEviction(w io.Writer, e api.Eviction) error {
 	}
 	printJoined(w, "These gateways are suspended, and get the new keys only after `gatemesh gateway admit NAME`", e.Suspended)
 	if len(e.Suspended) > 0 {
-		fmt.Fprintln(w, "Together with the evicted gateway they may go on serving devices, and hear of no revocation: admit or stop them now.")
+		fmt.Fprintln(w, "Together with the evicted gateway they may keep serving devices, and receive no revocations: admit or stop them now.")
 	}
 	printJoined(w, "These gateways have the new keys; evict any that you do not know", e.Members)
 	if len(e.Written) == 0 {

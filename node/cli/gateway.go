@@ -25,7 +25,7 @@ func gatewayCommand() *cli.Command {
 				Name: "set", Usage: "change a gateway's name, public address, capacity, site, probe or NAT", ArgsUsage: "NAME",
 				Description: "It can be run at any gateway. The change takes effect at once and survives restarts, until that gateway is\n" +
 					"started with another value for the same flag.\n\n" +
-					"A gateway whose probe fails hands its devices to gateways whose probes are answered, so give each one a probe.",
+					"A gateway whose probe fails moves its devices to gateways whose probes succeed, so give every gateway a probe.",
 			}, nil, reportProbe),
 			derive(api.SetRole, cli.Command{
 				Name: "promote", Usage: "make a standby gateway active", ArgsUsage: "NAME",
@@ -62,7 +62,7 @@ func gatewayTable(w io.Writer, gateways []api.Gateway) error {
 	rows := make([]table.Row, 0, len(gateways))
 	for _, g := range gateways {
 		row := table.Row{
-			g.Name, state(g) + via(g), fmt.Sprintf("%d/%d", g.Sessions, g.Capacity), g.Role, dash(g.Public) + holding(g), dash(g.Mesh),
+			g.Name, state(g) + via(g), fmt.Sprintf("%d/%d", g.Sessions, g.Capacity), g.Role, dash(g.Public) + holdsText(g), dash(g.Mesh),
 			g.OS + "/" + g.Arch, dash(g.Version), g.ID,
 		}
 		if sites {
@@ -76,7 +76,7 @@ func gatewayTable(w io.Writer, gateways []api.Gateway) error {
 	return printTable(w, header, rows)
 }
 
-// gatewayDetails shows everything about each gateway, as a block.
+// gatewayDetails prints a block with all details for each gateway.
 func gatewayDetails(w io.Writer, gateways []api.Gateway) error {
 	now := time.Now()
 	for i, g := range gateways {
@@ -90,7 +90,7 @@ func gatewayDetails(w io.Writer, gateways []api.Gateway) error {
 		_, err := fmt.Fprintf(w, "name         %s\nid           %s\nstate        %s\nrole         %s\nsite         %s\nsessions     %d of %d\n"+
 			"public       %s\nmesh         %s\nhost         %s\nsystem       %s, %s\nversion      %s (protocol %s, data format %d)\n"+
 			"admitted     %s\nstarted      %s\nround trip   %s\nclock        %s\ntrunk        %s\nprobe        %s\nno NAT       %s\n",
-			g.Name, g.ID, stateSince(g, now), g.Role, dash(g.Site), g.Sessions, g.Capacity, dash(g.Public)+holding(g),
+			g.Name, g.ID, stateSince(g, now), g.Role, dash(g.Site), g.Sessions, g.Capacity, dash(g.Public)+holdsText(g),
 			dash(strings.Join(g.Addresses, ", ")), dash(g.Hostname), g.OS, g.Arch, dash(g.Version), protocol(g), g.Format,
 			admitted, ago(started(g), now), milliseconds(g.RoundTrip, ""),
 			milliseconds(g.ClockOffset, "ahead of this gateway's"), trunkText(g.Trunk), probeText(g), dash(wgquick.Join(g.NoNAT, false)))
@@ -108,7 +108,7 @@ func probeText(g api.Gateway) string {
 	return g.Probe + " (" + g.ProbeState + ")"
 }
 
-// reportProbe says what has become of the probe that a gateway was just given.
+// reportProbe warns if the probe that was just configured has not run or is failing.
 func reportProbe(o *output, g api.Gateway) error {
 	if probe := o.String("probe"); probe == "" || probe == "none" {
 		return nil
@@ -118,7 +118,7 @@ func reportProbe(o *output, g api.Gateway) error {
 		fmt.Fprintf(o.App.ErrWriter, "warning: %s has not tried the probe: it may be down\n", g.Name)
 	case api.ProbeFailing:
 		fmt.Fprintf(o.App.ErrWriter, "warning: %s does not reach %s; it hands its devices to any gateway whose probe is answered\n"+
-			"hint: `gatemesh doctor` there says why; `gatemesh gateway set %[1]s --probe none` takes the probe away\n", g.Name, g.Probe)
+			"hint: `gatemesh doctor` there says why; `gatemesh gateway set %[1]s --probe none` removes the probe\n", g.Name, g.Probe)
 	}
 	return nil
 }
@@ -145,7 +145,8 @@ func protocol(g api.Gateway) string {
 	return fmt.Sprint(g.Protocol)
 }
 
-// milliseconds formats a duration; nil is unknown. A negative one is written as positive, with "behind".
+// milliseconds formats a duration followed by a suffix, or returns "-" for nil. A negative duration is printed as positive, and
+// "ahead of" in the suffix becomes "behind".
 func milliseconds(ms *float64, ahead string) string {
 	if ms == nil {
 		return "-"
@@ -155,13 +156,13 @@ func milliseconds(ms *float64, ahead string) string {
 		v, ahead = -v, strings.Replace(ahead, "ahead of", "behind", 1)
 	}
 	format := "%.3g ms %s"
-	if v >= 100 { // not in powers of ten
+	if v >= 100 { // avoid exponent notation
 		format = "%.0f ms %s"
 	}
 	return strings.TrimSpace(fmt.Sprintf(format, v, ahead))
 }
 
-// state describes in a word what a gateway does.
+// state returns a gateway's state as one word.
 func state(g api.Gateway) string {
 	switch {
 	case g.State == api.Alive && g.Draining:
@@ -174,7 +175,7 @@ func state(g api.Gateway) string {
 	return g.State
 }
 
-// via names the relay of a gateway, as an addition to its state.
+// via returns " via RELAY" for a relayed gateway, and "" otherwise.
 func via(g api.Gateway) string {
 	if g.Relay == "" {
 		return ""

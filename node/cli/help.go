@@ -13,7 +13,7 @@ import (
 // programName is what the program is called in its help.
 const programName = "gatemesh"
 
-// name returns how a command is called: "gatemesh device add".
+// name returns the full name of a command, such as "gatemesh device add".
 func name(path []*cli.Command) string {
 	words := []string{programName}
 	for _, c := range path {
@@ -87,13 +87,13 @@ func writeCommands(b *strings.Builder, commands []*cli.Command) {
 	}
 }
 
-// shown leaves out the commands that only the program itself calls.
+// shown returns the commands that are not hidden.
 func shown(commands []*cli.Command) []*cli.Command {
 	return slices.DeleteFunc(slices.Clone(commands), func(c *cli.Command) bool { return c.Hidden })
 }
 
-// flagRow returns a flag with its value, and what it does. The value's name stands in backquotes at the beginning of
-// the flag's Usage.
+// flagRow returns the two help columns of a flag: its name with the value placeholder, and its description. The placeholder is
+// in backquotes at the start of the flag's Usage.
 func flagRow(f cli.Flag) [2]string {
 	d, ok := f.(cli.DocGenerationFlag)
 	if !ok {
@@ -146,20 +146,20 @@ func completions(app *cli.App, path []*cli.Command) string {
 	return b.String()
 }
 
-// meant maps commands that people try to the ones that do it here.
-var meant = map[string]string{
+// synonyms maps command names that users often try to the actual commands.
+var synonyms = map[string]string{
 	"start": "up", "run": "up", "join": "up", "init": "up", "login": "up", "stop": "drain", "leave": "reset",
 	"logs": "monitor", "events": "monitor", "create": "add", "new": "add", "forget": "remove",
 	"info": "show", "get": "show", "edit": "set", "import": "apply", "check": "doctor", "peers": "gateway", "nodes": "gateway",
 }
 
-// suggest returns the command that a word was meant to be; "" if none is near.
+// suggest returns the command that the user probably meant by word, or "" if none is close.
 func suggest(word string, commands []*cli.Command) string {
 	var names []string
 	for _, c := range shown(commands) {
 		names = append(names, c.Name)
 	}
-	if m := meant[word]; slices.Contains(names, m) {
+	if m := synonyms[word]; slices.Contains(names, m) {
 		return m
 	}
 	return api.Nearest(word, names)

@@ -23,14 +23,14 @@ const (
 
 func historyCommand() *cli.Command {
 	return derive(api.ShowHistory, cli.Command{
-		Name: "history", Usage: "show what has happened: failures, moves, alerts and traffic", ArgsUsage: "[DEVICE|GATEWAY]",
-		Description: "Without a name it is the history of the cluster. That of a device also says which gateway served it when.\n" +
-			"Every gateway has all of it. The settings history-days, history-detail-days and history-mb define how much is kept.\n\n" +
-			"Users complained at 3 am: gatemesh history --since 02:30 --until 03:30",
+		Name: "history", Usage: "show past failures, migrations, alerts and traffic", ArgsUsage: "[DEVICE|GATEWAY]",
+		Description: "Without a name it shows the cluster's history. A device's history also shows which gateway served it when.\n" +
+			"Every gateway has a full copy. The settings history-days, history-detail-days and history-mb define how much is kept.\n\n" +
+			"Example, for a problem at 3 am: gatemesh history --since 02:30 --until 03:30",
 		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "since", Usage: "`TIME` beginning: 03:00, \"2006-01-02 03:00\", 2006-01-02, or how long ago: 90m, 7d (default: 24h)"},
-			&cli.StringFlag{Name: "until", Usage: "`TIME` end, likewise (default: now)"},
-			&cli.StringFlag{Name: "step", Usage: "`DURATION` of each line of traffic: 5m, 1h, 1d (default: what fits a screen)"},
+			&cli.StringFlag{Name: "since", Usage: "`TIME` start: 03:00, \"2006-01-02 03:00\", 2006-01-02, or how long ago: 90m, 7d (default: 24h)"},
+			&cli.StringFlag{Name: "until", Usage: "`TIME` end, in the same formats (default: now)"},
+			&cli.StringFlag{Name: "step", Usage: "`DURATION` interval of each line of traffic: 5m, 1h, 1d (default: what fits a screen)"},
 		},
 	}, readHistoryQuery, toStdout(printHistory))
 }
@@ -48,7 +48,7 @@ func readHistoryQuery(c *cli.Context, q *api.HistoryQuery) (err error) {
 	if text := c.String("step"); text != "" {
 		step, ok := parseSpan(text)
 		if !ok || step == 0 || step%(5*time.Minute) != 0 || step > 365*24*time.Hour {
-			return usagef("--step %q is no multiple of 5 minutes up to a year, such as 5m, 1h or 1d", text)
+			return usagef("--step %q is not a multiple of 5 minutes up to a year, such as 5m, 1h or 1d", text)
 		}
 		q.Step = int(step.Seconds())
 	} else if !c.Bool("json") {
@@ -66,7 +66,8 @@ func fittingStep(span time.Duration) (step time.Duration) {
 	return step
 }
 
-// timeFlag reads a time in the past; zero if the flag is not given. A time of day is the last one up to latest.
+// timeFlag parses a flag that holds a past time, and returns zero if the flag is not set. A time of day means its last
+// occurrence up to latest.
 func timeFlag(c *cli.Context, name string, now, latest time.Time) (time.Time, error) {
 	text := c.String(name)
 	if text == "" {
@@ -110,9 +111,9 @@ func printHistory(w io.Writer, h api.History) error {
 	} else if h.Gateway != "" {
 		of = "gateway " + h.Gateway
 	}
-	var b bytes.Buffer // without a width: the last column says most
+	var b bytes.Buffer // no width limit: the last column matters most
 	fmt.Fprintf(&b, "History of %s, %s to %s %s\n\n", of, local(h.Since), local(h.Until), h.Until.Local().Format("MST"))
-	_ = printTraffic(&b, h) // a buffer takes all
+	_ = printTraffic(&b, h) // writing to a buffer cannot fail
 	var stays, events []table.Row
 	for _, s := range h.Stays {
 		until := "now"
@@ -150,9 +151,9 @@ func printHistory(w io.Writer, h api.History) error {
 	return err
 }
 
-// printTraffic begins with the first step that has any.
+// printTraffic prints the traffic table, starting at the first interval with traffic or devices.
 func printTraffic(w io.Writer, h api.History) error {
-	first := slices.IndexFunc(h.Traffic, func(s api.TrafficStep) bool { return s.Rx+s.Tx > 0 || s.Devices > 0 })
+	first := slices.IndexFunc(h.Traffic, func(s api.TrafficInterval) bool { return s.Rx+s.Tx > 0 || s.Devices > 0 })
 	if first < 0 {
 		_, err := fmt.Fprint(w, "No traffic.\n\n")
 		return err

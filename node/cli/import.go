@@ -22,7 +22,7 @@ import (
 
 const importName = "import"
 
-// importFlags are those that `gatemesh import` and `gatemesh up --import` share. prefix begins each help text.
+// importFlags returns the flags that `gatemesh import` and `gatemesh up --import` share. prefix begins each help text.
 func importFlags(prefix string) (all []cli.Flag) {
 	variable := func(name string) []string {
 		return env("IMPORT_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_")))
@@ -32,10 +32,10 @@ func importFlags(prefix string) (all []cli.Flag) {
 		&cli.BoolFlag{Name: yesFlag.Name, Usage: prefix + yesFlag.Usage, EnvVars: variable(yesFlag.Name)},
 	}
 	for _, f := range [][3]string{
-		{"running", "FILE", "what `wg showconf` printed; its clients are called at once"},
-		{"interface", "NAME", "which one, if there are several"},
-		{"address", "ADDR/BITS,…", "the server's inside the tunnel, if its files lack it"},
-		{"port", "PORT", "the server's, in place of that in its files"},
+		{"running", "FILE", "output of `wg showconf`; the gateway initiates handshakes with its clients at once"},
+		{"interface", "NAME", "interface to import, if there are several"},
+		{"address", "ADDR/BITS,…", "the server's tunnel address, if its files lack it"},
+		{"port", "PORT", "the server's port, overriding its files"},
 		{"private-key-file", "FILE", "the server's key, if its files lack it"},
 		{"passphrase-file", "FILE", "passphrase of an encrypted database"},
 	} {
@@ -46,21 +46,21 @@ func importFlags(prefix string) (all []cli.Flag) {
 
 func importCommand() *cli.Command {
 	return &cli.Command{
-		Name: importName, Usage: "make an existing WireGuard server this cluster; its clients change nothing", ArgsUsage: "PATH",
-		Description: "PATH is a file of the server or its directory, such as /etc/wireguard. The cluster must have no devices. It gets\n" +
+		Name: importName, Usage: "import an existing WireGuard server; its clients need no changes", ArgsUsage: "PATH",
+		Description: "PATH is the server's configuration file or directory, such as /etc/wireguard. The cluster must have no devices. It gets\n" +
 			"the server's key, port, networks and peers. A dry run needs no gateway, and the server may still run.\n" +
 			"`gatemesh up --import PATH` starts a gateway and imports in one step.",
 		Flags: append(importFlags(""), jsonFlag), Action: importRunning,
 	}
 }
 
-// importRequest is a server that was read, and what is to be done with it.
+// importRequest holds a parsed server configuration and the import options.
 type importRequest struct {
 	importer.Result
 	dryRun, yes bool
 }
 
-// readImport reads a server. Unless the import is a dry run, it refuses one whose secrets are missing.
+// readImport reads a server's configuration. Missing secrets are an error, except in a dry run.
 func readImport(given upSettings, path string) (q importRequest, err error) {
 	for flag, into := range map[string]*bool{"dry-run": &q.dryRun, yesFlag.Name: &q.yes} {
 		if *into, err = strconv.ParseBool(cmp.Or(given.forThisStart(flag), "false")); err != nil {
@@ -108,7 +108,7 @@ func importOptions(given upSettings) (opts importer.Options, err error) {
 	return opts, nil
 }
 
-// present shows what an import will do, and asks whether it may. A server that still runs can be stopped before the answer.
+// present prints the import plan and asks for confirmation. The user can stop a server that is still running before answering.
 func (q *importRequest) present(c *cli.Context, plan api.ImportPlan) error {
 	if o := plan.Obstacle; o != nil && !q.dryRun && (q.yes || o.Code != api.Unavailable) {
 		return o
@@ -126,7 +126,7 @@ func (q *importRequest) present(c *cli.Context, plan api.ImportPlan) error {
 	return confirm(c, "Import this server? It must be stopped by now.", "--yes")
 }
 
-// importRunning is `gatemesh import`.
+// importRunning implements `gatemesh import`.
 func importRunning(c *cli.Context) error {
 	path, err := oneArg(c)
 	if err != nil {
@@ -161,7 +161,7 @@ func importRunning(c *cli.Context) error {
 	})
 }
 
-// dryRunAlone is a dry run without a gateway, for one that would have this configuration.
+// dryRunAlone performs a dry run without a running gateway, assuming a gateway configured as cfg.
 func (q *importRequest) dryRunAlone(c *cli.Context, cfg node.Config, path string) error {
 	plan, err := node.PlanImport(cfg, q.Server)
 	if err == nil {
@@ -210,7 +210,7 @@ func importAtStart(given upSettings, cfg *node.Config) (start bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	if given.forThisStart("listen") == "" { // a saved one may be from a trial beside the server
+	if given.forThisStart("listen") == "" { // a saved port may be from a test run alongside the server
 		delete(given.saved, "listen")
 		cfg.Listen = ""
 	}

@@ -30,10 +30,10 @@ type importReport struct {
 	Obstacles []*api.Error        `json:"obstacles"` // why the import would be refused now
 }
 
-// importChange is something that clients lose or must do without.
+// importChange describes a change in behaviour that affects the server's clients.
 type importChange struct {
 	Text    string   `json:"text"`
-	Devices []string `json:"devices,omitempty"` // those affected; none: possibly all
+	Devices []string `json:"devices,omitempty"` // affected devices; empty: possibly all
 }
 
 func newImportReport(r importer.Result, plan api.ImportPlan) importReport {
@@ -50,7 +50,7 @@ func newImportReport(r importer.Result, plan api.ImportPlan) importReport {
 	return report
 }
 
-// importChanges says who loses what, the gravest first.
+// importChanges lists how the import affects clients, the most serious change first.
 func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) {
 	add := func(devices []string, format string, args ...any) {
 		all = append(all, importChange{fmt.Sprintf(format, args...), devices})
@@ -113,7 +113,7 @@ func masqueradesMore(s *api.WireGuardServer, noNAT []netip.Prefix) bool {
 	return slices.ContainsFunc(s.Peers, func(p api.WireGuardPeer) bool { return slices.ContainsFunc(p.Addresses, newlyTranslated) })
 }
 
-// print writes the report for people. full adds a line for each device, and names all that a change concerns.
+// print writes the report as text. full adds a line per device, and lists all devices that a change affects.
 func (r *importReport) print(w io.Writer, full bool) error {
 	var b strings.Builder
 	r.writeServer(&b)
@@ -152,7 +152,7 @@ func (r *importReport) writeServer(b *strings.Builder) {
 	fmt.Fprintf(b, "Server %s, read from %s\n\n", strings.TrimSpace(r.Interface+" ("+s.Kind+")"), strings.Join(files, ", "))
 	row := func(name, value string) { fmt.Fprintf(b, "  %-15s %s\n", name, cmp.Or(value, "unknown")) }
 	row("public key", s.PublicKey)
-	row("public address", cmp.Or(s.Public, "not in its files; new devices are told this host's, or that of `gatemesh up --public`"))
+	row("public address", cmp.Or(s.Public, "not in its files; new devices get this host's address, or that of `gatemesh up --public`"))
 	row("in the tunnel", wgquick.Join(s.Addresses, false))
 	disabled := len(slices.DeleteFunc(slices.Clone(s.Peers), func(p api.WireGuardPeer) bool { return !p.Disabled }))
 	row("devices", fmt.Sprintf("%d, of them %d disabled; new ones get addresses from %s", len(s.Peers), disabled, wgquick.Join(r.Plan.Pool, false)))
@@ -165,7 +165,7 @@ func (r *importReport) writeServer(b *strings.Builder) {
 }
 
 func (r *importReport) writeDevices(b *strings.Builder) error {
-	const keyLength = 8 // enough to name a device
+	const keyLength = 8 // enough to identify a device
 	rows := make([]table.Row, 0, len(r.Server.Peers))
 	for _, p := range r.Server.Peers {
 		var addresses, also []string
@@ -181,7 +181,7 @@ func (r *importReport) writeDevices(b *strings.Builder) error {
 		note(!p.Expires.IsZero(), "expires %s", api.ExpiryText(p.Expires))
 		note(p.PresharedKey != "", "preshared key")
 		note(p.Keepalive > 0, "keepalive %d s", p.Keepalive)
-		note(p.Endpoint != "", "called at %s", p.Endpoint)
+		note(p.Endpoint != "", "endpoint %s", p.Endpoint)
 		note(len(p.Networks) > 0, "networks %s", wgquick.Join(p.Networks, false))
 		note(p.Note != "", "note %q", p.Note)
 		rows = append(rows, table.Row{p.Name, p.PublicKey[:keyLength], dash(strings.Join(addresses, " ")), strings.Join(also, "; ")})
@@ -191,7 +191,7 @@ func (r *importReport) writeDevices(b *strings.Builder) error {
 	return err
 }
 
-// writeHooks lists the hooks. Those in a row that have the same answer share it.
+// writeHooks lists the hooks. Consecutive hooks with the same explanation print it once.
 func (r *importReport) writeHooks(b *strings.Builder) {
 	if len(r.Hooks) == 0 {
 		return

@@ -18,22 +18,22 @@ func keyCommand() *cli.Command {
 		Subcommands: []*cli.Command{
 			{
 				Name: "generate", Usage: "print a new cluster key, for gateways that do not run yet", Action: keyGenerate,
-				Description: "It asks no gateway. Start all gateways with this key as --key. `gatemesh key rotate cluster` replaces the key of a\n" +
+				Description: "It needs no running gateway. Start all gateways with this key as --key. `gatemesh key rotate cluster` replaces the key of a\n" +
 					"running cluster.",
 			},
 			derive(api.ShowClusterKey, cli.Command{Name: "show", Usage: "print the cluster key, with which gateways join"}, nil,
 				func(o *output, k api.ClusterKey) error { return o.printf("%s\n", k.Key) }),
 			derive(api.ShowKeyRing, cli.Command{
 				Name: "list", Usage: "list the valid keys, without their secrets",
-				Description: "INSTALLED is how many gateways have a key, USED how many of them use it, or how many devices need an old\nWireGuard key.",
+				Description: "INSTALLED is how many gateways have a key, USED is how many of them use it, or how many devices need an old\nWireGuard key.",
 			}, nil, printKeys),
 			watchable(derive(api.ShowKeyRing, cli.Command{Name: "status", Usage: "show the progress of a key rotation"}, nil, printRotation)),
 			derive(api.RotateKey, cli.Command{
 				Name: "rotate", Usage: "replace the gossip key, the cluster key or the WireGuard key", ArgsUsage: "gossip|cluster|wireguard",
 				Description: "All gateways get the new key, then use it, then drop the old one. The rotation waits for gateways that are\n" +
-					"offline, unless --force names them; those get the new key when they are back. Join tokens made under the old\n" +
-					"cluster key become void.\n\n" +
-					"The WireGuard key is in every device's file. New files get the new key, and the old one is answered beside it\n" +
+					"offline, unless --force names them; those get the new key when they are back. Join tokens created under the old\n" +
+					"cluster key become invalid.\n\n" +
+					"The WireGuard key is in every device's configuration. New configurations get the new key, and the old key keeps working\n" +
 					"until `gatemesh key retire wireguard`. `gatemesh device list` marks the devices that still use it.",
 			}, checkKeyKind, printRotation),
 			keyRetireCommand(),

@@ -13,8 +13,8 @@ import (
 
 func keyRetireCommand() *cli.Command {
 	return derive(api.RetireKey, cli.Command{
-		Name: "retire", Usage: "end the old WireGuard keys, or one of them", ArgsUsage: "wireguard|ID",
-		Description: "Devices whose file has such a key are disconnected, and are not answered until they have a new file. This cannot\n" +
+		Name: "retire", Usage: "stop accepting the old WireGuard keys, or one of them", ArgsUsage: "wireguard|ID",
+		Description: "Devices that use a retired key are disconnected, and cannot connect until they have a new configuration. This cannot\n" +
 			"be undone, so it is refused while a device needs the key or a gateway is offline.",
 	}, nil, func(o *output, keys []api.Key) error {
 		for _, k := range keys {
@@ -41,7 +41,7 @@ func printWireGuardStatus(w io.Writer, keys []api.Key) error {
 	return printFilesToRenew(w, "These devices have not connected with the new key yet.", devices)
 }
 
-// printFilesToRenew prints nothing if there are no devices.
+// printFilesToRenew lists the devices that need a new configuration, if there are any.
 func printFilesToRenew(w io.Writer, why string, devices []string) error {
 	const most, perLine = 100, 6
 	if len(devices) == 0 {

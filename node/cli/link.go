@@ -10,11 +10,11 @@ import (
 func setupLinkCommand() *cli.Command {
 	return derive(api.SetupLink, cli.Command{
 		Name: "setup-link", Usage: "print the link that sets a new cluster up in a browser",
-		Description: "Who opens it first is an administrator for 15 minutes, or until the cluster has one. A new link ends the last.",
+		Description: "The first visitor is an administrator for 15 minutes, or until the cluster has one. A new link revokes the previous one.",
 	}, nil, func(o *output, link api.Link) error { return printLink(o, link, "Open this link") })
 }
 
-// printLink prints the link alone to standard output, and around it what a person needs to know.
+// printLink prints only the link to stdout, and the instructions around it to stderr.
 func printLink(o *output, link api.Link, what string) error {
 	if o.json != nil { // saves the request below
 		return nil
@@ -33,20 +33,20 @@ func certificateText(p *api.AdminPort) string {
 	if p.Proxied {
 		return "The browser sees the certificate of the reverse proxy, and should not warn of it."
 	}
-	return "If the browser warns of the certificate, go on only if its SHA-256 fingerprint is\n" + p.Fingerprint
+	return "If the browser warns of the certificate, continue only if its SHA-256 fingerprint is\n" + p.Fingerprint
 }
 
 func invitationCommands() []*cli.Command {
 	return []*cli.Command{
 		derive(api.CreateInvitation, cli.Command{
 			Name: "invite", Usage: "print a link with which somebody adds one device", ArgsUsage: "NAME",
-			Description: "The link needs no account. The device's private key is made in the browser that opens it.",
-			Flags:       []cli.Flag{&cli.StringFlag{Name: "note", Usage: "`TEXT` note of the device"}},
+			Description: "The link needs no account. The device's private key is generated in the browser that opens it.",
+			Flags:       []cli.Flag{&cli.StringFlag{Name: "note", Usage: "`TEXT` note about the device"}},
 		}, func(c *cli.Context, i *api.NewInvitation) error {
 			i.Details = api.Details{Note: new(c.String("note"))}
 			return nil
 		}, func(o *output, link api.Link) error {
-			return printLink(o, link, "Send this link to who has "+o.Args().First())
+			return printLink(o, link, "Send this link to the user of "+o.Args().First())
 		}),
 		derive(api.ListInvitations, cli.Command{Name: "invitations", Usage: "list open invitations"}, nil, invitationTable),
 		derive(api.RevokeInvitation, cli.Command{Name: "uninvite", Usage: "revoke an invitation", ArgsUsage: "NAME"}, nil, nil),

@@ -30,7 +30,7 @@ func newLog(w io.Writer, format string, debug bool) (*slog.Logger, error) {
 	return nil, usagef("unknown log format %q; use text or json", format)
 }
 
-// newTerminalLog writes its own colours to w. Values are escaped here, since tint lets a value bring its own colours.
+// newTerminalLog returns a coloured logger for w. It escapes values, because tint passes escape sequences in values through.
 func newTerminalLog(w io.Writer, level slog.Level) *slog.Logger {
 	escape := func(_ []string, a slog.Attr) slog.Attr {
 		if text := fmt.Sprintf("%+v", a.Value.Any()); strings.ContainsFunc(text, controlsTerminal) {

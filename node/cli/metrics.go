@@ -8,7 +8,7 @@ import (
 
 func metricsCommand() *cli.Command {
 	return &cli.Command{
-		Name: "metrics", Usage: "print this gateway's metrics, as Prometheus reads them",
+		Name: "metrics", Usage: "print this gateway's metrics in Prometheus format",
 		Description: "Prometheus gets the same at /metrics of the admin port, with an API token.",
 		Flags:       []cli.Flag{&cli.BoolFlag{Name: "devices", Usage: "add the traffic and last handshake of each device that it serves"}},
 		Action: func(c *cli.Context) error {

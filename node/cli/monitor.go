@@ -34,7 +34,7 @@ func monitorCommand() *cli.Command {
 	}
 }
 
-// eventText is an event on one line: when, what, which gateway and device, more.
+// eventText formats an event on one line: time, kind, gateway, device and details.
 func eventText(e api.Event) string {
 	parts := []string{e.Time.Local().Format(time.TimeOnly), fmt.Sprintf("%-11s", e.Kind)}
 	name := func(what, name, id string) {

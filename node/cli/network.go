@@ -13,11 +13,11 @@ import (
 
 func networkCommand() *cli.Command {
 	const name = "NAME"
-	masquerade := &cli.BoolFlag{Name: "masquerade", Usage: "its hosts see the gateway's address; so it is unless told otherwise"}
+	masquerade := &cli.BoolFlag{Name: "masquerade", Usage: "use NAT, so that the network's hosts see the gateway's address (the default)"}
 	return &cli.Command{
 		Name: "network", Usage: "manage the networks behind gateways",
 		Description: "Every device reaches a network through the nearest healthy gateway that offers it, as the rules allow.\n" +
-			"What lies in no network leaves at the device's own gateway.",
+			"Traffic to other destinations exits at the device's own gateway.",
 		Subcommands: []*cli.Command{
 			derive(api.AddNetwork, cli.Command{
 				Name: "add", Usage: "add a network", ArgsUsage: "NAME PREFIXES",
@@ -94,14 +94,14 @@ func networkMode(n api.Network) string {
 	return "masqueraded"
 }
 
-// printChangedNetwork returns the printer for a change, which done names. It leaves out the health: the gateways have not
-// reported yet.
+// printChangedNetwork returns the printer for a changed network. done is the verb, such as "added". Health is omitted, because
+// the gateways have not reported it yet.
 func printChangedNetwork(done string) printer[api.Network] {
 	return func(o *output, n api.Network) error {
 		err := o.printf("%s network %s: %s via %s, %s\n%s", done, n.Name, networkPrefixes(n), strings.Join(n.Via, ", "), networkMode(n),
 			lanRoutesText(n.Routes))
 		if o.json == nil {
-			tellOfOldRoutes(o.Context, o.client)
+			warnOfOldRoutes(o.Context, o.client)
 		}
 		return err
 	}
@@ -136,7 +136,7 @@ func lanRoutesText(routes []api.LANRoute) string {
 		return ""
 	}
 	var b strings.Builder
-	b.WriteString("the network's router needs these routes; by a virtual address (`gatemesh up --virtual-address`) they outlast a gateway:\n")
+	b.WriteString("the network's router needs these routes; with a virtual address (`gatemesh up --virtual-address`) they survive a gateway's failure:\n")
 	for _, r := range routes {
 		via := "ADDRESS-OF-A-GATEWAY"
 		if r.Via.IsValid() {

@@ -178,7 +178,7 @@ func parseInt(f reflect.StructField, flag, text string) (int, error) {
 	return n, err
 }
 
-// A printer prints the output of an operation for people. It also runs with --json, for its warnings and its error.
+// A printer prints the output of an operation as text. It also runs with --json, to print warnings and return its error.
 type printer[T any] = func(*output, T) error
 
 // output is where a printer writes. Warnings, which appear in any mode, go to App.ErrWriter.
@@ -187,7 +187,7 @@ type output struct {
 	client *api.Client // for further requests
 	stdout io.Writer   // discards with --json
 	notes  io.Writer   // standard error, for text that explains stdout; discards with --json and --watch
-	json   any         // what --json prints, at first the operation's output; nil without --json
+	json   any         // what --json prints, initially the operation's output; nil without --json
 }
 
 func (o *output) ctx() context.Context { return o.Context.Context }
@@ -225,8 +225,8 @@ func asTable[T any](head table.Row, row func(T) table.Row) printer[[]T] {
 	}
 }
 
-// callAndPrint calls an operation and prints its output: as JSON, or with show, which may be nil. With --watch it does so
-// repeatedly, as one JSON document a line or in place of the previous text.
+// callAndPrint calls an operation and prints its output as JSON, or with show, which may be nil. With --watch it repeats the
+// call, printing one JSON document per line or redrawing the text.
 func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, in In, show printer[Out]) error {
 	return ask(c, func(s *api.Client) error {
 		once := func(stdout, notes io.Writer, encode func(io.Writer, any) error) error {

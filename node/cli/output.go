@@ -18,15 +18,14 @@ import (
 
 var jsonFlag = &cli.BoolFlag{Name: "json", Usage: "print JSON"}
 
-// printJSON writes v for programs.
+// printJSON writes v as indented JSON.
 func printJSON(w io.Writer, v any) error {
 	e := json.NewEncoder(w)
 	e.SetIndent("", "  ")
 	return e.Encode(v)
 }
 
-// printTable writes rows for people, in columns without lines. On a terminal that is too narrow for all columns the
-// last ones are left out.
+// printTable writes rows as aligned columns without borders. On a narrow terminal it omits the last columns.
 func printTable(w io.Writer, header table.Row, rows []table.Row) error {
 	_, err := fmt.Fprintln(w, renderTable(header, rows, fittingColumns(header, rows, terminalWidth(w))))
 	return err
@@ -48,7 +47,7 @@ func fittingColumns(header table.Row, rows []table.Row, width int) int {
 		if needed += widest; i < len(header)-1 {
 			needed += len(columnGap)
 		}
-		if sign := min(1, len(header)-1-i); i >= fewColumns && needed+sign > width {
+		if sign := min(1, len(header)-1-i); i >= minColumns && needed+sign > width {
 			return i
 		}
 	}
@@ -57,10 +56,10 @@ func fittingColumns(header table.Row, rows []table.Row, width int) int {
 
 const columnGap = "  "
 
-// fewColumns are never left out.
-const fewColumns = 3
+// minColumns is the number of columns that are always printed.
+const minColumns = 3
 
-// renderTable renders the first n columns, and a sign if there are more.
+// renderTable renders the first n columns, and an ellipsis if there are more.
 func renderTable(header table.Row, rows []table.Row, n int) string {
 	first := func(r table.Row) table.Row { return r }
 	if n < len(header) {
@@ -87,7 +86,7 @@ type tableBuffer struct {
 	width int
 }
 
-// terminalWidth returns how many columns w has; 0 if it is no terminal.
+// terminalWidth returns the width of w in columns, or 0 if w is not a terminal.
 func terminalWidth(w io.Writer) int {
 	switch w := unescaped(w).(type) {
 	case *tableBuffer:
@@ -100,7 +99,7 @@ func terminalWidth(w io.Writer) int {
 	return 0
 }
 
-// bytesText writes a number of bytes as people read it.
+// bytesText formats a byte count with an SI unit.
 func bytesText(n uint64) string {
 	if n < 1000 {
 		return strconv.FormatUint(n, 10) + " B"
@@ -114,7 +113,7 @@ func bytesText(n uint64) string {
 	return fmt.Sprintf("%.3g %s", f, unit)
 }
 
-// ago writes how long ago a time was.
+// ago formats the time since t.
 func ago(t *time.Time, now time.Time) string {
 	if t == nil {
 		return "-"
@@ -131,7 +130,7 @@ func ago(t *time.Time, now time.Time) string {
 	return fmt.Sprintf("%d days ago", int(d.Hours()/24))
 }
 
-// dash stands for what is empty.
+// dash returns s, or "-" if s is empty.
 func dash(s string) string {
 	if s == "" {
 		return "-"

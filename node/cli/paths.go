@@ -28,8 +28,8 @@ func hasRootGateway() bool {
 	return err == nil && os.Geteuid() > 0
 }
 
-// defaultData is the system's directory for root and the user's own otherwise
-// (XDG base directory specification).
+// defaultData returns the default data directory: the system directory for root, otherwise the user's (XDG base directory
+// specification).
 func defaultData() (string, error) {
 	if d := systemData(); d != "" {
 		return d, nil
@@ -49,7 +49,7 @@ func defaultData() (string, error) {
 	return filepath.Join(home, ".local", "share", "gatemesh"), err
 }
 
-// dataDir returns the data directory of this call and whether it was named.
+// dataDir returns the data directory, and whether it was set explicitly.
 func dataDir(flag string) (dir string, named bool, err error) {
 	if flag != "" {
 		dir, err = filepath.Abs(flag)
@@ -62,7 +62,7 @@ func dataDir(flag string) (dir string, named bool, err error) {
 	return dir, false, err
 }
 
-// socketPath returns where the gateway that a command is for listens.
+// socketPath returns the path of the target gateway's control socket.
 func socketPath(c *cli.Context) (string, error) {
 	if s := c.String(socketFlag.Name); s != "" {
 		return s, nil
@@ -71,7 +71,7 @@ func socketPath(c *cli.Context) (string, error) {
 	return filepath.Join(dir, node.SocketName), err
 }
 
-// ask calls f with a client of the gateway that the command is for.
+// ask calls f with a client of the target gateway.
 func ask(c *cli.Context, f func(*api.Client) error) error {
 	client, err := newClient(c)
 	if err != nil {
@@ -83,14 +83,14 @@ func ask(c *cli.Context, f func(*api.Client) error) error {
 		case s.Of <= 1:
 		case s.On == 1:
 			fmt.Fprintln(c.App.ErrWriter, "stored only on this gateway so far; the others get it when they are reachable")
-		default: // the gateway answers as soon as it knows of a second copy, so the exact count says nothing
+		default: // the gateway responds once there is a second copy, so the exact count is meaningless
 			fmt.Fprintln(c.App.ErrWriter, "stored and replicated")
 		}
 	}
 	return f(client)
 }
 
-// self returns how the program was called, for commands that people copy.
+// self returns the program's name as invoked, for use in suggested commands.
 func self() string {
 	exe, err := os.Executable()
 	switch {

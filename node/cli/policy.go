@@ -12,7 +12,7 @@ import (
 )
 
 func policyCommand() *cli.Command {
-	tag := &cli.StringFlag{Name: "tag", Usage: "`TAG` of the devices"}
+	tag := &cli.StringFlag{Name: "tag", Usage: "`TAG` tag of the devices"}
 	return &cli.Command{
 		Name: "policy", Usage: "choose which gateway serves a device",
 		Subcommands: []*cli.Command{
@@ -21,15 +21,15 @@ func policyCommand() *cli.Command {
 			}, nil, toStdout(printPolicy))),
 			derive(api.SetPolicy, cli.Command{
 				Name: "set", Usage: "choose how gateways share the devices that connect", ArgsUsage: "POLICY",
-				Description: "least-loaded: by load for the capacity. round-robin: each gateway in turn. weighted: in turn, in\n" +
+				Description: "least-loaded: lowest load relative to capacity. round-robin: each gateway in turn. weighted: in turn, in\n" +
 					"proportion to the capacities (`gatemesh gateway set NAME --capacity N`). Connected devices stay where they are.",
 			}, nil, toStdout(printPolicy)),
 			{
-				Name: "prefer", Usage: "have the devices with a tag served by a gateway or at a site", ArgsUsage: "GATEWAY|site:SITE",
+				Name: "prefer", Usage: "set the preferred gateway or site for the devices with a tag", ArgsUsage: "GATEWAY|site:SITE",
 				Description: "Connected devices move there. Other gateways serve them while it is down, drains or is full; they return\n" +
-					"30 s after it is back. If several tags of a device have a preference, the first in `gatemesh policy show` counts.",
+					"30 s after it is back. If several tags of a device have a preference, the first in `gatemesh policy show` applies.",
 				Flags: []cli.Flag{
-					tag, &cli.BoolFlag{Name: "force", Usage: "although the tag, the gateway or the site does not exist yet"}, jsonFlag,
+					tag, &cli.BoolFlag{Name: "force", Usage: "proceed even if the tag, the gateway or the site does not exist yet"}, jsonFlag,
 				},
 				Action: policyPrefer,
 			},
@@ -56,7 +56,7 @@ func printPolicy(w io.Writer, p api.Policy) error {
 	return err
 }
 
-// preferenceText says what a device prefers, and why it is not there. gateway serves it; "": none.
+// preferenceText describes a device's preference and why it is not met, if so. gateway is the device's current gateway, or "".
 func preferenceText(p api.Preference, gateway string) string {
 	text := fmt.Sprintf("%s, by its tag %s", p.Prefer, p.Tag)
 	switch {
@@ -64,7 +64,7 @@ func preferenceText(p api.Preference, gateway string) string {
 	case p.Problem != "":
 		text += "; but " + p.Problem
 	case gateway != "":
-		text += "; it moves once it can be reached from there, and that has worked for 30 s"
+		text += "; it moves once a preferred gateway can reach it and has been working for 30 s"
 	}
 	return text
 }

@@ -19,22 +19,22 @@ func poolCommand() *cli.Command {
 		Name: "pool", Usage: "run many gateways with the same settings",
 		Subcommands: []*cli.Command{
 			fixedFormat(derive(api.ShowPoolConfig, cli.Command{
-				Name: "config", Usage: "print the settings for further gateways",
-				Description: "TOML for `gatemesh up --config FILE`: the settings of this gateway without its name, data directory and public\n" +
-					"address, and all gateways to join. With --base64 it is for the environment variable GATEMESH_CONFIG. The cluster key is\n" +
-					"read from --key-file there, unless --secrets includes it.",
+				Name: "config", Usage: "print the settings for additional gateways",
+				Description: "It prints TOML for `gatemesh up --config FILE`: the settings of this gateway without its name, data directory and public\n" +
+					"address, and the gateways to join. With --base64 the output is for the environment variable GATEMESH_CONFIG. The cluster key is\n" +
+					"read from --key-file on the new machines, unless --secrets includes it.",
 				Flags: []cli.Flag{
 					&cli.BoolFlag{Name: "base64", Usage: "print base64 for " + configEnv},
 					&cli.StringFlag{Name: "join", Usage: "`HOST[:PORT]` DNS name of all gateways, in place of their addresses"},
 					&cli.BoolFlag{Name: "secrets", Usage: "include the cluster key"},
-					&cli.StringFlag{Name: "key-file", Usage: "`PATH` file with the cluster key on those machines", Value: poolKeyFile},
+					&cli.StringFlag{Name: "key-file", Usage: "`PATH` file with the cluster key on the new machines", Value: poolKeyFile},
 				},
 			}, func(c *cli.Context, q *api.SecretsQuery) error { q.Secrets = c.Bool("secrets"); return nil }, printPoolConfig)),
 		},
 	}
 }
 
-// poolFile has the keys of `gatemesh up --config`.
+// poolFile is the TOML file that `gatemesh up --config` reads.
 type poolFile struct {
 	Key       string `toml:"key"`
 	Join      string `toml:"join"`

@@ -13,16 +13,16 @@ import (
 	"gatemesh/node/api"
 )
 
-// secret is one line that a command needs and nobody else should see. It comes from a file, from the environment or
-// from the terminal; never from an argument, which every process of the machine can read.
+// secret describes a one-line secret that a command needs. It is read from a file, the environment or the terminal, but never
+// from an argument, which every process on the machine can read.
 type secret struct {
 	what  string   // "password"
-	env   []string // the first that is set counts
-	hint  string   // where there is none
-	twice bool     // a new one, which is typed twice
+	env   []string // environment variables; the first that is set is used
+	hint  string   // shown if the secret is missing
+	twice bool     // prompt twice, for a new secret
 }
 
-const fromEnvOrAsked = "else %s is read, else you are asked"
+const fromEnvOrAsked = "default: $%s, or a prompt"
 
 var (
 	passwordFlag = &cli.StringFlag{
@@ -37,7 +37,7 @@ var (
 	}
 )
 
-// read returns the secret; path is its file, "" if none was named.
+// read returns the secret. path is the file that holds it, or "".
 func (s secret) read(c *cli.Context, path string) (string, error) {
 	if path != "" {
 		b, err := readSecretFile(strings.TrimPrefix(path, "file:"))
@@ -100,14 +100,15 @@ func readSecretFile(path string) (string, error) {
 	return string(b), err
 }
 
-// yesFlag answers confirm.
+// yesFlag skips confirm.
 var yesFlag = &cli.BoolFlag{Name: "yes", Usage: "do not ask for confirmation"}
 
-// confirm returns nil if the next line of stdin is yes. flag is what a script may give instead.
+// confirm asks question and returns nil if the next line of stdin is yes. flag is the alternative for scripts, named in the
+// hint.
 func confirm(c *cli.Context, question, flag string) error {
 	fmt.Fprintf(c.App.ErrWriter, "%s [yes/no] ", question)
 	line := make(chan string, 1)
-	go func() { line <- readAnswer(os.Stdin) }() // a signal does not end a read; the process ends without it
+	go func() { line <- readAnswer(os.Stdin) }() // a signal doesn't interrupt the read, so the goroutine may leak until exit
 	answer := ""
 	select {
 	case answer = <-line:
@@ -125,7 +126,7 @@ func confirm(c *cli.Context, question, flag string) error {
 	return errors.New("nothing was changed")
 }
 
-// readAnswer reads a line of at most 64 bytes, and nothing beyond it: that may be for the next question.
+// readAnswer reads one line of at most 64 bytes. It does not read ahead, because further input may be for the next question.
 func readAnswer(r io.Reader) string {
 	var line []byte
 	for b := make([]byte, 1); len(line) < 64; line = append(line, b[0]) {

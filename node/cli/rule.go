@@ -13,19 +13,19 @@ import (
 	"gatemesh/node/api"
 )
 
-const endsHelp = "An end is a device's NAME (with the networks behind it), tag:NAME, network:NAME, an address, a prefix,\n" +
-	"devices, gateways, internet or any. --to may go on with ports: network:servers:tcp/443,8000-8100,udp/53,icmp.\n" +
-	"Before ports an IPv6 address stands in brackets: [fd00::/64]:tcp/22. Answers pass by themselves.\n" +
-	"Link-local addresses open only to a prefix among them; a gateway's mesh and admin ports only to a rule that\n" +
-	"lists that very port with gateways or with one address."
+const endsHelp = "An END is a device's NAME (with the networks behind it), tag:NAME, network:NAME, an address, a prefix,\n" +
+	"devices, gateways, internet or any. --to may be followed by ports: network:servers:tcp/443,8000-8100,udp/53,icmp.\n" +
+	"Put an IPv6 address in brackets if ports follow: [fd00::/64]:tcp/22. Replies to allowed flows pass automatically.\n" +
+	"Link-local addresses are allowed only by a link-local prefix. A gateway's mesh and admin ports are allowed only by a\n" +
+	"rule that lists exactly that port, with gateways or a single address as the destination."
 
 const noDefaults = "No defaults are set: devices reach each other and all networks, and any host may connect to them.\n" +
 	"`gatemesh rule default --devices deny` or `--networks deny` puts rules into effect.\n" +
 	"Hosts then connect to devices only from a routed network or by a rule."
 
 var (
-	ruleNoteFlag = &cli.StringFlag{Name: "note", Usage: "`TEXT` one line that says why"}
-	lockOutFlag  = &cli.BoolFlag{Name: "force", Usage: "also if that locks you out"}
+	ruleNoteFlag = &cli.StringFlag{Name: "note", Usage: "`TEXT` one-line comment"}
+	lockOutFlag  = &cli.BoolFlag{Name: "force", Usage: "proceed even if it locks you out"}
 	flowFlags    = []cli.Flag{
 		&cli.StringFlag{Name: "from", Usage: "`SOURCE` a device, tag:NAME or an address"},
 		&cli.StringFlag{Name: "to", Usage: "`HOST:PORT` a device or an address, and 443, udp/53 or icmp"},
@@ -34,33 +34,33 @@ var (
 
 func ruleCommand() *cli.Command {
 	return &cli.Command{
-		Name: "rule", Usage: "say who may reach what",
-		Description: "Rules only allow, so their order does not matter. What none allows, two defaults decide.",
+		Name: "rule", Usage: "manage access rules",
+		Description: "Rules only allow, so their order does not matter. Two defaults apply to the flows that no rule allows.",
 		Subcommands: []*cli.Command{
 			{
-				Name: "allow", Usage: "allow flows from one end to another", Description: endsHelp, Action: ruleAdd(""),
+				Name: "allow", Usage: "allow flows from a source to a destination", Description: endsHelp, Action: ruleAdd(""),
 				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "from", Usage: "`END` at which the flows begin"},
-					&cli.StringFlag{Name: "to", Usage: "`END[:PORTS]` to which they lead"},
-					ruleNoteFlag, &cli.BoolFlag{Name: "force", Usage: "also with a tag that no device has yet"}, jsonFlag,
+					&cli.StringFlag{Name: "from", Usage: "`END` source of the flows"},
+					&cli.StringFlag{Name: "to", Usage: "`END[:PORTS]` destination of the flows"},
+					ruleNoteFlag, &cli.BoolFlag{Name: "force", Usage: "accept a tag that no device has yet"}, jsonFlag,
 				},
 			},
 			derive(api.ListRules, cli.Command{Name: "list", Usage: "list defaults, rules and expectations"}, nil, toStdout(printRulebook)),
 			derive(api.ChangeRules, cli.Command{
-				Name: "remove", Aliases: removeAliases, Usage: "remove rules; their standing flows stop", ArgsUsage: "ID...",
+				Name: "remove", Aliases: removeAliases, Usage: "remove rules; established flows that they allowed are blocked", ArgsUsage: "ID...",
 				Flags: []cli.Flag{lockOutFlag},
 			}, readRemovedRules, nil),
 			{
 				Name: "default", Usage: "show or set what happens to flows that no rule allows", Action: ruleDefault,
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "devices", Usage: "`VERDICT` allow or deny between devices, and the networks behind them"},
-					&cli.StringFlag{Name: "networks", Usage: "`VERDICT` allow or deny from those to what lies behind gateways, the internet too, and from routed networks to those"},
+					&cli.StringFlag{Name: "networks", Usage: "`VERDICT` allow or deny from devices and their networks to networks behind gateways and the internet, and from routed networks back"},
 					lockOutFlag,
 				},
 			},
 			{
-				Name: "test", Usage: "say what decides about a flow, and why", Action: ruleTest,
-				Description: "--to may also name a gateway. The exit status is 0 if it is allowed, 1 if it is denied, 2 after an error.",
+				Name: "test", Usage: "show whether a flow is allowed, and why", Action: ruleTest,
+				Description: "--to may also name a gateway. The exit status is 0 if the flow is allowed, 1 if it is denied, 2 after an error.",
 				Flags:       append(slices.Clone(flowFlags), jsonFlag),
 			},
 			expectCommand(),
@@ -68,12 +68,12 @@ func ruleCommand() *cli.Command {
 	}
 }
 
-// expectCommand takes its flags before and after the verdict.
+// expectCommand returns `rule expect`, which accepts its flags before and after the verdict.
 func expectCommand() *cli.Command {
-	flags := append(slices.Clone(flowFlags), ruleNoteFlag, &cli.BoolFlag{Name: "force", Usage: "also with a tag that no device has yet"}, jsonFlag)
+	flags := append(slices.Clone(flowFlags), ruleNoteFlag, &cli.BoolFlag{Name: "force", Usage: "accept a tag that no device has yet"}, jsonFlag)
 	return &cli.Command{
-		Name: "expect", Usage: "keep a test beside the rules", Flags: flags,
-		Description: "A change of rules, defaults, tags or networks after which it would not hold is refused.",
+		Name: "expect", Usage: "store a test that the rules must keep passing", Flags: flags,
+		Description: "A change of rules, defaults, tags or networks is refused if it would break an expectation.",
 		Subcommands: []*cli.Command{
 			{Name: api.Allow, Usage: "expect that a flow is allowed", Flags: flags, Action: ruleAdd(api.Allow)},
 			{Name: api.Deny, Usage: "expect that a flow is denied", Flags: flags, Action: ruleAdd(api.Deny)},
@@ -84,7 +84,7 @@ func expectCommand() *cli.Command {
 	}
 }
 
-// givenAt returns the command, this one or one above it, after whose name a flag stands.
+// givenAt returns the context of the command, c or an ancestor, on which flag was set. It returns c if the flag was not set.
 func givenAt(c *cli.Context, flag string) *cli.Context {
 	for _, at := range c.Lineage() {
 		if at.Command != nil && at.IsSet(flag) {
@@ -132,7 +132,7 @@ func warnOfRule(w io.Writer, r api.Rule, d api.RuleDefaults) {
 	case d == api.RuleDefaults{}:
 		fmt.Fprintln(w, noDefaults)
 	case strings.Contains(r.Problem, "defaults"):
-		fmt.Fprintf(w, "hint: they are --devices %s --networks %s; `gatemesh rule default` changes them\n", d.Devices, d.Networks)
+		fmt.Fprintf(w, "hint: the defaults are --devices %s --networks %s; `gatemesh rule default` changes them\n", d.Devices, d.Networks)
 	}
 }
 

@@ -12,18 +12,18 @@ import (
 	"gatemesh/node/api"
 )
 
-// Flags with which a command asks a gateway on another machine.
+// Flags for addressing a gateway on another machine.
 var (
-	serverFlag = &cli.StringFlag{Name: "server", Usage: "`URL` ask the gateway at this https:// address", EnvVars: env("SERVER")}
+	serverFlag = &cli.StringFlag{Name: "server", Usage: "`URL` use the gateway at this https:// address", EnvVars: env("SERVER")}
 	tokenFlag  = &cli.StringFlag{
 		Name: "token", Usage: "`file:PATH` API token for --server; " + fmt.Sprintf(fromEnvOrAsked, "GATEMESH_TOKEN"),
 	}
 	trustFlag = &cli.StringFlag{
-		Name: "trust", Usage: "`FINGERPRINT|file:PATH` certificate or authority of --server", EnvVars: env("TRUST"),
+		Name: "trust", Usage: "`FINGERPRINT|file:PATH` certificate or CA to trust for --server", EnvVars: env("TRUST"),
 		DefaultText: "what this machine trusts",
 	}
 	apiToken = secret{
-		what: "API token", env: env("TOKEN"), hint: "use --token file:PATH or GATEMESH_TOKEN; `gatemesh api-token create` makes one",
+		what: "API token", env: env("TOKEN"), hint: "use --token file:PATH or GATEMESH_TOKEN; `gatemesh api-token create` creates one",
 	}
 )
 
@@ -32,12 +32,12 @@ func isRemote(c *cli.Context) bool {
 	return c.String(serverFlag.Name) != "" && (hasFlag(c, serverFlag) || !hasFlag(c, socketFlag))
 }
 
-// hasFlag reports whether one of the program's own flags has a value that is not that of its environment variable.
+// hasFlag reports whether the global flag f was set on the command line, that is, differs from its environment variable.
 func hasFlag(c *cli.Context, f *cli.StringFlag) bool {
 	return c.String(f.Name) != os.Getenv(f.EnvVars[0])
 }
 
-// newClient returns a client of the gateway that the command is for. Only the first call reads the API token.
+// newClient returns the cached client of the target gateway. Only the first call reads the API token.
 func newClient(c *cli.Context) (*api.Client, error) {
 	const key = "client"
 	if client, ok := c.App.Metadata[key].(*api.Client); ok {
@@ -54,8 +54,8 @@ func newClient(c *cli.Context) (*api.Client, error) {
 	return client, err
 }
 
-// newDialer returns a function that makes clients of the gateway that the command is for. With --server it also takes the
-// URL of another gateway in place of "", which gets the same token and trust.
+// newDialer returns a function that creates API clients. The url "" means the target gateway. With --server, url may name
+// another gateway, for which the same token and trust are used.
 func newDialer(c *cli.Context) (func(url string) (*api.Client, error), error) {
 	if !isRemote(c) {
 		if c.String(tokenFlag.Name) != "" {

@@ -30,8 +30,8 @@ func serviceCommand() *cli.Command {
 		Subcommands: []*cli.Command{
 			{
 				Name: "install", Usage: "copy this program, and start the gateway now and at every boot",
-				Description: "The flags are those of `gatemesh up`. They go into a file that only the administrator can read, with the contents\n" +
-					"of a file:PATH. If the gateway does not start, the installation is undone. If gatemesh is installed as a package, the\n" +
+				Description: "The flags are those of `gatemesh up`. They are saved in a file that only the administrator can read, along with the contents\n" +
+					"of any file:PATH. If the gateway does not start, the installation is undone. If gatemesh is installed as a package, the\n" +
 					"service runs the package's program.",
 				Flags: serviceFlags(), Action: serviceInstall,
 			},
@@ -44,8 +44,7 @@ func serviceCommand() *cli.Command {
 	}
 }
 
-// serviceFlags returns the flags of `gatemesh up` without the data directory, which is fixed, and those that are for one start
-// at a terminal.
+// serviceFlags returns the flags of `gatemesh up`, except --data, which is fixed, and the flags for a single interactive start.
 func serviceFlags() []cli.Flag {
 	oneStart := slices.Concat(loginFlags(), importFlags(""))
 	return slices.DeleteFunc(upCommand().Flags, func(f cli.Flag) bool {
@@ -54,8 +53,8 @@ func serviceFlags() []cli.Flag {
 	})
 }
 
-// serviceSettings checks the flags, the environment and --config as `gatemesh up` does. It returns them without references to
-// files of secrets or to the working directory: the service has another user and another directory.
+// serviceSettings validates the flags, the environment and --config as `gatemesh up` does. It inlines secret files and makes
+// paths absolute, because the service runs as another user and in another directory.
 func serviceSettings(c *cli.Context, data string) (installer.Settings, error) {
 	given, err := readUpSettings(c)
 	if err != nil {
@@ -115,9 +114,9 @@ func serviceInstall(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	if state, _ := in.State(c.Context); state == installer.NotInstalled { // Install reports the rest
+	if state, _ := in.State(c.Context); state == installer.NotInstalled { // Install reports the other states
 		if _, err := serviceGateway(c.Context, in); !errors.Is(err, api.ErrNotRunning) {
-			return api.Hintf("stop it first; the service goes on with its data", "a gateway runs in %s already", in.Data)
+			return api.Hintf("stop it first; the service will use its data", "a gateway runs in %s already", in.Data)
 		}
 	}
 	var gateway string
@@ -134,8 +133,8 @@ func serviceInstall(c *cli.Context) error {
 	return err
 }
 
-// awaitGateway returns the state of the service's gateway as soon as that has started, or at the time end. It returns an error
-// if the gateway has ended or has never answered.
+// awaitGateway waits until the service's gateway has started, or until end, and returns its state. It returns an error if the
+// gateway has exited or does not respond.
 func awaitGateway(ctx context.Context, in *installer.Installer, end time.Time) (string, error) {
 	for {
 		text, err := serviceGateway(ctx, in)
@@ -156,7 +155,7 @@ func awaitGateway(ctx context.Context, in *installer.Installer, end time.Time) (
 
 const gatewayStarting = "starting"
 
-// serviceGateway asks the gateway in the service's data directory for its state.
+// serviceGateway queries the state of the gateway in the service's data directory.
 func serviceGateway(ctx context.Context, in *installer.Installer) (string, error) {
 	client := api.NewClient(filepath.Join(in.Data, node.SocketName))
 	defer client.Close()

@@ -16,5 +16,5 @@ func systemData() string {
 	return ""
 }
 
-// underServiceManager returns up: systemd and launchd run the command as it is.
+// underServiceManager returns up unchanged: systemd and launchd need no special flag.
 func underServiceManager(up *cli.Command) *cli.Command { return up }

@@ -34,7 +34,7 @@ func underServiceManager(up *cli.Command) *cli.Command {
 			if err != nil {
 				var text strings.Builder
 				report(&text, err, nil)
-				slog.New(slog.NewTextHandler(log, nil)).Error("the gateway has ended", "err", text.String())
+				slog.New(slog.NewTextHandler(log, nil)).Error("the gateway has exited", "err", text.String())
 			}
 			return err
 		})

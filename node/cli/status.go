@@ -19,17 +19,17 @@ func statusCommand() *cli.Command {
 		if o.json != nil {
 			return nil
 		}
-		overview, _ := api.ShowOverview.Call(o.ctx(), o.client, "", nil) // without it the row "failover" is left out
+		overview, _ := api.ShowOverview.Call(o.ctx(), o.client, "", nil) // on error, the "failover" row is omitted
 		return o.printf("%s", statusText(st, overview))
 	})
 }
 
-// healthcheckTimeout ends a health check of a gateway that is stuck.
+// healthcheckTimeout bounds the health check, in case the gateway hangs.
 const healthcheckTimeout = 5 * time.Second
 
 func healthcheckCommand() *cli.Command {
 	return &cli.Command{
-		Name: "healthcheck", Usage: "exit with 0 if the gateway takes devices, and with 1 if not; for containers",
+		Name: "healthcheck", Usage: "exit with 0 if the gateway accepts devices, and with 1 if not; for containers",
 		Action: func(c *cli.Context) error {
 			if err := noArgs(c); err != nil {
 				return err
@@ -110,7 +110,7 @@ func statusText(st api.Status, o api.Overview) string {
 	return b.String()
 }
 
-// gatewaysText counts the gateways, the bad news first.
+// gatewaysText counts the gateways by state, failed and stopped ones first.
 func gatewaysText(st api.Status) string {
 	text, all := "", len(st.Failed)+len(st.Stopped)+st.Gateways
 	if n := len(st.Failed); n > 0 {
@@ -122,7 +122,7 @@ func gatewaysText(st api.Status) string {
 	return text + fmt.Sprintf("%d alive", st.Gateways)
 }
 
-// stateText is what the gateway does for devices, and why it does not serve them.
+// stateText returns the gateway's state, followed by the reason if there is one.
 func stateText(st api.Status) string {
 	if st.Reason == "" {
 		return st.State
@@ -130,10 +130,10 @@ func stateText(st api.Status) string {
 	return st.State + ": " + st.Reason
 }
 
-// warnOfAddress is for commands that print the gateway's address for use elsewhere. It warns if that is a stopgap.
-// It also says if one of the endpoints in the output is a private address that nobody has chosen.
+// warnOfAddress is for commands that print the gateway's address for use elsewhere. It warns if that address is only a fallback,
+// or if one of endpoints is a private address that was chosen automatically.
 func warnOfAddress(c *cli.Context, s *api.Client, endpoints ...string) {
-	st, _ := api.ShowStatus.Call(c.Context, s, "", nil) // the command has succeeded, whatever this does
+	st, _ := api.ShowStatus.Call(c.Context, s, "", nil) // best effort: the command has already succeeded
 	if st.PrivateEndpoint != "" && slices.Contains(endpoints, st.PrivateEndpoint) {
 		fmt.Fprint(c.App.ErrWriter, privateEndpointText(st.PrivateEndpoint, st.Container))
 	}

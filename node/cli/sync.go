@@ -17,9 +17,9 @@ func syncCommand() *cli.Command {
 		Name: "sync", Usage: "see whether all gateways have the latest changes",
 		Subcommands: []*cli.Command{
 			watchable(derive(api.SyncStatus, cli.Command{
-				Name: "status", Usage: "show how far each other gateway is",
-				Description: "BEHIND counts the records that a gateway lacks, and REVOCATIONS the changes among them that take a right away.\n" +
-					"AHEAD counts the changes that this gateway lacks of it. Alerts of the last day follow.",
+				Name: "status", Usage: "show the replication state of each other gateway",
+				Description: "BEHIND counts the records that a gateway lacks, and REVOCATIONS the changes among them that revoke access.\n" +
+					"AHEAD counts the changes that the other gateway has and this one lacks. Alerts of the last day follow.",
 			}, nil, toStdout(printSync))),
 		},
 	}
@@ -50,7 +50,7 @@ func printSync(w io.Writer, st api.Sync) error {
 	return printTable(w, table.Row{"alert", "gateway", "since", "resolved", "what"}, rows)
 }
 
-// syncState describes how far a gateway is.
+// syncState returns a gateway's replication state for display.
 func syncState(p api.SyncPeer) string {
 	switch {
 	case p.Linked && p.InSync:

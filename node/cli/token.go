@@ -22,14 +22,14 @@ func tokenCommand() *cli.Command {
 		Subcommands: []*cli.Command{
 			derive(api.CreateToken, cli.Command{
 				Name: "create", Usage: "print a command with which a new gateway joins",
-				Description: "A token lets one gateway join, without the cluster key. This gateway counts its uses and must run when it\n" +
+				Description: "A token lets one gateway join, without the cluster key. This gateway counts the token's uses and must be running when it\n" +
 					"is used.",
 				Flags: []cli.Flag{&cli.BoolFlag{Name: "quiet", Aliases: []string{"q"}, Usage: "print only the token"}},
 			}, nil, printToken),
 			derive(api.ListTokens, cli.Command{Name: "list", Usage: "list tokens"}, nil, tokenTable),
 			derive(api.RevokeToken, cli.Command{
 				Name: "revoke", Aliases: removeAliases, Usage: "revoke a token", ArgsUsage: "ID",
-				Description: "ID is the beginning of a token's id, at least 6 digits. Gateways that joined with it stay.",
+				Description: "ID is a prefix of a token's id, at least 6 digits. Gateways that joined with the token remain members.",
 			}, nil, nil),
 		},
 	}
@@ -102,7 +102,7 @@ func readJoin(s string, cfg *node.Config) error {
 				text = word
 			}
 		}
-	} else if strings.HasPrefix(s, "gmk1-") { // as a host's name it would be logged and sent to DNS
+	} else if strings.HasPrefix(s, "gmk1-") { // as a host name, the key would be logged and sent to DNS
 		return api.Hintf("give it with --key", "--join is a cluster key, not an address or a join token")
 	} else if !membership.IsJoinToken(s) {
 		if api.HideSecrets(s) != s {

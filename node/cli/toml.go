@@ -37,8 +37,8 @@ func readTOML(path string, stdin io.Reader) ([]byte, error) {
 	return b, nil
 }
 
-// decodeTOML decodes b into v and refuses keys that v does not know. where stands before
-// the line in an error; keys are offered for one that was mistyped.
+// decodeTOML decodes b into v and rejects unknown keys. where is the file name for errors, and keys are the suggestions for a
+// mistyped key.
 func decodeTOML(b []byte, where string, v any, keys []string) error {
 	d := toml.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()

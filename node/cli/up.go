@@ -138,7 +138,7 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 		}
 		cfg.Log.Info("gateway restarts after its reset")
 		next := cfg.Reset()
-		if errors.Is(err, membership.ErrSwitched) { // --replace is about the cluster of --join
+		if errors.Is(err, membership.ErrRejoined) { // --replace is about the cluster of --join
 			next.Replace = cfg.Replace
 		}
 		*cfg = next

@@ -16,8 +16,8 @@ func userCommand() *cli.Command {
 	const name = "NAME"
 	return &cli.Command{
 		Name: "user", Usage: "manage the people who log in with a password, and all logins",
-		Description: "An admin does everything, and can add gateways with the password. An operator manages devices. A viewer reads.\n" +
-			"A user has only devices of their own. `gatemesh cluster set totp-roles` requires one-time codes for roles.",
+		Description: "An admin can do everything, including adding gateways with a password. An operator manages devices. A viewer is read-only.\n" +
+			"A user manages only their own devices. `gatemesh cluster set totp-roles` requires one-time codes for roles.",
 		Subcommands: []*cli.Command{
 			derive(api.AddUser, cli.Command{Name: "add", Usage: "add a user", ArgsUsage: name, Flags: []cli.Flag{passwordFlag}},
 				readNewUser, printNewUser),
@@ -31,7 +31,7 @@ func userCommand() *cli.Command {
 				always(api.UserChange{ResetTOTP: true}), nil),
 			derive(api.RenewRecoveryCodes, cli.Command{
 				Name: "recovery-codes", Usage: "replace a user's recovery codes, and print the new ones", ArgsUsage: name,
-				Description: "Each code replaces a one-time code once: on the web page, and with `gatemesh up --user`.",
+				Description: "Each code can be used once instead of a one-time code: on the web page, and with `gatemesh up --user`.",
 			}, nil, func(o *output, r api.RecoveryCodes) error { return o.printf("%s\n", strings.Join(r.Codes, "\n")) }),
 			derive(api.ChangeUser, cli.Command{
 				Name: "disable", Usage: "disable a user and their own devices", ArgsUsage: name, Description: offboardHelp,
@@ -73,7 +73,7 @@ func readPassword(c *cli.Context, p *api.Password) (err error) {
 const offboardHelp = "The user's logins end, their invitations and join tokens are revoked, and their API tokens and enrol keys are\n" +
 	"suspended. If the user has any of these or devices, the command lists them and asks first."
 
-// confirmOffboarding lists what ends with the user, and asks for a confirmation if there is anything.
+// confirmOffboarding lists what will be disabled or revoked with the user, and asks for confirmation if there is anything.
 func confirmOffboarding(c *cli.Context, verb string) error {
 	return ask(c, func(s *api.Client) error {
 		users, err := api.ListUsers.Call(c.Context, s, "", nil)

@@ -24,8 +24,8 @@ func virtualText(v api.VirtualAddress) string {
 	return v.Address + " held by " + cmp.Or(v.Holder, "nobody") + "; next: " + cmp.Or(strings.Join(v.Next, ", "), "nobody")
 }
 
-// holding is what follows the public address of a gateway that holds virtual ones.
-func holding(g api.Gateway) string {
+// holdsText lists the virtual addresses that g holds, as a suffix for its public address.
+func holdsText(g api.Gateway) string {
 	if len(g.Holds) == 0 {
 		return ""
 	}

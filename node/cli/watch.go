@@ -13,7 +13,7 @@ import (
 	"golang.org/x/term"
 )
 
-// watchEvery is how often a list is asked for again.
+// watchEvery is the default interval of --watch.
 const watchEvery = 2 * time.Second
 
 // interval is the value of --watch, which may be left out.
@@ -26,7 +26,7 @@ func (p *interval) Set(s string) error {
 		return nil
 	}
 	f, err := strconv.ParseFloat(s, 64)
-	if err != nil || !(f >= 0.1 && f <= 3600) { // NaN neither
+	if err != nil || !(f >= 0.1 && f <= 3600) { // also rejects NaN
 		return fmt.Errorf("%q is not a number of seconds from 0.1 to 3600", s)
 	}
 	p.d = time.Duration(f * float64(time.Second))
@@ -48,13 +48,13 @@ const watchName = "watch"
 // watchable adds --watch to a command that uses callAndPrint.
 func watchable(cmd *cli.Command) *cli.Command {
 	cmd.Flags = append(cmd.Flags, &cli.GenericFlag{
-		Name: watchName, Usage: "`[SECONDS]` repeat every so many seconds, until Ctrl-C", Value: &interval{},
+		Name: watchName, Usage: "`[SECONDS]` repeat at this interval, until Ctrl-C", Value: &interval{},
 		DefaultText: "2",
 	})
 	return cmd
 }
 
-// joinWatch writes "--watch 5" as "--watch=5", which is how package flag takes a value that may be left out.
+// joinWatch rewrites "--watch 5" as "--watch=5", the only form in which package flag accepts an optional value.
 func joinWatch(args []string) []string {
 	out := make([]string, 0, len(args))
 	for i := 0; i < len(args); i++ {
@@ -70,14 +70,14 @@ func joinWatch(args []string) []string {
 	return out
 }
 
-// watch calls show every so often until the program is interrupted, which is no error.
+// watch calls show periodically until the program is interrupted, and then returns nil.
 func watch(c *cli.Context, every time.Duration, show func() error) error {
 	tick := time.NewTicker(every)
 	defer tick.Stop()
 	for {
 		if err := show(); err != nil {
 			if c.Context.Err() != nil {
-				return nil // the question was interrupted
+				return nil // the request was interrupted
 			}
 			return err
 		}
@@ -89,7 +89,8 @@ func watch(c *cli.Context, every time.Duration, show func() error) error {
 	}
 }
 
-// redraw writes a table over the one before, cut to the terminal; elsewhere below it, with an empty line between.
+// redraw replaces the previous table on a terminal, cropped to its size. On other writers it appends the table and an empty
+// line.
 func redraw(w io.Writer, table string) error {
 	f, ok := unescaped(w).(*os.File)
 	if !ok || !term.IsTerminal(int(f.Fd())) {
@@ -105,8 +106,8 @@ func redraw(w io.Writer, table string) error {
 	return err
 }
 
-// screen is a table as it fills a terminal: from its upper left corner, each line cut and cleared to its end, the
-// rest cleared.
+// screen returns the escape sequences that draw table from the top left of a terminal. Lines are cropped to fit, and the rest of
+// the screen is cleared.
 func screen(table string, width, height int) string {
 	lines := strings.Split(strings.TrimRight(table, "\n"), "\n")
 	if height = max(height-1, 1); len(lines) > height {

@@ -90,7 +90,7 @@ var hostFaults = []hostFault{
 		end:  "sysctl net.ipv4.conf.gatemesh0.rp_filter=0; ip rule del pref 100; ip route flush table 52",
 		says: "rp_filter", servesAgain: true,
 	},
-	{name: "the LAN falls silent", begin: nftRule("prerouting", `iifname "eth1" drop`), says: "has ceased to answer"},
+	{name: "the LAN falls silent", begin: nftRule("prerouting", `iifname "eth1" drop`), says: "has stopped answering"},
 	{name: "the WireGuard port is blocked on input", begin: nftRule("input", "udp dport 51820 drop"), says: "no answer from the WireGuard port"},
 	{name: "the WireGuard port is blocked on output", begin: nftRule("output", "udp sport 51820 drop"), says: "no answer from the WireGuard port"},
 	{
@@ -333,7 +333,7 @@ func TestLabDoctorHealthy(t *testing.T) {
 		d.Observe(time.Second)
 	}
 	for _, g := range d.gws {
-		for _, text := range []string{"does not carry the packets", "MTU of the trunk lowered", "devices move to other gateways"} {
+		for _, text := range []string{"does not forward the packets", "MTU of the trunk lowered", "devices move to other gateways"} {
 			d.Must(!strings.Contains(g.Process.Log(), text), "%s has not logged %q", g.Name, text)
 		}
 	}

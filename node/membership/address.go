@@ -17,17 +17,17 @@ import (
 
 const (
 	resolveInterval = 30 * time.Second // between lookups of the name in Config.MeshPublic
-	resolveRetry    = 2 * time.Second  // after one that failed
+	resolveRetry    = 2 * time.Second  // after a failed lookup
 )
 
-// OnAddrsChanged is [mesh.Config.AddrsChanged].
+// OnAddrsChanged implements [mesh.Config.AddrsChanged].
 func (m *Manager) OnAddrsChanged() {
 	loop.Wake(m.addressChanged)
 	loop.Wake(m.scanDue)
 }
 
-// watchOwnAddress writes the own entry again when the gateway's addresses have changed, so that others and new devices
-// find it. It logs when a problem with them starts and ends.
+// watchOwnAddress rewrites this gateway's store entry when its addresses change, so that other gateways and new devices find it.
+// It logs when an address problem starts and ends.
 func (m *Manager) watchOwnAddress(ctx context.Context) error {
 	for problem := ""; ; {
 		switch c := m.CheckAddress(); {
@@ -51,13 +51,13 @@ func (m *Manager) watchOwnAddress(ctx context.Context) error {
 	}
 }
 
-// addresses are what a gateway tells gateways and devices unless an administrator says otherwise.
+// addresses are the default addresses that a gateway advertises to other gateways and to devices.
 type addresses struct {
 	mesh   netip.AddrPort
 	public string
 }
 
-// publishAddresses writes the own entry if the addresses have changed since it was written.
+// publishAddresses rewrites this gateway's store entry if the addresses have changed since the last write.
 func (m *Manager) publishAddresses(ctx context.Context) error {
 	is := addresses{m.mesh.Addr(), m.publicAddress()}
 	if is == m.published {
@@ -71,8 +71,8 @@ func (m *Manager) publishAddresses(ctx context.Context) error {
 	return nil
 }
 
-// publicAddress is where devices reach this gateway unless an administrator says otherwise: the flag, the host that
-// forwards the mesh port, or this host.
+// publicAddress returns the default endpoint for devices: --public if set, else the host of --mesh-public, else this host's
+// address. An administrator can override it in the store.
 func (m *Manager) publicAddress() string {
 	if m.cfg.Flags.Public != "" {
 		return m.cfg.Flags.Public
@@ -83,15 +83,16 @@ func (m *Manager) publicAddress() string {
 	return netip.AddrPortFrom(m.mesh.Addrs().Default, m.devicePort).String()
 }
 
-// PublicIsGiven reports whether an administrator has chosen this gateway's public address, by the flag or in the cluster.
+// PublicIsGiven reports whether an administrator has set this gateway's public address, by flag or in the store.
 func (m *Manager) PublicIsGiven() bool {
 	return m.cfg.Flags.Public != "" || m.Self().Public != m.publicAddress()
 }
 
-// sharedAddresses are those of carrier-grade NAT (RFC 6598), which clouds and container networks use, too.
+// sharedAddresses is the carrier-grade NAT range (RFC 6598), which clouds and container networks also use.
 var sharedAddresses = netip.MustParsePrefix("100.64.0.0/10")
 
-// PrivateEndpoint returns the address that devices are told if nobody has chosen it and it is a private one; else "".
+// PrivateEndpoint returns the endpoint for devices if it was detected automatically and is a private address. Otherwise it
+// returns "".
 func (m *Manager) PrivateEndpoint() string {
 	public := m.Self().Public
 	at, err := netip.ParseAddrPort(public)
@@ -102,19 +103,19 @@ func (m *Manager) PrivateEndpoint() string {
 	return public
 }
 
-// CheckAddress reports whether the gateway has an address to tell others. It does no I/O.
+// CheckAddress checks whether the gateway has a usable address to advertise. It does no I/O.
 func (m *Manager) CheckAddress() api.Check {
 	own := m.mesh.Addrs()
-	c := api.Check{Name: api.AddressCheck, Result: api.Warn, Hint: "bring the host's network up; the gateway follows by itself"}
+	c := api.Check{Name: api.AddressCheck, Result: api.Warn, Hint: "bring the host's network up; the gateway detects the new address automatically"}
 	switch at := own.Local.Addr(); {
 	case own.Missing && own.Fixed:
 		c.Text = fmt.Sprintf("this host no longer has %s, the address of --mesh", at)
-		c.Hint = fmt.Sprintf("give it back, or restart with --mesh :%d to follow the host", own.Local.Port())
+		c.Hint = fmt.Sprintf("restore the address, or restart with --mesh :%d to use the host's current address", own.Local.Port())
 	case own.Missing:
 		c.Text = "this host has no address that other machines can reach"
 	case m.meshPublic.Load().failed:
-		c.Text = fmt.Sprintf("--mesh-public %s resolves to no usable address; gateways are told %s", m.cfg.MeshPublic, m.mesh.Addr())
-		c.Hint = "check that name and this host's resolver; the gateway keeps asking"
+		c.Text = fmt.Sprintf("--mesh-public %s resolves to no usable address; advertising %s", m.cfg.MeshPublic, m.mesh.Addr())
+		c.Hint = "check that name and this host's resolver; the gateway keeps retrying"
 	case at.IsLinkLocalUnicast() && !own.Fixed:
 		c.Text = fmt.Sprintf("this host has only the link-local address %s, which nobody beyond its LAN can reach", at)
 	default:
@@ -123,16 +124,17 @@ func (m *Manager) CheckAddress() api.Check {
 	return c
 }
 
-// lookup is what is known of Config.MeshPublic.
+// lookup is the result of resolving Config.MeshPublic.
 type lookup struct {
 	addr   netip.AddrPort // the last usable answer; zero: none
-	failed bool           // the last attempt
+	failed bool           // the last lookup failed
 }
 
-// MeshPublic returns the address of Config.MeshPublic; zero if there is none. It is [mesh.Config.Advertise].
+// MeshPublic returns the resolved address of Config.MeshPublic, or zero if there is none. It implements [mesh.Config.Advertise].
 func (m *Manager) MeshPublic() netip.AddrPort { return m.meshPublic.Load().addr }
 
-// resolveMeshPublic looks Config.MeshPublic up. The address stays if the answer has it among others, or is useless.
+// resolveMeshPublic resolves Config.MeshPublic. It keeps the current address if the answer contains that address or no usable
+// address.
 func (m *Manager) resolveMeshPublic(ctx context.Context) {
 	if m.cfg.MeshPublic == "" {
 		return
@@ -141,13 +143,14 @@ func (m *Manager) resolveMeshPublic(ctx context.Context) {
 	addrs = slices.DeleteFunc(addrs, func(a netip.AddrPort) bool { return !a.Addr().IsGlobalUnicast() })
 	now := lookup{m.MeshPublic(), err != nil || len(addrs) == 0}
 	if !now.failed && !slices.Contains(addrs, now.addr) {
-		now.addr = slices.MinFunc(addrs, netip.AddrPort.Compare) // IPv4 first, as port forwards are
+		now.addr = slices.MinFunc(addrs, netip.AddrPort.Compare) // prefer IPv4, which port forwards use
 	}
 	m.meshPublic.Store(&now)
 	loop.Wake(m.addressChanged)
 }
 
-// watchMeshPublic follows the name in Config.MeshPublic: routers with a port forward often have a dynamic address.
+// watchMeshPublic resolves the name in Config.MeshPublic periodically, because routers with a port forward often have a dynamic
+// address.
 func (m *Manager) watchMeshPublic(ctx context.Context) error {
 	if _, err := netip.ParseAddrPort(m.cfg.MeshPublic); err == nil || m.cfg.MeshPublic == "" {
 		return nil

@@ -16,13 +16,13 @@ import (
 	"gatemesh/mesh"
 )
 
-// maxClockSkew is by how much a newcomer's clock may differ. With a greater difference its changes would win over later
-// changes of others, or lose against earlier ones.
+// maxClockSkew is the maximum difference between a newcomer's clock and ours. With a greater skew, the newcomer's changes would
+// win over later changes of other gateways, or lose against earlier ones.
 const maxClockSkew = time.Minute
 
-// Admit returns why the holder of a key may not be a member; nil if it may. It is [mesh.Config.Admit]: a member that is
-// not in the store yet may show the statement of the member that admitted it. After an eviction a statement is not enough:
-// its signer may not have known of the eviction, and have accepted the stolen key.
+// Admit implements [mesh.Config.Admit]: it returns nil if the holder of key is a member, and otherwise the reason for refusing
+// it. A member that is not in the store yet may present the signed statement of the member that admitted it. After an eviction a
+// statement is not enough, because its signer may have missed the eviction and accepted the stolen cluster key.
 func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	a, ok, err := m.store.Admitted(cluster.NodeOf(key))
 	if err != nil || ok {
@@ -39,11 +39,11 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 		return cmp.Or(err, mesh.ErrRemoved)
 	}
 	if left, err := m.store.Departed(cluster.NodeOf(key)); err != nil || left {
-		return cmp.Or(err, errors.New("it has left the cluster"))
+		return cmp.Or(err, errors.New("the gateway has left the cluster"))
 	}
 	newcomer, sponsor, at, err := cluster.VerifyAdmission(statement, m.cluster.ID)
 	if err != nil {
-		return fmt.Errorf("not admitted, and no statement of a member: %w", err)
+		return fmt.Errorf("not admitted, and no valid admission statement: %w", err)
 	}
 	if !newcomer.Equal(key) {
 		return errors.New("not admitted, and the statement is about another gateway")
@@ -61,15 +61,15 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 		return err
 	}
 	m.pending.add(cluster.Admission{Key: newcomer, Sponsor: cluster.NodeOf(sponsor), At: at})
-	return errors.New("its admission has not arrived yet")
+	return errors.New("the gateway's admission has not been replicated here yet")
 }
 
-// Accept admits a newcomer that has proven its credential, if the cluster's rules permit it, and returns the ID of the
-// cluster. It is [mesh.Config.Accept]. A gateway that is a member already is accepted whatever the rules are, so that
-// it can finish an interrupted join. A refusal is a *mesh.RefusedError.
+// Accept implements [mesh.Config.Accept]: it admits a newcomer that has proven its credential, if the join rules permit it, and
+// returns the cluster ID. An existing member is accepted regardless of the rules, so that it can finish an interrupted join. A
+// refusal is a *mesh.RefusedError.
 func (m *Manager) Accept(ctx context.Context, c mesh.Newcomer) ([]byte, error) {
 	if c.Key.Equal(m.publicKey()) {
-		return nil, mesh.ErrNotMember // it called itself, at an address that another gateway had before
+		return nil, mesh.ErrNotMember // this gateway dialed itself, at another gateway's former address
 	}
 	return m.cluster.ID[:], m.admitNewcomer(ctx, c)
 }
@@ -156,7 +156,7 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 		return err
 	}
 	if m.cfg.Starting != nil && m.cfg.Starting() {
-		return errors.New("it has just started, and does not know yet how many gateways run") // no RefusedError: the newcomer retries
+		return errors.New("the member has just started and does not know yet how many gateways are running") // not a RefusedError, so the newcomer retries
 	}
 	linked, peers, running := m.Running(), m.mesh.Members(), 0
 	var joined time.Time
@@ -165,8 +165,8 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 	}
 	for _, a := range all {
 		wasLinked := slices.ContainsFunc(peers, func(p mesh.Member) bool { return a.Key.Equal(p.Key) })
-		// A member that was admitted before this gateway may have run and stopped unseen. The time of an admission is that
-		// of its sponsor's clock, so the times do not show that this gateway's own newcomers came later.
+		// A member that was admitted before this gateway may have run and stopped unnoticed. Admission times come from the
+		// sponsor's clock and may be skewed, so newcomers that this gateway admitted always count as later.
 		later := a.Sponsor == m.self || !a.At.Before(joined)
 		starting := !wasLinked && later && m.cfg.Now().Sub(a.At) < startGrace
 		if linked[cluster.NodeOf(a.Key)] || starting {
@@ -212,7 +212,8 @@ func (m *Manager) joinRules() (r joinRules, err error) {
 	return r, err
 }
 
-// Secrets returns the secrets one of which a newcomer must prove. It is [mesh.Config.Secrets]; anybody can cause a call.
+// Secrets implements [mesh.Config.Secrets]: it returns the valid secrets for a newcomer's credential. Unauthenticated clients
+// can trigger the call.
 func (m *Manager) Secrets(kind string, id []byte) ([][32]byte, error) {
 	switch kind {
 	case mesh.CredentialKey:
@@ -221,15 +222,15 @@ func (m *Manager) Secrets(kind string, id []byte) ([][32]byte, error) {
 	case mesh.CredentialToken:
 		return m.tokenSecrets(id)
 	}
-	return nil, &mesh.RefusedError{Reason: fmt.Sprintf("this gateway knows no way to join by %.20q", kind)}
+	return nil, &mesh.RefusedError{Reason: fmt.Sprintf("this gateway does not support the credential kind %.20q", kind)}
 }
 
-// refuseWithoutKey turns an error of clusterKeys into a refusal that tells a newcomer no details.
+// refuseWithoutKey turns an error of clusterKeys into a refusal that reveals no details to the newcomer.
 func (m *Manager) refuseWithoutKey(err error) error {
 	if err == nil {
 		return nil
 	}
-	m.unauthenticated.Warn("nobody can join", "err", err)
+	m.unauthenticated.Warn("cannot accept joins: no valid cluster key", "err", err)
 	return &mesh.RefusedError{Reason: "this gateway has no valid cluster key yet", Hint: "try again in a minute"}
 }
 
@@ -254,24 +255,24 @@ func (m *Manager) tokenSecrets(payload []byte) ([][32]byte, error) {
 	}
 	if out == nil {
 		return nil, &mesh.RefusedError{
-			Reason: "the join token is void: the cluster key was replaced since",
+			Reason: "the join token is void: the cluster key was replaced after it was issued",
 			Hint:   newTokenHint,
 		}
 	}
 	return out, nil
 }
 
-// maxPending bounds how many gateways are remembered that wait for approval.
+// maxPending limits the number of remembered gateways that wait for approval.
 const maxPending = 64
 
-// pendingAdmissions are gateways that called here with the statement of a former member, and that the store does not
-// know. The zero value is empty.
+// pendingAdmissions are gateways that are unknown to the store and connected with the statement of a former member. The zero
+// value is empty.
 type pendingAdmissions struct {
 	mu  sync.Mutex // guards all
 	all []cluster.Admission
 }
 
-// add remembers a gateway, in place of the oldest if there are too many.
+// add remembers a gateway. If the list is full, the oldest entry is dropped.
 func (w *pendingAdmissions) add(a cluster.Admission) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -284,8 +285,8 @@ func (w *pendingAdmissions) add(a cluster.Admission) {
 	w.all = append(w.all, a)
 }
 
-// Pending returns the gateways that an eviction has suspended, in the store or among those that called here. They are no
-// members until Approve admits them again.
+// Pending returns the gateways that an eviction has suspended, from the store and from pendingAdmissions. They are not members
+// until Approve admits them again.
 func (m *Manager) Pending() ([]cluster.Admission, error) {
 	all, err := m.store.Suspended()
 	if err != nil {
@@ -306,13 +307,13 @@ func (m *Manager) Pending() ([]cluster.Admission, error) {
 	return all, nil
 }
 
-// Approve admits a gateway of Pending in the name of this member.
+// Approve admits a gateway that Pending returned, with this gateway as the sponsor.
 func (m *Manager) Approve(ctx context.Context, a cluster.Admission) error {
 	return m.admit(ctx, a.Key, a.Name, 0)
 }
 
-// listed joins up to five names with commas.
-func listed(names []string) string {
+// joinNames joins up to five names with commas.
+func joinNames(names []string) string {
 	const few = 5
 	if len(names) > few {
 		return strings.Join(names[:few], ", ") + ", …"

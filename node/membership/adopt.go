@@ -16,13 +16,13 @@ import (
 )
 
 const (
-	adoptTimeout = time.Minute // for one connection to the gateway that is adopted
-	// admittedWait is how long a member waits until the gateway that it adopted has joined.
+	adoptTimeout = time.Minute // for one connection to the adopted gateway
+	// admittedWait is how long a member waits for an adopted gateway to join.
 	admittedWait = time.Minute
 	admittedPoll = 100 * time.Millisecond
 )
 
-// InspectGateway returns what a gateway of another cluster says about itself, before it is adopted.
+// InspectGateway returns the self-description of a gateway in another cluster, as a preview for its adoption.
 func (m *Manager) InspectGateway(ctx context.Context, a api.GatewayAt) (out api.Candidate, err error) {
 	_, err = m.contactCandidate(ctx, a, func(_ netip.AddrPort, id mesh.GatewayID, info adoptionInfo) ([]byte, error) {
 		out = api.Candidate{
@@ -34,13 +34,13 @@ func (m *Manager) InspectGateway(ctx context.Context, a api.GatewayAt) (out api.
 	return out, adoptError(a.Address, err)
 }
 
-// AddGateway adopts a running gateway of another cluster: it sends it a join token, with which that gateway leaves its
-// cluster and joins this one.
+// AddGateway adopts a running gateway of another cluster. It sends that gateway a join token, with which the gateway leaves its
+// cluster and joins this cluster.
 func (m *Manager) AddGateway(ctx context.Context, a api.GatewayAt) (out api.AddedGateway, err error) {
 	if a.Fingerprint == "" {
-		return out, api.Errorf(api.Invalid, "look at the gateway first", "no fingerprint is given")
+		return out, api.Errorf(api.Invalid, "inspect the gateway first to get its fingerprint", "no fingerprint is given")
 	}
-	var id cluster.GatewayID // its next one
+	var id cluster.GatewayID // the gateway's ID after the adoption
 	var token IssuedToken
 	answer, err := m.contactCandidate(ctx, a, func(at netip.AddrPort, _ mesh.GatewayID, info adoptionInfo) (_ []byte, err error) {
 		if err := errors.Join(m.checkOtherCluster(info), m.checkWouldAdmit(at)); err != nil {
@@ -99,7 +99,7 @@ func (m *Manager) contactCandidate(
 		return nil, err
 	}
 	for _, at := range addrs {
-		answered := false // then another address would lead to the same gateway
+		answered := false // if set, other addresses would reach the same gateway
 		var answer []byte
 		answer, err = mesh.Adopt(ctx, cfg, at, func(id mesh.GatewayID, b []byte) ([]byte, error) {
 			answered = true
@@ -126,7 +126,7 @@ func (m *Manager) checkOtherCluster(info adoptionInfo) error {
 	return nil
 }
 
-// checkWouldAdmit refuses a gateway that this cluster would not let join from its address.
+// checkWouldAdmit returns an error if the join rules would refuse a gateway at this address.
 func (m *Manager) checkWouldAdmit(at netip.AddrPort) error {
 	_, err := m.checkJoinRules(mesh.Newcomer{Addr: at})
 	var refused *mesh.RefusedError
@@ -136,7 +136,7 @@ func (m *Manager) checkWouldAdmit(at netip.AddrPort) error {
 	return err
 }
 
-// issueTokenFor makes a join token that only the gateway with this key can use.
+// issueTokenFor creates a join token that only the gateway with this key can use.
 func (m *Manager) issueTokenFor(ctx context.Context, key ed25519.PublicKey, label string) (IssuedToken, error) {
 	id := cluster.NodeOf(key)
 	return m.IssueToken(ctx, api.NewToken{TTL: int(boundTokenTTL.Seconds()), Uses: 1, Label: label[:min(len(label), 255)]}, "", &id)
@@ -174,10 +174,10 @@ func adoptError(where string, err error) error {
 	case errors.Is(err, mesh.ErrNotMember):
 		return api.Errorf(api.Unavailable, "try again when `gatemesh status` there answers", "the gateway at %s cannot be adopted", where)
 	case errors.As(err, &other):
-		return api.Errorf(api.Invalid, "look again; somebody may intercept the connection", "%v", other)
+		return api.Errorf(api.Invalid, "inspect the gateway again; somebody may be intercepting the connection", "%v", other)
 	}
 	return api.Errorf(api.Unavailable,
-		"the address is that of its mesh, TCP port "+mesh.DefaultListen[1:]+" by default; if the connection broke off, "+
+		"use the gateway's mesh address, TCP port "+mesh.DefaultListen[1:]+" by default; if the connection broke off, "+
 			"`gatemesh gateway list` shows whether it joins",
 		"no gateway to adopt answers at %s: %v", where, err)
 }

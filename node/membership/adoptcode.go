@@ -16,14 +16,14 @@ import (
 
 // AdoptionCode lets a member of another cluster adopt this gateway. `gatemesh adoption-code` shows it. It has 100 random
 // bits and cannot be chosen.
-type AdoptionCode string // adoptionCodeLen characters of base32
+type AdoptionCode string // adoptionCodeLen base32 characters
 
 // ErrAdoptionCode is returned for a text that is not an adoption code.
 var ErrAdoptionCode = errors.New("not an adoption code")
 
 const (
 	adoptionCodePrefix = "gmc1-"
-	adoptionCodeLen    = 20 // of 5 bits
+	adoptionCodeLen    = 20 // characters of 5 bits each
 	adoptionCodeSumLen = 4
 
 	maxAdoptionCodeText = 256 // bytes
@@ -36,7 +36,7 @@ func NewAdoptionCode() AdoptionCode {
 	return AdoptionCode(textEncoding.EncodeToString(b[:])[:adoptionCodeLen])
 }
 
-// String returns the code as people copy it: gmc1-, then six groups of four characters, the last of which is a checksum.
+// String returns the text form of the code: gmc1-, then six groups of four characters. The last group is a checksum.
 func (c AdoptionCode) String() string {
 	text := string(c) + c.checksum()
 	var groups []string
@@ -63,13 +63,13 @@ func ParseAdoptionCode(s string) (AdoptionCode, error) {
 	return "", ErrAdoptionCode
 }
 
-// checksum finds typing errors. It protects against nothing else.
+// checksum detects typing errors. It is not a security measure.
 func (c AdoptionCode) checksum() string {
 	h := sha256.Sum256([]byte("gatemesh adoption code sum 1" + string(c)))
 	return textEncoding.EncodeToString(h[:])[:adoptionCodeSumLen]
 }
 
-// secret is what both sides prove to each other.
+// secret returns the secret that both sides of an adoption prove.
 func (c AdoptionCode) secret() [32]byte {
 	return sha256.Sum256([]byte("gatemesh adoption code 1" + string(c)))
 }
@@ -91,7 +91,7 @@ func readAdoptionCode(dir string) (AdoptionCode, error) {
 	return c, nil
 }
 
-// renewAdoptionCode gives a data directory a new code.
+// renewAdoptionCode writes a new code to a data directory.
 func renewAdoptionCode(dir string) (AdoptionCode, error) {
 	c := NewAdoptionCode()
 	if err := datadir.WriteFile(filepath.Join(dir, datadir.AdoptionFile), []byte(c.String()+"\n")); err != nil {

@@ -18,14 +18,14 @@ import (
 )
 
 const (
-	maxCodeFailures = 5                // wrong codes from one address that lock it
-	codeLockout     = 10 * time.Minute // for so long
+	maxCodeFailures = 5                // wrong codes after which an address is locked out
+	codeLockout     = 10 * time.Minute // duration of that lockout
 	// dialBackTimeout is how long a gateway tries to reach the cluster that adopts it.
 	dialBackTimeout = 10 * time.Second
 	maxOfferText    = 4 << 10 // bytes of a text in an offer or a reply
 )
 
-// adoptionInfo is what a gateway tells the member that wants to adopt it.
+// adoptionInfo is the description that a gateway sends to the member that wants to adopt it.
 type adoptionInfo struct {
 	Name      string `cbor:"1,keyasint,omitempty"`
 	Version   string `cbor:"2,keyasint,omitempty"`
@@ -33,14 +33,14 @@ type adoptionInfo struct {
 	Devices   int    `cbor:"4,keyasint,omitempty"`
 	Gateways  int    `cbor:"5,keyasint,omitempty"`
 	Connected int    `cbor:"6,keyasint,omitempty"`
-	Key       []byte `cbor:"7,keyasint"` // with which it will join
+	Key       []byte `cbor:"7,keyasint"` // the public key with which the gateway will join
 }
 
-// adoptionOffer is what the member sends.
+// adoptionOffer is the offer that the adopting member sends.
 type adoptionOffer struct {
 	Token   string `cbor:"1,keyasint"`
-	Devices int    `cbor:"2,keyasint,omitempty"` // how many an administrator has agreed to lose
-	Force   bool   `cbor:"3,keyasint,omitempty"` // also if other gateways are connected
+	Devices int    `cbor:"2,keyasint,omitempty"` // number of devices that the administrator has agreed to lose
+	Force   bool   `cbor:"3,keyasint,omitempty"` // adopt even if other gateways are connected
 	By      string `cbor:"4,keyasint,omitempty"` // name of the member
 }
 
@@ -50,7 +50,7 @@ func (o adoptionOffer) checkDeviceLoss(devices int) error {
 		return nil
 	}
 	return &mesh.RefusedError{
-		Reason: fmt.Sprintf("it has %d devices by now, not %d", devices, o.Devices), Hint: "look again",
+		Reason: fmt.Sprintf("it now has %d devices, not %d", devices, o.Devices), Hint: "inspect the gateway again",
 	}
 }
 
@@ -96,7 +96,7 @@ func parseAdoptionOffer(b []byte) (o adoptionOffer, err error) {
 type adoptionHandler struct {
 	m        *Manager
 	failures FailureCounter
-	nextKey  ed25519.PrivateKey // with which the gateway would join
+	nextKey  ed25519.PrivateKey // the key with which the gateway would join
 	seed     string             // of nextKey
 
 	mu       sync.Mutex // held while an offer is checked and accepted; guards accepted
@@ -208,14 +208,14 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	case string(token.Cluster) == string(info.Cluster):
 		return refuse("", "it is a gateway of this cluster already")
 	case info.Connected > 0 && !o.Force:
-		return refuse("remove it there first, or use --force: they go on without it", "%d other gateways are connected to it",
+		return refuse("remove it from its cluster first, or use --force: the other gateways continue without it", "%d other gateways are connected to it",
 			info.Connected)
 	}
 	if err := o.checkDeviceLoss(info.Devices); err != nil {
 		return JoinToken{}, err
 	}
 	if err := h.m.store.Refusal(); err != nil {
-		return refuse("make room there", "%v", err)
+		return refuse("free disk space on that gateway", "%v", err)
 	}
 	if _, err := h.m.reachableMember(ctx, token); err != nil {
 		return refuse("open the TCP and UDP port of the mesh, 7946 by default",
@@ -224,7 +224,7 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	return token, nil
 }
 
-// reachableMember returns the first that answers of the members that a token names.
+// reachableMember returns the first of the token's members that answers.
 func (m *Manager) reachableMember(ctx context.Context, t JoinToken) (joinTarget, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialBackTimeout)
 	defer cancel()
@@ -254,8 +254,8 @@ func (m *Manager) reachableMember(ctx context.Context, t JoinToken) (joinTarget,
 	return joinTarget{}, err
 }
 
-// AdoptionCode returns the code with which another cluster can adopt this gateway. It makes a new one if there is none,
-// or if renew is set; renewed says that it did.
+// AdoptionCode returns the code with which another cluster can adopt this gateway. It generates a new code if there is none or
+// if renew is set, and reports that in renewed.
 func (m *Manager) AdoptionCode(renew bool) (code AdoptionCode, renewed bool, err error) {
 	code, err = readAdoptionCode(m.cfg.Data)
 	if renew || err == nil && code == "" {

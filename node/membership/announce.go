@@ -10,8 +10,8 @@ import (
 	"gatemesh/node/loop"
 )
 
-// discoveryConfig returns the configuration with which the LAN is searched for members that have a cluster key. port is
-// that of the own mesh; 0: the configured one.
+// discoveryConfig returns the configuration for LAN discovery under a cluster key. port is this gateway's mesh port; 0 means the
+// configured port.
 func (m *Manager) discoveryConfig(key ClusterKey, port uint16) (discovery.Config, error) {
 	if port == 0 {
 		var err error
@@ -25,7 +25,7 @@ func (m *Manager) discoveryConfig(key ClusterKey, port uint16) (discovery.Config
 	}, nil
 }
 
-// announce tells the LAN that a member is here, once under each valid cluster key.
+// announce announces this gateway on the LAN as a member, once under each valid cluster key.
 func (m *Manager) announce(ctx context.Context) error {
 	for ctx.Err() == nil {
 		keys, err := m.clusterKeys()
@@ -48,7 +48,7 @@ func (m *Manager) announce(ctx context.Context) error {
 	return nil
 }
 
-// announceUnder announces this gateway until ctx ends. A failure is only logged: others can be given an address.
+// announceUnder announces this gateway until ctx ends. A failure is only logged, because other gateways can still use --join.
 func (m *Manager) announceUnder(ctx context.Context, key ClusterKey) {
 	cfg, err := m.discoveryConfig(key, m.mesh.Addrs().Local.Port())
 	if err == nil {
@@ -60,7 +60,7 @@ func (m *Manager) announceUnder(ctx context.Context, key ClusterKey) {
 	}
 }
 
-// sameKeys says whether two sets of keys are equal.
+// sameKeys reports whether two sets of keys are equal.
 func sameKeys(a, b [][32]byte) bool {
 	set := func(keys [][32]byte) map[[32]byte]bool {
 		all := map[[32]byte]bool{}

@@ -19,18 +19,18 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Gateways that start together with the same key, --join and --bootstrap-expect elect the one that creates the cluster.
-// Each is a candidate: it answers a join with its ID and "not a member". The candidate with the lowest ID creates the
-// cluster, but only if every address answers as a candidate. An address that is silent may be that of a member.
+// Gateways that start together with the same key, --join and --bootstrap-expect elect one gateway to create the cluster. Each
+// gateway is a candidate: it answers a join with its ID and "not a member". The candidate with the lowest ID creates the
+// cluster, but only if every address answers as a candidate, because an address that does not answer may belong to a member.
 //
-// DNS may show a candidate only some of the others. So a candidate that has answered one with a lower ID leaves the
-// creation to that one for a while, whether or not it sees that one itself.
+// DNS may show a candidate only some of the other candidates. So a candidate that has answered a request from a lower ID does
+// not create the cluster for yieldTime, even if its own lookups do not return that gateway.
 const (
 	maxRound  = 2 * joinTimeout // older answers do not count
 	yieldTime = 3 * maxRound
 )
 
-// candidacy is this gateway's part in the election.
+// candidacy is this gateway's state in the election.
 type candidacy struct {
 	self mesh.GatewayID
 
@@ -39,12 +39,12 @@ type candidacy struct {
 	won        bool
 }
 
-// answer is [mesh.Config.Accept] for a candidate.
+// answer implements [mesh.Config.Accept] for a candidate.
 func (c *candidacy) answer(_ context.Context, n mesh.Newcomer) ([]byte, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.won {
-		return nil, errors.New("it is creating the cluster")
+		return nil, errors.New("the gateway is creating the cluster")
 	}
 	if mesh.IDOf(n.Key).Compare(c.self) < 0 {
 		c.yieldUntil = time.Now().Add(yieldTime)
@@ -60,11 +60,11 @@ func (c *candidacy) win(candidates []mesh.GatewayID) bool {
 	return c.won
 }
 
-// round is what the addresses of --join have answered, none of which has admitted this gateway.
+// round holds the answers from the --join addresses when none of them has admitted this gateway.
 type round struct {
-	candidates []mesh.GatewayID // distinct and ascending; this gateway is one if an address leads to it
+	candidates []mesh.GatewayID // distinct and ascending; includes this gateway if an address leads to it
 	otherKey   []netip.AddrPort // of gateways with another cluster key
-	failure    error            // of another address that is no candidate's; nil: none
+	failure    error            // error from any other address that is not a candidate; nil: none
 }
 
 func newRound(targets []joinTarget, results []error) (r round) {
@@ -85,7 +85,7 @@ func newRound(targets []joinTarget, results []error) (r round) {
 // obstacle returns why no cluster can be created after this round, or nil. It is an *api.Error if waiting does not help.
 func (r round) obstacle(self mesh.GatewayID, expect int) error {
 	switch {
-	case len(r.otherKey) > max(1, len(r.candidates)): // the others may be right, and should go on waiting
+	case len(r.otherKey) > max(1, len(r.candidates)): // the majority may have the right key, and should keep waiting
 		return api.Hintf("give all gateways the same --key", "the gateway at %s has another cluster key", r.otherKey[0])
 	case len(r.otherKey) > 0:
 		return fmt.Errorf("the gateway at %s has another cluster key", slices.MinFunc(r.otherKey, netip.AddrPort.Compare))
@@ -99,17 +99,17 @@ func (r round) obstacle(self mesh.GatewayID, expect int) error {
 	return nil
 }
 
-// bootstrap joins a member that --join names and returns its address. It returns nil if this gateway is elected to create
-// the cluster. The mesh's port is free again when it returns.
+// bootstrap joins a member that --join names and returns the member's address. It returns nil if this gateway is elected to
+// create the cluster. The mesh port is free again when bootstrap returns.
 func (m *Manager) bootstrap(ctx context.Context) ([]netip.AddrPort, error) {
 	c, key := &candidacy{self: mesh.GatewayID(m.self)}, *m.cfg.Key
 	cfg := mesh.Config{
-		Key: m.cfg.Identity, Name: m.name, Version: m.cfg.Version, Listen: m.cfg.Listen, Network: m.cfg.Network, Rest: true,
+		Key: m.cfg.Identity, Name: m.name, Version: m.cfg.Version, Listen: m.cfg.Listen, Network: m.cfg.Network, SingleGateway: true,
 		Accept: c.answer, Log: m.log.With("component", "mesh"),
 		Admit: func(ed25519.PublicKey, []byte) error { return errors.New("this gateway is in no cluster yet") },
 		Secrets: func(kind string, _ []byte) ([][32]byte, error) {
 			if kind != mesh.CredentialKey {
-				return nil, errors.New("it is in no cluster yet")
+				return nil, errors.New("the gateway is not in a cluster yet")
 			}
 			return [][32]byte{key}, nil
 		},
@@ -159,10 +159,11 @@ func (m *Manager) joinOrWin(ctx context.Context, c *candidacy) ([]netip.AddrPort
 	}
 }
 
-// maxLoggedObstacles bounds the lines about one election. Errors of the network differ in their ports.
+// maxLoggedObstacles limits the log lines for one election. Network errors contain varying ports, so deduplication is not
+// enough.
 const maxLoggedObstacles = 64
 
-// finalRefusal returns a member's refusal that ends the join, such as that of max-instances; else nil.
+// finalRefusal returns a member's refusal that makes retrying useless, such as a reached max-instances, or nil.
 func (m *Manager) finalRefusal(targets []joinTarget, results []error) error {
 	for i, err := range results {
 		if refused, ok := errors.AsType[*mesh.RefusedError](err); ok && (refused.Final || refused.VersionMismatch()) {

@@ -8,7 +8,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// CheckName returns an *api.Error if a gateway cannot have a name. "" is no name.
+// CheckName returns an *api.Error if name is not a valid gateway name. "" is invalid.
 func CheckName(name string) error {
 	if name == "" || len(name) > 63 || strings.ContainsFunc(name, InvalidInName) {
 		return api.Errorf(api.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "%q is not a valid gateway name", name)
@@ -16,7 +16,7 @@ func CheckName(name string) error {
 	return nil
 }
 
-// CheckPublic returns an *api.Error if devices cannot be given an address.
+// CheckPublic returns an *api.Error if address is not a valid endpoint for devices.
 func CheckPublic(address string) error {
 	host, _, err := SplitPort(address)
 	if _, notIP := netip.ParseAddr(host); err != nil || host == "" || notIP != nil && strings.ContainsFunc(host, InvalidInName) {
@@ -25,7 +25,7 @@ func CheckPublic(address string) error {
 	return nil
 }
 
-// CheckMeshPublic returns an *api.Error if gateways on other machines cannot be given an address.
+// CheckMeshPublic returns an *api.Error if address is not a valid mesh address for gateways on other machines.
 func CheckMeshPublic(address string) error {
 	const hint = "use --mesh-public HOST:PORT as other gateways reach it"
 	host, port, err := SplitPort(address)
@@ -39,15 +39,15 @@ func CheckMeshPublic(address string) error {
 	return nil
 }
 
-// CheckSite returns an *api.Error if a gateway cannot have a site. "" is none, which it can.
+// CheckSite returns an *api.Error if site is not a valid site name. "" is valid and means no site.
 func CheckSite(site string) error {
 	if err := cluster.CheckSite(site); err != nil && site != "" {
-		return api.Errorf(api.Invalid, "use small letters, digits, '-', '_' and '.', 32 at most", "%v", err)
+		return api.Errorf(api.Invalid, "use lowercase letters, digits, '-', '_' and '.', 32 at most", "%v", err)
 	}
 	return nil
 }
 
-// CheckCapacity returns an *api.Error unless a gateway can serve n devices.
+// CheckCapacity returns an *api.Error if n is not a valid capacity.
 func CheckCapacity(n int) error {
 	if n < 1 || n > 1<<20 {
 		return api.Errorf(api.Invalid, "give --capacity a number from 1 to 1048576", "capacity %d is out of range", n)

@@ -9,14 +9,14 @@ import (
 	"gatemesh/cluster"
 )
 
-// Cluster is what makes a cluster this cluster. It is fixed when the cluster is created, replicated like any setting,
-// and known to members only. The keys that can be rotated are not in it, see keyrotation.go.
+// Cluster holds the identity of a cluster. It is fixed when the cluster is created, replicated like any setting, and known only
+// to members. Keys that can be rotated are not part of it, see keyrotation.go.
 type Cluster struct {
 	ID   [16]byte
-	Pool netip.Prefix // for new devices, at this start; it alone can change, see [cluster.Store.Pool]
+	Pool netip.Prefix // for new devices, as of this start; the only field that can change, see [cluster.Store.Pool]
 	ULA  netip.Prefix // inner IPv6 addresses of devices
 
-	Created, Joined bool // at this start
+	Created, Joined bool // this start created or joined the cluster
 }
 
 // Names of the settings.
@@ -28,7 +28,7 @@ const (
 	settingULA       = "ula"
 )
 
-// ClusterName is how people see a cluster's ID: its first half.
+// ClusterName returns the display name of a cluster: the first half of its ID, in hex.
 func ClusterName(id [16]byte) string { return hex.EncodeToString(id[:8]) }
 
 // newCluster returns a cluster with a random ID.
@@ -57,7 +57,7 @@ func (c *Cluster) settings(key ClusterKey) map[string][]byte {
 	}
 }
 
-// checkSame refuses a member that says it is in another cluster. id is empty if the member did not say.
+// checkSame returns an error if a member reports a different cluster ID. id is empty if the member sent none.
 func (c *Cluster) checkSame(id []byte) error {
 	if len(id) > 0 && string(id) != string(c.ID[:]) {
 		return fmt.Errorf("the gateway that answers is in cluster %x, which has the same key", id)
@@ -65,7 +65,7 @@ func (c *Cluster) checkSame(id []byte) error {
 	return nil
 }
 
-// LoadCluster reads the cluster that self is a member of. ok is false if it is in none, or if a join was interrupted. A
+// LoadCluster reads the cluster that self is a member of. ok is false if self is in no cluster, or if a join was interrupted. A
 // gateway whose admission is suspended is still a member.
 func LoadCluster(store *cluster.Store, self cluster.GatewayID) (c Cluster, ok bool, err error) {
 	a, _, err := store.Admitted(self)
@@ -91,7 +91,7 @@ func LoadCluster(store *cluster.Store, self cluster.GatewayID) (c Cluster, ok bo
 	fixed := func(into []byte) func([]byte) error {
 		return func(b []byte) error {
 			if copy(into, b) != len(into) {
-				return fmt.Errorf("it has %d bytes", len(b))
+				return fmt.Errorf("invalid length of %d bytes", len(b))
 			}
 			return nil
 		}

@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// ClusterKey is the 256-bit secret of a cluster. With it any gateway can join.
+// ClusterKey is the 256-bit secret of a cluster. Any gateway that knows it can join.
 type ClusterKey [32]byte
 
 // ErrKey is returned for a text that is not a cluster key.
@@ -16,7 +16,7 @@ var ErrKey = errors.New("not a cluster key")
 
 const keyPrefix = "gmk1-"
 
-// textEncoding writes keys, tokens and codes.
+// textEncoding is the base32 encoding of keys, tokens and codes.
 var textEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
 
 // NewClusterKey returns a random key.
@@ -25,7 +25,7 @@ func NewClusterKey() (k ClusterKey) {
 	return k
 }
 
-// String returns the key as people copy it: gmk1-, then base32 of the key and a checksum of four bytes.
+// String returns the text form of the key: gmk1-, then base32 of the key and a four-byte checksum.
 func (k ClusterKey) String() string {
 	sum := clusterKeyChecksum(k)
 	return keyPrefix + textEncoding.EncodeToString(append(k[:], sum[:]...))
@@ -49,7 +49,7 @@ func ParseClusterKey(s string) (k ClusterKey, err error) {
 	return k, nil
 }
 
-// clusterKeyChecksum finds typing errors. It protects against nothing else.
+// clusterKeyChecksum detects typing errors. It is not a security measure.
 func clusterKeyChecksum(k ClusterKey) (sum [4]byte) {
 	h := sha256.Sum256(append([]byte("gatemesh cluster key 1"), k[:]...))
 	copy(sum[:], h[:])

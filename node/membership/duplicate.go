@@ -18,9 +18,9 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// Two gateways that could not see each other at their first start may have created two clusters with one key. Each of
-// these duplicates would admit the other's newcomers. So members look for duplicates on the LAN. A cluster without
-// devices has nothing to lose: its gateways join the older one. Otherwise an administrator has to decide.
+// Two gateways that could not reach each other at their first start may have created two clusters with the same key. Each of
+// these duplicates would admit the other's newcomers, so members scan the LAN for duplicates. If the younger cluster has no
+// devices, its gateways join the older cluster. Otherwise an administrator has to decide.
 const (
 	duplicateExpiry = 5 * time.Minute // since it was last seen
 	maxDuplicates   = 16
@@ -31,13 +31,13 @@ const (
 
 // duplicateCluster is another cluster with the same key.
 type duplicateCluster struct {
-	id       [8]byte // first half
+	id       [8]byte // first half of the cluster ID
 	created  time.Time
-	member   discovery.Gateway // that was seen last
+	member   discovery.Gateway // the member that was seen last
 	lastSeen time.Time
 }
 
-// olderThan compares the ages of two clusters, and their IDs if they are equal, so that the members of both agree.
+// olderThan reports whether x is older than the given cluster. The ID breaks ties, so that the members of both clusters agree.
 func (x duplicateCluster) olderThan(created time.Time, id [8]byte) bool {
 	if c := x.created.Compare(created.Truncate(time.Second)); c != 0 { // announcements have whole seconds
 		return c < 0
@@ -45,14 +45,14 @@ func (x duplicateCluster) olderThan(created time.Time, id [8]byte) bool {
 	return bytes.Compare(x.id[:], id[:]) < 0
 }
 
-// duplicateClusters are those that were seen of late. The zero value is empty.
+// duplicateClusters holds the recently seen duplicates. The zero value is empty.
 type duplicateClusters struct {
 	mu  sync.Mutex // guards all
 	all map[[8]byte]duplicateCluster
 }
 
-// observe takes in a gateway that was seen on the LAN and returns whether it is in a duplicate that was not known. own
-// is the ID of this cluster.
+// observe records a gateway that was seen on the LAN and reports whether it belongs to a previously unknown duplicate. own is
+// the ID of this cluster.
 func (t *duplicateClusters) observe(g discovery.Gateway, own [16]byte, now time.Time) bool {
 	if !g.Ours || !g.Member || g.Cluster == [8]byte(own[:8]) {
 		return false
@@ -75,14 +75,14 @@ func (t *duplicateClusters) observe(g discovery.Gateway, own [16]byte, now time.
 	return !known
 }
 
-// forgetAt forgets the duplicate that was last seen at a: the gateway there has left it.
+// forgetAt deletes the duplicate that was last seen at a. It is called when the gateway at a has left that duplicate.
 func (t *duplicateClusters) forgetAt(a netip.AddrPort) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	maps.DeleteFunc(t.all, func(_ [8]byte, x duplicateCluster) bool { return x.member.Addr == a })
 }
 
-// list returns the duplicates that were seen of late, the oldest cluster first.
+// list returns the recently seen duplicates, the oldest cluster first.
 func (t *duplicateClusters) list(now time.Time) []duplicateCluster {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -101,7 +101,7 @@ func (t *duplicateClusters) list(now time.Time) []duplicateCluster {
 	return all
 }
 
-// createdAt returns when a cluster was created: its first gateway admitted itself.
+// createdAt returns when a cluster was created, which is when its first gateway admitted itself.
 func createdAt(admissions []cluster.Admission) (at time.Time) {
 	for _, own := range []bool{true, false} {
 		for _, a := range admissions {
@@ -128,7 +128,7 @@ func (m *Manager) clusterCreated() time.Time {
 	return createdAt(as)
 }
 
-// noteDuplicates takes in the result of a scan of the LAN.
+// noteDuplicates updates the duplicates from the result of a LAN scan.
 func (m *Manager) noteDuplicates(seen []discovery.Gateway) {
 	for _, g := range seen {
 		if m.duplicates.observe(g, m.cluster.ID, time.Now()) {
@@ -143,7 +143,7 @@ func (m *Manager) noteDuplicates(seen []discovery.Gateway) {
 	}
 }
 
-// Duplicates returns the duplicates of this cluster that were seen of late, the oldest first.
+// Duplicates returns the recently seen duplicates of this cluster, the oldest first.
 func (m *Manager) Duplicates() (out []api.DuplicateCluster) {
 	own := m.clusterCreated()
 	for _, x := range m.duplicates.list(time.Now()) {
@@ -155,8 +155,8 @@ func (m *Manager) Duplicates() (out []api.DuplicateCluster) {
 	return out
 }
 
-// mergeIntoOlder schedules a reset after which this gateway joins an older duplicate, if this cluster has no devices. It
-// returns whether it did; the gateway is stopped then. The old data is kept.
+// mergeIntoOlder schedules a reset after which this gateway joins an older duplicate, if this cluster has no devices. It then
+// stops the gateway and returns true. The old data is kept.
 func (m *Manager) mergeIntoOlder(ctx context.Context) bool {
 	all := m.duplicates.list(time.Now())
 	if len(all) == 0 || m.store.CountDevices() > 0 || m.store.Refusal() != nil {

@@ -10,23 +10,23 @@ import (
 	"gatemesh/node/loop"
 )
 
-// An ephemeral gateway that is killed cannot leave its cluster, so the other gateways remove it. A silent gateway may still be
-// running on the other side of a network split, and its removal would discard the changes that it has acknowledged. So a
-// removal needs a majority, which at most one side of a split can have. A refused connection proves nothing: a firewall may
-// have rejected it, or the gateway may have started again since.
+// An ephemeral gateway that is killed cannot leave its cluster, so the other gateways remove it. An unreachable gateway may
+// still be running on the other side of a network partition, and its removal would discard the changes that it has acknowledged.
+// So a removal needs a majority, which at most one side of a partition can have. A refused connection proves nothing: a firewall
+// may have rejected it, or the gateway may have restarted since.
 const (
 	ephemeralTimeout = 10 * time.Minute
 	ephemeralCheck   = time.Minute
 )
 
-// overdue reports whether the gateway self is to remove the ephemeral member n.
+// overdue reports whether the gateway self should remove the ephemeral member n.
 func overdue(n, self cluster.GatewayID, members []cluster.Admission, peers []mesh.Member, now time.Time) bool {
 	byNode := map[cluster.GatewayID]mesh.Member{self: {Status: mesh.Alive}}
 	for _, p := range peers {
 		byNode[cluster.GatewayID(p.ID)] = p
 	}
 	absent := byNode[n]
-	// Without a link since its own start, this gateway does not know when the absence began.
+	// If n was never linked since this gateway started, it is unknown when its absence began.
 	if absent.Key == nil || absent.Status == mesh.Alive || now.Sub(absent.Since) < ephemeralTimeout {
 		return false
 	}
@@ -36,7 +36,7 @@ func overdue(n, self cluster.GatewayID, members []cluster.Admission, peers []mes
 		switch {
 		case !known || p.Status != mesh.Alive:
 			silent++
-		case a.At.Add(maxClockSkew).Before(absent.Since): // the other side does not know of later members
+		case a.At.Add(maxClockSkew).Before(absent.Since): // the other side of a partition does not know later members
 			alive++
 		}
 	}
@@ -58,7 +58,7 @@ func (m *Manager) removeEphemeral(ctx context.Context) error {
 			if !g.Ephemeral || alive[g.Node] || m.Silenced() || m.store.Refusal() != nil {
 				continue
 			}
-			left, _ := m.store.Departed(g.Node) // the next check asks again
+			left, _ := m.store.Departed(g.Node) // the next check retries
 			if !left && !overdue(g.Node, m.self, members, peers, time.Now()) {
 				continue
 			}

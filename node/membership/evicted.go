@@ -16,45 +16,47 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// Nobody replicates to an evicted gateway, so its own store may not say that it was evicted. It finds out when members
-// refuse its connections. The same holds for a gateway that is suspended, or was removed as dead and runs again.
+// No member replicates to an evicted gateway, so its own store may not contain the eviction. The gateway learns of it when
+// members refuse its connections. The same holds for a gateway that is suspended, or that was removed as dead and runs again.
 //
-// A refusal names the eviction that causes it, and the gateway that wrote that eviction. One such refusal is enough if the
-// writer is a member here, because the store would accept the eviction itself from that writer. So gateways that were
-// excluded together cannot keep each other going. If the writer is no member here, it may be an evicted gateway that evicted
-// in return; then, and if no cause is named, more members must refuse this gateway than are connected to it.
+// A refusal names the eviction that caused it and the gateway that wrote the eviction. If the writer is a member according to
+// our store, one refusal is enough, because the store would accept the eviction itself from that writer. So gateways that were
+// excluded together cannot keep each other running. If the writer is not a member, it may be an evicted gateway that retaliated
+// with an eviction of its own. In that case, and if no cause is named, the refusing members must outnumber the connected
+// members.
 
 const (
-	// evictionGrace is how long a gateway must seem evicted before it ends. It serves no devices meanwhile.
+	// evictionGrace is how long a gateway must appear to be evicted before it exits. It serves no devices meanwhile.
 	evictionGrace = 2 * time.Second
 	evictionPoll  = 50 * time.Millisecond
-	// refusalExpiry is how long a refusal counts. A member that refuses this gateway is dialed more often than that.
+	// refusalExpiry is how long a refusal counts. A refusing member is redialed more often than that.
 	refusalExpiry = time.Minute
 )
 
-// rejoinHint is what to do with a gateway that was evicted.
-const rejoinHint = "its key is never admitted again: to have this machine back, start it with an empty --data directory " +
+// rejoinHint is the hint in errors about an evicted gateway.
+const rejoinHint = "its key is never admitted again: to use this machine again, start it with an empty --data directory " +
 	"and a new key or token"
 
-// errEvicted is why the store refuses changes while this gateway seems evicted: nobody would replicate them.
+// errEvicted is the store's read-only reason while this gateway appears to be evicted, because no member would replicate its
+// changes.
 var errEvicted = &cluster.ReadOnlyReason{
 	Reason: "this gateway was evicted from its cluster and refuses changes",
 	Advice: "make the change at another gateway",
 }
 
-// evictionWatch is what other members say about this gateway's membership.
+// evictionWatch collects the refusals that this gateway receives from other members.
 type evictionWatch struct {
 	changed  chan struct{} // capacity 1
 	silenced atomic.Bool
 
 	mu       sync.Mutex                    // guards the fields below
-	removed  bool                          // a member has said that it was removed, not evicted
-	refusals map[cluster.GatewayID]refusal // by members that have not connected since
+	removed  bool                          // a member reported a removal, not an eviction
+	refusals map[cluster.GatewayID]refusal // from members that have not connected since
 }
 
-// refusal is that of one member.
+// refusal is one member's refusal of this gateway.
 type refusal struct {
-	evicted bool // otherwise this gateway is suspended until another member approves it
+	evicted bool // if false, this gateway is suspended until a member approves it
 	at      time.Time
 	cause   []byte // see ExclusionCause
 }
@@ -63,8 +65,8 @@ func newEvictionWatch() *evictionWatch {
 	return &evictionWatch{changed: make(chan struct{}, 1), refusals: map[cluster.GatewayID]refusal{}}
 }
 
-// evaluateRefusals returns whether this gateway believes the refusals, and whether one that it believes says that it was
-// evicted. It believes those with a credible cause, and all of them if they outnumber the connected members.
+// evaluateRefusals reports whether any recent refusal is trusted, and whether a trusted refusal reports an eviction. A refusal
+// is trusted if its cause is credible, or if the refusals outnumber the connected members.
 func evaluateRefusals(refusals map[cluster.GatewayID]refusal, connected int, credible func(cause []byte) bool, now time.Time,
 ) (silenced, evicted bool) {
 	var recent []refusal
@@ -81,8 +83,9 @@ func evaluateRefusals(refusals map[cluster.GatewayID]refusal, connected int, cre
 	return silenced, evicted
 }
 
-// ExclusionCause is [mesh.Config.ExclusionCause]: the node that was evicted or removed, followed by the node that did it.
-// It tells nothing else of the eviction, whose hash must stay unknown to the evicted gateway.
+// ExclusionCause implements [mesh.Config.ExclusionCause]. It returns the ID of the evicted or removed gateway, followed by the
+// ID of the gateway that evicted or removed it. It reveals nothing else about the eviction, whose hash must stay unknown to the
+// evicted gateway.
 func (m *Manager) ExclusionCause(peer mesh.GatewayID) []byte {
 	subject, by, ok, err := m.store.ExclusionCause(cluster.GatewayID(peer))
 	if err != nil || !ok {
@@ -91,8 +94,9 @@ func (m *Manager) ExclusionCause(peer mesh.GatewayID) []byte {
 	return slices.Concat(subject[:], by[:])
 }
 
-// isCredible reports whether the cause of a refusal is an eviction or removal that a member wrote and that this gateway lacks.
-// If this gateway has the eviction, its own store decides: the refusing member may not know yet that it was admitted again.
+// isCredible reports whether the cause of a refusal is an eviction or removal that a member wrote and that our store lacks. If
+// our store has the eviction, the store decides, because the refusing member may not know yet that this gateway was admitted
+// again.
 func (m *Manager) isCredible(cause []byte) bool {
 	const size = len(cluster.GatewayID{})
 	if len(cause) != 2*size {
@@ -103,11 +107,11 @@ func (m *Manager) isCredible(cause []byte) bool {
 	return err1 == nil && err2 == nil && member && !known
 }
 
-// Silenced says whether this gateway must neither send to devices nor take any over, because it seems to be evicted or
-// suspended.
+// Silenced reports whether this gateway appears to be evicted or suspended. It must then neither send to devices nor take over
+// devices.
 func (m *Manager) Silenced() bool { return m.eviction.silenced.Load() }
 
-// OnMeshEvent takes in an event of the mesh. It does not block.
+// OnMeshEvent handles a mesh event. It does not block.
 func (m *Manager) OnMeshEvent(e mesh.Event) {
 	id := cluster.GatewayID(e.Member.ID)
 	m.eviction.mu.Lock()
@@ -179,7 +183,7 @@ func (m *Manager) dropNonMembers(refusals map[cluster.GatewayID]refusal) {
 	}
 }
 
-// watchEviction returns an error, which ends the gateway, when this gateway was evicted.
+// watchEviction returns an error, which stops the gateway, once this gateway is known to be evicted.
 func (m *Manager) watchEviction(ctx context.Context) error {
 	var since time.Time
 	for {
@@ -201,7 +205,7 @@ func (m *Manager) watchEviction(ctx context.Context) error {
 	}
 }
 
-// stopEvicted remembers that this gateway was evicted, and returns the error with which it ends.
+// stopEvicted records the eviction in the data directory and returns the error with which the gateway exits.
 func (m *Manager) stopEvicted() error {
 	e := datadir.Eviction{At: m.cfg.Now().UTC().Truncate(time.Second)}
 	names, err := m.store.GatewayNames()
@@ -221,7 +225,7 @@ func (m *Manager) stopEvicted() error {
 	return m.evictedError(e)
 }
 
-// storedEviction returns the eviction or removal of this gateway, and whether its own store has one.
+// storedEviction returns the eviction or removal of this gateway from the local store, and whether there is one.
 func (m *Manager) storedEviction() (datadir.Eviction, bool, error) {
 	if v, evicted, err := m.store.Evicted(m.self); err != nil || evicted {
 		return datadir.Eviction{At: v.At}, evicted, err
@@ -250,13 +254,13 @@ func (m *Manager) evictedError(e datadir.Eviction) error {
 	text, hint := "this gateway was evicted from its cluster", rejoinHint
 	if e.Removed {
 		text = "this gateway was removed from its cluster"
-		hint = "to have this machine back, start it with an empty --data directory and the cluster key or a token"
+		hint = "to use this machine again, start it with an empty --data directory and the cluster key or a token"
 	}
 	if !e.At.IsZero() {
 		text += " on " + e.At.Format(time.RFC3339)
 	}
 	if len(e.By) > 0 {
-		text += fmt.Sprintf(", say %v", e.By)
+		text += fmt.Sprintf(", according to %v", e.By)
 		hint += "; if they are wrong, start it with `gatemesh up --forget-eviction`"
 	}
 	return api.Hintf(hint, "%s", text)

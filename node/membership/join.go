@@ -21,14 +21,14 @@ import (
 const (
 	joinTimeout    = 10 * time.Second // until a member begins to send the configuration
 	joinRetryPause = time.Second
-	joinStagger    = 500 * time.Millisecond // before the next member is asked, too
-	maxStagger     = 4 * time.Second        // before the last member is asked
+	joinStagger    = 500 * time.Millisecond // delay before the next member is tried in parallel
+	maxStagger     = 4 * time.Second        // maximum delay before the last member is tried
 )
 
-// joinOrCreate returns the cluster that this gateway is in, and members that it has reached. If it is in none, it joins
-// or creates one.
+// joinOrCreate returns this gateway's cluster and the addresses of the members that it has reached. If the gateway is in no
+// cluster, it joins or creates one.
 //
-//	is a member already ───────────────────────────────► that cluster, unless it is alone: see switchAtStart
+//	is a member already ───────────────────────────────► that cluster, unless it is alone: see rejoinAtStart
 //	--join gmt1-… ──► its members ─────────────────────► joined
 //	 --user NAME ──► password at HOST ──► a token, as above
 //	--join HOST ──► that member, until it answers ─────► joined
@@ -45,7 +45,7 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 		return c, nil, fmt.Errorf("read the cluster's settings: %w", err)
 	}
 	if ok {
-		if err := m.switchAtStart(ctx, c); err != nil {
+		if err := m.rejoinAtStart(ctx, c); err != nil {
 			return c, nil, err
 		}
 		return c, m.optionalSeeds(ctx), errors.Join(m.checkFlagsOrWarn(c), m.finishJoin())
@@ -79,7 +79,7 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 		return c, nil, m.finishJoin()
 	}
 	if c, ok, err = LoadCluster(m.store, m.self); err == nil && !ok {
-		err = errors.New("the cluster admitted this gateway without its settings")
+		err = errors.New("the cluster admitted this gateway but did not send the cluster settings")
 	}
 	if err == nil {
 		err = errors.Join(m.checkFlagsOrWarn(c), m.finishJoin())
@@ -88,8 +88,7 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 	return c, seeds, err
 }
 
-// optionalSeeds returns where --join leads for a gateway that is a member already: the addresses that it knows may be
-// outdated.
+// optionalSeeds resolves --join for a gateway that is already a member, because its stored addresses may be outdated.
 func (m *Manager) optionalSeeds(ctx context.Context) []netip.AddrPort {
 	if m.cfg.Join == "" && m.cfg.Token == nil {
 		return nil
@@ -107,23 +106,23 @@ func (m *Manager) checkFlags(c Cluster) error {
 		return err
 	}
 	if t := m.cfg.Token; t != nil && string(t.Cluster) != string(c.ID[:]) {
-		return api.Hintf("leave --join out; to take this gateway to another cluster, run `gatemesh gateway reset` first",
+		return api.Hintf("omit --join; to move this gateway to another cluster, run `gatemesh gateway reset` first",
 			"this gateway is in another cluster than that of the join token")
 	}
-	pool, err := m.store.Pool() // with the earlier prefixes: a unit file may still name the first
+	pool, err := m.store.Pool() // includes earlier prefixes: a unit file may still name the first pool
 	if err != nil {
 		return fmt.Errorf("read pool: %w", err)
 	}
 	p := m.cfg.Pool
 	replaced := slices.ContainsFunc(pool.Imported, p.Overlaps) // an import drops the earlier prefixes that it overlaps
 	if p.IsValid() && !replaced && !slices.Contains(pool.Prefixes, p.Masked()) {
-		return api.Hintf("leave --pool out; `gatemesh cluster set pool PREFIX` changes the pool of a cluster",
+		return api.Hintf("omit --pool; `gatemesh cluster set pool PREFIX` changes the pool of a cluster",
 			"the pool of this cluster is %s, not %s", c.Pool, p)
 	}
 	return nil
 }
 
-// createCluster makes a cluster of which this gateway is the only member.
+// createCluster creates a cluster with this gateway as its only member.
 func (m *Manager) createCluster(ctx context.Context) (Cluster, error) {
 	if !m.storeIsEmpty() {
 		return Cluster{}, errPartialJoin
@@ -158,13 +157,13 @@ func (m *Manager) firstPool() netip.Prefix {
 		m.log.Info("this host uses 100.64.0.0/10, so devices get other addresses", "pool", secondPool, "reason", err)
 		return second
 	default:
-		m.log.Warn("the pool lies in 100.64.0.0/10, which this host also uses; if Tailscale runs here, create the cluster with another --pool",
+		m.log.Warn("the pool is within 100.64.0.0/10, which this host also uses; if Tailscale runs here, create the cluster with another --pool",
 			"pool", DefaultPool, "reason", err)
 	}
 	return netip.MustParsePrefix(DefaultPool)
 }
 
-// joinByAddress asks the members that --join names until one answers. It never creates a cluster instead.
+// joinByAddress tries the members that --join names until one answers. It never falls back to creating a cluster.
 func (m *Manager) joinByAddress(ctx context.Context) ([]netip.AddrPort, error) {
 	for logged := ""; ; {
 		targets, err := m.joinTargets(ctx)
@@ -194,8 +193,8 @@ func (m *Manager) joinByAddress(ctx context.Context) ([]netip.AddrPort, error) {
 	}
 }
 
-// joinOnLAN joins a member that has the cluster key and answers on the LAN. It returns nil if there is none and this
-// gateway is the one that has to create the cluster.
+// joinOnLAN joins a member on the LAN that has the cluster key. It returns nil if there is no such member and this gateway was
+// elected to create the cluster.
 func (m *Manager) joinOnLAN(ctx context.Context) ([]netip.AddrPort, error) {
 	cfg, err := m.discoveryConfig(*m.cfg.Key, 0)
 	if err != nil {
@@ -228,7 +227,7 @@ func (m *Manager) joinOnLAN(ctx context.Context) ([]netip.AddrPort, error) {
 	}
 }
 
-// joinAny is askMembers with one error for all members.
+// joinAny calls askMembers and combines the results into one error.
 func (m *Manager) joinAny(ctx context.Context, targets []joinTarget) ([]netip.AddrPort, error) {
 	results, err := m.askMembers(ctx, targets)
 	if err != nil {
@@ -240,8 +239,8 @@ func (m *Manager) joinAny(ctx context.Context, targets []joinTarget) ([]netip.Ad
 	return nil, m.joinError(targets, results)
 }
 
-// askMembers asks several members, one after the other at short intervals, and returns the result of each; nil for the one
-// that admitted this gateway. Only one of them gets as far as sending its configuration: a store never mixes two clusters.
+// askMembers sends staggered join requests to several members and returns the result for each; the result is nil for the member
+// that admitted this gateway. Only one member's configuration is accepted, so that a store never mixes two clusters.
 func (m *Manager) askMembers(ctx context.Context, targets []joinTarget) ([]error, error) {
 	empty, err := m.store.IsEmpty()
 	if err != nil {
@@ -256,7 +255,7 @@ func (m *Manager) askMembers(ctx context.Context, targets []joinTarget) ([]error
 	partial := m.partialJoinCluster // a copy: the chosen member changes the field
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var chosen atomic.Int64 // number of the member that sends its configuration, from 1; 0: none yet
+	var chosen atomic.Int64 // 1-based index of the member that sends its configuration; 0: none yet
 	results := make([]error, len(targets))
 	var g errgroup.Group
 	for i, target := range targets {
@@ -296,8 +295,8 @@ func (m *Manager) askMembers(ctx context.Context, targets []joinTarget) ([]error
 	return results, nil
 }
 
-// exclusiveStore is the store as one of several members sees it that are asked at once: the first that sends its
-// configuration is the only one that can.
+// exclusiveStore wraps the store for one of several concurrent join attempts. Only the first attempt that receives a
+// configuration can write to the store.
 type exclusiveStore struct {
 	*cluster.Store
 	chosen *atomic.Int64
@@ -308,7 +307,7 @@ var errOtherMember = errors.New("another member answered first")
 
 func (s *exclusiveStore) isChosen() bool { return s.chosen.Load() == s.member }
 
-// choose returns whether this member is the chosen one, which it becomes if there is none.
+// choose makes this member the chosen member if there is none yet, and reports whether it is the chosen member.
 func (s *exclusiveStore) choose() bool { return s.chosen.CompareAndSwap(0, s.member) || s.isChosen() }
 
 // Merge implements [mesh.State].
@@ -317,7 +316,7 @@ func (s *exclusiveStore) Merge(part []byte) (bool, error) {
 		return false, errOtherMember
 	}
 	behind, err := s.Store.Merge(part)
-	if err == nil && s.Unsaved() { // a membership must be on the disk
+	if err == nil && s.Unsaved() { // a membership must be durable
 		err = s.Refusal()
 	}
 	return behind, err

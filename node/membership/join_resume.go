@@ -9,13 +9,13 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// The data directory remembers a join until it is finished. Otherwise a gateway that is stopped meanwhile would create a
-// cluster of its own out of what it has received so far.
+// The data directory records a join until the join is finished. Otherwise a gateway that is stopped during a join would create
+// its own cluster from the data received so far.
 
 var errPartialJoin = api.Hintf("start with the same --join or --key to finish the join, or use another --data directory",
 	"the data directory holds part of a cluster from an interrupted join")
 
-// recordJoin writes down what is being joined.
+// recordJoin records the target of the current join in the data directory.
 func (m *Manager) recordJoin() error {
 	j := datadir.Join{Cluster: m.partialJoinCluster}
 	if m.cfg.Token != nil {
@@ -26,8 +26,8 @@ func (m *Manager) recordJoin() error {
 	return m.cfg.Dir.Apply(datadir.BeginJoin(j))
 }
 
-// resumeJoin continues an unfinished join unless the flags name another one. A cluster is not joined over parts of
-// another.
+// resumeJoin continues an unfinished join unless the flags name a different join. It refuses a different join if the store holds
+// partial data from the first.
 func (m *Manager) resumeJoin() error {
 	j := m.cfg.Dir.State().Join
 	if j == nil {
@@ -84,7 +84,7 @@ func (m *Manager) resumeTokenJoin(text string) error {
 	return nil
 }
 
-// checkNothingReceived refuses to join another cluster if the store holds parts of the first.
+// checkNothingReceived returns errPartialJoin if the store holds data from an interrupted join.
 func (m *Manager) checkNothingReceived() error {
 	if !m.storeIsEmpty() {
 		return errPartialJoin
@@ -92,11 +92,11 @@ func (m *Manager) checkNothingReceived() error {
 	return nil
 }
 
-// clusterIDText is a cluster's ID in an [datadir.Join].
+// clusterIDText formats a cluster ID for [datadir.Join].
 func clusterIDText(id []byte) string { return fmt.Sprintf("%x", id) }
 
-// checkSameCluster refuses a member of another cluster than that whose data the store holds in part. Two clusters may
-// have the same key. id is empty if the member did not say.
+// checkSameCluster returns errPartialJoin if a member's cluster ID differs from partial, the cluster whose partial data is in
+// the store. Two clusters may have the same key. id is empty if the member sent none.
 func (m *Manager) checkSameCluster(partial string, id []byte) error {
 	if partial == "" || len(id) == 0 || clusterIDText(id) == partial {
 		return nil
@@ -104,7 +104,7 @@ func (m *Manager) checkSameCluster(partial string, id []byte) error {
 	return errPartialJoin
 }
 
-// recordJoinCluster writes down which cluster is being joined, before anything of it is stored.
+// recordJoinCluster records which cluster is being joined, before any of its data is stored.
 func (m *Manager) recordJoinCluster(id []byte) error {
 	if text := clusterIDText(id); len(id) > 0 && text != m.partialJoinCluster {
 		m.partialJoinCluster = text
@@ -113,10 +113,10 @@ func (m *Manager) recordJoinCluster(id []byte) error {
 	return nil
 }
 
-// finishJoin writes down that this gateway is a member.
+// finishJoin records that this gateway is a member.
 func (m *Manager) finishJoin() error { return m.cfg.Dir.Apply(datadir.FinishJoin) }
 
-// storeIsEmpty says whether the store holds nothing of a cluster. If it cannot be read, it counts as not empty.
+// storeIsEmpty reports whether the store holds no cluster data. A store that cannot be read counts as not empty.
 func (m *Manager) storeIsEmpty() bool {
 	admissions, err := m.store.Admissions()
 	for _, a := range admissions {

@@ -9,19 +9,19 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// A gateway that was adopted, was told to switch clusters, or merges into an older duplicate, has left its cluster before it
-// has the data of the other one. Until then the join can be reverted: the old data is put back.
+// A gateway that is adopted, rejoins another cluster or merges into an older duplicate leaves its old cluster before it has any
+// data of the new cluster. Until that data arrives, the join can be reverted by restoring the old data.
 
-// revertibleTokenTimeout outlasts the token of an adoption or a login. Other tokens may be valid for weeks.
+// revertibleTokenTimeout exceeds the lifetime of an adoption or login token. Other tokens may be valid for weeks.
 const revertibleTokenTimeout = boundTokenTTL + 2*maxClockSkew
 
-// joinIsRevertible says whether the data directory is that of such a gateway.
+// joinIsRevertible reports whether dir has a pending join that can be reverted.
 func joinIsRevertible(dir *datadir.Dir) bool {
 	j := dir.State().Join
 	return j != nil && j.Revert != ""
 }
 
-// limitRevertibleJoin bounds how long such a gateway tries to join. Other joins have no limit.
+// limitRevertibleJoin adds a timeout to ctx if the join is revertible. Other joins have no timeout.
 func (m *Manager) limitRevertibleJoin(ctx context.Context) (context.Context, context.CancelFunc) {
 	switch {
 	case !joinIsRevertible(m.cfg.Dir):
@@ -32,8 +32,8 @@ func (m *Manager) limitRevertibleJoin(ctx context.Context) (context.Context, con
 	return context.WithTimeout(ctx, duplicateJoinTimeout)
 }
 
-// revertJoin schedules that the old data is put back, and returns ErrReset. If the join cannot be reverted, or parts of
-// the other cluster are stored already, it returns cause.
+// revertJoin schedules a reset that restores the old data, and returns ErrReset. If the join is not revertible, or data of the
+// new cluster is already stored, it returns cause.
 func (m *Manager) revertJoin(cause error) error {
 	if !joinIsRevertible(m.cfg.Dir) || !m.storeIsEmpty() {
 		return cause
@@ -50,7 +50,7 @@ func (m *Manager) revertJoin(cause error) error {
 	return ErrReset
 }
 
-// CheckReverted warns for a day after a join was reverted.
+// CheckReverted returns a warning for one day after a join was reverted.
 func (m *Manager) CheckReverted() []api.Check {
 	r := m.cfg.Dir.State().Reverted
 	if r.Reason == "" || m.cfg.Now().Sub(r.At) > day {
@@ -62,12 +62,13 @@ func (m *Manager) CheckReverted() []api.Check {
 	}}
 }
 
-// checkFlagsOrWarn is checkFlags, but only warns if the gateway was adopted: then the flags may be about its old cluster.
+// checkFlagsOrWarn is like checkFlags, but only logs a warning if the gateway was adopted, because the flags may then refer to
+// its old cluster.
 func (m *Manager) checkFlagsOrWarn(c Cluster) error {
 	err := m.checkFlags(c)
 	if err == nil || m.cfg.Dir.State().Adopted == "" {
 		return err
 	}
-	m.log.Warn("ignoring a flag for another cluster: this gateway was adopted by its present one", "err", err)
+	m.log.Warn("ignoring a flag for another cluster: this gateway was adopted by its current cluster", "err", err)
 	return nil
 }

@@ -16,10 +16,10 @@ import (
 	"gatemesh/node/api"
 )
 
-// joinTarget is a member that a newcomer asks.
+// joinTarget is a member that a newcomer contacts.
 type joinTarget struct {
 	addr        netip.AddrPort
-	fingerprint []byte // of the member that must answer; nil: any that proves the key
+	fingerprint []byte // of the expected member; nil: any member that proves the key
 }
 
 func targetsAt(addrs []netip.AddrPort) (targets []joinTarget) {
@@ -36,8 +36,8 @@ func targetAddrs(targets []joinTarget) (addrs []netip.AddrPort) {
 	return addrs
 }
 
-// joinTargets resolves what --join names. With an error it may return the targets that could be resolved. Addresses of a
-// token that cannot be resolved are no error unless all are.
+// joinTargets resolves the targets of --join. On error it may still return the targets that were resolved. For a token, it
+// returns an error only if none of the token's addresses resolves.
 func (m *Manager) joinTargets(ctx context.Context) (targets []joinTarget, err error) {
 	if m.cfg.Token == nil {
 		addrs, err := m.resolveList(ctx, m.cfg.Join)
@@ -56,7 +56,7 @@ func (m *Manager) joinTargets(ctx context.Context) (targets []joinTarget, err er
 	return targets, err
 }
 
-// credential returns what this gateway proves to a member.
+// credential returns the credential that this gateway proves to a member.
 func (m *Manager) credential(to joinTarget) mesh.Credential {
 	if t := m.cfg.Token; t != nil {
 		return t.Credential(to.fingerprint)
@@ -64,8 +64,8 @@ func (m *Manager) credential(to joinTarget) mesh.Credential {
 	return mesh.Credential{Secret: *m.cfg.Key, Fingerprint: to.fingerprint}
 }
 
-// joinError returns the most useful of the errors of several members: a final refusal, then a wrong key or version, then
-// any other. It is an *api.Error if there is no use in retrying.
+// joinError selects the most useful error from the results of several members: a final refusal, else a wrong key or version,
+// else any other error. The error is an *api.Error if retrying is useless.
 func (m *Manager) joinError(targets []joinTarget, results []error) (last error) {
 	var wrong error
 	otherMembers := 0
@@ -98,8 +98,8 @@ func (m *Manager) joinError(targets []joinTarget, results []error) (last error) 
 		for _, a := range slices.Compact(targetAddrs(targets)) {
 			at = append(at, a.String())
 		}
-		return api.Hintf("create another token if that gateway was reinstalled; otherwise somebody may intercept the connection",
-			"the gateway at %v is not the one that issued the join token", listed(at))
+		return api.Hintf("create another token if that gateway was reinstalled; otherwise somebody may be intercepting the connection",
+			"the gateway at %v is not the one that issued the join token", joinNames(at))
 	}
 	return last
 }
@@ -112,24 +112,24 @@ func (m *Manager) wrongKeyError(at netip.AddrPort) error {
 		"the cluster at %s has another key", at)
 }
 
-// reasonOnly is a refusal whose text leaves out the word refused.
+// reasonOnly is a refusal whose text omits the prefix "refused: ".
 type reasonOnly struct{ *mesh.RefusedError }
 
 func (r *reasonOnly) Error() string { return r.Reason }
 func (r *reasonOnly) Unwrap() error { return r.RefusedError }
 
 const (
-	resolveTimeout = 8 * time.Second // lets the second name server answer, which is asked after 5 s
-	maxResolved    = 8               // addresses that are taken from one answer
+	resolveTimeout = 8 * time.Second // long enough for the second name server, which is queried after 5 s
+	maxResolved    = 8               // maximum number of addresses used from one answer
 )
 
-// MaxJoinAddresses is how many addresses are taken from --join.
+// MaxJoinAddresses is the maximum number of addresses used from --join.
 const MaxJoinAddresses = 32
 
 type lookupFunc = func(ctx context.Context, network, host string) ([]netip.Addr, error)
 
-// resolveList returns the distinct addresses of a list of host[:port], separated by commas, and the first error. A
-// malformed entry is an *api.Error, and there are no addresses then.
+// resolveList resolves a comma-separated list of host[:port] and returns the distinct addresses and the first error. For a
+// malformed entry it returns an *api.Error and no addresses.
 func (m *Manager) resolveList(ctx context.Context, list string) (all []netip.AddrPort, first error) {
 	for target := range strings.SplitSeq(list, ",") {
 		addrs, err := resolveWith(ctx, m.cfg.Resolve, strings.TrimSpace(target), MaxJoinAddresses)
@@ -146,8 +146,8 @@ func (m *Manager) resolveList(ctx context.Context, list string) (all []netip.Add
 	return all, first
 }
 
-// resolve returns the addresses of host[:port]. The default port is that of the mesh. An *api.Error means that the text
-// is malformed.
+// resolve returns the addresses of host[:port]. The port defaults to the mesh port. An *api.Error means that target is
+// malformed.
 func resolve(ctx context.Context, target string) ([]netip.AddrPort, error) {
 	return resolveWith(ctx, net.DefaultResolver.LookupNetIP, target, maxResolved)
 }
@@ -179,7 +179,7 @@ func resolveWith(ctx context.Context, lookup lookupFunc, target string, limit in
 		}
 	}
 	if len(out) == 0 {
-		return nil, fmt.Errorf("resolve %s: the answer has no address that a host can have", host)
+		return nil, fmt.Errorf("resolve %s: the answer contains no unicast address", host)
 	}
 	return out, nil
 }

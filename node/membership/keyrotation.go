@@ -14,20 +14,19 @@ import (
 	"gatemesh/node/loop"
 )
 
-// The gossip key and the cluster key can be replaced while the cluster runs. The valid keys are in the store. Each
-// member takes the steps that are due for it (cluster.NextRotationStep) and writes down which keys it has and uses. So
-// there is no leader, and a member that was away gets the current keys over its links, which need neither.
+// The gossip key and the cluster key can be rotated while the cluster runs. The valid keys are in the store. Each member
+// performs the steps that are due for it (cluster.NextRotationStep) and records which keys it accepts and uses. So there is no
+// leader, and a member that was offline receives the current keys over its links, which depend on neither key.
 
-// keyCheckInterval is how often the keys are checked without a change, for example because the member that should take
-// the next step does not.
+// keyCheckInterval is how often the keys are checked when nothing has changed, for example because the member responsible for
+// the next step does not perform it.
 const keyCheckInterval = 10 * time.Second
 
-// errNoKey says that no cluster key is valid. The members make a new one as soon as they see it.
+// errNoKey means that no cluster key is valid. The members generate a new key as soon as they notice.
 var errNoKey = api.Errorf(api.Unavailable, "try again in a minute; `gatemesh key rotate cluster` makes one",
 	"no cluster key is valid")
 
-// clusterKeys returns the keys one of which a newcomer must prove, the newest first. There is at least one, or an error
-// such as errNoKey.
+// clusterKeys returns the valid cluster keys, the newest first. It returns at least one key, or an error such as errNoKey.
 func (m *Manager) clusterKeys() ([][32]byte, error) {
 	r, err := m.store.Keyring()
 	if err != nil {
@@ -57,7 +56,7 @@ func secretsOf(keys []cluster.SharedKey) [][32]byte {
 	return out
 }
 
-// checkKeyFlag refuses a --key that never was one of this cluster. An old key does no harm.
+// checkKeyFlag returns an error if --key never was a key of this cluster. A replaced key only causes a warning.
 func (m *Manager) checkKeyFlag() error {
 	if m.cfg.Key == nil {
 		return nil
@@ -75,11 +74,11 @@ func (m *Manager) checkKeyFlag() error {
 			"hint", "`gatemesh key show` prints the current one")
 		return nil
 	}
-	return api.Hintf("leave --key out, or use another --data directory for another cluster",
+	return api.Hintf("omit --key, or use another --data directory for another cluster",
 		"this gateway is in a cluster with another key")
 }
 
-// GossipKeys returns the keys of the gossip. The first one encrypts what is sent.
+// GossipKeys returns the gossip keys. The first key encrypts outgoing gossip.
 func (m *Manager) GossipKeys() ([][32]byte, error) {
 	r, err := m.store.Keyring()
 	if err != nil {
@@ -89,12 +88,12 @@ func (m *Manager) GossipKeys() ([][32]byte, error) {
 	if len(keys) == 0 {
 		return nil, errors.New("this cluster has no gossip key")
 	}
-	// Not the newest key: the others may not have it yet.
+	// Do not encrypt with the newest key: other members may not have it yet.
 	return inUseFirst(keys, r.Status[m.self][cluster.GossipKey].Uses), nil
 }
 
-// inUseFirst returns the secrets of keys, of which there is at least one, newest first, but before all others that of
-// id. If id is not among them, the oldest key comes first.
+// inUseFirst returns the secrets of keys, newest first, except that the key id is moved to the front. If id is not among keys,
+// the oldest key is moved instead. keys must not be empty.
 func inUseFirst(keys []cluster.SharedKey, id cluster.KeyID) [][32]byte {
 	out := secretsOf(keys)
 	i := slices.IndexFunc(keys, func(k cluster.SharedKey) bool { return k.ID == id })
@@ -111,7 +110,7 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 	defer tick.Stop()
 	for late := false; ; {
 		due := tick.C
-		if m.mesh.Resting() { // with others, the members must not all be late at the same moment
+		if m.mesh.IsSingleGateway() { // only when alone: members must not all time out at the same moment
 			due = loop.After(keyCheckInterval.Truncate(loop.Period))
 		}
 		if err := m.rotateStep(ctx, late); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
@@ -128,8 +127,9 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 	}
 }
 
-// rotateStep takes the next step for the keys of each kind. Some steps are the task of one member: of the one that
-// began the rotation, or of the one with the lowest ID. late says that it had time to act, so that any member may.
+// rotateStep performs the next rotation step for each kind of key. Some steps are assigned to one member: the member that began
+// the rotation, or the member with the lowest ID. If late is set, that member has had time to act, and any member may perform
+// the step.
 func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 	r, err := m.store.Keyring()
 	if err != nil {
@@ -149,7 +149,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 	kinds := r.KindsToReplace()
 	if len(kinds) > 0 && (lowest || late) && !m.Silenced() {
 		if _, err := m.store.ReplaceUnsafeKeys(ctx); err != nil {
-			return fmt.Errorf("make new keys: %w", err)
+			return fmt.Errorf("generate new keys: %w", err)
 		}
 		m.log.Warn("replacing keys that an evicted gateway may know", "kinds", kinds)
 		if r, err = m.store.Keyring(); err != nil {
@@ -190,7 +190,7 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 	}
 	loop.Wake(m.announceChanged)
 	if err := m.store.ReportKeys(ctx, status); err != nil {
-		return fmt.Errorf("write down which keys are in use: %w", err)
+		return fmt.Errorf("record which keys are in use: %w", err)
 	}
 	for _, kind := range switched {
 		m.log.Info("key in use", "kind", kind, "key", status[kind].Uses)

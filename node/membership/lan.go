@@ -12,11 +12,11 @@ import (
 
 const (
 	lanScan   = 750 * time.Millisecond // long enough for two queries
-	mergeWait = 10 * time.Second       // after the start, for other members to tell of devices that were added meanwhile
+	mergeWait = 10 * time.Second       // wait after the start for other members to replicate recently added devices
 )
 
-// scanPause returns the pause between two scans of the LAN, some time after the start, a change of the host's addresses
-// or the loss of a member. Every gateway answers every scan, so they are frequent only while one is likely to help.
+// scanPause returns the pause between two LAN scans. since is the time since the start, a change of the host's addresses or the
+// loss of a member. Every gateway answers every scan, so scans are frequent only while they are likely to help.
 func scanPause(searching bool, since time.Duration) time.Duration {
 	switch {
 	case searching && since < 10*time.Second:
@@ -27,7 +27,7 @@ func scanPause(searching bool, since time.Duration) time.Duration {
 	return time.Minute
 }
 
-// watchLAN scans the LAN for members that are no longer where they are remembered, and for duplicate clusters.
+// watchLAN scans the LAN for members whose address has changed, and for duplicate clusters.
 func (m *Manager) watchLAN(ctx context.Context) error {
 	began := time.Now()
 	for changed := began; ; {
@@ -37,7 +37,8 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 		}
 		unlinked := m.unlinkedMembers()
 		for _, g := range seen {
-			// One that was admitted meanwhile is known by its cluster, one that missed a new key by its ID.
+			// A recently admitted member is recognized by its cluster ID, and a member that missed a key rotation by its gateway
+			// ID.
 			if m.inThisCluster(g) || slices.Contains(unlinked, cluster.GatewayID(g.ID)) {
 				m.mesh.SeenAt(g.ID, g.Addr)
 			}
@@ -47,7 +48,7 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 		if (alone || time.Since(began) > mergeWait) && m.mergeIntoOlder(ctx) {
 			return nil
 		}
-		// A gateway that was given a key and found nobody may have looked before the network was up.
+		// A gateway that was given a key and found no member may have searched before the network was up.
 		mayMerge := m.cfg.Key != nil && m.cluster.Created && m.store.CountDevices() == 0
 		searching := len(unlinked) > 0 || mayMerge || len(m.duplicates.list(time.Now())) > 0
 		select {
@@ -60,7 +61,7 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 	}
 }
 
-// ScanLAN returns the gateways that announce themselves on the LAN within d, of any cluster and this one included.
+// ScanLAN returns the gateways of any cluster, including this gateway, that announce themselves on the LAN within d.
 func (m *Manager) ScanLAN(ctx context.Context, d time.Duration) ([]discovery.Gateway, error) {
 	key, err := m.ClusterKey()
 	if err != nil {

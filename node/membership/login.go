@@ -19,18 +19,18 @@ const boundTokenTTL = 10 * time.Minute
 
 var errLogin = &mesh.RefusedError{
 	Reason: "wrong user name or password",
-	Hint: fmt.Sprintf("after %d wrong passwords a user is locked for %s at that gateway, for the address they came from",
+	Hint: fmt.Sprintf("after %d wrong passwords a user is locked for %s at that gateway, for the client's address only",
 		maxUserHostFailures, Minutes(loginLockout)),
 }
 
 // errLoginDelayed is errLogin while logins are delayed.
 var errLoginDelayed = &mesh.RefusedError{
 	Reason: errLogin.Reason,
-	Hint: "many wrong passwords came from elsewhere, so each try takes some seconds; to join without one use " +
+	Hint: "many wrong passwords came from elsewhere, so each attempt is delayed by some seconds; to join without a password use " +
 		"`gatemesh token create`",
 }
 
-// AcceptLogin returns a join token for a newcomer that has an administrator's password. It is [mesh.Config.Login].
+// AcceptLogin implements [mesh.Config.Login]: it returns a join token for a newcomer that has an administrator's password.
 func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, password, code string) ([]byte, error) {
 	from, who := c.Addr.Addr(), []any{"from", c.Addr, "gateway", c.Name, "user", truncated(user)}
 	locked, delay := m.logins.begin(user, from, m.cfg.Now())
@@ -73,8 +73,8 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 		m.unauthenticated.Warn("login refused by the cluster's settings", append(who, "err", err)...)
 		return nil, err
 	}
-	if err := m.checkCode(ctx, u, code); err != nil { // last, since it spends the code
-		m.unauthenticated.Warn("login refused: no right one-time code", append(who, "err", err)...)
+	if err := m.checkCode(ctx, u, code); err != nil { // last, because it consumes the code
+		m.unauthenticated.Warn("login refused: missing or wrong one-time code", append(who, "err", err)...)
 		return nil, err
 	}
 	log := m.log.With(who...)
@@ -101,7 +101,7 @@ func (m *Manager) waitLoginTurn(ctx context.Context, user string, delay time.Dur
 	return err
 }
 
-// checkPassword says whether it is the password of an administrator. It takes as long for a user that does not exist.
+// checkPassword reports whether user is an administrator with this password. It takes equally long if the user does not exist.
 func (m *Manager) checkPassword(ctx context.Context, user, password string) (u cluster.User, ok bool, err error) {
 	u, err = m.store.User(user)
 	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
@@ -114,10 +114,10 @@ func (m *Manager) checkPassword(ctx context.Context, user, password string) (u c
 	return u, ok, err
 }
 
-// needsCode is the reason of a refusal after which a newcomer asks for a one-time code, and logs in again.
+// needsCode is the refusal reason that makes a newcomer prompt for a one-time code and log in again.
 const needsCode = "the user needs a one-time code"
 
-// checkCode returns a *mesh.RefusedError unless the user needs no one-time code, or this is a right one.
+// checkCode returns a *mesh.RefusedError if the user needs a one-time code and code is not valid.
 func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string) error {
 	if u.TOTP == "" {
 		if required, err := m.store.RequiresTOTP(u.Role); required || err != nil {
@@ -144,17 +144,18 @@ func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string) er
 // truncated bounds what an unauthenticated caller can write into a log line.
 func truncated(s string) string { return s[:min(len(s), 64)] }
 
-// Login is how a newcomer asks the person that starts it. Its functions are called at most once, in this order.
+// Login holds the prompts with which a newcomer asks its operator for credentials. The functions are called at most once, in
+// this order.
 type Login struct {
 	User string
-	// Trust returns an error if the fingerprint is not that of the member. The password is sent only after it.
+	// Trust returns an error if the member's fingerprint is not trusted. The password is sent only after Trust has succeeded.
 	Trust    func(where netip.AddrPort, fingerprint string) error
 	Password func() (string, error)
 	Code     func() (string, error) // only called if the user has one-time codes; may be nil
 }
 
-// loginForToken replaces a login by the join token that a member gives for it. A token from an earlier start is used
-// first, as long as it is valid.
+// loginForToken logs in at a member and stores the resulting join token in m.cfg.Token. A token from an earlier start is reused
+// while it is valid.
 func (m *Manager) loginForToken(ctx context.Context) error {
 	if m.cfg.Login == nil || m.cfg.Token != nil && m.cfg.Now().Before(m.cfg.Token.expires()) {
 		return nil
@@ -171,7 +172,7 @@ func (m *Manager) loginForToken(ctx context.Context) error {
 	return m.recordJoin()
 }
 
-// login gets a join token from the member at target for an administrator's password.
+// login exchanges an administrator's password for a join token at the member at target.
 func (m *Manager) login(ctx context.Context, target string) (string, error) {
 	at, member, err := m.firstToAnswer(ctx, target)
 	if err != nil {
@@ -212,7 +213,7 @@ func (m *Manager) firstToAnswer(ctx context.Context, target string) (at netip.Ad
 			return at, id, nil
 		}
 	}
-	return at, id, api.Hintf("the address is that of a running gateway's mesh, TCP port "+mesh.DefaultListen[1:]+" by default",
+	return at, id, api.Hintf("use the mesh address of a running gateway, TCP port "+mesh.DefaultListen[1:]+" by default",
 		"no gateway answers at %s: %w", target, err)
 }
 
@@ -224,7 +225,7 @@ func loginError(at netip.AddrPort, err error) error {
 	case errors.As(err, &refused):
 		return api.Hintf(refused.Hint, "log in at %s: %s", at, refused.Reason)
 	case errors.As(err, &other):
-		return api.Hintf("somebody may intercept the connection: find out before you log in", "%w", err)
+		return api.Hintf("somebody may be intercepting the connection: investigate before you log in", "%w", err)
 	}
 	return err
 }

@@ -8,18 +8,18 @@ import (
 	"time"
 )
 
-// Wrong passwords from one address lock the user or the address, for loginLockout and at one gateway. A global IPv6
-// address counts as its /64, in which one host can have any address. Wrong passwords from many addresses only delay
-// further logins: otherwise anybody could lock an administrator out.
+// Wrong passwords from one address lock out that user at that address, or the whole address, for loginLockout and only at this
+// gateway. A global IPv6 address is counted by its /64, in which one host can use any address. Wrong passwords from many
+// addresses only delay further logins; otherwise anybody could lock an administrator out.
 const (
 	maxUserHostFailures     = 3  // of a user from one address
 	maxHostFailures         = 10 // of all users from one address
 	userFailuresBeforeDelay = 20 // of a user from everywhere
 	allFailuresBeforeDelay  = 60 // of all users from everywhere
 	loginLockout            = 10 * time.Minute
-	loginDelayStep          = time.Second // for each failure beyond
+	loginDelayStep          = time.Second // for each failure above these thresholds
 	maxLoginDelay           = 10 * time.Second
-	delayedLoginInterval    = time.Second // between two delayed logins of a user, however many wait
+	delayedLoginInterval    = time.Second // minimum time between two delayed logins of one user
 )
 
 // loginLimiter counts failed logins by user and address, by address, and by user.
@@ -39,8 +39,8 @@ func newLoginLimiter() *loginLimiter {
 	}
 }
 
-// takeTurn returns whether a delayed login of a user may be checked now. Then no other may for delayedLoginInterval.
-// There is no queue, so a crowd of wrong logins cannot keep the right one out.
+// takeTurn reports whether a delayed login of user may be checked now. If so, it blocks the user's other delayed logins for
+// delayedLoginInterval. There is no queue, so many wrong logins cannot starve the correct login.
 func (l *loginLimiter) takeTurn(user string, now time.Time) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -52,7 +52,7 @@ func (l *loginLimiter) takeTurn(user string, now time.Time) bool {
 	return true
 }
 
-// begin counts a login. It returns for how long logins are locked, or by how much this one must be delayed.
+// begin counts a login attempt. It returns the remaining lockout, or the delay to apply to this attempt.
 func (l *loginLimiter) begin(user string, from netip.Addr, now time.Time) (locked, delay time.Duration) {
 	host, userHost := loginKeys(user, from)
 	if locked = l.host.Begin(host, now); locked > 0 {
@@ -68,7 +68,7 @@ func (l *loginLimiter) begin(user string, from netip.Addr, now time.Time) (locke
 	return 0, min(time.Duration(beyond)*loginDelayStep, maxLoginDelay)
 }
 
-// succeed says that the password was right. Earlier failures still count for other users and addresses.
+// succeed records that the password was correct. Earlier failures still count for other users and addresses.
 func (l *loginLimiter) succeed(user string, from netip.Addr) {
 	host, userHost := loginKeys(user, from)
 	l.userHost.Succeed(userHost)
@@ -76,7 +76,7 @@ func (l *loginLimiter) succeed(user string, from netip.Addr) {
 	l.user.Cancel(user)
 }
 
-// cancel says that the password was not checked.
+// cancel records that the password was not checked.
 func (l *loginLimiter) cancel(user string, from netip.Addr) {
 	host, userHost := loginKeys(user, from)
 	l.userHost.Cancel(userHost)
@@ -89,7 +89,7 @@ func loginKeys(user string, from netip.Addr) (host, userHost string) {
 	return host, host + " " + user
 }
 
-// HostOf returns the source for which attempts from an address count.
+// HostOf returns the key under which attempts from an address are counted: the address, or its /64 if it is global IPv6.
 func HostOf(from netip.Addr) string {
 	from = from.Unmap().WithZone("")
 	if from.Is6() && !from.IsLinkLocalUnicast() && !from.IsPrivate() && !from.IsLoopback() {
@@ -99,19 +99,19 @@ func HostOf(from netip.Addr) string {
 	return from.String()
 }
 
-// FailureCounter counts attempts to guess a secret, by source. An attempt counts as a failure from its beginning, so
-// that many attempts at once do not get around the limit.
+// FailureCounter counts attempts to guess a secret, by source. An attempt counts as a failure as soon as it begins, so that
+// concurrent attempts cannot bypass the limit.
 type FailureCounter struct {
-	Limit   int           // failures in a row that lock a source; 0: none
-	Lockout time.Duration // after the last of them; also how long a failure counts
+	Limit   int           // consecutive failures that lock a source; 0: no limit
+	Lockout time.Duration // measured from the last failure; also how long failures count
 
 	mu       sync.Mutex // guards the fields below
 	bySource map[string]failureCount
 	total    failureCount
 }
 
-// maxSources bounds bySource; the oldest is dropped. It is more than can be tried within a lockout, because each
-// password takes a tenth of a second.
+// maxSources limits the size of bySource; the oldest entry is dropped. An attacker cannot fill the map within one lockout,
+// because each password check takes a tenth of a second.
 const maxSources = 8192
 
 // failureCount is a number of failures in a row.
@@ -127,7 +127,7 @@ func (f failureCount) unexpired(now time.Time, lockout time.Duration) failureCou
 	return f
 }
 
-// Begin counts an attempt. If the source is locked, it returns for how long.
+// Begin counts an attempt. If the source is locked, it returns the remaining lockout.
 func (c *FailureCounter) Begin(source string, now time.Time) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -159,14 +159,14 @@ func (c *FailureCounter) oldest() (source string) {
 	return source
 }
 
-// Failures returns how many attempts of a source and of all sources count, unfinished ones included.
+// Failures returns the current failure counts of source and of all sources, including unfinished attempts.
 func (c *FailureCounter) Failures(source string, now time.Time) (one, all int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.bySource[source].unexpired(now, c.Lockout).n, c.total.unexpired(now, c.Lockout).n
 }
 
-// Succeed says that an attempt was right. The failures of the source before it count no longer.
+// Succeed records a successful attempt and clears the failures of source.
 func (c *FailureCounter) Succeed(source string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -174,7 +174,7 @@ func (c *FailureCounter) Succeed(source string) {
 	delete(c.bySource, source)
 }
 
-// Cancel takes back an attempt that was not checked.
+// Cancel undoes Begin for an attempt that was not checked.
 func (c *FailureCounter) Cancel(source string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -186,7 +186,7 @@ func (c *FailureCounter) Cancel(source string) {
 	}
 }
 
-// Minutes writes a duration in whole minutes, rounded up.
+// Minutes formats a duration in whole minutes, rounded up.
 func Minutes(d time.Duration) string {
 	if n := int((d + time.Minute - 1) / time.Minute); n != 1 {
 		return fmt.Sprintf("%d minutes", n)

@@ -22,42 +22,43 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// Config is what a Manager needs. All functions may be called from several goroutines and must not block.
+// Config configures a Manager. Its functions may be called concurrently and must not block.
 type Config struct {
 	Data     string             // the data directory
-	Dir      *datadir.Dir       // the same, open
+	Dir      *datadir.Dir       // the opened data directory
 	Identity ed25519.PrivateKey // the gateway's own key
 	Store    *cluster.Store     // the caller runs and closes it
 	Listen   string             // [host]:port of the mesh
 	Version  string             // of this program
-	Network  mesh.Network       // nil: the machine's
-	LAN      discovery.LAN      // nil: the machine's
+	Network  mesh.Network       // nil: the host's network
+	LAN      discovery.LAN      // nil: multicast DNS
 	Now      func() time.Time
 	Log      *slog.Logger
 
 	// MeshPublic is the host:port that is forwarded to Listen; "": none.
 	MeshPublic string
 
-	// How to join, if the gateway is in no cluster yet. Without any of them it creates one.
+	// How to join if the gateway is in no cluster yet. If none of these fields is set, the gateway creates a cluster.
 	Key   *ClusterKey  // looks for members on the LAN unless Join is given
 	Join  string       // host[:port] of members, separated by commas; needs Key or Login
 	Token *JoinToken   // in place of Key and Join
-	Login *Login       // gets a token at Join
+	Login *Login       // obtains a token from the member at Join
 	Pool  netip.Prefix // of a new cluster; zero: see firstPool
 
-	// BootstrapExpect lets the gateways at Join create the cluster, once so many of them answer and all are new; 0: never.
+	// BootstrapExpect lets the gateways at Join create the cluster once this many of them answer and none is a member yet. 0
+	// disables that.
 	BootstrapExpect int
-	// Ephemeral says that the data directory does not last.
+	// Ephemeral marks a gateway whose data directory is not persistent.
 	Ephemeral bool
 	// Resolve looks up the host names in Join and in the public addresses of members, as [net.Resolver.LookupNetIP] does. It may block.
 	Resolve lookupFunc
 
-	// Flags is what the gateway was started with. Zero fields were not given, except Capacity, which is required.
+	// Flags holds the gateway's command-line settings. A zero field was not given, except for Capacity, which is required.
 	Flags Advertised
 
-	// CheckCode spends the one-time code of a user who logs in to add a gateway. It waits for the store.
+	// CheckCode verifies and consumes the one-time code of a user who logs in to add a gateway. It blocks on the store.
 	CheckCode func(ctx context.Context, u cluster.User, code string) error
-	// CheckPool says why this host cannot use the pool of a new cluster.
+	// CheckPool returns an error if this host cannot use a prefix as the pool of a new cluster.
 	CheckPool func(netip.Prefix) error
 	// Starting reports whether the gateway is still looking for the other members after its start; nil: never.
 	Starting func() bool
@@ -65,23 +66,24 @@ type Config struct {
 	RoleChanged func(standby bool)
 	// SilencedChanged is called when [Manager.Silenced] has changed.
 	SilencedChanged func()
-	// Publish tells those who watch events.
+	// Publish sends an event to the subscribers.
 	Publish func(api.Event)
-	// Stop has the process end this gateway. [Manager.Outcome] says then how to go on.
+	// Stop asks the process to stop this gateway. [Manager.Outcome] then reports what to do next.
 	Stop func()
 }
 
-// DefaultPool is the pool of inner IPv4 addresses of a new cluster. It is the first quarter of 100.64.0.0/10, in whose second half clouds have their
-// package mirrors and metadata services. A smaller pool would make it likely that both sides of a split give out one address.
+// DefaultPool is the pool of inner IPv4 addresses for a new cluster. It is the first quarter of 100.64.0.0/10, because clouds
+// run package mirrors and metadata services in the second half. A smaller pool would make it likely that both sides of a
+// partition assign the same address.
 const DefaultPool = "100.64.0.0/12"
 
 // secondPool replaces DefaultPool on a host that uses 100.64.0.0/10. Tailscale drops that whole range on other interfaces.
 const secondPool = "10.71.0.0/16"
 
-// DefaultCapacity is how many devices a gateway serves at most unless it is told otherwise.
+// DefaultCapacity is the default maximum number of devices that a gateway serves.
 const DefaultCapacity = 1024
 
-// Manager is the membership of one gateway. Call Join, then Start, then Run.
+// Manager manages one gateway's membership. Call Join, then Start, then Run.
 type Manager struct {
 	cfg     Config // Key, Join and Token change while joining
 	store   *cluster.Store
@@ -100,23 +102,23 @@ type Manager struct {
 	mesh       *mesh.Mesh
 	devicePort uint16
 
-	ownEntry     atomic.Pointer[Advertised] // as the store has it; nil until it is written
-	publishLater bool                       // the disk was full when the entry was to be written
+	ownEntry     atomic.Pointer[Advertised] // copy of this gateway's store entry; nil until it is written
+	publishLater bool                       // the entry could not be written because the disk was full
 
 	meshPublic atomic.Pointer[lookup] // never nil
-	published  addresses              // in the own entry; used by Start, then by watchOwnAddress
+	published  addresses              // last written to the entry; used by Start, then by watchOwnAddress
 
 	admitMu         sync.Mutex // held while the members are counted and one is added
 	pending         pendingAdmissions
 	logins          *loginLimiter
-	unauthenticated *mesh.LimitedLog // for what anybody on the network can cause
+	unauthenticated *mesh.LimitedLog // for warnings that unauthenticated clients can cause
 
 	eviction   *evictionWatch
 	duplicates duplicateClusters
 
 	resetMu sync.Mutex // held while a reset is scheduled
 
-	// Capacity 1; a value means that there is work.
+	// Wake-up channels of capacity 1.
 	keysChanged     chan struct{} // for rotateKeys
 	announceChanged chan struct{} // for announce
 	entryChanged    chan struct{} // for watchOwnEntry
@@ -125,7 +127,7 @@ type Manager struct {
 	linksChanged    chan struct{} // for redialMembers
 }
 
-// New returns the membership of the gateway that the store belongs to. It does no I/O.
+// New returns a Manager for the gateway that owns cfg.Store. It does no I/O.
 func New(cfg Config) *Manager {
 	if joinIsRevertible(cfg.Dir) { // the flags are about the old cluster
 		cfg.Key, cfg.Join, cfg.Token, cfg.Login, cfg.Pool = nil, "", nil, nil, netip.Prefix{}
@@ -143,8 +145,8 @@ func New(cfg Config) *Manager {
 
 func (m *Manager) publicKey() ed25519.PublicKey { return m.cfg.Identity.Public().(ed25519.PublicKey) }
 
-// Join returns the cluster that the gateway is in. If it is in none, it joins or creates one first, which may take as
-// long as no member answers. An *api.Error says what the user can do.
+// Join returns the gateway's cluster. If the gateway is in no cluster, Join first joins or creates one, and may block for as
+// long as no member answers. An *api.Error has a hint for the user.
 func (m *Manager) Join(ctx context.Context) (Cluster, error) {
 	if err := m.chooseName(); err != nil {
 		return Cluster{}, err
@@ -157,8 +159,8 @@ func (m *Manager) Join(ctx context.Context) (Cluster, error) {
 	return m.cluster, m.chooseName() // again: the names of the others are known now
 }
 
-// Start connects the manager with the mesh, before the mesh runs and before OnChange is called, and publishes this
-// gateway's entry. Devices reach the gateway on the UDP port devicePort.
+// Start attaches the manager to the mesh and publishes this gateway's entry. It must be called before the mesh runs and before
+// OnChange. devicePort is the UDP port at which devices reach the gateway.
 func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) error {
 	m.mesh, m.devicePort = to, devicePort
 	keys, err := m.GossipKeys()
@@ -178,12 +180,12 @@ func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) e
 	return err
 }
 
-// Run does the work of a member until ctx ends. It returns an error if the gateway must end, for example because it was
-// evicted.
+// Run runs the manager's background tasks until ctx ends. It returns an error if the gateway must stop, for example because it
+// was evicted.
 func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, work := range []func(context.Context) error{
-		m.rejoinAfterRestore, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
+		m.readmitAfterRestore, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
 		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable, m.removeEphemeral, m.redialMembers,
 	} {
 		g.Go(func() error { return work(ctx) })
@@ -191,7 +193,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// OnChange takes in what changed in the store. It does not block.
+// OnChange handles changes in the store. It does not block.
 func (m *Manager) OnChange(refs []cluster.Ref) {
 	members := false
 	for _, r := range refs {
@@ -233,8 +235,8 @@ func (m *Manager) Alive() map[cluster.GatewayID]bool {
 	return out
 }
 
-// Running returns this gateway and those to which it has a link. Unlike Alive it does not believe gossip, which may tell a
-// newcomer for some seconds that a stopped gateway is alive.
+// Running returns this gateway and the linked gateways. Unlike Alive it ignores gossip, in which a newcomer may see a stopped
+// gateway as alive for some seconds.
 func (m *Manager) Running() map[cluster.GatewayID]bool {
 	out := map[cluster.GatewayID]bool{m.self: true}
 	for _, peer := range m.mesh.Members() {
@@ -245,7 +247,7 @@ func (m *Manager) Running() map[cluster.GatewayID]bool {
 	return out
 }
 
-// KnownAddresses returns every address at which another member was ever seen. It is [mesh.Config.KnownAddrs].
+// KnownAddresses implements [mesh.Config.KnownAddrs]: it returns every address at which another member was ever seen.
 func (m *Manager) KnownAddresses() []netip.AddrPort {
 	gateways, err := m.store.Gateways()
 	if err != nil {

@@ -23,11 +23,11 @@ const (
 	maxArgonMemory = 256 << 10
 )
 
-// PasswordMemory is what a new hash takes, in KiB. Tests reduce it.
+// PasswordMemory is the Argon2 memory cost of a new hash, in KiB. Tests reduce it.
 var PasswordMemory uint32 = 64 << 10
 
-// Slots bound the memory that hashes take. Logins at the mesh port have a slot of their own: strangers can queue many of them,
-// and must not delay the admin port, which serves known browsers first.
+// These semaphores limit the memory used for hashing. Logins at the mesh port have a separate slot: unauthenticated clients can
+// queue many of them, and must not delay the admin port, which serves known browsers first.
 var (
 	hashSlots     = make(chan struct{}, 2)
 	meshHashSlots = make(chan struct{}, 1)
@@ -40,7 +40,7 @@ type verifier struct {
 	salt, hash   []byte
 }
 
-// dummyVerifier matches no password. Comparing with it takes as long as with that of a user.
+// dummyVerifier returns a verifier that matches no password, but takes as long to check as a real verifier.
 func dummyVerifier() verifier {
 	return verifier{argonTime, PasswordMemory, argonThreads, make([]byte, argonSalt), nil}
 }
@@ -56,14 +56,14 @@ func (v verifier) derive(ctx context.Context, slots chan struct{}, password stri
 	return argon2.IDKey([]byte(password), v.salt, v.time, v.memory, v.threads, argonHash), nil
 }
 
-// matches says whether it is the password. It takes a tenth of a second or more.
+// matches reports whether password is correct. It takes a tenth of a second or more.
 func (v verifier) matches(ctx context.Context, slots chan struct{}, password string) (bool, error) {
 	got, err := v.derive(ctx, slots, password)
 	return err == nil && len(v.hash) > 0 && subtle.ConstantTimeCompare(got, v.hash) == 1, err
 }
 
-// CheckPassword says whether a result of HashPassword is that of a password. For any other text, such as none, it takes as
-// long to say no.
+// CheckPassword reports whether hash, a result of HashPassword, matches password. If hash is empty or malformed, it takes
+// equally long to return false.
 func CheckPassword(ctx context.Context, hash, password string) (bool, error) {
 	return verifierOrDummy(hash).matches(ctx, hashSlots, password)
 }
@@ -75,7 +75,7 @@ func verifierOrDummy(hash string) verifier {
 	return dummyVerifier()
 }
 
-// HashPassword returns what the store keeps of a password: cluster.User.Verifier.
+// HashPassword returns the hash of a password, to be stored in cluster.User.Verifier.
 func HashPassword(ctx context.Context, password string) (string, error) {
 	v := dummyVerifier()
 	v.salt = make([]byte, argonSalt)

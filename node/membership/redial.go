@@ -14,13 +14,13 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Pauses of redialMembers, which double.
+// Bounds of the exponential backoff of redialMembers.
 const (
 	redialMin = 2 * time.Second
 	redialMax = 16 * time.Second
 )
 
-// redialMembers looks for members without a direct link at addresses that the mesh does not know, until ctx ends.
+// redialMembers dials members that have no direct link at addresses that the mesh does not know, until ctx ends.
 func (m *Manager) redialMembers(ctx context.Context) error {
 	for pause := redialMin; loop.Sleep(ctx, pause) == nil; {
 		if missing := m.withoutDirectLink(); len(missing) > 0 {
@@ -55,13 +55,13 @@ func (m *Manager) withoutDirectLink() []cluster.GatewayID {
 // dialJoinAddresses resolves --join again: after a restart of all gateways only DNS may know their new addresses.
 func (m *Manager) dialJoinAddresses(ctx context.Context) {
 	if m.cfg.Join != "" {
-		addrs, _ := m.resolveList(ctx, m.cfg.Join) // a name may be gone with its gateway
+		addrs, _ := m.resolveList(ctx, m.cfg.Join) // a name may have been deleted with its gateway
 		m.mesh.Connect(addrs)
 	}
 }
 
-// dialPublicAddresses tries the mesh port of members at the host of their --public. Behind 1:1 NAT, as in clouds, a gateway
-// knows only its private address, and that host is the way to it.
+// dialPublicAddresses dials each member's mesh port at the host of its --public. Behind 1:1 NAT, as in clouds, a gateway knows
+// only its private address, and is reachable only at that host.
 func (m *Manager) dialPublicAddresses(ctx context.Context, members []cluster.GatewayID) {
 	var lookups errgroup.Group
 	lookups.SetLimit(maxResolved)

@@ -14,11 +14,11 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// rejoinPause is how long a restored gateway waits before it asks all members of its backup again.
-const rejoinPause = 5 * time.Second
+// readmitPause is how long a restored gateway waits before it retries the members listed in its backup.
+const readmitPause = 5 * time.Second
 
-// checkRestoreComplete refuses a data directory whose restore was interrupted. It is called for a gateway that is not a
-// member; a complete restore makes it one.
+// checkRestoreComplete returns an error if a restore into the data directory was interrupted. It is called only if the gateway
+// is not a member, and a complete restore would have made it a member.
 func (m *Manager) checkRestoreComplete() error {
 	if m.cfg.Dir.State().Restored != "" {
 		return api.Hintf("empty the directory, and restore the backup again",
@@ -27,20 +27,19 @@ func (m *Manager) checkRestoreComplete() error {
 	return nil
 }
 
-// rejoinAfterRestore has a gateway that was made from a backup admitted by another member of its cluster, if one is
-// left. It proves the cluster key, as a newcomer does, and receives what has changed since the backup. Until then it
-// serves devices alone.
-func (m *Manager) rejoinAfterRestore(ctx context.Context) error {
+// readmitAfterRestore asks another member, if any is left, to admit a gateway that was restored from a backup. The gateway
+// proves the cluster key like a newcomer and receives the changes since the backup. Until then it serves devices alone.
+func (m *Manager) readmitAfterRestore(ctx context.Context) error {
 	if m.cfg.Dir.State().Restored == "" {
 		return nil
 	}
-	members := m.KnownAddresses() // now, before newcomers join here that the cluster does not know
+	members := m.KnownAddresses() // read now, before gateways unknown to the old cluster join here
 	ids := m.unlinkedMembers()
 	m.log.Info("restored from a backup; contacting its members", "addresses", len(members))
 	isMember := func(n cluster.GatewayID) bool { gone, err := m.store.Departed(n); return err != nil || !gone }
 	allReplaced := func() bool { return len(ids) > 0 && !slices.ContainsFunc(ids, isMember) }
 	for logged := false; len(members) > 0 && !allReplaced(); {
-		err := m.rejoinAny(ctx, append(m.findOnLAN(ctx, ids), members...))
+		err := m.requestReadmission(ctx, append(m.findOnLAN(ctx, ids), members...))
 		if err == nil {
 			break
 		}
@@ -53,14 +52,14 @@ func (m *Manager) rejoinAfterRestore(ctx context.Context) error {
 			logged = true
 			m.log.Warn("the cluster refuses this gateway", "err", err, "hint", refused.Hint)
 		}
-		if loop.Sleep(ctx, rejoinPause) != nil {
+		if loop.Sleep(ctx, readmitPause) != nil {
 			return nil
 		}
 	}
 	return m.cfg.Dir.Apply(datadir.FinishRestore)
 }
 
-// findOnLAN returns where the given gateways announce themselves now.
+// findOnLAN returns the addresses at which the given gateways announce themselves now.
 func (m *Manager) findOnLAN(ctx context.Context, ids []cluster.GatewayID) (addrs []netip.AddrPort) {
 	seen, _ := m.ScanLAN(ctx, lanScan) // watchLAN logs the same error
 	for _, g := range seen {
@@ -71,11 +70,11 @@ func (m *Manager) findOnLAN(ctx context.Context, ids []cluster.GatewayID) (addrs
 	return addrs
 }
 
-// rejoinAny asks one member after the other until one admits this gateway.
-func (m *Manager) rejoinAny(ctx context.Context, members []netip.AddrPort) error {
+// requestReadmission tries the members in turn until one admits this gateway.
+func (m *Manager) requestReadmission(ctx context.Context, members []netip.AddrPort) error {
 	var errs []error
 	for _, a := range members {
-		err := m.rejoinAt(ctx, a)
+		err := m.requestReadmissionAt(ctx, a)
 		if err == nil {
 			m.log.Info("admitted by a member from the backup", "addr", a)
 			m.mesh.Connect([]netip.AddrPort{a})
@@ -86,7 +85,7 @@ func (m *Manager) rejoinAny(ctx context.Context, members []netip.AddrPort) error
 	return errors.Join(errs...)
 }
 
-func (m *Manager) rejoinAt(ctx context.Context, a netip.AddrPort) error {
+func (m *Manager) requestReadmissionAt(ctx context.Context, a netip.AddrPort) error {
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	key, err := m.ClusterKey()

@@ -15,21 +15,22 @@ import (
 	"gatemesh/node/loop"
 )
 
-// A new gateway replaces a lost one: it takes the name, public address, capacity, role, site and networks, and the lost gateway
-// is removed. It cannot take the gateway key, which no other gateway and no backup has.
+// In a replacement, a new gateway takes over the name, public address, capacity, role, site and networks of a dead gateway,
+// which is removed. It cannot take over the gateway key, which no other gateway and no backup has.
 
 const (
-	// replaceWait is how long a gateway must be absent before a newcomer, which has to find the others first, replaces it.
+	// replaceWait is how long a gateway must be absent before a newcomer replaces it. The newcomer needs this time to find the
+	// other members.
 	replaceWait = 10 * time.Second
 	replacePoll = 250 * time.Millisecond
 )
 
-// inherit copies the settings of old into own, except those that own has from flags. They count as an administrator's changes,
-// so they last until a flag changes. An address that old has only detected is not copied.
+// inherit copies the settings of old into own, except for settings that own has from flags. The copies count as an
+// administrator's changes, so they last until a flag changes. A public address that old detected automatically is not copied.
 func inherit(own *cluster.Gateway, old cluster.Gateway) {
-	if own.Told == "" { // it has never started
+	if own.Told == "" { // own has never started
 		usual := Advertised{Capacity: DefaultCapacity}
-		text, _ := json.Marshal(lastApplied{usual, usual}) // a struct of texts and numbers always encodes
+		text, _ := json.Marshal(lastApplied{usual, usual}) // cannot fail for strings and numbers
 		own.Told, own.Format = string(text), cluster.Format
 	}
 	flags, was := lastAppliedBy(*own).Flags, lastAppliedBy(old)
@@ -57,7 +58,7 @@ func otherMembers(store *cluster.Store, self cluster.GatewayID) ([]cluster.Gatew
 	return slices.DeleteFunc(all, func(g cluster.Gateway) bool { return g.Node == self }), nil
 }
 
-// findOther returns the member with a name or ID, other than self. Errors have a hint.
+// findOther returns the member other than self whose name or ID is ref. Errors have a hint.
 func findOther(store *cluster.Store, self cluster.GatewayID, ref string) (cluster.Gateway, error) {
 	all, err := otherMembers(store, self)
 	if err != nil {
@@ -74,7 +75,7 @@ func findOther(store *cluster.Store, self cluster.GatewayID, ref string) (cluste
 	return g, err
 }
 
-// Replace has the gateway self, which does not run, replace the member with a name or ID. It returns that member's name.
+// Replace makes the stopped gateway self replace the member whose name or ID is ref. It returns that member's name.
 func Replace(ctx context.Context, store *cluster.Store, self cluster.GatewayID, ref string) (string, error) {
 	old, err := findOther(store, self, ref)
 	if err != nil {
@@ -83,7 +84,8 @@ func Replace(ctx context.Context, store *cluster.Store, self cluster.GatewayID, 
 	return old.Name, store.ReplaceGateway(ctx, old.Node, inherit)
 }
 
-// FormerOnHost returns the name of the only member other than self that had this host name or one of these addresses; "": none.
+// FormerOnHost returns the name of the member other than self that had this host name or one of these addresses. It returns ""
+// unless exactly one member matches.
 func FormerOnHost(store *cluster.Store, self cluster.GatewayID, hostname string, addrs []netip.Addr) (string, error) {
 	all, err := otherMembers(store, self)
 	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool {
@@ -97,8 +99,9 @@ func FormerOnHost(store *cluster.Store, self cluster.GatewayID, hostname string,
 	return all[0].Name, nil
 }
 
-// ReplaceAtStart has this gateway replace the member with a name or ID, unless that member shows up. Only a gateway that has
-// just joined does so: the flag may stay in a service's settings. A failure is logged, and the gateway runs on.
+// ReplaceAtStart makes this gateway replace the member whose name or ID is ref, unless that member turns out to be alive. It
+// acts only at the start at which the gateway joins, because the flag may remain in a service's settings. A failure is logged,
+// and the gateway keeps running.
 func (m *Manager) ReplaceAtStart(ctx context.Context, ref string) {
 	if ref == "" {
 		return
@@ -106,17 +109,17 @@ func (m *Manager) ReplaceAtStart(ctx context.Context, ref string) {
 	old, err := findOther(m.store, m.self, ref)
 	if !m.cluster.Joined {
 		if err != nil {
-			return // an earlier start has done it
+			return // replaced at an earlier start
 		}
 		err = errors.New("--replace acts only at the start at which a gateway joins; reset this gateway and join again")
 	}
 	for end := time.Now().Add(replaceWait); err == nil && time.Now().Before(end); {
 		if err = loop.Sleep(ctx, replacePoll); m.Alive()[old.Node] {
-			err = errors.New("it is alive")
+			err = errors.New("the gateway to replace is alive")
 		}
 	}
 	if err == nil && len(m.Alive()) == 1 {
-		err = errors.New("this gateway reaches no member, and cannot tell whether it is dead")
+		err = errors.New("this gateway reaches no member, and cannot tell whether the gateway to replace is dead")
 	}
 	if err == nil {
 		err = m.store.ReplaceGateway(cluster.WithActor(ctx, cluster.Actor{Name: "up --replace"}), old.Node, inherit)

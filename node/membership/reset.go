@@ -12,17 +12,18 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// ErrReset says that the gateway has given up its cluster. The caller opens the same data directory again, without any
-// flags about the cluster.
+// ErrReset means that the gateway has given up its cluster. The caller reopens the same data directory, without any cluster
+// flags.
 var ErrReset = errors.New("the gateway was reset")
 
-// ErrLeft says that the gateway has left its cluster and is to stay stopped. At its next start it is a new gateway.
+// ErrLeft means that the gateway has left its cluster and should stay stopped. At its next start it is a new gateway.
 var ErrLeft = errors.New("the gateway has left its cluster")
 
-// Phase says what is pending of this gateway's membership.
+// Phase returns the membership phase of the data directory.
 func (m *Manager) Phase() datadir.Phase { return m.cfg.Dir.State().Phase() }
 
-// Outcome says how to go on after the gateway was stopped: ErrReset, ErrLeft, or nil if it is still a member.
+// Outcome reports what to do after the gateway was stopped. It returns ErrReset, ErrLeft, or nil if the gateway is still a
+// member.
 func (m *Manager) Outcome() error {
 	switch r := m.cfg.Dir.State().Reset; {
 	case r == nil:
@@ -33,15 +34,15 @@ func (m *Manager) Outcome() error {
 	return ErrReset
 }
 
-// Reset takes this gateway out of its cluster for good, and returns the directory where its old data will be. The caller
-// stops the gateway then. If the process ends before that, the next start continues all the same.
+// Reset permanently removes this gateway from its cluster and returns the directory to which its old data will be moved. The
+// caller then stops the gateway. If the process exits before that, the next start still completes the reset.
 func (m *Manager) Reset(ctx context.Context) (saved string, err error) { return m.leave(ctx, "") }
 
-// savedAtStop is the directory with what an ephemeral gateway was before its last stop.
+// savedAtStop is the directory that holds an ephemeral gateway's data from before its last stop.
 const savedAtStop = "before-last-stop"
 
-// ResetAtStop is Reset for an ephemeral gateway whose changes another gateway has. Its old data replaces that of the
-// previous stop.
+// ResetAtStop is Reset for an ephemeral gateway whose changes have been replicated to another gateway. The saved data replaces
+// the data saved at the previous stop.
 func (m *Manager) ResetAtStop(ctx context.Context) error {
 	if err := os.RemoveAll(filepath.Join(m.cfg.Data, savedAtStop)); err != nil {
 		return fmt.Errorf("remove the data of the previous stop: %w", err)
@@ -50,31 +51,31 @@ func (m *Manager) ResetAtStop(ctx context.Context) error {
 	return err
 }
 
-// leave is Reset with the name of the directory for the old data; "": a new name.
+// leave implements Reset. name is the directory for the old data; "" generates a name.
 func (m *Manager) leave(ctx context.Context, name string) (saved string, err error) {
 	seed, _ := datadir.NewSeed()
 	if saved, err = m.scheduleReset(datadir.Reset{Saved: name, Seed: seed}, nil); err != nil {
 		return "", err
 	}
 	if err := m.store.Leave(context.WithoutCancel(ctx)); err != nil && !errors.Is(err, cluster.ErrNotFound) {
-		m.log.Error("could not tell the others that this gateway leaves; remove it there", "err", err)
+		m.log.Error("cannot notify the cluster that this gateway leaves; remove it at another gateway", "err", err)
 	}
 	return saved, nil
 }
 
-// errLeaving is why the store refuses changes once a reset is scheduled: they would be lost.
+// errLeaving is the store's read-only reason once a reset is scheduled, because changes would be lost.
 var errLeaving = &cluster.ReadOnlyReason{
 	Reason: "this gateway is leaving its cluster and refuses changes",
 	Advice: "make the change at another gateway",
 }
 
-// scheduleReset writes down what the next start does with the data directory, because a reset needs the store closed. It
-// returns the directory where the old data will be, which it chooses unless r names one. The caller stops the
-// gateway. Only one reset can be scheduled.
+// scheduleReset records a reset for the next start to perform, because a reset needs the store to be closed. It returns the
+// directory for the old data: r.Saved, or a generated name if that is empty. The caller stops the gateway. Only one reset can be
+// scheduled.
 //
-// check, unless nil, is called when the store refuses changes already. If it returns an error, nothing is scheduled.
+// If check is not nil, it is called after the store has become read-only. If check returns an error, nothing is scheduled.
 func (m *Manager) scheduleReset(r datadir.Reset, check func() error) (saved string, err error) {
-	busy := api.Errorf(api.Unavailable, "wait until it has ended", "the gateway is leaving its cluster already")
+	busy := api.Errorf(api.Unavailable, "wait until it has left", "the gateway is leaving its cluster already")
 	if !m.resetMu.TryLock() {
 		return "", busy
 	}
@@ -99,7 +100,7 @@ func (m *Manager) scheduleReset(r datadir.Reset, check func() error) (saved stri
 	return filepath.Join(m.cfg.Data, r.Saved), nil
 }
 
-// cancelReset takes back what scheduleReset has scheduled.
+// cancelReset undoes scheduleReset.
 func (m *Manager) cancelReset() error {
 	m.resetMu.Lock()
 	defer m.resetMu.Unlock()
@@ -110,7 +111,7 @@ func (m *Manager) cancelReset() error {
 	return nil
 }
 
-// countCommittedDevices returns the number of devices after all writes that have begun.
+// countCommittedDevices waits for all writes in progress and returns the number of devices.
 func (m *Manager) countCommittedDevices(ctx context.Context) (int, error) {
 	if err := m.store.Barrier(ctx); err != nil {
 		return 0, fmt.Errorf("count devices: %w", err)

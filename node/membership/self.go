@@ -17,9 +17,9 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-const roomCheckInterval = 5 * time.Second // between tries to write the own entry while the disk is full
+const roomCheckInterval = 5 * time.Second // between attempts to write this gateway's entry while the disk is full
 
-// Advertised is what the cluster knows about a gateway and an administrator can change from anywhere.
+// Advertised holds a gateway's replicated settings, which an administrator can change at any gateway.
 type Advertised struct {
 	Name     string `json:"name,omitempty"`
 	Public   string `json:"public,omitempty"` // host:port for devices
@@ -28,15 +28,16 @@ type Advertised struct {
 	Site     string `json:"site,omitempty"`
 }
 
-// lastApplied is what a gateway remembers of its last start, in its own entry.
+// lastApplied is the base of the three-way merge: the flags and written values of the last start. It is stored in the gateway's
+// entry.
 type lastApplied struct {
 	Flags Advertised `json:"asked"` // zero fields were not given
 	Wrote Advertised `json:"wrote"`
 }
 
-// mergeThreeWay decides each value at startup, as kubectl apply does. If the flag differs from the last start, the flag
-// wins. Otherwise a value that an administrator changed in the cluster since then wins. own is flags with defaults for
-// what was not given, stored is the entry in the cluster. It returns the values to write, and what to remember.
+// mergeThreeWay chooses each value at startup, like kubectl apply. If a flag differs from the last start, the flag wins.
+// Otherwise a value that an administrator has changed in the cluster since then wins. own is flags with defaults filled in, and
+// stored is the entry in the store. It returns the values to write and the base for the next merge.
 func mergeThreeWay(flags, own, stored Advertised, last lastApplied) (merged Advertised, now lastApplied) {
 	now = lastApplied{flags, last.Wrote}
 	merged.Name = mergeField(flags.Name, last.Flags.Name, own.Name, stored.Name, &now.Wrote.Name)
@@ -55,7 +56,7 @@ func mergeField[T comparable](flag, lastFlag, own, stored T, wrote *T) T {
 	return own
 }
 
-// Self returns what the cluster knows about this gateway.
+// Self returns this gateway's advertised settings.
 func (m *Manager) Self() Advertised {
 	if o := m.ownEntry.Load(); o != nil {
 		return *o
@@ -70,7 +71,7 @@ func advertisedBy(g cluster.Gateway) Advertised {
 }
 
 func lastAppliedBy(g cluster.Gateway) (t lastApplied) {
-	_ = json.Unmarshal([]byte(g.Told), &t) // unreadable is as good as none
+	_ = json.Unmarshal([]byte(g.Told), &t) // treat malformed data as empty
 	return t
 }
 
@@ -91,9 +92,9 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 		}
 		merged, now := mergeThreeWay(m.cfg.Flags, own, advertisedBy(*g), last)
 		if g.Told == "" && (m.cfg.Token != nil && m.cfg.Token.Standby || m.cfg.Dir.State().Standby) {
-			merged.Standby = true // as if an administrator had changed it, because the token or the person said so
+			merged.Standby = true // requested by the token or the operator; counts as an administrator's change
 		}
-		text, _ := json.Marshal(now) // a struct of texts and numbers always encodes
+		text, _ := json.Marshal(now) // cannot fail for strings and numbers
 		*g = cluster.Gateway{
 			Node: m.self, Name: merged.Name, Public: merged.Public, Capacity: merged.Capacity, Standby: merged.Standby,
 			Site: merged.Site, Told: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
@@ -110,7 +111,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 	return m.applyOwnEntry()
 }
 
-// publishWhenWritable writes the own entry as soon as there is room on a disk that was full at the start.
+// publishWhenWritable writes this gateway's entry as soon as possible if the disk was full at the start.
 func (m *Manager) publishWhenWritable(ctx context.Context) error {
 	for m.publishLater && loop.Sleep(ctx, roomCheckInterval) == nil {
 		switch err := m.publishSelf(ctx); {
@@ -124,7 +125,7 @@ func (m *Manager) publishWhenWritable(ctx context.Context) error {
 	return nil
 }
 
-// applyOwnEntry takes over this gateway's entry in the store, which an administrator may have changed.
+// applyOwnEntry applies this gateway's store entry, which an administrator may have changed.
 func (m *Manager) applyOwnEntry() error {
 	g, err := m.store.Gateway(m.self)
 	if err != nil {
@@ -159,8 +160,8 @@ func (m *Manager) watchOwnEntry(ctx context.Context) error {
 	return nil
 }
 
-// chooseName sets the gateway's name at this start: the flag or what an administrator has changed since, else the name
-// that it had, else that of the host, with a suffix if another gateway has it.
+// chooseName sets the gateway's name for this start. In order of precedence, that is the flag or an administrator's later
+// change, the previous name, or the host name, with a suffix if another gateway has that name.
 func (m *Manager) chooseName() error {
 	gateways, err := m.store.Gateways()
 	if err != nil {
@@ -189,7 +190,7 @@ func (m *Manager) chooseName() error {
 	return nil
 }
 
-// Hostname returns the host's name as a gateway can have it.
+// Hostname returns the host name, converted to a valid gateway name.
 func Hostname() string {
 	h, err := os.Hostname()
 	if err != nil || h == "" {
@@ -205,7 +206,7 @@ func Hostname() string {
 	return h[:min(len(h), 48)]
 }
 
-// InvalidInName says whether a gateway's name cannot contain r.
+// InvalidInName reports whether r is forbidden in a gateway name.
 func InvalidInName(r rune) bool {
 	return !(r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '-' || r == '_' || r == '.')
 }

@@ -15,30 +15,30 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// A gateway that has just created a cluster of its own can switch to another one. It schedules the reset, and then has a
-// member admit its next key while it still runs: so the person learns of a refusal, and the reset is taken back. After
-// the restart it joins as one that is a member already. In the other order, a crash in between would leave a member in
-// that cluster whose key nobody has.
+// In a rejoin, a gateway that has just created its own cluster leaves it for another cluster. The gateway first schedules the
+// reset, and then, while it still runs, asks a member to admit its next key. So the operator sees a refusal, and the reset can
+// be cancelled. After the restart the gateway joins as an existing member. In the opposite order, a crash in between would leave
+// the other cluster with a member whose key nobody has.
 
-// switchTarget is a member of the other cluster, and what is proven to it.
-type switchTarget struct {
+// rejoinTarget is a member of the other cluster and the credential to prove to it.
+type rejoinTarget struct {
 	addr       netip.AddrPort
 	member     mesh.GatewayID
 	credential mesh.Credential
-	join       datadir.Target // the same, for the next start
-	standby    bool           // the token says so
+	join       datadir.Target // address and credential for the next start
+	standby    bool           // the token makes the gateway a standby
 }
 
-// SwitchCluster is [api.JoinCluster]. If the answer is Accepted, the caller stops the gateway. Otherwise nothing has
+// Rejoin is [api.JoinCluster]. If the answer is Accepted, the caller stops the gateway. Otherwise nothing has
 // changed.
-func (m *Manager) SwitchCluster(ctx context.Context, j api.Join) (api.Joining, error) {
+func (m *Manager) Rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
 	if err := cmp.Or(checkJoin(j), m.checkNothingToLose(ctx), m.store.Refusal()); err != nil {
 		return api.Joining{}, err
 	}
 	seed, next := datadir.NewSeed()
 	to, err := m.findTarget(ctx, j, next)
 	if err != nil || to.join == (datadir.Target{}) {
-		return api.Joining{Fingerprint: to.member.String()}, switchError(err)
+		return api.Joining{Fingerprint: to.member.String()}, rejoinError(err)
 	}
 	reset := datadir.Reset{Seed: seed, Target: to.join, Standby: j.Standby || to.standby}
 	saved, err := m.scheduleReset(reset, func() error { return m.checkNothingToLose(ctx) })
@@ -47,10 +47,10 @@ func (m *Manager) SwitchCluster(ctx context.Context, j api.Join) (api.Joining, e
 	}
 	if refusal := m.requestAdmission(ctx, to, next); refusal != nil {
 		if err := m.cancelReset(); err != nil {
-			m.cfg.Stop() // the next start is refused, too, and reverts
+			m.cfg.Stop() // the next start is refused too, and reverts the reset
 			return api.Joining{}, err
 		}
-		return api.Joining{}, switchError(refusal)
+		return api.Joining{}, rejoinError(refusal)
 	}
 	m.log.Warn("this gateway leaves its cluster and joins another", "at", to.addr, "by", cluster.ActorOf(ctx).Name, "saved", saved)
 	return api.Joining{Accepted: true, Fingerprint: to.member.String()}, nil
@@ -65,11 +65,11 @@ func checkJoin(j api.Join) error {
 	switch {
 	case !byToken && !byKey && !byLogin:
 		return api.Errorf(api.Invalid, "give a join token; or the cluster key; or an address, a user and a password",
-			"the request does not name one way to join")
-	case len(j.Address) > 260 || api.HideSecrets(j.Address) != j.Address: // a name server would get the secret
+			"the request must specify exactly one join method")
+	case len(j.Address) > 260 || api.HideSecrets(j.Address) != j.Address: // a DNS lookup would leak the secret
 		return api.Errorf(api.Invalid, addressHint, "the address is not HOST or HOST:PORT")
 	case j.Fingerprint != "" && (j.User == "" || j.Password == "" || len(j.User) > 64 || len(j.Password) > 256 || len(j.Code) > 16):
-		return api.Errorf(api.Invalid, "give those of an administrator of the other cluster", "user, password or code is missing or too long")
+		return api.Errorf(api.Invalid, "give the credentials of an administrator of the other cluster", "user, password or code is missing or too long")
 	}
 	return nil
 }
@@ -78,7 +78,7 @@ const addressHint = "give the address of a running gateway's mesh, TCP port 7946
 
 // checkNothingToLose refuses to leave a cluster that is in use.
 func (m *Manager) checkNothingToLose(ctx context.Context) error {
-	const hint = "adopt it from the other cluster with `gatemesh gateway add`, which says what is lost"
+	const hint = "adopt it from the other cluster with `gatemesh gateway add`, which shows what would be lost"
 	devices, err1 := m.countCommittedDevices(ctx)
 	members, err2 := m.Members()
 	switch {
@@ -92,8 +92,9 @@ func (m *Manager) checkNothingToLose(ctx context.Context) error {
 	return nil
 }
 
-// findTarget reaches a member of the cluster that j names. For a login without a fingerprint it returns only who that is.
-func (m *Manager) findTarget(ctx context.Context, j api.Join, next ed25519.PrivateKey) (to switchTarget, err error) {
+// findTarget contacts a member of the cluster that j names. For a login without a fingerprint it returns only the member's
+// address and ID.
+func (m *Manager) findTarget(ctx context.Context, j api.Join, next ed25519.PrivateKey) (to rejoinTarget, err error) {
 	if j.Token != "" {
 		return m.targetOfToken(ctx, j.Token)
 	}
@@ -113,7 +114,7 @@ func (m *Manager) findTarget(ctx context.Context, j api.Join, next ed25519.Priva
 	case err != nil:
 		return to, err
 	case to.member == mesh.GatewayID(m.self):
-		return to, api.Errorf(api.Invalid, "give that of a gateway of the other cluster", "that is the address of this gateway")
+		return to, api.Errorf(api.Invalid, "give the address of a gateway in the other cluster", "that is the address of this gateway")
 	case j.Key != "":
 		to.credential, to.join = mesh.Credential{Secret: key}, datadir.Target{Key: key.String(), Address: to.addr.String()}
 		return to, nil
@@ -134,24 +135,24 @@ func (m *Manager) findTarget(ctx context.Context, j api.Join, next ed25519.Priva
 	return m.targetOfToken(ctx, string(token))
 }
 
-func (m *Manager) targetOfToken(ctx context.Context, text string) (switchTarget, error) {
+func (m *Manager) targetOfToken(ctx context.Context, text string) (rejoinTarget, error) {
 	t, err := ParseJoinToken(text)
 	switch {
 	case err != nil:
-		return switchTarget{}, api.Errorf(api.Invalid, "copy the whole token that `gatemesh token create` prints: gmt1-…",
+		return rejoinTarget{}, api.Errorf(api.Invalid, "copy the whole token that `gatemesh token create` prints: gmt1-…",
 			"that is not a join token, or mistyped")
 	case string(t.Cluster) == string(m.cluster.ID[:]):
-		return switchTarget{}, api.Errorf(api.Invalid, "create one in the other cluster", "the join token is of this gateway's own cluster")
+		return rejoinTarget{}, api.Errorf(api.Invalid, "create one in the other cluster", "the join token is of this gateway's own cluster")
 	}
 	at, err := m.reachableMember(ctx, t)
 	if err != nil {
-		return switchTarget{}, api.Errorf(api.Unavailable, "open the TCP and UDP port of the mesh, 7946 by default",
-			"no gateway that the join token names answers: %v", err)
+		return rejoinTarget{}, api.Errorf(api.Unavailable, "open the TCP and UDP port of the mesh, 7946 by default",
+			"none of the gateways in the join token answers: %v", err)
 	}
-	return switchTarget{at.addr, mesh.GatewayID(at.fingerprint), t.Credential(at.fingerprint), datadir.Target{Token: t.String()}, t.Standby}, nil
+	return rejoinTarget{at.addr, mesh.GatewayID(at.fingerprint), t.Credential(at.fingerprint), datadir.Target{Token: t.String()}, t.Standby}, nil
 }
 
-// memberOnLAN returns a gateway of another cluster that announces itself under a key, and answers.
+// memberOnLAN returns a reachable gateway of another cluster that announces itself under key.
 func (m *Manager) memberOnLAN(ctx context.Context, key ClusterKey) (netip.AddrPort, mesh.GatewayID, error) {
 	cfg, err := m.discoveryConfig(key, m.mesh.Addrs().Local.Port())
 	if err != nil {
@@ -172,8 +173,8 @@ func (m *Manager) memberOnLAN(ctx context.Context, key ClusterKey) (netip.AddrPo
 		"no other cluster with that key answers on this LAN")
 }
 
-// requestAdmission has the member admit a key. What it sends of its cluster is dropped.
-func (m *Manager) requestAdmission(ctx context.Context, to switchTarget, key ed25519.PrivateKey) error {
+// requestAdmission asks the member to admit key. The cluster state that the member sends is discarded.
+func (m *Manager) requestAdmission(ctx context.Context, to rejoinTarget, key ed25519.PrivateKey) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*joinTimeout) // longer than the member takes to decide
 	defer cancel()
 	admitted := false
@@ -188,8 +189,9 @@ func (m *Manager) requestAdmission(ctx context.Context, to switchTarget, key ed2
 	return err
 }
 
-// switchError gives an error its code. A wrong secret is Invalid: Unauthenticated would be about the login at this gateway.
-func switchError(err error) error {
+// rejoinError converts err to an *api.Error. A wrong secret is Invalid, because Unauthenticated would refer to the login at this
+// gateway.
+func rejoinError(err error) error {
 	var known *api.Error
 	var refused *mesh.RefusedError
 	var other *mesh.WrongGatewayError
@@ -202,9 +204,9 @@ func switchError(err error) error {
 		return api.Errorf(api.Invalid, cmp.Or(refused.Hint, "ask an administrator of that cluster"), "the other cluster refuses: %s", refused.Reason)
 	case errors.Is(err, mesh.ErrWrongKey):
 		return api.Errorf(api.Invalid, "use the key that `gatemesh key show` prints at a member of that cluster, or a new join token",
-			"the cluster there has another key")
+			"the remote cluster has another key")
 	case errors.As(err, &other):
-		return api.Errorf(api.Invalid, "the password was not sent; somebody may intercept the connection", "%v", other)
+		return api.Errorf(api.Invalid, "the password was not sent; somebody may be intercepting the connection", "%v", other)
 	}
 	return api.Errorf(api.Unavailable, addressHint, "%v", err)
 }

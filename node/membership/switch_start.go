@@ -14,13 +14,13 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// switchAtStart has a gateway that is alone in its cluster c, and has no devices, follow a --join or --key that leads to
-// another cluster. A service that was started before it got its settings is in that state. It returns ErrSwitched or
-// ErrStartAnew if the gateway is to restart, and nil if it stays. The old data is kept, as by SwitchCluster.
+// rejoinAtStart moves a gateway that is alone in its cluster c and has no devices to the cluster that --join or --key names.
+// This happens to a service that was started before it was configured. It returns ErrRejoined or ErrStartAnew if the gateway
+// must restart, and nil if it stays in c. The old data is kept, as in Rejoin.
 //
-// A cluster that an administrator has configured is given up only for a foreign credential, and only after an admission. An
-// adopted gateway stays: its flags may be about its former cluster.
-func (m *Manager) switchAtStart(ctx context.Context, c Cluster) error {
+// A cluster that an administrator has configured is given up only for another cluster's credential, and only after that cluster
+// has admitted the gateway. An adopted gateway stays, because its flags may refer to its former cluster.
+func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 	token, key := m.cfg.Token, m.cfg.Key
 	if token == nil && key == nil || token != nil && string(token.Cluster) == string(c.ID[:]) ||
 		m.Phase() != datadir.Stable || m.cfg.Dir.State().Adopted != "" || m.checkNothingToLose(ctx) != nil {
@@ -39,29 +39,29 @@ func (m *Manager) switchAtStart(ctx context.Context, c Cluster) error {
 	case !foreign && (configured || len(names) > 1): // --join may still name a gateway that was evicted or removed
 		return nil
 	case token != nil || m.cfg.Join != "":
-		return m.switchToMember(ctx, foreign, configured)
+		return m.rejoinMember(ctx, foreign, configured)
 	case foreign && !configured:
 		return m.restartWithKey()
 	}
 	return nil
 }
 
-// ErrSwitched is the [ErrReset] of a gateway that the cluster of its --join has admitted.
-var ErrSwitched = fmt.Errorf("%w to follow --join", ErrReset)
+// ErrRejoined is an [ErrReset] that means that the cluster named by --join has admitted the gateway.
+var ErrRejoined = fmt.Errorf("%w to follow --join", ErrReset)
 
-// switchToMember has a member that --join names admit this gateway's next key. Unless the credential is foreign, --join may
-// well name this gateway's own cluster, so it tries once and ignores a failure.
-func (m *Manager) switchToMember(ctx context.Context, foreign, configured bool) error {
+// rejoinMember asks a member that --join names to admit this gateway's next key. Unless the credential belongs to another
+// cluster (foreign), --join may name this gateway's own cluster, so rejoinMember tries only once and ignores a failure.
+func (m *Manager) rejoinMember(ctx context.Context, foreign, configured bool) error {
 	if !foreign {
 		limited, stop := context.WithTimeout(ctx, ownKeyTimeout)
 		defer stop()
-		if err := m.trySwitch(limited); errors.Is(err, ErrReset) {
+		if err := m.tryRejoin(limited); errors.Is(err, ErrReset) {
 			return err
 		}
 		return nil
 	}
 	for logged := ""; ; {
-		err := m.trySwitch(ctx)
+		err := m.tryRejoin(ctx)
 		switch _, final := errors.AsType[*api.Error](err); {
 		case errors.Is(err, ErrReset), final:
 			return err
@@ -83,25 +83,25 @@ func (m *Manager) switchToMember(ctx context.Context, foreign, configured bool) 
 	}
 }
 
-// ownKeyTimeout bounds by how much --join delays the start of a gateway that has the key of its own cluster.
+// ownKeyTimeout limits how long --join delays the start of a gateway whose --key is the key of its own cluster.
 const ownKeyTimeout = 5 * time.Second
 
-// trySwitch asks each member once. It returns ErrSwitched after an admission, and otherwise as joinError does.
-func (m *Manager) trySwitch(ctx context.Context) error {
+// tryRejoin tries each member once. It returns ErrRejoined after an admission, and otherwise the result of joinError.
+func (m *Manager) tryRejoin(ctx context.Context) error {
 	targets, err := m.joinTargets(ctx)
 	if len(targets) == 0 {
 		return cmp.Or(err, errors.New("the join token names no gateway"))
 	}
 	results := make([]error, len(targets))
 	for i, target := range targets {
-		if results[i] = m.switchTo(ctx, target); errors.Is(results[i], ErrReset) {
-			return ErrSwitched
+		if results[i] = m.rejoinVia(ctx, target); errors.Is(results[i], ErrReset) {
+			return ErrRejoined
 		}
 	}
 	return m.joinError(targets, results)
 }
 
-func (m *Manager) switchTo(ctx context.Context, target joinTarget) error {
+func (m *Manager) rejoinVia(ctx context.Context, target joinTarget) error {
 	limited, stop := context.WithTimeout(ctx, joinTimeout)
 	defer stop()
 	if _, err := mesh.Identify(limited, m.cfg.Identity, m.cfg.Network, target.addr); err != nil {
@@ -118,9 +118,9 @@ func (m *Manager) switchTo(ctx context.Context, target joinTarget) error {
 	if err != nil {
 		return api.Hintf("nothing was changed", "prepare the join: %w", err)
 	}
-	if refusal := m.requestAdmission(ctx, switchTarget{addr: target.addr, credential: m.credential(target)}, next); refusal != nil {
+	if refusal := m.requestAdmission(ctx, rejoinTarget{addr: target.addr, credential: m.credential(target)}, next); refusal != nil {
 		if m.cancelReset() != nil {
-			return ErrReset // that start is refused, too, and reverts
+			return ErrReset // the next start is refused too, and reverts the reset
 		}
 		return refusal
 	}
@@ -128,17 +128,16 @@ func (m *Manager) switchTo(ctx context.Context, target joinTarget) error {
 	return ErrReset
 }
 
-// ErrStartAnew says that the gateway has given up its cluster. The caller opens the same data directory again, with the same
-// flags.
-var ErrStartAnew = errors.New("the gateway starts as a new one")
+// ErrStartAnew means that the gateway has given up its cluster. The caller reopens the same data directory with the same flags.
+var ErrStartAnew = errors.New("the gateway restarts with a new identity")
 
-// restartWithKey has the gateway start as if its data directory were empty.
+// restartWithKey makes the gateway restart as if its data directory were empty.
 func (m *Manager) restartWithKey() error {
 	seed, _ := datadir.NewSeed()
 	saved, err := m.scheduleReset(datadir.Reset{Seed: seed}, nil)
 	if err != nil {
 		return err
 	}
-	m.log.Warn("this gateway is alone and not configured: it gives up its cluster for that of --key", "saved", saved)
+	m.log.Warn("this gateway is alone and not configured: it leaves its cluster for the cluster of --key", "saved", saved)
 	return ErrStartAnew
 }

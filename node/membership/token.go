@@ -16,9 +16,9 @@ import (
 	"gatemesh/mesh"
 )
 
-// A join token is text: gmt1-, then base32 of the payload, its MAC and four bytes of checksum. The key of the MAC is
-// derived from the cluster key, so every member can verify a token and none has to store it. To use a token, a newcomer
-// sends the payload and proves that it knows the MAC.
+// The text form of a join token is gmt1-, then base32 of the payload, its MAC and a four-byte checksum. The MAC key is derived
+// from the cluster key, so every member can verify a token without storing it. To use a token, a newcomer sends the payload and
+// proves that it knows the MAC.
 const (
 	tokenPrefix       = "gmt1-"
 	tokenMACSize      = sha256.Size
@@ -43,20 +43,20 @@ type JoinToken struct {
 	secret  [tokenMACSize]byte
 }
 
-// tokenPayload is what a token says. The MAC protects every field.
+// tokenPayload is the content of a token. The MAC protects every field.
 type tokenPayload struct {
 	Cluster []byte        `cbor:"1,keyasint"`           // 16 bytes
 	ID      []byte        `cbor:"2,keyasint"`           // 16 bytes, a cluster.TokenID
-	Key     []byte        `cbor:"3,keyasint"`           // name of the cluster key that made the MAC, see keyName
+	Key     []byte        `cbor:"3,keyasint"`           // name of the cluster key used for the MAC, see keyName
 	Expires int64         `cbor:"4,keyasint"`           // Unix seconds
-	Uses    int           `cbor:"5,keyasint"`           // that it was made with
+	Uses    int           `cbor:"5,keyasint"`           // number of uses at issue
 	Standby bool          `cbor:"6,keyasint,omitempty"` // the newcomer becomes a standby gateway
 	Host    string        `cbor:"7,keyasint,omitempty"` // prefix from which it may be used; "": from anywhere
 	Members []tokenMember `cbor:"8,keyasint"`           // where to join; the first is the issuer
 	For     []byte        `cbor:"9,keyasint,omitempty"` // 16 bytes, the only cluster.GatewayID that may use it; none: any
 }
 
-// tokenMember is a member and where its mesh listens.
+// tokenMember is a member and its mesh address.
 type tokenMember struct {
 	_    struct{} `cbor:",toarray"`
 	Node []byte   // 16 bytes, a cluster.GatewayID: the fingerprint of its key
@@ -85,7 +85,7 @@ func parseTokenPayload(b []byte) (c tokenPayload, err error) {
 	return c, nil
 }
 
-// host returns the prefix from which the token may be used; zero: from anywhere.
+// host returns the prefix from which the token may be used, or zero for any address.
 func (c *tokenPayload) host() (netip.Prefix, error) {
 	if c.Host == "" {
 		return netip.Prefix{}, nil
@@ -104,7 +104,7 @@ func newJoinToken(key ClusterKey, c tokenPayload) (JoinToken, error) {
 		_, err = parseTokenPayload(b)
 	}
 	if err != nil {
-		return JoinToken{}, fmt.Errorf("make join token: %w", err)
+		return JoinToken{}, fmt.Errorf("create join token: %w", err)
 	}
 	return JoinToken{c, b, tokenSecret(key, b)}, nil
 }
@@ -117,30 +117,30 @@ func tokenSecret(key ClusterKey, payload []byte) (mac [tokenMACSize]byte) {
 	return mac
 }
 
-// keyName identifies a cluster key. It does not help to guess the key.
+// keyName returns an identifier for a cluster key that reveals nothing about the key.
 func keyName(key ClusterKey) []byte { return derive(key, "gatemesh cluster key name v1", keyNameSize) }
 
 func derive(key ClusterKey, label string, size int) []byte {
 	b, err := hkdf.Key(sha256.New, key[:], nil, label, size)
 	if err != nil {
-		panic(err) // only for sizes beyond 255 hashes
+		panic(err) // only for sizes above 255 hash lengths
 	}
 	return b
 }
 
-// Credential returns the token as a newcomer proves it to the member with this fingerprint; nil: to any.
+// Credential returns the token as a credential for the member with this fingerprint, or for any member if fingerprint is nil.
 func (t JoinToken) Credential(fingerprint []byte) mesh.Credential {
 	return mesh.Credential{Kind: mesh.CredentialToken, ID: t.encoded, Secret: t.secret, Fingerprint: fingerprint}
 }
 
-// String returns the token as people copy it. It is a secret.
+// String returns the text form of the token, which is a secret.
 func (t JoinToken) String() string {
 	b := append(append([]byte{}, t.encoded...), t.secret[:]...)
 	sum := tokenChecksum(b)
 	return tokenPrefix + textEncoding.EncodeToString(append(b, sum[:]...))
 }
 
-// IsJoinToken says whether a text begins as a join token does.
+// IsJoinToken reports whether s has the prefix of a join token.
 func IsJoinToken(s string) bool {
 	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(s)), tokenPrefix)
 }
@@ -168,7 +168,7 @@ func ParseJoinToken(s string) (t JoinToken, err error) {
 	return t, nil
 }
 
-// tokenChecksum finds typing errors and missing parts. It protects against nothing else.
+// tokenChecksum detects typing errors and truncation. It is not a security measure.
 func tokenChecksum(b []byte) (sum [tokenChecksumSize]byte) {
 	h := sha256.Sum256(append([]byte("gatemesh join token 1"), b...))
 	copy(sum[:], h[:])

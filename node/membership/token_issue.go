@@ -24,12 +24,12 @@ const (
 	defaultTokenTTL = time.Hour
 	minTokenTTL     = time.Minute
 	maxTokenTTL     = 30 * day
-	maxOtherMembers = 3 // that a token names beside the issuer
+	maxOtherMembers = 3 // members that a token names besides the issuer
 	newTokenHint    = "create another one with `gatemesh token create` at a member"
 
 	tokenCleanupInterval = time.Hour
 	keepOwnTokens        = 7 * day  // after they have expired
-	keepOtherTokens      = 14 * day // longer, because their issuer deletes them first unless it is gone
+	keepOtherTokens      = 14 * day // longer, because the issuer normally deletes them first
 )
 
 // tokenTerms is what the store keeps of a join token in cluster.Token.Purpose:
@@ -58,7 +58,8 @@ func (t tokenTerms) String() string {
 	return strings.Join(words, " ")
 }
 
-// parseTokenTerms ignores words of newer versions. ok is false if it is no join token.
+// parseTokenTerms parses a Token.Purpose and ignores unknown words from newer versions. ok is false if s does not describe a
+// join token.
 func parseTokenTerms(s string) (t tokenTerms, ok bool) {
 	words := strings.Fields(s)
 	if len(words) < 2 || words[0] != tokenPurpose {
@@ -78,20 +79,20 @@ func parseTokenTerms(s string) (t tokenTerms, ok bool) {
 	return t, true
 }
 
-// TokenMaker returns the [cluster.PersonID] of the person who has made a join token; "": none.
+// TokenMaker returns the [cluster.PersonID] of the person who created a join token, or "".
 func TokenMaker(t cluster.Token) string {
 	terms, _ := parseTokenTerms(t.Purpose)
 	return terms.maker
 }
 
-// IssuedToken is a new token, as the store has it and as a newcomer needs it.
+// IssuedToken is a new token: its store record and the secret for the newcomer.
 type IssuedToken struct {
 	cluster.Token
 	Secret JoinToken
 }
 
-// IssueToken makes a join token. If only is not nil, no other gateway can use it. Zero fields of want mean defaults; an
-// *api.Error says what cannot be. maker is what [TokenMaker] returns.
+// IssueToken creates a join token. If only is not nil, no other gateway can use the token. Zero fields of want get defaults;
+// invalid fields cause an *api.Error. maker is stored for [TokenMaker].
 func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, maker string, only *cluster.GatewayID) (out IssuedToken, err error) {
 	if err := checkNewToken(&want); err != nil {
 		return out, err
@@ -115,12 +116,12 @@ func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, maker strin
 	}
 	out.Secret, err = newJoinToken(key, payload)
 	if err == nil {
-		m.log.Info("join token made", "id", out.ID, "label", want.Label, "uses", want.Uses, "expires", expires)
+		m.log.Info("join token created", "id", out.ID, "label", want.Label, "uses", want.Uses, "expires", expires)
 	}
 	return out, err
 }
 
-// checkNewToken fills in defaults and refuses what cannot be.
+// checkNewToken fills in defaults and validates t.
 func checkNewToken(t *api.NewToken) error {
 	t.TTL = cmp.Or(t.TTL, int(defaultTokenTTL.Seconds()))
 	t.Uses = cmp.Or(t.Uses, 1)
@@ -133,7 +134,7 @@ func checkNewToken(t *api.NewToken) error {
 	case len(t.Label) > 255:
 		return api.Errorf(api.Invalid, "make it shorter", "the label has %d bytes; 255 are allowed", len(t.Label))
 	case len(t.Address) > maxTokenMembers/2:
-		return api.Errorf(api.Invalid, "name fewer", "%d addresses are too many for a token", len(t.Address))
+		return api.Errorf(api.Invalid, "give fewer addresses", "%d addresses are too many for a token", len(t.Address))
 	}
 	if t.Host != "" {
 		p, err := cluster.ParseHost(t.Host)
@@ -159,8 +160,8 @@ func checkNewToken(t *api.NewToken) error {
 	return nil
 }
 
-// tokenMembers lists where a newcomer may ask: this gateway at the given addresses, as others see it and as devices
-// reach it, and some other members.
+// tokenMembers lists the addresses at which a newcomer may join: the given addresses of this gateway, its mesh addresses and its
+// public host, and the addresses of some other members.
 func (m *Manager) tokenMembers(given []string) []tokenMember {
 	var out []tokenMember
 	add := func(node cluster.GatewayID, addr string) {
@@ -173,7 +174,7 @@ func (m *Manager) tokenMembers(given []string) []tokenMember {
 		add(m.self, a)
 	}
 	own := m.mesh.Addr()
-	// Loopback is for clusters on one machine; elsewhere it leads a newcomer to itself.
+	// Loopback is useful only for a cluster on one machine; otherwise a newcomer would dial itself.
 	useful := func(a netip.AddrPort) bool { return a.IsValid() && (!a.Addr().IsLoopback() || own.Addr().IsLoopback()) }
 	add(m.self, own.String())
 	if local := m.mesh.Addrs().Local; useful(local) {
@@ -193,8 +194,7 @@ func (m *Manager) tokenMembers(given []string) []tokenMember {
 	return out
 }
 
-// DescribeToken returns a token of the store for people. names are those of the gateways. ok is false if it is not a
-// join token.
+// DescribeToken converts a stored token for display. names maps gateway IDs to names. ok is false if t is not a join token.
 func (m *Manager) DescribeToken(t cluster.Token, names map[cluster.GatewayID]string) (out api.Token, ok bool) {
 	terms, ok := parseTokenTerms(t.Purpose)
 	if !ok {

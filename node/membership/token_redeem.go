@@ -20,7 +20,7 @@ const kindRedeem mesh.Method[redeemRequest, redeemReply] = "spend"
 
 const (
 	redeemTimeout = 5 * time.Second
-	confirmWait   = 3 * time.Second // for an issuer that has just started to hear from another member
+	confirmWait   = 3 * time.Second // for a freshly started issuer to sync with another member
 	confirmPause  = 100 * time.Millisecond
 )
 
@@ -34,7 +34,7 @@ func (r *redeemRequest) Valid() bool {
 	return len(r.Token) == len(cluster.TokenID{}) && len(r.By) == len(cluster.GatewayID{})
 }
 
-// redeemReply is the answer. Empty means that the use was counted.
+// redeemReply is the answer to a kindRedeem. An empty reply means that the use was counted.
 type redeemReply struct {
 	Reason string `cbor:"1,keyasint,omitempty"`
 	Hint   string `cbor:"2,keyasint,omitempty"`
@@ -112,8 +112,8 @@ func (m *Manager) onRedeem(ctx context.Context, _ mesh.GatewayID, r redeemReques
 	return redeemReply{}, err
 }
 
-// canRedeem says whether this gateway may count uses of its own tokens. It may not until it has synced with another
-// member since its start: its disk may have been restored to a state before uses that the others know.
+// canRedeem reports whether this gateway may count uses of its own tokens. It must first have synced with another member since
+// its start, because its disk may have been restored to a state that lacks some uses.
 func (m *Manager) canRedeem() bool {
 	if m.store.TokensConfirmed() {
 		return true
@@ -122,7 +122,7 @@ func (m *Manager) canRedeem() bool {
 	return err == nil && len(all) < 2
 }
 
-// WarnUnconfirmedTokens logs if valid tokens of this gateway cannot be used yet.
+// WarnUnconfirmedTokens logs a warning if valid tokens of this gateway cannot be used yet.
 func (m *Manager) WarnUnconfirmedTokens() {
 	all, err := m.store.Tokens()
 	if err != nil {
@@ -141,7 +141,8 @@ func (m *Manager) WarnUnconfirmedTokens() {
 	}
 }
 
-// redeemLocally counts a use of a token that this gateway has issued. Just after the start it waits until canRedeem.
+// redeemLocally counts a use of a token that this gateway has issued. Just after the start it waits up to confirmWait for the
+// first sync.
 func (m *Manager) redeemLocally(ctx context.Context, id cluster.TokenID, by cluster.GatewayID) error {
 	if m.canRedeem() {
 		m.store.ConfirmTokens()
@@ -170,7 +171,7 @@ func redeemRefusal(err error) error {
 	case errors.Is(err, cluster.ErrExpired):
 		no.Reason = "the join token has expired"
 	case errors.Is(err, cluster.ErrNoRights):
-		no.Reason = "the join token is void: its gateway was restored from an older state since"
+		no.Reason = "the join token is void: the gateway that issued it was later restored from an older state"
 	case errors.Is(err, cluster.ErrUnconfirmed):
 		no.Reason = "the gateway that issued the join token has not connected to another gateway since it started"
 		no.Hint = "start another gateway of the cluster, or join with --key"

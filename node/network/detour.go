@@ -11,24 +11,25 @@ import (
 	"gatemesh/node/loop"
 )
 
-// kindDetour is a call with packets for a gateway whose trunk does not carry them: each after its length in two bytes.
-const kindDetour mesh.Message[[]byte] = "detour"
+// kindFallback is the mesh call that carries packets while the trunk to a gateway is down. Each packet has a 2-byte length
+// prefix.
+const kindFallback mesh.Message[[]byte] = "detour"
 
-// Packets share the connection with heartbeats, which must not wait behind them. So one batch is under way at a time, and its
-// size follows the delay that it causes, as in LEDBAT (RFC 6817).
+// Packets share the mesh connection with heartbeats and must not delay them. So only one batch is in flight at a time, and its
+// size adapts to the delay that it causes, as in LEDBAT (RFC 6817).
 const (
-	detourQueue   = 128 << 10 // bytes that wait; further packets are lost, as in a router
-	minBatch      = 4 << 10   // bytes
-	maxBatch      = mesh.MaxMessage
-	detourDelay   = 50 * time.Millisecond // that a batch may take longer than the fastest
-	detourMemory  = 10 * time.Second      // of silence, after which the way may be another
-	detourTimeout = 5 * time.Second       // of a batch
+	fallbackQueue     = 128 << 10 // bytes queued; further packets are dropped
+	minBatch          = 4 << 10   // bytes
+	maxBatch          = mesh.MaxMessage
+	fallbackDelay     = 50 * time.Millisecond // tolerated delay above the fastest batch
+	fallbackIdleReset = 10 * time.Second      // idle time after which pacing restarts, as the route may have changed
+	fallbackTimeout   = 5 * time.Second       // for one batch
 )
 
-var errDetour = errors.New("malformed batch of packets")
+var errMalformedBatch = errors.New("malformed batch of packets")
 
-// detour carries packets to one gateway over the mesh.
-type detour struct {
+// meshFallback carries packets to one gateway over the mesh connection while the trunk is down.
+type meshFallback struct {
 	send    func(ctx context.Context, batch []byte) error // returns when the batch has arrived
 	waiting chan struct{}                                 // capacity 1
 
@@ -36,15 +37,15 @@ type detour struct {
 	queue []byte     // encoded as a batch
 }
 
-func newDetour(send func(context.Context, []byte) error) *detour {
-	return &detour{send: send, waiting: make(chan struct{}, 1)}
+func newMeshFallback(send func(context.Context, []byte) error) *meshFallback {
+	return &meshFallback{send: send, waiting: make(chan struct{}, 1)}
 }
 
-// put is [vpn.Trunk.Detour].
-func (d *detour) put(packet []byte) bool {
+// put queues a packet, and returns false if it does not fit. The engine calls it through [vpn.Trunk].
+func (d *meshFallback) put(packet []byte) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if n := 2 + len(packet); n > maxBatch || len(d.queue)+n > detourQueue {
+	if n := 2 + len(packet); n > maxBatch || len(d.queue)+n > fallbackQueue {
 		return false
 	}
 	d.queue = append(binary.BigEndian.AppendUint16(d.queue, uint16(len(packet))), packet...)
@@ -52,8 +53,8 @@ func (d *detour) put(packet []byte) bool {
 	return true
 }
 
-// take appends the oldest packets to batch: one, and more as long as they fit into size.
-func (d *detour) take(batch []byte, size int) []byte {
+// take moves the oldest queued packets to batch: at least one, and as many as fit into size bytes.
+func (d *meshFallback) take(batch []byte, size int) []byte {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	n := 0
@@ -70,19 +71,19 @@ func (d *detour) take(batch []byte, size int) []byte {
 	return batch
 }
 
-func (d *detour) run(ctx context.Context) {
+func (d *meshFallback) run(ctx context.Context) {
 	var batch []byte
 	var p pace
 	var last time.Time
 	for loop.Wait(ctx, d.waiting, nil) {
-		if time.Since(last) > detourMemory {
+		if time.Since(last) > fallbackIdleReset {
 			p = newPace()
 		}
 		if batch = d.take(batch[:0], p.size); len(batch) == 0 {
 			continue
 		}
 		last = time.Now()
-		call, cancel := context.WithTimeout(ctx, detourTimeout)
+		call, cancel := context.WithTimeout(ctx, fallbackTimeout)
 		if err := d.send(call, batch); err != nil { // the packets are lost
 			p = newPace()
 		} else {
@@ -92,28 +93,28 @@ func (d *detour) run(ctx context.Context) {
 	}
 }
 
-// pace is what the batches so far say about the next.
+// pace is the congestion control state that determines the size of the next batch.
 type pace struct {
 	size    int // bytes
 	fastest time.Duration
 }
 
-func newPace() pace { return pace{minBatch, detourTimeout} }
+func newPace() pace { return pace{minBatch, fallbackTimeout} }
 
-// after returns the pace that follows a batch of n bytes.
+// after returns the updated pace after a batch of n bytes.
 func (p pace) after(n int, took time.Duration) pace {
 	p.fastest = min(p.fastest, took)
 	switch delay := took - p.fastest; {
-	case delay > detourDelay:
+	case delay > fallbackDelay:
 		p.size = max(p.size/2, minBatch)
-	case delay < detourDelay/2:
+	case delay < fallbackDelay/2:
 		p.size = min(max(p.size, 2*n), maxBatch)
 	}
 	return p
 }
 
-// splitDetour returns the packets of a batch, as parts of it.
-func splitDetour(batch []byte) (packets [][]byte, err error) {
+// splitBatch returns the packets of a batch. They alias batch.
+func splitBatch(batch []byte) (packets [][]byte, err error) {
 	const shortest = 20 // an IPv4 header
 	for len(batch) >= 2 {
 		end := 2 + int(binary.BigEndian.Uint16(batch))
@@ -123,7 +124,7 @@ func splitDetour(batch []byte) (packets [][]byte, err error) {
 		packets, batch = append(packets, batch[2:end]), batch[end:]
 	}
 	if len(batch) > 0 {
-		return nil, errDetour
+		return nil, errMalformedBatch
 	}
 	return packets, nil
 }

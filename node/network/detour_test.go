@@ -10,16 +10,16 @@ import (
 )
 
 // A flood must leave the connection to heartbeats, and still use it.
-func TestDetourFollowsTheLink(t *testing.T) {
+func TestFallbackAdaptsToLink(t *testing.T) {
 	for _, link := range []struct {
 		rate, least int // bytes per second: of the link, and to arrive
 		roundTrip   time.Duration
 	}{{125_000, 75_000, 20 * time.Millisecond}, {100_000_000, 2_500_000, 20 * time.Millisecond}} {
 		synctest.Test(t, func(t *testing.T) {
 			var arrived atomic.Int64
-			d := newDetour(func(_ context.Context, batch []byte) error {
+			d := newMeshFallback(func(_ context.Context, batch []byte) error {
 				busy := time.Duration(len(batch)) * time.Second / time.Duration(link.rate)
-				if _, err := splitDetour(batch); err != nil || busy > 150*time.Millisecond {
+				if _, err := splitBatch(batch); err != nil || busy > 150*time.Millisecond {
 					t.Errorf("a batch takes the link for %v: %v", busy, err)
 				}
 				time.Sleep(busy + link.roundTrip)
@@ -30,7 +30,7 @@ func TestDetourFollowsTheLink(t *testing.T) {
 			packet := make([]byte, 1400)
 			for range 300 {
 				for n := 0; d.put(packet); n++ {
-					if n > 2*detourQueue/len(packet) {
+					if n > 2*fallbackQueue/len(packet) {
 						t.Fatal("the queue has no end")
 					}
 				}
@@ -44,15 +44,15 @@ func TestDetourFollowsTheLink(t *testing.T) {
 	}
 }
 
-func FuzzSplitDetour(f *testing.F) {
+func FuzzSplitBatch(f *testing.F) {
 	f.Add(append([]byte{0, 20}, make([]byte, 20)...))
 	f.Add([]byte{0, 0, 255, 255, 1})
 	f.Fuzz(func(t *testing.T, batch []byte) {
-		packets, err := splitDetour(batch)
+		packets, err := splitBatch(batch)
 		if err != nil || len(batch) > maxBatch {
 			return
 		}
-		d := newDetour(nil)
+		d := newMeshFallback(nil)
 		for _, p := range packets {
 			d.put(p)
 		}

@@ -1,4 +1,4 @@
-// Package network tells the engine where packets go, and which may pass. Each part follows one source, and none knows of
+// Package network maintains the engine's routes and packet filter. Each component tracks one source of state, independently of
 // the others:
 //
 //	members of the mesh      ─► Trunks ─► which gateways have a tunnel to this one
@@ -7,5 +7,5 @@
 //	rules, tags              ─► Rules  ─► the compiled filter
 //	branches, networks       ─► Host   ─► the kernel's routes and NAT
 //
-// docs/networks.md says what administrators see of it.
+// See docs/networks.md for the administrator's view.
 package network

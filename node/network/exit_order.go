@@ -14,27 +14,27 @@ import (
 
 // candidate is a gateway that offers a network, as this gateway sees it.
 type candidate struct {
-	node     cluster.GatewayID
-	alive    bool
-	fitness  Fitness
-	reach    reach
-	distance int // 0: this gateway, 1: at its site, 2: elsewhere
-	rtt      time.Duration
-	mesh     []netip.AddrPort
+	node         cluster.GatewayID
+	alive        bool
+	fitness      Fitness
+	reachability reachability
+	distance     int // 0: this gateway, 1: at its site, 2: elsewhere
+	rtt          time.Duration
+	mesh         []netip.AddrPort
 
-	masquerades bool // although the network is routed: it has come back in userspace
+	masquerades bool // the network is routed, but the gateway now runs in userspace and so masquerades
 }
 
-// orderExits returns the candidates that may carry flows, the one for new flows first. One whose probe fails is left out
-// only for one whose probe is answered: if none is, the probed host may be down rather than the network.
+// orderExits returns the candidates that may carry flows, best first. A candidate whose probe fails is dropped only if another's
+// probe succeeds: if all fail, the probe target may be down rather than the network.
 func orderExits(all []candidate) []candidate {
 	exits := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return c.fitness == Unfit })
-	if slices.ContainsFunc(exits, func(c candidate) bool { return c.reach == reached }) {
-		exits = slices.DeleteFunc(exits, func(c candidate) bool { return c.reach == unreached })
+	if slices.ContainsFunc(exits, func(c candidate) bool { return c.reachability == reached }) {
+		exits = slices.DeleteFunc(exits, func(c candidate) bool { return c.reachability == unreached })
 	}
 	slices.SortFunc(exits, func(a, b candidate) int {
 		return cmp.Or(
-			cmp.Compare(a.reach, b.reach), -cmp.Compare(a.willing(), b.willing()),
+			cmp.Compare(a.reachability, b.reachability), -cmp.Compare(a.willing(), b.willing()),
 			cmp.Compare(a.distance, b.distance), cmp.Compare(a.rtt, b.rtt), bytes.Compare(a.node[:], b.node[:]),
 		)
 	})
@@ -54,9 +54,9 @@ func (c candidate) health() string {
 		return api.ExitDown
 	case c.fitness == Unfit:
 		return api.ExitUnavailable
-	case c.reach == unreached:
+	case c.reachability == unreached:
 		return api.ExitProbeFails
-	case c.reach == doubtful:
+	case c.reachability == doubtful:
 		return api.ExitUnsure
 	case c.masquerades:
 		return api.ExitMasquerades
@@ -66,8 +66,8 @@ func (c candidate) health() string {
 	return api.ExitHealthy
 }
 
-// routesOf returns the engine's routes to a network. An exit's own address in it is reached at that exit: by way of
-// another, the host would get a device's packet from the LAN and answer into the tunnel, which rp_filter forbids.
+// routesOf returns the engine's routes to a network. An exit's own address in the network is routed to that exit. Through
+// another exit, the packet would arrive from the LAN and be answered into the tunnel, which rp_filter forbids.
 func routesOf(prefixes []netip.Prefix, exits []candidate) (routes []vpn.Network) {
 	ids := make([]vpn.PartnerID, len(exits))
 	for i, e := range exits {
@@ -86,7 +86,8 @@ func routesOf(prefixes []netip.Prefix, exits []candidate) (routes []vpn.Network)
 	return routes
 }
 
-// steadyRTT returns the round trip by which a gateway is ranked. It follows the measured one only beyond its jitter.
+// steadyRTT returns the RTT by which a gateway is ranked. It keeps the previous value unless the measurement differs by more
+// than jitter.
 func steadyRTT(was, measured time.Duration) time.Duration {
 	if was == 0 || (measured-was).Abs() > max(2*time.Millisecond, was/4) {
 		return measured

@@ -8,16 +8,16 @@ import (
 	"gatemesh/cluster"
 )
 
-// Fitness is how far a gateway can be an exit, for any network.
+// Fitness says how suitable a gateway is as an exit, for all networks.
 type Fitness uint8
 
 const (
-	Unfit     Fitness = iota // it carries no packets
-	Reluctant                // it keeps its flows, and gets new ones only if no other gateway can take them
+	Unfit     Fitness = iota // carries no packets
+	Reluctant                // keeps its flows; gets new ones only if no other gateway can take them
 	Fit
 )
 
-// exitReport is what a gateway that offers networks tells the others in its heartbeats. The zero value: it is no exit.
+// exitReport is the heartbeat payload of a gateway that offers networks. An empty report means that the gateway is not an exit.
 //
 //	fitness    1 byte
 //	then for each network whose probe is not answered:
@@ -33,8 +33,8 @@ func nameHash(name string) uint32 {
 	return h.Sum32()
 }
 
-// with appends the reach of a network.
-func (r exitReport) with(name string, is reach) exitReport {
+// with appends the reachability of a network.
+func (r exitReport) with(name string, is reachability) exitReport {
 	if is == reached {
 		return r
 	}
@@ -49,14 +49,14 @@ func (r exitReport) fitness() Fitness {
 	return min(Fitness(r[0]), Fit)
 }
 
-func (r exitReport) reach(name string) reach {
+func (r exitReport) reachability(name string) reachability {
 	if r.fitness() == Unfit {
 		return unreached
 	}
 	hash := nameHash(name)
 	for entry := range slices.Chunk(r[1:], reportEntry) {
 		if binary.BigEndian.Uint32(entry) == hash {
-			return min(reach(entry[4]), unreached)
+			return min(reachability(entry[4]), unreached)
 		}
 	}
 	return reached

@@ -19,7 +19,7 @@ import (
 	"gatemesh/vpn"
 )
 
-// ExitsConfig is what Exits needs. All fields are required.
+// ExitsConfig configures Exits. All fields are required.
 type ExitsConfig struct {
 	Self  cluster.GatewayID
 	Store *cluster.Store
@@ -27,20 +27,20 @@ type ExitsConfig struct {
 	Log   *slog.Logger
 }
 
-// Exits probes the networks that this gateway offers, and tells the engine by which gateways each network is reached.
+// Exits probes the networks that this gateway offers, and sets the engine's exit gateways for each network.
 type Exits struct {
 	cfg     ExitsConfig
-	changed chan struct{} // capacity 1: the store
+	changed chan struct{} // capacity 1: the store has changed
 	set     func(vpn.PartnerID, []vpn.Network)
 
-	mu       sync.Mutex // guards the fields below, and orders the calls of set
+	mu       sync.Mutex // guards the fields below, and serializes calls of set
 	networks []cluster.Network
 	gateways map[cluster.GatewayID]cluster.Gateway
-	peers    map[cluster.GatewayID]exitPeer // those that are alive
+	peers    map[cluster.GatewayID]exitPeer // live peers only
 	probes   map[string]*probe              // by network
 	fitness  Fitness
 	cutOff   bool       // see Heartbeat
-	report   exitReport // is replaced, never changed
+	report   exitReport // replaced, never modified
 }
 
 type exitPeer struct {
@@ -53,10 +53,10 @@ type probe struct {
 	to      netip.AddrPort
 	stop    context.CancelFunc // nil: not started yet
 	history probeHistory
-	err     error // of the last miss
+	err     error // of the last failed probe
 }
 
-// NewExits returns Exits that do nothing before Attach.
+// NewExits returns an Exits, which is idle until Attach is called.
 func NewExits(cfg ExitsConfig) *Exits {
 	return &Exits{
 		cfg: cfg, changed: make(chan struct{}, 1), fitness: Reluctant,
@@ -64,7 +64,8 @@ func NewExits(cfg ExitsConfig) *Exits {
 	}
 }
 
-// Attach gives the engine its first routes, by [vpn.Gateway.SetNetworks]. Call it before the engine and the mesh run.
+// Attach installs the initial routes by calling set, which is [vpn.Gateway.SetNetworks]. Call it before the engine and the mesh
+// run.
 func (x *Exits) Attach(set func(vpn.PartnerID, []vpn.Network)) error {
 	x.set = set
 	loop.Follow(x.cfg.Store.Subscribe, changesNetworks, x.changed)
@@ -77,7 +78,7 @@ func changesNetworks(r cluster.Ref) bool {
 		r == cluster.Ref{Kind: "setting", ID: cluster.SettingPool}
 }
 
-// Run follows the store and probes until ctx ends.
+// Run applies store changes and runs the probes until ctx ends.
 func (x *Exits) Run(ctx context.Context) error {
 	var probes sync.WaitGroup
 	defer probes.Wait()
@@ -149,20 +150,20 @@ func (x *Exits) probeLoop(ctx context.Context, name string, p *probe) {
 func (x *Exits) onProbe(name string, p *probe, err error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	was := p.history.reach
-	if p.history, p.err = p.history.after(err == nil), cmp.Or(err, p.err); p.history.reach == was {
+	was := p.history.reachability
+	if p.history, p.err = p.history.after(err == nil), cmp.Or(err, p.err); p.history.reachability == was {
 		return
 	}
 	x.publish()
-	if p.history.reach == unreached {
+	if p.history.reachability == unreached {
 		x.cfg.Log.Warn("probe of a network fails", "network", name, "err", err)
 	} else if was == unreached {
 		x.cfg.Log.Info("probe of a network is answered again", "network", name)
 	}
 }
 
-// Heartbeat takes the fitness of this gateway, and returns what the others are to know: at most 1281 bytes, read only. cutOff
-// says that its own probe has failed: then it is the exit only of networks that no other gateway reaches.
+// Heartbeat records this gateway's fitness and returns its heartbeat payload: at most 1281 bytes, read only. cutOff means that
+// its uplink probe fails; it is then used only for networks that no other gateway reaches.
 func (x *Exits) Heartbeat(f Fitness, cutOff bool) []byte {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -173,7 +174,7 @@ func (x *Exits) Heartbeat(f Fitness, cutOff bool) []byte {
 	return x.report
 }
 
-// OnPeer takes an event of the mesh, and with a heartbeat what the peer's Heartbeat has returned. It keeps report.
+// OnPeer handles a mesh event. For a heartbeat, report is the result of the peer's Heartbeat; OnPeer retains it.
 func (x *Exits) OnPeer(e mesh.Event, report []byte) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -194,7 +195,7 @@ func (x *Exits) OnPeer(e mesh.Event, report []byte) {
 	}
 }
 
-// publish renews this gateway's report and the engine's routes. The caller holds x.mu.
+// publish recomputes this gateway's report and the engine's routes. The caller holds x.mu.
 func (x *Exits) publish() {
 	x.report = nil
 	if slices.ContainsFunc(x.networks, func(n cluster.Network) bool { return slices.Contains(n.Via, x.cfg.Self) }) {
@@ -203,7 +204,7 @@ func (x *Exits) publish() {
 			if x.cutOff && slices.Contains(n.Via, x.cfg.Self) {
 				x.report = x.report.with(n.Name, unreached)
 			} else if p := x.probes[n.Name]; p != nil {
-				x.report = x.report.with(n.Name, p.history.reach)
+				x.report = x.report.with(n.Name, p.history.reachability)
 			}
 		}
 	}
@@ -226,17 +227,18 @@ func (x *Exits) candidates(n cluster.Network) []candidate {
 			distance = 1
 		}
 		all[i] = candidate{
-			node: id, alive: alive, fitness: peer.report.fitness(), reach: peer.report.reach(n.Name),
+			node: id, alive: alive, fitness: peer.report.fitness(), reachability: peer.report.reachability(n.Name),
 			distance: distance, rtt: peer.rtt, mesh: g.Mesh, masquerades: n.Routed && !CanRoute(g),
 		}
 	}
 	return all
 }
 
-// CanRoute reports whether a gateway can leave packets their source. In userspace it makes connections of its own.
+// CanRoute reports whether a gateway can preserve the source address of packets. The userspace data plane cannot: it opens its
+// own connections.
 func CanRoute(g cluster.Gateway) bool { return g.Dataplane != "userspace" }
 
-// Describe returns how the gateways of a network are, as seen from here, in the order of Via. Their names are left empty.
+// Describe returns the health of a network's gateways as seen from here, in the order of Via. It leaves their names empty.
 func (x *Exits) Describe(n cluster.Network) []api.Exit {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -247,7 +249,7 @@ func (x *Exits) Describe(n cluster.Network) []api.Exit {
 			ID: c.node.String(), Health: c.health(),
 			Rank: 1 + slices.IndexFunc(exits, func(e candidate) bool { return e.node == c.node }),
 		}
-		if p := x.probes[n.Name]; c.node == x.cfg.Self && p != nil && p.err != nil && c.reach != reached {
+		if p := x.probes[n.Name]; c.node == x.cfg.Self && p != nil && p.err != nil && c.reachability != reached {
 			out[i].Problem = p.err.Error()
 		}
 	}

@@ -17,9 +17,9 @@ import (
 func TestOrderExits(t *testing.T) {
 	for want, all := range map[string][]candidate{
 		"dcba": {{fitness: Fit, distance: 2, rtt: 9}, {fitness: Fit, distance: 2, rtt: 5}, {fitness: Fit, distance: 1, rtt: 7}, {fitness: Fit}},
-		"cab":  {{fitness: Reluctant}, {fitness: Fit, reach: doubtful}, {fitness: Fit, distance: 2}, {fitness: Fit, reach: unreached}, {}},
+		"cab":  {{fitness: Reluctant}, {fitness: Fit, reachability: doubtful}, {fitness: Fit, distance: 2}, {fitness: Fit, reachability: unreached}, {}},
 		"ba":   {{fitness: Fit, masquerades: true}, {fitness: Fit, distance: 2}},
-		"ab":   {{fitness: Fit, reach: unreached}, {fitness: Fit, reach: unreached}, {reach: reached}},
+		"ab":   {{fitness: Fit, reachability: unreached}, {fitness: Fit, reachability: unreached}, {reachability: reached}},
 	} {
 		for i := range all {
 			all[i].node[0] = byte('a' + i)
@@ -56,7 +56,7 @@ func TestProbeHistory(t *testing.T) {
 		h, got := newProbeHistory(), ""
 		for _, a := range answers {
 			h = h.after(a == '+')
-			got += fmt.Sprint(h.reach)
+			got += fmt.Sprint(h.reachability)
 		}
 		if got != want {
 			t.Errorf("%s: %s, want %s", answers, got, want)
@@ -87,7 +87,7 @@ func FuzzExitReport(f *testing.F) {
 	f.Add([]byte(exitReport{byte(Fit)}.with("servers", doubtful)))
 	f.Add([]byte{2, 1})
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if r := exitReport(b); r.fitness() > Fit || r.reach("servers") > unreached {
+		if r := exitReport(b); r.fitness() > Fit || r.reachability("servers") > unreached {
 			t.Error(b)
 		}
 	})

@@ -22,12 +22,12 @@ import (
 )
 
 const (
-	hostInterval = time.Minute            // between looks at the host's routes, while there are branches
-	hostPause    = 100 * time.Millisecond // between two updates, however many branches are being added
+	hostInterval = time.Minute            // between reads of the host's routes, while there are branches
+	hostPause    = 100 * time.Millisecond // minimum time between updates, to batch branch additions
 )
 
-// Host has the kernel of this gateway follow the networks: branches lead into the tunnel, around what the host needs for
-// itself, and routed networks are not masqueraded. Without a kernel's interface it does nothing.
+// Host maintains the kernel's routes and NAT rules. Branch networks are routed into the tunnel, except for addresses that the
+// host itself uses, and routed networks are exempt from masquerading. Without a kernel TUN device it does nothing.
 type Host struct {
 	self    cluster.GatewayID
 	store   *cluster.Store
@@ -38,17 +38,17 @@ type Host struct {
 	mu      sync.Mutex // guards the fields below
 	kernel  *tun.Kernel
 	plan    hostPlan
-	applied bool // the kernel has the plan
+	applied bool // plan has been applied to kernel
 }
 
-// NewHost returns a Host that waits for Attach.
+// NewHost returns a Host, which is idle until Attach is called.
 func NewHost(self cluster.GatewayID, store *cluster.Store, log *slog.Logger) *Host {
 	h := &Host{self: self, store: store, log: log, changed: make(chan struct{}, 1)}
 	loop.Follow(store.Subscribe, changesNetworks, h.changed)
 	return h
 }
 
-// Attach sets up an interface that has just been opened, in place of the last. Problems show in Check.
+// Attach configures a newly opened interface, which replaces the previous one. Check reports any problem.
 func (h *Host) Attach(k *tun.Kernel) {
 	h.mu.Lock()
 	h.applied = h.plan.Equal(tun.Networks{})
@@ -59,12 +59,12 @@ func (h *Host) Attach(k *tun.Kernel) {
 	loop.Wake(h.changed)
 }
 
-// Run follows the store and the host until ctx ends.
+// Run applies changes of the store and the host until ctx ends.
 func (h *Host) Run(ctx context.Context) error {
 	for {
 		var again <-chan time.Time
 		if h.problem.Load() != nil {
-			again = time.After(hostInterval / 12) // whoever mends it wants to see that soon
+			again = time.After(hostInterval / 12) // notice a fix quickly
 		} else if len(h.store.Branches()) > 0 {
 			again = time.After(hostInterval)
 		}
@@ -76,8 +76,8 @@ func (h *Host) Run(ctx context.Context) error {
 	}
 }
 
-// update makes the kernel match the store and the host. At the start of the process, the host's connections with a branch
-// are those that went through the tunnel of the process before.
+// update brings the kernel in line with the store and the host. If starting is set, the host's open connections to branches are
+// ignored: they went through the previous process's tunnel.
 func (h *Host) update(starting bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -96,7 +96,7 @@ func (h *Host) update(starting bool) {
 	}
 	c := h.plan.check(err)
 	if was := h.problem.Swap(c); c != nil && (was == nil || *was != *c) {
-		h.log.Warn("this host does not carry all networks", "reason", c.Text, "hint", c.Hint)
+		h.log.Warn("this host cannot route all networks", "reason", c.Text, "hint", c.Hint)
 	}
 }
 
@@ -121,7 +121,7 @@ func (h *Host) replan(starting bool) (hostPlan, error) {
 	return plan, cmp.Or(err1, err2, err3)
 }
 
-// Check returns what this host does not carry, if anything. It does not block.
+// Check reports networks that this host cannot route. It does not block.
 func (h *Host) Check() []api.Check {
 	if c := h.problem.Load(); c != nil {
 		return []api.Check{*c}
@@ -129,22 +129,22 @@ func (h *Host) Check() []api.Check {
 	return nil
 }
 
-// hostPlan is how the networks and what the host needs for itself fit together.
+// hostPlan is the kernel configuration for the networks, with the conflicts found in it.
 type hostPlan struct {
 	tun.Networks
 	clashes []clash
 }
 
-// clash is a part of a branch that the host needs.
+// clash is a part of a branch network that the host itself uses.
 type clash struct {
 	device  string
 	network netip.Prefix
 	use     tun.Use
 }
 
-// planBranches decides what leads into the tunnel. The host keeps what it uses, but a route by way of a router gives way to
-// a smaller branch, as the default route does. Once a branch is routed, whoever connects from it comes through the tunnel.
-// So peers count only before that, and then until they hang up.
+// planBranches decides what is routed into the tunnel. Addresses that the host uses are excluded, but a more specific branch
+// overrides a route via a router, as it does the default route. Once a branch is routed, connections from it arrive through the
+// tunnel, so only peers that connected earlier are excluded, until they disconnect.
 func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (plan hostPlan) {
 	var routed bart.Lite
 	for _, p := range was.Branches {
@@ -169,7 +169,7 @@ func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (pla
 	return plan
 }
 
-// claimedBits returns the length of the branch's prefix of which one of its Networks is a part.
+// claimedBits returns the length of the branch's configured prefix that contains part.
 func claimedBits(b cluster.Branch, part netip.Prefix) (bits int) {
 	for _, p := range b.Prefixes {
 		if cluster.Covers(p, part) {
@@ -179,8 +179,8 @@ func claimedBits(b cluster.Branch, part netip.Prefix) (bits int) {
 	return bits
 }
 
-// addRouted adds the routed networks. A gateway serves those of which it is an exit, and all if it has a virtual address,
-// which may be the way back.
+// addRouted adds the routed networks. A gateway serves the networks for which it is an exit. With a virtual address it serves
+// all of them, because return traffic may be routed to that address.
 func (p *hostPlan) addRouted(networks []cluster.Network, self cluster.GatewayID, virtual bool) {
 	for _, n := range networks {
 		switch {
@@ -203,7 +203,7 @@ func (p *hostPlan) keep(c clash) {
 	}
 }
 
-// check returns the first problem; nil: there is none. failure is that of the update, or nil.
+// check returns the first problem, or nil. failure is the error of the last update, or nil.
 func (p hostPlan) check(failure error) *api.Check {
 	if failure != nil {
 		return &api.Check{Name: "routes", Result: api.Fail, Text: failure.Error(), Hint: "the gateway tries again by itself"}

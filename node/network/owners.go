@@ -12,7 +12,7 @@ import (
 	"gatemesh/vpn"
 )
 
-// OwnersConfig is what Owners needs. All fields are required.
+// OwnersConfig configures Owners. All fields are required.
 type OwnersConfig struct {
 	Self   cluster.GatewayID
 	Table  *placement.Table
@@ -20,8 +20,8 @@ type OwnersConfig struct {
 	Set    func(...vpn.Owner) // the engine's SetOwners
 }
 
-// Owners tells the engine which other gateway serves an address. It keeps the prefixes of all devices that have an owner, so
-// that a failover reads nothing from the store.
+// Owners sets the engine's routes to devices that other gateways serve. It caches the prefixes of all devices that have an
+// owner, so that a failover needs no store reads.
 type Owners struct {
 	cfg     OwnersConfig
 	changed chan struct{} // capacity 1
@@ -37,7 +37,7 @@ type Owners struct {
 
 type ownedDevice struct {
 	owner    cluster.GatewayID
-	via      cluster.GatewayID // to which the engine routes the prefixes; zero: none
+	via      cluster.GatewayID // the gateway to which the prefixes are routed; zero: none
 	prefixes []netip.Prefix    // nil: not read yet, or the device may not connect
 }
 
@@ -46,7 +46,7 @@ func NewOwners(cfg OwnersConfig) *Owners {
 	return &Owners{cfg: cfg, changed: make(chan struct{}, 1), devices: map[cluster.Key]*ownedDevice{}}
 }
 
-// SetRoutable names the other gateways that have a trunk. The devices of all others are unreachable. It keeps the slice.
+// SetRoutable sets the other gateways that have a trunk. Devices at any other gateway are unreachable. It retains the slice.
 func (o *Owners) SetRoutable(gateways []cluster.GatewayID) {
 	slices.SortFunc(gateways, func(a, b cluster.GatewayID) int { return slices.Compare(a[:], b[:]) })
 	o.mu.Lock()
@@ -55,7 +55,7 @@ func (o *Owners) SetRoutable(gateways []cluster.GatewayID) {
 	loop.Wake(o.changed)
 }
 
-// OnChange is for [cluster.Store.Subscribe].
+// OnChange is the callback for [cluster.Store.Subscribe].
 func (o *Owners) OnChange(refs []cluster.Ref) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -65,7 +65,7 @@ func (o *Owners) OnChange(refs []cluster.Ref) {
 	}
 }
 
-// Run works until ctx ends, then returns nil.
+// Run updates the routes until ctx ends, then returns nil.
 func (o *Owners) Run(ctx context.Context) error {
 	moved := o.cfg.Table.WatchMoves()
 	for {
@@ -82,7 +82,7 @@ func (o *Owners) Run(ctx context.Context) error {
 // routeChanges are applied together, removals first: a prefix may have passed from one device to another.
 type routeChanges struct{ removed, added []vpn.Owner }
 
-// update applies all that has changed. Devices that are known go before those that must be read.
+// update applies all pending changes: first for cached devices, then for devices that must be read from the store.
 func (o *Owners) update() {
 	o.mu.Lock()
 	edited, gateways := o.edited, o.gateways
@@ -93,7 +93,7 @@ func (o *Owners) update() {
 	regrouped := !slices.Equal(gateways, o.routable)
 	o.routable = gateways
 	review := func(k cluster.Key, d *ownedDevice) {
-		if o.route(&c, d); d.prefixes == nil && len(gateways) > 0 { // a gateway that is alone needs none
+		if o.route(&c, d); d.prefixes == nil && len(gateways) > 0 { // a single gateway needs no prefixes
 			unread = append(unread, k)
 		}
 	}
@@ -140,8 +140,8 @@ func (o *Owners) read(keys []cluster.Key) {
 	o.apply(c)
 }
 
-// keepShared adds the routes again that removals would take from other devices. The news that a device has lost a prefix may
-// come after another one was read with it.
+// keepShared restores routes that a removal would take from another device. This happens when a prefix moves between devices and
+// its new holder is read before the old one.
 func (o *Owners) keepShared(c *routeChanges) {
 	removed := map[netip.Prefix]bool{}
 	for _, r := range c.removed {
@@ -156,8 +156,8 @@ func (o *Owners) keepShared(c *routeChanges) {
 	}
 }
 
-// route makes a device's route follow its owner. One that has moved here keeps it: its session goes before the route, and
-// until there is one, no sender gets an ICMP error.
+// route points a device's route at its owner. A device that has moved to this gateway keeps its old route: the local session
+// takes precedence, and until that exists the route spares senders an ICMP error.
 func (o *Owners) route(c *routeChanges, d *ownedDevice) {
 	switch {
 	case d.owner == o.cfg.Self || d.prefixes == nil:

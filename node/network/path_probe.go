@@ -16,9 +16,9 @@ import (
 const (
 	attemptsPerRound = 3
 	attemptInterval  = 500 * time.Millisecond
-	maxTimerDelay    = 250 * time.Millisecond // a timer that is later shows that the process did not run
-	roundsToConfirm  = 2                      // in a row without a full-size reply, before anything is said or done
-	maxSkipped       = 3                      // inconclusive rounds in a row, after which an earlier reply is no longer reported
+	maxTimerDelay    = 250 * time.Millisecond // a timer that fires later than this means that the process was stalled
+	roundsToConfirm  = 2                      // consecutive rounds without a full-size reply before a failure counts
+	maxSkipped       = 3                      // consecutive inconclusive rounds after which an earlier reply is no longer reported
 	minLinkMTU       = 1024                   // bytes; if only smaller packets pass, the link is taken to be congested
 )
 
@@ -28,20 +28,20 @@ var linkSizes = []int{1408, 1376, 1344, 1312, 1280, 1248, 1216, 1152, minLinkMTU
 // prober probes one path once.
 type prober struct {
 	echo    func(ctx context.Context, size int) bool
-	control func(context.Context) bool // reaches the same address from the host itself; nil: there is no such way
+	control func(context.Context) bool // pings the same address from the host itself; nil: not applicable
 	full    int                        // bytes
 	smaller []int
 }
 
-// sample is the result of a prober.
+// sample is the result of one prober run.
 type sample struct {
-	size    int  // of the largest echo that was answered; 0: none was
-	control bool // was answered
+	size    int  // size of the largest answered echo; 0: none
+	control bool // the control ping was answered
 	late    bool // the gateway was overloaded, so replies may have been missed
 }
 
-// run sends one full-size echo. Only if that is not answered in time, it sends more, of all sizes. A reply counts until the
-// last attempt has ended.
+// run sends one full-size echo. If that times out, it retries with echoes of all sizes. Late replies count until the last
+// attempt ends.
 func (p prober) run(ctx context.Context) (s sample) {
 	var probes sync.WaitGroup
 	defer probes.Wait()
@@ -80,7 +80,7 @@ func (p prober) run(ctx context.Context) (s sample) {
 	return s
 }
 
-// sizes returns the echoes of an attempt, the largest first, because a full queue drops the end of a burst.
+// sizes returns the echo sizes of an attempt, largest first, because a full queue drops the end of a burst.
 func (p prober) sizes(attempt int) []int {
 	if attempt == 0 {
 		return []int{p.full}
@@ -88,36 +88,36 @@ func (p prober) sizes(attempt int) []int {
 	return append([]int{p.full, p.full}, slices.DeleteFunc(slices.Clone(p.smaller), func(n int) bool { return n >= p.full })...)
 }
 
-// path is a way through the host, or a link to another gateway, and what its probes have shown.
+// path is a route through the host or a link to another gateway, with its probe results.
 type path struct {
-	tun.Path                   // zero for a link
-	gateway  cluster.GatewayID // of a link
-	name     string            // of the gateway at its end; "": none
-	recalled bool              // the host may no longer list it; see remembered
-	listed   time.Time         // when it last did
+	tun.Path                       // zero for a link
+	gateway      cluster.GatewayID // the peer, for a link
+	name         string            // name of the gateway at the far end; "": none
+	isRemembered bool              // probed because it answered earlier; see remembered
+	listed       time.Time         // when the host last listed the address
 	pathState
 }
 
-// pathState is what the probes of a path have shown.
+// pathState holds the probe results of a path.
 type pathState struct {
 	probed  time.Time // zero: never
 	size    int       // see sample
 	control bool
-	misses  int       // rounds in a row without a full-size reply
-	empty   int       // rounds in a row without any reply
+	misses  int       // consecutive rounds without a full-size reply
+	empty   int       // consecutive rounds without any reply
 	skipped int       // inconclusive rounds since the last result
 	mtu     int       // confirmed size of the largest packet that passes; 0: full size, or nothing passes
-	proven  bool      // an echo has ever been answered
-	fitted  bool      // a full-size one has
-	via     string    // the interface by which it last answered, or else by which it was last probed
-	network networkID // at the same time
-	cause   string    // what in the host keeps all echoes from passing; "": not known
-	certain bool      // the cause is no choice of the administrator
+	proven  bool      // any echo has ever been answered
+	fitted  bool      // a full-size echo has ever been answered
+	via     string    // interface of the last reply, or else of the last probe
+	network networkID // the network that via led to at that time
+	cause   string    // the host configuration that blocks all echoes; "": unknown
+	certain bool      // cause is a fault, not the administrator's intent
 }
 
 func (p path) isLink() bool { return !p.gateway.IsZero() }
 
-// after returns the path after a round that began at a time.
+// after returns the path updated with the result of a round.
 func (p path) after(s sample, full int, began time.Time) path {
 	was := p.pathState
 	p.pathState = pathState{
@@ -143,43 +143,43 @@ func (p path) isDoubted() bool {
 	return p.empty > 0 && p.empty < roundsToConfirm || p.misses > 0 && p.size > 0 && p.mtu == 0
 }
 
-// isLost reports whether it is confirmed that nothing passes.
-func (p path) isLost() bool { return p.empty >= roundsToConfirm }
+// isDown reports whether it is confirmed that no echo passes.
+func (p path) isDown() bool { return p.empty >= roundsToConfirm }
 
-// isBlocked reports whether the last round has shown that this host drops the packets of devices, but not its own.
+// isBlocked reports whether the last round showed that this host drops device packets but not its own.
 func (p path) isBlocked() bool { return p.empty > 0 && (p.control || p.Kind == tun.ToInner) }
 
-// isDiverted reports whether the host has lost the link on which a remembered address has answered. A probe would take another
-// route, usually the default route, and might be answered by a stranger.
-func (p path) isDiverted() bool { return p.recalled && p.Interface != p.via && !p.Subnet.IsValid() }
+// isDiverted reports whether the host has lost the link on which a remembered address answered. A probe would take another
+// route, usually the default route, and an unrelated host might answer.
+func (p path) isDiverted() bool { return p.isRemembered && p.Interface != p.via && !p.Subnet.IsValid() }
 
-// passes reports whether the last round through the host was answered.
+// passes reports whether p leads through the host and its last round was answered.
 func (p path) passes() bool { return !p.isLink() && p.size > 0 }
 
 // isForwarded reports whether the last round was answered from beyond the host.
 func (p path) isForwarded() bool { return p.passes() && p.Kind != tun.ToInner }
 
-// isFull reports whether a full-size echo was answered lately.
+// isFull reports whether a full-size echo was answered recently.
 func (p path) isFull(mtu int) bool { return p.size == mtu && p.skipped < maxSkipped }
 
-// isDue spares addresses that answer nobody.
+// isDue reports whether to probe p in this round. Addresses that have never answered are probed less often.
 func (p path) isDue(now time.Time) bool {
-	return p.proven || !p.isLost() || p.cause != "" || now.Sub(p.probed) > silentInterval-loop.Period/2
+	return p.proven || !p.isDown() || p.cause != "" || now.Sub(p.probed) > silentInterval-loop.Period/2
 }
 
-// remembered returns the addresses that have answered and are still to be probed, even if the host has lost the interface or
-// the route by which they were found.
+// remembered returns the addresses that answered earlier and must still be probed, even if the host has since lost the interface
+// or route that led to them.
 func remembered(was []path, neighbours []netip.Addr, now time.Time) (all []netip.Addr) {
 	for _, p := range was {
 		if p.proven && (p.Kind == tun.ToNeighbour && slices.Contains(neighbours, p.To) ||
-			p.Kind == tun.ToRouter && (!p.recalled || now.Sub(p.listed) < routerMemory)) {
+			p.Kind == tun.ToRouter && (!p.isRemembered || now.Sub(p.listed) < routerMemory)) {
 			all = append(all, p.To)
 		}
 	}
 	return all
 }
 
-// inherit gives new paths what is known of them.
+// inherit copies the probe state of the previous paths to the matching new paths.
 func inherit(paths, was []path) []path {
 	for i := range paths {
 		p := &paths[i]
@@ -188,8 +188,8 @@ func inherit(paths, was []path) []path {
 			continue
 		}
 		old := was[j]
-		if p.pathState = old.pathState; p.recalled {
-			if p.Kind = old.Kind; old.recalled {
+		if p.pathState = old.pathState; p.isRemembered {
+			if p.Kind = old.Kind; old.isRemembered {
 				p.listed = old.listed
 			}
 		}

@@ -11,12 +11,12 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// pathReport is what a gateway with the kernel's data plane tells the others in its heartbeats.
+// pathReport is the heartbeat payload of a gateway with the kernel data plane.
 //
 //	size       1 byte, of the addresses
-//	addresses  each 1 byte for its size and 4 or 16 bytes: those of the host, which its neighbours may probe
-//	count      1 byte, of the networks; the report ends before it unless the gateway has seen that its host carries packets
-//	networks   each 4 bytes, a networkID: those in which a device's ping is answered; none while a router is silent
+//	addresses  each 1 byte for its size and 4 or 16 bytes: the host's addresses, for neighbours to probe
+//	count      1 byte, of the networks; omitted, with all that follows, unless the host is known to forward packets
+//	networks   each 4 bytes, a networkID: networks that answer a device's ping; none while a router does not respond
 //	history    see encodeUplink
 type pathReport []byte
 
@@ -25,7 +25,7 @@ const (
 	maxReportedNetworks  = 8
 )
 
-// networkID is a checksum of the subnet at the end of a path, or of the address if that is not on a link of the host.
+// networkID is a checksum of a path's destination subnet, or of its destination address if that is not on-link.
 type networkID uint32
 
 func networkOf(p tun.Path) networkID {
@@ -33,7 +33,7 @@ func networkOf(p tun.Path) networkID {
 	return networkID(crc32.ChecksumIEEE(b))
 }
 
-// encodeAddresses returns a report without a history. subnets are paths of the kind [tun.ToSubnet].
+// encodeAddresses returns a report that has only the addresses. subnets are paths of kind [tun.ToSubnet].
 func encodeAddresses(subnets []tun.Path) pathReport {
 	r := pathReport{0}
 	for _, s := range subnets[:min(len(subnets), maxReportedAddresses)] {
@@ -43,7 +43,7 @@ func encodeAddresses(subnets []tun.Path) pathReport {
 	return r
 }
 
-// with returns a copy of a report that has no history, with one.
+// with returns a copy of an address-only report with the networks and the history appended.
 func (r pathReport) with(passing []networkID, h uplinkHistory, now time.Time) pathReport {
 	passing = passing[:min(len(passing), maxReportedNetworks)]
 	r = append(slices.Clone(r), byte(len(passing)))
@@ -53,7 +53,7 @@ func (r pathReport) with(passing []networkID, h uplinkHistory, now time.Time) pa
 	return append(r, encodeUplink(netip.AddrPort{}, h, now)...)
 }
 
-// split returns the parts of a report; those that are missing or malformed are empty.
+// split returns the parts of a report. Missing or malformed parts are empty.
 func (r pathReport) split() (addresses []byte, passing []networkID, history []byte) {
 	if len(r) == 0 || len(r) <= int(r[0]) {
 		return nil, nil, nil
@@ -69,7 +69,7 @@ func (r pathReport) split() (addresses []byte, passing []networkID, history []by
 	return addresses, passing, rest[end:]
 }
 
-// decodeAddresses reads the first part of a report, as far as it is well formed.
+// decodeAddresses decodes the address part of a report, up to the first malformed entry.
 func decodeAddresses(b []byte) (all []netip.Addr) {
 	for len(b) > 0 && len(b) > int(b[0]) && len(all) < maxReportedAddresses {
 		a, ok := netip.AddrFromSlice(b[1 : 1+int(b[0])])

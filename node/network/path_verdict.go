@@ -16,15 +16,15 @@ const (
 	mtuCheck  = "MTU"
 )
 
-// explained returns a path on which nothing passes with its cause, if the host's configuration shows one. An address that has
-// never answered anybody needs no explanation.
+// explained returns a failed path with its cause filled in, if the host's configuration reveals one. It skips addresses that
+// have never answered any ping.
 func (p path) explained(explain func(tun.Path) string, host tun.Host) path {
 	if !p.proven && !p.isBlocked() {
 		return p
 	}
-	asBefore := p.Path
-	asBefore.Interface = p.via
-	p.cause = explain(asBefore)
+	lastWorking := p.Path
+	lastWorking.Interface = p.via
+	p.cause = explain(lastWorking)
 	p.certain = p.cause != "" && (p.proven || p.Kind == tun.ToInner)
 	blocking := host.Blocking6
 	if p.To.Is4() {
@@ -36,17 +36,17 @@ func (p path) explained(explain func(tun.Path) string, host tun.Host) path {
 	return p
 }
 
-// finding is how a path through the host is judged after a round without a reply.
+// finding classifies a path through the host after a round without a reply.
 type finding uint8
 
 const (
 	harmless   finding = iota
-	unanswered         // it has answered, and now answers nobody: the fault may lie anywhere
-	filtered           // this host drops it, perhaps by intent: it always has, others pass, or the rule may concern only ICMP
-	broken             // this host has ceased to carry the packets of devices, or cannot, and its configuration shows why
+	unanswered         // answered earlier, now not even the host's own ping; the fault may be anywhere
+	filtered           // dropped by this host, perhaps on purpose: it never passed, others pass, or only ICMP may be filtered
+	broken             // this host does not forward device packets, and its configuration shows why
 )
 
-// findingOf judges one of the paths.
+// findingOf classifies p, given all paths.
 func findingOf(p path, all []path) finding {
 	if p.isLink() || p.empty == 0 {
 		return harmless
@@ -59,30 +59,30 @@ func findingOf(p path, all []path) finding {
 		return broken
 	case p.isBlocked() && (p.proven || !sibling && !isVouchedFor(p, all)):
 		return filtered
-	case p.proven && (p.Kind == tun.ToRouter && !p.recalled || p.Kind != tun.ToHost && !sibling): // a host has its own check
+	case p.proven && (p.Kind == tun.ToRouter && !p.isRemembered || p.Kind != tun.ToHost && !sibling): // a configured probe target has its own check
 		return unanswered
 	}
 	return harmless
 }
 
-// isVouchedFor reports whether a host that the administrator has named answers, so that a firewall may close the other paths.
+// isVouchedFor reports whether a configured probe target answers, in which case a firewall may legitimately block p.
 func isVouchedFor(p path, all []path) bool {
 	return p.Kind != tun.ToInner && p.cause == "" &&
 		slices.ContainsFunc(all, func(q path) bool { return q.Kind == tun.ToHost && q.size > 0 && q.To.Is4() == p.To.Is4() })
 }
 
-// pathVerdict is what one round says of the host.
-type pathVerdict struct {
-	fault   string      // why devices may be better served elsewhere; "": they are not
-	lost    []networkID // of the broken paths
-	passing []networkID // for which other gateways may hand their devices over
-	vouches bool        // a gateway that has handed its devices over may stay away; true if passing is not empty
+// pathAssessment is the conclusion about the host from one round.
+type pathAssessment struct {
+	fault   string      // why devices should move to another gateway; "": no fault
+	lost    []networkID // networks of the broken paths
+	passing []networkID // networks that this gateway reaches, as evidence for other gateways to evacuate
+	vouches bool        // healthy enough for an evacuated gateway to stay evacuated; true if passing is not empty
 }
 
-// judgePaths sums up a round. It takes more to have another gateway leave than to keep that gateway away: an unanswered path
-// prevents only the first, unless the host is confirmed to forward nothing.
-func judgePaths(all []path) (v pathVerdict) {
-	forwards := slices.ContainsFunc(all, func(p path) bool { return !p.isLink() && p.Kind != tun.ToInner && p.proven && !p.isLost() })
+// assessPaths summarizes a round. Making another gateway evacuate needs more evidence than keeping it evacuated: an unanswered
+// path clears passing, but clears vouches only if the host is confirmed to forward nothing.
+func assessPaths(all []path) (v pathAssessment) {
+	forwards := slices.ContainsFunc(all, func(p path) bool { return !p.isLink() && p.Kind != tun.ToInner && p.proven && !p.isDown() })
 	doubted, unfit := false, false
 	for _, p := range all {
 		switch findingOf(p, all) {
@@ -91,7 +91,7 @@ func judgePaths(all []path) (v pathVerdict) {
 		case filtered:
 			unfit = true
 		case unanswered:
-			// A silent neighbour may be the very gateway that needs this one as its witness.
+			// A neighbour that does not answer may be the faulty gateway that needs this one as its witness.
 			doubted, unfit = doubted || p.Kind != tun.ToNeighbour, unfit || !forwards
 		case harmless:
 			if p.passes() && !slices.Contains(v.passing, p.network) {
@@ -105,11 +105,11 @@ func judgePaths(all []path) (v pathVerdict) {
 	return v
 }
 
-// isOutage reports whether a broken path is a failure of the gateway. While the host forwards elsewhere and no other gateway has
-// shown that it does better, the path may be one that devices do not need.
+// isOutage reports whether a broken path counts as a failure of the gateway. It does not while the host forwards on other paths
+// and no other gateway is known to do better, because devices may not need that path.
 func isOutage(all []path, away bool) bool { return away || !slices.ContainsFunc(all, path.isForwarded) }
 
-// String names the end of a path.
+// String describes the destination of the path.
 func (p path) String() string {
 	switch {
 	case p.isLink():
@@ -137,27 +137,27 @@ func (p path) problem() string {
 	case p.control:
 		return text + ", but the host's own ping does: its firewall or NAT drops forwarded packets"
 	}
-	return fmt.Sprintf("%v has ceased to answer pings, of devices and of this host", p)
+	return fmt.Sprintf("%v has stopped answering pings, both from devices and from this host", p)
 }
 
-// checkPaths reports what is confirmed: one problem for each interface and kind of problem, or else what has passed.
-func checkPaths(all []path, mtu int, standing uplinkStanding) (checks []api.Check) {
+// checkPaths reports confirmed results: one check for each interface and kind of problem, or else the paths that passed.
+func checkPaths(all []path, mtu int, evacuation evacuationState) (checks []api.Check) {
 	var passed []string
-	told := map[string]bool{}
+	reported := map[string]bool{}
 	for _, p := range all {
 		if p.isFull(mtu) && !p.isLink() {
 			passed = append(passed, p.String())
 		}
-		c, ok := checkPath(p, findingOf(p, all), mtu, isOutage(all, standing.away), standing.away)
-		if key := p.via + " " + c.Result + c.Hint; ok && !told[key] {
-			checks, told[key] = append(checks, c), true
+		c, ok := checkPath(p, findingOf(p, all), mtu, isOutage(all, evacuation.away), evacuation.away)
+		if key := p.via + " " + c.Result + c.Hint; ok && !reported[key] {
+			checks, reported[key] = append(checks, c), true
 		}
 	}
 	switch {
-	case standing.away && !slices.ContainsFunc(checks, func(c api.Check) bool { return c.Result == api.Fail }):
+	case evacuation.away && !slices.ContainsFunc(checks, func(c api.Check) bool { return c.Result == api.Fail }):
 		checks = append(checks, api.Check{
-			Name: pathCheck, Result: api.Warn, Hint: "wait; the time doubles whenever the probes fail again soon",
-			Text: fmt.Sprintf("probes pass this host again; this gateway takes devices when that has lasted %v", standing.hold),
+			Name: pathCheck, Result: api.Warn, Hint: "wait; the delay doubles each time the probes fail again soon after a recovery",
+			Text: fmt.Sprintf("probes pass this host again; this gateway takes devices once they have passed for %v", evacuation.hold),
 		})
 	case len(checks) == 0 && len(passed) > 0:
 		checks = append(checks, api.Check{
@@ -178,7 +178,7 @@ func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok b
 		c.Name, c.Text = mtuCheck, fmt.Sprintf("small pings are answered by %v, but those of %d bytes are lost without an ICMP error", p, mtu)
 		c.Hint = "give all interfaces and switches of that link the same MTU"
 		return c, true
-	case !p.isLost() || f == harmless:
+	case !p.isDown() || f == harmless:
 		return c, false
 	}
 	c.Text = p.problem()
@@ -189,7 +189,7 @@ func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok b
 			c.Result = api.Fail
 		}
 		if away {
-			c.Text += "; this gateway leaves its devices to others"
+			c.Text += "; this gateway leaves its devices to other gateways"
 		}
 	case filtered:
 		c.Hint = fmt.Sprintf("see `nft list ruleset` and `ip rule`; if that is intended, let ICMP echo pass from %s, the source of these probes", p.From)
@@ -199,13 +199,13 @@ func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok b
 	return c, true
 }
 
-// checkLinks reports the size of the packets that pass to other gateways. Links that are silent have the check "proxies".
+// checkLinks reports the packet size that passes to other gateways. Links that are down are left to the check "proxies".
 func checkLinks(all []path, mtu int) []api.Check {
 	var fit, narrow []string
 	least := mtu
 	for _, p := range all {
 		switch {
-		case !p.isLink() || p.isLost():
+		case !p.isLink() || p.isDown():
 		case p.mtu != 0:
 			narrow, least = append(narrow, p.name), min(least, p.mtu)
 		case p.isFull(mtu):
@@ -229,7 +229,7 @@ func checkLinks(all []path, mtu int) []api.Check {
 	return nil
 }
 
-// checkUnprobed reports the subnets of the host in which no address is known to answer. Only their routes can be examined.
+// checkUnprobed reports the host's subnets in which no address is known to answer. For these it can only examine the routes.
 func checkUnprobed(all []path, subnets []tun.Path, explain func(tun.Path) string) (checks []api.Check) {
 	var names []string
 	for _, s := range subnets {
@@ -248,7 +248,7 @@ func checkUnprobed(all []path, subnets []tun.Path, explain func(tun.Path) string
 		if why := explain(s); why != "" {
 			checks = append(checks, api.Check{
 				Name: pathCheck, Result: api.Warn, Text: fmt.Sprintf("devices cannot reach the network on %s: %s", s.Interface, why),
-				Hint: "correct that, unless devices are to stay out of that network",
+				Hint: "fix this, unless devices are not meant to reach that network",
 			})
 		}
 	}

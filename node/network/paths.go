@@ -20,26 +20,26 @@ import (
 )
 
 const (
-	silentInterval = 10 * loop.Period // between the rounds of a path that has never answered
-	routerMemory   = 10 * time.Minute // for which a router that has answered is probed after its routes have gone
-	maxFreshRounds = 4                // of one call of Paths.Probe
+	silentInterval = 10 * loop.Period // probe interval of a path that has never answered
+	routerMemory   = 10 * time.Minute // how long a router that answered is still probed after its routes disappear
+	maxFreshRounds = 4                // per call of Paths.Probe
 )
 
-// PathEngine sends probes, and acts on their size. It is a [vpn.Gateway].
+// PathEngine is the part of [vpn.Gateway] that sends probes and sets trunk MTUs.
 type PathEngine interface {
 	EchoHost(ctx context.Context, from, to netip.Addr, size int) bool
 	EchoPartner(ctx context.Context, id vpn.PartnerID, size int) bool
 	SetLinkMTU(id vpn.PartnerID, size int)
 }
 
-// PathKernel knows the paths through the host. It is a [tun.Kernel].
+// PathKernel is the part of [tun.Kernel] that lists and explains paths through the host.
 type PathKernel interface {
 	Paths(tun.PathQuery) ([]tun.Path, error)
 	Explain(tun.Path) string
 	Overruns() uint64
 }
 
-// PathsConfig is what Paths needs. All fields are required, and the functions but Ping must not block.
+// PathsConfig configures Paths. All fields are required. No function but Ping may block.
 type PathsConfig struct {
 	Self   cluster.GatewayID
 	Store  *cluster.Store
@@ -47,39 +47,39 @@ type PathsConfig struct {
 	MTU    int // of the tunnel, in bytes
 	Log    *slog.Logger
 
-	// Kernel returns nil while the data plane is not the kernel's, or is known to be out of order.
+	// Kernel returns nil if the data plane is in userspace or known to be broken.
 	Kernel      func() (PathKernel, tun.Host)
 	HostChanged func() bool                                 // see [loop.Host.Changed]
-	Ping        func(context.Context, netip.AddrPort) error // from the host itself; see [Probe]
-	Away        func(why string)                            // has the devices handed over; "" ends that
+	Ping        func(context.Context, netip.AddrPort) error // pings from the host itself; see [Probe]
+	Away        func(why string)                            // starts evacuating the devices; "" ends the evacuation
 }
 
-// Paths sends full-size packets on the ways that the packets of devices take: into the host and back, through the host to its
-// routers and neighbours, and to the WireGuard ports of other gateways. It lowers the MTU of trunks, and has the devices handed
-// over while this host drops their packets and another does not.
+// Paths probes the routes of device traffic with full-size packets: into the host and back, through the host to its routers and
+// neighbours, and to the WireGuard ports of other gateways. It lowers the MTU of trunks as needed, and evacuates the devices
+// while this host drops their packets and another gateway does not.
 type Paths struct {
 	cfg   PathsConfig
-	stale atomic.Bool                // the store has changed, or the addresses of a peer
-	shown atomic.Pointer[shownPaths] // for heartbeats; nil: there is nothing to tell
+	stale atomic.Bool                // the store or a peer's addresses have changed
+	shown atomic.Pointer[shownPaths] // for heartbeats; nil: nothing to report
 
 	turn    chan struct{} // capacity 1: held during a round; guards the field below
 	planned planInputs
 
-	mu        sync.Mutex // guards the fields below, and orders the calls of cfg.Away
-	paths     []path     // replaced by the holder of turn, never changed
-	subnets   []tun.Path
-	peers     map[cluster.GatewayID]witness // those that are alive
-	addresses map[cluster.GatewayID][]byte  // of the same; see decodeAddresses
-	verdict   pathVerdict                   // of the last conclusive round
-	history   uplinkHistory
-	standing  uplinkStanding
+	mu         sync.Mutex // guards the fields below, and serializes calls of cfg.Away
+	paths      []path     // replaced by the holder of turn, never modified
+	subnets    []tun.Path
+	peers      map[cluster.GatewayID]witness // live peers only
+	addresses  map[cluster.GatewayID][]byte  // addresses of those peers; see decodeAddresses
+	assessment pathAssessment                // of the last conclusive round
+	history    uplinkHistory
+	evacuation evacuationState
 }
 
-// shownPaths is what Heartbeat tells.
+// shownPaths is the state that Heartbeat reports.
 type shownPaths struct {
 	addresses pathReport
 	history   uplinkHistory
-	passing   []networkID // see pathVerdict
+	passing   []networkID // see pathAssessment
 	vouches   bool        // likewise
 }
 
@@ -89,7 +89,7 @@ type planInputs struct {
 	peers  []cluster.GatewayID
 }
 
-// NewPaths returns Paths that probe nothing before Run or Probe.
+// NewPaths returns a Paths, which is idle until Run or Probe is called.
 func NewPaths(cfg PathsConfig) *Paths {
 	p := &Paths{cfg: cfg, turn: make(chan struct{}, 1), peers: map[cluster.GatewayID]witness{}, addresses: map[cluster.GatewayID][]byte{}}
 	cfg.Store.Subscribe(func(refs []cluster.Ref) {
@@ -120,8 +120,8 @@ func (p *Paths) isAboutToFail() bool {
 	return p.history.misses > 0 && p.history.misses < uplinkMisses
 }
 
-// Probe probes all paths now, so that Check tells the present. It takes some seconds if a path fails. It returns checks that
-// only the caller gets.
+// Probe probes all paths now, so that Check is up to date. It takes several seconds if a path fails. It returns additional
+// checks that Check does not report.
 func (p *Paths) Probe(ctx context.Context) []api.Check {
 	settled := false
 	for i := 0; i < maxFreshRounds && !settled; i++ {
@@ -133,7 +133,7 @@ func (p *Paths) Probe(ctx context.Context) []api.Check {
 	var all []api.Check
 	if !settled {
 		all = append(all, api.Check{
-			Name: pathCheck, Result: api.Warn, Text: "probes are lost, but not steadily, or while this gateway is overloaded",
+			Name: pathCheck, Result: api.Warn, Text: "probes are lost intermittently, or while this gateway is overloaded",
 			Hint: "run this again; check the host's load, and `ip -s link` for drops",
 		})
 	}
@@ -156,7 +156,7 @@ func (p *Paths) round(ctx context.Context, all bool) (settled bool) {
 	paths := p.plan(kernel)
 	samples := p.sample(ctx, kernel, paths, all)
 	if ctx.Err() != nil {
-		p.stale.Store(true) // the plan is not stored
+		p.stale.Store(true) // the new plan is discarded
 		return true
 	}
 	conclusive := true
@@ -178,7 +178,7 @@ func (p *Paths) round(ctx context.Context, all bool) (settled bool) {
 	return conclusive && !slices.ContainsFunc(paths, path.isDoubted)
 }
 
-// sample probes paths side by side. The result is nil for a path that is not due.
+// sample probes paths concurrently. The result is nil for a path that is not due.
 func (p *Paths) sample(ctx context.Context, kernel PathKernel, paths []path, all bool) []*sample {
 	var overruns uint64
 	if kernel != nil {
@@ -251,7 +251,7 @@ func (p *Paths) plan(kernel PathKernel) []path {
 	return paths
 }
 
-// findPaths returns the paths to probe, with what was known of them, and the subnets of the host.
+// findPaths returns the paths to probe, with their previous state, and the subnets of the host.
 func (p *Paths) findPaths(kernel PathKernel, alive []cluster.GatewayID, was []path) (paths []path, subnets []tun.Path, err error) {
 	gateways, err := p.cfg.Store.Gateways()
 	if err != nil {
@@ -288,8 +288,8 @@ func (p *Paths) findPaths(kernel PathKernel, alive []cluster.GatewayID, was []pa
 		if f.Kind == tun.ToSubnet {
 			subnets = append(subnets, f)
 		} else {
-			recalled := f.Kind == tun.ToHost && !slices.Contains(configured, f.To)
-			paths = append(paths, path{Path: f, name: names[f.To], recalled: recalled, listed: time.Now()})
+			isRemembered := f.Kind == tun.ToHost && !slices.Contains(configured, f.To)
+			paths = append(paths, path{Path: f, name: names[f.To], isRemembered: isRemembered, listed: time.Now()})
 		}
 	}
 	return inherit(paths, was), subnets, err
@@ -306,16 +306,16 @@ func (p *Paths) isTaken(a netip.Addr) bool {
 	return err == nil
 }
 
-// apply takes the paths after a round, and acts on them. The caller holds p.turn.
+// apply stores the results of a round and acts on them. The caller holds p.turn.
 func (p *Paths) apply(paths []path, began time.Time, conclusive bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	was := p.paths
 	p.paths = paths
 	p.applyLinkMTUs(was)
-	v := judgePaths(paths)
+	v := assessPaths(paths)
 	if conclusive {
-		p.history, p.verdict = p.history.after(v.fault == "", began), v
+		p.history, p.assessment = p.history.after(v.fault == "", began), v
 	}
 	if v.vouches || len(p.subnets) > 0 {
 		p.shown.Store(&shownPaths{encodeAddresses(p.subnets), p.history, v.passing, v.vouches})
@@ -323,19 +323,20 @@ func (p *Paths) apply(paths []path, began time.Time, conclusive bool) {
 		p.shown.Store(nil)
 	}
 	if p.history.misses == uplinkMisses && conclusive {
-		p.cfg.Log.Error("this host does not carry the packets of devices", "problem", v.fault)
+		p.cfg.Log.Error("this host does not forward the packets of devices", "problem", v.fault)
 	}
-	// Only a gateway that was alive all through the round shows that the fault has not ended meanwhile.
+	// Only a peer that was alive for the whole round is a valid witness: otherwise the fault may have ended before the peer
+	// probed.
 	var others []witness
 	for id, w := range p.peers {
-		if p.standing.away || conclusive && slices.Contains(p.planned.peers, id) {
+		if p.evacuation.away || conclusive && slices.Contains(p.planned.peers, id) {
 			others = append(others, w)
 		}
 	}
 	p.decide(others)
 }
 
-// applyLinkMTUs tells the engine of the links whose MTU has changed. The caller holds p.mu.
+// applyLinkMTUs passes changed link MTUs to the engine. The caller holds p.mu.
 func (p *Paths) applyLinkMTUs(was []path) {
 	before := map[cluster.GatewayID]int{}
 	for _, q := range was {
@@ -357,8 +358,8 @@ func (p *Paths) applyLinkMTUs(was []path) {
 	}
 }
 
-// OnPeer takes an event of the mesh, and with a heartbeat what the peer's Heartbeat has returned, whether it takes devices, and
-// whether it is full.
+// OnPeer handles a mesh event. For a heartbeat, report is the result of the peer's Heartbeat, and takes and full say whether the
+// peer accepts devices and whether it is at capacity.
 func (p *Paths) OnPeer(e mesh.Event, report []byte, takes, full bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -370,8 +371,8 @@ func (p *Paths) OnPeer(e mesh.Event, report []byte, takes, full bool) {
 			p.stale.Store(true)
 		}
 		var w witness
-		lost := func(id networkID) bool { return slices.Contains(p.verdict.lost, id) }
-		if p.standing.away || slices.ContainsFunc(passing, lost) { // else the peer shows nothing about a fault of this host
+		lost := func(id networkID) bool { return slices.Contains(p.assessment.lost, id) }
+		if p.evacuation.away || slices.ContainsFunc(passing, lost) { // otherwise the peer's results are irrelevant to this host's fault
 			_, w = decodeUplink(history, time.Now().Add(-e.Member.RTT/2))
 		}
 		w.takes, w.full = takes, full
@@ -382,26 +383,26 @@ func (p *Paths) OnPeer(e mesh.Event, report []byte, takes, full bool) {
 	default:
 		return
 	}
-	if p.standing.away {
+	if p.evacuation.away {
 		p.decide(slices.Collect(maps.Values(p.peers)))
 	}
 }
 
-// decide has the gateway leave or return by the same rules as [Uplink]. The caller holds p.mu.
+// decide starts or ends an evacuation, by the same rules as [Uplink]. The caller holds p.mu.
 func (p *Paths) decide(others []witness) {
-	was := p.standing
-	p.standing = was.next(p.history, others, time.Now())
-	switch away := p.standing.away; {
+	was := p.evacuation
+	p.evacuation = was.next(p.history, others, time.Now())
+	switch away := p.evacuation.away; {
 	case away && !was.away:
-		p.cfg.Away(p.verdict.fault + ", while another gateway is in order")
-		p.cfg.Log.Error("probes through the host fail; devices move to other gateways", "problem", p.verdict.fault, "hold", p.standing.hold)
+		p.cfg.Away(p.assessment.fault + ", while another gateway is healthy")
+		p.cfg.Log.Error("probes through the host fail; devices move to other gateways", "problem", p.assessment.fault, "hold", p.evacuation.hold)
 	case !away && was.away:
 		p.cfg.Away("")
 		p.cfg.Log.Info("serving devices again", "probes", p.history.state)
 	}
 }
 
-// Heartbeat returns what the others are to know: at most 160 bytes, read only.
+// Heartbeat returns the heartbeat payload: at most 160 bytes, read only.
 func (p *Paths) Heartbeat() []byte {
 	switch s := p.shown.Load(); {
 	case s == nil:
@@ -417,20 +418,20 @@ func (p *Paths) Heartbeat() []byte {
 func (p *Paths) Fails() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.history.state == api.ProbeFailing && isOutage(p.paths, p.standing.away)
+	return p.history.state == api.ProbeFailing && isOutage(p.paths, p.evacuation.away)
 }
 
 // IsSilent reports whether the WireGuard port of another gateway answers no probe of any size.
 func (p *Paths) IsSilent(id cluster.GatewayID) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return slices.ContainsFunc(p.paths, func(q path) bool { return q.gateway == id && q.isLost() })
+	return slices.ContainsFunc(p.paths, func(q path) bool { return q.gateway == id && q.isDown() })
 }
 
-// Check returns what the probes have shown so far. It does not block.
+// Check returns the probe results so far. It does not block.
 func (p *Paths) Check() []api.Check {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	dead := func(q path) bool { _, alive := p.peers[q.gateway]; return q.isLink() && !alive }
-	return checkPaths(slices.DeleteFunc(slices.Clone(p.paths), dead), p.cfg.MTU, p.standing)
+	return checkPaths(slices.DeleteFunc(slices.Clone(p.paths), dead), p.cfg.MTU, p.evacuation)
 }

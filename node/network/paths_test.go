@@ -200,7 +200,7 @@ func TestPaths(t *testing.T) {
 		before := a.echoes.Load()
 		time.Sleep(time.Minute)
 		a.want(t, api.OK, "answered by this gateway at 100.64.0.1", false)
-		b.want(t, api.Warn, "has ceased to answer", false)
+		b.want(t, api.Warn, "has stopped answering", false)
 		if n := a.echoes.Load() - before; n > 45 {
 			t.Errorf("%d echoes in a minute", n)
 		}
@@ -270,7 +270,7 @@ func TestPaths(t *testing.T) {
 		b.silent.Store(&addressOfA)
 		time.Sleep(2 * settled)
 		a.want(t, api.Fail, "eth1 is down", true)
-		b.want(t, api.Warn, "has ceased to answer", false)
+		b.want(t, api.Warn, "has stopped answering", false)
 	})
 	withTwoHosts(t, "the witness misses one round, then forwards nothing", func(t *testing.T, a, b *fakeHost) {
 		time.Sleep(settled)

@@ -15,59 +15,58 @@ import (
 )
 
 const (
-	probeInterval = time.Second // also the time for an answer
+	probeInterval = time.Second // also the probe timeout
 
-	// In a row:
+	// Consecutive probe results:
 	missesToDoubt  = 2
 	missesToFail   = 4
 	answersToTrust = 3
 )
 
-// reach is what the probes of a gateway say about a network. Gateways probe out of step. When the probed host dies or
-// returns, all of them are doubtful before the first is through, so that none loses its flows to another.
+// reachability is the result of a gateway's probes of a network. Gateways do not probe in sync. The doubtful state ensures that
+// when the probe target dies or returns, all gateways become doubtful before any changes further, so no flows move between them.
 //
 //	          missesToDoubt             missesToFail
 //	reached ───────────────► doubtful ──────────────► unreached
 //	        ◄───────────────          ◄──────────────
 //	          answersToTrust             one answer
-type reach uint8
+type reachability uint8
 
 const (
-	reached  reach = iota // also without a probe
-	doubtful              // also before the first probe
+	reached  reachability = iota // also without a probe
+	doubtful                     // also before the first probe
 	unreached
 )
 
-// probeHistory decides the reach of a network. It has no clock.
+// probeHistory derives the reachability of a network from probe results. It uses no clock.
 type probeHistory struct {
-	reach           reach
-	answers, misses int // in a row
+	reachability    reachability
+	answers, misses int // consecutive
 }
 
-// newProbeHistory returns one that believes the first answer.
+// newProbeHistory returns a history in which a single answer marks the network as reachable.
 func newProbeHistory() probeHistory {
-	return probeHistory{reach: doubtful, answers: answersToTrust - 1}
+	return probeHistory{reachability: doubtful, answers: answersToTrust - 1}
 }
 
 func (h probeHistory) after(answered bool) probeHistory {
 	if answered {
-		h = probeHistory{reach: min(h.reach, doubtful), answers: min(h.answers+1, answersToTrust)}
+		h = probeHistory{reachability: min(h.reachability, doubtful), answers: min(h.answers+1, answersToTrust)}
 	} else {
-		h = probeHistory{reach: h.reach, misses: min(h.misses+1, missesToFail)}
+		h = probeHistory{reachability: h.reachability, misses: min(h.misses+1, missesToFail)}
 	}
 	switch {
 	case h.answers == answersToTrust:
-		h.reach = reached
+		h.reachability = reached
 	case h.misses == missesToFail:
-		h.reach = unreached
+		h.reachability = unreached
 	case h.misses >= missesToDoubt:
-		h.reach = max(h.reach, doubtful)
+		h.reachability = max(h.reachability, doubtful)
 	}
 	return h
 }
 
-// Probe returns nil if a host accepts a TCP connection at that port, or for port 0 answers an ICMP echo request, before ctx
-// ends.
+// Probe returns nil if the target accepts a TCP connection before ctx ends. For port 0 it sends an ICMP echo request instead.
 func Probe(ctx context.Context, to netip.AddrPort) error {
 	if to.Port() == 0 {
 		return ping(ctx, to.Addr())
@@ -82,7 +81,7 @@ func Probe(ctx context.Context, to netip.AddrPort) error {
 func ping(ctx context.Context, to netip.Addr) error {
 	c, addr, err := listenICMP(to)
 	if err != nil {
-		return fmt.Errorf("this user may not ping, but may probe a TCP port: %w", err)
+		return fmt.Errorf("this user may not ping; probe a TCP port instead: %w", err)
 	}
 	defer c.Close()
 	defer context.AfterFunc(ctx, func() { c.Close() })()
@@ -108,8 +107,8 @@ func ping(ctx context.Context, to netip.Addr) error {
 	return err
 }
 
-// listenICMP opens the socket for echo that needs no privileges (macOS; Linux within ping_group_range), or else a raw one.
-// It returns the destination in the form that the socket takes.
+// listenICMP opens an unprivileged ICMP socket (macOS; Linux within ping_group_range), or else a raw socket. It also returns the
+// destination as the address type that the socket expects.
 func listenICMP(to netip.Addr) (*icmp.PacketConn, net.Addr, error) {
 	datagram, raw, local := "udp4", "ip4:icmp", "0.0.0.0"
 	if to.Is6() {

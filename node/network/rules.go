@@ -19,15 +19,15 @@ import (
 )
 
 const (
-	rulesPause        = 25 * time.Millisecond // between two updates, however many devices are being tagged
-	rulesHostInterval = loop.Period           // between looks at the host's addresses, and between tries after an error
+	rulesPause        = 25 * time.Millisecond // minimum time between updates, to batch device changes
+	rulesHostInterval = loop.Period           // between reads of the host's addresses, and between retries after an error
 )
 
-// RulesConfig is what Rules needs. All fields are required.
+// RulesConfig configures Rules. All fields are required.
 type RulesConfig struct {
 	Store     *cluster.Store
 	Self      cluster.GatewayID
-	SetFilter func(f *filter.Filter, hairpin bool) // that of the engine
+	SetFilter func(f *filter.Filter, hairpin bool) // the engine's SetFilter
 	Host      func() (OwnHost, error)              // may be slow: it reads all routes
 	Log       *slog.Logger
 }
@@ -56,7 +56,7 @@ type staleRules struct {
 	devices            map[cluster.Key]struct{}
 }
 
-// NewRules gives the engine its first filter.
+// NewRules installs the initial filter in the engine.
 func NewRules(cfg RulesConfig) (*Rules, error) {
 	host, err := cfg.Host()
 	if err != nil {
@@ -100,7 +100,7 @@ func (r *Rules) onChange(refs []cluster.Ref) {
 	}
 }
 
-// Run follows changes until ctx ends.
+// Run applies changes until ctx ends.
 func (r *Rules) Run(ctx context.Context) error {
 	var g errgroup.Group
 	g.Go(func() error { r.followHost(ctx); return nil })
@@ -131,8 +131,8 @@ func (r *Rules) followChanges(ctx context.Context) {
 	}
 }
 
-// publishAddresses keeps the host's further addresses and its links in this gateway's entry: a device reaches them through
-// other gateways, too. If the store takes no writes it says so itself, and the next tick tries again.
+// publishAddresses writes the host's additional addresses and on-link prefixes to this gateway's store entry, because devices
+// can also reach them through other gateways. A read-only store reports that itself, and the next tick retries.
 func (r *Rules) publishAddresses(ctx context.Context) (done bool) {
 	r.updating.Lock()
 	gateways, host := r.gateways, r.host
@@ -151,8 +151,8 @@ func (r *Rules) publishAddresses(ctx context.Context) (done bool) {
 	return false
 }
 
-// followHost asks the host regularly, and when a gateway's entry changes. It has its own goroutine and asks without a lock, so
-// that no revocation waits for the answer. While the host gives no answer, the last one holds.
+// followHost reads the host's addresses periodically and when a gateway's entry changes. It runs in its own goroutine and reads
+// without a lock, so that it never delays a revocation. On error the previous result stays in effect.
 func (r *Rules) followHost(ctx context.Context) {
 	for loop.Wait(ctx, r.askHost, loop.After(rulesHostInterval)) {
 		if host, err := r.cfg.Host(); err == nil && r.setHost(host) {
@@ -170,15 +170,15 @@ func (r *Rules) setHost(is OwnHost) (changed bool) {
 		!slices.Equal(is.Ports, was.Ports) || !slices.Equal(is.Outside, was.Outside)
 }
 
-// Current returns the rules after it has applied all changes that the store has acknowledged. The engine enforces them, but
-// denies all flows while the store is outdated or cannot be read.
+// Current applies all changes that the store has acknowledged and returns the rules. The engine enforces these rules, except
+// that it denies all flows while the store is outdated or unreadable.
 func (r *Rules) Current() (*CompiledRules, error) {
 	r.updating.Lock()
 	defer r.updating.Unlock()
 	return r.update(false)
 }
 
-// SetOutdated has the engine deny all flows while the store may lack a revocation. Current is not affected.
+// SetOutdated makes the engine deny all flows while the store may be missing a revocation. It does not affect Current.
 func (r *Rules) SetOutdated(is bool) {
 	r.updating.Lock()
 	defer r.updating.Unlock()
@@ -191,7 +191,8 @@ func (r *Rules) SetOutdated(is bool) {
 	}
 }
 
-// update sets the engine's filter if the rules have changed, or always. It is called with updating held.
+// update sets the engine's filter if the rules have changed. If always is true, it sets the filter regardless. The caller holds
+// r.updating.
 func (r *Rules) update(always bool) (*CompiledRules, error) {
 	stale := r.swapStale(staleRules{})
 	state, differs, err := r.read(r.current.RuleState, stale)
@@ -213,8 +214,7 @@ func (r *Rules) update(always bool) (*CompiledRules, error) {
 	return r.current, nil
 }
 
-// denyAll gives the engine a filter with both defaults at deny, no rule, and none of the gateway's own services: any device
-// may have been disabled.
+// denyAll installs a filter that denies everything, even the gateway's own services, because any device may have been disabled.
 func (r *Rules) denyAll() {
 	closed := cluster.Rulebook{Defaults: cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}}
 	s := RuleState{Rulebook: closed, Branches: r.current.Branches, Layout: r.current.Layout}
@@ -230,7 +230,7 @@ func (r *Rules) swapStale(next staleRules) (last staleRules) {
 	return last
 }
 
-// read returns a state with the stale parts read again, and whether it may differ.
+// read returns s with its stale parts reloaded, and whether the result may differ from s.
 func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, err error) {
 	store, keys := r.cfg.Store, slices.Collect(maps.Keys(stale.devices))
 	if stale.all {
@@ -248,7 +248,7 @@ func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, 
 	if err != nil {
 		return s, false, err
 	}
-	stale.networks = stale.networks || !slices.Equal(layout.Pool, s.Pool) // the pool goes before networks
+	stale.networks = stale.networks || !slices.Equal(layout.Pool, s.Pool) // the pool takes precedence over networks
 	s.Layout, differs = layout, differs || !layout.equal(s.Layout)
 	if stale.all || stale.rulebook {
 		s.Rulebook, err = store.Rulebook()
@@ -259,7 +259,7 @@ func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, 
 	return s, differs || stale.all || stale.rulebook || stale.networks, err
 }
 
-// readLayout reads the pool each time: which of its prefixes are in use, and where devices are, changes with devices.
+// readLayout returns the current layout. It always rereads the pool, whose prefixes in use change as devices come and go.
 func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 	if gateways {
 		if r.gateways, err = r.cfg.Store.Gateways(); err != nil {
@@ -269,13 +269,13 @@ func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 	pool, err := r.cfg.Store.PoolInUse()
 	own := r.host
 	own.Outside = slices.DeleteFunc(slices.Clone(own.Outside), func(hole netip.Prefix) bool {
-		_, err := r.cfg.Store.DeviceIn(hole) // a device does not escape the rules because some host needs its address
+		_, err := r.cfg.Store.DeviceIn(hole) // the rules still apply to a device whose address the host also uses
 		return !errors.Is(err, cluster.ErrNotFound)
 	})
 	return layoutOf(pool, r.gateways, own), err
 }
 
-// readRanges replaces the networks behind gateways and behind devices.
+// readRanges reloads the networks behind gateways and behind devices.
 func (s *RuleState) readRanges(store *cluster.Store) error {
 	s.Networks, s.Routed = map[string][]netip.Prefix{}, map[string][]netip.Prefix{}
 	s.Branches, s.Reserved = map[cluster.Key][]netip.Prefix{}, map[cluster.Key][]netip.Prefix{}

@@ -11,7 +11,7 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// CompiledRules is a RuleState and its filter. It does not change.
+// CompiledRules is a RuleState with its compiled filter. It is immutable.
 type CompiledRules struct {
 	RuleState
 	// Broken returns the expectations that do not hold, the oldest first. The slice is shared.
@@ -31,10 +31,10 @@ func (s RuleState) Compile() *CompiledRules {
 	return c
 }
 
-// Tags returns those that some device has, sorted.
+// Tags returns the tags in use, sorted.
 func (c *CompiledRules) Tags() []string { return slices.Sorted(maps.Keys(c.selected.byTag)) }
 
-// Exists reports whether the device, tag or network of a selector does.
+// Exists reports whether the device, tag or network that a selector names exists.
 func (c *CompiledRules) Exists(s cluster.Selector) bool {
 	switch s.Kind {
 	case cluster.SelectDevice, cluster.SelectTag:
@@ -47,8 +47,8 @@ func (c *CompiledRules) Exists(s cluster.Selector) bool {
 	}
 }
 
-// Text returns a selector as people write it. A device has its present name; one that is gone keeps its ID, so that the
-// text does not come to mean another.
+// Text formats a selector for display. A device is shown by its current name; a deleted device by its ID, because another device
+// may now have the name.
 func (c *CompiledRules) Text(s cluster.Selector) string {
 	if keys := c.selected.keys(s); s.Kind == cluster.SelectDevice && len(keys) > 0 {
 		s.Name, s.Device = c.Selectable[keys[0]].Name, ""
@@ -56,7 +56,7 @@ func (c *CompiledRules) Text(s cluster.Selector) string {
 	return s.String()
 }
 
-// IsDevice reports whether an address is that of a device, or lies behind one.
+// IsDevice reports whether an address belongs to a device or to a network behind a device.
 func (c *CompiledRules) IsDevice(a netip.Addr) bool { return c.filter.IsDevice(a) }
 
 // Outcome is the decision about a new flow.
@@ -65,11 +65,11 @@ type Outcome struct {
 	Port     cluster.Ports // one port, or ICMP
 	Allowed  bool
 	Reason   filter.Reason
-	Rule     cluster.Rule // the first that allows it, if that is the Reason
-	Alike    int          // further flows between other addresses with the same decision
+	Rule     cluster.Rule // the first matching rule, if Reason is filter.ByRule
+	Alike    int          // number of other address pairs with the same decision
 }
 
-// CheckFlow returns why the ends of a test or an expectation do not describe flows that can be counted.
+// CheckFlow returns an error unless the source and destination of a test or expectation describe a finite set of flows.
 func CheckFlow(from, to cluster.Selector) error {
 	single := func(s cluster.Selector) bool { return s.Kind == cluster.SelectDevice || s.Prefix.IsSingleIP() }
 	switch {
@@ -83,8 +83,8 @@ func CheckFlow(from, to cluster.Selector) error {
 	return nil
 }
 
-// Test decides about the flows between the addresses of two ends, which are those of devices and not the networks behind
-// them. It returns one Outcome for each IP version and decision; none if there are no flows, or CheckFlow refuses.
+// Test evaluates the flows between two selectors, using the devices' own addresses and not the networks behind them. It returns
+// one Outcome for each IP version and decision, and none if there are no flows or CheckFlow fails.
 func (c *CompiledRules) Test(from, to cluster.Selector) []Outcome {
 	if CheckFlow(from, to) != nil {
 		return nil
@@ -102,7 +102,7 @@ func (c *CompiledRules) Test(from, to cluster.Selector) []Outcome {
 			}
 			d := c.filter.Explain(src, dst, protocolNumbers[port.Protocol], port.First)
 			if i, ok := index[class{d, src.Is4()}]; ok {
-				if all[i].Alike++; src.Less(all[i].From) { // the same example each time
+				if all[i].Alike++; src.Less(all[i].From) { // keep the example deterministic
 					all[i].From, all[i].To = src, dst
 				}
 				continue
@@ -128,13 +128,13 @@ func (c *CompiledRules) addresses(s cluster.Selector) (all []netip.Addr) {
 	return all
 }
 
-// Allows reports whether a TCP connection may begin.
+// Allows reports whether the rules allow a new TCP connection.
 func (c *CompiledRules) Allows(from netip.Addr, to netip.AddrPort) bool {
 	return c.filter.Explain(from, to.Addr(), filter.TCP, to.Port()).Allowed
 }
 
-// Peers returns a function that reports whether a device may open a flow to a branch's prefix, or the reverse. The function
-// is for one goroutine.
+// Peers returns a function that reports whether a device may open a flow to a branch's prefix, or the reverse. The function is
+// not safe for concurrent use.
 func (c *CompiledRules) Peers() func(d *cluster.Device, branch netip.Prefix) bool {
 	var last *cluster.Key
 	var device filter.Party
@@ -152,7 +152,7 @@ func (c *CompiledRules) Peers() func(d *cluster.Device, branch netip.Prefix) boo
 	}
 }
 
-// Breach is an expectation that does not hold, and a flow that shows it.
+// Breach is a violated expectation, with an example flow.
 type Breach struct {
 	Expectation cluster.Rule
 	Outcome
@@ -178,7 +178,7 @@ const (
 	AllowedAnyway        // by the defaults
 )
 
-// Effect returns that of a rule.
+// Effect returns the effect of a rule.
 func (c *CompiledRules) Effect(r cluster.Rule) Effect {
 	fromDevices, fromOthers := c.sides(r.From)
 	toDevices, toOthers := c.sides(r.To)
@@ -194,7 +194,7 @@ func (c *CompiledRules) Effect(r cluster.Rule) Effect {
 	return AllowedAnyway
 }
 
-// isRouted reports whether all addresses of a selector lie in a routed network, and it is not one address of a gateway.
+// isRouted reports whether all addresses of a selector are within a routed network, and the selector is not a gateway's address.
 func (c *CompiledRules) isRouted(s cluster.Selector) bool {
 	if s.Kind == cluster.SelectNetwork {
 		return len(c.Routed[s.Name]) > 0
@@ -205,7 +205,7 @@ func (c *CompiledRules) isRouted(s cluster.Selector) bool {
 	return slices.ContainsFunc(c.inbound(c.selected), func(p netip.Prefix) bool { return p.Overlaps(s.Prefix) && p.Bits() <= s.Prefix.Bits() })
 }
 
-// sides reports whether a selector may have devices, and other addresses.
+// sides reports whether a selector may match device addresses, and whether it may match other addresses.
 func (c *CompiledRules) sides(s cluster.Selector) (devices, others bool) {
 	switch s.Kind {
 	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectDevices:

@@ -11,7 +11,7 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// RuleState is the rules and all that they refer to. Copies share its maps and slices, which are read only.
+// RuleState holds the rules and everything they refer to. Copies share its maps and slices, which are read only.
 type RuleState struct {
 	cluster.Rulebook
 	Selectable map[cluster.Key]Selectable
@@ -22,7 +22,7 @@ type RuleState struct {
 	Layout
 }
 
-// Selectable is a device that has tags, or that a rule has named.
+// Selectable is a device that has tags or is named by a rule.
 type Selectable struct {
 	Name, RuleID string
 	Tags         cluster.Tags
@@ -41,7 +41,8 @@ func selectableOf(d cluster.Device) Selectable {
 	return Selectable{d.Name, d.RuleID, d.Tags, d.Addresses}
 }
 
-// WithDevices returns the state after devices have changed, and whether that differs. One that is gone has only its key.
+// WithDevices returns the state with devices updated, and whether it differs from s. Pass a deleted device with only its key
+// set.
 func (s RuleState) WithDevices(devices ...cluster.Device) (_ RuleState, differs bool) {
 	for _, d := range devices {
 		is := selectableOf(d)
@@ -75,7 +76,7 @@ func (s RuleState) WithNetworks(edits cluster.NetworkEdits) RuleState {
 	return s
 }
 
-// WithBranch returns the state after the networks behind a device have changed. It takes all of them for usable.
+// WithBranch returns the state with the networks behind a device replaced. It assumes that all of them are usable.
 func (s RuleState) WithBranch(key cluster.Key, prefixes []netip.Prefix) RuleState {
 	s.Branches, s.Reserved = withEntry(s.Branches, key, prefixes), withEntry(s.Reserved, key, nil)
 	return s
@@ -96,11 +97,11 @@ func withEntry[K comparable](m map[K][]netip.Prefix, key K, prefixes []netip.Pre
 // Layout says which addresses belong to devices and which to gateways.
 type Layout struct {
 	Pool, Outside []netip.Prefix   // as Devices and Outside of [filter.Policy]
-	Inner         []netip.Addr     // likewise
-	Gateways      []netip.Addr     // all that they are known to have and that are routable, Inner too
-	Further       []netip.Addr     // the other addresses of their hosts
-	Guarded       []netip.AddrPort // their mesh and admin ports
-	Links         []netip.Prefix   // the on-link prefixes of their hosts
+	Inner         []netip.Addr     // as Inner of [filter.Policy]
+	Gateways      []netip.Addr     // all known routable gateway addresses, including Inner
+	Further       []netip.Addr     // the other addresses of the gateways' hosts
+	Guarded       []netip.AddrPort // the gateways' mesh and admin ports
+	Links         []netip.Prefix   // the on-link prefixes of the gateways' hosts
 }
 
 func (l Layout) equal(o Layout) bool {
@@ -109,12 +110,12 @@ func (l Layout) equal(o Layout) bool {
 		slices.Equal(l.Further, o.Further)
 }
 
-// OwnHost is what only this gateway knows of itself.
+// OwnHost describes this gateway's host, including details that other gateways do not know.
 type OwnHost struct {
 	Addresses []netip.Addr   // of all interfaces
-	Links     []netip.Prefix // on-link prefixes, those of its own addresses first
-	Ports     []uint16       // at which it listens for gateways and administrators
-	Outside   []netip.Prefix // parts of the pool that it keeps outside the tunnel
+	Links     []netip.Prefix // on-link prefixes, starting with those that contain its addresses
+	Ports     []uint16       // listen ports for gateways and administrators
+	Outside   []netip.Prefix // parts of the pool that are excluded from the tunnel
 }
 
 // HostWith returns the Addresses and Links of a host with these interface addresses and on-link routes. A neighbour can add
@@ -127,7 +128,7 @@ func HostWith(addresses, routes []netip.Prefix) (h OwnHost) {
 	for i, p := range slices.Concat(addresses, routes) {
 		var rank int
 		switch {
-		case !mayBeLink(p), p.Addr().IsPrivate() && p.IsSingleIP(): // of a private link only the broadcast address matters
+		case !mayBeLink(p), p.Addr().IsPrivate() && p.IsSingleIP(): // for a private link, only the broadcast address matters
 			continue
 		case i < len(addresses) && !p.Addr().IsPrivate():
 			rank = 0
@@ -151,8 +152,8 @@ func HostWith(addresses, routes []netip.Prefix) (h OwnHost) {
 	return h
 }
 
-// mayBeLink reports whether a prefix is routable, and no wider than /8 for IPv4 or /32 for IPv6. A wider one is a default route, a
-// part of one, or forged.
+// mayBeLink reports whether a prefix is routable, and no wider than /8 for IPv4 or /32 for IPv6. A wider prefix is a default
+// route, part of one, or forged.
 func mayBeLink(p netip.Prefix) bool {
 	return p.Addr().IsGlobalUnicast() && p.Bits() >= p.Addr().BitLen()/4
 }
@@ -162,8 +163,9 @@ func sortedPrefixes(all []netip.Prefix) []netip.Prefix {
 	return slices.Compact(all)
 }
 
-// sharedAddresses returns the addresses of links at which a host receives without having them: the broadcast addresses of
-// IPv4, all ones and the older all zeros (RFC 1122 §3.3.6), and the subnet-router anycast address (RFC 4291 §2.6.1).
+// sharedAddresses returns the addresses on which a host receives packets although they are not assigned to it: each link's IPv4
+// broadcast addresses, all ones and the older all zeros (RFC 1122 §3.3.6), and its subnet-router anycast address (RFC 4291
+// §2.6.1).
 func sharedAddresses(links []netip.Prefix) (all []netip.Addr) {
 	for _, p := range links {
 		if p.Addr().BitLen()-p.Bits() < 2 { // RFC 3021, RFC 6164
@@ -176,7 +178,7 @@ func sharedAddresses(links []netip.Prefix) (all []netip.Addr) {
 	return all
 }
 
-// selfAddresses lead to the host itself on some systems, whatever its interfaces have.
+// selfAddresses reach the local host on some systems, regardless of its interface addresses.
 var selfAddresses = []netip.Addr{
 	netip.IPv4Unspecified(), netip.IPv6Unspecified(), netip.MustParseAddr("127.0.0.1"), netip.IPv6Loopback(),
 }
@@ -187,7 +189,7 @@ func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout
 		inner, _ := pool.Local(p)
 		l.Inner = append(l.Inner, inner...)
 	}
-	// The further addresses are not among Gateways: at another site a private one may be somebody else's.
+	// Further addresses are not added to Gateways: at another site, a private address may belong to a different host.
 	add := func(addresses, further []netip.Addr, links []netip.Prefix, ports []uint16) {
 		for _, a := range slices.Concat(addresses, l.Inner) {
 			if a = a.Unmap().WithZone(""); a.IsGlobalUnicast() {
@@ -213,16 +215,16 @@ func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout
 	return l
 }
 
-// maxPublished is how many addresses or prefixes fit a field of a gateway's entry.
+// maxPublished is the maximum number of addresses or prefixes in one field of a gateway's store entry.
 const maxPublished = 64
 
-// publishedLinks returns the links of a host that count at other gateways.
+// publishedLinks returns the on-link prefixes of a host that other gateways take into account.
 func publishedLinks(links []netip.Prefix, pool cluster.Pool) []netip.Prefix {
 	links = slices.DeleteFunc(slices.Clone(links), func(p netip.Prefix) bool { return !mayBeLink(p) || slices.Contains(pool.All(), p) })
 	return links[:min(len(links), maxPublished)]
 }
 
-// furtherAddresses returns those of a gateway's host that other gateways may reach, and would not know otherwise.
+// furtherAddresses returns the host's routable addresses that are not already known from the gateway's entry or the pool.
 func furtherAddresses(g cluster.Gateway, host []netip.Addr, pool cluster.Pool) (further []netip.Addr) {
 	known, _ := listensAt(g)
 	for _, p := range pool.All() {
@@ -264,7 +266,7 @@ func listensAt(g cluster.Gateway) (addresses []netip.Addr, ports []uint16) {
 	return addresses, ports
 }
 
-// selection has the keys of the devices that rules can select, and the addresses that belong to each network and branch.
+// selection indexes the devices that rules can select, and holds the addresses of each network and branch.
 type selection struct {
 	byTag, byRuleID map[string][]cluster.Key
 	ranges          cluster.Ranges
@@ -283,7 +285,7 @@ func (s RuleState) selection() selection {
 		for _, tag := range d.Tags.List() {
 			x.byTag[tag] = append(x.byTag[tag], key)
 		}
-		if d.RuleID != "" { // two have it if a device got a new key on both sides of a partition
+		if d.RuleID != "" { // shared by two devices if one got a new key on both sides of a partition
 			x.byRuleID[d.RuleID] = append(x.byRuleID[d.RuleID], key)
 		}
 	}
@@ -305,7 +307,7 @@ func (x selection) keys(s cluster.Selector) []cluster.Key {
 	}
 }
 
-// policy resolves the rules. origins has, for each rule of the policy, its index in s.Rules.
+// policy resolves the rules into a filter policy. origins maps each policy rule to its index in s.Rules.
 func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
 	p = filter.Policy{
 		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner, Routed: s.inbound(x), Unrouted: s.unrouted(),
@@ -335,8 +337,8 @@ func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
 
 var everywhere = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0)}
 
-// inbound returns the sources that the default for networks lets connect to devices. Without defaults these are all, as on
-// the imported server.
+// inbound returns the sources that may connect to devices under the default for networks. With no defaults set that is every
+// source, as on the imported server.
 func (s RuleState) inbound(x selection) []netip.Prefix {
 	if s.Unset() {
 		return everywhere
@@ -344,7 +346,7 @@ func (s RuleState) inbound(x selection) []netip.Prefix {
 	return x.routed
 }
 
-// unrouted returns the exceptions from inbound: the addresses of gateways, which any program on their hosts can use.
+// unrouted returns the exceptions to inbound: the gateways' addresses, which any program on their hosts can use.
 func (s RuleState) unrouted() []netip.Addr {
 	if s.Unset() {
 		return nil
@@ -386,8 +388,8 @@ func (s RuleState) internet() filter.Set {
 	return filter.Set{Internet: true, Except: append(except, slices.DeleteFunc(allPrefixes(s.Networks), cluster.IsDefaultRoute)...)}
 }
 
-// networkSet returns the addresses of a network. A default route stands for the internet of its IP version: it also leads to
-// private ranges that nobody has named, and these stay closed.
+// networkSet returns the addresses of a network. A default route selects only the internet of its IP version, so that unnamed
+// private ranges stay closed.
 func (s RuleState) networkSet(prefixes []netip.Prefix, x selection) (set filter.Set) {
 	if slices.ContainsFunc(prefixes, cluster.IsDefaultRoute) {
 		set = s.internet()
@@ -417,8 +419,9 @@ func filterPorts(ports []cluster.Ports) (all []filter.Ports) {
 	return all
 }
 
-// named returns what a destination opens that is closed to all others, and whether there is any: link-local addresses
-// by a prefix among them, and a guarded port by its very number, at the gateways or at one address.
+// named returns the otherwise closed ports that a destination opens by naming them explicitly, and whether there are any.
+// Link-local addresses need a link-local prefix. A guarded port needs its exact number, with the gateways or a single address as
+// destination.
 func (s RuleState) named(to cluster.Selector) (ports []filter.Ports, ok bool) {
 	var guarded []uint16
 	for _, at := range s.guarded() {
@@ -441,7 +444,7 @@ func (s RuleState) named(to cluster.Selector) (ports []filter.Ports, ok bool) {
 	return ports, len(ports) > 0
 }
 
-// withoutPorts cuts ports out of TCP and UDP. No ranges stand for all of these two and of ICMP.
+// withoutPorts removes ports from the TCP and UDP ranges. Empty ranges mean all of TCP, UDP and ICMP.
 func withoutPorts(ranges []filter.Ports, ports []uint16) []filter.Ports {
 	if len(ranges) == 0 {
 		for _, protocol := range []uint8{filter.ICMP, filter.TCP, filter.UDP} {

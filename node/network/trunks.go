@@ -20,16 +20,16 @@ import (
 )
 
 const (
-	// downGrace is how long packets for the devices of a dead gateway are dropped in silence. Successors claim them meanwhile,
-	// and an ICMP error would end connections that are being opened.
+	// downGrace is how long packets for the devices of a dead gateway are dropped silently. Successors take over the devices
+	// meanwhile, and an ICMP error would abort connections that are being opened.
 	downGrace = 5 * time.Second
 
-	resolveInterval = time.Minute // at least, between two lookups of a gateway's public name
+	resolveInterval = time.Minute // minimum time between lookups of a gateway's public name
 	resolveTimeout  = 5 * time.Second
 	maxResolved     = 4
 )
 
-// TrunksConfig is what Trunks needs. All fields are required.
+// TrunksConfig configures Trunks. All fields are required.
 type TrunksConfig struct {
 	Self   cluster.GatewayID
 	Store  *cluster.Store
@@ -41,25 +41,25 @@ type TrunksConfig struct {
 	Report func(cluster.GatewayID) (port uint16, incarnation uint64)
 	// Resolve is [net.Resolver.LookupNetIP].
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
-	// Routable is told the gateways to which packets are to be routed. It must not block.
+	// Routable receives the gateways to which packets can be routed. It must not block.
 	Routable func([]cluster.GatewayID)
 }
 
-// Trunks tells the engine which gateways have a trunk to this one, and carries the packets that take the mesh instead.
+// Trunks configures the engine's trunks to other gateways, and runs the mesh fallback for trunks that are down.
 type Trunks struct {
 	cfg     TrunksConfig
 	changed chan struct{} // capacity 1
 
-	mu      sync.Mutex // guards the fields below
-	stale   bool       // members have changed in the store
-	sighted map[cluster.GatewayID]sighting
-	named   map[cluster.GatewayID][]netip.AddrPort // what public names resolve to
+	mu         sync.Mutex // guards the fields below
+	stale      bool       // members have changed in the store
+	peerStates map[cluster.GatewayID]peerState
+	named      map[cluster.GatewayID][]netip.AddrPort // what public names resolve to
 }
 
-// sighting is what the mesh has said of a gateway.
-type sighting struct {
+// peerState is what the mesh has reported about a gateway.
+type peerState struct {
 	alive       bool
-	down        time.Time // since when it is not
+	down        time.Time // when it went down
 	addr        netip.Addr
 	port        uint16
 	incarnation uint64
@@ -69,12 +69,12 @@ type sighting struct {
 func NewTrunks(cfg TrunksConfig) *Trunks {
 	t := &Trunks{
 		cfg: cfg, changed: make(chan struct{}, 1), stale: true,
-		sighted: map[cluster.GatewayID]sighting{}, named: map[cluster.GatewayID][]netip.AddrPort{},
+		peerStates: map[cluster.GatewayID]peerState{}, named: map[cluster.GatewayID][]netip.AddrPort{},
 	}
 	cfg.Store.Subscribe(t.onChange)
-	kindDetour.Handle(cfg.Mesh, func(from mesh.GatewayID, payload []byte) error {
-		packets, err := splitDetour(payload)
-		cfg.Engine.FromDetour(from, packets)
+	kindFallback.Handle(cfg.Mesh, func(from mesh.GatewayID, payload []byte) error {
+		packets, err := splitBatch(payload)
+		cfg.Engine.FromFallback(from, packets)
 		return err
 	})
 	return t
@@ -89,13 +89,13 @@ func (t *Trunks) onChange(refs []cluster.Ref) {
 	}
 }
 
-// OnMeshEvent follows the other gateways. TrunksConfig.Report must know of the event already. It does not block.
+// OnMeshEvent tracks the other gateways. TrunksConfig.Report must already reflect the event. It does not block.
 func (t *Trunks) OnMeshEvent(e mesh.Event) {
 	id := cluster.GatewayID(e.Member.ID)
 	port, incarnation := t.cfg.Report(id)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s := t.sighted[id]
+	s := t.peerStates[id]
 	switch e.Kind {
 	case mesh.Up:
 		s.alive, s.addr = true, e.Member.Addr.Addr().Unmap()
@@ -107,20 +107,20 @@ func (t *Trunks) OnMeshEvent(e mesh.Event) {
 		}
 	default:
 	}
-	if s != t.sighted[id] {
-		t.sighted[id] = s
+	if s != t.peerStates[id] {
+		t.peerStates[id] = s
 		loop.Wake(t.changed)
 	}
 }
 
-// trunkEnd is a member that has trunks, with the goroutines that work for it.
+// trunkEnd is the gateway at the far end of a trunk, with its mesh fallback.
 type trunkEnd struct {
 	cluster.Gateway
-	detour *detour
-	stop   context.CancelFunc
+	meshFallback *meshFallback
+	stop         context.CancelFunc
 }
 
-// Run works until ctx ends, then returns nil. It fails if the store cannot be read.
+// Run maintains the trunks until ctx ends, then returns nil. It fails if the store cannot be read.
 func (t *Trunks) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
@@ -179,26 +179,26 @@ func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[cl
 func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id cluster.GatewayID) *trunkEnd {
 	ctx, stop := context.WithCancel(ctx)
 	used := make(chan struct{}, 1)
-	d := newDetour(func(ctx context.Context, batch []byte) error {
+	d := newMeshFallback(func(ctx context.Context, batch []byte) error {
 		loop.Wake(used)
-		return kindDetour.Call(ctx, t.cfg.Mesh, mesh.GatewayID(id), batch)
+		return kindFallback.Call(ctx, t.cfg.Mesh, mesh.GatewayID(id), batch)
 	})
 	g.Go(func() error { d.run(ctx); return nil })
 	g.Go(func() error { t.resolveWhenUsed(ctx, id, used); return nil })
-	return &trunkEnd{detour: d, stop: stop}
+	return &trunkEnd{meshFallback: d, stop: stop}
 }
 
-// apply tells the engine, and returns when the next downGrace ends; nil: none runs.
+// apply sets the engine's trunks. It returns a channel that fires when the next downGrace ends, or nil if none is running.
 func (t *Trunks) apply(ends map[cluster.GatewayID]*trunkEnd) (again <-chan time.Time) {
 	var trunks []vpn.Trunk
 	var routable []cluster.GatewayID
 	wait := 2 * downGrace
 	t.mu.Lock()
 	for id, end := range ends {
-		s := t.sighted[id]
+		s := t.peerStates[id]
 		trunks = append(trunks, vpn.Trunk{
 			ID: id, Key: end.WireGuard, Alive: s.alive, Incarnation: s.incarnation,
-			Addrs: append(trunkAddrs(s, end.Public), t.named[id]...), Detour: end.detour.put,
+			Addrs: append(trunkAddrs(s, end.Public), t.named[id]...), Fallback: end.meshFallback.put,
 		})
 		if s.alive {
 			routable = append(routable, id)
@@ -215,8 +215,8 @@ func (t *Trunks) apply(ends map[cluster.GatewayID]*trunkEnd) (again <-chan time.
 	return time.After(wait)
 }
 
-// trunkAddrs returns where a gateway's WireGuard port may be: at its mesh address, and where devices find it.
-func trunkAddrs(s sighting, public string) (addrs []netip.AddrPort) {
+// trunkAddrs returns the candidate addresses of a gateway's WireGuard port: on its mesh address, and its public address.
+func trunkAddrs(s peerState, public string) (addrs []netip.AddrPort) {
 	if s.port != 0 {
 		addrs = append(addrs, netip.AddrPortFrom(s.addr, s.port))
 	}
@@ -226,7 +226,7 @@ func trunkAddrs(s sighting, public string) (addrs []netip.AddrPort) {
 	return addrs
 }
 
-// resolveWhenUsed looks up a gateway's public name while packets take the mesh, and its mesh address does not answer.
+// resolveWhenUsed resolves a gateway's public name while the mesh fallback is in use and the trunk is not answering.
 func (t *Trunks) resolveWhenUsed(ctx context.Context, id cluster.GatewayID, used <-chan struct{}) {
 	var last time.Time
 	for loop.Wait(ctx, used, nil) {
@@ -246,7 +246,7 @@ func (t *Trunks) resolveWhenUsed(ctx context.Context, id cluster.GatewayID, used
 	}
 }
 
-// resolve returns nothing unless the gateway's public address has a name.
+// resolve looks up the gateway's public address. It returns nil unless that is a host name.
 func (t *Trunks) resolve(ctx context.Context, id cluster.GatewayID) (addrs []netip.AddrPort, err error) {
 	gw, err := t.cfg.Store.Gateway(id)
 	if err != nil {

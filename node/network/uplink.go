@@ -17,42 +17,43 @@ import (
 	"gatemesh/node/loop"
 )
 
-// VerdictWait is the time in which a gateway learns of a new probe, finds out whether it is answered, and tells the others.
-const VerdictWait = (uplinkMisses + 3) * uplinkInterval
+// ProbeSettleTime is how long a gateway needs to learn of a new probe, get a result, and report it to the other gateways.
+const ProbeSettleTime = (uplinkMisses + 3) * uplinkInterval
 
-// missesToTell is when a gateway says that it stays. With fewer it may be about to leave.
-const missesToTell = uplinkMisses + 3
+// missesToReport is the number of misses after which a gateway reports that it keeps its devices. With fewer, it may still
+// evacuate.
+const missesToReport = uplinkMisses + 3
 
-// UplinkConfig is what Uplink needs. All fields are required, and the functions but Probe must not block.
+// UplinkConfig configures Uplink. All fields are required. No function but Probe may block.
 type UplinkConfig struct {
 	Self    cluster.GatewayID
 	Store   *cluster.Store
 	Probe   func(context.Context, netip.AddrPort) error // see [Probe]
-	Away    func(why string)                            // has the devices handed over; "" ends that
+	Away    func(why string)                            // starts evacuating the devices; "" ends the evacuation
 	Publish func(api.Event)
 	Log     *slog.Logger
 }
 
-// Uplink probes the network behind this gateway, and has its devices handed over while only others reach theirs. Without a
-// probe it does nothing.
+// Uplink probes the network behind this gateway. It evacuates the devices while its probe fails and another gateway's probe
+// succeeds. Without a configured probe it does nothing.
 type Uplink struct {
-	cfg     UplinkConfig
-	changed chan struct{} // capacity 1: the gateway's entry
-	judged  chan struct{} // closed by the first verdict, or for want of a probe
-	judge   func()        // closes it, once
+	cfg         UplinkConfig
+	changed     chan struct{} // capacity 1: the gateway's entry has changed
+	decided     chan struct{} // closed after the first decision, or if there is no probe
+	markDecided func()        // closes decided, once
 
-	shown atomic.Pointer[probed] // for heartbeats, which must not wait while decide writes to the log; set under mu
+	shown atomic.Pointer[probed] // for heartbeats, which must not wait while decide logs; set under mu
 
-	mu       sync.Mutex     // guards the fields below, and orders the calls of cfg.Away
-	to       netip.AddrPort // zero: there is no probe
-	history  uplinkHistory
-	err      error // of the last miss
-	standing uplinkStanding
-	told     bool // an event has said that the probe fails and the gateway stays
-	peers    map[cluster.GatewayID]uplinkPeer
+	mu         sync.Mutex     // guards the fields below, and serializes calls of cfg.Away
+	to         netip.AddrPort // zero: there is no probe
+	history    uplinkHistory
+	err        error // of the last failed probe
+	evacuation evacuationState
+	reported   bool // an event has reported that the probe fails and the devices stay
+	peers      map[cluster.GatewayID]uplinkPeer
 }
 
-// probed is an address and what its probes have shown.
+// probed is a probe target with its history.
 type probed struct {
 	to      netip.AddrPort
 	history uplinkHistory
@@ -64,22 +65,22 @@ type uplinkPeer struct {
 	to netip.AddrPort
 }
 
-// NewUplink returns an Uplink that probes nothing before Run.
+// NewUplink returns an Uplink, which is idle until Run is called.
 func NewUplink(cfg UplinkConfig) *Uplink {
-	u := &Uplink{cfg: cfg, changed: make(chan struct{}, 1), judged: make(chan struct{}), peers: map[cluster.GatewayID]uplinkPeer{}}
-	u.judge = sync.OnceFunc(func() { close(u.judged) })
+	u := &Uplink{cfg: cfg, changed: make(chan struct{}, 1), decided: make(chan struct{}), peers: map[cluster.GatewayID]uplinkPeer{}}
+	u.markDecided = sync.OnceFunc(func() { close(u.decided) })
 	loop.Follow(cfg.Store.Subscribe, cluster.OfKind("gateway"), u.changed)
 	return u
 }
 
-// Run follows the gateway's entry and probes until ctx ends.
+// Run probes the target in the gateway's store entry until ctx ends.
 func (u *Uplink) Run(ctx context.Context) error {
 	tick := time.NewTicker(uplinkInterval)
 	defer tick.Stop()
 	for to, isNew := u.read(); ; {
 		if !to.IsValid() {
 			tick.Stop()
-			u.judge()
+			u.markDecided()
 		} else if isNew {
 			tick.Reset(uplinkInterval)
 			u.probe(ctx, to)
@@ -90,7 +91,7 @@ func (u *Uplink) Run(ctx context.Context) error {
 		case <-u.changed:
 			to, isNew = u.read()
 		case <-tick.C:
-			// A probe that times out leaves the next tick waiting. A new address must not lose against it.
+			// After a probe timeout the next tick is already pending. A changed target takes priority over it.
 			if isNew = false; len(u.changed) > 0 {
 				<-u.changed
 				to, isNew = u.read()
@@ -102,12 +103,12 @@ func (u *Uplink) Run(ctx context.Context) error {
 	}
 }
 
-// WaitJudged returns when it is known whether the gateway stays, or ctx ends.
-func (u *Uplink) WaitJudged(ctx context.Context) {
-	loop.Wait(ctx, u.judged, nil)
+// WaitDecided blocks until the probes show whether the gateway can keep devices, or ctx ends.
+func (u *Uplink) WaitDecided(ctx context.Context) {
+	loop.Wait(ctx, u.decided, nil)
 }
 
-// read returns what is to be probed. A new address begins a new history: one that corrects a mistake counts at once.
+// read returns the probe target. A new target resets the history, so that correcting a wrong target takes effect at once.
 func (u *Uplink) read() (to netip.AddrPort, isNew bool) {
 	own, err := u.cfg.Store.Gateway(u.cfg.Self)
 	u.mu.Lock()
@@ -119,11 +120,11 @@ func (u *Uplink) read() (to netip.AddrPort, isNew bool) {
 		return u.to, false
 	}
 	u.to, u.history, u.err = own.Probe, uplinkHistory{state: api.ProbeUnknown}, nil
-	u.standing = uplinkStanding{away: u.standing.away, hold: recoverFor}
+	u.evacuation = evacuationState{away: u.evacuation.away, hold: recoverFor}
 	if !u.to.IsValid() {
-		u.history, u.standing = uplinkHistory{}, uplinkStanding{}
+		u.history, u.evacuation = uplinkHistory{}, evacuationState{}
 		u.cfg.Away("")
-		u.tell(false, "its probe was removed")
+		u.reportFailing(false, "its probe was removed")
 	}
 	u.shown.Store(&probed{u.to, u.history})
 	return u.to, true
@@ -143,8 +144,8 @@ func (u *Uplink) probe(ctx context.Context, to netip.AddrPort) {
 	u.decide()
 }
 
-// OnPeer takes an event of the mesh, and with a heartbeat what the peer's Heartbeat has returned, whether it takes devices, and
-// whether it is full.
+// OnPeer handles a mesh event. For a heartbeat, report is the result of the peer's Heartbeat, and takes and full say whether the
+// peer accepts devices and whether it is at capacity.
 func (u *Uplink) OnPeer(e mesh.Event, report []byte, takes, full bool) {
 	if e.Kind != mesh.Heartbeat && e.Kind != mesh.Down && e.Kind != mesh.Left {
 		return
@@ -162,34 +163,34 @@ func (u *Uplink) OnPeer(e mesh.Event, report []byte, takes, full bool) {
 	u.decide()
 }
 
-// decide acts on what is known now. The caller holds u.mu.
+// decide starts or ends an evacuation, and reports changes. The caller holds u.mu.
 func (u *Uplink) decide() {
-	was, own := u.standing, u.history
+	was, own := u.evacuation, u.history
 	if was.away || own.state == api.ProbeFailing {
 		var others []witness
 		for _, p := range u.peers {
 			others = append(others, p.witness)
 		}
-		u.standing = was.next(own, others, time.Now())
+		u.evacuation = was.next(own, others, time.Now())
 	}
-	switch away := u.standing.away; {
+	switch away := u.evacuation.away; {
 	case away && !was.away:
-		u.told = false // the gateway's return will end this, too
-		u.cfg.Away(u.failure() + ", while that of another gateway is answered")
-		u.cfg.Log.Error("probe fails; devices move to other gateways", "probe", cluster.ProbeText(u.to), "err", u.err, "hold", u.standing.hold)
+		u.reported = false // the event at the end of the evacuation covers this, too
+		u.cfg.Away(u.failure() + ", while another gateway's probe is answered")
+		u.cfg.Log.Error("probe fails; devices move to other gateways", "probe", cluster.ProbeText(u.to), "err", u.err, "hold", u.evacuation.hold)
 	case !away && was.away:
 		u.cfg.Away("")
 		u.cfg.Log.Info("serving devices again", "probe", cluster.ProbeText(u.to), "state", own.state)
 	}
-	if !u.standing.away && own.misses >= missesToTell && !u.told {
+	if !u.evacuation.away && own.misses >= missesToReport && !u.reported {
 		u.cfg.Log.Warn("probe fails, and no other gateway does better; devices stay", "probe", cluster.ProbeText(u.to), "err", u.err)
-		u.tell(true, u.failure()+"; "+staysBecause)
-	} else if u.told && own.state == api.ProbeAnswered {
+		u.reportFailing(true, u.failure()+"; "+staysBecause)
+	} else if u.reported && own.state == api.ProbeAnswered {
 		u.cfg.Log.Info("probe is answered again", "probe", cluster.ProbeText(u.to))
-		u.tell(false, "its probe of "+cluster.ProbeText(u.to)+" is answered again")
+		u.reportFailing(false, "its probe of "+cluster.ProbeText(u.to)+" is answered again")
 	}
-	if own.state == api.ProbeAnswered || own.state == api.ProbeRecovering || u.standing.away || u.told {
-		u.judge()
+	if own.state == api.ProbeAnswered || own.state == api.ProbeRecovering || u.evacuation.away || u.reported {
+		u.markDecided()
 	}
 }
 
@@ -200,15 +201,16 @@ func (u *Uplink) failure() string {
 	return fmt.Sprintf("its probe of %s fails (%v)", cluster.ProbeText(u.to), u.err)
 }
 
-// tell publishes that the probe of a gateway that stays has begun or ceased to fail. The caller holds u.mu.
-func (u *Uplink) tell(fails bool, text string) {
-	if u.told != fails {
-		u.told = fails
+// reportFailing publishes an event when the probe of a gateway that keeps its devices starts or stops failing. The caller holds
+// u.mu.
+func (u *Uplink) reportFailing(fails bool, text string) {
+	if u.reported != fails {
+		u.reported = fails
 		u.cfg.Publish(api.Event{Kind: api.EventProbe, GatewayID: u.cfg.Self.String(), Text: text})
 	}
 }
 
-// Heartbeat returns what the others are to know; nil without a probe.
+// Heartbeat returns the heartbeat payload, or nil if there is no probe.
 func (u *Uplink) Heartbeat() []byte {
 	if p := u.shown.Load(); p != nil && p.to.IsValid() {
 		return encodeUplink(p.to, p.history, time.Now())
@@ -223,7 +225,7 @@ func (u *Uplink) Fails() bool {
 	return u.history.state == api.ProbeFailing
 }
 
-// State returns how the probe in a gateway's entry is, as [api.Gateway.ProbeState].
+// State returns the state of a gateway's probe, for [api.Gateway.ProbeState].
 func (u *Uplink) State(g cluster.Gateway) string {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -240,29 +242,29 @@ func (u *Uplink) State(g cluster.Gateway) string {
 	return state
 }
 
-// Check returns the standing check of this gateway's probe; none without one.
+// Check returns the current result of this gateway's probe, or nil if there is none.
 func (u *Uplink) Check() []api.Check {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	to := cluster.ProbeText(u.to)
 	c := api.Check{
 		Name: "probe", Result: api.Fail, Text: fmt.Sprintf("the probe of %s fails (%v); ", to, u.err),
-		Hint: "check that host and the way to it, or correct the address with `gatemesh gateway set NAME --probe`",
+		Hint: "check that host and the route to it, or correct the address with `gatemesh gateway set NAME --probe`",
 	}
-	switch fails, away := u.history.state == api.ProbeFailing, u.standing.away; {
+	switch fails, away := u.history.state == api.ProbeFailing, u.evacuation.away; {
 	case u.history.state == "" || u.history.state == api.ProbeUnknown:
 		return nil
 	case fails && away:
-		c.Text += "this gateway leaves its devices to others"
+		c.Text += "this gateway leaves its devices to other gateways"
 	case fails:
 		c.Text += staysBecause
 	case away:
-		c.Result, c.Hint = api.Warn, "wait; the time doubles whenever the probe fails again soon"
-		c.Text = fmt.Sprintf("%s answers again; this gateway takes devices when that has lasted %v", to, u.standing.hold)
+		c.Result, c.Hint = api.Warn, "wait; the delay doubles each time the probe fails again soon after a recovery"
+		c.Text = fmt.Sprintf("%s answers again; this gateway takes devices once it has answered for %v", to, u.evacuation.hold)
 	default:
 		c.Result, c.Text, c.Hint = api.OK, to+" answers", ""
 		if len(u.peers) == 0 {
-			c.Text += "; if it stops, devices move only to gateways that have a probe, and no other that is alive has"
+			c.Text += "; if it stops, devices move only to gateways that have a probe, and no other running gateway has one"
 		}
 	}
 	return []api.Check{c}

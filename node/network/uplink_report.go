@@ -10,12 +10,13 @@ import (
 	"gatemesh/node/api"
 )
 
-// uplinkReport is what a gateway that has a probe tells the others in its heartbeats. It has ages instead of times, so the
-// clocks need not agree.
+// uplinkReport is the heartbeat payload of a gateway that has a probe. It carries ages instead of times, so clocks need not
+// agree.
 type uplinkReport struct {
 	To    netip.AddrPort `cbor:"1,keyasint"`
 	State string         `cbor:"2,keyasint"`
-	// Milliseconds since the first and the last of its answered probes in a row began; none: the last was missed.
+	// Milliseconds since the start of the first and the last probe in the current run of successes; empty if the last probe
+	// failed.
 	Ages []uint16 `cbor:"3,keyasint,omitempty"`
 }
 
@@ -30,11 +31,11 @@ func encodeUplink(to netip.AddrPort, h uplinkHistory, now time.Time) []byte {
 		age := func(t time.Time) uint16 { return uint16(min(now.Sub(t), maxAge).Milliseconds()) }
 		r.Ages = []uint16{age(h.first), age(h.last)}
 	}
-	b, _ := cbor.Marshal(r) // an address, a text and numbers always encode
+	b, _ := cbor.Marshal(r) // cannot fail for these types
 	return b
 }
 
-// decodeUplink reads a report that was made at a time. One that is empty or malformed is that of a gateway without a probe.
+// decodeUplink decodes a report, given its creation time. An empty or malformed report means that the gateway has no probe.
 func decodeUplink(b []byte, made time.Time) (to netip.AddrPort, w witness) {
 	var r uplinkReport
 	states := []string{api.ProbeUnknown, api.ProbeAnswered, api.ProbeFailing, api.ProbeRecovering}

@@ -8,21 +8,21 @@ import (
 )
 
 const (
-	uplinkInterval = 500 * time.Millisecond // between two probes; also the time for an answer
-	uplinkMisses   = 3                      // in a row, with which the probe fails
+	uplinkInterval = 500 * time.Millisecond // between probes; also the probe timeout
+	uplinkMisses   = 3                      // consecutive misses after which the probe is failing
 
-	// witnessFor is how long another gateway must have been answered while this one was not. A fault that comes to all of them
-	// within that time moves nobody.
+	// witnessFor is how long another gateway's probes must succeed while this gateway's probes fail. A fault that hits all
+	// gateways within this time moves no devices.
 	witnessFor = 900 * time.Millisecond
-	// recoverFor is how long a probe that has failed must be answered to count again. A host that comes back to all gateways
-	// within that time moves nobody.
+	// recoverFor is how long a failed probe must succeed before it counts as healthy. A target that returns to all gateways
+	// within this time moves no devices.
 	recoverFor = 10 * time.Second
 
 	maxHold    = 32 * recoverFor
-	holdMemory = 10 * time.Minute // after a return, in which leaving again doubles the hold
+	holdMemory = 10 * time.Minute // another evacuation within this time after a return doubles the hold
 )
 
-// uplinkHistory is what the probes of one gateway have shown. It has no clock; its times are those at which probes began.
+// uplinkHistory summarizes the probe results of one gateway. It uses no clock; its times are the start times of probes.
 //
 //	           an answer              uplinkMisses             an answer
 //	unknown ─────────────► answered ──────────────► failing ─────────────► recovering
@@ -31,9 +31,9 @@ const (
 //	        uplinkMisses      └─────────────────────────────────────────────────┘ recoverFor
 type uplinkHistory struct {
 	state       string    // api.ProbeUnknown and so on; "": there is no probe
-	misses      int       // in a row
-	first, last time.Time // of the answers in a row, or of the misses
-	back        time.Time // the first answer after it has failed; zero: it never has
+	misses      int       // consecutive
+	first, last time.Time // bounds of the current run of answers or misses
+	back        time.Time // the first answer after the last failure; zero: never failed
 }
 
 func (h uplinkHistory) after(answered bool, began time.Time) uplinkHistory {
@@ -54,21 +54,21 @@ func (h uplinkHistory) after(answered bool, began time.Time) uplinkHistory {
 	return h
 }
 
-// answeredFor reports whether the probe has not failed for so long.
+// answeredFor reports whether the probe succeeds and has not been failing for at least d.
 func (h uplinkHistory) answeredFor(d time.Duration) bool {
 	return h.state != api.ProbeFailing && h.misses == 0 && !h.last.IsZero() && h.last.Sub(h.back) >= d
 }
 
-// witness is another gateway that is alive.
+// witness is the probe state of another live gateway.
 type witness struct {
-	takes, full bool      // devices
+	takes, full bool      // it accepts devices; it is at capacity
 	state       string    // of its probe; "": it has none
-	first, last time.Time // of its answers in a row, by this gateway's clock; zero: its last probe was missed
+	first, last time.Time // bounds of its current run of answers, by this gateway's clock; zero: its last probe failed
 }
 
 func (w witness) well() bool { return w.takes && w.state == api.ProbeAnswered }
 
-// saw reports whether the witness was answered while the probes of h were missed.
+// saw reports whether the witness's probes succeeded for at least witnessFor while the probes of h failed.
 func (w witness) saw(h uplinkHistory) bool {
 	first, last := h.first, h.last
 	if w.first.After(first) {
@@ -80,24 +80,25 @@ func (w witness) saw(h uplinkHistory) bool {
 	return last.Sub(first) >= witnessFor
 }
 
-// uplinkStanding is whether a gateway leaves its devices to others because of its probe.
-type uplinkStanding struct {
+// evacuationState says whether a gateway has evacuated its devices because its probe fails.
+type evacuationState struct {
 	away     bool
-	hold     time.Duration // for which its probe must be answered before it returns
+	hold     time.Duration // how long the probe must succeed before the evacuation ends
 	returned time.Time     // zero: never
 }
 
-// next has a gateway leave only if the fault is its own, and stay away only while another can do better.
-func (s uplinkStanding) next(own uplinkHistory, others []witness, now time.Time) uplinkStanding {
+// next returns the following state. A gateway evacuates only if the fault is its own, and stays evacuated only while another
+// gateway is healthy.
+func (s evacuationState) next(own uplinkHistory, others []witness, now time.Time) evacuationState {
 	relieves := func(w witness) bool { return w.well() && !w.full && w.saw(own) }
 	switch {
 	case !s.away && own.state == api.ProbeFailing && slices.ContainsFunc(others, relieves):
 		if now.Sub(s.returned) < holdMemory {
-			return uplinkStanding{away: true, hold: min(2*s.hold, maxHold)}
+			return evacuationState{away: true, hold: min(2*s.hold, maxHold)}
 		}
-		return uplinkStanding{away: true, hold: recoverFor}
+		return evacuationState{away: true, hold: recoverFor}
 	case s.away && (own.answeredFor(s.hold) || !slices.ContainsFunc(others, witness.well)):
-		return uplinkStanding{hold: s.hold, returned: now}
+		return evacuationState{hold: s.hold, returned: now}
 	}
 	return s
 }

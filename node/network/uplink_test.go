@@ -14,9 +14,9 @@ import (
 // 'A' for each probe after which the gateway was away.
 func simulateUplinks(scripts ...string) (away []string) {
 	type gateway struct {
-		history  uplinkHistory
-		standing uplinkStanding
-		is       byte
+		history    uplinkHistory
+		evacuation evacuationState
+		is         byte
 	}
 	all, now := make([]gateway, len(scripts)), time.Unix(1e9, 0)
 	away = make([]string, len(scripts))
@@ -33,11 +33,11 @@ func simulateUplinks(scripts ...string) (away []string) {
 			for j, o := range all {
 				if j != i && o.is != '-' && o.is != 'n' {
 					_, w := decodeUplink(encodeUplink(netip.AddrPort{}, o.history, now), now)
-					w.takes, w.full = !o.standing.away && o.is != 'd', o.is == 'f'
+					w.takes, w.full = !o.evacuation.away && o.is != 'd', o.is == 'f'
 					others = append(others, w)
 				}
 			}
-			if g.standing = g.standing.next(g.history, others, now); g.standing.away {
+			if g.evacuation = g.evacuation.next(g.history, others, now); g.evacuation.away {
 				away[i] += "A"
 			} else {
 				away[i] += " "
@@ -47,7 +47,7 @@ func simulateUplinks(scripts ...string) (away []string) {
 	return away
 }
 
-func TestUplinkStanding(t *testing.T) {
+func TestUplinkEvacuation(t *testing.T) {
 	r := strings.Repeat
 	const trust = int(recoverFor / uplinkInterval)
 	for _, c := range []struct{ name, own, other, away string }{
@@ -85,7 +85,7 @@ func TestUplinkHoldIsBoundedAndForgotten(t *testing.T) {
 	own := uplinkHistory{state: api.ProbeFailing, misses: uplinkMisses, first: now.Add(-time.Second), last: now}
 	others := []witness{{takes: true, state: api.ProbeAnswered, first: now.Add(-time.Minute), last: now}}
 	for ago, want := range map[time.Duration]time.Duration{time.Second: maxHold, holdMemory: recoverFor} {
-		if got := (uplinkStanding{hold: maxHold, returned: now.Add(-ago)}).next(own, others, now); !got.away || got.hold != want {
+		if got := (evacuationState{hold: maxHold, returned: now.Add(-ago)}).next(own, others, now); !got.away || got.hold != want {
 			t.Errorf("%v after its return: %+v, want a hold of %v", ago, got, want)
 		}
 	}

@@ -10,19 +10,19 @@ import (
 	"gatemesh/node/api"
 )
 
-// kindProblems asks a peer for its ownProblems.
+// kindProblems is the mesh call that returns a peer's ownProblems.
 const kindProblems mesh.Method[struct{}, []api.Check] = "problems"
 
-// Bounds of what a peer can put on the page.
+// Limits on the problems that a peer can report for the overview page.
 const (
 	maxProblems    = 32
 	maxProblemText = 600 // characters
 )
 
-// ownProblems returns what is wrong with this gateway, and not with the whole cluster.
+// ownProblems returns the failed checks that concern this gateway rather than the whole cluster.
 func (s *Service) ownProblems(r *Running) []api.Check {
 	all := append(s.gatewayChecks(r), s.checkDisk(), s.checkReplicas(r))
-	if c := s.checkDataplane(r); c.Result == api.Fail { // to start or to drain is no alarm
+	if c := s.checkDataplane(r); c.Result == api.Fail { // starting or draining is not an alarm
 		all = append(all, c)
 	}
 	return slices.DeleteFunc(all, func(c api.Check) bool { return c.Result == api.OK })
@@ -49,7 +49,7 @@ func sanitizeProblems(all []api.Check) []api.Check {
 	return all
 }
 
-// askProblems asks the connected gateways. It returns how to get the answer of each, by its ID.
+// askProblems queries the connected gateways for their problems. It returns, by gateway ID, a function that yields the reply.
 func (s *Service) askProblems(ctx context.Context, r *Running) map[string]func() []api.Check {
 	answers := map[string]func() []api.Check{s.self.String(): func() []api.Check { return s.ownProblems(r) }}
 	for _, m := range r.Mesh.Members() {
@@ -59,14 +59,14 @@ func (s *Service) askProblems(ctx context.Context, r *Running) map[string]func()
 		}
 		p, _ := s.problems.LoadOrStore(m.ID, &polled[[]api.Check]{})
 		answers[m.ID.String()] = p.(*polled[[]api.Check]).start(ctx, func(ctx context.Context) []api.Check {
-			all, _ := kindProblems.Call(ctx, r.Mesh, m.ID, struct{}{}) // silence has its own alarm, if it lasts
+			all, _ := kindProblems.Call(ctx, r.Mesh, m.ID, struct{}{}) // a peer that stays unreachable has its own alarm
 			return sanitizeProblems(all)
 		})
 	}
 	return answers
 }
 
-// alarms returns the problems of the cluster and of its gateways, the grave ones first.
+// alarms returns the problems of the cluster and of its gateways, failures first.
 func (s *Service) alarms(st api.Status, gateways []api.Gateway, absent []absentGateway, answers map[string]func() []api.Check) []api.Alarm {
 	var all []api.Alarm
 	for _, g := range absent {
@@ -89,7 +89,7 @@ func (s *Service) alarms(st api.Status, gateways []api.Gateway, absent []absentG
 	return mergeAlarms(all, asked)
 }
 
-// mergeAlarms makes one alarm of a problem that each of several gateways has, and puts failures first.
+// mergeAlarms merges a problem that all gateways report into one alarm, and sorts failures first.
 func mergeAlarms(all []api.Alarm, gateways int) []api.Alarm {
 	have := map[api.Check]int{}
 	for _, a := range all {
@@ -108,14 +108,14 @@ func mergeAlarms(all []api.Alarm, gateways int) []api.Alarm {
 	return merged
 }
 
-// check is the alarm of an absent gateway, as the one called self sees it.
+// check returns the alarm for an absent gateway. self is the name of the reporting gateway.
 func (g absentGateway) check(self string) api.Check {
 	c := api.Check{Name: "gateway", Result: api.Fail}
 	remove := fmt.Sprintf("if it is gone for good, `gatemesh gateway remove %s`", g.name)
 	if g.stopped {
-		c.Text, c.Hint = g.name+" does not run", "start it; "+remove
+		c.Text, c.Hint = g.name+" is not running", "start it; "+remove
 	} else {
-		c.Text = fmt.Sprintf("%s cannot see %s: it has died, or the network between them is split", self, g.name)
+		c.Text = fmt.Sprintf("%s cannot see %s: it has failed, or the network between them is split", self, g.name)
 		c.Hint = "check its host and the network; " + remove
 	}
 	return c

@@ -14,17 +14,17 @@ import (
 )
 
 const (
-	// dearPeriod is how often the checks run that read every device, if their rules are on.
-	dearPeriod  = 10 * time.Minute
-	loginWindow = 10 * time.Minute
+	// expensivePeriod is the interval of the checks that read every device. They run only if their alert rules are enabled.
+	expensivePeriod = 10 * time.Minute
+	loginWindow     = 10 * time.Minute
 )
 
-// gauges is what AlertChecks remembers from one call to the next.
+// gauges is the state that AlertChecks keeps between calls.
 type gauges struct {
-	cpu      cpuTimes
-	failures []loginSample // of the last loginWindow, and one before
-	dear     []api.Check
-	dearAt   time.Time
+	cpu         cpuTimes
+	failures    []loginSample // samples within loginWindow, plus the one before
+	expensive   []api.Check
+	expensiveAt time.Time
 }
 
 type loginSample struct {
@@ -44,7 +44,7 @@ func (s *Service) AlertChecks(q alert.Query) (own, shared []api.Check) {
 		}
 		return nil
 	}
-	// A gateway that is away lags, and has an alert of its own.
+	// A disconnected gateway always lags in replication, and already has its own alert.
 	own = slices.DeleteFunc(s.ownProblems(r), func(c api.Check) bool { return c.Name == "replication" })
 	var away []string
 	for _, m := range r.Mesh.Members() {
@@ -57,12 +57,12 @@ func (s *Service) AlertChecks(q alert.Query) (own, shared []api.Check) {
 	if !q.Shared {
 		return own, nil
 	}
-	if g := &s.gauges; g.dearAt.IsZero() || time.Since(g.dearAt) >= dearPeriod {
-		g.dearAt, g.dear = time.Now(), slices.Concat(
+	if g := &s.gauges; g.expensiveAt.IsZero() || time.Since(g.expensiveAt) >= expensivePeriod {
+		g.expensiveAt, g.expensive = time.Now(), slices.Concat(
 			beyond(alert.CheckKeys, func(int) []api.Check { return s.checkWireGuardKeys() }),
 			beyond(alert.CheckDependents, func(int) []api.Check { return s.checkDependents() }))
 	}
-	return own, slices.Concat(s.gauges.dear, s.checkImported(), s.checkDevices(), s.checkBranches(), s.checkRules(), s.checkStranded(),
+	return own, slices.Concat(s.gauges.expensive, s.checkImported(), s.checkDevices(), s.checkBranches(), s.checkRules(), s.checkStranded(),
 		[]api.Check{s.checkVersions()}, beyond(alert.CheckCapacity, s.checkCapacity), beyond(alert.CheckTokens, s.checkAPITokens))
 }
 
@@ -73,12 +73,12 @@ func warnIf(wrong bool, name, hint, format string, args ...any) []api.Check {
 	return []api.Check{{Name: name, Result: api.Warn, Text: fmt.Sprintf(format, args...), Hint: hint}}
 }
 
-// cpuTimes are those of all processors since the host started, in ticks.
+// cpuTimes holds the total times of all CPUs since boot, in ticks.
 type cpuTimes struct{ busy, total uint64 }
 
-// parseCPUTimes reads /proc/stat, see proc_stat(5). It returns zero for anything else.
+// parseCPUTimes parses /proc/stat, see proc_stat(5). It returns zero for malformed input.
 func parseCPUTimes(stat string) (t cpuTimes) {
-	const idle, iowait, steal = 3, 4, 7 // the times of guests, which follow, are part of the first two
+	const idle, iowait, steal = 3, 4, 7 // the guest fields after these are included in user and nice
 	fields := strings.Fields(stat[:min(len(stat), 256)])
 	if len(fields) <= steal+1 || fields[0] != "cpu" {
 		return t
@@ -92,7 +92,7 @@ func parseCPUTimes(stat string) (t cpuTimes) {
 	return t
 }
 
-// percentSince returns how busy the processors were; 0 if that is unknown.
+// percentSince returns the CPU utilization since an earlier sample, or 0 if it is unknown.
 func (t cpuTimes) percentSince(was cpuTimes) int {
 	if was.total == 0 || t.total <= was.total || t.busy < was.busy {
 		return 0
@@ -100,16 +100,16 @@ func (t cpuTimes) percentSince(was cpuTimes) int {
 	return int(min(100, 100*(t.busy-was.busy)/(t.total-was.total)))
 }
 
-// checkCPU knows only Linux.
+// checkCPU warns if CPU utilization reaches percent. It works only on Linux.
 func (s *Service) checkCPU(percent int) []api.Check {
-	if s.cfg.NoUDP { // a test's clock is not the machine's
+	if s.cfg.NoUDP { // tests run on a fake clock
 		return nil
 	}
 	stat, _ := os.ReadFile("/proc/stat")
 	now := parseCPUTimes(string(stat))
 	busy := now.percentSince(s.gauges.cpu)
 	s.gauges.cpu = now
-	return warnIf(busy >= percent, alert.CheckCPU, "see with `top` what uses them; if it is the gateway, add another",
+	return warnIf(busy >= percent, alert.CheckCPU, "use `top` to find the busy process; if it is the gateway, add another gateway",
 		"the host's processors are %d %% busy", busy)
 }
 
@@ -129,7 +129,7 @@ func (s *Service) checkFailedLogins(limit int) []api.Check {
 	}
 	failed := now.failed - g.failures[0].failed
 	return warnIf(failed >= uint64(limit), alert.CheckLogins,
-		"the gateway's log says from where; close the admin port to those addresses", "%d logins have failed within 10 minutes", failed)
+		"the gateway's log lists the source addresses; block them from the admin port", "%d logins have failed within 10 minutes", failed)
 }
 
 func (s *Service) checkCapacity(percent int) []api.Check {
@@ -140,16 +140,16 @@ func (s *Service) checkCapacity(percent int) []api.Check {
 		}
 	}
 	return warnIf(used > 0 && 100*used >= int64(percent)*room, alert.CheckCapacity,
-		"add a gateway, or see `gatemesh gateway set NAME --capacity`", "%d devices are connected, and the gateways take %d", used, room)
+		"add a gateway, or see `gatemesh gateway set NAME --capacity`", "%d devices are connected, and the gateways have capacity for %d", used, room)
 }
 
-// checkAPITokens leaves out tokens that were made for a short time: they are meant to expire.
+// checkAPITokens warns of API tokens that expire soon. It skips short-lived tokens, which are meant to expire.
 func (s *Service) checkAPITokens(days int) (all []api.Check) {
-	tokens, _ := s.cfg.Access.ListAPITokens(context.Background()) // other checks report a store that cannot be read
+	tokens, _ := s.cfg.Access.ListAPITokens(context.Background()) // other checks report store errors
 	soon := time.Duration(days) * day
 	for _, t := range tokens {
 		expires := t.State == api.TokenOpen && t.Expires.Sub(s.cfg.Now()) < soon && t.Expires.Sub(t.Created) > 2*soon
-		all = append(all, warnIf(expires, alert.CheckTokens, "replace it with `gatemesh api-token create`, and revoke it",
+		all = append(all, warnIf(expires, alert.CheckTokens, "create a new token with `gatemesh api-token create`, then revoke the old one",
 			"API token %q expires at %s", t.Name, api.ExpiryText(t.Expires))...)
 	}
 	return all

@@ -42,7 +42,7 @@ func (s *Service) AddReceiver(ctx context.Context, n api.NewReceiver) (api.Recei
 	if i := slices.IndexFunc(all, func(r api.Receiver) bool { return r.Name == n.Name }); i >= 0 {
 		return all[i], nil
 	}
-	return api.Receiver{Name: n.Name, Kind: n.Kind}, err // it was removed meanwhile
+	return api.Receiver{Name: n.Name, Kind: n.Kind}, err // removed concurrently
 }
 
 // RemoveReceiver implements [api.RemoveReceiver].
@@ -70,15 +70,15 @@ func (s *Service) RemoveSilence(ctx context.Context, id string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.RemoveSilence(ctx, id) })
 }
 
-// receiverExposure returns the secrets of receivers, which an evicted gateway knows, too. It may have removed a receiver,
-// so each counts that was ever written.
+// receiverExposure returns the alert receiver secrets that an evicted gateway knows. Removed receivers count too, because that
+// gateway may have removed them.
 func (s *Service) receiverExposure() ([]api.Exposure, error) {
 	all, err := s.store.AlertSettings()
 	for setting := range all {
 		if strings.HasPrefix(setting, alert.ReceiverPrefix) {
 			return []api.Exposure{{
-				What:   "passwords, keys and URLs of the receivers of alerts",
-				Remedy: "replace them there, then `gatemesh alert receiver remove` and `gatemesh alert receiver add`",
+				What:   "passwords, keys and URLs of alert receivers",
+				Remedy: "replace them at each receiving service, then `gatemesh alert receiver remove` and `gatemesh alert receiver add`",
 			}}, err
 		}
 	}

@@ -17,15 +17,15 @@ import (
 const (
 	day             = 24 * time.Hour
 	auditTrimPeriod = time.Hour
-	otherAuditExtra = 7 * day // other gateways delete their own records; this one does it later, in case they are gone
+	otherAuditExtra = 7 * day // extra retention for other gateways' records, which they normally delete themselves
 )
 
-// Actor is named in the audit for what the gateway does by itself.
+// Actor is the audit log's actor for actions that the gateway takes on its own.
 var Actor = cluster.Actor{Name: "gateway"}
 
-// audit records a request that changes nothing in the store. A failure is only logged: the request goes on.
+// audit records a request that does not modify the store. A failure is logged and does not fail the request.
 func (s *Service) audit(ctx context.Context, action, object string) {
-	if err := s.store.RecordAudit(ctx, action, object); err != nil && !errors.Is(err, cluster.ErrReadOnly) { // the store has logged that
+	if err := s.store.RecordAudit(ctx, action, object); err != nil && !errors.Is(err, cluster.ErrReadOnly) { // the store logs ErrReadOnly itself
 		s.log.Error("write audit", "action", action, "object", object, "err", err)
 	}
 }
@@ -43,7 +43,7 @@ func (s *Service) auditLoop(ctx context.Context) error {
 			_, err = s.store.CutAudit(ctx, own, own.Add(-otherAuditExtra))
 		}
 		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
-			s.log.Error("cut audit", "err", err)
+			s.log.Error("trim audit log", "err", err)
 		}
 	}
 	return nil

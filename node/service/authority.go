@@ -10,5 +10,5 @@ import (
 // Authority implements [api.ShowAuthority].
 func (s *Service) Authority(ctx context.Context) (api.Authority, error) {
 	r := s.running.Load()
-	return r.Authority(cluster.WithActor(ctx, Actor)) // what it may write is not the caller's doing
+	return r.Authority(cluster.WithActor(ctx, Actor)) // audit any write as the gateway's, not the caller's
 }

@@ -32,11 +32,11 @@ func (s *Service) Restore(ctx context.Context, from io.Reader) (api.Restored, er
 	r := s.running.Load()
 	f, err := os.CreateTemp(s.cfg.Data, ".restore-*")
 	if err != nil {
-		return api.Restored{}, fmt.Errorf("keep backup: %w", err)
+		return api.Restored{}, fmt.Errorf("create temporary file for backup: %w", err)
 	}
 	defer os.Remove(f.Name()) // for systems that cannot remove an open file
 	defer f.Close()
-	_ = os.Remove(f.Name()) // it holds all secrets unencrypted, and must not outlive a crash
+	_ = os.Remove(f.Name()) // the file holds unencrypted secrets and must not survive a crash
 	b, err := readOwnBackup(io.TeeReader(from, spaceCheckedWriter{f, s.store}), r.Cluster)
 	if err != nil {
 		return api.Restored{}, err
@@ -44,17 +44,17 @@ func (s *Service) Restore(ctx context.Context, from io.Reader) (api.Restored, er
 	return s.mergeBackup(ctx, b, f)
 }
 
-// readOwnBackup reads a backup to its end. It refuses a damaged one, and one of another cluster than own.
+// readOwnBackup reads a whole backup. It fails if the backup is damaged or belongs to a cluster other than own.
 func readOwnBackup(from io.Reader, own membership.Cluster) (cluster.Backup, error) {
 	b, err := cluster.ReadBackup(from, nil)
 	if err == nil && b.Cluster != own.ID {
-		err = api.Hintf("restore it with --data into an empty directory, where it becomes a gateway of that cluster",
+		err = api.Hintf("restore it with --data into an empty directory to create a gateway of that cluster",
 			"the backup is of cluster %s, this gateway is in %s", membership.ClusterName(b.Cluster), membership.ClusterName(own.ID))
 	}
 	return b, backupError(err)
 }
 
-// mergeBackup merges f, of which readOwnBackup has returned b.
+// mergeBackup merges the backup in f into the store. b is the result of readOwnBackup for f.
 func (s *Service) mergeBackup(ctx context.Context, b cluster.Backup, f io.ReadSeeker) (api.Restored, error) {
 	before := s.store.CountDevices()
 	_, err := f.Seek(0, io.SeekStart)
@@ -84,7 +84,7 @@ func (w spaceCheckedWriter) Write(b []byte) (int, error) {
 	return w.Writer.Write(b)
 }
 
-// backupError turns an error about a backup into one for the administrator.
+// backupError converts an error about an unusable backup to an API error.
 func backupError(err error) error {
 	var hint *api.Error
 	if err = ExplainBackup(err); errors.As(err, &hint) {
@@ -102,18 +102,18 @@ func ExplainBackup(err error) error {
 	case !errors.As(err, &bad):
 		return err
 	case bad.Newer:
-		return api.Hintf("use the gatemesh that made it, or a newer one", "%w", err)
+		return api.Hintf("use the gatemesh version that created the backup, or a newer one", "%w", err)
 	}
 	return api.Hintf("take another copy of this backup, or an older one; nothing was restored", "%w", err)
 }
 
-// CheckBackup reads a backup to its end and returns what is in it.
+// CheckBackup reads a whole backup and returns a summary of its contents.
 func CheckBackup(r io.Reader) (api.Restored, error) {
 	b, err := cluster.ReadBackup(r, nil)
 	return Summary(b), err
 }
 
-// Summary returns what the administrator is told about a backup.
+// Summary returns the API summary of a backup.
 func Summary(b cluster.Backup) api.Restored {
 	return api.Restored{Cluster: membership.ClusterName(b.Cluster), Made: b.Made, Version: b.Version, Records: b.Cells, Devices: b.Devices}
 }

@@ -13,7 +13,7 @@ import (
 	"gatemesh/node/api/agefile"
 )
 
-var errNoPassphrase = api.Errorf(api.Invalid, "a backup holds all secrets of the cluster, so it has one", "the passphrase is empty")
+var errNoPassphrase = api.Errorf(api.Invalid, "a backup contains all secrets of the cluster, so it needs a passphrase", "the passphrase is empty")
 
 // EncryptedBackup implements [api.EncryptedBackup].
 func (s *Service) EncryptedBackup(ctx context.Context, p api.Passphrase, w io.Writer) error {
@@ -26,7 +26,7 @@ func (s *Service) EncryptedBackup(ctx context.Context, p api.Passphrase, w io.Wr
 		return err
 	}
 	if err := s.Backup(ctx, encrypted); err != nil {
-		return err // without its last chunk, nobody takes the file for complete
+		return err // without the final chunk, the file cannot pass as complete
 	}
 	return encrypted.Close()
 }
@@ -59,7 +59,7 @@ func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) 
 	return out, nil
 }
 
-// withScrypt runs one f at a time, and gives its memory back at once: gateways run on small machines.
+// withScrypt serializes calls of f and returns their memory to the OS immediately, because gateways run on small machines.
 func (s *Service) withScrypt(ctx context.Context, f func() error) error {
 	select {
 	case s.scrypt <- struct{}{}:
@@ -70,15 +70,15 @@ func (s *Service) withScrypt(ctx context.Context, f func() error) error {
 	}
 }
 
-// decryptError turns an error of [agefile.Decrypt] into one for a person who has uploaded the file.
+// decryptError converts an error from [agefile.Decrypt] to an API error for the user who uploaded the file.
 func decryptError(err error) error {
 	switch {
 	case errors.Is(err, agefile.ErrForRecipients):
 		return api.Errorf(api.Invalid, "restore it with `gatemesh restore --identity-file PATH FILE`", "the file %v", err)
 	case errors.Is(err, agefile.ErrTooMuchWork):
 		return api.Errorf(api.Invalid, "restore it with `gatemesh restore FILE`", "the file %v", err)
-	case errors.Is(err, agefile.ErrMalformed): // age's own words quote the file, which may hold a secret
-		return api.Errorf(api.Invalid, "choose a file that `gatemesh backup` or this page has made", "the file is no backup, or it is damaged")
+	case errors.Is(err, agefile.ErrMalformed): // age's error quotes the file, which may hold a secret
+		return api.Errorf(api.Invalid, "choose a file that `gatemesh backup` or this page has made", "the file is not a backup, or it is damaged")
 	}
 	return backupError(err)
 }

@@ -8,7 +8,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// mayRouteToDevice refuses all but administrators: a network behind a device draws the traffic of others to it.
+// mayRouteToDevice allows only administrators, because a network behind a device attracts other devices' traffic.
 func mayRouteToDevice(ctx context.Context) error {
 	if role := restrictedRole(ctx); role != "" {
 		return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not set the networks behind a device", role)
@@ -16,7 +16,7 @@ func mayRouteToDevice(ctx context.Context) error {
 	return nil
 }
 
-// convertNetworks converts between the API and the store. It keeps nil and an empty list apart.
+// convertNetworks converts between the API and store types. It preserves the difference between nil and empty.
 func convertNetworks[To, From api.BranchNetwork | cluster.BranchNetwork](networks []From) []To {
 	if networks == nil {
 		return nil
@@ -28,7 +28,7 @@ func convertNetworks[To, From api.BranchNetwork | cluster.BranchNetwork](network
 	return all
 }
 
-// addBranch adds to a device which of its networks are not routed.
+// addBranch records in d which of the device's networks are not routed.
 func addBranch(d *api.Device, b cluster.Branch) {
 	for _, e := range b.Unusable {
 		d.Unrouted = append(d.Unrouted, fmt.Sprint(e.Network, " ", e.Reason))
@@ -46,7 +46,7 @@ func (s *Service) checkBranches() (all []api.Check) {
 		}
 		c := api.Check{
 			Name: "branches", Result: api.Warn, Text: b.Unusable[0].Error() + ", and is not routed",
-			Hint: fmt.Sprintf("remove what is in its way, or change it with `gatemesh device set %s --networks LIST`", b.Name),
+			Hint: fmt.Sprintf("remove the conflict, or change the network with `gatemesh device set %s --networks LIST`", b.Name),
 		}
 		if len(all) == maxDeviceChecks {
 			c.Text, c.Hint = "further devices have networks that are not routed", "`gatemesh device list` marks them"

@@ -6,23 +6,23 @@ import (
 	"time"
 )
 
-// keepFor returns how long a result is kept that took some time, so that asking without pause costs 1 % of a core.
-func keepFor(took time.Duration) time.Duration { return min(100*took, 10*time.Second) }
+// cacheTTL returns the TTL for a result, given the time that it took to compute, so that continuous requests cost 1 % of a core.
+func cacheTTL(took time.Duration) time.Duration { return min(100*took, 10*time.Second) }
 
-// cached is a result that all callers share. The zero value has none.
+// cached holds a computed result that all callers share. The zero value is an empty cache.
 type cached[T any] struct {
-	dear bool // it is kept for longer than asked, if keepFor says so
+	expensive bool // extends the TTL to cacheTTL, if that is longer
 
 	once sync.Once
-	turn chan struct{} // capacity 1; a lock for the fields below that can be given up
+	turn chan struct{} // capacity 1; a cancelable lock that guards the fields below
 
 	value   T
 	state   any
 	expires time.Time
 }
 
-// get returns the last result if it was computed in the same state, which must be comparable, and less than maxAge ago.
-// Errors are not kept. The result is read only.
+// get returns the cached result if it is younger than maxAge and was computed for the same state; otherwise it calls compute.
+// state must be comparable. Errors are not cached. The result is read-only.
 func (c *cached[T]) get(ctx context.Context, state any, maxAge time.Duration, compute func() (T, error)) (value T, err error) {
 	c.once.Do(func() { c.turn = make(chan struct{}, 1) })
 	select {
@@ -36,8 +36,8 @@ func (c *cached[T]) get(ctx context.Context, state any, maxAge time.Duration, co
 		return c.value, nil
 	}
 	if value, err = compute(); err == nil {
-		if c.dear {
-			maxAge = max(maxAge, keepFor(time.Since(begin)))
+		if c.expensive {
+			maxAge = max(maxAge, cacheTTL(time.Since(begin)))
 		}
 		c.value, c.state, c.expires = value, state, begin.Add(maxAge)
 	}
@@ -45,23 +45,23 @@ func (c *cached[T]) get(ctx context.Context, state any, maxAge time.Duration, co
 }
 
 const (
-	pollAfter    = 2 * time.Second        // age from which an answer is asked for again
-	pollForget   = 10 * time.Second       // age from which it is not used meanwhile
-	pollTimeout  = time.Second            // of the question
-	pollPatience = 150 * time.Millisecond // for the answer, if there is none to use
+	pollAfter   = 2 * time.Second        // age at which a reply is refreshed
+	pollForget  = 10 * time.Second       // age at which a reply is discarded
+	pollTimeout = time.Second            // timeout of the request
+	pollWait    = 150 * time.Millisecond // how long callers wait if no reply is cached
 )
 
-// polled is an answer of other gateways. Callers get the last one while the next is under way, so that a slow gateway does
-// not make them wait. The zero value has none.
+// polled caches a reply from other gateways. Callers get the previous reply during a refresh, so a slow gateway does not block
+// them. The zero value is an empty cache.
 type polled[T any] struct {
 	mu    sync.Mutex // guards the fields below
 	value T
-	began time.Time     // of the last question
-	done  chan struct{} // closed when it is answered
+	began time.Time     // start of the last request
+	done  chan struct{} // closed when that request completes
 	fresh bool          // value may be used
 }
 
-// start asks again if that is due. It returns a function that gives the answer, or the zero value if none came in time.
+// start begins a refresh if one is due. The returned function yields the reply, or the zero value if none arrives in time.
 func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (answer func() T) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -71,7 +71,7 @@ func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (ans
 		}
 		done := make(chan struct{})
 		p.began, p.done = time.Now(), done
-		go func() { // for pollTimeout at most; the answer is for later callers, too
+		go func() { // runs for at most pollTimeout; later callers use the reply too
 			defer close(done)
 			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), pollTimeout)
 			defer cancel()
@@ -81,7 +81,7 @@ func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (ans
 			p.value, p.fresh = value, true
 		}()
 	}
-	fresh, done, giveUp := p.fresh, p.done, p.began.Add(pollPatience)
+	fresh, done, giveUp := p.fresh, p.done, p.began.Add(pollWait)
 	return func() T {
 		if !fresh {
 			select {

@@ -20,15 +20,15 @@ const maxEnrolments = 256
 
 var defaultRoutes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
 
-// ClientConfigs builds the configurations of clients that follow the cluster, with the code that builds files. The result
-// does not depend on the gateway that is asked. It is for one goroutine.
+// ClientConfigs builds configurations for gatemesh clients, using the same code as for configuration files. Every gateway builds
+// the same result. It is not safe for concurrent use.
 type ClientConfigs struct {
 	service    *Service
 	settings   clientSettings
-	enrolments map[string]api.Enrolment // by the options that they depend on
+	enrolments map[string]api.Enrolment // cache, keyed by file options
 }
 
-// clientSettings is what the configurations of all clients are made from.
+// clientSettings holds the inputs common to all client configurations.
 type clientSettings struct {
 	fileSettings
 	key        cluster.Key
@@ -42,7 +42,7 @@ func (s *Service) ClientConfigs() *ClientConfigs {
 	return &ClientConfigs{service: s, enrolments: map[string]api.Enrolment{}}
 }
 
-// Refresh reads what all configurations have in common, and reports whether that has changed.
+// Refresh reloads the settings common to all configurations and reports whether they changed.
 func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	s := c.service
 	files, err1 := s.fileSettings()
@@ -50,7 +50,7 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	balancers, err3 := s.store.AdminSetting(cluster.SettingClientBalancers)
 	mtu, err4 := s.store.AdminSetting(cluster.SettingGatewayMTU)
 	keys, err5 := s.store.WireGuardKeys()
-	gateways, err6 := s.clientGateways() // a name that only devices can resolve does a client no harm
+	gateways, err6 := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
 	if err := cmp.Or(err1, err2, err3, err4, err5, err6); err != nil {
 		return false, err
 	}
@@ -69,13 +69,13 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	return true, nil
 }
 
-// For returns the configuration of a device whose last file is f, and the backup gateways in it. It reads nothing from
-// the store. The configuration's slices are read only.
+// For returns the configuration and backup gateways of device d, whose last configuration file is f. It does not read the store.
+// The configuration's slices are read-only.
 func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Config, []cluster.BackupGateway) {
 	s := &c.settings
 	recorded := f
 	f.Endpoint, f.Gateway = s.gateways.endpoint(f)
-	from := f // its endpoint tells which addresses the device reaches
+	from := f // its endpoint determines which addresses the device can reach
 	if f.Endpoint == "" {
 		f.Endpoint, from = publicEndpointOf(s.names), recorded
 		from.Endpoint = cmp.Or(recorded.Endpoint, f.Endpoint)
@@ -92,7 +92,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 			config.Claimed = append(config.Claimed, n.Local())
 		}
 	}
-	if recorded.Imported || recorded.Endpoint == "" { // the cluster has not written the file
+	if recorded.Imported || recorded.Endpoint == "" { // the cluster did not generate this file
 		config.Keep = control.Keep{
 			Routes: len(f.AllowedIPs)+len(s.routes.setting) == 0 && !f.AllowCluster && !s.routes.settingCluster,
 			DNS:    len(e.DNS) == 0 && f.DNS == "" && s.dns == "", MTU: e.MTU == 0,
@@ -113,8 +113,8 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	return config, backups
 }
 
-// clientBackups chooses the backup gateways of a client. It keeps those that the client has acknowledged while they are
-// members, and replaces a dead one only by a living one. So a gateway that is cut off takes none from its clients.
+// clientBackups chooses a client's backup gateways. It keeps those that the client has acknowledged while they remain members,
+// and replaces a dead gateway only with a live one. A partitioned gateway therefore removes no backups from its clients.
 func (all fileGateways) clientBackups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
 	dead := func(b cluster.BackupGateway) bool { return !all.byNode(b.Node).alive }
 	if !all.byNode(f.Gateway).alive {
@@ -142,7 +142,8 @@ func (all fileGateways) clientBackups(device cluster.Key, f cluster.DeviceFile) 
 	return chosen
 }
 
-// enrolment is [fileSettings.enrolment] with explicit allowed IPs. Only they, DNS and MTU are valid in the result.
+// enrolment is like [fileSettings.enrolment] but makes the allowed IPs explicit. Only the allowed IPs, DNS and MTU of the result
+// are valid.
 func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) api.Enrolment {
 	options := fmt.Sprintf("%q %q %v %v %v %d %v", f.Endpoint, f.DNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
 	e, ok := c.enrolments[options]
@@ -151,7 +152,7 @@ func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []cluster.BranchNetw
 	}
 	e = c.settings.enrolment(f, own)
 	unusable := func(p netip.Prefix) bool { return f.IPv4Only && !p.Addr().Is4() || p.Addr().Is4In6() }
-	if e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable); len(e.AllowedIPs) == 0 { // as in a file
+	if e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable); len(e.AllowedIPs) == 0 { // same default as in a configuration file
 		e.AllowedIPs = slices.DeleteFunc(slices.Clone(defaultRoutes), unusable)
 	}
 	if len(c.enrolments) < maxEnrolments {
@@ -160,11 +161,11 @@ func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []cluster.BranchNetw
 	return e
 }
 
-// gatewaysFor lists where a device reaches the cluster: the endpoint of its file if that is no gateway's own, the running
-// gateways in the order of its successors, then the virtual addresses and the public name, and last the dead backups.
+// gatewaysFor lists a device's endpoints for the cluster, in order: its file's endpoint (unless that is a gateway's own), the
+// running gateways in successor order, the virtual addresses, the public name, and the dead backup gateways.
 func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, backups []cluster.BackupGateway) (all []control.Gateway) {
 	add := func(g control.Gateway) {
-		if !g.Valid() { // it is still of use without its device port
+		if !g.Valid() { // the gateway is still usable without its device port
 			g.TCP = ""
 		}
 		if ip, ok := parseEndpoint(g.Endpoint); ok && reachable(ip, f) && g.Valid() {
@@ -203,8 +204,8 @@ func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, b
 	return all
 }
 
-// virtualEndpoints returns the gateway's virtual addresses with its port. As for files, they count only if its public
-// address is its host's own: otherwise devices reach it through a router.
+// virtualEndpoints returns the gateway's virtual addresses with its public port. It returns nil unless the public address is one
+// of the host's own, because otherwise devices reach the gateway through a router.
 func (g fileGateway) virtualEndpoints() (all []string) {
 	public, err := netip.ParseAddrPort(g.Public)
 	if err != nil || !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool { return a.Addr() == g.ip }) {

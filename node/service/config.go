@@ -81,7 +81,7 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 	if err != nil {
 		return out, err
 	}
-	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch) // otherwise the write checks the branches again
+	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch) // without Force, the write checks the branches again
 	changes = append(changes, networks.changes...)
 	var removed []string
 	for _, e := range edits {
@@ -107,7 +107,7 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.Confi
 	if err := checkUnnamed(rules.rules, rules.rules.With(rules.change).Rules, networks.Remove...); err != nil && !a.Force && !a.DryRun {
 		return out, err
 	}
-	err = s.checkExpectations(ctx, a.Force || a.DryRun, foreseeConfig(networks.NetworkEdits, edits, rules))
+	err = s.checkExpectations(ctx, a.Force || a.DryRun, simulateConfig(networks.NetworkEdits, edits, rules))
 	if err == nil && !a.DryRun {
 		change := cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Rules: rules.change}
 		err = configError(s.store.Apply(ctx, change))
@@ -138,7 +138,7 @@ func nameFew(names []string) string {
 	return strings.Join(names, ", ")
 }
 
-// changedSettings returns the settings that differ from the cluster's, and how.
+// changedSettings returns the settings in want that differ from the cluster's, and a description of each change.
 func (s *Service) changedSettings(ctx context.Context, want map[string]string) (map[string][]byte, []api.ConfigChange, error) {
 	settings := map[string][]byte{}
 	var changes []api.ConfigChange
@@ -149,7 +149,7 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string) (
 			for _, x := range cluster.AdminSettings {
 				names = append(names, x.Name)
 			}
-			return nil, nil, api.Errorf(api.Invalid, "there are "+strings.Join(names, ", "), "there is no setting %q", name)
+			return nil, nil, api.Errorf(api.Invalid, "the settings are "+strings.Join(names, ", "), "there is no setting %q", name)
 		}
 		if err := setting.Check(want[name]); err != nil {
 			return nil, nil, api.Errorf(api.Invalid, "", "setting %q %v", name, err)
@@ -181,7 +181,7 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string) (
 	return settings, changes, nil
 }
 
-// changedDevices returns the edits that lead to the given devices, once the settings are changed.
+// changedDevices returns the edits that produce the devices of a, assuming that settings are applied.
 func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte) ([]cluster.DeviceEdit, error) {
 	have := make([]cluster.Device, 0, s.store.CountDevices())
 	for _, d := range s.store.Devices() { // removals are listed in this order
@@ -247,13 +247,13 @@ func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 	if *w.PresharedKey == "" {
 		return d, nil
 	}
-	if *d.PresharedKey, err = parseSecretKey(*w.PresharedKey); err != nil { // the text is a secret
+	if *d.PresharedKey, err = parseSecretKey(*w.PresharedKey); err != nil { // never quote the text: it is a secret
 		return d, api.Errorf(api.Invalid, "give the 44 characters that `wg genpsk` prints", "device %q: the preshared key is not valid", w.Name)
 	}
 	return d, nil
 }
 
-// describeEdit says what an edit does, without secrets.
+// describeEdit describes an edit without revealing secrets.
 func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
 	switch {
 	case e.New == nil:
@@ -283,7 +283,7 @@ func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
 	return c
 }
 
-// configError turns an error of the store into one for the administrator.
+// configError converts a store error to an API error.
 func configError(err error) error {
 	var exists *cluster.ExistsError
 	switch {

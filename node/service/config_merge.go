@@ -8,8 +8,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// withOmitted returns the devices of a file that is merged, with the key and the enabled state that they have now where
-// the file says nothing.
+// withOmitted returns a copy of want in which omitted keys and enabled states are filled in from the existing devices.
 func withOmitted(want []api.ConfigDevice, have []cluster.Device) ([]api.ConfigDevice, error) {
 	byKey, byName := map[string]cluster.Device{}, map[string][]cluster.Device{}
 	for _, d := range have {
@@ -36,8 +35,8 @@ func withOmitted(want []api.ConfigDevice, have []cluster.Device) ([]api.ConfigDe
 	return want, nil
 }
 
-// withoutRemovals returns the other edits of a plan, or an error if they take a name or an address from a device that
-// now stays.
+// withoutRemovals drops the removals from a plan. It fails if a remaining edit takes the name or an address of a device that is
+// now kept.
 func withoutRemovals(edits []cluster.DeviceEdit) ([]cluster.DeviceEdit, error) {
 	names, addresses := map[string]bool{}, map[netip.Addr]string{}
 	for ; len(edits) > 0 && edits[0].New == nil; edits = edits[1:] {
@@ -53,7 +52,7 @@ func withoutRemovals(edits []cluster.DeviceEdit) ([]cluster.DeviceEdit, error) {
 		}
 		for _, a := range e.New.Addresses {
 			if other, ok := addresses[a]; ok {
-				return nil, &cluster.AddressError{Device: e.New.Name, Address: a, Reason: "is that of " + other}
+				return nil, &cluster.AddressError{Device: e.New.Name, Address: a, Reason: "belongs to " + other}
 			}
 		}
 	}

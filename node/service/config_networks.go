@@ -10,7 +10,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// configNetworks returns the networks for a document; nil: there are none.
+// configNetworks returns the networks for a configuration document, or nil if there are none.
 func (s *Service) configNetworks() (all []api.NewNetwork, err error) {
 	gateways, err := s.store.Gateways()
 	if err != nil {
@@ -23,13 +23,13 @@ func (s *Service) configNetworks() (all []api.NewNetwork, err error) {
 	return all, err
 }
 
-// networkPlan is what a document changes of the networks.
+// networkPlan holds the network changes that a configuration document requires.
 type networkPlan struct {
 	cluster.NetworkEdits
 	changes []api.ConfigChange
 }
 
-// planNetworks returns the checked edits that lead to the networks of a document.
+// planNetworks returns the validated edits that produce the networks of a configuration document.
 func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) {
 	if a.Config.Networks == nil {
 		return plan, nil
@@ -73,17 +73,17 @@ func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) 
 		return plan, api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
 			"%d networks are not in the file: %s", len(plan.Remove), nameFew(plan.Remove))
 	}
-	plan.Force = true // checkTogether checks the branches as the document leaves them
+	plan.Force = true // checkTogether validates the resulting branches
 	return plan, networkError("", s.store.TryNetworks(plan.NetworkEdits))
 }
 
 // checkTogether checks the networks, the branches and the pool of a document against each other.
 // With force, a branch that stays may become unusable.
 func (s *Service) checkTogether(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, settings map[string][]byte, force bool) error {
-	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // zero, which covers nothing, if it stays
+	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // if unchanged: the zero prefix, which covers nothing
 	for _, n := range networks.Put {
 		if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return cluster.Covers(pool, p) }); i >= 0 {
-			return api.Errorf(api.Invalid, "a prefix can be in one place only: choose another range",
+			return api.Errorf(api.Invalid, "ranges must not overlap: choose another range",
 				"network %q cannot have %s, which overlaps the address pool (%s)", n.Name, n.Prefixes[i], pool)
 		}
 	}

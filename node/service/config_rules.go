@@ -11,7 +11,7 @@ import (
 	"gatemesh/node/network"
 )
 
-// configRules returns the rules of a configuration; nil while the cluster has none, and no defaults.
+// configRules returns the rules for a configuration document, or nil if the cluster has neither rules nor defaults.
 func (s *Service) configRules() (*api.ConfigRules, error) {
 	c, err := s.rules()
 	if err != nil || c.Unset() && len(c.Rules)+len(c.Expectations) == 0 {
@@ -27,9 +27,9 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 	return out, nil
 }
 
-// planConfigRules returns what differs between the rules of a configuration and those of the cluster, once edits are made.
-// A file may name tags and networks that do not exist, as the rules do from which it was exported. Its defaults are in the
-// plan even if they hold already: those of a new cluster are not stored, and an import would lift them.
+// planConfigRules returns the rule changes that a configuration document requires, assuming that edits are applied. The document
+// may name tags and networks that do not exist, because exported rules can too. Its defaults are always in the plan: a new
+// cluster's defaults are not stored, and an import would drop them.
 func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit) (*rulePlan, error) {
 	c, err := s.rules()
 	if err != nil {
@@ -86,7 +86,7 @@ func findAfter(edits []cluster.DeviceEdit, find func(string) (cluster.Device, er
 	}
 }
 
-// edited returns a device, as far as rules see it, after an edit that does not remove it.
+// edited returns the device after edit e, which must not be a removal. Only the fields that rules use are updated.
 func edited(e cluster.DeviceEdit) (d cluster.Device) {
 	if d.Created = e.New.Created; e.Old != nil {
 		d = *e.Old
@@ -104,8 +104,8 @@ func edited(e cluster.DeviceEdit) (d cluster.Device) {
 	return d
 }
 
-// foreseeConfig returns how edits and a plan change what the rules see.
-func foreseeConfig(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p *rulePlan) func(network.RuleState) network.RuleState {
+// simulateConfig returns a function that applies the network edits, device edits and rule plan to a RuleState.
+func simulateConfig(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p *rulePlan) func(network.RuleState) network.RuleState {
 	var devices []cluster.Device
 	for _, e := range edits {
 		if e.Old != nil && (e.New == nil || e.New.Key != e.Old.Key) {
@@ -116,11 +116,11 @@ func foreseeConfig(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p 
 		}
 	}
 	return func(s network.RuleState) network.RuleState {
-		return p.foresee(withDevices(s.WithNetworks(networks), devices))
+		return p.simulate(withDevices(s.WithNetworks(networks), devices))
 	}
 }
 
-// describe says what a plan does, and lists apart what it removes.
+// describe returns the changes of a plan, and separately the rules that it removes.
 func (p *rulePlan) describe() (changes []api.ConfigChange, removed []string) {
 	c := p.rules
 	if is := c.With(p.change).Defaults; is != c.Defaults {
@@ -134,7 +134,7 @@ func (p *rulePlan) describe() (changes []api.ConfigChange, removed []string) {
 		have[r.ID] = r
 	}
 	for _, r := range p.change.Put {
-		r.From.Device, r.To.Device = "", "" // they have the names of the file
+		r.From.Device, r.To.Device = "", "" // print the device names used in the file
 		change := api.ConfigChange{What: api.Added, Object: fmt.Sprintf("rule from %s to %s", r.From, r.To)}
 		if r.Expect != "" {
 			change.Object = fmt.Sprintf("expectation %s from %s to %s", r.Expect, r.From, r.To)

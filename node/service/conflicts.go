@@ -28,7 +28,7 @@ func (s *Service) ListConflicts(context.Context) ([]api.Conflict, error) {
 	return out, err
 }
 
-// conflictIndex is the IDs of conflicts.
+// conflictIndex holds the number of conflicts and their IDs by device.
 type conflictIndex struct {
 	count    int
 	byDevice map[cluster.Key][]string
@@ -46,7 +46,7 @@ func newConflictIndex(all []cluster.Conflict) conflictIndex {
 	return x
 }
 
-// indexConflicts reads the conflicts only if the store has changed, for that passes over the names of all devices.
+// indexConflicts returns the conflict index. It is cached until the store changes, because building it scans all device names.
 func (s *Service) indexConflicts(ctx context.Context) (conflictIndex, error) {
 	return s.conflicts.get(ctx, s.changes.read(), day, func() (conflictIndex, error) {
 		all, err := s.store.Conflicts()
@@ -57,7 +57,7 @@ func (s *Service) indexConflicts(ctx context.Context) (conflictIndex, error) {
 // ResolveConflict implements [api.ResolveConflict].
 func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resolution) (api.Conflict, error) {
 	if r.Take != api.TakeWinner && r.Take != api.TakeOther {
-		return api.Conflict{}, api.Errorf(api.Invalid, "take winner or other", "%q is not a side of a conflict", r.Take)
+		return api.Conflict{}, api.Errorf(api.Invalid, "choose winner or other", "%q is not a side of a conflict", r.Take)
 	}
 	names, err := s.store.GatewayNames()
 	if err != nil {
@@ -81,7 +81,7 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 	return conflict(c, names), nil
 }
 
-// conflict returns a conflict for the administrator, without secret values.
+// conflict converts a conflict to its API form, omitting secret values.
 func conflict(c cluster.Conflict, names map[cluster.GatewayID]string) api.Conflict {
 	return api.Conflict{
 		ID: c.ID, Reason: string(c.Reason), Kind: c.Ref.Kind, Object: c.Ref.ID, Name: cmp.Or(c.Name, c.Ref.ID), Field: c.Field, IDs: c.IDs,

@@ -49,7 +49,8 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 
 // AddDevices implements [api.AddDevices].
 func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
-	// One at a time: a batch that is refused because it is still being added would lose the files of the rest.
+	// Serialize batches. Otherwise a retry could be refused while the batch is still being added, and the client would discard
+	// the files of the remaining devices.
 	select {
 	case s.adding <- struct{}{}:
 		defer func() { <-s.adding }()
@@ -60,7 +61,7 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 	if err != nil {
 		return err
 	}
-	// Devices are added in order. If the last one is there, only the answer was lost.
+	// Devices are added in order. If the last one exists, this is a retry after a lost response.
 	if _, err := s.store.Device(want[len(want)-1].Key); err == nil {
 		return nil
 	}
@@ -76,7 +77,7 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 	return nil
 }
 
-// parseBatch returns the devices of a batch with their files, at least one.
+// parseBatch returns the devices of a batch with their configuration files. On success there is at least one.
 func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.DesiredDevice, error) {
 	if n := len(b.Devices); n == 0 || n > api.MaxBatch {
 		return nil, api.Errorf(api.Invalid, "", "%d devices; give 1 to %d at once", n, api.MaxBatch)
@@ -123,7 +124,7 @@ func hashGateways(want []cluster.DesiredDevice) []byte {
 	return h.Sum(nil)
 }
 
-// batchError is deviceError with the place of the device.
+// batchError is like deviceError but adds the device's position in the input.
 func batchError(b api.DeviceBatch, err error) error {
 	var refused *cluster.BatchError
 	var e *api.Error

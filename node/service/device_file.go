@@ -40,7 +40,7 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 	return s.enrolment(d)
 }
 
-// newPresharedKey returns a random key, or the zero key if there is to be none.
+// newPresharedKey returns a random key, or the zero key if the caller wants no preshared key.
 func newPresharedKey(none bool) *cluster.Key {
 	k := new(cluster.Key)
 	if !none {
@@ -49,14 +49,15 @@ func newPresharedKey(none bool) *cluster.Key {
 	return k
 }
 
-// planFile returns the next file of a device whose key was old, and will be key. own is the networks behind it.
+// planFile returns the next configuration file of a device whose key changes from old to key. own lists the networks behind the
+// device.
 func (s *Service) planFile(old, key cluster.Key, o api.FileOptions, own []cluster.BranchNetwork) (cluster.DeviceFile, error) {
 	f, gateways, err := s.planCommonFile(old, o, own)
 	f.Backups = gateways.backups(key, f)
 	return f, err
 }
 
-// planCommonFile is planFile but for the choice of backups among the gateways, which differs between devices.
+// planCommonFile is planFile without the choice of backup gateways, which differs per device.
 func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []cluster.BranchNetwork) (cluster.DeviceFile, fileGateways, error) {
 	r, err := s.started()
 	if err != nil {
@@ -82,7 +83,7 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []clust
 		}
 	}
 	var coming []netip.Prefix
-	if s.store.Branch(old).Key != old { // it is being added
+	if s.store.Branch(old).Key != old { // the device is being added
 		coming = cluster.BranchPrefixesOf(own)
 	}
 	routes, err := s.clusterRoutes(gateways, coming...)
@@ -107,12 +108,12 @@ func withOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, e
 		}
 	}
 	if err := (api.FileOptions{AllowedIPs: f.AllowedIPs, MTU: &f.MTU, IPv4Only: &f.IPv4Only}).Check(); err != nil {
-		return f, api.Errorf(api.Invalid, "options of the device's last file stay until they are given again", "%v", err)
+		return f, api.Errorf(api.Invalid, "the options of the device's previous file apply unless you override them", "%v", err)
 	}
 	return f, nil
 }
 
-// enrolment returns what a device needs to connect, by its recorded file.
+// enrolment returns what a device needs to connect, based on its recorded configuration file.
 func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	f := s.store.DeviceFile(d.Key)
 	if f.Endpoint == "" {
@@ -139,14 +140,14 @@ func (s *Service) commonEnrolment(f cluster.DeviceFile, own []cluster.BranchNetw
 	return settings.enrolment(f, own), nil
 }
 
-// fileSettings is what the files of all devices are made from.
+// fileSettings holds the inputs common to all configuration files.
 type fileSettings struct {
 	gateways fileGateways
 	routes   clusterRoutes
 	dns      string       // device-dns
 	mtu      int          // device-mtu; 0: not set
 	names    cluster.DNS  // the cluster's own name servers
-	inner    []netip.Addr // of the gateways, inside the tunnel
+	inner    []netip.Addr // the gateways' addresses inside the tunnel
 }
 
 func (s *Service) fileSettings() (fileSettings, error) {
@@ -163,14 +164,14 @@ func (s *Service) fileSettings() (fileSettings, error) {
 	return fileSettings{gateways, routes, dns, mtu, names, pool.InnerAddresses()}, nil
 }
 
-// enrolment returns what all devices with the same options and networks have in their files. The cluster's settings
-// apply where the administrator chose nothing.
+// enrolment returns the file contents shared by all devices with the same options and networks. Cluster settings fill in unset
+// options.
 func (s fileSettings) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) api.Enrolment {
 	if len(own) > 0 {
-		f.DNS = cmp.Or(f.DNS, "none") // a router keeps its resolver, and without resolvconf wg-quick fails on this line
+		f.DNS = cmp.Or(f.DNS, "none") // a router keeps its resolver; wg-quick fails on DNS= without resolvconf
 	}
 	f.DNS = cmp.Or(f.DNS, s.dns)
-	dns, _ := cluster.ParseDNS(f.DNS) // replicated unchecked: what is invalid stays out of the file
+	dns, _ := cluster.ParseDNS(f.DNS) // replicated values are not validated; omit invalid ones
 	e := api.Enrolment{
 		PublicKey: cluster.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
 		AllowedIPs: s.routes.allowedIPs(f, own), FollowsNetworks: f.Routes != 0,
@@ -182,7 +183,7 @@ func (s fileSettings) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwor
 	return e
 }
 
-// mark returns [cluster.DeviceFile.Settings] for a file that is written now.
+// mark returns the hash of the current settings for [cluster.DeviceFile.Settings].
 func (s fileSettings) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64 {
 	var used string
 	if f.DNS == "" && len(own) == 0 {
@@ -201,7 +202,8 @@ func (s fileSettings) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) ui
 	return h.Sum64() | 1
 }
 
-// outdated reports whether a new file would have another DNS or MTU line. What another program wrote is not known.
+// outdated reports whether a new file would have a different DNS or MTU line. It returns false for files that the cluster did
+// not generate.
 func (s fileSettings) outdated(f cluster.DeviceFile, own []cluster.BranchNetwork) bool {
 	return f.Client == nil && !f.Imported && f.Endpoint != "" && f.Settings != s.mark(f, own)
 }
@@ -217,7 +219,7 @@ func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.Back
 	return all
 }
 
-// fileProblems returns what is wrong with the last file of a device. problem is that of the file's gateways.
+// fileProblems returns the problems of a device's last configuration file. problem is the result of fileGateways.problem.
 func (s *Service) fileProblems(d *cluster.DeviceRecord, problem string, v *deviceView) (all []string) {
 	add := func(wrong bool, problem string) {
 		if wrong {
@@ -232,7 +234,7 @@ func (s *Service) fileProblems(d *cluster.DeviceRecord, problem string, v *devic
 	return all
 }
 
-// addFile adds to a device what its last file says.
+// addFile copies the details of the device's last configuration file into d.
 func addFile(d *api.Device, f *cluster.DeviceFile, v *deviceView) {
 	if c := f.Client; c != nil {
 		d.Client = &api.DeviceClient{Version: c.Version, OS: c.OS, Hostname: c.Hostname}
@@ -245,7 +247,7 @@ func addFile(d *api.Device, f *cluster.DeviceFile, v *deviceView) {
 	}
 }
 
-// fileGateways is clientGateways for stock clients, whose files must have no name that does not resolve.
+// fileGateways is like clientGateways but marks names that do not resolve, which must not appear in a stock client's file.
 func (s *Service) fileGateways() (fileGateways, error) {
 	all, err := s.clientGateways()
 	for i, g := range all {
@@ -256,7 +258,7 @@ func (s *Service) fileGateways() (fileGateways, error) {
 	return all, err
 }
 
-// clientGateways returns the members of the cluster as they are now, for our own clients. Suspended gateways are none.
+// clientGateways returns the current cluster members for gatemesh clients, excluding suspended gateways.
 func (s *Service) clientGateways() (fileGateways, error) {
 	known, err := s.store.Gateways()
 	if err != nil {

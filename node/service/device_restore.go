@@ -14,8 +14,8 @@ import (
 // maxRemoved is how many removed devices a gateway remembers. The oldest are forgotten first.
 const maxRemoved = 1000
 
-// removedDevices are those that were removed here within [api.UndoTime]. They are in memory only, so that no disk keeps
-// the preshared key of a removed device. The zero value is empty.
+// removedDevices holds the devices removed on this gateway within [api.UndoTime]. It is in memory only, so that the preshared
+// key of a removed device does not stay on disk. The zero value is empty.
 type removedDevices struct {
 	mu  sync.Mutex      // guards all
 	all []removedDevice // the newest first
@@ -39,7 +39,7 @@ func (r *removedDevices) forget(key cluster.Key) {
 	r.all = slices.DeleteFunc(r.all, func(d removedDevice) bool { return d.Key == key })
 }
 
-// find returns the device with a name or key that was removed last.
+// find returns the most recently removed device whose name or key is ref.
 func (r *removedDevices) find(ref string, now time.Time) (cluster.RemovedDevice, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

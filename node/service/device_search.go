@@ -15,7 +15,7 @@ import (
 
 const (
 	maxSearchWords = 16
-	minKeyWord     = 4 // a shorter word begins the keys of too many devices by chance
+	minKeyWord     = 4 // shorter words match too many key prefixes by chance
 )
 
 // SearchDevices implements [api.ListDevices]. Traffic counters and Since may be some seconds old.
@@ -56,18 +56,19 @@ func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.D
 func checkQuery(q api.DeviceQuery, words []string, order string) error {
 	switch {
 	case len(words) > maxSearchWords:
-		return api.Errorf(api.Invalid, "leave some out", "a search has at most %d words", maxSearchWords)
+		return api.Errorf(api.Invalid, "use fewer words", "a search has at most %d words", maxSearchWords)
 	case q.State != "" && !slices.Contains(api.DeviceStates, q.State):
 		return api.Errorf(api.Invalid, "use one of "+strings.Join(api.DeviceStates, ", "), "devices have no state %.40q", q.State)
 	case order != "" && !slices.Contains(api.DeviceSorts, order):
 		return api.Errorf(api.Invalid, "sort by one of "+strings.Join(api.DeviceSorts, ", "), "devices cannot be sorted by %.40q", order)
 	case q.Offset < 0 || q.Limit < 0:
-		return api.Errorf(api.Invalid, "give a number from 0", "offset or limit is negative")
+		return api.Errorf(api.Invalid, "use 0 or a positive number", "offset or limit is negative")
 	}
 	return nil
 }
 
-// matches reports whether each word, in lower case, is contained in the device, begins its key, or is tag: and one of its tags.
+// matches reports whether the device matches all lower-case words. A word matches as a substring (see contains), as a prefix of
+// the key, or as tag:NAME.
 func matches(d *cluster.DeviceRecord, words []string) bool {
 	for _, w := range words {
 		if tag, ok := strings.CutPrefix(w, "tag:"); ok && d.Tags.Has(tag) {
@@ -88,7 +89,7 @@ func contains(d *cluster.DeviceRecord, word string) bool {
 		slices.ContainsFunc(d.Networks, func(p cluster.BranchNetwork) bool { return has(p.String()) })
 }
 
-// stateFilter returns whether a device is in one of [api.DeviceStates].
+// stateFilter returns a predicate that reports whether a device is in state, one of [api.DeviceStates].
 func (s *Service) stateFilter(
 	ctx context.Context, state string, v deviceView, connected map[cluster.Key]placement.Session,
 ) (func(*cluster.DeviceRecord) bool, error) {
@@ -124,8 +125,8 @@ func (s *Service) stateFilter(
 	}, err
 }
 
-// sortDevices orders devices that are sorted by name by one of [api.DeviceSorts]. Equal ones stay in their order. Those
-// without a gateway, a handshake, traffic or an expiry are last in both directions.
+// sortDevices stably sorts devices, already sorted by name, by one of [api.DeviceSorts]. Devices without a gateway, handshake,
+// traffic or expiry come last in both directions.
 func sortDevices(devices []*cluster.DeviceRecord, order string, descending bool, v deviceView, connected map[cluster.Key]placement.Session) {
 	switch order {
 	case "address":
@@ -145,7 +146,7 @@ func sortDevices(devices []*cluster.DeviceRecord, order string, descending bool,
 	}
 }
 
-// sortBy sorts by a key that it gets once for each device. Those whose key is zero follow the others.
+// sortBy sorts by key, calling it once per device. Devices with a zero key come last.
 func sortBy[K comparable](devices []*cluster.DeviceRecord, descending bool, compare func(a, b K) int, key func(*cluster.DeviceRecord) K) {
 	type keyed struct {
 		key K

@@ -45,7 +45,7 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 	return out, err
 }
 
-// deviceView is what the descriptions of all devices have in common.
+// deviceView holds the shared state needed to describe any device.
 type deviceView struct {
 	fileSettings
 	names     map[cluster.GatewayID]string
@@ -59,14 +59,14 @@ func (s *Service) deviceView(stats session.Stats, conflicts conflictIndex) (devi
 	names, err1 := s.store.GatewayNames()
 	settings, err2 := s.fileSettings()
 	keys, err3 := s.store.WireGuardKeys()
-	peers := func(*cluster.Device, netip.Prefix) bool { return true } // devices are listed also while the rules cannot be read
+	peers := func(*cluster.Device, netip.Prefix) bool { return true } // fallback, so that listing works if the rules cannot be read
 	if rules, err := s.rules(); err == nil {
 		peers = rules.Peers()
 	}
 	return deviceView{settings, names, keys, stats, conflicts.byDevice, peers}, cmp.Or(err1, err2, err3)
 }
 
-// devices describes devices in full.
+// devices returns the full API form of each device.
 func (s *Service) devices(some []*cluster.DeviceRecord, v deviceView) []api.Device {
 	out := make([]api.Device, len(some))
 	problems := map[*cluster.DeviceFile]string{} // most devices share one of a few files
@@ -134,7 +134,7 @@ func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevic
 // ChangeDevice implements [api.ChangeDevice].
 func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChange) (api.Device, error) {
 	d, err := s.findOnce(ctx, ref)
-	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // it has its new name
+	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // a retry: the device is already renamed
 		d, err = s.store.FindDevice(*c.Name)
 	}
 	change := cluster.DeviceChange{Details: c.Texts(), Networks: convertNetworks[cluster.BranchNetwork](c.Networks), ResetClock: c.ResetClock}
@@ -169,7 +169,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 		f, err = s.planFile(d.Key, key, k.File, d.Networks)
 	}
 	if former := d.Key; err == nil {
-		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == cluster.Key{}) // its client may take none
+		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == cluster.Key{}) // its client may not support preshared keys
 		if d, err = s.store.RekeyDeviceWithFile(once(ctx), former, key, psk, f); err == nil {
 			s.cfg.History.Rekeyed(former, key)
 		}
@@ -201,7 +201,7 @@ func (s *Service) RemoveDevice(ctx context.Context, ref string) error {
 	return nil
 }
 
-// parseDeviceKey quotes nothing in its error: s may be a private key with a typo.
+// parseDeviceKey parses a public key. The error does not quote s, which may be a mistyped private key.
 func parseDeviceKey(s string) (cluster.Key, error) {
 	k, err := cluster.ParseKey(s)
 	if err != nil {
@@ -210,7 +210,7 @@ func parseDeviceKey(s string) (cluster.Key, error) {
 	return k, nil
 }
 
-// device returns a device of the store together with its session.
+// device returns the API form of a stored device, including its session.
 func (s *Service) device(d cluster.Device, names map[cluster.GatewayID]string, stats session.Stats) api.Device {
 	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
 	out.Networks = convertNetworks[api.BranchNetwork](d.Networks)

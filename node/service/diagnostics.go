@@ -18,16 +18,16 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// OwnDiagnostics is what the diagnostics need of a gateway beside its store and its running parts.
+// OwnDiagnostics holds the diagnostics inputs that come from neither the store nor the running components.
 type OwnDiagnostics struct {
 	Log     *diagnostics.Log
-	Name    string         // as configured; "": none was
+	Name    string         // configured gateway name; may be empty
 	Flags   map[string]any // without secrets
 	Hosts   []string       // the values of flags that are HOST[:PORT]
-	Secrets []string       // that the store does not have
+	Secrets []string       // secrets that are not in the store
 }
 
-// newCollector lists all that a gateway tells in its diagnostics.
+// newCollector returns a collector for all files of this gateway's diagnostics.
 func (s *Service) newCollector() *diagnostics.Collector {
 	own := s.cfg.Diagnostics
 	return diagnostics.New(diagnostics.Config{Known: s.knownWords, Now: s.cfg.Now, Parts: []diagnostics.Part{
@@ -129,13 +129,14 @@ func (s *Service) metricsText(ctx context.Context) (diagnostics.Metrics, error) 
 	return diagnostics.Metrics(b), err
 }
 
-// lastEvents returns those of the last day.
+// lastEvents returns the history events of the last day.
 func (s *Service) lastEvents(ctx context.Context) ([]api.HistoryEvent, error) {
 	h, err := s.History(ctx, api.HistoryQuery{})
 	return h.Events, err
 }
 
-// lastAlerts returns those that fire or were solved within a day, and what decides who hears of them.
+// lastAlerts returns the alerts that are firing or were resolved in the last day, with the changed alert rules, the receivers
+// and the silences.
 func (s *Service) lastAlerts(ctx context.Context) (map[string]any, error) {
 	alerts, err1 := s.ListAlerts(ctx, api.AlertQuery{All: true})
 	rules, err2 := s.ListAlertRules(ctx)
@@ -156,7 +157,7 @@ func (s *Service) describeHost(context.Context) (diagnostics.Text, error) {
 	return diagnostics.Text(tun.Describe(h)), nil
 }
 
-// knownWords returns the secrets and names that may have got into a text of this gateway.
+// knownWords returns the secrets and names to redact from this gateway's diagnostics.
 func (s *Service) knownWords(context.Context) (k diagnostics.Known, err error) {
 	k.Secrets, k.Public = slices.Clone(s.cfg.Diagnostics.Secrets), []string{s.ownName()}
 	err = errors.Join(s.knownKeys(&k), s.knownPeople(&k), s.knownDevices(&k), s.knownFormer(&k), s.knownPlaces(&k), s.knownReceivers(&k))

@@ -15,7 +15,7 @@ import (
 	"gatemesh/node/monitor/diagnostics"
 )
 
-// knownKeys adds the cluster's keys. Preshared keys are too many to search for: their form gives them away.
+// knownKeys adds the cluster's keys. Preshared keys are too numerous to search for, and are recognized by their format instead.
 func (s *Service) knownKeys(k *diagnostics.Known) error {
 	ring, err := s.store.Keyring()
 	for _, key := range slices.Concat(ring.Keys, ring.Undeleted) {
@@ -24,7 +24,7 @@ func (s *Service) knownKeys(k *diagnostics.Known) error {
 	return err
 }
 
-// knownPeople adds users, those who are logged in, and the directories.
+// knownPeople adds the names and secrets of users, active logins and directories.
 func (s *Service) knownPeople(k *diagnostics.Known) error {
 	users, err := s.store.Users()
 	for _, u := range users {
@@ -38,7 +38,7 @@ func (s *Service) knownPeople(k *diagnostics.Known) error {
 	if l := d.LDAP; l != nil {
 		k.Secrets = append(k.Secrets, l.BindPassword)
 		knownServer(k, l.URL)
-		for rdn := range strings.SplitSeq(l.BindDN+","+l.BaseDN, ",") { // they spell the company's domain
+		for rdn := range strings.SplitSeq(l.BindDN+","+l.BaseDN, ",") { // DNs reveal the company's domain
 			_, value, _ := strings.Cut(rdn, "=")
 			k.Names = append(k.Names, value)
 		}
@@ -59,7 +59,7 @@ func (s *Service) knownDevices(k *diagnostics.Known) error {
 	book, err := s.store.Rulebook()
 	for _, r := range slices.Concat(book.Rules, book.Expectations) {
 		for _, end := range []cluster.Selector{r.From, r.To} {
-			if end.Kind == cluster.SelectDevice { // it may be gone
+			if end.Kind == cluster.SelectDevice { // the device may have been removed
 				k.Names = append(k.Names, end.Name)
 			}
 		}
@@ -67,7 +67,7 @@ func (s *Service) knownDevices(k *diagnostics.Known) error {
 	return err
 }
 
-// knownFormer adds the names that devices and receivers had: the history and solved alerts still tell of them.
+// knownFormer adds former names of devices and receivers, which still appear in the history and in resolved alerts.
 func (s *Service) knownFormer(k *diagnostics.Known) error {
 	for r, err := range s.store.AuditRecords() {
 		if _, altered := errors.AsType[cluster.AuditFault](err); err != nil && !altered {
@@ -91,7 +91,7 @@ func (s *Service) knownFormer(k *diagnostics.Known) error {
 
 // knownPlaces adds gateways, networks and hosts.
 func (s *Service) knownPlaces(k *diagnostics.Known) error {
-	hostname, _ := os.Hostname() // then no text has it either
+	hostname, _ := os.Hostname() // on error, no text contains the hostname either
 	knownHosts(k, hostname)
 	knownHosts(k, s.cfg.Diagnostics.Hosts...)
 	gateways, err := s.store.Gateways()
@@ -111,7 +111,7 @@ func (s *Service) knownPlaces(k *diagnostics.Known) error {
 	return errors.Join(err, err2)
 }
 
-// knownReceivers adds the receivers of alerts. The URL of a webhook is its password.
+// knownReceivers adds the alert receivers. A webhook's URL is a secret.
 func (s *Service) knownReceivers(k *diagnostics.Known) error {
 	stored, err := s.store.AlertSettings()
 	for name, setting := range stored {
@@ -123,7 +123,7 @@ func (s *Service) knownReceivers(k *diagnostics.Known) error {
 		knownServer(k, r.URL)
 		if u, err := url.Parse(r.URL); err == nil {
 			k.Secrets = append(k.Secrets, u.RequestURI())
-			if last := path.Base(u.Path); strings.Trim(last, "abcdefghijklmnopqrstuvwxyz") != "" { // no plain word, such as "alerts"
+			if last := path.Base(u.Path); strings.Trim(last, "abcdefghijklmnopqrstuvwxyz") != "" { // skip plain words such as "alerts"
 				k.Secrets = append(k.Secrets, last)
 			}
 			for _, values := range u.Query() {
@@ -134,7 +134,7 @@ func (s *Service) knownReceivers(k *diagnostics.Known) error {
 	return err
 }
 
-// knownHosts adds those of HOST[:PORT] that nothing else tells from a word: names without a dot.
+// knownHosts adds the host of each HOST[:PORT] if it has no dot. Such names cannot be recognized by their format.
 func knownHosts(k *diagnostics.Known, hosts ...string) {
 	for _, h := range hosts {
 		if name, _, _ := strings.Cut(h, ":"); name != "" && !strings.Contains(name, ".") && strings.Count(h, ":") < 2 {

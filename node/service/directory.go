@@ -50,7 +50,7 @@ func (s *Service) TestDirectory(ctx context.Context, t api.DirectoryTest) ([]api
 	case d == api.Directory{}:
 		return nil, api.Errorf(api.Invalid, "`gatemesh directory ldap` or `gatemesh directory oidc` sets one", "there is no directory to test")
 	case t.Person != "" && d.LDAP == nil:
-		return nil, api.Errorf(api.Invalid, "have the person log in", "only an LDAP server can be asked about a person")
+		return nil, api.Errorf(api.Invalid, "have the person log in", "looking up a person requires an LDAP directory")
 	case len(t.Person) > maxPassword:
 		return nil, api.Errorf(api.Invalid, "", "the person's name is too long")
 	}
@@ -80,13 +80,13 @@ func (s *Service) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (ap
 	return s.logins.count(s.cfg.Access.FinishOpenID(ctx, back))
 }
 
-// directoryExposure returns the secrets of the directories, which an evicted gateway knows, too. It may have removed a
-// setting, so each counts that was ever written.
+// directoryExposure returns the directory secrets that an evicted gateway knows. Removed settings count too, because that
+// gateway may have removed them.
 func (s *Service) directoryExposure() (all []api.Exposure, err error) {
 	for _, x := range []struct{ setting, what, remedy string }{
 		{
 			cluster.SettingLDAP, "bind password of the LDAP server, and passwords that people have typed at that gateway",
-			"change them there, then `gatemesh directory ldap --bind-password file:PATH`",
+			"change them on the LDAP server, then `gatemesh directory ldap --bind-password file:PATH`",
 		},
 		{
 			cluster.SettingOIDC, "client secret and refresh tokens of the OpenID provider",

@@ -30,8 +30,8 @@ func publicEndpointOf(d cluster.DNS) string {
 	return net.JoinHostPort(d.PublicName, strconv.Itoa(int(d.PublicPort)))
 }
 
-// withResolver returns e with the first inner address of each IP version that e leads into the tunnel, and a search domain.
-// If it leads none there, it gains the first.
+// withResolver returns e with the cluster's name servers and a search domain. For each IP version it picks the first inner
+// address that e routes into the tunnel. If e routes none, it adds a route to the first.
 func withResolver(e api.Enrolment, inner []netip.Addr, domain string) api.Enrolment {
 	var chosen []netip.Addr
 	for _, a := range inner {

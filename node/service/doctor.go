@@ -20,13 +20,13 @@ import (
 func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	r := s.running.Load()
 	all := []api.Check{CheckDirectory(s.cfg.Data), s.checkDisk(), s.checkDataplane(r)}
-	all = append(all, r.DNS.Probe(ctx)...) // first: it finds loops
+	all = append(all, r.DNS.Probe(ctx)...) // first, because it detects loops
 	var paths []api.Check
 	var probes errgroup.Group
 	probes.Go(func() error { paths = r.Paths.Probe(ctx); return nil })
 	seen, lan := s.checkLAN(ctx)
 	_ = probes.Wait() // no error is returned
-	all = slices.Concat(all, s.standingChecks(r), paths, s.checkNetworkConflicts())
+	all = slices.Concat(all, s.passiveChecks(r), paths, s.checkNetworkConflicts())
 	all = append(all, s.checkGateways(r, seen)...)
 	all = append(all, s.checkReach(ctx, r)...)
 	all = append(all, s.checkBalancer()...)
@@ -35,7 +35,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	all = append(all, s.checkPolicy(ctx)...)
 	all = append(all, s.checkVersions(), s.checkReplicas(r))
 	if receivers, err := r.Alerts.Receivers(); err == nil && len(receivers) == 0 {
-		all = append(all, api.Check{Name: "alerts", Result: api.OK, Text: "nobody is told of problems; `gatemesh alert receiver add` changes that"})
+		all = append(all, api.Check{Name: "alerts", Result: api.OK, Text: "no alert receiver is configured; add one with `gatemesh alert receiver add`"})
 	}
 	if endpoint := s.privateEndpoint(); endpoint != "" {
 		all = append(all, api.PrivateEndpointCheck(endpoint, s.cfg.Container))
@@ -44,23 +44,23 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	return append(all, checkMTU(r.Mesh.Addrs().Local.Addr(), r.MTU)...), nil
 }
 
-// standingChecks returns the checks that only read what the gateway knows already, so that Status can afford them.
-func (s *Service) standingChecks(r *Running) []api.Check {
+// passiveChecks returns the checks that send no probes, and so are cheap enough for Status.
+func (s *Service) passiveChecks(r *Running) []api.Check {
 	return append(s.gatewayChecks(r), s.clusterChecks()...)
 }
 
-// clusterChecks returns the standing checks in which all gateways come to the same result.
+// clusterChecks returns the passive checks whose result is the same on all gateways.
 func (s *Service) clusterChecks() []api.Check {
 	return slices.Concat(s.checkWireGuardKeys(), s.lightClusterChecks(), s.checkDependents(), s.checkStranded())
 }
 
-// lightClusterChecks returns those of them that never read all devices from the store.
+// lightClusterChecks returns the cluster checks that do not scan all devices in the store.
 func (s *Service) lightClusterChecks() []api.Check {
 	return slices.Concat(s.checkImported(), s.membership.CheckReverted(), s.checkDevices(), s.checkBranches(), s.checkRules(),
 		s.checkSuspended(), s.cfg.Access.CheckAPITokenMakers())
 }
 
-// gatewayChecks returns the other standing checks.
+// gatewayChecks returns the passive checks that are specific to this gateway.
 func (s *Service) gatewayChecks(r *Running) []api.Check {
 	all := []api.Check{s.membership.CheckAddress(), r.PoolState(), s.checkClocks(r)}
 	all = slices.Concat(all, r.Uplink.Check(), r.Paths.Check())
@@ -71,15 +71,15 @@ func (s *Service) gatewayChecks(r *Running) []api.Check {
 	if s.sessions.Has(session.Isolated) {
 		all = append(all, api.Check{
 			Name: "network", Result: api.Fail,
-			Text: "this gateway has lost other gateways and hears no device; it leaves the devices to the others",
-			Hint: "check what this host receives: cable, switch, firewall; it resumes by itself",
+			Text: "this gateway is isolated: other gateways are unreachable and no device traffic arrives; it leaves the devices to the others",
+			Hint: "check this host's cable, switch and firewall; the gateway resumes automatically",
 		})
 	}
 	return slices.Concat(all, hostChecks(r), s.checkRelays(r), s.checkVirtual(), r.CheckRestart(), r.CheckAdmin(), r.DNS.Check(),
 		r.CheckDevicePort(), s.cfg.History.Check(), s.checkHostNames())
 }
 
-// CheckDirectory checks that other users of the host cannot read the secrets in a data directory. It may be missing.
+// CheckDirectory checks that other users of the host cannot read the secrets in a data directory. dir need not exist.
 func CheckDirectory(dir string) api.Check {
 	c := api.Check{Name: "data", Result: api.OK, Text: "only this user can read the secrets in " + dir}
 	if runtime.GOOS == "windows" {
@@ -87,7 +87,7 @@ func CheckDirectory(dir string) api.Check {
 		return c
 	}
 	if _, err := os.Stat(dir); errors.Is(err, os.ErrNotExist) {
-		c.Text = dir + " will be made"
+		c.Text = dir + " will be created"
 		return c
 	}
 	for _, name := range []string{datadir.IdentityFile, datadir.StoreDir, "."} {
@@ -141,7 +141,7 @@ func (s *Service) checkDataplane(r *Running) api.Check {
 	case s.sessions.Has(session.DataplaneDown):
 		c.Result, c.Text, c.Hint = api.Fail, "the data plane failed; no devices are served",
 			"the gateway's log says why; it retries by itself"
-	case s.sessions.Has(session.HostBroken | session.Isolated | session.UplinkDown | session.Outdated): // the ports are open; other checks tell
+	case s.sessions.Has(session.HostBroken | session.Isolated | session.UplinkDown | session.Outdated): // the ports are open; other checks report these
 	case !s.sessions.Ready():
 		c.Result, c.Text, c.Hint = api.Warn, "the gateway is starting and serves no devices yet", "wait a moment"
 	case s.sessions.Has(session.Draining):

@@ -29,20 +29,20 @@ func (s *Service) checkBalancer() []api.Check {
 	}
 	if !b.Checked {
 		c.Result, c.Hint = api.Warn, session.HealthCheckHint
-		c.Text = fmt.Sprintf("the load balancer at %s has no health check, so it keeps sending to a silent gateway", b.Address)
+		c.Text = fmt.Sprintf("the load balancer at %s has no health check, so it keeps sending to a failed gateway", b.Address)
 	}
 	all := []api.Check{c}
 	if n := s.sessions.ForgottenFlows(); n > 0 {
 		all = append(all, api.Check{
 			Name: "balancer flows", Result: api.Warn,
-			Text: fmt.Sprintf("each keepalive of %s comes from a new source port: nothing reaches a quiet device in between", countDevices(n)),
+			Text: fmt.Sprintf("each keepalive of %s comes from a new source port: an idle device is unreachable between keepalives", countDevices(n)),
 			Hint: "have the load balancer keep UDP flows for longer than the keepalive of 25 s (Traefik: udp.timeout)",
 		})
 	}
 	return all
 }
 
-// checkSharedAddress warns if living gateways were given the same public address, and nothing says what stands there.
+// checkSharedAddress warns if live gateways are configured with the same public address and no setting explains why.
 func (s *Service) checkSharedAddress() []api.Check {
 	setting, err := s.store.AdminSetting(cluster.SettingLoadBalancer)
 	if err != nil || setting != "" || !s.membership.PublicIsGiven() {
@@ -62,14 +62,14 @@ func (s *Service) checkSharedAddress() []api.Check {
 	}
 	return []api.Check{{
 		Name: "balancer", Result: api.Warn,
-		Text: fmt.Sprintf("gateways share %s, and the cluster has not been told whether a load balancer is there", own.Public),
+		Text: fmt.Sprintf("gateways share %s, but no setting says whether that address is a load balancer", own.Public),
 		Hint: "run `gatemesh cluster set load-balancer VALUE`: health-checked (a balancer that checks /readyz)," +
 			" unchecked (a balancer without a health check) or absent (no balancer)",
 	}}
 }
 
-// countProbes returns a function that tells how many malformed datagrams have arrived at this gateway's public address
-// since this call. A balancer may lead them to any gateway behind it.
+// countProbes returns a function that counts the malformed datagrams received at this gateway's public address since this call.
+// It includes all gateways behind the same load balancer, since any of them may receive a probe.
 func (s *Service) countProbes(ctx context.Context, r *Running) func() uint64 {
 	before := s.malformedCounts(ctx, r)
 	return func() (arrived uint64) {

@@ -27,7 +27,7 @@ func (s *Service) checkDevices() (all []api.Check) {
 			return append(all, c)
 		case a.Problem == api.ClockWentBack:
 			c.Text = fmt.Sprintf("device %s is locked out: its clock went back, so its handshakes look like replays", a.Name)
-			c.Hint = fmt.Sprintf("`gatemesh device reset-clock %s` lets it in again", a.Name)
+			c.Hint = fmt.Sprintf("`gatemesh device reset-clock %s` lets it connect again", a.Name)
 		default:
 			c.Text = fmt.Sprintf("device %s is used at two addresses at once: %s and %s", a.Name, vpn.AddrText(a.Addresses[0]), vpn.AddrText(a.Addresses[1]))
 			c.Hint = fmt.Sprintf("give each machine its own file with `gatemesh device add`; if one is not yours, `gatemesh device rekey %s`", a.Name)

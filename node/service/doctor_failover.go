@@ -16,15 +16,15 @@ type dependents struct {
 	expires            time.Time
 }
 
-// checkDependents warns of devices that the death of one gateway would cut off. Counting reads every session, and each
-// `device add` asks for the status; so a count is kept, see keepFor.
+// checkDependents warns of devices that would be cut off if one gateway failed. The count is cached (see cacheTTL), because it
+// reads every session and each `device add` requests the status.
 func (s *Service) checkDependents() []api.Check {
 	d := s.dependents.Load()
 	if begin := time.Now(); d == nil || !begin.Before(d.expires) {
-		ctx, cancel := context.WithTimeout(context.Background(), 2*pollPatience)
+		ctx, cancel := context.WithTimeout(context.Background(), 2*pollWait)
 		defer cancel()
 		certain, uncertain := s.sessions.Dependents(ctx)
-		d = &dependents{certain, uncertain, begin.Add(keepFor(time.Since(begin)))}
+		d = &dependents{certain, uncertain, begin.Add(cacheTTL(time.Since(begin)))}
 		s.dependents.Store(d)
 	}
 	if d.certain+d.uncertain == 0 {
@@ -53,7 +53,7 @@ func (d dependents) String() string {
 	return text
 }
 
-// checkProxies warns of gateways for which this one cannot pass packets on.
+// checkProxies warns of gateways to which this gateway cannot proxy packets.
 func (s *Service) checkProxies(r *Running) []api.Check {
 	gateways, err := s.store.Gateways()
 	if err != nil {
@@ -72,6 +72,6 @@ func (s *Service) checkProxies(r *Running) []api.Check {
 	return []api.Check{{
 		Name: "proxies", Result: api.Warn,
 		Text: fmt.Sprintf("no answer from the WireGuard port of %s: devices without backup gateways are not sent there", strings.Join(names, ", ")),
-		Hint: "let UDP pass between the gateways' mesh addresses, at the ports of --listen",
+		Hint: "allow UDP between the gateways' mesh addresses on their --listen ports",
 	}}
 }

@@ -29,8 +29,8 @@ func multicastInterfaces() (up []net.Interface) {
 	return up
 }
 
-// CheckHost checks whether the host of a gateway that does not run would carry the packets of devices. kernel says that
-// they would go through a TUN device, openFirewall that the gateway may add rules to the firewall.
+// CheckHost checks, without a running gateway, whether the host can forward device traffic. kernel selects the TUN data plane;
+// openFirewall means that the gateway may add firewall rules.
 func CheckHost(kernel, openFirewall bool) []api.Check {
 	all := checkMTU(netip.Addr{}, tun.DefaultMTU)
 	if !kernel {
@@ -52,7 +52,7 @@ func hostChecks(r *Running) []api.Check {
 		return []api.Check{checkUserspace(r.CheckEcho())}
 	}
 	all := []api.Check{CheckForwarding(h)}
-	if c := CheckFirewall(h); c.Result != api.OK { // whether packets pass is for the probes to say
+	if c := CheckFirewall(h); c.Result != api.OK { // only the probes can confirm that packets pass
 		all = append(all, c)
 	}
 	return append(all, checkFlows(h.Interface, tun.DroppedFlows(h.Interface))...)
@@ -65,7 +65,7 @@ func checkFlows(name string, dropped uint64) []api.Check {
 	}
 	return []api.Check{{
 		Name: "flows", Result: api.Warn,
-		Text: fmt.Sprintf("devices on %s have reached their limit of flows, or begin them too fast; packets dropped: %d", name, dropped),
+		Text: fmt.Sprintf("devices on %s have reached their limit of flows, or open flows too fast; packets dropped: %d", name, dropped),
 		Hint: "`conntrack -L` shows whose flows they are; if net.netfilter.nf_conntrack_max is below 131072, raise it and restart the gateway",
 	}}
 }
@@ -82,7 +82,7 @@ func checkBypass(h tun.Host) []api.Check {
 	}}
 }
 
-// checkUserspace tells what the userspace data plane carries. echo is the result of tun.CheckEcho.
+// checkUserspace reports which protocols the userspace data plane carries. echo is the result of tun.CheckEcho.
 func checkUserspace(echo error) api.Check {
 	c := api.Check{Name: "forwarding", Result: api.OK, Text: "not needed: the userspace data plane carries TCP, UDP and ping itself"}
 	if echo != nil {
@@ -92,26 +92,26 @@ func checkUserspace(echo error) api.Check {
 	return c
 }
 
-// CheckForwarding tells whether the host is set up for devices. A host without IPv6 is in order.
+// CheckForwarding reports whether the host forwards device traffic. Missing IPv6 is not a failure.
 func CheckForwarding(h tun.Host) api.Check {
 	c := api.Check{Name: "forwarding", Result: api.OK, Text: "switched on for IPv4 and IPv6"}
 	switch {
 	case h.Fault != nil:
 		c.Result, c.Text = api.Fail, fmt.Sprintf("the set-up of %s cannot be kept: %v", h.Interface, h.Fault)
-		c.Hint = "have the firewall or network manager leave it alone (`nft monitor` and `ip monitor` show changes); " +
-			"the gateway then serves again by itself"
+		c.Hint = "stop the firewall or network manager from changing it (`nft monitor` and `ip monitor` show changes); " +
+			"the gateway then resumes automatically"
 	case h.IPv6Disabled:
 		c.Text = "switched on for IPv4; IPv6 is disabled on this host, so devices get \"unreachable\" for it"
 	case h.NoIPv6Route:
 		c.Text = "switched on for IPv4 and IPv6; this host has no IPv6 route to the internet, so devices get \"unreachable\" there"
 	}
 	if h.Fault == nil && len(h.TunnelOnly) > 0 {
-		c.Text += "; the host is no router for other " + strings.Join(h.TunnelOnly, " and ") + " traffic (see --forwarding)"
+		c.Text += "; the host does not forward other " + strings.Join(h.TunnelOnly, " and ") + " traffic (see --forwarding)"
 	}
 	return c
 }
 
-// CheckFirewall tells whether the host's firewall lets devices through, and how to open it.
+// CheckFirewall reports whether the host's firewall passes device traffic, with a hint on how to open it.
 func CheckFirewall(h tun.Host) api.Check {
 	c := api.Check{Name: "firewall", Result: api.OK, Text: "no chain of nftables blocks devices"}
 	if len(h.Blocking) == 0 {
@@ -124,7 +124,7 @@ func CheckFirewall(h tun.Host) api.Check {
 		}
 		return c
 	}
-	c.Result, c.Text = api.Warn, "the firewall lets no connection of devices past this host: chain "+nameFew(h.Blocking)
+	c.Result, c.Text = api.Warn, "the firewall blocks forwarding of device traffic: chain "+nameFew(h.Blocking)
 	c.Hint = fmt.Sprintf("accept packets from %s and the replies in that chain", h.Interface)
 	if strings.Contains(c.Text, " firewalld ") {
 		c.Hint = fmt.Sprintf("run `firewall-cmd --permanent --zone=trusted --add-interface=%s && firewall-cmd --reload`", h.Interface)
@@ -139,11 +139,11 @@ func CheckFirewall(h tun.Host) api.Check {
 	return c
 }
 
-// checkMTU warns if the interface with an address, or any if it is zero, is too small for the tunnel's MTU. No probe shows that,
-// because the host fragments its own datagrams.
+// checkMTU warns if the interface with the given address (any interface for the zero address) has too small an MTU for the
+// tunnel. Probes cannot detect this, because the host fragments its own datagrams.
 func checkMTU(at netip.Addr, mtu int) []api.Check {
 	for _, i := range multicastInterfaces() {
-		addrs, _ := i.Addrs() // none: not this one
+		addrs, _ := i.Addrs() // on error, no address matches
 		mine := !at.IsValid()
 		for _, a := range addrs {
 			p, err := netip.ParsePrefix(a.String())
@@ -152,8 +152,8 @@ func checkMTU(at netip.Addr, mtu int) []api.Check {
 		if mine && i.MTU < mtu+tunnelOverhead {
 			return []api.Check{{
 				Name: "MTU", Result: api.Warn,
-				Text: fmt.Sprintf("%s carries %d bytes; the tunnel's packets of %d need %d", i.Name, i.MTU, mtu, mtu+tunnelOverhead),
-				Hint: fmt.Sprintf("give devices `MTU = %d` in their configuration, or raise that of %s", i.MTU-tunnelOverhead, i.Name),
+				Text: fmt.Sprintf("%s has an MTU of %d; tunnel packets of %d bytes need %d", i.Name, i.MTU, mtu, mtu+tunnelOverhead),
+				Hint: fmt.Sprintf("give devices `MTU = %d` in their configuration, or raise the MTU of %s", i.MTU-tunnelOverhead, i.Name),
 			}}
 		}
 	}

@@ -17,18 +17,18 @@ import (
 	"gatemesh/node/loop"
 )
 
-// kindReach asks a peer to connect to the address of our mesh in the request, and to send probes to our public address.
-// The answer is why it cannot connect; empty if it can.
+// kindReach is the mesh call that makes a peer connect to the mesh address in the request and probe the caller's public address.
+// The reply is the connection error, or empty on success.
 const kindReach mesh.Method[netip.AddrPort, []byte] = "reach"
 
-// probes is how many datagrams a peer sends to the public address. They are malformed on purpose: the engine counts
-// those.
+// probes is the number of datagrams that a peer sends to the public address. They are deliberately malformed, so that the engine
+// counts them.
 const probes = 3
 
 const (
 	reachTimeout  = 2 * time.Second // for one connection
 	reachWait     = 3 * time.Second // for the answers of all peers
-	maxReachAsked = 8               // at most so many peers are asked
+	maxReachAsked = 8               // maximum number of peers queried
 	probeWait     = 2 * time.Second // for probes to arrive
 	probePoll     = 50 * time.Millisecond
 	clockWarn     = time.Second
@@ -37,8 +37,8 @@ const (
 	refusalListed = 10 * time.Minute // older refusals are not reported
 )
 
-// checkGateways reports members that are not connected, and connections that were refused here or by others. seen
-// are the gateways on the LAN.
+// checkGateways reports disconnected members, and mesh connections refused by either side. seen lists the gateways discovered on
+// the LAN.
 func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api.Check) {
 	admitted, err := s.store.Admissions()
 	if err != nil {
@@ -63,11 +63,11 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 	}
 	if len(missing) > 0 {
 		c.Result, c.Text = api.Warn, fmt.Sprintf("%d of %d are not connected: %s", len(missing), len(admitted), nameFew(missing))
-		c.Hint = "start them; if they run, check the network between, or restart this one with --join and a new address of theirs; " +
-			"for one that is dead for good: `gatemesh gateway remove NAME`"
+		c.Hint = "start them; if they are running, check the network, or restart this gateway with --join and their new address; " +
+			"to remove a dead gateway: `gatemesh gateway remove NAME`"
 	}
 	if len(heard) > 0 {
-		c.Hint = "running and heard on the LAN: " + nameFew(heard) + "; open that port, TCP and UDP, in the firewalls between"
+		c.Hint = "running and discovered on the LAN: " + nameFew(heard) + "; open that port, TCP and UDP, in the firewalls between"
 	}
 	all = append(all, c)
 	for _, refusal := range r.Mesh.Refusals() {
@@ -77,10 +77,10 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 		who := "the gateway at"
 		hint := "`gatemesh gateway list` there says which cluster it is in"
 		if refusal.ByUs {
-			who = "the caller from"
+			who = "the connection from"
 		}
 		if refusal.ByUs && strings.Contains(refusal.Reason, "suspended") {
-			hint = "only a former member had admitted it; if it is yours: `gatemesh gateway admit " + cluster.GatewayID(refusal.ID).String() + "`"
+			hint = "it is suspended because the gateway that admitted it is no longer a member; if it is yours: `gatemesh gateway admit " + cluster.GatewayID(refusal.ID).String() + "`"
 		}
 		if strings.Contains(refusal.Reason, "version") {
 			hint = "update the older of the two"
@@ -92,7 +92,7 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 	return all
 }
 
-// checkRelays reports the gateways that this one reaches only through another.
+// checkRelays reports the gateways that are reachable only through a relay.
 func (s *Service) checkRelays(r *Running) []api.Check {
 	name := func(id mesh.GatewayID) string {
 		if g, err := s.store.Gateway(cluster.GatewayID(id)); err == nil {
@@ -111,11 +111,11 @@ func (s *Service) checkRelays(r *Running) []api.Check {
 	}
 	return []api.Check{{
 		Name: "relay", Result: api.Warn, Text: "no direct connection to " + nameFew(relayed),
-		Hint: "all works while a relay runs; open that TCP and UDP port between the two, or behind a NAT forward it and give --mesh-public",
+		Hint: "this works only while a relay is running; open that TCP and UDP port between the two gateways, or behind a NAT forward it and set --mesh-public",
 	}}
 }
 
-// departed reports whether a gateway is known to be a member no longer. Nothing about it is a fault of this cluster.
+// departed reports whether a gateway is known to have left the cluster. Problems with such a gateway are not reported.
 func (s *Service) departed(id mesh.GatewayID) bool {
 	gone, err := s.store.Departed(cluster.GatewayID(id))
 	return gone && err == nil
@@ -130,7 +130,7 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 	asked := 0
 	var failed []string
 	for _, m := range r.Mesh.Members() {
-		if !m.Linked || m.Relay != (mesh.GatewayID{}) || asked == maxReachAsked { // checkRelays reports the relayed
+		if !m.Linked || m.Relay != (mesh.GatewayID{}) || asked == maxReachAsked { // checkRelays reports relayed peers
 			continue
 		}
 		answer, err := kindReach.Call(ctx, r.Mesh, m.ID, r.Mesh.Addr())
@@ -146,9 +146,9 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 	switch {
 	case asked == 0:
 		c.Text = "there is no other gateway to ask"
-	case r.Mesh.Addr().Addr().IsLoopback(): // who tries it reaches its own machine
+	case r.Mesh.Addr().Addr().IsLoopback(): // a peer would connect to its own host
 		c.Result, c.Text = api.Warn, fmt.Sprintf("gateways on other machines cannot reach %s", r.Mesh.Addr())
-		c.Hint = fmt.Sprintf("unless all run on this one, bring its network up and start with --mesh :%d", r.Mesh.Addr().Port())
+		c.Hint = fmt.Sprintf("unless all gateways run on this machine, bring its network up and start with --mesh :%d", r.Mesh.Addr().Port())
 	case len(failed) == 0:
 		c.Text = fmt.Sprintf("%s can make connections to %s", otherGateways(asked), r.Mesh.Addr())
 	default:
@@ -162,14 +162,14 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 	return []api.Check{c, s.checkPublic(ctx, asked, arrived)}
 }
 
-// checkPublic reports whether the probes that asked peers sent have arrived at the port for devices. arrived is the
-// result of countProbes.
+// checkPublic reports whether the probes of the queried peers arrived at the WireGuard port. asked is the number of those peers;
+// arrived is the result of countProbes.
 func (s *Service) checkPublic(ctx context.Context, asked int, arrived func() uint64) api.Check {
 	public := s.membership.Self().Public
 	c := api.Check{Name: "public", Result: api.OK, Text: "there is no other gateway to probe " + public}
 	if at, err := netip.ParseAddrPort(public); err == nil && at.Addr().IsLoopback() {
 		c.Result, c.Text = api.Warn, "devices on other machines cannot reach "+public
-		c.Hint = "say with `gatemesh gateway set NAME --public HOST:PORT` how they reach this gateway"
+		c.Hint = "set a reachable address with `gatemesh gateway set NAME --public HOST:PORT`"
 		return c
 	}
 	if asked == 0 || s.cfg.NoUDP {
@@ -184,7 +184,7 @@ func (s *Service) checkPublic(ctx context.Context, asked int, arrived func() uin
 	c.Text = fmt.Sprintf("%s (UDP, devices) is reached by %d of %d gateways asked", public, reached, asked)
 	if reached == 0 {
 		c.Result = api.Warn
-		c.Hint = "open that UDP port, or say with `gatemesh gateway set` how devices reach it; a NAT before it may let only those outside in"
+		c.Hint = "open that UDP port, or correct the public address with `gatemesh gateway set`; a NAT may forward only traffic from outside"
 	}
 	return c
 }
@@ -201,12 +201,12 @@ func (s *Service) probe(ctx context.Context, public string) {
 	}
 	defer c.Close()
 	for range probes {
-		_, _ = c.Write([]byte{0}) // the other gateway reports a loss
+		_, _ = c.Write([]byte{0}) // the requesting gateway reports lost probes
 	}
 }
 
-// onReach tries to connect to the mesh of the peer that asks. It accepts only addresses that the peer is known to have:
-// otherwise a peer could use this gateway to scan ports.
+// onReach tries to connect to the requesting peer's mesh port. It accepts only the peer's known addresses, so that a peer cannot
+// use this gateway for port scans.
 func (s *Service) onReach(ctx context.Context, from mesh.GatewayID, at netip.AddrPort) ([]byte, error) {
 	r, err := s.started()
 	if err != nil {
@@ -301,8 +301,8 @@ func (s *Service) checkVersions() api.Check {
 	}
 	return api.Check{
 		Name: "versions", Result: api.Warn,
-		Text: fmt.Sprintf("data format %d is not used yet, because of %s", cluster.Format, nameFew(names)),
-		Hint: "update these gateways when it suits",
+		Text: fmt.Sprintf("data format %d is not used yet, because these gateways do not support it: %s", cluster.Format, nameFew(names)),
+		Hint: "update these gateways when convenient",
 	}
 }
 
@@ -333,7 +333,7 @@ func (s *Service) checkReplicationAlerts(r *Running, counts func(api.Alert) bool
 	return api.Check{Name: "replication", Result: api.Fail, Text: nameFew(text), Hint: "see `gatemesh sync status`"}
 }
 
-// checkLAN lists the gateways on the LAN, and checks whether the announcements of this one arrive.
+// checkLAN lists the gateways on the LAN and checks that this gateway's own announcements are received.
 func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all []api.Check) {
 	multicast := api.Check{Name: "multicast", Result: api.OK}
 	if _, err := s.membership.ClusterKey(); err != nil {
@@ -351,7 +351,7 @@ func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all [
 	seen, err := s.membership.ScanLAN(ctx, lanScan)
 	if err != nil {
 		multicast.Result, multicast.Text = api.Warn, "no multicast DNS: "+err.Error()
-		multicast.Hint = "gateways are not found by --key alone; give them --join"
+		multicast.Hint = "new gateways cannot find the cluster with --key alone; start them with --join"
 		return nil, []api.Check{multicast}
 	}
 	own, others, foreign := false, map[mesh.GatewayID]bool{}, map[netip.AddrPort]bool{}

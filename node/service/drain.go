@@ -16,8 +16,8 @@ import (
 const kindDrain mesh.Method[drainRequest, drainReply] = "drain"
 
 const (
-	maxLeftBehind = 5000        // names in a drainReply; they fit mesh.MaxAnswer
-	auditWait     = time.Second // a disk that hangs is a reason for a drain, and must not hold it up
+	maxLeftBehind = 5000        // device names per drainReply, to fit mesh.MaxAnswer
+	auditWait     = time.Second // a hung disk is a reason to drain, and must not block the drain
 )
 
 type drainRequest struct {
@@ -45,7 +45,7 @@ func (s *Service) Drain(ctx context.Context, d api.Drain) (api.Drained, error) {
 	return s.drainSelf(ctx, d.Undo)
 }
 
-// drainSelf waits for the result until ctx ends. The drain goes on after that.
+// drainSelf drains this gateway or undoes the drain. It waits for the result until ctx ends; the drain continues regardless.
 func (s *Service) drainSelf(ctx context.Context, undo bool) (api.Drained, error) {
 	audit := func(action string) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditWait)
@@ -91,7 +91,7 @@ func (s *Service) onDrain(ctx context.Context, _ mesh.GatewayID, q drainRequest)
 	return reply, nil
 }
 
-// nameAtMost shares n names among the reasons for which devices were left behind, and counts the other devices.
+// nameAtMost limits d to n device names, split evenly among the LeftBehind reasons, and counts the omitted devices.
 func nameAtMost(d api.Drained, n int) api.Drained {
 	for i, l := range d.LeftBehind {
 		named := min(len(l.Devices), n/len(d.LeftBehind))

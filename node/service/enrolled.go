@@ -11,22 +11,22 @@ import (
 )
 
 const (
-	// ephemeralLife is how long an ephemeral device stays after its last session. While a gateway is missing, the device may
-	// be connected there, and stays for ephemeralLifeInDoubt.
+	// ephemeralLife is how long an ephemeral device is kept after its last session. While a gateway is unreachable, the device
+	// may be connected there, so ephemeralLifeInDoubt applies instead.
 	ephemeralLife        = 30 * time.Minute
 	ephemeralLifeInDoubt = 24 * time.Hour
 	ephemeralCheck       = time.Minute
 	settleDelay          = time.Second // batches changes
 )
 
-// ephemeralWatch is what this process has seen of ephemeral devices.
+// ephemeralWatch tracks when ephemeral devices were last connected.
 type ephemeralWatch struct {
-	lastSeen      map[cluster.Key]time.Time // when each may last have been connected, or else was first watched
-	gatewayMissed time.Time                 // when a gateway was last not alive
+	lastSeen      map[cluster.Key]time.Time // last time each device may have been connected, or when tracking began
+	gatewayMissed time.Time                 // last time that any gateway was unreachable
 }
 
-// enrolledLoop gives enrolled devices distinct names, and removes ephemeral ones, until ctx ends. Every gateway does so, with
-// the same result. It sleeps while no device changes and none is ephemeral.
+// enrolledLoop gives enrolled devices unique names and removes expired ephemeral devices, until ctx ends. Every gateway runs it
+// with the same result. It sleeps while no device changes and none is ephemeral.
 func (s *Service) enrolledLoop(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "enrolled device"})
 	changed := loop.NewPending[cluster.Key]()
@@ -35,7 +35,7 @@ func (s *Service) enrolledLoop(ctx context.Context) error {
 	watch := &ephemeralWatch{lastSeen: map[cluster.Key]time.Time{}}
 	for {
 		var failure error
-		keys = slices.DeleteFunc(append(keys, changed.Take()...), func(k cluster.Key) bool { // the rest is tried again
+		keys = slices.DeleteFunc(append(keys, changed.Take()...), func(k cluster.Key) bool { // keys that fail are retried
 			err := s.reviewDevice(ctx, k, watch.lastSeen)
 			if err != nil {
 				failure = err
@@ -43,7 +43,7 @@ func (s *Service) enrolledLoop(ctx context.Context) error {
 			return err == nil
 		})
 		err := errors.Join(failure, s.removeEphemeral(ctx, watch))
-		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) { // the store has logged that
+		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) { // the store logs ErrReadOnly itself
 			s.limitedLog.Warn("cannot rename or remove an enrolled device", "err", err)
 		}
 		var due <-chan time.Time
@@ -57,8 +57,8 @@ func (s *Service) enrolledLoop(ctx context.Context) error {
 	}
 }
 
-// reviewDevice settles the name and the counted uses of a device that has changed, and notes in lastSeen whether it is to
-// be watched.
+// reviewDevice handles a changed device: it refunds the enrol key's use if the device was replaced, makes the name unique, and
+// adds the device to lastSeen or removes it.
 func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[cluster.Key]time.Time) error {
 	d, err := s.store.Device(k)
 	if errors.Is(err, cluster.ErrNotFound) {
@@ -70,14 +70,14 @@ func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[
 	}
 	if id, ok := s.enrolledHere.Load(k); ok {
 		replaced, err := s.store.RefundIfReplaced(ctx, id.(cluster.GrantID), k)
-		if replaced { // also after an error, since a use must not be refunded twice
+		if replaced { // even on error: a use must not be refunded twice
 			s.enrolledHere.Delete(k)
 		}
 		if err != nil {
 			return err
 		}
 	}
-	// A device that is disabled or has an expiry stays, since its client would otherwise enrol again.
+	// Keep a device that is disabled or has an expiry, because its client would enrol again after a removal.
 	if _, known := lastSeen[k]; !d.Enrolment.Ephemeral || !d.Enabled || !d.Expires.IsZero() {
 		delete(lastSeen, k)
 	} else if !known {
@@ -109,8 +109,8 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 	return nil
 }
 
-// observe records which gateways are alive and which devices are connected, and returns the devices to remove. Idle time
-// counts only while more than half of the gateways are alive: otherwise this gateway may be the one that is cut off.
+// observe records which gateways are alive and which devices are connected, and returns the devices to remove. Idle time counts
+// only while a majority of gateways is alive; otherwise this gateway may be partitioned.
 func (w *ephemeralWatch) observe(now time.Time, gateways fileGateways, connected func(cluster.Key) bool) (remove []cluster.Key) {
 	alive := 0
 	for _, g := range gateways {

@@ -51,8 +51,8 @@ func (s *Service) RevokeEnrolKey(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeEnrolKey(ctx, ref) })
 }
 
-// AnswerDevice tells a device its state, and first enrols it if it is unknown and has an enrol key. Anybody can send the
-// request. from is the sender's address, for the audit log.
+// AnswerDevice returns a device's state, first enrolling the device if it is unknown and presents an enrol key. The request is
+// unauthenticated. from is the sender's address, for the audit log.
 func (s *Service) AnswerDevice(ctx context.Context, from string, r control.DeviceRequest) control.DeviceAnswer {
 	answer, err := s.answerDevice(ctx, from, r)
 	for cause, state := range map[error]control.DeviceState{
@@ -72,14 +72,14 @@ func (s *Service) AnswerDevice(ctx context.Context, from string, r control.Devic
 	return answer
 }
 
-// errEnrolmentRefused says that a valid enrol key cannot add a device. The reason is for the log only.
+// errEnrolmentRefused indicates that a valid enrol key cannot add a device. The reason is logged, not sent.
 var errEnrolmentRefused = errors.New("enrolment refused")
 
 func (s *Service) answerDevice(ctx context.Context, from string, r control.DeviceRequest) (control.DeviceAnswer, error) {
 	if _, err := s.started(); err != nil {
 		return control.DeviceAnswer{}, err
 	}
-	// Such a gateway may lack the revocation of the device or of the enrol key.
+	// A read-only or outdated store may lack a revocation of the device or the enrol key.
 	if err := s.store.Refusal(); err != nil {
 		return control.DeviceAnswer{}, err
 	} else if s.store.Outdated() {
@@ -93,14 +93,14 @@ func (s *Service) answerDevice(ctx context.Context, from string, r control.Devic
 		return control.DeviceAnswer{State: control.DeviceUnknown}, nil
 	case !proven:
 		failure := s.enrol(ctx, from, r)
-		if d, proven, err = s.provenDevice(r); err != nil || !proven { // a concurrent copy of the request may have added the device
+		if d, proven, err = s.provenDevice(r); err != nil || !proven { // a concurrent duplicate request may have added the device
 			return control.DeviceAnswer{}, errors.Join(failure, err)
 		}
 	}
 	return s.describeToDevice(d)
 }
 
-// provenDevice returns the device of a request, if it exists and the sender has its preshared key.
+// provenDevice returns the device named in a request. proven is true if it exists and the sender knows its preshared key.
 func (s *Service) provenDevice(r control.DeviceRequest) (d cluster.Device, proven bool, err error) {
 	d, err = s.store.Device(r.PublicKey)
 	if errors.Is(err, cluster.ErrNotFound) {
@@ -110,7 +110,7 @@ func (s *Service) provenDevice(r control.DeviceRequest) (d cluster.Device, prove
 	return d, hmac.Equal(proof[:], r.Proof[:]) && d.PresharedKey != cluster.Key{}, err
 }
 
-// enrol adds the device of a request, and gives the other gateways time to learn of it.
+// enrol adds the requesting device and waits briefly for replication to the other gateways.
 func (s *Service) enrol(ctx context.Context, from string, r control.DeviceRequest) error {
 	g, err := s.store.Grant(cluster.GrantEnrolKey, cluster.GrantIDOf(r.Enrol.Secret))
 	if err != nil {
@@ -133,7 +133,7 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 		Client: cluster.Client{Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups},
 	}
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
-	// A rule may have come to name one of the tags since the key was created.
+	// A rule that names one of the tags may have been added since the key was created.
 	err = s.checkPrivileges(api.WithCaller(ctx, api.Caller{Role: role}), func(p privileges) error { return p.mayAssign("", g.Enrol.Tags) })
 	var d cluster.Device
 	if err == nil {
@@ -155,7 +155,7 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 	return nil
 }
 
-// checkKeyProof refuses an enrolment with the key g unless its sender has the device's private key.
+// checkKeyProof refuses an enrolment with enrol key g unless the sender proves possession of the device's private key.
 func (s *Service) checkKeyProof(g cluster.Grant, r control.DeviceRequest) error {
 	keys, err := s.store.WireGuardKeys()
 	if err != nil {
@@ -192,7 +192,7 @@ func (s *Service) describeToDevice(d cluster.Device) (control.DeviceAnswer, erro
 // enrolAddresses returns the addresses for a new enrol key.
 func (s *Service) enrolAddresses(given []string) ([]string, error) {
 	if len(given) > control.MaxEnrolAddresses {
-		return nil, api.Errorf(api.Invalid, "name a balancer instead", "an enrol key holds at most %d addresses", control.MaxEnrolAddresses)
+		return nil, api.Errorf(api.Invalid, "use the address of a load balancer instead", "an enrol key holds at most %d addresses", control.MaxEnrolAddresses)
 	}
 	for _, address := range given {
 		if !validTCPEndpoint(address) {
@@ -215,8 +215,8 @@ func (s *Service) enrolAddresses(given []string) ([]string, error) {
 	return all, nil
 }
 
-// enrolAddresses lists where devices enrol: the given addresses, the cluster's public name if there is one, the running
-// gateways, and then the others. All devices try them in this order, so most enrol at one gateway, which counts uses exactly.
+// enrolAddresses lists the enrolment addresses in order: the given ones, the cluster's public name if any, the running gateways,
+// the stopped gateways. All devices try them in this order, so most enrol at the same gateway, which keeps the use count exact.
 func (all fileGateways) enrolAddresses(given []string, public string) (addresses []string) {
 	candidates := slices.Clone(given)
 	publicHost, _, _ := net.SplitHostPort(public) // "" for none
@@ -239,13 +239,13 @@ func (all fileGateways) enrolAddresses(given []string, public string) (addresses
 	return addresses
 }
 
-// validTCPEndpoint reports whether a client accepts a HOST:PORT, and could connect to it.
+// validTCPEndpoint reports whether address is a HOST:PORT that a client would accept and could connect to.
 func validTCPEndpoint(address string) bool {
 	_, ok := parseEndpoint(address)
 	return ok && control.Gateway{Endpoint: address}.Valid()
 }
 
-// enrolKeysOf returns the names of the open enrol keys that would end with these WireGuard keys.
+// enrolKeysOf returns the names of the usable enrol keys that retiring these WireGuard keys would invalidate.
 func (s *Service) enrolKeysOf(keys []api.Key) (names []string, err error) {
 	all, err := s.store.Grants(cluster.GrantEnrolKey)
 	for _, g := range all {

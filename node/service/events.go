@@ -15,12 +15,13 @@ import (
 	"gatemesh/node/loop"
 )
 
-// maxQueuedEvents bounds the events that wait for one listener.
+// maxQueuedEvents limits the event queue of one listener.
 const maxQueuedEvents = 1024
 
-// Events distributes events to everybody who listens, see [Service.Monitor].
+// Events broadcasts events to all listeners; see [Service.Monitor].
 type Events struct {
-	// Keep gets every published event, also without listeners; nil: nobody. It is set before the first, and does not block.
+	// Keep, if not nil, receives every published event, even without listeners. It must be set before the first event and must
+	// not block.
 	Keep func(api.Event)
 
 	now       func() time.Time
@@ -36,7 +37,7 @@ type listener struct {
 
 	mu      sync.Mutex // guards the fields below
 	queue   []api.Event
-	dropped int // events that came when the queue was full
+	dropped int // events dropped because the queue was full
 }
 
 // NewEvents returns Events without listeners.
@@ -47,11 +48,11 @@ func NewEvents(now func() time.Time) *Events {
 // Close ends all calls of [Service.Monitor]. It must be called only once.
 func (e *Events) Close() { close(e.closed) }
 
-// Wanted reports whether anybody listens. Otherwise an event need not be made at all.
+// Wanted reports whether there are listeners. If not, callers can skip building an event.
 func (e *Events) Wanted() bool { return e.count.Load() > 0 }
 
-// Publish gives an event to all listeners and does not block. It sets the time. A gateway or device that is named by
-// its ID only gets its name when the event is read.
+// Publish timestamps an event and sends it to all listeners without blocking. Gateway and device IDs are resolved to names when
+// the event is read.
 func (e *Events) Publish(event api.Event) {
 	if e.Keep != nil {
 		e.Keep(event)
@@ -67,7 +68,8 @@ func (e *Events) Publish(event api.Event) {
 	}
 }
 
-// PublishMember publishes that another gateway came, failed or left. doubtful says that this gateway may be the one that is cut off.
+// PublishMember publishes that another gateway came up, failed or left. doubtful means that this gateway may itself be
+// partitioned.
 func (e *Events) PublishMember(event mesh.Event, doubtful bool) {
 	kind := ""
 	switch event.Kind {
@@ -85,8 +87,7 @@ func (e *Events) PublishMember(event mesh.Event, doubtful bool) {
 	e.Publish(api.Event{Kind: kind, Gateway: event.Member.Name, GatewayID: cluster.GatewayID(event.Member.ID).String()})
 }
 
-// PublishChanges publishes what changed in the store, whichever gateway wrote it. The details are read from the store
-// when the event is, see completeEvent.
+// PublishChanges publishes store changes made by any gateway. completeEvent fills in the details when the event is read.
 func (e *Events) PublishChanges(refs []cluster.Ref) {
 	if !e.Wanted() {
 		return
@@ -103,7 +104,7 @@ func (e *Events) PublishChanges(refs []cluster.Ref) {
 	}
 }
 
-// subscribe adds a listener; remove ends it.
+// subscribe adds a listener and returns a function that removes it.
 func (e *Events) subscribe() (l *listener, remove func()) {
 	l = &listener{wake: make(chan struct{}, 1)}
 	e.mu.Lock()
@@ -129,14 +130,14 @@ func (l *listener) put(e api.Event) {
 	loop.Wake(l.wake)
 }
 
-// take empties the queue. Its last event says how many were dropped after the others, if any were.
+// take empties the queue and returns its events. If any were dropped, a final event reports how many.
 func (l *listener) take(now time.Time) []api.Event {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	out := l.queue
 	if l.dropped > 0 {
 		out = append(out, api.Event{
-			Time: now.UTC(), Kind: api.EventMissed, Count: l.dropped, Text: "they came faster than they were read",
+			Time: now.UTC(), Kind: api.EventMissed, Count: l.dropped, Text: "events arrived faster than they were read",
 		})
 	}
 	l.queue, l.dropped = nil, 0
@@ -166,8 +167,8 @@ func (s *Service) Monitor(ctx context.Context, f func(api.Event) error) error {
 	}
 }
 
-// completeEvent reads names and the details of a change from the store. A gateway or device that is gone has no name. ok
-// is false if there is nothing left to report.
+// completeEvent fills in names and change details from the store. A removed gateway or device gets no name. ok is false if the
+// event should be skipped.
 func (s *Service) completeEvent(e *api.Event) (ok bool) {
 	if k, err := cluster.ParseKey(e.DeviceID); err == nil && e.Device == "" {
 		if d, err := s.store.Device(k); err == nil {
@@ -194,7 +195,7 @@ func (s *Service) completeEvent(e *api.Event) (ok bool) {
 		}
 		e.Kind = api.EventReset
 		if removed, err := s.store.Removals(); err == nil && !removed[id].IsZero() {
-			g, _ = s.store.Gateway(id) // without an entry it has no name
+			g, _ = s.store.Gateway(id) // on error, the name stays empty
 			e.Kind, e.Gateway = api.EventRemoved, g.Name
 		}
 		if v, evicted, err := s.store.Evicted(id); err == nil && evicted {

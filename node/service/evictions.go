@@ -13,7 +13,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// reviewPeriod is how far before the eviction of a gateway its writes are listed.
+// reviewPeriod is how far back from an eviction the evicted gateway's writes are listed.
 const reviewPeriod = 30 * day
 
 // EvictGateway implements [api.EvictGateway].
@@ -22,7 +22,7 @@ func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptio
 		return api.Eviction{}, api.Errorf(api.Invalid, "name the earliest time at which the gateway may have been stolen",
 			"%s is in the future", o.Since.UTC().Format(time.RFC3339))
 	}
-	all, err := s.store.AdmittedGateways() // also removed ones: their disks may turn up
+	all, err := s.store.AdmittedGateways() // includes removed gateways, whose disks may still be stolen
 	if err != nil {
 		return api.Eviction{}, err
 	}
@@ -37,7 +37,7 @@ func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptio
 		return api.Eviction{}, gatewayError(ref, err)
 	}
 	if g.Node == s.self {
-		hint := "evict it at another gateway, or take it out here with `gatemesh gateway reset`"
+		hint := "evict it from another gateway, or leave the cluster with `gatemesh gateway reset`"
 		return api.Eviction{}, api.Errorf(api.Invalid, hint, "%s is this gateway itself", g.Name)
 	}
 	if err := s.store.EvictAndRotateKeys(ctx, g.Node, o.Since); err != nil {
@@ -137,7 +137,7 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	return e, err
 }
 
-// addGateways lists the suspended gateways and the members in the report about an evicted gateway.
+// addGateways adds the suspended gateways and the members to an eviction report.
 func (s *Service) addGateways(e *api.Eviction, evicted cluster.GatewayID, names map[cluster.GatewayID]string) error {
 	suspended, err1 := s.membership.Pending()
 	members, err2 := s.store.Admissions()
@@ -158,7 +158,7 @@ func (s *Service) addGateways(e *api.Eviction, evicted cluster.GatewayID, names 
 	return cmp.Or(err1, err2)
 }
 
-// exposedSecrets returns what every gateway knows, and so an evicted one, too.
+// exposedSecrets returns the secrets that every gateway knows, including an evicted one.
 func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 	return []api.Exposure{
 		{What: "cluster key, and with it all join tokens", Remedy: "replaced; make new tokens", Done: true},
@@ -170,10 +170,10 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 		wireGuard,
 		{
 			What:   "hashes of the users' passwords, and all passwords that were typed into its page",
-			Remedy: "`gatemesh user password NAME` for each, since the old ones are refused; a directory's people change theirs",
+			Remedy: "`gatemesh user password NAME` for each, since the old ones are refused; directory users must change theirs",
 		},
-		{What: "logins, API tokens, invitations and enrol keys", Remedy: "all have ended", Done: true},
-		{What: "secrets of one-time codes", Remedy: "`gatemesh user reset-totp NAME` for each, who then switches them on again"},
+		{What: "logins, API tokens, invitations and enrol keys", Remedy: "all revoked", Done: true},
+		{What: "secrets of one-time codes", Remedy: "`gatemesh user reset-totp NAME` for each user, who must then enable them again"},
 		{What: "preshared keys of the devices", Remedy: "`gatemesh device rekey`; or `gatemesh config apply` before you renew the files"},
 		{
 			What:   "an administrator's rights, at any gateway",
@@ -183,10 +183,10 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 	}
 }
 
-// checkSuspended warns of suspended gateways. They hear of no revocation, and several of them may keep each other going.
+// checkSuspended warns of suspended gateways. They receive no revocations, and a group of them may keep serving devices.
 func (s *Service) checkSuspended() []api.Check {
 	all, err := s.store.Suspended()
-	if err != nil || len(all) == 0 { // other checks report a store that cannot be read
+	if err != nil || len(all) == 0 { // other checks report store errors
 		return nil
 	}
 	var names []string
@@ -241,5 +241,5 @@ func findSuspended(all []cluster.Admission, ref string) (cluster.Admission, erro
 		nameFew(candidates))
 }
 
-// minGatewayID is how many digits of a gateway's ID name it.
+// minGatewayID is the shortest ID prefix that identifies a gateway.
 const minGatewayID = 6

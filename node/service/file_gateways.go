@@ -12,14 +12,14 @@ import (
 	"gatemesh/node/membership"
 )
 
-// fileGateways are the members of the cluster. Its methods decide which of them a device's file names.
+// fileGateways lists the cluster members. Its methods choose the gateways for a device's configuration file.
 type fileGateways []fileGateway
 
 type fileGateway struct {
 	cluster.Gateway
 	alive    bool
 	ip       netip.Addr // of Public; zero for a host name
-	distinct bool       // it has a gateway key and a valid endpoint, and shares that with no living gateway
+	distinct bool       // has a gateway key and a valid endpoint that no other live gateway shares
 
 	unresolved bool // its endpoint is a host name that does not exist
 }
@@ -47,7 +47,7 @@ func parseEndpoint(s string) (ip netip.Addr, ok bool) {
 	return ip, len(host) <= 253 && !strings.ContainsFunc(host, membership.InvalidInName)
 }
 
-// byNode returns the zero value for a gateway that is no member.
+// byNode returns the member with ID n, or the zero value.
 func (all fileGateways) byNode(n cluster.GatewayID) fileGateway {
 	if i := slices.IndexFunc(all, func(g fileGateway) bool { return g.Node == n }); i >= 0 {
 		return all[i]
@@ -55,7 +55,7 @@ func (all fileGateways) byNode(n cluster.GatewayID) fileGateway {
 	return fileGateway{}
 }
 
-// byEndpoint returns the member at an endpoint, a living one if possible; else the zero value.
+// byEndpoint returns the member with that endpoint, preferring a live one, or the zero value.
 func (all fileGateways) byEndpoint(endpoint string) (found fileGateway) {
 	for _, g := range all {
 		if g.Public == endpoint && !found.alive {
@@ -65,18 +65,19 @@ func (all fileGateways) byEndpoint(endpoint string) (found fileGateway) {
 	return found
 }
 
-// namesMember reports whether a file names a member, alive or not. A gateway that is cut off cannot tell which members live.
+// namesMember reports whether a file names any member, alive or not. Liveness is ignored because a partitioned gateway cannot
+// determine it.
 func (all fileGateways) namesMember(f cluster.DeviceFile) bool {
 	return !all.byNode(f.Gateway).Node.IsZero() || !all.byEndpoint(f.Endpoint).Node.IsZero() ||
 		slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return !all.byNode(b.Node).Node.IsZero() })
 }
 
-// endpoint returns where the cluster's peer leads in the file that follows f, and whose address that is. It stays with
-// its gateway while that lives; an address that was no gateway's stays for good. "" leaves the choice to the caller.
+// endpoint returns the main endpoint for the file that replaces f, and the gateway that owns the address. The endpoint follows
+// its gateway while that is alive; an address owned by no gateway never changes. "" lets the caller choose.
 func (all fileGateways) endpoint(f cluster.DeviceFile) (string, cluster.GatewayID) {
 	switch g := all.byNode(f.Gateway); {
 	case f.Gateway.IsZero():
-		if at := all.byEndpoint(f.Endpoint); !at.unresolved { // else the administrator insists on the name
+		if at := all.byEndpoint(f.Endpoint); !at.unresolved { // otherwise keep the name that the administrator chose
 			f.Gateway = at.Node
 		}
 	case g.alive && !g.unresolved:
@@ -90,7 +91,7 @@ func (all fileGateways) endpoint(f cluster.DeviceFile) (string, cluster.GatewayI
 	return f.Endpoint, f.Gateway
 }
 
-// reachable reports whether a device with a file like f can send to an address; zero stands for a host name.
+// reachable reports whether a device with file f can send to ip. A zero ip stands for a host name.
 func reachable(ip netip.Addr, f cluster.DeviceFile) bool {
 	if ip.IsLoopback() && f.Endpoint != "" {
 		if first, _ := parseEndpoint(f.Endpoint); !first.IsLoopback() {
@@ -100,8 +101,8 @@ func reachable(ip netip.Addr, f cluster.DeviceFile) bool {
 	return !ip.Is6() || !f.IPv4Only
 }
 
-// candidates returns the gateways that a file like f can name as backups. Their addresses have the IP version of its
-// endpoint, because wireguard-go mixes up IPv6 addresses when it also sends over IPv4.
+// candidates returns the possible backup gateways for file f. Their addresses have the same IP version as f's endpoint, because
+// wireguard-go corrupts IPv6 addresses when it also sends over IPv4.
 func (all fileGateways) candidates(f cluster.DeviceFile) (some []placement.Candidate) {
 	first, _ := parseEndpoint(f.Endpoint)
 	ipv4 := first.Is4() || !first.IsValid() && slices.ContainsFunc(all, func(g fileGateway) bool {
@@ -116,9 +117,9 @@ func (all fileGateways) candidates(f cluster.DeviceFile) (some []placement.Candi
 	return some
 }
 
-// backups chooses the backup gateways of a file. The gateway of its endpoint is the first: once the device is served
-// elsewhere, nothing else holds the path to it open. The device's successors follow, living ones first, and not all of
-// one site. A single gateway is no backup for itself.
+// backups chooses a file's backup gateways. The gateway of the main endpoint comes first, because nothing else keeps its NAT
+// mapping open once the device has moved. The device's successors follow, live ones first and from more than one site. A single
+// gateway is not its own backup.
 func (all fileGateways) backups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
 	ranked := placement.Successors(device, cluster.GatewayID{}, all.candidates(f))
 	if len(all) == 1 || slices.Equal(ranked, []cluster.GatewayID{f.Gateway}) {
@@ -133,7 +134,8 @@ func (all fileGateways) backups(device cluster.Key, f cluster.DeviceFile) (chose
 	return chosen
 }
 
-// namesOneSite reports whether all backup gateways of a file are at one site, although it could name a living one elsewhere.
+// namesOneSite reports whether all backup gateways of a file are at one site although a live gateway at another site is
+// available.
 func (all fileGateways) namesOneSite(f cluster.DeviceFile) bool {
 	if len(f.Backups) == 0 {
 		return false
@@ -148,13 +150,13 @@ func (all fileGateways) namesOneSite(f cluster.DeviceFile) bool {
 	})
 }
 
-// problem returns the gravest reason to replace a file, one of [api.FileProblems], or "".
+// problem returns the most serious reason to replace a file (one of [api.FileProblems]), or "".
 func (all fileGateways) problem(f cluster.DeviceFile) string {
-	if f.Client != nil { // it follows the cluster
+	if f.Client != nil { // our client updates its configuration itself
 		return ""
 	}
 	named := f.Backups
-	if !f.Gateway.IsZero() && all.byEndpoint(f.Endpoint).Node.IsZero() { // any member there would do
+	if !f.Gateway.IsZero() && all.byEndpoint(f.Endpoint).Node.IsZero() { // any member at that endpoint is acceptable
 		named = append(slices.Clip(named), cluster.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
 	}
 	moved, living := false, 0

@@ -13,30 +13,30 @@ import (
 	"gatemesh/cluster"
 )
 
-// clusterRoutes is what the word "cluster" stands for among the allowed IPs of a device's file. Its methods decide which
-// destinations a file sends into the tunnel.
+// clusterRoutes holds the routes that the keyword "cluster" expands to in a device's allowed IPs. Its methods decide which
+// destinations a configuration file routes into the tunnel.
 type clusterRoutes struct {
 	pool     []netip.Prefix
 	networks []netip.Prefix // behind gateways and devices, without default routes
 	ranges   cluster.Ranges // of pool and networks
-	gateways []netip.Addr   // to which devices send their datagrams
+	gateways []netip.Addr   // the addresses that devices send to
 
-	// The hash of the routes is a sum, to which each of branches adds. So it tells which branches are younger than a file.
+	// hash identifies the routes. It is a running sum over branches, so a file's hash shows which branches were added later.
 	hash     uint64
-	branches []netip.Prefix // the oldest first, without those that an older route covers
-	earlier  map[uint64]int // how many of branches had been added, by the hash at that time
+	branches []netip.Prefix // oldest first; omits those covered by an older route
+	earlier  map[uint64]int // maps each past value of hash to len(branches) at that time
 
 	setting        []netip.Prefix // device-allowed-ips
-	settingCluster bool           // and whether it has the word
+	settingCluster bool           // device-allowed-ips contains "cluster"
 }
 
-// clusterRoutes returns the routes as they will be once a branch with the coming networks has been added.
+// clusterRoutes returns the cluster's routes, including the prefixes in coming of a branch that is being added.
 func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (r clusterRoutes, err error) {
 	pool, err1 := s.store.PoolInUse()
 	networks, err2 := s.store.NetworksWithoutRoutes()
 	setting, err3 := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
 	summaryText, err4 := s.store.AdminSetting(cluster.SettingBranchSummary)
-	summary, _ := cluster.ParseBranchSummary(summaryText) // both were checked when they were set
+	summary, _ := cluster.ParseBranchSummary(summaryText) // both settings were validated when set
 	r.setting, r.settingCluster, _ = cluster.ParseAllowedIPs(setting)
 	for _, n := range networks {
 		r.networks = append(r.networks, n.Prefixes...)
@@ -53,7 +53,7 @@ func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (
 	return r, cmp.Or(err1, err2, err3, err4)
 }
 
-// addBranches completes networks with the prefixes of branches, the oldest first, and computes the hashes.
+// addBranches appends the branch prefixes, oldest first, to r.networks and computes the hashes.
 func (r *clusterRoutes) addBranches(prefixes []netip.Prefix) {
 	r.hash = hashPrefixes(r.allowedIPs(cluster.DeviceFile{AllowCluster: true}, nil))
 	r.earlier = map[uint64]int{r.hash: 0}
@@ -71,8 +71,8 @@ func (r *clusterRoutes) addBranches(prefixes []netip.Prefix) {
 	r.networks = append(r.networks, r.branches...)
 }
 
-// chosen returns the destinations of a file by its options, else by the setting. own is the networks behind the device.
-// A branch gets the cluster unasked, and never the whole internet.
+// chosen returns a file's destinations from its options, or else from the cluster setting. own lists the networks behind the
+// device. By default a branch gets the cluster's routes and no default route.
 func (r clusterRoutes) chosen(f cluster.DeviceFile, own []cluster.BranchNetwork) (prefixes []netip.Prefix, withCluster bool) {
 	switch {
 	case f.AllowCluster || len(f.AllowedIPs) > 0:
@@ -83,11 +83,11 @@ func (r clusterRoutes) chosen(f cluster.DeviceFile, own []cluster.BranchNetwork)
 	return r.setting, r.settingCluster
 }
 
-// allowedIPs returns the line AllowedIPs of a file; none: all destinations.
+// allowedIPs returns the AllowedIPs of a file; empty means all destinations.
 //
-// A default route stays whole. wg-quick, NetworkManager and OpenWrt let the device's own routes go before it and keep the
-// tunnel's datagrams out of it. With pieces of it wg-quick does neither, and a gateway that joins later would be
-// sought inside the tunnel.
+// A default route is never split. wg-quick, NetworkManager and OpenWrt give local routes priority over a default route and
+// exempt the tunnel's own datagrams from it. For a split route wg-quick does neither, so packets for a gateway that joins later
+// would be routed into the tunnel.
 func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetwork) []netip.Prefix {
 	chosen, withCluster := r.chosen(f, own)
 	if !withCluster && len(own) == 0 {
@@ -97,7 +97,7 @@ func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetw
 		chosen = slices.Concat(chosen, r.networks, r.pool)
 	}
 	var outside, inside netipx.IPSetBuilder
-	unusable := func(p netip.Prefix) bool { // an import may have left such
+	unusable := func(p netip.Prefix) bool { // an import may have left such prefixes
 		return slices.ContainsFunc(r.pool, func(q netip.Prefix) bool { return cluster.Covers(q, p) })
 	}
 	for _, p := range slices.DeleteFunc(r.behind(own), unusable) {
@@ -120,12 +120,12 @@ func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetw
 	}
 	left := setOf(&inside).Prefixes()
 	if !slices.ContainsFunc(left, func(p netip.Prefix) bool { return p.Addr().Is4() || !f.IPv4Only }) {
-		return r.pool // an empty line would mean all
+		return r.pool // an empty list would mean all destinations
 	}
 	return left
 }
 
-// local returns the addresses that the hosts behind a device have.
+// local returns the prefixes that the hosts behind a device use on their LAN.
 func (r clusterRoutes) local(own []cluster.BranchNetwork) (all []netip.Prefix) {
 	var unmapped []netip.Prefix
 	for _, n := range own {
@@ -138,18 +138,18 @@ func (r clusterRoutes) local(own []cluster.BranchNetwork) (all []netip.Prefix) {
 	return append(all, r.ranges.Remaining(unmapped)...)
 }
 
-// behind returns local, and the addresses to which these are mapped.
+// behind returns the prefixes of local, plus the cluster-side prefixes that they are mapped to.
 func (r clusterRoutes) behind(own []cluster.BranchNetwork) []netip.Prefix {
 	mapped := slices.DeleteFunc(slices.Clone(own), func(n cluster.BranchNetwork) bool { return !n.LAN.IsValid() })
 	return append(r.local(own), r.ranges.Remaining(cluster.BranchPrefixesOf(mapped))...)
 }
 
 func setOf(b *netipx.IPSetBuilder) *netipx.IPSet {
-	set, _ := b.IPSet() // the error is about invalid prefixes, which it has left out
+	set, _ := b.IPSet() // the error only reports invalid prefixes, which are omitted
 	return set
 }
 
-// mark returns [cluster.DeviceFile.Routes] for a file that is written now.
+// mark returns the hash of the current routes for [cluster.DeviceFile.Routes].
 func (r clusterRoutes) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64 {
 	switch _, withCluster := r.chosen(f, own); {
 	case withCluster:
@@ -160,15 +160,15 @@ func (r clusterRoutes) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) u
 	return 0
 }
 
-// ownHash changes with what a file leaves out because it lies behind the device.
+// ownHash hashes the prefixes that a file omits because they are behind the device.
 func (r clusterRoutes) ownHash(own []cluster.BranchNetwork) uint64 {
 	return hashPrefixes(r.behind(own))
 }
 
-// outdated reports whether networks have changed since a file was written, so that a new one would have other routes. A branch
-// that was added since counts only if the device needs a route to it.
+// outdated reports whether a new file would have different routes because networks have changed. A newly added branch counts
+// only if the device needs a route to it.
 func (r clusterRoutes) outdated(f cluster.DeviceFile, own []cluster.BranchNetwork, needs func(branch netip.Prefix) bool) bool {
-	if f.Client != nil { // it follows the cluster
+	if f.Client != nil { // our client updates its configuration itself
 		return false
 	}
 	if f.Routes != 0 {
@@ -185,17 +185,17 @@ func (r clusterRoutes) outdated(f cluster.DeviceFile, own []cluster.BranchNetwor
 	if len(own) == 0 || f.Endpoint == "" {
 		return false
 	}
-	// It was written before the device became a branch, or by another server.
+	// The file was written before the device became a branch, or by another server.
 	overlapsOwn := func(p netip.Prefix) bool { return slices.ContainsFunc(r.behind(own), p.Overlaps) }
 	return len(f.AllowedIPs) == 0 || slices.ContainsFunc(f.AllowedIPs, overlapsOwn)
 }
 
-// hashPrefixes is odd, so a mark is never 0.
+// hashPrefixes returns an odd hash, so that a mark is never 0.
 func hashPrefixes(prefixes []netip.Prefix) uint64 {
 	var b []byte
 	for _, p := range prefixes {
 		b = append(p.AppendTo(b), ' ')
 	}
-	sum := sha256.Sum256(b) // sums of FNV hashes of similar prefixes collide
+	sum := sha256.Sum256(b) // not FNV, whose sums collide for similar prefixes
 	return binary.BigEndian.Uint64(sum[:]) | 1
 }

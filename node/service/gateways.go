@@ -71,7 +71,7 @@ func gatewayName(id cluster.GatewayID, names map[cluster.GatewayID]string) strin
 	return id.String()
 }
 
-// gateway returns what the store, the heartbeats of a gateway and the mesh know of it.
+// gateway returns the API form of a gateway, combining data from the store, its heartbeats and the mesh.
 func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.GatewayID]mesh.Member) api.Gateway {
 	out := api.Gateway{
 		Name: g.Name, ID: g.Node.String(), State: api.Failed, Capacity: g.Capacity, Public: g.Public, Site: g.Site,
@@ -142,7 +142,7 @@ func protocolText() string {
 // it understands.
 func Compatibility() (protocol string, format int) { return protocolText(), cluster.Format }
 
-// oneGateway returns one gateway of the list.
+// oneGateway returns the ListGateways entry for id.
 func (s *Service) oneGateway(ctx context.Context, id cluster.GatewayID) (api.Gateway, error) {
 	all, err := s.ListGateways(ctx)
 	if err != nil {
@@ -210,11 +210,11 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 	return s.oneGateway(ctx, g.Node)
 }
 
-// checkChange refuses values with which no gateway would start.
+// checkChange refuses values that a gateway would reject at startup.
 func (s *Service) checkChange(g cluster.Gateway, c api.GatewayChange) error {
 	if c.Name != nil {
 		if *c.Name == "" {
-			return api.Errorf(api.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "a gateway has a name")
+			return api.Errorf(api.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "a gateway's name cannot be empty")
 		}
 		all, err := s.store.Gateways()
 		if err != nil {
@@ -286,8 +286,8 @@ func (s *Service) SetRole(ctx context.Context, ref string, c api.RoleChange) (ap
 	return out, err
 }
 
-// checkRole returns why a gateway should not get a role, and what to do first; "" if it can. An active gateway takes
-// devices at once, so its data plane must work. The last active gateway that serves devices must stay active.
+// checkRole returns an objection to a role change and a hint, or "" if there is none. An active gateway gets devices
+// immediately, so its data plane must work. The last active gateway that serves devices must stay active.
 func checkRole(all []api.Gateway, id, role string) (text, hint string) {
 	others := false
 	var it api.Gateway

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	maxHistoryRows  = 1000 // events, and stays
+	maxHistoryRows  = 1000 // limit for events, and for session records
 	maxHistorySteps = 10_000
 )
 
@@ -33,7 +33,7 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 	if err != nil {
 		return api.History{}, err
 	}
-	out := api.History{Since: q.Since.UTC(), Until: q.Until.UTC(), Events: []api.HistoryEvent{}, Stays: []api.Stay{}}
+	out := api.History{Since: q.Since.UTC(), Until: q.Until.UTC(), Events: []api.HistoryEvent{}, Stays: []api.SessionRecord{}}
 	if out.Device, err = s.historySubject(want.Of, names, &q); err != nil {
 		return api.History{}, err
 	}
@@ -42,11 +42,11 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 	}
 	a, err := s.cfg.History.Read(q)
 	if err != nil {
-		out.Warning = "a part cannot be read at this gateway; ask another: " + err.Error()
+		out.Warning = "part of the history cannot be read at this gateway; try another gateway: " + err.Error()
 	} else if problems := s.cfg.History.Check(); len(problems) > 0 {
 		out.Warning = problems[0].Text
 	}
-	former := sync.OnceValue(s.cfg.History.Names) // of gateways that were reset
+	former := sync.OnceValue(s.cfg.History.Names) // names of gateways that were reset
 	name := func(n cluster.GatewayID) string {
 		if names[n] != "" {
 			return names[n]
@@ -60,13 +60,13 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 	}
 	slices.SortStableFunc(a.Events, func(a, b history.Incident) int { return cmp.Compare(a.Time, b.Time) })
 	for _, e := range a.Events[max(0, len(a.Events)-maxHistoryRows):] {
-		out.Events = append(out.Events, tell(e, name))
+		out.Events = append(out.Events, describeIncident(e, name))
 	}
 	markEmergencies(out.Events)
 	if q.Device != nil {
-		a.Stays, out.Stays = s.stays(q, a.Stays, name)
+		a.Sessions, out.Stays = s.sessionRecords(q, a.Sessions, name)
 	}
-	out.Omitted = len(a.Events) - len(out.Events) + len(a.Stays) - len(out.Stays)
+	out.Omitted = len(a.Events) - len(out.Events) + len(a.Sessions) - len(out.Stays)
 	out.Step, out.Traffic = int(a.Step.Seconds()), a.Traffic
 	for i := range out.Traffic {
 		step := &out.Traffic[i]
@@ -78,7 +78,7 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 	return out, nil
 }
 
-// historyTime fills in the defaults of a query's times, and bounds them.
+// historyTime applies defaults to a query's time range and interval, and validates them.
 func historyTime(want api.HistoryQuery, now time.Time) (q history.Query, err error) {
 	if q.Until = want.Until; q.Until.IsZero() || q.Until.After(now) {
 		q.Until = now
@@ -88,24 +88,24 @@ func historyTime(want api.HistoryQuery, now time.Time) (q history.Query, err err
 	}
 	span := q.Until.Sub(q.Since)
 	if q.Step = time.Duration(want.Step) * time.Second; want.Step == 0 {
-		if q.Step = history.FineStep; span > 2*day {
-			q.Step = history.CoarseStep * (1 + span/history.CoarseStep/maxHistorySteps)
+		if q.Step = history.FineInterval; span > 2*day {
+			q.Step = history.CoarseInterval * (1 + span/history.CoarseInterval/maxHistorySteps)
 		}
 	}
 	switch {
 	case span <= 0:
-		return q, api.Errorf(api.Invalid, "give an earlier beginning", "the time begins at %s, which is not before its end", q.Since.Format(time.RFC3339))
+		return q, api.Errorf(api.Invalid, "use an earlier start time", "the start time %s is not before the end time", q.Since.Format(time.RFC3339))
 	case q.Since.Unix() < 0 || span > 20*365*day:
-		return q, api.Errorf(api.Invalid, "give a later beginning", "no history goes back to %s", q.Since.Format(time.DateOnly))
-	case want.Step < 0 || want.Step > int(365*day/time.Second) || q.Step%history.FineStep != 0:
-		return q, api.Errorf(api.Invalid, "use a multiple of 5 minutes, up to a year", "there is no step of %d s", want.Step)
+		return q, api.Errorf(api.Invalid, "use a later start time", "no history goes back to %s", q.Since.Format(time.DateOnly))
+	case want.Step < 0 || want.Step > int(365*day/time.Second) || q.Step%history.FineInterval != 0:
+		return q, api.Errorf(api.Invalid, "use a multiple of 5 minutes, up to a year", "a step of %d s is not valid", want.Step)
 	case span/q.Step > maxHistorySteps:
-		return q, api.Errorf(api.Invalid, "use longer steps, or a shorter time", "that would be more than %d steps", maxHistorySteps)
+		return q, api.Errorf(api.Invalid, "use a longer step or a shorter time range", "that would be more than %d steps", maxHistorySteps)
 	}
 	return q, nil
 }
 
-// membersEver returns the names of all gateways that the store knows of, and when they came and went.
+// membersEver returns the names of all current and former gateways in the store, and their join, eviction and removal events.
 func (s *Service) membersEver() (names map[cluster.GatewayID]string, events []history.Incident, err error) {
 	gateways, err1 := s.store.Gateways()
 	admissions, err2 := s.store.Admissions()
@@ -135,8 +135,8 @@ func (s *Service) membersEver() (names map[cluster.GatewayID]string, events []hi
 	return names, events, nil
 }
 
-// historySubject sets the device or the gateway of a query, and returns the device's name. Those that are gone have a
-// history, too: a device is then found by its key.
+// historySubject looks up the named device or gateway, sets it in q, and returns the device's name. Removed devices and gateways
+// have a history too; a removed device is found by its key.
 func (s *Service) historySubject(of string, names map[cluster.GatewayID]string, q *history.Query) (device string, err error) {
 	if of == "" {
 		return "", nil
@@ -156,14 +156,14 @@ func (s *Service) historySubject(of string, names map[cluster.GatewayID]string, 
 		}
 	}
 	if !onlyDevice {
-		members, _ := s.store.AdmittedGateways() // first: a member has the name of the gateway that it replaced
+		members, _ := s.store.AdmittedGateways() // members first: a replacement reuses the old gateway's name
 		if g, noGateway = cluster.MatchGateway(members, ref); errors.Is(noGateway, cluster.ErrNotFound) {
 			g, noGateway = cluster.MatchGateway(all, ref)
 		}
 	}
 	switch {
 	case noDevice == nil && noGateway == nil:
-		return "", api.Errorf(api.Ambiguous, fmt.Sprintf("say device/%s or gateway/%[1]s", ref), "%q is a device and a gateway", ref)
+		return "", api.Errorf(api.Ambiguous, fmt.Sprintf("use device/%s or gateway/%[1]s", ref), "%q is a device and a gateway", ref)
 	case noDevice == nil:
 		q.Device = &d.Key
 		return d.Name, nil
@@ -180,16 +180,17 @@ func (s *Service) historySubject(of string, names map[cluster.GatewayID]string, 
 		"no device or gateway is called %.80q", of)
 }
 
-// stays returns those that overlap the time of a query, and the last of them for people.
-func (s *Service) stays(q history.Query, all []history.Stay, name func(cluster.GatewayID) string) (some []history.Stay, out []api.Stay) {
-	out = []api.Stay{}
+// sessionRecords returns the session records that overlap the query's time range, and the last maxHistoryRows of them in API
+// form.
+func (s *Service) sessionRecords(q history.Query, all []history.SessionRecord, name func(cluster.GatewayID) string) (some []history.SessionRecord, out []api.SessionRecord) {
+	out = []api.SessionRecord{}
 	owner, connected := s.sessions.ConnectedAt(*q.Device)
 	for i, st := range all {
-		told := api.Stay{Gateway: name(st.Gateway), From: st.From, Until: &st.Until, Cause: st.Cause}
+		told := api.SessionRecord{Gateway: name(st.Gateway), From: st.From, Until: &st.Until, Cause: st.Cause}
 		if st.Endpoint.IsValid() {
 			told.Endpoint = vpn.AddrText(st.Endpoint)
 		}
-		if i == len(all)-1 && connected && owner == st.Gateway && s.cfg.Now().Sub(st.Until) < 2*history.FineStep {
+		if i == len(all)-1 && connected && owner == st.Gateway && s.cfg.Now().Sub(st.Until) < 2*history.FineInterval {
 			told.Until = nil
 		} else if st.Until.Before(q.Since) {
 			continue
@@ -199,7 +200,7 @@ func (s *Service) stays(q history.Query, all []history.Stay, name func(cluster.G
 	return some, out[max(0, len(out)-maxHistoryRows):]
 }
 
-// connectedAt counts the devices of a gateway, or of all if it is zero.
+// connectedAt counts the devices connected to a gateway, or to any gateway if the ID is zero.
 func (s *Service) connectedAt(gateway cluster.GatewayID) (n int) {
 	for _, row := range s.sessions.Connected() {
 		if gateway.IsZero() || row.Owner == gateway {

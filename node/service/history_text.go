@@ -12,8 +12,9 @@ import (
 	"gatemesh/node/monitor/history"
 )
 
-// sentences say what happened to a gateway, and whether that can explain a complaint. BY stands for those that recorded it.
-var sentences = map[string]struct {
+// eventTemplates holds, for each event kind, its text and whether it can explain an outage. BY stands for the gateways that
+// recorded the event.
+var eventTemplates = map[string]struct {
 	text    string
 	trouble bool
 }{
@@ -21,7 +22,7 @@ var sentences = map[string]struct {
 	api.EventRecovered:   {"GATEWAY started again", true},
 	api.EventStopped:     {"GATEWAY was stopped", false},
 	api.EventStalled:     {"GATEWAY was suspended", true},
-	api.EventFailed:      {"BY lost GATEWAY", true},
+	api.EventFailed:      {"BY lost contact with GATEWAY", true},
 	api.EventUnreachable: {"BY could not reach GATEWAY, nor most other gateways", true},
 	api.EventCutOff:      {"GATEWAY was cut off", true},
 	api.EventUp:          {"BY reached GATEWAY again", false},
@@ -30,12 +31,12 @@ var sentences = map[string]struct {
 	api.EventUnready:     {"GATEWAY takes no devices", true},
 	api.EventProbe:       {"GATEWAY", true},
 	api.EventDraining:    {"GATEWAY began to drain", false},
-	api.EventDrained:     {"GATEWAY could not give DEVICES away", true},
+	api.EventDrained:     {"GATEWAY could not transfer DEVICES", true},
 	api.EventJoined:      {"GATEWAY joined the cluster", false},
 	api.EventEvicted:     {"GATEWAY was evicted at BY", true},
 	api.EventRemoved:     {"GATEWAY was removed", false},
 	api.EventRotated:     {"keys at BY", false},
-	api.EventRekeyed:     {"the device got another key", false},
+	api.EventRekeyed:     {"the device got a new key", false},
 	api.EventExpired:     {"", true},
 	api.EventFiring:      {"", true},
 	api.MoveFailover:     {"BY took over DEVICES of GATEWAY", true},
@@ -43,8 +44,8 @@ var sentences = map[string]struct {
 	api.MoveSpread:       {"GATEWAY gave DEVICES to BY, to share the load", false},
 }
 
-// tell puts an incident into words. Its text may come from any gateway.
-func tell(e history.Incident, name func(cluster.GatewayID) string) api.HistoryEvent {
+// describeIncident formats an incident. Its text may come from any gateway, so it is sanitized.
+func describeIncident(e history.Incident, name func(cluster.GatewayID) string) api.HistoryEvent {
 	out := api.HistoryEvent{Time: time.UnixMilli(e.Time).UTC(), Kind: printable(e.Kind), Devices: e.Devices, By: []string{}}
 	if !e.Gateway.IsZero() {
 		out.Gateway = name(e.Gateway)
@@ -53,9 +54,9 @@ func tell(e history.Incident, name func(cluster.GatewayID) string) api.HistoryEv
 		out.By = append(out.By, name(n))
 	}
 	slices.Sort(out.By)
-	s := sentences[e.Kind]
+	s := eventTemplates[e.Kind]
 	text := strings.NewReplacer("GATEWAY", out.Gateway, "BY", listed(out.By), "DEVICES", countDevices(e.Devices)).Replace(s.text)
-	if s.text == "" && !slices.Contains(strings.Fields(e.Text), out.Gateway) { // an alert says "this gateway"
+	if s.text == "" && !slices.Contains(strings.Fields(e.Text), out.Gateway) { // an alert's text says only "this gateway"
 		text = out.Gateway
 	}
 	if e.Kind == api.EventCutOff {
@@ -72,7 +73,7 @@ func tell(e history.Incident, name func(cluster.GatewayID) string) api.HistoryEv
 	return out
 }
 
-// period says from when to when something lasted. The times are in UTC.
+// period formats a time range. The times must be in UTC.
 func period(from, to time.Time) string {
 	layout := time.TimeOnly
 	if from.YearDay() != to.YearDay() {
@@ -81,7 +82,7 @@ func period(from, to time.Time) string {
 	return fmt.Sprintf("from %s to %s UTC (%v)", from.Format(layout), to.Format(layout), to.Sub(from).Round(100*time.Millisecond))
 }
 
-// markEmergencies tells the drains that a fault has forced from those of maintenance.
+// markEmergencies marks the drains that were forced by a fault rather than requested for maintenance.
 func markEmergencies(events []api.HistoryEvent) {
 	unready := map[string]bool{}
 	for i, e := range events {
@@ -96,7 +97,7 @@ func markEmergencies(events []api.HistoryEvent) {
 	}
 }
 
-// printable replaces what would steer a terminal.
+// printable replaces control and other non-graphic characters with spaces, making s safe for a terminal.
 func printable(s string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsGraphic(r) {

@@ -14,7 +14,7 @@ func TestEventsNameTheirGateway(t *testing.T) {
 		"gateway paris is down":       {Kind: api.EventSolved, Gateway: cluster.GatewayID{1}, Text: "gateway paris is down"},
 		"of a later version [2J":      {Kind: "new", Text: "of a later version\x1b[2J"},
 	} {
-		if got := tell(history.Incident{Event: e}, func(cluster.GatewayID) string { return "paris" }).Text; got != want {
+		if got := describeIncident(history.Incident{Event: e}, func(cluster.GatewayID) string { return "paris" }).Text; got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}

@@ -15,12 +15,12 @@ func (s *Service) Recall(_ context.Context, r api.Request) ([]byte, error) {
 	return s.store.Answer(cluster.IdempotencyKey(r))
 }
 
-// Remember implements [api.AnswerCache]. An answer that is too large, or meets a full disk, is not kept; the request
-// is still carried out only once.
+// Remember implements [api.AnswerCache]. A response is not saved if it is too large or the disk is full; the request still
+// executes only once.
 func (s *Service) Remember(ctx context.Context, r api.Request, answer []byte) error {
 	err := s.store.SaveAnswer(ctx, cluster.IdempotencyKey(r), answer)
 	if errors.Is(err, cluster.ErrReadOnly) {
-		return nil // the store has logged that
+		return nil // the store logs ErrReadOnly itself
 	}
 	return err
 }

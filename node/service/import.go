@@ -34,7 +34,7 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 	case q.DryRun || err != nil:
 		return plan, err
 	}
-	ctx = context.WithoutCancel(ctx) // half an import serves nobody
+	ctx = context.WithoutCancel(ctx) // a partial import is useless
 	capacity := plan.Capacity
 	if s.membership.Self().Capacity != membership.DefaultCapacity {
 		capacity = 0
@@ -42,7 +42,7 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 	return plan, s.install(ctx, &im, q.Server.Public, plan.NoNAT, capacity)
 }
 
-// ImportAtStart is Import for a gateway that does not run yet. The caller has checked the host.
+// ImportAtStart is Import for a gateway that is not running yet. The caller must have checked the host.
 func (s *Service) ImportAtStart(ctx context.Context, server api.WireGuardServer) error {
 	im, plan, err := s.planImport(api.Import{Server: server})
 	if err == nil {
@@ -54,12 +54,12 @@ func (s *Service) ImportAtStart(ctx context.Context, server api.WireGuardServer)
 	return s.install(ctx, &im, server.Public, plan.NoNAT, 0)
 }
 
-// UserspaceReason says why a gateway that was configured with a data plane uses the one in userspace.
+// UserspaceReason explains why a gateway uses the userspace data plane, given its configured data plane.
 func UserspaceReason(configured string) string {
 	if configured == "userspace" {
 		return "it has --dataplane userspace"
 	}
-	return "for more it needs Linux and root"
+	return "the TUN data plane needs Linux and root"
 }
 
 func (s *Service) planImport(q api.Import) (cluster.Import, api.ImportPlan, error) {
@@ -80,7 +80,7 @@ func (s *Service) planImport(q api.Import) (cluster.Import, api.ImportPlan, erro
 	return im, plan, err
 }
 
-// checkImport returns why the running cluster cannot take a server now.
+// checkImport returns an error if the running cluster cannot import a server now.
 func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error {
 	last, err := s.store.ImportState()
 	if err != nil {
@@ -125,13 +125,13 @@ func (s *Service) install(ctx context.Context, im *cluster.Import, public string
 	return nil
 }
 
-// importError turns an error of the store into one for the administrator.
+// importError converts a store error to an API error.
 func importError(err error) error {
 	const newCluster = "import into a new cluster: `gatemesh up --import PATH --data DIR`, with an empty DIR"
 	var devices *cluster.HasDevicesError
 	var full *cluster.ReadOnlyError
 	switch {
-	case errors.As(err, &full): // its own hint says that writing resumes by itself
+	case errors.As(err, &full): // replace its hint, which says that writing resumes automatically
 		return api.Errorf(api.Unavailable, "free space on the volume of the data directory, then repeat the import", "%v", err)
 	case errors.As(err, &devices):
 		return api.Errorf(api.Exists, "remove them first, or "+newCluster, "%v", err)
@@ -143,7 +143,7 @@ func importError(err error) error {
 	return err
 }
 
-// checkImported warns of an import that has not ended.
+// checkImported reports an unfinished import.
 func (s *Service) checkImported() []api.Check {
 	last, err := s.store.ImportState()
 	switch {
@@ -153,7 +153,7 @@ func (s *Service) checkImported() []api.Check {
 		return nil
 	}
 	return []api.Check{{
-		Name: "import", Result: api.Fail, Text: "the import of a server has not ended, so its clients reach nothing",
+		Name: "import", Result: api.Fail, Text: "the import of a server has not finished, so its clients reach nothing",
 		Hint: "if it was interrupted, run `gatemesh import` with the same server again",
 	}}
 }

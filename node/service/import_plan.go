@@ -18,8 +18,8 @@ import (
 // maxPeers bounds the peers of an imported server.
 const maxPeers = 1 << 18
 
-// importPlanner turns a server into what the store takes. What a client needs to connect is kept or refused. What only
-// goes into later files is left out with a warning, if gatemesh cannot write it.
+// importPlanner converts a WireGuard server to a cluster.Import. Unsupported values that a client needs to connect cause an
+// error. Unsupported values that affect only future configuration files are dropped with a warning.
 type importPlanner struct {
 	im       cluster.Import
 	warnings []string
@@ -30,8 +30,8 @@ func (p *importPlanner) warnf(format string, args ...any) {
 	p.warnings = append(p.warnings, fmt.Sprintf(format, args...))
 }
 
-// PlanImport returns what a cluster with a pool makes of a server. It reads only this host's interfaces. Errors are of type
-// *api.Error.
+// PlanImport plans the import of a server into a cluster with the given pool. It reads no state except this host's interfaces.
+// Errors are of type *api.Error.
 func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan, error) {
 	server := &q.Server
 	p := importPlanner{im: cluster.Import{Settings: map[string][]byte{}}, dryRun: q.DryRun}
@@ -58,7 +58,7 @@ func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan
 	}
 	for _, b := range p.im.ImportedBranches() {
 		if len(b.Unusable) > 0 {
-			p.warnf("%v: it is kept, but not routed (of two with the same prefix, `gatemesh status` will say which)", b.Unusable[0])
+			p.warnf("%v: it is kept, but not routed (if two devices have the same prefix, `gatemesh status` will show which one)", b.Unusable[0])
 		}
 	}
 	plan := api.ImportPlan{Pool: p.im.Pool.Prefixes[:1:1], Settings: map[string]string{}, Warnings: append([]string{}, p.warnings...)}
@@ -84,17 +84,17 @@ func FitPool(server *api.WireGuardServer, pool cluster.Pool) (cluster.Pool, []st
 	return pool.Fit(server.Addresses, addresses)
 }
 
-// planKey reads the server's keys. Errors quote none.
+// planKey parses the server's keys. Errors never quote a key.
 func (p *importPlanner) planKey(server *api.WireGuardServer) (err error) {
 	if p.dryRun {
-		p.im.PublicKey, _ = cluster.ParseKey(server.PublicKey) // the files may lack it
+		p.im.PublicKey, _ = cluster.ParseKey(server.PublicKey) // the server's files may lack it
 		return nil
 	}
 	if p.im.PrivateKey, err = parseSecretKey(server.PrivateKey); err != nil || p.im.PrivateKey == (cluster.Key{}) {
 		return fmt.Errorf("the server's private key: %w", cluster.ErrInvalidKey)
 	}
 	if p.im.PublicKey = cluster.PublicKeyOf(p.im.PrivateKey); cluster.KeyString(p.im.PublicKey) != server.PublicKey {
-		return fmt.Errorf("the server's public key: %w: it is not that of the private one", cluster.ErrInvalidKey)
+		return fmt.Errorf("the server's public key: %w: it does not match the private key", cluster.ErrInvalidKey)
 	}
 	return nil
 }
@@ -128,7 +128,7 @@ func (p *importPlanner) planSettings(server *api.WireGuardServer) {
 	}
 }
 
-// planDevice returns the device of a peer. endpoint is where its file leads; "": unknown.
+// planDevice converts a peer to a device. endpoint is the endpoint in the peer's configuration file, or "" if unknown.
 func (p *importPlanner) planDevice(peer *api.WireGuardPeer, endpoint string) (d cluster.DesiredDevice, err error) {
 	d = cluster.DesiredDevice{
 		Name: peer.Name, Exact: true, Networks: cluster.Unmapped(peer.Networks), Enabled: !peer.Disabled, Created: peer.Created,
@@ -157,7 +157,7 @@ func (p *importPlanner) planDevice(peer *api.WireGuardPeer, endpoint string) (d 
 	return d, nil
 }
 
-// planDetails names every detail, so that an import which is repeated also removes one.
+// planDetails returns a peer's details, including empty ones, so that a repeated import can clear a detail.
 func (p *importPlanner) planDetails(peer *api.WireGuardPeer) map[string]string {
 	want := cluster.Details{Note: peer.Note, Expires: peer.Expires, Endpoint: peer.Endpoint, Keepalive: peer.Keepalive}
 	if epoch := time.Unix(0, 0); !want.Expires.IsZero() && want.Expires.Before(epoch) {
@@ -174,7 +174,7 @@ func (p *importPlanner) planDetails(peer *api.WireGuardPeer) map[string]string {
 	return texts
 }
 
-// planFile returns what is known of a client's file.
+// planFile returns what is known about a peer's configuration file.
 func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) cluster.DeviceFile {
 	f := cluster.DeviceFile{ClusterKey: p.im.PublicKey, Imported: true}
 	if _, ok := parseEndpoint(endpoint); ok {

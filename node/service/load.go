@@ -15,11 +15,11 @@ import (
 const (
 	loadPeriod     = time.Minute
 	maxLoadSamples = int(day / loadPeriod)
-	maxLoadAnswer  = 288 // samples: one for five minutes of a day
-	// While a gateway has fewer than earlySamples, it also keeps what an open page sees, so that there soon is a line.
+	maxLoadAnswer  = 288 // one sample per five minutes of a day
+	// Until it has earlySamples, a gateway also samples whenever the web page polls, so that the chart fills quickly.
 	earlySamples = 60
 	earlyPeriod  = 4 * time.Second
-	// minRateTime is the shortest time over which a rate is taken: packets come in bursts.
+	// minRateTime is the shortest interval for computing a rate, because packets arrive in bursts.
 	minRateTime = time.Second
 )
 
@@ -31,7 +31,7 @@ type reading struct {
 	rx, tx uint64 // bytes per second, up to Gateway.At
 }
 
-// next returns the meter after new counters. A gateway that is new or has restarted has no rate before the next time.
+// next returns the meter updated with new counters. A new or restarted gateway has no rate until the following call.
 func (m meter) next(living []session.Gateway) meter {
 	out := meter{}
 	for _, g := range living {
@@ -63,18 +63,19 @@ type loadHistory struct {
 	samples  []api.LoadSample
 	recorded time.Time // of the last sample, by the monotonic clock
 	slow     meter     // as of the last sample
-	quick    meter     // as of the last look
+	quick    meter     // as of the last update
 }
 
-// look returns the rates since the last look or sample. It records a sample if one is due, or always.
-func (h *loadHistory) look(now time.Time, living []session.Gateway, always bool) meter {
+// update returns the rates since the last update. It records a sample if one is due. If always is true, it records one
+// regardless.
+func (h *loadHistory) update(now time.Time, living []session.Gateway, always bool) meter {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.quick = h.quick.next(living)
 	if always || len(h.samples) < earlySamples && time.Since(h.recorded) >= earlyPeriod {
 		h.slow, h.recorded = h.slow.next(living), time.Now()
 		sample := h.slow.sample(now)
-		h.samples = slices.DeleteFunc(h.samples, func(s api.LoadSample) bool { // also after the clock was set
+		h.samples = slices.DeleteFunc(h.samples, func(s api.LoadSample) bool { // also drops future samples after a clock change
 			return !s.Time.Before(sample.Time) || sample.Time.Sub(s.Time) >= day
 		})
 		h.samples = append(h.samples[max(0, len(h.samples)-maxLoadSamples-earlySamples):], sample)
@@ -82,8 +83,8 @@ func (h *loadHistory) look(now time.Time, living []session.Gateway, always bool)
 	return h.quick
 }
 
-// thinned returns at most limit samples. Each is the mean of its neighbours, at the time of the last one.
-func thinned(samples []api.LoadSample, limit int) []api.LoadSample {
+// downsample returns at most limit samples. Each is the mean of a group of consecutive samples, with the time of the last.
+func downsample(samples []api.LoadSample, limit int) []api.LoadSample {
 	out := []api.LoadSample{}
 	for some := range slices.Chunk(samples, max(1, (len(samples)+limit-1)/limit)) {
 		var sum api.LoadSample
@@ -98,17 +99,17 @@ func thinned(samples []api.LoadSample, limit int) []api.LoadSample {
 
 // Load implements [api.ListLoad].
 func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
-	s.load.look(s.cfg.Now(), s.sessions.Gateways(), false)
+	s.load.update(s.cfg.Now(), s.sessions.Gateways(), false)
 	s.load.mu.Lock()
 	defer s.load.mu.Unlock()
-	return thinned(s.load.samples, maxLoadAnswer), nil
+	return downsample(s.load.samples, maxLoadAnswer), nil
 }
 
-// loadLoop records the load, and drops the index of devices when nobody uses it. The first sample waits until the other
-// gateways are heard: else it would show an outage.
+// loadLoop samples the load and drops the device index when it is idle. The first sample is delayed until the other gateways
+// have reported, so that it does not look like an outage.
 func (s *Service) loadLoop(ctx context.Context) error {
 	for wait := earlyPeriod; loop.Sleep(ctx, wait) == nil; wait = loadPeriod {
-		s.load.look(s.cfg.Now(), s.sessions.Gateways(), true)
+		s.load.update(s.cfg.Now(), s.sessions.Gateways(), true)
 	}
 	return nil
 }

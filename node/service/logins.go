@@ -55,7 +55,7 @@ func (s *Service) RevokeAPIToken(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeAPIToken(ctx, ref) })
 }
 
-// doOnce carries out a request that has one write, unless that was done before.
+// doOnce executes a request that makes a single write, unless an earlier attempt already made it.
 func (s *Service) doOnce(ctx context.Context, do func(context.Context) error) error {
 	if r, ok := api.RequestOf(ctx); ok {
 		if done, err := s.store.Done(cluster.IdempotencyKey(r)); err != nil || done {
@@ -74,7 +74,7 @@ func (s *Service) SetupLink(ctx context.Context) (api.Link, error) {
 	return s.cfg.Access.SetupLink(ctx, origin)
 }
 
-// pageOrigin returns where a browser finds the web page: where the caller has found it, or else at this gateway.
+// pageOrigin returns the origin of the web page: the caller's if it has one, otherwise this gateway's admin URL.
 func (s *Service) pageOrigin(ctx context.Context) (string, error) {
 	r, err := s.started()
 	if origin := api.CallerOf(ctx).Origin; err != nil || origin != "" {
@@ -88,10 +88,10 @@ func (s *Service) pageOrigin(ctx context.Context) (string, error) {
 	return "", api.Errorf(api.Unavailable, "start it with --admin :7443", "this gateway serves no web page")
 }
 
-// spreadWait bounds Spread: a gateway that has just died must not hold up a login.
+// spreadWait is the timeout of Spread, so that a gateway that has just failed does not delay a login.
 const spreadWait = time.Second
 
-// Spread waits until the gateways that are linked have what was written here.
+// Spread waits until this gateway's writes have been replicated to all connected gateways.
 func (s *Service) Spread(ctx context.Context) {
 	r, mark := s.running.Load(), s.store.Mark()
 	ctx, cancel := context.WithTimeout(ctx, spreadWait)

@@ -25,13 +25,14 @@ func (s *Service) Metrics(ctx context.Context, q api.MetricsQuery, w io.Writer) 
 	return err
 }
 
-// SharedMetrics is Metrics for callers who may be anybody: however often they ask, it costs 1 % of a core, see keepFor. The
-// result is [api.MetricsText], and read only.
+// SharedMetrics is Metrics for unauthenticated callers. It is cached to cost at most 1 % of a core; see cacheTTL. The result has
+// the format [api.MetricsText] and is read-only.
 func (s *Service) SharedMetrics(ctx context.Context) ([]byte, error) {
 	return s.metrics.get(ctx, nil, 0, func() ([]byte, error) { return s.scrape(ctx, api.MetricsQuery{}) })
 }
 
-// scrape lets callers take turns, so that any number of them needs one core. A slow reader holds up nobody.
+// scrape collects and encodes the metrics. Calls are serialized to use at most one core. The result is buffered, so a slow
+// reader blocks no other caller.
 func (s *Service) scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error) {
 	r, err := s.started()
 	if err != nil {
@@ -53,7 +54,7 @@ func (s *Service) scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error
 	return metrics.Encode(m, q.Format)
 }
 
-// snapshot reads no device from the store, and asks no other gateway.
+// snapshot collects the metrics without reading devices from the store or querying other gateways.
 func (s *Service) snapshot(r *Running) (*metrics.Snapshot, error) {
 	own := s.membership.Self()
 	m := &metrics.Snapshot{
@@ -99,7 +100,7 @@ func (s *Service) peerMetrics(r *Running, losses map[cluster.GatewayID]uint64) (
 	replicas, err := r.Replication.Peers(names)
 	for id, name := range names {
 		i := slices.IndexFunc(replicas, func(p api.SyncPeer) bool { return p.ID == id.String() })
-		if i < 0 { // this gateway, or no member
+		if i < 0 { // this gateway, or not a member
 			continue
 		}
 		report := s.sessions.Peer(id)
@@ -108,7 +109,7 @@ func (s *Service) peerMetrics(r *Running, losses map[cluster.GatewayID]uint64) (
 			Lacks: replicas[i].Behind, Trunk: r.Engine.TrunkStats(id),
 		}
 		if p.Lacks > 0 {
-			p.Lag = max(time.Since(replicas[i].Since), 0).Truncate(time.Second) // as exact as Since is
+			p.Lag = max(time.Since(replicas[i].Since), 0).Truncate(time.Second) // Since has a resolution of one second
 		}
 		if i := slices.IndexFunc(members, func(m mesh.Member) bool { return cluster.GatewayID(m.ID) == id }); i >= 0 {
 			p.Up, p.RTT, p.Relayed = members[i].Status == mesh.Alive, members[i].RTT, members[i].Relay != mesh.GatewayID{}
@@ -118,7 +119,8 @@ func (s *Service) peerMetrics(r *Running, losses map[cluster.GatewayID]uint64) (
 	return all, err
 }
 
-// distinctNames adds the ID to a name that several gateways have: two series with the same labels fail a scrape.
+// distinctNames returns the gateways' names, with the ID appended to duplicates. Two series with the same labels would fail a
+// scrape.
 func distinctNames(gateways []cluster.Gateway) map[cluster.GatewayID]string {
 	names, uses := map[cluster.GatewayID]string{}, map[string]int{}
 	for _, g := range gateways {
@@ -141,10 +143,10 @@ func (s *Service) deviceMetrics(r *Running) (all []metrics.Device) {
 	return all
 }
 
-// loginCounts are the attempts to log in, by outcome.
+// loginCounts counts login attempts by outcome.
 type loginCounts struct{ accepted, needsCode, refused, locked, failed atomic.Uint64 }
 
-// count returns what it is given.
+// count records the outcome of a login and returns its arguments unchanged.
 func (c *loginCounts) count(l api.NewLogin, err error) (api.NewLogin, error) {
 	switch refusal, _ := errors.AsType[*api.Error](err); {
 	case err == nil:

@@ -13,7 +13,7 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// maxNoNAT is how many prefixes a gateway can exempt from NAT: as many as a pool has.
+// maxNoNAT is the number of prefixes that a gateway can exempt from NAT. It equals the limit for a pool.
 const maxNoNAT = 64
 
 // globalIPv6 is the range from which global unicast addresses are allocated.
@@ -41,11 +41,11 @@ func parseNoNAT(text *string) (all []netip.Prefix, err error) {
 // linkFunc is [tun.LinkAround].
 type linkFunc func(netip.Prefix) (tun.Link, error)
 
-// routedByServer returns the imported prefixes of which it is evident that the server routed them, and that replies still find this
-// host. All others are masqueraded, which works in any network.
+// routedByServer returns the imported prefixes that the server evidently routed without NAT and whose replies will still reach
+// this host. All others are masqueraded, which works in any network.
 //
-// A public IPv4 prefix is no such evidence: many servers use one that is not theirs. An IPv6 prefix on a link of the host needs a proxy
-// for neighbour discovery, which hooks set up, and those are not run.
+// A public IPv4 prefix is not evidence, because many servers use one that they do not own. An on-link IPv6 prefix needs an NDP
+// proxy, which is set up by hooks that gatemesh does not run.
 func routedByServer(server *api.WireGuardServer, imported []netip.Prefix, around linkFunc) []netip.Prefix {
 	return slices.DeleteFunc(append([]netip.Prefix{}, imported...), func(p netip.Prefix) bool {
 		link, err := around(p)
@@ -56,7 +56,7 @@ func routedByServer(server *api.WireGuardServer, imported []netip.Prefix, around
 	})
 }
 
-// checkNoNAT warns if this gateway masquerades what it should not, or if replies to such sources cannot find it.
+// checkNoNAT warns if this gateway masquerades prefixes that are exempt from NAT, or if replies to them cannot reach it.
 func (s *Service) checkNoNAT(r *Running) []api.Check {
 	own, err := s.store.Gateway(s.self)
 	if errors.Is(err, cluster.ErrNotFound) || err == nil && len(own.NoNAT) == 0 {
@@ -67,11 +67,11 @@ func (s *Service) checkNoNAT(r *Running) []api.Check {
 		return []api.Check{{Name: "routes", Result: api.Fail, Text: err.Error()}}
 	}
 	_, kernel := r.Host()
-	return judgeNoNAT(own, pool.All(), kernel, tun.LinkAround)
+	return evaluateNoNAT(own, pool.All(), kernel, tun.LinkAround)
 }
 
-// judgeNoNAT is checkNoNAT for a gateway that has prefixes without NAT. kernel says that it has a TUN interface.
-func judgeNoNAT(g cluster.Gateway, pool []netip.Prefix, kernel bool, around linkFunc) []api.Check {
+// evaluateNoNAT implements checkNoNAT for a gateway with exempt prefixes. kernel is true if it has a TUN interface.
+func evaluateNoNAT(g cluster.Gateway, pool []netip.Prefix, kernel bool, around linkFunc) []api.Check {
 	masquerade := fmt.Sprintf("masquerade with `gatemesh gateway set %s --no-nat none`", g.Name)
 	if !kernel {
 		return []api.Check{{
@@ -86,7 +86,7 @@ func judgeNoNAT(g cluster.Gateway, pool []netip.Prefix, kernel bool, around link
 		if link, _ := around(p); link.Name != "" && !link.ProxyARP {
 			return []api.Check{{
 				Name: "routes", Result: api.Warn,
-				Text: fmt.Sprintf("%s is not masqueraded and lies in the network on %s, where this host does not answer ARP for it", p, link.Name),
+				Text: fmt.Sprintf("%s is not masqueraded and is within the network on %s, where this host does not answer ARP for it", p, link.Name),
 				Hint: fmt.Sprintf("set net/ipv4/conf/%s/proxy_arp=1, also in /etc/sysctl.d; or %s", link.Name, masquerade),
 			}}
 		}

@@ -45,14 +45,14 @@ func TestParseNoNATRefuses(t *testing.T) {
 	}
 }
 
-func TestJudgeNoNAT(t *testing.T) {
+func TestEvaluateNoNAT(t *testing.T) {
 	g := cluster.Gateway{Name: "gw", NoNAT: []netip.Prefix{netip.MustParsePrefix("192.168.0.0/16")}}
 	for _, c := range []struct {
 		pool   string
 		kernel bool
 		want   string
 	}{{"192.168.7.208/28", true, "[]"}, {"192.168.9.0/24", true, "[]"}, {"192.168.8.208/28", true, "eth2/proxy_arp"}, {"192.168.7.208/28", false, "as root"}} {
-		if got := fmt.Sprint(judgeNoNAT(g, []netip.Prefix{netip.MustParsePrefix(c.pool)}, c.kernel, testLinks)); !strings.Contains(got, c.want) {
+		if got := fmt.Sprint(evaluateNoNAT(g, []netip.Prefix{netip.MustParsePrefix(c.pool)}, c.kernel, testLinks)); !strings.Contains(got, c.want) {
 			t.Errorf("%+v: %s", c, got)
 		}
 	}

@@ -14,7 +14,7 @@ import (
 	"gatemesh/node/session/vip"
 )
 
-// infrastructure is what devices use besides the gateway that serves them. Its methods are pure.
+// infrastructure describes what devices depend on besides the gateway that serves them. Its methods are pure.
 type infrastructure struct {
 	gateways fileGateways
 	networks []exitNetwork
@@ -45,7 +45,7 @@ func (in infrastructure) needs() []need {
 	return slices.Concat(in.networkNeeds(), in.resolverNeeds(), in.publicNameNeeds(), in.virtualNeeds(), in.relayNeeds())
 }
 
-// living returns the living gateways that match.
+// living returns the IDs of the live gateways that match.
 func (in infrastructure) living(match func(fileGateway) bool) (nodes []cluster.GatewayID) {
 	for _, g := range in.gateways {
 		if g.alive && match(g) {
@@ -134,8 +134,8 @@ func (in infrastructure) resolverNeeds() (all []need) {
 	return all
 }
 
-// providersOf returns the living gateways that an address depends on: the gateways whose hosts have the address, or else
-// the exits of its network. depends is false if the address is neither.
+// providersOf returns the live gateways that an address depends on: those whose host has the address, or else the exits of its
+// network. depends is false if neither case applies.
 func (in infrastructure) providersOf(a netip.Addr) (nodes []cluster.GatewayID, depends bool) {
 	has := func(g fileGateway) bool {
 		return slices.Contains(g.Further, a) || slices.ContainsFunc(g.Mesh, func(m netip.AddrPort) bool { return m.Addr() == a })
@@ -151,8 +151,8 @@ func (in infrastructure) providersOf(a netip.Addr) (nodes []cluster.GatewayID, d
 	return nil, false
 }
 
-// publicNameNeeds returns the name servers of the public name, and the gateways that the name can lead to. If no gateway was
-// started with --dns, the name is somebody else's to serve.
+// publicNameNeeds returns the needs of the cluster's public name: its name servers, and the gateways that it can resolve to. It
+// returns nil if no gateway runs with --dns, because the name is then served externally.
 func (in infrastructure) publicNameNeeds() []need {
 	answers := func(g fileGateway) bool { return g.DNS != "" }
 	if in.names.PublicName == "" || !slices.ContainsFunc(in.gateways, answers) {
@@ -164,11 +164,11 @@ func (in infrastructure) publicNameNeeds() []need {
 	}, {
 		subject:   "every address of " + in.names.PublicName,
 		providers: in.living(func(g fileGateway) bool { return dns.LeadsTo(in.names, g.Gateway) }),
-		hint:      "`gatemesh dns show` says why the name does not lead to the other gateways",
+		hint:      "`gatemesh dns show` says why the name does not resolve to the other gateways",
 	}}
 }
 
-// virtualNeeds includes the addresses that only dead gateways can hold.
+// virtualNeeds returns a need for each virtual address, including those that only dead gateways can hold.
 func (in infrastructure) virtualNeeds() (all []need) {
 	providers := map[netip.Addr][]cluster.GatewayID{}
 	for _, g := range in.gateways {
@@ -188,7 +188,8 @@ func (in infrastructure) virtualNeeds() (all []need) {
 	return all
 }
 
-// relayNeeds returns the relays of this gateway's connections. Whether another gateway could relay them is not known.
+// relayNeeds returns a need for each relayed connection of this gateway. The needs are uncertain, because another gateway might
+// be able to relay.
 func (in infrastructure) relayNeeds() (all []need) {
 	for _, m := range in.members {
 		if relay := cluster.GatewayID(m.Relay); m.Linked && !relay.IsZero() {
@@ -201,7 +202,7 @@ func (in infrastructure) relayNeeds() (all []need) {
 	return all
 }
 
-// defectOf returns the first problem of a gateway that harms the devices that it serves, although it takes devices.
+// defectOf returns the first problem that harms a gateway's devices without stopping it from accepting devices.
 func defectOf(problems []api.Check) api.Check {
 	for _, c := range problems {
 		if c.Name == "firewall" || c.Name == "routes" || c.Name == "path" || c.Name == "dns" && c.Result == api.Fail {

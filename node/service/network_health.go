@@ -37,7 +37,7 @@ func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
 	return all, cmp.Or(err1, err2)
 }
 
-// lanRoutes returns the way back from a routed network to the addresses of devices.
+// lanRoutes returns the routes that a routed network needs to reach the devices.
 func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Prefix) []api.LANRoute {
 	var virtual, own []netip.Addr
 	for _, id := range n.Via {
@@ -52,7 +52,7 @@ func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Pr
 			return !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
 		})
 	}
-	hops := slices.Concat(within(virtual), virtual, within(own)) // the network may lie beyond a router
+	hops := slices.Concat(within(virtual), virtual, within(own)) // the network may be behind a router
 	routes := []api.LANRoute{}
 	for _, to := range devices {
 		if !n.Routed || !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Addr().Is4() == to.Addr().Is4() }) {
@@ -67,8 +67,8 @@ func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Pr
 	return routes
 }
 
-// networkProblems leaves out gateways that are down while another carries the network: other checks name those.
-// ipv6Default says that some network has ::/0.
+// networkProblems returns a network's problems. It omits gateways that are down while another serves the network, because other
+// checks report them. ipv6Default is true if any network contains ::/0.
 func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []api.Check {
 	all := []api.Check{}
 	add := func(result, hint, format string, args ...any) {
@@ -77,7 +77,7 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 	}
 	set := "`gatemesh network set " + n.Name
 	for _, o := range n.Shadowed {
-		add(api.Fail, "change it with "+set+" --prefixes`, or remove it", "has %s without effect: it overlaps %s (%s)",
+		add(api.Fail, "change it with "+set+" --prefixes`, or remove it", "has the prefix %s, which has no effect: it overlaps %s (%s)",
 			o.Prefix, o.With, o.Other)
 	}
 	if slices.Contains(n.Prefixes, defaultRoutes[0]) && !ipv6Default {
@@ -91,13 +91,13 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 	}
 	for _, e := range exits {
 		switch {
-		case e.Health == api.ExitProbeFails && !n.Probe.IsValid(): // the gateway's own, which has its check
+		case e.Health == api.ExitProbeFails && !n.Probe.IsValid(): // the gateway's uplink probe, which has its own check
 		case e.Health == api.ExitProbeFails && e.Rank > 0:
 			add(api.Warn, "check the probed host, or choose another with "+set+" --probe`",
-				"answers the probe of no gateway, so all are used: %s", cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
+				"does not answer any gateway's probe, so all gateways are used: %s", cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
 			return all
 		case e.Health == api.ExitProbeFails:
-			add(api.Warn, "check the way from that host to "+n.Probe.Addr().String(),
+			add(api.Warn, "check the path from that host to "+n.Probe.Addr().String(),
 				"does not answer the probe of gateway %s, which is not used", e.Gateway)
 		case e.Health == api.ExitMasquerades:
 			add(api.Warn, "start it as root with --dataplane tun, or take it out with "+set+" --via`",
@@ -107,7 +107,7 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 	return all
 }
 
-// checkNetworks reports on the networks as this gateway sees them, and on what its host does not carry.
+// checkNetworks reports the state of the networks as this gateway sees it, and routing problems on its host.
 func (s *Service) checkNetworks(r *Running) []api.Check {
 	networks, err := s.describeNetworks(r)
 	if err != nil {
@@ -118,15 +118,15 @@ func (s *Service) checkNetworks(r *Running) []api.Check {
 		all = append(all, n.Problems...)
 	}
 	if len(all) == 0 && len(networks) > 0 {
-		all = append(all, api.Check{Name: "networks", Result: api.OK, Text: "each has a gateway that carries it"})
+		all = append(all, api.Check{Name: "networks", Result: api.OK, Text: "every network has a working gateway"})
 	}
 	host, _ := r.Host()
 	return slices.Concat(all, r.CheckRoutes(), checkStateful(host), checkBypass(host))
 }
 
-// checkNetworkConflicts reports networks that were defined on both sides of a partition. It passes over all device names.
+// checkNetworkConflicts reports networks that were changed on both sides of a partition. It scans all device names.
 func (s *Service) checkNetworkConflicts() (all []api.Check) {
-	conflicts, _ := s.store.Conflicts() // checkNetworks reports a store that cannot be read
+	conflicts, _ := s.store.Conflicts() // checkNetworks reports store errors
 	for _, c := range conflicts {
 		if c.Ref.Kind == cluster.KindNetwork {
 			all = append(all, api.Check{
@@ -138,7 +138,7 @@ func (s *Service) checkNetworkConflicts() (all []api.Check) {
 	return all
 }
 
-// checkStateful reports a firewall that lets devices through, but not to or from routed networks.
+// checkStateful reports a firewall that passes device traffic except to and from routed networks.
 func checkStateful(h tun.Host) []api.Check {
 	if len(h.Stateful) == 0 || len(h.Blocking) > 0 {
 		return nil
@@ -151,7 +151,7 @@ func checkStateful(h tun.Host) []api.Check {
 }
 
 func trunkOf(s vpn.TrunkStats) api.Trunk {
-	t := api.Trunk{State: api.TrunkNone, RxBytes: s.RxBytes, TxBytes: s.TxBytes, MeshBytes: s.DetourBytes, Dropped: s.Dropped}
+	t := api.Trunk{State: api.TrunkNone, RxBytes: s.RxBytes, TxBytes: s.TxBytes, MeshBytes: s.FallbackBytes, Dropped: s.Dropped}
 	if s.Direct {
 		t.State = api.TrunkDirect
 	} else if s.Up {
@@ -160,7 +160,7 @@ func trunkOf(s vpn.TrunkStats) api.Trunk {
 	return t
 }
 
-// checkTrunks warns of gateways to which packets have taken the mesh, and still would.
+// checkTrunks warns of trunks that are using the mesh fallback and have carried packets over it.
 func (s *Service) checkTrunks(r *Running) []api.Check {
 	gateways, err := s.store.Gateways()
 	if err != nil {
@@ -178,6 +178,6 @@ func (s *Service) checkTrunks(r *Running) []api.Check {
 	return []api.Check{{
 		Name: "trunks", Result: api.Warn,
 		Text: fmt.Sprintf("packets for %s take the mesh connection, which is slow: WireGuard gets no answer", strings.Join(names, ", ")),
-		Hint: "let UDP pass to the port of --listen, at the mesh address or the --public address of either gateway",
+		Hint: "allow UDP to the --listen port, at the mesh address or the --public address of either gateway",
 	}}
 }

@@ -103,7 +103,7 @@ func parseNetwork(want api.NewNetwork, gateways []cluster.Gateway) (cluster.Netw
 	return n, err
 }
 
-// definitionOf is the inverse of parseNetwork. A gateway has its ID where its name would be ambiguous.
+// definitionOf is the inverse of parseNetwork. It uses a gateway's ID if the name is ambiguous.
 func definitionOf(n cluster.Network, gateways []cluster.Gateway) api.NewNetwork {
 	out := api.NewNetwork{Name: n.Name, Prefixes: n.AllPrefixes(), Via: []string{}, Routed: n.Routed}
 	for _, id := range n.Via {
@@ -117,7 +117,7 @@ func definitionOf(n cluster.Network, gateways []cluster.Gateway) api.NewNetwork 
 	return out
 }
 
-// gatewayOf returns the zero Gateway if there is none.
+// gatewayOf returns the gateway with the given ID, or the zero Gateway.
 func gatewayOf(id cluster.GatewayID, gateways []cluster.Gateway) cluster.Gateway {
 	if i := slices.IndexFunc(gateways, func(g cluster.Gateway) bool { return g.Node == id }); i >= 0 {
 		return gateways[i]

@@ -13,8 +13,8 @@ import (
 	"gatemesh/node/session"
 )
 
-// overviewAge is how long all callers share an overview, unless the store changes in other things than devices, or
-// gateways come or go.
+// overviewAge is how long an overview is cached. A change of gateways, or of anything in the store but devices, invalidates it
+// sooner.
 const overviewAge = time.Second
 
 // Overview implements [api.ShowOverview]. Its slices are shared: read only.
@@ -26,7 +26,7 @@ func (s *Service) Overview(ctx context.Context) (api.Overview, error) {
 }
 
 func (s *Service) newOverview(ctx context.Context, r *Running, living []session.Gateway) (o api.Overview, err error) {
-	problems := s.askProblems(ctx, r) // first: the answers come meanwhile
+	problems := s.askProblems(ctx, r) // start first, so that the replies arrive in the meantime
 	if o.Status, err = s.Status(ctx); err != nil {
 		return o, err
 	}
@@ -48,14 +48,14 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 		}
 		return c
 	}
-	v := judge(model{o.Status.Gateway, hostsOf(living, name, defect), absent, slices.Concat(devices.needs, in.needs())})
+	v := assess(model{o.Status.Gateway, hostsOf(living, name, defect), absent, slices.Concat(devices.needs, in.needs())})
 	if v.yes && slices.ContainsFunc(living, func(g session.Gateway) bool { return s.sessions.BalancerOf(g.Node).Checked }) {
 		v.because += "; devices return when the load balancer's health check has failed"
 	}
 	o.CanLoseOne, o.Because, o.Hint, o.Losses = v.yes, v.because, v.hint, v.losses
 	o.Moves, o.Conflicts = s.sessions.Moves(name), conflicts.count
 	o.Alarms = s.alarms(o.Status, o.Gateways, absent, problems)
-	rates := s.load.look(s.cfg.Now(), living, false)
+	rates := s.load.update(s.cfg.Now(), living, false)
 	o.Now, o.Traffic = rates.sample(s.cfg.Now()), []api.Traffic{}
 	for _, g := range living {
 		o.Traffic = append(o.Traffic, api.Traffic{Gateway: name(g.Node), Rx: rates[g.Node].rx, Tx: rates[g.Node].tx})
@@ -63,7 +63,7 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	return o, nil
 }
 
-// absentGateways returns the members that are not among the living, by name. One that is just connecting is neither.
+// absentGateways returns the members that are neither in living nor connected, sorted by name.
 func (s *Service) absentGateways(r *Running, living []session.Gateway, names map[cluster.GatewayID]string) (absent []absentGateway, err error) {
 	admissions, err := s.store.Admissions()
 	members := map[cluster.GatewayID]mesh.Member{}
@@ -80,19 +80,20 @@ func (s *Service) absentGateways(r *Running, living []session.Gateway, names map
 	return absent, err
 }
 
-// deviceNeeds is the connections of devices, as far as they depend on one host.
+// deviceNeeds describes the device connections that depend on a single host.
 type deviceNeeds struct {
 	needs     []need
 	dependent map[cluster.Key]bool
 }
 
-// deviceNeeds reads every session, so it does that again only when gateways have changed, or after a while.
+// deviceNeeds returns the devices that depend on a single host. It reads every session, so the result is cached until it expires
+// or the gateways change.
 func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (deviceNeeds, error) {
 	return s.exposure.get(ctx, s.gatewayVersion(living), overviewAge, func() (deviceNeeds, error) {
 		d := deviceNeeds{dependent: map[cluster.Key]bool{}}
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*pollPatience) // the result is for others, too
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*pollWait) // other callers share the result
 		defer cancel()
-		for _, e := range s.sessions.Exposures(ctx, living) {
+		for _, e := range s.sessions.HostDependencies(ctx, living) {
 			for _, k := range e.Devices {
 				d.dependent[k] = true
 			}
@@ -104,10 +105,10 @@ func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (de
 	})
 }
 
-// fewDevices is how many devices a sentence names.
+// fewDevices is the maximum number of device names in a message.
 const fewDevices = 3
 
-// fewNames returns the sorted names of devices; none if they are too many for a sentence.
+// fewNames returns the sorted names of devices, or nil if there are more than fewDevices.
 func (s *Service) fewNames(devices []cluster.Key) (names []string) {
 	if len(devices) > fewDevices {
 		return nil
@@ -127,7 +128,7 @@ func hostsOf(living []session.Gateway, name func(cluster.GatewayID) string, defe
 		h := byID[g.Host]
 		h.nodes, h.gateways, h.devices = append(h.nodes, g.Node), append(h.gateways, name(g.Node)), h.devices+g.Sessions
 		if g.Takes {
-			h.takers, h.capacity, h.load = append(h.takers, name(g.Node)), h.capacity+g.Capacity, h.load+g.Sessions
+			h.accepting, h.capacity, h.load = append(h.accepting, name(g.Node)), h.capacity+g.Capacity, h.load+g.Sessions
 			if c := defect(g.Node); c.Text != "" {
 				h.defect = api.Alarm{Gateway: name(g.Node), Check: c}
 			}

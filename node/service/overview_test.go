@@ -30,9 +30,9 @@ func TestLoadOfTwoDays(t *testing.T) {
 		case 20: // another one is back after a split, with all that it has ever carried
 			living = append(living, session.Gateway{Node: cluster.GatewayID{1}, Rx: uint64(minute) << 40, At: now})
 		}
-		h.look(now, living, true)
+		h.update(now, living, true)
 	}
-	load := thinned(h.samples, maxLoadAnswer)
+	load := downsample(h.samples, maxLoadAnswer)
 	if len(load) != maxLoadAnswer || now.Sub(load[0].Time) < 23*time.Hour || now.Sub(load[0].Time) > day {
 		t.Errorf("%d samples since %v", len(load), now.Sub(load[0].Time))
 	}
@@ -53,7 +53,7 @@ func TestFrozenPeerDelaysOnce(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 		}
 		time.Sleep(pollTimeout)
-		if waited := time.Since(begin) - 10*time.Second - pollTimeout; waited != pollPatience || asked.Load() > 6 {
+		if waited := time.Since(begin) - 10*time.Second - pollTimeout; waited != pollWait || asked.Load() > 6 {
 			t.Errorf("waited %v, asked %d times", waited, asked.Load())
 		}
 	})

@@ -43,7 +43,7 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 	stats := s.sessions.Stats(ctx)
 	for _, d := range own.Devices {
 		shown := s.device(d, names, stats)
-		shown.Note = new("") // the help desk's
+		shown.Note = new("") // notes are for the help desk only
 		list.Devices = append(list.Devices, shown)
 	}
 	return list, err
@@ -57,7 +57,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 	}
 	err = s.cfg.Access.AddOwnDevice(ctx, want, func(d api.NewDevice) error {
 		own, err := s.cfg.Access.OwnDevices(ctx)
-		if err == nil { // a rule may have come to name a tag since the invitation was made
+		if err == nil { // a rule may have named one of the tags since the invitation was created
 			inviter := api.WithCaller(ctx, api.Caller{Role: own.InviterRole})
 			err = s.checkPrivileges(inviter, func(p privileges) error { return p.mayAssignDetails(d.Texts()) })
 		}

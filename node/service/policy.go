@@ -45,7 +45,7 @@ func (s *Service) memberGateways(ctx context.Context) ([]api.Gateway, error) {
 	return slices.DeleteFunc(all, func(g api.Gateway) bool { return g.Admitted == nil }), err
 }
 
-// describePreference says what a preference comes to among gateways.
+// describePreference resolves a preference to its gateways and reports why it has no effect, if so.
 func describePreference(p cluster.Preference, gateways []api.Gateway) api.Preference {
 	out := api.Preference{Tag: p.Tag, Prefer: p.Target(), Gateways: []string{}}
 	var problems []string
@@ -54,7 +54,7 @@ func describePreference(p cluster.Preference, gateways []api.Gateway) api.Prefer
 			continue
 		}
 		out.Gateways = append(out.Gateways, g.Name)
-		if why := whyTakesNone(g); why != "" {
+		if why := whyUnavailable(g); why != "" {
 			problems = append(problems, g.Name+" "+why)
 		}
 	}
@@ -69,13 +69,13 @@ func describePreference(p cluster.Preference, gateways []api.Gateway) api.Prefer
 	return out
 }
 
-// whyTakesNone returns why a gateway gets no devices that prefer it; "": it does.
-func whyTakesNone(g api.Gateway) string {
+// whyUnavailable returns why a gateway cannot accept the devices that prefer it, or "" if it can.
+func whyUnavailable(g api.Gateway) string {
 	switch {
 	case g.State != api.Alive:
 		return "is down"
 	case g.Draining:
-		return "drains"
+		return "is draining"
 	case !g.Serving:
 		return "serves no devices"
 	case g.Role == api.Standby:
@@ -86,7 +86,7 @@ func whyTakesNone(g api.Gateway) string {
 	return ""
 }
 
-// preferenceOf returns the preference that counts for a device; nil: none.
+// preferenceOf returns the preference that applies to a device, or nil.
 func (s *Service) preferenceOf(ctx context.Context, d cluster.Device) (*api.Preference, error) {
 	all, err := s.store.Preferences()
 	p := all.For(d.Tags)
@@ -153,7 +153,7 @@ func checkPreferred(p cluster.Preference, members []cluster.Gateway) error {
 			return api.Errorf(api.NotFound, fmt.Sprintf("did you mean %q?", site), "no gateway is called %q", p.Gateway)
 		}
 	}
-	hint := api.DidYouMean(p.Target(), targets, "`gatemesh gateway list` lists them; --force is for one that is still to come")
+	hint := api.DidYouMean(p.Target(), targets, "`gatemesh gateway list` lists them; use --force for a gateway that does not exist yet")
 	return api.Errorf(api.NotFound, hint, "%s", describePreference(p, nil).Problem)
 }
 
@@ -176,7 +176,7 @@ func (s *Service) RemovePreference(ctx context.Context, tag string) (api.Policy,
 		}
 		return slices.DeleteFunc(all, func(p cluster.Preference) bool { return p.Tag == tag })
 	})
-	if err == nil && tags != nil && !slices.Contains(tags, tag) { // nil: the request was carried out before
+	if err == nil && tags != nil && !slices.Contains(tags, tag) { // nil tags: a retry of a completed request
 		hint := api.DidYouMean(tag, tags, "`gatemesh policy show` lists them")
 		return p, api.Errorf(api.NotFound, hint, "the tag %.40q has no preference", tag)
 	}
@@ -204,7 +204,7 @@ func (s *Service) checkPolicy(ctx context.Context) (all []api.Check) {
 		if len(p.Gateways) == 0 {
 			warn(text, fmt.Sprintf("`gatemesh policy prefer GATEWAY --tag %s`, or `gatemesh policy remove --tag %[1]s`", p.Tag))
 		} else if p.Problem != "" {
-			warn(text, "other gateways serve them until that has changed")
+			warn(text, "other gateways serve these devices in the meantime")
 		}
 	}
 	return all

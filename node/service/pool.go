@@ -11,14 +11,15 @@ import (
 	"gatemesh/node/api"
 )
 
-// kindPool asks a peer whether its host can route the prefix in the request. The answer is why not; empty if it can.
+// kindPool is the mesh call that checks whether a peer's host can route the prefix in the request. The reply is the reason why
+// not, or empty if it can.
 const kindPool mesh.Method[[]byte, []byte] = "pool"
 
-// poolWait is how long the answers may take.
+// poolWait is the timeout for the replies.
 const poolWait = 2 * time.Second
 
-// checkNewPool refuses a prefix that the host of a gateway needs for itself. A gateway that does not answer finds a
-// collision when it learns of the prefix, and reports it then.
+// checkNewPool refuses a prefix that any gateway's host already uses. A gateway that does not reply reports a collision later,
+// when it receives the prefix.
 func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
 	r, err := s.started()
 	if err != nil {

@@ -14,9 +14,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// privileges says what about a device gives it more rights than other devices have. Only administrators write rules, so
-// no other role may get such a device: by a tag, by an address, by giving the device a key of their own, or by undoing
-// its revocation.
+// privileges decides whether a device has more access than other devices. Only administrators write rules, so other roles must
+// not obtain such a device by assigning a tag or an address, by rekeying it, or by undoing its revocation.
 type privileges struct {
 	role     string                // of the caller
 	rules    []cluster.Rule        // all rules
@@ -57,12 +56,12 @@ func (s *Service) checkPrivileges(ctx context.Context, check func(privileges) er
 	return check(privileges{role, c.Rules, tagRoles, isNamed})
 }
 
-// named reports whether any rule has an end that matches.
+// named reports whether the source or destination of any rule matches.
 func (p privileges) named(matches func(cluster.Selector) bool) bool {
 	return slices.ContainsFunc(p.rules, func(r cluster.Rule) bool { return matches(r.From) || matches(r.To) })
 }
 
-// mayAssign refuses the tags of after that before lacks and that the role may not assign.
+// mayAssign refuses any tag that is in after but not in before, if the role may not assign it.
 func (p privileges) mayAssign(before, after cluster.Tags) error {
 	for _, tag := range after.List() {
 		roles, listed := p.tagRoles[tag]
@@ -77,13 +76,13 @@ func (p privileges) mayAssign(before, after cluster.Tags) error {
 	return nil
 }
 
-// mayAssignDetails is mayAssign for a new device. It leaves invalid details to the write, which reports them.
+// mayAssignDetails is mayAssign for a new device. Invalid details are reported later, by the write.
 func (p privileges) mayAssignDetails(details map[string]string) error {
 	normal, _ := cluster.NormalDetails(details)
 	return p.mayAssign("", cluster.Tags(normal[cluster.DetailTags]))
 }
 
-// mayUse refuses the addresses that a rule names, which no new device would get.
+// mayUse refuses addresses that a rule names. They are never allocated automatically.
 func (p privileges) mayUse(addresses []netip.Addr) error {
 	for _, a := range addresses {
 		if p.isNamed(a) {
@@ -94,8 +93,8 @@ func (p privileges) mayUse(addresses []netip.Addr) error {
 	return nil
 }
 
-// mayGrantAccess refuses an action that lets a device connect, if the role could not have made that device itself. action is
-// a verb for the message.
+// mayGrantAccess refuses an action that lets a device connect, unless the role could have created that device. action is a verb
+// for the error message.
 func (p privileges) mayGrantAccess(action string, d cluster.Device) error {
 	hint, reason := "it needs the role admin", ""
 	refusal, refused := errors.AsType[*api.Error](cmp.Or(p.mayAssign("", d.Tags), p.mayUse(d.Addresses)))
@@ -112,8 +111,8 @@ func (p privileges) mayGrantAccess(action string, d cluster.Device) error {
 	return api.Errorf(api.Forbidden, hint, "the role %s may not %s %s: %s", p.role, action, d.Name, reason)
 }
 
-// mayLiftLimits is mayGrantAccess for details that postpone the end of a device: a later expiry or none, or another owner or
-// none. It leaves invalid details to the write, which reports them.
+// mayLiftLimits is mayGrantAccess for details that extend a device's lifetime: postponing or removing its expiry, or changing or
+// removing its owner. Invalid details are reported later, by the write.
 func (p privileges) mayLiftLimits(d cluster.Device, details map[string]string) error {
 	normal, _ := cluster.NormalDetails(details)
 	if text, set := normal[cluster.DetailExpires]; set && !d.Expires.IsZero() {

@@ -11,7 +11,7 @@ import (
 	"gatemesh/node/network"
 )
 
-// parseProbe reads ADDRESS[:PORT]; "" is zero.
+// parseProbe parses ADDRESS[:PORT]. It returns the zero value for "".
 func parseProbe(s string) (netip.AddrPort, error) {
 	to := cluster.ParseProbe(s)
 	if !to.IsValid() && s != "" {
@@ -21,7 +21,8 @@ func parseProbe(s string) (netip.AddrPort, error) {
 	return to, nil
 }
 
-// parseGatewayProbe is parseProbe for an address that no network vouches for. nil is zero.
+// parseGatewayProbe is parseProbe plus a check that the address can be probed, since no network's prefixes constrain it. It
+// returns the zero value for nil.
 func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 	if s == nil || *s == "" {
 		return netip.AddrPort{}, nil
@@ -34,10 +35,10 @@ func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 	return netip.AddrPortFrom(a, to.Port()), err
 }
 
-// waitForProbe returns when a gateway has tried the probe in its entry, so that whoever has mistyped it sees that at once. A
-// gateway that is down never does.
+// waitForProbe waits until gateway g has run its configured probe, so that a typo is visible immediately. It does not wait for a
+// gateway that is down.
 func (s *Service) waitForProbe(ctx context.Context, r *Running, g cluster.Gateway) {
-	for end := time.Now().Add(network.VerdictWait); r.Uplink.State(g) == api.ProbeUnknown && time.Now().Before(end); {
+	for end := time.Now().Add(network.ProbeSettleTime); r.Uplink.State(g) == api.ProbeUnknown && time.Now().Before(end); {
 		if g.Node != s.self && !s.sessions.Peer(g.Node).Alive || loop.Sleep(ctx, reportPoll) != nil {
 			return
 		}

@@ -14,18 +14,18 @@ import (
 	"gatemesh/node/loop"
 )
 
-// wg-quick refuses a whole file if one of its endpoints does not resolve. So each gateway looks up the host names that it
-// would write into files, and leaves out those that do not exist.
+// wg-quick rejects a whole file if one endpoint does not resolve. So each gateway looks up the host names that it would write
+// into configuration files, and omits those that do not exist.
 
 const (
 	lookupPeriod  = time.Minute
 	lookupTimeout = 2 * time.Second
 )
 
-// hostNames is what this gateway's resolver has said of the host names in endpoints.
+// hostNames caches this gateway's lookup results for the host names in endpoints.
 type hostNames struct {
-	changed chan struct{} // capacity 1: there may be other names
-	unknown sync.Map      // its keys are the names that do not exist
+	changed chan struct{} // capacity 1; signals that the names may have changed
+	unknown sync.Map      // set of the names that do not exist
 }
 
 func changesHostNames(r cluster.Ref) bool {
@@ -38,7 +38,7 @@ func (h *hostNames) isUnknown(endpoint string) bool {
 	return unknown
 }
 
-// hostNameOf returns "" for an endpoint that is invalid or has an address.
+// hostNameOf returns an endpoint's host name, or "" if the endpoint is invalid or has an IP address.
 func hostNameOf(endpoint string) string {
 	if ip, ok := parseEndpoint(endpoint); !ok || ip.IsValid() {
 		return ""
@@ -47,8 +47,7 @@ func hostNameOf(endpoint string) string {
 	return name
 }
 
-// lookUp returns an error unless a name resolves. unknown says that the name does not exist; after another error nothing
-// is known.
+// lookUp resolves a name. unknown is true if the name definitely does not exist; any other error is inconclusive.
 func (s *Service) lookUp(ctx context.Context, name string) (unknown bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
@@ -73,7 +72,7 @@ func (s *Service) checkResolves(ctx context.Context, endpoint string) error {
 // lookupLoop looks up the names of the gateways and of the cluster when they change, and again every lookupPeriod.
 func (s *Service) lookupLoop(ctx context.Context) error {
 	for {
-		gateways, _ := s.store.Gateways() // other checks report a store that cannot be read
+		gateways, _ := s.store.Gateways() // other checks report store errors
 		public, _ := s.publicEndpoint()
 		names := []string{hostNameOf(public)}
 		for _, g := range gateways {
@@ -95,7 +94,7 @@ func (s *Service) lookupLoop(ctx context.Context) error {
 	}
 }
 
-// watchName records whether a name exists. A resolver that does not answer changes nothing.
+// watchName records whether a name exists. An inconclusive lookup keeps the previous result.
 func (s *Service) watchName(ctx context.Context, name string) {
 	if unknown, err := s.lookUp(ctx, name); err == nil {
 		s.hostNames.unknown.Delete(name)
@@ -112,7 +111,7 @@ func (s *Service) checkHostNames() (all []api.Check) {
 		all = append(all, warnIf(s.hostNames.isUnknown(endpoint), "endpoints", hint,
 			"%s, the public name of %s, does not resolve; new device files leave it out", hostNameOf(endpoint), of)...)
 	}
-	gateways, _ := s.store.Gateways() // other checks report a store that cannot be read
+	gateways, _ := s.store.Gateways() // other checks report store errors
 	for _, g := range gateways {
 		warn(g.Public, g.Name, fmt.Sprintf("create the DNS record, or correct the name with `gatemesh gateway set %s --public HOST:PORT`", g.Name))
 	}
@@ -121,8 +120,8 @@ func (s *Service) checkHostNames() (all []api.Check) {
 	return all
 }
 
-// newEndpoint returns the endpoint for a file that has none, and whose address that is: the cluster's public name, else this
-// gateway's endpoint, else another living gateway's. It returns an *api.Error if none of them resolves.
+// newEndpoint chooses the endpoint for a file that has none, and returns the gateway that owns the address. It tries the
+// cluster's public name, this gateway's endpoint, then another live gateway's. It returns an *api.Error if none resolves.
 func (s *Service) newEndpoint(r *Running, gateways fileGateways) (string, cluster.GatewayID, error) {
 	public, err := s.publicEndpoint()
 	if err != nil || public != "" && !s.hostNames.isUnknown(public) {

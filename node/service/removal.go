@@ -27,7 +27,7 @@ func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGat
 	return api.RemovedGateway{Name: g.Name, ID: g.Node.String()}, s.revokeTokensOf(ctx, g)
 }
 
-// findGone finds a gateway that is not alive. Its replacement may run under the same name already.
+// findGone finds a gateway that is not alive, even if a running replacement has the same name.
 func (s *Service) findGone(ref string) (cluster.Gateway, error) {
 	all, err := s.store.AdmittedGateways()
 	if err != nil {
@@ -47,7 +47,7 @@ func (s *Service) findGone(ref string) (cluster.Gateway, error) {
 	if err != nil {
 		return g, err
 	}
-	return g, api.Errorf(api.Invalid, "take it out with `gatemesh gateway reset` there; if it is in the wrong hands, use `gatemesh gateway evict`",
+	return g, api.Errorf(api.Invalid, "run `gatemesh gateway reset` on it; if it is compromised, use `gatemesh gateway evict`",
 		"%s is alive", g.Name)
 }
 

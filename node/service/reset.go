@@ -12,9 +12,9 @@ import (
 )
 
 const (
-	leaveWait   = 5 * time.Second        // for other gateways to receive what was written here last
-	answerGrace = 500 * time.Millisecond // for the answer to be sent before the gateway stops
-	stopNotice  = 500 * time.Millisecond // for the heartbeats of gateways that are stopped at the same time
+	leaveWait   = 5 * time.Second        // for the last writes to replicate
+	answerGrace = 500 * time.Millisecond // for the response to be sent before the gateway stops
+	stopNotice  = 500 * time.Millisecond // for heartbeats from gateways that are stopping at the same time
 )
 
 // ResetGateway implements [api.ResetGateway]. The reset is on disk before the others are told: if the process ends in between,
@@ -35,7 +35,7 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 		return out, err
 	}
 	if !s.resetting.TryLock() {
-		return out, api.Errorf(api.Unavailable, "wait until it has ended", "the gateway is leaving already")
+		return out, api.Errorf(api.Unavailable, "wait until it has finished", "the gateway is leaving already")
 	}
 	out.Cluster = membership.ClusterName(r.Cluster.ID)
 	out.Moved, out.Left = s.sessions.Evacuate(ctx)
@@ -43,15 +43,15 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 		s.resetting.Unlock()
 		return out, err
 	}
-	ctx = context.WithoutCancel(ctx) // there is no way back, even if nobody waits for the answer any more
+	ctx = context.WithoutCancel(ctx) // the reset is irreversible, so finish even if the caller is gone
 	out.Told = s.leaveMesh(ctx, r, others)
 	s.log.Warn("this gateway left its cluster and stops", "cluster", out.Cluster, "told", out.Told, "saved", out.Saved)
 	time.AfterFunc(answerGrace, s.cfg.Stop)
 	return out, nil
 }
 
-// LeaveAtStop ends the membership of an ephemeral gateway that stops. The gateway stays a member unless another gateway
-// has all its changes and goes on running: its data directory may hold the last copy.
+// LeaveAtStop ends the membership of an ephemeral gateway that is stopping. The gateway stays a member unless a gateway that
+// keeps running has all its changes, because its data directory may hold the only copy.
 func (s *Service) LeaveAtStop(ctx context.Context) {
 	r, err := s.started()
 	if err != nil || s.store.Refusal() != nil || loop.Sleep(ctx, stopNotice) != nil {
@@ -67,7 +67,7 @@ func (s *Service) LeaveAtStop(ctx context.Context) {
 		}
 	}
 	if staying == 0 || s.awaitCopies(ctx, r, others) <= others-staying {
-		s.log.Warn("this ephemeral gateway stays a member: no gateway that goes on running is known to have its changes")
+		s.log.Warn("this ephemeral gateway stays a member: no remaining gateway is known to have its changes")
 		return
 	}
 	if err := s.membership.ResetAtStop(ctx); err != nil {
@@ -79,15 +79,15 @@ func (s *Service) LeaveAtStop(ctx context.Context) {
 
 // JoinCluster implements [api.JoinCluster].
 func (s *Service) JoinCluster(ctx context.Context, j api.Join) (api.Joining, error) {
-	out, err := s.membership.SwitchCluster(ctx, j)
+	out, err := s.membership.Rejoin(ctx, j)
 	if out.Accepted {
 		time.AfterFunc(answerGrace, s.cfg.Stop)
 	}
 	return out, err
 }
 
-// leaveMesh disconnects from the mesh once all others have what was written here last, or leaveWait is over. It returns
-// how many have it.
+// leaveMesh waits up to leaveWait for the last writes to replicate to all other gateways, then leaves the mesh. It returns the
+// number of gateways that have the writes.
 func (s *Service) leaveMesh(ctx context.Context, r *Running, others int) (told int) {
 	told = s.awaitCopies(ctx, r, others)
 	if err := r.Mesh.Leave(ctx); err != nil {
@@ -96,8 +96,7 @@ func (s *Service) leaveMesh(ctx context.Context, r *Running, others int) (told i
 	return told
 }
 
-// awaitCopies waits until want other gateways have what was written here last, or leaveWait is over. It returns how many
-// have it.
+// awaitCopies waits up to leaveWait until want other gateways have this gateway's last writes. It returns the number that do.
 func (s *Service) awaitCopies(ctx context.Context, r *Running, want int) int {
 	mark := s.store.Mark()
 	for end := time.Now().Add(leaveWait); ; {

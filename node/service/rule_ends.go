@@ -14,20 +14,20 @@ import (
 	"gatemesh/node/network"
 )
 
-// ruleEnds reads the ends of rules, and binds the names of devices to the devices that have them now.
+// ruleEnds parses the ends (source and destination) of rules, and binds device names to the devices that currently have them.
 type ruleEnds struct {
 	rules *network.CompiledRules
-	find  func(name string) (cluster.Device, error) // its errors are for the administrator
+	find  func(name string) (cluster.Device, error) // returns API errors
 
-	named   []cluster.Device // those that were found, each with its RuleID
-	unnamed []cluster.Key    // those of them whose RuleID is not stored yet
+	named   []cluster.Device // the devices found so far, each with its RuleID
+	unnamed []cluster.Key    // the subset whose RuleID is not stored yet
 }
 
 func (s *Service) ruleEnds(c *network.CompiledRules) *ruleEnds {
 	return &ruleEnds{rules: c, find: s.deviceCalled}
 }
 
-// deviceCalled is FindDevice by the name alone: a mistyped name must not pass for the beginning of a key.
+// deviceCalled is like FindDevice but matches only names, so that a mistyped name is not taken for a key prefix.
 func (s *Service) deviceCalled(name string) (cluster.Device, error) {
 	d, err := s.store.FindDevice(name)
 	switch {
@@ -45,7 +45,7 @@ func (s *Service) deviceCalled(name string) (cluster.Device, error) {
 	for _, d := range devices {
 		names = append(names, d.Name)
 	}
-	names = append(names, "devices", "gateways", "internet") // not "any": that is near to many names, and allows everything
+	names = append(names, "devices", "gateways", "internet") // never suggest "any": it resembles many names and allows everything
 	hint := api.DidYouMean(name, names, "`gatemesh device list` lists them")
 	for _, kind := range []cluster.SelectorKind{cluster.SelectTag, cluster.SelectNetwork} {
 		if other := (cluster.Selector{Kind: kind, Name: name}); c.Exists(other) {
@@ -76,22 +76,22 @@ func (e *ruleEnds) parse(which, text string) (cluster.Selector, error) {
 	return end, nil
 }
 
-// ofRule reads the ends of a rule.
+// ofRule parses the source and destination of a rule.
 func (e *ruleEnds) ofRule(fromText, toText string) (from, to cluster.Selector, err error) {
 	if from, err = e.parse("from", fromText); err != nil {
 		return from, to, err
 	}
 	if len(from.Ports) > 0 {
-		return from, to, api.Errorf(api.Invalid, "give them with --to; answers pass by themselves", "from %q: only the destination has ports", fromText)
+		return from, to, api.Errorf(api.Invalid, "put ports in --to; replies are allowed automatically", "from %q: only the destination has ports", fromText)
 	}
 	to, err = e.parse("to", toText)
 	return from, to, err
 }
 
-// barePort matches an end that has a port without a protocol, and cannot be an IPv6 address.
+// barePort matches a destination that has a port but no protocol and cannot be an IPv6 address.
 var barePort = regexp.MustCompile(`^(\[.*\]|(?:device:|network:|tag:)?[^:]+):(\d+)$`)
 
-// ofFlow reads the ends of a test or an expectation, in which a bare port is one of TCP.
+// ofFlow parses the source and destination of a test or an expectation. A port without a protocol means TCP.
 func (e *ruleEnds) ofFlow(fromText, toText string) (from, to cluster.Selector, err error) {
 	if from, to, err = e.ofRule(fromText, barePort.ReplaceAllString(toText, "$1:tcp/$2")); err != nil {
 		return from, to, err
@@ -103,12 +103,12 @@ func (e *ruleEnds) ofFlow(fromText, toText string) (from, to cluster.Selector, e
 	return from, to, nil
 }
 
-// checkExists refuses a tag or a network that does not exist. orForce ends the hint for a tag.
+// checkExists refuses a tag or a network that does not exist. orForce is appended to the hint for a tag.
 func (e *ruleEnds) checkExists(end cluster.Selector, orForce string) error {
 	switch {
 	case e.rules.Exists(end):
 	case end.Kind == cluster.SelectTag:
-		hint := fmt.Sprintf("give it to one with `gatemesh device set NAME --tag %s`%s", end.Name, orForce)
+		hint := fmt.Sprintf("assign it to a device with `gatemesh device set NAME --tag %s`%s", end.Name, orForce)
 		return api.Errorf(api.NotFound, api.DidYouMean(end.Name, e.rules.Tags(), hint), "no device has the tag %q", end.Name)
 	case end.Kind == cluster.SelectNetwork:
 		names := slices.Sorted(maps.Keys(e.rules.Networks))
@@ -117,7 +117,8 @@ func (e *ruleEnds) checkExists(end cluster.Selector, orForce string) error {
 	return nil
 }
 
-// withGatewayAddress replaces a gateway's name at the beginning of a destination, unless a device has that name.
+// withGatewayAddress replaces a leading gateway name in a destination with the gateway's mesh address, unless a device has the
+// same name.
 func (s *Service) withGatewayAddress(to string) (string, error) {
 	name, port, _ := strings.Cut(to, ":")
 	if d, err := s.store.FindDevice(name); err == nil && d.Name == name {

@@ -27,12 +27,12 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 	if err = cmp.Or(err, ends.checkExists(from, "")); err != nil {
 		return v, err
 	}
-	if state, differs := c.WithDevices(ends.named...); differs { // no rule names them, so the filter stays the same
+	if state, differs := c.WithDevices(ends.named...); differs { // no rule names these devices, so the filter is unchanged
 		c = state.Compile()
 	}
 	outcomes := c.Test(from, to)
 	if len(outcomes) == 0 {
-		return v, api.Errorf(api.Invalid, "give two ends with addresses of the same IP version", "there is no flow from %s to %s", t.From, t.To)
+		return v, api.Errorf(api.Invalid, "choose a source and a destination with addresses of the same IP version", "there is no flow from %s to %s", t.From, t.To)
 	}
 	v.Allowed = true
 	for _, o := range outcomes {
@@ -85,17 +85,17 @@ func breachText(c *network.CompiledRules, verb string, broken []network.Breach) 
 	return text
 }
 
-// keepingExpectations calls write, unless the change that foresee describes breaks an expectation, or without force locks
-// the caller out. It knows only this gateway's copy: what is changed elsewhere at the same time, checkRules reports.
+// keepingExpectations calls write unless the change, as applied by simulate, breaks an expectation or (without force) locks the
+// caller out. It sees only the local replica; checkRules reports breaches caused by concurrent changes elsewhere.
 func (s *Service) keepingExpectations(
-	ctx context.Context, force bool, foresee func(network.RuleState) network.RuleState, write func() error,
+	ctx context.Context, force bool, simulate func(network.RuleState) network.RuleState, write func() error,
 ) error {
 	unlock, err := s.lockRules(ctx)
 	if err != nil {
 		return err
 	}
 	defer unlock()
-	if err := s.checkExpectations(ctx, force, foresee); err != nil {
+	if err := s.checkExpectations(ctx, force, simulate); err != nil {
 		return err
 	}
 	return write()
@@ -104,27 +104,27 @@ func (s *Service) keepingExpectations(
 // lockRules acquires s.ruling, unless ctx ends first.
 func (s *Service) lockRules(ctx context.Context) (unlock func(), err error) {
 	select {
-	case s.ruling <- struct{}{}:
-		return func() { <-s.ruling }, nil
+	case s.changingRules <- struct{}{}:
+		return func() { <-s.changingRules }, nil
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 }
 
 // checkExpectations is the check of keepingExpectations. The caller holds s.ruling until it has written the change.
-func (s *Service) checkExpectations(ctx context.Context, force bool, foresee func(network.RuleState) network.RuleState) error {
+func (s *Service) checkExpectations(ctx context.Context, force bool, simulate func(network.RuleState) network.RuleState) error {
 	before, err := s.rules()
 	if err != nil {
 		return err
 	}
 	caller := api.CallerOf(ctx)
 	inTunnel := !force && before.IsDevice(caller.Address) && before.Allows(caller.Address, caller.Local)
-	if state := foresee(before.RuleState); len(state.Expectations) > 0 || inTunnel {
+	if state := simulate(before.RuleState); len(state.Expectations) > 0 || inTunnel {
 		after := state.Compile()
 		if err := newBreach(before, after); err != nil {
 			return err
 		}
-		if inTunnel && !after.Allows(caller.Address, caller.Local) { // an answer afterwards would not arrive
+		if inTunnel && !after.Allows(caller.Address, caller.Local) { // check first: after the write, the response could not reach the caller
 			hint := fmt.Sprintf("first run `gatemesh rule allow --from %s --to %s`, or add --force",
 				caller.Address, withPort(caller.Local.Addr(), fmt.Sprint("tcp/", caller.Local.Port())))
 			return api.Errorf(api.Invalid, hint, "this change would lock you out: you reach %s through the tunnel, from %s", caller.Local, caller.Address)
@@ -133,7 +133,7 @@ func (s *Service) checkExpectations(ctx context.Context, force bool, foresee fun
 	return nil
 }
 
-// newBreach returns an error if an expectation is broken after a change that was not before.
+// newBreach returns an error if a change breaks an expectation that was not already broken.
 func newBreach(before, after *network.CompiledRules) error {
 	broken := slices.DeleteFunc(slices.Clone(after.Broken()), func(b network.Breach) bool {
 		return slices.ContainsFunc(before.Broken(), func(old network.Breach) bool {
@@ -147,12 +147,12 @@ func newBreach(before, after *network.CompiledRules) error {
 	if !slices.ContainsFunc(before.Expectations, func(old cluster.Rule) bool { return old.ID == e.ID && old.Expect == e.Expect }) {
 		return api.Errorf(api.Invalid, "change the rules first", "%s", breachText(after, "does not hold", broken))
 	}
-	return api.Errorf(api.Invalid, fmt.Sprintf("nothing was changed; if that is meant, first run `gatemesh rule remove %s`", e.ID[:shortRuleID]),
+	return api.Errorf(api.Invalid, fmt.Sprintf("nothing was changed; if this is intended, first run `gatemesh rule remove %s`", e.ID[:shortRuleID]),
 		"%s", breachText(after, "would break", broken))
 }
 
-// changingDevices is keepingExpectations for a write after which devices are as given. A device without addresses is new.
-// The networks behind one stay if they are nil.
+// changingDevices is keepingExpectations for a write that results in the given devices. A device without addresses is new. Nil
+// Networks means unchanged.
 func (s *Service) changingDevices(ctx context.Context, force bool, devices []cluster.Device, write func() error) error {
 	return s.keepingExpectations(ctx, force, func(state network.RuleState) network.RuleState { return withDevices(state, devices) }, write)
 }
@@ -160,7 +160,7 @@ func (s *Service) changingDevices(ctx context.Context, force bool, devices []clu
 func withDevices(state network.RuleState, devices []cluster.Device) network.RuleState {
 	devices = slices.Clone(devices)
 	for i, d := range devices {
-		if len(d.Addresses) == 0 && d.Tags != "" && len(state.Pool) > 0 { // most likely the one that it will get
+		if len(d.Addresses) == 0 && d.Tags != "" && len(state.Pool) > 0 { // predict the address that it will get
 			a, _ := cluster.Allocate(state.Pool[0], d.Key, func(a netip.Addr) bool { return slices.Contains(state.Inner, a) })
 			devices[i].Addresses = []netip.Addr{a}
 		}
@@ -172,11 +172,12 @@ func withDevices(state network.RuleState, devices []cluster.Device) network.Rule
 	return state
 }
 
-// addingDevices is changingDevices for new ones that have the same details. Without tags no rule selects them.
+// addingDevices is changingDevices for new devices that all have the same details. It skips the check if they have no tags or
+// networks, because no rule can select them.
 func (s *Service) addingDevices(ctx context.Context, want []cluster.DesiredDevice, write func() error) error {
 	details, err := cluster.NormalDetails(want[0].Details)
 	if err != nil || details[cluster.DetailTags] == "" && len(want[0].Networks) == 0 {
-		return write() // it reports the error
+		return write() // write reports invalid details
 	}
 	devices := make([]cluster.Device, len(want))
 	for i, w := range want {
@@ -191,7 +192,7 @@ func (s *Service) changingNetworks(ctx context.Context, edits cluster.NetworkEdi
 	return s.keepingExpectations(ctx, true, func(state network.RuleState) network.RuleState { return state.WithNetworks(edits) }, write)
 }
 
-// checkUnnamed refuses to remove networks that rules name. Expectations name addresses only.
+// checkUnnamed refuses to remove networks that rules name. Expectations cannot name networks.
 func checkUnnamed(c *network.CompiledRules, rules []cluster.Rule, networks ...string) error {
 	for _, name := range networks {
 		var naming []string

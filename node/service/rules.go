@@ -12,12 +12,12 @@ import (
 	"gatemesh/node/network"
 )
 
-// minRuleID is the number of digits of an ID that name a rule, and shortRuleID the number that is shown.
+// minRuleID is the shortest ID prefix that identifies a rule; shortRuleID is the length displayed.
 const minRuleID, shortRuleID = 6, 8
 
 const hintSetDefault = "`gatemesh rule default --devices deny` or `--networks deny` puts rules into effect"
 
-// rules returns what this gateway enforces now.
+// rules returns the rules that this gateway currently enforces.
 func (s *Service) rules() (*network.CompiledRules, error) {
 	r, err := s.started()
 	if err != nil {
@@ -55,7 +55,7 @@ func writtenRule(c *network.CompiledRules, r cluster.Rule) api.NewRule {
 	return api.NewRule{From: c.Text(r.From), To: c.Text(r.To), Expect: string(r.Expect), Note: r.Note}
 }
 
-// ruleText names a rule or an expectation in a sentence.
+// ruleText describes a rule or an expectation for use in a message.
 func ruleText(c *network.CompiledRules, r cluster.Rule) string {
 	if r.Expect != "" {
 		return fmt.Sprintf("expectation %s (%s from %s to %s)", r.ID[:shortRuleID], r.Expect, c.Text(r.From), c.Text(r.To))
@@ -63,7 +63,7 @@ func ruleText(c *network.CompiledRules, r cluster.Rule) string {
 	return fmt.Sprintf("rule %s (from %s to %s)", r.ID[:shortRuleID], c.Text(r.From), c.Text(r.To))
 }
 
-// ruleProblem returns why a rule has no effect or an expectation does not hold; "": all is well.
+// ruleProblem returns why a rule has no effect or an expectation does not hold, or "" if there is no problem.
 func ruleProblem(c *network.CompiledRules, r cluster.Rule) string {
 	if text := cmp.Or(missingEnd(c, r.From), missingEnd(c, r.To)); text != "" {
 		return text
@@ -106,7 +106,7 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 		return out, err
 	}
 	write := func() error { return deviceError("", s.store.ChangeRules(ctx, p.change)) }
-	if err := s.keepingExpectations(ctx, want.Force, p.foresee, write); err != nil {
+	if err := s.keepingExpectations(ctx, want.Force, p.simulate, write); err != nil {
 		return out, err
 	}
 	if c, err = s.rules(); err != nil {
@@ -117,10 +117,10 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 	return api.RulesChanged{Added: describeRules(c, p.change.Put), Defaults: ruleDefaults(c.Defaults)}, nil
 }
 
-// rulePlan turns what an administrator wrote into a change of the store.
+// rulePlan converts an administrator's rule input to a store change.
 type rulePlan struct {
 	*ruleEnds
-	anyTag, anyNetwork bool // also one that does not exist
+	anyTag, anyNetwork bool // accept tags or networks that do not exist
 	change             cluster.RuleChange
 }
 
@@ -175,30 +175,31 @@ func (p *rulePlan) remove(refs []string) error {
 		case 1:
 			p.change.Remove = append(p.change.Remove, found[0])
 		default:
-			return api.Errorf(api.Ambiguous, "give more of its digits", "%q is ambiguous: %s", ref, nameFew(found))
+			return api.Errorf(api.Ambiguous, "use a longer prefix of the id", "%q is ambiguous: %s", ref, nameFew(found))
 		}
 	}
 	return nil
 }
 
-// checkLimits lets a rulebook shrink that a partition has left too large.
+// checkLimits enforces the maximum numbers of rules and expectations. A rulebook that a partition left too large may still
+// shrink.
 func (p *rulePlan) checkLimits() error {
 	switch was, is := p.rules.Rulebook, p.rules.With(p.change); {
 	case len(is.Rules) > max(cluster.MaxRules, len(was.Rules)):
-		return api.Errorf(api.Invalid, "let tags and lists of ports stand for several", "a cluster has at most %d rules", cluster.MaxRules)
+		return api.Errorf(api.Invalid, "combine rules by using tags and port lists", "a cluster has at most %d rules", cluster.MaxRules)
 	case len(is.Expectations) > max(cluster.MaxExpectations, len(was.Expectations)):
-		return api.Errorf(api.Invalid, "let a tag stand for several devices", "a cluster has at most %d expectations", cluster.MaxExpectations)
+		return api.Errorf(api.Invalid, "use a tag to cover several devices", "a cluster has at most %d expectations", cluster.MaxExpectations)
 	}
 	return nil
 }
 
-func (p *rulePlan) foresee(s network.RuleState) network.RuleState {
+func (p *rulePlan) simulate(s network.RuleState) network.RuleState {
 	s, _ = s.WithDevices(p.named...)
 	s.Rulebook = s.With(p.change)
 	return s
 }
 
-// checkRules reports what keeps the rules from doing what they say.
+// checkRules reports unreadable rules and broken expectations.
 func (s *Service) checkRules() []api.Check {
 	c, err := s.rules()
 	if err != nil {

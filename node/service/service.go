@@ -1,5 +1,5 @@
-// Package service answers the requests of administrators: it implements [api.Service], one file for each noun. A request
-// reads or writes the store, or has another part of the gateway act. Nothing here decides how devices are served.
+// Package service implements [api.Service], the administration API. A request reads or writes the store, or calls another
+// component of the gateway. Nothing here decides how devices are served.
 package service
 
 import (
@@ -32,7 +32,7 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// Config is what a Service needs from the start. All fields are required but Network.
+// Config holds the dependencies that a Service has from the start. All fields but Network are required.
 type Config struct {
 	Self       cluster.GatewayID
 	Store      *cluster.Store
@@ -42,7 +42,7 @@ type Config struct {
 	Virtual    *vip.Keeper
 	Access     *access.Manager
 	History    *history.History
-	Outbound   outbound.Dialer // says which addresses of servers may be stored
+	Outbound   outbound.Dialer // validates server addresses before they are stored
 
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error) // as [net.Resolver.LookupNetIP]
 
@@ -55,26 +55,26 @@ type Config struct {
 	Started   time.Time
 	Now       func() time.Time
 	Log       *slog.Logger
-	Stop      func()       // ends this gateway
-	Network   mesh.Network // nil: the machine's
+	Stop      func()       // stops this gateway
+	Network   mesh.Network // nil: the host's network
 
 	Diagnostics OwnDiagnostics
 
-	// KnowsPublic says that the gateway was told where devices reach it, by a public or a virtual address.
+	// KnowsPublic is true if a public or virtual address was configured.
 	KnowsPublic bool
-	// Container says that the gateway runs in a container.
+	// Container is true if the gateway runs in a container.
 	Container bool
 
-	// NoUDP says that devices do not reach this gateway over the machine's network, as in tests.
+	// NoUDP is true if devices do not reach this gateway over the host's network, as in tests.
 	NoUDP bool
 }
 
-// Running is what exists only once the gateway is in a cluster.
+// Running holds the components that exist only after the gateway has joined a cluster.
 type Running struct {
 	Cluster     membership.Cluster
-	Dataplane   string                  // the one that is used
-	Host        func() (tun.Host, bool) // false: the data plane is not the kernel's
-	CheckEcho   func() error            // why a data plane that is not the kernel's carries no ping
+	Dataplane   string                  // the data plane in use
+	Host        func() (tun.Host, bool) // false if the data plane is not TUN
+	CheckEcho   func() error            // why the userspace data plane cannot carry ping
 	Engine      *vpn.Gateway
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor
@@ -84,17 +84,17 @@ type Running struct {
 	DNS         *dns.Server
 	Alerts      *alert.Manager
 
-	CheckPool func(netip.Prefix) error // why this host cannot route a further prefix
-	PoolState func() api.Check         // how the pool fits this host
+	CheckPool func(netip.Prefix) error // why this host cannot route an additional prefix
+	PoolState func() api.Check         // reports conflicts between the pool and this host
 
-	Exits       func(cluster.Network) []api.Exit // how the gateways of a network are
-	CheckRoutes func() []api.Check               // which networks this host does not carry
+	Exits       func(cluster.Network) []api.Exit // the state of a network's exits
+	CheckRoutes func() []api.Check               // reports networks that this host does not route
 
 	MTU          int                                        // of the data plane, in bytes
-	CheckImport  func(port uint16, pool cluster.Pool) error // why this host cannot take a server's port or networks
-	CheckRestart func() []api.Check                         // warns while port or MTU are not the cluster's
+	CheckImport  func(port uint16, pool cluster.Pool) error // why this host cannot use a server's port or networks
+	CheckRestart func() []api.Check                         // warns if the port or MTU differs from the cluster's
 
-	Admin      func() *api.AdminPort // nil result: it is off, or its port is taken
+	Admin      func() *api.AdminPort // returns nil if the port is off or in use
 	CheckAdmin func() []api.Check    // the admin port and its certificate
 	Authority  func(context.Context) (api.Authority, error)
 
@@ -109,22 +109,22 @@ type Service struct {
 	membership *membership.Manager
 	sessions   *session.Manager
 	log        *slog.Logger
-	limitedLog *mesh.LimitedLog // for what devices can cause
+	limitedLog *mesh.LimitedLog // rate-limited, for messages that devices can trigger
 
-	enrolledHere sync.Map // from cluster.Key to cluster.GrantID: the uses of enrol keys that this process has counted
+	enrolledHere sync.Map // cluster.Key to cluster.GrantID: enrol key uses counted by this process
 
-	running   atomic.Pointer[Running]   // nil until Start
-	waiting   atomic.Pointer[api.Error] // see SetWaiting
-	resetting sync.Mutex                // held while this gateway leaves its cluster, and until it stops
-	demoting  sync.Mutex                // held from counting the administrators until one is none
-	adding    chan struct{}             // capacity 1; full during AddDevices and Import
-	scrypt    chan struct{}             // capacity 1; full while a passphrase is turned into a key
-	ruling    chan struct{}             // capacity 1; full from checking a change against the expectations until it is written
-	scraping  chan struct{}             // capacity 1; full while metrics are gathered
-	removed   removedDevices
-	gauges    gauges
-	logins    loginCounts
-	collector *diagnostics.Collector
+	running       atomic.Pointer[Running]   // nil until Start
+	waiting       atomic.Pointer[api.Error] // see SetWaiting
+	resetting     sync.Mutex                // held while this gateway leaves its cluster, and until it stops
+	demoting      sync.Mutex                // held from counting the administrators until one is demoted
+	adding        chan struct{}             // capacity 1; full during AddDevices and Import
+	scrypt        chan struct{}             // capacity 1; full while a key is derived from a passphrase
+	changingRules chan struct{}             // capacity 1; full from checking a change against the expectations until it is written
+	scraping      chan struct{}             // capacity 1; full while metrics are gathered
+	removed       removedDevices
+	gauges        gauges
+	logins        loginCounts
+	collector     *diagnostics.Collector
 
 	dependents atomic.Pointer[dependents] // the last count; nil: none yet
 
@@ -142,22 +142,22 @@ type Service struct {
 
 var _ api.Starter = (*Service)(nil)
 
-// New returns a Service. Requests can come at once.
+// New returns a Service, which can accept requests immediately.
 func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
-		adding: make(chan struct{}, 1), scrypt: make(chan struct{}, 1), ruling: make(chan struct{}, 1),
+		adding: make(chan struct{}, 1), scrypt: make(chan struct{}, 1), changingRules: make(chan struct{}, 1),
 		scraping: make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),
 	}
 	s.collector = s.newCollector()
-	s.exposure.dear, s.metrics.dear = true, true
+	s.exposure.expensive, s.metrics.expensive = true, true
 	cfg.Store.Subscribe(s.changes.count)
 	s.hostNames.changed = make(chan struct{}, 1)
 	loop.Follow(cfg.Store.Subscribe, changesHostNames, s.hostNames.changed)
 	return s
 }
 
-// Start has the Service answer all requests, and those of other gateways. The mesh must not run yet.
+// Start enables all API requests and registers the mesh handlers. The mesh must not be running yet.
 func (s *Service) Start(r Running) {
 	s.running.Store(&r)
 	kindReach.Handle(r.Mesh, s.onReach)
@@ -168,7 +168,7 @@ func (s *Service) Start(r Running) {
 	kindProblems.Handle(r.Mesh, s.onProblems)
 }
 
-// Run trims the audit log, records the cluster's load, looks up public names and looks after enrolled devices, until ctx ends.
+// Run trims the audit log, samples the cluster's load, resolves public names and maintains enrolled devices, until ctx ends.
 // Start must have been called.
 func (s *Service) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
@@ -179,7 +179,7 @@ func (s *Service) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// SetWaiting has requests refused with what the start of the gateway waits for; nil ends that.
+// SetWaiting makes requests fail with why, which says what the gateway's startup is waiting for. nil clears it.
 func (s *Service) SetWaiting(why *api.Error) { s.waiting.Store(why) }
 
 // Started implements [api.Starter]. The methods that answer operations rely on it: most of them must not be called before Start.
@@ -188,7 +188,7 @@ func (s *Service) Started() error {
 	return err
 }
 
-// started returns what runs, or an *api.Error while the cluster is not known yet.
+// started returns the running components, or an *api.Error if the gateway is still starting.
 func (s *Service) started() (*Running, error) {
 	if why := s.waiting.Load(); why != nil {
 		return nil, why

@@ -26,7 +26,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		PublicKey: cluster.KeyString(public), Version: s.cfg.Version,
 		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
 		Site: own.Site, Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{}, Admin: r.Admin(),
-		Problems: slices.DeleteFunc(append(s.standingChecks(r), s.checkRevocations(r)), func(c api.Check) bool { return c.Result == api.OK }),
+		Problems: slices.DeleteFunc(append(s.passiveChecks(r), s.checkRevocations(r)), func(c api.Check) bool { return c.Result == api.OK }),
 	}
 	out.PrivateEndpoint, out.Container = s.privateEndpoint(), s.cfg.Container
 	state, reason := s.sessions.State()
@@ -72,13 +72,13 @@ func (s *Service) privateEndpoint() string {
 	return s.membership.PrivateEndpoint()
 }
 
-// offlineMembers returns the names of the other members that are not alive among peers.
+// offlineMembers returns the names of the other members that are not alive according to peers.
 func (s *Service) offlineMembers(peers []mesh.Member) ([]string, error) {
 	failed, stopped, err := s.missingMembers(peers)
 	return append(failed, stopped...), err
 }
 
-// missingMembers is offlineMembers, divided by the cause.
+// missingMembers is like offlineMembers but separates failed from stopped gateways.
 func (s *Service) missingMembers(peers []mesh.Member) (failed, stopped []string, err error) {
 	admissions, err := s.store.Admissions()
 	if err != nil {

@@ -11,8 +11,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// strands reports whether a file leads only to gateways that do not run. An endpoint that was no gateway's own, such as a
-// virtual address, may lead anywhere.
+// strands reports whether a file names only gateways that are not running. It returns false for an endpoint that belongs to no
+// single gateway, such as a virtual address.
 func (all fileGateways) strands(f cluster.DeviceFile) bool {
 	lives := func(b cluster.BackupGateway) bool { return all.byNode(b.Node).alive }
 	return f.Client == nil && !f.Gateway.IsZero() && !all.byNode(f.Gateway).alive && !all.byEndpoint(f.Endpoint).alive &&
@@ -27,17 +27,17 @@ func (s *Service) isStranded(d *cluster.DeviceRecord, gateways fileGateways) boo
 // strandedCount is the number of stranded devices whose files name a former gateway.
 type strandedCount struct {
 	cached[int]
-	some atomic.Bool // the last count was not 0, so a change of devices may lower it
+	some atomic.Bool // the last count was nonzero, so device changes may lower it
 }
 
-// checkStranded reports the devices that the removal of a gateway has cut off. A gateway that is only down has its own alarm.
-// Counting reads every device, so a count is kept until gateways change.
+// checkStranded reports devices cut off by the removal of a gateway; a gateway that is merely down has its own alarm. Counting
+// reads every device, so the count is cached until the gateways change.
 func (s *Service) checkStranded() []api.Check {
 	state := [2]any{s.gatewayVersion(s.sessions.Gateways())}
 	if s.stranded.some.Load() {
 		state[1] = s.changes.read().devices
 	}
-	n, _ := s.stranded.get(context.Background(), state, time.Hour, s.countStranded) // other checks report a store that cannot be read
+	n, _ := s.stranded.get(context.Background(), state, time.Hour, s.countStranded) // other checks report store errors
 	s.stranded.some.Store(n > 0)
 	return warnIf(n > 0, "files", "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`",
 		"%s cannot connect any more: %s a former gateway, and no running one", countDevices(n), byNumber(n, "its file names", "their files name"))

@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	storedWait = 300 * time.Millisecond // for a change to reach another gateway, before the answer says that none has it
+	storedWait = 300 * time.Millisecond // how long a response waits for a change to replicate
 	storedPoll = 5 * time.Millisecond
 )
 

@@ -8,7 +8,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// minTokenRef is how many digits of a token's ID name it.
+// minTokenRef is the shortest ID prefix that identifies a token.
 const minTokenRef = 6
 
 // CreateToken implements [api.CreateToken].

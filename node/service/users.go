@@ -29,7 +29,7 @@ func (s *Service) ListUsers(context.Context) ([]api.User, error) {
 }
 
 func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
-	holdings, err := s.cfg.Access.Holdings()
+	holdings, err := s.cfg.Access.OwnedResources()
 	if err != nil {
 		return nil, err
 	}
@@ -127,8 +127,8 @@ func (s *Service) RenewRecoveryCodes(ctx context.Context, name string) (api.Reco
 	return codes, userError(name, err)
 }
 
-// checkNotLastAdmin keeps the web page from locking everybody out of itself. People of a directory do not count, since its
-// server may be down. s.demoting is held.
+// checkNotLastAdmin prevents a web or API user from removing the last administrator. Directory users do not count, because their
+// server may be down. s.demoting must be held.
 func (s *Service) checkNotLastAdmin(ctx context.Context, name string) error {
 	users, err := s.store.Users()
 	admins := slices.DeleteFunc(users, func(u cluster.User) bool { return !access.IsAdmin(u) })
@@ -161,13 +161,13 @@ func (s *Service) RemoveUser(ctx context.Context, name string) error {
 		}
 		return s.store.RemoveUser(ctx, name)
 	})
-	if err != nil || removed.ID == "" { // the latter in a repeated request
+	if err != nil || removed.ID == "" { // no ID: a retry of a completed request
 		return userError(name, err)
 	}
 	return s.cfg.Access.ApplyOwnerState(context.WithoutCancel(ctx), ownerID(removed))
 }
 
-// newPassword returns what the store keeps of a password.
+// newPassword validates a password and returns its hash.
 func (s *Service) newPassword(ctx context.Context, password string) (string, error) {
 	if err := checkPassword(password); err != nil {
 		return "", err
@@ -177,7 +177,7 @@ func (s *Service) newPassword(ctx context.Context, password string) (string, err
 
 func checkPassword(password string) error {
 	if len(password) < minPassword || len(password) > maxPassword || !utf8.ValidString(password) {
-		return api.Errorf(api.Invalid, "choose one of 10 to 256 bytes; a sentence is a good one", "that cannot be a password")
+		return api.Errorf(api.Invalid, "use 10 to 256 bytes; a sentence makes a good password", "the password is too short, too long or not UTF-8")
 	}
 	return nil
 }

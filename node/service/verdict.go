@@ -10,56 +10,56 @@ import (
 	"gatemesh/node/api"
 )
 
-// model is everything that devices need, and the gateways that provide it.
+// model describes what devices depend on and which gateways provide it.
 type model struct {
-	self   string // the gateway that judges
+	self   string // name of the evaluating gateway
 	hosts  []host
 	absent []absentGateway
 	needs  []need
 }
 
-// host is the living gateways of one machine. They die together.
+// host groups the live gateways on one machine, which fail together.
 type host struct {
 	nodes    []cluster.GatewayID
 	gateways []string
-	devices  int // that they serve
+	devices  int // number of devices served
 
-	takers         []string  // those that take devices
-	capacity, load int       // of the takers, in devices
-	defect         api.Alarm // of a taker, see defectOf; zero: none
+	accepting      []string  // the gateways that accept devices
+	capacity, load int       // of the accepting gateways, in devices
+	defect         api.Alarm // of an accepting gateway, see defectOf; zero: none
 }
 
-// need is something that works as long as one of its providers lives: a part of the infrastructure, or the connection of
-// some devices.
+// need is a dependency that works while at least one provider is alive: a part of the infrastructure, or the connections of some
+// devices.
 type need struct {
-	providers []cluster.GatewayID // living gateways; none: it has failed already
-	uncertain bool                // it may work without them
-	hint      string              // how to get another provider
+	providers []cluster.GatewayID // live gateways; empty if it has already failed
+	uncertain bool                // it may work without the providers
+	hint      string              // how to add a provider
 
 	subject string   // such as `network "servers"`; "" for devices
-	devices int      // how many
-	names   []string // of the devices; nil: too many
+	devices int      // number of devices
+	names   []string // device names; nil if too many
 }
 
-// failsWithout reports whether a host has all providers of a need that is met now.
+// failsWithout reports whether the need is currently met and all its providers are on h.
 func (n need) failsWithout(h host) bool {
 	return len(n.providers) > 0 && !slices.ContainsFunc(n.providers, func(p cluster.GatewayID) bool { return !slices.Contains(h.nodes, p) })
 }
 
-// absentGateway is a member that this gateway does not hear.
+// absentGateway is a member that this gateway cannot reach.
 type absentGateway struct {
 	name    string
-	stopped bool // it is known not to run; else it may serve devices beyond a split
+	stopped bool // known to be stopped; otherwise it may be serving across a partition
 }
 
-// verdict is the answer to "can I lose any one gateway?".
-type verdict struct {
+// assessment answers the question "can the cluster lose any one gateway?".
+type assessment struct {
 	yes           bool
 	because, hint string
 	losses        []api.Loss
 }
 
-// Outcomes of a host's death, from the mildest on.
+// Outcomes of a host failure, in increasing severity.
 const (
 	fits = iota
 	overloads
@@ -68,18 +68,18 @@ const (
 	endsService
 )
 
-// death is what the death of one host would do.
-type death struct {
+// hostFailure describes the effect of one host's failure.
+type hostFailure struct {
 	outcome       int
-	cutOff        int     // devices
-	share         float64 // of their capacity that the others would use
+	cutOff        int     // number of devices
+	share         float64 // resulting utilization of the other gateways
 	because, hint string
 }
 
-// judge takes each host out of the model. It names the gravest reason for a no, and for a yes the closest case.
-func judge(m model) verdict {
-	var v verdict
-	var worst death
+// assess simulates the failure of each host and reports the worst case.
+func assess(m model) assessment {
+	var v assessment
+	var worst hostFailure
 	for i, h := range m.hosts {
 		d := m.without(i)
 		if i == 0 || cmp.Or(d.outcome-worst.outcome, d.cutOff-worst.cutOff, cmp.Compare(d.share, worst.share)) > 0 {
@@ -108,7 +108,7 @@ func judge(m model) verdict {
 	}
 	switch {
 	case len(unseen) > 0:
-		v.yes, v.because = false, fmt.Sprintf("%s cannot see %s, which may have died or may serve devices beyond a split", m.self, listed(unseen))
+		v.yes, v.because = false, fmt.Sprintf("%s cannot see %s, which may have failed or may be serving devices across a network split", m.self, listed(unseen))
 		v.hint = "check the hosts and the network between them; remove a gateway that is gone for good with `gatemesh gateway remove NAME`"
 	case len(stopped) > 0:
 		v.because += fmt.Sprintf("; %s %s down already", listed(stopped), byNumber(len(stopped), "is", "are"))
@@ -119,24 +119,24 @@ func judge(m model) verdict {
 	return v
 }
 
-// without returns what would happen without the host at an index.
-func (m model) without(index int) death {
+// without returns the effect of losing m.hosts[index].
+func (m model) without(index int) hostFailure {
 	h, rest := m.hosts[index], host{}
 	for _, o := range slices.Delete(slices.Clone(m.hosts), index, index+1) {
-		rest.gateways, rest.takers = append(rest.gateways, o.gateways...), append(rest.takers, o.takers...)
+		rest.gateways, rest.accepting = append(rest.gateways, o.gateways...), append(rest.accepting, o.accepting...)
 		rest.capacity, rest.load, rest.defect = rest.capacity+o.capacity, rest.load+o.load, cmp.Or(rest.defect, o.defect)
 	}
-	slices.Sort(rest.takers)
-	dead, takers, load := listed(h.gateways), listed(rest.takers), rest.load+h.devices
+	slices.Sort(rest.accepting)
+	dead, accepting, load := listed(h.gateways), listed(rest.accepting), rest.load+h.devices
 	if len(h.gateways) > 1 {
 		dead = "the host of " + dead
 	}
 	d := damage(slices.DeleteFunc(slices.Clone(m.needs), func(n need) bool { return !n.failsWithout(h) }))
 	d.share = float64(load) / float64(max(rest.capacity, 1))
 	switch {
-	case len(rest.takers) == 0:
+	case len(rest.accepting) == 0:
 		d.outcome, d.cutOff = endsService, h.devices
-		d.because, d.hint = nobodyLeft(h.gateways, dead, rest.gateways)
+		d.because, d.hint = explainOutage(h.gateways, dead, rest.gateways)
 	case d.outcome != fits:
 		d.because = fmt.Sprintf("without %s, %s", dead, d.because)
 	case h.devices > 0 && rest.defect.Gateway != "":
@@ -144,32 +144,32 @@ func (m model) without(index int) death {
 		d.because = fmt.Sprintf("without %s, devices might move to %s, where %s", dead, rest.defect.Gateway, rest.defect.Text)
 	case load > rest.capacity:
 		d.outcome = overloads
-		d.because = fmt.Sprintf("without %s, %s would have %s and room for %d", dead, takers, countDevices(load), rest.capacity)
+		d.because = fmt.Sprintf("without %s, %s would have %s and room for %d", dead, accepting, countDevices(load), rest.capacity)
 		d.hint = fmt.Sprintf("add a gateway, or room for %d more with `gatemesh gateway set NAME --capacity N`", load-rest.capacity)
 	case h.devices == 0 && load == 0:
-		d.because = fmt.Sprintf("without %s, %s would have room for %s", dead, takers, countDevices(rest.capacity))
+		d.because = fmt.Sprintf("without %s, %s would have room for %s", dead, accepting, countDevices(rest.capacity))
 	default:
 		percent := (100*load + rest.capacity - 1) / rest.capacity
 		d.because = fmt.Sprintf("without %s, %s would serve %s at %d %% of %s capacity",
-			dead, takers, countDevices(load), percent, byNumber(len(rest.takers), "its", "their"))
+			dead, accepting, countDevices(load), percent, byNumber(len(rest.accepting), "its", "their"))
 	}
 	return d
 }
 
-// nobodyLeft says why no gateway would take devices. idle are those of other hosts.
-func nobodyLeft(gateways []string, dead string, idle []string) (because, hint string) {
+// explainOutage explains why no gateway would accept devices. idle lists the gateways on other hosts.
+func explainOutage(gateways []string, dead string, idle []string) (because, hint string) {
 	switch {
 	case len(idle) > 0:
 		return fmt.Sprintf("without %s no gateway would take devices: %s %s drained or not ready", dead, listed(idle), byNumber(len(idle), "is", "are")),
-			"`gatemesh status` there says why; `gatemesh drain --undo` ends a drain"
+			"`gatemesh status` there says why; `gatemesh drain --undo` cancels a drain"
 	case len(gateways) > 1:
 		return listed(gateways) + " run on one host, and would die together", "start a gateway on another machine"
 	}
 	return dead + " is the only gateway that runs", "start a second one on another machine; `gatemesh token create` prints the command"
 }
 
-// damage sums up the needs that have failed. The hint is for the first thing that it names.
-func damage(failed []need) (d death) {
+// damage summarizes the failed needs. The hint applies to the first effect listed.
+func damage(failed []need) (d hostFailure) {
 	var effects []string
 	for _, kind := range []struct {
 		uncertain bool

@@ -16,9 +16,9 @@ func nodesOf(names string) (nodes []cluster.GatewayID) {
 	return nodes
 }
 
-func TestJudge(t *testing.T) {
+func TestAssess(t *testing.T) {
 	on := func(names string, devices, capacity int) host {
-		return host{nodes: nodesOf(names), gateways: strings.Fields(names), takers: strings.Fields(names), devices: devices, load: devices, capacity: capacity}
+		return host{nodes: nodesOf(names), gateways: strings.Fields(names), accepting: strings.Fields(names), devices: devices, load: devices, capacity: capacity}
 	}
 	drained := func(name string, devices int) host { return host{gateways: []string{name}, devices: devices} }
 	for _, c := range []struct {
@@ -40,10 +40,10 @@ func TestJudge(t *testing.T) {
 		{
 			[]host{on("a", 1, 10), on("b", 1, 10)},
 			[]absentGateway{{"c", true}, {"d", false}},
-			"-", "a cannot see d, which may have died or may serve devices beyond a split",
+			"-", "a cannot see d, which may have failed or may be serving devices across a network split",
 		},
 	} {
-		v := judge(model{self: "a", hosts: c.hosts, absent: c.absent})
+		v := assess(model{self: "a", hosts: c.hosts, absent: c.absent})
 		var unsafe []string
 		for _, l := range v.losses {
 			if !l.Safe {
@@ -56,7 +56,7 @@ func TestJudge(t *testing.T) {
 	}
 }
 
-func TestJudgeNeeds(t *testing.T) {
+func TestAssessNeeds(t *testing.T) {
 	var living []session.Gateway // a and b share a host
 	for i, n := range nodesOf("a b c d") {
 		living = append(living, session.Gateway{Node: n, Host: uint64(max(i, 1)), Takes: true, Sessions: 1, Capacity: 9})
@@ -90,7 +90,7 @@ func TestJudgeNeeds(t *testing.T) {
 			}
 			return defectOf([]api.Check{{Name: "firewall", Text: "it is broken"}})
 		})
-		if v := judge(model{hosts: hosts, needs: c.needs}); v.because != c.because || v.yes != strings.Contains(c.because, "%") {
+		if v := assess(model{hosts: hosts, needs: c.needs}); v.because != c.because || v.yes != strings.Contains(c.because, "%") {
 			t.Errorf("%+v\nwant because %s", v, c.because)
 		}
 	}

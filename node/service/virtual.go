@@ -35,7 +35,7 @@ func (s *Service) heldBy(n cluster.GatewayID) []string {
 	return held
 }
 
-// checkVirtual reports whether each virtual address works, and would outlive its holder.
+// checkVirtual reports whether each virtual address works and would survive its holder's failure.
 func (s *Service) checkVirtual() (all []api.Check) {
 	for _, v := range s.cfg.Virtual.All() {
 		c := api.Check{Name: "virtual", Result: api.OK, Text: fmt.Sprintf("%s is held, and another gateway can take it", v.Addr)}
@@ -54,8 +54,8 @@ func (s *Service) checkVirtual() (all []api.Check) {
 	return all
 }
 
-// defaultEndpoint returns what a device's file names unless told otherwise, and whose address that is. A virtual address
-// replaces the host's own in the same prefix, but not one that an administrator has chosen.
+// defaultEndpoint returns the default endpoint for configuration files, and the gateway that owns the address. A virtual address
+// replaces the host's own address in the same prefix, but not an address that an administrator configured.
 func (s *Service) defaultEndpoint(r *Running) (string, cluster.GatewayID) {
 	public := s.membership.Self().Public
 	own := netip.AddrPortFrom(r.Mesh.Addrs().Default, r.Engine.Port())

@@ -11,7 +11,7 @@ import (
 	"gatemesh/node/session"
 )
 
-// A watcher compares counters. So a write or a handshake costs the same whether anybody watches or not.
+// Watchers poll counters, so they add no cost to writes or handshakes.
 const (
 	watchPoll = 250 * time.Millisecond
 	watchBeat = 2 * time.Second
@@ -20,7 +20,7 @@ const (
 // storeVersion counts the changed entities of each topic.
 type storeVersion struct{ devices, gateways, other uint64 }
 
-// storeChanges is the storeVersion of a store.
+// storeChanges maintains the storeVersion of a store.
 type storeChanges struct {
 	mu      sync.Mutex // guards version
 	version storeVersion
@@ -47,7 +47,7 @@ func (c *storeChanges) read() storeVersion {
 	return c.version
 }
 
-// gatewayVersion differs after a gateway was changed, has come or gone, or has begun or ceased to take devices.
+// gatewayVersion changes whenever a gateway is modified, comes up, goes down, or starts or stops accepting devices.
 type gatewayVersion struct {
 	stored uint64
 	living string
@@ -66,7 +66,7 @@ type watched struct {
 	storeVersion
 	members   gatewayVersion
 	turnover  uint64
-	connected int // falls when keys expire, which changes no owner
+	connected int // drops when keys expire, which turnover does not count
 }
 
 func (s *Service) watched() watched {

@@ -66,8 +66,8 @@ func (s *Service) wireGuardKeys() ([]api.Key, error) {
 	return out, nil
 }
 
-// oldKeysOf returns the positions of the old keys that a device needs: the one that it uses, and that of a newer file
-// which it may yet load.
+// oldKeysOf returns the indexes of the old keys that a device needs: the key in use, and the key of a newer file that it may
+// still load.
 func oldKeysOf(f cluster.DeviceFile, keys cluster.WireGuardKeys) []int {
 	inUse, written := keys.Index(f.KeyInUse), keys.Index(f.ClusterKey)
 	needed := []int{inUse}
@@ -79,18 +79,18 @@ func oldKeysOf(f cluster.DeviceFile, keys cluster.WireGuardKeys) []int {
 
 func (s *Service) rotateWireGuardKey(ctx context.Context, q api.Rotation) (api.KeyRing, error) {
 	if len(q.Skip) > 0 {
-		return api.KeyRing{}, api.Errorf(api.Invalid, "leave --force out", "a new WireGuard key waits for no gateway")
+		return api.KeyRing{}, api.Errorf(api.Invalid, "leave --force out", "rotating the WireGuard key does not wait for gateways, so there are none to skip")
 	}
 	k, err := s.store.RotateKey(ctx, cluster.WireGuardKey, false)
 	var limit *cluster.LimitError
 	if errors.As(err, &limit) {
-		hint := "end one with `gatemesh key retire ID`; `gatemesh key list` shows which are unused"
+		hint := "retire one with `gatemesh key retire ID`; `gatemesh key list` shows which are unused"
 		return api.KeyRing{}, api.Errorf(api.Unavailable, hint, "at most %d WireGuard keys may be valid", cluster.MaxKeys)
 	}
 	if err != nil {
 		return api.KeyRing{}, err
 	}
-	s.log.Info("WireGuard key made", "key", k.ID)
+	s.log.Info("WireGuard key created", "key", k.ID)
 	return s.KeyRing(ctx)
 }
 
@@ -118,7 +118,7 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 		return nil, api.Errorf(api.Unavailable, renewFilesHint+"; --force locks them out until then",
 			"devices that still need the old key (%d): %s", len(devices), nameFew(devices))
 	case len(enrolKeys) > 0:
-		return nil, api.Errorf(api.Unavailable, "create new ones, and `gatemesh enrol-key revoke` these; --force ends them",
+		return nil, api.Errorf(api.Unavailable, "create new enrol keys and revoke these with `gatemesh enrol-key revoke`; --force invalidates them",
 			"enrol keys that still need the old key: %s", nameFew(enrolKeys))
 	case len(offline) > 0:
 		return nil, api.Errorf(api.Unavailable, "wait for them, or use --force",
@@ -135,7 +135,7 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	return keys, nil
 }
 
-// minKeyID is how many digits of a key's ID name it.
+// minKeyID is the shortest ID prefix that identifies a key.
 const minKeyID = 12
 
 // keysToRetire returns the old keys that ref names, or an *api.Error if there is none.
@@ -147,8 +147,8 @@ func keysToRetire(keys []api.Key, ref string) ([]api.Key, error) {
 		return nil, api.Errorf(api.NotFound, rotate, "there is no old WireGuard key")
 	case ref == api.KeyWireGuard:
 		return keys[1:], nil
-	case i < 0: // ref is not repeated: it may be a secret
-		return nil, api.Errorf(api.NotFound, "say wireguard, or an ID from `gatemesh key list`; old keys of other kinds end by themselves",
+	case i < 0: // do not quote ref: it may be a secret
+		return nil, api.Errorf(api.NotFound, "use wireguard or an ID from `gatemesh key list`; old keys of other kinds are retired automatically",
 			"no WireGuard key has that ID")
 	case i == 0:
 		return nil, api.Errorf(api.Invalid, rotate, "%s is the current WireGuard key", ref)
@@ -156,7 +156,7 @@ func keysToRetire(keys []api.Key, ref string) ([]api.Key, error) {
 	return keys[i : i+1], nil
 }
 
-// checkWireGuardKeys reports a rotation that has not ended.
+// checkWireGuardKeys reports an unfinished key rotation.
 func (s *Service) checkWireGuardKeys() []api.Check {
 	keys, err := s.wireGuardKeys()
 	c := api.Check{Name: "keys", Result: api.Warn}
@@ -180,13 +180,14 @@ func describeOldKeys(old []api.Key) (text, hint string) {
 	}
 	devices := api.DevicesOf(old)
 	if len(devices) == 0 {
-		return text + "; no device needs it", "`gatemesh key retire wireguard` ends it"
+		return text + "; no device needs it", "retire it with `gatemesh key retire wireguard`"
 	}
 	return fmt.Sprintf("%s; devices that need it (%d): %s", text, len(devices), nameFew(devices)),
 		renewFilesHint + ", then `gatemesh key retire wireguard`"
 }
 
-// wireGuardExposure says what is left to do about the keys that evicted gateways know, and whose files have one.
+// wireGuardExposure returns the remaining action for WireGuard keys that evicted gateways know, and the devices whose files use
+// such a key.
 func (s *Service) wireGuardExposure() (x api.Exposure, files []string, err error) {
 	keys, err := s.wireGuardKeys()
 	exposed := slices.DeleteFunc(slices.Clone(keys), func(k api.Key) bool { return !k.Exposed })
@@ -195,7 +196,7 @@ func (s *Service) wireGuardExposure() (x api.Exposure, files []string, err error
 	case 0:
 		x.Remedy, x.Done = "replaced and retired", true
 	case len(keys):
-		x.Remedy = "not replaced until all gateways are updated; take the evicted one's address away"
+		x.Remedy = "not replaced until all gateways are updated; make sure that the evicted gateway no longer has its address"
 	default:
 		x.Remedy = "replaced; the old one is valid until `gatemesh key retire wireguard`"
 	}

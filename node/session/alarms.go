@@ -15,10 +15,10 @@ import (
 	"gatemesh/vpn"
 )
 
-// Both carry an Alarm. They are sent with each new symptom, so one that is lost does no harm.
+// Both message kinds carry an Alarm. They are resent with each new symptom, so a lost message does no harm.
 const (
 	kindAlarm   mesh.Message[Alarm] = "device-alarm"   // to all gateways
-	kindLockout mesh.Message[Alarm] = "device-lockout" // to the device's owner, which knows whether it is well
+	kindLockout mesh.Message[Alarm] = "device-lockout" // to the device's owner, which knows whether it is connected
 )
 
 const (
@@ -26,18 +26,18 @@ const (
 	lockoutSilence = 30 * time.Second // longer than a device's keepalive
 )
 
-// alarmLife is how long an alarm outlasts its last symptom.
+// alarmLife is how long an alarm stays raised after its last symptom.
 var alarmLife = map[string]time.Duration{
 	api.ClockWentBack: 10 * time.Minute, // a device without a keepalive gives up after 90 s
-	api.UsedTwice:     turnWindow,
+	api.UsedTwice:     alternationWindow,
 }
 
 // Alarm is a problem of a device that only an administrator can solve.
 type Alarm struct {
 	Device    cluster.Key       `cbor:"1,keyasint"`
 	Problem   string            `cbor:"2,keyasint"` // api.ClockWentBack or api.UsedTwice
-	Addresses [2]netip.AddrPort `cbor:"3,keyasint"` // of UsedTwice
-	Received  cluster.Received  `cbor:"4,keyasint"` // of ClockWentBack: what the device fails to exceed
+	Addresses [2]netip.AddrPort `cbor:"3,keyasint"` // for UsedTwice: the two source addresses
+	Received  cluster.Received  `cbor:"4,keyasint"` // for ClockWentBack: the timestamp that the device must exceed
 	Name      string            `cbor:"-"`
 
 	until time.Time
@@ -45,39 +45,39 @@ type Alarm struct {
 
 // Valid reports whether the problem is known, and removes the zones of the addresses. It is for [mesh.Decode].
 func (a *Alarm) Valid() bool {
-	for i, at := range a.Addresses { // a zone may be any text
+	for i, at := range a.Addresses { // strip zones, which may be arbitrary text
 		a.Addresses[i] = netip.AddrPortFrom(at.Addr().WithZone(""), at.Port())
 	}
 	return alarmLife[a.Problem] != 0
 }
 
-// symptoms has at most one entry of each kind for a device of the cluster.
+// symptoms tracks, per device, the observations that can raise an alarm.
 type symptoms struct {
-	mu       sync.Mutex // guards the fields below
-	refusals map[cluster.Key]refusals
-	turns    map[cluster.Key]turns
+	mu          sync.Mutex // guards the fields below
+	refusals    map[cluster.Key]refusals
+	alternation map[cluster.Key]alternation
 }
 
 func newSymptoms() *symptoms {
-	return &symptoms{refusals: map[cluster.Key]refusals{}, turns: map[cluster.Key]turns{}}
+	return &symptoms{refusals: map[cluster.Key]refusals{}, alternation: map[cluster.Key]alternation{}}
 }
 
 func (s *symptoms) expire(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	maps.DeleteFunc(s.refusals, func(_ cluster.Key, r refusals) bool { return now.Sub(r.at) > maxRetryGap })
-	maps.DeleteFunc(s.turns, func(_ cluster.Key, t turns) bool { return now.Sub(t.at) > vpn.RejectAfterTime })
-	s.refusals, s.turns = shrunk(s.refusals), shrunk(s.turns)
+	maps.DeleteFunc(s.alternation, func(_ cluster.Key, t alternation) bool { return now.Sub(t.at) > vpn.RejectAfterTime })
+	s.refusals, s.alternation = shrunk(s.refusals), shrunk(s.alternation)
 }
 
 type alarms struct {
-	mu       sync.Mutex // guards the field below
-	standing []Alarm
+	mu     sync.Mutex // guards the field below
+	raised []Alarm
 }
 
 // OnStale is the engine's [vpn.StaleFunc].
 func (m *Manager) OnStale(d vpn.Device, clock time.Time) {
-	if clock.Equal(vpn.TimeOf(d.Received)) { // a copy of the last initiation: `gatemesh connect` sends it to several gateways
+	if clock.Equal(vpn.TimeOf(d.Received)) { // a duplicate: `gatemesh connect` sends each initiation to several gateways
 		return
 	}
 	m.symptoms.mu.Lock()
@@ -96,20 +96,21 @@ func (m *Manager) OnStale(d vpn.Device, clock time.Time) {
 	m.announceIfSilent(a)
 }
 
-// announceIfSilent keeps a replay of recorded retries from raising an alarm for a device that is being served.
+// announceIfSilent announces the alarm unless the device was heard recently. This keeps replayed initiations from raising an
+// alarm for a connected device.
 func (m *Manager) announceIfSilent(a Alarm) {
 	if !m.engine.HeardWithin(a.Device, lockoutSilence) {
 		m.announceAlarm(a)
 	}
 }
 
-// watchTurns takes the confirmed rows of all gateways. The one with the third turn tells the others, which may have
-// missed a row.
-func (m *Manager) watchTurns(row placement.Session) {
+// watchAlternation checks the confirmed rows of all gateways for a key that two machines use. The gateway that confirmed the
+// third address change announces the alarm, because the others may have missed a row.
+func (m *Manager) watchAlternation(row placement.Session) {
 	m.symptoms.mu.Lock()
-	t := m.symptoms.turns[row.Device]
+	t := m.symptoms.alternation[row.Device]
 	twice := t.observe(row, time.Now())
-	m.symptoms.turns[row.Device] = t
+	m.symptoms.alternation[row.Device] = t
 	m.symptoms.mu.Unlock()
 	if twice && row.Owner == m.self {
 		a := Alarm{Device: row.Device, Problem: api.UsedTwice, Addresses: [...]netip.AddrPort{t.last, t.other}}
@@ -143,12 +144,12 @@ func (m *Manager) raiseAlarm(a Alarm) {
 	}
 	m.alarms.mu.Lock()
 	defer m.alarms.mu.Unlock()
-	i := slices.IndexFunc(m.alarms.standing, func(o Alarm) bool { return o.Device == a.Device && o.Problem == a.Problem })
+	i := slices.IndexFunc(m.alarms.raised, func(o Alarm) bool { return o.Device == a.Device && o.Problem == a.Problem })
 	switch {
 	case i >= 0:
-		m.alarms.standing[i] = a
-	case len(m.alarms.standing) < maxAlarms:
-		m.alarms.standing = append(m.alarms.standing, a)
+		m.alarms.raised[i] = a
+	case len(m.alarms.raised) < maxAlarms:
+		m.alarms.raised = append(m.alarms.raised, a)
 		log := m.log.With("device", a.Name, "problem", a.Problem)
 		if a.Problem == api.UsedTwice {
 			log = log.With("addresses", a.Addresses)
@@ -157,7 +158,7 @@ func (m *Manager) raiseAlarm(a Alarm) {
 	}
 }
 
-// refreshAlarm sets the device's name and reports whether the alarm still stands.
+// refreshAlarm sets the device's name in a and reports whether the alarm still applies.
 func (m *Manager) refreshAlarm(a *Alarm) bool {
 	d, err := m.store.Device(a.Device)
 	if err != nil || !m.allowed(d) || time.Now().After(a.until) {
@@ -173,21 +174,21 @@ func (m *Manager) refreshAlarm(a *Alarm) bool {
 func (m *Manager) endAlarms() {
 	m.alarms.mu.Lock()
 	defer m.alarms.mu.Unlock()
-	rest := m.alarms.standing[:0]
-	for _, a := range m.alarms.standing {
+	rest := m.alarms.raised[:0]
+	for _, a := range m.alarms.raised {
 		if m.refreshAlarm(&a) {
 			rest = append(rest, a)
 		} else {
 			m.log.Info("device alarm ended", "device", a.Name, "problem", a.Problem)
 		}
 	}
-	m.alarms.standing = rest
+	m.alarms.raised = rest
 }
 
-// Alarms returns the alarms of the whole cluster by name, 1,024 at most. The slice belongs to the caller.
+// Alarms returns up to 1,024 alarms of the whole cluster, sorted by device name. The caller owns the slice.
 func (m *Manager) Alarms() []Alarm {
 	m.endAlarms()
 	m.alarms.mu.Lock()
 	defer m.alarms.mu.Unlock()
-	return slices.SortedStableFunc(slices.Values(m.alarms.standing), func(a, b Alarm) int { return cmp.Compare(a.Name, b.Name) })
+	return slices.SortedStableFunc(slices.Values(m.alarms.raised), func(a, b Alarm) int { return cmp.Compare(a.Name, b.Name) })
 }

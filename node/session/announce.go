@@ -7,31 +7,32 @@ import (
 	"gatemesh/node/api"
 )
 
-// announcements is what events have said about why this gateway takes no devices.
+// announcements holds the state behind the ready and unready events.
 type announcements struct {
 	mu   sync.Mutex           // guards the fields below, and orders the events
 	why  map[Condition]string // see SetFault
-	last string               // see unready
+	last string               // last result of unready
 }
 
-// Reasons of unready that have no event of their own here.
+// Results of unready for which announce publishes no event.
 const (
 	whileStarting = "starting"
 	whileDrained  = "drained"
 )
 
-// SetFault is Set for one condition, which holds unless why is "". Events give why, and it may name what NotReady must not.
+// SetFault sets the condition c if why is not empty, and clears it otherwise. why appears in events, and may contain details
+// that the public NotReady must not reveal.
 func (m *Manager) SetFault(c Condition, why string) (changed bool) {
 	a := &m.announcements
 	a.mu.Lock()
-	if a.why[c] == "" || why == "" { // the first cause stands
+	if a.why[c] == "" || why == "" { // keep the first cause
 		a.why[c] = why
 	}
 	a.mu.Unlock()
 	return m.Set(c, why != "")
 }
 
-// announce publishes that this gateway has ceased to take devices, has another reason not to, or takes them again.
+// announce publishes an event when this gateway stops accepting devices, when the reason changes, or when it accepts them again.
 func (m *Manager) announce() {
 	a := &m.announcements
 	a.mu.Lock()
@@ -56,7 +57,7 @@ func (m *Manager) announce() {
 	m.cfg.Publish(e)
 }
 
-// unready returns why this gateway takes no devices, and the condition behind that if it is a fault; "" if it takes them.
+// unready returns why this gateway accepts no devices, or "" if it accepts them. cause is set if the reason is a fault.
 func (m *Manager) unready() (reason string, cause Condition) {
 	switch reason, cause = m.fault(); {
 	case m.cfg.Silenced():

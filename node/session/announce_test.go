@@ -35,7 +35,7 @@ func TestAnnouncements(t *testing.T) {
 	want := []string{
 		"ready: it has started", "unready: no answer", "unready: no table", "unready: no answer",
 		"ready: it takes devices again (before: its probe of the network behind it has failed)",
-		"unready: it has lost other gateways and hears no device", "ready: it takes devices again (before: drained)",
+		"unready: it cannot reach other gateways and receives nothing from devices", "ready: it takes devices again (before: drained)",
 		"unready: " + silencedReason,
 	}
 	if !slices.Equal(told, want) {

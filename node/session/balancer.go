@@ -16,23 +16,24 @@ import (
 	"gatemesh/vpn"
 )
 
-// Gateways that share a public address are behind a load balancer if the cluster's setting says so. The balancer alone
-// decides at which gateway the datagrams of a device arrive, so the device is answered only through that gateway. A direct
-// answer is lost, or leads the device away from the balancer for good.
+// Gateways that share a public address are behind a load balancer if the cluster's setting says so. The balancer decides which
+// gateway receives a device's datagrams, so replies must go through that gateway. A direct reply would be dropped, or would make
+// the device bypass the balancer permanently.
 
 const (
 	// balancerTimeout bounds how long a drain waits for the balancer. It covers the health checks of most balancers.
 	balancerTimeout = 30 * time.Second
-	// balancerQuiet is the time without a datagram from which on the balancer is taken to have left this gateway out.
+	// balancerQuiet is the time without any datagram after which the balancer is assumed to have removed this gateway.
 	balancerQuiet = 2 * time.Second
-	// flowQuiet is the same for the flow of one device. It exceeds the keepalive of 25 s, and is below balancerTimeout.
+	// flowQuiet is the time without a datagram after which one device's flow is assumed to have moved. It exceeds the 25 s
+	// keepalive and is below balancerTimeout.
 	flowQuiet = 27 * time.Second
 )
 
 // Balancer is the load balancer in front of a gateway. The zero value means that there is none.
 type Balancer struct {
 	Address string // the public address that the gateways share
-	Checked bool   // it asks /readyz, by the cluster's setting
+	Checked bool   // it polls /readyz, according to the cluster's setting
 }
 
 // findBalancers returns the balancer of each member that has one. setting is the value of [cluster.SettingLoadBalancer].
@@ -57,26 +58,28 @@ func findBalancers(members []cluster.Gateway, setting string) map[cluster.Gatewa
 	return found
 }
 
-// balancers keeps in memory what the store says about load balancers.
+// balancers caches the load balancer configuration from the store.
 type balancers struct {
 	current atomic.Pointer[map[cluster.GatewayID]Balancer] // the last result of findBalancers; only policyLoop writes it
 	targets atomic.Pointer[sync.Map]                       // cluster.Key to deviceTarget; nil until policyLoop runs
 }
 
-// onChange is called by the store after each commit. It replaces the map, so a read that is under way fills the old map.
+// onChange is called by the store after each commit. It replaces the cache instead of clearing it, so that a concurrent lookup
+// stores its stale result in the old map.
 func (b *balancers) onChange(refs []cluster.Ref) {
 	if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "device" || r.Kind == "setting" }) {
 		b.targets.Store(new(sync.Map))
 	}
 }
 
-// deviceTarget is where a device has been told to send.
+// deviceTarget is the endpoint that a device is configured to send to.
 type deviceTarget struct {
 	endpoint string // host:port; "": not known
-	public   bool   // to the public address of a gateway, whichever that is
+	public   bool   // it sends to the public address of any gateway
 }
 
-// targetOf returns the target of a device with a file. preferred is its entry in [cluster.SettingClientBalancers].
+// targetOf returns the target of a device with the configuration file f. preferred is the device's entry in
+// [cluster.SettingClientBalancers].
 func targetOf(f cluster.DeviceFile, preferred string, names cluster.DNS) deviceTarget {
 	if f.Client != nil && preferred != "" {
 		return deviceTarget{endpoint: preferred}
@@ -86,8 +89,8 @@ func targetOf(f cluster.DeviceFile, preferred string, names cluster.DNS) deviceT
 	return deviceTarget{f.Endpoint, follows || host != "" && host == names.PublicName}
 }
 
-// isToldToUse reports whether the file or the client configuration of a device leads to a balancer.
-func (m *Manager) isToldToUse(k cluster.Key, b Balancer) bool {
+// isConfiguredFor reports whether a device's configuration file or client configuration points to the balancer b.
+func (m *Manager) isConfiguredFor(k cluster.Key, b Balancer) bool {
 	cache := m.balancers.targets.Load()
 	cached, ok := cache.Load(k)
 	if !ok {
@@ -113,7 +116,7 @@ func (b *balancers) all() map[cluster.GatewayID]Balancer {
 	return nil
 }
 
-// updateBalancers follows a change of the members or of the setting.
+// updateBalancers recomputes the balancers after the members or the setting have changed.
 func (m *Manager) updateBalancers(members []cluster.Gateway, setting string) {
 	before := m.balancers.all()
 	found := findBalancers(members, setting)
@@ -127,20 +130,19 @@ func (m *Manager) updateBalancers(members []cluster.Gateway, setting string) {
 // BalancerOf returns the load balancer in front of a gateway.
 func (m *Manager) BalancerOf(gateway cluster.GatewayID) Balancer { return m.balancers.all()[gateway] }
 
-// balancerOfRow returns the balancer on which the device of a row depends. A device with an open path reaches a gateway
-// without the balancer, and a loopback source is a tunnel that ends on the gateway's host.
-// It does not take m.mu.
+// balancerOfRow returns the balancer that the row's device depends on, if any. A device with a backup peer's NAT mapping reaches
+// a gateway without the balancer, and a loopback source is a tunnel that ends on the gateway's host. It does not take m.mu.
 func (m *Manager) balancerOfRow(row placement.Session) Balancer {
 	all := m.balancers.all()
 	if len(all) == 0 || vpn.IsStream(row.Endpoint) || row.Endpoint.Addr().IsLoopback() || m.IsVirtual(row.Local) ||
 		len(m.paths.gateways(row.Device)) > 0 {
 		return Balancer{}
 	}
-	b := all[row.Front()]
-	if _, member := m.policies.current.Load().gateways[row.Front()]; !member { // an ephemeral gateway has left
+	b := all[row.Entry()]
+	if _, member := m.policies.current.Load().gateways[row.Entry()]; !member { // an ephemeral gateway has left
 		b = all[m.self]
 	}
-	if b.Address == "" || !m.isToldToUse(row.Device, b) {
+	if b.Address == "" || !m.isConfiguredFor(row.Device, b) {
 		return Balancer{}
 	}
 	return b
@@ -149,18 +151,18 @@ func (m *Manager) balancerOfRow(row placement.Session) Balancer {
 // isBalanced reports whether the device of a row depends on a load balancer.
 func (m *Manager) isBalanced(row placement.Session) bool { return m.balancerOfRow(row).Address != "" }
 
-// awaitsBalancer reports whether a device that was taken over cannot answer before the balancer has moved its flow. No
-// other gateway could do better, and only the claim tells the flow's next gateway who has the keys.
+// awaitsBalancer reports whether a device that was taken over cannot respond until the balancer has moved its flow. The claim is
+// then kept: no other gateway could do better, and the claim shows the flow's next gateway who has the keys.
 func (m *Manager) awaitsBalancer(k cluster.Key) bool {
 	own, _ := m.table.Own(k)
-	return m.isBalanced(own) && !m.lives(own.Front())
+	return m.isBalanced(own) && !m.lives(own.Entry())
 }
 
-// waitForBalancer passes datagrams on until the balancer has moved all flows to other gateways, at most until the
-// deadline. It reports whether datagrams have ceased to come. The flow of a quiet device shows where it leads only with
-// the next keepalive, and that of a device that was switched off never does.
+// waitForBalancer waits until the balancer has moved all flows to other gateways, or until the deadline. It reports whether
+// datagrams have stopped arriving. An idle device's move becomes visible only with its next keepalive, and never if the device
+// is switched off.
 func (m *Manager) waitForBalancer(ctx context.Context, deadline time.Time) (ceased bool) {
-	m.log.Info("waiting for the load balancer to leave this gateway out", "limit", time.Until(deadline).Round(time.Second))
+	m.log.Info("waiting for the load balancer to stop sending to this gateway", "limit", time.Until(deadline).Round(time.Second))
 	tick := time.Tick(drainPause)
 	for count, last := m.datagramsFromDevices(), time.Now(); m.Has(Draining) && len(m.linkedSuccessors()) > 0; {
 		if now := m.datagramsFromDevices(); now != count {
@@ -183,15 +185,15 @@ func (m *Manager) datagramsFromDevices() uint64 {
 	return s.RxPackets + s.PassedToOwners + s.InitiationsReceived + s.UnknownIndex
 }
 
-// A balancer that forgets a flow between two keepalives gives each keepalive a new source port. In between, nothing
-// reaches the device.
+// A balancer that expires a flow between two keepalives gives each keepalive a new source port. In between, the device is
+// unreachable.
 const (
-	forgottenAfter = 2               // new ports in a row
-	forgottenFor   = 2 * time.Minute // after the last new port
-	keepaliveBytes = 256             // that a quiet device sends from one port, with a handshake
+	forgottenAfter = 2               // port changes in a row
+	forgottenFor   = 2 * time.Minute // how long a device counts after its last port change
+	keepaliveBytes = 256             // most that an idle device sends from one port, including a handshake
 )
 
-// portChanges finds the devices whose flows the balancer forgets.
+// portChanges detects devices whose flows expire at the balancer.
 type portChanges struct {
 	mu      sync.Mutex // guards the field below
 	devices map[cluster.Key]portChange
@@ -199,8 +201,8 @@ type portChanges struct {
 
 type portChange struct {
 	at      time.Time
-	rxBytes uint64 // of the session, then
-	inARow  int    // new ports before each of which the device had sent only a keepalive
+	rxBytes uint64 // the session's counter at that time
+	inARow  int    // consecutive port changes with only a keepalive in between
 }
 
 // note records that a device has a new source port.

@@ -6,7 +6,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// suspended returns for how long the host was suspended since it booted. Setting the wall clock does not change it.
+// suspended returns the total time that the host has been suspended since boot. Setting the wall clock does not affect it.
 func suspended() (total time.Duration, known bool) {
 	var all, awake unix.Timespec
 	if unix.ClockGettime(unix.CLOCK_BOOTTIME, &all) != nil || unix.ClockGettime(unix.CLOCK_MONOTONIC, &awake) != nil {

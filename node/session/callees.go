@@ -12,87 +12,88 @@ import (
 )
 
 const (
-	quickCalls    = 3                              // at the pace of WireGuard's retries; all that a device without keepalive gets unasked
-	callRetry     = vpn.RekeyTimeout + time.Second // by then the engine has given the last one up
-	slowCallRetry = 30 * time.Second
-	failoverCalls = vpn.RekeyAttemptTime + 3*callRetry // for so long successors call the devices of a dead gateway
+	quickDials       = 3                              // initial attempts, dialRetry apart; without keepalive, further ones need a packet
+	dialRetry        = vpn.RekeyTimeout + time.Second // by then the engine has abandoned the previous attempt
+	slowDialRetry    = 30 * time.Second
+	failoverDialTime = vpn.RekeyAttemptTime + 3*dialRetry // how long a dead gateway's devices are left to its successors
 
-	// responseWait is how long a handshake goes unanswered before the device's other address is tried: the last address and
-	// the address of its name take turns, for at most sessionLife after the last handshake.
+	// responseWait is how long a handshake may go unanswered before the device's other address is tried. The last known address
+	// and the address of its host name alternate, for at most sessionLife after the last handshake.
 	responseWait = 2 * time.Second
 	sessionLife  = 3 * vpn.RejectAfterTime
 )
 
-// callee is a device that has an endpoint in the store. Only its endpoint and its atomic fields are used outside of callLoop.
-type callee struct {
+// dialTarget is a device with a configured endpoint, to which gateways initiate handshakes. Outside dialLoop, only endpoint and
+// the atomic fields may be used.
+type dialTarget struct {
 	endpoint   string // host:port
-	persistent bool   // it has a keepalive, so it is called until it answers
+	persistent bool   // it has a keepalive, so attempts continue until it responds
 	addresses  []netip.Addr
-	configured cluster.GatewayID // the gateway at the address in its file; zero: unknown
+	configured cluster.GatewayID // the gateway in its configuration file; zero: unknown
 
-	calls    int       // by whichever gateway, since it was served
+	attempts int       // attempts by any gateway since it was last served
 	lookups  int       // by followName
-	owed     int       // calls that it gets even without a keepalive or a packet
+	owed     int       // attempts still due even without a keepalive or a packet
 	checked  time.Time // when it was last due
 	orphaned time.Time // since when its owner is known to be dead
 
-	wanted atomic.Bool // a packet for it has come since it was checked
-	ours   atomic.Bool // this gateway was the one to call it then
+	wanted atomic.Bool // a packet for it has arrived since the last check
+	ours   atomic.Bool // this gateway was its initiator at the last check
 
-	unanswered atomic.Pointer[time.Time] // when an initiation went to the endpoint of its session; nil: none
+	unanswered atomic.Pointer[time.Time] // when an unanswered initiation was sent to its session's endpoint; nil: none
 }
 
 // hasName reports whether the endpoint is a host name, whose address can change.
-func (c *callee) hasName() bool {
+func (c *dialTarget) hasName() bool {
 	_, err := netip.ParseAddrPort(c.endpoint)
 	return err != nil
 }
 
-// lookupDue returns when the name of a device with a session is to be resolved again; false: not before a handshake fails.
-func (c *callee) lookupDue() (time.Time, bool) {
+// lookupDue returns when to resolve the host name of a device with a session again, or false if no handshake is unanswered.
+func (c *dialTarget) lookupDue() (time.Time, bool) {
 	if sent := c.unanswered.Load(); sent != nil {
 		return sent.Add(responseWait), true
 	}
 	return time.Time{}, false
 }
 
-// due returns when the device is to be checked next; false: not before a packet comes for it.
-func (c *callee) due() (time.Time, bool) {
-	if c.owed > 0 || c.wanted.Load() || c.persistent && c.calls < quickCalls {
-		return c.checked.Add(callRetry), true
+// due returns when to check the device next, or false if no check is needed until a packet for it arrives.
+func (c *dialTarget) due() (time.Time, bool) {
+	if c.owed > 0 || c.wanted.Load() || c.persistent && c.attempts < quickDials {
+		return c.checked.Add(dialRetry), true
 	}
-	return c.checked.Add(slowCallRetry), c.persistent
+	return c.checked.Add(slowDialRetry), c.persistent
 }
 
-// check reports whether a device that is due gets a call. served means that its owner lives.
-func (c *callee) check(owned, served bool, now time.Time) bool {
+// check reports whether to initiate a handshake with a device that is due. served means that its owner is alive.
+func (c *dialTarget) check(owned, served bool, now time.Time) bool {
 	c.checked = now
 	c.wanted.Store(false)
 	switch {
 	case served:
-		c.calls, c.owed, c.orphaned = 0, 0, time.Time{}
+		c.attempts, c.owed, c.orphaned = 0, 0, time.Time{}
 		return false
 	case owned && c.orphaned.IsZero():
 		c.orphaned = now
 		return false
-	case owned && now.Sub(c.orphaned) < failoverCalls:
+	case owned && now.Sub(c.orphaned) < failoverDialTime:
 		return false
 	}
-	c.calls, c.owed = c.calls+1, max(c.owed-1, 0)
+	c.attempts, c.owed = c.attempts+1, max(c.owed-1, 0)
 	return true
 }
 
-// callees are the enabled devices that have an endpoint.
-type callees struct {
-	wakeup    chan struct{}           // capacity 1
-	byKey     map[cluster.Key]*callee // of callLoop
-	byAddress sync.Map                // netip.Addr inside the tunnel to *callee
-	byDevice  sync.Map                // byKey, for other goroutines
-	changed   sync.Map                // set of cluster.Key
+// dialTargets holds the enabled devices that have a configured endpoint.
+type dialTargets struct {
+	wakeup    chan struct{}               // capacity 1
+	byKey     map[cluster.Key]*dialTarget // only dialLoop uses it
+	byAddress sync.Map                    // tunnel address (netip.Addr) to *dialTarget
+	byDevice  sync.Map                    // copy of byKey for other goroutines
+	changed   sync.Map                    // set of cluster.Key
 }
 
-// put replaces the entry of a device; nil removes it. Its calls start over only if it has another endpoint.
-func (all *callees) put(k cluster.Key, c *callee) {
+// put replaces the entry of a device; nil removes it. The retry schedule restarts only if the endpoint has changed.
+func (all *dialTargets) put(k cluster.Key, c *dialTarget) {
 	old := all.byKey[k]
 	if old != nil {
 		delete(all.byKey, k)
@@ -115,10 +116,10 @@ func (all *callees) put(k cluster.Key, c *callee) {
 	}
 }
 
-// onEvent follows the handshakes of a device. at is the endpoint of its session; invalid: it has none. It does not block.
-func (all *callees) onEvent(e vpn.Event, at netip.AddrPort) {
+// onEvent tracks unanswered handshakes. at is the endpoint of the device's session, invalid if it has none. It does not block.
+func (all *dialTargets) onEvent(e vpn.Event, at netip.AddrPort) {
 	v, _ := all.byDevice.Load(cluster.Key(e.Device))
-	switch c, ok := v.(*callee); {
+	switch c, ok := v.(*dialTarget); {
 	case !ok || !c.hasName():
 	case e.Kind == vpn.Initiating && e.Endpoint == at:
 		c.unanswered.Store(new(time.Now()))
@@ -128,23 +129,23 @@ func (all *callees) onEvent(e vpn.Event, at netip.AddrPort) {
 	}
 }
 
-// DevicesChanged is to be called with the devices that have changed in the store. It does not block.
+// DevicesChanged must be called with the devices that have changed in the store. It does not block.
 func (m *Manager) DevicesChanged(devices []cluster.Key) {
 	for _, k := range devices {
-		m.callees.changed.Store(k, nil)
+		m.dialTargets.changed.Store(k, nil)
 	}
-	loop.Wake(m.callees.wakeup)
+	loop.Wake(m.dialTargets.wakeup)
 }
 
 // OnWanted is the engine's [vpn.Config.Wanted].
 func (m *Manager) OnWanted(a netip.Addr) bool {
-	v, _ := m.callees.byAddress.Load(a)
+	v, _ := m.dialTargets.byAddress.Load(a)
 	if k, behind := m.store.BranchAt(a); behind {
-		v, _ = m.callees.byDevice.Load(k)
+		v, _ = m.dialTargets.byDevice.Load(k)
 	}
-	c, ok := v.(*callee)
+	c, ok := v.(*dialTarget)
 	if ok && !c.wanted.Swap(true) {
-		loop.Wake(m.callees.wakeup)
+		loop.Wake(m.dialTargets.wakeup)
 	}
 	return ok && c.ours.Load()
 }

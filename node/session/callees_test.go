@@ -9,7 +9,7 @@ import (
 	"gatemesh/node/session/vip"
 )
 
-func TestCallSchedule(t *testing.T) {
+func TestDialSchedule(t *testing.T) {
 	for _, test := range []struct {
 		name                      string
 		persistent, owned, served bool
@@ -20,7 +20,7 @@ func TestCallSchedule(t *testing.T) {
 		{name: "its owner is dead", persistent: true, owned: true, want: []int64{108, 114, 120}},
 		{name: "served", persistent: true, owned: true, served: true},
 	} {
-		c := callee{persistent: test.persistent, owed: quickCalls}
+		c := dialTarget{persistent: test.persistent, owed: quickDials}
 		var got []int64
 		for s := range int64(130) {
 			now := time.Unix(s, 0)
@@ -34,11 +34,11 @@ func TestCallSchedule(t *testing.T) {
 	}
 }
 
-func TestChooseCaller(t *testing.T) {
+func TestChooseInitiator(t *testing.T) {
 	oldest, holder, configured := cluster.GatewayID{1}, cluster.GatewayID{2}, cluster.GatewayID{3}
 	all := []cluster.GatewayID{oldest, holder, configured}
 	for n, want := range []cluster.GatewayID{{}, oldest, holder, configured} {
-		if got := chooseCaller(all[:n], []vip.Status{{Holder: holder}}, configured); got != want {
+		if got := chooseInitiator(all[:n], []vip.Status{{Holder: holder}}, configured); got != want {
 			t.Errorf("of %d gateways %v calls, want %v", n, got, want)
 		}
 	}

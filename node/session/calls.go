@@ -18,69 +18,70 @@ import (
 	"gatemesh/vpn"
 )
 
-// A device with an endpoint is called there while nobody serves it: it may not know where the gateways are. All gateways
-// keep the same schedule and choose the same caller, without a message.
+// While no gateway serves a device that has a configured endpoint, one gateway initiates handshakes to that endpoint, because
+// the device may not know any gateway's address. All gateways compute the same schedule and initiator without exchanging
+// messages.
 const (
-	callInterval   = 100 * time.Millisecond // between two rounds, at least
-	callBatch      = 50                     // calls in a round
-	resolveTimeout = 4 * time.Second        // with callBatch, this bounds the lookups in progress
+	dialInterval   = 100 * time.Millisecond // minimum time between rounds
+	dialBatch      = 50                     // handshakes per round
+	resolveTimeout = 4 * time.Second        // with dialBatch, this bounds the concurrent lookups
 )
 
-// callLoop calls the devices that have an endpoint. Without any it sleeps.
-func (m *Manager) callLoop(ctx context.Context) error {
+// dialLoop initiates handshakes with the devices that have a configured endpoint. It sleeps while there are none.
+func (m *Manager) dialLoop(ctx context.Context) error {
 	var lookups errgroup.Group
 	m.DevicesChanged(m.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.Endpoint != "" }))
 	for {
-		for k := range m.callees.changed.Range {
-			m.callees.changed.Delete(k)
+		for k := range m.dialTargets.changed.Range {
+			m.dialTargets.changed.Delete(k)
 			d, err := m.store.Device(k.(cluster.Key))
-			m.updateCallee(k.(cluster.Key), d, err)
+			m.updateDialTarget(k.(cluster.Key), d, err)
 		}
 		var due <-chan time.Time
-		if next := m.callRound(ctx, &lookups, time.Now()); !next.IsZero() {
+		if next := m.dialRound(ctx, &lookups, time.Now()); !next.IsZero() {
 			due = time.After(time.Until(next))
 		}
-		_ = loop.Sleep(ctx, callInterval)
-		if !loop.Wait(ctx, m.callees.wakeup, due) {
+		_ = loop.Sleep(ctx, dialInterval)
+		if !loop.Wait(ctx, m.dialTargets.wakeup, due) {
 			return lookups.Wait()
 		}
 	}
 }
 
-// updateCallee takes the result of reading a device.
-func (m *Manager) updateCallee(k cluster.Key, d cluster.Device, err error) {
-	var c *callee
+// updateDialTarget updates a device's entry from d and err, the result of reading it from the store.
+func (m *Manager) updateDialTarget(k cluster.Key, d cluster.Device, err error) {
+	var c *dialTarget
 	if err == nil && d.Enabled && d.Endpoint != "" {
 		f := m.store.DeviceFile(k)
-		c = &callee{endpoint: d.Endpoint, persistent: d.Keepalive > 0, addresses: d.Addresses, configured: f.Gateway, owed: quickCalls}
+		c = &dialTarget{endpoint: d.Endpoint, persistent: d.Keepalive > 0, addresses: d.Addresses, configured: f.Gateway, owed: quickDials}
 	}
 	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
 		m.log.Error("read device", "err", err)
 	}
-	m.callees.put(k, c)
+	m.dialTargets.put(k, c)
 }
 
-// callRound checks the devices that are due, and returns when the next one is; zero: none will be.
-func (m *Manager) callRound(ctx context.Context, lookups *errgroup.Group, now time.Time) (next time.Time) {
-	if len(m.callees.byKey) == 0 {
+// dialRound checks the devices that are due. It returns when the next device is due, or the zero time if none is scheduled.
+func (m *Manager) dialRound(ctx context.Context, lookups *errgroup.Group, now time.Time) (next time.Time) {
+	if len(m.dialTargets.byKey) == 0 {
 		return next
 	}
 	virtual := m.cfg.Virtual.All()
 	electing := slices.ContainsFunc(virtual, func(v vip.Status) bool { return v.Holder.IsZero() && len(v.Next) > 0 })
 	p := m.assess()
-	if !m.Ready() || m.cfg.Silenced() || electing || p.defers || p.reach == deferring {
+	if !m.Ready() || m.cfg.Silenced() || electing || p.mustYield || p.state == yielding {
 		return now
 	}
-	candidates, left := m.callers(), callBatch
-	for k, c := range m.callees.byKey {
+	candidates, left := m.initiators(), dialBatch
+	for k, c := range m.dialTargets.byKey {
 		if at, ok := c.due(); ok && left > 0 && !now.Before(at) {
 			row, owned := m.table.Owner(k)
 			served := owned && (m.lives(row.Owner) || p.replies(row.Owner))
-			c.ours.Store(chooseCaller(candidates, virtual, c.configured) == m.self && (!served || row.Owner == m.self))
+			c.ours.Store(chooseInitiator(candidates, virtual, c.configured) == m.self && (!served || row.Owner == m.self))
 			if c.check(owned, served, now) && c.ours.Load() {
 				left--
-				endpoint, attempt := c.endpoint, c.calls-1
-				lookups.Go(func() error { m.callEndpoint(ctx, k, endpoint, attempt); return nil })
+				endpoint, attempt := c.endpoint, c.attempts-1
+				lookups.Go(func() error { m.dialEndpoint(ctx, k, endpoint, attempt); return nil })
 			}
 		}
 		if at, ok := c.lookupDue(); ok && left > 0 && !now.Before(at) {
@@ -92,7 +93,7 @@ func (m *Manager) callRound(ctx context.Context, lookups *errgroup.Group, now ti
 			} else if c.orphaned.IsZero() {
 				c.orphaned = now
 			}
-			if c.orphaned.IsZero() || now.Sub(c.orphaned) < vpn.RekeyAttemptTime { // a successor gives up as the engine does
+			if c.orphaned.IsZero() || now.Sub(c.orphaned) < vpn.RekeyAttemptTime { // a successor gives up when the engine does
 				lookups.Go(func() error { m.followName(ctx, k, endpoint, attempt); return nil })
 			}
 		}
@@ -105,8 +106,8 @@ func (m *Manager) callRound(ctx context.Context, lookups *errgroup.Group, now ti
 	return next
 }
 
-// callers returns the gateways that take devices, the oldest member first.
-func (m *Manager) callers() (nodes []cluster.GatewayID) {
+// initiators returns the gateways that accept devices, the oldest member first.
+func (m *Manager) initiators() (nodes []cluster.GatewayID) {
 	members, err := m.store.Admissions()
 	if err != nil {
 		m.log.Error("read admissions", "err", err)
@@ -122,9 +123,10 @@ func (m *Manager) callers() (nodes []cluster.GatewayID) {
 	return nodes
 }
 
-// chooseCaller returns the candidate that a device's router is most likely to let in: the one in its file, the holder of
-// a virtual address, or else the first, which has usually replaced the old server. Zero: there is none.
-func chooseCaller(candidates []cluster.GatewayID, virtual []vip.Status, configured cluster.GatewayID) cluster.GatewayID {
+// chooseInitiator returns the candidate that the device's router is most likely to admit: the gateway in its configuration file,
+// else the holder of a virtual address, else the first candidate, which has usually replaced the imported server. It returns
+// zero if there are no candidates.
+func chooseInitiator(candidates []cluster.GatewayID, virtual []vip.Status, configured cluster.GatewayID) cluster.GatewayID {
 	if slices.Contains(candidates, configured) {
 		return configured
 	}
@@ -136,9 +138,9 @@ func chooseCaller(candidates []cluster.GatewayID, virtual []vip.Status, configur
 	return cmp.Or(candidates...)
 }
 
-// callEndpoint sends one initiation to a device that nobody serves. It claims nothing before the device answers.
-func (m *Manager) callEndpoint(ctx context.Context, k cluster.Key, endpoint string, attempt int) {
-	if _, ok := m.Lookup(k); !ok { // it has expired
+// dialEndpoint sends one initiation to a device that no gateway serves. The device is not claimed until it responds.
+func (m *Manager) dialEndpoint(ctx context.Context, k cluster.Key, endpoint string, attempt int) {
+	if _, ok := m.Lookup(k); !ok { // the device has expired
 		return
 	}
 	addrs, err := m.resolve(ctx, endpoint)
@@ -148,7 +150,7 @@ func (m *Manager) callEndpoint(ctx context.Context, k cluster.Key, endpoint stri
 		}
 		return
 	}
-	route := m.callRoute(addrs, attempt)
+	route := m.dialRoute(addrs, attempt)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if row, owned := m.table.Owner(k); owned && m.lives(row.Owner) || m.steering.underWay(k, m.now()) {
@@ -158,26 +160,27 @@ func (m *Manager) callEndpoint(ctx context.Context, k cluster.Key, endpoint stri
 	m.engine.InitiateOnce(k, route)
 }
 
-// followName calls a device that does not answer this gateway, its owner or a successor, if its name leads to another host now.
+// followName resolves the host name of a device that does not respond to this gateway, its owner or a successor. If the address
+// has changed, it sends an initiation there.
 func (m *Manager) followName(ctx context.Context, k cluster.Key, endpoint string, attempt int) {
 	before, _ := m.table.Owner(k)
 	addrs, err := m.resolve(ctx, endpoint)
 	if err != nil || slices.ContainsFunc(addrs, func(at netip.AddrPort) bool { return at.Addr() == before.Endpoint.Addr() }) {
-		return // the engine goes on trying the last address
+		return // the engine keeps trying the last address
 	}
-	route := m.callRoute(addrs, attempt)
+	route := m.dialRoute(addrs, attempt)
 	if !m.ifStillSilent(before, func(placement.Session) { m.engine.InitiateOnce(k, route) }) {
 		return
 	}
 	select {
 	case <-ctx.Done():
 	case <-time.After(responseWait):
-		m.ifStillSilent(before, m.initiate) // the name may be wrong, and the call has ended the retransmissions to the last address
+		m.ifStillSilent(before, m.initiate) // the new address may be wrong, so resume retransmitting to the last one
 	}
 }
 
-// ifStillSilent calls f with a device's row and m.mu held, if this gateway still tries to reach the device, which has been
-// silent since the earlier row was read. It reports whether it has called f.
+// ifStillSilent calls f with the device's current row and m.mu held, provided that this gateway is still trying to reach the
+// device and has not heard from it since the given row was read. It reports whether it called f.
 func (m *Manager) ifStillSilent(before placement.Session, f func(placement.Session)) bool {
 	k := before.Device
 	m.mu.Lock()
@@ -193,11 +196,12 @@ func (m *Manager) ifStillSilent(before placement.Session, f func(placement.Sessi
 	return silent
 }
 
-// callRoute returns the route of a call. The addresses of a name take turns.
-func (m *Manager) callRoute(addrs []netip.AddrPort, attempt int) vpn.Route {
+// dialRoute returns the route for an outgoing handshake. Successive attempts rotate through addrs.
+func (m *Manager) dialRoute(addrs []netip.AddrPort, attempt int) vpn.Route {
 	route := vpn.Route{Addr: addrs[attempt%len(addrs)]}
 	for _, v := range m.cfg.Virtual.All() {
-		// Every third call leaves from the host's own address, for the virtual one may belong to another network.
+		// Every third attempt uses the host's own address as its source, because the virtual address may belong to another
+		// network.
 		if v.Holder == m.self && v.Addr.Is4() == route.Addr.Addr().Is4() && attempt%3 != 2 {
 			route.Local = cmp.Or(route.Local, v.Addr)
 		}

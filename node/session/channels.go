@@ -14,8 +14,8 @@ import (
 	"gatemesh/vpn"
 )
 
-// A proxy opens a channel with each initiation that it passes on. An owner opens one when it takes a device over, or
-// hears it through another gateway. Both ends keep it for as long as the session's row names it.
+// A proxy opens a proxy channel with each initiation that it forwards. An owner opens one when it takes a device over, or
+// receives from the device through another gateway. Both ends keep the channel as long as the session's row refers to it.
 
 // kindChannels carries a list of channelRequest from an owner to a proxy.
 const kindChannels mesh.Message[channelBatch] = "channels"
@@ -40,12 +40,12 @@ func (b channelBatch) Valid() bool {
 	return len(b) <= maxChannelRequests && !slices.ContainsFunc(b, bad)
 }
 
-// zoneless reports whether the addresses of a route mean the same at every gateway, and fit into a row.
+// zoneless reports whether neither address has an IPv6 zone. Zones are host-specific and cannot be stored in a row.
 func zoneless(addr netip.AddrPort, local netip.Addr) bool {
 	return addr.Addr().Zone() == "" && local.Zone() == ""
 }
 
-// channelRequests collects requests, so that thousands of takeovers need few messages.
+// channelRequests batches requests, so that thousands of takeovers need only a few messages.
 type channelRequests struct {
 	mu      sync.Mutex // guards the field below
 	waiting map[cluster.GatewayID][]channelRequest
@@ -58,19 +58,20 @@ func (m *Manager) CanProxy(id cluster.GatewayID) bool {
 	return r.Port != 0 && m.engine.Reaches(id)
 }
 
-// proxiesWell is CanProxy for a link that also carries full-size packets. A smaller link is used only where there is no choice.
+// proxiesWell is like CanProxy, but also requires that the link carries full-size packets. A link with a smaller MTU is a last
+// resort.
 func (m *Manager) proxiesWell(id cluster.GatewayID) bool {
 	return m.CanProxy(id) && m.engine.LinkMTU(id) == 0
 }
 
-// probePartner is called with each heartbeat of another gateway.
+// probePartner probes another gateway's WireGuard port. It is called with each heartbeat from that gateway.
 func (m *Manager) probePartner(member mesh.Member) {
 	if r, _ := m.peers.report(cluster.GatewayID(member.ID)); r.Port != 0 {
 		m.engine.Probe(member.ID, netip.AddrPortFrom(member.Addr.Addr().Unmap(), r.Port), m.mesh.Addr().Addr().Unmap())
 	}
 }
 
-// openChannel is the engine's OpenChannel. It returns 0 if that fails.
+// openChannel opens a proxy channel in the engine and returns its number, or 0 on failure.
 func (m *Manager) openChannel(c vpn.Channel, number uint32) uint32 {
 	if !zoneless(c.Addr, c.Local) {
 		return 0
@@ -82,7 +83,8 @@ func (m *Manager) openChannel(c vpn.Channel, number uint32) uint32 {
 	return number
 }
 
-// offerChannel opens the channel through which the target of an initiation may answer, and returns its number; 0: none.
+// offerChannel opens the proxy channel through which the target of a forwarded initiation may respond. It returns the channel's
+// number, or 0 if there is none.
 func (m *Manager) offerChannel(k cluster.Key, from vpn.Route, target cluster.GatewayID) uint32 {
 	if !m.CanProxy(target) {
 		return 0
@@ -90,7 +92,7 @@ func (m *Manager) offerChannel(k cluster.Key, from vpn.Route, target cluster.Gat
 	return m.openChannel(vpn.Channel{Device: k, Addr: from.Addr, Local: from.Local, Partner: target, AtProxy: true}, 0)
 }
 
-// answerRoute returns the route by which to answer an initiation that another gateway has passed on or returned.
+// answerRoute returns the route for the response to an initiation that another gateway has forwarded or returned.
 func (m *Manager) answerRoute(i steeredInitiation, from cluster.GatewayID) vpn.Route {
 	if i.Returned {
 		return vpn.Route{Addr: i.From, Local: i.Local}
@@ -99,9 +101,9 @@ func (m *Manager) answerRoute(i steeredInitiation, from cluster.GatewayID) vpn.R
 	if i.Channel == 0 || m.openChannel(vpn.Channel{Device: i.Device, Addr: i.From, Local: i.Local, Partner: from}, i.Channel) == 0 {
 		return m.directTo(rowBy(i.Device, r), i.From)
 	}
-	if !m.Pinned(m.latestAt(i.Device, i.From, from, i.Local)) && m.maySendDirectly(m.self, rowBy(i.Device, r)) {
+	if !m.NonRoaming(m.latestAt(i.Device, i.From, from, i.Local)) && m.maySendDirectly(m.self, rowBy(i.Device, r)) {
 		at := i.From
-		if !m.allowsDirect(m.self, rowBy(i.Device, r), false) { // only the pinhole's flow restores the public address
+		if !m.allowsDirect(m.self, rowBy(i.Device, r), false) { // the NAT restores the public address only in the backup peer's flow
 			at = m.addressOf(i.Device, at)
 		}
 		r = m.withDirect(i.Device, r, at)
@@ -109,7 +111,8 @@ func (m *Manager) answerRoute(i steeredInitiation, from cluster.GatewayID) vpn.R
 	return r
 }
 
-// openRoute opens the owner's end of the channel of a route, and reports whether it could. announceChannels must follow.
+// openRoute opens the owner's end of the route's proxy channel and reports whether that succeeded. The caller must then call
+// announceChannels.
 func (m *Manager) openRoute(k cluster.Key, r vpn.Route) bool {
 	number := m.openChannel(vpn.Channel{Device: k, Addr: r.Addr, Local: r.Local, Partner: r.Proxy}, 0)
 	if number == 0 {
@@ -145,7 +148,7 @@ func (m *Manager) onChannels(from mesh.GatewayID, requests channelBatch) error {
 	return nil
 }
 
-// channelOf returns this gateway's end of the channel that a row names; zero: it has none.
+// channelOf returns this gateway's end of the row's proxy channel, or zero if this gateway is neither end.
 func (m *Manager) channelOf(row placement.Session) vpn.Channel {
 	c := vpn.Channel{Device: row.Device, Addr: row.Endpoint, Local: row.Local, Partner: row.Proxy}
 	if row.Proxy == m.self {
@@ -172,7 +175,7 @@ func (m *Manager) isInitiating(k cluster.Key) bool {
 	return m.ownershipOf(k) == initiating
 }
 
-// channelLoop closes unused channels, and looks after the devices whose proxy has come back or is leaving.
+// channelLoop closes unused proxy channels, and reroutes devices whose proxy has restarted or is leaving.
 func (m *Manager) channelLoop(ctx context.Context) error {
 	tick := time.Tick(channelReview)
 	var known []successor
@@ -181,7 +184,7 @@ func (m *Manager) channelLoop(ctx context.Context) error {
 		fresh := map[cluster.GatewayID]bool{}
 		for _, s := range serving {
 			if fresh[s.Node] = !slices.Contains(known, s); fresh[s.Node] {
-				m.callThrough(s.Node)
+				m.dialThrough(s.Node)
 			}
 		}
 		known = serving
@@ -197,50 +200,51 @@ func (m *Manager) channelLoop(ctx context.Context) error {
 	return nil
 }
 
-// reviewProxied looks after a proxied device of this gateway. fresh means that its proxy may have forgotten the channel.
+// reviewProxied repairs the route of a proxied device that this gateway owns. fresh means that the proxy may have lost the
+// channel's state.
 func (m *Manager) reviewProxied(k cluster.Key, fresh bool) {
 	switch own, _ := m.table.Own(k); {
 	case own.Proxy.IsZero():
 	case fresh && (own.Released || own.Claimed):
-		m.callAgain(own)
+		m.redial(own)
 	case fresh:
 		m.openRoute(k, vpn.Route{Addr: own.Endpoint, Local: own.Local, Proxy: own.Proxy})
-	case !m.lives(own.Proxy) && m.losesFront(own) && !m.awaitsTransfer(own):
-		m.callAtNextPath(own)
-	case m.mustLeaveProxy(own), m.mustJoinFront(own):
+	case !m.lives(own.Proxy) && m.losesEntry(own) && !m.awaitsTransfer(own):
+		m.dialNextPath(own)
+	case m.mustLeaveProxy(own), m.mustJoinEntry(own):
 		m.conditions.set(leavingProxies, true)
 		loop.Wake(m.drainWakeup)
-	case m.lives(own.Proxy) && m.losesFront(own) && !own.Released && !m.isBalanced(own): // the proxy is stopping, and waits for this
+	case m.lives(own.Proxy) && m.losesEntry(own) && !own.Released && !m.isBalanced(own): // a stopping proxy waits for this attempt
 		m.engine.TryDirect(k, m.directTo(own, m.addressOf(k, own.Endpoint)), vpn.DirectTrial)
 	}
 }
 
-// callAgain calls a device that could not answer a takeover while its proxy was away.
-func (m *Manager) callAgain(own placement.Session) {
+// redial starts another handshake with a device that could not respond to a takeover while its proxy was down.
+func (m *Manager) redial(own placement.Session) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if is := m.ownershipOf(own.Device); is == initiating || is == active {
-		m.engine.Call(own.Device, m.routeTo(own, false))
+		m.engine.InitiateNow(own.Device, m.routeTo(own, false))
 	}
 }
 
-// callThrough calls the devices of a gateway that has restarted through it, if they have not followed this one meanwhile.
-// Nobody knew that they are pinned.
-func (m *Manager) callThrough(front cluster.GatewayID) {
+// dialThrough starts handshakes, through a gateway that has restarted, with its former devices that have not switched to this
+// gateway. Such devices are non-roaming, which was not known at the takeover.
+func (m *Manager) dialThrough(entry cluster.GatewayID) {
 	var rows []placement.Session
 	m.mu.Lock()
 	for k, was := range m.invited {
-		if own, _ := m.table.Own(k); was.Proxy == front && own.Proxy.IsZero() && own.Roaming != placement.Follows {
-			rows = append(rows, placement.Session{Device: k, Endpoint: was.Endpoint, Local: was.Local, Proxy: front})
+		if own, _ := m.table.Own(k); was.Proxy == entry && own.Proxy.IsZero() && own.Roaming != placement.Follows {
+			rows = append(rows, placement.Session{Device: k, Endpoint: was.Endpoint, Local: was.Local, Proxy: entry})
 		}
 	}
 	m.mu.Unlock()
 	for _, row := range rows {
-		m.callAgain(row)
+		m.redial(row)
 	}
 }
 
-// onProxyDown tries to reach the devices of a dead proxy directly. The trials last until the devices are heard.
+// onProxyDown tries to reach the devices of a dead proxy directly. The attempts continue until each device is heard.
 func (m *Manager) onProxyDown(id cluster.GatewayID) {
 	for _, c := range m.engine.Channels() {
 		if own, _ := m.table.Own(c.Device); own.Proxy == id && !own.Released && c == m.channelOf(own) && !m.isBalanced(own) {

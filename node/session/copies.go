@@ -18,25 +18,25 @@ import (
 const (
 	minCounterInterval = time.Second // between two rounds of minimum counters
 	minCounterChunk    = mesh.MaxMessage - 1<<10
-	copyTries          = 4 // for one successor and one set of keys; 1, 2 and 4 s apart
+	copyTries          = 4 // per successor and keypair; 1, 2 and 4 s apart
 )
 
-// sessionCopies schedules copies of this gateway's sessions to their successors: each new set of keys, and all sessions
-// that get another successor because a gateway comes, goes, fills or drains. It has no clock and does no I/O.
+// sessionCopies schedules the copying of this gateway's sessions to their successors. A session is copied when it gets new keys,
+// and when its successor changes because a gateway joins, leaves, fills up or drains. It reads no clock and does no I/O.
 type sessionCopies struct {
 	wakeup chan struct{} // capacity 1
 
 	mu       sync.Mutex // guards the fields below
 	due      map[cluster.Key]attempt
-	copied   map[cluster.Key]successor  // who has the newest keys
+	copied   map[cluster.Key]successor  // the successor that has the newest keys
 	inFlight map[cluster.GatewayID]bool // successors that have not answered yet
 	unsure   map[cluster.Key]bool       // devices that may have another successor now
 }
 
-// attempt is a copy that is to be made.
+// attempt is a scheduled copy.
 type attempt struct {
-	tries int       // made before
-	at    time.Time // not before
+	tries int       // so far
+	at    time.Time // earliest time of the next try
 }
 
 func newSessionCopies() *sessionCopies {
@@ -75,7 +75,7 @@ func (c *sessionCopies) ensureCopy(k cluster.Key, to successor) {
 	}
 }
 
-// review has the copy of a session moved if other gateways reach its device now.
+// review marks a device whose successor must be recomputed, because the set of gateways that reach it has changed.
 func (c *sessionCopies) review(k cluster.Key) {
 	c.mu.Lock()
 	if c.unsure == nil {
@@ -95,7 +95,7 @@ func (c *sessionCopies) takeUnsure() map[cluster.Key]bool {
 	return unsure
 }
 
-// beginCall records that a successor is being called, until endCall.
+// beginCall records that an RPC to a successor is in flight, until endCall.
 func (c *sessionCopies) beginCall(id cluster.GatewayID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -115,7 +115,7 @@ func (c *sessionCopies) callInFlight(id cluster.GatewayID) bool {
 	return c.inFlight[id]
 }
 
-// takeDue returns the devices that are due and for which may returns true. It schedules the next try of each, which
+// takeDue returns the devices whose copy is due and for which may returns true. It schedules a retry for each, which
 // copyAnswered cancels.
 func (c *sessionCopies) takeDue(now time.Time, may func(cluster.Key) bool) (keys []cluster.Key) {
 	c.mu.Lock()
@@ -143,8 +143,8 @@ func (c *sessionCopies) takeDue(now time.Time, may func(cluster.Key) bool) (keys
 	return keys
 }
 
-// dropDue gives up the copies that are due, so that ensureCopy schedules them again. While a call is in flight it does
-// nothing: its answer would pass for that to the newer keys.
+// dropDue discards the copies that are due, so that ensureCopy can schedule them again. It does nothing while an RPC is in
+// flight, because the reply would be mistaken for an acknowledgement of the newer keys.
 func (c *sessionCopies) dropDue(now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -164,7 +164,7 @@ func (c *sessionCopies) copyAnswered(k cluster.Key, to successor, taken bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if a, waits := c.due[k]; !taken || waits && a.tries == 0 {
-		return // it is tried again, or the device has newer keys already
+		return // a retry is scheduled, or the device already has newer keys
 	}
 	delete(c.due, k)
 	c.copied[k] = to
@@ -235,10 +235,10 @@ func (m *Manager) successorOf(device cluster.Key, candidates []successor) succes
 	return successor{}
 }
 
-// copyDue starts to send the copies that are due, to all successors at once. A successor that has not answered the last
-// call gets nothing new, and holds up no other.
+// copyDue starts sending the copies that are due, to all successors concurrently. A successor with an RPC in flight is skipped
+// and does not delay the others.
 func (m *Manager) copyDue(ctx context.Context, candidates []successor, calls *errgroup.Group) {
-	if len(candidates) == 0 { // when one comes, copyLoop goes through all sessions
+	if len(candidates) == 0 { // copyLoop rechecks all sessions when a successor appears
 		m.copies.dropDue(time.Now())
 		return
 	}
@@ -259,7 +259,7 @@ func (m *Manager) copyDue(ctx context.Context, candidates []successor, calls *er
 	}
 }
 
-// copyTo sends copies to one successor, until a call fails. The rest is tried again when it is due.
+// copyTo sends copies to one successor and stops at the first failed RPC. The remaining copies are retried when they are due.
 func (m *Manager) copyTo(ctx context.Context, to successor, keys []cluster.Key) {
 	for len(keys) > 0 && ctx.Err() == nil {
 		var batch []cluster.Key
@@ -283,18 +283,18 @@ func (m *Manager) copyTo(ctx context.Context, to successor, keys []cluster.Key) 
 		for i, k := range batch {
 			m.copies.copyAnswered(k, to, taken[i])
 			if taken[i] {
-				m.copies.review(k) // a path may have opened during the call
+				m.copies.review(k) // a NAT mapping may have opened during the RPC
 			}
 		}
 	}
 }
 
-// sendMinCounters tells each successor the counters below which it must not accept messages any more.
+// sendMinCounters sends each successor the current minimum message counters, below which it must reject messages as replays.
 func (m *Manager) sendMinCounters() {
 	for _, to := range m.peers.successorCandidates() {
 		m.engine.MinCounters(to.incarnation, minCounterChunk, func(chunk []byte) {
 			if err := kindMinCounters.Send(m.mesh, mesh.GatewayID(to.Node), chunk); err != nil {
-				m.log.Debug("counters not sent to the successor", "successor", to.Node, "err", err) // the next copy has them
+				m.log.Debug("counters not sent to the successor", "successor", to.Node, "err", err) // the next copy includes them
 			}
 		})
 	}

@@ -9,32 +9,33 @@ import (
 	"gatemesh/node/api"
 )
 
-// GapBounds are the upper bounds of [Counters.Gaps]. A failover with copied keys takes 0.6 s, a lost handshake 5 s more.
+// GapBounds are the upper bounds of the buckets of [Counters.Gaps]. A failover with copied keys takes 0.6 s; a lost handshake
+// adds 5 s.
 var GapBounds = [...]time.Duration{
 	100 * time.Millisecond, 250 * time.Millisecond, 500 * time.Millisecond, 650 * time.Millisecond, 800 * time.Millisecond,
 	time.Second, 1500 * time.Millisecond, 2 * time.Second, 3 * time.Second, 6 * time.Second, 16 * time.Second, 30 * time.Second,
 }
 
-// Counters are what this gateway has done since New. None of them goes down.
+// Counters holds this gateway's event counts since New. They never decrease.
 type Counters struct {
-	AnsweredHere uint64 // initiations that steering left with this gateway
-	PassedOn     uint64 // initiations that it passed to another one
-	NotPassedOn  uint64 // initiations that were for another one, and were answered here because the mesh refused them
-	Returned     uint64 // of PassedOn, those that the other gateway could not answer
+	AnsweredHere uint64 // initiations that steering assigned to this gateway
+	PassedOn     uint64 // initiations forwarded to another gateway
+	NotPassedOn  uint64 // initiations answered here because forwarding them failed
+	Returned     uint64 // forwarded initiations that the other gateway could not answer
 
-	Losses    map[cluster.GatewayID]uint64 // how often another gateway went down
-	Failovers uint64                       // losses after which this gateway came to serve devices
-	Taken     map[string]uint64            // devices that it took over and served, by the Cause of an api.Move
-	Abandoned uint64                       // devices that it gave up taking over
+	Losses    map[cluster.GatewayID]uint64 // how often each other gateway went down
+	Failovers uint64                       // gateway failures after which this gateway took over devices
+	Taken     map[string]uint64            // devices taken over and served, by api.Move.Cause
+	Abandoned uint64                       // devices whose takeover was abandoned
 
-	// Gaps counts the devices of failovers whose gap, from the last heartbeat of their gateway until this one served them,
-	// was at most the bound of the same index. GapCount includes those above all bounds.
+	// Gaps is a cumulative histogram, with the buckets GapBounds, of each device's failover time: from the last heartbeat of the
+	// failed gateway until this gateway served the device. GapCount and GapSum also include times above all bounds.
 	Gaps     [len(GapBounds)]uint64
 	GapCount uint64
 	GapSum   time.Duration
 }
 
-// counters are Counters while they change.
+// counters is Counters with a lock.
 type counters struct {
 	mu sync.Mutex // guards the field below; no other lock is taken while it is held
 	Counters
@@ -51,14 +52,14 @@ func (c *counters) add(field *uint64) {
 	*field++
 }
 
-func (c *counters) lost(gateway cluster.GatewayID) {
+func (c *counters) gatewayDown(gateway cluster.GatewayID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.Losses[gateway]++
 }
 
-// served counts a device of an arrival. The moveLog's lock is held.
-func (c *counters) served(a *Arrival) {
+// served counts one device of a migration. The migrationLog's lock is held.
+func (c *counters) served(a *Migration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.Taken[a.Cause]++; a.Cause == api.MoveFailover && !a.tallied {
@@ -76,7 +77,7 @@ func (c *counters) served(a *Arrival) {
 	}
 }
 
-// Counters returns a copy that belongs to the caller.
+// Counters returns a snapshot of the counters.
 func (m *Manager) Counters() Counters {
 	c := m.count
 	c.mu.Lock()

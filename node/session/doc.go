@@ -1,9 +1,9 @@
 // Package session keeps every device served by exactly one gateway.
 //
-// A device may send to any gateway. Steering decides for each handshake initiation which gateway answers it, and passes
-// it on. When the device has confirmed its keys, its gateway writes a row to the replicated session table and copies
-// the keys to a successor. If that gateway dies, the successor continues under the same keys, without a handshake. A
-// gateway that drains gives its devices to their successors in the same way.
+// A device may send to any gateway. For each handshake initiation, steering decides which gateway responds, and forwards the
+// initiation there. Once the device has confirmed its keys, that gateway writes a row to the replicated session table and copies
+// the keys to a successor. If the gateway dies, the successor continues with the same keys, without a handshake. A draining
+// gateway transfers its devices to their successors in the same way.
 //
 // The ownership of a device, as one gateway sees it:
 //
@@ -18,10 +18,10 @@
 //	│      │◄────────────────────── transferred ◄──────────────────┤        │  new handshake
 //	└──────┘                             └────────────────────────►└────────┘
 //
-// An active gateway sends and receives. A passive one only receives: the other gateway may fail to reach the device.
-// Two gateways that claim a device at once see the same order of their rows, (Epoch, Owner), and the lesser gives way.
+// An active gateway sends and receives. A passive one still receives, because the claiming gateway may fail to reach the device.
+// If two gateways claim a device at once, both order the rows by (Epoch, Owner), and the lower one yields.
 //
-// No datagram leaves unless this gateway's heartbeat ran within the last 500 ms, see fence.go. So a gateway that others
-// take for dead is silent before they take its devices over. One that may itself be deaf or cut off claims nothing
-// until it has heard something, see isolation.go; and owners recall what such a gateway took all the same, see recall.go.
+// A gateway sends no datagram unless its heartbeat ran within the last 500 ms (see fence), so it has stopped sending before
+// others take over its devices. A gateway that may itself be cut off claims nothing until it has received something (see
+// partitionState). If it takes devices wrongly anyway, their owners get them back by a re-handshake (see rehandshakes).
 package session

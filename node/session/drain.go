@@ -16,17 +16,17 @@ import (
 
 const (
 	stopTimeout     = 5 * time.Second        // of the drain before the process ends
-	stopLinger      = 500 * time.Millisecond // after it: packets in flight from devices are still passed on
-	drainStall      = 10 * time.Second       // Drain gives up if no device has moved for so long
+	stopLinger      = 500 * time.Millisecond // after that drain, for forwarding packets still in flight
+	drainStall      = 10 * time.Second       // Drain gives up if no device has moved for this long
 	drainPause      = 200 * time.Millisecond // between two rounds
-	drainPoll       = 50 * time.Millisecond  // between two looks at the remaining devices
-	drainBatchSize  = 64                     // sessions in one call: their devices wait for the answer
+	drainPoll       = 50 * time.Millisecond  // between checks of the remaining devices
+	drainBatchSize  = 64                     // sessions per RPC; their devices are paused until the reply
 	keepUnreachable = 30 * time.Second       // before a device that no successor reached is transferred again
 )
 
-// returnAfter is the age of its keys from which a standby gateway returns a device to an active one that has room. The
-// device needs new keys then (REKEY_AFTER_TIME is 120 s), and makes them there. So devices return one by one, and do not
-// follow each gateway that comes and goes.
+// returnAfter is the key age at which a standby gateway returns a device to an active gateway with room. The device is about to
+// rekey then (REKEY_AFTER_TIME is 120 s), and does so at the new gateway. So devices return gradually, and do not flap with an
+// unstable gateway.
 const returnAfter = 100 * time.Second
 
 // CheckDrain returns an *api.Error if no gateway could take this one's devices.
@@ -34,14 +34,14 @@ func (m *Manager) CheckDrain() error {
 	had, _ := m.remainingDevices()
 	if len(had) > 0 && len(m.linkedSuccessors()) == 0 {
 		return api.Errorf(api.Unavailable,
-			"start another gateway first, or see in `gatemesh gateway list` why it is not connected",
+			"start another gateway first, or run `gatemesh gateway list` to see why none is connected",
 			"no other gateway can take the devices")
 	}
 	return nil
 }
 
-// Drain has this gateway take no new devices and moves its devices to other gateways. It returns when all have moved, or
-// no more do. The gateway stays drained until Undrain.
+// Drain stops this gateway from accepting new devices and transfers its devices to other gateways. It returns when all have
+// moved or progress stalls. The gateway stays drained until Undrain.
 func (m *Manager) Drain(ctx context.Context) api.Drained {
 	had, _ := m.remainingDevices()
 	left := m.drain(ctx, drainStall)
@@ -54,14 +54,14 @@ func (m *Manager) Drain(ctx context.Context) api.Drained {
 	return api.Drained{Moved: moved, Left: len(left), LeftBehind: m.leftBehind(left)}
 }
 
-// Evacuate is Drain for a gateway that leaves. It returns how many devices have gone, and how many are left.
+// Evacuate is like Drain, for a gateway that leaves the cluster. It returns how many devices have moved and how many are left.
 func (m *Manager) Evacuate(ctx context.Context) (moved, left int) {
 	had, _ := m.remainingDevices()
 	left = len(m.drain(ctx, drainStall))
 	return len(had) - left, left
 }
 
-// Undrain has this gateway take devices again. It returns how many it has.
+// Undrain makes this gateway accept devices again. It returns its current number of devices.
 func (m *Manager) Undrain() (devices int) {
 	had, _ := m.remainingDevices()
 	m.Set(Draining, false)
@@ -69,20 +69,21 @@ func (m *Manager) Undrain() (devices int) {
 	return len(had)
 }
 
-// Shutdown moves all devices to other gateways before the process ends, and writes their timestamps to disk. It takes at
-// most about 10 s, or 35 s behind a load balancer. Run must still run.
+// Shutdown transfers all devices to other gateways before the process exits, and saves their timestamps. It takes at most about
+// 10 s, or 35 s behind a load balancer. Run must still be running.
 func (m *Manager) Shutdown(ctx context.Context) {
-	// An owner that may not send directly does so once the proxy is stopping, at its next review of the channels.
-	awaitsTrial := slices.ContainsFunc(m.Proxied(), func(row placement.Session) bool {
+	// Owners that normally may not send directly try it once their proxy is stopping, at their next channel review. Wait for
+	// that.
+	awaitsDirect := slices.ContainsFunc(m.Proxied(), func(row placement.Session) bool {
 		return !m.isBalanced(row) && !m.maySendDirectly(row.Owner, row)
 	})
 	linger := stopLinger
-	if awaitsTrial {
+	if awaitsDirect {
 		linger += channelReview
 	}
 	m.conditions.set(Stopping, true)
 	had, _ := m.remainingDevices()
-	if len(m.drain(ctx, stopTimeout)) < len(had) || awaitsTrial {
+	if len(m.drain(ctx, stopTimeout)) < len(had) || awaitsDirect {
 		_ = loop.Sleep(ctx, linger)
 	}
 	m.logLeftBehind()
@@ -91,7 +92,8 @@ func (m *Manager) Shutdown(ctx context.Context) {
 	}
 }
 
-// drain has the drain loop move all devices, and a load balancer their flows. It returns the devices that are left.
+// drain waits until drainLoop has transferred all devices and a load balancer, if any, has moved their flows. It returns the
+// remaining devices.
 func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []cluster.Key) {
 	deadline := time.Now().Add(balancerTimeout)
 	m.Set(Draining, true) // /readyz fails from now on
@@ -101,7 +103,7 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []cluste
 	m.waitForTransfers(ctx, stall)
 	ceased := m.BalancerOf(m.self).Address != "" && m.waitForBalancer(ctx, deadline)
 	left, _ = m.remainingDevices()
-	if ceased { // devices whose rows still name this proxy and that have missed a keepalive are off, or send elsewhere
+	if ceased { // a proxied device that missed a keepalive here is off, or sends elsewhere
 		left = slices.DeleteFunc(left, func(k cluster.Key) bool {
 			row, _ := m.table.Owner(k)
 			return row.Proxy == m.self && !row.Claimed && m.balancerOfRow(row).Checked && !m.engine.PassedWithin(k, flowQuiet)
@@ -114,8 +116,8 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []cluste
 	return left
 }
 
-// waitForTransfers waits until their new gateways have heard all devices. It gives up if their number has not fallen for
-// the time of stall, no other gateway reaches the rest, or there is no successor.
+// waitForTransfers waits until every device has been heard by its new gateway. It gives up if the number of remaining devices
+// does not fall within the stall timeout, if no other gateway reaches them, or if there is no successor.
 func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
 	tick := time.Tick(drainPoll)
 	for fewest, since := -1, time.Now(); ; {
@@ -133,16 +135,16 @@ func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
 	}
 }
 
-// remainingDevices returns the devices to which this gateway sends, those whose proxy it is, and those that it transferred
-// and whose new gateway has not heard them yet. kept is how many of them only this gateway reaches.
+// remainingDevices returns the devices that this gateway serves, proxies, or has transferred without confirmation so far. kept
+// is the number of these that only this gateway reaches.
 func (m *Manager) remainingDevices() (devices []cluster.Key, kept int) {
-	m.mu.Lock() // first: a transferred device must not slip through while it becomes a proxied one
+	m.mu.Lock() // lock first, or a transferred device that becomes a proxied one is missed
 	defer m.mu.Unlock()
 	owned := m.table.OwnedBy(m.self)
 	for _, s := range m.Proxied() {
 		if m.ownershipOf(s.Device) != transferred {
 			devices = append(devices, s.Device)
-			if !s.Claimed && m.frontOf(s) == m.self && !m.hasOtherPath(s) {
+			if !s.Claimed && m.entryOf(s) == m.self && !m.hasOtherPath(s) {
 				kept++
 			}
 		}
@@ -163,15 +165,14 @@ func (m *Manager) remainingDevices() (devices []cluster.Key, kept int) {
 	return devices, kept
 }
 
-// mustKeep reports whether a device came back because no successor reached it, and must not be transferred yet. m.mu is
-// held.
+// mustKeep reports whether a device must not be transferred yet, because no successor reached it last time. m.mu is held.
 func (m *Manager) mustKeep(k cluster.Key) bool {
 	until, ok := m.keepUntil[k]
 	return ok && !m.Has(Stopping) && time.Now().Before(until)
 }
 
-// transferFailed notes that its successor did not reach a device. The next one with an open path gets it; after the last
-// it is kept. m.mu is held.
+// transferFailed records that a device's successor did not reach it. The next successor with a NAT mapping is tried; if none is
+// left, the device is kept for keepUnreachable. m.mu is held.
 func (m *Manager) transferFailed(k cluster.Key) {
 	to, _ := m.forwarder.successor(k)
 	missed := append(m.missed[k], to)
@@ -186,7 +187,7 @@ func (m *Manager) transferFailed(k cluster.Key) {
 	m.keepUntil[k] = time.Now().Add(keepUnreachable)
 }
 
-// untried returns the candidates that have not just failed to reach a device; all, if each has.
+// untried returns the candidates that have not just failed to reach a device, or all candidates if all have failed.
 func (m *Manager) untried(k cluster.Key, candidates []successor) []successor {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -197,7 +198,8 @@ func (m *Manager) untried(k cluster.Key, candidates []successor) []successor {
 	return rest
 }
 
-// retryTransfer lets a device that no successor reached be transferred again, because a path to it has opened.
+// retryTransfer allows another transfer of a device that no successor reached. It is called when the device opens a new NAT
+// mapping.
 func (m *Manager) retryTransfer(k cluster.Key) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -217,28 +219,28 @@ func (m *Manager) mayTransferAny() bool {
 	return m.Has(evacuating|leavingProxies|spreading|returning) || m.isStandby()
 }
 
-// drainLoop transfers devices while this gateway evacuates, spreads, has guests, or is a standby. Each device is paused,
-// exported, taken over by its successor at once, and dropped when the successor has heard it; meanwhile packets for it are
-// forwarded. The next round has the devices that were not taken, came back, or made new keys.
+// drainLoop transfers devices while this gateway evacuates, rebalances, has misplaced devices or is a standby. Each device is
+// paused, exported and taken over by its successor. Its packets are forwarded until the successor has heard it, and then its
+// session is dropped. Devices that were refused, came back or rekeyed are retried in the next round.
 func (m *Manager) drainLoop(ctx context.Context) error {
 	timer := time.NewTimer(drainPause)
 	defer timer.Stop()
 	var spread time.Time // last round
-	var guestsDue <-chan time.Time
+	var misplacedDue <-chan time.Time
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-m.drainWakeup:
 		case <-timer.C:
-		case <-m.guests.wakeup:
-			if guestsDue == nil {
-				guestsDue = time.After(spreadInterval)
+		case <-m.misplaced.wakeup:
+			if misplacedDue == nil {
+				misplacedDue = time.After(spreadInterval)
 			}
 			continue
-		case <-guestsDue:
-			if guestsDue = nil; m.Has(evacuating) || m.returnGuests(ctx) {
-				loop.Wake(m.guests.wakeup)
+		case <-misplacedDue:
+			if misplacedDue = nil; m.Has(evacuating) || m.returnMisplaced(ctx) {
+				loop.Wake(m.misplaced.wakeup)
 			}
 			continue
 		}
@@ -262,12 +264,13 @@ func (m *Manager) drainLoop(ctx context.Context) error {
 	}
 }
 
-// drainRound transfers each device to its successor among the candidates, once. room is how many each takes; nil: all.
+// drainRound tries once to transfer each device to its successor among the candidates. room limits the devices per successor;
+// nil means no limit.
 func (m *Manager) drainRound(ctx context.Context, devices []cluster.Key, candidates []successor, room map[successor]int) {
 	chosen := map[successor][]cluster.Key{}
 	for _, k := range devices {
 		to := m.successorOf(k, m.untried(k, candidates))
-		if !to.Node.IsZero() && !m.keepPinned(k, to.Node) && (room == nil || len(chosen[to]) < room[to]) {
+		if !to.Node.IsZero() && !m.keepNonRoaming(k, to.Node) && (room == nil || len(chosen[to]) < room[to]) {
 			chosen[to] = append(chosen[to], k)
 		}
 	}
@@ -281,7 +284,7 @@ func (m *Manager) drainRound(ctx context.Context, devices []cluster.Key, candida
 	_ = g.Wait() // no error is returned
 }
 
-// activeDevices returns the devices that this gateway serves and may transfer, as far as filter returns true; nil: all.
+// activeDevices returns the devices that this gateway serves and may transfer, and that match filter. A nil filter matches all.
 func (m *Manager) activeDevices(filter func(placement.Session) bool) (devices []cluster.Key) {
 	owned := m.table.OwnedBy(m.self)
 	m.mu.Lock()
@@ -294,7 +297,7 @@ func (m *Manager) activeDevices(filter func(placement.Session) bool) (devices []
 	return devices
 }
 
-// linkedSuccessors returns the candidates that can be called right now.
+// linkedSuccessors returns the successor candidates that have a mesh link to this gateway now.
 func (m *Manager) linkedSuccessors() []successor {
 	linked := map[cluster.GatewayID]bool{}
 	for _, member := range m.mesh.Members() {
@@ -303,13 +306,13 @@ func (m *Manager) linkedSuccessors() []successor {
 	return slices.DeleteFunc(m.peers.successorCandidates(), func(s successor) bool { return !linked[s.Node] })
 }
 
-// transferTo transfers devices to one successor in batches, until a call fails.
+// transferTo transfers devices to one successor in batches, and stops at the first failed RPC.
 func (m *Manager) transferTo(ctx context.Context, to successor, keys []cluster.Key) {
 	for batch := range slices.Chunk(keys, drainBatchSize) {
 		if ctx.Err() != nil || !m.mayTransferAny() {
 			return
 		}
-		m.copyFlows(ctx, to, batch...) // most of them, while the devices are still served
+		m.copyFlows(ctx, to, batch...) // copy most flows before the devices are paused
 		paused, request := m.pauseAndExport(to, batch)
 		if len(paused) == 0 {
 			continue
@@ -357,7 +360,8 @@ func (m *Manager) pauseAndExport(to successor, keys []cluster.Key) (paused []clu
 	return paused, request
 }
 
-// undoTransfer serves a device again that no successor took, as far as we know. If one did, its claim arrives later.
+// undoTransfer resumes serving a device whose transfer was not acknowledged. If the successor did take it, its claim arrives
+// later.
 func (m *Manager) undoTransfer(k cluster.Key) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -373,16 +377,16 @@ func (m *Manager) undoTransfer(k cluster.Key) {
 	m.applyTableRow(k)
 }
 
-// RoleChanged is to be called after this gateway became a standby gateway, or an active one. One that became a standby
-// moves all its devices to active gateways that have room.
+// RoleChanged must be called after this gateway's role has changed between active and standby. A new standby transfers all its
+// devices to active gateways that have room.
 func (m *Manager) RoleChanged(standby bool) {
 	m.conditions.set(demoted, standby)
 	loop.Wake(m.copies.wakeup)
 	loop.Wake(m.drainWakeup)
 }
 
-// returnToActive has a standby gateway transfer devices to active ones, as far as those have room: all devices if it has
-// just become a standby, otherwise those that need new keys soon.
+// returnToActive transfers devices from this standby gateway to active gateways with room: all devices if it has just become a
+// standby, otherwise only those that are about to rekey.
 func (m *Manager) returnToActive(ctx context.Context) {
 	if m.engine.Count() == 0 {
 		m.conditions.set(demoted, false)

@@ -9,13 +9,13 @@ import (
 	"gatemesh/node/loop"
 )
 
-// The transfer of a proxied session can overtake the datagrams between proxy and owner, in both directions.
+// The transfer of a proxied session can overtake datagrams that are in flight between proxy and owner, in either direction.
 
-// transferLinger is how long a session outlasts its transfer to its proxy.
+// transferLinger is how long the old owner keeps a session after transferring it to its proxy.
 const transferLinger = 100 * time.Millisecond
 
-// flushProxies waits until the last messages to paused devices have passed their proxies. A device refuses them once it
-// has seen the higher counters of the successor.
+// flushProxies waits until the last messages to paused devices have passed through their proxies. A device would reject them
+// after seeing the successor's higher counters.
 func (m *Manager) flushProxies(routes []rowRoute) {
 	flushed := map[cluster.GatewayID]bool{}
 	for _, r := range routes {
@@ -26,10 +26,10 @@ func (m *Manager) flushProxies(routes []rowRoute) {
 	}
 }
 
-// drainLingering is a drainRound that may have proxied devices. A proxy that takes one over hears it at once, while what
-// it has passed on is still under way. So those sessions end only after transferLinger.
+// drainLingering is like drainRound, but keeps the sessions of proxied devices for transferLinger. A proxy that takes a device
+// over confirms it at once, while datagrams that it forwarded earlier are still in flight.
 func (m *Manager) drainLingering(ctx context.Context, devices []cluster.Key, candidates []successor) {
-	proxied := m.activeDevices(func(row placement.Session) bool { return m.frontOf(row) != m.self })
+	proxied := m.activeDevices(func(row placement.Session) bool { return m.entryOf(row) != m.self })
 	m.mu.Lock()
 	for _, k := range proxied {
 		m.lingering[k] = true
@@ -44,7 +44,7 @@ func (m *Manager) drainLingering(ctx context.Context, devices []cluster.Key, can
 	defer m.mu.Unlock()
 	for k := range m.lingering {
 		delete(m.lingering, k)
-		if row, _ := m.table.Latest(k); row.Owner != m.self { // else the claim is still to come
+		if row, _ := m.table.Latest(k); row.Owner != m.self { // otherwise the claim has not arrived yet
 			m.applyTableRow(k)
 		}
 	}

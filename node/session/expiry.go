@@ -13,8 +13,8 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Each gateway ends a device's access by its own wall clock. Lookup refuses the device from then on, and expiryLoop has
-// the engine look it up again, which erases its session, standby copy and pinhole.
+// Each gateway expires devices by its own wall clock. Lookup then refuses the device, and expiryLoop makes the engine look it up
+// again, which erases its session, standby copy and backup peer state.
 
 const (
 	clockCheck = time.Second     // timers notice neither a step of the wall clock nor a host that slept
@@ -30,12 +30,12 @@ const (
 	expired
 )
 
-// expiry is that of one device.
+// expiry is the expiry time and stage of one device.
 type expiry struct {
 	name    string
 	enabled bool
 	at      time.Time
-	stage   stage // never goes back while at stays, so that a clock that is set back lets nobody in again
+	stage   stage // never decreases unless at changes, so setting the clock back readmits no device
 }
 
 // due returns when the next stage begins.
@@ -46,7 +46,7 @@ func (e expiry) due() time.Time {
 	return e.at
 }
 
-// expiryGroup sums up some devices.
+// expiryGroup summarizes devices by their count and the earliest expiry.
 type expiryGroup struct {
 	count int
 	first expiry
@@ -80,7 +80,7 @@ type expiries struct {
 
 	mu   sync.Mutex // guards the fields below
 	all  map[cluster.Key]expiry
-	next time.Time                // before it advance has nothing to do
+	next time.Time                // advance has nothing to do before this time
 	soon expiryGroup              // enabled devices that are expiring
 	news [expired + 1]expiryGroup // enabled devices that have reached a stage since the last report
 }
@@ -92,7 +92,7 @@ func newExpiries() *expiries {
 	}
 }
 
-// set records a device as the store has it; the zero value if it is gone.
+// set updates a device's entry from its store record d, which is zero for a deleted device.
 func (x *expiries) set(k cluster.Key, d cluster.Device) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -109,8 +109,8 @@ func (x *expiries) set(k cluster.Key, d cluster.Device) {
 	}
 }
 
-// advance returns the devices that have expired since the last call, and how long to wait before the next. Expiries
-// before started are no news.
+// advance returns the devices that have expired since the last call, and how long to wait before calling it again. Expiries
+// before started are not reported as events.
 func (x *expiries) advance(now, started time.Time) (ended []cluster.Key, wait time.Duration) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -141,7 +141,7 @@ func (x *expiries) advance(now, started time.Time) (ended []cluster.Key, wait ti
 	return ended, x.next.Sub(now)
 }
 
-// any reports whether a device has an expiry.
+// any reports whether any device has an expiry.
 func (x *expiries) any() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -164,7 +164,8 @@ func (m *Manager) hasExpired(k cluster.Key, expires time.Time) bool {
 // allowed reports whether a device may connect now.
 func (m *Manager) allowed(d cluster.Device) bool { return d.Enabled && !m.Expired(d) }
 
-// Expiring says in one line which enabled devices expire within [api.ExpiryWarning]; "": none. It reads nothing.
+// Expiring returns a one-line summary of the enabled devices that expire within [api.ExpiryWarning], or "" if there are none. It
+// does not read the store.
 func (m *Manager) Expiring() string {
 	m.expiries.mu.Lock()
 	defer m.expiries.mu.Unlock()

@@ -13,20 +13,20 @@ import (
 	"gatemesh/vpn"
 )
 
-// Gateway is what a living gateway last said of itself.
+// Gateway is the status that a live gateway last reported.
 type Gateway struct {
 	Node     cluster.GatewayID
 	Host     uint64 // see Config.Host
-	Takes    bool   // devices: it is ready and does not drain
+	Takes    bool   // it accepts devices: it is ready and not draining
 	Sessions int
 	Capacity int
 
-	Run    uint64    // changes when Rx and Tx begin again
+	Run    uint64    // changes when Rx and Tx are reset
 	Rx, Tx uint64    // bytes from and to devices
 	At     time.Time // of Rx and Tx, by the monotonic clock
 }
 
-// Gateways returns this gateway and the living ones that have sent a heartbeat, ordered by ID.
+// Gateways returns this gateway and all live gateways that have sent a heartbeat, ordered by ID.
 func (m *Manager) Gateways() []Gateway {
 	capacity, _ := m.cfg.Offer()
 	traffic := m.engine.Stats()
@@ -50,35 +50,36 @@ func (p *peers) gateways() (all []Gateway) {
 	return all
 }
 
-// Exposure is connected devices whose connection depends on the gateways of one host.
-type Exposure struct {
-	Gateways  []cluster.GatewayID // the devices stay connected as long as one of these lives
+// HostDependency is a group of connected devices that only the gateways of one host are known to reach.
+type HostDependency struct {
+	Gateways  []cluster.GatewayID // the devices stay connected as long as one of these is alive
 	Devices   []cluster.Key
 	Uncertain bool   // other gateways may reach the devices, but none has tried
-	Hint      string // what would help the devices
+	Hint      string // advice for the administrator
 }
 
 const (
-	// pathsWithin is the time in which a device that connects opens its paths, and all gateways learn of them.
+	// pathsWithin is the time that a newly connected device needs to open its NAT mappings, and for all gateways to learn of
+	// them.
 	pathsWithin = 3 * time.Second
-	// maxAsked bounds the devices of which Exposures asks whether they are switched off.
+	// maxAsked bounds the devices whose owners are queried to find out whether the devices are switched off.
 	maxAsked = 512
 )
 
-// Exposures returns the connected devices that only the gateways of one host are known to reach, although other hosts take
-// devices. Unlike Dependents it includes devices that hold no path open although their files name backup gateways, unless
-// their owners say that they are silent: a firewall may block the paths. It waits for these answers until ctx ends, at
-// most a second. living is the result of Gateways.
-func (m *Manager) Exposures(ctx context.Context, living []Gateway) (all []Exposure) {
+// HostDependencies returns the connected devices that only the gateways of one host are known to reach, although other hosts
+// accept devices. Unlike Dependents, it includes devices that have backup gateways but no NAT mapping (a firewall may block it),
+// unless their owners report them silent. It waits for those reports for at most a second, or until ctx ends. living is the
+// result of Gateways.
+func (m *Manager) HostDependencies(ctx context.Context, living []Gateway) (all []HostDependency) {
 	hosts, takers := map[cluster.GatewayID]uint64{}, []cluster.GatewayID(nil)
 	for _, g := range living {
 		if hosts[g.Node] = g.Host; g.Takes {
 			takers = append(takers, g.Node)
 		}
 	}
-	add := func(k cluster.Key, gateways []cluster.GatewayID, p prospect) {
-		e := Exposure{Gateways: gateways, Uncertain: p.outcome == api.Uncertain, Hint: p.hint}
-		i := slices.IndexFunc(all, func(o Exposure) bool {
+	add := func(k cluster.Key, gateways []cluster.GatewayID, p assessment) {
+		e := HostDependency{Gateways: gateways, Uncertain: p.outcome == api.Uncertain, Hint: p.hint}
+		i := slices.IndexFunc(all, func(o HostDependency) bool {
 			return o.Uncertain == e.Uncertain && o.Hint == e.Hint && slices.Equal(o.Gateways, gateways)
 		})
 		if i < 0 {
@@ -88,14 +89,14 @@ func (m *Manager) Exposures(ctx context.Context, living []Gateway) (all []Exposu
 	}
 	asked, now := map[cluster.Key][]cluster.GatewayID{}, m.store.Now()
 	for row := range m.table.Owned() {
-		host, known := hosts[m.frontOf(row)]
+		host, known := hosts[m.entryOf(row)]
 		elsewhere := func(n cluster.GatewayID) bool { h, lives := hosts[n]; return lives && h != host }
 		if !known || !m.isConnected(row, now) || !slices.ContainsFunc(takers, elsewhere) {
 			continue
 		}
-		f := footing{gateway: true, roaming: row.Roaming, balancer: m.balancerOfRow(row)}
-		f.backend = !f.balancer.Checked // else the device is exposed only if other hosts have no gateway behind the balancer
-		switch gateways, p := m.reachedBy(row, takers), f.prospect(); {
+		f := failoverOptions{gateway: true, roaming: row.Roaming, balancer: m.balancerOfRow(row)}
+		f.backend = !f.balancer.Checked // with a health check, only gateways behind the balancer count
+		switch gateways, p := m.reachedBy(row, takers), f.assessment(); {
 		case slices.ContainsFunc(gateways, elsewhere):
 		case p != untried || m.isDependent(row.Device, p):
 			add(row.Device, gateways, p)
@@ -114,14 +115,14 @@ func (m *Manager) Exposures(ctx context.Context, living []Gateway) (all []Exposu
 			}
 		}
 	}
-	slices.SortFunc(all, func(a, b Exposure) int { return cmp.Compare(b.Hint, a.Hint) }) // the same order at all gateways
+	slices.SortFunc(all, func(a, b HostDependency) int { return cmp.Compare(b.Hint, a.Hint) }) // the same order at all gateways
 	return all
 }
 
-// reachedBy returns the gateways that are known to reach the device of a row. takers are the gateways that take devices.
+// reachedBy returns the gateways that are known to reach the row's device. takers are the gateways that accept devices.
 func (m *Manager) reachedBy(row placement.Session, takers []cluster.GatewayID) []cluster.GatewayID {
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
-	gateways, open := append([]cluster.GatewayID{m.frontOf(row)}, virtual.Next...), m.trustedPaths(row)
+	gateways, open := append([]cluster.GatewayID{m.entryOf(row)}, virtual.Next...), m.trustedPaths(row)
 	balancer := m.balancerOfRow(row)
 	follows := row.Roaming == placement.Follows && balancer.Address == ""
 	for _, n := range takers {

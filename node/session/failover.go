@@ -17,44 +17,44 @@ import (
 )
 
 const (
-	// rankDelay is how much longer each next successor in rank waits before it takes a device over.
+	// rankDelay is the takeover delay per rank: the first successor acts at once, the second after rankDelay, and so on.
 	rankDelay = 500 * time.Millisecond
 	// reconnectGrace is how long a gateway may take to link to this one after others have linked to it.
 	reconnectGrace = 2 * time.Second
-	// failoverInterval is the resolution of the delays here.
+	// failoverInterval is the tick of failoverLoop, and so the resolution of its delays.
 	failoverInterval = 50 * time.Millisecond
-	// copyAfterTakeover delays copies of sessions that were taken over, until all are taken over.
+	// copyAfterTakeover delays the copying of sessions that were taken over, so that the takeover finishes first.
 	copyAfterTakeover = time.Second
 	// takeOverBatchSize bounds the devices that are taken over while m.mu is held.
 	takeOverBatchSize = 256
 )
 
-// keepaliveRetries are the times after a takeover at which the device gets another keepalive: the first may be lost, and
-// a late packet of its previous gateway may lead it back there.
+// keepaliveRetries are the delays after a takeover at which the device gets another keepalive. The first keepalive may be lost,
+// or a late packet from the previous gateway may make the device roam back.
 var keepaliveRetries = []time.Duration{100 * time.Millisecond, 300 * time.Millisecond}
 
-// failoverQueue is what the failover loop has to do.
+// failoverQueue holds the pending work of failoverLoop.
 type failoverQueue struct {
 	wakeup chan struct{} // capacity 1
 
-	mu      sync.Mutex                      // guards the fields below
-	down    []cluster.GatewayID             // gateways whose devices are to be taken over
-	recheck map[cluster.GatewayID]time.Time // gateways that are down here, but not for others: when to take over after all
-	retries []keepaliveRetry
-	recalls map[cluster.Key]time.Time // when
+	mu           sync.Mutex                      // guards the fields below
+	down         []cluster.GatewayID             // gateways whose devices are to be taken over
+	recheck      map[cluster.GatewayID]time.Time // takeover times for gateways that are down here, but not for others
+	retries      []keepaliveRetry
+	rehandshakes map[cluster.Key]time.Time // scheduled re-handshakes
 }
 
-// keepaliveRetry is a further keepalive to devices.
+// keepaliveRetry is a scheduled extra keepalive to some devices.
 type keepaliveRetry struct {
 	devices []cluster.Key
 	at      time.Time
 }
 
 func newFailoverQueue() *failoverQueue {
-	return &failoverQueue{wakeup: make(chan struct{}, 1), recheck: map[cluster.GatewayID]time.Time{}, recalls: map[cluster.Key]time.Time{}}
+	return &failoverQueue{wakeup: make(chan struct{}, 1), recheck: map[cluster.GatewayID]time.Time{}, rehandshakes: map[cluster.Key]time.Time{}}
 }
 
-// ownerDown has the devices of a gateway taken over.
+// ownerDown schedules the takeover of a gateway's devices.
 func (q *failoverQueue) ownerDown(id cluster.GatewayID) {
 	q.mu.Lock()
 	q.down = append(q.down, id)
@@ -62,8 +62,8 @@ func (q *failoverQueue) ownerDown(id cluster.GatewayID) {
 	loop.Wake(q.wakeup)
 }
 
-// retryLater has the devices of a gateway taken over after reconnectGrace. It is down, but another gateway passed on
-// something newer from it: either that was delayed, or the gateway is alive and will link to this one soon.
+// retryLater schedules the takeover of a gateway's devices after reconnectGrace. It is used when a new row of a down gateway
+// arrives through a third one: either the row was delayed, or the gateway is alive and will reconnect soon.
 func (q *failoverQueue) retryLater(id cluster.GatewayID, now time.Time) {
 	q.mu.Lock()
 	if _, waits := q.recheck[id]; !waits {
@@ -77,14 +77,14 @@ func (q *failoverQueue) retryLater(id cluster.GatewayID, now time.Time) {
 func (q *failoverQueue) hasPending() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return len(q.retries)+len(q.recheck)+len(q.recalls) > 0
+	return len(q.retries)+len(q.recheck)+len(q.rehandshakes) > 0
 }
 
-// retryKeepalives schedules further keepalives to devices. It keeps the slice.
+// retryKeepalives schedules extra keepalives to devices. It retains the slice.
 func (q *failoverQueue) retryKeepalives(now time.Time, devices ...cluster.Key) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if len(q.retries) == 0 { // else failoverLoop is ticking
+	if len(q.retries) == 0 { // otherwise failoverLoop is already ticking
 		loop.Wake(q.wakeup)
 	}
 	for _, after := range keepaliveRetries {
@@ -92,21 +92,22 @@ func (q *failoverQueue) retryKeepalives(now time.Time, devices ...cluster.Key) {
 	}
 }
 
-// recallAt has a device recalled, silent or not, if recalls are wanted then. It replaces an earlier time.
-func (q *failoverQueue) recallAt(k cluster.Key, at time.Time) {
+// rehandshakeAfter schedules a re-handshake with a device, replacing any earlier schedule. It takes place even if the device is
+// not silent, provided that re-handshakes are wanted at that time.
+func (q *failoverQueue) rehandshakeAfter(k cluster.Key, at time.Time) {
 	q.mu.Lock()
-	q.recalls[k] = at
+	q.rehandshakes[k] = at
 	q.mu.Unlock()
 	loop.Wake(q.wakeup)
 }
 
-// dueRecalls removes and returns the devices of recallAt whose time has come.
-func (q *failoverQueue) dueRecalls(now time.Time) (devices []cluster.Key) {
+// dueRehandshakes removes and returns the devices whose scheduled re-handshake is due.
+func (q *failoverQueue) dueRehandshakes(now time.Time) (devices []cluster.Key) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	for k, at := range q.recalls {
+	for k, at := range q.rehandshakes {
 		if !now.Before(at) {
-			delete(q.recalls, k)
+			delete(q.rehandshakes, k)
 			devices = append(devices, k)
 		}
 	}
@@ -145,11 +146,11 @@ func (q *failoverQueue) dueKeepalives(now time.Time) (devices []cluster.Key) {
 	return devices
 }
 
-// plannedTakeover is a session that this gateway takes over at a time, unless another gateway has done so by then.
+// plannedTakeover is a session that this gateway will take over at the given time, unless another gateway does so first.
 type plannedTakeover struct {
 	session placement.Session
 	at      time.Time
-	delay   time.Duration // by its rank
+	delay   time.Duration // according to this gateway's rank
 }
 
 // planFailover returns when this gateway takes over each session that a dead gateway owned: at once if it is the first
@@ -175,8 +176,8 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	var planned []plannedTakeover
-	var recall recalls
-	var test *trial
+	var scheduler rehandshakes
+	var test *peerTest
 	was := connected
 	for loop.Wait(ctx, m.failover.wakeup, timer.C) {
 		if m.cfg.Silenced() {
@@ -191,34 +192,34 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 			planned = append(planned, m.startFailover(dead, now)...)
 			m.onProxyDown(dead)
 		}
-		p := m.assess() // after dueOwners, so that it knows of those
-		m.notePinned(p)
-		test = m.runTrial(test, planned, p, now)
+		p := m.assess() // after dueOwners, so that it includes those failures
+		m.noteNonRoaming(p)
+		test = m.runPeerTest(test, planned, p, now)
 		planned = m.takeOverDue(planned, p, now)
-		if p.reach != was {
-			m.onReach(was, p)
-			was = p.reach
+		if p.state != was {
+			m.onPartitionState(was, p)
+			was = p.state
 		}
-		for _, device := range append(recall.due(p, m.engine.Silences(), now), m.failover.dueRecalls(now)...) {
-			if m.isActive(device) && recall.wanted(p, now) {
-				m.engine.Recall(device, m.peers.lead())
+		for _, device := range append(scheduler.due(p, m.engine.Silences(), now), m.failover.dueRehandshakes(now)...) {
+			if m.isActive(device) && scheduler.wanted(p, now) {
+				m.engine.Rehandshake(device, m.peers.lead())
 			}
 		}
 		if m.expireClaims(now) || len(planned) > 0 && !p.muted && !p.othersLive() || test != nil || m.failover.hasPending() {
 			timer.Reset(failoverInterval)
-		} else if recall.wanted(p, now) || len(planned) > 0 && !p.muted {
-			timer.Reset(recallInterval)
+		} else if scheduler.wanted(p, now) || len(planned) > 0 && !p.muted {
+			timer.Reset(rehandshakeInterval)
 		}
 	}
 	return nil
 }
 
-// startFailover returns the takeovers of the devices that a dead gateway owned. It starts at once with those that the
-// gateway had just answered: only this gateway knows where they are now.
+// startFailover returns the planned takeovers for a dead gateway's devices. Devices whose initiation this gateway had just
+// forwarded to it are taken over at once, because only this gateway knows their current address.
 func (m *Manager) startFailover(dead cluster.GatewayID, now time.Time) []plannedTakeover {
 	var answered map[cluster.Key]placement.Session
 	p := m.assess()
-	if !m.peers.isAlive(dead) && !m.isLinked(dead) && !m.Has(Isolated) && !p.replies(dead) { // else it is, or may be, alive
+	if !m.peers.isAlive(dead) && !m.isLinked(dead) && !m.Has(Isolated) && !p.replies(dead) { // otherwise it may be alive
 		answered = m.steering.unconfirmed(dead, m.now(), m.rowOf)
 	}
 	sessions := slices.DeleteFunc(m.table.OwnedBy(dead), func(s placement.Session) bool {
@@ -231,7 +232,7 @@ func (m *Manager) startFailover(dead cluster.GatewayID, now time.Time) []planned
 	}
 	alive := m.peers.failoverCandidates(m.ownCandidate())
 	if m.Has(evacuating) && len(alive) > 1 {
-		alive = alive[1:] // without this gateway, as the others see it
+		alive = alive[1:] // omit this gateway, as the others do
 	}
 	return planFailover(m.self, sessions, func(s placement.Session) []cluster.GatewayID { return m.successors(s, alive) }, now)
 }
@@ -246,20 +247,21 @@ func (m *Manager) rowOf(device cluster.Key) placement.Session {
 	return row
 }
 
-// stillOwns reports whether the owner of a session is the owner of its device.
+// stillOwns reports whether s.Owner still owns the device.
 func (m *Manager) stillOwns(s placement.Session) bool {
 	row, owned := m.table.Owner(s.Device)
 	return owned && row.Owner == s.Owner
 }
 
-// takeOverDue takes over the planned devices that are due and still have no other gateway. It returns the others.
+// takeOverDue takes over the planned devices that are due and that no other gateway has taken. It returns the takeovers that are
+// still pending.
 func (m *Manager) takeOverDue(planned []plannedTakeover, p partition, now time.Time) []plannedTakeover {
 	rest := planned[:0]
 	var sessions []placement.Session
 	for _, t := range planned {
 		held := p.holdsBack(t.session.Owner)
-		if held && m.frontOf(t.session) == m.self && m.Pinned(t.session) { // its owner reaches it only through this gateway
-			held = p.holdsBackCaller(t.session.Owner)
+		if held && m.entryOf(t.session) == m.self && m.NonRoaming(t.session) { // its owner reaches it only through this gateway
+			held = p.holdsBackRequester(t.session.Owner)
 		}
 		held = held || m.awaitsHolder(t.session, p)
 		if held {
@@ -283,16 +285,15 @@ func (m *Manager) takeOverDue(planned []plannedTakeover, p partition, now time.T
 	return rest
 }
 
-// takeOver makes this gateway the owner of sessions. Those whose keys it holds are claimed in one write and continue
-// without a handshake. With the other devices it starts a handshake, and claims nothing before that succeeds.
-// With another cause than a failover the previous owner handed the sessions over just now, so the endpoints that came with
-// the keys are newer than the table's.
+// takeOver makes this gateway the owner of sessions. Sessions whose keys it holds are claimed in one write and continue without
+// a handshake. For the others it starts a handshake, and claims them only when that succeeds. If cause is not a failover, the
+// previous owner has just transferred the sessions, so the endpoints that came with the keys are newer than the table's.
 func (m *Manager) takeOver(sessions []placement.Session, cause string) {
 	for batch := range slices.Chunk(sessions, takeOverBatchSize) { // table changes are applied in between
 		m.takeOverBatch(batch, cause)
 	}
 	if cause == api.MoveFailover {
-		loop.Wake(m.holderWakeup) // an address may have moved meanwhile
+		loop.Wake(m.holderWakeup) // a virtual address may have moved meanwhile
 	}
 }
 
@@ -315,8 +316,8 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, cause string) {
 	defer m.mu.Unlock()
 	for _, s := range sessions {
 		delete(m.invited, s.Device)
-		if front := m.frontOf(s); front != m.self {
-			m.invited[s.Device] = rowRoute{s.Endpoint, s.Local, front}
+		if entry := m.entryOf(s); entry != m.self {
+			m.invited[s.Device] = rowRoute{s.Endpoint, s.Local, entry}
 		}
 	}
 	m.table.Claim(claims, m.store.Stamp())
@@ -330,15 +331,15 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, cause string) {
 		}
 		if err := m.engine.TakeOver(s.Device, to); err != nil {
 			m.log.Debug("session was not taken over; starting a handshake", "err", err)
-			delete(m.ownership, s.Device) // active, by the claim
+			delete(m.ownership, s.Device) // the claim in the table now marks it as active
 			m.engine.Initiate(s.Device, routes[s.Device])
 			continue
 		}
-		if transferred && m.isBalanced(s) { // the flow is about to move, and imported keys follow only after a handshake
+		if transferred && m.isBalanced(s) { // the balancer is about to move the flow, and imported keys need a handshake to roam
 			m.engine.Renew(s.Device)
 		}
 		taken = append(taken, s.Device)
-		delete(m.ownership, s.Device) // active, by the claim
+		delete(m.ownership, s.Device) // the claim in the table now marks it as active
 		m.endpoints.put(s.Device, s.Endpoint, true)
 		m.checkPreferred(s.Device)
 		m.copies.scheduleCopyAt(s.Device, begin.Add(copyAfterTakeover))
@@ -360,7 +361,7 @@ func (m *Manager) takeOverBatch(sessions []placement.Session, cause string) {
 	m.log.Info("took over", "with keys", len(taken), "by handshake", len(sessions)-len(taken), "in", time.Since(begin))
 }
 
-// OnPeer takes an event of the mesh. It does not block.
+// OnPeer handles a mesh event. It does not block.
 func (m *Manager) OnPeer(e mesh.Event) {
 	m.peers.onMeshEvent(e, m.now())
 	m.reports.onMeshEvent(e, time.Now())
@@ -371,9 +372,9 @@ func (m *Manager) OnPeer(e mesh.Event) {
 	m.cfg.Virtual.SetClaims(id, report.Virtual)
 	switch e.Kind {
 	case mesh.Down, mesh.Left:
-		m.count.lost(id)
+		m.count.gatewayDown(id)
 		if e.Member.HeartbeatAge > heardWithin { // it may have been cut off before it exited
-			m.restartRecalls()
+			m.restartRehandshakes()
 		}
 		m.onGatewayDown(id)
 	case mesh.Heartbeat:
@@ -384,14 +385,14 @@ func (m *Manager) OnPeer(e mesh.Event) {
 		loop.Wake(m.drainWakeup)
 		if m.peers.hasReturned(id) {
 			m.keepaliveAll()
-			m.recallWithdrawn()
+			m.rehandshakeWithdrawn()
 		}
 	default:
 	}
 	loop.Wake(m.copies.wakeup) // devices may have other successors now
 }
 
-// onGatewayDown has the devices of a gateway taken over, and takes back those that were just transferred to it.
+// onGatewayDown schedules the takeover of a gateway's devices, and takes back those that were just transferred to it.
 func (m *Manager) onGatewayDown(id cluster.GatewayID) {
 	m.failover.ownerDown(id)
 	m.mu.Lock()
@@ -407,7 +408,7 @@ func (m *Manager) onGatewayDown(id cluster.GatewayID) {
 	}
 }
 
-// cancelFailover gives up the handshakes with devices of a gateway that is back.
+// cancelFailover cancels the handshakes with the devices of a gateway that has come back.
 func (m *Manager) cancelFailover(id cluster.GatewayID) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -415,7 +416,7 @@ func (m *Manager) cancelFailover(id cluster.GatewayID) {
 		if owner, ok := m.table.Owner(device); o == initiating && ok && owner.Owner == id {
 			delete(m.ownership, device)
 			m.moves.failed(device)
-			if m.ownershipOf(device) == none { // it may have the keys of a claim that it gave back
+			if m.ownershipOf(device) == none { // the engine may still have the keys of a withdrawn claim
 				m.engine.Drop(device)
 			} else {
 				m.engine.CancelInitiate(device)
@@ -425,9 +426,9 @@ func (m *Manager) cancelFailover(id cluster.GatewayID) {
 	}
 }
 
-// keepaliveAll sends keepalives to all devices of this gateway. Another gateway that took this one for dead may have
-// started handshakes with them. A stock client follows the initiation alone, and would send to a gateway without keys
-// until it gives up 15 s later.
+// keepaliveAll sends keepalives to all devices of this gateway. A gateway that considered this one dead may have sent them
+// initiations. A stock client roams on an initiation alone, and would then send to a gateway without keys until it times out 15
+// s later.
 func (m *Manager) keepaliveAll() {
 	sessions := m.table.OwnedBy(m.self)
 	devices := make([]cluster.Key, 0, len(sessions))
@@ -445,7 +446,7 @@ func (m *Manager) isLinked(id cluster.GatewayID) bool {
 	})
 }
 
-// ownCandidate is this gateway as a successor.
+// ownCandidate returns this gateway as a successor candidate.
 func (m *Manager) ownCandidate() placement.Candidate {
 	capacity, standby := m.cfg.Offer()
 	return placement.Candidate{Node: m.self, Capacity: capacity, Standby: standby, Full: m.Has(full)}

@@ -6,19 +6,19 @@ import (
 	"gatemesh/node/loop"
 )
 
-// No datagram leaves for a device unless this gateway's heartbeat ran within the last fenceLease. That is less than the
-// silence after which other gateways take its devices over (mesh: 600 ms), so it has stopped sending by then.
+// No datagram is sent to a device unless this gateway's heartbeat ran within the last fenceLease. Other gateways take over after
+// a longer silence (600 ms, see package mesh), so this gateway has stopped sending by then.
 const (
 	fenceLease  = 500 * time.Millisecond
-	fencePause  = 150 * time.Millisecond // after a gap longer than the lease: first read what waits in the sockets
-	fenceGap    = time.Second            // after a longer gap, first sync with all peers,
-	fenceResync = 3 * time.Second        // for at most this long
+	fencePause  = 150 * time.Millisecond // after a gap longer than the lease, to read queued datagrams first
+	fenceGap    = time.Second            // a longer gap requires a sync with all peers
+	fenceResync = 3 * time.Second        // maximum wait for that sync
 
-	// restLease takes the place of fenceLease while the mesh rests: there is no gateway that could take over.
-	restLease = 2 * loop.Period
+	// singleGatewayLease replaces fenceLease in single-gateway mode, where no gateway could take over.
+	singleGatewayLease = 2 * loop.Period
 )
 
-// fence decides until when datagrams may leave. It has no clock, and its owner serializes the calls.
+// fence decides until when datagrams may be sent. It reads no clock, and the caller must serialize access.
 //
 //	  heartbeat in time
 //	 ┌───┐
@@ -28,17 +28,17 @@ const (
 //	 └──────────────────────┘ the pause is over and, after a long gap,
 //	                          all peers have synced or fenceResync is over
 type fence[ID comparable] struct {
-	last    time.Time       // heartbeat
+	last    time.Time       // time of the last heartbeat
 	pause   time.Time       // closed until then
 	waiting map[ID]struct{} // peers that have not synced since the gap
-	resync  time.Time       // end of the wait for them
+	resync  time.Time       // deadline for their sync
 }
 
-// onHeartbeat takes the time of a heartbeat and the peers that are alive. It returns until when datagrams may leave; the
-// zero time: they may not.
+// onHeartbeat records a heartbeat at now, given the live peers. It returns until when datagrams may be sent, or the zero time if
+// they may not.
 func (f *fence[ID]) onHeartbeat(now time.Time, alive []ID) (until time.Time) {
-	// While a host is suspended, the monotonic clock stops and the wall clock does not. A wall clock that is set ahead
-	// costs a pause.
+	// While a host is suspended, the monotonic clock stops and the wall clock does not. Setting the wall clock forward therefore
+	// also causes a pause.
 	gap := max(monotonicAndWall(f.last, now))
 	if gap > fenceLease && len(alive) > 0 {
 		f.pause = now.Add(fencePause)
@@ -65,9 +65,8 @@ func (f *fence[ID]) peerSynced(id ID) { delete(f.waiting, id) }
 // far less between two heartbeats.
 const minSleep = time.Second
 
-// slept returns how long the host was suspended, or frozen by its hypervisor, judging by how far its clocks moved. A
-// wall clock that was set ahead looks the same, and makes keys expire early, so this is only used where suspended does
-// not know.
+// slept estimates how long the host was suspended, or frozen by its hypervisor, from the time elapsed on both clocks. Setting
+// the wall clock forward looks the same and makes keys expire early, so this is only a fallback for suspended.
 func slept(monotonic, wall time.Duration) time.Duration {
 	if d := wall - monotonic; d > minSleep {
 		return d

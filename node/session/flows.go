@@ -11,16 +11,16 @@ import (
 	"gatemesh/mesh"
 )
 
-// kindFlows is a call with a chunk of vpn.Gateway.ExportFlows. One at a time is under way to a successor, so that the
-// flows of a large branch do not crowd a slow link.
+// kindFlows is an RPC that carries a chunk from vpn.Gateway.ExportFlows. Only one per successor is in flight, so that the flows
+// of a large branch do not congest a slow link.
 const kindFlows mesh.Message[[]byte] = "flows"
 
 const (
 	flowChunk      = mesh.MaxMessage / 2
-	finalFlowChunk = mesh.MaxMessage / 8 // beside the exports of a transfer
+	finalFlowChunk = mesh.MaxMessage / 8 // leaves room for the exports in a transfer
 )
 
-// copyDueFlows starts to copy the flows that have changed. busy has the successors that have not answered the last round.
+// copyDueFlows starts copying the flows that have changed. busy holds the successors whose previous copy is still in flight.
 func (m *Manager) copyDueFlows(ctx context.Context, busy *sync.Map, calls *errgroup.Group) {
 	for _, to := range m.peers.successorCandidates() {
 		if !m.engine.FlowsDue(to.incarnation) {
@@ -36,7 +36,8 @@ func (m *Manager) copyDueFlows(ctx context.Context, busy *sync.Map, calls *errgr
 	}
 }
 
-// copyFlows sends a successor the flows that it lacks: of these devices, or of all that it has a copy of.
+// copyFlows sends a successor the flows that it lacks. It covers the given devices or, if none are given, all devices whose
+// sessions were copied to it.
 func (m *Manager) copyFlows(ctx context.Context, to successor, devices ...cluster.Key) {
 	err := m.engine.ExportFlows(to.incarnation, flowChunk, func(chunk []byte) error {
 		ctx, cancel := context.WithTimeout(ctx, transferTimeout)
@@ -48,11 +49,11 @@ func (m *Manager) copyFlows(ctx context.Context, to successor, devices ...cluste
 	}
 }
 
-// lastFlows returns what has changed since copyFlows, for the transfer of these devices; nil: nothing.
+// lastFlows returns the flows of these devices that have changed since copyFlows, at most one chunk, or nil.
 func (m *Manager) lastFlows(to successor, devices []cluster.Key) (first []byte) {
 	_ = m.engine.ExportFlows(to.incarnation, finalFlowChunk, func(chunk []byte) error {
 		if first != nil {
-			return mesh.ErrTooLong // the devices are waiting: the next packet of each flow makes up for it
+			return mesh.ErrTooLong // do not keep the devices waiting; each flow's next packet restores it
 		}
 		first = slices.Clone(chunk)
 		return nil

@@ -28,7 +28,7 @@ func (r *keepaliveRequest) Valid() bool {
 	return len(r.Device) == len(cluster.Key{}) && zoneless(r.Route.Endpoint, r.Route.Local)
 }
 
-// Bounds of the packets that wait until a successor has answered.
+// Limits on the packets that are buffered until a successor has acknowledged the transfer.
 const (
 	maxHeldPackets = 64      // per device
 	maxHeldBytes   = 4 << 20 // in all
@@ -38,18 +38,18 @@ const (
 type forwarder struct {
 	mu      sync.Mutex // guards the fields below, and keeps packets in order
 	devices map[cluster.Key]*forwardedDevice
-	bytes   int // held
+	bytes   int // total size of the buffered packets
 }
 
 type forwardedDevice struct {
-	to      cluster.GatewayID // zero until the successor has answered; packets are held until then
-	since   time.Time         // that it answered
-	packets [][]byte          // held
+	to      cluster.GatewayID // zero until the successor acknowledges; packets are buffered until then
+	since   time.Time         // time of the acknowledgement
+	packets [][]byte          // buffered
 }
 
 func newForwarder() *forwarder { return &forwarder{devices: map[cluster.Key]*forwardedDevice{}} }
 
-// hold begins to hold packets for a device.
+// hold starts buffering packets for a device.
 func (f *forwarder) hold(k cluster.Key) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -58,7 +58,7 @@ func (f *forwarder) hold(k cluster.Key) {
 	}
 }
 
-// start sends the packets held for a device to its successor, and all that follow.
+// start sends a device's buffered packets to its successor, and forwards all later ones.
 func (f *forwarder) start(k cluster.Key, to cluster.GatewayID, now time.Time, send func(cluster.GatewayID, cluster.Key, []byte)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -72,8 +72,8 @@ func (f *forwarder) start(k cluster.Key, to cluster.GatewayID, now time.Time, se
 	}
 }
 
-// successor returns the gateway to which a device was transferred, and when it answered; zero: it has not yet, or the
-// device was not transferred.
+// successor returns the gateway to which a device was transferred and when it acknowledged. Both are zero if there is no
+// acknowledged transfer.
 func (f *forwarder) successor(k cluster.Key) (to cluster.GatewayID, since time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -95,7 +95,7 @@ func (f *forwarder) devicesAt(id cluster.GatewayID) (keys []cluster.Key) {
 	return keys
 }
 
-// stop ends the forwarding for a device and returns the packets still held.
+// stop ends forwarding for a device and returns its buffered packets.
 func (f *forwarder) stop(k cluster.Key) [][]byte {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -107,7 +107,7 @@ func (f *forwarder) stop(k cluster.Key) [][]byte {
 	return f.takeHeld(d)
 }
 
-// takeHeld returns the packets held for a device and holds them no longer. f.mu is held.
+// takeHeld removes and returns the buffered packets of a device. f.mu is held.
 func (f *forwarder) takeHeld(d *forwardedDevice) [][]byte {
 	packets := d.packets
 	d.packets = nil
@@ -117,7 +117,7 @@ func (f *forwarder) takeHeld(d *forwardedDevice) [][]byte {
 	return packets
 }
 
-// forward sends or holds a packet for a device, or drops it if there is no room. It copies what it holds.
+// forward sends a packet to the device's successor, or buffers a copy of it. It drops the packet if the buffer is full.
 func (f *forwarder) forward(k cluster.Key, packet []byte, send func(cluster.GatewayID, cluster.Key, []byte)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -132,8 +132,8 @@ func (f *forwarder) forward(k cluster.Key, packet []byte, send func(cluster.Gate
 	}
 }
 
-// Forward is the engine's [vpn.ForwardFunc]: it takes packets for devices to which this gateway does not send any more.
-// It does not block.
+// Forward is the engine's [vpn.ForwardFunc]. It handles packets for devices to which this gateway no longer sends. It does not
+// block.
 func (m *Manager) Forward(k vpn.Key, packet []byte) { m.forwarder.forward(k, packet, m.sendPacket) }
 
 // sendPacket sends a packet to the gateway of its device. It is lost if the queue is full, as in a router.
@@ -162,7 +162,7 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 		return // its successor has not answered yet
 	}
 	proxy := is == transferred && m.becomesProxy(k, to)
-	if proxy && m.Has(UplinkDown|HostBroken|Outdated) { // it must not open packets; without keys it passes all on to the successor
+	if proxy && m.Has(UplinkDown|HostBroken|Outdated) { // a faulty gateway must not decrypt; without keys it only proxies
 		m.transition(k, none, drop)
 		return
 	}
@@ -170,15 +170,15 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 	if do == askSuccessorToRetry {
 		at := m.engine.RouteOf(k)
 		request := keepaliveRequest{k[:], rowRoute{at.Addr, at.Local, at.Proxy}}
-		_ = kindKeepaliveRequest.Send(m.mesh, mesh.GatewayID(to), request) // if it is lost, the device is heard again
+		_ = kindKeepaliveRequest.Send(m.mesh, mesh.GatewayID(to), request) // if it is lost, the device's next message triggers another
 	} else if is == transferred && do == rehandshake {
 		m.transferFailed(k)
 	}
 	m.transition(k, next, do)
 }
 
-// onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway. If the device has moved
-// since the transfer, it is called at its new address.
+// onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway. If the device has roamed since the
+// transfer, it also starts a handshake at the new address.
 func (m *Manager) onKeepaliveRequest(from mesh.GatewayID, r keepaliveRequest) error {
 	k, at := cluster.Key(r.Device), r.Route
 	m.mu.Lock()

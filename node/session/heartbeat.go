@@ -11,14 +11,14 @@ import (
 	"gatemesh/node/session/vip"
 )
 
-// loadReport is the payload of a heartbeat: what other gateways need to know to send devices to this one.
+// loadReport is the payload of a heartbeat. It holds what other gateways need in order to steer devices to this one.
 type loadReport struct {
 	Sessions    int            `cbor:"1,keyasint"` // confirmed
 	Capacity    int            `cbor:"2,keyasint"` // greatest number of sessions
 	Serving     bool           `cbor:"3,keyasint"` // see Manager.Ready
 	Draining    bool           `cbor:"4,keyasint"` // takes no new devices
 	Steered     []steeredCount `cbor:"5,keyasint"`
-	Incarnation uint64         `cbor:"6,keyasint,omitempty"`  // of its engine, to which session copies are bound; 0: it takes none
+	Incarnation uint64         `cbor:"6,keyasint,omitempty"`  // of its engine; session copies are bound to it; 0: accepts none
 	ReadOnly    bool           `cbor:"7,keyasint,omitempty"`  // its disk is nearly full, so it accepts no changes
 	Standby     bool           `cbor:"8,keyasint,omitempty"`  // takes devices only while no active gateway has room
 	Full        bool           `cbor:"9,keyasint,omitempty"`  // see isFull
@@ -41,13 +41,13 @@ type loadReport struct {
 	Stopping bool               `cbor:"62,keyasint,omitempty"`
 }
 
-// steeredCount is how many devices that From passed on were confirmed by the reporting gateway since its process began.
+// steeredCount is the number of devices steered by From that the reporting gateway has confirmed since it started.
 type steeredCount struct {
 	From cluster.GatewayID `cbor:"1,keyasint"`
 	N    uint64            `cbor:"2,keyasint"`
 }
 
-// maxLoad bounds the numbers of devices that another gateway tells.
+// maxLoad bounds the device counts that another gateway reports.
 const maxLoad = 1 << 30
 
 // maxSteeredCounts bounds the gateways in a report: a heartbeat has room for 4 KiB.
@@ -79,7 +79,7 @@ func decodeReport(b []byte) (r loadReport, err error) {
 	return r, nil
 }
 
-// steeredFrom returns how many devices that a gateway passed on were confirmed by the reporting one.
+// steeredFrom returns how many of the devices steered by the given gateway the reporting gateway has confirmed.
 func (r loadReport) steeredFrom(from cluster.GatewayID) uint64 {
 	for _, c := range r.Steered {
 		if c.From == from {
@@ -89,13 +89,13 @@ func (r loadReport) steeredFrom(from cluster.GatewayID) uint64 {
 	return 0
 }
 
-// Heartbeat returns the payload of a heartbeat. The mesh calls it for each, which extends the time for which datagrams may
-// leave, see fence. While the mesh rests it is called only every few seconds, and after refreshHeartbeat.
+// Heartbeat returns the payload of a heartbeat and renews the send lease (see fence). The mesh calls it for every heartbeat; in
+// single-gateway mode only every few seconds and after refreshHeartbeat.
 func (m *Manager) Heartbeat() []byte {
 	until, asleep := m.peers.onHeartbeat(time.Now())
 	m.engine.AdvanceClock(asleep)
-	if m.resting() {
-		until = time.Now().Add(restLease)
+	if m.singleGateway() {
+		until = time.Now().Add(singleGatewayLease)
 	}
 	if m.cfg.Silenced() {
 		until = time.Time{}
@@ -118,27 +118,28 @@ func (m *Manager) Heartbeat() []byte {
 	}.encode()
 }
 
-// resting is [mesh.Mesh.Resting]; false before Attach.
-func (m *Manager) resting() bool { return m.mesh != nil && m.mesh.Resting() }
+// singleGateway reports whether the mesh is in single-gateway mode. It returns false before Attach.
+func (m *Manager) singleGateway() bool { return m.mesh != nil && m.mesh.IsSingleGateway() }
 
-// refreshHeartbeat has what Heartbeat decides follow a change while heartbeats are seconds apart. It does not block.
+// refreshHeartbeat triggers a heartbeat in single-gateway mode, so that a state change takes effect without a delay of seconds.
+// It does not block.
 func (m *Manager) refreshHeartbeat() {
-	if m.resting() {
+	if m.singleGateway() {
 		m.mesh.HeartbeatNow()
 	}
 }
 
-// catchUpAfterSleep has the engine's clock advanced before new keys are made: the next heartbeat of a resting gateway would
-// add the host's sleep to their age, too.
+// catchUpAfterSleep advances the engine's clock after a host suspend, before new keys are created. Otherwise, in single-gateway
+// mode, the next heartbeat would add the suspended time to the age of the new keys.
 func (m *Manager) catchUpAfterSleep() {
-	if m.resting() && m.peers.hasSlept(time.Now()) {
+	if m.singleGateway() && m.peers.hasSlept(time.Now()) {
 		m.mesh.HeartbeatNow()
 		time.Sleep(20 * time.Millisecond)
 	}
 }
 
-// isFull reports whether a gateway has no room. A full one stays full until a twentieth of its capacity is free: each
-// change gives devices of other gateways another successor, and so costs copies.
+// isFull reports whether a gateway has no room. A full gateway stays full until 5% of its capacity is free, because each change
+// assigns new successors to other gateways' devices and causes session copies.
 func isFull(was bool, sessions, capacity int) bool {
 	if was {
 		return sessions > capacity-max(1, capacity/20)

@@ -28,30 +28,32 @@ type Config struct {
 	Log   *slog.Logger
 	Host  uint64 // the same at all gateways that run on one machine
 
-	Virtual *vip.Keeper // its claims travel in the heartbeats
+	Virtual *vip.Keeper // its claims are sent in the heartbeats
 
-	Offer        func() (capacity int, standby bool) // how many sessions this gateway takes, and its role
-	Silenced     func() bool                         // whether it must send nothing to devices and take none over
+	Offer        func() (capacity int, standby bool) // this gateway's session limit and role
+	Silenced     func() bool                         // whether this gateway must neither send to devices nor take any over
 	Publish      func(api.Event)                     // must not block
-	Arrived      func(Arrival)                       // gets each change of an arrival at this gateway; must not block
-	TookOver     func([]cluster.Key)                 // gets the devices whose sessions this gateway continues; must not block
-	EventsWanted func() bool                         // false: nobody receives events, so they need not be made
+	Migrated     func(Migration)                     // called when a migration to this gateway changes; must not block
+	TookOver     func([]cluster.Key)                 // called with the devices whose sessions this gateway continues; must not block
+	EventsWanted func() bool                         // false: there are no subscribers, so events can be skipped
 
-	// Exit returns at most 2 KiB for a heartbeat, which arrive as Peer.Exit. fenced says that no datagram may leave now.
+	// Exit returns at most 2 KiB to include in a heartbeat; peers read it as Peer.Exit. fenced means that no datagram may be
+	// sent now.
 	Exit func(fenced bool) []byte
-	// Uplink returns at most 128 and 160 bytes for a heartbeat, which arrive as Peer.Uplink and Peer.Paths.
+	// Uplink returns at most 128 and 160 bytes to include in a heartbeat; peers read them as Peer.Uplink and Peer.Paths.
 	Uplink func() (uplink, paths []byte)
 
-	// IsLocal reports whether this host has an address.
+	// IsLocal reports whether an address is assigned to this host.
 	IsLocal func(netip.Addr) bool
-	// Probe reports whether this host receives from the network towards some devices; true if it cannot tell.
+	// Probe reports whether this host can receive from the network that leads to the given device addresses. It returns true if
+	// it cannot tell.
 	Probe func(ctx context.Context, toward []netip.Addr) bool
 	// Resolve is [net.Resolver.LookupNetIP], for the endpoints of devices.
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 }
 
-// Manager steers handshakes, copies sessions to successors, takes over those of dead gateways, and drains this one.
-// Create it with New, give its callbacks to the engine and the mesh, then call Attach and Run.
+// Manager steers handshakes, copies sessions to successors, takes over the sessions of dead gateways, and drains this gateway.
+// Create it with New, register its callbacks with the engine and the mesh, then call Attach and Run.
 type Manager struct {
 	cfg   Config
 	self  cluster.GatewayID
@@ -67,10 +69,10 @@ type Manager struct {
 	steering     *steering
 	peers        *peers
 	paths        pathTable
-	ownPaths     sync.Mutex // keeps a resumed path from replacing what the engine reports; taken before mu
+	ownPaths     sync.Mutex // keeps a restored NAT mapping from overwriting a newer one; taken before mu
 	reports      *pathReports
-	knocks       knockQueue
-	callees      callees
+	presences    presenceQueue
+	dialTargets  dialTargets
 	failover     *failoverQueue
 	partition    partitionWatch
 	copies       *sessionCopies
@@ -81,63 +83,63 @@ type Manager struct {
 	balancers    balancers
 	public       ownPublic
 	portChanges  portChanges
-	guests       guests
+	misplaced    misplaced
 	forwarder    *forwarder
-	moves        *moveLog
+	moves        *migrationLog
 	count        *counters
 	misrouted    *misroutedQueue
 	holderWakeup chan struct{} // capacity 1
 	drainWakeup  chan struct{} // capacity 1
-	rowWritten   chan struct{} // capacity 1: by OnEvent
+	rowWritten   chan struct{} // capacity 1; signaled by OnEvent
 
 	channelRequests channelRequests
 	announcements   announcements
 
-	mu        sync.Mutex                          // makes reading and writing our table rows one step, and guards the fields below
-	ownership map[cluster.Key]ownership           // of devices that are neither active nor none, which the table tells
-	endpoints *endpointIndex                      // of active devices
-	keepUntil map[cluster.Key]time.Time           // devices that no successor reached: not transferred before
-	missed    map[cluster.Key][]cluster.GatewayID // successors that did not reach a device, while others with a path are left to try
-	searches  map[cluster.Key]search              // devices whose proxy is dead
-	retrials  map[cluster.Key]time.Time           // devices that have missed a path: when their second trial ends, see confirmMiss
-	invited   map[cluster.Key]rowRoute            // devices taken over and not heard since, with the other gateway that they sent to
-	lingering map[cluster.Key]bool                // devices whose sessions outlast their transfer, see drainLingering
-	claims    map[cluster.Key]time.Time           // devices taken over that have not answered: when they are given back; zero: not called yet
+	mu            sync.Mutex                          // makes updates of our table rows atomic, and guards the fields below
+	ownership     map[cluster.Key]ownership           // omits the states active and none, which follow from the table
+	endpoints     *endpointIndex                      // of active devices
+	keepUntil     map[cluster.Key]time.Time           // earliest next transfer of devices that no successor reached
+	missed        map[cluster.Key][]cluster.GatewayID // successors that failed to reach a device, while others remain to try
+	searches      map[cluster.Key]search              // devices whose proxy is dead
+	directRetries map[cluster.Key]time.Time           // end of each Missed device's second direct attempt, see confirmMiss
+	invited       map[cluster.Key]rowRoute            // previous routes of devices that were taken over and not heard since
+	lingering     map[cluster.Key]bool                // devices whose sessions are kept after their transfer, see drainLingering
+	claims        map[cluster.Key]time.Time           // deadlines of unconfirmed claims; zero: no handshake started yet
 }
 
 // New returns a Manager that is Starting and knows no sessions.
 func New(cfg Config) *Manager {
 	m := &Manager{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, now: cfg.Now, log: cfg.Log,
-		table:        placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
-		steering:     newSteering(cfg.Self, cfg.Store.Stamp()),
-		peers:        newPeers(cfg.Self),
-		reports:      newPathReports(cfg.Self, time.Now()),
-		knocks:       knockQueue{wakeup: make(chan struct{}, 1)},
-		callees:      callees{wakeup: make(chan struct{}, 1), byKey: map[cluster.Key]*callee{}},
-		public:       ownPublic{wakeup: make(chan struct{}, 1)},
-		failover:     newFailoverQueue(),
-		copies:       newSessionCopies(),
-		symptoms:     newSymptoms(),
-		expiries:     newExpiries(),
-		policies:     newPolicies(),
-		guests:       guests{wakeup: make(chan struct{}, 1), given: map[gift]time.Time{}},
-		forwarder:    newForwarder(),
-		moves:        newMoveLog(cfg.Self, cfg.Now),
-		misrouted:    newMisroutedQueue(),
-		holderWakeup: make(chan struct{}, 1),
-		drainWakeup:  make(chan struct{}, 1),
-		rowWritten:   make(chan struct{}, 1),
-		ownership:    map[cluster.Key]ownership{},
-		endpoints:    newEndpointIndex(),
-		partition:    partitionWatch{probe: make(chan struct{}, 1), ask: make(chan []mesh.GatewayID, 1)},
-		invited:      map[cluster.Key]rowRoute{},
-		lingering:    map[cluster.Key]bool{},
-		claims:       map[cluster.Key]time.Time{},
-		searches:     map[cluster.Key]search{},
-		retrials:     map[cluster.Key]time.Time{},
-		missed:       map[cluster.Key][]cluster.GatewayID{},
-		keepUntil:    map[cluster.Key]time.Time{},
+		table:         placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
+		steering:      newSteering(cfg.Self, cfg.Store.Stamp()),
+		peers:         newPeers(cfg.Self),
+		reports:       newPathReports(cfg.Self, time.Now()),
+		presences:     presenceQueue{wakeup: make(chan struct{}, 1)},
+		dialTargets:   dialTargets{wakeup: make(chan struct{}, 1), byKey: map[cluster.Key]*dialTarget{}},
+		public:        ownPublic{wakeup: make(chan struct{}, 1)},
+		failover:      newFailoverQueue(),
+		copies:        newSessionCopies(),
+		symptoms:      newSymptoms(),
+		expiries:      newExpiries(),
+		policies:      newPolicies(),
+		misplaced:     misplaced{wakeup: make(chan struct{}, 1), given: map[returnAttempt]time.Time{}},
+		forwarder:     newForwarder(),
+		moves:         newMigrationLog(cfg.Self, cfg.Now),
+		misrouted:     newMisroutedQueue(),
+		holderWakeup:  make(chan struct{}, 1),
+		drainWakeup:   make(chan struct{}, 1),
+		rowWritten:    make(chan struct{}, 1),
+		ownership:     map[cluster.Key]ownership{},
+		endpoints:     newEndpointIndex(),
+		partition:     partitionWatch{probe: make(chan struct{}, 1), ask: make(chan []mesh.GatewayID, 1)},
+		invited:       map[cluster.Key]rowRoute{},
+		lingering:     map[cluster.Key]bool{},
+		claims:        map[cluster.Key]time.Time{},
+		searches:      map[cluster.Key]search{},
+		directRetries: map[cluster.Key]time.Time{},
+		missed:        map[cluster.Key][]cluster.GatewayID{},
+		keepUntil:     map[cluster.Key]time.Time{},
 	}
 	m.count = m.moves.counters
 	gateways, err := cfg.Store.Gateways()
@@ -153,8 +155,8 @@ func New(cfg Config) *Manager {
 // Table returns the session table, for the mesh to replicate.
 func (m *Manager) Table() *placement.Table { return m.table }
 
-// Attach connects the Manager to the engine and the mesh, before any of the three runs. They need the Manager's methods
-// for their own configuration, so New cannot take them.
+// Attach connects the Manager to the engine and the mesh. It must be called before any of the three runs. New cannot take them,
+// because their configurations need the Manager's methods.
 func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 	m.engine, m.mesh = engine, network
 	kindInitiation.Handle(network, m.onInitiation)
@@ -162,7 +164,7 @@ func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 	kindMinCounters.Handle(network, m.onMinCounters)
 	kindFlows.Handle(network, m.onFlows)
 	kindPaths.Handle(network, m.onPathReport)
-	kindCall.Handle(network, m.onCall)
+	kindDial.Handle(network, m.onDial)
 	kindAlarm.Handle(network, alarmHandler(m.raiseAlarm))
 	kindLockout.Handle(network, alarmHandler(m.announceIfSilent))
 	kindPacket.Handle(network, m.onPacket)
@@ -170,17 +172,17 @@ func (m *Manager) Attach(engine *vpn.Gateway, network *mesh.Mesh) {
 	kindChannels.Handle(network, m.onChannels)
 	kindDatagram.Handle(network, m.onDatagram)
 	kindSessionStats.Handle(network, m.onStatsRequest)
-	kindMoves.Handle(network, m.onMoves)
+	kindMigrations.Handle(network, m.onMigrations)
 	m.table.Subscribe(m.onRemoteRow)
 }
 
-// Run works until ctx ends, then returns nil.
+// Run runs the Manager's background loops until ctx ends, then returns nil.
 func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return m.failoverLoop(ctx) })
 	g.Go(func() error { return m.probeLoop(ctx) })
-	g.Go(func() error { return m.knockLoop(ctx) })
-	g.Go(func() error { return m.callLoop(ctx) })
+	g.Go(func() error { return m.presenceLoop(ctx) })
+	g.Go(func() error { return m.dialLoop(ctx) })
 	g.Go(func() error { return m.expiryLoop(ctx) })
 	g.Go(func() error { return m.expiryNewsLoop(ctx) })
 	g.Go(func() error { return m.policyLoop(ctx) })
@@ -188,10 +190,10 @@ func (m *Manager) Run(ctx context.Context) error {
 	g.Go(func() error { return m.drainLoop(ctx) })
 	g.Go(func() error { return m.misroutedLoop(ctx) })
 	g.Go(func() error { return m.timestampLoop(ctx) })
-	g.Go(func() error { return m.moveLoop(ctx) })
+	g.Go(func() error { return m.migrationLoop(ctx) })
 	select {
 	case <-ctx.Done():
-	case <-m.mesh.Awake(): // a single gateway has no use for these
+	case <-m.mesh.SingleGatewayEnded(): // not needed in single-gateway mode
 		g.Go(func() error { return m.publicLoop(ctx) })
 		g.Go(func() error { return m.askLoop(ctx) })
 		g.Go(func() error { return m.reportLoop(ctx) })
@@ -201,7 +203,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// Lookup is the engine's [vpn.LookupFunc]: it returns a device that may connect, with the timestamps that reveal replays.
+// Lookup is the engine's [vpn.LookupFunc]. It returns a device that may connect, with its timestamps for replay protection.
 func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 	a, err := m.store.Access(k)
 	if err != nil {
@@ -214,7 +216,7 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 		return vpn.Device{}, false
 	}
 	received, sent := m.table.Timestamps(k)
-	received = received.Max(a.Received) // of earlier runs of all gateways
+	received = received.Max(a.Received) // saved by earlier runs of any gateway
 	branch := m.store.Branch(k)
 	var mappings []vpn.Mapping
 	for _, n := range branch.Mapped {
@@ -227,6 +229,6 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 	}, true
 }
 
-// newPace limits a loop that each handshake wakes, and whose round costs more than that handshake. The first rounds run at
-// once; in a storm each gathers 10 ms.
+// newPace returns a rate limiter for a loop that every handshake wakes and whose rounds cost more than a handshake. The first
+// rounds run at once; during a reconnect burst, each round batches 10 ms of work.
 func newPace() *rate.Limiter { return rate.NewLimiter(100, 64) }

@@ -21,8 +21,8 @@ const (
 	misroutedQueueSize = 256                    // messages
 	misroutedInterval  = 5 * time.Second        // between two handshakes with one device because of misrouted messages
 	uncertainPause     = 100 * time.Millisecond // see mayInitiate
-	yieldPause         = 2 * recallAfter        // the same on the side of a split that yields: the other one recalls the device first
-	maxInitiated       = 4096                   // devices that are remembered for the interval
+	yieldPause         = 2 * rehandshakeSilence // replaces uncertainPause on the minority side, so that the majority acts first
+	maxInitiated       = 4096                   // limit of misroutedQueue.initiated
 )
 
 // misroutedPacket is a transport message with a receiver index that the engine does not know.
@@ -30,14 +30,14 @@ type misroutedPacket struct {
 	index   uint32
 	from    netip.AddrPort
 	local   netip.Addr
-	message []byte // nil if another gateway passed it on
+	message []byte // nil if another gateway forwarded it
 }
 
 // misroutedQueue holds misrouted messages until the loop routes them. New ones are dropped while it is full.
 type misroutedQueue struct {
 	queue     chan misroutedPacket
-	responses chan netip.AddrPort       // sources of stray ones
-	initiated map[cluster.Key]time.Time // last handshakes because of misrouted messages; only the loop uses it
+	responses chan netip.AddrPort       // sources of handshake responses with an unknown index
+	initiated map[cluster.Key]time.Time // when each device's last handshake was triggered; only the loop uses it
 }
 
 func newMisroutedQueue() *misroutedQueue {
@@ -47,7 +47,7 @@ func newMisroutedQueue() *misroutedQueue {
 	}
 }
 
-// put copies the message and does not block.
+// put queues a copy of the message. It does not block.
 func (q *misroutedQueue) put(index uint32, from vpn.Route, message []byte) {
 	select {
 	case q.queue <- misroutedPacket{index, from.Addr, from.Local, slices.Clone(message)}:
@@ -55,10 +55,10 @@ func (q *misroutedQueue) put(index uint32, from vpn.Route, message []byte) {
 	}
 }
 
-// mayInitiate limits handshakes that misrouted messages cause to one per device in misroutedInterval. If another gateway
-// may still serve the device, the caller gives a pause. Then the first message is ignored, and only one after the pause
-// counts: the first may have been in flight while the device made new keys elsewhere, and clients ignore
-// initiations within 50 ms of the last.
+// mayInitiate limits the handshakes triggered by misrouted messages to one per device per misroutedInterval. The caller passes a
+// pause if another gateway may still serve the device. The first message is then ignored, and only one that arrives after the
+// pause counts: the first may have been in flight while the device rekeyed elsewhere, and clients ignore an initiation within 50
+// ms of the last.
 func (q *misroutedQueue) mayInitiate(k cluster.Key, pause time.Duration, now time.Time) bool {
 	last, ok := q.initiated[k]
 	if ok && now.Sub(last) < misroutedInterval {
@@ -86,14 +86,14 @@ func (q *misroutedQueue) mayInitiate(k cluster.Key, pause time.Duration, now tim
 type datagram struct {
 	From    netip.AddrPort `cbor:"1,keyasint"`
 	Message []byte         `cbor:"2,keyasint"`
-	Local   netip.Addr     `cbor:"3,keyasint"` // that the device sent it to
+	Local   netip.Addr     `cbor:"3,keyasint"` // the address that the device sent it to
 }
 
 func (d *datagram) Valid() bool {
 	return len(d.Message) >= 32 && d.Message[0] == 4 && d.From.IsValid() && d.From.Port() != 0
 }
 
-// OnUnknown is the engine's [vpn.UnknownFunc]: it takes transport messages with an unknown receiver index.
+// OnUnknown is the engine's [vpn.UnknownFunc]. It handles transport messages with an unknown receiver index.
 func (m *Manager) OnUnknown(index uint32, from vpn.Route, message []byte) {
 	m.misrouted.put(index, from, message)
 }
@@ -106,7 +106,7 @@ func (m *Manager) misroutedLoop(ctx context.Context) error {
 		case p := <-m.misrouted.queue:
 			m.routeMisrouted(p, time.Now())
 		case from := <-m.misrouted.responses:
-			m.afterStrayResponse(from, time.Now())
+			m.afterUnknownResponse(from, time.Now())
 		}
 	}
 }
@@ -125,13 +125,13 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 	case !ok && p.message != nil:
 		m.rehandshakeAt(p.from, now)
 	case ok && owner.Owner == m.self:
-		if p.message != nil { // the session may have come here while the message waited
+		if p.message != nil { // the session may have moved here while the message was queued
 			m.engine.InjectTransport(p.message, p.from, nil)
 		}
 		if p.from == owner.Endpoint && m.misrouted.mayInitiate(owner.Device, 0, now) {
 			m.initiate(owner)
 		}
-	case !ok || p.message == nil: // passed on once: gateways that disagree must not send messages in circles
+	case !ok || p.message == nil: // forward only once, to avoid loops between gateways that disagree
 	case m.peers.isAlive(owner.Owner) || m.isLinked(owner.Owner):
 		_ = kindDatagram.Send(m.mesh, mesh.GatewayID(owner.Owner), datagram{p.from, p.message, p.local}) // lost if the queue is full, as in a router
 	case m.engine.HasImport(owner.Device) && m.misrouted.mayInitiate(owner.Device, 0, now):
@@ -143,9 +143,9 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 	}
 }
 
-// rehandshakeAt starts a handshake with the device of this gateway that is known to be at an address. A message from
-// there was sent under keys that no table row shows. The device made them with a gateway that we cannot hear, and then
-// followed one of our messages that was still in flight. That is possible only after a takeover or during a partition.
+// rehandshakeAt starts a handshake with this gateway's device at the given address, which has sent a message with keys that no
+// table row shows. The device negotiated those keys with an unreachable gateway, and then roamed back on one of our in-flight
+// messages. That can happen only after a takeover or during a partition.
 func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -156,7 +156,7 @@ func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
 	var pause time.Duration
 	if !imported {
 		pause = uncertainPause
-		if m.yields() {
+		if m.inMinority() {
 			pause = yieldPause
 		}
 	}
@@ -165,19 +165,18 @@ func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
 	}
 }
 
-// onDatagram opens a transport message that a device sent to another gateway.
+// onDatagram decrypts a transport message that a device sent to another gateway.
 func (m *Manager) onDatagram(from mesh.GatewayID, d datagram) error {
 	m.engine.InjectTransport(d.Message, d.From, func(k vpn.Key) vpn.Route { return m.routeThrough(cluster.GatewayID(from), k, d) })
 	index := binary.LittleEndian.Uint32(d.Message[4:])
 	if own, ok := m.table.ByIndex(index); ok && own.Owner == m.self && index != own.Index && index != own.Previous {
-		// The sender gave way to this gateway, but the device made its keys with another one.
+		// The sender yielded to this gateway, but the device negotiated its keys with a third gateway.
 		m.misrouted.put(index, vpn.Route{Addr: d.From}, nil)
 	}
 	return nil
 }
 
-// endpointIndex finds this gateway's devices by their endpoints. A device has one endpoint, and an endpoint one device.
-// Its owner serializes the calls.
+// endpointIndex is a one-to-one map between this gateway's devices and their endpoints. The caller must serialize access.
 type endpointIndex struct {
 	byEndpoint map[netip.AddrPort]cluster.Key
 	byDevice   map[cluster.Key]deviceEndpoint
@@ -185,7 +184,7 @@ type endpointIndex struct {
 
 type deviceEndpoint struct {
 	at       netip.AddrPort
-	imported bool // the device was taken over and has made no new keys since
+	imported bool // the device was taken over and has not rekeyed since
 }
 
 func newEndpointIndex() *endpointIndex {
@@ -214,7 +213,7 @@ func (x *endpointIndex) drop(k cluster.Key) {
 	}
 }
 
-// onEvent follows the devices by the events of the engine.
+// onEvent updates the index from an engine event.
 func (x *endpointIndex) onEvent(e vpn.Event) {
 	switch e.Kind {
 	case vpn.Confirmed:

@@ -11,19 +11,19 @@ import (
 // modelRouter makes paths open one way only: the device reaches every gateway, but hears only those that it has lately
 // sent to, or has a spare peer for.
 type modelRouter struct {
-	pinholes int // bit i: gateway i
+	mappings int // bit i: gateway i
 	sent     map[int]time.Duration
 	ignored  bool // gateways rank successors as if there were no router
 }
 
-func newModelRouter(pinholes int) *modelRouter {
-	return &modelRouter{pinholes: pinholes, sent: map[int]time.Duration{}}
+func newModelRouter(mappings int) *modelRouter {
+	return &modelRouter{mappings: mappings, sent: map[int]time.Duration{}}
 }
 
 // letsIn reports whether the device receives what gateway i sends.
 func (m *model) letsIn(i int) bool {
 	r := m.router
-	return m.reach[i] && (r == nil || r.pinholes>>i&1 == 1 || m.now-r.sent[i] < 30*time.Second)
+	return m.reach[i] && (r == nil || r.mappings>>i&1 == 1 || m.now-r.sent[i] < 30*time.Second)
 }
 
 // passesOn reports whether an initiation goes to the owner. Behind a router it takes the rule that a retry is answered
@@ -38,7 +38,7 @@ func (g *modelGateway) passesOn(owner placement.Session) bool {
 func (g *modelGateway) successors(owner cluster.GatewayID) []cluster.GatewayID {
 	r := g.m.router
 	return placement.Prefer(placement.Successors(modelDevice, owner, g.weighted()), func(n cluster.GatewayID) bool {
-		return r != nil && !r.ignored && r.pinholes>>(n[0]-1)&1 == 1
+		return r != nil && !r.ignored && r.mappings>>(n[0]-1)&1 == 1
 	})
 }
 
@@ -54,10 +54,10 @@ func TestOneWayHistories(t *testing.T) {
 		},
 	} {
 		late := map[bool]int{}
-		for pinholes := 2; pinholes < 1<<5; pinholes++ {
+		for mappings := 2; mappings < 1<<5; mappings++ {
 			for _, ignored := range []bool{false, true} {
-				m := newModel(uint64(pinholes), 5)
-				m.router = newModelRouter(pinholes)
+				m := newModel(uint64(mappings), 5)
+				m.router = newModelRouter(mappings)
 				m.router.ignored = ignored
 				m.run(5 * time.Second)
 				fault(m)

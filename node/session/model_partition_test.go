@@ -12,12 +12,12 @@ import (
 // modelWatch is the half of a model gateway that partition.go and recall.go are. Their decisions are the real ones.
 type modelWatch struct {
 	partition
-	recalls
-	device, called bool                  // since the last observation
-	tried          bool                  // the device was called in this trial
-	fell           map[int]time.Duration // when other gateways were marked as down
-	exited         map[int]bool
-	claim          int // counts takeovers and confirmations
+	rehandshakes
+	device, initiated bool                  // since the last observation
+	tried             bool                  // the device was called in this trial
+	fell              map[int]time.Duration // when other gateways were marked as down
+	exited            map[int]bool
+	claim             int // counts takeovers and confirmations
 }
 
 func modelTime(d time.Duration) time.Time { return time.Unix(0, 0).Add(d) }
@@ -76,7 +76,7 @@ func (g *modelGateway) members() (all []mesh.Member) {
 	return all
 }
 
-// assess is Manager.assess, onReach and the recalls of the failover loop.
+// assess is Manager.assess, onPartitionState and the recalls of the failover loop.
 func (g *modelGateway) assess() {
 	w, now := &g.watch, modelTime(g.m.now)
 	if !g.up || g.m.naive {
@@ -85,46 +85,46 @@ func (g *modelGateway) assess() {
 	if w.wantsProbe(now) && !g.m.deaf[g.i] {
 		w.network = now
 	}
-	was := w.reach
-	if was == onTrial {
-		g.advanceTrial(now.Sub(w.since))
+	was := w.state
+	if was == testingPeers {
+		g.advancePeerTest(now.Sub(w.since))
 	}
-	w.observe(mesh.GatewayID(g.node), g.members(), nil, w.device, w.called, now)
-	w.device, w.called = false, false
-	if w.reach != was {
+	w.observe(mesh.GatewayID(g.node), g.members(), nil, w.device, w.initiated, now)
+	w.device, w.initiated = false, false
+	if w.state != was {
 		w.tried = false
-		g.m.logf("%d has reach %d", g.i, w.reach)
-		if w.reach == trying {
-			g.m.after(failoverInterval, g.recall)
-		} else if w.reach == isolated && g.ownership == initiating {
+		g.m.logf("%d has state %d", g.i, w.state)
+		if w.state == trying {
+			g.m.after(failoverInterval, g.sendRehandshake)
+		} else if w.state == isolated && g.ownership == initiating {
 			g.transition(none, drop)
 		}
 	}
 	if w.wanted(w.partition, now) && g.current != 0 && !g.paused {
 		for range w.due(w.partition, maps.All(map[cluster.Key]time.Duration{modelDevice: g.m.now - g.heard}), now) {
-			g.recall()
+			g.sendRehandshake()
 		}
 	}
 }
 
-// advanceTrial is Manager.runTrial for the one device. The client's endpoint stands for the answer to the second initiation.
-func (g *modelGateway) advanceTrial(age time.Duration) {
+// advancePeerTest is Manager.runPeerTest for the one device. The client's endpoint stands for the answer to the second initiation.
+func (g *modelGateway) advancePeerTest(age time.Duration) {
 	w := &g.watch
 	owner, owned := g.table.Owner(modelDevice)
 	switch answered := g.ownershipNow() == active; {
-	case !w.tried && (!owned || !w.isLost(owner.Owner)):
-		w.trial = trialPassed
+	case !w.tried && (!owned || !w.isUnreachable(owner.Owner)):
+		w.peerTest = peerTestPassed
 	case !w.tried:
 		if w.tried = true; g.ownershipNow() == none {
 			g.ownership = initiating
 		}
 		g.initiate()
 	case !answered && age >= tryTime:
-		w.trial = trialUnanswered
-	case age >= trialStay+recheckCount*trialStep && g.m.client.endpoint == g.i:
-		w.trial = trialPassed
-	case age >= trialStay+recheckCount*trialStep:
-		w.trial = trialRecalled
+		w.peerTest = peerTestUnanswered
+	case age >= peerTestStay+recheckCount*peerTestStep && g.m.client.endpoint == g.i:
+		w.peerTest = peerTestPassed
+	case age >= peerTestStay+recheckCount*peerTestStep:
+		w.peerTest = peerTestTakenBack
 		g.table.Withdraw(modelDevice)
 		g.transition(none, drop)
 		g.wrote()
@@ -135,10 +135,10 @@ func (m *model) heartbeat() {
 	for _, g := range m.gws {
 		g.assess()
 	}
-	m.after(recallInterval, m.heartbeat)
+	m.after(rehandshakeInterval, m.heartbeat)
 }
 
-func (g *modelGateway) recall() {
+func (g *modelGateway) sendRehandshake() {
 	if g.ownershipNow() == active && g.m.now-g.initiated >= 500*ms {
 		g.initiating = 0
 		g.initiate()

@@ -628,7 +628,7 @@ func (g *modelGateway) takeOver() {
 func (g *modelGateway) renew(boot int, current uint64) {
 	switch {
 	case g.boot != boot || g.current != current:
-	case g.paused, g.watch.yields && g.keys[current] != nil && !g.keys[current].imported && g.m.now-g.heard > 300*ms:
+	case g.paused, g.watch.inMinority && g.keys[current] != nil && !g.keys[current].imported && g.m.now-g.heard > 300*ms:
 		g.m.after(time.Second, func() { g.renew(boot, current) })
 	default:
 		g.initiate()
@@ -677,7 +677,7 @@ func (g *modelGateway) initiate() {
 	boot := g.boot
 	g.m.logf("%d initiates key %d", g.i, id)
 	if !g.watch.muted {
-		g.watch.called = true
+		g.watch.initiated = true
 		g.m.net(func() { g.m.clientAnswers(g.i, boot, id) })
 	}
 	g.m.after(5*time.Second+time.Duration(g.m.rnd.IntN(300))*ms, func() { // retransmission

@@ -14,67 +14,67 @@ import (
 	"gatemesh/node/loop"
 )
 
-// A gateway records which devices it takes over, for only it knows when. It tells the others, and each tells all that it
-// knows to a gateway that connects. So the record is the same everywhere, and outlives a rolling update.
+// Each gateway records the devices that it takes over, because only it knows the timing. It broadcasts the records, and every
+// gateway sends all that it has to a gateway that connects. So the log is the same everywhere and survives a rolling update.
 
-// kindMoves is a message with a list of Arrival.
-const kindMoves mesh.Message[arrivalBatch] = "moves"
+// kindMigrations is a message that carries a list of Migration.
+const kindMigrations mesh.Message[arrivalBatch] = "moves"
 
 const (
-	maxMoves    = 20
-	maxArrivals = 256
-	tellPause   = 500 * time.Millisecond // between two messages
+	maxMoves       = 20
+	maxMigrations  = 256
+	broadcastPause = 500 * time.Millisecond // between two messages
 )
 
-// moveWindow is the time in which devices that leave a gateway for one cause count as one move. A standby gateway returns
-// its devices one by one.
-var moveWindow = map[string]time.Duration{api.MoveFailover: 30 * time.Second, api.MoveDrain: 30 * time.Second, api.MoveSpread: 3 * time.Minute}
+// migrationWindow is the time within which devices that leave a gateway for the same cause count as one migration. The window
+// for api.MoveSpread is long because a standby gateway returns its devices gradually.
+var migrationWindow = map[string]time.Duration{api.MoveFailover: 30 * time.Second, api.MoveDrain: 30 * time.Second, api.MoveSpread: 3 * time.Minute}
 
-// Arrival is one gateway's part of a move. Only that gateway changes it.
-type Arrival struct {
+// Migration counts the devices that moved from one gateway to another for one cause. Only the gateway To modifies it.
+type Migration struct {
 	From    cluster.GatewayID `cbor:"1,keyasint"`
 	To      cluster.GatewayID `cbor:"2,keyasint"`
 	Cause   string            `cbor:"3,keyasint"`
 	Time    int64             `cbor:"4,keyasint"` // of the first device, in milliseconds since 1970
 	Devices int32             `cbor:"5,keyasint"`
-	Gap     time.Duration     `cbor:"6,keyasint"` // the longest from From's last heartbeat until a device was served; 0: unknown
+	Gap     time.Duration     `cbor:"6,keyasint"` // longest time from From's last heartbeat until a device was served; 0: unknown
 	Version uint64            `cbor:"7,keyasint"` // grows with each change
 
 	heard    time.Time // From's last heartbeat, by the monotonic clock; zero: unknown
-	reported uint64    // the Version that Config.Arrived has got
-	tallied  bool      // Counters have one of its devices
+	reported uint64    // the Version last passed to Config.Migrated
+	tallied  bool      // Counters includes at least one of its devices
 }
 
-// arriving is a device that was taken over and has not answered yet.
-type arriving struct {
-	*Arrival
+// migratingDevice is a device that was taken over and has not responded yet.
+type migratingDevice struct {
+	*Migration
 	counted bool
-	tallied bool // Counters have it, and keep it if it is withdrawn
+	tallied bool // included in Counters, even if the claim is withdrawn later
 }
 
-// moveLog is the last arrivals at all gateways.
-type moveLog struct {
+// migrationLog holds the most recent migrations of all gateways.
+type migrationLog struct {
 	self   cluster.GatewayID
 	now    func() time.Time
-	wakeup chan struct{} // capacity 1: there is something to tell
+	wakeup chan struct{} // capacity 1: there is something to broadcast
 
 	counters *counters
 
-	mu       sync.Mutex                     // guards the fields below, and the arrivals
-	arrivals []*Arrival                     // by Time
-	open     map[cluster.GatewayID]*Arrival // own ones that further devices may join, by From
-	pending  map[cluster.Key]arriving
-	heard    map[cluster.GatewayID]time.Time // last heartbeats of gateways that are down
+	mu         sync.Mutex                       // guards the fields below, and the migrations
+	migrations []*Migration                     // sorted by Time
+	open       map[cluster.GatewayID]*Migration // migrations to this gateway that more devices may join, by From
+	pending    map[cluster.Key]migratingDevice
+	heard      map[cluster.GatewayID]time.Time // last heartbeats of gateways that are down
 }
 
-func newMoveLog(self cluster.GatewayID, now func() time.Time) *moveLog {
-	return &moveLog{
+func newMigrationLog(self cluster.GatewayID, now func() time.Time) *migrationLog {
+	return &migrationLog{
 		self: self, now: now, wakeup: make(chan struct{}, 1), counters: newCounters(),
-		open: map[cluster.GatewayID]*Arrival{}, pending: map[cluster.Key]arriving{}, heard: map[cluster.GatewayID]time.Time{},
+		open: map[cluster.GatewayID]*Migration{}, pending: map[cluster.Key]migratingDevice{}, heard: map[cluster.GatewayID]time.Time{},
 	}
 }
 
-func (l *moveLog) onMeshEvent(e mesh.Event) {
+func (l *migrationLog) onMeshEvent(e mesh.Event) {
 	if e.Kind == mesh.Heartbeat {
 		return
 	}
@@ -85,32 +85,32 @@ func (l *moveLog) onMeshEvent(e mesh.Event) {
 		l.heard[id] = time.Now().Add(-e.Member.HeartbeatAge)
 	case e.Kind == mesh.Synced:
 		delete(l.heard, id)
-		delete(l.open, id) // its next death is another one
+		delete(l.open, id) // its next failure starts a new migration
 		loop.Wake(l.wakeup)
 	}
 }
 
-// begin notes that this gateway takes over sessions. Those that it continues under their keys count at once, because an
-// idle device is not heard for long. The others count when they answer.
-func (l *moveLog) begin(cause string, sessions []placement.Session, continued []cluster.Key) {
+// begin records that this gateway takes over sessions. Devices in continued keep their keys and count at once, because an idle
+// device may stay silent for a long time. The others count when they respond.
+func (l *migrationLog) begin(cause string, sessions []placement.Session, continued []cluster.Key) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := l.now().UnixMilli()
 	for _, s := range sessions {
-		if s.Owner.IsZero() { // it was just connecting
+		if s.Owner.IsZero() { // the device was only just connecting
 			continue
 		}
 		a := l.open[s.Owner]
-		if a == nil || a.Cause != cause || now-a.Time > moveWindow[cause].Milliseconds() {
-			a = &Arrival{From: s.Owner, To: l.self, Cause: cause, Time: now}
+		if a == nil || a.Cause != cause || now-a.Time > migrationWindow[cause].Milliseconds() {
+			a = &Migration{From: s.Owner, To: l.self, Cause: cause, Time: now}
 			if cause == api.MoveFailover {
 				a.heard = l.heard[s.Owner]
 			}
 			l.open[s.Owner] = a
 			l.insert(a)
 		}
-		if l.pending[s.Device].Arrival != a {
-			l.pending[s.Device] = arriving{Arrival: a}
+		if l.pending[s.Device].Migration != a {
+			l.pending[s.Device] = migratingDevice{Migration: a}
 		}
 	}
 	for _, k := range continued {
@@ -118,35 +118,35 @@ func (l *moveLog) begin(cause string, sessions []placement.Session, continued []
 	}
 }
 
-// count includes a pending device in its arrival, or leaves it out. l.mu is held.
-func (l *moveLog) count(k cluster.Key, served bool) {
+// count adds a pending device to its migration if served is true, and removes it otherwise. l.mu is held.
+func (l *migrationLog) count(k cluster.Key, served bool) {
 	p, ok := l.pending[k]
 	switch {
 	case !ok || p.counted == served:
 		return
 	case !served:
 		p.Devices--
-	case l.now().UnixMilli()-p.Time > 2*moveWindow[p.Cause].Milliseconds(): // it has connected again
+	case l.now().UnixMilli()-p.Time > 2*migrationWindow[p.Cause].Milliseconds(): // too late: this is an ordinary reconnect
 		return
 	default:
 		if p.Devices++; !p.heard.IsZero() {
 			p.Gap = max(p.Gap, time.Since(p.heard), time.Microsecond)
 		}
 		if !p.tallied {
-			l.counters.served(p.Arrival)
+			l.counters.served(p.Migration)
 		}
 	}
 	p.Version++
-	l.pending[k] = arriving{p.Arrival, served, true}
+	l.pending[k] = migratingDevice{p.Migration, served, true}
 	loop.Wake(l.wakeup)
 }
 
-// confirmed notes that a device has answered this gateway, failed that it will not, and withdrawn that it has not so far.
-func (l *moveLog) confirmed(k cluster.Key) { l.settle(k, true, true) }
-func (l *moveLog) failed(k cluster.Key)    { l.settle(k, false, true) }
-func (l *moveLog) withdrawn(k cluster.Key) { l.settle(k, false, false) }
+// confirmed records that a device has responded to this gateway, failed that it never will, and withdrawn that it has not yet.
+func (l *migrationLog) confirmed(k cluster.Key) { l.settle(k, true, true) }
+func (l *migrationLog) failed(k cluster.Key)    { l.settle(k, false, true) }
+func (l *migrationLog) withdrawn(k cluster.Key) { l.settle(k, false, false) }
 
-func (l *moveLog) settle(k cluster.Key, served, final bool) {
+func (l *migrationLog) settle(k cluster.Key, served, final bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if _, ok := l.pending[k]; ok && final && !served {
@@ -157,108 +157,109 @@ func (l *moveLog) settle(k cluster.Key, served, final bool) {
 	}
 }
 
-// insert adds an arrival. If there are too many it drops the oldest, preferably one without devices. l.mu is held.
-func (l *moveLog) insert(a *Arrival) {
-	if len(l.arrivals) >= maxArrivals {
-		i := max(0, slices.IndexFunc(l.arrivals[:maxArrivals/2], func(o *Arrival) bool { return o.Devices == 0 }))
-		if a.To != l.self && a.Time < l.arrivals[0].Time {
+// insert adds a migration. If the log is full, it drops the oldest, preferably one without devices. l.mu is held.
+func (l *migrationLog) insert(a *Migration) {
+	if len(l.migrations) >= maxMigrations {
+		i := max(0, slices.IndexFunc(l.migrations[:maxMigrations/2], func(o *Migration) bool { return o.Devices == 0 }))
+		if a.To != l.self && a.Time < l.migrations[0].Time {
 			return
 		}
-		l.arrivals = slices.Delete(l.arrivals, i, i+1)
+		l.migrations = slices.Delete(l.migrations, i, i+1)
 	}
-	i, _ := slices.BinarySearchFunc(l.arrivals, a, func(a, b *Arrival) int {
+	i, _ := slices.BinarySearchFunc(l.migrations, a, func(a, b *Migration) int {
 		return cmp.Or(cmp.Compare(a.Time, b.Time), slices.Compare(a.From[:], b.From[:]), slices.Compare(a.To[:], b.To[:]))
 	})
-	l.arrivals = slices.Insert(l.arrivals, i, a)
+	l.migrations = slices.Insert(l.migrations, i, a)
 }
 
-func (l *moveLog) merge(told []Arrival) {
+func (l *migrationLog) merge(received []Migration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, a := range told {
-		same := func(o *Arrival) bool {
+	for _, a := range received {
+		same := func(o *Migration) bool {
 			return o.Time == a.Time && o.From == a.From && o.To == a.To && o.Cause == a.Cause
 		}
-		if i := slices.IndexFunc(l.arrivals, same); i < 0 {
+		if i := slices.IndexFunc(l.migrations, same); i < 0 {
 			l.insert(&a)
-		} else if known := l.arrivals[i]; a.Version > known.Version {
+		} else if known := l.migrations[i]; a.Version > known.Version {
 			known.Devices, known.Gap, known.Version = a.Devices, a.Gap, a.Version
 		}
 	}
 }
 
-func (l *moveLog) all() []Arrival {
+func (l *migrationLog) all() []Migration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	out := make([]Arrival, len(l.arrivals))
-	for i, a := range l.arrivals {
+	out := make([]Migration, len(l.migrations))
+	for i, a := range l.migrations {
 		out[i] = *a
 	}
 	return out
 }
 
-// moveLoop tells the other gateways of arrivals.
-func (m *Manager) moveLoop(ctx context.Context) error {
+// migrationLoop broadcasts the migration log when it changes.
+func (m *Manager) migrationLoop(ctx context.Context) error {
 	for loop.Wait(ctx, m.moves.wakeup, nil) {
-		if loop.Sleep(ctx, tellPause) != nil { // first: a failover has more urgent messages
+		if loop.Sleep(ctx, broadcastPause) != nil { // wait first: a failover has more urgent messages
 			return nil
 		}
-		m.reportArrivals()
+		m.reportMigrations()
 		all := m.moves.all()
 		if len(all) == 0 {
 			continue
 		}
 		for _, member := range m.mesh.Members() {
-			_ = kindMoves.Send(m.mesh, member.ID, all) // the next message has it all again
+			_ = kindMigrations.Send(m.mesh, member.ID, all) // the next message repeats the whole log
 		}
 	}
 	return nil
 }
 
-// reportArrivals gives Config.Arrived the arrivals here that have changed.
-func (m *Manager) reportArrivals() {
+// reportMigrations calls Config.Migrated for each changed migration to this gateway.
+func (m *Manager) reportMigrations() {
 	m.moves.mu.Lock()
 	defer m.moves.mu.Unlock()
-	for _, a := range m.moves.arrivals {
+	for _, a := range m.moves.migrations {
 		if a.To == m.self && a.reported < a.Version {
 			a.reported = a.Version
-			m.cfg.Arrived(*a)
+			m.cfg.Migrated(*a)
 		}
 	}
 }
 
-func (m *Manager) onMoves(_ mesh.GatewayID, told arrivalBatch) error {
-	m.moves.merge(told)
+func (m *Manager) onMigrations(_ mesh.GatewayID, received arrivalBatch) error {
+	m.moves.merge(received)
 	return nil
 }
 
-type arrivalBatch []Arrival
+type arrivalBatch []Migration
 
 // Valid also removes the arrivals that make no sense, such as those with the causes of later versions.
 func (b *arrivalBatch) Valid() bool {
-	const year10000 = 253_402_300_800_000 // from which on a time has no JSON
+	const year10000 = 253_402_300_800_000 // later times cannot be encoded as JSON
 	n := len(*b)
-	*b = slices.DeleteFunc(*b, func(a Arrival) bool {
-		return moveWindow[a.Cause] == 0 || a.Devices < 0 || a.Gap < 0 || a.Time < 0 || a.Time >= year10000
+	*b = slices.DeleteFunc(*b, func(a Migration) bool {
+		return migrationWindow[a.Cause] == 0 || a.Devices < 0 || a.Gap < 0 || a.Time < 0 || a.Time >= year10000
 	})
-	return n <= maxArrivals
+	return n <= maxMigrations
 }
 
-// Moves returns the last moves in the cluster, the newest first. name returns what a gateway is called.
+// Moves returns the most recent migrations in the cluster, newest first. name maps a gateway's ID to its name.
 func (m *Manager) Moves(name func(cluster.GatewayID) string) []api.Move {
-	return joinArrivals(m.moves.all(), name)
+	return groupMigrations(m.moves.all(), name)
 }
 
-// joinArrivals makes one move of the arrivals from one gateway, for one cause, at about one time. They are sorted by Time.
-func joinArrivals(arrivals []Arrival, name func(cluster.GatewayID) string) []api.Move {
+// groupMigrations combines migrations with the same source and cause, at about the same time, into one api.Move each. The input
+// must be sorted by Time.
+func groupMigrations(migrations []Migration, name func(cluster.GatewayID) string) []api.Move {
 	moves, last := []api.Move{}, map[cluster.GatewayID]int{}
-	for _, a := range arrivals {
+	for _, a := range migrations {
 		if a.Devices == 0 {
 			continue
 		}
 		at, to := time.UnixMilli(a.Time).UTC(), name(a.To)
 		i, ok := last[a.From]
-		if !ok || moves[i].Cause != a.Cause || at.Sub(moves[i].Time) > moveWindow[a.Cause] || slices.Contains(moves[i].To, to) {
+		if !ok || moves[i].Cause != a.Cause || at.Sub(moves[i].Time) > migrationWindow[a.Cause] || slices.Contains(moves[i].To, to) {
 			i, last[a.From] = len(moves), len(moves)
 			moves = append(moves, api.Move{Time: at, Cause: a.Cause, From: name(a.From)})
 		}

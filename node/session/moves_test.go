@@ -14,40 +14,40 @@ import (
 	"gatemesh/node/api"
 )
 
-// FuzzMoves: whatever another gateway tells, the log stays bounded, can be shown, and has each arrival once.
-func FuzzMoves(f *testing.F) {
-	told := []Arrival{{Cause: api.MoveDrain, Time: 1 << 62, Devices: 1}, {Cause: "later", Devices: 1}}
-	for i := range maxArrivals - len(told) {
-		told = append(told, Arrival{From: cluster.GatewayID{byte(i)}, To: cluster.GatewayID{1}, Cause: api.MoveFailover, Time: int64(i), Devices: 2, Gap: 1e6})
+// FuzzMigrations: whatever another gateway tells, the log stays bounded, can be shown, and has each arrival once.
+func FuzzMigrations(f *testing.F) {
+	told := []Migration{{Cause: api.MoveDrain, Time: 1 << 62, Devices: 1}, {Cause: "later", Devices: 1}}
+	for i := range maxMigrations - len(told) {
+		told = append(told, Migration{From: cluster.GatewayID{byte(i)}, To: cluster.GatewayID{1}, Cause: api.MoveFailover, Time: int64(i), Devices: 2, Gap: 1e6})
 	}
 	seed, _ := cbor.Marshal(told)
 	f.Add(seed)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		told, _ := mesh.Decode[arrivalBatch](b)
-		l := newMoveLog(cluster.GatewayID{9}, time.Now)
+		l := newMigrationLog(cluster.GatewayID{9}, time.Now)
 		l.merge(told)
 		once := l.all()
 		if l.merge(told); !slices.Equal(once, l.all()) {
 			t.Error("the same message has changed the log again")
 		}
-		moves := joinArrivals(once, cluster.GatewayID.String)
-		if _, err := json.Marshal(moves); err != nil || len(once) > maxArrivals || len(moves) > maxMoves {
+		moves := groupMigrations(once, cluster.GatewayID.String)
+		if _, err := json.Marshal(moves); err != nil || len(once) > maxMigrations || len(moves) > maxMoves {
 			t.Errorf("%d moves of %d arrivals, %v", len(moves), len(once), err)
 		}
 	})
 }
 
 func TestCountersNeverGoDown(t *testing.T) {
-	l, dead := newMoveLog(cluster.GatewayID{9}, time.Now), cluster.GatewayID{1}
+	l, dead := newMigrationLog(cluster.GatewayID{9}, time.Now), cluster.GatewayID{1}
 	l.heard[dead] = time.Now().Add(-7 * time.Second)
-	continued, called, silent := cluster.Key{1}, cluster.Key{2}, cluster.Key{3}
+	continued, initiated, silent := cluster.Key{1}, cluster.Key{2}, cluster.Key{3}
 	l.begin(api.MoveFailover, []placement.Session{
-		{Device: continued, Owner: dead}, {Device: called, Owner: dead}, {Device: silent, Owner: dead},
+		{Device: continued, Owner: dead}, {Device: initiated, Owner: dead}, {Device: silent, Owner: dead},
 	}, []cluster.Key{continued})
 	l.withdrawn(continued)
 	l.confirmed(continued)
-	l.confirmed(called)
-	l.confirmed(called) // its next handshake
+	l.confirmed(initiated)
+	l.confirmed(initiated) // its next handshake
 	l.failed(silent)
 	l.failed(cluster.Key{4}) // of no move
 	c := l.counters.Counters

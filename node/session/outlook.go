@@ -13,62 +13,65 @@ import (
 	"gatemesh/vpn"
 )
 
-// prospect is what becomes of a device without one gateway, in words for the administrator.
-type prospect struct{ outcome, reason, hint string }
+// assessment describes, for the administrator, what happens to a device if one gateway fails.
+type assessment struct{ outcome, reason, hint string }
 
 const newFileHint = "load a file with backup gateways on the device (`gatemesh device file NAME`), and let it reach their UDP ports;" +
-	" with one peer it needs a --virtual-address"
+	" a device limited to one peer needs a --virtual-address"
 
 // HealthCheckHint is the advice for a load balancer without a health check.
 const HealthCheckHint = "use a load balancer that checks /readyz, and say so with `gatemesh cluster set load-balancer health-checked`"
 
 var (
-	byProxy    = prospect{api.Survives, "the device goes on sending to the same gateway", ""}
-	byVirtual  = prospect{api.Survives, "another gateway takes the virtual address", ""}
-	byRoaming  = prospect{api.Survives, "the device has followed another gateway before", ""}
-	byClient   = prospect{api.Survives, "the device's client connects to another gateway by TCP", ""}
-	byPath     = prospect{api.Likely, "a path is open, and nearly all clients follow", ""}
-	untried    = prospect{api.Uncertain, "no other path is open, and behind a router the device would need one", newFileHint}
-	missedPath = prospect{api.Uncertain, "the device has not followed through an open path, which may have been out of date", "look again in a minute"}
-	noPath     = prospect{api.CutOff, "the device hears no other gateway, as is usual behind a router", newFileHint}
-	noGateway  = prospect{api.CutOff, "no other gateway takes devices", "start one, or see `gatemesh gateway list`"}
-	noRoaming  = prospect{
+	byProxy    = assessment{api.Survives, "the device keeps sending to the same gateway", ""}
+	byVirtual  = assessment{api.Survives, "another gateway takes the virtual address", ""}
+	byRoaming  = assessment{api.Survives, "the device has switched to another gateway before", ""}
+	byClient   = assessment{api.Survives, "the device's client connects to another gateway by TCP", ""}
+	byPath     = assessment{api.Likely, "the device reaches a backup gateway, and nearly all clients can switch", ""}
+	untried    = assessment{api.Uncertain, "the device reaches no backup gateway, which it needs if it is behind a NAT", newFileHint}
+	missedPath = assessment{
+		api.Uncertain, "the device did not switch to a backup gateway, perhaps because of a stale NAT mapping",
+		"check again in a minute",
+	}
+	noPath    = assessment{api.CutOff, "other gateways cannot reach the device, as is usual behind a NAT", newFileHint}
+	noGateway = assessment{api.CutOff, "no other gateway takes devices", "start one, or see `gatemesh gateway list`"}
+	noRoaming = assessment{
 		api.CutOff, "the device's client sends only to the endpoint in its file",
 		"give two gateways a --virtual-address, and name it in the file (`gatemesh device file NAME --endpoint HOST:PORT`)",
 	}
 
-	byBalancer    = prospect{api.Survives, "the load balancer moves the device when its health check has failed", ""}
-	noHealthCheck = prospect{api.CutOff, "a load balancer without a health check keeps sending to a gateway whose host is silent", HealthCheckHint}
-	noBackend     = prospect{api.CutOff, "no other gateway behind the load balancer takes devices", "start one, or see `gatemesh gateway list`"}
+	byBalancer    = assessment{api.Survives, "the load balancer moves the device when its health check has failed", ""}
+	noHealthCheck = assessment{api.CutOff, "a load balancer without a health check keeps sending to a gateway whose host is down", HealthCheckHint}
+	noBackend     = assessment{api.CutOff, "no other gateway behind the load balancer takes devices", "start one, or see `gatemesh gateway list`"}
 
-	// Only a drain finds these out.
-	notMoved = prospect{
+	// These assessments arise only during a drain.
+	notMoved = assessment{
 		api.CutOff, "the load balancer has not moved the device to another gateway",
 		"take this gateway out of the load balancer, or have the balancer check /readyz and move existing flows",
 	}
-	noAnswer  = prospect{api.Uncertain, "the device has not answered another gateway", "it may be offline; it is retried until its keys expire"}
-	behindNAT = prospect{
+	noAnswer  = assessment{api.Uncertain, "the device has not answered another gateway", "it may be offline; it is retried until its keys expire"}
+	behindNAT = assessment{
 		api.Uncertain, "the other gateways are behind a NAT or have private addresses, so the device could learn an address that fails in another network",
 		"give the gateways public addresses that work wherever the device's endpoint does, and load a file with backup gateways on the device" +
 			" (`gatemesh device file NAME`); with global addresses behind 1:1 NAT that keeps the port, `gatemesh cluster set gateway-nat one-to-one`" +
-			" may do instead; with names for the hosts' own addresses in a LAN, `gatemesh cluster set gateway-nat absent`",
+			" may be enough; with names for the hosts' own addresses in a LAN, `gatemesh cluster set gateway-nat absent`",
 	}
 )
 
-// footing is what a device has besides the gateway that it sends to.
-type footing struct {
-	gateway bool // another one can serve it
-	path    bool // it holds a path open to such a gateway
+// failoverOptions lists the ways in which a device can reach a gateway other than its entry gateway.
+type failoverOptions struct {
+	gateway bool // another gateway can serve it
+	path    bool // it has a NAT mapping for such a gateway
 	virtual bool // it sends to a virtual address that another gateway can hold
 	tcp     bool // it is connected by TCP, which only our own client does
 	roaming placement.Roaming
 
-	balancer Balancer // that it sends to
-	backend  bool     // another gateway behind that balancer takes devices
+	balancer Balancer // the load balancer that it sends to
+	backend  bool     // another gateway behind that balancer accepts devices
 }
 
-// prospect returns what becomes of the device if the gateway that it sends to dies.
-func (f footing) prospect() prospect {
+// assessment returns what happens to the device if its entry gateway dies.
+func (f failoverOptions) assessment() assessment {
 	switch {
 	case !f.gateway:
 		return noGateway
@@ -96,14 +99,15 @@ func (f footing) prospect() prospect {
 	return untried
 }
 
-// footingOf reads only what all gateways know, so they come to the same answer.
-func (m *Manager) footingOf(row placement.Session, candidates []placement.Candidate) footing {
+// failoverOptionsOf returns the failover options of the row's device. It reads only replicated state, so all gateways get the
+// same result.
+func (m *Manager) failoverOptionsOf(row placement.Session, candidates []placement.Candidate) failoverOptions {
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
-	f := footing{gateway: !row.Proxy.IsZero(), virtual: len(virtual.Next) > 0, tcp: vpn.IsStream(row.Endpoint), roaming: row.Roaming}
+	f := failoverOptions{gateway: !row.Proxy.IsZero(), virtual: len(virtual.Next) > 0, tcp: vpn.IsStream(row.Endpoint), roaming: row.Roaming}
 	f.balancer = m.balancerOfRow(row)
 	open := m.trustedPaths(row)
 	for _, c := range candidates {
-		if c.Node != row.Front() {
+		if c.Node != row.Entry() {
 			f.gateway, f.path = true, f.path || slices.Contains(open, c.Node)
 			f.backend = f.backend || m.BalancerOf(c.Node) == f.balancer
 		}
@@ -111,9 +115,9 @@ func (m *Manager) footingOf(row placement.Session, candidates []placement.Candid
 	return f
 }
 
-// isDependent reports whether a prospect is worth a warning. The lack of gateways has its own. A device that has no open
-// path although its file names backup gateways has most likely just been switched off.
-func (m *Manager) isDependent(k cluster.Key, p prospect) bool {
+// isDependent reports whether an assessment deserves a warning. noGateway does not, because it has a separate warning. Nor does
+// a device that has backup gateways but no NAT mapping: it has most likely just been switched off.
+func (m *Manager) isDependent(k cluster.Key, p assessment) bool {
 	if p == untried {
 		f := m.store.DeviceFile(k)
 		return !slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool {
@@ -123,12 +127,12 @@ func (m *Manager) isDependent(k cluster.Key, p prospect) bool {
 	return p == missedPath || p.isCertainDependence()
 }
 
-func (p prospect) isCertainDependence() bool {
+func (p assessment) isCertainDependence() bool {
 	return p == noPath || p == noRoaming || p == noHealthCheck || p == noBackend
 }
 
-// UsesOlderFile reports whether a device is heard, but holds no path open to a living backup gateway of its renewed file f.
-// A firewall that blocks the path looks the same.
+// UsesOlderFile reports whether a device seems not to have loaded its renewed configuration file f: it is active, but lacks a
+// NAT mapping for a live backup gateway in f. A firewall that blocks the backup peer has the same effect.
 func (m *Manager) UsesOlderFile(k cluster.Key, f *cluster.DeviceFile, stats Stats) bool {
 	if !f.Renewed || f.Client != nil {
 		return false
@@ -142,23 +146,24 @@ func (m *Manager) UsesOlderFile(k cluster.Key, f *cluster.DeviceFile, stats Stat
 	return slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return m.lives(b.Node) && !slices.Contains(open, b.Node) })
 }
 
-// renewedInVain reports whether a device has no other path because it has not loaded its renewed file.
-func (m *Manager) renewedInVain(k cluster.Key, p prospect, stats Stats) bool {
+// renewalNotLoaded reports whether a device lacks failover options because it has not loaded its renewed configuration file.
+func (m *Manager) renewalNotLoaded(k cluster.Key, p assessment, stats Stats) bool {
 	if p != untried {
 		return false
 	}
 	return m.UsesOlderFile(k, new(m.store.DeviceFile(k)), stats)
 }
 
-// Reach describes the session of a device; nil if nobody owns it. name returns what a gateway is called.
+// Reach describes how a device is connected and how failures would affect it. It returns nil if the device has no owner. name
+// maps a gateway's ID to its name.
 func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.GatewayID) string) *api.Reach {
 	row, owned := m.table.Owner(k)
 	if !owned {
 		return nil
 	}
 	candidates := m.servingCandidates()
-	p := m.footingOf(row, candidates).prospect()
-	r := &api.Reach{Balancer: m.balancerOfRow(row).Address, OpenPaths: []string{}, Dependent: m.isDependent(k, p) || m.renewedInVain(k, p, stats)}
+	p := m.failoverOptionsOf(row, candidates).assessment()
+	r := &api.Reach{Balancer: m.balancerOfRow(row).Address, OpenPaths: []string{}, Dependent: m.isDependent(k, p) || m.renewalNotLoaded(k, p, stats)}
 	open := m.OpenPaths(k)
 	for _, n := range open {
 		r.OpenPaths = append(r.OpenPaths, name(n))
@@ -167,7 +172,7 @@ func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.GatewayID)
 	if _, ok := m.cfg.Virtual.Lookup(row.Local); ok {
 		r.Virtual = row.Local.String()
 	}
-	failure := func(dead, next cluster.GatewayID, p prospect) api.Failure {
+	failure := func(dead, next cluster.GatewayID, p assessment) api.Failure {
 		if next.IsZero() {
 			p = noGateway
 		}
@@ -190,19 +195,19 @@ func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.GatewayID)
 		withoutProxy = cmp.Or(others...)
 	}
 	r.Proxy, r.Failures = name(row.Proxy), []api.Failure{failure(row.Owner, successor, byProxy), failure(row.Proxy, withoutProxy, p)}
-	if r.Failures[1].Down { // then the owner's death changes nothing
+	if r.Failures[1].Down { // with the proxy down, the owner's failure changes nothing
 		r.Failures = r.Failures[1:]
 	}
 	return r
 }
 
-// Dependents counts the connected devices that the death of one gateway would cut off, and those that it might.
-// It asks other gateways about devices with renewed files, until ctx ends.
+// Dependents counts the connected devices that the failure of one gateway would certainly, or possibly, cut off. It queries
+// other gateways about devices with renewed configuration files, until ctx ends.
 func (m *Manager) Dependents(ctx context.Context) (certain, uncertain int) {
 	candidates, now := m.servingCandidates(), m.store.Now()
 	var renewed []cluster.Key
 	for row := range m.table.Owned() {
-		switch p := m.footingOf(row, candidates).prospect(); {
+		switch p := m.failoverOptionsOf(row, candidates).assessment(); {
 		case !hasKeys(row, now):
 		case !m.isDependent(row.Device, p):
 			if p == untried && len(renewed) < maxAsked && m.isRenewed(row.Device) {
@@ -216,7 +221,7 @@ func (m *Manager) Dependents(ctx context.Context) (certain, uncertain int) {
 	}
 	if len(renewed) > 0 {
 		stats := m.Stats(ctx, renewed...)
-		uncertain += len(slices.DeleteFunc(renewed, func(k cluster.Key) bool { return !m.renewedInVain(k, untried, stats) }))
+		uncertain += len(slices.DeleteFunc(renewed, func(k cluster.Key) bool { return !m.renewalNotLoaded(k, untried, stats) }))
 	}
 	return certain, uncertain
 }
@@ -232,7 +237,7 @@ func (m *Manager) CertainDependents() (n int) {
 		if row.Roaming != placement.Fixed && row.Roaming != placement.Filtered && !m.isBalanced(row) || !hasKeys(row, now) {
 			continue
 		}
-		if m.footingOf(row, candidates).prospect().isCertainDependence() {
+		if m.failoverOptionsOf(row, candidates).assessment().isCertainDependence() {
 			n++
 		}
 	}
@@ -244,33 +249,33 @@ func hasKeys(row placement.Session, now time.Time) bool {
 	return now.Sub(row.Handshake) <= vpn.RejectAfterTime
 }
 
-// leftBehind sorts the devices that a drain has not moved by the reason.
+// leftBehind groups the devices that a drain has not moved by reason.
 func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
-	names, candidates := map[prospect][]string{}, m.servingCandidates()
+	names, candidates := map[assessment][]string{}, m.servingCandidates()
 	for _, k := range devices {
 		row, _ := m.table.Latest(k)
-		f := m.footingOf(row, candidates)
-		p := f.prospect()
-		mustFollow := !f.virtual && !m.isBalanced(row) && m.frontOf(row) == m.self // else the device needs no other address
+		f := m.failoverOptionsOf(row, candidates)
+		p := f.assessment()
+		mustFollow := !f.virtual && !m.isBalanced(row) && m.entryOf(row) == m.self // otherwise the device can keep its endpoint
 		direct := func(c placement.Candidate) bool { return m.maySendDirectly(c.Node, row) }
 		if row.Proxy == m.self && m.isBalanced(row) {
 			p = notMoved
 		} else if p.outcome != api.CutOff && mustFollow && len(candidates) > 0 && !slices.ContainsFunc(candidates, direct) {
 			p = behindNAT
-		} else if p.outcome != api.CutOff && p != missedPath || p == noGateway && len(candidates) > 0 { // the latter: its only successor is trying
+		} else if p.outcome != api.CutOff && p != missedPath || p == noGateway && len(candidates) > 0 { // in the second case, its only successor is still trying
 			p = noAnswer
 		}
 		d, _ := m.store.Device(k) // it may just have been removed
 		names[p] = append(names[p], cmp.Or(d.Name, cluster.KeyString(k)))
 	}
-	for _, p := range slices.SortedFunc(maps.Keys(names), func(a, b prospect) int { return cmp.Compare(a.reason, b.reason) }) {
+	for _, p := range slices.SortedFunc(maps.Keys(names), func(a, b assessment) int { return cmp.Compare(a.reason, b.reason) }) {
 		slices.Sort(names[p])
 		all = append(all, api.LeftBehind{Devices: names[p], Reason: p.reason, Hint: p.hint})
 	}
 	return all
 }
 
-// logLeftBehind names the devices that lose this gateway as it stops.
+// logLeftBehind logs the devices that are cut off because this gateway stops.
 func (m *Manager) logLeftBehind() {
 	const maxNames = 20
 	devices, _ := m.remainingDevices()

@@ -6,9 +6,9 @@ import (
 	"gatemesh/cluster/placement"
 )
 
-func TestProspect(t *testing.T) {
+func TestAssessment(t *testing.T) {
 	roaming := [...]placement.Roaming{placement.RoamingUnknown, placement.Follows, placement.Filtered, placement.Fixed, placement.Missed}
-	for f, want := range map[footing][len(roaming)]prospect{
+	for f, want := range map[failoverOptions][len(roaming)]assessment{
 		{}:                             {noGateway, noGateway, noGateway, noGateway, noGateway},
 		{virtual: true}:                {noGateway, noGateway, noGateway, noGateway, noGateway},
 		{gateway: true}:                {untried, byRoaming, noPath, noRoaming, missedPath},
@@ -16,8 +16,8 @@ func TestProspect(t *testing.T) {
 		{gateway: true, virtual: true}: {byVirtual, byVirtual, byVirtual, byVirtual, byVirtual},
 	} {
 		for i := range roaming {
-			if f.roaming = roaming[i]; f.prospect() != want[i] {
-				t.Errorf("%+v: %v, want %v", f, f.prospect(), want[i])
+			if f.roaming = roaming[i]; f.assessment() != want[i] {
+				t.Errorf("%+v: %v, want %v", f, f.assessment(), want[i])
 			}
 		}
 	}

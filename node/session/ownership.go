@@ -11,13 +11,13 @@ import (
 	"gatemesh/vpn"
 )
 
-// ownership is this gateway's relation to a device. It is a state machine without clock or I/O: rows of the session
-// table and events of the engine go in, the action to take comes out. The package documentation draws it.
+// ownership is this gateway's relation to a device. It is a state machine without clock or I/O: its inputs are session table
+// rows and engine events, and its output is an action. The package documentation has a diagram.
 //
-// A takeover begins with a claim, because stock clients do not answer the message that announces it. A claim permits the
-// claimant to send. The previous owner pauses, but goes on receiving until the claimant has heard the device and
-// confirms. If the claim fails, because the claimant dies or does not reach the device, the claimant's counters may
-// already have passed the previous owner's. So the previous owner needs new keys to send again.
+// A takeover begins with a claim, because stock clients do not respond to the keepalive that announces it. A claim permits the
+// claimant to send. The previous owner stops sending, but keeps receiving until the claimant has heard the device and confirms.
+// If the claimant dies or does not reach the device, its counters may already exceed the previous owner's, so the previous owner
+// needs new keys to send again.
 type ownership uint8
 
 const (
@@ -25,32 +25,32 @@ const (
 	initiating                   // a handshake was started, nothing is confirmed
 	active                       // claimed or confirmed by this gateway: sends and receives
 	passive                      // claimed by another gateway: only receives
-	transferred                  // given to a successor: receives, and forwards to it what it would send
+	transferred                  // transferred to a successor: receives, and forwards outgoing packets to it
 )
 
-// action is what a transition asks of the engine and the session table.
+// action is what a transition requires from the engine and the session table.
 type action uint8
 
 const (
 	noAction            action = iota
 	pause                      // stop sending
 	drop                       // delete the session
-	rehandshake                // claim the device and start a handshake, whose keys replace all others; while stopping: as resume
-	resume                     // claim the device and send under its present keys, which the next successor then gets
-	askSuccessorToRetry        // have the successor send another keepalive
+	rehandshake                // claim the device and replace all its keys by a handshake; like resume while stopping
+	resume                     // claim the device and send with its current keys, which the next successor then gets
+	askSuccessorToRetry        // ask the successor to send another keepalive
 )
 
 // successorGrace is how long a successor may try to reach a device that still sends to this gateway.
 const successorGrace = time.Second
 
-// afterRow returns the ownership and the action that follow when row is the greatest in the table for a device. known is
-// false if the table has none.
+// afterRow returns the next ownership and action, given the device's highest-ranking table row. known is false if the table has
+// no row.
 func (o ownership) afterRow(self cluster.GatewayID, row placement.Session, known bool) (ownership, action) {
 	foreign := known && row.Owner != self && !row.Released
 	switch {
 	case o == none || !foreign && (o == active || o == initiating):
 		return o, noAction
-	case !foreign: // passive or transferred, and the other gateway has released the device or is forgotten
+	case !foreign: // passive or transferred, and the other gateway's row is released or gone
 		return active, rehandshake
 	case !row.Claimed || o == initiating:
 		return none, drop
@@ -60,9 +60,9 @@ func (o ownership) afterRow(self cluster.GatewayID, row placement.Session, known
 	return o, noAction
 }
 
-// afterHeard returns what follows when a device still sends to this gateway although another one claimed it, or got it
-// the given time ago. Behind a filtering NAT only the previous gateway may reach the device, so it takes the device
-// back, unless it lets go: because it is stopping, or stays as the proxy.
+// afterHeard returns the next ownership and action when a device still sends to this gateway although another gateway has
+// claimed it. since is the time since the transfer. Behind a filtering NAT only this gateway may be able to reach the device, so
+// it takes the device back, unless letsGo is set because it is stopping or stays on as the proxy.
 func (o ownership) afterHeard(since time.Duration, letsGo bool) (ownership, action) {
 	switch {
 	case o == transferred && (letsGo || since < successorGrace):
@@ -73,17 +73,17 @@ func (o ownership) afterHeard(since time.Duration, letsGo bool) (ownership, acti
 	return o, noAction
 }
 
-// confirmedBy reports whether a message under new or imported keys makes this gateway the owner. Under imported keys it
-// does not if another gateway has claimed the device since: the message may have been in flight, and the claimant's
-// counters may be above ours. If the device stays here, afterHeard notices.
+// confirmedBy reports whether a message with new or imported keys makes this gateway the owner. With imported keys it does not
+// if another gateway has claimed the device since: the message may have been in flight, and the claimant's counters may exceed
+// ours. If the device keeps sending here, afterHeard handles it.
 func (o ownership) confirmedBy(imported bool) bool {
 	return !imported || o != passive && o != transferred
 }
 
-// OnEvent is the engine's callback for changes of its sessions: it writes them to the session table.
+// OnEvent is the engine's callback for session events. It writes them to the session table.
 func (m *Manager) OnEvent(e vpn.Event) {
 	if e.Kind == vpn.Answered {
-		m.answerAtPinhole(e.Device, e.Endpoint)
+		m.answerAtBackupPeer(e.Device, e.Endpoint)
 	}
 	defer loop.Wake(m.rowWritten)
 	m.mu.Lock()
@@ -93,7 +93,7 @@ func (m *Manager) OnEvent(e vpn.Event) {
 	row, write := rowAfter(m.self, own, owner, owned, e)
 	row.Owner = m.self
 	m.endpoints.onEvent(e)
-	m.callees.onEvent(e, owner.Endpoint)
+	m.dialTargets.onEvent(e, owner.Endpoint)
 	switch {
 	case e.Kind == vpn.HeardWhilePaused:
 		m.onStillHeard(e.Device)
@@ -116,7 +116,7 @@ func (m *Manager) OnEvent(e vpn.Event) {
 	}
 	if e.Kind == vpn.Initiating {
 		m.startClaimTimer(e.Device)
-		m.noteCall(e)
+		m.noteInitiation(e)
 	}
 	if e.Kind == vpn.Ended {
 		m.onSessionEnded(e, owned && owner.Owner == m.self)
@@ -131,33 +131,33 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 		m.failover.retryKeepalives(time.Now(), e.Device)
 	}
 	m.table.Confirm(row, m.store.Stamp())
-	m.watchTurns(row)
+	m.watchAlternation(row)
 	if m.cfg.EventsWanted() {
 		m.cfg.Publish(api.Event{Kind: api.EventConnected, GatewayID: m.self.String(), DeviceID: cluster.KeyString(e.Device)})
 	}
-	delete(m.ownership, e.Device) // active, by its row
+	delete(m.ownership, e.Device) // the table row now marks it as active
 	delete(m.claims, e.Device)
 	m.moves.confirmed(e.Device)
 	m.forwarder.stop(e.Device)
 	if m.Has(evacuating) {
 		loop.Wake(m.drainWakeup)
 	}
-	if !m.resting() { // the first successor gets all sessions anyway
+	if !m.singleGateway() { // a first successor gets copies of all sessions anyway
 		m.copies.scheduleCopy(e.Device)
 	}
 	m.checkPreferred(e.Device)
 }
 
-// onSessionEnded cleans up after the engine ended a session. owned reports whether the table still names this gateway as
-// the owner. If it does although the session was dropped, two gateways confirmed the device at the same moment and both
-// dropped it: start a new handshake, or nobody serves it. m.mu is held.
+// onSessionEnded cleans up after the engine has ended a session. owned says whether the table still lists this gateway as the
+// owner. If so, and the session was dropped, two gateways confirmed the device simultaneously and both dropped it. A new
+// handshake is then started, or no gateway would serve the device. m.mu is held.
 func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	delete(m.ownership, e.Device)
 	delete(m.keepUntil, e.Device)
 	delete(m.invited, e.Device)
 	delete(m.missed, e.Device)
 	delete(m.searches, e.Device)
-	delete(m.retrials, e.Device)
+	delete(m.directRetries, e.Device)
 	delete(m.claims, e.Device)
 	m.forwarder.stop(e.Device)
 	m.copies.forget(e.Device)
@@ -171,9 +171,9 @@ func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	}
 }
 
-// rowAfter returns the row to write for a device after an event, and whether to write one. own is the row that this
-// gateway wrote last, owner the row of the device's owner if owned. Where this gateway is not the owner, the row is
-// written as released: it keeps the timestamps of the device, which reveal replays.
+// rowAfter returns the row to write for a device after an event, and whether to write it. own is the last row that this gateway
+// wrote; owner is the owner's row, valid if owned. If this gateway is not the owner, the row is written as released, only to
+// keep the device's timestamps for replay protection.
 func rowAfter(self cluster.GatewayID, own, owner placement.Session, owned bool, e vpn.Event) (row placement.Session, write bool) {
 	ours := owned && owner.Owner == self
 	live := own.Device == e.Device && !own.Released // this gateway has keys, even if another one claimed the device
@@ -216,10 +216,10 @@ func later(a, b vpn.Timestamp) vpn.Timestamp {
 	return a
 }
 
-// onRemoteRow follows a row that another gateway wrote.
+// onRemoteRow handles a row that another gateway wrote.
 func (m *Manager) onRemoteRow(row placement.Session) {
 	if !row.Released && !row.Claimed {
-		m.watchTurns(row)
+		m.watchAlternation(row)
 		m.closeLeftPath(row)
 	}
 	if row.Proxy == m.self {
@@ -233,7 +233,7 @@ func (m *Manager) onRemoteRow(row placement.Session) {
 	}
 }
 
-// applyTableRow makes the ownership of a device follow its greatest row. m.mu is held.
+// applyTableRow updates the ownership of a device from its highest-ranking row. m.mu is held.
 func (m *Manager) applyTableRow(device cluster.Key) {
 	row, known := m.table.Latest(device)
 	is := m.ownershipOf(device)
@@ -241,7 +241,7 @@ func (m *Manager) applyTableRow(device cluster.Key) {
 	if is == transferred && do == drop && m.lingering[device] {
 		return
 	}
-	if is == transferred && do == rehandshake { // given back
+	if is == transferred && do == rehandshake { // the successor gave the device back
 		m.transferFailed(device)
 	}
 	m.transition(device, next, do)
@@ -267,17 +267,17 @@ func (m *Manager) isActive(device cluster.Key) bool {
 // transition changes the ownership of a device and takes the action. m.mu is held.
 func (m *Manager) transition(device cluster.Key, next ownership, do action) {
 	switch next {
-	case none, active: // its row tells which
+	case none, active: // these states follow from the table row
 		delete(m.ownership, device)
 	case initiating, passive, transferred:
 		m.ownership[device] = next
 	}
 	switch do {
-	case noAction, askSuccessorToRetry: // the caller does the latter
+	case noAction, askSuccessorToRetry: // the caller handles askSuccessorToRetry
 	case pause:
 		m.engine.Pause(device)
 	case drop:
-		if row, owned := m.table.Owner(device); owned { // a successor's row can overtake its answer, for which packets wait
+		if row, owned := m.table.Owner(device); owned { // the successor's row can overtake its acknowledgement: flush buffered packets
 			m.forwarder.start(device, row.Owner, time.Now(), m.sendPacket)
 		}
 		m.forwarder.stop(device)
@@ -287,7 +287,7 @@ func (m *Manager) transition(device cluster.Key, next ownership, do action) {
 		if !ok {
 			return
 		}
-		if at := m.engine.RouteOf(device); at.Addr.IsValid() && at.Addr != own.Endpoint { // it has moved during the pause
+		if at := m.engine.RouteOf(device); at.Addr.IsValid() && at.Addr != own.Endpoint { // the device has roamed during the pause
 			own.Endpoint, own.Local, own.Proxy = at.Addr, at.Local, at.Proxy
 		}
 		m.forwarder.stop(device)

@@ -17,69 +17,71 @@ import (
 )
 
 const (
-	heardWithin = 350 * time.Millisecond // a peer with a younger heartbeat is on this side of a split
-	sameSplit   = 5 * time.Second        // gateways that are lost within this time count as one side
-	sampleSize  = 16                     // devices that stand for all: some may be switched off
+	heardWithin = 350 * time.Millisecond // a peer with a more recent heartbeat is on this side of a partition
+	sameSplit   = 5 * time.Second        // gateways that become unreachable within this time count as one side
+	sampleSize  = 16                     // devices per sample; several, because some may be switched off
 
-	askInterval = 150 * time.Millisecond // between two requests through a trunk while the reply decides something,
-	askRarely   = 5 * time.Second        // and while it does not
-	askTime     = 150 * time.Millisecond // for the first reply, besides three round trips
-	replyLife   = time.Second            // after its request
+	askInterval = 150 * time.Millisecond // between liveness requests while a decision depends on the reply
+	askRarely   = 5 * time.Second        // between liveness requests otherwise
+	askTime     = 150 * time.Millisecond // wait for the first reply, plus three round trips
+	replyLife   = time.Second            // validity of a reply, from the time of its request
 )
 
-// sides compares the gateways that this one hears with those that it has lost. A gateway is lost if it fell silent and
-// may still run. The comparison is no quorum, for each side serves whoever comes; it ends the fight for devices that
-// reach both.
+// sides compares the gateways that this one hears with the unreachable ones, which have stopped responding but may still be
+// running. This is not a quorum: each side serves any device that contacts it. It only keeps the sides from fighting over
+// devices that reach both.
 type sides struct {
-	anyLost     bool
-	hearsPeer   bool
-	outnumbered bool // the other side is larger
-	yields      bool // it is larger, or as large and has the lowest ID
-	defers      bool // it yields, and a gateway of the other side replies that takes over, or has a lower ID than any here
-	overtaken   bool // a gateway of the other side replies that it takes over
+	anyUnreachable bool
+	hearsPeer      bool
+	outnumbered    bool // the other side is larger
+	inMinority     bool // the other side is larger, or equally large and has the lowest ID
+	mustYield      bool // inMinority, and a replying gateway is taking over or has a lower ID than any on this side
+	overtaken      bool // a gateway of the other side replies that it is taking over
 }
 
-// doubts reports whether this gateway asks the lost ones before it takes their devices. A majority does not.
-func (s sides) doubts() bool { return s.anyLost && (s.yields || !s.hearsPeer) }
+// doubts reports whether this gateway must query the unreachable gateways before taking over their devices. The majority side
+// does not.
+func (s sides) doubts() bool { return s.anyUnreachable && (s.inMinority || !s.hearsPeer) }
 
-// replies is what other gateways have lately said through their trunks. It has no vpn.NoReply.
+// replies holds other gateways' recent liveness replies, received through their trunks. It never contains vpn.NoReply.
 type replies map[mesh.GatewayID]vpn.Liveness
 
-// sidesOf returns the sides and the lost gateways. Those that were lost before remain so until they have synced.
-func sidesOf(self mesh.GatewayID, members []mesh.Member, before []mesh.GatewayID, replied replies) (s sides, lost []mesh.GatewayID) {
+// sidesOf compares the sides and returns the unreachable gateways. Gateways in before stay unreachable until they have synced.
+func sidesOf(self mesh.GatewayID, members []mesh.Member, before []mesh.GatewayID, replied replies) (s sides, unreachable []mesh.GatewayID) {
 	var last time.Time
 	for _, m := range members {
-		failed := m.Status == mesh.Failed && m.Key != nil && (!m.Exited || !m.Stopped && replied[m.ID] != vpn.NoReply) // a firewall may reject
+		failed := m.Status == mesh.Failed && m.Key != nil && (!m.Exited || !m.Stopped && replied[m.ID] != vpn.NoReply) // a rejecting firewall looks like an exit
 		if failed || m.Status == mesh.Alive && !m.Synced && slices.Contains(before, m.ID) {
-			lost = append(lost, m.ID)
+			unreachable = append(unreachable, m.ID)
 		}
 		if failed && m.Since.After(last) {
 			last = m.Since
 		}
 	}
-	if len(lost) == 0 {
+	if len(unreachable) == 0 {
 		return sides{}, nil
 	}
 	here, there := []mesh.GatewayID{self}, []mesh.GatewayID(nil)
 	for _, m := range members {
-		switch isLost := slices.Contains(lost, m.ID); {
-		case !isLost && m.Linked && m.HeartbeatAge < heardWithin:
+		switch isUnreachable := slices.Contains(unreachable, m.ID); {
+		case !isUnreachable && m.Linked && m.HeartbeatAge < heardWithin:
 			here = append(here, m.ID)
-		case m.Status == mesh.Alive, isLost && last.Sub(m.Since) < sameSplit:
+		case m.Status == mesh.Alive, isUnreachable && last.Sub(m.Since) < sameSplit:
 			there = append(there, m.ID)
 		}
 	}
-	s = sides{anyLost: true, hearsPeer: len(here) > 1, outnumbered: len(there) > len(here)}
+	s = sides{anyUnreachable: true, hearsPeer: len(here) > 1, outnumbered: len(there) > len(here)}
 	lowest := slices.MinFunc(here, mesh.GatewayID.Compare)
-	s.yields = s.outnumbered || len(there) == len(here) && slices.MinFunc(there, mesh.GatewayID.Compare).Compare(lowest) < 0
+	s.inMinority = s.outnumbered || len(there) == len(here) && slices.MinFunc(there, mesh.GatewayID.Compare).Compare(lowest) < 0
 	for _, id := range there {
 		s.overtaken = s.overtaken || replied[id] == vpn.TakingOver
-		s.defers = s.defers || s.yields && (s.overtaken || replied[id] == vpn.Serving && id.Compare(lowest) < 0)
+		s.mustYield = s.mustYield || s.inMinority && (s.overtaken || replied[id] == vpn.Serving && id.Compare(lowest) < 0)
 	}
-	return s, lost
+	return s, unreachable
 }
 
-// silentPeers returns the peers that are not given up yet, if no peer at all is heard.
+// silentPeers returns the peers that have stopped responding but are not yet declared failed. It returns nil if any peer is
+// still heard.
 func silentPeers(members []mesh.Member, now time.Time) (silent []mesh.GatewayID) {
 	for _, m := range members {
 		if m.Linked && m.HeartbeatAge < heardWithin {
@@ -91,44 +93,46 @@ func silentPeers(members []mesh.Member, now time.Time) (silent []mesh.GatewayID)
 	return silent
 }
 
-// partition is what this gateway knows about a possible split. Copies share the slices, which are never changed in place.
+// partition is what this gateway knows about a possible network partition. Copies share the slices, which are never modified in
+// place.
 type partition struct {
 	isolation
 	sides
-	lost     []mesh.GatewayID
-	replying []mesh.GatewayID // those of lost that are alive, as far as this gateway has asked
-	toAsk    []mesh.GatewayID // through their trunks
-	asking   time.Time        // since when they are asked each askInterval; zero: they are not
-	trial    trialResult      // for the next observation
-	changed  time.Time        // when a gateway last entered or left lost or replying
-	failed   time.Time        // latest failure of a gateway that is still away, lost or exited; zero: none is away
-	network  time.Time        // see signs
-	pinned   bool             // see signs
+	unreachable []mesh.GatewayID
+	replying    []mesh.GatewayID // unreachable gateways that have replied to a liveness request
+	toAsk       []mesh.GatewayID // gateways to send liveness requests to
+	asking      time.Time        // since when requests are sent every askInterval; zero: they are not
+	peerTest    peerTestResult   // result for the next observation
+	changed     time.Time        // when unreachable or replying last changed
+	failed      time.Time        // latest failure among the gateways that are still down; zero: none is down
+	network     time.Time        // see observation
+	nonRoaming  bool             // see observation
 
-	started time.Time // this process
-	peers   int       // that the store listed then
+	started time.Time // start of this process
+	peers   int       // number of other gateways in the store at that time
 }
 
-// observe takes the members of the mesh and their replies, and whether a device was heard or called since the last time.
-func (p *partition) observe(self mesh.GatewayID, members []mesh.Member, replied replies, device, called bool, now time.Time) {
-	before, wasReplying := p.lost, p.replying
-	p.sides, p.lost = sidesOf(self, members, before, replied)
-	s := signs{sides: p.sides, device: device, called: called, network: p.network, pinned: p.pinned, trial: p.trial}
-	p.trial, p.replying = trialOpen, nil
+// observe updates p from the mesh members and their liveness replies. device and initiated say whether a device was heard, or an
+// initiation was sent, since the last call.
+func (p *partition) observe(self mesh.GatewayID, members []mesh.Member, replied replies, device, initiated bool, now time.Time) {
+	before, wasReplying := p.unreachable, p.replying
+	p.sides, p.unreachable = sidesOf(self, members, before, replied)
+	s := observation{sides: p.sides, device: device, initiated: initiated, network: p.network, nonRoaming: p.nonRoaming, peerTest: p.peerTest}
+	p.peerTest, p.replying = peerTestOpen, nil
 	var rtt time.Duration
 	for _, m := range members {
-		if rtt = max(rtt, m.RTT); p.doubts() && replied[m.ID] != vpn.NoReply && slices.Contains(p.lost, m.ID) {
+		if rtt = max(rtt, m.RTT); p.doubts() && replied[m.ID] != vpn.NoReply && slices.Contains(p.unreachable, m.ID) {
 			p.replying = append(p.replying, m.ID)
 		}
 	}
 	s.asked = !p.asking.IsZero() && now.Sub(p.asking) >= askTime+3*rtt
-	s.lostMore = slices.ContainsFunc(p.lost, func(id mesh.GatewayID) bool { return !slices.Contains(before, id) })
-	s.lostFewer = slices.ContainsFunc(before, func(id mesh.GatewayID) bool { return !slices.Contains(p.lost, id) })
-	if s.lostMore || s.lostFewer || len(p.replying) != len(wasReplying) {
+	s.moreUnreachable = slices.ContainsFunc(p.unreachable, func(id mesh.GatewayID) bool { return !slices.Contains(before, id) })
+	s.fewerUnreachable = slices.ContainsFunc(before, func(id mesh.GatewayID) bool { return !slices.Contains(p.unreachable, id) })
+	if s.moreUnreachable || s.fewerUnreachable || len(p.replying) != len(wasReplying) {
 		p.changed = now
 	}
 	p.failed = time.Time{}
-	if len(members) < p.peers { // the mesh does not know those that failed before the start
+	if len(members) < p.peers { // the mesh does not list gateways that failed before this process started
 		p.failed = p.started
 	}
 	for _, m := range members {
@@ -140,13 +144,14 @@ func (p *partition) observe(self mesh.GatewayID, members []mesh.Member, replied 
 	p.planAsking(silentPeers(members, now), now)
 }
 
-// planAsking decides whom to ask. A gateway that hears nobody begins before it has lost anybody, so that it loses no time.
+// planAsking decides which gateways get liveness requests. To save time, a gateway that hears no peer starts before any peer is
+// declared unreachable.
 func (p *partition) planAsking(silent []mesh.GatewayID, now time.Time) {
 	p.toAsk = silent
 	if p.doubts() {
-		p.toAsk = slices.Concat(silent, p.lost)
+		p.toAsk = slices.Concat(silent, p.unreachable)
 	}
-	undecided := p.doubts() && (p.reach == listening || p.reach == onTrial || p.reach == rejoining)
+	undecided := p.doubts() && (p.state == listening || p.state == testingPeers || p.state == rejoining)
 	if !undecided && len(silent)+len(p.replying) == 0 {
 		p.asking = time.Time{}
 	} else if p.asking.IsZero() {
@@ -154,24 +159,25 @@ func (p *partition) planAsking(silent []mesh.GatewayID, now time.Time) {
 	}
 }
 
-func (p *partition) isLost(id cluster.GatewayID) bool {
-	return slices.Contains(p.lost, mesh.GatewayID(id))
+func (p *partition) isUnreachable(id cluster.GatewayID) bool {
+	return slices.Contains(p.unreachable, mesh.GatewayID(id))
 }
 
 func (p *partition) replies(id cluster.GatewayID) bool {
 	return slices.Contains(p.replying, mesh.GatewayID(id))
 }
 
-// othersLive reports whether lost gateways are known to serve their devices.
-func (p *partition) othersLive() bool { return len(p.replying) > 0 || p.reach == deferring }
+// othersLive reports whether unreachable gateways are known to be serving their devices.
+func (p *partition) othersLive() bool { return len(p.replying) > 0 || p.state == yielding }
 
 // holdsBack reports whether the takeover of a gateway's devices has to wait.
 func (p *partition) holdsBack(owner cluster.GatewayID) bool {
-	return p.muted || p.replies(owner) || !p.mayClaim() && p.isLost(owner)
+	return p.muted || p.replies(owner) || !p.mayClaim() && p.isUnreachable(owner)
 }
 
-// holdsBackCaller is holdsBack for a device that asks for this gateway. That the others live does not help such a device.
-func (p *partition) holdsBackCaller(owner cluster.GatewayID) bool {
+// holdsBackRequester is like holdsBack, for a device that explicitly contacts this gateway. Such a device is taken over even if
+// the other side is alive.
+func (p *partition) holdsBackRequester(owner cluster.GatewayID) bool {
 	return p.muted || p.holdsBack(owner) && !p.othersLive()
 }
 
@@ -180,32 +186,33 @@ type partitionWatch struct {
 	probe chan struct{}         // capacity 1
 	ask   chan []mesh.GatewayID // capacity 1
 
-	calledUnbalanced atomic.Bool // since the last observation, see noteCall
+	initiatedUnbalanced atomic.Bool // since the last observation, see noteInitiation
 
 	mu                      sync.Mutex // guards the fields below, and orders the engine's send deadlines
 	now                     partition
 	received, unknown, sent uint64    // the engine's counters at the last observation
-	lease                   time.Time // of the fence
-	asked                   time.Time // last
-	knocked                 bool      // since the last observation, see heardPinhole
+	lease                   time.Time // the fence's send deadline
+	asked                   time.Time // time of the last liveness request
+	deviceBooted            bool      // since the last observation, see heardBackupPeer
 }
 
-// assess observes the mesh and the engine, lets the engine send or not, and returns the result. It does not block.
+// assess updates the partition state from the mesh and the engine, enables or disables sending accordingly, and returns the
+// state. It does not block.
 func (m *Manager) assess() partition {
 	w := &m.partition
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	now, before, c := time.Now(), w.now, m.engine.Stats()
 	received := c.RxPackets + c.InitiationsReceived + c.ResponsesReceived
-	// A message under unknown keys shows that this gateway is not deaf, but not that the others are dead.
+	// A message with unknown keys shows that this gateway can receive, but not that the others are dead.
 	unknown := c.UnknownIndex + c.PassedToOwners
-	heard := w.knocked || received != w.received || unknown != w.unknown && before.reach != listening
+	heard := w.deviceBooted || received != w.received || unknown != w.unknown && before.state != listening
 	members := m.mesh.Members()
-	called := w.calledUnbalanced.Swap(false) || c.InitiationsSent != w.sent && len(m.balancers.all()) == 0
-	w.now.observe(mesh.GatewayID(m.self), members, m.repliesOf(members), heard, called, now)
-	w.received, w.unknown, w.sent, w.knocked = received, unknown, c.InitiationsSent, false
+	initiated := w.initiatedUnbalanced.Swap(false) || c.InitiationsSent != w.sent && len(m.balancers.all()) == 0
+	w.now.observe(mesh.GatewayID(m.self), members, m.repliesOf(members), heard, initiated, now)
+	w.received, w.unknown, w.sent, w.deviceBooted = received, unknown, c.InitiationsSent, false
 
-	m.engine.DeferRenewals(w.now.yields)
+	m.engine.DeferRenewals(w.now.inMinority)
 	if m.Set(Isolated, w.now.muted); w.now.muted {
 		m.engine.SetSendDeadline(time.Time{})
 	} else {
@@ -216,18 +223,19 @@ func (m *Manager) assess() partition {
 	if w.now.wantsProbe(now) && w.now.network.Before(w.now.since) {
 		loop.Wake(w.probe)
 	}
-	if w.now.reach != before.reach || !w.now.changed.Equal(before.changed) || w.now.failed.After(before.failed) {
+	if w.now.state != before.state || !w.now.changed.Equal(before.changed) || w.now.failed.After(before.failed) {
 		loop.Wake(m.failover.wakeup)
 	}
 	return w.now
 }
 
-// noteCall follows an Initiating event in a cluster with a load balancer. A call does not reach a balanced device whose flow
-// leads to a lost gateway, so only the silence of other devices shows that this gateway is deaf.
-func (m *Manager) noteCall(e vpn.Event) {
+// noteInitiation handles an Initiating event in a cluster with a load balancer. An initiation cannot reach a device whose
+// balancer flow leads to an unreachable gateway, so only unanswered initiations to other devices suggest that this gateway
+// cannot receive.
+func (m *Manager) noteInitiation(e vpn.Event) {
 	row := placement.Session{Device: e.Device, Owner: m.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: e.Proxy}
 	if len(m.balancers.all()) > 0 && !m.isBalanced(row) {
-		m.partition.calledUnbalanced.Store(true)
+		m.partition.initiatedUnbalanced.Store(true)
 	}
 }
 
@@ -243,18 +251,18 @@ func (m *Manager) repliesOf(members []mesh.Member) (r replies) {
 	return r
 }
 
-// liveness is this gateway's reply to those that have lost it.
+// liveness returns this gateway's reply to liveness requests.
 func (m *Manager) liveness(p partition) vpn.Liveness {
 	switch {
 	case !m.Ready():
 		return vpn.NoReply
-	case p.reach == connected:
+	case p.state == connected:
 		return vpn.TakingOver
 	}
 	return vpn.Serving
 }
 
-// askIfDue has askLoop send the next requests. w.mu is held.
+// askIfDue triggers askLoop if liveness requests are due. w.mu is held.
 func (w *partitionWatch) askIfDue(now time.Time) {
 	pause := askInterval
 	if w.now.asking.IsZero() {
@@ -269,7 +277,8 @@ func (w *partitionWatch) askIfDue(now time.Time) {
 	}
 }
 
-// askLoop asks gateways through their trunks whenever assess wants that. Heartbeats must not wait for a socket.
+// askLoop sends the liveness requests that assess schedules. It is a separate goroutine so that heartbeats never block on a
+// socket.
 func (m *Manager) askLoop(ctx context.Context) error {
 	for gateways := range loop.Receive(ctx, m.partition.ask) {
 		for _, id := range gateways {
@@ -279,30 +288,31 @@ func (m *Manager) askLoop(ctx context.Context) error {
 	return nil
 }
 
-// notePinned tells the next observations whether this gateway owns a pinned device. A device whose proxy is lost does not
-// count, because the proxy takes it over. It reads all own rows, which is too slow for assess, and for a failover.
-func (m *Manager) notePinned(p partition) {
-	pinned := !p.mayClaim() && slices.ContainsFunc(m.table.OwnedBy(m.self), func(s placement.Session) bool {
-		return m.Pinned(s) && !p.isLost(m.frontOf(s))
+// noteNonRoaming records whether this gateway owns a non-roaming device, for the next observations. A device with an unreachable
+// proxy does not count, because the proxy takes it over. The scan of all own rows is too slow for assess, and is skipped during
+// a failover.
+func (m *Manager) noteNonRoaming(p partition) {
+	nonRoaming := !p.mayClaim() && slices.ContainsFunc(m.table.OwnedBy(m.self), func(s placement.Session) bool {
+		return m.NonRoaming(s) && !p.isUnreachable(m.entryOf(s))
 	})
 	m.partition.mu.Lock()
 	defer m.partition.mu.Unlock()
-	m.partition.now.pinned = pinned
+	m.partition.now.nonRoaming = nonRoaming
 }
 
-// heardPinhole notes a message of a spare peer. That of a device that has booted counts like its initiation. Keepalives
-// come whoever serves the device: they show that this gateway is not deaf, but not that the others are dead.
-func (m *Manager) heardPinhole(booted bool) {
+// heardBackupPeer records a message from a backup peer. If the device has just booted, it counts like an initiation. Keepalives
+// arrive no matter who serves the device, so they show that this gateway can receive, but not that the others are dead.
+func (m *Manager) heardBackupPeer(booted bool) {
 	w := &m.partition
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.knocked = w.knocked || booted
-	if sent := time.Now().Add(-vpn.PinholeDelay); sent.After(w.now.network) {
+	w.deviceBooted = w.deviceBooted || booted
+	if sent := time.Now().Add(-vpn.BackupPeerDelay); sent.After(w.now.network) {
 		w.now.network = sent
 	}
 }
 
-// renewLease lets datagrams leave until a time, unless this gateway is isolated.
+// renewLease allows sending until the given time, unless this gateway is isolated.
 func (m *Manager) renewLease(until time.Time) {
 	m.partition.mu.Lock()
 	m.partition.lease = until
@@ -310,26 +320,27 @@ func (m *Manager) renewLease(until time.Time) {
 	m.assess()
 }
 
-// Outnumbered reports whether this gateway has just lost more gateways than it hears, itself included. It does not block.
+// Outnumbered reports whether the gateways that have just become unreachable outnumber those on this side, including this
+// gateway. It does not block.
 func (m *Manager) Outnumbered() bool {
 	s, _ := sidesOf(mesh.GatewayID(m.self), m.mesh.Members(), nil, nil)
 	return s.outnumbered
 }
 
-func (m *Manager) yields() bool {
+func (m *Manager) inMinority() bool {
 	m.partition.mu.Lock()
 	defer m.partition.mu.Unlock()
-	return m.partition.now.yields
+	return m.partition.now.inMinority
 }
 
-// restartRecalls has silent devices recalled as if a lost gateway had just come back.
-func (m *Manager) restartRecalls() {
+// restartRehandshakes restarts the re-handshakes with silent devices, as if an unreachable gateway had just come back.
+func (m *Manager) restartRehandshakes() {
 	m.partition.mu.Lock()
 	defer m.partition.mu.Unlock()
 	m.partition.now.changed = time.Now()
 }
 
-// probeLoop asks the network towards the devices for an answer whenever assess wants one.
+// probeLoop probes the network toward the devices whenever assess requests it.
 func (m *Manager) probeLoop(ctx context.Context) error {
 	for loop.Wait(ctx, m.partition.probe, nil) {
 		var toward []netip.Addr
@@ -352,38 +363,39 @@ func sample(all []placement.Session) []placement.Session {
 	return all[:min(len(all), sampleSize)]
 }
 
-// onReach does what a gateway does once when its reach has changed.
-func (m *Manager) onReach(was reach, p partition) {
+// onPartitionState performs the one-time actions for entering a partition state.
+func (m *Manager) onPartitionState(was partitionState, p partition) {
 	switch {
-	case p.reach == trying:
-		m.callOwnDevices()
-	case p.reach == deferring:
-		m.log.Warn("other gateways run, but the mesh does not reach them; leaving their devices to them",
+	case p.state == trying:
+		m.dialOwnDevices()
+	case p.state == yielding:
+		m.log.Warn("other gateways are running but unreachable over the mesh; not taking over their devices",
 			"hint", "check the firewalls for the mesh port")
 		m.abandonTakeovers()
 		m.planAgain(p)
-	case p.reach == connected && was == onTrial: // the plans may still count on successors that were lost a moment later
+	case p.state == connected && was == testingPeers: // the plans may rely on successors that have since become unreachable
 		m.planAgain(p)
-	case p.reach == isolated:
-		m.log.Warn("no device and few or no gateways are heard; leaving the devices to the other gateways",
+	case p.state == isolated:
+		m.log.Warn("isolated: no device and few or no gateways are reachable; leaving the devices to the other gateways",
 			"hint", "check this host's network and firewall")
 		m.abandonTakeovers()
 		m.planAgain(p)
 	case was == isolated:
-		m.log.Info("the network is heard again")
+		m.log.Info("no longer isolated: receiving from the network again")
 	}
 }
 
-// callOwnDevices tests whether this gateway hears devices. Stock clients answer handshakes only.
-func (m *Manager) callOwnDevices() {
+// dialOwnDevices tests whether this gateway can receive from devices. It uses handshakes, because stock clients respond to
+// nothing else.
+func (m *Manager) dialOwnDevices() {
 	for _, s := range sample(m.table.OwnedBy(m.self)) {
-		m.engine.Recall(s.Device, m.peers.lead())
+		m.engine.Rehandshake(s.Device, m.peers.lead())
 	}
 }
 
-// planAgain has the takeovers of the devices of all lost gateways planned anew.
+// planAgain replans the takeovers for all unreachable gateways.
 func (m *Manager) planAgain(p partition) {
-	for _, id := range p.lost {
+	for _, id := range p.unreachable {
 		m.failover.ownerDown(cluster.GatewayID(id))
 	}
 }

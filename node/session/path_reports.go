@@ -15,32 +15,33 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Each gateway tells the others of its own open paths: all of them over a new link, then the changes. Keepalives and
-// rekeys change nothing, so they cost no message.
+// Each gateway reports its NAT mappings to the others: all of them on a new link, then only changes. Keepalives and rekeys
+// change nothing, so they cause no message.
 
-// kindPaths is a call with a pathReport. Its answer is one, too: the former paths of a caller that has Restarted.
+// kindPaths is an RPC that carries a pathReport. If Restarted is set, the reply is a pathReport with the sender's mappings from
+// before its restart.
 const kindPaths mesh.Method[pathReport, pathReport] = "paths"
 
 const (
-	reportSize     = 512    // paths in one call
-	maxFormerPaths = 16_000 // in one answer: what fits into mesh.MaxAnswer
+	reportSize     = 512    // mappings per RPC
+	maxFormerPaths = 16_000 // per reply, so that it fits into mesh.MaxAnswer
 	reportPause    = 20 * time.Millisecond
 	reportRetry    = time.Second
-	// formerPathLife is how long the paths of a gateway outlive its process. Devices go on sending keepalives, which hold
-	// their routers open, but which the next process cannot read before they rekey: after 120 s, with the next keepalive.
+	// formerPathLife is how long a gateway's NAT mappings are kept after its process ends. Keepalives still hold the mappings
+	// open, but the next process cannot decrypt them until the backup peer rekeys, with the first keepalive after 120 s.
 	formerPathLife = 150 * time.Second
 )
 
 type pathReport struct {
 	Paths     []reportedPath `cbor:"1,keyasint,omitempty"`
-	First     bool           `cbor:"2,keyasint,omitempty"` // it replaces all that the sender has reported
-	Restarted bool           `cbor:"3,keyasint,omitempty"` // with First: the sender wants that back
+	First     bool           `cbor:"2,keyasint,omitempty"` // replaces all that the sender has reported before
+	Restarted bool           `cbor:"3,keyasint,omitempty"` // with First: the sender requests its former mappings
 }
 
 type reportedPath struct {
 	Device   cluster.Key    `cbor:"1,keyasint"`
 	Endpoint netip.AddrPort `cbor:"2,keyasint"`           // invalid: closed
-	Boot     int64          `cbor:"3,keyasint,omitempty"` // see knock
+	Boot     int64          `cbor:"3,keyasint,omitempty"` // see presence
 }
 
 func (r *pathReport) Valid() bool {
@@ -48,20 +49,20 @@ func (r *pathReport) Valid() bool {
 	return len(r.Paths) <= maxFormerPaths && !slices.ContainsFunc(r.Paths, unusable)
 }
 
-// pathReports is what each peer has still to be told. It has no clock and does no I/O.
+// pathReports tracks what must still be reported to each peer. It reads no clock and does no I/O.
 type pathReports struct {
 	wakeup  chan struct{} // capacity 1
-	started time.Time     // this process
+	started time.Time     // start of this process
 
 	mu       sync.Mutex // guards the fields below
 	backlogs map[cluster.GatewayID]pathBacklog
-	inFlight map[cluster.GatewayID]bool      // one call at a time keeps the reports in order
-	gone     map[cluster.GatewayID]time.Time // when a gateway's last process ended, while its paths are kept
+	inFlight map[cluster.GatewayID]bool      // one RPC at a time keeps the reports in order
+	gone     map[cluster.GatewayID]time.Time // when a gateway's last process ended, while its mappings are kept
 }
 
 type pathBacklog struct {
 	all     bool
-	changed map[cluster.Key]int64 // with reportedPath.Boot
+	changed map[cluster.Key]int64 // values are reportedPath.Boot
 }
 
 func newPathReports(self cluster.GatewayID, now time.Time) *pathReports {
@@ -87,7 +88,7 @@ func (r *pathReports) onMeshEvent(e mesh.Event, now time.Time) {
 	}
 }
 
-// changed has all peers told of the path to a device. boot may be 0.
+// changed schedules a report of a device's NAT mapping to all peers. boot may be 0.
 func (r *pathReports) changed(k cluster.Key, boot int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -103,7 +104,7 @@ func (r *pathReports) changed(k cluster.Key, boot int64) {
 	loop.Wake(r.wakeup)
 }
 
-// take removes and returns the backlogs that can be sent now. done must follow for each.
+// take removes and returns the backlogs that can be sent now. The caller must call done for each.
 func (r *pathReports) take() map[cluster.GatewayID]pathBacklog {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -116,7 +117,7 @@ func (r *pathReports) take() map[cluster.GatewayID]pathBacklog {
 	return due
 }
 
-// done ends the call to a peer. If it failed, the peer is told everything again.
+// done marks the RPC to a peer as finished. If it failed, all mappings are reported again.
 func (r *pathReports) done(id cluster.GatewayID, failed bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -127,7 +128,7 @@ func (r *pathReports) done(id cluster.GatewayID, failed bool) {
 	loop.Wake(r.wakeup)
 }
 
-// expired returns, once, the gateways whose former paths have reached formerPathLife.
+// expired removes and returns the gateways whose former mappings have reached formerPathLife.
 func (r *pathReports) expired(now time.Time) (gateways []cluster.GatewayID) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -141,7 +142,7 @@ func (r *pathReports) expired(now time.Time) (gateways []cluster.GatewayID) {
 	return gateways
 }
 
-// reportLoop tells the peers of this gateway's paths. One that does not answer holds up no other.
+// reportLoop reports this gateway's NAT mappings to the peers. An unresponsive peer does not delay the others.
 func (m *Manager) reportLoop(ctx context.Context) error {
 	tick := time.NewTicker(formerPathLife / 10)
 	defer tick.Stop()
@@ -161,7 +162,7 @@ func (m *Manager) reportLoop(ctx context.Context) error {
 				err := m.reportPaths(ctx, to, backlog)
 				failed := err != nil
 				if failed {
-					m.log.Debug("open paths not reported", "to", to, "err", err)
+					m.log.Debug("cannot report NAT mappings", "to", to, "err", err)
 					pause = reportRetry
 				}
 				select {
@@ -175,7 +176,7 @@ func (m *Manager) reportLoop(ctx context.Context) error {
 	}
 }
 
-// reportPaths sends a backlog. Its calls need no timeout: they end with the link.
+// reportPaths sends a backlog. The RPCs need no timeout, because they fail when the link closes.
 func (m *Manager) reportPaths(ctx context.Context, to cluster.GatewayID, b pathBacklog) error {
 	var paths []reportedPath
 	if b.all {
@@ -200,7 +201,7 @@ func (m *Manager) reportPaths(ctx context.Context, to cluster.GatewayID, b pathB
 	return nil
 }
 
-// onPathReport records the paths of another gateway.
+// onPathReport records the NAT mappings of another gateway.
 func (m *Manager) onPathReport(_ context.Context, from mesh.GatewayID, r pathReport) (pathReport, error) {
 	gateway := cluster.GatewayID(from)
 	var former []reportedPath
@@ -217,7 +218,7 @@ func (m *Manager) onPathReport(_ context.Context, from mesh.GatewayID, r pathRep
 	for _, p := range r.Paths {
 		m.setPath(p.Device, gateway, p.Endpoint)
 		if p.Boot != 0 {
-			m.knocks.put(p.Device, knock{at: time.Now(), boot: p.Boot})
+			m.presences.put(p.Device, presence{at: time.Now(), boot: p.Boot})
 		}
 	}
 	if !r.Restarted {
@@ -226,25 +227,26 @@ func (m *Manager) onPathReport(_ context.Context, from mesh.GatewayID, r pathRep
 	return pathReport{Paths: former[:min(len(former), maxFormerPaths)]}, nil
 }
 
-// resumePaths takes back the paths of this gateway's last process, unless the engine knows better.
+// resumePaths restores the NAT mappings of this gateway's previous process, except where the engine already has a newer one.
 func (m *Manager) resumePaths(r pathReport) {
 	m.ownPaths.Lock()
 	defer m.ownPaths.Unlock()
 	for _, p := range r.Paths {
-		if _, known := m.engine.Pinhole(p.Device); !known {
+		if _, known := m.engine.BackupPeer(p.Device); !known {
 			m.setPath(p.Device, m.self, p.Endpoint)
-			m.engine.ResumePinhole(p.Device, p.Endpoint)
+			m.engine.ResumeBackupPeer(p.Device, p.Endpoint)
 		}
 	}
 }
 
-// expireFormerPaths closes the paths of gateways that have stayed away, and the resumed ones that no device confirmed.
+// expireFormerPaths removes the NAT mappings of gateways that have stayed down, and restored mappings that no device has
+// confirmed.
 func (m *Manager) expireFormerPaths() {
 	m.ownPaths.Lock()
 	defer m.ownPaths.Unlock()
 	for _, gateway := range m.reports.expired(time.Now()) {
 		for _, p := range m.paths.of(gateway) {
-			if _, confirmed := m.engine.Pinhole(p.Device); gateway != m.self || !confirmed {
+			if _, confirmed := m.engine.BackupPeer(p.Device); gateway != m.self || !confirmed {
 				m.setPath(p.Device, gateway, netip.AddrPort{})
 			}
 		}

@@ -11,13 +11,14 @@ import (
 )
 
 const (
-	// settleTime is how long after the first path of a device more are expected: its spare peers all knock at once.
+	// settleTime is how long after a device's first NAT mapping more are expected. Its backup peers all initiate at once.
 	settleTime = time.Second
-	// maxPathDevices bounds what other gateways can make this one remember.
+	// maxPathDevices bounds the memory that other gateways' reports can use.
 	maxPathDevices = 1 << 20
 )
 
-// path is where one gateway sees a device. Every gateway keeps those of all, so it is packed into 32 bytes.
+// path is the NAT mapping of a backup peer: the address at which one gateway sees a device. Every gateway stores the mappings of
+// all gateways, so it is packed into 32 bytes.
 type path struct {
 	gateway unique.Handle[cluster.GatewayID]
 	ip      [16]byte
@@ -32,14 +33,14 @@ func (p path) addr() netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom16(p.ip).Unmap(), p.port)
 }
 
-// devicePaths is the open paths of one device.
+// devicePaths holds the NAT mappings of one device.
 type devicePaths struct {
 	open    []path // not empty
-	session path   // its front (see Session.Front) and endpoint; zero: not known
-	since   int64  // when the first path opened, in milliseconds since 1970
+	session path   // the session's entry gateway and endpoint; zero: unknown
+	since   int64  // when the first mapping opened, in Unix milliseconds
 }
 
-// index returns where the path of a gateway is in open, or -1. d may be nil.
+// index returns the index of a gateway's mapping in open, or -1. d may be nil.
 func (d *devicePaths) index(gateway cluster.GatewayID) int {
 	if d == nil {
 		return -1
@@ -47,13 +48,14 @@ func (d *devicePaths) index(gateway cluster.GatewayID) int {
 	return slices.IndexFunc(d.open, func(p path) bool { return p.gateway.Value() == gateway })
 }
 
-// pathTable has the open paths of all gateways. It has no clock and does no I/O. The zero value is empty.
+// pathTable holds the NAT mappings of all gateways. It reads no clock and does no I/O. The zero value is an empty table.
 type pathTable struct {
 	mu      sync.Mutex // guards the field below
 	devices map[cluster.Key]*devicePaths
 }
 
-// set records where a gateway sees a device, and reports whether that is news. An invalid address closes the path.
+// set records the address at which a gateway sees a device, and reports whether it changed. An invalid address removes the
+// mapping.
 func (t *pathTable) set(k cluster.Key, gateway cluster.GatewayID, at netip.AddrPort, now time.Time) (changed bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -76,25 +78,25 @@ func (t *pathTable) set(k cluster.Key, gateway cluster.GatewayID, at netip.AddrP
 	return true
 }
 
-// begin records where its front sees a device, unless follow has done so.
-func (t *pathTable) begin(k cluster.Key, front cluster.GatewayID, at netip.AddrPort) {
+// begin records the address at which the entry gateway sees a device, unless one is already recorded.
+func (t *pathTable) begin(k cluster.Key, entry cluster.GatewayID, at netip.AddrPort) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if d := t.devices[k]; d != nil && d.session == (path{}) {
-		d.session = newPath(front, at)
+		d.session = newPath(entry, at)
 	}
 }
 
-// follow records where its front sees a device. If that shows that the device has moved away from the path of self, it
-// closes the path and returns true. What two fronts see cannot be compared.
-func (t *pathTable) follow(k cluster.Key, front cluster.GatewayID, at netip.AddrPort, self cluster.GatewayID) (left bool) {
+// follow records the address at which the entry gateway sees a device. If the change shows that the mapping of self is stale, it
+// removes that mapping and returns true. Addresses seen by different entry gateways are not compared.
+func (t *pathTable) follow(k cluster.Key, entry cluster.GatewayID, at netip.AddrPort, self cluster.GatewayID) (left bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	d := t.devices[k]
 	if d == nil || !at.IsValid() {
 		return false
 	}
-	was, is := d.session, newPath(front, at)
+	was, is := d.session, newPath(entry, at)
 	d.session = is
 	i := d.index(self)
 	if i < 0 || was == is || was.gateway != is.gateway {
@@ -106,7 +108,7 @@ func (t *pathTable) follow(k cluster.Key, front cluster.GatewayID, at netip.Addr
 	return left
 }
 
-// close removes path i of a device. t.mu is held.
+// close removes mapping i of a device. t.mu is held.
 func (t *pathTable) close(k cluster.Key, i int) {
 	d := t.devices[k]
 	if d.open = slices.Delete(d.open, i, i+1); len(d.open) == 0 {
@@ -114,7 +116,7 @@ func (t *pathTable) close(k cluster.Key, i int) {
 	}
 }
 
-// gateways returns those with a path to a device, also dead ones. The slice belongs to the caller.
+// gateways returns the gateways, including dead ones, that have a NAT mapping for a device. The caller owns the slice.
 func (t *pathTable) gateways(k cluster.Key) []cluster.GatewayID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -129,7 +131,7 @@ func (t *pathTable) gateways(k cluster.Key) []cluster.GatewayID {
 	return out
 }
 
-// settled reports whether a device has had paths for settleTime.
+// settled reports whether a device's first NAT mapping opened at least settleTime ago.
 func (t *pathTable) settled(k cluster.Key, now time.Time) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -137,7 +139,7 @@ func (t *pathTable) settled(k cluster.Key, now time.Time) bool {
 	return d != nil && now.Sub(time.UnixMilli(d.since)).Abs() >= settleTime
 }
 
-// address returns where a gateway sees a device.
+// address returns the address at which a gateway sees a device.
 func (t *pathTable) address(k cluster.Key, gateway cluster.GatewayID) (at netip.AddrPort, open bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -148,7 +150,7 @@ func (t *pathTable) address(k cluster.Key, gateway cluster.GatewayID) (at netip.
 	return netip.AddrPort{}, false
 }
 
-// of returns the paths of one gateway, unsorted.
+// of returns the NAT mappings of one gateway, unsorted.
 func (t *pathTable) of(gateway cluster.GatewayID) (paths []reportedPath) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -19,10 +19,10 @@ func TestPathClosesWhenDeviceLeaves(t *testing.T) {
 	self, owner, other := cluster.GatewayID{1}, cluster.GatewayID{2}, cluster.GatewayID{3}
 	at, k := netip.MustParseAddrPort, cluster.Key{7}
 	for name, c := range map[string]struct {
-		pinhole string
-		by      cluster.GatewayID
-		seen    string // after the owner saw 192.0.2.1:1
-		closes  bool
+		hasMapping string
+		by         cluster.GatewayID
+		seen       string // after the owner saw 192.0.2.1:1
+		closes     bool
 	}{
 		"it stays":                        {"192.0.2.1:1", owner, "192.0.2.1:1", false},
 		"another network":                 {"192.0.2.1:2", owner, "198.51.100.1:1", true},
@@ -32,7 +32,7 @@ func TestPathClosesWhenDeviceLeaves(t *testing.T) {
 		"another owner sees it elsewhere": {"192.0.2.1:1", other, "[2001:db8::1]:1", false},
 	} {
 		var paths pathTable
-		paths.set(k, self, at(c.pinhole), time.Time{})
+		paths.set(k, self, at(c.hasMapping), time.Time{})
 		paths.begin(k, owner, at("192.0.2.1:1"))
 		if left := paths.follow(k, c.by, at(c.seen), self); left != c.closes || left != (len(paths.devices) == 0) {
 			t.Errorf("%s: closed %v, paths %v", name, left, paths.of(self))
@@ -100,22 +100,22 @@ func FuzzPathReport(f *testing.F) {
 	})
 }
 
-func TestKnockDecision(t *testing.T) {
+func TestPresenceDecision(t *testing.T) {
 	for name, c := range map[string]struct {
-		knockFacts
+		presenceFacts
 		call, again bool
 	}{
-		"nobody serves it":                  {knockFacts{}, true, false},
-		"it would not follow":               {knockFacts{booted: true, fixed: true}, false, false},
-		"served":                            {knockFacts{booted: true, served: true}, false, false},
-		"its handshake is under way":        {knockFacts{booted: true, answered: true}, false, true},
-		"the response was lost":             {knockFacts{booted: true, answered: true, age: answeredWait}, true, false},
-		"no path to its last gateway yet":   {knockFacts{awaitsLast: true}, false, true},
-		"no path to its last gateway":       {knockFacts{awaitsLast: true, age: lastPathWait}, true, false},
-		"a keepalive on the smaller side":   {knockFacts{yields: true}, false, false},
-		"a boot on the smaller side":        {knockFacts{booted: true, yields: true}, true, false},
-		"this gateway may not act yet":      {knockFacts{held: true}, false, true},
-		"this gateway may not act for long": {knockFacts{held: true, age: time.Minute}, false, false},
+		"nobody serves it":                  {presenceFacts{}, true, false},
+		"it would not follow":               {presenceFacts{booted: true, fixed: true}, false, false},
+		"served":                            {presenceFacts{booted: true, served: true}, false, false},
+		"its handshake is under way":        {presenceFacts{booted: true, answered: true}, false, true},
+		"the response was lost":             {presenceFacts{booted: true, answered: true, age: answeredWait}, true, false},
+		"no path to its last gateway yet":   {presenceFacts{awaitsLast: true}, false, true},
+		"no path to its last gateway":       {presenceFacts{awaitsLast: true, age: lastPathWait}, true, false},
+		"a keepalive on the smaller side":   {presenceFacts{inMinority: true}, false, false},
+		"a boot on the smaller side":        {presenceFacts{booted: true, inMinority: true}, true, false},
+		"this gateway may not act yet":      {presenceFacts{held: true}, false, true},
+		"this gateway may not act for long": {presenceFacts{held: true, age: time.Minute}, false, false},
 	} {
 		if call, again := c.decide(); call != c.call || again != c.again {
 			t.Errorf("%s: call %v, again %v", name, call, again)

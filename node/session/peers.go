@@ -16,18 +16,18 @@ import (
 type peers struct {
 	self cluster.GatewayID
 
-	mu        sync.Mutex // guards the fields below
-	loads     map[cluster.GatewayID]*peerState
-	alive     map[cluster.GatewayID]bool
-	down      map[cluster.GatewayID]bool // were alive and are not any more
-	lost      map[cluster.GatewayID]bool // went down without leaving, and have not synced since
-	returning map[cluster.GatewayID]bool // were down, are alive, and have not synced yet
-	synced    map[cluster.GatewayID]bool
-	leads     map[cluster.GatewayID]time.Duration      // of their clocks, as last heard
-	overflows map[cluster.GatewayID]placement.Overflow // as last heard
-	fence     fence[cluster.GatewayID]
+	mu          sync.Mutex // guards the fields below
+	loads       map[cluster.GatewayID]*peerState
+	alive       map[cluster.GatewayID]bool
+	down        map[cluster.GatewayID]bool // were alive and are not any more
+	unreachable map[cluster.GatewayID]bool // went down without leaving, and have not synced since
+	returning   map[cluster.GatewayID]bool // were down, are alive, and have not synced yet
+	synced      map[cluster.GatewayID]bool
+	leads       map[cluster.GatewayID]time.Duration      // how far each peer's clock is ahead, as last reported
+	overflows   map[cluster.GatewayID]placement.Overflow // as last reported
+	fence       fence[cluster.GatewayID]
 
-	suspended time.Duration // of the host since its boot, as of the last heartbeat
+	suspended time.Duration // total suspended time of the host since boot, as of the last heartbeat
 
 	syncedChanged chan struct{} // closed and replaced when a peer has synced
 }
@@ -36,7 +36,7 @@ type peers struct {
 type peerState struct {
 	loadReport
 	received time.Time // by the monotonic clock
-	takes    time.Time // since when it takes devices without a break, by the same clock; zero: it does not
+	takes    time.Time // since when it has continuously accepted devices (monotonic); zero: it does not
 	estimate placement.PeerLoad
 	clock    clockSkew
 }
@@ -45,7 +45,7 @@ func newPeers(self cluster.GatewayID) *peers {
 	total, _ := suspended()
 	return &peers{
 		self: self, suspended: total, loads: map[cluster.GatewayID]*peerState{}, syncedChanged: make(chan struct{}),
-		alive: map[cluster.GatewayID]bool{}, down: map[cluster.GatewayID]bool{}, lost: map[cluster.GatewayID]bool{},
+		alive: map[cluster.GatewayID]bool{}, down: map[cluster.GatewayID]bool{}, unreachable: map[cluster.GatewayID]bool{},
 		returning: map[cluster.GatewayID]bool{}, synced: map[cluster.GatewayID]bool{}, leads: map[cluster.GatewayID]time.Duration{},
 		overflows: map[cluster.GatewayID]placement.Overflow{},
 	}
@@ -63,15 +63,15 @@ func (p *peers) onMeshEvent(e mesh.Event, now time.Time) {
 	case mesh.Down, mesh.Left:
 		delete(p.alive, id)
 		p.down[id] = true
-		if delete(p.lost, id); e.Kind == mesh.Down {
-			p.lost[id] = true
+		if delete(p.unreachable, id); e.Kind == mesh.Down {
+			p.unreachable[id] = true
 		}
 		delete(p.synced, id)
 		delete(p.loads, id)
 		p.fence.peerSynced(id)
 	case mesh.Synced:
 		p.synced[id] = true
-		delete(p.lost, id)
+		delete(p.unreachable, id)
 		p.fence.peerSynced(id)
 		close(p.syncedChanged)
 		p.syncedChanged = make(chan struct{})
@@ -92,14 +92,14 @@ func (p *peers) onMeshEvent(e mesh.Event, now time.Time) {
 		}
 		l.loadReport, l.received, p.overflows[id] = r, time.Now(), r.Overflow
 		l.estimate.Report(now.Add(-e.Member.RTT/2), r.Sessions, r.steeredFrom(p.self))
-		l.estimate.Told(now.Add(-e.Member.RTT/2), r.Sessions+r.Arriving)
+		l.estimate.SetTotal(now.Add(-e.Member.RTT/2), r.Sessions+r.Arriving)
 		l.clock.observe(r.Clock, now, e.Member.RTT)
 		p.leads[id], _ = l.clock.offset()
-	case mesh.Stalled: // the fence notices by itself, in onHeartbeat
+	case mesh.Stalled: // the fence detects stalls itself, in onHeartbeat
 	}
 }
 
-// onHeartbeat returns until when datagrams may leave, see fence, and for how long the host was suspended since the last
+// onHeartbeat returns until when datagrams may be sent (see fence), and how long the host was suspended since the last
 // heartbeat.
 func (p *peers) onHeartbeat(now time.Time) (until time.Time, asleep time.Duration) {
 	p.mu.Lock()
@@ -128,7 +128,7 @@ func (p *peers) hasSlept(now time.Time) bool {
 	return slept(monotonicAndWall(p.fence.last, now)) > 0
 }
 
-// hasReturned reports, once, whether a peer that has just synced had been down.
+// hasReturned reports whether a peer that has just synced had been down, and clears that flag.
 func (p *peers) hasReturned(id cluster.GatewayID) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -137,7 +137,7 @@ func (p *peers) hasReturned(id cluster.GatewayID) bool {
 	return was
 }
 
-// countSteered counts an initiation that was passed on to a peer.
+// countSteered counts an initiation that was forwarded to a peer.
 func (p *peers) countSteered(id cluster.GatewayID, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -146,12 +146,12 @@ func (p *peers) countSteered(id cluster.GatewayID, now time.Time) {
 	}
 }
 
-// noteLoad takes the load that a peer has told with an initiation; 0: none.
+// noteLoad records the load that a peer sent with a forwarded initiation. 0 is ignored.
 func (p *peers) noteLoad(id cluster.GatewayID, load int, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if l := p.loads[id]; l != nil && load > 0 {
-		l.estimate.Told(now, load)
+		l.estimate.SetTotal(now, load)
 	}
 }
 
@@ -176,15 +176,14 @@ func (p *peers) isDown(id cluster.GatewayID) bool {
 	return p.down[id]
 }
 
-// partitionSuspected reports whether a gateway that cannot be reached may be alive, and serve devices that the table
-// does not show.
+// partitionSuspected reports whether an unreachable gateway may be alive and serving devices that the table does not show.
 func (p *peers) partitionSuspected() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return len(p.lost) > 0
+	return len(p.unreachable) > 0
 }
 
-// accepts reports whether a peer takes devices.
+// accepts reports whether a peer accepts devices.
 func (p *peers) accepts(id cluster.GatewayID) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -197,7 +196,7 @@ func (p *peers) takesDevices(id cluster.GatewayID) bool {
 	return p.alive[id] && l != nil && l.Serving && !l.Draining
 }
 
-// takesSince returns since when a peer has taken devices without a break; zero: it does not take them.
+// takesSince returns since when a peer has continuously accepted devices, or the zero time if it does not accept them.
 func (p *peers) takesSince(id cluster.GatewayID) time.Time {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -238,7 +237,7 @@ func (p *peers) peerLoads(now time.Time) []placement.Load {
 	return out
 }
 
-// failoverCandidates returns self and the peers that take devices.
+// failoverCandidates returns self, followed by the peers that accept devices.
 func (p *peers) failoverCandidates(self placement.Candidate) []placement.Candidate {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -251,7 +250,7 @@ func (p *peers) failoverCandidates(self placement.Candidate) []placement.Candida
 	return out
 }
 
-// successor is a gateway that can continue sessions, in one run of its engine.
+// successor identifies one engine run of a gateway that can take over sessions.
 type successor struct {
 	placement.Candidate
 	incarnation uint64
@@ -292,10 +291,10 @@ func (p *peers) clock(id cluster.GatewayID) (time.Duration, bool) {
 	return 0, false
 }
 
-// maxLead keeps a clock that is plainly wrong from dating the initiations of all gateways.
+// maxLead limits how far one wrong clock can advance the initiation timestamps of all gateways.
 const maxLead = 10 * time.Minute
 
-// lead returns how far the foremost clock of all peers, alive or not, is ahead of ours.
+// lead returns how far the most advanced clock of all peers, alive or not, is ahead of ours, at most maxLead.
 func (p *peers) lead() (lead time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -326,7 +325,7 @@ func (p *peers) waitSynced(ctx context.Context, maxWait time.Duration) error {
 	}
 }
 
-// WaitSynced returns when a peer has sent all it knows, or after maxWait. It fails only if ctx ends.
+// WaitSynced waits until a peer has synced with this gateway, for at most maxWait. It fails only if ctx ends.
 func (m *Manager) WaitSynced(ctx context.Context, maxWait time.Duration) error {
 	return m.peers.waitSynced(ctx, maxWait)
 }
@@ -334,7 +333,7 @@ func (m *Manager) WaitSynced(ctx context.Context, maxWait time.Duration) error {
 // Peer is what another gateway reports of itself.
 type Peer struct {
 	Alive    bool // linked to this gateway
-	Reported bool // the fields below but ClockOffset are known
+	Reported bool // the report fields below are valid; for ClockOffset see ClockKnown
 
 	Sessions int
 	Serving  bool // see Manager.Ready
@@ -347,10 +346,10 @@ type Peer struct {
 
 	Exit   []byte // see Config.Exit; read only
 	Uplink []byte // see Config.Uplink; read only
-	Paths  []byte // likewise
+	Paths  []byte // see Config.Uplink; read only
 
 	ClockKnown  bool
-	ClockOffset time.Duration // by which its wall clock is ahead of ours
+	ClockOffset time.Duration // how far its wall clock is ahead of ours
 }
 
 // Peer returns what is known of another gateway.
@@ -367,8 +366,8 @@ func (m *Manager) Peer(id cluster.GatewayID) Peer {
 // skewWindow is the number of heartbeats over which a peer's clock is observed.
 const skewWindow = 32
 
-// clockSkew estimates how far a peer's wall clock is ahead of ours. A delay of a heartbeat makes the clock look behind,
-// and nothing makes it look ahead, so the greatest difference in two windows counts.
+// clockSkew estimates how far a peer's wall clock is ahead of ours. A delayed heartbeat can only make the clock look behind, so
+// the estimate is the maximum over the last two windows.
 type clockSkew struct {
 	n                int // heartbeats in this window
 	newest, previous time.Duration
@@ -376,7 +375,7 @@ type clockSkew struct {
 	settled          bool // previous is valid
 }
 
-// observe takes the clock, in microseconds since 1970, of a heartbeat that arrived at now. 0 is ignored.
+// observe records the peer's clock, in Unix microseconds, from a heartbeat that arrived at now. 0 is ignored.
 func (s *clockSkew) observe(clock int64, now time.Time, rtt time.Duration) {
 	if clock == 0 {
 		return

@@ -9,15 +9,15 @@ import (
 )
 
 const (
-	pingFresh = time.Second // age of a heartbeat that shows that they are being sent
+	pingFresh = time.Second // maximum age of the last heartbeat
 	pingPoll  = 100 * time.Millisecond
 )
 
-// Ping returns once the gateway has shown that it sends heartbeats, can change who owns a device, and would take over those
-// of a dead gateway; or when ctx ends. None of that waits for the disk or the network. Run must have been called.
+// Ping is a liveness check. It returns once heartbeats are being sent, m.mu can be acquired and the failover loop is responsive,
+// or when ctx ends. None of these waits for the disk or the network. Run must have been called.
 func (m *Manager) Ping(ctx context.Context) {
 	fresh := pingFresh
-	if m.resting() {
+	if m.singleGateway() {
 		fresh += loop.Period
 	}
 	for time.Since(m.peers.lastHeartbeat()) > fresh {
@@ -26,7 +26,7 @@ func (m *Manager) Ping(ctx context.Context) {
 		}
 	}
 	m.isActive(cluster.Key{})              // takes m.mu
-	for range 1 + cap(m.failover.wakeup) { // the last fits only when the loop has taken one
+	for range 1 + cap(m.failover.wakeup) { // the last send completes only after the loop has received one
 		select {
 		case <-ctx.Done():
 		case m.failover.wakeup <- struct{}{}:

@@ -14,14 +14,14 @@ import (
 	"gatemesh/node/loop"
 )
 
-// policy is what the store says about where devices belong. It is read only.
+// policy is an immutable snapshot of the placement settings in the store.
 type policy struct {
 	name        string
 	preferences cluster.Preferences
-	gateways    map[cluster.GatewayID]cluster.Gateway // only their names, and their sites if those count
+	gateways    map[cluster.GatewayID]cluster.Gateway // only Name and Site are set
 }
 
-// siteOf returns the gateways at the site of one; nil: it has none.
+// siteOf returns the gateways at the same site as n, or nil if n has no site.
 func (p *policy) siteOf(n cluster.GatewayID) placement.Group {
 	site := p.gateways[n].Site
 	if site == "" {
@@ -30,16 +30,16 @@ func (p *policy) siteOf(n cluster.GatewayID) placement.Group {
 	return func(n cluster.GatewayID) bool { return p.gateways[n].Site == site }
 }
 
-// policies keeps the policy and the tags of devices in memory, so that neither a handshake nor a failover reads them.
+// policies caches the policy and the devices' tags, so that handshakes and failovers need not read the store.
 type policies struct {
 	current  atomic.Pointer[policy]
-	overflow atomic.Uint32 // a placement.Overflow: of this gateway, as in its last heartbeat
+	overflow atomic.Uint32 // the placement.Overflow in this gateway's last heartbeat
 	wakeup   chan struct{} // capacity 1
 
 	mu      sync.Mutex                   // guards the fields below
 	stale   bool                         // settings or gateways have changed
 	changed map[string]bool              // IDs of devices that are to be read again
-	tags    map[cluster.Key]cluster.Tags // of all devices that have some; nil while there are no preferences
+	tags    map[cluster.Key]cluster.Tags // of all tagged devices; nil while there are no preferences
 }
 
 func newPolicies() *policies {
@@ -78,7 +78,7 @@ func (p *policies) take() (stale bool, devices []cluster.Key) {
 	return stale, devices
 }
 
-// keepTags begins or ends to keep the tags of devices, and reports whether it has begun just now.
+// keepTags turns the caching of device tags on or off, and reports whether it was just turned on.
 func (p *policies) keepTags(keep bool) (begun bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -114,11 +114,11 @@ func (p *policies) preferred(k cluster.Key) placement.Group {
 	return func(n cluster.GatewayID) bool { return preference.Includes(now.gateways[n]) }
 }
 
-// wish returns what decides on a device that comes by way of a gateway: its preference, that gateway's site, the policy.
-// Of the first two only usable gateways count.
-func (p *policies) wish(k cluster.Key, entry cluster.GatewayID, usable placement.Group) placement.Wish {
+// criteria returns the placement criteria for a device that contacts the given entry gateway: the device's preference, then the
+// entry gateway's site, then the policy. The first two are restricted to usable gateways.
+func (p *policies) criteria(k cluster.Key, entry cluster.GatewayID, usable placement.Group) placement.Criteria {
 	now := p.current.Load()
-	w := placement.Wish{Policy: now.name}
+	w := placement.Criteria{Policy: now.name}
 	for _, in := range []placement.Group{p.preferred(k), now.siteOf(entry)} {
 		if in != nil {
 			w.Groups = append(w.Groups, func(n cluster.GatewayID) bool { return in(n) && usable(n) })
@@ -127,7 +127,7 @@ func (p *policies) wish(k cluster.Key, entry cluster.GatewayID, usable placement
 	return w
 }
 
-// policyLoop follows the store.
+// policyLoop keeps the cached policy in sync with the store.
 func (m *Manager) policyLoop(ctx context.Context) error {
 	m.store.Subscribe(m.policies.onChange)
 	m.store.Subscribe(m.balancers.onChange)
@@ -142,7 +142,7 @@ func (m *Manager) policyLoop(ctx context.Context) error {
 	}
 }
 
-// readPolicies reads what has changed. It reads all devices only when the first preference is made.
+// readPolicies reloads what has changed. It reads all tagged devices only when the first preference is added.
 func (m *Manager) readPolicies() error {
 	stale, devices := m.policies.take()
 	var failed error
@@ -165,7 +165,7 @@ func (m *Manager) readPolicies() error {
 	return failed
 }
 
-// readPolicy replaces the policy, and returns the devices whose tags are to be read for it.
+// readPolicy reloads the policy, and returns the devices whose tags must be read as a result.
 func (m *Manager) readPolicy() ([]cluster.Key, error) {
 	name, err1 := m.store.AdminSetting(cluster.SettingPolicy)
 	preferences, err2 := m.store.Preferences()
@@ -218,23 +218,23 @@ func (m *Manager) overflowOf(n cluster.GatewayID) placement.Overflow {
 	return m.peers.overflow(n)
 }
 
-// within deletes the loads of other gateways.
+// within removes, in place, the loads of the gateways that are not in the group.
 func within(in placement.Group, loads []placement.Load) []placement.Load {
 	return slices.DeleteFunc(loads, func(l placement.Load) bool { return !in(l.Node) })
 }
 
-// comesHome reports whether a device that knocks here is to leave its owner for this gateway's site. This gateway itself
-// must have room, or the device might go from one foreign gateway to another with each handshake.
+// comesHome reports whether a device that initiates a handshake here should move from its owner to this gateway's site. This
+// gateway itself must have room, or the device might hop between remote gateways with each handshake.
 func (m *Manager) comesHome(k cluster.Key, owner cluster.GatewayID) bool {
 	site := m.policies.current.Load().siteOf(m.self)
 	return site != nil && !site(owner) && m.policies.preferred(k) == nil && placement.ActiveHasRoom(m.ownLoad(), nil)
 }
 
-// homeOf returns the gateway whose site a device belongs to that knocks at all its backup gateways: that of its file, or
-// else its last owner.
+// homeOf returns the gateway that determines the site of a device that contacts all its backup gateways: the gateway in its
+// configuration file, or else its last owner.
 func (m *Manager) homeOf(row placement.Session) cluster.GatewayID {
 	for _, g := range m.policies.current.Load().gateways {
-		if g.Site != "" { // else it does not matter
+		if g.Site != "" { // without sites the result does not matter
 			file := m.store.DeviceFile(row.Device) // the device may just have been removed
 			return cmp.Or(file.Gateway, row.Owner)
 		}

@@ -16,9 +16,9 @@ import (
 	"gatemesh/vpn"
 )
 
-// A client keeps the source of the last authentic message as its endpoint, also after it has changed networks. So a gateway
-// that is not a device's front sends to the device directly only if the source address will work wherever the address in the
-// device's file does. Otherwise the front is the proxy. Only IPv4 is considered: IPv6 is rarely translated.
+// A client keeps the source of the last authentic message as its endpoint, even after it changes networks. So a gateway other
+// than the entry gateway sends to a device directly only if its source address works everywhere that the configured endpoint
+// does. Otherwise the entry gateway acts as proxy. Only IPv4 is considered, because IPv6 is rarely translated.
 
 const (
 	publicReview  = time.Minute
@@ -30,8 +30,8 @@ type addressKind uint8
 
 const (
 	privateAddress    addressKind = 1 << iota // it works only within one network
-	translatedAddress                         // a NAT or a balancer has it; a new flow of the gateway may leave from another address
-	oneToOneNAT                               // with translatedAddress: new flows to the internet leave from the public address
+	translatedAddress                         // belongs to a NAT or balancer; new outgoing flows may use another source
+	oneToOneNAT                               // with translatedAddress: new flows to the internet use the public address
 )
 
 // carrierNAT is the shared address space of RFC 6598.
@@ -51,8 +51,8 @@ func isLocalName(name string) bool {
 // position is what a gateway knows of a device when it decides whether to send directly.
 type position struct {
 	privateEndpoint bool // the device sends to a private address
-	privateSource   bool // its datagrams come from a private address, so a NAT before the gateways may not lie in between
-	pinhole         bool // it has opened a flow to the gateway's public address, which a NAT restores in answers
+	privateSource   bool // its source address is private, so it may bypass the gateways' NAT
+	hasMapping      bool // it has opened a flow to the public address, which the NAT restores in replies
 }
 
 // allowsDirect reports whether a gateway with this kind of address may send to a device directly.
@@ -60,7 +60,7 @@ func (k addressKind) allowsDirect(p position) bool {
 	if private := k&privateAddress != 0; private != p.privateEndpoint {
 		return p.privateEndpoint
 	}
-	return k&translatedAddress == 0 || p.pinhole || k&oneToOneNAT != 0 && !p.privateSource
+	return k&translatedAddress == 0 || p.hasMapping || k&oneToOneNAT != 0 && !p.privateSource
 }
 
 // publicAddress is what a gateway has found out about its own public address.
@@ -70,10 +70,10 @@ type publicAddress struct {
 	port   uint16     // 0: not known
 }
 
-// publicFacts is what a publicAddress follows from.
+// publicFacts holds the inputs from which a publicAddress is derived.
 type publicFacts struct {
-	name       string       // the host part of the public address; "": that is an IP address
-	addrs      []netip.Addr // of the host part; none: the name has not resolved
+	name       string       // host name in the public address; "" for an IP address
+	addrs      []netip.Addr // addresses of that host; empty if the name did not resolve
 	virtual    []netip.Addr
 	isLocal    func(netip.Addr) bool
 	globalHost bool   // see isGlobalHost
@@ -86,7 +86,7 @@ func isGlobalHost(mesh netip.Addr, isLocal func(netip.Addr) bool) bool {
 	return mesh.Is4() && !isPrivate(mesh) && isLocal(mesh)
 }
 
-// classify describes a public address. Of several addresses of a name, the gateway's own counts.
+// classify determines the kind of the public address. If a name has several addresses, one of this gateway's own is preferred.
 func (f publicFacts) classify() (p publicAddress) {
 	addrs := slices.DeleteFunc(slices.Clone(f.addrs), func(a netip.Addr) bool { return !a.Is4() || a.IsLoopback() })
 	var a netip.Addr
@@ -104,7 +104,7 @@ func (f publicFacts) classify() (p publicAddress) {
 		}
 	case global && own:
 		p.source = a
-	case global, f.name != "" && !isLocalName(f.name) && f.nat != cluster.NATAbsent: // outside, the name may have another address
+	case global, f.name != "" && !isLocalName(f.name) && f.nat != cluster.NATAbsent: // the name may resolve differently outside
 		p.kind = translatedAddress
 	case own, !a.IsValid():
 		p.kind = privateAddress
@@ -117,7 +117,7 @@ func (f publicFacts) classify() (p publicAddress) {
 	return p
 }
 
-// publicRecord is what the store says about this gateway's public address.
+// publicRecord holds the stored settings that concern this gateway's public address.
 type publicRecord struct {
 	endpoint string // host:port
 	virtual  []netip.Addr
@@ -137,7 +137,7 @@ func (o *ownPublic) setRecord(r publicRecord) {
 	}
 }
 
-// publicLoop follows this gateway's public address. A name that ceases to resolve keeps its addresses.
+// publicLoop keeps this gateway's publicAddress up to date. If a name stops resolving, its previous addresses are kept.
 func (m *Manager) publicLoop(ctx context.Context) error {
 	f := publicFacts{isLocal: m.cfg.IsLocal}
 	for loop.Wait(ctx, m.public.wakeup, time.After(publicReview)) {
@@ -188,49 +188,51 @@ func (m *Manager) addressKindOf(n cluster.GatewayID) addressKind {
 	return p.kind
 }
 
-// hasPrivateEndpoint reports whether the device of a row sends to a private address. Only a front that has its public address
-// on its host sees that. Otherwise the device's file tells; if that has a name, the front's public address.
+// hasPrivateEndpoint reports whether the row's device sends to a private address. The entry gateway can see that only if its
+// public address is on its own host. Otherwise the endpoint in the device's configuration file decides or, if that is a name,
+// the entry gateway's public address.
 func (m *Manager) hasPrivateEndpoint(row placement.Session) bool {
-	front := m.frontOf(row)
-	kind := m.addressKindOf(front)
+	entry := m.entryOf(row)
+	kind := m.addressKindOf(entry)
 	seen := kind == 0 && isPrivate(row.Local)
-	if a, _ := m.store.Access(row.Device); a.Endpoint.Is4() && (!seen || !m.lives(front)) { // the device may just have been removed
+	if a, _ := m.store.Access(row.Device); a.Endpoint.Is4() && (!seen || !m.lives(entry)) { // the device may just have been removed
 		return isPrivate(a.Endpoint)
 	}
 	return seen || kind&privateAddress != 0
 }
 
-// allowsDirect reports whether a gateway's public address allows it to send to the device of a row without a proxy. A device
-// whose front is gone has nothing to lose.
-func (m *Manager) allowsDirect(n cluster.GatewayID, row placement.Session, pinhole bool) bool {
+// allowsDirect reports whether the public address of gateway n allows it to send to the row's device without a proxy. It always
+// does if the device is losing its entry gateway.
+func (m *Manager) allowsDirect(n cluster.GatewayID, row placement.Session, hasMapping bool) bool {
 	kind, source := m.addressKindOf(n), row.Endpoint.Addr()
-	return kind == 0 || !source.Is4() || m.losesFront(row) ||
-		kind.allowsDirect(position{m.hasPrivateEndpoint(row), isPrivate(source), pinhole})
+	return kind == 0 || !source.Is4() || m.losesEntry(row) ||
+		kind.allowsDirect(position{m.hasPrivateEndpoint(row), isPrivate(source), hasMapping})
 }
 
-// maySendDirectly is allowsDirect with the paths that are open now.
+// maySendDirectly is allowsDirect with the current NAT mappings.
 func (m *Manager) maySendDirectly(n cluster.GatewayID, row placement.Session) bool {
 	_, open := m.paths.address(row.Device, n)
 	return m.allowsDirect(n, row, open)
 }
 
-// mayAnswerDirectly is allowsDirect for a device whose initiation has come from an address, so that its paths may be about to open.
+// mayAnswerDirectly is like allowsDirect, for the response to an initiation. It also counts NAT mappings that are about to open.
 func (m *Manager) mayAnswerDirectly(n cluster.GatewayID, last placement.Session, from netip.AddrPort) bool {
 	last.Endpoint = from
-	return m.addressKindOf(n) == 0 || m.allowsDirect(n, last, m.hasPinhole(last.Device, n))
+	return m.addressKindOf(n) == 0 || m.allowsDirect(n, last, m.hasBackupPeer(last.Device, n))
 }
 
-// losesFront reports whether the gateway that the device of a row sends to is dead or stopping, and no other takes its address.
-func (m *Manager) losesFront(row placement.Session) bool {
-	front := m.frontOf(row)
-	if r, _ := m.peers.report(front); m.lives(front) && !r.Stopping {
+// losesEntry reports whether the entry gateway of the row's device is dead or stopping, and no other gateway will take over its
+// address.
+func (m *Manager) losesEntry(row placement.Session) bool {
+	entry := m.entryOf(row)
+	if r, _ := m.peers.report(entry); m.lives(entry) && !r.Stopping {
 		return false
 	}
 	virtual, _ := m.cfg.Virtual.Lookup(row.Local)
 	return len(virtual.Next) == 0
 }
 
-// directTo returns the route without a proxy to the device of a row, at an address.
+// directTo returns the route, without a proxy, to the row's device at the given address.
 func (m *Manager) directTo(row placement.Session, at netip.AddrPort) vpn.Route {
 	r := vpn.Route{Addr: at}
 	if p := m.public.current.Load(); p != nil && p.source.IsValid() && at.Addr().Is4() && !m.hasPrivateEndpoint(row) {
@@ -239,13 +241,13 @@ func (m *Manager) directTo(row placement.Session, at netip.AddrPort) vpn.Route {
 	return r
 }
 
-// withDirect adds the trial of the direct way to a route through a proxy.
+// withDirect returns the proxied route r, extended so that the given direct address is tried too.
 func (m *Manager) withDirect(k cluster.Key, r vpn.Route, at netip.AddrPort) vpn.Route {
 	r.Direct, r.DirectLocal = at, m.directTo(rowBy(k, r), at).Local
 	return r
 }
 
-// rowBy returns a row that has only a device and its route through a proxy.
+// rowBy returns a row in which only the device and its route are set.
 func rowBy(k cluster.Key, r vpn.Route) placement.Session {
 	return placement.Session{Device: k, Endpoint: r.Addr, Local: r.Local, Proxy: r.Proxy}
 }

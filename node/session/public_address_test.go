@@ -61,7 +61,7 @@ func TestClassify(t *testing.T) {
 }
 
 func TestAllowsDirect(t *testing.T) {
-	positions := [...]position{{}, {privateSource: true}, {privateSource: true, pinhole: true}, {privateEndpoint: true, privateSource: true}}
+	positions := [...]position{{}, {privateSource: true}, {privateSource: true, hasMapping: true}, {privateEndpoint: true, privateSource: true}}
 	for kind, want := range map[addressKind][len(positions)]bool{
 		0:                                  {true, true, true, true},
 		privateAddress:                     {false, false, false, true},

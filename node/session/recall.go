@@ -10,117 +10,118 @@ import (
 	"gatemesh/node/loop"
 )
 
-// A lost gateway may have claimed devices of this one and died before anybody heard of it. A stock client would send
-// there for ever. So while a gateway is lost, and shortly after, an owner recalls its silent devices by a handshake.
-// It does so sparingly while a gateway seems to have exited, for a firewall that rejects looks the same.
+// An unreachable gateway may have claimed this gateway's devices and died before the claims replicated. A stock client would
+// keep sending to it forever. So while a gateway is unreachable, and shortly after, an owner gets its silent devices back by a
+// re-handshake. It does so less often if the gateway seems to have exited, because a rejecting firewall looks the same.
 const (
-	recallAfter    = 600 * time.Millisecond // of silence
-	quickRecalls   = 3                      // the other gateway may call once more, and a device keeps its keys until the second handshake
-	idleAfter      = 2 * time.Second        // a device that was silent for so long gets one quick recall only
-	recallInterval = 200 * time.Millisecond
-	recallBatch    = 200              // handshakes in one interval
-	recallLinger   = 3 * time.Second  // after the last lost gateway has synced, exited or been evicted
-	recallReset    = 30 * time.Second // of steady traffic, after which a device's patience starts over
-	recallEnd      = time.Hour        // after the last failure: by then a deaf gateway has stopped trying
-	stayTime       = 15 * time.Second // into a split, by which the larger side has taken the devices that it reaches
-	claimTimeout   = 2 * time.Second  // for the answer to the first handshake under a claim
-	confirmTimeout = time.Second      // for the first message after a response under a claim
+	rehandshakeSilence  = 600 * time.Millisecond // of silence
+	quickRehandshakes   = 3                      // the other gateway may initiate again, and old keys last until the second handshake
+	idleAfter           = 2 * time.Second        // a device silent for this long gets only one quick re-handshake
+	rehandshakeInterval = 200 * time.Millisecond
+	rehandshakeBatch    = 200              // handshakes in one interval
+	rehandshakeLinger   = 3 * time.Second  // after the last unreachable gateway has synced, exited or been evicted
+	rehandshakeReset    = 30 * time.Second // of steady traffic, after which a device's backoff is reset
+	rehandshakeEnd      = time.Hour        // after the last failure; by then a gateway that cannot receive has given up
+	stayTime            = 15 * time.Second // after this much of a partition, the majority side has taken all devices it reaches
+	claimTimeout        = 2 * time.Second  // for the response to the first handshake after a claim
+	confirmTimeout      = time.Second      // for the first transport message after our response, during a claim
 )
 
-// patience returns the silence after which a device is recalled that was recalled so often before. It grows because most
-// silent devices are only idle. The side that yields waits long, or devices that reach both sides would never rest; but it
-// does call, because the other side may have died meanwhile.
-func patience(calls int, yields, urgent bool) time.Duration {
+// rehandshakeBackoff returns how long a device must be silent before its next re-handshake, given the number of earlier ones.
+// The time grows because most silent devices are merely idle. The minority side waits much longer, or devices that reach both
+// sides would flap; it still tries eventually, because the other side may have died.
+func rehandshakeBackoff(attempts int, inMinority, urgent bool) time.Duration {
 	switch {
-	case yields:
-		return time.Minute << (2 * min(calls, 2))
-	case !urgent && calls > 0:
+	case inMinority:
+		return time.Minute << (2 * min(attempts, 2))
+	case !urgent && attempts > 0:
 		return time.Minute
-	case calls < quickRecalls:
-		return recallAfter
+	case attempts < quickRehandshakes:
+		return rehandshakeSilence
 	}
-	return [...]time.Duration{idleAfter, 10 * time.Second, time.Minute}[min(calls-quickRecalls, 2)]
+	return [...]time.Duration{idleAfter, 10 * time.Second, time.Minute}[min(attempts-quickRehandshakes, 2)]
 }
 
-// recalls decides which devices are recalled when. It has no clock and does no I/O.
-type recalls struct {
-	changed time.Time // of the partition that devices is about
-	last    time.Time // round
-	backlog bool      // it left devices that were never called
-	devices map[cluster.Key]recalled
+// rehandshakes schedules the re-handshakes with silent devices. It reads no clock and does no I/O.
+type rehandshakes struct {
+	changed time.Time // the partition.changed that devices refers to
+	last    time.Time // time of the last round
+	backlog bool      // the last round skipped devices that have had no re-handshake yet
+	devices map[cluster.Key]rehandshakeState
 }
 
-type recalled struct {
-	calls  int
-	at     time.Time // of the last call
-	silent time.Time // when it was last found silent
-	stayed bool      // it was heard after stayTime without a call, so it is not yielded
+type rehandshakeState struct {
+	attempts int
+	at       time.Time // of the last re-handshake
+	silent   time.Time // when it was last found silent
+	stayed   bool      // heard unprompted after stayTime, so it is not left to the majority side
 }
 
-// wanted reports whether devices may be with a gateway that the session table does not show.
-func (r *recalls) wanted(p partition, now time.Time) bool {
-	return p.anyLost || r.recent(p, now)
+// wanted reports whether re-handshakes are needed, because devices may be with a gateway that the session table does not show.
+func (r *rehandshakes) wanted(p partition, now time.Time) bool {
+	return p.anyUnreachable || r.recent(p, now)
 }
 
-// recent reports whether idle devices are recalled too. Later only a busy device that falls silent is: a lost gateway
-// that hears devices repeats its trial without end, and takes all devices if that device stays.
-func (r *recalls) recent(p partition, now time.Time) bool {
-	return r.urgent(p, now) || now.Sub(p.failed) < recallEnd
+// recent reports whether the failure is recent enough for idle devices to get re-handshakes too. Later, only a busy device that
+// goes silent gets one. That must never stop: an unreachable gateway that hears devices repeats its peerTest forever, and takes
+// all devices if the tested one stays.
+func (r *rehandshakes) recent(p partition, now time.Time) bool {
+	return r.urgent(p, now) || now.Sub(p.failed) < rehandshakeEnd
 }
 
-// urgent reports whether a lost gateway is the reason.
-func (r *recalls) urgent(p partition, now time.Time) bool {
+// urgent reports whether the re-handshakes are due to an unreachable gateway, rather than one that has exited.
+func (r *rehandshakes) urgent(p partition, now time.Time) bool {
 	age := now.Sub(p.changed)
-	return age < recallLinger || age < recallEnd && (p.anyLost || r.backlog)
+	return age < rehandshakeLinger || age < rehandshakeEnd && (p.anyUnreachable || r.backlog)
 }
 
-// due returns the devices to recall now, given for how long each has been silent. Those that fell silent last come first.
-func (r *recalls) due(p partition, silences iter.Seq2[cluster.Key, time.Duration], now time.Time) (due []cluster.Key) {
+// due returns the devices that need a re-handshake now, given how long each has been silent. The most recently active come
+// first.
+func (r *rehandshakes) due(p partition, silences iter.Seq2[cluster.Key, time.Duration], now time.Time) (due []cluster.Key) {
 	if !r.wanted(p, now) {
 		r.devices = nil
 		return nil
 	}
-	if now.Sub(r.last) < recallInterval || p.reach != connected && !(p.reach == rejoining && p.hearsPeer) {
+	if now.Sub(r.last) < rehandshakeInterval || p.state != connected && !(p.state == rejoining && p.hearsPeer) {
 		return nil
 	}
 	if r.last = now; r.devices == nil || !r.changed.Equal(p.changed) {
-		r.devices, r.changed = map[cluster.Key]recalled{}, p.changed
+		r.devices, r.changed = map[cluster.Key]rehandshakeState{}, p.changed
 	}
 	overdue, urgent, recent := map[cluster.Key]time.Duration{}, r.urgent(p, now), r.recent(p, now)
 	for k, silence := range silences {
-		if silence < recallAfter {
+		if silence < rehandshakeSilence {
 			continue
 		}
 		d := r.devices[k]
 		d.stayed = d.stayed || d.at.IsZero() && now.Add(-silence).Sub(p.changed) > stayTime
-		yields := p.yields && !d.stayed && !(p.passed && d.at.IsZero())
-		if now.Sub(d.silent) > recallReset && !yields {
-			d.calls = 0
+		inMinority := p.inMinority && !d.stayed && !(p.passed && d.at.IsZero())
+		if now.Sub(d.silent) > rehandshakeReset && !inMinority {
+			d.attempts = 0
 		}
-		if silence > idleAfter && !yields {
-			d.calls = max(d.calls, quickRecalls-1)
+		if silence > idleAfter && !inMinority {
+			d.attempts = max(d.attempts, quickRehandshakes-1)
 		}
 		d.silent = now
 		r.devices[k] = d
-		if !recent && (yields || silence > idleAfter || d.calls >= quickRecalls) {
+		if !recent && (inMinority || silence > idleAfter || d.attempts >= quickRehandshakes) {
 			continue
 		}
-		if min(silence, now.Sub(d.at)) >= patience(d.calls, yields, urgent || !recent) {
-			overdue[k], due = silence+time.Duration(d.calls)*time.Hour, append(due, k)
+		if min(silence, now.Sub(d.at)) >= rehandshakeBackoff(d.attempts, inMinority, urgent || !recent) {
+			overdue[k], due = silence+time.Duration(d.attempts)*time.Hour, append(due, k)
 		}
 	}
 	slices.SortFunc(due, func(a, b cluster.Key) int { return cmp.Compare(overdue[a], overdue[b]) })
-	n := min(len(due), recallBatch)
+	n := min(len(due), rehandshakeBatch)
 	r.backlog = urgent && slices.ContainsFunc(due[n:], func(k cluster.Key) bool { return r.devices[k].at.IsZero() })
 	due = due[:n]
 	for _, k := range due {
-		r.devices[k] = recalled{r.devices[k].calls + 1, now, now, r.devices[k].stayed}
+		r.devices[k] = rehandshakeState{r.devices[k].attempts + 1, now, now, r.devices[k].stayed}
 	}
 	return due
 }
 
-// startClaimTimer gives a device that was taken over claimTimeout to answer the handshake that is about to begin. m.mu is
-// held.
+// startClaimTimer gives a claimed device claimTimeout to respond to the handshake that is about to start. m.mu is held.
 func (m *Manager) startClaimTimer(k cluster.Key) {
 	if deadline, ok := m.claims[k]; ok && deadline.IsZero() {
 		m.claims[k] = time.Now().Add(claimTimeout)
@@ -128,16 +129,17 @@ func (m *Manager) startClaimTimer(k cluster.Key) {
 	}
 }
 
-// prolongClaim keeps a claim while a device that has sent an initiation confirms the response. If its previous owner took the
-// device back meanwhile, this gateway would drop the new keys that the device is about to use. m.mu is held.
+// prolongClaim extends a claim until a device that has sent an initiation can confirm the response. Otherwise the previous owner
+// could take the device back, and this gateway would drop the keys that the device is about to use. m.mu is held.
 func (m *Manager) prolongClaim(k cluster.Key) {
 	if deadline, least := m.claims[k], time.Now().Add(confirmTimeout); !deadline.IsZero() && deadline.Before(least) {
 		m.claims[k] = least
 	}
 }
 
-// expireClaims gives back the devices that have not answered, so that their previous owner or the next successor tries.
-// The handshakes go on until one of those succeeds. It reports whether more claims are going to expire.
+// expireClaims withdraws the claims on devices that have not responded in time, so that the previous owner or the next successor
+// can try. This gateway's handshakes continue until one of them succeeds. It reports whether more claims have a running
+// deadline.
 func (m *Manager) expireClaims(now time.Time) (more bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -155,7 +157,7 @@ func (m *Manager) expireClaims(now time.Time) (more bool) {
 	return more
 }
 
-// giveBack ends the claim on a device that was taken over and has not answered. m.mu is held.
+// giveBack withdraws the claim on a device that was taken over and has not responded. m.mu is held.
 func (m *Manager) giveBack(k cluster.Key) {
 	delete(m.claims, k)
 	if m.ownershipOf(k) == active {

@@ -8,23 +8,23 @@ import (
 )
 
 // A gateway whose calls nobody answers stops drawing devices away before their owners stop recalling them.
-func TestTriesEndBeforeRecalls(t *testing.T) {
+func TestTriesEndBeforeRehandshakes(t *testing.T) {
 	var i isolation
 	var last time.Duration
 	begin := time.Now()
-	for age := time.Duration(0); age < 3*recallEnd; age += time.Second {
+	for age := time.Duration(0); age < 3*rehandshakeEnd; age += time.Second {
 		now := begin.Add(age)
-		if i.observe(signs{sides: sides{anyLost: true}, lostMore: age == 0, called: true, asked: true, network: now}, now); i.mayClaim() {
+		if i.observe(observation{sides: sides{anyUnreachable: true}, moreUnreachable: age == 0, initiated: true, asked: true, network: now}, now); i.mayClaim() {
 			last = age
 		}
 	}
-	if last < firstRetry || last > recallEnd/2 {
-		t.Errorf("last try after %v, want between %v and %v", last, firstRetry, recallEnd/2)
+	if last < firstRetry || last > rehandshakeEnd/2 {
+		t.Errorf("last try after %v, want between %v and %v", last, firstRetry, rehandshakeEnd/2)
 	}
 }
 
 // Every idle device is recalled, however many there are, and not for ever.
-func TestRecallsReachAllAndEnd(t *testing.T) {
+func TestRehandshakesReachAllAndEnd(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		sides   sides
@@ -32,9 +32,9 @@ func TestRecallsReachAllAndEnd(t *testing.T) {
 		end     time.Duration
 	}{
 		{"the lost gateway is back", sides{}, 10_000, 15 * time.Second},
-		{"it stays lost", sides{anyLost: true}, 1, time.Hour},
+		{"it stays lost", sides{anyUnreachable: true}, 1, time.Hour},
 	} {
-		begin, called := time.Now(), map[cluster.Key]bool{}
+		begin, initiated := time.Now(), map[cluster.Key]bool{}
 		p := partition{sides: c.sides, changed: begin}
 		idle := func(yield func(cluster.Key, time.Duration) bool) {
 			for i := range c.devices {
@@ -43,15 +43,15 @@ func TestRecallsReachAllAndEnd(t *testing.T) {
 				}
 			}
 		}
-		var r recalls
+		var r rehandshakes
 		var last time.Duration
-		for age := time.Duration(0); age < 2*c.end; age += recallInterval {
+		for age := time.Duration(0); age < 2*c.end; age += rehandshakeInterval {
 			for _, k := range r.due(p, idle, begin.Add(age)) {
-				called[k], last = true, age
+				initiated[k], last = true, age
 			}
 		}
-		if len(called) != c.devices || last > c.end {
-			t.Errorf("%s: %d devices recalled until %v, want %d within %v", c.name, len(called), last, c.devices, c.end)
+		if len(initiated) != c.devices || last > c.end {
+			t.Errorf("%s: %d devices recalled until %v, want %d within %v", c.name, len(initiated), last, c.devices, c.end)
 		}
 	}
 }

@@ -14,42 +14,42 @@ import (
 	"gatemesh/vpn"
 )
 
-// After a total loss, running devices keep sending to the gateway that served them last, whose address may never answer again.
-// So a backup has their addresses, and the gateway that is restored from it calls them there.
+// After the loss of all gateways, running devices keep sending to their last gateway, whose address may never respond again. So
+// a backup includes the devices' addresses, and a gateway restored from it initiates handshakes to them.
 
 const (
-	restoredCalls = 10 // how often each of these devices is called, callRetry apart
-	maxStrayPorts = 16 // that are remembered for one IP address
+	restoredDials     = 10 // attempts per device, dialRetry apart
+	maxCandidatePorts = 16 // per IP address
 )
 
-// strayPorts finds devices behind a symmetric NAT (RFC 4787, section 4.1), where the port in the backup is open only to the
-// device's last gateway. The device's spare peer still sends to this gateway's address, from a port that is open to this
-// gateway. Those messages cannot be authenticated, so they count only if they come from an IP address in the backup.
-type strayPorts struct {
+// candidatePorts finds devices behind a symmetric NAT (RFC 4787, section 4.1), where the port in the backup is open only to the
+// device's last gateway. The device's backup peer still sends to this gateway, from a port that is open to it. Those messages
+// cannot be authenticated, so they count only if their IP address is in the backup.
+type candidatePorts struct {
 	mu    sync.Mutex // guards the fields below
 	byIP  map[netip.Addr][]uint16
 	known map[netip.AddrPort]bool // in the backup, or in use by a device that has come back
 }
 
-func newStrayPorts(endpoints map[cluster.Key]netip.AddrPort) *strayPorts {
-	s := &strayPorts{byIP: map[netip.Addr][]uint16{}, known: map[netip.AddrPort]bool{}}
+func newCandidatePorts(endpoints map[cluster.Key]netip.AddrPort) *candidatePorts {
+	s := &candidatePorts{byIP: map[netip.Addr][]uint16{}, known: map[netip.AddrPort]bool{}}
 	for _, at := range endpoints {
 		s.byIP[at.Addr()], s.known[at] = nil, true
 	}
 	return s
 }
 
-func (s *strayPorts) add(from netip.AddrPort) {
+func (s *candidatePorts) add(from netip.AddrPort) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	ports, wanted := s.byIP[from.Addr()]
-	if wanted && !s.known[from] && from.Port() != 0 && len(ports) < maxStrayPorts && !slices.Contains(ports, from.Port()) {
+	if wanted && !s.known[from] && from.Port() != 0 && len(ports) < maxCandidatePorts && !slices.Contains(ports, from.Port()) {
 		s.byIP[from.Addr()] = append(ports, from.Port())
 	}
 }
 
 // exclude notes that the device at an address has come back.
-func (s *strayPorts) exclude(at netip.AddrPort) {
+func (s *candidatePorts) exclude(at netip.AddrPort) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if ports, wanted := s.byIP[at.Addr()]; wanted {
@@ -57,9 +57,9 @@ func (s *strayPorts) exclude(at netip.AddrPort) {
 	}
 }
 
-// target returns where to call a device. Every fourth attempt uses the port in the backup, so forged messages cannot prevent
-// that. callEndpoint changes its source address at every third attempt, so each port is called from each address.
-func (s *strayPorts) target(last netip.AddrPort, attempt int) netip.AddrPort {
+// target returns the address for a handshake attempt. Every fourth attempt uses the port in the backup, so that forged messages
+// cannot block it. dialEndpoint changes its source address every third attempt, so each port is tried from each source.
+func (s *candidatePorts) target(last netip.AddrPort, attempt int) netip.AddrPort {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if ports := s.byIP[last.Addr()]; len(ports) > 0 && attempt%4 != 0 {
@@ -79,15 +79,15 @@ func (m *Manager) Endpoints() map[cluster.Key]netip.AddrPort {
 	return all
 }
 
-// CallRestored calls devices at these addresses until a gateway serves them, for about a minute. It takes the map over, and
-// returns an error only if ctx has ended.
-func (m *Manager) CallRestored(ctx context.Context, endpoints map[cluster.Key]netip.AddrPort) error {
-	rounds := rate.NewLimiter(rate.Every(callRetry), 1)
-	calls := rate.NewLimiter(rate.Every(callInterval/callBatch), callBatch)
-	strays := newStrayPorts(endpoints)
-	m.engine.WatchStrays(strays.add)
-	defer m.engine.WatchStrays(nil)
-	for attempt := 0; attempt < restoredCalls && len(endpoints) > 0; {
+// DialRestored initiates handshakes with the devices at these addresses until a gateway serves them, for about a minute. It
+// takes ownership of the map, and returns an error only if ctx has ended.
+func (m *Manager) DialRestored(ctx context.Context, endpoints map[cluster.Key]netip.AddrPort) error {
+	rounds := rate.NewLimiter(rate.Every(dialRetry), 1)
+	calls := rate.NewLimiter(rate.Every(dialInterval/dialBatch), dialBatch)
+	ports := newCandidatePorts(endpoints)
+	m.engine.WatchUnknownSources(ports.add)
+	defer m.engine.WatchUnknownSources(nil)
+	for attempt := 0; attempt < restoredDials && len(endpoints) > 0; {
 		if err := rounds.Wait(ctx); err != nil {
 			return err
 		}
@@ -98,7 +98,7 @@ func (m *Manager) CallRestored(ctx context.Context, endpoints map[cluster.Key]ne
 			row, owned := m.table.Owner(k)
 			served := owned && m.lives(row.Owner)
 			if served {
-				strays.exclude(row.Endpoint)
+				ports.exclude(row.Endpoint)
 			}
 			return served
 		})
@@ -106,7 +106,7 @@ func (m *Manager) CallRestored(ctx context.Context, endpoints map[cluster.Key]ne
 			if err := calls.Wait(ctx); err != nil {
 				return err
 			}
-			m.callEndpoint(ctx, k, strays.target(at, attempt).String(), attempt)
+			m.dialEndpoint(ctx, k, ports.target(at, attempt).String(), attempt)
 		}
 		attempt++
 	}

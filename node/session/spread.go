@@ -11,28 +11,28 @@ import (
 	"gatemesh/vpn"
 )
 
-// Steering places a device when it connects, and one with a keepalive never connects again. So a gateway that joins is
-// given its share of the connected devices. They move only to a member that is younger than their owner, and only soon
-// after its admission: nothing moves back, and a restart moves nothing.
+// Steering places a device only when it connects, and a device with a keepalive never reconnects. So existing gateways transfer
+// a share of their devices to a gateway that joins. Devices move only to a newer member than their owner, and only soon after
+// its admission. So they never move back, and a restart moves nothing.
 const (
-	spreadAfter    = 5 * time.Second // since the admission: gateways that start together get their shares in one move
+	spreadAfter    = 5 * time.Second // after admission, so that gateways that start together get their shares at once
 	spreadUntil    = 5 * time.Minute
 	spreadInterval = 2 * time.Second // between rounds, for the loads to be reported
 	spreadBatch    = 512             // devices for one gateway in a round
 )
 
-// spread transfers devices to gateways that have just joined, and ends the condition when there are none.
+// spread transfers devices to gateways that have just joined. It clears the condition spreading when there are no such gateways.
 func (m *Manager) spread(ctx context.Context) {
-	m.conditions.set(spreading, false) // first: another one may join meanwhile
+	m.conditions.set(spreading, false) // clear first: another gateway may join meanwhile
 	admitted := m.newcomers()
 	if len(admitted) == 0 {
 		return
 	}
 	m.conditions.set(spreading, true)
 	own, peers := m.ownLoad(), m.peers.peerLoads(m.now())
-	own.Sessions = min(own.Sessions, m.table.Count(m.self)) // not those that it has just given away
+	own.Sessions = min(own.Sessions, m.table.Count(m.self)) // exclude the sessions that were just transferred
 	if site := m.policies.current.Load().siteOf(m.self); site != nil {
-		peers = within(site, peers) // nothing is owed to the others
+		peers = within(site, peers) // rebalance only within the site
 	}
 	for _, to := range m.linkedSuccessors() {
 		at, isNew := admitted[to.Node]
@@ -45,7 +45,7 @@ func (m *Manager) spread(ctx context.Context) {
 	}
 }
 
-// newcomers returns the times of admission of the members that have joined lately, and after this gateway.
+// newcomers returns the admission times of the members that joined recently and later than this gateway.
 func (m *Manager) newcomers() map[cluster.GatewayID]time.Time {
 	own, _, err := m.store.Admitted(m.self)
 	all, err2 := m.store.Admissions()
@@ -62,9 +62,9 @@ func (m *Manager) newcomers() map[cluster.GatewayID]time.Time {
 	return admitted
 }
 
-// give transfers up to n devices that connected before a time and prefer no other gateway, if the receiver may send to them
-// directly or a load balancer chooses their way. Those with the least traffic go first, for they have the fewest
-// connections to lose.
+// give transfers up to n devices to another gateway. It picks devices that connected before the given time and prefer no other
+// gateway. They must be behind a load balancer, or the receiver must be allowed to send to them directly. Devices with the least
+// traffic go first, because they have the fewest connections to lose.
 func (m *Manager) give(ctx context.Context, to successor, n int, before time.Time) {
 	sessions := map[cluster.Key]vpn.Session{}
 	for _, s := range m.engine.Sessions() {

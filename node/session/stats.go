@@ -16,15 +16,16 @@ import (
 	"gatemesh/vpn"
 )
 
-// kindSessionStats asks a gateway for a page of sessionStats: those of devices above the key in the request, in order.
-// Further keys in the request select devices.
+// kindSessionStats requests a page of sessionStats, sorted by device key and starting after the first key in the request. Any
+// further keys restrict the result to those devices.
 const kindSessionStats mesh.Method[[]byte, []sessionStats] = "sessions"
 
 const (
 	statsPageSize = 4096        // sessions in one answer
 	statsTimeout  = time.Second // for all gateways
 	relinkWait    = 50 * time.Millisecond
-	// silentAfter is more than the keepalive in a device's file, and less than the time in which its paths close.
+	// silentAfter is longer than the keepalive in a device's configuration file, and shorter than the timeout of its NAT
+	// mappings.
 	silentAfter = 27 * time.Second
 )
 
@@ -38,10 +39,10 @@ type sessionStats struct {
 	Since     int64          `cbor:"6,keyasint,omitempty"` // seconds since 1970; 0: unknown
 	Silent    bool           `cbor:"7,keyasint,omitempty"` // not heard for silentAfter
 
-	gateway cluster.GatewayID // that says so
+	gateway cluster.GatewayID // the gateway that reported it
 }
 
-// Stats is what the gateways said of their sessions at one moment. The zero value has no answers.
+// Stats is a snapshot of the sessions that the gateways reported. The zero value is empty.
 type Stats struct {
 	sessions map[cluster.Key]sessionStats
 	answered map[cluster.GatewayID]bool
@@ -55,7 +56,8 @@ func (s Stats) Traffic(k cluster.Key) uint64 { return s.sessions[k].Rx + s.sessi
 // HasAlarm reports whether a device has Problems.
 func (s Stats) HasAlarm(k cluster.Key) bool { return len(s.problems[k]) > 0 }
 
-// Reuse returns Stats that take counters from old ones, and all else from what this gateway knows now. It asks nobody.
+// Reuse returns Stats with the traffic counters of old and everything else from this gateway's current state. It queries no
+// other gateway.
 func (m *Manager) Reuse(old Stats) Stats {
 	return Stats{sessions: old.sessions, problems: m.problems(), reused: true}
 }
@@ -68,7 +70,7 @@ func (m *Manager) problems() map[cluster.Key][]string {
 	return problems
 }
 
-// Connected returns the rows of the devices that are connected, as far as the session table tells.
+// Connected returns the rows of the connected devices, according to the session table.
 func (m *Manager) Connected() map[cluster.Key]placement.Session {
 	rows, now := map[cluster.Key]placement.Session{}, m.store.Now()
 	for row := range m.table.Owned() {
@@ -79,7 +81,7 @@ func (m *Manager) Connected() map[cluster.Key]placement.Session {
 	return rows
 }
 
-// ConnectedAt returns the gateway that serves a device, as far as the session table tells.
+// ConnectedAt returns the gateway that serves a device, according to the session table.
 func (m *Manager) ConnectedAt(k cluster.Key) (gateway cluster.GatewayID, ok bool) {
 	row, owned := m.table.Owner(k)
 	return row.Owner, owned && m.isConnected(row, m.store.Now())
@@ -89,13 +91,13 @@ func (m *Manager) isConnected(row placement.Session, now time.Time) bool {
 	return hasKeys(row, now) && m.routeLives(row)
 }
 
-// routeLives reports whether the owner of a row lives, and the gateway that the device sends to.
+// routeLives reports whether both the owner and the entry gateway of a row are alive.
 func (m *Manager) routeLives(row placement.Session) bool {
-	return m.lives(row.Owner) && (row.Proxy.IsZero() || m.lives(m.frontOf(row)))
+	return m.lives(row.Owner) && (row.Proxy.IsZero() || m.lives(m.entryOf(row)))
 }
 
-// Served counts the devices that this gateway serves. Unlike the engine's count it leaves out those that another gateway
-// may count: devices that were taken over and have not answered, and all while this gateway is isolated.
+// Served counts the devices that this gateway serves. Unlike the engine's count, it omits devices that another gateway may also
+// count: those that were taken over and have not responded, and all devices while this gateway is isolated.
 func (m *Manager) Served() int {
 	if m.Has(Isolated) {
 		return 0
@@ -114,7 +116,7 @@ func (m *Manager) Served() int {
 // Device is the session of one device.
 type Device struct {
 	Connected        bool
-	CutOff           bool              // a gateway has its keys, but the gateway that it sends to is dead
+	CutOff           bool              // a gateway has its keys, but its entry gateway is dead
 	Silent           bool              // Connected, but not heard for silentAfter
 	Gateway          cluster.GatewayID // valid if Connected
 	Endpoint         netip.AddrPort    // valid if Connected
@@ -124,7 +126,7 @@ type Device struct {
 	Problems         []string          // of its alarms
 }
 
-// Device joins the session table with stats. Where the gateway of a device did not answer, the table must do.
+// Device combines a device's table row with stats. If the device's gateway did not respond, only the table is used.
 func (m *Manager) Device(k cluster.Key, stats Stats) Device {
 	owner, owned := m.table.Owner(k)
 	s, connected := stats.sessions[k]
@@ -148,8 +150,8 @@ func (m *Manager) Device(k cluster.Key, stats Stats) Device {
 	return d
 }
 
-// Stats asks all gateways for their sessions, or only for those of some devices. It leaves out gateways that do not
-// answer within a second.
+// Stats queries all gateways for their sessions, or only for those of the given devices. It omits gateways that do not respond
+// within a second.
 func (m *Manager) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
@@ -164,7 +166,7 @@ func (m *Manager) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 		if errs[i] = mesh.ErrNotLinked; member.Linked {
 			g.Go(func() error {
 				answers[i], errs[i] = m.requestStats(ctx, member.ID, devices)
-				if errors.Is(errs[i], mesh.ErrNotLinked) { // the link may just be replaced by another
+				if errors.Is(errs[i], mesh.ErrNotLinked) { // the link may be in the middle of being replaced
 					select {
 					case <-ctx.Done():
 					case <-time.After(relinkWait):
@@ -237,7 +239,7 @@ func (m *Manager) onStatsRequest(_ context.Context, _ mesh.GatewayID, payload []
 	return page[:min(len(page), statsPageSize)], nil
 }
 
-// ownSessionStats returns this gateway's confirmed sessions with some devices; none: with all.
+// ownSessionStats returns this gateway's confirmed sessions with the given devices, or all of them if devices is empty.
 func (m *Manager) ownSessionStats(devices []cluster.Key) []sessionStats {
 	var sessions []vpn.Session
 	if len(devices) == 0 {

@@ -18,21 +18,21 @@ import (
 const kindInitiation mesh.Message[steeredInitiation] = "initiation"
 
 const (
-	// decisionTTL is how long the same gateway answers a device: cookies and retries need that.
+	// decisionTTL is how long a device's initiations keep going to the same gateway, as cookies and retries require.
 	decisionTTL = 120 * time.Second
-	// retryGap tells a retry from a datagram that arrived twice. WireGuard retries after 5 s (REKEY_TIMEOUT).
+	// retryGap distinguishes a retry from a duplicated datagram. WireGuard retries after 5 s (REKEY_TIMEOUT).
 	retryGap = time.Second
-	// pendingTTL is how long a device that was answered, but has not confirmed, counts as a session to come.
+	// pendingTTL is how long an unconfirmed handshake counts toward this gateway's load.
 	pendingTTL = 3 * time.Second
-	// unconfirmedTTL is how long after an initiation a device may be with its target though no table row says so. After
-	// that, a device without an answer has sent another initiation (REKEY_TIMEOUT).
+	// unconfirmedTTL is how long after an initiation a device may be connected to the target without a table row showing it. By
+	// then, a device that got no response has retried (REKEY_TIMEOUT).
 	unconfirmedTTL = 5 * time.Second
 )
 
-// decision is where the last initiation of a device was sent.
+// decision records the gateway to which a device's last initiation was steered.
 type decision struct {
 	target cluster.GatewayID
-	epoch  uint64         // of the device's table row then; a greater one shows that the target answered
+	epoch  uint64         // of the device's row at that time; a greater one shows that the target responded
 	from   netip.AddrPort // of the last initiation
 	at     time.Time      // of the last initiation
 	until  time.Time
@@ -41,7 +41,7 @@ type decision struct {
 // destination is the gateway that answers an initiation.
 type destination struct {
 	gateway cluster.GatewayID
-	remote  bool // another gateway, to which the initiation is passed on
+	remote  bool // it is another gateway, so the initiation is forwarded
 }
 
 // handshakeRequest is an authentic initiation with what is known about its device.
@@ -51,29 +51,29 @@ type handshakeRequest struct {
 	now          time.Time
 	owner        placement.Session // valid if owned
 	owned        bool
-	successor    cluster.GatewayID            // that this gateway transferred the device to; zero: none
+	successor    cluster.GatewayID            // the gateway that this one transferred the device to; zero: none
 	accepts      func(cluster.GatewayID) bool // whether a gateway takes devices
 	moveToActive bool                         // its owner is a standby gateway, and an active one has room
 	comesHome    bool                         // see Manager.comesHome
 }
 
-// steering decides which gateway answers an initiation. It remembers its decisions, and which devices are being answered
-// here. It has no clock and does no I/O.
+// steering decides which gateway responds to an initiation. It remembers its decisions and the handshakes pending at this
+// gateway. It reads no clock and does no I/O.
 type steering struct {
 	self cluster.GatewayID
 
 	mu                sync.Mutex // guards the fields below
 	decisions         map[cluster.Key]decision
 	pendingHandshakes map[cluster.Key]pendingHandshake
-	steeredConfirmed  map[cluster.GatewayID]uint64 // devices confirmed here, by the gateway that passed them on
+	steeredConfirmed  map[cluster.GatewayID]uint64 // devices confirmed here, by the gateway that steered them
 	lastExpiry        time.Time
 	rnd               *rand.Rand
 	placer            *placement.Placer
 }
 
-// pendingHandshake is a device that was answered and has not confirmed yet.
+// pendingHandshake is a handshake that the device has not confirmed yet.
 type pendingHandshake struct {
-	from  cluster.GatewayID // that passed the initiation on; this gateway if the device sent it here
+	from  cluster.GatewayID // the gateway that forwarded the initiation, or this gateway
 	until time.Time
 }
 
@@ -88,7 +88,8 @@ func newSteering(self cluster.GatewayID, seed uint64) *steering {
 	}
 }
 
-// decide returns who answers. The first line that applies decides; place, which balances load, is the last:
+// decide returns the gateway that responds to an initiation. The first matching rule applies; the last calls place, which
+// balances load:
 //
 //	transferred, successor accepts devices ──────────► the successor
 //	owned by this gateway, need not move to active ──► here
@@ -135,11 +136,11 @@ func (s *steering) decide(request handshakeRequest, place func(answering int, r 
 	return destination{gateway: target, remote: target != s.self}
 }
 
-// caller chooses the gateway that calls a device.
-func (s *steering) caller(w placement.Wish, loads []placement.Load) (cluster.GatewayID, bool) {
+// initiator chooses the gateway that initiates a handshake with a device.
+func (s *steering) initiator(w placement.Criteria, loads []placement.Load) (cluster.GatewayID, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.placer.Caller(w, loads)
+	return s.placer.Initiator(w, loads)
 }
 
 // remember records a decision. s.mu is held.
@@ -155,16 +156,17 @@ func (r *handshakeRequest) ownedElsewhere(self cluster.GatewayID) bool {
 	return r.owned && r.owner.Owner != self && r.accepts(r.owner.Owner)
 }
 
-// answerHere records that an initiation could not be passed on, or came back. epoch is that of the device's table row.
+// answerHere records that this gateway responds, because the initiation could not be forwarded or was returned. epoch is that of
+// the device's table row.
 func (s *steering) answerHere(device cluster.Key, epoch uint64, from netip.AddrPort, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.remember(device, s.self, epoch, from, now)
 }
 
-// unconfirmed returns the devices whose last initiation this gateway passed to a gateway that is down now, if no table
-// row says who answered: the target may have died between its answer and telling the others. Such a device sends to the
-// dead gateway for good, for its client followed the answer. rowOf returns a device's table row.
+// unconfirmed returns the devices whose last initiation was forwarded to a gateway that is now down, and that have no newer
+// table row. That gateway may have died after responding but before replicating its row. Such a device has roamed to the dead
+// gateway and would stay there. rowOf returns a device's table row.
 func (s *steering) unconfirmed(
 	down cluster.GatewayID, now time.Time, rowOf func(cluster.Key) placement.Session,
 ) map[cluster.Key]placement.Session {
@@ -176,7 +178,7 @@ func (s *steering) unconfirmed(
 			continue
 		}
 		if row := rowOf(device); row.Epoch <= d.epoch {
-			row.Owner, row.Endpoint, row.Proxy = down, d.from, s.self // it knocked here
+			row.Owner, row.Endpoint, row.Proxy = down, d.from, s.self // this gateway received the initiation
 			out[device] = row
 		}
 	}
@@ -190,7 +192,7 @@ func (s *steering) forget(device cluster.Key) {
 	delete(s.decisions, device)
 }
 
-// acceptSteered records that a device is answered here because another gateway passed its initiation on.
+// acceptSteered records a pending handshake that another gateway has steered here.
 func (s *steering) acceptSteered(device cluster.Key, from cluster.GatewayID, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -198,7 +200,7 @@ func (s *steering) acceptSteered(device cluster.Key, from cluster.GatewayID, now
 	s.pendingHandshakes[device] = pendingHandshake{from, now.Add(pendingTTL)}
 }
 
-// answering returns how many devices were answered or called here and have not confirmed.
+// answering returns the number of unconfirmed handshakes at this gateway, incoming and outgoing.
 func (s *steering) answering(now time.Time) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -206,7 +208,7 @@ func (s *steering) answering(now time.Time) int {
 	return len(s.pendingHandshakes)
 }
 
-// underWay reports whether a device's own initiation has just come here. A call would replace that handshake.
+// underWay reports whether an initiation from the device has just arrived here. An outgoing handshake would replace it.
 func (s *steering) underWay(device cluster.Key, now time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -214,7 +216,7 @@ func (s *steering) underWay(device cluster.Key, now time.Time) bool {
 	return ok && now.Sub(d.at).Abs() < retryGap
 }
 
-// wasSteered reports whether another gateway passed on the pending handshake of a device.
+// wasSteered reports whether another gateway steered the device's pending handshake here.
 func (s *steering) wasSteered(device cluster.Key) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -222,7 +224,7 @@ func (s *steering) wasSteered(device cluster.Key) bool {
 	return ok && a.from != s.self
 }
 
-// confirmed ends the pending handshake of a device, and counts it if another gateway passed it on.
+// confirmed removes the pending handshake of a device, and counts it if another gateway steered it here.
 func (s *steering) confirmed(device cluster.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -244,7 +246,7 @@ func (s *steering) steeredCounts() []steeredCount {
 	return out
 }
 
-// tidy frees what a storm of handshakes has left.
+// tidy frees the memory left over from a reconnect burst.
 func (s *steering) tidy(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -252,7 +254,7 @@ func (s *steering) tidy(now time.Time) {
 	s.decisions, s.pendingHandshakes = shrunk(s.decisions), shrunk(s.pendingHandshakes)
 }
 
-// shrunk returns a copy of a map with few entries: a map keeps the room that a crowd took.
+// shrunk returns a fresh copy of m if m has few entries, and otherwise m. Go maps do not release memory after deletions.
 func shrunk[K comparable, V any](m map[K]V) map[K]V {
 	const few = 512
 	if len(m) > few {
@@ -279,16 +281,16 @@ func (s *steering) expire(now time.Time) {
 	}
 }
 
-// steeredInitiation is an initiation that one gateway passes to another. The other returns it if it cannot answer,
-// because it is full or does not know the device yet.
+// steeredInitiation is an initiation that one gateway forwards to another. The receiver returns it if it cannot respond, because
+// it is full or does not know the device yet.
 type steeredInitiation struct {
 	From       netip.AddrPort `cbor:"1,keyasint"`
 	Initiation []byte         `cbor:"2,keyasint"`
 	Device     [32]byte       `cbor:"3,keyasint"`
 	Returned   bool           `cbor:"4,keyasint,omitempty"`
-	Local      netip.Addr     `cbor:"5,keyasint"`           // that the device sent it to
-	Channel    uint32         `cbor:"6,keyasint,omitempty"` // through which it may be answered; 0: none
-	Load       int            `cbor:"7,keyasint,omitempty"` // of the sender: sessions and arriving devices; 0: not told
+	Local      netip.Addr     `cbor:"5,keyasint"`           // the address that the device sent it to
+	Channel    uint32         `cbor:"6,keyasint,omitempty"` // proxy channel for the response; 0: none
+	Load       int            `cbor:"7,keyasint,omitempty"` // the sender's sessions plus pending handshakes; 0: unknown
 }
 
 // initiationSize is the length of a handshake initiation (WireGuard whitepaper, section 5.4.2).
@@ -299,12 +301,12 @@ func (i *steeredInitiation) Valid() bool {
 		i.Load >= 0 && i.Load <= maxLoad
 }
 
-// Steer is the engine's [vpn.SteerFunc]: it returns whether this gateway answers an initiation, and otherwise passes it
-// on.
+// Steer is the engine's [vpn.SteerFunc]. It returns true if this gateway should respond to the initiation; otherwise it forwards
+// the initiation.
 func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool {
 	m.catchUpAfterSleep()
 	if m.Has(Isolated) {
-		m.assess() // this initiation ends it
+		m.assess() // this initiation ends the isolation
 	}
 	now, from := m.now(), route.Addr
 	owner, owned := m.table.Owner(device)
@@ -312,7 +314,7 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 	last := m.latestAt(device, from, m.self, route.Local)
 	accepts := func(n cluster.GatewayID) bool {
 		return m.peers.accepts(n) && (m.CanProxy(n) ||
-			!m.Pinned(last) && (m.mayAnswerDirectly(n, last, from) || !placement.ActiveHasRoom(m.ownLoad(), nil)))
+			!m.NonRoaming(last) && (m.mayAnswerDirectly(n, last, from) || !placement.ActiveHasRoom(m.ownLoad(), nil)))
 	}
 	request := handshakeRequest{
 		device: device, from: from, now: now, owner: owner, owned: owned, successor: to, accepts: accepts,
@@ -344,13 +346,13 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 	return false
 }
 
-// sendInitiation does not block.
+// sendInitiation sends i, with this gateway's load, to another gateway. It does not block.
 func (m *Manager) sendInitiation(to mesh.GatewayID, i steeredInitiation) error {
 	i.Load = m.engine.Count() + m.arriving()
 	return kindInitiation.Send(m.mesh, to, i)
 }
 
-// onInitiation answers an initiation that another gateway passed on, or returns it.
+// onInitiation responds to an initiation that another gateway has forwarded, or returns it to that gateway.
 func (m *Manager) onInitiation(from mesh.GatewayID, i steeredInitiation) error {
 	m.peers.noteLoad(cluster.GatewayID(from), i.Load, m.now())
 	if i.Returned {
@@ -367,7 +369,7 @@ func (m *Manager) onInitiation(from mesh.GatewayID, i steeredInitiation) error {
 	return nil
 }
 
-// canServe reports whether this gateway can answer a device that another one passed on.
+// canServe reports whether this gateway can accept a device that another gateway has steered here.
 func (m *Manager) canServe(device cluster.Key) bool {
 	if _, err := m.store.Access(device); err != nil || !m.Ready() {
 		return false
@@ -380,11 +382,11 @@ func (m *Manager) canServe(device cluster.Key) bool {
 	return owned && owner.Owner == m.self || m.engine.Count() < capacity && !m.Has(Draining)
 }
 
-// arriving returns how many devices wait for their answer here, or have not confirmed it.
+// arriving returns the number of handshakes that are queued or unconfirmed at this gateway.
 func (m *Manager) arriving() int { return m.steering.answering(m.now()) + m.engine.Waiting() }
 
-// ownLoad is this gateway's load, for placement. Unlike that of a peer it leaves out the initiations that wait, so
-// gateways with equal queues pass nothing to each other: that doubles the cost of a handshake.
+// ownLoad returns this gateway's load for placement. Unlike a peer's load it omits queued initiations, so that gateways with
+// equal queues do not forward to each other, which would double the cost of a handshake.
 func (m *Manager) ownLoad() placement.Load {
 	capacity, standby := m.cfg.Offer()
 	return placement.Load{
@@ -393,7 +395,7 @@ func (m *Manager) ownLoad() placement.Load {
 	}
 }
 
-// Loads returns the loads of all gateways that live, this one's last.
+// Loads returns the loads of all live gateways, with this gateway's last.
 func (m *Manager) Loads() []placement.Load { return append(m.peers.peerLoads(m.now()), m.ownLoad()) }
 
 func (m *Manager) isStandby() bool {

@@ -5,36 +5,38 @@ import (
 	"time"
 )
 
-// A client that does not follow still accepts the messages of a gateway that claims it wrongly. Its replay window then
-// refuses the lower counters of its owner, who goes on hearing it and so sees no reason to recall it. Two signs tell the
-// owner that it needs new keys.
+// A non-roaming client still accepts messages from a gateway that claims it wrongly. Its replay window then rejects the owner's
+// lower counters. The owner keeps hearing the device, so no re-handshake is triggered by silence. It detects the need for new
+// keys in afterUnknownResponse and rehandshakeWithdrawn instead.
 
-// strayPause after the last sign, the claimant has ended its quick recalls: a client keeps one handshake only.
-const strayPause = recallAfter + 2*recallInterval
+// rehandshakeDelay outlasts the other gateway's quick re-handshakes. A client keeps only one handshake in progress.
+const rehandshakeDelay = rehandshakeSilence + 2*rehandshakeInterval
 
-// OnStrayResponse is the engine's callback. It does not block.
-func (m *Manager) OnStrayResponse(from netip.AddrPort) {
+// OnUnknownResponse is the engine's callback for a handshake response with an unknown index. It does not block.
+func (m *Manager) OnUnknownResponse(from netip.AddrPort) {
 	select {
 	case m.misrouted.responses <- from:
 	default:
 	}
 }
 
-// afterStrayResponse is the sign during a split: the device answers the claimant's initiation, but here.
-func (m *Manager) afterStrayResponse(from netip.AddrPort, now time.Time) {
+// afterUnknownResponse schedules a re-handshake with the device at from. During a partition, a non-roaming device sends its
+// response to the claimant's initiation here.
+func (m *Manager) afterUnknownResponse(from netip.AddrPort, now time.Time) {
 	m.mu.Lock()
 	k, _, ok := m.endpoints.device(from)
 	m.mu.Unlock()
 	if ok {
-		m.failover.recallAt(k, now.Add(strayPause))
+		m.failover.rehandshakeAfter(k, now.Add(rehandshakeDelay))
 	}
 }
 
-// recallWithdrawn looks for the sign after it: the claimant's row names the keys that are still in use here.
-func (m *Manager) recallWithdrawn() {
+// rehandshakeWithdrawn runs after a partition. It schedules a re-handshake with each device whose current keys appear in another
+// gateway's withdrawn claim.
+func (m *Manager) rehandshakeWithdrawn() {
 	for _, row := range m.table.OwnedBy(m.self) {
 		if m.table.ClaimWithdrawn(row) {
-			m.failover.recallAt(row.Device, time.Now().Add(strayPause))
+			m.failover.rehandshakeAfter(row.Device, time.Now().Add(rehandshakeDelay))
 		}
 	}
 }

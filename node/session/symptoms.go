@@ -11,14 +11,15 @@ import (
 const (
 	lockoutRefusals = 3                // in a row
 	maxRetryGap     = 30 * time.Second // a device retries after 5 s and renews its keys after 120 s
-	retryJitter     = time.Second      // of the network's delay
+	retryJitter     = time.Second      // allowed variation of the network delay
 )
 
-// refusals follows the initiations of a device that were refused for their timestamps. A device that is locked out
-// keeps retrying, and its clock runs as fast as ours. A recording repeats itself, or has the gaps of a healthy device.
+// refusals tracks a device's initiations that were refused for their timestamps. A locked-out device keeps retrying, with
+// timestamps that advance at the rate of our clock. A replayed recording instead repeats timestamps, or has the long gaps of a
+// healthy device.
 type refusals struct {
 	n         int
-	at, clock time.Time // of the last one that counted: by our clock, by the device's
+	at, clock time.Time // our time and the device's timestamp at the last counted refusal
 }
 
 // observe reports whether the device seems to be locked out, at most once per retryGap.
@@ -34,34 +35,34 @@ func (r *refusals) observe(clock, now time.Time) bool {
 	return r.n >= lockoutRefusals
 }
 
-// turnWindow is the time within which three turns show that two machines use one key. The one that gets no answers
-// makes new keys after 15 s. A device that roams keeps its keys.
-const turnWindow = time.Minute
+// alternationWindow is the time within which three address changes show that two machines use one key. The machine that gets no
+// replies rekeys after 15 s, whereas a roaming device keeps its keys.
+const alternationWindow = time.Minute
 
-// turns follows the addresses at which a device confirms new keys.
-type turns struct {
-	front       cluster.GatewayID
+// alternation tracks the addresses from which a device confirms new keys.
+type alternation struct {
+	entry       cluster.GatewayID
 	index       uint32
-	at          time.Time // of the last keys
+	at          time.Time // when the last keys were confirmed
 	last, other netip.AddrPort
-	changes     [3]time.Time // between last and other, newest first
+	changes     [3]time.Time // times of the switches between last and other, newest first
 }
 
-// observe takes a confirmed row, and reports whether it is the third turn between two addresses.
-func (t *turns) observe(row placement.Session, now time.Time) bool {
+// observe records a confirmed row, and reports whether it is the third switch between two addresses within alternationWindow.
+func (t *alternation) observe(row placement.Session, now time.Time) bool {
 	if row.Index == t.index {
 		return false
 	}
-	moved := row.Front() != t.front
-	t.front, t.index, t.at = row.Front(), row.Index, now
+	moved := row.Entry() != t.entry
+	t.entry, t.index, t.at = row.Entry(), row.Index, now
 	switch {
 	case row.Endpoint == t.last:
 		return false
 	case row.Endpoint != t.other,
-		moved && row.Endpoint.Addr() == t.last.Addr(): // a symmetric NAT shows each gateway another port
+		moved && row.Endpoint.Addr() == t.last.Addr(): // a symmetric NAT uses a different port for each gateway
 		clear(t.changes[:])
 	}
 	t.last, t.other = row.Endpoint, t.last
 	t.changes = [...]time.Time{now, t.changes[0], t.changes[1]}
-	return now.Sub(t.changes[2]) <= turnWindow
+	return now.Sub(t.changes[2]) <= alternationWindow
 }

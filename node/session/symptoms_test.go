@@ -35,7 +35,7 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
-func TestTurns(t *testing.T) {
+func TestAlternation(t *testing.T) {
 	for name, tt := range map[string]struct {
 		rows string // each: gateway, host, port, keys
 		gap  int64  // seconds
@@ -50,7 +50,7 @@ func TestTurns(t *testing.T) {
 		"always another port": {"ax11 ax22 ax33 ax44", 1, false},
 		"symmetric NAT":       {"ax11 bx22 ax13 bx24", 1, false},
 	} {
-		var seen turns
+		var seen alternation
 		got := false
 		for i, r := range strings.Fields(tt.rows) {
 			at := netip.AddrPortFrom(netip.AddrFrom4([4]byte{r[1]}), uint16(r[2]))

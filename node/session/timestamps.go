@@ -9,7 +9,8 @@ import (
 )
 
 const (
-	// timestampInterval is how recent an accepted initiation may be when all gateways crash, and be replayed afterwards.
+	// timestampInterval is the time between saves. If all gateways crash, an initiation accepted within this time can be
+	// replayed afterwards.
 	timestampInterval = time.Second
 	timestampTimeout  = 5 * time.Second // of one write
 	// rowLife is how long the session table keeps rows that nobody renews: their timestamps protect against replays.
@@ -17,11 +18,11 @@ const (
 	expireInterval = time.Minute
 )
 
-// timestampLoop saves the greatest TAI64N timestamp that any gateway received from each device. So an old initiation is
-// still refused after a restart of all gateways. It also expires rows of the session table, and alarms.
+// timestampLoop saves the greatest TAI64N timestamp that any gateway has received from each device, so that old initiations are
+// still refused after all gateways restart. It also expires session table rows and alarms.
 func (m *Manager) timestampLoop(ctx context.Context) error {
 	tick, expire := loop.After(timestampInterval), loop.After(expireInterval)
-	var written, awake <-chan struct{} // nil: tick comes soon enough
+	var written, awake <-chan struct{} // nil unless tick is slowed down for single-gateway mode
 	for failed := false; ; {
 		select {
 		case <-ctx.Done():
@@ -39,8 +40,8 @@ func (m *Manager) timestampLoop(ctx context.Context) error {
 		tick, written, awake = loop.After(timestampInterval), nil, nil
 		m.endAlarms()
 		timestamps := m.table.RisenTimestamps()
-		if len(timestamps) == 0 && m.mesh.Resting() {
-			tick, written, awake = loop.After(loop.Period), m.rowWritten, m.mesh.Awake()
+		if len(timestamps) == 0 && m.mesh.IsSingleGateway() {
+			tick, written, awake = loop.After(loop.Period), m.rowWritten, m.mesh.SingleGatewayEnded()
 		}
 		err := m.saveTimestamps(ctx, timestamps)
 		if err != nil && !failed && ctx.Err() == nil {

@@ -15,26 +15,26 @@ import (
 )
 
 const (
-	kindTransfer    mesh.Method[transferRequest, []bool] = "handover" // a call with a transferRequest; its answer is a list of bool: which exports were taken
+	kindTransfer    mesh.Method[transferRequest, []bool] = "handover" // an RPC with a transferRequest; the reply has a bool for each accepted export
 	kindMinCounters mesh.Message[[]byte]                 = "floors"   // a chunk of vpn.Floors
 )
 
 const (
-	transferTimeout     = time.Second         // of one call
-	maxTransferBytes    = mesh.MaxMessage / 2 // from which on no export is added to a call
-	maxTransferSessions = 512                 // in one call
+	transferTimeout     = time.Second         // of one RPC
+	maxTransferBytes    = mesh.MaxMessage / 2 // no export is added to an RPC beyond this size
+	maxTransferSessions = 512                 // per RPC
 )
 
-// transferRequest carries sessions for the receiver to keep, or to continue now.
+// transferRequest carries sessions that the receiver should keep as copies or, if Final is set, take over now.
 type transferRequest struct {
 	Final   bool       `cbor:"1,keyasint,omitempty"` // the sender has stopped sending to the devices: take them over now
 	Exports [][]byte   `cbor:"2,keyasint"`           // made by vpn.Gateway.Export
-	Epochs  []uint64   `cbor:"3,keyasint,omitempty"` // of the sender's table rows, which may arrive later; for each export if Final
+	Epochs  []uint64   `cbor:"3,keyasint,omitempty"` // if Final, one per export: the epoch of the sender's row, which may arrive later
 	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // of the same rows
-	Spread  bool       `cbor:"5,keyasint,omitempty"` // the sender keeps other devices: this is no drain
+	Spread  bool       `cbor:"5,keyasint,omitempty"` // rebalancing, not a drain: the sender keeps other devices
 	Flows   []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Gateway.ExportFlows
 
-	Stopping bool `cbor:"7,keyasint,omitempty"` // the sender's process ends, so the sender cannot be a proxy
+	Stopping bool `cbor:"7,keyasint,omitempty"` // the sender is exiting, so it cannot be a proxy
 }
 
 // rowRoute is the route in a table row.
@@ -63,7 +63,7 @@ func (m *Manager) requestTransfer(ctx context.Context, to cluster.GatewayID, r t
 	return taken, err
 }
 
-// onTransfer keeps the sessions that another gateway copies here, and takes over those that it transfers for good.
+// onTransfer imports the sessions that another gateway sends, and takes them over if the request is final.
 func (m *Manager) onTransfer(_ context.Context, from mesh.GatewayID, r transferRequest) ([]bool, error) {
 	if !m.Ready() || m.Has(Draining) {
 		return nil, errors.New("does not accept devices now")
@@ -108,7 +108,7 @@ func (m *Manager) mayTransfer(from cluster.GatewayID, k cluster.Key) bool {
 	return !owned || s.Owner == from || s.Owner != m.self && !m.peers.isAlive(s.Owner)
 }
 
-// row returns the sender's row for export i of a final request. The one that is known here may be older.
+// row returns the sender's row for export i of a final request. known is the locally replicated row, which may be older.
 func (r transferRequest) row(i int, from cluster.GatewayID, known placement.Session) placement.Session {
 	known.Owner, known.Epoch = from, max(known.Epoch, r.Epochs[i])
 	if i < len(r.Routes) && zoneless(r.Routes[i].Endpoint, r.Routes[i].Local) {

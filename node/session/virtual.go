@@ -10,16 +10,16 @@ import (
 )
 
 const (
-	reliefTimeout = time.Second // for which a drain waits until other gateways have taken the virtual addresses
-	// reliefPoll lets the new holder open its channels before the devices are transferred. Until then their datagrams come
-	// over the mesh, and could arrive after their sessions have ended here.
+	reliefTimeout = time.Second // how long a drain waits for other gateways to take the virtual addresses
+	// reliefPoll gives the new holder time to open its proxy channels before the devices are transferred. Until then their
+	// datagrams travel over the mesh, and could arrive after their sessions have ended here.
 	reliefPoll = 150 * time.Millisecond
 )
 
-// Standing is [vip.Config.Standing].
-func (m *Manager) Standing() vip.Standing {
+// Fitness is the callback for [vip.Config.Fitness].
+func (m *Manager) Fitness() vip.Fitness {
 	p := m.assess()
-	s := vip.Standing{Priority: vip.Active, Split: p.anyLost, Yields: p.yields, Unsure: p.outnumbered || !p.mayClaim(), Isolated: p.muted}
+	s := vip.Fitness{Priority: vip.Active, Split: p.anyUnreachable, Yields: p.inMinority, Unsure: p.outnumbered || !p.mayClaim(), Isolated: p.muted}
 	switch {
 	case m.Has(Starting) || m.cfg.Silenced():
 		s.Priority = vip.Unfit
@@ -31,20 +31,20 @@ func (m *Manager) Standing() vip.Standing {
 	return s
 }
 
-// OnOwnClaims is [vip.Config.ClaimsChanged].
+// OnOwnClaims is the callback for [vip.Config.ClaimsChanged].
 func (m *Manager) OnOwnClaims() {
-	m.engine.ExpectUnknown(reliefTimeout) // if it has taken an address, all its traffic comes here before channels are open
+	m.engine.ExpectUnknown(reliefTimeout) // a new holder gets all traffic before its proxy channels are open
 	m.mesh.HeartbeatNow()
 }
 
-// OnHolders is [vip.Config.StatusChanged].
+// OnHolders is the callback for [vip.Config.StatusChanged].
 func (m *Manager) OnHolders() {
 	loop.Wake(m.copies.wakeup)
 	loop.Wake(m.holderWakeup)
 	loop.Wake(m.failover.wakeup)
 }
 
-// waitRelieved returns when other gateways have taken the virtual addresses of this one, as far as they can.
+// waitRelieved waits, for at most reliefTimeout, until this gateway holds no virtual address that another gateway could take.
 func (m *Manager) waitRelieved(ctx context.Context) {
 	m.cfg.Virtual.Wake()
 	for end := time.Now().Add(reliefTimeout); m.cfg.Virtual.Relievable() && time.Now().Before(end); {

@@ -12,23 +12,24 @@ import (
 	"gatemesh/vpn"
 )
 
-// A device that sends to a virtual address notices nothing when that moves. Its owner has to answer through the new
-// holder. A former holder that drains can still send from the address for a second, so nothing is lost meanwhile.
+// A device does not notice when the virtual address that it sends to moves, so its owner must reply through the new holder. A
+// draining former holder can still send from the address for a second, so no packets are lost meanwhile.
 
 const (
 	channelTime  = 400 * time.Millisecond // for a new holder to open its channels, and for a drain to move most devices
 	holderReview = time.Second            // between checks: a late datagram can lead a route back to a former holder
 )
 
-// holderOf returns who holds the virtual address to which the device of a row sends; zero: nobody, or it is none.
+// holderOf returns the holder of the virtual address that the row's device sends to. It returns zero if the address is not
+// virtual or has no holder.
 func (m *Manager) holderOf(row placement.Session) cluster.GatewayID {
 	v, _ := m.cfg.Virtual.Lookup(row.Local)
 	return v.Holder
 }
 
-// firstSuccessor returns the gateway to which the device of a row sends once its owner is gone. The answer is the same
-// before and after a virtual address moves. It returns the owner if no gateway comes first. That includes a holder's
-// devices with other open paths, which spread over all gateways.
+// firstSuccessor returns the gateway that the row's device will send to once its owner is gone. The result is the same before
+// and after a virtual address moves. It returns the owner if no gateway takes precedence, as for a holder's devices with other
+// NAT mappings, which are spread over all gateways.
 func (m *Manager) firstSuccessor(row placement.Session) cluster.GatewayID {
 	v, virtual := m.cfg.Virtual.Lookup(row.Local)
 	other := func(n cluster.GatewayID) bool { return !n.IsZero() && n != row.Owner }
@@ -40,29 +41,32 @@ func (m *Manager) firstSuccessor(row placement.Session) cluster.GatewayID {
 	case len(v.Next) > 0:
 		return v.Next[0]
 	}
-	return row.Front()
+	return row.Entry()
 }
 
-// awaitsHolder reports whether the takeover of a lost gateway's device waits until its virtual address has moved. If only
-// the mesh is cut it never does, and a claim would interrupt a working session when the cut heals.
+// awaitsHolder reports whether the takeover of an unreachable gateway's device must wait until its virtual address has moved. If
+// only the mesh is cut, the address never moves, and a claim would interrupt a working session when the partition heals.
 func (m *Manager) awaitsHolder(row placement.Session, p partition) bool {
 	v, _ := m.cfg.Virtual.Lookup(row.Local)
-	if !v.Holder.IsZero() || len(v.Next) == 0 || p.outnumbered || !slices.Contains(p.lost, mesh.GatewayID(row.Owner)) {
+	if !v.Holder.IsZero() || len(v.Next) == 0 || p.outnumbered || !slices.Contains(p.unreachable, mesh.GatewayID(row.Owner)) {
 		return false
 	}
 	return row.Roaming.IgnoresPaths() || !slices.ContainsFunc(m.OpenPaths(row.Device), m.lives)
 }
 
-// leftByAddress reports whether the route of a row leads through a former holder.
-func (m *Manager) leftByAddress(row placement.Session) bool { return m.frontOf(row) != row.Front() }
-
-// awaitsHolderLoop reports whether a datagram came to another gateway only because a virtual address has moved there,
-// while the old route still works. Answers by the new one would arrive before its channel is open.
-func (m *Manager) awaitsHolderLoop(own placement.Session, front cluster.GatewayID, d datagram) bool {
-	return m.IsVirtual(own.Local) && d.Local == own.Local && d.From == own.Endpoint && front != own.Front() && m.lives(own.Front())
+// routesViaFormerHolder reports whether the row's route leads through a former holder of its virtual address.
+func (m *Manager) routesViaFormerHolder(row placement.Session) bool {
+	return m.entryOf(row) != row.Entry()
 }
 
-// holderLoop has the routes of this gateway's devices follow the virtual addresses.
+// awaitsHolderLoop reports whether rerouting should be left to holderLoop. That is so if the datagram reached another gateway
+// only because a virtual address moved there, and the old route still works. Replies by the new route would arrive before its
+// proxy channel is open.
+func (m *Manager) awaitsHolderLoop(own placement.Session, entry cluster.GatewayID, d datagram) bool {
+	return m.IsVirtual(own.Local) && d.Local == own.Local && d.From == own.Endpoint && entry != own.Entry() && m.lives(own.Entry())
+}
+
+// holderLoop reroutes this gateway's devices when virtual addresses move.
 func (m *Manager) holderLoop(ctx context.Context) error {
 	var review <-chan time.Time
 	for fresh := false; ; {
@@ -77,31 +81,31 @@ func (m *Manager) holderLoop(ctx context.Context) error {
 		case <-review:
 			m.followHolders(false)
 			if fresh {
-				m.callByHolders()
+				m.redialViaHolders()
 			}
 			review, fresh = time.After(holderReview), false
 		}
 	}
 }
 
-// followHolders changes the routes that lead through former holders. If early, it only opens the channel for one that
-// still works; the device's first datagram through it changes the route.
+// followHolders changes the routes that lead through former holders. If early is set and the old route still works, it only
+// opens the new proxy channel; the device's first datagram through it then changes the route.
 func (m *Manager) followHolders(early bool) {
 	routes := map[cluster.Key]vpn.Route{}
 	for _, row := range m.table.OwnedBy(m.self) {
 		switch {
 		case m.holderOf(row).IsZero() || !m.isActive(row.Device):
-		case m.mustJoinFront(row):
+		case m.mustJoinEntry(row):
 			m.conditions.set(leavingProxies, true)
 			loop.Wake(m.drainWakeup)
-		case m.leftByAddress(row):
-			if r := m.routeTo(row, false); !early || m.frontOf(row) == m.self || !m.lives(row.Front()) {
+		case m.routesViaFormerHolder(row):
+			if r := m.routeTo(row, false); !early || m.entryOf(row) == m.self || !m.lives(row.Entry()) {
 				routes[row.Device] = r
 			}
 		}
 	}
 	if early {
-		for _, row := range m.calledByFormerHolder() {
+		for _, row := range m.dialedViaFormerHolder() {
 			m.routeTo(row, false) // opens the channel
 		}
 	}
@@ -111,20 +115,20 @@ func (m *Manager) followHolders(early bool) {
 	}
 }
 
-// callByHolders repeats the handshakes that may have gone through a former holder.
-func (m *Manager) callByHolders() {
-	for _, row := range m.calledByFormerHolder() {
-		m.callAgain(row)
+// redialViaHolders repeats the handshakes that may have gone through a former holder.
+func (m *Manager) redialViaHolders() {
+	for _, row := range m.dialedViaFormerHolder() {
+		m.redial(row)
 	}
 	m.announceChannels()
 }
 
-// calledByFormerHolder returns the rows of devices that were taken over without keys before their address had moved.
-func (m *Manager) calledByFormerHolder() (rows []placement.Session) {
+// dialedViaFormerHolder returns the rows of devices that were taken over without keys before their virtual address moved.
+func (m *Manager) dialedViaFormerHolder() (rows []placement.Session) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for k, o := range m.ownership {
-		if row, _ := m.table.Latest(k); o == initiating && m.leftByAddress(row) {
+		if row, _ := m.table.Latest(k); o == initiating && m.routesViaFormerHolder(row) {
 			rows = append(rows, row)
 		}
 	}

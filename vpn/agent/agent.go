@@ -30,17 +30,17 @@ type Network interface {
 	Close() error
 }
 
-// Options are the surroundings of an Agent. Only Network and Log are required.
+// Options configures an Agent. Only Network and Log are required.
 type Options struct {
 	Network Network
 	Log     *slog.Logger
 	Report  control.Report
-	// Interface or Proxy tells in the status how programs reach the tunnel.
+	// Interface or Proxy is shown in the status as the way that programs reach the tunnel.
 	Interface, Proxy string
 
 	Bind conn.Bind // nil: UDP sockets
 	Mark uint32    // the sockets' fwmark; 0: none
-	// Lookup resolves host names outside the tunnel, as [net.Resolver.LookupNetIP]. nil: the system's resolver.
+	// Lookup resolves host names outside the tunnel, like [net.Resolver.LookupNetIP]. If nil, the system's resolver is used.
 	Lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	Dialer Dialer           // for TCP, outside the tunnel
 	Now    func() time.Time // the wall clock; nil: time.Now
@@ -58,36 +58,36 @@ type Agent struct {
 
 	answered atomic.Bool // a gateway has answered a ping since the start
 
-	woke           signal // the device has slept
+	woke           signal // the device woke from sleep
 	networkChanged signal // the host's addresses or routes have changed
-	doubt          signal // the tunnel is to be checked now
-	outdated       signal // the gateway has another configuration
-	pathChanged    signal // the path MTU is to be measured
-	roundFailed    signal // a round of the search has ended without an answer
+	checkNow       signal // requests an immediate tunnel check
+	outdated       signal // the gateway has a newer configuration
+	pathChanged    signal // requests a path MTU measurement
+	roundFailed    signal // a search round ended without a response
 
-	transportChanged signal     // between UDP and TCP
-	returns          udpReturns // only returnToUDP uses it
+	transportChanged signal     // switched between UDP and TCP
+	returns          udpReturns // used only by returnToUDP
 
 	applying sync.Mutex // held by apply; guards source
-	source   netip.Addr // of client
+	source   netip.Addr // source address of client
 
 	mu      sync.Mutex // guards current
 	current connection
 }
 
-// connection is what the client has seen last.
+// connection is the last observed state of the connection.
 type connection struct {
-	reason   string // why it is not connected; "": it is
-	verdict  string // why the cluster refuses the device, by its device port; takes the place of other reasons
-	pong     control.Pong
-	endpoint netip.AddrPort
-	pathMTU  int   // 0: the configured MTU passes, or nothing is known
-	applyErr error // of the last change of the network
-	saveErr  error // of the last change of the state
+	reason    string // why the client is not connected; "" if it is
+	rejection string // why the cluster refuses the device, as reported by the device port; overrides reason
+	pong      control.Pong
+	endpoint  netip.AddrPort
+	pathMTU   int   // 0 if the configured MTU works or the path MTU is unknown
+	applyErr  error // result of the last apply
+	saveErr   error // result of the last save
 }
 
-// New opens the UDP socket and applies the saved addresses and MTU. After an error the caller closes the network;
-// otherwise the caller must call Run, which does.
+// New opens the UDP socket and applies the saved addresses and MTU. On error the caller must close the network. Otherwise the
+// caller must call Run, which closes it.
 func New(store *Store, o Options) (*Agent, error) {
 	if o.Bind == nil {
 		o.Bind = udp.New(1)
@@ -100,10 +100,10 @@ func New(store *Store, o Options) (*Agent, error) {
 	}
 	a := &Agent{
 		options: o, log: o.Log, store: store, current: connection{reason: reasonStarting},
-		woke: newSignal(), networkChanged: newSignal(), doubt: newSignal(), outdated: newSignal(), pathChanged: newSignal(),
+		woke: newSignal(), networkChanged: newSignal(), checkNow: newSignal(), outdated: newSignal(), pathChanged: newSignal(),
 		roundFailed: newSignal(), transportChanged: newSignal(),
 	}
-	a.tcp = newTCPBind(o.Bind, o.Dialer, a.doubt.raise)
+	a.tcp = newTCPBind(o.Bind, o.Dialer, a.checkNow.raise)
 	a.tap = newTap(o.Network.Device(), func(packet []byte) bool {
 		client := a.client.Load()
 		return client != nil && client.Receive(packet)
@@ -120,13 +120,13 @@ func New(store *Store, o Options) (*Agent, error) {
 		a.tunnel.device.Close()
 		return nil, err
 	}
-	if err := a.apply(); err != nil { // not fatal: only the tunnel can bring a configuration that works
+	if err := a.apply(); err != nil { // not fatal: a working configuration can only arrive through the tunnel
 		a.log.Warn("cannot apply the saved configuration", "error", err)
 	}
 	return a, nil
 }
 
-// Run enrols the device if that is due, and keeps it connected until ctx ends or the network's device fails. Then it closes
+// Run enrols the device if necessary, and keeps it connected until ctx is done or the network's TUN device fails. Then it closes
 // the network. If the cluster refuses the enrol key, Run returns an [*Error].
 func (a *Agent) Run(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
@@ -145,13 +145,14 @@ func (a *Agent) Run(ctx context.Context) error {
 	return group.Wait()
 }
 
-// connect keeps the enrolled device connected until ctx ends. When it returns, nothing changes the tunnel or the network any more.
+// connect keeps the enrolled device connected until ctx is done. After it returns, no goroutine changes the tunnel or the
+// network.
 func (a *Agent) connect(ctx context.Context) {
-	var inquiries errgroup.Group
-	inquiries.Go(func() error { a.explainFailures(ctx); return nil })
+	var queries errgroup.Group
+	queries.Go(func() error { a.explainFailures(ctx); return nil })
 	for pong := a.search(ctx); pong != nil; pong = a.search(ctx) {
 		if !a.answered.Swap(true) {
-			_ = a.apply() // follow applies again, and reports the error
+			_ = a.apply() // follow retries and reports the error
 		}
 		a.setConnected(*pong, a.tunnel.clusterKey())
 		if err := a.stayConnected(ctx); ctx.Err() == nil {
@@ -159,14 +160,14 @@ func (a *Agent) connect(ctx context.Context) {
 		}
 	}
 	if addr := a.tunnel.clusterPeer().endpoint; a.connection().reason == "" {
-		a.save(func(s *State) { s.use(addr, "") }) // the cluster may have moved the device since the last ping
+		a.save(func(s *State) { s.use(addr, "") }) // the device may have migrated since the last ping
 	}
-	_ = inquiries.Wait() // explainFailures returns no error
+	_ = queries.Wait() // explainFailures returns no error
 }
 
-// stayConnected returns when a new handshake is needed, and says why.
+// stayConnected maintains the connection until a new handshake is needed, and returns the reason.
 func (a *Agent) stayConnected(ctx context.Context) error {
-	a.doubt.raise() // the first ping has waited for the handshake, so its round trip is too long
+	a.checkNow.raise() // measure the RTT again: the first ping also waited for the handshake
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return a.monitor(ctx) })
 	group.Go(func() error { return a.awaitSleep(ctx) })
@@ -176,7 +177,7 @@ func (a *Agent) stayConnected(ctx context.Context) error {
 	return group.Wait()
 }
 
-// NetworkChanged tells the agent that the host's addresses or routes have changed. It does not block.
+// NetworkChanged notifies the agent that the host's addresses or routes have changed. It does not block.
 func (a *Agent) NetworkChanged() { a.networkChanged.raise() }
 
 func (a *Agent) connection() connection {
@@ -187,7 +188,7 @@ func (a *Agent) connection() connection {
 
 func (a *Agent) roundTrip() time.Duration { return a.connection().pong.RTT }
 
-// raiseRoundTrip has the round trip count as at least d, until the next ping is answered.
+// raiseRoundTrip raises the RTT estimate to at least d, until the next ping is answered.
 func (a *Agent) raiseRoundTrip(d time.Duration) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -199,7 +200,7 @@ func (a *Agent) setConnected(pong control.Pong, clusterKey key) {
 	endpoint := a.tunnel.clusterPeer().endpoint
 	a.mu.Lock()
 	before := a.current
-	a.current.reason, a.current.verdict, a.current.pong, a.current.endpoint = "", "", pong, endpoint
+	a.current.reason, a.current.rejection, a.current.pong, a.current.endpoint = "", "", pong, endpoint
 	a.mu.Unlock()
 	moved := endpoint != before.endpoint || pong.Gateway != before.pong.Gateway
 	if moved || before.reason != "" {
@@ -209,7 +210,7 @@ func (a *Agent) setConnected(pong control.Pong, clusterKey key) {
 	}
 	if isTCP(endpoint) != isTCP(before.endpoint) {
 		a.transportChanged.raise()
-		a.outdated.raise() // only UDP has spare peers
+		a.outdated.raise() // backup peers exist only over UDP
 	}
 	state := a.store.State()
 	if moved || clusterKey != state.WorkingKey || before.saveErr != nil || state.Enrolment.Barred {
@@ -226,13 +227,13 @@ func (a *Agent) setConnected(pong control.Pong, clusterKey key) {
 func (a *Agent) setDisconnected(reason string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if reason = cmp.Or(a.current.verdict, reason); reason != a.current.reason {
+	if reason = cmp.Or(a.current.rejection, reason); reason != a.current.reason {
 		a.log.Warn("not connected", "reason", reason)
 	}
 	a.current.reason = reason
 }
 
-// save changes the state. A disk that fails does not end the tunnel: the status shows the error.
+// save updates and writes the state. A disk error does not stop the tunnel; it appears in the status.
 func (a *Agent) save(change func(*State)) {
 	err := a.store.update(change)
 	a.mu.Lock()
@@ -243,7 +244,7 @@ func (a *Agent) save(change func(*State)) {
 	a.current.saveErr = err
 }
 
-// logFailure logs the error of a repair that the next check or round repeats.
+// logFailure logs a failed tunnel change, which the next check or search round retries.
 func (a *Agent) logFailure(err error) {
 	if err != nil {
 		a.log.Warn("cannot change the tunnel", "error", err)

@@ -13,11 +13,11 @@ import (
 	"golang.zx2c4.com/wireguard/device"
 )
 
-// searchBind lets the search decide where and when initiations for the cluster go.
+// searchBind is a conn.Bind that lets the gateway search control where and when handshake initiations for the cluster are sent.
 //
-// WireGuard can complete only its latest handshake, so a new initiation for each gateway would end the earlier attempts.
-// During a search the bind therefore holds the initiation back, and the search sends copies of it. Gateways treat a copy
-// as a replay once they know its timestamp, and of two responses the device takes the first.
+// WireGuard can complete only its latest handshake, so a new initiation per gateway would cancel the earlier attempts. During a
+// search the bind therefore holds the initiation back, and the search sends copies of it. A gateway that has already seen the
+// timestamp drops the copy as a replay. If two gateways respond, the device uses the first response.
 type searchBind struct {
 	conn.Bind
 	searching atomic.Bool
@@ -25,9 +25,9 @@ type searchBind struct {
 
 	mu         sync.Mutex           // guards the fields below
 	cluster    device.CookieChecker // recognizes initiations for the cluster's key by their mac1
-	initiation []byte               // the latest for the cluster; nil: none
-	lastSent   time.Time            // of an initiation for the cluster
-	keepalive  chan struct{}        // closed when the next keepalive has been sent; nil: nobody waits
+	initiation []byte               // the latest initiation held back; nil if none
+	lastSent   time.Time            // when the last initiation for the cluster was sent
+	keepalive  chan struct{}        // closed after the next keepalive is sent; nil if nobody waits
 }
 
 // errOversized is WSAEMSGSIZE, which Windows returns for a datagram that is larger than the buffer. Other systems truncate.
@@ -81,7 +81,7 @@ func (b *searchBind) keepaliveSent() {
 	}
 }
 
-// hold reports whether an initiation is left to the search.
+// hold stores an initiation for the cluster during a search, and reports whether it did so.
 func (b *searchBind) hold(initiation []byte) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -119,8 +119,8 @@ func (b *searchBind) sendInitiation(to netip.AddrPort) error {
 	return b.Bind.Send([][]byte{initiation}, endpoint)
 }
 
-// initiationGap is the least time between two new initiations. A gateway ignores the second within 20 ms, and their
-// timestamps step by 17 ms.
+// initiationGap is the minimum time between two new initiations. A gateway ignores a second initiation within 20 ms, and
+// handshake timestamps have a resolution of 17 ms.
 const initiationGap = 50 * time.Millisecond
 
 // untilNextInitiation returns how long a new initiation has to wait. It may be negative.

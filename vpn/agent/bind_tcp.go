@@ -20,24 +20,24 @@ import (
 )
 
 const (
-	// dialTimeout limits the connection, the proxy, TLS and the upgrade together.
+	// dialTimeout covers the TCP connection, the proxy, TLS and the WebSocket upgrade together.
 	dialTimeout = 15 * time.Second
-	// redialGap is the least time between two connections to one endpoint.
+	// redialGap is the minimum time between two dials to the same endpoint.
 	redialGap = attemptGap
 )
 
-// tcpBind adds WebSockets to a bind of UDP sockets. WireGuard knows only IP addresses, and an HTTP proxy may be the only
-// one that can look a name up. So each TCP endpoint gets an address in ff00::/8, where no gateway can be, and sending to
-// that address opens a connection.
+// tcpBind adds WebSocket transport to a UDP bind. WireGuard endpoints must be IP addresses, but a host name may be resolvable
+// only by the HTTP proxy. So each TCP endpoint gets a placeholder address in ff00::/8, and sending to that address opens a
+// connection.
 type tcpBind struct {
 	conn.Bind
-	dialer   Dialer
-	lost     func() // the other end has closed a connection, or it has failed
-	incoming chan delivery
-	streams  errgroup.Group
+	dialer       Dialer
+	onDisconnect func() // called when a connection fails or the gateway closes it
+	incoming     chan delivery
+	streams      errgroup.Group
 
 	mu        sync.Mutex    // guards the fields below, and tcpEndpoint.stream
-	closed    chan struct{} // of the last Open; nil: the bind is closed
+	closed    chan struct{} // created by Open; nil while the bind is closed
 	endpoints map[netip.AddrPort]*tcpEndpoint
 	addresses map[string]netip.AddrPort
 }
@@ -46,7 +46,7 @@ type tcpBind struct {
 type tcpEndpoint struct {
 	addr   netip.AddrPort
 	name   string  // HOST:PORT
-	stream *stream // the latest; nil: none
+	stream *stream // the latest connection, or nil
 }
 
 func (*tcpEndpoint) ClearSrc()             {}
@@ -56,35 +56,35 @@ func (e *tcpEndpoint) DstToString() string { return e.addr.String() }
 func (e *tcpEndpoint) DstIP() netip.Addr   { return e.addr.Addr() }
 func (e *tcpEndpoint) DstToBytes() []byte  { return []byte(e.name) }
 
-// stream is one connection, from the start of dialing.
+// stream is one WebSocket connection, which may still be dialing.
 type stream struct {
 	queue  *wsconn.Queue
 	began  time.Time
-	ctx    context.Context // ends with the connection
+	ctx    context.Context // canceled when the connection ends
 	cancel context.CancelFunc
 	dialed chan struct{} // closed when the connection is open or err is set
 	err    error
-	from   atomic.Pointer[conn.Endpoint] // what WireGuard is told that its datagrams come from
+	from   atomic.Pointer[conn.Endpoint] // the source endpoint reported to WireGuard
 }
 
-// delivery is datagrams that wait for WireGuard.
+// delivery is a batch of received datagrams for WireGuard to read.
 type delivery struct {
 	datagrams [][]byte
 	from      conn.Endpoint
-	taken     chan int // how many of them; capacity 1
+	taken     chan int // receives the number of datagrams consumed; capacity 1
 }
 
-func newTCPBind(udp conn.Bind, dialer Dialer, lost func()) *tcpBind {
+func newTCPBind(udp conn.Bind, dialer Dialer, onDisconnect func()) *tcpBind {
 	return &tcpBind{
-		Bind: udp, dialer: dialer, lost: lost, incoming: make(chan delivery),
+		Bind: udp, dialer: dialer, onDisconnect: onDisconnect, incoming: make(chan delivery),
 		endpoints: map[netip.AddrPort]*tcpEndpoint{}, addresses: map[string]netip.AddrPort{},
 	}
 }
 
-// isTCP reports whether an address is one of tcpBind.address.
+// isTCP reports whether addr is a placeholder from tcpBind.address.
 func isTCP(addr netip.AddrPort) bool { return addr.Addr().Is6() && addr.Addr().As16()[0] == 0xff }
 
-// address returns the address that stands for the TCP endpoint HOST:PORT.
+// address returns the placeholder address of the TCP endpoint HOST:PORT.
 func (b *tcpBind) address(name string) netip.AddrPort {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -98,7 +98,7 @@ func (b *tcpBind) address(name string) netip.AddrPort {
 	return addr
 }
 
-// describe returns HOST:PORT and the transport of any address.
+// describe returns the HOST:PORT and transport of a UDP or placeholder address.
 func (b *tcpBind) describe(addr netip.AddrPort) (endpoint, transport string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -110,7 +110,7 @@ func (b *tcpBind) describe(addr netip.AddrPort) (endpoint, transport string) {
 
 // ParseEndpoint implements conn.Bind.
 func (b *tcpBind) ParseEndpoint(s string) (conn.Endpoint, error) {
-	addr, _ := netip.ParseAddrPort(s) // the other bind reports the error
+	addr, _ := netip.ParseAddrPort(s) // b.Bind reports a parse error
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if e := b.endpoints[addr]; e != nil {
@@ -144,7 +144,7 @@ func (b *tcpBind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
 	}), port, nil
 }
 
-// Close implements conn.Bind. It ends all connections; wait waits for that.
+// Close implements conn.Bind. It closes all connections without waiting for them; see wait.
 func (b *tcpBind) Close() error {
 	b.mu.Lock()
 	if b.closed != nil {
@@ -156,9 +156,9 @@ func (b *tcpBind) Close() error {
 	return b.Bind.Close()
 }
 
-func (b *tcpBind) wait() { _ = b.streams.Wait() } // they return no errors
+func (b *tcpBind) wait() { _ = b.streams.Wait() } // the goroutines return no errors
 
-// keepOnly ends all connections but the one to addr.
+// keepOnly closes all connections except the one to addr.
 func (b *tcpBind) keepOnly(addr netip.AddrPort) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -170,9 +170,9 @@ func (b *tcpBind) keepOnly(addr netip.AddrPort) {
 	}
 }
 
-// leaveFor makes the datagrams of the open connections seem to come from a UDP address. So those that are still on their
-// way arrive, and do not lead WireGuard back to TCP. The gateways close the connections.
-func (b *tcpBind) leaveFor(addr netip.AddrPort) error {
+// redirectToUDP reports datagrams from the open connections as coming from the UDP address addr, so that datagrams in flight
+// still arrive without making WireGuard roam back to TCP. The gateways close the connections.
+func (b *tcpBind) redirectToUDP(addr netip.AddrPort) error {
 	udp, err := b.Bind.ParseEndpoint(addr.String())
 	if err != nil {
 		return err
@@ -200,7 +200,7 @@ func (b *tcpBind) Send(messages [][]byte, to conn.Endpoint) error {
 	return err
 }
 
-// connect returns when the connection to a result of address is open.
+// connect waits until the connection to the placeholder address addr is open.
 func (b *tcpBind) connect(ctx context.Context, addr netip.AddrPort) error {
 	s, err := b.streamTo(addr)
 	if err != nil {
@@ -222,7 +222,7 @@ func (b *tcpBind) isDown(addr netip.AddrPort) bool {
 	return e != nil && e.stream != nil && e.stream.ctx.Err() != nil
 }
 
-// streamTo returns the connection to a result of address. It begins a new one if need be.
+// streamTo returns the connection to the placeholder address addr, dialing if necessary.
 func (b *tcpBind) streamTo(addr netip.AddrPort) (*stream, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -255,7 +255,7 @@ func (b *tcpBind) run(s *stream, name string) {
 		return
 	}
 	taken := make(chan int, 1)
-	_ = socket.Run(s.ctx, s.queue, func(datagrams [][]byte) { // the next connection tells what is wrong
+	_ = socket.Run(s.ctx, s.queue, func(datagrams [][]byte) { // a persistent error shows up on the next dial
 		for len(datagrams) > 0 {
 			select {
 			case <-s.ctx.Done():
@@ -266,13 +266,13 @@ func (b *tcpBind) run(s *stream, name string) {
 		}
 	})
 	if s.ctx.Err() == nil {
-		s.cancel() // first, so that the check opens a new connection
-		b.lost()
+		s.cancel() // cancel first, so that the tunnel check dials again
+		b.onDisconnect()
 	}
 }
 
-// dial opens a WebSocket. It accepts any certificate: WireGuard authenticates both ends and every datagram, as over UDP,
-// and nothing else is sent. A reverse proxy or an inspecting firewall has a certificate that the cluster does not know.
+// dial opens a WebSocket. It accepts any certificate, because a reverse proxy or TLS-inspecting firewall presents its own. This
+// is safe: the connection carries only WireGuard, which authenticates both ends and every datagram.
 func (b *tcpBind) dial(ctx context.Context, name string) (*wsconn.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
@@ -280,16 +280,16 @@ func (b *tcpBind) dial(ctx context.Context, name string) (*wsconn.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	host, _, _ := net.SplitHostPort(name) // it was dialed
+	host, _, _ := net.SplitHostPort(name) // cannot fail after a successful dial
 	c := tls.Client(raw, &tls.Config{ServerName: host, InsecureSkipVerify: true, DynamicRecordSizingDisabled: true})
 	if err := c.HandshakeContext(ctx); err != nil {
-		_ = raw.Close() // err says more
+		_ = raw.Close() // err takes precedence
 		return nil, err
 	}
 	return wsconn.Upgrade(ctx, c, name)
 }
 
-// stableText returns the text of an error without source ports, so that a failure that repeats is logged once.
+// stableText returns err's text without source ports, so that a repeated failure is logged only once.
 func stableText(err error) string {
 	if lookup, ok := errors.AsType[*net.DNSError](err); ok {
 		return "cannot look up " + lookup.Name

@@ -14,20 +14,20 @@ import (
 	"net/url"
 )
 
-// maxProxyAnswer bounds the header of a proxy's answer, in bytes.
+// maxProxyAnswer limits the size of a proxy's response header, in bytes.
 const maxProxyAnswer = 16 << 10
 
 // Dialer opens TCP connections to the device port of gateways, outside the tunnel. The zero value uses the system's
 // network and the proxy of HTTPS_PROXY and NO_PROXY.
 type Dialer struct {
-	// Direct connects without a proxy, as [net.Dialer.DialContext]. nil: a net.Dialer.
+	// Direct connects without a proxy, like [net.Dialer.DialContext]. If nil, a net.Dialer is used.
 	Direct func(ctx context.Context, network, address string) (net.Conn, error)
-	// Proxy chooses the HTTP proxy, as [http.Transport.Proxy]. nil: [http.ProxyFromEnvironment].
+	// Proxy selects the HTTP proxy, like [http.Transport.Proxy]. If nil, [http.ProxyFromEnvironment] is used.
 	Proxy func(*http.Request) (*url.URL, error)
 }
 
-// DialContext connects to HOST:PORT. If a proxy applies, it asks that for a tunnel (CONNECT, RFC 9110, section 9.3.6), and
-// leaves the lookup of HOST to the proxy. Its errors never contain the proxy's password.
+// DialContext connects to HOST:PORT. If a proxy applies, it uses CONNECT (RFC 9110, section 9.3.6) and lets the proxy resolve
+// HOST. Its errors never contain the proxy's password.
 func (d Dialer) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
 	if d.Direct == nil {
 		d.Direct = new(net.Dialer).DialContext
@@ -63,13 +63,14 @@ func (d Dialer) dialThrough(ctx context.Context, proxy *url.URL, address string)
 	if err = requestTunnel(c, proxy.User, address); !stop() {
 		return nil, context.Cause(ctx)
 	} else if err != nil {
-		_ = raw.Close() // err says more
+		_ = raw.Close() // err takes precedence
 		return nil, err
 	}
 	return c, nil
 }
 
-// requestTunnel sends CONNECT and reads the answer. It may read ahead, because the client speaks first in the tunnel.
+// requestTunnel sends CONNECT and reads the response. Buffered reading loses no data, because the client speaks first in the
+// tunnel.
 func requestTunnel(c net.Conn, user *url.Userinfo, address string) error {
 	request := &http.Request{Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address, Header: http.Header{}}
 	if user != nil {

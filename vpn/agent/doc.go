@@ -5,11 +5,11 @@
 //	searching ───────────────────────► connected: monitor, follow, measurePath
 //	    ▲                                  │
 //	    └──────────────────────────────────┘
-//	     no gateway answers under the session's keys, or the device has slept
+//	     no gateway responds on the current session, or the device woke from sleep
 //
-// A device with an enrol key first gets its configuration from a gateway's device port (inquiry.go). After a failed search
-// the client asks there whether the cluster refuses the device.
+// A device with an enrol key first fetches its configuration from a gateway's device port (device_port.go). After a failed
+// search, the client queries that port to learn whether the cluster refuses the device.
 //
-// A [Store] keeps what the client has learned. An [Agent] runs the tunnel between a conn.Bind and a [Network], which is
-// package host or package proxy. docs/client.md describes the behaviour for users.
+// A [Store] persists the client's state. An [Agent] runs the tunnel between a conn.Bind and a [Network], which package host or
+// package proxy implements. docs/client.md describes the behaviour for users.
 package agent

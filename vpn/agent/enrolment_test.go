@@ -552,7 +552,7 @@ func TestDeviceStaysEphemeralAfterBeingDisabled(t *testing.T) {
 			c.await("disabled", 30*time.Second, func() bool { return c.status().Reason == "this device is disabled" })
 		}
 		disable()
-		open.Store(false) // so a handshake succeeds before an inquiry does
+		open.Store(false) // so a handshake succeeds before a device request does
 		enable(true)
 		c.connects(15 * time.Second)
 		time.Sleep(time.Second)
@@ -597,8 +597,8 @@ func TestDeviceIsToldItsState(t *testing.T) {
 	})
 }
 
-// A client that is stopped while it applies the answer to an inquiry closes the network only afterwards.
-func TestStopWaitsForAnInquiry(t *testing.T) {
+// A client that is stopped while it applies the response to a device request closes the network only afterwards.
+func TestStopWaitsForDeviceRequest(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		c := f.newClient().enrol(f.createKey(api.NewEnrolKey{Uses: 1}))
 		c.connects(5 * time.Second)

@@ -16,7 +16,7 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// MaxFileSize is the largest device file that ParseFile accepts, in bytes.
+// MaxFileSize is the largest configuration file that ParseFile accepts, in bytes.
 const MaxFileSize = 1 << 20
 
 // Comments in which `gatemesh device add` names the device and its backup gateways.
@@ -27,7 +27,7 @@ const (
 
 // File is a device's configuration file in the format of wg-quick(8).
 type File struct {
-	// Ignored lists the keys of wg-quick that the file has and the client does not act on, such as PostUp.
+	// Ignored lists the wg-quick settings in the file that the client does not support, such as PostUp.
 	Ignored []string
 
 	state State
@@ -46,8 +46,8 @@ var (
 	errUnknownKey = errors.New("not a setting of this section")
 )
 
-// ParseFile reads a device's file. The peer with AllowedIPs is the cluster, and the others are backup gateways. Errors
-// quote nothing from the file, because any line may hold a secret.
+// ParseFile parses a device's configuration file. The peer with AllowedIPs is the cluster; the other peers are backup gateways.
+// Errors never quote the file, because any line may hold a secret.
 func ParseFile(text []byte) (File, error) {
 	if len(text) > MaxFileSize {
 		return File{}, fmt.Errorf("it is larger than %d bytes", MaxFileSize)
@@ -88,7 +88,6 @@ func ParseFile(text []byte) (File, error) {
 	return f, f.state.validate()
 }
 
-// set takes a line of the [Interface] section.
 func (f *File) set(name, value string) (err error) {
 	config := &f.state.Config
 	switch name {
@@ -124,7 +123,6 @@ func (f *File) set(name, value string) (err error) {
 	return err
 }
 
-// set takes a line of a [Peer] section.
 func (p *filePeer) set(name, value string) (err error) {
 	switch name {
 	case "publickey":
@@ -145,7 +143,7 @@ func (p *filePeer) set(name, value string) (err error) {
 	return err
 }
 
-// addPeers completes the state with the cluster's peer and the backup gateways.
+// addPeers adds the cluster peer and the backup gateways to the state.
 func (f *File) addPeers(peers []*filePeer) error {
 	s := &f.state
 	var cluster *filePeer
@@ -207,7 +205,7 @@ func parseNumber(s string) (uint16, error) {
 	return uint16(n), nil
 }
 
-// appendPrefixes parses a list of prefixes. An address without a length stands for itself.
+// appendPrefixes parses a list of prefixes. A bare address becomes a single-address prefix.
 func appendPrefixes(prefixes []netip.Prefix, list string) ([]netip.Prefix, error) {
 	for _, item := range splitList(list) {
 		p, _ := netip.ParsePrefix(item)

@@ -19,22 +19,22 @@ import (
 const (
 	fetchTimeout  = 30 * time.Second
 	lookupTimeout = 5 * time.Second
-	// maxFollowWait is the longest wait before a failed step of following the cluster is repeated.
+	// maxFollowWait caps the backoff between retries in follow.
 	maxFollowWait = time.Minute
-	// keyTrial is how long a handshake under a new cluster key may take.
-	keyTrial = 3 * time.Second
+	// newKeyTimeout is the timeout for a handshake with a new cluster key.
+	newKeyTimeout = 3 * time.Second
 )
 
-// follow keeps the device's configuration equal to the cluster's, until ctx ends.
+// follow keeps the device's configuration in sync with the cluster until ctx is done.
 func (a *Agent) follow(ctx context.Context) {
 	for wait := time.Second; ; {
 		a.outdated.clear()
 		var retry <-chan time.Time
-		if err := errors.Join(a.fetch(ctx), a.apply(), a.holdPathsOpen(ctx), a.adoptKey(ctx)); err == nil {
+		if err := errors.Join(a.fetch(ctx), a.apply(), a.syncBackupPeers(ctx), a.adoptKey(ctx)); err == nil {
 			wait = time.Second
 		} else if ctx.Err() == nil {
 			if wait == time.Second {
-				a.log.Warn("cannot follow the cluster's configuration; retrying", "error", err)
+				a.log.Warn("cannot sync the configuration with the cluster; retrying", "error", err)
 			}
 			retry, wait = time.After(wait), min(2*wait, maxFollowWait)
 		}
@@ -55,7 +55,7 @@ func (a *Agent) fetch(ctx context.Context) error {
 	before := a.store.State()
 	after := before
 	after.follow(config)
-	if err := after.validate(); err != nil { // the next start would refuse it
+	if err := after.validate(); err != nil { // the next start would reject this state
 		return fmt.Errorf("the gateway's configuration: %w", err)
 	}
 	addr, gateway := a.tunnel.clusterPeer().endpoint, a.connection().pong.Gateway
@@ -72,8 +72,8 @@ func (a *Agent) fetch(ctx context.Context) error {
 	return nil
 }
 
-// apply gives the saved configuration to WireGuard and to the network. Until a gateway has answered, the network gets
-// only addresses and MTU: a disabled device, or one behind a captive portal, keeps its own routes and DNS.
+// apply applies the saved configuration to WireGuard and the network. Until a gateway has responded, it sets only addresses and
+// MTU, so that a disabled device, or one behind a captive portal, keeps its own routes and DNS.
 func (a *Agent) apply() error {
 	a.applying.Lock()
 	defer a.applying.Unlock()
@@ -101,16 +101,16 @@ func (a *Agent) apply() error {
 	return err
 }
 
-// sourceAddress returns the address from which the client's own packets come. IPv4 has the smaller header.
+// sourceAddress returns the source address for control packets. It prefers IPv4, which has the smaller header.
 func sourceAddress(addresses []netip.Prefix) netip.Addr {
 	return addresses[max(0, slices.IndexFunc(addresses, func(p netip.Prefix) bool { return p.Addr().Is4() }))].Addr()
 }
 
-// holdPathsOpen keeps a spare peer for each backup gateway (docs/nat.md). It looks up the names of all gateways, so that
-// check finds their addresses. Over TCP it does neither.
-func (a *Agent) holdPathsOpen(ctx context.Context) error {
+// syncBackupPeers maintains a backup peer for each backup gateway (docs/nat.md). It also resolves the names of all gateways, so
+// that check has their addresses. Over TCP it does neither.
+func (a *Agent) syncBackupPeers(ctx context.Context) error {
 	if a.onTCP() {
-		return a.tunnel.setSpares(nil)
+		return a.tunnel.setBackupPeers(nil)
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
@@ -118,13 +118,13 @@ func (a *Agent) holdPathsOpen(ctx context.Context) error {
 	lookups.SetLimit(16)
 	for _, endpoint := range distinct(endpointsOf(a.store.State().Config.Gateways)) {
 		lookups.Go(func() error {
-			_, _ = a.resolve(ctx, endpoint) // after a failure the last addresses are used
+			_, _ = a.resolve(ctx, endpoint) // on failure, the cached addresses are used
 			return nil
 		})
 	}
 	_ = lookups.Wait()
 	state, current := a.store.State(), a.tunnel.clusterPeer().endpoint
-	spares := map[key]netip.AddrPort{}
+	backupPeers := map[key]netip.AddrPort{}
 	var unresolved error
 	for _, g := range state.Config.Gateways {
 		addrs := state.addressesOf(g.Endpoint)
@@ -134,14 +134,14 @@ func (a *Agent) holdPathsOpen(ctx context.Context) error {
 		case len(addrs) == 0:
 			unresolved = fmt.Errorf("cannot look up the backup gateway %s", g.Endpoint)
 		default:
-			spares[g.PublicKey] = addrs[max(0, sameFamily)]
+			backupPeers[g.PublicKey] = addrs[max(0, sameFamily)]
 		}
 	}
-	return cmp.Or(a.tunnel.setSpares(spares), unresolved)
+	return cmp.Or(a.tunnel.setBackupPeers(backupPeers), unresolved)
 }
 
-// adoptKey changes to the cluster's new WireGuard key, if there is one. The old key carries the traffic until a handshake
-// under the new key is complete, and stays on disk until a ping under the new key is answered.
+// adoptKey switches to the cluster's new WireGuard key, if there is one. The old key carries traffic until a handshake with the
+// new key completes, and stays on disk until a ping with the new key is answered.
 func (a *Agent) adoptKey(ctx context.Context) error {
 	next := key(a.store.State().Config.ClusterKey)
 	if next == a.tunnel.clusterKey() || loop.Sleep(ctx, a.tunnel.bind.untilNextInitiation()) != nil {
@@ -152,17 +152,18 @@ func (a *Agent) adoptKey(ctx context.Context) error {
 	if err := a.tunnel.initiate(next, a.tunnel.clusterPeer().endpoint); err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, keyTrial)
+	ctx, cancel := context.WithTimeout(ctx, newKeyTimeout)
 	defer cancel()
 	if !a.tunnel.awaitHandshake(ctx, next) {
-		return errors.New("the gateway does not answer under the cluster's new key; the old key stays in use")
+		return errors.New("no handshake response for the cluster's new key; the old key stays in use")
 	}
 	if err := a.tunnel.setClusterKey(next); err != nil {
 		return err
 	}
 	a.log.Info("changed to the cluster's new key")
-	// All clients change at once. If that has slowed the gateway, a check with short timeouts would only add repairs to its load.
+	// All clients switch keys at once, which may slow the gateway. Lengthen the check's timeouts, so that needless repairs do
+	// not add to its load.
 	a.raiseRoundTrip(time.Since(began))
-	a.doubt.raise()
+	a.checkNow.raise()
 	return nil
 }

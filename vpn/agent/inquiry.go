@@ -17,47 +17,47 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// An inquiry asks the gateways' device port about this device, outside the tunnel. It enrols a new device, and tells a
-// device that gets no handshake why.
+// The client sends device requests to the gateways' device port, outside the tunnel: to enrol a new device, or to learn why a
+// device gets no handshake.
 
 const (
-	inquiryTimeout = 10 * time.Second // for a connection
-	answerTimeout  = 30 * time.Second // long, since giving up on a busy gateway makes another one repeat its work
-	// The wait between two inquiries doubles from minInquiryWait to maxInquiryWait.
-	minInquiryWait = time.Second
-	maxInquiryWait = 30 * time.Second
-	// maxDisputed is how long inquiries may keep ending with a refusal by some gateways and no answer by others, before
-	// the refusal is final. A read-only gateway may not answer for days.
+	portDialTimeout = 10 * time.Second
+	answerTimeout   = 30 * time.Second // long, because retrying at another gateway would repeat a busy gateway's work
+	// The backoff between device requests doubles from minRequestWait to maxRequestWait.
+	minRequestWait = time.Second
+	maxRequestWait = 30 * time.Second
+	// maxDisputed is how long the client retries while some gateways refuse it and others do not respond. After that the refusal
+	// is final, because a read-only gateway may not respond for days.
 	maxDisputed = 30 * time.Second
 )
 
-const newKeyHint = "`gatemesh enrol-key create` at a gateway makes a new key"
+const newKeyHint = "create a new key with `gatemesh enrol-key create` on a gateway"
 
-// verdicts are the reasons for which the cluster does not let a device connect. A hint is for a device that cannot enrol.
-var verdicts = map[control.DeviceState]struct{ reason, hint string }{
-	control.DevicePending:  {reason: "this device awaits approval: `gatemesh device approve` at a gateway gives it"},
+// rejections holds the message for each state in which a device may not connect. Only final enrolment failures have a hint.
+var rejections = map[control.DeviceState]struct{ reason, hint string }{
+	control.DevicePending:  {reason: "this device awaits approval: run `gatemesh device approve` on a gateway"},
 	control.DeviceDisabled: {reason: "this device is disabled"},
 	control.DeviceExpired:  {reason: "this device has expired"},
 	control.DeviceUnknown:  {reason: "the gateways that answer do not know this device; if it was removed or rekeyed, use --replace"},
 	control.DeviceRefused:  {"the cluster refuses to enrol this device", "the gateway's log says why"},
 	control.KeyUnknown:     {"the enrol key was revoked, or has not reached the gateways that answer", newKeyHint},
-	control.KeyEnded:       {"the enrol key has ended: by an eviction, with its maker's account, or with a retired WireGuard key", newKeyHint},
+	control.KeyEnded:       {"the enrol key is no longer valid: a gateway was evicted, its creator lost access, or the WireGuard key was retired", newKeyHint},
 	control.KeyExpired:     {"the enrol key has expired", newKeyHint},
 	control.KeyUsedUp:      {"the enrol key is used up", newKeyHint},
 }
 
-// enrol returns when the device has a configuration, or ctx ends. It returns an *Error if the cluster refuses the enrol key.
+// enrol blocks until the device has a configuration or ctx is done. It returns an *Error if the cluster refuses the enrol key.
 func (a *Agent) enrol(ctx context.Context) error {
-	if state := a.store.State(); state.applying() && state.Enrolment.Copied {
+	if state := a.store.State(); state.enrolling() && state.Enrolment.Copied {
 		a.log.Warn("the state directory was copied from another machine; enrolling as a new device",
 			"hint", "if this is the same machine, start the client once with --same-device")
 	}
 	var disputedSince time.Time
-	for wait := minInquiryWait; ; wait = min(2*wait, maxInquiryWait) {
+	for wait := minRequestWait; ; wait = min(2*wait, maxRequestWait) {
 		if state := a.store.State(); state.configured() {
 			return nil
 		}
-		result, err := a.inquire(ctx)
+		result, err := a.queryDevicePort(ctx)
 		if err == nil || result == "" {
 			disputedSince = time.Time{}
 		} else if disputedSince.IsZero() {
@@ -65,14 +65,14 @@ func (a *Agent) enrol(ctx context.Context) error {
 		} else if time.Since(disputedSince) >= maxDisputed {
 			err = nil
 		}
-		switch verdict, state := verdicts[result], a.store.State(); {
+		switch rejection, state := rejections[result], a.store.State(); {
 		case ctx.Err() != nil:
 			return nil
 		case state.configured():
 			a.log.Info("enrolled", "device", state.Config.Name)
 			return nil
 		case err != nil && result != "":
-			a.setDisconnected(verdict.reason + "; asking again, since another gateway may know better: " + err.Error())
+			a.setDisconnected(rejection.reason + "; retrying, because another gateway may have newer data: " + err.Error())
 		case err != nil:
 			a.setDisconnected("cannot enrol: " + err.Error())
 		case state.newer != nil:
@@ -81,21 +81,21 @@ func (a *Agent) enrol(ctx context.Context) error {
 				return err
 			}
 			continue
-		case verdict.hint != "" && state.Enrolment.Copied:
-			return hintf(verdict.hint+"; if this is no copy but the same device with new hardware, add --same-device",
-				"the state directory is from another machine, and %s", verdict.reason)
-		case verdict.hint != "":
-			return hintf(verdict.hint, "%s", verdict.reason)
+		case rejection.hint != "" && state.Enrolment.Copied:
+			return hintf(rejection.hint+"; if this is the same device with new hardware, add --same-device",
+				"the state directory is from another machine, and %s", rejection.reason)
+		case rejection.hint != "":
+			return hintf(rejection.hint, "%s", rejection.reason)
 		default:
-			a.setDisconnected(verdict.reason)
+			a.setDisconnected(rejection.reason)
 		}
-		if !loop.Wait(ctx, a.networkChanged, time.After(wait+rand.N(wait/2))) { // devices that were switched on together must not retry together
+		if !loop.Wait(ctx, a.networkChanged, time.After(wait+rand.N(wait/2))) { // jitter, for devices that were switched on together
 			return nil
 		}
 	}
 }
 
-// resumeNewer gives up the return of the previous device.
+// resumeNewer abandons restoring the previous device and switches back to the newer one.
 func (a *Agent) resumeNewer() error {
 	a.save(func(s *State) {
 		s.newer.Preferred = s.Preferred
@@ -106,52 +106,52 @@ func (a *Agent) resumeNewer() error {
 		return err
 	}
 	a.logFailure(a.tunnel.setClusterKey(state.WorkingKey))
-	_ = a.apply() // follow applies again, and reports the error
+	_ = a.apply() // follow retries and reports the error
 	return nil
 }
 
-// explainFailures makes an inquiry after a round of the search has failed, until ctx ends. WireGuard does not answer a
-// device that it refuses, so only the device port can tell a disabled device from a blocked path.
+// explainFailures queries the device port after each failed search round, until ctx is done. WireGuard silently ignores a
+// refused device, so only the device port can distinguish a disabled device from a blocked path.
 func (a *Agent) explainFailures(ctx context.Context) {
-	for wait := minInquiryWait; loop.Wait(ctx, a.roundFailed, nil); {
-		before, verdict := a.store.State(), a.connection().verdict
-		if pin, _ := before.devicePort(); pin == (control.Pin{}) || before.PresharedKey == (key{}) { // it could prove nothing
+	for wait := minRequestWait; loop.Wait(ctx, a.roundFailed, nil); {
+		before, rejection := a.store.State(), a.connection().rejection
+		if pin, _ := before.devicePort(); pin == (control.Pin{}) || before.PresharedKey == (key{}) { // the request could not be authenticated
 			continue
 		}
-		result, err := a.inquire(ctx)
+		result, err := a.queryDevicePort(ctx)
 		if err != nil {
 			a.log.Debug("cannot ask a gateway about this device", "error", err)
 		}
-		a.setVerdict(verdicts[result].reason)
-		if result == control.DeviceActive && (verdict != "" || a.store.State().Config.Version != before.Config.Version) {
-			a.networkChanged.raise() // begins a new search
+		a.setRejection(rejections[result].reason)
+		if result == control.DeviceActive && (rejection != "" || a.store.State().Config.Version != before.Config.Version) {
+			a.networkChanged.raise() // starts a new search
 		}
 		_ = loop.Sleep(ctx, wait)
-		if wait = min(2*wait, maxInquiryWait); a.connection().reason == "" {
-			wait = minInquiryWait
+		if wait = min(2*wait, maxRequestWait); a.connection().reason == "" {
+			wait = minRequestWait
 			a.roundFailed.clear()
 		}
 	}
 }
 
-// setVerdict records why the cluster refuses the device; "": it does not, or that is not known.
-func (a *Agent) setVerdict(reason string) {
+// setRejection records why the cluster refuses the device. "" means that no rejection is known.
+func (a *Agent) setRejection(reason string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.current.reason == "" { // the tunnel has answered meanwhile
+	if a.current.reason == "" { // connected in the meantime
 		return
 	}
 	if reason != "" && reason != a.current.reason {
 		a.log.Warn("not connected", "reason", reason)
-	} else if reason == "" && a.current.verdict != "" {
+	} else if reason == "" && a.current.rejection != "" {
 		a.current.reason = reasonStarting
 	}
-	a.current.verdict, a.current.reason = reason, cmp.Or(reason, a.current.reason)
+	a.current.rejection, a.current.reason = reason, cmp.Or(reason, a.current.reason)
 }
 
-// inquire asks the gateways, and saves and applies the answer. Without an error the result is DeviceActive or a key of verdicts.
-// With an error it is "", or the refusal of some gateways while another one gave no answer.
-func (a *Agent) inquire(ctx context.Context) (control.DeviceState, error) {
+// queryDevicePort sends a device request, and saves and applies the response. On success the result is DeviceActive or a key of
+// rejections. On error it is "", or the refusal from some gateways if another gateway did not respond.
+func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceState, error) {
 	state := a.store.State()
 	wasConfigured := state.configured()
 	pin, addresses := state.devicePort()
@@ -161,32 +161,32 @@ func (a *Agent) inquire(ctx context.Context) (control.DeviceState, error) {
 		return answer.State, err
 	}
 	state.accept(answer)
-	if err := state.validate(); err != nil { // the next start would refuse it
+	if err := state.validate(); err != nil { // the next start would reject this state
 		return "", fmt.Errorf("the gateway's configuration: %w", err)
 	}
 	a.save(func(s *State) { s.accept(answer) })
 	if !wasConfigured {
 		a.logFailure(a.tunnel.setClusterKey(state.WorkingKey))
 	}
-	_ = a.apply() // follow applies again, and reports the error
+	_ = a.apply() // follow retries and reports the error
 	return answer.State, nil
 }
 
-// portConnection is the outcome of connecting to the address with that index.
+// portConnection is the result of dialing one device port address.
 type portConnection struct {
 	index int
 	conn  net.Conn
 	err   error
 }
 
-// askGateways races connections to the addresses, but sends the request over one connection at a time: two gateways would
-// both count a use of the enrol key. After a refusal that may be due to one gateway's lag or clock, it asks the others, too.
-// If one of those is busy and so may know better, it returns both the refusal and an error.
+// askGateways dials the addresses in parallel, but sends the request on one connection at a time, because two gateways would
+// both count a use of the enrol key. After a refusal that may be due to one gateway's replication lag or clock, it tries the
+// other gateways. If one of them is busy, it returns both the refusal and an error.
 func (a *Agent) askGateways(
 	ctx context.Context, config *tls.Config, addresses []string, r control.DeviceRequest,
 ) (control.DeviceAnswer, error) {
 	var dials errgroup.Group
-	defer func() { _ = dials.Wait() }() // they return no errors
+	defer func() { _ = dials.Wait() }() // the goroutines return no errors
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var refusal control.DeviceAnswer
@@ -213,7 +213,7 @@ func (a *Agent) askGateways(
 				failures[c.index] = fmt.Errorf("%s: %w", addresses[c.index], err)
 			case answer.State == control.KeyEnded, answer.State == control.KeyExpired:
 				refusal = answer
-			case answer.State == control.DeviceUnknown, answer.State == control.KeyUnknown: // these say less
+			case answer.State == control.DeviceUnknown, answer.State == control.KeyUnknown: // less specific, so they never replace another refusal
 				refusal.State = cmp.Or(refusal.State, answer.State)
 			default:
 				return answer, nil
@@ -221,7 +221,7 @@ func (a *Agent) askGateways(
 		}
 	}
 	if refusal.State == "" {
-		return refusal, mostTelling(failures)
+		return refusal, mostInformative(failures)
 	}
 	if i := slices.IndexFunc(failures, func(err error) bool { return errors.Is(err, errPortBusy) }); i >= 0 {
 		return refusal, failures[i]
@@ -229,9 +229,9 @@ func (a *Agent) askGateways(
 	return refusal, nil
 }
 
-// Failures at one address. Their texts do not vary, so that the log has each once.
+// Errors for a single address. Their texts are constant, so that each is logged only once.
 var (
-	errOtherServer = errors.New("the server is no gateway of this cluster: it may be a captive portal, a proxy that ends TLS " +
+	errOtherServer = errors.New("the server is not a gateway of this cluster: it may be a captive portal, a TLS-terminating proxy " +
 		"or another cluster, or the WireGuard key that the enrol key pins was retired")
 	errPortBusy    = errors.New("the connection ended without an answer; the gateway may be starting, overloaded or out of disk space")
 	errUnreachable = errors.New("check that the network lets TCP through; gateways close the port while there is no enrol key")
@@ -241,9 +241,9 @@ func (c portConnection) ask(r control.DeviceRequest) (control.DeviceAnswer, erro
 	if c.err != nil {
 		return control.DeviceAnswer{}, c.err
 	}
-	_ = c.conn.SetDeadline(time.Now().Add(answerTimeout)) // fails only if conn is closed, and then the request does
+	_ = c.conn.SetDeadline(time.Now().Add(answerTimeout)) // if conn is closed, the request fails too
 	answer, err := control.AskDevice(c.conn, r)
-	if _, known := verdicts[answer.State]; err != nil || !known && answer.State != control.DeviceActive {
+	if _, known := rejections[answer.State]; err != nil || !known && answer.State != control.DeviceActive {
 		return control.DeviceAnswer{}, errPortBusy
 	}
 	return answer, nil
@@ -251,7 +251,7 @@ func (c portConnection) ask(r control.DeviceRequest) (control.DeviceAnswer, erro
 
 // connectToPort returns a TLS connection to a device port.
 func (a *Agent) connectToPort(ctx context.Context, config *tls.Config, address string) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, inquiryTimeout)
+	ctx, cancel := context.WithTimeout(ctx, portDialTimeout)
 	defer cancel()
 	raw, err := a.options.Dialer.DialContext(ctx, "tcp", address)
 	if _, lookup := errors.AsType[*net.DNSError](err); lookup {
@@ -263,7 +263,7 @@ func (a *Agent) connectToPort(ctx context.Context, config *tls.Config, address s
 	if err = conn.HandshakeContext(ctx); err == nil {
 		return conn, nil
 	}
-	_ = raw.Close() // err says more
+	_ = raw.Close() // err takes precedence
 	_, notTLS := errors.AsType[tls.RecordHeaderError](err)
 	if alert, ok := errors.AsType[*net.OpError](err); ok && alert.Op == "remote error" || notTLS || errors.Is(err, control.ErrOtherServer) {
 		return nil, errOtherServer
@@ -271,8 +271,8 @@ func (a *Agent) connectToPort(ctx context.Context, config *tls.Config, address s
 	return nil, errPortBusy
 }
 
-// mostTelling returns the first failure at an address that could be reached, or else the first.
-func mostTelling(failures []error) error {
+// mostInformative returns the first error from an address that was reachable, or else the first error.
+func mostInformative(failures []error) error {
 	if len(failures) == 0 {
 		return errors.New("no gateway has a device port")
 	}

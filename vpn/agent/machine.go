@@ -13,7 +13,8 @@ import (
 	"strings"
 )
 
-// Machine tells a device from the copies of its disk image. Each value is a hash; empty: not known.
+// Machine identifies the hardware, to distinguish a device from copies of its disk image. Each value is a hash, or empty if
+// unknown.
 type Machine struct {
 	UUID string   `json:"uuid,omitempty"` // of the firmware (SMBIOS); only root can read it
 	MACs []string `json:"macs,omitempty"` // of the built-in network adapters
@@ -26,7 +27,7 @@ func ThisMachine() Machine {
 		return readMachine(os.DirFS("/"))
 	}
 	var m Machine
-	interfaces, _ := net.Interfaces() // without them no copy is noticed
+	interfaces, _ := net.Interfaces() // on error, copies go undetected
 	for _, i := range interfaces {
 		const locallyAdministered = 0x02 // virtual adapters, and randomized addresses
 		if len(i.HardwareAddr) == 6 && i.HardwareAddr[0]&locallyAdministered == 0 {
@@ -36,7 +37,7 @@ func ThisMachine() Machine {
 	return m
 }
 
-// readMachine reads the root file system of Linux.
+// readMachine reads the machine's identifiers from a Linux root file system.
 func readMachine(root fs.FS) Machine {
 	read := func(name string) string {
 		text, _ := fs.ReadFile(root, name) // a missing value is not compared
@@ -55,7 +56,7 @@ func readMachine(root fs.FS) Machine {
 	return m
 }
 
-// hashIdentifier keeps the identifier itself out of the state, as machine-id(5) asks. It returns "" for "".
+// hashIdentifier hashes id to keep it out of the state file, as machine-id(5) recommends. It returns "" for "".
 func hashIdentifier(id string) string {
 	if id == "" {
 		return ""
@@ -64,8 +65,8 @@ func hashIdentifier(id string) string {
 	return hex.EncodeToString(sum[:12])
 }
 
-// differs reports whether now is another machine than m. An equal UUID proves nothing, since some boards all have the same.
-// The machine-id counts only if no hardware can be compared, since a read-only system makes a new machine-id at each boot.
+// differs reports whether now is a different machine from m. Equal UUIDs prove nothing, because some boards share one UUID. The
+// machine-id is compared only if there are no hardware identifiers, because a read-only system generates a new one at each boot.
 func (m Machine) differs(now Machine) bool {
 	uuids, macs := m.UUID != "" && now.UUID != "", len(m.MACs) > 0 && len(now.MACs) > 0
 	if !uuids && !macs {
@@ -81,7 +82,7 @@ func (m Machine) sharesMAC(other Machine) bool {
 // maxMACs bounds the adapters that a Machine remembers.
 const maxMACs = 32
 
-// updated returns now, completed with the values of m that are missing this time, such as an adapter that is switched off.
+// updated returns now, with missing values filled in from m, such as the MAC of an adapter that is switched off.
 func (m Machine) updated(now Machine) Machine {
 	macs := distinct(slices.Concat(now.MACs, m.MACs))
 	return Machine{UUID: cmp.Or(now.UUID, m.UUID), MACs: macs[:min(len(macs), maxMACs)], ID: cmp.Or(now.ID, m.ID)}

@@ -12,31 +12,32 @@ import (
 )
 
 const (
-	// answerWait is how long the device's packets may go unanswered before a ping checks the tunnel, beyond one round trip.
+	// answerWait plus one round trip is how long the device's packets may go unanswered before a ping checks the tunnel.
 	answerWait = 300 * time.Millisecond
-	// idlePing is the time between pings otherwise. WireGuard acknowledges the answer with a keepalive after 10 s, so
-	// the next ping comes just in time to replace the persistent keepalive.
+	// idlePing is the ping interval otherwise. WireGuard acknowledges the pong with a keepalive after 10 s, so the next ping
+	// comes just before the persistent keepalive would be sent, and replaces it.
 	idlePing = 34 * time.Second
 	// congestionWait is how long pings may go unanswered while other packets still arrive.
 	congestionWait = 5 * time.Second
-	// tcpRepairPings is how many pings another gateway gets over TCP. After a failover the successor does not answer the
-	// first: it makes a handshake before it trusts the new connection.
+	// tcpRepairPings is the number of pings sent to each other gateway over TCP. After a failover the successor does not answer
+	// the first ping, because it requires a handshake before it trusts the new connection.
 	tcpRepairPings = 5
 	// tcpRoundTrips is how many round trips a new connection takes: TCP, a proxy, TLS and the upgrade.
 	tcpRoundTrips = 4
 
-	// clockPeriod is how often the wall clock is read, and sleepGap the step that counts as sleep.
+	// clockPeriod is how often the wall clock is read. A jump of more than sleepGap means that the device has slept.
 	clockPeriod = 500 * time.Millisecond
 	sleepGap    = 5 * time.Second
 )
 
 // Reasons to begin a new search.
 var (
-	errSilent = errors.New("no gateway answers under the session's keys; making a new handshake")
-	errSlept  = errors.New("the device has slept; making a new handshake")
+	errSilent = errors.New("no gateway responds on the current session; starting a new handshake")
+	errSlept  = errors.New("the device has slept; starting a new handshake")
 )
 
-// monitor checks the tunnel whenever there is doubt, and returns errSilent when it cannot be repaired.
+// monitor checks the tunnel when packets go unanswered, on request and periodically. It returns errSilent if it cannot repair
+// the tunnel.
 func (a *Agent) monitor(ctx context.Context) error {
 	checked := time.Now()
 	for {
@@ -52,9 +53,9 @@ func (a *Agent) monitor(ctx context.Context) error {
 				continue
 			case <-time.After(wait):
 				continue
-			case <-a.doubt:
+			case <-a.checkNow:
 			case <-a.networkChanged:
-				a.tcp.keepOnly(netip.AddrPort{}) // a connection is bound to the old address
+				a.tcp.keepOnly(netip.AddrPort{}) // TCP connections are bound to the old address
 				a.logFailure(a.tunnel.announce())
 				a.pathChanged.raise()
 			}
@@ -69,7 +70,7 @@ func (a *Agent) monitor(ctx context.Context) error {
 	}
 }
 
-// check pings the gateway, and repairs the path if there is no answer. It returns nil if nothing has helped.
+// check pings the gateway, and tries to repair the path if there is no response. It returns nil if that fails.
 func (a *Agent) check(ctx context.Context) *control.Pong {
 	r := a.newRace(ctx)
 	gap := a.pingGap()
@@ -88,13 +89,13 @@ func (a *Agent) check(ctx context.Context) *control.Pong {
 	pong := r.finish()
 	a.tcp.keepOnly(a.tunnel.clusterPeer().endpoint)
 	if a.onTCP() {
-		a.doubt.raise() // the last ping may have led the gateway to a connection that is closed now
+		a.checkNow.raise() // the last ping may have made the gateway roam to a connection that is now closed
 	}
 	return pong
 }
 
-// repair sends to each other gateway by the same transport, then from a new source port, until the race is over. All
-// gateways pass a message on to the session's owner, so neither needs a handshake.
+// repair pings through each other gateway over the same transport, then from a new source port, until a ping is answered.
+// Neither step needs a handshake, because every gateway forwards messages to the session's owner.
 func (a *Agent) repair(r *race, gap time.Duration) {
 	state, current := a.store.State(), a.tunnel.clusterPeer().endpoint
 	others, pings, lastWait := state.alternatives(current), 1, gap-attemptGap
@@ -112,17 +113,17 @@ func (a *Agent) repair(r *race, gap time.Duration) {
 		}
 	}
 	a.logFailure(a.tunnel.sendTo(current))
-	if r.wait(lastWait) { // answers to the old port are lost from here on
+	if r.wait(lastWait) { // replies to the old port are lost after this
 		a.logFailure(a.tunnel.changePort())
 		r.pingEvery(gap, 2)
 	}
 }
 
-// pingGap is how long a ping is given before the next one follows.
+// pingGap returns how long to wait for a pong before sending the next ping.
 func (a *Agent) pingGap() time.Duration { return min(max(attemptGap, 2*a.roundTrip()), 3*time.Second) }
 
-// watchClock raises a.woke when the wall clock has advanced much further than a timer, which runs on the monotonic clock.
-// That clock stands still during sleep, so WireGuard would go on using keys that the gateway has dropped.
+// watchClock raises a.woke when the wall clock jumps ahead of the monotonic clock. The monotonic clock stops during system
+// sleep, so WireGuard would otherwise keep using session keys that the gateway has dropped.
 func (a *Agent) watchClock(ctx context.Context) {
 	for before := a.options.Now().Round(0); loop.Sleep(ctx, clockPeriod) == nil; {
 		now := a.options.Now().Round(0) // without the monotonic reading

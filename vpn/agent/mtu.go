@@ -14,11 +14,11 @@ import (
 
 const (
 	defaultMTU = 1420
-	// minMTU is the least to which the MTU is lowered. An interface with less loses its IPv6 addresses (RFC 8200).
+	// minMTU is the lower bound of path MTU discovery. Below it, an interface loses its IPv6 addresses (RFC 8200).
 	minMTU = 1280
 	// mtuTries is how many pings of a size must be lost before that size counts as too large (MAX_PROBES of RFC 8899).
 	mtuTries = 3
-	// mtuRaiseWait is when a lowered MTU is measured again (PMTU_RAISE_TIMER of RFC 8899).
+	// mtuRaiseWait is the delay before a lowered MTU is measured again (PMTU_RAISE_TIMER of RFC 8899).
 	mtuRaiseWait = 10 * time.Minute
 )
 
@@ -29,8 +29,7 @@ func (a *Agent) mtu(c control.Config) int {
 	return min(configuredMTU(c), cmp.Or(a.connection().pathMTU, configuredMTU(c)))
 }
 
-// probeSizes returns the packet sizes to try when full does not pass, largest first. They are multiples of 16, to which
-// WireGuard pads.
+// probeSizes returns the packet sizes to probe, largest first: full, then multiples of 16, to which WireGuard pads.
 func probeSizes(full int) []int {
 	sizes := []int{full}
 	for size := min(full-1, 1440) &^ 15; size >= minMTU; size -= 16 {
@@ -60,8 +59,8 @@ func (a *Agent) measurePath(ctx context.Context) {
 	}
 }
 
-// findMTU returns the largest size up to full with which a ping is answered, but at least minMTU. It returns false if
-// small pings are lost as well, for then the size is not the cause.
+// findMTU returns the largest size between minMTU and full at which a ping is answered. It returns false if small pings are lost
+// too, because then the size is not the cause.
 func (a *Agent) findMTU(ctx context.Context, full int) (int, bool) {
 	if full <= minMTU || a.pingSizes(ctx, []int{full})[0] {
 		return full, true
@@ -92,7 +91,7 @@ func (a *Agent) pingSizes(ctx context.Context, sizes []int) []bool {
 			return nil
 		})
 	}
-	_ = pings.Wait() // they return no errors
+	_ = pings.Wait() // the goroutines return no errors
 	return answered
 }
 

@@ -10,25 +10,25 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// maxFormer is how many endpoints are remembered after they have left the list. The list has only running gateways, and
-// a stopped one may be the first to return.
+// maxFormer is the number of endpoints remembered after they leave the gateway list. The list has only running gateways, and
+// after an outage a stopped gateway may be the first to come back.
 const maxFormer = 8
 
 // preferred returns the endpoint that is tried first; "": none.
 func (s *State) preferred() string { return cmp.Or(s.Preferred, s.Config.Preferred) }
 
-// order returns the endpoints in the order in which they are tried, each once: the preferred one, the gateway that was
-// used last, the rest of the list from there on, the endpoint of the device's file, and former gateways.
+// order returns the distinct endpoints in search order: the preferred endpoint, the gateway list starting at the last used
+// gateway, the endpoint from the configuration file, and former gateways.
 func (s *State) order() []string {
 	list := endpointsOf(s.Config.Gateways)
 	list = rotate(list, max(0, slices.Index(list, s.Last)))
 	return distinct(slices.Concat([]string{s.preferred()}, list, []string{s.FileEndpoint}, s.Former))
 }
 
-// plan returns the cluster key and the order for a round of the search, counted from 0.
+// plan returns the cluster key and the endpoint order for a search round, numbered from 0.
 //
-// Every second pass begins further down the order. A gateway that hears the device but cannot reach it uses up the
-// initiation's timestamp, and the gateways after it would refuse their copies for ever.
+// Every second pass starts further down the order. Otherwise a gateway that receives from the device but cannot reach it would
+// always consume the initiation's timestamp first, and the other gateways would drop their copies as replays.
 func (s *State) plan(round int) (key, []string) {
 	keys, order := s.clusterKeys(), s.order()
 	if pass := s.pass(round); pass%2 == 1 {
@@ -39,10 +39,10 @@ func (s *State) plan(round int) (key, []string) {
 
 func (s *State) clusterKeys() []key { return slices.Compact([]key{s.WorkingKey, s.Config.ClusterKey}) }
 
-// pass returns how often each cluster key was tried before a round.
+// pass returns how many times each cluster key was tried before the given round.
 func (s *State) pass(round int) int { return round / len(s.clusterKeys()) }
 
-// overTCP returns the TCP endpoint of each UDP endpoint, each once. Unless the cluster names another, it is the same HOST:PORT.
+// overTCP maps UDP endpoints to distinct TCP endpoints. The HOST:PORT is the same unless the configuration lists another.
 func (s *State) overTCP(endpoints []string) []string {
 	named := map[string]string{}
 	for _, g := range s.Config.Gateways {
@@ -82,12 +82,11 @@ func (s *State) follow(c control.Config) {
 	maps.DeleteFunc(s.Resolved, func(e string, _ []netip.AddrPort) bool { return !slices.Contains(order, e) })
 }
 
-// use makes a gateway the default: the one at the address that the client sends to, or else, as behind a balancer, the
-// one that has answered.
+// use records the last used gateway: the one at addr or, if there is none (as behind a load balancer), the one with this name.
 func (s *State) use(addr netip.AddrPort, name string) {
 	gateways := s.Config.Gateways
 	for _, matches := range []func(control.Gateway) bool{
-		func(g control.Gateway) bool { return g.Endpoint == addr.String() }, // before a name that stands for all gateways
+		func(g control.Gateway) bool { return g.Endpoint == addr.String() }, // an exact match wins over a DNS name shared by all gateways
 		func(g control.Gateway) bool { return slices.Contains(s.addressesOf(g.Endpoint), addr) },
 		func(g control.Gateway) bool { return g.Name == name },
 	} {

@@ -11,7 +11,7 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// signal wakes one goroutine. Raising it several times before that goroutine looks counts as once.
+// signal is a wake-up channel for one goroutine. Repeated raises coalesce until it is received.
 type signal chan struct{}
 
 func newSignal() signal { return make(signal, 1) }
@@ -25,15 +25,15 @@ func (s signal) clear() {
 	}
 }
 
-// race is a set of attempts that the first answered ping ends. A later attempt does not end an earlier one, so a slow
-// path can still win.
+// race is a set of concurrent attempts that ends with the first answered ping. Earlier attempts keep running when later ones
+// start, so a slow path can still win.
 type race struct {
 	ctx    context.Context
 	cancel context.CancelFunc
 	client *control.Client
 	group  errgroup.Group
 	winner atomic.Pointer[control.Pong]
-	// refusal is why a gateway's answer did not count, such as another version of the protocol.
+	// refusal is why a gateway's response was rejected, such as a different protocol version.
 	refusal atomic.Pointer[error]
 }
 
@@ -52,7 +52,7 @@ func (r *race) run(f func()) {
 	})
 }
 
-// ping sends a ping that may be answered until the race is over.
+// ping sends a ping and waits for the response in the background until the race is over.
 func (r *race) ping() {
 	r.run(func() {
 		if pong, err := r.client.Ping(r.ctx, 0); err == nil {
@@ -77,7 +77,7 @@ func (r *race) pingEvery(gap time.Duration, n int) bool {
 	return true
 }
 
-// finish ends the race, and returns the first answer; nil: there was none.
+// finish ends the race and returns the first pong, or nil.
 func (r *race) finish() *control.Pong {
 	r.cancel()
 	_ = r.group.Wait() // run returns no errors

@@ -11,25 +11,25 @@ import (
 )
 
 const (
-	// firstProbe is when UDP is first probed after the client has gone to TCP. The wait doubles up to maxProbeGap.
+	// firstProbe is the delay before the first UDP probe after falling back to TCP. The delay doubles up to maxProbeGap.
 	firstProbe  = 2 * time.Second
 	maxProbeGap = 30 * time.Second
-	// probeTimeout limits a probe with its lookup, beyond one round trip.
+	// probeTimeout plus one round trip limits a UDP probe, including its DNS lookup.
 	probeTimeout = 2 * time.Second
 
-	// A return to UDP has failed if the client is on TCP again within stableUDP. Some firewalls pass a handshake and
-	// block the flow later. Each failure costs seconds, so the next return waits longer, up to maxHoldoff.
+	// A return to UDP counts as failed if the client is back on TCP within stableUDP: some firewalls pass the handshake and
+	// block the flow later. Each failure costs seconds, so the client backs off, up to maxHoldoff.
 	stableUDP  = 2 * time.Minute
 	maxHoldoff = 15 * time.Minute
 )
 
-// udpReturns remembers the client's last return to UDP.
+// udpReturns holds the backoff state for returning from TCP to UDP.
 type udpReturns struct {
 	last    time.Time
-	holdoff time.Duration // the wait that led to it, if the return before had failed
+	holdoff time.Duration // current backoff; 0 if the previous return succeeded
 }
 
-// firstWait returns how long a client that has just gone to TCP waits before it probes UDP.
+// firstWait returns how long to wait before probing UDP after falling back to TCP.
 func (u *udpReturns) firstWait(now time.Time) time.Duration {
 	if now.Sub(u.last) >= stableUDP {
 		u.holdoff = 0
@@ -51,16 +51,16 @@ func (a *Agent) returnToUDP(ctx context.Context) {
 		for wait := a.returns.firstWait(time.Now()); loop.Sleep(ctx, wait) == nil && a.onTCP(); wait = min(2*wait, maxProbeGap) {
 			if addr, ok := a.probeUDP(ctx); ok {
 				a.returns.last = time.Now()
-				a.logFailure(a.tcp.leaveFor(addr))
+				a.logFailure(a.tcp.redirectToUDP(addr))
 				a.logFailure(a.tunnel.sendTo(addr))
-				a.doubt.raise()
+				a.checkNow.raise()
 				break
 			}
 		}
 	}
 }
 
-// probeUDP returns a gateway's UDP address that answers.
+// probeUDP returns the UDP address of a gateway that responds to a probe.
 func (a *Agent) probeUDP(ctx context.Context) (netip.AddrPort, bool) {
 	for _, g := range probeTargets(a.store.State().Config.Gateways, a.connection().pong.Gateway) {
 		if addr, ok := a.probeGateway(ctx, g); ok {
@@ -70,7 +70,7 @@ func (a *Agent) probeUDP(ctx context.Context) (netip.AddrPort, bool) {
 	return netip.AddrPort{}, false
 }
 
-// probeTargets returns the serving gateway, which needs no proxy, and then another one at random.
+// probeTargets returns the gateways to probe: the serving gateway, which needs no proxy, then one other at random.
 func probeTargets(all []control.Gateway, serving string) (targets []control.Gateway) {
 	var others []control.Gateway
 	for _, g := range all {
@@ -88,7 +88,7 @@ func probeTargets(all []control.Gateway, serving string) (targets []control.Gate
 	return targets
 }
 
-// probeGateway makes a handshake over UDP as a spare peer, which leaves the session alone, at one of the gateway's addresses.
+// probeGateway tries a UDP handshake with a gateway's own key, like a backup peer. This does not affect the session.
 func (a *Agent) probeGateway(ctx context.Context, g control.Gateway) (netip.AddrPort, bool) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout+a.roundTrip())
 	defer cancel()
@@ -97,7 +97,7 @@ func (a *Agent) probeGateway(ctx context.Context, g control.Gateway) (netip.Addr
 		return netip.AddrPort{}, false
 	}
 	addr := addrs[rand.N(len(addrs))]
-	a.tunnel.abandon(g.PublicKey) // a spare peer may have an earlier handshake
+	a.tunnel.abandon(g.PublicKey) // discard any earlier handshake of the backup peer
 	defer a.tunnel.abandon(g.PublicKey)
 	return addr, a.tunnel.initiate(g.PublicKey, addr) == nil && a.tunnel.awaitHandshake(ctx, g.PublicKey)
 }

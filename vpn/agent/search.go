@@ -18,20 +18,20 @@ import (
 )
 
 const (
-	// attemptGap is the time between two attempts, as the Connection Attempt Delay of RFC 8305.
+	// attemptGap is the delay between two attempts, like the Connection Attempt Delay of RFC 8305.
 	attemptGap = 250 * time.Millisecond
-	// retryWait is the wait between rounds while the device has packets to send: that of any WireGuard client.
+	// retryWait is the delay between rounds while the device has packets to send, as in standard WireGuard.
 	retryWait = 5 * time.Second
-	// lookupPatience is how long an attempt waits for a lookup before it also tries the addresses of the last one.
-	lookupPatience = time.Second
+	// lookupGrace is how long an attempt waits for a DNS lookup before it also tries the cached addresses.
+	lookupGrace = time.Second
 	// maxAddresses is how many addresses of one host name are tried.
 	maxAddresses = 8
 	// roundsPerPort is how many rounds use one source port. A gateway under load binds its cookie to the port.
 	roundsPerPort = 4
 	// tcpDelay is the head start of UDP.
 	tcpDelay = 300 * time.Millisecond
-	// tcpPatience is how long the first round waits for a response once a connection is open, beyond the time that opening took.
-	tcpPatience = time.Second
+	// tcpResponseWait plus the dial time is how long the first round waits for a response on an open TCP connection.
+	tcpResponseWait = time.Second
 )
 
 // Reasons for which the client is not connected.
@@ -43,10 +43,10 @@ const (
 	reasonNoPong   = "a gateway completes the handshake, but nothing comes back through the tunnel"
 )
 
-// search makes handshakes until a ping is answered. It returns nil when ctx ends.
+// search attempts handshakes with the gateways until a ping is answered. It returns nil when ctx is done.
 func (a *Agent) search(ctx context.Context) *control.Pong {
 	a.tunnel.bind.searching.Store(true)
-	a.logFailure(a.tunnel.setSpares(nil)) // a gateway would answer their handshakes with one of its own, out of order
+	a.logFailure(a.tunnel.setBackupPeers(nil)) // a gateway would react to a backup peer's handshake with its own initiation, out of search order
 	a.tcp.keepOnly(netip.AddrPort{})
 	reachedByTCP := false
 	for number := 0; ctx.Err() == nil; number++ {
@@ -73,27 +73,27 @@ func (a *Agent) search(ctx context.Context) *control.Pong {
 	return nil
 }
 
-// round offers one initiation to all endpoints in turn.
+// round is one search round: it sends the same handshake initiation to all endpoints in turn.
 type round struct {
 	*race
 	agent *Agent
 	key   key
-	// handshake is that of the cluster's peer before the round. See peerState.
+	// handshake is the cluster peer's peerState.handshake from before the round.
 	handshake string
 
 	mu        sync.Mutex // guards the fields below
 	initiated bool
-	sent      bool  // at least one datagram has left
-	err       error // the first failure to look up or to send
+	sent      bool  // at least one datagram was sent
+	err       error // first lookup or send error
 
 	reachedByTCP bool  // a WebSocket was open
-	tcpErr       error // the first failure to connect
+	tcpErr       error // first TCP dial error
 }
 
 // try runs the round. It reports whether it ended early because the device woke or its network changed.
 //
-// TCP follows UDP by tcpDelay. But if UDP passes in one direction only, or only for handshakes, it uses up the initiation
-// every time. So every second pass begins with TCP, if a gateway was reached by TCP in the round before.
+// TCP normally starts tcpDelay after UDP. But if UDP works in one direction only, or only for handshakes, the UDP attempt always
+// consumes the initiation. So every second pass starts with TCP if the previous round reached a gateway over TCP.
 func (r *round) try(number int, reachedByTCP bool) (interrupted bool) {
 	a := r.agent
 	state := a.store.State()
@@ -108,7 +108,7 @@ func (r *round) try(number int, reachedByTCP bool) (interrupted bool) {
 	r.handshake = a.tunnel.clusterPeer().handshake
 	a.woke.clear()
 	a.networkChanged.clear()
-	r.run(r.pingWhenHeard)
+	r.run(r.pingOnReceive)
 	overTCP := state.overTCP(state.order())
 	switch {
 	case endpoints == nil:
@@ -141,7 +141,8 @@ func (r *round) tryTCP(endpoints []string, number int) {
 	}
 }
 
-// attemptTCP connects and sends the initiation. It ends the first round if no response comes, so that TCP goes first soon.
+// attemptTCP connects and sends the initiation. In the first round it gives up early without a response, so that a round that
+// starts with TCP follows soon.
 func (r *round) attemptTCP(addr netip.AddrPort, number int) {
 	began := time.Now()
 	err := r.agent.tcp.connect(r.ctx, addr)
@@ -154,18 +155,18 @@ func (r *round) attemptTCP(addr netip.AddrPort, number int) {
 	if err != nil {
 		return
 	}
-	if r.note(r.send(addr)); number == 0 && r.wait(tcpPatience+time.Since(began)) && !r.answered() {
+	if r.note(r.send(addr)); number == 0 && r.wait(tcpResponseWait+time.Since(began)) && !r.answered() {
 		r.cancel()
 	}
 }
 
-// await waits for a late answer. Packets of the device shorten a long wait to retryWait.
+// await waits for a late response. Outgoing packets from the device shorten the wait to at most retryWait.
 func (r *round) await(wait time.Duration) (interrupted bool) {
 	a := r.agent
 	a.tap.unanswered.Store(0)
 	a.tap.sent.clear()
 	start := time.Now()
-	timer := time.NewTimer(wait + rand.N(wait/10)) // devices that lost power together must not retry together
+	timer := time.NewTimer(wait + rand.N(wait/10)) // jitter, for devices that lost power together
 	defer timer.Stop()
 	for {
 		select {
@@ -183,8 +184,8 @@ func (r *round) await(wait time.Duration) (interrupted bool) {
 	}
 }
 
-// pingWhenHeard pings once a datagram has arrived. Earlier pings would only pile up in WireGuard's queue.
-func (r *round) pingWhenHeard() {
+// pingOnReceive starts pinging when a datagram arrives. Earlier pings would only pile up in WireGuard's queue.
+func (r *round) pingOnReceive() {
 	for {
 		select {
 		case <-r.ctx.Done():
@@ -195,7 +196,7 @@ func (r *round) pingWhenHeard() {
 	}
 }
 
-// attempt tries an endpoint. A host name is looked up again; known are its addresses from the last time.
+// attempt sends the initiation to an endpoint. A host name is resolved again; known holds its cached addresses.
 func (r *round) attempt(endpoint string, known []netip.AddrPort) {
 	if _, err := netip.ParseAddrPort(endpoint); err == nil {
 		r.sendToEach(known)
@@ -204,7 +205,7 @@ func (r *round) attempt(endpoint string, known []netip.AddrPort) {
 	unresolved, resolved := context.WithCancel(r.ctx)
 	defer resolved()
 	r.run(func() {
-		if loop.Sleep(unresolved, lookupPatience) == nil {
+		if loop.Sleep(unresolved, lookupGrace) == nil {
 			r.sendToEach(known)
 		}
 	})
@@ -226,7 +227,7 @@ func (r *round) sendToEach(addrs []netip.AddrPort) {
 	}
 }
 
-// send sends the round's initiation, which it makes for the first address.
+// send sends the round's initiation to addr, creating it on the first call.
 func (r *round) send(addr netip.AddrPort) error {
 	t := r.agent.tunnel
 	r.mu.Lock()
@@ -290,7 +291,7 @@ func (a *Agent) resolve(ctx context.Context, endpoint string) ([]netip.AddrPort,
 	}
 	found, err := a.options.Lookup(ctx, "ip", host)
 	if err != nil || len(found) == 0 {
-		a.log.Debug("lookup failed", "host", host, "error", err) // its text changes with each source port
+		a.log.Debug("lookup failed", "host", host, "error", err) // debug only: the text varies with the source port
 		return nil, fmt.Errorf("cannot look up %s", host)
 	}
 	var addrs []netip.AddrPort
@@ -300,7 +301,7 @@ func (a *Agent) resolve(ctx context.Context, endpoint string) ([]netip.AddrPort,
 	a.save(func(s *State) {
 		resolved := map[string][]netip.AddrPort{}
 		maps.Copy(resolved, s.Resolved)
-		resolved[endpoint] = slices.SortedFunc(slices.Values(addrs), netip.AddrPort.Compare) // DNS rotates them
+		resolved[endpoint] = slices.SortedFunc(slices.Values(addrs), netip.AddrPort.Compare) // sorted, because DNS rotates the addresses
 		s.Resolved = resolved
 	})
 	return addrs, nil

@@ -25,12 +25,12 @@ const (
 	stateFile  = "client.json"
 	lockFile   = "client.lock"
 	socketFile = "client.sock"
-	// enrolmentFile holds the state of a new device until a gateway has accepted it. So a refusal leaves stateFile as it was.
+	// enrolmentFile holds a new device's state until a gateway accepts it, so that a refusal leaves stateFile unchanged.
 	enrolmentFile = "enrolment.json"
-	// previousFile holds the device that was replaced because it seemed to be from another machine.
-	// That device returns on its own machine, or with SameDevice, if the cluster still has it.
+	// previousFile holds the device that was replaced because it appeared to belong to another machine. It is restored on its
+	// original machine, or with SameDevice, if the cluster still has it.
 	previousFile = stateFile + ".previous"
-	damagedFile  = stateFile + ".damaged" // the last stateFile that was replaced because it could not be decoded
+	damagedFile  = stateFile + ".damaged" // backup of the last stateFile that could not be decoded
 )
 
 const (
@@ -52,11 +52,11 @@ func (k *key) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// State is what the client keeps between two starts. Its slices and maps are replaced, never changed in place.
+// State is the client's persistent state. Its slices and maps are replaced, never modified in place.
 type State struct {
 	Format int `json:"format"`
 
-	// From the device's file, or from its enrolment.
+	// From the device's configuration file or its enrolment.
 	FileHash     key          `json:"file_hash"` // SHA-256
 	FileEndpoint string       `json:"file_endpoint"`
 	PrivateKey   key          `json:"private_key"`
@@ -68,17 +68,17 @@ type State struct {
 
 	Preferred  string                      `json:"preferred,omitempty"` // set on the device; overrides Config.Preferred
 	Last       string                      `json:"last"`                // endpoint of the gateway that was used last
-	Former     []string                    `json:"former,omitempty"`    // endpoints that have left the list, newest first
-	Resolved   map[string][]netip.AddrPort `json:"resolved,omitempty"`  // the last lookup of each endpoint with a host name
-	WorkingKey key                         `json:"working_key"`         // the cluster key under which a ping was last answered
+	Former     []string                    `json:"former,omitempty"`    // endpoints that have left the gateway list, newest first
+	Resolved   map[string][]netip.AddrPort `json:"resolved,omitempty"`  // cached DNS results, by endpoint
+	WorkingKey key                         `json:"working_key"`         // the cluster key with which a ping last succeeded
 	Config     control.Config              `json:"config"`
 
-	// newer is set while the device of previousFile is to return, and no gateway has said that it is active. It is the
-	// device of stateFile, which stays on disk until then.
+	// newer is the device in stateFile while the device in previousFile is being restored. It stays on disk until a gateway
+	// confirms that the previous device is active.
 	newer *State
 }
 
-// fileSettings are the values of the device's file that [control.Keep] can ask for.
+// fileSettings are the values from the configuration file that [control.Keep] can select.
 type fileSettings struct {
 	Routes  []netip.Prefix `json:"routes,omitempty"`
 	DNS     []netip.Addr   `json:"dns,omitempty"`
@@ -86,7 +86,7 @@ type fileSettings struct {
 	MTU     int            `json:"mtu,omitempty"`
 }
 
-// fill returns c with the values that it leaves to the file.
+// fill returns c with the file's values for the settings that c.Keep selects.
 func (f fileSettings) fill(c control.Config) control.Config {
 	if c.Keep.Routes && len(f.Routes) > 0 {
 		c.Routes = f.Routes
@@ -132,24 +132,24 @@ type Store struct {
 
 	mu           sync.Mutex // guards the fields below
 	state        State
-	written      []byte // the content of the file that holds state
-	dropPrevious bool   // previousFile is deleted when stateFile gets a device that is no copy
-	keepAs       string // the name under which stateFile is copied before it is next written; "": none
+	written      []byte // the encoded state as last read or written
+	dropPrevious bool   // delete previousFile when a device that is not a copy is saved
+	keepAs       string // back up stateFile under this name before the next write; "" for no backup
 }
 
 // ErrOtherDevice says that the state directory belongs to a device with another private key.
 var ErrOtherDevice = errors.New("belongs to a device with another key")
 
-// OpenOptions says what OpenStore changes in the state.
+// OpenOptions lists the changes that OpenStore makes to the state.
 type OpenOptions struct {
-	// File is imported, unless it is the file that was imported last: then the state, which is newer, stays.
+	// File is imported unless it is the same file as last time, in which case the newer saved state is kept.
 	File *File
-	// Key enrols a new device, unless the directory has a device that has enrolled in the same cluster. Without File and Key
-	// the directory must have a state.
+	// Key enrols a new device, unless the directory already has a device enrolled in the same cluster. Without File and Key, the
+	// directory must contain a state.
 	Key *control.EnrolKey
 	// Replace allows File or Key to replace the state of another device.
 	Replace bool
-	// Machine is where the client runs. If the directory's device has enrolled on another machine, a new device enrols,
+	// Machine identifies this machine. If the saved device enrolled on another machine, the client enrols as a new device,
 	// unless SameDevice is set. SameDevice also undoes such an enrolment.
 	Machine    Machine
 	SameDevice bool
@@ -157,15 +157,15 @@ type OpenOptions struct {
 	Preferred *string
 }
 
-// OpenStore locks a state directory, which it creates for a file or an enrol key, and reads the state. After an error the
-// state on disk is unchanged. Errors are of type [*Error].
+// OpenStore locks a state directory and reads the state. It creates the directory if o has a File or Key. On error the state on
+// disk is unchanged. Errors are of type [*Error].
 func OpenStore(dir string, o OpenOptions) (*Store, error) {
 	missing := func(name string) bool {
 		_, err := os.Stat(filepath.Join(dir, name))
 		return errors.Is(err, fs.ErrNotExist)
 	}
 	if o.File == nil && o.Key == nil && missing(stateFile) && missing(enrolmentFile) {
-		const hint = "name an enrol key or the device's file at the first start; `gatemesh enrol-key create` and `gatemesh device add` print them"
+		const hint = "pass an enrol key or a configuration file at the first start; `gatemesh enrol-key create` and `gatemesh device add` print them"
 		return nil, hintf(hint, "%s has no device yet", dir)
 	}
 	if err := private.MakeDir(dir); err != nil {
@@ -177,20 +177,20 @@ func OpenStore(dir string, o OpenOptions) (*Store, error) {
 	}
 	s := &Store{dir: dir, lock: lock}
 	if err := s.open(o); err != nil {
-		_ = lock.Close() // err says more
+		_ = lock.Close() // err takes precedence
 		return nil, err
 	}
 	return s, nil
 }
 
 func unwritable(err error) error {
-	return hintf("name a writable directory with --state", "cannot write to the state directory: %w", err)
+	return hintf("specify a writable directory with --state", "cannot write to the state directory: %w", err)
 }
 
 func (s *Store) open(o OpenOptions) error {
 	switch locked, err := tryLock(s.lock); {
 	case err != nil:
-		return hintf("name a directory on a local disk with --state", "cannot lock %s: %w", s.dir, err)
+		return hintf("specify a directory on a local disk with --state", "cannot lock %s: %w", s.dir, err)
 	case !locked:
 		return hintf("stop that client, or name another directory with --state", "another client is running on %s", s.dir)
 	}
@@ -210,13 +210,13 @@ func (s *Store) open(o OpenOptions) error {
 // chooseState reads the directory, and returns the state to start with.
 func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 	saved, text, err := s.read(stateFile)
-	unanswered, _, unansweredErr := s.read(enrolmentFile) // after an error the device gets new keys
+	unanswered, _, unansweredErr := s.read(enrolmentFile) // if unreadable, the device gets new keys
 	named, missing := o.File != nil || o.Key != nil, errors.Is(err, fs.ErrNotExist)
 	switch {
 	case err == nil, named && (missing || errors.Is(err, errDamaged) || o.Replace):
 	case !missing:
 		return State{}, err
-	case !unanswered.applying():
+	case !unanswered.enrolling():
 		return State{}, cmp.Or(unansweredErr, err)
 	}
 	if s.written, s.damaged = text, errors.Is(err, errDamaged); s.damaged {
@@ -225,7 +225,7 @@ func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 	switch {
 	case o.File == nil:
 		previous, _, _ := s.read(previousFile) // usually there is none
-		if state, err = o.startingState(saved, unanswered, previous); state.applying() && state.Enrolment.Copied {
+		if state, err = o.startingState(saved, unanswered, previous); state.enrolling() && state.Enrolment.Copied {
 			s.keepAs = previousFile
 		}
 	case o.File.state.FileHash == saved.FileHash && !o.Replace:
@@ -245,7 +245,7 @@ func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 
 var errDamaged = errors.New("is damaged")
 
-// read returns the state in a file of the directory, and the file's content. After an error both are empty.
+// read returns the decoded and the raw content of a state file in the directory. Both are empty on error.
 func (s *Store) read(name string) (State, []byte, error) {
 	path := filepath.Join(s.dir, name)
 	text, err := ReadFile(path, maxStateSize)
@@ -255,10 +255,10 @@ func (s *Store) read(name string) (State, []byte, error) {
 	var state State
 	malformed := json.Unmarshal(text, &state) // its message may quote a secret
 	if state.Format > stateFormat {
-		return State{}, nil, hintf("update this program, or name the device's file and add --replace", "a newer version wrote %s", path)
+		return State{}, nil, hintf("update this program, or pass the device's configuration file with --replace", "a newer version wrote %s", path)
 	}
 	if malformed != nil || state.Format != stateFormat || state.validate() != nil {
-		return State{}, nil, hintf("name the device's file to import it again, or an enrol key", "%s %w", path, errDamaged)
+		return State{}, nil, hintf("pass the device's configuration file or an enrol key to start over", "%s %w", path, errDamaged)
 	}
 	return state, text, nil
 }
@@ -296,7 +296,7 @@ func (s *Store) update(change func(*State)) error {
 		return nil
 	}
 	name := stateFile
-	if s.state.applying() {
+	if s.state.enrolling() {
 		name = enrolmentFile
 	} else if err := s.keepCopy(); err != nil {
 		return err
@@ -307,13 +307,13 @@ func (s *Store) update(change func(*State)) error {
 	if s.written = text; name == stateFile {
 		_ = os.Remove(filepath.Join(s.dir, enrolmentFile)) // usually there is none
 		if s.dropPrevious && !s.state.Enrolment.Copied {
-			_ = os.Remove(filepath.Join(s.dir, previousFile)) // likewise
+			_ = os.Remove(filepath.Join(s.dir, previousFile))
 		}
 	}
 	return nil
 }
 
-// keepCopy copies stateFile to s.keepAs, once. s.mu is held.
+// keepCopy copies stateFile to s.keepAs, once. s.mu must be held.
 func (s *Store) keepCopy() error {
 	if s.keepAs == "" {
 		return nil

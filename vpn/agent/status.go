@@ -39,9 +39,9 @@ type Status struct {
 	Warning string `json:"warning,omitempty"` // why the state cannot be saved
 	Device  string `json:"device"`
 
-	// Only while the tunnel answers.
-	Gateway     string  `json:"gateway,omitempty"`  // the one that serves the device
-	Endpoint    string  `json:"endpoint,omitempty"` // HOST:PORT; where the client sends to, which may be another gateway
+	// Set only while the tunnel is up.
+	Gateway     string  `json:"gateway,omitempty"`  // the gateway that serves the device
+	Endpoint    string  `json:"endpoint,omitempty"` // HOST:PORT of the entry gateway, which may differ from Gateway
 	Transport   string  `json:"transport,omitempty"`
 	RoundTripMS float64 `json:"round_trip_ms,omitempty"`
 
@@ -59,12 +59,12 @@ type Status struct {
 type GatewayStatus struct {
 	Name     string `json:"name"`
 	Endpoint string `json:"endpoint"`
-	Default  bool   `json:"default"` // the next search begins here, after the preferred endpoint
-	Backup   bool   `json:"backup"`  // the client holds a path open to it
+	Default  bool   `json:"default"` // the next search starts here, after the preferred endpoint
+	Backup   bool   `json:"backup"`  // the client keeps a backup peer for this gateway
 }
 
-// Status describes the client. It reports a connection only if a ping that it sends now is answered, and waits for that
-// for about a second, longer on a slow path.
+// Status returns the client's status. It sends a ping and reports a connection only if that ping is answered, which may take
+// about a second, or longer on a slow path.
 func (a *Agent) Status(ctx context.Context) Status {
 	status := Status{State: NotConnected, Reason: a.connection().reason, Interface: a.options.Interface, Proxy: a.options.Proxy}
 	if status.Reason == "" {
@@ -75,7 +75,7 @@ func (a *Agent) Status(ctx context.Context) Status {
 			status.Endpoint, status.Transport = a.tcp.describe(a.tunnel.clusterPeer().endpoint)
 		} else {
 			status.Reason = reasonSilent
-			a.doubt.raise()
+			a.checkNow.raise()
 		}
 	}
 	current, state := a.connection(), a.store.State()
@@ -97,7 +97,7 @@ func (a *Agent) Status(ctx context.Context) Status {
 }
 
 const (
-	// maxSocketPath is how long the path of a unix socket can be on every system, in bytes.
+	// maxSocketPath is the longest unix socket path that all systems support, in bytes.
 	maxSocketPath = 103
 	statusTimeout = 15 * time.Second
 )
@@ -107,7 +107,7 @@ const (
 func (s *Store) Listen() (net.Listener, error) {
 	path := filepath.Join(s.dir, socketFile)
 	if len(path) > maxSocketPath {
-		return nil, hintf("name a shorter directory with --state", "the socket's path %s is longer than %d bytes", path, maxSocketPath)
+		return nil, hintf("specify a shorter directory with --state", "the socket's path %s is longer than %d bytes", path, maxSocketPath)
 	}
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, unwritable(err)
@@ -127,7 +127,7 @@ func (a *Agent) ServeStatus(ctx context.Context, l net.Listener) {
 	requests.SetLimit(8)
 	for ctx.Err() == nil {
 		c, err := l.Accept()
-		if err != nil { // out of file descriptors, for instance, which must not end the tunnel
+		if err != nil { // e.g. out of file descriptors; must not stop the tunnel
 			_ = loop.Sleep(ctx, time.Second)
 			continue
 		}
@@ -137,22 +137,22 @@ func (a *Agent) ServeStatus(ctx context.Context, l net.Listener) {
 			return json.NewEncoder(c).Encode(a.Status(ctx))
 		})
 	}
-	_ = requests.Wait() // an error means that the reader went away
+	_ = requests.Wait() // errors only mean that a reader disconnected
 }
 
-// ReadStatus asks the client that runs on a state directory.
+// ReadStatus queries the status of the client that is running on a state directory.
 func ReadStatus(ctx context.Context, dir string) (Status, error) {
 	c, err := private.Dial(ctx, filepath.Join(dir, socketFile))
 	if errors.Is(err, fs.ErrPermission) {
-		return Status{}, hintf("run this as the client's user, with sudo for instance", "not allowed to ask the client on %s", dir)
+		return Status{}, hintf("run this as the client's user, with sudo for instance", "not allowed to query the client on %s", dir)
 	}
 	if err != nil {
-		return Status{}, hintf("start the client, or name its directory with --state; to ask a client of root or a service, use sudo or an administrator",
+		return Status{}, hintf("start the client, or specify its directory with --state; if it runs as root or as a service, use sudo or an administrator account",
 			"no client is running on %s", dir)
 	}
 	defer c.Close()
 	defer context.AfterFunc(ctx, func() { _ = c.Close() })()
-	_ = c.SetDeadline(time.Now().Add(statusTimeout)) // fails only if c is closed, and then the read does
+	_ = c.SetDeadline(time.Now().Add(statusTimeout)) // if c is closed, the read fails too
 	var status Status
 	if err := json.NewDecoder(io.LimitReader(c, maxStateSize)).Decode(&status); err != nil {
 		return Status{}, fmt.Errorf("read the client's status: %w", err)

@@ -14,14 +14,14 @@ import (
 	"golang.zx2c4.com/wireguard/tun"
 )
 
-// tap stands between WireGuard and the network's TUN device. It adds the client's own packets, takes their answers out,
-// and notes when the device's packets go unanswered.
+// tap wraps the network's TUN device for WireGuard. It injects the client's control packets, filters out their responses, and
+// tracks whether the device's packets go unanswered.
 type tap struct {
 	tun.Device
-	receive func(packet []byte) bool // takes the answers to the client's own packets
+	receive func(packet []byte) bool // consumes responses to control packets
 
 	own     chan []byte
-	batches chan [][]byte // from the device; readDevice waits for copied before it reuses the buffers
+	batches chan [][]byte // packets from the TUN device; readDevice waits for copied before reusing the buffers
 	copied  chan struct{}
 	events  chan tun.Event
 	closed  chan struct{}
@@ -29,12 +29,12 @@ type tap struct {
 	mtu     atomic.Int64
 
 	start      time.Time
-	unanswered atomic.Int64  // when the first packet since the last received one was sent, after start; 0: none
-	sent       signal        // unanswered was set
-	received   atomic.Uint64 // batches that came out of the tunnel
+	unanswered atomic.Int64  // when the oldest unanswered packet was sent, relative to start; 0 if none
+	sent       signal        // raised when unanswered is set
+	received   atomic.Uint64 // number of batches received from the tunnel
 }
 
-// readOffset is the room before a packet that a TUN device may use for its own header.
+// readOffset is the headroom that a TUN device may use for its own header.
 const readOffset = device.MessageTransportHeaderSize
 
 func newTap(d tun.Device, receive func([]byte) bool) *tap {
@@ -47,8 +47,8 @@ func newTap(d tun.Device, receive func([]byte) bool) *tap {
 	return t
 }
 
-// readDevice passes the device's packets to Read until the tap is closed. Read cannot wait for the device itself,
-// because nothing could interrupt it for the client's own packets.
+// readDevice passes packets from the TUN device to Read until the tap is closed. Read cannot block on the device itself, because
+// it must also wake up for injected packets.
 func (t *tap) readDevice() error {
 	size := t.BatchSize()
 	buffers, sizes, packets := make([][]byte, size), make([]int, size), make([][]byte, size)
@@ -80,7 +80,7 @@ func (t *tap) readDevice() error {
 	}
 }
 
-// discardEvents reads the device's events. The agent brings WireGuard up and sets its MTU itself.
+// discardEvents drains the TUN device's events. The agent brings WireGuard up and sets its MTU itself.
 func (t *tap) discardEvents(ctx context.Context) {
 	for events := t.Device.Events(); ; {
 		select {
@@ -94,7 +94,7 @@ func (t *tap) discardEvents(ctx context.Context) {
 	}
 }
 
-// inject sends one of the client's own packets. It never blocks, and drops the packet if the queue is full. It keeps the packet.
+// inject queues a control packet for the tunnel, or drops it if the queue is full. It never blocks, and retains packet.
 func (t *tap) inject(packet []byte) {
 	select {
 	case t.own <- packet:
@@ -136,7 +136,7 @@ func (t *tap) Write(buffers [][]byte, offset int) (int, error) {
 	return all, nil
 }
 
-// unansweredSince returns when the device sent the first packet after which nothing was received.
+// unansweredSince returns when the device sent its oldest unanswered packet, and false if there is none.
 func (t *tap) unansweredSince() (time.Time, bool) {
 	since := t.unanswered.Load()
 	return t.start.Add(time.Duration(since)), since != 0

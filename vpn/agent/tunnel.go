@@ -19,17 +19,17 @@ import (
 	"gatemesh/node/loop"
 )
 
-// defaultKeepalive holds a router's mapping open, in seconds. Some forget a flow after 30 s.
+// defaultKeepalive is the keepalive interval in seconds. Some NAT routers drop a mapping after 30 s.
 const defaultKeepalive = 25
 
-// handshakePoll is how often awaitHandshake looks without an event. Much shorter periods overload a host with 1,000 clients.
+// handshakePoll is awaitHandshake's polling interval. Much shorter intervals overload a host that runs 1,000 clients.
 const handshakePoll = 250 * time.Millisecond
 
-// peerAdded is called with every peer that may be new. Tests on a fake clock need it.
+// peerAdded is a test hook, called with every peer that may be new. Tests with a fake clock need it.
 var peerAdded = func(*device.Peer) {}
 
-// tunnel is the WireGuard device with its peers: the cluster, which has all allowed IPs, and spare peers for the backup
-// gateways. Its methods may be called concurrently.
+// tunnel is the WireGuard device with its peers: the cluster peer, which has all allowed IPs, and a backup peer for each backup
+// gateway. Its methods may be called concurrently.
 type tunnel struct {
 	device       *device.Device
 	bind         *searchBind
@@ -37,10 +37,10 @@ type tunnel struct {
 	listenPort   uint16
 	keepalive    uint16
 
-	mu      sync.Mutex // guards the fields below; every change of the device holds it, because wireguard-go has hung otherwise
-	cluster key
-	allowed []netip.Prefix
-	spares  map[key]netip.AddrPort
+	mu          sync.Mutex // guards the fields below; also serializes device changes, or wireguard-go can hang
+	cluster     key
+	allowed     []netip.Prefix
+	backupPeers map[key]netip.AddrPort
 }
 
 // openTunnel starts WireGuard without peers. mark is the sockets' fwmark; 0: none.
@@ -51,7 +51,7 @@ func openTunnel(s State, packets tun.Device, bind conn.Bind, mark uint32, log *s
 	}
 	t.bind.searching.Store(true)
 	logger := &device.Logger{Verbosef: device.DiscardLogf, Errorf: device.DiscardLogf}
-	if log.Enabled(context.Background(), slog.LevelDebug) { // its errors repeat for each packet while the network is down
+	if log.Enabled(context.Background(), slog.LevelDebug) { // WireGuard logs an error per packet while the network is down
 		logger.Errorf = func(format string, args ...any) { log.Debug("wireguard", "message", fmt.Sprintf(format, args...)) }
 	}
 	t.device = device.NewDevice(packets, t.bind, logger)
@@ -82,7 +82,7 @@ func (t *tunnel) set(format string, args ...any) error {
 	return nil
 }
 
-// setPeer adds or changes a peer. t.mu is held.
+// setPeer adds or updates a peer. t.mu must be held.
 func (t *tunnel) setPeer(k key, lines string) error {
 	err := t.set("public_key=%x\npreshared_key=%x\n%s", k[:], t.presharedKey[:], lines)
 	if p := t.peer(k); p != nil {
@@ -101,7 +101,7 @@ func (t *tunnel) keepaliveLine() string {
 	return fmt.Sprintf("persistent_keepalive_interval=%d\n", t.keepalive)
 }
 
-// allowedLines adds prefixes to a peer's allowed IPs, or with the sign "-" removes them.
+// allowedLines returns configuration lines that add prefixes to a peer's allowed IPs, or remove them if sign is "-".
 func allowedLines(sign string, prefixes []netip.Prefix) string {
 	var b strings.Builder
 	for _, p := range prefixes {
@@ -116,7 +116,7 @@ func (t *tunnel) clusterKey() key {
 	return t.cluster
 }
 
-// setClusterKey moves the allowed IPs to the peer with that key, and removes the cluster's previous peer.
+// setClusterKey moves the allowed IPs to the peer with key k, and removes the previous cluster peer.
 func (t *tunnel) setClusterKey(k key) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -133,7 +133,7 @@ func (t *tunnel) setClusterKey(k key) error {
 	return nil
 }
 
-// setAllowed changes the cluster's allowed IPs by difference, so that no packet for a remaining one is dropped.
+// setAllowed updates the cluster peer's allowed IPs incrementally, so that no packet for an unchanged prefix is dropped.
 func (t *tunnel) setAllowed(prefixes []netip.Prefix) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -142,39 +142,39 @@ func (t *tunnel) setAllowed(prefixes []netip.Prefix) error {
 	return t.setPeer(t.cluster, allowedLines("", prefixes)+allowedLines("-", gone))
 }
 
-// setSpares makes these the spare peers, by their keys. Those that stay keep their sessions.
-func (t *tunnel) setSpares(spares map[key]netip.AddrPort) error {
+// setBackupPeers replaces the set of backup peers. Peers that remain keep their sessions.
+func (t *tunnel) setBackupPeers(backupPeers map[key]netip.AddrPort) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	before := t.spares
-	t.spares = map[key]netip.AddrPort{}
+	before := t.backupPeers
+	t.backupPeers = map[key]netip.AddrPort{}
 	for k, addr := range before {
-		if _, stays := spares[k]; stays {
-			t.spares[k] = addr
+		if _, stays := backupPeers[k]; stays {
+			t.backupPeers[k] = addr
 		} else if k != t.cluster {
 			t.device.RemovePeer(device.NoisePublicKey(k))
 		}
 	}
-	for k, addr := range spares {
-		if k == t.cluster || t.spares[k] == addr {
+	for k, addr := range backupPeers {
+		if k == t.cluster || t.backupPeers[k] == addr {
 			continue
 		}
 		if err := t.setPeer(k, endpointLine(addr)+t.keepaliveLine()); err != nil {
 			return err
 		}
-		t.spares[k] = addr
+		t.backupPeers[k] = addr
 	}
 	return nil
 }
 
-// sendTo sends the cluster's packets to another address, under the same session keys.
+// sendTo changes the cluster peer's endpoint, keeping the session keys.
 func (t *tunnel) sendTo(addr netip.AddrPort) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.setPeer(t.cluster, endpointLine(addr))
 }
 
-// initiate gives up the session with a peer, which it adds if need be, and makes a new initiation for addr.
+// initiate sends a new handshake initiation to addr. It adds the peer if necessary, and expires the peer's current session.
 func (t *tunnel) initiate(k key, addr netip.AddrPort) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -186,19 +186,19 @@ func (t *tunnel) initiate(k key, addr netip.AddrPort) error {
 	return p.SendHandshakeInitiation(false)
 }
 
-// abandon removes a peer that initiate has added, unless it has become the cluster's.
+// abandon removes a peer that initiate added, unless it has become the cluster peer.
 func (t *tunnel) abandon(k key) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if k != t.cluster {
 		t.device.RemovePeer(device.NoisePublicKey(k))
-		delete(t.spares, k)
+		delete(t.backupPeers, k)
 	}
 }
 
-// awaitHandshake reports whether a new peer completes a handshake before ctx ends. WireGuard has no event for this, but
-// an initiator without packets to send confirms the session with a keepalive (WireGuard paper, section 6.3). A responder sends
-// no keepalive, so only polling finds its handshake.
+// awaitHandshake reports whether a new peer completes a handshake before ctx is done. WireGuard has no event for this, so it
+// wakes on the keepalive with which an idle initiator confirms a session (WireGuard paper, section 6.3). It also polls, because
+// a responder sends no such keepalive.
 func (t *tunnel) awaitHandshake(ctx context.Context, k key) bool {
 	poll := time.NewTicker(handshakePoll)
 	defer poll.Stop()
@@ -213,7 +213,7 @@ func (t *tunnel) awaitHandshake(ctx context.Context, k key) bool {
 	}
 }
 
-// changePort takes a new source port, unless the device's file names one. Sessions stay.
+// changePort rebinds to a new source port, unless the configuration file sets ListenPort. Sessions are kept.
 func (t *tunnel) changePort() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -224,8 +224,8 @@ func (t *tunnel) changePort() error {
 	return nil
 }
 
-// announce shows all peers the device's current address. WireGuard keeps sending from the local address at which a
-// peer's last message arrived; setting the endpoint again ends that.
+// announce sends keepalives so that all peers learn the device's new address. It first sets each endpoint again, to clear the
+// source address that WireGuard caches from the peer's last message.
 func (t *tunnel) announce() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -255,7 +255,7 @@ func (t *tunnel) clusterPeer() peerState {
 }
 
 func (t *tunnel) peers() map[key]peerState {
-	text, _ := t.device.IpcGet() // fails only if writing to memory does
+	text, _ := t.device.IpcGet() // writing to memory cannot fail
 	peers := map[key]peerState{}
 	var k device.NoisePublicKey
 	for line := range strings.Lines(text) {
@@ -263,10 +263,10 @@ func (t *tunnel) peers() map[key]peerState {
 		p := peers[key(k)]
 		switch {
 		case name == "public_key":
-			_ = k.FromHex(value) // the device has written it
+			_ = k.FromHex(value) // IpcGet's output is well-formed
 			continue
 		case name == "endpoint":
-			p.endpoint, _ = netip.ParseAddrPort(value) // likewise
+			p.endpoint, _ = netip.ParseAddrPort(value)
 		case strings.HasPrefix(name, "last_handshake_time") && value != "0":
 			p.handshake += value
 		default:

@@ -45,7 +45,7 @@ type world struct {
 	stop     func()
 
 	mu          sync.Mutex
-	initiations []netip.Addr // where the device has sent any, for spare peers too
+	initiations []netip.Addr // where the device has sent any, for backup peers too
 	bytes       map[netip.Addr]int
 }
 

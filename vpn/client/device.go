@@ -10,23 +10,23 @@ import (
 	"time"
 )
 
-// maxDatagram holds a message with the largest packet that a gateway sends.
+// maxDatagram is large enough for any message that a gateway sends.
 const maxDatagram = 1536
 
-// Conn is a device's own socket; [*net.UDPConn] is one.
+// Conn is a device's socket. [*net.UDPConn] implements it.
 type Conn interface {
 	ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error)
 	WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error)
 	Close() error
 }
 
-// Config is what a device's file says.
+// Config is the content of a device's configuration file.
 type Config struct {
 	Key          KeyPair
-	Peers        []Peer        // the first carries all packets; the others are spare peers, without allowed IPs
+	Peers        []Peer        // the first carries all packets; the others are backup peers without allowed IPs
 	PresharedKey [32]byte      // for all peers; zero: none
 	Keepalive    time.Duration // for all peers; 0: none
-	// Receive gets each packet of the first peer, with its padding, in the goroutine of Run. It must not keep it.
+	// Receive is called by Run for each packet from the first peer, including padding. It must not retain the packet.
 	Receive func(packet []byte)
 }
 
@@ -36,30 +36,30 @@ type Peer struct {
 	Endpoint netip.AddrPort
 }
 
-// Stats counts what has happened between a device and its first peer.
+// Stats holds the counters for a device's first peer.
 type Stats struct {
 	Retries    int   // initiations that were repeated for lack of a response
 	Cookies    int   // cookie replies
-	Handshakes int   // that were completed, whoever began them
-	SendError  error // the last one of the socket; nil: none
+	Handshakes int   // completed handshakes, in either role
+	SendError  error // the socket's last send error; nil: none
 }
 
 // Device is a WireGuard client without an interface. Its methods may be called from several goroutines.
 type Device struct {
 	conn Conn
 	cfg  Config
-	mac1 [32]byte // of messages to the device
+	mac1 [32]byte // mac1 key for messages to the device
 
 	mu    sync.Mutex // guards the fields below, and the peers
 	up    bool
 	peers []*peer
 	timer *time.Timer // nil until a peer has a deadline
-	wake  time.Time   // when it fires; zero: never
+	wake  time.Time   // when timer fires; zero: never
 	out   []byte      // the message that is being sent
 }
 
-// New returns a device that is silent and deaf until Up. It computes what it can of the first handshakes now, so that a
-// storm of them measures the gateways rather than this process.
+// New returns a device that neither sends nor receives until Up is called. It precomputes part of the first handshakes, so that
+// a reconnect burst measures the gateways rather than this process.
 func New(conn Conn, cfg Config) (*Device, error) {
 	if len(cfg.Peers) == 0 {
 		return nil, errors.New("a device needs a peer")
@@ -77,7 +77,7 @@ func New(conn Conn, cfg Config) (*Device, error) {
 	return d, nil
 }
 
-// Run reads the socket until ctx ends or the socket fails. Then the device is silent, and the socket closed.
+// Run reads the socket until ctx is done or the socket fails. It then stops the device and closes the socket.
 func (d *Device) Run(ctx context.Context) error {
 	defer d.conn.Close()
 	defer context.AfterFunc(ctx, func() { _ = d.conn.Close() })()
@@ -101,8 +101,8 @@ func (d *Device) Run(ctx context.Context) error {
 	}
 }
 
-// Up switches the device on, as wg-quick does. With a keepalive, it knocks at all peers at once. A packet that is not
-// nil waits for the first handshake.
+// Up starts the device, as wg-quick does. If Config.Keepalive is set, it initiates handshakes with all peers at once. A non-nil
+// packet is queued until the first handshake completes.
 func (d *Device) Up(packet []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -126,7 +126,7 @@ func (d *Device) down() {
 	}
 }
 
-// Send sends an IP packet to the first peer, or copies it and lets it wait for a handshake.
+// Send sends an IP packet to the first peer, or queues a copy until a handshake completes.
 func (d *Device) Send(packet []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -142,7 +142,7 @@ func (d *Device) Stats() Stats {
 	return d.peers[0].stats
 }
 
-// receive handles a datagram, and returns the packet in it if that is for Config.Receive.
+// receive handles a datagram and returns its packet if the packet is for Config.Receive.
 func (d *Device) receive(m []byte, from netip.AddrPort) []byte {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -166,9 +166,9 @@ func (d *Device) receive(m []byte, from netip.AddrPort) []byte {
 			p.onCookie(m, now)
 		}
 	case kind == typeInitiation && len(m) == InitiationSize && d.addressed(m):
-		if c := openCall(&d.cfg.Key, m); c != nil {
+		if c := openInitiation(&d.cfg.Key, m); c != nil {
 			for _, p := range d.peers {
-				p.onCall(c, from, now)
+				p.onInitiation(c, from, now)
 			}
 		}
 	}
@@ -181,7 +181,7 @@ func (d *Device) addressed(m []byte) bool {
 	return mac(d.mac1[:], m[:at]) == [macSize]byte(m[at:])
 }
 
-// wakeBy has the timer fire at that time or earlier. Most deadlines only move away, so packets seldom touch the timer.
+// wakeBy makes the timer fire no later than at. Most deadlines are only postponed, so packets seldom reset the timer.
 func (d *Device) wakeBy(at time.Time) {
 	if at.IsZero() || !d.wake.IsZero() && !at.Before(d.wake) {
 		return

@@ -134,9 +134,9 @@ func TestRekeysWithoutLoss(t *testing.T) {
 		if s := p.Stats(); s != (client.Stats{Handshakes: 6}) {
 			t.Errorf("%+v, want a handshake every 120 s", s)
 		}
-		// The spare peer gets a keepalive every 25 s, and the first after 120 s sets a rekey off.
-		if knocks, keepalives := len(p.sent(deviceAt, spareAt, 1)), len(p.sent(deviceAt, spareAt, 4)); knocks != 5 || keepalives != 25+4 {
-			t.Errorf("%d initiations and %d keepalives to the spare peer", knocks, keepalives)
+		// The backup peer gets a keepalive every 25 s, and the first after 120 s sets a rekey off.
+		if initiations, keepalives := len(p.sent(deviceAt, spareAt, 1)), len(p.sent(deviceAt, spareAt, 4)); initiations != 5 || keepalives != 25+4 {
+			t.Errorf("%d initiations and %d keepalives to the backup peer", initiations, keepalives)
 		}
 	})
 }
@@ -148,12 +148,12 @@ func TestRetriesEveryFiveSeconds(t *testing.T) {
 		time.Sleep(12 * time.Second)
 		p.internet.Down(serverAt.Addr(), false)
 		time.Sleep(time.Minute)
-		knocks := p.sent(deviceAt, serverAt, 1)
-		if len(knocks) != 4 || p.Stats().Retries != 3 || p.received.Load() != 1 {
-			t.Fatalf("%d initiations, %+v, %d answers", len(knocks), p.Stats(), p.received.Load())
+		initiations := p.sent(deviceAt, serverAt, 1)
+		if len(initiations) != 4 || p.Stats().Retries != 3 || p.received.Load() != 1 {
+			t.Fatalf("%d initiations, %+v, %d answers", len(initiations), p.Stats(), p.received.Load())
 		}
 		for i := range 3 {
-			if gap := knocks[i+1].at.Sub(knocks[i].at); gap < 5*time.Second || gap > 5334*time.Millisecond {
+			if gap := initiations[i+1].at.Sub(initiations[i].at); gap < 5*time.Second || gap > 5334*time.Millisecond {
 				t.Errorf("%v between initiations", gap)
 			}
 		}
@@ -165,8 +165,8 @@ func TestRetriesEveryFiveSeconds(t *testing.T) {
 		p.ping()
 		at := time.Now()
 		time.Sleep(5 * time.Minute)
-		if knocks = p.sent(deviceAt, serverAt, 1)[4:]; len(knocks) != 20 || knocks[0].at.Sub(at).Round(time.Second) != 15*time.Second {
-			t.Errorf("%d initiations, want 20 from 15 s after the ping", len(knocks))
+		if initiations = p.sent(deviceAt, serverAt, 1)[4:]; len(initiations) != 20 || initiations[0].at.Sub(at).Round(time.Second) != 15*time.Second {
+			t.Errorf("%d initiations, want 20 from 15 s after the ping", len(initiations))
 		}
 	})
 }
@@ -195,7 +195,7 @@ func TestUsesCookie(t *testing.T) {
 	})
 }
 
-func TestAnswersCallAndRoams(t *testing.T) {
+func TestAnswersInitiationAndRoams(t *testing.T) {
 	withPair(t, 0, func(t *testing.T, p *pair) {
 		p.Up(nil)
 		moved, attacker := netip.MustParseAddrPort("192.0.2.9:9"), netip.MustParseAddrPort("192.0.2.66:66")
@@ -224,7 +224,7 @@ func TestAnswersCallAndRoams(t *testing.T) {
 		before := p.received.Load()
 		p.spare.SetEndpoint(t, deviceAt)
 		if p.spare.Ping(deviceIP, time.Second); len(p.sent(spareAt, deviceAt, 4)) == 0 || p.received.Load() != before {
-			t.Error("it should answer a spare peer's call, and drop its packets")
+			t.Error("it should answer a backup peer's initiation, and drop its packets")
 		}
 	})
 }

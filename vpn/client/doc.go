@@ -1,6 +1,6 @@
-// Package client is a light WireGuard client, for load: a [Device] costs one socket, one goroutine and some kilobytes.
-// On the wire it behaves as the stock clients do. It shares no code with package vpn, so that a mistake there does not
-// cancel out.
+// Package client is a lightweight WireGuard client for load tests: a [Device] costs one socket, one goroutine and a few
+// kilobytes. On the wire it behaves like the stock clients. It shares no code with package vpn, so that a bug there cannot
+// cancel itself out.
 //
-// It is not made to protect anything: it does not erase keys from memory, and never demands a cookie.
+// Do not use it to protect real traffic: it does not erase keys from memory, and never demands a cookie.
 package client

@@ -16,7 +16,7 @@ const (
 	typeInitiation, InitiationSize = 1, 148
 	typeResponse, ResponseSize     = 2, 92
 	typeCookie, cookieSize         = 3, 64
-	typeTransport, transportSize   = 4, 32 // with nothing inside
+	typeTransport, transportSize   = 4, 32 // with an empty payload
 
 	headerSize = 16 // of a transport message
 	macSize    = 16
@@ -26,13 +26,13 @@ const (
 
 var le = binary.LittleEndian
 
-// Initiator is a device's side of the handshakes with one peer, without timers and cookies. It does not change, so
-// several goroutines may use it.
+// Initiator is a device's side of the handshakes with one peer, without timers and cookies. It is immutable and safe for
+// concurrent use.
 type Initiator struct {
 	static    KeyPair
 	server    [32]byte
 	preshared [32]byte
-	secret    []byte // of both static keys
+	secret    []byte // shared secret of the two static keys
 	mac1      [32]byte
 }
 
@@ -44,16 +44,17 @@ type Handshake struct {
 	index     uint32
 }
 
-// Session is the keys of one handshake. One goroutine at a time may use it.
+// Session holds the keys of one handshake. It is not safe for concurrent use.
 type Session struct {
 	send, receive cipher.AEAD
 	local, remote uint32 // receiver indices
 	counter       uint64
-	seen          *replay.Filter // nil until the first message: it takes a kilobyte, and spare peers send nothing
+	seen          *replay.Filter // nil until the first message: it needs 1 KB, and backup peers send nothing
 	nonce         [chacha20poly1305.NonceSize]byte
 }
 
-// NewInitiator returns the initiator of a device whose peer has that public key. A preshared key of zeros is none.
+// NewInitiator returns an Initiator for handshakes with the peer whose public key is server. An all-zero preshared key means
+// none.
 func NewInitiator(private, server, preshared [32]byte) (*Initiator, error) {
 	return newInitiator(KeyPairOf(private), server, preshared)
 }
@@ -66,13 +67,13 @@ func newInitiator(static KeyPair, server, preshared [32]byte) (*Initiator, error
 	return i, nil
 }
 
-// Initiate makes an initiation with that sender index and TAI64N of that time. It costs two X25519.
+// Initiate creates an initiation with the given sender index and timestamp. It costs two X25519 operations.
 func (i *Initiator) Initiate(index uint32, at time.Time) ([]byte, *Handshake, error) {
 	m, h := i.begin(index)
 	return h.stamp(m, at), h, nil
 }
 
-// begin makes the part of an initiation that is costly and does not depend on the time.
+// begin computes the expensive part of an initiation, which does not depend on the time.
 func (i *Initiator) begin(index uint32) ([]byte, *Handshake) {
 	h := &Handshake{noise: beginNoise(i.server), from: i, ephemeral: NewKeyPair(), index: index}
 	m := le.AppendUint32(le.AppendUint32(make([]byte, 0, InitiationSize), typeInitiation), index)
@@ -81,7 +82,7 @@ func (i *Initiator) begin(index uint32) ([]byte, *Handshake) {
 	return h.seal(m, h.mixDH(h.ephemeral.shared(i.server[:])), i.static.Public[:]), h
 }
 
-// stamp completes what begin has made.
+// stamp adds the timestamp and MACs to an initiation from begin.
 func (h *Handshake) stamp(m []byte, at time.Time) []byte {
 	tai := binary.BigEndian.AppendUint64(nil, 0x400000000000000a+uint64(at.Unix()))
 	tai = binary.BigEndian.AppendUint32(tai, uint32(at.Nanosecond()))
@@ -94,13 +95,13 @@ func (i *Initiator) appendMACs(m []byte) []byte {
 	return append(append(m, mac1[:]...), make([]byte, macSize)...)
 }
 
-// Finish makes the session of the response to this handshake; nil: it is not one. It costs two X25519. After the first
-// session it must not be called again, since the same response gives the same keys.
+// Finish derives a session from the response to this handshake, or returns nil if the response is invalid. It costs two X25519
+// operations. Do not call it again after it has succeeded: the same response yields the same keys.
 func (h *Handshake) Finish(response []byte) *Session {
 	if len(response) != ResponseSize || le.Uint32(response) != typeResponse || le.Uint32(response[8:]) != h.index {
 		return nil
 	}
-	n, theirs := h.noise, response[12:44] // a copy, so that a forged response spoils nothing
+	n, theirs := h.noise, response[12:44] // a copy, so that a forged response cannot corrupt the state
 	n.mixEphemeral(theirs)
 	shared := h.ephemeral.shared(theirs)
 	if shared == nil {
@@ -115,32 +116,32 @@ func (h *Handshake) Finish(response []byte) *Session {
 	return &Session{send: newAEAD(keys[0]), receive: newAEAD(keys[1]), local: h.index, remote: le.Uint32(response[4:])}
 }
 
-// call is an initiation that the device has received, decrypted as far as the caller's key.
-type call struct {
+// peerInitiation is an initiation that the device has received, decrypted up to the initiator's static key.
+type peerInitiation struct {
 	noise
-	message []byte
-	caller  [32]byte
+	message      []byte
+	initiatorKey [32]byte
 }
 
-// openCall returns nil unless an initiation was made for that key.
-func openCall(static *KeyPair, m []byte) *call {
-	c := &call{noise: beginNoise(static.Public), message: m}
+// openInitiation decrypts the initiator's static key. It returns nil if the initiation is not addressed to static.
+func openInitiation(static *KeyPair, m []byte) *peerInitiation {
+	c := &peerInitiation{noise: beginNoise(static.Public), message: m}
 	c.mixEphemeral(m[8:40])
 	shared := static.shared(m[8:40])
 	if shared == nil {
 		return nil
 	}
-	caller, ok := c.open(c.mixDH(shared), m[40:88])
+	initiatorKey, ok := c.open(c.mixDH(shared), m[40:88])
 	if !ok {
 		return nil
 	}
-	c.caller = [32]byte(caller)
+	c.initiatorKey = [32]byte(initiatorKey)
 	return c
 }
 
-// respond answers a call of i's peer, and returns its timestamp. The session is nil unless the call is authentic and
-// later than last.
-func (i *Initiator) respond(c *call, last []byte, index uint32) (response, timestamp []byte, s *Session) {
+// respond answers an initiation from i's peer and returns its timestamp. The session is nil unless the initiation is authentic
+// and newer than last.
+func (i *Initiator) respond(c *peerInitiation, last []byte, index uint32) (response, timestamp []byte, s *Session) {
 	timestamp, ok := c.open(c.mixDH(i.secret), c.message[88:116])
 	if !ok || bytes.Compare(timestamp, last) <= 0 {
 		return nil, nil, nil
@@ -156,7 +157,7 @@ func (i *Initiator) respond(c *call, last []byte, index uint32) (response, times
 	return m, timestamp, &Session{send: newAEAD(keys[1]), receive: newAEAD(keys[0]), local: index, remote: remote}
 }
 
-// Seal appends the next transport message with a packet, padded, or a keepalive, which is empty.
+// Seal appends to dst a transport message with the padded packet. An empty packet yields a keepalive.
 func (s *Session) Seal(dst, packet []byte) []byte {
 	at := len(dst) + headerSize
 	dst = le.AppendUint64(le.AppendUint32(le.AppendUint32(dst, typeTransport), s.remote), s.counter)
@@ -180,5 +181,5 @@ func (s *Session) open(m []byte) (packet []byte, ok bool) {
 	return packet, s.seen.ValidateCounter(le.Uint64(m[8:]), rejectAfterMessages)
 }
 
-// SealedSize is the length of the message of a packet.
+// SealedSize returns the size of the transport message for a packet of the given size.
 func SealedSize(packet int) int { return transportSize + (packet+15)&^15 }

@@ -24,14 +24,14 @@ func NewKeyPair() KeyPair {
 	return KeyPairOf(private)
 }
 
-// KeyPairOf returns the pair of a private key.
+// KeyPairOf derives a key pair from a private key.
 func KeyPairOf(private [32]byte) KeyPair {
 	k := KeyPair{private: private}
 	x25519.KeyGen((*x25519.Key)(&k.Public), &k.private)
 	return k
 }
 
-// shared returns the secret with a public key, or nil if that is of low order.
+// shared returns the X25519 shared secret, or nil if the public key is of low order.
 func (k *KeyPair) shared(public []byte) []byte {
 	var secret x25519.Key
 	if !x25519.Shared(&secret, &k.private, (*x25519.Key)(public)) {
@@ -106,7 +106,7 @@ func newHMAC(key []byte) hash.Hash {
 	return hmac.New(func() hash.Hash { return must(blake2s.New256(nil)) }, key)
 }
 
-// labelled returns the key for mac1 or for cookies of messages to the owner of a public key.
+// labelled derives the mac1 or cookie key for messages to the owner of a public key.
 func labelled(label string, public [32]byte) [32]byte {
 	return blake2s.Sum256(append([]byte(label), public[:]...))
 }
@@ -119,7 +119,7 @@ func mac(key, data []byte) [macSize]byte {
 
 func newAEAD(key [32]byte) cipher.AEAD { return must(chacha20poly1305.New(key[:])) }
 
-// must is for constructors that refuse nothing but a key of the wrong length.
+// must panics if err is not nil. It is for constructors that fail only on a wrong key length.
 func must[T any](v T, err error) T {
 	if err != nil {
 		panic(err)

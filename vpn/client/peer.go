@@ -17,7 +17,7 @@ const (
 	keepaliveTimeout = 10 * time.Second
 	cookieLife       = 120 * time.Second
 	maxJitter        = 334 * time.Millisecond
-	callGap          = 20 * time.Millisecond // between two initiations that are answered
+	initiationGap    = 20 * time.Millisecond // minimum time between two answered initiations
 	maxRetries       = 90 / 5
 	maxStaged        = 128
 )
@@ -25,13 +25,13 @@ const (
 // The timers of a peer.
 const (
 	retransmit   = iota // an initiation has no response
-	unanswered          // a packet was sent, and nothing came since
-	acknowledge         // a packet came, and nothing was sent since
-	persistently        // nothing has passed for Config.Keepalive
+	unanswered          // a packet was sent, and nothing was received since
+	acknowledge         // a packet was received, and nothing was sent since
+	persistently        // no traffic for Config.Keepalive
 	timers
 )
 
-// keypair is a session with what the timers need to know of it.
+// keypair is a session with its creation time and role, which the timers need.
 type keypair struct {
 	*Session
 	created   time.Time
@@ -40,7 +40,7 @@ type keypair struct {
 
 func (k *keypair) usable(now time.Time) bool { return k != nil && now.Sub(k.created) < rejectAfterTime }
 
-// peer is the state of the protocol with one peer. The device's lock guards it.
+// peer is the protocol state for one peer. Device.mu guards it.
 type peer struct {
 	device   *Device
 	keys     *Initiator
@@ -51,16 +51,16 @@ type peer struct {
 
 	previous, current, next *keypair
 
-	pending   *Handshake // nil: no response is awaited
-	unsent    []byte     // the beginning of pending's initiation; nil: that has left
-	retries   int        // of the present attempt
-	lastSent  time.Time  // initiation or response
-	lastIndex uint32     // and its sender index
-	lastMAC1  []byte
-	lastCall  time.Time // that was answered
-	timestamp []byte    // and its TAI64N
-	cookie    []byte
-	cookieAt  time.Time
+	pending      *Handshake // nil: no response is awaited
+	unsent       []byte     // precomputed part of pending's initiation; nil once it is sent
+	retries      int        // in the current handshake attempt
+	lastSent     time.Time  // when the last initiation or response was sent
+	lastIndex    uint32     // sender index of that message
+	lastMAC1     []byte
+	lastAnswered time.Time // when the peer's last initiation was answered
+	timestamp    []byte    // TAI64N timestamp of that initiation
+	cookie       []byte
+	cookieAt     time.Time
 }
 
 func (p *peer) prepare() { p.unsent, p.pending = p.keys.begin(rand.Uint32()) }
@@ -122,7 +122,7 @@ func (p *peer) write(m []byte, now time.Time) {
 	p.traversed(now)
 }
 
-// heard notes an authentic message. The device roams to its source.
+// heard records an authentic message and updates the peer's endpoint to its source.
 func (p *peer) heard(from netip.AddrPort, now time.Time) {
 	p.endpoint = from
 	p.stop(unanswered)
@@ -135,7 +135,7 @@ func (p *peer) traversed(now time.Time) {
 	}
 }
 
-// initiate begins a new attempt at a handshake.
+// initiate starts a new handshake attempt.
 func (p *peer) initiate(now time.Time) {
 	p.retries = 0
 	p.sendInitiation(now)
@@ -148,7 +148,7 @@ func (p *peer) sendInitiation(now time.Time) {
 	if p.unsent == nil {
 		p.prepare()
 	}
-	const hidden = 1<<24 - 1 // stock clients do not tell the nanoseconds
+	const hidden = 1<<24 - 1 // stock clients clear these bits of the nanoseconds
 	m := p.pending.stamp(p.unsent, time.Unix(now.Unix(), int64(now.Nanosecond()&^hidden)))
 	p.unsent = nil
 	p.writeHandshake(m, now)
@@ -166,7 +166,7 @@ func (p *peer) writeHandshake(m []byte, now time.Time) {
 	p.write(m, now)
 }
 
-// onCookie keeps the cookie for the next initiation, which leaves no sooner for it.
+// onCookie stores the cookie for the next initiation. It does not trigger an early retransmission.
 func (p *peer) onCookie(m []byte, now time.Time) {
 	if p.lastMAC1 == nil || le.Uint32(m[4:]) != p.lastIndex {
 		return
@@ -197,16 +197,17 @@ func (p *peer) onResponse(m []byte, from netip.AddrPort, now time.Time) {
 	p.completed(now)
 }
 
-// onCall answers an initiation if it is this peer's. A client keeps one handshake, so its own is forgotten.
-func (p *peer) onCall(c *call, from netip.AddrPort, now time.Time) {
-	if c.caller != p.keys.server || !p.lastCall.IsZero() && now.Sub(p.lastCall) <= callGap {
+// onInitiation answers an initiation if this peer sent it. A client keeps only one handshake, so its own pending handshake is
+// discarded.
+func (p *peer) onInitiation(c *peerInitiation, from netip.AddrPort, now time.Time) {
+	if c.initiatorKey != p.keys.server || !p.lastAnswered.IsZero() && now.Sub(p.lastAnswered) <= initiationGap {
 		return
 	}
 	m, timestamp, s := p.keys.respond(c, p.timestamp, rand.Uint32())
 	if s == nil {
 		return
 	}
-	p.pending, p.unsent, p.lastCall, p.timestamp = nil, nil, now, timestamp
+	p.pending, p.unsent, p.lastAnswered, p.timestamp = nil, nil, now, timestamp
 	p.previous, p.next = nil, &keypair{s, now, false}
 	p.heard(from, now)
 	p.writeHandshake(m, now)
@@ -223,7 +224,7 @@ func (p *peer) completed(now time.Time) {
 	}
 }
 
-// onTransport returns the packet in a message; nil if that is not this peer's, not authentic or not new.
+// onTransport returns the packet in a message, or nil if the message is for another peer, forged or replayed.
 func (p *peer) onTransport(m []byte, from netip.AddrPort, now time.Time) []byte {
 	for _, k := range [...]*keypair{p.current, p.next, p.previous} {
 		if !k.usable(now) || k.local != le.Uint32(m[4:]) {

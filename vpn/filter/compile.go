@@ -26,19 +26,19 @@ func (s *ruleSet) addAll(other ruleSet) {
 
 func (s ruleSet) clone() ruleSet { return ruleSet{s.used, slices.Clone(s.words)} }
 
-// portRules are the rules that allow the ports of one protocol, those without Ports included.
+// portRules holds the rules that allow ports of one protocol, including rules without Ports.
 type portRules struct {
-	some  ruleSet   // allow any port of it
-	span  []uint16  // by port, an index of spans; the last also stands for all higher ports. Empty: it has no ports
-	spans []ruleSet // of ports that no rule tells apart
+	some  ruleSet   // rules that allow at least one port
+	span  []uint16  // maps a port to an index into spans; the last entry covers all higher ports. Empty: the protocol has no ports
+	spans []ruleSet // the rules for each span of ports that all rules treat alike
 }
 
-// label is one thing that the policy says about a prefix and all within it, and leads to what was said before. Prefixes
-// about which the same was said share their label, and so their class.
+// label is a node in a linked list of policy statements about a prefix and its subnets, newest first. Prefixes with the same
+// statements share a label, and therefore a class.
 type label struct {
 	statement
 	before *label
-	next   *label // the last one that was made after this
+	next   *label // the newest label derived from this label
 }
 
 type statement struct {
@@ -47,25 +47,25 @@ type statement struct {
 	in, except   *set // nil: none
 }
 
-// set is a Set with the rules that name it.
+// set holds the rules that use a Set as source and as destination.
 type set struct{ from, to ruleSet }
 
-// draft is a class with what those within it inherit.
+// draft is a class under construction, with the sets that its subnets inherit.
 type draft struct {
 	*class
 	in, except []*set
 }
 
 type compiler struct {
-	words    int // of a ruleSet
+	words    int // length of ruleSet.words
 	blank    label
 	labels   map[netip.Prefix]*label
 	serial   int
-	devices  set    // all sets with Devices in one
-	internet []*set // those with Internet
+	devices  set    // union of all sets with Devices
+	internet []*set // the sets with Internet
 }
 
-// Compile keeps nothing of p. It ignores invalid prefixes, and rules whose sets do not exist.
+// Compile builds a Filter and retains no reference to p. It ignores invalid prefixes, and rules whose sets do not exist.
 func Compile(p Policy) *Filter {
 	c := &compiler{words: (len(p.Rules) + 63) / 64, labels: map[netip.Prefix]*label{}}
 	f := &Filter{
@@ -154,7 +154,7 @@ func (c *compiler) addSets(p Policy) {
 	}
 }
 
-// classify gives each prefix the class that follows from its label and from the prefix around it.
+// classify derives each prefix's class from its label and from the class of the enclosing prefix.
 func (c *compiler) classify(f *Filter) {
 	type origin struct {
 		around *class
@@ -169,7 +169,7 @@ func (c *compiler) classify(f *Filter) {
 	}
 	for _, same := range byLength {
 		for _, p := range same {
-			o := origin{f.classOf(p.Addr()), c.labels[p]} // no longer prefix is in the table yet
+			o := origin{f.classOf(p.Addr()), c.labels[p]} // longer prefixes are not in the table yet
 			if classes[o] == nil {
 				d := c.derive(drafts[o.around], o.label)
 				classes[o], drafts[d.class] = d.class, d
@@ -183,7 +183,7 @@ func (c *compiler) classify(f *Filter) {
 	}
 }
 
-// derive returns the class of a prefix with that label within another one.
+// derive returns the class of a prefix with label l inside a prefix of class around.
 func (c *compiler) derive(around draft, l *label) draft {
 	d := draft{in: slices.Clone(around.in), except: slices.Clone(around.except)}
 	var gives, takes traits
@@ -211,7 +211,7 @@ func (c *compiler) newClass(t traits, d draft) *class {
 	}
 	if t&isDevice != 0 {
 		join(&c.devices)
-		k.traits &^= isMetadata // Alibaba's lies in the range that pools are taken from
+		k.traits &^= isMetadata // Alibaba's metadata address is within the range used for address pools
 		k.asDevice = k
 		return k
 	}
@@ -224,7 +224,7 @@ func (c *compiler) newClass(t traits, d draft) *class {
 	return k
 }
 
-// ruleRange is one of the Ports of a rule.
+// ruleRange is one port range of a rule.
 type ruleRange struct {
 	Ports
 	rule int

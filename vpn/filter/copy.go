@@ -8,7 +8,7 @@ import (
 
 // The format of a copy. All integers are big endian.
 //
-//	hash key 64 │ flow…        flow: hash 8 │ age in seconds 3 │ state 1 │ exit or opener 2
+//	hash key 64 │ flow…        flow: hash 8 │ age in seconds 3 │ state 1 │ exit or initiator 2
 const flowSize = 14
 
 // MinCopy is the size of a copy of one flow, in bytes.
@@ -16,11 +16,12 @@ const MinCopy = hashKeySize + flowSize
 
 var errMalformed = errors.New("malformed copy of flows")
 
-// Changed reports whether Copies has anything new.
+// Changed reports whether any flow has changed since the last call of Copies.
 func (t *Flows) Changed() bool { return t.changed.Load() }
 
-// Copies yields the flows that have changed since the last call, or all, in pieces for Merge of at most size bytes, which
-// is at least MinCopy. A flow that is in use changes every 30 s. The pieces are secret, and valid until the next one.
+// Copies yields the flows that have changed since the last call, or all flows, encoded for Merge. Each piece has at most size
+// bytes; size must be at least MinCopy. An active flow changes every 30 s. A piece is secret, and valid only until the next is
+// yielded.
 func (t *Flows) Copies(all bool, size int, now time.Duration) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		t.changed.Store(false)
@@ -58,8 +59,8 @@ func appendFlow(b []byte, hash uint64, e entry, now time.Duration) []byte {
 	return be.AppendUint16(b, uint16(e.exit()))
 }
 
-// Merge adds the flows of a piece from Copies; the clocks of both sides need not agree. If it is a copy of other Flows
-// than those before, these are forgotten. A malformed piece changes nothing.
+// Merge adds the flows in a piece from Copies; the two clocks need not agree. If the piece comes from a different Flows than
+// earlier pieces, the earlier flows are discarded. A malformed piece changes nothing.
 func (t *Flows) Merge(piece []byte, now time.Duration) error {
 	if len(piece) < MinCopy || (len(piece)-hashKeySize)%flowSize != 0 {
 		return errMalformed
@@ -72,7 +73,7 @@ func (t *Flows) Merge(piece []byte, now time.Duration) error {
 	return nil
 }
 
-// Adopt adds the flows of a copy, like Merge.
+// Adopt adds the flows in from, like Merge.
 func (t *Flows) Adopt(from *Flows, now time.Duration) {
 	tab := from.table.Load()
 	if tab == nil || t.table.CompareAndSwap(nil, tab) {

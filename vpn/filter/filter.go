@@ -9,14 +9,15 @@ import (
 	"github.com/gaissmai/bart"
 )
 
-// Direction says which end of a packet is a device at this gateway, whatever the Policy knows of its address.
+// Direction says which end of a packet is a device at this gateway. It takes precedence over how the Policy classifies that
+// address.
 type Direction uint8
 
 // A packet between two devices is checked in both directions, each at that device's gateway.
 const (
 	FromDevice Direction = iota
 	ToDevice
-	FromNetwork // for Pass and Judge: ToDevice, but denied if the source claims to be a device
+	FromNetwork // for Pass and Evaluate: like ToDevice, but denied if the source is a device address
 )
 
 func (d Direction) opposite() Direction { return d ^ 1 }
@@ -26,19 +27,19 @@ type directions uint16
 
 func only(d Direction) directions { return 1 << d }
 
-// within reports whether s is not empty, and other has all of it.
+// within reports whether s is a non-empty subset of other.
 func (s directions) within(other directions) bool { return s != 0 && s&^other == 0 }
 
-// Filter is a compiled Policy. Its rules do not change; its methods do not lock, and allocate only to let Flows grow. A nil
-// Filter passes all.
+// Filter is a compiled Policy. Its rules are immutable; its methods take no lock, and allocate only to grow Flows. A nil Filter
+// passes everything.
 type Filter struct {
 	memo      memo
-	devices   bart.Fast[bool] // what classes says too, but small and fast
+	devices   bart.Fast[bool] // the isDevice trait of classes, in a small, fast table
 	classes   bart.Table[*class]
-	nowhere   *class // of an invalid address
+	nowhere   *class // the class of invalid addresses
 	protocols [256]*portRules
 	portless  ruleSet // the rules without Ports
-	naming    ruleSet // those with Names
+	naming    ruleSet // the rules with Names
 
 	guarded      map[netip.AddrPort]bool
 	guardedPorts []uint16
@@ -46,11 +47,11 @@ type Filter struct {
 	betweenDevices, withNetworks, noServices bool
 }
 
-// class stands for addresses that the policy does not tell apart.
+// class is a set of addresses that the policy treats alike.
 type class struct {
 	traits   traits
 	from, to ruleSet
-	asDevice *class // the class of these addresses if the engine knows them to be a device's
+	asDevice *class // the class to use if the engine knows that the address is a device's
 }
 
 type traits uint16
@@ -60,7 +61,7 @@ const (
 	isPublic
 	isRouted
 	isInner
-	isGuarded // some ports of it are
+	isGuarded // some of its ports are guarded
 	isAnyHost
 	isLinkLocal
 	isMetadata
@@ -74,13 +75,13 @@ type port int32
 
 const (
 	noEcho    port = -1 - iota // other ICMP
-	somePort                   // is any port of the protocol allowed?
-	everyPort                  // are all protocols?
+	somePort                   // asks whether any port of the protocol is allowed
+	everyPort                  // asks whether all protocols and ports are allowed
 )
 
 const dnsPort = 53
 
-// Reason says what decides about a flow.
+// Reason says which part of the policy decided a flow's verdict.
 type Reason uint8
 
 // The reasons, in the order in which they are tried.
@@ -94,14 +95,14 @@ const (
 	ByInbound                 // to a device from outside Policy.Routed
 )
 
-// Decision is the answer of Explain.
+// Decision is the result of Explain.
 type Decision struct {
 	Allowed bool
 	Reason  Reason
-	Rule    int // index of the first rule that allows it, if that is the Reason
+	Rule    int // for ByRule: index of the first rule that allows the flow
 }
 
-// guarded reports whether the destination is closed to answers, too.
+// guarded reports whether the destination is closed even to replies.
 func (d Decision) guarded() bool { return d.Reason == ByGuard || d.Reason == ByLinkLocal }
 
 // end is one end of a flow.
@@ -128,7 +129,7 @@ func (f *Filter) ends(p *Packet, d Direction) (src, dst end) {
 	return src, dst
 }
 
-// Explain decides about a new flow as Pass does about its first packet. ICMP means an echo request.
+// Explain returns the verdict that Pass would give the first packet of a new flow. ICMP means an echo request.
 func (f *Filter) Explain(src, dst netip.Addr, protocol uint8, dstPort uint16) Decision {
 	if f == nil {
 		return Decision{Allowed: true, Reason: ByNetworks}
@@ -140,7 +141,7 @@ func (f *Filter) Explain(src, dst netip.Addr, protocol uint8, dstPort uint16) De
 	return f.decide(f.classOf(src), end{f.classOf(dst), &dst}, protocol, port(dstPort))
 }
 
-// decide decides about a new flow.
+// decide returns the verdict for a new flow.
 func (f *Filter) decide(src *class, dst end, protocol uint8, to port) Decision {
 	if dst.traits&special != 0 {
 		if d, ok := f.decideSpecial(src, dst, protocol, to); ok {
@@ -161,7 +162,8 @@ func (f *Filter) decide(src *class, dst end, protocol uint8, to port) Decision {
 	return Decision{Allowed: f.withNetworks, Reason: ByNetworks}
 }
 
-// decideSpecial decides if the destination is always open, or closed to all but rules that name it.
+// decideSpecial handles destinations that are always open, or closed unless a rule with Names allows them. ok is false for other
+// destinations.
 func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d Decision, ok bool) {
 	dns := hasPorts(protocol) && (to == dnsPort || to == somePort)
 	switch {
@@ -182,13 +184,14 @@ func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d 
 	return d, true
 }
 
-// decideTranslated decides by the IPv4 address in a NAT64 address. It leaves a public one that nothing allows to the rules
-// that name the translator's prefix. The local-use prefix may have the address at other bits, so that can only close it.
+// decideTranslated evaluates a NAT64 address by its embedded IPv4 address. If that address is public and not allowed, ok is
+// false, so that rules for the NAT64 prefix apply. The local-use prefix may embed the address at other bits, so there the
+// embedded address can only deny.
 func (f *Filter) decideTranslated(src *class, dst netip.Addr, protocol uint8, to port) (d Decision, ok bool) {
 	b := dst.As16()
 	embedded := netip.AddrFrom4([4]byte(b[12:]))
 	behind := f.classOf(embedded)
-	if d = f.decide(src, end{behind, &embedded}, protocol, to); d.Reason == ByInner { // it would leave the gateway
+	if d = f.decide(src, end{behind, &embedded}, protocol, to); d.Reason == ByInner { // the packet would leave the gateway
 		d = Decision{Allowed: f.withNetworks, Reason: ByNetworks}
 	}
 	return d, d.guarded() || wellKnownNAT64.Contains(dst) && (d.Allowed || behind.traits&isPublic == 0)
@@ -220,8 +223,8 @@ func (f *Filter) rulesFor(protocol uint8, to port) []uint64 {
 	return r.spans[r.span[min(int(to), len(r.span)-1)]].words
 }
 
-// firstCommon returns the first rule that a, b, c and, unless it is nil, d have; -1: none. It looks only at the words
-// that used marks.
+// firstCommon returns the first rule that is in a, b, c and d, or -1. A nil d is ignored. Only the words marked in used are
+// examined.
 func firstCommon(used uint64, a, b, c, d []uint64) int {
 	for base := 0; base < len(a); base += 64 {
 		for rest := used; rest != 0; rest &= rest - 1 {
@@ -241,14 +244,14 @@ func firstCommon(used uint64, a, b, c, d []uint64) int {
 	return -1
 }
 
-// Pass decides about a packet, and records in the device's flows who has opened its flow.
+// Pass reports whether a packet may pass, and records the initiator of its flow in the device's flows.
 func (f *Filter) Pass(p *Packet, d Direction, flows *Flows, now time.Duration) bool {
-	passes, _ := f.Judge(p, d, flows, now)
+	passes, _ := f.Evaluate(p, d, flows, now)
 	return passes
 }
 
-// Judge is Pass and, at no further cost, IsDevice of the packet's other end.
-func (f *Filter) Judge(p *Packet, d Direction, flows *Flows, now time.Duration) (passes, device bool) {
+// Evaluate is like Pass, and also reports, at no extra cost, whether the packet's other end is a device.
+func (f *Filter) Evaluate(p *Packet, d Direction, flows *Flows, now time.Duration) (passes, device bool) {
 	if f == nil {
 		return true, false
 	}
@@ -282,17 +285,17 @@ func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 	switch {
 	case forth.guarded():
 		return false
-	case p.kind == icmpError: // it does not keep the flow alive
+	case p.kind == icmpError: // an ICMP error does not keep the flow alive
 		q := p.quoted()
 		_, allowed = f.decideBoth(&q, d.opposite())
 		_, e := flows.find(&q, d.opposite(), forAnswers, now)
-		return e.opener().within(allowed)
+		return e.initiator().within(allowed)
 	case p.kind == following || p.kind == fragment:
 		if !flows.admit(p, d, allowed, now) {
 			return false
 		}
 		if p.flags&firstFragment != 0 && !forth.Allowed {
-			if s, _ := flows.find(p, d, forAnswers, now); s != nil { // a stray segment adds no entry
+			if s, _ := flows.find(p, d, forAnswers, now); s != nil { // a segment without a recorded flow adds no entry
 				rest := p.laterFragments()
 				flows.open(&rest, d, only(d.opposite()), now)
 			}
@@ -304,8 +307,8 @@ func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 	return forth.Allowed
 }
 
-// decideBoth decides about a packet as if it began a flow. It also returns the directions in which a flow between its
-// ports may begin.
+// decideBoth evaluates a packet as if it started a flow. It also returns the directions in which a flow between its ports may be
+// initiated.
 func (f *Filter) decideBoth(p *Packet, d Direction) (forth Decision, allowed directions) {
 	src, dst := f.ends(p, d)
 	dstPort, srcPort := p.ports()
@@ -323,7 +326,8 @@ func (p *Packet) laterFragments() Packet {
 	return Packet{Src: p.Src, Dst: p.Dst, Protocol: p.Protocol, kind: fragment}
 }
 
-// Guards reports whether a packet of a device leads to a guarded port or a link-local address, and no rule names that.
+// Guards reports whether a device's packet is addressed to a guarded port or a link-local address that no rule with Names
+// allows.
 func (f *Filter) Guards(p *Packet) bool {
 	if f == nil {
 		return false
@@ -342,7 +346,7 @@ func (f *Filter) Guards(p *Packet) bool {
 // OffersServices is the opposite of Policy.NoServices.
 func (f *Filter) OffersServices() bool { return f == nil || !f.noServices }
 
-// IsDevice reports whether an address is that of a device, or lies behind one.
+// IsDevice reports whether an address belongs to a device or to a network behind a device.
 func (f *Filter) IsDevice(a netip.Addr) bool {
 	if f == nil {
 		return false

@@ -5,23 +5,23 @@ import (
 	"time"
 )
 
-// Exit names the gateway at which a flow leaves the mesh, in the same way at all gateways. It is never 0.
+// Exit identifies the gateway at which a flow leaves the mesh. All gateways compute the same value, which is never 0.
 type Exit uint16
 
 // ExitOf returns the Exit of a gateway's ID.
 func ExitOf(id [16]byte) Exit { return max(1, Exit(id[0])<<8|Exit(id[1])) }
 
-// Flows are the recent flows of one device: who has opened each, and to which exit it is pinned. The zero
-// value is empty and has the size of two pointers. Several goroutines may use it at once.
+// Flows tracks the recent flows of one device: the initiator of each flow, and the exit to which it is pinned. The zero value is
+// empty and has the size of two pointers. Flows is safe for concurrent use.
 //
-// A flow is forgotten after 150 to 180 s of silence, an established TCP connection after a day. If there is no
-// more room, new flows displace the device's own that were silent longest.
+// A flow expires after 150 to 180 s of silence, an established TCP connection after a day. When the table is full, new flows
+// evict the device's least recently used flows.
 type Flows struct {
 	table   atomic.Pointer[table] // nil: empty
 	changed atomic.Bool           // see Changed
 }
 
-// purpose keeps the two kinds of entries apart: a pin lets nothing pass.
+// purpose separates the two kinds of entries, so that an exit pin never admits a packet.
 type purpose uint8
 
 const (
@@ -29,32 +29,33 @@ const (
 	forPin
 )
 
-// open records who has opened the flow of a packet. A SYN of the same opener does not shorten the life of a connection.
-func (t *Flows) open(p *Packet, d Direction, opener directions, now time.Duration) {
+// open records the initiator of a packet's flow. Another SYN from the same initiator does not shorten an established
+// connection's lifetime.
+func (t *Flows) open(p *Packet, d Direction, initiator directions, now time.Duration) {
 	switch s, e := t.find(p, d, forAnswers, now); {
 	case s == nil:
-		t.put(p, d, forAnswers, newEntry(now, Exit(opener), 0))
-	case e.opener() == opener && e&stateBits == established:
-		t.refresh(s, e, newEntry(now, Exit(opener), established))
+		t.put(p, d, forAnswers, newEntry(now, Exit(initiator), 0))
+	case e.initiator() == initiator && e&stateBits == established:
+		t.refresh(s, e, newEntry(now, Exit(initiator), established))
 	default:
-		t.refresh(s, e, newEntry(now, Exit(opener), 0))
+		t.refresh(s, e, newEntry(now, Exit(initiator), 0))
 	}
 }
 
-// admit decides about a packet that may belong to a standing flow, and keeps that alive. allowed are the directions in which
-// the rules let such a flow begin now.
+// admit reports whether a packet that may belong to an existing flow passes, and refreshes that flow. allowed holds the
+// directions in which the current rules let such a flow start.
 func (t *Flows) admit(p *Packet, d Direction, allowed directions, now time.Duration) bool {
 	s, e := t.find(p, d, forAnswers, now)
 	segment, mayBegin := p.Protocol == TCP && p.kind == following, only(d).within(allowed)
 	switch {
-	case e.opener().within(allowed):
+	case e.initiator().within(allowed):
 		var state entry
 		if segment {
 			state = e.stateAfter(p, d, allowed)
 		}
 		t.refresh(s, e, newEntry(now, e.exit(), state))
 		return true
-	case s != nil && segment: // its rule is gone: the entry must outlast the retransmissions
+	case s != nil && segment: // the rule was removed: the entry must outlast the retransmissions
 		t.refresh(s, e, newEntry(now, e.exit(), established))
 		return false
 	case segment:
@@ -65,9 +66,9 @@ func (t *Flows) admit(p *Packet, d Direction, allowed directions, now time.Durat
 	return mayBegin
 }
 
-// admitUnknown decides about a TCP segment without an entry, and records its connection as opened by all sides that may. The
-// segment passes if either side may: a silent connection must survive a restart, and a half-closed one must get its answer.
-// A host that may not connect to the device cannot add entries.
+// admitUnknown handles a TCP segment without an entry. It passes if either side may initiate the connection: an idle connection
+// must survive a restart, and a half-closed one must get its reply. All such sides are recorded as initiators. A host that may
+// not connect to the device cannot add entries.
 func (t *Flows) admitUnknown(p *Packet, d Direction, allowed directions, now time.Duration) bool {
 	if allowed != 0 && p.flags&closing == 0 && (only(d).within(allowed) || d == FromDevice) {
 		t.put(p, d, forAnswers, newEntry(now, Exit(allowed), 0))
@@ -75,17 +76,18 @@ func (t *Flows) admitUnknown(p *Packet, d Direction, allowed directions, now tim
 	return allowed != 0
 }
 
-// stateAfter returns the state of a TCP connection after a segment. The opener alone cannot establish a connection. Where the
-// other side may connect too, the opener cannot close one either: without its entry it could pass as that side's.
+// stateAfter returns the state of a TCP connection after a segment. The initiator alone cannot establish a connection. If the
+// other side may connect too, the initiator cannot close it either: without an entry, the connection could pass as initiated by
+// the other side.
 func (e entry) stateAfter(p *Packet, d Direction, allowed directions) entry {
 	state, closes := e&stateBits, p.flags&closing != 0
-	fromOpener := only(FromDevice).within(e.opener()) == (d == FromDevice) // if either side may have opened it, the device counts
+	fromInitiator := only(FromDevice).within(e.initiator()) == (d == FromDevice) // if both sides are recorded, the device counts as initiator
 	switch {
-	case closes && fromOpener && only(d.opposite()).within(allowed):
+	case closes && fromInitiator && only(d.opposite()).within(allowed):
 		return state
 	case closes || state == closed:
 		return closed
-	case state == established, fromOpener && (state == 0 || p.SYN):
+	case state == established, fromInitiator && (state == 0 || p.SYN):
 		return state
 	case p.SYN:
 		return answered
@@ -93,8 +95,8 @@ func (e entry) stateAfter(p *Packet, d Direction, allowed directions) entry {
 	return established
 }
 
-// Exit returns the exit to which the flow of a packet from the device is pinned, and keeps the pin alive; 0: none. An
-// ICMP error has the exit of the flow that it is about, a fragment that of the last first fragment.
+// Exit returns the exit to which the flow of a device's packet is pinned, or 0, and refreshes the pin. An ICMP error uses the
+// exit of the quoted flow, and a later fragment uses the exit of the most recent first fragment.
 func (t *Flows) Exit(p *Packet, now time.Duration) Exit {
 	if p.kind == icmpError {
 		q := p.quoted()
@@ -104,7 +106,7 @@ func (t *Flows) Exit(p *Packet, now time.Duration) Exit {
 	s, e := t.find(p, FromDevice, forPin, now)
 	if s != nil {
 		t.keepPin(s, e, p, FromDevice, e.exit(), now)
-	} else if p.flags&firstFragment != 0 { // the others must not follow another flow
+	} else if p.flags&firstFragment != 0 { // the later fragments must not follow another flow's pin
 		rest := p.laterFragments()
 		if s, other := t.find(&rest, FromDevice, forPin, now); other.exit() != 0 {
 			t.update(s, other, newEntry(now, 0, 0))
@@ -113,7 +115,7 @@ func (t *Flows) Exit(p *Packet, now time.Duration) Exit {
 	return e.exit()
 }
 
-// Pin pins the flow of a packet to an exit. An ICMP error pins nothing: anybody on the way may have sent it.
+// Pin pins a packet's flow to an exit. An ICMP error pins nothing, because any router on the path may have sent it.
 func (t *Flows) Pin(p *Packet, d Direction, to Exit, now time.Duration) {
 	if p.kind == icmpError {
 		return
@@ -138,8 +140,8 @@ func (t *Flows) pinFragments(p *Packet, d Direction, to Exit, now time.Duration)
 	}
 }
 
-// nextState follows the TCP connection of a pin, of which it may see only one direction, just enough that SYN scans and
-// closed connections leave no lasting entries.
+// nextState tracks the TCP state of a pin, possibly from one direction only. It tracks just enough that SYN scans and closed
+// connections leave no long-lived entries.
 func nextState(state entry, p *Packet) entry {
 	switch {
 	case p.Protocol != TCP || p.kind != following || p.SYN:
@@ -150,7 +152,7 @@ func nextState(state entry, p *Packet) entry {
 	return established
 }
 
-// find returns the living entry of a packet's flow; nil and 0: there is none.
+// find returns the unexpired entry of a packet's flow, or nil and 0.
 func (t *Flows) find(p *Packet, d Direction, why purpose, now time.Duration) (*slot, entry) {
 	tab := t.table.Load()
 	if tab == nil {
@@ -159,14 +161,14 @@ func (t *Flows) find(p *Packet, d Direction, why purpose, now time.Duration) (*s
 	return tab.find(tab.key.hash(p, d, uint64(why)), now)
 }
 
-// refresh is update if the new entry differs in more than a few seconds.
+// refresh calls update if the state or exit has changed, or if the old entry is at least refreshAfter old.
 func (t *Flows) refresh(s *slot, old, e entry) {
 	if e&stateBits != old&stateBits || e.exit() != old.exit() || old.age(e.time()) >= refreshAfter {
 		t.update(s, old, e)
 	}
 }
 
-// update replaces an entry, unless somebody else was faster.
+// update replaces an entry, unless another goroutine has changed it first.
 func (t *Flows) update(s *slot, old, e entry) {
 	s.entry.CompareAndSwap(uint64(old), uint64(e|old&checkBits))
 	t.changed.Store(true)
@@ -196,8 +198,8 @@ func (t *Flows) store(tab *table, hash uint64, e entry, now time.Duration) bool 
 	return t.table.Load() == tab
 }
 
-// resize replaces old by a table of n slots. No entry is lost: one that is stored before the swap is moved after it, and
-// store repeats one that comes later.
+// resize replaces old with a table of n slots. No entry is lost: entries stored before the swap are copied after it, and store
+// retries entries stored later.
 func (t *Flows) resize(old *table, n int, now time.Duration) {
 	tab := newTable(old.key, n)
 	tab.tidied.Store(int64(now))
@@ -211,10 +213,10 @@ func (t *Flows) resize(old *table, n int, now time.Duration) {
 			tab = t.table.Load()
 		}
 	}
-	t.changed.Store(true) // entries may have been unseen between the two passes
+	t.changed.Store(true) // Copies may have missed entries between the two passes
 }
 
-// Tidy gives back the memory of forgotten flows. It works once a minute, however often it is called.
+// Tidy releases the memory of expired flows. It does so at most once a minute, however often it is called.
 func (t *Flows) Tidy(now time.Duration) {
 	tab := t.table.Load()
 	if tab == nil || len(tab.slots) == minSlots || now-time.Duration(tab.tidied.Load()) < time.Minute {

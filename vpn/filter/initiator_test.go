@@ -121,7 +121,7 @@ func TestErrorsAboutAnUnknownConnection(t *testing.T) {
 }
 
 // The other end ignores a segment that is outside its window, and the filter cannot tell.
-func TestOpenerCannotShedItsEntry(t *testing.T) {
+func TestInitiatorCannotShedItsEntry(t *testing.T) {
 	for name, flags := range map[string]byte{"RST": tcpRST, "FIN": tcpFIN | tcpACK, "SYN": tcpSYN, "SYN and ACK": tcpSYN | tcpACK} {
 		eachSide(t, func(s *side, f family) {
 			there := func(flags byte) []byte { return tcp(f.anna, f.bob, 40000, 22, flags) }

@@ -6,10 +6,10 @@ import (
 	"unsafe"
 )
 
-// memo remembers which packets have passed within the current second, so that a flow is looked up only that often. It ends
-// with its Filter, so a change of the rules holds at once.
+// memo caches which packets have passed in the current second, so that a flow is looked up only once a second. Each Filter has
+// its own memo, so a rule change takes effect at once.
 //
-// A place holds a keyed hash of the packet, whose low bits chose the row and are replaced by the time.
+// Each slot holds a keyed hash of a packet. The hash's low bits select the row, and are replaced by the time in the slot.
 type memo struct {
 	key  hashKey
 	rows *[memoRows][4]atomic.Uint64
@@ -24,15 +24,15 @@ const (
 
 func newMemo() memo { return memo{newHashKey(), new([memoRows][4]atomic.Uint64)} }
 
-// locate returns the row of a packet and what stands for it there. The quote of an ICMP error does not count.
+// locate returns a packet's row and the value that represents the packet in that row. It ignores the quote in an ICMP error.
 func (m *memo) locate(p *Packet, d Direction, flows *Flows, now time.Duration) (row *[4]atomic.Uint64, mark uint64) {
 	tick := uint64(now >> tickBits)
 	how := uint64(d) | uint64(p.kind)<<2 | uint64(p.flags)<<5 | tick/memoRows<<7
-	hash := m.key.hash(p, d, how<<48^uint64(uintptr(unsafe.Pointer(flows)))) // other Flows have yet to record it
+	hash := m.key.hash(p, d, how<<48^uint64(uintptr(unsafe.Pointer(flows)))) // a different Flows must record the packet again
 	return &m.rows[hash%memoRows], hash&^(2*memoRows-1) | tick%memoRows
 }
 
-// remember takes the first place that is not of this second.
+// remember stores mark in the row's first slot that is not from the current second, or else in the last slot.
 func remember(row *[4]atomic.Uint64, mark uint64) {
 	i := 0
 	for i < len(row)-1 && (row[i].Load()^mark)%memoRows == 0 {

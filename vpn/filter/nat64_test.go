@@ -2,7 +2,7 @@ package filter
 
 import "testing"
 
-func TestNAT64IsJudgedByTheEmbeddedAddress(t *testing.T) {
+func TestNAT64UsesTheEmbeddedAddress(t *testing.T) {
 	anna := families[1].anna
 	guest := office()
 	guest.Sets = append(guest.Sets, Set{Internet: true, Except: prefixes("9.9.9.0/24")})

@@ -7,30 +7,30 @@ import (
 
 var be = binary.BigEndian
 
-// Packet is what the filter needs to know of an IP packet. It is comparable: equal Packets get the same decision.
+// Packet holds the fields of an IP packet that the filter needs. It is comparable: equal Packets get the same verdict.
 type Packet struct {
 	Src, Dst         netip.Addr
 	SrcPort, DstPort uint16 // 0 unless TCP or UDP
 	Protocol         uint8
-	SYN              bool // TCP with that flag, with or without ACK
+	SYN              bool // the TCP SYN flag is set, with or without ACK
 
 	kind  kind
 	flags uint8
-	echo  uint16 // identifier of an echo, or of the quoted one
+	echo  uint16 // identifier of an ICMP echo, or of a quoted echo
 	quote quote
 }
 
-// kind says in which ways a packet can pass.
+// kind classifies a packet by the ways in which it can pass.
 type kind uint8
 
 const (
-	opening    kind = iota // a bare SYN or an echo request: never an answer
-	following              // may be an answer
-	notice                 // ICMP that neither is nor has an answer
-	icmpError              // with a quote of a packet that its destination has sent
-	fragment               // not the first
-	opaque                 // its ports cannot be relied on
-	misleading             // nor can its destination; or ICMP that would change how its destination reaches others
+	opening    kind = iota // a bare SYN or an echo request: never a reply
+	following              // may be a reply
+	notice                 // ICMP that is neither a request nor a reply
+	icmpError              // quotes a packet that the error's destination has sent
+	fragment               // any fragment but the first
+	opaque                 // the ports cannot be trusted
+	misleading             // the destination cannot be trusted; or ICMP that changes how a host sends, such as a redirect
 )
 
 // Flags of a Packet.
@@ -61,8 +61,8 @@ const (
 	maxExtensions = 4 // hop-by-hop options, destination options twice, fragment
 )
 
-// Parse fills p from the IP packet at the start of b, and returns its length without padding; 0: it is malformed, or
-// has IPv4-mapped addresses, which could be mistaken for IPv4 ones.
+// Parse fills p from the IP packet at the start of b and returns its length without padding. It returns 0 if the packet is
+// malformed or has IPv4-mapped addresses, which could be mistaken for IPv4 addresses.
 func (p *Packet) Parse(b []byte) int {
 	*p = Packet{}
 	var n int
@@ -84,7 +84,7 @@ func (p *Packet) Parse(b []byte) int {
 		return 0
 	}
 	switch {
-	case p.kind != opening: // the IP header has settled it
+	case p.kind != opening: // the IP header has already determined the kind
 	case p.Protocol == TCP && len(payload) >= tcpHeader:
 		p.parseTCP(payload)
 	case p.Protocol == TCP:
@@ -149,13 +149,13 @@ func (p *Packet) parseIPv6(b []byte) []byte {
 	switch p.Protocol = next; next {
 	case icmpv6:
 		p.Protocol = ICMP
-	case ICMP: // that of IPv4
+	case ICMP: // ICMPv4 inside IPv6
 		p.kind = opaque
 	}
 	return b
 }
 
-// setFragment takes the offset of a fragment, in units of 8 bytes.
+// setFragment classifies a fragment by its offset, in units of 8 bytes.
 func (p *Packet) setFragment(offset uint16) {
 	switch offset {
 	case 0:
@@ -178,7 +178,7 @@ func (p *Packet) parseTCP(b []byte) {
 	}
 }
 
-// parseTransport reads what the first 8 bytes of any protocol tell.
+// parseTransport parses the first 8 bytes of the transport header.
 func (p *Packet) parseTransport(b []byte) {
 	switch {
 	case !hasPorts(p.Protocol) && p.Protocol != ICMP:
@@ -196,7 +196,7 @@ func (p *Packet) parseTransport(b []byte) {
 
 func hasPorts(protocol uint8) bool { return protocol == TCP || protocol == UDP }
 
-// icmpKind returns the kind of a type of ICMP (RFC 792) or ICMPv6 (RFC 4443).
+// icmpKind returns the kind for an ICMP (RFC 792) or ICMPv6 (RFC 4443) type.
 func icmpKind(typ uint8, is4 bool) kind {
 	switch {
 	case is4 && typ == 8, !is4 && typ == 128:
@@ -211,7 +211,8 @@ func icmpKind(typ uint8, is4 bool) kind {
 	return notice
 }
 
-// parseQuote reads the packet inside an ICMP error. Without one that names a flow of its destination the error is misleading.
+// parseQuote parses the packet quoted in an ICMP error. The error is classified as misleading unless the quote identifies a flow
+// sent by the error's destination.
 func (p *Packet) parseQuote(b []byte) {
 	p.kind = misleading
 	var q Packet
@@ -236,8 +237,8 @@ func (p *Packet) parseQuote(b []byte) {
 	}
 }
 
-// About returns the destination of the packet that an ICMP error quotes, and false for other packets. A device may
-// report errors only about its own addresses: the caller checks that, as it does the source.
+// About returns the destination of the packet that an ICMP error quotes, and false for other packets. A device may report errors
+// only about its own addresses; the caller must check this along with the source address.
 func (p *Packet) About() (netip.Addr, bool) {
 	if p.kind != icmpError {
 		return netip.Addr{}, false
@@ -252,7 +253,7 @@ func (p *Packet) quoted() Packet {
 	return Packet{Src: p.Dst, Dst: dst, SrcPort: q.srcPort, DstPort: q.dstPort, Protocol: q.protocol, kind: q.kind, echo: p.echo}
 }
 
-// ports returns the ports that rules are asked about: for the packet's direction, and for the opposite one.
+// ports returns the destination ports to look up in the rules, for the packet's direction and for the reverse direction.
 func (p *Packet) ports() (forth, back port) {
 	switch p.kind {
 	case opening, following:

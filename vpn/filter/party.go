@@ -2,7 +2,7 @@ package filter
 
 import "net/netip"
 
-// Party is the rules that name any address of some devices, or of the networks behind them.
+// Party holds the rules that match any address of a group of devices or of the networks behind them.
 type Party struct{ from, to ruleSet }
 
 // PartyOf returns the Party of these prefixes.
@@ -21,7 +21,7 @@ func (f *Filter) PartyOf(prefixes ...netip.Prefix) Party {
 	return party
 }
 
-// Connects reports whether either party may open some flow to the other. Both must be of this Filter.
+// Connects reports whether either party may initiate some flow to the other. Both must come from this Filter.
 func (f *Filter) Connects(a, b Party) bool {
 	allows := func(from, to ruleSet) bool {
 		return firstCommon(from.used&to.used, from.words, to.words, to.words, nil) >= 0

@@ -12,29 +12,29 @@ import (
 )
 
 const (
-	shortLife    = 3 * time.Minute  // RFC 4787 REQ-5 asks for at least two
+	shortLife    = 3 * time.Minute  // RFC 4787 REQ-5 requires at least two minutes
 	longLife     = 24 * time.Hour   // of an established TCP connection
 	refreshAfter = 30 * time.Second // so that a busy flow is seldom written and copied
 
-	window   = 16      // slots in which an entry may lie
+	window   = 16      // slots probed per lookup
 	minSlots = window  // 256 bytes
-	ownSlots = 1 << 10 // every device may have that many: 16 KiB
+	ownSlots = 1 << 10 // guaranteed to every device: 16 KiB
 	maxSlots = 1 << 17 // 2 MiB, for some 60,000 flows
 
-	maxSharedSlots = 1 << 24 // of all larger tables together: 256 MiB
+	maxSharedSlots = 1 << 24 // total for all larger tables: 256 MiB
 )
 
-// sharedSlots counts the slots of tables above ownSlots that the garbage collector has not freed. It belongs to the
-// process, as memory does.
+// sharedSlots counts the slots of all tables larger than ownSlots until the garbage collector frees them. It is global because
+// it limits the memory of the process.
 var sharedSlots atomic.Int64
 
 func mayGrow(slots int) bool {
 	return slots < ownSlots || slots < maxSlots && sharedSlots.Load()+int64(2*slots) <= maxSharedSlots
 }
 
-// entry is what is known of a flow; 0: nothing.
+// entry is the packed state of a flow; 0: empty.
 //
-//	last use, in seconds on the caller's clock 32 │ exit or opener 16 │ flags 4 │ the top of its hash 12
+//	last use, in seconds on the caller's clock 32 │ exit or initiator 16 │ flags 4 │ the top of its hash 12
 type entry uint64
 
 const (
@@ -55,7 +55,7 @@ func newEntry(used time.Duration, e Exit, state entry) entry {
 func checkOf(hash uint64) entry { return entry(hash >> 52) }
 
 func (e entry) exit() Exit                          { return Exit(e >> 16) }
-func (e entry) opener() directions                  { return directions(e >> 16) }
+func (e entry) initiator() directions               { return directions(e >> 16) }
 func (e entry) time() time.Duration                 { return time.Duration(int32(e>>32)) * time.Second }
 func (e entry) age(now time.Duration) time.Duration { return now - e.time() }
 
@@ -63,11 +63,11 @@ func (e entry) lives(now time.Duration) bool {
 	return e != 0 && (e.age(now) < shortLife || e&stateBits == established && e.age(now) < longLife)
 }
 
-// slot holds an entry. A writer claims it by swapping the entry, and sets the hash then; in between the two do not fit
-// together, and readers pass over it. It never becomes empty again.
+// slot holds an entry. A writer claims the slot by swapping the entry, and then sets the hash. In between, the check bits do not
+// match the hash, and readers skip the slot. A slot never becomes empty again.
 type slot struct{ hash, entry atomic.Uint64 }
 
-// load returns the hash and the entry; 0: there is none that lives.
+// load returns the hash and the entry, or zeros if the slot is empty or expired.
 func (s *slot) load(now time.Duration) (uint64, entry) {
 	hash, e := s.hash.Load(), entry(s.entry.Load())
 	if e&checkBits != checkOf(hash) || !e.lives(now) {
@@ -78,9 +78,9 @@ func (s *slot) load(now time.Duration) (uint64, entry) {
 
 // table is a hash table with open addressing. It holds the hashes of flows instead of their addresses.
 type table struct {
-	slots  []slot // a power of two
+	slots  []slot // the length is a power of two
 	key    hashKey
-	tidied atomic.Int64 // when
+	tidied atomic.Int64 // time of the last Tidy
 }
 
 func newTable(key hashKey, slots int) *table {
@@ -94,7 +94,7 @@ func newTable(key hashKey, slots int) *table {
 
 func (t *table) slot(hash, i uint64) *slot { return &t.slots[(hash+i)&uint64(len(t.slots)-1)] }
 
-// find returns the living entry with a hash; nil and 0: there is none.
+// find returns the unexpired entry with the given hash, or nil and 0.
 func (t *table) find(hash uint64, now time.Duration) (*slot, entry) {
 	for i := range uint64(window) {
 		s := t.slot(hash, i)
@@ -109,8 +109,8 @@ func (t *table) find(hash uint64, now time.Duration) (*slot, entry) {
 	return nil, 0
 }
 
-// put stores an entry, unless a younger one has its hash. It reports false if it would have to displace a living one,
-// and may not.
+// put stores an entry, unless a newer entry has the same hash. It returns false if that would evict an unexpired entry and
+// displace is false.
 func (t *table) put(hash uint64, e entry, now time.Duration, displace bool) bool {
 	e = e&^checkBits | checkOf(hash)
 	for {
@@ -130,7 +130,7 @@ func (t *table) put(hash uint64, e entry, now time.Duration, displace bool) bool
 	}
 }
 
-// vacancy returns the first free slot for a hash, or else the one that was used longest ago.
+// vacancy returns the first free slot for a hash, or else the least recently used slot.
 func (t *table) vacancy(hash uint64, now time.Duration) (best *slot, old entry) {
 	for i := range uint64(window) {
 		s := t.slot(hash, i)
@@ -145,7 +145,7 @@ func (t *table) vacancy(hash uint64, now time.Duration) (best *slot, old entry) 
 	return best, old
 }
 
-// all yields the hashes and entries that live.
+// all yields the unexpired entries with their hashes.
 func (t *table) all(now time.Duration) iter.Seq2[uint64, entry] {
 	return func(yield func(uint64, entry) bool) {
 		for i := range t.slots {
@@ -162,7 +162,7 @@ func (t *table) putAll(from *table, now time.Duration) {
 	}
 }
 
-// hashKey is the secret of a table. It moves with the device, which hash/maphash would not allow.
+// hashKey is a table's secret key. It is copied to the device's next gateway, which hash/maphash would not allow.
 type hashKey [8]uint64
 
 const hashKeySize = 8 * len(hashKey{})
@@ -180,8 +180,8 @@ func decodeHashKey(b []byte) (k hashKey) {
 	return k
 }
 
-// hash is the same for both directions of a flow. It is NH, the universal hash of UMAC (RFC 4418 §5.2.2), on words of 64
-// bits, folded by one more keyed multiplication. No hash is ever shown, so all that an outsider can do is guess 64 bits.
+// hash returns the same value for both directions of a flow. It is NH, the universal hash of UMAC (RFC 4418 §5.2.2), on 64-bit
+// words, folded by one more keyed multiplication. Hashes are never exposed, so an attacker can only guess 64 bits.
 func (k *hashKey) hash(p *Packet, d Direction, salt uint64) uint64 {
 	device, other, ports := &p.Src, &p.Dst, uint64(p.SrcPort)<<16|uint64(p.DstPort)
 	if d == ToDevice {
@@ -203,6 +203,6 @@ func (k *hashKey) hash(p *Packet, d Direction, salt uint64) uint64 {
 	return hi ^ lo
 }
 
-// halves returns the two halves of As16 as numbers. As16 itself would cost more than all the rest of the hash. TestHalves
-// holds the layout of netip.Addr that this relies on.
+// halves returns the two halves of As16 as numbers. Calling As16 would cost more than the rest of the hash. TestHalves checks
+// the layout of netip.Addr that this relies on.
 func halves(a *netip.Addr) *[2]uint64 { return (*[2]uint64)(unsafe.Pointer(a)) }

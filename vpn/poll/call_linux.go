@@ -7,8 +7,8 @@ import (
 	"unsafe"
 )
 
-// maxUnpolled is how long after the poller last woke a Reader calls are still hidden from the scheduler. The
-// monitor thread would not poll the network sooner either.
+// maxUnpolled is how long Call uses RawSyscall after the network poller last woke a Reader. The runtime's sysmon thread would
+// not poll the network any sooner.
 const maxUnpolled = 10 * time.Millisecond
 
 var (
@@ -25,9 +25,9 @@ func notePolled(now time.Duration) {
 
 // Call makes a system call that does not block, such as writev(fd, p, n), and repeats it after EINTR.
 //
-// An ordinary call wakes the runtime's monitor thread, which then looks around every 20 µs: that doubles the wake-ups of a
-// gateway. So Call hides from the scheduler while the poller has its turns. Otherwise the process is busy, and needs the
-// monitor to preempt goroutines and to poll the network.
+// An ordinary system call wakes the runtime's sysmon thread, which then runs every 20 µs and doubles a gateway's wake-ups. So
+// Call uses RawSyscall if the network poller woke a Reader within maxUnpolled. Otherwise the process is busy, and needs sysmon
+// to preempt goroutines and poll the network.
 func Call(trap, fd uintptr, p unsafe.Pointer, n, flags uintptr) (int, syscall.Errno) {
 	for {
 		var result uintptr
@@ -43,6 +43,6 @@ func Call(trap, fd uintptr, p unsafe.Pointer, n, flags uintptr) (int, syscall.Er
 	}
 }
 
-// WakeMonitor makes an ordinary system call. A goroutine that computes for long after a hidden call needs that, or nothing
-// preempts it or polls the network.
+// WakeMonitor wakes the sysmon thread with an ordinary system call. A goroutine that computes for a long time after a raw Call
+// must call it, or nothing preempts the goroutine or polls the network.
 func WakeMonitor() { syscall.Syscall(syscall.SYS_GETPID, 0, 0, 0) }

@@ -2,5 +2,5 @@
 
 package poll
 
-// WakeMonitor does nothing: no calls are hidden on this system.
+// WakeMonitor does nothing: this system uses no raw system calls.
 func WakeMonitor() {}

@@ -1,3 +1,3 @@
-// Package poll makes the system calls of the packet path on Linux, with as few wake-ups of threads as Go's scheduler
-// allows. Its descriptors must be non-blocking. docs/engine.md has the figures.
+// Package poll makes the packet path's system calls on Linux, with as few thread wake-ups as Go's scheduler allows. File
+// descriptors must be non-blocking. docs/engine.md has the measurements.
 package poll

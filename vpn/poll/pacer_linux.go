@@ -4,28 +4,28 @@ import "time"
 
 const (
 	nap    = 150 * time.Microsecond // the kernel's timer slack adds 50 µs
-	dense  = 150 * time.Microsecond // between packets on average, up to which a nap can gather some
-	sparse = 600 * time.Microsecond // between two wake-ups: the stream has paused
-	bulk   = 32 << 10               // bytes that are worth a wake-up of their own
+	dense  = 150 * time.Microsecond // maximum mean packet spacing at which a nap can batch packets
+	sparse = 600 * time.Microsecond // a longer gap between wake-ups means that the stream has paused
+	bulk   = 32 << 10               // bytes that justify their own wake-up
 
-	roundLength = 32   // wake-ups that are judged together
+	roundLength = 32   // wake-ups per measurement round
 	maxPatience = 1024 // rounds
 )
 
-// pacer decides whether a reader that has found nothing naps before it waits, so that the next packets come together.
-// It watches a round of wake-ups, and naps in the next ones if packets came densely, but few at a time. It goes on
-// while naps gather packets and the stream keeps its rate. A sender that waits for answers slows down instead, and then
-// the pacer waits four times as long before each new try. The zero value is ready.
+// pacer decides whether a reader that found no data sleeps briefly (naps) before it waits, so that the next packets are read as
+// a batch. It measures a round of wake-ups, and starts napping if packets arrived densely but few at a time. It continues while
+// naps batch packets and the stream keeps its rate. A sender that waits for replies slows down instead; the pacer then backs
+// off, four times as long after each failure. The zero value is ready.
 type pacer struct {
 	wokeAt time.Duration
 	bytes  int // since wokeAt
 
-	began          time.Duration // the round
+	began          time.Duration // start of the current round
 	wakes, packets int           // in the round
 
-	spacing  time.Duration // between packets before the naps began; 0: no naps
-	patience int           // rounds without naps after the last failure
-	left     int           // of these
+	spacing  time.Duration // mean packet spacing before the naps began; 0: not napping
+	patience int           // length of the backoff after the last failure, in rounds
+	left     int           // remaining rounds of the backoff
 }
 
 // got records a read.
@@ -45,13 +45,13 @@ func (p *pacer) woke(now time.Duration) {
 	case p.wakes < roundLength:
 		return
 	default:
-		p.judge((now - p.began) / time.Duration(max(p.packets, 1)))
+		p.endRound((now - p.began) / time.Duration(max(p.packets, 1)))
 	}
 	p.began, p.wakes, p.packets = now, 0, 0
 }
 
-// judge ends a round in which packets came with that spacing.
-func (p *pacer) judge(spacing time.Duration) {
+// endRound evaluates a round whose packets had the given mean spacing.
+func (p *pacer) endRound(spacing time.Duration) {
 	switch {
 	case p.spacing == 0 && p.left > 0:
 		p.left--
@@ -67,6 +67,6 @@ func (p *pacer) judge(spacing time.Duration) {
 	}
 }
 
-// naps reports whether to nap before the next wait. Some waits are without: during naps another thread may have become
-// the poller, which each packet wakes in vain until the reader's goroutine moves there.
+// naps reports whether to nap before the next wait. Some waits skip the nap: another thread may have become the network poller
+// meanwhile, and each packet wakes it needlessly until the reader's goroutine moves to that thread.
 func (p *pacer) naps() bool { return p.spacing > 0 && p.bytes < bulk && p.wakes%(roundLength/2) != 0 }

@@ -17,7 +17,7 @@ type Reader struct {
 	pacer   pacer
 	waiting bool
 
-	waitFunc func(fd uintptr) bool // the methods as values, which would be allocated for each call
+	waitFunc func(fd uintptr) bool // method values, cached to avoid an allocation per call
 	tryFunc  func(fd uintptr)
 }
 
@@ -28,10 +28,10 @@ func NewReader(raw syscall.RawConn, read ReadFunc) *Reader {
 	return r
 }
 
-// Try calls the ReadFunc once. The error is that of a closed descriptor.
+// Try calls the ReadFunc once. It fails only if the descriptor is closed.
 func (r *Reader) Try() error { return r.raw.Control(r.tryFunc) }
 
-// Wait calls the ReadFunc until it is ok. The error is that of a closed descriptor.
+// Wait calls the ReadFunc until it returns ok. It fails only if the descriptor is closed.
 func (r *Reader) Wait() error { return r.raw.Read(r.waitFunc) }
 
 func (r *Reader) try(fd uintptr) bool {
@@ -40,8 +40,8 @@ func (r *Reader) try(fd uintptr) bool {
 	return ok
 }
 
-// wait returns false to wait for the poller. It does so after a nap, too: the thread that naps is usually the one that
-// would poll, so all other descriptors get their turn with this one.
+// wait is the callback for RawConn.Read; it returns false to wait for the poller. It does so even after a nap: the napping
+// thread is usually the polling thread, so this lets all other descriptors be polled too.
 func (r *Reader) wait(fd uintptr) bool {
 	if r.waiting {
 		now := time.Since(start)
@@ -49,7 +49,7 @@ func (r *Reader) wait(fd uintptr) bool {
 		r.pacer.woke(now)
 	}
 	if r.waiting = !r.try(fd); r.waiting && r.pacer.naps() {
-		// Go's timers would not do: the poller rounds them up to 1 ms, and wakes for each packet meanwhile.
+		// Go's timers are unsuitable: the poller rounds them up to 1 ms, and wakes for each packet meanwhile.
 		length := syscall.NsecToTimespec(int64(nap))
 		syscall.RawSyscall(syscall.SYS_NANOSLEEP, uintptr(unsafe.Pointer(&length)), 0, 0) // a signal may cut it short
 	}

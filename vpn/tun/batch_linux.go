@@ -16,26 +16,26 @@ import (
 
 const (
 	batchTimeout       = 30 * time.Second // a batch takes milliseconds
-	elementsPerMessage = 1000             // of at most 44 bytes each, in an attribute of at most 64 KiB
+	elementsPerMessage = 1000             // each at most 44 bytes; an attribute holds at most 64 KiB
 	anonymousSet       = "__set%d"        // the kernel chooses the number
 	tableUserdata      = 6                // NFTA_TABLE_USERDATA
 )
 
-// batch is a transaction on one table of the family inet: the kernel applies all of its messages or none.
+// batch is an nftables transaction on one inet table: the kernel applies all of its messages or none.
 //
-// The library encodes the expressions, but its Conn (v0.3.0) is not fit for a large table. It silently truncates a list
-// of elements at 64 KiB. It asks for two answers to each rule, which overflow the socket after the kernel has committed.
-// And it marks anonymous sets as big-endian, so that the program nft lists the names of interfaces wrongly.
+// It replaces nftables.Conn (v0.3.0), which fails on large tables: Conn silently truncates element lists at 64 KiB, requests two
+// replies per rule, which overflow the socket after the commit, and marks anonymous sets as big-endian, so that nft prints
+// interface names wrongly. The library still encodes the expressions.
 type batch struct {
 	table    string
 	messages []netlink.Message
-	sets     uint32 // the last ID of a set
-	err      error  // the first of encoding; then nothing is sent
+	sets     uint32 // last set ID assigned
+	err      error  // first encoding error; if set, nothing is sent
 }
 
 type attributes = netlink.AttributeEncoder
 
-// add appends a message. In each kind of message, attribute 1 is the name of the table.
+// add appends a message. Attribute 1 is the table name in every message type.
 func (b *batch) add(kind netlink.HeaderType, flags netlink.HeaderFlags, encode func(*attributes)) {
 	a := netlink.NewAttributeEncoder()
 	a.ByteOrder = binary.BigEndian
@@ -77,19 +77,19 @@ func (b *batch) addChain(c nftables.Chain) {
 	})
 }
 
-// setHead is a set without its elements.
+// setHead describes an nftables set, without its elements.
 type setHead struct {
 	name    string
 	keyType nftables.SetDatatype
 	flags   uint32
 	size    int
-	timeout time.Duration // of elements; 0: none
+	timeout time.Duration // element timeout; 0 means none
 }
 
-// addSet returns the ID by which later messages of the batch refer to the set.
+// addSet adds a set and returns the ID by which later messages in the batch refer to it.
 func (b *batch) addSet(s setHead) (id uint32) {
 	b.sets++
-	byteOrder := uint32(2) // of the keys, for the program nft: 1 is the host's, 2 is big-endian
+	byteOrder := uint32(2) // key byte order, for nft to display: 1 is host order, 2 is big-endian
 	if s.keyType == nftables.TypeIFName {
 		byteOrder = 1
 	}
@@ -136,10 +136,9 @@ func encodeElement(a *attributes, e nftables.SetElement) {
 	}
 }
 
-// addRule appends a rule to its chain.
 func (b *batch) addRule(r rule) {
 	var exprs []expr.Any
-	var checked byte // the family that the rule has checked already
+	var checked byte // address family that the rule already matches on
 	for _, t := range r.terms {
 		b.err = cmp.Or(b.err, t.err)
 		if t.family != 0 && (t.family != checked || len(t.exprs) == 0) {
@@ -163,7 +162,7 @@ func (b *batch) addRule(r rule) {
 // commit applies the batch. If the kernel refuses any part, nothing has changed.
 func (b *batch) commit() error { return b.send(batchMark(unix.NFNL_MSG_BATCH_END)) }
 
-// check returns the error that commit would return. The kernel rolls back a batch that has no end.
+// check does a dry run and returns the error that commit would return. The kernel rolls back a batch without an end marker.
 func (b *batch) check() error { return b.send() }
 
 func batchMark(kind netlink.HeaderType) netlink.Message {
@@ -173,8 +172,8 @@ func batchMark(kind netlink.HeaderType) netlink.Message {
 	}
 }
 
-// send asks for an acknowledgement of the last message only. The kernel answers when it has ended the transaction, and
-// puts all errors before that acknowledgement (nfnetlink_rcv_batch). So the first answer is the result.
+// send sends the batch and requests an ACK for the last message only. The kernel replies after the transaction and sends all
+// errors before that ACK (nfnetlink_rcv_batch), so the first reply is the result.
 func (b *batch) send(end ...netlink.Message) error {
 	if b.err != nil {
 		return b.err

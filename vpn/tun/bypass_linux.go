@@ -12,22 +12,22 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A branch's router may send from an address in its own networks, which are routed into the tunnel. The bypass keeps the
-// gateway's datagrams for such an address outside: a policy rule for the WireGuard port selects a table that routes each branch
-// as the main table would without the tunnel.
+// A branch's router may send from an address inside the branch's networks, which are routed into the tunnel. The bypass keeps
+// the gateway's WireGuard datagrams to such an address out of the tunnel: a policy rule for the WireGuard port selects a table
+// that routes each branch as the main table would without the tunnel.
 //
 //	32764: from all oif gatemesh0 ipproto udp sport 51820 lookup main
 //	32765: from all iif lo ipproto udp sport 51820 lookup 1735248492
 //
-// The first rule is for a device behind a branch whose datagrams come through that branch's tunnel: an answer names the interface
-// on which the device's datagram came in. The reverse path filter finds the second rule for datagrams from outside, which a
-// firewall mark would not achieve. That needs the first rule too, because Linux gives the filter a packet's ports only if some
-// rule without "iif lo" has ports (findings/linux-rp-filter-ignores-ports.sh).
+// The first rule serves a device behind a branch whose datagrams arrive through that branch's tunnel: replies are bound to the
+// incoming interface. Unlike a firewall mark, the second rule also applies to the reverse path filter's lookup for datagrams
+// from outside. This requires the first rule too, because Linux passes ports to the filter only if some rule without "iif lo"
+// matches on ports (findings/linux-rp-filter-ignores-ports.sh).
 //
-// A host without branches gets no rule, because the first policy rule slows every route lookup down.
+// A host without branches gets no rule, because any custom policy rule slows down all route lookups.
 const (
 	bypassPriority = 32765                // last before the main table, so that the host's own rules go first
-	bypassTables   = interfaceGroup << 16 // plus the port, which no other gateway of the namespace has
+	bypassTables   = interfaceGroup << 16 // plus the UDP port, which is unique in the namespace
 	bypassMetric   = 1024                 // IPv6 has no metric 0
 )
 
@@ -35,8 +35,8 @@ func bypassTable(port uint16) int { return bypassTables | int(port) }
 
 func isBypassTable(table int) bool { return table&^0xffff == bypassTables }
 
-// ensureBypass makes the bypass follow the branches and the host's routes. It reports no change, because the host may change its
-// routes as often as it likes, and no error, because few devices depend on the bypass: see Host.BypassErr.
+// ensureBypass syncs the bypass with the branches and the host's routes. It never reports a change, because the host may change
+// its routes at any rate. Errors go to Host.BypassErr instead of failing the setup, because few devices need the bypass.
 func (t *Kernel) ensureBypass(c Config) (changed bool, err error) {
 	branches := c.Networks.tunnelled()
 	if c.Port == 0 || len(branches) == 0 && !t.bypassed {
@@ -53,8 +53,8 @@ func (t *Kernel) ensureBypass(c Config) (changed bool, err error) {
 	return false, nil
 }
 
-// loosenPathFilter makes a strict rp_filter loose for the tunnel, whose sources the engine checks. A strict filter would follow
-// the bypass, and drop the datagrams for the WireGuard port that come through a branch's tunnel.
+// loosenPathFilter changes a strict rp_filter to loose on the tunnel, where the engine already checks source addresses. A strict
+// filter would follow the bypass and drop datagrams for the WireGuard port that arrive through a branch's tunnel.
 func loosenPathFilter(tunnel string) error {
 	key := "net/ipv4/conf/" + tunnel + "/rp_filter"
 	all, _ := readSysctl("net/ipv4/conf/all/rp_filter")
@@ -66,13 +66,13 @@ func loosenPathFilter(tunnel string) error {
 
 // removeBypass removes the rules and routes of a port, if there are any.
 func removeBypass(port uint16) error {
-	if err := setBypass(port, new(netlink.LinkAttrs), nil); !errors.Is(err, unix.EOPNOTSUPP) { // else the kernel has no policy routing
+	if err := setBypass(port, new(netlink.LinkAttrs), nil); !errors.Is(err, unix.EOPNOTSUPP) { // EOPNOTSUPP: no policy routing in this kernel
 		return err
 	}
 	return nil
 }
 
-// setBypass writes the rules and routes that differ.
+// setBypass updates the bypass rules and routes, writing only those that differ.
 func setBypass(port uint16, tunnel *netlink.LinkAttrs, branches []netip.Prefix) error {
 	if err := setBypassRules(port, tunnel.Name, branches); err != nil {
 		return err // a kernel without policy routing would put the routes into the main table
@@ -105,7 +105,7 @@ func setBypass(port uint16, tunnel *netlink.LinkAttrs, branches []netip.Prefix) 
 	return err
 }
 
-// bypassRules returns the two rules of an address family.
+// bypassRules returns the two policy rules of the bypass for an address family.
 func bypassRules(family int, port uint16, tunnel string) []netlink.Rule {
 	inside := *netlink.NewRule()
 	inside.Family, inside.IPProto, inside.Sport = family, unix.IPPROTO_UDP, netlink.NewRulePortRange(port, port)
@@ -115,7 +115,7 @@ func bypassRules(family int, port uint16, tunnel string) []netlink.Rule {
 	return []netlink.Rule{inside, outside}
 }
 
-// setBypassRules leaves the rules of each address family that has branches.
+// setBypassRules adds the policy rules for each address family that has branches, and removes them for the others.
 func setBypassRules(port uint16, tunnel string, branches []netip.Prefix) error {
 	have, err := dumpAll(func() ([]netlink.Rule, error) { return netlink.RuleList(netlink.FAMILY_ALL) })
 	if err != nil {
@@ -131,7 +131,7 @@ func setBypassRules(port uint16, tunnel string, branches []netip.Prefix) error {
 			case wanted && !exists:
 				err = netlink.RuleAdd(&rule)
 			case exists && !wanted:
-				err = netlink.RuleDel(&rule) // without a name it matches any interface
+				err = netlink.RuleDel(&rule) // an empty interface name matches any interface
 			}
 			if err != nil {
 				return fmt.Errorf("change a policy rule for UDP port %d: %w", port, err)
@@ -171,7 +171,7 @@ func bypassRoutes(routes []netlink.Route, tunnel int, branches []netip.Prefix) m
 	return want
 }
 
-// copyRoute returns a route to dst with the next hops of r, without the flags by which the kernel reports their state.
+// copyRoute returns a route to dst with the next hops of r, without the kernel's state flags.
 func copyRoute(dst netip.Prefix, r *netlink.Route) netlink.Route {
 	c := netlink.Route{
 		Dst: ipNet(dst), Priority: bypassMetric, Protocol: unix.RTPROT_STATIC, Scope: r.Scope, Src: r.Src, MTU: r.MTU,
@@ -187,7 +187,7 @@ func copyRoute(dst netip.Prefix, r *netlink.Route) netlink.Route {
 	return c
 }
 
-// sameNextHops reports whether two routes send packets the same way.
+// sameNextHops reports whether two routes have the same next hops, source address and MTU.
 func sameNextHops(a, b netlink.Route) bool {
 	text := func(r netlink.Route) (hops []string) {
 		if len(r.MultiPath) == 0 {

@@ -6,18 +6,17 @@ import (
 	"strings"
 )
 
-// maxDescribed bounds the lines of one section: a router may have a million routes.
+// maxDescribed limits the lines per section of Describe: a router may have a million routes.
 const maxDescribed = 1000
 
-// section is a heading of Describe, and what reads its lines.
+// section is one section of Describe's output: a title and the function that reads its lines.
 type section struct {
 	title string
 	read  func() ([]string, error)
 }
 
-// Describe returns the host's interfaces for people to read, and on Linux its kernel, routes and settings for forwarding. With
-// the Host of a Kernel it adds the firewall rules that the gateway has made, and no others. What cannot be read
-// is said in the text.
+// Describe returns a human-readable report of the host's interfaces and, on Linux, its kernel version, routes and forwarding
+// settings. If h comes from a Kernel, it adds the gateway's own firewall rules. Read errors appear in the text.
 func Describe(h Host) string {
 	var b strings.Builder
 	for _, s := range append([]section{{"interfaces", describeInterfaces}}, hostSections(h)...) {
@@ -36,7 +35,7 @@ func Describe(h Host) string {
 func describeInterfaces() (lines []string, err error) {
 	all, err := net.Interfaces()
 	for _, i := range all[:min(len(all), maxDescribed)] {
-		addresses, _ := i.Addrs() // it has vanished meanwhile
+		addresses, _ := i.Addrs() // fails if the interface was just removed
 		lines = append(lines, fmt.Sprintf("%s mtu %d %s %s", i.Name, i.MTU, i.Flags, addresses))
 	}
 	return lines, err

@@ -51,7 +51,7 @@ func describeSysctls() (lines []string, err error) {
 		"net/netfilter/nf_conntrack_count", "net/netfilter/nf_conntrack_max",
 	}
 	for _, key := range slices.Concat(keys, slices.Sorted(maps.Keys(v4)), slices.Sorted(maps.Keys(v6))) {
-		if value, err := readSysctl(key); err == nil { // not every kernel has all
+		if value, err := readSysctl(key); err == nil { // some kernels lack some keys
 			lines = append(lines, strings.ReplaceAll(key, "/", " ")+" = "+value)
 		}
 	}
@@ -88,7 +88,7 @@ func describeTable(h Host) (lines []string, err error) {
 
 func describePolicy(p *nftables.ChainPolicy) string {
 	switch {
-	case p == nil: // no base chain
+	case p == nil: // not a base chain
 		return ""
 	case *p == nftables.ChainPolicyAccept:
 		return ", policy accept"
@@ -96,7 +96,7 @@ func describePolicy(p *nftables.ChainPolicy) string {
 	return ", policy drop"
 }
 
-// describeRule returns a rule with its counter, but without quotes: readers of logs take quoted text for foreign input.
+// describeRule formats a rule and its counter. It strips quotes, because quoted text in logs marks untrusted input.
 func describeRule(r *nftables.Rule, texts map[string]string) string {
 	const header = 2 // type and length
 	comment := string(bytes.TrimSuffix(r.UserData[min(header, len(r.UserData)):], []byte{0}))

@@ -2,5 +2,5 @@
 
 package tun
 
-// hostSections returns nothing: only on Linux does the gateway change its host.
+// hostSections returns nil: the gateway changes the host only on Linux.
 func hostSections(Host) []section { return nil }

@@ -5,12 +5,12 @@ import "net/netip"
 // ICMP types (RFC 792, RFC 4443).
 const (
 	unreachableType4    = 3
-	fragmentationNeeded = 4 // its code
+	fragmentationNeeded = 4 // a code of unreachableType4
 	packetTooBig        = 2
 )
 
-// EchoRequest returns an ICMP echo request of size bytes with the IP header, at least 48, at an offset of a new slice. Routers may
-// not fragment it. id fills the identifier and the sequence number. Both addresses are of one family.
+// EchoRequest returns a new slice with an ICMP echo request at offset. size includes the IP header and must be at least 48. The
+// packet must not be fragmented (DF). id fills the identifier and sequence number. src and dst must be of the same family.
 func EchoRequest(src, dst netip.Addr, id uint32, size, offset int) []byte {
 	b := make([]byte, offset+size)
 	ip := b[offset:]
@@ -38,8 +38,8 @@ func EchoRequest(src, dst netip.Addr, id uint32, size, offset int) []byte {
 	return b
 }
 
-// EchoResponse reads the response to an [EchoRequest] from any bytes: the reply, for which mtu is 0, or the error that the
-// request exceeds mtu bytes. ok is false for all other packets.
+// EchoResponse parses a response to an [EchoRequest]: an echo reply (mtu is 0), or an ICMP error saying that the request exceeds
+// mtu bytes. ok is false for any other input.
 func EchoResponse(packet []byte) (id uint32, mtu int, ok bool) {
 	icmp, src := icmpIn(packet)
 	switch {
@@ -57,8 +57,8 @@ func EchoResponse(packet []byte) (id uint32, mtu int, ok bool) {
 	return be.Uint32(request[4:]), mtu, true
 }
 
-// icmpIn returns the ICMP message in a packet, which may be truncated, and its source; nil if there is no whole ICMP header.
-// It reads neither options nor extension headers, and no later fragment.
+// icmpIn returns the ICMP message and source address of a possibly truncated packet. It returns nil if the ICMP header is
+// incomplete, or for packets with IP options or extension headers and for non-first fragments.
 func icmpIn(packet []byte) (icmp []byte, src netip.Addr) {
 	switch {
 	case len(packet) >= ipv4Header+icmpHeader && packet[0] == 0x45 && packet[9] == protocolICMP && be.Uint16(packet[6:])&0x1fff == 0:

@@ -15,10 +15,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// BlockingChains names the chains of the host's firewall, such as "ip filter FORWARD", that let no TCP connection of
-// one of the pools pass from the interface of that name to any network of the host. A chain that accepts some, or may,
-// is taken to be as its administrator wants it. It reads nftables, and so iptables-nft but not iptables-legacy, and
-// needs CAP_NET_ADMIN.
+// BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that drop all TCP connections of one of the
+// pools from the named interface to the host's networks. A chain that may accept some is assumed to be configured on purpose.
+// BlockingChains reads nftables, so it sees iptables-nft but not iptables-legacy. It needs CAP_NET_ADMIN.
 func BlockingChains(name string, pools []netip.Prefix) (chains []string, err error) {
 	return blockingChains(name, pools, false)
 }
@@ -61,8 +60,8 @@ func portOf(name string) port {
 	return port{name: name}
 }
 
-// guestBridge matches the interfaces to the host's containers and virtual machines. Their managers accept packets to
-// them in a firewall that is closed otherwise.
+// guestBridge matches the names of bridges to containers and virtual machines (guests). Docker, libvirt and the like accept
+// packets to these bridges even if the firewall is otherwise closed.
 var guestBridge = regexp.MustCompile(`^(docker|br-[0-9a-f]{12}$|podman|cni|virbr|lx[cd]br|incusbr)`)
 
 // uplinks returns the interfaces by which packets from the tunnel may leave the host, for IPv4 or IPv6.
@@ -85,8 +84,8 @@ func uplinks(v4 bool, tunnel string) (ways []port, err error) {
 	return ways, nil
 }
 
-// ensureFirewall carries out Config.OpenFirewall. A firewall that stays closed is no fault of the set-up: the reason is
-// left in t.notOpened.
+// ensureFirewall implements Config.OpenFirewall. Failing to open the firewall does not fail the setup; the error is stored in
+// t.notOpened.
 func (t *Kernel) ensureFirewall(c Config) (changed bool, _ error) {
 	if c.OpenFirewall {
 		changed, t.notOpened = openFirewall(c)
@@ -94,8 +93,8 @@ func (t *Kernel) ensureFirewall(c Config) (changed bool, _ error) {
 	return changed, nil
 }
 
-// openFirewall accepts packets from an interface, and replies to it, in each chain that would drop them: what one chain
-// accepts, the next can still drop, so a table of our own would not do.
+// openFirewall adds accept rules for packets from the tunnel, and their replies, to each chain that would drop them. A separate
+// table would not work, because any chain can drop a packet that another chain has accepted.
 func openFirewall(cfg Config) (changed bool, err error) {
 	s, err := openRuleset()
 	if err != nil {
@@ -127,12 +126,12 @@ func directions(tunnel port) []probe {
 	}
 }
 
-// openChain keeps the rule for the direction of p in a base chain for as long as a pool needs it: before the rule that
-// drops the rest, and behind those that forbid something in particular. It reports whether the chain was closed. Chains
-// below are left alone, because input and prohibitions may lead there too.
+// openChain keeps the accept rule for p's direction in a base chain while any pool needs it. The rule goes after specific drop
+// rules and before the catch-all drop. openChain reports whether the chain was closed. It leaves subchains alone, because input
+// traffic and deliberate drop rules may jump to them too.
 func (s *ruleset) openChain(c *nftables.Chain, p probe, pools []netip.Prefix) (opened bool, err error) {
 	rules, comment := s.rules(c.Table, c.Name), p.comment()
-	end, closedAt := 0, map[int][]probe{} // the rule accepts all pools, so it goes behind what any of them has to pass
+	end, closedAt := 0, map[int][]probe{} // the rule accepts all pools, so it must follow the rules for every pool
 	for _, p.devices = range pools {
 		if all, at := s.drops(c, p, true); all {
 			end, closedAt[at] = max(end, at), append(closedAt[at], p)
@@ -173,7 +172,7 @@ func closeFirewall(name string) error {
 	return cmp.Or(err, s.err)
 }
 
-// comment returns that of the rule which accepts the direction of p.
+// comment returns the comment of the accept rule for p's direction.
 func (p probe) comment() string {
 	switch {
 	case p.routed && p.reply:
@@ -186,10 +185,10 @@ func (p probe) comment() string {
 	return "gatemesh: from " + p.tunnel.name
 }
 
-// accept puts the rule for one direction before the rule with a handle; 0: at the end.
+// accept inserts the accept rule for p's direction before the rule with the given handle, or appends it if before is 0.
 func (s *ruleset) accept(c *nftables.Chain, p probe, before uint64) error {
 	name, comment := p.tunnel.name, p.comment()
-	if err := s.remove(c, comment); err != nil { // one in the wrong place
+	if err := s.remove(c, comment); err != nil { // it may exist at the wrong position
 		return err
 	}
 	key, state := expr.MetaKeyIIFNAME, []expr.Any(nil)
@@ -212,8 +211,8 @@ func (s *ruleset) accept(c *nftables.Chain, p probe, before uint64) error {
 	return s.commit(c)
 }
 
-// inState returns the match for untracked packets, or for established and related ones. A chain of iptables-nft gets it in
-// the form of iptables, which refuses the whole table, to Docker and ufw too, once it holds a `ct state` of nftables.
+// inState returns the conntrack match for untracked packets if p.routed, else for established and related packets. Chains of
+// iptables-nft get an xt match: a native `ct state` would make iptables reject the whole table, breaking Docker and ufw.
 func inState(c *nftables.Chain, p probe) []expr.Any {
 	related := expr.CtStateBitRELATED
 	if p.routed {
@@ -231,7 +230,7 @@ func inState(c *nftables.Chain, p probe) []expr.Any {
 	}
 }
 
-// remove deletes the rules of a chain that have a comment.
+// remove deletes the chain's rules with the given comment.
 func (s *ruleset) remove(c *nftables.Chain, comment string) error {
 	for _, r := range s.rules(c.Table, c.Name) {
 		if !hasComment(r, comment) {

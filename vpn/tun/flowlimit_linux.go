@@ -11,33 +11,32 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Flows share the host's connection tracking table and, towards one server, the 64,000 ports of NAT.
+// Flow limits. All flows share the host's conntrack table, and flows to the same server share 64,000 NAT ports.
 const (
-	mostKernelFlows = 8192                // of one address: an eighth of the ports
-	mostBranchFlows = 4 * mostKernelFlows // of all addresses of one family behind a device
-	mostSources     = 1 << 18             // addresses of one family that have flows at a time
+	maxKernelFlows = 8192               // per address: an eighth of the NAT ports
+	maxBranchFlows = 4 * maxKernelFlows // per branch and address family
+	maxSources     = 1 << 18            // addresses with active flows, per family
 )
 
-// flowLimits are how many tracked flows an address may have, and the networks of one family behind a device.
+// flowLimits holds the maximum number of tracked flows per address, and per branch and address family.
 type flowLimits struct{ address, branch int }
 
-// flowLimitsFor returns the limits for a connection tracking table of a size. With both address families, a device gets
-// at most half of the table.
+// flowLimitsFor returns the limits for a conntrack table of the given size. A device gets at most half of the table, counting
+// both address families.
 func flowLimitsFor(size int) flowLimits {
-	return flowLimits{min(mostKernelFlows, size/4), min(mostBranchFlows, size/4)}
+	return flowLimits{min(maxKernelFlows, size/4), min(maxBranchFlows, size/4)}
 }
 
-// hostFlowLimits returns the limits for this host.
 func hostFlowLimits() flowLimits {
-	text, _ := readSysctl("net/netfilter/nf_conntrack_max") // missing until the first table has loaded the module
+	text, _ := readSysctl("net/netfilter/nf_conntrack_max") // missing until the conntrack module is loaded
 	if size, err := strconv.Atoi(text); err == nil && size > 0 {
 		return flowLimitsFor(size)
 	}
-	return flowLimits{mostKernelFlows, mostBranchFlows}
+	return flowLimits{maxKernelFlows, maxBranchFlows}
 }
 
-// DroppedFlows returns how many first packets of flows from an interface were dropped at the limits since its nft table
-// was last written. It returns 0 if the table cannot be read.
+// DroppedFlows returns how many first packets from the named interface the flow limits have dropped since its nft table was last
+// written. It returns 0 if the table cannot be read.
 func DroppedFlows(name string) (packets uint64) {
 	s, err := openRuleset()
 	if err != nil {
@@ -56,20 +55,20 @@ func DroppedFlows(name string) (packets uint64) {
 
 // flowSet returns the set in which the kernel counts the flows of each address.
 func (f ipFamily) flowSet() setHead {
-	return setHead{name: "flows_" + f.name, keyType: f.addressType, flags: unix.NFT_SET_EVAL, size: mostSources}
+	return setHead{name: "flows_" + f.name, keyType: f.addressType, flags: unix.NFT_SET_EVAL, size: maxSources}
 }
 
-// rateSet returns the set in which the kernel measures how fast each address begins flows.
+// rateSet returns the set in which the kernel tracks each address's rate of new flows.
 func (f ipFamily) rateSet() setHead {
 	s := f.flowSet()
 	s.name, s.flags, s.timeout = "rate_"+f.name, s.flags|unix.NFT_SET_TIMEOUT, time.Minute
 	return s
 }
 
-// tooFast matches first packets beyond a quarter of the limit per second, after a burst of the limit. Counting walks
-// the list of a source's flows, so without this a source at its limit would delay the packets of all devices.
+// tooFast matches new flows above a rate of limit/4 per second, with a burst of limit. "ct count" walks the list of a source's
+// flows, so without this rate limit a source at its flow limit would delay the packets of all devices.
 func tooFast(limit int) term {
-	rate := max(min(limit, mostKernelFlows)/4, 1)
+	rate := max(min(limit, maxKernelFlows)/4, 1)
 	return newTerm(fmt.Sprintf("limit rate over %d/second burst %d packets", rate, limit),
 		&expr.Limit{Type: expr.LimitTypePkts, Over: true, Rate: uint64(rate), Unit: expr.LimitTimeSecond, Burst: uint32(limit)})
 }
@@ -82,7 +81,7 @@ func flowsOver(limit int) term {
 	return newTerm(fmt.Sprintf("ct count over %d", limit), &expr.Connlimit{Count: uint32(limit), Flags: expr.NFT_CONNLIMIT_F_INV})
 }
 
-// perSource applies a limit to each source address, whose state is kept in a set. Each packet renews a timeout.
+// perSource applies limit to each source address, keeping the state in set s. If s has a timeout, each packet renews it.
 func (f ipFamily) perSource(s setHead, limit term) term {
 	verb, operation := "add", uint32(unix.NFT_DYNSET_OP_ADD)
 	if s.timeout > 0 {
@@ -94,8 +93,8 @@ func (f ipFamily) perSource(s setHead, limit term) term {
 	}
 }
 
-// flowRules returns the rules that drop the first packet of a flow from the tunnel beyond the limits. "ct state new" would
-// also match later packets of an admitted flow that has had no answer.
+// flowRules returns the rules that drop the first packet of a flow from the tunnel that exceeds the limits. They match
+// unconfirmed flows, because "ct state new" would also match later packets of an admitted flow that has had no reply.
 func flowRules(c Config, limits flowLimits) (l ruleList) {
 	l.add("flows", "first packets", iifname.match(is, c.Name), ctUnconfirmed, jump("admit"))
 	for _, f := range ipFamilies {
@@ -103,7 +102,7 @@ func flowRules(c Config, limits flowLimits) (l ruleList) {
 			l.add("admit", "rate of a branch", f.in(saddr, networks), tooFast(limits.branch), counter, drop)
 			l.add("admit", "limit of a branch", f.in(saddr, networks), flowsOver(limits.branch), counter, drop)
 		}
-		// A branch has enough addresses to fill the set, after which no other address would get a flow.
+		// Keep branches out of the per-address set: a branch could fill it, and then no other address could start a flow.
 		l.add("admit", "within the limit of a branch", f.in(saddr, slices.Concat(c.Networks.ByDevice...)), accept)
 		l.add("admit", "rate of an address", f.perSource(f.rateSet(), tooFast(limits.address)), counter, drop)
 		l.add("admit", "within the limit", f.perSource(f.flowSet(), flowsUpTo(limits.address)), accept)

@@ -1,17 +1,16 @@
 package tun
 
-// coalescer merges the packets of a batch into super-packets without copying them: it makes headers and lists of
-// pieces. A packet joins a super-packet only if the kernel restores it bit by bit when it splits the super-packet, with
-// two exceptions:
+// coalescer merges a batch of packets into super-packets (GRO) without copying: it builds headers and lists of payload slices.
+// It merges a packet only if the kernel's segmentation restores it exactly, with two exceptions:
 //
-//   - IPv4 packets with DF that all have the same identification come out with ascending ones. Nobody may depend on them
+//   - IPv4 packets with DF that all have the same identification come out with ascending IDs. Receivers must not depend on the ID
 //     (RFC 6864 §4.1).
-//   - The checksums of TCP and UDP are computed again, not verified, as in the Linux kernel's WireGuard. The packet is
+//   - The checksums of TCP and UDP are recomputed without being verified, as in the Linux kernel's WireGuard. The packet is
 //     authentic, so only errors from the device's own network are hidden.
 //
 // Packets of a flow stay in order.
 type coalescer struct {
-	udp    bool // the TUN takes super-packets of UDP
+	udp    bool // the TUN accepts UDP super-packets
 	supers []super
 	n      int // supers in use
 	latest [flowSlots]uint16
@@ -22,17 +21,17 @@ const (
 	maxSegments = 64 // packets in a super-packet
 )
 
-// super is a super-packet in progress, or a packet that stays alone.
+// super is a super-packet being built, or a single packet that cannot be merged.
 type super struct {
-	pieces   [][]byte // the first one with all headers
-	protocol byte     // 0: no packet may join
+	pieces   [][]byte // the first piece includes the headers
+	protocol byte     // 0 if nothing can be merged into it
 	ip       int      // length of the IP header
-	headers  int      // of all headers
-	gso      int      // payload of each packet but the last
-	size     int      // of all of it
-	seq      uint32   // of the next packet
-	id       uint16   // of the last packet
-	fixedID  bool     // all packets have the same one
+	headers  int      // length of all headers
+	gso      int      // payload size of each packet but the last
+	size     int      // total length
+	seq      uint32   // TCP sequence number expected next
+	id       uint16   // IPv4 ID of the last packet
+	fixedID  bool     // all packets have the same IPv4 ID
 	push     bool     // the last packet has PSH
 }
 
@@ -40,7 +39,7 @@ type super struct {
 func (c *coalescer) add(p []byte) {
 	var in super
 	if !in.describe(p) || in.protocol == protocolUDP && !c.udp {
-		// Later packets of its flow must not overtake it.
+		// p cannot be merged. Later packets of its flow must not overtake it.
 		if in.ip > 0 {
 			c.latest[flowSlot(p, in.ip)] = 0
 		} else {
@@ -57,7 +56,7 @@ func (c *coalescer) add(p []byte) {
 	*latest = uint16(c.n)
 }
 
-// put begins a super-packet.
+// put starts a new super-packet with p.
 func (c *coalescer) put(in *super, p []byte) {
 	if c.n == len(c.supers) {
 		c.supers = append(c.supers, super{})
@@ -68,7 +67,6 @@ func (c *coalescer) put(in *super, p []byte) {
 	c.n++
 }
 
-// reset forgets the packets.
 func (c *coalescer) reset() {
 	for i := range c.supers[:c.n] {
 		clear(c.supers[i].pieces)
@@ -77,7 +75,7 @@ func (c *coalescer) reset() {
 	clear(c.latest[:])
 }
 
-// flowSlot is where the latest super-packet of p's flow is noted. Flows that share a slot are merged less.
+// flowSlot hashes p's flow to an index into coalescer.latest. Collisions only reduce merging.
 func flowSlot(p []byte, ip int) uint64 {
 	h := le.Uint64(p[ip-8:]) ^ uint64(le.Uint32(p[ip:]))<<16
 	if ip == ipv6Header {
@@ -86,15 +84,15 @@ func flowSlot(p []byte, ip int) uint64 {
 	return h * 0x9e3779b97f4a7c15 >> (64 - 6)
 }
 
-// describe reports whether p may be part of a super-packet, and describes it as one. If not, it sets ip if ports may
-// follow the IP header directly.
+// describe parses p into s and reports whether p can be merged. Even if not, it sets s.ip if the ports may directly follow the
+// IP header.
 func (s *super) describe(p []byte) bool {
 	switch {
 	case len(p) < ipv4Header+udpHeader:
 		return false
 	case p[0] == 0x45 && p[6]&0x3f == 0 && p[7] == 0: // no options, no fragment
 		s.ip, s.protocol, s.id = ipv4Header, p[9], be.Uint16(p[4:])
-		// No reserved bit, and a correct checksum: a wrong one would be corrected.
+		// Require a clear reserved bit and a valid header checksum: merging would hide a bad checksum.
 		if int(be.Uint16(p[2:])) != len(p) || p[6]&^0x40 != 0 || fold(sum(p[:ipv4Header], 0)) != 1<<16-1 {
 			return false
 		}
@@ -130,12 +128,12 @@ func (s *super) describe(p []byte) bool {
 	return s.gso > 0
 }
 
-// join appends a packet with its description to s if possible.
+// join appends packet p, described by in, to s if they can be merged.
 func (s *super) join(in *super, p []byte) bool {
 	first := s.pieces[0]
 	n := len(s.pieces)
-	if in.protocol != s.protocol || in.headers != s.headers || in.ip != s.ip || // another shape
-		s.push || s.headers+n*s.gso != s.size || // s has its last packet
+	if in.protocol != s.protocol || in.headers != s.headers || in.ip != s.ip || // different layout
+		s.push || s.headers+n*s.gso != s.size || // s is complete
 		in.gso > s.gso || s.size+in.gso > 1<<16-1 || n == maxSegments ||
 		!sameNetwork(first, p, s.ip) {
 		return false
@@ -163,7 +161,7 @@ func (s *super) join(in *super, p []byte) bool {
 	return true
 }
 
-// sameNetwork compares addresses, ports and all parts of the IP header that a super-packet has only once.
+// sameNetwork reports whether a and b have the same addresses, ports and other IP header fields that a super-packet shares.
 func sameNetwork(a, b []byte, ip int) bool {
 	if ip == ipv4Header {
 		return a[1] == b[1] && a[6] == b[6] && [2]byte(a[8:]) == [2]byte(b[8:]) && [12]byte(a[12:]) == [12]byte(b[12:])

@@ -1,21 +1,20 @@
 package tun
 
-// Splitter splits a packet that was read from a queue into the packets that it stands for, as the kernel would
-// (tcp_gso_segment, __udp_gso_segment, inet_gso_segment), with all checksums. It refers to the packet until the next
-// Begin.
+// Splitter segments a super-packet read from a queue (GSO) and computes all checksums, as the kernel would (tcp_gso_segment,
+// __udp_gso_segment, inet_gso_segment). It retains the packet until the next Begin.
 type Splitter struct {
 	packet   []byte
-	protocol byte // 0: it is one packet
+	protocol byte // 0 for a single packet
 	ip       int  // length of the IP header with its extensions
-	headers  int  // of all headers
-	gso      int  // payload of each packet but the last
-	done     int  // payload so far; -1: all
+	headers  int  // length of all headers
+	gso      int  // payload size of each packet but the last
+	done     int  // payload bytes emitted; -1 when finished
 	id       uint16
 	seq      uint32
 	pseudo   uint64 // sum of the pseudo header without the length
 }
 
-// Begin starts with a vnet header and a packet, which it may change.
+// Begin starts splitting b, a vnet header followed by a packet. It may modify b.
 func (s *Splitter) Begin(b []byte) error {
 	*s = Splitter{done: -1}
 	if len(b) < VnetSize+ipv4Header {
@@ -37,8 +36,7 @@ func (s *Splitter) Begin(b []byte) error {
 	return s.super(h, p)
 }
 
-// finishChecksum replaces the sum of the pseudo header at b[field:] with the checksum of b and of what follows it, whose
-// sum is rest.
+// finishChecksum replaces the pseudo header sum at b[field:] with the final checksum. rest is the sum of the data after b.
 func finishChecksum(b []byte, field int, rest uint64) {
 	c := ^fold(sum(b, rest))
 	if c == 0 && field == udpChecksum {
@@ -65,7 +63,7 @@ func (s *Splitter) super(h vnetHeader, p []byte) error {
 		if len(p) < ip+tcpHeader {
 			return errVnet
 		}
-		// The kernel's length of headers is that of the first packet where it forwards.
+		// Ignore h.headers: for forwarded packets the kernel sets it to the length of the whole first packet.
 		s.protocol, s.headers, want = protocolTCP, ip+int(p[ip+12]>>4)*4, tcpChecksum
 		s.seq = be.Uint32(p[ip+4:])
 		if s.headers < ip+tcpHeader {
@@ -81,7 +79,7 @@ func (s *Splitter) super(h vnetHeader, p []byte) error {
 	return nil
 }
 
-// Size is the length of the next packet; 0: there is none.
+// Size returns the length of the next packet, or 0 if none is left.
 func (s *Splitter) Size() int {
 	switch {
 	case s.done < 0:
@@ -125,7 +123,6 @@ func (s *Splitter) Next(b []byte) {
 	} else {
 		be.PutUint16(t[4:], uint16(len(t)))
 	}
-	// finishChecksum replaces the sum of the pseudo header.
 	le.PutUint16(t[field:], fold(s.pseudo+uint64(be16(len(t)))))
 	finishChecksum(b[s.ip:s.headers], field, rest)
 	s.id++
@@ -135,5 +132,5 @@ func (s *Splitter) Next(b []byte) {
 	}
 }
 
-// be16 is n as sum reads it.
+// be16 byte-swaps n, to match the little-endian words of sum.
 func be16(n int) uint16 { return uint16(n)<<8 | uint16(n)>>8 }

@@ -12,13 +12,13 @@ var (
 	be = binary.BigEndian
 )
 
-// The header before each packet of a TUN with IFF_VNET_HDR: struct virtio_net_hdr (linux/virtio_net.h), little endian
-// on all supported machines.
+// Layout of the header that precedes each packet on a TUN with IFF_VNET_HDR: struct virtio_net_hdr (linux/virtio_net.h), little
+// endian on all supported machines.
 //
-//	flags 1 │ gsoType 1 │ length of headers 2 │ gsoSize 2 │ checksum from 2 │ and its place behind that 2
+//	flags 1 │ gsoType 1 │ length of headers 2 │ gsoSize 2 │ checksum start 2 │ checksum offset 2
 //
-// A packet with a gsoType is a super-packet: headers for many packets, followed by their payloads, each of gsoSize
-// bytes except the last.
+// A packet with a gsoType is a super-packet: one set of headers followed by the payloads of many packets, each gsoSize bytes
+// long except the last.
 const (
 	VnetSize = 10
 
@@ -28,10 +28,10 @@ const (
 	gsoTCP4 = 1
 	gsoTCP6 = 4
 	gsoUDP  = 5    // VIRTIO_NET_HDR_GSO_UDP_L4
-	gsoECN  = 0x80 // beside a TCP type: the first packet has CWR
+	gsoECN  = 0x80 // flag on a TCP type: the first packet has CWR
 )
 
-// Protocols and headers inside IP.
+// Transport protocol numbers, header sizes and TCP flags.
 const (
 	protocolTCP = 6
 	protocolUDP = 17
@@ -77,8 +77,8 @@ const (
 	ipv6Header = 40
 )
 
-// ParseIP returns the IP packet at the beginning of b, without trailing bytes, and its source and destination. ok is
-// false if there is none, or if it has IPv4-mapped addresses, which could be mistaken for IPv4 ones.
+// ParseIP returns the IP packet at the start of b, without trailing bytes, and its source and destination. ok is false if b
+// holds no valid packet, or the packet has IPv4-mapped IPv6 addresses, which could be mistaken for IPv4 addresses.
 func ParseIP(b []byte) (packet []byte, src, dst netip.Addr, ok bool) {
 	if len(b) < ipv4Header {
 		return nil, src, dst, false
@@ -136,7 +136,7 @@ func sum(b []byte, acc uint64) uint64 {
 	return acc + carry
 }
 
-// fold reduces a sum to 16 bits, which are in network byte order when stored as le.
+// fold reduces a sum to 16 bits. Storing the result little-endian yields network byte order.
 func fold(acc uint64) uint16 {
 	acc = acc>>32 + acc&(1<<32-1)
 	acc = acc>>16 + acc&(1<<16-1)
@@ -144,8 +144,8 @@ func fold(acc uint64) uint16 {
 	return uint16(acc>>16 + acc)
 }
 
-// pseudoSum is the sum of the pseudo header of n bytes of TCP or UDP (RFC 9293 §3.1, RFC 8200 §8.1); addresses are
-// source and destination, side by side.
+// pseudoSum returns the pseudo header sum for n bytes of TCP or UDP (RFC 9293 §3.1, RFC 8200 §8.1). addresses is the source
+// address followed by the destination address.
 func pseudoSum(addresses []byte, protocol byte, n int) uint64 {
 	var tail [4]byte
 	tail[1] = protocol

@@ -151,7 +151,7 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		return tunAnswer{Text: fmt.Sprint(DroppedFlows("gatemesh0"))}, nil
 	case "look": // what Watch does after a change of the host
 		x := h.tuns[o.ID]
-		x.look(&x.repairs)
+		x.checkHost(&x.repairs)
 		return tunAnswer{Text: fmt.Sprint(cmp.Or(x.Host().Fault, x.Host().BypassErr))}, nil
 	case "send":
 		for _, p := range o.Packets {

@@ -20,21 +20,21 @@ const (
 	recordName  = "tun.json"
 	recordLimit = 1 << 20 // bytes; a change needs less than 128
 	aliasPrefix = "gatemesh"
-	aliasLimit  = 255 // bytes; the kernel's IFALIASZ less the closing zero
+	aliasLimit  = 255 // bytes; IFALIASZ minus the terminating NUL
 	lockName    = "gatemesh-lock"
-	lockTimeout = 30 * time.Second // other gateways hold the lock for some 50 ms, unless they are stopped
+	lockTimeout = 30 * time.Second // a gateway normally holds the lock for about 50 ms
 )
 
-// namespace is the network namespace of the calling thread, locked against other gateways that open or close there. The
-// lock is an interface with the name lockName. So it works across containers and users, ends with the process, and
-// cannot be taken without CAP_NET_ADMIN, unlike a file lock on the namespace.
+// namespace is the calling thread's network namespace, locked against other gateways that open or close a Kernel in it. The lock
+// is a TUN interface named lockName. Unlike a file lock on the namespace, it needs CAP_NET_ADMIN to take; it also works across
+// containers and users, and is released when the process exits.
 type namespace struct {
-	file *os.File // of the interface
-	id   string   // of the namespace, unique until the next boot
-	boot string   // of the kernel
+	file *os.File // keeps the lock interface alive
+	id   string   // namespace ID, unique until the next boot
+	boot string   // kernel boot ID
 }
 
-// lockNamespace waits up to timeout for another gateway.
+// lockNamespace locks the current network namespace, waiting up to timeout if another gateway holds the lock.
 func lockNamespace(timeout time.Duration) (_ *namespace, err error) {
 	request, err := unix.NewIfreq(lockName)
 	if err != nil {
@@ -73,7 +73,7 @@ func lockNamespace(timeout time.Duration) (_ *namespace, err error) {
 
 func (ns *namespace) unlock() { ns.file.Close() }
 
-// namespaceID returns the namespace's cookie, before Linux 5.14 its inode number.
+// namespaceID returns the network namespace's cookie, or its inode number before Linux 5.14.
 func namespaceID() (string, error) {
 	s, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
@@ -96,13 +96,12 @@ type hostRecord struct {
 	Namespace string         `json:"namespace"`
 	Interface string         `json:"interface"`
 	Changes   []sysctlChange `json:"changes"`
-	Firewall  bool           `json:"firewall,omitempty"` // it may hold rules of openFirewall
-	Isolated  []guest        `json:"isolated,omitempty"` // see isolatedGuests, which cannot tell once forwarding is on
-	Port      uint16         `json:"port,omitempty"`     // it may have a bypass
+	Firewall  bool           `json:"firewall,omitempty"` // openFirewall may have added rules
+	Isolated  []guest        `json:"isolated,omitempty"` // from isolatedGuests, which only works before forwarding is on
+	Port      uint16         `json:"port,omitempty"`     // UDP port that may have a bypass
 }
 
-// write replaces the record in dir. It does not sync: like the settings, the record is void after a crash of the
-// kernel.
+// write replaces the record in dir. It does not fsync: a kernel crash resets the settings and so makes the record obsolete.
 func (r hostRecord) write(dir string) (err error) {
 	if dir == "" {
 		return nil
@@ -120,7 +119,7 @@ func (r hostRecord) write(dir string) (err error) {
 	if err != nil {
 		return err
 	}
-	defer os.Remove(f.Name()) // is gone after the rename
+	defer os.Remove(f.Name()) // no-op after a successful rename
 	_, err = f.Write(b)
 	if err := errors.Join(err, f.Close()); err != nil {
 		return err
@@ -175,8 +174,8 @@ func removeRecord(dir string) error {
 	return nil
 }
 
-// readLeftovers returns the record that an earlier gateway with this directory has left in this namespace, or the zero
-// record. An unreadable record does not prevent the start.
+// readLeftovers returns the record that a previous gateway process left in the state directory for this boot and namespace, or
+// the zero record. An unreadable record does not prevent startup.
 func readLeftovers(c Config, ns *namespace) hostRecord {
 	r, ok, err := readRecord(c.StateDir)
 	if err != nil {
@@ -188,10 +187,11 @@ func readLeftovers(c Config, ns *namespace) hostRecord {
 	return r
 }
 
-// undoLeftovers reverts what an earlier gateway has left; the kernel has removed its interface. It returns the changes
-// that stay: all while other gateways run here, else those that guests depend on, and then the table stays too.
-func undoLeftovers(c Config, r hostRecord, others []neighbour, isolated []guest) (kept []sysctlChange, err error) {
-	for _, port := range slices.Compact([]uint16{r.Port, c.Port}) { // a gateway that has r.Port by now puts its bypass back
+// undoLeftovers reverts the changes of a killed gateway, whose interface the kernel has already removed. It returns the changes
+// it keeps: all of them if other gateways run here, else those that guest bridges depend on, in which case the nft table stays
+// too.
+func undoLeftovers(c Config, r hostRecord, others []gatewayLink, isolated []guest) (kept []sysctlChange, err error) {
+	for _, port := range slices.Compact([]uint16{r.Port, c.Port}) { // a gateway that now uses r.Port restores its own bypass
 		if port == 0 {
 			continue
 		}
@@ -202,8 +202,8 @@ func undoLeftovers(c Config, r hostRecord, others []neighbour, isolated []guest)
 	if r.Interface == "" {
 		return nil, nil
 	}
-	if slices.ContainsFunc(others, func(n neighbour) bool { return n.link.Attrs().Name == r.Interface }) {
-		return r.Changes, nil // the table of that name is in use
+	if slices.ContainsFunc(others, func(n gatewayLink) bool { return n.link.Attrs().Name == r.Interface }) {
+		return r.Changes, nil // another gateway now uses that name and its table
 	}
 	if r.Firewall {
 		if err := closeFirewall(r.Interface); err != nil {
@@ -217,7 +217,7 @@ func undoLeftovers(c Config, r hostRecord, others []neighbour, isolated []guest)
 	if err != nil {
 		return nil, err
 	}
-	// Before the table goes, which keeps the host from routing for anybody.
+	// Disable forwarding first: without the table, the host would route for anybody.
 	if kept, err = switchOff(r.Changes, links); err != nil || len(kept) > 0 {
 		return kept, err
 	}
@@ -227,24 +227,24 @@ func undoLeftovers(c Config, r hostRecord, others []neighbour, isolated []guest)
 	return nil, removeRecord(c.StateDir)
 }
 
-// neighbour is the interface of another gateway in this namespace with the changes to undo, which its alias holds:
+// gatewayLink is a gateway's interface in this namespace, with the sysctl changes to undo. They are stored in its alias:
 //
 //	gatemesh net/ipv4/ip_forward=0,1 net/ipv6/conf/all/forwarding=0,1
-type neighbour struct {
+type gatewayLink struct {
 	link    netlink.Link
 	changes []sysctlChange
 }
 
-// neighbours lists the gateways of this namespace, including the caller's.
-func neighbours() ([]neighbour, error) {
+// gatewayLinks lists the interfaces of all gateways in this namespace, including the caller's.
+func gatewayLinks() ([]gatewayLink, error) {
 	links, err := dumpAll(netlink.LinkList)
 	if err != nil {
 		return nil, fmt.Errorf("list interfaces: %w", err)
 	}
-	var all []neighbour
+	var all []gatewayLink
 	for _, l := range links {
 		if changes, ok := parseAlias(l.Attrs().Alias); ok {
-			all = append(all, neighbour{l, changes})
+			all = append(all, gatewayLink{l, changes})
 		}
 	}
 	return all, nil
@@ -258,7 +258,7 @@ func setAlias(link netlink.Link, changes []sysctlChange) error {
 	return nil
 }
 
-// formatAlias leaves out the last changes if they do not fit.
+// formatAlias encodes changes as an interface alias, omitting those that do not fit.
 func formatAlias(changes []sysctlChange) string {
 	alias := aliasPrefix
 	for _, c := range changes {
@@ -270,7 +270,7 @@ func formatAlias(changes []sysctlChange) string {
 	return alias
 }
 
-// parseAlias reports whether the alias is a gateway's, and skips what it cannot read.
+// parseAlias decodes an interface alias, skipping malformed entries. ok reports whether the alias is a gateway's.
 func parseAlias(alias string) (changes []sysctlChange, ok bool) {
 	words := strings.Fields(alias)
 	if len(words) == 0 || words[0] != aliasPrefix {

@@ -8,21 +8,21 @@ import (
 	"strings"
 )
 
-// Use is a range of addresses that the host needs for itself, and would lose if they were routed into the tunnel.
+// Use is an address range that the host itself needs, and could no longer reach if it were routed into the tunnel.
 type Use struct {
 	Prefix netip.Prefix
 	Text   string // such as "name server 100.100.2.136"
 }
 
-// UseOf returns the Use of one address. what is its role, such as "name server".
+// UseOf returns the Use for a single address. what describes its role, such as "name server".
 func UseOf(what string, a netip.Addr) Use {
 	return Use{netip.PrefixFrom(a, a.BitLen()), what + " " + a.String()}
 }
 
 func (u Use) String() string { return u.Text }
 
-// resolverFiles are in the format of resolv.conf(5). If the first names a stub on loopback, one of the others names the
-// servers behind it.
+// resolverFiles lists files in resolv.conf(5) format. If the first names a stub resolver on loopback, one of the others names
+// the upstream servers.
 var resolverFiles = []string{
 	"/etc/resolv.conf",
 	"/run/systemd/resolve/resolv.conf",
@@ -59,7 +59,7 @@ func appendNameServers(all []Use, conf string) []Use {
 	return all
 }
 
-// appendUse appends the Use of an address if it is new and could be in a pool or a branch.
+// appendUse appends a Use for ip, unless it is a duplicate or not a global unicast address.
 func appendUse(all []Use, what string, ip []byte) []Use {
 	a, _ := netip.AddrFromSlice(ip)
 	if a = a.Unmap(); !a.IsGlobalUnicast() || slices.Contains(all, UseOf(what, a)) {

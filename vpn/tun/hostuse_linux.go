@@ -10,8 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// NextHops returns the IPv4 routers in all routing tables, except those behind the interface with the name own. One
-// that is "onlink" lies in none of the host's networks.
+// NextHops returns the IPv4 next hops of all routing tables, except those on the interface named own. An "onlink" next hop is
+// outside all of the host's networks.
 func NextHops(own string) (all []Use, err error) {
 	routes, _, err := otherRoutes(netlink.FAMILY_V4, own)
 	for _, r := range routes {
@@ -46,8 +46,8 @@ func OnLinkRoutes() (all []netip.Prefix, err error) {
 	return all, nil
 }
 
-// LinkAround returns the interface on whose network the addresses of a prefix lie, so that the neighbours ask for them by ARP or
-// neighbour discovery; the zero Link if there is none. Tunnels do not count.
+// LinkAround returns the interface whose subnet contains p, where neighbours would resolve p's addresses by ARP or neighbour
+// discovery. It ignores tunnels, and returns the zero Link if there is no such interface.
 func LinkAround(p netip.Prefix) (Link, error) {
 	subnets, err := hostSubnets("")
 	for _, s := range subnets {
@@ -66,8 +66,8 @@ func isOnLink(r netlink.Route) bool {
 	return r.Type == unix.RTN_UNICAST && r.Gw == nil && r.Via == nil && len(r.MultiPath) == 0
 }
 
-// Peers returns the other hosts within a prefix to which a TCP or UDP socket is connected. With an error it
-// returns those that it has found: a kernel may lack the module tcp_diag or udp_diag.
+// Peers returns the remote addresses in a prefix to which a TCP or UDP socket is connected. On error it returns a partial
+// result: the kernel may lack the module tcp_diag or udp_diag.
 func Peers(within netip.Prefix) (all []Use, err error) {
 	for _, list := range []func(uint8) ([]*netlink.Socket, error){netlink.SocketDiagTCP, netlink.SocketDiagUDP} {
 		for _, family := range []uint8{unix.AF_INET, unix.AF_INET6} { // IPv6 sockets carry IPv4, too
@@ -86,8 +86,8 @@ func Peers(within netip.Prefix) (all []Use, err error) {
 	return all, err
 }
 
-// ReadHostUse reads all routing tables, without the interface with the name own, and the connections as far as the kernel
-// lists them.
+// ReadHostUse returns the addresses that the host uses, from all routing tables and the connections that the kernel can list. It
+// ignores the interface named own.
 func ReadHostUse(own string) (h HostUse, err error) {
 	routes, names, err := otherRoutes(netlink.FAMILY_ALL, own)
 	h.Local = nameServers()

@@ -6,13 +6,13 @@ const (
 	protocolICMP   = 1
 	protocolICMPv6 = 58
 
-	mostQuoted4 = 576  // bytes of a whole ICMP error (RFC 1812 §4.3.2.3)
-	mostQuoted6 = 1280 // bytes of a whole ICMPv6 error (RFC 4443 §2.4)
+	maxErrorSize4 = 576  // size limit of an ICMP error packet (RFC 1812 §4.3.2.3)
+	maxErrorSize6 = 1280 // size limit of an ICMPv6 error packet (RFC 4443 §2.4)
 )
 
-// Unreachable returns the error "host unreachable" (RFC 792) or "address unreachable" (RFC 4443 §3.1) about an IP
-// packet, at that offset of a new slice; nil if no error may be sent about it (RFC 1122 §3.2.2, RFC 4443 §2.4). Its
-// source is the address that cannot be reached: the kernel drops packets that claim to come from one of the host's own.
+// Unreachable builds the ICMP error "host unreachable" (RFC 792) or "address unreachable" (RFC 4443 §3.1) for an IP packet, at
+// offset in a new slice. It returns nil if no error may be sent (RFC 1122 §3.2.2, RFC 4443 §2.4). The error's source is the
+// unreachable address, because the kernel drops incoming packets with one of the host's own addresses as source.
 func Unreachable(packet []byte, offset int) []byte {
 	packet, src, dst, ok := ParseIP(packet)
 	if !ok || !answerable(src) || !answerable(dst) {
@@ -24,13 +24,12 @@ func Unreachable(packet []byte, offset int) []byte {
 	return unreachable6(packet, offset)
 }
 
-// TooBig returns the error "fragmentation needed" (RFC 1191) or "packet too big" (RFC 4443 §3.2) about an IP packet that
-// exceeds mtu bytes, like [Unreachable]. It also returns nil for an IPv4 packet that may be fragmented, and for IPv6 if mtu is
-// less than IPv6 allows.
+// TooBig builds the ICMP error "fragmentation needed" (RFC 1191) or "packet too big" (RFC 4443 §3.2) for a packet that exceeds
+// mtu bytes. It returns nil where [Unreachable] does, for an IPv4 packet without DF, and if mtu is below the IPv6 minimum.
 func TooBig(packet []byte, mtu int) []byte {
 	const dontFragment = 0x40
-	_, dst, src, ok := ParseIP(packet) // of the error
-	if !ok || src.Is4() && packet[6]&dontFragment == 0 || src.Is6() && mtu < mostQuoted6 {
+	_, dst, src, ok := ParseIP(packet) // swapped: the addresses of the ICMP error
+	if !ok || src.Is4() && packet[6]&dontFragment == 0 || src.Is6() && mtu < maxErrorSize6 {
 		return nil
 	}
 	b := Unreachable(packet, 0)
@@ -55,8 +54,8 @@ func unreachable4(packet []byte, offset int) []byte {
 	if header < ipv4Header || header >= len(packet) || laterFragment || packet[9] == protocolICMP && isError4(packet[header]) {
 		return nil
 	}
-	const quote = ipv4Header + 8 // offset of what is quoted
-	quoted := packet[:min(len(packet), mostQuoted4-quote)]
+	const quote = ipv4Header + 8 // offset of the quoted packet
+	quoted := packet[:min(len(packet), maxErrorSize4-quote)]
 	b := make([]byte, offset+quote+len(quoted))
 	ip := b[offset:]
 	ip[0], ip[1] = 0x45, 0xc0 // internetwork control (RFC 1812 §4.3.2.5)
@@ -72,8 +71,8 @@ func unreachable4(packet []byte, offset int) []byte {
 	return b
 }
 
-// isError4 reports whether an ICMP message of that type is an error, or none that is known: destination unreachable,
-// source quench, redirect, time exceeded, parameter problem.
+// isError4 reports whether an ICMP type is unknown or an error: destination unreachable, source quench, redirect, time exceeded
+// or parameter problem.
 func isError4(kind byte) bool {
 	switch kind {
 	case 3, 4, 5, 11, 12:
@@ -87,7 +86,7 @@ func unreachable6(packet []byte, offset int) []byte {
 		return nil
 	}
 	const quote = ipv6Header + 8
-	quoted := packet[:min(len(packet), mostQuoted6-quote)]
+	quoted := packet[:min(len(packet), maxErrorSize6-quote)]
 	b := make([]byte, offset+quote+len(quoted))
 	ip := b[offset:]
 	ip[0] = 0x60
@@ -102,8 +101,8 @@ func unreachable6(packet []byte, offset int) []byte {
 	return b
 }
 
-// answerable6 looks behind the extension headers of an IPv6 packet. No error may be sent about errors, redirects and
-// later fragments, nor about packets that end within their headers.
+// answerable6 reports whether an ICMPv6 error may be sent for a packet, skipping its extension headers. It returns false for
+// ICMPv6 errors, redirects, non-first fragments and packets with truncated headers.
 func answerable6(packet []byte) bool {
 	next, at := packet[6], ipv6Header
 	for {

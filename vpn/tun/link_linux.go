@@ -9,11 +9,11 @@ import (
 	"golang.zx2c4.com/wireguard/tun"
 )
 
-// resubscribePause is the time between two subscriptions to the kernel's messages about interfaces.
+// resubscribePause is the delay before subscribing to netlink link updates again.
 const resubscribePause = 100 * time.Millisecond
 
-// watchLink reports when the interface goes up or down. The module's own check fails for interfaces with offloads: the
-// kernel refuses its empty write before it looks at the state.
+// watchLink sends an event when the interface goes up or down. wireguard-go's own check does not work with offloads: the kernel
+// rejects its empty write before checking the interface state.
 func (t *Kernel) watchLink() error {
 	updates := make(chan netlink.LinkUpdate, 16)
 	unwatch := make(chan struct{})
@@ -25,8 +25,8 @@ func (t *Kernel) watchLink() error {
 	return nil
 }
 
-// followLink subscribes again after the kernel's queue has overflowed, and asks for the current state. If that fails,
-// it reports that the interface is down, so that it is opened again.
+// followLink handles link updates. After a netlink overflow it resubscribes and requests the current state. If that fails, it
+// reports the interface as down, so that the caller reopens it.
 func (t *Kernel) followLink(updates chan netlink.LinkUpdate, unwatch <-chan struct{}) error {
 	for {
 		for u := range updates {
@@ -41,7 +41,7 @@ func (t *Kernel) followLink(updates chan netlink.LinkUpdate, unwatch <-chan stru
 		asking := netlink.LinkSubscribeOptions{ListExisting: true}
 		if err := netlink.LinkSubscribeWithOptions(updates, unwatch, asking); err != nil {
 			t.sendEvent(tun.EventDown)
-			return nil // reported
+			return nil // reported as an event
 		}
 	}
 }

@@ -5,22 +5,22 @@ import (
 	"slices"
 )
 
-// Mapping pairs the addresses of two masked prefixes of one family and length, by their host bits.
+// Mapping is a 1:1 translation between two masked prefixes of the same family and length. Host bits are preserved.
 type Mapping struct {
-	Prefix netip.Prefix // as the cluster sees the addresses
-	LAN    netip.Prefix // as the hosts behind a device have them
+	Prefix netip.Prefix // addresses as the cluster sees them
+	LAN    netip.Prefix // real addresses on the branch's LAN
 }
 
-// Mappings translate packets without state. No two of their prefixes overlap, so a second translation changes nothing.
+// Mappings is a stateless NAT. Its prefixes do not overlap, so translating a packet twice is harmless.
 type Mappings []Mapping
 
-// FromLAN translates the source of a packet, and in an ICMP error the destination of the quoted packet. It takes any bytes.
+// FromLAN translates a packet's source and, in an ICMP error, the quoted packet's destination. b may be malformed.
 func (m Mappings) FromLAN(b []byte) { m.translate(b, true) }
 
-// ToLAN translates the destination of a packet, and in an ICMP error the source of the quoted packet. It takes any bytes.
+// ToLAN translates a packet's destination and, in an ICMP error, the quoted packet's source. b may be malformed.
 func (m Mappings) ToLAN(b []byte) { m.translate(b, false) }
 
-// InLAN reports whether a mapping has an address in its LAN.
+// InLAN reports whether a is in the LAN prefix of any mapping.
 func (m Mappings) InLAN(a netip.Addr) bool {
 	return slices.ContainsFunc(m, func(m Mapping) bool { return m.LAN.Contains(a) })
 }
@@ -44,8 +44,8 @@ func (m Mappings) translate(b []byte, fromLAN bool) {
 	}
 }
 
-// rewrite translates the source or the destination of a packet, which may be truncated, and corrects the checksums. It returns
-// what upperLayer does.
+// rewrite translates the source or destination of a possibly truncated packet and updates the checksums. It returns the result
+// of upperLayer.
 func (m Mappings) rewrite(packet []byte, source, fromLAN bool) (protocol byte, payload []byte) {
 	is4, at, size := packet[0]>>4 == 4, 8, 16
 	if is4 {
@@ -74,7 +74,7 @@ func (m Mappings) rewrite(packet []byte, source, fromLAN bool) (protocol byte, p
 	return protocol, payload
 }
 
-// replace overwrites the network bits of an address that a mapping has.
+// replace overwrites the network bits of address if a mapping contains it.
 func (m Mappings) replace(address []byte, fromLAN bool) {
 	a, _ := netip.AddrFromSlice(address)
 	for _, mapping := range m {
@@ -119,7 +119,7 @@ func upperLayer(packet []byte) (protocol byte, payload []byte) {
 
 const protocolDCCP, protocolUDPLite = 33, 136
 
-// pseudoChecksumAt returns the offset of a protocol's checksum if that covers the addresses, and else 0.
+// pseudoChecksumAt returns the offset of a protocol's checksum if it covers the IP addresses, or 0.
 func pseudoChecksumAt(protocol byte, is4 bool) int {
 	switch {
 	case protocol == protocolTCP:
@@ -132,7 +132,7 @@ func pseudoChecksumAt(protocol byte, is4 bool) int {
 	return 0
 }
 
-// adjustTransportChecksum is adjustChecksum, but in UDP 0 means that there is no checksum (RFC 768).
+// adjustTransportChecksum is like adjustChecksum, but handles UDP's 0 for "no checksum" (RFC 768).
 func adjustTransportChecksum(checksum []byte, protocol byte, old, now uint16) {
 	udp := protocol == protocolUDP || protocol == protocolUDPLite
 	if udp && be.Uint16(checksum) == 0 {

@@ -14,14 +14,13 @@ import (
 
 // nat is the nft table of one interface. Its rules come from tunnelRules, transitRules and flowRules.
 type nat struct {
-	name  string // of the interface
+	name  string // interface name
 	table string
 
-	written ruleList       // written or found by the last ensure that succeeded
-	sources []netip.Prefix // that those masquerade
+	written ruleList       // the rules in place after the last successful ensure
+	sources []netip.Prefix // the prefixes that those rules masquerade
 }
 
-// tableOf returns the name of an interface's table.
 func tableOf(name string) string {
 	if strings.HasPrefix(name, "gatemesh") {
 		return name
@@ -37,7 +36,7 @@ func checkNftables() error {
 	return checkRules(tunnelRules(Config{Name: "check", Addresses: pool, Masquerade: pool}))
 }
 
-// checkRules tries a table with these rules in a dry run. The error wraps ErrUnsupported if the kernel lacks a part.
+// checkRules installs rules in a dry run. The error wraps ErrUnsupported if the kernel lacks an nftables feature.
 func checkRules(rules ruleList) error {
 	switch err := newNAT("check").replacement(rules).check(); {
 	case errors.Is(err, unix.EPROTONOSUPPORT), errors.Is(err, unix.EOPNOTSUPP), errors.Is(err, unix.EAFNOSUPPORT), errors.Is(err, unix.ENOENT):
@@ -49,12 +48,12 @@ func checkRules(rules ruleList) error {
 	return nil
 }
 
-// isGatewayTable reports whether a table is that of this or another gateway.
+// isGatewayTable reports whether t belongs to this or another gateway.
 func isGatewayTable(t *nftables.Table) bool {
 	return t.Family == nftables.TableFamilyINet && strings.HasPrefix(t.Name, "gatemesh")
 }
 
-// chains are those of the table.
+// chains lists the chains of the gateway's nft table.
 var chains = []nftables.Chain{
 	baseChain("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw),
 	baseChain("flows", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityMangle), // after connection tracking
@@ -71,10 +70,10 @@ func baseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, p
 	return nftables.Chain{Name: name, Type: kind, Hooknum: hook, Priority: priority}
 }
 
-// ensure writes the table unless it has these rules. damaged reports that it was not as the last call had left it.
+// ensure writes the table unless it already has these rules. damaged reports that the table was altered since the last call.
 func (n *nat) ensure(c Config, rules ruleList) (damaged bool, err error) {
 	if n.holds(rules) {
-		n.written = rules // the table may be that of a process that was killed
+		n.written = rules // a killed process may have left the table
 		return false, nil
 	}
 	if damaged = !n.holds(n.written); damaged {
@@ -83,7 +82,7 @@ func (n *nat) ensure(c Config, rules ruleList) (damaged bool, err error) {
 	if err := n.install(rules); err != nil {
 		return damaged, err
 	}
-	sources := c.Networks.tunnelled() // without the host's own peers: a stateful firewall needs their flows
+	sources := c.Networks.tunnelled() // excludes the host's own peers: a stateful firewall needs their flows
 	for _, p := range c.Masquerade {
 		sources = append(sources, subtract(p.Masked(), c.Outside)...)
 	}
@@ -96,7 +95,7 @@ func (n *nat) ensure(c Config, rules ruleList) (damaged bool, err error) {
 	if n.written, n.sources = rules, sources; len(devices.fresh) == 0 {
 		return damaged, nil
 	}
-	// NAT is decided at a flow's first packet, so one that began without the table would stay unanswered while it tries.
+	// NAT is decided on a flow's first packet. Delete flows that began without the table, or they would never get a reply.
 	for _, family := range []netlink.InetFamily{netlink.FAMILY_V4, netlink.FAMILY_V6} {
 		if _, err := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, family, devices); err != nil {
 			c.Log.Debug("flows without NAT not removed", "error", err)
@@ -105,7 +104,7 @@ func (n *nat) ensure(c Config, rules ruleList) (damaged bool, err error) {
 	return damaged, nil
 }
 
-// untranslated selects the flows that lead from a fresh prefix out of all prefixes without NAT.
+// untranslated selects conntrack flows without NAT whose source is in fresh and whose destination is outside all.
 type untranslated struct{ all, fresh []netip.Prefix }
 
 // MatchConntrackFlow implements netlink.CustomConntrackFilter.
@@ -116,7 +115,7 @@ func (u untranslated) MatchConntrackFlow(f *netlink.ConntrackFlow) bool {
 		f.Reverse.DstIP.Equal(f.Forward.SrcIP) && f.Reverse.SrcIP.Equal(f.Forward.DstIP)
 }
 
-// holds reports whether the table is in force, with these rules and no others.
+// holds reports whether the table is active and has exactly these rules.
 func (n *nat) holds(rules ruleList) bool {
 	s, err := openRuleset()
 	if err != nil {
@@ -141,7 +140,7 @@ func (n *nat) holds(rules ruleList) bool {
 	return true
 }
 
-// install writes the table in one transaction and replaces one of the same name. If the kernel refuses, the old table stays.
+// install atomically creates or replaces the table. If the kernel rejects it, the old table stays.
 func (n *nat) install(rules ruleList) error {
 	switch err := n.replacement(rules).commit(); {
 	case errors.Is(err, unix.ENOENT):

@@ -5,28 +5,28 @@ import (
 	"slices"
 )
 
-// Networks is what a Kernel carries besides the pools. Prefixes have no host bits.
+// Networks lists the prefixes that a Kernel handles besides the pools. Prefixes have no host bits.
 type Networks struct {
-	// Branches lie behind devices. They are routed to the interface and masqueraded, like the pools.
+	// Branches are the networks behind devices. Like the pools, they are routed to the interface and masqueraded.
 	Branches []netip.Prefix
 
-	// ByDevice are the Branches of each device, which share a limit of flows.
+	// ByDevice groups Branches by device. Each group shares one flow limit.
 	ByDevice [][]netip.Prefix
 
-	// Kept are parts of Branches, or all of one, that the host goes on reaching as before. Packets that come from the
-	// interface with such a source are dropped.
+	// Kept are the parts of Branches that the host keeps reaching over its existing routes. Packets from the interface with such
+	// a source are dropped.
 	Kept []netip.Prefix
 
-	// Routed are destinations that see the addresses of devices. Their replies may return by another gateway, and half a
-	// connection is invalid to conntrack. So these flows are not tracked, which exempts them from NAT too.
+	// Routed are destinations that see the devices' real addresses. Replies may return through another gateway, and conntrack
+	// treats one-sided connections as invalid, so these flows are untracked. This also exempts them from NAT.
 	Routed []netip.Prefix
 
-	// RoutedByOthers are the routed networks that only other gateways serve. If this host is in one, it gets packets with
-	// the addresses of devices from there.
+	// RoutedByOthers are the routed networks that only other gateways serve. If this host is in such a network, packets with
+	// device addresses may arrive from it.
 	RoutedByOthers []netip.Prefix
 
-	// NoNAT are sources that are not masqueraded, whatever their destination. Unlike those of Routed their flows are tracked, so
-	// the host's own firewall and NAT apply as they did to a WireGuard server.
+	// NoNAT are sources that are never masqueraded. Unlike with Routed, their flows are tracked, so the host's own firewall and
+	// NAT apply as they would to a plain WireGuard server.
 	NoNAT []netip.Prefix
 }
 
@@ -45,15 +45,16 @@ func (n Networks) tunnelled() (all []netip.Prefix) {
 	return all
 }
 
-// ofFamily returns a new slice with the prefixes for whose address is returns true.
+// ofFamily returns a new slice with the prefixes whose address satisfies a predicate, such as netip.Addr.Is4.
 func ofFamily(all []netip.Prefix, is func(netip.Addr) bool) []netip.Prefix {
 	return slices.DeleteFunc(slices.Clone(all), func(p netip.Prefix) bool { return !is(p.Addr()) })
 }
 
-// probedBranches is how many branches stand for all when the firewall is examined, which takes time for each.
+// probedBranches limits how many branches per family the firewall check samples, because each one takes time.
 const probedBranches = 8
 
-// sources returns the ranges that the host's firewall has to let pass: in tracked flows, and in those of routed networks.
+// sources returns the source prefixes that the host's firewall must accept, in tracked flows and in the untracked flows of
+// routed networks.
 func (c Config) sources() (tracked, untracked []netip.Prefix) {
 	tracked = slices.Clone(c.Addresses)
 	for _, is := range []func(netip.Addr) bool{netip.Addr.Is4, netip.Addr.Is6} {
@@ -66,15 +67,15 @@ func (c Config) sources() (tracked, untracked []netip.Prefix) {
 	return tracked, untracked
 }
 
-// HostUse is what a host needs of the address space, IPv4 and IPv6.
+// HostUse lists the IPv4 and IPv6 addresses that the host itself uses.
 type HostUse struct {
 	Local  []Use // its addresses, the networks on its links, its routers and name servers
-	Remote []Use // its other routes, but for the default
+	Remote []Use // its other routes, except default routes
 	Peers  []Use // the hosts to which it has connections
 }
 
 // Link is the result of [LinkAround].
 type Link struct {
-	Name     string // of the interface
-	ProxyARP bool   // the host answers for the prefix there, which is one of IPv4
+	Name     string // interface name
+	ProxyARP bool   // the prefix is IPv4 and the interface has proxy ARP enabled
 }

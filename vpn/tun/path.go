@@ -2,17 +2,17 @@ package tun
 
 import "net/netip"
 
-// Path is a way that the packets of devices take through the host, and an address at its end.
+// Path is a route that device packets take through the host, with a destination to probe.
 type Path struct {
 	Kind      PathKind
-	From      netip.Addr // an address of the pool that no device has
+	From      netip.Addr // an unused pool address
 	To        netip.Addr
-	Interface string       // by which the host reaches To; "": it has no route there
-	Subnet    netip.Prefix // of Interface, in which To lies; zero: To is not on a link of the host
-	Own       netip.Addr   // of ToSubnet: the host's address there
+	Interface string       // outgoing interface for To; "" if there is no route
+	Subnet    netip.Prefix // Interface's subnet that contains To; zero if To is not on-link
+	Own       netip.Addr   // for ToSubnet: the host's address in Subnet
 }
 
-// PathKind says what lies at the end of a Path.
+// PathKind is the kind of a Path's destination.
 type PathKind uint8
 
 // The kinds of a Path.
@@ -21,12 +21,12 @@ const (
 	ToRouter                    // a next hop of the host
 	ToNeighbour                 // one of PathQuery.Neighbours
 	ToHost                      // one of PathQuery.Hosts
-	ToSubnet                    // any address on a link of the host, for [Kernel.Explain]; nothing may be sent there
+	ToSubnet                    // an arbitrary on-link address, only for [Kernel.Explain]; never send to it
 )
 
-// PathQuery names addresses that may answer an echo request.
+// PathQuery lists candidate addresses that may answer an echo request.
 type PathQuery struct {
-	Neighbours []netip.Addr          // count only if they are on a link of the host
-	Hosts      []netip.Addr          // count wherever they are
-	Taken      func(netip.Addr) bool // reports whether a device has an address
+	Neighbours []netip.Addr          // used only if on-link
+	Hosts      []netip.Addr          // used whether on-link or not
+	Taken      func(netip.Addr) bool // reports whether an address is assigned to a device
 }

@@ -14,14 +14,14 @@ import (
 const (
 	maxRouters    = 8  // in the result of Paths
 	maxNeighbours = 3  // for each subnet
-	maxSourceTry  = 16 // addresses at the start of a pool, of which the first free one is the source
+	maxSourceTry  = 16 // pool addresses to try when looking for a free source
 )
 
-// Paths returns the ways on which echo requests can show that the host carries the packets of devices. It leaves out routed
-// networks and sources without NAT, whose replies may return to another gateway. It must be called in the network namespace of Open.
+// Paths returns the paths on which echo requests can verify that the host forwards device packets. It omits routed networks and
+// sources without NAT, whose replies may go to another gateway. It must be called in the same network namespace as Open.
 func (t *Kernel) Paths(q PathQuery) ([]Path, error) {
 	t.mu.Lock()
-	c := t.possible()
+	c := t.effectiveConfig()
 	t.mu.Unlock()
 	routes, names, err := otherRoutes(netlink.FAMILY_ALL, c.Name)
 	if err != nil {
@@ -56,15 +56,15 @@ func (t *Kernel) Paths(q PathQuery) ([]Path, error) {
 	return l.all, nil
 }
 
-// pathList collects the result of Paths.
 type pathList struct {
 	config  Config
 	subnets []subnet
-	sources map[bool]netip.Addr // by Is4
+	sources map[bool]netip.Addr // keyed by Is4
 	all     []Path
 }
 
-// add appends a path unless the list has its address, or a device's packet for it would not leave the host under NAT.
+// add appends a path to an address, unless it is a duplicate or a device's packet to that address would not leave the host with
+// NAT.
 func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
 	c, from := l.config, l.sources[to.Is4()]
 	inTunnel := withinAny(to, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled())) && !withinAny(to, c.Outside)
@@ -83,7 +83,7 @@ func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
 func (l *pathList) addSubnet(s subnet, neighbours []netip.Addr) {
 	n := 0
 	for _, a := range neighbours {
-		// A policy route may lead over another interface than the subnet's.
+		// Policy routing may choose an interface other than the subnet's.
 		if n < maxNeighbours && s.address.Contains(a) && l.add(ToNeighbour, a, routeOf(a).name) {
 			n++
 		}
@@ -97,13 +97,13 @@ func (l *pathList) addSubnet(s subnet, neighbours []netip.Addr) {
 	}
 }
 
-// subnet is an address of the host, with the length of its network.
+// subnet is one of the host's addresses, with its prefix length.
 type subnet struct {
-	name    string // of the interface
+	name    string // interface name
 	address netip.Prefix
 }
 
-// hostSubnets returns those of the interfaces that are up, without tunnels of gateways and bridges to guests.
+// hostSubnets returns the subnets of all interfaces that are up, except gateway tunnels and guest bridges.
 func hostSubnets(tunnel string) (all []subnet, err error) {
 	links, err := dumpAll(netlink.LinkList)
 	if err != nil {
@@ -128,8 +128,8 @@ func hostSubnets(tunnel string) (all []subnet, err error) {
 	return all, nil
 }
 
-// freeSource returns an address in the network of own that is not in use; zero if there is none at its start. That is usually
-// the network address, which no device gets. IPv6, and IPv4 before Linux 5.14, keep that address for the host.
+// freeSource returns an unused address near the start of own's network, or the zero Addr. This is usually the network address,
+// which no device gets; but IPv6, and IPv4 before Linux 5.14, reserve that address for the host.
 func freeSource(own netip.Prefix, outside []netip.Prefix, taken func(netip.Addr) bool) netip.Addr {
 	a := own.Masked().Addr()
 	if a.Is6() {
@@ -144,17 +144,17 @@ func freeSource(own netip.Prefix, outside []netip.Prefix, taken func(netip.Addr)
 	return netip.Addr{}
 }
 
-// route is what the kernel would do with a packet.
+// route is the result of a kernel route lookup.
 type route struct {
-	name  string // of the outgoing interface; "": the packet is dropped
-	own   bool   // the host takes it for itself
+	name  string // outgoing interface; "" if the packet is dropped
+	own   bool   // delivered locally
 	table int
 }
 
 // routeOf returns the route of a packet that the host sends.
 func routeOf(to netip.Addr) route { return lookUpRoute(to, netip.Addr{}, "") }
 
-// lookUpRoute is `ip route get TO from FROM iif IN`. from may be zero, and in "" for a packet of the host.
+// lookUpRoute is like `ip route get TO from FROM iif IN`. from may be zero; in is "" for a locally generated packet.
 func lookUpRoute(to, from netip.Addr, in string) route {
 	found, err := netlink.RouteGetWithOptions(to.AsSlice(), &netlink.RouteGetOptions{SrcAddr: from.AsSlice(), Iif: in})
 	if err != nil || len(found) == 0 {
@@ -168,7 +168,7 @@ func lookUpRoute(to, from netip.Addr, in string) route {
 	return r
 }
 
-// String completes "packets ...".
+// String describes the route as the end of a sentence that starts with "packets".
 func (r route) String() string {
 	switch {
 	case r.name == "":
@@ -179,8 +179,8 @@ func (r route) String() string {
 	return "are routed to " + r.name
 }
 
-// Explain returns what in the host's interfaces, routes or connection tracking keeps the packets of a path, or their replies,
-// from passing; "" if it finds nothing. It sends nothing, and does not read the firewall.
+// Explain returns the reason why the host's interfaces, routes or conntrack would drop the packets of a path or their replies,
+// or "" if it finds none. It sends nothing and does not read the firewall.
 func (t *Kernel) Explain(p Path) string {
 	tunnel := t.Host().Interface
 	in := p.Interface
@@ -201,7 +201,7 @@ func (t *Kernel) Explain(p Path) string {
 	return ""
 }
 
-// explainLink is Explain for the outgoing interface.
+// explainLink is the part of Explain that checks the outgoing interface.
 func explainLink(p Path) string {
 	if p.Interface == "" {
 		return fmt.Sprintf("the host has no route to %s", p.To)

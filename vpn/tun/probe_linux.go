@@ -11,28 +11,29 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// probe stands for forwarded packets of devices, of which only some bits are known. It is never sent.
+// probe is a symbolic packet for simulating firewall rules: it represents all forwarded device packets that match its known
+// bits.
 type probe struct {
 	devices  netip.Prefix
 	tunnel   port // the gateway's interface
 	uplink   port // the other interface
 	protocol byte // 0: any
-	reply    bool // to a device within its connection; otherwise the first packet from it
-	routed   bool // conntrack does not see it, see Networks.Routed
+	reply    bool // a reply to a device; otherwise the first packet from a device
+	routed   bool // untracked by conntrack, see Networks.Routed
 }
 
-// port is an interface. Zero fields are not known.
+// port identifies a network interface. Zero fields are unknown.
 type port struct {
 	name  string
 	index int
 }
 
-// match is whether a condition holds for the packets of a probe.
+// match says whether a condition holds for the packets of a probe.
 type match int
 
 const (
 	never match = iota
-	maybe       // for some of them, or the condition is not understood
+	maybe       // for some packets, or the condition is unsupported
 	always
 )
 
@@ -43,10 +44,10 @@ func (m match) invertedIf(invert bool) match {
 	return m
 }
 
-// registers is the memory of a rule of nftables, as far as it is known. Unknown bits of value are 0.
+// registers models the registers of an nftables rule. known masks the known bits; unknown bits of value are 0.
 type registers struct{ value, known [80]byte }
 
-// offsetOf returns where a register begins. The kernel numbers the same bytes in fours and, below 8, in sixteens.
+// offsetOf returns a register's byte offset. Numbers below 8 are 16-byte registers, which alias the 4-byte registers.
 func offsetOf(register uint32) int {
 	if register < unix.NFT_REG32_00 {
 		return int(register) * 16
@@ -54,7 +55,7 @@ func offsetOf(register uint32) int {
 	return int(register-unix.NFT_REG32_00)*4 + 16
 }
 
-// put stores value at an offset, and forgets all behind it. known is its mask; nil: all of it is known.
+// put stores value at an offset and marks everything after it as unknown. known masks the known bits; nil means all.
 func (b *registers) put(at int, value, known []byte) {
 	if known == nil {
 		known = bytes.Repeat([]byte{0xff}, len(value))
@@ -78,7 +79,7 @@ func (b *registers) equals(at int, data []byte) match {
 	return m
 }
 
-// within compares with an interval that ends before to; nil: it has no end.
+// within matches the register against the interval [from, to). A nil to means no upper bound.
 func (b *registers) within(at int, from, to []byte) match {
 	least := b.value[at : at+len(from)]
 	most := bytes.Clone(least)
@@ -94,12 +95,12 @@ func (b *registers) within(at int, from, to []byte) match {
 	return maybe
 }
 
-// hits compares with the i-th element of a set.
+// hits matches the register against the i-th element of a set.
 func (b *registers) hits(at int, s set, i int) match {
 	switch e := s.elements[i]; {
 	case e.IntervalEnd:
 		return never
-	case len(e.Key) == 0 || len(e.KeyEnd) > 0: // the catch-all, or intervals in several fields
+	case len(e.Key) == 0 || len(e.KeyEnd) > 0: // catch-all element, or concatenated ranges
 		return maybe
 	case !s.intervals:
 		return b.equals(at, e.Key)
@@ -110,7 +111,7 @@ func (b *registers) hits(at int, s set, i int) match {
 	}
 }
 
-// load carries out an expression that fills a register, and reports whether e is one.
+// load evaluates e if it is an expression that loads a register, and reports whether it is.
 func (p probe) load(b *registers, e expr.Any) bool {
 	switch e := e.(type) {
 	case *expr.Meta:
@@ -129,7 +130,7 @@ func (p probe) load(b *registers, e expr.Any) bool {
 			value, known = h.value[e.Offset:end], h.known[e.Offset:end]
 		}
 		b.put(offsetOf(e.DestRegister), value, known)
-	case *expr.Bitwise: // a shift has no mask, and leaves nothing known
+	case *expr.Bitwise: // a shift has no mask, so its result is unknown
 		at, n := offsetOf(e.SourceRegister), min(len(e.Mask), len(e.Xor))
 		value, known := make([]byte, n), make([]byte, n)
 		for i := range n {
@@ -143,7 +144,7 @@ func (p probe) load(b *registers, e expr.Any) bool {
 	return true
 }
 
-// meta returns what `meta KEY` gives; nil: not known.
+// meta returns the value of `meta KEY`, or nil if it is unknown.
 func (p probe) meta(key expr.MetaKey) []byte {
 	in, out := p.tunnel, p.uplink
 	if p.reply {
@@ -166,7 +167,7 @@ func (p probe) meta(key expr.MetaKey) []byte {
 	return nil
 }
 
-// header returns the IP header.
+// header returns the known bits of the probe's IP header.
 func (p probe) header() (h registers) {
 	protocol, address := 9, 12
 	if p.devices.Addr().Is6() {
@@ -190,7 +191,7 @@ func (p probe) family() nftables.TableFamily {
 	return nftables.TableFamilyIPv6
 }
 
-// xtState is state for iptables, which has the same bits but one (xt_conntrack.h XT_CONNTRACK_STATE_UNTRACKED).
+// xtState is like state, but for iptables, where only the untracked bit differs (xt_conntrack.h XT_CONNTRACK_STATE_UNTRACKED).
 func (p probe) xtState() uint32 {
 	if p.routed {
 		return 1 << 8
@@ -198,7 +199,7 @@ func (p probe) xtState() uint32 {
 	return p.state()
 }
 
-// state returns the state of the connection.
+// state returns the probe's conntrack state bit.
 func (p probe) state() uint32 {
 	if p.routed {
 		return expr.CtStateBitUNTRACKED
@@ -209,13 +210,13 @@ func (p probe) state() uint32 {
 	return expr.CtStateBitNEW
 }
 
-// matches decides a match of iptables-nft.
+// matches evaluates an xt match of iptables-nft.
 func (p probe) matches(m *expr.Match) match {
 	switch info := m.Info.(type) {
 	case *xt.Comment:
 		return always
 	case *xt.ConntrackMtinfo3:
-		const snat = 1 << 6 // a state that replies may be in besides
+		const snat = 1 << 6 // an additional state that replies may have
 		if xt.ConntrackFlags(info.MatchFlags)&^xt.ConntrackStateAlias != xt.ConntrackState || info.StateMask&snat != 0 {
 			return maybe
 		}

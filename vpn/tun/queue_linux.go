@@ -21,16 +21,16 @@ const (
 	udpOffloads = unix.TUN_F_USO4 | unix.TUN_F_USO6 // since Linux 6.2
 )
 
-// queueSet holds the queues of an interface. The kernel returns packets of a flow through the queue in which the flow's
-// packets arrived, and others through any queue.
+// queueSet holds the queues of an interface. The kernel sends a flow's packets to the queue on which that flow was written, and
+// other packets to any queue.
 type queueSet struct {
 	mu    sync.Mutex // guards the fields below
 	spare []int      // descriptors opened in this network namespace, not attached to the interface yet
-	files []*os.File // of the queues but the first, which the device closes
+	files []*os.File // all queues but the first, which the tun.Device closes
 }
 
-// create creates an interface. The device is its first queue. Some kernels, and interfaces that others have made, have
-// only one.
+// create creates a TUN interface. The returned device is its first queue. On some kernels, and for interfaces that already
+// exist, it is the only queue.
 func create(name string, mtu int) (tun.Device, *queueSet, error) {
 	q := new(queueSet)
 	fd, err := unix.Open(cloneDevice, unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
@@ -48,7 +48,7 @@ func create(name string, mtu int) (tun.Device, *queueSet, error) {
 	}
 	device, _, err := tun.CreateUnmonitoredTUNFromFD(fd) // a monitored one polls each second; see watchLink
 	if err != nil {
-		return nil, nil, err // fd belongs to a file of the module
+		return nil, nil, err // fd is now owned by an os.File in wireguard-go
 	}
 	for range MaxQueues() - 1 {
 		fd, err := unix.Open(cloneDevice, unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
@@ -60,9 +60,8 @@ func create(name string, mtu int) (tun.Device, *queueSet, error) {
 	return device, q, nil
 }
 
-// takeOwnership closes the new interface of fd to other users. Without an owner, some kernels let whoever may open
-// cloneDevice attach a queue, and read and write the packets of devices. If somebody has done so already, it deletes the
-// interface.
+// takeOwnership restricts the new interface to this user. Without an owner, some kernels let anyone who can open cloneDevice
+// attach a queue and read and write device packets. If that has already happened, takeOwnership deletes the interface.
 func takeOwnership(fd int) error {
 	if err := unix.IoctlSetInt(fd, unix.TUNSETOWNER, os.Geteuid()); err != nil {
 		return err
@@ -101,7 +100,7 @@ func (q *queueSet) attach(name string, n int) []*os.File {
 		if attachQueue(q.spare[0], name, queueFlags) != nil {
 			break
 		}
-		// After attaching it: the poller would not notice packets otherwise.
+		// Create the file after attaching, or the netpoller would miss packets.
 		q.files = append(q.files, os.NewFile(uintptr(q.spare[0]), cloneDevice))
 		q.spare = q.spare[1:]
 	}
@@ -172,7 +171,7 @@ func newQueue(f *os.File) (*kernelQueue, error) {
 	return q, nil
 }
 
-// read is a poll.ReadFunc.
+// read implements poll.ReadFunc.
 func (q *kernelQueue) read(fd uintptr) (packets, bytes int, ok bool) {
 	q.n, q.errno = poll.Call(unix.SYS_READ, fd, unsafe.Pointer(unsafe.SliceData(q.buffer)), uintptr(len(q.buffer)), 0)
 	if q.errno != 0 {
@@ -233,7 +232,7 @@ func (q *kernelQueue) Writer() func(*[VnetSize]byte, [][]byte) error {
 	}
 }
 
-// queueError returns os.ErrClosed if the queue's interface was removed.
+// queueError wraps a syscall error, or returns os.ErrClosed if the interface was removed.
 func queueError(call string, err error) error {
 	if errors.Is(err, unix.EBADFD) {
 		return os.ErrClosed

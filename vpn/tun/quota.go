@@ -5,25 +5,25 @@ import (
 	"sync"
 )
 
-// Quota shares something that is scarce, such as sockets, among the sources of packets. The limit of an address falls
-// in proportion once more than a quarter is in use, so a few addresses cannot take all.
-// A branch has any number of addresses, so together they get more only while they hold less than is left for the others.
+// Quota shares a scarce resource, such as sockets, among source addresses. Once more than a quarter is in use, the per-address
+// limit shrinks in proportion, so a few addresses cannot take everything. A branch can have any number of addresses, so it gets
+// more only while its total is less than what remains free.
 type Quota struct {
-	all, each int                     // limits: in all, and for one address
+	all, each int                     // total and per-address limits
 	branchOf  func(netip.Addr) string // see UserspaceConfig.Branch
 
 	mu       sync.Mutex // guards the fields below
 	used     int
 	byAddr   map[netip.Addr]int
-	byBranch map[string]int // under "": all that lies behind none
+	byBranch map[string]int // key "" counts sources outside any branch
 }
 
-// NewQuota returns a Quota with limits in all and for each address. branchOf is as [UserspaceConfig.Branch].
+// NewQuota returns a Quota with a total and a per-address limit. For branchOf, see [UserspaceConfig.Branch].
 func NewQuota(all, each int, branchOf func(netip.Addr) string) *Quota {
 	return &Quota{all: all, each: each, branchOf: branchOf, byAddr: map[netip.Addr]int{}, byBranch: map[string]int{}}
 }
 
-// Take counts one for a source, and returns the function that gives it back; nil: a limit is reached.
+// Take reserves one unit for src and returns a function that releases it, or nil if a limit is reached.
 func (q *Quota) Take(src netip.Addr) (release func()) {
 	branch := q.branchOf(src)
 	q.mu.Lock()
@@ -44,7 +44,7 @@ func (q *Quota) Take(src netip.Addr) (release func()) {
 	}
 }
 
-// limit returns that of one address while so much is left.
+// limit returns the per-address limit, given the number of free units.
 func (q *Quota) limit(left int) int {
 	const least = 4
 	return min(q.each, max(least, q.each*left/max(1, q.all*3/4)))
@@ -62,8 +62,8 @@ func (q *Quota) inUse() int {
 	return q.used
 }
 
-// fitDescriptors lowers quotas of sockets in proportion, so that they leave a quarter of the process's descriptors to the
-// store and the mesh.
+// fitDescriptors scales down socket quotas so that a quarter of the process's file descriptors remain for the store and the
+// mesh.
 func fitDescriptors(descriptors int, sockets ...*Quota) {
 	wanted, room := 0, descriptors/4*3
 	for _, q := range sockets {

@@ -2,7 +2,7 @@ package tun
 
 import "math/bits"
 
-// DecrementTTL counts a hop in a packet that ParseIP accepts, and reports whether it may go on.
+// DecrementTTL decrements the TTL or hop limit of a packet that ParseIP accepts, and reports whether it may be forwarded.
 func DecrementTTL(packet []byte) bool {
 	if packet[0]>>4 == 6 {
 		packet[7] = max(packet[7], 1) - 1
@@ -17,8 +17,8 @@ func DecrementTTL(packet []byte) bool {
 	return true
 }
 
-// ClampMSS lowers the maximum segment size of a TCP SYN (RFC 9293 §3.7.1) to what fits an MTU in bytes. It takes any packet
-// that ParseIP accepts, and leaves the others unchanged, as well as SYNs behind IPv6 extension headers.
+// ClampMSS lowers the maximum segment size of a TCP SYN (RFC 9293 §3.7.1) to fit mtu bytes. packet must be valid for ParseIP.
+// Other packets, and SYNs after IPv6 extension headers, are left unchanged.
 func ClampMSS(packet []byte, mtu int) {
 	start, protocol, most := ipv6Header, packet[6], mtu-ipv6Header-tcpHeader
 	if packet[0]>>4 == 4 {
@@ -39,7 +39,7 @@ func ClampMSS(packet []byte, mtu int) {
 		}
 		if old, mss := be.Uint16(tcp[i+2:]), uint16(most); tcp[i] == segmentSize && tcp[i+1] == 4 && old > mss {
 			be.PutUint16(tcp[i+2:], mss)
-			if i%2 == 1 { // its bytes lie in two words of the sum
+			if i%2 == 1 { // the value straddles two checksum words
 				old, mss = bits.ReverseBytes16(old), bits.ReverseBytes16(mss)
 			}
 			adjustChecksum(tcp[16:], old, mss)
@@ -48,7 +48,7 @@ func ClampMSS(packet []byte, mtu int) {
 	}
 }
 
-// adjustChecksum corrects a checksum for a word that changed (RFC 1624, equation 3).
+// adjustChecksum incrementally updates a checksum for one changed word (RFC 1624, equation 3).
 func adjustChecksum(checksum []byte, old, now uint16) {
 	be.PutUint16(checksum, ^fold(uint64(^be.Uint16(checksum))+uint64(^old)+uint64(now)))
 }

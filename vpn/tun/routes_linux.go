@@ -12,9 +12,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// OverlappingRoutes returns the host's routes and own addresses in any routing table that share an address
-// with prefix. If devices got addresses from prefix, either they or those networks would be unreachable. It ignores
-// default routes and their two halves, which other VPNs set, and the interface with the name own, unless that is "".
+// OverlappingRoutes returns the host's routes and addresses, from all routing tables, that overlap prefix. If prefix were a
+// pool, either the devices or those networks would be unreachable. It ignores default routes, the /1 routes that other VPNs set,
+// and the interface named own, if any.
 func OverlappingRoutes(prefix netip.Prefix, own string) ([]Use, error) {
 	family := netlink.FAMILY_V6
 	if prefix.Addr().Is4() {
@@ -26,7 +26,7 @@ func OverlappingRoutes(prefix netip.Prefix, own string) ([]Use, error) {
 	}
 	var uses []Use
 	var found []netip.Prefix
-	for _, local := range []bool{false, true} { // an own address within a listed route adds nothing
+	for _, local := range []bool{false, true} { // skip host addresses inside a route that is already listed
 		for _, r := range routes {
 			dst, ok := routeOverlap(r, prefix)
 			if !ok || (r.Type == unix.RTN_LOCAL) != local || local && withinAny(dst.Addr(), found) {
@@ -50,7 +50,7 @@ func allRoutes(family int) ([]netlink.Route, error) {
 	return routes, nil
 }
 
-// otherRoutes returns allRoutes except those of bypasses and of the interface with the name own, and linkNames.
+// otherRoutes returns all routes except those in bypass tables or on the interface named own, and the interface names by index.
 func otherRoutes(family int, own string) ([]netlink.Route, map[int]string, error) {
 	routes, err := allRoutes(family)
 	if err != nil {
@@ -83,7 +83,7 @@ func withinAny(a netip.Addr, prefixes []netip.Prefix) bool {
 	return false
 }
 
-// routeText names a route the way ip route does.
+// routeText formats a route like `ip route`.
 func routeText(r netlink.Route, dst netip.Prefix, names map[int]string) string {
 	text := dst.String()
 	if r.Type == unix.RTN_LOCAL {
@@ -116,7 +116,7 @@ func linkNames() (map[int]string, error) {
 	return names, nil
 }
 
-// dumpAll repeats list if the kernel reports that the list has changed meanwhile.
+// dumpAll calls list, retrying if a concurrent change interrupted the netlink dump.
 func dumpAll[T any](list func() ([]T, error)) (all []T, err error) {
 	for range 10 {
 		if all, err = list(); !errors.Is(err, netlink.ErrDumpInterrupted) {
@@ -126,7 +126,7 @@ func dumpAll[T any](list func() ([]T, error)) (all []T, err error) {
 	return all, err
 }
 
-// prefixOf converts n; false if it is nil, netlink's form of a default route.
+// prefixOf converts n to a prefix. It returns false for nil, which netlink uses for a default route.
 func prefixOf(n *net.IPNet) (netip.Prefix, bool) {
 	if n == nil {
 		return netip.Prefix{}, false

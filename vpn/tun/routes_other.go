@@ -4,13 +4,13 @@ package tun
 
 import "net/netip"
 
-// OverlappingRoutes returns nothing: only Linux is asked so far.
+// OverlappingRoutes returns nothing: it is implemented only on Linux.
 func OverlappingRoutes(netip.Prefix, string) ([]Use, error) { return nil, nil }
 
 // NextHops returns nothing: only Linux has a kernel data plane.
 func NextHops(string) ([]Use, error) { return nil, nil }
 
-// OnLinkRoutes returns nothing: only Linux is asked so far.
+// OnLinkRoutes returns nothing: it is implemented only on Linux.
 func OnLinkRoutes() ([]netip.Prefix, error) { return nil, nil }
 
 // LinkAround returns nothing: only Linux has a kernel data plane.
@@ -19,5 +19,5 @@ func LinkAround(netip.Prefix) (Link, error) { return Link{}, nil }
 // Peers returns nothing: only Linux has a kernel data plane.
 func Peers(netip.Prefix) ([]Use, error) { return nil, nil }
 
-// ReadHostUse returns nothing: there is no kernel data plane that could take it away.
+// ReadHostUse returns nothing: only Linux has a kernel data plane.
 func ReadHostUse(string) (HostUse, error) { return HostUse{}, nil }

@@ -14,12 +14,12 @@ import (
 // ipFamily holds what differs between IPv4 and IPv6 in rules and kernel settings.
 type ipFamily struct {
 	name   string // in "meta nfproto" and below /proc/sys/net
-	master string // the setting that switches forwarding on
+	master string // the global forwarding sysctl
 	is     func(netip.Addr) bool
 
 	number       byte   // in "meta nfproto"
-	header       string // in the text of rules
-	sourceOffset uint32 // in the header; the destination follows
+	header       string // header keyword in nft syntax
+	sourceOffset uint32 // offset of the source address; the destination follows
 	addressType  nftables.SetDatatype
 	icmpErrors   term // matches the ICMP errors that routers send
 }
@@ -39,21 +39,21 @@ var ipFamilies = []ipFamily{
 	},
 }
 
-// conf returns the directory with the family's settings of each interface.
+// conf returns the sysctl directory with the family's per-interface settings.
 func (f ipFamily) conf() string { return "net/" + f.name + "/conf/" }
 
-// rule is a rule of the table.
+// rule is a rule of the gateway's nft table.
 type rule struct {
 	chain   string
-	comment string // by which the rule is recognized when it is read back
-	text    string // of all terms
+	comment string // identifies the rule when it is read back
+	text    string // all terms in nft syntax
 	terms   []term
 }
 
-// ruleList collects the rules of the table.
 type ruleList []rule
 
-// add appends a rule, unless one of its terms is a match against an empty set. The comment has a hash of the rule.
+// add appends a rule, unless one of its terms matches against an empty set. The rule's comment is purpose plus a hash of its
+// text.
 func (l *ruleList) add(chain, purpose string, terms ...term) {
 	var texts []string
 	for _, t := range terms {
@@ -78,10 +78,10 @@ func (l ruleList) texts() map[string]string {
 // tunnelRules returns the rules for the packets and addresses of devices.
 func tunnelRules(c Config) (l ruleList) {
 	for _, direction := range []linkField{oifname, iifname} {
-		// "rt mtu" is the smaller route MTU of the two directions, less the headers. The kernel never raises a segment size.
+		// "rt mtu" is the smaller route MTU of the two directions, minus the headers. The kernel never raises an MSS.
 		l.add("forward", "clamp MSS", direction.match(is, c.Name), tcpSyn, clampToRoute)
 	}
-	// In IPv6 a program needs no privilege to send from any address (IP_FREEBIND), such as one of a routed network.
+	// With IP_FREEBIND, an unprivileged program can send from any IPv6 address, including addresses in routed networks.
 	ipv6 := ipFamilies[1]
 	l.add("output", "forged by a local user", ipv6.any(), oifname.match(is, c.Name), notOfRoot, saddr.local(isNot), counter, drop)
 	for _, f := range ipFamilies {
@@ -91,8 +91,7 @@ func tunnelRules(c Config) (l ruleList) {
 	return l
 }
 
-// checkAddresses keeps each side of the interface from using the addresses of the other side, and exempts routed networks
-// from connection tracking.
+// checkAddresses adds anti-spoofing rules for both sides of the interface, and exempts routed networks from connection tracking.
 func (l *ruleList) checkAddresses(c Config, f ipFamily) {
 	routed := c.Networks.Routed
 	fromTunnel, notFromTunnel, notFromHost := iifname.match(is, c.Name), iifname.match(isNot, c.Name), iifname.match(isNot, "lo")
@@ -106,19 +105,19 @@ func (l *ruleList) checkAddresses(c Config, f ipFamily) {
 	l.add("prerouting", "from routed networks", f.in(saddr, routed), daddr.routedTo(c.Name), notrack)
 	l.add("prerouting", "own address as source", f.in(saddr, own), notFromTunnel, notFromHost, drop)
 	l.add("prerouting", "own address from outside", f.in(daddr, own), notFromTunnel, notFromHost, f.notIn(saddr, routed), jump("inner"))
-	// The routing table decides, so what the host keeps outside the tunnel passes, and so does all once the interface is gone.
+	// Match by route lookup, so that addresses routed outside the tunnel pass, and everything passes once the interface is gone.
 	l.add("prerouting", "device as source", inner, notFromTunnel, notFromHost, saddr.routedTo(c.Name), jump("spoofed"))
 
 	// A provider's routers may have addresses in 100.64.0.0/10, and path MTU discovery needs their errors.
-	l.add("spoofed", "errors of routers", f.icmpErrors, daddr.local(is), goBack)
-	// WireGuard authenticates these, and the answers take the bypass.
-	l.add("spoofed", "routers of branches", f.in(saddr, c.Networks.tunnelled()), udpTo(c.Port), daddr.local(is), goBack)
+	l.add("spoofed", "errors of routers", f.icmpErrors, daddr.local(is), returnToCaller)
+	// WireGuard authenticates these datagrams, and the replies take the bypass.
+	l.add("spoofed", "routers of branches", f.in(saddr, c.Networks.tunnelled()), udpTo(c.Port), daddr.local(is), returnToCaller)
 	l.add("spoofed", "forged", f.any(), counter, drop)
 	l.add("inner", "not for neighbours", f.any(), counter, drop)
 }
 
-// otherExitRules returns the rules that accept the addresses of devices from other exits of routed networks: on the
-// interfaces that have an address in such a network, for this host and for what lies behind it. They precede tunnelRules.
+// otherExitRules returns the rules that accept packets with device addresses from other exits of a routed network. They apply on
+// interfaces with an address in such a network, to local and forwarded packets. They must precede tunnelRules.
 func otherExitRules(n Networks, h hostLinks) (l ruleList) {
 	routed := slices.Concat(n.Routed, n.RoutedByOthers)
 	var names []string
@@ -129,12 +128,12 @@ func otherExitRules(n Networks, h hostLinks) (l ruleList) {
 	}
 	slices.Sort(names)
 	for _, f := range ipFamilies {
-		l.add("spoofed", "from another exit", iifname.in(names), f.in(daddr, routed), goBack)
+		l.add("spoofed", "from another exit", iifname.in(names), f.in(daddr, routed), returnToCaller)
 	}
 	return l
 }
 
-// masquerade translates the sources of devices. NAT skips packets that belong to no tracked flow, so those are dropped.
+// masquerade adds the source NAT rules for devices. NAT skips packets outside a tracked flow, so those packets are dropped.
 func (l *ruleList) masquerade(c Config, f ipFamily) {
 	var translated []netip.Prefix
 	for _, p := range slices.Concat(c.Masquerade, c.Networks.tunnelled()) {
@@ -142,7 +141,7 @@ func (l *ruleList) masquerade(c Config, f ipFamily) {
 	}
 	sources := f.in(saddr, translated)
 	fromTunnel, leaving := iifname.match(is, c.Name), oifname.match(isNot, c.Name)
-	// Such a FIN comes from a device that has moved here. Without the reset it would retransmit for minutes.
+	// Such a FIN comes from a device that has migrated to this gateway. Without a reset it would retransmit for minutes.
 	l.add("forward", "FIN of an unknown flow", fromTunnel, leaving, ctInvalid, sources, tcpFin, rejectAsTCP)
 	l.add("forward", "no NAT possible", fromTunnel, leaving, ctNoFlow, sources, f.notIn(daddr, c.Networks.Routed), drop)
 	l.add("postrouting", "NAT", sources, f.notIn(saddr, c.Outside), leaving, masquerade)

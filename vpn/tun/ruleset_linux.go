@@ -14,16 +14,16 @@ import (
 	"github.com/mdlayher/netlink"
 )
 
-// rulesetTimeout bounds the use of one ruleset: the library waits for answers that a refused batch may never get.
+// rulesetTimeout limits the lifetime of a ruleset, because the library may wait forever for replies to a rejected batch.
 const rulesetTimeout = 5 * time.Second
 
-// ruleset reads the host's nftables by netlink, as far as it is asked and each part once. That takes no process, and
-// shows the matches of iptables-nft, of which `nft --json` tells only the names.
+// ruleset reads the host's nftables lazily over netlink and caches each part. Unlike `nft --json`, this needs no subprocess and
+// shows the parameters of iptables-nft matches.
 type ruleset struct {
 	conn   *nftables.Conn
 	chains map[objectName][]*nftables.Rule
 	sets   map[objectName]set
-	err    error // of the first part that could not be read, and counts as empty
+	err    error // first read error; unreadable parts count as empty
 }
 
 type objectName struct {
@@ -31,7 +31,7 @@ type objectName struct {
 	table, name string
 }
 
-// set is a set or map of nftables. An interval lasts from its element to the next.
+// set is an nftables set or map. An interval extends from its element to the next element.
 type set struct {
 	intervals bool
 	elements  []nftables.SetElement // ascending
@@ -49,8 +49,7 @@ func openRuleset() (*ruleset, error) {
 
 func (s *ruleset) close() { _ = s.conn.CloseLasting() } // nothing is pending
 
-// forwardChains returns the chains through which the kernel passes every forwarded IP packet of their family,
-// except those of gateways.
+// forwardChains returns the active IP base chains on the forward hook, except those in gateways' tables.
 func (s *ruleset) forwardChains() []*nftables.Chain {
 	chains, err := s.conn.ListChains()
 	s.fail("chains", err)
@@ -88,7 +87,7 @@ func (s *ruleset) set(t *nftables.Table, name string) set {
 	}
 	s.fail("set "+name, err)
 	slices.SortFunc(found.elements, func(a, b nftables.SetElement) int {
-		if a.IntervalEnd { // before the interval that begins there
+		if a.IntervalEnd { // sort an interval's end before the start of the next
 			return cmp.Or(bytes.Compare(a.Key, b.Key), -1)
 		}
 		return cmp.Or(bytes.Compare(a.Key, b.Key), 1)
@@ -107,15 +106,15 @@ var familyNames = map[nftables.TableFamily]string{
 	nftables.TableFamilyINet: "inet", nftables.TableFamilyIPv4: "ip", nftables.TableFamilyIPv6: "ip6",
 }
 
-// chainName names a chain the way nft does.
+// chainName formats a chain's name like nft.
 func chainName(c *nftables.Chain) string {
 	return familyNames[c.Table.Family] + " " + c.Table.Name + " " + c.Name
 }
 
 func commentData(text string) []byte { return userdata.AppendString(nil, userdata.TypeComment, text) }
 
-// hasComment reports whether a rule has a comment, as nft or iptables-restore writes it. It does not decode the rule's
-// user data, in which programs put what they like.
+// hasComment reports whether a rule has the given comment, in the format of nft or iptables-restore. It searches the rule's user
+// data without decoding it, because other programs store arbitrary bytes there.
 func hasComment(r *nftables.Rule, text string) bool {
 	for _, e := range r.Exprs {
 		if m, ok := e.(*expr.Match); ok {

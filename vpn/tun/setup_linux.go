@@ -16,8 +16,8 @@ import (
 	"gatemesh/node/loop"
 )
 
-// SetPrefixes replaces Addresses, Masquerade and Outside, and makes the host match them. Connections of prefixes
-// that stay go on. If the host refuses, they are wanted all the same. After Close the error wraps os.ErrClosed.
+// SetPrefixes replaces Config.Addresses, Masquerade and Outside, and applies them to the host. Connections of unchanged prefixes
+// survive. If applying fails, the new values remain the desired state. After Close the error wraps os.ErrClosed.
 func (t *Kernel) SetPrefixes(addresses, masquerade []netip.Prefix, outside ...netip.Prefix) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -35,20 +35,20 @@ func (t *Kernel) SetPrefixes(addresses, masquerade []netip.Prefix, outside ...ne
 	return nil
 }
 
-// SetNetworks is SetPrefixes for Config.Networks. It keeps n.
+// SetNetworks is like SetPrefixes, for Config.Networks. It retains n.
 func (t *Kernel) SetNetworks(n Networks) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.want.Networks = n
-	defer loop.Wake(t.changed) // Watch tries again after a failure, and looks at the firewall
+	defer loop.Wake(t.changed) // Watch retries after a failure, and rechecks the firewall
 	if _, err := t.reconcile(); err != nil {
 		return fmt.Errorf("set networks of TUN: %w", err)
 	}
 	return nil
 }
 
-// reconcile makes the host match t.want and names the parts that differed. It writes nothing where nothing differs. A
-// part that fails stops no other; the error is the first. The caller holds t.mu.
+// reconcile makes the host match t.want, writing only what differs, and returns the names of the parts it changed. It continues
+// after a failed part and returns the first error. t.mu must be held.
 func (t *Kernel) reconcile() (changed []string, err error) {
 	if t.closed {
 		return nil, os.ErrClosed
@@ -65,7 +65,7 @@ func (t *Kernel) reconcile() (changed []string, err error) {
 		{"forwarding", t.ensureForwarding},
 		{"firewall rules", t.ensureFirewall},
 	} {
-		did, failure := part.ensure(t.possible()) // again for each: IPv6 comes back with the MTU
+		did, failure := part.ensure(t.effectiveConfig()) // recomputed per part: restoring the MTU re-enables IPv6
 		if did && failure == nil {
 			changed = append(changed, part.name)
 		}
@@ -74,16 +74,16 @@ func (t *Kernel) reconcile() (changed []string, err error) {
 	return changed, err
 }
 
-// possible returns t.want, without IPv6 while that is disabled: the administrator's choice, and no fault.
-func (t *Kernel) possible() Config {
+// effectiveConfig returns t.want, without IPv6 if the administrator has disabled it on the host.
+func (t *Kernel) effectiveConfig() Config {
 	if ipv6Enabled(t.want.Name) {
 		return t.want
 	}
 	return t.want.withoutIPv6()
 }
 
-// ensureLink keeps the interface up, with its MTU and group. It prevents a link-local address, because nobody would receive its
-// solicitations.
+// ensureLink keeps the interface up, with the right MTU and group. It disables the link-local address, because nobody would
+// receive its solicitations.
 func (t *Kernel) ensureLink(c Config) (changed bool, err error) {
 	link, err := netlink.LinkByIndex(t.link.Attrs().Index)
 	if err != nil {
@@ -92,7 +92,7 @@ func (t *Kernel) ensureLink(c Config) (changed bool, err error) {
 	if is := link.Attrs(); is.MTU == c.MTU && is.Group == interfaceGroup && is.Flags&net.FlagUp != 0 {
 		return false, nil
 	}
-	if link.Attrs().MTU < 1280 { // the kernel has dropped IPv6, and would start it again with a link-local address
+	if link.Attrs().MTU < 1280 { // the kernel has disabled IPv6 and would re-enable it with a link-local address
 		if err := t.setDown(); err != nil {
 			return false, err
 		}
@@ -103,14 +103,14 @@ func (t *Kernel) ensureLink(c Config) (changed bool, err error) {
 	if err := netlink.LinkSetGroup(link, interfaceGroup); err != nil {
 		return false, fmt.Errorf("set group of %s: %w", c.Name, err)
 	}
-	_ = writeSysctl("net/ipv6/conf/"+c.Name+"/addr_gen_mode", "1") // fails without IPv6 and in some containers; only costs a few packets then
+	_ = writeSysctl("net/ipv6/conf/"+c.Name+"/addr_gen_mode", "1") // fails without IPv6 and in some containers; harmless
 	if err := netlink.LinkSetUp(link); err != nil {
 		return false, fmt.Errorf("set %s up: %w", c.Name, err)
 	}
 	return true, nil
 }
 
-// ensureAddresses adds the wanted addresses and removes those that were wanted before. Addresses of others stay.
+// ensureAddresses adds the configured addresses and removes previously configured ones. It keeps addresses that others added.
 func (t *Kernel) ensureAddresses(c Config) (changed bool, err error) {
 	for _, p := range t.addresses {
 		if slices.Contains(t.want.Addresses, p) {
@@ -130,7 +130,7 @@ func (t *Kernel) ensureAddresses(c Config) (changed bool, err error) {
 		if slices.ContainsFunc(have, func(a netlink.Addr) bool { return isPrefix(a.IPNet, p) }) {
 			continue
 		}
-		a := &netlink.Addr{IPNet: ipNet(p), Flags: unix.IFA_F_NOPREFIXROUTE} // it would cover c.Outside
+		a := &netlink.Addr{IPNet: ipNet(p), Flags: unix.IFA_F_NOPREFIXROUTE} // the prefix route would cover c.Outside
 		if p.Addr().Is6() {
 			a.Flags = unix.IFA_F_NODAD
 		}
@@ -142,8 +142,8 @@ func (t *Kernel) ensureAddresses(c Config) (changed bool, err error) {
 	return changed, nil
 }
 
-// ensureRoutes routes the pool of each address and c.Masquerade, without c.Outside. The routes have the form of those
-// that the kernel makes, so that they go with the address.
+// ensureRoutes routes the pools and c.Masquerade, minus c.Outside, to the interface. The routes mimic the kernel's own prefix
+// routes, so that they are deleted with the address.
 func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
 	have, err := dumpAll(func() ([]netlink.Route, error) { return netlink.RouteList(t.link, netlink.FAMILY_ALL) })
 	if err != nil {
@@ -161,10 +161,10 @@ func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
 		}
 	}
 	t.routes = c.routes()
-	for dst, source := range want { // before the stale ones go, so that no packet finds neither
+	for dst, source := range want { // add before deleting stale routes, so that there is no gap
 		failure := t.addRoute(dst, source)
 		if errors.Is(failure, errReplaced) && withinAny(dst.Addr(), c.Networks.Branches) {
-			continue // the host's route goes before a branch, and is no reason to give up all devices
+			continue // the host's own route wins over a branch; do not fail the whole setup
 		}
 		changed, err = true, cmp.Or(err, failure)
 	}
@@ -176,11 +176,12 @@ func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
 	return changed, err
 }
 
-// routes maps the destinations that lead to the interface to the gateway's address there; zero: it has none.
+// routes maps each destination routed to the interface to the gateway's source address for it, or to the zero Addr if it has
+// none.
 func (c Config) routes() map[netip.Prefix]netip.Addr {
 	all := map[netip.Prefix]netip.Addr{}
 	for _, p := range slices.Concat(c.Networks.tunnelled(), c.Masquerade) {
-		var source netip.Addr // the host's own would not be among the allowed IPs of a device
+		var source netip.Addr // the host's default source is not in a device's allowed IPs
 		if i := slices.IndexFunc(c.Addresses, func(a netip.Prefix) bool { return a.Addr().Is4() == p.Addr().Is4() }); i >= 0 {
 			source = c.Addresses[i].Addr()
 		}
@@ -209,15 +210,15 @@ func (t *Kernel) addRoute(dst netip.Prefix, source netip.Addr) error {
 		r.Priority = 256 // IP6_RT_PRIO_ADDRCONF
 	}
 	if err := netlink.RouteAdd(r); errors.Is(err, unix.EEXIST) {
-		return fmt.Errorf("another route to %s %w that of %s", dst, errReplaced, t.want.Name)
+		return fmt.Errorf("another route to %s %w the route of %s", dst, errReplaced, t.want.Name)
 	} else if err != nil {
 		return fmt.Errorf("add route %s to %s: %w", dst, t.want.Name, err)
 	}
 	return nil
 }
 
-// plan returns how to switch forwarding on. The changes to revert include the switches that other gateways have turned
-// on. They leave out those of a host that was a router: its firewall scripts may switch forwarding off for a moment.
+// plan returns the sysctl changes that enable forwarding. The undo list includes settings that other gateways enabled. It
+// excludes settings that the host itself had enabled, because firewall scripts may disable forwarding briefly.
 func (t *Kernel) plan(c Config) (forwarding, error) {
 	plan, err := planForwarding(c)
 	if err != nil {
@@ -228,8 +229,8 @@ func (t *Kernel) plan(c Config) (forwarding, error) {
 	return plan, err
 }
 
-// ensureTable writes the nft table for the host as it will be once forwarding is on, and only then leaves the switches
-// to ensureForwarding. If the table cannot be kept, it switches forwarding off, or the host would route for anybody.
+// ensureTable writes the nft table, and only then queues the sysctl changes for ensureForwarding. If the table cannot be
+// maintained, it disables forwarding, because the host would otherwise route for anybody.
 func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
 	t.switches, t.guarded = nil, false
 	plan, err := t.plan(c)
@@ -238,7 +239,7 @@ func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
 	}
 	if all := mergeChanges(t.changes, plan.undo); len(all) > len(t.changes) {
 		t.changes = all
-		if err := t.recordAgain(); err != nil { // a full disk must not keep devices out
+		if err := t.recordAgain(); err != nil { // a full disk must not lock devices out
 			c.Log.Warn("changes to the host not recorded: if this gateway is killed, forwarding stays on", "error", err)
 		}
 	}
@@ -261,7 +262,7 @@ func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
 	return damaged, err
 }
 
-// ensureForwarding switches forwarding on, for the host and for the interface, which has its own switch for IPv4.
+// ensureForwarding enables forwarding for the host, and for the interface, which has its own IPv4 setting.
 func (t *Kernel) ensureForwarding(c Config) (changed bool, err error) {
 	if !t.guarded {
 		return false, nil
@@ -273,14 +274,14 @@ func (t *Kernel) ensureForwarding(c Config) (changed bool, err error) {
 	return len(t.switches) > 0, applyChanges(t.switches)
 }
 
-// recordAgain records t.changes after Open. It waits for the lock only briefly, because devices wait too.
+// recordAgain records t.changes after Open. It waits only briefly for the namespace lock, because device traffic is waiting.
 func (t *Kernel) recordAgain() error {
 	ns, err := lockNamespace(250 * time.Millisecond)
 	if err != nil {
 		return err
 	}
 	defer ns.unlock()
-	gateways, err := neighbours()
+	gateways, err := gatewayLinks()
 	if err != nil {
 		return err
 	}

@@ -25,7 +25,7 @@ func (c sysctlChange) MarshalText() ([]byte, error) {
 
 // UnmarshalText implements encoding.TextUnmarshaler. It accepts only keys of net/ipv4 and net/ipv6.
 func (c *sysctlChange) UnmarshalText(text []byte) error {
-	i := bytes.LastIndexByte(text, '=') // an interface's name may contain one
+	i := bytes.LastIndexByte(text, '=') // an interface name may contain '='
 	if i < 0 || len(text) > 128 {
 		return fmt.Errorf("invalid change of a kernel setting %.40q", text)
 	}
@@ -41,13 +41,13 @@ func (c *sysctlChange) UnmarshalText(text []byte) error {
 
 func isDigits(s string) bool { return s != "" && strings.Trim(s, "0123456789") == "" }
 
-// forwarding is a plan to switch forwarding on.
+// forwarding is a plan of sysctl changes that enable forwarding.
 type forwarding struct {
-	set  []sysctlChange // to be made, in this order
-	undo []sysctlChange // to be reverted, in this order
+	set  []sysctlChange // to apply, in this order
+	undo []sysctlChange // to revert, in this order
 }
 
-// planForwarding plans how to forward the families of c.
+// planForwarding returns the plan that enables forwarding for the address families of c.
 func planForwarding(c Config) (plan forwarding, err error) {
 	for _, f := range ipFamilies {
 		if !c.family(f.is) {
@@ -92,16 +92,14 @@ func readConf(conf string) (map[string]string, error) {
 	return state, nil
 }
 
-// forwardingPlan returns how to switch one family's forwarding, which is off, on and off again. state holds the current
-// settings below conf.
+// forwardingPlan returns the changes that enable forwarding for one family, and those that undo it. state holds the current
+// settings under conf. Two side effects of the global setting need care.
 //
-//   - The kernel (devinet.c inet_forward_change, addrconf.c addrconf_forward_change) then sets the forwarding of every interface to
+// The kernel (devinet.c inet_forward_change, addrconf.c addrconf_forward_change) copies it to every interface, and sets IPv4's
+// all/accept_redirects to the opposite. The undo list restores settings that differed.
 //
-// the same value, and IPv4's all/accept_redirects to the opposite. Settings that were different are restored
-// afterwards.
-//   - A host that forwards IPv6 ignores router advertisements and forgets the default routes from them unless accept_ra is 2. To keep
-//
-// the host's own connection, 1 becomes 2 meanwhile.
+// A host that forwards IPv6 ignores router advertisements and drops the default routes learned from them unless accept_ra is 2.
+// To keep the host online, the plan changes accept_ra from 1 to 2.
 func forwardingPlan(master, conf string, state map[string]string) (plan forwarding) {
 	plan.undo = []sysctlChange{{master, "0", "1"}}
 	for _, key := range slices.Sorted(maps.Keys(state)) {
@@ -132,7 +130,7 @@ func mergeChanges(a, b []sysctlChange) []sysctlChange {
 	return merged
 }
 
-// applyChanges makes the changes. It ignores interfaces that are gone.
+// applyChanges writes the new values. It ignores interfaces that no longer exist.
 func applyChanges(changes []sysctlChange) error {
 	for _, c := range changes {
 		err := writeSysctl(c.Key, c.New)
@@ -144,8 +142,7 @@ func applyChanges(changes []sysctlChange) error {
 	return nil
 }
 
-// revertChanges restores settings that still have the value which the gateway or the kernel gave them. It ignores
-// interfaces that are gone.
+// revertChanges restores the old value of each setting that still has the new value. It ignores interfaces that no longer exist.
 func revertChanges(changes []sysctlChange) error {
 	var errs []error
 	for _, c := range changes {

@@ -13,15 +13,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// term is a match or a statement of a rule. The kernel gets the expressions. The text says the same in the syntax of the
-// program nft, for hashes and diagnostics; TestTableEqualsItsText checks that both agree.
-// The zero term is a match against an empty set.
+// term is a match or a statement in an nft rule. exprs go to the kernel; text is the equivalent in nft syntax, for hashes and
+// diagnostics (TestTableEqualsItsText compares them). The zero term is a match against an empty set.
 type term struct {
 	text   string
 	family byte // NFPROTO_IPV4 or NFPROTO_IPV6 if the term matches only that family
 	exprs  []expr.Any
-	lookup *lookup // follows the expressions
-	err    error   // why the term cannot be written
+	lookup *lookup // evaluated after exprs
+	err    error   // set if the term cannot be encoded
 }
 
 // lookup searches an anonymous set for the value that the expressions have loaded.
@@ -36,14 +35,14 @@ func newTerm(text string, exprs ...expr.Any) term { return term{text: text, expr
 
 // Statements.
 var (
-	accept       = newTerm("accept", &expr.Verdict{Kind: expr.VerdictAccept})
-	drop         = newTerm("drop", &expr.Verdict{Kind: expr.VerdictDrop})
-	goBack       = newTerm("return", &expr.Verdict{Kind: expr.VerdictReturn})
-	counter      = newTerm("counter", &expr.Counter{})
-	notrack      = newTerm("notrack", &expr.Notrack{})
-	masquerade   = newTerm("masquerade", &expr.Masq{})
-	rejectAsTCP  = newTerm("reject with tcp reset", &expr.Reject{Type: unix.NFT_REJECT_TCP_RST})
-	clampToRoute = newTerm("tcp option maxseg size set rt mtu",
+	accept         = newTerm("accept", &expr.Verdict{Kind: expr.VerdictAccept})
+	drop           = newTerm("drop", &expr.Verdict{Kind: expr.VerdictDrop})
+	returnToCaller = newTerm("return", &expr.Verdict{Kind: expr.VerdictReturn})
+	counter        = newTerm("counter", &expr.Counter{})
+	notrack        = newTerm("notrack", &expr.Notrack{})
+	masquerade     = newTerm("masquerade", &expr.Masq{})
+	rejectAsTCP    = newTerm("reject with tcp reset", &expr.Reject{Type: unix.NFT_REJECT_TCP_RST})
+	clampToRoute   = newTerm("tcp option maxseg size set rt mtu",
 		&expr.Rt{Register: 1, Key: expr.RtTCPMSS},
 		&expr.Byteorder{SourceRegister: 1, DestRegister: 1, Op: expr.ByteorderHton, Len: 2, Size: 2},
 		&expr.Exthdr{SourceRegister: 1, Op: expr.ExthdrOpTcpopt, Type: 2, Offset: 2, Len: 2})
@@ -77,7 +76,7 @@ var (
 		loadMeta(expr.MetaKeyOIFGROUP), isNot.compare(native32(interfaceGroup)))
 )
 
-// relation is how a match compares. Its value is the text between key and operand.
+// relation is the comparison operator of a match, in nft syntax.
 type relation string
 
 const (
@@ -121,7 +120,7 @@ func udpTo(port uint16) term {
 		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}, is.compare(be.AppendUint16(nil, port)))
 }
 
-// ctBits compares some bits of a flow's state or status with zero.
+// ctBits masks a flow's conntrack state or status with bits and compares the result with zero.
 func ctBits(text string, key expr.CtKey, bits uint32, toZero relation) term {
 	return newTerm(text, &expr.Ct{Key: key, Register: 1}, keepBits(native32(bits)), toZero.compare(native32(0)))
 }
@@ -135,7 +134,7 @@ func icmpTypes(text string, family, protocol byte, keyType nftables.SetDatatype,
 	return t
 }
 
-// linkField is the name of the interface by which a packet comes or leaves.
+// linkField selects the name of a packet's input or output interface.
 type linkField struct {
 	name string
 	key  expr.MetaKey
@@ -150,7 +149,8 @@ func (f linkField) match(r relation, name string) term {
 	return newTerm(f.name+string(r)+quoted(name), loadMeta(f.key), r.compare(paddedName(name)))
 }
 
-// in matches any of the names. It leaves out unusual names: the program nft could not load a saved ruleset with them.
+// in matches any of the interface names. It omits names that fail validName, because nft could not load a saved ruleset with
+// them.
 func (f linkField) in(names []string) term {
 	var texts []string
 	set := &lookup{keyType: nftables.TypeIFName}
@@ -168,7 +168,7 @@ func (f linkField) in(names []string) term {
 	return term{text: f.name + " " + braced(texts), exprs: []expr.Any{loadMeta(f.key)}, lookup: set}
 }
 
-// withinOneOf matches packets that leave by the interface by which they came, if that has one of the names.
+// withinOneOf matches packets whose input and output interface are the same and in names.
 func withinOneOf(names []string) term {
 	var texts []string
 	set := &lookup{keyType: nftables.MustConcatSetType(nftables.TypeIFName, nftables.TypeIFName)}
@@ -205,13 +205,13 @@ const (
 	daddr addressField = "daddr"
 )
 
-// local matches by whether the address is one of the host's own.
+// local matches if the address is (or, with isNot, is not) one of the host's own.
 func (a addressField) local(r relation) term {
 	return newTerm(fmt.Sprintf("fib %s type%slocal", a, r),
 		&expr.Fib{Register: 1, FlagSADDR: a == saddr, FlagDADDR: a == daddr, ResultADDRTYPE: true}, r.compare(native32(unix.RTN_LOCAL)))
 }
 
-// routedTo matches if the host's route to the address leads to an interface.
+// routedTo matches if the host routes the address to the named interface.
 func (a addressField) routedTo(name string) term {
 	return newTerm(fmt.Sprintf("fib %s oifname %s", a, quoted(name)),
 		&expr.Fib{Register: 1, FlagSADDR: a == saddr, FlagDADDR: a == daddr, ResultOIFNAME: true}, is.compare(paddedName(name)))
@@ -220,7 +220,7 @@ func (a addressField) routedTo(name string) term {
 // any matches all packets of the family.
 func (f ipFamily) any() term { return term{text: "meta nfproto " + f.name, family: f.number} }
 
-// in matches packets whose address is in one of the prefixes. It returns the zero term if none is of the family.
+// in matches packets whose address is in one of the prefixes. It returns the zero term if no prefix belongs to the family.
 func (f ipFamily) in(a addressField, prefixes []netip.Prefix) term {
 	return f.matchAddress(a, is, prefixes)
 }
@@ -267,8 +267,7 @@ func (f ipFamily) loadAddress(a addressField) *expr.Payload {
 	return load
 }
 
-// intervalElements returns the first address of each range, and the address after its last. The ranges are ascending
-// and do not touch.
+// intervalElements returns the start and the exclusive end of each range. The ranges must be ascending and not adjacent.
 func intervalElements(ranges []netipx.IPRange) (elements []nftables.SetElement) {
 	if first := ranges[0].From(); !first.IsUnspecified() { // the gap before the first range
 		elements = append(elements, nftables.SetElement{Key: make([]byte, first.BitLen()/8), IntervalEnd: true})

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// outcomes is the set of what may become of a probe's packets at a rule or in a chain.
+// outcomes is the set of possible results of a rule or chain for a probe's packets.
 type outcomes int
 
 const (
@@ -18,18 +18,18 @@ const (
 	continued          // with the next rule
 )
 
-// trace follows a probe through the chains of one table, as the kernel would (nf_tables_core.c nft_do_chain).
+// trace simulates a probe's path through the chains of one table (like nf_tables_core.c nft_do_chain).
 type trace struct {
 	probe
 	ruleset *ruleset
 	table   *nftables.Table
-	general bool                // rules that hold for only some of the packets are passed over, and those of openFirewall
-	chains  map[string]outcomes // that were followed already
+	general bool                // skip rules that match only some packets, and openFirewall's rules
+	chains  map[string]outcomes // cached results of visited chains
 }
 
-// drops reports whether a base chain drops all packets of a probe, and the index of the rule that none gets past; the
-// policy follows the last, and -1 means a chain of the other family. With general set, it asks about those packets for
-// which no rule makes an exception.
+// drops reports whether a base chain drops all packets of a probe. at is the index of the rule that no packet gets past: the
+// number of rules stands for the policy, and -1 for a chain of another family. If general is set, drops ignores rules that match
+// only some of the packets.
 func (s *ruleset) drops(c *nftables.Chain, p probe, general bool) (all bool, at int) {
 	if f := c.Table.Family; f != nftables.TableFamilyINet && f != p.family() {
 		return false, -1
@@ -74,12 +74,12 @@ func (t trace) rule(r *nftables.Rule) outcomes {
 		if m = min(m, t.condition(&b, e)); m == never {
 			break
 		}
-		b = registers{} // the library leaves out the loads that it does not know
+		b = registers{} // the library omits loads that it cannot decode
 	}
 	return continued
 }
 
-// conditional returns what becomes of packets if o becomes of those that match.
+// conditional returns the outcomes of a rule whose condition evaluates to m and whose statement has the outcomes o.
 func (t trace) conditional(m match, o outcomes) outcomes {
 	switch {
 	case m == always:
@@ -110,14 +110,14 @@ func (t trace) condition(b *registers, e expr.Any) match {
 	return maybe
 }
 
-// statement returns the outcomes of an expression that ends a rule, and whether e is one.
+// statement reports whether e is a terminal statement, and returns its outcomes.
 func (t trace) statement(b *registers, e expr.Any) (outcomes, bool) {
 	switch e := e.(type) {
 	case *expr.Verdict:
 		return t.verdict(*e), true
 	case *expr.Reject:
 		return dropped, true
-	case *expr.Queue: // a program decides
+	case *expr.Queue: // a userspace program decides
 		return accepted | dropped, true
 	case *expr.Target:
 		if e.Name == "NFQUEUE" {
@@ -161,7 +161,7 @@ func (t trace) verdict(v expr.Verdict) outcomes {
 	case expr.VerdictJump, expr.VerdictGoto:
 		o, ok := t.chains[v.Chain]
 		if !ok {
-			t.chains[v.Chain] = returned // rules that change while they are read may seem to loop
+			t.chains[v.Chain] = returned // guards against loops if the rules change while being read
 			o, _ = t.follow(v.Chain)
 			t.chains[v.Chain] = o
 		}

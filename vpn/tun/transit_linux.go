@@ -12,20 +12,20 @@ import (
 	"github.com/vishvananda/netlink"
 )
 
-// Transit traffic is what a host forwards between two interfaces of which neither is a gateway's. The kernel cannot
-// forward for the tunnel alone, so where a gateway has switched forwarding on, its table drops transit traffic.
+// Transit traffic is traffic that the host forwards between two interfaces that are not gateway tunnels. The kernel cannot
+// enable forwarding for the tunnel alone, so a gateway that has enabled forwarding drops transit traffic in its nft table.
 
-// interfaceGroup is the group of all gateways' interfaces, by which the rules of one gateway let the others' packets pass.
+// interfaceGroup is the link group of all gateway interfaces. One gateway's rules use it to let other gateways' packets pass.
 const interfaceGroup = 0x676d
 
-// hostLinks is what the rules need to know of the host's interfaces.
+// hostLinks describes the host's interfaces, as input for the nft rules.
 type hostLinks struct {
 	bridges   []string
 	guests    []guest
 	addresses map[string][]netip.Addr // global unicast, by the name of the interface
 }
 
-// guest is a bridge to containers or virtual machines that is up and has an address of the family.
+// guest is a guest bridge: a bridge to containers or virtual machines that is up and has an address of the given family.
 type guest struct {
 	Name   string `json:"name"`
 	Family string `json:"family"`
@@ -65,7 +65,7 @@ func readHostLinks() (h hostLinks, err error) {
 	return h, nil
 }
 
-// isolatedGuests returns the guests whose family the host does not forward: they are meant to stay without it.
+// isolatedGuests returns the guest bridges whose address family the host does not forward. They must stay isolated.
 func isolatedGuests() ([]guest, error) {
 	h, err := readHostLinks()
 	for _, f := range ipFamilies {
@@ -76,14 +76,14 @@ func isolatedGuests() ([]guest, error) {
 	return h.guests, err
 }
 
-// linksWithout returns the host's links without the isolated guests.
+// linksWithout returns the host's interfaces, omitting the isolated guest bridges.
 func linksWithout(isolated []guest) (hostLinks, error) {
 	h, err := readHostLinks()
 	h.guests = slices.DeleteFunc(h.guests, func(g guest) bool { return slices.Contains(isolated, g) })
 	return h, err
 }
 
-// guestsOf returns the names of the family's guests.
+// guestsOf returns the names of the guest bridges of a family.
 func (h hostLinks) guestsOf(f ipFamily) (names []string) {
 	for _, g := range h.guests {
 		if g.Family == f.name {
@@ -93,23 +93,23 @@ func (h hostLinks) guestsOf(f ipFamily) (names []string) {
 	return names
 }
 
-// forwarded reports whether the host's switch is on.
+// forwarded reports whether forwarding is enabled on the host for this family.
 func (f ipFamily) forwarded() bool {
 	value, err := readSysctl(f.master)
 	return err == nil && value != "0"
 }
 
-// switchedOn reports whether the changes include switching forwarding on.
+// switchedOn reports whether the changes enable forwarding for this family.
 func (f ipFamily) switchedOn(changes []sysctlChange) bool {
 	return slices.ContainsFunc(changes, func(c sysctlChange) bool { return c.Key == f.master })
 }
 
-// routers returns the interfaces whose packets the host forwarded by a switch of their own before the changes.
+// routers returns the interfaces that had per-interface forwarding enabled before the changes.
 func (f ipFamily) routers(changes []sysctlChange) (names []string) {
 	for _, c := range changes {
 		rest, ok := strings.CutPrefix(c.Key, f.conf())
 		name, setting, _ := strings.Cut(rest, "/")
-		// An interface's "forwarding" of IPv6 forwards nothing.
+		// In IPv6, the per-interface "forwarding" setting does not enable forwarding.
 		if ok && name != "default" && (setting == "force_forwarding" || setting == "forwarding" && f.name == "ipv4") {
 			names = append(names, name)
 		}
@@ -122,8 +122,8 @@ func (m Forwarding) restricts(f ipFamily, changes []sysctlChange) bool {
 	return m == ForwardTunnel || m == ForwardAuto && f.switchedOn(changes)
 }
 
-// transitRules returns the rules that drop transit traffic, except what the host forwarded before the changes, and what
-// its guests need.
+// transitRules returns the rules that drop transit traffic, except traffic that the host forwarded before the changes and
+// traffic of guest bridges.
 func transitRules(mode Forwarding, changes []sysctlChange, h hostLinks, boot string) (l ruleList) {
 	for _, f := range ipFamilies {
 		if !mode.restricts(f, changes) {
@@ -137,10 +137,11 @@ func transitRules(mode Forwarding, changes []sysctlChange, h hostLinks, boot str
 		}
 		l.add("transit", "from guests", f.any(), iifname.in(guests), accept)
 		l.add("transit", "replies to guests", f.any(), oifname.in(guests), ctEstablished, accept)
-		// libvirt has routed networks, and closes the others itself. Docker does not if forwarding was on at its start.
+		// libvirt supports routed networks and firewalls its other networks itself. Docker does not if forwarding was on when it
+		// started.
 		l.add("transit", "to virtual machines", f.any(), oifname.in(libvirt), accept)
 		l.add("transit", "forwarded ports", f.any(), ctDNAT, accept)
-		// With br_netfilter, frames that a bridge switches pass the forward hook too.
+		// With br_netfilter, bridged frames pass the forward hook too.
 		l.add("transit", "bridged", f.any(), withinOneOf(h.bridges), accept)
 		l.add("transit", "not a router", f.any(), counter, drop)
 		if f.switchedOn(changes) {
@@ -150,22 +151,23 @@ func transitRules(mode Forwarding, changes []sysctlChange, h hostLinks, boot str
 	return l
 }
 
-// guestRules returns the rules that let guests reach the gateway's inner addresses, as programs of the host do.
+// guestRules returns the rules that let containers and virtual machines reach the gateway's tunnel addresses, like local
+// programs.
 func guestRules(h hostLinks) (l ruleList) {
 	for _, f := range ipFamilies {
-		l.add("inner", "from guests", f.any(), iifname.in(h.guestsOf(f)), goBack)
+		l.add("inner", "from guests", f.any(), iifname.in(h.guestsOf(f)), returnToCaller)
 	}
 	return l
 }
 
-// switchedOnComment marks the rule of a gateway that has switched forwarding on. It names the boot, because a saved
-// ruleset may bring the rule back on a host that forwards for other reasons.
+// switchedOnComment returns the rule comment that records that a gateway enabled forwarding. It includes the boot ID, because a
+// saved ruleset may restore the rule after a reboot, on a host that forwards for other reasons.
 func (f ipFamily) switchedOnComment(boot string) string {
 	return fmt.Sprintf("gatemesh switched %s forwarding on in boot %.4x", f.name, sha256.Sum256([]byte(boot)))
 }
 
-// switchedOnByGateways returns the switches that are on because of a gateway, according to the tables of all gateways.
-// That includes a killed gateway whose record is in another directory, or lost.
+// switchedOnByGateways returns the forwarding settings that any gateway has enabled, according to the gateways' nft tables. This
+// covers a killed gateway whose record is missing or in another directory.
 func switchedOnByGateways(boot string) (changes []sysctlChange, err error) {
 	s, err := openRuleset()
 	if err != nil {
@@ -186,8 +188,8 @@ func switchedOnByGateways(boot string) (changes []sysctlChange, err error) {
 	return changes, nil
 }
 
-// switchOff reverts the changes, except those of a family that guests have come to depend on: their manager found
-// forwarding on, and would not switch it on again. It returns the changes that stay.
+// switchOff reverts the changes, except for a family that guest bridges now depend on: their manager (such as Docker) found
+// forwarding enabled and would not enable it again. It returns the changes it kept.
 func switchOff(changes []sysctlChange, h hostLinks) (kept []sysctlChange, err error) {
 	var reverted []sysctlChange
 	for _, c := range changes {

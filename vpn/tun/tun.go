@@ -1,11 +1,11 @@
-// Package tun is where the packets of devices leave a gateway: by an interface of the kernel, with routes, forwarding
-// and NAT (Linux, as root), or by sockets of this process, for TCP, UDP and echo (anywhere, without privileges).
+// Package tun connects device traffic to the gateway's host. [Kernel] uses a TUN interface with routes, forwarding and NAT
+// (Linux, as root). [Userspace] uses ordinary sockets for TCP, UDP and ICMP echo (any system, without privileges).
 //
 //	devices ◄─► gateway ◄─► Kernel    ◄─► routes, nft ◄─► networks of the host
 //	devices ◄─► gateway ◄─► Userspace ◄─► sockets     ◄─► networks of the host
 //
-// Both are a tun.Device of the wireguard module. A Kernel is also a [MultiQueue]: it exchanges super-packets, up to 64
-// KB that stand for many packets of one flow. [BatchWriter] merges packets into them, [Splitter] takes them apart.
+// Both implement wireguard-go's tun.Device. Kernel is also a [MultiQueue]: it exchanges super-packets (GSO/GRO) of up to 64 KB,
+// each holding many packets of one flow. [BatchWriter] builds super-packets and [Splitter] segments them.
 package tun
 
 import (
@@ -35,11 +35,11 @@ var (
 // Forwarding says whether the host forwards packets that neither come from the tunnel nor go into it.
 type Forwarding string
 
-// The values of Forwarding. All permit forwarded ports, and the bridges of Docker, Podman, libvirt, LXC and Incus.
+// The values of Forwarding. All of them permit port forwards and the bridges of Docker, Podman, libvirt, LXC and Incus.
 const (
-	ForwardAuto   Forwarding = "auto"   // only if it did before a gateway switched forwarding on; by address family
-	ForwardTunnel Forwarding = "tunnel" // no, even if it did before
-	ForwardAll    Forwarding = "all"    // yes, as far as its own firewall permits
+	ForwardAuto   Forwarding = "auto"   // only for address families that the host already forwarded
+	ForwardTunnel Forwarding = "tunnel" // never
+	ForwardAll    Forwarding = "all"    // always, subject to the host's own firewall
 )
 
 // Validate returns an error unless m is one of the constants.
@@ -50,7 +50,7 @@ func (m Forwarding) Validate() error {
 	return nil
 }
 
-// Config is what Open needs.
+// Config configures [Open].
 type Config struct {
 	// Name of the interface, at most 15 characters of A-Z a-z 0-9 _ - and dot;
 	// a %d in it is replaced by the first free number. Empty: DefaultName.
@@ -63,25 +63,25 @@ type Config struct {
 	// route. An address family without an address and without a masqueraded prefix is not forwarded.
 	Addresses []netip.Prefix
 
-	// Masquerade are the sources whose packets leave other interfaces with the host's own address (NAT). Empty: none;
-	// the LAN needs a route back. They are routed to the interface, also if it has no address in them.
+	// Masquerade are the source prefixes that get source NAT on other interfaces. If empty, the LAN needs a return route. They
+	// are routed to the interface, even if it has no address in them.
 	Masquerade []netip.Prefix
 
-	// Outside are IPv4 ranges that the routes to the pools leave out, so that the host reaches them as it would without
-	// the interface, also after its own routes have changed. Packets from the interface with such a source are dropped.
+	// Outside are IPv4 ranges excluded from the routes to the pools, so that the host reaches them over its own routes, even
+	// after those change. Packets from the interface with such a source are dropped.
 	Outside []netip.Prefix
 
-	// Networks are those behind devices, and those that are not masqueraded.
+	// Networks lists the networks behind devices and the networks that are exempt from NAT.
 	Networks Networks
 
-	// Port is the gateway's UDP port. Its datagrams are routed past the interface if their peer is in a branch. 0: none.
+	// Port is the gateway's UDP port. Its datagrams to addresses in a branch bypass the interface. 0 disables the bypass.
 	Port uint16
 
 	// Forwarding limits what else the host forwards. Empty: ForwardAuto.
 	Forwarding Forwarding
 
-	// OpenFirewall permits rules in the host's own firewall, where it would drop packets from the interface or the
-	// replies to them. Close removes them.
+	// OpenFirewall allows adding accept rules to the host's own firewall where it would drop packets from the interface or their
+	// replies. Close removes the rules.
 	OpenFirewall bool
 
 	// StateDir is an existing directory for tun.json, the record of changes to the host. Empty: there is no record, and
@@ -92,28 +92,28 @@ type Config struct {
 	Log *slog.Logger
 }
 
-// Host is how far the host of a Kernel carries the packets of devices.
+// Host is a snapshot of the host's ability to forward device packets for a Kernel.
 type Host struct {
 	Interface string
-	Fault     error // why the set-up cannot be kept; nil: it is in place
-	BypassErr error // why the datagrams of Config.Port may take the wrong way to a branch's addresses
+	Fault     error // why the setup cannot be maintained; nil if it is in place
+	BypassErr error // why the bypass for Config.Port could not be set up
 
 	TunnelOnly []string // "IPv4", "IPv6": the families that are forwarded for the tunnel only; read only
 
-	RuleTexts map[string]string // of the gateway's nft table, by the comment of each rule; read only
+	RuleTexts map[string]string // text of each rule in the gateway's nft table, by comment; read only
 
 	IPv6Disabled bool
-	NoIPv6Route  bool // to the internet
+	NoIPv6Route  bool // no IPv6 route to the internet
 
 	OpenFirewall bool     // as configured
 	Blocking     []string // see [BlockingChains]; read only
-	Blocking4    []string // those of Blocking that block IPv4; read only
-	Blocking6    []string // those that block IPv6; read only
+	Blocking4    []string // the subset of Blocking that blocks IPv4; read only
+	Blocking6    []string // the subset of Blocking that blocks IPv6; read only
 	Stateful     []string // chains that would block routed networks, whose flows are not tracked; read only
 	FirewallErr  error    // why the firewall could not be read or opened
 }
 
-// withDefaults returns c with defaults, checked.
+// withDefaults fills in defaults and validates c.
 func (c Config) withDefaults() (Config, error) {
 	if c.Name == "" {
 		c.Name = DefaultName
@@ -133,7 +133,7 @@ func (c Config) withDefaults() (Config, error) {
 	if len(c.Name) > 15 || !validName.MatchString(c.Name) {
 		return c, fmt.Errorf("interface name %q: want at most 15 of A-Z a-z 0-9 _ - and dot", c.Name)
 	}
-	least := 576 // RFC 791: what every IPv4 host takes
+	least := 576 // RFC 791: minimum that every IPv4 host accepts
 	for _, p := range slices.Concat(c.Addresses, c.Masquerade) {
 		if !p.IsValid() || p.Addr().Is4In6() {
 			return c, errors.New("invalid prefix among the interface's addresses or masqueraded sources")
@@ -158,7 +158,6 @@ func (c Config) family(is func(netip.Addr) bool) bool {
 	return false
 }
 
-// withoutIPv6 returns c with IPv4 only.
 func (c Config) withoutIPv6() Config {
 	is6 := func(p netip.Prefix) bool { return p.Addr().Is6() }
 	c.Addresses = slices.DeleteFunc(slices.Clone(c.Addresses), is6)
@@ -167,6 +166,5 @@ func (c Config) withoutIPv6() Config {
 	return c
 }
 
-// validName is stricter than the kernel: an interface's name also stands in nft
-// rules and in paths below /proc/sys.
+// validName is stricter than the kernel, because interface names also appear in nft rules and in /proc/sys paths.
 var validName = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9_.-]*(%d)?[A-Za-z0-9_.-]*$`)

@@ -19,15 +19,14 @@ import (
 	"golang.zx2c4.com/wireguard/tun"
 )
 
-// Kernel is an interface of the kernel, which routes the packets of devices:
+// Kernel is a TUN interface through which the kernel routes device packets:
 //
 //	device ─► gateway ─► Kernel ─► routes, nft    ─► other interfaces ─► LAN
 //	device ◄─ gateway ◄─ Kernel ◄─ un-NAT, routes ◄───────────────────── LAN
 //
-// It is a tun.Device whose Write needs an offset of at least 10 bytes. Open switches forwarding on and writes an nft
-// table; Close undoes both. Gateways in the same network namespace find each other by the alias of their interfaces,
-// which holds the kernel settings that the first of them changed. So the last one to close restores the settings,
-// whichever it is.
+// It is a tun.Device whose Write needs an offset of at least 10 bytes. Open enables forwarding and writes an nft table; Close
+// undoes both. Gateways in the same network namespace find each other through their interface aliases, which record the changed
+// kernel settings, so that whichever gateway closes last can restore them.
 type Kernel struct {
 	tun.Device
 	queues *queueSet
@@ -35,20 +34,20 @@ type Kernel struct {
 	state    string        // Config.StateDir
 	lockWait time.Duration // how long Close waits for the lock of the namespace
 	link     netlink.Link
-	boot     string   // of the kernel
+	boot     string   // kernel boot ID
 	limited  bool     // the kernel can limit the flows of a device
 	isolated []guest  // see isolatedGuests
-	routing  []string // the forwarding switches that the host itself had on at Open
+	routing  []string // forwarding sysctls that the host itself had enabled at Open
 
 	mu        sync.Mutex                  // guards the fields below
-	closed    bool                        // nothing is set up any more
-	want      Config                      // with the name that the interface got
-	addresses []netip.Prefix              // that the interface was given
-	routes    map[netip.Prefix]netip.Addr // likewise
+	closed    bool                        // set by Close
+	want      Config                      // desired state, with the actual interface name
+	addresses []netip.Prefix              // addresses last applied
+	routes    map[netip.Prefix]netip.Addr // routes last applied
 	announced bool                        // the record and the aliases were written
 	changes   []sysctlChange              // to be reverted
-	switches  []sysctlChange              // from ensureTable for ensureForwarding
-	guarded   bool                        // likewise: the table is in place
+	switches  []sysctlChange              // queued by ensureTable for ensureForwarding
+	guarded   bool                        // set by ensureTable if the table is in place
 	faulty    bool                        // Watch has found a fault
 	nat       *nat                        // nil: there is no table
 	notOpened error                       // why Config.OpenFirewall failed
@@ -57,12 +56,12 @@ type Kernel struct {
 	bypassErr error // of the last attempt
 
 	host    atomic.Pointer[Host]
-	routes6 atomic.Pointer[bart.Lite] // see routes6
-	sockets []*os.File                // of subscribe
-	changed chan struct{}             // the host may have changed
+	routes6 atomic.Pointer[bart.Lite] // see func routes6
+	sockets []*os.File                // netlink sockets from subscribe
+	changed chan struct{}             // signals that the host may have changed
 
 	events       chan tun.Event
-	stopWatching chan struct{}  // closed to end followLink; nil: it does not run
+	stopWatching chan struct{}  // closed to stop followLink; nil if it is not running
 	g            errgroup.Group // forwardEvents, followLink, listen
 
 	closeOnce sync.Once
@@ -71,10 +70,10 @@ type Kernel struct {
 
 var _ tun.Device = (*Kernel)(nil)
 
-// Open creates the interface and all that devices need to reach what the host reaches: addresses, forwarding and NAT.
-// First it undoes what a killed gateway with the same StateDir has left. It needs CAP_NET_ADMIN and a kernel with
-// nftables, and works in the network namespace of the calling thread. It takes some tens of milliseconds,
-// or up to 30 s while another gateway of the namespace opens or closes.
+// Open creates the interface and sets up addresses, forwarding and NAT, so that devices reach the host's networks. It first
+// cleans up after a killed gateway with the same StateDir. It needs CAP_NET_ADMIN and nftables, and works in the calling
+// thread's network namespace. It takes tens of milliseconds, or up to 30 s while another gateway in the namespace opens or
+// closes.
 //
 // After an error the host is unchanged. The error wraps ErrNoPermission or ErrUnsupported if that is the reason.
 func Open(c Config) (*Kernel, error) {
@@ -98,7 +97,7 @@ func open(c Config) (_ *Kernel, err error) {
 		return nil, err
 	}
 	defer ns.unlock()
-	others, err := neighbours()
+	others, err := gatewayLinks()
 	if err != nil {
 		return nil, err
 	}
@@ -130,8 +129,8 @@ func open(c Config) (_ *Kernel, err error) {
 	return t, nil
 }
 
-// open makes all changes that undo reverts.
-func (t *Kernel) open(c Config, ns *namespace, others []neighbour, inherited []sysctlChange) error {
+// open sets up the host. undo reverts it.
+func (t *Kernel) open(c Config, ns *namespace, others []gatewayLink, inherited []sysctlChange) error {
 	name, err := t.Name()
 	if err != nil {
 		return err
@@ -172,13 +171,13 @@ func (t *Kernel) open(c Config, ns *namespace, others []neighbour, inherited []s
 	if _, err := t.reconcile(); err != nil {
 		return err
 	}
-	t.survey(nil)
+	t.updateHost(nil)
 	return t.subscribe()
 }
 
-// recordChanges records changes of the host before they are made: in a file for this gateway's next start, and in the
-// aliases for the last gateway of this namespace.
-func (t *Kernel) recordChanges(ns *namespace, others []neighbour, changes []sysctlChange) error {
+// recordChanges records host changes before they are applied: in a file for this gateway's next start, and in the interface
+// aliases for whichever gateway in the namespace closes last.
+func (t *Kernel) recordChanges(ns *namespace, others []gatewayLink, changes []sysctlChange) error {
 	for _, n := range others {
 		changes = mergeChanges(changes, n.changes)
 	}
@@ -190,7 +189,7 @@ func (t *Kernel) recordChanges(ns *namespace, others []neighbour, changes []sysc
 		return err
 	}
 	t.changes, t.announced = changes, true
-	for _, n := range append(others, neighbour{link: t.link}) {
+	for _, n := range append(others, gatewayLink{link: t.link}) {
 		if err := setAlias(n.link, mergeChanges(n.changes, changes)); err != nil {
 			return err
 		}
@@ -201,10 +200,10 @@ func (t *Kernel) recordChanges(ns *namespace, others []neighbour, changes []sysc
 // Events returns the interface's events. Events that are not read are dropped.
 func (t *Kernel) Events() <-chan tun.Event { return t.events }
 
-// forwardEvents reads the module's events, because its listeners would block Close otherwise.
+// forwardEvents drains the events of wireguard-go's device, whose listeners would otherwise block Close.
 func (t *Kernel) forwardEvents() error {
 	for e := range t.Device.Events() {
-		if e&(tun.EventUp|tun.EventDown) == 0 { // those come from watchLink
+		if e&(tun.EventUp|tun.EventDown) == 0 { // up and down events come from watchLink
 			t.sendEvent(e)
 		}
 	}
@@ -214,11 +213,11 @@ func (t *Kernel) forwardEvents() error {
 // Close removes the interface and the nft table. If no other gateway is left in this network namespace, it restores the
 // kernel settings. Read returns an error afterwards. Close may be called more than once.
 //
-// If containers or virtual machines have come to depend on the forwarding that a gateway switched on, it stays on, and
-// so do the rules that keep the host from routing for others.
+// If containers or virtual machines now depend on forwarding that a gateway enabled, forwarding stays enabled, along with the
+// rules that drop other transit traffic.
 //
-// The interface goes down at once. If the lock of the namespace is not free within 30 s, Close does the rest without it
-// and returns an error. What it cannot undo stays recorded, and the next Open undoes it.
+// The interface goes down immediately. If the namespace lock is not free within 30 s, Close continues without it and returns an
+// error. Changes that it cannot undo stay recorded for the next Open to undo.
 func (t *Kernel) Close() error {
 	t.closeOnce.Do(func() {
 		t.mu.Lock()
@@ -236,7 +235,7 @@ func (t *Kernel) Close() error {
 	return t.closeErr
 }
 
-// setDown stops the traffic at once, without the lock.
+// setDown takes the interface down. It does not need the namespace lock.
 func (t *Kernel) setDown() error {
 	err := netlink.LinkSetDown(t.link)
 	if err == nil || errors.Is(err, unix.ENODEV) { // somebody else has removed it
@@ -254,7 +253,7 @@ func (t *Kernel) undo() error {
 	if t.bypassed {
 		errs = append(errs, removeBypass(t.want.Port))
 	}
-	gateways, err := neighbours()
+	gateways, err := gatewayLinks()
 	errs = append(errs, err, t.closeDevice())
 	if !t.announced {
 		return errors.Join(errs...)
@@ -284,8 +283,7 @@ func (t *Kernel) undo() error {
 	return r.write(t.state)
 }
 
-// undoForwarding switches forwarding off if this is the last gateway, and only then removes the table. It returns the
-// changes that stay.
+// undoForwarding disables forwarding if this is the last gateway, and then removes the table. It returns the changes it kept.
 func (t *Kernel) undoForwarding(last bool) (kept []sysctlChange, err error) {
 	if !last {
 		return nil, t.nat.remove()
@@ -311,12 +309,13 @@ func (t *Kernel) closeDevice() error {
 	for _, s := range t.sockets {
 		err = errors.Join(err, s.Close())
 	}
-	_ = t.g.Wait() // no error is returned
+	_ = t.g.Wait() // the goroutines return no errors
 	close(t.events)
 	return err
 }
 
-// Available returns why Open would fail with ErrNoPermission or ErrUnsupported, as far as that shows without a change.
+// Available returns the ErrNoPermission or ErrUnsupported error that Open would return, as far as it can tell without changing
+// the host.
 func Available() error {
 	if err := checkPermission(); err != nil {
 		return err
@@ -333,7 +332,7 @@ func hasNetAdmin() bool {
 	return unix.Capget(&header, &data[0]) == nil && data[0].Effective&(1<<unix.CAP_NET_ADMIN) != 0
 }
 
-// checkPermission makes the checks that do not change the host.
+// checkPermission checks for access to /dev/net/tun and for CAP_NET_ADMIN.
 func checkPermission() error {
 	f, err := os.OpenFile("/dev/net/tun", os.O_RDWR, 0)
 	if errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ENODEV) || errors.Is(err, unix.ENXIO) {
@@ -349,8 +348,8 @@ func checkPermission() error {
 	return nil
 }
 
-// explainPermission makes err wrap ErrNoPermission if the kernel refused something. A state directory without access is
-// another problem.
+// explainPermission wraps ErrNoPermission around err if the kernel denied an operation. It leaves other permission errors, such
+// as those for the state directory, unchanged.
 func explainPermission(err error) error {
 	var file *fs.PathError
 	if errors.As(err, &file) && !strings.HasPrefix(file.Path, "/dev/") && !strings.HasPrefix(file.Path, "/proc/") {

@@ -29,22 +29,23 @@ import (
 
 const (
 	userspaceNIC   = tcpip.NICID(1)
-	userspaceQueue = 2048 // packets to devices; more are dropped, and TCP sends them again
+	userspaceQueue = 2048 // packets queued for devices; the excess is dropped
 )
 
-// What devices can use of the host, in all and for one source address. The quotas of sockets shrink to fit the process.
+// Limits on the host resources that devices can use, in total and per source address. Socket quotas shrink to fit the process's
+// file descriptor limit.
 const (
-	mostConns, connsEach       = 4096, 256     // TCP; each needs a socket and two buffers
-	mostDials, dialsEach       = 1024, 64      // of these, being made; beyond the first SYNs are dropped, and repeated
-	mostMappings, mappingsEach = 8192, 512     // ports that send UDP; each needs a socket and a goroutine
-	mostPings, pingsEach       = 1024, 128     // the same for identifiers of echo requests
-	mostFlows, flowsEach       = 1 << 16, 4096 // the peers of both
+	maxConns, connsEach       = 4096, 256     // TCP; each needs a socket and two buffers
+	maxDials, dialsEach       = 1024, 64      // pending TCP dials; excess SYNs are dropped and retransmitted
+	maxMappings, mappingsEach = 8192, 512     // UDP source ports; each needs a socket and a goroutine
+	maxPings, pingsEach       = 1024, 128     // echo identifiers; each needs a socket and a goroutine
+	maxFlows, flowsEach       = 1 << 16, 4096 // UDP and echo flows
 
 	dialTimeout = 10 * time.Second
 	connIdle    = 2*time.Hour + 4*time.Minute // without data in either direction; RFC 5382 REQ-5
 )
 
-// UserspaceConfig is what NewUserspace needs.
+// UserspaceConfig configures [NewUserspace].
 type UserspaceConfig struct {
 	// MTU inside the tunnel in bytes, 1280 to 65535. 0: 1420.
 	MTU int
@@ -52,35 +53,34 @@ type UserspaceConfig struct {
 	// Addresses are the gateway's own inner addresses. They answer echo requests and refuse connections.
 	Addresses []netip.Addr
 
-	// Dial connects to the destination of a device, an address and port, in network "tcp". Connections should have the
-	// methods CloseWrite and SetLinger of *net.TCPConn; without them, the end of data in one direction ends both. nil:
-	// a net.Dialer.
+	// Dial connects to a device's destination, with network "tcp". Connections should implement CloseWrite and SetLinger like
+	// *net.TCPConn; otherwise EOF in one direction closes both. If nil, a net.Dialer is used.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
-	// Routed reports whether Dial has a route to an IPv6 address, as [HostRoutes] does. It must not block. An answer is
-	// kept for up to a second. nil: to all.
+	// Routed reports whether Dial has a route to an IPv6 address, like [HostRoutes]. It must not block. Results are cached for
+	// up to a second. If nil, all addresses count as routed.
 	Routed func(netip.Addr) bool
 
-	// Guards reports whether the rules keep a link-local or translated IPv4 destination closed to a source. The protocol is
-	// 1 for echo requests. It must not block. nil: the first kind is closed, the second open.
+	// Guards reports whether the access rules deny src a link-local or NAT64-translated IPv4 destination. protocol is 1 for echo
+	// requests. It must not block. If nil, link-local destinations are denied and translated ones allowed.
 	Guards func(protocol uint8, src netip.Addr, dst netip.AddrPort) bool
 
-	// Branch names the device behind which a source lies, or returns "". The hosts behind one device get half of the
-	// connections and flows at most. It must not block. nil: there are none.
+	// Branch returns the name of the branch that a source address is behind, or "". The hosts of one branch get at most half of
+	// the connections and flows. It must not block. If nil, there are no branches.
 	Branch func(netip.Addr) string
 
 	// Log receives failed connections at level Debug, and one warning if the host permits no echo requests. nil: none.
 	Log *slog.Logger
 }
 
-// Userspace is a tun.Device that needs no privileges. In place of the kernel it uses gVisor's TCP/IP stack, which
-// terminates each TCP connection of a device, and makes a connection of the host's own in its place.
+// Userspace is a tun.Device that needs no privileges. It terminates each TCP connection of a device in gVisor's TCP/IP stack and
+// proxies it over a host socket.
 //
 //	device ─► gateway ─► Write ─► stack ─► proxiedConn ─► Dial ─► host's network
 //	device ◄─ gateway ◄─ Read ◄── stack ◄─ proxiedConn ◄───────── host's network
 //
-// UDP and echo requests are reassembled by the stack and leave by sockets of the host, see translator. Other protocols are
-// answered with "protocol unreachable". Nothing can begin in the host's network.
+// The stack reassembles UDP datagrams and echo requests, which then leave through host sockets (see translator). Other protocols
+// get "protocol unreachable". The host's network cannot initiate connections to devices.
 //
 // Write never blocks. Any goroutine may call Write, and one goroutine at a time Read.
 type Userspace struct {
@@ -100,7 +100,7 @@ type Userspace struct {
 	stack  *stack.Stack
 	link   *channel.Endpoint
 	events chan tun.Event
-	ctx    context.Context // ends at Close
+	ctx    context.Context // canceled by Close
 	cancel context.CancelFunc
 	wg     sync.WaitGroup // connections
 
@@ -110,7 +110,7 @@ type Userspace struct {
 	dialed, refused, failed atomic.Uint64
 }
 
-// UserspaceStats are counters since NewUserspace, except Open and Flows.
+// UserspaceStats holds counters since NewUserspace. Open and Flows are gauges.
 type UserspaceStats struct {
 	Open    int    // current connections, including those that are being dialed
 	Flows   int    // current flows of UDP and echo
@@ -151,7 +151,7 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 	u.ctx, u.cancel = context.WithCancel(context.Background())
 	u.stack = stack.New(stack.Options{
 		NetworkProtocols: []stack.NetworkProtocolFactory{
-			// forwardable refuses loopback destinations with an RST.
+			// Accept loopback destinations here, so that handleSYN can refuse them with an RST.
 			ipv4.NewProtocolWithOptions(ipv4.Options{AllowExternalLoopbackTraffic: true}),
 			ipv6.NewProtocolWithOptions(ipv6.Options{AllowExternalLoopbackTraffic: true}),
 		},
@@ -171,10 +171,10 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 
 func (u *Userspace) setLimits(branch func(netip.Addr) string) {
 	u.dialTimeout, u.connIdle = dialTimeout, connIdle
-	u.conns, u.dials = NewQuota(mostConns, connsEach, branch), NewQuota(mostDials, dialsEach, branch)
-	flows := NewQuota(mostFlows, flowsEach, branch)
-	u.udp = newTranslator(openUDP, u.toDevice, NewQuota(mostMappings, mappingsEach, branch), flows)
-	u.echo = newTranslator(openEcho, u.toDevice, NewQuota(mostPings, pingsEach, branch), flows)
+	u.conns, u.dials = NewQuota(maxConns, connsEach, branch), NewQuota(maxDials, dialsEach, branch)
+	flows := NewQuota(maxFlows, flowsEach, branch)
+	u.udp = newTranslator(openUDP, u.toDevice, NewQuota(maxMappings, mappingsEach, branch), flows)
+	u.echo = newTranslator(openEcho, u.toDevice, NewQuota(maxPings, pingsEach, branch), flows)
 	u.echo.echo = true
 	fitDescriptors(descriptorLimit(), u.conns, u.udp.sockets, u.echo.sockets)
 }
@@ -183,8 +183,8 @@ func (u *Userspace) setLimits(branch func(netip.Addr) string) {
 func (u *Userspace) configure() error {
 	sack := tcpip.TCPSACKEnabled(true)
 	cubic := tcpip.CongestionControlOption("cubic")
-	send := tcpip.TCPSendBufferSizeRangeOption{Min: leastStackBuffer, Default: stackBuffer, Max: mostStackBuffer}
-	receive := tcpip.TCPReceiveBufferSizeRangeOption{Min: leastStackBuffer, Default: stackBuffer, Max: mostStackBuffer}
+	send := tcpip.TCPSendBufferSizeRangeOption{Min: minStackBuffer, Default: stackBuffer, Max: maxStackBuffer}
+	receive := tcpip.TCPReceiveBufferSizeRangeOption{Min: minStackBuffer, Default: stackBuffer, Max: maxStackBuffer}
 	for _, option := range []tcpip.SettableTransportProtocolOption{&sack, &cubic, &send, &receive} {
 		if err := u.stack.SetTransportProtocolOption(tcp.ProtocolNumber, option); err != nil {
 			return fmt.Errorf("set TCP option %T: %s", option, err)
@@ -203,7 +203,7 @@ func (u *Userspace) configure() error {
 		{Destination: header.IPv4EmptySubnet, NIC: userspaceNIC},
 		{Destination: header.IPv6EmptySubnet, NIC: userspaceNIC},
 	})
-	forwarder := tcp.NewForwarder(u.stack, stackBuffer, mostDials, u.handleSYN)
+	forwarder := tcp.NewForwarder(u.stack, stackBuffer, maxDials, u.handleSYN)
 	u.stack.SetTransportProtocolHandler(tcp.ProtocolNumber, forwarder.HandlePacket)
 	u.stack.SetTransportProtocolHandler(udp.ProtocolNumber, u.handleUDP)
 	u.stack.SetTransportProtocolHandler(icmp.ProtocolNumber4, u.handleEcho)
@@ -211,7 +211,7 @@ func (u *Userspace) configure() error {
 	return nil
 }
 
-// SetAddresses replaces UserspaceConfig.Addresses. Connections go on. It returns os.ErrClosed after Close.
+// SetAddresses replaces UserspaceConfig.Addresses. Existing connections survive. It returns os.ErrClosed after Close.
 func (u *Userspace) SetAddresses(addresses []netip.Addr) error {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -263,7 +263,7 @@ func (u *Userspace) Read(bufs [][]byte, sizes []int, offset int) (int, error) {
 	return n, nil
 }
 
-// Write passes packets of devices to the stack. It copies them and drops those that are no IP packets.
+// Write copies device packets into the stack. It drops invalid IP packets.
 func (u *Userspace) Write(bufs [][]byte, offset int) (int, error) {
 	if u.ctx.Err() != nil {
 		return 0, os.ErrClosed
@@ -285,7 +285,7 @@ func (u *Userspace) Write(bufs [][]byte, offset int) (int, error) {
 	return len(bufs), nil
 }
 
-// Close ends all connections, flows and Read, and waits for them. It may be called more than once.
+// Close closes all connections and flows, unblocks Read, and waits for them. It may be called more than once.
 func (u *Userspace) Close() error {
 	u.mu.Lock()
 	first := !u.closed
@@ -305,7 +305,7 @@ func (u *Userspace) Close() error {
 	return nil
 }
 
-// Stats may be called at any time.
+// Stats returns the current counters. It is safe for concurrent use.
 func (u *Userspace) Stats() UserspaceStats {
 	return UserspaceStats{
 		Open: u.conns.inUse(), Flows: u.udp.flows.inUse(), Dialed: u.dialed.Load(), Refused: u.refused.Load(), Failed: u.failed.Load(),
@@ -321,8 +321,8 @@ func (u *Userspace) MTU() (int, error) { return u.mtu, nil }
 // Name returns "userspace".
 func (u *Userspace) Name() (string, error) { return "userspace", nil }
 
-// Events holds one tun.EventUp and is closed by Close.
+// Events returns a channel that delivers one tun.EventUp and is closed by Close.
 func (u *Userspace) Events() <-chan tun.Event { return u.events }
 
-// BatchSize returns how many packets Read gives at once at most.
+// BatchSize returns the maximum number of packets per Read.
 func (u *Userspace) BatchSize() int { return conn.IdealBatchSize }

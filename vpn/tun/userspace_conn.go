@@ -17,14 +17,14 @@ import (
 )
 
 const (
-	spliceBuffer     = 16 << 10  // bytes, each direction
-	stackBuffer      = 256 << 10 // bytes, each direction, of the stack to the device; at the beginning
-	leastStackBuffer = 4 << 10
-	mostStackBuffer  = 1 << 20 // at most
+	spliceBuffer   = 16 << 10  // bytes, each direction
+	stackBuffer    = 256 << 10 // initial TCP buffer of the stack; bytes, each direction
+	minStackBuffer = 4 << 10
+	maxStackBuffer = 1 << 20
 )
 
-// handleSYN handles a device's SYN: it refuses it with RST, or dials the destination and then completes the device's
-// handshake, so that the device sees the same as without a gateway. The stack calls it in its own goroutine.
+// handleSYN refuses a device's SYN with RST, or dials the destination and only then completes the handshake, so that the device
+// sees the same result as without a gateway. The stack calls it in a new goroutine.
 func (u *Userspace) handleSYN(r *tcp.ForwarderRequest) {
 	id := r.ID()
 	device := fromStack(id.RemoteAddress)
@@ -70,7 +70,7 @@ func (u *Userspace) connect(r *tcp.ForwarderRequest, destination netip.AddrPort)
 	return proxiedConn{device: gonet.NewTCPConn(&queue, endpoint), endpoint: endpoint, host: host}, nil
 }
 
-// reserve counts a connection, in u.wg too, and its dial. It returns nil if a limit is reached.
+// reserve takes connection and dial quota and increments u.wg. It returns nil functions if a limit is reached.
 func (u *Userspace) reserve(device netip.Addr) (release, endDial func()) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -88,15 +88,15 @@ func (u *Userspace) reserve(device netip.Addr) (release, endDial func()) {
 	return release, endDial
 }
 
-// proxiedConn is a device's connection with the host's connection that replaces it.
+// proxiedConn pairs a device's TCP connection with the host connection that carries it to the destination.
 type proxiedConn struct {
 	device   *gonet.TCPConn
-	endpoint tcpip.Endpoint // of device
+	endpoint tcpip.Endpoint // underlies device
 	host     net.Conn
 }
 
-// run copies in both directions until both have ended, one has failed, no data came for the time idle, or ctx is done.
-// It passes the end of data on as such, and any other end as RST.
+// run copies in both directions until both reach EOF, either fails, the idle timeout expires, or ctx is done. EOF is passed on
+// as FIN, and everything else as RST.
 func (c proxiedConn) run(ctx context.Context, idle time.Duration) {
 	defer c.device.Close()
 	defer c.host.Close()
@@ -108,7 +108,7 @@ func (c proxiedConn) run(ctx context.Context, idle time.Duration) {
 	alive := func() { timer.Reset(idle) }
 	g.Go(func() error { return c.send(c.host, c.device, alive) })
 	g.Go(func() error { return c.send(c.device, c.host, alive) })
-	_ = g.Wait() // both connections are closed
+	_ = g.Wait() // send handles the errors
 }
 
 // send copies one direction.
@@ -123,7 +123,7 @@ func (c proxiedConn) send(dst, src net.Conn, alive func()) error {
 	return err
 }
 
-// copyData copies until the end of src's data. It calls alive whenever there was some.
+// copyData copies from src until EOF. It calls alive after each read that returns data.
 func copyData(dst io.Writer, src io.Reader, alive func()) error {
 	buf := make([]byte, spliceBuffer)
 	for {
@@ -143,7 +143,7 @@ func copyData(dst io.Writer, src io.Reader, alive func()) error {
 	}
 }
 
-// abort ends both connections with RST.
+// abort closes both connections with RST.
 func (c proxiedConn) abort() {
 	c.endpoint.Abort()
 	reset(c.host)
@@ -157,7 +157,7 @@ func reset(host net.Conn) {
 	host.Close()
 }
 
-// closeWrite ends the sending direction of dst, or closes dst if that is not possible.
+// closeWrite half-closes dst, or closes it fully if it does not support that.
 func closeWrite(dst net.Conn) error {
 	if c, ok := dst.(interface{ CloseWrite() error }); ok {
 		return c.CloseWrite()

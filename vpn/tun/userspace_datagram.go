@@ -28,7 +28,7 @@ func CheckEcho() error {
 	return err
 }
 
-// handleUDP gets the whole datagrams of devices. If it returns false, the stack answers "port unreachable".
+// handleUDP handles a reassembled UDP datagram from a device. If it returns false, the stack replies "port unreachable".
 func (u *Userspace) handleUDP(id stack.TransportEndpointID, p *stack.PacketBuffer) bool {
 	device := netip.AddrPortFrom(fromStack(id.RemoteAddress), id.RemotePort)
 	peer := netip.AddrPortFrom(fromStack(id.LocalAddress), id.LocalPort)
@@ -50,7 +50,8 @@ func (u *Userspace) handleUDP(id stack.TransportEndpointID, p *stack.PacketBuffe
 	return true
 }
 
-// handleEcho gets whole ICMP messages of devices. The stack itself answers echo requests to the gateway's own addresses.
+// handleEcho handles a reassembled ICMP message from a device. The stack itself answers echo requests to the gateway's
+// addresses.
 func (u *Userspace) handleEcho(id stack.TransportEndpointID, p *stack.PacketBuffer) bool {
 	src, peer := fromStack(id.RemoteAddress), netip.AddrPortFrom(fromStack(id.LocalAddress), 0)
 	view := stack.PayloadSince(p.TransportHeader())
@@ -63,7 +64,7 @@ func (u *Userspace) handleEcho(id stack.TransportEndpointID, p *stack.PacketBuff
 	return true
 }
 
-// forward passes data on as a router does: the gateway is one hop.
+// forward sends data to peer and decrements the TTL, like a router.
 func (u *Userspace) forward(n *translator, device, peer netip.AddrPort, data []byte, p *stack.PacketBuffer) {
 	ttl := p.NetworkHeader().Slice()[byFamily(device.Addr(), 8, 7)]
 	if ttl <= 1 {
@@ -78,14 +79,14 @@ func (u *Userspace) forward(n *translator, device, peer netip.AddrPort, data []b
 	case err == errQuota:
 		u.refused.Add(1)
 	case errors.Is(err, errNoEcho):
-		u.warnOfEcho.Do(func() { u.log.Warn("pings of devices end at this gateway", "err", err, "hint", EchoHint) })
+		u.warnOfEcho.Do(func() { u.log.Warn("cannot forward pings from devices", "err", err, "hint", EchoHint) })
 	default:
 		u.failed.Add(1)
 		u.log.Debug("datagram not sent", "device", device, "destination", peer, "error", err)
 	}
 }
 
-// toDevice sends a message in an IP packet, or in fragments. It copies.
+// toDevice sends a copy of message to a device in an IP packet, fragmenting it if necessary.
 func (u *Userspace) toDevice(src, dst netip.Addr, protocol uint8, message []byte) {
 	network := byFamily(dst, header.IPv4ProtocolNumber, header.IPv6ProtocolNumber)
 	r, err := u.stack.FindRoute(userspaceNIC, toStack(src), toStack(dst), network, false)
@@ -97,15 +98,15 @@ func (u *Userspace) toDevice(src, dst netip.Addr, protocol uint8, message []byte
 		ReserveHeaderBytes: int(r.MaxHeaderLength()), Payload: buffer.MakeWithData(message),
 	})
 	defer p.DecRef()
-	// A full queue loses it, as any network may.
+	// The packet is dropped if the queue is full.
 	_ = r.WritePacket(stack.NetworkHeaderParams{Protocol: tcpip.TransportProtocolNumber(protocol), TTL: r.DefaultTTL()}, p)
 }
 
-// The stack answers IPv6 echo requests to every address itself, and has no hook between reassembly and that. So those for
-// others enter it under an unassigned protocol number, whose handler is handleEcho.
+// The stack answers IPv6 echo requests to every address itself, and has no hook after reassembly. So echo requests to other
+// hosts are relabelled with an unassigned protocol number, which handleEcho handles.
 const (
 	protocolEcho6      = 252
-	protocolExperiment = 253 // an extension header to the stack
+	protocolExperiment = 253 // the stack treats it as an extension header
 )
 
 type echo6Protocol struct{ stack.TransportProtocol }
@@ -117,14 +118,14 @@ func newEcho6Protocol(s *stack.Stack) stack.TransportProtocol {
 func (echo6Protocol) Number() tcpip.TransportProtocolNumber { return protocolEcho6 }
 func (echo6Protocol) Parse(p *stack.PacketBuffer) bool      { return parse.ICMPv6(p) }
 
-// relabelEcho6 gives protocolEcho6 to an IPv6 packet that is an echo request or its first fragment. It returns false if the
-// packet could hide one: if it ends within its headers (RFC 7112), or has one of those two numbers.
+// relabelEcho6 sets the protocol of an IPv6 echo request, or of its first fragment, to protocolEcho6. It returns false if the
+// packet could hide an echo request: if its headers are truncated (RFC 7112), or it uses protocolEcho6 or protocolExperiment.
 func relabelEcho6(packet []byte) bool {
 	for next, at := 6, ipv6Header; ; {
 		switch protocol := packet[next]; {
 		case protocol == protocolExperiment || protocol == protocolEcho6:
 			return false
-		case protocol != protocolICMPv6 && !isExtension(protocol) || protocol == 51: // the stack ends at authentication
+		case protocol != protocolICMPv6 && !isExtension(protocol) || protocol == 51: // the stack stops parsing at an authentication header
 			return true
 		case at+8 > len(packet):
 			return false

@@ -10,11 +10,12 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 )
 
-// nat64 is the prefix under which translators offer the public addresses of IPv4 (RFC 6052 §2.1).
+// nat64 is the well-known NAT64 prefix (RFC 6052 §2.1).
 var nat64 = netip.MustParsePrefix("64:ff9b::/96")
 
-// permits reports whether a packet may leave through the host. The gateway's filter has seen it already. It is asked again
-// where a mistake would hand out the host's credentials, and about the address that a translator would make of it.
+// permits reports whether a packet may leave through the host. The gateway's filter has already accepted it. permits checks
+// again for link-local destinations, where a mistake would expose the host's credentials, and for the IPv4 address inside a
+// NAT64 destination.
 func (u *Userspace) permits(protocol uint8, src netip.Addr, dst netip.AddrPort) bool {
 	if !answerable(src) || !forwardable(dst.Addr(), *u.own.Load()) {
 		return false
@@ -30,8 +31,8 @@ func (u *Userspace) permits(protocol uint8, src netip.Addr, dst netip.AddrPort) 
 	return !u.guards(protocol, src, dst)
 }
 
-// forwardable reports whether any rule can let devices reach dst through the host. None opens its loopback, in whatever
-// notation, groups of hosts, the gateway's inner addresses, or link-local IPv6, which no router forwards.
+// forwardable reports whether any access rule could let devices reach dst through the host. It is false for loopback in any
+// notation, multicast and broadcast, the gateway's tunnel addresses, and link-local IPv6.
 func forwardable(dst netip.Addr, own []netip.Addr) bool {
 	switch {
 	case !dst.IsValid(), !answerable(dst), slices.Contains(own, dst):
@@ -48,8 +49,8 @@ func forwardable(dst netip.Addr, own []netip.Addr) bool {
 
 func embedded(a netip.Addr) netip.Addr { return netip.AddrFrom4([4]byte(a.AsSlice()[12:])) }
 
-// Refuses reports whether a valid IPv6 packet is a SYN or ICMPv6 to an address without a route. UDP is not looked up for
-// each datagram: when its socket finds no route, the stack sends the same answer.
+// Refuses reports whether a valid IPv6 packet is a TCP SYN or ICMPv6 message to an address without a route. UDP skips this
+// lookup: the stack sends the same ICMP error when the socket finds no route.
 func (u *Userspace) Refuses(packet []byte) bool {
 	ip, segment := header.IPv6(packet), header.TCP(packet[header.IPv6MinimumSize:])
 	syn := ip.TransportProtocol() == header.TCPProtocolNumber && len(segment) >= header.TCPMinimumSize &&
@@ -66,10 +67,10 @@ const (
 	routeCacheSize = 4096 // destinations
 )
 
-// routeCache keeps the answers of UserspaceConfig.Routed, each of which may cost a socket.
+// routeCache caches the results of UserspaceConfig.Routed, because each call may open a socket.
 type routeCache struct {
 	mu      sync.Mutex
-	expires time.Time // of all answers
+	expires time.Time // for all entries
 	answers map[netip.Addr]bool
 }
 

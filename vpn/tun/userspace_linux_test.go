@@ -165,7 +165,7 @@ func newRawUserspace(t *testing.T) *rawUserspace {
 }
 
 // expectProblem sends a packet, and checks that an ICMP error about it comes back.
-func (r *rawUserspace) expectProblem(packet []byte, want problem) {
+func (r *rawUserspace) expectProblem(packet []byte, want icmpError) {
 	r.t.Helper()
 	r.Write([][]byte{packet}, 0)
 	bufs, sizes := [][]byte{make([]byte, 1<<16)}, []int{0}
@@ -175,7 +175,7 @@ func (r *rawUserspace) expectProblem(packet []byte, want problem) {
 	answer, from, to, _ := ParseIP(bufs[0][:sizes[0]])
 	ip := byFamily(from, ipv4Header, ipv6Header)
 	message, addresses := answer[ip:], byFamily(from, 12, 8)
-	if got := (problem{from: from, kind: message[0], code: message[1]}); got != want {
+	if got := (icmpError{from: from, kind: message[0], code: message[1]}); got != want {
 		r.t.Fatalf("answered with %+v, want %+v", got, want)
 	}
 	// Who gets it finds the socket by addresses, and by ports or identifier.

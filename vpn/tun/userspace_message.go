@@ -7,30 +7,30 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 )
 
-// The header of an ICMP message, in both families.
+// Size and field offsets of the ICMP and ICMPv6 header.
 const (
 	icmpHeader   = 8
 	icmpChecksum = 2 // offset
 	echoID       = 4 // offset
 )
 
-// problem is an ICMP error, in the numbers of its sender's family.
-type problem struct {
-	from       netip.Addr // zero: there is none
+// icmpError is an ICMP error. Type and code are those of the sender's address family.
+type icmpError struct {
+	from       netip.Addr // sender; zero means no error
 	kind, code uint8
 	mtu        uint32 // bytes, if a packet was too big
 }
 
-func hostUnreachable(from netip.Addr) problem {
-	return problem{from: from, kind: byFamily[uint8](from, 3, 1), code: byFamily[uint8](from, 1, 3)}
+func hostUnreachable(from netip.Addr) icmpError {
+	return icmpError{from: from, kind: byFamily[uint8](from, 3, 1), code: byFamily[uint8](from, 1, 3)}
 }
 
-func portUnreachable(from netip.Addr) problem {
-	return problem{from: from, kind: byFamily[uint8](from, 3, 1), code: byFamily[uint8](from, 3, 4)}
+func portUnreachable(from netip.Addr) icmpError {
+	return icmpError{from: from, kind: byFamily[uint8](from, 3, 1), code: byFamily[uint8](from, 3, 4)}
 }
 
-func timeExceeded(from netip.Addr) problem {
-	return problem{from: from, kind: byFamily[uint8](from, 11, 3)}
+func timeExceeded(from netip.Addr) icmpError {
+	return icmpError{from: from, kind: byFamily[uint8](from, 11, 3)}
 }
 
 func icmpOf(a netip.Addr) uint8        { return byFamily[uint8](a, protocolICMP, protocolICMPv6) }
@@ -44,10 +44,10 @@ func byFamily[T any](a netip.Addr, ipv4, ipv6 T) T {
 	return ipv6
 }
 
-// message returns the ICMP message about a packet from src to dst, whose IP header it rebuilds.
-func (p problem) message(src, dst netip.Addr, protocol uint8, about []byte) []byte {
+// message builds the ICMP error message for a packet from src to dst, reconstructing the quoted IP header.
+func (p icmpError) message(src, dst netip.Addr, protocol uint8, about []byte) []byte {
 	ip := byFamily(src, ipv4Header, ipv6Header)
-	quoted := about[:min(len(about), byFamily(src, mostQuoted4, mostQuoted6)-2*ip-icmpHeader)]
+	quoted := about[:min(len(about), byFamily(src, maxErrorSize4, maxErrorSize6)-2*ip-icmpHeader)]
 	b := append(make([]byte, icmpHeader+ip, icmpHeader+ip+len(quoted)), quoted...)
 	b[0], b[1] = p.kind, p.code
 	be.PutUint32(b[4:], p.mtu)
@@ -72,7 +72,7 @@ func udpMessage(src, dst netip.AddrPort, payload []byte) []byte {
 	header.UDP(b).Encode(&header.UDPFields{SrcPort: src.Port(), DstPort: dst.Port(), Length: uint16(len(b))})
 	checksum := ^messageSum(src.Addr(), dst.Addr(), protocolUDP, b)
 	if checksum == 0 {
-		checksum = 0xffff // 0 says that there is none (RFC 768)
+		checksum = 0xffff // 0 means no checksum (RFC 768)
 	}
 	le.PutUint16(b[udpChecksum:], checksum)
 	return b
@@ -83,7 +83,8 @@ func setICMPChecksum(src, dst netip.Addr, message []byte) {
 	le.PutUint16(message[icmpChecksum:], ^messageSum(src, dst, icmpOf(dst), message))
 }
 
-// messageSum is the sum of a message and its pseudo header, which ICMP for IPv4 lacks. It is 0xffff if the message is intact.
+// messageSum returns the ones' complement sum of a message and, except for ICMPv4, its pseudo header. It is 0xffff for an intact
+// message.
 func messageSum(src, dst netip.Addr, protocol uint8, message []byte) uint16 {
 	if protocol == protocolICMP {
 		return fold(sum(message, 0))

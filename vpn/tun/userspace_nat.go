@@ -7,12 +7,12 @@ import (
 	"time"
 )
 
-// How long a flow lasts after its last packet in either direction.
+// Idle timeouts of flows, counted from the last packet in either direction.
 const (
 	answeredIdle   = 3 * time.Minute  // RFC 4787 REQ-5
 	unansweredIdle = 30 * time.Second // as in Linux
-	questionIdle   = 10 * time.Second // of DNS and echo
-	sweepInterval  = 10 * time.Second // between two looks at the flows of a mapping
+	queryIdle      = 10 * time.Second // for DNS and echo
+	sweepInterval  = 10 * time.Second // how often a mapping's flows are checked for expiry
 
 	dnsPort = 53
 )
@@ -22,28 +22,30 @@ var (
 	errNoRoute = errors.New("no route")
 )
 
-// socket is a socket of the host, for UDP or for echo requests. The data of the first is a datagram's payload, that of the
-// second a whole ICMP message, whose peers have port 0.
+// socket is a host socket for UDP or ICMP echo. For UDP, data is the payload. For echo, data is the whole ICMP message and peers
+// have port 0.
 type socket interface {
-	// send does not block, may change data, and keeps none. Its error is errNoRoute if the sender is to be told so.
+	// send sends data without blocking. It may modify data but does not retain it. errNoRoute means the device should get an
+	// ICMP error.
 	send(data []byte, to netip.AddrPort, ttl uint8) error
-	// receive passes on what arrives until the socket is closed or fails. arrived may change the data, and keeps none.
-	receive(arrived func(arrival))
-	// close may be called more than once, and by arrived.
+	// receive calls deliver for each message until the socket is closed or fails. deliver may modify the data but must not
+	// retain it.
+	receive(deliver func(inboundMessage))
+	// close may be called more than once, also from deliver.
 	close()
 }
 
-// arrival is data from a peer, or an ICMP error about data that was sent to it.
-type arrival struct {
-	peer    netip.AddrPort
-	data    []byte // with a problem: what the error quotes, perhaps nothing
-	problem problem
+// inboundMessage is data from a peer, or an ICMP error about data sent to that peer.
+type inboundMessage struct {
+	peer      netip.AddrPort
+	data      []byte // for an ICMP error: the quoted data, possibly empty
+	icmpError icmpError
 }
 
-// translator is a NAT for the UDP datagrams or the echo requests of devices, like Linux's masquerade. Whatever a device sends
-// from one port leaves by one socket, and only the peers that it has sent to may answer (RFC 4787: endpoint-independent
-// mapping, address and port-dependent filtering), so that STUN and hole punching work. Unlike Linux it does not keep the
-// device's port: devices could take those of the host's services.
+// translator is a NAT for the UDP datagrams or echo requests of devices, like Linux's masquerade. Each device port maps to one
+// host socket, and only peers that the device has sent to may reply (RFC 4787: endpoint-independent mapping, address and
+// port-dependent filtering), so STUN and hole punching work. Unlike Linux it does not preserve the source port, or devices could
+// occupy the ports of the host's services.
 type translator struct {
 	echo           bool
 	open           func(first netip.AddrPort) (socket, error)
@@ -56,18 +58,18 @@ type translator struct {
 	mappings map[netip.AddrPort]*mapping
 }
 
-// toDeviceFunc sends a message, all that follows an IP header, to a device. It does not block, and keeps nothing.
+// toDeviceFunc sends an IP payload to a device. It does not block or retain message.
 type toDeviceFunc func(src, dst netip.Addr, protocol uint8, message []byte)
 
 func newTranslator(open func(netip.AddrPort) (socket, error), toDevice toDeviceFunc, sockets, flows *Quota) *translator {
 	return &translator{open: open, toDevice: toDevice, sockets: sockets, flows: flows, mappings: map[netip.AddrPort]*mapping{}}
 }
 
-// mapping is the socket that stands for a port of a device, or for its echo identifier.
+// mapping is a NAT mapping: the host socket for one device port or echo identifier.
 type mapping struct {
 	device  netip.AddrPort
 	socket  socket
-	flows   map[netip.AddrPort]*natFlow // by peer; the mapping ends with the last one
+	flows   map[netip.AddrPort]*natFlow // by peer; the mapping is deleted with its last flow
 	sweeper *time.Timer
 	release func()
 }
@@ -75,7 +77,7 @@ type mapping struct {
 type natFlow struct {
 	last     time.Time
 	answered bool
-	pending  int // sent, less received
+	pending  int // packets sent minus packets received
 	release  func()
 }
 
@@ -83,15 +85,15 @@ func (f *natFlow) expired(peer netip.AddrPort, now time.Time) bool {
 	idle := unansweredIdle
 	switch {
 	case peer.Port() == dnsPort || peer.Port() == 0:
-		idle = questionIdle
+		idle = queryIdle
 	case f.answered:
 		idle = answeredIdle
 	}
 	return now.Sub(f.last) >= idle
 }
 
-// forward sends data of a device to a peer. It may change data, and keeps none. Its error is errQuota, errNoRoute or one
-// of the host.
+// forward sends a device's data to a peer. It may modify data but does not retain it. It returns errQuota, errNoRoute or a
+// socket error.
 func (n *translator) forward(device, peer netip.AddrPort, data []byte, ttl uint8) error {
 	m, err := n.outbound(device, peer)
 	if err == nil {
@@ -105,7 +107,7 @@ func (n *translator) forward(device, peer netip.AddrPort, data []byte, ttl uint8
 	return err
 }
 
-// outbound notes a packet of a device in its flow, and makes the flow and its mapping if they are new.
+// outbound records an outgoing packet in its flow, creating the flow and its mapping if necessary.
 func (n *translator) outbound(device, peer netip.AddrPort) (*mapping, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -130,7 +132,7 @@ func (n *translator) outbound(device, peer netip.AddrPort) (*mapping, error) {
 	return m, nil
 }
 
-// addMapping needs n.mu.
+// addMapping opens a socket for a device port. n.mu must be held.
 func (n *translator) addMapping(device, first netip.AddrPort) (*mapping, error) {
 	if n.closed {
 		return nil, errQuota
@@ -148,15 +150,15 @@ func (n *translator) addMapping(device, first netip.AddrPort) (*mapping, error) 
 	m.sweeper = time.AfterFunc(sweepInterval, func() { n.sweep(m) })
 	n.mappings[device] = m
 	n.wg.Go(func() {
-		s.receive(func(a arrival) { n.inbound(m, a) })
+		s.receive(func(a inboundMessage) { n.inbound(m, a) })
 		n.drop(m, func(netip.AddrPort, *natFlow) bool { return true })
 	})
 	return m, nil
 }
 
-// inbound passes on what belongs to a flow.
-func (n *translator) inbound(m *mapping, a arrival) {
-	failed, now := a.problem.from.IsValid(), time.Now()
+// inbound forwards a message to the device if it belongs to a live flow.
+func (n *translator) inbound(m *mapping, a inboundMessage) {
+	failed, now := a.icmpError.from.IsValid(), time.Now()
 	n.mu.Lock()
 	f := m.flows[a.peer]
 	if f == nil || f.expired(a.peer, now) {
@@ -171,17 +173,17 @@ func (n *translator) inbound(m *mapping, a arrival) {
 	n.mu.Unlock()
 
 	if failed {
-		n.report(m.device, a.peer, a.data, a.problem)
+		n.report(m.device, a.peer, a.data, a.icmpError)
 	} else {
 		n.toDevice(a.peer.Addr(), m.device.Addr(), n.protocol(a.peer), n.message(a.peer, m.device, m.device.Port(), a.data))
 	}
-	if done { // resolvers take a new port for each question
+	if done { // DNS resolvers use a new port for each query
 		n.drop(m, func(p netip.AddrPort, f *natFlow) bool { return p == a.peer && f.pending <= 0 })
 	}
 }
 
-// report tells a device of a problem with data that it has sent.
-func (n *translator) report(device, peer netip.AddrPort, data []byte, p problem) {
+// report sends a device an ICMP error about data that it sent.
+func (n *translator) report(device, peer netip.AddrPort, data []byte, p icmpError) {
 	about := n.message(device, peer, device.Port(), data)
 	n.toDevice(p.from, device.Addr(), icmpOf(p.from), p.message(device.Addr(), peer.Addr(), n.protocol(peer), about))
 }
@@ -193,7 +195,7 @@ func (n *translator) protocol(peer netip.AddrPort) uint8 {
 	return protocolUDP
 }
 
-// message returns what follows the IP header of a packet with a socket's data. id is the device's echo identifier.
+// message builds the IP payload (UDP or ICMP) for a socket's data. id is the device's echo identifier.
 func (n *translator) message(src, dst netip.AddrPort, id uint16, data []byte) []byte {
 	if !n.echo {
 		return udpMessage(src, dst, data)
@@ -213,7 +215,7 @@ func (n *translator) sweep(m *mapping) {
 	}
 }
 
-// drop ends those flows of a mapping that over selects, and the mapping if none is left.
+// drop deletes the flows of m for which over returns true, and closes m if no flow remains.
 func (n *translator) drop(m *mapping, over func(netip.AddrPort, *natFlow) bool) {
 	n.mu.Lock()
 	for peer, f := range m.flows {
@@ -234,7 +236,7 @@ func (n *translator) drop(m *mapping, over func(netip.AddrPort, *natFlow) bool) 
 	}
 }
 
-// close ends all mappings and waits for them.
+// close closes all mappings and waits for their goroutines.
 func (n *translator) close() {
 	n.mu.Lock()
 	n.closed = true

@@ -13,21 +13,21 @@ import (
 
 // fakeSocket receives what the test puts into it.
 type fakeSocket struct {
-	arrivals chan arrival
+	arrivals chan inboundMessage
 	closed   chan struct{}
 	once     sync.Once
 	mirror   bool // what is sent comes back, as data and as an error
 }
 
 func newFakeSocket(mirror bool) *fakeSocket {
-	return &fakeSocket{arrivals: make(chan arrival, 16), closed: make(chan struct{}), mirror: mirror}
+	return &fakeSocket{arrivals: make(chan inboundMessage, 16), closed: make(chan struct{}), mirror: mirror}
 }
 
 func (s *fakeSocket) send(data []byte, to netip.AddrPort, _ uint8) error {
-	for _, p := range []problem{{}, portUnreachable(to.Addr())} {
+	for _, p := range []icmpError{{}, portUnreachable(to.Addr())} {
 		if s.mirror {
 			select {
-			case s.arrivals <- arrival{to, bytes.Clone(data), p}:
+			case s.arrivals <- inboundMessage{to, bytes.Clone(data), p}:
 			default:
 			}
 		}
@@ -35,11 +35,11 @@ func (s *fakeSocket) send(data []byte, to netip.AddrPort, _ uint8) error {
 	return nil
 }
 
-func (s *fakeSocket) receive(arrived func(arrival)) {
+func (s *fakeSocket) receive(deliver func(inboundMessage)) {
 	for {
 		select {
 		case a := <-s.arrivals:
-			arrived(a)
+			deliver(a)
 		case <-s.closed:
 			return
 		}
@@ -76,7 +76,7 @@ func withNAT(t *testing.T, f func(t *testing.T, n *testNAT)) {
 
 // answers reports whether a datagram at the first socket reaches the device.
 func (n *testNAT) answers(peer netip.AddrPort) bool {
-	n.opened[0].arrivals <- arrival{peer: peer}
+	n.opened[0].arrivals <- inboundMessage{peer: peer}
 	synctest.Wait()
 	select {
 	case <-n.delivered:
@@ -201,7 +201,7 @@ func TestQuotaOfBranches(t *testing.T) {
 
 // Eight devices, each with an IPv4 and an IPv6 address, take all that they can.
 func TestQuotaLeavesRoomForOthers(t *testing.T) {
-	q := NewQuota(mostConns, connsEach, noBranch)
+	q := NewQuota(maxConns, connsEach, noBranch)
 	var got []int
 	for i := range 17 {
 		n := 0

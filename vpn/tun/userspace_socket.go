@@ -12,15 +12,15 @@ import (
 )
 
 const (
-	socketBuffer = 256 << 10             // bytes; the default of macOS does not take a datagram above 9 KB
-	longestSend  = 20 * time.Millisecond // only Windows may hold a sender up
+	socketBuffer = 256 << 10             // bytes; the macOS default rejects datagrams above 9 KB
+	longestSend  = 20 * time.Millisecond // write timeout; only on Windows can a send block
 )
 
-// datagrams are buffers for the largest datagram. A socket takes one only when something has arrived.
+// datagrams pools buffers of the maximum datagram size. A socket takes a buffer only when it is readable.
 var datagrams = sync.Pool{New: func() any { return new([1 << 16]byte) }}
 
-// portableSocket is the UDP socket of systems that report ICMP errors to connected sockets only: all but Linux. It is
-// connected while it has one peer, as most have. For a second one an unconnected socket takes over its port.
+// portableSocket is the UDP socket for systems other than Linux, which report ICMP errors only to connected sockets. It stays
+// connected while it has a single peer, which is the common case. For a second peer it is reopened unconnected on the same port.
 type portableSocket struct {
 	mu     sync.Mutex // guards the fields below
 	conn   *net.UDPConn
@@ -46,7 +46,7 @@ func openPortable(first netip.AddrPort) (socket, error) {
 }
 
 func (s *portableSocket) use(c *net.UDPConn) {
-	_, _ = c.SetReadBuffer(socketBuffer), c.SetWriteBuffer(socketBuffer) // else the defaults have to do
+	_, _ = c.SetReadBuffer(socketBuffer), c.SetWriteBuffer(socketBuffer) // best effort
 	s.conn = c
 }
 
@@ -61,16 +61,16 @@ func (s *portableSocket) send(data []byte, to netip.AddrPort, _ uint8) (err erro
 			return err
 		}
 	}
-	_ = s.conn.SetWriteDeadline(time.Now().Add(longestSend)) // if it is closed, the write says so
+	_ = s.conn.SetWriteDeadline(time.Now().Add(longestSend)) // if the socket is closed, the write fails too
 	if !s.only.IsValid() {
 		_, err = s.conn.WriteToUDPAddrPort(data, to)
-	} else if _, err = s.conn.Write(data); isRefusal(err) { // of an earlier datagram
+	} else if _, err = s.conn.Write(data); isRefusal(err) { // the error belongs to an earlier datagram
 		_, err = s.conn.Write(data)
 	}
 	return routeError(err)
 }
 
-// disconnect needs s.mu. If it fails, the socket is closed.
+// disconnect reopens the socket unconnected on the same port. On failure the socket is closed. s.mu must be held.
 func (s *portableSocket) disconnect() error {
 	network, port := byFamily(s.only.Addr(), "udp4", "udp6"), s.conn.LocalAddr().(*net.UDPAddr).Port
 	s.conn.Close()
@@ -84,7 +84,7 @@ func (s *portableSocket) disconnect() error {
 	return nil
 }
 
-func (s *portableSocket) receive(arrived func(arrival)) {
+func (s *portableSocket) receive(deliver func(inboundMessage)) {
 	for {
 		s.mu.Lock()
 		c, only, closed := s.conn, s.only, s.closed
@@ -92,19 +92,19 @@ func (s *portableSocket) receive(arrived func(arrival)) {
 		if closed {
 			return
 		}
-		switch err := readDatagram(c, arrived); {
+		switch err := readDatagram(c, deliver); {
 		case err == nil || errors.Is(err, net.ErrClosed):
 		case isRefusal(err):
-			arrived(arrival{peer: only, problem: portUnreachable(only.Addr())})
+			deliver(inboundMessage{peer: only, icmpError: portUnreachable(only.Addr())})
 		case routeError(err) == errNoRoute:
-			arrived(arrival{peer: only, problem: hostUnreachable(only.Addr())})
-		case !errors.Is(err, syscall.EMSGSIZE): // the host has learned the path's MTU
+			deliver(inboundMessage{peer: only, icmpError: hostUnreachable(only.Addr())})
+		case !errors.Is(err, syscall.EMSGSIZE): // EMSGSIZE only signals a new path MTU
 			return
 		}
 	}
 }
 
-func readDatagram(c *net.UDPConn, arrived func(arrival)) error {
+func readDatagram(c *net.UDPConn, deliver func(inboundMessage)) error {
 	raw, err := c.SyscallConn()
 	if err != nil {
 		return err
@@ -116,7 +116,7 @@ func readDatagram(c *net.UDPConn, arrived func(arrival)) error {
 	defer datagrams.Put(b)
 	n, from, err := c.ReadFromUDPAddrPort(b[:])
 	if err == nil {
-		arrived(arrival{peer: from, data: b[:n]})
+		deliver(inboundMessage{peer: from, data: b[:n]})
 	}
 	return err
 }
@@ -128,7 +128,7 @@ func (s *portableSocket) close() {
 	s.conn.Close()
 }
 
-// routeError returns errNoRoute for the errors that mean it, and others as they are.
+// routeError maps the system's "no route" errors to errNoRoute and returns other errors unchanged.
 func routeError(err error) error {
 	for _, known := range noRouteErrors {
 		if errors.Is(err, known) {

@@ -12,12 +12,12 @@ func openUDP(first netip.AddrPort) (socket, error) { return openPortable(first) 
 
 func prepareSocket(fd int, _ netip.Addr) error {
 	for _, option := range []int{unix.SO_RCVBUF, unix.SO_SNDBUF} {
-		_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, option, socketBuffer) // else the default has to do
+		_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, option, socketBuffer) // best effort
 	}
 	return nil
 }
 
-// setTTL leaves the host's own: nobody would learn where a lower one ran out.
+// setTTL keeps the host's default TTL, because these systems would not report "time exceeded" errors to the socket.
 func setTTL(int, netip.Addr, uint8) error { return nil }
 
-func readProblem(int, []byte) (arrival, bool) { return arrival{}, false }
+func readICMPError(int, []byte) (inboundMessage, bool) { return inboundMessage{}, false }

@@ -20,14 +20,15 @@ var noRouteErrors = []error{unix.ENETUNREACH, unix.EHOSTUNREACH, unix.EHOSTDOWN,
 
 func isRefusal(err error) bool { return errors.Is(err, unix.ECONNREFUSED) }
 
-// forbidBroadcast undoes what package net does to every UDP socket. A broadcast would reach the host's own services, too.
+// forbidBroadcast clears SO_BROADCAST, which package net sets on every UDP socket. A broadcast would reach the host's own
+// services.
 func forbidBroadcast(fd uintptr) error {
 	return unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_BROADCAST, 0)
 }
 
 func reportRefusals(syscall.Conn) {}
 
-// awaitDatagram returns when a read would not wait, or with the socket's pending error.
+// awaitDatagram blocks until the socket is readable, or returns the socket's pending error.
 func awaitDatagram(raw syscall.RawConn) (err error) {
 	failed := raw.Read(func(fd uintptr) bool {
 		for err = unix.EINTR; err == unix.EINTR; {
@@ -47,11 +48,11 @@ func descriptorLimit() int {
 	return int(min(limit.Cur, math.MaxInt32))
 }
 
-// unixSocket is an unconnected socket for datagrams of any protocol. On Linux it keeps their TTL and receives ICMP errors.
+// unixSocket is an unconnected datagram socket for any protocol. On Linux it preserves the TTL and receives ICMP errors.
 type unixSocket struct {
 	file *os.File
 	raw  syscall.RawConn
-	ttl  uint8 // as it was set last; guarded by the lock of raw.Write
+	ttl  uint8 // last value set; guarded by the lock of raw.Write
 }
 
 func openUnix(family netip.Addr, kind, protocol int) (*unixSocket, error) {
@@ -84,7 +85,7 @@ func (s *unixSocket) send(data []byte, to netip.AddrPort, ttl uint8) (err error)
 		if ttl != s.ttl && setTTL(int(fd), to.Addr(), ttl) == nil {
 			s.ttl = ttl
 		}
-		// The first error may be that of an earlier datagram, to another peer.
+		// Retry once: the first error may belong to an earlier datagram to another peer.
 		if err = unix.Sendto(int(fd), data, 0, address); err != nil && err != unix.EAGAIN {
 			err = unix.Sendto(int(fd), data, 0, address)
 		}
@@ -93,10 +94,10 @@ func (s *unixSocket) send(data []byte, to netip.AddrPort, ttl uint8) (err error)
 	return routeError(cmp.Or(failed, err))
 }
 
-func (s *unixSocket) receive(arrived func(arrival)) {
+func (s *unixSocket) receive(deliver func(inboundMessage)) {
 	for {
 		var b *[1 << 16]byte
-		var a arrival
+		var a inboundMessage
 		err := s.raw.Read(func(fd uintptr) (ok bool) {
 			b = datagrams.Get().(*[1 << 16]byte)
 			if a, ok = readUnix(int(fd), b[:]); !ok {
@@ -108,19 +109,20 @@ func (s *unixSocket) receive(arrived func(arrival)) {
 			return
 		}
 		if a.peer.IsValid() {
-			arrived(a) // outside raw.Read, for which close waits
+			deliver(a) // outside raw.Read, because close waits for Read
 		}
 		datagrams.Put(b)
 	}
 }
 
-// readUnix returns false if nothing waits, and an arrival without a peer for what is of no use.
-func readUnix(fd int, b []byte) (arrival, bool) {
+// readUnix reads a datagram or an ICMP error. It returns false if none is queued, and a message without a peer for input to
+// ignore.
+func readUnix(fd int, b []byte) (inboundMessage, bool) {
 	n, from, err := unix.Recvfrom(fd, b, 0)
 	if err == nil {
-		return arrival{peer: addrPortOf(from), data: b[:n]}, true
+		return inboundMessage{peer: addrPortOf(from), data: b[:n]}, true
 	}
-	a, ok := readProblem(fd, b)
+	a, ok := readICMPError(fd, b)
 	return a, ok || err != unix.EAGAIN
 }
 
@@ -139,15 +141,15 @@ func (s *unixSocket) close() { s.file.Close() }
 // echoSocket sends echo requests under one identifier.
 type echoSocket struct {
 	*unixSocket
-	shared bool   // it receives the ICMP messages of the whole host. A ping socket of Linux has an identifier of the kernel's
+	shared bool   // receives all of the host's ICMP messages, unlike a Linux ping socket
 	id     uint16 // if shared
-	free   func() // gives id back
+	free   func() // releases id
 }
 
 // echoIDs are the identifiers of the shared echo sockets of this process.
 var echoIDs sync.Map
 
-// openEcho opens a ping socket, which Linux and macOS have, or else a raw one.
+// openEcho opens a ping socket (Linux and macOS), falling back to a raw socket.
 func openEcho(first netip.AddrPort) (socket, error) {
 	protocol := int(icmpOf(first.Addr()))
 	s, err := openUnix(first.Addr(), unix.SOCK_DGRAM, protocol)
@@ -173,25 +175,25 @@ func openEcho(first netip.AddrPort) (socket, error) {
 
 func (s *echoSocket) send(data []byte, to netip.AddrPort, ttl uint8) error {
 	be.PutUint16(data[echoID:], s.id)
-	setICMPChecksum(to.Addr(), to.Addr(), data) // that of IPv6 needs the source, and is made again by the kernel
+	setICMPChecksum(to.Addr(), to.Addr(), data) // for IPv6 the kernel recomputes it with the real source
 	return s.unixSocket.send(data, to, ttl)
 }
 
-func (s *echoSocket) receive(arrived func(arrival)) {
-	s.unixSocket.receive(func(a arrival) {
+func (s *echoSocket) receive(deliver func(inboundMessage)) {
+	s.unixSocket.receive(func(a inboundMessage) {
 		peer := a.peer.Addr()
 		want := echoReplyOf(peer)
-		if a.problem.from.IsValid() {
+		if a.icmpError.from.IsValid() {
 			want = echoRequestOf(peer)
 		} else if s.shared && peer.Is4() && len(a.data) > 0 {
-			a.data = a.data[min(len(a.data), int(a.data[0]&15)*4):] // the IP header
+			a.data = a.data[min(len(a.data), int(a.data[0]&15)*4):] // strip the IP header
 			if messageSum(peer, peer, protocolICMP, a.data) != 0xffff {
 				return
 			}
 		}
 		if len(a.data) >= icmpHeader && a.data[0] == want && (!s.shared || be.Uint16(a.data[echoID:]) == s.id) {
 			a.peer = netip.AddrPortFrom(peer, 0)
-			arrived(a)
+			deliver(a)
 		}
 	})
 }

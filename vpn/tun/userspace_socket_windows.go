@@ -21,12 +21,14 @@ func isRefusal(err error) bool {
 
 func openUDP(first netip.AddrPort) (socket, error) { return openPortable(first) }
 
-// forbidBroadcast undoes what package net does to every UDP socket. A broadcast would reach the host's own services, too.
+// forbidBroadcast clears SO_BROADCAST, which package net sets on every UDP socket. A broadcast would reach the host's own
+// services.
 func forbidBroadcast(fd uintptr) error {
 	return windows.SetsockoptInt(windows.Handle(fd), windows.SOL_SOCKET, windows.SO_BROADCAST, 0)
 }
 
-// reportRefusals has reads fail after "port unreachable", which package net switches off. Without it devices wait in vain.
+// reportRefusals makes reads fail after an ICMP "port unreachable", which package net disables. Otherwise devices would time
+// out.
 func reportRefusals(c syscall.Conn) {
 	if raw, err := c.SyscallConn(); err == nil {
 		_ = raw.Control(func(fd uintptr) {
@@ -36,8 +38,8 @@ func reportRefusals(c syscall.Conn) {
 	}
 }
 
-// awaitDatagram returns when a read would not wait, or with the socket's pending error. Between two calls of its function,
-// Read peeks at the next datagram.
+// awaitDatagram blocks until the socket is readable, or returns the socket's pending error. raw.Read peeks at the next datagram
+// between two calls of its callback.
 func awaitDatagram(raw syscall.RawConn) error {
 	calls := 0
 	err := raw.Read(func(uintptr) bool { calls++; return calls > 1 })
@@ -60,17 +62,17 @@ var (
 
 const (
 	echoTimeout   = 4000 // milliseconds, as ping.exe waits
-	echoesPending = 8    // of one socket; each takes a thread
-	echoSlack     = 256  // bytes of a reply's buffer beside the data: its struct, an ICMP error, an IO_STATUS_BLOCK
+	echoesPending = 8    // per socket; each request blocks a thread
+	echoSlack     = 256  // extra bytes in a reply buffer, for the struct, an ICMP error and an IO_STATUS_BLOCK
 )
 
-// echoThreads bounds the requests of all sockets.
+// echoThreads limits the pending echo requests of all sockets.
 var echoThreads = make(chan struct{}, 512)
 
 // echoSocket sends echo requests by the IP Helper API, which needs no privileges and matches the replies itself.
 type echoSocket struct {
-	pending chan struct{} // one for each request that waits
-	replies chan arrival
+	pending chan struct{} // semaphore for pending requests
+	replies chan inboundMessage
 	closed  chan struct{}
 	once    sync.Once
 }
@@ -79,7 +81,7 @@ func openEcho(netip.AddrPort) (socket, error) {
 	if err := errors.Join(icmpSendEcho2.Find(), icmp6SendEcho2.Find()); err != nil {
 		return nil, fmt.Errorf("%w: %w", errNoEcho, err)
 	}
-	return &echoSocket{pending: make(chan struct{}, echoesPending), replies: make(chan arrival), closed: make(chan struct{})}, nil
+	return &echoSocket{pending: make(chan struct{}, echoesPending), replies: make(chan inboundMessage), closed: make(chan struct{})}, nil
 }
 
 func (s *echoSocket) send(data []byte, to netip.AddrPort, _ uint8) error {
@@ -93,10 +95,10 @@ func (s *echoSocket) send(data []byte, to netip.AddrPort, _ uint8) error {
 	message := slices.Clone(data)
 	go func() { // cannot be interrupted, so close does not wait for it
 		defer func() { <-echoThreads; <-s.pending }()
-		if payload, ok := askEcho(to.Addr(), message[icmpHeader:]); ok {
+		if payload, ok := sendEcho(to.Addr(), message[icmpHeader:]); ok {
 			message[0] = echoReplyOf(to.Addr())
 			select {
-			case s.replies <- arrival{peer: to, data: append(message[:icmpHeader], payload...)}:
+			case s.replies <- inboundMessage{peer: to, data: append(message[:icmpHeader], payload...)}:
 			case <-s.closed:
 			}
 		}
@@ -113,8 +115,8 @@ func tryAcquire(semaphore chan<- struct{}) bool {
 	}
 }
 
-// askEcho sends an echo request, and returns the payload of the destination's reply.
-func askEcho(dst netip.Addr, payload []byte) ([]byte, bool) {
+// sendEcho sends an echo request and returns the payload of the reply.
+func sendEcho(dst netip.Addr, payload []byte) ([]byte, bool) {
 	handle, _, _ := byFamily(dst, icmpCreateFile, icmp6CreateFile).Call()
 	if windows.Handle(handle) == windows.InvalidHandle {
 		return nil, false
@@ -143,11 +145,11 @@ func askEcho(dst netip.Addr, payload []byte) ([]byte, bool) {
 	return reply[at : at+size], true
 }
 
-func (s *echoSocket) receive(arrived func(arrival)) {
+func (s *echoSocket) receive(deliver func(inboundMessage)) {
 	for {
 		select {
 		case a := <-s.replies:
-			arrived(a)
+			deliver(a)
 		case <-s.closed:
 			return
 		}

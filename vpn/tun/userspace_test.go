@@ -671,7 +671,7 @@ func TestUserspaceDialsPerDevice(t *testing.T) {
 	if send.Max > 1<<20 || receive.Max > 1<<20 || send.Default > 256<<10 || receive.Default > 256<<10 {
 		t.Errorf("%+v, %+v", send, receive)
 	}
-	if dialsEach*4 > mostDials || dialsEach >= u.conns.each {
+	if dialsEach*4 > maxDials || dialsEach >= u.conns.each {
 		t.Errorf("%d dials of %d connections", dialsEach, u.conns.each)
 	}
 

@@ -20,17 +20,17 @@ import (
 )
 
 const (
-	settleTime   = 30 * time.Millisecond  // from a change of the host to the look at it: changes come in bursts
-	restLimit    = 400 * time.Millisecond // between looks that take long, at a host that changes all the time
-	retryPause   = 150 * time.Millisecond // after a failure
-	faultPause   = 2 * time.Second        // between attempts during a fault
-	failureLimit = 3                      // failures in a row that are a fault
-	fightLimit   = 6                      // times in a row that one part is put back, which are a fault
-	fightGap     = 1500 * time.Millisecond
+	settleTime    = 30 * time.Millisecond  // debounce delay: host changes come in bursts
+	maxCheckPause = 400 * time.Millisecond // cap on the pause after a slow check
+	retryPause    = 150 * time.Millisecond // after a failure
+	faultPause    = 2 * time.Second        // between attempts during a fault
+	failureLimit  = 3                      // consecutive failures that count as a fault
+	streakLimit   = 6                      // consecutive repairs of one part that count as a fault
+	streakGap     = 1500 * time.Millisecond
 )
 
-// subscribe has the kernel signal t.changed when interfaces, addresses, routes, rules, forwarding or nftables change. The
-// messages only wake it, so one that is lost to an overflow does no harm.
+// subscribe signals t.changed on netlink notifications about interfaces, addresses, routes, rules, forwarding or nftables. The
+// messages only trigger a check, so losing one to an overflow is harmless.
 func (t *Kernel) subscribe() error {
 	for protocol, groups := range map[int][]int{
 		unix.NETLINK_NETFILTER: {unix.NFNLGRP_NFTABLES},
@@ -71,19 +71,19 @@ func (t *Kernel) listen(socket *os.File) {
 	}
 }
 
-// isRenewal reports whether a message is about a deprecated address that was set, as a virtual address is several times
-// a second. If the address is new, its route causes another message.
+// isRenewal reports whether a message announces a deprecated address. Virtual addresses are renewed like this several times a
+// second. If the address is new, its route triggers another message.
 func isRenewal(message []byte) bool {
 	const kind, flags = 4, unix.NLMSG_HDRLEN + 2 // offsets of nlmsg_type and ifa_flags
 	return binary.NativeEndian.Uint16(message[kind:]) == unix.RTM_NEWADDR && message[flags]&unix.IFA_F_DEPRECATED != 0
 }
 
-// Watch puts back what other programs take away of the set-up, until ctx ends. It sleeps until the kernel tells of a
-// change, and calls report after each look at the host. It must run in the network namespace of Open, once at a time.
+// Watch repairs the host setup when other programs change it, until ctx is done. It sleeps until the kernel reports a change,
+// and calls report after each check. It must run in the same network namespace as Open, and not concurrently with itself.
 func (t *Kernel) Watch(ctx context.Context, report func(Host)) {
 	var r repairs
 	for {
-		pause, ok := t.look(&r)
+		pause, ok := t.checkHost(&r)
 		if !ok {
 			return
 		}
@@ -101,8 +101,8 @@ func (t *Kernel) Watch(ctx context.Context, report func(Host)) {
 	}
 }
 
-// look repairs the set-up and returns the least pause before the next look; false after Close.
-func (t *Kernel) look(r *repairs) (pause time.Duration, ok bool) {
+// checkHost repairs the setup and returns the minimum pause before the next check. ok is false after Close.
+func (t *Kernel) checkHost(r *repairs) (pause time.Duration, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.closed {
@@ -111,21 +111,21 @@ func (t *Kernel) look(r *repairs) (pause time.Duration, ok bool) {
 	begin := time.Now()
 	changed, err := t.reconcile()
 	if err == nil && t.Host().IPv6Disabled && ipv6Enabled(t.want.Name) {
-		changed = nil // added, not put back
+		changed = nil // IPv6 was just enabled, so this is not a repair
 	}
-	pause, news := r.add(begin, changed, err)
+	pause, shouldLog := r.add(begin, changed, err)
 	t.faulty = r.fault != nil
-	if news {
+	if shouldLog {
 		t.want.Log.Warn("another program changed the host's set-up; restored", "parts", strings.Join(changed, ", "))
 	}
-	t.survey(r.fault)
+	t.updateHost(r.fault)
 	if len(changed) == 0 {
-		pause = max(pause, min(5*time.Since(begin), restLimit))
+		pause = max(pause, min(5*time.Since(begin), maxCheckPause))
 	}
 	return pause, true
 }
 
-// repairs decides when putting the set-up back has failed: the host refuses, or another program undoes it each time.
+// repairs tracks repair attempts and detects a fault: the kernel rejects them, or another program keeps undoing them.
 type repairs struct {
 	fault    error
 	failures int // in a row
@@ -134,46 +134,47 @@ type repairs struct {
 
 type repair struct {
 	last, logged time.Time
-	streak       int // times, each within fightGap of the one before or during a fault
+	streak       int // consecutive repairs, each within streakGap of the last or during a fault
 }
 
-// add takes the result of reconcile. It returns the pause before the next, and whether to log: once a minute for a part.
-func (r *repairs) add(now time.Time, changed []string, err error) (pause time.Duration, news bool) {
+// add records a result of reconcile. It returns the pause before the next attempt, and whether to log (at most once a minute per
+// part).
+func (r *repairs) add(now time.Time, changed []string, err error) (pause time.Duration, shouldLog bool) {
 	if r.parts == nil {
 		r.parts = make(map[string]repair)
 	}
-	var fight error
+	var contention error
 	for _, name := range changed {
 		p := r.parts[name]
-		if now.Sub(p.last) > fightGap && r.fault == nil {
+		if now.Sub(p.last) > streakGap && r.fault == nil {
 			p.streak = 0
 		}
-		if p.streak++; p.streak >= fightLimit {
-			fight = fmt.Errorf("another program keeps changing the %s", name)
+		if p.streak++; p.streak >= streakLimit {
+			contention = fmt.Errorf("another program keeps changing the %s", name)
 		}
 		if now.Sub(p.logged) >= time.Minute {
-			p.logged, news = now, true
+			p.logged, shouldLog = now, true
 		}
 		p.last = now
 		r.parts[name] = p
 	}
 	if r.failures++; err == nil {
 		r.failures = 0
-	} else if r.failures < failureLimit && cmp.Or(r.fault, fight) == nil {
-		return retryPause, news
+	} else if r.failures < failureLimit && cmp.Or(r.fault, contention) == nil {
+		return retryPause, shouldLog
 	}
-	if r.fault = cmp.Or(fight, err); r.fault != nil {
-		return faultPause, news
+	if r.fault = cmp.Or(contention, err); r.fault != nil {
+		return faultPause, shouldLog
 	}
-	return 0, news
+	return 0, shouldLog
 }
 
-// Host returns the state of the host when Open or Watch last looked. It does not block.
+// Host returns the state of the host at the last check by Open or Watch. It does not block.
 func (t *Kernel) Host() Host { return *t.host.Load() }
 
-// survey finds out what Host and Refuses tell.
-func (t *Kernel) survey(fault error) {
-	c := t.possible()
+// updateHost recomputes the state that Host and Refuses report.
+func (t *Kernel) updateHost(fault error) {
+	c := t.effectiveConfig()
 	h := Host{Interface: c.Name, Fault: fault, BypassErr: t.bypassErr, IPv6Disabled: !ipv6Enabled(c.Name), OpenFirewall: c.OpenFirewall}
 	h.RuleTexts = t.nat.written.texts()
 	for _, f := range ipFamilies {
@@ -185,7 +186,7 @@ func (t *Kernel) survey(fault error) {
 	if h.Blocking, h.FirewallErr = BlockingChains(c.Name, tracked); h.FirewallErr == nil && len(untracked) > 0 {
 		h.Stateful, h.FirewallErr = blockingChains(c.Name, untracked, true)
 	}
-	if len(h.Blocking) > 0 { // after an error, no chain is blamed for a lost probe
+	if len(h.Blocking) > 0 { // on error the per-family lists stay empty
 		is4 := func(p netip.Prefix) bool { return p.Addr().Is4() }
 		is6 := func(p netip.Prefix) bool { return p.Addr().Is6() }
 		h.Blocking4, _ = BlockingChains(c.Name, slices.DeleteFunc(slices.Clone(tracked), is6))
@@ -201,7 +202,7 @@ func (t *Kernel) survey(fault error) {
 // internet6 is the global unicast space (RFC 4291 section 2.4).
 var internet6 = netip.MustParsePrefix("2000::/3")
 
-// routes6 returns the IPv6 destinations to which any routing table leads; nil if that is all the internet, or not known.
+// routes6 returns the IPv6 destinations of all routing tables, or nil if they cover the internet or cannot be read.
 func routes6() *bart.Lite {
 	routes, err := allRoutes(netlink.FAMILY_V6)
 	if err != nil {
@@ -221,8 +222,8 @@ func routes6() *bart.Lite {
 	return routed
 }
 
-// Refuses reports whether the host cannot carry a valid IPv6 packet. With IPv6 disabled the kernel would drop it in
-// silence; without a route it would answer only the first few of a burst.
+// Refuses reports whether the host cannot forward a valid IPv6 packet. With IPv6 disabled the kernel would drop it silently;
+// without a route it would send ICMP errors for only the first few packets of a burst.
 func (t *Kernel) Refuses(packet []byte) bool {
 	dst, routed := netip.AddrFrom16([16]byte(packet[24:])), t.routes6.Load()
 	return t.host.Load().IPv6Disabled || routed != nil && internet6.Contains(dst) && !routed.Contains(dst)

@@ -16,17 +16,17 @@ func TestRepairs(t *testing.T) {
 		fault   int // at which look it begins; 0: never
 	}{
 		{"reloads now and then", 2 * time.Second, table, nil, 0},
-		{"a fight", settleTime, table, nil, fightLimit},
+		{"a fight", settleTime, table, nil, streakLimit},
 		{"a refusal", settleTime, nil, errors.New("refused"), failureLimit},
 	} {
 		var r repairs
 		now, looks, lines := time.Now(), 0, 0
 		for end := now.Add(time.Minute); now.Before(end); {
-			pause, news := r.add(now, test.changed, test.err)
+			pause, shouldLog := r.add(now, test.changed, test.err)
 			if looks++; (r.fault != nil) != (test.fault > 0 && looks >= test.fault) {
 				t.Fatalf("%s: fault at look %d: %v", test.name, looks, r.fault)
 			}
-			if news {
+			if shouldLog {
 				lines++
 			}
 			now = now.Add(max(pause, test.every))

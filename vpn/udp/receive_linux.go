@@ -34,7 +34,7 @@ type mmsghdr struct {
 	n uint32
 }
 
-// controlBuffer has room for packet information and the size of segments.
+// controlBuffer has room for the PKTINFO and segment size control messages.
 type controlBuffer [16]uint64
 
 func (c *controlBuffer) bytes() *[128]byte { return (*[128]byte)(unsafe.Pointer(c)) }
@@ -84,7 +84,7 @@ func (r *receiver) Receive(batch []Segments) (int, error) {
 	return r.n, nil
 }
 
-// take describes the i-th message that was read. A truncated one counts as empty.
+// take fills s from the i-th message that was read. A truncated message counts as empty.
 func (r *receiver) take(i int, s *Segments) {
 	m := &r.messages[i]
 	s.N = int(m.n)
@@ -145,7 +145,7 @@ func (r *receiver) endpoint(e *Endpoint) conn.Endpoint {
 
 // copyOut returns a conn.ReceiveFunc for callers that cannot use Segments. One goroutine may call it at a time.
 func (r *receiver) copyOut() conn.ReceiveFunc {
-	var batch, rest, left []Segments // left: the part of rest, a copy of batch, that still has datagrams
+	var batch, rest, left []Segments // rest is a copy of batch; left is its unconsumed part
 	return func(buffers [][]byte, sizes []int, endpoints []conn.Endpoint) (n int, err error) {
 		if batch == nil {
 			batch, rest = NewSegments(), make([]Segments, maxBuffers)

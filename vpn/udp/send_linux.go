@@ -54,8 +54,8 @@ func newSendCall() *sendCall {
 	return x
 }
 
-// send sends messages. If segment is set, runs of messages leave as one datagram to be split. It stops at the first
-// error.
+// send sends messages and stops at the first error. If segment is set, runs of equal-sized messages are sent with one
+// UDP_SEGMENT call.
 func (s *socket) send(messages [][]byte, to *Endpoint, segment bool) error {
 	x := s.sends.Get().(*sendCall)
 	defer s.sends.Put(x)
@@ -84,8 +84,8 @@ func (s *socket) send(messages [][]byte, to *Endpoint, segment bool) error {
 	return nil
 }
 
-// equalSizes is how many of the messages one UDP_SEGMENT can send: all have the same size, only the last may be
-// shorter.
+// equalSizes returns how many leading messages one UDP_SEGMENT call can send: all must have the same size, except that the last
+// may be shorter.
 func equalSizes(messages [][]byte) int {
 	size, total := len(messages[0]), 0
 	for i, m := range messages {
@@ -140,7 +140,7 @@ func scopeOf(addr netip.Addr) (uint32, error) {
 	return uint32(i.Index), nil
 }
 
-// fill sets the messages, their source and how to split them. Adjacent messages become one vector.
+// fill sets the payload, source address and segment size. Messages that are adjacent in memory share one iovec.
 func (x *sendCall) fill(messages [][]byte, to *Endpoint) {
 	n := 0
 	var end uintptr
@@ -174,7 +174,7 @@ func (x *sendCall) fill(messages [][]byte, to *Endpoint) {
 	x.header.SetControllen(control)
 }
 
-// source requests the source address and interface and returns how many bytes of control that needs.
+// source adds a PKTINFO control message with the source address and interface, and returns its size.
 func (x *sendCall) source(to *Endpoint) int {
 	if to.src.Is4() {
 		info := (*unix.Inet4Pktinfo)(x.put(0, unix.IPPROTO_IP, unix.IP_PKTINFO, unix.SizeofInet4Pktinfo))

@@ -3,24 +3,24 @@ package udp
 
 import "golang.zx2c4.com/wireguard/conn"
 
-// SegmentBind is a conn.Bind that also gives datagrams as the kernel has merged them (UDP_GRO), without copying them.
+// SegmentBind is a conn.Bind that can also return datagrams as the kernel has merged them (UDP_GRO), without copying.
 type SegmentBind interface {
 	conn.Bind
-	// SegmentSockets is called once after Open; then Open's functions are not used. There are as many sockets for each
-	// shard as there are address families; those of shard i begin at i*families.
+	// SegmentSockets returns sockets to use instead of the receive functions from Open. Call it once after Open. Each shard has
+	// one socket per address family; those of shard i start at index i*families.
 	SegmentSockets() (sockets []Socket, families int)
 }
 
 // Socket is read by one goroutine.
 type Socket interface {
-	// Receive fills buffers and returns how many. Its errors are those of a conn.ReceiveFunc.
+	// Receive fills buffers and returns how many it filled. It returns the same errors as a conn.ReceiveFunc.
 	Receive([]Segments) (int, error)
 }
 
-// Segments is a buffer with datagrams of one sender side by side.
+// Segments is a buffer with consecutive datagrams from one sender.
 type Segments struct {
-	Buffer []byte // of the reader
-	N      int    // bytes in it
+	Buffer []byte // provided by the reader
+	N      int    // bytes used in Buffer
 	Size   int    // of each datagram but the last, which may be shorter
 	From   conn.Endpoint
 }

@@ -172,8 +172,8 @@ func (b *Bind) SegmentSockets() (sockets []Socket, families int) {
 	return sockets, max(1, len(sockets)/b.shards)
 }
 
-// Send implements conn.Bind for any number of messages. Consecutive messages of the same size leave as one datagram
-// that the kernel or the network card splits. If a card cannot (EIO), they leave one by one from then on, and Send
+// Send implements conn.Bind for any number of messages. Consecutive messages of the same size are sent as one datagram that the
+// kernel or the network card splits. If the card cannot split it (EIO), messages are sent one by one from then on, and Send
 // returns conn.ErrUDPGSODisabled once.
 func (b *Bind) Send(messages [][]byte, to conn.Endpoint) error {
 	ep, ok := to.(*Endpoint)
@@ -195,7 +195,7 @@ func (b *Bind) Send(messages [][]byte, to conn.Endpoint) error {
 	return sendSegmented(&socket.segment, func(segment bool) error { return socket.send(messages, ep, segment) })
 }
 
-// sendSegmented sends with segmentation until the card refuses it for the first time.
+// sendSegmented calls send with segmentation offload, and disables the offload when the network card first refuses it.
 func sendSegmented(works *atomic.Bool, send func(segment bool) error) error {
 	segment := works.Load()
 	err := send(segment)
@@ -235,15 +235,15 @@ func (b *Bind) ParseEndpoint(s string) (conn.Endpoint, error) {
 	return &Endpoint{AddrPort: netip.AddrPortFrom(a.Addr().Unmap(), a.Port())}, nil
 }
 
-// Endpoint is a remote address with the local address that its datagrams came to, which answers are sent from. It is
+// Endpoint is a remote address plus the local address at which its datagrams arrived, which is the source of replies. It is
 // immutable, so it may be shared.
 type Endpoint struct {
 	netip.AddrPort
 	src   netip.Addr // invalid: the kernel chooses
-	iface int32      // where the datagrams came in; 0: not known
+	iface int32      // index of the receiving interface; 0: unknown
 }
 
-// WithSource returns the endpoint with another local address, which must be of its family.
+// WithSource returns a copy of the endpoint with another local address, which must be of the same address family.
 func (e *Endpoint) WithSource(src netip.Addr) conn.Endpoint {
 	return &Endpoint{AddrPort: e.AddrPort, src: src}
 }

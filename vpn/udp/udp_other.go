@@ -4,5 +4,5 @@ package udp
 
 import "golang.zx2c4.com/wireguard/conn"
 
-// New returns the bind of the module.
+// New returns wireguard-go's standard bind.
 func New(int) conn.Bind { return conn.NewStdNetBind() }

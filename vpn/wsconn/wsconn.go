@@ -1,4 +1,5 @@
-// Package wsconn carries datagrams over a WebSocket (RFC 6455), for networks that block UDP. It has both ends.
+// Package wsconn carries datagrams over a WebSocket (RFC 6455), for networks that block UDP. It implements both client and
+// server.
 //
 // A binary message holds one or more whole datagrams, each after its length in two bytes, big-endian. See
 // docs/client-tcp.md.
@@ -23,16 +24,16 @@ const Path = "/v1/wireguard"
 
 const (
 	prefixSize = 2
-	maxMessage = 1<<16 - 1 // bytes; the last one of a buffer stays free, to see the end of a message
+	maxMessage = 1<<16 - 1 // bytes; a buffer has one spare byte, to detect longer messages
 	maxQueued  = 8         // messages that wait for the connection
-	maxHeader  = 16 << 10  // of the server's answer, in bytes
+	maxHeader  = 16 << 10  // limit of the server's response header, in bytes
 )
 
 var errMalformed = errors.New("malformed WebSocket message")
 
 type buffer [maxMessage + 1]byte
 
-// buffers are shared, so that an idle connection holds none.
+// buffers is a shared pool, so that an idle connection holds no buffer.
 var buffers = sync.Pool{New: func() any { return new(buffer) }}
 
 // Queue holds the datagrams that wait for one connection. It can be filled before the connection is open.
@@ -40,13 +41,13 @@ type Queue struct {
 	filled chan struct{} // capacity 1
 
 	mu       sync.Mutex // guards the field below
-	messages [][]byte   // each is the start of a buffer
+	messages [][]byte   // each is a prefix of a pooled buffer
 }
 
 // NewQueue returns an empty queue.
 func NewQueue() *Queue { return &Queue{filled: make(chan struct{}, 1)} }
 
-// Send copies datagrams into the queue. It never blocks: like a router, it drops what exceeds its 512 KiB.
+// Send copies datagrams into the queue. It never blocks: like a router, it drops datagrams when the queue is full (512 KiB).
 func (q *Queue) Send(datagrams [][]byte) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -67,7 +68,7 @@ func (q *Queue) Send(datagrams [][]byte) {
 	}
 }
 
-// take removes the oldest message; nil: there is none.
+// take removes and returns the oldest message, or nil.
 func (q *Queue) take() []byte {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -79,7 +80,7 @@ func (q *Queue) take() []byte {
 	return m
 }
 
-// split appends the datagrams of a message. They share its memory, and none has room to grow into the next.
+// split appends the datagrams in message m to datagrams. They alias m, with their capacity limited to their length.
 func split(datagrams [][]byte, m []byte) ([][]byte, error) {
 	for len(m) > 0 {
 		if len(m) < prefixSize {
@@ -100,7 +101,7 @@ type Conn struct {
 	cork   *corkedConn // nil at the server, which writes a message in one piece
 }
 
-// Accept upgrades a request. After an error it has answered the request.
+// Accept upgrades an HTTP request to a WebSocket. On error, it has already written the response.
 func Accept(w http.ResponseWriter, r *http.Request) (*Conn, error) {
 	socket, err := websocket.Accept(w, r, nil)
 	if err != nil {
@@ -109,8 +110,8 @@ func Accept(w http.ResponseWriter, r *http.Request) (*Conn, error) {
 	return &Conn{socket: socket}, nil
 }
 
-// Upgrade opens the WebSocket on a new TLS connection to host, which is HOST:PORT. It follows no redirect. ctx limits only
-// the upgrade. After an error c is closed.
+// Upgrade opens the WebSocket on c, a new TLS connection to host (HOST:PORT). It follows no redirects. ctx applies only to the
+// upgrade. On error, c is closed.
 func Upgrade(ctx context.Context, c net.Conn, host string) (*Conn, error) {
 	cork := &corkedConn{Conn: c}
 	client := &http.Client{
@@ -124,22 +125,22 @@ func Upgrade(ctx context.Context, c net.Conn, host string) (*Conn, error) {
 	if err == nil {
 		return &Conn{socket, cork}, nil
 	}
-	_ = c.Close() // err says more
+	_ = c.Close() // err is more informative
 	if answer != nil && answer.StatusCode != http.StatusSwitchingProtocols {
 		return nil, fmt.Errorf("the server is not a gateway: it answers %d %s", answer.StatusCode, http.StatusText(answer.StatusCode))
 	}
 	return nil, err
 }
 
-// Run sends what is put into the queue, and passes the datagrams of each message to receive, which may overwrite them
-// but not keep them. It closes the connection and returns an error when the connection fails or ctx ends.
+// Run sends the datagrams from q, and passes the datagrams of each received message to receive, which may overwrite but not
+// retain them. When the connection fails or ctx is done, Run closes the connection and returns an error.
 func (c *Conn) Run(ctx context.Context, q *Queue, receive func(datagrams [][]byte)) error {
-	c.socket.SetReadLimit(-1) // read has the limit
+	c.socket.SetReadLimit(-1) // read enforces the limit
 	group, ctx := errgroup.WithContext(ctx)
-	calls := context.WithoutCancel(ctx) // closing ends them; a context that can end would cost allocations for each
+	calls := context.WithoutCancel(ctx) // closing the socket unblocks calls; a cancellable context would allocate per call
 	group.Go(func() error {
 		<-ctx.Done()
-		_ = c.socket.CloseNow() // the first error says more
+		_ = c.socket.CloseNow() // the first error is more informative
 		return ctx.Err()
 	})
 	group.Go(func() error { return c.read(calls, receive) })
@@ -207,7 +208,7 @@ func (c *Conn) write(ctx context.Context, m []byte) error {
 	return c.cork.together(send)
 }
 
-// corkedConn can join writes. A WebSocket client masks and writes 4 KiB at a time, and each piece would cost a TLS record
+// corkedConn can coalesce writes. A WebSocket client masks and writes 4 KiB at a time, and each piece would cost a TLS record
 // and a system call.
 type corkedConn struct {
 	net.Conn
@@ -217,7 +218,7 @@ type corkedConn struct {
 	held   []byte
 }
 
-// together joins the writes that happen during f. Only one goroutine may call it.
+// together coalesces the writes made during f into one. Only one goroutine may call it.
 func (c *corkedConn) together(f func() error) error {
 	c.mu.Lock()
 	c.corked = true

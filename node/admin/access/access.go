@@ -1,15 +1,5 @@
-// Package access decides who may use the API over HTTPS: people with a login, programs with an API token, and the holders of
-// a setup link or an invitation. Each has a random secret, of which the cluster stores only a hash, as a [cluster.Grant].
-//
-//	authenticate.go   whose a secret is          login.go        logins begin and end
-//	password.go       logging in by password     limit.go        guessing is slow, and locks nobody else out
-//	totp.go           one-time codes             contact.go      what a cut-off gateway still believes
-//	apitoken.go       API tokens                 setup.go        the first administrator
-//	invitation.go     links that add a device    owner.go        devices of one's own
-//	directory.go      LDAP and OpenID settings   directory_*.go  their people log in, and are rechecked
-//	offboarding.go    devices end with their owner
-//	writes.go         one person cannot flood the audit log
-//	recovery.go       recovery codes             enrol_key.go    keys with which devices add themselves
+// Package access authenticates callers of the HTTPS API: people with a login, programs with an API token, and holders of a setup
+// link or an invitation. Each caller has a random secret, of which the cluster stores only a hash, as a [cluster.Grant].
 package access
 
 import (
@@ -33,17 +23,18 @@ import (
 type Config struct {
 	Self  cluster.GatewayID
 	Store *cluster.Store
-	// Keys returns secrets that all members have, and no evicted gateway.
+	// Keys returns secrets that all members share and that no evicted gateway knows.
 	Keys func() ([][32]byte, error)
-	// Spread waits a moment for the linked gateways to have what was written here, since the next request may go to any.
+	// Spread waits briefly for local writes to replicate to the connected gateways, since the next request may go to any of
+	// them.
 	Spread func(context.Context)
-	Dialer outbound.Dialer // to directories
+	Dialer outbound.Dialer // for connections to directories
 	Now    func() time.Time
 	Log    *slog.Logger
-	Warn   func(msg string, args ...any) // logs what anybody can cause, at a limited rate
+	Warn   func(msg string, args ...any) // rate-limited log for events that unauthenticated clients can trigger
 }
 
-// Manager lets people and programs in. Its methods take the [api.Caller] from their context.
+// Manager authenticates people and programs. Its methods take the [api.Caller] from their context.
 type Manager struct {
 	cfg      Config
 	store    *cluster.Store
@@ -52,13 +43,13 @@ type Manager struct {
 	setup    setup
 	faults   faults
 	writes   writeLimits
-	adding   sync.Mutex // held from counting a person's devices until another is stored
-	granting sync.Mutex // held from counting grants until another is stored
+	adding   sync.Mutex // held from counting a person's devices until the new one is stored
+	granting sync.Mutex // held from counting grants until the new one is stored
 
 	offboardDue chan struct{} // capacity 1; wakes RunOffboarding
 }
 
-// New returns a Manager that follows the store.
+// New returns a Manager that is subscribed to store changes.
 func New(cfg Config) *Manager {
 	m := &Manager{cfg: cfg, store: cfg.Store, limits: newLimits(cfg.Now), offboardDue: make(chan struct{}, 1)}
 	m.contacts.heard = map[cluster.GatewayID]bool{}
@@ -89,20 +80,20 @@ func (m *Manager) onChange(refs []cluster.Ref) {
 
 const day = 24 * time.Hour
 
-// kept is how long a grant stays in the store after it has expired.
-var kept = map[cluster.GrantKind]time.Duration{
+// grantRetention is how long an expired grant stays in the store.
+var grantRetention = map[cluster.GrantKind]time.Duration{
 	cluster.GrantLogin:      0,
-	cluster.GrantAPIToken:   30 * day, // the list tells why a program has stopped working
+	cluster.GrantAPIToken:   30 * day, // so that the token list shows why a program stopped working
 	cluster.GrantInvitation: invitedTime,
-	cluster.GrantEnrolKey:   30 * day, // a device is told that its key has expired
+	cluster.GrantEnrolKey:   30 * day, // so that a device can be told that its key expired
 }
 
-// Run deletes expired grants every hour, until ctx ends.
+// Run deletes expired grants every hour, until ctx is done.
 func (m *Manager) Run(ctx context.Context) error {
 	tick := time.Tick(time.Hour)
 	for loop.Wait(ctx, nil, tick) {
 		m.writes.prune(m.cfg.Now())
-		for kind, d := range kept {
+		for kind, d := range grantRetention {
 			err := m.store.PurgeGrants(ctx, kind, m.cfg.Now().Add(-d))
 			if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
 				m.cfg.Log.Error("delete expired grants", "kind", kind, "err", err)
@@ -112,7 +103,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	return nil
 }
 
-// Prefixes of secrets, by which people and scanners know them.
+// Prefixes that let people and secret scanners recognise each kind of secret.
 const (
 	loginPrefix      = "gml1-"
 	apiTokenPrefix   = "gma1-"
@@ -121,10 +112,10 @@ const (
 	browserPrefix    = "gmb1-"
 )
 
-// newSecret returns 130 random bits after a prefix.
+// newSecret returns prefix followed by 130 random bits.
 func newSecret(prefix string) string { return prefix + strings.ToLower(rand.Text()) }
 
-// grant stores g under the hash of a secret, for ttl.
+// grant stores g under the hash of secret, valid for ttl.
 func (m *Manager) grant(ctx context.Context, g *cluster.Grant, secret string, ttl time.Duration) error {
 	g.ID, g.Created = cluster.GrantIDOf(secret), m.cfg.Now().UTC().Truncate(time.Millisecond)
 	g.Expires = g.Created.Add(ttl).Truncate(time.Second)
@@ -133,8 +124,8 @@ func (m *Manager) grant(ctx context.Context, g *cluster.Grant, secret string, tt
 
 func (m *Manager) expired(g cluster.Grant) bool { return !m.cfg.Now().Before(g.Expires) }
 
-// number returns the value of a setting that is one.
-func (m *Manager) number(setting string) (int, error) {
+// intSetting returns the value of an integer setting.
+func (m *Manager) intSetting(setting string) (int, error) {
 	text, err := m.store.AdminSetting(setting)
 	if err != nil {
 		return 0, err
@@ -142,19 +133,19 @@ func (m *Manager) number(setting string) (int, error) {
 	return strconv.Atoi(text)
 }
 
-// lifetime returns a TTL of the API, in which 0 seconds stand for the usual one.
+// lifetime validates a TTL from the API and converts it to a duration. A TTL of 0 seconds selects the given default.
 func lifetime(seconds int, usual, most time.Duration) (time.Duration, error) {
 	if seconds == 0 {
 		return usual, nil
 	}
 	if seconds < 60 || seconds > int(most/time.Second) {
 		return 0, api.Errorf(api.Invalid, "choose from 1 minute to "+strconv.Itoa(int(most/day))+" days",
-			"it cannot be valid for %d seconds", seconds)
+			"a lifetime of %d seconds is out of range", seconds)
 	}
 	return time.Duration(seconds) * time.Second, nil
 }
 
-// creator returns who makes a grant.
+// creator returns the caller's name, to be recorded as the creator of a grant.
 func creator(ctx context.Context) string {
 	if c := api.CallerOf(ctx); c.Name != "" {
 		return c.Name
@@ -162,10 +153,11 @@ func creator(ctx context.Context) string {
 	return "control socket"
 }
 
-// minRef is how many digits of an ID name a grant.
+// minRef is the length of the shortest ID prefix that selects a grant.
 const minRef = 6
 
-// find returns the grant that is called ref, or else the one whose ID begins with it. lists is the command that lists them.
+// find returns the grant named ref, or else the grant whose ID starts with ref. lists is the CLI command that error hints
+// suggest.
 func find(all []cluster.Grant, ref, what, lists string) (cluster.Grant, error) {
 	var named, numbered []cluster.Grant
 	for _, g := range all {
@@ -185,5 +177,5 @@ func find(all []cluster.Grant, ref, what, lists string) (cluster.Grant, error) {
 	case 1:
 		return named[0], nil
 	}
-	return cluster.Grant{}, api.Errorf(api.Ambiguous, "use its id; "+lists+" shows it", "%q stands for %d %ss", ref, len(named), what)
+	return cluster.Grant{}, api.Errorf(api.Ambiguous, "use its id; "+lists+" shows it", "%q matches %d %ss", ref, len(named), what)
 }

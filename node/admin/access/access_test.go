@@ -261,9 +261,13 @@ func TestAPITokens(t *testing.T) {
 		second, err := g.CreateAPIToken(g.ctx, want)
 		must(t, errors.Join(err, g.RevokeAPIToken(g.ctx, "ci")))
 		g.hasRole(second.Secret, "")
-		for _, bad := range []api.NewAPIToken{{Name: "x", Role: api.RoleUser}, {Name: "x"}, {Name: "x", Role: api.RoleAdmin, TTL: -1}} {
+		for reason, bad := range map[string]api.NewAPIToken{
+			`"user" is not a valid role`: {Name: "x", Role: api.RoleUser},
+			`"" is not a valid role`:     {Name: "x"},
+			"out of range":               {Name: "x", Role: api.RoleAdmin, TTL: -1},
+		} {
 			_, err = g.CreateAPIToken(g.ctx, bad)
-			refused(t, err, api.Invalid, "cannot be")
+			refused(t, err, api.Invalid, reason)
 		}
 	})
 }
@@ -306,7 +310,7 @@ func TestOwnDevices(t *testing.T) {
 		refused(t, g.addOwn(namesake, "mine", 1), api.Invalid, "key cannot be used")
 		refused(t, g.addOwn(anna, "b.laptop", 3), api.Invalid, "name")
 		must(t, g.addOwn(anna, "phone", 3))
-		refused(t, g.addOwn(anna, "tablet", 4), api.Forbidden, "as many devices")
+		refused(t, g.addOwn(anna, "tablet", 4), api.Forbidden, "limit of devices")
 		refused(t, g.addOwn(api.WithCaller(g.ctx, api.Caller{ID: l.ID, Method: api.ByAPIToken}), "x", 4), api.Forbidden, "may not")
 		g.owns(anna, "anna.laptop anna.phone")
 		g.owns(namesake, "anna.laptop_"+l.ID[:6])

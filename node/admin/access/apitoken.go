@@ -34,7 +34,8 @@ func (m *Manager) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (out ap
 	return api.MintedAPIToken{APIToken: m.apiToken(g), Secret: secret}, nil
 }
 
-// Maker returns the ID of the person who makes an API token or a join token, directly or with an API token; "": none.
+// Maker returns the ID of the person who is creating an API token or a join token, directly or through an API token, or "" if
+// there is no such person.
 func (m *Manager) Maker(ctx context.Context) (string, error) {
 	c := api.CallerOf(ctx)
 	if c.Method != api.ByAPIToken {
@@ -48,8 +49,8 @@ func (m *Manager) Maker(ctx context.Context) (string, error) {
 	return parent.Person, nil
 }
 
-// tokenRole returns the role that an API token has now, which is never more than its maker has. If that leaves none, the error
-// is an *api.Error.
+// tokenRole returns the effective role of an API token, which never exceeds its creator's current role. If no role remains, the
+// error is an *api.Error.
 func (m *Manager) tokenRole(g cluster.Grant) (string, error) {
 	if g.Person == "" {
 		return g.Role, nil
@@ -58,10 +59,10 @@ func (m *Manager) tokenRole(g cluster.Grant) (string, error) {
 	switch {
 	case err != nil:
 		return "", err
-	case o.ID == "": // made with the setup link
+	case o.ID == "": // created with the setup link
 		return g.Role, nil
 	case o.Disabled:
-		return "", api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because its maker %s is disabled or removed", o.Name)
+		return "", api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because its creator %s is disabled or removed", o.Name)
 	}
 	makerRole, err := m.ownerRole(o)
 	switch {
@@ -72,12 +73,12 @@ func (m *Manager) tokenRole(g cluster.Grant) (string, error) {
 	case g.Role == api.RoleAdmin && (makerRole == api.RoleOperator || makerRole == api.RoleViewer):
 		return makerRole, nil
 	}
-	return "", api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because its maker %s no longer has the role %s",
+	return "", api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because its creator %s no longer has the role %s",
 		o.Name, g.Role)
 }
 
-// ownerRole returns the present role of a person; "": none. For a person of a directory it follows from the groups that were
-// reported last.
+// ownerRole returns a person's current role, or "" for none. For a directory account, the role follows from the groups that the
+// directory last reported.
 func (m *Manager) ownerRole(o cluster.Owner) (string, error) {
 	if o.Method == cluster.MethodPassword {
 		u, err := m.store.User(o.Name)
@@ -87,9 +88,10 @@ func (m *Manager) ownerRole(o cluster.Owner) (string, error) {
 	return directory.Role(roles, ownerStateOf(o).Groups), nil
 }
 
-// CheckAPITokenMakers warns of the API tokens that are suspended because of their makers, since programs may depend on them.
+// CheckAPITokenMakers warns about API tokens that are suspended because their creator was demoted, disabled or removed. Programs
+// may still depend on them.
 func (m *Manager) CheckAPITokenMakers() []api.Check {
-	all, _ := m.store.Grants(cluster.GrantAPIToken) // other checks report a store that cannot be read
+	all, _ := m.store.Grants(cluster.GrantAPIToken) // other checks report store errors
 	var names []string
 	for _, g := range all {
 		if _, err := m.tokenRole(g); err != nil && m.isOpen(g) {
@@ -102,13 +104,13 @@ func (m *Manager) CheckAPITokenMakers() []api.Check {
 	}
 	return []api.Check{{
 		Name: "token makers", Result: api.Warn,
-		Text: "these API tokens are suspended, because their makers are demoted, disabled or removed: " + someNames(names),
+		Text: "these API tokens are suspended, because their creators are demoted, disabled or removed: " + someNames(names),
 		Hint: "`gatemesh api-token revoke NAME`, and create new ones for the programs that are still needed",
 	}}
 }
 
-// grantNamed stores a grant unless there are too many of its kind, or an open one has its name. One that is no longer open
-// gives its name up.
+// grantNamed stores a grant, unless there are too many of its kind or a usable grant has the same name. An unusable grant with
+// that name is replaced.
 func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret string, ttl time.Duration, most int, what string) error {
 	defer m.cfg.Spread(ctx)
 	m.granting.Lock()
@@ -125,7 +127,7 @@ func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret strin
 			return err
 		}
 	case len(all) >= most:
-		return api.Errorf(api.Unavailable, "revoke some", "there are %d %ss, and there can be no more", len(all), what)
+		return api.Errorf(api.Unavailable, "revoke some", "there are %d %ss, which is the maximum", len(all), what)
 	}
 	return m.grant(ctx, g, secret, ttl)
 }
@@ -135,8 +137,8 @@ func (m *Manager) isOpen(g cluster.Grant) bool {
 	return !g.Void && !m.expired(g) && g.SpentBy == "" && (g.Kind != cluster.GrantEnrolKey || g.Used < g.Enrol.Uses)
 }
 
-// EndedByEviction returns the sorted names of the API tokens and unused invitations that evictions have ended before their
-// time, and those of the people whose OpenID refresh token was stored before an eviction.
+// EndedByEviction returns the sorted names of the API tokens and unused invitations that evictions have invalidated, and of the
+// people whose OpenID refresh token was stored before an eviction.
 func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err error) {
 	names := func(kind cluster.GrantKind, counts func(cluster.Grant) bool) []string {
 		all, failed := m.store.Grants(kind)
@@ -152,7 +154,7 @@ func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err e
 	}
 	unused := func(g cluster.Grant) bool { return !m.expired(g) && g.SpentBy == "" }
 	tokens, invitations = names(cluster.GrantAPIToken, unused), names(cluster.GrantInvitation, unused)
-	people = names(cluster.GrantLogin, func(g cluster.Grant) bool { return g.Method == api.ByOIDC && standingOf(g).Handle != "" })
+	people = names(cluster.GrantLogin, func(g cluster.Grant) bool { return g.Method == api.ByOIDC && directoryStatusOf(g).Handle != "" })
 	owners, failed := m.ownersWithExposedTokens()
 	people = append(people, owners...)
 	slices.Sort(people)

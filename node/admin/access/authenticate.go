@@ -11,7 +11,7 @@ import (
 
 const (
 	logInAgain = "log in again"
-	makeToken  = "`gatemesh api-token create` makes another"
+	makeToken  = "`gatemesh api-token create` creates a new one"
 )
 
 var (
@@ -43,14 +43,14 @@ func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, err
 	if err != nil {
 		return api.Caller{}, err
 	}
-	if m.contacts.lostAfter(g.Created, m.cfg.Now()) {
+	if m.contacts.unreachableAfter(g.Created, m.cfg.Now()) {
 		return api.Caller{}, api.Errorf(api.Unauthenticated, logInAgain,
-			"this gateway has not heard of another one for 10 minutes, and cannot know whether your login was ended there")
+			"another gateway has been unreachable for 10 minutes, so this gateway cannot know whether your login was revoked there")
 	}
 	return c, nil
 }
 
-// callerOf returns who has a login, or an *api.Error that says why it has ended.
+// callerOf returns the caller that a login belongs to, or an *api.Error that says why the login is no longer valid.
 func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 	c := api.Caller{
 		ID: cluster.PersonID(g.Method, g.Person), Name: g.Name, Role: g.Role, Method: g.Method, Login: g.ID.String(), Expires: g.Expires,
@@ -79,13 +79,13 @@ func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 			return c, orEnded(err)
 		}
 	}
-	if checkRole(c.Role, api.Roles) != nil { // of a newer version, perhaps
+	if checkRole(c.Role, api.Roles) != nil { // the role may be from a newer version
 		return c, errEnded
 	}
 	return c, nil
 }
 
-// orEnded returns a fault of the store as it is, and else that a login has ended.
+// orEnded returns err if it is a store failure, and errEnded if it is nil or ErrNotFound.
 func orEnded(err error) error {
 	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
 		return err
@@ -93,7 +93,8 @@ func orEnded(err error) error {
 	return errEnded
 }
 
-// tokenHolder does not ask whether this gateway is cut off: a program cannot log in again, and must survive a dead gateway.
+// tokenHolder authenticates an API token. Unlike a login, the token stays valid while another gateway is unreachable, because a
+// program cannot log in again.
 func (m *Manager) tokenHolder(id cluster.GrantID) (api.Caller, error) {
 	g, err := m.store.Grant(cluster.GrantAPIToken, id)
 	switch {

@@ -8,18 +8,18 @@ import (
 	"gatemesh/cluster"
 )
 
-// contactLimit is how long a gateway goes on believing logins that a member out of reach may have ended. Later logins are
-// good: that member does not know them, or else is heard through a third one.
+// contactLimit is how long a gateway keeps accepting logins that an unreachable member may have revoked. Logins created after
+// contact was lost stay valid: that member either does not know them, or replicates through a third gateway.
 const contactLimit = 10 * time.Minute
 
-// contacts knows which members this gateway does not hear.
+// contacts tracks which members are unreachable from this gateway.
 type contacts struct {
 	mu      sync.Mutex // guards the fields below
 	heard   map[cluster.GatewayID]bool
-	unheard map[cluster.GatewayID]time.Time // since when; has every other member, also those that are heard
+	unheard map[cluster.GatewayID]time.Time // when contact was lost; has all other members, even reachable ones
 }
 
-// OnContact is told when this gateway has caught up with another one, and when it has lost it.
+// OnContact is called when this gateway has caught up with gateway n (heard is true), and when n becomes unreachable.
 func (m *Manager) OnContact(n cluster.GatewayID, heard bool) {
 	c := &m.contacts
 	c.mu.Lock()
@@ -30,7 +30,7 @@ func (m *Manager) OnContact(n cluster.GatewayID, heard bool) {
 	c.heard[n] = heard
 }
 
-// followMembers counts a new member as unheard from now on, and forgets those that have gone.
+// followMembers updates the member list. A new member counts as unreachable from now on; former members are dropped.
 func (m *Manager) followMembers() {
 	all, err := m.store.Admissions()
 	if err != nil {
@@ -52,8 +52,8 @@ func (m *Manager) followMembers() {
 	c.unheard = unheard
 }
 
-// lostAfter reports whether a member was lost after a login was made, and at least contactLimit ago.
-func (c *contacts) lostAfter(made, now time.Time) bool {
+// unreachableAfter reports whether a member became unreachable after a login was created, and at least contactLimit ago.
+func (c *contacts) unreachableAfter(made, now time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for n, since := range c.unheard {
@@ -64,9 +64,9 @@ func (c *contacts) lostAfter(made, now time.Time) bool {
 	return false
 }
 
-// hearsMajority reports whether self and the members that it hears are more than half of all. Of two equal halves, the one
-// with the lowest ID counts as the majority, so at most one side of a split has it.
-func (c *contacts) hearsMajority(self cluster.GatewayID) bool {
+// reachesMajority reports whether self and its reachable members are more than half of the cluster. On a tie, the half with the
+// lowest ID counts as the majority, so at most one side of a partition has it.
+func (c *contacts) reachesMajority(self cluster.GatewayID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	heard, lowest := 1, self

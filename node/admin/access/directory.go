@@ -15,10 +15,10 @@ import (
 	"gatemesh/node/api"
 )
 
-// directorySettings names the setting of each method of logging in.
+// directorySettings maps each directory login method to the name of its setting.
 var directorySettings = map[string]string{api.ByLDAP: cluster.SettingLDAP, api.ByOIDC: cluster.SettingOIDC}
 
-// Directory returns the settings that count, with their secrets.
+// Directory returns the directory settings in effect, including their secrets.
 func (m *Manager) Directory() (d api.Directory, err error) {
 	for setting, into := range map[string]any{cluster.SettingLDAP: &d.LDAP, cluster.SettingOIDC: &d.OIDC} {
 		stored, err := m.store.Directory(setting)
@@ -32,7 +32,7 @@ func (m *Manager) Directory() (d api.Directory, err error) {
 	return d, nil
 }
 
-// usableDirectory is Directory for logging in: damaged settings count as none, so that they keep no user out.
+// usableDirectory is Directory for the login path: damaged settings are treated as absent, so that local users can still log in.
 func (m *Manager) usableDirectory() api.Directory {
 	d, err := m.Directory()
 	if err != nil {
@@ -41,13 +41,14 @@ func (m *Manager) usableDirectory() api.Directory {
 	return d
 }
 
-// CompleteDirectory returns settings with the stored secrets that they may keep, or an *api.Error if they are not valid.
+// CompleteDirectory fills the empty secrets of d from the stored settings where that is allowed. It returns an *api.Error if the
+// result is invalid.
 func (m *Manager) CompleteDirectory(d api.Directory) (api.Directory, error) {
 	d = directory.KeepSecrets(d, m.usableDirectory())
 	return d, directory.Validate(d)
 }
 
-// SetDirectory stores complete settings.
+// SetDirectory stores settings that [Manager.CompleteDirectory] has returned.
 func (m *Manager) SetDirectory(ctx context.Context, d api.Directory) error {
 	var ldap, oidc cluster.Directory
 	var err error
@@ -63,7 +64,7 @@ func (m *Manager) SetDirectory(ctx context.Context, d api.Directory) error {
 	return m.store.SetDirectories(ctx, map[string]cluster.Directory{cluster.SettingLDAP: ldap, cluster.SettingOIDC: oidc})
 }
 
-// encodeDirectory puts the highest roles first in the summary, whose end may be cut off.
+// encodeDirectory encodes settings for the store. The summary lists the highest roles first, because it may be truncated.
 func encodeDirectory(settings any, server string, groups map[string]string) (cluster.Directory, error) {
 	summary := []string{server}
 	for _, role := range api.Roles {
@@ -80,26 +81,27 @@ func encodeDirectory(settings any, server string, groups map[string]string) (clu
 	return cluster.Directory{Summary: strings.Map(printable, strings.Join(summary, " ")), Settings: b}, err
 }
 
-// server is a directory of either kind.
+// server is an LDAP server or an OpenID provider.
 type server interface {
 	Source() string
 	Probe(context.Context) error
 	Recheck(ctx context.Context, handle string) (directory.Person, error)
-	// VerifyRefusal returns nil if it is an explicit answer that a person is not found or, if found, has no role.
+	// VerifyRefusal returns nil if the directory's refusal is explicit: the person does not exist or, if found is true, has no
+	// role.
 	VerifyRefusal(ctx context.Context, found bool) error
 }
 
-// LDAP returns the client for the server of valid settings.
+// LDAP returns a client for the LDAP server in s, which must be valid.
 func (m *Manager) LDAP(s api.LDAP) directory.LDAP {
 	return directory.LDAP{LDAP: s, Dialer: m.cfg.Dialer}
 }
 
-// OpenID returns the client for the provider of valid settings.
+// OpenID returns a client for the OpenID provider in s, which must be valid.
 func (m *Manager) OpenID(s api.OIDC) directory.OpenID {
 	return directory.OpenID{OIDC: s, Dialer: m.cfg.Dialer}
 }
 
-// serverOf returns the directory for a method of logging in, and the roles of its groups; nil: there is none.
+// serverOf returns the directory for a login method and its map from groups to roles, or nil if none is configured.
 func (m *Manager) serverOf(d api.Directory, method string) (server, map[string]string) {
 	switch {
 	case method == api.ByLDAP && d.LDAP != nil:
@@ -110,7 +112,7 @@ func (m *Manager) serverOf(d api.Directory, method string) (server, map[string]s
 	return nil, nil
 }
 
-// hasAdminGroup reports whether somebody can log in as an administrator by a directory.
+// hasAdminGroup reports whether any directory group has the administrator role.
 func (m *Manager) hasAdminGroup(d api.Directory) bool {
 	for method := range directorySettings {
 		if _, roles := m.serverOf(d, method); slices.Contains(slices.Collect(maps.Values(roles)), api.RoleAdmin) {
@@ -120,16 +122,16 @@ func (m *Manager) hasAdminGroup(d api.Directory) bool {
 	return false
 }
 
-// faults remembers what this gateway has last seen of each directory.
+// faults holds the last fault that this gateway has seen for each directory.
 type faults struct {
 	mu       sync.Mutex // guards the fields below
 	byMethod map[string]*directory.Fault
-	ofOwners map[string][]api.Check // warnings of the last round of rechecks, by method
+	ofOwners map[string][]api.Check // warnings from the last recheck round, by method
 }
 
-// noteFault takes the outcome of a question to a directory. An error that is no fault is an answer, too.
+// noteFault records the result of a directory request. Any result other than a directory.Fault clears the recorded fault.
 func (m *Manager) noteFault(ctx context.Context, method string, err error) {
-	if ctx.Err() != nil { // the caller has given up
+	if ctx.Err() != nil { // the caller has cancelled
 		return
 	}
 	fault, _ := errors.AsType[*directory.Fault](err)
@@ -142,15 +144,15 @@ func (m *Manager) noteFault(ctx context.Context, method string, err error) {
 	}
 }
 
-// onDirectoryChange forgets the fault of former settings.
+// onDirectoryChange clears the recorded fault when a directory's settings change.
 func (m *Manager) onDirectoryChange(setting string) {
 	m.faults.mu.Lock()
 	defer m.faults.mu.Unlock()
 	maps.DeleteFunc(m.faults.byMethod, func(method string, _ *directory.Fault) bool { return directorySettings[method] == setting })
 }
 
-// CheckDirectories returns a warning for each directory whose people cannot log in here, or whose owners are in doubt. It asks
-// no server.
+// CheckDirectories returns a warning for each directory whose accounts cannot log in at this gateway, or that has unconfirmed
+// owners. It contacts no server.
 func (m *Manager) CheckDirectories() (checks []api.Check) {
 	for _, method := range slices.Sorted(maps.Keys(directorySettings)) {
 		m.faults.mu.Lock()
@@ -159,27 +161,27 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 		m.faults.mu.Unlock()
 		if stored, err := m.store.Directory(directorySettings[method]); err == nil && stored.Suspended {
 			checks = append(checks, api.Check{
-				Name: method, Result: api.Warn, Text: "the directory's settings may be from somebody who had an evicted gateway, so they do not count",
+				Name: method, Result: api.Warn, Text: "the directory's settings are ignored, because somebody with access to an evicted gateway may have written them",
 				Hint: "set them again, or remove them: `gatemesh directory`",
 			})
 		} else if fault != nil {
 			checks = append(checks, api.Check{
 				Name: method, Result: api.Warn, Text: fault.Summary + "; its people cannot log in here, and are not rechecked",
-				Hint: "local users can log in; `gatemesh directory test` says more",
+				Hint: "local users can log in; `gatemesh directory test` shows details",
 			})
 		}
 	}
 	return append(checks, m.checkLDAPNeedsNoCode()...)
 }
 
-// checkLDAPNeedsNoCode warns if LDAP gives a role that requires one-time codes, since only users can have them.
+// checkLDAPNeedsNoCode warns if LDAP grants a role that requires one-time codes, which only local users can have.
 func (m *Manager) checkLDAPNeedsNoCode() []api.Check {
 	_, roles := m.serverOf(m.usableDirectory(), api.ByLDAP)
 	for _, role := range slices.Sorted(maps.Values(roles)) {
-		if required, _ := m.store.RequiresTOTP(role); required { // other checks report a store that cannot be read
+		if required, _ := m.store.RequiresTOTP(role); required { // other checks report store errors
 			return []api.Check{{
 				Name: api.ByLDAP, Result: api.Warn, Hint: "give that role only to local users, or through an OpenID provider with a second factor",
-				Text: "the role " + role + " requires one-time codes, but people of the LDAP server get it with a password alone",
+				Text: "the role " + role + " requires one-time codes, but LDAP accounts get it with a password alone",
 			}}
 		}
 	}

@@ -12,42 +12,42 @@ import (
 	"gatemesh/node/membership"
 )
 
-// uncheckedLogin is the most that a login lasts about which its directory cannot be asked again.
+// uncheckedLogin is the lifetime of a login that cannot be rechecked with its directory.
 const uncheckedLogin = time.Hour
 
-// standing is what a directory has last said of a person, as JSON in the Secret of their login.
-type standing struct {
+// directoryStatus is what a directory last reported about a person. It is stored as JSON in the Secret of the person's login.
+type directoryStatus struct {
 	Source string   `json:"source"`
 	Groups []string `json:"groups"`
 	Handle string   `json:"handle"`
-	// Failures counts the rounds since the last good answer that have ended with directory.ErrUnconfirmed.
+	// Failures counts the rounds that ended with directory.ErrUnconfirmed since the last successful recheck.
 	Failures int `json:"failures,omitempty"`
 }
 
-func standingOf(g cluster.Grant) (s standing) {
-	_ = json.Unmarshal(g.Secret, &s) // without a source it has no role
+func directoryStatusOf(g cluster.Grant) (s directoryStatus) {
+	_ = json.Unmarshal(g.Secret, &s) // on error Source stays empty, which yields no role
 	return s
 }
 
-func (s standing) encode() []byte {
+func (s directoryStatus) encode() []byte {
 	b, _ := json.Marshal(s) // cannot fail
 	return b
 }
 
-// directoryRole returns the role that the present settings give to a login; "": none.
+// directoryRole returns the role of a login under the current settings, or "" for none.
 func (m *Manager) directoryRole(d api.Directory, g cluster.Grant) string {
-	s := standingOf(g)
+	s := directoryStatusOf(g)
 	if from, roles := m.serverOf(d, g.Method); from != nil && from.Source() == s.Source {
 		return directory.Role(roles, s.Groups)
 	}
 	return ""
 }
 
-// admit logs a person in whom a directory has recognised.
+// admit creates a login for a person whom a directory has authenticated.
 func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p directory.Person) (l api.NewLogin, err error) {
 	from, roles := m.serverOf(d, method)
 	g := cluster.Grant{Method: method, Person: p.ID, Name: p.Name}
-	g.Role, g.Secret = directory.Role(roles, p.Groups), standing{Source: from.Source(), Groups: p.Groups, Handle: p.Handle}.encode()
+	g.Role, g.Secret = directory.Role(roles, p.Groups), directoryStatus{Source: from.Source(), Groups: p.Groups, Handle: p.Handle}.encode()
 	if p.Handle == "" {
 		l, err = m.storeLogin(ctx, g, newSecret(loginPrefix), uncheckedLogin)
 	} else {
@@ -71,11 +71,12 @@ func (m *Manager) logInByLDAP(ctx context.Context, d api.Directory, who attempt,
 	return m.admit(ctx, d, api.ByLDAP, p)
 }
 
-// askLDAP counts wrong passwords by entry, too: with other spellings of a name a source could try more of them, and the
-// server would lock the account.
+// askLDAP checks a password with the LDAP server. It also counts failures per LDAP entry: otherwise a client could get more
+// attempts by varying the spelling of a name, and the server would lock the account.
 func (m *Manager) askLDAP(ctx context.Context, l directory.LDAP, who attempt, c api.Credentials) (directory.Person, error) {
 	var counted string
-	// A caller who hangs up must not get around the count of a password that the server has seen.
+	// Ignore cancellation, so that a client cannot avoid the failure count by disconnecting after the server has seen the
+	// password.
 	p, err := l.Login(context.WithoutCancel(ctx), c.Name, c.Password, func(id string) bool {
 		for _, source := range []string{who.browser, who.host} {
 			if source != "" && m.limits.entries.Begin(source+" "+id, m.cfg.Now()) == 0 {
@@ -101,7 +102,7 @@ func (m *Manager) askLDAP(ctx context.Context, l directory.LDAP, who attempt, c 
 	return p, err
 }
 
-// askProvider runs a question in its turn, since anybody can cause one.
+// askProvider runs a request to the OpenID provider through a queue, since unauthenticated clients can trigger it.
 func (m *Manager) askProvider(ctx context.Context, ask func(directory.OpenID) error) (api.Directory, error) {
 	d := m.usableDirectory()
 	if d.OIDC == nil {
@@ -126,7 +127,8 @@ func (m *Manager) BeginOpenID(ctx context.Context) (start api.OpenIDStart, err e
 	return start, err
 }
 
-// FinishOpenID implements [api.OpenIDLogins]. Its faults are only logged: a made-up callback can cause one.
+// FinishOpenID implements [api.OpenIDLogins]. Provider faults are logged but not recorded, because a forged callback can cause
+// one.
 func (m *Manager) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (api.NewLogin, error) {
 	var p directory.Person
 	d, err := m.askProvider(ctx, func(o directory.OpenID) (err error) {

@@ -15,35 +15,36 @@ import (
 	"gatemesh/node/api"
 )
 
-// An owner whom the directory explicitly denies is disabled at once. An owner whom it merely does not confirm is disabled
-// after a grace period, see [cluster.SettingOwnerGraceHours]: a provider refuses the refresh token of a person who has left
-// in the same way as a token that was revoked, restored from a backup, or replaced in an answer that got lost. Only an
-// isolated refusal counts as a denial, see isolatedRefusals.
+// An owner whom the directory explicitly denies is disabled at once. An owner who is merely unconfirmed is disabled after a
+// grace period, see [cluster.SettingOwnerGraceHours]. The reason: a provider's refusal of a refresh token looks the same whether
+// the person has left, or the token was revoked, restored from a backup, or rotated in a lost response. Only an isolated refusal
+// counts as a denial, see isolatedRefusals.
 //
-// The grace period is counted in rounds, not by the clock, so it does not run while the directory cannot be asked.
+// The grace period is counted in recheck rounds, not in wall time, so it pauses while the directory is unreachable.
 const (
 	roundsPerHour = int(time.Hour / recheckEvery)
-	// tokenRetention is how long a refresh token is kept for an owner who is disabled or has no holdings.
+	// tokenRetention is how long a refresh token is kept for an owner who is disabled or has no owned resources.
 	tokenRetention  = 30 * day
 	retentionRounds = int(tokenRetention / recheckEvery)
 )
 
-// ownerState is what a directory has last said of an owner, as JSON in the Secret of the owner's record.
+// ownerState is what a directory last reported about an owner. It is stored as JSON in the Secret of the owner's record.
 type ownerState struct {
-	standing
-	// Login is the ID of the login from which the standing was copied. A refresh token must be used only once, so while
-	// that login lasts, one question to the directory answers for both.
+	directoryStatus
+	// Login is the ID of the login from which the status was copied. A refresh token must be used only once, so while that login
+	// exists, a single recheck covers both the login and the owner.
 	Login    string    `json:"login"`
 	LoggedIn time.Time `json:"logged_in"`
 	// Unconfirmed counts the rounds since the last confirmation or login in which the person was not confirmed.
 	Unconfirmed int `json:"unconfirmed,omitempty"`
-	// Issued is when an OpenID provider last issued or accepted the refresh token; zero: an answer may have got lost since.
+	// Issued is when the OpenID provider last issued or accepted the refresh token. It is zero if a response may have been lost
+	// since.
 	Issued time.Time `json:"issued,omitzero"`
 }
 
-// isolatedRefusals returns the IDs of the owners whose next refusal means that they have left: their token was good within
-// the last hour and was then refused twice, and that has happened to no more than two owners or a tenth of all. Two rounds are
-// enough for a fault of the provider to show in all owners.
+// isolatedRefusals returns the IDs of the owners whose next refusal counts as a denial. Their token was valid within the last
+// hour and has since been refused twice. If more than two owners and more than a tenth of all were refused recently, it assumes
+// a provider fault and returns nil; two rounds are enough for such a fault to affect every owner.
 func isolatedRefusals(owners []cluster.Owner, now time.Time) []string {
 	var ids []string
 	recent := 0
@@ -63,7 +64,7 @@ func isolatedRefusals(owners []cluster.Owner, now time.Time) []string {
 }
 
 func ownerStateOf(o cluster.Owner) (s ownerState) {
-	_ = json.Unmarshal(o.Secret, &s) // without a source the person is not confirmed
+	_ = json.Unmarshal(o.Secret, &s) // on error Source stays empty, so the person is unconfirmed
 	return s
 }
 
@@ -72,14 +73,14 @@ func (s ownerState) encode() []byte {
 	return b
 }
 
-// copyToOwner stores the standing of a directory's login in the record of its person, and enables the record.
+// copyToOwner copies the directory status of a login to the person's owner record, and enables the record.
 func (m *Manager) copyToOwner(ctx context.Context, login string) error {
 	id, _ := cluster.ParseGrantID(login)
 	g, err := m.store.Grant(cluster.GrantLogin, id)
 	if err != nil {
 		return orEnded(err)
 	}
-	next := ownerState{standing: standingOf(g), Login: login, LoggedIn: g.Created}
+	next := ownerState{directoryStatus: directoryStatusOf(g), Login: login, LoggedIn: g.Created}
 	if g.Method == api.ByOIDC && next.Handle != "" {
 		next.Issued = g.Created
 	}
@@ -88,8 +89,8 @@ func (m *Manager) copyToOwner(ctx context.Context, login string) error {
 	})
 }
 
-// registerOwner is called before the caller gets a device, an invitation or a token. It makes sure that a person of a directory is
-// rechecked after the login has ended.
+// registerOwner is called before the caller gets a device, an invitation or a token. It creates an owner record for a directory
+// account, so that the account is still rechecked after the login has expired.
 func (m *Manager) registerOwner(ctx context.Context) error {
 	c := api.CallerOf(ctx)
 	if directorySettings[c.Method] == "" {
@@ -99,13 +100,14 @@ func (m *Manager) registerOwner(ctx context.Context) error {
 	if o.Disabled {
 		return api.Errorf(api.Forbidden, "log out, and log in again", "the directory has not confirmed your account")
 	}
-	if err != nil || o.ID != "" { // the record has the latest login, and the caller's may be older
+	if err != nil || o.ID != "" { // keep an existing record: the caller's login may be older
 		return err
 	}
 	return m.copyToOwner(ctx, c.Login)
 }
 
-// renewOwner is called after a directory has accepted a login. It enables the devices that were disabled with the person.
+// renewOwner is called after a directory has accepted a login. It re-enables the devices that were disabled along with the
+// person.
 func (m *Manager) renewOwner(ctx context.Context, c api.Caller) error {
 	keys := m.devicesOf(c.ID)
 	if o, err := m.store.Owner(c.ID); err != nil || o.ID == "" && len(keys) == 0 {
@@ -118,8 +120,8 @@ func (m *Manager) renewOwner(ctx context.Context, c api.Caller) error {
 	return m.store.SetOwnedDevices(ctx, keys)
 }
 
-// adoptLatestLogins repairs the records that lack their person's latest login, because another gateway wrote the record at
-// the same time or during a split. logins are sorted, the oldest first.
+// adoptLatestLogins repairs owner records that lack the person's latest login, because another gateway wrote the record
+// concurrently or during a partition. logins must be sorted oldest first.
 func (m *Manager) adoptLatestLogins(ctx context.Context, logins []cluster.Grant) error {
 	for _, g := range slices.Backward(logins) {
 		o, err := m.store.Owner(cluster.PersonID(g.Method, g.Person))
@@ -133,8 +135,8 @@ func (m *Manager) adoptLatestLogins(ctx context.Context, logins []cluster.Grant)
 	return nil
 }
 
-// after returns the state after a round, and whether the owner is then disabled. grace is in rounds.
-func (s ownerState) after(v verdict, disabled bool, grace int) (ownerState, bool) {
+// after returns the state after a round with the given result, and whether the owner is then disabled. grace is in rounds.
+func (s ownerState) after(v recheckResult, disabled bool, grace int) (ownerState, bool) {
 	switch {
 	case v == undecided:
 		return s, disabled
@@ -148,17 +150,17 @@ func (s ownerState) after(v verdict, disabled bool, grace int) (ownerState, bool
 	return s, disabled || v == denied || s.Unconfirmed > grace
 }
 
-// recordAnswer stores the outcome of a question in the record of the owner, if that has the standing that was asked about,
-// and makes the devices follow.
-func (m *Manager) recordAnswer(ctx context.Context, r recheckRound, q question, next standing, v verdict) error {
+// recordAnswer stores a recheck result in the owner's record, provided that the record still refers to the rechecked login, and
+// enables or disables the owner's devices to match.
+func (m *Manager) recordAnswer(ctx context.Context, r recheckRound, q recheckQuery, next directoryStatus, v recheckResult) error {
 	was, err := m.store.Owner(cluster.PersonID(q.method, q.person))
 	if err != nil || ownerStateOf(was).Login != q.login.String() {
 		return err
 	}
 	var disabled bool
 	err = m.store.ChangeOwner(ctx, q.method, q.person, func(o *cluster.Owner) {
-		if s := ownerStateOf(*o); s.Login == q.login.String() { // else the person has logged in meanwhile
-			if s.standing = next; v == confirmed && q.method == api.ByOIDC {
+		if s := ownerStateOf(*o); s.Login == q.login.String() { // otherwise the person has logged in again meanwhile
+			if s.directoryStatus = next; v == confirmed && q.method == api.ByOIDC {
 				s.Issued = r.start
 			} else if v == undecided && next.Failures == 0 {
 				s.Issued = time.Time{}
@@ -177,24 +179,24 @@ func (m *Manager) recordAnswer(ctx context.Context, r recheckRound, q question, 
 	case disabled && !was.Disabled:
 		m.cfg.Log.Info("owner disabled", "name", q.name, "method", q.method, "explicit", v == denied)
 		return m.ApplyOwnerState(ctx, was.ID)
-	case v == confirmed: // also repairs what a crash has interrupted
+	case v == confirmed: // also completes an update that a crash interrupted
 		return m.store.SetOwnedDevices(ctx, q.devices)
 	}
 	return nil
 }
 
-// ownersOf returns the owners who log in by a method and, if there are any, the holdings of all people.
-func (m *Manager) ownersOf(method string) ([]cluster.Owner, map[string]Holdings, error) {
+// ownersOf returns the owners who log in by method and, if there are any, the owned resources of all people.
+func (m *Manager) ownersOf(method string) ([]cluster.Owner, map[string]OwnedResources, error) {
 	owners, err := m.store.Owners()
 	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { return o.Method != method })
 	if err != nil || len(owners) == 0 {
 		return nil, nil, err
 	}
-	holdings, err := m.Holdings()
-	return owners, holdings, err
+	resources, err := m.OwnedResources()
+	return owners, resources, err
 }
 
-// ownersWithExposedTokens returns the names of the owners whose refresh token stems from a login before an eviction.
+// ownersWithExposedTokens returns the names of the owners whose refresh token comes from a login before an eviction.
 func (m *Manager) ownersWithExposedTokens() (names []string, err error) {
 	evictions, err1 := m.store.Evictions()
 	owners, err2 := m.store.Owners()
@@ -208,17 +210,17 @@ func (m *Manager) ownersWithExposedTokens() (names []string, err error) {
 	return names, cmp.Or(err1, err2)
 }
 
-// ownerWarnings names the owners who are in their grace period, and says if this gateway cannot ask about owners.
+// ownerWarnings warns about owners in their grace period, and if this gateway is not allowed to recheck owners.
 func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) {
-	owners, holdings, err := m.ownersOf(r.method)
-	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { _, holds := holdings[o.ID]; return o.Disabled || !holds })
-	if r.method == api.ByOIDC && len(owners) > 0 && !m.contacts.hearsMajority(m.cfg.Self) {
+	owners, resources, err := m.ownersOf(r.method)
+	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { _, holds := resources[o.ID]; return o.Disabled || !holds })
+	if r.method == api.ByOIDC && len(owners) > 0 && !m.contacts.reachesMajority(m.cfg.Self) {
 		checks = append(checks, api.Check{
 			Name: r.method, Result: api.Warn, Hint: "bring the other gateways back, or `gatemesh gateway remove NAME`",
-			Text: "this gateway hears no majority of the gateways, so it does not ask the OpenID provider about owners of devices",
+			Text: "this gateway cannot reach a majority of the gateways, so it does not recheck device owners with the OpenID provider",
 		})
 	}
-	left := map[string]int{} // rounds, by name
+	left := map[string]int{} // remaining rounds, by name
 	for _, o := range owners {
 		if s := ownerStateOf(o); s.Unconfirmed > 0 {
 			left[o.Name] = max(r.grace-s.Unconfirmed, 0)

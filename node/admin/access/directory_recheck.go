@@ -20,16 +20,16 @@ import (
 	"gatemesh/node/loop"
 )
 
-// In each round one gateway asks the directory, since a provider may take a refresh token that comes twice for a stolen one,
-// and revoke it.
+// Only one gateway queries the directory in each round, because a provider may treat a refresh token that is used twice as
+// stolen, and revoke it.
 const (
 	recheckEvery = 5 * time.Minute
-	recheckFor   = 4 * time.Minute // leaves time for new tokens to reach the next round's gateway
+	recheckFor   = 4 * time.Minute // leaves time to replicate new tokens before the next round
 	maxFailures  = 3               // rounds with directory.ErrUnconfirmed that count as a refusal
 )
 
-// RunRechecks ends the logins and disables the devices of people whom their directory no longer lets in, and updates the
-// others, until ctx ends.
+// RunRechecks periodically rechecks directory accounts, until ctx is done. It revokes the logins and disables the devices of
+// people whom the directory no longer accepts, and updates the groups of the others.
 func (m *Manager) RunRechecks(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "directory"})
 	for {
@@ -38,7 +38,7 @@ func (m *Manager) RunRechecks(ctx context.Context) error {
 			return nil
 		}
 		if err := m.recheckAll(ctx, round); err != nil && ctx.Err() == nil {
-			m.cfg.Log.Error("recheck the people of the directories", "err", err)
+			m.cfg.Log.Error("recheck directory accounts", "err", err)
 		}
 	}
 }
@@ -58,22 +58,22 @@ func (m *Manager) recheckAll(ctx context.Context, round time.Time) error {
 	return methods.Wait()
 }
 
-// recheckRound is one round of questions to one directory.
+// recheckRound is one round of rechecks against one directory.
 type recheckRound struct {
 	method string
-	server server // nil: there is no such directory
+	server server // nil if the directory is not configured
 	roles  map[string]string
 	start  time.Time
 
 	// recheckDirectory sets the fields below.
-	source string // of the server
+	source string // server.Source()
 	grace  int    // the grace period of owners, in rounds
 }
 
-// recheckDirectory probes the directory and updates the warnings at every gateway. Only the round's gateway asks about
-// people, and only if it can store the answers: a new refresh token must not get lost.
+// recheckDirectory probes the directory and updates the warnings; every gateway does that. Only the gateway chosen for the round
+// rechecks people, and only if its store is writable, since a new refresh token must not be lost.
 func (m *Manager) recheckDirectory(ctx context.Context, r recheckRound) error {
-	hours, err := m.number(cluster.SettingOwnerGraceHours)
+	hours, err := m.intSetting(cluster.SettingOwnerGraceHours)
 	if err != nil {
 		return err
 	}
@@ -96,7 +96,7 @@ func (m *Manager) recheckDirectory(ctx context.Context, r recheckRound) error {
 	return errors.Join(fault, err)
 }
 
-// recheckers returns this gateway and the gateways that it hears.
+// recheckers returns this gateway and the gateways reachable from it.
 func (m *Manager) recheckers() []cluster.GatewayID {
 	all := []cluster.GatewayID{m.cfg.Self}
 	m.contacts.mu.Lock()
@@ -109,7 +109,8 @@ func (m *Manager) recheckers() []cluster.GatewayID {
 	return all
 }
 
-// rechecker chooses by rendezvous hashing. The choice changes with the round, as not every gateway may reach the directory.
+// rechecker chooses the gateway for a round by rendezvous hashing. The choice varies by round, because some gateways may be
+// unable to reach the directory.
 func rechecker(gateways []cluster.GatewayID, round time.Time) cluster.GatewayID {
 	weight := func(n cluster.GatewayID) []byte {
 		sum := sha256.Sum256(fmt.Append(nil, n, round.Unix()))
@@ -118,73 +119,73 @@ func rechecker(gateways []cluster.GatewayID, round time.Time) cluster.GatewayID 
 	return slices.MaxFunc(gateways, func(a, b cluster.GatewayID) int { return bytes.Compare(weight(a), weight(b)) })
 }
 
-// question is a standing that a directory is asked about: that of a login, of an owner, or of both.
-type question struct {
+// recheckQuery is one recheck of a directory status, on behalf of a login, an owner, or both.
+type recheckQuery struct {
 	method, person, name string
-	login                cluster.GrantID // which has ended if only the owner is left
-	standing             standing
+	login                cluster.GrantID // may no longer exist, if the query is only for an owner
+	directoryStatus      directoryStatus
 	verify               bool          // a refusal may disable an owner
 	isolated             bool          // a refusal means that the owner has left, see isolatedRefusals
-	devices              []cluster.Key // of the owner
+	devices              []cluster.Key // the owner's devices
 }
 
-// questions returns those of a round, one for each handle.
-func (m *Manager) questions(ctx context.Context, r recheckRound) ([]question, error) {
+// recheckQueries returns the queries of a round, one per directory reference.
+func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheckQuery, error) {
 	logins, err := m.store.Grants(cluster.GrantLogin)
 	logins = slices.DeleteFunc(logins, func(g cluster.Grant) bool {
-		return g.Method != r.method || g.Void || m.expired(g) || standingOf(g).Source != r.source
+		return g.Method != r.method || g.Void || m.expired(g) || directoryStatusOf(g).Source != r.source
 	})
 	if err := cmp.Or(err, m.adoptLatestLogins(ctx, logins)); err != nil {
 		return nil, err
 	}
-	byLogin := map[cluster.GrantID]question{}
+	byLogin := map[cluster.GrantID]recheckQuery{}
 	for _, g := range logins {
-		if s := standingOf(g); s.Handle != "" && m.mayAsk(r, g.Created) {
-			byLogin[g.ID] = question{method: g.Method, person: g.Person, name: g.Name, login: g.ID, standing: s}
+		if s := directoryStatusOf(g); s.Handle != "" && m.mayAsk(r, g.Created) {
+			byLogin[g.ID] = recheckQuery{method: g.Method, person: g.Person, name: g.Name, login: g.ID, directoryStatus: s}
 		}
 	}
-	owners, holdings, err := m.ownersOf(r.method)
+	owners, resources, err := m.ownersOf(r.method)
 	isolated := isolatedRefusals(owners, r.start)
 	for _, o := range owners {
 		s := ownerStateOf(o)
 		id, _ := cluster.ParseGrantID(s.Login)
 		q, loggedIn := byLogin[id]
 		if !loggedIn {
-			q = question{method: o.Method, person: o.Person, name: o.Name, login: id, standing: s.standing}
+			q = recheckQuery{method: o.Method, person: o.Person, name: o.Name, login: id, directoryStatus: s.directoryStatus}
 		}
-		switch h, holds := holdings[o.ID]; {
+		switch h, holds := resources[o.ID]; {
 		case !m.mayAsk(r, s.LoggedIn):
 		case holds || loggedIn:
 			q.verify, q.isolated, q.devices = !o.Disabled, slices.Contains(isolated, o.ID), h.Devices
 			byLogin[id] = q
 		case s.Handle != "" && r.method == api.ByOIDC && m.cfg.Now().Sub(s.LoggedIn) >= tokenRetention && err == nil:
-			q.standing.Handle = "" // a refresh token that nothing needs
-			err = m.recordAnswer(ctx, r, q, q.standing, undecided)
+			q.directoryStatus.Handle = "" // drop a refresh token that is no longer needed
+			err = m.recordAnswer(ctx, r, q, q.directoryStatus, undecided)
 		}
 	}
 	return slices.Collect(maps.Values(byLogin)), err
 }
 
-// mayAsk reports whether this gateway may use the handle of a login from that time. If both sides of a split used a refresh
-// token, the provider would revoke it; so the minority uses only tokens from after the split.
+// mayAsk reports whether this gateway may use the directory reference of a login created at loggedIn. If both sides of a
+// partition used a refresh token, the provider would revoke it, so the minority uses only tokens issued after the partition
+// began.
 func (m *Manager) mayAsk(r recheckRound, loggedIn time.Time) bool {
-	othersHaveIt := m.contacts.lostAfter(loggedIn, m.cfg.Now().Add(contactLimit))
-	return r.method != api.ByOIDC || !othersHaveIt || m.contacts.hearsMajority(m.cfg.Self)
+	othersHaveIt := m.contacts.unreachableAfter(loggedIn, m.cfg.Now().Add(contactLimit))
+	return r.method != api.ByOIDC || !othersHaveIt || m.contacts.reachesMajority(m.cfg.Self)
 }
 
-// canAsk reports whether the directory can be asked about a standing. A refresh token goes only to the provider that has
-// issued it.
-func (r recheckRound) canAsk(s standing) bool {
+// canAsk reports whether s can be rechecked with the directory. A refresh token is sent only to the provider that issued it.
+func (r recheckRound) canAsk(s directoryStatus) bool {
 	return r.server != nil && s.Handle != "" && (r.method != api.ByOIDC || s.Source == r.source)
 }
 
-// askAll begins no question after recheckFor. It returns the first error.
+// askAll runs the queries of a round, starting none after recheckFor. It returns the first error.
 func (m *Manager) askAll(ctx context.Context, r recheckRound) error {
-	all, err := m.questions(ctx, r)
+	all, err := m.recheckQueries(ctx, r)
 	if err != nil {
 		return err
 	}
-	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) // the time may not be enough for all
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) // there may not be time for all
 	var asking errgroup.Group
 	asking.SetLimit(directorySlots)
 	for _, q := range all {
@@ -195,19 +196,19 @@ func (m *Manager) askAll(ctx context.Context, r recheckRound) error {
 	return asking.Wait()
 }
 
-// verdict is what an answer of a directory means for a person.
-type verdict int
+// recheckResult is what a directory's response means for a person.
+type recheckResult int
 
 const (
-	undecided verdict = iota // the directory gave no usable answer
+	undecided recheckResult = iota // no usable response
 	confirmed
-	unconfirmed // ends the login, and counts towards the grace period of the owner
-	denied      // explicitly: also disables the owner at once
+	unconfirmed // revokes the login, and counts towards the owner's grace period
+	denied      // explicit refusal: also disables the owner at once
 )
 
-// judge returns the standing after an answer, and the answer's meaning. Only ask can tell denied from unconfirmed.
-func (r recheckRound) judge(q question, p directory.Person, err error) (standing, verdict) {
-	s := q.standing
+// evaluate returns the new directory status and the result for a response. It never returns denied; ask decides that.
+func (r recheckRound) evaluate(q recheckQuery, p directory.Person, err error) (directoryStatus, recheckResult) {
+	s := q.directoryStatus
 	s.Handle = cmp.Or(p.Handle, s.Handle)
 	switch {
 	case errors.Is(err, directory.ErrGone):
@@ -223,22 +224,23 @@ func (r recheckRound) judge(q question, p directory.Person, err error) (standing
 	if s.Groups, s.Failures = p.Groups, 0; p.ID != q.person || directory.Role(r.roles, p.Groups) == "" {
 		return s, unconfirmed
 	}
-	s.Source = r.source // an LDAP handle stays valid when the server gets another URL
+	s.Source = r.source // an LDAP reference stays valid when the server's URL changes
 	return s, confirmed
 }
 
-// ask applies the answer to the login and to the owner. It returns the directory's fault, if any.
-func (m *Manager) ask(ctx context.Context, r recheckRound, q question) error {
-	if !r.canAsk(q.standing) {
-		return m.recordAnswer(ctx, r, q, q.standing, unconfirmed)
+// ask runs one query and applies the result to the login and the owner. It returns a store error or the directory's fault, if
+// any.
+func (m *Manager) ask(ctx context.Context, r recheckRound, q recheckQuery) error {
+	if !r.canAsk(q.directoryStatus) {
+		return m.recordAnswer(ctx, r, q, q.directoryStatus, unconfirmed)
 	}
-	p, fault := r.server.Recheck(ctx, q.standing.Handle)
-	next, v := r.judge(q, p, fault)
+	p, fault := r.server.Recheck(ctx, q.directoryStatus.Handle)
+	next, v := r.evaluate(q, p, fault)
 	found := fault == nil
 	if v == unconfirmed || errors.Is(fault, directory.ErrUnconfirmed) {
 		fault = nil
 	}
-	storing := context.WithoutCancel(ctx) // a new refresh token must not get lost
+	storing := context.WithoutCancel(ctx) // a new refresh token must not be lost
 	err := m.updateLogin(storing, r, q, next, v)
 	if v == unconfirmed && q.verify && next.Source == r.source && (q.isolated || r.server.VerifyRefusal(ctx, found) == nil) {
 		v = denied
@@ -246,11 +248,11 @@ func (m *Manager) ask(ctx context.Context, r recheckRound, q question) error {
 	return cmp.Or(err, m.recordAnswer(storing, r, q, next, v), fault)
 }
 
-// updateLogin does nothing if the login is gone.
-func (m *Manager) updateLogin(ctx context.Context, r recheckRound, q question, next standing, v verdict) error {
+// updateLogin applies a recheck result to the login, if the login still exists.
+func (m *Manager) updateLogin(ctx context.Context, r recheckRound, q recheckQuery, next directoryStatus, v recheckResult) error {
 	g, err := m.store.Grant(cluster.GrantLogin, q.login)
 	switch {
-	case err != nil || standingOf(g).Source != r.source:
+	case err != nil || directoryStatusOf(g).Source != r.source:
 	case v == unconfirmed:
 		m.cfg.Log.Info("login ended by its directory", "name", q.name, "method", q.method)
 		err = m.store.RevokeGrants(ctx, cluster.GrantLogin, q.login)
@@ -266,8 +268,8 @@ func (m *Manager) updateLogin(ctx context.Context, r recheckRound, q question, n
 	return err
 }
 
-// RevokeRoleless deletes the logins to which the settings give no role. They have ended already, but would come back with
-// the former settings.
+// RevokeRoleless deletes the logins that have no role under the current settings. They are rejected already, but would become
+// valid again if the old settings were restored.
 func (m *Manager) RevokeRoleless(ctx context.Context) error {
 	d, err := m.Directory()
 	if err != nil {
@@ -280,7 +282,7 @@ func (m *Manager) RevokeRoleless(ctx context.Context) error {
 			ids = append(ids, g.ID)
 		}
 	}
-	for some := range slices.Chunk(ids, 100) { // as many as fit a transaction
+	for some := range slices.Chunk(ids, 100) { // limits the transaction size
 		if err == nil {
 			err = m.store.RevokeGrants(ctx, cluster.GrantLogin, some...)
 		}

@@ -319,7 +319,7 @@ func TestMinorityUsesOnlyNewTokens(t *testing.T) {
 	})
 }
 
-func TestOneSideOfASplitHasTheMajority(t *testing.T) {
+func TestOneSideOfAPartitionHasTheMajority(t *testing.T) {
 	for members := 1; members <= 5; members++ {
 		for split := range 1 << members { // bit i is the side of member i
 			var sides [2]bool
@@ -330,7 +330,7 @@ func TestOneSideOfASplitHasTheMajority(t *testing.T) {
 						c.unheard[n], c.heard[n] = time.Time{}, split>>i&1 == split>>j&1
 					}
 				}
-				if c.hearsMajority(cluster.GatewayID{byte(i)}) {
+				if c.reachesMajority(cluster.GatewayID{byte(i)}) {
 					sides[split>>i&1] = true
 				}
 			}

@@ -13,8 +13,8 @@ import (
 
 const maxEnrolKeys = 1000
 
-// CreateEnrolKey stores an enrol key, and returns its secret. The key ends when the WireGuard key pinned is retired. It may
-// return a *cluster.NameError or a *cluster.DetailError.
+// CreateEnrolKey stores an enrol key and returns its secret. pinned identifies a WireGuard key of the cluster; retiring that key
+// invalidates the enrol key. The error may be a *cluster.NameError or a *cluster.DetailError.
 func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey, pinned cluster.KeyID) (out api.EnrolKey, secret string, err error) {
 	ttl, err := lifetime(k.TTL, 30*day, 3650*day)
 	if err != nil {
@@ -58,9 +58,9 @@ func (m *Manager) RevokeEnrolKey(ctx context.Context, ref string) error {
 	return m.revoke(ctx, cluster.GrantEnrolKey, ref, "enrol key", "`gatemesh enrol-key list`")
 }
 
-// CheckEnrolKey returns the role with which an enrol key adds devices now, which is never more than its maker has; "" for a
-// key from the control socket. The errors are those of [cluster.Grant.CheckEnrolment], and ErrRevoked also if the maker may
-// not add devices any longer.
+// CheckEnrolKey returns the effective role of an enrol key, which never exceeds its creator's current role, or "" for a key
+// created on the control socket. It returns the errors of [cluster.Grant.CheckEnrolment], and also ErrRevoked if the creator may
+// no longer add devices.
 func (m *Manager) CheckEnrolKey(g cluster.Grant) (role string, err error) {
 	role, err = m.tokenRole(g)
 	if _, suspended := errors.AsType[*api.Error](err); suspended || role == api.RoleViewer {

@@ -11,10 +11,10 @@ import (
 
 const (
 	maxInvitations = 5000
-	invitedTime    = time.Hour // from opening the link until the device is added
+	invitedTime    = time.Hour // time to add the device after opening the link
 )
 
-var errInvitation = api.Errorf(api.Unauthenticated, "ask who has sent it for another",
+var errInvitation = api.Errorf(api.Unauthenticated, "ask the sender for a new invitation",
 	"the invitation was used before, was revoked, or has expired")
 
 // CreateInvitation implements [api.CreateInvitation] for the page at origin. It may return a *cluster.NameError or a
@@ -62,8 +62,8 @@ func (m *Manager) RevokeInvitation(ctx context.Context, ref string) error {
 	return m.revoke(ctx, cluster.GrantInvitation, ref, "invitation", "`gatemesh device invitations`")
 }
 
-// spendInvitation writes the login into the invitation. Of two gateways that do so at the same time one wins everywhere, and
-// the login of the other ends as soon as the two have heard of each other.
+// spendInvitation redeems an invitation for a login, and records the login in the invitation. If two gateways do so
+// concurrently, one write wins everywhere, and the other login becomes invalid once they have synchronised.
 func (m *Manager) spendInvitation(ctx context.Context, code string) (api.NewLogin, error) {
 	i, err := m.store.Grant(cluster.GrantInvitation, cluster.GrantIDOf(code))
 	if errors.Is(err, cluster.ErrNotFound) || err == nil && !m.isOpen(i) {
@@ -89,7 +89,7 @@ func (m *Manager) spendInvitation(ctx context.Context, code string) (api.NewLogi
 	return m.storeLogin(ctx, g, token, invitedTime)
 }
 
-// invitationOf returns the invitation that a caller has spent.
+// invitationOf returns the invitation that the caller has redeemed.
 func (m *Manager) invitationOf(c api.Caller) (cluster.Grant, error) {
 	id, _ := cluster.ParseGrantID(c.Login)
 	g, err := m.store.Grant(cluster.GrantLogin, id)

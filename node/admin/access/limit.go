@@ -15,36 +15,35 @@ import (
 	"gatemesh/node/membership"
 )
 
-// Wrong passwords lock only where they come from, never a name as such: otherwise anybody could lock an administrator out.
-// A browser in which a person has logged in before is a source of its own, so it gets in even from the address of somebody
-// who guesses (OWASP calls that a device cookie). What many sources guess together is bounded by a queue, which serves those
-// first who have tried least.
+// Wrong passwords lock out their source, never the account: otherwise anybody could lock an administrator out. A browser in
+// which the person has logged in before counts as a separate source (OWASP's device cookie), so it works even from an attacker's
+// address. A queue bounds the total rate of attempts, and serves the sources with the fewest attempts first.
 const (
-	maxNameFailures = 5  // of one name, from one address or in one browser
-	maxHostFailures = 30 // of all names from one address, which may be that of a whole office
+	maxNameFailures = 5  // per name, from one address or one browser
+	maxHostFailures = 30 // per address, for all names; a whole office may share an address
 	lockout         = 10 * time.Minute
-	browserLead     = 10 // attempts by which a known browser is ahead in the queue
-	directorySlots  = 4  // questions to a directory at once
+	browserLead     = 10 // head start of a known browser in the queue, in attempts
+	directorySlots  = 4  // concurrent directory requests
 )
 
-// attempt is who tries a password.
+// attempt identifies the source of a password attempt.
 type attempt struct {
 	name, host string
-	browser    string // proves an earlier login under that name; "": there is none
+	browser    string // proof of an earlier login with that name, or ""
 }
 
-// limits are those of one gateway.
+// limits holds this gateway's login rate limits.
 type limits struct {
 	now               func() time.Time
-	hashes, directory *lane                     // apart, so that a slow directory neither delays nor locks a user
-	provider          *queue                    // of OpenID
+	hashes, directory *lane                     // separate, so that a slow directory cannot delay or lock out local users
+	provider          *queue                    // requests to the OpenID provider
 	entries           membership.FailureCounter // wrong passwords, by source and LDAP entry
 	arrivals          membership.FailureCounter
 	names             membership.FailureCounter
 	codes             membership.FailureCounter // wrong one-time codes, by user
 }
 
-// lane is one way to check passwords.
+// lane is the queue and the per-address failure counter for one method of checking passwords.
 type lane struct {
 	queue
 	hosts membership.FailureCounter
@@ -69,20 +68,21 @@ func restAfterHash(took time.Duration) time.Duration {
 	return restOnCores(took, min(4, runtime.GOMAXPROCS(0)))
 }
 
-// restOnCores keeps work that runs on some cores at half of one. On a machine that is too busy for that to be measured,
-// logging in must stay possible.
+// restOnCores returns the pause that limits work on the given number of cores to half a core on average. The pause is capped, so
+// that logins stay possible on an overloaded machine, where took is inflated.
 func restOnCores(took time.Duration, cores int) time.Duration {
 	return min(took*time.Duration(2*cores-1), time.Second)
 }
 
-// restAfterDirectory keeps guessing slow where the server is fast.
+// restAfterDirectory pads each request to 250 ms, which keeps guessing slow even with a fast server.
 func restAfterDirectory(took time.Duration) time.Duration { return 250*time.Millisecond - took }
 
-// rank counts an attempt, whatever becomes of it, and returns its place in a queue: the lowest is served first.
+// rank counts an attempt, regardless of its outcome, and returns a function for its queue priority. The lowest value is served
+// first.
 func (l *limits) rank(a attempt) func() int {
 	source, lead := a.host, 0
 	if a.browser != "" {
-		source, lead = "browser of "+strings.ToLower(a.name), browserLead // many cookies are no advantage
+		source, lead = "browser of "+strings.ToLower(a.name), browserLead // all cookies of a name share one count
 	}
 	l.arrivals.Begin(source, l.now())
 	return func() int {
@@ -91,10 +91,10 @@ func (l *limits) rank(a attempt) func() int {
 	}
 }
 
-// try runs check in its turn, unless the source is locked. The result errWrongPassword counts against the source.
+// try runs check through the queue, unless the source is locked out. An errWrongPassword result counts against the source.
 func (l *limits) try(ctx context.Context, a attempt, q *lane, check func() error) error {
 	now, name := l.now(), a.browser
-	if a.browser == "" || l.names.Begin(name, now) > 0 { // a stolen cookie is no better than its address
+	if a.browser == "" || l.names.Begin(name, now) > 0 { // a locked-out cookie may be stolen: use the address
 		a.browser, name = "", a.host+" "+strings.ToLower(a.name)
 	}
 	rank := l.rank(a)
@@ -127,7 +127,8 @@ func lockedError(d time.Duration) error {
 		"too many wrong passwords came from your address; it is locked for another %s", membership.Minutes(d))
 }
 
-// markBrowser returns the cookie that says that a name has logged in; "": there is no key for it. id is that of the user, if any.
+// markBrowser returns a cookie that proves that name has logged in, or "" if no key is available. id is the local user's ID, if
+// any.
 func (m *Manager) markBrowser(name, id string) string {
 	keys, err := m.cfg.Keys()
 	if err != nil {
@@ -141,7 +142,7 @@ func (m *Manager) knowsBrowser(cookie, name, id string) bool {
 	if !ok {
 		return false
 	}
-	keys, _ := m.cfg.Keys() // without them no browser is known
+	keys, _ := m.cfg.Keys() // without keys no cookie is valid
 	for _, key := range keys {
 		if hmac.Equal([]byte(cookie), []byte(browserCookie(key, nonce, name, id))) {
 			return true

@@ -11,15 +11,15 @@ import (
 	"gatemesh/node/api"
 )
 
-// Beyond these numbers of logins the oldest ends. Refusing the newest would let anybody with a password lock others out.
+// Above these limits the oldest login is revoked. Refusing the newest instead would let anybody with a password lock others out.
 const (
 	maxPersonLogins = 10
 	maxLogins       = 5000
 )
 
-// logIn stores a login for the usual time.
+// logIn stores a login with the configured lifetime.
 func (m *Manager) logIn(ctx context.Context, g cluster.Grant) (api.NewLogin, error) {
-	hours, err := m.number(cluster.SettingLoginHours)
+	hours, err := m.intSetting(cluster.SettingLoginHours)
 	if err != nil {
 		return api.NewLogin{}, err
 	}
@@ -50,12 +50,12 @@ func (m *Manager) storeLogin(ctx context.Context, g cluster.Grant, token string,
 	return api.NewLogin{Caller: c, Token: token}, err
 }
 
-// actAs has the audit log name a caller who is logging in.
+// actAs returns a context that attributes audit log entries to a caller who is logging in.
 func actAs(ctx context.Context, name, method string) context.Context {
 	return cluster.WithActor(ctx, cluster.Actor{Name: name, Source: method + " from " + api.CallerOf(ctx).Address.String()})
 }
 
-// displaced returns which of all logins, the oldest first, must end to make room for next.
+// displaced returns the logins that must be revoked to make room for next. all is sorted oldest first.
 func displaced(all []cluster.Grant, next cluster.Grant) (ids []cluster.GrantID) {
 	own, total := 1, 1
 	for _, g := range slices.Backward(all) {
@@ -68,7 +68,7 @@ func displaced(all []cluster.Grant, next cluster.Grant) (ids []cluster.GrantID) 
 			own++
 		}
 	}
-	return ids[:min(len(ids), 100)] // after a split there may be more than fit one transaction
+	return ids[:min(len(ids), 100)] // after a partition there may be too many for one transaction
 }
 
 // LoginMethods implements [api.ShowLoginMethods].
@@ -81,7 +81,7 @@ func (m *Manager) LoginMethods(context.Context) (methods api.LoginMethods, err e
 	return methods, err
 }
 
-// LoginWithCode implements [api.Logins]. The codes cannot be guessed, so there is no limit to trying.
+// LoginWithCode implements [api.Logins]. The codes cannot be guessed, so attempts are not rate-limited.
 func (m *Manager) LoginWithCode(ctx context.Context, c api.LinkCode) (l api.NewLogin, err error) {
 	if strings.HasPrefix(c.Code, invitationPrefix) {
 		l, err = m.spendInvitation(ctx, c.Code)
@@ -134,12 +134,12 @@ func (m *Manager) revoke(ctx context.Context, kind cluster.GrantKind, ref, what,
 	return m.store.RevokeGrants(ctx, kind, g.ID)
 }
 
-// CheckRole returns an *api.Error unless a person can have the role.
+// CheckRole returns an *api.Error unless role is valid for a person.
 func CheckRole(role string) error { return checkRole(role, api.Roles) }
 
 func checkRole(role string, of []string) error {
 	if !slices.Contains(of, role) {
-		return api.Errorf(api.Invalid, "use one of "+strings.Join(of, ", "), "%.64q cannot be its role", role)
+		return api.Errorf(api.Invalid, "use one of "+strings.Join(of, ", "), "%.64q is not a valid role here", role)
 	}
 	return nil
 }

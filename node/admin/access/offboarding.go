@@ -12,28 +12,28 @@ import (
 	"gatemesh/node/membership"
 )
 
-// The gateway that disables an owner also disables the devices that it knows. Every gateway watches for the rest: devices
-// that were added elsewhere at the same time, or restored, and work that a crash has interrupted.
+// The gateway that disables an owner also disables the devices that it knows of. Every gateway handles the rest in the
+// background: devices that were restored or added concurrently elsewhere, and work that a crash interrupted.
 const (
-	offboardDelay = 500 * time.Millisecond // lets the writes of the first gateway arrive, and batches changes
+	offboardDelay = 500 * time.Millisecond // waits for the first gateway's writes, and batches changes
 	offboardRetry = 10 * time.Second
 )
 
-// Holdings is what outlasts the logins of a person. All of it ends when the person is disabled or removed.
-type Holdings struct {
+// OwnedResources lists what a person owns beyond their logins. All of it stops working when the person is disabled or removed.
+type OwnedResources struct {
 	Devices     []cluster.Key
-	Invitations []cluster.GrantID // that the person has made, and with which a device can still be added
-	APITokens   []string          // names of the open ones that the person has made
-	EnrolKeys   []string          // likewise
-	JoinTokens  []cluster.TokenID // that the person has made, and with which a gateway can still join
+	Invitations []cluster.GrantID // created by the person, and still usable to add a device
+	APITokens   []string          // names of the usable tokens created by the person
+	EnrolKeys   []string          // as APITokens
+	JoinTokens  []cluster.TokenID // created by the person, and still usable to join
 }
 
-// Holdings returns those of all people who have any, by [api.Caller.ID].
-func (m *Manager) Holdings() (map[string]Holdings, error) {
-	all := map[string]Holdings{}
+// OwnedResources returns the resources of all people who own any, keyed by [api.Caller.ID].
+func (m *Manager) OwnedResources() (map[string]OwnedResources, error) {
+	all := map[string]OwnedResources{}
 	for _, d := range m.store.Devices() {
 		if d.OwnerID != "" {
-			all[d.OwnerID] = Holdings{Devices: append(all[d.OwnerID].Devices, d.Key)}
+			all[d.OwnerID] = OwnedResources{Devices: append(all[d.OwnerID].Devices, d.Key)}
 		}
 	}
 	invitations, err := m.store.Grants(cluster.GrantInvitation)
@@ -64,9 +64,9 @@ func (m *Manager) Holdings() (map[string]Holdings, error) {
 	return all, cmp.Or(err, failed, m.addJoinTokens(all))
 }
 
-// addJoinTokens adds the usable join tokens to the holdings of their makers.
-func (m *Manager) addJoinTokens(all map[string]Holdings) error {
-	const leeway = 2 * time.Minute // the issuer has another clock, and accepts a token for a minute after its expiry
+// addJoinTokens adds the usable join tokens to their creators' owned resources.
+func (m *Manager) addJoinTokens(all map[string]OwnedResources) error {
+	const leeway = 2 * time.Minute // covers clock skew, and the minute for which the issuer accepts an expired token
 	tokens, err := m.store.Tokens()
 	for _, t := range tokens {
 		if maker := membership.TokenMaker(t); maker != "" && !t.Revoked && t.Spent < t.Uses && m.cfg.Now().Before(t.Expires.Add(leeway)) {
@@ -78,14 +78,14 @@ func (m *Manager) addJoinTokens(all map[string]Holdings) error {
 	return err
 }
 
-// ApplyOwnerState makes a person's devices follow the person's state. If the person is disabled or removed, it disables the
-// devices and revokes the invitations and join tokens; otherwise it enables the devices that were disabled for that reason.
+// ApplyOwnerState updates a person's devices to match the person's state. If the person is disabled or removed, it disables the
+// devices and revokes the invitations and join tokens. Otherwise it re-enables the devices that were disabled for that reason.
 func (m *Manager) ApplyOwnerState(ctx context.Context, id string) error {
 	o, err := m.store.Owner(id)
 	if err != nil {
 		return err
 	}
-	all, err := m.Holdings()
+	all, err := m.OwnedResources()
 	if err != nil {
 		return err
 	}
@@ -95,13 +95,14 @@ func (m *Manager) ApplyOwnerState(ctx context.Context, id string) error {
 	return m.store.SetOwnedDevices(ctx, all[id].Devices)
 }
 
-// offboard ends the holdings of a disabled owner. It writes nothing if they have ended already.
-func (m *Manager) offboard(ctx context.Context, h Holdings) error {
+// offboard disables the devices and revokes the invitations and join tokens of a disabled owner. It writes nothing if that is
+// done already.
+func (m *Manager) offboard(ctx context.Context, h OwnedResources) error {
 	keys, err := m.enabledDevices(h.Devices)
 	if err == nil {
 		err = m.store.SetOwnedDevices(ctx, keys)
 	}
-	for some := range slices.Chunk(h.Invitations, 100) { // as many as fit a transaction
+	for some := range slices.Chunk(h.Invitations, 100) { // limits the transaction size
 		if err == nil {
 			err = m.store.RevokeGrants(ctx, cluster.GrantInvitation, some...)
 		}
@@ -127,17 +128,16 @@ func (m *Manager) enabledDevices(keys []cluster.Key) (enabled []cluster.Key, err
 	return enabled, nil
 }
 
-// RunOffboarding disables the devices and revokes the invitations and join tokens of disabled owners, until ctx ends.
-// It enables devices only
-// when it sees their owner change from disabled to enabled, since it may have disabled them on outdated knowledge. If it enabled
-// any others, a gateway that has not yet heard that an owner is disabled would undo the work of the other gateways.
+// RunOffboarding disables the devices and revokes the invitations and join tokens of disabled owners, until ctx is done. It
+// enables devices only when it sees their owner change from disabled to enabled, since it may have disabled them based on stale
+// data. Enabling them in any other case would let a gateway that lags behind undo the work of the others.
 func (m *Manager) RunOffboarding(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "disabled owner"})
 	disabled := map[string]bool{}
 	for loop.Sleep(ctx, offboardDelay) == nil {
 		var retry <-chan time.Time
 		if err := m.offboardAll(ctx, disabled); err != nil && ctx.Err() == nil {
-			if retry = time.After(offboardRetry); !errors.Is(err, cluster.ErrReadOnly) { // the store has logged that
+			if retry = time.After(offboardRetry); !errors.Is(err, cluster.ErrReadOnly) { // the store logs ErrReadOnly
 				m.cfg.Log.Error("disable the devices of disabled owners", "err", err)
 			}
 		}
@@ -148,14 +148,14 @@ func (m *Manager) RunOffboarding(ctx context.Context) error {
 	return nil
 }
 
-// offboardAll keeps in disabled the IDs of the owners whom it has seen disabled.
+// offboardAll runs one offboarding pass. disabled carries the IDs of the owners seen as disabled from pass to pass.
 func (m *Manager) offboardAll(ctx context.Context, disabled map[string]bool) error {
 	owners, err := m.store.Owners()
 	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { return !o.Disabled && !disabled[o.ID] })
 	if err != nil || len(owners) == 0 {
 		return err
 	}
-	all, err := m.Holdings()
+	all, err := m.OwnedResources()
 	for _, o := range owners {
 		if err != nil {
 			break

@@ -12,21 +12,21 @@ import (
 	"gatemesh/node/api"
 )
 
-// OwnDevices is what the caller has and may have.
+// OwnDevices describes the caller's own devices and how many are allowed.
 type OwnDevices struct {
-	Devices     []cluster.Device // by name
+	Devices     []cluster.Device // sorted by name
 	Limit       int
 	Invited     string // name of the device that the caller's invitation is for
-	InviterRole string // of who made that invitation; "": made on the control socket
+	InviterRole string // role of the invitation's creator; "" for the control socket
 }
 
-// OwnDevices returns those of the caller. Only people have any.
+// OwnDevices returns the caller's own devices. Callers with an API token or the setup link have none.
 func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 	var keys []cluster.Key
 	c := api.CallerOf(ctx)
 	switch c.Method {
 	case api.ByPassword, api.ByLDAP, api.ByOIDC:
-		own.Limit, err = m.number(cluster.SettingOwnDevices)
+		own.Limit, err = m.intSetting(cluster.SettingOwnDevices)
 		keys = m.devicesOf(c.ID)
 	case api.ByInvitation:
 		var i cluster.Grant
@@ -47,8 +47,9 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 	return own, err
 }
 
-// AddOwnDevice calls add with the device that the caller may have for what they want, unless they have it already. Gateways
-// count on their own, so a person who asks several at once may get one more from each.
+// AddOwnDevice checks the caller's request and calls add with the resulting device. It does nothing if the caller already has
+// that device. Each gateway enforces the limit on its own, so concurrent requests to several gateways may exceed it by one per
+// gateway.
 func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add func(api.NewDevice) error) error {
 	c := api.CallerOf(ctx)
 	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
@@ -60,12 +61,12 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 	if err != nil {
 		return err
 	}
-	if key, err := cluster.ParseKey(want.PublicKey); err == nil { // else add refuses it
+	if key, err := cluster.ParseKey(want.PublicKey); err == nil { // add rejects an invalid key
 		if slices.ContainsFunc(own.Devices, func(d cluster.Device) bool { return d.Key == key }) {
 			return nil
 		}
 		if _, err := m.store.Device(key); err == nil {
-			return api.Errorf(api.Invalid, "make another key pair", "this key cannot be used")
+			return api.Errorf(api.Invalid, "generate another key pair", "this key cannot be used")
 		}
 	}
 	switch {
@@ -74,7 +75,7 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 	case own.Limit == 0:
 		return api.Errorf(api.Forbidden, "ask an administrator for a device", "you may not add devices of your own")
 	case len(own.Devices) >= own.Limit:
-		return api.Errorf(api.Forbidden, "remove one that you no longer use", "you have as many devices as you may: %d", own.Limit)
+		return api.Errorf(api.Forbidden, "remove one that you no longer use", "you have reached your limit of devices: %d", own.Limit)
 	case !ownName.MatchString(want.Name):
 		return api.Errorf(api.Invalid, "use letters, digits and '-', 24 at most, such as laptop", "%.64q cannot be the name of a device", want.Name)
 	}
@@ -82,21 +83,22 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 		return err
 	}
 	name := namePrefix(c.Name) + want.Name
-	if d, err := m.store.FindDevice(name); err == nil && d.OwnerID != c.ID { // of a namesake, or made by the help desk
+	if d, err := m.store.FindDevice(name); err == nil && d.OwnerID != c.ID { // taken by a namesake, or added by the help desk
 		name += "_" + c.ID[:6]
 	}
 	owner := api.Details{Owner: new(c.ID + " " + c.Name)}
 	return add(api.NewDevice{Name: name, PublicKey: want.PublicKey, Details: owner})
 }
 
-// addInvited adds the device before it notes that: a crash between the two leaves the name taken.
+// addInvited adds the device and then records it in the invitation. After a crash in between, the device name is taken, which
+// prevents a second device.
 func (m *Manager) addInvited(ctx context.Context, key string, add func(api.NewDevice) error) error {
 	i, err := m.invitationOf(api.CallerOf(ctx))
 	if err != nil {
 		return err
 	}
 	if i.Added != "" {
-		return api.Errorf(api.Forbidden, "ask who has sent it for another", "the invitation was for one device, and that was added")
+		return api.Errorf(api.Forbidden, "ask the sender for a new invitation", "the invitation was for one device, which has already been added")
 	}
 	details, err := api.DetailsOf(i.Details)
 	if err == nil {
@@ -109,12 +111,13 @@ func (m *Manager) addInvited(ctx context.Context, key string, add func(api.NewDe
 }
 
 var (
-	// ownName matches what a person may call a device. Without a dot, it cannot end in the names of another person.
+	// ownName matches the device names that a person may choose. Dots are excluded, so that the full name cannot fall under
+	// another person's prefix.
 	ownName   = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9-]{0,22}[A-Za-z0-9])?$`)
 	notInName = regexp.MustCompile(`[^a-z0-9.]+`)
 )
 
-// namePrefix returns how the names of a person's devices begin: "anna." for "Anna@example.org".
+// namePrefix returns the prefix of a person's device names: "anna." for "Anna@example.org".
 func namePrefix(person string) string {
 	person, _, _ = strings.Cut(strings.ToLower(person), "@")
 	person = notInName.ReplaceAllString(person, "-")

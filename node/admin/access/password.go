@@ -9,13 +9,13 @@ import (
 	"gatemesh/node/membership"
 )
 
-// maxTyped bounds a name or a password, in bytes.
+// maxTyped is the maximum length of a name or a password, in bytes.
 const maxTyped = 256
 
 var errWrongPassword = api.Errorf(api.Unauthenticated,
 	"an administrator can set a user's password: `gatemesh user password NAME`", "wrong name or password")
 
-// Login implements [api.Logins]. The name of a user is never looked up in the directory.
+// Login implements [api.Logins]. The name of a local user is never looked up in the directory.
 func (m *Manager) Login(ctx context.Context, c api.Credentials) (l api.NewLogin, err error) {
 	if c.Name == "" || c.Password == "" || max(len(c.Name), len(c.Password)) > maxTyped {
 		return l, errWrongPassword
@@ -36,12 +36,12 @@ func (m *Manager) Login(ctx context.Context, c api.Credentials) (l api.NewLogin,
 	if err == nil {
 		l.Browser = m.markBrowser(c.Name, u.ID)
 	} else if !errors.Is(err, errNoCode) {
-		m.cfg.Warn("login refused", "user", u.Name, "from", who.host, "err", err) // an unknown name may be a password
+		m.cfg.Warn("login refused", "user", u.Name, "from", who.host, "err", err) // logs no unknown name: it may be a password
 	}
 	return l, err
 }
 
-// logInUser takes as long for the zero User.
+// logInUser logs in a local user. It takes the same time for the zero User, so timing does not reveal which names exist.
 func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c api.Credentials) (api.NewLogin, error) {
 	if err := m.checkPassword(ctx, who, u, c.Password); err != nil {
 		return api.NewLogin{}, err
@@ -49,14 +49,14 @@ func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c 
 	if u.Disabled {
 		return api.NewLogin{}, api.Errorf(api.Forbidden, "an administrator can enable it: `gatemesh user enable "+u.Name+"`", "your account is disabled")
 	}
-	if u.Stale { // or the evicted gateway's thief could read the new cluster key
+	if u.Stale { // else whoever holds the evicted gateway could read the new cluster key
 		return api.NewLogin{}, api.Errorf(api.Forbidden, "an administrator sets a new one; at a gateway: `gatemesh user password "+u.Name+"`",
 			"your password is older than the last eviction, so the evicted gateway may know it")
 	}
 	if err := m.writes.check(cluster.PersonID(api.ByPassword, u.ID), loginWrites, m.cfg.Now()); err != nil {
 		return api.NewLogin{}, err
 	}
-	if err := m.checkCode(ctx, u, c.Code, who.browser != ""); err != nil { // last, since it spends the code
+	if err := m.checkCode(ctx, u, c.Code, who.browser != ""); err != nil { // last, because it consumes the code
 		return api.NewLogin{}, err
 	}
 	state := cluster.GrantState{Role: u.Role, Seal: u.Seal}
@@ -76,11 +76,11 @@ func (m *Manager) checkPassword(ctx context.Context, who attempt, u cluster.User
 	})
 }
 
-// self returns the user who is the caller.
+// self returns the caller's local user record.
 func (m *Manager) self(ctx context.Context) (cluster.User, error) {
 	c := api.CallerOf(ctx)
 	if c.Method != api.ByPassword {
-		return cluster.User{}, api.Errorf(api.Invalid, "a person of a directory changes it there", "the cluster keeps no password of yours")
+		return cluster.User{}, api.Errorf(api.Invalid, "change a directory account in the directory", "the cluster stores no password for your account")
 	}
 	u, err := m.store.User(c.Name)
 	if err != nil || cluster.PersonID(c.Method, u.ID) != c.ID {
@@ -89,7 +89,7 @@ func (m *Manager) self(ctx context.Context) (cluster.User, error) {
 	return u, nil
 }
 
-// confirmSelf is self for a change that needs the password again.
+// confirmSelf is like self, but also verifies the caller's password.
 func (m *Manager) confirmSelf(ctx context.Context, password string) (cluster.User, error) {
 	u, err := m.self(ctx)
 	if err != nil {
@@ -100,14 +100,14 @@ func (m *Manager) confirmSelf(ctx context.Context, password string) (cluster.Use
 		return u, err
 	}
 	err = m.checkPassword(ctx, attempt{name: u.Name, host: membership.HostOf(c.Address), browser: c.Login}, u, password)
-	if errors.Is(err, errWrongPassword) { // not Unauthenticated: the login is still good
+	if errors.Is(err, errWrongPassword) { // not Unauthenticated: the login is still valid
 		m.cfg.Warn("change of an account refused: wrong password", "user", u.Name, "from", c.Address)
-		err = api.Errorf(api.Invalid, "type the one with which you have logged in", "the password is wrong")
+		err = api.Errorf(api.Invalid, "enter the password that you logged in with", "the password is wrong")
 	}
 	return u, err
 }
 
-// changeSelf changes the caller's user, and so ends their other logins.
+// changeSelf updates the caller's user record, which invalidates their other logins.
 func (m *Manager) changeSelf(ctx context.Context, change cluster.UserChange) error {
 	c := api.CallerOf(ctx)
 	change.By, _ = cluster.ParseGrantID(c.Login)

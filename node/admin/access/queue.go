@@ -11,26 +11,26 @@ import (
 )
 
 const (
-	maxWaiting = 256 // half of the admin port's connections
+	maxWaiting = 256 // half of the admin port's connection limit
 	maxWait    = 10 * time.Second
 )
 
 var errBusy = api.Errorf(api.TooMany, "try again; a browser in which you have logged in before is served first",
 	"the gateway has too many passwords to check")
 
-// queue hands out a few slots for dear work. Ranks are asked for when a slot is free or the queue is full, so those who go
-// on trying fall behind while they wait.
+// queue is a priority queue for a few slots of expensive work. Ranks are evaluated only when a slot becomes free or the queue is
+// full, so a source that keeps trying loses priority while it waits.
 type queue struct {
-	rest func(took time.Duration) time.Duration // how long a slot stays unused after some work
+	rest func(took time.Duration) time.Duration // pause before a slot is reused
 
 	mu      sync.Mutex // guards the fields below
-	free    int        // slots; 0 while anybody waits
-	waiting []*waiter  // the oldest first
+	free    int        // free slots; 0 while there are waiters
+	waiting []*waiter  // oldest first
 }
 
 type waiter struct {
 	rank func() int
-	turn chan bool // buffered 1; false: pushed out
+	turn chan bool // capacity 1; false means dropped from a full queue
 }
 
 func byRank(a, b *waiter) int { return cmp.Compare(a.rank(), b.rank()) }
@@ -74,7 +74,7 @@ func (q *queue) enter(rank func() int) *waiter {
 	return w
 }
 
-// leave takes a waiter out, and passes on a slot that it has just been given.
+// leave removes a waiter. If the waiter has just been granted a slot, leave releases that slot.
 func (q *queue) leave(w *waiter) {
 	q.mu.Lock()
 	waited := q.remove(w)
@@ -96,7 +96,7 @@ func (q *queue) release() {
 	first.turn <- true
 }
 
-// remove reports whether w was waiting. q.mu is held.
+// remove removes w and reports whether it was waiting. q.mu must be held.
 func (q *queue) remove(w *waiter) bool {
 	n := len(q.waiting)
 	q.waiting = slices.DeleteFunc(q.waiting, func(o *waiter) bool { return o == w })

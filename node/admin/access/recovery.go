@@ -11,7 +11,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// A recovery code replaces a one-time code, once. It has 16 characters of base32; with 80 random bits it needs no slow hash.
+// A recovery code can be used once in place of a one-time code. It has 16 base32 characters; with 80 random bits it needs no
+// slow hash.
 const recoveryCodeLength = 16
 
 var errWrongRecoveryCode = api.Errorf(api.NeedsCode, "each works once; an administrator can make new ones: `gatemesh user recovery-codes NAME`",
@@ -28,7 +29,7 @@ func newRecoveryCodes() (codes api.RecoveryCodes, hashes [][]byte) {
 	return codes, hashes
 }
 
-// hashRecoveryCode ignores case, spaces and hyphens. ok is false if the text has not the length of a recovery code.
+// hashRecoveryCode hashes a code, ignoring case, spaces and hyphens. ok is false if the length is wrong for a recovery code.
 func hashRecoveryCode(typed string) (hash []byte, ok bool) {
 	code := strings.NewReplacer("-", "", " ", "").Replace(strings.ToLower(typed))
 	sum := sha256.Sum256([]byte("gatemesh recovery code v1\x00" + code))
@@ -57,7 +58,7 @@ func (m *Manager) RenewRecoveryCodes(ctx context.Context, name string) (api.Reco
 		return api.RecoveryCodes{}, err
 	}
 	if u.TOTP == "" {
-		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "the user first switches them on, on the web page", "%s has no one-time codes", name)
+		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "the user must first enable one-time codes on the web page", "%s has no one-time codes", name)
 	}
 	codes, hashes := newRecoveryCodes()
 	if err := m.store.ChangeUser(ctx, name, cluster.UserChange{RecoveryCodes: hashes}); err != nil {

@@ -10,12 +10,12 @@ import (
 	"gatemesh/node/api"
 )
 
-// setup is the setup link, and then the login for which it was spent. Both are in this gateway's memory only.
+// setup holds the setup link or, once the link is redeemed, the resulting login. Both exist only in this gateway's memory.
 type setup struct {
 	mu      sync.Mutex      // guards the fields below
-	id      cluster.GrantID // of the link's code, or of the login's token
+	id      cluster.GrantID // hash of the link's code or of the login's token
 	spent   bool
-	expires time.Time // zero: there is neither
+	expires time.Time // zero if there is no link and no login
 }
 
 var errHasAdmin = api.Errorf(api.Exists,
@@ -35,15 +35,16 @@ func (m *Manager) needsSetup() (bool, error) {
 	return err == nil && !m.hasAdminGroup(d), err
 }
 
-// endSetupIfDone ends link and login for good if there is an administrator, and reports whether either is left.
-func (m *Manager) endSetupIfDone() (goesOn bool) {
+// endSetupIfDone permanently invalidates the setup link and its login if an administrator exists. It reports whether either is
+// still valid.
+func (m *Manager) endSetupIfDone() (valid bool) {
 	s := &m.setup
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !m.cfg.Now().Before(s.expires) {
 		return false
 	}
-	if needed, _ := m.needsSetup(); !needed { // in doubt it ends
+	if needed, _ := m.needsSetup(); !needed { // also on error: fail closed
 		s.expires = time.Time{}
 	}
 	return !s.expires.IsZero()
@@ -94,7 +95,7 @@ func (s *setup) spend(code, login cluster.GrantID, until time.Time) bool {
 	return true
 }
 
-// setupCaller returns who has the login of the setup link, if id is that one's.
+// setupCaller returns the setup caller if id identifies the login created from the setup link.
 func (m *Manager) setupCaller(id cluster.GrantID) (api.Caller, bool) {
 	s := &m.setup
 	s.mu.Lock()
@@ -106,7 +107,7 @@ func (m *Manager) setupCaller(id cluster.GrantID) (api.Caller, bool) {
 	return api.Caller{ID: id.String(), Name: "setup", Role: api.RoleAdmin, Method: api.BySetupLink, Login: id.String(), Expires: expires}, true
 }
 
-// logOut ends the login if ref is its ID.
+// logOut invalidates the setup login if ref is its ID, and reports whether it was.
 func (s *setup) logOut(ref string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -16,13 +16,13 @@ import (
 	"gatemesh/node/membership"
 )
 
-// One-time codes are those of RFC 6238 as all apps make them: SHA-1, six digits, a step of 30 seconds.
+// One-time codes follow RFC 6238 with the parameters that all apps support: SHA-1, six digits, a 30-second step.
 const (
 	codeStep  = 30 // seconds
-	goodSteps = 1  // by which a code may be early or late
-	farSteps  = 21 // up to which a clock is said to be off: 10 minutes
-	// Wrong codes count only after the right password, so they may lock a user wherever they come from. Known browsers
-	// have a count of their own.
+	goodSteps = 1  // steps by which a code may be early or late
+	farSteps  = 21 // offset in steps that is still reported as clock skew: 10 minutes
+	// Wrong codes are counted only after a correct password, so they can safely lock the user regardless of the source. Known
+	// browsers have a separate count.
 	maxCodeFailures = 5
 	codeLockout     = 15 * time.Minute
 )
@@ -36,7 +36,7 @@ var (
 
 func stepAt(t time.Time) uint64 { return uint64(max(t.Unix()/codeStep, farSteps)) }
 
-// matchCode returns the time step of a code, the nearest to now, or 0. The error is nil only if the code is good now.
+// matchCode returns the time step nearest to now that matches code, or 0. The error is nil only if the code is valid now.
 func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 	code, present := strings.ReplaceAll(code, " ", ""), stepAt(now)
 	for off := range uint64(farSteps + 1) {
@@ -60,8 +60,8 @@ func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 	return 0, errWrongCode
 }
 
-// CheckCode spends the one-time code or recovery code of a user whose password was right, if they need one. Its refusals are
-// *api.Errors with the codes NeedsCode and TooMany.
+// CheckCode verifies and consumes the one-time code or recovery code of a user who has entered the correct password, if the user
+// needs one. A refusal is an *api.Error with the code NeedsCode or TooMany.
 func (m *Manager) CheckCode(ctx context.Context, u cluster.User, code string) error {
 	return m.checkCode(ctx, u, code, false)
 }
@@ -90,7 +90,7 @@ func (m *Manager) spendCode(ctx context.Context, u cluster.User, code string, no
 		return m.useRecoveryCode(ctx, u.Name, hash)
 	}
 	step, refusal := matchCode(u.TOTP, code, now)
-	if step+goodSteps >= stepAt(now) { // an early code is spent, too: who has guessed it would only have to wait
+	if step+goodSteps >= stepAt(now) { // consume an early code too, or a guesser could just wait and reuse it
 		if err := m.useCode(ctx, u.Name, step); err != nil {
 			return err
 		}
@@ -117,18 +117,18 @@ func (m *Manager) NewTOTP(ctx context.Context) (api.TOTPSecret, error) {
 	}
 	key, err := totp.Generate(totp.GenerateOpts{Issuer: "gatemesh", AccountName: u.Name})
 	if err != nil {
-		return api.TOTPSecret{}, fmt.Errorf("make a secret: %w", err)
+		return api.TOTPSecret{}, fmt.Errorf("generate a secret: %w", err)
 	}
 	return api.TOTPSecret{Secret: key.Secret(), URL: key.URL()}, nil
 }
 
-// totpSecret matches what NewTOTP makes: 160 bits in base32.
+// totpSecret matches the secrets that NewTOTP generates: 160 bits in base32.
 var totpSecret = regexp.MustCompile(`^[A-Z2-7]{32}$`)
 
 // SetTOTP implements [api.SetTOTP]. It ends the user's other logins.
 func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCodes, error) {
 	if c.Secret != "" && !totpSecret.MatchString(c.Secret) {
-		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "POST /api/v1/me/totp makes one", "that is not a secret for one-time codes")
+		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "POST /api/v1/me/totp generates one", "that is not a secret for one-time codes")
 	}
 	u, err := m.confirmSelf(ctx, c.Password)
 	if err != nil {
@@ -141,7 +141,7 @@ func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCo
 	case c.Secret == "":
 		err = m.checkCode(ctx, u, c.Code, true)
 	case u.TOTP != "":
-		err = api.Errorf(api.Exists, "switch them off first, with a code of the old app", "you have one-time codes already")
+		err = api.Errorf(api.Exists, "disable them first, with a code from the old app", "you have one-time codes already")
 	default:
 		step, err = matchCode(c.Secret, c.Code, m.cfg.Now())
 		recovery, change.RecoveryCodes = newRecoveryCodes()
@@ -158,7 +158,7 @@ func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCo
 	return recovery, nil
 }
 
-// keepLogin turns the refusal of a code into an error that does not look like the end of the caller's login.
+// keepLogin converts a NeedsCode error to Invalid, so that the client does not conclude that its login has expired.
 func keepLogin(err error) error {
 	if refused, ok := errors.AsType[*api.Error](err); ok && refused.Code == api.NeedsCode {
 		return api.Errorf(api.Invalid, refused.Hint, "%s", refused.Message)

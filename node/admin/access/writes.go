@@ -10,26 +10,26 @@ import (
 	"gatemesh/node/api"
 )
 
-// Every write is replicated and stays in the audit log for months, so what a person can write without a role for it is
-// limited, at each gateway. Logging out and removing a device are never refused: each undoes a write that was counted.
+// Every write is replicated and stays in the audit log for months, so each gateway rate-limits the writes that need no special
+// role. Logging out and removing a device are never refused: each undoes a write that was counted.
 const (
 	writeBurst    = 60
 	writeInterval = time.Minute // after the burst
 )
 
-// Kinds of writes. Each has a budget of its own, so that a person who has made too many changes can still log in.
+// Kinds of writes. Each has its own budget, so that a person who has made too many changes can still log in.
 const (
 	loginWrites  = "logins"
 	changeWrites = "changes"
 )
 
-// writeLimits has a token bucket for each person and kind of write. The zero value is ready.
+// writeLimits has a token bucket for each person and kind of write. The zero value is ready to use.
 type writeLimits struct {
 	mu      sync.Mutex // guards buckets
 	buckets map[[2]string]*rate.Limiter
 }
 
-// take counts a write of the person with an [api.Caller.ID], or returns an *api.Error with the code TooMany.
+// take counts a write by person, an [api.Caller.ID], or returns an *api.Error with the code TooMany.
 func (w *writeLimits) take(person, kind string, now time.Time) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -46,7 +46,7 @@ func (w *writeLimits) take(person, kind string, now time.Time) error {
 	return nil
 }
 
-// check returns what take would return, and counts nothing.
+// check is like take, but does not count a write.
 func (w *writeLimits) check(person, kind string, now time.Time) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -60,7 +60,7 @@ func tooManyWrites(kind string) error {
 	return api.Errorf(api.TooMany, "try again in a minute", "your account has made too many %s", kind)
 }
 
-// prune forgets the buckets that are full.
+// prune deletes the buckets that are full.
 func (w *writeLimits) prune(now time.Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -31,17 +31,18 @@ const (
 	firstPause, lastPause = 2 * time.Minute, time.Hour
 )
 
-// fromACME keeps a certificate for one domain (RFC 8555), and proves the domain on the admin port (RFC 8737). Package
-// autocert would not do: it cannot be stopped, orders within handshakes, and does not tell why an order has failed.
+// fromACME obtains and renews a certificate for one domain (RFC 8555), and answers the challenge on the admin port (RFC 8737).
+// Package autocert is unsuitable: it cannot be stopped, places orders during handshakes, and does not report why an order
+// failed.
 type fromACME struct {
 	domain string
 	client *acme.Client
-	file   string // keeps the certificate and its key between starts
+	file   string // caches the certificate and its key across restarts
 	now    func() time.Time
 	log    *slog.Logger
 
-	is    atomic.Pointer[outside]         // never nil
-	proof atomic.Pointer[tls.Certificate] // nil: no challenge is open
+	is    atomic.Pointer[externalCert]    // never nil
+	proof atomic.Pointer[tls.Certificate] // nil unless a challenge is pending
 }
 
 func newACME(cfg Config) (*fromACME, error) {
@@ -55,12 +56,12 @@ func newACME(cfg Config) (*fromACME, error) {
 		file: filepath.Join(cfg.Data, "acme-"+fingerprint([]byte(directory + " " + cfg.Domain))[:16]+".pem"),
 		now:  cfg.Now, log: cfg.Log,
 	}
-	cert, _ := Files{a.file, a.file}.load(a.now()) // one that is missing, damaged or expired is ordered again
-	a.is.Store(&outside{cert: cert})
+	cert, _ := Files{a.file, a.file}.load(a.now()) // a missing, damaged or expired certificate is ordered again
+	a.is.Store(&externalCert{cert: cert})
 	return a, nil
 }
 
-// certificate returns nil while there is no valid one.
+// certificate returns the current certificate, or nil if there is no valid one.
 func (a *fromACME) certificate() *tls.Certificate {
 	if c := a.is.Load().cert; c != nil && a.now().Before(c.Leaf.NotAfter) {
 		return c
@@ -68,13 +69,13 @@ func (a *fromACME) certificate() *tls.Certificate {
 	return nil
 }
 
-// run orders a certificate whenever one is due, until ctx ends.
+// run orders a certificate whenever one is due, until ctx is done.
 func (a *fromACME) run(ctx context.Context) {
 	for pause := firstPause; ; {
 		wait := firstPause
 		if c := a.certificate(); c == nil || c.Leaf.NotAfter.Sub(a.now()) < lifetime(c.Leaf)/3 {
 			a.renew(ctx)
-			wait, pause = pause, min(2*pause, lastPause) // also after a success: a wrong clock makes each one seem due
+			wait, pause = pause, min(2*pause, lastPause) // back off even after a success: with a wrong clock, renewal always seems due
 		} else {
 			pause = firstPause
 		}
@@ -84,7 +85,7 @@ func (a *fromACME) run(ctx context.Context) {
 	}
 }
 
-// renew orders a certificate. After a failure the last one stays.
+// renew orders a certificate. On failure the previous certificate stays in use.
 func (a *fromACME) renew(ctx context.Context) {
 	limited, cancel := context.WithTimeout(ctx, orderTimeout)
 	defer cancel()
@@ -97,22 +98,22 @@ func (a *fromACME) renew(ctx context.Context) {
 		err = cert.Leaf.VerifyHostname(a.domain)
 	}
 	if err == nil && a.now().After(cert.Leaf.NotAfter) {
-		err = fmt.Errorf("the new one ends on %s, and here it is %s", dateOf(cert.Leaf.NotAfter), dateOf(a.now()))
+		err = fmt.Errorf("the new certificate expired on %s; this host's time is %s", dateOf(cert.Leaf.NotAfter), dateOf(a.now()))
 	}
 	switch {
 	case err == nil:
 		if err := datadir.WriteFile(a.file, text); err != nil {
 			a.log.Warn("certificate is not saved; the next start orders another", "err", err)
 		}
-		a.is.Store(&outside{cert: &cert})
+		a.is.Store(&externalCert{cert: &cert})
 		a.log.Info("certificate received by ACME", "domain", a.domain, "expires", cert.Leaf.NotAfter)
 	case ctx.Err() == nil:
-		a.is.Store(&outside{a.is.Load().cert, err})
+		a.is.Store(&externalCert{a.is.Load().cert, err})
 		a.log.Warn("no certificate by ACME", "domain", a.domain, "err", err)
 	}
 }
 
-// order returns a new key and its certificates, in PEM.
+// order returns a new key and its certificate chain, in PEM.
 func (a *fromACME) order(ctx context.Context) ([]byte, error) {
 	if _, err := a.client.Register(ctx, &acme.Account{}, acme.AcceptTOS); err != nil && !errors.Is(err, acme.ErrAccountAlreadyExists) {
 		return nil, fmt.Errorf("register: %w", err)
@@ -149,7 +150,7 @@ func (a *fromACME) order(ctx context.Context) ([]byte, error) {
 	return text, err
 }
 
-// prove answers the challenge of an authorization, unless that is valid from an earlier order.
+// prove answers the challenge of an authorization, unless the authorization is still valid from an earlier order.
 func (a *fromACME) prove(ctx context.Context, url string) error {
 	z, err := a.client.GetAuthorization(ctx, url)
 	if err != nil || z.Status == acme.StatusValid {
@@ -185,7 +186,7 @@ func (a *fromACME) problems() []api.Check {
 	return []api.Check{warning(hint, "%s: %s", text, oneLine(is.failure.Error()))}
 }
 
-// oneLine makes what a server has said fit for a terminal.
+// oneLine reduces server-supplied text to one line that is safe to print on a terminal.
 func oneLine(s string) string {
 	return fmt.Sprintf("%.400s", strings.Join(strings.FieldsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' }), " "))
 }

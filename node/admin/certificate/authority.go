@@ -23,12 +23,12 @@ import (
 
 const (
 	day = 24 * time.Hour
-	// A gateway's certificate is served for one period, and valid for 397 days: more than 398 are refused by browsers.
+	// A gateway's certificate is served for one period, and is valid for 397 days. Browsers reject more than 398.
 	period      = 337 * day
-	clockMargin = 30 * day // before and after the period
+	clockMargin = 30 * day // extra validity before and after the period
 )
 
-// An authority ends with an eviction and not with time, so its dates hold for any clock that a gateway may have.
+// The CA is replaced by an eviction and not by expiry, so its validity covers any time that a gateway's clock may show.
 var (
 	authorityBegins = time.Unix(0, 0)
 	authorityEnds   = time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)
@@ -38,11 +38,11 @@ var (
 type authority struct {
 	key   *ecdsa.PrivateKey
 	cert  *x509.Certificate
-	names []string // for which it can sign
-	left  []string // names for which it cannot, see constrain
+	names []string // names that the CA can sign for
+	left  []string // names that it cannot sign for, see constrain
 }
 
-// newAuthority returns the authority that follows from a secret and the cluster's names, which include loopback.
+// newAuthority derives the CA from a secret and the cluster's names, which include loopback.
 func newAuthority(secret []byte, names []string) (a authority, err error) {
 	if a.key, err = deriveKey(secret, "gatemesh authority key v1"); err != nil {
 		return a, err
@@ -63,11 +63,12 @@ func newAuthority(secret []byte, names []string) (a authority, err error) {
 	return a, err
 }
 
-// constrain limits an authority to names, which are sorted. A name in a constraint covers all below it, so these are
-// excluded. That is impossible for a name with another of the cluster below it, which is left out unless *.NAME allows it.
+// constrain sets the CA's name constraints to names, which must be sorted. A permitted name also covers its subdomains, so these
+// are explicitly excluded. That is impossible if one subdomain is itself a cluster name; the parent name is then left out,
+// unless *.NAME allows it.
 func constrain(c *x509.Certificate, names []string) (permitted, left []string) {
 	c.PermittedDNSDomainsCritical = true
-	// A type of name without a constraint would be free. RFC 2606 reserves this domain.
+	// A name type without a constraint would be unrestricted. RFC 2606 reserves the domain "invalid".
 	c.PermittedEmailAddresses, c.PermittedURIDomains = []string{"invalid"}, []string{"invalid"}
 	for _, name := range names {
 		addr, err := netip.ParseAddr(name)
@@ -93,7 +94,7 @@ func constrain(c *x509.Certificate, names []string) (permitted, left []string) {
 	return permitted, left
 }
 
-// issue returns a gateway's certificate for the period that begins at from, with the authority's behind it.
+// issue returns a gateway's certificate for the period that begins at from, followed by the CA certificate.
 func (a authority) issue(key *ecdsa.PrivateKey, names []string, from time.Time) (*tls.Certificate, error) {
 	public, err := key.PublicKey.Bytes()
 	if err != nil {
@@ -101,7 +102,7 @@ func (a authority) issue(key *ecdsa.PrivateKey, names []string, from time.Time) 
 	}
 	template := &x509.Certificate{
 		SerialNumber: serial(a.cert.RawSubjectPublicKeyInfo, public, names, from.Unix()),
-		Subject:      pkix.Name{CommonName: "gatemesh gateway"}, // OpenSSL would hold a host name against the constraints
+		Subject:      pkix.Name{CommonName: "gatemesh gateway"}, // OpenSSL would check a host name here against the constraints
 		NotBefore:    from.Add(-clockMargin), NotAfter: from.Add(period + clockMargin - time.Second),
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 		BasicConstraintsValid: true,
@@ -136,30 +137,30 @@ func (a authority) describe() api.Authority {
 	}
 }
 
-// periodAt returns when the period began that holds now. One begins at first.
+// periodAt returns the start of the period that contains now. Periods are aligned to first.
 func periodAt(now, first time.Time) time.Time {
 	first = first.Truncate(time.Second)
 	from := first.Add(now.Sub(first) / period * period)
-	if from.Sub(now) > day { // less is a clock that is behind that of the key's maker
+	if from.Sub(now) > day { // less than a day is taken as clock skew to the key's creator
 		from = from.Add(-period)
 	}
 	return from
 }
 
-// deriveKey returns a P-256 key that follows from a secret (RFC 5869). All versions must derive the same.
+// deriveKey derives a P-256 key from a secret (RFC 5869). The result must be the same in all versions.
 func deriveKey(secret []byte, purpose string) (*ecdsa.PrivateKey, error) {
 	for ; ; purpose += "+" {
 		b, err := hkdf.Key(sha256.New, secret, nil, purpose, 32)
 		if err != nil {
 			return nil, fmt.Errorf("derive key: %w", err)
 		}
-		if key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), b); err == nil { // one number in 2³² is too large
+		if key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), b); err == nil { // one value in 2³² is out of range
 			return key, nil
 		}
 	}
 }
 
-// serial returns a serial number that follows from a certificate's content. Firefox refuses two under one number.
+// serial derives a serial number from a certificate's content. Firefox rejects two different certificates with the same number.
 func serial(content ...any) *big.Int {
 	sum := sha256.Sum256(fmt.Appendln(nil, content...))
 	return new(big.Int).SetBytes(sum[:16])

@@ -1,11 +1,11 @@
 // Package certificate provides the certificates of a gateway's admin port: from the cluster's own authority, from files,
 // or by ACME.
 //
-// Of the authority only a secret is stored. Its certificate follows from that secret and from the names that the gateways
-// have published, and a gateway's certificates from these, its identity and the date. Signatures are deterministic. So all
-// gateways present the same authority without agreeing on anything, and a restart or a full disk changes no fingerprint.
+// The store holds only a secret for the CA. The CA certificate is derived from that secret and the names that the gateways have
+// published. A gateway's certificates are derived from the CA, the gateway's identity and the date. Signatures are
+// deterministic, so all gateways present the same CA without coordination, and a restart or a full disk changes no fingerprint.
 //
-// When the names change, the authority's certificate changes, but not its key or subject: an earlier one still verifies
-// the names that it has. Clients hold all names of a certificate against the authority's constraints, so every name that
-// may come and go by itself has a certificate of its own.
+// When the names change, the CA certificate changes but keeps its key and subject, so an older CA certificate still verifies the
+// names that it lists. Clients check every name in a certificate against the CA's constraints, so each name that can be added or
+// removed independently gets its own certificate.
 package certificate

@@ -18,7 +18,7 @@ import (
 
 const maxFile = 1 << 20 // bytes
 
-// Files are a certificate, followed by its chain, and its key, both in PEM. They may be one file.
+// Files holds the paths of a certificate with its chain and of its key, both in PEM. The two may be the same file.
 type Files struct{ Cert, Key string }
 
 // Check returns an *api.Error if the files cannot be served.
@@ -44,15 +44,15 @@ func (f Files) load(now time.Time) (*tls.Certificate, error) {
 	case !bytes.Contains(key, []byte("PRIVATE KEY-----")):
 		return nil, api.Hintf("--admin-cert takes the certificate in PEM, --admin-key its key", "%s holds no private key", f.Key)
 	case err != nil && bytes.Contains(key, []byte("ENCRYPTED")):
-		return nil, api.Hintf("`openssl pkey` writes it without one", "the key in %s has a passphrase", f.Key)
-	case err != nil && strings.Contains(err.Error(), "does not match"): // crypto/tls has no value for it
+		return nil, api.Hintf("`openssl pkey` removes the passphrase", "the key in %s has a passphrase", f.Key)
+	case err != nil && strings.Contains(err.Error(), "does not match"): // crypto/tls has no error value for this
 		return nil, api.Hintf("use the key that it was requested with, and put the certificate before its chain",
 			"the certificate in %s does not fit the key in %s", f.Cert, f.Key)
 	case err != nil:
-		return nil, api.Hintf("copy both files again", "%s and %s are no certificate with its key: %w", f.Cert, f.Key, err)
+		return nil, api.Hintf("copy both files again", "%s and %s are not a valid certificate and key: %w", f.Cert, f.Key, err)
 	case now.After(cert.Leaf.NotAfter):
 		return nil, api.Hintf("renew it, or use the cluster's own with --admin-cert none",
-			"the certificate in %s expired on %s; here it is %s", f.Cert, dateOf(cert.Leaf.NotAfter), dateOf(now))
+			"the certificate in %s expired on %s; this host's time is %s", f.Cert, dateOf(cert.Leaf.NotAfter), dateOf(now))
 	}
 	return &cert, nil
 }
@@ -60,7 +60,7 @@ func (f Files) load(now time.Time) (*tls.Certificate, error) {
 // readFile reads at most maxFile bytes of a regular file. A pipe could block for ever.
 func readFile(path string) ([]byte, error) {
 	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Size() > maxFile) {
-		return nil, fmt.Errorf("%s is no file of at most %d bytes", path, maxFile)
+		return nil, fmt.Errorf("%s is not a regular file of at most %d bytes", path, maxFile)
 	}
 	f, err := os.Open(path)
 	if err != nil {
@@ -72,26 +72,26 @@ func readFile(path string) ([]byte, error) {
 
 func dateOf(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
 
-// outside is a certificate that another authority has signed.
-type outside struct {
-	cert    *tls.Certificate // nil: there is none yet
-	failure error            // of the last attempt to replace it
+// externalCert is a certificate that an external CA has signed.
+type externalCert struct {
+	cert    *tls.Certificate // nil if there is none yet
+	failure error            // error of the last attempt to replace cert
 }
 
-// fromFiles follows Files.
+// fromFiles loads and reloads a certificate from Files.
 type fromFiles struct {
 	Files
 	log *slog.Logger
-	is  atomic.Pointer[outside] // has a certificate once start has succeeded
+	is  atomic.Pointer[externalCert] // has a certificate once start has succeeded
 }
 
 func (f *fromFiles) start(now time.Time) error {
 	cert, err := f.load(now)
-	f.is.Store(&outside{cert: cert})
+	f.is.Store(&externalCert{cert: cert})
 	return err
 }
 
-// reload reads the files again. If they are bad, the certificate stays.
+// reload reads the files again. If they are unusable, the previous certificate stays in use.
 func (f *fromFiles) reload(now time.Time) {
 	cert, err := f.load(now)
 	was := f.is.Load()
@@ -104,7 +104,7 @@ func (f *fromFiles) reload(now time.Time) {
 			f.log.Warn("certificate files are not usable; keeping the last certificate", "err", err)
 		}
 	}
-	f.is.Store(&outside{cert, err})
+	f.is.Store(&externalCert{cert, err})
 }
 
 func (f *fromFiles) problems(now time.Time) []api.Check {
@@ -133,8 +133,8 @@ func (f *fromFiles) problems(now time.Time) []api.Check {
 
 func lifetime(c *x509.Certificate) time.Duration { return c.NotAfter.Sub(c.NotBefore) }
 
-// hostIn returns the first of hosts for which a certificate is valid, or else its first name, or else hosts[0]. Beside a
-// wildcard the other names are mostly those of the company's web site.
+// hostIn returns the first of hosts for which leaf is valid, or else leaf's first name. It returns hosts[0] if leaf has no names
+// or has a wildcard, since the other names in a wildcard certificate usually belong to the company's web site.
 func hostIn(leaf *x509.Certificate, hosts []string) string {
 	if i := slices.IndexFunc(hosts, func(h string) bool { return leaf.VerifyHostname(h) == nil }); i >= 0 {
 		return hosts[i]

@@ -30,29 +30,29 @@ type Config struct {
 	Now      func() time.Time
 	Log      *slog.Logger
 
-	Files     Files  // are served under every name; zero: none
-	Domain    string // gets its certificate by ACME, in lower case; "": none
-	Directory string // URL for ACME; "": that of Let's Encrypt
+	Files     Files  // served for every name; zero if unused
+	Domain    string // lower-case domain for an ACME certificate; "" if unused
+	Directory string // ACME directory URL; "" means Let's Encrypt
 }
 
-// Keeper has the certificates of one gateway. Update is called by one goroutine at a time, and must have succeeded before
-// any other method but URL; these may be called from several.
+// Keeper manages the certificates of one gateway. Update must not be called concurrently, and must succeed once before any other
+// method except URL is called. The other methods are safe for concurrent use.
 type Keeper struct {
 	cfg    Config
 	issued atomic.Pointer[issued]
-	files  *fromFiles // nil: none
-	acme   *fromACME  // nil: none
+	files  *fromFiles // nil if unused
+	acme   *fromACME  // nil if unused
 }
 
-// issued is what the cluster's authority has signed for this gateway.
+// issued holds the certificates that the cluster's CA has signed for this gateway.
 type issued struct {
 	authority authority
-	stopgap   error                       // why the authority is this gateway's own; nil: it is the cluster's
+	stopgap   error                       // why a provisional local CA is in use; nil for the cluster's CA
 	main      *tls.Certificate            // for the gateway's own addresses and loopback
-	single    map[string]*tls.Certificate // by name, for each of the others
+	single    map[string]*tls.Certificate // one certificate for each other name
 }
 
-// New reads the certificate that lies in files, if any. An *api.Error says what is wrong with it.
+// New returns a Keeper and loads cfg.Files, if set. An *api.Error describes a problem with these files.
 func New(cfg Config) (k *Keeper, err error) {
 	k = &Keeper{cfg: cfg}
 	switch {
@@ -65,14 +65,15 @@ func New(cfg Config) (k *Keeper, err error) {
 	return k, err
 }
 
-// Run gets and renews the certificate by ACME until ctx ends. Meanwhile a server must use [Keeper.TLS].
+// Run obtains and renews the ACME certificate until ctx is done. A server must be using [Keeper.TLS] meanwhile, to answer
+// challenges.
 func (k *Keeper) Run(ctx context.Context) {
 	if k.acme != nil {
 		k.acme.run(ctx)
 	}
 }
 
-// URL returns that of an admin port at host, under the name that its certificate has. own is this gateway's entry.
+// URL returns the URL of the admin port at host, using a name that the certificate covers. own is this gateway's entry.
 func (k *Keeper) URL(host string, port uint16, own cluster.Gateway) string {
 	switch {
 	case k.acme != nil:
@@ -85,7 +86,8 @@ func (k *Keeper) URL(host string, port uint16, own cluster.Gateway) string {
 	return u.String()
 }
 
-// Update follows the store, the files and the clock. own is this gateway's entry. After an error the certificates stay.
+// Update refreshes the certificates from the store, the files and the clock. own is this gateway's entry. On error the previous
+// certificates stay in use.
 func (k *Keeper) Update(ctx context.Context, own cluster.Gateway) error {
 	if k.files != nil {
 		k.files.reload(k.cfg.Now())
@@ -117,7 +119,8 @@ func (is *issued) issue(identity ed25519.PrivateKey, n names, from time.Time) er
 	if err != nil {
 		return err
 	}
-	// A client names no address in its handshake, and behind NAT the connection does not tell which one it has used.
+	// All of the gateway's own addresses share one certificate: SNI cannot carry an IP address, and behind NAT the connection
+	// does not show which address the client used.
 	var main []string
 	is.single = map[string]*tls.Certificate{}
 	for _, name := range sorted(n.own, n.shared) {
@@ -131,7 +134,7 @@ func (is *issued) issue(identity ed25519.PrivateKey, n names, from time.Time) er
 	return err
 }
 
-// certificate returns the one for a name or an address.
+// certificate returns the certificate for a host name or an address.
 func (is *issued) certificate(host string) *tls.Certificate {
 	name, _ := cluster.CertificateName(host)
 	_, zone, _ := strings.Cut(name, ".")
@@ -147,7 +150,7 @@ func (k *Keeper) TLS() *tls.Config {
 	return c
 }
 
-// present never waits: it chooses among the certificates that are there.
+// present selects one of the existing certificates for a handshake. It never blocks.
 func (k *Keeper) present(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 	if k.acme != nil && slices.Contains(hello.SupportedProtos, acme.ALPNProto) {
 		if proof := k.acme.proof.Load(); proof != nil {
@@ -173,7 +176,7 @@ func (k *Keeper) choose(host string) (*tls.Certificate, string) {
 	return k.issued.Load().certificate(host), api.IssuerCluster
 }
 
-// Describe returns what a client gets at a URL.
+// Describe describes the certificate that a client is served at the URL address.
 func (k *Keeper) Describe(address string) *api.AdminPort {
 	cert, issuer := k.choose(hostOf(address))
 	p := &api.AdminPort{URL: address, Issuer: issuer, Fingerprint: fingerprint(cert.Leaf.Raw), Expires: cert.Leaf.NotAfter}
@@ -183,11 +186,11 @@ func (k *Keeper) Describe(address string) *api.AdminPort {
 	return p
 }
 
-// Authority returns the cluster's certificate authority. It fails while the cluster has none and this gateway can make none.
+// Authority returns the cluster's certificate authority. It fails if the cluster has none yet and this gateway cannot create it.
 func (k *Keeper) Authority() (api.Authority, error) {
 	is := k.issued.Load()
 	if is.stopgap != nil {
-		return api.Authority{}, api.Errorf(api.Unavailable, "ask another gateway", "cannot make the cluster's authority: %v", is.stopgap)
+		return api.Authority{}, api.Errorf(api.Unavailable, "ask another gateway", "cannot create the cluster's certificate authority: %v", is.stopgap)
 	}
 	return is.authority.describe(), nil
 }

@@ -182,7 +182,7 @@ func TestFiles(t *testing.T) {
 	old, oldKey := pemOf("admin.example.com", g.Now().Add(-400*day))
 	for text, files := range map[string][2]string{
 		"does not fit": {cert, nextKey}, "holds no certificate": {key, cert}, "holds no private key": {cert, ""},
-		"expired on": {old, oldKey}, "are no certificate": {cert[:100], key}, "is no file of": {cert, strings.Repeat(key, 5000)},
+		"expired on": {old, oldKey}, "not a valid certificate": {cert[:100], key}, "not a regular file": {cert, strings.Repeat(key, 5000)},
 		"has a passphrase": {cert, "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n"},
 	} {
 		write(files[0], files[1])

@@ -11,13 +11,13 @@ import (
 	"gatemesh/cluster"
 )
 
-// loopback leads to no other site, and gives every authority a constraint on names, on IPv4 and on IPv6.
+// loopback names are safe to permit, and ensure that every CA has constraints for DNS names, IPv4 and IPv6.
 var loopback = []string{"localhost", "127.0.0.1", "::1"}
 
-// names are those of a cluster, each list sorted.
+// names holds the host names and addresses of a cluster. Each list is sorted.
 type names struct {
-	own    []string // lead to this gateway
-	shared []string // may lead to any gateway
+	own    []string // refer to this gateway
+	shared []string // may refer to any gateway
 	all    []string
 }
 
@@ -31,7 +31,7 @@ func readNames(store *cluster.Store, own cluster.Gateway) (n names, err error) {
 	if err != nil {
 		return n, fmt.Errorf("read admissions: %w", err)
 	}
-	gateways = slices.DeleteFunc(gateways, func(g cluster.Gateway) bool { // an evicted gateway may have made some up
+	gateways = slices.DeleteFunc(gateways, func(g cluster.Gateway) bool { // an evicted gateway may have forged entries
 		return !slices.ContainsFunc(members, func(a cluster.Admission) bool { return cluster.NodeOf(a.Key) == g.Node })
 	})
 	pool, err := store.Pool()
@@ -42,7 +42,7 @@ func readNames(store *cluster.Store, own cluster.Gateway) (n names, err error) {
 	if err != nil {
 		return n, fmt.Errorf("read %s: %w", cluster.SettingAdminNames, err)
 	}
-	given, _ := cluster.ParseAdminNames(setting) // no gateway of this version has written an invalid one
+	given, _ := cluster.ParseAdminNames(setting) // this version never stores an invalid value
 	for _, name := range given {
 		n.shared = append(n.shared, name, strings.TrimPrefix(name, "*."))
 	}
@@ -62,7 +62,7 @@ func readNames(store *cluster.Store, own cluster.Gateway) (n names, err error) {
 	return n, nil
 }
 
-// namesOf returns the names and addresses that lead to a gateway.
+// namesOf returns the host names and addresses of a gateway.
 func namesOf(g cluster.Gateway) (names []string) {
 	public, _, _ := net.SplitHostPort(g.Public)
 	hosts := []string{public, hostOf(g.Admin)}

@@ -1,4 +1,4 @@
-// Package directory asks a company's directory who a person is, and in which groups: an LDAP server or Active Directory
+// Package directory authenticates people and looks up their groups in a company directory: an LDAP server, an Active Directory
 // controller, or an OpenID Connect provider. It stores nothing.
 package directory
 
@@ -19,28 +19,28 @@ import (
 	"gatemesh/node/api"
 )
 
-// Limits for servers.
+// Limits on server requests and responses.
 const (
 	timeout   = 5 * time.Second // for all requests of one login
 	maxAnswer = 1 << 20         // bytes on one LDAP connection, or in one HTTP response
 	maxName   = 64              // characters of Person.Name
-	maxText   = 300             // characters of a server's words in an error
+	maxText   = 300             // characters of server-supplied text in an error
 )
 
-// Person is somebody whom a directory knows.
+// Person is an account in a directory.
 type Person struct {
-	// ID stays when the person is renamed, and is never that of another one.
+	// ID is unique, and does not change when the person is renamed.
 	ID   string
 	Name string
-	// Groups are those keys of the settings' Groups that the person is a member of, sorted, without api.EveryGroup.
+	// Groups lists the configured groups that the person is a member of, sorted, without api.EveryGroup.
 	Groups []string
-	// Handle is what Recheck needs; "": the person cannot be rechecked. That of an OpenID provider is a secret.
+	// Handle is the directory reference that Recheck needs, or "" if the person cannot be rechecked. For OpenID it is a secret.
 	Handle string
 
-	groupsSent string // describes what an OpenID provider has sent, also groups without a role
+	groupsSent string // describes all groups that an OpenID provider sent, even those without a role
 }
 
-// Role returns the highest role that roles gives to one of the groups or to everybody; "": none.
+// Role returns the highest role that roles assigns to one of the groups or to everybody, or "" for none.
 func Role(roles map[string]string, groups []string) string {
 	for _, role := range api.Roles {
 		if roles[api.EveryGroup] == role || slices.ContainsFunc(groups, func(g string) bool { return roles[g] == role }) {
@@ -51,15 +51,15 @@ func Role(roles map[string]string, groups []string) string {
 }
 
 var (
-	// ErrWrongPassword stands for all that must look alike to strangers: a wrong password, an unknown name, a locked
-	// account. The error that wraps it says which, for the log.
+	// ErrWrongPassword covers the failures that unauthenticated clients must not be able to tell apart: a wrong password, an
+	// unknown name, a locked account. The wrapping error gives the reason, for the log.
 	ErrWrongPassword = errors.New("wrong name or password")
-	// ErrNotAsked is an ErrWrongPassword that says nothing about the server.
+	// ErrNotAsked is an ErrWrongPassword that is returned without contacting the server.
 	ErrNotAsked = fmt.Errorf("%w: no password, or a control character in the name", ErrWrongPassword)
-	// ErrGone means that the directory no longer accepts a handle. VerifyRefusal tells whether the person has left.
+	// ErrGone means that the directory no longer accepts a Person.Handle. VerifyRefusal determines whether the person has left.
 	ErrGone = errors.New("removed or disabled in the directory")
-	// ErrUnconfirmed means that a provider fails for one person while it otherwise answers. That may be a passing fault, but
-	// some providers answer in this way for a person who was removed.
+	// ErrUnconfirmed means that a provider fails for one person but otherwise works. The failure may be temporary, but some
+	// providers respond this way for a deleted account.
 	ErrUnconfirmed = errors.New("the provider does not confirm the person")
 )
 
@@ -67,8 +67,8 @@ func noRole(name string) error {
 	return api.Errorf(api.Forbidden, "ask an administrator to add you to one", "%q is in no group that may use this VPN", name)
 }
 
-// Fault is a directory that cannot be used. Its text is for administrators. The API sends the error that it wraps,
-// which names no address and quotes no server.
+// Fault is the error for a directory that cannot be used. Its text is meant for administrators. The API sends the wrapped error
+// instead, which contains no addresses and no text from the server.
 type Fault struct {
 	Summary string // such as "the LDAP server cannot be reached"
 	Detail  string
@@ -81,7 +81,7 @@ func (f *Fault) Unwrap() error {
 	return api.Errorf(api.Unavailable, "local users can still log in; `gatemesh directory test` tells an administrator more", "%s", f.Summary)
 }
 
-// explain makes a Fault of any error from a server, which is called as in "the LDAP server".
+// explain converts any server error to a Fault. server is the name used in messages, such as "the LDAP server".
 func explain(server string, err error) *Fault {
 	if f, ok := errors.AsType[*Fault](err); ok {
 		return f
@@ -90,14 +90,14 @@ func explain(server string, err error) *Fault {
 		detail, hint := explainCertificate(bad.UnverifiedCertificates[0], bad.Err)
 		return &Fault{"the certificate of " + server + " is not trusted", printable(detail, maxText), hint}
 	}
-	if closed, ok := errors.AsType[*api.Error](err); ok && closed.Code == api.Forbidden { // of outbound.Dialer
+	if closed, ok := errors.AsType[*api.Error](err); ok && closed.Code == api.Forbidden { // refused by outbound.Dialer
 		return &Fault{server + " cannot be reached", closed.Message, closed.Hint}
 	}
 	detail := printable(err.Error(), maxText)
 	if strings.Contains(detail, "x509: negative serial number") { // crypto/tls keeps only the text
 		return &Fault{
 			"the certificate of " + server + " is not trusted",
-			"its serial number is negative, as it may be in the one that Samba makes for itself", "give the server another one",
+			"its serial number is negative, as can happen in Samba's self-signed certificate", "install another certificate on the server",
 		}
 	}
 	if slow, ok := errors.AsType[net.Error](err); ok && slow.Timeout() {
@@ -111,7 +111,7 @@ func explain(server string, err error) *Fault {
 
 func explainCertificate(c *x509.Certificate, err error) (detail, hint string) {
 	if len(c.DNSNames)+len(c.IPAddresses) == 0 {
-		return "it has no subjectAltName, like the one that Samba makes for itself",
+		return "it has no subjectAltName, like Samba's self-signed certificate",
 			"give the server a certificate with its name as subjectAltName"
 	}
 	if _, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
@@ -124,7 +124,7 @@ func explainCertificate(c *x509.Certificate, err error) (detail, hint string) {
 	return err.Error(), "check this gateway's clock, or renew the certificate"
 }
 
-// trust returns a configuration that trusts the authorities in a PEM text; "": those of the host.
+// trust returns a TLS configuration that trusts the CAs in the PEM text ca, or the system's CAs if ca is "".
 func trust(ca string) *tls.Config {
 	c := &tls.Config{}
 	if ca != "" {
@@ -134,13 +134,13 @@ func trust(ca string) *tls.Config {
 	return c
 }
 
-// printable makes a server's text one line of at most limit characters.
+// printable reduces server-supplied text to one printable line of at most limit characters.
 func printable(text string, limit int) string {
 	words := strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
 	return fmt.Sprintf("%.*s", limit, strings.Join(words, " "))
 }
 
-// firstName returns the first that is not blank.
+// firstName returns the first of names that is not blank.
 func firstName(names ...string) string {
 	for i, name := range names {
 		names[i] = printable(name, maxName)
@@ -148,7 +148,7 @@ func firstName(names ...string) string {
 	return cmp.Or(names...)
 }
 
-// digest returns 32 hex digits that stand for the parts.
+// digest returns a hash of parts as 32 hex digits.
 func digest(parts ...string) string {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%q", parts))
 	return hex.EncodeToString(sum[:16])

@@ -17,7 +17,8 @@ import (
 	"gatemesh/node/network/outbound"
 )
 
-// LDAP asks the server of valid settings. Each call has connections of its own, and takes at most five seconds.
+// LDAP is a client for an LDAP server; its settings must be valid. Each call opens its own connections and takes at most five
+// seconds.
 type LDAP struct {
 	api.LDAP
 	Dialer outbound.Dialer
@@ -25,20 +26,20 @@ type LDAP struct {
 
 const (
 	placeholder = "{name}"
-	// defaultFilter finds the people, but not the computers, of an Active Directory, and else entries by uid.
+	// defaultFilter matches users (not computers) in Active Directory, and entries by uid on other servers.
 	defaultFilter = "(|(&(sAMAccountType=805306368)(|(sAMAccountName={name})(userPrincipalName={name})))" +
 		"(&(uid={name})(|(nsUniqueId=*)(entryUUID=*))))"
 )
 
-// Source stands for the settings that say who people are. A login is void under another one.
+// Source returns a hash of the settings that determine people's identities. A login becomes invalid when the hash changes.
 func (l LDAP) Source() string { return digest(api.ByLDAP, l.URL, l.BaseDN, l.Filter) }
 
-// Login checks a password. Before one goes to the server, mayTry is asked with the ID of the person: several spellings
-// find one entry, and the server counts the wrong passwords of all of them.
+// Login checks a password. Before sending it to the server, Login calls mayTry with the person's ID: several spellings of a name
+// match one entry, and the server counts their failures together.
 //
-// Errors are [ErrWrongPassword], a [Fault], or have the code Forbidden; those only follow the right password.
+// The error is [ErrWrongPassword], a [Fault] or, only after a correct password, an error with the code Forbidden.
 func (l LDAP) Login(ctx context.Context, name, password string, mayTry func(id string) bool) (Person, error) {
-	if password == "" { // to a server that is an anonymous bind, which passes
+	if password == "" { // the server would accept it as an anonymous bind
 		return Person{}, ErrNotAsked
 	}
 	if strings.ContainsFunc(name, unicode.IsControl) { // Samba reads a name only up to a NUL
@@ -53,13 +54,13 @@ func (l LDAP) Login(ctx context.Context, name, password string, mayTry func(id s
 	e, err := l.find(c, l.byName(name))
 	switch {
 	case errors.Is(err, errSeveral):
-		return Person{}, l.feign(ctx, "several entries have the name")
+		return Person{}, l.dummyBind(ctx, "several entries have the name")
 	case err != nil:
 		return Person{}, ldapFault(ctx, err)
 	case e == nil:
-		return Person{}, l.feign(ctx, "no entry has the name")
+		return Person{}, l.dummyBind(ctx, "no entry has the name")
 	case !mayTry(e.id()):
-		return Person{}, l.feign(ctx, "too many wrong passwords for the entry")
+		return Person{}, l.dummyBind(ctx, "too many wrong passwords for the entry")
 	}
 	if err := l.bind(ctx, e.DN, password); err != nil {
 		return Person{}, err
@@ -87,7 +88,7 @@ func (l LDAP) Probe(ctx context.Context) error {
 	return nil
 }
 
-// Recheck returns what the server now says of the person with a Handle. Errors are [ErrGone] or a [Fault].
+// Recheck looks up the current state of the person with the given Handle. The error is [ErrGone] or a [Fault].
 func (l LDAP) Recheck(ctx context.Context, handle string) (Person, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -109,8 +110,9 @@ func (l LDAP) Recheck(ctx context.Context, handle string) (Person, error) {
 	return p, nil
 }
 
-// VerifyRefusal returns a [Fault] if the settings or the service account's permissions would explain a refusal: the filter
-// finds nobody at all or, for a person who was found but has no role, a group is missing or nobody's groups can be read.
+// VerifyRefusal returns a [Fault] if wrong settings or service account permissions could explain a refusal. That is the case if
+// the filter matches nobody or, for a person who was found but has no role, if a group is missing or no memberships are
+// readable.
 func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
 	const hint = "check the settings, and what the bind account may read"
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -145,7 +147,7 @@ func (l LDAP) filter(value string) string {
 	return strings.ReplaceAll(cmp.Or(l.Filter, defaultFilter), placeholder, value)
 }
 
-// byName returns the filter for what a person has typed, which may be DOMAIN\name.
+// byName returns the search filter for a login name, which may have the form DOMAIN\name.
 func (l LDAP) byName(name string) string {
 	if _, short, ok := strings.Cut(name, `\`); ok {
 		name = short
@@ -153,15 +155,16 @@ func (l LDAP) byName(name string) string {
 	return l.filter(ldap.EscapeFilter(strings.TrimSpace(name)))
 }
 
-// feign binds as nobody, so that a refusal takes about as long as that of a wrong password.
-func (l LDAP) feign(ctx context.Context, why string) error {
+// dummyBind binds with a random DN, so that the refusal takes about as long as for a wrong password.
+func (l LDAP) dummyBind(ctx context.Context, why string) error {
 	if f, ok := errors.AsType[*Fault](l.bind(ctx, "cn="+rand.Text()+","+l.BaseDN, rand.Text())); ok {
 		return f
 	}
 	return fmt.Errorf("%w: %s", ErrWrongPassword, why)
 }
 
-// bind tries a password on a connection of its own: after a refusal, servers differ in whose the connection is.
+// bind checks a password on a separate connection, because servers differ in which identity a connection has after a failed
+// bind.
 func (l LDAP) bind(ctx context.Context, dn, password string) error {
 	c, err := l.dial(ctx)
 	if err != nil {
@@ -172,24 +175,25 @@ func (l LDAP) bind(ctx context.Context, dn, password string) error {
 	if answer == nil || ldap.IsErrorAnyOf(err, ldap.ErrorNetwork, ldap.LDAPResultBusy, ldap.LDAPResultUnavailable) {
 		return ldapFault(ctx, err)
 	}
-	return verdict(answer.Controls, err)
+	return bindError(answer.Controls, err)
 }
 
-// refusals are the reasons that a server gives for the right password only, by their numbers in Active Directory. That
-// an account is locked (775) it tells anybody, so that stays an ErrWrongPassword.
+// refusals maps Active Directory error codes to the errors that a server reveals only after a correct password. A locked account
+// (775) is revealed to anybody, so it stays an ErrWrongPassword.
 var refusals = map[string]*api.Error{
-	"530": api.Errorf(api.Forbidden, "ask who manages your account", "your account may not log in at this time"),
-	"531": api.Errorf(api.Forbidden, "ask who manages your account", "your account may log in at certain computers only"),
+	"530": api.Errorf(api.Forbidden, "ask your account's administrator", "your account may not log in at this time"),
+	"531": api.Errorf(api.Forbidden, "ask your account's administrator", "your account may log in at certain computers only"),
 	"532": api.Errorf(api.Forbidden, "change it, then log in again", "your password has expired"),
-	"533": api.Errorf(api.Forbidden, "ask who manages your account", "your account is disabled"),
-	"701": api.Errorf(api.Forbidden, "ask who manages your account", "your account has expired"),
+	"533": api.Errorf(api.Forbidden, "ask your account's administrator", "your account is disabled"),
+	"701": api.Errorf(api.Forbidden, "ask your account's administrator", "your account has expired"),
 	"773": api.Errorf(api.Forbidden, "change it, then log in again", "your password must be changed"),
 }
 
 var reasonInText = regexp.MustCompile(`, data ([0-9a-f]+),`)
 
-// verdict reads the answer to a bind. OpenLDAP lets one pass whose password must be changed, and says so in a control.
-func verdict(controls []ldap.Control, err error) error {
+// bindError converts a bind response to an error, or nil. OpenLDAP accepts a bind whose password must be changed, and reports
+// that in a control.
+func bindError(controls []ldap.Control, err error) error {
 	if policy, ok := ldap.FindControl(controls, ldap.ControlTypeBeheraPasswordPolicy).(*ldap.ControlBeheraPasswordPolicy); ok {
 		switch {
 		case policy.Error == ldap.BeheraPasswordExpired || policy.Grace >= 0:

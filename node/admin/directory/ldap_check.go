@@ -15,7 +15,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// Test tries the settings step by step, and looks up the person with a name, unless that is "".
+// Test checks the settings step by step. If name is not empty, it also looks up that person.
 func (l LDAP) Test(ctx context.Context, name string) []api.Check {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -47,7 +47,7 @@ func (l LDAP) Test(ctx context.Context, name string) []api.Check {
 	return checks
 }
 
-// testPeople looks for a person who could log in: the filter finds the entry, and the bind account can read its ID and groups.
+// testPeople checks that somebody could log in: the filter matches an entry, and the bind account can read its ID and groups.
 func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
 	const check = "ldap people"
 	e, err := l.anybody(c, l.filter("*"))
@@ -79,7 +79,7 @@ func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
 	return passed(check, "people have a role, such as %s", printable(e.DN, maxText))
 }
 
-// anybody returns an entry that matches and is not the bind account, which may be able to read only itself; nil: there is none.
+// anybody returns a matching entry, or nil. It skips the bind account, which may have permission to read only its own entry.
 func (l LDAP) anybody(c *ldap.Conn, filter string) (*entry, error) {
 	found, err := c.Search(&ldap.SearchRequest{
 		BaseDN: l.BaseDN, Scope: ldap.ScopeWholeSubtree, Filter: filter, Attributes: personAttributes, SizeLimit: 2, EnforceSizeLimit: true,

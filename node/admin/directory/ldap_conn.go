@@ -15,7 +15,7 @@ import (
 
 const ldapServer = "the LDAP server"
 
-// dial returns an encrypted connection. It is closed when ctx ends, which also ends the requests that wait.
+// dial returns a TLS connection. It is closed when ctx is done, which also aborts pending requests.
 func (l LDAP) dial(ctx context.Context) (*ldap.Conn, error) {
 	u, err := url.Parse(l.URL)
 	if err != nil {
@@ -57,7 +57,7 @@ func (c limitedConn) Read(b []byte) (int, error) { return c.r.Read(b) }
 // startTLSRequest is message 1 with the extended request of RFC 4511, section 4.14.1.
 const startTLSRequest = "\x30\x1d\x02\x01\x01\x77\x18\x80\x161.3.6.1.4.1.1466.20037"
 
-// startTLS asks for TLS. The method of go-ldap would also shake hands, and keep only the text of a certificate's error.
+// startTLS sends the StartTLS request. go-ldap's method would also run the handshake, and reduce certificate errors to text.
 func startTLS(c io.ReadWriter) error {
 	if _, err := io.WriteString(c, startTLSRequest); err != nil {
 		return err
@@ -75,7 +75,7 @@ func startTLS(c io.ReadWriter) error {
 	return nil
 }
 
-// connect returns a connection of the service account.
+// connect returns a connection that is bound as the service account.
 func (l LDAP) connect(ctx context.Context) (*ldap.Conn, error) {
 	c, err := l.dial(ctx)
 	if err != nil {
@@ -91,7 +91,7 @@ func (l LDAP) connect(ctx context.Context) (*ldap.Conn, error) {
 	return c, err
 }
 
-// ldapFault explains an error. After the end of ctx that is the cause, whatever the closed connection has made of it.
+// ldapFault converts err to a Fault. If ctx is done, it reports ctx's error, not the resulting error of the closed connection.
 func ldapFault(ctx context.Context, err error) *Fault {
 	return explain(ldapServer, cmp.Or(ctx.Err(), err))
 }
@@ -99,7 +99,8 @@ func ldapFault(ctx context.Context, err error) *Fault {
 // errSeveral means that more than one entry matches.
 var errSeveral = errors.New("several entries match")
 
-// searchOne returns the only entry that matches; nil: none does. It counts them itself, as Samba ignores the limit.
+// searchOne returns the single matching entry, or nil if none matches. The size limit is enforced in the client, as Samba
+// ignores it.
 func searchOne(c *ldap.Conn, base string, scope int, filter string, attributes ...string) (*ldap.Entry, error) {
 	found, err := c.Search(&ldap.SearchRequest{
 		BaseDN: base, Scope: scope, Filter: filter, Attributes: attributes, SizeLimit: 1, EnforceSizeLimit: true,
@@ -113,12 +114,12 @@ func searchOne(c *ldap.Conn, base string, scope int, filter string, attributes .
 	return found.Entries[0], nil
 }
 
-// exceedsSizeLimit reports whether the server or go-ldap has ended a search at its limit.
+// exceedsSizeLimit reports whether the server or go-ldap has stopped a search at its size limit.
 func exceedsSizeLimit(err error) bool {
 	return errors.Is(err, ldap.ErrSizeLimitExceeded) || ldap.IsErrorWithCode(err, ldap.LDAPResultSizeLimitExceeded)
 }
 
-// read returns the entry with a DN; nil: this server has none.
+// read returns the entry with the given DN, or nil if this server has none.
 func read(c *ldap.Conn, dn string, attributes ...string) (*ldap.Entry, error) {
 	e, err := searchOne(c, dn, ldap.ScopeBaseObject, "(objectClass=*)", attributes...)
 	if ldap.IsErrorAnyOf(err, ldap.LDAPResultNoSuchObject, ldap.LDAPResultReferral, ldap.LDAPResultInvalidDNSyntax) {

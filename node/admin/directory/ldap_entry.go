@@ -13,21 +13,21 @@ import (
 	"gatemesh/node/api"
 )
 
-// entry is that of a person.
+// entry is the LDAP entry of a person.
 type entry struct{ *ldap.Entry }
 
-// personAttributes are those that a search for a person asks for.
+// personAttributes are the attributes requested in a search for a person.
 var personAttributes = []string{
 	"objectGUID", "nsUniqueId", "entryUUID", "sAMAccountName", "uid", "cn", "memberOf",
 	"userAccountControl", "accountExpires", "pwdAccountLockedTime", "pwdEndTime", "nsAccountLock",
 }
 
 var errNoHandle = &Fault{
-	ldapServer + " does not tell people apart", "an entry has none of objectGUID, entryUUID and nsUniqueId",
+	ldapServer + " provides no unique ID for people", "an entry has none of objectGUID, entryUUID and nsUniqueId",
 	"let the bind account read one of them",
 }
 
-// find returns the only person that a filter finds; nil: nobody.
+// find returns the single person that matches filter, or nil if none does.
 func (l LDAP) find(c *ldap.Conn, filter string) (*entry, error) {
 	found, err := searchOne(c, l.BaseDN, ldap.ScopeWholeSubtree, filter, personAttributes...)
 	if found == nil {
@@ -42,10 +42,11 @@ func (l LDAP) find(c *ldap.Conn, filter string) (*entry, error) {
 
 func (e *entry) get(attribute string) string { return e.GetEqualFoldAttributeValue(attribute) }
 
-// Prefixes of the handles of an Active Directory, and of 389 Directory Server.
+// Prefixes of Person.Handle for Active Directory and 389 Directory Server.
 const guidPrefix, nsPrefix = "guid:", "ns:"
 
-// handle prefers nsUniqueId to entryUUID, which an entry of 389 Directory Server may get later, and its readers may not see.
+// handle returns the entry's stable ID. It prefers nsUniqueId to entryUUID, which 389 Directory Server may add later or hide
+// from readers.
 func (e *entry) handle() string {
 	if guid := e.GetEqualFoldRawAttributeValue("objectGUID"); len(guid) > 0 {
 		return guidPrefix + hex.EncodeToString(guid)
@@ -58,7 +59,7 @@ func (e *entry) handle() string {
 
 func handleFilter(handle string) string {
 	if digits, ok := strings.CutPrefix(handle, guidPrefix); ok {
-		guid, _ := hex.DecodeString(digits) // a damaged one finds nobody
+		guid, _ := hex.DecodeString(digits) // a malformed GUID matches nobody
 		return "(objectGUID=" + ldap.EscapeFilter(string(guid)) + ")"
 	}
 	if id, ok := strings.CutPrefix(handle, nsPrefix); ok {
@@ -69,12 +70,12 @@ func handleFilter(handle string) string {
 
 func (e *entry) id() string { return digest(api.ByLDAP, e.handle()) }
 
-// disabled reports whether an administrator has ended the account. A lock after wrong passwords does not count: anybody
+// disabled reports whether the account is disabled or has expired. A lockout after wrong passwords does not count, since anybody
 // can cause one.
 func (e *entry) disabled(now time.Time) bool {
 	const (
 		accountDisable = 2           // bit of userAccountControl
-		unixEpoch      = 11644473600 // seconds since 1601, from when accountExpires counts 100 ns; 0 is never
+		unixEpoch      = 11644473600 // seconds from 1601 to 1970; accountExpires counts 100 ns since 1601, and 0 means never
 	)
 	flags, _ := strconv.ParseInt(e.get("userAccountControl"), 10, 64)
 	expires, _ := strconv.ParseInt(e.get("accountExpires"), 10, 64)
@@ -84,8 +85,8 @@ func (e *entry) disabled(now time.Time) bool {
 		strings.EqualFold(e.get("nsAccountLock"), "true") // 389 Directory Server, FreeIPA
 }
 
-// person finds out the groups. They come from the person's entry: a group's list of members may still have the DN of a
-// deleted person, which a new one can get.
+// person converts an entry to a Person. Groups are read from the person's entry, because a group's member list may still contain
+// the DN of a deleted person, and that DN can be reused.
 func (l LDAP) person(c *ldap.Conn, e *entry) (Person, error) {
 	p := Person{ID: e.id(), Name: firstName(e.get("sAMAccountName"), e.get("uid"), e.get("cn"), e.DN), Handle: e.handle()}
 	sids, err := securityGroups(c, e)
@@ -112,8 +113,8 @@ func (l LDAP) person(c *ldap.Conn, e *entry) (Person, error) {
 	return p, nil
 }
 
-// securityGroups returns the SIDs of a person's groups in an Active Directory. Unlike memberOf they include nested
-// groups, and unlike the matching rule "in chain" the primary one.
+// securityGroups returns the SIDs of a person's Active Directory groups. They include nested groups, which memberOf omits, and
+// the primary group, which the matching rule "in chain" omits.
 func securityGroups(c *ldap.Conn, e *entry) ([]string, error) {
 	if !strings.HasPrefix(e.handle(), guidPrefix) {
 		return nil, nil

@@ -214,7 +214,7 @@ func TestOpenLDAP(t *testing.T) {
 		wantCheck(t, limited.Test(t.Context(), ""), api.Fail, "finds no person")
 		custom := limited
 		custom.Filter = "(uid={name})"
-		wantCheck(t, custom.Test(t.Context(), ""), api.Fail, "does not tell people apart")
+		wantCheck(t, custom.Test(t.Context(), ""), api.Fail, "provides no unique ID")
 		s.Set(t, dn("oscar"), "objectClass", "inetOrgPerson", "extensibleObject")
 		s.Set(t, dn("oscar"), "nsUniqueId", "5d2e8a01-1dd211b2-80c3a7f1-00000000")
 		wantCheck(t, limited.Test(t.Context(), ""), api.OK, "such as cn=oscar")
@@ -308,7 +308,7 @@ func TestActiveDirectory(t *testing.T) {
 	})
 	t.Run("Samba's own certificate", func(t *testing.T) {
 		s.UseOwnCertificate(t)
-		wantCheck(t, localLDAP(s.Settings).Test(t.Context(), ""), api.Fail, "the one that Samba makes for itself")
+		wantCheck(t, localLDAP(s.Settings).Test(t.Context(), ""), api.Fail, "Samba's self-signed certificate")
 	})
 }
 

@@ -19,8 +19,9 @@ import (
 	"gatemesh/node/network/outbound"
 )
 
-// OpenID asks the provider of valid settings, by the authorization code flow with PKCE. Nothing is cached, so a signing
-// key counts no longer than the provider publishes it. Each call takes at most five seconds, Recheck 30.
+// OpenID is a client for an OpenID provider, using the authorization code flow with PKCE; its settings must be valid. Nothing is
+// cached, so a signing key is trusted only while the provider publishes it. Each call takes at most five seconds, except Recheck
+// (30).
 type OpenID struct {
 	api.OIDC
 	Dialer outbound.Dialer
@@ -29,18 +30,20 @@ type OpenID struct {
 // maxRefreshToken bounds Person.Handle, in bytes.
 const maxRefreshToken = 8 << 10
 
-// refreshTimeout is long because an answer that comes too late loses the new refresh token.
+// refreshTimeout is long because a timeout loses the new refresh token.
 const refreshTimeout = 30 * time.Second
 
-// Source stands for the settings that say who people are. A login is void under another one.
+// Source returns a hash of the settings that determine people's identities. A login becomes invalid when the hash changes.
 func (o OpenID) Source() string { return digest(api.ByOIDC, o.Issuer, o.ClientID, o.GroupsClaim) }
 
-// derive returns state, nonce or verifier of a login. None of them tells the secret, or fits another provider.
+// derive derives the state, nonce or PKCE verifier of a login from secret. The result does not reveal the secret, and is
+// specific to this provider.
 func (o OpenID) derive(purpose, secret string) string {
 	return digest(purpose, "1", secret, o.Source()) + digest(purpose, "2", secret, o.Source())
 }
 
-// Begin returns where to send a browser that has come to the gateway at origin. Errors are a [Fault].
+// Begin starts a login and returns the URL to redirect the browser to. origin is the gateway's origin as the browser sees it.
+// The error is a [Fault].
 func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, error) {
 	ctx, cancel := o.limit(ctx, timeout)
 	defer cancel()
@@ -58,14 +61,14 @@ func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, erro
 
 var errStale = api.Errorf(api.Unauthenticated, "log in again", "this login has taken too long, or has begun in another browser")
 
-// Finish returns the person whose browser has come back. Errors are a [Fault], or have the code Unauthenticated or
-// Forbidden.
+// Finish handles the provider's callback and returns the authenticated person. The error is a [Fault], or has the code
+// Unauthenticated or Forbidden.
 func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallback) (Person, error) {
 	switch {
 	case back.Secret == "" || subtle.ConstantTimeCompare([]byte(back.State), []byte(o.derive("state", back.Secret))) != 1:
 		return Person{}, errStale
 	case back.Error == "access_denied":
-		return Person{}, api.Errorf(api.Forbidden, "try again, or ask who manages your account", "%s has not let you in", o.Name)
+		return Person{}, api.Errorf(api.Forbidden, "try again, or ask your account's administrator", "%s has denied you access", o.Name)
 	case back.Error != "" || back.Code == "":
 		return Person{}, &Fault{
 			openIDProvider + " has refused the request", fmt.Sprintf("error %.64q", back.Error), "check the client's settings there",
@@ -94,14 +97,14 @@ func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallba
 	return person, nil
 }
 
-// Probe returns a [Fault] unless the provider describes itself.
+// Probe returns a [Fault] if discovery fails.
 func (o OpenID) Probe(ctx context.Context) error {
 	_, err := o.Begin(ctx, "")
 	return err
 }
 
-// Recheck returns what the provider now says of the person with a Handle, which is a refresh token. Errors are [ErrGone],
-// [ErrUnconfirmed] or a [Fault]. The handle may be spent afterwards: one that is returned replaces it, even beside an error.
+// Recheck looks up the current state of the person whose refresh token is handle. The error is [ErrGone], [ErrUnconfirmed] or a
+// [Fault]. The call may consume the token: a Handle in the result replaces it, even if there is also an error.
 func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	ctx, cancel := o.limit(ctx, refreshTimeout)
 	defer cancel()
@@ -116,7 +119,7 @@ func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	if refusesToken(err) {
 		return Person{}, ErrGone
 	}
-	if failsForToken(err) { // a provider that works refuses a made-up token properly
+	if failsForToken(err) { // a healthy provider cleanly refuses a random token
 		if _, control := refresh(rand.Text()); refusesToken(control) {
 			return Person{}, ErrUnconfirmed
 		}
@@ -135,8 +138,8 @@ func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	return person, nil
 }
 
-// VerifyRefusal returns nil for a person who was found but has no role, and else [ErrUnconfirmed]: a refused token does not
-// tell whether the person has left.
+// VerifyRefusal returns nil for a person who was found but has no role. Otherwise it returns [ErrUnconfirmed], because a refused
+// token does not prove that the person has left.
 func (OpenID) VerifyRefusal(_ context.Context, found bool) error {
 	if found {
 		return nil
@@ -146,11 +149,11 @@ func (OpenID) VerifyRefusal(_ context.Context, found bool) error {
 
 var errUserInfoRefused = errors.New("the user info is refused")
 
-// refusedStatus matches the error of go-oidc for user info that is refused. The error has no type, and begins with the status.
+// refusedStatus matches go-oidc's error for a refused user info request. The error is untyped and starts with the HTTP status.
 var refusedStatus = regexp.MustCompile(`^40[134] `)
 
-// person reads the ID token, and asks for the user info if that lacks groups or name. Without a nonce the token is
-// a refreshed one, which may come without an ID token. The Handle is set beside an error, too.
+// person verifies the ID token, and requests the user info if the token lacks the groups or the name. An empty nonce means a
+// token refresh, where the ID token is optional. Handle is set even on error.
 func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, nonce string) (Person, error) {
 	if len(token.RefreshToken) > maxRefreshToken {
 		return Person{}, fmt.Errorf("the refresh token has %d bytes", len(token.RefreshToken))
@@ -166,9 +169,9 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 		case err != nil:
 			return person, err
 		case nonce != "" && id.Nonce != nonce:
-			return person, errors.New("the ID token is that of another login")
+			return person, errors.New("the ID token belongs to another login")
 		case party != "" && party != o.ClientID:
-			return person, errors.New("the ID token is that of another client")
+			return person, errors.New("the ID token belongs to another client")
 		}
 	}
 	if _, known := c.list(o.claim()); (!known || c.name() == "") && p.UserInfoEndpoint() != "" {
@@ -179,7 +182,7 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 			return person, err
 		}
 		if c != nil && info.Subject != c.text("sub") {
-			return person, errors.New("the user info is that of another person")
+			return person, errors.New("the user info belongs to another person")
 		}
 		if err := info.Claims(&c); err != nil {
 			return person, err
@@ -190,7 +193,7 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 	}
 	person.ID, person.Name = digest(api.ByOIDC, o.Issuer, c.text("sub")), firstName(c.name(), c.text("sub"), "?")
 	groups, known := c.list(o.claim())
-	if !known && nonce == "" && Role(o.Groups, nil) == "" { // also the result of a wrong setting at the provider
+	if !known && nonce == "" && Role(o.Groups, nil) == "" { // a misconfigured provider also causes this
 		return person, fmt.Errorf("%w: the groups claim is missing", ErrGone)
 	}
 	if person.groupsSent = fmt.Sprintf("the provider has sent no claim %q", o.claim()); known {
@@ -204,7 +207,7 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 
 func (o OpenID) claim() string { return cmp.Or(o.GroupsClaim, "groups") }
 
-// Test tries the settings as far as that goes without a person. origin is that of a gateway; "": not known.
+// Test checks the settings as far as possible without a login. origin is a gateway's origin, or "" if unknown.
 func (o OpenID) Test(ctx context.Context, origin string) []api.Check {
 	ctx, cancel := o.limit(ctx, timeout)
 	defer cancel()
@@ -215,7 +218,7 @@ func (o OpenID) Test(ctx context.Context, origin string) []api.Check {
 	checks := []api.Check{passed("oidc", "%s answers; it must allow the redirect URI %s%s",
 		o.Issuer, cmp.Or(origin, "https://GATEWAY:PORT"), api.OpenIDCallbackPath)}
 	checks = append(checks, passed("oidc scopes", "logins request %s", strings.Join(p.client.Scopes, " ")))
-	// A provider checks the client before the code.
+	// A provider verifies the client before the code, so a random code tests the client's credentials.
 	p.client.RedirectURL = cmp.Or(origin, "https://localhost") + api.OpenIDCallbackPath
 	_, err = p.client.Exchange(ctx, rand.Text(), oauth2.VerifierOption(oauth2.GenerateVerifier()))
 	switch code := oauthError(err); {

@@ -2,7 +2,7 @@ package directory
 
 import "strings"
 
-// claims are what a provider says of a person.
+// claims holds the claims of an ID token or a user info response.
 type claims map[string]any
 
 func (c claims) text(name string) string {
@@ -10,7 +10,8 @@ func (c claims) text(name string) string {
 	return s
 }
 
-// name prefers a verified address, because at some providers people choose the other names freely.
+// name returns the person's name. It prefers a verified email address, because some providers let people choose the other names
+// freely.
 func (c claims) name() string {
 	if c["email_verified"] == true && c.text("email") != "" {
 		return c.text("email")
@@ -18,7 +19,8 @@ func (c claims) name() string {
 	return firstName(c.text("preferred_username"), c.text("email"))
 }
 
-// list returns the strings of a claim, and whether there is one. A name such as realm_access.roles leads into an object.
+// list returns the strings in a claim, and whether the claim exists. A dotted name such as realm_access.roles selects a nested
+// claim.
 func (c claims) list(name string) (values []string, known bool) {
 	switch v := c[name].(type) {
 	case string:

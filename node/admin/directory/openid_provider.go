@@ -18,13 +18,13 @@ import (
 
 const openIDProvider = "the OpenID provider"
 
-// provider is what discovery has found.
+// provider is the result of OpenID discovery.
 type provider struct {
 	*oidc.Provider
 	client oauth2.Config
 }
 
-// limit returns the context for the requests of one call, with the HTTP client that the libraries take from it.
+// limit returns a context with timeout d that carries the HTTP client for go-oidc and oauth2.
 func (o OpenID) limit(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeout(ctx, d)
 	return oidc.ClientContext(ctx, &http.Client{
@@ -32,12 +32,13 @@ func (o OpenID) limit(ctx context.Context, d time.Duration) (context.Context, co
 			Proxy: o.Dialer.Proxy, DialContext: o.Dialer.DialContext, TLSClientConfig: trust(o.CA), DisableKeepAlives: true,
 			MaxResponseHeaderBytes: 64 << 10, TLSHandshakeTimeout: timeout,
 		}},
-		// A redirect could take the client secret elsewhere.
+		// Following a redirect could leak the client secret.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}), cancel
 }
 
-// limitedTransport bounds responses, and ends requests with ctx: go-oidc fetches keys under a context that never ends.
+// limitedTransport limits the response size and binds requests to ctx, because go-oidc fetches keys with a context that is never
+// cancelled.
 type limitedTransport struct {
 	ctx  context.Context
 	next http.RoundTripper
@@ -51,7 +52,7 @@ func (t limitedTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return resp, err
 }
 
-// discover reads the provider's description. Errors are a [Fault].
+// discover fetches the provider's discovery document. The error is a [Fault].
 func (o OpenID) discover(ctx context.Context, origin string) (*provider, error) {
 	found, err := oidc.NewProvider(ctx, o.Issuer)
 	if err != nil {
@@ -78,7 +79,7 @@ func (o OpenID) discover(ctx context.Context, origin string) (*provider, error) 
 			return nil, o.fault(fmt.Errorf("its endpoint %q is not https", endpoint))
 		}
 	}
-	// Left to itself, oauth2 tries both ways, and so sends a code or refresh token twice.
+	// By default oauth2 tries both authentication styles, and so would send a code or refresh token twice.
 	p.client.Endpoint.AuthStyle = oauth2.AuthStyleInHeader
 	if len(offer.Methods) > 0 && !slices.Contains(offer.Methods, "client_secret_basic") {
 		p.client.Endpoint.AuthStyle = oauth2.AuthStyleInParams
@@ -86,11 +87,11 @@ func (o OpenID) discover(ctx context.Context, origin string) (*provider, error) 
 	return p, nil
 }
 
-// scopes returns those to request of a provider that lists these in its discovery document.
+// scopes returns the scopes to request, given the scopes listed in the provider's discovery document.
 func (o OpenID) scopes(listed []string) []string {
 	wanted := o.Scopes
 	if len(wanted) == 0 {
-		// Some providers refuse a scope that they do not know. One that lists none is asked for the standard ones.
+		// Some providers reject unknown scopes. If a provider lists no scopes, request the standard ones.
 		wanted = slices.DeleteFunc([]string{oidc.ScopeProfile, oidc.ScopeEmail, oidc.ScopeOfflineAccess, o.claim()}, func(scope string) bool {
 			return !slices.Contains(listed, scope) && (listed != nil || scope == o.claim())
 		})
@@ -104,7 +105,7 @@ func (o OpenID) scopes(listed []string) []string {
 	return all
 }
 
-// oauthError returns the code with which the token endpoint has refused (RFC 6749, section 5.2); "": none.
+// oauthError returns the token endpoint's error code (RFC 6749, section 5.2), or "" if there is none.
 func oauthError(err error) string {
 	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
 		return refused.ErrorCode
@@ -116,8 +117,8 @@ func refusesClient(code string) bool {
 	return code == "invalid_client" || code == "unauthorized_client"
 }
 
-// refusesToken reports whether the token endpoint has refused a refresh token. RFC 6749, section 5.2, has invalid_grant for
-// that, but providers use other codes too. So every code counts that is not about the client or the provider's own state.
+// refusesToken reports whether the token endpoint has refused a refresh token. RFC 6749, section 5.2, specifies invalid_grant,
+// but providers also use other codes. So any code counts, unless it concerns the client or the provider's own state.
 func refusesToken(err error) bool {
 	refused, ok := errors.AsType[*oauth2.RetrieveError](err)
 	if !ok || refused.Response.StatusCode > http.StatusForbidden || refusesClient(refused.ErrorCode) {
@@ -129,15 +130,15 @@ func refusesToken(err error) bool {
 	return !slices.Contains([]string{"", "unsupported_grant_type", "server_error", "temporarily_unavailable", "slow_down"}, refused.ErrorCode)
 }
 
-// failsForToken reports whether an error of the token endpoint may be caused by the token. Overload and the errors of a proxy
-// are not.
+// failsForToken reports whether the refresh token may have caused a token endpoint error. That excludes overload and proxy
+// errors.
 func failsForToken(err error) bool {
 	refused, ok := errors.AsType[*oauth2.RetrieveError](err)
 	return ok && refused.Response.StatusCode <= http.StatusInternalServerError && refused.Response.StatusCode != http.StatusTooManyRequests
 }
 
 func (o OpenID) fault(err error) *Fault {
-	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok { // its text may quote the request, with the secrets
+	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok { // its text may quote the request, including secrets
 		err = fmt.Errorf("the token endpoint answers %d %.64q", refused.Response.StatusCode, refused.ErrorCode)
 		if refusesClient(refused.ErrorCode) {
 			return &Fault{openIDProvider + " refuses the gateway's own account", err.Error(), "check client ID and client secret"}

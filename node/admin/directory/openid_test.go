@@ -47,7 +47,7 @@ func TestOpenIDProvider(t *testing.T) {
 		_, err := o.Finish(t.Context(), origin, p.Visit(t, begin(t), "nora"))
 		wantSent(t, err, api.Forbidden, `"nora" is in no group`)
 		_, err = o.Finish(t.Context(), origin, p.Visit(t, begin(t), "stranger"))
-		wantSent(t, err, api.Forbidden, "Lab has not let you in")
+		wantSent(t, err, api.Forbidden, "Lab has denied you access")
 	})
 	t.Run("a code is good once, in the browser that has asked", func(t *testing.T) {
 		back, other := p.Visit(t, begin(t), "alice"), begin(t).Secret

@@ -21,7 +21,7 @@ const (
 	maxCA     = 16 << 10 // bytes
 )
 
-// Validate checks the form of settings. Its errors have the code Invalid, and quote no URL, which may have a password.
+// Validate checks the syntax of settings. Its errors have the code Invalid, and never quote a URL, which may contain a password.
 func Validate(d api.Directory) error {
 	if d.LDAP != nil {
 		if err := validateLDAP(*d.LDAP); err != nil {
@@ -64,7 +64,8 @@ func isDN(text string) bool {
 	return err == nil && len(dn.RDNs) > 0
 }
 
-// isFilter reports whether a filter has a place for the name, in which a recheck can put a wildcard.
+// isFilter reports whether filter is valid and contains the name placeholder in a position where a recheck can substitute a
+// wildcard.
 func isFilter(filter string) bool {
 	_, err := ldap.CompileFilter(strings.ReplaceAll(filter, placeholder, "*"))
 	return err == nil && strings.Contains(filter, placeholder) && !slices.ContainsFunc(
@@ -129,8 +130,8 @@ func validateCommon(ca string, groups map[string]string, fields ...string) error
 	return nil
 }
 
-// KeepSecrets fills the empty secrets of d from the stored settings, where they would go to the same server as before.
-// Otherwise an administrator could have a secret that they may not read sent to a server of their own.
+// KeepSecrets fills the empty secrets of d from the stored settings, but only if the server and account are unchanged. Otherwise
+// an administrator could obtain a stored secret by pointing the settings at their own server.
 func KeepSecrets(d, stored api.Directory) api.Directory {
 	if l, old := d.LDAP, stored.LDAP; l != nil && old != nil && l.BindPassword == "" && l.SameAccount(*old) {
 		d.LDAP = new(*l)
@@ -143,7 +144,7 @@ func KeepSecrets(d, stored api.Directory) api.Directory {
 	return d
 }
 
-// WithoutSecrets returns settings that may be shown.
+// WithoutSecrets returns a copy of d with the secrets removed.
 func WithoutSecrets(d api.Directory) api.Directory {
 	if d.LDAP != nil {
 		d.LDAP = new(*d.LDAP)

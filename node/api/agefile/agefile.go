@@ -1,4 +1,4 @@
-// Package agefile encrypts and opens the file of a backup (age-encryption.org), and says plainly why it cannot.
+// Package agefile encrypts and decrypts backup files with age (age-encryption.org), and explains failures in plain terms.
 package agefile
 
 import (
@@ -12,7 +12,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// Errors that Decrypt wraps. Like all of its errors they follow the name of the file.
+// Errors that Decrypt wraps. Like all of its errors, they are worded to follow the file name.
 var (
 	ErrMalformed     = errors.New("not an age file, or truncated or modified")
 	ErrForRecipients = errors.New("is encrypted for recipients, not with a passphrase")
@@ -33,15 +33,15 @@ func PassphraseRecipient(passphrase string) (age.Recipient, error) {
 	return r, nil
 }
 
-// Decrypt returns the content of a file of length bytes. Errors are *api.Error. One of the reader says which chunk of
-// the file does not authenticate.
+// Decrypt returns a reader for the plaintext of f, which has length bytes. Errors are *api.Error. A read error names the chunk
+// that failed authentication.
 func Decrypt(f io.ReaderAt, length int64, ids []age.Identity) (*io.SectionReader, error) {
 	r, size, err := age.DecryptReaderAt(f, length, ids...)
 	var mismatch *age.NoIdentityMatchError
 	switch {
 	case errors.As(err, &mismatch):
 		return nil, explainMismatch(mismatch, ids)
-	case err != nil && strings.Contains(err.Error(), "work factor too large"): // age has no type for it
+	case err != nil && strings.Contains(err.Error(), "work factor too large"): // age has no error type for this
 		return nil, api.Hintf("decrypt it with `age`, and encrypt it again with the default work factor", "%w", ErrTooMuchWork)
 	case err != nil:
 		return nil, api.Hintf("nothing was restored; use another copy of this backup",
@@ -50,14 +50,14 @@ func Decrypt(f io.ReaderAt, length int64, ids []age.Identity) (*io.SectionReader
 	return io.NewSectionReader(chunks{r, length, size}, 0, size), nil
 }
 
-// explainMismatch says which secret the backup needs.
+// explainMismatch returns an error that says which kind of secret the backup needs.
 func explainMismatch(err *age.NoIdentityMatchError, ids []age.Identity) error {
 	const scrypt = "scrypt"
 	_, byPassphrase := ids[0].(*age.ScryptIdentity)
 	wanted := slices.Contains(err.StanzaTypes, scrypt)
 	switch {
 	case byPassphrase && wanted:
-		return api.Hintf("it is the one that was used for the backup", "wrong passphrase")
+		return api.Hintf("use the passphrase that the backup was created with", "wrong passphrase")
 	case byPassphrase:
 		return api.Hintf("use --identity-file", "%w", ErrForRecipients)
 	case wanted:
@@ -66,10 +66,10 @@ func explainMismatch(err *age.NoIdentityMatchError, ids []age.Identity) error {
 	return api.Hintf("use --identity-file with the identity of one of them", "is encrypted for other recipients")
 }
 
-// chunks adds the position to errors of age.
+// chunks adds the file position to age's read errors.
 type chunks struct {
 	io.ReaderAt
-	file, plain int64 // bytes
+	file, plain int64 // sizes of the file and of the plaintext, in bytes
 }
 
 // Sizes of the age format, in bytes.

@@ -1,4 +1,4 @@
-// Package wgquick reads and writes the configuration of a device, as wg-quick(8) and the apps read it.
+// Package wgquick reads and writes a device's configuration file, in the format of wg-quick(8) and the WireGuard apps.
 package wgquick
 
 import (
@@ -15,7 +15,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// Comments that Text writes begin so. They are not taken over from an old file.
+// Prefixes of the comments that Text generates. Parse drops these comments.
 const (
 	titleComment  = "# gatemesh: "
 	keyComment    = "# PrivateKey = the private key of "
@@ -27,16 +27,16 @@ const (
 type File struct {
 	Interface Section // [Interface]
 	Peer      Section // the cluster's [Peer]
-	branch    bool    // it was written for a device with networks behind it
+	branch    bool    // written for a device with networks behind it
 }
 
-// Section is the lines below a heading. Keys ignore case, and # begins a comment, as in wg(8).
+// Section holds the lines below a heading. As in wg(8), keys are case-insensitive and # starts a comment.
 type Section []string
 
 // WithKey returns a file that has only a private key, in base64.
 func WithKey(private string) File { return File{Interface: Section{}.With("PrivateKey", private)} }
 
-// HasKeyOf reports whether the file has the private key of a public one.
+// HasKeyOf reports whether the file has the private key that matches public.
 func (f File) HasKeyOf(public string) bool {
 	b, malformed := base64.StdEncoding.DecodeString(f.Interface.Get("PrivateKey"))
 	k, err := ecdh.X25519().NewPrivateKey(b)
@@ -60,7 +60,7 @@ func (s Section) Get(key string) string {
 	return strings.Join(values, ", ")
 }
 
-// With returns a copy in which a key has one line, or none if value is "".
+// With returns a copy of s in which key is set to value on a single line, or is removed if value is "".
 func (s Section) With(key, value string) Section {
 	matches := func(line string) bool {
 		k, _ := splitLine(line)
@@ -76,7 +76,7 @@ func (s Section) With(key, value string) Section {
 	return slices.Insert(s, at, key+" = "+value)
 }
 
-// withDefault is With for a key that has no value yet.
+// withDefault is like With, but keeps an existing value.
 func (s Section) withDefault(key, value string) Section {
 	if s.Get(key) != "" {
 		return s
@@ -86,8 +86,8 @@ func (s Section) withDefault(key, value string) Section {
 
 func (s Section) String() string { return strings.Join(s, "\n") + "\n" }
 
-// Parse reads a device's file. Peers without allowed IPs count as backup gateways. Errors quote nothing, since
-// any line may hold a secret.
+// Parse parses a device's configuration file. Peers without allowed IPs count as backup gateways, and are dropped. Errors never
+// quote the input, since any line may hold a secret.
 func Parse(text string) (f File, err error) {
 	var peers []*Section
 	current := &f.Interface
@@ -117,8 +117,8 @@ func Parse(text string) (f File, err error) {
 	return f, errors.New("it has several peers with AllowedIPs, and only one can be the cluster's")
 }
 
-// Text writes the configuration of a device. Addresses, the peers' keys and endpoints are those of e; whatever else
-// old has, stays, unless it follows from networks. Without a private key the user adds it on the device.
+// Text returns a device's configuration file. The addresses and the peers' keys and endpoints come from e. Other settings in old
+// are kept, unless they are derived from networks. If old has no private key, a comment marks where the user must add it.
 func Text(e api.Enrolment, old File) string {
 	if e.FollowsNetworks || old.branch {
 		old.Peer = old.Peer.With("AllowedIPs", "")
@@ -152,7 +152,8 @@ func Text(e api.Enrolment, old File) string {
 	return text
 }
 
-// branchAdvice returns comments on what a router needs besides the file. They are no PostUp lines, which only wg-quick takes.
+// branchAdvice returns comments on what a branch router needs besides the configuration file. PostUp lines would work only with
+// wg-quick.
 func branchAdvice(networks []api.BranchNetwork) string {
 	if len(networks) == 0 {
 		return ""
@@ -166,7 +167,7 @@ func branchAdvice(networks []api.BranchNetwork) string {
 		branchComment + "  sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1\n"
 }
 
-// withRoute returns a peer whose allowed IPs cover an address.
+// withRoute returns peer with its allowed IPs extended, if necessary, to cover address.
 func withRoute(peer Section, address string) Section {
 	allowed, host := peer.Get("AllowedIPs"), hostPrefixes([]string{address})
 	for s := range strings.SplitSeq(allowed, ",") {
@@ -180,8 +181,8 @@ func withRoute(peer Section, address string) Section {
 // Template returns [api.Enrolment.Text].
 func Template(e api.Enrolment) string { return Text(e, WithKey(api.KeyPlaceholder)) }
 
-// oneLine escapes what is not printable. Names and endpoints are replicated unchecked, so an evicted gateway may have left
-// a line break in one, and wg-quick runs a PostUp line as root.
+// oneLine escapes non-printable characters. Names and endpoints are replicated without validation, so an evicted gateway could
+// have planted a line break and a PostUp line, which wg-quick runs as root.
 func oneLine(s string) string {
 	quoted := strconv.Quote(s)
 	return quoted[1 : len(quoted)-1]
@@ -198,7 +199,7 @@ func hostPrefixes(addresses []string) []netip.Prefix {
 	return out
 }
 
-// Join lists prefixes as a line of the file does.
+// Join formats prefixes as a comma-separated list, omitting IPv6 if ipv4Only is set.
 func Join(prefixes []netip.Prefix, ipv4Only bool) string {
 	var all []string
 	for _, p := range prefixes {

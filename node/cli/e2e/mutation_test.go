@@ -29,7 +29,7 @@ var mutations = []mutation{
 	// The plain `go test ./...` catches these mistakes.
 	{
 		name:  "answer a replayed initiation",
-		edits: []sourceEdit{{"vpn/initiation_filter.go", "case !after(ts, f.received),", "case after(f.received, ts),"}},
+		edits: []sourceEdit{{"vpn/respond.go", "case !after(ts, f.received),", "case after(f.received, ts),"}},
 		pkg:   "./vpn", test: "TestReplayedInitiationIsRefused", failure: `\d+ responses to replays`,
 	},
 	{

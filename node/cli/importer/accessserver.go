@@ -18,7 +18,7 @@ var (
 	portalConfig = regexp.MustCompile(`(?m)^(core|advanced):`)
 )
 
-// readManagerConfig reads the database that the config.yaml of wg-access-server or wg-portal names.
+// readManagerConfig reads the config.yaml of wg-access-server or wg-portal, and the database that it points to.
 func readManagerConfig(b *builder, path string) (found bool, err error) {
 	if isDir(path) {
 		path = firstFile(path, "config.yaml", "config/config.yaml", "config/config.yml")
@@ -39,7 +39,7 @@ func readManagerConfig(b *builder, path string) (found bool, err error) {
 	engine, file := accessStorage(config)
 	if isPortal {
 		engine, file = config.get("database.type").text(), config.get("database.dsn").text()
-		if text := config.get("database.encryption_passphrase").text(); !strings.Contains(text, "${") { // a variable
+		if text := config.get("database.encryption_passphrase").text(); !strings.Contains(text, "${") { // skip a variable reference
 			b.opts.Passphrase = cmp.Or(b.opts.Passphrase, text)
 		}
 	}
@@ -47,7 +47,7 @@ func readManagerConfig(b *builder, path string) (found bool, err error) {
 		return true, err
 	}
 	file, _, _ = strings.Cut(cmp.Or(file, "sqlite.db"), "?")
-	name := filepath.Base(file) // the path is that inside a container, as a rule
+	name := filepath.Base(file) // file is usually a path inside a container
 	if m.database = cmp.Or(firstFile(dir, file, name, "data/"+name, "../data/"+name), firstFile("/", file), findDatabase(dir)); m.database == "" {
 		return true, refusef(path, "copy the database beside this file", "the database of the clients was not found")
 	}
@@ -68,7 +68,7 @@ func accessStorage(config yamlNode) (engine, file string) {
 	return engine, file
 }
 
-// checkEngine refuses all but SQLite. It quotes nothing, since the address of a database holds its password.
+// checkEngine rejects every database engine except SQLite. The error never quotes the input, since a DSN contains the password.
 func checkEngine(where, engine string) error {
 	if engine == "" || strings.HasPrefix(engine, "sqlite") {
 		return nil
@@ -77,7 +77,7 @@ func checkEngine(where, engine string) error {
 	return refusef(where, hintShowconf, "the clients are kept in %s, but only SQLite is read", cmp.Or(names[engine], "another kind of database"))
 }
 
-// findAccessConfig returns the config.yaml beside the database or its directory data, or "".
+// findAccessConfig returns the config.yaml next to the database or next to its "data" directory, or "".
 func (m *manager) findAccessConfig() string {
 	dir := filepath.Dir(m.database)
 	if filepath.Base(dir) == "data" {
@@ -86,12 +86,12 @@ func (m *manager) findAccessConfig() string {
 	return firstFile(dir, "config.yaml")
 }
 
-// accessSetting returns a setting, a list with commas. As in wg-access-server, the file overrides the environment.
+// accessSetting returns a setting; a list is joined with commas. As in wg-access-server, the file overrides the environment.
 func accessSetting(config yamlNode, key, variable string) string {
 	return cmp.Or(config.get(key).text(), os.Getenv(variable))
 }
 
-// readAccessServer reads wg-access-server, whose database has only the clients. configPath may be "".
+// readAccessServer reads a wg-access-server installation, whose database holds only the clients. configPath may be "".
 func (m *manager) readAccessServer(db *sqlite.DB, configPath string) error {
 	all := m.record(fileName(m.database))
 	var config yamlNode
@@ -100,7 +100,7 @@ func (m *manager) readAccessServer(db *sqlite.DB, configPath string) error {
 	}
 	server := m.record(cmp.Or(configPath, all.where))
 	engine, _ := accessStorage(config)
-	all.check(checkEngine(server.where, engine)) // or the file is left from before a move
+	all.check(checkEngine(server.where, engine)) // the SQLite file may predate a move to another engine
 	_, err := m.choose(server.where, []string{cmp.Or(accessSetting(config, "wireguard.interface", "WG_WIREGUARD_INTERFACE"), m.opts.Interface, "wg0")})
 	all.check(err)
 	rows := all.rows(db, "devices", "owner", "public_key", "address")
@@ -113,7 +113,7 @@ func (m *manager) readAccessServer(db *sqlite.DB, configPath string) error {
 		p := peer{allowed: r.allowed(row.Get("address"))}
 		p.Name, p.Note = row.Get("name"), joinNote(cmp.Or(row.Get("owner_name"), row.Get("owner")), row.Get("owner_email"))
 		p.PublicKey, p.PresharedKey, p.Created = row.Get("public_key"), row.Get("preshared_key"), parseTime(row.Get("created_at"))
-		if seen, err := netip.ParseAddrPort(row.Get("endpoint")); err == nil { // a statistic, which may be anything
+		if seen, err := netip.ParseAddrPort(row.Get("endpoint")); err == nil { // only a statistic, so it may be invalid
 			p.Endpoint = seen.String()
 		}
 		if err := r.add(p); err != nil {
@@ -146,8 +146,8 @@ func (m *manager) accessInterface(r *record, config yamlNode) {
 	m.Server.NAT6 = accessSetting(config, "vpn.nat66", "WG_IPV6_NAT_ENABLED") != "false"
 }
 
-// accessNetwork adds the network of one IP version; "0" is none. Without a setting the clients show whether the
-// server had the usual network or one from its environment.
+// accessNetwork adds the server's network for one IP version; the setting "0" means none. Without a setting, the clients'
+// addresses show whether the server used the default network or one from its environment.
 func (m *manager) accessNetwork(r *record, setting string, usual netip.Prefix) {
 	var clients []netip.Addr
 	for prefix := range m.holders {
@@ -163,12 +163,12 @@ func (m *manager) accessNetwork(r *record, setting string, usual netip.Prefix) {
 		r.addNetworks(usual.String())
 	default:
 		guess := enclose(slices.MinFunc(clients, netip.Addr.Compare), clients).Masked()
-		m.warnf(r.where, "the server's network is not named: taking %s; if that is wrong, give --address", guess)
+		m.warnf(r.where, "the server's network is not specified: assuming %s; if that is wrong, give --address", guess)
 		r.addNetworks(guess.String())
 	}
 }
 
-// accessClients reads what clients are told and what they may reach.
+// accessClients reads the defaults for client configurations, and the limits on what clients may reach.
 func (m *manager) accessClients(r *record, config yamlNode) {
 	dns := accessSetting(config, "clientConfig.dnsServers", "WG_CLIENTCONFIG_DNS_SERVERS")
 	if dns == "" && accessSetting(config, "dns.enabled", "WG_DNS_ENABLED") != "false" {

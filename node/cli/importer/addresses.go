@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// holders says which peer has an allowed IP. Its prefixes have no host bits.
+// holders maps each allowed IP to the peer that owns it. The keys have no host bits.
 type holders map[netip.Prefix]*peer
 
 func (h holders) release(p *peer) {
@@ -15,7 +15,7 @@ func (h holders) release(p *peer) {
 	}
 }
 
-// of returns the allowed IPs that p has not lost, each once and as written.
+// of returns the allowed IPs that p still owns, as written and without duplicates.
 func (h holders) of(p *peer) (held []netip.Prefix) {
 	seen := map[netip.Prefix]bool{}
 	for _, prefix := range p.allowed {
@@ -26,7 +26,7 @@ func (h holders) of(p *peer) (held []netip.Prefix) {
 	return held
 }
 
-// claim gives p its allowed IPs; if it is disabled, only those that nobody has.
+// claim assigns p's allowed IPs to p. A disabled peer gets only the unassigned ones.
 func (b *builder) claim(p *peer) {
 	for _, prefix := range p.allowed {
 		prefix = prefix.Masked()
@@ -36,7 +36,7 @@ func (b *builder) claim(p *peer) {
 			b.warnf(p.where, "%s is disabled and loses %s, which %s has", p, prefix, holder)
 			continue
 		default:
-			b.warnf(p.where, "%s loses %s to %s: of two peers the last one has it", holder, prefix, p)
+			b.warnf(p.where, "%s loses %s to %s: if two peers list an allowed IP, the last one gets it", holder, prefix, p)
 		}
 		b.holders[prefix] = p
 	}
@@ -46,14 +46,14 @@ func single(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()) 
 
 func ipv4First(a, b netip.Addr) int { return cmp.Compare(a.BitLen(), b.BitLen()) }
 
-// usable reports whether a host in the tunnel can have the address.
+// usable reports whether a can be the address of a host in the tunnel.
 func usable(a netip.Addr) bool { return a.IsGlobalUnicast() && !a.Is4In6() }
 
 func contains(networks []netip.Prefix, a netip.Addr) bool {
 	return slices.ContainsFunc(networks, func(n netip.Prefix) bool { return n.Contains(a) })
 }
 
-// assignAddresses settles the server's networks, and divides the allowed IPs into addresses and networks.
+// assignAddresses determines the server's networks, and splits each peer's allowed IPs into addresses and networks.
 func (b *builder) assignAddresses() {
 	for _, p := range b.peers {
 		if p.Disabled {
@@ -80,7 +80,8 @@ func (b *builder) assignAddresses() {
 	}
 }
 
-// claimHostBits gives 10.8.0.2 to a peer that has 10.8.0.2/24. That mistake is common, since it works for one peer.
+// claimHostBits assigns 10.8.0.2 to a peer whose allowed IP is 10.8.0.2/24. That mistake is common, since it works with a single
+// peer.
 func (b *builder) claimHostBits(p *peer) {
 	for _, prefix := range b.holders.of(p) {
 		addr := single(prefix.Addr())
@@ -92,11 +93,11 @@ func (b *builder) claimHostBits(p *peer) {
 	}
 }
 
-// divide tells a peer's addresses from what lies behind it. A single address outside of the server's networks is the
-// peer's own if it has no other of that IP version.
+// divide splits a peer's allowed IPs into its own addresses and the networks behind it. A single address outside the server's
+// networks counts as the peer's own if the peer has no other address of that IP version.
 func divide(allowed, server []netip.Prefix) (addrs []netip.Addr, networks []netip.Prefix) {
 	inside := func(p netip.Prefix) bool { return p.IsSingleIP() && usable(p.Addr()) && contains(server, p.Addr()) }
-	has := map[int]bool{} // by length of the address
+	has := map[int]bool{} // keyed by address length in bits
 	for _, p := range allowed {
 		has[p.Addr().BitLen()] = has[p.Addr().BitLen()] || inside(p)
 	}
@@ -111,7 +112,7 @@ func divide(allowed, server []netip.Prefix) (addrs []netip.Addr, networks []neti
 	return addrs, networks
 }
 
-// serverAddresses returns the server's addresses with their networks, and guesses what the files do not say.
+// serverAddresses returns the server's addresses with their prefix lengths, guessing whatever the files omit.
 func (b *builder) serverAddresses() (own []netip.Prefix) {
 	const remedy = "if that is wrong, give --address"
 	var clients []netip.Addr
@@ -129,7 +130,7 @@ func (b *builder) serverAddresses() (own []netip.Prefix) {
 			wide := enclose(p.Addr(), clients)
 			if len(b.Server.Addresses) == 1 || len(clients) == 0 || slices.ContainsFunc(clients, wide.Contains) {
 				p = wide
-				b.warnf(b.path, "the server's address has no network: taking %s; %s", p, remedy)
+				b.warnf(b.path, "the server's address has no network: assuming %s; %s", p, remedy)
 			}
 		}
 		if !slices.Contains(own, p) {
@@ -139,14 +140,14 @@ func (b *builder) serverAddresses() (own []netip.Prefix) {
 	if len(own) == 0 {
 		own = b.guessAddresses(clients)
 		for _, p := range own {
-			b.warnf(b.path, "the server's address is not named: taking %s; %s", p, remedy)
+			b.warnf(b.path, "the server's address is not specified: assuming %s; %s", p, remedy)
 		}
 	}
 	slices.SortStableFunc(own, func(a, b netip.Prefix) int { return ipv4First(a.Addr(), b.Addr()) })
 	return own
 }
 
-// guessAddresses returns for each IP version the first free address of the network that most clients are in.
+// guessAddresses returns, for each IP version, the first free address of the network that contains most clients.
 func (b *builder) guessAddresses(clients []netip.Addr) (own []netip.Prefix) {
 	for _, other := range []func(netip.Addr) bool{netip.Addr.Is6, netip.Addr.Is4} {
 		addrs := slices.DeleteFunc(slices.Clone(clients), other)
@@ -166,8 +167,8 @@ func (b *builder) guessAddresses(clients []netip.Addr) (own []netip.Prefix) {
 	return own
 }
 
-// enclose returns a with a /64, or with a /24 that is widened up to a /16 to hold the clients. Any wider, and one
-// distant client would draw networks into the tunnel that the old server never routed there.
+// enclose guesses the prefix of address a: /64 for IPv6; for IPv4, /24 widened as far as /16 to cover the clients. Without that
+// limit, one outlying client could pull networks into the tunnel that the old server never routed.
 func enclose(a netip.Addr, clients []netip.Addr) netip.Prefix {
 	if a.Is6() {
 		return netip.PrefixFrom(a, 64)

@@ -15,31 +15,31 @@ import (
 )
 
 const (
-	maxFile     = 32 << 20 // bytes; wg-portal, the wordiest, takes 30 MB for a full /16
-	maxAllowed  = 1 << 19  // allowed IPs of all peers
+	maxFile     = 32 << 20 // bytes; wg-portal, the most verbose, needs 30 MB for a full /16
+	maxAllowed  = 1 << 19  // total of all peers' allowed IPs
 	maxWarnings = 1000
 )
 
-// builder collects a server. Readers fill in the Result, except for the private key and the peers.
+// builder accumulates the imported server. Readers fill in Result directly, except for the private key and the peers.
 type builder struct {
 	Result
 	opts     Options
 	path     string            // for messages about the server as a whole
 	peers    []*peer           // in the order of the files
 	byKey    map[string]*peer  // by public key
-	holders  holders           // of the enabled peers' allowed IPs
-	contents map[string][]byte // by path, since a pipe can be read only once
+	holders  holders           // owners of the enabled peers' allowed IPs
+	contents map[string][]byte // cache by path, since a pipe can be read only once
 	nAllowed int               // allowed IPs read so far
-	scripted bool              // a hook changes keys or peers in a way that only the running server can tell
+	scripted bool              // a hook changes keys or peers, and only the running server shows the result
 }
 
-// peer is a peer as its server has it. Name and Note are any text; Addresses and Networks follow from allowed.
+// peer is a peer as the old server has it. Name and Note are not sanitised yet; Addresses and Networks are derived from allowed.
 type peer struct {
 	api.WireGuardPeer
 	where        string         // FILE:LINE, or a file and its record
 	allowed      []netip.Prefix // with host bits as written
-	lacksPSK     string         // why its preshared key is unknown, "is in FILE, which …"; "": it is known or none
-	keepaliveOff bool           // Keepalive is 0 because the file says so
+	lacksPSK     string         // why the preshared key is unknown ("is in FILE, which …"); "" if known or unset
+	keepaliveOff bool           // the file explicitly sets Keepalive to 0
 }
 
 func newBuilder(path string, opts Options) *builder {
@@ -48,19 +48,19 @@ func newBuilder(path string, opts Options) *builder {
 
 // refusef returns the error for input that cannot be imported.
 func refusef(where, hint, format string, args ...any) *api.Error {
-	return api.Errorf(api.Invalid, printable(hint), "%s: %s", printable(where), harmless(fmt.Sprintf(format, args...)))
+	return api.Errorf(api.Invalid, printable(hint), "%s: %s", printable(where), sanitize(fmt.Sprintf(format, args...)))
 }
 
 func (b *builder) warnf(where, format string, args ...any) {
 	switch {
 	case len(b.Warnings) < maxWarnings:
-		b.Warnings = append(b.Warnings, Warning{printable(where), harmless(fmt.Sprintf(format, args...))})
+		b.Warnings = append(b.Warnings, Warning{printable(where), sanitize(fmt.Sprintf(format, args...))})
 	case len(b.Warnings) == maxWarnings:
 		b.Warnings = append(b.Warnings, Warning{printable(b.path), "further warnings are left out"})
 	}
 }
 
-// miss notes that a secret is missing. Of each kind the first counts.
+// miss records that a secret is missing. Only the first error of each kind is kept.
 func (b *builder) miss(secret Secret, err *api.Error) {
 	if !b.misses(secret) {
 		b.Missing = append(b.Missing, Missing{secret, err})
@@ -78,7 +78,7 @@ func fileName(path string) string {
 	return path
 }
 
-// readFile returns what a file or pipe holds, and lists it in the result. Errors wrap those of package fs.
+// readFile returns the content of a file or pipe, and adds it to Result.Files. Errors wrap those of package fs.
 func (b *builder) readFile(path string) ([]byte, error) {
 	data, known := b.contents[path]
 	if known {
@@ -98,7 +98,7 @@ func (b *builder) readFile(path string) ([]byte, error) {
 		return nil, unreadable(name, err)
 	}
 	if len(data) > maxFile {
-		return nil, refusef(name, hintServerFile, "larger than %d MiB, which no server's configuration is", maxFile>>20)
+		return nil, refusef(name, hintServerFile, "larger than %d MiB, too large for a server's configuration", maxFile>>20)
 	}
 	b.contents[path], b.Files = data, append(b.Files, name)
 	return data, nil
@@ -109,12 +109,12 @@ const hintServerFile = "name the server's file or its directory, such as /etc/wi
 func unreadable(path string, err error) error {
 	hint := hintServerFile
 	if errors.Is(err, fs.ErrPermission) {
-		hint = "as a rule only root may read a server's files: use sudo"
+		hint = "usually only root may read a server's files: use sudo"
 	}
 	return api.Hintf(hint, "reading %s: %w", printable(path), cmp.Or(errors.Unwrap(err), err))
 }
 
-// choose returns the index of the interface to read, and notes its name.
+// choose returns the index of the interface to import, and records its name.
 func (b *builder) choose(where string, names []string) (int, error) {
 	const hint = "choose one with --interface NAME"
 	i, all := slices.Index(names, b.opts.Interface), strings.Join(names, ", ")
@@ -132,7 +132,7 @@ func (b *builder) choose(where string, names []string) (int, error) {
 	return i, nil
 }
 
-// setPrivateKey sets both keys of the server. A key of zeros is none, as for wg.
+// setPrivateKey sets the server's private and public key. As in wg, an all-zero key means no key.
 func (b *builder) setPrivateKey(where, text string) error {
 	key, err := parseKey(where, "the private key", text)
 	if err != nil {
@@ -145,8 +145,8 @@ func (b *builder) setPrivateKey(where, text string) error {
 	return nil
 }
 
-// add checks the keys and the endpoint of a peer, and adds it as wg does: a known key changes that peer, and an
-// allowed IP is taken from whoever had it. A disabled peer takes nothing from an enabled one.
+// add validates a peer's keys and endpoint, and adds the peer as wg does: a known key updates the existing peer, and an allowed
+// IP moves from its previous owner. A disabled peer never takes anything from an enabled one.
 func (b *builder) add(p peer) error {
 	key, err := parseKey(p.where, "the public key", p.PublicKey)
 	if err == nil && p.PresharedKey != "" {
@@ -194,7 +194,7 @@ const (
 	warnDisabledKey = "%s is left out: it is disabled, and %s has the same key"
 )
 
-// merge applies a later section with the same key. What that does not name stays, except for the allowed IPs.
+// merge applies a later section with the same public key. Settings that it omits are kept, except for the allowed IPs.
 func (p *peer) merge(later peer) {
 	p.allowed = later.allowed
 	p.Name, p.Note = cmp.Or(p.Name, later.Name), cmp.Or(p.Note, later.Note)
@@ -213,12 +213,12 @@ func (b *builder) finish() (Result, error) {
 		return Result{}, err
 	}
 	s := &b.Server
-	if own := b.byKey[s.PublicKey]; own != nil { // the server's key came after the peers
+	if own := b.byKey[s.PublicKey]; own != nil { // the server's key was read after the peers
 		b.warnf(own.where, warnOwnKey, own)
 		b.remove(own)
 	}
 	if s.Port = cmp.Or(b.opts.Port, s.Port); s.Port == 0 {
-		b.warnf(b.path, "no port is named: give the one that the clients send to with --port")
+		b.warnf(b.path, "no port is specified: use --port with the port that the clients send to")
 	}
 	b.assignAddresses()
 	assignNames(b.peers)
@@ -239,7 +239,7 @@ func (b *builder) remove(p *peer) {
 	b.peers = slices.DeleteFunc(b.peers, func(q *peer) bool { return q == p })
 }
 
-// finishSecrets takes the private key from the options, and notes what is still missing.
+// finishSecrets applies the private key from the options, and records which secrets are still missing.
 func (b *builder) finishSecrets() error {
 	if given := strings.TrimSpace(b.opts.PrivateKey); given != "" {
 		public := b.Server.PublicKey

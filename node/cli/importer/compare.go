@@ -6,7 +6,8 @@ import (
 	"slices"
 )
 
-// compare warns of the differences to another account of the same server, and takes from it the secrets that b lacks.
+// compare warns about differences between b and another description of the same server, and copies from other the secrets that b
+// lacks.
 func (b *builder) compare(other *builder) {
 	ours, theirs := &b.Server, other.Server
 	if differ(ours.PublicKey, theirs.PublicKey) {
@@ -31,7 +32,7 @@ func (b *builder) compare(other *builder) {
 	}
 }
 
-// differ reports whether two values are known and not equal.
+// differ reports whether a and b are both non-zero and unequal.
 func differ[T comparable](a, b T) bool {
 	var unknown T
 	return a != unknown && b != unknown && a != b
@@ -53,7 +54,7 @@ func (b *builder) comparePeer(p, q *peer, allowed []netip.Prefix) {
 	}
 }
 
-// sorted returns the allowed IPs of p in a form that can be compared.
+// sorted returns p's allowed IPs masked and sorted, for comparison.
 func (h holders) sorted(p *peer) []netip.Prefix {
 	held := h.of(p)
 	for i := range held {
@@ -74,9 +75,9 @@ func (b *builder) applyRunning(path string) error {
 	}
 	shared := slices.ContainsFunc(running.peers, func(q *peer) bool { return b.byKey[q.PublicKey] != nil })
 	if differ(b.Server.PublicKey, running.Server.PublicKey) || b.Server.PublicKey == "" && len(b.peers) > 0 && !shared {
-		return refusef(running.path, "give `wg showconf` the interface that is imported", "this is another server than that of %s", b.path)
+		return refusef(running.path, "give `wg showconf` the interface that is imported", "this is not the same server as %s", b.path)
 	}
-	saves := slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Key == "SaveConfig" }) // listed only if true
+	saves := slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Key == "SaveConfig" }) // listed only if it is true
 	if b.scripted || saves {
 		b.yieldTo(running)
 	}
@@ -94,7 +95,7 @@ func (b *builder) applyRunning(path string) error {
 			b.warnf(q.where, "%s gets the preshared key that the running server demands, though its files lack it", p)
 			p.PresharedKey = q.PresharedKey
 		}
-		if _, err := netip.ParseAddrPort(p.Endpoint); err == nil || p.Endpoint == "" { // a name outlasts its address
+		if _, err := netip.ParseAddrPort(p.Endpoint); err == nil || p.Endpoint == "" { // keep a host name: its address may change
 			p.Endpoint = cmp.Or(q.Endpoint, p.Endpoint)
 		}
 	}
@@ -102,7 +103,8 @@ func (b *builder) applyRunning(path string) error {
 	return nil
 }
 
-// yieldTo keeps little more than the names of the peers, and disables those that the running server lacks.
+// yieldTo replaces the peers' allowed IPs, preshared keys and keepalives with those of the running server, and disables the
+// peers that it lacks.
 func (b *builder) yieldTo(running *builder) {
 	clear(b.holders)
 	for _, p := range b.peers {

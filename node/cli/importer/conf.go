@@ -9,16 +9,16 @@ import (
 )
 
 const (
-	maxAddresses = 256 // of a server
-	hintLikeWG   = "wg refuses this file, too; mend the line, or import what `wg showconf INTERFACE` prints"
+	maxAddresses = 256 // per server
+	hintLikeWG   = "wg refuses this file, too; correct the line, or import what `wg showconf INTERFACE` prints"
 )
 
-// confLine is a line of a .conf file that is not empty.
+// confLine is a non-empty line of a .conf file.
 type confLine struct {
 	number  int
-	code    string // up to the comment
+	code    string // text before the comment
 	comment string // from the first #
-	spaced  bool   // an empty line is above it
+	spaced  bool   // preceded by an empty line
 }
 
 func splitLine(number int, text string) confLine {
@@ -26,14 +26,15 @@ func splitLine(number int, text string) confLine {
 	return confLine{number: number, code: strings.TrimFunc(code, isBlank), comment: strings.TrimSpace(text[len(code):])}
 }
 
-// setting splits the line as wg does, which drops all blanks. The key is in lower case, with its "=" if it has one.
+// setting splits the line into key and value as wg does, dropping all white space. The key is in lower case and includes the
+// "=", if any.
 func (l confLine) setting() (key, value string) {
 	text := strings.Join(strings.FieldsFunc(l.code, isBlank), "")
 	end := cmp.Or(strings.IndexByte(text, '=')+1, len(text))
 	return lower(text[:end]), text[end:]
 }
 
-// lower folds only ASCII, as wg does.
+// lower converts only ASCII letters to lower case, as wg does.
 func lower(text string) string {
 	folded := []byte(text)
 	for i, c := range folded {
@@ -46,7 +47,7 @@ func lower(text string) string {
 
 func lineOf(file string, number int) string { return file + ":" + strconv.Itoa(number) }
 
-// parseConf reads a .conf file into a builder of its own.
+// parseConf reads a .conf file into a new builder.
 func (b *builder) parseConf(path string) (*builder, error) {
 	data, err := b.readFile(path)
 	if err != nil {
@@ -56,7 +57,7 @@ func (b *builder) parseConf(path string) (*builder, error) {
 	return conf, conf.addConf(conf.path, string(data))
 }
 
-// addConf adds what the text of a .conf file holds. It takes what wg-quick and wg take together.
+// addConf adds the settings and peers of a .conf file. It accepts what wg-quick and wg accept together.
 func (b *builder) addConf(file, text string) error {
 	sections, err := splitSections(file, text)
 	if err != nil {
@@ -91,7 +92,7 @@ func (b *builder) interfaceLine(where string, s *section, l confLine) (err error
 	name, rest, _ := strings.Cut(l.code, "=")
 	name = lower(strings.TrimFunc(name, isBlank))
 	i := slices.IndexFunc(quickKeys, func(key string) bool { return lower(key) == name })
-	if i >= 0 && lower(s.heading.code) == "[interface]" { // unlike wg, wg-quick minds blanks
+	if i >= 0 && lower(s.heading.code) == "[interface]" { // unlike wg, wg-quick does not ignore blanks in a heading
 		return b.quickSetting(where, quickKeys[i], strings.TrimFunc(rest, isBlank))
 	}
 	switch key, value := l.setting(); key {
@@ -114,7 +115,7 @@ func (b *builder) interfaceLine(where string, s *section, l confLine) (err error
 	return unknownLine(where, l, "in [Interface]")
 }
 
-// quickSetting applies a line that wg-quick keeps from wg.
+// quickSetting applies a setting that wg-quick handles itself and does not pass to wg.
 func (b *builder) quickSetting(where, key, value string) error {
 	switch {
 	case key == "Address":
@@ -194,12 +195,13 @@ var (
 	firstWord  = regexp.MustCompile(`^(?:(\[[\w -]{1,21}\])|([\pL\pZ_-]{1,21}?)\s*=)`)
 )
 
-// unknownLine refuses a line. It quotes no more than the name of a setting or section, since the rest may be secret.
+// unknownLine returns the error for an unrecognised line. It quotes only the name of the setting or section, since the rest may
+// be secret.
 func unknownLine(where string, l confLine, place string) error {
 	m := firstWord.FindStringSubmatch(l.code)
 	switch key, _ := l.setting(); {
 	case amneziaKey.MatchString(key):
-		return refusef(where, "its clients speak another protocol than WireGuard, and need new files: `gatemesh device add`",
+		return refusef(where, "its clients do not speak WireGuard, and need new configuration files: `gatemesh device add`",
 			"%s is a setting of AmneziaWG", strings.ToUpper(key[:1])+key[1:len(key)-1])
 	case m == nil:
 		return refusef(where, hintLikeWG, "unknown line %s", place)

@@ -7,7 +7,7 @@ import (
 )
 
 const (
-	maxLines = 1 << 20 // that are not empty
+	maxLines = 1 << 20 // non-empty lines
 	maxLine  = 1 << 20 // bytes
 )
 
@@ -15,16 +15,16 @@ const (
 type section struct {
 	heading  confLine
 	isPeer   bool
-	disabled bool       // it is commented out
+	disabled bool       // commented out
 	lines    []confLine // its settings
-	comments []string   // those that are about it, the likeliest name first
-	// Comment lines by their place.
+	comments []string   // comments on this section, the most likely name first
+	// Comment lines by position.
 	above  []confLine // between the last setting and the heading
 	below  []string   // between the heading and the first setting
 	beside []string   // at and between the settings
 }
 
-// checkText refuses what is not plain text.
+// checkText returns an error unless text is plain text.
 func checkText(file, text string) error {
 	switch head := text[:min(2, len(text))]; {
 	case strings.HasPrefix(text, "\ufeff"):
@@ -51,14 +51,14 @@ func splitLines(file, text string) (lines []confLine, err error) {
 			continue
 		}
 		if len(lines) == maxLines || len(raw) > maxLine {
-			return nil, refusef(lineOf(file, number), hintServerFile, "more or longer lines than any server's configuration has")
+			return nil, refusef(lineOf(file, number), hintServerFile, "too many or too long lines for a server's configuration")
 		}
 		lines = append(lines, l)
 	}
 	return lines, nil
 }
 
-// uncommented returns a comment line as it was before it was commented out, by hand or by PiVPN.
+// uncommented undoes the commenting-out of a line, whether done by hand or by PiVPN.
 func (l confLine) uncommented() confLine {
 	text, ok := strings.CutPrefix(l.comment, "#[disabled]")
 	if !ok {
@@ -71,13 +71,13 @@ func (l confLine) uncommented() confLine {
 
 var peerKeys = []string{"publickey=", "presharedkey=", "allowedips=", "endpoint=", "persistentkeepalive="}
 
-// splitSections returns the sections of a .conf file, among them the peers that are commented out.
+// splitSections returns the sections of a .conf file, including peers that are commented out.
 func splitSections(file, text string) (sections []*section, err error) {
 	lines, err := splitLines(file, text)
 	if err != nil {
 		return nil, err
 	}
-	var live, last *section // the one that wg is in; that, or a disabled one after it
+	var live, last *section // the last active section; the last section, which may be commented out
 	var comments []confLine // since the last setting
 	for _, l := range lines {
 		disabled := l.code == ""
@@ -134,8 +134,9 @@ var (
 	endsPeer  = regexp.MustCompile(`^(### end |# END_PEER |[#\s]*(?i:AllowedIPs)\s*=)`)
 )
 
-// assignComments decides which section the comments between two are about: the one that they touch. If they touch
-// both, it is the next one, unless the file's first peer has no name above it and its last has one at its end.
+// assignComments assigns the comments between two sections to the section that they are adjacent to. If no empty line separates
+// them from either, they go to the next section, unless the file puts names after peers: its first peer has no name above it and
+// its last peer has one below.
 func assignComments(sections []*section, end []confLine) {
 	named := func(comments []string) bool { name, _ := nameInComments(comments); return name != "" }
 	first := slices.IndexFunc(sections, func(s *section) bool { return s.isPeer })
@@ -158,7 +159,7 @@ func assignComments(sections []*section, end []confLine) {
 	}
 }
 
-// firstParagraph returns the lines up to the first empty one, which may be above them all.
+// firstParagraph returns the lines before the first empty line. That may be none of them.
 func firstParagraph(lines []confLine) []confLine {
 	if i := slices.IndexFunc(lines, func(l confLine) bool { return l.spaced }); i >= 0 {
 		return lines[:i]
@@ -166,7 +167,7 @@ func firstParagraph(lines []confLine) []confLine {
 	return lines
 }
 
-// lastParagraph returns the lines from the last empty one or installer's mark. Those above are about a peer that is gone.
+// lastParagraph returns the lines from the last empty line or installer's marker on. Earlier lines belong to a deleted peer.
 func lastParagraph(lines []confLine) []confLine {
 	for i, l := range slices.Backward(lines) {
 		if endsPeer.MatchString(l.comment) {

@@ -227,14 +227,14 @@ func TestRunning(t *testing.T) {
 		warning stdin:9 disabled
 		warning stdin:12 running
 		warning wg0.conf:14 missing`)
-	expect(t, dir, whileRunning("[Interface]¶PrivateKey=<q>¶"+peerA), "refused another server")
+	expect(t, dir, whileRunning("[Interface]¶PrivateKey=<q>¶"+peerA), "refused not the same server")
 }
 
 func TestRunningWithSaveConfig(t *testing.T) {
 	dir := folder(t, "wg0.conf", confHead+"SaveConfig=True¶#a¶"+peerA+"PresharedKey=<q>¶AllowedIPs=10.0.0.2¶#b¶"+peerB)
 	expect(t, dir, whileRunning(bareHead+peerA+"PresharedKey=<p>¶AllowedIPs=10.0.0.9"),
 		expand(wantHead+"peer a aaaaaa 10.0.0.9 psk=pppppp¶peer b bbbbbb disabled¶warning b disabled lacks"))
-	expect(t, dir, whileRunning("[Interface]¶PrivateKey=<q>¶"+peerA), "refused another server")
+	expect(t, dir, whileRunning("[Interface]¶PrivateKey=<q>¶"+peerA), "refused not the same server")
 }
 
 func FuzzConf(f *testing.F) {

@@ -21,7 +21,7 @@ func (m *manager) readSQLite() error {
 		return m.readWGPortal(db)
 	case db.Has("devices") && !db.Has("peers") && !m.viaConf: // wg-portal 1 has both
 		return m.readAccessServer(db, m.findAccessConfig())
-	case m.lacksLog: // even the tables may be in the log
+	case m.lacksLog: // the schema itself may be in the missing log
 		return refuseWithoutLog(fileName(m.database), "has no clients")
 	}
 	return m.unknownDatabase()
@@ -36,7 +36,7 @@ func refuseWithoutLog(path, consequence string) error {
 func (m *manager) openSQLite() (*sqlite.DB, error) {
 	file, err := m.readFile(m.database)
 	var log []byte
-	// SQLite keeps the log beside the file that a link leads to.
+	// SQLite keeps the log next to the target of a symbolic link.
 	if path, _ := filepath.EvalSymlinks(m.database); err == nil && isRegular(path) {
 		if file, log, err = snapshot(path, readIfPresent); len(log) > 0 {
 			m.Files = append(m.Files, printable(path+"-wal"))
@@ -53,8 +53,8 @@ func (m *manager) openSQLite() (*sqlite.DB, error) {
 	return db, nil
 }
 
-// snapshot returns a database and its log as they were at one moment. SQLite's locks would hold up a running manager,
-// and need a file beside the database; so it reads until two readings agree.
+// snapshot returns a consistent copy of a database and its write-ahead log, by reading until two readings agree. SQLite's own
+// locks would block a running manager, and need an extra file next to the database.
 func snapshot(path string, read func(path string) ([]byte, error)) (file, log []byte, err error) {
 	var last [][]byte
 	for try := range 20 {
@@ -83,7 +83,8 @@ func readIfPresent(path string) ([]byte, error) {
 	return peek(path)
 }
 
-// rows returns a table. Its readers require the columns that decide who may connect; others come and go with versions.
+// rows returns the rows of a table. Callers require only the columns that decide who may connect, since the others vary between
+// versions.
 func (r *record) rows(db *sqlite.DB, table string, required ...string) []sqlite.Row {
 	rows, err := db.Rows(table, required...)
 	if err != nil {
@@ -103,7 +104,7 @@ func column(rows []sqlite.Row, name string) (values []string) {
 	return values
 }
 
-// groupBy returns the rows by their value in a column.
+// groupBy groups rows by their value in the named column.
 func groupBy(rows []sqlite.Row, name string) map[string][]sqlite.Row {
 	groups := map[string][]sqlite.Row{}
 	for _, row := range rows {

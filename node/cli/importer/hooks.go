@@ -12,11 +12,11 @@ import (
 type Hook struct {
 	Where   string `json:"where"`   // FILE:LINE, or a file and its record
 	Key     string `json:"key"`     // "PostUp", "Table", …
-	Command string `json:"command"` // one command of the line, or the setting's value; without what may be secret
+	Command string `json:"command"` // one command of the line, or the setting's value, with secrets removed
 	Effect  Effect `json:"effect"`
-	Here    string `json:"here"` // what does the same with gatemesh, or that nothing does
+	Here    string `json:"here"` // the gatemesh equivalent, or a note that there is none
 
-	words []string // of a command that is yet to be explained
+	words []string // the command's words, until explain is called
 }
 
 // Effect is what a [Hook] does.
@@ -24,19 +24,19 @@ type Effect string
 
 // Effects of a [Hook].
 const (
-	Masquerades Effect = "masquerades" // gatemesh does so by itself
-	Covered     Effect = "covered"     // gatemesh does it by itself, or does not need it
-	Manual      Effect = "manual"      // it takes a flag, or must be done on the host
-	Restricts   Effect = "restricts"   // without it clients reach more than before
+	Masquerades Effect = "masquerades" // gatemesh masquerades automatically
+	Covered     Effect = "covered"     // gatemesh does it automatically, or does not need it
+	Manual      Effect = "manual"      // needs a flag, or must be done on the host
+	Restricts   Effect = "restricts"   // without the hook, clients can reach more than before
 	Unknown     Effect = "unknown"
 )
 
 // Urgent reports whether clients may reach more than before because the hook is not run.
 func (h Hook) Urgent() bool { return h.Effect == Restricts || h.Effect == Unknown }
 
-// hook lists the commands of a line such as PostUp, or one of the settings Table, FwMark, DNS and SaveConfig.
+// hook adds to Result.Hooks the commands of a line such as PostUp, or one of the settings Table, FwMark, DNS and SaveConfig.
 func (b *builder) hook(where, key, value string) {
-	h := Hook{Where: printable(where), Key: key, Command: shorten(harmless(value), maxCommand), Effect: Manual}
+	h := Hook{Where: printable(where), Key: key, Command: shorten(sanitize(value), maxCommand), Effect: Manual}
 	switch setting := key + "=" + lower(value); {
 	case value == "" || len(b.Hooks) > maxHooks || slices.Contains([]string{"Table=auto", "Table=main", "FwMark=off", "FwMark=0", "SaveConfig=false"}, setting):
 		return
@@ -47,7 +47,7 @@ func (b *builder) hook(where, key, value string) {
 	case key == "DNS":
 		h.Here = "this set the resolver of the server itself, which gatemesh leaves alone"
 	case key == "SaveConfig":
-		h.Here = "gatemesh saves every change at once; this file lacks those since the server's start, unless it is stopped or --running is given"
+		h.Here = "gatemesh saves every change at once; this file lacks the changes since the server's start, unless the server is stopped or --running is given"
 	default:
 		for _, h.words = range shellCommands(value) {
 			b.Hooks = append(b.Hooks, h)
@@ -59,12 +59,12 @@ func (b *builder) hook(where, key, value string) {
 
 const (
 	maxHooks   = 50000 // a server with more is refused
-	maxCommand = 300   // bytes that are shown
+	maxCommand = 300   // bytes shown of a command
 )
 
-// explainHooks says of each command what does the same here. The server's interface and addresses must be known.
+// explainHooks sets the effect and the gatemesh equivalent of each command. The server's interface and addresses must be known.
 func (b *builder) explainHooks() {
-	b.Server.NAT4 = b.Masquerades // as far as the readers know
+	b.Server.NAT4 = b.Masquerades // as set by the readers
 	for i := range b.Hooks {
 		h := &b.Hooks[i]
 		if h.words != nil {
@@ -87,7 +87,7 @@ var (
 	onlyIPv6   = regexp.MustCompile(`\bip6tables|\brule ip6 |\bip6 saddr\b|\bipv6\b`)
 )
 
-// noteNAT records the IP versions in which a command translates some addresses. One that names no version counts for both.
+// noteNAT records for which IP versions a command sets up source NAT. A command that names no version counts for both.
 func (b *builder) noteNAT(command string) {
 	if translates.MatchString(command) {
 		four, six := onlyIPv4.MatchString(command), onlyIPv6.MatchString(command)
@@ -96,7 +96,7 @@ func (b *builder) noteNAT(command string) {
 	}
 }
 
-// noSecrets finds the commands whose arguments can be shown. Those of others may be passwords and tokens.
+// noSecrets matches the commands whose arguments are safe to show. Other commands' arguments may be passwords or tokens.
 var noSecrets = regexp.MustCompile(`^(\S*/)?((ip6?tables\S*|nft|ufw|firewall-cmd|sysctl|systemctl|tc|wg|ip( -[46])? [alnr]\w*) |echo \d > /proc/|(ba)?sh /\S+$)`)
 
 func (h *Hook) explain(effect Effect, here string) {
@@ -104,7 +104,7 @@ func (h *Hook) explain(effect Effect, here string) {
 	if program, _, hasArgs := strings.Cut(command, " "); hasArgs && !noSecrets.MatchString(command) {
 		command = program + " …"
 	}
-	h.Command, h.Effect, h.Here, h.words = shorten(harmless(command), maxCommand), effect, here, nil
+	h.Command, h.Effect, h.Here, h.words = shorten(sanitize(command), maxCommand), effect, here, nil
 }
 
 var shortForms = map[string]string{
@@ -115,7 +115,8 @@ var shortForms = map[string]string{
 
 var idleOptions = regexp.MustCompile(` (-t (nat|filter)|-w( \d+)?|--wait( \d+)?|-m comment|counter)\b`)
 
-// normalForm spells a command in one way: short options, %i for the interface, POOL for all of a server's network.
+// normalForm returns a command in canonical form: short options, %i for the interface, and POOL for a prefix that covers one of
+// the server's networks.
 func (b *builder) normalForm(words []string) string {
 	words = append([]string{path.Base(words[0])}, words[1:]...)
 	if i := slices.Index(words, "--comment"); i > 0 && i+1 < len(words) {
@@ -137,12 +138,12 @@ func (b *builder) normalForm(words []string) string {
 	return idleOptions.ReplaceAllString(strings.Join(words, " "), "")
 }
 
-// isInterface reports whether a hook means the server's interface by name.
+// isInterface reports whether name, as used in a hook, refers to the server's interface.
 func (b *builder) isInterface(name string) bool {
 	return name == "%i" || name == b.Interface || b.Interface == "" && strings.HasPrefix(name, "wg") && name != "wg"
 }
 
-// Parts of patterns, for iptables, nft and ufw alike.
+// Regexp fragments that match iptables, nft and ufw syntax.
 const (
 	firewall   = `^(iptables|nft|ufw|firewall-cmd) `
 	nftRule    = `nft (add|insert) rule (\S+ ){1,2}`
@@ -162,8 +163,8 @@ const (
 	hereNAT       = "gatemesh masquerades by itself, on all interfaces"
 )
 
-// explanations are tried in order on the normal form of a command. Those that reassure match all of it, since any
-// further condition may be a restriction.
+// explanations are tried in order on a command's normal form. Patterns that classify a command as harmless must match the whole
+// command, since any extra condition may be a restriction.
 var explanations = []struct {
 	pattern *regexp.Regexp
 	effect  Effect
@@ -207,7 +208,7 @@ var explanations = []struct {
 	},
 	{
 		regexp.MustCompile(inForward + `.* (-j ACCEPT|accept)$|^ufw route allow `), Restricts,
-		"this lets only some packets through, --open-firewall all: put it into each gateway's firewall instead, for gatemesh0",
+		"this lets only some packets through, but --open-firewall lets all through: put it into each gateway's firewall instead, for gatemesh0",
 	},
 	{
 		regexp.MustCompile(`^(iptables -A (IN|OUT)PUT|` + nftRule + `(?i:input)) .*(-j ACCEPT|accept)$|^ufw allow |^firewall-cmd (--zone[= ]\S+ )?--add-port[= ]\S+$`), Manual,

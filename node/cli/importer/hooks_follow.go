@@ -15,12 +15,12 @@ var (
 	addsAddress   = regexp.MustCompile(`^(?:\S*/)?ip (?:-[46] )?a\w* add (\S+) dev (\S+)$`)
 )
 
-// followHooks applies the PostUp commands that give the server keys, peers or addresses, by reading the files that
-// they name. If that is not enough to know the outcome, it demands the running server's word.
+// followHooks applies the PostUp commands that add keys, peers or addresses, by reading the files that they name. If the outcome
+// cannot be determined that way, it requires Options.Running.
 func (b *builder) followHooks() error {
 	for i, h := range b.Hooks {
 		if h.Key != "PostUp" && (h.Key != "PreUp" || len(h.words) == 5 && h.words[3] == "private-key") {
-			continue // a private key is missed anyway if the file has none
+			continue // a missing private key is reported elsewhere
 		}
 		command := strings.Join(h.words, " ")
 		if m := addsAddress.FindStringSubmatch(command); m != nil && b.isInterface(m[2]) && b.quickSetting(h.Where, "Address", m[1]) == nil {
@@ -36,7 +36,7 @@ func (b *builder) followHooks() error {
 		case followed:
 			b.Hooks[i].explain(Covered, "what it sets is part of the import")
 		case b.opts.Running == "":
-			return refusef(h.Where, hintRunning, "%s runs `wg %s`, and the files here do not tell with what outcome", h.Key, m[1])
+			return refusef(h.Where, hintRunning, "%s runs `wg %s`, and its outcome cannot be determined from the files", h.Key, m[1])
 		default:
 			b.scripted = true
 			b.Hooks[i].explain(Manual, "keys and peers are imported as the running server has them; gatemesh does not run it")
@@ -48,7 +48,8 @@ func (b *builder) followHooks() error {
 	return nil
 }
 
-// followWG applies `wg addconf`, and `wg set` of keys. What becomes of those in PreUp depends on wg-quick's version.
+// followWG applies `wg addconf` and the key options of `wg set`. It skips PreUp, where their effect depends on wg-quick's
+// version.
 func (b *builder) followWG(h Hook) (followed bool, err error) {
 	w := h.words
 	switch {
@@ -98,8 +99,8 @@ func (b *builder) followSet(where string, args []string) (followed bool, err err
 	return true, nil
 }
 
-// locate returns where a file is that a hook names, or "". A copy of /etc/wireguard stands for that directory, since
-// this host's own may hold the keys of another server.
+// locate returns the local path of a file that a hook names, or "". Paths in /etc/wireguard resolve to the imported directory,
+// since this host's own /etc/wireguard may hold another server's keys.
 func (b *builder) locate(file string) string {
 	file = path.Clean(strings.ReplaceAll(file, "%i", b.Interface))
 	if rest, ok := strings.CutPrefix(file, "/etc/wireguard/"); ok && isRegular(b.path) {
@@ -116,7 +117,8 @@ func isRegular(path string) bool {
 	return err == nil && info.Mode().IsRegular()
 }
 
-// readIfThere reads a file that the administrator did not name, and so never waits for a pipe.
+// readIfThere reads path only if it is a regular file. It is for files that the administrator did not name, so it must not block
+// on a pipe.
 func (b *builder) readIfThere(path string) (text string, ok bool) {
 	if !isRegular(path) {
 		return "", false

@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// iniSection is a section in a file of networkd or NetworkManager. Unlike wg, they mind case and blanks, and have
-// comments only on lines of their own.
+// iniSection is a section of a networkd or NetworkManager file. Unlike in wg's files, case and blanks are significant, and
+// comments must be on their own lines.
 type iniSection struct {
 	*section
 	file, name string
@@ -26,10 +26,10 @@ func (s iniSection) settings(yield func(iniSetting) bool) {
 	}
 }
 
-// ini is the sections of a file and its drop-ins.
+// ini holds the sections of a file and its drop-ins.
 type ini []iniSection
 
-// all returns the settings with a key in the sections with a name.
+// all returns every setting of key in the sections called name.
 func (f ini) all(name, key string) (found []iniSetting) {
 	for _, s := range f {
 		if s.name != name {
@@ -44,7 +44,7 @@ func (f ini) all(name, key string) (found []iniSetting) {
 	return found
 }
 
-// last returns the setting that counts, or the zero value.
+// last returns the last, and thus effective, setting of key, or the zero value.
 func (f ini) last(name, key string) (last iniSetting) {
 	if all := f.all(name, key); len(all) > 0 {
 		last = all[len(all)-1]
@@ -52,7 +52,7 @@ func (f ini) last(name, key string) (last iniSetting) {
 	return last
 }
 
-// at returns the value of a setting, and makes errors name its line.
+// at returns the value of s, and attributes subsequent errors to its line.
 func (r *record) at(s iniSetting) string {
 	if s.where != "" {
 		r.where = s.where
@@ -62,7 +62,7 @@ func (r *record) at(s iniSetting) string {
 
 var networkdPeerSetting = regexp.MustCompile(`^((Public|Preshared)Key(File)?|AllowedIPs|Endpoint|PersistentKeepalive|RouteTable|RouteMetric)\s*=`)
 
-// readINI returns the sections of a file, among them each [WireGuardPeer] that is commented out.
+// readINI returns the sections of a file, including [WireGuardPeer] sections that are commented out.
 func (b *builder) readINI(path string) (f ini, err error) {
 	lines, err := b.readINILines(path)
 	var sections []*section
@@ -97,7 +97,7 @@ func (b *builder) readINI(path string) (f ini, err error) {
 	return f, err
 }
 
-// readINILines returns lines that are either code or comment. A backslash joins the next line of code to its own.
+// readINILines returns the lines of a file, each either code or a comment. A trailing backslash continues a line of code.
 func (b *builder) readINILines(path string) (lines []confLine, err error) {
 	data, err := b.readFile(path)
 	if err != nil {
@@ -108,13 +108,13 @@ func (b *builder) readINILines(path string) (lines []confLine, err error) {
 	for i, l := range split {
 		text := strings.TrimSpace(l.code + " " + l.comment)
 		isComment := text == "" || text[0] == '#' || text[0] == ';'
-		goesOn := isComment || strings.HasSuffix(text, `\`) && !strings.HasSuffix(text, `\\`)
+		continues := isComment || strings.HasSuffix(text, `\`) && !strings.HasSuffix(text, `\\`)
 		if isComment {
 			lines = append(lines, confLine{number: l.number, comment: text, spaced: l.spaced})
 		} else {
 			begun = append(begun, strings.TrimSuffix(text, `\`))
 		}
-		if begun != nil && (!goesOn || i+1 == len(split) || split[i+1].spaced) {
+		if begun != nil && (!continues || i+1 == len(split) || split[i+1].spaced) {
 			lines, begun = append(lines, confLine{number: l.number, code: strings.Join(begun, " "), spaced: l.spaced}), nil
 		}
 	}

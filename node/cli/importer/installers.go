@@ -10,11 +10,11 @@ import (
 	"time"
 )
 
-// writers are the programs that write .conf files, by what only they write.
+// writers lists the programs that write .conf files, each with a pattern that identifies its output.
 var writers = []struct {
 	kind     string
 	mark     *regexp.Regexp
-	database string // where it keeps the peers that the file lacks; "": it has none
+	database string // where it keeps the peers that the file lacks; "" if it has no database
 }{
 	{"wg-portal", regexp.MustCompile(`# -WGP- `), "data/sqlite.db"},
 	{"wireguard-ui", regexp.MustCompile(`# Address updated at:`), "directory db"},
@@ -28,7 +28,7 @@ var writers = []struct {
 
 var nyrEndpoint = regexp.MustCompile(`# ENDPOINT (\S+)`)
 
-// readInstaller finds out which program wrote the text of a .conf file, and reads what else that program knows.
+// readInstaller detects which program wrote a .conf file, and reads that program's other files.
 func (b *builder) readInstaller(text string) {
 	b.Server.Kind = "wg-quick"
 	if len(b.Server.Addresses) == 0 && !strings.Contains(text, "PostUp") {
@@ -45,17 +45,17 @@ func (b *builder) readInstaller(text string) {
 	}
 	switch b.Server.Kind {
 	case "Nyr":
-		b.Masquerades = true // by firewalld or a service of its own
+		b.Masquerades = true // through firewalld or its own service
 		b.setPublic(nyrEndpoint.FindStringSubmatch(text)[1], "")
 	case "PiVPN":
-		b.Masquerades = true // by ufw or iptables-persistent
+		b.Masquerades = true // through ufw or iptables-persistent
 		b.readPiVPN()
 	}
 	b.readAngristan()
 	b.readLinuxserver()
 }
 
-// readBeside returns the text of the first of the files that exists, relative to the .conf file, or "".
+// readBeside returns the content of the first of the named files that exists, or "". The names are relative to the .conf file.
 func (b *builder) readBeside(names ...string) string {
 	if !isRegular(b.path) {
 		return ""
@@ -98,8 +98,8 @@ func (b *builder) readLinuxserver() {
 	}
 }
 
-// setPublic notes where clients send to; without a port, to the server's. A fault costs no client its connection, and
-// is only warned of.
+// setPublic records the public endpoint that clients send to; the port defaults to the server's. An invalid value only causes a
+// warning, since existing clients do not depend on it.
 func (b *builder) setPublic(host, port string) {
 	if host == "" {
 		return
@@ -109,11 +109,11 @@ func (b *builder) setPublic(host, port string) {
 	if b.Server.Public = public; err != nil {
 		b.warnf(b.path, "the public address is left out (%v)", err)
 	} else if differ(port, own) {
-		b.warnf(b.path, "clients send to port %s, the server listens on %s: unless a router goes on forwarding it, give --port %[1]s", port, own)
+		b.warnf(b.path, "clients send to port %s, the server listens on %s: unless a router keeps forwarding it, give --port %[1]s", port, own)
 	}
 }
 
-// setDefaults notes two lists that the installer writes into the files of new clients.
+// setDefaults records the DNS servers and allowed IPs that the installer writes into new client configurations.
 func (b *builder) setDefaults(dns, routes string) {
 	allowed, err := b.allowedIPs(b.Server.Kind, routes)
 	if err != nil {

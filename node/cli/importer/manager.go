@@ -14,18 +14,19 @@ import (
 	"gatemesh/node/cli/importer/sqlite"
 )
 
-// manager reads a server whose software has a database, in SQLite or JSON, and may write a .conf file from it.
+// manager reads a server that is run by management software, which keeps a SQLite or JSON database and may generate a .conf file
+// from it.
 type manager struct {
 	*builder
-	database string   // its file, or wireguard-ui's directory
-	conf     *builder // the .conf file; nil: there is none
-	viaConf  bool     // the administrator named that file, and the database may be another server's
+	database string   // path of the database file, or of wireguard-ui's directory
+	conf     *builder // the .conf file, or nil
+	viaConf  bool     // the administrator named the .conf file, so the database may be another server's
 	lacksLog bool     // see [sqlite.DB.LacksLog]
 }
 
 var errOtherServer = errors.New("the database is that of another server")
 
-// readManager reads a manager's database, given that, its directory, or the .conf file beside it.
+// readManager reads a manager's database. path is the database, its directory, or the .conf file next to it.
 func readManager(b *builder, path string) (found bool, err error) {
 	m := &manager{builder: b, database: path}
 	if conf := filepath.Join(path, b.opts.Interface+".conf"); b.opts.Interface != "" && isRegular(conf) {
@@ -40,7 +41,7 @@ func readManager(b *builder, path string) (found bool, err error) {
 			return false, nil
 		}
 		m.conf, confErr = b.parseConf(path)
-		if m.conf == nil || m.conf.Server.PublicKey == "" || len(m.conf.Server.Addresses) == 0 { // no manager wrote it
+		if m.conf == nil || m.conf.Server.PublicKey == "" || len(m.conf.Server.Addresses) == 0 { // not written by a manager
 			return false, nil
 		}
 	}
@@ -59,7 +60,7 @@ func readManager(b *builder, path string) (found bool, err error) {
 	return true, err
 }
 
-// refuseNeighbours refuses a directory in which a .conf file describes another server than the database.
+// refuseNeighbours returns an error if a .conf file in dir describes a different server than the database does.
 func (m *manager) refuseNeighbours(dir string) error {
 	if m.conf != nil && !m.ownConf() {
 		return refusef(dir, "name the one that is in use", "%s and %s have different keys for %s", m.database, m.conf.path, m.Interface)
@@ -75,7 +76,8 @@ func (m *manager) refuseNeighbours(dir string) error {
 	return err
 }
 
-// findDatabase returns the database in a manager's directory, or "". An upgraded wg-easy leaves its wg0.json behind.
+// findDatabase returns the database in a manager's directory, or "". wg-easy.db takes precedence, since an upgraded wg-easy
+// leaves its old wg0.json behind.
 func findDatabase(dir string) string {
 	if keys := firstFile(dir, "db/server/keypair.json", "server/keypair.json"); keys != "" {
 		return filepath.Dir(filepath.Dir(keys))
@@ -83,7 +85,7 @@ func findDatabase(dir string) string {
 	return firstFile(dir, "wg-easy.db", "wg0.json", "sqlite.db", "data/sqlite.db", "db.sqlite3", "data/db.sqlite3")
 }
 
-// readDatabase tells the managers apart by content, since backups have other names.
+// readDatabase detects the manager by the database's content, since backups may have any name, and reads it.
 func (m *manager) readDatabase() error {
 	if isDir(m.database) {
 		return m.readWireGuardUI()
@@ -105,7 +107,7 @@ func (m *manager) readDatabase() error {
 	return errOtherServer
 }
 
-// unknownDatabase is the error for a database that has no WireGuard server.
+// unknownDatabase returns the error for a database that holds no WireGuard server.
 func (m *manager) unknownDatabase() error {
 	if m.viaConf {
 		return errOtherServer
@@ -116,8 +118,8 @@ func (m *manager) unknownDatabase() error {
 
 var amneziaLine = regexp.MustCompile(`(?mi)^(Jc|S1|H1) *=`)
 
-// chooseInterface returns the index of the interface to read, given all names and public keys, and finds its .conf
-// file. Readers change nothing before it.
+// chooseInterface returns the index of the interface to import, given all names and public keys, and finds its .conf file.
+// Readers must not modify the builder before calling it.
 func (m *manager) chooseInterface(kind string, names, keys []string) (int, error) {
 	if m.viaConf {
 		for i, key := range keys {
@@ -138,7 +140,7 @@ func (m *manager) chooseInterface(kind string, names, keys []string) (int, error
 	switch {
 	case err == nil:
 		m.conf = conf
-	case amneziaLine.Match(m.contents[path]): // the database looks the same with and without
+	case amneziaLine.Match(m.contents[path]): // the database does not reveal AmneziaWG
 		return 0, err
 	default:
 		m.warnf(m.database, "the running server may be behind this database, since its .conf file is faulty (%v)", err)
@@ -151,8 +153,8 @@ func (m *manager) ownConf() bool {
 	return m.conf != nil && m.conf.Server.PublicKey == m.Server.PublicKey
 }
 
-// crossCheck warns where the .conf file disagrees with the database. A database without its log
-// must agree with the .conf file in everything.
+// crossCheck warns where the .conf file disagrees with the database. If the database lacks its write-ahead log, any disagreement
+// is an error.
 func (m *manager) crossCheck() error {
 	earlier, where := m.Warnings, fileName(m.database)
 	if m.Warnings = nil; m.conf != nil {
@@ -171,7 +173,7 @@ func (m *manager) crossCheck() error {
 	return nil
 }
 
-// readJSON decodes a file into v. The errors of package json may quote a key, so only their place is passed on.
+// readJSON decodes a file into v. Errors of package json may quote a key, so only their position is reported.
 func (b *builder) readJSON(path string, v any) error {
 	text, err := b.readText(path)
 	if err != nil {

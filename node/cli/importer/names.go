@@ -18,11 +18,11 @@ const (
 
 var (
 	notInName = regexp.MustCompile(`-*(?:[^\w.-]+-*)+`)
-	// Unicode does not split these into a letter and an accent.
+	// Unicode normalisation does not decompose these letters.
 	plainLetters = strings.NewReplacer("ß", "ss", "æ", "ae", "Æ", "Ae", "œ", "oe", "Œ", "Oe", "ø", "o", "Ø", "O", "ł", "l", "Ł", "L", "đ", "d", "Đ", "D", "ı", "i")
 )
 
-// deviceName returns the valid name that is nearest to text, or "".
+// deviceName returns the valid device name closest to text, or "".
 func deviceName(text string) string {
 	text = strings.Map(func(r rune) rune {
 		if unicode.Is(unicode.Mn, r) {
@@ -38,7 +38,7 @@ func cutName(name string, n int) string {
 	return strings.TrimRight(name[:min(n, len(name))], "-_.")
 }
 
-// String returns the peer's name as a device, which may not be unique yet.
+// String returns the peer's device name, which may not be unique yet.
 func (p *peer) String() string {
 	switch name := deviceName(p.Name); {
 	case name != "":
@@ -49,8 +49,8 @@ func (p *peer) String() string {
 	return deviceName("peer-" + p.PublicKey[:min(8, len(p.PublicKey))])
 }
 
-// assignNames makes all names valid and unique, and notes the former ones. Enabled peers choose first, and a number
-// is never appended so that it takes the name of another peer.
+// assignNames makes all names valid and unique, and keeps the original names in the notes. Enabled peers take precedence, and a
+// numeric suffix never produces another peer's name.
 func assignNames(peers []*peer) {
 	names, owners := make([]string, len(peers)), map[string]*peer{}
 	for i, p := range peers {
@@ -70,22 +70,22 @@ func assignNames(peers []*peer) {
 		if former := strings.TrimSpace(p.Name); former != name && !strings.Contains(p.Note, former) {
 			p.Note = strings.TrimSuffix(former+"; "+p.Note, "; ")
 		}
-		p.Name, p.Note = name, shorten(harmless(p.Note), maxNote)
+		p.Name, p.Note = name, shorten(sanitize(p.Note), maxNote)
 	}
 }
 
 var (
-	// labelledName finds a name that says that it is one, as managers and installers write them.
+	// labelledName matches the comments in which managers and installers explicitly label a peer's name.
 	labelledName = regexp.MustCompile(`^(?:#+ begin (.+) ###|# BEGIN_PEER (.+)|### Client (.+)|# Client: (.*) \([[:xdigit:]-]+\)|` +
 		`[#;\s]*(?i:(?:friendly_|-WGP- display |client ?|peer ?)?name|client|peer)\s*[:=]\s*(.*))$`)
-	// noName finds the managers' other comments, headings, and settings that are commented out.
+	// noName matches comments that are not names: managers' metadata, headings, and commented-out settings.
 	noName = regexp.MustCompile(`^(?:-WGP-|END_PEER |end \S+$|(?:BEGIN|END) ANSIBLE|(?:ID|Email|Telegram|Created at|Update at):|` +
 		`(?i:peers|clients):?$|\[\w+\]|\w+\s*=|(?i:(?:private|public|pre-?shared)[ _-]?key|psk|password)\b)`)
 	wordy = regexp.MustCompile(`[\pL\pN]`)
 )
 
-// nameInComments finds a peer's name in its comment lines: a labelled one, or else the first remark up to a comma or
-// semicolon. The note has all remarks, unless they are just the name.
+// nameInComments extracts a peer's name from its comment lines: a labelled name, or else the first remark up to a comma or
+// semicolon. note holds all remarks, unless they consist of just the name.
 func nameInComments(lines []string) (name, note string) {
 	var remarks []string
 	for _, line := range lines {

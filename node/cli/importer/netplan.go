@@ -16,7 +16,7 @@ var (
 	netplanTunnels = regexp.MustCompile(`\btunnels["']?\s*:`)
 )
 
-// readNetplan reads a tunnel from all of netplan's files, given their directory or one that names it.
+// readNetplan reads a tunnel from all of netplan's files. path is their directory, or a file that mentions the tunnel.
 func readNetplan(b *builder, path string) (found bool, err error) {
 	dir, named := dirAndFile(path)
 	if named != "" && filepath.Ext(named) != ".yaml" {
@@ -47,7 +47,7 @@ func readNetplan(b *builder, path string) (found bool, err error) {
 	return true, b.refuseClient()
 }
 
-// netplanTunnels returns by name what each file says about a tunnel.
+// netplanTunnels returns each tunnel's definitions from all files, keyed by tunnel name.
 func (b *builder) netplanTunnels(tree configTree) (map[string][]yamlNode, error) {
 	files, err := filesIn(tree.dirs, ".yaml")
 	if err == nil {
@@ -66,7 +66,7 @@ func (b *builder) netplanTunnels(tree configTree) (map[string][]yamlNode, error)
 	return tunnels, err
 }
 
-// addTunnel applies one file: its lists add to those of earlier files, and its other values replace theirs.
+// addTunnel applies a tunnel's definition from one file. Lists extend those of earlier files; other values replace theirs.
 func (b *builder) addTunnel(tree configTree, tunnel yamlNode) error {
 	for key, value := range tunnel.entries {
 		r := b.record(value.where())
@@ -102,7 +102,7 @@ func (b *builder) addTunnel(tree configTree, tunnel yamlNode) error {
 	return nil
 }
 
-// netplanKey returns a key that is given as such or by its path. One key in 64 begins with a slash, too.
+// netplanKey returns a key that is given inline or as a path. A leading slash does not decide it: one in 64 base64 keys has one.
 func (b *builder) netplanKey(tree configTree, text string) (key, lacks string) {
 	if strings.HasPrefix(text, "/") && !strings.HasSuffix(text, "=") {
 		return b.keyFile(tree, text)
@@ -133,7 +133,7 @@ func onlyKeys(n yamlNode, known ...string) error {
 
 var netplanSetting = regexp.MustCompile(`^[#\s-]*(keys|public|shared|allowed-ips|endpoint|keepalive):|^[#\s]*- ["']?[[:xdigit:].:]+/`)
 
-// yamlComments returns the comment lines above and in a peer, without those of a peer that is commented out.
+// yamlComments returns the comment lines above and within a peer, skipping those that belong to a commented-out peer.
 func yamlComments(n *yaml.Node) (lines []string) {
 	for line := range strings.Lines(n.HeadComment) {
 		if lines = append(lines, line); netplanSetting.MatchString(line) {

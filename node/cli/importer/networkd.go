@@ -12,8 +12,8 @@ var networkdDirs = []string{
 	"/etc/systemd/network", "/run/systemd/network", "/usr/local/lib/systemd/network", "/usr/lib/systemd/network", "/lib/systemd/network",
 }
 
-// readNetworkd reads an interface of systemd-networkd, given its .netdev file, or a .network file or directory that
-// leaves no doubt.
+// readNetworkd reads a systemd-networkd interface. path is its .netdev file, or a .network file or directory if that is
+// unambiguous.
 func readNetworkd(b *builder, path string) (found bool, err error) {
 	dir, named := dirAndFile(path)
 	if unit := strings.TrimSuffix(filepath.Clean(dir), ".d"); filepath.Ext(unit) == ".netdev" { // a drop-in
@@ -100,7 +100,7 @@ func (r *record) networkdPort(text string) uint16 {
 	return r.number("the port", text)
 }
 
-// networkdKey returns a key from its file, its credential or its line, or why it is unknown.
+// networkdKey returns a key from its file, its credential or its inline value. If the key is unavailable, lacks says why.
 func (r *record) networkdKey(tree configTree, unit ini, section, name string) (key, lacks string) {
 	if file := r.at(unit.last(section, name+"File")); file != "" {
 		return r.b.keyFile(tree, file)
@@ -128,7 +128,7 @@ func (b *builder) addNetworkdPeer(tree configTree, s iniSection) error {
 	p.PublicKey, p.Disabled, p.Endpoint = key, s.disabled, unit.last(s.name, "Endpoint").value
 	p.Name, p.Note = nameInComments(s.comments)
 	if p.PresharedKey, p.lacksPSK = r.networkdKey(tree, unit, s.name, "PresharedKey"); p.Disabled && p.lacksPSK != "" {
-		r.refusef("the preshared key %s", p.lacksPSK) // the running server could not supply it
+		r.refusef("the preshared key %s", p.lacksPSK) // --running cannot supply it for a disabled peer
 	}
 	if p.Keepalive = r.keepalive(r.at(unit.last(s.name, "PersistentKeepalive"))); r.err != nil {
 		return r.err
@@ -136,8 +136,8 @@ func (b *builder) addNetworkdPeer(tree configTree, s iniSection) error {
 	return b.addAsNetworkd(p)
 }
 
-// addAsNetworkd adds a peer. networkd hands peers to the kernel last to first, so that, unlike with wg, the first one
-// keeps a key or an allowed IP.
+// addAsNetworkd adds a peer with networkd's precedence. networkd passes peers to the kernel in reverse order, so, unlike with
+// wg, the first peer wins a duplicate key or allowed IP.
 func (b *builder) addAsNetworkd(p peer) error {
 	if p.Disabled {
 		return b.add(p)
@@ -149,7 +149,7 @@ func (b *builder) addAsNetworkd(p peer) error {
 	p.allowed = slices.DeleteFunc(slices.Clone(p.allowed), func(prefix netip.Prefix) bool {
 		first := b.holders[prefix.Masked()]
 		if first != nil {
-			b.warnf(p.where, "%s loses %s to %s: for networkd the first of two peers has it", &p, prefix.Masked(), first)
+			b.warnf(p.where, "%s loses %s to %s: if two peers list an allowed IP, networkd gives it to the first", &p, prefix.Masked(), first)
 		}
 		return first != nil
 	})
@@ -181,7 +181,7 @@ func (b *builder) addNetwork(tree configTree) error {
 	return err
 }
 
-// sinceReset returns the settings after the last empty one, which clears a list.
+// sinceReset returns the settings after the last empty assignment, which resets the list.
 func sinceReset(list []iniSetting) []iniSetting {
 	for i, s := range slices.Backward(list) {
 		if s.value == "" {
@@ -191,7 +191,7 @@ func sinceReset(list []iniSetting) []iniSetting {
 	return list
 }
 
-// unitMatches reports whether [Match] selects a WireGuard interface. Conditions on the host are taken as met.
+// unitMatches reports whether [Match] selects the named WireGuard interface. Conditions on the host are assumed to hold.
 func unitMatches(unit ini, name string) (matches bool) {
 	properties := map[string]string{"Name": name, "Type": "wireguard", "Kind": "wireguard", "Driver": "wireguard", "MACAddress": "", "Path": ""}
 	for key, value := range properties {
@@ -199,7 +199,7 @@ func unitMatches(unit ini, name string) (matches bool) {
 		for _, s := range sinceReset(unit.all("Match", key)) {
 			patterns, inverted := strings.CutPrefix(s.value, "!")
 			hit := slices.ContainsFunc(strings.Fields(patterns), func(pattern string) bool {
-				ok, _ := filepath.Match(strings.Trim(pattern, `"'`), value) // a faulty pattern matches nothing
+				ok, _ := filepath.Match(strings.Trim(pattern, `"'`), value) // an invalid pattern matches nothing
 				return ok
 			})
 			if hit && inverted {

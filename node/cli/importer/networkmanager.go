@@ -14,7 +14,7 @@ var (
 	nmAddress   = regexp.MustCompile(`^address(es)?\d*$`)
 )
 
-// readNetworkManager reads a connection, given its file or directory.
+// readNetworkManager reads a NetworkManager connection. path is its file or directory.
 func readNetworkManager(b *builder, path string) (found bool, err error) {
 	files := []string{path}
 	if !isDir(path) {
@@ -62,7 +62,7 @@ func (b *builder) addConnection(file string, c ini) error {
 	if zone := r.at(c.last("connection", "zone")); zone != "" && zone != "trusted" {
 		r.restriction("zone", zone)
 	}
-	groups := map[string]ini{} // sections of one name count as one
+	groups := map[string]ini{} // sections with the same name are merged
 	for _, s := range c {
 		groups[s.name] = append(groups[s.name], s)
 	}
@@ -90,7 +90,7 @@ func (r *record) addNMAddresses(s iniSection) {
 	}
 }
 
-// nmSecret returns a key, or why it is not in the file.
+// nmSecret returns a key. If the key is not in the file, lacks says why.
 func (r *record) nmSecret(c ini, section, name string) (key, lacks string) {
 	const agentOwned, notSaved = 1, 2
 	flags := r.number(name+"-flags", r.at(c.last(section, name+"-flags")))

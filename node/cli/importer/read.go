@@ -1,8 +1,8 @@
-// Package importer reads what a WireGuard server and its manager have left on the disk, and says how that server runs.
-// It changes nothing, runs no hook and resolves no name.
+// Package importer reads the configuration of an existing WireGuard server, and of its management software, from disk. It
+// changes nothing, runs no hooks and resolves no names.
 //
-// Each kind of server has a reader, which hands what it finds to a builder. The builder applies the rules that all
-// kinds share: who has an address that two peers name, and what a peer is called.
+// Each kind of server has a reader, which passes what it finds to a builder. The builder applies the rules common to all kinds,
+// such as which of two peers gets a duplicate address, and how peers are named.
 package importer
 
 import (
@@ -12,29 +12,29 @@ import (
 	"gatemesh/node/api"
 )
 
-// Options say what a server's files do not. The zero value suffices for most servers.
+// Options supplies what a server's files do not specify. The zero value suffices for most servers.
 type Options struct {
-	Interface  string         // which one to read if there are several
-	PrivateKey string         // the server's, base64; refused if the files have another
-	Passphrase string         // of an encrypted database
-	Addresses  []netip.Prefix // the server's inside the tunnel, in place of those in the files
-	Port       uint16         // in place of the one in the files
-	Running    string         // path of what `wg showconf` printed for the running server
-	Stdin      io.Reader      // what the path "-" holds
+	Interface  string         // the interface to import, if there are several
+	PrivateKey string         // the server's key in base64; an error if the files have a different one
+	Passphrase string         // for an encrypted database
+	Addresses  []netip.Prefix // overrides the server's tunnel addresses
+	Port       uint16         // overrides the listen port
+	Running    string         // path of the running server's `wg showconf` output
+	Stdin      io.Reader      // read for the path "-"
 }
 
-// Result is a server and what its administrator should know. Only the keys in Server are secret; all text is printable.
+// Result is the imported server, with notes for its administrator. Only the keys in Server are secret; all text is printable.
 type Result struct {
 	Server      api.WireGuardServer
-	Interface   string   // "wg0"; "": unknown
-	Files       []string // all that were read
+	Interface   string   // such as "wg0"; "" if unknown
+	Files       []string // all files that were read
 	Warnings    []Warning
 	Hooks       []Hook
-	Masquerades bool      // false: no file says so, but the host's firewall may
-	Missing     []Missing // unless this is empty, Server is good for a dry run only
+	Masquerades bool      // a file enables masquerading; if false, the host's firewall still may
+	Missing     []Missing // if not empty, Server is usable for a dry run only
 }
 
-// Warning is something that is imported otherwise than it is written.
+// Warning describes something that is not imported exactly as written.
 type Warning struct {
 	Where string `json:"where"` // FILE:LINE, or a file and its record
 	Text  string `json:"text"`
@@ -52,20 +52,20 @@ const (
 	PresharedKey Secret = "preshared key"
 )
 
-// Missing is a secret without which clients could not connect.
+// Missing describes a missing secret without which clients could not connect.
 type Missing struct {
 	Secret Secret
-	Err    *api.Error // refuses the import
+	Err    *api.Error // the error to refuse the import with
 }
 
-// managers read the servers that are more than a .conf file. Each reports whether path, a file or a directory, is of
-// its kind.
+// managers lists the readers for servers that are more than a .conf file. Each reports whether it recognises path, a file or a
+// directory.
 var managers = []func(b *builder, path string) (found bool, err error){
 	readManagerConfig, readManager, readNetworkd, readNetworkManager, readNetplan,
 }
 
-// Read reads the server at path: one of its files, their directory, a pipe, or "-". Errors name the line or record,
-// and quote no secret.
+// Read reads the server at path, which is one of its files, their directory, a pipe, or "-". Errors name the line or record, and
+// never quote a secret.
 func Read(path string, opts Options) (Result, error) {
 	b := newBuilder(path, opts)
 	if err := b.read(path); err != nil {

@@ -15,7 +15,7 @@ import (
 
 const hintShowconf = "import what `wg showconf INTERFACE` prints while the server runs; that lacks names and disabled clients"
 
-// record reads the values of a row, a JSON object or a section, and keeps the first error.
+// record parses the values of a database row, a JSON object or a section, and keeps the first error.
 type record struct {
 	b     *builder
 	where string
@@ -30,7 +30,7 @@ func (r *record) refusef(format string, args ...any) {
 	r.check(refusef(r.where, "correct it, or "+hintShowconf, format, args...))
 }
 
-// number reads a port, an MTU or seconds. No text is 0.
+// number parses a port, an MTU or a number of seconds. Empty text yields 0.
 func (r *record) number(what, text string) uint16 {
 	n, err := strconv.ParseUint(cmp.Or(text, "0"), 10, 16)
 	if err != nil {
@@ -51,7 +51,7 @@ func (r *record) keepalive(text string) uint16 {
 // parseTime reads a time as JavaScript, SQLite and its drivers write it, in UTC unless it says otherwise. It returns
 // the zero time for anything else.
 func parseTime(text string) time.Time {
-	words := strings.SplitN(text, " ", 4) // time.Time.String goes on after the offset
+	words := strings.SplitN(text, " ", 4) // time.Time.String has more fields after the offset
 	text = strings.Join(words[:min(3, len(words))], " ")
 	for _, layout := range []string{time.RFC3339, time.DateTime + "Z07:00", time.DateTime, time.DateTime + " -0700", time.DateOnly} {
 		if t, err := time.Parse(layout, text); err == nil && t.UTC().Year() >= 1 && t.UTC().Year() <= 9999 {
@@ -61,7 +61,7 @@ func parseTime(text string) time.Time {
 	return time.Time{}
 }
 
-// expiry refuses a time that it cannot read, which would else mean never.
+// expiry parses an expiry time. Unparsable text is an error, since the zero time would mean "never".
 func (r *record) expiry(text string) time.Time {
 	t := parseTime(text)
 	if t.IsZero() && text != "" {
@@ -70,7 +70,7 @@ func (r *record) expiry(text string) time.Time {
 	return t
 }
 
-// jsonList reads a column that holds a list in JSON.
+// jsonList parses a column that holds a JSON list.
 func (r *record) jsonList(text string) (list []string) {
 	if text != "" && json.Unmarshal([]byte(text), &list) != nil {
 		r.refusef("%s is not a list", quote(text))
@@ -78,7 +78,7 @@ func (r *record) jsonList(text string) (list []string) {
 	return list
 }
 
-// prefixes reads lists of addresses and networks, and keeps host bits.
+// prefixes parses lists of addresses and networks, keeping host bits.
 func (r *record) prefixes(lists ...string) (prefixes []netip.Prefix) {
 	for _, text := range splitList(strings.Join(lists, ",")) {
 		p, err := parsePrefix(r.where, text)
@@ -96,19 +96,19 @@ func (r *record) allowed(lists ...string) []netip.Prefix {
 	return allowed
 }
 
-// addAddresses adds to those of the server.
+// addAddresses adds addresses to the server.
 func (r *record) addAddresses(lists ...string) {
 	r.check(r.b.quickSetting(r.where, "Address", strings.Join(lists, ",")))
 }
 
-// addNetworks gives the server the first address of each network.
+// addNetworks assigns the first address of each network to the server.
 func (r *record) addNetworks(lists ...string) {
 	for _, p := range r.prefixes(lists...) {
 		r.addAddresses(netip.PrefixFrom(p.Masked().Addr().Next(), p.Bits()).String())
 	}
 }
 
-// setPublicAddress takes HOST or HOST:PORT.
+// setPublicAddress records the public endpoint, given as HOST or HOST:PORT.
 func (b *builder) setPublicAddress(text string) {
 	host, port, err := net.SplitHostPort(text)
 	if err != nil {
@@ -117,11 +117,11 @@ func (b *builder) setPublicAddress(text string) {
 	b.setPublic(host, port)
 }
 
-// client returns the lines of a client's file where they differ from the server's defaults. The server runs without
-// them, so a faulty one is only left out.
+// client returns the client settings that differ from the server's defaults. The server does not depend on them, so an invalid
+// setting is dropped with a warning.
 func (r *record) client(dns []string, mtu string, routes ...string) (c api.ClientSettings) {
 	lines, defaults := r.b.record(r.where), r.b.Server.Defaults
-	if dns = splitList(harmless(strings.Join(dns, ","))); len(dns) > 0 && !slices.Equal(dns, defaults.DNS) {
+	if dns = splitList(sanitize(strings.Join(dns, ","))); len(dns) > 0 && !slices.Equal(dns, defaults.DNS) {
 		c.DNS = dns
 	}
 	if n := lines.mtu(mtu); lines.err == nil && n != defaults.MTU {
@@ -134,27 +134,27 @@ func (r *record) client(dns []string, mtu string, routes ...string) (c api.Clien
 		c.AllowedIPs = nil
 	}
 	if lines.err != nil {
-		r.b.warnf(r.where, "a setting for clients' files is left out%s", strings.TrimPrefix(lines.err.Error(), r.where))
+		r.b.warnf(r.where, "a setting for client configurations is left out%s", strings.TrimPrefix(lines.err.Error(), r.where))
 	}
 	return c
 }
 
-// hooks lists the four hooks of wg-quick and its Table. get returns each by the name that managers give it.
+// hooks records wg-quick's four hooks and its Table setting. get returns each value by the column name that managers use.
 func (r *record) hooks(get func(name string) string) {
 	for _, h := range [][2]string{{"Table", "routing_table"}, {"PreUp", "pre_up"}, {"PostUp", "post_up"}, {"PreDown", "pre_down"}, {"PostDown", "post_down"}} {
 		r.b.hook(r.where, h[0], get(h[1]))
 	}
 }
 
-// restriction lists a setting by which a manager limits what clients reach.
+// restriction records, as a Hook, a manager's setting that limits what clients can reach.
 func (r *record) restriction(key, value string) {
 	r.b.Hooks = append(r.b.Hooks, Hook{
-		Where: printable(r.where), Key: key, Command: harmless(shorten(value, maxNote)), Effect: Restricts,
+		Where: printable(r.where), Key: key, Command: sanitize(shorten(value, maxNote)), Effect: Restricts,
 		Here: hereRestricts,
 	})
 }
 
-// add adds the peer unless one of its values was faulty.
+// add adds the peer, unless the record has an error.
 func (r *record) add(p peer) error {
 	if r.err != nil {
 		return r.err

@@ -9,10 +9,10 @@ import (
 
 const (
 	maxScript = 64 << 10 // bytes; the parser recurses
-	computed  = "$(…)"   // stands for what only running a script would tell
+	computed  = "$(…)"   // placeholder for a value that is known only at run time
 )
 
-// parseShell returns nil for a script that bash would refuse, or that is too long.
+// parseShell parses a bash script. It returns nil if the script is invalid or too long.
 func parseShell(script string) *syntax.File {
 	if len(script) > maxScript {
 		return nil
@@ -24,8 +24,8 @@ func parseShell(script string) *syntax.File {
 	return file
 }
 
-// shellCommands returns the words of each command in a script, whatever its condition, followed by ">" and the file
-// if it writes to one.
+// shellCommands returns the words of each command in a script, including conditional commands. An output redirection is appended
+// as ">" and the file name.
 func shellCommands(script string) (commands [][]string) {
 	file := parseShell(script)
 	if file == nil {
@@ -45,7 +45,7 @@ func shellCommands(script string) (commands [][]string) {
 	return commands
 }
 
-// commandWords returns nil unless stmt is a simple command.
+// commandWords returns the words of a simple command, or nil for any other statement.
 func commandWords(stmt *syntax.Stmt) (words []string) {
 	call, ok := stmt.Cmd.(*syntax.CallExpr)
 	if !ok {
@@ -59,13 +59,13 @@ func commandWords(stmt *syntax.Stmt) (words []string) {
 			words = append(words, ">", file)
 		}
 	}
-	if len(words) > 1 && words[0] == "sudo" && !strings.Contains(words[1], "=") { // a variable is no program, and may be secret
+	if len(words) > 1 && words[0] == "sudo" && !strings.Contains(words[1], "=") { // a variable assignment is not the program, and may be secret
 		return words[1:]
 	}
 	return words
 }
 
-// literal returns a word without its quotes. <(cat FILE) is as good as FILE.
+// literal returns a word without its quotes. <(cat FILE) is reduced to FILE.
 func literal(parts []syntax.WordPart) string {
 	var word strings.Builder
 	for _, part := range parts {

@@ -17,7 +17,7 @@ func isDir(path string) bool {
 	return err == nil && info.IsDir()
 }
 
-// firstFile returns the path of the first of the files that dir has, or "".
+// firstFile returns the path of the first of names that is a regular file in dir, or "".
 func firstFile(dir string, names ...string) string {
 	for _, name := range names {
 		if path := filepath.Join(dir, name); isRegular(path) {
@@ -35,8 +35,8 @@ func dirAndFile(path string) (dir, file string) {
 	return filepath.Dir(path), filepath.Base(path)
 }
 
-// filesIn returns the files with a suffix, ordered by name. A name in one directory hides the same in later ones, even
-// as a link to /dev/null.
+// filesIn returns the files in dirs that have the suffix, sorted by name. A file in an earlier directory masks files with the
+// same name in later ones, even if it is a link to /dev/null.
 func filesIn(dirs []string, suffix string) (files []string, err error) {
 	paths := map[string]string{}
 	for _, dir := range slices.Backward(dirs) {
@@ -58,7 +58,7 @@ func filesIn(dirs []string, suffix string) (files []string, err error) {
 	return files, nil
 }
 
-// filesWith returns the files whose content matches. It lists none in the result.
+// filesWith returns the files whose content matches, without adding them to Result.Files.
 func filesWith(files []string, content *regexp.Regexp) (matching []string, err error) {
 	for _, file := range files {
 		data, err := peek(file)
@@ -72,26 +72,26 @@ func filesWith(files []string, content *regexp.Regexp) (matching []string, err e
 	return matching, nil
 }
 
-// peek reads a file again, without listing it in the result.
+// peek reads a file without caching it or adding it to Result.Files.
 func peek(path string) ([]byte, error) { return newBuilder(path, Options{}).readFile(path) }
 
-// readText is readFile for what must be plain text.
+// readText is like readFile, but requires plain text.
 func (b *builder) readText(path string) (string, error) {
 	data, err := b.readFile(path)
 	text := string(data)
 	return text, cmp.Or(err, checkText(fileName(path), text))
 }
 
-// configTree is where networkd or netplan look for files: on this host, below a mounted disk, or in one copied directory.
+// configTree is the search path of networkd or netplan: on this host, on a mounted disk, or in a single copied directory.
 type configTree struct {
-	root   string            // "": a copied directory
-	dirs   []string          // the first has precedence
-	copies map[string]string // which path each copied key file stands for
+	root   string            // "" for a copied directory
+	dirs   []string          // in order of precedence
+	copies map[string]string // original path of each copied key file
 }
 
-// newConfigTree returns the tree that dir is part of, given the program's usual directories.
+// newConfigTree returns the tree that contains dir, given the program's standard directories.
 func newConfigTree(dir string, usual []string) configTree {
-	abs, _ := filepath.Abs(dir) // "" matches none
+	abs, _ := filepath.Abs(dir) // on error abs is "", which matches nothing
 	for _, suffix := range usual {
 		if root, ok := strings.CutSuffix(filepath.ToSlash(abs), suffix); ok {
 			tree := configTree{root: root + "/"}
@@ -104,7 +104,8 @@ func newConfigTree(dir string, usual []string) configTree {
 	return configTree{dirs: []string{dir}, copies: map[string]string{}}
 }
 
-// findCopy returns the file in a copied directory that has the longest end of a path and stands for no other, or "".
+// findCopy returns the file in a copied directory that matches the longest suffix of path and is not already used for another
+// path, or "".
 func (t configTree) findCopy(path string) string {
 	for rest := path; rest != ""; _, rest, _ = strings.Cut(rest, "/") {
 		if file := firstFile(t.dirs[0], rest); file != "" && !differ(t.copies[file], path) {
@@ -115,8 +116,8 @@ func (t configTree) findCopy(path string) string {
 	return ""
 }
 
-// keyFile returns the key in a file, or why it is unknown. A copy never gets a key of this host, which may be another
-// server.
+// keyFile returns the key in a file. If the key is unavailable, lacks says why. For a copied directory it never reads this
+// host's own key files, which may belong to another server.
 func (b *builder) keyFile(tree configTree, path string) (key, lacks string) {
 	path = filepath.ToSlash(filepath.Clean("/" + shorten(path, 4096)))
 	file, problem := filepath.Join(tree.root, path), "cannot be read"
@@ -137,10 +138,10 @@ func (b *builder) keyFile(tree configTree, path string) (key, lacks string) {
 	return "", "is in " + path + ", which " + problem
 }
 
-// onlyBase64 finds a damaged key that is taken for a path.
+// onlyBase64 matches a damaged key that was mistaken for a path.
 var onlyBase64 = regexp.MustCompile(`^[A-Za-z0-9+/=]{36,}$`)
 
-// setPrivateKey takes the server's key, or notes why it is unknown. Given neither, it does nothing.
+// setPrivateKey sets the server's key, or records lacks as the reason why it is missing. It does nothing if both are empty.
 func (r *record) setPrivateKey(key, lacks string) {
 	if key != "" {
 		r.check(r.b.setPrivateKey(r.where, key))

@@ -14,7 +14,7 @@ import (
 
 const zeroKey = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
 
-// parseKey decodes a key as strictly as wg, so that equal keys have equal text. what begins the error.
+// parseKey decodes a key as strictly as wg does, so that equal keys have equal text. what names the key in the error.
 func parseKey(where, what, text string) ([]byte, error) {
 	key, err := base64.StdEncoding.Strict().DecodeString(text)
 	if err != nil || len(key) != 32 || len(text) != len(zeroKey) {
@@ -28,9 +28,10 @@ func publicKey(private []byte) string {
 	return base64.StdEncoding.EncodeToString(public)
 }
 
-// hasLowOrder reports whether no handshake can succeed with a public key, as with a placeholder of zeros.
+// hasLowOrder reports whether public is a low-order point, such as an all-zero placeholder. No handshake can succeed with such a
+// key.
 func hasLowOrder(public []byte) bool {
-	if last := public[31] & 0x7f; last != 0 && last != 0x57 && last != 0x7f { // all such keys end so
+	if last := public[31] & 0x7f; last != 0 && last != 0x57 && last != 0x7f { // all low-order points end in one of these
 		return false
 	}
 	_, err := curve25519.X25519(public, public)
@@ -51,7 +52,7 @@ func parsePrefix(where, text string) (netip.Prefix, error) {
 	return netip.PrefixFrom(addr, int(bits)), nil
 }
 
-// withoutNetmask turns /255.255.255.0 into /24. ip(8) takes both for an interface, wg only the latter for a peer.
+// withoutNetmask converts /255.255.255.0 to /24. ip(8) accepts both for an interface; wg accepts only the latter for a peer.
 func withoutNetmask(text string) string {
 	host, mask, _ := strings.Cut(text, "/")
 	if ones, bits := net.IPMask(net.ParseIP(mask).To4()).Size(); bits != 0 {
@@ -60,7 +61,7 @@ func withoutNetmask(text string) string {
 	return text
 }
 
-// allowedIPs reads lists of addresses and networks, and warns of host bits.
+// allowedIPs parses lists of addresses and networks, and warns about host bits.
 func (b *builder) allowedIPs(where string, lists ...string) (allowed []netip.Prefix, err error) {
 	texts := splitList(strings.Join(lists, ","))
 	if b.nAllowed += len(texts); b.nAllowed > maxAllowed {
@@ -84,7 +85,7 @@ func splitList(text string) []string {
 	return strings.FieldsFunc(text, func(r rune) bool { return r == ',' || isBlank(r) })
 }
 
-// isBlank is isspace(3), to which a no-break space is none.
+// isBlank is like isspace(3): a no-break space is not blank.
 func isBlank(r rune) bool { return r == ' ' || '\t' <= r && r <= '\r' }
 
 func parsePort(where, text string) (uint16, error) {
@@ -97,7 +98,7 @@ func parsePort(where, text string) (uint16, error) {
 
 var hostName = regexp.MustCompile(`^\w[\w.-]*$`)
 
-// parseEndpoint returns HOST:PORT in its usual form, or "" for port 0. Like wg it takes IPv6 without brackets.
+// parseEndpoint returns HOST:PORT in canonical form, or "" for port 0. Like wg, it accepts IPv6 addresses without brackets.
 func parseEndpoint(where, text string) (string, error) {
 	colon := strings.LastIndexByte(text, ':')
 	host := text[:max(colon, 0)]
@@ -112,7 +113,7 @@ func parseEndpoint(where, text string) (string, error) {
 	return hostPort(host, port), err
 }
 
-// hostPort returns HOST:PORT, or "" if either is unknown. The host may stand in brackets.
+// hostPort returns HOST:PORT, or "" if either is unset. host may be in brackets.
 func hostPort(host string, port uint16) string {
 	if host == "" || port == 0 {
 		return ""
@@ -125,7 +126,7 @@ var (
 	partOfKey = regexp.MustCompile(`[A-Za-z0-9+/]{22,}`) // longer than any word of a .conf file
 )
 
-// printable replaces what a terminal would not show as it is.
+// printable replaces the characters that a terminal would not display literally.
 func printable(text string) string {
 	return strings.Map(func(r rune) rune {
 		switch {
@@ -138,10 +139,10 @@ func printable(text string) string {
 	}, text)
 }
 
-// harmless returns text printable and without keys.
-func harmless(text string) string { return printable(replaceKeys(text, "(hidden)")) }
+// sanitize makes text printable and redacts any keys in it.
+func sanitize(text string) string { return printable(replaceKeys(text, "(hidden)")) }
 
-// replaceKeys replaces the keys in a text. wholeKey is slow, and most texts are too short or have no "=".
+// replaceKeys replaces the keys in text. It skips the slow regexp for the many texts that cannot contain a key.
 func replaceKeys(text, with string) string {
 	if len(text) < 43 || len(text) < 64 && !strings.Contains(text, "=") {
 		return text
@@ -149,7 +150,7 @@ func replaceKeys(text, with string) string {
 	return wholeKey.ReplaceAllString(text, with)
 }
 
-// quote returns the beginning of a faulty value for an error, without what may be a damaged key.
+// quote quotes the start of an invalid value for an error message, redacting anything that may be a damaged key.
 func quote(text string) string {
 	return strconv.Quote(shorten(partOfKey.ReplaceAllString(shorten(text, 200), "…"), 60))
 }

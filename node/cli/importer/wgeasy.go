@@ -10,17 +10,17 @@ import (
 	"gatemesh/node/cli/importer/sqlite"
 )
 
-// usualPort is that of managers whose environment names none.
+// usualPort is the managers' default listen port.
 const usualPort = 51820
 
 func (b *builder) assumePort(where, variable string) {
 	if b.opts.Port == 0 && b.opts.Running == "" {
 		b.Server.Port = usualPort
-		b.warnf(where, "no port is named: taking %d; if the server has %s set, give --port", usualPort, variable)
+		b.warnf(where, "no port is specified: assuming %d; if the server has %s set, give --port", usualPort, variable)
 	}
 }
 
-// readWGEasy14 reads wg0.json. Port and hooks are in wg-easy's environment, and thus only in its .conf file.
+// readWGEasy14 reads wg0.json. The port and the hooks are set in wg-easy's environment, so they appear only in its .conf file.
 func (m *manager) readWGEasy14() error {
 	var file struct {
 		Server  struct{ PrivateKey, PublicKey, Address string }
@@ -45,7 +45,7 @@ func (m *manager) readWGEasy14() error {
 		m.Server.Port, m.Server.MTU, m.Hooks = m.conf.Server.Port, m.conf.Server.MTU, m.conf.Hooks
 	} else {
 		m.assumePort(server.where, "WG_PORT")
-		m.Masquerades = true // by its default PostUp
+		m.Masquerades = true // wg-easy's default PostUp does
 	}
 	oldestFirst := func(a, b string) int {
 		return cmp.Or(cmp.Compare(file.Clients[a].CreatedAt, file.Clients[b].CreatedAt), cmp.Compare(a, b))
@@ -115,7 +115,8 @@ func hasIPv6(prefixes []netip.Prefix) bool {
 	return slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Addr().Is6() })
 }
 
-// wgEasyClient adds a client. Its persistent_keepalive is for its own file: the server sends none.
+// wgEasyClient adds a client. It ignores persistent_keepalive, which applies only to the client's configuration: the server
+// sends no keepalives.
 func (m *manager) wgEasyClient(row sqlite.Row) error {
 	r := m.rowRecord("clients_table", row)
 	own := []string{row.Get("ipv4_address")}

@@ -38,7 +38,7 @@ func (m *manager) readWGPortal(db *sqlite.DB) error {
 		if err := m.portalPeer(row, column(addresses[id], "cidr_cidr")); err != nil {
 			return err
 		}
-		delete(addresses, id) // or rows with one identifier would multiply them
+		delete(addresses, id) // else rows with the same identifier would multiply the addresses
 	}
 	return nil
 }
@@ -64,7 +64,8 @@ func (m *manager) portalInterface(row sqlite.Row, addresses []string) error {
 	return r.err
 }
 
-// portalPeer adds a peer. Endpoint, keepalive and allowed IPs are lines of its own file, unless it is a server itself.
+// portalPeer adds a peer. The row's endpoint, keepalive and allowed IPs belong to the peer's own configuration, unless the peer
+// is itself a server.
 func (m *manager) portalPeer(row sqlite.Row, addresses []string) error {
 	r := m.rowRecord("peers", row)
 	var p peer
@@ -90,7 +91,7 @@ func (m *manager) portalPeer(row sqlite.Row, addresses []string) error {
 	return r.add(p)
 }
 
-// portalSecret returns a key in the clear, or why it is unknown.
+// portalSecret returns a key, decrypted if necessary. If the key is unavailable, lacks says why.
 func (r *record) portalSecret(value string) (key, lacks string) {
 	const hint = "give encryption_passphrase of wg-portal's configuration with --passphrase-file FILE"
 	sealed, encrypted := strings.CutPrefix(value, "WG_ENC_")
@@ -108,15 +109,15 @@ func (r *record) portalSecret(value string) (key, lacks string) {
 	return key, ""
 }
 
-// portalDecrypt undoes wg-portal's AES-256-CBC. The key is the passphrase, cut or filled with "0" to 32 bytes, and its
-// first half is the IV. Nothing is authenticated: a wrong passphrase gives nonsense.
+// portalDecrypt decrypts wg-portal's AES-256-CBC. The key is the passphrase, truncated or padded with "0" to 32 bytes; its first
+// half is the IV. There is no authentication, so a wrong passphrase yields garbage.
 func portalDecrypt(sealed, passphrase string) string {
 	data, err := base64.StdEncoding.DecodeString(sealed)
 	if err != nil || len(data)%aes.BlockSize != 0 {
 		return ""
 	}
 	key := []byte(passphrase + strings.Repeat("0", 32))[:32]
-	block, _ := aes.NewCipher(key) // fails only for another length
+	block, _ := aes.NewCipher(key) // fails only for an invalid key length
 	cipher.NewCBCDecrypter(block, key[:aes.BlockSize]).CryptBlocks(data, data)
-	return strings.TrimSuffix(string(data), "\x04\x04\x04\x04") // the padding of 44 characters
+	return strings.TrimSuffix(string(data), "\x04\x04\x04\x04") // the padding after a 44-character key
 }

@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// readWGQuick reads a server that is a .conf file, with what its installer has left beside it.
+// readWGQuick reads a server's .conf file, and any files that its installer has left next to it.
 func (b *builder) readWGQuick(path string) (err error) {
 	if isDir(path) {
 		if path, err = b.findConf(path); err != nil {
@@ -46,9 +46,9 @@ func (b *builder) refuseClient() error {
 	return nil
 }
 
-// serverOfClient returns the peer that is the server if b holds a client's file, or else nil. A client knows where
-// all its peers are. It has no fixed port, or else one peer that has the network which the client is a part of, or that
-// network's first address, or, if the file has no Address, nothing but networks.
+// serverOfClient detects a client's configuration: it returns the peer that is the server, or nil if b does not look like a
+// client. A client has an endpoint for every peer, and either no listen port or a single peer. That peer's allowed IPs hold the
+// client's own network, or that network's first address, or (if the file has no Address) only networks.
 func (b *builder) serverOfClient() *peer {
 	routed := slices.DeleteFunc(slices.Clone(b.peers), func(p *peer) bool { return p.Disabled || len(p.allowed) == 0 })
 	if len(routed) == 0 || slices.ContainsFunc(routed, func(p *peer) bool { return p.Endpoint == "" }) {
@@ -70,7 +70,7 @@ func (b *builder) serverOfClient() *peer {
 
 var interfaceHeading = regexp.MustCompile(`(?i)\[\s*interface\s*\]`)
 
-// findConf returns the server's file in a directory.
+// findConf returns the server's .conf file in dir.
 func (b *builder) findConf(dir string) (string, error) {
 	if isDir(filepath.Join(dir, "wg_confs")) { // linuxserver
 		dir = filepath.Join(dir, "wg_confs")
@@ -88,8 +88,8 @@ func (b *builder) findConf(dir string) (string, error) {
 	return filepath.Join(dir, b.Interface+".conf"), nil
 }
 
-// confsIn returns the names of the interfaces in a directory. A faulty file counts as a server's, so that another one
-// is not imported in its place.
+// confsIn returns the names of the server and client interfaces in dir. An invalid file counts as a server, so that another file
+// is not silently imported instead.
 func (b *builder) confsIn(dir string) (servers, clients []string, err error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {

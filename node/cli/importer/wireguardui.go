@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// uiServer is what the three files in wireguard-ui's db/server hold together.
+// uiServer is the combined content of the three files in wireguard-ui's db/server.
 type uiServer struct {
 	PrivateKey string   `json:"private_key"`
 	PublicKey  string   `json:"public_key"`
@@ -17,8 +17,8 @@ type uiServer struct {
 	PostDown   string   `json:"post_down"`
 	Public     string   `json:"endpoint_address"`
 	DNS        []string `json:"dns_servers"`
-	MTU        string   `json:"mtu"`                  // of the server and of all clients
-	Keepalive  string   `json:"persistent_keepalive"` // likewise
+	MTU        string   `json:"mtu"`                  // for the server and all clients
+	Keepalive  string   `json:"persistent_keepalive"` // for the server and all clients
 	Table      string   `json:"table"`
 	Conf       string   `json:"config_file_path"`
 }

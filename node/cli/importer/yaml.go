@@ -21,7 +21,7 @@ type yamlNode struct {
 
 var yamlErrorLine = regexp.MustCompile(`^yaml: line (\d+):`)
 
-// readYAML parses a file. The parser's errors may quote a secret, so only their line is passed on.
+// readYAML parses a file. The parser's errors may quote a secret, so only their line number is reported.
 func (b *builder) readYAML(path string) (yamlNode, error) {
 	text, err := b.readText(path)
 	if err != nil {
@@ -30,7 +30,7 @@ func (b *builder) readYAML(path string) (yamlNode, error) {
 	var document yaml.Node
 	r, left := b.record(fileName(path)), maxYAML
 	if len(text) > maxYAML {
-		r.refusef("larger than %d MiB, which no server's YAML file is", maxYAML>>20)
+		r.refusef("larger than %d MiB, too large for a server's YAML file", maxYAML>>20)
 	} else if err := yaml.Unmarshal([]byte(text), &document); err != nil {
 		if m := yamlErrorLine.FindStringSubmatch(err.Error()); m != nil {
 			r.where += ":" + m[1]
@@ -45,7 +45,7 @@ func (b *builder) readYAML(path string) (yamlNode, error) {
 	return yamlNode{document.Content[0], r.where}, nil
 }
 
-// expandAliases replaces aliases by their values, and reports whether the bytes that are left suffice.
+// expandAliases replaces aliases with their values. It reports false if that exceeds the byte budget left or maxYAMLDepth.
 func expandAliases(n *yaml.Node, depth int, left *int) bool {
 	if *left -= 1 + len(n.Value) + len(n.HeadComment) + len(n.LineComment); *left < 0 || depth > maxYAMLDepth {
 		return false
@@ -77,7 +77,7 @@ func (n yamlNode) entries(yield func(string, yamlNode) bool) {
 	}
 }
 
-// get follows keys that are joined by dots.
+// get returns the value at a dot-separated path of keys.
 func (n yamlNode) get(path string) yamlNode {
 	for name := range strings.SplitSeq(path, ".") {
 		var next yamlNode
@@ -91,8 +91,8 @@ func (n yamlNode) get(path string) yamlNode {
 	return n
 }
 
-// text returns a scalar, the items of a sequence with commas between them, or the first key of a mapping, which is
-// how netplan writes an address with options.
+// text returns a scalar, the comma-separated items of a sequence, or the first key of a mapping (netplan's form for an address
+// with options).
 func (n yamlNode) text() string {
 	switch {
 	case n.Node == nil || n.Tag == "!!null":

@@ -17,14 +17,14 @@ import (
 	"gatemesh/node/api"
 )
 
-// unixData is the data directory that the unit and the launch daemon name.
+// unixData is the data directory set in the systemd unit and the launch daemon.
 const unixData = "/var/lib/gatemesh"
 
-// host is the files and programs of a Unix host.
+// host gives access to the files and programs of a Unix host.
 type host struct {
 	root    string // prefix of all paths; "" except in tests
 	program string // path of the running program
-	// run returns the standard output of a command. An error has the command's first line of complaint.
+	// run runs a command and returns its standard output. An error includes the first line of its standard error.
 	run func(ctx context.Context, command ...string) (string, error)
 }
 
@@ -93,7 +93,7 @@ func (h host) copyProgram(path string, undo *undoList) error {
 	return nil
 }
 
-// writeFile writes a file durably. At no moment can more users read it than mode allows.
+// writeFile writes a file durably. Its permissions are never wider than mode.
 func writeFile(path string, content []byte, mode fs.FileMode) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
@@ -107,7 +107,7 @@ func writeFile(path string, content []byte, mode fs.FileMode) error {
 		err = os.Rename(f.Name(), path)
 	}
 	if err != nil {
-		_ = os.Remove(f.Name()) // err says more
+		_ = os.Remove(f.Name()) // best effort; err is the error to report
 	}
 	return err
 }

@@ -1,7 +1,7 @@
-// Package installer makes the gateway a service of the host: of systemd, launchd or Windows.
+// Package installer installs the gateway as a systemd, launchd or Windows service.
 //
-// The flags go into a file that only the administrator can read, since they may hold a cluster key or a join token. An
-// installation that fails is undone.
+// The flags are stored in a file that only the administrator can read, since they may contain a cluster key or a join token. A
+// failed installation is rolled back.
 package installer
 
 import (
@@ -17,25 +17,25 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// State is that of the service.
+// State is the state of the service.
 type State string
 
 // The values of State.
 const (
 	NotInstalled State = "not installed"
 	Stopped      State = "stopped"
-	Failed       State = "failed" // the last run has; the service manager may start it again
+	Failed       State = "failed" // the last run failed; the service manager may restart it
 	Running      State = "running"
 )
 
 // Settings are the values of flags of `gatemesh up`, by name.
 type Settings map[string]string
 
-// Installer installs the service at the service manager of a host.
+// Installer installs the service with the host's service manager.
 type Installer struct {
 	Data     string // the service's data directory
-	Settings string // the file with its settings
-	LogHint  string // where its messages are
+	Settings string // path of the settings file
+	LogHint  string // tells the user where to find the log
 
 	manager      manager
 	startCommand string // starts a stopped service, now and at every boot; may be empty
@@ -44,17 +44,18 @@ type Installer struct {
 // manager is a service manager.
 type manager interface {
 	state(context.Context) (State, error)
-	// install creates and starts the service, and adds to undo what takes each step back.
+	// install creates and starts the service, and adds a rollback function to undo for each step.
 	install(ctx context.Context, s Settings, undo *undoList) error
 	uninstall(context.Context) error
 }
 
-// undoList has the functions that take back the steps of an installation.
+// undoList holds the functions that roll back the steps of an installation.
 type undoList []func(context.Context) error
 
 func (u *undoList) add(f func(context.Context) error) { *u = append(*u, f) }
 
-// run calls the functions, the last first, until one fails: files must not be taken from a gateway that could not be stopped.
+// run calls the functions in reverse order and stops at the first error, so that no files are removed from a gateway that could
+// not be stopped.
 func (u undoList) run(ctx context.Context) error {
 	for _, f := range slices.Backward(u) {
 		if err := f(ctx); err != nil {
@@ -64,7 +65,8 @@ func (u undoList) run(ctx context.Context) error {
 	return nil
 }
 
-// removeIfNew has the undo remove dir if it does not exist yet, unless the data directory has an identity by then.
+// removeIfNew adds a step that removes dir, if dir does not exist yet. The step does nothing if the data directory holds an
+// identity by then.
 func (u *undoList) removeIfNew(dir, data string) {
 	if _, err := os.Lstat(dir); !errors.Is(err, fs.ErrNotExist) {
 		return
@@ -86,14 +88,14 @@ func hasIdentity(data string) bool {
 // State returns the state of the service.
 func (in *Installer) State(ctx context.Context) (State, error) { return in.manager.state(ctx) }
 
-// Install copies this program, creates the service and starts it. await returns nil when the gateway has started. After an
-// error the service and its files are gone, and so is the data directory unless it existed before or holds an identity.
+// Install copies this program, creates the service and starts it. await must return nil once the gateway has started. On error
+// the service and its files are removed, and so is the data directory unless it existed before or holds an identity.
 func (in *Installer) Install(ctx context.Context, s Settings, await func(context.Context) error) error {
 	switch state, err := in.State(ctx); {
 	case err != nil:
 		return err
 	case state != NotInstalled:
-		hint := "run `gatemesh service uninstall` first, which deletes the settings; the gateway's data stays"
+		hint := "run `gatemesh service uninstall` first, which deletes the settings; the gateway's data is kept"
 		if state == Stopped && in.startCommand != "" {
 			hint = "`" + in.startCommand + "` starts it; for other settings " + hint
 		}

@@ -12,8 +12,8 @@ import (
 	"gatemesh/packaging"
 )
 
-// The launch daemon names the program, the settings and the log. The program is not in /usr/local/bin, which may belong to a
-// user: the daemon runs as root.
+// These paths must match the launch daemon's plist. The daemon runs as root, so the program is not in /usr/local/bin, which an
+// ordinary user may own.
 const (
 	daemonTarget   = "system/gatemesh"
 	daemonFile     = "/Library/LaunchDaemons/gatemesh.plist"

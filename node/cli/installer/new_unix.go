@@ -10,8 +10,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// New returns the installer for this host. It returns an *api.Error if the user is not root, or the host has no service
-// manager that it knows.
+// New returns the installer for this host. It returns an *api.Error if the user is not root, or the host has no supported
+// service manager.
 func New() (*Installer, error) {
 	if os.Geteuid() != 0 {
 		return nil, api.Hintf("run this with sudo", "this user cannot manage services")

@@ -20,13 +20,13 @@ import (
 	"gatemesh/packaging"
 )
 
-// The unit of a package, and the program that it runs.
+// Paths of the unit and the program when they are installed from a package.
 const (
 	packageUnit    = "/usr/lib/systemd/system/" + unitName
 	packageProgram = "/usr/bin/gatemesh"
 )
 
-// The unit names the program, the settings and the user.
+// The program, settings and user below must match the unit file.
 const (
 	unitName       = "gatemesh.service"
 	unitFile       = "/etc/systemd/system/" + unitName
@@ -109,7 +109,8 @@ func (d systemd) writeFiles(s Settings, undo *undoList) error {
 	return d.create(unitFile, localUnit(), 0o644, undo)
 }
 
-// addUser adds the unit's user unless it exists. At the start systemd hands the data directory to that user.
+// addUser creates the unit's user unless it exists. When the unit starts, systemd makes that user the owner of the data
+// directory.
 func (d systemd) addUser(ctx context.Context, undo *undoList) error {
 	existed := d.exists(unixData)
 	if _, err := d.run(ctx, "id", unitUser); err != nil {
@@ -117,7 +118,7 @@ func (d systemd) addUser(ctx context.Context, undo *undoList) error {
 			return err
 		}
 		undo.add(func(ctx context.Context) error {
-			if !existed && hasIdentity(d.root+unixData) { // the data stays, and the next new user must not inherit it
+			if !existed && hasIdentity(d.root+unixData) { // the data is kept, so its UID must not be reused
 				return nil
 			}
 			return d.step("userdel", unitUser)(ctx)
@@ -134,10 +135,10 @@ func (d systemd) addUser(ctx context.Context, undo *undoList) error {
 	return d.restoreFlagsAtUndo(undo)
 }
 
-// restoreFlagsAtUndo has the undo put the saved flags back as they are now. The unit's user can write them, and they can name
-// a command that the directory's former owner, such as root, would run.
+// restoreFlagsAtUndo adds a rollback step that restores the saved flags. The unit's user can modify them, and they can name a
+// command that the directory's former owner, such as root, would then run.
 func (d systemd) restoreFlagsAtUndo(undo *undoList) error {
-	dir, err := os.OpenRoot(d.root + unixData) // follows no link out of the directory
+	dir, err := os.OpenRoot(d.root + unixData) // does not follow links out of the directory
 	if err != nil {
 		return err
 	}
@@ -157,9 +158,9 @@ func (d systemd) restoreFlagsAtUndo(undo *undoList) error {
 	return nil
 }
 
-// explain replaces the error of a start by the gateway's own last words in the journal.
+// explain replaces a start error with the last error that the gateway wrote to the journal.
 func (d systemd) explain(ctx context.Context, since time.Time, err error) error {
-	_, _ = d.run(ctx, "journalctl", "--sync") // without the journal err is all there is
+	_, _ = d.run(ctx, "journalctl", "--sync") // best effort; falls back to err
 	out, _ := d.run(ctx, "journalctl", "--unit", unitName, "--output=cat", "--lines=50", fmt.Sprintf("--since=@%d", since.Unix()))
 	reason, hint := "", ""
 	for line := range strings.Lines(out) {
@@ -185,7 +186,7 @@ func (d systemd) uninstall(ctx context.Context) error {
 	if err := d.stop(ctx); err != nil {
 		return err
 	}
-	if d.packaged() { // a file in /etc/systemd/system is the administrator's
+	if d.packaged() { // a unit in /etc/systemd/system belongs to the administrator
 		return d.remove(unitSettings)
 	}
 	return errors.Join(d.remove(unitFile, unitUserFile, unitSettings), d.step("systemctl", "daemon-reload")(ctx))

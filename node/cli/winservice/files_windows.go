@@ -16,8 +16,8 @@ func (s Service) Dir() (string, error) {
 	return filepath.Join(dir, s.Name), err
 }
 
-// CopyProgram copies this program, and the optional files that lie beside it, to Dir, and returns the program's new path. The
-// service runs as the system, so other users must not be able to replace these files.
+// CopyProgram copies this program, and the optional files next to it, to Dir, and returns the program's new path. The service
+// runs as LocalSystem, so other users must not be able to replace these files.
 func (s Service) CopyProgram(optional ...string) (string, error) {
 	program, err := os.Executable()
 	if err != nil {

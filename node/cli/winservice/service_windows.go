@@ -23,20 +23,20 @@ const (
 // ErrNotInstalled is returned for a service that does not exist.
 var ErrNotInstalled = errors.New("the service is not installed")
 
-// Service describes a Windows service that runs as the system and starts at every boot.
+// Service describes a Windows service that runs as LocalSystem and starts at boot.
 type Service struct {
-	Name                     string // also of its directory, and its source in the event log
+	Name                     string // also its directory name and its event log source
 	DisplayName, Description string
 }
 
-// LogHint says where the service's messages are.
+// LogHint returns a hint on where to find the service's log.
 func (s Service) LogHint() string {
 	return "the Application event log has its messages, under the source " + s.Name
 }
 
-// Run calls run for the service manager, with a context that ends when the service is to stop. Each write to log, one record
-// of a slog.TextHandler, becomes an event. If run fails, the service counts as failed and is restarted. Run returns an error
-// only if the service manager has not started this process.
+// Run calls run under the service manager, with a context that is cancelled when the service must stop. Each write to log must
+// be one slog.TextHandler record, and becomes an event. If run fails, the service is marked as failed and restarted. Run returns
+// an error only if this process was not started by the service manager.
 func (s Service) Run(run func(ctx context.Context, log io.Writer) error) error {
 	return svc.Run(s.Name, handler{s.Name, run})
 }
@@ -49,7 +49,7 @@ type handler struct {
 // Execute implements svc.Handler.
 func (h handler) Execute(_ []string, requests <-chan svc.ChangeRequest, status chan<- svc.Status) (ownCode bool, exitCode uint32) {
 	out := io.Discard
-	if log, err := eventlog.Open(h.name); err == nil { // the service matters more than its log
+	if log, err := eventlog.Open(h.name); err == nil { // on error, run without a log
 		defer log.Close()
 		out = eventWriter{log}
 	}
@@ -76,7 +76,7 @@ func (h handler) Execute(_ []string, requests <-chan svc.ChangeRequest, status c
 	return false, 0
 }
 
-// eventWriter makes an event of each record of a slog.TextHandler.
+// eventWriter writes each slog.TextHandler record to the event log.
 type eventWriter struct{ log *eventlog.Log }
 
 func (w eventWriter) Write(record []byte) (int, error) {
@@ -107,7 +107,7 @@ func (s Service) open(f func(*mgr.Service) error) error {
 	return f(handle)
 }
 
-// Running reports whether the service runs. The error is ErrNotInstalled, or that of a user who cannot manage services.
+// Running reports whether the service is running. It fails with ErrNotInstalled, or if the user cannot manage services.
 func (s Service) Running() (bool, error) {
 	status, err := s.status()
 	return status.State == svc.Running, err
@@ -128,8 +128,8 @@ func (s Service) status() (status svc.Status, err error) {
 	return status, err
 }
 
-// Create creates and starts the service. Every user can read args. After an error there is no service,
-// unless the error says that it could not be stopped or removed.
+// Create creates and starts the service. All users can read args. On error the service is removed again, unless the error says
+// that it could not be stopped or removed.
 func (s Service) Create(ctx context.Context, program string, args ...string) error {
 	manager, err := mgr.Connect()
 	if err != nil {
@@ -173,12 +173,12 @@ func (s Service) remove(ctx context.Context, handle *mgr.Service) error {
 	if err := handle.Delete(); err != nil && !errors.Is(err, windows.ERROR_SERVICE_MARKED_FOR_DELETE) {
 		return fmt.Errorf("remove the service: %w", err)
 	}
-	_ = eventlog.Remove(s.Name) // a source that remains does no harm
+	_ = eventlog.Remove(s.Name) // a leftover event source is harmless
 	return nil
 }
 
-// awaitState waits for a state of the service. svc.Running must last for 2 s, since a program that cannot open its
-// interface or its port usually ends within that time. For svc.Stopped it asks the service to stop as soon as that runs.
+// awaitState waits until the service is in state want. svc.Running must last for 2 s, since a program that cannot open its
+// interface or port usually exits within that time. For svc.Stopped, it sends a stop request as soon as the service is running.
 func awaitState(ctx context.Context, s *mgr.Service, want svc.State) error {
 	ctx, cancel := context.WithTimeout(ctx, serviceTimeout)
 	defer cancel()
@@ -189,11 +189,11 @@ func awaitState(ctx context.Context, s *mgr.Service, want svc.State) error {
 		case status.State == want && (want != svc.Running || time.Since(running) > 2*time.Second):
 			return nil
 		case status.State == svc.Stopped:
-			return errors.New("the program has ended")
+			return errors.New("the program has exited")
 		case status.State != svc.Running:
 			running = time.Now()
 		case want == svc.Stopped:
-			_, _ = s.Control(svc.Stop) // a refusal is followed by another request
+			_, _ = s.Control(svc.Stop) // retried in the next iteration
 		}
 	}
 	return ctx.Err()

@@ -18,14 +18,14 @@ const (
 	stateVersion = 1
 )
 
-// ErrOlderBuild says that a build from before the first release wrote the data directory. Such builds wrote no version
-// into state.json, or no state.json at all.
+// ErrOlderBuild means that a build from before the first release wrote the data directory. Such builds wrote no version into
+// state.json, or no state.json at all.
 var ErrOlderBuild = errors.New("written by an older build of gatemesh, whose data this version cannot read")
 
-// ErrNewerVersion says that state.json has a version which this program does not know yet.
+// ErrNewerVersion means that state.json has a newer version than this program supports.
 var ErrNewerVersion = errors.New("a newer version of gatemesh wrote it")
 
-// Dir is an open data directory. Its methods may be called at the same time.
+// Dir is an open data directory. It is safe for concurrent use.
 type Dir struct {
 	path string
 
@@ -36,11 +36,11 @@ type Dir struct {
 // wireState is the content of state.json.
 type wireState struct {
 	Version int   `json:"version"`
-	Phase   Phase `json:"phase"` // for people; it follows from the rest
+	Phase   Phase `json:"phase"` // informational; derived from State
 	State
 }
 
-// Check returns why this version cannot use a data directory, such as [ErrOlderBuild]. The directory may be missing.
+// Check returns an error, such as [ErrOlderBuild], if this version cannot use a data directory. The directory may be missing.
 // Check changes nothing and needs no lock.
 func Check(path string) error {
 	if exists(filepath.Join(path, StoreDir)) && !exists(filepath.Join(path, stateFile)) {
@@ -50,7 +50,7 @@ func Check(path string) error {
 	return err
 }
 
-// Create makes a data directory with an empty state, unless it has a state. Call it before the store is created.
+// Create creates a data directory with an empty state, unless state.json exists. Call it before the store is created.
 func Create(path string) error {
 	file := filepath.Join(path, stateFile)
 	if err := private.MakeDir(path); err != nil || exists(file) {
@@ -66,12 +66,12 @@ func Create(path string) error {
 	return err
 }
 
-// Open reads the state of a data directory. Only the process that holds the lock of the store in it may call it.
+// Open reads the state of a data directory. Only the process that holds the store's lock may call it.
 func Open(path string) (*Dir, error) {
 	for _, name := range []string{stateFile, IdentityFile, FlagsFile, AdoptionFile} {
 		left, _ := filepath.Glob(filepath.Join(path, "."+name+"-*")) // the pattern is valid
 		for _, f := range left {
-			_ = os.Remove(f) // a crash left it; it is in nobody's way
+			_ = os.Remove(f) // left by a crash; harmless if it stays
 		}
 	}
 	s, err := readState(path)
@@ -114,7 +114,7 @@ func (s State) encode() ([]byte, error) {
 	return append(b, '\n'), err
 }
 
-// write makes a state durable in a directory.
+// write durably writes s to state.json in dir.
 func (s State) write(dir string) error {
 	b, err := s.encode()
 	if err != nil {
@@ -123,14 +123,14 @@ func (s State) write(dir string) error {
 	return WriteFile(filepath.Join(dir, stateFile), b)
 }
 
-// State returns the present state.
+// State returns the current state.
 func (d *Dir) State() State {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.state
 }
 
-// Apply makes a transition. It is durable when Apply returns; after an error the state is as it was.
+// Apply performs a transition. The new state is durable when Apply returns; after an error the state is unchanged.
 func (d *Dir) Apply(t Transition) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()

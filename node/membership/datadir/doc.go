@@ -1,16 +1,16 @@
-// Package datadir keeps what a gateway must remember beside its replicated data.
+// Package datadir stores a gateway's local, unreplicated state.
 //
 //	node.key       Ed25519 seed of its identity; a gateway that loses it is a new gateway
 //	store/         replicated data, see package cluster
 //	history/       events and traffic, see package history; it may be deleted
-//	state.json     the version of the directory, and the [State]: what is pending of its membership
+//	state.json     the version of the directory, and the [State]: pending membership changes
 //	running        which process has the store open
 //	flags.json     flags of the last start that succeeded
-//	endpoints      after a restore: the addresses of the devices that were connected, until they have been called
+//	endpoints      after a restore: the addresses of the connected devices, until handshakes are initiated
 //	adoption-code  code with which another cluster may adopt this gateway
 //
-// The store knows whether the gateway is in a cluster. A [State] says what must happen first, or keeps the gateway from
-// starting. It is in one [Phase], and each [Transition] is one durable step:
+// The store records whether the gateway is in a cluster. A [State] records what must be completed first, or what prevents the
+// gateway from starting. A State is in one [Phase], and each [Transition] is one durable step:
 //
 //	         BeginJoin                FinishJoin
 //	stable ─────────────► joining ────────────────► stable, as a member
@@ -21,7 +21,7 @@
 //	         Evict
 //	any ────────────────► evicted                   does not start again before ForgetEviction
 //
-// A State can hold more than one of these, such as a reset that was noted during a join. Then the first of resetting,
-// evicted, restored and joining rules, and the others are kept. A reset moves them, with the rest of what the gateway
-// was, into a directory of its own.
+// Several phases can be pending at once, such as a reset that was recorded during a join. The order of precedence is resetting,
+// evicted, restored, joining; the other phases stay pending. A reset moves them into a separate directory, together with the
+// gateway's other old data.
 package datadir

@@ -13,11 +13,11 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// WriteFile replaces path by b such that a crash leaves the old or the new content, never a part. Only the owner may
-// read it.
+// WriteFile atomically replaces the file at path with b: a crash leaves either the old or the new content. Only the owner may
+// read the file.
 func WriteFile(path string, b []byte) error { return place(path, content(b), os.Rename) }
 
-// ReplaceFile is WriteFile of what write writes. After an error of write path is as it was.
+// ReplaceFile is like WriteFile, but write produces the content. If write fails, path is unchanged.
 func ReplaceFile(path string, write func(io.Writer) error) error {
 	return place(path, write, os.Rename)
 }
@@ -29,7 +29,7 @@ func content(b []byte) func(io.Writer) error {
 	}
 }
 
-// place writes a file durably beside path and moves it there by rename or link.
+// place durably writes a temporary file next to path and moves it to path with move, which renames or links.
 func place(path string, write func(io.Writer) error, move func(from, to string) error) error {
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+"-*")
 	if err != nil {
@@ -52,14 +52,14 @@ func place(path string, write func(io.Writer) error, move func(from, to string) 
 	return syncDir(filepath.Dir(path))
 }
 
-// File is one of those that CreateFiles creates.
+// File is a file for CreateFiles to create.
 type File struct {
 	Name    string
 	Content []byte
 }
 
-// CreateFiles creates files durably, and dir if it is missing. Only the owner may read them. It fails if one exists, and
-// after any error removes those that it has made.
+// CreateFiles durably creates files in dir, and dir if it is missing. Only the owner may read the files. It fails if a file
+// exists. After any error it removes the files that it has created.
 func CreateFiles(ctx context.Context, dir string, files []File) (err error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
@@ -67,7 +67,7 @@ func CreateFiles(ctx context.Context, dir string, files []File) (err error) {
 	var made []string
 	defer func() {
 		for i := 0; err != nil && i < len(made); i++ {
-			_ = os.Remove(made[i]) // err says more
+			_ = os.Remove(made[i]) // report the original error
 		}
 	}()
 	for _, file := range files {
@@ -90,7 +90,7 @@ func syncFiles(dir string, paths []string) error {
 		flushVolume(dir)
 	}
 	var g errgroup.Group
-	g.SetLimit(64) // those that wait together share one flush of the disk
+	g.SetLimit(64) // concurrent syncs share one disk flush
 	for _, path := range paths {
 		g.Go(func() error {
 			f, err := os.OpenFile(path, os.O_WRONLY, 0)
@@ -103,12 +103,12 @@ func syncFiles(dir string, paths []string) error {
 	return errors.Join(g.Wait(), syncDir(dir))
 }
 
-// maxFile bounds the small files that are read here, in bytes.
+// maxFile is the size limit of readSmall, in bytes.
 const maxFile = 64 << 10
 
-var errTooLarge = fmt.Errorf("it has more than %d bytes", maxFile)
+var errTooLarge = fmt.Errorf("file is larger than %d bytes", maxFile)
 
-// readSmall reads a file of at most maxFile bytes. ok is false if there is none.
+// readSmall reads a file of at most maxFile bytes. ok is false if the file does not exist.
 func readSmall(path string) (b []byte, ok bool, err error) {
 	f, err := os.Open(path)
 	if errors.Is(err, fs.ErrNotExist) {

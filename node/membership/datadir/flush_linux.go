@@ -6,8 +6,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// flushVolume writes out the file system of dir in one go, after which syncing its files one by one is quick. Those calls
-// report the errors.
+// flushVolume syncs the whole file system of dir, which makes the following per-file syncs fast. Errors are ignored, because the
+// per-file syncs report them.
 func flushVolume(dir string) {
 	if d, err := os.Open(dir); err == nil {
 		_ = unix.Syncfs(int(d.Fd()))

@@ -50,7 +50,7 @@ func Identity(dir string) (ed25519.PrivateKey, error) {
 	return ed25519.NewKeyFromSeed(seed), nil
 }
 
-// NewSeed draws a gateway's key. It returns the seed in hex, too, as [Reset] takes it.
+// NewSeed generates a gateway identity key. It also returns the key's seed in hex, for [Reset].
 func NewSeed() (string, ed25519.PrivateKey) {
 	seed := make([]byte, ed25519.SeedSize)
 	rand.Read(seed)
@@ -65,8 +65,8 @@ func parseSeed(text string) ([]byte, error) {
 	return seed, nil
 }
 
-// GatewayKey derives the gateway's own WireGuard key from its identity (RFC 5869). Device files hold the public half, so
-// all versions must derive the same.
+// GatewayKey derives the gateway's own WireGuard key from its identity (RFC 5869). Device configuration files hold the public
+// key, so the derivation must never change.
 func GatewayKey(identity ed25519.PrivateKey) (private, public [32]byte) {
 	secret, err := hkdf.Key(sha256.New, identity.Seed(), nil, "gatemesh gateway key v1", len(private))
 	if err != nil {
@@ -74,7 +74,7 @@ func GatewayKey(identity ed25519.PrivateKey) (private, public [32]byte) {
 	}
 	k, err := ecdh.X25519().NewPrivateKey(secret)
 	if err != nil {
-		panic(err) // all strings of 32 bytes are keys
+		panic(err) // any 32 bytes are a valid key
 	}
 	return [32]byte(secret), [32]byte(k.PublicKey().Bytes())
 }

@@ -7,11 +7,11 @@ import (
 	"strings"
 )
 
-// lockInfoFile names the process that has the store open, for the message to the next one that tries. The store's own
-// lock decides; this only explains.
+// lockInfoFile names the process that has the store open, for the error message of a second process. It is informational; the
+// store has its own lock.
 const lockInfoFile = "running"
 
-// WriteLockInfo notes that this process, the gateway called name, has the store open.
+// WriteLockInfo records that this process, the gateway called name, has the store open.
 func WriteLockInfo(dir, name string) error {
 	return os.WriteFile(filepath.Join(dir, lockInfoFile), fmt.Appendf(nil, "gateway %s, process %d\n", name, os.Getpid()), 0o600)
 }

@@ -8,11 +8,11 @@ import (
 	"time"
 )
 
-// A gateway that gives up its cluster cannot have its store taken away while it runs. It notes a [Reset] and ends; the
-// next start does it before anything else. What the gateway was is moved into a directory that is itself a data
-// directory: `gatemesh up --data` brings that back.
+// The store cannot be moved while the gateway runs. So a gateway that gives up its cluster records a [Reset] and stops, and the
+// next start performs the reset before anything else. The old data is moved into a subdirectory that is itself a data directory,
+// which `gatemesh up --data` can start.
 
-// SavedName returns a name for the directory of a [Reset], which nothing in the data directory has.
+// SavedName returns an unused directory name for Reset.Saved.
 func (d *Dir) SavedName(now time.Time) string {
 	name := "before-" + now.UTC().Format("20060102T150405")
 	free := name
@@ -22,8 +22,8 @@ func (d *Dir) SavedName(now time.Time) string {
 	return free
 }
 
-// FinishReset does what the noted reset says; without one it does nothing. The store must be closed. After an error or
-// a crash it is called again: each step may have been done before.
+// FinishReset performs the pending reset, if any. The store must be closed. Every step is idempotent, so FinishReset can be
+// called again after an error or a crash.
 func (d *Dir) FinishReset() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -41,7 +41,7 @@ func (d *Dir) FinishReset() error {
 	return nil
 }
 
-// replace moves what the gateway was into saved, and leaves what a new one has.
+// replace moves the gateway's old data into saved, and sets up the data directory for a new gateway.
 func (d *Dir) replace(r Reset, saved string) error {
 	if _, err := parseSeed(r.Seed); err != nil {
 		return fmt.Errorf("next identity: %w", err)
@@ -71,11 +71,11 @@ func (d *Dir) replace(r Reset, saved string) error {
 	return d.set(d.state.afterReset())
 }
 
-// revert has the gateway be what saved holds. What it is now is lost.
+// revert restores the gateway's data from saved. The current data is lost.
 func (d *Dir) revert(r Reset, saved string) error {
-	done := saved + "-done" // what is in place already
+	done := saved + "-done" // saved is renamed to this once it is restored
 	if exists(saved) {
-		if err := d.takeBack(saved); err != nil {
+		if err := d.restoreSaved(saved); err != nil {
 			return err
 		}
 		if err := errors.Join(os.RemoveAll(done), os.Rename(saved, done), syncDir(d.path)); err != nil {
@@ -87,14 +87,14 @@ func (d *Dir) revert(r Reset, saved string) error {
 	}
 	next := d.state
 	next.Reset, next.Standby, next.Reverted = nil, false, r.Reverted
-	if next.Join != nil && next.Join.Revert == r.Saved { // there was nothing to take back
+	if next.Join != nil && next.Join.Revert == r.Saved { // there was nothing to restore
 		next.Join, next.Adopted = nil, ""
 	}
 	return d.set(next)
 }
 
-// takeBack puts in place what saved holds. The reset stays pending.
-func (d *Dir) takeBack(saved string) error {
+// restoreSaved moves the data in saved back into the data directory. The reset stays pending.
+func (d *Dir) restoreSaved(saved string) error {
 	for _, name := range []string{StoreDir, HistoryDir} {
 		if from, to := filepath.Join(saved, name), filepath.Join(d.path, name); exists(from) {
 			if err := errors.Join(os.RemoveAll(to), os.Rename(from, to)); err != nil {
@@ -119,7 +119,7 @@ func (d *Dir) takeBack(saved string) error {
 	return d.set(next)
 }
 
-// copyOnce copies a small file if it is there and the copy is not.
+// copyOnce copies a small file if from exists and to does not.
 func copyOnce(from, to string) error {
 	if exists(to) {
 		return nil
@@ -131,7 +131,8 @@ func copyOnce(from, to string) error {
 	return WriteFile(to, b)
 }
 
-// moveStore moves a store unless that was done before. Then what is in its old place came later.
+// moveStore moves a directory. If the destination exists, the move was already done and the source is newer, so the source is
+// deleted instead.
 func moveStore(from, to string) error {
 	if exists(to) {
 		return os.RemoveAll(from)

@@ -8,20 +8,20 @@ import (
 	"time"
 )
 
-// State is what a gateway remembers of its membership across restarts. The zero value: nothing is pending. What its
-// pointers lead to is not to be changed; a [Transition] replaces it.
+// State is a gateway's persistent membership state. The zero value means that nothing is pending. The values behind its pointers
+// must not be modified; a [Transition] replaces them.
 type State struct {
 	Reset    *Reset    `json:"reset,omitempty"`
 	Eviction *Eviction `json:"eviction,omitempty"`
-	// Restored is when the gateway was made from a backup, in RFC 3339; "" once a member of its cluster has admitted it
-	// again.
+	// Restored is when the gateway was restored from a backup, in RFC 3339. It is cleared when a member of the cluster has
+	// admitted the gateway again.
 	Restored string `json:"restored,omitempty"`
 	Join     *Join  `json:"join,omitempty"`
-	// Adopted names the directory with what the gateway was before another cluster adopted it: its flags may be of that
-	// time. "": it was not adopted.
+	// Adopted names the directory with the gateway's data from before an adoption, or is "" if the gateway was not adopted. The
+	// flags of an adopted gateway may refer to its old cluster.
 	Adopted string `json:"adopted,omitempty"`
 	Merge   Merge  `json:"merge,omitzero"`
-	// Standby has the gateway enter its cluster as a standby. Once it has an entry there, that counts.
+	// Standby makes the gateway join its cluster as a standby. It is ignored once the gateway has an entry in the store.
 	Standby  bool     `json:"standby,omitempty"`
 	Reverted Reverted `json:"reverted,omitzero"`
 }
@@ -29,40 +29,41 @@ type State struct {
 // Target says how to join a cluster: with a join token, or with the cluster key.
 type Target struct {
 	Key     string `json:"key,omitempty"`
-	Address string `json:"address,omitempty"` // HOST[:PORT] of a member, beside Key; "": one that is found on the LAN
+	Address string `json:"address,omitempty"` // HOST[:PORT] of a member, used with Key; "": search the LAN
 	Token   string `json:"token,omitempty"`
 }
 
 // Join is a join that was begun and not finished.
 type Join struct {
 	Target
-	// Cluster is the ID of the cluster that the data in the store is of, in hex; "": none, or it is not known.
+	// Cluster is the hex ID of the cluster whose data is in the store; "" if none or unknown.
 	Cluster string `json:"cluster,omitempty"`
-	// Revert names the directory with what the gateway becomes again if it is refused; "": it stays what it is.
+	// Revert names the directory with the data to restore if the join is refused; "" if the join cannot be reverted.
 	Revert string `json:"revert,omitempty"`
 }
 
-// Eviction says that the gateway was removed from its cluster for good.
+// Eviction records that the gateway was permanently excluded from its cluster.
 type Eviction struct {
 	At time.Time `json:"at"`           // zero: not known
-	By []string  `json:"by,omitempty"` // names of members that said so; at most 64 are kept
-	// Removed says that it was taken for dead, not for hostile.
+	By []string  `json:"by,omitempty"` // names of the members that reported it; at most 64
+	// Removed is set if the gateway was removed as dead, not evicted as compromised.
 	Removed bool `json:"removed,omitempty"`
 }
 
-// Reset says what the gateway becomes at its next start: one that joins Target, or is in no cluster if that is zero.
+// Reset describes a reset to perform at the next start. Afterwards the gateway joins Target, or is in no cluster if Target is
+// zero.
 type Reset struct {
-	Saved string `json:"saved"`          // directory, in the data directory, for what it was
-	Seed  string `json:"seed,omitempty"` // of its next key, from [NewSeed]
+	Saved string `json:"saved"`          // subdirectory of the data directory for the old data
+	Seed  string `json:"seed,omitempty"` // of the next identity key, from [NewSeed]
 	Target
-	// Revert has it become again what Saved holds; Seed and Target do not count.
+	// Revert restores the data in Saved instead; Seed and Target are ignored.
 	Revert bool `json:"revert,omitempty"`
 
-	Standby  bool     `json:"standby,omitempty"` // for the next State, beside Target
-	Reverted Reverted `json:"reverted,omitzero"` // likewise, beside Revert
+	Standby  bool     `json:"standby,omitempty"` // copied to the next State if Target is set
+	Reverted Reverted `json:"reverted,omitzero"` // copied to the next State if Revert is set
 }
 
-// Reverted says why a gateway has returned to its cluster after it had left for another one.
+// Reverted records why a gateway returned to its old cluster after trying to join another.
 type Reverted struct {
 	At     time.Time `json:"at"`
 	Reason string    `json:"reason"`
@@ -70,19 +71,19 @@ type Reverted struct {
 
 // Merge is the last attempt to merge this cluster into an older one with the same key.
 type Merge struct {
-	Cluster string    `json:"cluster"` // ID of the older one, in hex
+	Cluster string    `json:"cluster"` // ID of the older cluster, in hex
 	At      time.Time `json:"at"`
 }
 
-// Phase says what of a [State] rules.
+// Phase identifies the pending item of a [State] that takes precedence.
 type Phase string
 
-// Phases of a gateway. If several apply, the first rules.
+// Phases of a gateway, in order of precedence.
 const (
-	Resetting Phase = "resetting" // it becomes another gateway at its next start
-	Evicted   Phase = "evicted"   // it does not start
-	Restored  Phase = "restored"  // made from a backup; it contacts the members of then
-	Joining   Phase = "joining"   // it goes on with the join
+	Resetting Phase = "resetting" // the next start performs a reset
+	Evicted   Phase = "evicted"   // the gateway refuses to start
+	Restored  Phase = "restored"  // restored from a backup; contacts the members listed in the backup
+	Joining   Phase = "joining"   // the gateway resumes its join
 	Stable    Phase = "stable"    // nothing is pending
 )
 
@@ -104,7 +105,7 @@ func (s State) Phase() Phase {
 // A Transition changes a State, or returns why it must not. [Dir.Apply] makes the change durable.
 type Transition func(*State) error
 
-// BeginJoin notes what is joined, so that a restart goes on with it. A join that can be reverted stays so.
+// BeginJoin records the target of a join, so that a restart resumes the join. A revertible join stays revertible.
 func BeginJoin(j Join) Transition {
 	return func(s *State) error {
 		if s.Join != nil && j.Revert == "" {
@@ -121,7 +122,7 @@ func FinishJoin(s *State) error {
 	return nil
 }
 
-// Evict notes that the gateway was removed from its cluster.
+// Evict records that the gateway was evicted or removed from its cluster.
 func Evict(e Eviction) Transition {
 	return func(s *State) error {
 		e.By = slices.Clone(e.By[:min(len(e.By), maxEvictedBy)])
@@ -142,7 +143,7 @@ const maxEvictedBy = 64
 // ErrResetPending is returned for a second reset before the first is done.
 var ErrResetPending = errors.New("another reset is pending")
 
-// BeginReset notes what the gateway becomes at its next start, by [Dir.FinishReset].
+// BeginReset records a reset, which [Dir.FinishReset] performs at the next start.
 func BeginReset(r Reset) Transition {
 	return func(s *State) error {
 		if s.Reset != nil {
@@ -153,13 +154,13 @@ func BeginReset(r Reset) Transition {
 	}
 }
 
-// CancelReset takes back a reset of which nothing is done yet.
+// CancelReset cancels a reset that FinishReset has not begun.
 func CancelReset(s *State) error {
 	s.Reset = nil
 	return nil
 }
 
-// BeginRestore notes that the store is filled from a backup.
+// BeginRestore records that the store is being restored from a backup.
 func BeginRestore(at time.Time) Transition {
 	return func(s *State) error {
 		s.Restored = at.UTC().Format(time.RFC3339)
@@ -167,13 +168,13 @@ func BeginRestore(at time.Time) Transition {
 	}
 }
 
-// FinishRestore says that a member of the restored cluster has admitted the gateway.
+// FinishRestore records that a member of the restored cluster has admitted the gateway.
 func FinishRestore(s *State) error {
 	s.Restored = ""
 	return nil
 }
 
-// RecordMerge notes an attempt to merge into an older cluster.
+// RecordMerge records an attempt to merge into an older cluster.
 func RecordMerge(m Merge) Transition {
 	return func(s *State) error {
 		m.At = m.At.Round(0).UTC()
@@ -182,7 +183,7 @@ func RecordMerge(m Merge) Transition {
 	}
 }
 
-// afterReset returns the state of the gateway that replaces this one.
+// afterReset returns the state of the new gateway after the pending reset.
 func (s State) afterReset() State {
 	next := State{Merge: s.Merge}
 	if r := s.Reset; r.Target != (Target{}) {
@@ -200,7 +201,7 @@ func (s State) beforeReset() State {
 	return saved
 }
 
-// check refuses names that lead out of the data directory.
+// check rejects directory names that would escape the data directory.
 func (s State) check() error {
 	if r := s.Reset; r != nil && !isName(r.Saved) {
 		return fmt.Errorf("%q is not the name of a directory", r.Saved)

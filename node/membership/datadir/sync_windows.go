@@ -1,4 +1,4 @@
 package datadir
 
-// syncDir has nothing to do where directories cannot be opened for syncing.
+// syncDir does nothing: Windows cannot open directories for syncing.
 var syncDir = func(string) error { return nil }

@@ -13,9 +13,10 @@ import (
 	"golang.org/x/sys/windows"
 )
 
-// MakeDir creates a directory and its parents. The directory inherits no access rights: only the system, administrators
-// and this user can enter it. A directory that exists gets these rights if it is empty. It is refused if it is a link, if
-// it admits another user, or if it or an entry belongs to another user: every user may create directories and files in %ProgramData%.
+// MakeDir creates a directory and its parents. The directory inherits no access rights: only the system, administrators and this
+// user can enter it. An existing directory gets these rights if it is empty. An existing directory is refused if it is a link,
+// grants access to another user, or if another user owns it or one of its entries, because every user may create directories and
+// files in %ProgramData%.
 func MakeDir(dir string) error {
 	if err := os.MkdirAll(filepath.Dir(filepath.Clean(dir)), 0o700); err != nil {
 		return err
@@ -153,14 +154,15 @@ func checkOwner(h windows.Handle) error {
 	return nil
 }
 
-// checkAccessList fails if a directory's access list allows anything to others than the system, the administrators and this user.
+// checkAccessList fails if a directory's access list grants any right to an account other than the system, the administrators
+// and this user.
 func checkAccessList(h windows.Handle) error {
 	descriptor, err := windows.GetSecurityInfo(h, windows.SE_FILE_OBJECT, windows.DACL_SECURITY_INFORMATION)
 	if err != nil {
 		return fmt.Errorf("read its access list: %w", err)
 	}
 	list, _, err := descriptor.DACL()
-	if err != nil || list == nil { // no list admits everybody
+	if err != nil || list == nil { // a missing list grants access to everybody
 		return errors.New("everybody has access to it")
 	}
 	for i := range uint32(list.AceCount) {
@@ -176,7 +178,7 @@ func checkAccessList(h windows.Handle) error {
 			return errors.New("its access list has an entry of an unknown type")
 		}
 		if !trusted(sid) && !sid.IsWellKnown(windows.WinCreatorOwnerSid) {
-			return fmt.Errorf("account %s has access to it (`icacls DIRECTORY /remove *%[1]s` ends that)", sid)
+			return fmt.Errorf("account %s has access to it (`icacls DIRECTORY /remove *%[1]s` removes that access)", sid)
 		}
 	}
 	return nil

@@ -7,7 +7,7 @@ import (
 	"sync"
 )
 
-// listener removes the file of its socket when it is closed, which may be twice.
+// listener removes its socket file when it is closed. Close may be called more than once.
 type listener struct {
 	net.Listener
 	close func() error

@@ -8,23 +8,23 @@ import (
 	"gatemesh/cluster"
 )
 
-// alertKind says what is wrong with another gateway's replica.
+// alertKind identifies a problem with another gateway's replica.
 type alertKind string
 
 const (
-	alertLag        alertKind = "lag"        // it has been behind for too long
-	alertRevocation alertKind = "revocation" // it lacks a change that takes a right away
-	alertPush       alertKind = "push"       // exchanges of changes with it fail
-	alertDivergence alertKind = "divergence" // it has the same changes but different data
+	alertLag        alertKind = "lag"        // the peer has been behind for too long
+	alertRevocation alertKind = "revocation" // the peer lacks a change that revokes a permission
+	alertPush       alertKind = "push"       // exchanges with the peer fail
+	alertDivergence alertKind = "divergence" // the peer has the same changes but different data
 )
 
-// alert is something that an administrator should know. It is listed until some time after it was resolved.
+// alert is a replication problem to report to an administrator. It stays listed for alertRetention after it is resolved.
 type alert struct {
 	kind     alertKind
 	peer     cluster.GatewayID
 	text     string
 	since    time.Time
-	resolved time.Time // zero: it is active
+	resolved time.Time // zero while the alert is active
 }
 
 const (
@@ -38,7 +38,7 @@ type alertLog struct {
 	list []alert
 }
 
-// set raises or resolves an alert. ok is false if nothing changed by that.
+// set raises or resolves an alert. ok is false if the alert was already in that state.
 func (l *alertLog) set(kind alertKind, peer cluster.GatewayID, active bool, text string, now time.Time) (changed alert, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -63,7 +63,7 @@ func (l *alertLog) set(kind alertKind, peer cluster.GatewayID, active bool, text
 	return alert{}, false
 }
 
-// recent returns the alerts that are active, or were until a day ago.
+// recent returns the alerts that are active or were resolved within the last day.
 func (l *alertLog) recent(now time.Time) []alert {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -12,38 +12,38 @@ import (
 
 const (
 	lagLimit     = 30 * time.Second // a gateway that is behind for longer is reported
-	failureLimit = 3                // failed exchanges in a row that are reported
+	failureLimit = 3                // consecutive failed exchanges that raise an alert
 
-	// A linked gateway sends its digest at least every 7.5 s, and not after every change. So it is said to lack a revocation
-	// only if a digest that it sent revocationGrace after the revocation shows that, or if it sent none for revocationLimit.
+	// A linked gateway sends its digest at least every 7.5 s, but not after every change. So a missing revocation is reported
+	// only if a digest sent revocationGrace after the revocation lacks it, or if no digest has arrived for revocationLimit.
 	revocationGrace = time.Second
 	revocationLimit = 10 * time.Second
 )
 
-// lagTable follows how far each member is with the cluster's configuration.
+// lagTable tracks how far each member has replicated the cluster's configuration.
 type lagTable struct {
 	mu    sync.Mutex // guards peers
 	peers map[cluster.GatewayID]*lag
 }
 
-// lag is how far one member is.
+// lag is the replication progress of one member.
 type lag struct {
 	linked      bool
-	digest      []byte    // the last one it sent, also after it went away; nil: none yet
-	saved       []byte    // the last one whose changes were all on its disk; nil: none yet
-	lastSeen    time.Time // when digest came
+	digest      []byte    // its last digest, kept after it disconnects; nil: none yet
+	saved       []byte    // its last digest whose changes were all on disk; nil: none yet
+	lastSeen    time.Time // when digest arrived
 	failures    uint64    // exchanges that failed since it was linked
-	oldFailures uint64    // of these, those before it was last in sync
+	oldFailures uint64    // value of failures when it was last in sync
 	inSync      bool
-	behind      bool      // changes that this gateway has are missing there, as far as is known
+	behind      bool      // it is known to lack changes that this gateway has
 	since       time.Time // when inSync or behind last changed
 
-	revocations int       // that it should have by now and lacks
+	revocations int       // number of overdue revocations that it lacks
 	expected    []byte    // this gateway's digest when it began to lack a revocation; nil: it lacks none
-	expectedAt  time.Time // when that was
+	expectedAt  time.Time // when expected was set
 }
 
-// update takes in what the mesh knows of a peer. isBehind reports whether changes of ours are missing in a digest.
+// update updates l from the peer's progress. isBehind reports whether a digest lacks changes that this gateway has.
 func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]byte) bool, now time.Time) {
 	wasInSync, wasBehind := l.inSync, l.behind
 	l.linked = linked
@@ -52,7 +52,7 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 		if !p.Unsaved {
 			l.saved = p.Digest
 		}
-	} else if !linked && l.digest != nil { // it may have restarted, and lost what it had in memory
+	} else if !linked && l.digest != nil { // the peer may have restarted and lost its unsaved changes
 		l.digest = l.saved
 	}
 	l.inSync = linked && !l.lastSeen.IsZero() && bytes.Equal(l.digest, ours)
@@ -65,10 +65,11 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 	}
 }
 
-// behindTooLong reports whether it has been behind for longer than lagLimit.
+// behindTooLong reports whether the peer has been behind for longer than lagLimit.
 func (l *lag) behindTooLong(now time.Time) bool { return l.behind && now.Sub(l.since) > lagLimit }
 
-// updateRevocations follows update. missing returns how many of the revocations in a digest of this gateway the peer lacks.
+// updateRevocations must be called after update. missing returns how many of the revocations covered by upTo, a digest of this
+// gateway, the peer lacks.
 func (l *lag) updateRevocations(missing func(upTo []byte) int, ours []byte, now time.Time) {
 	lacks := 0
 	if l.behind {
@@ -97,19 +98,19 @@ func (l *lag) revocationText() string {
 	return "it lacks " + what + " and may allow what was revoked"
 }
 
-// keepsFailing reports whether exchanges with it fail one after the other.
+// keepsFailing reports whether exchanges with the peer fail repeatedly.
 func (l *lag) keepsFailing() bool {
 	return l.linked && !l.inSync && l.failures-l.oldFailures >= failureLimit
 }
 
-// hasDiverged reports whether it has seen the same changes and still holds other data, for so long that no exchange can
-// be under way.
+// hasDiverged reports whether the peer has the same version vector but different data, for too long to be explained by an
+// exchange in progress.
 func (l *lag) hasDiverged(ours []byte, now time.Time) bool {
 	return l.linked && !l.inSync && !l.lastSeen.IsZero() && now.Sub(l.since) > lagLimit &&
 		cluster.SameVector(l.digest, ours)
 }
 
-// update takes in what the mesh knows of all members and forgets gateways that are no longer members. It returns a copy.
+// update updates the table from the progress of all members, drops former members, and returns a copy of the table.
 func (t *lagTable) update(
 	members []cluster.GatewayID, progress []mesh.Progress, ours []byte, isBehind func([]byte) bool,
 	revocations func(n cluster.GatewayID, digest, upTo []byte) int, now time.Time,

@@ -1,5 +1,6 @@
-// Package replication watches how far the other gateways are with the cluster's configuration. It raises alerts,
-// repairs differences that changes alone do not remove, and lets deletions be forgotten once all gateways have them.
+// Package replication monitors how far the other gateways have replicated the cluster's configuration. It raises alerts, repairs
+// differences that normal replication does not remove, and acknowledges tombstones so that they can be deleted once all gateways
+// have them.
 package replication
 
 import (
@@ -25,20 +26,20 @@ import (
 const State = "config"
 
 const (
-	lagInterval         = 2 * time.Second  // between two looks at how far the peers are
+	lagInterval         = 2 * time.Second  // between two measurements of the peers' lag
 	acknowledgeInterval = 10 * time.Minute // between two acknowledgements of deletions, with jitter
 	repairPause         = 10 * time.Minute // between two repairs of one peer
 )
 
-// Config is what a Monitor works with. All of it is required.
+// Config configures a Monitor. All fields are required.
 type Config struct {
 	Self  cluster.GatewayID
 	Store *cluster.Store
 	Mesh  *mesh.Mesh
-	// Horizon is how long a gateway that is away keeps deletions from being forgotten.
+	// Horizon is how long an absent gateway delays the deletion of tombstones.
 	Horizon time.Duration
 	Publish func(api.Event)
-	// Outdated is told whether this gateway lacks changes that its store has refused, see [cluster.Store.Outdated].
+	// Outdated is called with whether this gateway lacks changes that its store has refused, see [cluster.Store.Outdated].
 	Outdated func(bool)
 	Log      *slog.Logger
 }
@@ -48,13 +49,13 @@ type Monitor struct {
 	cfg       Config
 	lags      lagTable
 	alerts    alertLog
-	repairing sync.Mutex // held by the one repair that runs
+	repairing sync.Mutex // held while a repair runs
 }
 
-// New returns a Monitor. The mesh is to serve its Handlers.
+// New returns a Monitor. The caller must register its Handlers with the mesh.
 func New(cfg Config) *Monitor { return &Monitor{cfg: cfg} }
 
-// Run works until ctx ends, and returns nil then.
+// Run runs the monitor until ctx ends, and then returns nil.
 func (m *Monitor) Run(ctx context.Context) error {
 	var g errgroup.Group
 	g.Go(func() error { m.watch(ctx); return nil })
@@ -63,9 +64,9 @@ func (m *Monitor) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// watch raises and resolves alerts, and repairs replicas that differ without a reason.
+// watch raises and resolves alerts, and repairs replicas that have diverged.
 func (m *Monitor) watch(ctx context.Context) {
-	loop.Wait(ctx, m.cfg.Mesh.Awake(), nil)
+	loop.Wait(ctx, m.cfg.Mesh.SingleGatewayEnded(), nil)
 	tick := time.Tick(lagInterval)
 	repaired := map[cluster.GatewayID]time.Time{}
 	for loop.Wait(ctx, nil, tick) {
@@ -86,7 +87,7 @@ func (m *Monitor) watch(ctx context.Context) {
 	}
 }
 
-// measure returns how far all other members are, and resolves the alerts about gateways that are members no longer.
+// measure returns the lag of all other members, and resolves alerts about former members.
 func (m *Monitor) measure() map[cluster.GatewayID]lag {
 	admissions, err := m.cfg.Store.Admissions()
 	if err != nil {
@@ -109,13 +110,13 @@ func (m *Monitor) measure() map[cluster.GatewayID]lag {
 		return err == nil && cells > 0
 	}
 	revocations := func(peer cluster.GatewayID, digest, upTo []byte) int {
-		n, _ := m.cfg.Store.MissingRevocations(peer, digest, upTo) // isBehind has read the digest
+		n, _ := m.cfg.Store.MissingRevocations(peer, digest, upTo) // isBehind has already parsed the digest
 		return n
 	}
 	return m.lags.update(others, m.cfg.Mesh.Progress(State), m.cfg.Store.Digest(), isBehind, revocations, time.Now())
 }
 
-// alert raises or resolves an alert. It is logged and published only when that changes.
+// alert raises or resolves an alert. It logs and publishes only changes of the alert's state.
 func (m *Monitor) alert(kind alertKind, peer cluster.GatewayID, active bool, text string) {
 	a, changed := m.alerts.set(kind, peer, active, text, time.Now())
 	if !changed {
@@ -131,7 +132,7 @@ func (m *Monitor) alert(kind alertKind, peer cluster.GatewayID, active bool, tex
 	m.cfg.Publish(event)
 }
 
-// acknowledge writes now and then which deletions this gateway has. Once all members have a deletion, all forget it.
+// acknowledge periodically records which tombstones this gateway has. A tombstone is deleted once all members have it.
 func (m *Monitor) acknowledge(ctx context.Context) {
 	for {
 		period := min(acknowledgeInterval, m.cfg.Horizon/10)
@@ -145,7 +146,7 @@ func (m *Monitor) acknowledge(ctx context.Context) {
 	}
 }
 
-// Copies returns how many other gateways have everything on their disks that was written here up to a mark.
+// Copies returns how many other gateways have saved to disk all local writes up to mark.
 func (m *Monitor) Copies(mark cluster.Mark) (n int) {
 	for _, p := range m.cfg.Mesh.Progress(State) {
 		if p.Digest != nil && mark.In(p.Digest) && !p.Unsaved {
@@ -155,16 +156,17 @@ func (m *Monitor) Copies(mark cluster.Mark) (n int) {
 	return n
 }
 
-// Applied reports whether all linked gateways have applied everything that was written here up to a mark.
+// Applied reports whether all linked gateways have applied all local writes up to mark.
 func (m *Monitor) Applied(mark cluster.Mark) bool {
 	return !slices.ContainsFunc(m.cfg.Mesh.Progress(State), func(p mesh.Progress) bool { return !mark.In(p.Digest) })
 }
 
-// followOutdated tells Config.Outdated when the store begins to refuse changes of other gateways, and when it has caught up.
+// followOutdated calls Config.Outdated when the store begins to refuse changes from other gateways, and when the store has
+// caught up.
 func (m *Monitor) followOutdated(ctx context.Context) {
 	for {
 		var again <-chan time.Time
-		if m.cfg.Store.Outdated() { // the disk may have been full again when the store said that it had room
+		if m.cfg.Store.Outdated() { // poll: the disk may have filled up again after the store reported free space
 			again = time.After(lagInterval)
 		}
 		if !loop.Wait(ctx, m.cfg.Store.OutdatedChanged(), again) {
@@ -180,8 +182,8 @@ func (m *Monitor) followOutdated(ctx context.Context) {
 	}
 }
 
-// Status returns how far the other gateways are, and the alerts that are active or were until a day ago. The name of
-// this gateway is left out.
+// Status returns the lag of the other gateways, and the alerts that are active or were resolved within the last day. It does not
+// set the name of this gateway.
 func (m *Monitor) Status() (api.Sync, error) {
 	out := api.Sync{Peers: []api.SyncPeer{}, Alerts: []api.Alert{}}
 	names, err := m.cfg.Store.GatewayNames()
@@ -196,7 +198,7 @@ func (m *Monitor) Status() (api.Sync, error) {
 	return out, err
 }
 
-// Peers returns those of Status, without passing over the deletions. names are those of the gateways.
+// Peers returns the Peers field of Status, without the cost of counting tombstones. names maps gateway IDs to names.
 func (m *Monitor) Peers(names map[cluster.GatewayID]string) (all []api.SyncPeer, err error) {
 	all = []api.SyncPeer{}
 	for node, l := range m.measure() {
@@ -220,7 +222,7 @@ func (m *Monitor) Peers(names map[cluster.GatewayID]string) (all []api.SyncPeer,
 	return all, nil
 }
 
-// Alerts returns those of Status, without reading the store. names are those of the gateways.
+// Alerts returns the Alerts field of Status, without reading the store. names maps gateway IDs to names.
 func (m *Monitor) Alerts(names map[cluster.GatewayID]string) []api.Alert {
 	all := []api.Alert{}
 	for _, a := range m.alerts.recent(time.Now()) {

@@ -12,12 +12,12 @@ import (
 	"gatemesh/node/api"
 )
 
-// Calls between two gateways whose replicas differ although they have the same changes. The one that starts compares
-// the hashes of all buckets, fetches the cells of those that differ, and then has the other one do the same.
+// Kinds of calls that repair replicas with the same changes but different data. The initiator compares the hashes of all
+// buckets, fetches the cells of the buckets that differ, and then asks the peer to do the same.
 const (
 	kindBuckets mesh.Method[struct{}, []uint64] = "buckets" // returns the hashes of all buckets
 	kindPage    mesh.Method[pageRequest, page]  = "page"    // returns the cells of some buckets, page by page
-	kindRepair  mesh.Method[struct{}, int]      = "repair"  // fetches from the caller what differs
+	kindRepair  mesh.Method[struct{}, int]      = "repair"  // makes the receiver fetch the differing cells from the caller
 )
 
 const (
@@ -26,8 +26,8 @@ const (
 )
 
 var (
-	errMalformed = errors.New("malformed exchange of data")
-	errRunning   = errors.New("an exchange is under way already")
+	errMalformed = errors.New("malformed repair message")
+	errRunning   = errors.New("a repair is already running")
 )
 
 // pageRequest is the body of kindPage.
@@ -40,13 +40,13 @@ func (r *pageRequest) Valid() bool {
 	return len(r.Buckets) <= len(cluster.BucketHashes{}) && len(r.After) <= maxCursor
 }
 
-// page is its answer.
+// page is the answer to a kindPage.
 type page struct {
 	Part []byte `cbor:"1,keyasint"`
-	Next []byte `cbor:"2,keyasint,omitempty"` // none: that was all
+	Next []byte `cbor:"2,keyasint,omitempty"` // empty on the last page
 }
 
-// Repair exchanges with a peer the cells in which both differ, both ways. Of two repairs at a time the second fails.
+// Repair exchanges the differing cells with a peer, in both directions. It fails if another repair is running.
 func (m *Monitor) Repair(ctx context.Context, peer cluster.GatewayID) (r api.Resynced, err error) {
 	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 	defer cancel()
@@ -60,8 +60,8 @@ func (m *Monitor) Repair(ctx context.Context, peer cluster.GatewayID) (r api.Res
 	return r, err
 }
 
-// fetch merges what a peer has in the buckets that differ. It returns how many differ and how many entities changed
-// here.
+// fetch merges the peer's cells from the buckets that differ. It returns the number of differing buckets and the number of
+// entities that changed locally.
 func (m *Monitor) fetch(ctx context.Context, peer cluster.GatewayID) (differ, changed int, err error) {
 	if !m.repairing.TryLock() {
 		return 0, 0, errRunning
@@ -93,7 +93,7 @@ func (m *Monitor) fetch(ctx context.Context, peer cluster.GatewayID) (differ, ch
 			break
 		}
 		if slices.Compare(got.Next, after) <= 0 {
-			return 0, 0, fmt.Errorf("%w: pages do not come in order", errMalformed)
+			return 0, 0, fmt.Errorf("%w: pages are out of order", errMalformed)
 		}
 		after = got.Next
 	}

@@ -18,10 +18,10 @@ import (
 )
 
 const (
-	// gatherTime lets alerts of one cause come together, and the devices of a dead gateway be taken over.
+	// gatherTime delays a message, so that related alerts are grouped and the devices of a dead gateway are taken over first.
 	gatherTime = time.Second
-	// rankStep is how much later than the gateway before it one sends. That one has succeeded or given up by then, and
-	// its retries fall beside that moment.
+	// rankStep is the extra send delay per rank. By then the preceding gateway has succeeded or timed out, and none of its
+	// retries starts at the same moment.
 	rankStep   = notify.Timeout + firstRetry + time.Second
 	firstRetry = 2 * time.Second // doubles
 	lastRetry  = 15 * time.Minute
@@ -29,50 +29,51 @@ const (
 	maxGroup   = 50 // alerts in one message
 )
 
-// history is the receiver that stands for Config.Publish. No other can have that name.
+// history names the pseudo-receiver that writes to Config.Publish. It is not a valid name for a real receiver.
 const history = "."
 
-// outbox is what one receiver has yet to hear.
+// outbox holds the pending notifications of one receiver.
 type outbox struct {
-	busy      bool // a message is on its way
-	items     map[news]*item
+	busy      bool // a message is in flight
+	items     map[notification]*item
 	failure   *api.Error // of the last attempt; nil: a gateway has reached the receiver since
-	refreshed time.Time  // when an Alertmanager last heard what fires
+	refreshed time.Time  // when firing alerts were last resent to an Alertmanager
 }
 
-// news is that an alert fires, or is solved.
-type news struct {
+// notification says that an alert is firing, or is resolved.
+type notification struct {
 	id     string
 	solved bool
 }
 
 type item struct {
-	due, retry time.Time // since when it is to be sent; not before when
+	due, retry time.Time // when it became pending; earliest time for the next attempt
 	failures   int
 }
 
-// newsFor returns what a receiver has yet to hear of an alert. It hears "firing" also of one that is solved by now.
-func (m *Manager) newsFor(r receiver, e *entry, now time.Time) (n news, ok bool) {
-	t, known := e.Told[r.key]
+// pendingFor returns the notification that a receiver is still due for an alert. "Firing" is sent first even if the alert is
+// already resolved.
+func (m *Manager) pendingFor(r receiver, e *entry, now time.Time) (n notification, ok bool) {
+	t, known := e.Deliveries[r.key]
 	switch {
 	case t.Solved || !e.fires() && now.Sub(time.UnixMilli(e.Solved)) > giveUp:
 		return n, false
 	case known:
-		return news{e.id, true}, !e.fires()
+		return notification{e.id, true}, !e.fires()
 	case m.cfg.Silenced():
 		return n, false
-	case !r.takes(e) || len(e.Told) >= maxTold || !e.fires() && (e.Moot || e.Solved < r.Added.UnixMilli()):
+	case !r.takes(e) || len(e.Deliveries) >= maxDeliveries || !e.fires() && (e.Moot || e.Solved < r.Added.UnixMilli()):
 		return n, false
 	case r.Name == history:
-		return news{id: e.id}, true
+		return notification{id: e.id}, true
 	case m.neverDied(e):
 		return n, false
 	}
 	cause := m.causeOf(e)
-	return news{id: e.id}, m.settings.silencing(e, now) == "" && (cause == nil || !r.takes(cause))
+	return notification{id: e.id}, m.settings.silencing(e, now) == "" && (cause == nil || !r.takes(cause))
 }
 
-// dispatch begins the messages whose time has come. Each receiver gets one at a time, and waits for no other.
+// dispatch starts sending the messages that are due. Each receiver gets one message at a time, independently of the others.
 func (m *Manager) dispatch(ctx context.Context, tasks *sync.WaitGroup, next *alarmClock) {
 	for _, x := range m.settings.silences {
 		next.reached(next.now.Add(x.Until.Sub(m.cfg.Now())))
@@ -103,11 +104,11 @@ func (m *Manager) dispatch(ctx context.Context, tasks *sync.WaitGroup, next *ala
 	m.outboxes = outboxes
 }
 
-// nextGroup brings an outbox up to date, and returns the alerts of its next message; none if it is not time for one.
+// nextGroup updates an outbox and returns the alerts for its next message, or nil if none is due.
 func (m *Manager) nextGroup(r receiver, o *outbox, next *alarmClock) []*entry {
-	items, byAlert, now := map[news]*item{}, map[*entry]news{}, m.cfg.Now()
-	all := m.ledger.sorted(func(e *entry) bool {
-		n, ok := m.newsFor(r, e, now)
+	items, byAlert, now := map[notification]*item{}, map[*entry]notification{}, m.cfg.Now()
+	all := m.notificationLog.sorted(func(e *entry) bool {
+		n, ok := m.pendingFor(r, e, now)
 		if !ok {
 			return false
 		}
@@ -124,16 +125,17 @@ func (m *Manager) nextGroup(r receiver, o *outbox, next *alarmClock) []*entry {
 			continue
 		}
 		group := slices.DeleteFunc(all, func(e *entry) bool {
-			return byAlert[e].solved != n.solved || e.Key.Rule != first.Key.Rule || e.Told[r.key] != first.Told[r.key]
+			return byAlert[e].solved != n.solved || e.Key.Rule != first.Key.Rule || e.Deliveries[r.key] != first.Deliveries[r.key]
 		})
 		return group[:min(len(group), maxGroup)]
 	}
 	return nil
 }
 
-// toRefresh returns what an Alertmanager must hear again. Every gateway tells it, as every Prometheus of a pair does.
+// toRefresh returns the firing alerts to resend to an Alertmanager. Every gateway resends them, like each Prometheus of an HA
+// pair.
 func (m *Manager) toRefresh(r receiver, o *outbox, next *alarmClock) []*entry {
-	all := m.ledger.sorted(func(e *entry) bool { return e.fires() && e.Told[r.key] != told{} })
+	all := m.notificationLog.sorted(func(e *entry) bool { return e.fires() && e.Deliveries[r.key] != delivery{} })
 	if len(all) == 0 || o.refreshed.IsZero() {
 		o.refreshed = next.now
 	}
@@ -152,19 +154,19 @@ func (m *Manager) ownName() string {
 	return cmp.Or(m.settings.members[m.cfg.Self], m.cfg.Self.String())
 }
 
-// messages returns what a receiver is sent of a group, and what it has heard then. That is one message, unless the sides of a
-// split have said "firing" under different IDs: each of those is solved.
-func (m *Manager) messages(r receiver, group []*entry) (all []notify.Message, heard told) {
-	t, known := group[0].Told[r.key]
-	heard = told{Messages: group[0].id}
+// messages returns the messages for a group of alerts, and the delivery state after sending them. There is one message, unless
+// the sides of a partition sent "firing" under different IDs; then each ID is resolved.
+func (m *Manager) messages(r receiver, group []*entry) (all []notify.Message, heard delivery) {
+	t, known := group[0].Deliveries[r.key]
+	heard = delivery{Messages: group[0].id}
 	if known && !group[0].fires() {
-		heard = told{t.Messages, true}
+		heard = delivery{t.Messages, true}
 	}
 	for _, id := range heard.ids() {
 		msg := m.newMessage(id)
 		if heard.Solved {
 			msg.Status = notify.Solved
-			msg.Open = len(m.ledger.sorted(func(e *entry) bool { return e.fires() && slices.Contains(e.Told[r.key].ids(), id) }))
+			msg.Open = len(m.notificationLog.sorted(func(e *entry) bool { return e.fires() && slices.Contains(e.Deliveries[r.key].ids(), id) }))
 		}
 		for _, e := range group {
 			a := m.describe(e)
@@ -189,27 +191,27 @@ func (m *Manager) send(ctx context.Context, r receiver, msg notify.Message) erro
 	return nil
 }
 
-// onSent notes the outcome of a message.
-func (m *Manager) onSent(r receiver, o *outbox, alerts []api.ClusterAlert, heard told, err error) {
+// onSent records the outcome of a delivery.
+func (m *Manager) onSent(r receiver, o *outbox, alerts []api.ClusterAlert, heard delivery, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer loop.Wake(m.wakeup)
 	o.busy = false
 	m.count(r, o, err)
 	for _, a := range alerts {
-		it, e := o.items[news{a.ID, heard.Solved}], m.ledger.entries[a.ID]
+		it, e := o.items[notification{a.ID, heard.Solved}], m.notificationLog.entries[a.ID]
 		switch {
-		case it == nil && r.Kind == api.ToAlertmanager: // it was only told again
+		case it == nil && r.Kind == api.ToAlertmanager: // only a refresh
 		case err != nil && it != nil:
 			it.retry = time.Now().Add(min(firstRetry<<min(it.failures, 16), lastRetry))
 			it.failures++
-		case err == nil && e != nil && e.tell(r.key, heard):
+		case err == nil && e != nil && e.markDelivered(r.key, heard):
 			m.changed(e)
 		}
 	}
 }
 
-// count notes whether a receiver was reached.
+// count updates the delivery counters and the receiver's failure state.
 func (m *Manager) count(r receiver, o *outbox, err error) {
 	switch {
 	case r.Name == history:
@@ -231,7 +233,7 @@ func asFailure(err error) *api.Error {
 	return &api.Error{Message: err.Error()}
 }
 
-// Checks reports the receivers that messages of this gateway do not reach.
+// Checks reports the receivers to which this gateway cannot deliver.
 func (m *Manager) Checks() (all []api.Check) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -246,7 +248,7 @@ func (m *Manager) Checks() (all []api.Check) {
 	for _, name := range m.settings.suspended {
 		all = append(all, api.Check{
 			Name: checkReceivers, Result: api.Warn, Hint: "add it again, or `gatemesh alert receiver remove " + name + "`",
-			Text: fmt.Sprintf("receiver %q gets no alerts: an evicted gateway, or a later version, has written it", name),
+			Text: fmt.Sprintf("receiver %q gets no alerts: it was written by an evicted gateway or a later version", name),
 		})
 	}
 	return all
@@ -283,7 +285,7 @@ func (m *Manager) Test(ctx context.Context, name string) ([]api.Check, error) {
 	return checks, ctx.Err()
 }
 
-// reached notes that a test has got through to a receiver, from any gateway.
+// reached clears a receiver's failure state after a successful test from any gateway.
 func (m *Manager) reached(key string) {
 	if o := m.outboxes[key]; o != nil {
 		o.failure = nil
@@ -302,7 +304,7 @@ func (m *Manager) test(ctx context.Context, r receiver, firing, solved notify.Me
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err != nil {
-		if ctx.Err() == nil { // else the caller has hung up
+		if ctx.Err() == nil { // otherwise the caller has disconnected
 			m.outboxes[r.key] = cmp.Or(m.outboxes[r.key], &outbox{})
 			m.outboxes[r.key].failure = asFailure(err)
 		}

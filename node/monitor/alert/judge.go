@@ -14,24 +14,26 @@ import (
 )
 
 const (
-	lookPeriod = 30 * time.Second
-	// clearTime is how long a check must be in order again. A process that starts needs about that long to find its problems again.
+	pollPeriod = 30 * time.Second
+	// clearTime is how long a check must pass before its alert is resolved. A restarted process needs about that long to detect
+	// its problems again.
 	clearTime = time.Minute
-	// causeWindow is how soon after a gateway's death a problem must begin to count as its consequence, and how long after
-	// the gateway's return it may last.
+	// causeWindow is how soon after a gateway's death a problem must begin to count as its consequence, and how long after the
+	// gateway's return it still counts as one.
 	causeWindow = 3 * time.Minute
-	// goodbyeWindow is how far apart two gateways may notice the same stop: one by the goodbye, the other by the silence.
+	// goodbyeWindow is the maximum time between two gateways noticing the same stop, one by the goodbye message and the other by
+	// a timeout.
 	goodbyeWindow = 3 * time.Second
 )
 
-// problem is something that is wrong now.
+// problem is a current fault, which may not have an alert yet.
 type problem struct {
 	text, hint string
-	run        uint64    // of the gateway that is gone
+	run        uint64    // run ID of the gateway that is gone
 	first      time.Time // when this gateway noticed it, by the monotonic clock
 }
 
-// death is a gateway's going without a word.
+// death is a gateway's disappearance without a goodbye message.
 type death struct {
 	run      uint64
 	at       time.Time
@@ -44,39 +46,39 @@ type goodbye struct {
 	at  time.Time // by the wall clock
 }
 
-// lookIfDue reads the checks.
-func (m *Manager) lookIfDue() {
+// pollIfDue runs the checks if they are due.
+func (m *Manager) pollIfDue() {
 	m.mu.Lock()
 	doubt := m.cutOff || time.Now().Before(m.doubtEnds)
-	due, all, shared := !time.Now().Before(m.nextLook), m.settings.rules, m.rank(cluster.GatewayID{}) == 0
+	due, all, shared := !time.Now().Before(m.nextPoll), m.settings.rules, m.rank(cluster.GatewayID{}) == 0
 	if due {
-		m.nextLook = time.Now().Add(lookPeriod)
+		m.nextPoll = time.Now().Add(pollPeriod)
 	}
 	m.mu.Unlock()
 	if !due {
 		return
 	}
 	own, others := m.cfg.Look(Query{Shared: shared, Threshold: all.threshold})
-	own = slices.DeleteFunc(own, func(c api.Check) bool { return doubt && c.Name == checkIsolated }) // ruleCutOff says it
+	own = slices.DeleteFunc(own, func(c api.Check) bool { return doubt && c.Name == checkIsolated }) // covered by ruleCutOff
 	found := problemsOf(all, m.cfg.Self, own)
 	maps.Copy(found, problemsOf(all, cluster.GatewayID{}, others))
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.looked, m.shared = found, shared
-	m.ledger.prune(m.cfg.Now())
+	m.polled, m.shared = found, shared
+	m.notificationLog.prune(m.cfg.Now())
 }
 
-// lookWithin moves the next look forward.
-func (m *Manager) lookWithin(d time.Duration) {
-	if at := time.Now().Add(d); at.Before(m.nextLook) {
-		m.nextLook = at
+// pollWithin schedules the next poll no later than d from now.
+func (m *Manager) pollWithin(d time.Duration) {
+	if at := time.Now().Add(d); at.Before(m.nextPoll) {
+		m.nextPoll = at
 	}
 }
 
-// thing finds the name of a network or the like, or a device and its kind of trouble.
+// thing extracts the subject from a check's text: a quoted name, or a device and its kind of trouble.
 var thing = regexp.MustCompile(`"([^"]+)"|^device (\S+ is \S+)`)
 
-// problemsOf joins the checks that fall under one rule.
+// problemsOf turns checks into problems, merging checks with the same key.
 func problemsOf(all rules, gateway cluster.GatewayID, checks []api.Check) map[key]problem {
 	found := map[key]problem{}
 	for _, c := range checks {
@@ -98,10 +100,10 @@ func problemsOf(all rules, gateway cluster.GatewayID, checks []api.Check) map[ke
 	return found
 }
 
-// problems returns those that this gateway may raise an alert for, or keeps one firing for.
+// problems returns the problems for which this gateway may raise an alert or keep one firing.
 func (m *Manager) problems() map[key]problem {
 	found := map[key]problem{}
-	for k, p := range m.looked {
+	for k, p := range m.polled {
 		if m.settings.rules.named(k.Rule).Enabled && (k.Gateway == m.cfg.Self || m.rank(cluster.GatewayID{}) == 0) {
 			found[k] = p
 		}
@@ -112,8 +114,8 @@ func (m *Manager) problems() map[key]problem {
 		d, died := m.deaths[id]
 		switch p := m.peers[id]; {
 		case id == m.cfg.Self:
-		case m.ledger.firing(down) != nil:
-			delete(m.deaths, id) // or it would be raised again when another gateway is the first to see it return
+		case m.notificationLog.firing(down) != nil:
+			delete(m.deaths, id) // or the alert would be raised again if another gateway sees the return first
 			if p == nil || !p.answered {
 				found[down] = problem{}
 			}
@@ -130,13 +132,13 @@ func (m *Manager) problems() map[key]problem {
 	return found
 }
 
-// judge raises alerts for problems that have lasted, and solves those whose problem is gone.
-func (m *Manager) judge(next *alarmClock) {
+// evaluate raises alerts for problems that have persisted, and resolves alerts whose problem is gone.
+func (m *Manager) evaluate(next *alarmClock) {
 	found, waiting := m.problems(), map[key]problem{}
-	doubt := m.judgeReach(found, next)
+	doubt := m.evaluateCutOff(found, next)
 	for k, p := range found {
 		r := m.settings.rules.named(k.Rule)
-		if m.ledger.firing(k) != nil || !r.Enabled {
+		if m.notificationLog.firing(k) != nil || !r.Enabled {
 			continue
 		}
 		p.first = cmp.Or(m.waiting[k].first, p.first, next.now)
@@ -149,23 +151,23 @@ func (m *Manager) judge(next *alarmClock) {
 	}
 	m.waiting = waiting
 	gone := map[string]time.Time{}
-	for _, e := range m.ledger.sorted((*entry).fires) {
+	for _, e := range m.notificationLog.sorted((*entry).fires) {
 		r := m.settings.rules.named(e.Key.Rule)
 		_, lasts := found[e.Key]
 		switch {
-		case m.ledger.latest[e.Key] != e, r.Name != "" && !r.Enabled, m.departed(e.Key.Gateway), m.wasStopped(e):
-			m.solve(e)
+		case m.notificationLog.latest[e.Key] != e, r.Name != "" && !r.Enabled, m.departed(e.Key.Gateway), m.wasStopped(e):
+			m.resolve(e)
 		case !lasts && m.decides(e, r):
 			gone[e.id] = cmp.Or(m.gone[e.id], next.now)
-			if next.reached(gone[e.id].Add(m.patience(e, r))) {
-				m.solve(e)
+			if next.reached(gone[e.id].Add(m.resolveDelay(e, r))) {
+				m.resolve(e)
 			}
 		}
 	}
 	m.gone = gone
 }
 
-// departed reports whether a gateway was a member. Of one that has just joined, the store may know nothing yet.
+// departed reports whether a gateway is a former member. Absence is not enough: the store may not know a new member yet.
 func (m *Manager) departed(id cluster.GatewayID) bool {
 	if _, member := m.settings.members[id]; member || id.IsZero() {
 		return false
@@ -174,27 +176,28 @@ func (m *Manager) departed(id cluster.GatewayID) bool {
 	return gone && err == nil
 }
 
-// othersHave reports whether another gateway has just raised an alert for the same problem of its own. Both then go into one message.
+// othersHave reports whether another gateway has just raised an alert for the same problem on its own host, so that both alerts
+// can share one message.
 func (m *Manager) othersHave(k key) bool {
 	if k.isGone() || k.Gateway.IsZero() {
 		return false
 	}
-	for o, e := range m.ledger.latest {
-		if o.Rule == k.Rule && o.Thing == k.Thing && e.fires() && m.cfg.Now().Sub(e.since()).Abs() < lookPeriod {
+	for o, e := range m.notificationLog.latest {
+		if o.Rule == k.Rule && o.Thing == k.Thing && e.fires() && m.cfg.Now().Sub(e.since()).Abs() < pollPeriod {
 			return true
 		}
 	}
 	return false
 }
 
-// decides reports whether it is for this gateway to solve an alert. Who has missed a gateway must see it again: if another
-// one solved the alert, the two would take turns.
+// decides reports whether this gateway is responsible for resolving an alert. An alert about a missing gateway is left to the
+// gateway that raised it; if another resolved it, the alert would flap.
 func (m *Manager) decides(e *entry, r rule) bool {
 	switch {
 	case !e.Key.isGone() && e.Key.Gateway.IsZero():
 		return r.Name != "" && m.shared && m.rank(cluster.GatewayID{}) == 0
 	case !e.Key.isGone():
-		return e.Key.Gateway == m.cfg.Self && m.looked != nil
+		return e.Key.Gateway == m.cfg.Self && m.polled != nil
 	case e.Raised.By == m.cfg.Self:
 		return true
 	case m.peers[e.Raised.By] != nil:
@@ -204,19 +207,19 @@ func (m *Manager) decides(e *entry, r rule) bool {
 	return e.Key.Gateway == m.cfg.Self && len(m.living()) == 1 || p != nil && m.rank(e.Key.Gateway) == 0
 }
 
-// patience returns how long the problem of an alert must be gone.
-func (m *Manager) patience(e *entry, r rule) (d time.Duration) {
+// resolveDelay returns how long a problem must be gone before its alert is resolved.
+func (m *Manager) resolveDelay(e *entry, r rule) (d time.Duration) {
 	if !e.Key.isGone() {
 		d = clearTime
 	}
-	if m.ledger.flaps(e, m.cfg.Now()) {
+	if m.notificationLog.flaps(e, m.cfg.Now()) {
 		d = max(d, seconds(r.Settle))
 	}
 	return d
 }
 
 func (m *Manager) raise(k key, r rule, p problem) {
-	e := m.ledger.raise(k, raised{
+	e := m.notificationLog.raise(k, raised{
 		Since: max(1, m.cfg.Now().Add(-time.Since(p.first)).UnixMilli()), By: m.cfg.Self, Run: p.run, Category: r.Category,
 		Severity: r.Severity, Name: m.settings.members[k.Gateway], Text: p.text, Hint: p.hint,
 	})
@@ -230,8 +233,8 @@ func (m *Manager) raise(k key, r rule, p problem) {
 	m.changed(e)
 }
 
-// neverDied reports whether a gateway that is said to be down is here, as the same process. After a split the side that
-// could not send would else report the death of gateways that have run all the time.
+// neverDied reports whether a gateway that is reported down is still running as the same process. Without this check, after a
+// partition the side that could not send would report the death of gateways that never stopped.
 func (m *Manager) neverDied(e *entry) bool {
 	run := m.run
 	if p := m.peers[e.Key.Gateway]; p != nil {
@@ -240,23 +243,23 @@ func (m *Manager) neverDied(e *entry) bool {
 	return e.Raised.Run != 0 && e.Raised.Run == run
 }
 
-// wasStopped reports whether a gateway that is said to be down has told this one, at about that time, that it stops. The
-// gateway that raised the alert has missed that, because its link had just broken.
+// wasStopped reports whether a gateway that is reported down sent this gateway a goodbye at about that time. The gateway that
+// raised the alert missed the goodbye, because its link had just broken.
 func (m *Manager) wasStopped(e *entry) bool {
 	g, heard := m.goodbyes[e.Key.Gateway]
 	return heard && e.Key.Rule == ruleDown && e.Raised.Run == g.run && e.since().Sub(g.at).Abs() < goodbyeWindow
 }
 
-func (m *Manager) solve(e *entry) {
+func (m *Manager) resolve(e *entry) {
 	e.Moot = m.neverDied(e) || m.wasStopped(e) || e.Key.Rule == ruleCutOff ||
 		m.settings.silencing(e, m.cfg.Now()) != "" || m.causeOf(e) != nil
-	e.solve(m.cfg.Now())
+	e.resolve(m.cfg.Now())
 	m.cfg.Log.Info("alert solved", "alert", e.id, "rule", e.Key.Rule)
 	m.changed(e)
 }
 
-// follows reports whether a problem that began at some time may be the consequence of a gateway's death. A critical one is
-// held back only if the message about the death names it.
+// follows reports whether a problem that began at since may be a consequence of a gateway's death. A critical problem counts
+// only if the message about the death mentions it.
 func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
 	r, after := m.settings.rules.named(k.Rule), since.Sub(cause.since())
 	if r.Severity == critical && (after >= gatherTime || m.settings.silencing(cause, m.cfg.Now()) != "") {
@@ -265,11 +268,11 @@ func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
 	return cause.Key.Rule == ruleDown && r.follows && after > -time.Second && after < causeWindow
 }
 
-// causeOf returns the first alert from which another one follows; nil if there is none. A withdrawn death is no cause,
-// because no message may have named its consequences. The gateways that heard the goodbye send those in their turn.
+// causeOf returns the earliest alert of which e is a consequence, or nil. A death that turned out to be an orderly stop is not a
+// cause: its consequences may not have been mentioned in any message, so the gateways that received the goodbye send them.
 func (m *Manager) causeOf(e *entry) (cause *entry) {
 	for id := range m.settings.members {
-		c := m.ledger.latest[key{Rule: ruleDown, Gateway: id}]
+		c := m.notificationLog.latest[key{Rule: ruleDown, Gateway: id}]
 		if c == nil || m.wasStopped(c) || !c.fires() && m.cfg.Now().Sub(time.UnixMilli(c.Solved)) >= causeWindow {
 			continue
 		}
@@ -296,7 +299,7 @@ func (m *Manager) describe(e *entry) api.ClusterAlert {
 			texts = append(texts, p.text)
 		}
 	}
-	for k, o := range m.ledger.latest {
+	for k, o := range m.notificationLog.latest {
 		if o.fires() && m.follows(k, o.since(), e) {
 			texts = append(texts, o.Raised.Text)
 		}

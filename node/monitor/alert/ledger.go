@@ -16,19 +16,19 @@ import (
 	"gatemesh/node/monitor/alert/notify"
 )
 
-// Bounds of the ledger.
+// Limits of the notification log.
 const (
-	retention   = 30 * day // of solved alerts
-	keptSolved  = 256
-	maxEntries  = 2048
-	maxText     = 400 // characters
-	maxMessages = 4
-	maxTold     = 2 * maxReceivers
+	retention     = 30 * day // of resolved alerts
+	keptSolved    = 256
+	maxEntries    = 2048
+	maxText       = 400 // characters
+	maxMessages   = 4
+	maxDeliveries = 2 * maxReceivers
 
 	day = 24 * time.Hour
 )
 
-// key names a problem.
+// key identifies a problem.
 type key struct {
 	Rule    string            `cbor:"1,keyasint"`
 	Gateway cluster.GatewayID `cbor:"2,keyasint"`           // zero: the whole cluster
@@ -37,24 +37,25 @@ type key struct {
 
 func (k key) isGone() bool { return k.Rule == ruleDown || k.Rule == ruleCutOff || k.Rule == ruleAbsent }
 
-// entry is one episode of a problem. Copies merge to the same in any order.
+// entry is one occurrence of a problem. Replicas of an entry converge in any merge order.
 type entry struct {
 	Key     key    `cbor:"1,keyasint"`
 	Episode uint64 `cbor:"2,keyasint"`
 	Raised  raised `cbor:"3,keyasint"`
-	Solved  int64  `cbor:"4,keyasint,omitempty"` // milliseconds since 1970; 0: it fires
-	// Moot says that a receiver which has not heard of it need not: it was solved while it was held back, or was no death.
-	Moot bool            `cbor:"5,keyasint,omitempty"`
-	Told map[string]told `cbor:"6,keyasint,omitempty"` // by the key of a receiver
+	Solved  int64  `cbor:"4,keyasint,omitempty"` // Unix milliseconds; 0: firing
+	// Moot means that receivers not yet notified need no notification: the alert was resolved while suppressed, or the gateway
+	// never died.
+	Moot       bool                `cbor:"5,keyasint,omitempty"`
+	Deliveries map[string]delivery `cbor:"6,keyasint,omitempty"` // by receiver key
 
 	id string
 }
 
-// raised is what the gateway knew that raised an alert. Of several the first counts.
+// raised holds the details recorded when an alert was raised. If several gateways raised it, the earliest wins.
 type raised struct {
 	Since    int64             `cbor:"1,keyasint"` // milliseconds since 1970
 	By       cluster.GatewayID `cbor:"2,keyasint"`
-	Run      uint64            `cbor:"3,keyasint,omitempty"` // of the gateway that is gone; 0: unknown
+	Run      uint64            `cbor:"3,keyasint,omitempty"` // run ID of the gateway that is gone; 0: unknown
 	Category string            `cbor:"4,keyasint"`
 	Severity string            `cbor:"5,keyasint"`
 	Name     string            `cbor:"6,keyasint,omitempty"` // of Key.Gateway
@@ -62,35 +63,35 @@ type raised struct {
 	Hint     string            `cbor:"8,keyasint,omitempty"`
 }
 
-// told is what a receiver has heard of an alert.
-type told struct {
-	Messages string `cbor:"1,keyasint"`           // IDs of those that said "firing", sorted, with spaces between; one but for a split
-	Solved   bool   `cbor:"2,keyasint,omitempty"` // under all of them
+// delivery records what a receiver has been sent about an alert.
+type delivery struct {
+	Messages string `cbor:"1,keyasint"`           // IDs of the "firing" messages, sorted and space-separated; several only after a partition
+	Solved   bool   `cbor:"2,keyasint,omitempty"` // all of them were resolved
 }
 
-func (t told) ids() []string { return strings.Fields(t.Messages) }
+func (t delivery) ids() []string { return strings.Fields(t.Messages) }
 
-func (t told) merge(o told) told {
+func (t delivery) merge(o delivery) delivery {
 	ids := slices.Compact(slices.Sorted(slices.Values(append(t.ids(), o.ids()...))))
 	all := strings.Join(ids[:min(len(ids), maxMessages)], " ")
-	return told{all, t.Solved && t.Messages == all || o.Solved && o.Messages == all}
+	return delivery{all, t.Solved && t.Messages == all || o.Solved && o.Messages == all}
 }
 
 func (e *entry) fires() bool      { return e.Solved == 0 }
 func (e *entry) since() time.Time { return time.UnixMilli(e.Raised.Since).UTC() }
 
-func (e *entry) solve(now time.Time) { e.Solved = max(now.UnixMilli(), e.Raised.Since) }
+func (e *entry) resolve(now time.Time) { e.Solved = max(now.UnixMilli(), e.Raised.Since) }
 
-// tell notes what a receiver has heard, and reports whether that is news.
-func (e *entry) tell(receiver string, t told) bool {
-	was := e.Told[receiver]
+// markDelivered records a delivery to a receiver, and reports whether the entry changed.
+func (e *entry) markDelivered(receiver string, t delivery) bool {
+	was := e.Deliveries[receiver]
 	t = was.merge(t)
-	if e.Told == nil {
-		e.Told = map[string]told{}
+	if e.Deliveries == nil {
+		e.Deliveries = map[string]delivery{}
 	}
-	e.Told[receiver] = t
-	if len(e.Told) > maxTold {
-		delete(e.Told, slices.Max(slices.Collect(maps.Keys(e.Told))))
+	e.Deliveries[receiver] = t
+	if len(e.Deliveries) > maxDeliveries {
+		delete(e.Deliveries, slices.Max(slices.Collect(maps.Keys(e.Deliveries))))
 	}
 	return t != was
 }
@@ -114,30 +115,30 @@ var (
 	validMessages = regexp.MustCompile(`^\w{1,16}( \w{1,16}){0,3}$`)
 )
 
-// valid reports whether an entry from outside is within bounds, and its texts fit a header and a terminal.
+// valid reports whether an entry from a peer or the file is within limits, and its texts are safe in a header and on a terminal.
 func (e *entry) valid() bool {
 	const year9999 = 253402300799999
 	r := e.Raised
 	ok := validName.MatchString(e.Key.Rule) && validName.MatchString(r.Category) && slices.Contains(api.Severities, r.Severity) &&
-		r.Since > 0 && e.Solved >= 0 && max(r.Since, e.Solved) < year9999 && e.Episode < 1<<62 && len(e.Told) <= maxTold
+		r.Since > 0 && e.Solved >= 0 && max(r.Since, e.Solved) < year9999 && e.Episode < 1<<62 && len(e.Deliveries) <= maxDeliveries
 	for _, text := range []string{e.Key.Thing, r.Name, r.Text, r.Hint} {
 		ok = ok && text == notify.Line(text, maxText)
 	}
-	for receiver, t := range e.Told {
+	for receiver, t := range e.Deliveries {
 		ok = ok && (receiver == history || validName.MatchString(receiver)) && validMessages.MatchString(t.Messages)
 	}
 	return ok
 }
 
-// ledger is the alerts of a cluster, and who has heard of them.
-type ledger struct {
+// notificationLog holds a cluster's alerts and their delivery state.
+type notificationLog struct {
 	cluster string
 	entries map[string]*entry // by ID
 	latest  map[key]*entry
 }
 
-func newLedger(cluster string) *ledger {
-	return &ledger{cluster: cluster, entries: map[string]*entry{}, latest: map[key]*entry{}}
+func newNotificationLog(cluster string) *notificationLog {
+	return &notificationLog{cluster: cluster, entries: map[string]*entry{}, latest: map[key]*entry{}}
 }
 
 func digest(parts ...string) string {
@@ -145,21 +146,21 @@ func digest(parts ...string) string {
 	return hex.EncodeToString(sum[:8])
 }
 
-func (l *ledger) idOf(k key, episode uint64) string {
+func (l *notificationLog) idOf(k key, episode uint64) string {
 	return digest(l.cluster, k.Rule, k.Gateway.String(), k.Thing, fmt.Sprint(episode))
 }
 
-// firing returns the alert of a problem; nil if it has none.
-func (l *ledger) firing(k key) *entry {
+// firing returns the firing alert for a problem, or nil.
+func (l *notificationLog) firing(k key) *entry {
 	if e := l.latest[k]; e != nil && e.fires() {
 		return e
 	}
 	return nil
 }
 
-// raise begins the next episode of a problem; nil if the ledger is full. Gateways that do so at once get the same ID. The
-// first episode has the day in its number, so that an ID does not come again after the ledger has forgotten it.
-func (l *ledger) raise(k key, r raised) *entry {
+// raise starts the next episode of a problem, or returns nil if the log is full. Gateways that raise it concurrently get the
+// same ID. The first episode number includes the day, so that an ID is not reused after it has been pruned.
+func (l *notificationLog) raise(k key, r raised) *entry {
 	episode := uint64(r.Since/day.Milliseconds()) << 20
 	if last := l.latest[k]; last != nil {
 		episode = last.Episode + 1
@@ -168,8 +169,8 @@ func (l *ledger) raise(k key, r raised) *entry {
 	return e
 }
 
-// merge takes a copy of an entry. It returns the ledger's own, and whether that has changed; nil if the ledger is full.
-func (l *ledger) merge(in entry) (e *entry, changed bool) {
+// merge merges a replica of an entry. It returns the log's own entry and whether that changed, or nil if the log is full.
+func (l *notificationLog) merge(in entry) (e *entry, changed bool) {
 	id := l.idOf(in.Key, in.Episode)
 	if e = l.entries[id]; e == nil {
 		if len(l.entries) >= maxEntries {
@@ -184,8 +185,8 @@ func (l *ledger) merge(in entry) (e *entry, changed bool) {
 	if in.Solved > e.Solved || in.Moot && !e.Moot {
 		e.Solved, e.Moot, changed = max(e.Solved, in.Solved), e.Moot || in.Moot, true
 	}
-	for receiver, t := range in.Told {
-		changed = e.tell(receiver, t) || changed
+	for receiver, t := range in.Deliveries {
+		changed = e.markDelivered(receiver, t) || changed
 	}
 	if last := l.latest[e.Key]; last == nil || last.Episode < e.Episode {
 		l.latest[e.Key] = e
@@ -193,14 +194,14 @@ func (l *ledger) merge(in entry) (e *entry, changed bool) {
 	return e, changed
 }
 
-// flaps reports whether a problem has come three times within the last hour.
-func (l *ledger) flaps(e *entry, now time.Time) bool {
+// flaps reports whether a problem has occurred three times within the last hour.
+func (l *notificationLog) flaps(e *entry, now time.Time) bool {
 	third := l.entries[l.idOf(e.Key, e.Episode-2)]
 	return third != nil && now.Sub(third.since()) < time.Hour
 }
 
-// sorted returns the entries that fit, the oldest first.
-func (l *ledger) sorted(fits func(*entry) bool) (all []*entry) {
+// sorted returns the entries that satisfy fits, oldest first.
+func (l *notificationLog) sorted(fits func(*entry) bool) (all []*entry) {
 	for _, e := range l.entries {
 		if fits(e) {
 			all = append(all, e)
@@ -214,8 +215,9 @@ func compareEntries(a, b *entry) int {
 	return cmp.Or(cmp.Compare(a.Raised.Since, b.Raised.Since), cmp.Compare(a.id, b.id))
 }
 
-// prune forgets solved alerts that are old or too many. The last episode of a problem stays until raise cannot repeat its number.
-func (l *ledger) prune(now time.Time) {
+// prune deletes resolved alerts that are too old or too many. A problem's last episode is kept until raise can no longer reuse
+// its number.
+func (l *notificationLog) prune(now time.Time) {
 	solved := l.sorted(func(e *entry) bool { return !e.fires() })
 	for i, e := range solved {
 		age, last := now.Sub(time.UnixMilli(e.Solved)), l.latest[e.Key] == e

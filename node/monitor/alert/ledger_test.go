@@ -21,15 +21,15 @@ func raisedAt(at time.Time, by byte) raised {
 func TestCopiesMergeInAnyOrder(t *testing.T) {
 	k, now := key{Rule: "disk-full"}, time.Now()
 	copies := []entry{
-		{Key: k, Episode: 1, Raised: raisedAt(now, 2), Told: map[string]told{"a": {Messages: "y"}}},
-		{Key: k, Episode: 1, Raised: raisedAt(now, 1), Told: map[string]told{"a": {"z", true}, "b": {Messages: "z"}}, Solved: 5},
+		{Key: k, Episode: 1, Raised: raisedAt(now, 2), Deliveries: map[string]delivery{"a": {Messages: "y"}}},
+		{Key: k, Episode: 1, Raised: raisedAt(now, 1), Deliveries: map[string]delivery{"a": {"z", true}, "b": {Messages: "z"}}, Solved: 5},
 		{Key: k, Episode: 1, Raised: raisedAt(now.Add(time.Second), 0), Solved: 7, Moot: true},
 		{Key: k, Episode: 2, Raised: raisedAt(now, 3)},
 	}
-	want := entry{Key: k, Episode: 1, Raised: raisedAt(now, 1), Solved: 7, Moot: true, Told: map[string]told{"a": {"y z", false}, "b": {Messages: "z"}}}
+	want := entry{Key: k, Episode: 1, Raised: raisedAt(now, 1), Solved: 7, Moot: true, Deliveries: map[string]delivery{"a": {"y z", false}, "b": {Messages: "z"}}}
 	for range 50 {
 		rand.Shuffle(len(copies), reflect.Swapper(copies))
-		l := newLedger("c")
+		l := newNotificationLog("c")
 		for i, e := range slices.Concat(copies, copies) {
 			if _, changed := l.merge(e); changed && i >= len(copies) {
 				t.Fatalf("%+v is news twice", e)
@@ -41,15 +41,15 @@ func TestCopiesMergeInAnyOrder(t *testing.T) {
 	}
 }
 
-func TestLedgerIsBoundedAndRepeatsNoID(t *testing.T) {
-	l, ids, now := newLedger("c"), map[string]bool{}, time.Now()
+func TestNotificationLogIsBoundedAndRepeatsNoID(t *testing.T) {
+	l, ids, now := newNotificationLog("c"), map[string]bool{}, time.Now()
 	for i := range 600 {
 		if now = now.Add(time.Minute); i%400 == 0 {
 			now = now.Add(2 * retention)
 		}
 		l.prune(now)
 		e := l.raise(key{Rule: "disk-full"}, raisedAt(now, 1))
-		if e.solve(now); ids[e.id] || len(l.entries) > keptSolved+1 {
+		if e.resolve(now); ids[e.id] || len(l.entries) > keptSolved+1 {
 			t.Fatalf("episode %d: ID %s, %d entries", i, e.id, len(l.entries))
 		}
 		ids[e.id] = true
@@ -87,11 +87,11 @@ func TestEveryProblemHasARule(t *testing.T) {
 }
 
 func FuzzUpdate(f *testing.F) {
-	e := entry{Key: key{Rule: ruleDown}, Raised: raisedAt(time.Now(), 1), Told: map[string]told{history: {Messages: "a"}}}
+	e := entry{Key: key{Rule: ruleDown}, Raised: raisedAt(time.Now(), 1), Deliveries: map[string]delivery{history: {Messages: "a"}}}
 	f.Add(encode(update{Entries: []cbor.RawMessage{encode(e)}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		u, _ := mesh.Decode[update](b)
-		l := newLedger("c")
+		l := newNotificationLog("c")
 		for _, in := range u.validEntries() {
 			if e, _ := l.merge(in); e != nil && (!e.valid() || len(encode(e)) > 32<<10-maxUpdate) {
 				t.Errorf("%+v", e)
@@ -103,7 +103,7 @@ func FuzzUpdate(f *testing.F) {
 func TestDeathThatOthersHaveReported(t *testing.T) {
 	dead := cluster.GatewayID{2}
 	m := &Manager{
-		ledger: newLedger("c"), deaths: map[cluster.GatewayID]death{dead: {run: 7}},
+		notificationLog: newNotificationLog("c"), deaths: map[cluster.GatewayID]death{dead: {run: 7}},
 		settings: &settings{rules: catalogue, members: map[cluster.GatewayID]string{dead: "b"}},
 	}
 	e := entry{Key: key{Rule: ruleDown, Gateway: dead}, Episode: 1, Raised: raisedAt(time.Now(), 1), Solved: 1}

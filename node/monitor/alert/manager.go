@@ -1,9 +1,9 @@
-// Package alert turns problems that last into alerts, and sees to it that each receiver hears of each once.
+// Package alert turns persistent problems into alerts, and notifies each receiver once of each alert.
 //
-// Every gateway has the whole ledger of alerts, in memory and in a file, and tells the others what it changes. It is not in
-// the store, since it must work while that refuses writes. A gateway raises and solves the alerts of its own problems; the
-// first of the living ones, by ID, those of the cluster. The first also sends. Each of the others does so a while later if
-// the ledger does not say by then that the message has arrived.
+// Every gateway keeps the whole notification log, in memory and in a file, and sends its changes to the others. The log is not
+// in the store, because alerts must work while the store is read-only. Each gateway raises and resolves alerts for its own
+// problems; the live gateway with the lowest ID does so for cluster-wide problems. That gateway also sends the messages. Each
+// other gateway sends them after a delay, unless the log shows by then that they were delivered.
 package alert
 
 import (
@@ -23,12 +23,12 @@ import (
 	"gatemesh/node/monitor/alert/notify"
 )
 
-// Config is what a Manager needs. All fields are required.
+// Config configures a Manager. All fields are required.
 type Config struct {
 	Self    cluster.GatewayID
-	Cluster string // its name
+	Cluster string // the cluster's name
 	Store   *cluster.Store
-	File    string // of the ledger
+	File    string // path of the notification log
 	Now     func() time.Time
 	Log     *slog.Logger
 
@@ -36,55 +36,55 @@ type Config struct {
 	Send    func(context.Context, api.NewReceiver, notify.Message) error
 	Publish func(api.Event)
 
-	// Silenced reports whether the cluster refuses this gateway. Then it raises no alert, and sends only the ends of alerts.
+	// Silenced reports whether the cluster refuses this gateway. It then raises no alerts, and sends only resolutions.
 	Silenced func() bool
 	// Look returns the checks of this gateway, and those of the cluster. It may call the Manager.
 	Look func(Query) (own, shared []api.Check)
-	// Moves returns the last moves of devices.
+	// Moves returns the recent device migrations.
 	Moves func(names map[cluster.GatewayID]string) []api.Move
 }
 
-// Query says which checks are wanted.
+// Query selects the checks that Config.Look returns.
 type Query struct {
-	Shared bool // also those of the cluster
-	// Threshold returns that of the rule for a check, and whether the rule is on.
+	Shared bool // include cluster-wide checks
+	// Threshold returns the threshold of a check's rule, and whether the rule is enabled.
 	Threshold func(check string) (int, bool)
 }
 
-// Manager keeps the alerts of one gateway. Its methods may be called at the same time.
+// Manager runs alerting on one gateway. It is safe for concurrent use.
 type Manager struct {
 	cfg      Config
-	run      uint64        // tells this process from its predecessors
+	run      uint64        // random ID that distinguishes this process from earlier ones
 	wakeup   chan struct{} // capacity 1
 	unsaved  chan struct{} // capacity 1
 	stale    atomic.Bool   // settings differ from the store
-	reading  sync.Mutex    // held while they are read
-	changing sync.Mutex    // held from reading the settings until a change of them is written
+	reading  sync.Mutex    // held while the settings are read
+	changing sync.Mutex    // held during a read-modify-write of the settings
 
-	mu        sync.Mutex // guards the fields below
-	settings  *settings  // replaced, never changed; under reading, too
-	ledger    *ledger
-	peers     map[cluster.GatewayID]*peer   // that are linked
-	deaths    map[cluster.GatewayID]death   // that this gateway has seen, and that have no alert yet
-	goodbyes  map[cluster.GatewayID]goodbye // the last that this gateway has heard from each
-	started   time.Time                     // when Run began, or the process last woke from a stall
-	cutOff    bool                          // as of the last pass, see judgeReach
-	doubtEnds time.Time                     // of what it sees of the cluster, after it was outnumbered
-	nextLook  time.Time
-	looked    map[key]problem      // as of the last look
-	shared    bool                 // the last look included the cluster's checks
-	waiting   map[key]problem      // problems without an alert
-	gone      map[string]time.Time // since when the problem of a firing alert is gone
-	outboxes  map[string]*outbox   // by receiver
-	counts    Stats
+	mu              sync.Mutex // guards the fields below
+	settings        *settings  // replaced, never modified; writers also hold reading
+	notificationLog *notificationLog
+	peers           map[cluster.GatewayID]*peer   // connected gateways
+	deaths          map[cluster.GatewayID]death   // observed by this gateway, and without an alert yet
+	goodbyes        map[cluster.GatewayID]goodbye // the last one received from each gateway
+	started         time.Time                     // when Run began, or the process last woke from a stall
+	cutOff          bool                          // as of the last pass, see evaluateCutOff
+	doubtEnds       time.Time                     // when its view of the cluster is trusted again, after it was outnumbered
+	nextPoll        time.Time
+	polled          map[key]problem      // as of the last poll
+	shared          bool                 // the last poll included cluster-wide checks
+	waiting         map[key]problem      // problems without an alert
+	gone            map[string]time.Time // by ID of a firing alert: when its problem disappeared
+	outboxes        map[string]*outbox   // by receiver
+	counts          Stats
 }
 
-// New reads the ledger. One that cannot be read counts as empty: the other gateways have it, too.
+// New loads the notification log. An unreadable log counts as empty, since the other gateways have copies.
 func New(cfg Config) *Manager {
 	m := &Manager{
 		cfg: cfg, run: rand.Uint64() | 1,
 		wakeup: make(chan struct{}, 1), unsaved: make(chan struct{}, 1),
-		settings: &settings{rules: catalogue}, ledger: newLedger(cfg.Cluster),
+		settings: &settings{rules: catalogue}, notificationLog: newNotificationLog(cfg.Cluster),
 		peers: map[cluster.GatewayID]*peer{}, deaths: map[cluster.GatewayID]death{}, gone: map[string]time.Time{}, outboxes: map[string]*outbox{},
 		goodbyes: map[cluster.GatewayID]goodbye{},
 	}
@@ -103,32 +103,32 @@ func (m *Manager) onChange(refs []cluster.Ref) {
 	}
 }
 
-// Run works until ctx ends. Without problems it wakes once in lookPeriod.
+// Run evaluates and sends alerts until ctx ends. Without problems it wakes once per pollPeriod.
 func (m *Manager) Run(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	defer func() {
 		if tasks.Wait(); len(m.unsaved) > 0 {
-			_ = m.save() // the other gateways have it, too
+			_ = m.save() // on failure, the other gateways have copies
 		}
 	}()
 	tasks.Go(func() { m.saveLoop(ctx) })
 	m.mu.Lock()
-	m.started, m.nextLook = time.Now(), time.Now().Add(lookPeriod)
+	m.started, m.nextPoll = time.Now(), time.Now().Add(pollPeriod)
 	m.mu.Unlock()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for loop.Wait(ctx, m.wakeup, timer.C) {
 		if _, err := m.current(); err != nil {
-			m.cfg.Log.Warn("settings of alerts not read", "err", err)
+			m.cfg.Log.Warn("cannot read the alert settings", "err", err)
 		}
-		m.lookIfDue()
+		m.pollIfDue()
 		m.mu.Lock()
-		next := alarmClock{now: time.Now(), at: m.nextLook}
+		next := alarmClock{now: time.Now(), at: m.nextPoll}
 		if m.informed(&next) {
 			if m.cfg.Silenced() {
 				m.withdraw()
 			} else {
-				m.judge(&next)
+				m.evaluate(&next)
 			}
 			m.dispatch(ctx, &tasks, &next)
 		}
@@ -139,10 +139,10 @@ func (m *Manager) Run(ctx context.Context) error {
 	return nil
 }
 
-// alarmClock finds the next time at which there is something to do.
+// alarmClock tracks the earliest time at which Run must wake up.
 type alarmClock struct{ now, at time.Time }
 
-// reached reports whether a time has come. If not, the clock is set for it.
+// reached reports whether t has passed. If not, it schedules a wakeup no later than t.
 func (c *alarmClock) reached(t time.Time) bool {
 	if t.After(c.now) && t.Before(c.at) {
 		c.at = t
@@ -150,10 +150,11 @@ func (c *alarmClock) reached(t time.Time) bool {
 	return !t.After(c.now)
 }
 
-// startWait bounds how long a gateway that starts waits for the ledgers of the others.
+// startWait bounds how long a starting gateway waits for the notification logs of its peers.
 const startWait = 3 * time.Second
 
-// informed reports whether the ledger can be acted on: that of a gateway which was away lacks what was sent meanwhile.
+// informed reports whether the notification log is complete enough to act on. After an absence it lacks the deliveries made
+// meanwhile.
 func (m *Manager) informed(next *alarmClock) bool {
 	for id := range m.settings.members {
 		if p := m.peers[id]; id != m.cfg.Self && (p == nil || !p.heard) {
@@ -163,7 +164,7 @@ func (m *Manager) informed(next *alarmClock) bool {
 	return true
 }
 
-// Stats is what a gateway counts of alerts.
+// Stats holds a gateway's alert counters.
 type Stats struct {
 	Warning, Critical int    // alerts that fire in the cluster
 	Sent, Failed      uint64 // attempts of this process to deliver a message
@@ -174,7 +175,7 @@ func (m *Manager) Stats() Stats {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s := m.counts
-	for _, e := range m.ledger.entries {
+	for _, e := range m.notificationLog.entries {
 		if e.fires() && e.Raised.Severity == critical {
 			s.Critical++
 		} else if e.fires() {
@@ -192,7 +193,7 @@ func (m *Manager) List(q api.AlertQuery) ([]api.ClusterAlert, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	all := []api.ClusterAlert{}
-	for _, e := range slices.Backward(m.ledger.sorted(func(e *entry) bool { return q.All || e.fires() })) {
+	for _, e := range slices.Backward(m.notificationLog.sorted(func(e *entry) bool { return q.All || e.fires() })) {
 		a := m.describe(e)
 		if e.fires() {
 			a.SilencedBy = m.settings.silencing(e, m.cfg.Now())
@@ -201,7 +202,7 @@ func (m *Manager) List(q api.AlertQuery) ([]api.ClusterAlert, error) {
 			}
 		}
 		for _, r := range m.settings.receivers {
-			if _, known := e.Told[r.key]; known {
+			if _, known := e.Deliveries[r.key]; known {
 				a.SentTo = append(a.SentTo, r.Name)
 			}
 		}

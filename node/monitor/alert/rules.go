@@ -7,7 +7,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// Rules that this package feeds itself.
+// Rules whose problems this package detects itself.
 const (
 	ruleDown     = "gateway-down"
 	ruleCutOff   = "gateway-cut-off"
@@ -35,14 +35,14 @@ const (
 	maxWait       = 7 * 24 * 60 * minute
 )
 
-// rule is an api.AlertRule, and what cannot be changed of it.
+// rule is an api.AlertRule with its fixed properties.
 type rule struct {
 	api.AlertRule
-	checks   []string // names of the api.Check that it takes; none: any, if there is a result
-	result   string   // that they must have; "": api.Warn or api.Fail
+	checks   []string // names of the checks that it matches; nil: any check, if result is set
+	result   string   // the required result; "": api.Warn or api.Fail
 	limit    int      // greatest Threshold
 	follows  bool     // a gateway's death may cause it
-	perThing bool     // its texts name a thing, and each thing has its own alert
+	perThing bool     // one alert per subject named in the check's text
 }
 
 func newRule(name, category, severity string, wait int, meaning string, checks ...string) rule {
@@ -63,7 +63,7 @@ func (r rule) from(threshold, limit int, unit string) rule {
 
 const warning, critical = api.SeverityWarning, api.SeverityCritical
 
-// catalogue has the defaults. The first rule that fits a check takes it.
+// catalogue lists the default rules. A check belongs to the first rule that matches it.
 var catalogue = []rule{
 	newRule(ruleDown, "cluster", critical, 0, "a gateway has died, or is cut off"),
 	newRule(ruleCutOff, "cluster", critical, 5, "a gateway cannot reach most others: it is cut off, or they have all failed"),
@@ -85,11 +85,11 @@ var catalogue = []rule{
 	newRule("capacity", "tunnels", warning, 5*minute, "the gateways have little room for devices", CheckCapacity).
 		from(90, 100, "% used").consequence(),
 	newRule("dns", "tunnels", warning, 2*minute, "devices cannot look names up", "dns"),
-	newRule("access-rules", "tunnels", warning, minute, "rules have not the effect they should", "rules"),
+	newRule("access-rules", "tunnels", warning, minute, "access rules do not have the intended effect", "rules"),
 	newRule("branches", "tunnels", warning, minute, "a network behind a device is not routed", "branches"),
-	newRule("import", "tunnels", critical, 15*minute, "an import has not ended", "import"),
+	newRule("import", "tunnels", critical, 15*minute, "an import has not finished", "import"),
 	newRule("device-trouble", "tunnels", warning, minute, "a device is locked out, or used twice", "devices").each(),
-	newRule("devices-stranded", "tunnels", critical, 0, "the files of devices name a former gateway, and no running one", "files"),
+	newRule("devices-stranded", "tunnels", critical, 0, "configuration files name a former gateway and no running one", "files"),
 	newRule("devices-dependent", "tunnels", warning, 60*minute, "devices depend on one gateway; reads every session", CheckDependents).
 		consequence().off(),
 
@@ -112,7 +112,7 @@ var catalogue = []rule{
 // rules is the catalogue with the administrator's changes.
 type rules []rule
 
-// named returns the zero rule for one of a later version.
+// named returns a rule by name, or the zero rule if it is unknown, as for a later version's rule.
 func (all rules) named(name string) rule {
 	if i := slices.IndexFunc(all, func(r rule) bool { return r.Name == name }); i >= 0 {
 		return all[i]
@@ -120,7 +120,7 @@ func (all rules) named(name string) rule {
 	return rule{}
 }
 
-// of returns the rule that takes a check; the zero rule if the check is in order.
+// of returns the rule that matches a check, or the zero rule if the check passed.
 func (all rules) of(c api.Check) rule {
 	for _, r := range all {
 		fits := slices.Contains(r.checks, c.Name) || r.checks == nil && r.result != ""
@@ -131,7 +131,7 @@ func (all rules) of(c api.Check) rule {
 	return rule{}
 }
 
-// threshold is [Query.Threshold].
+// threshold implements [Query.Threshold].
 func (all rules) threshold(check string) (int, bool) {
 	r := all.of(api.Check{Name: check, Result: api.Warn})
 	return r.Threshold, r.Enabled

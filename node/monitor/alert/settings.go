@@ -31,10 +31,10 @@ type receiver struct {
 	api.NewReceiver
 	Added time.Time `json:"added"`
 
-	key string // in the ledger; an earlier receiver of the same name had another
+	key string // key in the notification log; differs from that of an earlier receiver of this name
 }
 
-// takes reports whether an alert is for this receiver. That it fails is for the others.
+// takes reports whether an alert is for this receiver. An alert about a failing receiver goes only to the other receivers.
 func (r receiver) takes(e *entry) bool {
 	return (len(r.Categories) == 0 || slices.Contains(r.Categories, e.Raised.Category)) &&
 		(r.Severity != critical || e.Raised.Severity == critical) && (e.Key.Rule != ruleReceiver || e.Key.Thing != r.Name)
@@ -47,12 +47,12 @@ func (r receiver) public() api.Receiver {
 	}
 }
 
-// settings is what the store says.
+// settings is a snapshot of the alert configuration in the store.
 type settings struct {
-	members   map[cluster.GatewayID]string // their names
+	members   map[cluster.GatewayID]string // gateway names
 	rules     rules
 	receivers []receiver
-	suspended []string // names of receivers that do not count
+	suspended []string // names of receivers that are ignored as untrusted or unreadable
 	silences  []api.Silence
 }
 
@@ -115,7 +115,7 @@ func readSettings(store *cluster.Store) (*settings, error) {
 func (m *Manager) change(ctx context.Context, f func(*settings) (setting, summary string, value any, err error)) error {
 	m.changing.Lock()
 	defer m.changing.Unlock()
-	m.stale.Store(true) // subscribers may hear of the last change later than its writer
+	m.stale.Store(true) // the notification of the previous change may still be pending
 	s, err := m.current()
 	if err != nil {
 		return err
@@ -187,7 +187,7 @@ func (m *Manager) Receivers() ([]api.Receiver, error) {
 	all := []api.Receiver{}
 	for _, r := range s.receivers {
 		shown := r.public()
-		for _, e := range m.ledger.sorted(func(e *entry) bool { return e.fires() && e.Key.Rule == ruleReceiver && e.Key.Thing == r.Name }) {
+		for _, e := range m.notificationLog.sorted(func(e *entry) bool { return e.fires() && e.Key.Rule == ruleReceiver && e.Key.Thing == r.Name }) {
 			shown.Problem = notify.Summary(e.public())
 		}
 		if o := m.outboxes[r.key]; o != nil && o.failure != nil {
@@ -196,7 +196,7 @@ func (m *Manager) Receivers() ([]api.Receiver, error) {
 		all = append(all, shown)
 	}
 	for _, name := range s.suspended {
-		all = append(all, api.Receiver{Name: name, Problem: "an evicted gateway, or a later version, has written it"})
+		all = append(all, api.Receiver{Name: name, Problem: "it was written by an evicted gateway or a later version"})
 	}
 	return all, nil
 }
@@ -207,7 +207,7 @@ func checkCategory(name string) error {
 
 func checkReceiver(r api.NewReceiver) error {
 	if !validName.MatchString(r.Name) {
-		return api.Errorf(api.Invalid, "use letters, digits, '-' and '_', 40 at most", "that is no name for a receiver")
+		return api.Errorf(api.Invalid, "use letters, digits, '-' and '_', 40 at most", "that is not a valid receiver name")
 	}
 	for _, c := range r.Categories {
 		if err := checkCategory(c); err != nil {

@@ -18,19 +18,19 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// Kind is the call by which a gateway tells another of entries of its ledger. Request and answer are an update.
+// Kind is the mesh call that replicates entries of the notification log. Request and response are both an update.
 const Kind mesh.Method[update, update] = "alerts"
 
 const (
-	maxUpdate   = 20 << 10 // bytes, to which one more entry may come
+	maxUpdate   = 20 << 10 // bytes; one entry may exceed it
 	callTimeout = 5 * time.Second
 	callRetry   = time.Second
 )
 
-// update is a part of a ledger.
+// update is a batch of notification log entries. It is also the file format.
 type update struct {
 	Run     uint64            `cbor:"1,keyasint,omitempty"`
-	Cluster string            `cbor:"2,keyasint,omitempty"` // in the file
+	Cluster string            `cbor:"2,keyasint,omitempty"` // set only in the file
 	Entries []cbor.RawMessage `cbor:"3,keyasint,omitempty"`
 	More    bool              `cbor:"4,keyasint,omitempty"`
 	Reached []string          `cbor:"5,keyasint,omitempty"` // keys of receivers that a test has reached
@@ -47,25 +47,25 @@ func (u update) validEntries() (entries []entry) {
 }
 
 func encode(v any) []byte {
-	b, _ := cbor.Marshal(v) // numbers and strings
+	b, _ := cbor.Marshal(v) // cannot fail for these types
 	return b
 }
 
-// peer is another gateway, for the life of one link.
+// peer is the replication state for another gateway, for the life of one link.
 type peer struct {
 	answered bool // run is known
-	heard    bool // it has sent its whole ledger
+	heard    bool // it has sent its whole log
 	run      uint64
 
 	unsent  map[string]bool // IDs of entries
 	reached []string        // see update
-	greeted bool            // it has had a call
+	greeted bool            // a call to it has succeeded
 	busy    bool
 	retry   time.Time
 }
 
-// OnPeer takes an event of the mesh; draining says whether that gateway was, and doubtful that this one may be cut off
-// instead. It may wait for a pass of Run.
+// OnPeer handles a mesh event. draining says that the peer was draining, and doubtful that this gateway may be the one that is
+// cut off. It may block during a pass of Run.
 func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 	if e.Kind == mesh.Heartbeat {
 		return
@@ -75,13 +75,13 @@ func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 	defer loop.Wake(m.wakeup)
 	id := cluster.GatewayID(e.Member.ID)
 	switch p := m.peers[id]; e.Kind {
-	case mesh.Up, mesh.Synced: // also after a link was replaced, which may lead to another process
+	case mesh.Up, mesh.Synced: // also after a link was replaced: the peer may have restarted
 		fresh := &peer{unsent: map[string]bool{}}
 		if p != nil {
 			fresh.answered, fresh.heard, fresh.run = p.answered, p.heard, p.run
 		}
 		m.peers[id] = fresh
-		for id := range m.ledger.entries {
+		for id := range m.notificationLog.entries {
 			fresh.unsent[id] = true
 		}
 	case mesh.Down, mesh.Left:
@@ -94,9 +94,9 @@ func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 			if doubtful {
 				m.doubtEnds = time.Now().Add(rejoinTime)
 			}
-			m.lookWithin(gatherTime / 2) // for the consequences
+			m.pollWithin(gatherTime / 2) // to detect the consequences
 		}
-		for _, e := range m.ledger.entries { // it may have told only some
+		for _, e := range m.notificationLog.entries { // the peer may have sent its changes to only some gateways
 			if e.fires() || m.cfg.Now().Sub(time.UnixMilli(e.Solved)) < time.Minute {
 				m.changed(e)
 			}
@@ -112,7 +112,7 @@ func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 	}
 }
 
-// living returns the gateways that take part, this one included.
+// living returns the live gateways, including this one.
 func (m *Manager) living() []cluster.GatewayID {
 	all := []cluster.GatewayID{m.cfg.Self}
 	for id, p := range m.peers {
@@ -123,14 +123,15 @@ func (m *Manager) living() []cluster.GatewayID {
 	return all
 }
 
-// rank returns how many living gateways but one come before this one; -1 if that one is this one.
+// rank returns this gateway's position by ID among the live gateways, leaving out the given gateway. It returns -1 if the given
+// gateway is this one.
 func (m *Manager) rank(but cluster.GatewayID) int {
 	all := slices.DeleteFunc(m.living(), func(id cluster.GatewayID) bool { return id == but })
 	slices.SortFunc(all, compareNodes)
 	return slices.Index(all, m.cfg.Self)
 }
 
-// changed has an entry saved, and sent to all.
+// changed schedules an entry to be saved and sent to all peers.
 func (m *Manager) changed(e *entry) {
 	for _, p := range m.peers {
 		p.unsent[e.id] = true
@@ -138,7 +139,7 @@ func (m *Manager) changed(e *entry) {
 	loop.Wake(m.unsaved)
 }
 
-// share begins a call to each gateway that lacks something.
+// share starts a call to each peer that has pending updates.
 func (m *Manager) share(ctx context.Context, tasks *sync.WaitGroup, next *alarmClock) {
 	for id, p := range m.peers {
 		if p.busy || p.greeted && len(p.unsent)+len(p.reached) == 0 || !next.reached(p.retry) {
@@ -148,7 +149,7 @@ func (m *Manager) share(ctx context.Context, tasks *sync.WaitGroup, next *alarmC
 		p.reached = nil
 		var ids []string
 		for id := range p.unsent {
-			if e := m.ledger.entries[id]; e != nil {
+			if e := m.notificationLog.entries[id]; e != nil {
 				b := encode(e)
 				u.Entries, ids, size = append(u.Entries, b), append(ids, id), size+len(b)
 			}
@@ -197,27 +198,28 @@ func (m *Manager) OnCall(_ context.Context, from mesh.GatewayID, u update) (upda
 	return update{Run: m.run}, nil
 }
 
-// merge takes an entry of another gateway.
+// merge merges an entry from another gateway.
 func (m *Manager) merge(in entry) {
-	var was map[string]told
-	known := m.ledger.entries[m.ledger.idOf(in.Key, in.Episode)]
+	var was map[string]delivery
+	known := m.notificationLog.entries[m.notificationLog.idOf(in.Key, in.Episode)]
 	if known != nil {
-		was = maps.Clone(known.Told)
+		was = maps.Clone(known.Deliveries)
 	}
-	e, changed := m.ledger.merge(in)
+	e, changed := m.notificationLog.merge(in)
 	if !changed {
 		return
 	}
 	loop.Wake(m.unsaved)
-	// Another gateway was first. Its alert may be solved before this one, which has just started, judges or sees the return.
+	// Another gateway raised the alert first. Forget the local death: the alert may be resolved before this gateway, if it has
+	// just started, evaluates it or sees the return.
 	if e.Key.Rule == ruleDown && (known == nil && e.fires() || e.Raised.Run == m.deaths[e.Key.Gateway].run) {
 		delete(m.deaths, e.Key.Gateway)
 	}
 	if known == nil && e.fires() && !e.Key.isGone() {
-		m.lookWithin(gatherTime / 4) // see othersHave
+		m.pollWithin(gatherTime / 4) // see othersHave
 	}
 	for _, r := range m.settings.receivers {
-		if o := m.outboxes[r.key]; o != nil && e.Told[r.key] != was[r.key] {
+		if o := m.outboxes[r.key]; o != nil && e.Deliveries[r.key] != was[r.key] {
 			o.failure = nil
 		}
 	}
@@ -230,16 +232,16 @@ func (m *Manager) load() {
 		err = cbor.Unmarshal(b, &u)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		m.cfg.Log.Warn("saved alerts not read", "err", err)
+		m.cfg.Log.Warn("cannot read the saved alerts", "err", err)
 	}
 	if u.Cluster == m.cfg.Cluster {
 		for _, e := range u.validEntries() {
-			m.ledger.merge(e)
+			m.notificationLog.merge(e)
 		}
 	}
 }
 
-// saveLoop writes the ledger after changes, apart from Run: a slow or full disk delays no alert.
+// saveLoop writes the notification log after changes. It runs separately, so that a slow or full disk delays no alert.
 func (m *Manager) saveLoop(ctx context.Context) {
 	var retry <-chan time.Time
 	for loop.Wait(ctx, m.unsaved, retry) {
@@ -248,7 +250,7 @@ func (m *Manager) saveLoop(ctx context.Context) {
 			m.cfg.Log.Warn("alerts not saved", "err", err)
 		}
 		if retry = nil; err != nil {
-			retry = time.After(lookPeriod)
+			retry = time.After(pollPeriod)
 		}
 	}
 }
@@ -256,7 +258,7 @@ func (m *Manager) saveLoop(ctx context.Context) {
 func (m *Manager) save() error {
 	u := update{Cluster: m.cfg.Cluster}
 	m.mu.Lock()
-	for _, e := range m.ledger.entries {
+	for _, e := range m.notificationLog.entries {
 		u.Entries = append(u.Entries, encode(e))
 	}
 	m.mu.Unlock()

@@ -11,7 +11,7 @@ import (
 	"gatemesh/node/monitor/alert/notify"
 )
 
-// silencing returns the ID of a silence that holds an alert back; "" if none does.
+// silencing returns the ID of a silence that suppresses an alert, or "".
 func (s *settings) silencing(e *entry, now time.Time) string {
 	fits := func(want, is string) bool { return want == "" || want == is }
 	for _, x := range s.silences {
@@ -47,7 +47,7 @@ func (m *Manager) AddSilence(ctx context.Context, n api.NewSilence) (x api.Silen
 
 func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, err error) {
 	if n.Seconds < 1 || n.Seconds > int(maxSilence.Seconds()) {
-		return x, api.Errorf(api.Invalid, "to be rid of a rule, use `gatemesh alert rule set NAME --off`", "a silence lasts from a second to 90 days")
+		return x, api.Errorf(api.Invalid, "to disable a rule, use `gatemesh alert rule set NAME --off`", "a silence lasts from a second to 90 days")
 	}
 	if n.Rule != "" {
 		err = checkRule(n.Rule)

@@ -13,19 +13,19 @@ import (
 	"gatemesh/node/api"
 )
 
-// result is what came of asking a gateway.
+// result is one gateway's report, or the error from fetching it.
 type result struct {
 	gateway string
 	report  []byte
 	err     error
 }
 
-// top is the directory that holds all of an archive.
+// top is the archive's top-level directory.
 const top = "gatemesh-diagnostics/"
 
 var unfitForPath = regexp.MustCompile(`^\.|[^\w.-]`)
 
-// pack returns the archive of results. It unpacks one report at a time.
+// pack builds the archive from results, decoding one report at a time.
 func pack(results []result, now time.Time, keepNames bool) (api.Archive, error) {
 	a := api.Archive{Made: now.UTC().Truncate(time.Second), Privacy: privacy(keepNames)}
 	var b bytes.Buffer
@@ -68,7 +68,7 @@ func pack(results []result, now time.Time, keepNames bool) (api.Archive, error) 
 	return a, nil
 }
 
-// privacy says what a scrubber does.
+// privacy describes for the reader what was removed or pseudonymized.
 func privacy(keepNames bool) []string {
 	const (
 		out      = "Left out: keys, tokens, passwords, quoted input, paths of URLs, the environment, the list of devices, the audit log."

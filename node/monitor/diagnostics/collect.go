@@ -20,7 +20,7 @@ const Kind mesh.Method[Request, []byte] = "diagnostics"
 // Request asks for a piece of a report.
 type Request struct {
 	options
-	Offset int `json:"offset"` // 0 has the report made
+	Offset int `json:"offset"` // 0 starts a new report
 }
 
 // Valid is for [mesh.Decode].
@@ -30,42 +30,43 @@ const (
 	pieceSize      = 32 << 10 // bytes; heartbeats share the connection
 	gatewayTimeout = 25 * time.Second
 	totalTimeout   = 90 * time.Second
-	atOnce         = 16 // gateways that are asked
+	atOnce         = 16 // gateways queried concurrently
 )
 
-// Config is what a Collector reports of its own gateway. All fields are required.
+// Config supplies the contents of this gateway's report. All fields are required.
 type Config struct {
 	Parts []Part
 	Known func(context.Context) (Known, error)
 	Now   func() time.Time
 }
 
-// Gateway is one whose report belongs in the archive.
+// Gateway is a gateway whose report belongs in the archive.
 type Gateway struct {
 	Name string
-	// Call makes a call of Kind; nil: it is this gateway.
+	// Call makes a mesh call of Kind to the gateway. It is nil for this gateway.
 	Call func(context.Context, Request) ([]byte, error)
 }
 
-// Collector makes archives, and this gateway's reports for those of others.
+// Collector builds archives, and serves this gateway's report to other gateways.
 type Collector struct {
 	cfg        Config
 	collecting sync.Mutex // held during Collect
 
 	mu      sync.Mutex                  // guards offered
-	offered map[mesh.GatewayID]*offered // by who fetches it
+	offered map[mesh.GatewayID]*offered // by requesting gateway
 }
 
 // offered is a report that another gateway fetches.
 type offered struct {
 	key    [32]byte
-	report []byte // nil: it is being made
+	report []byte // nil: still being generated
 }
 
 // New returns a Collector.
 func New(cfg Config) *Collector { return &Collector{cfg: cfg, offered: map[mesh.GatewayID]*offered{}} }
 
-// Collect returns the archive of gateways. One that does not report is named in it. There is one collection at a time.
+// Collect returns an archive of the gateways' reports, noting any gateway that did not report. Only one collection runs at a
+// time.
 func (c *Collector) Collect(ctx context.Context, gateways []Gateway, keepNames bool) (api.Archive, error) {
 	if !c.collecting.TryLock() {
 		return api.Archive{}, api.Errorf(api.TooMany, "try again in a minute", "this gateway is collecting diagnostics already")
@@ -95,7 +96,7 @@ func (c *Collector) Collect(ctx context.Context, gateways []Gateway, keepNames b
 	return pack(results, c.cfg.Now(), keepNames)
 }
 
-// fetch returns the report of another gateway. Its errors have no words of that one: nobody has scrubbed them.
+// fetch returns another gateway's report. It does not pass on that gateway's error texts, which are not scrubbed.
 func fetch(ctx context.Context, g Gateway, o options) (report []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, gatewayTimeout)
 	defer cancel()
@@ -136,7 +137,7 @@ func (c *Collector) Handle(ctx context.Context, from mesh.GatewayID, q Request) 
 	return rest[:min(len(rest), pieceSize)], nil
 }
 
-// offer makes the report for a gateway, unless one is being made for it.
+// offer generates the report for a requesting gateway. It fails if one is already being generated for that gateway.
 func (c *Collector) offer(ctx context.Context, to mesh.GatewayID, opts options) error {
 	o := &offered{key: opts.Key}
 	c.mu.Lock()

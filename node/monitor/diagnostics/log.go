@@ -19,8 +19,8 @@ const (
 	lineOverhead, attrOverhead = 96, 40 // the structs themselves
 )
 
-// Log keeps the lines of the last hour in memory, from level Info on. When it is full, the message that takes the most room
-// loses its oldest line, so that a flood pushes out only itself. It has no timer.
+// Log keeps the last hour of log lines in memory, at level Info and above. When it is full, it drops the oldest line of the
+// message that uses the most space, so that a flood displaces only its own lines. It uses no timer.
 type Log struct {
 	now func() time.Time
 
@@ -28,7 +28,7 @@ type Log struct {
 	messages map[string]*sameMessage
 	size     int
 	count    uint64 // of all lines so far
-	lost     int    // dropped lines of which no later line tells
+	lost     int    // dropped lines that are not counted in any line.dropped
 }
 
 type sameMessage struct {
@@ -42,12 +42,12 @@ type line struct {
 	level   slog.Level
 	message string
 	attrs   []attr
-	dropped int // earlier lines with this message
+	dropped int // earlier lines with this message that were dropped
 }
 
 type attr struct {
 	key, value string
-	plain      bool // a number, truth value, time or duration
+	plain      bool // a number, boolean, time or duration
 }
 
 func (l line) size() int {
@@ -113,13 +113,13 @@ func (l *Log) shift(m *sameMessage) line {
 	return x
 }
 
-// excerpt is what a Log holds at one time.
+// excerpt is a snapshot of a Log.
 type excerpt struct {
 	lines   []line // oldest first
 	dropped int
 }
 
-// Read is that of a [Part].
+// Read implements Part.Read for the log.
 func (l *Log) Read(context.Context) (any, error) {
 	l.mu.Lock()
 	e, now := excerpt{dropped: l.lost}, l.now()
@@ -136,7 +136,7 @@ func (l *Log) Read(context.Context) (any, error) {
 // handler is the [slog.Handler] of a Log.
 type handler struct {
 	log   *Log
-	group string // stands before each key
+	group string // prefix of each key
 	attrs []attr
 }
 
@@ -175,7 +175,7 @@ func (h handler) attr(a slog.Attr) attr {
 	}
 }
 
-// shorten cuts a text to maxValue bytes, between words: a scrubber would not know half a key.
+// shorten truncates text to maxValue bytes at a word boundary, because the scrubber would not recognize half a key.
 func shorten(text string) string {
 	if len(text) <= maxValue {
 		return text

@@ -14,13 +14,13 @@ import (
 
 const timeFormat = "2006-01-02T15:04:05.000Z"
 
-// Text is the content of a [Part] that is lines for people.
+// Text is the content of a [Part] in plain text.
 type Text string
 
 // Metrics is the content of a [Part] in the text format of Prometheus.
 type Metrics string
 
-// stacks is the goroutines. It has nothing but names from the program's source.
+// stacks is a goroutine dump. It contains only names from the program's source.
 type stacks string
 
 // render returns the content of a Part as a file.
@@ -48,16 +48,16 @@ func (s *scrubber) render(content any) (string, error) {
 	return b.String(), nil
 }
 
-// Both match what stands before a string, the key in that, and the string.
+// The groups of both patterns are the text before a string, the key within that text, and the string.
 var (
 	jsonString  = regexp.MustCompile(`(?m)^( *(?:"([\w-]+)": )?)("(?:[^"\\]|\\.)*")`)
 	metricLabel = regexp.MustCompile(`([{,](\w+)=)("(?:[^"\\]|\\.)*")`)
 )
 
-// personal are the fields of JSON and the labels of metrics whose value is a name as a whole, or somebody's own words.
+// personal lists the JSON fields and metric labels whose whole value is a name or free text.
 var personal = strings.Fields("device owner user by note comment")
 
-// values scrubs the strings of a document. Keys and numbers come from the program, and stay.
+// values scrubs the string values of a document. Keys and numbers come from the program and are kept.
 func (s *scrubber) values(pattern *regexp.Regexp, document string) string {
 	return pattern.ReplaceAllStringFunc(document, func(match string) string {
 		m, scrub := pattern.FindStringSubmatch(match), s.text
@@ -66,13 +66,13 @@ func (s *scrubber) values(pattern *regexp.Regexp, document string) string {
 		}
 		var value string
 		if json.Unmarshal([]byte(m[3]), &value) != nil {
-			value = m[3] // hidden for its quotes
+			value = m[3] // keep the quotes, so that the scrubber hides it
 		}
 		return m[1] + strconv.Quote(scrub(value))
 	})
 }
 
-// Keys of the log whose values are shown. Under any other key only numbers, times and truth values are.
+// Log keys whose values are shown. Under other keys, only numbers, times and booleans are shown.
 var (
 	logTexts = strings.Fields(`
 		action addr address addresses admin at authority cluster component dataplane dir domain endpoint err error fingerprint for
@@ -108,13 +108,13 @@ func (s *scrubber) logValue(a attr) string {
 		return a.value
 	case slices.Contains(logTexts, a.key):
 		return s.text(a.value)
-	case slices.Contains(logNames, a.key), a.key == "user" && s.names[strings.ToLower(a.value)]: // else it may be a password
+	case slices.Contains(logNames, a.key), a.key == "user" && s.names[strings.ToLower(a.value)]: // an unknown user name may be a mistyped password
 		return s.name(a.value)
 	}
 	return s.pseudonym("hidden", a.value)
 }
 
-// learnDevices adds the devices of a log to the known names: they may have been removed since.
+// learnDevices adds the device names in a log to the known names, since those devices may have been removed.
 func (s *scrubber) learnDevices(e excerpt) {
 	for _, l := range e.lines {
 		for _, a := range l.attrs {
@@ -130,8 +130,8 @@ var (
 	stackFrame = regexp.MustCompile(`^#\s+0x\w+\s+(\S+)\+0x\w+\s+.*/([^/]+:\d+)\n`)
 )
 
-// Goroutines is the Read of a [Part] with the stacks of this process: functions and lines, without arguments, labels or the
-// directories in which the program was built.
+// Goroutines is a Part.Read that returns this process's stacks: functions and lines, without arguments, labels or build
+// directories.
 func Goroutines(context.Context) (any, error) {
 	var profile, out bytes.Buffer
 	if err := pprof.Lookup("goroutine").WriteTo(&profile, 1); err != nil {

@@ -38,15 +38,15 @@ type options struct {
 	KeepNames bool     `json:"keep_names"`
 }
 
-// reportFile is a Part that was read and scrubbed. A report is those of one gateway, as JSON in gzip.
+// reportFile is a Part after reading and scrubbing. A report is the gzipped JSON array of one gateway's files.
 type reportFile struct {
 	Name    string `json:"name"`
 	Content string `json:"content"`
 	Problem string `json:"problem"` // why Content is missing or incomplete
 }
 
-// begin starts to read, and returns what waits for the result until ctx ends. A gateway that hangs is the one whose report
-// is wanted most, so a read that is stuck is left behind.
+// begin starts read in the background, and returns a function that waits for the result until ctx ends. A stuck read is
+// abandoned, because the report of a hanging gateway is the most valuable one.
 func begin[T any](ctx context.Context, read func(context.Context) (T, error)) func() (T, error) {
 	var value T
 	var err error
@@ -66,7 +66,7 @@ func begin[T any](ctx context.Context, read func(context.Context) (T, error)) fu
 	}
 }
 
-// report returns that of this gateway.
+// report generates this gateway's report.
 func (c *Collector) report(ctx context.Context, o options) ([]byte, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, partTimeout, fmt.Errorf("no answer within %v", partTimeout))
 	defer cancel()
@@ -120,7 +120,7 @@ var (
 	fileName  = regexp.MustCompile(`^[a-z][a-z0-9-]{0,31}\.[a-z]{1,8}$`)
 )
 
-// decodeReport reads a report. Its names are safe as paths, and its problems on a terminal.
+// decodeReport decodes a report, and ensures that its file names are safe as paths and its problem texts safe on a terminal.
 func decodeReport(report []byte) (files []reportFile, err error) {
 	r, err := gzip.NewReader(bytes.NewReader(report))
 	if err != nil {

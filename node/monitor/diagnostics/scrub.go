@@ -19,21 +19,21 @@ import (
 	"gatemesh/node/api"
 )
 
-// Known is what a gateway knows about the words that may stand in its texts.
+// Known lists the secrets and names that may appear in a gateway's texts.
 type Known struct {
 	Secrets []string // raw bytes or text; they are hidden in every encoding
 	Names   []string // of people, devices and hosts; they get pseudonyms
 	Public  []string // names that stay readable, such as those of gateways
 }
 
-// minSecret is the length in bytes below which a secret is not searched for: it would be found in every other word.
+// minSecret is the minimum length in bytes of a secret to search for. Shorter ones would match ordinary words.
 const minSecret = 6
 
-// scrubber makes texts fit for the public.
+// scrubber removes secrets and personal data from text.
 type scrubber struct {
 	key           [32]byte // of the pseudonyms
 	keepNames     bool
-	blind         bool // what is Known could not be read, so no text is safe
+	blind         bool // Known could not be read, so all text is hidden
 	secrets       *strings.Replacer
 	names, public map[string]bool // in lower case
 }
@@ -58,7 +58,7 @@ func newScrubber(o options, known Known) *scrubber {
 			forms = append(forms, encodings(secret)...)
 		}
 	}
-	slices.SortFunc(forms, func(a, b string) int { return cmp.Compare(len(b), len(a)) }) // one may begin with another
+	slices.SortFunc(forms, func(a, b string) int { return cmp.Compare(len(b), len(a)) }) // longest first: one may be a prefix of another
 	for _, f := range forms {
 		pairs = append(pairs, f, "[secret]")
 	}
@@ -66,7 +66,7 @@ func newScrubber(o options, known Known) *scrubber {
 	return s
 }
 
-// learn adds a name to those that are replaced wherever they stand.
+// learn adds a name to be replaced wherever it appears.
 func (s *scrubber) learn(name string) {
 	for _, w := range word.FindAllString(strings.ToLower(name), -1) {
 		if strings.ContainsFunc(w, unicode.IsLetter) {
@@ -75,13 +75,13 @@ func (s *scrubber) learn(name string) {
 	}
 }
 
-// encodings returns the forms in which a secret may stand in a text.
+// encodings returns the forms in which a secret may appear in text.
 func encodings(secret string) []string {
 	inHex, quoted := hex.EncodeToString([]byte(secret)), strconv.Quote(secret)
 	all := []string{secret, inHex, strings.ToUpper(inHex), quoted[1 : len(quoted)-1], url.QueryEscape(secret)}
 	for _, e := range []*base64.Encoding{base64.RawStdEncoding, base64.RawURLEncoding} {
 		all = append(all, e.EncodeToString([]byte(secret)))
-		for before := range 3 { // within something longer, as in HTTP's basic authentication, the ends depend on the neighbours
+		for before := range 3 { // inside a longer base64 string, as in HTTP basic authentication, the encoding depends on the alignment
 			b := append(make([]byte, before), secret...)
 			all = append(all, e.EncodeToString(b)[(before*8+5)/6:len(b)*8/6])
 		}
@@ -101,7 +101,7 @@ func (s *scrubber) pseudonym(kind, text string) string {
 var (
 	quotation = regexp.MustCompile(`(?s)"(?:[^"\\]|\\.?)*(?:"|$)`)
 	link      = regexp.MustCompile(`(?i)\b([a-z][a-z0-9+]*://)([^\s"/?#]*)([^\s"]*)`)
-	// keyLike is as long as a key: in base64, base32 or hex, in hex with colons, as Go prints bytes, or in PEM.
+	// keyLike matches key-length data: base64, base32, hex with or without colons, Go's format for byte slices, or PEM.
 	keyLike = regexp.MustCompile(`(?s)-----BEGIN .*|[\w+/-]{40,}=*|(?:[[:xdigit:]]{2}:){15,}[[:xdigit:]]{2}|\[(?:\d{1,3} ){15,}\d{1,3}\]`)
 
 	home  = regexp.MustCompile(`(/home/|[/\\]Users[/\\])([^/\\\s]+)`)
@@ -109,11 +109,11 @@ var (
 	ipv6  = regexp.MustCompile(strings.ReplaceAll(`(?:G(?::G)*)?::(?:G(?::G)*)?|G(?::G){7,}`, "G", `[[:xdigit:]]{1,4}`))
 	word  = regexp.MustCompile(`[\pL\pN_](?:[\pL\pN_.@+-]*[\pL\pN_])?`)
 	host  = regexp.MustCompile(`\.(?:\pL{2,}|xn--[\w-]+)$`)
-	byMAC = regexp.MustCompile(`^(?:en|wl|ww)x[[:xdigit:]]{12}`)                           // an interface, as systemd names USB adapters
-	file  = regexp.MustCompile(`^[\w-]+\.(?:go|key|sock|json|pem|crt|conf|vlog|sst|mem)$`) // none is a top-level domain
+	byMAC = regexp.MustCompile(`^(?:en|wl|ww)x[[:xdigit:]]{12}`)                           // an interface name with a MAC address, as systemd gives USB adapters
+	file  = regexp.MustCompile(`^[\w-]+\.(?:go|key|sock|json|pem|crt|conf|vlog|sst|mem)$`) // none of these extensions is a top-level domain
 )
 
-// text returns any text without secrets and, unless they are to be kept, without names.
+// text removes secrets from text and, unless keepNames is set, replaces names with pseudonyms.
 func (s *scrubber) text(text string) string {
 	if s.blind {
 		return s.pseudonym("hidden", text)
@@ -129,8 +129,8 @@ func (s *scrubber) text(text string) string {
 	return word.ReplaceAllStringFunc(ipv6.ReplaceAllStringFunc(text, s.address), s.word)
 }
 
-// withoutSecrets hides the known secrets, and whatever could be an unknown one. That is all quoted text: errors quote their
-// input, which may be a password in the wrong place. And it is all of a URL but its server.
+// withoutSecrets hides known secrets and anything that could be an unknown one: quoted text, because errors quote their input,
+// which may be a misplaced password; and every part of a URL but its server.
 func (s *scrubber) withoutSecrets(text string) string {
 	text = api.HideSecrets(s.secrets.Replace(text))
 	if !utf8.ValidString(text) || strings.ContainsFunc(text, func(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) }) {
@@ -146,7 +146,7 @@ func (s *scrubber) withoutSecrets(text string) string {
 	text = link.ReplaceAllStringFunc(text, func(u string) string {
 		m := link.FindStringSubmatch(u)
 		switch {
-		case strings.Contains(u, "@"): // a password with a slash in it would pass for the server
+		case strings.Contains(u, "@"): // a password that contains a slash would be mistaken for the server
 			return m[1] + "…"
 		case len(m[3]) > 1:
 			return m[1] + m[2] + "/…"
@@ -178,8 +178,8 @@ func (s *scrubber) word(w string) string {
 	return ipv4.ReplaceAllStringFunc(w, s.address)
 }
 
-// everywhere are further ranges whose addresses tell nothing about a site: RFC 6598, the upper half of all addresses as
-// VPNs route it, and IPv4 within IPv6, of which the rest is looked at by itself.
+// everywhere lists further ranges that reveal nothing about a site: RFC 6598, the base addresses of the upper-half routes that
+// VPNs use, and the IPv6 prefix of embedded IPv4 addresses, which are checked separately.
 var everywhere = []netip.Prefix{
 	netip.MustParsePrefix("100.64.0.0/10"), netip.MustParsePrefix("128.0.0.0/32"), netip.MustParsePrefix("8000::/128"),
 	netip.MustParsePrefix("::/96"),
@@ -199,7 +199,7 @@ func (s *scrubber) address(text string) string {
 	return s.pseudonym("ipv6", text)
 }
 
-// name is text for what is a name as a whole, known or not.
+// name is like text, for a value that is entirely a name, known or not.
 func (s *scrubber) name(name string) string {
 	if s.keepNames || s.public[strings.ToLower(name)] || isAddress(name) {
 		return s.text(name)

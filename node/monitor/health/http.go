@@ -1,5 +1,5 @@
-// Package health tells load balancers, orchestrators and systemd how a gateway is. Anybody may ask, so its answers cost next
-// to nothing and have no names, addresses or paths.
+// Package health reports a gateway's health to load balancers, orchestrators and systemd. The endpoints are unauthenticated, so
+// responses are cheap and contain no names, addresses or paths.
 //
 //	/livez     whether its loops run; if not, only a restart helps
 //	/readyz    whether new devices may be sent to it
@@ -17,11 +17,11 @@ import (
 	"strings"
 )
 
-// Gateway is what is asked. Its methods but Live do not block.
+// Gateway is the source of the health state. Only Live may block.
 type Gateway interface {
 	// Live is [Liveness.Live].
 	Live(context.Context) bool
-	// State returns one of Roles, and why the gateway takes no devices; "" if it does.
+	// State returns one of Roles, and the reason why the gateway takes no devices, or "" if it does.
 	State() (role, reason string)
 	// Components returns a slice that belongs to the caller.
 	Components() []Component
@@ -37,7 +37,7 @@ type Component struct {
 	Problem string `json:"problem,omitempty"`
 }
 
-// Check returns a component that has the problem if it fails.
+// Check returns a Component, with Problem set only if it fails.
 func Check(name string, fails bool, problem string) Component {
 	if !fails {
 		problem = ""
@@ -47,7 +47,7 @@ func Check(name string, fails bool, problem string) Component {
 
 const stuck = "its loops are stuck"
 
-// answer is the JSON of all routes.
+// answer is the JSON response of all routes.
 type answer struct {
 	OK         bool        `json:"ok"`
 	Role       string      `json:"role,omitempty"`
@@ -66,7 +66,7 @@ func Routes(g Gateway) map[string]http.Handler {
 
 type handlers struct{ Gateway }
 
-// state is State, which a gateway that is stuck may not have kept true.
+// state returns State, or "unavailable" if the gateway is stuck and State may be stale.
 func (h handlers) state(ctx context.Context) (role, reason string) {
 	if !h.Live(ctx) {
 		return "unavailable", stuck
@@ -101,7 +101,7 @@ func (h handlers) role(w http.ResponseWriter, r *http.Request) {
 	reply(w, r, answer{OK: slices.Contains(wanted, role), Role: role, Reason: reason}, role)
 }
 
-// healthz has the text and the parameters of Kubernetes' API server.
+// healthz uses the output format and parameters of the Kubernetes API server.
 func (h handlers) healthz(w http.ResponseWriter, r *http.Request) {
 	query := r.URL.Query()
 	excluded := strings.Split(strings.Join(query["exclude"], ","), ",")
@@ -129,7 +129,7 @@ func (h handlers) healthz(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// reply sends a to a client that asks for JSON, and text to any other.
+// reply writes a as JSON if the client requests that, and text otherwise.
 func reply(w http.ResponseWriter, r *http.Request, a answer, text string) {
 	contentType := "text/plain; charset=utf-8"
 	if r.URL.Query().Has("json") || strings.Contains(r.Header.Get("Accept"), "application/json") {

@@ -10,13 +10,14 @@ import (
 )
 
 const (
-	// stuckAfter is counted in steps, each with a timer of its own: however long a process was suspended, that is one step.
+	// stuckAfter is counted in steps with separate timers, so that a suspension of the process, however long, counts as one
+	// step.
 	stuckAfter = 10 * time.Second
 	stuckStep  = time.Second
-	liveFor    = time.Second // for which a ping that has returned answers all who ask
+	liveFor    = time.Second // how long a successful ping is cached
 )
 
-// Liveness finds out whether a gateway's loops run. It does nothing while nobody asks. Create it with NewLiveness.
+// Liveness checks on demand whether a gateway's event loops are running. Create it with NewLiveness.
 type Liveness struct {
 	log *slog.Logger
 
@@ -25,24 +26,24 @@ type Liveness struct {
 	round *round     // the last; nil: none
 }
 
-// round is one call of ping. There is no next one before it has returned.
+// round is one call of ping. Rounds never overlap.
 type round struct {
 	decided chan struct{} // closed when ping has returned, or is overdue
 	ended   time.Time     // zero: ping has not returned; guarded by Liveness.mu
 }
 
-// NewLiveness returns a Liveness that says yes until Watch is called.
+// NewLiveness returns a Liveness that reports live until Watch is called.
 func NewLiveness(log *slog.Logger) *Liveness { return &Liveness{log: log} }
 
-// Watch takes a function that returns once each loop has moved, or the gateway has ended.
+// Watch sets the ping function, which must return once every loop has made progress or the gateway has stopped.
 func (l *Liveness) Watch(ping func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.ping = ping
 }
 
-// Live reports whether the loops run. If they have just stopped it takes stuckAfter to say so, and no time from then on.
-// It also returns false if ctx ends first.
+// Live reports whether the loops are running. The first call after they get stuck blocks for stuckAfter; later calls return
+// false at once. It also returns false if ctx ends first.
 func (l *Liveness) Live(ctx context.Context) bool {
 	r := l.currentRound()
 	if r == nil {
@@ -77,7 +78,7 @@ func (l *Liveness) currentRound() *round {
 			case <-time.After(stuckStep):
 			}
 		}
-		l.log.Error("gateway is stuck", "for", stuckAfter, "hint", "SIGQUIT ends it and prints where; please report that")
+		l.log.Error("gateway is stuck", "for", stuckAfter, "hint", "SIGQUIT stops it and prints a stack dump; please report that")
 	}()
 	l.round = r
 	return r

@@ -14,39 +14,39 @@ import (
 )
 
 const (
-	// readyAnyway ends the start of a gateway that still waits for its cluster or its network. Otherwise it would hold up the
-	// boot, and systemd would kill it after 90 s.
+	// readyAnyway is when READY=1 is sent even if the gateway still waits for its cluster or network. Otherwise it would delay
+	// the boot, and systemd would kill it after 90 s.
 	readyAnyway    = 30 * time.Second
-	statusInterval = 10 * time.Second // at most, between two looks at the gateway
+	statusInterval = 10 * time.Second // maximum time between status checks
 	stopTime       = 60 * time.Second // for the drain, which may wait 30 s for a load balancer, and for closing the store
 )
 
-// Systemd speaks sd_notify(3) for a process, in which one gateway may follow another. Create it with NewSystemd.
+// Systemd implements sd_notify(3) for the process, across in-process restarts of the gateway. Create it with NewSystemd.
 type Systemd struct {
 	log     *slog.Logger
-	gateway atomic.Pointer[Gateway] // nil: the first is being opened
+	gateway atomic.Pointer[Gateway] // nil: the first gateway is still being opened
 	changed chan struct{}           // capacity 1
 	warned  bool
 }
 
-// NewSystemd returns a Systemd that follows no gateway yet.
+// NewSystemd returns a Systemd without a gateway; see Follow.
 func NewSystemd(log *slog.Logger) *Systemd {
 	return &Systemd{log: log, changed: make(chan struct{}, 1)}
 }
 
-// Follow makes g the gateway of the process.
+// Follow sets the gateway whose state is reported.
 func (s *Systemd) Follow(g Gateway) {
 	s.gateway.Store(&g)
 	s.Changed()
 }
 
-// Changed has the gateway's state told now. It does not block.
+// Changed triggers an immediate status report. It does not block.
 func (s *Systemd) Changed() {
 	loop.Wake(s.changed)
 }
 
-// Run notifies until ctx ends, which is to mean that the process ends: after STOPPING=1 systemd takes no READY=1, so a restart
-// within the process is only a status. Without NOTIFY_SOCKET it returns at once.
+// Run sends notifications until ctx ends, which must mean that the process exits: systemd ignores READY=1 after STOPPING=1, so
+// an in-process restart is reported only as a status. Without NOTIFY_SOCKET it returns at once.
 func (s *Systemd) Run(ctx context.Context) {
 	if os.Getenv("NOTIFY_SOCKET") == "" {
 		return
@@ -61,15 +61,15 @@ func (s *Systemd) Run(ctx context.Context) {
 	}
 	tick, overdue := time.NewTicker(interval), time.Now().Add(readyAnyway)
 	defer tick.Stop()
-	for told, ready := "", false; ; {
+	for reported, ready := "", false; ; {
 		live, started, status := s.look(ctx)
 		if ctx.Err() != nil {
 			s.notify(fmt.Sprintf("%s\nSTATUS=stopping: its devices move to other gateways\nEXTEND_TIMEOUT_USEC=%d",
 				daemon.SdNotifyStopping, stopTime.Microseconds()))
 			return
 		}
-		if status != told && s.notify("STATUS="+status) {
-			told = status
+		if status != reported && s.notify("STATUS="+status) {
+			reported = status
 		}
 		if !ready && (started || !time.Now().Before(overdue)) {
 			ready = s.notify(daemon.SdNotifyReady)

@@ -17,47 +17,49 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// maxHeadRows bounds the memory, also while nothing can be written: beyond twice as many, those of other gateways are dropped.
+// maxHeadRows is the head size that triggers a compaction. If nothing can be written, new rows of other gateways are dropped at
+// twice this size.
 const maxHeadRows = 100_000
 
-// Limits say how much is kept.
+// Limits says how much history is kept.
 type Limits struct {
 	Days     int   // whole days before today
-	FineDays int   // of these, in fine steps
-	Bytes    int64 // on disk; the oldest days go first
+	FineDays int   // how many of those keep fine intervals
+	Bytes    int64 // on disk; the oldest days are deleted first
 }
 
-// retention is Limits at one moment.
+// retention is Limits resolved to absolute days and bytes.
 type retention struct {
 	first, firstFine day
 	bytes            int64
 }
 
-func (r retention) steps(d day) int {
+func (r retention) intervals(d day) int {
 	if d < r.firstFine {
-		return coarseSteps
+		return coarseIntervals
 	}
-	return fineSteps
+	return fineIntervals
 }
 
-// archive is all that this gateway knows: blocks on disk, and the rows in memory that are to be folded into them.
+// archive is this gateway's copy of the history: the day files on disk, and the head, which holds rows not yet compacted into
+// them.
 type archive struct {
 	dir  string
 	self cluster.GatewayID
 
 	mu       sync.RWMutex // guards the fields below, and the files
-	blocks   map[blockID]summary
-	size     int64 // of the blocks
-	head     map[blockID]map[series]row
+	dayFiles map[dayFileID]summary
+	size     int64 // total size of the day files
+	head     map[dayFileID]map[series]row
 	headRows int
 	journal  journal
 }
 
-// openArchive reads a directory, which may be missing. It removes what a crash has left, and blocks that it cannot open:
-// other gateways have copies. The archive can be used also after an error.
+// openArchive reads a directory, which may be missing. It removes crash leftovers and malformed day files, of which other
+// gateways have copies. The archive is usable even if there is an error.
 func openArchive(dir string, self cluster.GatewayID) (*archive, error) {
 	a := &archive{
-		dir: dir, self: self, blocks: map[blockID]summary{}, head: map[blockID]map[series]row{},
+		dir: dir, self: self, dayFiles: map[dayFileID]summary{}, head: map[dayFileID]map[series]row{},
 		journal: journal{path: filepath.Join(dir, "journal_"+self.String())},
 	}
 	files, err := os.ReadDir(dir)
@@ -66,13 +68,13 @@ func openArchive(dir string, self cluster.GatewayID) (*archive, error) {
 	}
 	for _, f := range files {
 		path := filepath.Join(dir, f.Name())
-		if id, ok := parseBlockID(f.Name()); ok {
-			e := a.withBlock(id, func(b *block) error { a.note(id, b.summary); return nil })
+		if id, ok := parseDayFileID(f.Name()); ok {
+			e := a.withDayFile(id, func(b *dayFile) error { a.note(id, b.summary); return nil })
 			if err = errors.Join(err, e); errors.Is(e, errMalformed) {
-				_ = os.Remove(path) // else the next block replaces it
+				_ = os.Remove(path) // on failure the next write replaces it
 			}
 		} else if strings.HasPrefix(f.Name(), ".") || strings.HasPrefix(f.Name(), "journal_") && path != a.journal.path {
-			_ = os.Remove(path) // it only takes room
+			_ = os.Remove(path) // on failure it only wastes space
 		}
 	}
 	records, e := a.journal.read()
@@ -80,17 +82,17 @@ func openArchive(dir string, self cluster.GatewayID) (*archive, error) {
 	return a, errors.Join(err, e)
 }
 
-func (a *archive) path(id blockID) string { return filepath.Join(a.dir, id.String()) }
+func (a *archive) path(id dayFileID) string { return filepath.Join(a.dir, id.String()) }
 
-// note records that a block was written; the zero summary: removed. a.mu is held.
-func (a *archive) note(id blockID, s summary) {
-	a.size += s.Size - a.blocks[id].Size
-	if a.blocks[id] = s; s.Size == 0 {
-		delete(a.blocks, id)
+// note records that a day file was written, or removed if s is zero. The caller holds a.mu.
+func (a *archive) note(id dayFileID, s summary) {
+	a.size += s.Size - a.dayFiles[id].Size
+	if a.dayFiles[id] = s; s.Size == 0 {
+		delete(a.dayFiles, id)
 	}
 }
 
-func (a *archive) withBlock(id blockID, f func(*block) error) error {
+func (a *archive) withDayFile(id dayFileID, f func(*dayFile) error) error {
 	file, err := os.Open(a.path(id))
 	if err != nil {
 		return err
@@ -100,7 +102,7 @@ func (a *archive) withBlock(id blockID, f func(*block) error) error {
 	if err != nil {
 		return err
 	}
-	b, err := openBlock(file, info.Size())
+	b, err := openDayFile(file, info.Size())
 	if err == nil {
 		err = f(b)
 	}
@@ -115,7 +117,7 @@ func (a *archive) add(gateway cluster.GatewayID, records []record) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, r := range records {
-		id := blockID{Day: r.Day, Gateway: gateway}
+		id := dayFileID{Day: r.Day, Gateway: gateway}
 		old, known := a.head[id][r.Series]
 		if !known {
 			if a.headRows >= 2*maxHeadRows && gateway != a.self {
@@ -129,22 +131,22 @@ func (a *archive) add(gateway cluster.GatewayID, records []record) {
 	}
 }
 
-// log writes own records to the journal.
+// log appends this gateway's records to the journal.
 func (a *archive) log(encoded []byte) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.journal.write(encoded)
 }
 
-// usage returns the bytes on disk, and whether it is time to fold.
+// usage returns the bytes on disk, and whether a compaction is due.
 func (a *archive) usage() (bytes int64, full bool) {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
 	return a.size + a.journal.size, a.journal.size >= maxJournal || a.headRows >= maxHeadRows
 }
 
-// trusted returns the day from which ages count. It lags after a gap until three days have records, so that a clock that jumps
-// ahead for a while destroys nothing.
+// trusted returns the reference day for retention. After a gap it lags behind today until three days have records, so that a
+// temporary forward clock jump deletes nothing.
 func (a *archive) trusted(today day) day {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
@@ -157,12 +159,12 @@ func (a *archive) trusted(today day) day {
 	return min(today, oldest+2)
 }
 
-// fold moves the head into blocks. What cannot be written stays.
-func (a *archive) fold(keep retention) error {
+// compact moves the head into day files. Rows that cannot be written stay in the head.
+func (a *archive) compact(keep retention) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for id, rows := range a.head {
-		src := source{fineSteps, slices.Collect(maps.Keys(rows)), func(s series) (row, error) { return rows[s], nil }}
+		src := source{fineIntervals, slices.Collect(maps.Keys(rows)), func(s series) (row, error) { return rows[s], nil }}
 		if err := a.rewrite(id, keep, src); err != nil {
 			return err
 		}
@@ -172,8 +174,8 @@ func (a *archive) fold(keep retention) error {
 	return a.journal.remove()
 }
 
-// absorb merges another gateway's copy of a block into ours.
-func (a *archive) absorb(id blockID, keep retention, b *block) error {
+// absorb merges another gateway's copy of a day file into the local one.
+func (a *archive) absorb(id dayFileID, keep retention, b *dayFile) error {
 	src, err := b.source()
 	if err != nil {
 		return err
@@ -183,23 +185,23 @@ func (a *archive) absorb(id blockID, keep retention, b *block) error {
 	return a.rewrite(id, keep, src)
 }
 
-// rewrite merges sources into a block. A damaged block counts as empty, and is fetched again. a.mu is held.
-func (a *archive) rewrite(id blockID, keep retention, sources ...source) error {
+// rewrite merges sources into a day file. A damaged file counts as empty, and is fetched again later. The caller holds a.mu.
+func (a *archive) rewrite(id dayFileID, keep retention, sources ...source) error {
 	if err := os.MkdirAll(a.dir, 0o700); err != nil {
 		return err
 	}
 	var written summary
 	err := datadir.ReplaceFile(a.path(id), func(w io.Writer) error {
 		intact := false
-		err := a.withBlock(id, func(b *block) error {
+		err := a.withDayFile(id, func(b *dayFile) error {
 			old, err := b.source()
 			if intact = err == nil; intact {
-				written, err = writeBlock(w, keep.steps(id.Day), append(sources, old)...)
+				written, err = writeDayFile(w, keep.intervals(id.Day), append(sources, old)...)
 			}
 			return err
 		})
 		if !intact && (errors.Is(err, fs.ErrNotExist) || errors.Is(err, errMalformed)) {
-			written, err = writeBlock(w, keep.steps(id.Day), sources...)
+			written, err = writeDayFile(w, keep.intervals(id.Day), sources...)
 		}
 		return err
 	})
@@ -209,11 +211,12 @@ func (a *archive) rewrite(id blockID, keep retention, sources ...source) error {
 	return err
 }
 
-// prune removes what is too old, and the oldest blocks while all take too much room. It returns how many went for room.
+// prune removes expired day files, and then the oldest ones until the size limit is met. It returns how many it removed for
+// space.
 func (a *archive) prune(keep retention) (early int, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for _, id := range slices.SortedFunc(maps.Keys(a.blocks), blockID.compare) {
+	for _, id := range slices.SortedFunc(maps.Keys(a.dayFiles), dayFileID.compare) {
 		if id.Day >= keep.first {
 			if a.size+a.journal.size <= keep.bytes {
 				break
@@ -231,7 +234,7 @@ func (a *archive) prune(keep retention) (early int, err error) {
 	return early, nil
 }
 
-// forget drops the head's rows from before a day, since they could not be written for so long.
+// forget drops the head's rows older than the given day. They remain only if writes have kept failing.
 func (a *archive) forget(before day) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -243,54 +246,54 @@ func (a *archive) forget(before day) {
 	}
 }
 
-// coarsen rewrites one block that is too old for fine steps, and reports whether there was one.
+// coarsen downsamples one day file that is too old for fine intervals, and reports whether there was one.
 func (a *archive) coarsen(keep retention) (bool, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for id, s := range a.blocks {
-		if s.Steps > keep.steps(id.Day) {
+	for id, s := range a.dayFiles {
+		if s.Intervals > keep.intervals(id.Day) {
 			return true, a.rewrite(id, keep)
 		}
 	}
 	return false, nil
 }
 
-// scrub removes the blocks whose checksum is wrong, so that they are fetched again.
+// scrub removes day files with a wrong checksum, so that they are fetched again.
 func (a *archive) scrub(ctx context.Context) {
 	a.mu.RLock()
-	ids := slices.Collect(maps.Keys(a.blocks))
+	ids := slices.Collect(maps.Keys(a.dayFiles))
 	a.mu.RUnlock()
 	for _, id := range ids {
 		if ctx.Err() != nil {
 			return
 		}
 		a.mu.Lock()
-		if err := a.withBlock(id, func(b *block) error { _, err := b.source(); return err }); errors.Is(err, errMalformed) || errors.Is(err, fs.ErrNotExist) {
-			_ = os.Remove(a.path(id)) // else the next block replaces it
+		if err := a.withDayFile(id, func(b *dayFile) error { _, err := b.source(); return err }); errors.Is(err, errMalformed) || errors.Is(err, fs.ErrNotExist) {
+			_ = os.Remove(a.path(id)) // on failure the next write replaces it
 			a.note(id, summary{})
 		}
 		a.mu.Unlock()
 	}
 }
 
-// dayRow is a row and where it is from.
+// dayRow is a row with the day and gateway that it belongs to.
 type dayRow struct {
-	blockID
-	steps int
+	dayFileID
+	intervals int
 	row
 }
 
-// read returns the rows of a series, of one gateway or of all if that is zero, oldest first. It leaves out what it cannot read,
-// and returns the first such error too.
+// read returns the rows of a series, oldest first, for one gateway or, if gateway is zero, for all. It skips unreadable rows and
+// returns the first error.
 func (a *archive) read(s series, gateway cluster.GatewayID, first, last day) (rows []dayRow, err error) {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
 	for _, id := range a.within(gateway, first, last) {
-		r := dayRow{id, fineSteps, a.head[id][s]}
-		if _, ok := a.blocks[id]; ok {
-			e := a.withBlock(id, func(b *block) error {
+		r := dayRow{id, fineIntervals, a.head[id][s]}
+		if _, ok := a.dayFiles[id]; ok {
+			e := a.withDayFile(id, func(b *dayFile) error {
 				stored, err := b.row(s)
-				if r.steps = b.Steps; b.Steps == coarseSteps {
+				if r.intervals = b.Intervals; b.Intervals == coarseIntervals {
 					r.row = r.coarse()
 				}
 				r.row = r.merge(stored)
@@ -305,33 +308,33 @@ func (a *archive) read(s series, gateway cluster.GatewayID, first, last day) (ro
 	return rows, err
 }
 
-// within returns the blocks on disk or in the head that read selects. a.mu is held.
-func (a *archive) within(gateway cluster.GatewayID, first, last day) []blockID {
-	ids := slices.AppendSeq(slices.Collect(maps.Keys(a.blocks)), maps.Keys(a.head))
-	ids = slices.DeleteFunc(ids, func(id blockID) bool {
+// within returns the IDs of the matching day files, on disk or in the head. The caller holds a.mu.
+func (a *archive) within(gateway cluster.GatewayID, first, last day) []dayFileID {
+	ids := slices.AppendSeq(slices.Collect(maps.Keys(a.dayFiles)), maps.Keys(a.head))
+	ids = slices.DeleteFunc(ids, func(id dayFileID) bool {
 		return id.Day < first || id.Day > last || !gateway.IsZero() && id.Gateway != gateway
 	})
-	slices.SortFunc(ids, blockID.compare)
+	slices.SortFunc(ids, dayFileID.compare)
 	return slices.Compact(ids)
 }
 
-// ownStep returns what this gateway has recorded in one fine step, as far as it can be read.
-func (a *archive) ownStep(d day, step int) map[series]total {
+// ownInterval returns this gateway's totals for one fine interval, skipping unreadable data.
+func (a *archive) ownInterval(d day, interval int) map[series]total {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
-	id, all := blockID{Day: d, Gateway: a.self}, map[series]total{}
+	id, all := dayFileID{Day: d, Gateway: a.self}, map[series]total{}
 	note := func(s series, r row) {
-		if rx, tx := r.point(step); rx+tx > 0 {
+		if rx, tx := r.point(interval); rx+tx > 0 {
 			all[s] = total{max(rx, all[s].rx), max(tx, all[s].tx)}
 		}
 	}
 	for s, r := range a.head[id] {
 		note(s, r)
 	}
-	if a.blocks[id].Steps != fineSteps {
+	if a.dayFiles[id].Intervals != fineIntervals {
 		return all
 	}
-	_ = a.withBlock(id, func(b *block) error { // the next fold replaces a damaged one
+	_ = a.withDayFile(id, func(b *dayFile) error { // the next compaction replaces a damaged file
 		src, err := b.source()
 		for _, s := range src.series {
 			r, _ := src.row(s)

@@ -34,7 +34,7 @@ func BenchmarkNinetyDays(b *testing.B) {
 				r.Points = binary.BigEndian.AppendUint16(r.Points, uint16(amountOf(rand.Uint64N(1e9))))
 			}
 			if begin := d.start().UnixMilli(); s > connectedSeries {
-				r.Stays = []stay{{
+				r.Sessions = []storedSession{{
 					From: begin + int64(from)*300_000, Until: begin + int64(to)*300_000,
 					Endpoint: netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(s)}), uint16(s>>8)),
 				}}
@@ -43,21 +43,21 @@ func BenchmarkNinetyDays(b *testing.B) {
 			records[node] = append(records[node], record{Day: d, Series: s, Row: r})
 		}
 		for i := range 3 {
-			add(i, gatewaySeries, 0, fineSteps, Event{Time: noon, Kind: api.MoveFailover, Gateway: cluster.GatewayID{byte(dead + 1)}, Devices: 1})
-			add(i, connectedSeries, 0, fineSteps)
+			add(i, gatewaySeries, 0, fineIntervals, Event{Time: noon, Kind: api.MoveFailover, Gateway: cluster.GatewayID{byte(dead + 1)}, Devices: 1})
+			add(i, connectedSeries, 0, fineIntervals)
 		}
 		for i, k := range keys {
 			if i%3 != dead {
-				add(i%3, seriesOf(k), 0, fineSteps)
+				add(i%3, seriesOf(k), 0, fineIntervals)
 			} else {
-				add(dead, seriesOf(k), 0, fineSteps/2)
-				add((dead+1+i%2)%3, seriesOf(k), fineSteps/2, fineSteps)
+				add(dead, seriesOf(k), 0, fineIntervals/2)
+				add((dead+1+i%2)%3, seriesOf(k), fineIntervals/2, fineIntervals)
 			}
 		}
 		for node, some := range records {
 			g.archive.add(node, some)
 		}
-		if err := g.archive.fold(keep); err != nil {
+		if err := g.archive.compact(keep); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -68,7 +68,7 @@ func BenchmarkNinetyDays(b *testing.B) {
 	}{{"device/1d", true, dayLength}, {"device/90d", true, 90 * dayLength}, {"cluster/90d", false, 90 * dayLength}} {
 		b.Run(c.name, func(b *testing.B) {
 			for b.Loop() {
-				q := Query{Since: time.Now().Add(-c.span), Until: time.Now(), Step: FineStep}
+				q := Query{Since: time.Now().Add(-c.span), Until: time.Now(), Step: FineInterval}
 				if c.device {
 					q.Device = &keys[rand.IntN(len(keys))]
 				}
@@ -82,7 +82,7 @@ func BenchmarkNinetyDays(b *testing.B) {
 	b.Run("fold", func(b *testing.B) { // of a whole day of one gateway
 		for b.Loop() {
 			g.archive.add(cluster.GatewayID{1}, []record{{Day: dayOf(time.Now()), Row: pointRow(0, 1, 1)}})
-			if err := g.archive.fold(keep); err != nil {
+			if err := g.archive.compact(keep); err != nil {
 				b.Fatal(err)
 			}
 		}

@@ -18,79 +18,79 @@ import (
 	"gatemesh/cluster"
 )
 
-// A block is written once, from front to back, and replaced as a whole. Reading one device costs a search in the index:
+// A day file is written sequentially and only ever replaced as a whole. Reading one device takes a binary search of the index:
 //
 //	rows      CBOR, by series
 //	index     for each row: series (8 bytes), where the row ends (4)
-//	trailer   number of rows (4), steps of the day (2), format (2), CRC-32C of all before it (4)
+//	trailer   number of rows (4), intervals per day (2), format (2), CRC-32C of all before it (4)
 
 const (
-	entrySize   = 12
-	trailerSize = 12
-	blockFormat = 1
-	maxBlock    = 256 << 20 // bytes: 200,000 devices
-	maxRow      = 8 << 20   // bytes
+	entrySize     = 12
+	trailerSize   = 12
+	dayFileFormat = 1
+	maxDayFile    = 256 << 20 // bytes: 200,000 devices
+	maxRow        = 8 << 20   // bytes
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// blockID names a block and its file.
-type blockID struct {
+// dayFileID identifies a day file.
+type dayFileID struct {
 	_       struct{} `cbor:",toarray"`
 	Day     day
 	Gateway cluster.GatewayID
 }
 
-func (id blockID) String() string {
+func (id dayFileID) String() string {
 	return id.Day.start().Format(time.DateOnly) + "_" + id.Gateway.String()
 }
 
-func parseBlockID(name string) (id blockID, ok bool) {
+func parseDayFileID(name string) (id dayFileID, ok bool) {
 	date, node, _ := strings.Cut(name, "_")
 	t, err := time.Parse(time.DateOnly, date)
 	n, err2 := cluster.ParseNode(node)
-	id = blockID{Day: dayOf(t), Gateway: n}
+	id = dayFileID{Day: dayOf(t), Gateway: n}
 	return id, err == nil && err2 == nil && id.String() == name
 }
 
-// compare puts older blocks first.
-func (id blockID) compare(o blockID) int {
+// compare orders older day files first.
+func (id dayFileID) compare(o dayFileID) int {
 	return cmp.Or(cmp.Compare(id.Day, o.Day), slices.Compare(id.Gateway[:], o.Gateway[:]))
 }
 
-// summary is enough to tell whether two gateways have the same block.
+// summary is the metadata by which gateways compare their copies of a day file.
 type summary struct {
-	_     struct{} `cbor:",toarray"`
-	Size  int64
-	Steps int // fineSteps or coarseSteps
-	Sum   uint32
+	_         struct{} `cbor:",toarray"`
+	Size      int64
+	Intervals int // fineIntervals or coarseIntervals
+	Sum       uint32
 }
 
-// block reads one.
-type block struct {
+// dayFile is an open day file, which holds one gateway's rows for one day.
+type dayFile struct {
 	summary
 	file  io.ReaderAt
 	index io.ReaderAt
 	rows  int
 }
 
-func openBlock(file io.ReaderAt, size int64) (*block, error) {
+func openDayFile(file io.ReaderAt, size int64) (*dayFile, error) {
 	var t [trailerSize]byte
-	if size < trailerSize || size > maxBlock {
+	if size < trailerSize || size > maxDayFile {
 		return nil, errMalformed
 	}
 	if _, err := file.ReadAt(t[:], size-trailerSize); err != nil {
 		return nil, err
 	}
-	s := summary{Size: size, Steps: int(binary.BigEndian.Uint16(t[4:])), Sum: binary.BigEndian.Uint32(t[8:])}
+	s := summary{Size: size, Intervals: int(binary.BigEndian.Uint16(t[4:])), Sum: binary.BigEndian.Uint32(t[8:])}
 	indexSize := int64(binary.BigEndian.Uint32(t[:])) * entrySize
-	if indexSize > size-trailerSize || s.Steps != fineSteps && s.Steps != coarseSteps || binary.BigEndian.Uint16(t[6:]) != blockFormat {
+	if indexSize > size-trailerSize || s.Intervals != fineIntervals && s.Intervals != coarseIntervals || binary.BigEndian.Uint16(t[6:]) != dayFileFormat {
 		return nil, errMalformed
 	}
-	return &block{s, file, io.NewSectionReader(file, size-trailerSize-indexSize, indexSize), int(indexSize / entrySize)}, nil
+	return &dayFile{s, file, io.NewSectionReader(file, size-trailerSize-indexSize, indexSize), int(indexSize / entrySize)}, nil
 }
 
-func (b *block) entry(i int) (s series, end int64, err error) {
+func (b *dayFile) entry(i int) (s series, end int64, err error) {
 	if i < 0 {
 		return 0, 0, nil
 	}
@@ -99,10 +99,10 @@ func (b *block) entry(i int) (s series, end int64, err error) {
 	return series(binary.BigEndian.Uint64(e[:])), int64(binary.BigEndian.Uint32(e[8:])), err
 }
 
-// row returns the zero row if the block has none of that series.
-func (b *block) row(s series) (r row, err error) {
+// row returns the row of a series, or the zero row if there is none.
+func (b *dayFile) row(s series) (r row, err error) {
 	among := b.rows
-	if s <= connectedSeries { // they come first, and every query reads one
+	if s <= connectedSeries { // these rows come first, and every query reads one of them
 		among = min(among, int(s)+1)
 	}
 	i, found := sort.Find(among, func(i int) int {
@@ -122,21 +122,21 @@ func (b *block) row(s series) (r row, err error) {
 	if _, err := b.file.ReadAt(encoded, begin); err != nil {
 		return row{}, err
 	}
-	if cbor.Unmarshal(encoded, &r) != nil || r.check(b.Steps) != nil {
+	if cbor.Unmarshal(encoded, &r) != nil || r.check(b.Intervals) != nil {
 		return row{}, errMalformed
 	}
 	return r, nil
 }
 
-// source is rows for a new block.
+// source supplies rows for writing a day file.
 type source struct {
-	steps  int
-	series []series
-	row    func(series) (row, error)
+	intervals int
+	series    []series
+	row       func(series) (row, error)
 }
 
-// source checks the whole block, and keeps its index in memory.
-func (b *block) source() (source, error) {
+// source verifies the file's checksum, loads its index into memory, and returns its rows as a source.
+func (b *dayFile) source() (source, error) {
 	sum := crc32.New(castagnoli)
 	if _, err := io.Copy(sum, io.NewSectionReader(b.file, 0, b.Size-crc32.Size)); err != nil {
 		return source{}, err
@@ -149,18 +149,18 @@ func (b *block) source() (source, error) {
 		return source{}, err
 	}
 	b.index = bytes.NewReader(index)
-	src := source{steps: b.Steps, row: b.row}
+	src := source{intervals: b.Intervals, row: b.row}
 	for e := range slices.Chunk(index, entrySize) {
 		src.series = append(src.series, series(binary.BigEndian.Uint64(e)))
 	}
 	return src, nil
 }
 
-// writeBlock merges sources into a block of that many steps, or fewer if a source has fewer.
-func writeBlock(to io.Writer, steps int, sources ...source) (summary, error) {
+// writeDayFile merges sources into a day file with the given number of intervals, or fewer if a source has fewer.
+func writeDayFile(to io.Writer, intervals int, sources ...source) (summary, error) {
 	var all []series
 	for _, src := range sources {
-		all, steps = append(all, src.series...), min(steps, src.steps)
+		all, intervals = append(all, src.series...), min(intervals, src.intervals)
 	}
 	slices.Sort(all)
 	all = slices.Compact(all)
@@ -173,7 +173,7 @@ func writeBlock(to io.Writer, steps int, sources ...source) (summary, error) {
 			if err != nil {
 				return summary{}, err
 			}
-			if src.steps > steps {
+			if src.intervals > intervals {
 				r = r.coarse()
 			}
 			merged = merged.merge(r)
@@ -182,16 +182,16 @@ func writeBlock(to io.Writer, steps int, sources ...source) (summary, error) {
 		if err != nil {
 			return summary{}, err
 		}
-		if size += n; size+cap(index) > maxBlock {
-			return summary{}, fmt.Errorf("a day of one gateway takes more than %d bytes", maxBlock)
+		if size += n; size+cap(index) > maxDayFile {
+			return summary{}, fmt.Errorf("the day file would exceed %d bytes", maxDayFile)
 		}
 		index = binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(index, uint64(s)), uint32(size))
 	}
 	index = binary.BigEndian.AppendUint32(index, uint32(len(all)))
-	index = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(index, uint16(steps)), blockFormat)
+	index = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(index, uint16(intervals)), dayFileFormat)
 	if _, err := w.Write(index); err != nil {
 		return summary{}, err
 	}
 	_, err := to.Write(sum.Sum(nil))
-	return summary{Size: int64(size + len(index) + crc32.Size), Steps: steps, Sum: sum.Sum32()}, err
+	return summary{Size: int64(size + len(index) + crc32.Size), Intervals: intervals, Sum: sum.Sum32()}, err
 }

@@ -15,20 +15,20 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Builds without a history ignore all three.
+// Mesh message kinds. Versions without a history ignore them.
 const (
 	kindRecords mesh.Message[[]byte]             = "history"       // message: the sender's own records
-	kindList    mesh.Method[blockID, []listed]   = "history-list"  // call: a blockID, for the listed blocks before it, the newest first
-	kindRead    mesh.Method[readRequest, []byte] = "history-block" // call: a readRequest, for a piece of that block
+	kindList    mesh.Method[dayFileID, []listed] = "history-list"  // call: lists the day files before a dayFileID, newest first
+	kindRead    mesh.Method[readRequest, []byte] = "history-block" // call: a readRequest for one piece of a day file
 )
 
-// The history shares a connection with heartbeats, so it goes in small pieces.
+// The history shares the mesh connection with heartbeats, so it is transferred in small pieces.
 const (
 	sendPause   = 50 * time.Millisecond // between messages
 	pieceBytes  = 32 << 10
 	listLength  = 512
 	callTimeout = 10 * time.Second
-	fetchDelay  = 3 * time.Second // after a gateway has connected: devices come first
+	fetchDelay  = 3 * time.Second // after a gateway connects, so that devices have priority
 	fetchTries  = 5
 )
 
@@ -39,26 +39,26 @@ type received struct {
 
 type listed struct {
 	_       struct{} `cbor:",toarray"`
-	ID      blockID
+	ID      dayFileID
 	Summary summary
 }
 
 type readRequest struct {
-	_      struct{} `cbor:",toarray"`
-	Block  listed
-	Offset int64
+	_       struct{} `cbor:",toarray"`
+	DayFile listed
+	Offset  int64
 }
 
-func (q *readRequest) Valid() bool { return q.Offset >= 0 && q.Offset < q.Block.Summary.Size }
+func (q *readRequest) Valid() bool { return q.Offset >= 0 && q.Offset < q.DayFile.Summary.Size }
 
-// copies is what remains to be exchanged with other gateways.
+// copies tracks what remains to be exchanged with other gateways.
 type copies struct {
-	missed  atomic.Bool   // a gateway has connected since the last fold, and may lack what is in the head
-	damaged atomic.Bool   // a query could not read a block
+	missed  atomic.Bool   // a gateway has connected since the last compaction, and may lack the head's rows
+	damaged atomic.Bool   // a query could not read a day file
 	wakeup  chan struct{} // capacity 1
 
 	mu  sync.Mutex             // guards due
-	due map[mesh.GatewayID]int // gateways to fetch from, with the tries that are left
+	due map[mesh.GatewayID]int // gateways to fetch from, with the remaining attempts
 }
 
 // Handle registers the handlers for the messages and calls of other gateways.
@@ -68,15 +68,15 @@ func (h *History) Handle(m mesh.Mux) {
 	kindRead.Handle(m, h.onRead)
 }
 
-// OnMeshEvent follows the other gateways. It does not block.
+// OnMeshEvent schedules transfers when gateways connect or disconnect. It does not block.
 func (h *History) OnMeshEvent(e mesh.Event) {
 	switch e.Kind {
 	case mesh.Up:
 		h.copies.missed.Store(true)
 	case mesh.Synced:
-		h.copies.missed.Store(true) // a new link without a Down may have lost messages, too
+		h.copies.missed.Store(true) // a link that was replaced without a Down may also have lost messages
 		h.fetchLater(e.Member.ID, fetchTries)
-	case mesh.Down, mesh.Left: // its last records may be only in our memory
+	case mesh.Down, mesh.Left: // its last records may exist only in our memory: compact soon
 		h.fetchLater(e.Member.ID, 0)
 	default:
 	}
@@ -108,7 +108,7 @@ func (h *History) sendLoop(ctx context.Context) error {
 
 func (h *History) broadcast(message []byte) {
 	for _, m := range h.mesh.Members() {
-		_ = kindRecords.Send(h.mesh, m.ID, message) // it fetches what it has missed
+		_ = kindRecords.Send(h.mesh, m.ID, message) // on failure the peer fetches the records later
 	}
 }
 
@@ -116,7 +116,7 @@ func (h *History) onRecords(from mesh.GatewayID, payload []byte) error {
 	records, err := decodeRecords(payload)
 	today := dayOf(h.cfg.Now())
 	records = slices.DeleteFunc(records, func(r record) bool { return r.Day < today-1 || r.Day > today+1 })
-	select { // not into the archive, which a fold holds for long: more urgent messages wait behind this one
+	select { // queue them: a compaction may lock the archive for long, and would delay more urgent mesh messages
 	case h.inbox <- received{cluster.GatewayID(from), records}:
 	default:
 	}
@@ -124,19 +124,19 @@ func (h *History) onRecords(from mesh.GatewayID, payload []byte) error {
 	return err
 }
 
-func (h *History) onList(_ context.Context, _ mesh.GatewayID, before blockID) ([]listed, error) {
+func (h *History) onList(_ context.Context, _ mesh.GatewayID, before dayFileID) ([]listed, error) {
 	if h.copies.missed.Swap(false) {
-		h.fold()
+		h.compact()
 	}
 	return h.archive.list(before), nil
 }
 
-func (a *archive) list(before blockID) (page []listed) {
+func (a *archive) list(before dayFileID) (page []listed) {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
-	for _, id := range slices.Backward(slices.SortedFunc(maps.Keys(a.blocks), blockID.compare)) {
+	for _, id := range slices.Backward(slices.SortedFunc(maps.Keys(a.dayFiles), dayFileID.compare)) {
 		if id.compare(before) < 0 && len(page) < listLength {
-			page = append(page, listed{ID: id, Summary: a.blocks[id]})
+			page = append(page, listed{ID: id, Summary: a.dayFiles[id]})
 		}
 	}
 	return page
@@ -145,18 +145,18 @@ func (a *archive) list(before blockID) (page []listed) {
 func (h *History) onRead(_ context.Context, _ mesh.GatewayID, q readRequest) (piece []byte, err error) {
 	h.archive.mu.RLock()
 	defer h.archive.mu.RUnlock()
-	if h.archive.blocks[q.Block.ID] != q.Block.Summary {
-		return nil, errors.New("the block has changed")
+	if h.archive.dayFiles[q.DayFile.ID] != q.DayFile.Summary {
+		return nil, errors.New("the day file has changed")
 	}
-	err = h.archive.withBlock(q.Block.ID, func(b *block) error {
-		piece = make([]byte, min(pieceBytes, q.Block.Summary.Size-q.Offset))
+	err = h.archive.withDayFile(q.DayFile.ID, func(b *dayFile) error {
+		piece = make([]byte, min(pieceBytes, q.DayFile.Summary.Size-q.Offset))
 		_, err := b.file.ReadAt(piece, q.Offset)
 		return err
 	})
 	return piece, err
 }
 
-// fetchLoop gets what this gateway has missed: from one that connects, and from all every hour.
+// fetchLoop fetches missed history: from each gateway that connects, and from all gateways every hour.
 func (h *History) fetchLoop(ctx context.Context) error {
 	hourly := time.NewTicker(tidyPeriod)
 	defer hourly.Stop()
@@ -181,7 +181,7 @@ func (h *History) fetchLoop(ctx context.Context) error {
 		h.copies.mu.Unlock()
 		for from, tries := range due {
 			if tries == 0 {
-				loop.Wake(h.untidy)
+				loop.Wake(h.tidyDue)
 			} else if err := h.fetch(ctx, from); err != nil {
 				h.cfg.Log.Debug("history not fetched", "from", from, "err", err)
 				h.fetchLater(from, tries-1)
@@ -190,14 +190,14 @@ func (h *History) fetchLoop(ctx context.Context) error {
 	}
 }
 
-// fetch merges a peer's blocks where they differ from ours, the newest first. It leaves out those of a
-// third gateway that can be asked itself. One block that fails keeps no other away.
+// fetch merges a peer's day files that differ from the local ones, newest first. It skips files of a third gateway that is
+// connected itself. A failed file does not stop the others.
 func (h *History) fetch(ctx context.Context, from mesh.GatewayID) (failed error) {
 	third := map[cluster.GatewayID]bool{}
 	for _, m := range h.mesh.Members() {
 		third[cluster.GatewayID(m.ID)] = m.Linked && m.ID != from
 	}
-	for before := (blockID{Day: dayOf(h.cfg.Now()) + 2}); ; {
+	for before := (dayFileID{Day: dayOf(h.cfg.Now()) + 2}); ; {
 		page, err := call(ctx, h.mesh, from, kindList, before)
 		if err != nil {
 			return err
@@ -210,7 +210,7 @@ func (h *History) fetch(ctx context.Context, from mesh.GatewayID) (failed error)
 			if before = l.ID; third[l.ID.Gateway] || !h.archive.wants(l, keep) {
 				continue
 			}
-			if err := h.fetchBlock(ctx, from, l); errors.Is(err, mesh.ErrNotLinked) || ctx.Err() != nil {
+			if err := h.fetchDayFile(ctx, from, l); errors.Is(err, mesh.ErrNotLinked) || ctx.Err() != nil {
 				return err
 			} else if err != nil {
 				failed = err
@@ -223,16 +223,16 @@ func (h *History) fetch(ctx context.Context, from mesh.GatewayID) (failed error)
 	}
 }
 
-// wants reports whether a peer's block may add to ours, and would not be the next to go for room.
+// wants reports whether a peer's day file may hold new data, and would not be pruned at once for lack of space.
 func (a *archive) wants(l listed, keep retention) bool {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
-	own, have := a.blocks[l.ID]
-	if own == l.Summary || have && own.Steps != l.Summary.Steps || l.Summary.Size > maxBlock { // with other steps: after its next tidy
+	own, have := a.dayFiles[l.ID]
+	if own == l.Summary || have && own.Intervals != l.Summary.Intervals || l.Summary.Size > maxDayFile { // different resolution: wait until both are downsampled
 		return false
 	}
 	need := a.journal.size + l.Summary.Size
-	for id, s := range a.blocks {
+	for id, s := range a.dayFiles {
 		if id.compare(l.ID) > 0 {
 			need += s.Size
 		}
@@ -240,10 +240,10 @@ func (a *archive) wants(l listed, keep retention) bool {
 	return need <= keep.bytes
 }
 
-func (h *History) fetchBlock(ctx context.Context, from mesh.GatewayID, l listed) error {
+func (h *History) fetchDayFile(ctx context.Context, from mesh.GatewayID, l listed) error {
 	var whole []byte
 	for int64(len(whole)) < l.Summary.Size {
-		piece, err := call(ctx, h.mesh, from, kindRead, readRequest{Block: l, Offset: int64(len(whole))})
+		piece, err := call(ctx, h.mesh, from, kindRead, readRequest{DayFile: l, Offset: int64(len(whole))})
 		if err != nil {
 			return err
 		}
@@ -252,7 +252,7 @@ func (h *History) fetchBlock(ctx context.Context, from mesh.GatewayID, l listed)
 		}
 		whole = append(whole, piece...)
 	}
-	b, err := openBlock(bytes.NewReader(whole), int64(len(whole)))
+	b, err := openDayFile(bytes.NewReader(whole), int64(len(whole)))
 	if err != nil {
 		return err
 	}

@@ -8,11 +8,11 @@ import (
 	"gatemesh/node/api"
 )
 
-// A gateway on the smaller side of a split records the others as unreachable, and they record it as failed. Once both
-// records have met, it is known that nobody had failed.
+// A gateway on the minority side of a partition records the others as unreachable, and they record it as failed. Combining both
+// records shows that no gateway failed.
 
-// joinCutOffs replaces all that was recorded of a split that has healed by one incident for each gateway of the smaller
-// side. Moves of devices stay. Each incident has one recorder, and they are sorted by Time.
+// joinCutOffs replaces all events of a healed partition with one incident for each gateway of the minority side. Device
+// migrations are kept. The incidents in all must have one recorder each, and be sorted by Time.
 func joinCutOffs(all []Incident) []Incident {
 	var cuts []Incident
 	replaced := make([]bool, len(all))
@@ -40,8 +40,8 @@ func from(all []Incident, time int64) int {
 	return i
 }
 
-// cutOffAt returns the incident that begins with all[i], if another gateway has lost the recorder at about that time, and
-// the recorder has reached that gateway again without a restart of either.
+// cutOffAt returns the cut-off incident that starts with all[i]. There is one if another gateway recorded the failure of
+// all[i]'s recorder at about that time, and the two reconnected without a restart of either.
 func cutOffAt(all []Incident, replaced []bool, i int) (cut Incident, ok bool) {
 	began, gateway := all[i].Time, all[i].By[0]
 	cut = Incident{Event: Event{Time: began, Kind: api.EventCutOff, Gateway: gateway}}
@@ -67,7 +67,8 @@ func cutOffAt(all []Incident, replaced []bool, i int) (cut Incident, ok bool) {
 	return cut, false
 }
 
-// markReplaced marks the loss and the return of each link between the two sides, and what only repeats them.
+// markReplaced marks the events that cut replaces: the loss and return of each link between the two sides, and events that
+// repeat them.
 func markReplaced(all []Incident, replaced []bool, cut Incident) {
 	type link struct{ from, to cluster.GatewayID }
 	lost, back := map[link]bool{}, map[link]bool{}
@@ -94,7 +95,7 @@ func repeatsCutOff(e Event) bool {
 	case api.EventFiring, api.EventSolved:
 		return strings.Contains(e.Text, "is cut off")
 	case api.EventUnready, api.EventReady:
-		return strings.Contains(e.Text, "has lost other gateways")
+		return strings.Contains(e.Text, "cannot reach other gateways")
 	}
 	return false
 }

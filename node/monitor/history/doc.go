@@ -1,16 +1,16 @@
-// Package history keeps what has happened: events, which gateway served a device when, and traffic.
+// Package history records events, traffic, and which gateway served each device when.
 //
-// A gateway records only what it does and sees, and has copies of what all others record. So any gateway answers alone, also
-// about one that is gone.
+// Each gateway records only what it does and observes, and keeps copies of the other gateways' records. Any gateway can
+// therefore answer a query alone, even about a gateway that is gone.
 //
 //	engine ─► recorder ─┬─► journal             own records, for a restart
-//	events ─────────────┼─► other gateways      at once; what they miss they fetch as whole blocks
-//	other gateways ─────┴─► head ─► blocks      in memory; folded into files every hour
+//	events ─────────────┼─► other gateways      at once; they fetch whole day files if they miss any
+//	other gateways ─────┴─► head ─► files       in memory; compacted into day files every hour
 //
-// A block is one day (UTC) of one gateway. It has a row for each device, and one for the gateway. All in a row only grows: the
-// bytes of a step, the end of a stay, the set of events. Merging takes the maximum, so rows form a CRDT, and a record may
-// arrive twice, late, or by way of a third gateway.
+// A day file holds one UTC day of one gateway, with a row for each device and one for the gateway. Everything in a row only
+// grows: the bytes of an interval, the end of a session record, the set of events. Merging takes the maximum, so rows form a
+// CRDT, and a record may arrive twice, late, or through a third gateway.
 //
-// The history is not in the store, because it is large, loses nothing important with its last seconds, and must be the first
-// to go when the disk fills.
+// The history is kept outside the store because it is large, can afford to lose its last seconds, and must be deleted first when
+// the disk fills.
 package history

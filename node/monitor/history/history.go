@@ -23,21 +23,21 @@ const (
 	retryPeriod  = time.Minute
 	flushTimeout = 300 * time.Millisecond
 	maxQueued    = 1024     // events, and messages in each direction
-	messageBytes = 16 << 10 // after which the next message begins
+	messageBytes = 16 << 10 // size at which a new message is started
 )
 
-// Config is what a History needs. All fields are required.
+// Config configures a History. All fields are required.
 type Config struct {
 	Self   cluster.GatewayID
-	Dir    string // made when there is something to write
+	Dir    string // created on the first write
 	Limits func() Limits
-	// Spare returns the bytes that may still be written to the volume. If it is negative, the history frees as many.
+	// Spare returns the bytes that may still be written to the volume. If it is negative, the history frees that much.
 	Spare func() int64
 	Now   func() time.Time // the wall clock
 	Log   *slog.Logger
 }
 
-// Mesh is the part of [mesh.Mesh] that carries copies.
+// Mesh is the part of [mesh.Mesh] that replicates the history.
 type Mesh interface {
 	Members() []mesh.Member
 	mesh.Sender
@@ -51,31 +51,31 @@ type History struct {
 	archive *archive
 	mesh    Mesh
 
-	events chan record   // not yet in the archive
-	outbox chan []byte   // for all other gateways
-	inbox  chan received // from them
-	wakeup chan struct{} // capacity 1: there are events, or received records
-	untidy chan struct{} // capacity 1: it is time to fold and prune
-	copies copies
+	events  chan record   // not yet in the archive
+	outbox  chan []byte   // for all other gateways
+	inbox   chan received // from other gateways
+	wakeup  chan struct{} // capacity 1: there are events, or received records
+	tidyDue chan struct{} // capacity 1: time to compact and prune
+	copies  copies
 
-	cramped atomic.Bool           // the volume has no room: records stay in memory
-	shed    atomic.Int64          // when blocks last went for room, in seconds since 1970
-	failure atomic.Pointer[error] // of the last write; nil: it worked
+	diskFull atomic.Bool           // the volume has no room: records stay in memory
+	shed     atomic.Int64          // when day files were last deleted for space, in Unix seconds
+	failure  atomic.Pointer[error] // of the last write; nil: it worked
 
 	recording sync.Mutex // guards recorder, and is held from taking records until they are in the outbox
 	recorder  recorder
 }
 
-// New reads what the directory has. Events may be recorded at once.
+// New opens the history in cfg.Dir. Events may be recorded at once.
 func New(cfg Config) *History {
 	a, err := openArchive(cfg.Dir, cfg.Self)
 	if err != nil {
 		cfg.Log.Warn("part of the history cannot be read; other gateways have copies", "err", err)
 	}
 	return &History{
-		cfg: cfg, archive: a, recorder: recorder{stored: a.ownStep},
+		cfg: cfg, archive: a, recorder: recorder{stored: a.ownInterval},
 		events: make(chan record, maxQueued), outbox: make(chan []byte, maxQueued), inbox: make(chan received, maxQueued),
-		wakeup: make(chan struct{}, 1), untidy: make(chan struct{}, 1),
+		wakeup: make(chan struct{}, 1), tidyDue: make(chan struct{}, 1),
 		copies: copies{wakeup: make(chan struct{}, 1), due: map[mesh.GatewayID]int{}},
 	}
 }
@@ -86,7 +86,7 @@ func (h *History) Attach(engine Engine, peers Mesh) {
 	h.pass(false)
 }
 
-// Run works until ctx ends, then writes what is in memory and returns nil.
+// Run records and replicates until ctx ends, then flushes to disk and returns nil.
 func (h *History) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return h.recordLoop(ctx) })
@@ -95,18 +95,18 @@ func (h *History) Run(ctx context.Context) error {
 	g.Go(func() error { return h.fetchLoop(ctx) })
 	err := g.Wait()
 	h.pass(true)
-	h.fold()
+	h.compact()
 	return err
 }
 
-// Close frees the journal.
+// Close closes the journal.
 func (h *History) Close() error { return h.archive.close() }
 
-// Record notes an event and does not block. Without a Time it happens now. A later Version replaces an event that has the same
-// Time, Kind, Gateway and Text.
+// Record records an event without blocking. A zero Time means now. An event replaces one with the same Time, Kind, Gateway and
+// Text and a lower Version.
 func (h *History) Record(e Event) { h.recordIn(gatewaySeries, e) }
 
-// Rekeyed notes that a device has another key, so that it keeps its history.
+// Rekeyed records that a device has a new key, so that it keeps its history.
 func (h *History) Rekeyed(former, now cluster.Key) {
 	h.recordIn(seriesOf(now), Event{Kind: api.EventRekeyed, Former: uint64(seriesOf(former))})
 }
@@ -118,13 +118,12 @@ func (h *History) recordIn(s series, e Event) {
 	e.Text = strings.ToValidUTF8(e.Text[:min(len(e.Text), maxText)], "")
 	select {
 	case h.events <- record{Day: dayOf(time.UnixMilli(e.Time)), Series: s, Row: row{Events: []Event{e}}}:
-	default: // a storm
+	default: // queue full: drop the event
 	}
 	loop.Wake(h.wakeup)
 }
 
-// Flush records all that the engine has counted, for a gateway that is about to stop. It waits a moment for the others to
-// have it.
+// Flush records all of the engine's counts before the gateway stops, and waits briefly for the other gateways to receive them.
 func (h *History) Flush(ctx context.Context) {
 	h.pass(true)
 	for message := range waiting(h.outbox) {
@@ -134,13 +133,13 @@ func (h *History) Flush(ctx context.Context) {
 	defer cancel()
 	var calls sync.WaitGroup
 	for _, m := range h.mesh.Members() {
-		calls.Go(func() { _ = kindRecords.Call(ctx, h.mesh, m.ID, nil) }) // it travels behind the messages
+		calls.Go(func() { _ = kindRecords.Call(ctx, h.mesh, m.ID, nil) }) // the call is queued behind the messages, so its reply confirms them
 	}
 	calls.Wait()
 }
 
-// LimitsChanged is to be called when the answer of Config.Limits may have changed. It does not block.
-func (h *History) LimitsChanged() { loop.Wake(h.untidy) }
+// LimitsChanged signals that the result of Config.Limits may have changed. It does not block.
+func (h *History) LimitsChanged() { loop.Wake(h.tidyDue) }
 
 func (h *History) recordLoop(ctx context.Context) error {
 	timer := time.NewTimer(idlePeriod)
@@ -161,10 +160,10 @@ func (h *History) recordLoop(ctx context.Context) error {
 			period = loop.Until(loop.Period)
 		}
 		now := h.cfg.Now()
-		timer.Reset(min(period, now.Truncate(FineStep).Add(FineStep).Sub(now)))
+		timer.Reset(min(period, now.Truncate(FineInterval).Add(FineInterval).Sub(now)))
 		used, full := h.archive.usage()
-		if spare := h.cfg.Spare(); full && !h.cramped.Load() || spare < 0 && used > 0 || (spare < 0) != h.cramped.Load() {
-			loop.Wake(h.untidy)
+		if spare := h.cfg.Spare(); full && !h.diskFull.Load() || spare < 0 && used > 0 || (spare < 0) != h.diskFull.Load() {
+			loop.Wake(h.tidyDue)
 		}
 	}
 }
@@ -192,42 +191,42 @@ func (h *History) takeQueued() {
 	}
 }
 
-// write puts own records into the head, the journal and the outbox.
+// write adds this gateway's records to the head, the journal and the outbox.
 func (h *History) write(records []record) {
-	records = slices.DeleteFunc(records, func(r record) bool { return !r.valid() }) // of an absurd clock: it would spoil its block
+	records = slices.DeleteFunc(records, func(r record) bool { return !r.valid() }) // a wildly wrong clock would corrupt the day file
 	h.archive.add(h.cfg.Self, records)
 	var message []byte
 	for i, r := range records {
 		if message = append(message, encode(r)...); len(message) < messageBytes && i < len(records)-1 {
 			continue
 		}
-		if !h.cramped.Load() {
+		if !h.diskFull.Load() {
 			if err := h.archive.log(message); err != nil {
 				h.report(err)
 			}
 		}
 		select {
 		case h.outbox <- message:
-		default: // the others fetch the block within the hour
+		default: // the other gateways fetch the day file within an hour
 		}
 		message = nil
 	}
 }
 
-// tidyLoop folds and prunes: every hour, when it is asked to, and soon again after a failure.
+// tidyLoop compacts and prunes: every hour, on request, and soon after a failure.
 func (h *History) tidyLoop(ctx context.Context) error {
 	for h.prune(); ; {
 		period := tidyPeriod
 		if h.failure.Load() != nil {
 			period = retryPeriod
 		}
-		if !loop.Wait(ctx, h.untidy, time.After(period)) {
+		if !loop.Wait(ctx, h.tidyDue, time.After(period)) {
 			return nil
 		}
 		h.prune()
-		h.fold()
+		h.compact()
 		h.archive.forget(dayOf(h.cfg.Now()) - 1)
-		for more := !h.cramped.Load(); more && ctx.Err() == nil; {
+		for more := !h.diskFull.Load(); more && ctx.Err() == nil; {
 			var err error
 			if more, err = h.archive.coarsen(h.retention()); err != nil {
 				h.report(err)
@@ -235,7 +234,7 @@ func (h *History) tidyLoop(ctx context.Context) error {
 			}
 		}
 		h.prune()
-		if h.failure.Load() != nil && loop.Sleep(ctx, retryPeriod/4) != nil { // a full head asks at each pass
+		if h.failure.Load() != nil && loop.Sleep(ctx, retryPeriod/4) != nil { // back off: a full head requests a compaction on every pass
 			return nil
 		}
 	}
@@ -256,24 +255,24 @@ func (h *History) prune() {
 	if early > 0 && keep.bytes < h.cfg.Limits().Bytes && h.cfg.Now().Unix()-h.shed.Swap(h.cfg.Now().Unix()) > int64(time.Hour.Seconds()) {
 		h.cfg.Log.Warn("disk fills up: the oldest history is deleted here; other gateways keep theirs", "dir", h.cfg.Dir)
 	}
-	if cramped := h.cfg.Spare() < 0; h.cramped.Swap(cramped) && !cramped {
+	if diskFull := h.cfg.Spare() < 0; h.diskFull.Swap(diskFull) && !diskFull {
 		h.fetchFromAll()
 	}
 }
 
-func (h *History) fold() {
-	if !h.cramped.Load() {
-		h.report(h.archive.fold(h.retention()))
+func (h *History) compact() {
+	if !h.diskFull.Load() {
+		h.report(h.archive.compact(h.retention()))
 	}
 }
 
-// report notes how a write went, and logs the first of a row of failures.
+// report records the result of a write, and logs the first of consecutive failures.
 func (h *History) report(err error) {
 	if err == nil {
 		h.failure.Store(nil)
 	} else if h.failure.Swap(&err) == nil {
 		h.cfg.Log.Warn("history cannot be written; it stays in memory and at other gateways", "err", err)
-		loop.Wake(h.untidy)
+		loop.Wake(h.tidyDue)
 	}
 }
 
@@ -283,11 +282,11 @@ func (h *History) Size() int64 {
 	return size
 }
 
-// Check returns a warning while this gateway cannot keep all that it should.
+// Check returns a warning while this gateway cannot keep its full history.
 func (h *History) Check() []api.Check {
 	c := api.Check{Name: "history", Result: api.Warn, Hint: "free space on the volume of " + h.cfg.Dir}
 	switch failure := h.failure.Load(); {
-	case h.cramped.Load():
+	case h.diskFull.Load():
 		c.Text = "the disk is nearly full, so this gateway keeps only the history of the last day, in memory"
 	case h.cfg.Now().Unix()-h.shed.Load() < int64(dayLength.Seconds()) && h.cfg.Spare() < h.Size()/10:
 		c.Text = "the disk fills up, so this gateway deletes its oldest history"
@@ -299,7 +298,7 @@ func (h *History) Check() []api.Check {
 	return []api.Check{c}
 }
 
-// waiting yields what a channel has now, without blocking.
+// waiting yields the values buffered in a channel, without blocking.
 func waiting[T any](c <-chan T) func(yield func(T) bool) {
 	return func(yield func(T) bool) {
 		for range cap(c) {

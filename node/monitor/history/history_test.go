@@ -144,7 +144,7 @@ func (g *gateway) carry(devices int) {
 // has fails the test unless the first device has carried that many times.
 func (g *gateway) has(times uint64, when string) Answer {
 	g.t.Helper()
-	a, err := g.Read(Query{Device: new(deviceKey(0)), Since: time.Now().Add(-20 * dayLength), Until: time.Now().Add(time.Hour), Step: FineStep})
+	a, err := g.Read(Query{Device: new(deviceKey(0)), Since: time.Now().Add(-20 * dayLength), Until: time.Now().Add(time.Hour), Step: FineInterval})
 	var rx, tx uint64
 	for _, s := range a.Traffic {
 		rx, tx = rx+s.Rx, tx+s.Tx
@@ -175,7 +175,7 @@ func inBubble(t *testing.T, n int, test func(*testing.T, []*gateway)) {
 	})
 }
 
-func TestOneStepOutlivesRestartsAndClockSteps(t *testing.T) {
+func TestIntervalSurvivesRestartsAndClockSteps(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, all []*gateway) {
 		g := all[0]
 		g.carry(1)
@@ -193,11 +193,11 @@ func TestOneStepOutlivesRestartsAndClockSteps(t *testing.T) {
 		g.kill()
 		g.start()
 		g.has(3, "after two kills and a torn journal")
-		time.Sleep(FineStep)
+		time.Sleep(FineInterval)
 		g.carry(1)
-		skip(-FineStep, g)
+		skip(-FineInterval, g)
 		g.carry(1)
-		time.Sleep(FineStep)
+		time.Sleep(FineInterval)
 		g.carry(1)
 		g.has(6, "after two steps were repeated")
 	})
@@ -225,14 +225,14 @@ func TestHistoryOutlivesItsGateway(t *testing.T) {
 		time.Sleep(tidyPeriod)
 		for _, g := range all {
 			g.has(2, "in the end")
-			if got, want := g.archive.list(blockID{Day: 1 << 20}), a.archive.list(blockID{Day: 1 << 20}); !slices.Equal(got, want) || len(got) != 2 {
+			if got, want := g.archive.list(dayFileID{Day: 1 << 20}), a.archive.list(dayFileID{Day: 1 << 20}); !slices.Equal(got, want) || len(got) != 2 {
 				t.Errorf("blocks differ: %v, %v", got, want)
 			}
 		}
 	})
 }
 
-func TestDamagedBlocksAreFetchedAgain(t *testing.T) {
+func TestDamagedDayFilesAreFetchedAgain(t *testing.T) {
 	for name, damage := range map[string]func([]byte) []byte{
 		"cut short":     func(b []byte) []byte { return b[:len(b)/2] },
 		"a bit flipped": func(b []byte) []byte { b[len(b)-trailerSize-entrySize-1] ^= 0x40; return b },
@@ -243,12 +243,12 @@ func TestDamagedBlocksAreFetchedAgain(t *testing.T) {
 				a.carry(1)
 				skip(0, a, b)
 				b.stop()
-				path := b.archive.path(slices.Collect(maps.Keys(b.archive.blocks))[0])
+				path := b.archive.path(slices.Collect(maps.Keys(b.archive.dayFiles))[0])
 				if data, err := os.ReadFile(path); err != nil || os.WriteFile(path, damage(data), 0o600) != nil {
 					t.Fatal(err)
 				}
 				b.start()
-				_, _ = b.Read(Query{Device: new(deviceKey(0)), Since: time.Now().Add(-time.Hour), Until: time.Now(), Step: FineStep})
+				_, _ = b.Read(Query{Device: new(deviceKey(0)), Since: time.Now().Add(-time.Hour), Until: time.Now(), Step: FineInterval})
 				skip(dayLength, a, b)
 				time.Sleep(tidyPeriod)
 				b.has(1, "after the damage")
@@ -261,13 +261,13 @@ func TestRetention(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, all []*gateway) {
 		g := all[0]
 		g.carry(1)
-		time.Sleep(FineStep)
+		time.Sleep(FineInterval)
 		g.carry(1)
 		skip(100*dayLength, g)
 		g.Record(Event{Kind: api.EventReady})
 		skip(time.Second, g)
 		skip(-100*dayLength, g)
-		if a := g.has(2, "after a clock was wrong"); a.Step != FineStep {
+		if a := g.has(2, "after a clock was wrong"); a.Step != FineInterval {
 			t.Errorf("steps of %v after a clock was wrong", a.Step)
 		}
 		live := func(days int) {
@@ -279,11 +279,11 @@ func TestRetention(t *testing.T) {
 			}
 		}
 		live(7)
-		if a := g.has(2, "after a week"); a.Step != FineStep {
+		if a := g.has(2, "after a week"); a.Step != FineInterval {
 			t.Errorf("steps of %v after a week", a.Step)
 		}
 		live(1)
-		if a := g.has(2, "after eight days"); a.Step != CoarseStep {
+		if a := g.has(2, "after eight days"); a.Step != CoarseInterval {
 			t.Errorf("steps of %v after eight days", a.Step)
 		}
 		live(82)
@@ -349,7 +349,7 @@ func TestUnwritableDirectory(t *testing.T) {
 func TestViewsAreJoined(t *testing.T) {
 	a, b, c := cluster.GatewayID{1}, cluster.GatewayID{2}, cluster.GatewayID{3}
 	at := func(by cluster.GatewayID, events ...Event) dayRow {
-		return dayRow{blockID: blockID{Gateway: by}, row: row{Events: events}}
+		return dayRow{dayFileID: dayFileID{Gateway: by}, row: row{Events: events}}
 	}
 	failed := func(ms int64) Event { return Event{Time: ms, Kind: api.EventFailed, Gateway: a} }
 	took := func(ms int64, n int) Event {

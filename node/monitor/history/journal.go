@@ -10,20 +10,20 @@ import (
 	"path/filepath"
 )
 
-// journal keeps this gateway's records until they are in a block. It is not synced: it outlives the process, and the copies
-// at other gateways outlive the machine. Each frame is its length (4 bytes), a CRC-32C (4), and records.
+// journal holds this gateway's records until they are in a day file. It is not fsynced: it survives a process crash, and the
+// copies on other gateways survive a machine crash. A frame is a length (4 bytes), a CRC-32C (4 bytes), and records.
 type journal struct {
 	path string
 	file *os.File // nil until the first write
-	size int64    // of the whole frames
+	size int64    // bytes in complete frames
 }
 
 const (
 	frameHeader = 8
-	maxJournal  = 8 << 20 // bytes at which it is folded
+	maxJournal  = 8 << 20 // size in bytes that triggers a compaction
 )
 
-// read returns the records before the first damaged frame. The next write replaces that.
+// read returns the records up to the first damaged frame, which the next write overwrites.
 func (j *journal) read() (all []record, err error) {
 	f, err := os.Open(j.path)
 	if errors.Is(err, fs.ErrNotExist) {

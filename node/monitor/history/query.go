@@ -9,42 +9,42 @@ import (
 	"gatemesh/node/api"
 )
 
-// maxKeys bounds the keys of one device that a query follows.
+// maxKeys bounds how many keys of one device, current and former, a query reads.
 const maxKeys = 16
 
-// Query selects a part of the history: that of a device, of a gateway, or else of the cluster.
+// Query selects the history of a device, of a gateway, or else of the cluster.
 type Query struct {
 	Device       *cluster.Key
 	Gateway      cluster.GatewayID
 	Since, Until time.Time
-	Step         time.Duration // a multiple of FineStep; it is rounded up to hours for days that have no finer steps
+	Step         time.Duration // a multiple of FineInterval; rounded up to hours if any day is downsampled
 }
 
-// Answer is what all gateways have recorded. The lists are oldest first.
+// Answer is the result of a Query, merged from all gateways. The lists are oldest first.
 type Answer struct {
-	Events  []Incident // of a device: its own, and those of the gateways while they served it
-	Stays   []Stay     // of a device
-	Step    time.Duration
-	Traffic []api.TrafficStep // every step that overlaps the time asked for
+	Events   []Incident      // for a device: its own events, and those of gateways while they served it
+	Sessions []SessionRecord // for a device only
+	Step     time.Duration
+	Traffic  []api.TrafficInterval // every interval that overlaps the queried period
 }
 
-// Read returns what it can read, also with an error. The caller bounds the number of steps.
+// Read runs a query. On error it also returns what it could read. The caller must bound the number of intervals.
 func (h *History) Read(q Query) (Answer, error) {
 	h.takeQueued()
 	first, last := dayOf(q.Since.Truncate(q.Step)), dayOf(q.Until.Truncate(q.Step).Add(q.Step-1))
 	gateways, err := h.archive.read(gatewaySeries, cluster.GatewayID{}, first, last)
 	a := Answer{Step: q.Step, Events: joinEvents(gateways)}
-	if q.Step%CoarseStep != 0 && slices.ContainsFunc(gateways, func(r dayRow) bool { return r.steps == coarseSteps }) {
-		q.Step = q.Step.Truncate(CoarseStep) + CoarseStep
+	if q.Step%CoarseInterval != 0 && slices.ContainsFunc(gateways, func(r dayRow) bool { return r.intervals == coarseIntervals }) {
+		q.Step = q.Step.Truncate(CoarseInterval) + CoarseInterval
 		return h.Read(q)
 	}
 	var traffic, connected []dayRow
 	var err2 error
 	if q.Device != nil {
 		traffic, err2 = h.readDevice(*q.Device, first)
-		a.Stays = joinStays(traffic, a.Events)
-		a.Stays = slices.DeleteFunc(a.Stays, func(s Stay) bool { return s.Until.Add(staleStay).Before(q.Since) || s.From.After(q.Until) })
-		a.Events = append(concerning(a.Events, a.Stays), joinEvents(traffic)...)
+		a.Sessions = joinSessions(traffic, a.Events)
+		a.Sessions = slices.DeleteFunc(a.Sessions, func(s SessionRecord) bool { return s.Until.Add(sessionSlack).Before(q.Since) || s.From.After(q.Until) })
+		a.Events = append(concerning(a.Events, a.Sessions), joinEvents(traffic)...)
 		slices.SortStableFunc(a.Events, func(a, b Incident) int { return cmp.Compare(a.Time, b.Time) })
 	} else {
 		connected, err2 = h.archive.read(connectedSeries, q.Gateway, first, last)
@@ -59,14 +59,14 @@ func (h *History) Read(q Query) (Answer, error) {
 	a.Events = slices.DeleteFunc(a.Events, func(e Incident) bool {
 		return max(e.Time, e.Until) < q.Since.UnixMilli() || e.Time > q.Until.UnixMilli()
 	})
-	a.Traffic = sumSteps(q, traffic, connected)
+	a.Traffic = sumIntervals(q, traffic, connected)
 	if err = cmp.Or(err, err2); err != nil {
 		h.copies.damaged.Store(true)
 	}
 	return a, err
 }
 
-// readDevice returns the rows of a device from a day on, also those under the keys that it had before.
+// readDevice returns a device's rows from day first on, including those under its former keys.
 func (h *History) readDevice(k cluster.Key, first day) (rows []dayRow, err error) {
 	keys := []series{seriesOf(k)}
 	for i := 0; i < min(len(keys), maxKeys); i++ {
@@ -83,36 +83,36 @@ func (h *History) readDevice(k cluster.Key, first day) (rows []dayRow, err error
 	return rows, err
 }
 
-// sumSteps adds rows up into the steps of a query.
-func sumSteps(q Query, traffic, connected []dayRow) []api.TrafficStep {
+// sumIntervals sums rows into the intervals of a query.
+func sumIntervals(q Query, traffic, connected []dayRow) []api.TrafficInterval {
 	begin := q.Since.Truncate(q.Step).UTC()
-	steps := make([]api.TrafficStep, max(0, (q.Until.Sub(begin)+q.Step-1)/q.Step))
-	for i := range steps {
-		steps[i].Time = begin.Add(time.Duration(i) * q.Step)
+	intervals := make([]api.TrafficInterval, max(0, (q.Until.Sub(begin)+q.Step-1)/q.Step))
+	for i := range intervals {
+		intervals[i].Time = begin.Add(time.Duration(i) * q.Step)
 	}
-	each := func(rows []dayRow, add func(to *api.TrafficStep, rx, tx uint64)) {
+	each := func(rows []dayRow, add func(to *api.TrafficInterval, rx, tx uint64)) {
 		for _, r := range rows {
-			offset, length := r.Day.start().Sub(begin), dayLength/time.Duration(r.steps)
-			for step := r.First; step < r.end(); step++ {
-				if at := offset + time.Duration(step)*length; at >= 0 && int64(at/q.Step) < int64(len(steps)) {
-					rx, tx := r.point(step)
-					add(&steps[at/q.Step], rx, tx)
+			offset, length := r.Day.start().Sub(begin), dayLength/time.Duration(r.intervals)
+			for interval := r.First; interval < r.end(); interval++ {
+				if at := offset + time.Duration(interval)*length; at >= 0 && int64(at/q.Step) < int64(len(intervals)) {
+					rx, tx := r.point(interval)
+					add(&intervals[at/q.Step], rx, tx)
 				}
 			}
 		}
 	}
-	each(traffic, func(to *api.TrafficStep, rx, tx uint64) { to.Rx, to.Tx = to.Rx+rx, to.Tx+tx })
-	each(connected, func(to *api.TrafficStep, seconds, _ uint64) { to.Devices += float64(seconds) / q.Step.Seconds() })
-	return steps
+	each(traffic, func(to *api.TrafficInterval, rx, tx uint64) { to.Rx, to.Tx = to.Rx+rx, to.Tx+tx })
+	each(connected, func(to *api.TrafficInterval, seconds, _ uint64) { to.Devices += float64(seconds) / q.Step.Seconds() })
+	return intervals
 }
 
-// LastRun returns about when this gateway last recorded something, and whether its run has ended as it should. The time is
-// zero if it has no history.
+// LastRun returns the approximate time of this gateway's last record, and whether that run ended with a clean stop. The time is
+// zero if there is no history.
 func (h *History) LastRun() (alive time.Time, stopped bool) {
-	rows, _ := h.archive.read(gatewaySeries, h.cfg.Self, 0, dayOf(h.cfg.Now())+1) // what is damaged tells nothing
+	rows, _ := h.archive.read(gatewaySeries, h.cfg.Self, 0, dayOf(h.cfg.Now())+1) // damaged files are skipped
 	var last int64
 	for _, r := range rows {
-		last = r.Day.start().Add(time.Duration(max(r.end()-1, 0)) * (dayLength / time.Duration(r.steps))).UnixMilli()
+		last = r.Day.start().Add(time.Duration(max(r.end()-1, 0)) * (dayLength / time.Duration(r.intervals))).UnixMilli()
 		for _, e := range r.Events {
 			last = max(last, e.Time)
 			if e.Gateway == h.cfg.Self && (e.Kind == api.EventStarted || e.Kind == api.EventRecovered || e.Kind == api.EventStopped) {
@@ -124,7 +124,7 @@ func (h *History) LastRun() (alive time.Time, stopped bool) {
 	return alive, stopped
 }
 
-// Names returns what gateways were called when they last started. The caller owns the map.
+// Names returns the name that each gateway had when it last started. The caller owns the map.
 func (h *History) Names() map[cluster.GatewayID]string {
 	names := map[cluster.GatewayID]string{}
 	rows, _ := h.archive.read(gatewaySeries, cluster.GatewayID{}, 0, dayOf(h.cfg.Now())+1) // Read reports errors

@@ -15,38 +15,38 @@ import (
 	"gatemesh/cluster"
 )
 
-// The steps in which traffic is kept: at first, and when it is older.
+// Resolutions at which traffic is kept: fine for recent days, coarse for older ones.
 const (
-	FineStep   = 5 * time.Minute
-	CoarseStep = time.Hour
+	FineInterval   = 5 * time.Minute
+	CoarseInterval = time.Hour
 )
 
 const (
-	dayLength   = 24 * time.Hour
-	fineSteps   = int(dayLength / FineStep)
-	coarseSteps = int(dayLength / CoarseStep)
+	dayLength       = 24 * time.Hour
+	fineIntervals   = int(dayLength / FineInterval)
+	coarseIntervals = int(dayLength / CoarseInterval)
 
-	// Bounds of a row; the newest stay.
-	maxStays  = 128
-	maxEvents = 4096
-	maxText   = 600 // bytes
+	// Limits per row; the newest entries are kept.
+	maxSessions = 128
+	maxEvents   = 4096
+	maxText     = 600 // bytes
 
-	lastMillisecond = 253_402_214_400_000 // of the year 9999, after which a time has no JSON
+	lastMillisecond = 253_402_214_400_000 // in the year 9999; later times cannot be encoded as JSON
 )
 
-// series names a row: a device by the beginning of its key, or one of these.
+// series identifies a row: a device by the first 8 bytes of its key, or one of the constants below.
 type series uint64
 
 const (
-	gatewaySeries   series = 0 // the traffic of all its devices, and its events
-	connectedSeries series = 1 // rx is the seconds for which devices were connected, which add up over gateways
+	gatewaySeries   series = 0 // the gateway's total traffic, and its events
+	connectedSeries series = 1 // rx is connected device-seconds, which can be summed over gateways
 )
 
 func seriesOf(k cluster.Key) series {
 	return max(series(binary.BigEndian.Uint64(k[:])), connectedSeries+1)
 }
 
-// amount is a number as a float of 16 bits: exact below 2,048, and within 0.05 % above. A greater amount is a greater number.
+// amount is an order-preserving 16-bit float: exact below 2,048, and within 0.05 % above.
 type amount uint16
 
 const maxAmount amount = 41 << 10 // a petabyte, so that no sum overflows
@@ -66,19 +66,19 @@ func (a amount) value() uint64 {
 	return uint64(a&1023|1024) << (a>>10 - 1)
 }
 
-// row is what one gateway has recorded of one series on one day.
+// row holds one gateway's records of one series for one day.
 type row struct {
-	_      struct{} `cbor:",toarray"`
-	First  int      // the step of the first point
-	Points []byte   // for each step two amounts: from and to the device
-	Stays  []stay   // by From
-	Events []Event  // by compareEvents
+	_        struct{}        `cbor:",toarray"`
+	First    int             // the interval of the first point
+	Points   []byte          // two amounts per interval: from and to the device
+	Sessions []storedSession // sorted by From
+	Events   []Event         // sorted by compareEvents
 }
 
 const pointSize = 4
 
-// stay is a session as one gateway had it. Times are milliseconds since 1970.
-type stay struct {
+// storedSession is a session as one gateway recorded it. Times are Unix milliseconds.
+type storedSession struct {
 	_           struct{} `cbor:",toarray"`
 	From, Until int64
 	Endpoint    netip.AddrPort
@@ -88,43 +88,45 @@ type stay struct {
 type Event struct {
 	Time    int64             `cbor:"1,keyasint"`           // milliseconds since 1970
 	Kind    string            `cbor:"2,keyasint"`           // one of api.Event or api.Move
-	Gateway cluster.GatewayID `cbor:"3,keyasint"`           // that it is about; zero: none
+	Gateway cluster.GatewayID `cbor:"3,keyasint"`           // the gateway concerned; zero: none
 	Text    string            `cbor:"4,keyasint,omitempty"` // at most 600 bytes
 	Devices int               `cbor:"5,keyasint,omitempty"`
 	Gap     time.Duration     `cbor:"6,keyasint,omitempty"` // see api.Move
 	Version uint64            `cbor:"7,keyasint,omitempty"` // grows when Devices or Gap change
-	Former  uint64            `cbor:"8,keyasint,omitempty"` // of a device with a new key: the series of the old one
-	Name    string            `cbor:"9,keyasint,omitempty"` // of a gateway that starts: the store forgets it
+	Former  uint64            `cbor:"8,keyasint,omitempty"` // for a rekeyed device: the series of its old key
+	Name    string            `cbor:"9,keyasint,omitempty"` // for a start: the gateway's name, which may outlive its store entry
 }
 
-// compareEvents is 0 for two versions of one event.
+// compareEvents orders events. Two versions of the same event compare equal.
 func compareEvents(a, b Event) int {
 	return cmp.Or(cmp.Compare(a.Time, b.Time), strings.Compare(a.Kind, b.Kind), slices.Compare(a.Gateway[:], b.Gateway[:]),
 		strings.Compare(a.Text, b.Text), cmp.Compare(a.Former, b.Former), strings.Compare(a.Name, b.Name))
 }
 
-func pointRow(step int, rx, tx uint64) row {
+func pointRow(interval int, rx, tx uint64) row {
 	b := binary.BigEndian.AppendUint16(make([]byte, 0, pointSize), uint16(amountOf(rx)))
-	return row{First: step, Points: binary.BigEndian.AppendUint16(b, uint16(amountOf(tx)))}
+	return row{First: interval, Points: binary.BigEndian.AppendUint16(b, uint16(amountOf(tx)))}
 }
 
-// end returns the step after the last point.
+// end returns the interval after the last point.
 func (r row) end() int { return r.First + len(r.Points)/pointSize }
 
-func (r row) point(step int) (rx, tx uint64) {
-	if step < r.First || step >= r.end() {
+func (r row) point(interval int) (rx, tx uint64) {
+	if interval < r.First || interval >= r.end() {
 		return 0, 0
 	}
-	p := r.Points[(step-r.First)*pointSize:]
+	p := r.Points[(interval-r.First)*pointSize:]
 	return amount(binary.BigEndian.Uint16(p)).value(), amount(binary.BigEndian.Uint16(p[2:])).value()
 }
 
-// merge returns the least row that includes both. It is commutative, associative and idempotent, and changes neither.
+// merge returns the least upper bound of two rows, modifying neither. It is commutative, associative and idempotent.
 func (r row) merge(o row) row {
 	out := row{
-		Stays: union(r.Stays, o.Stays, maxStays,
-			func(a, b stay) int { return cmp.Compare(a.From, b.From) },
-			func(a, b stay) int { return cmp.Or(cmp.Compare(a.Until, b.Until), a.Endpoint.Compare(b.Endpoint)) }),
+		Sessions: union(r.Sessions, o.Sessions, maxSessions,
+			func(a, b storedSession) int { return cmp.Compare(a.From, b.From) },
+			func(a, b storedSession) int {
+				return cmp.Or(cmp.Compare(a.Until, b.Until), a.Endpoint.Compare(b.Endpoint))
+			}),
 		Events: union(r.Events, o.Events, maxEvents, compareEvents, func(a, b Event) int {
 			return cmp.Or(cmp.Compare(a.Version, b.Version), cmp.Compare(a.Devices, b.Devices), cmp.Compare(a.Gap, b.Gap))
 		}),
@@ -148,7 +150,8 @@ func (r row) merge(o row) row {
 	return out
 }
 
-// union returns the last elements of two sorted lists, at most limit. Of two that order calls equal the greater by version stays.
+// union merges two sorted lists and returns the last limit elements. Of two elements that are equal by order, it keeps the
+// greater by version.
 func union[T any](a, b []T, limit int, order, version func(T, T) int) []T {
 	switch {
 	case len(a) == 0:
@@ -167,10 +170,10 @@ func union[T any](a, b []T, limit int, order, version func(T, T) int) []T {
 	return all[max(0, len(all)-limit):]
 }
 
-// coarse returns a row of fine steps in coarse ones.
+// coarse downsamples a row from fine to coarse intervals.
 func (r row) coarse() row {
-	const n = fineSteps / coarseSteps
-	out := row{First: r.First / n, Stays: r.Stays, Events: r.Events}
+	const n = fineIntervals / coarseIntervals
+	out := row{First: r.First / n, Sessions: r.Sessions, Events: r.Events}
 	for hour := out.First; len(r.Points) > 0 && hour*n < r.end(); hour++ {
 		var sumRx, sumTx uint64
 		for i := range n {
@@ -184,12 +187,12 @@ func (r row) coarse() row {
 
 var errMalformed = errors.New("malformed record")
 
-// check returns an error unless a row from a file or a peer is in bounds for a day of that many steps.
-func (r row) check(steps int) error {
+// check validates a row from a file or a peer, for a day with the given number of intervals.
+func (r row) check(intervals int) error {
 	isTime := func(ms int64) bool { return ms >= 0 && ms < lastMillisecond }
-	ok := r.First >= 0 && r.First < steps && r.end() <= steps && len(r.Points)%pointSize == 0 &&
-		len(r.Stays) <= maxStays && len(r.Events) <= maxEvents
-	for _, s := range r.Stays {
+	ok := r.First >= 0 && r.First < intervals && r.end() <= intervals && len(r.Points)%pointSize == 0 &&
+		len(r.Sessions) <= maxSessions && len(r.Events) <= maxEvents
+	for _, s := range r.Sessions {
 		ok = ok && isTime(s.From) && isTime(s.Until) && s.Endpoint.Addr().Zone() == ""
 	}
 	for _, e := range r.Events {
@@ -202,7 +205,7 @@ func (r row) check(steps int) error {
 	return nil
 }
 
-// encoding gives equal rows equal bytes, so that checksums tell whether two blocks differ.
+// encoding is deterministic, so that day files can be compared by checksum.
 var encoding, _ = cbor.EncOptions{NilContainers: cbor.NilContainerAsEmpty}.EncMode()
 
 func encode(v any) []byte {
@@ -213,7 +216,7 @@ func encode(v any) []byte {
 	return b
 }
 
-// record is a part of a row, as it is written to the journal and sent to other gateways. Its steps are fine.
+// record is a partial row, as written to the journal and sent to other gateways. It always uses fine intervals.
 type record struct {
 	_      struct{} `cbor:",toarray"`
 	Day    day
@@ -222,10 +225,10 @@ type record struct {
 }
 
 func (r record) valid() bool {
-	return r.Day >= 0 && int64(r.Day) < lastMillisecond/dayLength.Milliseconds() && r.Row.check(fineSteps) == nil
+	return r.Day >= 0 && int64(r.Day) < lastMillisecond/dayLength.Milliseconds() && r.Row.check(fineIntervals) == nil
 }
 
-// decodeRecords reads records that follow each other.
+// decodeRecords decodes a sequence of records.
 func decodeRecords(b []byte) (all []record, err error) {
 	for len(b) > 0 {
 		var r record

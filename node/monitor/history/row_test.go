@@ -32,9 +32,9 @@ var anyRow = rapid.Custom(func(t *rapid.T) (r row) {
 	small := rapid.Int64Range(0, 3)
 	for range rapid.IntRange(0, 5).Draw(t, "parts") {
 		r = r.merge(rapid.SampledFrom([]row{
-			pointRow(rapid.IntRange(0, fineSteps-1).Draw(t, "step")%rapid.SampledFrom([]int{2, fineSteps}).Draw(t, "within"),
+			pointRow(rapid.IntRange(0, fineIntervals-1).Draw(t, "step")%rapid.SampledFrom([]int{2, fineIntervals}).Draw(t, "within"),
 				rapid.Uint64().Draw(t, "rx"), rapid.Uint64().Draw(t, "tx")),
-			{Stays: []stay{{
+			{Sessions: []storedSession{{
 				From: small.Draw(t, "from"), Until: small.Draw(t, "until"),
 				Endpoint: netip.AddrPortFrom(netip.IPv6Loopback(), uint16(small.Draw(t, "port"))),
 			}}},
@@ -66,7 +66,7 @@ func TestRowsAreACRDT(t *testing.T) {
 }
 
 func FuzzRecords(f *testing.F) {
-	r := pointRow(287, 1, 1<<40).merge(row{Stays: []stay{{From: 1, Until: 2}}, Events: []Event{{Kind: "failover", Devices: 1}}})
+	r := pointRow(287, 1, 1<<40).merge(row{Sessions: []storedSession{{From: 1, Until: 2}}, Events: []Event{{Kind: "failover", Devices: 1}}})
 	f.Add(encode(record{Day: 20_000, Row: r}))
 	f.Add(encode(record{Row: row{First: math.MaxInt, Points: make([]byte, 8)}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -75,21 +75,21 @@ func FuzzRecords(f *testing.F) {
 		for _, r := range records {
 			merged = merged.merge(r.Row)
 		}
-		if merged.check(fineSteps) != nil || merged.coarse().check(coarseSteps) != nil {
+		if merged.check(fineIntervals) != nil || merged.coarse().check(coarseIntervals) != nil {
 			t.Errorf("records merge to a row that cannot be read again: %+v", merged)
 		}
-		rows := []dayRow{{blockID{Gateway: cluster.GatewayID{1}}, fineSteps, merged}}
+		rows := []dayRow{{dayFileID{Gateway: cluster.GatewayID{1}}, fineIntervals, merged}}
 		events := joinEvents(rows)
-		concerning(events, joinStays(rows, events))
+		concerning(events, joinSessions(rows, events))
 	})
 }
 
-func FuzzBlock(f *testing.F) {
+func FuzzDayFile(f *testing.F) {
 	var seed bytes.Buffer
-	_, _ = writeBlock(&seed, fineSteps, source{fineSteps, []series{0, 7}, func(series) (row, error) { return pointRow(3, 4, 5), nil }})
+	_, _ = writeDayFile(&seed, fineIntervals, source{fineIntervals, []series{0, 7}, func(series) (row, error) { return pointRow(3, 4, 5), nil }})
 	f.Add(seed.Bytes())
 	f.Fuzz(func(t *testing.T, data []byte) {
-		b, err := openBlock(bytes.NewReader(data), int64(len(data)))
+		b, err := openDayFile(bytes.NewReader(data), int64(len(data)))
 		if err != nil {
 			return
 		}
@@ -97,12 +97,12 @@ func FuzzBlock(f *testing.F) {
 		src, err := b.source()
 		var out bytes.Buffer
 		if err == nil {
-			_, err = writeBlock(&out, coarseSteps, src)
+			_, err = writeDayFile(&out, coarseIntervals, src)
 		}
 		if err != nil {
 			return
 		}
-		if b, err = openBlock(bytes.NewReader(out.Bytes()), int64(out.Len())); err == nil {
+		if b, err = openDayFile(bytes.NewReader(out.Bytes()), int64(out.Len())); err == nil {
 			_, err = b.source()
 		}
 		if err != nil {

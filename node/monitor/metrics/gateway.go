@@ -18,8 +18,8 @@ func (out sink) gateway(s *Snapshot) {
 		state(bit(name == string(s.State)), name)
 	}
 	out.gauge("connected_devices", "Devices that have a session with this gateway.")(float64(s.Connected))
-	out.gauge("capacity_devices", "Devices that this gateway takes at most.")(float64(s.Capacity))
-	out.gauge("dependent_devices", "Connected devices of the cluster that one gateway's death is known to cut off.")(float64(s.Dependent))
+	out.gauge("capacity_devices", "Maximum number of devices that this gateway serves.")(float64(s.Capacity))
+	out.gauge("dependent_devices", "Connected devices in the cluster that are known to lose their connection if one gateway fails.")(float64(s.Dependent))
 
 	holds := out.gauge("virtual_address_held", "1 if this gateway holds the virtual address.", "address")
 	for address, held := range s.Virtual {
@@ -28,16 +28,16 @@ func (out sink) gateway(s *Snapshot) {
 	if !s.Certificate.IsZero() {
 		out.gauge("certificate_expiry_timestamp_seconds", "When the certificate of the admin port expires.")(timestamp(s.Certificate))
 	}
-	out.countBy("logins_total", "Attempts of people to log in at this gateway.", "outcome", s.Logins)
+	out.countBy("logins_total", "Login attempts at this gateway.", "outcome", s.Logins)
 
-	firing := out.gauge("alerts_firing", "Alerts of the cluster that are not solved, silenced or not.", "severity")
+	firing := out.gauge("alerts_firing", "Firing alerts in the cluster, including silenced ones.", "severity")
 	firing(float64(s.Alerts.Warning), api.SeverityWarning)
 	firing(float64(s.Alerts.Critical), api.SeverityCritical)
 	out.countBy("alert_deliveries_total", "Attempts of this gateway to send a message to a receiver.", "outcome",
 		map[string]uint64{"sent": s.Alerts.Sent, "failed": s.Alerts.Failed})
 }
 
-// problems counts by the name of a check, for its text has names of devices, and numbers that change.
+// problems counts by check name. A check's text would be a bad label: it contains device names and changing numbers.
 func (out sink) problems(checks []api.Check) {
 	type problem struct{ check, result string }
 	counts := map[problem]float64{}
@@ -66,8 +66,8 @@ func (out sink) store(s Store) {
 }
 
 func (out sink) networks(all []api.Network) {
-	gateways := out.gauge("network_gateways", "Gateways that the network lies behind.", "network")
-	healthy := out.gauge("network_healthy_gateways", "Of these, the ones that are up, take new flows and fail no probe.", "network")
+	gateways := out.gauge("network_gateways", "Gateways that offer the network.", "network")
+	healthy := out.gauge("network_healthy_gateways", "Gateways of the network that are up, take new flows and fail no probe.", "network")
 	reachable := out.gauge("network_reachable", "1 if this gateway has an exit to the network, healthy or not.", "network")
 	for _, n := range all {
 		well := 0.0

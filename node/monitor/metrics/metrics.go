@@ -1,5 +1,5 @@
-// Package metrics says what a gateway counts in the words of Prometheus. It holds no counter and does nothing between two
-// scrapes: the parts count for themselves, and a [Snapshot] has their numbers at one moment.
+// Package metrics exports a gateway's counters in the Prometheus format. It keeps no state and does nothing between scrapes:
+// each component keeps its own counters, and a [Snapshot] collects their values.
 package metrics
 
 import (
@@ -25,12 +25,12 @@ var process = sync.OnceValue(func() prometheus.Gatherer {
 // Encode returns the metrics of a snapshot and of this process. The format "" is Prometheus text.
 func Encode(s *Snapshot, format expfmt.Format) ([]byte, error) {
 	own := prometheus.NewRegistry()
-	own.MustRegister(collector{s}) // cannot fail without descriptions
+	own.MustRegister(collector{s}) // cannot fail for an unchecked collector
 	families, err := own.Gather()
 	if err != nil {
 		return nil, fmt.Errorf("gather metrics: %w", err)
 	}
-	more, _ := process().Gather() // what a system does not tell is left out
+	more, _ := process().Gather() // metrics that the system lacks are omitted
 	var b bytes.Buffer
 	enc := expfmt.NewEncoder(&b, cmp.Or(format, expfmt.NewFormat(expfmt.TypeTextPlain)))
 	for _, f := range append(families, more...) {
@@ -38,13 +38,13 @@ func Encode(s *Snapshot, format expfmt.Format) ([]byte, error) {
 			return nil, fmt.Errorf("encode metrics: %w", err)
 		}
 	}
-	if c, ok := enc.(expfmt.Closer); ok { // OpenMetrics has a last line
+	if c, ok := enc.(expfmt.Closer); ok { // OpenMetrics needs a final line
 		err = c.Close()
 	}
 	return b.Bytes(), err
 }
 
-// collector is a [prometheus.Collector] that describes nothing in advance.
+// collector is an unchecked [prometheus.Collector]: it describes no metrics in advance.
 type collector struct{ *Snapshot }
 
 func (collector) Describe(chan<- *prometheus.Desc) {}
@@ -62,10 +62,10 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 	out.devices(c.Devices)
 }
 
-// sink takes metrics. Their names get the prefix "gatemesh_".
+// sink emits metrics, prefixing their names with "gatemesh_".
 type sink chan<- prometheus.Metric
 
-// family adds a series for one value of each label.
+// family adds one series to a metric, given a value for each label.
 type family func(v float64, labels ...string)
 
 func describe(name, help string, labels ...string) *prometheus.Desc {
@@ -74,7 +74,7 @@ func describe(name, help string, labels ...string) *prometheus.Desc {
 
 func (out sink) family(kind prometheus.ValueType, d *prometheus.Desc) family {
 	return func(v float64, labels ...string) {
-		for i, l := range labels { // other gateways choose some of them, and one bad byte would fail the scrape
+		for i, l := range labels { // some labels come from other gateways, and invalid UTF-8 would fail the scrape
 			labels[i] = strings.ToValidUTF8(l, "?")
 		}
 		out <- prometheus.MustNewConstMetric(d, kind, v, labels...)

@@ -8,11 +8,11 @@ import (
 )
 
 func (out sink) sessions(c session.Counters) {
-	out.countBy("steering_decisions_total", "Initiations of devices, by who was to answer.", "decision", map[string]uint64{
+	out.countBy("steering_decisions_total", "Handshake initiations from devices, by steering decision.", "decision", map[string]uint64{
 		"here": c.AnsweredHere, "passed_on": c.PassedOn, "not_passed_on": c.NotPassedOn,
 	})
 	out.count("steering_returns_total", "Initiations that were passed on and came back unanswered.", c.Returned)
-	out.count("failovers_total", "Losses of a gateway after which this one came to serve some of its devices.", c.Failovers)
+	out.count("failovers_total", "Gateway failures after which this gateway took over devices.", c.Failovers)
 	out.countBy("taken_devices_total", "Devices that this gateway took over: by failover, or handed over by their gateway.", "cause",
 		map[string]uint64{
 			api.MoveFailover: c.Taken[api.MoveFailover], api.MoveDrain: c.Taken[api.MoveDrain], api.MoveSpread: c.Taken[api.MoveSpread],
@@ -31,7 +31,7 @@ func (out sink) devices(all []Device) {
 	var (
 		received  = out.counter("device_received_bytes_total", "From the device, during its session at this gateway.", "device", "key")
 		sent      = out.counter("device_sent_bytes_total", "To the device, during its session at this gateway.", "device", "key")
-		handshake = out.gauge("device_handshake_timestamp_seconds", "When the device last made new keys.", "device", "key")
+		handshake = out.gauge("device_handshake_timestamp_seconds", "Time of the device's last handshake.", "device", "key")
 	)
 	for _, d := range all {
 		received(float64(d.RxBytes), d.Name, d.Key)

@@ -9,7 +9,7 @@ import (
 	"gatemesh/vpn"
 )
 
-// Snapshot is what one gateway knows at one moment.
+// Snapshot holds a gateway's metric values at one moment.
 type Snapshot struct {
 	Name, ID, Cluster, Site, Dataplane, Version string
 
@@ -18,11 +18,11 @@ type Snapshot struct {
 	Capacity  int
 	Checks    []api.Check
 
-	Dependent int // connected devices of the cluster that the death of one gateway would cut off
+	Dependent int // connected devices in the cluster that one gateway's failure would cut off
 
-	Certificate time.Time         // when that of the admin port expires; zero: the port is not open
+	Certificate time.Time         // expiry of the admin port's certificate; zero: the port is not open
 	Logins      map[string]uint64 // by outcome
-	Virtual     map[string]bool   // whether it holds an address
+	Virtual     map[string]bool   // by virtual address: whether this gateway holds it
 
 	Engine   vpn.Stats
 	Sessions session.Counters
@@ -31,16 +31,16 @@ type Snapshot struct {
 	Alerts   Alerts
 	Peers    []Peer // all other members, alive or not
 	Networks []api.Network
-	Devices  []Device // nil unless asked for
+	Devices  []Device // nil unless requested
 }
 
-// Alerts counts those that fire in the cluster, and this gateway's attempts to deliver a message.
+// Alerts counts the cluster's firing alerts, and this gateway's delivery attempts.
 type Alerts struct {
 	Warning, Critical int
 	Sent, Failed      uint64
 }
 
-// Store is this gateway's copy of the configuration.
+// Store describes this gateway's replica of the store.
 type Store struct {
 	Devices, WireGuardKeys int
 	Size, Commits          uint64
@@ -51,21 +51,21 @@ type Store struct {
 
 // Peer is another gateway as this one sees it.
 type Peer struct {
-	Name    string // no other Peer has it
+	Name    string // unique among peers
 	Up      bool
 	Relayed bool
 	RTT     time.Duration // 0: unknown
 	Losses  uint64
 
 	ClockKnown  bool
-	ClockOffset time.Duration // by which it is ahead
+	ClockOffset time.Duration // positive if the peer's clock is ahead
 
-	Lacks int           // cells that this gateway has
-	Lag   time.Duration // for which it has lacked some
+	Lacks int           // cells that this gateway has and the peer lacks
+	Lag   time.Duration // how long the peer has lacked cells
 	Trunk vpn.TrunkStats
 }
 
-// Device is one that this gateway serves.
+// Device is a device that this gateway serves.
 type Device struct {
 	Name, Key string
 	vpn.Session

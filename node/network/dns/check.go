@@ -18,7 +18,7 @@ import (
 
 const checkName = "dns"
 
-// CheckSettings returns an *api.Error if the name servers could not work after changes of settings.
+// CheckSettings returns an *api.Error if the given setting changes would break the name servers.
 func (s *Server) CheckSettings(changes map[string][]byte) error {
 	next, err := s.cfg.Store.DNS(changes)
 	gateways, err2 := s.cfg.Store.Gateways()
@@ -50,7 +50,7 @@ func (s *Server) CheckSettings(changes map[string][]byte) error {
 }
 
 func checkResolver(r cluster.Resolver, d cluster.DNS, inner []netip.Addr, gateways []cluster.Gateway) error {
-	const hint = "name a resolver that finds answers elsewhere; without any, each gateway asks that of its host"
+	const hint = "name a resolver that finds answers elsewhere; without any, each gateway uses its host's resolver"
 	if r.Addr.Port() == port && slices.Contains(inner, r.Addr.Addr()) {
 		return api.Errorf(api.Invalid, hint, "resolver %s is the cluster's own name server in the tunnel: that is a loop", r)
 	}
@@ -81,7 +81,7 @@ func LeadsTo(d cluster.DNS, g cluster.Gateway) bool { return leftOut(g, d) == ni
 func leftOut(g cluster.Gateway, d cluster.DNS) *api.Error {
 	switch _, name, port := publicHost(g); {
 	case name != "" && within(name, d.PublicName+"."):
-		return api.Errorf(api.Invalid, "give it its own with `gatemesh gateway set "+g.Name+" --public ADDRESS:PORT`",
+		return api.Errorf(api.Invalid, "give the gateway its own address with `gatemesh gateway set "+g.Name+" --public ADDRESS:PORT`",
 			"%s cannot lead to gateway %s, whose public address is that name", d.PublicName, g.Name)
 	case port != d.PublicPort:
 		return api.Errorf(api.Invalid, "a name has no port: use one port at all gateways, and give it as `--public-name NAME:PORT`",
@@ -90,7 +90,7 @@ func leftOut(g cluster.Gateway, d cluster.DNS) *api.Error {
 	return nil
 }
 
-// Check returns the problems that are known without asking anybody.
+// Check returns the problems that are known without sending any query.
 func (s *Server) Check() (all []api.Check) {
 	v := s.view.Load()
 	if v.Inside {
@@ -112,7 +112,7 @@ func (s *Server) Check() (all []api.Check) {
 	return append(all, s.checkPublic(v)...)
 }
 
-// checkPublic reports whether the public name is answered, and leads to all gateways.
+// checkPublic checks that running gateways answer for the public name, and that the name can lead to every gateway.
 func (s *Server) checkPublic(v *view) (all []api.Check) {
 	warn := func(text, hint string) {
 		all = append(all, api.Check{Name: checkName, Result: api.Warn, Text: text, Hint: hint})
@@ -137,14 +137,14 @@ func (s *Server) checkPublic(v *view) (all []api.Check) {
 	}
 	const hint = "start two gateways or more with `gatemesh up --dns ADDRESS:53`; `gatemesh dns show` prints the records for your zone"
 	if serving == 0 {
-		warn("no running gateway answers for "+v.PublicName+", which new device files name", hint)
+		warn("no running gateway answers for "+v.PublicName+", which new configuration files use", hint)
 	} else if serving == 1 && len(v.gateways) > 1 {
 		warn("only one running gateway answers for "+v.PublicName, hint)
 	}
 	return all
 }
 
-// Probe asks every resolver that is in use, and returns how that went. Loops are left to Check, which knows of them then.
+// Probe queries every resolver in use and returns the results. Loops that it detects are reported by Check.
 func (s *Server) Probe(ctx context.Context) []api.Check {
 	v := s.view.Load()
 	if !v.Inside {
@@ -178,7 +178,7 @@ func (s *Server) Probe(ctx context.Context) []api.Check {
 	return slices.DeleteFunc(all, func(c api.Check) bool { return c.Name == "" })
 }
 
-// checkHiddenZone warns if the resolvers know a zone with the name of the cluster's domain. Otherwise it returns zero.
+// checkHiddenZone warns if the cluster's domain shadows a zone that the resolvers know. Otherwise it returns the zero Check.
 func (v *view) checkHiddenZone(ctx context.Context) api.Check {
 	if v.Domain == cluster.DefaultDNSDomain || v.inside.isShared(v.inside.domain) {
 		return api.Check{}

@@ -8,13 +8,13 @@ import (
 	"github.com/miekg/dns"
 )
 
-// Counters are the queries since New.
+// Counters holds query counts since New.
 type Counters struct {
-	Own       uint64 // of devices, answered or refused without a resolver
-	Cached    uint64 // answered with what a resolver said before
+	Own       uint64 // device queries answered or refused locally
+	Cached    uint64 // answered from the cache
 	Forwarded uint64 // answered by a resolver
 	Failed    uint64 // no resolver answered
-	Busy      uint64 // too many waited for a resolver
+	Busy      uint64 // rejected: too many pending queries
 
 	Public uint64 // answered outside the tunnel
 }
@@ -27,7 +27,7 @@ func (s *Server) Counters() Counters {
 	return Counters{c.own.Load(), c.cached.Load(), c.forwarded.Load(), c.failed.Load(), c.busy.Load(), c.public.Load()}
 }
 
-// forward asks the resolvers, and counts how that ended.
+// forward queries the resolvers and counts the outcome.
 func (s *Server) forward(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
 	m, err := s.view.Load().forwarder.forward(ctx, from, r.question())
 	switch {

@@ -16,12 +16,12 @@ import (
 	"gatemesh/mesh"
 )
 
-// kindQuery has another gateway ask a resolver that only it reaches. The request is the resolver's address and port, a
-// space, and the query; the answer is the resolver's.
+// kindQuery is the mesh call that relays a query through another gateway. The request is the resolver's address and port, a
+// space, and the query; the response is the resolver's answer.
 const kindQuery mesh.Method[[]byte, []byte] = "dns"
 
-// exchange asks a resolver from this host, or from the gateways that offer the network in which it lies. Among these it
-// begins with this gateway, and goes on to the others: this host may have lost its connection to the network.
+// exchange queries a resolver, directly or through the gateways that offer the resolver's network. It starts with this gateway
+// if that is one of them, and then tries the others, because this host may have lost its link to the network.
 func (s *Server) exchange(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
 	via := exitsTo(r.addr.Addr(), s.view.Load().networks)
 	if r.ofHost || len(via) == 0 {
@@ -47,7 +47,7 @@ func (s *Server) exchange(ctx context.Context, r *resolver, q question) (*dns.Ms
 		}
 		r.update(func(h *health) { h.exit = (first + i + 1) % len(via) })
 	}
-	return nil, fmt.Errorf("ask through the gateways of its network: %w", err)
+	return nil, fmt.Errorf("query through the gateways of the resolver's network: %w", err)
 }
 
 // exchangeAt sends a request of kindQuery to another gateway.
@@ -70,7 +70,7 @@ func exitsTo(a netip.Addr, networks []cluster.Network) []cluster.GatewayID {
 	return nil
 }
 
-// onQuery handles kindQuery. It asks none but the resolvers that the cluster has chosen.
+// onQuery handles kindQuery. It only queries resolvers that are configured for the cluster.
 func (s *Server) onQuery(ctx context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
 	address, query, _ := strings.Cut(string(payload), " ")
 	at, _ := netip.ParseAddrPort(address)
@@ -88,11 +88,11 @@ func (s *Server) onQuery(ctx context.Context, _ mesh.GatewayID, payload []byte) 
 	return m.Pack()
 }
 
-// exchangeHere asks over UDP, and over TCP if the answer is too long for that.
+// exchangeHere queries from this host over UDP, and retries over TCP if the answer is truncated.
 func (s *Server) exchangeHere(ctx context.Context, at netip.AddrPort, q question) (*dns.Msg, error) {
 	query := q.message()
 	m, err := s.roundTrip(ctx, "udp", at, query)
-	if err == nil && m.Rcode == dns.RcodeFormatError { // it knows no EDNS: RFC 6891, section 7
+	if err == nil && m.Rcode == dns.RcodeFormatError { // no EDNS support: RFC 6891, section 7
 		query.Extra = nil
 		m, err = s.roundTrip(ctx, "udp", at, query)
 	}
@@ -102,7 +102,7 @@ func (s *Server) exchangeHere(ctx context.Context, at netip.AddrPort, q question
 	return m, err
 }
 
-// roundTrip uses a socket of its own, and so a port that a forger has to guess beside the ID. RFC 5452, section 9.
+// roundTrip sends one query from a new socket, so that a forger must guess the port as well as the ID (RFC 5452, section 9).
 func (s *Server) roundTrip(ctx context.Context, network string, at netip.AddrPort, query *dns.Msg) (*dns.Msg, error) {
 	b, err := query.Pack()
 	if err != nil {
@@ -134,14 +134,14 @@ func (s *Server) roundTrip(ctx context.Context, network string, at netip.AddrPor
 func readDatagram(c net.Conn) ([]byte, error) {
 	b := make([]byte, maxDatagram+1)
 	n, err := c.Read(b)
-	if n > maxDatagram { // some resolvers send more than they were allowed
+	if n > maxDatagram { // some resolvers exceed the advertised size
 		const truncatedBit = 0x02
 		b[2] |= truncatedBit
 	}
 	return b[:n], err
 }
 
-// answerTo returns the message in b if it answers a query, or else nil. A truncated one may end anywhere.
+// answerTo parses b and returns it if it answers query, or else nil. A truncated message need not parse completely.
 func answerTo(query *dns.Msg, b []byte) *dns.Msg {
 	m, q := new(dns.Msg), query.Question[0]
 	if err := m.Unpack(b); err != nil && !m.Truncated || !m.Response || m.Id != query.Id {

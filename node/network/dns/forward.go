@@ -19,22 +19,22 @@ import (
 const (
 	attemptWait = 2 * time.Second  // for one resolver
 	forwardWait = 4 * time.Second  // for all; stub resolvers give up after 5 s
-	healthLife  = 30 * time.Second // for which a resolver's failure is held against it
+	healthLife  = 30 * time.Second // how long a resolver's failure is remembered
 
-	// A resolver that has failed so often in a row is taken for dead for healthLife. It is still asked, once and briefly,
-	// since it may only have been asked about slow names. One query alone makes two attempts.
+	// After deadAfter consecutive failures a resolver counts as dead for healthLife. It is still tried once, with the timeout
+	// deadWait, because the failures may have been caused by slow names. A single query makes two attempts.
 	deadAfter = 3
 	deadWait  = 500 * time.Millisecond
 
 	maxCached     = 4096 // answers
-	maxCachedSize = 2048 // bytes of one
+	maxCachedSize = 2048 // bytes per answer
 	maxCachedLife = 300  // seconds
 )
 
-// forwarder asks resolvers. Equal questions wait for one answer, so a query that comes back in a loop goes no further.
+// forwarder forwards queries to resolvers. Identical questions share one upstream query, which also stops forwarding loops.
 type forwarder struct {
-	chosen   []*resolver        // by the cluster
-	host     func() []*resolver // asked where none of those is
+	chosen   []*resolver        // configured for the cluster
+	host     func() []*resolver // used for names that no configured resolver covers
 	exchange exchangeFunc
 	limits   limits
 	log      *slog.Logger
@@ -53,15 +53,15 @@ func (s *Server) newForwarder(chosen []cluster.Resolver) *forwarder {
 	return f
 }
 
-// exchangeFunc asks one resolver.
+// exchangeFunc queries one resolver.
 type exchangeFunc func(context.Context, *resolver, question) (*dns.Msg, error)
 
-// question is all that resolvers learn of a query.
+// question is the part of a query that is passed on to resolvers.
 type question struct {
 	name      string
 	kind      uint16
 	dnssec    bool // DO: signatures are wanted
-	unchecked bool // CD: also those that are wrong
+	unchecked bool // CD: skip signature validation
 }
 
 func (r *request) question() question {
@@ -80,7 +80,7 @@ type cachedAnswer struct {
 	from, until time.Time
 }
 
-// cached returns nil unless the answer is known.
+// cached returns the reply from the cache, or nil.
 func (f *forwarder) cached(r *request) *dns.Msg {
 	f.mu.Lock()
 	c := f.cache[r.question()]
@@ -108,7 +108,7 @@ func (f *forwarder) remember(q question, m *dns.Msg) {
 	f.cache[q] = cachedAnswer{m, now, now.Add(life)}
 }
 
-// lifetime returns for how long an answer may be repeated. RFC 2308, section 5.
+// lifetime returns how long an answer may be cached (RFC 2308, section 5).
 func lifetime(m *dns.Msg) time.Duration {
 	seconds, known := uint32(maxCachedLife), len(m.Answer) > 0 && m.Rcode == dns.RcodeSuccess
 	for _, rr := range slices.Concat(m.Answer, m.Ns, m.Extra) {
@@ -153,7 +153,7 @@ func bit(b bool) byte {
 	return 0
 }
 
-// ask tries one resolver after the other, and those that were silent once more if there is time. nil: all have failed.
+// ask tries the resolvers in order, and retries those that timed out while time remains. It returns nil if all fail.
 func (f *forwarder) ask(ctx context.Context, resolvers []*resolver, q question) *dns.Msg {
 	deadline := time.Now().Add(forwardWait)
 	ctx, cancel := context.WithDeadline(ctx, deadline)
@@ -175,7 +175,7 @@ func (f *forwarder) ask(ctx context.Context, resolvers []*resolver, q question) 
 	return nil
 }
 
-// try asks one resolver, and notes whether it answers.
+// try queries one resolver and updates its health.
 func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
 	began := time.Now()
 	wait, dead := attemptWait, r.health().isDead(began)
@@ -188,14 +188,14 @@ func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg,
 	r.update(func(h *health) {
 		if err == nil {
 			h.failed, h.failures = time.Time{}, 0
-		} else if !dead && !began.Before(h.failed) { // attempts that overlap count once; after healthLife a dead resolver gets its full time again
+		} else if !dead && !began.Before(h.failed) { // overlapping attempts count once; after healthLife a dead resolver gets the full timeout again
 			h.failed, h.failures = time.Now(), min(h.failures+1, deadAfter)
 		}
 	})
 	return m, err
 }
 
-// resolversFor returns those with the longest domain that a name lies in. A name is never told to others.
+// resolversFor returns the resolvers with the longest domain that contains name. The name is never sent to any other resolver.
 func (f *forwarder) resolversFor(name string) (best []*resolver) {
 	for _, r := range f.chosen {
 		switch {
@@ -220,7 +220,7 @@ func (f *forwarder) all() []*resolver {
 	return slices.Concat(f.chosen, f.host())
 }
 
-// forwarded returns the reply that passes on a resolver's answer of some age; for nil: SERVFAIL.
+// forwarded builds the reply from a resolver's answer, with TTLs reduced by age. A nil answer yields SERVFAIL.
 func (r *request) forwarded(answer *dns.Msg, age time.Duration) *dns.Msg {
 	m := r.reply(dns.RcodeServerFailure)
 	if m.RecursionAvailable = true; answer == nil {

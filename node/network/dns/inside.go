@@ -13,18 +13,18 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// Limits of the queries that wait for a resolver, in all and of each source address. Equal queries share one socket.
+// Limits on pending forwarded queries, in total and per source address. Identical queries share one socket.
 const (
 	maxWaiting, maxWaitingOfEach = 4096, 512
 	maxSockets, maxSocketsOfEach = 1024, 64
 	maxRetries, maxRetriesOfEach = 256, 32
 )
 
-// limits shares what forwarding costs among the sources of queries.
+// limits divides the forwarding resources among query sources.
 type limits struct {
 	waiting *tun.Quota // queries
 	sockets *tun.Quota // different questions
-	retries *tun.Quota // in place of sockets, for questions whose resolvers have all failed deadAfter times
+	retries *tun.Quota // replaces sockets for questions whose resolvers are all dead
 }
 
 func newLimits(branchOf func(netip.Addr) string) limits {
@@ -35,11 +35,11 @@ func newLimits(branchOf func(netip.Addr) string) limits {
 	}
 }
 
-// waitingQuery came over UDP, and is to be forwarded.
+// waitingQuery is a UDP query that waits to be forwarded.
 type waitingQuery struct {
 	*request
 	answer  datagram // without its payload
-	release func()   // gives its place back
+	release func()   // releases its quota
 }
 
 // query is a [vpn.QueryFunc].
@@ -48,7 +48,7 @@ func (s *Server) query(answer, packet []byte) []byte {
 	if protocol == header.TCPProtocolNumber {
 		select {
 		case s.segments <- slices.Clone(packet):
-		default: // TCP sends it again
+		default: // dropped; TCP retransmits
 		}
 		return nil
 	}
@@ -60,7 +60,7 @@ func (s *Server) query(answer, packet []byte) []byte {
 	m := s.answerAtOnce(r)
 	if m == nil {
 		if release := s.limits.waiting.Take(d.from.Addr()); release != nil {
-			s.queries <- waitingQuery{r, back, release} // it has room for all that may wait
+			s.queries <- waitingQuery{r, back, release} // never blocks: the capacity is maxWaiting
 			return nil
 		}
 		s.count.busy.Add(1)
@@ -70,12 +70,12 @@ func (s *Server) query(answer, packet []byte) []byte {
 	return back.appendTo(answer)
 }
 
-// answerAtOnce returns nil if a resolver has to be asked.
+// answerAtOnce returns a local or cached answer, or nil if the query must be forwarded.
 func (s *Server) answerAtOnce(r *request) (m *dns.Msg) {
 	switch v := s.view.Load(); {
 	case r.fault != 0:
 		m = r.reply(r.fault)
-	case v.inside.hosts == nil: // switched off meanwhile
+	case v.inside.hosts == nil: // the inside server was just disabled
 		m = r.reply(dns.RcodeRefused)
 	case isProbe(r.name):
 		m = answerProbe(r)

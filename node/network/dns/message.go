@@ -10,21 +10,22 @@ import (
 const (
 	port        = 53
 	headerSize  = 12
-	maxDatagram = 1232 // bytes of a message that no path has to fragment
-	ttl         = 5    // seconds, of own answers: devices are renamed, and gateways fail
+	maxDatagram = 1232 // largest message that is never fragmented, in bytes
+	ttl         = 5    // seconds; short, because devices get renamed and gateways fail
 	soaMailbox  = "."
 )
 
-// request is a message that deserves an answer.
+// request is a parsed query that must be answered.
 type request struct {
 	dns.Msg
-	name  string   // of its question
-	kind  uint16   // the same
+	name  string   // question name
+	kind  uint16   // question type
 	edns  *dns.OPT // nil: none
-	fault int      // the code with which it is turned down; 0: none
+	fault int      // rcode with which to reject it; 0: none
 }
 
-// parse returns nil for what gets no answer: answers, and what is shorter than a header. It keeps nothing of b.
+// parse parses a query. It returns nil for responses and for messages shorter than a header, which get no answer. It does not
+// retain b.
 func parse(b []byte) *request {
 	const responseBit = 0x80
 	if len(b) < headerSize || b[2]&responseBit != 0 {
@@ -51,7 +52,7 @@ func parse(b []byte) *request {
 // hasQuestion is needed because Unpack accepts a message that ends before its question does.
 func (r *request) hasQuestion() bool { return len(r.Question) == 1 && r.Question[0].Qclass != 0 }
 
-// reply returns an answer without records. The question keeps its case: resolvers use that against forgery.
+// reply returns a response without records. It preserves the question's case, which resolvers check to detect forgery.
 func (r *request) reply(code int) *dns.Msg {
 	m := new(dns.Msg).SetRcode(&r.Msg, code)
 	m.Compress = true
@@ -61,7 +62,7 @@ func (r *request) reply(code int) *dns.Msg {
 	return m
 }
 
-// authoritative returns the answer about a name of a zone, given all records of that name. Without any it does not exist.
+// authoritative returns the answer for a name in zone, given all records of that name. No records means NXDOMAIN.
 func (r *request) authoritative(zone string, records []dns.RR) *dns.Msg {
 	m := r.reply(dns.RcodeSuccess)
 	m.Authoritative = true
@@ -74,12 +75,12 @@ func (r *request) authoritative(zone string, records []dns.RR) *dns.Msg {
 		}
 	}
 	if len(m.Answer) == 0 {
-		m.Ns = []dns.RR{soa(zone)} // says how long that may be remembered, RFC 2308
+		m.Ns = []dns.RR{soa(zone)} // negative caching TTL, RFC 2308
 	}
 	return m
 }
 
-// owner returns the header of a record about the name that was asked for.
+// owner returns a record header for the queried name.
 func (r *request) owner(kind uint16) dns.RR_Header { return headerOf(r.Question[0].Name, kind) }
 
 func headerOf(name string, kind uint16) dns.RR_Header {
@@ -99,12 +100,12 @@ func addressRecords(name string, addresses []netip.Addr) []dns.RR {
 	return records
 }
 
-// soa is as short as one can be. Its serial and intervals mean nothing: no zone is transferred.
+// soa returns a minimal SOA record. Its serial and intervals are unused, because there are no zone transfers.
 func soa(zone string) dns.RR {
 	return &dns.SOA{Hdr: headerOf(zone, dns.TypeSOA), Ns: zone, Mbox: soaMailbox, Serial: 1, Refresh: 3600, Retry: 600, Expire: 86400, Minttl: ttl}
 }
 
-// datagramSize returns how many bytes the sender takes over UDP.
+// datagramSize returns the largest UDP response that the sender accepts, in bytes.
 func (r *request) datagramSize() int {
 	if r.edns == nil {
 		return dns.MinMsgSize
@@ -112,8 +113,7 @@ func (r *request) datagramSize() int {
 	return min(max(int(r.edns.UDPSize()), dns.MinMsgSize), maxDatagram)
 }
 
-// pack returns m in at most limit bytes, which hold a header. If it does not fit, it loses its records and tells the sender
-// to ask over TCP.
+// pack encodes m in at most limit bytes; limit must fit a header. If m is too long, pack drops the records and sets the TC bit.
 func pack(m *dns.Msg, limit int) []byte {
 	b, err := m.Pack()
 	if err == nil && len(b) <= limit {
@@ -133,7 +133,7 @@ func pack(m *dns.Msg, limit int) []byte {
 	return b
 }
 
-// within reports whether a name is a domain or lies below it.
+// within reports whether name is domain or one of its subdomains.
 func within(name, domain string) bool {
 	return domain == "." || strings.HasSuffix(name, domain) && dns.IsSubDomain(domain, name)
 }

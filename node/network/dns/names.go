@@ -14,8 +14,8 @@ import (
 	"gatemesh/cluster"
 )
 
-// label returns the first label of a device's or gateway's name in the DNS. It is always one: with dots a person could pose
-// as www.example.org below the search domain.
+// label converts a device or gateway name to a single DNS label. Dots are replaced, or a user could impersonate www.example.org
+// below the search domain.
 func label(name string) string {
 	return strings.Map(func(r rune) rune {
 		if r >= 'a' && r <= 'z' || r >= '0' && r <= '9' {
@@ -25,7 +25,7 @@ func label(name string) string {
 	}, strings.ToLower(name[:min(len(name), cluster.MaxName)]))
 }
 
-// reserved are labels under which systems look for a proxy, a router or themselves. A person's device does not get them.
+// reserved lists labels that systems use to find a proxy, a router or themselves. Devices owned by users cannot have them.
 var reserved = []string{"wpad", "isatap", "autodiscover", "autoconfig", "localhost"}
 
 // host is a device or a gateway.
@@ -34,7 +34,7 @@ type host struct {
 	addresses []netip.Addr
 	rank      rank
 	created   int64       // Unix milliseconds
-	id        cluster.Key // of a gateway: its ID, padded
+	id        cluster.Key // device key, or gateway ID padded with zeros
 }
 
 type rank uint8
@@ -42,10 +42,10 @@ type rank uint8
 const (
 	gatewayRank rank = iota
 	deviceRank
-	ownedRank // a person may have chosen its name
+	ownedRank // owned by a user, who may have chosen its name
 )
 
-// compareHosts puts that host first which gets a label that several want. It is the same at every gateway.
+// compareHosts orders hosts that claim the same label; the first wins. The order is the same on every gateway.
 func compareHosts(a, b *host) int {
 	return cmp.Or(cmp.Compare(a.rank, b.rank), cmp.Compare(a.created, b.created), bytes.Compare(a.id[:], b.id[:]))
 }
@@ -62,7 +62,7 @@ func deviceHost(d cluster.Device) *host {
 	return h
 }
 
-// gatewayHost returns nil for a gateway that has not told its name yet.
+// gatewayHost returns nil for a gateway that has not published its name yet.
 func gatewayHost(g cluster.Gateway) *host {
 	h := &host{label: label(g.Name), rank: gatewayRank, id: gatewayID(g.Node)}
 	for _, at := range g.Mesh {
@@ -81,15 +81,15 @@ func gatewayID(n cluster.GatewayID) (id cluster.Key) {
 	return id
 }
 
-// hosts finds devices and gateways by label and by address, in about 400 bytes each. The zero value is empty.
+// hosts indexes devices and gateways by label and by address, using about 400 bytes per host. The zero value is empty.
 type hosts struct {
-	mu        sync.RWMutex // is never held for longer than one host takes
+	mu        sync.RWMutex // held for one host's lookup or update at a time
 	byID      map[cluster.Key]*host
 	byLabel   claims[string]
 	byAddress claims[netip.Addr]
 }
 
-// claims lists who wants something, in the order of compareHosts.
+// claims maps a label or address to the hosts that claim it, in the order of compareHosts.
 type claims[K comparable] map[K][]*host
 
 func (c claims[K]) add(key K, h *host) {
@@ -148,18 +148,18 @@ func (x *hosts) at(a netip.Addr) string {
 	return ""
 }
 
-// insideZone is the names that the inside server answers by itself. The domain itself stands for that server, unless
-// the domain is shared.
+// insideZone holds the names for which the inside server is authoritative. The domain's apex resolves to that server, unless the
+// domain is shared.
 type insideZone struct {
 	domain string
-	public string // the cluster's public name is never one of them, even within the domain; "": none
+	public string // the cluster's public name, excluded even if within domain; "": none
 	inner  []netip.Addr
 	pool   []netip.Prefix
-	shared []string // domains within the domain, or the domain itself, for which the cluster has chosen resolvers
+	shared []string // domain or its subdomains, where they also have configured resolvers
 	hosts  *hosts
 }
 
-// sharedDomains returns the domains of resolvers that lie within the cluster's domain.
+// sharedDomains returns the resolver domains that are within the cluster's domain.
 func sharedDomains(d cluster.DNS) (domains []string) {
 	for _, r := range d.Resolvers {
 		if within(r.Domain+".", d.Domain+".") {
@@ -173,8 +173,8 @@ func (z *insideZone) isShared(name string) bool {
 	return slices.ContainsFunc(z.shared, func(domain string) bool { return within(name, domain) })
 }
 
-// hostNamed returns the host that has a name within the domain, or nil. In a shared domain a person's device has no name,
-// since it could pose as one of the company's servers.
+// hostNamed returns the host for a name within the domain, or nil. In a shared domain, devices owned by users have no name,
+// because they could impersonate the company's servers.
 func (z *insideZone) hostNamed(name string) *host {
 	h := z.hosts.named(strings.TrimSuffix(name, "."+z.domain))
 	if h != nil && h.rank == ownedRank && z.isShared(name) {
@@ -183,7 +183,7 @@ func (z *insideZone) hostNamed(name string) *host {
 	return h
 }
 
-// answer returns nil for a name that is not its own.
+// answer returns the authoritative answer, or nil for a name outside the zone.
 func (z *insideZone) answer(r *request) *dns.Msg {
 	asked := r.Question[0].Name
 	switch {
@@ -242,9 +242,9 @@ func parseReverse(name string) netip.Addr {
 	return netip.AddrFrom16(b)
 }
 
-// reverseZone returns the largest domain around the reverse name of an address that lies within its prefix.
+// reverseZone returns the largest reverse zone that contains the reverse name and is entirely within prefix p.
 func reverseZone(name string, p netip.Prefix) string {
-	bits := 4 // that a label stands for
+	bits := 4 // per label
 	if p.Addr().Is4() {
 		bits = 8
 	}

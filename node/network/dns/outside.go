@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	zoneLife    = 100 * time.Millisecond // for which loads are not looked at again
-	lookupEvery = 30 * time.Second       // host names in public addresses are looked up again
+	zoneLife    = 100 * time.Millisecond // how long the zone is cached
+	lookupEvery = 30 * time.Second       // between lookups of host names in public addresses
 	lookupWait  = 5 * time.Second
 )
 
@@ -33,7 +33,7 @@ type outside struct {
 	mu       sync.Mutex // guards the fields below
 	resolved map[string][]netip.Addr
 	zone     *publicZone
-	of       *view // that zone was made of
+	of       *view // the view that zone was built from
 	made     time.Time
 }
 
@@ -62,13 +62,13 @@ func (s *Server) publicZone() *publicZone {
 		}
 	}
 	if z.addresses = rankAddresses(s.cfg.Loads(), addresses); len(z.addresses) == 0 {
-		z.addresses = own[:min(len(own), 1)] // wg refuses a whole file for a name that does not resolve
+		z.addresses = own[:min(len(own), 1)] // wg rejects a whole configuration file if a name does not resolve
 	}
 	o.zone, o.of, o.made = z, v, time.Now()
 	return z
 }
 
-// lookupLoop keeps the addresses of gateways whose public address is a host name: the zone's own name cannot be an alias.
+// lookupLoop resolves the gateways whose public address is a host name. That is needed because a zone's apex cannot be a CNAME.
 func (s *Server) lookupLoop(ctx context.Context) error {
 	for {
 		o, v := &s.outside, s.view.Load()
@@ -88,7 +88,7 @@ func (s *Server) lookupLoop(ctx context.Context) error {
 	}
 }
 
-// lookUp returns the addresses of a host that devices can use; after a failure those that it had.
+// lookUp returns the addresses of a host that devices can use. On failure it returns the previous result.
 func (s *Server) lookUp(ctx context.Context, name string) (usable []netip.Addr) {
 	ctx, cancel := context.WithTimeout(ctx, lookupWait)
 	defer cancel()
@@ -110,7 +110,7 @@ func (s *Server) answerOutside(_ context.Context, _ netip.Addr, r *request) *dns
 	return s.publicZone().answer(r)
 }
 
-// subscriber returns what counts as one source: an IPv4 address, or an IPv6 network of 64 bits.
+// subscriber returns the source address for rate limits: the IPv4 address, or the IPv6 /64 network.
 func subscriber(a netip.Addr) netip.Addr {
 	return netip.PrefixFrom(a, min(a.BitLen(), 64)).Masked().Addr()
 }

@@ -17,8 +17,8 @@ type datagram struct {
 	payload  []byte
 }
 
-// parsePacket returns the protocol of an IP packet, and what it carries if that is UDP. The protocol is 0 for what is
-// malformed and for fragments: a query fits every MTU. Checksums are not looked at, since WireGuard has checked more.
+// parsePacket returns the protocol of an IP packet and, for UDP, the datagram. The protocol is 0 for malformed packets and for
+// fragments, since a query fits any MTU. Checksums are not verified: WireGuard has authenticated the packet.
 func parsePacket(b []byte) (protocol tcpip.TransportProtocolNumber, d datagram) {
 	var ip header.Network
 	switch v4, v6 := header.IPv4(b), header.IPv6(b); {
@@ -81,7 +81,7 @@ func (d datagram) appendTo(b []byte) []byte {
 	udp := header.UDP(add(header.UDPMinimumSize))
 	udp.Encode(&header.UDPFields{SrcPort: d.from.Port(), DstPort: d.to.Port(), Length: length})
 	sum := udp.CalculateChecksum(checksum.Checksum(d.payload, header.PseudoHeaderChecksum(header.UDPProtocolNumber, src, dst, length)))
-	if sum != 0xffff { // 0 would mean that there is none
+	if sum != 0xffff { // 0 would mean no checksum
 		sum = ^sum
 	}
 	udp.SetChecksum(sum)

@@ -15,22 +15,23 @@ import (
 	"gatemesh/cluster/placement"
 )
 
-const serverTTL = 3600 // seconds, of the records about name servers
+const serverTTL = 3600 // seconds, for NS and glue records
 
-// publicZone is the cluster's public name at one moment.
+// publicZone is a snapshot of the zone for the cluster's public name.
 type publicZone struct {
 	name      string       // "": there is none
 	addresses []netip.Addr // best first
 	servers   []nameServer
 }
 
-// nameServer is a gateway that was started with --dns, as the parent zone names it.
+// nameServer is a gateway started with --dns, as listed in the parent zone's delegation.
 type nameServer struct {
 	name string
-	glue netip.Addr // zero: its name lies outside of the zone
+	glue netip.Addr // zero: the name is outside the zone
 }
 
-// publicHost returns the host and port at which devices reach a gateway. A name is in the form of this package.
+// publicHost returns the address or name, and the port, at which devices reach a gateway. A name is lower case and ends in a
+// dot.
 func publicHost(g cluster.Gateway) (a netip.Addr, name string, port uint16) {
 	host, text, _ := net.SplitHostPort(g.Public)
 	n, _ := strconv.ParseUint(text, 10, 16)
@@ -43,8 +44,8 @@ func publicHost(g cluster.Gateway) (a netip.Addr, name string, port uint16) {
 	return a, name, uint16(n)
 }
 
-// nameServers returns those of a zone. Each is named after its address, so the records in the parent zone stay true when a
-// gateway is renamed or replaced, and strangers learn no names.
+// nameServers returns the name servers of a zone. Each is named after its address, so that the parent zone's records stay valid
+// when a gateway is renamed or replaced, and gateway names are not disclosed.
 func nameServers(zone string, gateways []cluster.Gateway) (all []nameServer) {
 	for _, g := range gateways {
 		if g.DNS == "" {
@@ -66,8 +67,8 @@ func nameServers(zone string, gateways []cluster.Gateway) (all []nameServer) {
 	return all
 }
 
-// rankAddresses returns the addresses of the gateways that should get devices, least loaded first; equal ones in random
-// order. If none is healthy, all that live count. addresses has none for a gateway that the public name cannot lead to.
+// rankAddresses returns the addresses of the gateways that should get devices, least loaded first, with ties in random order. If
+// no gateway is healthy it uses all live gateways. addresses omits gateways that the public name cannot lead to.
 func rankAddresses(loads []placement.Load, addresses map[cluster.GatewayID][]netip.Addr) (best []netip.Addr) {
 	const active, standby, unhealthy = 0, 1, 2
 	class := func(l placement.Load) int {
@@ -95,7 +96,7 @@ func rankAddresses(loads []placement.Load, addresses map[cluster.GatewayID][]net
 	return best
 }
 
-// answer refuses whatever is not about the zone.
+// answer answers a query for the zone, and refuses all others.
 func (z *publicZone) answer(r *request) *dns.Msg {
 	switch {
 	case r.fault != 0:
@@ -136,8 +137,8 @@ func (s nameServer) address(name string) dns.RR {
 	return rr
 }
 
-// answerDatagram returns the answer to a query over UDP, or nil. Its source may be forged, so the answer is at most half as
-// long again. What a resolver can do without goes first: the SOA record of a negative answer.
+// answerDatagram returns the answer to a UDP query, or nil. The source may be forged, so the answer is limited to 1.5 times the
+// query's size. To fit, it first drops the SOA record of a negative answer.
 func (z *publicZone) answerDatagram(query []byte) []byte {
 	r := parse(query)
 	if r == nil {

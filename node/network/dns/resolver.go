@@ -16,23 +16,23 @@ import (
 	"gatemesh/cluster"
 )
 
-// resolver is a name server that this gateway asks.
+// resolver is an upstream name server.
 type resolver struct {
 	domain string
 	addr   netip.AddrPort
-	ofHost bool // the cluster has not chosen it
+	ofHost bool // from resolv.conf, not from the cluster's settings
 
 	mu    sync.Mutex // guards state
 	state health
 }
 
-// health is what is known of a resolver.
+// health is the observed state of a resolver.
 type health struct {
-	failed   time.Time // when it last gave no answer; zero: it has answered since
+	failed   time.Time // time of the last failure; zero: it has answered since
 	failures int       // attempts since its last answer, at most deadAfter
 	probed   time.Time // when it was last checked for a loop
 	loops    bool      // it passes queries on to the inside server
-	exit     int       // which of the gateways of its network is asked first
+	exit     int       // index of the gateway to try first among its network's exits
 }
 
 func (h health) isDead(now time.Time) bool {
@@ -49,7 +49,7 @@ func (r *resolver) String() string {
 
 func (r *resolver) health() health { return r.update(func(*health) {}) }
 
-// update returns the health before the change.
+// update applies change and returns the previous health.
 func (r *resolver) update(change func(*health)) (was health) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -58,7 +58,7 @@ func (r *resolver) update(change func(*health)) (was health) {
 	return was
 }
 
-// byHealth returns a copy in which those that have failed of late come last, in the order of their failures.
+// byHealth returns a copy of all with recently failed resolvers last, ordered by time of failure.
 func byHealth(all []*resolver, now time.Time) []*resolver {
 	failed := func(r *resolver) time.Time {
 		if at := r.health().failed; now.Sub(at) < healthLife {
@@ -69,12 +69,12 @@ func byHealth(all []*resolver, now time.Time) []*resolver {
 	return slices.SortedStableFunc(slices.Values(all), func(a, b *resolver) int { return failed(a).Compare(failed(b)) })
 }
 
-// A probe finds loops. It asks a resolver about RANDOM.gatemesh-loop in its domain. Only an inside server, at whichever
-// gateway, knows an answer to that. A mark in the query would not do: stub resolvers drop what they do not know.
+// Loop detection queries a resolver for RANDOM.gatemesh-loop in its domain, which only a gateway's inside server answers.
+// Marking ordinary queries would not work, because stub resolvers drop what they do not recognize.
 const (
 	probeLabel = "gatemesh-loop"
 	probeWait  = 500 * time.Millisecond // during a device's query
-	loopHint   = "have that resolver ask another one, or choose others with `gatemesh dns set --resolvers`"
+	loopHint   = "make that resolver forward elsewhere, or choose other resolvers with `gatemesh dns set --resolvers`"
 )
 
 func isProbe(name string) bool {
@@ -88,7 +88,7 @@ func answerProbe(r *request) *dns.Msg {
 	return m
 }
 
-// loops reports whether a resolver passes queries back. Unless that was found out of late, it sends a probe.
+// loops reports whether a resolver forwards queries back to the cluster. It sends a probe unless there is a recent result.
 func (f *forwarder) loops(ctx context.Context, r *resolver) bool {
 	due := false
 	r.update(func(h *health) {
@@ -99,12 +99,12 @@ func (f *forwarder) loops(ctx context.Context, r *resolver) bool {
 	if due {
 		ctx, cancel := context.WithTimeout(ctx, probeWait)
 		defer cancel()
-		_, _ = f.probe(ctx, r) // silence is no loop
+		_, _ = f.probe(ctx, r) // no answer means no loop
 	}
 	return r.health().loops
 }
 
-// probe finds out whether a resolver loops, and logs when that begins. It returns the code of its answer.
+// probe tests a resolver for a loop, and logs a newly detected one. It returns the answer's rcode.
 func (f *forwarder) probe(ctx context.Context, r *resolver) (code int, err error) {
 	name := strings.ToLower(rand.Text()) + "." + probeLabel + "." + strings.TrimPrefix(r.domain, ".")
 	m, err := f.exchange(ctx, r, question{name: name, kind: dns.TypeTXT, unchecked: true})
@@ -121,7 +121,7 @@ func (f *forwarder) probe(ctx context.Context, r *resolver) (code int, err error
 	return m.Rcode, nil
 }
 
-// hostResolvers follows the name servers in a file like resolv.conf(5).
+// hostResolvers caches the name servers listed in a resolv.conf(5) file.
 type hostResolvers struct {
 	path string
 
@@ -135,7 +135,7 @@ const (
 	resolvConfLife = 5 * time.Second
 )
 
-// get returns none if the file is missing, as on Windows. The slice is read only.
+// get returns the host's resolvers, or nil if the file is missing, as on Windows. The slice is read only.
 func (h *hostResolvers) get() []*resolver {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -153,7 +153,7 @@ func (h *hostResolvers) get() []*resolver {
 		}
 		r := &resolver{domain: ".", addr: netip.AddrPortFrom(a, port), ofHost: true}
 		if i := slices.IndexFunc(h.all, func(old *resolver) bool { return old.addr == r.addr }); i >= 0 {
-			r = h.all[i] // with its health
+			r = h.all[i] // keep its health state
 		}
 		all = append(all, r)
 	}

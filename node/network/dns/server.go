@@ -35,20 +35,20 @@ type Mesh interface {
 	mesh.Caller
 }
 
-// Config is what a Server needs. All fields are required but Outside and Dial.
+// Config configures a Server. All fields but Outside and Dial are required.
 type Config struct {
 	Self    cluster.GatewayID
 	Store   *cluster.Store
 	Engine  Engine
 	Mesh    Mesh                    // must not run yet
 	Outside *Sockets                // Run closes them; nil: there is no outside server
-	Loads   func() []placement.Load // of all gateways that live
+	Loads   func() []placement.Load // of all live gateways
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	Dial    func(ctx context.Context, network, address string) (net.Conn, error) // to resolvers; nil: a net.Dialer's
 	Log     *slog.Logger
 }
 
-// Server is both name servers of a gateway. While they are off it holds no device and does nothing.
+// Server runs the inside and outside name servers of a gateway. While both are disabled it is idle and caches no devices.
 type Server struct {
 	cfg     Config
 	view    atomic.Pointer[view]
@@ -61,12 +61,12 @@ type Server struct {
 	segments chan []byte // TCP packets of devices
 
 	wakeup   chan struct{} // capacity 1
-	applying sync.Mutex    // held while the view is renewed; taken before mu
+	applying sync.Mutex    // held while the view is rebuilt; taken before mu
 	mu       sync.Mutex    // guards changes
 	changes  changes
 }
 
-// view is what the store says. It is read only.
+// view is a read-only snapshot of the relevant store contents.
 type view struct {
 	cluster.DNS
 	gateways  []cluster.Gateway
@@ -75,13 +75,13 @@ type view struct {
 	forwarder *forwarder
 }
 
-// changes are those of the store that the view lacks.
+// changes records the store changes that are not yet in the view.
 type changes struct {
 	devices map[string]struct{} // keys in base64
 	others  bool
 }
 
-// New returns a Server that answers devices at once, as far as it can without Run.
+// New returns a Server. It answers local names at once; forwarding and TCP need Run.
 func New(cfg Config) (*Server, error) {
 	if cfg.Dial == nil {
 		cfg.Dial = new(net.Dialer).DialContext
@@ -101,7 +101,7 @@ func New(cfg Config) (*Server, error) {
 	return s, nil
 }
 
-// Run follows the store and answers queries until ctx ends.
+// Run applies store changes and answers queries until ctx ends.
 func (s *Server) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.followLoop(ctx) })
@@ -145,7 +145,7 @@ func (s *Server) followLoop(ctx context.Context) error {
 	return nil
 }
 
-// catchUp brings the view up to date. After an error the changes are still to be applied.
+// catchUp brings the view up to date. After an error the changes remain pending.
 func (s *Server) catchUp() error {
 	s.applying.Lock()
 	defer s.applying.Unlock()
@@ -172,7 +172,7 @@ func (s *Server) apply(c changes) error {
 				return err
 			}
 		}
-		pool, err := s.pool() // an earlier prefix ends with its last device
+		pool, err := s.pool() // an old prefix disappears with its last device
 		c.others = c.others || err != nil || !slices.Equal(pool.All(), z.pool)
 	}
 	if !c.others {
@@ -203,7 +203,7 @@ func (s *Server) pool() (cluster.Pool, error) {
 	return p, err
 }
 
-// readView reads all but the devices, and those too when the inside server is switched on.
+// readView rebuilds the view. It reads the devices only when the inside server has just been enabled.
 func (s *Server) readView() error {
 	store, old, v := s.cfg.Store, s.view.Load(), new(view)
 	var errs [4]error
@@ -235,7 +235,7 @@ func (s *Server) readView() error {
 	return nil
 }
 
-// readHosts gives a new view the devices of the old one, or else of the store, and its own gateways.
+// readHosts sets the hosts of a new view. Devices are taken from the old view if it has them, and otherwise from the store.
 func (s *Server) readHosts(v, old *view) error {
 	all := old.inside.hosts
 	if all == nil {

@@ -28,18 +28,18 @@ import (
 // Limits of TCP, for each of the two servers. RFC 7766, section 6.2.
 const (
 	maxConns       = 512
-	maxConnsOfEach = 16              // source
-	connIdle       = 5 * time.Second // for one query and its answer, each
-	connLife       = time.Minute     // after which no further query is read
+	maxConnsOfEach = 16              // per source
+	connIdle       = 5 * time.Second // timeout for each read and each write
+	connLife       = time.Minute     // age after which a connection's next query is not read
 
 	segmentQueue = 256             // packets, in each direction
 	stackBuffer  = 32 << 10        // bytes for each direction of a connection
-	stackLinger  = 2 * time.Second // for which the stack remembers a closed connection
+	stackLinger  = 2 * time.Second // how long the stack remembers a closed connection
 )
 
 type answerFunc func(ctx context.Context, from netip.Addr, r *request) *dns.Msg
 
-// serveTCP answers the connections of a listener until ctx ends, and closes it then.
+// serveTCP serves the connections of l until ctx ends, and then closes l.
 func serveTCP(ctx context.Context, l net.Listener, source func(netip.Addr) netip.Addr, branchOf func(netip.Addr) string, answer answerFunc) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -66,13 +66,13 @@ func serveTCP(ctx context.Context, l net.Listener, source func(netip.Addr) netip
 	}
 }
 
-// addrOf returns zero for nil, which is what a connection of the stack has once it was reset.
+// addrOf returns the IP address of a, or zero for nil. A gVisor connection has a nil address after a reset.
 func addrOf(a net.Addr) netip.Addr {
 	at, _ := netip.ParseAddrPort(fmt.Sprint(a))
 	return at.Addr().Unmap()
 }
 
-// serveConn answers queries in their order.
+// serveConn answers queries sequentially.
 func serveConn(c net.Conn, answer func(*request) *dns.Msg) {
 	for began := time.Now(); time.Since(began) < connLife; {
 		_ = c.SetDeadline(time.Now().Add(connIdle)) // fails only if it is closed
@@ -108,7 +108,7 @@ func writeMessage(w io.Writer, b []byte) error {
 	return err
 }
 
-// segmentLoop gives the TCP packets of devices to a network stack, which is built when the first one comes.
+// segmentLoop feeds the TCP packets of devices to a network stack, which it creates on the first packet.
 func (s *Server) segmentLoop(ctx context.Context) error {
 	var packet []byte
 	select {
@@ -156,7 +156,7 @@ func newTCPStack() (*tcpStack, error) {
 		set(&tcpip.TCPSendBufferSizeRangeOption{Min: tcp.MinBufferSize, Default: stackBuffer, Max: stackBuffer}),
 		set(&tcpip.TCPReceiveBufferSizeRangeOption{Min: tcp.MinBufferSize, Default: stackBuffer, Max: stackBuffer}),
 		set(new(tcpip.TCPLingerTimeoutOption(stackLinger))), set(new(tcpip.TCPTimeWaitTimeoutOption(stackLinger))),
-		set(new(tcpip.TCPAlwaysUseSynCookies(true))), // half a handshake costs no memory
+		set(new(tcpip.TCPAlwaysUseSynCookies(true))), // half-open connections use no memory
 		t.stack.CreateNIC(nic, t.link), t.stack.SetPromiscuousMode(nic, true), t.stack.SetSpoofing(nic, true),
 	} {
 		if err != nil {
@@ -173,7 +173,7 @@ func newTCPStack() (*tcpStack, error) {
 	return t, nil
 }
 
-// receive takes a valid IP packet.
+// receive injects a valid IP packet into the stack.
 func (t *tcpStack) receive(packet []byte) {
 	protocol := header.IPv6ProtocolNumber
 	if header.IPVersion(packet) == header.IPv4Version {

@@ -15,19 +15,19 @@ const (
 	socketBuffer = 1 << 20 // bytes
 	batchSize    = 64      // datagrams
 
-	// Waking up costs more than answering. So while many queries come, they gather for a moment.
+	// A wakeup costs more than an answer, so under load the server pauses briefly to read larger batches.
 	busyWindow  = 10 * time.Millisecond
 	busyQueries = 30 // in that window
 	busyPause   = 4 * time.Millisecond
 )
 
-// udpConn is a socket of the operating system.
+// udpConn is an operating system UDP socket.
 type udpConn interface {
 	net.PacketConn
 	SetReadBuffer(bytes int) error
 }
 
-// serveUDP answers until ctx ends, and closes the socket then. Other errors of reading are about one datagram.
+// serveUDP answers queries until ctx ends, and then closes c. Other read errors affect only one datagram and are ignored.
 func (s *Server) serveUDP(ctx context.Context, c net.PacketConn) {
 	context.AfterFunc(ctx, func() { c.Close() })
 	if u, ok := c.(udpConn); ok && runtime.GOOS == "linux" {
@@ -41,14 +41,14 @@ func (s *Server) serveUDP(ctx context.Context, c net.PacketConn) {
 		}
 		if answer := s.publicZone().answerDatagram(b[:n]); answer != nil && err == nil {
 			s.count.public.Add(1)
-			_, _ = c.WriteTo(answer, from) // a source that cannot be answered is forged, or asks again
+			_, _ = c.WriteTo(answer, from) // the source is forged, or will retry
 		}
 	}
 }
 
-// serveBatches answers many queries at once, each from the address that was asked.
+// serveBatches answers queries in batches. Each answer is sent from the address that its query was sent to.
 func (s *Server) serveBatches(ctx context.Context, u udpConn) {
-	_ = u.SetReadBuffer(socketBuffer) // the system's limit will do
+	_ = u.SetReadBuffer(socketBuffer) // best effort
 	c := ipv4.NewPacketConn(u)        // its batches carry both IP versions
 	if addrOf(u.LocalAddr()).IsUnspecified() && ipv6.NewPacketConn(u).SetControlMessage(ipv6.FlagDst, true) != nil {
 		_ = c.SetControlMessage(ipv4.FlagDst, true) // the host has no IPv6
@@ -74,7 +74,7 @@ func (s *Server) serveBatches(ctx context.Context, u udpConn) {
 		}
 		for len(answers) > 0 {
 			sent, _ := c.WriteBatch(answers, 0)
-			answers = answers[max(sent, 1):] // one that fails is left out
+			answers = answers[max(sent, 1):] // skip a message that fails
 		}
 		if rate.busy(n, time.Now()) && n < batchSize {
 			time.Sleep(busyPause)
@@ -82,11 +82,11 @@ func (s *Server) serveBatches(ctx context.Context, u udpConn) {
 	}
 }
 
-// meter tells whether many queries come.
+// meter detects a high query rate.
 type meter struct {
-	began   time.Time // of this window
-	queries int       // in it
-	many    bool      // came in the last one
+	began   time.Time // start of the current window
+	queries int       // in the current window
+	many    bool      // the previous window was busy
 }
 
 func (m *meter) busy(queries int, now time.Time) bool {
@@ -97,7 +97,7 @@ func (m *meter) busy(queries int, now time.Time) bool {
 	return m.many
 }
 
-// asSource returns the control message that sends from the destination in a received one; nil for none.
+// asSource turns a received control message into one that sends from the received destination address. It may return nil.
 func asSource(control []byte) []byte {
 	var v4 ipv4.ControlMessage
 	var v6 ipv6.ControlMessage

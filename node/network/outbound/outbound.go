@@ -1,6 +1,6 @@
-// Package outbound guards connections to servers that administrators name through the API: receivers of alerts, LDAP
-// servers, OpenID providers, resolvers and the targets of probes. Such an administrator need not be one of the host, so the
-// host's loopback services and its cloud's metadata service are refused (server-side request forgery, CWE-918).
+// Package outbound guards connections to servers that administrators configure through the API: alert receivers, LDAP servers,
+// OpenID providers, resolvers and probe targets. A cluster administrator need not be an administrator of the host, so the host's
+// loopback services and the cloud metadata service are refused (server-side request forgery, CWE-918).
 package outbound
 
 import (
@@ -35,7 +35,8 @@ func (d Dialer) DialContext(ctx context.Context, network, address string) (net.C
 	return dialer.DialContext(ctx, network, address)
 }
 
-// Proxy is [http.ProxyFromEnvironment], but refuses a URL with a local address. Where a name leads is up to the proxy.
+// Proxy is [http.ProxyFromEnvironment], but refuses a URL with a local address. Host names are resolved by the proxy and not
+// checked.
 func (d Dialer) Proxy(r *http.Request) (*url.URL, error) {
 	if err := d.CheckURL(r.URL.String()); err != nil {
 		return nil, err
@@ -43,8 +44,8 @@ func (d Dialer) Proxy(r *http.Request) (*url.URL, error) {
 	return http.ProxyFromEnvironment(r)
 }
 
-// CheckURL returns an *api.Error if the host of a URL is a local address, or "localhost". It resolves no name, and leaves an
-// invalid URL to its user.
+// CheckURL returns an *api.Error if the host of a URL is a local address or "localhost". It does not resolve names or validate
+// the URL.
 func (d Dialer) CheckURL(text string) error {
 	var host string
 	if u, err := url.Parse(text); err == nil {
@@ -67,8 +68,8 @@ func (d Dialer) CheckProbe(to netip.AddrPort) error {
 	return d.check(to.Addr())
 }
 
-// CheckResolver returns an *api.Error for a resolver at a local address, unless it has port 53: the resolvers of hosts and of
-// clouds are there, and gateways ask them by default.
+// CheckResolver returns an *api.Error for a resolver at a local address. Port 53 is exempt: host and cloud resolvers listen
+// there, and gateways use them by default.
 func (d Dialer) CheckResolver(at netip.AddrPort) error {
 	if at.Port() == 53 {
 		return nil

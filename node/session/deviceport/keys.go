@@ -21,7 +21,7 @@ func tlsKey(secret [32]byte) ed25519.PrivateKey {
 	return ed25519.NewKeyFromSeed(seed)
 }
 
-// PinOf returns the pin that belongs to a private WireGuard key of the cluster.
+// PinOf returns the hash of the TLS key that is derived from a private WireGuard key of the cluster. Clients pin this hash.
 func PinOf(secret [32]byte) control.Pin {
 	info, _ := x509.MarshalPKIXPublicKey(tlsKey(secret).Public()) // an Ed25519 key always encodes
 	return sha256.Sum256(info)
@@ -70,7 +70,7 @@ func (p *Port) loadKeys() error {
 	return nil
 }
 
-// certificate returns the certificate that the client asks for by its server name, or else the current one.
+// certificate returns the certificate that the client selects by server name (SNI), or else the current one.
 func (p *Port) certificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 	all := p.keys.Load().certificates
 	if len(all) == 0 {

@@ -10,29 +10,29 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// Limits of connections that carry no device's session.
+// Limits on unauthenticated connections, which carry no device session.
 const (
-	maxStrangers = 1024 // open at once
+	maxUnauthenticated = 1024 // open at once
 
-	// Each connection costs a TLS handshake. A source draws on the small allowance of its slot, and beyond that on a shared
-	// one, which serves many devices behind one address. The slots bound the total rate. A flood from n other sources uses up
-	// the slot of a device with a probability of at most n/sourceSlots.
-	sourceRate, sourceBurst = 1, 8 // connections per second, and at once
+	// Each connection costs a TLS handshake. A source first uses the small rate limit of its hash slot, then a shared limit,
+	// which allows for many devices behind one address. The fixed number of slots bounds the total rate. A flood from n other
+	// sources exhausts a given device's slot with a probability of at most n/sourceSlots.
+	sourceRate, sourceBurst = 1, 8 // connections per second, and burst size
 	sharedRate, sharedBurst = 200, 1024
-	sourceSlots             = 1024 // of allowances, which sources share by a keyed hash
+	sourceSlots             = 1024 // rate limiters, assigned to sources by a keyed hash
 )
 
-// listener bounds the connections of strangers. To make room it closes the oldest connection of the source that has the
-// most, so that idle connections keep nobody else out.
+// listener limits unauthenticated connections. At the limit it closes the oldest connection of the source that has the most, so
+// that idle connections cannot lock out other clients.
 type listener struct {
 	net.Listener
 	seed    maphash.Seed
 	shared  *rate.Limiter
 	sources [sourceSlots]*rate.Limiter // only Accept uses them
 
-	mu        sync.Mutex               // guards the fields below, and conn.closed
-	strangers map[netip.Prefix][]*conn // the oldest first
-	count     int
+	mu              sync.Mutex               // guards the fields below, and conn.closed
+	unauthenticated map[netip.Prefix][]*conn // the oldest first
+	count           int
 }
 
 // conn is an accepted connection.
@@ -45,11 +45,11 @@ type conn struct {
 
 func limit(l net.Listener) *listener {
 	return &listener{
-		Listener: l, seed: maphash.MakeSeed(), shared: rate.NewLimiter(sharedRate, sharedBurst), strangers: map[netip.Prefix][]*conn{},
+		Listener: l, seed: maphash.MakeSeed(), shared: rate.NewLimiter(sharedRate, sharedBurst), unauthenticated: map[netip.Prefix][]*conn{},
 	}
 }
 
-// source returns the address of c, or its /64: one IPv6 host can have any address of that.
+// source returns the remote IPv4 address of c, or the /64 of its IPv6 address, because one host can use any address in a /64.
 func (c *conn) source() netip.Prefix {
 	p, _ := c.from.Addr().Prefix(min(c.from.Addr().BitLen(), 64)) // the length is valid
 	return p
@@ -65,7 +65,7 @@ func (l *listener) Accept() (net.Conn, error) {
 		from, _ := netip.ParseAddrPort(inner.RemoteAddr().String()) // a TCP address
 		c := &conn{Conn: inner, listener: l, from: netip.AddrPortFrom(from.Addr().Unmap().WithZone(""), from.Port())}
 		if l.allow(c.source()) {
-			c.setStranger(true)
+			c.setUnauthenticated(true)
 			return c, nil
 		}
 		_ = inner.Close()
@@ -80,21 +80,21 @@ func (l *listener) allow(source netip.Prefix) bool {
 	return (*own).Allow() || l.shared.Allow()
 }
 
-// setStranger says whether c counts against maxStrangers. It may close another connection.
-func (c *conn) setStranger(stranger bool) {
+// setUnauthenticated sets whether c counts against maxUnauthenticated. It may close another connection to make room.
+func (c *conn) setUnauthenticated(anonymous bool) {
 	l, source := c.listener, c.source()
 	var evicted *conn
 	l.mu.Lock()
-	switch i := slices.Index(l.strangers[source], c); {
-	case stranger && i < 0 && !c.closed:
-		l.strangers[source] = append(l.strangers[source], c)
-		if l.count++; l.count > maxStrangers {
+	switch i := slices.Index(l.unauthenticated[source], c); {
+	case anonymous && i < 0 && !c.closed:
+		l.unauthenticated[source] = append(l.unauthenticated[source], c)
+		if l.count++; l.count > maxUnauthenticated {
 			evicted = l.oldestOfBusiest()
 		}
-	case !stranger && i >= 0:
+	case !anonymous && i >= 0:
 		l.count--
-		if l.strangers[source] = slices.Delete(l.strangers[source], i, i+1); len(l.strangers[source]) == 0 {
-			delete(l.strangers, source)
+		if l.unauthenticated[source] = slices.Delete(l.unauthenticated[source], i, i+1); len(l.unauthenticated[source]) == 0 {
+			delete(l.unauthenticated, source)
 		}
 	}
 	l.mu.Unlock()
@@ -106,7 +106,7 @@ func (c *conn) setStranger(stranger bool) {
 // oldestOfBusiest returns the oldest connection of the source that has the most. l.mu is held.
 func (l *listener) oldestOfBusiest() *conn {
 	var most []*conn
-	for _, conns := range l.strangers {
+	for _, conns := range l.unauthenticated {
 		if len(conns) > len(most) {
 			most = conns
 		}
@@ -119,6 +119,6 @@ func (c *conn) Close() error {
 	c.listener.mu.Lock()
 	c.closed = true
 	c.listener.mu.Unlock()
-	c.setStranger(false)
+	c.setUnauthenticated(false)
 	return c.Conn.Close()
 }

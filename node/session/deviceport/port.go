@@ -1,8 +1,8 @@
-// Package deviceport is a gateway's TCP port for devices that run our client: HTTP/1.1 over TLS 1.3, open only while it is
-// wanted. It serves what is given to Handle, and nothing of the admin API. See docs/client-protocol.md.
+// Package deviceport implements a gateway's TCP port for devices that run our client: HTTP/1.1 over TLS 1.3, open only while
+// Config.Wanted returns true. It serves the handlers registered with Handle, never the admin API. See docs/client-protocol.md.
 //
-// Its TLS keys are derived from the cluster's WireGuard keys. So all gateways have the same ones, an eviction brings a key
-// that the evicted gateway lacks, and retiring a WireGuard key ends its pin.
+// The TLS keys are derived from the cluster's WireGuard keys. So all gateways share them, an eviction introduces a key that the
+// evicted gateway lacks, and retiring a WireGuard key invalidates its pin.
 package deviceport
 
 import (
@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	retryWait = 5 * time.Second // after the port could not be opened, or the store not be read
+	retryWait = 5 * time.Second // after a failure to open the port or read the store
 
 	// Limits of a request. A connection has one request.
 	readTimeout  = 10 * time.Second // for the TLS handshake, and again for the request
@@ -42,10 +42,10 @@ type Config struct {
 	Log     *slog.Logger
 }
 
-// State is what the port does. The zero value means that it is closed because it is not wanted.
+// State is the status of the port. The zero value means that it is closed because it is not wanted.
 type State struct {
 	Open bool
-	Err  error // why it is not open although it may be wanted
+	Err  error // why the port failed to open
 }
 
 // Port is the device port of one gateway.
@@ -65,16 +65,16 @@ func New(cfg Config) *Port {
 	return p
 }
 
-// Handle serves a pattern of [http.ServeMux] to anybody. A request's body has 16 KiB at most. Its context ends when the
-// port closes, and the handler must return then.
+// Handle registers a handler for an [http.ServeMux] pattern, without authentication. Request bodies are limited to 16 KiB. The
+// request's context is canceled when the port closes, and the handler must then return.
 func (p *Port) Handle(pattern string, h http.Handler) { p.mux.Handle(pattern, h) }
 
-// Changed tells the Port that the results of Wanted or Secrets may have changed. It does not block.
+// Changed notifies the Port that the results of Wanted or Secrets may have changed. It does not block.
 func (p *Port) Changed() {
 	loop.Wake(p.changed)
 }
 
-// State returns what the port does now.
+// State returns the current status of the port.
 func (p *Port) State() State { return *p.state.Load() }
 
 // Run opens and closes the port until ctx ends, and returns nil. After a failure it logs a warning and keeps trying.
@@ -98,7 +98,7 @@ func (p *Port) Run(ctx context.Context) error {
 	return nil
 }
 
-// refresh reports whether the port is wanted, and then loads its keys.
+// refresh reports whether the port is wanted and, if so, loads its keys.
 func (p *Port) refresh() (bool, error) {
 	wanted, err := p.cfg.Wanted()
 	if err != nil || !wanted {
@@ -107,7 +107,7 @@ func (p *Port) refresh() (bool, error) {
 	return true, p.loadKeys()
 }
 
-// serve keeps the port open until it is not wanted or ctx ends, or returns why it has failed. It waits for the handlers.
+// serve keeps the port open until it is no longer wanted, ctx ends or an error occurs. It waits for all handlers to return.
 func (p *Port) serve(ctx context.Context) error {
 	l, err := p.cfg.Listen()
 	if err != nil {
@@ -137,7 +137,7 @@ func (p *Port) serve(ctx context.Context) error {
 	return err
 }
 
-// tlsConfig accepts any key exchange, for reverse proxies. Clients that send secrets insist on X25519MLKEM768.
+// tlsConfig accepts any key exchange, to support reverse proxies. Clients that send secrets require X25519MLKEM768 themselves.
 func (p *Port) tlsConfig() *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS13, GetCertificate: p.certificate, SessionTicketsDisabled: true}
 }
@@ -160,7 +160,7 @@ func (p *Port) newServer(ctx context.Context, handlers *sync.RWMutex) *http.Serv
 		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
 			return context.WithValue(ctx, connKey{}, c.(*tls.Conn).NetConn())
 		},
-		ErrorLog: slog.NewLogLogger(p.cfg.Log.Handler(), slog.LevelDebug), // failed handshakes of strangers
+		ErrorLog: slog.NewLogLogger(p.cfg.Log.Handler(), slog.LevelDebug), // failed TLS handshakes of unauthenticated clients
 	}
 	server.SetKeepAlivesEnabled(false)
 	return server

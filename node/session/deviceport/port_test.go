@@ -132,9 +132,9 @@ func TestFloodKeepsNoDeviceOut(t *testing.T) {
 		device := s.net.Host(meshtest.Addr(2))
 		early := s.dial(device) // the oldest connection of all
 		var idle []net.Conn
-		stranger := s.net.Host(meshtest.Addr(3))
+		anonymous := s.net.Host(meshtest.Addr(3))
 		for range sharedBurst + 500 {
-			idle = append(idle, s.dial(stranger))
+			idle = append(idle, s.dial(anonymous))
 			time.Sleep(time.Millisecond)
 		}
 		countOpen := func() (n int) {
@@ -148,7 +148,7 @@ func TestFloodKeepsNoDeviceOut(t *testing.T) {
 		if isOpen(idle[len(idle)-1]) && isOpen(idle[len(idle)-2]) && isOpen(idle[len(idle)-3]) {
 			s.t.Error("the rate of connections is not limited")
 		}
-		if n := countOpen(); n != maxStrangers-1 {
+		if n := countOpen(); n != maxUnauthenticated-1 {
 			s.t.Errorf("the stranger has %d connections", n)
 		}
 		if err := errors.Join(post(early, currentSecret, 0), post(s.dial(device), currentSecret, 0)); err != nil {

@@ -16,22 +16,22 @@ import (
 // TunnelPattern is where TunnelHandler is served.
 const TunnelPattern = "GET " + wsconn.Path
 
-// tunnelReview is how often a WebSocket is checked for a session. It is closed when it has none twice in a row.
+// tunnelReview is the interval at which a WebSocket is checked for a session. It is closed if two checks in a row find none.
 const tunnelReview = 5 * time.Second
 
 var errUnused = errors.New("no session uses the connection")
 
 // Stream is the WireGuard engine's end of a WebSocket.
 type Stream interface {
-	// Receive takes the device's datagrams.
+	// Receive passes the device's datagrams to the engine.
 	Receive(datagrams [][]byte)
 	// InUse reports whether an authenticated session uses the connection.
 	InUse() bool
 	Close()
 }
 
-// TunnelHandler serves WireGuard over WebSocket, on a Port. It calls open for each connection, with a function that queues
-// datagrams for the device without blocking. A connection counts as a stranger's while no session uses it.
+// TunnelHandler returns a handler for a Port that serves WireGuard over WebSocket. It calls open for each connection, with a
+// non-blocking function that queues datagrams for the device. A connection counts as unauthenticated while no session uses it.
 func TunnelHandler(open func(source netip.AddrPort, send func(datagrams [][]byte)) Stream) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		socket, err := wsconn.Accept(w, r)
@@ -46,13 +46,13 @@ func TunnelHandler(open func(source netip.AddrPort, send func(datagrams [][]byte
 		group.Go(func() error {
 			admitted := false
 			return socket.Run(ctx, queue, func(datagrams [][]byte) {
-				if stream.Receive(datagrams); !admitted && stream.InUse() { // a flood must not evict it before the next review
+				if stream.Receive(datagrams); !admitted && stream.InUse() { // exempt it at once, or a flood could evict it before the next check
 					admitted = true
-					c.setStranger(false)
+					c.setUnauthenticated(false)
 				}
 			})
 		})
-		_ = group.Wait() // the client reports a connection that has ended
+		_ = group.Wait() // the client reports closed connections
 	})
 }
 
@@ -63,7 +63,7 @@ func reviewTunnel(ctx context.Context, c *conn, stream Stream) error {
 		if !used && !wasUsed {
 			return errUnused
 		}
-		c.setStranger(!used)
+		c.setUnauthenticated(!used)
 		wasUsed = used
 	}
 	return nil

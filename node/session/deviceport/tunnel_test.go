@@ -64,15 +64,15 @@ func TestTunnelStaysOpenOnlyForASession(t *testing.T) {
 		}
 
 		device, evicted := connect([]byte{1}), connect()
-		for range maxStrangers + 1 { // from the device's own address, as behind a NAT
+		for range maxUnauthenticated + 1 { // from the device's own address, as behind a NAT
 			time.Sleep(time.Millisecond)
 			dial()
 		}
 		if time.Sleep(time.Second); device.closed.Load() || !evicted.closed.Load() {
 			t.Errorf("a flood has closed the device: %v, the stranger: %v", device.closed.Load(), evicted.closed.Load())
 		}
-		stranger := connect()
-		if time.Sleep(11 * time.Second); !stranger.closed.Load() {
+		anonymous := connect()
+		if time.Sleep(11 * time.Second); !anonymous.closed.Load() {
 			t.Error("a connection without a session is open after 11 s")
 		}
 		if time.Sleep(time.Minute); device.closed.Load() {

@@ -11,16 +11,16 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// Limits of each device. Pings have a budget of their own, so that a large fetch does not look like a broken path.
+// Per-device limits. Pings have a separate budget, so that a large fetch does not make the path look broken.
 const (
-	requestRate  = 200 // pings a second, and as many other requests
+	requestRate  = 200 // per second, for pings and for other requests each
 	requestBurst = 200
-	maxWaiting   = 8 // requests that wait until the device has been read
+	maxWaiting   = 8 // requests queued until the device's record has been read
 
-	saveBurst    = 8           // writes to the store, which every gateway has to copy; then
-	saveInterval = time.Minute // one in this time
+	saveBurst    = 8           // burst of store writes, which all gateways must replicate
+	saveInterval = time.Minute // between store writes after the burst
 
-	maxPushes       = 9 // of one version, over 16 s; after them the client learns of the version by its next ping
+	maxPushes       = 9 // per version, over 16 s; after that, the client's next ping reveals the version
 	pushInterval    = 400 * time.Millisecond
 	maxPushInterval = 8 * pushInterval
 
@@ -29,7 +29,7 @@ const (
 	maxSilent = 3
 )
 
-// client is the state of one device that has sent a request, or whose client is on record.
+// client is the state of a device that has sent a request, or that the store records as running our client.
 type client struct {
 	key                   cluster.Key
 	pings, fetches, saves *rate.Limiter
@@ -42,7 +42,7 @@ type client struct {
 
 	heard  bool            // it has sent a request
 	has    uint64          // the version in its last ping
-	report *control.Report // that it has sent, until the store has it
+	report *control.Report // received from the client, and not yet stored
 
 	silent int // handshakes and takeovers since its last request
 
@@ -57,23 +57,23 @@ func newClient(k cluster.Key) *client {
 	}
 }
 
-// sender is who has sent a request, judged by its source address.
+// sender classifies a request by its source address.
 type sender int
 
 const (
-	fromStranger sender = iota // gets no answer
-	fromUnknown                // the device or a host behind it: gets an answer, but changes nothing
+	fromOutsidePool sender = iota // ignored
+	fromUnknown                   // the device or a host behind it: answered, but changes no state
 	fromDevice
 )
 
-// senderOf judges a source address. A client whose address has changed, as after a conflict, asks from its old address in the
-// pool until it has learned the new one. A host behind a branch can forge such an address.
+// senderOf classifies a source address. A client whose address has changed, as after a conflict, uses its old pool address until
+// it learns the new one. A host behind a branch can forge such an address.
 func (c *client) senderOf(source netip.Addr, pool []netip.Prefix) sender {
 	switch {
 	case slices.Contains(c.device.Addresses, source):
 		return fromDevice
 	case !slices.ContainsFunc(pool, func(p netip.Prefix) bool { return p.Contains(source) }):
-		return fromStranger
+		return fromOutsidePool
 	case len(c.device.Networks) > 0:
 		return fromUnknown
 	}
@@ -87,7 +87,7 @@ func (c *client) allows(r control.Request, now time.Time) bool {
 	return c.fetches.AllowN(now, 1)
 }
 
-// setReport keeps a report, which may be nil, unless the store has the same.
+// setReport holds r, which may be nil, for saving, unless the store already has the same values.
 func (c *client) setReport(r *control.Report) {
 	saved := c.file.Client
 	if r != nil && saved != nil && *r == (control.Report{Version: saved.Version, OS: saved.OS, Hostname: saved.Hostname}) {
@@ -96,7 +96,7 @@ func (c *client) setReport(r *control.Report) {
 	c.report = r
 }
 
-// versionToPush is 0, which asks for a report, while there is none.
+// versionToPush returns the configuration's version, or 0 if the client has not reported yet. Pushing 0 requests a report.
 func (c *client) versionToPush() uint64 {
 	if c.report == nil && c.file.Client == nil {
 		return 0
@@ -104,7 +104,7 @@ func (c *client) versionToPush() uint64 {
 	return c.config.Version()
 }
 
-// needsPush reports whether the client is not known to be up to date, and may be told so again.
+// needsPush reports whether the client may be out of date and has push attempts left.
 func (c *client) needsPush() bool {
 	upToDate := c.has != 0 && c.has == c.versionToPush()
 	return !upToDate && c.pushesLeft > 0 && c.config.Version() != 0 && (c.heard || c.file.Client != nil)
@@ -117,10 +117,10 @@ func (c *client) countPush(now time.Time) {
 	c.nextPush = now.Add(min(pushInterval<<doublings, maxPushInterval))
 }
 
-// restartPushes has the client pushed to at once, if it needs that.
+// restartPushes resets the push schedule, so that a needed push is sent at once.
 func (c *client) restartPushes() { c.pushesLeft, c.nextPush = maxPushes, time.Time{} }
 
-// onServing counts a handshake or takeover, and has the client pushed to unless it is up to date.
+// onServing counts a handshake or takeover, and restarts the pushes unless the client is up to date.
 func (c *client) onServing() {
 	if c.silent++; c.silent >= maxSilent {
 		c.heard, c.has, c.report = false, 0, nil
@@ -130,8 +130,8 @@ func (c *client) onServing() {
 	}
 }
 
-// record returns what the store should have, and whether it has something else. The record is nil if the client is
-// gone. Otherwise nothing is known until the client has acknowledged the current configuration.
+// record returns the client record to store, and whether it differs from the stored one. It returns a nil record if the device
+// no longer runs our client, and (nil, false) until the client has acknowledged the current configuration.
 func (c *client) record() (_ *cluster.Client, unsaved bool) {
 	var r cluster.Client
 	switch {

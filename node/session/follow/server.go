@@ -1,6 +1,6 @@
-// Package follow is the gateway's end of the protocol with which clients follow the cluster (vpn/agent/control,
-// docs/client-protocol.md). It keeps the configuration of each client that this gateway serves in memory, answers from
-// there, pushes changes, and records what clients report.
+// Package follow implements the gateway side of the protocol that keeps clients' configurations up to date (vpn/agent/control,
+// docs/client-protocol.md). It caches the configuration of each client that this gateway serves, answers requests from the
+// cache, pushes changes, and stores what clients report.
 package follow
 
 import (
@@ -15,7 +15,7 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// Configs builds the configurations of clients. One goroutine calls it.
+// Configs builds the configurations of clients. It is called from one goroutine only.
 type Configs interface {
 	// Refresh reads what all configurations have in common, and reports whether that has changed.
 	Refresh() (changed bool, err error)
@@ -36,7 +36,7 @@ type Config struct {
 	Log     *slog.Logger
 }
 
-// Server answers clients. Only Run waits for anything but a read of the store.
+// Server answers clients' requests. Its methods other than Run block on nothing but a read of the store.
 type Server struct {
 	cfg     Config
 	arrived chan struct{} // capacity 1: unread or pushing has a new entry
@@ -45,7 +45,7 @@ type Server struct {
 
 	mu      sync.Mutex // guards the fields below, and the clients
 	name    string
-	pool    []netip.Prefix // with the earlier prefixes
+	pool    []netip.Prefix // including the earlier prefixes
 	stale   bool           // Configs needs a Refresh
 	clients map[cluster.Key]*client
 	unread  map[cluster.Key]*client // to be read from the store
@@ -53,7 +53,7 @@ type Server struct {
 	saving  map[cluster.Key]*client
 }
 
-// New returns a Server. Subscribe OnChange to the store, and give Answer and OnEvent to the engine.
+// New returns a Server. Subscribe OnChange to the store, and register Answer and OnEvent with the engine.
 func New(cfg Config) *Server {
 	return &Server{
 		cfg: cfg, arrived: make(chan struct{}, 1), changed: make(chan struct{}, 1), unsaved: make(chan struct{}, 1), stale: true,
@@ -62,7 +62,8 @@ func New(cfg Config) *Server {
 	}
 }
 
-// Answer is the engine's [vpn.ControlFunc]. It reads nothing from the store: a device's first requests wait for Run.
+// Answer is the engine's [vpn.ControlFunc]. It never reads the store: a device's first requests are queued until Run has read
+// its record.
 func (s *Server) Answer(k vpn.Key, answer, packet []byte) []byte {
 	r, ok := control.ParseRequest(packet)
 	if !ok {
@@ -91,19 +92,19 @@ func (s *Server) clientOf(k cluster.Key) *client {
 	return c
 }
 
-// answer appends the answer to a request, if there is one. s.mu is held, and the device has been read.
+// answer appends the response to r, if any, to b. s.mu is held, and c.device is set.
 func (s *Server) answer(c *client, r control.Request, b []byte) []byte {
 	now := time.Now()
 	switch from := c.senderOf(r.Source, s.pool); {
-	case from == fromUnknown && c.fetches.AllowN(now, 1): // also a ping: a client fetches only after a pong
+	case from == fromUnknown && c.fetches.AllowN(now, 1): // includes pings, because a client fetches only after a pong
 		return r.AppendAnswer(b, s.name, c.config)
 	case from != fromDevice || !c.allows(r, now):
 		return b
 	}
 	c.silent = 0
-	if !c.heard || r.Ping && r.Has != c.has { // it has started, or fetched
+	if !c.heard || r.Ping && r.Has != c.has { // the client has started, or fetched a configuration
 		c.heard, c.pushesLeft = true, maxPushes
-		c.nextPush = now.Add(pushInterval) // the answer tells it the version
+		c.nextPush = now.Add(pushInterval) // the response already carries the version
 	}
 	if r.Ping {
 		c.has = r.Has
@@ -129,7 +130,8 @@ func (s *Server) schedule(c *client) {
 	}
 }
 
-// Serving tells the Server of a handshake or a takeover of devices. It pushes to those that have a client on record.
+// Serving notifies the Server of a handshake with, or a takeover of, devices. It schedules pushes to those that are recorded as
+// running our client.
 func (s *Server) Serving(devices ...cluster.Key) {
 	for _, k := range devices {
 		if a, err := s.cfg.Store.Access(k); err != nil || !a.HasClient {
@@ -143,7 +145,7 @@ func (s *Server) Serving(devices ...cluster.Key) {
 	}
 }
 
-// OnEvent takes an event of the engine.
+// OnEvent handles an engine event.
 func (s *Server) OnEvent(e vpn.Event) {
 	switch e.Kind {
 	case vpn.Confirmed:
@@ -167,7 +169,7 @@ func (s *Server) forget(k cluster.Key) {
 // OnChange is called by the store after each commit.
 func (s *Server) OnChange(refs []cluster.Ref) {
 	s.mu.Lock()
-	s.markStale() // even a device can change all routes, by its networks
+	s.markStale() // even a device's networks can change all clients' routes
 	idle := len(s.clients) == 0
 	s.mu.Unlock()
 	if idle {
@@ -178,7 +180,7 @@ func (s *Server) OnChange(refs []cluster.Ref) {
 	}
 }
 
-// markUnread has a device read again, if it has a client.
+// markUnread schedules a reload of a device from the store, if it has a client.
 func (s *Server) markUnread(k cluster.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -188,14 +190,14 @@ func (s *Server) markUnread(k cluster.Key) {
 	}
 }
 
-// GatewaysChanged tells the Server that a gateway may have started or stopped.
+// GatewaysChanged notifies the Server that a gateway may have started or stopped.
 func (s *Server) GatewaysChanged() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.markStale()
 }
 
-// markStale wakes Run only if there are clients. s.mu is held.
+// markStale schedules a Refresh. It wakes Run only if there are clients. s.mu is held.
 func (s *Server) markStale() {
 	if s.stale = true; len(s.clients) > 0 {
 		loop.Wake(s.changed)

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	changeDelay = 50 * time.Millisecond  // for which changes are collected; meanwhile the other gateways get them, too
-	saveDelay   = 500 * time.Millisecond // for which records are collected for one write
+	changeDelay = 50 * time.Millisecond  // batches changes, and lets them reach the other gateways
+	saveDelay   = 500 * time.Millisecond // batches records into one write
 	retryDelay  = 5 * time.Second        // after an error of the store, or for a device that has used up its writes
 )
 
@@ -74,8 +74,8 @@ func (s *Server) hasNewClient() bool {
 	return false
 }
 
-// update builds the configurations that may have changed. After an error in what they have in common it goes on with the
-// last settings, so that pings are still answered.
+// update rebuilds the configurations that may have changed. If reading the shared settings fails, it continues with the previous
+// ones, so that pings are still answered.
 func (s *Server) update(engine Engine) (err error) {
 	s.mu.Lock()
 	refresh := s.stale && len(s.clients) > 0
@@ -137,12 +137,12 @@ func (s *Server) read(c *client, engine Engine) error {
 	return nil
 }
 
-// build replaces a client's configuration, and answers the requests that have waited for the first.
+// build replaces a client's configuration, and answers the requests that were queued before it had one.
 func (s *Server) build(c *client, d *cluster.Device, f cluster.DeviceFile, engine Engine) {
 	config, backups := s.cfg.Configs.For(*d, f)
 	encoded, err := control.Encode(config)
-	if err != nil && (c.device == nil || c.config.Version() != 0) { // once
-		s.cfg.Log.Warn("cannot build the configuration of a client; it keeps the one that it has", "device", d.Name, "err", err)
+	if err != nil && (c.device == nil || c.config.Version() != 0) { // warn only once
+		s.cfg.Log.Warn("cannot build the configuration of a client; it keeps its current configuration", "device", d.Name, "err", err)
 	}
 	for _, packet := range s.install(c, d, f, encoded, backups) {
 		engine.Deliver(c.key, packet)
@@ -174,7 +174,7 @@ func (s *Server) install(
 	return answers
 }
 
-// push sends the pushes that are due, and returns when the next one is; zero: there is none.
+// push sends the pushes that are due. It returns when the next one is due, or the zero time if there is none.
 func (s *Server) push(engine Engine) (next time.Time) {
 	type push struct {
 		key     cluster.Key
@@ -201,7 +201,7 @@ func (s *Server) push(engine Engine) (next time.Time) {
 	for _, p := range due {
 		if !engine.Deliver(p.key, control.Push(p.to, p.version)) { // its session may have ended before the client was added
 			s.mu.Lock()
-			if c := s.clients[p.key]; c != nil && !c.heard { // the session of a client that has asked is only paused
+			if c := s.clients[p.key]; c != nil && !c.heard { // if the client has sent a request, its session is only paused
 				s.forget(p.key)
 			}
 			s.mu.Unlock()
@@ -210,7 +210,7 @@ func (s *Server) push(engine Engine) (next time.Time) {
 	return next
 }
 
-// saveLoop writes what clients have reported. After a failed write the next ping of each client asks for another.
+// saveLoop stores what clients have reported. After a failed write, each client's next ping triggers a retry.
 func (s *Server) saveLoop(ctx context.Context) {
 	var due, retry <-chan time.Time
 	for {

@@ -16,7 +16,7 @@ import (
 const (
 	frameQueue  = 64
 	hurriedStep = 10 * time.Millisecond
-	linkTime    = 2 * time.Second // in which a gateway that starts hears the holder's heartbeat; clouds carry no probes
+	linkTime    = 2 * time.Second // for a starting gateway to hear the holder's heartbeat; clouds drop probes
 	refusalTime = 5 * time.Second // for which a gateway is unfit after its host refused the address
 )
 
@@ -29,7 +29,7 @@ type address struct {
 	problem     atomic.Pointer[api.Error]
 	hookFailure atomic.Pointer[hookFailure]
 
-	// Only keep uses these.
+	// Only Keeper.keep uses the fields below.
 	election         election
 	carrier, refusal error
 	checked, refused time.Time
@@ -50,7 +50,7 @@ func (k *Keeper) listen(ctx context.Context, a *address) {
 	}
 }
 
-// keep runs the election for an address, and does what it decides, until ctx ends.
+// keep runs the election for an address and performs its actions, until ctx ends.
 func (k *Keeper) keep(ctx context.Context, a *address, hooks *errgroup.Group) {
 	e := &a.election
 	*e = election{self: k.cfg.Self, mac: a.link.MAC, own: Claim{Addr: a.addr}}
@@ -60,7 +60,7 @@ func (k *Keeper) keep(ctx context.Context, a *address, hooks *errgroup.Group) {
 		v.Unsure = v.Unsure || k.routed() && time.Since(begin) < linkTime
 		do := e.step(v, time.Now())
 		k.perform(a, do)
-		k.setOwn(e.own) // afterwards: sessions send from the address as soon as they know
+		k.setOwn(e.own) // after perform: sessions use the address as soon as it is published
 		if do.taken || !e.own.Holds {
 			stopHook()
 		}
@@ -74,7 +74,7 @@ func (k *Keeper) keep(ctx context.Context, a *address, hooks *errgroup.Group) {
 	k.perform(a, actions{remove: true})
 }
 
-// wait returns true when the election has to step, and false when ctx has ended.
+// wait blocks until the next election step is due. It returns false if ctx has ended.
 func (a *address) wait(ctx context.Context) bool {
 	pause := stallGap
 	if a.election.hurried(time.Now()) {
@@ -106,7 +106,7 @@ func (a *address) limit(v view, now time.Time) view {
 	switch f := a.hookFailure.Load(); {
 	case a.carrier != nil || a.refusal != nil:
 		v.Priority = Unfit
-	case f != nil && now.Sub(f.at) >= hookDisgrace:
+	case f != nil && now.Sub(f.at) >= hookPenalty:
 		a.hookFailure.CompareAndSwap(f, nil)
 	case f != nil && f.count >= hookTries:
 		v.Priority = min(v.Priority, Leaving)
@@ -133,7 +133,7 @@ func (k *Keeper) perform(a *address, do actions) {
 		err = cmp.Or(err, a.link.Send(Probe))
 	}
 	if err != nil { // the address expires by itself, and frames are repeated
-		k.cfg.Log.Debug("host refused a step for a virtual address", "address", a.addr, "err", err)
+		k.cfg.Log.Debug("cannot update or announce a virtual address", "address", a.addr, "err", err)
 	}
 }
 

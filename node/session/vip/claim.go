@@ -12,12 +12,13 @@ import (
 // MaxAddresses bounds the virtual addresses of one gateway.
 const MaxAddresses = 8
 
-// Priority orders the gateways that can hold an address. A higher one takes it only from a holder that is Leaving.
+// Priority orders the gateways that can hold an address. A gateway with a higher priority preempts the holder only if that is
+// Leaving.
 type Priority uint8
 
 const (
-	Unfit   Priority = iota // never holds it
-	Leaving                 // holds it only while no other gateway can
+	Unfit   Priority = iota // never holds the address
+	Leaving                 // holds the address only while no other gateway can
 	Standby
 	Active
 )
@@ -27,7 +28,7 @@ type Claim struct {
 	Addr     netip.Addr `cbor:"1,keyasint"`
 	Priority Priority   `cbor:"2,keyasint,omitempty"`
 	Holds    bool       `cbor:"3,keyasint,omitempty"`
-	Term     uint32     `cbor:"4,keyasint,omitempty"` // in which it held the address last; each taking begins a greater one
+	Term     uint32     `cbor:"4,keyasint,omitempty"` // the last term in which it was the holder; each takeover starts a higher one
 }
 
 // ValidClaims reports whether the claims of a heartbeat are within bounds.
@@ -38,23 +39,23 @@ func ValidClaims(claims []Claim) bool {
 // Usable reports whether an address can be a virtual one.
 func Usable(a netip.Addr) bool { return a.IsGlobalUnicast() && !a.Is4In6() && a.Zone() == "" }
 
-// Status says who holds an address, and who will.
+// Status lists the current holder of an address and its successors.
 type Status struct {
 	Addr   netip.Addr
 	Holder cluster.GatewayID   // zero: nobody
-	Next   []cluster.GatewayID // the other living gateways that can hold it, in the order in which they would; read only
+	Next   []cluster.GatewayID // the other live gateways that can hold it, in takeover order; read only
 }
 
-// Equal reports whether both say the same.
+// Equal reports whether s and o are equal.
 func (s Status) Equal(o Status) bool {
 	return s.Addr == o.Addr && s.Holder == o.Holder && slices.Equal(s.Next, o.Next)
 }
 
-// claims are those of the living gateways to one address.
+// claims holds the live gateways' claims to one address.
 type claims map[cluster.GatewayID]Claim
 
-// status elects. Of two holders the later one counts, for the segment has heard it last. The order does not depend on
-// the address, so addresses that the same gateways share move together.
+// status computes the holder and its successors. Of two holders the one with the higher term wins, because it has announced the
+// address last. The order does not depend on the address, so addresses shared by the same gateways move together.
 func (all claims) status(addr netip.Addr) Status {
 	s := Status{Addr: addr}
 	for n, c := range all {

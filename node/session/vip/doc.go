@@ -1,8 +1,8 @@
-// Package vip keeps each virtual address at one gateway of its network segment, the holder.
+// Package vip keeps each virtual IP address assigned to exactly one gateway of its network segment, the holder.
 //
-// Heartbeats say who can hold an address and who does ([Claim]). From them every gateway computes the same holder and
-// the same order of next holders ([Status]). Where heartbeats do not arrive the segment decides: a gateway probes before
-// it takes an address, and a holder that runs answers with an announcement ([Frame]).
+// Heartbeats carry a [Claim] for each address that a gateway holds or can hold. From the claims, every gateway computes the same
+// holder and the same order of successors ([Status]). If heartbeats do not arrive, ARP or neighbour discovery decides ([Frame]):
+// a gateway probes before it takes an address, and a running holder responds with an announcement.
 //
 //	      first in line, and no holder is known            nobody objects
 //	idle ───────────────────────────────────────► probing ───────────────► holding ◄──┐ nobody objects
@@ -10,5 +10,5 @@
 //	 │                                                                      │   └► in doubt, after a stall
 //	 └──────────────────── another one holds it, or this one is unfit ──────┘
 //
-// The kernel answers for an address also when the process is killed or stopped, so the address has a [Lifetime].
+// The kernel keeps responding for an address even if the process is killed or stopped, so the address has a limited [Lifetime].
 package vip

@@ -12,43 +12,43 @@ import (
 const Lifetime = 2 * time.Second
 
 const (
-	leftover       = Lifetime + time.Second // after which the kernel of a former holder is surely silent
-	repeatInterval = 150 * time.Millisecond // least time between renewals, probes or announcements: one for each heartbeat
+	leftover       = Lifetime + time.Second // after this time, a former holder's kernel has surely dropped the address
+	repeatInterval = 150 * time.Millisecond // minimum between renewals, probes or announcements: one per heartbeat
 	probeWait      = 50 * time.Millisecond  // for an objection to the first probe
-	splitWait      = 150 * time.Millisecond // the same if the holder may be alive, and busy
-	objectionTime  = 700 * time.Millisecond // for which an objection counts: three more probes
+	splitWait      = 150 * time.Millisecond // replaces probeWait if the holder may be alive but busy
+	objectionTime  = 700 * time.Millisecond // how long an objection counts: three more probes
 	defenceGap     = 20 * time.Millisecond  // least time between two answers to probes
-	patrolInterval = time.Second            // between the probes by which a holder finds another one
+	patrolInterval = time.Second            // between a holder's probes for a second holder
 	remindInterval = 10 * time.Second       // between announcements for hosts that missed the first ones
-	stallGap       = 500 * time.Millisecond // without a heartbeat, after which others may have taken the address
-	doubtTime      = 150 * time.Millisecond // for which a gateway only listens after a stall
-	meshFirst      = 350 * time.Millisecond // for which two holders leave the decision to their heartbeats
-	lingerTime     = time.Second            // for which a holder that left still receives, and sends, what is under way
-	neededTime     = 10 * time.Second       // for which a question in vain counts: devices retry after 5 s
+	stallGap       = 500 * time.Millisecond // after this long without a heartbeat, others may have taken the address
+	doubtTime      = 150 * time.Millisecond // how long a gateway only listens after a stall
+	meshFirst      = 350 * time.Millisecond // how long two holders wait for heartbeats to resolve the conflict
+	lingerTime     = time.Second            // how long a former holder keeps the address for packets in flight
+	neededTime     = 10 * time.Second       // how long an unanswered request counts: devices retry after 5 s
 )
 
-// Standing is how fit a gateway is to hold addresses. Unsure and Isolated are set aside when a host of the segment asks
-// for the address in vain: then this gateway is not deaf, and no other one holds it.
-type Standing struct {
+// Fitness describes how fit a gateway is to hold addresses. Unsure and Isolated are ignored when a host's requests for the
+// address go unanswered, because that shows that this gateway can receive and that there is no holder.
+type Fitness struct {
 	Priority Priority
-	Split    bool // a gateway has fallen silent and may still run
-	Yields   bool // if the cluster is split, the other side comes first: it does not remind the segment
-	Unsure   bool // the gateways that it has lost may be well: it takes no address
-	Isolated bool // it hears no device either: it keeps none
+	Split    bool // another gateway is unreachable and may still be running
+	Yields   bool // it is on the minority side of a partition: it sends no periodic announcements
+	Unsure   bool // the unreachable gateways may be healthy: it takes no address
+	Isolated bool // it hears no device either: it gives up its addresses
 }
 
-// view is what an election knows besides the frames of the segment.
+// view is the input of an election step, other than the frames from the segment.
 type view struct {
-	Standing
+	Fitness
 	peers     claims
-	heartbeat time.Time // the last of this gateway
+	heartbeat time.Time // time of this gateway's last heartbeat
 }
 
-// actions are what to do after a step, in this order.
+// actions lists what to do after a step, in this order.
 type actions struct {
 	remove, renew   bool // the address
 	announce, probe bool
-	taken           bool // the address is to lead here from now on, or again
+	taken           bool // this gateway has taken or retaken the address
 }
 
 // election decides whether this gateway holds one address. It has no clock and does no I/O.
@@ -58,28 +58,28 @@ type election struct {
 	own    Claim
 	latest uint32 // the greatest term that it has seen
 
-	stepped, renewed, announced, probed time.Time // last
+	stepped, renewed, announced, probed time.Time // time of the last of each
 
-	probing   time.Time // since; zero: it does not
-	doubt     time.Time // until
+	probing   time.Time // when probing began; zero: not probing
+	doubt     time.Time // end of the listening period after a stall
 	insist    time.Time // until when announcements are repeated
 	linger    time.Time // when to remove the address; zero: it is held, or removed
 	defend    bool      // a probe waits for its answer
-	overslept bool      // it has lost the address in a stall, and no heartbeat has named a holder since
+	overslept bool      // it lost the address in a stall, and no heartbeat has shown a holder since
 	contested bool      // another gateway held it at the last step, and was not leaving
 	held      time.Time // when another gateway was last known to hold it
-	needed    time.Time // when a host last asked for it in vain
+	needed    time.Time // time of the last unanswered request for the address
 
 	rival, senior, foreign, asker sighting // senior: a rival with a lower MAC
 }
 
-// sighting is a run of like frames from one host.
+// sighting is a series of frames of one kind from one host.
 type sighting struct {
 	from        MAC
 	first, last time.Time
 }
 
-// add begins a new run after a pause, or for another host.
+// add records a frame. It starts a new series after a pause, or if the host differs.
 func (s *sighting) add(from MAC, now time.Time, pause time.Duration) {
 	if from != s.from || !s.within(pause, now) {
 		s.from, s.first = from, now
@@ -90,7 +90,7 @@ func (s *sighting) add(from MAC, now time.Time, pause time.Duration) {
 func (s sighting) within(d time.Duration, now time.Time) bool { return now.Sub(s.last) < d }
 func (s sighting) span() time.Duration                        { return s.last.Sub(s.first) }
 
-// hear takes a frame of another host.
+// hear records a frame from another host.
 func (e *election) hear(f Frame, now time.Time) {
 	switch f.Kind {
 	case Probe:
@@ -105,7 +105,7 @@ func (e *election) hear(f Frame, now time.Time) {
 		if now.Sub(e.held) > leftover {
 			e.foreign.add(f.From, now, 2*patrolInterval)
 		}
-	case Question: // hosts repeat theirs after a second (RFC 4861 section 10, RETRANS_TIMER)
+	case Question: // hosts retransmit after a second (RFC 4861 section 10, RETRANS_TIMER)
 		const pause = 2500 * time.Millisecond
 		if e.own.Holds || f.From != e.asker.from && e.asker.within(pause, now) {
 			return
@@ -116,7 +116,8 @@ func (e *election) hear(f Frame, now time.Time) {
 	}
 }
 
-// step decides. It is called after each heartbeat, frame and change of the claims, and soon again while hurried.
+// step advances the election and returns the actions to perform. It is called after each heartbeat, frame and change of the
+// claims, and every hurriedStep while hurried returns true.
 func (e *election) step(v view, now time.Time) (do actions) {
 	if now.Sub(e.stepped) > stallGap || now.Sub(v.heartbeat) > stallGap {
 		e.doubt, e.probing = now.Add(doubtTime), time.Time{}
@@ -144,7 +145,7 @@ func (e *election) step(v view, now time.Time) (do actions) {
 	case s.Holder != e.self, e.own.Priority == Unfit, now.Sub(e.renewed) > Lifetime, e.outranked(claimed, now):
 		e.own.Holds, e.linger, e.overslept = false, now, now.Before(e.doubt)
 	case now.Before(e.doubt):
-	default: // if another one has had it meanwhile, the segment may still send there
+	default: // if another gateway held it meanwhile, hosts may still send there
 		do.taken = !contested && (e.contested || term > e.own.Term)
 	}
 	e.contested, e.overslept = contested, e.overslept && !claimed && !do.taken
@@ -154,7 +155,7 @@ func (e *election) step(v view, now time.Time) (do actions) {
 		e.insist, e.probing, e.linger = now.Add(leftover), time.Time{}, time.Time{}
 		e.renewed, e.announced, e.probed = time.Time{}, time.Time{}, now
 	}
-	return e.withChores(do, v.Standing, now)
+	return e.withPeriodic(do, v.Fitness, now)
 }
 
 // mayTake reports whether to take the address now, and begins or ends the probing.
@@ -177,7 +178,8 @@ func (e *election) mayTake(s Status, v view, now time.Time) bool {
 	return !v.Unsure && now.Sub(e.probing) >= wait && !objects(e.rival) && !objects(e.foreign)
 }
 
-// outranked reports whether the segment shows a holder to which this one gives way. claimed: heartbeats show one.
+// outranked reports whether frames show another holder to which this gateway must yield. claimed says whether heartbeats show
+// another holder.
 func (e *election) outranked(claimed bool, now time.Time) bool {
 	if now.Before(e.doubt) {
 		return e.rival.within(doubtTime, now)
@@ -185,8 +187,8 @@ func (e *election) outranked(claimed bool, now time.Time) bool {
 	return !claimed && e.senior.within(repeatInterval, now) && e.senior.span() >= meshFirst
 }
 
-// withChores adds what is due.
-func (e *election) withChores(do actions, s Standing, now time.Time) actions {
+// withPeriodic adds the periodic actions that are due: removal, renewal, probe and announcement.
+func (e *election) withPeriodic(do actions, s Fitness, now time.Time) actions {
 	due := func(last *time.Time, interval time.Duration) bool {
 		if now.Sub(*last) < interval {
 			return false
@@ -201,8 +203,8 @@ func (e *election) withChores(do actions, s Standing, now time.Time) actions {
 		do.probe = (e.own.Holds || !e.probing.IsZero()) && due(&e.probed, repeatInterval)
 		return do
 	}
-	relieved := e.own.Priority == Leaving && now.Sub(e.rival.first) < meshFirst // the claim of the next holder is under way
-	quiet := s.Unsure && !e.rival.within(objectionTime, now)                    // it may be deaf
+	relieved := e.own.Priority == Leaving && now.Sub(e.rival.first) < meshFirst // the next holder's claim is in flight
+	quiet := s.Unsure && !e.rival.within(objectionTime, now)                    // this gateway may be unable to receive
 	do.renew = due(&e.renewed, repeatInterval)
 	do.probe = due(&e.probed, patrolInterval)
 	do.announce = e.defend && due(&e.announced, defenceGap) ||

@@ -45,7 +45,7 @@ func newSegmentModel(macs ...byte) *segmentModel {
 func (g *modelGateway) start() {
 	*g = modelGateway{
 		election: election{self: g.self, mac: g.mac, own: Claim{Addr: testAddr}}, side: g.side,
-		view: view{Standing: Standing{Priority: Active}, peers: claims{}}, heard: map[cluster.GatewayID]time.Time{},
+		view: view{Fitness: Fitness{Priority: Active}, peers: claims{}}, heard: map[cluster.GatewayID]time.Time{},
 	}
 }
 
@@ -265,7 +265,7 @@ func TestElectionWaitsForForeignHost(t *testing.T) {
 }
 
 // A last survivor that hears no device would otherwise never hear those that know only the virtual address.
-func TestIsolatedGatewayAnswersQuestionInVain(t *testing.T) {
+func TestIsolatedGatewayAnswersRepeatedRequest(t *testing.T) {
 	m := newSegmentModel(1)
 	g := m.gateways[0]
 	g.Unsure, g.Isolated = true, true

@@ -20,14 +20,14 @@ type Frame struct {
 	From MAC
 }
 
-// Kind is what a Frame says.
+// Kind is the type of a Frame.
 type Kind uint8
 
 const (
 	Probe        Kind = iota + 1 // a gateway asks who has the address (RFC 5227 section 2.1.1)
-	Announcement                 // a running holder says that it has it (RFC 5227 section 2.3, RFC 4861 section 7.2.6)
-	Question                     // a host wants to send to it
-	Answer                       // a kernel has it
+	Announcement                 // a running holder announces the address (RFC 5227 section 2.3, RFC 4861 section 7.2.6)
+	Question                     // a host resolves the address
+	Answer                       // a kernel replies that it has the address
 )
 
 // packetOf returns a Probe or an Announcement, and where to send it. source is the host's own address on the segment.
@@ -38,7 +38,7 @@ func packetOf(kind Kind, addr, source netip.Addr, from MAC) (p []byte, to MAC) {
 	return ndpPacket(kind, addr, source, from)
 }
 
-// kindOf returns what a packet says about an address; zero: nothing.
+// kindOf classifies a packet. It returns zero if the packet is not about addr.
 func kindOf(p []byte, addr netip.Addr) Kind {
 	if addr.Is4() {
 		return arpKind(p, addr)
@@ -77,8 +77,9 @@ func arpKind(p header.ARP, addr netip.Addr) Kind {
 	return 0
 }
 
-// ndpMark is a nonce option (RFC 3971 section 5.3.2) that tells the messages of gateways from those of kernels. The probe
-// of duplicate address detection would not do: a dead holder's kernel answers it to all hosts, and draws them back.
+// ndpMark is a nonce option (RFC 3971 section 5.3.2) that distinguishes the messages of gateways from those of kernels. A
+// duplicate address detection probe cannot be used instead: a dead holder's kernel would reply to all hosts and attract their
+// traffic again.
 var ndpMark = header.NDPNonceOption("gmesh1")
 
 func ndpPacket(kind Kind, addr, source netip.Addr, from MAC) ([]byte, MAC) {
@@ -108,14 +109,14 @@ func ndpPacket(kind Kind, addr, source netip.Addr, from MAC) ([]byte, MAC) {
 	return p, MAC([]byte(header.EthernetAddressFromMulticastIPv6Address(dst)))
 }
 
-// ndpKind knows by the hop limit that no router has forwarded the packet (RFC 4861 section 7.1).
+// ndpKind classifies a neighbour discovery packet. The hop limit proves that no router has forwarded it (RFC 4861 section 7.1).
 func ndpKind(p header.IPv6, addr netip.Addr) Kind {
 	if !p.IsValid(len(p)) || p.TransportProtocol() != header.ICMPv6ProtocolNumber || p.HopLimit() != header.NDPHopLimit ||
 		p.PayloadLength() < header.ICMPv6NeighborSolicitMinimumSize {
 		return 0
 	}
 	icmp := header.ICMPv6(p.Payload())
-	if header.NDPNeighborSolicit(icmp.MessageBody()).TargetAddress().As16() != addr.As16() { // advertisements have it there, too
+	if header.NDPNeighborSolicit(icmp.MessageBody()).TargetAddress().As16() != addr.As16() { // same offset in advertisements
 		return 0
 	}
 	switch marked := bytes.HasSuffix(icmp, ndpMark); {

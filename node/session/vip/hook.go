@@ -14,13 +14,13 @@ import (
 )
 
 const (
-	hookTimeout  = 30 * time.Second // of one run, and the longest pause between two
-	hookTries    = 3                // after so many failures in a row another gateway may try
-	hookDisgrace = 2 * time.Minute  // for so long a failure is remembered
-	hookOutput   = 200              // bytes of the end of its output that are shown
+	hookTimeout = 30 * time.Second // limit of one run, and of the pause between runs
+	hookTries   = 3                // consecutive failures after which another gateway may try
+	hookPenalty = 2 * time.Minute  // how long a failure is remembered
+	hookOutput  = 200              // trailing bytes of its output that are shown
 )
 
-// hookFailure is the last of some failures in a row.
+// hookFailure records the last error of a series of failed hook runs.
 type hookFailure struct {
 	err   error
 	count int
@@ -44,7 +44,7 @@ func (k *Keeper) callHook(ctx context.Context, a *address) {
 	}
 }
 
-// runCommand runs a program without the gateway's own variables, which may hold the cluster key.
+// runCommand runs a program without the GATEMESH_ environment variables, which may hold the cluster key.
 func runCommand(ctx context.Context, limit time.Duration, words []string) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()

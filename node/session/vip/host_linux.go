@@ -23,7 +23,7 @@ const (
 	routeWait       = 50 * time.Millisecond // at most, see Renew
 )
 
-// openSystem is the OpenFunc of this machine. It removes what an earlier process has left of the address.
+// openSystem is the OpenFunc for the real host. It removes the address if an earlier process has left it behind.
 func openSystem(address netip.Prefix, routed bool) (Link, error) {
 	addr := address.Addr()
 	card, source, err := findInterface(address, routed)
@@ -31,7 +31,7 @@ func openSystem(address netip.Prefix, routed bool) (Link, error) {
 		return Link{}, err
 	}
 	if len(card.HardwareAddr) != len(MAC{}) {
-		return Link{}, api.Hintf("choose an address on the LAN", "virtual address %s: %s is no Ethernet interface", addr, card.Name)
+		return Link{}, api.Hintf("choose an address on the LAN", "virtual address %s: %s is not an Ethernet interface", addr, card.Name)
 	}
 	h, s := systemHost{card.Name, addr}, &systemSegment{name: card.Name, addr: addr, source: source}
 	conn, err := s.open(card)
@@ -55,7 +55,7 @@ func findInterface(address netip.Prefix, routed bool) (card *net.Interface, sour
 	index, prefixes := 0, []string{}
 	for _, a := range have {
 		switch own, _ := netip.ParsePrefix(a.IPNet.String()); {
-		case own.IsSingleIP() && uint(a.ValidLft) <= uint(lifetimeSeconds): // a leftover
+		case own.IsSingleIP() && uint(a.ValidLft) <= uint(lifetimeSeconds): // left by an earlier process
 		case own.Addr() == address.Addr():
 			return nil, source, api.Hintf("choose a free address; the gateways add and remove it themselves",
 				"virtual address %s is this host's own address", own.Addr())
@@ -66,7 +66,7 @@ func findInterface(address netip.Prefix, routed bool) (card *net.Interface, sour
 		}
 	}
 	if index == 0 && routed {
-		// Not the route to the address itself, which is local while a leftover lasts.
+		// Look up a neighbouring address: the address itself is routed locally while a leftover remains.
 		if routes, _ := netlink.RouteGet(address.Addr().Prev().AsSlice()); len(routes) > 0 {
 			index = routes[0].LinkIndex
 			source, _ = netip.AddrFromSlice(routes[0].Src)
@@ -83,7 +83,7 @@ func findInterface(address netip.Prefix, routed bool) (card *net.Interface, sour
 	return card, source, err
 }
 
-// systemHost knows its interface by name: one that is made again has another index.
+// systemHost identifies its interface by name, because a recreated interface gets another index.
 type systemHost struct {
 	name string
 	addr netip.Addr
@@ -97,8 +97,8 @@ func (h systemHost) Carrier() error {
 	return err
 }
 
-// Renew returns when the host receives at the address. Under IPv6 a kernel thread adds the local route afterwards, even
-// without duplicate address detection.
+// Renew implements Host. It waits until the host can receive at the address: for IPv6 the kernel adds the local route
+// asynchronously, even without duplicate address detection.
 func (h systemHost) Renew() error {
 	if err := h.change(netlink.AddrReplace); err != nil || h.addr.Is4() {
 		return err
@@ -132,7 +132,7 @@ func (h systemHost) change(do func(netlink.Link, *netlink.Addr) error) error {
 	return do(link, a)
 }
 
-// killWithChildren has the end of a command's context end the programs that it started, too.
+// killWithChildren makes the cancellation of a command kill its whole process group.
 func killWithChildren(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return unix.Kill(-cmd.Process.Pid, unix.SIGKILL) }

@@ -20,17 +20,18 @@ import (
 // Config is what a Keeper needs. Its functions must not block.
 type Config struct {
 	Self      cluster.GatewayID
-	Addresses []netip.Prefix // that this gateway can hold; none: it only follows who holds those of others
-	Hook      []string       // a program that leads an address here; its arguments are followed by address and interface
-	Open      OpenFunc       // nil: this machine's
+	Addresses []netip.Prefix // that this gateway can hold; if empty, it only tracks the other holders
+	Hook      []string       // command that routes an address here; address and interface are appended
+	Open      OpenFunc       // nil: use the real host
 	Log       *slog.Logger
 
-	Standing      func() Standing
-	ClaimsChanged func() // the next heartbeat should leave now
-	StatusChanged func() // All has another answer
+	Fitness       func() Fitness
+	ClaimsChanged func() // called when a heartbeat should be sent at once
+	StatusChanged func() // called when the result of All has changed
 }
 
-// Keeper holds this gateway's virtual addresses when it is its turn, and knows the holders of all in the cluster.
+// Keeper runs the elections for this gateway's virtual addresses, and tracks the holders of all virtual addresses in the
+// cluster.
 type Keeper struct {
 	cfg       Config
 	addresses []*address
@@ -54,8 +55,8 @@ func New(cfg Config) *Keeper {
 	return k
 }
 
-// Prepare returns an error, with a hint, if this host cannot hold one of its addresses or a foreign host has it. That
-// takes up to 3 s.
+// Prepare checks that this host can hold its addresses and that no foreign host uses them. It takes up to 3 s. Its errors carry
+// a hint.
 func (k *Keeper) Prepare(ctx context.Context) error {
 	if k.routed() {
 		if _, err := exec.LookPath(k.cfg.Hook[0]); err != nil {
@@ -74,10 +75,11 @@ func (k *Keeper) Prepare(ctx context.Context) error {
 	return g.Wait()
 }
 
-// routed reports whether a cloud moves the addresses. Its router answers for all of them, which means nothing.
+// routed reports whether a hook moves the addresses through a cloud provider. A cloud's router replies for every address, so its
+// replies are ignored.
 func (k *Keeper) routed() bool { return len(k.cfg.Hook) > 0 }
 
-// Run works until ctx ends. Then it removes the addresses from the host and returns nil.
+// Run runs the elections until ctx ends. Then it removes the addresses from the host and returns nil.
 func (k *Keeper) Run(ctx context.Context) error {
 	var g errgroup.Group
 	for _, a := range k.addresses {
@@ -101,14 +103,15 @@ func (k *Keeper) Heartbeat() (own []Claim) {
 	return own
 }
 
-// Wake has Config.Standing asked now rather than at the next heartbeat. It does not block.
+// Wake triggers an election step, and so a call of Config.Fitness, before the next heartbeat. It does not block.
 func (k *Keeper) Wake() {
 	for _, a := range k.addresses {
 		offer(a.wakeup, struct{}{})
 	}
 }
 
-// SetClaims takes the valid claims of another gateway's heartbeat; none if it is down. It does not block.
+// SetClaims records the claims from another gateway's heartbeat, which must be valid. Pass an empty list if the gateway is down.
+// It does not block.
 func (k *Keeper) SetClaims(from cluster.GatewayID, list []Claim) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -137,7 +140,7 @@ func (k *Keeper) setOwn(c Claim) {
 	}
 }
 
-// put reports whether the claim is new. k.mu is held.
+// put records a claim and reports whether it changed. k.mu is held.
 func (k *Keeper) put(from cluster.GatewayID, c Claim) bool {
 	if k.claims[c.Addr] == nil {
 		k.claims[c.Addr] = claims{}
@@ -147,7 +150,7 @@ func (k *Keeper) put(from cluster.GatewayID, c Claim) bool {
 	return c != was
 }
 
-// publish renews the answer of All. k.mu is held.
+// publish recomputes the result of All. k.mu is held.
 func (k *Keeper) publish() {
 	maps.DeleteFunc(k.claims, func(_ netip.Addr, all claims) bool { return len(all) == 0 })
 	var status []Status
@@ -164,7 +167,7 @@ func (k *Keeper) view(addr netip.Addr) view {
 	v := view{peers: maps.Clone(k.claims[addr]), heartbeat: k.heartbeat}
 	k.mu.Unlock()
 	delete(v.peers, k.cfg.Self)
-	v.Standing = k.cfg.Standing() // afterwards, so that it knows of each gateway that is missing
+	v.Fitness = k.cfg.Fitness() // after the claims, so that it covers every gateway missing from them
 	return v
 }
 
@@ -200,7 +203,7 @@ func (k *Keeper) Problem(addr netip.Addr) *api.Error {
 	return nil
 }
 
-// Relievable reports whether this gateway holds an address that another one takes when this one is Leaving.
+// Relievable reports whether this gateway holds an address that another gateway would take over if this one were Leaving.
 func (k *Keeper) Relievable() bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()

@@ -14,7 +14,7 @@ import (
 // ErrNoNetwork is wrapped by the error of [Keeper.Prepare] if that may succeed once the host's network is up.
 var ErrNoNetwork = errors.New("this host has no address of that IP version yet")
 
-// Link is where this host can have one virtual address. It holds nothing that must be closed.
+// Link is the network interface on which this host can hold one virtual address. It need not be closed.
 type Link struct {
 	Interface string
 	MAC       MAC
@@ -22,17 +22,17 @@ type Link struct {
 	Segment
 }
 
-// Host gives an interface the address.
+// Host assigns the address to an interface.
 type Host interface {
 	// Carrier returns an error while the interface is missing, down or unplugged.
 	Carrier() error
-	// Renew has the host keep the address for a Lifetime from now.
+	// Renew adds the address, or extends it, for one Lifetime from now.
 	Renew() error
-	// Remove takes it away, if it is there.
+	// Remove removes the address if it is present.
 	Remove() error
 }
 
-// Segment carries frames about the address.
+// Segment sends and receives frames about the address.
 type Segment interface {
 	// Listen calls hear for the frames of other hosts until ctx ends or the interface fails.
 	Listen(ctx context.Context, hear func(Frame)) error
@@ -40,12 +40,12 @@ type Segment interface {
 	Send(Kind) error
 }
 
-// OpenFunc returns the Link of an address. If routed, a cloud leads the address to the host, so it need not be in the
-// prefix of an interface.
+// OpenFunc returns the Link for an address. If routed is set, a cloud provider routes the address to the host, so it need not be
+// within an interface's prefix.
 type OpenFunc func(address netip.Prefix, routed bool) (Link, error)
 
-// checkFree returns an error if a host has the address that is no gateway. That takes as long as the leftover of a dead
-// gateway may last; otherwise three probes at most.
+// checkFree returns an error if a host other than a gateway uses the address. While a kernel replies, it waits long enough for a
+// dead gateway's address to expire; otherwise it returns after three unanswered probes.
 func checkFree(ctx context.Context, addr netip.Addr, segment Segment) error {
 	const interval = 2 * probeWait
 	ctx, stop := context.WithCancel(ctx)
@@ -60,7 +60,7 @@ func checkFree(ctx context.Context, addr netip.Addr, segment Segment) error {
 		case <-ctx.Done():
 			return nil // the election deals with an interface that is down, and probes again
 		case <-tick.C:
-			_ = segment.Send(Probe) // the same
+			_ = segment.Send(Probe) // errors are left to the election, too
 			unanswered++
 		case f := <-frames:
 			switch {
@@ -77,7 +77,7 @@ func checkFree(ctx context.Context, addr netip.Addr, segment Segment) error {
 }
 
 func foreignError(addr netip.Addr, at MAC) *api.Error {
-	return api.Hintf("choose a free address outside the range of DHCP, or take it from that host",
+	return api.Hintf("choose a free address outside the DHCP range, or remove the address from that host",
 		"virtual address %s is in use by the host with MAC %s", addr, at)
 }
 

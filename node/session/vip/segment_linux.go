@@ -24,8 +24,8 @@ type systemSegment struct {
 	conn         atomic.Pointer[packet.Conn] // nil unless Listen runs
 }
 
-// open returns a socket for the packets that have the last four bytes of the address where ARP or neighbour discovery
-// name one.
+// open returns a packet socket, filtered to the ARP or neighbour discovery packets that mention the last four bytes of the
+// address.
 func (s *systemSegment) open(card *net.Interface) (*packet.Conn, error) {
 	const arpSender, arpTarget, ndpTargetEnd = 14, 24, 60 // offsets
 	protocol, offsets := unix.ETH_P_ARP, []uint32{arpSender, arpTarget}
@@ -60,7 +60,7 @@ func (s *systemSegment) Listen(ctx context.Context, hear func(Frame)) error {
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
-	if s.addr.Is6() { // switches and network cards pass questions only to the members of this group
+	if s.addr.Is6() { // switches and NICs pass solicitations only to members of this group
 		group := header.SolicitedNodeAddr(tcpip.AddrFrom16(s.addr.As16()))
 		member, err := net.ListenMulticastUDP("udp6", &cards[i], &net.UDPAddr{IP: group.AsSlice()})
 		if err != nil {

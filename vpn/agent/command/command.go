@@ -1,4 +1,4 @@
-// Package command defines the client's command line once, for `gatemesh connect` and for the program gatemesh-connect.
+// Package command defines the client's command line, shared by `gatemesh connect` and the gatemesh-connect program.
 package command
 
 import (
@@ -19,10 +19,10 @@ type UsageError struct{ error }
 
 func usagef(format string, args ...any) error { return &UsageError{fmt.Errorf(format, args...)} }
 
-// defaultProxy is the address of the proxy unless --proxy names another. The port is that of SOCKS (RFC 1928).
+// defaultProxy is the default of --proxy. 1080 is the SOCKS port (RFC 1928).
 const defaultProxy = "127.0.0.1:1080"
 
-// keyVariable holds an enrol key or file:PATH, for a command line without an argument.
+// keyVariable is the environment variable with an enrol key or file:PATH. It is used if there is no argument.
 const keyVariable = "GATEMESH_ENROL_KEY"
 
 // New returns the command `connect`. The client reports version to the cluster. Errors may be a [*UsageError] or an
@@ -38,7 +38,7 @@ func New(version string) *cli.Command {
 			"As root or administrator it creates a network interface. Otherwise it offers a SOCKS5 and HTTP proxy on loopback.",
 		Flags: []cli.Flag{
 			stateFlag(),
-			&cli.StringFlag{Name: "prefer", Usage: "`HOST:PORT` balancer or gateway to try first; remembered; none forgets it"},
+			&cli.StringFlag{Name: "prefer", Usage: "`HOST:PORT` balancer or gateway to try first; saved for later starts; none clears it"},
 			&cli.BoolFlag{Name: "replace", Usage: "use KEY or FILE even if the state directory belongs to another device"},
 			&cli.BoolFlag{Name: "same-device", Usage: "keep the enrolled device although its hardware has changed; give it once"},
 			&cli.StringFlag{Name: "interface", Usage: "`NAME` of the network interface", Value: host.DefaultName},
@@ -61,14 +61,14 @@ func New(version string) *cli.Command {
 
 func stateFlag() cli.Flag {
 	return &cli.StringFlag{
-		Name: "state", Usage: "`DIR` holds the device's key and what the client has learned", EnvVars: []string{"GATEMESH_CONNECT_STATE"},
+		Name: "state", Usage: "`DIR` holds the device's key and configuration", EnvVars: []string{"GATEMESH_CONNECT_STATE"},
 		DefaultText: systemStateText + ", otherwise in the user's home",
 	}
 }
 
 const stateName = "gatemesh-connect"
 
-// stateDir returns the state directory. --state may stand before or after `status`.
+// stateDir returns the state directory. --state may come before or after `status`.
 func stateDir(c *cli.Context) (string, error) {
 	for _, level := range c.Lineage() {
 		if dir := level.String("state"); dir != "" && dir != os.Getenv("GATEMESH_CONNECT_STATE") {
@@ -80,12 +80,12 @@ func stateDir(c *cli.Context) (string, error) {
 	}
 	dir, err := defaultState()
 	if err != nil {
-		return "", &agent.Error{Err: errors.New("this user has no home directory"), Hint: "name a directory with --state"}
+		return "", &agent.Error{Err: errors.New("this user has no home directory"), Hint: "specify a directory with --state"}
 	}
 	return dir, nil
 }
 
-// defaultState is the system's directory for root, and otherwise the user's own (XDG base directory specification).
+// defaultState returns the system's state directory for root, and otherwise the user's (XDG base directory specification).
 func defaultState() (string, error) {
 	if dir, err := systemState(); dir != "" || err != nil {
 		return dir, err

@@ -23,8 +23,8 @@ import (
 	"gatemesh/vpn/agent/proxy"
 )
 
-// gcPercent replaces the default of GOGC. Most of the heap is packet buffers that are never touched, and by default as
-// much garbage again would become resident.
+// gcPercent overrides the default GOGC. Most of the heap is untouched packet buffers, and the default would let the same amount
+// of garbage become resident.
 const gcPercent = 10
 
 func connect(c *cli.Context, version string) error {
@@ -54,10 +54,10 @@ func connect(c *cli.Context, version string) error {
 		debug.SetGCPercent(gcPercent)
 	}
 
-	// The client has changes to undo, so neither a closed pipe nor a closed terminal may kill the process.
+	// The client must undo its host changes at exit, so a closed pipe or terminal must not kill the process.
 	signal.Ignore(syscall.SIGPIPE)
 	ctx := c.Context
-	if !signal.Ignored(syscall.SIGHUP) { // as by nohup
+	if !signal.Ignored(syscall.SIGHUP) { // nohup ignores SIGHUP
 		var stop func()
 		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
 		defer stop()
@@ -67,7 +67,7 @@ func connect(c *cli.Context, version string) error {
 	if f := changes.File; f != nil && len(f.Ignored) > 0 {
 		log.Warn("the client ignores some settings of the file", "settings", strings.Join(f.Ignored, ", "))
 	}
-	hostname, _ := os.Hostname() // the report may lack it
+	hostname, _ := os.Hostname() // the hostname is optional
 	options := agent.Options{Log: log, Report: control.Report{Version: version, OS: runtime.GOOS + "/" + runtime.GOARCH, Hostname: hostname}}
 	runNetwork, err := openNetwork(c, proxyConfig, &options)
 	if err != nil {
@@ -122,14 +122,14 @@ func readStateChanges(c *cli.Context) (agent.OpenOptions, error) {
 	return o, nil
 }
 
-// readSource sets o.Key or o.File from an enrol key, or from the PATH or file:PATH of an enrol key or a device's file.
+// readSource sets o.Key or o.File. source is an enrol key, or the PATH or file:PATH of an enrol key or a configuration file.
 func readSource(source string, o *agent.OpenOptions) (err error) {
 	const hint = "at a gateway, `gatemesh enrol-key create` prints an enrol key (gme1-…), and `gatemesh device add NAME` a device's file"
 	path, text := strings.TrimPrefix(source, "file:"), []byte(source)
 	if !control.IsEnrolKey(source) {
 		text, err = agent.ReadFile(path, agent.MaxFileSize)
 	}
-	if failure, ok := errors.AsType[*fs.PathError](err); ok { // without the argument, which may be a pasted secret
+	if failure, ok := errors.AsType[*fs.PathError](err); ok { // omit the path, which may be a pasted secret
 		return &agent.Error{Err: fmt.Errorf("cannot read the device's file or enrol key: %w", failure.Err), Hint: hint}
 	} else if err != nil {
 		return err
@@ -172,8 +172,8 @@ func readProxyFlags(c *cli.Context) (config proxy.Config, err error) {
 	return config, nil
 }
 
-// openNetwork opens an interface if the system allows it and the flags ask for nothing else, and otherwise the proxy. It
-// completes the options, and returns the function that runs the network.
+// openNetwork opens a TUN interface if the system allows it and no proxy flag is set, and otherwise the proxy. It fills in o and
+// returns the function that runs the network.
 func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(context.Context) error, error) {
 	if !wantsProxy(c) {
 		h, err := host.Open(host.Config{Name: c.String("interface"), Log: o.Log})
@@ -191,7 +191,7 @@ func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(co
 	config.Log = o.Log
 	p, err := proxy.New(config)
 	if err != nil {
-		return nil, &agent.Error{Err: err, Hint: "name another port with --proxy or --forward"}
+		return nil, &agent.Error{Err: err, Hint: "choose another port with --proxy or --forward"}
 	}
 	if o.Network = p; p.Addr().IsValid() {
 		o.Proxy = p.Addr().String()

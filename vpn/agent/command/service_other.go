@@ -21,5 +21,5 @@ func systemState() (string, error) {
 	return "", nil
 }
 
-// withService adds nothing: systemd and launchd run the command as it is.
+// withService returns connect unchanged: systemd and launchd need no special commands.
 func withService(connect *cli.Command) *cli.Command { return connect }

@@ -34,8 +34,8 @@ func systemState() (string, error) {
 
 // withService adds the flag and the subcommands for the Windows service.
 func withService(connect *cli.Command) *cli.Command {
-	// A replacement is complete only when a gateway has answered, so it is left to a start in the foreground.
-	// installService says why there is no --state.
+	// --replace and --same-device take effect only after a gateway has responded, so they need a foreground run. For --state,
+	// see installService.
 	installFlags := slices.DeleteFunc(slices.Clone(connect.Flags), func(f cli.Flag) bool {
 		return slices.Contains([]string{"replace", "same-device", "state"}, f.Names()[0])
 	})
@@ -75,10 +75,11 @@ func asService(c *cli.Context, run cli.ActionFunc) func(context.Context, io.Writ
 	}
 }
 
-// installService saves the key or the file in the state directory, since every user can read a service's command line.
-// It uses only the default directory: another user may have created any other, and could then read or replace the state.
+// installService installs the Windows service. It saves the key or file in the state directory, because every user can read a
+// service's command line. It uses only the default directory: another user could have created any other directory, and could
+// then read or replace the state.
 func installService(c *cli.Context) error {
-	if c.String("state") != "" { // before the subcommand, or from the environment
+	if c.String("state") != "" { // set before the subcommand, or in the environment
 		return usagef("the service uses only the default state directory: omit --state, and unset GATEMESH_CONNECT_STATE")
 	}
 	if _, err := readProxyFlags(c); err != nil {
@@ -110,7 +111,7 @@ func installService(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	_ = store.Close() // only the lock
+	_ = store.Close() // only releases the lock
 	program, err := service.CopyProgram(host.DriverFile)
 	if err != nil {
 		return fmt.Errorf("copy the program: %w", err)
@@ -122,14 +123,14 @@ func installService(c *cli.Context) error {
 	return err
 }
 
-// serviceArguments repeats the flags that the state does not remember.
+// serviceArguments returns the service's command line, with the flags that are not saved in the state.
 func serviceArguments(c *cli.Context, dir string) (args []string) {
 	if c.App.Command("connect") != nil { // the program is gatemesh
 		args = []string{"connect"}
 	}
 	args = append(args, "--service", "--state", dir)
 	if !wantsProxy(c) {
-		args = append(args, "--interface", c.String("interface")) // so that a failure is not hidden by starting the proxy
+		args = append(args, "--interface", c.String("interface")) // explicit, so that a failure does not fall back to the proxy
 	}
 	if c.IsSet("proxy") {
 		args = append(args, "--proxy", c.String("proxy"))

@@ -15,7 +15,7 @@ import (
 	"gatemesh/vpn/agent"
 )
 
-// ErrNotConnected ends `status` with exit status 1. The command has printed the reason, so the error is not shown.
+// ErrNotConnected makes `status` exit with status 1. It is not printed, because the command has already printed the reason.
 var ErrNotConnected = errors.New("not connected")
 
 func status(c *cli.Context) error {
@@ -91,7 +91,7 @@ func join[T fmt.Stringer](values []T) string {
 	return strings.Join(texts, ", ")
 }
 
-// escape keeps text from a gateway from controlling the terminal.
+// escape escapes control characters, so that text from a gateway cannot control the terminal.
 func escape(s string) string {
 	quoted := strconv.Quote(s)
 	return strings.ReplaceAll(quoted[1:len(quoted)-1], `\"`, `"`)

@@ -15,9 +15,9 @@ import (
 )
 
 const (
-	firstRetry  = 250 * time.Millisecond // after which a request for a chunk is repeated; doubles up to
-	maxRetry    = 2 * time.Second        // this
-	fetchWindow = 8                      // requests for chunks that are under way at once
+	firstRetry  = 250 * time.Millisecond // initial retransmission timeout of a chunk request
+	maxRetry    = 2 * time.Second        // cap of the doubling timeout
+	fetchWindow = 8                      // maximum chunk requests in flight
 )
 
 // ErrProtocol says that the gateway does not speak this client's version of the protocol.
@@ -25,22 +25,22 @@ var ErrProtocol = errors.New("the gateway speaks another version of the client p
 
 var errChanged = errors.New("configuration changed while it was fetched")
 
-// ClientConfig is what NewClient needs.
+// ClientConfig configures [NewClient].
 type ClientConfig struct {
 	Source  netip.Addr // one of the device's own addresses
 	Report  Report
-	Send    func(packet []byte) // sends an IP packet into the tunnel, and may keep it; called from several goroutines
-	Changed func()              // the gateway asks for a Fetch; called by Receive, so it must not block; nil: none
+	Send    func(packet []byte) // sends an IP packet into the tunnel and may retain it; called concurrently
+	Changed func()              // called by Receive when a Fetch is needed; must not block; may be nil
 }
 
 // Client is the device's end of the protocol. It has no goroutine, and its methods may be called concurrently.
 type Client struct {
 	cfg     ClientConfig
-	version atomic.Uint64 // that Fetch returned last
+	version atomic.Uint64 // of the last fetched Config
 
 	mu      sync.Mutex // guards the fields below
 	lastID  uint32
-	waiting map[uint32]chan answer // by the ID of the request; capacity 1
+	waiting map[uint32]chan answer // by request ID; capacity 1
 }
 
 type answer struct {
@@ -48,13 +48,13 @@ type answer struct {
 	size int // of the IP packet
 }
 
-// NewClient returns a client. Until its first Fetch the gateway counts it as out of date, and pushes a few times.
+// NewClient returns a client. Until its first Fetch, the gateway considers it out of date and sends it a few pushes.
 func NewClient(cfg ClientConfig) *Client {
 	return &Client{cfg: cfg, lastID: rand.Uint32(), waiting: map[uint32]chan answer{}}
 }
 
-// Receive takes every decrypted IP packet, and reports whether it came from the server's address: then it is not for the
-// host. It never blocks, and does not keep the packet.
+// Receive is called with every decrypted IP packet. It reports whether the packet came from the server's address, in which case
+// the caller must not pass it to the host. It never blocks and does not retain the packet.
 func (c *Client) Receive(packet []byte) bool {
 	if src, _ := addresses(packet); src != server4 && src != server6 {
 		return false
@@ -81,11 +81,12 @@ func (c *Client) send(m message, size int) {
 	c.cfg.Send(m.appendPacket(nil, c.cfg.Source, serverFor(c.cfg.Source), size))
 }
 
-// exchange sends a request, padded to size, and waits for its answer. It repeats the request after retry; 0: never.
+// exchange sends a request, padded to size, and waits for the response. retry is the initial retransmission timeout; 0 disables
+// retransmission.
 func (c *Client) exchange(ctx context.Context, m message, size int, retry time.Duration) (answer, error) {
 	answers := make(chan answer, 1)
 	c.mu.Lock()
-	c.lastID = max(c.lastID+1, 1) // 0 is for requests whose answer nobody waits for
+	c.lastID = max(c.lastID+1, 1) // ID 0 marks requests whose response is ignored
 	m.id = c.lastID
 	c.waiting[m.id] = answers
 	c.mu.Unlock()
@@ -116,12 +117,12 @@ func (c *Client) exchange(ctx context.Context, m message, size int, retry time.D
 // Pong is the answer to a ping.
 type Pong struct {
 	Gateway string // name of the gateway that serves the device
-	Version uint64 // of the device's Config there; 0: the gateway cannot build one
+	Version uint64 // version of the device's Config; 0 if the gateway cannot build one
 	RTT     time.Duration
 }
 
-// Ping sends one probe and waits for the answer until ctx ends. Both are padded to an IP packet of size bytes, at most
-// MaxPacket; 0: as small as possible. The error may wrap the cause of ctx, or ErrProtocol.
+// Ping sends one ping and waits for the pong until ctx is done. Both are padded to IP packets of size bytes, at most MaxPacket;
+// 0 means no padding. The error may wrap the cause of ctx, or ErrProtocol.
 func (c *Client) Ping(ctx context.Context, size int) (Pong, error) {
 	if size > MaxPacket {
 		return Pong{}, fmt.Errorf("a ping has at most %d bytes, not %d", MaxPacket, size)
@@ -152,11 +153,11 @@ func (c *Client) Fetch(ctx context.Context) (Config, error) {
 		return Config{}, err
 	}
 	c.version.Store(config.Version)
-	c.send(message{kind: kindPing, version: config.Version}, 0) // the acknowledgement; every later ping repeats it
+	c.send(message{kind: kindPing, version: config.Version}, 0) // acknowledges the version, as does every later ping
 	return config, nil
 }
 
-// fetchChunks learns version and size from the first chunk, and then asks for the others.
+// fetchChunks fetches the first chunk, which carries the version and total size, and then the other chunks.
 func (c *Client) fetchChunks(ctx context.Context) (Encoded, error) {
 	first, err := c.fetchChunk(ctx, 0, c.cfg.Report.encode())
 	if err != nil {
@@ -175,7 +176,7 @@ func (c *Client) fetchChunks(ctx context.Context) (Encoded, error) {
 			if err == nil && a.version != first.version {
 				return errChanged
 			}
-			copy(data[offset:min(offset+chunkSize, len(data))], a.body) // the version reveals a chunk of the wrong size
+			copy(data[offset:min(offset+chunkSize, len(data))], a.body) // a chunk of the wrong size fails the version hash check
 			return err
 		})
 	}

@@ -26,40 +26,40 @@ const (
 	minMTU        = 576
 )
 
-// Config is what a client follows. It has no secrets.
+// Config is the configuration that a client fetches from the cluster. It contains no secrets.
 type Config struct {
-	Version    uint64         `cbor:"-"`          // a hash of the rest, equal at all gateways for equal content; never 0
+	Version    uint64         `cbor:"-"`          // hash of the other fields, the same on all gateways; never 0
 	Name       string         `cbor:"1,keyasint"` // of the device
 	ClusterKey [32]byte       `cbor:"2,keyasint"` // the cluster's current WireGuard public key
 	Addresses  []netip.Prefix `cbor:"3,keyasint"`
-	Gateways   []Gateway      `cbor:"4,keyasint,omitempty"`  // all running ones, in an order that is stable for this device; then Down ones
-	Preferred  string         `cbor:"5,keyasint,omitempty"`  // balancer, HOST:PORT, set centrally for a tag; "": none
-	Routes     []netip.Prefix `cbor:"6,keyasint,omitempty"`  // explicit, default routes included
-	DNS        []netip.Addr   `cbor:"7,keyasint,omitempty"`  // none: the device keeps its resolver
-	Domains    []string       `cbor:"8,keyasint,omitempty"`  // search domains; with "~" in front, only for routing queries
+	Gateways   []Gateway      `cbor:"4,keyasint,omitempty"`  // running gateways in a stable per-device order, then Down gateways
+	Preferred  string         `cbor:"5,keyasint,omitempty"`  // HOST:PORT of the load balancer configured for a tag, or ""
+	Routes     []netip.Prefix `cbor:"6,keyasint,omitempty"`  // all routes, including default routes
+	DNS        []netip.Addr   `cbor:"7,keyasint,omitempty"`  // if empty, the device keeps its own resolver
+	Domains    []string       `cbor:"8,keyasint,omitempty"`  // search domains; a "~" prefix marks a routing-only domain
 	InsideDNS  bool           `cbor:"9,keyasint,omitempty"`  // DNS is the cluster's own server
 	MTU        int            `cbor:"10,keyasint,omitempty"` // in bytes; 0: the client chooses
 	Networks   []netip.Prefix `cbor:"11,keyasint,omitempty"` // behind this device, if it is a branch router
 	Keep       Keep           `cbor:"12,keyasint"`
-	Pin        Pin            `cbor:"13,keyasint"`           // of the device port, for ClusterKey
-	Claimed    []netip.Prefix `cbor:"14,keyasint,omitempty"` // Networks before the longer prefixes of others were cut out
+	Pin        Pin            `cbor:"13,keyasint"`           // the device port's pin for ClusterKey
+	Claimed    []netip.Prefix `cbor:"14,keyasint,omitempty"` // Networks, before subtracting other branches' longer prefixes
 }
 
-// Keep names the settings that the client takes from its file, because the cluster neither wrote that file nor has a
-// setting for them. The values in the Config are defaults, for a file without routes or MTU.
+// Keep selects the settings that the client takes from its configuration file, because the cluster neither wrote that file nor
+// has a value for them. The values in Config are then defaults, for a file without routes or MTU.
 type Keep struct {
 	Routes bool `cbor:"1,keyasint,omitempty"`
-	DNS    bool `cbor:"2,keyasint,omitempty"` // and Domains
+	DNS    bool `cbor:"2,keyasint,omitempty"` // includes Domains
 	MTU    bool `cbor:"3,keyasint,omitempty"`
 }
 
-// Gateway is an endpoint of the cluster. A virtual address, the public name and any other endpoint that belongs to no
-// single gateway have the endpoint as their Name, and no PublicKey.
+// Gateway is an endpoint of the cluster. Endpoints that belong to no single gateway, such as a virtual address or the public
+// name, use the endpoint as Name and have no PublicKey.
 type Gateway struct {
 	Name      string   `cbor:"1,keyasint"`
 	Endpoint  string   `cbor:"2,keyasint"`           // HOST:PORT
 	PublicKey [32]byte `cbor:"3,keyasint"`           // the gateway's own key; zero: none
-	Backup    bool     `cbor:"4,keyasint,omitempty"` // hold a path open to it as a spare peer (docs/nat.md)
+	Backup    bool     `cbor:"4,keyasint,omitempty"` // keep a backup peer for this gateway (docs/nat.md)
 	Down      bool     `cbor:"5,keyasint,omitempty"` // a backup gateway that does not seem to be running
 	TCP       string   `cbor:"6,keyasint,omitempty"` // HOST:PORT of its device port; "": none, or not known
 }
@@ -89,8 +89,8 @@ func (g Gateway) Valid() bool {
 		(!g.Backup || g.PublicKey != [32]byte{})
 }
 
-// Validate returns an error unless a client can apply c. The texts of a valid Config are safe to print, and to write
-// into resolv.conf or WireGuard's configuration. It does not check the version.
+// Validate returns an error unless a client can apply c. The strings in a valid Config are safe to print and to write into
+// resolv.conf or WireGuard's configuration. Validate does not check the version.
 func (c Config) Validate() error {
 	invalidPrefix := func(p netip.Prefix) bool { return !p.IsValid() || !validAddr(p.Addr()) }
 	invalidList := func(all []netip.Prefix) bool { return len(all) > maxItems || slices.ContainsFunc(all, invalidPrefix) }
@@ -123,8 +123,8 @@ func (c Config) Validate() error {
 	return fmt.Errorf("configuration has invalid %s", part)
 }
 
-// Encoded is a Config as a gateway serves it. The zero value stands for none: pings are answered with version 0, and
-// requests for chunks are not answered.
+// Encoded is a serialized Config, as a gateway serves it. With the zero value, pings are answered with version 0 and chunk
+// requests are ignored.
 type Encoded struct {
 	version uint64
 	data    []byte
@@ -133,7 +133,7 @@ type Encoded struct {
 // Version returns [Config.Version].
 func (e Encoded) Version() uint64 { return e.version }
 
-// Encode ignores c.Version. It returns an error if c is invalid or too large.
+// Encode serializes c and computes its version, ignoring c.Version. It returns an error if c is invalid or too large.
 func Encode(c Config) (Encoded, error) {
 	if err := c.Validate(); err != nil {
 		return Encoded{}, err
@@ -170,10 +170,10 @@ func (e Encoded) decode() (Config, error) {
 	return c, nil
 }
 
-// maxReportField is the size of each field of a Report at most, in bytes.
+// maxReportField is the maximum size of each Report field, in bytes.
 const maxReportField = 64
 
-// Report is what a client says about itself. A client cuts each field to 64 bytes and drops what is not printable.
+// Report describes a client to the gateway. The client truncates each field to 64 bytes and drops unprintable characters.
 type Report struct{ Version, OS, Hostname string }
 
 // encode returns the fields, separated by line feeds.

@@ -17,8 +17,8 @@ import (
 	"github.com/fxamacker/cbor/v2"
 )
 
-// A device request travels outside the tunnel, over TLS to a gateway's device port. It enrols a device, or tells a device
-// that gets no handshake why. Repeating it changes nothing.
+// A device request is sent outside the tunnel, over TLS to a gateway's device port. It enrols a device, or returns the reason
+// why a device gets no handshake. It is idempotent.
 
 // DevicePattern is the route of DeviceHandler, for an [http.ServeMux].
 const DevicePattern = http.MethodPost + " " + devicePath
@@ -33,18 +33,18 @@ const (
 type DeviceRequest struct {
 	PublicKey [32]byte      `cbor:"1,keyasint"`
 	Proof     [32]byte      `cbor:"2,keyasint"`           // see Proof
-	Enrol     *EnrolRequest `cbor:"3,keyasint,omitempty"` // adds the device if the cluster lacks it; nil: only ask
+	Enrol     *EnrolRequest `cbor:"3,keyasint,omitempty"` // if set, adds the device unless it already exists
 }
 
 // EnrolRequest is what a gateway needs to add a device.
 type EnrolRequest struct {
 	Secret string `cbor:"1,keyasint"` // of the enrol key
-	// PresharedKey is chosen by the client, so that it is the same in a repeated request. The hybrid key exchange of the
-	// connection protects it.
+	// PresharedKey is chosen by the client, so that a repeated request has the same key. The connection's hybrid post-quantum
+	// key exchange protects it.
 	PresharedKey [32]byte `cbor:"2,keyasint"`
 	Report       Report   `cbor:"3,keyasint"`
-	// KeyProof shows that the sender has the device's private key. Without it the holder of an enrol key could replace a device
-	// at a gateway that has not heard of that device.
+	// KeyProof proves possession of the device's private key. Without it, anyone with an enrol key could replace a device
+	// through a gateway to which that device has not been replicated yet.
 	KeyProof [32]byte `cbor:"4,keyasint"`
 }
 
@@ -55,7 +55,7 @@ func NewDeviceRequest(privateKey, presharedKey [32]byte, key *EnrolKey, report R
 	r := DeviceRequest{PublicKey: public, Proof: Proof(public, presharedKey)}
 	if key != nil {
 		r.Enrol = &EnrolRequest{Secret: key.Secret, PresharedKey: presharedKey, Report: report}
-		r.Enrol.KeyProof, _ = r.keyProof(privateKey, key.WireGuard) // no cluster has a key of low order
+		r.Enrol.KeyProof, _ = r.keyProof(privateKey, key.WireGuard) // a cluster key is never a low-order point
 	}
 	return r
 }
@@ -67,8 +67,8 @@ func (r DeviceRequest) ProvesPrivateKey(clusterKey [32]byte) bool {
 	return ok && hmac.Equal(want[:], r.Enrol.KeyProof[:])
 }
 
-// keyProof returns an HMAC of the enrolment under the X25519 secret that the device and the cluster share. It returns false
-// for a public key of low order, with which anybody knows that secret (RFC 7748, section 6.1).
+// keyProof returns an HMAC of the enrolment, keyed with the X25519 shared secret of the device and the cluster. It returns false
+// for a low-order public key, whose shared secret is predictable (RFC 7748, section 6.1).
 func (r DeviceRequest) keyProof(privateKey, publicKey [32]byte) ([32]byte, bool) {
 	private, _ := ecdh.X25519().NewPrivateKey(privateKey[:]) // any 32 bytes are a key
 	public, _ := ecdh.X25519().NewPublicKey(publicKey[:])
@@ -81,7 +81,7 @@ func (r DeviceRequest) keyProof(privateKey, publicKey [32]byte) ([32]byte, bool)
 	return [32]byte(mac.Sum(nil)), true
 }
 
-// Proof shows that the sender of a request has a device's preshared key, without disclosing that key.
+// Proof returns an HMAC that proves possession of a device's preshared key without disclosing the key.
 func Proof(publicKey, presharedKey [32]byte) [32]byte {
 	mac := hmac.New(sha256.New, presharedKey[:])
 	mac.Write([]byte("gatemesh device request v1"))
@@ -89,10 +89,10 @@ func Proof(publicKey, presharedKey [32]byte) [32]byte {
 	return [32]byte(mac.Sum(nil))
 }
 
-// DeviceState is a gateway's verdict on a DeviceRequest.
+// DeviceState is the result of a DeviceRequest.
 type DeviceState string
 
-// States of a device that the cluster has.
+// States of an existing device.
 const (
 	DeviceActive   DeviceState = "active"
 	DevicePending  DeviceState = "pending" // it awaits approval
@@ -105,7 +105,7 @@ const (
 	DeviceUnknown      DeviceState = "unknown"     // there is no such device, or the proof is wrong
 	DeviceRefused      DeviceState = "refused"     // the enrol key is valid, but the cluster's rules forbid the device
 	KeyUnknown         DeviceState = "key unknown" // revoked, or not replicated to this gateway yet
-	KeyEnded           DeviceState = "key ended"   // by an eviction, with its maker, or with its WireGuard key
+	KeyEnded           DeviceState = "key ended"   // after an eviction, the end of its creator's access, or the retirement of its WireGuard key
 	KeyExpired         DeviceState = "key expired"
 	KeyUsedUp          DeviceState = "key used up"
 	GatewayUnavailable DeviceState = "unavailable" // another gateway, or a later request, may succeed
@@ -116,7 +116,7 @@ func (s DeviceState) Exists() bool {
 	return s == DeviceActive || s == DevicePending || s == DeviceDisabled || s == DeviceExpired
 }
 
-// DeviceAnswer answers a DeviceRequest. Its texts are safe to print.
+// DeviceAnswer is the response to a DeviceRequest. Its strings are safe to print.
 type DeviceAnswer struct {
 	State     DeviceState `cbor:"1,keyasint"`
 	Name      string      `cbor:"2,keyasint,omitempty"` // of the device, if it exists
@@ -124,7 +124,7 @@ type DeviceAnswer struct {
 	Config    Config      `cbor:"-"`                    // only for DeviceActive
 }
 
-// wireAnswer carries the configuration in the encoding of the tunnel's protocol, so that its version is the same.
+// wireAnswer is the wire form of DeviceAnswer. It encodes Config as the in-tunnel protocol does, so that the versions match.
 type wireAnswer struct {
 	DeviceAnswer
 	Encoded []byte `cbor:"4,keyasint,omitempty"`
@@ -153,7 +153,7 @@ func parseDeviceAnswer(b []byte) (_ DeviceAnswer, err error) {
 	return w.DeviceAnswer, err
 }
 
-// parseDeviceRequest returns a request whose report is safe to print, and whose preshared key matches the proof.
+// parseDeviceRequest decodes a request. It sanitizes the report and checks that the preshared key matches the proof.
 func parseDeviceRequest(b []byte) (r DeviceRequest, ok bool) {
 	if decoder.Unmarshal(b, &r) != nil {
 		return r, false
@@ -165,8 +165,8 @@ func parseDeviceRequest(b []byte) (r DeviceRequest, ok bool) {
 	return r, ok && r.Enrol.PresharedKey != [32]byte{} && r.Proof == Proof(r.PublicKey, r.Enrol.PresharedKey)
 }
 
-// DeviceHandler serves device requests with answer, which also gets the sender's address. It refuses connections without
-// the hybrid key exchange.
+// DeviceHandler returns a handler that calls answer with each device request and its remote address. It rejects TLS connections
+// without the hybrid post-quantum key exchange.
 func DeviceHandler(answer func(ctx context.Context, from string, r DeviceRequest) DeviceAnswer) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS == nil || r.TLS.CurveID != tls.X25519MLKEM768 {
@@ -179,18 +179,18 @@ func DeviceHandler(answer func(ctx context.Context, from string, r DeviceRequest
 			http.Error(w, "malformed request", http.StatusBadRequest)
 			return
 		}
-		if body, err = answer(r.Context(), r.RemoteAddr, request).encode(); err != nil { // as while the device has no address
+		if body, err = answer(r.Context(), r.RemoteAddr, request).encode(); err != nil { // e.g. the device has no address yet
 			http.Error(w, "the device has no valid configuration", http.StatusServiceUnavailable)
 			return
 		}
 		w.Header().Set("Content-Type", "application/cbor")
-		_, _ = w.Write(body) // the client went away
+		_, _ = w.Write(body) // fails only if the client has disconnected
 	})
 }
 
-// AskDevice sends a request over a connection to a device port, which it uses up, and returns the answer.
+// AskDevice sends a request on a connection to a device port and returns the response. The connection cannot be reused.
 func AskDevice(conn io.ReadWriter, r DeviceRequest) (DeviceAnswer, error) {
-	if r.Enrol != nil { // bounds the report
+	if r.Enrol != nil { // truncate the report's fields
 		enrol := *r.Enrol
 		enrol.Report, _ = parseReport(enrol.Report.encode())
 		r.Enrol = &enrol

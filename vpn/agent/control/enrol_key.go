@@ -11,9 +11,9 @@ import (
 )
 
 const (
-	// EnrolKeyPrefix begins the text of an enrol key.
+	// EnrolKeyPrefix is the prefix of an enrol key's text form.
 	EnrolKeyPrefix = "gme1-"
-	// MaxEnrolAddresses is how many addresses an enrol key holds at most.
+	// MaxEnrolAddresses is the maximum number of addresses in an enrol key.
 	MaxEnrolAddresses = 12
 	// MaxEnrolKeySize bounds the text of an enrol key, in bytes.
 	MaxEnrolKeySize = 8 << 10
@@ -26,29 +26,29 @@ var ErrEnrolKey = errors.New("the enrol key is mistyped or incomplete")
 
 var keyEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
 
-// EnrolKey is all that a device needs to add itself to a cluster.
+// EnrolKey holds everything that a device needs to add itself to a cluster.
 type EnrolKey struct {
-	Cluster   [8]byte  `cbor:"1,keyasint"` // the beginning of the cluster's ID
+	Cluster   [8]byte  `cbor:"1,keyasint"` // prefix of the cluster ID
 	Pin       Pin      `cbor:"2,keyasint"`
 	Secret    string   `cbor:"3,keyasint"` // the cluster stores its hash
 	Addresses []string `cbor:"4,keyasint"` // HOST:PORT of device ports, in the order in which they are tried
-	// WireGuard is the cluster's public key when the enrol key was made. See EnrolRequest.KeyProof.
+	// WireGuard is the cluster's public key at the time the enrol key was created. See EnrolRequest.KeyProof.
 	WireGuard [32]byte `cbor:"5,keyasint"`
 }
 
-// Text returns the key as people copy it: the prefix, then base32 of its CBOR and a CRC-32. It is a secret.
+// Text returns the key's text form: the prefix, then base32 of the key's CBOR encoding and a CRC-32. The text is a secret.
 func (k EnrolKey) Text() string {
 	b, _ := cbor.Marshal(k) // these types cannot fail
 	return EnrolKeyPrefix + keyEncoding.EncodeToString(be.AppendUint32(b, crc32.ChecksumIEEE(b)))
 }
 
-// IsEnrolKey reports whether a text begins as an enrol key does.
+// IsEnrolKey reports whether text starts with EnrolKeyPrefix, ignoring case and leading space.
 func IsEnrolKey(text string) bool {
 	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(text)), EnrolKeyPrefix)
 }
 
-// ParseEnrolKey reads what [EnrolKey.Text] returned, in any case, and also if it was broken into lines. The only error is
-// ErrEnrolKey. The addresses of the result are safe to print.
+// ParseEnrolKey parses the output of [EnrolKey.Text], ignoring case and white space. The only error is ErrEnrolKey. The
+// addresses in the result are safe to print.
 func ParseEnrolKey(text string) (EnrolKey, error) {
 	if len(text) > MaxEnrolKeySize {
 		return EnrolKey{}, ErrEnrolKey

@@ -1,8 +1,8 @@
-// Package control is the protocol with which a client follows its cluster: UDP datagrams inside the tunnel, to a fixed
-// address that the serving gateway answers itself. docs/client-protocol.md describes it.
+// Package control implements the protocol with which a client fetches its configuration from the cluster: UDP datagrams inside
+// the tunnel, sent to a fixed address that the serving gateway answers itself. See docs/client-protocol.md.
 //
-// WireGuard authenticates and encrypts the datagrams, and gateways let nobody else send from that address. The package
-// has both ends: [Client], and [Request] with [Encoded] for the gateway. Both exchange whole IP packets.
+// WireGuard authenticates and encrypts the datagrams, and gateways drop packets that spoof the server's address. [Client] is the
+// device's side; [Request] and [Encoded] are the gateway's. Both sides exchange whole IP packets.
 package control
 
 import (
@@ -19,8 +19,8 @@ const Protocol = 1
 // cannot send requests through the tunnel.
 const Port = 820
 
-// The server's addresses are link-local, so no pool or network can contain them. No host chooses an address in
-// 169.254.255.0/24 by itself (RFC 3927 §2.1).
+// The server's addresses are link-local, so no pool or network can contain them. Hosts never autoconfigure an address in
+// 169.254.255.0/24 (RFC 3927 §2.1).
 var (
 	server4 = netip.MustParseAddr("169.254.255.109")
 	server6 = netip.MustParseAddr("fe80::6761:7465:6d65:7368")
@@ -46,7 +46,7 @@ type kind uint8
 
 const (
 	kindUnsupported kind = iota // the answer to a request with another protocol version
-	kindPing                    // version: the one that the client has
+	kindPing                    // version: the client's current version
 	kindPong                    // version: the current one; body: the gateway's name
 	kindFetch                   // position: the offset of the wanted chunk; body: the Report, at offset 0
 	kindChunk                   // version: the current one; position: the size of the Config; body: the chunk
@@ -71,13 +71,13 @@ const (
 type message struct {
 	protocol uint8
 	kind     kind
-	id       uint32 // chosen by the client, repeated in the answer
+	id       uint32 // chosen by the client, echoed in the response
 	version  uint64
 	position uint32
 	body     []byte
 }
 
-// parseMessage reads only the first three fields of a message with another protocol version. The body points into b.
+// parseMessage parses a message; the body aliases b. For another protocol version it parses only the first three fields.
 func parseMessage(b []byte) (m message, ok bool) {
 	if len(b) < 6 {
 		return m, false

@@ -7,7 +7,7 @@ const (
 	ipv6Header  = 40
 	udpHeader   = 8
 	protocolUDP = 17
-	hopLimit    = 255 // no router has forwarded a packet that arrives with it (RFC 5082)
+	hopLimit    = 255 // proves that no router has forwarded the packet (RFC 5082)
 )
 
 // headersOf returns the size of the IP and UDP headers in the IP family of an address.
@@ -29,9 +29,9 @@ func addresses(packet []byte) (src, dst netip.Addr) {
 	return src, dst
 }
 
-// parsePacket returns the message in a packet for which addresses has succeeded, and the packet's size. It accepts only
-// what putHeaders writes: no options, extension headers or fragments, and no lower hop limit, which a host behind a
-// masquerading device has. It ignores checksums, since WireGuard has checked more.
+// parsePacket returns the message in a packet, and the packet's size. addresses must have accepted the packet. It accepts only
+// what putHeaders writes: no options, extension headers or fragments, and the full hop limit, which excludes hosts behind a
+// masquerading device. It ignores checksums, because WireGuard has authenticated the packet.
 func parsePacket(packet []byte) (m message, size int, ok bool) {
 	header := ipv6Header
 	if packet[0]>>4 == 4 {
@@ -52,10 +52,11 @@ func parsePacket(packet []byte) (m message, size int, ok bool) {
 	return m, size, ok
 }
 
-// putHeaders fills in the IP and UDP headers (RFC 791, RFC 8200, RFC 768) of a packet that has its payload, and zeros before it.
+// putHeaders writes the IP and UDP headers (RFC 791, RFC 8200, RFC 768). packet must hold the payload, preceded by zeroed
+// headers.
 func putHeaders(packet []byte, src, dst netip.Addr) {
 	udp := packet[headersOf(src)-udpHeader:]
-	var both []byte // the addresses
+	var both []byte // source and destination address
 	if src.Is4() {
 		const dontFragment = 0x40
 		packet[0], packet[6], packet[8], packet[9] = 4<<4|ipv4Header/4, dontFragment, hopLimit, protocolUDP

@@ -2,20 +2,20 @@ package control
 
 import "net/netip"
 
-// Request is a client's request, as the gateway sees it. It does not refer to the packet.
+// Request is a client's request, as parsed by the gateway. It does not alias the packet.
 type Request struct {
 	Source netip.Addr // the caller must check that it is not the address of a host behind the device
-	Ping   bool       // false: a request for a chunk, or one in another protocol version
-	Has    uint64     // of a ping: the version that the client has fetched last; 0: none
+	Ping   bool       // false for a chunk request or another protocol version
+	Has    uint64     // for a ping: the version that the client last fetched, or 0
 	Report *Report    // nil: none
 
-	kind   kind // of the answer
+	kind   kind // kind of the response
 	id     uint32
 	offset uint32
 	size   int // of the IP packet
 }
 
-// ParseRequest reads an IP packet of a device. It returns false unless that is a well-formed request.
+// ParseRequest parses an IP packet from a device. It returns false unless the packet is a well-formed request.
 func ParseRequest(packet []byte) (Request, bool) {
 	src, dst := addresses(packet)
 	if dst != server4 && dst != server6 {
@@ -40,8 +40,8 @@ func ParseRequest(packet []byte) (Request, bool) {
 	return r, ok
 }
 
-// AppendAnswer appends the IP packet that answers the request, if there is an answer. gateway is the name of the
-// gateway, and config is the device's.
+// AppendAnswer appends the response to r, if any, to b as an IP packet. gateway is this gateway's name, and config is the
+// device's configuration.
 func (r Request) AppendAnswer(b []byte, gateway string, config Encoded) []byte {
 	m, size := message{kind: r.kind, id: r.id, version: config.version}, 0
 	switch r.kind {
@@ -58,8 +58,8 @@ func (r Request) AppendAnswer(b []byte, gateway string, config Encoded) []byte {
 	return m.appendPacket(b, serverFor(r.Source), r.Source, size)
 }
 
-// Push returns the IP packet that tells the client at an address the current version. With version 0 the client fetches
-// its Config whichever version it has, and so sends its Report. The client acknowledges a push with a ping.
+// Push returns an IP packet that announces the current Config version to the client at address to. Version 0 forces a fetch,
+// which makes the client send its Report. The client acknowledges a push with a ping.
 func Push(to netip.Addr, version uint64) []byte {
 	return message{kind: kindPush, version: version}.appendPacket(nil, serverFor(to), to, 0)
 }

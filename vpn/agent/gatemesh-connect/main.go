@@ -1,4 +1,4 @@
-// Gatemesh-connect is `gatemesh connect` as a small program of its own, for devices. It contains no gateway.
+// Gatemesh-connect is `gatemesh connect` as a small standalone program for devices, without the gateway code.
 package main
 
 import (
@@ -61,7 +61,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return 1
 }
 
-// parse returns the context of the command or subcommand that args call, also with an error. Flags may follow the argument.
+// parse parses args and returns the context of the selected command or subcommand, even on error. Flags may follow the argument.
 func parse(app *cli.App, cmd *cli.Command, args []string, parent *cli.Context) (*cli.Context, error) {
 	flags := flag.NewFlagSet(cmd.Name, flag.ContinueOnError)
 	flags.SetOutput(io.Discard)

@@ -28,15 +28,15 @@ const (
 	dnsTimeout         = 10 * time.Second
 )
 
-// nameService installs the tunnel's name servers with the host's manager.
+// nameService installs the tunnel's name servers through the host's DNS manager.
 type nameService struct {
 	linkIndex int
 	log       *slog.Logger
 
-	manager dnsManager // that has the plan; "": none
+	manager dnsManager // the manager with which plan is installed; "" if none
 	plan    dnsPlan
 	content string   // of resolv.conf when the plan was installed
-	lock    *os.File // held while resolv.conf or resolvconf has the plan; see lockDNS
+	lock    *os.File // held while plan is installed in resolv.conf or resolvconf; see lockDNS
 
 	outside atomic.Pointer[[]netip.Addr] // the host's own servers
 }
@@ -61,7 +61,7 @@ func (d *nameService) apply(plan dnsPlan) error {
 		}
 		d.manager = manager
 	}
-	d.plan, d.content = plan, "\x00" // no file has this content, so a failure is tried again
+	d.plan, d.content = plan, "\x00" // an impossible content forces a retry after a failure
 	if err := d.install(manager, plan); err != nil {
 		return fmt.Errorf("set name servers with %s: %w", manager, err)
 	}
@@ -74,11 +74,12 @@ func (d *nameService) apply(plan dnsPlan) error {
 	return err
 }
 
-// remove undoes what this process has installed, or one that crashed. systemd-resolved forgets a link that is deleted.
+// remove undoes the DNS changes of this process or a crashed client. systemd-resolved needs no cleanup: it forgets a deleted
+// link.
 func (d *nameService) remove() error {
 	managers := []dnsManager{managerFile, managerResolvconf}
 	if d.manager == managerResolvconf {
-		slices.Reverse(managers) // the lock that is held comes first
+		slices.Reverse(managers) // start with the manager whose lock is held
 	}
 	var errs []error
 	for _, manager := range managers {
@@ -86,7 +87,7 @@ func (d *nameService) remove() error {
 			d.unlock()
 			continue
 		}
-		// Without a record, some versions of resolvconf fail in spite of -f.
+		// Some versions of resolvconf fail to delete a missing record, despite -f.
 		if err := d.install(manager, dnsPlan{}); manager == managerFile || manager == d.manager {
 			errs = append(errs, err)
 		}
@@ -94,7 +95,7 @@ func (d *nameService) remove() error {
 	return errors.Join(errs...)
 }
 
-// install hands the plan to a manager. An empty plan removes the former one, unless that belongs to a running client.
+// install applies plan through a manager. An empty plan removes the installed plan, unless another running client owns it.
 func (d *nameService) install(manager dnsManager, plan dnsPlan) (err error) {
 	switch manager {
 	case "":
@@ -127,29 +128,29 @@ func (d *nameService) unlock() {
 	}
 }
 
-// findOutsideServers notes the servers that the host would ask without the tunnel. It looks behind the stub of
-// systemd-resolved, whose own queries carry no mark and would enter the tunnel.
+// findOutsideServers records the name servers that the host would use without the tunnel. It replaces systemd-resolved's stub
+// with its upstream servers, because the stub's queries carry no fwmark and would enter the tunnel.
 func (d *nameService) findOutsideServers() {
 	content, _ := readResolvConf() // apply reports the error
 	servers := nameServers(withoutTunnel(content))
 	if slices.Contains(servers, resolvedStub) {
-		uplink, _ := os.ReadFile(resolvedUplinkConf) // without it, the stub is asked
+		uplink, _ := os.ReadFile(resolvedUplinkConf) // on error, the stub is used
 		servers = nameServers(string(uplink))
 	}
 	others := slices.DeleteFunc(slices.Clone(servers), func(a netip.Addr) bool { return slices.Contains(d.plan.servers, a) })
-	if d.manager != managerFile && len(others) > 0 { // without others, the host uses a server of the tunnel itself
+	if d.manager != managerFile && len(others) > 0 { // if no others remain, the host itself uses the tunnel's servers
 		servers = others
 	}
 	d.outside.Store(&servers)
 }
 
-// outsideServers may be called concurrently with the other methods.
+// outsideServers returns the host's own name servers. It may be called concurrently with the other methods.
 func (d *nameService) outsideServers() []netip.Addr {
 	return *d.outside.Load()
 }
 
-// resolvedRuns reports whether systemd-resolved runs in this network namespace and answers on the bus. The bus alone may
-// lead to the resolver of another namespace, where the tunnel's interface index means another link.
+// resolvedRuns reports whether systemd-resolved runs in this network namespace and responds on D-Bus. D-Bus alone could reach
+// the resolver of another namespace, where the tunnel's interface index refers to a different link.
 func resolvedRuns() bool {
 	conn, err := net.DialTimeout("tcp", netip.AddrPortFrom(resolvedStub, 53).String(), time.Second)
 	if err != nil {
@@ -170,7 +171,7 @@ func callResolved(method string, args ...any) error {
 	return bus.Object("org.freedesktop.resolve1", "/org/freedesktop/resolve1").CallWithContext(ctx, method, 0, args...).Err
 }
 
-// configureResolved sets the link's DNS by org.freedesktop.resolve1(5).
+// configureResolved sets the link's DNS through org.freedesktop.resolve1(5).
 func configureResolved(linkIndex int, plan dnsPlan) error {
 	const manager = "org.freedesktop.resolve1.Manager."
 	link := int32(linkIndex)
@@ -249,8 +250,8 @@ func editResolvConf(plan dnsPlan) error {
 		return err
 	}
 	if path, err := filepath.EvalSymlinks(resolvConf); err == nil {
-		// In a container the file is a mount point, which cannot be replaced. After other errors, such as a full disk,
-		// writing in place could leave an empty file.
+		// In a container the file is a mount point, which cannot be replaced, so write it in place. Do not do that after other
+		// errors, such as a full disk: it could leave an empty file.
 		err := replaceFile(path, edited)
 		if !errors.Is(err, unix.EBUSY) && !errors.Is(err, unix.EROFS) {
 			return err

@@ -7,19 +7,19 @@ import (
 	"strings"
 )
 
-// dnsPlan is the tunnel's part of the host's name resolution. Without servers, the host's DNS is left alone.
+// dnsPlan is the DNS configuration for the tunnel. A plan without servers leaves the host's DNS unchanged.
 type dnsPlan struct {
 	servers   []netip.Addr
 	domains   []string
-	allNames  bool // go to the servers, not only those in the domains
-	exclusive bool // resolv.conf does not keep the host's servers as a fallback
+	allNames  bool // send all queries to servers, not only those for domains
+	exclusive bool // do not keep the host's servers in resolv.conf as a fallback
 }
 
-// planDNS uses only the servers that are reached through the tunnel: on another network, an address in an attached subnet
-// belongs to a stranger or to nobody.
+// planDNS returns the DNS plan for s. It uses only servers that are reached through the tunnel: an address in a local subnet may
+// belong to an untrusted host.
 //
-// As with wg-quick, a search domain does not limit the names that go to the servers: they may know further internal
-// zones. Only a domain with "~" asks for split DNS.
+// As with wg-quick, search domains do not restrict which queries go to the servers, which may serve other internal zones. Only a
+// domain with "~" enables split DNS.
 func planDNS(s Settings, local []netip.Prefix) dnsPlan {
 	servers := slices.DeleteFunc(slices.Clone(s.DNS), func(a netip.Addr) bool { return !s.Reaches(a) || containsAddr(local, a) })
 	if len(servers) == 0 {

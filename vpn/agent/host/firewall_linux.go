@@ -26,8 +26,8 @@ var (
 	outputChain     = baseChain("output", nftables.ChainHookOutput, nftables.ChainPriorityMangle)
 	forwardChain    = baseChain("forward", nftables.ChainHookForward, nftables.ChainPriorityFilter)
 
-	// savedChain sees no packets. The comments of its rules hold the former values of kernel settings, so that this
-	// record exists as long as the rules that restrict forwarding. A copy in runDir outlasts a flush of the ruleset.
+	// savedChain has no hook. Its rule comments store the original sysctl values, so that this record lasts as long as the rules
+	// that restrict forwarding. A copy in runDir survives a flush of the ruleset.
 	savedChain = &nftables.Chain{Table: nftTable, Name: "saved"}
 )
 
@@ -35,22 +35,23 @@ func baseChain(name string, hook *nftables.ChainHook, priority *nftables.ChainPr
 	return &nftables.Chain{Table: nftTable, Name: name, Type: nftables.ChainTypeFilter, Hooknum: hook, Priority: priority}
 }
 
-// firewallPlan is all that the nftables table is made from.
+// firewallPlan holds the inputs from which the nftables table is built.
 type firewallPlan struct {
 	tunnel    string
 	addresses []netip.Prefix
 	branch    []branchLink
 	bridges   []string
-	saved     sysctls // the host's own values of the settings that the client changes
+	saved     sysctls // original values of the settings that the client changes
 }
 
-// firewall keeps the nftables table and the kernel settings, which depend on each other.
+// firewall manages the nftables table and the sysctls, which depend on each other.
 type firewall struct {
 	plan    firewallPlan // what is installed
 	copyErr error        // of the last attempt to copy plan.saved to runDir
 }
 
-// apply installs the rules before it switches forwarding on, and switches it off before it removes rules.
+// apply updates the table and the sysctls. It installs rules before enabling forwarding, and disables forwarding before removing
+// rules.
 func (f *firewall) apply(tunnel string, s Settings, branch []branchLink, n network) error {
 	plan := firewallPlan{tunnel: tunnel, addresses: s.Addresses, branch: branch, saved: sysctls{}}
 	if len(plan.branch) > 0 {
@@ -77,7 +78,7 @@ func (f *firewall) apply(tunnel string, s Settings, branch []branchLink, n netwo
 	return writeSysctls(want)
 }
 
-// remove restores the kernel settings and deletes the table, be it of this process or of one that crashed.
+// remove restores the sysctls and deletes the table, whether this process or a crashed client created it.
 func (f *firewall) remove() error {
 	saved := f.plan.saved
 	exists := tableExists()
@@ -108,8 +109,8 @@ func tableExists() bool {
 	return slices.ContainsFunc(tables, func(t *nftables.Table) bool { return t.Name == nftTable.Name })
 }
 
-// installed reports whether each chain has the plan's rules, judged by their comments. Reloading the host's firewall
-// often deletes all tables.
+// installed reports whether each chain has the plan's rules, comparing their comments. Reloading the host's firewall often
+// deletes all tables.
 func (p firewallPlan) installed() bool {
 	want := map[*nftables.Chain][]*nftables.Rule{}
 	for _, r := range p.rules() {
@@ -127,7 +128,7 @@ func (p firewallPlan) installed() bool {
 // replaceTable replaces the table in one transaction. Without rules it deletes the table.
 func replaceTable(rules []*nftables.Rule) error {
 	conn, err := nftables.New(nftables.WithSockOptions(func(c *netlink.Conn) error {
-		// The transaction is one message, and each rule is acknowledged by one.
+		// The transaction is sent as one message, and the kernel acknowledges each rule separately.
 		return errors.Join(c.SetWriteBuffer(8<<20), c.SetReadBuffer(8<<20))
 	}))
 	if err != nil {
@@ -150,9 +151,9 @@ func replaceTable(rules []*nftables.Rule) error {
 	return nil
 }
 
-// bootID marks the saved settings, because a saved ruleset can bring the table back after a reboot.
+// bootID returns the tag that ties saved settings to this boot, because a saved ruleset can restore the table after a reboot.
 func bootID() string {
-	id, _ := os.ReadFile("/proc/sys/kernel/random/boot_id") // without it, all boots count as one
+	id, _ := os.ReadFile("/proc/sys/kernel/random/boot_id") // on error, all boots get the same tag
 	return fmt.Sprintf("boot:%.8s", id)
 }
 
@@ -171,7 +172,6 @@ func readSaved() (sysctls, error) {
 	return saved, nil
 }
 
-// ruleList collects the rules of the table.
 type ruleList []*nftables.Rule
 
 func (l *ruleList) add(chain *nftables.Chain, comment string, parts ...[]expr.Any) {
@@ -182,7 +182,7 @@ func (l *ruleList) add(chain *nftables.Chain, comment string, parts ...[]expr.An
 }
 
 func (p firewallPlan) rules() (l ruleList) {
-	// Replies to the tunnel's own sockets get their mark, or reverse path filters would expect them from the tunnel.
+	// Mark replies to WireGuard's own sockets too, or the reverse path filter would expect them on the tunnel interface.
 	mark := binaryutil.NativeEndian.PutUint32(socketMark)
 	l.add(outputChain, "remember the mark", meta(expr.MetaKeyMARK, expr.CmpOpEq, mark),
 		[]expr.Any{&expr.Ct{Key: expr.CtKeyMARK, Register: 1, SourceRegister: true}})
@@ -201,8 +201,8 @@ func (p firewallPlan) rules() (l ruleList) {
 	return l
 }
 
-// addForwardRules lets the branch's networks and the tunnel reach each other. It drops all other forwarding from or to the
-// tunnel, and all that the host forwards only because of the client's settings.
+// addForwardRules permits forwarding between the tunnel and the branch's networks. It drops all other forwarding from or to the
+// tunnel, and anything that the host would not forward without the client's sysctl changes.
 //
 // Established connections get no exception: they would leave by the default route when the branch's link goes down.
 func (p firewallPlan) addForwardRules(l *ruleList) {
@@ -214,7 +214,7 @@ func (p firewallPlan) addForwardRules(l *ruleList) {
 	}
 	l.add(forwardChain, "not to the branch", fromLink(p.tunnel), drop)
 	l.add(forwardChain, "not from the branch", toLink(p.tunnel), drop)
-	for _, name := range p.bridges { // with br_netfilter, switched frames pass the forward hook too
+	for _, name := range p.bridges { // with br_netfilter, bridged frames pass the forward hook too
 		l.add(forwardChain, "bridged", fromLink(name), toLink(name), accept)
 	}
 	for _, key := range slices.Sorted(maps.Keys(p.saved)) {

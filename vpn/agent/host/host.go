@@ -2,8 +2,8 @@
 // branch router on Linux, forwarding. That needs CAP_NET_ADMIN on Linux, root on macOS, and an administrator and
 // wintun.dll on Windows. [Settings], [Watch] and [NewResolver] work everywhere.
 //
-// The package keeps nothing in the client's state directory. Each change either ends with the interface or carries what
-// is needed to undo it, so [Open] can clean up after a crash even if the client's state is lost.
+// The package stores nothing in the client's state directory. Each change either disappears with the interface or records how to
+// undo it, so [Open] can clean up after a crash even if the client's state is lost.
 package host
 
 import (
@@ -16,11 +16,10 @@ import (
 	"strings"
 )
 
-// DefaultName is the name of the TUN interface unless [Config] gives another. macOS allows only utunN, so there the
-// default stands for the first free name of that form.
+// DefaultName is the default name of the TUN interface. macOS allows only utunN, so there it selects the first free utunN.
 const DefaultName = "gmconnect0"
 
-// DefaultMTU is the tunnel's MTU in bytes unless [Settings] gives another.
+// DefaultMTU is the tunnel's default MTU in bytes.
 const DefaultMTU = 1420
 
 const (
@@ -36,7 +35,7 @@ var (
 	ErrInUse        = errors.New("another client is running on this host")
 )
 
-// Config is what [Open] needs. The zero value is valid.
+// Config configures [Open]. The zero value is valid.
 type Config struct {
 	Name string       // of the TUN interface; "": DefaultName
 	Log  *slog.Logger // nil: no log
@@ -47,12 +46,13 @@ type Settings struct {
 	Addresses []netip.Prefix // of the device; the prefix lengths are ignored
 	Routes    []netip.Prefix // destinations that are reached through the tunnel, default routes included
 	Networks  []netip.Prefix // behind this device, if it is a branch router
-	Claimed   []netip.Prefix // Networks before the longer prefixes of others were cut out
+	Claimed   []netip.Prefix // Networks, before subtracting other branches' longer prefixes
 	DNS       []netip.Addr   // name servers; only those that are reached through the tunnel are used
 	MTU       int            // in bytes, 576 to 65535; 0: DefaultMTU. Below 1280 the tunnel carries no IPv6
 
-	// Domains are search domains. As in systemd, "~example.org" is not searched, and "~." means all names. All names go to
-	// the tunnel's servers, unless a domain has "~", there is no default route, and the system can split DNS.
+	// Domains are search domains. As in systemd, "~example.org" is a routing-only domain and "~." matches all names. Split DNS
+	// applies only if a domain has "~", there is no default route, and the system supports it. Otherwise all queries go to the
+	// tunnel's servers.
 	Domains []string
 }
 
@@ -121,14 +121,14 @@ func masked(prefixes []netip.Prefix) (all []netip.Prefix) {
 	return slices.Compact(all)
 }
 
-// Warnings of all systems.
+// Warning messages shared by all systems.
 const (
-	warnLocalRoutes  = "routes that lie in a local network stay outside the tunnel"
+	warnLocalRoutes  = "routes within a local network stay outside the tunnel"
 	warnNoNameServer = "no name server is reached through the tunnel; the host's DNS stays as it is"
 	warnNotApplied   = "cannot apply the tunnel's settings"
 )
 
-// warnings logs lasting conditions without repeating them.
+// warnings logs persistent conditions without repeating them.
 type warnings struct {
 	logger  *slog.Logger
 	details map[string]string // the last details by message

@@ -24,11 +24,11 @@ import (
 	"gatemesh/node/loop"
 )
 
-// linkAlias marks the client's interface. The routing table and the firewall table exist once per network namespace, and
-// the interface ends with its process, so it serves as the lock.
+// linkAlias marks the client's interface. Only one client can run per network namespace, because the routing and nftables tables
+// are shared. The interface serves as the lock, because it disappears with its process.
 const linkAlias = "gatemesh client"
 
-// Host is the TUN interface and all that the client has changed for it. Its methods may be called concurrently.
+// Host manages the TUN interface and the client's changes to the host. Its methods may be called concurrently.
 type Host struct {
 	name     string
 	index    int
@@ -39,14 +39,14 @@ type Host struct {
 	mu       sync.Mutex // guards the rest
 	closed   bool
 	settings *Settings // nil before the first Apply
-	failed   bool      // the last attempt to apply the settings
+	failed   bool      // the last attempt to apply the settings failed
 	dns      nameService
 	firewall firewall
 	warnings
 }
 
-// Open creates the TUN interface, and undoes what a crashed client has left. The interface has no address or route until
-// Apply. Errors match ErrNoPermission, ErrUnsupported or ErrInUse where those apply.
+// Open creates the TUN interface and cleans up after a crashed client. The interface has no address or route until Apply. Errors
+// wrap ErrNoPermission, ErrUnsupported or ErrInUse where applicable.
 func Open(c Config) (*Host, error) {
 	h := &Host{name: cmp.Or(c.Name, DefaultName), log: cmp.Or(c.Log, slog.New(slog.DiscardHandler))}
 	h.warnings = newWarnings(h.log)
@@ -93,7 +93,7 @@ func (h *Host) createLink() (err error) {
 	return err
 }
 
-// checkLinks returns an error if an interface other than own has the name, or belongs to a client.
+// checkLinks returns an error if an interface other than index own has this name or belongs to another client.
 func checkLinks(name string, own int) error {
 	links, err := dump(netlink.LinkList)
 	if err != nil {
@@ -117,10 +117,10 @@ func (h *Host) Device() tun.Device { return h.device }
 // Name returns the name of the TUN interface.
 func (h *Host) Name() string { return h.name }
 
-// Bind returns nil: with Mark, any UDP socket stays outside the tunnel.
+// Bind returns nil: on Linux, Mark keeps any UDP socket outside the tunnel.
 func (*Host) Bind() conn.Bind { return nil }
 
-// Mark returns the value of SO_MARK with which a socket's packets go round the tunnel.
+// Mark returns the SO_MARK value that makes a socket's packets bypass the tunnel.
 func (*Host) Mark() uint32 { return socketMark }
 
 // Resolver returns a resolver that asks the host's own name servers, outside the tunnel.
@@ -140,8 +140,8 @@ func markSocket(_, _ string, c syscall.RawConn) (err error) {
 	return errors.Join(failure, err)
 }
 
-// Apply changes what differs from the settings; connections go on. Invalid settings change nothing. After any other
-// error the remaining parts are applied, and Run tries again. It returns os.ErrClosed after Close.
+// Apply updates the host to match s without interrupting connections. Invalid settings change nothing. After any other error it
+// still applies the remaining parts, and Run retries. It returns os.ErrClosed after Close.
 func (h *Host) Apply(s Settings) error {
 	s, err := s.Normalize()
 	if err != nil {
@@ -158,8 +158,8 @@ func (h *Host) Apply(s Settings) error {
 	return err
 }
 
-// Run applies the settings again when the host's network changes, and every 3 s for resolv.conf and the firewall. It logs
-// failures and tries again. It returns nil when ctx ends, and an error if the kernel's messages cannot be read.
+// Run reapplies the settings when the host's network changes, and checks resolv.conf and the firewall every 3 s. It logs
+// failures and retries. It returns nil when ctx is done, or an error if it cannot read netlink notifications.
 func (h *Host) Run(ctx context.Context) error {
 	events, err := subscribe()
 	if err != nil {
@@ -192,7 +192,7 @@ func (h *Host) repair(networkChanged bool) {
 	h.warn(warnNotApplied, h.failed, "error", err)
 }
 
-// reconcile compares the host with the settings, and changes the difference.
+// reconcile changes whatever differs between the host and the settings.
 func (h *Host) reconcile() error {
 	s := *h.settings
 	link, err := netlink.LinkByIndex(h.index)
@@ -218,7 +218,7 @@ func (h *Host) reconcile() error {
 		firewallErr = fmt.Errorf("a default route under strict rp_filter needs nftables and src_valid_mark; "+
 			"load the module nf_tables, or set net.ipv4.conf.all.rp_filter=2: %w", firewallErr)
 		s.Routes = nil
-	} else if len(s.Networks) == 0 { // other clients work without nftables
+	} else if len(s.Networks) == 0 { // only branch routers require nftables
 		h.warn("cannot install the firewall rules", firewallErr != nil, "error", firewallErr)
 		firewallErr = nil
 	}
@@ -233,8 +233,8 @@ func (h *Host) reconcile() error {
 	return errors.Join(firewallErr, setAddresses(link, s.Addresses), setRoutes(h.index, routes), setPolicyRules(true), h.dns.apply(dns))
 }
 
-// dropsReplies reports whether strict reverse path filtering would drop the gateway's replies under a default route. It does
-// not if the rules of an earlier call are still in force.
+// dropsReplies reports whether strict reverse path filtering would drop the gateway's replies if the tunnel had a default route.
+// Firewall rules that are still installed from an earlier call prevent that.
 func (h *Host) dropsReplies() bool {
 	sysctls := readSysctls()
 	marked := h.firewall.plan.tunnel != "" && h.firewall.plan.installed() && sysctls[srcValidMark] == "1"

@@ -7,11 +7,11 @@ import (
 	"fmt"
 )
 
-// Host is the TUN interface and all that the client has changed for it. Its methods may be called concurrently.
+// Host manages the TUN interface and the client's changes to the host. Its methods may be called concurrently.
 type Host struct{ *sharedHost }
 
-// Open creates the TUN interface, and undoes what a crashed client has left. The interface has no address or route until
-// Apply. Errors match ErrNoPermission, ErrUnsupported or ErrInUse where those apply.
+// Open creates the TUN interface and cleans up after a crashed client. The interface has no address or route until Apply. Errors
+// wrap ErrNoPermission, ErrUnsupported or ErrInUse where applicable.
 func Open(c Config) (*Host, error) {
 	name := cmp.Or(c.Name, DefaultName)
 	s, err := openSystem(name)

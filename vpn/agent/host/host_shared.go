@@ -20,14 +20,14 @@ import (
 	"gatemesh/node/loop"
 )
 
-// system is a new TUN interface on Windows or macOS, and the calls that configure it. Addresses and routes end with the
+// system is a TUN interface on Windows or macOS, with the functions that configure it. Addresses and routes disappear with the
 // interface. Only nameServers is called concurrently.
 type system struct {
 	name   string
 	device tun.Device
 
-	readNetwork func() (network, error) // with the TUN interface
-	nameServers func() []netip.Addr     // the host's own; nil if they cannot be read
+	readNetwork func() (network, error) // includes the TUN interface
+	nameServers func() []netip.Addr     // the host's own servers; nil if unreadable
 	setMTU      func(mtu int) error
 	setAddress  func(address netip.Prefix, wanted bool) error
 	setRoute    func(to netip.Prefix, wanted bool) error
@@ -35,28 +35,28 @@ type system struct {
 	unlock      func()              // lets another client start
 }
 
-// sharedHost is the Host of Windows and macOS, where the tunnel shares one routing table with the host and sockets have
-// no mark. Each address that the client sends to is cut out of the tunnel's routes first. It builds on all systems, so
-// that it can be tested there.
+// sharedHost implements Host for Windows and macOS, where the tunnel shares the host's routing table and sockets have no fwmark.
+// Before the client sends to an address, that address is excluded from the tunnel's routes. sharedHost builds on all systems for
+// testing.
 type sharedHost struct {
 	system   system
 	resolver *net.Resolver
-	gateways recentSet // and HTTP proxies
+	gateways recentSet // addresses of gateways and HTTP proxies
 	lookups  recentSet // name servers of the host
 
 	mu       sync.Mutex // guards the rest
 	closed   bool
 	settings *Settings             // nil before the first Apply
-	mtu      int                   // that is set; 0: none
-	routes   map[netip.Prefix]bool // that the client has added
-	dns      *dnsPlan              // that is installed; nil: not known
+	mtu      int                   // current MTU; 0 if not set
+	routes   map[netip.Prefix]bool // routes that the client has added
+	dns      *dnsPlan              // installed plan; nil if unknown
 	warnings
 }
 
 func newSharedHost(s system, log *slog.Logger) *sharedHost {
 	h := &sharedHost{system: s, routes: map[netip.Prefix]bool{}, warnings: newWarnings(cmp.Or(log, slog.New(slog.DiscardHandler)))}
 	h.resolver = NewResolver(s.nameServers, func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
-		_ = h.keepOutside(&h.lookups, to.Addr()) // otherwise the query takes the tunnel, which may work
+		_ = h.keepOutside(&h.lookups, to.Addr()) // on error the query goes through the tunnel, which may work
 		return new(net.Dialer).DialContext(ctx, network, to.String())
 	})
 	err := h.applyDNS(dnsPlan{})
@@ -101,7 +101,7 @@ func (h *sharedHost) DialContext(ctx context.Context, network, address string) (
 	if err != nil {
 		return nil, err
 	}
-	to, _ := netip.ParseAddrPort(c.RemoteAddr().String()) // likewise
+	to, _ := netip.ParseAddrPort(c.RemoteAddr().String())
 	return outsideConn{c, h, to.Addr()}, nil
 }
 
@@ -118,15 +118,15 @@ func (c outsideConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// keepOutside adds an address to a set. It returns an error if a route of the tunnel still covers the address, where a
-// WireGuard datagram would loop.
+// keepOutside adds an address to set and excludes it from the tunnel's routes. It returns an error if a tunnel route still
+// covers the address, because a WireGuard datagram to it would loop.
 func (h *sharedHost) keepOutside(set *recentSet, a netip.Addr) error {
 	if a = a.Unmap().WithZone(""); set.refresh(a) {
 		return nil
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	set.setPending(a) // concurrent callers wait for h.mu, and so for the routes
+	set.setPending(a) // makes concurrent callers wait on h.mu until the routes are updated
 	defer set.setPending(netip.Addr{})
 	if set.add(a); h.routed(a) {
 		h.repair()
@@ -148,8 +148,8 @@ func (h *sharedHost) routed(a netip.Addr) bool {
 	return false
 }
 
-// Apply changes what differs from the settings; connections go on. Invalid settings change nothing. After any other
-// error Run tries again. It returns os.ErrClosed after Close.
+// Apply updates the host to match s without interrupting connections. Invalid settings change nothing. After any other error Run
+// retries. It returns os.ErrClosed after Close.
 func (h *sharedHost) Apply(s Settings) error {
 	s, err := s.Normalize()
 	if err != nil {
@@ -164,7 +164,7 @@ func (h *sharedHost) Apply(s Settings) error {
 	return h.reconcile()
 }
 
-// Run compares the host with the settings every 3 s, and logs failures. It returns nil when ctx ends.
+// Run reapplies the settings every 3 s and logs failures. It returns nil when ctx is done.
 func (h *sharedHost) Run(ctx context.Context) error {
 	for loop.Sleep(ctx, loop.Until(loop.Period)) == nil {
 		h.mu.Lock()
@@ -174,7 +174,7 @@ func (h *sharedHost) Run(ctx context.Context) error {
 	return nil
 }
 
-// repair applies the last settings again. h.mu is held.
+// repair reapplies the last settings. h.mu must be held.
 func (h *sharedHost) repair() {
 	if !h.closed && h.settings != nil {
 		err := h.reconcile()
@@ -182,7 +182,7 @@ func (h *sharedHost) repair() {
 	}
 }
 
-// reconcile compares the host with the settings, and changes the difference.
+// reconcile changes whatever differs between the host and the settings.
 func (h *sharedHost) reconcile() error {
 	s := *h.settings
 	n, err := h.system.readNetwork()
@@ -206,7 +206,7 @@ func (h *sharedHost) reconcile() error {
 	h.warn(warnLocalRoutes, len(omitted) > 0, "routes", omitted)
 	h.warn("the client sets up forwarding for a branch router only on Linux", len(s.Networks) > 0, "networks", s.Networks)
 
-	// A name server of both the host and the tunnel stays inside, or all programs would ask it outside.
+	// Do not exclude a name server that the tunnel also uses, or all programs would query it outside the tunnel.
 	lookups := slices.DeleteFunc(h.lookups.prefixes(), func(p netip.Prefix) bool { return slices.Contains(s.DNS, p.Addr()) })
 	excluded := slices.Concat(local, h.gateways.prefixes(), lookups)
 	dns := planDNS(s, excluded)
@@ -214,8 +214,8 @@ func (h *sharedHost) reconcile() error {
 	return errors.Join(h.applyRoutes(s, planSharedRoutes(s.Routes, excluded), present), h.applyDNS(dns))
 }
 
-// applyLink sets the MTU and the addresses, and returns the addresses that are set. A host may have IPv6 switched off, so
-// a device that also has an IPv4 address goes on without IPv6.
+// applyLink sets the MTU and addresses, and returns the addresses that are in place. IPv6 may be disabled on the host, so an
+// IPv6 error is only a warning if the device also has an IPv4 address.
 func (h *sharedHost) applyLink(s Settings, have []hostAddress) (set []netip.Prefix, err error) {
 	missing := func(p netip.Prefix) bool {
 		return !slices.ContainsFunc(have, func(a hostAddress) bool { return a.Addr() == p.Addr() })
@@ -252,8 +252,8 @@ func (h *sharedHost) applyLink(s Settings, have []hostAddress) (set []netip.Pref
 	return set, nil
 }
 
-// applyRoutes adds before it deletes, so that no destination of both the old and the new routes leaves the tunnel in
-// between. present are the routes of the interface, including those that the system has added.
+// applyRoutes adds new routes before deleting old ones, so that traffic covered by both never leaves the tunnel. present holds
+// the interface's routes, including those that the system added.
 func (h *sharedHost) applyRoutes(s Settings, plan []netip.Prefix, present map[netip.Prefix]bool) error {
 	var failure, familyErr error
 	wanted := map[netip.Prefix]bool{}

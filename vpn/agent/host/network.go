@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// network is what the host has besides the tunnel.
+// network is a snapshot of the host's interfaces, addresses and routes, apart from the tunnel.
 type network struct {
 	links     map[int]string // names by index
 	bridges   []string
@@ -21,26 +21,26 @@ func newNetwork() network {
 // hostAddress is an address of a link.
 type hostAddress struct {
 	netip.Prefix
-	tentative bool // duplicate address detection has not ended
+	tentative bool // duplicate address detection is still running
 }
 
 // hostRoute is a unicast route through a link that has a carrier.
 type hostRoute struct {
 	to     netip.Prefix
-	via    netip.Addr // invalid: the destination is on the link
+	via    netip.Addr // zero for an on-link route
 	link   string
 	metric int
 }
 
-// A larger range is not accepted as an attached subnet: a DHCP server or a router advertisement could otherwise take
-// half of the internet out of the tunnel with one prefix.
+// Minimum prefix lengths of an attached subnet. Without them, a DHCP server or router advertisement could take half of the
+// internet out of the tunnel with one prefix.
 const (
 	shortestIPv4Subnet = 8
 	shortestIPv6Subnet = 48
 )
 
-// attached reports whether a route leads to a subnet in which its link has an address. DHCP option 121 and router
-// advertisements can declare any other prefix to be on the link.
+// attached reports whether r is an on-link route that contains an address of its link. Other on-link routes are not trusted,
+// because DHCP option 121 and router advertisements can declare any prefix on-link.
 func (n network) attached(r hostRoute) bool {
 	shortest := shortestIPv6Subnet
 	if r.to.Addr().Is4() {

@@ -17,7 +17,7 @@ const (
 
 var resolvedStub = netip.MustParseAddr("127.0.0.53")
 
-// chooseManager goes by the content of resolv.conf, since a manager may be installed without being in use.
+// chooseManager picks the DNS manager from the content of resolv.conf, because a manager may be installed but unused.
 func chooseManager(content string, resolvedRuns, hasResolvconf bool) dnsManager {
 	switch {
 	case resolvedRuns && (slices.Contains(nameServers(content), resolvedStub) || strings.Contains(content, "managed by man:systemd-resolved")):
@@ -28,8 +28,8 @@ func chooseManager(content string, resolvedRuns, hasResolvconf bool) dnsManager 
 	return managerFile
 }
 
-// The client edits resolv.conf so that the file itself tells how to undo the edit. It adds a block between two comments,
-// and disables lines with a prefix. A file that somebody has replaced has neither, and so stays as it is.
+// Edits to resolv.conf can be undone from the file alone: the client adds a block between two comments and disables lines with a
+// prefix. If another program replaces the file, it has no such markers and is left unchanged.
 const (
 	blockBegin     = "# begin of lines added by gatemesh\n"
 	blockEnd       = "# end of lines added by gatemesh\n"

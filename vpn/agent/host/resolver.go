@@ -7,9 +7,9 @@ import (
 	"sync/atomic"
 )
 
-// NewResolver returns a resolver that asks the given name servers in place of those in the system's configuration. It
-// calls servers for each query, and goes on to the next server when one does not answer. If there is none, it asks the
-// system's server, also through dial. For the network "udp", dial must return a net.PacketConn.
+// NewResolver returns a resolver that queries the given name servers instead of the system's. It calls servers for each query,
+// and moves to the next server when one does not respond. If the list is empty, it queries the system's server, also through
+// dial. For the network "udp", dial must return a net.PacketConn.
 func NewResolver(servers func() []netip.Addr, dial func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error)) *net.Resolver {
 	var current atomic.Uint32
 	return &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, address string) (net.Conn, error) {
@@ -37,7 +37,7 @@ type datagramConn interface {
 	net.PacketConn
 }
 
-// queryConn reports a name server that does not answer.
+// queryConn calls failed when the name server does not respond.
 type queryConn struct {
 	datagramConn
 	failed func()

@@ -19,7 +19,7 @@ const (
 	rulePriority = 5300
 )
 
-// dump repeats a netlink dump that a concurrent change has interrupted.
+// dump calls list, retrying if a concurrent change interrupted the netlink dump.
 func dump[T any](list func() ([]T, error)) (all []T, err error) {
 	for range 10 {
 		if all, err = list(); !errors.Is(err, netlink.ErrDumpInterrupted) {
@@ -108,7 +108,6 @@ func nextHop(hop *netlink.NexthopInfo) netip.Addr {
 	return a
 }
 
-// setLink gives the interface its MTU and brings it up.
 func setLink(link netlink.Link, mtu int) error {
 	if link.Attrs().MTU != mtu {
 		if err := netlink.LinkSetMTU(link, mtu); err != nil {
@@ -123,7 +122,8 @@ func setLink(link netlink.Link, mtu int) error {
 	return nil
 }
 
-// setAddresses adds before it deletes, because the kernel drops the routes of an interface with its last address.
+// setAddresses syncs the interface's addresses. It adds before deleting, because the kernel drops an interface's routes with its
+// last address.
 func setAddresses(link netlink.Link, want []netip.Prefix) error {
 	have, err := dump(func() ([]netlink.Addr, error) { return netlink.AddrList(link, netlink.FAMILY_ALL) })
 	if err != nil {
@@ -148,8 +148,8 @@ func setAddresses(link netlink.Link, want []netip.Prefix) error {
 	return nil
 }
 
-// setRoutes makes the tunnel's table equal to the plan. It adds longer prefixes first and deletes shorter ones first, so
-// that no packet takes a way that neither the old nor the new table gives it.
+// setRoutes makes the tunnel's table match plan. It adds longer prefixes first and deletes shorter prefixes first, so that every
+// packet follows either the old or the new table during the update.
 func setRoutes(linkIndex int, plan routePlan) error {
 	have, err := listRoutes(routeTable)
 	if err != nil {

@@ -7,13 +7,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// routePlan is the content of the tunnel's routing table: the type of each route, such as unix.RTN_UNICAST.
+// routePlan is the tunnel's routing table: it maps each destination to a route type, such as unix.RTN_UNICAST.
 type routePlan map[netip.Prefix]int
 
-// planRoutes returns the tunnel's routing table, and the routes that are left out because they lie in a local prefix.
+// planRoutes returns the tunnel's routing table, and the routes that it omits because they are within a local prefix.
 //
-// A local prefix inside a route becomes a throw route, which continues the lookup in the main table. A route of a family
-// for which the device has no address becomes unreachable, so that its traffic does not go round the tunnel.
+// A local prefix inside a route becomes a throw route, which continues the lookup in the main table. A route of a family for
+// which the device has no address becomes unreachable, so that its traffic does not leak outside the tunnel.
 func planRoutes(s Settings, local []netip.Prefix) (plan routePlan, omitted []netip.Prefix) {
 	plan = routePlan{}
 	for _, route := range s.Routes {
@@ -34,15 +34,14 @@ func planRoutes(s Settings, local []netip.Prefix) (plan routePlan, omitted []net
 	return plan, omitted
 }
 
-// branchLink is an interface behind which lies a network of a branch router, or a part of that network.
+// branchLink is an interface that leads to all or part of a branch router's network.
 type branchLink struct {
 	network netip.Prefix
 	link    string
 }
 
-// planBranch finds the interfaces of each network, and the networks that have none. A route that is wider than the
-// network counts only if it is an attached subnet, or lies in a claimed prefix: others, such as the default route, lead
-// to the uplink.
+// planBranch finds the interfaces that lead to each network, and the networks without any. A route wider than the network counts
+// only if it is an attached subnet or within a claimed prefix. Other wide routes, such as the default route, lead to the uplink.
 func planBranch(networks, claimed []netip.Prefix, n network) (links []branchLink, missing []netip.Prefix) {
 	for _, network := range networks {
 		var names []string

@@ -16,8 +16,8 @@ var hostScoped = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/8"), netip.MustPa
 // planSharedRoutes returns the tunnel's routes for a table that it shares with the host: the smallest list of prefixes
 // that covers the routes without the excluded prefixes.
 //
-// So the host's own routes apply to what is excluded, and the client adds no route to another interface that could be
-// outdated by a change of network, or be left behind by a crash. The list never has a default route.
+// Excluded prefixes then follow the host's own routes. The client thus adds no routes to other interfaces, which a network
+// change could invalidate or a crash could leave behind. The result never contains a default route.
 func planSharedRoutes(routes, excluded []netip.Prefix) []netip.Prefix {
 	var b netipx.IPSetBuilder
 	for _, p := range routes {
@@ -43,10 +43,10 @@ const (
 type recentSet struct {
 	mu      sync.Mutex
 	used    map[netip.Addr]time.Time
-	pending netip.Addr // whose routes are being changed; zero: none
+	pending netip.Addr // address whose routes are being changed, or zero
 }
 
-// refresh reports whether the set has the address and the address is not pending. It notes that the address is in use.
+// refresh updates the last use of a, and reports whether a is in the set and not pending.
 func (r *recentSet) refresh(a netip.Addr) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -17,14 +17,14 @@ const runDir = "/run/gatemesh-host"
 var errDNSInUse = errors.New("a client in another network namespace has set this host's name servers; " +
 	"stop that client, or give this namespace its own resolv.conf (see ip-netns(8))")
 
-// lockDNS takes the lock on what a manager changes, which network namespaces share. The only error is errDNSInUse. Where
-// runDir cannot be written there is no lock, and the file is nil.
+// lockDNS locks a DNS manager's configuration, which network namespaces share. The only error is errDNSInUse. If runDir is not
+// writable, it returns a nil file and takes no lock.
 func lockDNS(manager dnsManager) (*os.File, error) {
 	name := string(manager)
 	if manager == managerFile {
 		name += "-" + resolvConfID()
 	}
-	_ = os.MkdirAll(runDir, 0o700) // OpenFile fails too
+	_ = os.MkdirAll(runDir, 0o700) // on error, OpenFile fails too
 	file, err := os.OpenFile(filepath.Join(runDir, name+".lock"), os.O_RDWR|os.O_CREATE, 0o600)
 	if err == nil && errors.Is(unix.Flock(int(file.Fd()), unix.LOCK_EX|unix.LOCK_NB), unix.EWOULDBLOCK) {
 		_ = file.Close()
@@ -33,18 +33,18 @@ func lockDNS(manager dnsManager) (*os.File, error) {
 	return file, nil
 }
 
-// resolvConfID tells the resolv.conf of this mount namespace from others. Only a mount point keeps its inode when it is
-// edited, so otherwise the directory stands for the file.
+// resolvConfID identifies this mount namespace's resolv.conf. It uses the file's inode if the file is a mount point. Otherwise
+// it uses the directory's inode, because editing replaces the file.
 func resolvConfID() string {
 	var s unix.Statx_t
 	if err := unix.Statx(unix.AT_FDCWD, resolvConf, 0, unix.STATX_INO, &s); err != nil || s.Attributes&unix.STATX_ATTR_MOUNT_ROOT == 0 {
-		_ = unix.Statx(unix.AT_FDCWD, filepath.Dir(resolvConf), 0, unix.STATX_INO, &s) // after a failure, all files count as one
+		_ = unix.Statx(unix.AT_FDCWD, filepath.Dir(resolvConf), 0, unix.STATX_INO, &s) // on error, all files get the same ID
 	}
 	return fmt.Sprintf("%d-%d-%d", s.Dev_major, s.Dev_minor, s.Ino)
 }
 
-// savedCopyPath is particular to this boot and this network namespace. The namespace's inode number is the second choice
-// (before Linux 5.14), because the kernel reuses it.
+// savedCopyPath returns the path of the saved sysctls for this boot and network namespace. It uses the namespace's cookie, or
+// before Linux 5.14 its inode number, which the kernel may reuse.
 func savedCopyPath() string {
 	var id uint64
 	if fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0); err == nil {

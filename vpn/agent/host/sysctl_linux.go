@@ -32,9 +32,9 @@ func sysctlKey(key string) (family, link, name string) {
 
 // planSysctls returns the settings that the tunnel needs, given the host's own values.
 //
-// IPv4 forwards by the setting of the incoming interface, so only the tunnel and the branch's links are switched on.
-// IPv6 has one switch for the host. That switch overwrites the setting of each interface, and makes the kernel ignore
-// router advertisements unless accept_ra is 2.
+// IPv4 forwarding depends on the incoming interface, so it is enabled only for the tunnel and the branch's links. IPv6 has one
+// global setting, which overwrites each interface's setting and makes the kernel ignore router advertisements unless accept_ra
+// is 2.
 func planSysctls(own sysctls, tunnel string, branch []branchLink) sysctls {
 	want := sysctls{}
 	switchOn := func(key string) {
@@ -60,13 +60,13 @@ func planSysctls(own sysctls, tunnel string, branch []branchLink) sysctls {
 		case name == "accept_ra" && link != "default" && own["ipv6/conf/"+link+"/forwarding"] == "0":
 			want[key] = "2"
 		case name == "forwarding" || name == "force_forwarding":
-			want[key] = value // unchanged, but to be restored
+			want[key] = value // unchanged, but must be saved for restoring
 		}
 	}
 	return want
 }
 
-// strictReversePath reports whether an interface filters by the strict reverse path (RFC 3704, section 2.2).
+// strictReversePath reports whether any interface uses strict reverse path filtering (RFC 3704, section 2.2).
 func strictReversePath(values sysctls) bool {
 	for key, value := range values {
 		if _, _, name := sysctlKey(key); name == "rp_filter" && value == "1" {
@@ -119,8 +119,8 @@ func readSysctl(key string) (string, error) {
 	return strings.TrimSpace(string(b)), err
 }
 
-// writeSysctls writes the values that differ, and skips interfaces that are gone. IPv6 forwarding is switched on last,
-// when accept_ra protects the default routes, and off first, because that overwrites other settings.
+// writeSysctls writes the values that differ, skipping interfaces that no longer exist. It enables IPv6 forwarding last, after
+// accept_ra protects the default routes, and disables it first, because that overwrites other settings.
 func writeSysctls(values sysctls) error {
 	keys := slices.Sorted(maps.Keys(values))
 	if i := slices.Index(keys, ipv6Forwarding); i >= 0 {

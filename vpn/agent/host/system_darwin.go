@@ -64,7 +64,7 @@ func openSystem(name string) (s system, err error) {
 	}, nil
 }
 
-// runProgram returns what a program has printed.
+// runProgram runs a program with the given input and returns its output.
 func runProgram(input, path string, args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), programTimeout)
 	defer cancel()
@@ -97,7 +97,7 @@ func (u utun) setAddress(p netip.Prefix, wanted bool) error {
 	}
 }
 
-// setRoute adds or deletes a route by route(4).
+// setRoute adds or deletes a route through a route(4) socket.
 func (u utun) setRoute(to netip.Prefix, wanted bool) error {
 	mask, _ := netip.AddrFromSlice(net.CIDRMask(to.Bits(), to.Addr().BitLen()))
 	message := route.RouteMessage{Type: unix.RTM_DELETE, Flags: unix.RTF_UP | unix.RTF_STATIC, Seq: 1, Addrs: []route.Addr{
@@ -183,6 +183,6 @@ func setDNS(plan dnsPlan) error {
 
 // hostNameServers returns the name servers of the primary network service.
 func hostNameServers() []netip.Addr {
-	output, _ := runProgram("show State:/Network/Global/DNS\n", "/usr/sbin/scutil") // without them, those of resolv.conf are asked
+	output, _ := runProgram("show State:/Network/Global/DNS\n", "/usr/sbin/scutil") // on error, the servers in resolv.conf are used
 	return scutilServers(output)
 }

@@ -20,11 +20,11 @@ const DriverFile = "wintun.dll"
 // adapterGUID is fixed, so that Windows does not create a new network profile at each start.
 var adapterGUID = windows.GUID{Data1: 0x676d6301, Data2: 0x5c1e, Data3: 0x4b7a, Data4: [8]byte{0x9d, 0x42, 0x1f, 0x83, 0xa6, 0x0b, 0xe5, 0x77}}
 
-// ipv4NextHop stands for the other end of the tunnel. Without a next hop, Windows would treat the last address of each
-// route as a broadcast address. Wintun has no link layer, so no host needs to have this address.
+// ipv4NextHop is a dummy next hop for the tunnel. Without a next hop, Windows would treat the last address of each route as a
+// broadcast address. Wintun has no link layer, so no host needs to have this address.
 var ipv4NextHop = netip.MustParseAddr("169.254.255.109")
 
-// CheckDriver returns an error that matches ErrUnsupported, and says where to get DriverFile, if that cannot be loaded.
+// CheckDriver checks that DriverFile can be loaded. Its error wraps ErrUnsupported and says where to get the file.
 func CheckDriver() error {
 	library, err := windows.LoadLibraryEx(DriverFile, 0, windows.LOAD_LIBRARY_SEARCH_APPLICATION_DIR|windows.LOAD_LIBRARY_SEARCH_SYSTEM32)
 	if err != nil {
@@ -88,7 +88,7 @@ func openLock() (windows.Handle, error) {
 	return windows.CreateFile(path, windows.GENERIC_WRITE, noSharing, &attributes, windows.OPEN_ALWAYS, windows.FILE_ATTRIBUTE_NORMAL, 0)
 }
 
-// setMTU also gives the interface the lowest metric, so that Windows asks its name servers first.
+// setMTU sets the MTU. It also gives the interface the lowest metric, so that Windows queries its name servers first.
 func (a adapter) setMTU(mtu int) error {
 	set := func(family winipcfg.AddressFamily, mtu int) error {
 		row, err := a.luid.IPInterface(family)
@@ -124,7 +124,7 @@ func (a adapter) setRoute(to netip.Prefix, wanted bool) error {
 	return a.luid.DeleteRoute(to, nextHop)
 }
 
-// setDNS sets the name servers of the interface, which get all names.
+// setDNS sets the interface's name servers, which receive all queries.
 func (a adapter) setDNS(plan dnsPlan) error {
 	search := SearchDomains(plan.domains)
 	if _, err := a.luid.IPInterface(windows.AF_INET6); err == nil { // IPv6 may be off
@@ -137,7 +137,7 @@ func (a adapter) setDNS(plan dnsPlan) error {
 
 // hostNameServers returns the name servers of the other interfaces that are up and have a router.
 func (a adapter) hostNameServers() (servers []netip.Addr) {
-	links, _ := winipcfg.GetAdaptersAddresses(windows.AF_UNSPEC, winipcfg.GAAFlagIncludeGateways) // without them, the system's are asked
+	links, _ := winipcfg.GetAdaptersAddresses(windows.AF_UNSPEC, winipcfg.GAAFlagIncludeGateways) // on error, the system's resolver is used
 	for _, link := range links {
 		if link.LUID == a.luid || link.OperStatus != winipcfg.IfOperStatusUp || link.FirstGatewayAddress == nil {
 			continue
@@ -152,7 +152,7 @@ func (a adapter) hostNameServers() (servers []netip.Addr) {
 	return servers
 }
 
-// siteLocal has the name servers that Windows lists for an interface without any (RFC 3879 has deprecated the range).
+// siteLocal contains the placeholder name servers that Windows lists for an interface without DNS (deprecated by RFC 3879).
 var siteLocal = netip.MustParsePrefix("fec0::/10")
 
 // readNetwork reads the links that are up, with their addresses and routes.

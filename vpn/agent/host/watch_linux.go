@@ -11,11 +11,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// settleTime lets the messages of one change arrive, such as an address and its routes.
+// settleTime is the debounce delay for the messages of one change, such as an address and its routes.
 const settleTime = 20 * time.Millisecond
 
-// Watch calls changed whenever the host's addresses or the routes of its main table have changed, until ctx ends; then it
-// returns nil. The interface named ignore does not count, nor does a renewed lease. It needs no privilege.
+// Watch calls changed whenever the host's addresses or main-table routes change, and returns nil when ctx is done. It ignores
+// lease renewals and the interface named ignore. It needs no privileges.
 func Watch(ctx context.Context, ignore string, changed func()) error {
 	events, err := subscribe()
 	if err != nil {
@@ -30,7 +30,7 @@ func Watch(ctx context.Context, ignore string, changed func()) error {
 		if _, err := events.wait(ctx, time.Time{}); err != nil || ctx.Err() != nil {
 			return err
 		}
-		// A list that cannot be read is changing right now.
+		// A read error means that the network is changing right now.
 		if now, err := describeNetwork(ignore); err != nil || !slices.Equal(now, last) {
 			last = now
 			changed()
@@ -75,7 +75,7 @@ func (s subscription) wait(ctx context.Context, deadline time.Time) (changed boo
 			return false, nil
 		case errors.Is(err, os.ErrDeadlineExceeded):
 			return changed, nil
-		case err != nil && !errors.Is(err, unix.ENOBUFS): // an overflow says as much as a message
+		case err != nil && !errors.Is(err, unix.ENOBUFS): // an overflow also signals a change
 			return false, fmt.Errorf("watch the network: %w", err)
 		case !changed:
 			changed, deadline = true, time.Now().Add(settleTime)

@@ -10,8 +10,8 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Watch calls changed whenever the host's addresses or routes have changed, until ctx ends; then it returns
-// nil. The interface named ignore does not count. It looks once a second.
+// Watch calls changed whenever the host's addresses or routes change, and returns nil when ctx is done. It polls once a second
+// and ignores the interface named ignore.
 func Watch(ctx context.Context, ignore string, changed func()) error {
 	ticker := time.Tick(time.Second)
 	last, _ := readNetwork() // early in a boot this fails; the first success then counts as a change

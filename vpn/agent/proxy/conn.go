@@ -12,14 +12,14 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// halfClosedTimeout ends a silent connection of which one direction has ended, since the other side may be gone.
+// halfClosedTimeout is the idle timeout of a half-closed connection, whose other side may be gone.
 const halfClosedTimeout = 5 * time.Minute
 
 // clientConn is a connection from a local program.
 type clientConn struct {
 	net.Conn
-	socket  *net.TCPConn // the same; not embedded, because its WriteTo would skip pending
-	pending []byte       // read already, and to be read again
+	socket  *net.TCPConn // same as Conn; not embedded, because its WriteTo would skip pending
+	pending []byte       // bytes pushed back by unread
 	closed  chan struct{}
 	once    sync.Once
 }
@@ -46,14 +46,14 @@ func (c *clientConn) Close() error {
 	return c.Conn.Close()
 }
 
-// reset closes the connection with a TCP reset, so that the client does not take a failure for the end of the data.
+// reset closes the connection with a TCP reset, so that the client does not mistake a failure for EOF.
 func (c *clientConn) reset() {
 	_ = c.socket.SetLinger(0)
 	_ = c.Close()
 }
 
-// refuse sends a last answer. It discards what the client has sent ahead, which would cause a reset that can overtake
-// the answer. Errors mean that the client is gone.
+// refuse sends a final response. It drains the client's unread data, which would otherwise cause a reset that can overtake the
+// response. Errors are ignored: they mean that the client is gone.
 func (c *clientConn) refuse(answer []byte) {
 	_ = c.SetDeadline(time.Now().Add(time.Second))
 	_, _ = c.Write(answer)

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	dialTimeout    = 30 * time.Second // for the name and all its addresses
-	addressTimeout = 5 * time.Second  // for an address that is not the last
+	dialTimeout    = 30 * time.Second // total, for the lookup and all addresses
+	addressTimeout = 5 * time.Second  // per address, except the last
 )
 
 // Why a connection fails. SOCKS and HTTP have a code for each reason.
@@ -29,7 +29,7 @@ var (
 	errNoAnswer  = errors.New("no answer through the tunnel")
 )
 
-// dial connects to a target through the tunnel, and never outside. It logs failures, which SOCKS cannot explain.
+// dial connects to a target, only through the tunnel. It logs failures, because SOCKS replies cannot carry an explanation.
 func (p *Proxy) dial(ctx context.Context, to target) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
@@ -61,7 +61,7 @@ func (p *Proxy) dialAddress(ctx context.Context, to netip.AddrPort, limit time.D
 	return nil, fmt.Errorf("%w (%w)", errNoAnswer, err)
 }
 
-// resolve returns at least one address of a host that the tunnel reaches, or an error.
+// resolve returns the addresses of name that are routed through the tunnel, or an error if there are none.
 func (p *Proxy) resolve(ctx context.Context, name string) ([]netip.Addr, error) {
 	s := *p.settings.Load()
 	if len(s.Addresses) == 0 || len(s.Routes) == 0 {
@@ -79,7 +79,7 @@ func (p *Proxy) resolve(ctx context.Context, name string) ([]netip.Addr, error) 
 		if err == nil {
 			return reachable(s, addresses)
 		}
-		// The text of the error would name a server from the host's configuration, which was not asked.
+		// Omit err's text: it would name a server from the host's configuration that was never queried.
 		if failure, ok := errors.AsType[*net.DNSError](err); !ok || !failure.IsNotFound {
 			return nil, fmt.Errorf("%w: the name server fails or does not answer", errNoName)
 		}
@@ -107,8 +107,8 @@ func searchList(name string, domains []string) (names []string) {
 	return append(names, name+".")
 }
 
-// reachable returns the addresses that the tunnel reaches, or errNotRouted. IPv4 comes first, because a gateway more
-// often lacks a way out for IPv6.
+// reachable returns the addresses that are routed through the tunnel, or errNotRouted. IPv4 comes first, because gateways more
+// often lack an IPv6 uplink.
 func reachable(s host.Settings, addresses []netip.Addr) (routed []netip.Addr, err error) {
 	for _, a := range addresses {
 		if a = a.Unmap(); a.IsGlobalUnicast() && s.Reaches(a) {

@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// Forward passes the TCP connections to a loopback port on to one destination in the tunnel.
+// Forward is a TCP port forward from a loopback port to one destination in the tunnel.
 type Forward struct {
 	Listen netip.AddrPort
 	Target string // HOST:PORT; a name is resolved for each connection
@@ -54,13 +54,12 @@ func checkLoopback(address netip.AddrPort) error {
 	return nil
 }
 
-// target is the destination of a connection.
 type target struct {
 	host string // a name or an address
 	port uint16
 }
 
-// validHost admits names and addresses, and nothing that could disturb a log or an answer.
+// validHost matches host names and addresses, and excludes characters that could corrupt a log or a response.
 var validHost = regexp.MustCompile(`^[A-Za-z0-9_.:-]{1,254}$`)
 
 func parseTarget(s string) (target, error) {

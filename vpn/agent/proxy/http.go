@@ -17,8 +17,8 @@ const (
 	httpIdleTimeout = time.Minute
 )
 
-// newHTTPServer returns the HTTP proxy: CONNECT (RFC 9110, section 9.3.6) and requests in absolute form (RFC 9112,
-// section 3.2.2). A web page can make a browser send neither.
+// newHTTPServer returns the HTTP proxy, which serves CONNECT (RFC 9110, section 9.3.6) and requests in absolute form (RFC 9112,
+// section 3.2.2). A web page cannot make a browser send either form.
 func (p *Proxy) newHTTPServer(ctx context.Context) *http.Server {
 	errorLog := slog.NewLogLogger(p.log.Handler(), slog.LevelDebug)
 	plain := &httputil.ReverseProxy{
@@ -50,7 +50,8 @@ func (p *Proxy) newHTTPServer(ctx context.Context) *http.Server {
 // plainTransport makes one connection for each request, so that each is checked against the current routes.
 type plainTransport struct{ proxy *Proxy }
 
-// RoundTrip dials within the request, and so within the client's slot. A dial of http.Transport outlives its request.
+// RoundTrip dials synchronously, so that the dial counts against the client's connection slot. http.Transport's own dial can
+// outlive its request.
 func (t plainTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	to, err := parseTarget(net.JoinHostPort(r.URL.Hostname(), cmp.Or(r.URL.Port(), "80")))
 	if err != nil {
@@ -73,7 +74,7 @@ func (t plainTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return response, err
 }
 
-// serveConnect does not use the request's context, which ends when a client has sent all its data and half-closes.
+// serveConnect serves a CONNECT request. It does not use the request's context, which is canceled when the client half-closes.
 func (p *Proxy) serveConnect(ctx context.Context, w http.ResponseWriter, r *http.Request) {
 	to, err := parseTarget(r.URL.Host)
 	if err != nil {
@@ -110,7 +111,7 @@ func writeFailure(w http.ResponseWriter, err error) {
 	http.Error(w, "gatemesh: "+err.Error(), status)
 }
 
-// connQueue is a net.Listener for the connections that have turned out not to be SOCKS.
+// connQueue is a net.Listener that yields the connections that are not SOCKS.
 type connQueue struct {
 	ctx   context.Context // ends Accept
 	addr  net.Addr

@@ -25,14 +25,14 @@ import (
 )
 
 const (
-	maxConns       = 512              // at all ports together; further clients wait
-	requestTimeout = 10 * time.Second // for a client to say where it wants to go
+	maxConns       = 512              // across all ports; further clients wait
+	requestTimeout = 10 * time.Second // for a client to send its destination
 	acceptPause    = 100 * time.Millisecond
 )
 
-// Config is what [New] needs.
+// Config configures [New].
 type Config struct {
-	Listen   netip.AddrPort // of the SOCKS5 and HTTP proxy, on loopback; port 0: any; the zero value: only forwards
+	Listen   netip.AddrPort // loopback address of the SOCKS5 and HTTP proxy; port 0 picks any; zero disables the proxy
 	Forwards []Forward
 	Log      *slog.Logger // nil: no log
 }
@@ -51,11 +51,12 @@ type Proxy struct {
 	applying sync.Mutex
 	settings atomic.Pointer[host.Settings]
 
-	closed context.Context // ends at Close
+	closed context.Context // canceled by Close
 	cancel context.CancelFunc
 }
 
-// New listens at all ports, or at none if it returns an error. Connections are served by Run, and fail until Apply.
+// New listens on all configured ports, or on none if it returns an error. Run serves the connections, which fail until Apply is
+// called.
 func New(c Config) (*Proxy, error) {
 	stack, err := newNetStack()
 	if err != nil {
@@ -118,7 +119,7 @@ func (p *Proxy) Addr() netip.AddrPort {
 	return netip.MustParseAddrPort(p.listener.Addr().String())
 }
 
-// Apply sets addresses, routes, DNS and MTU, and ignores Networks. Open connections go on unless their source address is
+// Apply sets addresses, routes, DNS and MTU, and ignores Networks. Open connections survive unless their source address is
 // removed. Invalid settings change nothing. It returns os.ErrClosed after Close.
 func (p *Proxy) Apply(s host.Settings) error {
 	s, err := s.Normalize()
@@ -160,7 +161,7 @@ func (p *Proxy) Run(ctx context.Context) error {
 	return group.Wait()
 }
 
-// accept starts a goroutine that serves each connection of a listener in a further goroutine.
+// accept starts an accept loop that serves each connection in its own goroutine.
 func (p *Proxy) accept(ctx context.Context, group *errgroup.Group, listener *net.TCPListener, serve func(*clientConn)) {
 	group.Go(func() error {
 		for {
@@ -189,7 +190,7 @@ func (p *Proxy) accept(ctx context.Context, group *errgroup.Group, listener *net
 	})
 }
 
-// serveProxy tells SOCKS from HTTP by the first byte.
+// serveProxy distinguishes SOCKS from HTTP by the first byte.
 func (p *Proxy) serveProxy(ctx context.Context, client *clientConn, httpQueue connQueue) {
 	_ = client.SetDeadline(time.Now().Add(requestTimeout))
 	var first [1]byte

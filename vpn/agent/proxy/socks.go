@@ -11,7 +11,7 @@ import (
 	"slices"
 )
 
-// Numbers of SOCKS5, RFC 1928.
+// SOCKS5 protocol constants (RFC 1928).
 const (
 	socksVersion = 5
 
@@ -25,7 +25,7 @@ const (
 	addressIPv6 = 4
 )
 
-// socksReply is the code in the answer to a request. As an error, it is the answer that the client is to get.
+// socksReply is a SOCKS reply code. Used as an error, it is the reply to send to the client.
 type socksReply byte
 
 const (
@@ -41,7 +41,7 @@ const (
 
 func (r socksReply) Error() string { return fmt.Sprintf("SOCKS reply %d", byte(r)) }
 
-// message returns the whole answer. Its bound address is 0.0.0.0:0, as that of OpenSSH.
+// message returns the encoded reply. Its bound address is 0.0.0.0:0, as in OpenSSH.
 func (r socksReply) message() []byte {
 	return []byte{socksVersion, byte(r), 0, addressIPv4, 0, 0, 0, 0, 0, 0}
 }

@@ -29,7 +29,7 @@ const (
 	queueLength = 2048 // packets on their way to the tunnel
 )
 
-// netStack is gVisor's TCP/IP stack as a tun.Device. Unlike that of wireguard-go, it can change its addresses and MTU.
+// netStack is gVisor's TCP/IP stack as a tun.Device. Unlike wireguard-go's netstack, it can change its addresses and MTU.
 type netStack struct {
 	stack  *stack.Stack
 	link   *channel.Endpoint
@@ -65,7 +65,7 @@ func newNetStack() (*netStack, error) {
 	return s, nil
 }
 
-// configure sets the addresses and the MTU. Connections from an address that stays go on.
+// configure sets the addresses and the MTU. Connections from unchanged addresses survive.
 func (s *netStack) configure(addresses []netip.Prefix, mtu int) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -133,10 +133,10 @@ func (s *netStack) dial(ctx context.Context, network string, to netip.AddrPort) 
 // serverConn is a TCP connection through the tunnel.
 type serverConn struct {
 	*gonet.TCPConn
-	endpoint stack.TransportEndpoint // nil: the connection has ended at once
+	endpoint stack.TransportEndpoint // nil if the connection closed immediately
 }
 
-// reset sends a TCP reset, so that the server does not take a failure for the end of the data.
+// reset sends a TCP reset, so that the server does not mistake a failure for EOF.
 func (c serverConn) reset() {
 	if c.endpoint != nil {
 		c.endpoint.Abort()

@@ -7,7 +7,7 @@ import { valuesOf } from "./form"
 import { bytes, count, date, duration, localTime, moment, number, rate, seconds } from "./format"
 import { gateways, useRead } from "./live"
 import { around, go, historyLink, params } from "./route"
-import type { AuditRecord, History, LoadSample, Stay } from "./types"
+import type { AuditRecord, History, LoadSample, SessionRecord } from "./types"
 import { Card, type Children, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said, Table, Trouble } from "./ui"
 
 const minute = 60_000,
@@ -207,7 +207,7 @@ const Moment = ({ time }: { time: string }) => (
   </a>
 )
 
-function Stays({ stays }: { stays: Stay[] }) {
+function Stays({ stays }: { stays: SessionRecord[] }) {
   const [offset, setOffset] = useState(0)
   const causes: Record<string, string> = { "": "connecting", spread: "sharing the load" }
   return (

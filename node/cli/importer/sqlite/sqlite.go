@@ -1,5 +1,5 @@
-// Package sqlite reads whole tables from the bytes of an SQLite database and its write-ahead log. It touches no file,
-// and bounds the time and memory that a database can take.
+// Package sqlite reads whole tables from an in-memory SQLite database file and its write-ahead log. It does no file I/O, and
+// limits the time and memory that reading may take.
 package sqlite
 
 import (
@@ -21,11 +21,11 @@ import (
 const (
 	maxRows  = 1 << 17
 	maxValue = 1 << 20  // bytes
-	maxBytes = 64 << 20 // in SQLite, and again in the rows
+	maxBytes = 64 << 20 // applies to SQLite's memory and, separately, to the returned rows
 	maxTime  = time.Minute
 )
 
-// DB is a database as its last commit left it.
+// DB is a read-only database, as of its last commit.
 type DB struct {
 	// LacksLog is true if the database is in WAL mode and no commit was found in a log. Either it was closed cleanly,
 	// or it was copied without its last changes: the file does not say which.
@@ -38,7 +38,7 @@ type DB struct {
 // Row is a row of a table.
 type Row struct{ columns, values []string }
 
-// Get returns a value as text; "" for NULL and for an unknown column. name is in lower case, or "rowid".
+// Get returns a column's value as text, or "" for NULL or an unknown column. name is a lower-case column name or "rowid".
 func (r Row) Get(name string) string {
 	if i := slices.Index(r.columns, name); i >= 0 {
 		return r.values[i]
@@ -46,17 +46,18 @@ func (r Row) Get(name string) string {
 	return ""
 }
 
-// Is reports whether a file begins like a database.
+// Is reports whether file starts with the SQLite header.
 func Is(file []byte) bool { return bytes.HasPrefix(file, []byte("SQLite format 3\x00")) }
 
-// Unfinished reports whether the file NAME-journal says that a change is partly written to the database.
+// Unfinished reports whether the rollback journal (NAME-journal) shows a partly written transaction.
 func Unfinished(journal []byte) bool {
 	return bytes.HasPrefix(journal, []byte("\xd9\xd5\x05\xf9\x20\xa1\x63\xd7"))
 }
 
 var errDamaged = errors.New("a page of the database is damaged or missing")
 
-// Open reads the list of tables. log is the file NAME-wal, or nil. Errors of this package quote nothing from either.
+// Open reads the list of tables. log is the content of NAME-wal, or nil. Errors of this package never quote the content of
+// either file.
 func Open(file, log []byte) (*DB, error) {
 	if !Is(file) || len(file) < 100 {
 		return nil, errors.New("not an SQLite database")
@@ -102,7 +103,7 @@ func (db *DB) Rows(table string, required ...string) (rows []Row, err error) {
 // connect calls f with a connection that is set up as https://sqlite.org/security.html advises.
 func (db *DB) connect(f func(*sqlite3.Conn) error) (err error) {
 	defer func() {
-		if p := recover(); p != nil { // how the library reports that its memory is used up
+		if p := recover(); p != nil { // the library panics when it runs out of memory
 			err = fmt.Errorf("reading the database: %v", p)
 		} else if errors.Is(err, sqlite3.CORRUPT) {
 			err = errDamaged
@@ -158,7 +159,7 @@ func query(c *sqlite3.Conn, sql string, required ...string) (rows []Row, err err
 	return rows, stmt.Err()
 }
 
-// files is all of the file system that SQLite sees.
+// files is the virtual file system that SQLite sees.
 type files map[string]vfsutil.SliceFile
 
 func (f files) Open(name string, flags vfs.OpenFlag) (vfs.File, vfs.OpenFlag, error) {
@@ -173,7 +174,7 @@ func (f files) Access(name string, _ vfs.AccessFlag) (bool, error) { return len(
 func (files) Delete(string, bool) error                            { return nil }
 func (files) FullPathname(name string) (string, error)             { return name, nil }
 
-// frozen is a file that drops what is written, so that every connection finds the same.
+// frozen is a file that discards writes, so that every connection sees the same content.
 type frozen struct{ vfs.File }
 
 func (frozen) WriteAt(data []byte, _ int64) (int, error) { return len(data), nil }

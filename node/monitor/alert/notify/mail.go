@@ -32,7 +32,7 @@ func (s Sender) mail(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 	if u.Scheme != "smtp" {
 		options = append(options, mail.WithTLSPolicy(mail.NoTLS))
 	}
-	if r.User != "" { // Check allows it over TLS only. With a dialer of ours, go-mail's own choice takes smtps for plain text
+	if r.User != "" { // Check allows a login over TLS only. With a custom dialer, go-mail's auto-detection mistakes smtps for plain text
 		options = append(options, mail.WithUsername(r.User), mail.WithPassword(r.Secret),
 			mail.WithOpportunisticSMTPAuth(mail.SMTPAuthPlain, mail.SMTPAuthLogin))
 	}
@@ -46,7 +46,8 @@ func (s Sender) mail(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 	return nil
 }
 
-// newMail gives the same alert the same Message-ID whoever sends it, and makes "solved" a reply to it (RFC 5322 section 3.6.4).
+// newMail derives the Message-ID from the alert, whichever gateway sends it, and makes the resolution a reply (RFC 5322 section
+// 3.6.4).
 func newMail(r api.NewReceiver, m Message) (*mail.Msg, error) {
 	msg := mail.NewMsg(mail.WithNoDefaultUserAgent())
 	msg.Subject(m.title(160))
@@ -73,13 +74,13 @@ func explainMail(err error) error {
 	}
 	switch text := err.Error(); {
 	case code == 530: // RFC 4954 section 6
-		return api.Hintf("add the receiver with smtp://, --user and --secret", "it wants a login or TLS: %w", err)
+		return api.Hintf("add the receiver with smtp://, --user and --secret", "the server requires a login or TLS: %w", err)
 	case strings.Contains(text, "SMTP AUTH"):
-		return api.Hintf("check --user and --secret", "it refuses the login: %w", err)
+		return api.Hintf("check --user and --secret", "the server refuses the login: %w", err)
 	case strings.Contains(text, "does not support STARTTLS"):
-		return api.Hintf("use smtps://, or smtp+plain:// inside a network that you trust", "it offers no STARTTLS")
+		return api.Hintf("use smtps://, or smtp+plain:// inside a network that you trust", "the server offers no STARTTLS")
 	case code != 0:
-		return api.Hintf("check --from and --to, and whether the server relays for the gateways", "it refuses the mail: %w", err)
+		return api.Hintf("check --from and --to, and whether the server relays for the gateways", "the server refuses the mail: %w", err)
 	}
 	return err
 }

@@ -15,19 +15,19 @@ const (
 	Solved = "solved"
 )
 
-// Message tells of alerts of one rule. As JSON it is what a plain webhook gets.
+// Message is a notification about alerts of one rule. A plain webhook receives it as JSON.
 type Message struct {
-	// ID is that of the first alert. A message that says Solved has the ID of the one that said Firing.
+	// ID is the ID of the first alert. A Solved message has the ID of its Firing message.
 	ID      string             `json:"id"`
 	Status  string             `json:"status"`
 	Cluster string             `json:"cluster"`
 	Sender  string             `json:"sender"` // name of the gateway
 	Time    time.Time          `json:"time"`
 	Alerts  []api.ClusterAlert `json:"alerts"`              // at least one
-	Open    int                `json:"remaining,omitempty"` // of Solved: alerts of the first message that still fire
+	Open    int                `json:"remaining,omitempty"` // for Solved: alerts of the Firing message that still fire
 }
 
-// severity returns "info" for a solved problem.
+// severity returns the alerts' severity, or "info" if they are resolved.
 func (m Message) severity() string {
 	if m.Status == Solved {
 		return "info"
@@ -47,7 +47,7 @@ func (m Message) title(limit int) string {
 	return Line(fmt.Sprintf("[gatemesh] %s: %s", strings.ToUpper(label), text), limit)
 }
 
-// Summary returns the text of an alert, with its gateway unless the text begins with that.
+// Summary returns an alert's text, prefixed with its gateway's name unless the text already starts with it.
 func Summary(a api.ClusterAlert) string {
 	if a.Gateway == "" || strings.HasPrefix(a.Text, "gateway "+a.Gateway+" ") {
 		return a.Text

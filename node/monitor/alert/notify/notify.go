@@ -1,5 +1,5 @@
-// Package notify sends one message to one receiver: by e-mail, HTTP or syslog. It neither retries nor remembers. Its errors
-// have a hint, and quote neither the receiver's secret nor more of its URL than the host.
+// Package notify sends one message to one receiver by e-mail, HTTP or syslog. It is stateless and does not retry. Its errors
+// have a hint, and reveal neither the receiver's secret nor any part of its URL but the host.
 package notify
 
 import (
@@ -24,9 +24,9 @@ import (
 // Timeout bounds one call of [Sender.Send].
 const Timeout = 10 * time.Second
 
-// Sender sends messages. The zero value uses the machine's network, without its local addresses.
+// Sender sends messages. The zero value uses the system's network and refuses local addresses.
 type Sender struct {
-	Dial     func(ctx context.Context, network, address string) (net.Conn, error) // nil: that of Outbound
+	Dial     func(ctx context.Context, network, address string) (net.Conn, error) // nil: Outbound.DialContext
 	Outbound outbound.Dialer
 }
 
@@ -78,12 +78,12 @@ func tlsConfig(r api.NewReceiver, u *url.URL) *tls.Config {
 	return c
 }
 
-// explain makes one line and a hint of an error.
+// explain converts an error into a one-line message with a hint, and removes secrets from it.
 func explain(err error, r api.NewReceiver, u *url.URL) *api.Error {
-	if e, ok := errors.AsType[*url.Error](err); ok { // it quotes the URL
+	if e, ok := errors.AsType[*url.Error](err); ok { // a url.Error would reveal the URL
 		err = e.Err
 	}
-	text, hint := err.Error(), "check the address, and the way from this gateway to it"
+	text, hint := err.Error(), "check the address, and the route from this gateway to it"
 	if e, ok := errors.AsType[*api.Error](err); ok {
 		hint = e.Hint
 	}
@@ -94,7 +94,7 @@ func explain(err error, r api.NewReceiver, u *url.URL) *api.Error {
 	case errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded):
 		text = fmt.Sprintf("no answer within %v", Timeout)
 	case errors.Is(err, io.EOF):
-		text, hint = "it closes the connection", "check scheme and port"
+		text, hint = "the server closed the connection", "check scheme and port"
 	}
 	for _, secret := range []string{r.Secret, u.RequestURI(), u.EscapedPath(), u.RawQuery} { // a server may repeat them
 		if len(secret) > 1 {
@@ -104,7 +104,7 @@ func explain(err error, r api.NewReceiver, u *url.URL) *api.Error {
 	return api.Errorf(api.Unavailable, hint, "%s: %s", u.Host, Line(text, 200))
 }
 
-// Line makes a text one printable line of at most limit characters.
+// Line converts text to one printable line of at most limit characters.
 func Line(text string, limit int) string {
 	words := strings.FieldsFunc(strings.ToValidUTF8(text, " "), func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
 	return strings.TrimSpace(fmt.Sprintf("%.*s", limit, strings.Join(words, " ")))

@@ -158,7 +158,7 @@ func TestMail(t *testing.T) {
 		{func(r *api.NewReceiver) { r.URL = "smtp://" + closed.Addr().String() }, "refused"},
 		{func(r *api.NewReceiver) { r.CA = "" }, "certificate is not trusted"},
 		{func(r *api.NewReceiver) { r.URL, r.CA = "smtps://"+implicit, "" }, "certificate is not trusted"},
-		{func(r *api.NewReceiver) { r.User, r.Secret = "", "" }, "wants a login"},
+		{func(r *api.NewReceiver) { r.User, r.Secret = "", "" }, "requires a login"},
 		{func(r *api.NewReceiver) { r.User = "other" }, "refuses the login"},
 		{func(r *api.NewReceiver) { r.To = []string{"nobody@example.org"} }, "refuses the mail"},
 	} {
@@ -336,19 +336,19 @@ func TestSyslogWithClientCertificateAndNewline(t *testing.T) {
 
 func TestCheck(t *testing.T) {
 	for want, r := range map[string]api.NewReceiver{
-		"no kind":          {Kind: "slak"},
-		"URL is missing":   {Kind: api.ToSlack, URL: "https://\x00/" + secret},
-		"none for syslog":  {Kind: api.ToSyslog, URL: "https://log"},
-		"password in it":   {Kind: api.ToWebhook, URL: "https://a:" + secret + "@hook"},
-		"no valid port":    {Kind: api.ToSyslog, URL: "udp://log:99999"},
-		"sent unencrypted": {Kind: api.ToEmail, URL: "smtp+plain://127.0.0.1", User: "a", Secret: secret},
-		"unencrypted":      {Kind: api.ToWebhook, URL: "http://hook", Secret: secret},
-		"needs a key":      {Kind: api.ToPagerDuty},
-		"no certificate":   {Kind: api.ToNtfy, URL: "https://hook", CA: secret},
-		"needs TLS":        {Kind: api.ToSyslog, URL: "tcp://log", Certificate: "x", Key: secret},
-		"do not match":     {Kind: api.ToSyslog, URL: "tls://log", Key: secret},
-		"has a framing":    {Kind: api.ToSyslog, URL: "udp://log", Framing: api.FramingNewline},
-		"no e-mail":        {Kind: api.ToEmail, URL: "smtp://mail", From: "a@b\r\nBcc: c@d", To: []string{"c@d"}},
+		"no kind":              {Kind: "slak"},
+		"URL is missing":       {Kind: api.ToSlack, URL: "https://\x00/" + secret},
+		"not valid for syslog": {Kind: api.ToSyslog, URL: "https://log"},
+		"password in it":       {Kind: api.ToWebhook, URL: "https://a:" + secret + "@hook"},
+		"no valid port":        {Kind: api.ToSyslog, URL: "udp://log:99999"},
+		"sent unencrypted":     {Kind: api.ToEmail, URL: "smtp+plain://127.0.0.1", User: "a", Secret: secret},
+		"unencrypted":          {Kind: api.ToWebhook, URL: "http://hook", Secret: secret},
+		"needs a key":          {Kind: api.ToPagerDuty},
+		"no certificate":       {Kind: api.ToNtfy, URL: "https://hook", CA: secret},
+		"needs TLS":            {Kind: api.ToSyslog, URL: "tcp://log", Certificate: "x", Key: secret},
+		"do not match":         {Kind: api.ToSyslog, URL: "tls://log", Key: secret},
+		"has a framing":        {Kind: api.ToSyslog, URL: "udp://log", Framing: api.FramingNewline},
+		"not an e-mail":        {Kind: api.ToEmail, URL: "smtp://mail", From: "a@b\r\nBcc: c@d", To: []string{"c@d"}},
 	} {
 		if text := fmt.Sprint(Check(r)); !strings.Contains(text, want) || strings.Contains(text, secret) {
 			t.Errorf("%q, want %q", text, want)

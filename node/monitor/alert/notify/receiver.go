@@ -16,7 +16,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// Bounds of a receiver.
+// Size limits of a receiver's settings.
 const (
 	maxURL        = 2048 // bytes, also of User, Secret and an address
 	maxCA         = 32 << 10
@@ -24,7 +24,7 @@ const (
 	maxRecipients = 20
 )
 
-// defaultURLs are those of the services in the US.
+// defaultURLs are the US endpoints of the services.
 var defaultURLs = map[string]string{
 	api.ToPagerDuty: "https://events.pagerduty.com/v2/enqueue",
 	api.ToOpsgenie:  "https://api.opsgenie.com",
@@ -32,7 +32,7 @@ var defaultURLs = map[string]string{
 
 var defaultPorts = map[string]string{"smtp": "587", "smtps": "465", "smtp+plain": "25", "udp": "514", "tcp": "514", "tls": "6514"}
 
-// schemes returns those of a kind, the usual one first.
+// schemes returns the URL schemes for a kind of receiver, the usual one first.
 func schemes(kind string) []string {
 	switch kind {
 	case api.ToEmail:
@@ -43,7 +43,7 @@ func schemes(kind string) []string {
 	return []string{"https", "http"}
 }
 
-// parseURL returns the receiver's URL. Unless it is HTTP it has a port.
+// parseURL returns the receiver's URL. For non-HTTP schemes it adds the default port.
 func parseURL(r api.NewReceiver) (*url.URL, error) {
 	if !slices.Contains(api.ReceiverKinds, r.Kind) {
 		hint := api.DidYouMean(r.Kind, api.ReceiverKinds, "use one of "+strings.Join(api.ReceiverKinds, ", "))
@@ -54,7 +54,7 @@ func parseURL(r api.NewReceiver) (*url.URL, error) {
 	u, err := url.Parse(cmp.Or(r.URL, defaultURLs[r.Kind]))
 	switch {
 	case err != nil || len(r.URL) > maxURL || u.Hostname() == "" || !slices.Contains(known, u.Scheme):
-		return nil, api.Errorf(api.Invalid, hint, "the URL is missing, or is none for %s", r.Kind)
+		return nil, api.Errorf(api.Invalid, hint, "the URL is missing, or is not valid for %s", r.Kind)
 	case u.User != nil:
 		return nil, api.Errorf(api.Invalid, "use --user and --secret", "the URL has a user or a password in it")
 	case u.Port() == "" && defaultPorts[u.Scheme] != "":
@@ -66,7 +66,7 @@ func parseURL(r api.NewReceiver) (*url.URL, error) {
 	return u, nil
 }
 
-// Server returns the part of a receiver's URL that is no secret; "" if the URL is invalid.
+// Server returns the scheme and host of a receiver's URL, which are not secret, or "" if the URL is invalid.
 func Server(r api.NewReceiver) string {
 	u, err := parseURL(r)
 	if err != nil {
@@ -75,7 +75,7 @@ func Server(r api.NewReceiver) string {
 	return u.Scheme + "://" + u.Host
 }
 
-// Check returns an *api.Error if nothing can be sent to a receiver, or its secret would be readable on the way.
+// Check returns an *api.Error if a receiver is invalid, or its secret would be sent unencrypted.
 func Check(r api.NewReceiver) error {
 	u, err := parseURL(r)
 	if err != nil {
@@ -112,7 +112,7 @@ func Check(r api.NewReceiver) error {
 	}
 	for _, a := range append([]string{r.From}, r.To...) {
 		if _, err := mail.ParseAddress(a); err != nil || len(a) > 320 {
-			return api.Errorf(api.Invalid, "write NAME@DOMAIN", "%.80q is no e-mail address", a)
+			return api.Errorf(api.Invalid, "write NAME@DOMAIN", "%.80q is not an e-mail address", a)
 		}
 	}
 	return nil

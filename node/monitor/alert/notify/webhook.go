@@ -14,7 +14,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// Refresh is how often an Alertmanager must hear of an alert that fires. It ends one that it has not heard of for five times that.
+// Refresh is how often a firing alert must be resent to an Alertmanager. Without a refresh the alert expires after five times
+// that.
 const Refresh = time.Minute
 
 func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) error {
@@ -49,7 +50,7 @@ func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 	case 4:
 		hint = "check the receiver's kind, URL and secret"
 	}
-	return api.Hintf(hint, "it answers %d %s", resp.StatusCode, http.StatusText(resp.StatusCode))
+	return api.Hintf(hint, "the server answers %d %s", resp.StatusCode, http.StatusText(resp.StatusCode))
 }
 
 type object = map[string]any
@@ -59,7 +60,7 @@ func newRequest(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) (
 	var payload any
 	var body []byte
 	switch r.Kind {
-	case api.ToSlack: // "<!channel>" would call everybody
+	case api.ToSlack: // escape, or "<!channel>" would notify everybody
 		payload = object{"text": strings.NewReplacer("&", "&amp;", "<", "&lt;", ">", "&gt;").Replace(m.title(200) + "\n" + m.body(3000))}
 	case api.ToDiscord:
 		payload = object{"content": m.title(200) + "\n" + m.body(1790), "allowed_mentions": object{"parse": []string{}}}
@@ -104,7 +105,7 @@ func newRequest(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) (
 	return req, nil
 }
 
-// below appends a path, unless the URL has it already.
+// below appends path to u, unless u already ends with it.
 func below(u *url.URL, path string) *url.URL {
 	if strings.HasSuffix(u.Path, "/"+path) {
 		return u
@@ -112,7 +113,7 @@ func below(u *url.URL, path string) *url.URL {
 	return u.JoinPath(path)
 }
 
-// teams is an Adaptive Card, which is all that the webhooks of Workflows take.
+// teams returns an Adaptive Card, the only format that Teams Workflows webhooks accept.
 func teams(m Message) object {
 	blocks := []object{{"type": "TextBlock", "text": m.title(200), "weight": "Bolder", "wrap": true}}
 	for line := range strings.Lines(m.body(3000)) {
@@ -151,7 +152,7 @@ func opsgenie(u *url.URL, m Message) (*url.URL, object) {
 	}
 }
 
-// alertmanager follows its API v2. It knows an alert by its labels, so they have nothing that can change.
+// alertmanager follows the Alertmanager API v2. Labels identify an alert there, so they hold only values that never change.
 func alertmanager(m Message) (all []object) {
 	for _, a := range m.Alerts {
 		labels := object{"alertname": a.Rule, "alert_id": a.ID, "cluster": m.Cluster, "category": a.Category, "severity": a.Severity}
