@@ -1,13 +1,41 @@
+// Package bench measures whole gateways from the outside.
+//
+// It is the load generator behind `gatemesh bench`, see docs/bench.md. [Start] starts a cluster of child processes and [Reach]
+// connects to a running cluster. [Run] then adds devices through the API, measures with them over UDP, and removes them again.
+//
+// Its test files have Go benchmarks:
+//
+//	connect_test.go    a complete gateway on loopback: add a device, replicate it, first reply
+//	gateway_test.go    the engine between two edges in memory: packets, sessions
+//	handshake_test.go  the same: handshakes as responder
+//
+// The last two also measure wireguard-go's device in the same run. Benchmarks of individual components are next to their code:
+// encryption, handshake steps and timers in vpn, super-packets in vpn/tun, steering in node/session, placement in
+// cluster/placement, the store in cluster. The command peers, a separate module, measures processes in network namespaces.
+//
+//	just bench  # six runs to new.txt, against baseline.txt, whose first lines name the machine, the date and the load
+//	just peers  # against wireguard-go, the Tailscale fork and OpenVPN
+//
+// The engine against wireguard-go's device:
+//
+//	go tool benchstat -col /engine -ignore pkg -filter '/engine:(ours OR wireguard-go)' bench/new.txt
+//
+// To make a new baseline, run on a quiet machine: cp bench/new.txt bench/baseline.txt.
+//
+// Elapsed time does not show how many cores worked; cpu-ns/op does.
 package bench
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"io"
 	"net/netip"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -204,4 +232,232 @@ func inParallel(ctx context.Context, n int, f func(i int) error) error {
 		})
 	}
 	return g.Wait()
+}
+
+// spareFiles is the number of file descriptors needed besides the devices' sockets: API connections, pipes, the report.
+const spareFiles = removers + 64
+
+// CheckFiles returns an error if the limit of open files does not allow one socket per device.
+func CheckFiles(devices int) error {
+	if limit := fileLimit(); devices+spareFiles > limit {
+		return api.Hintf(fmt.Sprintf("raise the limit with `ulimit -n %d`, which may need root, or use fewer", devices+spareFiles),
+			"%s need a socket each, but the limit of %d open files leaves room for %d", count(devices, "device"), limit, max(0, limit-spareFiles))
+	}
+	return nil
+}
+
+// Describe returns a description of what a run would do to a running cluster.
+func Describe(cfg Config, c *Cluster) string {
+	var b strings.Builder
+	fmt.Fprintf(&b, "Gateway %s is in a cluster of %s with %s, %d connected. There this run would:\n",
+		printable(c.status.Gateway), count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"), c.status.Sessions)
+	step := func(format string, args ...any) { fmt.Fprintf(&b, "  - "+format+"\n", args...) }
+	step("add %s with the tag %s", count(cfg.Devices, "device"), tag)
+	if cfg.Kind == Failover || cfg.Kind == Drain {
+		step("connect them, and have them send %.0f pings a second", float64(cfg.Devices)/cfg.interval(cfg.Devices).Seconds())
+	}
+	switch cfg.Kind {
+	case Connect:
+		step("have them all connect within %s, which may delay the handshakes of other devices", span(cfg.Window))
+	case Traffic:
+		step("have them send %s (%.0f pings a second) for %s, and get as much back", bitRate(cfg.Rate), cfg.Rate/float64(8*cfg.Size), span(cfg.Duration))
+	case Failover:
+		step("ask you to stop a gateway; it stops none itself")
+	case Drain:
+		step("drain %s, and undo that", targetText(cfg.Target))
+		step("move that gateway's real devices too, which ends their open connections")
+	case Writes:
+		step("change their notes for %s as fast as the cluster allows, with an audit record for each change", span(cfg.Duration))
+	}
+	step("remove its devices again; history and audit log keep their traces")
+	step("fill the gateway's list of the last 1,000 removals with them: a real device that drops off it cannot be restored")
+	return b.String()
+}
+
+func targetText(name string) string {
+	if name == "" {
+		return "one gateway (--target chooses it)"
+	}
+	return "gateway " + name
+}
+
+// check returns an error if the run cannot work in this cluster.
+func (r *run) check(ctx context.Context) (err error) {
+	if r.members, err = r.api.gateways(ctx); err != nil {
+		return err
+	}
+	if r.Kind == Writes {
+		if err := checkDisks(r.members); err != nil {
+			return err
+		}
+		// Check the permission: not every role that may change devices may read the sync status.
+		return r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
+			_, err := api.SyncStatus.Call(ctx, s, "", nil)
+			return err
+		})
+	}
+	if !r.Ping.IsValid() {
+		pool, err := netip.ParsePrefix(r.cluster.status.Pool)
+		if err != nil || !pool.Addr().Is4() {
+			return api.Hintf("name an address that answers pings with --ping", "the cluster's pool %.50q is not an IPv4 prefix", r.cluster.status.Pool)
+		}
+		r.Ping = pool.Addr().Next()
+	}
+	return cmp.Or(checkRoom(r.Config, r.members), r.checkNotOnlyServer(r.Target))
+}
+
+// checkNotOnlyServer returns an error if the user would have to stop the only gateway through which the run can remove its
+// devices.
+func (r *run) checkNotOnlyServer(target string) error {
+	if r.Kind != Failover || r.cluster.own != nil || len(r.cluster.servers) > 1 || target != r.cluster.asked() {
+		return nil
+	}
+	return api.Hintf("use --server, another --target or more --devices", "gateway %s cannot be the one to stop: this run has no API access to any other", target)
+}
+
+// checkDisks returns an error if a gateway refuses changes because its disk is nearly full.
+func checkDisks(gateways []api.Gateway) error {
+	for _, g := range gateways {
+		if g.State == api.Alive && g.ReadOnly {
+			return api.Hintf("free disk space there first", "the disk of gateway %s is nearly full", g.Name)
+		}
+	}
+	return nil
+}
+
+func takesDevices(g api.Gateway) bool { return g.State == api.Alive && g.Serving && !g.Draining }
+
+// checkRoom returns an error unless the gateways have capacity for the run's devices in addition to their own, even after a
+// Failover or Drain run takes one gateway away.
+func checkRoom(cfg Config, gateways []api.Gateway) error {
+	const list = "`gatemesh gateway list` shows their state"
+	serving := slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool { return !takesDevices(g) })
+	room, largest := 0, 0
+	for _, g := range serving {
+		if room += g.Capacity - g.Sessions; cfg.Target == "" || cfg.Target == g.Name {
+			largest = max(largest, g.Capacity)
+		}
+	}
+	without := ""
+	switch takesOne := cfg.Kind == Failover || cfg.Kind == Drain; {
+	case len(serving) == 0:
+		return api.Hintf(list, "no gateway takes devices")
+	case takesOne && len(serving) == 1:
+		return api.Hintf(list, "%s needs two gateways that take devices, and only %s does", cfg.Kind, serving[0].Name)
+	case takesOne && !slices.ContainsFunc(serving, func(g api.Gateway) bool { return cfg.Target == "" || g.Name == cfg.Target }):
+		return api.Hintf("--target takes one of "+names(serving), "no gateway called %.64q takes devices", cfg.Target)
+	case takesOne:
+		room, without = room-largest, " once one of them is gone"
+	}
+	if cfg.Devices > room {
+		return api.Hintf("use fewer, or raise it with `gatemesh gateway set NAME --capacity N`",
+			"--devices %d: the gateways' capacity has room for only %d%s", cfg.Devices, max(0, room), without)
+	}
+	return nil
+}
+
+func names(gateways []api.Gateway) string {
+	var all []string
+	for _, g := range gateways {
+		all = append(all, g.Name)
+	}
+	return strings.Join(all, ", ")
+}
+
+// maxQueued is how many bytes are buffered while the output blocks. Further text is dropped.
+const maxQueued = 64 << 10
+
+// Progress shows the user what a run is doing: as one updating line on a terminal, and otherwise as a new line every few
+// seconds. Only Run writes to the output, so a blocked output cannot keep a run from undoing its changes.
+type Progress struct {
+	out   io.Writer
+	width int // terminal width; 0 if out is not a terminal
+	wake  chan struct{}
+
+	mu     sync.Mutex // guards the fields below
+	queue  bytes.Buffer
+	status func() string // nil when idle
+	shown  int           // length of the status line on the terminal
+	lines  int           // lines written for this status, if out is not a terminal
+	since  time.Time     // when this status was set
+}
+
+// NewProgress returns a Progress that writes to out. width is the terminal's width, or 0 if out is not a terminal.
+func NewProgress(out io.Writer, width int) *Progress {
+	return &Progress{out: out, width: width, wake: make(chan struct{}, 1)}
+}
+
+// Run writes queued messages and updates the status line until ctx is done, and then flushes the rest.
+func (p *Progress) Run(ctx context.Context) {
+	ticker := time.NewTicker(200 * time.Millisecond)
+	defer ticker.Stop()
+	for ctx.Err() == nil {
+		select {
+		case <-ctx.Done():
+		case <-p.wake:
+			p.flush()
+		case <-ticker.C:
+			p.mu.Lock()
+			p.draw()
+			p.mu.Unlock()
+		}
+	}
+	p.show(nil)
+	p.flush()
+}
+
+func (p *Progress) flush() {
+	p.mu.Lock()
+	text := p.queue.String()
+	p.queue.Reset()
+	p.mu.Unlock()
+	if text != "" {
+		_, _ = io.WriteString(p.out, text) // there is nowhere to report an error
+	}
+}
+
+// printf queues text for Run. The caller holds mu.
+func (p *Progress) printf(format string, args ...any) {
+	if p.queue.Len() < maxQueued {
+		fmt.Fprintf(&p.queue, format, args...)
+	}
+	loop.Wake(p.wake)
+}
+
+// show sets the function that returns the status line. That function may be called from any goroutine.
+func (p *Progress) show(status func() string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.erase()
+	p.status, p.lines, p.since = status, 0, time.Now()
+	p.draw()
+}
+
+// say prints a permanent line.
+func (p *Progress) say(format string, args ...any) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.erase()
+	p.printf("%s\n", printable(fmt.Sprintf(format, args...)))
+}
+
+func (p *Progress) draw() {
+	switch {
+	case p.status == nil:
+	case p.width > 0: // no escape sequences: some Windows consoles lack them
+		line := []rune(printable(p.status()))
+		line = line[:min(len(line), p.width-1)]
+		p.printf("\r%-*s", p.shown, string(line))
+		p.shown = len(line)
+	case time.Since(p.since) >= time.Second/2+time.Duration(p.lines*p.lines)*2*time.Second: // growing intervals, since a run may take hours
+		p.printf("%s\n", printable(p.status()))
+		p.lines++
+	}
+}
+
+func (p *Progress) erase() {
+	if p.shown > 0 {
+		p.printf("\r%s\r", strings.Repeat(" ", p.shown))
+		p.shown = 0
+	}
 }

@@ -1,11 +1,22 @@
 package bench
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"os/exec"
+	"os/signal"
+	"path/filepath"
 	"slices"
+	"strconv"
+	"strings"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"gatemesh/node/api"
@@ -214,4 +225,227 @@ func (r *run) lastDown() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.lost
+}
+
+const (
+	startTimeout   = 30 * time.Second
+	stopWithoutRun = 3 * time.Second // time for a graceful shutdown after the run's process has exited
+	minCapacity    = 1024            // a gateway's default capacity
+	dirPrefix      = "gatemesh-bench-"
+)
+
+// processes holds the gateway processes that Start has started.
+type processes struct {
+	dir string
+	all []*process
+}
+
+type process struct {
+	name, data string
+	mesh       string
+	cmd        *exec.Cmd
+	log        logTail
+	ended      chan struct{} // closed when the process has exited; log may be read afterwards
+}
+
+func (p *process) socket() string { return filepath.Join(p.data, "s") }
+
+// Start starts a cluster in which each gateway has capacity for the given number of devices. command must run `gatemesh up`
+// inside [Tethered], with the flags that Start appends. The caller must close the cluster.
+func Start(ctx context.Context, command []string, gateways, devices int, progress *Progress) (_ *Cluster, err error) {
+	progress.show(func() string { return "starting " + count(gateways, "gateway") })
+	defer progress.show(nil)
+	dir, err := os.MkdirTemp("", dirPrefix)
+	if err != nil {
+		return nil, api.Hintf("set TMPDIR to another directory", "create a directory for the gateways: %w", err)
+	}
+	c := &Cluster{own: &processes{dir: dir}, dial: func(path string) (*api.Client, error) { return api.NewClient(path), nil }}
+	defer func() {
+		if ctx.Err() != nil && err != nil {
+			err = errInterrupted
+		}
+		if err != nil {
+			err = errors.Join(err, c.Close())
+		}
+	}()
+	command = append(slices.Clip(command), "--dataplane", "userspace", "--admin", "off", "--capacity", strconv.Itoa(max(devices, minCapacity)))
+	if err := c.own.startAll(ctx, command, gateways); err != nil {
+		return nil, err
+	}
+	for _, p := range slices.Backward(c.own.all) {
+		c.servers = slices.Insert(c.servers, 0, server{p.name, p.socket()})
+		err := p.await(ctx, func(s *api.Client) bool {
+			all, _ := api.ListGateways.Call(ctx, s, "", nil)
+			c.status, _ = api.ShowStatus.Call(ctx, s, "", nil)
+			unready := func(g api.Gateway) bool {
+				return !takesDevices(g) || g.ID != c.status.ID && g.Trunk.State != api.TrunkDirect
+			}
+			return c.status.Ready && len(all) == gateways && !slices.ContainsFunc(all, unready)
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return c, nil
+}
+
+// startAll starts one gateway that creates the cluster, and then the others, which join it.
+func (ps *processes) startAll(ctx context.Context, command []string, gateways int) error {
+	ports, err := freePorts(2 * gateways)
+	if err != nil {
+		return err
+	}
+	// Drop the variables meant for this machine's real gateway, including systemd's notification socket.
+	env := slices.DeleteFunc(os.Environ(), func(v string) bool {
+		return strings.HasPrefix(v, "GATEMESH_") || strings.HasPrefix(v, "NOTIFY_SOCKET=")
+	})
+	for i := range gateways {
+		p := &process{name: fmt.Sprint("gw", i+1), mesh: "127.0.0.1:" + ports[2*i], ended: make(chan struct{})}
+		p.data = filepath.Join(ps.dir, p.name)
+		p.cmd = exec.Command(command[0], slices.Concat(command[1:], []string{
+			"--name", p.name, "--data", p.data, "--socket", p.socket(), "--mesh", p.mesh,
+			"--listen", ":" + ports[2*i+1], "--public", "127.0.0.1:" + ports[2*i+1],
+		})...)
+		p.cmd.Env = env
+		if err := p.start(); err != nil {
+			return fmt.Errorf("start a gateway: %w", err)
+		}
+		if ps.all = append(ps.all, p); i > 0 {
+			continue
+		}
+		var key api.ClusterKey
+		if err := p.await(ctx, func(s *api.Client) bool { key, _ = api.ShowClusterKey.Call(ctx, s, "", nil); return key.Key != "" }); err != nil {
+			return err
+		}
+		env = append(slices.Clip(env), "GATEMESH_KEY="+key.Key, "GATEMESH_JOIN="+p.mesh)
+	}
+	return nil
+}
+
+func (p *process) start() error {
+	p.cmd.Stderr = &p.log
+	p.cmd.SysProcAttr = ownGroup() // Ctrl-C must reach only the run, which stops its gateways itself
+	// Nothing is written to this pipe. The OS closes it when this process exits for any reason, which stops the gateway.
+	if _, err := p.cmd.StdinPipe(); err != nil {
+		return err
+	}
+	if err := p.cmd.Start(); err != nil {
+		return err
+	}
+	go func() {
+		_ = p.cmd.Wait() // the log has the reason
+		close(p.ended)
+	}()
+	return nil
+}
+
+// await polls a starting gateway until ready returns true.
+func (p *process) await(ctx context.Context, ready func(*api.Client) bool) error {
+	s, ended := api.NewClient(p.socket()), false
+	defer s.Close()
+	done := until(ctx, startTimeout, func() bool {
+		select {
+		case <-p.ended:
+			ended = true
+		default:
+		}
+		return ended || ready(s)
+	})
+	if done && !ended {
+		return nil
+	}
+	p.kill()
+	return api.Hintf("try again, or set TMPDIR to a short path with room for its data", "gateway %s did not start: %s", p.name, p.log.reason())
+}
+
+// kill kills the process and waits for it to exit.
+func (p *process) kill() {
+	_ = p.cmd.Process.Kill() // it may have exited already
+	<-p.ended
+}
+
+// kill kills the named gateway and deletes its data at once, since nobody else would if this process were killed next.
+func (ps *processes) kill(name string) {
+	p := ps.all[slices.IndexFunc(ps.all, func(p *process) bool { return p.name == name })]
+	p.kill()
+	_ = os.RemoveAll(p.data) // close tries again
+}
+
+func (ps *processes) close() error {
+	for _, p := range ps.all {
+		_ = p.cmd.Process.Kill() // kill all first, or the survivors would take over the devices
+	}
+	for _, p := range ps.all {
+		<-p.ended
+	}
+	return os.RemoveAll(ps.dir)
+}
+
+// freePorts returns n distinct ports that are currently free for both TCP and UDP.
+func freePorts(n int) (ports []string, err error) {
+	for tries := 0; len(ports) < n && tries < n+100; tries++ {
+		var l net.Listener
+		if l, err = net.Listen("tcp4", "127.0.0.1:0"); err != nil {
+			break
+		}
+		defer l.Close()
+		port := strconv.Itoa(l.Addr().(*net.TCPAddr).Port)
+		var c net.PacketConn
+		if c, err = net.ListenPacket("udp", ":"+port); err == nil {
+			ports, err = append(ports, port), c.Close()
+		}
+	}
+	if len(ports) < n {
+		return nil, api.Hintf("the loopback interface must be up", "find free ports for the gateways: %w", err)
+	}
+	return ports, nil
+}
+
+// logTail keeps the end of a log.
+type logTail struct{ text []byte }
+
+func (w *logTail) Write(b []byte) (int, error) {
+	const keep = 4096
+	w.text = append(w.text, b...)
+	w.text = w.text[max(0, len(w.text)-keep):]
+	return len(b), nil
+}
+
+// reason returns the error that the program exited with, or else the last line of its log.
+func (w *logTail) reason() string {
+	lines := bytes.Split(bytes.TrimSpace(w.text), []byte("\n"))
+	for _, line := range lines {
+		if reason, ok := bytes.CutPrefix(line, []byte("gatemesh: ")); ok {
+			return string(reason)
+		}
+	}
+	return string(lines[len(lines)-1])
+}
+
+// Tethered runs a gateway in a child process of Start, and stops it when tether, its standard input, is closed. It creates the
+// data directory and deletes it afterwards, so it never deletes an existing one. data must be inside a run's directory, which
+// the last gateway removes.
+func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(context.Context) error) error {
+	if !strings.HasPrefix(filepath.Base(filepath.Dir(data)), dirPrefix) || data != filepath.Clean(data) {
+		return fmt.Errorf("%q is not in the directory of a run", data)
+	}
+	if err := os.Mkdir(data, 0o700); err != nil {
+		return err
+	}
+	remove := func() {
+		_ = os.RemoveAll(data)            // there is nowhere to report an error
+		_ = os.Remove(filepath.Dir(data)) // succeeds for the last gateway
+	}
+	defer remove()
+	signal.Ignore(syscall.SIGPIPE) // the log is also a pipe to the run
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	go func() { // the read cannot be interrupted; it ends with the process
+		_, _ = io.Copy(io.Discard, tether)
+		stop()
+		time.Sleep(stopWithoutRun)
+		remove()
+		os.Exit(1)
+	}()
+	return gateway(ctx)
 }

@@ -8,6 +8,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -247,3 +248,150 @@ func isUnauthorized(id []byte, c *cell) bool {
 	}
 	return c.Generation > 0 || ok && of != by.String()
 }
+
+// A removal is a field of an admission, named after the removing gateway. It acts like Leave on behalf of a dead gateway. Unlike
+// an eviction, it does not invalidate keys, passwords, or the gateway's writes.
+
+// isRemoval reports whether a cell of an admission is a removal.
+func isRemoval(c *cell) bool {
+	by, ok := strings.CutPrefix(c.Field, fieldRemoved)
+	return ok && by == c.Stamp.Replica.Node().String()
+}
+
+// hasRemoval reports whether an admission entity holds a removal, even an ignored one.
+func hasRemoval(e *entity) bool {
+	return slices.ContainsFunc(e.Cells, func(c cell) bool { return isRemoval(&c) })
+}
+
+// addRemovals records the effective removals. v must already hold all evictions, so that an evicted gateway cannot remove
+// others.
+func (v *evictionEffects) addRemovals(s source, cells map[GatewayID][]cell) error {
+	v.removed = map[GatewayID]crdt.Stamp{}
+	for n, all := range cells {
+		for i := range all {
+			ignored, err := v.ignored(s, &all[i])
+			if err != nil {
+				return err
+			}
+			if _, evicted := v.evicted[n]; !evicted && !ignored {
+				v.removed[n] = all[i].Stamp
+			}
+		}
+	}
+	return nil
+}
+
+// RemoveGateway ends the membership of another gateway for good, so that no member waits for it any more. It can still
+// be evicted. It returns an error that wraps ErrNotFound.
+func (s *Store) RemoveGateway(ctx context.Context, n GatewayID) error {
+	return s.update(ctx, func(t *tx) error { return s.removeGateway(t, n) })
+}
+
+func (s *Store) removeGateway(t *tx, n GatewayID) error {
+	e, err := t.Entity(admissionRef(n))
+	if err != nil {
+		return err
+	}
+	if _, ok := decodeAdmission(n[:], e); !ok || n == s.node {
+		return fmt.Errorf("gateway %s: %w", n, ErrNotFound)
+	}
+	return t.Put(admissionRef(n), fieldRemoved+s.node.String(), nil)
+}
+
+// Removals returns when gateways were removed, without those that were also evicted. The caller owns the map.
+func (s *Store) Removals() (all map[GatewayID]time.Time, err error) {
+	err = s.viewMembership(func(_ snapshot, v *evictionEffects) error {
+		all = make(map[GatewayID]time.Time, len(v.removed))
+		for n, at := range v.removed {
+			all[n] = at.WallTime()
+		}
+		return nil
+	})
+	return all, err
+}
+
+// ReplaceGateway replaces gateway old with this gateway in one transaction: this gateway becomes an exit of old's networks, edit
+// copies settings from old's record, and old is removed. edit may be called several times, and must have no side effects. The
+// error may wrap ErrNotFound.
+func (s *Store) ReplaceGateway(ctx context.Context, old GatewayID, edit func(own *Gateway, old Gateway)) error {
+	return s.update(ctx, func(t *tx) error {
+		e, err := t.Entity(gatewayRef(old))
+		if err != nil {
+			return err
+		}
+		if err := t.editGateway(s.node, func(own *Gateway) { edit(own, gatewayOf(old, e)) }); err != nil {
+			return err
+		}
+		networks, err := t.networks()
+		if err != nil {
+			return err
+		}
+		for _, n := range networks {
+			i := slices.Index(n.Via, old)
+			if i < 0 {
+				continue
+			}
+			if slices.Contains(n.Via, s.node) {
+				n.Via = slices.Delete(n.Via, i, i+1)
+			} else {
+				n.Via[i] = s.node
+			}
+			if _, err := t.putNetwork(n); err != nil {
+				return fmt.Errorf("take over network %q: %w", n.Name, err)
+			}
+		}
+		return s.removeGateway(t, old)
+	})
+}
+
+// SettingMaxInstances limits how many gateways serve devices. If it is missing or empty, there is no limit.
+const SettingMaxInstances = "max-instances"
+
+// MaxInstances is the maximum of the setting.
+const MaxInstances = 10_000
+
+// ParseMaxInstances reads the setting, a decimal number from 1 to 10000. It returns a *LimitError for a number out of
+// this range.
+func ParseMaxInstances(value []byte) (int, error) {
+	n, err := strconv.Atoi(string(value))
+	if err != nil || strconv.Itoa(n) != string(value) {
+		return 0, fmt.Errorf("%s %.20q: want a number", SettingMaxInstances, value)
+	}
+	if n < 1 || n > MaxInstances {
+		return 0, &LimitError{What: SettingMaxInstances, Got: n, Min: 1, Max: MaxInstances}
+	}
+	return n, nil
+}
+
+// Instance describes a running member for Serving.
+type Instance struct {
+	Node  GatewayID
+	At    time.Time // of its admission, to the millisecond
+	Limit int       // max-instances as the sponsor knew it; 0: no limit
+}
+
+// Serving returns the members that may serve devices, in order of admission. A member may serve if its position is within the
+// current limit or the limit at its admission (0 means no limit), so lowering the limit stops no serving gateway. If both sides
+// of a partition filled the last slot, the later admission loses. The order of members does not matter; duplicates count once,
+// with the earliest admission.
+func Serving(members []Instance, limit int) []GatewayID {
+	members = slices.Clone(members)
+	slices.SortFunc(members, func(a, b Instance) int {
+		return cmp.Or(a.At.Compare(b.At), bytes.Compare(a.Node[:], b.Node[:]), cmp.Compare(a.Limit, b.Limit))
+	})
+	seen := map[GatewayID]bool{}
+	var serving []GatewayID
+	for _, m := range members {
+		if seen[m.Node] {
+			continue
+		}
+		place := len(seen)
+		seen[m.Node] = true
+		if within(place, limit) || within(place, m.Limit) {
+			serving = append(serving, m.Node)
+		}
+	}
+	return serving
+}
+
+func within(place, limit int) bool { return limit <= 0 || place < limit }

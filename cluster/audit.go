@@ -1,14 +1,18 @@
 package cluster
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
+
+	"github.com/dgraph-io/badger/v4"
 
 	"gatemesh/cluster/crdt"
 )
@@ -180,4 +184,211 @@ func decodeAuditRecord(id, value []byte) (AuditRecord, error) {
 		r.Changes = append(r.Changes, FieldChange{c[0], c[1], c[2]})
 	}
 	return r, nil
+}
+
+// metaAudit holds the end of this gateway's chain: replica, seq and hash of the last record.
+var metaAudit = []byte("maudit")
+
+// RecordAudit logs an event that does not change the store, such as revealing a secret. It does nothing if ctx has no actor or
+// the audit log is off.
+func (s *Store) RecordAudit(ctx context.Context, action, object string) error {
+	a := actorOf(ctx)
+	if a == nil {
+		return nil
+	}
+	return s.submit(ctx, func(t *tx) error {
+		level, err := t.auditLevel()
+		if err != nil || level == AuditOff {
+			return err
+		}
+		return t.appendAudit(AuditRecord{Actor: *a, Action: action, Object: object, Level: AuditSecurity})
+	})
+}
+
+// audit logs what this transaction has changed so far.
+func (t *tx) audit(by Actor) error {
+	level, err := t.auditLevel()
+	if err != nil || level == AuditOff {
+		return err
+	}
+	for _, r := range t.Changed() {
+		rec := auditRecordOf(r, t.Before(r), t.Shown(r))
+		if rec.Action == "" || level == AuditSecurity && rec.Level != AuditSecurity {
+			continue
+		}
+		rec.Actor = by
+		if err := t.appendAudit(rec); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (t *tx) auditLevel() (string, error) {
+	v, ok, err := readSetting(t, SettingAuditLevel)
+	if !ok {
+		return AuditAll, err
+	}
+	return string(v), err
+}
+
+// appendAudit appends a record to this gateway's chain.
+func (t *tx) appendAudit(r AuditRecord) error {
+	b, err := t.Get(metaAudit)
+	if err != nil {
+		return err
+	}
+	const end = len(crdt.ReplicaID{}) + 8 + 32
+	seq := uint64(1)
+	if len(b) == end {
+		r.Before = [32]byte(b[end-32:])
+		if crdt.ReplicaID(b) == t.Replica {
+			seq = binary.BigEndian.Uint64(b[len(crdt.ReplicaID{}):]) + 1
+		}
+	}
+	at := auditRef(t.Replica, seq)
+	r.Time = time.UnixMilli(int64(t.Time >> 16))
+	value, err := r.encode(at.ID())
+	if err != nil {
+		return err
+	}
+	t.SetKey(metaAudit, append(at.ID(), r.Hash[:]...))
+	return t.Put(at, fieldRecord, value)
+}
+
+// auditRecordOf describes the change of an entity from was to is. A record without an Action is not to be logged.
+func auditRecordOf(r ref, was, is *entity) AuditRecord {
+	k := kindOf(r)
+	if k.flags&unaudited != 0 {
+		return AuditRecord{}
+	}
+	rec := AuditRecord{Level: AuditSecurity, Action: "change", Object: cmp.Or(titleOf(r, is), titleOf(r, was)), Changes: fieldChanges(r, was, is)}
+	switch {
+	case is.Alive() && !was.Alive():
+		rec.Action = "add"
+	case was.Alive() && !is.Alive():
+		rec.Action = "remove"
+	}
+	if k.audit != nil {
+		k.audit(&rec, r.ID(), was, is)
+	}
+	rec.Object = strings.Join(strings.Fields(r.Kind()+" "+rec.Object+" "+publicRef(r).ID), " ")
+	return rec
+}
+
+// dropIfUnchanged is the kind.audit that drops the record of an entity that was rewritten with the same values.
+func dropIfUnchanged(rec *AuditRecord, _ []byte, _, _ *entity) {
+	if rec.Action == "change" && len(rec.Changes) == 0 {
+		rec.Action = ""
+	}
+}
+
+// fieldChanges lists the fields that differ.
+func fieldChanges(r ref, was, is *entity) (all []FieldChange) {
+	fields := make([]string, 0, 16)
+	for _, e := range []*entity{was, is} {
+		for i := range e.Cells {
+			fields = append(fields, e.Cells[i].Field)
+		}
+	}
+	slices.Sort(fields)
+	for _, f := range slices.Compact(fields) {
+		a, b := was.Get(f), is.Get(f)
+		if f == "" || hasFlag(r, f, unaudited) || a != nil && b != nil && string(a.Value) == string(b.Value) {
+			continue
+		}
+		all = append(all, FieldChange{f, auditText(r, a), auditText(r, b)})
+	}
+	return all
+}
+
+func yesNo(b bool) string {
+	if b {
+		return "yes"
+	}
+	return "no"
+}
+
+// auditText returns a value as the audit log shows it: "" for none, "set" for secrets, unknown fields and binary
+// data.
+func auditText(r ref, c *cell) string {
+	if c == nil || len(c.Value) == 0 {
+		return ""
+	}
+	if text, ok := publicText(r, c); ok {
+		return text
+	}
+	return "set"
+}
+
+// AuditQuery selects records. Its zero value selects all.
+type AuditQuery struct {
+	Since, Until time.Time // inclusive; zero: no limit
+	Security     bool      // only records of level AuditSecurity
+	Last         int       // only the newest Last records; 0: all
+}
+
+// SearchAudit returns the matching records, sorted by time, origin, run and seq. It omits altered records, which VerifyAudit
+// reports. It scans all records, because a clock correction breaks the time order of a chain, but decodes and keeps few more
+// than it returns.
+func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
+	trim := func() {
+		slices.SortFunc(found, compareAuditRecords)
+		if q.Last > 0 && len(found) > q.Last {
+			found = slices.Delete(found, 0, len(found)-q.Last)
+			q.Since = found[0].Time
+		}
+	}
+	err = s.View(func(txn snapshot) error {
+		prefix := append(crdt.KeyAt(crdt.AtEntity, crdt.KindPrefix(kindAudit)), byte(auditIDSize))
+		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true}) // newest first, so that trim raises q.Since early
+		defer it.Close()
+		for it.Seek(slices.Concat(prefix, bytes.Repeat([]byte{0xff}, auditIDSize))); it.Valid(); it.Next() {
+			err := it.Item().Value(func(b []byte) error {
+				if e, err := crdt.DecodeEntity(b); err == nil && e.Generation() == 0 { // else altered, or deleted by CutAudit
+					found = q.appendIfWanted(found, it.Item().Key()[len(prefix):], e.Value(fieldRecord))
+				}
+				return nil
+			})
+			if err != nil {
+				return fmt.Errorf("read audit: %w", err)
+			}
+			if q.Last > 0 && len(found)/2 >= q.Last {
+				trim()
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	trim()
+	return found, nil
+}
+
+func compareAuditRecords(a, b AuditRecord) int {
+	return cmp.Or(a.Time.Compare(b.Time), bytes.Compare(a.Origin[:], b.Origin[:]), cmp.Compare(a.Run, b.Run), cmp.Compare(a.Seq, b.Seq))
+}
+
+// appendIfWanted appends the record with the given ID and cell value to found if it matches q.
+func (q *AuditQuery) appendIfWanted(found []AuditRecord, id, value []byte) []AuditRecord {
+	outside := func(t time.Time) bool { return t.Before(q.Since) || !q.Until.IsZero() && t.After(q.Until) }
+	if t, ok := peekAuditTime(value); ok && outside(t) {
+		return found
+	}
+	r, err := decodeAuditRecord(id, value)
+	if err != nil || outside(r.Time) || q.Security && r.Level != AuditSecurity {
+		return found
+	}
+	return append(found, r)
+}
+
+// peekAuditTime returns the time of an encoded record without decoding the rest or checking the hash.
+func peekAuditTime(value []byte) (time.Time, bool) {
+	const start = len(AuditRecord{}.Hash) + 1                                // after the CBOR map header
+	ms, ok := bytes.CutPrefix(value[min(start, len(value)):], []byte{1, 27}) // key 1, a number of 8 bytes
+	if !ok || len(ms) < 8 {
+		return time.Time{}, false
+	}
+	return time.UnixMilli(int64(binary.BigEndian.Uint64(ms))), true
 }

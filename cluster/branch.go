@@ -2,13 +2,21 @@ package cluster
 
 import (
 	"cmp"
+	"context"
+	"errors"
 	"fmt"
+	"maps"
+	"math"
 	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
+	"sync/atomic"
 
 	"github.com/gaissmai/bart"
+
+	"gatemesh/cluster/crdt"
 )
 
 // A branch is a device with networks behind it. Prefixes may nest, see Ranges. Duplicate prefixes are rejected on write, but a
@@ -241,4 +249,308 @@ func (t *branchTable) mappedLAN(p netip.Prefix) (Branch, netip.Prefix, bool) {
 		}
 	}
 	return Branch{}, netip.Prefix{}, false
+}
+
+// BranchNetwork is a network behind a device. Its text is PREFIX, or PREFIX=LAN if it is mapped.
+type BranchNetwork struct {
+	Prefix netip.Prefix // as the cluster sees it
+	LAN    netip.Prefix // the hosts' real addresses, which gateways map to Prefix; zero if not mapped
+}
+
+func (n BranchNetwork) String() string {
+	if n.LAN.IsValid() {
+		return n.Prefix.String() + "=" + n.LAN.String()
+	}
+	return n.Prefix.String()
+}
+
+// Local returns the hosts' real addresses.
+func (n BranchNetwork) Local() netip.Prefix { return cmp.Or(n.LAN, n.Prefix) }
+
+// BranchPrefixesOf returns the Prefix of each network.
+func BranchPrefixesOf(networks []BranchNetwork) (all []netip.Prefix) {
+	for _, n := range networks {
+		all = append(all, n.Prefix)
+	}
+	return all
+}
+
+// Unmapped converts prefixes to networks without a mapping. It returns nil for nil.
+func Unmapped(prefixes []netip.Prefix) []BranchNetwork {
+	if prefixes == nil {
+		return nil
+	}
+	all := make([]BranchNetwork, len(prefixes))
+	for i, p := range prefixes {
+		all[i].Prefix = p
+	}
+	return all
+}
+
+// maxMapped limits the mapped networks of one device. The engine scans them for each packet.
+const maxMapped = 16
+
+// unfitMapping returns why the network's mapping is invalid, or "" if it is valid or absent. own is all networks of the device.
+func (n BranchNetwork) unfitMapping(own []BranchNetwork, obstacles []obstacle) string {
+	switch {
+	case !n.LAN.IsValid():
+		return ""
+	case n.LAN.Bits() != n.Prefix.Bits() || n.LAN.Addr().Is4() != n.Prefix.Addr().Is4():
+		return fmt.Sprintf("cannot be mapped to %s, which has another size", n.LAN)
+	case len(filter(own, func(o BranchNetwork) bool { return o.LAN.IsValid() })) > maxMapped:
+		return fmt.Sprintf("cannot be mapped: the device has more than %d mapped networks", maxMapped)
+	case n.LAN == n.Prefix.Masked():
+		return "is mapped to itself"
+	case unfitPrefix(n.LAN) != "":
+		return fmt.Sprintf("cannot be mapped to %s, which %s", n.LAN, unfitPrefix(n.LAN))
+	}
+	for _, o := range obstacles {
+		if o.isPool && o.prefix.Overlaps(n.LAN) { // the router's own address would be translated
+			return fmt.Sprintf("cannot be mapped to %s, which %s", n.LAN, o.reason)
+		}
+	}
+	for _, o := range own {
+		if o != n && (n.LAN.Overlaps(o.Prefix) || n.LAN.Overlaps(o.LAN) || n.Prefix.Overlaps(o.Prefix)) {
+			return fmt.Sprintf("cannot be mapped to %s: the device also has %s", n.LAN, o)
+		}
+	}
+	return ""
+}
+
+func joinNetworks(networks []BranchNetwork) string {
+	texts := make([]string, len(networks))
+	for i, n := range networks {
+		texts[i] = n.String()
+	}
+	return strings.Join(texts, " ")
+}
+
+// splitNetworks is the inverse of joinNetworks. It skips malformed words.
+func splitNetworks(value []byte) (all []BranchNetwork) {
+	for word := range strings.FieldsSeq(string(value)) {
+		first, second, mapped := strings.Cut(word, "=")
+		prefix, err1 := netip.ParsePrefix(first)
+		lan, err2 := netip.ParsePrefix(second)
+		if err1 == nil && (!mapped || err2 == nil) {
+			all = append(all, BranchNetwork{prefix, lan})
+		}
+	}
+	return all
+}
+
+// KindBranch is the Ref.Kind that notifies subscribers of a changed name or prefixes in [Store.Branches]. The device's own Ref
+// is always sent too, even if the device itself did not change. Nothing is stored under this kind.
+const KindBranch = "branch"
+
+var _ = declare(kind{name: KindBranch, Kind: crdt.Kind{IDSize: len(Key{})}, idText: keyID})
+
+// branchIndex is the in-memory index of branches, built by loadBranches.
+type branchIndex struct {
+	table   atomic.Pointer[branchTable]
+	writing chan struct{} // capacity 1: held from the check of new networks until they are written
+
+	mu     sync.Mutex // guards claims, which only the committer changes
+	claims map[Key]branchClaim
+}
+
+// Branches returns all devices that claim networks, including disabled ones, sorted by name. It does no I/O. The slices are
+// shared and must not be modified. See KindBranch for change notifications.
+func (s *Store) Branches() []Branch { return s.branches.table.Load().all }
+
+// BranchPrefixes returns the Prefixes of all branches, oldest claim first, and the Reserved prefixes of the same state. The
+// slices are shared and must not be modified.
+func (s *Store) BranchPrefixes() (usable, reserved []netip.Prefix) {
+	t := s.branches.table.Load()
+	return t.prefixes, t.reserved
+}
+
+// Branch returns a device's entry in Branches, or the zero value. It does no I/O.
+func (s *Store) Branch(key Key) Branch { return s.branches.table.Load().byKey[key] }
+
+// BranchAt returns the key of the branch to which an address is routed. It is cheap enough for the packet path.
+func (s *Store) BranchAt(a netip.Addr) (Key, bool) { return s.branches.table.Load().holders.Lookup(a) }
+
+// BranchID is like BranchAt, but returns the key as a string for quotas, or "".
+func (s *Store) BranchID(a netip.Addr) string {
+	if key, ok := s.BranchAt(a); ok {
+		return string(key[:])
+	}
+	return ""
+}
+
+// loadBranches builds the branch table from the claims that loadDevices recorded.
+func (s *Store) loadBranches() (err error) {
+	s.branches.writing = make(chan struct{}, 1)
+	s.branches.table.Store(&branchTable{})
+	if len(s.branches.claims) > 0 {
+		_, err = s.settleBranches()
+	}
+	return err
+}
+
+// note records the claim of a device, and reports whether it has changed.
+func (x *branchIndex) note(key Key, e *entity) bool {
+	was, is := x.claims[key], branchClaimOf(key, e)
+	if was.name == is.name && was.since == is.since && slices.Equal(was.networks, is.networks) {
+		return false
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if x.claims[key] = is; len(is.networks) == 0 {
+		delete(x.claims, key)
+	}
+	return true
+}
+
+// follow records the claims changed by a commit, and reports whether the branch table must be rebuilt.
+func (x *branchIndex) follow(changes []crdt.ChangedEntity) (stale bool) {
+	for _, c := range changes {
+		switch r, kind := c.Ref, c.Ref.Kind(); {
+		case isDevice(r):
+			stale = x.note(Key(r.ID()), c.Shown) || stale
+		case len(x.claims) == 0:
+		case kind == KindNetwork, kind == kindGateway, kind == kindAdmission, r == settingRef(SettingPool), r == settingRef(settingULA):
+			stale = true
+		}
+	}
+	return stale
+}
+
+// settleBranches rebuilds and publishes the branch table, and returns the devices whose entries changed.
+func (s *Store) settleBranches() (changed []Key, err error) {
+	obstacles, err := s.branchObstacles(NetworkEdits{})
+	if err != nil {
+		return nil, err
+	}
+	is := settleBranches(slices.Collect(maps.Values(s.branches.claims)), obstacles)
+	was := s.branches.table.Swap(is)
+	for _, b := range slices.Concat(was.all, is.all) {
+		old, now := was.byKey[b.Key], is.byKey[b.Key]
+		if old.Name != now.Name || !slices.Equal(old.Prefixes, now.Prefixes) || !slices.Equal(old.Networks, now.Networks) ||
+			!slices.Equal(old.Mapped, now.Mapped) || !slices.Equal(old.Reserved(), now.Reserved()) {
+			changed = append(changed, b.Key)
+		}
+	}
+	return changed, nil
+}
+
+// publishBranches rebuilds the branch table after a commit, and returns the refs of the changed branches.
+func (s *Store) publishBranches() (changed []Ref) {
+	keys, err := s.settleBranches()
+	if err != nil && !errors.Is(err, ErrClosed) {
+		s.log.Error("settle the networks behind devices", "err", err)
+	}
+	for _, key := range keys {
+		changed = append(changed, publicRef(deviceRef(key)), publicRef(crdt.RefOf(KindBranch, key[:])))
+	}
+	return changed
+}
+
+// branchObstacles returns the ranges that take precedence over branches, in the committed state with edits applied.
+func (s *Store) branchObstacles(edits NetworkEdits) ([]obstacle, error) {
+	pool, err1 := s.Pool()
+	if errors.Is(err1, ErrNoPool) { // the pool has not been replicated yet
+		err1 = nil
+	}
+	gateways, err2 := s.Gateways()
+	networks, _, err3 := s.networksAfter(edits)
+	if errors.Is(err3, ErrNoPool) {
+		err3 = nil
+	}
+	return slices.Concat(poolObstacles(pool), networkObstacles(networks), gatewayObstacles(gateways, networks)), cmp.Or(err1, err2, err3)
+}
+
+// claimsNetworks reports whether an edit assigns networks that must be checked. Imported networks are not checked.
+func (e DeviceEdit) claimsNetworks() bool {
+	return e.New != nil && !e.imported && len(e.New.Networks) > 0 && (e.Old == nil || e.New.ChangesNetworks(e.Old))
+}
+
+// claiming calls write if CheckBranches accepts c. It serializes local claims, so that only one of two requests for a network
+// succeeds.
+func (s *Store) claiming(ctx context.Context, c Change, write func() error) error {
+	if !slices.ContainsFunc(c.Devices, DeviceEdit.claimsNetworks) {
+		return write()
+	}
+	select {
+	case s.branches.writing <- struct{}{}:
+		defer func() { <-s.branches.writing }()
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	c.Networks.Force = true // the transaction checks that branches stay routed
+	if err := s.CheckBranches(c.Devices, c.Settings, c.Networks); err != nil {
+		return err
+	}
+	return write()
+}
+
+// CheckBranches reports whether Apply would reject the networks that edits assign to devices, after networks is applied; the
+// error is a *BranchError or a *LimitError. Unless networks.Force is set, it returns a *NetworkError if a remaining branch would
+// no longer be routed. It writes nothing.
+func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, networks NetworkEdits) error {
+	claiming := filter(edits, DeviceEdit.claimsNetworks)
+	mustStay := len(networks.Put)+len(networks.Remove) > 0 && !networks.Force
+	if len(claiming) == 0 && !mustStay {
+		return nil
+	}
+	obstacles, err := s.branchObstacles(networks)
+	if err != nil {
+		return err
+	}
+	if prefix, err := ParsePool(string(settings[SettingPool])); err == nil {
+		obstacles = append(obstacles, poolObstacles(Pool{Prefixes: []netip.Prefix{prefix}})...)
+	}
+	claims := s.branches.claimsAfter(edits)
+	table := settleBranches(claims, obstacles)
+	for _, e := range claiming {
+		if n := len(e.New.Networks); n > MaxNetworks {
+			return &LimitError{What: fmt.Sprintf("number of networks of device %q", e.New.Name), Got: n, Max: MaxNetworks}
+		}
+		for _, network := range e.New.Networks {
+			if reason := unfitPrefix(network.Prefix); reason != "" { // settleBranches ignores host bits
+				return &BranchError{e.New.Name, network.Prefix, reason}
+			}
+		}
+		if unusable := table.byKey[e.New.Key].Unusable; len(unusable) > 0 {
+			return unusable[0]
+		}
+	}
+	if !mustStay {
+		return nil
+	}
+	before, err1 := s.NetworksWithoutRoutes()
+	obstaclesBefore, err2 := s.branchObstacles(NetworkEdits{})
+	return cmp.Or(err1, err2, checkBranchesStay(settleBranches(claims, obstaclesBefore), before, obstacles))
+}
+
+// claimsAfter returns all claims as edits would leave them.
+func (x *branchIndex) claimsAfter(edits []DeviceEdit) []branchClaim {
+	x.mu.Lock()
+	claims := maps.Clone(x.claims)
+	x.mu.Unlock()
+	for _, e := range edits {
+		switch {
+		case e.Old != nil && (e.New == nil || e.New.ChangesNetworks(e.Old)):
+			delete(claims, e.Old.Key)
+		case e.Old == nil && claims[e.New.Key].name == e.New.Name: // a retried request
+			delete(claims, e.New.Key)
+		}
+	}
+	all := slices.Collect(maps.Values(claims))
+	for _, e := range filter(edits, DeviceEdit.claimsNetworks) {
+		all = append(all, branchClaim{e.New.Key, e.New.Name, e.New.Networks, math.MaxUint64})
+	}
+	return all
+}
+
+// ImportedBranches returns the branches that the import would create in an empty cluster. If two devices claim the same prefix,
+// the store may pick a different winner.
+func (im *Import) ImportedBranches() []Branch {
+	var claims []branchClaim
+	for _, d := range im.Devices {
+		if len(d.Networks) > 0 {
+			claims = append(claims, branchClaim{key: d.Key, name: d.Name, networks: d.Networks})
+		}
+	}
+	return settleBranches(claims, poolObstacles(im.Pool)).all
 }

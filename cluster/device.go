@@ -237,3 +237,337 @@ func (s *Store) findKeys(text string) (keys []Key, err error) {
 	})
 	return keys, err
 }
+
+// Key is a WireGuard public key.
+type Key = [32]byte
+
+// KeyString returns the key as WireGuard's tools write it: 44 characters of base64.
+func KeyString(k Key) string { return base64.StdEncoding.EncodeToString(k[:]) }
+
+// ParseKey reads a key in the form of KeyString. It returns an error that wraps ErrInvalidKey for any other text, and
+// for points of low order, with which no handshake can succeed (RFC 7748, section 6.1).
+func ParseKey(s string) (Key, error) {
+	b, err := base64.StdEncoding.Strict().DecodeString(s)
+	if err != nil || len(b) != 32 || len(s) != 44 {
+		return Key{}, fmt.Errorf("%w: want 44 characters of base64", ErrInvalidKey)
+	}
+	k := Key(b)
+	if err := validKey(k); err != nil {
+		return Key{}, err
+	}
+	return k, nil
+}
+
+// lowOrder are the u-coordinates below 2^255 of the points of low order, of the curve and its
+// twist, little-endian: 0, 1, the two of order 8, p-1, p and p+1 (as libsodium has them).
+var lowOrder = [...]Key{
+	{},
+	{0: 1},
+	{
+		0xe0, 0xeb, 0x7a, 0x7c, 0x3b, 0x41, 0xb8, 0xae, 0x16, 0x56, 0xe3, 0xfa, 0xf1, 0x9f, 0xc4, 0x6a,
+		0xda, 0x09, 0x8d, 0xeb, 0x9c, 0x32, 0xb1, 0xfd, 0x86, 0x62, 0x05, 0x16, 0x5f, 0x49, 0xb8, 0x00,
+	},
+	{
+		0x5f, 0x9c, 0x95, 0xbc, 0xa3, 0x50, 0x8c, 0x24, 0xb1, 0xd0, 0xb1, 0x55, 0x9c, 0x83, 0xef, 0x5b,
+		0x04, 0x44, 0x5c, 0xc4, 0x58, 0x1c, 0x8e, 0x86, 0xd8, 0x22, 0x4e, 0xdd, 0xd0, 0x9f, 0x11, 0x57,
+	},
+	nearPrime(0xec), nearPrime(0xed), nearPrime(0xee),
+}
+
+// nearPrime returns 2^255 - 256 + low.
+func nearPrime(low byte) (k Key) {
+	for i := range k {
+		k[i] = 0xff
+	}
+	k[0], k[31] = low, 0x7f
+	return k
+}
+
+// validKey rejects points of low order. Multiplied by an X25519 scalar, which is a multiple of the cofactor, they
+// give zero; no other point does.
+func validKey(k Key) error {
+	k[31] &= 0x7f // X25519 ignores this bit
+	if slices.Contains(lowOrder[:], k) {
+		return fmt.Errorf("%w: point of low order", ErrInvalidKey)
+	}
+	return nil
+}
+
+// Each address of a device is a field: fieldIPv4 and fieldIPv6 for the first of a family, "ip4/2" and so on for more. A missing
+// cell has not been replicated yet; an empty cell means that the device has no such address.
+const (
+	fieldIPv4     = "ip4"      // 4 bytes
+	fieldIPv6     = "ip6"      // 16 bytes
+	fieldNetworks = "networks" // BranchNetworks, separated by spaces; see also sinceMark
+)
+
+// families are the fields of a device's first addresses.
+var families = [...]string{fieldIPv4, fieldIPv6}
+
+// MaxNetworks is the maximum number of networks behind one device.
+const MaxNetworks = 1024
+
+const maxAddresses = 16 // per device; also limits the gateways' own addresses
+
+var tooManyAddresses = fmt.Sprintf("is beyond the %d that a device can have", maxAddresses)
+
+// familyOf returns the field of the first address of a's family.
+func familyOf(a netip.Addr) string {
+	if a.Is4() {
+		return fieldIPv4
+	}
+	return fieldIPv6
+}
+
+func isAddressField(field string) bool {
+	family, _, _ := strings.Cut(field, "/")
+	return family == fieldIPv4 || family == fieldIPv6
+}
+
+// addressFields returns the address fields for which a device has cells, IPv4 first. e may be nil.
+func addressFields(e *entity) (fields []string) {
+	if e == nil {
+		return nil
+	}
+	for i := range e.Cells {
+		if isAddressField(e.Cells[i].Field) {
+			fields = append(fields, e.Cells[i].Field)
+		}
+	}
+	return fields
+}
+
+// addressOf returns the address in a field of a device. It is invalid if the device is deleted or the field holds no address.
+func addressOf(e *entity, field string) netip.Addr {
+	a, ok := netip.AddrFromSlice(e.Value(field))
+	if !ok || !e.Alive() || !strings.HasPrefix(field, familyOf(a)) {
+		return netip.Addr{}
+	}
+	return a
+}
+
+// addressesOf returns all addresses that a device claims, IPv4 first.
+func addressesOf(e *entity) (all []netip.Addr) {
+	for i := range e.Cells {
+		if field := e.Cells[i].Field; isAddressField(field) {
+			if a := addressOf(e, field); a.IsValid() && !slices.Contains(all, a) {
+				all = append(slices.Grow(all, max(1, len(families)-len(all))), a)
+			}
+		}
+	}
+	return all
+}
+
+// claimOf returns the cell by which a device claims an address, or nil.
+func claimOf(e *entity, a netip.Addr) *cell {
+	for _, field := range addressFields(e) {
+		if addressOf(e, field) == a {
+			return e.Get(field)
+		}
+	}
+	return nil
+}
+
+// omitsAddress reports whether an address field is deliberately empty.
+func omitsAddress(e *entity, field string) bool {
+	c := e.Get(field)
+	return c != nil && len(c.Value) == 0
+}
+
+// misses reports whether a device lacks an address that it should have.
+func misses(e *entity, family string) bool {
+	return !addressOf(e, family).IsValid() && !omitsAddress(e, family)
+}
+
+// isExact computes Device.Exact.
+func isExact(e *entity) bool {
+	return slices.ContainsFunc(families[:], func(f string) bool { return omitsAddress(e, f) || len(e.Value(f+"/2")) > 0 })
+}
+
+// addressCells returns the fields that give a device the desired addresses and networks. e is the device, or nil for a new one.
+func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
+	fields, count := map[string][]byte{}, map[string]int{}
+	if w.Exact {
+		for _, field := range append(addressFields(e), families[:]...) {
+			fields[field] = []byte{}
+		}
+	}
+	for _, a := range w.Addresses {
+		field := familyOf(a)
+		if count[field]++; count[field] > 1 {
+			field += "/" + strconv.FormatInt(int64(count[field]), 36) // one digit, so that the fields sort
+		}
+		fields[field] = a.AsSlice()
+	}
+	for _, field := range addressFields(e) {
+		if fields[field] == nil && count[field[:len(fieldIPv4)]] > 0 {
+			fields[field] = []byte{} // the addresses of a family are replaced together
+		}
+	}
+	var has []BranchNetwork
+	if e != nil {
+		has = splitNetworks(e.Value(fieldNetworks))
+	}
+	if w.Networks != nil && !slices.Equal(w.Networks, has) { // an unchanged claim keeps its age
+		fields[fieldNetworks] = []byte(joinNetworks(w.Networks))
+	}
+	return fields
+}
+
+// ChangesAddresses reports whether d would gain or lose an address.
+func (w *DesiredDevice) ChangesAddresses(d *Device) bool {
+	return len(w.Addresses)+len(w.keeps(d)) != len(d.Addresses) ||
+		slices.ContainsFunc(w.Addresses, func(a netip.Addr) bool { return !slices.Contains(d.Addresses, a) })
+}
+
+// ChangesNetworks reports whether applying w would change the networks of d.
+func (w *DesiredDevice) ChangesNetworks(d *Device) bool {
+	return w.Networks != nil && !slices.Equal(w.Networks, d.Networks)
+}
+
+// keyList is the value of an index entry: device keys, sorted, without duplicates.
+type keyList []Key
+
+func decodeKeys(b []byte) keyList {
+	l := make(keyList, 0, len(b)/len(Key{}))
+	for k := range slices.Chunk(b, len(Key{})) {
+		if len(k) == len(Key{}) {
+			l = append(l, Key(k))
+		}
+	}
+	return l
+}
+
+func (l keyList) encode() []byte {
+	b := make([]byte, 0, len(l)*len(Key{}))
+	for _, k := range l {
+		b = append(b, k[:]...)
+	}
+	return b
+}
+
+func compareKeys(a, b Key) int { return bytes.Compare(a[:], b[:]) }
+
+func nameKey(name string) []byte { return crdt.KeyAt(atName, name) }
+
+func addressKey(a netip.Addr) []byte { return crdt.KeyAt(atAddress, a.AsSlice()) }
+
+func addressConflictKey(a netip.Addr) []byte {
+	return crdt.KeyAt(atAddressConflict, a.AsSlice())
+}
+
+func missingAddressKey(k Key) []byte { return crdt.KeyAt(atMissingAddress, k[:]) }
+
+// missesAddress reports whether a device lacks an address of a family.
+func missesAddress(e *entity) bool {
+	return e.Alive() && slices.ContainsFunc(families[:], func(f string) bool { return misses(e, f) })
+}
+
+// reindex updates the index entries and the number of devices after a device changed.
+func (t *tx) reindex(r ref) error {
+	key := Key(r.ID())
+	was, is := t.Before(r), t.Shown(r)
+	if was.Alive() != is.Alive() {
+		n, err := crdt.ReadNumber(t, metaDevices)
+		if err != nil {
+			return err
+		}
+		if is.Alive() {
+			n++
+		} else {
+			n--
+			t.DeleteKey(timestampKey(key))
+		}
+		t.SetNumber(metaDevices, n)
+	}
+	if err := t.reindexName(key, was, is); err != nil {
+		return err
+	}
+	if err := t.reindexAddresses(key, addressesOf(was), addressesOf(is)); err != nil {
+		return err
+	}
+	switch missing := missesAddress(is); {
+	case missing == missesAddress(was):
+	case missing:
+		t.SetKey(missingAddressKey(key), []byte{})
+	default:
+		t.DeleteKey(missingAddressKey(key))
+	}
+	return nil
+}
+
+func (t *tx) reindexName(key Key, was, is *entity) error {
+	if was.Alive() == is.Alive() && bytes.Equal(was.Value(fieldName), is.Value(fieldName)) {
+		return nil
+	}
+	if was.Alive() {
+		if _, err := t.removeFromIndex(nameKey(string(was.Value(fieldName))), key); err != nil {
+			return err
+		}
+	}
+	if is.Alive() {
+		if _, err := t.addToIndex(nameKey(string(is.Value(fieldName))), key); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// reindexAddresses updates the devices of each address and the list of address conflicts. Devices that share an address
+// count as changed, since another one may own it now.
+func (t *tx) reindexAddresses(key Key, was, is []netip.Addr) error {
+	if slices.Equal(was, is) {
+		return nil
+	}
+	for _, a := range slices.Concat(was, is) {
+		update, released := t.addToIndex, !slices.Contains(is, a)
+		if released {
+			update = t.removeFromIndex
+		}
+		claims, err := update(addressKey(a), key)
+		if err != nil {
+			return err
+		}
+		if len(claims) > 1 {
+			t.SetKey(addressConflictKey(a), []byte{})
+		} else if released { // only a release can end a conflict
+			t.DeleteKey(addressConflictKey(a))
+		}
+		for _, k := range claims {
+			if _, err := t.Entity(deviceRef(k)); err != nil {
+				return err
+			}
+			t.Touch(deviceRef(k))
+		}
+	}
+	return nil
+}
+
+// addToIndex adds a key to an index entry and returns the entry.
+func (t *tx) addToIndex(at []byte, key Key) (keyList, error) {
+	b, err := t.Get(at)
+	if err != nil {
+		return nil, err
+	}
+	l := decodeKeys(b)
+	if i, ok := slices.BinarySearchFunc(l, key, compareKeys); !ok {
+		l = slices.Insert(l, i, key)
+	}
+	t.SetKey(at, l.encode())
+	return l, nil
+}
+
+// removeFromIndex removes a key from an index entry and returns the rest.
+func (t *tx) removeFromIndex(at []byte, key Key) (keyList, error) {
+	b, err := t.Get(at)
+	if err != nil {
+		return nil, err
+	}
+	l := slices.DeleteFunc(decodeKeys(b), func(k Key) bool { return k == key })
+	if len(l) == 0 {
+		t.DeleteKey(at)
+	} else {
+		t.SetKey(at, l.encode())
+	}
+	return l, nil
+}

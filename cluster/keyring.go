@@ -3,8 +3,16 @@ package cluster
 import (
 	"bytes"
 	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
 	"slices"
+	"strings"
 	"time"
+
+	"gatemesh/cluster/crdt"
 )
 
 // KeyKind is the purpose of a key that all gateways share.
@@ -161,4 +169,414 @@ func (r *Keyring) waitingFor(keys []SharedKey, old int, members []GatewayID, pre
 	}
 	slices.SortFunc(waits, func(a, b GatewayID) int { return bytes.Compare(a[:], b[:]) })
 	return slices.Compact(waits)
+}
+
+// A shared key is an entity of kind "key", whose ID is a hash of the secret. To delete the secret permanently, a cell of higher
+// rank overwrites it; the ID remains. A cluster's first keys are stored as settings. Each member reports its key status in an
+// entity of kind "ring", which only that member writes.
+const (
+	kindKey        = "key"
+	kindKeyStatus  = "ring"
+	fieldSecret    = "secret"  // rank 0: the key; rank 1: deleted
+	fieldSkipped   = "behind/" // followed by the ID of a member in SharedKey.Skipped
+	fieldKeyStatus = "ring"
+
+	// maxGeneration limits a key's generation, and maxGenerationStep its distance from the previous one. Keys beyond these
+	// limits are ignored, because they could exhaust the generations.
+	maxGeneration     = 1 << 30 // fits the int of a 32-bit system
+	maxGenerationStep = 1000
+
+	// MaxKeys limits how many keys of a kind are valid at a time. When a partition heals there may be more.
+	MaxKeys = 8
+)
+
+var (
+	// Keys are sent last: a gateway that received a new key before the eviction that caused it would forward it to the evicted
+	// gateway.
+	_ = declare(kind{
+		name: kindKey, Kind: crdt.Kind{SendLast: true}, automatic: true, audit: auditKey,
+		fields: []field{{name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"}},
+	})
+	_ = declare(kind{name: kindKeyStatus, flags: unaudited | unreviewed, automatic: true})
+)
+
+func auditKey(rec *AuditRecord, id []byte, was, is *entity) {
+	k, gone, _ := decodeSharedKey(id, is)
+	switch rec.Object = string(k.Kind); {
+	case gone:
+		rec.Action, rec.Changes = "remove", nil
+	case was.Get(fieldSecret) != nil:
+		rec.Action = "force"
+	default:
+		rec.Action, rec.Changes = "rotate", nil
+	}
+}
+
+// firstKeys names the settings that hold a cluster's first keys.
+var firstKeys = map[KeyKind]string{GossipKey: "gossip", JoinKey: "key", WireGuardKey: "wireguard"}
+
+// KeyID identifies a shared key. It is not secret.
+type KeyID [16]byte
+
+func (id KeyID) String() string { return hex.EncodeToString(id[:]) }
+
+// KeyIDOf returns the ID of a secret.
+func KeyIDOf(kind KeyKind, secret [32]byte) KeyID {
+	h := sha256.New()
+	h.Write([]byte("gatemesh key id v1\x00" + string(kind) + "\x00"))
+	h.Write(secret[:])
+	return KeyID(h.Sum(nil)[:16])
+}
+
+func keyRef(id KeyID) ref          { return crdt.RefOf(kindKey, id[:]) }
+func keyStatusRef(n GatewayID) ref { return crdt.RefOf(kindKeyStatus, n[:]) }
+
+// wireKey is the value of fieldSecret in CBOR. A deleted key has only the kind.
+type wireKey struct {
+	Kind           string `cbor:"1,keyasint"`
+	Secret         []byte `cbor:"2,keyasint,omitempty"`
+	Generation     uint64 `cbor:"3,keyasint,omitempty"`
+	Made           int64  `cbor:"4,keyasint,omitempty"` // Unix milliseconds
+	By             []byte `cbor:"5,keyasint,omitempty"`
+	Urgent         bool   `cbor:"6,keyasint,omitempty"`
+	KnownEvictions []byte `cbor:"7,keyasint,omitempty"` // hash of the evictions that its creator knew
+}
+
+// wireKeyStatus is a KeyStatus in CBOR.
+type wireKeyStatus struct {
+	Kind    string   `cbor:"1,keyasint"`
+	Accepts [][]byte `cbor:"2,keyasint"`
+	Uses    []byte   `cbor:"3,keyasint"`
+}
+
+// decodeSharedKey reads a key. gone says that it was deleted, ok is false if it is malformed.
+func decodeSharedKey(id []byte, e *entity) (k SharedKey, gone, ok bool) {
+	c := e.Get(fieldSecret)
+	var w wireKey
+	if c == nil || len(id) != len(KeyID{}) || decoder.Unmarshal(c.Value, &w) != nil {
+		return k, false, false
+	}
+	k = SharedKey{ID: KeyID(id), Kind: KeyKind(w.Kind)}
+	if c.Rank > 0 {
+		return k, true, true
+	}
+	if len(w.Secret) != len(k.Secret) || len(w.By) != len(GatewayID{}) || w.Generation == 0 || w.Generation > maxGeneration {
+		return k, false, false
+	}
+	k.Secret, k.By = [32]byte(w.Secret), GatewayID(w.By)
+	k.Generation, k.Made, k.Urgent, k.knownEvictions = w.Generation, time.UnixMilli(w.Made).UTC(), w.Urgent, w.KnownEvictions
+	for i := range e.Cells {
+		text, cut := strings.CutPrefix(e.Cells[i].Field, fieldSkipped)
+		if n, err := ParseNode(text); cut && err == nil {
+			k.Skipped = append(k.Skipped, n)
+		}
+	}
+	return k, false, KeyIDOf(k.Kind, k.Secret) == k.ID
+}
+
+// decodeKeyStatus decodes a member's key status. It returns nil for malformed data.
+func decodeKeyStatus(e *entity) map[KeyKind]KeyStatus {
+	var ws []wireKeyStatus
+	if decoder.Unmarshal(e.Value(fieldKeyStatus), &ws) != nil {
+		return nil
+	}
+	all := map[KeyKind]KeyStatus{}
+	for _, w := range ws {
+		var h KeyStatus
+		for _, b := range w.Accepts {
+			if len(b) == len(KeyID{}) {
+				h.Accepts = append(h.Accepts, KeyID(b))
+			}
+		}
+		if len(w.Uses) == len(h.Uses) {
+			h.Uses = KeyID(w.Uses)
+		}
+		all[KeyKind(w.Kind)] = h
+	}
+	return all
+}
+
+// Keyring returns the shared keys and what the members report about them.
+func (s *Store) Keyring() (r Keyring, err error) {
+	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		r, err = readKeyring(txn, v)
+		return err
+	})
+	return r, err
+}
+
+// readKeyring reads the valid keys. It ignores keys written by evicted gateways or invalid members, see
+// evictionEffects.ignored, and unsafe cluster keys once there is a safe one.
+func readKeyring(s source, v *evictionEffects) (Keyring, error) {
+	r := Keyring{Former: map[KeyID]KeyKind{}, Status: map[GatewayID]map[KeyKind]KeyStatus{}}
+	err := crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
+		k, gone, ok := decodeSharedKey(id, e)
+		if !ok || k.Kind == authorityKey {
+			return nil
+		}
+		ignored, err := v.ignored(s, e.Get(fieldSecret))
+		if err != nil {
+			return err
+		}
+		switch {
+		case gone:
+			r.Former[k.ID] = k.Kind
+		case ignored && k.Kind == WireGuardKey: // configuration files may use it, and it grants no access
+			k.suspect = true
+			r.Keys = append(r.Keys, k)
+		case ignored:
+			r.retire(k)
+		default:
+			k.Safe = bytes.Equal(k.knownEvictions, v.hash())
+			r.Keys = append(r.Keys, k)
+		}
+		return nil
+	})
+	if err != nil {
+		return r, err
+	}
+	for kind, name := range firstKeys {
+		b, ok, err := readSetting(s, name)
+		if err != nil {
+			return r, err
+		}
+		if !ok || len(b) != 32 {
+			continue
+		}
+		k := SharedKey{ID: KeyIDOf(kind, [32]byte(b)), Kind: kind, Secret: [32]byte(b), Safe: v.hash() == nil}
+		if _, gone := r.Former[k.ID]; !gone {
+			r.Keys = append(r.Keys, k)
+		}
+	}
+	r.order()
+	return r, crdt.EachIn(s, kindKeyStatus, func(id []byte, e *entity) error {
+		if len(id) == len(GatewayID{}) {
+			r.Status[GatewayID(id)] = decodeKeyStatus(e)
+		}
+		return nil
+	})
+}
+
+// retire marks a key as no longer valid, with its secret still stored.
+func (r *Keyring) retire(k SharedKey) {
+	r.Former[k.ID] = k.Kind
+	r.Undeleted = append(r.Undeleted, k)
+}
+
+// order sorts the keys, newest first, and drops invalid ones.
+func (r *Keyring) order() {
+	slices.SortFunc(r.Keys, func(a, b SharedKey) int { return cmp.Compare(a.Generation, b.Generation) })
+	last := map[KeyKind]uint64{}
+	r.Keys = slices.DeleteFunc(r.Keys, func(k SharedKey) bool {
+		before, later := last[k.Kind]
+		if later && k.Generation > before+maxGenerationStep {
+			return true
+		}
+		last[k.Kind] = k.Generation
+		return false
+	})
+	covered := r.HasSafeKey(JoinKey)
+	for _, k := range r.Keys {
+		if k.Kind == JoinKey && covered && !k.Safe {
+			r.retire(k)
+		}
+	}
+	r.Keys = slices.DeleteFunc(r.Keys, func(k SharedKey) bool { return k.Kind == JoinKey && covered && !k.Safe })
+	slices.SortFunc(r.Keys, func(a, b SharedKey) int {
+		if a.newer(&b) {
+			return -1
+		}
+		return 1
+	})
+}
+
+// ReportKeys publishes which keys this gateway accepts and uses. It writes only changes.
+func (s *Store) ReportKeys(ctx context.Context, held map[KeyKind]KeyStatus) error {
+	var ws []wireKeyStatus
+	for _, kind := range KeyKinds {
+		h, ok := held[kind]
+		if !ok {
+			continue
+		}
+		w := wireKeyStatus{Kind: string(kind), Uses: h.Uses[:]}
+		slices.SortFunc(h.Accepts, func(a, b KeyID) int { return bytes.Compare(a[:], b[:]) })
+		for _, id := range h.Accepts {
+			w.Accepts = append(w.Accepts, bytes.Clone(id[:]))
+		}
+		ws = append(ws, w)
+	}
+	value, err := encoder.Marshal(ws)
+	if err != nil {
+		return fmt.Errorf("encode ring: %w", err)
+	}
+	return s.update(ctx, func(t *tx) error {
+		return t.PutChanged(keyStatusRef(s.node), map[string][]byte{fieldKeyStatus: value})
+	})
+}
+
+// maxDeletedKeys limits the keys that are deleted in one transaction.
+const maxDeletedKeys = 100
+
+// RotateKey creates a key that replaces all existing keys of its kind. urgent and behind set [SharedKey.Urgent] and
+// [SharedKey.Skipped]. It returns a *LimitError if there are already MaxKeys keys.
+func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind ...GatewayID) (k SharedKey, err error) {
+	err = s.update(ctx, func(t *tx) error {
+		v, r, err := t.keyring()
+		if err != nil {
+			return err
+		}
+		if n := len(r.Of(kind)); n >= MaxKeys {
+			return &LimitError{What: "number of " + string(kind) + " keys", Got: n + 1, Max: MaxKeys}
+		}
+		if k, err = s.newKey(&v, &r, kind, urgent); err != nil {
+			return err
+		}
+		if err := t.addKey(&k); err != nil {
+			return err
+		}
+		return t.skipMembers(k.ID, behind)
+	})
+	k.Skipped = behind
+	return k, err
+}
+
+// ReplaceUnsafeKeys creates a key of each kind that has no safe one, for example after both sides of a partition
+// evicted a gateway. It returns the new keys.
+func (s *Store) ReplaceUnsafeKeys(ctx context.Context) (made []SharedKey, err error) {
+	var ended []SharedKey
+	err = s.update(ctx, func(t *tx) error {
+		v, r, err := t.keyring()
+		if err != nil {
+			return err
+		}
+		made, ended, err = s.replaceKeys(t, &v, &r, r.KindsToReplace()...)
+		return err
+	})
+	if err == nil {
+		s.deleteSecrets(ctx, ended)
+	}
+	return made, err
+}
+
+// keyring reads the valid keys, and the evictions that they depend on.
+func (t *tx) keyring() (v evictionEffects, r Keyring, err error) {
+	if v, err = readEvictionEffects(t); err == nil {
+		r, err = readKeyring(t, &v)
+	}
+	return v, r, err
+}
+
+// replaceKeys creates an urgent key of each kind. It also returns the keys that are no longer valid; cluster keys are
+// invalid at once.
+func (s *Store) replaceKeys(t *tx, v *evictionEffects, r *Keyring, kinds ...KeyKind) (made, ended []SharedKey, err error) {
+	for _, kind := range kinds {
+		k, err := s.newKey(v, r, kind, true)
+		if err != nil {
+			return nil, nil, err
+		}
+		if err := t.addKey(&k); err != nil {
+			return nil, nil, err
+		}
+		made = append(made, k)
+		if kind == JoinKey {
+			ended = append(ended, r.Of(kind)...)
+		}
+	}
+	return made, append(ended, r.Undeleted...), nil
+}
+
+// deleteSecrets deletes the secrets of invalid keys. After a failure they stay in Keyring.Undeleted.
+func (s *Store) deleteSecrets(ctx context.Context, keys []SharedKey) {
+	if err := s.RemoveKeys(ctx, keys...); err != nil {
+		s.log.Warn("expired keys not deleted yet", "err", err)
+	}
+}
+
+// newKey generates a key that is newer than all others of its kind.
+func (s *Store) newKey(v *evictionEffects, r *Keyring, kind KeyKind, urgent bool) (SharedKey, error) {
+	k := SharedKey{Kind: kind, Made: s.now(), By: s.node, Urgent: urgent, Safe: true, knownEvictions: v.hash()}
+	for _, o := range r.Of(kind) {
+		k.Generation = max(k.Generation, o.Generation)
+	}
+	k.Generation++
+	if urgent { // a safe key is newer than unsafe ones of any generation
+		k.Generation = min(k.Generation, maxGeneration)
+	}
+	if k.Generation > maxGeneration {
+		return k, &LimitError{What: "generation of " + string(kind) + " keys", Got: maxGeneration + 1, Max: maxGeneration}
+	}
+	_, _ = rand.Read(k.Secret[:]) // never fails, crypto/rand
+	k.ID = KeyIDOf(kind, k.Secret)
+	return k, nil
+}
+
+func (t *tx) addKey(k *SharedKey) error {
+	value, err := encoder.Marshal(wireKey{
+		Kind: string(k.Kind), Secret: k.Secret[:], Generation: k.Generation, Made: k.Made.UnixMilli(), By: k.By[:],
+		Urgent: k.Urgent, KnownEvictions: k.knownEvictions,
+	})
+	if err != nil {
+		return fmt.Errorf("encode key: %w", err)
+	}
+	return t.Put(keyRef(k.ID), fieldSecret, value)
+}
+
+// SkipMembers allows keys older than id to be removed without waiting for the given members.
+func (s *Store) SkipMembers(ctx context.Context, id KeyID, members ...GatewayID) error {
+	return s.update(ctx, func(t *tx) error { return t.skipMembers(id, members) })
+}
+
+func (t *tx) skipMembers(id KeyID, members []GatewayID) error {
+	e, err := t.Entity(keyRef(id))
+	if err != nil {
+		return err
+	}
+	if _, gone, ok := decodeSharedKey(id[:], e); gone || !ok {
+		return fmt.Errorf("key %s: %w", id, ErrNotFound)
+	}
+	for _, m := range members {
+		if e.Get(fieldSkipped+m.String()) != nil {
+			continue
+		}
+		if err := t.Put(keyRef(id), fieldSkipped+m.String(), nil); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// RemoveKeys deletes keys for good, in as many transactions as needed. It skips keys that are no longer valid.
+func (s *Store) RemoveKeys(ctx context.Context, keys ...SharedKey) error {
+	for some := range slices.Chunk(keys, maxDeletedKeys) {
+		if err := s.update(ctx, func(t *tx) error { return t.removeKeys(some) }); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (t *tx) removeKeys(keys []SharedKey) error {
+	for _, k := range keys {
+		e, err := t.Entity(keyRef(k.ID))
+		if err != nil {
+			return err
+		}
+		if _, gone, _ := decodeSharedKey(k.ID[:], e); gone {
+			continue
+		}
+		value, err := encoder.Marshal(wireKey{Kind: string(k.Kind)})
+		if err != nil {
+			return fmt.Errorf("encode key: %w", err)
+		}
+		if err := t.Write(keyRef(k.ID), cell{Field: fieldSecret, Rank: 1, Value: value}); err != nil {
+			return err
+		}
+		if k.Generation > 0 {
+			continue
+		}
+		if err := t.setSettings(map[string][]byte{firstKeys[k.Kind]: {}}); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -7,8 +7,12 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
+	"sync/atomic"
+
+	"github.com/gaissmai/bart"
 
 	"gatemesh/cluster/crdt"
 )
@@ -238,4 +242,187 @@ func (t *tx) removeRule(text string) error {
 		return err
 	}
 	return cmp.Or(t.Delete(crdt.RefOf(KindRule, id)), t.Delete(crdt.RefOf(KindExpectation, id)))
+}
+
+// Settings that make up the Defaults. Administrators change them with the rules, not as AdminSettings.
+const (
+	settingDefaultDevices  = "default-devices"
+	settingDefaultNetworks = "default-networks"
+)
+
+// Defaults are the verdicts for flows that no rule allows. If a cluster imports a server before it has a rule, no defaults are
+// set (the zero value): the server's clients keep reaching each other and all networks.
+type Defaults struct {
+	Devices  Verdict // between devices, and the networks behind them
+	Networks Verdict // from devices and their networks to networks behind gateways, and back from routed networks
+}
+
+// FirstDefaults are the defaults of a new cluster.
+var FirstDefaults = Defaults{Devices: Deny, Networks: Allow}
+
+// Unset reports whether there are no defaults.
+func (d Defaults) Unset() bool { return d == Defaults{} }
+
+// with returns d overridden by the non-empty fields of set. If only one default has been set, the other becomes Allow.
+func (d Defaults) with(set Defaults) Defaults {
+	if set.Unset() {
+		return d
+	}
+	return Defaults{cmp.Or(set.Devices, d.Devices, Allow), cmp.Or(set.Networks, d.Networks, Allow)}
+}
+
+func isDefault(setting string) bool {
+	return setting == settingDefaultDevices || setting == settingDefaultNetworks
+}
+
+// DefaultsAfterImport returns the defaults that an import would leave: the zero value, unless a rule or a default was written.
+func (s *Store) DefaultsAfterImport() (d Defaults, err error) {
+	err = s.View(func(txn snapshot) error {
+		d, err = readDefaultsOver(txn, Defaults{})
+		return err
+	})
+	return d, err
+}
+
+func readDefaults(r reader) (Defaults, error) {
+	_, imported, err := readSetting(r, SettingImport)
+	first := FirstDefaults
+	if imported {
+		first = Defaults{}
+	}
+	d, failed := readDefaultsOver(r, first)
+	return d, cmp.Or(err, failed)
+}
+
+// readDefaultsOver returns d overridden by the stored defaults. An unknown value counts as Deny.
+func readDefaultsOver(r reader, d Defaults) (_ Defaults, err error) {
+	read := func(name string) (v Verdict) {
+		value, ok, failed := readSetting(r, name)
+		err = cmp.Or(err, failed)
+		switch {
+		case !ok:
+			return ""
+		case Verdict(value) == Allow:
+			return Allow
+		}
+		return Deny
+	}
+	d = d.with(Defaults{read(settingDefaultDevices), read(settingDefaultNetworks)})
+	return d, err
+}
+
+// putDefaults stores both defaults, so that a later import changes neither. A Deny raises the rank of its cell, so it wins over
+// a concurrent Allow.
+func (t *tx) putDefaults(set Defaults) error {
+	was, err := readDefaults(t)
+	if err != nil {
+		return err
+	}
+	is := was.with(set)
+	if is.Unset() {
+		return nil
+	}
+	return cmp.Or(t.putDefault(settingDefaultDevices, is.Devices), t.putDefault(settingDefaultNetworks, is.Networks))
+}
+
+func (t *tx) putDefault(name string, v Verdict) error {
+	e, err := t.Entity(settingRef(name))
+	if err != nil || t.IsUnchanged(settingRef(name), fieldValue, []byte(v)) {
+		return err
+	}
+	c := cell{Field: fieldValue, Value: []byte(v)}
+	if v == Deny {
+		c.Rank = 1
+		if old := e.Get(fieldValue); old != nil {
+			c.Rank += old.Rank
+		}
+	}
+	return t.Write(settingRef(name), c)
+}
+
+// ruleIndex tracks the addresses that rules name, so that a new device does not inherit the access granted to an address. It is
+// in memory only; loadRuleIndex builds it.
+type ruleIndex struct {
+	named  atomic.Pointer[namedPrefixes]
+	byRule map[string][]netip.Prefix // by ID; only the committer changes it
+}
+
+// namedPrefixes is the immutable set of prefixes that rules name.
+type namedPrefixes struct{ prefixes bart.Table[netip.Prefix] }
+
+// singlesOut returns a prefix by which a rule names the address specifically. pool is the allocation prefix of the address's
+// family. A prefix that covers all of pool does not count, because its rule applies to every new device. n may be nil.
+func (n *namedPrefixes) singlesOut(a netip.Addr, pool netip.Prefix) (_ netip.Prefix, ok bool) {
+	if n == nil {
+		return netip.Prefix{}, false
+	}
+	p, ok := n.prefixes.Lookup(a)
+	return p, ok && (p.Bits() > pool.Bits() || !p.Contains(pool.Addr()))
+}
+
+// NamedByRules returns a function that reports whether a rule names an address, alone or in a prefix that does not cover the
+// whole allocation prefix. Such an address is never allocated. Errors: those of Pool.
+func (s *Store) NamedByRules() (func(netip.Addr) bool, error) {
+	pool, err := s.Pool()
+	if err != nil {
+		return nil, err
+	}
+	named := s.ruleIndex.named.Load()
+	return func(a netip.Addr) bool {
+		prefix := pool.Prefixes[0]
+		if a.Is6() {
+			prefix = pool.ULA
+		}
+		_, is := named.singlesOut(a, prefix)
+		return is
+	}, nil
+}
+
+func (s *Store) loadRuleIndex() error {
+	x := &s.ruleIndex
+	x.byRule = map[string][]netip.Prefix{}
+	err := s.Each(KindRule, func(id []byte, e *entity) error {
+		x.note(id, e)
+		return nil
+	})
+	x.publish()
+	return err
+}
+
+// follow updates the index with the rules changed by a commit.
+func (x *ruleIndex) follow(changes []crdt.ChangedEntity) {
+	stale := false
+	for _, c := range changes {
+		if !isDevice(c.Ref) && c.Ref.Kind() == KindRule {
+			x.note(c.Ref.ID(), c.Shown)
+			stale = true
+		}
+	}
+	if stale {
+		x.publish()
+	}
+}
+
+// note records the prefixes of a rule. e may be nil.
+func (x *ruleIndex) note(id []byte, e *entity) {
+	delete(x.byRule, string(id))
+	if e == nil || !e.Alive() {
+		return
+	}
+	r, _ := decodeRule(KindRule, id, e)
+	for _, end := range []Selector{r.From, r.To} {
+		if end.Kind == SelectPrefix {
+			x.byRule[string(id)] = append(x.byRule[string(id)], end.Prefix)
+		}
+	}
+}
+
+func (x *ruleIndex) publish() {
+	n := new(namedPrefixes)
+	for _, prefixes := range x.byRule {
+		for _, p := range prefixes {
+			n.prefixes.Insert(p, p.Masked())
+		}
+	}
+	x.named.Store(n)
 }

@@ -3,6 +3,7 @@ package mesh
 import (
 	"context"
 	"crypto/ed25519"
+	"crypto/hkdf"
 	"crypto/hmac"
 	"crypto/sha256"
 	"errors"
@@ -312,4 +313,190 @@ func withTLS(
 		return ctx.Err()
 	}
 	return err
+}
+
+// serveJoin verifies the credential of a newcomer.
+func (m *Mesh) serveJoin(ctx context.Context, s *unauthenticatedConn, w *wire) error {
+	body, err := w.readFirst(kindProof)
+	if err != nil {
+		return err
+	}
+	theirs, err := parseJoinHello(body)
+	if err != nil {
+		return err
+	}
+	if _, ok := commonVersion(theirs.ProtoMin, theirs.ProtoMax); !ok {
+		w.refuse(refusedVersion, versionMismatch(theirs.ProtoMin, theirs.ProtoMax))
+		return nil
+	}
+	if m.cfg.Secrets == nil {
+		w.refuse(refusedNobody, "")
+		return nil
+	}
+	c, err := Credential{Kind: theirs.Kind, ID: theirs.ID}.withDefaults()
+	if err != nil {
+		return err
+	}
+	secrets, err := m.cfg.Secrets(c.Kind, c.ID)
+	if err != nil {
+		m.limitedLog.Warn("join refused", "from", s.from, "name", theirs.Name, "kind", c.Kind, "err", err)
+		w.refuseFor(err)
+		return nil
+	}
+	c, ok, err := c.verify(w, secrets, theirs.Proof, w.key, m.self.public())
+	if err != nil {
+		return err
+	}
+	if !ok {
+		m.limitedLog.Warn("join refused: another cluster key", "from", s.from, "name", theirs.Name, "kind", c.Kind)
+		w.refuse(refusedProof, "")
+		return nil
+	}
+	proof, err := c.prove(w, memberSide, w.key, m.self.public())
+	if err != nil {
+		return err
+	}
+	if err := w.write(joinFrameTimeout, encode(kindProof, joinProof{proof})); err != nil {
+		return fmt.Errorf("send proof: %w", err)
+	}
+	s.authenticated()
+	n := Newcomer{
+		Key: w.key, Name: theirs.Name, Version: theirs.Version, Addr: s.from, Kind: c.Kind, ID: c.ID, Format: theirs.Format,
+	}
+	if theirs.Time != 0 {
+		n.Time = time.UnixMilli(theirs.Time).UTC()
+	}
+	return m.acceptNewcomer(ctx, w, n)
+}
+
+// acceptNewcomer admits a newcomer that has proven its credential, and sends it the state.
+func (m *Mesh) acceptNewcomer(ctx context.Context, w *wire, n Newcomer) error {
+	data, err := []byte(nil), ErrNotMember
+	if m.cfg.Accept != nil {
+		ctx, cancel := context.WithTimeout(ctx, acceptTimeout)
+		data, err = m.cfg.Accept(ctx, n)
+		cancel()
+	}
+	if err == nil && len(data) > maxAccept {
+		err = errors.New("answer is too long")
+	}
+	switch {
+	case errors.Is(err, ErrNotMember):
+		w.refuse(refusedNobody, "")
+		return nil
+	case err != nil:
+		w.refuseFor(err)
+		return fmt.Errorf("admit %s: %w", IDOf(n.Key), err)
+	}
+	if err := w.write(joinFrameTimeout, encode(kindAccept, acceptBody{data})); err != nil {
+		return fmt.Errorf("send answer: %w", err)
+	}
+	if s := m.cfg.States[joinState]; s != nil {
+		for data, err := range s.Delta(nil) {
+			if err != nil {
+				w.refuse(refusedFailed, "cannot read the replicated state")
+				return fmt.Errorf("read state: %w", err)
+			}
+			if err := w.write(joinFrameTimeout, encode(kindPart, part{joinState, data})); err != nil {
+				return fmt.Errorf("send state: %w", err)
+			}
+		}
+	}
+	if err := w.write(joinFrameTimeout, encode(kindEnd, end{Name: joinState})); err != nil {
+		return fmt.Errorf("send state: %w", err)
+	}
+	if _, _, err := w.read(helloLimit, joinFrameTimeout); err != nil { // expects kindDone, but accepts any frame
+		return fmt.Errorf("read confirmation: %w", err)
+	}
+	return nil
+}
+
+// Kinds of credentials.
+const (
+	CredentialKey   = "key"   // the cluster key; has no ID
+	CredentialToken = "token" // a join token; its ID is the encoded payload
+)
+
+// Credential is the secret with which a newcomer joins. Both sides prove that they know it.
+type Credential struct {
+	Kind   string   // at most 64 bytes; "" means CredentialKey
+	ID     []byte   // identifies the credential within its kind; at most 4 KiB; not secret from the member
+	Secret [32]byte // proven, never sent
+	// Fingerprint is a prefix of the SHA-256 of the expected member's key, at least 16 bytes. Any other gateway is sent nothing.
+	// If Fingerprint is nil, any member is accepted.
+	Fingerprint []byte
+}
+
+const (
+	maxCredential  = 4 << 10 // ID of a credential
+	minFingerprint = 16      // in bytes
+)
+
+func (c Credential) withDefaults() (Credential, error) {
+	if c.Kind == "" {
+		c.Kind = CredentialKey
+	}
+	switch {
+	case clip(c.Kind) != c.Kind:
+		return c, fmt.Errorf("invalid kind of credential: %q", c.Kind)
+	case len(c.ID) > maxCredential:
+		return c, errors.New("credential ID is too long")
+	case c.Fingerprint != nil && (len(c.Fingerprint) < minFingerprint || len(c.Fingerprint) > sha256.Size):
+		return c, fmt.Errorf("fingerprint has %d bytes, not %d to %d", len(c.Fingerprint), minFingerprint, sha256.Size)
+	}
+	return c, nil
+}
+
+// isExpected reports whether key has the expected fingerprint.
+func (c Credential) isExpected(key ed25519.PublicKey) bool {
+	sum := sha256.Sum256(key)
+	return c.Fingerprint == nil || string(sum[:len(c.Fingerprint)]) == string(c.Fingerprint)
+}
+
+// side names the prover in a proof, so that neither side can reflect the other side's proof.
+type side string
+
+const (
+	newcomerSide side = "newcomer"
+	memberSide   side = "member"
+)
+
+// prove returns one side's proof of the credential: an HMAC-SHA256 of the TLS exporter value (RFC 8446 section 7.5, RFC 9266),
+// both node keys and the ID. The exporter value differs for each connection, so a man in the middle cannot forward the proof.
+func (c Credential) prove(w *wire, by side, newcomer, member ed25519.PublicKey) ([]byte, error) {
+	state := w.conn.ConnectionState()
+	exporter, err := state.ExportKeyingMaterial("EXPORTER-gatemesh-join", nil, 32)
+	if err != nil {
+		return nil, fmt.Errorf("export keying material: %w", err)
+	}
+	label := "gatemesh join " + string(by) + " v1"
+	if c.Kind != CredentialKey {
+		label = "gatemesh join by " + c.Kind + " " + string(by) + " v1"
+	}
+	key, err := hkdf.Key(sha256.New, c.Secret[:], nil, label, sha256.Size)
+	if err != nil {
+		return nil, fmt.Errorf("derive proof key: %w", err)
+	}
+	mac := hmac.New(sha256.New, key)
+	mac.Write(exporter)
+	mac.Write(newcomer)
+	mac.Write(member)
+	mac.Write(c.ID) // last, because it is the only part of variable length
+	return mac.Sum(nil), nil
+}
+
+// verify checks the other side's proof against each of secrets. On a match it returns the credential with that secret, and true.
+func (c Credential) verify(w *wire, secrets [][32]byte, theirs []byte, newcomer, member ed25519.PublicKey) (
+	Credential, bool, error,
+) {
+	for _, c.Secret = range secrets {
+		expected, err := c.prove(w, newcomerSide, newcomer, member)
+		if err != nil {
+			return c, false, err
+		}
+		if hmac.Equal(theirs, expected) {
+			return c, true, nil
+		}
+	}
+	return c, false, nil
 }

@@ -1,3 +1,39 @@
+// Package mesh connects the gateways of a cluster. It authenticates them, detects failures,
+// replicates states and admits new members.
+//
+// The package is independent of the data that it carries: replicated data implements [State], [Config.Admit] decides who is a
+// member, and [Config.Heartbeat] supplies the payload of heartbeats.
+//
+//	            one port, TCP and UDP
+//	UDP ───────────────────────────────► serf (gossip membership)
+//	TCP ─ first byte ─┬─ 0x16: TLS 1.3 ─┬─ gatemesh-link/1   between members: control, bulk
+//	                  │                 ├─ gatemesh-join/1   a newcomer with a key or token
+//	                  │                 ├─ gatemesh-login/1  a newcomer with an administrator's password
+//	                  │                 └─ gatemesh-adopt/1  another cluster that adopts this gateway
+//	                  └─ other ─────────► serf (push/pull)
+//
+// Each pair of members has one link, which consists of two TLS connections. The control connection carries heartbeats and small
+// messages, and the bulk connection carries states, so a large transfer never delays a heartbeat. Both ends prove their Ed25519
+// keys and use the newest protocol version that both support.
+//
+// Two members that cannot reach each other run these connections through a relay: a third member that is linked to both. The
+// relay cannot read the traffic. The two members keep dialing each other, and a direct link replaces the relayed link.
+//
+// # Failure detection
+//
+// serf discovers members, but takes seconds to detect a failure. Links detect it faster:
+//
+//	           link authenticated
+//	  ┌──────────────────────────────────────┐
+//	  ▼                                      │
+//	alive ── link closed ──► dial it ─ linked ┘
+//	  │                         ├── refused, and nobody can relay ─► Down, at once
+//	  │                         └── no answer ─┐
+//	  └── no heartbeat for max(600 ms, 4 RTT) ─┴► ask witnesses ─ one hears it ─► alive
+//	                                                 └ none does, or none there ─► Down
+//
+// [Down] is reported quickly and may be a false positive, so reactions to it must be safe if the peer still runs. A member that
+// is down is redialed forever.
 package mesh
 
 import (
@@ -368,5 +404,85 @@ func (m *Mesh) goodbye(k kind) {
 		case <-timeout.Done():
 			l.close(errGoodbyeSent)
 		}
+	}
+}
+
+// singleMode is the time in which a gateway has never had another one to talk to. It runs no gossip, and its heartbeats are
+// loop.Period apart. It ends once and for all, so a gateway that has peers, or has lost them, never depends on it.
+//
+//	        End…, a link, gossip         a heartbeat has run
+//	single ─────────────────────► ended ────────────────────► links may start
+type singleMode struct {
+	singleEnded, firstHeartbeat chan struct{}
+	end, beat                   func() // close the channels, once
+}
+
+func newSingleMode(single bool) *singleMode {
+	r := &singleMode{singleEnded: make(chan struct{}), firstHeartbeat: make(chan struct{})}
+	r.end, r.beat = sync.OnceFunc(func() { close(r.singleEnded) }), sync.OnceFunc(func() { close(r.firstHeartbeat) })
+	if !single {
+		r.end()
+		r.beat()
+	}
+	return r
+}
+
+// EndSingleGateway ends single-gateway mode, see Config.SingleGateway. It does not block.
+func (m *Mesh) EndSingleGateway() { m.singleMode.end() }
+
+// SingleGatewayEnded returns a channel that is closed when the mesh is not, or no longer, in single-gateway mode.
+func (m *Mesh) SingleGatewayEnded() <-chan struct{} { return m.singleMode.singleEnded }
+
+// IsSingleGateway reports whether the mesh is in single-gateway mode, which implies that no peer was ever linked. Before the
+// first link starts, Config.Heartbeat is called with IsSingleGateway false.
+func (m *Mesh) IsSingleGateway() bool {
+	select {
+	case <-m.singleMode.singleEnded:
+		return false
+	default:
+		return true
+	}
+}
+
+// LimitedLog rate-limits warnings that unauthenticated hosts can cause, so that they cannot fill the log. It writes each message
+// at most once a minute, with a count of the suppressed repeats. Repeats are logged at level Debug.
+type LimitedLog struct {
+	log *slog.Logger
+
+	mu    sync.Mutex // guards lines
+	lines map[string]limitedLine
+}
+
+// limitedLine is the state of one message.
+type limitedLine struct {
+	at         time.Time
+	suppressed int // since at
+}
+
+const limitedInterval = time.Minute
+
+// NewLimitedLog returns a LimitedLog that writes to log.
+func NewLimitedLog(log *slog.Logger) *LimitedLog {
+	return &LimitedLog{log: log, lines: map[string]limitedLine{}}
+}
+
+// Warn logs msg, which must be a constant.
+func (l *LimitedLog) Warn(msg string, args ...any) {
+	l.mu.Lock()
+	line, now := l.lines[msg], time.Now()
+	due := now.Sub(line.at) >= limitedInterval
+	if due {
+		l.lines[msg] = limitedLine{at: now}
+	} else {
+		l.lines[msg] = limitedLine{line.at, line.suppressed + 1}
+	}
+	l.mu.Unlock()
+	switch {
+	case !due:
+		l.log.Debug(msg, args...)
+	case line.suppressed > 0:
+		l.log.Warn(msg, append(args, "not_shown", line.suppressed)...)
+	default:
+		l.log.Warn(msg, args...)
 	}
 }

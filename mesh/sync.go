@@ -1,7 +1,9 @@
 package mesh
 
 import (
+	"bytes"
 	"context"
+	"fmt"
 	"iter"
 	mrand "math/rand/v2"
 	"time"
@@ -127,4 +129,164 @@ func (m *Mesh) Resync(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// digest is the body of kindDigest.
+type digest struct {
+	Name    string `cbor:"1,keyasint"`
+	Have    []byte `cbor:"2,keyasint,omitempty"`
+	Want    bool   `cbor:"3,keyasint,omitempty"` // send kindEnd even if nothing is missing
+	Ack     bool   `cbor:"4,keyasint,omitempty"` // the last delta is merged
+	Ask     bool   `cbor:"5,keyasint,omitempty"` // send your digest if it differs
+	Unsaved bool   `cbor:"6,keyasint,omitempty"` // see Progress.Unsaved
+}
+
+// part is the body of kindPart.
+type part struct {
+	Name string `cbor:"1,keyasint,omitempty"`
+	Data []byte `cbor:"2,keyasint,omitempty"`
+}
+
+// end is the body of kindEnd.
+type end struct {
+	Name   string `cbor:"1,keyasint,omitempty"`
+	Answer bool   `cbor:"2,keyasint,omitempty"` // answers a digest with Want
+}
+
+func parseDigest(body []byte) (digest, error) {
+	var d digest
+	if err := decode(body, &d); err != nil {
+		return digest{}, err
+	}
+	if len(d.Name) > maxNameLen || len(d.Have) > maxDigest {
+		return digest{}, fmt.Errorf("%w: digest out of bounds", errFrame)
+	}
+	return d, nil
+}
+
+func parsePart(body []byte) (part, error) {
+	var p part
+	if err := decode(body, &p); err != nil {
+		return part{}, err
+	}
+	if len(p.Name) > maxNameLen || len(p.Data) > maxPart {
+		return part{}, fmt.Errorf("%w: part out of bounds", errFrame)
+	}
+	return p, nil
+}
+
+func parseEnd(body []byte) (end, error) {
+	var e end
+	if err := decode(body, &e); err != nil {
+		return end{}, err
+	}
+	if len(e.Name) > maxNameLen {
+		return end{}, fmt.Errorf("%w: end out of bounds", errFrame)
+	}
+	return e, nil
+}
+
+// stateSync synchronizes one state with one peer.
+//
+//	we                                peer
+//	digest (want) ───────────────────►
+//	              ◄─── part … part, end (answer)
+//	digest (ack)  ───────────────────►
+//	              ◄─── changes since then, if any
+//
+// Local changes are pushed in the same way, without the first message. At most one delta is in flight in each direction, and the
+// next delta is computed from the digest that acknowledges it. So a slow peer is not overloaded, and records that change
+// repeatedly are sent once.
+//
+// The mutex of the syncConn guards all fields.
+type stateSync struct {
+	name  string
+	state State
+
+	ask         bool // send our digest and request kindEnd
+	ack         bool // send our digest to acknowledge the peer's delta
+	offer       bool // send our digest if the peer may lack something
+	periodic    bool // send our digest: the period is over
+	owesEnd     bool // the peer requested kindEnd
+	changed     bool // our state has changed
+	digestCame  bool // a new digest arrived from the peer
+	digestAsked bool // that digest requested ours
+
+	known     bool      // theirs is valid
+	theirs    []byte    // the peer's last digest
+	unsaved   bool      // see Progress.Unsaved
+	sent      []byte    // the last digest that we sent
+	deltaBase []byte    // the peer's digest from which the last delta was computed
+	stuck     bool      // the peer acknowledged a delta, but its digest is still deltaBase
+	sending   bool      // a delta is being sent
+	inFlight  time.Time // when the last delta was sent; zero if acknowledged
+	theirsAt  time.Time // when theirs arrived
+	failures  uint64    // see Progress.FailedDeltas
+
+	merging bool // a delta from the peer is arriving
+	behind  bool // Merge reported missing data
+	failed  bool // Merge failed for a part
+	waiters []chan struct{}
+	synced  bool // a complete answer was merged
+}
+
+// onDigest records a digest of the peer.
+func (r *stateSync) onDigest(d digest, now time.Time) {
+	r.owesEnd = r.owesEnd || d.Want
+	flying := r.sending || !r.inFlight.IsZero()
+	switch {
+	case d.Ack:
+		r.inFlight = time.Time{}
+		if r.stuck = bytes.Equal(d.Have, r.deltaBase); r.stuck {
+			r.failures++
+		}
+	case flying && (r.sending || now.Sub(r.inFlight) < ackTimeout):
+		// The digest was sent before our delta arrived.
+		return
+	default:
+		if flying {
+			r.failures++
+		}
+		r.inFlight, r.stuck = time.Time{}, false
+	}
+	r.theirsAt, r.unsaved = now, d.Unsaved
+	r.theirs, r.known, r.digestCame, r.digestAsked = d.Have, true, true, r.digestAsked || d.Ask
+}
+
+// step is what the writer must send for a stateSync.
+type step struct {
+	digest         bool // our digest, with the flags below
+	want, ack, ask bool
+	delta          bool   // everything that the peer lacks, according to its digest
+	from           []byte // the peer's digest
+	end            bool   // a kindEnd that answers the peer's digest, after the delta if any
+}
+
+// nextStep returns what to send next and clears the flags that this satisfies. ours is the current digest of the state.
+func (r *stateSync) nextStep(ours []byte, now time.Time) step {
+	var s step
+	differ := !r.known || !bytes.Equal(r.theirs, ours)
+	fresh := !bytes.Equal(r.sent, ours) // the peer has not seen this digest
+	s.want, s.ack, s.ask = r.ask || r.periodic && !r.synced, r.ack, r.periodic || r.offer
+	s.digest = r.ask || r.ack || r.periodic || differ && (r.digestAsked || fresh && (r.offer || r.digestCame))
+	r.ask, r.ack, r.offer, r.periodic, r.digestAsked = false, false, false, false, false
+	if s.digest {
+		r.sent = ours
+	}
+	if r.sending || !r.inFlight.IsZero() || !r.known {
+		return s // changed, digestCame and owesEnd stay set for a later step
+	}
+	s.delta = differ && (r.changed || (r.digestCame || r.owesEnd) && !r.stuck)
+	s.from, s.end = r.theirs, r.owesEnd
+	r.changed, r.digestCame, r.owesEnd = false, false, false
+	if s.delta {
+		r.deltaBase, r.sending = r.theirs, true
+	}
+	return s
+}
+
+// hasWork reports whether nextStep could return anything.
+func (r *stateSync) hasWork() bool {
+	return r.ask || r.ack || r.offer || r.periodic || r.digestAsked ||
+		(r.changed || r.digestCame || r.owesEnd) && !r.sending && r.inFlight.IsZero() && r.known
 }

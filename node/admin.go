@@ -1,13 +1,32 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
 	"net"
+	"net/netip"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/mesh"
 	"gatemesh/node/admin"
+	"gatemesh/node/admin/certificate"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
+	"gatemesh/node/membership"
 	"gatemesh/node/monitor/health"
 )
 
@@ -25,4 +44,293 @@ func withActor(ctx context.Context, c api.Caller) context.Context {
 		return cluster.WithActor(ctx, cluster.Actor{Name: "unknown", Source: "https from " + c.Address.String()})
 	}
 	return cluster.WithActor(ctx, cluster.Actor{Name: c.Name, Source: c.Method + " from " + c.Address.String()})
+}
+
+// validateAdmin checks and normalizes the options of the admin port.
+func (c *Config) validateAdmin() error {
+	if c.Admin == "" {
+		c.AdminCert, c.AdminKey, c.AdminDomain, c.AdminURL = "", "", "", ""
+		return nil
+	}
+	host, port, err := membership.SplitPort(c.Admin)
+	_, notAddr := netip.ParseAddr(host)
+	domain, valid := cluster.CertificateName(c.AdminDomain)
+	directory, notURL := url.Parse(c.AdminACME)
+	switch {
+	case err != nil || port == 0 || host != "" && host != "localhost" && notAddr != nil:
+		return api.Hintf("use --admin "+DefaultAdmin+", --admin ADDRESS:PORT or --admin off",
+			"admin address %.80q is not [ADDR]:PORT", c.Admin)
+	case (c.AdminCert == "") != (c.AdminKey == ""):
+		return api.Hintf("give both; they may name the same file", "--admin-cert and --admin-key must be given together")
+	case c.AdminCert != "" && c.AdminDomain != "":
+		return api.Hintf("add --admin-cert none or --admin-domain none", "--admin-cert and --admin-domain exclude each other")
+	case c.AdminDomain != "" && (!valid || !strings.Contains(domain, ".") || net.ParseIP(domain) != nil):
+		return api.Hintf("use one such as vpn.example.com", "--admin-domain %.80q is not a domain name", c.AdminDomain)
+	case c.AdminACME != "" && (notURL != nil || directory.Scheme != "https" || directory.Host == ""):
+		return api.Hintf("use one such as https://ca.example.com/acme/directory, or letsencrypt", "--admin-acme is not an https URL")
+	}
+	c.Admin, c.AdminDomain = net.JoinHostPort(host, strconv.Itoa(int(port))), domain
+	return c.validateProxy()
+}
+
+// adminURLForm matches a valid AdminURL. A matching path needs no escaping.
+var adminURLForm = regexp.MustCompile(`^https://[\w.:\[\]-]+(/[\w-][\w.-]*)*$`)
+
+// validateProxy checks AdminURL and TrustedProxies, and removes a final slash from the URL.
+func (c *Config) validateProxy() error {
+	if slices.ContainsFunc(c.TrustedProxies, func(p netip.Prefix) bool { return p.Bits() <= 0 }) {
+		return api.Hintf("name the addresses of the proxies", "--trusted-proxy would let every client choose its address")
+	}
+	if c.AdminURL == "" {
+		return nil
+	}
+	c.AdminURL = strings.TrimSuffix(c.AdminURL, "/")
+	switch u := c.adminURL(); {
+	case u == nil || len(c.AdminURL) > 512 || !adminURLForm.MatchString(c.AdminURL):
+		return api.Hintf("use one such as https://vpn.example.com or https://example.com/vpn", "--admin-url is not https://HOST[:PORT][/PATH]")
+	case strings.HasPrefix(u.Path+"/", "/api/"):
+		return api.Hintf("choose another path", "the path of --admin-url cannot begin with /api, which is reserved for the API")
+	}
+	return nil
+}
+
+// adminURL returns the parsed AdminURL, or nil if it is unset or malformed.
+func (c *Config) adminURL() *url.URL {
+	u, err := url.Parse(c.AdminURL)
+	if err != nil || u.Hostname() == "" {
+		return nil
+	}
+	return u
+}
+
+// probeAdminPort runs before the gateway joins a cluster. It fails if the certificate files are invalid, or if an explicitly
+// configured port is in use. A missing address is no error: DHCP, the tunnel or a virtual address may add it later.
+func probeAdminPort(cfg *Config) error {
+	if cfg.AdminCert != "" {
+		if err := (certificate.Files{Cert: cfg.AdminCert, Key: cfg.AdminKey}).Check(cfg.Now()); err != nil {
+			return err
+		}
+	}
+	if cfg.Admin == "" || cfg.AdminOptional {
+		return nil
+	}
+	l, err := cmp.Or(cfg.Network, mesh.System).Listen(cfg.Admin)
+	switch {
+	case isAddressMissing(err):
+		return nil
+	case err != nil:
+		return portInUse("TCP", cfg.Admin, "--admin", err)
+	}
+	return l.Close()
+}
+
+// adminAddress returns the host and port for the admin URL, given a valid listen address and the host's own address.
+func adminAddress(listen string, own netip.Addr) (host string, port uint16) {
+	host, port, _ = membership.SplitPort(listen)
+	switch a, _ := netip.ParseAddr(host); {
+	case host != "" && !a.IsUnspecified():
+		return host, port
+	case own.IsGlobalUnicast() || own.Is4() && own.IsLinkLocalUnicast(): // browsers reject IPv6 zones in URLs
+		return own.String(), port
+	}
+	return "localhost", port
+}
+
+const (
+	adminRetry   = 15 * time.Second // between attempts to listen
+	adminRefresh = time.Minute      // between checks of certificate expiry and files
+)
+
+// adminPort keeps the admin port open, renews its certificates, and publishes its URL in the gateway's store entry. Failures
+// after startup are only warnings, because devices do not need the port.
+type adminPort struct {
+	cfg          *Config
+	self         cluster.GatewayID
+	store        *cluster.Store
+	mesh         *mesh.Mesh
+	dataplane    string
+	log          *slog.Logger
+	certificates *certificate.Keeper
+
+	changed  chan struct{}             // capacity 1
+	listener net.Listener              // nil: not open; used by openAdmin, then by serve
+	closed   atomic.Pointer[api.Check] // why the port is not open; nil: open or disabled
+	url      atomic.Pointer[string]    // "": the port is off or not open
+
+	mu        sync.Mutex // held during update; guards the fields below
+	published *string    // the URL in the store entry; nil: not written since startup
+	logged    api.AdminPort
+}
+
+// openAdmin opens the admin port if it is enabled and free. The gateway's store entry must exist.
+func (n *Node) openAdmin(ctx context.Context, peers *mesh.Mesh, dataplane string) (*adminPort, error) {
+	certificates, err := certificate.New(certificate.Config{
+		Store: n.store, Identity: n.key, Data: n.cfg.Data, Now: n.cfg.Now, Log: n.log,
+		Files: certificate.Files{Cert: n.cfg.AdminCert, Key: n.cfg.AdminKey}, Domain: n.cfg.AdminDomain, Directory: n.cfg.AdminACME,
+	})
+	if err != nil {
+		return nil, err
+	}
+	p := &adminPort{
+		cfg: &n.cfg, self: n.self, store: n.store, mesh: peers, dataplane: dataplane, log: n.log, certificates: certificates,
+		changed: make(chan struct{}, 1),
+	}
+	loop.Follow(n.store.Subscribe, cluster.OfKind("gateway", "admission", "key", "setting"), p.changed)
+	if n.cfg.Admin != "" {
+		p.listen()
+	}
+	if l := p.listener; l != nil {
+		n.onClose("admin port", func() error { _ = l.Close(); return nil }) // serve may have closed it already
+	}
+	return p, p.update(ctx, n.cfg.Admin != "")
+}
+
+// listen tries to open the port.
+func (p *adminPort) listen() {
+	l, err := cmp.Or(p.cfg.Network, mesh.System).Listen(p.cfg.Admin)
+	if err != nil {
+		p.setClosed(err)
+		return
+	}
+	p.listener = l
+	p.closed.Store(nil)
+}
+
+// setClosed records why the port is not open, and logs a warning the first time.
+func (p *adminPort) setClosed(err error) {
+	for errors.Unwrap(err) != nil {
+		err = errors.Unwrap(err)
+	}
+	c := &api.Check{
+		Name: "admin", Result: api.Warn, Text: fmt.Sprintf("the web page is not served: TCP port %s: %v", p.cfg.Admin, err),
+		Hint: "the gateway keeps trying; or choose another port with --admin, or none with --admin off",
+	}
+	if p.closed.Swap(c) == nil {
+		p.log.Warn("admin port is not open; devices are served without it", "admin", p.cfg.Admin, "err", err, "hint", c.Hint)
+	}
+}
+
+// answerFunc serves requests until ctx ends or the listener fails, and then closes the listener.
+type answerFunc func(context.Context, net.Listener, *tls.Config) error
+
+// serve serves the port whenever it is open, until ctx ends.
+func (p *adminPort) serve(ctx context.Context, answer answerFunc) error {
+	for p.cfg.Admin != "" {
+		if p.listener != nil {
+			p.serveOpen(ctx, answer)
+		}
+		if loop.Sleep(ctx, adminRetry) != nil {
+			return nil
+		}
+		if p.listen(); p.listener != nil {
+			loop.Wake(p.changed)
+		}
+	}
+	return nil
+}
+
+// serveOpen serves the listener until it is closed. ACME challenges can be answered only during this time.
+func (p *adminPort) serveOpen(ctx context.Context, answer answerFunc) {
+	ctx, stop := context.WithCancel(ctx)
+	var g errgroup.Group
+	g.Go(func() error { p.certificates.Run(ctx); return nil })
+	g.Go(func() error { defer stop(); return answer(ctx, p.listener, p.certificates.TLS()) })
+	if err := g.Wait(); err != nil {
+		p.setClosed(err)
+		loop.Wake(p.changed)
+	}
+	p.listener = nil
+}
+
+// follow updates the certificates and the gateway's entry until ctx ends.
+func (p *adminPort) follow(ctx context.Context) error {
+	var refresh <-chan time.Time
+	if p.cfg.Admin != "" {
+		refresh = time.Tick(adminRefresh)
+	}
+	for loop.Wait(ctx, p.changed, refresh) {
+		if err := p.update(ctx, p.cfg.Admin != ""); err != nil && ctx.Err() == nil {
+			p.log.Error("update certificates", "err", err)
+		}
+	}
+	return nil
+}
+
+// update publishes the gateway's entry and, if certificates is set, updates the certificates to match it.
+func (p *adminPort) update(ctx context.Context, certificates bool) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	own, err := p.publish(ctx)
+	if err == nil && certificates {
+		err = p.certificates.Update(ctx, own)
+	}
+	if err != nil {
+		return err
+	}
+	p.url.Store(&own.Admin)
+	if is := p.describe(); is != nil && *is != p.logged {
+		p.logged = *is
+		p.log.Info("web page is served", "url", is.URL, "issuer", is.Issuer, "fingerprint", is.Fingerprint, "authority", is.Authority)
+	}
+	return nil
+}
+
+// publish writes the gateway's store entry whenever the URL has changed. It returns the intended entry, even if a full disk
+// prevented the write.
+func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
+	own, err := p.store.Gateway(p.self)
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // not found: the disk has been full since the gateway joined
+		return own, fmt.Errorf("read own entry: %w", err)
+	}
+	own.Admin, own.AdminURL, own.Dataplane, own.Virtual = "", "", p.dataplane, nil
+	if p.cfg.Admin != "" && p.closed.Load() == nil {
+		host, port := adminAddress(p.cfg.Admin, p.mesh.Addrs().Default)
+		own.Admin, own.AdminURL = p.certificates.URL(host, port, own), p.cfg.AdminURL
+	}
+	for _, v := range p.cfg.Virtual {
+		own.Virtual = append(own.Virtual, v.Addr())
+	}
+	if err != nil || p.published != nil && *p.published == own.Admin {
+		return own, nil
+	}
+	err = p.store.EditGateway(ctx, p.self, func(g *cluster.Gateway) {
+		g.Admin, g.AdminURL, g.Dataplane, g.Virtual = own.Admin, own.AdminURL, own.Dataplane, own.Virtual
+	})
+	if err == nil {
+		p.published = &own.Admin
+	} else if !errors.Is(err, cluster.ErrReadOnly) {
+		return own, fmt.Errorf("write own entry: %w", err)
+	}
+	return own, nil
+}
+
+// describe implements service.Running.Admin.
+func (p *adminPort) describe() *api.AdminPort {
+	if address := *p.url.Load(); address != "" {
+		is := p.certificates.Describe(address)
+		is.URL, is.Proxied = cmp.Or(p.cfg.AdminURL, is.URL), p.cfg.AdminURL != ""
+		return is
+	}
+	return nil
+}
+
+// authority implements service.Running.Authority.
+func (p *adminPort) authority(ctx context.Context) (api.Authority, error) {
+	if err := p.update(ctx, true); err != nil {
+		return api.Authority{}, err
+	}
+	return p.certificates.Authority()
+}
+
+// check implements service.Running.CheckAdmin.
+func (p *adminPort) check() []api.Check {
+	if c := p.closed.Load(); c != nil {
+		return []api.Check{*c}
+	}
+	is := p.describe()
+	if is == nil {
+		return nil
+	}
+	text := fmt.Sprintf("the web page is at %s; its certificate is valid until %s", is.URL, is.Expires.Format(time.DateOnly))
+	return append([]api.Check{{Name: "admin", Result: api.OK, Text: text}}, p.certificates.Problems()...)
 }

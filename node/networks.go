@@ -1,17 +1,24 @@
 package node
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
+	"sync"
+	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/api"
 	"gatemesh/node/loop"
 	"gatemesh/node/membership"
 	"gatemesh/node/network"
 	"gatemesh/node/session"
+	"gatemesh/node/session/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/tun"
 )
@@ -111,4 +118,125 @@ func (r *poolRouter) outside() []netip.Prefix {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return prefixesOf(r.plan.outside)
+}
+
+// probeFaults holds the reasons for [session.UplinkDown], which is set while either is non-empty.
+type probeFaults struct {
+	mu           sync.Mutex // guards the fields below, and serializes calls of SetFault
+	uplink, path string
+}
+
+// setProbeFault sets one of the reasons in n.probeFaults; "" clears it.
+func (n *Node) setProbeFault(reason *string, why string) {
+	f := &n.probeFaults
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	*reason = why
+	n.sessions.SetFault(session.UplinkDown, cmp.Or(f.uplink, f.path))
+}
+
+// newUplink creates the uplink monitor, which moves devices to other gateways while this gateway's probe fails.
+func (n *Node) newUplink() *network.Uplink {
+	return network.NewUplink(network.UplinkConfig{
+		Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Publish: n.events.Publish, Log: n.log,
+		Away: func(why string) { n.setProbeFault(&n.probeFaults.uplink, why) },
+	})
+}
+
+// newPaths creates the prober for the paths that device traffic takes.
+func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
+	var host *loop.Host
+	if plane.kernel.Load() != nil {
+		host = loop.WatchHost()
+		n.onClose("paths", func() error { host.Close(); return nil })
+	}
+	return network.NewPaths(network.PathsConfig{
+		Self: n.self, Store: n.store, Engine: engine, MTU: plane.mtu, Log: n.log,
+		HostChanged: host.Changed, Ping: n.cfg.probeExit,
+		Away: func(why string) { n.setProbeFault(&n.probeFaults.path, why) },
+		Kernel: func() (network.PathKernel, tun.Host) {
+			if k := plane.kernel.Load(); k != nil && !n.sessions.Has(session.DataplaneDown|session.HostBroken) {
+				return k, k.Host()
+			}
+			return nil, tun.Host{}
+		},
+	})
+}
+
+// reportUplink implements [session.Config.Uplink]. A silenced gateway reports nothing, because it cannot take over devices.
+func (n *Node) reportUplink() (uplink, paths []byte) {
+	if n.membership.Silenced() {
+		return nil, nil
+	}
+	return n.uplink.Heartbeat(), n.paths.Heartbeat()
+}
+
+// onPeerReport passes another gateway's heartbeat reports to the exit, uplink and path trackers.
+func (n *Node) onPeerReport(e mesh.Event) {
+	p := n.sessions.Peer(cluster.GatewayID(e.Member.ID))
+	n.exits.OnPeer(e, p.Exit)
+	n.uplink.OnPeer(e, p.Uplink, p.Serving && !p.Draining, p.Full)
+	n.paths.OnPeer(e, p.Paths, p.Serving && !p.Draining, p.Full)
+}
+
+// validateVirtual checks the virtual addresses and their hook.
+func (c *Config) validateVirtual() error {
+	const hint = "choose a free address on the gateways' network, such as 192.0.2.100/24"
+	switch n := len(c.Virtual); {
+	case n > vip.MaxAddresses:
+		return api.Hintf("one for each network and IP version is enough", "%d virtual addresses are more than %d", n, vip.MaxAddresses)
+	case n == 0 && len(c.VirtualHook) > 0:
+		return api.Hintf("add --virtual-address, or use --virtual-address-hook none", "the hook has no virtual address to move")
+	}
+	listen, _ := netip.ParseAddrPort(c.Mesh)
+	public, _ := netip.ParseAddrPort(c.MeshPublic)
+	for i, p := range c.Virtual {
+		a := p.Addr()
+		reserved := p.Bits() < a.BitLen()-1 && (a == p.Masked().Addr() || a.Is4() && !p.Contains(a.Next()))
+		switch {
+		case !vip.Usable(a) || reserved:
+			return api.Hintf(hint, "%s cannot be a virtual address", p)
+		case hasAddr(c.Virtual[:i], a):
+			return api.Hintf("name it once", "virtual address %s is given twice", a)
+		case a == listen.Addr() || a == public.Addr():
+			return api.Hintf("give --mesh and --mesh-public an address that stays with this host",
+				"gateways cannot reach each other at virtual address %s", a)
+		}
+	}
+	return nil
+}
+
+// prepareVirtual waits for the host's network and checks the virtual addresses. At boot the gateway may start before DHCP
+// completes.
+func (n *Node) prepareVirtual(ctx context.Context) error {
+	const hint = "bring the host's network up, or start with --virtual-address none"
+	err := n.virtual.Prepare(ctx)
+	if errors.Is(err, vip.ErrNoNetwork) {
+		n.log.Warn("waiting for the network of a virtual address", "err", err, "hint", hint)
+		n.service.SetWaiting(api.Errorf(api.Unavailable, hint, "the gateway waits for the network of %v", err))
+		defer n.service.SetWaiting(nil)
+	}
+	for errors.Is(err, vip.ErrNoNetwork) {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(500 * time.Millisecond):
+			err = n.virtual.Prepare(ctx)
+		}
+	}
+	return err
+}
+
+func hasAddr(list []netip.Prefix, a netip.Addr) bool {
+	return slices.ContainsFunc(list, func(p netip.Prefix) bool { return p.Addr() == a })
+}
+
+// withoutVirtual is a mesh.Network that hides the virtual addresses, so that the gateway never advertises one as its own.
+type withoutVirtual struct {
+	mesh.Network
+	virtual []netip.Prefix
+}
+
+func (n withoutVirtual) Addrs() []netip.Prefix {
+	return slices.DeleteFunc(n.Network.Addrs(), func(p netip.Prefix) bool { return hasAddr(n.virtual, p.Addr()) })
 }

@@ -1,3 +1,21 @@
+// Package node wires together, starts and stops the components of one gateway. Start reading at [Node.run].
+//
+//		       administrator                          other gateways
+//		             │                                       │
+//		          service                                  mesh
+//		      ┌──────┼─────────┬──────────────┐              │ calls back
+//		      ▼      ▼         ▼              ▼              ▼
+//		    store  session  membership   replication ◄── (all three)
+//		      │      │
+//		      └────► vpn ◄── devices
+//
+//	  - session decides which gateway serves a device,
+//	  - membership decides which gateways belong to the cluster,
+//	  - replication compares the replicas of all gateways,
+//	  - service answers requests on the control socket,
+//	  - datadir knows the files in the data directory.
+//
+// The reconciler applies every store change, local or replicated, to the running components.
 package node
 
 import (
@@ -8,6 +26,9 @@ import (
 	"fmt"
 	"log/slog"
 	"net/netip"
+	"path/filepath"
+	"reflect"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -23,6 +44,7 @@ import (
 	"gatemesh/node/membership/datadir"
 	"gatemesh/node/membership/replication"
 	"gatemesh/node/monitor/alert"
+	"gatemesh/node/monitor/alert/notify"
 	"gatemesh/node/monitor/diagnostics"
 	"gatemesh/node/monitor/health"
 	"gatemesh/node/network"
@@ -466,4 +488,50 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 		n.changes.onMembers()
 	}
 	n.alerts.OnPeer(e, draining, doubtful) // after membership, which may have silenced this gateway
+}
+
+// alertsFile is in the store's directory, so that it is removed with the store when the gateway leaves its cluster.
+const alertsFile = "alerts"
+
+// newAlerts creates the alert manager. The mesh must not be running yet.
+func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Manager {
+	m := alert.New(alert.Config{
+		Self: n.self, Cluster: membership.ClusterName(joined.ID), Store: n.store, Now: n.cfg.Now, Log: n.log,
+		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile),
+		Mesh: peers, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
+		Look: n.service.AlertChecks, Silenced: n.membership.Silenced,
+		Moves: func(names map[cluster.GatewayID]string) []api.Move {
+			return n.sessions.Moves(func(id cluster.GatewayID) string { return names[id] })
+		},
+	})
+	alert.Kind.Handle(peers, m.OnCall)
+	return m
+}
+
+// ownDiagnostics returns what only the node knows for `gatemesh diagnostics`.
+func (n *Node) ownDiagnostics(log *diagnostics.Log) service.OwnDiagnostics {
+	c := &n.cfg
+	gatewayKey, _ := datadir.GatewayKey(n.key)
+	own := service.OwnDiagnostics{
+		Log: log, Name: c.Name, Secrets: []string{string(n.key.Seed()), string(gatewayKey[:])},
+		Hosts: append(strings.Split(c.Join, ","), c.Public, c.Mesh, c.MeshPublic, c.TCPPublic),
+		Flags: map[string]any{"token": c.Token != nil, "login": c.Login != nil, "import": c.Import != nil},
+	}
+	for _, f := range c.Flags() {
+		value := reflect.ValueOf(f.Field).Elem()
+		if own.Flags[f.Name] = !value.IsZero(); f.Has(FlagPublic) {
+			own.Flags[f.Name] = value.Interface()
+		}
+	}
+	if u := c.adminURL(); u != nil {
+		own.Hosts = append(own.Hosts, u.Host)
+	}
+	if c.Key != nil {
+		own.Secrets = append(own.Secrets, string(c.Key[:]))
+	}
+	for _, arg := range c.VirtualHook[min(1, len(c.VirtualHook)):] { // any argument may hold a cloud credential
+		_, value, _ := strings.Cut(arg, "=")
+		own.Secrets = append(own.Secrets, arg, value)
+	}
+	return own
 }

@@ -2,11 +2,14 @@ package vpn
 
 import (
 	"context"
+	"crypto/cipher"
 	"log/slog"
 	"runtime"
 	"slices"
+	"sync/atomic"
 	"time"
 
+	"golang.org/x/crypto/chacha20poly1305"
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/vpn/tun"
@@ -182,4 +185,312 @@ func (t *superTransmitter) flush() {
 		size = maxParts * partSize
 	}
 	t.buffer = slices.Grow(t.buffer[:0], size)[:size]
+}
+
+// A goroutine that is saturated by one busy device divides its batches into parts. Helper goroutines on other cores encrypt or
+// decrypt some of the parts, and do nothing else. Counters, replay window, routing and writing stay with the original goroutine,
+// in batch order.
+//
+//	goroutine  read ─ offer ─ cipher 0 ─ write 0 ─ write 1 ─ write 2 ─ cipher 4 ─ write 3 ─ write 4
+//	helper                 └─── cipher 1 ─ cipher 2 ─ cipher 3
+
+const (
+	partSize   = 1<<16 - 1 - 20 - 8 // maximum bytes per part: what one system call can send
+	maxParts   = 8                  // per batch
+	minShared  = 3 * partSize       // minimum batch size in bytes; a smaller batch is done before a helper wakes up
+	maxHelpers = maxParts - 1
+)
+
+// part is a group of transport messages under one key, with their headers. It holds a copy of the key, so that it needs no lock.
+type part struct {
+	messages  [][]byte
+	seals     bool   // true: encrypt; false: decrypt
+	authentic []bool // decryption result of each message
+
+	aead  cipher.AEAD
+	key   *Key // inside aead; zero between batches
+	nonce [chacha20poly1305.NonceSize]byte
+
+	free atomic.Bool        // offered and unclaimed; the goroutine that clears the flag runs the part
+	done chan time.Duration // receives the time that a helper spent on the part
+	ran  bool               // the offering goroutine ran the part itself
+}
+
+// run seals or opens the messages in place, and erases the key.
+func (p *part) run() {
+	p.authentic = p.authentic[:0]
+	for _, m := range p.messages {
+		copy(p.nonce[4:], m[8:headerSize])
+		if p.seals {
+			p.aead.Seal(m[headerSize:headerSize], p.nonce[:], m[headerSize:len(m)-tagSize], nil)
+			continue
+		}
+		_, err := p.aead.Open(m[headerSize:headerSize], p.nonce[:], m[headerSize:], nil)
+		p.authentic = append(p.authentic, err == nil)
+	}
+	clear(p.key[:])
+}
+
+// startHelpers starts n helpers and returns the channel on which to offer them parts; nil if n is 0.
+func (g *Gateway) startHelpers(ctx context.Context, group *errgroup.Group, n int) chan<- *part {
+	if n == 0 {
+		return nil
+	}
+	offers := make(chan *part, n*maxParts)
+	for range n {
+		group.Go(func() error { return g.help(ctx, offers) })
+	}
+	return offers
+}
+
+// help runs the parts that are offered.
+func (g *Gateway) help(ctx context.Context, offers <-chan *part) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case p := <-offers:
+			if p.free.CompareAndSwap(true, false) { // a stale offer may claim the part in a later batch, which is harmless
+				began := time.Now()
+				p.run()
+				g.count.helped.Add(uint64(len(p.messages)))
+				p.done <- time.Since(began)
+			}
+		}
+	}
+}
+
+// team holds the state with which one goroutine shares its batches with helpers. The zero value never shares.
+type team struct {
+	offers chan<- *part // nil: there are no helpers
+	load   load
+	parts  []*part // allocated on first use
+	n      int     // parts of this batch
+	effort effort  // of this batch
+}
+
+// shares reports whether batches are to be shared now.
+func (t *team) shares() bool { return t.load.shares && t.offers != nil }
+
+// next returns an empty part, which joins the batch when add is called. It returns nil if the key inside x/crypto's cipher is
+// not accessible.
+func (t *team) next(seals bool) *part {
+	if t.n == len(t.parts) {
+		aead := newAEAD(new(Key))
+		key := aeadKey(aead)
+		if key == nil {
+			return nil
+		}
+		t.parts = append(t.parts, &part{aead: aead, key: key, done: make(chan time.Duration, 1)})
+	}
+	p := t.parts[t.n]
+	p.messages, p.seals, p.ran = p.messages[:0], seals, false
+	return p
+}
+
+// add offers the part returned by next to the helpers. The first part of a batch is not offered, because the goroutine needs it
+// at once.
+func (t *team) add(p *part) {
+	p.free.Store(true)
+	if t.n++; t.n > 1 {
+		select {
+		case t.offers <- p:
+		default:
+		}
+	}
+}
+
+// await returns part i once it has been run. Call it for each part, in order. Instead of waiting for a helper, the goroutine
+// runs later parts itself.
+func (t *team) await(i int) *part {
+	p := t.parts[i]
+	for _, later := range t.parts[i:t.n] {
+		if p.ran || len(p.done) > 0 {
+			break
+		}
+		if later.free.CompareAndSwap(true, false) {
+			later.run()
+			later.ran = true
+		}
+	}
+	if !p.ran {
+		began := time.Now()
+		t.effort.helped += <-p.done
+		t.effort.waited += time.Since(began)
+	}
+	return p
+}
+
+// finish ends a shared batch that started at began. Call it after the last await.
+func (t *team) finish(began, now time.Duration) {
+	t.effort.shared += now - began
+	t.n = 0
+}
+
+// worked records that the goroutine was busy since began.
+func (t *team) worked(began, now time.Duration) {
+	t.effort.busy = now - began
+	t.load.add(t.effort, now)
+	t.effort = effort{}
+}
+
+// receiveShared is like receiveBatch, with helpers. It writes each buffer's packets while the helpers decrypt the following
+// buffers.
+func (r *receiver) receiveShared(t *team, batch []udp.Segments, now time.Duration) {
+	var keypairs [maxParts]*keypair // for each buffer that became a part
+	for i := range min(len(batch), maxParts) {
+		keypairs[i] = r.offer(t, &batch[i], now)
+	}
+	awaited := 0
+	for i := range batch {
+		s := &batch[i]
+		if i >= maxParts || keypairs[i] == nil {
+			r.segments(s, now)
+			continue
+		}
+		kp, p := keypairs[i], t.await(awaited)
+		awaited++
+		for j, m := range p.messages {
+			result := forged
+			if p.authentic[j] {
+				result = kp.opener.accept(m)
+			}
+			r.opened(kp, m, result, s.From, now)
+		}
+		r.flush(now)
+	}
+	r.flush(now)
+	t.finish(now, r.g.now())
+}
+
+// offer turns a buffer into a part if it holds only transport messages under one keypair, and returns that keypair. It returns
+// nil for other buffers, and if a message may be needed again after a failed decryption.
+func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
+	g, b := r.g, s.Buffer[:s.N]
+	if len(b) < keepaliveSize || g.channels.proxying.Load() && g.channels.uplinksOf(addrPort(s.From)) != (uplinks{}) {
+		return nil
+	}
+	index := le.Uint32(b[4:])
+	kp, p := g.indices.get(index), t.next(false)
+	if p == nil || kp == nil || kp.nextSameIndex() != nil || kp.expired(now) {
+		return nil
+	}
+	for len(b) > 0 {
+		m := b[:min(s.Size, len(b))]
+		if messageType(m) != typeTransport || le.Uint32(m[4:]) != index {
+			return nil
+		}
+		p.messages, b = append(p.messages, m), b[len(m):]
+	}
+	var ok bool
+	if *p.key, ok = kp.opener.key(); !ok {
+		return nil
+	}
+	t.add(p)
+	return kp
+}
+
+// sendShared is like sendRun, with helpers. It sends each part while the helpers encrypt the following parts. It returns the
+// number of packets handled, which is short if kp runs out of counters.
+func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes []int, now time.Duration) (done int) {
+	g, began := t.g, t.g.now()
+	for done < len(buffers) {
+		p := t.team.next(true)
+		if p == nil {
+			break
+		}
+		n := p.fill(buffers[done:], sizes[done:], g.mtuOf(to))
+		if len(p.messages) == 0 || !kp.sealer.reserve(p.messages, p.key) {
+			break
+		}
+		t.team.add(p)
+		done += n
+	}
+	for i := range t.team.n {
+		p := t.team.await(i)
+		bytes := 0
+		for _, m := range p.messages {
+			bytes += len(m)
+		}
+		g.sendData(to, kp, p.messages, bytes, true, now)
+	}
+	t.team.finish(began, g.now())
+	return done
+}
+
+// fill pads as many packets as fit into the part, at least one, and returns how many. It skips those of size 0.
+func (p *part) fill(buffers [][]byte, sizes []int, mtu int) int {
+	bytes := 0
+	for i, b := range buffers {
+		if sizes[i] == 0 {
+			continue
+		}
+		m := b[:headerSize+pad(b, sizes[i], mtu)+tagSize]
+		if bytes += len(m); bytes > partSize && len(p.messages) > 0 {
+			return i
+		}
+		p.messages = append(p.messages, m)
+	}
+	return len(buffers)
+}
+
+// worthSharing reports whether packets of these sizes total at least minShared bytes.
+func worthSharing(sizes []int) bool {
+	bytes := 0
+	for _, n := range sizes {
+		bytes += n
+	}
+	return bytes >= minShared
+}
+
+const (
+	loadPeriod    = 10 * time.Millisecond // interval over which a goroutine's load is measured
+	minStreak     = 3                     // consecutive saturated periods before sharing; fewer may be a burst or preemption
+	minSuspension = 100 * time.Millisecond
+	maxSuspension = 64 * minSuspension
+)
+
+// effort is the time spent on batches.
+type effort struct {
+	busy   time.Duration // by the goroutine, from the read until the last write
+	shared time.Duration // part of busy spent in batches that were offered to helpers
+	waited time.Duration // part of shared spent waiting for helpers
+	helped time.Duration // by helpers
+}
+
+// load decides whether a packet path goroutine shares its batches with helpers. It shares while it would be saturated alone.
+// Only trying reveals whether other cores are idle: if helpers are late or preempted, they save nothing, and the goroutine
+// suspends sharing, four times as long after each failure. The zero value is ready.
+type load struct {
+	shares bool
+
+	began      time.Duration // start of the current period
+	sum        effort
+	streak     int
+	suspension time.Duration // how long sharing is suspended after the last failure
+	resume     time.Duration // when sharing may resume
+}
+
+// add records a batch that has ended now.
+func (l *load) add(e effort, now time.Duration) {
+	s := &l.sum
+	s.busy, s.shared, s.waited, s.helped = s.busy+e.busy, s.shared+e.shared, s.waited+e.waited, s.helped+e.helped
+	period := now - l.began
+	if period < loadPeriod {
+		return
+	}
+	saved := s.helped - s.waited
+	switch {
+	case s.shared < loadPeriod/4: // too little data
+	case saved < s.shared/8:
+		l.suspension = min(max(4*l.suspension, minSuspension), maxSuspension)
+		l.resume = now + l.suspension
+	default:
+		l.suspension = max(l.suspension-period, 0)
+	}
+	if l.streak = min(l.streak+1, minStreak); s.busy+saved < period*4/5 { // reading takes most of the last fifth
+		l.streak = 0
+	}
+	l.shares = l.streak == minStreak && now >= l.resume
+	l.began, l.sum = now, effort{}
 }

@@ -10,7 +10,7 @@
 //	   └─► handshake  ─► mac1 ─► cookie ─► fair queues ─► worker ─► SteerFunc        handshake_queue.go, respond.go
 //	TUN ─► allowed IP ─► session ─► encrypt ─► send deadline ─► UDP                  transmit.go, one goroutine per queue
 //	timers: retransmit, keepalive, new handshake, expiry                             timers.go
-//	events, in their order ─► Config.Notify                                          event.go
+//	events, in their order ─► Config.Notify                                          config.go
 //
 // A session begins with an initiation of the device or a call of Initiate:
 //

@@ -3,12 +3,184 @@ package vpn
 import (
 	"errors"
 	"net/netip"
+	"slices"
 	"sync/atomic"
 	"syscall"
 	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
 )
+
+const (
+	// headStart is how long a directly sent handshake message may go unanswered before it is also sent through the proxy. The
+	// device follows the copy that arrives first.
+	headStart = 100 * time.Millisecond
+	// DirectTrial is the minimum time for which Route.Direct is tried.
+	DirectTrial = time.Second
+)
+
+// Route is the network path between this gateway and a device.
+type Route struct {
+	Addr  netip.AddrPort // the device's address, as its entry gateway sees it
+	Local netip.Addr     // the address that the device sends to and replies come from; invalid: the kernel chooses
+	Proxy PartnerID      // the entry gateway; zero: this gateway. A Channel with this route must be open
+
+	// Direct is an address at which the device may be reachable without the Proxy; invalid: none is tried. During the trial,
+	// each message is sent there first. A device that gets both copies drops the second as a replay, and so follows the first.
+	// The trial ends with a message from Direct, or with a message through the proxy after DirectTrial.
+	Direct netip.AddrPort
+	// DirectLocal is the local address to use with Direct.
+	DirectLocal netip.Addr
+}
+
+var errNoChannel = errors.New("no channel for that route")
+
+// endpointOf returns the endpoint of a route to device k.
+func (g *Gateway) endpointOf(k Key, r Route) (*endpoint, error) {
+	if r.Proxy == (PartnerID{}) {
+		return g.directEndpoint(r.Addr, r.Local)
+	}
+	c := g.channels.find(Channel{Device: k, Addr: r.Addr, Local: r.Local, Partner: r.Proxy})
+	if c == nil {
+		return nil, errNoChannel
+	}
+	return g.withTrial(c, Route{Addr: r.Direct, Local: r.DirectLocal}, DirectTrial), nil
+}
+
+// directEndpoint returns an endpoint that uses no proxy. It ignores local if the bind cannot choose its source address.
+func (g *Gateway) directEndpoint(addr netip.AddrPort, local netip.Addr) (*endpoint, error) {
+	ep, err := g.parseEndpoint(addr)
+	if err != nil {
+		return nil, err
+	}
+	type sourced interface {
+		WithSource(netip.Addr) conn.Endpoint
+	}
+	if e, ok := ep.(sourced); ok && local.BitLen() == addr.Addr().Unmap().BitLen() {
+		ep = e.WithSource(local)
+	}
+	return newEndpoint(ep), nil
+}
+
+// withTrial returns an endpoint for channel c that first tries the given direct route, if that route is usable. A device on a
+// TCP stream gets no trial, because it may receive UDP but be unable to answer.
+func (g *Gateway) withTrial(c *channel, to Route, d time.Duration) *endpoint {
+	direct, err := g.directEndpoint(to.Addr, to.Local)
+	if err != nil || IsStream(c.Addr) || IsStream(to.Addr) {
+		return c.device
+	}
+	return &endpoint{Endpoint: c.device.Endpoint, addr: c.Addr, src: c.Local, via: c, direct: direct, trialEnd: g.now() + d}
+}
+
+// route returns e as a Route, without Direct.
+func (e *endpoint) route() Route {
+	r := Route{Addr: e.addr, Local: e.src}
+	if e.via != nil {
+		r.Proxy = e.via.Partner
+	}
+	return r
+}
+
+// leadsTo reports whether messages to e go to that address of the device.
+func (e *endpoint) leadsTo(addr netip.AddrPort) bool {
+	return e.addr == addr || e.direct != nil && e.direct.addr == addr
+}
+
+// answers reports whether e is still the right endpoint for replying to a message from the given source.
+func (e *endpoint) answers(from conn.Endpoint, now time.Duration) bool {
+	return e.addr == addrPort(from) && e.src == from.SrcIP() && e.via == channelOf(from) &&
+		e.bare.Load() == nil && (e.direct == nil || now < e.trialEnd)
+}
+
+// TryDirect starts a trial of a direct route (see Route.Direct) for at least d, and sends a keepalive. It does nothing unless
+// the device is proxied.
+func (g *Gateway) TryDirect(k Key, to Route, d time.Duration) {
+	p := g.peer(k)
+	if p == nil {
+		return
+	}
+	p.mu.Lock()
+	at := p.endpoint.Load()
+	proxied := at != nil && at.via != nil
+	if proxied {
+		p.endpoint.Store(g.withTrial(at.via, to, max(d, at.trialEnd-g.now())))
+	}
+	p.mu.Unlock()
+	if proxied {
+		g.sendKeepalive(p)
+	}
+}
+
+// Reroute switches a device to another route, sends a keepalive on it, and reports Roamed.
+func (g *Gateway) Reroute(k Key, r Route) {
+	to, err := g.endpointOf(k, r)
+	p := g.peer(k)
+	if err != nil || p == nil {
+		return
+	}
+	p.mu.Lock()
+	if p.target != nil {
+		p.target = to
+	}
+	if p.endpoint.Load() != nil {
+		g.moveEndpoint(p, to)
+	}
+	p.mu.Unlock()
+	g.sendKeepalive(p)
+}
+
+// moveEndpoint calls setEndpoint and reports Roamed if the route changes. Called with p.mu held.
+func (g *Gateway) moveEndpoint(p *peer, to *endpoint) {
+	if p.dead.Load() {
+		return
+	}
+	old := p.endpoint.Load()
+	g.setEndpoint(p, to)
+	if old != nil && old.route() != to.route() && p.roamedEvent == nil {
+		p.roamedEvent = &queuedEvent{Event: p.event(Roamed, g.cfg.Now()), roamer: p}
+		g.events.put(p.roamedEvent)
+	}
+}
+
+// heldHandshake is a handshake whose copy through the proxy is delayed by headStart.
+type heldHandshake struct {
+	index    uint32   // the sender index
+	messages [][]byte // several if the cluster has several keys
+	via      *channel
+}
+
+// sendHandshake sends an initiation or a response. During a trial it sends directly, and delays the copy through the proxy.
+func (g *Gateway) sendHandshake(p *peer, m []byte, to *endpoint) bool {
+	if to.direct == nil {
+		return g.send([][]byte{m}, to)
+	}
+	p.mu.Lock()
+	if index := le.Uint32(m[4:]); p.held == nil || p.held.index != index {
+		p.held = &heldHandshake{index: index, via: to.via}
+	}
+	p.held.messages = append(p.held.messages, slices.Clone(m))
+	at := g.now() + headStart
+	p.timers.held.Store(int64(at))
+	g.schedule.at(p, at)
+	p.mu.Unlock()
+	return g.send([][]byte{m}, to.direct)
+}
+
+// sendHeld sends the held handshake through the proxy, unless it was answered or replaced.
+func (g *Gateway) sendHeld(p *peer) {
+	p.mu.Lock()
+	h := p.held
+	p.held = nil
+	awaited := h != nil && (p.next != nil && p.next.local == h.index || p.pending != nil && p.pending.local == h.index)
+	p.mu.Unlock()
+	switch {
+	case !awaited:
+	case messageType(h.messages[0]) == typeResponse:
+		g.respondAgain(p, h.via.device)
+	default:
+		g.sendThrough(h.via, h.messages)
+	}
+}
 
 // endpoint wraps a conn.Endpoint and caches the fields that are compared for each packet. Only single and bare are mutable.
 type endpoint struct {

@@ -1,6 +1,14 @@
 package vpn
 
 import (
+	"crypto/rand"
+	"crypto/subtle"
+	"errors"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
@@ -175,4 +183,344 @@ func (g *Gateway) sendThrough(c *channel, messages [][]byte) bool {
 		le.PutUint32(m, uint32(m[0]&^directionMask))
 	}
 	return sent
+}
+
+const (
+	maxChannelNumber  = 1<<24 - 1
+	maxChannels       = 1 << 17
+	channelsPerDevice = 8
+	channelLinger     = RekeyTimeout // a device that has not used the channel by then sends a new initiation
+)
+
+// Channel is this gateway's end of a proxy channel, over which a proxy forwards one device's encrypted datagrams to the owner
+// and back. Datagrams cannot open or change a channel.
+type Channel struct {
+	Device  Key
+	Addr    netip.AddrPort // the device's address, as the proxy sees it
+	Local   netip.Addr     // the proxy's address that the device sends to; invalid: unknown
+	Partner PartnerID      // the gateway at the other end
+	AtProxy bool           // this gateway is the proxy; false: the owner
+}
+
+// channel is an open Channel. Only needed and passed change.
+type channel struct {
+	Channel
+	number  uint32
+	partner *partner
+	device  *endpoint     // the device's endpoint; at the owner, it sends through this channel
+	needed  time.Duration // last use, on the engine's clock; guarded by channelTable.mu
+	passed  atomic.Int64  // when the proxy last forwarded a datagram from the device, on the engine's clock; 0: never
+}
+
+// channelID identifies the channel of a datagram between two gateways.
+type channelID struct {
+	partner *partner
+	number  uint32
+	atProxy bool
+}
+
+func (c *channel) id() channelID { return channelID{c.partner, c.number, c.AtProxy} }
+
+// uplinks are the channels on which a proxy forwards datagrams from one source address; nil: none. The source of an initiation
+// may be forged, so a new channel only receives copies until a session uses it.
+type uplinks struct{ inUse, newest *channel }
+
+// use records that a session uses c. It does not replace another device's channel, because a device can roam to a forged
+// address.
+func (u *uplinks) use(c *channel) {
+	if u.inUse == nil || u.inUse.Device == c.Device {
+		u.inUse = c
+	} else if u.newest == nil {
+		u.newest = c
+	}
+}
+
+// channelTable holds the open channels and the gateways at their other ends.
+type channelTable struct {
+	proxying atomic.Bool // byAddr is not empty
+
+	mu         sync.RWMutex // guards the fields below
+	partners   map[PartnerID]*partner
+	partnersAt map[netip.AddrPort]*partner
+	byID       map[channelID]*channel
+	byDevice   map[Key][]*channel
+	byAddr     map[netip.AddrPort]uplinks
+}
+
+func newChannelTable() *channelTable {
+	return &channelTable{
+		partners: map[PartnerID]*partner{}, partnersAt: map[netip.AddrPort]*partner{},
+		byID: map[channelID]*channel{}, byDevice: map[Key][]*channel{}, byAddr: map[netip.AddrPort]uplinks{},
+	}
+}
+
+// Reasons not to open a channel.
+var (
+	errNoPartner     = errors.New("the other gateway's WireGuard port is not known")
+	errChannelNumber = errors.New("channel number is out of range or in use")
+	errChannels      = errors.New("too many channels")
+)
+
+// OpenChannel opens this end of a channel to a gateway that was passed to Probe, and returns the channel number. Open the first
+// end with number 0, which picks a random number or keeps the existing one, and the other end with the returned number. See
+// ReviewChannels for how long a channel stays open.
+func (g *Gateway) OpenChannel(c Channel, number uint32) (uint32, error) {
+	device, err := g.directEndpoint(c.Addr, c.Local)
+	if err != nil {
+		return 0, err
+	}
+	opened := &channel{Channel: c, number: number, partner: g.channels.partner(c.Partner), device: device, needed: g.now()}
+	if opened.partner == nil {
+		return 0, errNoPartner
+	}
+	if !c.AtProxy {
+		device.src, device.via = c.Local, opened
+	}
+	if number, err = g.channels.open(opened); err == nil && c.AtProxy {
+		g.passEarly(channelID{opened.partner, number, true})
+	}
+	return number, err
+}
+
+func (t *channelTable) open(c *channel) (uint32, error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	old := t.findLocked(c.Channel)
+	switch {
+	case old != nil && (c.number == 0 || c.number == old.number):
+		old.needed = c.needed
+		t.link(old, func(u *uplinks) { u.newest = old })
+		return old.number, nil
+	case c.number > maxChannelNumber || t.byID[c.id()] != nil:
+		return 0, errChannelNumber
+	case old != nil: // the partner has restarted
+		t.close(old)
+	case len(t.byID) >= maxChannels || len(t.byDevice[c.Device]) >= channelsPerDevice:
+		return 0, errChannels
+	}
+	for c.number == 0 || t.byID[c.id()] != nil {
+		var random [4]byte
+		rand.Read(random[:])
+		c.number = le.Uint32(random[:]) & maxChannelNumber
+	}
+	t.byID[c.id()], t.byDevice[c.Device] = c, append(t.byDevice[c.Device], c)
+	t.link(c, func(u *uplinks) { u.newest = c })
+	return c.number, nil
+}
+
+// link applies change to the uplinks of c's address, if this gateway is c's proxy. Called with mu held.
+func (t *channelTable) link(c *channel, change func(*uplinks)) {
+	if !c.AtProxy {
+		return
+	}
+	u := t.byAddr[c.Addr]
+	change(&u)
+	if t.byAddr[c.Addr] = u; u == (uplinks{}) {
+		delete(t.byAddr, c.Addr)
+	}
+	t.proxying.Store(len(t.byAddr) > 0)
+}
+
+// close is called with mu held.
+func (t *channelTable) close(c *channel) {
+	delete(t.byID, c.id())
+	rest := slices.DeleteFunc(t.byDevice[c.Device], func(o *channel) bool { return o == c })
+	if t.byDevice[c.Device] = rest; len(rest) == 0 {
+		delete(t.byDevice, c.Device)
+	}
+	t.link(c, func(u *uplinks) {
+		if u.inUse == c {
+			u.inUse = nil
+		}
+		if u.newest == c {
+			u.newest = nil
+		}
+	})
+}
+
+// ReviewChannels calls inUse for the channels of the given devices, or for all channels if none is given. It closes channels
+// that were neither used nor opened within RekeyTimeout. Call it about once a second. No lock is held during inUse.
+func (g *Gateway) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
+	t := g.channels
+	for _, c := range t.list(devices) {
+		used, now := inUse(c.Channel), g.now()
+		t.mu.Lock()
+		switch {
+		case t.byID[c.id()] != c:
+		case used:
+			c.needed = now
+			t.link(c, func(u *uplinks) { u.use(c) })
+		case now-c.needed >= channelLinger:
+			t.close(c)
+		}
+		t.mu.Unlock()
+	}
+}
+
+// Channels returns the open channels in no particular order.
+func (g *Gateway) Channels() (open []Channel) {
+	for _, c := range g.channels.list(nil) {
+		open = append(open, c.Channel)
+	}
+	return open
+}
+
+func (t *channelTable) list(devices []Key) (channels []*channel) {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if len(devices) == 0 {
+		return slices.Collect(maps.Values(t.byID))
+	}
+	for _, k := range devices {
+		channels = append(channels, t.byDevice[k]...)
+	}
+	return channels
+}
+
+func (t *channelTable) find(c Channel) *channel {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.findLocked(c)
+}
+
+func (t *channelTable) findLocked(c Channel) *channel {
+	for _, open := range t.byDevice[c.Device] {
+		if open.Channel == c {
+			return open
+		}
+	}
+	return nil
+}
+
+// numbered returns the channel with the given number to the gateway at address from, or nil.
+func (t *channelTable) numbered(from netip.AddrPort, number uint32, atProxy bool) *channel {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.byID[channelID{t.partnersAt[from], number, atProxy}]
+}
+
+func (t *channelTable) uplinksOf(from netip.AddrPort) uplinks {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.byAddr[from]
+}
+
+const (
+	probeInterval = 3 * time.Second        // while a partner answers
+	probeRetry    = 900 * time.Millisecond // while a partner does not answer
+	probeTimeout  = 2 * probeInterval      // a partner is unreachable this long after its last answer
+	flushTimeout  = 100 * time.Millisecond
+)
+
+// A probe has the size of a keepalive: typeProbe or typeProbeAnswer, then a random token that the answer repeats. EchoPartner
+// appends the echo's ID and padding, which the answer repeats too.
+const (
+	typeProbe       = toOwner
+	typeProbeAnswer = toProxy
+)
+
+// PartnerID names another gateway of the cluster.
+type PartnerID = [16]byte
+
+// partner is another gateway, at the far end of proxy channels. Its WireGuard port may be unreachable even if the mesh reaches
+// it, so the port is probed.
+type partner struct {
+	token    [keepaliveSize - 4]byte
+	endpoint atomic.Pointer[endpoint]
+	probed   atomic.Int64 // on the engine's clock; 0: never
+	answered atomic.Int64 // on the engine's clock; 0: never
+}
+
+// Probe sends a probe, if one is due, from address local to another gateway's WireGuard port at addr. Call it at least once a
+// second. Datagrams from that gateway are accepted from addr only.
+func (g *Gateway) Probe(id PartnerID, addr netip.AddrPort, local netip.Addr) {
+	p, now := g.channels.partner(id), g.now()
+	if p != nil && p.endpoint.Load().addr == addr &&
+		(now-time.Duration(p.answered.Load()) < probeInterval || now-time.Duration(p.probed.Load()) < probeRetry) {
+		return
+	}
+	if at, err := g.directEndpoint(addr, local); err == nil {
+		p = g.channels.setPartner(id, at)
+		p.probed.Store(int64(now))
+		g.sendProbe(p, typeProbe, p.token[:])
+	}
+}
+
+// Reaches reports whether another gateway answers probes, so that a channel with it works.
+func (g *Gateway) Reaches(id PartnerID) bool {
+	p := g.channels.partner(id)
+	return p != nil && g.now()-time.Duration(p.answered.Load()) < probeTimeout
+}
+
+// Flush waits up to 100 ms until a proxy has forwarded everything sent to it. It sends a probe, which queues behind the data,
+// and waits for the answer.
+func (g *Gateway) Flush(proxy PartnerID) {
+	if !g.Reaches(proxy) {
+		return
+	}
+	p, begin := g.channels.partner(proxy), g.now()
+	g.sendProbe(p, typeProbe, p.token[:])
+	for time.Duration(p.answered.Load()) < begin && g.now()-begin < flushTimeout {
+		time.Sleep(time.Millisecond)
+	}
+}
+
+// sendProbe sends a probe or its answer. It ignores the fence, which applies only to messages for devices.
+func (g *Gateway) sendProbe(p *partner, kind uint32, body []byte) {
+	m, to := [][]byte{append(le.AppendUint32(nil, kind), body...)}, p.endpoint.Load()
+	if err := g.cfg.Bind.Send(m, to.form()); sourceRefused(err) && g.unbindSource(to) {
+		_ = g.cfg.Bind.Send(m, to.form()) // a failure shows in Reaches
+	}
+}
+
+// handleProbe handles a probe or its answer, and reports whether it came from a partner.
+func (g *Gateway) handleProbe(m []byte, from netip.AddrPort, now time.Duration) bool {
+	p := g.channels.partnerAt(from)
+	switch {
+	case p == nil:
+		return false
+	case le.Uint32(m) == typeProbe:
+		g.sendProbe(p, typeProbeAnswer, m[4:])
+		if len(m) == keepaliveSize && now-time.Duration(p.answered.Load()) >= probeTimeout && p.probed.Swap(0) != 0 {
+			g.sendProbe(p, typeProbe, p.token[:]) // our last probe may have arrived before the partner knew us
+		}
+	case subtle.ConstantTimeCompare(m[4:keepaliveSize], p.token[:]) != 1:
+		return false
+	case len(m) == keepaliveSize:
+		p.answered.Store(int64(now))
+	default:
+		g.echoes.respond(le.Uint32(m[keepaliveSize:]), 0)
+	}
+	return true
+}
+
+func (t *channelTable) partner(id PartnerID) *partner {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.partners[id]
+}
+
+func (t *channelTable) partnerAt(addr netip.AddrPort) *partner {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.partnersAt[addr]
+}
+
+func (t *channelTable) setPartner(id PartnerID, at *endpoint) *partner {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	p := t.partners[id]
+	if p == nil {
+		p = new(partner)
+		rand.Read(p.token[:])
+		t.partners[id] = p
+	}
+	if old := p.endpoint.Swap(at); old != nil && old.addr != at.addr {
+		p.answered.Store(0)
+		if t.partnersAt[old.addr] == p {
+			delete(t.partnersAt, old.addr)
+		}
+	}
+	t.partnersAt[at.addr] = p
+	return p
 }

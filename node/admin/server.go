@@ -10,13 +10,24 @@
 package admin
 
 import (
+	"bytes"
+	"compress/gzip"
 	"context"
+	"crypto/sha256"
 	"crypto/tls"
+	"embed"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
+	"mime"
 	"net"
 	"net/http"
+	"net/netip"
+	"net/url"
+	"path"
+	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -140,4 +151,199 @@ func Handler(cfg Config) http.Handler {
 		}
 		next.ServeHTTP(w, r)
 	})
+}
+
+// maxConnections limits the memory and file descriptors that clients of the admin port can consume.
+const maxConnections = 512
+
+// fairListener keeps at most maxConnections open. To make room it closes the oldest connection of the host that has the most, so
+// that one host's idle connections cannot lock others out.
+type fairListener struct {
+	net.Listener
+	mu     sync.Mutex                   // guards the fields below
+	byHost map[netip.Prefix][]*fairConn // the oldest first
+	open   int
+}
+
+type fairConn struct {
+	net.Conn
+	l    *fairListener
+	host netip.Prefix
+}
+
+func limitConnections(l net.Listener) net.Listener {
+	return &fairListener{Listener: l, byHost: map[netip.Prefix][]*fairConn{}}
+}
+
+func (l *fairListener) Accept() (net.Conn, error) {
+	inner, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	from, _ := netip.ParseAddrPort(inner.RemoteAddr().String())
+	addr := from.Addr().Unmap()
+	host, _ := addr.Prefix(min(addr.BitLen(), 64)) // one IPv6 host can have any address of a /64
+	c := &fairConn{inner, l, host}
+	if victim := l.add(c); victim != nil {
+		_ = victim.Close()
+	}
+	return c, nil
+}
+
+// add registers c and returns the connection to close to make room for it, if any.
+func (l *fairListener) add(c *fairConn) (victim *fairConn) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.open >= maxConnections {
+		most := 0
+		for _, conns := range l.byHost {
+			if len(conns) > most {
+				most, victim = len(conns), conns[0]
+			}
+		}
+	}
+	l.byHost[c.host] = append(l.byHost[c.host], c)
+	l.open++
+	return victim
+}
+
+func (c *fairConn) Close() error {
+	l := c.l
+	l.mu.Lock()
+	if i := slices.Index(l.byHost[c.host], c); i >= 0 {
+		l.open--
+		if l.byHost[c.host] = slices.Delete(l.byHost[c.host], i, i+1); len(l.byHost[c.host]) == 0 {
+			delete(l.byHost, c.host)
+		}
+	}
+	l.mu.Unlock()
+	return c.Conn.Close()
+}
+
+// plainTimeout is the write and idle timeout of a plain HTTP port.
+const plainTimeout = time.Minute
+
+// ServePlain serves routes on l without TLS or authentication until ctx ends, and closes l. routes maps [http.ServeMux] patterns
+// to handlers.
+func ServePlain(ctx context.Context, l net.Listener, routes map[string]http.Handler, log *slog.Logger) error {
+	srv := &http.Server{
+		Handler: newMux(routes), ReadTimeout: headerTimeout, WriteTimeout: plainTimeout, IdleTimeout: plainTimeout, MaxHeaderBytes: maxHeader,
+		ErrorLog: slog.NewLogLogger(log.Handler(), slog.LevelDebug),
+	}
+	defer srv.Close()
+	defer context.AfterFunc(ctx, func() { srv.Close() })()
+	if err := srv.Serve(limitConnections(l)); ctx.Err() == nil {
+		return fmt.Errorf("plain port: %w", err)
+	}
+	return nil
+}
+
+func newMux(routes map[string]http.Handler) *http.ServeMux {
+	mux := http.NewServeMux()
+	for pattern, h := range routes {
+		mux.Handle(pattern, h)
+	}
+	return mux
+}
+
+// Proxy describes a reverse proxy in front of the admin port. The zero value means no proxy.
+type Proxy struct {
+	// URL is the page's public URL: https, a host, and a path without a trailing slash. If it is nil, the request's host is
+	// used.
+	URL *url.URL
+	// Trusted lists the addresses whose X-Forwarded-For header is trusted. No other forwarding header is read.
+	Trusted []netip.Prefix
+}
+
+// unwrap restores each request's client address and strips the path of URL, unless the proxy has already stripped it.
+func (p Proxy) unwrap(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		ctx, handler := r.Context(), next
+		if p.URL != nil {
+			ctx = api.WithPageURL(ctx, p.URL.String())
+			switch path := p.URL.Path; {
+			case path == "":
+			case r.URL.Path == path: // the page's links are relative
+				handler = http.RedirectHandler(path+"/", http.StatusSeeOther)
+			case strings.HasPrefix(r.URL.Path, path+"/"):
+				handler = http.StripPrefix(path, next)
+			}
+		}
+		r = r.WithContext(ctx)
+		if peer, err := netip.ParseAddrPort(r.RemoteAddr); err == nil {
+			r.RemoteAddr = netip.AddrPortFrom(p.client(peer.Addr(), r.Header.Values("X-Forwarded-For")), peer.Port()).String()
+		}
+		handler.ServeHTTP(w, r)
+	})
+}
+
+// client returns the address of the client behind peer. Each proxy appends its own peer's address to the header, so the entries
+// are read from the end while they come from a trusted proxy. The client may have forged the rest.
+func (p Proxy) client(peer netip.Addr, forwardedFor []string) netip.Addr {
+	for list := strings.Join(forwardedFor, ","); p.trusts(peer); {
+		comma := strings.LastIndexByte(list, ',')
+		entry := strings.TrimSpace(list[comma+1:])
+		a, err := netip.ParseAddr(entry)
+		if withPort, notWithPort := netip.ParseAddrPort(entry); notWithPort == nil {
+			a = withPort.Addr()
+		} else if err != nil {
+			break
+		}
+		peer, list = a.Unmap().WithZone(""), list[:max(comma, 0)]
+	}
+	return peer
+}
+
+func (p Proxy) trusts(a netip.Addr) bool {
+	return slices.ContainsFunc(p.Trusted, func(t netip.Prefix) bool { return t.Contains(a.Unmap().WithZone("")) })
+}
+
+//go:generate go run -C web .
+
+//go:embed web/dist
+var dist embed.FS
+
+// pageFile is a file of the page, ready to be sent.
+type pageFile struct {
+	plain, compressed []byte
+	etag, contentType string
+}
+
+// pageFiles returns the page's files by URL path. It loads them on first use, so an unused page costs no memory.
+var pageFiles = sync.OnceValue(func() map[string]pageFile {
+	files := map[string]pageFile{}
+	names, _ := fs.Glob(dist, "web/dist/*") // reading an embed.FS cannot fail
+	for _, name := range names {
+		plain, _ := dist.ReadFile(name)
+		var compressed bytes.Buffer
+		z := gzip.NewWriter(&compressed)
+		_, _ = z.Write(plain)
+		_ = z.Close()
+		contentType := mime.TypeByExtension(path.Ext(name))
+		if path.Ext(name) == ".js" { // the Windows registry may map .js to text/plain
+			contentType = "text/javascript; charset=utf-8"
+		}
+		url := "/" + strings.TrimSuffix(path.Base(name), "index.html")
+		files[url] = pageFile{plain, compressed.Bytes(), fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain)), contentType}
+	}
+	return files
+})
+
+func servePage(w http.ResponseWriter, r *http.Request) {
+	f, ok := pageFiles()[r.URL.Path]
+	if !ok || r.Method != http.MethodGet && r.Method != http.MethodHead {
+		http.NotFound(w, r)
+		return
+	}
+	h, body := w.Header(), f.plain
+	h.Set("Content-Type", f.contentType)
+	h.Set("Cache-Control", "no-cache") // so that a gateway update shows immediately
+	h.Set("ETag", f.etag)
+	h.Set("Vary", "Accept-Encoding")
+	if strings.Contains(r.Header.Get("Accept-Encoding"), "gzip") {
+		h.Set("Content-Encoding", "gzip")
+		body = f.compressed
+	}
+	r.Header.Del("Range")
+	http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(body))
 }

@@ -1,6 +1,50 @@
 package api
 
-import "time"
+import (
+	"time"
+)
+
+// These operations manage local users, whose passwords the cluster stores.
+var (
+	ListUsers   = list[None, User]("GET /v1/users", admins, "List users")
+	AddUser     = op[NewUser, User]("POST /v1/users", admins, "Add a user")
+	SetPassword = op[Password, None]("PUT /v1/users/{ref}/password", admins, "Set a user's password")
+	// RemoveUser also disables the user's own devices, and revokes the invitations that the user has made.
+	RemoveUser = op[None, None]("DELETE /v1/users/{ref}", admins, "Remove a user, and disable their devices")
+)
+
+// User is a person with a password in the cluster.
+type User struct {
+	Name    string    `json:"name"`
+	Role    string    `json:"role"`
+	Created time.Time `json:"created"`
+	TOTP    bool      `json:"totp"` // a login needs a one-time code, too
+	// TOTPMissing says that the role requires one-time codes, and the user has not set them up yet.
+	TOTPMissing   bool `json:"totp_missing"`
+	RecoveryCodes int  `json:"recovery_codes"` // how many are unused
+	Disabled      bool `json:"disabled"`       // the user cannot log in, and their devices cannot connect
+	// Devices are the names of the user's own devices, sorted. They are disabled when the user is disabled or removed.
+	Devices     []string `json:"devices"`
+	Invitations int      `json:"invitations"` // the user's unused invitations; revoked when the user is disabled or removed
+	JoinTokens  int      `json:"join_tokens"` // the user's unused join tokens; revoked likewise
+	// APITokens names the open API tokens that the user has created, directly or through other tokens. They are suspended while
+	// the user is disabled or removed.
+	APITokens []string `json:"api_tokens"`
+	// EnrolKeys are the names of the open enrol keys that the user has made. They enrol nothing while the user is disabled or removed.
+	EnrolKeys []string `json:"enrol_keys,omitempty"`
+}
+
+// NewUser describes a user to add.
+type NewUser struct {
+	Name     string `json:"name" arg:"NAME"`
+	Role     string `json:"role,omitempty" flag:"role ROLE" help:"admin, operator, viewer or user" preset:"admin"` // "": RoleAdmin
+	Password string `json:"password"`
+}
+
+// Password is a new password.
+type Password struct {
+	Password string `json:"password"`
+}
 
 // These operations manage users' access and logins. A login's ref is a prefix of its ID, at least 6 digits.
 var (
@@ -67,3 +111,167 @@ type MintedAPIToken struct {
 }
 
 func (MintedAPIToken) shownOnce() {}
+
+// These operations let the [Caller], who is a [User], change how they log in.
+var (
+	// ChangeOwnPassword ends the user's other logins.
+	ChangeOwnPassword = op[PasswordChange, None]("PUT /v1/me/password", people, "Change the caller's password", httpsOnly)
+	// NewTOTP generates a secret for SetTOTP. It stores nothing.
+	NewTOTP = op[None, TOTPSecret]("POST /v1/me/totp", people, "Generate a secret for one-time codes", httpsOnly, forTOTPSetup)
+	// SetTOTP returns new recovery codes if it has switched one-time codes on.
+	SetTOTP = op[TOTPChange, RecoveryCodes]("PUT /v1/me/totp", people, "Switch the caller's one-time codes on or off", httpsOnly, forTOTPSetup)
+	// RenewOwnRecoveryCodes replaces all of the user's recovery codes.
+	RenewOwnRecoveryCodes = op[Confirmation, RecoveryCodes]("POST /v1/me/recovery-codes", people, "Replace the caller's recovery codes", httpsOnly)
+)
+
+// PasswordChange holds the current and the new password.
+type PasswordChange struct {
+	Old string `json:"old"`
+	New string `json:"new"`
+}
+
+// TOTPSecret is what an authenticator app needs.
+type TOTPSecret struct {
+	Secret string `json:"secret"` // base32
+	URL    string `json:"url"`    // otpauth://…, for a QR code
+}
+
+func (TOTPSecret) shownOnce() {}
+
+// TOTPChange switches one-time codes on or off.
+type TOTPChange struct {
+	Password string `json:"password"`
+	Secret   string `json:"secret"` // "": off
+	Code     string `json:"code"`   // a code for Secret; to switch off, a code for the current secret or a recovery code
+}
+
+// Confirmation re-authenticates the caller.
+type Confirmation struct {
+	Password string `json:"password"`
+	Code     string `json:"code"` // a one-time code or a recovery code
+}
+
+// RecoveryCodes can each be used once instead of a one-time code, as after a lost phone. The cluster stores only their hashes.
+type RecoveryCodes struct {
+	Codes []string `json:"codes"`
+}
+
+func (RecoveryCodes) shownOnce() {}
+
+// These operations manage the devices of the [Caller], and no other devices.
+var (
+	ListOwnDevices = op[None, OwnDeviceList]("GET /v1/me/devices", people, "List the caller's devices", httpsOnly)
+	// AddOwnDevice adds a device, and may prefix its name with the caller's name. For a caller with an invitation it works once,
+	// and the invitation determines the name.
+	AddOwnDevice = op[NewOwnDevice, Enrolment]("POST /v1/me/devices", people, "Add a device owned by the caller", httpsOnly)
+	// RemoveOwnDevice removes a device, or only disables it if it has an expiry. It refuses a disabled or expired device.
+	RemoveOwnDevice = op[None, None]("DELETE /v1/me/devices/{ref}", people,
+		"Remove one of the caller's devices; a device with an expiry is disabled instead", httpsOnly)
+)
+
+// OwnDeviceList is a person's devices.
+type OwnDeviceList struct {
+	Devices []Device `json:"devices"`
+	Limit   int      `json:"limit"`   // maximum number of devices
+	Invited string   `json:"invited"` // name of the device that the caller's invitation is for; "": none
+}
+
+// NewOwnDevice describes a device to add.
+type NewOwnDevice struct {
+	Name      string `json:"name"`
+	PublicKey string `json:"public_key"`
+}
+
+// These operations manage invitations: links with which somebody without an account adds one device. A ref is the device's name
+// or an ID prefix.
+var (
+	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations", operators, "Create an invitation link for adding one device")
+	// ListInvitations returns the open invitations, oldest first.
+	ListInvitations  = list[None, Invitation]("GET /v1/invitations", operators, "List invitations", beforeStart)
+	RevokeInvitation = op[None, None]("DELETE /v1/invitations/{ref}", operators, "Revoke an invitation")
+)
+
+// NewInvitation describes an invitation to create.
+type NewInvitation struct {
+	Device string `json:"device" arg:"NAME"` // its name
+	Details
+	TTL int `json:"ttl" flag:"ttl DURATION" help:"validity of the link; 1m to 720h (default 72h)" min:"1"` // seconds; 0: three days
+}
+
+// Invitation is an invitation without its secret.
+type Invitation struct {
+	ID        string    `json:"id"`
+	Device    string    `json:"device"`
+	CreatedBy string    `json:"created_by"`
+	Created   time.Time `json:"created"`
+	Expires   time.Time `json:"expires"`
+}
+
+// Link is a single-use link that opens the web page without a password. Its code is in the URL fragment, which browsers do not
+// send: https://HOST/#/setup/gms1-… or https://HOST/#/invite/gmi1-….
+type Link struct {
+	URL     string    `json:"url"`
+	Expires time.Time `json:"expires"`
+}
+
+func (Link) shownOnce() {}
+
+// These operations configure external user directories: LDAP and OpenID Connect.
+var (
+	// ShowDirectory returns the settings, without their secrets.
+	ShowDirectory = op[None, Directory]("GET /v1/directory", admins, "Show the LDAP server and the OpenID provider, without secrets")
+	// SetDirectory replaces the settings. An empty secret keeps the stored secret, unless its server changes.
+	SetDirectory = op[Directory, Directory]("PUT /v1/directory", admins, "Set the LDAP server and the OpenID provider", conditional)
+	// TestDirectory tries settings from this gateway, and stores nothing.
+	TestDirectory = op[DirectoryTest, []Check]("POST /v1/directory/test", admins, "Test directory settings without storing them")
+)
+
+// Directory holds the settings of the external user directories.
+type Directory struct {
+	LDAP *LDAP `json:"ldap"` // nil: none
+	OIDC *OIDC `json:"oidc"` // nil: none
+}
+
+// LDAP is an LDAP server or an Active Directory controller.
+type LDAP struct {
+	URL          string `json:"url"`                           // ldaps://HOST[:PORT], or ldap://HOST[:PORT] with StartTLS
+	CA           string `json:"ca,omitempty" multiline:"true"` // PEM; "": the system's CAs
+	BindDN       string `json:"bind_dn"`                       // service account for searches
+	BindPassword string `json:"bind_password,omitempty"`
+	BaseDN       string `json:"base_dn"`
+	// Filter is the search filter for a person; {name} is replaced with the login name. "" searches by uid, sAMAccountName or
+	// userPrincipalName.
+	Filter string            `json:"filter,omitempty"`
+	Groups map[string]string `json:"groups"` // DN of a group, or EveryGroup → one of Roles
+}
+
+// SameAccount reports whether l and o send the bind password to the same server and account.
+func (l LDAP) SameAccount(o LDAP) bool { return l.URL == o.URL && l.CA == o.CA && l.BindDN == o.BindDN }
+
+// OIDC is an OpenID Connect provider.
+type OIDC struct {
+	Name         string `json:"name"` // shown on the login page
+	Issuer       string `json:"issuer"`
+	CA           string `json:"ca,omitempty" multiline:"true"` // PEM; "": the system's CAs
+	ClientID     string `json:"client_id"`
+	ClientSecret string `json:"client_secret,omitempty"`
+	GroupsClaim  string `json:"groups_claim,omitempty"` // "": groups
+	// Scopes are requested in addition to openid. The default is profile, email, offline_access and the groups claim, if the
+	// provider lists them.
+	Scopes []string          `json:"scopes,omitempty"`
+	Groups map[string]string `json:"groups"` // name of a group, or EveryGroup → one of Roles
+}
+
+// SameAccount reports whether c and o send the client secret to the same provider and client.
+func (c OIDC) SameAccount(o OIDC) bool {
+	return c.Issuer == o.Issuer && c.CA == o.CA && c.ClientID == o.ClientID
+}
+
+// EveryGroup is the group name that matches everybody in a directory.
+const EveryGroup = "*"
+
+// DirectoryTest is the input of [TestDirectory].
+type DirectoryTest struct {
+	Directory Directory `json:"directory"`
+	Person    string    `json:"person,omitempty"` // name to look up by LDAP, to show groups and role
+}

@@ -1,5 +1,15 @@
 package api
 
+import (
+	"bytes"
+	"context"
+	"io"
+	"net/http"
+	"net/netip"
+	"slices"
+	"time"
+)
+
 // These operations read and write devices and settings as one document, and return the settings for additional gateways.
 var (
 	// ExportConfig returns the document, with preshared keys if Secrets is set.
@@ -84,4 +94,204 @@ const maxConfig = 128 << 20
 // SecretsQuery selects whether the response includes secrets.
 type SecretsQuery struct {
 	Secrets bool `query:"secrets"`
+}
+
+// These operations list and change the cluster's settings.
+var (
+	// ListSettings returns all settings, by name.
+	ListSettings = list[None, Setting]("GET /v1/settings", viewers, "List settings")
+	// ChangeSettings changes several settings, all or none of them.
+	ChangeSettings = op[map[string]string, ConfigApplied]("PATCH /v1/settings", admins, "Change settings", conditional)
+)
+
+// Setting is one setting.
+type Setting struct {
+	Name    string `json:"name"`
+	Value   string `json:"value"`
+	Default string `json:"default"` // used while it is not set
+	Empty   string `json:"empty"`   // word for the empty value; "" if it cannot be empty
+	Meaning string `json:"meaning"`
+}
+
+// These operations copy the cluster's configuration. A backup contains the cluster's secrets in the clear: the client must encrypt
+// it before writing it to a disk.
+var (
+	// Backup returns a consistent copy while the gateway keeps running. After an error the output is incomplete.
+	Backup = download[None]("GET /v1/backup", admins, "Get a backup, not encrypted", untimed)
+	// Restore merges a backup into the cluster. It refuses a damaged one, or one of another cluster, before it changes
+	// anything.
+	Restore = op[io.Reader, Restored]("POST /v1/restore", admins, "Merge an unencrypted backup into the cluster", untimed)
+)
+
+// Restored describes a backup and what it changed.
+type Restored struct {
+	Cluster string    `json:"cluster"` // cluster ID
+	Made    time.Time `json:"made"`
+	Version string    `json:"version"` // version of the program that wrote it
+	Records uint64    `json:"records"` // in the backup
+	Devices uint64    `json:"devices"` // in the backup
+	Before  int       `json:"before"`  // devices of the cluster before the restore
+	After   int       `json:"after"`   // devices of the cluster after the restore
+
+	// These are set only by a restore into a data directory. Replaced names the gateway that the new one replaces; otherwise
+	// FormerOnHost names the gateway that used to run on this host.
+	Replaced     string `json:"replaced,omitempty"`
+	FormerOnHost string `json:"former_on_host,omitempty"`
+}
+
+// These operations are Backup and Restore for browsers, which cannot encrypt. They use the file format of `gatemesh backup`.
+var (
+	EncryptedBackup = download[Passphrase]("POST /v1/backup/encrypted", admins, "Get a backup, encrypted with a passphrase", httpsOnly)
+	// RestoreEncrypted is like Restore. With DryRun it only verifies the backup and describes its contents.
+	RestoreEncrypted = op[EncryptedRestore, Restored]("POST /v1/restore/encrypted", admins,
+		"Merge an encrypted backup into the cluster", largeBody, httpsOnly)
+)
+
+// Passphrase encrypts a backup.
+type Passphrase struct {
+	Passphrase string `json:"passphrase"`
+}
+
+// EncryptedRestore is a backup that was encrypted with a passphrase.
+type EncryptedRestore struct {
+	File       []byte `json:"file"`
+	Passphrase string `json:"passphrase"`
+	DryRun     bool   `json:"dry_run"`
+}
+
+// Download is an operation whose response is a file of any size.
+type Download[In any] struct{ *Operation }
+
+func download[In any](pattern string, who Audience, summary string, options ...option) Download[In] {
+	return Download[In]{op[In, []byte](pattern, who, summary, options...).Operation}
+}
+
+// Call copies the response to w. After an error the output is incomplete.
+func (o Download[In]) Call(ctx context.Context, c *Client, in In, w io.Writer) error {
+	ctx, cancel := o.withTimeout(ctx)
+	defer cancel()
+	path, body, err := o.encode("", in)
+	if err != nil {
+		return err
+	}
+	resp, err := c.send(ctx, o.Method, path, bytes.NewReader(body))
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	file := io.Reader(resp.Body)
+	if o.timeout > 0 { // the size does not grow with the cluster's data
+		file = io.LimitReader(file, maxAnswer)
+	}
+	_, err = io.Copy(w, file)
+	return err
+}
+
+// Serve registers a handler that streams its response.
+func (o Download[In]) Serve(mux *Router, f func(context.Context, In, io.Writer) error) {
+	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		in, err := readInput[In](o.Operation, w, r)
+		if err != nil {
+			return err
+		}
+		w.Header().Set("Content-Type", "application/octet-stream")
+		out := &startedWriter{w: w}
+		if err = f(r.Context(), in, out); err != nil && out.started { // abort, or the client would take the response as complete
+			mux.log.Error("request", "route", o.String(), "err", err)
+			panic(http.ErrAbortHandler)
+		}
+		return err
+	})
+}
+
+// startedWriter records whether anything was written.
+type startedWriter struct {
+	w       io.Writer
+	started bool
+}
+
+func (b *startedWriter) Write(p []byte) (int, error) {
+	b.started = true
+	return b.w.Write(p)
+}
+
+// ImportServer imports a WireGuard server's key, port, networks and peers into a cluster without devices. After a failure,
+// repeating the request completes the import. Gateways whose port or MTU changes restart a second later.
+var ImportServer = op[Import, ImportPlan]("POST /v1/import", admins, "Import a WireGuard server", untimed, largeBody)
+
+// Import is the input of [ImportServer].
+type Import struct {
+	Server WireGuardServer `json:"server"`
+	DryRun bool            `json:"dry_run"` // change nothing, and ignore the server's secrets
+}
+
+// ImportPlan is the configuration that an import derives from a server, apart from its key and peers.
+type ImportPlan struct {
+	Pool      []netip.Prefix    `json:"pool"`               // from which new devices get their addresses
+	NoNAT     []netip.Prefix    `json:"no_nat"`             // sources that the importing gateway does not masquerade
+	Settings  map[string]string `json:"settings"`           // cluster settings
+	Capacity  int               `json:"capacity"`           // capacity needed to serve all clients; 0: the default suffices
+	Warnings  []string          `json:"warnings"`           // server behaviour that gateways cannot reproduce
+	Userspace string            `json:"userspace"`          // why this gateway has no TUN interface; "": it has one
+	Obstacle  *Error            `json:"obstacle,omitempty"` // in a dry run: why the import would be refused now
+}
+
+// RestartCheck names the [Check] of a gateway whose port or MTU differs from the cluster's setting.
+const RestartCheck = "restart"
+
+// WireGuardServer is the configuration of an existing WireGuard server that is to be imported.
+type WireGuardServer struct {
+	Kind       string `json:"kind"`        // the software that wrote its files: "wg-quick", "wg-easy 15", …
+	PrivateKey string `json:"private_key"` // base64; "": the files lack it, which only a dry run accepts
+	PublicKey  string `json:"public_key"`  // base64; "": unknown
+	Port       uint16 `json:"port"`        // 0: the files name none
+	Public     string `json:"public"`      // HOST:PORT that its clients send to; "": unknown
+	MTU        int    `json:"mtu"`         // of its interface, in bytes; 0: not set
+	// Addresses are the server's tunnel addresses with their prefix lengths, such as 10.8.0.1/24.
+	Addresses []netip.Prefix `json:"addresses"`
+	// NAT4 and NAT6 say that the server's files configure NAT for some clients, or have a hook that might. The host's firewall
+	// may do NAT regardless.
+	NAT4 bool `json:"nat4,omitempty"`
+	NAT6 bool `json:"nat6,omitempty"`
+	// Defaults holds the settings that the server's software writes into new client configurations.
+	Defaults ClientSettings  `json:"defaults"`
+	Peers    []WireGuardPeer `json:"peers"`
+}
+
+// WithoutSecrets returns a copy in which each secret key is the word "set".
+func (s WireGuardServer) WithoutSecrets() WireGuardServer {
+	hide := func(key *string) {
+		if *key != "" {
+			*key = "set"
+		}
+	}
+	hide(&s.PrivateKey)
+	s.Peers = slices.Clone(s.Peers)
+	for i := range s.Peers {
+		hide(&s.Peers[i].PresharedKey)
+	}
+	return s
+}
+
+// WireGuardPeer is a client of a [WireGuardServer]. No two share a name, a key or an address.
+type WireGuardPeer struct {
+	Name         string         `json:"name"`          // valid for a device
+	Note         string         `json:"note"`          // its name at the server if that differs, its owner, remarks
+	PublicKey    string         `json:"public_key"`    // base64
+	PresharedKey string         `json:"preshared_key"` // base64; "": none
+	Addresses    []netip.Addr   `json:"addresses"`     // its single-address allowed IPs, IPv4 first; may be empty
+	Networks     []netip.Prefix `json:"networks"`      // its other allowed IPs: the networks behind it
+	Endpoint     string         `json:"endpoint"`      // configured or last seen HOST:PORT; "": none
+	Keepalive    uint16         `json:"keepalive"`     // seconds between the server's keepalives; 0: none
+	Disabled     bool           `json:"disabled"`
+	Created      time.Time      `json:"created,omitzero"` // zero: unknown
+	Expires      time.Time      `json:"expires,omitzero"` // zero: never
+	Client       ClientSettings `json:"client,omitzero"`  // where its file differs from the server's defaults
+}
+
+// ClientSettings are the settings of a client's configuration that the server's software knows. Zero values are unknown.
+type ClientSettings struct {
+	DNS        []string       `json:"dns,omitempty"`         // addresses and search domains
+	MTU        int            `json:"mtu,omitempty"`         // bytes
+	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // what the client routes into the tunnel
 }

@@ -1,12 +1,20 @@
 package api
 
 import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"net/http"
+	"regexp"
 	"strings"
+	"time"
 )
 
 // maxBody bounds a request's body, in bytes.
@@ -157,4 +165,237 @@ func replyWith(w http.ResponseWriter, v any, err error) error {
 	w.WriteHeader(http.StatusOK)
 	_ = json.NewEncoder(w).Encode(v) // fails only if the client has disconnected
 	return nil
+}
+
+// IdempotencyHeader carries a client-chosen key for a change. A client that gets no response retries with the same key: the
+// request is executed once, and the retry gets the first response. Different requests with the same key are independent.
+const IdempotencyHeader = "Idempotency-Key"
+
+// maxIdempotencyKey bounds the key, in bytes.
+const maxIdempotencyKey = 64
+
+// presharedKey matches responses that must not be cached, because the secret would stay on disk after its device is removed. For
+// a retry, the service rebuilds such a response without repeating the write.
+var presharedKey = regexp.MustCompile(`"preshared_key":\s*"[^"]`)
+
+// Request is a hash of a request and its key.
+type Request [16]byte
+
+// AnswerCache caches responses for a day.
+type AnswerCache interface {
+	// Recall returns the cached response to a request, or nil.
+	Recall(ctx context.Context, r Request) (answer []byte, err error)
+	// Remember caches the response to a request.
+	Remember(ctx context.Context, r Request, answer []byte) error
+}
+
+type requestKey struct{}
+
+// RequestOf returns the request that ctx belongs to, if it has a key.
+func RequestOf(ctx context.Context) (Request, bool) {
+	r, ok := ctx.Value(requestKey{}).(Request)
+	return r, ok
+}
+
+// idempotent serves a repeated request from the cache m.
+func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		key := r.Header.Get(IdempotencyHeader)
+		if key == "" || r.Method == http.MethodGet {
+			next.ServeHTTP(w, r)
+			return
+		}
+		if len(key) > maxIdempotencyKey {
+			Refuse(w, Errorf(Invalid, "", "%s of %d bytes: it may have %d", IdempotencyHeader, len(key), maxIdempotencyKey))
+			return
+		}
+		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
+		if refusal, ok := errors.AsType[*Error](err); ok { // from a recheckedBody
+			Refuse(w, refusal)
+			return
+		} else if err != nil {
+			Refuse(w, Errorf(Invalid, "", "request: %v", err))
+			return
+		}
+		id := requestID(CallerOf(r.Context()).ID+" "+key, r.Method, r.URL.Path, body)
+		if answer, err := m.Recall(r.Context(), id); err != nil {
+			log.Error("cannot read the cached response to a request", "err", err)
+		} else if answer != nil {
+			w.Header().Set("Content-Type", "application/json")
+			_, _ = w.Write(answer) // fails only if the client has disconnected
+			return
+		}
+		r.Body = io.NopCloser(bytes.NewReader(body))
+		kept := &answerRecorder{ResponseWriter: w}
+		next.ServeHTTP(kept, r.WithContext(context.WithValue(r.Context(), requestKey{}, id)))
+		if !kept.refused && !presharedKey.Match(kept.answer.Bytes()) {
+			// Cache the response even if the client has disconnected: it will retry.
+			if err := m.Remember(context.WithoutCancel(r.Context()), id, kept.answer.Bytes()); err != nil {
+				log.Warn("cannot cache the response to a request", "err", err)
+			}
+		}
+		kept.send()
+	})
+}
+
+// answerRecorder buffers a response until it has been cached.
+type answerRecorder struct {
+	http.ResponseWriter
+	answer  bytes.Buffer
+	status  int
+	refused bool
+}
+
+func (k *answerRecorder) WriteHeader(status int) {
+	k.status, k.refused = status, status != http.StatusOK
+}
+
+func (k *answerRecorder) Write(b []byte) (int, error) { return k.answer.Write(b) }
+
+func (k *answerRecorder) send() {
+	if k.status != 0 {
+		k.ResponseWriter.WriteHeader(k.status)
+	}
+	_, _ = k.ResponseWriter.Write(k.answer.Bytes()) // fails only if the client has disconnected
+}
+
+// requestID hashes a request. Length prefixes keep the parts unambiguous.
+func requestID(key, method, path string, body []byte) Request {
+	h := sha256.New()
+	fmt.Fprintf(h, "%d %s %s %d %s ", len(key), key, method, len(path), path)
+	h.Write(body)
+	return Request(h.Sum(nil)[:16])
+}
+
+// newIdempotencyKey returns a random key.
+func newIdempotencyKey() string { return rand.Text() }
+
+// Stored counts the members that have stored a change (On), and all members (Of).
+type Stored struct{ On, Of int }
+
+// Writes is implemented by a [Service] that knows how many gateways have stored its changes. Responses to changes then have a
+// header such as "Gatemesh-Stored: 2/3".
+type Writes interface {
+	// Position returns a comparable value that differs after every change.
+	Position() any
+	// Stored waits up to 300 ms for one other gateway to store the changes made since position before. It returns false if there
+	// are none.
+	Stored(ctx context.Context, before any) (Stored, bool)
+}
+
+const storedHeader = "Gatemesh-Stored"
+
+// withStoredHeader adds storedHeader to the responses of next.
+func withStoredHeader(w Writes, next http.Handler) http.Handler {
+	return http.HandlerFunc(func(out http.ResponseWriter, r *http.Request) {
+		if r.Method != http.MethodGet {
+			out = &storedWriter{ResponseWriter: out, ctx: r.Context(), writes: w, before: w.Position()}
+		}
+		next.ServeHTTP(out, r)
+	})
+}
+
+// storedWriter adds storedHeader just before the response's headers are written.
+type storedWriter struct {
+	http.ResponseWriter
+	ctx    context.Context
+	writes Writes
+	before any
+}
+
+func (w *storedWriter) WriteHeader(status int) {
+	if status == http.StatusOK {
+		if s, ok := w.writes.Stored(w.ctx, w.before); ok {
+			w.Header().Set(storedHeader, fmt.Sprintf("%d/%d", s.On, s.Of))
+		}
+	}
+	w.ResponseWriter.WriteHeader(status)
+}
+
+// parseStored reads the header; ok is false without one.
+func parseStored(h http.Header) (s Stored, ok bool) {
+	n, err := fmt.Sscanf(h.Get(storedHeader), "%d/%d", &s.On, &s.Of)
+	return s, err == nil && n == 2
+}
+
+// A request may wait a long time in the backlog of a frozen gateway, or for the disk. Meanwhile its caller gives up and makes
+// other changes at other gateways. If the request ran later, it would count as the newest change and overwrite those. So a
+// change is not started after its caller has disconnected or its deadline has passed.
+
+// answerTimeout is how long a client waits for an answer, unless the work grows with the number of devices.
+const answerTimeout = 30 * time.Second
+
+// deadlineHeader holds the name of a boot clock and the client's deadline on that clock, in nanoseconds. Unlike the wall clock,
+// the boot clock cannot be set, and unlike the monotonic clock it runs while the host sleeps.
+const deadlineHeader = "Gatemesh-Deadline"
+
+var (
+	errCallerGone = Errorf(Unavailable, "repeat it", "the request was dropped: its caller has gone")
+	errTooLate    = Errorf(Unavailable, "repeat it", "the request was dropped: its deadline passed before the gateway could start it")
+)
+
+// setDeadline sets deadlineHeader from the deadline of the request's context.
+func setDeadline(r *http.Request) {
+	clock, now := bootClock()
+	if at, ok := r.Context().Deadline(); ok && clock != "" {
+		r.Header.Set(deadlineHeader, fmt.Sprintf("%s %d", clock, now+time.Until(at)))
+	}
+}
+
+// pastDeadline reports whether the deadline in a deadlineHeader has passed. A deadline on another clock, as over a forwarded
+// socket, never passes.
+func pastDeadline(header string) bool {
+	var theirs string
+	var at time.Duration
+	_, err := fmt.Sscanf(header, "%s %d", &theirs, &at)
+	clock, now := bootClock()
+	return err == nil && theirs == clock && now >= at
+}
+
+type connKey struct{}
+
+// WithConn is an [http.Server.ConnContext] function that lets [Handler] detect a disconnected caller immediately.
+func WithConn(ctx context.Context, c net.Conn) context.Context {
+	return context.WithValue(ctx, connKey{}, c)
+}
+
+// callerContext is cancelled when the caller no longer waits for the response. Its Err method polls the socket, because package
+// http detects a closed connection in a separate goroutine, which may run too late after a freeze.
+type callerContext struct {
+	context.Context
+	cancel   context.CancelCauseFunc
+	deadline string // as in deadlineHeader
+}
+
+func (c callerContext) Err() error {
+	if conn, ok := c.Value(connKey{}).(*net.UnixConn); ok && hungUp(conn) {
+		c.cancel(errCallerGone)
+	} else if pastDeadline(c.deadline) {
+		c.cancel(errTooLate)
+	}
+	return c.Context.Err()
+}
+
+// dropAbandoned rejects a change whose caller no longer waits. It passes other requests to next with a callerContext.
+func dropAbandoned(next http.Handler, log *slog.Logger) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		inner, cancel := context.WithCancelCause(r.Context())
+		defer cancel(nil)
+		ctx := callerContext{inner, cancel, r.Header.Get(deadlineHeader)}
+		if r.Method != http.MethodGet && ctx.Err() != nil {
+			log.Warn("request dropped: its caller no longer waits", "method", r.Method, "path", r.URL.Path)
+			Refuse(w, context.Cause(ctx))
+			return
+		}
+		next.ServeHTTP(w, r.WithContext(ctx))
+	})
+}
+
+// unanswered returns the error for a request whose context ended before the response arrived.
+func (c *Client) unanswered(ctx context.Context, method string) error {
+	hint := "the gateway may be frozen, overloaded or waiting for its disk: look at its log"
+	if method != http.MethodGet {
+		hint = "it will not begin this change any more, but may have made it already: check before you repeat it"
+	}
+	return Hintf(hint, "no answer from the gateway at %s: %w", c.where, context.Cause(ctx))
 }

@@ -9,6 +9,8 @@ import (
 	"net/http"
 	"strings"
 	"time"
+
+	"github.com/prometheus/common/expfmt"
 )
 
 // Monitor streams each event that this gateway sees from now on, until the request ends or the gateway stops. If the
@@ -139,4 +141,155 @@ func (o Stream[T]) Serve(mux *Router, stream func(context.Context, func(T) error
 		}
 		return nil
 	})
+}
+
+// Metrics writes the metrics of this gateway only. It writes nothing if it cannot collect them.
+var Metrics = download[MetricsQuery]("GET /v1/metrics", viewers, "Get this gateway's metrics for Prometheus; also at /metrics")
+
+// MetricsText is the media type of Prometheus text.
+const MetricsText = "text/plain; version=0.0.4; charset=utf-8"
+
+// MetricsQuery selects metrics. The zero value selects the metrics with a bounded number of series, as Prometheus text.
+type MetricsQuery struct {
+	Devices bool          `query:"devices"` // add series for each device that this gateway serves
+	Format  expfmt.Format // a media type; over HTTP it is taken from the Accept header
+}
+
+// ServeMetrics serves [Metrics] in the format that the client accepts.
+func ServeMetrics(mux *Router, write func(context.Context, MetricsQuery, io.Writer) error) {
+	mux.add(Metrics.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		q, err := decodeQuery[MetricsQuery](r.URL.Query())
+		if err != nil {
+			return err
+		}
+		q.Format = expfmt.NegotiateAccept(r.Header, expfmt.DefaultOpenMetricsAcceptedFormats()...)
+		w.Header().Set("Content-Type", string(q.Format))
+		out := &startedWriter{w: w}
+		if err := write(r.Context(), q, out); !out.started {
+			return err
+		}
+		return nil // an error now means that the client has disconnected
+	})
+}
+
+// ShowHistory reads this gateway's copy of the history. Events appear immediately, traffic within five minutes.
+var ShowHistory = op[HistoryQuery, History]("GET /v1/history", staff, "Show events and traffic of the cluster, a gateway or a device")
+
+// Kinds of event that occur only in the history. The causes of a [Move] are event kinds too.
+const (
+	EventStarted   = "started"   // a gateway process started
+	EventRecovered = "recovered" // it started after an unclean shutdown
+	EventStopped   = "stopped"   // it shut down cleanly
+	EventStalled   = "suspended" // it was suspended or frozen for a while
+	EventCutOff    = "cut off"   // it ran, but could not reach the majority for a while
+	EventRekeyed   = "rekeyed"   // a device got another key
+)
+
+// HistoryQuery selects a part of the history. Its zero value is the cluster's last day.
+type HistoryQuery struct {
+	Of    string    `query:"of"`    // name or ID of a device or gateway; device/NAME or gateway/NAME if ambiguous
+	Since time.Time `query:"since"` // zero: a day before Until
+	Until time.Time `query:"until"` // zero: now
+	Step  int       `query:"step"`  // traffic interval in seconds, a multiple of 300; 0: 300 for up to two days, else 3600
+}
+
+// History is what all gateways have recorded of a device, a gateway or the cluster. Its lists are oldest first.
+type History struct {
+	Device  string            `json:"device,omitempty"`
+	Gateway string            `json:"gateway,omitempty"`
+	Since   time.Time         `json:"since"`
+	Until   time.Time         `json:"until"`
+	Events  []HistoryEvent    `json:"events"`  // for a device: events of the cluster, and of its gateways while they served it
+	Stays   []SessionRecord   `json:"stays"`   // only for a device
+	Omitted int               `json:"omitted"` // older events and session records beyond the limit of 1,000 each
+	Step    int               `json:"step"`    // traffic interval in seconds; whole hours if some data is only hourly
+	Traffic []TrafficInterval `json:"traffic"` // every interval that overlaps the period
+	Rx      uint64            `json:"rx"`      // sum of Traffic
+	Tx      uint64            `json:"tx"`
+	Warning string            `json:"warning,omitempty"` // why something may be missing
+}
+
+// HistoryEvent is an event, merged from the records of all gateways.
+type HistoryEvent struct {
+	Time    time.Time `json:"time"`
+	Kind    string    `json:"kind"`              // an Event kind, or the cause of a Move
+	Trouble bool      `json:"trouble"`           // it may have affected users
+	Gateway string    `json:"gateway,omitempty"` // the gateway concerned
+	Text    string    `json:"text"`              // the whole event as a sentence
+	By      []string  `json:"by"`                // gateways that recorded it; for a migration, those that took the devices
+	Devices int       `json:"devices,omitempty"`
+	Gap     *float64  `json:"gap_ms,omitempty"` // see Move
+}
+
+// SessionRecord is a period in which one gateway served a device.
+type SessionRecord struct {
+	Gateway  string     `json:"gateway"`
+	From     time.Time  `json:"from"`
+	Until    *time.Time `json:"until"`    // last packet from the device, or its transfer; nil: still served
+	Endpoint string     `json:"endpoint"` // the device's last endpoint
+	Cause    string     `json:"cause"`    // cause of the Move that brought the device here; "": it connected
+}
+
+// TrafficInterval is the traffic of one interval, summed over gateways. It counts the bytes of WireGuard messages, as `wg show`
+// does, and is accurate to 0.1 %.
+type TrafficInterval struct {
+	Time    time.Time `json:"time"`    // start of the interval
+	Rx      uint64    `json:"rx"`      // bytes from devices
+	Tx      uint64    `json:"tx"`      // bytes to devices
+	Devices float64   `json:"devices"` // average connected, or current if the interval is open; 0 in a device's history
+}
+
+// These operations read the audit log.
+var (
+	// ListAudit returns records, oldest first.
+	ListAudit = list[AuditQuery, AuditRecord]("GET /v1/audit", viewers, "List audit records", untimed, beforeStart)
+	// VerifyAudit checks the hash chains of all gateways as stored here.
+	VerifyAudit = op[None, AuditReport]("GET /v1/audit/verify", viewers, "Check the audit log's hash chains", untimed, beforeStart)
+)
+
+// AuditQuery selects records. Its zero value selects all.
+type AuditQuery struct {
+	Since time.Time `query:"since" flag:"since TIME" help:"first time to show: 2006-01-02, 2006-01-02T15:04:05Z, or 24h for the last day"`
+	Until time.Time `query:"until"`                                                        // zero: no end
+	Level string    `query:"level" flag:"level LEVEL" help:"all or security" preset:"all"` // "security": only security records; else all
+	Last  int       `query:"last"`                                                         // number of newest records; 0: all
+}
+
+// AuditRecord is one change at one gateway. The records of each run of a gateway form a hash chain.
+type AuditRecord struct {
+	Time     time.Time     `json:"time"`
+	Gateway  string        `json:"gateway"` // its name, or its ID if it has none
+	Origin   string        `json:"origin"`  // id of the gateway
+	Run      string        `json:"run"`     // random ID, new at each start of that gateway
+	Seq      uint64        `json:"seq"`     // in the run, from 1
+	Level    string        `json:"level"`   // "security" or "all"
+	Actor    string        `json:"actor"`
+	Source   string        `json:"source"`
+	Action   string        `json:"action"`
+	Object   string        `json:"object"`
+	Changes  []AuditChange `json:"changes,omitempty"`
+	Previous string        `json:"previous"` // hash of the previous record, hex
+	Hash     string        `json:"hash"`     // hex
+}
+
+// AuditChange holds a field's value before and after a change. For a secret it records only that a value was set.
+type AuditChange struct {
+	Field  string `json:"field"`
+	Before string `json:"before"`
+	After  string `json:"after"`
+}
+
+// AuditReport is the result of a verification.
+type AuditReport struct {
+	Records int          `json:"records"`
+	Faults  []AuditFault `json:"faults"`
+}
+
+// AuditFault names a record that is missing or was changed.
+type AuditFault struct {
+	Gateway string `json:"gateway"`
+	Origin  string `json:"origin"`
+	Run     string `json:"run"`
+	Seq     uint64 `json:"seq"`
+	Reason  string `json:"reason"`
 }

@@ -1,6 +1,8 @@
 package api
 
-import "net/netip"
+import (
+	"net/netip"
+)
 
 // These operations manage the named networks behind gateways.
 var (
@@ -66,4 +68,157 @@ type NetworkChange struct {
 	Via      *[]string       `json:"via,omitempty" flag:"via GATEWAYS" help:"gateways that reach the network, separated by commas"`
 	Probe    *string         `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"host in the network that the gateways check by ping, or by TCP with a port; or none" empty:"none"`
 	Routed   *bool           `json:"routed,omitempty" flag:"routed" help:"no NAT: the network's hosts see the device's address, and its router needs a return route"`
+}
+
+// These operations control which flows are allowed between devices and networks. A rule's source or destination is a device's
+// name, tag:NAME, network:NAME, an address or prefix, devices, gateways, internet or any. A destination may be followed by
+// ports, as in [fd00::5]:tcp/443,8000-8100,udp/53,icmp.
+var (
+	ListRules = op[None, Rulebook]("GET /v1/rules", staff, "List defaults, rules and expectations")
+	// ChangeRules refuses a change after which an expectation no longer holds.
+	ChangeRules = op[RuleChange, RulesChanged]("PATCH /v1/rules", admins, "Add or remove rules and expectations, or set defaults")
+	// TestRules reports whether this gateway would allow new flows, and why.
+	TestRules = op[RuleTest, RuleVerdict]("GET /v1/rules/test", staff, "Show whether a flow is allowed, and why")
+)
+
+// Verdicts about flows.
+const (
+	Allow = "allow"
+	Deny  = "deny"
+)
+
+// RuleDefaults say what happens to flows that no rule allows: Allow or Deny.
+type RuleDefaults struct {
+	Devices  string `json:"devices,omitempty"`  // between devices, and the networks behind them
+	Networks string `json:"networks,omitempty"` // from devices and their networks to networks behind gateways, and from routed networks back
+}
+
+// Rulebook is defaults, rules and expectations.
+type Rulebook struct {
+	// Defaults are empty in a cluster that has imported a server, until one is set. Empty defaults allow everything but
+	// link-local destinations.
+	Defaults     RuleDefaults `json:"defaults"`
+	Rules        []Rule       `json:"rules"` // the oldest first
+	Expectations []Rule       `json:"expectations"`
+}
+
+// NewRule allows flows from From to To, and their replies. If Expect is set it is an expectation instead, which allows nothing
+// and has From and To as in a [RuleTest].
+type NewRule struct {
+	From   string `json:"from"`
+	To     string `json:"to"`
+	Expect string `json:"expect,omitempty"` // Allow or Deny
+	Note   string `json:"note,omitempty"`
+}
+
+// Rule is a rule or an expectation.
+type Rule struct {
+	ID string `json:"id"`
+	NewRule
+	Problem string `json:"problem,omitempty"` // why it has no effect, or does not hold
+}
+
+// RuleChange changes the Rulebook.
+type RuleChange struct {
+	Add      []NewRule    `json:"add,omitempty"`     // for an existing rule, updates Note and Expect
+	Remove   []string     `json:"remove,omitempty"`  // ID prefixes
+	Defaults RuleDefaults `json:"defaults,omitzero"` // "": unchanged
+	// Force accepts a tag that no device has yet, and a change that locks the caller out.
+	Force bool `json:"force,omitempty"`
+}
+
+// RulesChanged is the result of a [RuleChange].
+type RulesChanged struct {
+	Added    []Rule       `json:"added"`
+	Defaults RuleDefaults `json:"defaults"`
+}
+
+// RuleTest describes flows.
+type RuleTest struct {
+	From string `query:"from"` // a device, a tag or an address
+	To   string `query:"to"`   // a device, a gateway or an address, with :443 for TCP, :udp/53 or :icmp
+}
+
+// RuleVerdict is the answer to a [RuleTest].
+type RuleVerdict struct {
+	Allowed bool          `json:"allowed"` // all flows are allowed
+	Flows   []FlowVerdict `json:"flows"`   // one for each IP version and reason
+}
+
+// FlowVerdict is the decision about one flow.
+type FlowVerdict struct {
+	From    string `json:"from"` // address
+	To      string `json:"to"`   // address and port
+	Allowed bool   `json:"allowed"`
+	Why     string `json:"why"`
+	Rule    string `json:"rule"`  // ID of the rule that allows it; "": none
+	Alike   int    `json:"alike"` // further flows with the same decision
+}
+
+// ShowDNS returns the DNS state. It queries each resolver, and so takes up to 2 s.
+var ShowDNS = op[None, DNS]("GET /v1/dns", viewers, "Show the name servers, and test the resolvers")
+
+// DNS is the state of the in-tunnel and public name servers, as this gateway sees it.
+type DNS struct {
+	Inside    bool         `json:"inside"`    // the gateways answer inside the tunnel
+	Domain    string       `json:"domain"`    // of devices and gateways
+	Addresses []netip.Addr `json:"addresses"` // name server addresses for devices
+	Resolvers []string     `json:"resolvers"` // [DOMAIN=]ADDRESS[:PORT]; the fallback is each gateway's system resolver
+
+	PublicName      string       `json:"public_name"`      // "": none
+	PublicPort      uint16       `json:"public_port"`      // port in device configurations
+	PublicAddresses []netip.Addr `json:"public_addresses"` // what PublicName resolves to now, best first
+	Servers         []NameServer `json:"servers"`
+	Records         []string     `json:"records"` // lines for the parent zone's file
+
+	Checks []Check `json:"checks"`
+}
+
+// NameServer is a gateway that answers for the public name.
+type NameServer struct {
+	Gateway string `json:"gateway"` // its name
+	Listen  string `json:"listen"`  // its --dns
+}
+
+// These operations decide which gateway serves a device.
+var (
+	ShowPolicy = op[None, Policy]("GET /v1/policy", staff, "Show how devices are shared among gateways")
+	// SetPolicy sets how new connections are distributed. It does not move connected devices.
+	SetPolicy = op[PolicyChange, Policy]("PUT /v1/policy", admins, "Choose the policy")
+	// Prefer appends a preference for a tag, or updates the tag's existing preference in place.
+	Prefer           = op[NewPreference, Policy]("PUT /v1/preferences/{ref}", admins, "Have the devices with a tag prefer a gateway or a site")
+	RemovePreference = op[None, Policy]("DELETE /v1/preferences/{ref}", admins, "Remove the preference of a tag")
+)
+
+// Policy holds everything that selects a device's gateway, in this order: the device's preference, the site that receives its
+// handshake, and the balancing policy.
+type Policy struct {
+	Policy      string       `json:"policy"`      // least-loaded, round-robin or weighted
+	Preferences []Preference `json:"preferences"` // the first that matches one of a device's tags applies
+	Sites       []Site       `json:"sites"`       // by name
+}
+
+// Preference says where the devices with a tag are served if possible.
+type Preference struct {
+	Tag      string   `json:"tag"`
+	Prefer   string   `json:"prefer"`   // GATEWAY or site:SITE
+	Gateways []string `json:"gateways"` // names of the preferred gateways
+	Problem  string   `json:"problem"`  // why no preferred gateway accepts devices now, or ""
+}
+
+// Site is a group of gateways at one location.
+type Site struct {
+	Name     string   `json:"name"`
+	Gateways []string `json:"gateways"` // names
+}
+
+// PolicyChange is the input of [SetPolicy].
+type PolicyChange struct {
+	Policy string `json:"policy" arg:"POLICY"`
+}
+
+// NewPreference is the input of [Prefer].
+type NewPreference struct {
+	Prefer string `json:"prefer"`          // a gateway's name or ID, or site:SITE
+	Force  bool   `json:"force,omitempty"` // even if no device has the tag, or the gateway or site does not exist yet
 }

@@ -1,3 +1,12 @@
+// Package cli implements the command line. It starts a gateway (up) and is otherwise a client of a running gateway (node/api).
+//
+// Results go to stdout, everything else to stderr. An error is one line "gatemesh: what went wrong" and, where it is
+// known, one line "hint: what to do". The exit status is 0, 1 after an error, 2 after a mistake in the command line.
+//
+// A command that calls one operation is derived from it: see derive.
+//
+// Each command's help text is next to its implementation. A flag's Usage begins with the placeholder for its value, in
+// backquotes. docs/commands.md is generated from the help texts: see TestCommandsPage.
 package cli
 
 import (
@@ -7,11 +16,14 @@ import (
 	"io"
 	"os"
 	"os/signal"
+	"runtime/debug"
+	"slices"
 	"strings"
 	"syscall"
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/command"
@@ -187,4 +199,316 @@ func flagError(c *cli.Context, err error, _ bool) error {
 		return usagef("--%s needs a value", name)
 	}
 	return &usageError{errors.New(strings.Replace(text, "for flag -", "for --", 1))}
+}
+
+// commandLine is a parsed command line.
+type commandLine struct {
+	path    []*cli.Command // the command, preceded by its parents; empty for the program itself
+	unknown string         // an unknown command name, or ""
+	help    bool           // help was requested
+	args    []string       // as package cli expects them: flags before other arguments
+	err     error          // a flag that has no value, or an unknown one before any command
+}
+
+// parse finds the command that args invoke. It accepts flags before and after other arguments, global flags anywhere, and help
+// as a flag or as a command at any level. After "--" nothing is a flag.
+func parse(app *cli.App, args []string) commandLine {
+	var l commandLine
+	var global, local, words []string
+	commands, flags := app.Commands, app.Flags
+	rest := joinWatch(args[min(1, len(args)):])
+	for len(rest) > 0 && rest[0] != "--" {
+		word := rest[0]
+		if len(word) > 1 && word[0] == '-' {
+			name, _, hasValue := strings.Cut(strings.TrimLeft(word, "-"), "=")
+			switch {
+			case name == "help" || name == "h":
+				l.help, rest = true, rest[1:]
+				continue
+			case name == "version" && len(l.path) == 0:
+				rest = append([]string{"version"}, rest[1:]...)
+				continue
+			}
+			f, to := findFlag(flags, name), &local
+			if f == nil {
+				if f = findFlag(app.Flags, name); f != nil {
+					to = &global
+				}
+			}
+			n := 1
+			switch needsValue := !hasValue && takesValue(f); {
+			case needsValue && len(rest) > 1:
+				n = 2
+			case needsValue:
+				l.err = usagef("--%s needs a value", name)
+			case f == nil && len(commands) > 0:
+				l.err = usagef("unknown flag %s", word)
+			}
+			*to, rest = append(*to, rest[:n]...), rest[n:]
+			continue
+		}
+		rest = rest[1:]
+		if len(words) == 0 && len(commands) > 0 {
+			if i := slices.IndexFunc(commands, func(c *cli.Command) bool { return c.HasName(word) }); i >= 0 {
+				local = append(local, word)
+				l.path, flags, commands = append(l.path, commands[i]), commands[i].Flags, commands[i].Subcommands
+				continue
+			}
+			if word == "help" {
+				l.help = true
+				continue
+			}
+			if len(l.path) == 0 || l.path[len(l.path)-1].ArgsUsage == "" {
+				l.unknown = word
+			}
+		}
+		words = append(words, word)
+	}
+	if len(rest) > 0 { // put "--" first, or package flag treats it as an argument
+		words, rest = append([]string{"--"}, words...), rest[1:]
+	}
+	l.args = slices.Concat(args[:min(1, len(args))], global, local, words, rest)
+	return l
+}
+
+func findFlag(flags []cli.Flag, name string) cli.Flag {
+	i := slices.IndexFunc(flags, func(f cli.Flag) bool { return slices.Contains(f.Names(), name) })
+	if i < 0 {
+		return nil
+	}
+	return flags[i]
+}
+
+// takesValue reports whether the argument after flag f is its value.
+func takesValue(f cli.Flag) bool {
+	d, ok := f.(cli.DocGenerationFlag)
+	return ok && d.TakesValue() && f.Names()[0] != watchName // --watch takes a value only after "="
+}
+
+// arguments returns the command's arguments, one for each word of its ArgsUsage. The last word may be "[OPTIONAL]", or
+// "REPEATED...", or both.
+func arguments(c *cli.Context) ([]string, error) {
+	want, got := strings.Fields(c.Command.ArgsUsage), c.Args().Slice()
+	required := len(want) - strings.Count(c.Command.ArgsUsage, " [")
+	if strings.HasPrefix(c.Command.ArgsUsage, "[") {
+		required = 0
+	}
+	switch {
+	case len(got) < required:
+		return nil, usagef("missing %s", strings.TrimSuffix(want[len(got)], "..."))
+	case len(got) > len(want) && !strings.Contains(c.Command.ArgsUsage, "..."):
+		return nil, usagef("unexpected argument %q", got[len(want)])
+	}
+	for i, arg := range got[:required] {
+		if arg == "" || arg == "." || arg == ".." { // would name another resource in a URL
+			return nil, usagef("%q is not a valid %s", arg, want[i])
+		}
+	}
+	return got, nil
+}
+
+// oneArg returns the command's only argument.
+func oneArg(c *cli.Context) (string, error) {
+	args, err := arguments(c)
+	if err != nil {
+		return "", err
+	}
+	return args[0], nil
+}
+
+func noArgs(c *cli.Context) error {
+	_, err := arguments(c)
+	return err
+}
+
+// programName is what the program is called in its help.
+const programName = "gatemesh"
+
+// name returns the full name of a command, such as "gatemesh device add".
+func name(path []*cli.Command) string {
+	words := []string{programName}
+	for _, c := range path {
+		words = append(words, c.Name)
+	}
+	return strings.Join(words, " ")
+}
+
+// helpText is the help of the command at path; an empty path is the program itself.
+func helpText(app *cli.App, path []*cli.Command) string {
+	c := &cli.Command{Usage: app.Usage, Description: app.Description, Subcommands: app.Commands}
+	if len(path) > 0 {
+		c = path[len(path)-1]
+	}
+	var b strings.Builder
+	fmt.Fprintf(&b, "%s: %s\n\nUsage: %s\n", name(path), c.Usage, usageLine(path, c))
+	if c.Description != "" {
+		fmt.Fprintf(&b, "\n%s\n", c.Description)
+	}
+	writeCommands(&b, c.Subcommands)
+	flags := c.Flags
+	if len(path) == 0 {
+		flags = slices.Concat(app.Flags, []cli.Flag{
+			&cli.BoolFlag{Name: "version", Usage: "print the version"},
+			&cli.BoolFlag{Name: "help", Aliases: []string{"h"}, Usage: "print the help of any command"},
+		})
+	}
+	if len(flags) > 0 {
+		b.WriteString("\nFlags:\n")
+		rows := make([][2]string, 0, len(flags))
+		for _, f := range flags {
+			rows = append(rows, flagRow(f))
+		}
+		writeColumns(&b, rows)
+	}
+	return b.String()
+}
+
+func usageLine(path []*cli.Command, c *cli.Command) string {
+	words := []string{name(path)}
+	if c.Action == nil {
+		return words[0] + " COMMAND"
+	}
+	if len(c.Flags) > 0 {
+		words = append(words, "[FLAGS]")
+	}
+	if c.ArgsUsage != "" {
+		words = append(words, c.ArgsUsage)
+	}
+	return strings.Join(words, " ")
+}
+
+// writeCommands lists commands by category, in the order in which they are defined.
+func writeCommands(b *strings.Builder, commands []*cli.Command) {
+	commands = shown(commands)
+	for len(commands) > 0 {
+		category := commands[0].Category
+		var rows [][2]string
+		for _, c := range commands {
+			if c.Category == category {
+				rows = append(rows, [2]string{strings.Join(append([]string{c.Name}, c.Aliases...), ", "), c.Usage})
+			}
+		}
+		if category == "" {
+			category = "Commands"
+		}
+		fmt.Fprintf(b, "\n%s:\n", category)
+		writeColumns(b, rows)
+		first := commands[0].Category
+		commands = slices.DeleteFunc(slices.Clone(commands), func(c *cli.Command) bool { return c.Category == first })
+	}
+}
+
+// shown returns the commands that are not hidden.
+func shown(commands []*cli.Command) []*cli.Command {
+	return slices.DeleteFunc(slices.Clone(commands), func(c *cli.Command) bool { return c.Hidden })
+}
+
+// flagRow returns the two help columns of a flag: its name with the value placeholder, and its description. The placeholder is
+// in backquotes at the start of the flag's Usage.
+func flagRow(f cli.Flag) [2]string {
+	d, ok := f.(cli.DocGenerationFlag)
+	if !ok {
+		return [2]string{"--" + f.Names()[0]}
+	}
+	text, value := d.GetUsage(), ""
+	if before, after, ok := strings.Cut(strings.TrimPrefix(text, "`"), "`"); ok && text[0] == '`' {
+		value, text = " "+before, strings.TrimSpace(after)
+	}
+	left := "--" + f.Names()[0] + value
+	for _, short := range f.Names()[1:] {
+		left = "-" + short + ", " + left
+	}
+	if def := strings.Trim(d.GetDefaultText(), `"`); d.TakesValue() && def != "" && def != "0" {
+		text += " (default " + def + ")"
+	}
+	for _, e := range d.GetEnvVars() {
+		text += " [$" + e + "]"
+	}
+	return [2]string{left, text}
+}
+
+func writeColumns(b *strings.Builder, rows [][2]string) {
+	width := 0
+	for _, r := range rows {
+		width = max(width, len(r[0]))
+	}
+	for _, r := range rows {
+		fmt.Fprintf(b, "  %-*s  %s\n", width, r[0], r[1])
+	}
+}
+
+// completionFlag, as the last argument, makes the program print [completions] and run no command. The scripts in
+// packaging/completions append it to what has been typed so far.
+const completionFlag = "--generate-bash-completion"
+
+// completions lists the subcommands and flags of the command at path, one on each line.
+func completions(app *cli.App, path []*cli.Command) string {
+	commands, flags := app.Commands, app.Flags
+	if len(path) > 0 {
+		commands, flags = path[len(path)-1].Subcommands, path[len(path)-1].Flags
+	}
+	var b strings.Builder
+	for _, c := range shown(commands) {
+		fmt.Fprintln(&b, c.Name)
+	}
+	for _, f := range flags {
+		fmt.Fprintln(&b, "--"+f.Names()[0])
+	}
+	return b.String()
+}
+
+// synonyms maps command names that users often try to the actual commands.
+var synonyms = map[string]string{
+	"start": "up", "run": "up", "join": "up", "init": "up", "login": "up", "stop": "drain", "leave": "reset",
+	"logs": "monitor", "events": "monitor", "create": "add", "new": "add", "forget": "remove",
+	"info": "show", "get": "show", "edit": "set", "import": "apply", "check": "doctor", "peers": "gateway", "nodes": "gateway",
+}
+
+// suggest returns the command that the user probably meant by word, or "" if none is close.
+func suggest(word string, commands []*cli.Command) string {
+	var names []string
+	for _, c := range shown(commands) {
+		names = append(names, c.Name)
+	}
+	if m := synonyms[word]; slices.Contains(names, m) {
+		return m
+	}
+	return api.Nearest(word, names)
+}
+
+// Version is the program's version, as go build recorded it.
+func Version() string {
+	info, ok := debug.ReadBuildInfo()
+	if !ok || info.Main.Version == "" {
+		return "unknown"
+	}
+	return info.Main.Version
+}
+
+func versionCommand() *cli.Command {
+	return &cli.Command{
+		Name:  "version",
+		Usage: "print the version, the protocol and the data format",
+		Flags: []cli.Flag{jsonFlag},
+		Action: func(c *cli.Context) error {
+			if err := noArgs(c); err != nil {
+				return err
+			}
+			protocol, format := node.Compatibility()
+			if c.Bool("json") {
+				return printJSON(c.App.Writer, map[string]any{"version": Version(), "protocol": protocol, "format": format})
+			}
+			_, err := fmt.Fprintf(c.App.Writer, "gatemesh %s (protocol %s, data format %d)\n", Version(), protocol, format)
+			return err
+		},
+	}
+}
+
+// versionText describes the version, and which older gateways limit the data format.
+func versionText(st api.Status) string {
+	text := fmt.Sprintf("%s (protocol %s, data format %d)", st.Version, st.Protocol, st.Format)
+	if len(st.Older) > 0 {
+		text += "; older: " + strings.Join(st.Older, ", ")
+	}
+	return text
 }

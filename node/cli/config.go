@@ -1,16 +1,20 @@
 package cli
 
 import (
+	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"net/netip"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
+	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/pelletier/go-toml/v2"
 	"github.com/urfave/cli/v2"
 
@@ -257,4 +261,161 @@ func printChanges(c *cli.Context, changes []api.ConfigChange) error {
 	}
 	_, err := io.WriteString(c.App.Writer, b.String())
 	return err
+}
+
+// rulesTable is [api.ConfigRules] in TOML.
+type rulesTable struct {
+	Devices  string      `toml:"devices,omitempty"`
+	Networks string      `toml:"networks,omitempty"`
+	Allow    []ruleTable `toml:"allow,omitempty"`
+	Expect   []ruleTable `toml:"expect,omitempty"`
+}
+
+type ruleTable struct {
+	From    string `toml:"from"`
+	To      string `toml:"to"`
+	Verdict string `toml:"verdict,omitempty"` // only for an expectation
+	Note    string `toml:"note,omitempty"`
+}
+
+var ruleKeys = []string{"rules", "devices", "allow", "expect", "from", "to", "verdict"}
+
+func toRulesTable(rules *api.ConfigRules) *rulesTable {
+	if rules == nil {
+		return nil
+	}
+	t := &rulesTable{Devices: rules.Defaults.Devices, Networks: rules.Defaults.Networks}
+	for _, r := range rules.Rules {
+		if row := (ruleTable{r.From, r.To, r.Expect, r.Note}); r.Expect == "" {
+			t.Allow = append(t.Allow, row)
+		} else {
+			t.Expect = append(t.Expect, row)
+		}
+	}
+	return t
+}
+
+// rules converts t to API form. It rejects an expectation without a verdict, which would be mistaken for an allow rule.
+func (t *rulesTable) rules(where string) (*api.ConfigRules, error) {
+	if t == nil {
+		return nil, nil // the file says nothing about rules
+	}
+	out := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: t.Devices, Networks: t.Networks}}
+	for i, r := range slices.Concat(t.Allow, t.Expect) {
+		if (r.Verdict == "") != (i < len(t.Allow)) {
+			return nil, api.Hintf(`each [[rules.expect]] has verdict = "allow" or "deny", and no [[rules.allow]] has one`,
+				"%s: from %.80q to %.80q: wrong verdict", where, r.From, r.To)
+		}
+		out.Rules = append(out.Rules, api.NewRule{From: r.From, To: r.To, Expect: r.Verdict, Note: r.Note})
+	}
+	return out, nil
+}
+
+// maxTOML bounds a configuration file, in bytes.
+const maxTOML = 128 << 20
+
+// readTOML returns the content of a file; "-" is stdin.
+func readTOML(path string, stdin io.Reader) ([]byte, error) {
+	in := stdin
+	if path != "-" {
+		f, err := os.Open(path)
+		if err != nil {
+			return nil, fmt.Errorf("read configuration: %w", err)
+		}
+		defer f.Close()
+		in = f
+	}
+	b, err := io.ReadAll(io.LimitReader(in, maxTOML+1))
+	if err == nil && len(b) > maxTOML {
+		err = fmt.Errorf("larger than %d bytes", maxTOML)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read configuration: %s: %w", path, err)
+	}
+	return b, nil
+}
+
+// decodeTOML decodes b into v and rejects unknown keys. where is the file name for errors, and keys are the suggestions for a
+// mistyped key.
+func decodeTOML(b []byte, where string, v any, keys []string) error {
+	d := toml.NewDecoder(bytes.NewReader(b))
+	d.DisallowUnknownFields()
+	err := d.Decode(v)
+	var unknown *toml.StrictMissingError
+	var bad *toml.DecodeError
+	switch {
+	case errors.As(err, &unknown) && len(unknown.Errors) > 0:
+		e := &unknown.Errors[0]
+		line, _ := e.Position()
+		key := e.Key()
+		return unknownKey(where, line, key[len(key)-1], keys)
+	case errors.As(err, &bad):
+		line, column := bad.Position()
+		return fmt.Errorf("%s:%d:%d: %w", where, line, column, bad)
+	case err != nil:
+		return fmt.Errorf("%s: %w", where, err)
+	}
+	return nil
+}
+
+func unknownKey(where string, line int, key string, keys []string) error {
+	hint := "the keys are " + strings.Join(keys, ", ")
+	if near := api.Nearest(key, keys); near != "" {
+		hint = fmt.Sprintf("did you mean %q?", near)
+	}
+	return api.Hintf(hint, "%s:%d: unknown key %q", where, line, key)
+}
+
+// lineOf returns the number of the line that sets a key or begins a table.
+func lineOf(b []byte, key string) int {
+	for i, l := range bytes.Split(b, []byte("\n")) {
+		name, _, _ := bytes.Cut(l, []byte("="))
+		if string(bytes.Trim(name, " \t\r\"'[]")) == key {
+			return i + 1
+		}
+	}
+	return 0
+}
+
+func clusterCommand() *cli.Command {
+	return &cli.Command{
+		Name: "cluster", Usage: "show and change the cluster's settings",
+		Subcommands: []*cli.Command{
+			derive(api.ListSettings, cli.Command{Name: "show", Usage: "list the settings", Aliases: []string{"list", "ls"}}, nil, settingTable),
+			{
+				Name: "set", Usage: "change settings", ArgsUsage: "NAME VALUE | NAME=VALUE…",
+				Description: "`gatemesh cluster show` lists the names. Settings apply to all gateways.\n" +
+					"`pool PREFIX` adds a prefix: new devices get addresses from it, the others keep theirs.",
+				Flags: []cli.Flag{jsonFlag}, Action: clusterSet,
+			},
+		},
+	}
+}
+
+var settingTable = asTable(table.Row{"name", "value", "meaning"}, func(x api.Setting) table.Row {
+	return table.Row{x.Name, dash(cmp.Or(x.Value, x.Empty)), x.Meaning}
+})
+
+func clusterSet(c *cli.Context) error {
+	values, args := map[string]string{}, c.Args().Slice()
+	if len(args) == 2 && !strings.Contains(args[0], "=") {
+		args = []string{args[0] + "=" + args[1]}
+	}
+	for _, a := range args {
+		name, v, ok := strings.Cut(a, "=")
+		if _, twice := values[name]; !ok || name == "" || twice {
+			return usagef("%q is not NAME=VALUE, or sets a name twice", a)
+		}
+		values[name] = v
+	}
+	if len(values) == 0 {
+		return usagef("missing NAME VALUE")
+	}
+	return ask(c, func(s *api.Client) error {
+		out, err := api.ChangeSettings.Call(c.Context, s, "", values)
+		if err != nil {
+			return err
+		}
+		return printChanges(c, out.Changes)
+	})
 }

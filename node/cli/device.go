@@ -1,9 +1,14 @@
 package cli
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"io"
+	"maps"
+	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -177,4 +182,346 @@ func warnOfExpiry(o *output, d api.Device) error {
 		fmt.Fprintf(o.App.ErrWriter, "warning: %s has expired, and is still refused\n%s\n", d.Name, renewalHint(d))
 	}
 	return nil
+}
+
+func deviceText(d api.Device, now time.Time) string {
+	var b strings.Builder
+	row := func(name, text string) { fmt.Fprintf(&b, "%-10s %s\n", name, text) }
+	row("name", d.Name)
+	if d.Owner != "" {
+		row("belongs to", d.Owner)
+	}
+	if valueOf(d.Note) != "" {
+		row("note", *d.Note)
+	}
+	if len(d.Tags) > 0 {
+		row("tags", strings.Join(d.Tags, ", "))
+	}
+	row("id", d.ID)
+	row("addresses", dash(strings.Join(d.Addresses, ", ")))
+	if len(d.Networks) > 0 {
+		row("networks", api.JoinNetworks(d.Networks))
+	}
+	for _, text := range d.Unrouted {
+		row("not routed", text)
+	}
+	row("enabled", strconv.FormatBool(d.Enabled))
+	if d.Enrolment != nil {
+		row("enrolled", enrolmentText(d))
+	}
+	if d.Expired {
+		row("expired", expiryText(d))
+	} else if d.Expires != nil {
+		row("expires", expiryText(d))
+	}
+	if d.Expired || slices.Contains(d.Problems, api.ExpiresSoon) {
+		row("", renewalHint(d))
+	}
+	if valueOf(d.CallAt) != "" {
+		row("call at", *d.CallAt)
+	}
+	if valueOf(d.Keepalive) > 0 {
+		row("keepalive", fmt.Sprintf("%d s", *d.Keepalive))
+	}
+	row("gateway", dash(d.Gateway)+deviceMarks(d))
+	if p := d.Preference; p != nil {
+		row("prefers", preferenceText(*p, d.Gateway))
+	}
+	if d.Since != nil {
+		row("since", ago(d.Since, now))
+	}
+	row("endpoint", dash(d.Endpoint))
+	row("handshake", ago(d.LastHandshake, now))
+	row("received", bytesText(d.RxBytes))
+	row("sent", bytesText(d.TxBytes))
+	if len(d.Conflicts) > 0 {
+		row("conflicts", fmt.Sprintf("%d; `gatemesh conflicts` lists them", len(d.Conflicts)))
+	}
+	if c := d.Client; c != nil {
+		row("client", fmt.Sprintf("version %s on %s, host %s; it follows the cluster", dash(c.Version), dash(c.OS), dash(c.Hostname)))
+	}
+	row("last file", fileText(d.File))
+	if needsFile(d) {
+		row("", fmt.Sprintf("hint: renew it with `gatemesh device file %s --update FILE`", d.Name))
+	}
+	if r := d.Reach; r != nil {
+		row("reached", reachText(r))
+		row("NAT open", dash(strings.Join(r.OpenPaths, ", ")))
+		for _, f := range r.Failures {
+			row("failover", failureText(f, d))
+			if f.Hint != "" {
+				row("", "hint: "+strings.ReplaceAll(f.Hint, "NAME", d.Name))
+			}
+		}
+	}
+	return b.String()
+}
+
+// valueOf returns what p points to, or the zero value if p is nil.
+func valueOf[T any](p *T) T { return *cmp.Or(p, new(T)) }
+
+func fileText(f *api.DeviceFile) string {
+	switch {
+	case f == nil:
+		return "not recorded"
+	case f.NoBackups:
+		return fmt.Sprintf("endpoint %s; backup gateways: none until you give --no-backup-gateways=false", f.Endpoint)
+	}
+	return fmt.Sprintf("endpoint %s; backup gateways: %s", f.Endpoint, cmp.Or(strings.Join(f.Backups, ", "), "none"))
+}
+
+func reachText(r *api.Reach) string {
+	text := "directly"
+	if r.Proxy != "" {
+		text = fmt.Sprintf("through %s, which passes its packets on", r.Proxy)
+	}
+	if r.Balancer != "" {
+		text += "; it sends to the load balancer at " + r.Balancer
+	}
+	if r.Virtual != "" {
+		text += "; it sends to the virtual address " + r.Virtual
+	}
+	return text
+}
+
+func failureText(f api.Failure, d api.Device) string {
+	then := f.Successor + " takes over"
+	switch {
+	case f.Outcome == api.CutOff:
+		then = d.Name + " is cut off"
+	case f.Outcome == api.Uncertain:
+		then = d.Name + " may be cut off"
+	case f.Successor == d.Gateway:
+		then = d.Gateway + " keeps " + d.Name
+	}
+	if f.Down {
+		return fmt.Sprintf("%s is down, so %s: %s", f.Gateway, then, f.Reason)
+	}
+	return fmt.Sprintf("if %s dies, %s: %s", f.Gateway, then, f.Reason)
+}
+
+// deviceMarks returns the device's problems in parentheses, to be appended to its gateway's name.
+func deviceMarks(d api.Device) string {
+	var marks []string
+	if d.Silent {
+		marks = append(marks, "silent")
+	}
+	if r := d.Reach; r != nil && r.Dependent {
+		if f := r.Failures[len(r.Failures)-1]; f.Outcome == api.CutOff {
+			marks = append(marks, "depends on "+f.Gateway)
+		} else {
+			marks = append(marks, "may depend on "+f.Gateway)
+		}
+	}
+	if marks = append(marks, d.Problems...); len(marks) == 0 {
+		return ""
+	}
+	return " (" + strings.Join(marks, ", ") + ")"
+}
+
+const day = 24 * time.Hour
+
+const expiresHelp = "With --expires 2030-12-31 a device works through that day, until midnight in this host's time zone.\n" +
+	"90d and 12h count from now; 2030-12-31T18:00:00Z is an exact time. `gatemesh status` warns 14 days before."
+
+// detailFlags returns --expires and the flags of those [api.Details] whose tag "command" is one of scopes.
+func detailFlags(scopes ...string) []cli.Flag {
+	flags := []cli.Flag{&cli.StringFlag{Name: "expires", Usage: "`WHEN` access ends: a date, a time, a duration such as 90d, or never"}}
+	for _, name := range slices.Sorted(maps.Keys(api.DetailFields)) {
+		if tag := api.DetailFields[name].Tag; slices.Contains(scopes, tag.Get("command")) {
+			flags = append(flags, &cli.StringFlag{Name: name, Usage: "`" + tag.Get("value") + "` " + tag.Get("help")})
+		}
+	}
+	return flags
+}
+
+var (
+	tagFlag     = &cli.StringSliceFlag{Name: "tag", Usage: "`TAG` tag to add, for use in rules and policies; separate several with commas"}
+	untagFlag   = &cli.StringSliceFlag{Name: "untag", Usage: "`TAG` tag to remove"}
+	noOwnerFlag = &cli.BoolFlag{Name: "no-owner", Usage: "detach the device from the person who added it, so that it is not disabled with them"}
+)
+
+func deviceSetCommand() *cli.Command {
+	return &cli.Command{
+		Name: "set", Usage: "change the tags, expiry, note or other details of devices", ArgsUsage: "NAME...",
+		Description: expiresHelp + "\nAn expired device that is renewed connects again with its existing configuration.\n" +
+			"To change that configuration, such as DNS and MTU, use `gatemesh device file`.",
+		Flags:  slices.Concat([]cli.Flag{namesFlag, tagFlag, untagFlag, networksFlag}, detailFlags("add", "set"), []cli.Flag{noOwnerFlag, lockOutFlag}),
+		Action: deviceSet,
+	}
+}
+
+func deviceSet(c *cli.Context) error {
+	devices, err := namedDevices(c)
+	if err != nil {
+		return err
+	}
+	change := api.DetailChange{Tag: c.StringSlice("tag"), Untag: c.StringSlice("untag"), Force: c.Bool("force")}
+	if change.Details, err = parseDetails(c); err != nil {
+		return err
+	}
+	if c.Bool(noOwnerFlag.Name) {
+		change.Owner = new("")
+	}
+	if change.Networks, err = parseNetworks(c, len(devices)); err != nil {
+		return err
+	}
+	if len(change.Texts())+len(change.Tag)+len(change.Untag) == 0 && change.Networks == nil {
+		return usagef("nothing to change: give a flag such as --expires or --note")
+	}
+	for _, d := range devices {
+		change.Devices = append(change.Devices, d.Name)
+	}
+	err = ask(c, func(s *api.Client) error {
+		err := api.SetDetails.Do(c.Context, s, "", change)
+		if err == nil && change.Networks != nil {
+			warnOfOldRoutes(c, s)
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	printExpiry(c, change.Details)
+	return nil
+}
+
+// parseDetails returns the details whose flags were given.
+func parseDetails(c *cli.Context) (api.Details, error) {
+	texts := map[string]string{}
+	for name := range api.DetailFields {
+		if c.IsSet(name) {
+			texts[name] = c.String(name)
+		}
+	}
+	if text, ok := texts["expires"]; ok {
+		at, err := parseExpiry(text, time.Now())
+		if err != nil {
+			return api.Details{}, usagef("--expires %.40q: %v", text, err)
+		}
+		texts["expires"] = at
+	}
+	details, err := api.DetailsOf(texts)
+	if err != nil {
+		return details, usagef("%v", err)
+	}
+	return details, nil
+}
+
+// parseExpiry reads the flag --expires. It returns a time after now in RFC 3339, or "" for never.
+func parseExpiry(text string, now time.Time) (string, error) {
+	if text == "never" {
+		return "", nil
+	}
+	at, err := time.Parse(time.RFC3339, fixedExpiry(text, now.Location()))
+	if n, e := strconv.ParseUint(strings.TrimSuffix(text, "d"), 10, 16); e == nil && strings.HasSuffix(text, "d") {
+		at, err = now.Add(time.Duration(n)*day), nil
+	} else if span, e := time.ParseDuration(text); e == nil && strings.ContainsAny(text, "hs") { // 6m may mean months
+		at, err = now.Add(span), nil
+	}
+	switch {
+	case err != nil:
+		return "", errors.New("write it like 2030-12-31, 2030-12-31T18:00:00Z, 90d, 12h or never")
+	case !at.After(now):
+		return "", errors.New("that has passed; `gatemesh device disable` ends access now")
+	}
+	return at.UTC().Format(time.RFC3339), nil
+}
+
+// fixedExpiry converts a date to the end of that day in RFC 3339, and "never" to "". It returns other text unchanged.
+func fixedExpiry(text string, zone *time.Location) string {
+	if text == "never" {
+		return ""
+	}
+	d, err := time.Parse(time.DateOnly, text)
+	if err != nil {
+		return text
+	}
+	end := time.Date(d.Year(), d.Month(), d.Day()+1, 0, 0, 0, 0, zone)
+	if end.Day() == d.Day() { // daylight saving time skips this midnight
+		_, end = end.ZoneBounds()
+	}
+	return end.Format(time.RFC3339)
+}
+
+// printExpiry prints the time that --expires resolved to.
+func printExpiry(c *cli.Context, details api.Details) {
+	if at, err := time.Parse(time.RFC3339, details.Texts()["expires"]); err == nil {
+		fmt.Fprintf(c.App.ErrWriter, "Access ends at %s.\n", api.ExpiryText(at))
+	}
+}
+
+// expiryText is the expiry of a device in `device list` and `device show`.
+func expiryText(d api.Device) string {
+	if d.Expires == nil {
+		return "never"
+	}
+	return api.ExpiryText(*d.Expires)
+}
+
+func renewalHint(d api.Device) string {
+	return fmt.Sprintf("hint: renew it with `gatemesh device set %s --expires 90d`", d.Name)
+}
+
+var networksFlag = &cli.StringFlag{Name: "networks", Usage: "`PREFIXES` networks behind the device (a branch router), each as PREFIX or as a mapping PREFIX=LAN; or none"}
+
+// parseNetworks reads networksFlag for a command that names the given number of devices. It returns nil if the flag was not
+// given.
+func parseNetworks(c *cli.Context, devices int) ([]api.BranchNetwork, error) {
+	switch {
+	case !c.IsSet("networks"):
+		return nil, nil
+	case devices > 1:
+		return nil, usagef("--networks is for one device: a network can be behind only one device")
+	case c.String("networks") == "none":
+		return []api.BranchNetwork{}, nil
+	}
+	var networks []api.BranchNetwork
+	for f := range strings.SplitSeq(c.String("networks"), ",") {
+		var p api.BranchNetwork
+		if err := p.UnmarshalText([]byte(strings.TrimSpace(f))); err != nil {
+			return nil, usagef("--networks: %v", err)
+		}
+		if !slices.Contains(networks, p) {
+			networks = append(networks, p)
+		}
+	}
+	return networks, nil
+}
+
+// warnOfOldRoutes lists the devices whose configuration no longer matches the networks. It ignores errors, because the change
+// has already been made.
+func warnOfOldRoutes(c *cli.Context, s *api.Client) {
+	devices, _ := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
+	var names []string
+	for _, d := range devices {
+		if slices.Contains(d.Problems, api.FileOldRoutes) {
+			names = append(names, d.Name)
+		}
+	}
+	if len(names) == 0 {
+		return
+	}
+	const few = 5
+	if n := len(names); n > few {
+		names = append(names[:few], fmt.Sprintf("and %d more, which `gatemesh device list` marks", n-few))
+	}
+	fmt.Fprintf(c.App.ErrWriter, "These devices have other networks in their files: %s.\n"+
+		"hint: renew each with `gatemesh device file NAME --update FILE`, and load it on the device\n", strings.Join(names, ", "))
+}
+
+// warnOfDroppedRoutes lists the allowed IPs that the old configuration had and the new one lacks. They may have been added by
+// hand.
+func warnOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.Enrolment) {
+	var dropped []string
+	for f := range strings.SplitSeq(old.Peer.Get("AllowedIPs"), ",") {
+		p, err := netip.ParsePrefix(strings.TrimSpace(f))
+		covers := func(q netip.Prefix) bool { return q.Bits() <= p.Bits() && q.Contains(p.Addr()) }
+		if err == nil && e.FollowsNetworks && !slices.ContainsFunc(e.AllowedIPs, covers) {
+			dropped = append(dropped, p.String())
+		}
+	}
+	if list := strings.Join(dropped, ","); list != "" {
+		fmt.Fprintf(c.App.ErrWriter, "AllowedIPs no longer has all of %s.\nhint: to keep them, give --allowed-ips cluster,%[1]s\n", list)
+	}
 }

@@ -2,23 +2,29 @@ package cli
 
 import (
 	"bufio"
+	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"os/signal"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
 	"time"
 
 	"github.com/urfave/cli/v2"
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
+	"gatemesh/node/membership/datadir"
 )
 
 // maxNamesFile bounds a list of names, in bytes.
@@ -186,4 +192,158 @@ func readNames(r io.Reader, path string) (all []api.BatchDevice, err error) {
 		return nil, api.Hintf(hint, "%s has no names", path)
 	}
 	return all, nil
+}
+
+// batchDir is the directory for the configuration files of a batch. The files hold the only copies of the private keys, so they
+// are written to disk before any device is added, and deleted only if their devices certainly do not exist.
+type batchDir string
+
+func (dir batchDir) file(d api.BatchDevice) string { return filepath.Join(string(dir), d.Name+".conf") }
+
+// journal returns the path of the file that records the batch until the gateway has responded. It is written after the
+// configuration files, contains the preshared keys, and has the same mode as those files.
+func (dir batchDir) journal() string { return filepath.Join(string(dir), "gatemesh-unfinished.json") }
+
+func (dir batchDir) resumeHint() string {
+	return fmt.Sprintf("`gatemesh device add --resume --out %s` adds the devices that are missing; keep the files there", dir)
+}
+
+// write durably creates a plan's configuration files and its journal, all or nothing. keys are in the order of the plan.
+func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgquick.File) error {
+	journal, err := json.Marshal(plan.Batch)
+	if err != nil {
+		return err
+	}
+	var files []datadir.File
+	for i, d := range plan.Batch.Devices {
+		files = append(files, datadir.File{Name: filepath.Base(dir.file(d)), Content: []byte(wgquick.Text(plan.Enrolment(i), keys[i]))})
+	}
+	if err := datadir.CreateFiles(ctx, string(dir), files); err != nil {
+		return err
+	}
+	err = datadir.CreateFiles(ctx, string(dir), []datadir.File{{Name: filepath.Base(dir.journal()), Content: journal}})
+	if err != nil {
+		dir.remove(plan.Batch.Devices)
+	}
+	return err
+}
+
+func (dir batchDir) remove(devices []api.BatchDevice) {
+	for _, d := range devices {
+		_ = os.Remove(dir.file(d)) // a leftover file grants no access
+	}
+}
+
+// setAside moves the devices' files into a new subdirectory and returns its path.
+func (dir batchDir) setAside(devices []api.BatchDevice) (string, error) {
+	aside, err := os.MkdirTemp(string(dir), "not-added-")
+	for i := 0; err == nil && i < len(devices); i++ {
+		err = os.Rename(dir.file(devices[i]), batchDir(aside).file(devices[i]))
+	}
+	return aside, err
+}
+
+// addBatch generates keys and configuration files for the devices of b, and then adds the devices.
+func addBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir) error {
+	if _, err := os.Lstat(dir.journal()); err == nil {
+		return api.Hintf(dir.resumeHint(), "an earlier `device add` into %s has not finished", dir)
+	}
+	keys := make([]wgquick.File, len(b.Devices))
+	var g errgroup.Group
+	g.SetLimit(64)
+	for i := range keys {
+		g.Go(func() (err error) {
+			keys[i], b.Devices[i].PublicKey, err = newKey()
+			return err
+		})
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	plan, err := api.PlanDevices.Call(c.Context, s, "", b)
+	if err != nil {
+		return err
+	}
+	if err := dir.write(c.Context, plan, keys); err != nil {
+		return api.Hintf("no device was added, and no file changed; --out names another directory", "%w", err)
+	}
+	return finishBatch(c, s, plan.Batch, dir, plan.Common.Endpoint)
+}
+
+func resumeBatch(c *cli.Context, dir batchDir) error {
+	other := func(flag string) bool { return flag != "resume" && flag != "out" && flag != "json" }
+	if c.NArg() > 0 || slices.ContainsFunc(c.LocalFlagNames(), other) {
+		return usagef("--resume reuses the saved names and options; give only --out")
+	}
+	text, err := os.ReadFile(dir.journal())
+	if errors.Is(err, fs.ErrNotExist) {
+		return api.Hintf("--out names the directory of the command that was interrupted", "nothing is unfinished in %s", dir)
+	}
+	var b api.DeviceBatch
+	if err := cmp.Or(err, json.Unmarshal(text, &b)); err != nil {
+		return api.Hintf("delete it, and compare the files with `gatemesh device list`", "read %s: %w", dir.journal(), err)
+	}
+	for _, d := range b.Devices {
+		text, _ := os.ReadFile(dir.file(d))
+		if f, err := wgquick.Parse(string(text)); err != nil || !f.HasKeyOf(d.PublicKey) {
+			return api.Hintf("put it back, or delete "+dir.journal()+" to give up", "%q is missing or has another key", dir.file(d))
+		}
+	}
+	return ask(c, func(s *api.Client) error { return finishBatch(c, s, b, dir, "") })
+}
+
+// finishBatch adds devices whose files have been written. endpoint is the endpoint in those files, or "" if unknown.
+func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, endpoint string) error {
+	if err := api.AddDevices.Do(c.Context, s, "", b); isFinal(err) {
+		return abandonBatch(c, s, b, dir, err)
+	} else if err != nil {
+		return api.Hintf(dir.resumeHint(), "%w", err)
+	}
+	if err := os.Remove(dir.journal()); err != nil && !errors.Is(err, fs.ErrNotExist) { // a concurrent --resume may have removed it
+		return err
+	}
+	warnOfAddress(c, s, endpoint)
+	if i := slices.IndexFunc(b.Devices, func(d api.BatchDevice) bool { return len(d.Name) > maxInterfaceName }); i >= 0 {
+		warnOfFileName(c, b.Devices[i].Name)
+	}
+	var added []addedDevice
+	for _, d := range b.Devices {
+		added = append(added, addedDevice{Name: d.Name, ID: d.PublicKey, Addresses: d.Addresses, File: dir.file(d)})
+	}
+	if c.Bool("json") {
+		return printJSON(c.App.Writer, added)
+	}
+	text := fmt.Sprintf("Added %d devices. The files in %s%c have the only copies of their private keys.",
+		len(added), filepath.Clean(string(dir)), filepath.Separator)
+	if len(added) == 1 {
+		text = fmt.Sprintf("Added %s. %s has the only copy of its private key.", added[0].Name, added[0].File)
+	}
+	_, err := fmt.Fprintln(c.App.Writer, text)
+	return err
+}
+
+// abandonBatch removes the files of the devices that were not added, and returns refusal with a hint on how to proceed.
+func abandonBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, refusal error) error {
+	all, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
+	if err != nil {
+		return api.Hintf(dir.resumeHint(), "%w", refusal)
+	}
+	exists := map[string]bool{}
+	for _, d := range all {
+		exists[d.ID] = true
+	}
+	missing := slices.DeleteFunc(slices.Clone(b.Devices), func(d api.BatchDevice) bool { return exists[d.PublicKey] })
+	hint := fmt.Sprintf("%d of %d devices were added, and only they have files in %s; add the others again",
+		len(b.Devices)-len(missing), len(b.Devices), dir)
+	if c.Bool("resume") { // this may be another gateway, which lacks some devices that the first one added
+		aside, err := dir.setAside(missing)
+		if err != nil {
+			return errors.Join(refusal, err)
+		}
+		hint += fmt.Sprintf(". Their old files are in %s, in case an unreachable gateway has added some of them", aside)
+	} else {
+		dir.remove(missing)
+	}
+	_ = os.Remove(dir.journal()) // if this fails, the next command reports the journal
+	return api.Hintf(hint, "%w", refusal)
 }

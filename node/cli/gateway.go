@@ -1,8 +1,10 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"io"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -203,4 +205,155 @@ func warnOfRole(o *output, r api.RoleChanged) error {
 		fmt.Fprintf(o.App.ErrWriter, "warning: %s\n", r.Warning)
 	}
 	return nil
+}
+
+func drainCommand() *cli.Command {
+	return derive(api.DrainGateway, cli.Command{
+		Name: "drain", Usage: "move a gateway's devices to the other gateways", ArgsUsage: "[GATEWAY]",
+		Description: "For maintenance. The gateway serves no devices until --undo or a restart. No packets are lost. The command returns\n" +
+			"when the other gateways have reached the devices; devices that cannot be moved yet are retried. Stopping\n" +
+			"`gatemesh up` with Ctrl-C or SIGTERM drains it, too. GATEWAY is a name or an ID; the default is this gateway.",
+	}, func(c *cli.Context, d *api.Drain) error {
+		if c.NArg() == 1 && d.Gateway == "" {
+			return usagef("GATEWAY is empty")
+		}
+		return nil
+	}, printDrained)
+}
+
+func printDrained(o *output, d api.Drained) error {
+	it, undo := "this gateway", "drain --undo"
+	if name := o.Args().First(); name != "" {
+		it, undo = "gateway "+name, undo+" "+quote(name)
+	}
+	if o.Bool("undo") {
+		return o.printf("%s serves devices again\n", it)
+	}
+	err := o.printf("moved %d\nleft  %d\n", d.Moved, d.Left)
+	fmt.Fprint(o.stdout, leftBehindText(d.LeftBehind))
+	o.notef("%s takes no devices until a restart or `gatemesh %s`.\n", strings.ToUpper(it[:1])+it[1:], undo)
+	if err != nil || d.Left == 0 {
+		return err
+	}
+	return api.Hintf("they work while "+it+" runs; stopping it may cut them off", "%s left behind", count(d.Left, "device"))
+}
+
+// maxNames is the maximum number of devices listed per reason.
+const maxNames = 20
+
+func leftBehindText(all []api.LeftBehind) (text string) {
+	for _, l := range all {
+		names := strings.Join(l.Devices[:min(len(l.Devices), maxNames)], ", ")
+		if more := max(0, len(l.Devices)-maxNames) + l.Unnamed; l.Unnamed > 0 {
+			names += fmt.Sprintf(" and %d more", more)
+		} else if more > 0 {
+			names += fmt.Sprintf(" and %d more (--json names all)", more)
+		}
+		text += fmt.Sprintf("      %s: %s\n      hint: %s\n", names, l.Reason, l.Hint)
+	}
+	return text
+}
+
+// parseVirtual parses the value of --virtual-address.
+func parseVirtual(list string) (all []netip.Prefix, err error) {
+	for s := range strings.SplitSeq(list, ",") {
+		p, err := netip.ParsePrefix(strings.TrimSpace(s))
+		if err != nil {
+			return nil, usagef("virtual address %.60q is not an address with a prefix length, such as 192.0.2.100/24", s)
+		}
+		all = append(all, p)
+	}
+	return all, nil
+}
+
+func virtualText(v api.VirtualAddress) string {
+	return v.Address + " held by " + cmp.Or(v.Holder, "nobody") + "; next: " + cmp.Or(strings.Join(v.Next, ", "), "nobody")
+}
+
+// holdsText lists the virtual addresses that g holds, as a suffix for its public address.
+func holdsText(g api.Gateway) string {
+	if len(g.Holds) == 0 {
+		return ""
+	}
+	return " (holds " + strings.Join(g.Holds, ", ") + ")"
+}
+
+func policyCommand() *cli.Command {
+	tag := &cli.StringFlag{Name: "tag", Usage: "`TAG` tag of the devices"}
+	return &cli.Command{
+		Name: "policy", Usage: "choose which gateway serves a device",
+		Subcommands: []*cli.Command{
+			watchable(derive(api.ShowPolicy, cli.Command{
+				Name: "show", Aliases: []string{"list", "ls"}, Usage: "show policy, preferences and sites",
+			}, nil, toStdout(printPolicy))),
+			derive(api.SetPolicy, cli.Command{
+				Name: "set", Usage: "choose how gateways share the devices that connect", ArgsUsage: "POLICY",
+				Description: "least-loaded: lowest load relative to capacity. round-robin: each gateway in turn. weighted: in turn, in\n" +
+					"proportion to the capacities (`gatemesh gateway set NAME --capacity N`). Connected devices stay where they are.",
+			}, nil, toStdout(printPolicy)),
+			{
+				Name: "prefer", Usage: "set the preferred gateway or site for the devices with a tag", ArgsUsage: "GATEWAY|site:SITE",
+				Description: "Connected devices move there. Other gateways serve them while it is down, drains or is full; they return\n" +
+					"30 s after it is back. If several tags of a device have a preference, the first in `gatemesh policy show` applies.",
+				Flags: []cli.Flag{
+					tag, &cli.BoolFlag{Name: "force", Usage: "proceed even if the tag, the gateway or the site does not exist yet"}, jsonFlag,
+				},
+				Action: policyPrefer,
+			},
+			{Name: "remove", Aliases: []string{"rm"}, Usage: "remove the preference of a tag", Flags: []cli.Flag{tag, jsonFlag}, Action: policyRemove},
+		},
+	}
+}
+
+func printPolicy(w io.Writer, p api.Policy) error {
+	var b strings.Builder
+	row := func(name, text string) { fmt.Fprintf(&b, "%-10s %s\n", name, text) }
+	row("policy", p.Policy)
+	for _, x := range p.Preferences {
+		text := fmt.Sprintf("%s, for the tag %s", x.Prefer, x.Tag)
+		if x.Problem != "" {
+			text += "; but " + x.Problem
+		}
+		row("prefer", text)
+	}
+	for _, s := range p.Sites {
+		row("site", s.Name+": "+strings.Join(s.Gateways, ", "))
+	}
+	_, err := io.WriteString(w, b.String())
+	return err
+}
+
+// preferenceText describes a device's preference and why it is not met, if so. gateway is the device's current gateway, or "".
+func preferenceText(p api.Preference, gateway string) string {
+	text := fmt.Sprintf("%s, by its tag %s", p.Prefer, p.Tag)
+	switch {
+	case slices.Contains(p.Gateways, gateway):
+	case p.Problem != "":
+		text += "; but " + p.Problem
+	case gateway != "":
+		text += "; it moves once a preferred gateway can reach it and has been working for 30 s"
+	}
+	return text
+}
+
+func policyPrefer(c *cli.Context) error {
+	target, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	if c.String("tag") == "" {
+		return usagef("missing --tag")
+	}
+	want := api.NewPreference{Prefer: target, Force: c.Bool("force")}
+	return callAndPrint(c, api.Prefer, c.String("tag"), want, toStdout(printPolicy))
+}
+
+func policyRemove(c *cli.Context) error {
+	if err := noArgs(c); err != nil {
+		return err
+	}
+	if c.String("tag") == "" {
+		return usagef("missing --tag")
+	}
+	return callAndPrint(c, api.RemovePreference, c.String("tag"), nil, toStdout(printPolicy))
 }

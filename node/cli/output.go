@@ -5,13 +5,19 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"log/slog"
 	"os"
 	"slices"
 	"strconv"
+	"strings"
+	"sync"
 	"time"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/jedib0t/go-pretty/v6/text"
+	"github.com/lmittmann/tint"
 	"github.com/urfave/cli/v2"
 	"golang.org/x/term"
 )
@@ -136,4 +142,200 @@ func dash(s string) string {
 		return "-"
 	}
 	return s
+}
+
+// escapingWriter wraps the output of all commands. Much of that text comes from other gateways, devices and directories, so it
+// replaces terminal control characters with \uXXXX, which leaves the meaning of JSON unchanged. Line feeds and tabs pass
+// through; api.Client has already removed line feeds from untrusted text. It is safe for concurrent use.
+type escapingWriter struct {
+	w io.Writer
+
+	mu      sync.Mutex // guards partial
+	partial []byte     // incomplete UTF-8 sequence at the end of the last write
+}
+
+// Write implements [io.Writer].
+func (e *escapingWriter) Write(p []byte) (int, error) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	var out []byte
+	out, e.partial = escapeControls(append(e.partial, p...))
+	if _, err := e.w.Write(out); err != nil {
+		return 0, err
+	}
+	return len(p), nil
+}
+
+// escapeControls escapes control characters and invalid UTF-8 in text. rest is an incomplete UTF-8 sequence at its end.
+func escapeControls(text []byte) (out, rest []byte) {
+	out = make([]byte, 0, len(text))
+	for len(text) > 0 && utf8.FullRune(text) {
+		r, size := utf8.DecodeRune(text)
+		if controlsTerminal(r) || r == utf8.RuneError && size == 1 {
+			out = fmt.Appendf(out, `\u%04x`, r)
+		} else {
+			out = append(out, text[:size]...)
+		}
+		text = text[size:]
+	}
+	return out, text
+}
+
+// controlsTerminal reports whether r is in C0 or C1 (ECMA-48), is DEL, or changes the direction of text (UAX #9).
+func controlsTerminal(r rune) bool {
+	return unicode.IsControl(r) && r != '\n' && r != '\t' || r >= utf8.RuneSelf && unicode.Is(unicode.Bidi_Control, r)
+}
+
+// unescaped returns the writer behind w, for binary data and for this program's own control sequences.
+func unescaped(w io.Writer) io.Writer {
+	if e, ok := w.(*escapingWriter); ok {
+		return e.w
+	}
+	return w
+}
+
+// newLog returns a logger in format text or json. On a terminal text is
+// coloured unless NO_COLOR is set.
+func newLog(w io.Writer, format string, debug bool) (*slog.Logger, error) {
+	level := slog.LevelInfo
+	if debug {
+		level = slog.LevelDebug
+	}
+	switch format {
+	case "json":
+		return slog.New(slog.NewJSONHandler(w, &slog.HandlerOptions{Level: level})), nil
+	case "text":
+		if isTerminal(w) {
+			return newTerminalLog(unescaped(w), level), nil
+		}
+		return slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{Level: level})), nil
+	}
+	return nil, usagef("unknown log format %q; use text or json", format)
+}
+
+// newTerminalLog returns a coloured logger for w. It escapes values, because tint passes escape sequences in values through.
+func newTerminalLog(w io.Writer, level slog.Level) *slog.Logger {
+	escape := func(_ []string, a slog.Attr) slog.Attr {
+		if text := fmt.Sprintf("%+v", a.Value.Any()); strings.ContainsFunc(text, controlsTerminal) {
+			escaped, _ := escapeControls([]byte(text))
+			a.Value = slog.StringValue(string(escaped))
+		}
+		return a
+	}
+	return slog.New(tint.NewTextHandler(w, &tint.Options{
+		Level: level, TimeFormat: time.TimeOnly, NoColor: os.Getenv("NO_COLOR") != "", ReplaceAttr: escape,
+	}))
+}
+
+// watchEvery is the default interval of --watch.
+const watchEvery = 2 * time.Second
+
+// interval is the value of --watch, which may be left out.
+type interval struct{ d time.Duration }
+
+// Set implements [flag.Value]. Without a value package flag sets "true".
+func (p *interval) Set(s string) error {
+	if s == "true" {
+		p.d = watchEvery
+		return nil
+	}
+	f, err := strconv.ParseFloat(s, 64)
+	if err != nil || !(f >= 0.1 && f <= 3600) { // also rejects NaN
+		return fmt.Errorf("%q is not a number of seconds from 0.1 to 3600", s)
+	}
+	p.d = time.Duration(f * float64(time.Second))
+	return nil
+}
+
+func (p *interval) String() string {
+	if p == nil || p.d == 0 {
+		return ""
+	}
+	return strconv.FormatFloat(p.d.Seconds(), 'g', -1, 64)
+}
+
+// IsBoolFlag lets the value be left out.
+func (p *interval) IsBoolFlag() bool { return true }
+
+const watchName = "watch"
+
+// watchable adds --watch to a command that uses callAndPrint.
+func watchable(cmd *cli.Command) *cli.Command {
+	cmd.Flags = append(cmd.Flags, &cli.GenericFlag{
+		Name: watchName, Usage: "`[SECONDS]` repeat at this interval, until Ctrl-C", Value: &interval{},
+		DefaultText: "2",
+	})
+	return cmd
+}
+
+// joinWatch rewrites "--watch 5" as "--watch=5", the only form in which package flag accepts an optional value.
+func joinWatch(args []string) []string {
+	out := make([]string, 0, len(args))
+	for i := 0; i < len(args); i++ {
+		if a := args[i]; (a == "--"+watchName || a == "-"+watchName) && i+1 < len(args) {
+			if _, err := strconv.ParseFloat(args[i+1], 64); err == nil {
+				out = append(out, a+"="+args[i+1])
+				i++
+				continue
+			}
+		}
+		out = append(out, args[i])
+	}
+	return out
+}
+
+// watch calls show periodically until the program is interrupted, and then returns nil.
+func watch(c *cli.Context, every time.Duration, show func() error) error {
+	tick := time.NewTicker(every)
+	defer tick.Stop()
+	for {
+		if err := show(); err != nil {
+			if c.Context.Err() != nil {
+				return nil // the request was interrupted
+			}
+			return err
+		}
+		select {
+		case <-c.Context.Done():
+			return nil
+		case <-tick.C:
+		}
+	}
+}
+
+// redraw replaces the previous table on a terminal, cropped to its size. On other writers it appends the table and an empty
+// line.
+func redraw(w io.Writer, table string) error {
+	f, ok := unescaped(w).(*os.File)
+	if !ok || !term.IsTerminal(int(f.Fd())) {
+		_, err := fmt.Fprintln(w, table)
+		return err
+	}
+	width, height, err := term.GetSize(int(f.Fd()))
+	if err != nil || width < 1 {
+		width, height = 80, 24
+	}
+	escaped, _ := escapeControls([]byte(table))
+	_, err = io.WriteString(f, screen(string(escaped), width, height))
+	return err
+}
+
+// screen returns the escape sequences that draw table from the top left of a terminal. Lines are cropped to fit, and the rest of
+// the screen is cleared.
+func screen(table string, width, height int) string {
+	lines := strings.Split(strings.TrimRight(table, "\n"), "\n")
+	if height = max(height-1, 1); len(lines) > height {
+		more := len(lines) - height + 1
+		lines = append(lines[:height-1], fmt.Sprintf("… and %d more", more))
+	}
+	var b strings.Builder
+	b.WriteString("\x1b[H")
+	for _, l := range lines {
+		if text.StringWidthWithoutEscSequences(l) > width {
+			l = text.Trim(l, width-1) + "…"
+		}
+		b.WriteString(l + "\x1b[K\n")
+	}
+	b.WriteString("\x1b[J")
+	return b.String()
 }

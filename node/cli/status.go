@@ -1,15 +1,25 @@
 package cli
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
+	"errors"
 	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/membership/datadir"
 )
 
 func statusCommand() *cli.Command {
@@ -150,4 +160,255 @@ func privateEndpointText(endpoint string, container bool) string {
 		return "note: " + c.Text + "\n"
 	}
 	return "warning: " + c.Text + "\nhint: " + c.Hint + "\n"
+}
+
+func doctorCommand() *cli.Command {
+	return &cli.Command{
+		Name: "doctor", Usage: "find problems and say how to fix them",
+		Description: "It checks ports, reachability, clocks, multicast, forwarding, firewall and disk of the running gateway, or of this\n" +
+			"machine if none runs. The exit status is 1 if a check fails.",
+		Flags: []cli.Flag{
+			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory of a gateway that does not run", EnvVars: env("DATA")},
+			jsonFlag,
+		},
+		Action: doctor,
+	}
+}
+
+func doctor(c *cli.Context) error {
+	if err := noArgs(c); err != nil {
+		return err
+	}
+	var checks []api.Check
+	err := ask(c, func(s *api.Client) (err error) {
+		checks, err = api.Doctor.Call(c.Context, s, "", nil)
+		return err
+	})
+	if errors.Is(err, api.ErrNotRunning) && c.String(socketFlag.Name) == "" {
+		checks, err = checkOffline(c)
+	}
+	if err != nil {
+		return err
+	}
+	return printChecks(c, checks, "follow the hints above and run it again")
+}
+
+// printChecks prints the checks. If a check fails, it returns an error with hint.
+func printChecks(c *cli.Context, checks []api.Check, hint string) (err error) {
+	if c.Bool("json") {
+		err = printJSON(c.App.Writer, checks)
+	} else {
+		_, err = fmt.Fprint(c.App.Writer, checksText(checks))
+	}
+	return cmp.Or(err, failedChecks(checks, hint))
+}
+
+// failedChecks returns an error with the hint if a check fails.
+func failedChecks(checks []api.Check, hint string) error {
+	failed := 0
+	for _, k := range checks {
+		if k.Result == api.Fail {
+			failed++
+		}
+	}
+	if failed == 0 {
+		return nil
+	}
+	return api.Hintf(hint, "%d of %d checks fail", failed, len(checks))
+}
+
+// checkOffline runs the checks without a running gateway, using the flags saved at its last start.
+func checkOffline(c *cli.Context) ([]api.Check, error) {
+	data, _, err := dataDir(c.String("data"))
+	if err != nil {
+		return nil, err
+	}
+	old, err := loadSavedFlags(data)
+	if err != nil {
+		return nil, err
+	}
+	value := func(name, def string) string {
+		if v := os.Getenv("GATEMESH_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))); v != "" {
+			return v
+		}
+		if v, ok := old[name]; ok {
+			return v
+		}
+		return def
+	}
+	open, _ := strconv.ParseBool(value("open-firewall", "false")) // `up` refuses anything else
+	checks, err := node.CheckOffline(node.Config{
+		OpenFirewall: open,
+		Data:         data, Listen: value("listen", ""), Mesh: value("mesh", node.DefaultMesh),
+		Dataplane: value("dataplane", node.DefaultDataplane), Log: slog.New(slog.DiscardHandler),
+	})
+	if err != nil {
+		return nil, err
+	}
+	first := []api.Check{{
+		Name: "gateway", Result: api.Warn, Text: "no gateway is running here",
+		Hint: "start it with `" + self() + " up`",
+	}}
+	if hasRootGateway() {
+		first = append(first, api.Check{
+			Name: "gateway", Result: api.Warn, Text: "root has started a gateway, which this user cannot access", Hint: "run this with sudo",
+		})
+	}
+	return append(first, checks...), nil
+}
+
+// checksText formats one line per check, and another for its hint.
+func checksText(checks []api.Check) string {
+	width := 0
+	for _, k := range checks {
+		width = max(width, len(k.Name))
+	}
+	var b strings.Builder
+	for _, k := range checks {
+		fmt.Fprintf(&b, "%-4s  %-*s  %s\n", k.Result, width, k.Name, k.Text)
+		if k.Hint != "" && k.Result != api.OK {
+			fmt.Fprintf(&b, "%-4s  %-*s  hint: %s\n", "", width, "", k.Hint)
+		}
+	}
+	return b.String()
+}
+
+func diagnosticsCommand() *cli.Command {
+	return &cli.Command{
+		Name: "diagnostics", Usage: "write a diagnostics archive of all gateways, for a bug report", ArgsUsage: "FILE|-",
+		Description: "The zip file has settings, state, metrics, routes and the last hour's log of each gateway, and no secrets. People,\n" +
+			"devices, host names and public addresses get pseudonyms. The contents are listed first. Use - to write to stdout.",
+		Flags: []cli.Flag{
+			&cli.BoolFlag{Name: "list", Usage: "only list the contents"},
+			&cli.BoolFlag{Name: "keep-names", Usage: "use no pseudonyms; do not publish such an archive"},
+			yesFlag, jsonFlag,
+		},
+		Action: diagnostics,
+	}
+}
+
+func diagnostics(c *cli.Context) error {
+	path, err := archivePath(c)
+	if err != nil {
+		return err
+	}
+	var a api.Archive
+	err = ask(c, func(s *api.Client) (err error) {
+		a, err = api.Diagnostics.Call(c.Context, s, "", api.DiagnosticsQuery{KeepNames: c.Bool("keep-names")})
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	content, listing := a.Zip, c.App.Writer
+	if a.Zip = nil; path == "-" {
+		listing = c.App.ErrWriter
+	}
+	if c.Bool("json") {
+		err = printJSON(listing, a)
+	} else {
+		_, err = io.WriteString(listing, a.Listing())
+	}
+	if err != nil || c.Bool("list") {
+		return err
+	}
+	if isTerminal(os.Stdin) && !c.Bool(yesFlag.Name) {
+		if err := confirm(c, "Write this archive?", "--yes"); err != nil {
+			return err
+		}
+	}
+	if path == "-" {
+		_, err = unescaped(c.App.Writer).Write(content)
+		return err
+	}
+	if err := datadir.CreateFiles(c.Context, filepath.Dir(path), []datadir.File{{Name: filepath.Base(path), Content: content}}); err != nil {
+		return err
+	}
+	fmt.Fprintf(c.App.ErrWriter, "wrote %s (zip, %s)\n", path, bytesText(uint64(len(content))))
+	return nil
+}
+
+// archivePath returns the archive's destination, or "" with --list. It rejects a bad path before the archive is built.
+func archivePath(c *cli.Context) (string, error) {
+	if c.Bool("list") && c.NArg() == 0 {
+		return "", nil
+	}
+	path, err := oneArg(c)
+	switch _, missing := os.Lstat(path); {
+	case err != nil || c.Bool("list"):
+		return "", err
+	case path == "-" && isTerminal(c.App.Writer):
+		return "", usagef("refusing to write an archive to the terminal; redirect it")
+	case slices.Contains([]string{".tar", ".gz", ".tgz"}, filepath.Ext(path)):
+		return "", usagef("the archive is a zip file; give it a name such as diagnostics.zip")
+	case path != "-" && missing == nil:
+		return "", api.Hintf("remove it, or give another name", "%s exists", path)
+	}
+	return path, nil
+}
+
+func metricsCommand() *cli.Command {
+	return &cli.Command{
+		Name: "metrics", Usage: "print this gateway's metrics in Prometheus format",
+		Description: "Prometheus gets the same at /metrics of the admin port, with an API token.",
+		Flags:       []cli.Flag{&cli.BoolFlag{Name: "devices", Usage: "add the traffic and last handshake of each device that it serves"}},
+		Action: func(c *cli.Context) error {
+			if err := noArgs(c); err != nil {
+				return err
+			}
+			return ask(c, func(s *api.Client) error {
+				return api.Metrics.Call(c.Context, s, api.MetricsQuery{Devices: c.Bool("devices")}, c.App.Writer)
+			})
+		},
+	}
+}
+
+func monitorCommand() *cli.Command {
+	return &cli.Command{
+		Name: "monitor", Usage: "show events as they happen, until Ctrl-C",
+		Description: "Events are those that this gateway sees: gateways that connect, fail or change, devices that connect or move,\n" +
+			"drains, conflicts and alerts.",
+		Flags: []cli.Flag{jsonFlag},
+		Action: func(c *cli.Context) error {
+			if err := noArgs(c); err != nil {
+				return err
+			}
+			return ask(c, func(s *api.Client) error {
+				return api.Monitor.Call(c.Context, s, func(e api.Event) error {
+					if c.Bool("json") {
+						return json.NewEncoder(c.App.Writer).Encode(e)
+					}
+					_, err := fmt.Fprintln(c.App.Writer, eventText(e))
+					return err
+				})
+			})
+		},
+	}
+}
+
+// eventText formats an event on one line: time, kind, gateway, device and details.
+func eventText(e api.Event) string {
+	parts := []string{e.Time.Local().Format(time.TimeOnly), fmt.Sprintf("%-11s", e.Kind)}
+	name := func(what, name, id string) {
+		if name == "" && id != "" {
+			name = id
+		}
+		if name != "" {
+			parts = append(parts, what+" "+name)
+		}
+	}
+	name("gateway", e.Gateway, e.GatewayID)
+	name("device", e.Device, e.DeviceID)
+	switch {
+	case e.Kind == api.EventMissed:
+		parts = append(parts, fmt.Sprintf("%d events:", e.Count))
+	case e.Kind == api.EventDrained:
+		parts = append(parts, fmt.Sprint(e.Count))
+	case e.Count > 0:
+		parts = append(parts, count(e.Count, "device"))
+	}
+	if e.Text != "" {
+		parts = append(parts, e.Text)
+	}
+	return strings.Join(parts, "  ")
 }

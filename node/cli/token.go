@@ -119,3 +119,172 @@ func readJoin(s string, cfg *node.Config) error {
 	cfg.Token = &t
 	return err
 }
+
+func apiTokenCommand() *cli.Command {
+	return &cli.Command{
+		Name: "api-token", Usage: "create and revoke API tokens for programs",
+		Subcommands: []*cli.Command{
+			derive(api.CreateAPIToken, cli.Command{
+				Name: "create", Usage: "create an API token; it is printed only once", ArgsUsage: "NAME",
+			}, nil, printAPIToken),
+			derive(api.ListAPITokens, cli.Command{Name: "list", Usage: "list API tokens"}, nil, apiTokenTable),
+			derive(api.RevokeAPIToken, cli.Command{
+				Name: "revoke", Aliases: removeAliases, Usage: "revoke an API token", ArgsUsage: "NAME",
+			}, nil, nil),
+		},
+	}
+}
+
+func localTime(t time.Time) string { return t.Local().Format(time.DateTime) }
+
+func printAPIToken(o *output, t api.MintedAPIToken) error {
+	o.notef("API token %s with the role %s, valid until %s. It is not shown again:\n", t.Name, t.Role, localTime(t.Expires))
+	return o.printf("%s\n", t.Secret)
+}
+
+var apiTokenTable = asTable(table.Row{"name", "id", "role", "state", "expires", "created by"},
+	func(t api.APIToken) table.Row {
+		return table.Row{t.Name, t.ID[:8], t.Role, t.State, localTime(t.Expires), t.CreatedBy}
+	})
+
+func enrolKeyCommand() *cli.Command {
+	return &cli.Command{
+		Name: "enrol-key", Usage: "create and revoke keys with which devices add themselves",
+		Subcommands: []*cli.Command{
+			derive(api.CreateEnrolKey, cli.Command{
+				Name: "create", Usage: "print a key for `gatemesh connect`",
+				Description: "Devices enrol with it at any gateway, over TCP, and are named by their host names. The key is shown only once.",
+				Flags: []cli.Flag{
+					&cli.StringFlag{Name: "expires", Usage: "`WHEN` the key expires, such as 12h, 90d or 2030-12-31; enrolled devices are not affected", DefaultText: "30d"},
+				},
+			}, readEnrolKeyExpiry, printEnrolKey),
+			derive(api.ListEnrolKeys, cli.Command{Name: "list", Usage: "list enrol keys"}, nil, enrolKeyTable),
+			derive(api.RevokeEnrolKey, cli.Command{
+				Name: "revoke", Aliases: removeAliases, Usage: "revoke an enrol key", ArgsUsage: "NAME",
+				Description: "NAME may also be a prefix of the key's id. Devices that have enrolled with the key are not affected.",
+			}, nil, nil),
+		},
+	}
+}
+
+func readEnrolKeyExpiry(c *cli.Context, want *api.NewEnrolKey) error {
+	if !c.IsSet("expires") {
+		return nil
+	}
+	now := time.Now().Truncate(time.Second)
+	text, _ := parseExpiry(c.String("expires"), now) // empty after an error, and for "never"
+	at, err := time.Parse(time.RFC3339, text)
+	if err != nil {
+		return usagef("invalid --expires; use a time in the future, such as 12h, 90d or 2030-12-31")
+	}
+	want.TTL = max(1, int(min(at.Sub(now), 20*365*day)/time.Second))
+	return nil
+}
+
+func printEnrolKey(o *output, k api.MintedEnrolKey) error {
+	warnOfAddress(o.Context, o.client)
+	o.notef("Enrol key %s for %s, valid until %s. It is shown only now:\n\n", k.Name, count(k.Uses, "device"), localTime(k.Expires))
+	if err := o.printf("%s\n", k.Secret); err != nil {
+		return err
+	}
+	o.notef("\nSave it in a file on the device, and run `gatemesh connect file:PATH` there.\n"+
+		"The device must reach one of these over TCP: %s\n", strings.Join(k.Addresses, ", "))
+	return nil
+}
+
+var enrolKeyTable = asTable(table.Row{"name", "id", "state", "used", "expires", "tags", "options", "created by"},
+	func(k api.EnrolKey) table.Row {
+		var options []string
+		if k.Approve {
+			options = append(options, "approve")
+		}
+		if k.Ephemeral {
+			options = append(options, "ephemeral")
+		}
+		return table.Row{
+			k.Name, k.ID[:8], k.State, fmt.Sprintf("%d/%d", k.Spent, k.Uses), localTime(k.Expires), dash(strings.Join(k.Tags, ",")),
+			dash(strings.Join(options, ",")), k.CreatedBy,
+		}
+	})
+
+// enrolmentText describes how a device has added itself.
+func enrolmentText(d api.Device) string {
+	text := fmt.Sprintf("with the key %.8s", d.Enrolment.Key)
+	if d.Enrolment.Ephemeral {
+		text += "; ephemeral"
+	}
+	if d.Enrolment.Pending {
+		text += fmt.Sprintf("; awaits `gatemesh device approve %s`", d.Name)
+	}
+	return text
+}
+
+// deviceApprove enables a device only if it awaits approval, so that it cannot undo a `device disable` by mistake.
+func deviceApprove(c *cli.Context) error {
+	ref, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	return ask(c, func(s *api.Client) error {
+		d, err := api.ShowDevice.Call(c.Context, s, ref, nil)
+		switch {
+		case err != nil || d.Enabled:
+			return err
+		case d.Enrolment == nil || !d.Enrolment.Pending:
+			return api.Hintf("`gatemesh device enable` lets it connect again", "%s does not await approval: it is disabled", d.Name)
+		}
+		_, err = api.ChangeDevice.Call(c.Context, s, d.ID, api.DeviceChange{Enabled: new(true)})
+		return err
+	})
+}
+
+func setupLinkCommand() *cli.Command {
+	return derive(api.SetupLink, cli.Command{
+		Name: "setup-link", Usage: "print the link that sets a new cluster up in a browser",
+		Description: "The first visitor is an administrator for 15 minutes, or until the cluster has one. A new link revokes the previous one.",
+	}, nil, func(o *output, link api.Link) error { return printLink(o, link, "Open this link") })
+}
+
+// printLink prints only the link to stdout, and the instructions around it to stderr.
+func printLink(o *output, link api.Link, what string) error {
+	if o.json != nil { // saves the request below
+		return nil
+	}
+	o.notef("%s; it works once, until %s:\n\n", what, localTime(link.Expires))
+	if err := o.printf("%s\n", link.URL); err != nil {
+		return err
+	}
+	if st, err := api.ShowStatus.Call(o.ctx(), o.client, "", nil); err == nil && st.Admin != nil {
+		o.notef("\n%s\n", certificateText(st.Admin))
+	}
+	return nil
+}
+
+func certificateText(p *api.AdminPort) string {
+	if p.Proxied {
+		return "The browser sees the certificate of the reverse proxy, and should not warn of it."
+	}
+	return "If the browser warns of the certificate, continue only if its SHA-256 fingerprint is\n" + p.Fingerprint
+}
+
+func invitationCommands() []*cli.Command {
+	return []*cli.Command{
+		derive(api.CreateInvitation, cli.Command{
+			Name: "invite", Usage: "print a link with which somebody adds one device", ArgsUsage: "NAME",
+			Description: "The link needs no account. The device's private key is generated in the browser that opens it.",
+			Flags:       []cli.Flag{&cli.StringFlag{Name: "note", Usage: "`TEXT` note about the device"}},
+		}, func(c *cli.Context, i *api.NewInvitation) error {
+			i.Details = api.Details{Note: new(c.String("note"))}
+			return nil
+		}, func(o *output, link api.Link) error {
+			return printLink(o, link, "Send this link to the user of "+o.Args().First())
+		}),
+		derive(api.ListInvitations, cli.Command{Name: "invitations", Usage: "list open invitations"}, nil, invitationTable),
+		derive(api.RevokeInvitation, cli.Command{Name: "uninvite", Usage: "revoke an invitation", ArgsUsage: "NAME"}, nil, nil),
+	}
+}
+
+var invitationTable = asTable(table.Row{"device", "id", "expires", "created by"},
+	func(i api.Invitation) table.Row {
+		return table.Row{i.Device, i.ID[:8], localTime(i.Expires), i.CreatedBy}
+	})

@@ -1,12 +1,17 @@
 package membership
 
 import (
+	"cmp"
+	"context"
 	"crypto/hkdf"
 	"crypto/hmac"
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
+	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -14,6 +19,8 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // The text form of a join token is gmt1-, then base32 of the payload, its MAC and a four-byte checksum. The MAC key is derived
@@ -173,4 +180,240 @@ func tokenChecksum(b []byte) (sum [tokenChecksumSize]byte) {
 	h := sha256.Sum256(append([]byte("gatemesh join token 1"), b...))
 	copy(sum[:], h[:])
 	return sum
+}
+
+const (
+	day = 24 * time.Hour
+
+	defaultTokenTTL = time.Hour
+	minTokenTTL     = time.Minute
+	maxTokenTTL     = 30 * day
+	maxOtherMembers = 3 // members that a token names besides the issuer
+	newTokenHint    = "create another one with `gatemesh token create` at a member"
+
+	tokenCleanupInterval = time.Hour
+	keepOwnTokens        = 7 * day  // after they have expired
+	keepOtherTokens      = 14 * day // longer, because the issuer normally deletes them first
+)
+
+// tokenTerms is what the store keeps of a join token in cluster.Token.Purpose:
+//
+//	join KEY [standby] [from PREFIX] [by PERSON]
+type tokenTerms struct {
+	key     string // keyName in hex
+	standby bool
+	host    string
+	maker   string // see cluster.PersonID; "": none
+}
+
+const tokenPurpose = "join"
+
+func (t tokenTerms) String() string {
+	words := []string{tokenPurpose, t.key}
+	if t.standby {
+		words = append(words, "standby")
+	}
+	if t.host != "" {
+		words = append(words, "from", t.host)
+	}
+	if t.maker != "" {
+		words = append(words, "by", t.maker)
+	}
+	return strings.Join(words, " ")
+}
+
+// parseTokenTerms parses a Token.Purpose and ignores unknown words from newer versions. ok is false if s does not describe a
+// join token.
+func parseTokenTerms(s string) (t tokenTerms, ok bool) {
+	words := strings.Fields(s)
+	if len(words) < 2 || words[0] != tokenPurpose {
+		return t, false
+	}
+	t.key = words[1]
+	for i, w := range words[2:] {
+		switch {
+		case w == "standby":
+			t.standby = true
+		case words[1+i] == "from":
+			t.host = w
+		case words[1+i] == "by":
+			t.maker = w
+		}
+	}
+	return t, true
+}
+
+// TokenMaker returns the [cluster.PersonID] of the person who created a join token, or "".
+func TokenMaker(t cluster.Token) string {
+	terms, _ := parseTokenTerms(t.Purpose)
+	return terms.maker
+}
+
+// IssuedToken is a new token: its store record and the secret for the newcomer.
+type IssuedToken struct {
+	cluster.Token
+	Secret JoinToken
+}
+
+// IssueToken creates a join token. If only is not nil, no other gateway can use the token. Zero fields of want get defaults;
+// invalid fields cause an *api.Error. maker is stored for [TokenMaker].
+func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, maker string, only *cluster.GatewayID) (out IssuedToken, err error) {
+	if err := checkNewToken(&want); err != nil {
+		return out, err
+	}
+	key, err := m.ClusterKey()
+	if err != nil {
+		return out, err
+	}
+	terms := tokenTerms{fmt.Sprintf("%x", keyName(key)), want.Standby, want.Host, maker}
+	expires := m.cfg.Now().Add(time.Duration(want.TTL) * time.Second).Truncate(time.Second)
+	out.Token, err = m.store.MintToken(ctx, terms.String(), want.Label, want.Uses, expires, [32]byte{})
+	if err != nil {
+		return out, err
+	}
+	payload := tokenPayload{
+		Cluster: m.cluster.ID[:], ID: out.ID[:], Expires: expires.Unix(), Uses: want.Uses,
+		Standby: want.Standby, Host: want.Host, Members: m.tokenMembers(want.Address),
+	}
+	if only != nil {
+		payload.For = only[:]
+	}
+	out.Secret, err = newJoinToken(key, payload)
+	if err == nil {
+		m.log.Info("join token created", "id", out.ID, "label", want.Label, "uses", want.Uses, "expires", expires)
+	}
+	return out, err
+}
+
+// checkNewToken fills in defaults and validates t.
+func checkNewToken(t *api.NewToken) error {
+	t.TTL = cmp.Or(t.TTL, int(defaultTokenTTL.Seconds()))
+	t.Uses = cmp.Or(t.Uses, 1)
+	switch ttl := time.Duration(t.TTL) * time.Second; {
+	case t.TTL < int(minTokenTTL.Seconds()) || t.TTL > int(maxTokenTTL.Seconds()):
+		return api.Errorf(api.Invalid, "use --ttl from 1m to 720h", "a token cannot be valid for %v", ttl)
+	case t.Uses < 1 || t.Uses > cluster.MaxUses:
+		return api.Errorf(api.Invalid, fmt.Sprintf("use --uses 1 to %d", cluster.MaxUses),
+			"a token cannot have %d uses", t.Uses)
+	case len(t.Label) > 255:
+		return api.Errorf(api.Invalid, "make it shorter", "the label has %d bytes; 255 are allowed", len(t.Label))
+	case len(t.Address) > maxTokenMembers/2:
+		return api.Errorf(api.Invalid, "give fewer addresses", "%d addresses are too many for a token", len(t.Address))
+	}
+	if t.Host != "" {
+		p, err := cluster.ParseHost(t.Host)
+		if err != nil {
+			return api.Errorf(api.Invalid, "give --host a prefix such as 192.0.2.0/24, or one address",
+				"%q is not an address prefix", t.Host)
+		}
+		t.Host = p.String()
+	}
+	for i, a := range t.Address {
+		host, text, err := net.SplitHostPort(a)
+		if err != nil {
+			host, text = strings.Trim(a, "[]"), mesh.DefaultListen[1:]
+		}
+		port, err := strconv.ParseUint(text, 10, 16)
+		_, notIP := netip.ParseAddr(host)
+		bad := host == "" || notIP != nil && strings.ContainsFunc(host, InvalidInName) || len(a) > maxMemberAddr-8
+		if err != nil || bad || port == 0 {
+			return api.Errorf(api.Invalid, "give --address HOST or HOST:PORT", "%q is not an address of this gateway", a)
+		}
+		t.Address[i] = net.JoinHostPort(host, text)
+	}
+	return nil
+}
+
+// tokenMembers lists the addresses at which a newcomer may join: the given addresses of this gateway, its mesh addresses and its
+// public host, and the addresses of some other members.
+func (m *Manager) tokenMembers(given []string) []tokenMember {
+	var out []tokenMember
+	add := func(node cluster.GatewayID, addr string) {
+		known := func(o tokenMember) bool { return o.Addr == addr }
+		if len(out) < maxTokenMembers && !slices.ContainsFunc(out, known) {
+			out = append(out, tokenMember{Node: node[:], Addr: addr})
+		}
+	}
+	for _, a := range given {
+		add(m.self, a)
+	}
+	own := m.mesh.Addr()
+	// Loopback is useful only for a cluster on one machine; otherwise a newcomer would dial itself.
+	useful := func(a netip.AddrPort) bool { return a.IsValid() && (!a.Addr().IsLoopback() || own.Addr().IsLoopback()) }
+	add(m.self, own.String())
+	if local := m.mesh.Addrs().Local; useful(local) {
+		add(m.self, local.String())
+	}
+	if host, _, err := net.SplitHostPort(m.Self().Public); err == nil && host != own.Addr().String() &&
+		len(host) < maxMemberAddr-8 {
+		add(m.self, net.JoinHostPort(host, strconv.Itoa(int(own.Port()))))
+	}
+	others := 0
+	for _, peer := range m.mesh.Members() {
+		if peer.Status == mesh.Alive && useful(peer.Addr) && others < maxOtherMembers {
+			add(cluster.GatewayID(peer.ID), peer.Addr.String())
+			others++
+		}
+	}
+	return out
+}
+
+// DescribeToken converts a stored token for display. names maps gateway IDs to names. ok is false if t is not a join token.
+func (m *Manager) DescribeToken(t cluster.Token, names map[cluster.GatewayID]string) (out api.Token, ok bool) {
+	terms, ok := parseTokenTerms(t.Purpose)
+	if !ok {
+		return out, false
+	}
+	out = api.Token{
+		ID: t.ID.String(), Label: t.Note, Gateway: cmp.Or(names[t.Issuer], t.Issuer.String()), Issuer: t.Issuer.String(),
+		Uses: t.Uses, Spent: t.Spent, UsedBy: []string{}, Host: terms.host, Standby: terms.standby,
+		Created: t.Minted, Expires: t.Expires,
+	}
+	for _, by := range t.UsedBy {
+		out.UsedBy = append(out.UsedBy, cmp.Or(names[by], by.String()))
+	}
+	keys, err := m.clusterKeys()
+	if err != nil {
+		m.log.Warn("cannot read which join tokens are valid", "err", err)
+	}
+	current := slices.ContainsFunc(keys, func(k [32]byte) bool { return fmt.Sprintf("%x", keyName(k)) == terms.key })
+	switch {
+	case t.Revoked:
+		out.State = api.TokenRevoked
+	case t.Spent >= t.Uses:
+		out.State = api.TokenUsed
+	case m.cfg.Now().After(t.Expires), t.Issuer == m.self && m.store.TokenNow(t.ID).After(t.Expires):
+		out.State = api.TokenExpired
+	case !current:
+		out.State = api.TokenInvalid
+	case t.Issuer == m.self && !m.canRedeem():
+		out.State = api.TokenWaiting
+	default:
+		out.State = api.TokenOpen
+	}
+	return out, true
+}
+
+// deleteOldTokens deletes tokens that have expired long ago.
+func (m *Manager) deleteOldTokens(ctx context.Context) error {
+	for loop.Sleep(ctx, tokenCleanupInterval) == nil {
+		all, err := m.store.Tokens()
+		if err != nil {
+			m.log.Error("read tokens", "err", err)
+		}
+		for _, t := range all {
+			keep := keepOwnTokens
+			if t.Issuer != m.self {
+				keep = keepOtherTokens
+			}
+			if m.cfg.Now().Before(t.Expires.Add(keep)) {
+				continue
+			}
+			err := m.store.DropToken(ctx, t.ID)
+			if err != nil && !errors.Is(err, cluster.ErrNotFound) && !errors.Is(err, cluster.ErrReadOnly) && ctx.Err() == nil {
+				m.log.Error("delete token", "id", t.ID, "err", err)
+			}
+		}
+	}
+	return nil
 }

@@ -4,13 +4,21 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/rand"
+	"encoding/binary"
 	"fmt"
+	"hash/fnv"
 	"log/slog"
 	"maps"
+	"net"
 	"net/netip"
 	"slices"
 	"sync"
 	"time"
+
+	"golang.org/x/net/icmp"
+	"golang.org/x/net/ipv4"
+	"golang.org/x/net/ipv6"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
@@ -254,4 +262,248 @@ func (x *Exits) Describe(n cluster.Network) []api.Exit {
 		}
 	}
 	return out
+}
+
+// candidate is a gateway that offers a network, as this gateway sees it.
+type candidate struct {
+	node         cluster.GatewayID
+	alive        bool
+	fitness      Fitness
+	reachability reachability
+	distance     int // 0: this gateway, 1: at its site, 2: elsewhere
+	rtt          time.Duration
+	mesh         []netip.AddrPort
+
+	masquerades bool // the network is routed, but the gateway now runs in userspace and so masquerades
+}
+
+// orderExits returns the candidates that may carry flows, best first. A candidate whose probe fails is dropped only if another's
+// probe succeeds: if all fail, the probe target may be down rather than the network.
+func orderExits(all []candidate) []candidate {
+	exits := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return c.fitness == Unfit })
+	if slices.ContainsFunc(exits, func(c candidate) bool { return c.reachability == reached }) {
+		exits = slices.DeleteFunc(exits, func(c candidate) bool { return c.reachability == unreached })
+	}
+	slices.SortFunc(exits, func(a, b candidate) int {
+		return cmp.Or(
+			cmp.Compare(a.reachability, b.reachability), -cmp.Compare(a.willing(), b.willing()),
+			cmp.Compare(a.distance, b.distance), cmp.Compare(a.rtt, b.rtt), bytes.Compare(a.node[:], b.node[:]),
+		)
+	})
+	return exits
+}
+
+func (c candidate) willing() Fitness {
+	if c.masquerades {
+		return Reluctant
+	}
+	return c.fitness
+}
+
+func (c candidate) health() string {
+	switch {
+	case !c.alive:
+		return api.ExitDown
+	case c.fitness == Unfit:
+		return api.ExitUnavailable
+	case c.reachability == unreached:
+		return api.ExitProbeFails
+	case c.reachability == doubtful:
+		return api.ExitUnsure
+	case c.masquerades:
+		return api.ExitMasquerades
+	case c.fitness == Reluctant:
+		return api.ExitDraining
+	}
+	return api.ExitHealthy
+}
+
+// routesOf returns the engine's routes to a network. An exit's own address in the network is routed to that exit. Through
+// another exit, the packet would arrive from the LAN and be answered into the tunnel, which rp_filter forbids.
+func routesOf(prefixes []netip.Prefix, exits []candidate) (routes []vpn.Network) {
+	ids := make([]vpn.PartnerID, len(exits))
+	for i, e := range exits {
+		ids[i] = vpn.PartnerID(e.node)
+	}
+	for _, p := range prefixes {
+		routes = append(routes, vpn.Network{Prefix: p, Exits: ids})
+		for i, e := range exits {
+			for _, at := range e.mesh {
+				if a := at.Addr(); p.Contains(a) && !p.IsSingleIP() {
+					routes = append(routes, vpn.Network{Prefix: netip.PrefixFrom(a, a.BitLen()), Exits: ids[i : i+1]})
+				}
+			}
+		}
+	}
+	return routes
+}
+
+// steadyRTT returns the RTT by which a gateway is ranked. It keeps the previous value unless the measurement differs by more
+// than jitter.
+func steadyRTT(was, measured time.Duration) time.Duration {
+	if was == 0 || (measured-was).Abs() > max(2*time.Millisecond, was/4) {
+		return measured
+	}
+	return was
+}
+
+// Fitness says how suitable a gateway is as an exit, for all networks.
+type Fitness uint8
+
+const (
+	Unfit     Fitness = iota // carries no packets
+	Reluctant                // keeps its flows; gets new ones only if no other gateway can take them
+	Fit
+)
+
+// exitReport is the heartbeat payload of a gateway that offers networks. An empty report means that the gateway is not an exit.
+//
+//	fitness    1 byte
+//	then for each network whose probe is not answered:
+//	hash       4 bytes, of the network's name
+//	reach      1 byte
+type exitReport []byte
+
+const reportEntry = 5 // bytes
+
+func nameHash(name string) uint32 {
+	h := fnv.New32a()
+	h.Write([]byte(name))
+	return h.Sum32()
+}
+
+// with appends the reachability of a network.
+func (r exitReport) with(name string, is reachability) exitReport {
+	if is == reached {
+		return r
+	}
+	return append(binary.BigEndian.AppendUint32(r, nameHash(name)), byte(is))
+}
+
+// fitness returns Unfit for a malformed report.
+func (r exitReport) fitness() Fitness {
+	if len(r)%reportEntry != 1 || len(r) > 1+cluster.MaxNamedNetworks*reportEntry {
+		return Unfit
+	}
+	return min(Fitness(r[0]), Fit)
+}
+
+func (r exitReport) reachability(name string) reachability {
+	if r.fitness() == Unfit {
+		return unreached
+	}
+	hash := nameHash(name)
+	for entry := range slices.Chunk(r[1:], reportEntry) {
+		if binary.BigEndian.Uint32(entry) == hash {
+			return min(reachability(entry[4]), unreached)
+		}
+	}
+	return reached
+}
+
+const (
+	probeInterval = time.Second // also the probe timeout
+
+	// Consecutive probe results:
+	missesToDoubt  = 2
+	missesToFail   = 4
+	answersToTrust = 3
+)
+
+// reachability is the result of a gateway's probes of a network. Gateways do not probe in sync. The doubtful state ensures that
+// when the probe target dies or returns, all gateways become doubtful before any changes further, so no flows move between them.
+//
+//	          missesToDoubt             missesToFail
+//	reached ───────────────► doubtful ──────────────► unreached
+//	        ◄───────────────          ◄──────────────
+//	          answersToTrust             one answer
+type reachability uint8
+
+const (
+	reached  reachability = iota // also without a probe
+	doubtful                     // also before the first probe
+	unreached
+)
+
+// probeHistory derives the reachability of a network from probe results. It uses no clock.
+type probeHistory struct {
+	reachability    reachability
+	answers, misses int // consecutive
+}
+
+// newProbeHistory returns a history in which a single answer marks the network as reachable.
+func newProbeHistory() probeHistory {
+	return probeHistory{reachability: doubtful, answers: answersToTrust - 1}
+}
+
+func (h probeHistory) after(answered bool) probeHistory {
+	if answered {
+		h = probeHistory{reachability: min(h.reachability, doubtful), answers: min(h.answers+1, answersToTrust)}
+	} else {
+		h = probeHistory{reachability: h.reachability, misses: min(h.misses+1, missesToFail)}
+	}
+	switch {
+	case h.answers == answersToTrust:
+		h.reachability = reached
+	case h.misses == missesToFail:
+		h.reachability = unreached
+	case h.misses >= missesToDoubt:
+		h.reachability = max(h.reachability, doubtful)
+	}
+	return h
+}
+
+// Probe returns nil if the target accepts a TCP connection before ctx ends. For port 0 it sends an ICMP echo request instead.
+func Probe(ctx context.Context, to netip.AddrPort) error {
+	if to.Port() == 0 {
+		return ping(ctx, to.Addr())
+	}
+	c, err := new(net.Dialer).DialContext(ctx, "tcp", to.String())
+	if err != nil {
+		return err
+	}
+	return c.Close()
+}
+
+func ping(ctx context.Context, to netip.Addr) error {
+	c, addr, err := listenICMP(to)
+	if err != nil {
+		return fmt.Errorf("this user may not ping; probe a TCP port instead: %w", err)
+	}
+	defer c.Close()
+	defer context.AfterFunc(ctx, func() { c.Close() })()
+	var request, reply icmp.Type = ipv4.ICMPTypeEcho, ipv4.ICMPTypeEchoReply
+	if to.Is6() {
+		request, reply = ipv6.ICMPTypeEchoRequest, ipv6.ICMPTypeEchoReply
+	}
+	nonce := []byte(rand.Text()) // the kernel may choose the identifier
+	b, err := (&icmp.Message{Type: request, Body: &icmp.Echo{ID: 1, Seq: 1, Data: nonce}}).Marshal(nil)
+	if err == nil {
+		_, err = c.WriteTo(b, addr)
+	}
+	for b = make([]byte, 256); err == nil; {
+		var n int
+		n, _, err = c.ReadFrom(b)
+		if m, bad := icmp.ParseMessage(reply.Protocol(), b[:n]); bad == nil && m.Type == reply && bytes.HasSuffix(b[:n], nonce) {
+			return nil
+		}
+	}
+	if ctx.Err() != nil {
+		return fmt.Errorf("%s does not answer ICMP echo", to)
+	}
+	return err
+}
+
+// listenICMP opens an unprivileged ICMP socket (macOS; Linux within ping_group_range), or else a raw socket. It also returns the
+// destination as the address type that the socket expects.
+func listenICMP(to netip.Addr) (*icmp.PacketConn, net.Addr, error) {
+	datagram, raw, local := "udp4", "ip4:icmp", "0.0.0.0"
+	if to.Is6() {
+		datagram, raw, local = "udp6", "ip6:ipv6-icmp", "::"
+	}
+	if c, err := icmp.ListenPacket(datagram, local); err == nil {
+		return c, &net.UDPAddr{IP: to.AsSlice()}, nil
+	}
+	c, err := icmp.ListenPacket(raw, local)
+	return c, &net.IPAddr{IP: to.AsSlice()}, err
 }

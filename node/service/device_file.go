@@ -4,15 +4,20 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"hash/fnv"
+	"net"
 	"net/netip"
 	"slices"
 	"strconv"
+	"sync"
+	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
+	"gatemesh/node/loop"
 	"gatemesh/node/session"
 )
 
@@ -273,4 +278,171 @@ func (s *Service) clientGateways() (fileGateways, error) {
 		}
 	}
 	return newFileGateways(members, func(n cluster.GatewayID) bool { return n == s.self || s.sessions.Peer(n).Alive }), nil
+}
+
+// DNS implements [api.ShowDNS].
+func (s *Service) DNS(ctx context.Context) (api.DNS, error) {
+	r := s.running.Load()
+	return r.DNS.Status(ctx)
+}
+
+// publicEndpoint returns the cluster's public name with its port; "" if it has none.
+func (s *Service) publicEndpoint() (string, error) {
+	d, err := s.store.DNS(nil)
+	return publicEndpointOf(d), err
+}
+
+func publicEndpointOf(d cluster.DNS) string {
+	if d.PublicName == "" {
+		return ""
+	}
+	return net.JoinHostPort(d.PublicName, strconv.Itoa(int(d.PublicPort)))
+}
+
+// withResolver returns e with the cluster's name servers and a search domain. For each IP version it picks the first inner
+// address that e routes into the tunnel. If e routes none, it adds a route to the first.
+func withResolver(e api.Enrolment, inner []netip.Addr, domain string) api.Enrolment {
+	var chosen []netip.Addr
+	for _, a := range inner {
+		routed := len(e.AllowedIPs) == 0 || slices.ContainsFunc(e.AllowedIPs, func(p netip.Prefix) bool { return p.Contains(a) })
+		if routed && (a.Is4() || !e.IPv4Only) && !slices.ContainsFunc(chosen, func(b netip.Addr) bool { return b.Is4() == a.Is4() }) {
+			chosen = append(chosen, a)
+		}
+	}
+	if len(chosen) == 0 && len(inner) > 0 {
+		chosen = inner[:1]
+		e.AllowedIPs = append(slices.Clip(e.AllowedIPs), netip.PrefixFrom(inner[0], inner[0].BitLen()))
+	}
+	for _, a := range chosen {
+		e.DNS = append(e.DNS, a.String())
+	}
+	e.DNS, e.InsideDNS = append(e.DNS, domain), true
+	return e
+}
+
+// wg-quick rejects a whole file if one endpoint does not resolve. So each gateway looks up the host names that it would write
+// into configuration files, and omits those that do not exist.
+
+const (
+	lookupPeriod  = time.Minute
+	lookupTimeout = 2 * time.Second
+)
+
+// hostNames caches this gateway's lookup results for the host names in endpoints.
+type hostNames struct {
+	changed chan struct{} // capacity 1; signals that the names may have changed
+	unknown sync.Map      // set of the names that do not exist
+}
+
+func changesHostNames(r cluster.Ref) bool {
+	return r.Kind == "gateway" || r.ID == cluster.SettingDNSPublicName
+}
+
+// isUnknown reports whether an endpoint has a host name that does not exist.
+func (h *hostNames) isUnknown(endpoint string) bool {
+	_, unknown := h.unknown.Load(hostNameOf(endpoint))
+	return unknown
+}
+
+// hostNameOf returns an endpoint's host name, or "" if the endpoint is invalid or has an IP address.
+func hostNameOf(endpoint string) string {
+	if ip, ok := parseEndpoint(endpoint); !ok || ip.IsValid() {
+		return ""
+	}
+	name, _, _ := net.SplitHostPort(endpoint)
+	return name
+}
+
+// lookUp resolves a name. unknown is true if the name definitely does not exist; any other error is inconclusive.
+func (s *Service) lookUp(ctx context.Context, name string) (unknown bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	_, err = s.cfg.Resolve(ctx, "ip", name)
+	failure, ok := errors.AsType[*net.DNSError](err)
+	return ok && failure.IsNotFound, err
+}
+
+// checkResolves returns an *api.Error for an endpoint whose host name does not exist.
+func (s *Service) checkResolves(ctx context.Context, endpoint string) error {
+	name := hostNameOf(endpoint)
+	if name == "" {
+		return nil
+	}
+	if unknown, _ := s.lookUp(ctx, name); unknown {
+		return api.Errorf(api.Invalid, "check the spelling, or create the DNS record first", "host name %s does not resolve", name)
+	}
+	s.hostNames.unknown.Delete(name)
+	return nil
+}
+
+// lookupLoop looks up the names of the gateways and of the cluster when they change, and again every lookupPeriod.
+func (s *Service) lookupLoop(ctx context.Context) error {
+	for {
+		gateways, _ := s.store.Gateways() // other checks report store errors
+		public, _ := s.publicEndpoint()
+		names := []string{hostNameOf(public)}
+		for _, g := range gateways {
+			names = append(names, hostNameOf(g.Public))
+		}
+		slices.Sort(names)
+		var again <-chan time.Time
+		var lookups sync.WaitGroup
+		for _, name := range slices.Compact(names) {
+			if name != "" {
+				again = time.After(lookupPeriod)
+				lookups.Go(func() { s.watchName(ctx, name) })
+			}
+		}
+		lookups.Wait()
+		if !loop.Wait(ctx, s.hostNames.changed, again) {
+			return nil
+		}
+	}
+}
+
+// watchName records whether a name exists. An inconclusive lookup keeps the previous result.
+func (s *Service) watchName(ctx context.Context, name string) {
+	if unknown, err := s.lookUp(ctx, name); err == nil {
+		s.hostNames.unknown.Delete(name)
+	} else if unknown {
+		if _, was := s.hostNames.unknown.Swap(name, true); !was {
+			s.log.Warn("a public host name does not resolve, and is left out of new device files", "name", name)
+		}
+	}
+}
+
+// checkHostNames warns of the names that do not exist.
+func (s *Service) checkHostNames() (all []api.Check) {
+	warn := func(endpoint, of, hint string) {
+		all = append(all, warnIf(s.hostNames.isUnknown(endpoint), "endpoints", hint,
+			"%s, the public name of %s, does not resolve; new device files leave it out", hostNameOf(endpoint), of)...)
+	}
+	gateways, _ := s.store.Gateways() // other checks report store errors
+	for _, g := range gateways {
+		warn(g.Public, g.Name, fmt.Sprintf("create the DNS record, or correct the name with `gatemesh gateway set %s --public HOST:PORT`", g.Name))
+	}
+	public, _ := s.publicEndpoint()
+	warn(public, "the cluster", "add the records that `gatemesh dns show` prints to your zone")
+	return all
+}
+
+// newEndpoint chooses the endpoint for a file that has none, and returns the gateway that owns the address. It tries the
+// cluster's public name, this gateway's endpoint, then another live gateway's. It returns an *api.Error if none resolves.
+func (s *Service) newEndpoint(r *Running, gateways fileGateways) (string, cluster.GatewayID, error) {
+	public, err := s.publicEndpoint()
+	if err != nil || public != "" && !s.hostNames.isUnknown(public) {
+		return public, cluster.GatewayID{}, err
+	}
+	own, node := s.defaultEndpoint(r)
+	if !s.hostNames.isUnknown(own) {
+		return own, node, nil
+	}
+	for _, g := range gateways {
+		if g.alive && g.distinct && !g.ip.IsLoopback() {
+			return g.Public, g.Node, nil
+		}
+	}
+	return "", cluster.GatewayID{}, api.Errorf(api.Unavailable,
+		"correct it with `gatemesh gateway set NAME --public HOST:PORT`; if only devices can resolve it, add it to /etc/hosts of the gateways",
+		"this gateway's public name %s does not resolve, so wg-quick would refuse the file", hostNameOf(own))
 }

@@ -4,7 +4,10 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"net/netip"
+	"slices"
+	"sync"
 	"time"
 
 	"gatemesh/cluster"
@@ -276,4 +279,122 @@ func addressTexts(d cluster.Device) []string {
 func apiDetails(texts map[string]string) api.Details {
 	d, _ := api.DetailsOf(texts)
 	return d
+}
+
+// maxRemoved is how many removed devices a gateway remembers. The oldest are forgotten first.
+const maxRemoved = 1000
+
+// removedDevices holds the devices removed on this gateway within [api.UndoTime]. It is in memory only, so that the preshared
+// key of a removed device does not stay on disk. The zero value is empty.
+type removedDevices struct {
+	mu  sync.Mutex      // guards all
+	all []removedDevice // the newest first
+}
+
+type removedDevice struct {
+	cluster.RemovedDevice
+	at time.Time
+}
+
+func (r *removedDevices) add(d cluster.RemovedDevice, now time.Time) {
+	r.forget(d.Key)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.all = slices.Insert(r.all[:min(len(r.all), maxRemoved-1)], 0, removedDevice{d, now})
+}
+
+func (r *removedDevices) forget(key cluster.Key) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.all = slices.DeleteFunc(r.all, func(d removedDevice) bool { return d.Key == key })
+}
+
+// find returns the most recently removed device whose name or key is ref.
+func (r *removedDevices) find(ref string, now time.Time) (cluster.RemovedDevice, bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.all = slices.DeleteFunc(r.all, func(d removedDevice) bool { return now.Sub(d.at) > api.UndoTime })
+	for _, d := range r.all {
+		if d.Name == ref || cluster.KeyString(d.Key) == ref {
+			return d.RemovedDevice, true
+		}
+	}
+	return cluster.RemovedDevice{}, false
+}
+
+// RestoreDevice implements [api.RestoreDevice].
+func (s *Service) RestoreDevice(ctx context.Context, ref string) (api.Device, error) {
+	d, ok := s.removed.find(ref, s.cfg.Now())
+	if !ok {
+		return api.Device{}, api.Errorf(api.NotFound,
+			"only the gateway that removed it can restore it, and not after a restart; `gatemesh device add` makes a new one",
+			"no device called %.64q was removed at this gateway in the last %.0f minutes", ref, api.UndoTime.Minutes())
+	}
+	if err := s.checkPrivileges(ctx, func(p privileges) error { return p.mayGrantAccess("restore", d.Device) }); err != nil {
+		return api.Device{}, err
+	}
+	var exists *cluster.ExistsError
+	var address *cluster.AddressError
+	switch err := done(s.store.RestoreDevice(once(ctx), d)); {
+	case errors.As(err, &exists):
+		return api.Device{}, api.Errorf(api.Exists, "`gatemesh device show "+exists.ID+"` shows it",
+			"cannot restore %s: another device has its %s now", d.Name, exists.Field)
+	case errors.As(err, &address):
+		return api.Device{}, api.Errorf(api.Exists, "`gatemesh device add` makes a new device, with a new file",
+			"cannot restore %s: its address %s %s", d.Name, address.Address, address.Reason)
+	case err != nil:
+		return api.Device{}, deviceError(ref, err)
+	}
+	s.removed.forget(d.Key)
+	s.log.Info("device restored", "device", d.Name)
+	return s.ShowDevice(ctx, cluster.KeyString(d.Key))
+}
+
+// mayRouteToDevice allows only administrators, because a network behind a device attracts other devices' traffic.
+func mayRouteToDevice(ctx context.Context) error {
+	if role := restrictedRole(ctx); role != "" {
+		return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not set the networks behind a device", role)
+	}
+	return nil
+}
+
+// convertNetworks converts between the API and store types. It preserves the difference between nil and empty.
+func convertNetworks[To, From api.BranchNetwork | cluster.BranchNetwork](networks []From) []To {
+	if networks == nil {
+		return nil
+	}
+	all := make([]To, len(networks))
+	for i, n := range networks {
+		all[i] = To(n)
+	}
+	return all
+}
+
+// addBranch records in d which of the device's networks are not routed.
+func addBranch(d *api.Device, b cluster.Branch) {
+	for _, e := range b.Unusable {
+		d.Unrouted = append(d.Unrouted, fmt.Sprint(e.Network, " ", e.Reason))
+	}
+	if len(d.Unrouted) > 0 {
+		d.Problems = append(d.Problems, api.NetworkUnrouted)
+	}
+}
+
+// checkBranches reports the networks behind devices that are not routed.
+func (s *Service) checkBranches() (all []api.Check) {
+	for _, b := range s.store.Branches() {
+		if len(b.Unusable) == 0 {
+			continue
+		}
+		c := api.Check{
+			Name: "branches", Result: api.Warn, Text: b.Unusable[0].Error() + ", and is not routed",
+			Hint: fmt.Sprintf("remove the conflict, or change the network with `gatemesh device set %s --networks LIST`", b.Name),
+		}
+		if len(all) == maxDeviceChecks {
+			c.Text, c.Hint = "further devices have networks that are not routed", "`gatemesh device list` marks them"
+			return append(all, c)
+		}
+		all = append(all, c)
+	}
+	return all
 }

@@ -1,10 +1,15 @@
 package service
 
 import (
+	"cmp"
+	"context"
+	"fmt"
 	"net"
 	"net/netip"
 	"slices"
 	"strings"
+	"sync/atomic"
+	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
@@ -178,4 +183,110 @@ func (all fileGateways) problem(f cluster.DeviceFile) string {
 		return api.FileLacksBackups
 	}
 	return ""
+}
+
+// strands reports whether a file names only gateways that are not running. It returns false for an endpoint that belongs to no
+// single gateway, such as a virtual address.
+func (all fileGateways) strands(f cluster.DeviceFile) bool {
+	lives := func(b cluster.BackupGateway) bool { return all.byNode(b.Node).alive }
+	return f.Client == nil && !f.Gateway.IsZero() && !all.byNode(f.Gateway).alive && !all.byEndpoint(f.Endpoint).alive &&
+		!slices.ContainsFunc(f.Backups, lives)
+}
+
+// isStranded reports whether a device is allowed to connect, but its file names no running gateway.
+func (s *Service) isStranded(d *cluster.DeviceRecord, gateways fileGateways) bool {
+	return d.Enabled && gateways.strands(*d.File) && !s.sessions.Expired(d.Device)
+}
+
+// strandedCount is the number of stranded devices whose files name a former gateway.
+type strandedCount struct {
+	cached[int]
+	some atomic.Bool // the last count was nonzero, so device changes may lower it
+}
+
+// checkStranded reports devices cut off by the removal of a gateway; a gateway that is merely down has its own alarm. Counting
+// reads every device, so the count is cached until the gateways change.
+func (s *Service) checkStranded() []api.Check {
+	state := [2]any{s.gatewayVersion(s.sessions.Gateways())}
+	if s.stranded.some.Load() {
+		state[1] = s.changes.read().devices
+	}
+	n, _ := s.stranded.get(context.Background(), state, time.Hour, s.countStranded) // other checks report store errors
+	s.stranded.some.Store(n > 0)
+	return warnIf(n > 0, "files", "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`",
+		"%s cannot connect any more: %s a former gateway, and no running one", countDevices(n), byNumber(n, "its file names", "their files name"))
+}
+
+func (s *Service) countStranded() (n int, err error) {
+	gateways, err1 := s.fileGateways()
+	ever, err2 := s.store.AdmittedGateways()
+	evictions, err3 := s.store.Evictions()
+	if err := cmp.Or(err1, err2, err3); err != nil || len(ever)+len(evictions) <= len(gateways) { // there is no former gateway
+		return 0, err
+	}
+	for _, d := range s.store.Devices() {
+		if s.isStranded(d, gateways) && gateways.problem(*d.File) == api.FileNamesFormer && !gateways.namesMember(*d.File) {
+			n++
+		}
+	}
+	return n, err
+}
+
+func (s *Service) virtualAddresses() ([]api.VirtualAddress, error) {
+	names, err := s.store.GatewayNames()
+	out := []api.VirtualAddress{}
+	for _, v := range s.cfg.Virtual.All() {
+		a := api.VirtualAddress{Address: v.Addr.String(), Next: []string{}}
+		if !v.Holder.IsZero() {
+			a.Holder = gatewayName(v.Holder, names)
+		}
+		for _, n := range v.Next {
+			a.Next = append(a.Next, gatewayName(n, names))
+		}
+		out = append(out, a)
+	}
+	return out, err
+}
+
+// heldBy returns the virtual addresses that a gateway holds.
+func (s *Service) heldBy(n cluster.GatewayID) []string {
+	held := []string{}
+	for _, v := range s.cfg.Virtual.All() {
+		if v.Holder == n {
+			held = append(held, v.Addr.String())
+		}
+	}
+	return held
+}
+
+// checkVirtual reports whether each virtual address works and would survive its holder's failure.
+func (s *Service) checkVirtual() (all []api.Check) {
+	for _, v := range s.cfg.Virtual.All() {
+		c := api.Check{Name: "virtual", Result: api.OK, Text: fmt.Sprintf("%s is held, and another gateway can take it", v.Addr)}
+		switch p := s.cfg.Virtual.Problem(v.Addr); {
+		case p != nil:
+			c.Result, c.Text, c.Hint = api.Fail, p.Message, p.Hint
+		case v.Holder.IsZero():
+			c.Result, c.Text = api.Warn, fmt.Sprintf("no connected gateway holds virtual address %s", v.Addr)
+			c.Hint = "run `gatemesh doctor` at the gateways that were started with it"
+		case len(v.Next) == 0:
+			c.Result, c.Text = api.Warn, fmt.Sprintf("no second gateway can take virtual address %s", v.Addr)
+			c.Hint = "start another gateway on that network with the same --virtual-address"
+		}
+		all = append(all, c)
+	}
+	return all
+}
+
+// defaultEndpoint returns the default endpoint for configuration files, and the gateway that owns the address. A virtual address
+// replaces the host's own address in the same prefix, but not an address that an administrator configured.
+func (s *Service) defaultEndpoint(r *Running) (string, cluster.GatewayID) {
+	public := s.membership.Self().Public
+	own := netip.AddrPortFrom(r.Mesh.Addrs().Default, r.Engine.Port())
+	for _, p := range s.cfg.Virtual.Own() {
+		if public == own.String() && p.Contains(own.Addr()) {
+			return netip.AddrPortFrom(p.Addr(), own.Port()).String(), cluster.GatewayID{}
+		}
+	}
+	return public, s.self
 }

@@ -2,9 +2,13 @@ package service
 
 import (
 	"context"
+	"errors"
+	"slices"
+	"sync"
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/admin/directory"
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
 )
@@ -101,4 +105,208 @@ func (s *Service) Spread(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// ChangeOwnPassword implements [api.ChangeOwnPassword].
+func (s *Service) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) error {
+	if err := checkPassword(c.New); err != nil {
+		return err
+	}
+	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.ChangeOwnPassword(ctx, c) })
+}
+
+// NewTOTP implements [api.NewTOTP].
+func (s *Service) NewTOTP(ctx context.Context) (api.TOTPSecret, error) {
+	return s.cfg.Access.NewTOTP(ctx)
+}
+
+// SetTOTP implements [api.SetTOTP].
+func (s *Service) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCodes, error) {
+	return s.cfg.Access.SetTOTP(ctx, c)
+}
+
+// RenewOwnRecoveryCodes implements [api.RenewOwnRecoveryCodes].
+func (s *Service) RenewOwnRecoveryCodes(ctx context.Context, c api.Confirmation) (api.RecoveryCodes, error) {
+	return s.cfg.Access.RenewOwnRecoveryCodes(ctx, c)
+}
+
+// ListOwnDevices implements [api.ListOwnDevices].
+func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error) {
+	own, err := s.cfg.Access.OwnDevices(ctx)
+	list := api.OwnDeviceList{Devices: []api.Device{}, Limit: own.Limit, Invited: own.Invited}
+	if err != nil || len(own.Devices) == 0 {
+		return list, err
+	}
+	names, err := s.store.GatewayNames()
+	stats := s.sessions.Stats(ctx)
+	for _, d := range own.Devices {
+		shown := s.device(d, names, stats)
+		shown.Note = new("") // notes are for the help desk only
+		list.Devices = append(list.Devices, shown)
+	}
+	return list, err
+}
+
+// AddOwnDevice implements [api.AddOwnDevice].
+func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.Enrolment, error) {
+	key, err := parseDeviceKey(want.PublicKey)
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	err = s.cfg.Access.AddOwnDevice(ctx, want, func(d api.NewDevice) error {
+		own, err := s.cfg.Access.OwnDevices(ctx)
+		if err == nil { // a rule may have named one of the tags since the invitation was created
+			inviter := api.WithCaller(ctx, api.Caller{Role: own.InviterRole})
+			err = s.checkPrivileges(inviter, func(p privileges) error { return p.mayAssignDetails(d.Texts()) })
+		}
+		if err == nil {
+			_, err = s.addDevice(ctx, key, d)
+		}
+		return err
+	})
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	d, err := s.store.Device(key)
+	if err != nil {
+		return api.Enrolment{}, deviceError(want.Name, err)
+	}
+	d.Note = ""
+	return s.enrolment(d)
+}
+
+// RemoveOwnDevice implements [api.RemoveOwnDevice]. It answers the same for the device of another as for none.
+func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
+	return s.doOnce(ctx, func(ctx context.Context) error {
+		own, err := s.cfg.Access.OwnDevices(ctx)
+		if err != nil {
+			return err
+		}
+		i := slices.IndexFunc(own.Devices, func(d cluster.Device) bool { return d.Name == ref || cluster.KeyString(d.Key) == ref })
+		if i < 0 {
+			return api.Errorf(api.NotFound, "use its whole name, or its id", "no device of yours is called %q", ref)
+		}
+		err = s.store.RemoveOwnDevice(ctx, own.Devices[i].Key, s.cfg.Now())
+		if errors.Is(err, cluster.ErrRestricted) {
+			return api.Errorf(api.Forbidden, "it cannot connect; ask an administrator to remove it", "%v", err)
+		}
+		return deviceError(ref, err)
+	})
+}
+
+// CreateInvitation implements [api.CreateInvitation].
+func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
+	origin, err := s.pageOrigin(ctx)
+	if err == nil {
+		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssignDetails(i.Texts()) })
+	}
+	if err != nil {
+		return api.Link{}, err
+	}
+	link, err := s.cfg.Access.CreateInvitation(ctx, i, origin)
+	return link, deviceError(i.Device, err)
+}
+
+// ListInvitations implements [api.ListInvitations].
+func (s *Service) ListInvitations(ctx context.Context) ([]api.Invitation, error) {
+	return s.cfg.Access.ListInvitations(ctx)
+}
+
+// RevokeInvitation implements [api.RevokeInvitation].
+func (s *Service) RevokeInvitation(ctx context.Context, ref string) error {
+	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeInvitation(ctx, ref) })
+}
+
+// Directory implements [api.ShowDirectory].
+func (s *Service) Directory(context.Context) (api.Directory, error) {
+	d, err := s.cfg.Access.Directory()
+	return directory.WithoutSecrets(d), err
+}
+
+// SetDirectory implements [api.SetDirectory].
+func (s *Service) SetDirectory(ctx context.Context, d api.Directory) (api.Directory, error) {
+	err := s.doOnce(ctx, func(ctx context.Context) error {
+		complete, err := s.cfg.Access.CompleteDirectory(d)
+		if err == nil && d.LDAP != nil {
+			err = s.cfg.Outbound.CheckURL(d.LDAP.URL)
+		}
+		if err == nil && d.OIDC != nil {
+			err = s.cfg.Outbound.CheckURL(d.OIDC.Issuer)
+		}
+		if err != nil {
+			return err
+		}
+		return s.cfg.Access.SetDirectory(ctx, complete)
+	})
+	if err == nil {
+		err = s.cfg.Access.RevokeRoleless(ctx)
+	}
+	if err != nil {
+		return api.Directory{}, err
+	}
+	return s.Directory(ctx)
+}
+
+// TestDirectory implements [api.TestDirectory].
+func (s *Service) TestDirectory(ctx context.Context, t api.DirectoryTest) ([]api.Check, error) {
+	r := s.running.Load()
+	d, err := s.cfg.Access.CompleteDirectory(t.Directory)
+	switch {
+	case err != nil:
+		return nil, err
+	case d == api.Directory{}:
+		return nil, api.Errorf(api.Invalid, "`gatemesh directory ldap` or `gatemesh directory oidc` sets one", "there is no directory to test")
+	case t.Person != "" && d.LDAP == nil:
+		return nil, api.Errorf(api.Invalid, "have the person log in", "looking up a person requires an LDAP directory")
+	case len(t.Person) > maxPassword:
+		return nil, api.Errorf(api.Invalid, "", "the person's name is too long")
+	}
+	origin := api.CallerOf(ctx).Origin
+	if port := r.Admin(); origin == "" && port != nil {
+		origin = port.URL
+	}
+	var ldap, oidc []api.Check
+	var both sync.WaitGroup
+	if d.LDAP != nil {
+		both.Go(func() { ldap = s.cfg.Access.LDAP(*d.LDAP).Test(ctx, t.Person) })
+	}
+	if d.OIDC != nil {
+		both.Go(func() { oidc = s.cfg.Access.OpenID(*d.OIDC).Test(ctx, origin) })
+	}
+	both.Wait()
+	return slices.Concat(ldap, oidc), nil
+}
+
+// BeginOpenID implements [api.OpenIDLogins].
+func (s *Service) BeginOpenID(ctx context.Context) (api.OpenIDStart, error) {
+	return s.cfg.Access.BeginOpenID(ctx)
+}
+
+// FinishOpenID implements [api.OpenIDLogins].
+func (s *Service) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (api.NewLogin, error) {
+	return s.logins.count(s.cfg.Access.FinishOpenID(ctx, back))
+}
+
+// directoryExposure returns the directory secrets that an evicted gateway knows. Removed settings count too, because that
+// gateway may have removed them.
+func (s *Service) directoryExposure() (all []api.Exposure, err error) {
+	for _, x := range []struct{ setting, what, remedy string }{
+		{
+			cluster.SettingLDAP, "bind password of the LDAP server, and passwords that people have typed at that gateway",
+			"change them on the LDAP server, then `gatemesh directory ldap --bind-password file:PATH`",
+		},
+		{
+			cluster.SettingOIDC, "client secret and refresh tokens of the OpenID provider",
+			"revoke all refresh tokens of this client and replace the secret there, then `gatemesh directory oidc --client-secret file:PATH`",
+		},
+	} {
+		_, written, err := s.store.Setting(x.setting)
+		if err != nil {
+			return nil, err
+		}
+		if written {
+			all = append(all, api.Exposure{What: x.what, Remedy: x.remedy})
+		}
+	}
+	return all, nil
 }

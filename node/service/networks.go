@@ -3,11 +3,16 @@ package service
 import (
 	"cmp"
 	"context"
+	"fmt"
+	"net/netip"
 	"slices"
+	"strings"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/network"
+	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
 )
 
 // ListNetworks implements [api.ListNetworks].
@@ -133,4 +138,173 @@ func checkRouted(n cluster.Network, gateways []cluster.Gateway) error {
 		}
 	}
 	return nil
+}
+
+func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
+	networks, err := s.store.Networks()
+	if err != nil || len(networks) == 0 {
+		return []api.Network{}, err
+	}
+	gateways, err1 := s.store.Gateways()
+	pool, err2 := s.store.PoolInUse()
+	devices := pool.All()
+	for _, b := range s.store.Branches() {
+		devices = append(devices, b.Prefixes...)
+	}
+	ipv6Default := slices.ContainsFunc(networks, func(n cluster.Network) bool { return slices.Contains(n.Prefixes, defaultRoutes[1]) })
+	all := make([]api.Network, len(networks))
+	for i, n := range networks {
+		d := api.Network{NewNetwork: definitionOf(n, gateways), Exits: r.Exits(n), Routes: lanRoutes(n, gateways, devices)}
+		for j := range d.Exits {
+			d.Exits[j].Gateway = d.Via[j]
+		}
+		d.Problems = networkProblems(n, d.Exits, ipv6Default)
+		all[i] = d
+	}
+	return all, cmp.Or(err1, err2)
+}
+
+// lanRoutes returns the routes that a routed network needs to reach the devices.
+func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Prefix) []api.LANRoute {
+	var virtual, own []netip.Addr
+	for _, id := range n.Via {
+		g := gatewayOf(id, gateways)
+		virtual = append(virtual, g.Virtual...)
+		for _, at := range g.Mesh {
+			own = append(own, at.Addr())
+		}
+	}
+	within := func(all []netip.Addr) []netip.Addr {
+		return slices.DeleteFunc(slices.Clone(all), func(a netip.Addr) bool {
+			return !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
+		})
+	}
+	hops := slices.Concat(within(virtual), virtual, within(own)) // the network may be behind a router
+	routes := []api.LANRoute{}
+	for _, to := range devices {
+		if !n.Routed || !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Addr().Is4() == to.Addr().Is4() }) {
+			continue
+		}
+		route := api.LANRoute{To: to}
+		if i := slices.IndexFunc(hops, func(a netip.Addr) bool { return a.Is4() == to.Addr().Is4() }); i >= 0 {
+			route.Via = hops[i]
+		}
+		routes = append(routes, route)
+	}
+	return routes
+}
+
+// networkProblems returns a network's problems. It omits gateways that are down while another serves the network, because other
+// checks report them. ipv6Default is true if any network contains ::/0.
+func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []api.Check {
+	all := []api.Check{}
+	add := func(result, hint, format string, args ...any) {
+		text := fmt.Sprintf("network %q ", n.Name) + fmt.Sprintf(format, args...)
+		all = append(all, api.Check{Name: "networks", Result: result, Text: text, Hint: hint})
+	}
+	set := "`gatemesh network set " + n.Name
+	for _, o := range n.Shadowed {
+		add(api.Fail, "change it with "+set+" --prefixes`, or remove it", "has the prefix %s, which has no effect: it overlaps %s (%s)",
+			o.Prefix, o.With, o.Other)
+	}
+	if slices.Contains(n.Prefixes, defaultRoutes[0]) && !ipv6Default {
+		add(api.Warn, "add ::/0 with "+set+" --prefixes`; an exit without IPv6 refuses it, and programs then use IPv4",
+			"has the default route of IPv4 only: IPv6 leaves at each device's own gateway")
+	}
+	if len(exits) == 0 {
+		add(api.Fail, "name others with "+set+" --via`", "is unreachable: its gateways have left the cluster")
+	} else if !slices.ContainsFunc(exits, func(e api.Exit) bool { return e.Rank > 0 }) {
+		add(api.Fail, "start one of them, or name others with "+set+" --via`", "is unreachable: none of its gateways carries packets")
+	}
+	for _, e := range exits {
+		switch {
+		case e.Health == api.ExitProbeFails && !n.Probe.IsValid(): // the gateway's uplink probe, which has its own check
+		case e.Health == api.ExitProbeFails && e.Rank > 0:
+			add(api.Warn, "check the probed host, or choose another with "+set+" --probe`",
+				"does not answer any gateway's probe, so all gateways are used: %s", cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
+			return all
+		case e.Health == api.ExitProbeFails:
+			add(api.Warn, "check the path from that host to "+n.Probe.Addr().String(),
+				"does not answer the probe of gateway %s, which is not used", e.Gateway)
+		case e.Health == api.ExitMasquerades:
+			add(api.Warn, "start it as root with --dataplane tun, or take it out with "+set+" --via`",
+				"is routed, but gateway %s runs in userspace and would masquerade", e.Gateway)
+		}
+	}
+	return all
+}
+
+// checkNetworks reports the state of the networks as this gateway sees it, and routing problems on its host.
+func (s *Service) checkNetworks(r *Running) []api.Check {
+	networks, err := s.describeNetworks(r)
+	if err != nil {
+		return []api.Check{{Name: "networks", Result: api.Fail, Text: err.Error()}}
+	}
+	var all []api.Check
+	for _, n := range networks {
+		all = append(all, n.Problems...)
+	}
+	if len(all) == 0 && len(networks) > 0 {
+		all = append(all, api.Check{Name: "networks", Result: api.OK, Text: "every network has a working gateway"})
+	}
+	host, _ := r.Host()
+	return slices.Concat(all, r.CheckRoutes(), checkStateful(host), checkBypass(host))
+}
+
+// checkNetworkConflicts reports networks that were changed on both sides of a partition. It scans all device names.
+func (s *Service) checkNetworkConflicts() (all []api.Check) {
+	conflicts, _ := s.store.Conflicts() // checkNetworks reports store errors
+	for _, c := range conflicts {
+		if c.Ref.Kind == cluster.KindNetwork {
+			all = append(all, api.Check{
+				Name: "networks", Result: api.Warn, Hint: "see `gatemesh conflicts`",
+				Text: fmt.Sprintf("network %q was changed at two gateways that did not see each other; one change is lost", c.Ref.ID),
+			})
+		}
+	}
+	return all
+}
+
+// checkStateful reports a firewall that passes device traffic except to and from routed networks.
+func checkStateful(h tun.Host) []api.Check {
+	if len(h.Stateful) == 0 || len(h.Blocking) > 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "firewall", Result: api.Warn,
+		Text: "the firewall drops the packets of routed networks, which are not tracked: chain " + nameFew(h.Stateful),
+		Hint: "start with `gatemesh up --open-firewall`, or accept `ct state untracked` from and to " + h.Interface + " in that chain",
+	}}
+}
+
+func trunkOf(s vpn.TrunkStats) api.Trunk {
+	t := api.Trunk{State: api.TrunkNone, RxBytes: s.RxBytes, TxBytes: s.TxBytes, MeshBytes: s.FallbackBytes, Dropped: s.Dropped}
+	if s.Direct {
+		t.State = api.TrunkDirect
+	} else if s.Up {
+		t.State = api.TrunkMesh
+	}
+	return t
+}
+
+// checkTrunks warns of trunks that are using the mesh fallback and have carried packets over it.
+func (s *Service) checkTrunks(r *Running) []api.Check {
+	gateways, err := s.store.Gateways()
+	if err != nil {
+		return []api.Check{{Name: "trunks", Result: api.Fail, Text: err.Error()}}
+	}
+	var names []string
+	for _, g := range gateways {
+		if t := trunkOf(r.Engine.TrunkStats(g.Node)); t.State == api.TrunkMesh && t.MeshBytes > 0 {
+			names = append(names, g.Name)
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "trunks", Result: api.Warn,
+		Text: fmt.Sprintf("packets for %s take the mesh connection, which is slow: WireGuard gets no answer", strings.Join(names, ", ")),
+		Hint: "allow UDP to the --listen port, at the mesh address or the --public address of either gateway",
+	}}
 }

@@ -4,6 +4,7 @@ package service
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"net/netip"
 	"sync"
@@ -202,4 +203,138 @@ func (s *Service) started() (*Running, error) {
 		return nil, api.Errorf(api.Unavailable, "wait until `gatemesh status` says that it is ready", "%s", text)
 	}
 	return r, nil
+}
+
+// cacheTTL returns the TTL for a result, given the time that it took to compute, so that continuous requests cost 1 % of a core.
+func cacheTTL(took time.Duration) time.Duration { return min(100*took, 10*time.Second) }
+
+// cached holds a computed result that all callers share. The zero value is an empty cache.
+type cached[T any] struct {
+	expensive bool // extends the TTL to cacheTTL, if that is longer
+
+	once sync.Once
+	turn chan struct{} // capacity 1; a cancelable lock that guards the fields below
+
+	value   T
+	state   any
+	expires time.Time
+}
+
+// get returns the cached result if it is younger than maxAge and was computed for the same state; otherwise it calls compute.
+// state must be comparable. Errors are not cached. The result is read-only.
+func (c *cached[T]) get(ctx context.Context, state any, maxAge time.Duration, compute func() (T, error)) (value T, err error) {
+	c.once.Do(func() { c.turn = make(chan struct{}, 1) })
+	select {
+	case c.turn <- struct{}{}:
+		defer func() { <-c.turn }()
+	case <-ctx.Done():
+		return value, context.Cause(ctx)
+	}
+	begin := time.Now()
+	if state == c.state && begin.Before(c.expires) {
+		return c.value, nil
+	}
+	if value, err = compute(); err == nil {
+		if c.expensive {
+			maxAge = max(maxAge, cacheTTL(time.Since(begin)))
+		}
+		c.value, c.state, c.expires = value, state, begin.Add(maxAge)
+	}
+	return value, err
+}
+
+const (
+	pollAfter   = 2 * time.Second        // age at which a reply is refreshed
+	pollForget  = 10 * time.Second       // age at which a reply is discarded
+	pollTimeout = time.Second            // timeout of the request
+	pollWait    = 150 * time.Millisecond // how long callers wait if no reply is cached
+)
+
+// polled caches a reply from other gateways. Callers get the previous reply during a refresh, so a slow gateway does not block
+// them. The zero value is an empty cache.
+type polled[T any] struct {
+	mu    sync.Mutex // guards the fields below
+	value T
+	began time.Time     // start of the last request
+	done  chan struct{} // closed when that request completes
+	fresh bool          // value may be used
+}
+
+// start begins a refresh if one is due. The returned function yields the reply, or the zero value if none arrives in time.
+func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (answer func() T) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if age := time.Since(p.began); age >= pollAfter {
+		if age >= pollForget {
+			p.value, p.fresh = *new(T), false
+		}
+		done := make(chan struct{})
+		p.began, p.done = time.Now(), done
+		go func() { // runs for at most pollTimeout; later callers use the reply too
+			defer close(done)
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), pollTimeout)
+			defer cancel()
+			value := ask(ctx)
+			p.mu.Lock()
+			defer p.mu.Unlock()
+			p.value, p.fresh = value, true
+		}()
+	}
+	fresh, done, giveUp := p.fresh, p.done, p.began.Add(pollWait)
+	return func() T {
+		if !fresh {
+			select {
+			case <-done:
+			case <-time.After(time.Until(giveUp)):
+			}
+		}
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		return p.value
+	}
+}
+
+var _ api.AnswerCache = (*Service)(nil)
+
+// Recall implements [api.AnswerCache].
+func (s *Service) Recall(_ context.Context, r api.Request) ([]byte, error) {
+	return s.store.Answer(cluster.IdempotencyKey(r))
+}
+
+// Remember implements [api.AnswerCache]. A response is not saved if it is too large or the disk is full; the request still
+// executes only once.
+func (s *Service) Remember(ctx context.Context, r api.Request, answer []byte) error {
+	err := s.store.SaveAnswer(ctx, cluster.IdempotencyKey(r), answer)
+	if errors.Is(err, cluster.ErrReadOnly) {
+		return nil // the store logs ErrReadOnly itself
+	}
+	return err
+}
+
+// once makes the store carry out the transaction of a request only once, however often the request comes.
+func once(ctx context.Context) context.Context {
+	if r, ok := api.RequestOf(ctx); ok {
+		return cluster.WithIdempotencyKey(ctx, cluster.IdempotencyKey(r))
+	}
+	return ctx
+}
+
+// findOnce is FindDevice for the write of a request. It returns cluster.ErrRepeated if the device is not found
+// because that write was carried out before, and renamed or removed it.
+func (s *Service) findOnce(ctx context.Context, ref string) (cluster.Device, error) {
+	d, err := s.store.FindDevice(ref)
+	if r, ok := api.RequestOf(ctx); ok && errors.Is(err, cluster.ErrNotFound) {
+		if done, e := s.store.Done(cluster.IdempotencyKey(r)); e != nil || done {
+			return d, errors.Join(e, cluster.ErrRepeated)
+		}
+	}
+	return d, err
+}
+
+// done turns cluster.ErrRepeated into success.
+func done(err error) error {
+	if errors.Is(err, cluster.ErrRepeated) {
+		return nil
+	}
+	return err
 }

@@ -2,6 +2,9 @@ package session
 
 import (
 	"context"
+	"errors"
+	"math"
+	"net/netip"
 	"slices"
 	"sync"
 	"time"
@@ -11,6 +14,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/api"
 	"gatemesh/node/loop"
 	"gatemesh/node/session/vip"
 )
@@ -302,4 +306,161 @@ func (m *Manager) sendMinCounters() {
 
 func (m *Manager) onMinCounters(_ mesh.GatewayID, payload []byte) error {
 	return m.engine.RaiseMinCounters(payload)
+}
+
+// kindFlows is an RPC that carries a chunk from vpn.Gateway.ExportFlows. Only one per successor is in flight, so that the flows
+// of a large branch do not congest a slow link.
+const kindFlows mesh.Message[[]byte] = "flows"
+
+const (
+	flowChunk      = mesh.MaxMessage / 2
+	finalFlowChunk = mesh.MaxMessage / 8 // leaves room for the exports in a transfer
+)
+
+// copyDueFlows starts copying the flows that have changed. busy holds the successors whose previous copy is still in flight.
+func (m *Manager) copyDueFlows(ctx context.Context, busy *sync.Map, calls *errgroup.Group) {
+	for _, to := range m.peers.successorCandidates() {
+		if !m.engine.FlowsDue(to.incarnation) {
+			continue
+		}
+		if _, is := busy.LoadOrStore(to.Node, true); !is {
+			calls.Go(func() error {
+				defer busy.Delete(to.Node)
+				m.copyFlows(ctx, to)
+				return nil
+			})
+		}
+	}
+}
+
+// copyFlows sends a successor the flows that it lacks. It covers the given devices or, if none are given, all devices whose
+// sessions were copied to it.
+func (m *Manager) copyFlows(ctx context.Context, to successor, devices ...cluster.Key) {
+	err := m.engine.ExportFlows(to.incarnation, flowChunk, func(chunk []byte) error {
+		ctx, cancel := context.WithTimeout(ctx, transferTimeout)
+		defer cancel()
+		return kindFlows.Call(ctx, m.mesh, mesh.GatewayID(to.Node), chunk)
+	}, devices...)
+	if err != nil {
+		m.log.Debug("flows not copied to the successor", "successor", to.Node, "err", err) // they stay due
+	}
+}
+
+// lastFlows returns the flows of these devices that have changed since copyFlows, at most one chunk, or nil.
+func (m *Manager) lastFlows(to successor, devices []cluster.Key) (first []byte) {
+	_ = m.engine.ExportFlows(to.incarnation, finalFlowChunk, func(chunk []byte) error {
+		if first != nil {
+			return mesh.ErrTooLong // do not keep the devices waiting; each flow's next packet restores it
+		}
+		first = slices.Clone(chunk)
+		return nil
+	}, devices...)
+	return first
+}
+
+func (m *Manager) onFlows(_ mesh.GatewayID, payload []byte) error {
+	return m.engine.ImportFlows(payload)
+}
+
+const (
+	kindTransfer    mesh.Method[transferRequest, []bool] = "handover" // an RPC with a transferRequest; the reply has a bool for each accepted export
+	kindMinCounters mesh.Message[[]byte]                 = "floors"   // a chunk of vpn.Floors
+)
+
+const (
+	transferTimeout     = time.Second         // of one RPC
+	maxTransferBytes    = mesh.MaxMessage / 2 // no export is added to an RPC beyond this size
+	maxTransferSessions = 512                 // per RPC
+)
+
+// transferRequest carries sessions that the receiver should keep as copies or, if Final is set, take over now.
+type transferRequest struct {
+	Final   bool       `cbor:"1,keyasint,omitempty"` // the sender has stopped sending to the devices: take them over now
+	Exports [][]byte   `cbor:"2,keyasint"`           // made by vpn.Gateway.Export
+	Epochs  []uint64   `cbor:"3,keyasint,omitempty"` // if Final, one per export: the epoch of the sender's row, which may arrive later
+	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // of the same rows
+	Spread  bool       `cbor:"5,keyasint,omitempty"` // rebalancing, not a drain: the sender keeps other devices
+	Flows   []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Gateway.ExportFlows
+
+	Stopping bool `cbor:"7,keyasint,omitempty"` // the sender is exiting, so it cannot be a proxy
+}
+
+// rowRoute is the route in a table row.
+type rowRoute struct {
+	Endpoint netip.AddrPort    `cbor:"1,keyasint"`
+	Local    netip.Addr        `cbor:"2,keyasint"`
+	Proxy    cluster.GatewayID `cbor:"3,keyasint"`
+}
+
+var errTransfer = errors.New("session transfer is out of bounds")
+
+func (r *transferRequest) Valid() bool {
+	n := len(r.Exports)
+	return n > 0 && n <= maxTransferSessions && len(r.Routes) <= n &&
+		(!r.Final || len(r.Epochs) == n) && !slices.Contains(r.Epochs, math.MaxUint64)
+}
+
+// requestTransfer sends sessions to a gateway and returns which of them it took.
+func (m *Manager) requestTransfer(ctx context.Context, to cluster.GatewayID, r transferRequest) ([]bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
+	defer cancel()
+	taken, err := kindTransfer.Call(ctx, m.mesh, mesh.GatewayID(to), r)
+	if err == nil && len(taken) != len(r.Exports) {
+		return nil, errTransfer
+	}
+	return taken, err
+}
+
+// onTransfer imports the sessions that another gateway sends, and takes them over if the request is final.
+func (m *Manager) onTransfer(_ context.Context, from mesh.GatewayID, r transferRequest) ([]bool, error) {
+	if !m.Ready() || m.Has(Draining) {
+		return nil, errors.New("does not accept devices now")
+	}
+	if r.Stopping {
+		m.peers.noteStopping(cluster.GatewayID(from))
+	}
+	if err := m.engine.ImportFlows(r.Flows); err != nil {
+		m.log.Debug("flows refused", "err", err)
+	}
+	taken := make([]bool, len(r.Exports))
+	var sessions []placement.Session
+	for i, e := range r.Exports {
+		k, err := m.engine.Import(e)
+		clear(e)
+		if err != nil {
+			m.log.Debug("session copy refused", "err", err)
+			continue
+		}
+		if r.Final && !m.mayTransfer(cluster.GatewayID(from), k) {
+			m.log.Debug("device belongs to another gateway", "device", k, "from", cluster.GatewayID(from))
+			continue
+		}
+		taken[i] = true
+		if r.Final {
+			sessions = append(sessions, r.row(i, cluster.GatewayID(from), m.rowOf(k)))
+		}
+	}
+	if r.Final {
+		cause := api.MoveDrain
+		if r.Spread {
+			cause = api.MoveSpread
+		}
+		m.takeOver(sessions, cause)
+	}
+	return taken, nil
+}
+
+// mayTransfer reports whether a gateway may transfer a device to this one: no other gateway that is alive owns it.
+func (m *Manager) mayTransfer(from cluster.GatewayID, k cluster.Key) bool {
+	s, owned := m.table.Owner(k)
+	return !owned || s.Owner == from || s.Owner != m.self && !m.peers.isAlive(s.Owner)
+}
+
+// row returns the sender's row for export i of a final request. known is the locally replicated row, which may be older.
+func (r transferRequest) row(i int, from cluster.GatewayID, known placement.Session) placement.Session {
+	known.Owner, known.Epoch = from, max(known.Epoch, r.Epochs[i])
+	if i < len(r.Routes) && zoneless(r.Routes[i].Endpoint, r.Routes[i].Local) {
+		known.Endpoint, known.Local, known.Proxy = r.Routes[i].Endpoint, r.Routes[i].Local, r.Routes[i].Proxy
+	}
+	return known
 }

@@ -2,13 +2,18 @@ package session
 
 import (
 	"cmp"
+	"context"
+	"encoding/binary"
 	"errors"
+	"net/netip"
 	"slices"
 	"sync"
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/api"
 	"gatemesh/vpn"
 )
 
@@ -192,4 +197,215 @@ func (m *Manager) onKeepaliveRequest(from mesh.GatewayID, r keepaliveRequest) er
 		m.initiate(own)
 	}
 	return nil
+}
+
+// kindDatagram carries a transport message that a device sent to the wrong gateway.
+const kindDatagram mesh.Message[datagram] = "datagram"
+
+const (
+	misroutedQueueSize = 256                    // messages
+	misroutedInterval  = 5 * time.Second        // between two handshakes with one device because of misrouted messages
+	uncertainPause     = 100 * time.Millisecond // see mayInitiate
+	yieldPause         = 2 * rehandshakeSilence // replaces uncertainPause on the minority side, so that the majority acts first
+	maxInitiated       = 4096                   // limit of misroutedQueue.initiated
+)
+
+// misroutedPacket is a transport message with a receiver index that the engine does not know.
+type misroutedPacket struct {
+	index   uint32
+	from    netip.AddrPort
+	local   netip.Addr
+	message []byte // nil if another gateway forwarded it
+}
+
+// misroutedQueue holds misrouted messages until the loop routes them. New ones are dropped while it is full.
+type misroutedQueue struct {
+	queue     chan misroutedPacket
+	responses chan netip.AddrPort       // sources of handshake responses with an unknown index
+	initiated map[cluster.Key]time.Time // when each device's last handshake was triggered; only the loop uses it
+}
+
+func newMisroutedQueue() *misroutedQueue {
+	return &misroutedQueue{
+		queue: make(chan misroutedPacket, misroutedQueueSize), responses: make(chan netip.AddrPort, misroutedQueueSize),
+		initiated: map[cluster.Key]time.Time{},
+	}
+}
+
+// put queues a copy of the message. It does not block.
+func (q *misroutedQueue) put(index uint32, from vpn.Route, message []byte) {
+	select {
+	case q.queue <- misroutedPacket{index, from.Addr, from.Local, slices.Clone(message)}:
+	default:
+	}
+}
+
+// mayInitiate limits the handshakes triggered by misrouted messages to one per device per misroutedInterval. The caller passes a
+// pause if another gateway may still serve the device. The first message is then ignored, and only one that arrives after the
+// pause counts: the first may have been in flight while the device rekeyed elsewhere, and clients ignore an initiation within 50
+// ms of the last.
+func (q *misroutedQueue) mayInitiate(k cluster.Key, pause time.Duration, now time.Time) bool {
+	last, ok := q.initiated[k]
+	if ok && now.Sub(last) < misroutedInterval {
+		return false
+	}
+	wait := pause > 0 && (!ok || now.Sub(last) >= 2*misroutedInterval)
+	if len(q.initiated) >= maxInitiated {
+		for k, at := range q.initiated {
+			if now.Sub(at) >= misroutedInterval {
+				delete(q.initiated, k)
+			}
+		}
+		if len(q.initiated) >= maxInitiated {
+			return false
+		}
+	}
+	q.initiated[k] = now
+	if wait {
+		q.initiated[k] = now.Add(pause - misroutedInterval)
+	}
+	return !wait
+}
+
+// datagram is the body of kindDatagram.
+type datagram struct {
+	From    netip.AddrPort `cbor:"1,keyasint"`
+	Message []byte         `cbor:"2,keyasint"`
+	Local   netip.Addr     `cbor:"3,keyasint"` // the address that the device sent it to
+}
+
+func (d *datagram) Valid() bool {
+	return len(d.Message) >= 32 && d.Message[0] == 4 && d.From.IsValid() && d.From.Port() != 0
+}
+
+// OnUnknown is the engine's [vpn.UnknownFunc]. It handles transport messages with an unknown receiver index.
+func (m *Manager) OnUnknown(index uint32, from vpn.Route, message []byte) {
+	m.misrouted.put(index, from, message)
+}
+
+func (m *Manager) misroutedLoop(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case p := <-m.misrouted.queue:
+			m.routeMisrouted(p, time.Now())
+		case from := <-m.misrouted.responses:
+			m.afterUnknownResponse(from, time.Now())
+		}
+	}
+}
+
+// routeMisrouted finds the device by the receiver index of a message. The source of the message is never answered.
+//
+//	owner is another gateway, alive ──────────► pass the message on
+//	owner is another gateway, dead, keys held ► take the device over, open the message
+//	the same without keys, behind a balancer ─► take the device over by a handshake, if it sends from its known endpoint
+//	owner is this gateway ────────────────────► the device made keys with a gateway that died with them: new handshake
+//	                                            at its known endpoint
+//	unknown, from the endpoint of a device ───► see rehandshakeAt
+func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
+	owner, ok := m.table.ByIndex(p.index)
+	switch {
+	case !ok && p.message != nil:
+		m.rehandshakeAt(p.from, now)
+	case ok && owner.Owner == m.self:
+		if p.message != nil { // the session may have moved here while the message was queued
+			m.engine.InjectTransport(p.message, p.from, nil)
+		}
+		if p.from == owner.Endpoint && m.misrouted.mayInitiate(owner.Device, 0, now) {
+			m.initiate(owner)
+		}
+	case !ok || p.message == nil: // forward only once, to avoid loops between gateways that disagree
+	case m.peers.isAlive(owner.Owner) || m.isLinked(owner.Owner):
+		_ = kindDatagram.Send(m.mesh, mesh.GatewayID(owner.Owner), datagram{p.from, p.message, p.local}) // lost if the queue is full, as in a router
+	case m.engine.HasImport(owner.Device) && m.misrouted.mayInitiate(owner.Device, 0, now):
+		m.takeOver([]placement.Session{owner}, api.MoveFailover)
+		m.engine.InjectTransport(p.message, p.from, func(vpn.Key) vpn.Route { return vpn.Route{Addr: p.from, Local: p.local} })
+	case m.isBalanced(owner) && p.from == owner.Endpoint && m.misrouted.mayInitiate(owner.Device, 0, now):
+		owner.Proxy, owner.Local = m.self, p.local // the successor's handshake does not reach the device
+		m.takeOver([]placement.Session{owner}, api.MoveFailover)
+	}
+}
+
+// rehandshakeAt starts a handshake with this gateway's device at the given address, which has sent a message with keys that no
+// table row shows. The device negotiated those keys with an unreachable gateway, and then roamed back on one of our in-flight
+// messages. That can happen only after a takeover or during a partition.
+func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	k, imported, ok := m.endpoints.device(from)
+	if !ok || !imported && !m.peers.partitionSuspected() {
+		return
+	}
+	var pause time.Duration
+	if !imported {
+		pause = uncertainPause
+		if m.inMinority() {
+			pause = yieldPause
+		}
+	}
+	if own, mine := m.table.Own(k); mine && !own.Released && own.Endpoint == from && m.misrouted.mayInitiate(k, pause, now) {
+		m.initiate(own)
+	}
+}
+
+// onDatagram decrypts a transport message that a device sent to another gateway.
+func (m *Manager) onDatagram(from mesh.GatewayID, d datagram) error {
+	m.engine.InjectTransport(d.Message, d.From, func(k vpn.Key) vpn.Route { return m.routeThrough(cluster.GatewayID(from), k, d) })
+	index := binary.LittleEndian.Uint32(d.Message[4:])
+	if own, ok := m.table.ByIndex(index); ok && own.Owner == m.self && index != own.Index && index != own.Previous {
+		// The sender yielded to this gateway, but the device negotiated its keys with a third gateway.
+		m.misrouted.put(index, vpn.Route{Addr: d.From}, nil)
+	}
+	return nil
+}
+
+// endpointIndex is a one-to-one map between this gateway's devices and their endpoints. The caller must serialize access.
+type endpointIndex struct {
+	byEndpoint map[netip.AddrPort]cluster.Key
+	byDevice   map[cluster.Key]deviceEndpoint
+}
+
+type deviceEndpoint struct {
+	at       netip.AddrPort
+	imported bool // the device was taken over and has not rekeyed since
+}
+
+func newEndpointIndex() *endpointIndex {
+	return &endpointIndex{byEndpoint: map[netip.AddrPort]cluster.Key{}, byDevice: map[cluster.Key]deviceEndpoint{}}
+}
+
+func (x *endpointIndex) device(at netip.AddrPort) (k cluster.Key, imported, ok bool) {
+	k, ok = x.byEndpoint[at]
+	return k, x.byDevice[k].imported, ok
+}
+
+func (x *endpointIndex) put(k cluster.Key, at netip.AddrPort, imported bool) {
+	x.drop(k)
+	if other, ok := x.byEndpoint[at]; ok {
+		x.drop(other)
+	}
+	if at.IsValid() {
+		x.byEndpoint[at], x.byDevice[k] = k, deviceEndpoint{at, imported}
+	}
+}
+
+func (x *endpointIndex) drop(k cluster.Key) {
+	if d, ok := x.byDevice[k]; ok {
+		delete(x.byEndpoint, d.at)
+		delete(x.byDevice, k)
+	}
+}
+
+// onEvent updates the index from an engine event.
+func (x *endpointIndex) onEvent(e vpn.Event) {
+	switch e.Kind {
+	case vpn.Confirmed:
+		x.put(e.Device, e.Endpoint, e.Imported)
+	case vpn.Roamed:
+		x.put(e.Device, e.Endpoint, x.byDevice[e.Device].imported)
+	case vpn.Ended:
+		x.drop(e.Device)
+	}
 }

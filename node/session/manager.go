@@ -1,12 +1,40 @@
+// Package session keeps every device served by exactly one gateway.
+//
+// A device may send to any gateway. For each handshake initiation, steering decides which gateway responds, and forwards the
+// initiation there. Once the device has confirmed its keys, that gateway writes a row to the replicated session table and copies
+// the keys to a successor. If the gateway dies, the successor continues with the same keys, without a handshake. A draining
+// gateway transfers its devices to their successors in the same way.
+//
+// The ownership of a device, as one gateway sees it:
+//
+//	┌──────┐  failover, keys not held              confirmed here  ┌────────┐
+//	│      ├───────────────────────► initiating ──────────────────►│        │◄─── failover, keys held
+//	│      │◄──────────────────────────┘ taken by another          │        │
+//	│      │                                                       │        │
+//	│ none │  confirmed by another           claimed by another    │ active │
+//	│      │◄──────────────────────── passive ◄────────────────────┤        │
+//	│      │                             └────────────────────────►│        │  device still sends here,
+//	│      │  confirmed by another         given to a successor    │        │  or the other gateway let go:
+//	│      │◄────────────────────── transferred ◄──────────────────┤        │  new handshake
+//	└──────┘                             └────────────────────────►└────────┘
+//
+// An active gateway sends and receives. A passive one still receives, because the claiming gateway may fail to reach the device.
+// If two gateways claim a device at once, both order the rows by (Epoch, Owner), and the lower one yields.
+//
+// A gateway sends no datagram unless its heartbeat ran within the last 500 ms (see fence), so it has stopped sending before
+// others take over its devices. A gateway that may itself be cut off claims nothing until it has received something (see
+// partitionState). If it takes devices wrongly anyway, their owners get them back by a re-handshake (see rehandshakes).
 package session
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -16,6 +44,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/session/vip"
 	"gatemesh/vpn"
 )
@@ -232,3 +261,240 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 // newPace returns a rate limiter for a loop that every handshake wakes and whose rounds cost more than a handshake. The first
 // rounds run at once; during a reconnect burst, each round batches 10 ms of work.
 func newPace() *rate.Limiter { return rate.NewLimiter(100, 64) }
+
+// Condition is a bit that describes a deviation from normal service. Several conditions can hold at once, and each is cleared
+// independently. State reports the most important one.
+type Condition uint32
+
+const (
+	Starting      Condition = 1 << iota // it does not know yet which gateway serves which device
+	DataplaneDown                       // its TUN device or socket has failed: it keeps its devices but accepts no new ones
+	DataplaneLost                       // DataplaneDown has lasted so long that its devices move to other gateways
+	HostBroken                          // the host cannot be configured to forward: its devices move to other gateways
+	UplinkDown                          // its probes fail and those of another gateway do not: its devices move to other gateways
+	Surplus                             // there are more gateways than max-instances allows: its devices move to others
+	Outdated                            // it lacks changes that may be revocations: its devices move to other gateways
+	Draining                            // it takes no new devices and moves those it has to other gateways
+	Stopping                            // the process is exiting: it takes back no device
+	Isolated                            // it hears no device and other gateways are unreachable: it sends nothing
+
+	demoted        // it became a standby gateway, and moves all its devices to active ones
+	full           // see isFull
+	leavingProxies // it has devices that must leave their proxy
+	spreading      // a new gateway may be owed some of its devices
+	returning      // it is transferring devices to gateways that they prefer
+
+	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Outdated | Draining            // all devices move to other gateways
+	unready    = Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | Isolated // it takes no devices
+)
+
+// State is a gateway's service state. It is not stored, but derived from the conditions, the role, and whether other members
+// refuse the gateway.
+//
+//	             synced                role
+//	starting ──────────────► active ◄────────► standby
+//	                            │ ▲                           draining, unavailable, silenced:
+//	         a condition begins ▼ │ it ends                   as long as their cause lasts
+//	                 draining, unavailable, silenced
+//
+//	any ── the process ends ──► stopping
+type State string
+
+// The states, in order of precedence.
+const (
+	StateStopping    State = "stopping"    // moves its devices to other gateways, then ends
+	StateSilenced    State = "silenced"    // sends nothing: more members refuse it than are connected to it
+	StateStarting    State = "starting"    // until it has synced with a peer, or found none
+	StateUnavailable State = "unavailable" // serves no devices, for the reason that NotReady returns
+	StateDraining    State = "draining"    // until it is undrained
+	StateStandby     State = "standby"     // serves devices while no active gateway has room
+	StateActive      State = "active"
+)
+
+// State returns the state of this gateway, and why it is not active or standby; "" if it is.
+func (m *Manager) State() (s State, reason string) { return m.state(m.Ready()) }
+
+// HealthState is like State, for health checks. Behind a health-checking balancer an isolated gateway counts as ready: only
+// traffic from a device ends the isolation, and the balancer would otherwise send none.
+func (m *Manager) HealthState() (s State, reason string) {
+	return m.state(m.Ready() || m.BalancerOf(m.self).Checked && !m.Has(unready&^Isolated))
+}
+
+func (m *Manager) state(ready bool) (s State, reason string) {
+	switch {
+	case m.Has(Stopping):
+		return StateStopping, "the process is exiting"
+	case m.cfg.Silenced():
+		return StateSilenced, silencedReason
+	case m.Has(Starting):
+		return StateStarting, "waiting to sync with another gateway"
+	case !ready:
+		return StateUnavailable, m.NotReady()
+	case m.Has(Draining):
+		return StateDraining, "drained by an administrator"
+	}
+	if _, standby := m.cfg.Offer(); standby {
+		return StateStandby, ""
+	}
+	return StateActive, ""
+}
+
+// NotReady returns the fault that keeps this gateway from accepting devices, or "" if there is none.
+func (m *Manager) NotReady() string {
+	reason, _ := m.fault()
+	return reason
+}
+
+const silencedReason = "members of the cluster refuse this gateway"
+
+// fault returns the result of NotReady and the condition that causes it. The reason is public, at /readyz.
+func (m *Manager) fault() (reason string, cause Condition) {
+	switch {
+	case m.Has(DataplaneDown):
+		return "its data plane does not work", DataplaneDown
+	case m.Has(HostBroken):
+		return "its host does not forward the packets of devices", HostBroken
+	case m.Has(Surplus):
+		return "more gateways than max-instances allows, and this one was admitted last", Surplus
+	case m.Has(Outdated):
+		return "its disk is full, and it lacks changes of other gateways", Outdated
+	case m.Has(Isolated):
+		return "it cannot reach other gateways and receives nothing from devices", Isolated
+	case m.Has(UplinkDown):
+		return "its probe of the network behind it has failed", UplinkDown
+	}
+	return "", 0
+}
+
+// Ready reports whether this gateway is able to serve devices. It ignores capacity and draining.
+func (m *Manager) Ready() bool { return !m.Has(unready) }
+
+// Has reports whether any of the conditions holds.
+func (m *Manager) Has(c Condition) bool { return m.conditions.has(c) }
+
+// Set sets or clears conditions, and reports whether any changed. It does not block.
+func (m *Manager) Set(c Condition, on bool) (changed bool) {
+	changed = m.conditions.set(c, on)
+	if changed && on && c&evacuating != 0 {
+		loop.Wake(m.drainWakeup)
+	}
+	if changed {
+		m.refreshHeartbeat()
+		m.announce()
+	}
+	return changed
+}
+
+// SilencedChanged must be called when the result of Config.Silenced has changed. It does not block.
+func (m *Manager) SilencedChanged() {
+	loop.Wake(m.failover.wakeup)
+	m.refreshHeartbeat()
+	m.announce()
+}
+
+// conditions is a set of Condition.
+type conditions struct{ bits atomic.Uint32 }
+
+func (s *conditions) has(c Condition) bool { return Condition(s.bits.Load())&c != 0 }
+
+func (s *conditions) set(c Condition, on bool) (changed bool) {
+	if on {
+		return Condition(s.bits.Or(uint32(c)))&c != c
+	}
+	return Condition(s.bits.And(^uint32(c)))&c != 0
+}
+
+// announcements holds the state behind the ready and unready events.
+type announcements struct {
+	mu   sync.Mutex           // guards the fields below, and orders the events
+	why  map[Condition]string // see SetFault
+	last string               // last result of unready
+}
+
+// Results of unready for which announce publishes no event.
+const (
+	whileStarting = "starting"
+	whileDrained  = "drained"
+)
+
+// SetFault sets the condition c if why is not empty, and clears it otherwise. why appears in events, and may contain details
+// that the public NotReady must not reveal.
+func (m *Manager) SetFault(c Condition, why string) (changed bool) {
+	a := &m.announcements
+	a.mu.Lock()
+	if a.why[c] == "" || why == "" { // keep the first cause
+		a.why[c] = why
+	}
+	a.mu.Unlock()
+	return m.Set(c, why != "")
+}
+
+// announce publishes an event when this gateway stops accepting devices, when the reason changes, or when it accepts them again.
+func (m *Manager) announce() {
+	a := &m.announcements
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	reason, cause := m.unready()
+	was := a.last
+	if reason == was || m.Has(Stopping) {
+		return
+	}
+	a.last = reason
+	e := api.Event{Kind: api.EventReady, GatewayID: m.self.String()}
+	switch {
+	case reason == whileStarting || reason == whileDrained:
+		return
+	case reason != "":
+		e.Kind, e.Text = api.EventUnready, cmp.Or(a.why[cause], reason)
+	case was == whileStarting:
+		e.Text = "it has started"
+	default:
+		e.Text = "it takes devices again (before: " + was + ")"
+	}
+	m.cfg.Publish(e)
+}
+
+// unready returns why this gateway accepts no devices, or "" if it accepts them. cause is set if the reason is a fault.
+func (m *Manager) unready() (reason string, cause Condition) {
+	switch reason, cause = m.fault(); {
+	case m.cfg.Silenced():
+		return silencedReason, 0
+	case m.Has(Starting):
+		return whileStarting, 0
+	case reason == "" && m.Has(Draining):
+		return whileDrained, 0
+	}
+	return reason, cause
+}
+
+const (
+	pingFresh = time.Second // maximum age of the last heartbeat
+	pingPoll  = 100 * time.Millisecond
+)
+
+// Ping is a liveness check. It returns once heartbeats are being sent, m.mu can be acquired and the failover loop is responsive,
+// or when ctx ends. None of these waits for the disk or the network. Run must have been called.
+func (m *Manager) Ping(ctx context.Context) {
+	fresh := pingFresh
+	if m.singleGateway() {
+		fresh += loop.Period
+	}
+	for time.Since(m.peers.lastHeartbeat()) > fresh {
+		if loop.Sleep(ctx, pingPoll) != nil {
+			return
+		}
+	}
+	m.isActive(cluster.Key{})              // takes m.mu
+	for range 1 + cap(m.failover.wakeup) { // the last send completes only after the loop has received one
+		select {
+		case <-ctx.Done():
+		case m.failover.wakeup <- struct{}{}:
+		}
+	}
+}
+
+func (p *peers) lastHeartbeat() time.Time {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.fence.last
+}

@@ -9,7 +9,7 @@ import (
 	"gatemesh/mesh"
 )
 
-// modelWatch is the half of a model gateway that partition.go and recall.go are. Their decisions are the real ones.
+// modelWatch is the half of a model gateway that partition.go and rehandshake.go are. Their decisions are the real ones.
 type modelWatch struct {
 	partition
 	rehandshakes

@@ -41,7 +41,7 @@ type model struct {
 	reach   []bool       // whether the device and gateway i reach each other
 	deaf    map[int]bool // gateways that receive nothing
 	router  *modelRouter // nil: none
-	naive   bool         // gateways do without partition.go and recall.go
+	naive   bool         // gateways do without partition.go and rehandshake.go
 	loss    float64
 	used    map[[2]uint64]int // (key, counter) ► gateway
 	keys    uint64            // made so far

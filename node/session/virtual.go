@@ -3,10 +3,15 @@ package session
 import (
 	"context"
 	"net/netip"
+	"slices"
 	"time"
 
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/mesh"
 	"gatemesh/node/loop"
 	"gatemesh/node/session/vip"
+	"gatemesh/vpn"
 )
 
 const (
@@ -58,4 +63,127 @@ func (m *Manager) waitRelieved(ctx context.Context) {
 func (m *Manager) IsVirtual(addr netip.Addr) bool {
 	_, is := m.cfg.Virtual.Lookup(addr)
 	return is
+}
+
+// A device does not notice when the virtual address that it sends to moves, so its owner must reply through the new holder. A
+// draining former holder can still send from the address for a second, so no packets are lost meanwhile.
+
+const (
+	channelTime  = 400 * time.Millisecond // for a new holder to open its channels, and for a drain to move most devices
+	holderReview = time.Second            // between checks: a late datagram can lead a route back to a former holder
+)
+
+// holderOf returns the holder of the virtual address that the row's device sends to. It returns zero if the address is not
+// virtual or has no holder.
+func (m *Manager) holderOf(row placement.Session) cluster.GatewayID {
+	v, _ := m.cfg.Virtual.Lookup(row.Local)
+	return v.Holder
+}
+
+// firstSuccessor returns the gateway that the row's device will send to once its owner is gone. The result is the same before
+// and after a virtual address moves. It returns the owner if no gateway takes precedence, as for a holder's devices with other
+// NAT mappings, which are spread over all gateways.
+func (m *Manager) firstSuccessor(row placement.Session) cluster.GatewayID {
+	v, virtual := m.cfg.Virtual.Lookup(row.Local)
+	other := func(n cluster.GatewayID) bool { return !n.IsZero() && n != row.Owner }
+	switch {
+	case !virtual:
+	case row.Proxy.IsZero() && !row.Roaming.IgnoresPaths() && slices.ContainsFunc(m.OpenPaths(row.Device), other):
+	case other(v.Holder):
+		return v.Holder
+	case len(v.Next) > 0:
+		return v.Next[0]
+	}
+	return row.Entry()
+}
+
+// awaitsHolder reports whether the takeover of an unreachable gateway's device must wait until its virtual address has moved. If
+// only the mesh is cut, the address never moves, and a claim would interrupt a working session when the partition heals.
+func (m *Manager) awaitsHolder(row placement.Session, p partition) bool {
+	v, _ := m.cfg.Virtual.Lookup(row.Local)
+	if !v.Holder.IsZero() || len(v.Next) == 0 || p.outnumbered || !slices.Contains(p.unreachable, mesh.GatewayID(row.Owner)) {
+		return false
+	}
+	return row.Roaming.IgnoresPaths() || !slices.ContainsFunc(m.OpenPaths(row.Device), m.lives)
+}
+
+// routesViaFormerHolder reports whether the row's route leads through a former holder of its virtual address.
+func (m *Manager) routesViaFormerHolder(row placement.Session) bool {
+	return m.entryOf(row) != row.Entry()
+}
+
+// awaitsHolderLoop reports whether rerouting should be left to holderLoop. That is so if the datagram reached another gateway
+// only because a virtual address moved there, and the old route still works. Replies by the new route would arrive before its
+// proxy channel is open.
+func (m *Manager) awaitsHolderLoop(own placement.Session, entry cluster.GatewayID, d datagram) bool {
+	return m.IsVirtual(own.Local) && d.Local == own.Local && d.From == own.Endpoint && entry != own.Entry() && m.lives(own.Entry())
+}
+
+// holderLoop reroutes this gateway's devices when virtual addresses move.
+func (m *Manager) holderLoop(ctx context.Context) error {
+	var review <-chan time.Time
+	for fresh := false; ; {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-m.holderWakeup:
+			if len(m.cfg.Virtual.All()) > 0 {
+				m.followHolders(true)
+				review, fresh = time.After(channelTime), true
+			}
+		case <-review:
+			m.followHolders(false)
+			if fresh {
+				m.redialViaHolders()
+			}
+			review, fresh = time.After(holderReview), false
+		}
+	}
+}
+
+// followHolders changes the routes that lead through former holders. If early is set and the old route still works, it only
+// opens the new proxy channel; the device's first datagram through it then changes the route.
+func (m *Manager) followHolders(early bool) {
+	routes := map[cluster.Key]vpn.Route{}
+	for _, row := range m.table.OwnedBy(m.self) {
+		switch {
+		case m.holderOf(row).IsZero() || !m.isActive(row.Device):
+		case m.mustJoinEntry(row):
+			m.conditions.set(leavingProxies, true)
+			loop.Wake(m.drainWakeup)
+		case m.routesViaFormerHolder(row):
+			if r := m.routeTo(row, false); !early || m.entryOf(row) == m.self || !m.lives(row.Entry()) {
+				routes[row.Device] = r
+			}
+		}
+	}
+	if early {
+		for _, row := range m.dialedViaFormerHolder() {
+			m.routeTo(row, false) // opens the channel
+		}
+	}
+	m.announceChannels()
+	for k, r := range routes {
+		m.engine.Reroute(k, r)
+	}
+}
+
+// redialViaHolders repeats the handshakes that may have gone through a former holder.
+func (m *Manager) redialViaHolders() {
+	for _, row := range m.dialedViaFormerHolder() {
+		m.redial(row)
+	}
+	m.announceChannels()
+}
+
+// dialedViaFormerHolder returns the rows of devices that were taken over without keys before their virtual address moved.
+func (m *Manager) dialedViaFormerHolder() (rows []placement.Session) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for k, o := range m.ownership {
+		if row, _ := m.table.Latest(k); o == initiating && m.routesViaFormerHolder(row) {
+			rows = append(rows, row)
+		}
+	}
+	return rows
 }

@@ -1,16 +1,31 @@
 package agent
 
 import (
+	"bufio"
 	"bytes"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/base64"
+	"encoding/binary"
 	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
 	"net/netip"
+	"net/url"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/device"
+
+	"gatemesh/vpn/wsconn"
 )
 
 // searchBind is a conn.Bind that lets the gateway search control where and when handshake initiations for the cluster are sent.
@@ -128,4 +143,361 @@ func (b *searchBind) untilNextInitiation() time.Duration {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return time.Until(b.lastSent.Add(initiationGap))
+}
+
+const (
+	// dialTimeout covers the TCP connection, the proxy, TLS and the WebSocket upgrade together.
+	dialTimeout = 15 * time.Second
+	// redialGap is the minimum time between two dials to the same endpoint.
+	redialGap = attemptGap
+)
+
+// tcpBind adds WebSocket transport to a UDP bind. WireGuard endpoints must be IP addresses, but a host name may be resolvable
+// only by the HTTP proxy. So each TCP endpoint gets a placeholder address in ff00::/8, and sending to that address opens a
+// connection.
+type tcpBind struct {
+	conn.Bind
+	dialer       Dialer
+	onDisconnect func() // called when a connection fails or the gateway closes it
+	incoming     chan delivery
+	streams      errgroup.Group
+
+	mu        sync.Mutex    // guards the fields below, and tcpEndpoint.stream
+	closed    chan struct{} // created by Open; nil while the bind is closed
+	endpoints map[netip.AddrPort]*tcpEndpoint
+	addresses map[string]netip.AddrPort
+}
+
+// tcpEndpoint is a gateway's device port as a conn.Endpoint.
+type tcpEndpoint struct {
+	addr   netip.AddrPort
+	name   string  // HOST:PORT
+	stream *stream // the latest connection, or nil
+}
+
+func (*tcpEndpoint) ClearSrc()             {}
+func (*tcpEndpoint) SrcToString() string   { return "" }
+func (*tcpEndpoint) SrcIP() netip.Addr     { return netip.Addr{} }
+func (e *tcpEndpoint) DstToString() string { return e.addr.String() }
+func (e *tcpEndpoint) DstIP() netip.Addr   { return e.addr.Addr() }
+func (e *tcpEndpoint) DstToBytes() []byte  { return []byte(e.name) }
+
+// stream is one WebSocket connection, which may still be dialing.
+type stream struct {
+	queue  *wsconn.Queue
+	began  time.Time
+	ctx    context.Context // canceled when the connection ends
+	cancel context.CancelFunc
+	dialed chan struct{} // closed when the connection is open or err is set
+	err    error
+	from   atomic.Pointer[conn.Endpoint] // the source endpoint reported to WireGuard
+}
+
+// delivery is a batch of received datagrams for WireGuard to read.
+type delivery struct {
+	datagrams [][]byte
+	from      conn.Endpoint
+	taken     chan int // receives the number of datagrams consumed; capacity 1
+}
+
+func newTCPBind(udp conn.Bind, dialer Dialer, onDisconnect func()) *tcpBind {
+	return &tcpBind{
+		Bind: udp, dialer: dialer, onDisconnect: onDisconnect, incoming: make(chan delivery),
+		endpoints: map[netip.AddrPort]*tcpEndpoint{}, addresses: map[string]netip.AddrPort{},
+	}
+}
+
+// isTCP reports whether addr is a placeholder from tcpBind.address.
+func isTCP(addr netip.AddrPort) bool { return addr.Addr().Is6() && addr.Addr().As16()[0] == 0xff }
+
+// address returns the placeholder address of the TCP endpoint HOST:PORT.
+func (b *tcpBind) address(name string) netip.AddrPort {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	addr, ok := b.addresses[name]
+	if !ok {
+		ip := [16]byte{0xff}
+		binary.BigEndian.PutUint32(ip[12:], uint32(len(b.addresses)))
+		addr = netip.AddrPortFrom(netip.AddrFrom16(ip), 1)
+		b.addresses[name], b.endpoints[addr] = addr, &tcpEndpoint{addr: addr, name: name}
+	}
+	return addr
+}
+
+// describe returns the HOST:PORT and transport of a UDP or placeholder address.
+func (b *tcpBind) describe(addr netip.AddrPort) (endpoint, transport string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if e := b.endpoints[addr]; e != nil {
+		return e.name, TransportWebSocket
+	}
+	return addr.String(), TransportUDP
+}
+
+// ParseEndpoint implements conn.Bind.
+func (b *tcpBind) ParseEndpoint(s string) (conn.Endpoint, error) {
+	addr, _ := netip.ParseAddrPort(s) // b.Bind reports a parse error
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if e := b.endpoints[addr]; e != nil {
+		return e, nil
+	}
+	return b.Bind.ParseEndpoint(s)
+}
+
+// Open implements conn.Bind.
+func (b *tcpBind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
+	receivers, port, err := b.Bind.Open(port)
+	if err != nil {
+		return nil, 0, err
+	}
+	closed := make(chan struct{})
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.closed = closed
+	return append(receivers, func(packets [][]byte, sizes []int, from []conn.Endpoint) (int, error) {
+		select {
+		case <-closed:
+			return 0, net.ErrClosed
+		case d := <-b.incoming:
+			n := min(len(packets), len(d.datagrams))
+			for i, datagram := range d.datagrams[:n] {
+				sizes[i], from[i] = copy(packets[i], datagram), d.from
+			}
+			d.taken <- n
+			return n, nil
+		}
+	}), port, nil
+}
+
+// Close implements conn.Bind. It closes all connections without waiting for them; see wait.
+func (b *tcpBind) Close() error {
+	b.mu.Lock()
+	if b.closed != nil {
+		close(b.closed)
+		b.closed = nil
+	}
+	b.mu.Unlock()
+	b.keepOnly(netip.AddrPort{})
+	return b.Bind.Close()
+}
+
+func (b *tcpBind) wait() { _ = b.streams.Wait() } // the goroutines return no errors
+
+// keepOnly closes all connections except the one to addr.
+func (b *tcpBind) keepOnly(addr netip.AddrPort) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, e := range b.endpoints {
+		if e.addr != addr && e.stream != nil {
+			e.stream.cancel()
+			e.stream = nil
+		}
+	}
+}
+
+// redirectToUDP reports datagrams from the open connections as coming from the UDP address addr, so that datagrams in flight
+// still arrive without making WireGuard roam back to TCP. The gateways close the connections.
+func (b *tcpBind) redirectToUDP(addr netip.AddrPort) error {
+	udp, err := b.Bind.ParseEndpoint(addr.String())
+	if err != nil {
+		return err
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, e := range b.endpoints {
+		if e.stream != nil {
+			e.stream.from.Store(&udp)
+		}
+	}
+	return nil
+}
+
+// Send implements conn.Bind. It does not block on a connection.
+func (b *tcpBind) Send(messages [][]byte, to conn.Endpoint) error {
+	e, ok := to.(*tcpEndpoint)
+	if !ok {
+		return b.Bind.Send(messages, to)
+	}
+	s, err := b.streamTo(e.addr)
+	if err == nil {
+		s.queue.Send(messages)
+	}
+	return err
+}
+
+// connect waits until the connection to the placeholder address addr is open.
+func (b *tcpBind) connect(ctx context.Context, addr netip.AddrPort) error {
+	s, err := b.streamTo(addr)
+	if err != nil {
+		return err
+	}
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-s.dialed:
+		return s.err
+	}
+}
+
+// isDown reports whether addr is a TCP endpoint whose latest connection has ended or could not be opened.
+func (b *tcpBind) isDown(addr netip.AddrPort) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	e := b.endpoints[addr]
+	return e != nil && e.stream != nil && e.stream.ctx.Err() != nil
+}
+
+// streamTo returns the connection to the placeholder address addr, dialing if necessary.
+func (b *tcpBind) streamTo(addr netip.AddrPort) (*stream, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	e := b.endpoints[addr]
+	if b.closed == nil {
+		return nil, net.ErrClosed
+	}
+	if s := e.stream; s != nil && (s.ctx.Err() == nil || time.Since(s.began) < redialGap) {
+		return s, nil
+	}
+	s := &stream{queue: wsconn.NewQueue(), began: time.Now(), dialed: make(chan struct{})}
+	s.ctx, s.cancel = context.WithCancel(context.Background())
+	s.from.Store(new(conn.Endpoint(e)))
+	e.stream = s
+	b.streams.Go(func() error {
+		b.run(s, e.name)
+		return nil
+	})
+	return s, nil
+}
+
+// run opens a connection, and carries datagrams until it ends.
+func (b *tcpBind) run(s *stream, name string) {
+	defer s.cancel()
+	socket, err := b.dial(s.ctx, name)
+	if err != nil {
+		s.err = fmt.Errorf("%s: %.200s", name, stableText(err))
+	}
+	if close(s.dialed); err != nil {
+		return
+	}
+	taken := make(chan int, 1)
+	_ = socket.Run(s.ctx, s.queue, func(datagrams [][]byte) { // a persistent error shows up on the next dial
+		for len(datagrams) > 0 {
+			select {
+			case <-s.ctx.Done():
+				return
+			case b.incoming <- delivery{datagrams, *s.from.Load(), taken}:
+				datagrams = datagrams[<-taken:]
+			}
+		}
+	})
+	if s.ctx.Err() == nil {
+		s.cancel() // cancel first, so that the tunnel check dials again
+		b.onDisconnect()
+	}
+}
+
+// dial opens a WebSocket. It accepts any certificate, because a reverse proxy or TLS-inspecting firewall presents its own. This
+// is safe: the connection carries only WireGuard, which authenticates both ends and every datagram.
+func (b *tcpBind) dial(ctx context.Context, name string) (*wsconn.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	defer cancel()
+	raw, err := b.dialer.DialContext(ctx, "tcp", name)
+	if err != nil {
+		return nil, err
+	}
+	host, _, _ := net.SplitHostPort(name) // cannot fail after a successful dial
+	c := tls.Client(raw, &tls.Config{ServerName: host, InsecureSkipVerify: true, DynamicRecordSizingDisabled: true})
+	if err := c.HandshakeContext(ctx); err != nil {
+		_ = raw.Close() // err takes precedence
+		return nil, err
+	}
+	return wsconn.Upgrade(ctx, c, name)
+}
+
+// stableText returns err's text without source ports, so that a repeated failure is logged only once.
+func stableText(err error) string {
+	if lookup, ok := errors.AsType[*net.DNSError](err); ok {
+		return "cannot look up " + lookup.Name
+	}
+	if op, ok := errors.AsType[*net.OpError](err); ok && op.Err != nil {
+		return strings.Replace(err.Error(), op.Error(), op.Err.Error(), 1)
+	}
+	return err.Error()
+}
+
+// maxProxyAnswer limits the size of a proxy's response header, in bytes.
+const maxProxyAnswer = 16 << 10
+
+// Dialer opens TCP connections to the device port of gateways, outside the tunnel. The zero value uses the system's
+// network and the proxy of HTTPS_PROXY and NO_PROXY.
+type Dialer struct {
+	// Direct connects without a proxy, like [net.Dialer.DialContext]. If nil, a net.Dialer is used.
+	Direct func(ctx context.Context, network, address string) (net.Conn, error)
+	// Proxy selects the HTTP proxy, like [http.Transport.Proxy]. If nil, [http.ProxyFromEnvironment] is used.
+	Proxy func(*http.Request) (*url.URL, error)
+}
+
+// DialContext connects to HOST:PORT. If a proxy applies, it uses CONNECT (RFC 9110, section 9.3.6) and lets the proxy resolve
+// HOST. Its errors never contain the proxy's password.
+func (d Dialer) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
+	if d.Direct == nil {
+		d.Direct = new(net.Dialer).DialContext
+	}
+	if d.Proxy == nil {
+		d.Proxy = http.ProxyFromEnvironment
+	}
+	proxy, err := d.Proxy(&http.Request{URL: &url.URL{Scheme: "https", Host: address}})
+	switch {
+	case err != nil || proxy != nil && proxy.Scheme != "http" && proxy.Scheme != "https": // err may quote the password
+		return nil, errors.New("HTTPS_PROXY is not a URL such as http://proxy.example.org:3128")
+	case proxy == nil:
+		return d.Direct(ctx, network, address)
+	}
+	c, err := d.dialThrough(ctx, proxy, address)
+	if err != nil {
+		return nil, fmt.Errorf("proxy %s: %w", proxy.Host, err)
+	}
+	return c, nil
+}
+
+func (d Dialer) dialThrough(ctx context.Context, proxy *url.URL, address string) (net.Conn, error) {
+	port := cmp.Or(proxy.Port(), map[string]string{"http": "80", "https": "443"}[proxy.Scheme])
+	raw, err := d.Direct(ctx, "tcp", net.JoinHostPort(proxy.Hostname(), port))
+	if err != nil {
+		return nil, err
+	}
+	c := raw
+	if proxy.Scheme == "https" {
+		c = tls.Client(raw, &tls.Config{ServerName: proxy.Hostname()})
+	}
+	stop := context.AfterFunc(ctx, func() { _ = raw.Close() })
+	if err = requestTunnel(c, proxy.User, address); !stop() {
+		return nil, context.Cause(ctx)
+	} else if err != nil {
+		_ = raw.Close() // err takes precedence
+		return nil, err
+	}
+	return c, nil
+}
+
+// requestTunnel sends CONNECT and reads the response. Buffered reading loses no data, because the client speaks first in the
+// tunnel.
+func requestTunnel(c net.Conn, user *url.Userinfo, address string) error {
+	request := &http.Request{Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address, Header: http.Header{}}
+	if user != nil {
+		password, _ := user.Password()
+		request.Header.Set("Proxy-Authorization", "Basic "+base64.StdEncoding.EncodeToString([]byte(user.Username()+":"+password)))
+	}
+	if err := request.Write(c); err != nil {
+		return err
+	}
+	answer, err := http.ReadResponse(bufio.NewReader(io.LimitReader(c, maxProxyAnswer)), request)
+	if err != nil {
+		return errors.New("no HTTP answer to CONNECT")
+	}
+	if code := answer.StatusCode; code/100 != 2 {
+		return fmt.Errorf("CONNECT %s was refused: %d %s", address, code, http.StatusText(code))
+	}
+	return nil
 }

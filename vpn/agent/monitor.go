@@ -1,11 +1,15 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"math/rand/v2"
 	"net/netip"
 	"slices"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/node/loop"
 	"gatemesh/vpn/agent/control"
@@ -142,4 +146,194 @@ func (a *Agent) awaitSleep(ctx context.Context) error {
 	case <-a.woke:
 		return errSlept
 	}
+}
+
+const (
+	defaultMTU = 1420
+	// minMTU is the lower bound of path MTU discovery. Below it, an interface loses its IPv6 addresses (RFC 8200).
+	minMTU = 1280
+	// mtuTries is how many pings of a size must be lost before that size counts as too large (MAX_PROBES of RFC 8899).
+	mtuTries = 3
+	// mtuRaiseWait is the delay before a lowered MTU is measured again (PMTU_RAISE_TIMER of RFC 8899).
+	mtuRaiseWait = 10 * time.Minute
+)
+
+func configuredMTU(c control.Config) int { return cmp.Or(c.MTU, defaultMTU) }
+
+// mtu returns the MTU for the device's interface.
+func (a *Agent) mtu(c control.Config) int {
+	return min(configuredMTU(c), cmp.Or(a.connection().pathMTU, configuredMTU(c)))
+}
+
+// probeSizes returns the packet sizes to probe, largest first: full, then multiples of 16, to which WireGuard pads.
+func probeSizes(full int) []int {
+	sizes := []int{full}
+	for size := min(full-1, 1440) &^ 15; size >= minMTU; size -= 16 {
+		sizes = append(sizes, size)
+	}
+	return sizes
+}
+
+// measurePath finds the path MTU whenever the path has changed, until ctx ends.
+func (a *Agent) measurePath(ctx context.Context) {
+	for {
+		a.pathChanged.clear()
+		full := configuredMTU(a.store.State().Config)
+		var again <-chan time.Time
+		switch mtu, ok := a.findMTU(ctx, full); {
+		case !ok:
+			again = time.After(retryWait)
+		case mtu < full:
+			a.setPathMTU(mtu)
+			again = time.After(mtuRaiseWait)
+		default:
+			a.setPathMTU(0)
+		}
+		if !loop.Wait(ctx, a.pathChanged, again) {
+			return
+		}
+	}
+}
+
+// findMTU returns the largest size between minMTU and full at which a ping is answered. It returns false if small pings are lost
+// too, because then the size is not the cause.
+func (a *Agent) findMTU(ctx context.Context, full int) (int, bool) {
+	if full <= minMTU || a.pingSizes(ctx, []int{full})[0] {
+		return full, true
+	}
+	sizes, best := append(probeSizes(full), 0), minMTU
+	for range mtuTries {
+		answered := a.pingSizes(ctx, sizes)
+		if !answered[len(sizes)-1] || ctx.Err() != nil {
+			return 0, false
+		}
+		if best = max(best, sizes[slices.Index(answered, true)]); best == full {
+			break
+		}
+	}
+	return best, true
+}
+
+// pingSizes sends one ping of each size at once, and reports which were answered.
+func (a *Agent) pingSizes(ctx context.Context, sizes []int) []bool {
+	ctx, cancel := context.WithTimeout(ctx, 2*a.pingGap())
+	defer cancel()
+	answered := make([]bool, len(sizes))
+	var pings errgroup.Group
+	for i, size := range sizes {
+		pings.Go(func() error {
+			_, err := a.client.Load().Ping(ctx, size)
+			answered[i] = err == nil
+			return nil
+		})
+	}
+	_ = pings.Wait() // the goroutines return no errors
+	return answered
+}
+
+// setPathMTU limits the interface's MTU; 0: no limit.
+func (a *Agent) setPathMTU(mtu int) {
+	a.mu.Lock()
+	changed := a.current.pathMTU != mtu
+	a.current.pathMTU = mtu
+	a.mu.Unlock()
+	if !changed {
+		return
+	}
+	a.log.Info("the path's MTU has changed", "mtu", a.mtu(a.store.State().Config))
+	if a.apply() != nil {
+		a.outdated.raise() // follow reports the error and retries
+	}
+}
+
+const (
+	// firstProbe is the delay before the first UDP probe after falling back to TCP. The delay doubles up to maxProbeGap.
+	firstProbe  = 2 * time.Second
+	maxProbeGap = 30 * time.Second
+	// probeTimeout plus one round trip limits a UDP probe, including its DNS lookup.
+	probeTimeout = 2 * time.Second
+
+	// A return to UDP counts as failed if the client is back on TCP within stableUDP: some firewalls pass the handshake and
+	// block the flow later. Each failure costs seconds, so the client backs off, up to maxHoldoff.
+	stableUDP  = 2 * time.Minute
+	maxHoldoff = 15 * time.Minute
+)
+
+// udpReturns holds the backoff state for returning from TCP to UDP.
+type udpReturns struct {
+	last    time.Time
+	holdoff time.Duration // current backoff; 0 if the previous return succeeded
+}
+
+// firstWait returns how long to wait before probing UDP after falling back to TCP.
+func (u *udpReturns) firstWait(now time.Time) time.Duration {
+	if now.Sub(u.last) >= stableUDP {
+		u.holdoff = 0
+		return firstProbe
+	}
+	u.holdoff = min(max(2*u.holdoff, maxProbeGap), maxHoldoff)
+	return u.holdoff
+}
+
+func (a *Agent) onTCP() bool { return isTCP(a.tunnel.clusterPeer().endpoint) }
+
+// returnToUDP probes UDP while the tunnel is on TCP, and moves the tunnel there when a probe succeeds. It runs until ctx ends.
+func (a *Agent) returnToUDP(ctx context.Context) {
+	for ctx.Err() == nil {
+		if !a.onTCP() {
+			loop.Wait(ctx, a.transportChanged, nil)
+			continue
+		}
+		for wait := a.returns.firstWait(time.Now()); loop.Sleep(ctx, wait) == nil && a.onTCP(); wait = min(2*wait, maxProbeGap) {
+			if addr, ok := a.probeUDP(ctx); ok {
+				a.returns.last = time.Now()
+				a.logFailure(a.tcp.redirectToUDP(addr))
+				a.logFailure(a.tunnel.sendTo(addr))
+				a.checkNow.raise()
+				break
+			}
+		}
+	}
+}
+
+// probeUDP returns the UDP address of a gateway that responds to a probe.
+func (a *Agent) probeUDP(ctx context.Context) (netip.AddrPort, bool) {
+	for _, g := range probeTargets(a.store.State().Config.Gateways, a.connection().pong.Gateway) {
+		if addr, ok := a.probeGateway(ctx, g); ok {
+			return addr, true
+		}
+	}
+	return netip.AddrPort{}, false
+}
+
+// probeTargets returns the gateways to probe: the serving gateway, which needs no proxy, then one other at random.
+func probeTargets(all []control.Gateway, serving string) (targets []control.Gateway) {
+	var others []control.Gateway
+	for _, g := range all {
+		switch {
+		case g.Down || g.PublicKey == [32]byte{}:
+		case g.Name == serving:
+			targets = append(targets, g)
+		default:
+			others = append(others, g)
+		}
+	}
+	if len(others) > 0 {
+		targets = append(targets, others[rand.N(len(others))])
+	}
+	return targets
+}
+
+// probeGateway tries a UDP handshake with a gateway's own key, like a backup peer. This does not affect the session.
+func (a *Agent) probeGateway(ctx context.Context, g control.Gateway) (netip.AddrPort, bool) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout+a.roundTrip())
+	defer cancel()
+	addrs, err := a.resolve(ctx, g.Endpoint)
+	if err != nil {
+		return netip.AddrPort{}, false
+	}
+	addr := addrs[rand.N(len(addrs))]
+	a.tunnel.abandon(g.PublicKey) // discard any earlier handshake of the backup peer
+	defer a.tunnel.abandon(g.PublicKey)
+	return addr, a.tunnel.initiate(g.PublicKey, addr) == nil && a.tunnel.awaitHandshake(ctx, g.PublicKey)
 }

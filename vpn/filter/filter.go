@@ -1,10 +1,38 @@
+// Package filter decides which packets may pass between devices and networks.
+//
+//	Policy ── Compile ─► Filter ─┐
+//	bytes ─── Parse ───► Packet ─┼─ Pass ─► yes or no
+//	          a device's Flows ◄─┘
+//
+// [Compile] sorts addresses into classes. Each class has two bit sets: the rules that match it as source, and those that match
+// it as destination. Each port has a bit set too. A rule allows a flow if its bit is set for source, destination and port. An
+// accept verdict is cached for a second.
+//
+// The first packet of a flow passes if the rules allow it ([Filter.Explain]), and the device's [Flows] record which side
+// initiated the flow. Later packets pass as long as the rules allow that side to initiate it, so removing a rule stops existing
+// flows. For protocols other than TCP, a packet that could itself start a flow always passes.
+//
+// A TCP segment of an unrecorded connection passes if either side may initiate the connection, so connections survive a restart.
+// All sides that may initiate it are then recorded as its initiators.
+//
+// An ICMP error passes only if it is addressed to the sender of the quoted packet, and the quoted packet belongs to a recorded
+// flow that is still allowed. Redirects never pass. A NAT64 address is evaluated by its embedded IPv4 address.
+//
+// A packet to a guarded port or a link-local address never passes merely because it is a reply.
+//
+// The first fragment of a datagram is evaluated like a whole datagram. Later fragments have no ports and are useless without the
+// first: they pass if some port is allowed, or if a first fragment has just passed as a reply. A packet that hides its ports or
+// could overwrite them (RFC 1858, 3128) passes only if all ports are allowed. A packet that may hide its destination never
+// passes: source routes, routing headers, and header chains that do not end in the first fragment (RFC 7112).
 package filter
 
 import (
 	"math/bits"
 	"net/netip"
 	"slices"
+	"sync/atomic"
 	"time"
+	"unsafe"
 
 	"github.com/gaissmai/bart"
 )
@@ -353,4 +381,66 @@ func (f *Filter) IsDevice(a netip.Addr) bool {
 	}
 	is, _ := f.devices.Lookup(a)
 	return is
+}
+
+// memo caches which packets have passed in the current second, so that a flow is looked up only once a second. Each Filter has
+// its own memo, so a rule change takes effect at once.
+//
+// Each slot holds a keyed hash of a packet. The hash's low bits select the row, and are replaced by the time in the slot.
+type memo struct {
+	key  hashKey
+	rows *[memoRows][4]atomic.Uint64
+}
+
+const (
+	memoRows = 1 << 13 // 256 KiB
+	tickBits = 30      // 2^30 ns
+
+	withDevice = memoRows // the bit above the time: the other end is a device
+)
+
+func newMemo() memo { return memo{newHashKey(), new([memoRows][4]atomic.Uint64)} }
+
+// locate returns a packet's row and the value that represents the packet in that row. It ignores the quote in an ICMP error.
+func (m *memo) locate(p *Packet, d Direction, flows *Flows, now time.Duration) (row *[4]atomic.Uint64, mark uint64) {
+	tick := uint64(now >> tickBits)
+	how := uint64(d) | uint64(p.kind)<<2 | uint64(p.flags)<<5 | tick/memoRows<<7
+	hash := m.key.hash(p, d, how<<48^uint64(uintptr(unsafe.Pointer(flows)))) // a different Flows must record the packet again
+	return &m.rows[hash%memoRows], hash&^(2*memoRows-1) | tick%memoRows
+}
+
+// remember stores mark in the row's first slot that is not from the current second, or else in the last slot.
+func remember(row *[4]atomic.Uint64, mark uint64) {
+	i := 0
+	for i < len(row)-1 && (row[i].Load()^mark)%memoRows == 0 {
+		i++
+	}
+	row[i].Store(mark)
+}
+
+// Party holds the rules that match any address of a group of devices or of the networks behind them.
+type Party struct{ from, to ruleSet }
+
+// PartyOf returns the Party of these prefixes.
+func (f *Filter) PartyOf(prefixes ...netip.Prefix) Party {
+	party := Party{f.nowhere.from.clone(), f.nowhere.to.clone()}
+	join := func(c *class) {
+		party.from.addAll(c.asDevice.from)
+		party.to.addAll(c.asDevice.to)
+	}
+	for _, p := range prefixes {
+		join(f.classOf(p.Addr()))
+		for _, c := range f.classes.Subnets(p) {
+			join(c)
+		}
+	}
+	return party
+}
+
+// Connects reports whether either party may initiate some flow to the other. Both must come from this Filter.
+func (f *Filter) Connects(a, b Party) bool {
+	allows := func(from, to ruleSet) bool {
+		return firstCommon(from.used&to.used, from.words, to.words, to.words, nil) >= 0
+	}
+	return f.betweenDevices || allows(a.from, b.to) || allows(b.from, a.to)
 }

@@ -1,6 +1,7 @@
 package filter
 
 import (
+	"cmp"
 	"net/netip"
 	"slices"
 )
@@ -98,4 +99,276 @@ func prefixes(texts ...string) (all []netip.Prefix) {
 func IsLinkLocal(p netip.Prefix) bool {
 	covers := func(q netip.Prefix) bool { return q.Bits() <= p.Bits() && q.Contains(p.Addr()) }
 	return slices.ContainsFunc(linkLocal, covers) || slices.ContainsFunc(metadata, covers)
+}
+
+// ruleSet has one bit for each rule of a policy.
+type ruleSet struct {
+	used  uint64 // bit i%64 is set if words[i] is not 0
+	words []uint64
+}
+
+func (s *ruleSet) add(rule int) {
+	s.words[rule/64] |= 1 << (rule % 64)
+	s.used |= 1 << (rule / 64 % 64)
+}
+
+func (s *ruleSet) addAll(other ruleSet) {
+	s.used |= other.used
+	for i, w := range other.words {
+		s.words[i] |= w
+	}
+}
+
+func (s ruleSet) clone() ruleSet { return ruleSet{s.used, slices.Clone(s.words)} }
+
+// portRules holds the rules that allow ports of one protocol, including rules without Ports.
+type portRules struct {
+	some  ruleSet   // rules that allow at least one port
+	span  []uint16  // maps a port to an index into spans; the last entry covers all higher ports. Empty: the protocol has no ports
+	spans []ruleSet // the rules for each span of ports that all rules treat alike
+}
+
+// label is a node in a linked list of policy statements about a prefix and its subnets, newest first. Prefixes with the same
+// statements share a label, and therefore a class.
+type label struct {
+	statement
+	before *label
+	next   *label // the newest label derived from this label
+}
+
+type statement struct {
+	serial       int
+	gives, takes traits
+	in, except   *set // nil: none
+}
+
+// set holds the rules that use a Set as source and as destination.
+type set struct{ from, to ruleSet }
+
+// draft is a class under construction, with the sets that its subnets inherit.
+type draft struct {
+	*class
+	in, except []*set
+}
+
+type compiler struct {
+	words    int // length of ruleSet.words
+	blank    label
+	labels   map[netip.Prefix]*label
+	serial   int
+	devices  set    // union of all sets with Devices
+	internet []*set // the sets with Internet
+}
+
+// Compile builds a Filter and retains no reference to p. It ignores invalid prefixes, and rules whose sets do not exist.
+func Compile(p Policy) *Filter {
+	c := &compiler{words: (len(p.Rules) + 63) / 64, labels: map[netip.Prefix]*label{}}
+	f := &Filter{
+		memo: newMemo(), betweenDevices: p.BetweenDevices, withNetworks: p.WithNetworks, noServices: p.NoServices,
+		portless: c.noRules(), naming: c.noRules(), guarded: map[netip.AddrPort]bool{},
+	}
+	var guarded []netip.Addr
+	for _, a := range p.Guarded {
+		addr := a.Addr().Unmap().WithZone("")
+		f.guarded[netip.AddrPortFrom(addr, a.Port())] = true
+		guarded, f.guardedPorts = append(guarded, addr), append(f.guardedPorts, a.Port())
+	}
+	slices.Sort(f.guardedPorts)
+	f.guardedPorts = slices.Compact(f.guardedPorts)
+
+	c.say(prefixes("0.0.0.0/0", "::/0"), statement{})
+	c.say(public, statement{gives: isPublic})
+	c.say(private, statement{takes: isPublic})
+	c.say(anyHost, statement{gives: isAnyHost, takes: isPublic})
+	c.say(linkLocal, statement{gives: isLinkLocal, takes: isPublic})
+	c.say(loopback, statement{gives: isLinkLocal})
+	c.say(metadata, statement{gives: isMetadata, takes: isPublic})
+	c.say(nat64, statement{gives: isNAT64})
+	c.say(p.Devices, statement{gives: isDevice})
+	c.say(p.Outside, statement{takes: isDevice})
+	c.say(p.Routed, statement{gives: isRouted})
+	c.say(hosts(p.Unrouted), statement{takes: isRouted})
+	c.say(hosts(p.Inner), statement{gives: isInner, takes: isDevice | isPublic})
+	c.say(hosts(guarded), statement{gives: isGuarded})
+	c.addSets(p)
+	c.classify(f)
+	addPorts(f, p.Rules)
+	return f
+}
+
+func hosts(addrs []netip.Addr) (all []netip.Prefix) {
+	for _, a := range addrs {
+		all = append(all, netip.PrefixFrom(a, a.BitLen()))
+	}
+	return all
+}
+
+func (c *compiler) noRules() ruleSet { return ruleSet{words: make([]uint64, c.words)} }
+
+// say adds a statement to the labels of prefixes.
+func (c *compiler) say(about []netip.Prefix, s statement) {
+	c.serial++
+	s.serial = c.serial
+	for _, p := range about {
+		if p.Addr().Is4In6() && p.Bits() >= 96 {
+			p = netip.PrefixFrom(p.Addr().Unmap(), p.Bits()-96)
+		}
+		if p = p.Masked(); !p.IsValid() {
+			continue
+		}
+		l := cmp.Or(c.labels[p], &c.blank)
+		if l.next == nil || l.next.serial != s.serial {
+			l.next = &label{statement: s, before: l}
+		}
+		c.labels[p] = l.next
+	}
+}
+
+func (c *compiler) addSets(p Policy) {
+	sets := make([]set, len(p.Sets))
+	for i := range sets {
+		sets[i] = set{c.noRules(), c.noRules()}
+	}
+	for i, r := range p.Rules {
+		if min(r.From, r.To) >= 0 && max(r.From, r.To) < len(sets) {
+			sets[r.From].from.add(i)
+			sets[r.To].to.add(i)
+		}
+	}
+	c.devices = set{c.noRules(), c.noRules()}
+	for i, s := range p.Sets {
+		c.say(s.Prefixes, statement{in: &sets[i]})
+		if s.Devices {
+			c.devices.from.addAll(sets[i].from)
+			c.devices.to.addAll(sets[i].to)
+		}
+		if s.Internet {
+			c.internet = append(c.internet, &sets[i])
+			c.say(s.Except, statement{except: &sets[i]})
+		}
+	}
+}
+
+// classify derives each prefix's class from its label and from the class of the enclosing prefix.
+func (c *compiler) classify(f *Filter) {
+	type origin struct {
+		around *class
+		label  *label
+	}
+	f.nowhere = c.newClass(0, draft{})
+	drafts := map[*class]draft{f.nowhere: {class: f.nowhere}}
+	classes := map[origin]*class{}
+	var byLength [129][]netip.Prefix
+	for p := range c.labels {
+		byLength[p.Bits()] = append(byLength[p.Bits()], p)
+	}
+	for _, same := range byLength {
+		for _, p := range same {
+			o := origin{f.classOf(p.Addr()), c.labels[p]} // longer prefixes are not in the table yet
+			if classes[o] == nil {
+				d := c.derive(drafts[o.around], o.label)
+				classes[o], drafts[d.class] = d.class, d
+			}
+			k := classes[o]
+			f.classes.Insert(p, k)
+			if (k.traits^o.around.traits)&isDevice != 0 {
+				f.devices.Insert(p, k.traits&isDevice != 0)
+			}
+		}
+	}
+}
+
+// derive returns the class of a prefix with label l inside a prefix of class around.
+func (c *compiler) derive(around draft, l *label) draft {
+	d := draft{in: slices.Clone(around.in), except: slices.Clone(around.except)}
+	var gives, takes traits
+	for ; l != nil; l = l.before { // later statements win
+		gives, takes = gives|l.gives&^takes, takes|l.takes&^gives
+		if l.in != nil {
+			d.in = append(d.in, l.in)
+		}
+		if l.except != nil {
+			d.except = append(d.except, l.except)
+		}
+	}
+	d.class = c.newClass(around.traits&^takes|gives, d)
+	return d
+}
+
+func (c *compiler) newClass(t traits, d draft) *class {
+	k := &class{traits: t, from: c.noRules(), to: c.noRules()}
+	join := func(s *set) {
+		k.from.addAll(s.from)
+		k.to.addAll(s.to)
+	}
+	for _, s := range d.in {
+		join(s)
+	}
+	if t&isDevice != 0 {
+		join(&c.devices)
+		k.traits &^= isMetadata // Alibaba's metadata address is within the range used for address pools
+		k.asDevice = k
+		return k
+	}
+	for _, s := range c.internet {
+		if t&isPublic != 0 && !slices.Contains(d.except, s) {
+			join(s)
+		}
+	}
+	k.asDevice = c.newClass(t|isDevice, d)
+	return k
+}
+
+// ruleRange is one port range of a rule.
+type ruleRange struct {
+	Ports
+	rule int
+}
+
+func addPorts(f *Filter, rules []Rule) {
+	byProtocol := map[uint8][]ruleRange{}
+	for i, r := range rules {
+		if r.Names {
+			f.naming.add(i)
+		}
+		if len(r.Ports) == 0 {
+			f.portless.add(i)
+		}
+		for _, p := range r.Ports {
+			if p.First <= p.Last || !hasPorts(p.Protocol) {
+				byProtocol[p.Protocol] = append(byProtocol[p.Protocol], ruleRange{p, i})
+			}
+		}
+	}
+	for protocol, ranges := range byProtocol {
+		r := &portRules{some: f.portless.clone()}
+		for _, p := range ranges {
+			r.some.add(p.rule)
+		}
+		if hasPorts(protocol) {
+			r.divide(ranges, f.portless)
+		}
+		f.protocols[protocol] = r
+	}
+}
+
+// divide cuts the ports into spans wherever a range begins or ends.
+func (r *portRules) divide(ranges []ruleRange, portless ruleSet) {
+	starts := []uint16{0}
+	for _, p := range ranges {
+		starts = append(starts, p.First, p.Last+1) // 65535 wraps to 0
+	}
+	slices.Sort(starts)
+	for i, start := range slices.Compact(starts) {
+		for len(r.span) < int(start) {
+			r.span = append(r.span, uint16(i-1))
+		}
+		r.span, r.spans = append(r.span, uint16(i)), append(r.spans, portless.clone())
+	}
+	for _, p := range ranges {
+		last := r.span[min(int(p.Last), len(r.span)-1)]
+		for i := int(r.span[p.First]); i <= int(last); i++ {
+			r.spans[i].add(p.rule)
+		}
+	}
 }

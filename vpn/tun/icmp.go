@@ -1,6 +1,11 @@
 package tun
 
-import "net/netip"
+import (
+	"net/netip"
+
+	"gvisor.dev/gvisor/pkg/tcpip"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+)
 
 const (
 	protocolICMP   = 1
@@ -129,4 +134,157 @@ func answerable6(packet []byte) bool {
 
 func isExtension(next byte) bool {
 	return next == 0 || next == 43 || next == 44 || next == 51 || next == 60
+}
+
+// ICMP types (RFC 792, RFC 4443).
+const (
+	unreachableType4    = 3
+	fragmentationNeeded = 4 // a code of unreachableType4
+	packetTooBig        = 2
+)
+
+// EchoRequest returns a new slice with an ICMP echo request at offset. size includes the IP header and must be at least 48. The
+// packet must not be fragmented (DF). id fills the identifier and sequence number. src and dst must be of the same family.
+func EchoRequest(src, dst netip.Addr, id uint32, size, offset int) []byte {
+	b := make([]byte, offset+size)
+	ip := b[offset:]
+	if src.Is4() {
+		const dontFragment = 0x40
+		ip[0], ip[6], ip[8], ip[9] = 0x45, dontFragment, 64, protocolICMP
+		be.PutUint16(ip[2:], uint16(size))
+		copy(ip[12:], src.AsSlice())
+		copy(ip[16:], dst.AsSlice())
+		le.PutUint16(ip[10:], ^fold(sum(ip[:ipv4Header], 0)))
+		icmp := ip[ipv4Header:]
+		icmp[0] = echoRequestOf(src)
+		be.PutUint32(icmp[4:], id)
+		le.PutUint16(icmp[2:], ^fold(sum(icmp, 0)))
+		return b
+	}
+	ip[0], ip[6], ip[7] = 0x60, protocolICMPv6, 64
+	be.PutUint16(ip[4:], uint16(size-ipv6Header))
+	copy(ip[8:], src.AsSlice())
+	copy(ip[24:], dst.AsSlice())
+	icmp := ip[ipv6Header:]
+	icmp[0] = echoRequestOf(src)
+	be.PutUint32(icmp[4:], id)
+	le.PutUint16(icmp[2:], ^fold(sum(icmp, pseudoSum(ip[8:40], protocolICMPv6, len(icmp)))))
+	return b
+}
+
+// EchoResponse parses a response to an [EchoRequest]: an echo reply (mtu is 0), or an ICMP error saying that the request exceeds
+// mtu bytes. ok is false for any other input.
+func EchoResponse(packet []byte) (id uint32, mtu int, ok bool) {
+	icmp, src := icmpIn(packet)
+	switch {
+	case icmp == nil:
+		return 0, 0, false
+	case icmp[0] == echoReplyOf(src):
+		return be.Uint32(icmp[4:]), 0, true
+	case src.Is4() && icmp[0] == unreachableType4 && icmp[1] == fragmentationNeeded, src.Is6() && icmp[0] == packetTooBig:
+		mtu = int(be.Uint16(icmp[6:]))
+	}
+	request, _ := icmpIn(icmp[icmpHeader:])
+	if mtu == 0 || request == nil || request[0] != echoRequestOf(src) {
+		return 0, 0, false
+	}
+	return be.Uint32(request[4:]), mtu, true
+}
+
+// icmpIn returns the ICMP message and source address of a possibly truncated packet. It returns nil if the ICMP header is
+// incomplete, or for packets with IP options or extension headers and for non-first fragments.
+func icmpIn(packet []byte) (icmp []byte, src netip.Addr) {
+	switch {
+	case len(packet) >= ipv4Header+icmpHeader && packet[0] == 0x45 && packet[9] == protocolICMP && be.Uint16(packet[6:])&0x1fff == 0:
+		return packet[ipv4Header:], netip.AddrFrom4([4]byte(packet[12:]))
+	case len(packet) >= ipv6Header+icmpHeader && packet[0]>>4 == 6 && packet[6] == protocolICMPv6:
+		return packet[ipv6Header:], netip.AddrFrom16([16]byte(packet[8:]))
+	}
+	return nil, src
+}
+
+// Size and field offsets of the ICMP and ICMPv6 header.
+const (
+	icmpHeader   = 8
+	icmpChecksum = 2 // offset
+	echoID       = 4 // offset
+)
+
+// icmpError is an ICMP error. Type and code are those of the sender's address family.
+type icmpError struct {
+	from       netip.Addr // sender; zero means no error
+	kind, code uint8
+	mtu        uint32 // bytes, if a packet was too big
+}
+
+func hostUnreachable(from netip.Addr) icmpError {
+	return icmpError{from: from, kind: byFamily[uint8](from, 3, 1), code: byFamily[uint8](from, 1, 3)}
+}
+
+func portUnreachable(from netip.Addr) icmpError {
+	return icmpError{from: from, kind: byFamily[uint8](from, 3, 1), code: byFamily[uint8](from, 3, 4)}
+}
+
+func timeExceeded(from netip.Addr) icmpError {
+	return icmpError{from: from, kind: byFamily[uint8](from, 11, 3)}
+}
+
+func icmpOf(a netip.Addr) uint8        { return byFamily[uint8](a, protocolICMP, protocolICMPv6) }
+func echoRequestOf(a netip.Addr) uint8 { return byFamily[uint8](a, 8, 128) }
+func echoReplyOf(a netip.Addr) uint8   { return byFamily[uint8](a, 0, 129) }
+
+func byFamily[T any](a netip.Addr, ipv4, ipv6 T) T {
+	if a.Is4() {
+		return ipv4
+	}
+	return ipv6
+}
+
+// message builds the ICMP error message for a packet from src to dst, reconstructing the quoted IP header.
+func (p icmpError) message(src, dst netip.Addr, protocol uint8, about []byte) []byte {
+	ip := byFamily(src, ipv4Header, ipv6Header)
+	quoted := about[:min(len(about), byFamily(src, maxErrorSize4, maxErrorSize6)-2*ip-icmpHeader)]
+	b := append(make([]byte, icmpHeader+ip, icmpHeader+ip+len(quoted)), quoted...)
+	b[0], b[1] = p.kind, p.code
+	be.PutUint32(b[4:], p.mtu)
+	if src.Is4() {
+		h := header.IPv4(b[icmpHeader:])
+		h.Encode(&header.IPv4Fields{
+			TotalLength: uint16(ip + len(about)), TTL: 1, Protocol: protocol, SrcAddr: toStack(src), DstAddr: toStack(dst),
+		})
+		h.SetChecksum(^h.CalculateChecksum())
+	} else {
+		header.IPv6(b[icmpHeader:]).Encode(&header.IPv6Fields{
+			PayloadLength: uint16(len(about)), HopLimit: 1, TransportProtocol: tcpip.TransportProtocolNumber(protocol),
+			SrcAddr: toStack(src), DstAddr: toStack(dst),
+		})
+	}
+	setICMPChecksum(p.from, src, b)
+	return b
+}
+
+func udpMessage(src, dst netip.AddrPort, payload []byte) []byte {
+	b := append(make([]byte, udpHeader, udpHeader+len(payload)), payload...)
+	header.UDP(b).Encode(&header.UDPFields{SrcPort: src.Port(), DstPort: dst.Port(), Length: uint16(len(b))})
+	checksum := ^messageSum(src.Addr(), dst.Addr(), protocolUDP, b)
+	if checksum == 0 {
+		checksum = 0xffff // 0 means no checksum (RFC 768)
+	}
+	le.PutUint16(b[udpChecksum:], checksum)
+	return b
+}
+
+func setICMPChecksum(src, dst netip.Addr, message []byte) {
+	le.PutUint16(message[icmpChecksum:], 0)
+	le.PutUint16(message[icmpChecksum:], ^messageSum(src, dst, icmpOf(dst), message))
+}
+
+// messageSum returns the ones' complement sum of a message and, except for ICMPv4, its pseudo header. It is 0xffff for an intact
+// message.
+func messageSum(src, dst netip.Addr, protocol uint8, message []byte) uint16 {
+	if protocol == protocolICMP {
+		return fold(sum(message, 0))
+	}
+	addresses := append(append(make([]byte, 0, 32), src.AsSlice()...), dst.AsSlice()...)
+	return fold(sum(message, pseudoSum(addresses, protocol, len(message))))
 }

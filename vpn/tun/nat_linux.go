@@ -1,13 +1,17 @@
 package tun
 
 import (
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
+	"time"
 
 	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
@@ -182,3 +186,244 @@ func (n *nat) remove() error {
 
 // removeTable deletes the table of an interface, if there is one.
 func removeTable(name string) error { return newNAT(name).remove() }
+
+// ipFamily holds what differs between IPv4 and IPv6 in rules and kernel settings.
+type ipFamily struct {
+	name   string // in "meta nfproto" and below /proc/sys/net
+	master string // the global forwarding sysctl
+	is     func(netip.Addr) bool
+
+	number       byte   // in "meta nfproto"
+	header       string // header keyword in nft syntax
+	sourceOffset uint32 // offset of the source address; the destination follows
+	addressType  nftables.SetDatatype
+	icmpErrors   term // matches the ICMP errors that routers send
+}
+
+var ipFamilies = []ipFamily{
+	{
+		name: "ipv4", master: "net/ipv4/ip_forward", is: netip.Addr.Is4,
+		number: unix.NFPROTO_IPV4, header: "ip", sourceOffset: 12, addressType: nftables.TypeIPAddr,
+		icmpErrors: icmpTypes("icmp type { destination-unreachable, time-exceeded }",
+			unix.NFPROTO_IPV4, unix.IPPROTO_ICMP, nftables.TypeICMPType, 3, 11),
+	},
+	{
+		name: "ipv6", master: "net/ipv6/conf/all/forwarding", is: netip.Addr.Is6,
+		number: unix.NFPROTO_IPV6, header: "ip6", sourceOffset: 8, addressType: nftables.TypeIP6Addr,
+		icmpErrors: icmpTypes("icmpv6 type { destination-unreachable, packet-too-big, time-exceeded }",
+			unix.NFPROTO_IPV6, unix.IPPROTO_ICMPV6, nftables.TypeICMP6Type, 1, 2, 3),
+	},
+}
+
+// conf returns the sysctl directory with the family's per-interface settings.
+func (f ipFamily) conf() string { return "net/" + f.name + "/conf/" }
+
+// rule is a rule of the gateway's nft table.
+type rule struct {
+	chain   string
+	comment string // identifies the rule when it is read back
+	text    string // all terms in nft syntax
+	terms   []term
+}
+
+type ruleList []rule
+
+// add appends a rule, unless one of its terms matches against an empty set. The rule's comment is purpose plus a hash of its
+// text.
+func (l *ruleList) add(chain, purpose string, terms ...term) {
+	var texts []string
+	for _, t := range terms {
+		if t.text == "" {
+			return
+		}
+		texts = append(texts, t.text)
+	}
+	text := strings.Join(texts, " ")
+	*l = append(*l, rule{chain, fmt.Sprintf("%s %.4x", purpose, sha256.Sum256([]byte(text))), text, terms})
+}
+
+// texts maps the comment of each rule to its text.
+func (l ruleList) texts() map[string]string {
+	texts := make(map[string]string, len(l))
+	for _, r := range l {
+		texts[r.comment] = r.text
+	}
+	return texts
+}
+
+// tunnelRules returns the rules for the packets and addresses of devices.
+func tunnelRules(c Config) (l ruleList) {
+	for _, direction := range []linkField{oifname, iifname} {
+		// "rt mtu" is the smaller route MTU of the two directions, minus the headers. The kernel never raises an MSS.
+		l.add("forward", "clamp MSS", direction.match(is, c.Name), tcpSyn, clampToRoute)
+	}
+	// With IP_FREEBIND, an unprivileged program can send from any IPv6 address, including addresses in routed networks.
+	ipv6 := ipFamilies[1]
+	l.add("output", "forged by a local user", ipv6.any(), oifname.match(is, c.Name), notOfRoot, saddr.local(isNot), counter, drop)
+	for _, f := range ipFamilies {
+		l.checkAddresses(c, f)
+		l.masquerade(c, f)
+	}
+	return l
+}
+
+// checkAddresses adds anti-spoofing rules for both sides of the interface, and exempts routed networks from connection tracking.
+func (l *ruleList) checkAddresses(c Config, f ipFamily) {
+	routed := c.Networks.Routed
+	fromTunnel, notFromTunnel, notFromHost := iifname.match(is, c.Name), iifname.match(isNot, c.Name), iifname.match(isNot, "lo")
+	inner := f.in(saddr, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled()))
+	var own []netip.Prefix
+	for _, p := range c.Addresses {
+		own = append(own, netip.PrefixFrom(p.Addr(), p.Addr().BitLen()))
+	}
+	l.add("prerouting", "sources of the host", fromTunnel, f.in(saddr, slices.Concat(c.Networks.Kept, c.Outside)), drop)
+	l.add("prerouting", "to routed networks", fromTunnel, f.in(daddr, routed), daddr.local(isNot), notrack)
+	l.add("prerouting", "from routed networks", f.in(saddr, routed), daddr.routedTo(c.Name), notrack)
+	l.add("prerouting", "own address as source", f.in(saddr, own), notFromTunnel, notFromHost, drop)
+	l.add("prerouting", "own address from outside", f.in(daddr, own), notFromTunnel, notFromHost, f.notIn(saddr, routed), jump("inner"))
+	// Match by route lookup, so that addresses routed outside the tunnel pass, and everything passes once the interface is gone.
+	l.add("prerouting", "device as source", inner, notFromTunnel, notFromHost, saddr.routedTo(c.Name), jump("spoofed"))
+
+	// A provider's routers may have addresses in 100.64.0.0/10, and path MTU discovery needs their errors.
+	l.add("spoofed", "errors of routers", f.icmpErrors, daddr.local(is), returnToCaller)
+	// WireGuard authenticates these datagrams, and the replies take the bypass.
+	l.add("spoofed", "routers of branches", f.in(saddr, c.Networks.tunnelled()), udpTo(c.Port), daddr.local(is), returnToCaller)
+	l.add("spoofed", "forged", f.any(), counter, drop)
+	l.add("inner", "not for neighbours", f.any(), counter, drop)
+}
+
+// otherExitRules returns the rules that accept packets with device addresses from other exits of a routed network. They apply on
+// interfaces with an address in such a network, to local and forwarded packets. They must precede tunnelRules.
+func otherExitRules(n Networks, h hostLinks) (l ruleList) {
+	routed := slices.Concat(n.Routed, n.RoutedByOthers)
+	var names []string
+	for name, addresses := range h.addresses {
+		if slices.ContainsFunc(addresses, func(a netip.Addr) bool { return withinAny(a, routed) }) {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	for _, f := range ipFamilies {
+		l.add("spoofed", "from another exit", iifname.in(names), f.in(daddr, routed), returnToCaller)
+	}
+	return l
+}
+
+// masquerade adds the source NAT rules for devices. NAT skips packets outside a tracked flow, so those packets are dropped.
+func (l *ruleList) masquerade(c Config, f ipFamily) {
+	var translated []netip.Prefix
+	for _, p := range slices.Concat(c.Masquerade, c.Networks.tunnelled()) {
+		translated = append(translated, subtract(p, c.Networks.NoNAT)...)
+	}
+	sources := f.in(saddr, translated)
+	fromTunnel, leaving := iifname.match(is, c.Name), oifname.match(isNot, c.Name)
+	// Such a FIN comes from a device that has migrated to this gateway. Without a reset it would retransmit for minutes.
+	l.add("forward", "FIN of an unknown flow", fromTunnel, leaving, ctInvalid, sources, tcpFin, rejectAsTCP)
+	l.add("forward", "no NAT possible", fromTunnel, leaving, ctNoFlow, sources, f.notIn(daddr, c.Networks.Routed), drop)
+	l.add("postrouting", "NAT", sources, f.notIn(saddr, c.Outside), leaving, masquerade)
+}
+
+// Flow limits. All flows share the host's conntrack table, and flows to the same server share 64,000 NAT ports.
+const (
+	maxKernelFlows = 8192               // per address: an eighth of the NAT ports
+	maxBranchFlows = 4 * maxKernelFlows // per branch and address family
+	maxSources     = 1 << 18            // addresses with active flows, per family
+)
+
+// flowLimits holds the maximum number of tracked flows per address, and per branch and address family.
+type flowLimits struct{ address, branch int }
+
+// flowLimitsFor returns the limits for a conntrack table of the given size. A device gets at most half of the table, counting
+// both address families.
+func flowLimitsFor(size int) flowLimits {
+	return flowLimits{min(maxKernelFlows, size/4), min(maxBranchFlows, size/4)}
+}
+
+func hostFlowLimits() flowLimits {
+	text, _ := readSysctl("net/netfilter/nf_conntrack_max") // missing until the conntrack module is loaded
+	if size, err := strconv.Atoi(text); err == nil && size > 0 {
+		return flowLimitsFor(size)
+	}
+	return flowLimits{maxKernelFlows, maxBranchFlows}
+}
+
+// DroppedFlows returns how many first packets from the named interface the flow limits have dropped since its nft table was last
+// written. It returns 0 if the table cannot be read.
+func DroppedFlows(name string) (packets uint64) {
+	s, err := openRuleset()
+	if err != nil {
+		return 0
+	}
+	defer s.close()
+	for _, r := range s.rules(&nftables.Table{Family: nftables.TableFamilyINet, Name: tableOf(name)}, "admit") {
+		for _, e := range r.Exprs {
+			if counter, ok := e.(*expr.Counter); ok {
+				packets += counter.Packets
+			}
+		}
+	}
+	return packets
+}
+
+// flowSet returns the set in which the kernel counts the flows of each address.
+func (f ipFamily) flowSet() setHead {
+	return setHead{name: "flows_" + f.name, keyType: f.addressType, flags: unix.NFT_SET_EVAL, size: maxSources}
+}
+
+// rateSet returns the set in which the kernel tracks each address's rate of new flows.
+func (f ipFamily) rateSet() setHead {
+	s := f.flowSet()
+	s.name, s.flags, s.timeout = "rate_"+f.name, s.flags|unix.NFT_SET_TIMEOUT, time.Minute
+	return s
+}
+
+// tooFast matches new flows above a rate of limit/4 per second, with a burst of limit. "ct count" walks the list of a source's
+// flows, so without this rate limit a source at its flow limit would delay the packets of all devices.
+func tooFast(limit int) term {
+	rate := max(min(limit, maxKernelFlows)/4, 1)
+	return newTerm(fmt.Sprintf("limit rate over %d/second burst %d packets", rate, limit),
+		&expr.Limit{Type: expr.LimitTypePkts, Over: true, Rate: uint64(rate), Unit: expr.LimitTimeSecond, Burst: uint32(limit)})
+}
+
+func flowsUpTo(limit int) term {
+	return newTerm(fmt.Sprintf("ct count %d", limit), &expr.Connlimit{Count: uint32(limit)})
+}
+
+func flowsOver(limit int) term {
+	return newTerm(fmt.Sprintf("ct count over %d", limit), &expr.Connlimit{Count: uint32(limit), Flags: expr.NFT_CONNLIMIT_F_INV})
+}
+
+// perSource applies limit to each source address, keeping the state in set s. If s has a timeout, each packet renews it.
+func (f ipFamily) perSource(s setHead, limit term) term {
+	verb, operation := "add", uint32(unix.NFT_DYNSET_OP_ADD)
+	if s.timeout > 0 {
+		verb, operation = "update", unix.NFT_DYNSET_OP_UPDATE
+	}
+	return term{
+		text: fmt.Sprintf("%s @%s { %s saddr %s }", verb, s.name, f.header, limit.text), family: f.number,
+		exprs: []expr.Any{f.loadAddress(saddr), &expr.Dynset{SrcRegKey: 1, SetName: s.name, Operation: operation, Exprs: limit.exprs}},
+	}
+}
+
+// flowRules returns the rules that drop the first packet of a flow from the tunnel that exceeds the limits. They match
+// unconfirmed flows, because "ct state new" would also match later packets of an admitted flow that has had no reply.
+func flowRules(c Config, limits flowLimits) (l ruleList) {
+	l.add("flows", "first packets", iifname.match(is, c.Name), ctUnconfirmed, jump("admit"))
+	for _, f := range ipFamilies {
+		for _, networks := range c.Networks.ByDevice {
+			l.add("admit", "rate of a branch", f.in(saddr, networks), tooFast(limits.branch), counter, drop)
+			l.add("admit", "limit of a branch", f.in(saddr, networks), flowsOver(limits.branch), counter, drop)
+		}
+		// Keep branches out of the per-address set: a branch could fill it, and then no other address could start a flow.
+		l.add("admit", "within the limit of a branch", f.in(saddr, slices.Concat(c.Networks.ByDevice...)), accept)
+		l.add("admit", "rate of an address", f.perSource(f.rateSet(), tooFast(limits.address)), counter, drop)
+		l.add("admit", "within the limit", f.perSource(f.flowSet(), flowsUpTo(limits.address)), accept)
+	}
+	l.add("admit", "limit of an address", counter, drop)
+	return l
+}
+
+// checkFlowRules returns an error if the kernel cannot count flows. It changes nothing.
+func (n *nat) checkFlowRules() error {
+	return n.replacement(flowRules(Config{Name: n.name}, flowLimits{1, 1})).check()
+}

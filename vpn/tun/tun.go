@@ -14,7 +14,10 @@ import (
 	"log/slog"
 	"net/netip"
 	"regexp"
+	"runtime"
 	"slices"
+
+	"golang.zx2c4.com/wireguard/tun"
 )
 
 // DefaultMTU leaves room for IPv6, UDP and WireGuard in packets of 1500 bytes.
@@ -168,3 +171,156 @@ func (c Config) withoutIPv6() Config {
 
 // validName is stricter than the kernel, because interface names also appear in nft rules and in /proc/sys paths.
 var validName = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9_.-]*(%d)?[A-Za-z0-9_.-]*$`)
+
+// Networks lists the prefixes that a Kernel handles besides the pools. Prefixes have no host bits.
+type Networks struct {
+	// Branches are the networks behind devices. Like the pools, they are routed to the interface and masqueraded.
+	Branches []netip.Prefix
+
+	// ByDevice groups Branches by device. Each group shares one flow limit.
+	ByDevice [][]netip.Prefix
+
+	// Kept are the parts of Branches that the host keeps reaching over its existing routes. Packets from the interface with such
+	// a source are dropped.
+	Kept []netip.Prefix
+
+	// Routed are destinations that see the devices' real addresses. Replies may return through another gateway, and conntrack
+	// treats one-sided connections as invalid, so these flows are untracked. This also exempts them from NAT.
+	Routed []netip.Prefix
+
+	// RoutedByOthers are the routed networks that only other gateways serve. If this host is in such a network, packets with
+	// device addresses may arrive from it.
+	RoutedByOthers []netip.Prefix
+
+	// NoNAT are sources that are never masqueraded. Unlike with Routed, their flows are tracked, so the host's own firewall and
+	// NAT apply as they would to a plain WireGuard server.
+	NoNAT []netip.Prefix
+}
+
+// Equal reports whether both have the same prefixes in the same order.
+func (n Networks) Equal(o Networks) bool {
+	return slices.Equal(n.Branches, o.Branches) && slices.Equal(n.Kept, o.Kept) && slices.Equal(n.Routed, o.Routed) &&
+		slices.Equal(n.RoutedByOthers, o.RoutedByOthers) && slices.Equal(n.NoNAT, o.NoNAT) &&
+		slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal)
+}
+
+// tunnelled returns Branches without Kept.
+func (n Networks) tunnelled() (all []netip.Prefix) {
+	for _, p := range n.Branches {
+		all = append(all, subtract(p, n.Kept)...)
+	}
+	return all
+}
+
+// ofFamily returns a new slice with the prefixes whose address satisfies a predicate, such as netip.Addr.Is4.
+func ofFamily(all []netip.Prefix, is func(netip.Addr) bool) []netip.Prefix {
+	return slices.DeleteFunc(slices.Clone(all), func(p netip.Prefix) bool { return !is(p.Addr()) })
+}
+
+// probedBranches limits how many branches per family the firewall check samples, because each one takes time.
+const probedBranches = 8
+
+// sources returns the source prefixes that the host's firewall must accept, in tracked flows and in the untracked flows of
+// routed networks.
+func (c Config) sources() (tracked, untracked []netip.Prefix) {
+	tracked = slices.Clone(c.Addresses)
+	for _, is := range []func(netip.Addr) bool{netip.Addr.Is4, netip.Addr.Is6} {
+		branches := ofFamily(c.Networks.Branches, is)
+		tracked = append(tracked, branches[:min(len(branches), probedBranches)]...)
+		if len(ofFamily(c.Networks.Routed, is)) > 0 {
+			untracked = append(untracked, ofFamily(tracked, is)...)
+		}
+	}
+	return tracked, untracked
+}
+
+// HostUse lists the IPv4 and IPv6 addresses that the host itself uses.
+type HostUse struct {
+	Local  []Use // its addresses, the networks on its links, its routers and name servers
+	Remote []Use // its other routes, except default routes
+	Peers  []Use // the hosts to which it has connections
+}
+
+// Link is the result of [LinkAround].
+type Link struct {
+	Name     string // interface name
+	ProxyARP bool   // the prefix is IPv4 and the interface has proxy ARP enabled
+}
+
+// Path is a route that device packets take through the host, with a destination to probe.
+type Path struct {
+	Kind      PathKind
+	From      netip.Addr // an unused pool address
+	To        netip.Addr
+	Interface string       // outgoing interface for To; "" if there is no route
+	Subnet    netip.Prefix // Interface's subnet that contains To; zero if To is not on-link
+	Own       netip.Addr   // for ToSubnet: the host's address in Subnet
+}
+
+// PathKind is the kind of a Path's destination.
+type PathKind uint8
+
+// The kinds of a Path.
+const (
+	ToInner     PathKind = iota // the gateway's own address in the tunnel
+	ToRouter                    // a next hop of the host
+	ToNeighbour                 // one of PathQuery.Neighbours
+	ToHost                      // one of PathQuery.Hosts
+	ToSubnet                    // an arbitrary on-link address, only for [Kernel.Explain]; never send to it
+)
+
+// PathQuery lists candidate addresses that may answer an echo request.
+type PathQuery struct {
+	Neighbours []netip.Addr          // used only if on-link
+	Hosts      []netip.Addr          // used whether on-link or not
+	Taken      func(netip.Addr) bool // reports whether an address is assigned to a device
+}
+
+// MultiQueue is a tun.Device with several parallel queues, which carry super-packets prefixed with vnet headers.
+type MultiQueue interface {
+	tun.Device
+	// Queues opens up to n queues and reports whether they accept UDP super-packets. It is called once. If it returns any
+	// queues, they replace Read and Write. Close closes them.
+	Queues(n int) (queues []Queue, udp bool)
+}
+
+// Queue is one queue of a MultiQueue.
+type Queue interface {
+	// ReadSuper reads a vnet header and a packet into b and returns their total length. If wait is false it returns 0 instead of
+	// blocking. Only one goroutine may call it. After Close it returns os.ErrClosed.
+	ReadSuper(b []byte, wait bool) (int, error)
+	// Writer returns a function that writes a vnet header and the pieces of a packet, for use by one goroutine.
+	Writer() func(header *[VnetSize]byte, pieces [][]byte) error
+}
+
+// MaxQueues returns the maximum number of queues per interface: one per processor, up to eight.
+func MaxQueues() int { return max(1, min(runtime.GOMAXPROCS(0), 8)) }
+
+// BatchWriter merges packets into super-packets and writes them to one queue. It is not safe for concurrent use.
+type BatchWriter struct {
+	coalescer
+	to     func(header *[VnetSize]byte, pieces [][]byte) error
+	header [VnetSize]byte
+}
+
+// NewBatchWriter returns a writer for q. udp says whether q accepts UDP super-packets.
+func NewBatchWriter(q Queue, udp bool) *BatchWriter {
+	return &BatchWriter{coalescer: coalescer{udp: udp}, to: q.Writer()}
+}
+
+// Write writes IP packets, each starting at offset in its buffer, and may modify their headers. It continues after errors and
+// returns the last one.
+func (w *BatchWriter) Write(packets [][]byte, offset int) (err error) {
+	for _, p := range packets {
+		w.add(p[offset:])
+	}
+	for i := range w.supers[:w.n] {
+		s := &w.supers[i]
+		s.finish().put(&w.header)
+		if e := w.to(&w.header, s.pieces); e != nil {
+			err = e
+		}
+	}
+	w.reset()
+	return err
+}

@@ -3,7 +3,9 @@ package tun
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -13,10 +15,12 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
 	"gvisor.dev/gvisor/pkg/buffer"
 	"gvisor.dev/gvisor/pkg/tcpip"
+	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 	"gvisor.dev/gvisor/pkg/tcpip/link/channel"
 	"gvisor.dev/gvisor/pkg/tcpip/network/ipv4"
@@ -25,6 +29,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/transport/icmp"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/udp"
+	"gvisor.dev/gvisor/pkg/waiter"
 )
 
 const (
@@ -326,3 +331,246 @@ func (u *Userspace) Events() <-chan tun.Event { return u.events }
 
 // BatchSize returns the maximum number of packets per Read.
 func (u *Userspace) BatchSize() int { return conn.IdealBatchSize }
+
+const (
+	spliceBuffer   = 16 << 10  // bytes, each direction
+	stackBuffer    = 256 << 10 // initial TCP buffer of the stack; bytes, each direction
+	minStackBuffer = 4 << 10
+	maxStackBuffer = 1 << 20
+)
+
+// handleSYN refuses a device's SYN with RST, or dials the destination and only then completes the handshake, so that the device
+// sees the same result as without a gateway. The stack calls it in a new goroutine.
+func (u *Userspace) handleSYN(r *tcp.ForwarderRequest) {
+	id := r.ID()
+	device := fromStack(id.RemoteAddress)
+	destination := netip.AddrPortFrom(fromStack(id.LocalAddress), id.LocalPort)
+	var release, endDial func()
+	if u.permits(protocolTCP, device, destination) {
+		release, endDial = u.reserve(device)
+	}
+	if release == nil {
+		u.refused.Add(1)
+		r.Complete(true)
+		return
+	}
+	defer u.wg.Done()
+	defer release()
+	c, err := u.connect(r, destination)
+	endDial()
+	if err != nil {
+		u.failed.Add(1)
+		u.log.Debug("connection not made", "device", device, "destination", destination, "error", err)
+		return
+	}
+	u.dialed.Add(1)
+	c.run(u.ctx, u.connIdle)
+}
+
+// connect dials the destination and then completes or refuses the device's handshake.
+func (u *Userspace) connect(r *tcp.ForwarderRequest, destination netip.AddrPort) (c proxiedConn, err error) {
+	ctx, cancel := context.WithTimeout(u.ctx, u.dialTimeout)
+	host, err := u.dial(ctx, "tcp", destination.String())
+	cancel()
+	if err != nil {
+		r.Complete(true)
+		return c, fmt.Errorf("dial: %w", err)
+	}
+	var queue waiter.Queue
+	endpoint, failure := r.CreateEndpoint(&queue)
+	r.Complete(failure != nil)
+	if failure != nil {
+		reset(host)
+		return c, fmt.Errorf("device went away: %s", failure)
+	}
+	return proxiedConn{device: gonet.NewTCPConn(&queue, endpoint), endpoint: endpoint, host: host}, nil
+}
+
+// reserve takes connection and dial quota and increments u.wg. It returns nil functions if a limit is reached.
+func (u *Userspace) reserve(device netip.Addr) (release, endDial func()) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.closed {
+		return nil, nil
+	}
+	if endDial = u.dials.Take(device); endDial == nil {
+		return nil, nil
+	}
+	if release = u.conns.Take(device); release == nil {
+		endDial()
+		return nil, nil
+	}
+	u.wg.Add(1)
+	return release, endDial
+}
+
+// proxiedConn pairs a device's TCP connection with the host connection that carries it to the destination.
+type proxiedConn struct {
+	device   *gonet.TCPConn
+	endpoint tcpip.Endpoint // underlies device
+	host     net.Conn
+}
+
+// run copies in both directions until both reach EOF, either fails, the idle timeout expires, or ctx is done. EOF is passed on
+// as FIN, and everything else as RST.
+func (c proxiedConn) run(ctx context.Context, idle time.Duration) {
+	defer c.device.Close()
+	defer c.host.Close()
+	defer context.AfterFunc(ctx, c.abort)()
+	timer := time.AfterFunc(idle, c.abort)
+	defer timer.Stop()
+
+	var g errgroup.Group
+	alive := func() { timer.Reset(idle) }
+	g.Go(func() error { return c.send(c.host, c.device, alive) })
+	g.Go(func() error { return c.send(c.device, c.host, alive) })
+	_ = g.Wait() // send handles the errors
+}
+
+// send copies one direction.
+func (c proxiedConn) send(dst, src net.Conn, alive func()) error {
+	err := copyData(dst, src, alive)
+	if err == nil {
+		err = closeWrite(dst)
+	}
+	if err != nil {
+		c.abort()
+	}
+	return err
+}
+
+// copyData copies from src until EOF. It calls alive after each read that returns data.
+func copyData(dst io.Writer, src io.Reader, alive func()) error {
+	buf := make([]byte, spliceBuffer)
+	for {
+		n, err := src.Read(buf)
+		if n > 0 {
+			alive()
+			if _, err := dst.Write(buf[:n]); err != nil {
+				return err
+			}
+		}
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// abort closes both connections with RST.
+func (c proxiedConn) abort() {
+	c.endpoint.Abort()
+	reset(c.host)
+}
+
+// reset closes a host's connection, with RST if possible.
+func reset(host net.Conn) {
+	if l, ok := host.(interface{ SetLinger(sec int) error }); ok {
+		_ = l.SetLinger(0) // fails if it is closed already
+	}
+	host.Close()
+}
+
+// closeWrite half-closes dst, or closes it fully if it does not support that.
+func closeWrite(dst net.Conn) error {
+	if c, ok := dst.(interface{ CloseWrite() error }); ok {
+		return c.CloseWrite()
+	}
+	return dst.Close()
+}
+
+func fromStack(a tcpip.Address) netip.Addr {
+	addr, _ := netip.AddrFromSlice(a.AsSlice())
+	return addr
+}
+
+func toStack(a netip.Addr) tcpip.Address { return tcpip.AddrFromSlice(a.AsSlice()) }
+
+// nat64 is the well-known NAT64 prefix (RFC 6052 §2.1).
+var nat64 = netip.MustParsePrefix("64:ff9b::/96")
+
+// permits reports whether a packet may leave through the host. The gateway's filter has already accepted it. permits checks
+// again for link-local destinations, where a mistake would expose the host's credentials, and for the IPv4 address inside a
+// NAT64 destination.
+func (u *Userspace) permits(protocol uint8, src netip.Addr, dst netip.AddrPort) bool {
+	if !answerable(src) || !forwardable(dst.Addr(), *u.own.Load()) {
+		return false
+	}
+	if nat64.Contains(dst.Addr()) {
+		dst = netip.AddrPortFrom(embedded(dst.Addr()), dst.Port())
+	} else if !dst.Addr().IsLinkLocalUnicast() {
+		return true
+	}
+	if u.guards == nil {
+		return !dst.Addr().IsLinkLocalUnicast()
+	}
+	return !u.guards(protocol, src, dst)
+}
+
+// forwardable reports whether any access rule could let devices reach dst through the host. It is false for loopback in any
+// notation, multicast and broadcast, the gateway's tunnel addresses, and link-local IPv6.
+func forwardable(dst netip.Addr, own []netip.Addr) bool {
+	switch {
+	case !dst.IsValid(), !answerable(dst), slices.Contains(own, dst):
+		return false
+	case dst.Is4():
+		return dst.As4()[0] != 0 // RFC 1122 §3.2.1.3
+	case nat64.Contains(dst):
+		ipv4 := embedded(dst)
+		return forwardable(ipv4, own) && !ipv4.IsPrivate() && !ipv4.IsLinkLocalUnicast() // RFC 6052 §3.1
+	}
+	b := dst.As16()
+	return !dst.Is4In6() && !dst.IsLinkLocalUnicast() && [12]byte(b[:12]) != [12]byte{} // ::/96, RFC 4291 §2.5.5.1
+}
+
+func embedded(a netip.Addr) netip.Addr { return netip.AddrFrom4([4]byte(a.AsSlice()[12:])) }
+
+// Refuses reports whether a valid IPv6 packet is a TCP SYN or ICMPv6 message to an address without a route. UDP skips this
+// lookup: the stack sends the same ICMP error when the socket finds no route.
+func (u *Userspace) Refuses(packet []byte) bool {
+	ip, segment := header.IPv6(packet), header.TCP(packet[header.IPv6MinimumSize:])
+	syn := ip.TransportProtocol() == header.TCPProtocolNumber && len(segment) >= header.TCPMinimumSize &&
+		segment.Flags().Contains(header.TCPFlagSyn)
+	if u.routed == nil || !syn && ip.TransportProtocol() != header.ICMPv6ProtocolNumber {
+		return false
+	}
+	dst := fromStack(ip.DestinationAddress())
+	return forwardable(dst, *u.own.Load()) && !u.routes.lookup(dst, u.routed)
+}
+
+const (
+	routeCacheTime = time.Second
+	routeCacheSize = 4096 // destinations
+)
+
+// routeCache caches the results of UserspaceConfig.Routed, because each call may open a socket.
+type routeCache struct {
+	mu      sync.Mutex
+	expires time.Time // for all entries
+	answers map[netip.Addr]bool
+}
+
+func (c *routeCache) lookup(dst netip.Addr, routed func(netip.Addr) bool) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if now := time.Now(); !now.Before(c.expires) || len(c.answers) >= routeCacheSize {
+		c.expires, c.answers = now.Add(routeCacheTime), map[netip.Addr]bool{}
+	}
+	answer, ok := c.answers[dst]
+	if !ok {
+		answer = routed(dst)
+		c.answers[dst] = answer
+	}
+	return answer
+}
+
+// HostRoutes reports whether this host has a route and a source address for a destination. It sends nothing.
+func HostRoutes(dst netip.Addr) bool {
+	c, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(dst, 9)))
+	if err == nil {
+		c.Close()
+	}
+	return err == nil
+}

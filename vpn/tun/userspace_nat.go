@@ -1,10 +1,22 @@
 package tun
 
 import (
+	"context"
 	"errors"
+	"fmt"
+	"net"
 	"net/netip"
+	"slices"
 	"sync"
+	"syscall"
 	"time"
+
+	"gvisor.dev/gvisor/pkg/buffer"
+	"gvisor.dev/gvisor/pkg/tcpip"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+	"gvisor.dev/gvisor/pkg/tcpip/header/parse"
+	"gvisor.dev/gvisor/pkg/tcpip/stack"
+	"gvisor.dev/gvisor/pkg/tcpip/transport/icmp"
 )
 
 // Idle timeouts of flows, counted from the last packet in either direction.
@@ -249,4 +261,262 @@ func (n *translator) close() {
 		s.close()
 	}
 	n.wg.Wait()
+}
+
+// EchoHint says what to do about an error of [CheckEcho].
+const EchoHint = "on Linux run `sysctl -w net.ipv4.ping_group_range='0 2147483647'`; for a container use " +
+	"`--sysctl net.ipv4.ping_group_range='0 65535'`; elsewhere run the gateway as root"
+
+var errNoEcho = errors.New("this user may not send echo requests")
+
+// CheckEcho returns why this process cannot send echo requests, or nil.
+func CheckEcho() error {
+	s, err := openEcho(netip.AddrPortFrom(netip.IPv4Unspecified(), 0))
+	if err == nil {
+		s.close()
+	}
+	return err
+}
+
+// handleUDP handles a reassembled UDP datagram from a device. If it returns false, the stack replies "port unreachable".
+func (u *Userspace) handleUDP(id stack.TransportEndpointID, p *stack.PacketBuffer) bool {
+	device := netip.AddrPortFrom(fromStack(id.RemoteAddress), id.RemotePort)
+	peer := netip.AddrPortFrom(fromStack(id.LocalAddress), id.LocalPort)
+	if peer.Port() == 0 || !u.permits(protocolUDP, device.Addr(), peer) {
+		u.refused.Add(1)
+		return false
+	}
+	view := stack.PayloadSince(p.TransportHeader())
+	defer view.Release()
+	message := view.AsSlice()
+	length := int(header.UDP(message).Length())
+	if length < udpHeader || length > len(message) {
+		return true
+	}
+	unchecked := device.Addr().Is4() && header.UDP(message).Checksum() == 0
+	if unchecked || messageSum(device.Addr(), peer.Addr(), protocolUDP, message[:length]) == 0xffff {
+		u.forward(u.udp, device, peer, message[udpHeader:length], p)
+	}
+	return true
+}
+
+// handleEcho handles a reassembled ICMP message from a device. The stack itself answers echo requests to the gateway's
+// addresses.
+func (u *Userspace) handleEcho(id stack.TransportEndpointID, p *stack.PacketBuffer) bool {
+	src, peer := fromStack(id.RemoteAddress), netip.AddrPortFrom(fromStack(id.LocalAddress), 0)
+	view := stack.PayloadSince(p.TransportHeader())
+	defer view.Release()
+	message := view.AsSlice()
+	if len(message) >= icmpHeader && message[0] == echoRequestOf(src) && message[1] == 0 &&
+		messageSum(src, peer.Addr(), icmpOf(src), message) == 0xffff && u.permits(protocolICMP, src, peer) {
+		u.forward(u.echo, netip.AddrPortFrom(src, be.Uint16(message[echoID:])), peer, message, p)
+	}
+	return true
+}
+
+// forward sends data to peer and decrements the TTL, like a router.
+func (u *Userspace) forward(n *translator, device, peer netip.AddrPort, data []byte, p *stack.PacketBuffer) {
+	ttl := p.NetworkHeader().Slice()[byFamily(device.Addr(), 8, 7)]
+	if ttl <= 1 {
+		own := *u.own.Load()
+		if i := slices.IndexFunc(own, func(a netip.Addr) bool { return a.Is4() == device.Addr().Is4() }); i >= 0 {
+			n.report(device, peer, data, timeExceeded(own[i]))
+		}
+		return
+	}
+	switch err := n.forward(device, peer, data, ttl-1); {
+	case err == nil:
+	case err == errQuota:
+		u.refused.Add(1)
+	case errors.Is(err, errNoEcho):
+		u.warnOfEcho.Do(func() { u.log.Warn("cannot forward pings from devices", "err", err, "hint", EchoHint) })
+	default:
+		u.failed.Add(1)
+		u.log.Debug("datagram not sent", "device", device, "destination", peer, "error", err)
+	}
+}
+
+// toDevice sends a copy of message to a device in an IP packet, fragmenting it if necessary.
+func (u *Userspace) toDevice(src, dst netip.Addr, protocol uint8, message []byte) {
+	network := byFamily(dst, header.IPv4ProtocolNumber, header.IPv6ProtocolNumber)
+	r, err := u.stack.FindRoute(userspaceNIC, toStack(src), toStack(dst), network, false)
+	if err != nil {
+		return
+	}
+	defer r.Release()
+	p := stack.NewPacketBuffer(stack.PacketBufferOptions{
+		ReserveHeaderBytes: int(r.MaxHeaderLength()), Payload: buffer.MakeWithData(message),
+	})
+	defer p.DecRef()
+	// The packet is dropped if the queue is full.
+	_ = r.WritePacket(stack.NetworkHeaderParams{Protocol: tcpip.TransportProtocolNumber(protocol), TTL: r.DefaultTTL()}, p)
+}
+
+// The stack answers IPv6 echo requests to every address itself, and has no hook after reassembly. So echo requests to other
+// hosts are relabelled with an unassigned protocol number, which handleEcho handles.
+const (
+	protocolEcho6      = 252
+	protocolExperiment = 253 // the stack treats it as an extension header
+)
+
+type echo6Protocol struct{ stack.TransportProtocol }
+
+func newEcho6Protocol(s *stack.Stack) stack.TransportProtocol {
+	return echo6Protocol{icmp.NewProtocol6(s)}
+}
+
+func (echo6Protocol) Number() tcpip.TransportProtocolNumber { return protocolEcho6 }
+func (echo6Protocol) Parse(p *stack.PacketBuffer) bool      { return parse.ICMPv6(p) }
+
+// relabelEcho6 sets the protocol of an IPv6 echo request, or of its first fragment, to protocolEcho6. It returns false if the
+// packet could hide an echo request: if its headers are truncated (RFC 7112), or it uses protocolEcho6 or protocolExperiment.
+func relabelEcho6(packet []byte) bool {
+	for next, at := 6, ipv6Header; ; {
+		switch protocol := packet[next]; {
+		case protocol == protocolExperiment || protocol == protocolEcho6:
+			return false
+		case protocol != protocolICMPv6 && !isExtension(protocol) || protocol == 51: // the stack stops parsing at an authentication header
+			return true
+		case at+8 > len(packet):
+			return false
+		case protocol == protocolICMPv6:
+			if header.ICMPv6Type(packet[at]) == header.ICMPv6EchoRequest {
+				packet[next] = protocolEcho6
+			}
+			return true
+		case protocol != 44:
+			next, at = at, at+(int(packet[at+1])+1)*8
+		case be.Uint16(packet[at+2:])&^7 != 0: // a later fragment; the first names the protocol (RFC 8200 §4.5)
+			return true
+		default:
+			next, at = at, at+8
+		}
+	}
+}
+
+const (
+	socketBuffer = 256 << 10             // bytes; the macOS default rejects datagrams above 9 KB
+	longestSend  = 20 * time.Millisecond // write timeout; only on Windows can a send block
+)
+
+// datagrams pools buffers of the maximum datagram size. A socket takes a buffer only when it is readable.
+var datagrams = sync.Pool{New: func() any { return new([1 << 16]byte) }}
+
+// portableSocket is the UDP socket for systems other than Linux, which report ICMP errors only to connected sockets. It stays
+// connected while it has a single peer, which is the common case. For a second peer it is reopened unconnected on the same port.
+type portableSocket struct {
+	mu     sync.Mutex // guards the fields below
+	conn   *net.UDPConn
+	only   netip.AddrPort // the peer of conn; zero: it is not connected
+	closed bool
+}
+
+func controlUDP(_, _ string, c syscall.RawConn) error {
+	var err error
+	failed := c.Control(func(fd uintptr) { err = forbidBroadcast(fd) })
+	return errors.Join(failed, err)
+}
+
+func openPortable(first netip.AddrPort) (socket, error) {
+	c, err := (&net.Dialer{Control: controlUDP}).Dial("udp", first.String())
+	if err != nil {
+		return nil, routeError(err)
+	}
+	s := &portableSocket{only: first}
+	s.use(c.(*net.UDPConn))
+	reportRefusals(s.conn)
+	return s, nil
+}
+
+func (s *portableSocket) use(c *net.UDPConn) {
+	_, _ = c.SetReadBuffer(socketBuffer), c.SetWriteBuffer(socketBuffer) // best effort
+	s.conn = c
+}
+
+func (s *portableSocket) send(data []byte, to netip.AddrPort, _ uint8) (err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.closed {
+		return net.ErrClosed
+	}
+	if s.only.IsValid() && to != s.only {
+		if err := s.disconnect(); err != nil {
+			return err
+		}
+	}
+	_ = s.conn.SetWriteDeadline(time.Now().Add(longestSend)) // if the socket is closed, the write fails too
+	if !s.only.IsValid() {
+		_, err = s.conn.WriteToUDPAddrPort(data, to)
+	} else if _, err = s.conn.Write(data); isRefusal(err) { // the error belongs to an earlier datagram
+		_, err = s.conn.Write(data)
+	}
+	return routeError(err)
+}
+
+// disconnect reopens the socket unconnected on the same port. On failure the socket is closed. s.mu must be held.
+func (s *portableSocket) disconnect() error {
+	network, port := byFamily(s.only.Addr(), "udp4", "udp6"), s.conn.LocalAddr().(*net.UDPAddr).Port
+	s.conn.Close()
+	c, err := (&net.ListenConfig{Control: controlUDP}).ListenPacket(context.Background(), network, fmt.Sprintf(":%d", port))
+	if err != nil {
+		s.closed = true
+		return err
+	}
+	s.only = netip.AddrPort{}
+	s.use(c.(*net.UDPConn))
+	return nil
+}
+
+func (s *portableSocket) receive(deliver func(inboundMessage)) {
+	for {
+		s.mu.Lock()
+		c, only, closed := s.conn, s.only, s.closed
+		s.mu.Unlock()
+		if closed {
+			return
+		}
+		switch err := readDatagram(c, deliver); {
+		case err == nil || errors.Is(err, net.ErrClosed):
+		case isRefusal(err):
+			deliver(inboundMessage{peer: only, icmpError: portUnreachable(only.Addr())})
+		case routeError(err) == errNoRoute:
+			deliver(inboundMessage{peer: only, icmpError: hostUnreachable(only.Addr())})
+		case !errors.Is(err, syscall.EMSGSIZE): // EMSGSIZE only signals a new path MTU
+			return
+		}
+	}
+}
+
+func readDatagram(c *net.UDPConn, deliver func(inboundMessage)) error {
+	raw, err := c.SyscallConn()
+	if err != nil {
+		return err
+	}
+	if err := awaitDatagram(raw); err != nil {
+		return err
+	}
+	b := datagrams.Get().(*[1 << 16]byte)
+	defer datagrams.Put(b)
+	n, from, err := c.ReadFromUDPAddrPort(b[:])
+	if err == nil {
+		deliver(inboundMessage{peer: from, data: b[:n]})
+	}
+	return err
+}
+
+func (s *portableSocket) close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.closed = true
+	s.conn.Close()
+}
+
+// routeError maps the system's "no route" errors to errNoRoute and returns other errors unchanged.
+func routeError(err error) error {
+	for _, known := range noRouteErrors {
+		if errors.Is(err, known) {
+			return errNoRoute
+		}
+	}
+	return err
 }

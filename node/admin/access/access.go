@@ -3,6 +3,7 @@
 package access
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -178,4 +179,183 @@ func find(all []cluster.Grant, ref, what, lists string) (cluster.Grant, error) {
 		return named[0], nil
 	}
 	return cluster.Grant{}, api.Errorf(api.Ambiguous, "use its id; "+lists+" shows it", "%q matches %d %ss", ref, len(named), what)
+}
+
+const (
+	logInAgain = "log in again"
+	makeToken  = "`gatemesh api-token create` creates a new one"
+)
+
+var (
+	errNoLogin = api.Errorf(api.Unauthenticated, "log in, or send an API token", "you are not logged in")
+	errEnded   = api.Errorf(api.Unauthenticated, logInAgain, "your login has ended")
+)
+
+// Authenticate implements [api.Authenticator].
+func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, error) {
+	if m.store.Outdated() {
+		return api.Caller{}, api.Errorf(api.Unavailable, "use another gateway, and free space at this one",
+			"this gateway's disk is full, and it cannot learn whether your login or API token was revoked")
+	}
+	id := cluster.GrantIDOf(token)
+	if strings.HasPrefix(token, apiTokenPrefix) {
+		return m.tokenHolder(id)
+	}
+	if !strings.HasPrefix(token, loginPrefix) {
+		return api.Caller{}, errNoLogin
+	}
+	if c, ok := m.setupCaller(id); ok {
+		return c, nil
+	}
+	g, err := m.store.Grant(cluster.GrantLogin, id)
+	if err != nil {
+		return api.Caller{}, orEnded(err)
+	}
+	c, err := m.callerOf(g)
+	if err != nil {
+		return api.Caller{}, err
+	}
+	if m.contacts.unreachableAfter(g.Created, m.cfg.Now()) {
+		return api.Caller{}, api.Errorf(api.Unauthenticated, logInAgain,
+			"another gateway has been unreachable for 10 minutes, so this gateway cannot know whether your login was revoked there")
+	}
+	return c, nil
+}
+
+// callerOf returns the caller that a login belongs to, or an *api.Error that says why the login is no longer valid.
+func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
+	c := api.Caller{
+		ID: cluster.PersonID(g.Method, g.Person), Name: g.Name, Role: g.Role, Method: g.Method, Login: g.ID.String(), Expires: g.Expires,
+	}
+	switch {
+	case m.expired(g):
+		return c, api.Errorf(api.Unauthenticated, logInAgain, "your login has expired")
+	case g.Void:
+		return c, api.Errorf(api.Unauthenticated, logInAgain, "all logins have ended, because a gateway was evicted")
+	case g.Method == api.ByPassword:
+		u, err := m.store.User(g.Name)
+		if err != nil || u.Seal != g.Seal || u.Suspended || u.Disabled {
+			return c, orEnded(err)
+		}
+		required, err := m.store.RequiresTOTP(u.Role)
+		if err != nil {
+			return c, err
+		}
+		c.Role, c.TOTP, c.TOTPMissing, c.RecoveryCodes = u.Role, u.TOTP != "", required && u.TOTP == "", u.RecoveryCodes
+	case g.Method == api.ByLDAP || g.Method == api.ByOIDC:
+		c.Role = m.directoryRole(m.usableDirectory(), g)
+	case g.Method == api.ByInvitation:
+		id, _ := cluster.ParseGrantID(g.Person)
+		i, err := m.store.Grant(cluster.GrantInvitation, id)
+		if err != nil || i.SpentBy != c.Login || i.Void {
+			return c, orEnded(err)
+		}
+	}
+	if checkRole(c.Role, api.Roles) != nil { // the role may be from a newer version
+		return c, errEnded
+	}
+	return c, nil
+}
+
+// orEnded returns err if it is a store failure, and errEnded if it is nil or ErrNotFound.
+func orEnded(err error) error {
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+		return err
+	}
+	return errEnded
+}
+
+// tokenHolder authenticates an API token. Unlike a login, the token stays valid while another gateway is unreachable, because a
+// program cannot log in again.
+func (m *Manager) tokenHolder(id cluster.GrantID) (api.Caller, error) {
+	g, err := m.store.Grant(cluster.GrantAPIToken, id)
+	switch {
+	case errors.Is(err, cluster.ErrNotFound):
+		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token is unknown, or was revoked")
+	case err != nil:
+		return api.Caller{}, err
+	case g.Void:
+		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because a gateway was evicted")
+	case m.expired(g):
+		return api.Caller{}, api.Errorf(api.Unauthenticated, makeToken, "the API token has expired")
+	}
+	role, err := m.tokenRole(g)
+	if err != nil {
+		return api.Caller{}, err
+	}
+	return api.Caller{ID: id.String(), Name: g.Name, Role: role, Method: api.ByAPIToken, Login: id.String(), Expires: g.Expires}, nil
+}
+
+// contactLimit is how long a gateway keeps accepting logins that an unreachable member may have revoked. Logins created after
+// contact was lost stay valid: that member either does not know them, or replicates through a third gateway.
+const contactLimit = 10 * time.Minute
+
+// contacts tracks which members are unreachable from this gateway.
+type contacts struct {
+	mu      sync.Mutex // guards the fields below
+	heard   map[cluster.GatewayID]bool
+	unheard map[cluster.GatewayID]time.Time // when contact was lost; has all other members, even reachable ones
+}
+
+// OnContact is called when this gateway has caught up with gateway n (heard is true), and when n becomes unreachable.
+func (m *Manager) OnContact(n cluster.GatewayID, heard bool) {
+	c := &m.contacts
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if _, member := c.unheard[n]; member && c.heard[n] {
+		c.unheard[n] = m.cfg.Now()
+	}
+	c.heard[n] = heard
+}
+
+// followMembers updates the member list. A new member counts as unreachable from now on; former members are dropped.
+func (m *Manager) followMembers() {
+	all, err := m.store.Admissions()
+	if err != nil {
+		m.cfg.Log.Error("read admissions", "err", err)
+		return
+	}
+	c := &m.contacts
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	unheard := map[cluster.GatewayID]time.Time{}
+	for _, a := range all {
+		n := cluster.NodeOf(a.Key)
+		if since, known := c.unheard[n]; known {
+			unheard[n] = since
+		} else if n != m.cfg.Self {
+			unheard[n] = m.cfg.Now()
+		}
+	}
+	c.unheard = unheard
+}
+
+// unreachableAfter reports whether a member became unreachable after a login was created, and at least contactLimit ago.
+func (c *contacts) unreachableAfter(made, now time.Time) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for n, since := range c.unheard {
+		if !c.heard[n] && made.Before(since) && now.Sub(since) >= contactLimit {
+			return true
+		}
+	}
+	return false
+}
+
+// reachesMajority reports whether self and its reachable members are more than half of the cluster. On a tie, the half with the
+// lowest ID counts as the majority, so at most one side of a partition has it.
+func (c *contacts) reachesMajority(self cluster.GatewayID) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	heard, lowest := 1, self
+	for n := range c.unheard {
+		if c.heard[n] {
+			heard++
+		}
+		if bytes.Compare(n[:], lowest[:]) < 0 {
+			lowest = n
+		}
+	}
+	all := len(c.unheard) + 1
+	return 2*heard > all || 2*heard == all && (lowest == self || c.heard[lowest])
 }

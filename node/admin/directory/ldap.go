@@ -4,13 +4,22 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"crypto/tls"
+	"encoding/hex"
 	"errors"
 	"fmt"
+	"io"
+	"maps"
+	"net"
+	"net/url"
 	"regexp"
+	"slices"
+	"strconv"
 	"strings"
 	"time"
 	"unicode"
 
+	ber "github.com/go-asn1-ber/asn1-ber"
 	"github.com/go-ldap/ldap/v3"
 
 	"gatemesh/node/api"
@@ -214,4 +223,346 @@ func bindError(controls []ldap.Control, err error) error {
 		return fmt.Errorf("%w: the account is locked", ErrWrongPassword)
 	}
 	return fmt.Errorf("%w: %s", ErrWrongPassword, printable(err.Error(), maxText))
+}
+
+const ldapServer = "the LDAP server"
+
+// dial returns a TLS connection. It is closed when ctx is done, which also aborts pending requests.
+func (l LDAP) dial(ctx context.Context) (*ldap.Conn, error) {
+	u, err := url.Parse(l.URL)
+	if err != nil {
+		return nil, err
+	}
+	port := "636"
+	if u.Scheme == "ldap" {
+		port = "389"
+	}
+	raw, err := l.Dialer.DialContext(ctx, "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), port)))
+	if err != nil {
+		return nil, err
+	}
+	context.AfterFunc(ctx, func() { raw.Close() })
+	limited := limitedConn{raw, io.LimitReader(raw, maxAnswer)}
+	if u.Scheme == "ldap" {
+		if err := startTLS(limited); err != nil {
+			return nil, err
+		}
+	}
+	config := trust(l.CA)
+	config.ServerName = u.Hostname()
+	secure := tls.Client(limited, config)
+	if err := secure.Handshake(); err != nil {
+		return nil, err
+	}
+	c := ldap.NewConn(secure, true)
+	c.Start()
+	return c, nil
+}
+
+type limitedConn struct {
+	net.Conn
+	r io.Reader
+}
+
+func (c limitedConn) Read(b []byte) (int, error) { return c.r.Read(b) }
+
+// startTLSRequest is message 1 with the extended request of RFC 4511, section 4.14.1.
+const startTLSRequest = "\x30\x1d\x02\x01\x01\x77\x18\x80\x161.3.6.1.4.1.1466.20037"
+
+// startTLS sends the StartTLS request. go-ldap's method would also run the handshake, and reduce certificate errors to text.
+func startTLS(c io.ReadWriter) error {
+	if _, err := io.WriteString(c, startTLSRequest); err != nil {
+		return err
+	}
+	answer, err := ber.ReadPacket(io.LimitReader(c, 4<<10))
+	if err != nil {
+		return err
+	}
+	if err := ldap.GetLDAPError(answer); err != nil {
+		return &Fault{
+			ldapServer + " offers no encryption", printable(err.Error(), maxText),
+			"give it a certificate, or use ldaps://; no password is sent without TLS",
+		}
+	}
+	return nil
+}
+
+// connect returns a connection that is bound as the service account.
+func (l LDAP) connect(ctx context.Context) (*ldap.Conn, error) {
+	c, err := l.dial(ctx)
+	if err != nil {
+		return nil, err
+	}
+	err = c.Bind(l.BindDN, l.BindPassword)
+	if ldap.IsErrorAnyOf(err, ldap.LDAPResultInvalidCredentials, ldap.LDAPResultInvalidDNSyntax) {
+		err = &Fault{
+			ldapServer + " refuses the gateway's own account", printable(err.Error(), maxText),
+			"check bind DN and bind password, and that the account is enabled",
+		}
+	}
+	return c, err
+}
+
+// ldapFault converts err to a Fault. If ctx is done, it reports ctx's error, not the resulting error of the closed connection.
+func ldapFault(ctx context.Context, err error) *Fault {
+	return explain(ldapServer, cmp.Or(ctx.Err(), err))
+}
+
+// errSeveral means that more than one entry matches.
+var errSeveral = errors.New("several entries match")
+
+// searchOne returns the single matching entry, or nil if none matches. The size limit is enforced in the client, as Samba
+// ignores it.
+func searchOne(c *ldap.Conn, base string, scope int, filter string, attributes ...string) (*ldap.Entry, error) {
+	found, err := c.Search(&ldap.SearchRequest{
+		BaseDN: base, Scope: scope, Filter: filter, Attributes: attributes, SizeLimit: 1, EnforceSizeLimit: true,
+	})
+	switch {
+	case exceedsSizeLimit(err):
+		return nil, errSeveral
+	case err != nil || len(found.Entries) == 0:
+		return nil, err
+	}
+	return found.Entries[0], nil
+}
+
+// exceedsSizeLimit reports whether the server or go-ldap has stopped a search at its size limit.
+func exceedsSizeLimit(err error) bool {
+	return errors.Is(err, ldap.ErrSizeLimitExceeded) || ldap.IsErrorWithCode(err, ldap.LDAPResultSizeLimitExceeded)
+}
+
+// read returns the entry with the given DN, or nil if this server has none.
+func read(c *ldap.Conn, dn string, attributes ...string) (*ldap.Entry, error) {
+	e, err := searchOne(c, dn, ldap.ScopeBaseObject, "(objectClass=*)", attributes...)
+	if ldap.IsErrorAnyOf(err, ldap.LDAPResultNoSuchObject, ldap.LDAPResultReferral, ldap.LDAPResultInvalidDNSyntax) {
+		return nil, nil
+	}
+	return e, err
+}
+
+// entry is the LDAP entry of a person.
+type entry struct{ *ldap.Entry }
+
+// personAttributes are the attributes requested in a search for a person.
+var personAttributes = []string{
+	"objectGUID", "nsUniqueId", "entryUUID", "sAMAccountName", "uid", "cn", "memberOf",
+	"userAccountControl", "accountExpires", "pwdAccountLockedTime", "pwdEndTime", "nsAccountLock",
+}
+
+var errNoHandle = &Fault{
+	ldapServer + " provides no unique ID for people", "an entry has none of objectGUID, entryUUID and nsUniqueId",
+	"let the bind account read one of them",
+}
+
+// find returns the single person that matches filter, or nil if none does.
+func (l LDAP) find(c *ldap.Conn, filter string) (*entry, error) {
+	found, err := searchOne(c, l.BaseDN, ldap.ScopeWholeSubtree, filter, personAttributes...)
+	if found == nil {
+		return nil, err
+	}
+	e := &entry{found}
+	if h := e.handle(); h == "" || len(h) > maxName {
+		return nil, errNoHandle
+	}
+	return e, nil
+}
+
+func (e *entry) get(attribute string) string { return e.GetEqualFoldAttributeValue(attribute) }
+
+// Prefixes of Person.Handle for Active Directory and 389 Directory Server.
+const guidPrefix, nsPrefix = "guid:", "ns:"
+
+// handle returns the entry's stable ID. It prefers nsUniqueId to entryUUID, which 389 Directory Server may add later or hide
+// from readers.
+func (e *entry) handle() string {
+	if guid := e.GetEqualFoldRawAttributeValue("objectGUID"); len(guid) > 0 {
+		return guidPrefix + hex.EncodeToString(guid)
+	}
+	if id := e.get("nsUniqueId"); id != "" {
+		return nsPrefix + id
+	}
+	return e.get("entryUUID")
+}
+
+func handleFilter(handle string) string {
+	if digits, ok := strings.CutPrefix(handle, guidPrefix); ok {
+		guid, _ := hex.DecodeString(digits) // a malformed GUID matches nobody
+		return "(objectGUID=" + ldap.EscapeFilter(string(guid)) + ")"
+	}
+	if id, ok := strings.CutPrefix(handle, nsPrefix); ok {
+		return "(nsUniqueId=" + ldap.EscapeFilter(id) + ")"
+	}
+	return "(entryUUID=" + ldap.EscapeFilter(handle) + ")"
+}
+
+func (e *entry) id() string { return digest(api.ByLDAP, e.handle()) }
+
+// disabled reports whether the account is disabled or has expired. A lockout after wrong passwords does not count, since anybody
+// can cause one.
+func (e *entry) disabled(now time.Time) bool {
+	const (
+		accountDisable = 2           // bit of userAccountControl
+		unixEpoch      = 11644473600 // seconds from 1601 to 1970; accountExpires counts 100 ns since 1601, and 0 means never
+	)
+	flags, _ := strconv.ParseInt(e.get("userAccountControl"), 10, 64)
+	expires, _ := strconv.ParseInt(e.get("accountExpires"), 10, 64)
+	end, err := time.Parse("20060102150405Z0700", e.get("pwdEndTime"))
+	return flags&accountDisable != 0 || expires > 0 && expires/1e7-unixEpoch <= now.Unix() || // Active Directory
+		e.get("pwdAccountLockedTime") == "000001010000Z" || err == nil && !end.After(now) || // OpenLDAP
+		strings.EqualFold(e.get("nsAccountLock"), "true") // 389 Directory Server, FreeIPA
+}
+
+// person converts an entry to a Person. Groups are read from the person's entry, because a group's member list may still contain
+// the DN of a deleted person, and that DN can be reused.
+func (l LDAP) person(c *ldap.Conn, e *entry) (Person, error) {
+	p := Person{ID: e.id(), Name: firstName(e.get("sAMAccountName"), e.get("uid"), e.get("cn"), e.DN), Handle: e.handle()}
+	sids, err := securityGroups(c, e)
+	if err != nil {
+		return Person{}, err
+	}
+	direct := e.GetEqualFoldAttributeValues("memberOf")
+	for _, group := range slices.Sorted(maps.Keys(l.Groups)) {
+		if group == api.EveryGroup {
+			continue
+		}
+		member := slices.ContainsFunc(direct, func(dn string) bool { return sameDN(dn, group) })
+		if !member && len(sids) > 0 {
+			g, err := read(c, group, "objectSid")
+			if err != nil {
+				return Person{}, err
+			}
+			member = g != nil && slices.Contains(sids, g.GetEqualFoldAttributeValue("objectSid"))
+		}
+		if member {
+			p.Groups = append(p.Groups, group)
+		}
+	}
+	return p, nil
+}
+
+// securityGroups returns the SIDs of a person's Active Directory groups. They include nested groups, which memberOf omits, and
+// the primary group, which the matching rule "in chain" omits.
+func securityGroups(c *ldap.Conn, e *entry) ([]string, error) {
+	if !strings.HasPrefix(e.handle(), guidPrefix) {
+		return nil, nil
+	}
+	computed, err := read(c, e.DN, "tokenGroups")
+	if computed == nil {
+		return nil, err
+	}
+	return computed.GetEqualFoldAttributeValues("tokenGroups"), nil
+}
+
+func sameDN(a, b string) bool {
+	x, errA := ldap.ParseDN(a)
+	y, errB := ldap.ParseDN(b)
+	return errA == nil && errB == nil && x.EqualFold(y)
+}
+
+// Test checks the settings step by step. If name is not empty, it also looks up that person.
+func (l LDAP) Test(ctx context.Context, name string) []api.Check {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	c, err := l.connect(ctx)
+	if err != nil {
+		return []api.Check{ldapFault(ctx, err).Check("ldap")}
+	}
+	checks := []api.Check{passed("ldap", "%s has a trusted certificate and accepts %s", l.URL, l.BindDN)}
+	exists := func(check, dn, hint string) {
+		switch e, err := read(c, dn, "1.1"); { // no attributes
+		case err != nil:
+			checks = append(checks, ldapFault(ctx, err).Check(check))
+		case e == nil:
+			checks = append(checks, api.Check{Name: check, Result: api.Fail, Text: "the server has no " + dn, Hint: hint})
+		default:
+			checks = append(checks, passed(check, "%s exists", dn))
+		}
+	}
+	exists("ldap base", l.BaseDN, "check the base DN, and that the bind account may read it")
+	for _, group := range slices.Sorted(maps.Keys(l.Groups)) {
+		if group != api.EveryGroup {
+			exists("ldap group", group, "check the group's DN, and that the bind account may read it")
+		}
+	}
+	checks = append(checks, l.testPeople(ctx, c))
+	if name != "" {
+		checks = append(checks, l.testPerson(ctx, c, name))
+	}
+	return checks
+}
+
+// testPeople checks that somebody could log in: the filter matches an entry, and the bind account can read its ID and groups.
+func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
+	const check = "ldap people"
+	e, err := l.anybody(c, l.filter("*"))
+	switch {
+	case err != nil:
+		return ldapFault(ctx, err).Check(check)
+	case e == nil:
+		return api.Check{
+			Name: check, Result: api.Fail, Text: "the filter finds no person below the base DN, so nobody can log in",
+			Hint: "check the filter, and that the bind account may read uid and one of entryUUID and nsUniqueId",
+		}
+	case e.handle() == "":
+		return errNoHandle.Check(check)
+	case l.Groups[api.EveryGroup] != "" || strings.HasPrefix(e.handle(), guidPrefix): // memberOf lacks nested and primary groups
+		return passed(check, "the filter finds people, such as %s", printable(e.DN, maxText))
+	}
+	var groups strings.Builder
+	for _, group := range slices.Sorted(maps.Keys(l.Groups)) {
+		groups.WriteString("(memberOf=" + ldap.EscapeFilter(group) + ")")
+	}
+	if e, err = l.anybody(c, "(&"+l.filter("*")+"(|"+groups.String()+"))"); err != nil {
+		return ldapFault(ctx, err).Check(check)
+	} else if e == nil || e.get("memberOf") == "" {
+		return api.Check{
+			Name: check, Result: api.Fail, Text: "no person's memberOf names a group with a role, so nobody can log in",
+			Hint: "add a member; OpenLDAP needs the overlay memberof, 389 Directory Server the MemberOf plugin",
+		}
+	}
+	return passed(check, "people have a role, such as %s", printable(e.DN, maxText))
+}
+
+// anybody returns a matching entry, or nil. It skips the bind account, which may have permission to read only its own entry.
+func (l LDAP) anybody(c *ldap.Conn, filter string) (*entry, error) {
+	found, err := c.Search(&ldap.SearchRequest{
+		BaseDN: l.BaseDN, Scope: ldap.ScopeWholeSubtree, Filter: filter, Attributes: personAttributes, SizeLimit: 2, EnforceSizeLimit: true,
+	})
+	if err != nil && !exceedsSizeLimit(err) {
+		return nil, err
+	}
+	for _, e := range found.Entries {
+		if !sameDN(e.DN, l.BindDN) {
+			return &entry{e}, nil
+		}
+	}
+	return nil, nil
+}
+
+func (l LDAP) testPerson(ctx context.Context, c *ldap.Conn, name string) api.Check {
+	const check = "ldap person"
+	say := func(result, hint, format string, args ...any) api.Check {
+		return api.Check{Name: check, Result: result, Text: printable(fmt.Sprintf(format, args...), 4*maxText), Hint: hint}
+	}
+	e, err := l.find(c, l.byName(name))
+	switch {
+	case errors.Is(err, errSeveral):
+		return say(api.Fail, "narrow the filter or the base DN", "several entries match %q, so none of them can log in", name)
+	case err != nil:
+		return ldapFault(ctx, err).Check(check)
+	case e == nil:
+		return say(api.Fail, "check the name, the filter and the base DN", "no entry matches %q", name)
+	case e.disabled(time.Now()):
+		return say(api.Warn, "", "%s is disabled or has expired", e.DN)
+	}
+	p, err := l.person(c, e)
+	if err != nil {
+		return ldapFault(ctx, err).Check(check)
+	}
+	role := Role(l.Groups, p.Groups)
+	if role == "" {
+		return say(api.Warn, "give one of the groups a role; OpenLDAP needs the overlay memberof", "%s has no role; memberOf: %s",
+			e.DN, cmp.Or(strings.Join(e.GetEqualFoldAttributeValues("memberOf"), "; "), "none"))
+	}
+	return say(api.OK, "", "%s has the role %s, by %s", e.DN, role, cmp.Or(strings.Join(p.Groups, "; "), api.EveryGroup))
 }

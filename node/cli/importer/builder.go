@@ -266,3 +266,293 @@ const (
 	hintPrivateKey = "give it with --private-key-file FILE; `wg show INTERFACE private-key` prints it while the server runs"
 	hintRunning    = "save what `wg showconf INTERFACE` prints while the server runs, and add --running FILE"
 )
+
+// holders maps each allowed IP to the peer that owns it. The keys have no host bits.
+type holders map[netip.Prefix]*peer
+
+func (h holders) release(p *peer) {
+	for _, prefix := range h.of(p) {
+		delete(h, prefix.Masked())
+	}
+}
+
+// of returns the allowed IPs that p still owns, as written and without duplicates.
+func (h holders) of(p *peer) (held []netip.Prefix) {
+	seen := map[netip.Prefix]bool{}
+	for _, prefix := range p.allowed {
+		if masked := prefix.Masked(); h[masked] == p && !seen[masked] {
+			held, seen[masked] = append(held, prefix), true
+		}
+	}
+	return held
+}
+
+// claim assigns p's allowed IPs to p. A disabled peer gets only the unassigned ones.
+func (b *builder) claim(p *peer) {
+	for _, prefix := range p.allowed {
+		prefix = prefix.Masked()
+		switch holder := b.holders[prefix]; {
+		case holder == nil || holder == p:
+		case p.Disabled:
+			b.warnf(p.where, "%s is disabled and loses %s, which %s has", p, prefix, holder)
+			continue
+		default:
+			b.warnf(p.where, "%s loses %s to %s: if two peers list an allowed IP, the last one gets it", holder, prefix, p)
+		}
+		b.holders[prefix] = p
+	}
+}
+
+func single(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()) }
+
+func ipv4First(a, b netip.Addr) int { return cmp.Compare(a.BitLen(), b.BitLen()) }
+
+// usable reports whether a can be the address of a host in the tunnel.
+func usable(a netip.Addr) bool { return a.IsGlobalUnicast() && !a.Is4In6() }
+
+func contains(networks []netip.Prefix, a netip.Addr) bool {
+	return slices.ContainsFunc(networks, func(n netip.Prefix) bool { return n.Contains(a) })
+}
+
+// assignAddresses determines the server's networks, and splits each peer's allowed IPs into addresses and networks.
+func (b *builder) assignAddresses() {
+	for _, p := range b.peers {
+		if p.Disabled {
+			b.claim(p)
+		}
+	}
+	if len(b.opts.Addresses) > 0 {
+		b.Server.Addresses = b.opts.Addresses
+	}
+	b.Server.Addresses = b.serverAddresses()
+	for _, own := range b.Server.Addresses {
+		if p := b.holders[single(own.Addr())]; p != nil {
+			b.warnf(p.where, "%s loses %s, which is the server's own address", p, own.Addr())
+		}
+		b.holders[single(own.Addr())] = &peer{}
+	}
+	for _, disabled := range []bool{false, true} {
+		for _, p := range b.peers {
+			if p.Disabled == disabled {
+				b.claimHostBits(p)
+				p.Addresses, p.Networks = divide(b.holders.of(p), b.Server.Addresses)
+			}
+		}
+	}
+}
+
+// claimHostBits assigns 10.8.0.2 to a peer whose allowed IP is 10.8.0.2/24. That mistake is common, since it works with a single
+// peer.
+func (b *builder) claimHostBits(p *peer) {
+	for _, prefix := range b.holders.of(p) {
+		addr := single(prefix.Addr())
+		holder := b.holders[addr]
+		if prefix != prefix.Masked() && contains(b.Server.Addresses, prefix.Addr()) && (holder == nil || holder.Disabled && !p.Disabled) {
+			p.allowed = append(p.allowed, addr)
+			b.holders[addr] = p
+		}
+	}
+}
+
+// divide splits a peer's allowed IPs into its own addresses and the networks behind it. A single address outside the server's
+// networks counts as the peer's own if the peer has no other address of that IP version.
+func divide(allowed, server []netip.Prefix) (addrs []netip.Addr, networks []netip.Prefix) {
+	inside := func(p netip.Prefix) bool { return p.IsSingleIP() && usable(p.Addr()) && contains(server, p.Addr()) }
+	has := map[int]bool{} // keyed by address length in bits
+	for _, p := range allowed {
+		has[p.Addr().BitLen()] = has[p.Addr().BitLen()] || inside(p)
+	}
+	for _, p := range allowed {
+		if a := p.Addr(); inside(p) || p.IsSingleIP() && usable(a) && !has[a.BitLen()] {
+			addrs, has[a.BitLen()] = append(addrs, a), true
+		} else {
+			networks = append(networks, p.Masked())
+		}
+	}
+	slices.SortStableFunc(addrs, ipv4First)
+	return addrs, networks
+}
+
+// serverAddresses returns the server's addresses with their prefix lengths, guessing whatever the files omit.
+func (b *builder) serverAddresses() (own []netip.Prefix) {
+	const remedy = "if that is wrong, give --address"
+	var clients []netip.Addr
+	for _, p := range b.peers {
+		addrs, _ := divide(b.holders.of(p), b.Server.Addresses)
+		clients = append(clients, addrs...)
+	}
+	for _, p := range b.Server.Addresses {
+		if !usable(p.Addr()) {
+			b.warnf(b.path, "the server's address %s is left out: it cannot be routed", p)
+			continue
+		}
+		covers := func(n netip.Prefix) bool { return !n.IsSingleIP() && n.Contains(p.Addr()) }
+		if p.IsSingleIP() && !slices.ContainsFunc(b.Server.Addresses, covers) {
+			wide := enclose(p.Addr(), clients)
+			if len(b.Server.Addresses) == 1 || len(clients) == 0 || slices.ContainsFunc(clients, wide.Contains) {
+				p = wide
+				b.warnf(b.path, "the server's address has no network: assuming %s; %s", p, remedy)
+			}
+		}
+		if !slices.Contains(own, p) {
+			own = append(own, p)
+		}
+	}
+	if len(own) == 0 {
+		own = b.guessAddresses(clients)
+		for _, p := range own {
+			b.warnf(b.path, "the server's address is not specified: assuming %s; %s", p, remedy)
+		}
+	}
+	slices.SortStableFunc(own, func(a, b netip.Prefix) int { return ipv4First(a.Addr(), b.Addr()) })
+	return own
+}
+
+// guessAddresses returns, for each IP version, the first free address of the network that contains most clients.
+func (b *builder) guessAddresses(clients []netip.Addr) (own []netip.Prefix) {
+	for _, other := range []func(netip.Addr) bool{netip.Addr.Is6, netip.Addr.Is4} {
+		addrs := slices.DeleteFunc(slices.Clone(clients), other)
+		if len(addrs) == 0 {
+			continue
+		}
+		slices.SortFunc(addrs, netip.Addr.Compare)
+		network := enclose(addrs[(len(addrs)-1)/2], addrs).Masked()
+		free := network.Addr().Next()
+		for b.holders[single(free)] != nil {
+			free = free.Next()
+		}
+		if network.Contains(free.Next()) {
+			own = append(own, netip.PrefixFrom(free, network.Bits()))
+		}
+	}
+	return own
+}
+
+// enclose guesses the prefix of address a: /64 for IPv6; for IPv4, /24 widened as far as /16 to cover the clients. Without that
+// limit, one outlying client could pull networks into the tunnel that the old server never routed.
+func enclose(a netip.Addr, clients []netip.Addr) netip.Prefix {
+	if a.Is6() {
+		return netip.PrefixFrom(a, 64)
+	}
+	bits := 24
+	for _, c := range clients {
+		for netip.PrefixFrom(a, 16).Contains(c) && !netip.PrefixFrom(a, bits).Contains(c) {
+			bits--
+		}
+	}
+	return netip.PrefixFrom(a, bits)
+}
+
+// compare warns about differences between b and another description of the same server, and copies from other the secrets that b
+// lacks.
+func (b *builder) compare(other *builder) {
+	ours, theirs := &b.Server, other.Server
+	if differ(ours.PublicKey, theirs.PublicKey) {
+		b.warnf(other.path, "the server has another key here, which is not imported")
+	} else if ours.PrivateKey == "" && theirs.PrivateKey != "" {
+		ours.PrivateKey, ours.PublicKey = theirs.PrivateKey, theirs.PublicKey
+	}
+	if differ(ours.Port, theirs.Port) {
+		b.warnf(other.path, "the server has port %d here, but %d is imported", theirs.Port, cmp.Or(b.opts.Port, ours.Port))
+	}
+	for _, q := range other.peers {
+		if b.byKey[q.PublicKey] == nil && !q.Disabled {
+			b.warnf(q.where, "%s is only here, and is not imported", q)
+		}
+	}
+	for _, p := range b.peers {
+		if q := other.byKey[p.PublicKey]; q != nil && !q.Disabled {
+			b.comparePeer(p, q, other.holders.sorted(q))
+		} else if !p.Disabled {
+			b.warnf(p.where, "%s is missing from %s, but is imported and can connect", p, other.path)
+		}
+	}
+}
+
+// differ reports whether a and b are both non-zero and unequal.
+func differ[T comparable](a, b T) bool {
+	var unknown T
+	return a != unknown && b != unknown && a != b
+}
+
+func (b *builder) comparePeer(p, q *peer, allowed []netip.Prefix) {
+	if p.lacksPSK != "" && q.lacksPSK == "" {
+		p.PresharedKey, p.lacksPSK = q.PresharedKey, ""
+	}
+	if p.Disabled {
+		b.warnf(q.where, "%s is enabled here, but is imported as disabled (%s)", p, p.where)
+		return
+	}
+	if p.PresharedKey != q.PresharedKey && q.lacksPSK == "" {
+		b.warnf(q.where, "%s differs in its preshared key: the client connects only if it agrees with %s", p, p.where)
+	}
+	if ours := b.holders.sorted(p); !slices.Equal(ours, allowed) {
+		b.warnf(q.where, "%s has the allowed IPs %v here, but %v are imported", p, allowed, ours)
+	}
+}
+
+// sorted returns p's allowed IPs masked and sorted, for comparison.
+func (h holders) sorted(p *peer) []netip.Prefix {
+	held := h.of(p)
+	for i := range held {
+		held[i] = held[i].Masked()
+	}
+	slices.SortFunc(held, netip.Prefix.Compare)
+	return held
+}
+
+// applyRunning adds what the running server has and its files lack: keys, port, peers and their last endpoints.
+func (b *builder) applyRunning(path string) error {
+	running, err := b.parseConf(path)
+	if err != nil {
+		return err
+	}
+	if b.scripted {
+		b.Server.PrivateKey, b.Server.PublicKey, b.Server.Port = "", "", 0
+	}
+	shared := slices.ContainsFunc(running.peers, func(q *peer) bool { return b.byKey[q.PublicKey] != nil })
+	if differ(b.Server.PublicKey, running.Server.PublicKey) || b.Server.PublicKey == "" && len(b.peers) > 0 && !shared {
+		return refusef(running.path, "give `wg showconf` the interface that is imported", "this is not the same server as %s", b.path)
+	}
+	saves := slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Key == "SaveConfig" }) // listed only if it is true
+	if b.scripted || saves {
+		b.yieldTo(running)
+	}
+	b.Server.Port = cmp.Or(b.Server.Port, running.Server.Port)
+	for _, q := range running.peers {
+		p := b.byKey[q.PublicKey]
+		if p == nil {
+			b.warnf(q.where, "%s is imported: the running server has it, though its files do not", q)
+			if err := b.add(*q); err != nil {
+				return err
+			}
+			continue
+		}
+		if p.PresharedKey == "" && p.lacksPSK == "" && q.PresharedKey != "" {
+			b.warnf(q.where, "%s gets the preshared key that the running server demands, though its files lack it", p)
+			p.PresharedKey = q.PresharedKey
+		}
+		if _, err := netip.ParseAddrPort(p.Endpoint); err == nil || p.Endpoint == "" { // keep a host name: its address may change
+			p.Endpoint = cmp.Or(q.Endpoint, p.Endpoint)
+		}
+	}
+	b.compare(running)
+	return nil
+}
+
+// yieldTo replaces the peers' allowed IPs, preshared keys and keepalives with those of the running server, and disables the
+// peers that it lacks.
+func (b *builder) yieldTo(running *builder) {
+	clear(b.holders)
+	for _, p := range b.peers {
+		if q := running.byKey[p.PublicKey]; q != nil {
+			p.allowed, p.PresharedKey, p.Keepalive = q.allowed, q.PresharedKey, q.Keepalive
+		} else if !p.Disabled {
+			b.warnf(p.where, "%s is imported as disabled: the running server lacks it, perhaps because of a hook or `wg set`", p)
+			p.Disabled = true
+		}
+		if !p.Disabled {
+			b.claim(p)
+		}
+	}
+}

@@ -1,11 +1,16 @@
 package importer
 
 import (
+	"cmp"
 	"net/netip"
+	"os"
 	"path"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
+
+	"mvdan.cc/sh/v3/syntax"
 )
 
 // Hook is a command that the server ran when it started or stopped, or a setting that changed its host.
@@ -232,4 +237,219 @@ func explanation(key, command string) (Effect, string) {
 		}
 	}
 	return Unknown, "gatemesh does not run it, and cannot tell what it does: see whether it restricts or adds clients"
+}
+
+var (
+	changesServer = regexp.MustCompile(`\bwg (set|addconf|setconf|syncconf) +"?([^\s"]+)`)
+	addsAddress   = regexp.MustCompile(`^(?:\S*/)?ip (?:-[46] )?a\w* add (\S+) dev (\S+)$`)
+)
+
+// followHooks applies the PostUp commands that add keys, peers or addresses, by reading the files that they name. If the outcome
+// cannot be determined that way, it requires Options.Running.
+func (b *builder) followHooks() error {
+	for i, h := range b.Hooks {
+		if h.Key != "PostUp" && (h.Key != "PreUp" || len(h.words) == 5 && h.words[3] == "private-key") {
+			continue // a missing private key is reported elsewhere
+		}
+		command := strings.Join(h.words, " ")
+		if m := addsAddress.FindStringSubmatch(command); m != nil && b.isInterface(m[2]) && b.quickSetting(h.Where, "Address", m[1]) == nil {
+			b.Hooks[i].explain(Covered, "the address is imported")
+		}
+		m := changesServer.FindStringSubmatch(command)
+		if m == nil {
+			continue
+		}
+		switch followed, err := b.followWG(h); {
+		case err != nil:
+			return err
+		case followed:
+			b.Hooks[i].explain(Covered, "what it sets is part of the import")
+		case b.opts.Running == "":
+			return refusef(h.Where, hintRunning, "%s runs `wg %s`, and its outcome cannot be determined from the files", h.Key, m[1])
+		default:
+			b.scripted = true
+			b.Hooks[i].explain(Manual, "keys and peers are imported as the running server has them; gatemesh does not run it")
+		}
+	}
+	if len(b.Hooks) > maxHooks {
+		return refusef(b.path, "import a copy without them", "its hooks have more than %d commands", maxHooks)
+	}
+	return nil
+}
+
+// followWG applies `wg addconf` and the key options of `wg set`. It skips PreUp, where their effect depends on wg-quick's
+// version.
+func (b *builder) followWG(h Hook) (followed bool, err error) {
+	w := h.words
+	switch {
+	case h.Key != "PostUp" || len(w) < 4 || path.Base(w[0]) != "wg" || !b.isInterface(w[2]):
+		return false, nil
+	case w[1] == "set" && len(w)%2 == 1:
+		return b.followSet(h.Where, w[3:])
+	case w[1] == "addconf":
+		file := b.locate(w[3])
+		_, again := b.contents[file]
+		if text, ok := b.readIfThere(file); ok && !again {
+			return true, b.addConf(file, text)
+		}
+	}
+	return false, nil
+}
+
+func (b *builder) followSet(where string, args []string) (followed bool, err error) {
+	const unread = "is set by PostUp, from a command or a file that cannot be read here"
+	var p *peer
+	for pair := range slices.Chunk(args, 2) {
+		switch option, value := pair[0], pair[1]; {
+		case option == "peer" && b.byKey[value] != nil:
+			p = b.byKey[value]
+		case option == "fwmark":
+			b.hook(where, "FwMark", value)
+		case option == "private-key":
+			key, ok := b.readIfThere(b.locate(value))
+			if !ok {
+				b.miss(PrivateKey, refusef(where, hintPrivateKey, "the server's private key %s", unread))
+			}
+			err = b.setPrivateKey(b.locate(value), cmp.Or(strings.TrimSpace(key), zeroKey))
+		case option == "preshared-key" && p != nil:
+			key, ok := b.readIfThere(b.locate(value))
+			if p.PresharedKey = strings.TrimSpace(key); !ok {
+				p.lacksPSK = unread
+			} else if key != "" {
+				_, err = parseKey(b.locate(value), "the preshared key", p.PresharedKey)
+			}
+		default:
+			return false, nil
+		}
+		if err != nil {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// locate returns the local path of a file that a hook names, or "". Paths in /etc/wireguard resolve to the imported directory,
+// since this host's own /etc/wireguard may hold another server's keys.
+func (b *builder) locate(file string) string {
+	file = path.Clean(strings.ReplaceAll(file, "%i", b.Interface))
+	if rest, ok := strings.CutPrefix(file, "/etc/wireguard/"); ok && isRegular(b.path) {
+		return filepath.Join(filepath.Dir(b.path), rest)
+	}
+	if !path.IsAbs(file) || !isRegular(b.path) || strings.HasPrefix(file, "/dev/") || strings.HasPrefix(file, "/proc/") {
+		return ""
+	}
+	return file
+}
+
+func isRegular(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.Mode().IsRegular()
+}
+
+// readIfThere reads path only if it is a regular file. It is for files that the administrator did not name, so it must not block
+// on a pipe.
+func (b *builder) readIfThere(path string) (text string, ok bool) {
+	if !isRegular(path) {
+		return "", false
+	}
+	data, err := b.readFile(path)
+	return string(data), err == nil
+}
+
+const (
+	maxScript = 64 << 10 // bytes; the parser recurses
+	computed  = "$(…)"   // placeholder for a value that is known only at run time
+)
+
+// parseShell parses a bash script. It returns nil if the script is invalid or too long.
+func parseShell(script string) *syntax.File {
+	if len(script) > maxScript {
+		return nil
+	}
+	file, err := syntax.NewParser().Parse(strings.NewReader(script), "")
+	if err != nil {
+		return nil
+	}
+	return file
+}
+
+// shellCommands returns the words of each command in a script, including conditional commands. An output redirection is appended
+// as ">" and the file name.
+func shellCommands(script string) (commands [][]string) {
+	file := parseShell(script)
+	if file == nil {
+		return [][]string{{computed}}
+	}
+	syntax.Walk(file, func(n syntax.Node) bool {
+		stmt, ok := n.(*syntax.Stmt)
+		if !ok {
+			return true
+		}
+		words := commandWords(stmt)
+		if len(words) > 0 {
+			commands = append(commands, words)
+		}
+		return len(words) == 0
+	})
+	return commands
+}
+
+// commandWords returns the words of a simple command, or nil for any other statement.
+func commandWords(stmt *syntax.Stmt) (words []string) {
+	call, ok := stmt.Cmd.(*syntax.CallExpr)
+	if !ok {
+		return nil
+	}
+	for _, arg := range call.Args {
+		words = append(words, literal(arg.Parts))
+	}
+	for _, r := range stmt.Redirs {
+		if file := literal(r.Word.Parts); slices.Contains([]syntax.RedirOperator{syntax.RdrOut, syntax.AppOut, syntax.RdrAll}, r.Op) && file != "/dev/null" {
+			words = append(words, ">", file)
+		}
+	}
+	if len(words) > 1 && words[0] == "sudo" && !strings.Contains(words[1], "=") { // a variable assignment is not the program, and may be secret
+		return words[1:]
+	}
+	return words
+}
+
+// literal returns a word without its quotes. <(cat FILE) is reduced to FILE.
+func literal(parts []syntax.WordPart) string {
+	var word strings.Builder
+	for _, part := range parts {
+		text := computed
+		switch part := part.(type) {
+		case *syntax.Lit:
+			text = part.Value
+		case *syntax.SglQuoted:
+			text = part.Value
+		case *syntax.DblQuoted:
+			text = literal(part.Parts)
+		case *syntax.ProcSubst:
+			if len(part.Stmts) == 1 {
+				if words := commandWords(part.Stmts[0]); len(words) == 2 && words[0] == "cat" {
+					text = words[1]
+				}
+			}
+		}
+		word.WriteString(text)
+	}
+	return word.String()
+}
+
+// shellVariables returns the constants that a script assigns.
+func shellVariables(script string) map[string]string {
+	vars := map[string]string{}
+	if file := parseShell(script); file != nil {
+		syntax.Walk(file, func(n syntax.Node) bool {
+			if a, ok := n.(*syntax.Assign); ok && a.Name != nil && a.Value != nil {
+				if value := literal(a.Value.Parts); !strings.Contains(value, computed) {
+					vars[a.Name.Value] = value
+				}
+			}
+			return true
+		})
+	}
+	return vars
 }

@@ -6,8 +6,17 @@
 package importer
 
 import (
+	"cmp"
+	"errors"
 	"io"
+	"io/fs"
+	"maps"
 	"net/netip"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
 
 	"gatemesh/node/api"
 )
@@ -89,4 +98,143 @@ func (b *builder) read(path string) error {
 		}
 	}
 	return b.readWGQuick(path)
+}
+
+func isDir(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.IsDir()
+}
+
+// firstFile returns the path of the first of names that is a regular file in dir, or "".
+func firstFile(dir string, names ...string) string {
+	for _, name := range names {
+		if path := filepath.Join(dir, name); isRegular(path) {
+			return path
+		}
+	}
+	return ""
+}
+
+// dirAndFile splits a path. The file is "" for a directory.
+func dirAndFile(path string) (dir, file string) {
+	if isDir(path) {
+		return path, ""
+	}
+	return filepath.Dir(path), filepath.Base(path)
+}
+
+// filesIn returns the files in dirs that have the suffix, sorted by name. A file in an earlier directory masks files with the
+// same name in later ones, even if it is a link to /dev/null.
+func filesIn(dirs []string, suffix string) (files []string, err error) {
+	paths := map[string]string{}
+	for _, dir := range slices.Backward(dirs) {
+		entries, err := os.ReadDir(dir)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return nil, unreadable(dir, err)
+		}
+		for _, e := range entries {
+			if strings.HasSuffix(e.Name(), suffix) && !strings.HasPrefix(e.Name(), ".") {
+				paths[e.Name()] = filepath.Join(dir, e.Name())
+			}
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(paths)) {
+		if info, err := os.Stat(paths[name]); errors.Is(err, fs.ErrPermission) || err == nil && info.Mode().IsRegular() {
+			files = append(files, paths[name])
+		}
+	}
+	return files, nil
+}
+
+// filesWith returns the files whose content matches, without adding them to Result.Files.
+func filesWith(files []string, content *regexp.Regexp) (matching []string, err error) {
+	for _, file := range files {
+		data, err := peek(file)
+		if err != nil {
+			return nil, err
+		}
+		if content.Match(data) {
+			matching = append(matching, file)
+		}
+	}
+	return matching, nil
+}
+
+// peek reads a file without caching it or adding it to Result.Files.
+func peek(path string) ([]byte, error) { return newBuilder(path, Options{}).readFile(path) }
+
+// readText is like readFile, but requires plain text.
+func (b *builder) readText(path string) (string, error) {
+	data, err := b.readFile(path)
+	text := string(data)
+	return text, cmp.Or(err, checkText(fileName(path), text))
+}
+
+// configTree is the search path of networkd or netplan: on this host, on a mounted disk, or in a single copied directory.
+type configTree struct {
+	root   string            // "" for a copied directory
+	dirs   []string          // in order of precedence
+	copies map[string]string // original path of each copied key file
+}
+
+// newConfigTree returns the tree that contains dir, given the program's standard directories.
+func newConfigTree(dir string, usual []string) configTree {
+	abs, _ := filepath.Abs(dir) // on error abs is "", which matches nothing
+	for _, suffix := range usual {
+		if root, ok := strings.CutSuffix(filepath.ToSlash(abs), suffix); ok {
+			tree := configTree{root: root + "/"}
+			for _, dir := range usual {
+				tree.dirs = append(tree.dirs, filepath.Join(tree.root, dir))
+			}
+			return tree
+		}
+	}
+	return configTree{dirs: []string{dir}, copies: map[string]string{}}
+}
+
+// findCopy returns the file in a copied directory that matches the longest suffix of path and is not already used for another
+// path, or "".
+func (t configTree) findCopy(path string) string {
+	for rest := path; rest != ""; _, rest, _ = strings.Cut(rest, "/") {
+		if file := firstFile(t.dirs[0], rest); file != "" && !differ(t.copies[file], path) {
+			t.copies[file] = path
+			return file
+		}
+	}
+	return ""
+}
+
+// keyFile returns the key in a file. If the key is unavailable, lacks says why. For a copied directory it never reads this
+// host's own key files, which may belong to another server.
+func (b *builder) keyFile(tree configTree, path string) (key, lacks string) {
+	path = filepath.ToSlash(filepath.Clean("/" + shorten(path, 4096)))
+	file, problem := filepath.Join(tree.root, path), "cannot be read"
+	if tree.root == "" {
+		file, problem = tree.findCopy(path), "was not copied with this file"
+	}
+	if isRegular(file) {
+		if data, err := b.readFile(file); err == nil {
+			if key = strings.TrimSpace(string(data[:min(len(data), 100)])); key != "" {
+				return key, ""
+			}
+			problem = "is empty"
+		}
+	}
+	if onlyBase64.MatchString(path) {
+		path = "a file"
+	}
+	return "", "is in " + path + ", which " + problem
+}
+
+// onlyBase64 matches a damaged key that was mistaken for a path.
+var onlyBase64 = regexp.MustCompile(`^[A-Za-z0-9+/=]{36,}$`)
+
+// setPrivateKey sets the server's key, or records lacks as the reason why it is missing. It does nothing if both are empty.
+func (r *record) setPrivateKey(key, lacks string) {
+	if key != "" {
+		r.check(r.b.setPrivateKey(r.where, key))
+	} else if lacks != "" {
+		r.b.Server.PrivateKey, r.b.Server.PublicKey = "", ""
+		r.b.miss(PrivateKey, refusef(r.where, hintPrivateKey, "the server's private key %s", lacks))
+	}
 }

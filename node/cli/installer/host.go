@@ -12,9 +12,13 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strings"
 
+	"github.com/pelletier/go-toml/v2"
+
 	"gatemesh/node/api"
+	"gatemesh/packaging"
 )
 
 // unixData is the data directory set in the systemd unit and the launch daemon.
@@ -110,4 +114,86 @@ func writeFile(path string, content []byte, mode fs.FileMode) error {
 		_ = os.Remove(f.Name()) // best effort; err is the error to report
 	}
 	return err
+}
+
+// New returns the installer for this host. It returns an *api.Error if the user is not root, or the host has no supported
+// service manager.
+func New() (*Installer, error) {
+	if os.Geteuid() != 0 {
+		return nil, api.Hintf("run this with sudo", "this user cannot manage services")
+	}
+	program, err := os.Executable()
+	if err != nil {
+		return nil, fmt.Errorf("find this program: %w", err)
+	}
+	switch h := (host{program: program, run: runCommand}); {
+	case runtime.GOOS == "darwin":
+		return newLaunchd(h), nil
+	case h.exists("/run/systemd/system"): // see sd_booted(3)
+		return newSystemd(h), nil
+	}
+	return nil, api.Hintf("have this host's service manager run `gatemesh up`", "neither systemd nor launchd runs on this host")
+}
+
+// These paths must match the launch daemon's plist. The daemon runs as root, so the program is not in /usr/local/bin, which an
+// ordinary user may own.
+const (
+	daemonTarget   = "system/gatemesh"
+	daemonFile     = "/Library/LaunchDaemons/gatemesh.plist"
+	daemonSettings = "/etc/gatemesh.toml"
+	daemonProgram  = "/Library/PrivilegedHelperTools/gatemesh"
+	daemonLog      = "/var/log/gatemesh.log"
+)
+
+type launchd struct{ host }
+
+func newLaunchd(h host) *Installer {
+	return &Installer{Data: h.root + unixData, Settings: daemonSettings, LogHint: daemonLog + " has its messages", manager: launchd{h}}
+}
+
+func (d launchd) state(ctx context.Context) (State, error) {
+	if !d.exists(daemonFile) {
+		return NotInstalled, nil
+	}
+	out, _ := d.run(ctx, "launchctl", "print", daemonTarget) // fails for a job that is not loaded
+	switch {
+	case strings.Contains(out, "\tpid = "):
+		return Running, nil
+	case strings.Contains(out, "last exit code = ") && !strings.Contains(out, "last exit code = 0") && !strings.Contains(out, "never exited"):
+		return Failed, nil
+	}
+	return Stopped, nil
+}
+
+func (d launchd) install(ctx context.Context, s Settings, undo *undoList) error {
+	settings, err := toml.Marshal(s)
+	if err != nil {
+		return fmt.Errorf("encode settings: %w", err)
+	}
+	if err := d.create(daemonSettings, string(settings), 0o600, undo); err != nil {
+		return err
+	}
+	if err := d.copyProgram(daemonProgram, undo); err != nil {
+		return err
+	}
+	if err := d.create(daemonFile, packaging.LaunchDaemon, 0o644, undo); err != nil {
+		return err
+	}
+	undo.add(d.stop)
+	return d.step("launchctl", "bootstrap", "system", daemonFile)(ctx)
+}
+
+// stop unloads the job if it is loaded.
+func (d launchd) stop(ctx context.Context) error {
+	if _, err := d.run(ctx, "launchctl", "print", daemonTarget); err != nil {
+		return nil
+	}
+	return d.step("launchctl", "bootout", daemonTarget)(ctx)
+}
+
+func (d launchd) uninstall(ctx context.Context) error {
+	if err := d.stop(ctx); err != nil {
+		return err
+	}
+	return d.remove(daemonFile, daemonSettings)
 }

@@ -1,13 +1,46 @@
+// Package datadir stores a gateway's local, unreplicated state.
+//
+//	node.key       Ed25519 seed of its identity; a gateway that loses it is a new gateway
+//	store/         replicated data, see package cluster
+//	history/       events and traffic, see package history; it may be deleted
+//	state.json     the version of the directory, and the [State]: pending membership changes
+//	running        which process has the store open
+//	flags.json     flags of the last start that succeeded
+//	endpoints      after a restore: the addresses of the connected devices, until handshakes are initiated
+//	adoption-code  code with which another cluster may adopt this gateway
+//
+// The store records whether the gateway is in a cluster. A [State] records what must be completed first, or what prevents the
+// gateway from starting. A State is in one [Phase], and each [Transition] is one durable step:
+//
+//	         BeginJoin                FinishJoin
+//	stable ─────────────► joining ────────────────► stable, as a member
+//	         BeginRestore             FinishRestore
+//	stable ─────────────► restored ───────────────► stable, admitted by a member that the backup knows
+//	         BeginReset               FinishReset
+//	any ────────────────► resetting ──────────────► stable or joining, as a new gateway; or what it was before
+//	         Evict
+//	any ────────────────► evicted                   does not start again before ForgetEviction
+//
+// Several phases can be pending at once, such as a reset that was recorded during a join. The order of precedence is resetting,
+// evicted, restored, joining; the other phases stay pending. A reset moves them into a separate directory, together with the
+// gateway's other old data.
 package datadir
 
 import (
 	"bytes"
+	"crypto/ecdh"
+	"crypto/ed25519"
+	"crypto/hkdf"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 
 	"gatemesh/node/membership/private"
@@ -159,4 +192,87 @@ func (d *Dir) set(next State) error {
 	}
 	d.state = next
 	return nil
+}
+
+// Names in a data directory.
+const (
+	IdentityFile = "node.key"      // the gateway's Ed25519 seed, in hex
+	StoreDir     = "store"         // replicated data
+	HistoryDir   = "history"       // events and traffic
+	FlagsFile    = "flags.json"    // flags of the last start that succeeded
+	AdoptionFile = "adoption-code" // code with which another cluster may adopt the gateway
+)
+
+// Identity reads the gateway's key from a data directory, or creates it at the first start. Both may fail with an
+// [fs.PathError].
+func Identity(dir string) (ed25519.PrivateKey, error) {
+	path := filepath.Join(dir, IdentityFile)
+	b, ok, err := readSmall(path)
+	if err != nil {
+		return nil, fmt.Errorf("read identity: %w", err)
+	}
+	if !ok {
+		seed, key := NewSeed()
+		err := place(path, content([]byte(seed+"\n")), os.Link)
+		if errors.Is(err, fs.ErrExist) {
+			return Identity(dir) // another process was faster
+		}
+		if err != nil {
+			return nil, fmt.Errorf("write identity: %w", err)
+		}
+		return key, nil
+	}
+	seed, err := parseSeed(string(b))
+	if err != nil {
+		return nil, fmt.Errorf("read identity: %s does not hold a key", path)
+	}
+	return ed25519.NewKeyFromSeed(seed), nil
+}
+
+// NewSeed generates a gateway identity key. It also returns the key's seed in hex, for [Reset].
+func NewSeed() (string, ed25519.PrivateKey) {
+	seed := make([]byte, ed25519.SeedSize)
+	rand.Read(seed)
+	return hex.EncodeToString(seed), ed25519.NewKeyFromSeed(seed)
+}
+
+func parseSeed(text string) ([]byte, error) {
+	seed, err := hex.DecodeString(strings.TrimSpace(text))
+	if err != nil || len(seed) != ed25519.SeedSize {
+		return nil, errors.New("not a key")
+	}
+	return seed, nil
+}
+
+// GatewayKey derives the gateway's own WireGuard key from its identity (RFC 5869). Device configuration files hold the public
+// key, so the derivation must never change.
+func GatewayKey(identity ed25519.PrivateKey) (private, public [32]byte) {
+	secret, err := hkdf.Key(sha256.New, identity.Seed(), nil, "gatemesh gateway key v1", len(private))
+	if err != nil {
+		panic(err) // the length is right
+	}
+	k, err := ecdh.X25519().NewPrivateKey(secret)
+	if err != nil {
+		panic(err) // any 32 bytes are a valid key
+	}
+	return [32]byte(secret), [32]byte(k.PublicKey().Bytes())
+}
+
+// lockInfoFile names the process that has the store open, for the error message of a second process. It is informational; the
+// store has its own lock.
+const lockInfoFile = "running"
+
+// WriteLockInfo records that this process, the gateway called name, has the store open.
+func WriteLockInfo(dir, name string) error {
+	return os.WriteFile(filepath.Join(dir, lockInfoFile), fmt.Appendf(nil, "gateway %s, process %d\n", name, os.Getpid()), 0o600)
+}
+
+// LockInfo returns what WriteLockInfo wrote, in one line of at most 200 bytes; "another process" if that is not known.
+func LockInfo(dir string) string {
+	b, _, err := readSmall(filepath.Join(dir, lockInfoFile))
+	line, _, _ := strings.Cut(string(b), "\n")
+	if err != nil || line == "" || len(line) > 200 {
+		return "another process"
+	}
+	return line
 }

@@ -1,16 +1,33 @@
+// Package diagnostics builds one archive about all gateways that is safe to attach to a public bug report.
+//
+// Two defences keep secrets out. First, only allowlisted data is read: the [Part]s that the caller names, and [Log] values under
+// known keys. Second, all text passes through a scrubber on the gateway that it comes from, because only that gateway knows its
+// own secrets. The scrubbers of one archive share a random key, so that a name gets the same pseudonym on every gateway. The key
+// is discarded afterwards.
 package diagnostics
 
 import (
+	"archive/zip"
+	"bytes"
+	"cmp"
+	"compress/gzip"
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"errors"
+	"fmt"
+	"io"
+	"regexp"
+	"strings"
 	"sync"
 	"time"
+	"unicode"
 
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 )
 
 // Kind is the mesh call for a piece of a gateway's report. It carries a Request. The answer has pieceSize bytes,
@@ -160,4 +177,200 @@ func (c *Collector) offer(ctx context.Context, to mesh.GatewayID, opts options) 
 		}
 	})
 	return err
+}
+
+// Part is one file in the directory of a gateway.
+type Part struct {
+	Name string
+	// Read returns Text, Metrics, or a value to be written as JSON.
+	Read func(context.Context) (any, error)
+}
+
+// Limits of a report. Sizes are in bytes.
+const (
+	partTimeout = 12 * time.Second // doctor takes up to ten
+	maxFiles    = 64
+	maxFile     = 2 << 20
+	maxReport   = 4 << 20  // compressed
+	maxUnpacked = 32 << 20 // as JSON
+)
+
+// options are the same for all reports of an archive.
+type options struct {
+	Key       [32]byte `json:"key"` // of the pseudonyms
+	KeepNames bool     `json:"keep_names"`
+}
+
+// reportFile is a Part after reading and scrubbing. A report is the gzipped JSON array of one gateway's files.
+type reportFile struct {
+	Name    string `json:"name"`
+	Content string `json:"content"`
+	Problem string `json:"problem"` // why Content is missing or incomplete
+}
+
+// begin starts read in the background, and returns a function that waits for the result until ctx ends. A stuck read is
+// abandoned, because the report of a hanging gateway is the most valuable one.
+func begin[T any](ctx context.Context, read func(context.Context) (T, error)) func() (T, error) {
+	var value T
+	var err error
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		value, err = read(ctx)
+	}()
+	return func() (none T, _ error) {
+		loop.Wait(ctx, done, nil)
+		select {
+		case <-done:
+			return value, err
+		default:
+			return none, context.Cause(ctx)
+		}
+	}
+}
+
+// report generates this gateway's report.
+func (c *Collector) report(ctx context.Context, o options) ([]byte, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, partTimeout, fmt.Errorf("no answer within %v", partTimeout))
+	defer cancel()
+	parts := c.cfg.Parts
+	waits, contents, errs := make([]func() (any, error), len(parts)), make([]any, len(parts)), make([]error, len(parts))
+	for i, p := range parts {
+		waits[i] = begin(ctx, p.Read)
+	}
+	known, unknown := begin(ctx, c.cfg.Known)()
+	s := newScrubber(o, known)
+	s.blind = unknown != nil
+	for i, wait := range waits {
+		contents[i], errs[i] = wait()
+		if e, ok := contents[i].(excerpt); ok {
+			s.learnDevices(e)
+		}
+	}
+	files := make([]reportFile, len(parts))
+	for i, p := range parts {
+		files[i] = s.file(p.Name, contents[i], errs[i])
+	}
+	var b bytes.Buffer
+	w := gzip.NewWriter(&b)
+	err := errors.Join(json.NewEncoder(w).Encode(files), w.Close())
+	return b.Bytes(), err
+}
+
+func (s *scrubber) file(name string, content any, err error) reportFile {
+	f := reportFile{Name: name}
+	if err == nil {
+		f.Content, err = s.render(content)
+	}
+	_, needsNoScrub := content.(stacks)
+	switch e, _ := content.(excerpt); {
+	case s.blind && !needsNoScrub:
+		f.Problem = "texts are hidden: the gateway cannot read which secrets and names it has"
+	case err != nil:
+		f.Problem = s.text(err.Error())
+	case e.dropped > 0:
+		f.Problem = fmt.Sprintf("%d lines of the most frequent messages were dropped", e.dropped)
+	}
+	if len(f.Content) > maxFile {
+		f.Problem = fmt.Sprintf("only the last %d of %d bytes", maxFile, len(f.Content))
+		_, f.Content, _ = strings.Cut(f.Content[len(f.Content)-maxFile:], "\n")
+	}
+	return f
+}
+
+var (
+	errReport = errors.New("its answer is malformed or too long")
+	fileName  = regexp.MustCompile(`^[a-z][a-z0-9-]{0,31}\.[a-z]{1,8}$`)
+)
+
+// decodeReport decodes a report, and ensures that its file names are safe as paths and its problem texts safe on a terminal.
+func decodeReport(report []byte) (files []reportFile, err error) {
+	r, err := gzip.NewReader(bytes.NewReader(report))
+	if err != nil {
+		return nil, errReport
+	}
+	d := json.NewDecoder(io.LimitReader(r, maxUnpacked))
+	if t, err := d.Token(); err != nil || t != json.Delim('[') {
+		return nil, errReport
+	}
+	for seen := map[string]bool{}; d.More(); {
+		var f reportFile
+		if len(files) == maxFiles || d.Decode(&f) != nil || !fileName.MatchString(f.Name) || seen[f.Name] || len(f.Content) > maxFile {
+			return nil, errReport
+		}
+		f.Problem = strings.Join(strings.FieldsFunc(shorten(f.Problem), func(r rune) bool { return !unicode.IsPrint(r) }), " ")
+		files, seen[f.Name] = append(files, f), true
+	}
+	if _, err := d.Token(); err != nil {
+		return nil, errReport
+	}
+	return files, nil
+}
+
+// result is one gateway's report, or the error from fetching it.
+type result struct {
+	gateway string
+	report  []byte
+	err     error
+}
+
+// top is the archive's top-level directory.
+const top = "gatemesh-diagnostics/"
+
+var unfitForPath = regexp.MustCompile(`^\.|[^\w.-]`)
+
+// pack builds the archive from results, decoding one report at a time.
+func pack(results []result, now time.Time, keepNames bool) (api.Archive, error) {
+	a := api.Archive{Made: now.UTC().Truncate(time.Second), Privacy: privacy(keepNames)}
+	var b bytes.Buffer
+	z := zip.NewWriter(&b)
+	add := func(name, content string) error {
+		h := &zip.FileHeader{Name: top + name, Method: zip.Deflate, Modified: a.Made}
+		h.SetMode(0o600)
+		w, err := z.CreateHeader(h)
+		if err == nil {
+			_, err = io.WriteString(w, content)
+		}
+		return err
+	}
+	taken := map[string]bool{"readme.txt": true}
+	for _, r := range results {
+		g := api.ArchivedGateway{Name: cmp.Or(unfitForPath.ReplaceAllString(r.gateway, "_"), "_"), Files: []api.ArchivedFile{}}
+		for taken[strings.ToLower(g.Name)] { // after a partition two gateways can have one name
+			g.Name += "_"
+		}
+		taken[strings.ToLower(g.Name)] = true
+		files, err := decodeReport(r.report)
+		if err := cmp.Or(r.err, err); err != nil {
+			g.Problem = err.Error()
+		}
+		for _, f := range files {
+			if g.Files = append(g.Files, api.ArchivedFile{Name: f.Name, Size: len(f.Content), Problem: f.Problem}); f.Content == "" {
+				continue
+			}
+			if err := add(g.Name+"/"+f.Name, f.Content); err != nil {
+				return a, fmt.Errorf("write archive: %w", err)
+			}
+		}
+		a.Gateways = append(a.Gateways, g)
+	}
+	readme := fmt.Sprintf("Diagnostics of a gatemesh cluster, made %s. All times in logs are UTC.\n\n%s", a.Made.Format(time.RFC3339), a.Listing())
+	if err := cmp.Or(add("README.txt", readme), z.Close()); err != nil {
+		return a, fmt.Errorf("write archive: %w", err)
+	}
+	a.Zip = b.Bytes()
+	return a, nil
+}
+
+// privacy describes for the reader what was removed or pseudonymized.
+func privacy(keepNames bool) []string {
+	const (
+		out      = "Left out: keys, tokens, passwords, quoted input, paths of URLs, the environment, the list of devices, the audit log."
+		personal = "names of people and devices, e-mail addresses, notes, host names, public IP addresses."
+		stays    = "Readable: names of gateways, sites, networks, tags and interfaces; private addresses, ports, paths, versions, times."
+	)
+	if keepNames {
+		return []string{out, stays, "Readable, too, so NOT FOR THE PUBLIC: " + personal}
+	}
+	return []string{out, "Replaced by pseudonyms: " + personal, stays}
 }

@@ -2,9 +2,13 @@ package dns
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
+	"fmt"
 	"log/slog"
+	"net"
 	"net/netip"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -14,6 +18,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"gatemesh/cluster"
+	"gatemesh/mesh"
 )
 
 const (
@@ -243,4 +248,287 @@ func (r *request) forwarded(answer *dns.Msg, age time.Duration) *dns.Msg {
 	m.Rcode, m.Answer, m.Ns, m.Extra = answer.Rcode, aged(answer.Answer), aged(answer.Ns), append(aged(answer.Extra), m.Extra...)
 	m.AuthenticatedData = answer.AuthenticatedData && (r.AuthenticatedData || r.question().dnssec) // RFC 6840, section 5.8
 	return m
+}
+
+// resolver is an upstream name server.
+type resolver struct {
+	domain string
+	addr   netip.AddrPort
+	ofHost bool // from resolv.conf, not from the cluster's settings
+
+	mu    sync.Mutex // guards state
+	state health
+}
+
+// health is the observed state of a resolver.
+type health struct {
+	failed   time.Time // time of the last failure; zero: it has answered since
+	failures int       // attempts since its last answer, at most deadAfter
+	probed   time.Time // when it was last checked for a loop
+	loops    bool      // it passes queries on to the inside server
+	exit     int       // index of the gateway to try first among its network's exits
+}
+
+func (h health) isDead(now time.Time) bool {
+	return h.failures >= deadAfter && now.Sub(h.failed) < healthLife
+}
+
+func (r *resolver) String() string {
+	text := "resolver " + cluster.Resolver{Domain: strings.TrimSuffix(r.domain, "."), Addr: r.addr}.String()
+	if r.ofHost {
+		text += " of this host"
+	}
+	return text
+}
+
+func (r *resolver) health() health { return r.update(func(*health) {}) }
+
+// update applies change and returns the previous health.
+func (r *resolver) update(change func(*health)) (was health) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	was = r.state
+	change(&r.state)
+	return was
+}
+
+// byHealth returns a copy of all with recently failed resolvers last, ordered by time of failure.
+func byHealth(all []*resolver, now time.Time) []*resolver {
+	failed := func(r *resolver) time.Time {
+		if at := r.health().failed; now.Sub(at) < healthLife {
+			return at
+		}
+		return time.Time{}
+	}
+	return slices.SortedStableFunc(slices.Values(all), func(a, b *resolver) int { return failed(a).Compare(failed(b)) })
+}
+
+// Loop detection queries a resolver for RANDOM.gatemesh-loop in its domain, which only a gateway's inside server answers.
+// Marking ordinary queries would not work, because stub resolvers drop what they do not recognize.
+const (
+	probeLabel = "gatemesh-loop"
+	probeWait  = 500 * time.Millisecond // during a device's query
+	loopHint   = "make that resolver forward elsewhere, or choose other resolvers with `gatemesh dns set --resolvers`"
+)
+
+func isProbe(name string) bool {
+	_, rest, _ := strings.Cut(name, ".")
+	return strings.HasPrefix(rest, probeLabel+".")
+}
+
+func answerProbe(r *request) *dns.Msg {
+	m := r.reply(dns.RcodeSuccess)
+	m.Answer = []dns.RR{&dns.TXT{Hdr: r.owner(dns.TypeTXT), Txt: []string{probeLabel}}}
+	return m
+}
+
+// loops reports whether a resolver forwards queries back to the cluster. It sends a probe unless there is a recent result.
+func (f *forwarder) loops(ctx context.Context, r *resolver) bool {
+	due := false
+	r.update(func(h *health) {
+		if due = time.Since(h.probed) >= healthLife && ctx.Err() == nil; due {
+			h.probed = time.Now()
+		}
+	})
+	if due {
+		ctx, cancel := context.WithTimeout(ctx, probeWait)
+		defer cancel()
+		_, _ = f.probe(ctx, r) // no answer means no loop
+	}
+	return r.health().loops
+}
+
+// probe tests a resolver for a loop, and logs a newly detected one. It returns the answer's rcode.
+func (f *forwarder) probe(ctx context.Context, r *resolver) (code int, err error) {
+	name := strings.ToLower(rand.Text()) + "." + probeLabel + "." + strings.TrimPrefix(r.domain, ".")
+	m, err := f.exchange(ctx, r, question{name: name, kind: dns.TypeTXT, unchecked: true})
+	if err != nil {
+		return 0, err
+	}
+	loops := slices.ContainsFunc(m.Answer, func(rr dns.RR) bool {
+		txt, ok := rr.(*dns.TXT)
+		return ok && slices.Equal(txt.Txt, []string{probeLabel})
+	})
+	if was := r.update(func(h *health) { h.probed, h.loops = time.Now(), loops }); loops && !was.loops {
+		f.log.Warn("DNS loop: a resolver passes queries back to the cluster, and is not asked", "resolver", r.addr, "hint", loopHint)
+	}
+	return m.Rcode, nil
+}
+
+// hostResolvers caches the name servers listed in a resolv.conf(5) file.
+type hostResolvers struct {
+	path string
+
+	mu   sync.Mutex // guards the fields below
+	read time.Time
+	all  []*resolver
+}
+
+const (
+	resolvConf     = "/etc/resolv.conf"
+	resolvConfLife = 5 * time.Second
+)
+
+// get returns the host's resolvers, or nil if the file is missing, as on Windows. The slice is read only.
+func (h *hostResolvers) get() []*resolver {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if time.Since(h.read) < resolvConfLife {
+		return h.all
+	}
+	text, _ := os.ReadFile(h.path)
+	var all []*resolver
+	for line := range strings.Lines(string(text)) {
+		var server string
+		_, _ = fmt.Sscanf(strings.TrimSpace(line), "nameserver %s", &server) // other lines leave it empty
+		a, err := netip.ParseAddr(server)
+		if err != nil {
+			continue
+		}
+		r := &resolver{domain: ".", addr: netip.AddrPortFrom(a, port), ofHost: true}
+		if i := slices.IndexFunc(h.all, func(old *resolver) bool { return old.addr == r.addr }); i >= 0 {
+			r = h.all[i] // keep its health state
+		}
+		all = append(all, r)
+	}
+	h.read, h.all = time.Now(), all
+	return all
+}
+
+// kindQuery is the mesh call that relays a query through another gateway. The request is the resolver's address and port, a
+// space, and the query; the response is the resolver's answer.
+const kindQuery mesh.Method[[]byte, []byte] = "dns"
+
+// exchange queries a resolver, directly or through the gateways that offer the resolver's network. It starts with this gateway
+// if that is one of them, and then tries the others, because this host may have lost its link to the network.
+func (s *Server) exchange(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
+	via := exitsTo(r.addr.Addr(), s.view.Load().networks)
+	if r.ofHost || len(via) == 0 {
+		return s.exchangeHere(ctx, r.addr, q)
+	}
+	if i := slices.Index(via, s.cfg.Self); i > 0 {
+		via = slices.Concat(via[i:], via[:i])
+	}
+	query, err := q.message().Pack()
+	if err != nil {
+		return nil, err
+	}
+	payload, first := append([]byte(r.addr.String()+" "), query...), r.health().exit
+	for i := 0; i < len(via) && (i == 0 || ctx.Err() == nil); i++ {
+		var m *dns.Msg
+		if exit := via[(first+i)%len(via)]; exit == s.cfg.Self {
+			m, err = s.exchangeHere(ctx, r.addr, q)
+		} else {
+			m, err = s.exchangeAt(ctx, exit, payload)
+		}
+		if err == nil {
+			return m, nil
+		}
+		r.update(func(h *health) { h.exit = (first + i + 1) % len(via) })
+	}
+	return nil, fmt.Errorf("query through the gateways of the resolver's network: %w", err)
+}
+
+// exchangeAt sends a request of kindQuery to another gateway.
+func (s *Server) exchangeAt(ctx context.Context, exit cluster.GatewayID, payload []byte) (*dns.Msg, error) {
+	b, err := kindQuery.Call(ctx, s.cfg.Mesh, mesh.GatewayID(exit), payload)
+	if err != nil {
+		return nil, err
+	}
+	m := new(dns.Msg)
+	return m, m.Unpack(b)
+}
+
+// exitsTo returns the gateways that offer the network of an address.
+func exitsTo(a netip.Addr, networks []cluster.Network) []cluster.GatewayID {
+	for _, n := range networks {
+		if slices.ContainsFunc(n.Routes, func(p netip.Prefix) bool { return p.Contains(a) }) {
+			return n.Via
+		}
+	}
+	return nil
+}
+
+// onQuery handles kindQuery. It only queries resolvers that are configured for the cluster.
+func (s *Server) onQuery(ctx context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
+	address, query, _ := strings.Cut(string(payload), " ")
+	at, _ := netip.ParseAddrPort(address)
+	r := parse([]byte(query))
+	if r == nil || r.fault != 0 || !slices.ContainsFunc(s.view.Load().Resolvers, func(c cluster.Resolver) bool { return c.Addr == at }) {
+		return nil, errors.New("not a query for one of the cluster's resolvers")
+	}
+	ctx, cancel := context.WithTimeout(ctx, attemptWait)
+	defer cancel()
+	m, err := s.exchangeHere(ctx, at, r.question())
+	if err != nil {
+		return nil, err
+	}
+	m.Compress = true
+	return m.Pack()
+}
+
+// exchangeHere queries from this host over UDP, and retries over TCP if the answer is truncated.
+func (s *Server) exchangeHere(ctx context.Context, at netip.AddrPort, q question) (*dns.Msg, error) {
+	query := q.message()
+	m, err := s.roundTrip(ctx, "udp", at, query)
+	if err == nil && m.Rcode == dns.RcodeFormatError { // no EDNS support: RFC 6891, section 7
+		query.Extra = nil
+		m, err = s.roundTrip(ctx, "udp", at, query)
+	}
+	if err == nil && m.Truncated {
+		return s.roundTrip(ctx, "tcp", at, query)
+	}
+	return m, err
+}
+
+// roundTrip sends one query from a new socket, so that a forger must guess the port as well as the ID (RFC 5452, section 9).
+func (s *Server) roundTrip(ctx context.Context, network string, at netip.AddrPort, query *dns.Msg) (*dns.Msg, error) {
+	b, err := query.Pack()
+	if err != nil {
+		return nil, err
+	}
+	c, err := s.cfg.Dial(ctx, network, at.String())
+	if err != nil {
+		return nil, err
+	}
+	defer c.Close()
+	defer context.AfterFunc(ctx, func() { _ = c.SetDeadline(time.Now()) })()
+	read := func() ([]byte, error) { return readMessage(c, dns.MaxMsgSize) }
+	if network == "udp" {
+		read = func() ([]byte, error) { return readDatagram(c) }
+		_, err = c.Write(b)
+	} else {
+		err = writeMessage(c, b)
+	}
+	for err == nil {
+		if b, err = read(); err == nil {
+			if m := answerTo(query, b); m != nil {
+				return m, nil
+			}
+		}
+	}
+	return nil, err
+}
+
+func readDatagram(c net.Conn) ([]byte, error) {
+	b := make([]byte, maxDatagram+1)
+	n, err := c.Read(b)
+	if n > maxDatagram { // some resolvers exceed the advertised size
+		const truncatedBit = 0x02
+		b[2] |= truncatedBit
+	}
+	return b[:n], err
+}
+
+// answerTo parses b and returns it if it answers query, or else nil. A truncated message need not parse completely.
+func answerTo(query *dns.Msg, b []byte) *dns.Msg {
+	m, q := new(dns.Msg), query.Question[0]
+	if err := m.Unpack(b); err != nil && !m.Truncated || !m.Response || m.Id != query.Id {
+		return nil
+	}
+	if len(m.Question) == 0 && (m.Rcode == dns.RcodeFormatError || m.Rcode == dns.RcodeRefused) ||
+		len(m.Question) == 1 && m.Question[0].Qtype == q.Qtype && strings.EqualFold(m.Question[0].Name, q.Name) {
+		return m
+	}
+	return nil
 }

@@ -1,3 +1,13 @@
+// Package dns implements a gateway's two name servers: the inside server for devices in the tunnel, and the outside server for
+// the cluster's public name.
+//
+//	device ─► engine ─► query ─┬─ UDP ───────────┬─► inside ─┬─ hosts: devices and gateways, from memory
+//	                           └─ TCP: tcpStack ─┘           └─ forwarder ─► resolvers, or the gateway that reaches them
+//
+//	anybody ─► --dns, UDP and TCP ─► publicZone: the healthy gateways, and nothing else
+//
+// The inside server has no socket: the engine passes packets to it. It therefore works with both data planes, and does not
+// compete for port 53 with a resolver on the host. Names in this package are lower case and end in a dot.
 package dns
 
 import (
@@ -14,13 +24,16 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/miekg/dns"
 	"golang.org/x/sync/errgroup"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
 	"gatemesh/node/loop"
 	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
 )
 
 // Engine carries the packets of devices, as [vpn.Gateway] does.
@@ -255,3 +268,145 @@ func (s *Server) readHosts(v, old *view) error {
 	v.inside.hosts = all
 	return nil
 }
+
+// Counters holds query counts since New.
+type Counters struct {
+	Own       uint64 // device queries answered or refused locally
+	Cached    uint64 // answered from the cache
+	Forwarded uint64 // answered by a resolver
+	Failed    uint64 // no resolver answered
+	Busy      uint64 // rejected: too many pending queries
+
+	Public uint64 // answered outside the tunnel
+}
+
+type counters struct{ own, cached, forwarded, failed, busy, public atomic.Uint64 }
+
+// Counters may be called at any time.
+func (s *Server) Counters() Counters {
+	c := &s.count
+	return Counters{c.own.Load(), c.cached.Load(), c.forwarded.Load(), c.failed.Load(), c.busy.Load(), c.public.Load()}
+}
+
+// forward queries the resolvers and counts the outcome.
+func (s *Server) forward(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
+	m, err := s.view.Load().forwarder.forward(ctx, from, r.question())
+	switch {
+	case err != nil:
+		s.count.busy.Add(1)
+	case m == nil:
+		s.count.failed.Add(1)
+	default:
+		s.count.forwarded.Add(1)
+	}
+	return r.forwarded(m, 0)
+}
+
+// Limits on pending forwarded queries, in total and per source address. Identical queries share one socket.
+const (
+	maxWaiting, maxWaitingOfEach = 4096, 512
+	maxSockets, maxSocketsOfEach = 1024, 64
+	maxRetries, maxRetriesOfEach = 256, 32
+)
+
+// limits divides the forwarding resources among query sources.
+type limits struct {
+	waiting *tun.Quota // queries
+	sockets *tun.Quota // different questions
+	retries *tun.Quota // replaces sockets for questions whose resolvers are all dead
+}
+
+func newLimits(branchOf func(netip.Addr) string) limits {
+	return limits{
+		waiting: tun.NewQuota(maxWaiting, maxWaitingOfEach, branchOf),
+		sockets: tun.NewQuota(maxSockets, maxSocketsOfEach, branchOf),
+		retries: tun.NewQuota(maxRetries, maxRetriesOfEach, branchOf),
+	}
+}
+
+// waitingQuery is a UDP query that waits to be forwarded.
+type waitingQuery struct {
+	*request
+	answer  datagram // without its payload
+	release func()   // releases its quota
+}
+
+// query is a [vpn.QueryFunc].
+func (s *Server) query(answer, packet []byte) []byte {
+	protocol, d := parsePacket(packet)
+	if protocol == header.TCPProtocolNumber {
+		select {
+		case s.segments <- slices.Clone(packet):
+		default: // dropped; TCP retransmits
+		}
+		return nil
+	}
+	r := parse(d.payload)
+	if r == nil {
+		return nil
+	}
+	back := datagram{from: d.to, to: d.from}
+	m := s.answerAtOnce(r)
+	if m == nil {
+		if release := s.limits.waiting.Take(d.from.Addr()); release != nil {
+			s.queries <- waitingQuery{r, back, release} // never blocks: the capacity is maxWaiting
+			return nil
+		}
+		s.count.busy.Add(1)
+		m = r.forwarded(nil, 0)
+	}
+	back.payload = pack(m, r.datagramSize())
+	return back.appendTo(answer)
+}
+
+// answerAtOnce returns a local or cached answer, or nil if the query must be forwarded.
+func (s *Server) answerAtOnce(r *request) (m *dns.Msg) {
+	switch v := s.view.Load(); {
+	case r.fault != 0:
+		m = r.reply(r.fault)
+	case v.inside.hosts == nil: // the inside server was just disabled
+		m = r.reply(dns.RcodeRefused)
+	case isProbe(r.name):
+		m = answerProbe(r)
+	default:
+		if m = v.inside.answer(r); m == nil {
+			if m = v.forwarder.cached(r); m != nil {
+				s.count.cached.Add(1)
+			}
+			return m
+		}
+	}
+	s.count.own.Add(1)
+	m.RecursionAvailable = true
+	return m
+}
+
+// forwardLoop forwards the queries that came over UDP.
+func (s *Server) forwardLoop(ctx context.Context) error {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	for q := range loop.Receive(ctx, s.queries) {
+		wg.Go(func() {
+			defer q.release()
+			q.answer.payload = pack(s.forward(ctx, q.answer.to.Addr(), q.request), q.datagramSize())
+			s.cfg.Engine.Send(q.answer.appendTo(nil))
+		})
+	}
+	return nil
+}
+
+// answerInside answers a query that came over TCP.
+func (s *Server) answerInside(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
+	if m := s.answerAtOnce(r); m != nil {
+		return m
+	}
+	release := s.limits.waiting.Take(from)
+	if release == nil {
+		s.count.busy.Add(1)
+		return r.forwarded(nil, 0)
+	}
+	defer release()
+	return s.forward(ctx, from, r)
+}
+
+func noBranch(netip.Addr) string { return "" }

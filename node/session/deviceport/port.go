@@ -7,18 +7,30 @@ package deviceport
 
 import (
 	"context"
+	"crypto/ed25519"
+	"crypto/hkdf"
+	"crypto/sha256"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
+	"fmt"
+	"hash/maphash"
 	"log/slog"
+	"math/big"
 	"net"
 	"net/http"
+	"net/netip"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/time/rate"
 
 	"gatemesh/node/loop"
+	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/wsconn"
 )
 
 const (
@@ -164,4 +176,247 @@ func (p *Port) newServer(ctx context.Context, handlers *sync.RWMutex) *http.Serv
 	}
 	server.SetKeepAlivesEnabled(false)
 	return server
+}
+
+// tlsKey derives the port's key from a private WireGuard key of the cluster (RFC 5869).
+func tlsKey(secret [32]byte) ed25519.PrivateKey {
+	seed, _ := hkdf.Key(sha256.New, secret[:], nil, "gatemesh device port 1", ed25519.SeedSize) // the length is valid
+	return ed25519.NewKeyFromSeed(seed)
+}
+
+// PinOf returns the hash of the TLS key that is derived from a private WireGuard key of the cluster. Clients pin this hash.
+func PinOf(secret [32]byte) control.Pin {
+	info, _ := x509.MarshalPKIXPublicKey(tlsKey(secret).Public()) // an Ed25519 key always encodes
+	return sha256.Sum256(info)
+}
+
+// newCertificate returns a self-signed certificate that never expires (RFC 5280, section 4.1.2.5).
+func newCertificate(secret [32]byte) (*tls.Certificate, error) {
+	key := tlsKey(secret)
+	template := &x509.Certificate{
+		SerialNumber: big.NewInt(1), NotBefore: time.Unix(0, 0), NotAfter: time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC),
+		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+	}
+	template.Subject.CommonName = "gatemesh"
+	der, err := x509.CreateCertificate(nil, template, template, key.Public(), key) // Ed25519 needs no randomness
+	if err != nil {
+		return nil, fmt.Errorf("create certificate: %w", err)
+	}
+	leaf, err := x509.ParseCertificate(der)
+	if err != nil {
+		return nil, fmt.Errorf("parse certificate: %w", err)
+	}
+	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf}, nil
+}
+
+// keyring has a certificate for each valid key, the current one first. It is read only.
+type keyring struct {
+	secrets      [][32]byte
+	certificates []*tls.Certificate
+}
+
+// loadKeys replaces the keyring if the cluster's keys have changed.
+func (p *Port) loadKeys() error {
+	secrets, err := p.cfg.Secrets()
+	if err != nil || slices.Equal(secrets, p.keys.Load().secrets) {
+		return err
+	}
+	next := &keyring{secrets: secrets}
+	for _, secret := range secrets {
+		c, err := newCertificate(secret)
+		if err != nil {
+			return err
+		}
+		next.certificates = append(next.certificates, c)
+	}
+	p.keys.Store(next)
+	return nil
+}
+
+// certificate returns the certificate that the client selects by server name (SNI), or else the current one.
+func (p *Port) certificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+	all := p.keys.Load().certificates
+	if len(all) == 0 {
+		return nil, errors.New("the cluster has no valid key")
+	}
+	asked := func(c *tls.Certificate) bool { return control.PinOf(c.Leaf).ServerName() == hello.ServerName }
+	return all[max(0, slices.IndexFunc(all, asked))], nil
+}
+
+// Pin returns the pin of the current key, also while the port is closed; zero: there is no valid key.
+func (p *Port) Pin() control.Pin {
+	secrets, err := p.cfg.Secrets()
+	if err != nil || len(secrets) == 0 {
+		return control.Pin{}
+	}
+	return PinOf(secrets[0])
+}
+
+// Limits on unauthenticated connections, which carry no device session.
+const (
+	maxUnauthenticated = 1024 // open at once
+
+	// Each connection costs a TLS handshake. A source first uses the small rate limit of its hash slot, then a shared limit,
+	// which allows for many devices behind one address. The fixed number of slots bounds the total rate. A flood from n other
+	// sources exhausts a given device's slot with a probability of at most n/sourceSlots.
+	sourceRate, sourceBurst = 1, 8 // connections per second, and burst size
+	sharedRate, sharedBurst = 200, 1024
+	sourceSlots             = 1024 // rate limiters, assigned to sources by a keyed hash
+)
+
+// listener limits unauthenticated connections. At the limit it closes the oldest connection of the source that has the most, so
+// that idle connections cannot lock out other clients.
+type listener struct {
+	net.Listener
+	seed    maphash.Seed
+	shared  *rate.Limiter
+	sources [sourceSlots]*rate.Limiter // only Accept uses them
+
+	mu              sync.Mutex               // guards the fields below, and conn.closed
+	unauthenticated map[netip.Prefix][]*conn // the oldest first
+	count           int
+}
+
+// conn is an accepted connection.
+type conn struct {
+	net.Conn
+	listener *listener
+	from     netip.AddrPort
+	closed   bool
+}
+
+func limit(l net.Listener) *listener {
+	return &listener{
+		Listener: l, seed: maphash.MakeSeed(), shared: rate.NewLimiter(sharedRate, sharedBurst), unauthenticated: map[netip.Prefix][]*conn{},
+	}
+}
+
+// source returns the remote IPv4 address of c, or the /64 of its IPv6 address, because one host can use any address in a /64.
+func (c *conn) source() netip.Prefix {
+	p, _ := c.from.Addr().Prefix(min(c.from.Addr().BitLen(), 64)) // the length is valid
+	return p
+}
+
+// Accept implements net.Listener. It closes connections that exceed the rates.
+func (l *listener) Accept() (net.Conn, error) {
+	for {
+		inner, err := l.Listener.Accept()
+		if err != nil {
+			return nil, err
+		}
+		from, _ := netip.ParseAddrPort(inner.RemoteAddr().String()) // a TCP address
+		c := &conn{Conn: inner, listener: l, from: netip.AddrPortFrom(from.Addr().Unmap().WithZone(""), from.Port())}
+		if l.allow(c.source()) {
+			c.setUnauthenticated(true)
+			return c, nil
+		}
+		_ = inner.Close()
+	}
+}
+
+func (l *listener) allow(source netip.Prefix) bool {
+	own := &l.sources[maphash.Comparable(l.seed, source)%sourceSlots]
+	if *own == nil {
+		*own = rate.NewLimiter(sourceRate, sourceBurst)
+	}
+	return (*own).Allow() || l.shared.Allow()
+}
+
+// setUnauthenticated sets whether c counts against maxUnauthenticated. It may close another connection to make room.
+func (c *conn) setUnauthenticated(anonymous bool) {
+	l, source := c.listener, c.source()
+	var evicted *conn
+	l.mu.Lock()
+	switch i := slices.Index(l.unauthenticated[source], c); {
+	case anonymous && i < 0 && !c.closed:
+		l.unauthenticated[source] = append(l.unauthenticated[source], c)
+		if l.count++; l.count > maxUnauthenticated {
+			evicted = l.oldestOfBusiest()
+		}
+	case !anonymous && i >= 0:
+		l.count--
+		if l.unauthenticated[source] = slices.Delete(l.unauthenticated[source], i, i+1); len(l.unauthenticated[source]) == 0 {
+			delete(l.unauthenticated, source)
+		}
+	}
+	l.mu.Unlock()
+	if evicted != nil {
+		_ = evicted.Close()
+	}
+}
+
+// oldestOfBusiest returns the oldest connection of the source that has the most. l.mu is held.
+func (l *listener) oldestOfBusiest() *conn {
+	var most []*conn
+	for _, conns := range l.unauthenticated {
+		if len(conns) > len(most) {
+			most = conns
+		}
+	}
+	return most[0]
+}
+
+// Close implements net.Conn.
+func (c *conn) Close() error {
+	c.listener.mu.Lock()
+	c.closed = true
+	c.listener.mu.Unlock()
+	c.setUnauthenticated(false)
+	return c.Conn.Close()
+}
+
+// TunnelPattern is where TunnelHandler is served.
+const TunnelPattern = "GET " + wsconn.Path
+
+// tunnelReview is the interval at which a WebSocket is checked for a session. It is closed if two checks in a row find none.
+const tunnelReview = 5 * time.Second
+
+var errUnused = errors.New("no session uses the connection")
+
+// Stream is the WireGuard engine's end of a WebSocket.
+type Stream interface {
+	// Receive passes the device's datagrams to the engine.
+	Receive(datagrams [][]byte)
+	// InUse reports whether an authenticated session uses the connection.
+	InUse() bool
+	Close()
+}
+
+// TunnelHandler returns a handler for a Port that serves WireGuard over WebSocket. It calls open for each connection, with a
+// non-blocking function that queues datagrams for the device. A connection counts as unauthenticated while no session uses it.
+func TunnelHandler(open func(source netip.AddrPort, send func(datagrams [][]byte)) Stream) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		socket, err := wsconn.Accept(w, r)
+		if err != nil {
+			return
+		}
+		c, queue := r.Context().Value(connKey{}).(*conn), wsconn.NewQueue()
+		stream := open(c.from, queue.Send)
+		defer stream.Close()
+		group, ctx := errgroup.WithContext(r.Context())
+		group.Go(func() error { return reviewTunnel(ctx, c, stream) })
+		group.Go(func() error {
+			admitted := false
+			return socket.Run(ctx, queue, func(datagrams [][]byte) {
+				if stream.Receive(datagrams); !admitted && stream.InUse() { // exempt it at once, or a flood could evict it before the next check
+					admitted = true
+					c.setUnauthenticated(false)
+				}
+			})
+		})
+		_ = group.Wait() // the client reports closed connections
+	})
+}
+
+// reviewTunnel returns errUnused when no session has used a connection for two reviews.
+func reviewTunnel(ctx context.Context, c *conn, stream Stream) error {
+	for wasUsed := true; loop.Sleep(ctx, tunnelReview) == nil; {
+		used := stream.InUse()
+		if !used && !wasUsed {
+			return errUnused
+		}
+		c.setUnauthenticated(!used)
+		wasUsed = used
+	}
+	return nil
 }

@@ -4,10 +4,17 @@
 package follow
 
 import (
+	"cmp"
+	"context"
+	"errors"
 	"log/slog"
+	"maps"
 	"net/netip"
+	"slices"
 	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
 	"gatemesh/node/loop"
@@ -202,4 +209,241 @@ func (s *Server) markStale() {
 	if s.stale = true; len(s.clients) > 0 {
 		loop.Wake(s.changed)
 	}
+}
+
+const (
+	changeDelay = 50 * time.Millisecond  // batches changes, and lets them reach the other gateways
+	saveDelay   = 500 * time.Millisecond // batches records into one write
+	retryDelay  = 5 * time.Second        // after an error of the store, or for a device that has used up its writes
+)
+
+// Run keeps the configurations current, pushes them and records reports, until ctx ends.
+func (s *Server) Run(ctx context.Context, engine Engine) error {
+	var g errgroup.Group
+	g.Go(func() error { s.updateLoop(ctx, engine); return nil })
+	g.Go(func() error { s.saveLoop(ctx); return nil })
+	return g.Wait()
+}
+
+func (s *Server) updateLoop(ctx context.Context, engine Engine) {
+	var collected, again <-chan time.Time
+	failing := false
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-s.changed:
+			if collected == nil {
+				collected = time.After(changeDelay)
+			}
+			continue
+		case <-collected:
+			collected = nil
+		case <-s.arrived:
+		case <-again:
+		}
+		var err error
+		if collected == nil || s.hasNewClient() {
+			err = s.update(engine)
+		}
+		if err != nil && !failing && ctx.Err() == nil {
+			s.cfg.Log.Warn("cannot update the configurations of clients; retrying", "err", err)
+		}
+		failing, again = err != nil, nil
+		if next := s.push(engine); !next.IsZero() {
+			again = time.After(time.Until(next))
+		} else if failing {
+			again = time.After(retryDelay)
+		}
+	}
+}
+
+// hasNewClient reports whether a client waits for its first configuration.
+func (s *Server) hasNewClient() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.unread {
+		if c.device == nil {
+			return true
+		}
+	}
+	return false
+}
+
+// update rebuilds the configurations that may have changed. If reading the shared settings fails, it continues with the previous
+// ones, so that pings are still answered.
+func (s *Server) update(engine Engine) (err error) {
+	s.mu.Lock()
+	refresh := s.stale && len(s.clients) > 0
+	s.stale = s.stale && !refresh
+	unread := s.unread
+	s.unread = map[cluster.Key]*client{}
+	s.mu.Unlock()
+
+	var others []*client
+	if refresh {
+		others, err = s.refresh()
+	}
+	for _, c := range unread {
+		err = cmp.Or(err, s.read(c, engine))
+	}
+	for _, c := range others {
+		if unread[c.key] == nil && c.device != nil { // only this goroutine writes device and file
+			s.build(c, c.device, c.file, engine)
+		}
+	}
+	return err
+}
+
+// refresh reads what all configurations have in common. If that has changed, it returns all clients.
+func (s *Server) refresh() ([]*client, error) {
+	changed, err := s.cfg.Configs.Refresh()
+	name := s.cfg.Name()
+	pool, poolErr := s.cfg.Store.Pool()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err = cmp.Or(err, poolErr); poolErr == nil {
+		s.pool = pool.All()
+	}
+	s.name, s.stale = name, s.stale || err != nil
+	if !changed {
+		return nil, err
+	}
+	return slices.Collect(maps.Values(s.clients)), err
+}
+
+// read reads a client's device, and builds its configuration.
+func (s *Server) read(c *client, engine Engine) error {
+	d, err := s.cfg.Store.Device(c.key)
+	if err == nil {
+		d.PresharedKey = cluster.Key{}
+		s.build(c, &d, s.cfg.Store.DeviceFile(c.key), engine)
+		return nil
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch {
+	case s.clients[c.key] != c:
+	case errors.Is(err, cluster.ErrNotFound):
+		s.forget(c.key)
+	default:
+		s.unread[c.key] = c
+		return err
+	}
+	return nil
+}
+
+// build replaces a client's configuration, and answers the requests that were queued before it had one.
+func (s *Server) build(c *client, d *cluster.Device, f cluster.DeviceFile, engine Engine) {
+	config, backups := s.cfg.Configs.For(*d, f)
+	encoded, err := control.Encode(config)
+	if err != nil && (c.device == nil || c.config.Version() != 0) { // warn only once
+		s.cfg.Log.Warn("cannot build the configuration of a client; it keeps its current configuration", "device", d.Name, "err", err)
+	}
+	for _, packet := range s.install(c, d, f, encoded, backups) {
+		engine.Deliver(c.key, packet)
+	}
+}
+
+// install is the part of build that needs the lock. It returns the answers.
+func (s *Server) install(
+	c *client, d *cluster.Device, f cluster.DeviceFile, config control.Encoded, backups []cluster.BackupGateway,
+) (answers [][]byte) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.clients[c.key] != c { // its session has ended meanwhile
+		return nil
+	}
+	pushed := c.versionToPush()
+	c.device, c.file, c.config, c.backups = d, f, config, backups
+	c.setReport(c.report)
+	if c.versionToPush() != pushed {
+		c.restartPushes()
+	}
+	for _, r := range c.waiting {
+		if packet := s.answer(c, r, nil); packet != nil {
+			answers = append(answers, packet)
+		}
+	}
+	c.waiting = nil
+	s.schedule(c)
+	return answers
+}
+
+// push sends the pushes that are due. It returns when the next one is due, or the zero time if there is none.
+func (s *Server) push(engine Engine) (next time.Time) {
+	type push struct {
+		key     cluster.Key
+		to      netip.Addr
+		version uint64
+	}
+	var due []push
+	now := time.Now()
+	s.mu.Lock()
+	for k, c := range s.pushing {
+		if !c.needsPush() {
+			delete(s.pushing, k)
+			continue
+		}
+		if !now.Before(c.nextPush) {
+			c.countPush(now)
+			due = append(due, push{k, c.device.Addresses[0], c.versionToPush()}) // a valid configuration has an address
+		}
+		if next.IsZero() || c.nextPush.Before(next) {
+			next = c.nextPush
+		}
+	}
+	s.mu.Unlock()
+	for _, p := range due {
+		if !engine.Deliver(p.key, control.Push(p.to, p.version)) { // its session may have ended before the client was added
+			s.mu.Lock()
+			if c := s.clients[p.key]; c != nil && !c.heard { // if the client has sent a request, its session is only paused
+				s.forget(p.key)
+			}
+			s.mu.Unlock()
+		}
+	}
+	return next
+}
+
+// saveLoop stores what clients have reported. After a failed write, each client's next ping triggers a retry.
+func (s *Server) saveLoop(ctx context.Context) {
+	var due, retry <-chan time.Time
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-s.unsaved:
+			if due == nil {
+				due = time.After(saveDelay)
+			}
+			continue
+		case <-due:
+		case <-retry:
+		}
+		records, postponed := s.takeRecords()
+		if due, retry = nil, nil; postponed {
+			retry = time.After(retryDelay)
+		}
+		if err := s.cfg.Store.SetClients(ctx, records); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
+			s.cfg.Log.Warn("cannot record what clients have reported", "err", err)
+		}
+	}
+}
+
+// takeRecords returns the records to write now, and whether others have to wait.
+func (s *Server) takeRecords() (records map[cluster.Key]*cluster.Client, postponed bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	records = map[cluster.Key]*cluster.Client{}
+	for k, c := range s.saving {
+		if r, unsaved := c.record(); unsaved {
+			if !c.saves.Allow() {
+				continue
+			}
+			records[k] = r
+		}
+		delete(s.saving, k)
+	}
+	return records, len(s.saving) > 0
 }

@@ -2,16 +2,31 @@
 package command
 
 import (
+	"cmp"
+	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
+	"io/fs"
+	"log/slog"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"runtime"
+	"runtime/debug"
+	"strconv"
+	"strings"
+	"syscall"
+	"text/tabwriter"
 
 	"github.com/urfave/cli/v2"
+	"golang.org/x/sync/errgroup"
 
 	"gatemesh/vpn/agent"
+	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/agent/host"
+	"gatemesh/vpn/agent/proxy"
 )
 
 // UsageError is a mistake in the command line. The program exits with status 2.
@@ -103,4 +118,263 @@ func defaultState() (string, error) {
 	}
 	home, err := os.UserHomeDir()
 	return filepath.Join(home, ".local", "state", stateName), err
+}
+
+// gcPercent overrides the default GOGC. Most of the heap is untouched packet buffers, and the default would let the same amount
+// of garbage become resident.
+const gcPercent = 10
+
+func connect(c *cli.Context, version string) error {
+	proxyConfig, err := readProxyFlags(c)
+	if err != nil {
+		return err
+	}
+	changes, err := readStateChanges(c)
+	if err != nil {
+		return err
+	}
+	dir, err := stateDir(c)
+	if err != nil {
+		return err
+	}
+	store, err := agent.OpenStore(dir, changes)
+	if err != nil {
+		return err
+	}
+	defer store.Close()
+	listener, err := store.Listen()
+	if err != nil {
+		return err
+	}
+	defer listener.Close()
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(gcPercent)
+	}
+
+	// The client must undo its host changes at exit, so a closed pipe or terminal must not kill the process.
+	signal.Ignore(syscall.SIGPIPE)
+	ctx := c.Context
+	if !signal.Ignored(syscall.SIGHUP) { // nohup ignores SIGHUP
+		var stop func()
+		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
+		defer stop()
+	}
+
+	log := newLog(c)
+	if f := changes.File; f != nil && len(f.Ignored) > 0 {
+		log.Warn("the client ignores some settings of the file", "settings", strings.Join(f.Ignored, ", "))
+	}
+	hostname, _ := os.Hostname() // the hostname is optional
+	options := agent.Options{Log: log, Report: control.Report{Version: version, OS: runtime.GOOS + "/" + runtime.GOARCH, Hostname: hostname}}
+	runNetwork, err := openNetwork(c, proxyConfig, &options)
+	if err != nil {
+		return err
+	}
+	client, err := agent.New(store, options)
+	if err != nil {
+		return errors.Join(err, options.Network.Close())
+	}
+
+	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error { return client.Run(ctx) })
+	group.Go(func() error { return runNetwork(ctx) })
+	group.Go(func() error { client.ServeStatus(ctx, listener); return nil })
+	group.Go(func() error {
+		if err := host.Watch(ctx, options.Interface, client.NetworkChanged); err != nil {
+			log.Warn("cannot watch the network; a change is noticed only when packets go unanswered", "error", err)
+		}
+		return nil
+	})
+	return group.Wait()
+}
+
+func newLog(c *cli.Context) *slog.Logger {
+	level := slog.LevelInfo
+	if c.Bool("debug") {
+		level = slog.LevelDebug
+	}
+	return slog.New(slog.NewTextHandler(c.App.ErrWriter, &slog.HandlerOptions{Level: level}))
+}
+
+// readStateChanges reads the enrol key or the device's file, and the flags that change the state.
+func readStateChanges(c *cli.Context) (agent.OpenOptions, error) {
+	o := agent.OpenOptions{Replace: c.Bool("replace"), SameDevice: c.Bool("same-device"), Machine: agent.ThisMachine()}
+	if prefer := c.String("prefer"); prefer == "none" {
+		o.Preferred = new("")
+	} else if c.IsSet("prefer") {
+		if err := agent.CheckEndpoint(prefer); err != nil {
+			return o, usagef("--prefer: %w, such as vpn.example.org:51820", err)
+		}
+		o.Preferred = &prefer
+	}
+	switch source := cmp.Or(c.Args().First(), os.Getenv(keyVariable)); {
+	case c.NArg() > 1:
+		return o, usagef("unexpected argument after KEY or FILE")
+	case source != "":
+		err := readSource(source, &o)
+		return o, err
+	case o.Replace:
+		return o, usagef("--replace needs a KEY or a FILE")
+	}
+	return o, nil
+}
+
+// readSource sets o.Key or o.File. source is an enrol key, or the PATH or file:PATH of an enrol key or a configuration file.
+func readSource(source string, o *agent.OpenOptions) (err error) {
+	const hint = "at a gateway, `gatemesh enrol-key create` prints an enrol key (gme1-…), and `gatemesh device add NAME` a device's file"
+	path, text := strings.TrimPrefix(source, "file:"), []byte(source)
+	if !control.IsEnrolKey(source) {
+		text, err = agent.ReadFile(path, agent.MaxFileSize)
+	}
+	if failure, ok := errors.AsType[*fs.PathError](err); ok { // omit the path, which may be a pasted secret
+		return &agent.Error{Err: fmt.Errorf("cannot read the device's file or enrol key: %w", failure.Err), Hint: hint}
+	} else if err != nil {
+		return err
+	}
+	if unmarked := strings.TrimPrefix(string(text), "\ufeff"); control.IsEnrolKey(unmarked) {
+		key, err := control.ParseEnrolKey(unmarked)
+		if err != nil {
+			return &agent.Error{Err: err, Hint: "copy the whole key again"}
+		}
+		o.Key = &key
+		return nil
+	}
+	file, err := agent.ParseFile(text)
+	if err != nil {
+		return &agent.Error{Err: fmt.Errorf("%s is neither an enrol key nor a usable device file: %w", path, err), Hint: hint}
+	}
+	o.File = &file
+	return nil
+}
+
+func wantsProxy(c *cli.Context) bool { return c.IsSet("proxy") || c.IsSet("forward") }
+
+// readProxyFlags returns the proxy's ports. With --forward alone there is no SOCKS5 and HTTP proxy.
+func readProxyFlags(c *cli.Context) (config proxy.Config, err error) {
+	if wantsProxy(c) && c.IsSet("interface") {
+		return config, usagef("--interface cannot be combined with --proxy or --forward")
+	}
+	if c.IsSet("proxy") || !c.IsSet("forward") {
+		if config.Listen, err = proxy.ParseListen(c.String("proxy")); err != nil {
+			return config, usagef("--proxy: %w", err)
+		}
+	}
+	for _, s := range c.StringSlice("forward") {
+		forward, err := proxy.ParseForward(s)
+		if err != nil {
+			return config, usagef("--forward: %w", err)
+		}
+		config.Forwards = append(config.Forwards, forward)
+	}
+	return config, nil
+}
+
+// openNetwork opens a TUN interface if the system allows it and no proxy flag is set, and otherwise the proxy. It fills in o and
+// returns the function that runs the network.
+func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(context.Context) error, error) {
+	if !wantsProxy(c) {
+		h, err := host.Open(host.Config{Name: c.String("interface"), Log: o.Log})
+		if err == nil {
+			o.Network, o.Interface, o.Mark, o.Bind = h, h.Name(), h.Mark(), h.Bind()
+			o.Lookup, o.Dialer.Direct = h.Resolver().LookupNetIP, h.DialContext
+			o.Log.Info("created the network interface", "interface", h.Name())
+			return h.Run, nil
+		}
+		if c.IsSet("interface") || !errors.Is(err, host.ErrNoPermission) && !errors.Is(err, host.ErrUnsupported) {
+			return nil, &agent.Error{Err: err, Hint: "with --proxy " + defaultProxy + " the client needs no interface"}
+		}
+		o.Log.Info("no network interface; only programs that use the proxy reach the tunnel", "reason", err)
+	}
+	config.Log = o.Log
+	p, err := proxy.New(config)
+	if err != nil {
+		return nil, &agent.Error{Err: err, Hint: "choose another port with --proxy or --forward"}
+	}
+	if o.Network = p; p.Addr().IsValid() {
+		o.Proxy = p.Addr().String()
+		o.Log.Info("the SOCKS5 and HTTP proxy is listening", "address", o.Proxy)
+	}
+	return p.Run, nil
+}
+
+// ErrNotConnected makes `status` exit with status 1. It is not printed, because the command has already printed the reason.
+var ErrNotConnected = errors.New("not connected")
+
+func status(c *cli.Context) error {
+	if c.NArg() > 0 {
+		return usagef("unexpected argument %q", c.Args().First())
+	}
+	dir, err := stateDir(c)
+	if err != nil {
+		return err
+	}
+	s, err := agent.ReadStatus(c.Context, dir)
+	if err != nil {
+		return err
+	}
+	if c.Bool("json") {
+		encoder := json.NewEncoder(c.App.Writer)
+		encoder.SetIndent("", "  ")
+		err = encoder.Encode(s)
+	} else {
+		err = printStatus(c.App.Writer, s)
+	}
+	if err == nil && s.State != agent.Connected {
+		return ErrNotConnected
+	}
+	return err
+}
+
+func printStatus(w io.Writer, s agent.Status) error {
+	var gateway, roundTrip string
+	if s.Endpoint != "" {
+		gateway, roundTrip = fmt.Sprintf("%s, via %v", s.Gateway, s.Endpoint), fmt.Sprintf("%.1f ms", s.RoundTripMS)
+	}
+	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	for _, row := range [][2]string{
+		{"State", s.State},
+		{"Reason", s.Reason},
+		{"Warning", s.Warning},
+		{"Device", s.Device},
+		{"Gateway", gateway},
+		{"Transport", s.Transport},
+		{"Round trip", roundTrip},
+		{"Interface", s.Interface},
+		{"Proxy", s.Proxy},
+		{"MTU", strconv.Itoa(s.MTU)},
+		{"Addresses", join(s.Addresses)},
+		{"Routes", join(s.Routes)},
+		{"DNS", join(s.DNS)},
+		{"Preferred", s.Preferred},
+	} {
+		if row[1] != "" {
+			fmt.Fprintf(table, "%s:\t%s\n", row[0], escape(row[1]))
+		}
+	}
+	fmt.Fprint(table, "\nGATEWAY\tENDPOINT\tROLE\n")
+	for _, g := range s.Gateways {
+		var roles []string
+		if g.Default {
+			roles = append(roles, "default")
+		}
+		if g.Backup {
+			roles = append(roles, "backup")
+		}
+		fmt.Fprintf(table, "%s\t%s\t%s\n", escape(g.Name), escape(g.Endpoint), cmp.Or(strings.Join(roles, ", "), "-"))
+	}
+	return table.Flush()
+}
+
+func join[T fmt.Stringer](values []T) string {
+	texts := make([]string, len(values))
+	for i, v := range values {
+		texts[i] = v.String()
+	}
+	return strings.Join(texts, ", ")
+}
+
+// escape escapes control characters, so that text from a gateway cannot control the terminal.
+func escape(s string) string {
+	quoted := strconv.Quote(s)
+	return strings.ReplaceAll(quoted[1:len(quoted)-1], `\"`, `"`)
 }

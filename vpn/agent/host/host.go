@@ -7,13 +7,16 @@
 package host
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"net/netip"
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
 )
 
 // DefaultName is the default name of the TUN interface. macOS allows only utunN, so there it selects the first free utunN.
@@ -144,4 +147,202 @@ func (w warnings) warn(message string, holds bool, key string, value any) {
 		w.details[message] = details
 		w.logger.Warn(message, key, value)
 	}
+}
+
+// network is a snapshot of the host's interfaces, addresses and routes, apart from the tunnel.
+type network struct {
+	links     map[int]string // names by index
+	bridges   []string
+	routes    []hostRoute              // of the main table
+	addresses map[string][]hostAddress // by link
+}
+
+func newNetwork() network {
+	return network{links: map[int]string{}, addresses: map[string][]hostAddress{}}
+}
+
+// hostAddress is an address of a link.
+type hostAddress struct {
+	netip.Prefix
+	tentative bool // duplicate address detection is still running
+}
+
+// hostRoute is a unicast route through a link that has a carrier.
+type hostRoute struct {
+	to     netip.Prefix
+	via    netip.Addr // zero for an on-link route
+	link   string
+	metric int
+}
+
+// Minimum prefix lengths of an attached subnet. Without them, a DHCP server or router advertisement could take half of the
+// internet out of the tunnel with one prefix.
+const (
+	shortestIPv4Subnet = 8
+	shortestIPv6Subnet = 48
+)
+
+// attached reports whether r is an on-link route that contains an address of its link. Other on-link routes are not trusted,
+// because DHCP option 121 and router advertisements can declare any prefix on-link.
+func (n network) attached(r hostRoute) bool {
+	shortest := shortestIPv6Subnet
+	if r.to.Addr().Is4() {
+		shortest = shortestIPv4Subnet
+	}
+	return !r.via.IsValid() && r.to.Bits() >= shortest && slices.ContainsFunc(n.addresses[r.link], func(a hostAddress) bool {
+		return r.to.Contains(a.Addr())
+	})
+}
+
+// localPrefixes returns the destinations that stay outside the tunnel: attached subnets, and a branch router's networks.
+func localPrefixes(s Settings, n network) []netip.Prefix {
+	local := slices.Clone(s.Networks)
+	for _, r := range n.routes {
+		if n.attached(r) {
+			local = append(local, r.to)
+		}
+	}
+	return masked(local)
+}
+
+// linkScoped are the destinations that no tunnel carries: link-local addresses, multicast and broadcast.
+var linkScoped = []netip.Prefix{
+	netip.MustParsePrefix("169.254.0.0/16"),
+	netip.MustParsePrefix("224.0.0.0/4"),
+	netip.MustParsePrefix("255.255.255.255/32"),
+	netip.MustParsePrefix("fe80::/10"),
+	netip.MustParsePrefix("ff00::/8"),
+}
+
+func covers(outer, inner netip.Prefix) bool {
+	return outer.Bits() <= inner.Bits() && outer.Contains(inner.Addr())
+}
+
+func anyCovers(outer []netip.Prefix, inner netip.Prefix) bool {
+	return slices.ContainsFunc(outer, func(p netip.Prefix) bool { return covers(p, inner) })
+}
+
+// describe lists the usable addresses and the routes of all links except the link named ignore.
+func (n network) describe(ignore string) (lines []string) {
+	for name, addresses := range n.addresses {
+		for _, a := range addresses {
+			if name != ignore && a.Addr().IsGlobalUnicast() && !a.tentative {
+				lines = append(lines, name+" "+a.String())
+			}
+		}
+	}
+	for _, r := range n.routes {
+		if r.link != ignore {
+			lines = append(lines, fmt.Sprintln(r.link, r.to, r.via, r.metric))
+		}
+	}
+	slices.Sort(lines)
+	return lines
+}
+
+// dnsPlan is the DNS configuration for the tunnel. A plan without servers leaves the host's DNS unchanged.
+type dnsPlan struct {
+	servers   []netip.Addr
+	domains   []string
+	allNames  bool // send all queries to servers, not only those for domains
+	exclusive bool // do not keep the host's servers in resolv.conf as a fallback
+}
+
+// planDNS returns the DNS plan for s. It uses only servers that are reached through the tunnel: an address in a local subnet may
+// belong to an untrusted host.
+//
+// As with wg-quick, search domains do not restrict which queries go to the servers, which may serve other internal zones. Only a
+// domain with "~" enables split DNS.
+func planDNS(s Settings, local []netip.Prefix) dnsPlan {
+	servers := slices.DeleteFunc(slices.Clone(s.DNS), func(a netip.Addr) bool { return !s.Reaches(a) || containsAddr(local, a) })
+	if len(servers) == 0 {
+		return dnsPlan{}
+	}
+	fullTunnel := slices.ContainsFunc(s.Routes, func(p netip.Prefix) bool { return p.Bits() == 0 })
+	domains := slices.DeleteFunc(slices.Clone(s.Domains), func(d string) bool { return d == "~." })
+	exclusive := fullTunnel || len(domains) == 0 || slices.Contains(s.Domains, "~.")
+	split := len(SearchDomains(domains)) < len(domains)
+	return dnsPlan{servers: servers, domains: domains, allNames: exclusive || !split, exclusive: exclusive}
+}
+
+// scutilScript returns the commands for scutil(8) of macOS that install the plan, or that remove an earlier plan. Search
+// domains need a key of their own, since SupplementalMatchDomainsNoSearch applies to a whole key.
+func (p dnsPlan) scutilScript() string {
+	var matchOnly []string
+	for _, domain := range p.domains {
+		if name, ok := strings.CutPrefix(domain, "~"); ok {
+			matchOnly = append(matchOnly, name)
+		}
+	}
+	if p.allNames {
+		matchOnly = append(matchOnly, `""`) // matches all names
+	}
+	var script strings.Builder
+	for noSearch, domains := range [][]string{SearchDomains(p.domains), matchOnly} {
+		key := "State:/Network/Service/gatemesh-" + []string{"search", "match"}[noSearch] + "/DNS"
+		if len(domains) == 0 {
+			fmt.Fprintf(&script, "remove %s\n", key)
+			continue
+		}
+		fmt.Fprintf(&script, "d.init\nd.add ServerAddresses * %s\n", strings.Trim(fmt.Sprint(p.servers), "[]"))
+		fmt.Fprintf(&script, "d.add SupplementalMatchDomains * %s\n", strings.Join(domains, " "))
+		fmt.Fprintf(&script, "d.add SupplementalMatchDomainsNoSearch # %d\nset %s\n", noSearch, key)
+	}
+	return script.String()
+}
+
+// scutilServers returns the name servers in a DNS dictionary that scutil(8) has printed.
+func scutilServers(output string) (servers []netip.Addr) {
+	_, list, _ := strings.Cut(output, "ServerAddresses")
+	list, _, _ = strings.Cut(list, "}")
+	for field := range strings.FieldsSeq(list) {
+		if a, err := netip.ParseAddr(field); err == nil {
+			servers = append(servers, a)
+		}
+	}
+	return servers
+}
+
+// NewResolver returns a resolver that queries the given name servers instead of the system's. It calls servers for each query,
+// and moves to the next server when one does not respond. If the list is empty, it queries the system's server, also through
+// dial. For the network "udp", dial must return a net.PacketConn.
+func NewResolver(servers func() []netip.Addr, dial func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error)) *net.Resolver {
+	var current atomic.Uint32
+	return &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, address string) (net.Conn, error) {
+		turn := current.Load()
+		next := func() { current.CompareAndSwap(turn, turn+1) } // concurrent failures count once
+		server, _ := netip.ParseAddrPort(address)               // package net passes a literal address
+		if all := servers(); len(all) > 0 {
+			server = netip.AddrPortFrom(all[turn%uint32(len(all))], 53)
+		}
+		conn, err := dial(ctx, network, server)
+		if err != nil {
+			next()
+			return nil, err
+		}
+		if udp, ok := conn.(datagramConn); ok {
+			return queryConn{udp, next}, nil
+		}
+		return conn, nil
+	}}
+}
+
+// datagramConn is a connected UDP socket. Package net frames its queries for TCP unless it sees a net.PacketConn.
+type datagramConn interface {
+	net.Conn
+	net.PacketConn
+}
+
+// queryConn calls failed when the name server does not respond.
+type queryConn struct {
+	datagramConn
+	failed func()
+}
+
+func (c queryConn) Read(b []byte) (int, error) {
+	n, err := c.datagramConn.Read(b)
+	if err != nil {
+		c.failed()
+	}
+	return n, err
 }

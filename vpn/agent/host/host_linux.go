@@ -3,6 +3,7 @@ package host
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -11,6 +12,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"syscall"
@@ -256,4 +258,150 @@ func (h *Host) Close() error {
 
 func (h *Host) undo() error {
 	return errors.Join(h.dns.remove(), setPolicyRules(false), setRoutes(0, nil), h.firewall.remove())
+}
+
+// settleTime is the debounce delay for the messages of one change, such as an address and its routes.
+const settleTime = 20 * time.Millisecond
+
+// Watch calls changed whenever the host's addresses or main-table routes change, and returns nil when ctx is done. It ignores
+// lease renewals and the interface named ignore. It needs no privileges.
+func Watch(ctx context.Context, ignore string, changed func()) error {
+	events, err := subscribe()
+	if err != nil {
+		return err
+	}
+	defer events.close()
+	last, err := describeNetwork(ignore)
+	if err != nil {
+		return err
+	}
+	for {
+		if _, err := events.wait(ctx, time.Time{}); err != nil || ctx.Err() != nil {
+			return err
+		}
+		// A read error means that the network is changing right now.
+		if now, err := describeNetwork(ignore); err != nil || !slices.Equal(now, last) {
+			last = now
+			changed()
+		}
+	}
+}
+
+// describeNetwork lists the host's usable addresses and its routes.
+func describeNetwork(ignore string) (lines []string, err error) {
+	n, err := readNetwork(ignore)
+	return n.describe(ignore), err
+}
+
+// subscription receives the kernel's messages about links, addresses, routes and rules. Their content is not used.
+type subscription struct{ socket *os.File }
+
+func subscribe() (subscription, error) {
+	const groups = unix.RTMGRP_LINK | unix.RTMGRP_IPV4_IFADDR | unix.RTMGRP_IPV6_IFADDR |
+		unix.RTMGRP_IPV4_ROUTE | unix.RTMGRP_IPV6_ROUTE | unix.RTMGRP_IPV4_RULE | 1<<(unix.RTNLGRP_IPV6_RULE-1)
+	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.NETLINK_ROUTE)
+	if err != nil {
+		return subscription{}, fmt.Errorf("watch the network: %w", err)
+	}
+	if err := unix.Bind(fd, &unix.SockaddrNetlink{Groups: groups}); err != nil {
+		_ = unix.Close(fd)
+		return subscription{}, fmt.Errorf("watch the network: %w", err)
+	}
+	return subscription{os.NewFile(uintptr(fd), "netlink")}, nil
+}
+
+func (s subscription) close() { _ = s.socket.Close() }
+
+// wait reports whether a message arrives before the deadline (zero: none) and before ctx ends.
+func (s subscription) wait(ctx context.Context, deadline time.Time) (changed bool, err error) {
+	defer context.AfterFunc(ctx, s.close)()
+	var start [1]byte // the kernel drops the rest of a message
+	for {
+		_ = s.socket.SetReadDeadline(deadline) // fails only if the socket is closed, and then Read fails too
+		_, err := s.socket.Read(start[:])
+		switch {
+		case ctx.Err() != nil:
+			return false, nil
+		case errors.Is(err, os.ErrDeadlineExceeded):
+			return changed, nil
+		case err != nil && !errors.Is(err, unix.ENOBUFS): // an overflow also signals a change
+			return false, fmt.Errorf("watch the network: %w", err)
+		case !changed:
+			changed, deadline = true, time.Now().Add(settleTime)
+		}
+	}
+}
+
+// runDir holds the locks on the host's DNS, and a copy of the saved kernel settings.
+const runDir = "/run/gatemesh-host"
+
+var errDNSInUse = errors.New("a client in another network namespace has set this host's name servers; " +
+	"stop that client, or give this namespace its own resolv.conf (see ip-netns(8))")
+
+// lockDNS locks a DNS manager's configuration, which network namespaces share. The only error is errDNSInUse. If runDir is not
+// writable, it returns a nil file and takes no lock.
+func lockDNS(manager dnsManager) (*os.File, error) {
+	name := string(manager)
+	if manager == managerFile {
+		name += "-" + resolvConfID()
+	}
+	_ = os.MkdirAll(runDir, 0o700) // on error, OpenFile fails too
+	file, err := os.OpenFile(filepath.Join(runDir, name+".lock"), os.O_RDWR|os.O_CREATE, 0o600)
+	if err == nil && errors.Is(unix.Flock(int(file.Fd()), unix.LOCK_EX|unix.LOCK_NB), unix.EWOULDBLOCK) {
+		_ = file.Close()
+		return nil, errDNSInUse
+	}
+	return file, nil
+}
+
+// resolvConfID identifies this mount namespace's resolv.conf. It uses the file's inode if the file is a mount point. Otherwise
+// it uses the directory's inode, because editing replaces the file.
+func resolvConfID() string {
+	var s unix.Statx_t
+	if err := unix.Statx(unix.AT_FDCWD, resolvConf, 0, unix.STATX_INO, &s); err != nil || s.Attributes&unix.STATX_ATTR_MOUNT_ROOT == 0 {
+		_ = unix.Statx(unix.AT_FDCWD, filepath.Dir(resolvConf), 0, unix.STATX_INO, &s) // on error, all files get the same ID
+	}
+	return fmt.Sprintf("%d-%d-%d", s.Dev_major, s.Dev_minor, s.Ino)
+}
+
+// savedCopyPath returns the path of the saved sysctls for this boot and network namespace. It uses the namespace's cookie, or
+// before Linux 5.14 its inode number, which the kernel may reuse.
+func savedCopyPath() string {
+	var id uint64
+	if fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0); err == nil {
+		id, _ = unix.GetsockoptUint64(fd, unix.SOL_SOCKET, unix.SO_NETNS_COOKIE)
+		_ = unix.Close(fd)
+	}
+	if s := new(unix.Stat_t); id == 0 && unix.Stat("/proc/thread-self/ns/net", s) == nil {
+		id = s.Ino
+	}
+	return filepath.Join(runDir, fmt.Sprintf("sysctls-%s-%d.json", bootID(), id))
+}
+
+// writeSavedCopy replaces the copy of the saved kernel settings. Without settings it deletes the copy.
+func writeSavedCopy(saved sysctls) error {
+	path := savedCopyPath()
+	if len(saved) == 0 {
+		if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
+			return nil
+		}
+		return os.Remove(path)
+	}
+	content, _ := json.Marshal(saved) // cannot fail for strings
+	if err := os.MkdirAll(runDir, 0o700); err != nil {
+		return err
+	}
+	if err := os.WriteFile(path+".new", content, 0o600); err != nil {
+		return err
+	}
+	return os.Rename(path+".new", path)
+}
+
+// readSavedCopy returns an empty map if there is no usable copy.
+func readSavedCopy() sysctls {
+	var saved sysctls
+	if content, err := os.ReadFile(savedCopyPath()); err != nil || json.Unmarshal(content, &saved) != nil || saved == nil {
+		return sysctls{}
+	}
+	return saved
 }

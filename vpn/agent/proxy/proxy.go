@@ -13,6 +13,10 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -233,4 +237,167 @@ func (p *Proxy) closeListeners() {
 	for listener := range p.forwards {
 		_ = listener.Close()
 	}
+}
+
+// Forward is a TCP port forward from a loopback port to one destination in the tunnel.
+type Forward struct {
+	Listen netip.AddrPort
+	Target string // HOST:PORT; a name is resolved for each connection
+}
+
+var forwardSyntax = regexp.MustCompile(`^(?:(\[[^\]]+\]|[^:]+):)?(\d+):((?:\[[^\]]+\]|[^:]+):\d+)$`)
+
+// ParseForward reads [ADDRESS:]PORT:HOST:PORT, as ssh -L does. IPv6 addresses are in brackets. ADDRESS must be a loopback
+// address or "localhost", and is 127.0.0.1 if it is left out.
+func ParseForward(s string) (Forward, error) {
+	m := forwardSyntax.FindStringSubmatch(s)
+	if m == nil {
+		return Forward{}, fmt.Errorf("invalid port forward %.80q: want [ADDRESS:]PORT:HOST:PORT, such as 8080:intranet:80", s)
+	}
+	listen, err := ParseListen(m[1] + ":" + m[2])
+	if err == nil {
+		_, err = parseTarget(m[3])
+	}
+	if err != nil {
+		return Forward{}, fmt.Errorf("invalid port forward %.80q: %w", s, err)
+	}
+	return Forward{listen, m[3]}, nil
+}
+
+// ParseListen reads [ADDRESS:]PORT, with ADDRESS as for ParseForward. Port 0 stands for any free port.
+func ParseListen(s string) (netip.AddrPort, error) {
+	full := strings.TrimPrefix(strings.TrimPrefix(s, "localhost:"), ":")
+	if !strings.Contains(full, ":") {
+		full = "127.0.0.1:" + full
+	}
+	address, err := netip.ParseAddrPort(full)
+	if err != nil {
+		return netip.AddrPort{}, fmt.Errorf("invalid listen address %.80q: want [ADDRESS:]PORT, such as 127.0.0.1:1080", s)
+	}
+	return address, checkLoopback(address)
+}
+
+func checkLoopback(address netip.AddrPort) error {
+	if !address.Addr().IsLoopback() {
+		return fmt.Errorf("%s is not a loopback address, and other hosts could use the tunnel through it; use 127.0.0.1", address.Addr())
+	}
+	return nil
+}
+
+type target struct {
+	host string // a name or an address
+	port uint16
+}
+
+// validHost matches host names and addresses, and excludes characters that could corrupt a log or a response.
+var validHost = regexp.MustCompile(`^[A-Za-z0-9_.:-]{1,254}$`)
+
+func parseTarget(s string) (target, error) {
+	host, portText, _ := net.SplitHostPort(s) // both are empty after an error
+	port, err := strconv.ParseUint(portText, 10, 16)
+	if err != nil || port == 0 || !validHost.MatchString(host) {
+		return target{}, fmt.Errorf("invalid destination %.80q: want HOST:PORT", s)
+	}
+	return target{host, uint16(port)}, nil
+}
+
+func (t target) String() string { return net.JoinHostPort(t.host, strconv.Itoa(int(t.port))) }
+
+// halfClosedTimeout is the idle timeout of a half-closed connection, whose other side may be gone.
+const halfClosedTimeout = 5 * time.Minute
+
+// clientConn is a connection from a local program.
+type clientConn struct {
+	net.Conn
+	socket  *net.TCPConn // same as Conn; not embedded, because its WriteTo would skip pending
+	pending []byte       // bytes pushed back by unread
+	closed  chan struct{}
+	once    sync.Once
+}
+
+func newClientConn(socket *net.TCPConn) *clientConn {
+	return &clientConn{Conn: socket, socket: socket, closed: make(chan struct{})}
+}
+
+func (c *clientConn) unread(data []byte) { c.pending = slices.Concat(data, c.pending) }
+
+func (c *clientConn) Read(b []byte) (int, error) {
+	if len(c.pending) == 0 {
+		return c.Conn.Read(b)
+	}
+	n := copy(b, c.pending)
+	c.pending = c.pending[n:]
+	return n, nil
+}
+
+func (c *clientConn) CloseWrite() error { return c.socket.CloseWrite() }
+
+func (c *clientConn) Close() error {
+	defer c.once.Do(func() { close(c.closed) })
+	return c.Conn.Close()
+}
+
+// reset closes the connection with a TCP reset, so that the client does not mistake a failure for EOF.
+func (c *clientConn) reset() {
+	_ = c.socket.SetLinger(0)
+	_ = c.Close()
+}
+
+// refuse sends a final response. It drains the client's unread data, which would otherwise cause a reset that can overtake the
+// response. Errors are ignored: they mean that the client is gone.
+func (c *clientConn) refuse(answer []byte) {
+	_ = c.SetDeadline(time.Now().Add(time.Second))
+	_, _ = c.Write(answer)
+	_ = c.CloseWrite()
+	_, _ = io.CopyN(io.Discard, c, maxHeaderBytes)
+}
+
+// relay sends the greeting to the client, copies in both directions until both have ended, and closes both connections.
+func (c *clientConn) relay(ctx context.Context, server net.Conn, greeting []byte) {
+	defer c.Close()
+	defer server.Close()
+	abort := func() {
+		c.reset()
+		if s, ok := server.(interface{ reset() }); ok {
+			s.reset()
+		}
+		_ = server.Close()
+	}
+	defer context.AfterFunc(ctx, abort)()
+	_ = c.SetDeadline(time.Time{})
+	if _, err := c.Write(greeting); err != nil {
+		abort()
+		return
+	}
+	var halfClosed atomic.Bool
+	var group errgroup.Group
+	for _, ends := range [][2]net.Conn{{c, server}, {server, c}} {
+		group.Go(func() error {
+			to, from := ends[0], ends[1]
+			if _, err := io.Copy(to, idleReader{from, &halfClosed}); err != nil {
+				abort()
+				return nil
+			}
+			halfClosed.Store(true)
+			_ = to.SetReadDeadline(time.Now().Add(halfClosedTimeout))
+			if half, ok := to.(interface{ CloseWrite() error }); ok {
+				_ = half.CloseWrite() // the other direction notices a broken connection
+			}
+			return nil
+		})
+	}
+	_ = group.Wait()
+}
+
+// idleReader renews the deadline of a half-closed connection at each read.
+type idleReader struct {
+	conn       net.Conn
+	halfClosed *atomic.Bool
+}
+
+func (r idleReader) Read(b []byte) (int, error) {
+	if r.halfClosed.Load() {
+		_ = r.conn.SetReadDeadline(time.Now().Add(halfClosedTimeout))
+	}
+	return r.conn.Read(b)
 }

@@ -1,0 +1,422 @@
+package bench
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/loop"
+)
+
+const (
+	// noAnswer is how long a run waits if no device gets any response. A stock client has tried twice by then.
+	noAnswer  = 6 * time.Second
+	pingAgain = 500 * time.Millisecond // retry interval for a device that has completed a handshake but got no ping reply
+	gentleGap = 2 * time.Millisecond   // between handshake initiations in runs that do not measure them
+)
+
+// connect measures a burst of handshakes.
+func (r *run) connect(ctx context.Context) error {
+	f, res := &r.fleet, &r.result
+	r.begin(ctx)
+	if err := r.burst(ctx, r.Window); err != nil {
+		return err
+	}
+	r.end(ctx)
+	r.countDevices(r.owners(ctx, f.devices), false)
+	var cookies, retries int
+	var last time.Duration
+	for _, d := range f.devices {
+		s := d.Stats()
+		cookies, retries, last = cookies+min(s.Cookies, 1), retries+min(s.Retries, 1), max(last, d.read().served)
+	}
+	served, times := int(f.served.Load()), f.untilServed.summary("until_served", "time until served")
+	res.Title = fmt.Sprintf("%s connecting within %s", count(r.Devices, "device"), span(r.Window))
+	res.Summary = fmt.Sprintf("%s served", share(served, r.Devices, "device"))
+	res.figure("served", "served", float64(served), fmt.Sprintf("%d of %d", served, r.Devices))
+	if served > 0 {
+		half := "half"
+		if served < r.Devices {
+			half = "half of these"
+		}
+		res.Summary += fmt.Sprintf(": %s within %s of their first try, 99 %% within %s", half, ms(times.Median), ms(times.P99))
+		took := last - r.meter.began.Sub(f.epoch)
+		res.figure("last_served_s", "the last was served after", took.Seconds(), span(took))
+	}
+	res.Summary += "."
+	res.figure("knocking_s", "from the first initiation to the last", f.initiationSpan().Seconds(), span(f.initiationSpan()))
+	res.figure("cookies", "were asked for a cookie", float64(cookies), fmt.Sprint(cookies))
+	res.figure("retries", "had to try again, 5 s later", float64(retries), fmt.Sprint(retries))
+	res.Times = Distributions{times}
+	res.Timeline = r.timeline("devices served per second", &f.serving, r.meter.ended.Sub(f.epoch))
+	return r.unserved()
+}
+
+// burst starts the devices, spread evenly over window, and returns when all are served or have timed out. It fails only if there
+// is nothing to measure.
+func (r *run) burst(ctx context.Context, window time.Duration) error {
+	f, began := &r.fleet, time.Now()
+	r.Progress.show(func() string { return fmt.Sprintf("connecting: %d of %d devices served", f.served.Load(), r.Devices) })
+	bursting, stop := context.WithCancel(ctx)
+	var initiator sync.WaitGroup
+	defer initiator.Wait()
+	defer stop()
+	initiator.Go(func() {
+		defer stop()
+		r.initiate(bursting, window)
+		_ = loop.Sleep(bursting, r.Timeout) // the burst ends on timeout or cancellation
+	})
+	packet, heard := make([]byte, MinSize), false
+	for bursting.Err() == nil {
+		if until(bursting, pingAgain, func() bool { return int(f.served.Load()) == r.Devices }) {
+			return nil
+		}
+		for _, d := range filterDevices(f.devices, func(d record) bool { return d.served == 0 }) {
+			s := d.Stats()
+			if heard = heard || s.Handshakes+s.Cookies > 0; s.Handshakes > 0 {
+				d.Send(f.ping(d, packet))
+			}
+		}
+		if !heard && f.served.Load() == 0 && r.lastDown() == "" && time.Since(began) > noAnswer {
+			break
+		}
+	}
+	if ctx.Err() != nil || f.served.Load() > 0 || r.lastDown() != "" {
+		return ctx.Err()
+	}
+	return f.whyNobody()
+}
+
+// initiate has the devices start their handshakes, spread evenly over window unless the generator lags.
+func (r *run) initiate(ctx context.Context, window time.Duration) {
+	f := &r.fleet
+	r.meter.pace(ctx, int64(r.Devices), float64(window)/float64(r.Devices), false, func() func(int64) {
+		packet := make([]byte, MinSize)
+		return func(i int64) {
+			d := f.devices[i]
+			d.mu.Lock()
+			d.initiated = f.now()
+			d.mu.Unlock()
+			d.Up(f.ping(d, packet))
+		}
+	})
+}
+
+// initiationSpan returns the time from the first handshake initiation to the last.
+func (f *fleet) initiationSpan() time.Duration {
+	first, last := f.now(), time.Duration(0)
+	for _, d := range f.devices {
+		if at := d.read().initiated; at > 0 {
+			first, last = min(first, at), max(last, at)
+		}
+	}
+	return max(0, last-first)
+}
+
+// whyNobody returns an error that explains why no device is served although the gateways are running.
+func (f *fleet) whyNobody() error {
+	if slices.ContainsFunc(f.devices, func(d *fleetDevice) bool { return d.Stats().Handshakes > 0 }) {
+		return api.Hintf("name the gateways' address inside the tunnel with --ping; after an import it is the old server's",
+			"the devices have connected, but %s does not answer their pings", f.target)
+	}
+	const hint = "let UDP pass to that port in all firewalls on the way, or name another address of the gateway with --endpoint"
+	if err := f.devices[0].Stats().SendError; err != nil {
+		return api.Hintf(hint, "UDP cannot be sent to the gateway at %s: %w", f.endpoint, err)
+	}
+	return api.Hintf(hint, "no handshake was answered: UDP does not get through to the gateway at %s, or not back", f.endpoint)
+}
+
+// unserved returns an error if some devices were never served.
+func (r *run) unserved() error {
+	if missing := r.Devices - int(r.fleet.served.Load()); missing > 0 {
+		return r.shortfall("%s not served within %s", share(missing, r.Devices, "device"), span(r.Timeout))
+	}
+	return nil
+}
+
+// shortfall returns the error for a run with a bad result.
+func (r *run) shortfall(format string, args ...any) error {
+	hint := "see what is wrong in the cluster with `" + r.Command + " doctor`"
+	if r.cluster.own != nil {
+		hint = "unless a gateway has died, the load is probably too much for this machine: try less"
+	}
+	return api.Hintf(hint, format, args...)
+}
+
+// connectAll connects the devices for a run that does not measure handshakes, and returns the served devices.
+func (r *run) connectAll(ctx context.Context) ([]*fleetDevice, error) {
+	err := r.burst(ctx, time.Duration(r.Devices)*gentleGap)
+	served := filterDevices(r.fleet.devices, func(d record) bool { return d.served > 0 })
+	if err != nil || len(served) == 0 {
+		return nil, cmp.Or(err, r.unserved())
+	}
+	if len(served) < r.Devices {
+		r.note("%v; the run continues without them", r.unserved())
+	}
+	return served, nil
+}
+
+// owners returns the name of the gateway that serves each device, keyed by device ID, or nil if the request fails. It retries
+// briefly, since the queried gateway learns of a session shortly after the device has it.
+func (r *run) owners(ctx context.Context, devices []*fleetDevice) (owners map[string]string) {
+	served := filterDevices(devices, func(d record) bool { return d.served > 0 })
+	until(ctx, time.Second, func() bool {
+		listed, err := r.api.devices(context.WithoutCancel(ctx), r.name)
+		if err != nil {
+			return true
+		}
+		owners = map[string]string{}
+		for _, d := range listed {
+			owners[d.ID] = d.Gateway
+		}
+		return !slices.ContainsFunc(served, func(d *fleetDevice) bool { return owners[d.id] == "" })
+	})
+	return owners
+}
+
+// countDevices adds each gateway's number of devices to the result: as Before if before is true, and otherwise as Devices.
+func (r *run) countDevices(owners map[string]string, before bool) {
+	for i := range r.result.Gateways {
+		switch g := &r.result.Gateways[i]; {
+		case owners == nil:
+		case before:
+			g.Before = new(servedBy(g.Name, owners))
+		default:
+			g.Devices = new(servedBy(g.Name, owners))
+		}
+	}
+}
+
+func servedBy(gateway string, owners map[string]string) (n int) {
+	for _, name := range owners {
+		if name == gateway {
+			n++
+		}
+	}
+	return n
+}
+
+// linger is how long to wait for replies to the last pings before they count as lost.
+const linger = time.Second
+
+// traffic measures throughput, loss and round-trip times under a steady load.
+func (r *run) traffic(ctx context.Context) error {
+	devices, err := r.connectAll(ctx)
+	if err != nil {
+		return err
+	}
+	f, res, bits := &r.fleet, &r.result, float64(8*r.Size)
+	gap := 1e9 * bits / r.Rate
+	r.begin(ctx)
+	p := f.countPings()
+	r.Progress.show(func() string {
+		elapsed := f.now() - p.from
+		return fmt.Sprintf("sending: %.0f of %.0f s, %s come back", elapsed.Seconds(), r.Duration.Seconds(),
+			bitRate(float64(p.answered.Load())*bits/elapsed.Seconds()))
+	})
+	r.sendPings(ctx, devices, int64(math.Ceil(float64(r.Duration)/gap)), gap, r.Size)
+	stopped := f.now()
+	elapsed := max(r.Duration, stopped-p.from)
+	if ctx.Err() != nil {
+		elapsed = max(stopped-p.from, time.Millisecond)
+	}
+	r.end(ctx)
+	p.await()
+	f.pings.Store(nil)
+	answering := elapsed // a backlogged gateway keeps replying after the load stops
+	for _, d := range devices {
+		answering = max(answering, d.read().heard-p.from)
+	}
+	r.countDevices(r.owners(ctx, devices), false)
+
+	sent, answered := float64(p.sent.Load())/elapsed.Seconds(), float64(p.answered.Load())/answering.Seconds()
+	times := p.roundTrips.summary("round_trip", "round trip")
+	res.Title = fmt.Sprintf("%s sending %s in pings of %d bytes for %s", count(len(devices), "device"), bitRate(r.Rate), r.Size, span(elapsed))
+	res.Summary = fmt.Sprintf("%s of %s came back.", bitRate(answered*bits), bitRate(sent*bits))
+	if times.Count > 0 {
+		res.Summary += fmt.Sprintf(" Half of the round trips took at most %s, 99 %% at most %s.", ms(times.Median), ms(times.P99))
+	}
+	res.figure("sent_bps", "sent", sent*bits, fmt.Sprintf("%s, %.0f packets/s", bitRate(sent*bits), sent))
+	res.figure("answered_bps", "came back", answered*bits, fmt.Sprintf("%s, %.0f packets/s", bitRate(answered*bits), answered))
+	p.report(res)
+	res.Times = Distributions{times}
+	res.Timeline = r.timeline("answers per second", &p.answers, stopped)
+	if gone := r.probe(ctx, devices, max(p.from, stopped-linger)); gone > 0 && ctx.Err() == nil {
+		return r.shortfall("%s still without answers %s after the load", share(gone, r.Devices, "device"), span(r.Timeout))
+	}
+	return cmp.Or(ctx.Err(), r.unserved())
+}
+
+// probe pings the devices that have had no reply since the given time, and returns how many stay silent. Under load, silence may
+// just mean packet loss, or that it was not the device's turn to send.
+func (r *run) probe(ctx context.Context, devices []*fleetDevice, since time.Duration) int {
+	r.Progress.show(func() string { return "waiting for devices without answers" })
+	packet := make([]byte, MinSize)
+	for end := time.Now().Add(r.Timeout); ; {
+		if devices = silent(devices, since); len(devices) == 0 || ctx.Err() != nil || time.Now().After(end) {
+			return len(devices)
+		}
+		for _, d := range devices {
+			d.Send(r.fleet.ping(d, packet))
+		}
+		until(ctx, pingAgain, func() bool { return len(silent(devices, since)) == 0 })
+	}
+}
+
+// countPings begins to count the pings that are sent from now on.
+func (f *fleet) countPings() *pings {
+	p := &pings{from: f.now()}
+	f.pings.Store(p)
+	return p
+}
+
+// sendPings sends n pings of the given size, round-robin over the devices and gap nanoseconds apart. It stops early if ctx is
+// done.
+func (r *run) sendPings(ctx context.Context, devices []*fleetDevice, n int64, gap float64, size int) {
+	p := r.fleet.pings.Load()
+	r.meter.pace(ctx, n, gap, true, func() func(int64) {
+		packet := make([]byte, size)
+		return func(i int64) {
+			d := devices[i%int64(len(devices))]
+			p.sent.Add(1)
+			d.Send(r.fleet.ping(d, packet))
+		}
+	})
+}
+
+// await waits for the replies still in flight. It does so even after Ctrl-C, or they would count as lost.
+func (p *pings) await() {
+	until(context.Background(), linger, func() bool { return p.lost() == 0 })
+}
+
+func (p *pings) lost() int { return int(p.sent.Load() - p.answered.Load()) }
+
+func (p *pings) report(res *Result) {
+	sent, lost := int(p.sent.Load()), p.lost()
+	text := fmt.Sprintf("%d of %d", lost, sent)
+	if lost > 0 {
+		text += " (" + percent(100*float64(lost)/float64(sent)) + ")"
+	}
+	res.figure("pings_sent", "", float64(sent), "")
+	res.figure("pings_lost", "pings lost", float64(lost), text)
+}
+
+// settleTime returns how long a served device that pings at interval needs, at most, to get a reply.
+func settleTime(interval time.Duration) time.Duration { return max(2*time.Second, 3*interval) }
+
+// silent returns the devices without a reply to any ping sent at or after since.
+func silent(devices []*fleetDevice, since time.Duration) []*fleetDevice {
+	return filterDevices(devices, func(d record) bool { return d.answered < since })
+}
+
+// writeCounts holds the write statistics of a run.
+type writeCounts struct {
+	done, failed    atomic.Int64
+	lastFailure     atomic.Pointer[error]
+	times           timeline
+	alone, together histogram // time until a write is acknowledged, with one writer and with all
+	everywhere      histogram
+}
+
+// writes measures configuration changes: sequentially for half of the time, then with all writers at once.
+func (r *run) writes(ctx context.Context) error {
+	var w writeCounts
+	var writers sync.WaitGroup
+	callers := make([]*caller, len(r.ids))
+	for i := range callers {
+		callers[i] = r.cluster.newCaller()
+		defer callers[i].close()
+		writers.Go(func() { _, _ = callers[i].gateways(ctx) }) // connect before the measurement starts
+	}
+	writers.Wait()
+	r.begin(ctx)
+	if r.writeAlone(ctx, &w); ctx.Err() != nil {
+		return ctx.Err()
+	}
+	first, began := w.done.Load(), time.Now()
+	r.Progress.show(func() string {
+		return fmt.Sprintf("writing with %s: %s", count(r.Devices, "writer"), count(int(w.done.Load()-first), "change"))
+	})
+	for i, id := range r.ids {
+		writers.Go(func() {
+			for time.Since(began) < r.Duration/2 && r.mayWrite(ctx) {
+				r.write(ctx, callers[i], id, &w, &w.together)
+			}
+		})
+	}
+	writers.Wait()
+	stopped := time.Now()
+	copyErr := r.api.awaitCopies(ctx)
+	caughtUp := time.Since(stopped)
+	r.end(ctx)
+	r.reportWrites(&w, float64(w.done.Load()-first)/max(stopped.Sub(began), time.Millisecond).Seconds())
+	r.result.Timeline = r.timeline("changes per second", &w.times, stopped.Sub(r.fleet.epoch))
+	if copyErr == nil {
+		r.result.figure("catch_up_s", "the last was everywhere after", caughtUp.Seconds(), span(caughtUp))
+	} else {
+		copyErr = fmt.Errorf("wait until all gateways have the changes: %w", copyErr)
+	}
+	if full := r.full.Load(); full != nil {
+		return *full
+	}
+	if last := w.lastFailure.Load(); last != nil {
+		return r.shortfall("%s failed, the last with: %v", count(int(w.failed.Load()), "change"), *last)
+	}
+	return cmp.Or(ctx.Err(), copyErr)
+}
+
+func (r *run) mayWrite(ctx context.Context) bool { return ctx.Err() == nil && r.full.Load() == nil }
+
+func (r *run) writeAlone(ctx context.Context, w *writeCounts) {
+	r.Progress.show(func() string { return "writing one at a time: " + count(int(w.done.Load()), "change") })
+	for end := time.Now().Add(r.Duration / 2); time.Now().Before(end) && r.mayWrite(ctx); {
+		if began := time.Now(); r.write(ctx, r.api, r.ids[0], w, &w.alone) && r.api.awaitCopies(ctx) == nil {
+			w.everywhere.add(time.Since(began))
+		}
+	}
+}
+
+// reportWrites fills in the result. rate is the changes per second of all writers together.
+func (r *run) reportWrites(w *writeCounts, rate float64) {
+	res, writers := &r.result, count(r.Devices, "writer")
+	res.Title = fmt.Sprintf("changes to devices for %s, first by one writer and then by %d", span(r.Duration), r.Devices)
+	res.Summary = fmt.Sprintf("%s made %.0f changes a second.", writers, rate)
+	res.Times = Distributions{
+		w.everywhere.summary("everywhere", "until at every gateway, one writer"),
+		w.alone.summary("acknowledged_alone", "until acknowledged, one writer"),
+		w.together.summary("acknowledged", "until acknowledged, "+writers),
+	}
+	if t := res.Times[0]; t.Count > 0 {
+		res.Summary += fmt.Sprintf(" Half of the single changes were at every gateway within %s, 99 %% within %s.", ms(t.Median), ms(t.P99))
+		single := float64(w.alone.count) / max(w.alone.sum, time.Microsecond).Seconds()
+		res.figure("writes_per_s_alone", "one writer", single, fmt.Sprintf("%.0f changes/s", single))
+	}
+	done, failed := w.done.Load(), w.failed.Load()
+	res.figure("writes_per_s", writers, rate, fmt.Sprintf("%.0f changes/s", rate))
+	res.figure("writes", "", float64(done), "")
+	res.figure("writes_failed", "changes failed", float64(failed), fmt.Sprintf("%d of %d", failed, failed+done))
+}
+
+// write changes a device's note, and reports whether the change was acknowledged. Cancelling ctx does not abort the request,
+// since its outcome would then be unknown.
+func (r *run) write(ctx context.Context, c *caller, id string, w *writeCounts, times *histogram) bool {
+	began := time.Now()
+	change := api.DetailChange{Devices: []string{id}, Details: api.Details{Note: new(fmt.Sprint("changed by `gatemesh bench`: ", began.UnixNano()))}}
+	err := c.ask(context.WithoutCancel(ctx), slowAnswer, func(ctx context.Context, s *api.Client) error { return api.SetDetails.Do(ctx, s, "", change) })
+	if err != nil {
+		w.failed.Add(1)
+		w.lastFailure.Store(&err)
+		_ = loop.Sleep(ctx, 100*time.Millisecond) // the caller checks ctx
+		return false
+	}
+	times.add(time.Since(began))
+	w.times.add(r.fleet.now())
+	w.done.Add(1)
+	return true
+}

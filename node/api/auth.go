@@ -1,0 +1,362 @@
+package api
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+)
+
+// WebService is a [Service] that can be offered over HTTPS.
+type WebService interface {
+	Service
+	Authenticator
+}
+
+// Authenticator identifies the sender of an HTTPS request.
+type Authenticator interface {
+	// Authenticate returns the holder of a login token or API token, or an error with the code Unauthenticated. It is called for
+	// every request, again once the body has been read, and every recheckInterval during a stream.
+	Authenticate(ctx context.Context, token string) (Caller, error)
+}
+
+// How a [Caller] was authenticated.
+const (
+	ByPassword   = "password"
+	ByLDAP       = "ldap"
+	ByOIDC       = "oidc"
+	ByAPIToken   = "api token"
+	BySetupLink  = "setup link"
+	ByInvitation = "invitation"
+)
+
+// Caller is the sender of a request.
+type Caller struct {
+	ID      string    `json:"id"` // of the person or API token; unique even if names are the same
+	Name    string    `json:"name"`
+	Role    string    `json:"role"`   // one of Roles; "": not logged in
+	Method  string    `json:"method"` // ByPassword, …
+	Login   string    `json:"login"`  // ID of the login or API token
+	Expires time.Time `json:"expires"`
+	TOTP    bool      `json:"totp"` // the user has switched one-time codes on
+	// TOTPMissing says that the role requires one-time codes and the user has none. The login is good only for setting them up.
+	TOTPMissing   bool `json:"totp_missing"`
+	RecoveryCodes int  `json:"recovery_codes"` // how many the user has left
+
+	Address netip.Addr     `json:"-"` // source address of the request
+	Local   netip.AddrPort `json:"-"` // local address of the connection
+	Origin  string         `json:"-"` // the page's URL: from WithPageURL, or else the request's https://HOST[:PORT]
+}
+
+type callerKey struct{}
+
+// WithCaller returns the context of a request by c.
+func WithCaller(ctx context.Context, c Caller) context.Context {
+	return context.WithValue(ctx, callerKey{}, c)
+}
+
+// CallerOf returns the sender of an HTTPS request. On the control socket it returns the zero value.
+func CallerOf(ctx context.Context) Caller {
+	c, _ := ctx.Value(callerKey{}).(Caller)
+	return c
+}
+
+type pageURLKey struct{}
+
+// WithPageURL returns the context of a request whose links and redirects lead to url, which has no final slash.
+func WithPageURL(ctx context.Context, url string) context.Context {
+	return context.WithValue(ctx, pageURLKey{}, url)
+}
+
+// pageURL returns the URL of WithPageURL; "": none.
+func pageURL(ctx context.Context) string {
+	url, _ := ctx.Value(pageURLKey{}).(string)
+	return url
+}
+
+// Cookie names. The __Host- prefix restricts a cookie to one host and to HTTPS.
+const (
+	LoginCookie   = "__Host-gatemesh"         // the token of a login
+	browserCookie = "__Host-gatemesh-browser" // Credentials.Browser
+	openIDCookie  = "__Host-gatemesh-oidc"    // OpenIDStart.Secret
+)
+
+// recheckInterval is how often a long request is authenticated again, so that a revocation ends it.
+const recheckInterval = 500 * time.Millisecond
+
+// RemoteHandler is like [Handler], for HTTPS: it serves each operation only to its [Audience]. identify adds the caller's
+// identity to the request's context for other packages.
+func RemoteHandler(s WebService, identify func(context.Context, Caller) context.Context, log *slog.Logger) http.Handler {
+	mux := &Router{service: s, log: log, guard: func(op *Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) }}
+	s.Routes(mux)
+	mux.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		Refuse(w, Errorf(NotFound, "/api/v1/openapi.json lists them; "+olderGateway, "the gateway has no such operation"))
+	})
+	return &mux.mux
+}
+
+// TokenOf returns the API token or the token of the login with which a request was sent; "": none.
+func TokenOf(r *http.Request) string {
+	if scheme, token, ok := strings.Cut(r.Header.Get("Authorization"), " "); ok && strings.EqualFold(scheme, "Bearer") {
+		return token
+	}
+	return cookie(r, LoginCookie)
+}
+
+func cookie(r *http.Request, name string) string {
+	if c, err := r.Cookie(name); err == nil {
+		return c.Value
+	}
+	return ""
+}
+
+// authorize passes a request to next if its caller is in the operation's audience. It cancels a stream when the caller loses
+// access.
+func authorize(op *Operation, next http.Handler, a Authenticator, identify func(context.Context, Caller) context.Context) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		check := func() (Caller, error) {
+			if op.Audience == Anybody {
+				return Caller{}, nil
+			}
+			c, err := a.Authenticate(r.Context(), TokenOf(r))
+			if err == nil && !op.Audience.Has(c.Role) {
+				err = op.forbidden(c.Role)
+			}
+			if err == nil && c.TOTPMissing && !op.forTOTPSetup {
+				err = Errorf(Forbidden, "set them up on the web page", "the role %s requires one-time codes", c.Role)
+			}
+			return c, err
+		}
+		c, err := check()
+		if err != nil {
+			Refuse(w, err)
+			return
+		}
+		from, _ := netip.ParseAddrPort(r.RemoteAddr) // cannot fail over TCP
+		c.Address, c.Origin = from.Addr().Unmap(), cmp.Or(pageURL(r.Context()), "https://"+r.Host)
+		if at, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
+			c.Local, _ = netip.ParseAddrPort(at.String())
+		}
+		ctx, cancel := context.WithCancel(identify(WithCaller(r.Context(), c), c))
+		defer cancel()
+		if op.Stream {
+			go cancelWhen(ctx, cancel, func() bool { _, err := check(); return err != nil })
+		}
+		r = r.WithContext(ctx)
+		r.Body = recheckedBody{r.Body, check}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// recheckedBody authorizes the caller again at EOF, and returns an error if access was revoked. A caller can delay the body
+// indefinitely, and no operation acts before it has read the whole body.
+type recheckedBody struct {
+	io.ReadCloser
+	check func() (Caller, error)
+}
+
+func (b recheckedBody) Read(p []byte) (int, error) {
+	n, err := b.ReadCloser.Read(p)
+	if errors.Is(err, io.EOF) {
+		if _, refusal := b.check(); refusal != nil {
+			return 0, asError(refusal)
+		}
+	}
+	return n, err
+}
+
+// cancelWhen polls revoked every recheckInterval until ctx ends, and calls cancel if it returns true.
+func cancelWhen(ctx context.Context, cancel func(), revoked func() bool) {
+	tick := time.NewTicker(recheckInterval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+			if revoked() {
+				cancel()
+			}
+		}
+	}
+}
+
+func (op *Operation) forbidden(role string) error {
+	may := slices.DeleteFunc(slices.Clone(Roles), func(r string) bool { return !op.Audience.Has(r) })
+	if len(may) == 0 {
+		return Errorf(Forbidden, "run the command on the gateway's machine", "this cannot be done over the network")
+	}
+	return Errorf(Forbidden, "it needs the role "+strings.Join(may, " or "), "the role %s may not do this", role)
+}
+
+// These operations start and end logins. [ServeLogins] and [ServeOpenID] serve those that use cookies.
+var (
+	ShowLoginMethods = op[None, LoginMethods]("GET /v1/login", Anybody, "List the ways to log in", httpsOnly)
+	ShowCaller       = op[None, Caller]("GET /v1/me", people, "Show the authenticated caller", httpsOnly, forTOTPSetup)
+	LogIn            = op[Credentials, Caller]("POST /v1/login", Anybody, "Log in with a password", httpsOnly)
+	LogInWithCode    = op[LinkCode, Caller]("POST /v1/login/code", Anybody, "Log in with the code of a setup link or an invitation", httpsOnly)
+	LogOut           = op[None, None]("DELETE /v1/login", people, "Log out", httpsOnly, forTOTPSetup)
+	BeginOpenID      = op[None, None]("GET /v1/login/oidc", Anybody, "Redirect to the OpenID provider", httpsOnly, redirects)
+	FinishOpenID     = op[OpenIDCallback, None]("GET /v1/login/oidc/callback", Anybody, "Complete an OpenID login", httpsOnly, redirects)
+)
+
+// Logins authenticates people. A login's token is kept in an HttpOnly cookie.
+type Logins interface {
+	// Login checks the password of a user, or else of a person in the LDAP directory. Its errors have the codes
+	// Unauthenticated, NeedsCode, Forbidden (no group has a role), TooMany and Unavailable (the directory).
+	Login(ctx context.Context, c Credentials) (NewLogin, error)
+	// LoginWithCode redeems the code of a setup link or an invitation.
+	LoginWithCode(ctx context.Context, c LinkCode) (NewLogin, error)
+	RevokeLogin(ctx context.Context, ref string) error
+}
+
+// LoginMethods is what the login page offers.
+type LoginMethods struct {
+	Setup bool   `json:"setup"` // the cluster has no administrator yet, and waits for its setup link
+	LDAP  bool   `json:"ldap"`
+	OIDC  string `json:"oidc"` // the provider's display name; "": none
+}
+
+// Credentials are the input of a password login.
+type Credentials struct {
+	Name     string `json:"name"`
+	Password string `json:"password"`
+	Code     string `json:"code,omitempty"` // one-time code (RFC 6238), or a recovery code
+	// Browser is NewLogin.Browser from an earlier login. A known browser is not locked out by other clients' wrong passwords.
+	Browser string `json:"-"`
+}
+
+// LinkCode is the code after the last slash of a [Link].
+type LinkCode struct {
+	Code string `json:"code"`
+}
+
+// NewLogin is a login with its secrets.
+type NewLogin struct {
+	Caller
+	Token   string
+	Browser string // "": leave the browser's cookie unchanged
+}
+
+// OpenIDLogins authenticates people through an OpenID provider. No gateway keeps state between the two steps.
+type OpenIDLogins interface {
+	BeginOpenID(ctx context.Context) (OpenIDStart, error)
+	FinishOpenID(ctx context.Context, c OpenIDCallback) (NewLogin, error)
+}
+
+// OpenIDCallbackPath follows Caller.Origin in the redirect URI.
+const OpenIDCallbackPath = "/api/v1/login/oidc/callback"
+
+// OpenIDStart is the redirect that sends a browser to the provider.
+type OpenIDStart struct {
+	URL    string
+	Secret string // kept in a cookie until the callback
+}
+
+// OpenIDCallback is the provider's authentication response: OpenID Connect Core 1.0, sections 3.1.2.5 and 3.1.2.6.
+type OpenIDCallback struct {
+	Code   string `query:"code"`
+	State  string `query:"state"`
+	Error  string `query:"error"`
+	Secret string // OpenIDStart.Secret
+}
+
+// setCookie sets a cookie with the given lifetime; a negative lifetime deletes it. SameSite=Lax cookies are also sent on the
+// redirect from the provider.
+func setCookie(w http.ResponseWriter, name, value string, life time.Duration, site http.SameSite) {
+	http.SetCookie(w, &http.Cookie{
+		Name: name, Value: value, Path: "/", MaxAge: int(life.Seconds()), Secure: true, HttpOnly: true, SameSite: site,
+	})
+}
+
+func (l NewLogin) setCookies(w http.ResponseWriter) {
+	setCookie(w, LoginCookie, l.Token, 0, http.SameSiteStrictMode)
+	if l.Browser != "" {
+		setCookie(w, browserCookie, l.Browser, 365*24*time.Hour, http.SameSiteStrictMode)
+	}
+}
+
+// maxLoginBody bounds what is read from a caller who has not logged in, in bytes.
+const maxLoginBody = 4 << 10
+
+func serveLogin[In any](mux *Router, o Op[In, Caller], login func(*http.Request, In) (NewLogin, error)) {
+	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		in, err := readBody[In](w, r, maxLoginBody)
+		if err != nil {
+			return err
+		}
+		l, err := login(r, in)
+		if err == nil {
+			l.setCookies(w)
+		}
+		return replyWith(w, l.Caller, err)
+	})
+}
+
+// ServeLogins serves [LogIn], [LogInWithCode] and [LogOut].
+func ServeLogins(mux *Router, s Logins) {
+	serveLogin(mux, LogIn, func(r *http.Request, c Credentials) (NewLogin, error) {
+		c.Browser = cookie(r, browserCookie)
+		return s.Login(r.Context(), c)
+	})
+	serveLogin(mux, LogInWithCode, func(r *http.Request, c LinkCode) (NewLogin, error) { return s.LoginWithCode(r.Context(), c) })
+	mux.add(LogOut.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		c := CallerOf(r.Context())
+		if c.Method == ByAPIToken {
+			return Errorf(Invalid, "`gatemesh api-token revoke` ends it", "an API token cannot log out")
+		}
+		setCookie(w, LoginCookie, "", -time.Second, http.SameSiteStrictMode)
+		return replyWith(w, None(nil), s.RevokeLogin(r.Context(), c.Login))
+	})
+}
+
+// RefusalCookie passes the detail and hint of a failed OpenID login to the page, encoded like a URL query. It is a cookie
+// because URL parameters would let anybody put text on the page.
+const RefusalCookie = "__Host-gatemesh-refusal"
+
+// ServeOpenID serves [BeginOpenID] and [FinishOpenID].
+func ServeOpenID(mux *Router, s OpenIDLogins) {
+	backToPage := func(w http.ResponseWriter, r *http.Request, err error) error {
+		if err != nil && r.Context().Err() == nil { // else the browser has gone
+			e := asError(err)
+			if e.Code == Internal {
+				mux.log.Error("request", "route", r.Pattern, "err", err)
+				e = Errorf(Internal, "see the gateway's log", "the gateway could not answer")
+			}
+			why := url.Values{"detail": {e.Message}, "hint": {e.Hint}}.Encode()
+			http.SetCookie(w, &http.Cookie{Name: RefusalCookie, Value: why, Path: "/", MaxAge: 60, Secure: true, SameSite: http.SameSiteLaxMode})
+		}
+		http.Redirect(w, r, pageURL(r.Context())+"/", http.StatusSeeOther)
+		return nil
+	}
+	mux.add(BeginOpenID.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		start, err := s.BeginOpenID(r.Context())
+		if err != nil {
+			return backToPage(w, r, err)
+		}
+		setCookie(w, openIDCookie, start.Secret, 10*time.Minute, http.SameSiteLaxMode)
+		http.Redirect(w, r, start.URL, http.StatusSeeOther)
+		return nil
+	})
+	mux.add(FinishOpenID.Operation, func(w http.ResponseWriter, r *http.Request) error {
+		back, err := decodeQuery[OpenIDCallback](r.URL.Query())
+		if err != nil {
+			return backToPage(w, r, err)
+		}
+		back.Secret = cookie(r, openIDCookie)
+		setCookie(w, openIDCookie, "", -time.Second, http.SameSiteLaxMode)
+		l, err := s.FinishOpenID(r.Context(), back)
+		if err == nil {
+			l.setCookies(w)
+		}
+		return backToPage(w, r, err)
+	})
+}

@@ -1,0 +1,335 @@
+package api
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/netip"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// Details are the optional fields of a device. In a request, a nil field stays as it is and an empty one is removed.
+//
+// A field that is added here and to the table in cluster/device_details.go, under its TOML name, appears in the API, in the
+// configuration file and, with the tag "command", on the command line: "set" is `device set`, "add" is `device add` as well.
+// The tag "value" names the flag's argument. The field's type is a pointer to a string or an int, or a list of strings.
+type Details struct {
+	Note      *string  `json:"note,omitzero" toml:"note,omitzero" command:"add" value:"TEXT" help:"one-line note for administrators, such as the owner"`
+	Expires   *string  `json:"expires,omitzero" toml:"expires,omitzero" help:"when access ends, in RFC 3339; '': never"`
+	CallAt    *string  `json:"call_at,omitzero" toml:"call-at,omitzero" command:"set" value:"HOST:PORT" help:"address at which gateways initiate a handshake while the device is not connected; '': none"`
+	Keepalive *int     `json:"keepalive,omitzero" toml:"keepalive,omitzero" command:"set" value:"SECONDS" help:"idle time after which the gateway sends the device a keepalive; 0: never"`
+	Owner     *string  `json:"owner,omitzero" toml:"owner,omitzero" help:"the ID of the person who owns the device, a space, and their name; '': nobody"`
+	Tags      []string `json:"tags,omitzero" toml:"tags,omitzero" help:"tags by which rules and policies select the device"`
+}
+
+// DetailFields maps the name of each detail, which is its key in a configuration file, to its field of [Details]. Callers
+// must not change it.
+var DetailFields = func() map[string]reflect.StructField {
+	fields := map[string]reflect.StructField{}
+	for _, f := range reflect.VisibleFields(reflect.TypeFor[Details]()) {
+		name, _, _ := strings.Cut(f.Tag.Get("toml"), ",")
+		fields[name] = f
+	}
+	return fields
+}()
+
+// Texts returns the non-nil fields by name, in the store's text form. Lists are comma-separated.
+func (d Details) Texts() map[string]string {
+	texts, v := map[string]string{}, reflect.ValueOf(d)
+	for name, f := range DetailFields {
+		switch field := v.FieldByIndex(f.Index); {
+		case field.IsNil():
+		case field.Kind() == reflect.Slice:
+			texts[name] = strings.Join(field.Interface().([]string), ",")
+		default:
+			texts[name] = fmt.Sprint(field.Elem())
+		}
+	}
+	return texts
+}
+
+// DetailsOf is the inverse of [Details.Texts]. It skips unknown names. It fails only for a number that is malformed, and
+// returns the other details even then.
+func DetailsOf(texts map[string]string) (d Details, err error) {
+	v := reflect.ValueOf(&d).Elem()
+	for name, text := range texts {
+		f, known := DetailFields[name]
+		if !known {
+			continue
+		}
+		switch field := v.FieldByIndex(f.Index).Addr().Interface().(type) {
+		case **string:
+			*field = &text
+		case *[]string:
+			*field = strings.FieldsFunc(text, func(r rune) bool { return r == ',' })
+		case **int:
+			n, malformed := strconv.Atoi(text)
+			if *field = &n; malformed != nil && text != "" {
+				err = Errorf(Invalid, "", "invalid %q: want a number", name)
+			}
+		}
+	}
+	return d, err
+}
+
+// BranchNetwork is a network behind a device. Its text form is PREFIX, or PREFIX=LAN if it is mapped.
+type BranchNetwork struct {
+	Prefix netip.Prefix // as the cluster sees it
+	LAN    netip.Prefix // the hosts' real addresses, which gateways map to Prefix; zero: no mapping
+}
+
+func (n BranchNetwork) String() string {
+	if n.LAN.IsValid() {
+		return n.Prefix.String() + "=" + n.LAN.String()
+	}
+	return n.Prefix.String()
+}
+
+// Local returns the hosts' real addresses.
+func (n BranchNetwork) Local() netip.Prefix { return cmp.Or(n.LAN, n.Prefix) }
+
+// MarshalText implements [encoding.TextMarshaler].
+func (n BranchNetwork) MarshalText() ([]byte, error) { return []byte(n.String()), nil }
+
+// UnmarshalText implements [encoding.TextUnmarshaler].
+func (n *BranchNetwork) UnmarshalText(text []byte) error {
+	first, second, mapped := strings.Cut(string(text), "=")
+	prefix, err1 := netip.ParsePrefix(first)
+	lan, err2 := netip.ParsePrefix(second)
+	if err1 != nil || mapped && err2 != nil {
+		return fmt.Errorf("%.100q is not a prefix such as 10.20.0.0/16, or a mapping such as 10.77.5.0/24=192.168.1.0/24", text)
+	}
+	*n = BranchNetwork{prefix, lan}
+	return nil
+}
+
+// JoinNetworks formats networks as a comma-separated list.
+func JoinNetworks(networks []BranchNetwork) string {
+	texts := make([]string, len(networks))
+	for i, n := range networks {
+		texts[i] = n.String()
+	}
+	return strings.Join(texts, ", ")
+}
+
+// These operations add and change many devices in one request. Adding takes two steps, so that the caller can write the
+// configuration files to disk before any of the devices exists.
+var (
+	// PlanDevices checks a batch and chooses its addresses. It changes nothing.
+	PlanDevices = op[DeviceBatch, DevicePlan]("POST /v1/batch/plan", operators,
+		"Check many new devices and choose their addresses", untimed, largeBody)
+	// AddDevices adds the devices of a plan, in order. After a failure, repeating it adds the rest, unless the error code was
+	// Invalid or Exists.
+	AddDevices = op[DeviceBatch, None]("POST /v1/batch", operators, "Add many devices", untimed, largeBody)
+	// SetDetails changes devices. If one of them is not found, it changes none.
+	SetDetails = op[DetailChange, None]("PATCH /v1/batch", operators, "Change many devices", untimed, largeBody)
+)
+
+// MaxBatch is the maximum number of devices in one batch.
+const MaxBatch = 50_000
+
+// DeviceBatch lists devices to add, with their common settings.
+type DeviceBatch struct {
+	Devices []BatchDevice `json:"devices"`
+	Details
+	File            FileOptions `json:"file,omitzero"`
+	Texts           bool        `json:"texts,omitempty"`             // request DevicePlan.Texts
+	NoPresharedKeys bool        `json:"no_preshared_keys,omitempty"` // as in a NewDevice
+	// Gateways is set by PlanDevices. It is a hash of the gateways and the cluster's public key in the configuration files.
+	Gateways []byte `json:"gateways,omitempty"`
+}
+
+// BatchDevice is a device in a [DeviceBatch].
+type BatchDevice struct {
+	Where        string   `json:"where"` // prefix for errors, such as "names.txt:7"
+	Name         string   `json:"name"`
+	PublicKey    string   `json:"public_key"`
+	Addresses    []string `json:"addresses,omitempty"`     // set by PlanDevices
+	PresharedKey string   `json:"preshared_key,omitempty"` // set by PlanDevices; a secret
+}
+
+// DevicePlan is a batch that is ready to be added, with the data for its configuration files.
+type DevicePlan struct {
+	Batch   DeviceBatch       `json:"batch"`
+	Common  Enrolment         `json:"common"`          // without Device, PresharedKey and Backups
+	Backups [][]BackupGateway `json:"backup_gateways"` // per device
+	Texts   []string          `json:"texts,omitempty"` // Enrolment.Text per device, if DeviceBatch.Texts is set
+}
+
+// Enrolment returns the Enrolment of the batch's device at index i.
+func (p DevicePlan) Enrolment(i int) Enrolment {
+	e, d := p.Common, p.Batch.Devices[i]
+	e.Device, e.Backups = Device{Name: d.Name, ID: d.PublicKey, Addresses: d.Addresses}, p.Backups[i]
+	e.PresharedKey = d.PresharedKey
+	return e
+}
+
+// DetailChange gives several devices the same details.
+type DetailChange struct {
+	Devices []string `json:"devices"` // refs, as for ShowDevice
+	Details
+	Tag   []string `json:"tag,omitempty"`   // tags to add to each device
+	Untag []string `json:"untag,omitempty"` // tags to remove from each device
+	Force bool     `json:"force,omitempty"` // even if that locks the caller out
+	// Networks is as in a DeviceChange, and for one device only.
+	Networks []BranchNetwork `json:"networks,omitzero"`
+}
+
+// maxAllowedIPs limits the allowed IPs of a device's configuration, which every gateway stores.
+const maxAllowedIPs = 1024
+
+// Limits of the MTU inside the tunnel, in bytes.
+const (
+	minMTU4 = 576  // RFC 791
+	minMTU6 = 1280 // RFC 8200
+	maxMTU  = 1420 // the gateways' MTU
+)
+
+// FileOptions are the options for a device's WireGuard configuration. Nil fields keep their values from the previous
+// configuration.
+type FileOptions struct {
+	Endpoint   *string        `json:"endpoint,omitempty"`    // host:port; "": that of the responding gateway
+	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // initially the setting device-allowed-ips
+	DNS        *string        `json:"dns,omitempty"`         // resolvers and search domains with commas, or "none"; "": the setting device-dns
+	MTU        *int           `json:"mtu,omitempty"`         // inside the tunnel, in bytes; 0: the setting device-mtu
+	IPv4Only   *bool          `json:"ipv4_only,omitempty"`
+	NoBackups  *bool          `json:"no_backup_gateways,omitempty"`
+	// AllowCluster adds the pool and the networks behind gateways and devices to AllowedIPs. Setting either field replaces both.
+	AllowCluster bool `json:"allow_cluster,omitempty"`
+}
+
+// Check returns an error if no device could use these destinations or this MTU.
+func (o FileOptions) Check() error {
+	ipv4Only := o.IPv4Only != nil && *o.IPv4Only
+	switch {
+	case len(o.AllowedIPs) > maxAllowedIPs || slices.Contains(o.AllowedIPs, netip.Prefix{}):
+		return fmt.Errorf("--allowed-ips takes up to %d prefixes; write further ones into the file", maxAllowedIPs)
+	case ipv4Only && slices.ContainsFunc(o.AllowedIPs, func(p netip.Prefix) bool { return p.Addr().Is6() }):
+		return errors.New("--allowed-ips has an IPv6 prefix; it cannot be used with --ipv4-only")
+	case o.MTU != nil && *o.MTU != 0 && (*o.MTU > maxMTU || *o.MTU < minMTU4 || *o.MTU < minMTU6 && !ipv4Only):
+		return fmt.Errorf("--mtu is %d; use %d to %d, or from %d with --ipv4-only", *o.MTU, minMTU6, maxMTU, minMTU4)
+	}
+	return nil
+}
+
+// Enrolment is what a device needs for its configuration beside its private key.
+type Enrolment struct {
+	Device       Device          `json:"device"`
+	PublicKey    string          `json:"public_key"`    // the cluster's key
+	PresharedKey string          `json:"preshared_key"` // a secret, for all peers; "": none
+	Endpoint     string          `json:"endpoint"`      // host:port
+	AllowedIPs   []netip.Prefix  `json:"allowed_ips"`   // none: all destinations
+	DNS          []string        `json:"dns"`           // resolvers and search domains
+	InsideDNS    bool            `json:"inside_dns"`    // DNS is the cluster's own, reachable only through the tunnel
+	Keepalive    int             `json:"keepalive"`     // seconds, for all peers
+	MTU          int             `json:"mtu"`           // inside the tunnel, in bytes; 0: the device chooses
+	IPv4Only     bool            `json:"ipv4_only"`     // IPv6 addresses and destinations are to be left out
+	Backups      []BackupGateway `json:"backup_gateways"`
+	// FollowsNetworks says that AllowedIPs were derived from the cluster's networks, and replace those in an old configuration.
+	FollowsNetworks bool `json:"follows_networks,omitempty"`
+	// Text is the complete configuration file for wg-quick and the apps, with KeyPlaceholder for the private key.
+	Text string `json:"text,omitempty" multiline:"true"`
+}
+
+// KeyPlaceholder replaces the private key in a device's configuration file. No gateway ever sees that key.
+const KeyPlaceholder = "<private key>"
+
+// BackupGateway is an additional peer without allowed IPs. The device's keepalives to it keep a NAT mapping open for that
+// gateway.
+type BackupGateway struct {
+	Name      string `json:"name"`
+	PublicKey string `json:"public_key"` // the gateway's own key
+	Endpoint  string `json:"endpoint"`   // host:port
+}
+
+// DeviceFile is the last configuration that was written for a device. The device may still use an earlier one.
+type DeviceFile struct {
+	Endpoint  string   `json:"endpoint"`
+	Backups   []string `json:"backup_gateways"`    // gateway names; with a DeviceClient, those that the client uses
+	NoBackups bool     `json:"no_backup_gateways"` // backup gateways are omitted on purpose, also on renewal
+}
+
+// DeviceClient is what a `gatemesh connect` client has reported about itself; the gateways cannot verify it. Of the
+// FileProblems, such a device can have only FileOldKey (until its next connection) and FileRetiredKey.
+type DeviceClient struct {
+	Version  string `json:"version"`
+	OS       string `json:"os"`
+	Hostname string `json:"hostname"`
+}
+
+// Problems of a device that a new configuration file fixes.
+const (
+	FileNamesFormer  = "file names former gateway"     // a gateway that was evicted or removed, or has left
+	FileOldEndpoint  = "file has old endpoint"         // a gateway's public address has changed
+	FileLacksBackups = "file lacks backups"            // fewer than two live gateways, or only one site; a new file would have more
+	FileOldRoutes    = "file has old routes"           // networks have changed, and its allowed IPs depend on them
+	FileOldSettings  = "file has old settings"         // a new one would have another DNS or MTU line
+	FileStranded     = "file names no running gateway" // so the device cannot connect
+	FileNotInUse     = "new file not in use"           // renewed, but the connected device has no NAT mapping to one of its backup gateways
+	FileOldKey       = "uses old key"                  // its last handshake did not use the cluster's current WireGuard key
+	FileRetiredKey   = "uses retired key"              // so its handshakes are ignored
+)
+
+// FileProblems lists the problems that a new configuration file fixes.
+var FileProblems = []string{
+	FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldRoutes, FileOldSettings, FileStranded, FileNotInUse, FileOldKey, FileRetiredKey,
+}
+
+// These operations manage the keys with which devices add themselves. A ref is a key's name, or at least 6 digits of its ID.
+var (
+	// CreateEnrolKey creates a key. Every gateway accepts it, also while this one is down.
+	CreateEnrolKey = op[NewEnrolKey, MintedEnrolKey]("POST /v1/enrol-keys", operators, "Create a key with which devices add themselves")
+	// ListEnrolKeys returns all keys, the oldest first, without their secrets.
+	ListEnrolKeys = list[None, EnrolKey]("GET /v1/enrol-keys", operators, "List enrol keys")
+	// RevokeEnrolKey deletes a key. The devices that have enrolled with it stay.
+	RevokeEnrolKey = op[None, None]("DELETE /v1/enrol-keys/{ref}", operators, "Revoke an enrol key")
+)
+
+// MaxEnrolUses is how many devices one enrol key can add at most.
+const MaxEnrolUses = 1_000_000
+
+// NewEnrolKey describes an enrol key to create. Zero values are the defaults.
+type NewEnrolKey struct {
+	Name      string   `json:"name,omitempty" flag:"name NAME" help:"name of the key (default derived from its id)"`
+	TTL       int      `json:"ttl,omitempty"` // seconds; default 30 days
+	Uses      int      `json:"uses,omitempty" flag:"uses N" help:"number of devices that may enrol" preset:"1" min:"1"`
+	Tags      []string `json:"tags,omitempty" flag:"tag TAG" help:"tag for the enrolled devices; may be repeated" repeat:"true"`
+	Approve   bool     `json:"approve,omitempty" flag:"approve" help:"each device waits for 'gatemesh device approve'"`
+	Ephemeral bool     `json:"ephemeral,omitempty" flag:"ephemeral" help:"each device is removed 30 minutes after its last session"`
+	Addresses []string `json:"addresses,omitempty" flag:"address HOST:PORT" help:"another TCP address to enrol at, such as a balancer; may be repeated" repeat:"true"` // tried first
+}
+
+// EnrolKey is a key with which devices add themselves.
+type EnrolKey struct {
+	ID        string    `json:"id"`
+	Name      string    `json:"name"`
+	State     string    `json:"state"` // TokenOpen, TokenUsed, TokenExpired or TokenSuspended
+	Uses      int       `json:"uses"`  // maximum number of uses
+	Spent     int       `json:"spent"` // may exceed Uses after concurrent enrolments at different gateways
+	Tags      []string  `json:"tags,omitempty"`
+	Approve   bool      `json:"approve"`
+	Ephemeral bool      `json:"ephemeral"`
+	CreatedBy string    `json:"created_by"`
+	Created   time.Time `json:"created"`
+	Expires   time.Time `json:"expires"`
+}
+
+// MintedEnrolKey is a new enrol key with its secret, which is returned only once.
+type MintedEnrolKey struct {
+	EnrolKey
+	Secret    string   `json:"key"`       // gme1-…
+	Addresses []string `json:"addresses"` // where devices enrol, over TCP
+}
+
+func (MintedEnrolKey) shownOnce() {}
+
+// DeviceEnrolment describes how a device enrolled.
+type DeviceEnrolment struct {
+	Key       string `json:"key"`       // ID of the enrol key
+	Ephemeral bool   `json:"ephemeral"` // it is removed some time after its last session
+	Pending   bool   `json:"pending"`   // it awaits approval: enabling it approves it
+}

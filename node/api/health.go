@@ -1,0 +1,215 @@
+package api
+
+import (
+	"fmt"
+	"strings"
+	"text/tabwriter"
+	"time"
+)
+
+// These operations report the cluster's health, and whether it would survive the failure of one gateway.
+var (
+	// ShowOverview returns a result that may be a second old. Per-device data and other gateways' alarms may be a few seconds
+	// old.
+	ShowOverview = op[None, Overview]("GET /v1/overview", staff, "Show whether the cluster survives the failure of any one gateway")
+	// ListLoad returns the cluster's load over the last day, or since this gateway started, oldest first.
+	ListLoad = list[None, LoadSample]("GET /v1/overview/load", staff, "List traffic and connected devices over time")
+)
+
+// Overview is the cluster at a glance.
+type Overview struct {
+	Status   Status    `json:"status"`
+	Gateways []Gateway `json:"gateways"`
+	// CanLoseOne says that every connected device keeps its connection, its networks and its names whichever gateway dies now.
+	CanLoseOne bool   `json:"can_lose_one"`
+	Because    string `json:"because"` // completes "You can(not) lose any one gateway, because …"
+	Hint       string `json:"hint"`    // how to make CanLoseOne true
+	Losses     []Loss `json:"losses"`  // one per live gateway; gateways on the same host fail together
+	Moves      []Move `json:"moves"`   // recent migrations that this gateway has seen, newest first
+	// Alarms are the Problems of all live gateways, failed gateways, and open replication alerts.
+	Alarms    []Alarm    `json:"alarms"`
+	Conflicts int        `json:"conflicts"`
+	Now       LoadSample `json:"now"`
+	Traffic   []Traffic  `json:"traffic"` // each live gateway's share of Now
+}
+
+// Loss is what would happen if one gateway died now.
+type Loss struct {
+	Gateway string `json:"gateway"`
+	Safe    bool   `json:"safe"`
+	Devices int    `json:"devices"` // devices that would move
+	CutOff  int    `json:"cut_off"` // devices that would or might lose their connection
+	Reason  string `json:"reason"`  // if it is not safe
+}
+
+// Traffic is what one gateway carries, in bytes per second.
+type Traffic struct {
+	Gateway string `json:"gateway"`
+	Rx      uint64 `json:"rx"` // from devices
+	Tx      uint64 `json:"tx"` // to devices
+}
+
+// Causes of a [Move].
+const (
+	MoveFailover = "failover" // their gateway failed or was isolated
+	MoveDrain    = "drain"    // their gateway was drained
+	MoveSpread   = "spread"   // rebalancing: to a new gateway, or from a standby to an active gateway
+)
+
+// Move is a migration: a group of devices that changed gateways for the same cause.
+type Move struct {
+	Time    time.Time `json:"time"`
+	Cause   string    `json:"cause"` // MoveFailover, MoveDrain or MoveSpread
+	From    string    `json:"from"`
+	To      []string  `json:"to"`
+	Devices int       `json:"devices"`
+	Gap     *float64  `json:"gap_ms"` // for a failover: the longest outage of any device; nil: unknown
+}
+
+// Alarm is a problem, and the gateway that has it.
+type Alarm struct {
+	Check
+	Gateway string `json:"gateway"` // "": the whole cluster
+}
+
+// LoadSample is the load of the whole cluster at one time.
+type LoadSample struct {
+	Time     time.Time `json:"time"`
+	Sessions int       `json:"sessions"`
+	Rx       uint64    `json:"rx"` // bytes per second from devices
+	Tx       uint64    `json:"tx"` // bytes per second to devices
+}
+
+// Reach describes how the cluster reaches a connected device, and how gateway failures would affect it. Gateways are given by
+// name.
+type Reach struct {
+	Proxy     string    `json:"proxy"`           // gateway that forwards its packets; "": none
+	Virtual   string    `json:"virtual_address"` // virtual address that it sends to; "": none
+	Balancer  string    `json:"balancer"`        // address of the load balancer that it sends to; "": none
+	OpenPaths []string  `json:"open_paths"`      // live gateways for which it keeps a NAT mapping open
+	Failures  []Failure `json:"failures"`        // of its gateway, then of its proxy; only the proxy's if the proxy is down
+	// Dependent means that Status counts the device among those that depend, or may depend, on a single gateway. That gateway is
+	// in the last element of Failures.
+	Dependent bool `json:"dependent"`
+}
+
+// Failure is what would happen to a device if a gateway died now.
+type Failure struct {
+	Gateway   string `json:"gateway"`
+	Down      bool   `json:"down"`      // the gateway has already failed
+	Outcome   string `json:"outcome"`   // Survives, Likely, CutOff or Uncertain
+	Successor string `json:"successor"` // gateway that would take over, or try to; "" if the device is cut off
+	Reason    string `json:"reason"`
+	Hint      string `json:"hint"` // how to make the device survive; "" if it does
+}
+
+// Outcomes of a [Failure].
+const (
+	Survives  = "survives"
+	Likely    = "likely"  // it survives, unless its client is one of the few that do not roam
+	CutOff    = "cut off" // until the gateway is back
+	Uncertain = "uncertain"
+)
+
+// LeftBehind lists the devices that a drain could not move for the same reason.
+type LeftBehind struct {
+	Devices []string `json:"devices"`           // names, sorted
+	Unnamed int      `json:"unnamed,omitempty"` // number of further devices, if another gateway has thousands
+	Reason  string   `json:"reason"`            // phrased for a single device
+	Hint    string   `json:"hint"`
+}
+
+// VirtualAddress is an address that one gateway at a time holds.
+type VirtualAddress struct {
+	Address string   `json:"address"`
+	Holder  string   `json:"holder"` // name of a gateway; "": no connected gateway holds it
+	Next    []string `json:"next"`   // the gateways that would take it, in that order
+}
+
+// Doctor runs all checks. It takes a few seconds.
+var Doctor = op[None, []Check]("GET /v1/doctor", viewers, "Run all checks")
+
+// Results of a check.
+const (
+	OK   = "ok"
+	Warn = "warn" // works, but not fully or not for long
+	Fail = "fail"
+)
+
+// Check is the result of one check.
+type Check struct {
+	Name   string `json:"name"`
+	Result string `json:"result"` // OK, Warn or Fail
+	Text   string `json:"text"`   // one line
+	Hint   string `json:"hint"`   // what to do; "" for nothing
+}
+
+// PrivateEndpointCheck returns the Check for Status.PrivateEndpoint. It is a warning only in a container, where a private
+// endpoint is probably wrong.
+func PrivateEndpointCheck(endpoint string, container bool) Check {
+	c := Check{
+		Name: "endpoint", Result: OK,
+		Text: "the endpoint " + endpoint + " is a private address; devices outside that network need `gatemesh up --public HOST:PORT`",
+	}
+	if container {
+		c.Result, c.Text = Warn, "the endpoint "+endpoint+" is a private address, and the gateway runs in a container"
+		c.Hint = "set GATEMESH_PUBLIC to the HOST:PORT at which devices reach the published UDP port"
+	}
+	return c
+}
+
+// AddressCheck is the name of the Check that warns while a gateway has no good address to advertise.
+const AddressCheck = "address"
+
+// DevicePortCheck is the name of the check of the TCP port for devices.
+const DevicePortCheck = "tcp"
+
+// Diagnostics returns one archive about all gateways, without secrets. It takes some seconds, and at most two minutes.
+var Diagnostics = op[DiagnosticsQuery, Archive]("GET /v1/diagnostics", admins,
+	"Get a diagnostics archive of all gateways, for a bug report", timeout(diagnosticsTimeout), beforeStart)
+
+// DiagnosticsQuery selects what an [Archive] may reveal.
+type DiagnosticsQuery struct {
+	KeepNames bool `query:"keep_names"` // don't pseudonymise people, devices, hosts and public addresses
+}
+
+// Archive is the diagnostics of a cluster.
+type Archive struct {
+	Made     time.Time         `json:"made"`
+	Gateways []ArchivedGateway `json:"gateways"` // the responding gateway first
+	Privacy  []string          `json:"privacy"`  // sentences about what is left out, and what is not
+	Zip      []byte            `json:"zip,omitempty"`
+}
+
+// ArchivedGateway is a directory of an [Archive].
+type ArchivedGateway struct {
+	Name    string         `json:"name"`
+	Problem string         `json:"problem,omitempty"` // why it has no files
+	Files   []ArchivedFile `json:"files"`
+}
+
+// ArchivedFile is a file of an [Archive]. An empty one is only listed.
+type ArchivedFile struct {
+	Name    string `json:"name"`
+	Size    int    `json:"size"`              // in bytes
+	Problem string `json:"problem,omitempty"` // why it is empty or incomplete
+}
+
+// Listing returns the archive's table of contents as text.
+func (a Archive) Listing() string {
+	var b strings.Builder
+	w := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
+	for _, g := range a.Gateways {
+		if g.Problem != "" {
+			fmt.Fprintf(w, "%s/ is missing: %s\n", g.Name, g.Problem)
+		}
+		for _, f := range g.Files {
+			fmt.Fprintln(w, strings.TrimSpace(fmt.Sprintf("%s/%s\t%7d B  %s", g.Name, f.Name, f.Size, f.Problem)))
+		}
+	}
+	_ = w.Flush() // writing to a Builder cannot fail
+	return b.String() + "\n" + strings.Join(a.Privacy, "\n") + "\n"
+}
+
+// diagnosticsTimeout is how long a client waits for an Archive.
+const diagnosticsTimeout = 2 * time.Minute

@@ -1,0 +1,411 @@
+package api
+
+import (
+	"slices"
+	"time"
+)
+
+// Roles of a gateway.
+const (
+	Active  = "active"
+	Standby = "standby" // serves devices only while no active gateway has room
+)
+
+// States of the probe of a gateway.
+const (
+	ProbeUnknown    = "unknown" // not probed yet, or the gateway is not alive
+	ProbeAnswered   = "answered"
+	ProbeFailing    = "failing"
+	ProbeRecovering = "recovering" // answered again, for less than 10 s
+)
+
+// These operations change a gateway and can be called at any gateway. A ref is a name, an ID, or a unique ID prefix.
+var (
+	ChangeGateway = op[GatewayChange, Gateway]("PATCH /v1/gateways/{ref}", admins, "Change a gateway", conditional)
+	// SetRole makes a gateway active or standby.
+	SetRole = op[RoleChange, RoleChanged]("POST /v1/gateways/{ref}/role", admins, "Make a gateway active or standby")
+	// RemoveGateway permanently removes a dead gateway from the cluster. It refuses a live gateway, and replaces no key.
+	RemoveGateway = op[None, RemovedGateway]("DELETE /v1/gateways/{ref}", admins, "Remove a dead gateway")
+)
+
+// RemovedGateway is the result of [RemoveGateway].
+type RemovedGateway struct {
+	Name string `json:"name"`
+	ID   string `json:"id"`
+}
+
+// GatewayChange changes the fields that are not nil.
+type GatewayChange struct {
+	Public   *string `json:"public,omitempty" flag:"public HOST:PORT" help:"address that devices connect to"`
+	Name     *string `json:"name,omitempty" flag:"name NEWNAME" help:"new name"`
+	Capacity *int    `json:"capacity,omitempty" flag:"capacity N" help:"maximum number of devices to serve"`
+	Site     *string `json:"site,omitempty" flag:"site SITE" help:"the gateway's site, or none" empty:"none"` // "": none
+	// Probe is as in Gateway. The response waits up to 3 s for the first probe result.
+	Probe *string `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"host behind the gateway to check by ping, or by TCP with a port; or none" empty:"none"`
+	// NoNAT lists the source prefixes that the gateway does not masquerade, separated by commas; "": none.
+	NoNAT *string `json:"no_nat,omitempty" flag:"no-nat PREFIX,…" help:"device addresses that the gateway does not masquerade, or none" empty:"none"`
+}
+
+// RoleChange is the input of [SetRole].
+type RoleChange struct {
+	Role  string `json:"role"` // Active or Standby
+	Force bool   `json:"force" flag:"force" help:"change the role even if a check fails; a warning names the problem"`
+}
+
+// RoleChanged is the result of [SetRole].
+type RoleChanged struct {
+	Gateway Gateway `json:"gateway"`
+	Warning string  `json:"warning"` // the obstacle that Force overrode, or ""
+}
+
+// These operations move a running gateway from another cluster into this one.
+var (
+	// ShowAdoptionCode returns the code with which another cluster can adopt this gateway. It generates a code if there is none
+	// or Renew is set.
+	ShowAdoptionCode = op[AdoptionCodeQuery, AdoptionCode]("POST /v1/adoption-code", admins,
+		"Get the code with which this gateway can be adopted")
+	// InspectGateway queries another gateway for what it would lose by adoption. That gateway verifies the code.
+	InspectGateway = op[GatewayAt, Candidate]("POST /v1/candidates", admins, "Show what a gateway would lose by being adopted", untimed)
+	// AddGateway makes another gateway leave its cluster and join this one. It returns when it has joined, or after a
+	// minute.
+	AddGateway = op[GatewayAt, AddedGateway]("POST /v1/gateways", admins, "Adopt a running gateway", untimed)
+)
+
+// AdoptionCodeQuery is the input of [ShowAdoptionCode].
+type AdoptionCodeQuery struct {
+	Renew bool `json:"renew" flag:"renew" help:"generate a new code and invalidate the old one"`
+}
+
+// AdoptionCode is the one-time code for adopting a gateway.
+type AdoptionCode struct {
+	Code        string `json:"code"`
+	Mesh        string `json:"mesh"`        // the gateway's mesh address, host:port
+	Fingerprint string `json:"fingerprint"` // ID of the gateway
+}
+
+// GatewayAt names another gateway and the code to adopt it with.
+type GatewayAt struct {
+	Address string `json:"address"` // mesh address, host[:port]
+	Code    string `json:"code"`
+	// Fingerprint is the one that InspectGateway returned. AddGateway requires it and talks to no other gateway.
+	Fingerprint string `json:"fingerprint,omitempty"`
+	Force       bool   `json:"force,omitempty"` // adopt even if other gateways are connected to it
+}
+
+// Candidate describes a gateway that may be adopted.
+type Candidate struct {
+	Fingerprint string `json:"fingerprint"`
+	Name        string `json:"name"`
+	Version     string `json:"version"`
+	Cluster     string `json:"cluster"`   // the cluster that it would leave
+	Devices     int    `json:"devices"`   // number of devices in that cluster
+	Gateways    int    `json:"gateways"`  // number of gateways in that cluster, including itself
+	Connected   int    `json:"connected"` // other gateways that are connected to it
+}
+
+// AddedGateway is a gateway that was asked to join.
+type AddedGateway struct {
+	Name   string `json:"name"`
+	ID     string `json:"id"`     // its new ID
+	Saved  string `json:"saved"`  // directory at that gateway with a copy of its old data
+	Joined bool   `json:"joined"` // it has become a member
+}
+
+// These operations evict compromised gateways and readmit suspended ones.
+var (
+	// EvictGateway permanently bans a gateway, given by name or ID.
+	EvictGateway = op[EvictOptions, Eviction]("POST /v1/gateways/{ref}/evict", admins, "Evict a gateway")
+	// ListEvictions returns all evictions, the newest first.
+	ListEvictions = list[None, Eviction]("GET /v1/evictions", viewers, "List evictions")
+	// ReadmitGateway admits a suspended gateway, by name or ID.
+	ReadmitGateway = op[None, Readmitted]("POST /v1/gateways/{ref}/admit", admins, "Admit a suspended gateway again")
+)
+
+// EvictOptions is the input of [EvictGateway].
+type EvictOptions struct {
+	// Since is the earliest time at which somebody else may have had the gateway's secrets. Gateways that joined since then
+	// are suspended, and so is a directory that was set since then. Zero: all current members are trusted.
+	Since time.Time `json:"since,omitzero" flag:"since TIME" help:"earliest time at which the gateway may have been compromised: 2006-01-02, 03:00, or how long ago: 7d"`
+}
+
+// Eviction is an evicted gateway and what to review after it.
+type Eviction struct {
+	Name    string     `json:"name"`
+	ID      string     `json:"id"`
+	At      time.Time  `json:"at"`
+	By      string     `json:"by"`      // name of the gateway where it was evicted
+	Tokens  int        `json:"tokens"`  // number of join tokens that it had issued; all are revoked
+	Written []Written  `json:"written"` // its changes of the last 30 days, newest first
+	Since   *time.Time `json:"since"`   // see EvictOptions; nil: not given
+	// Suspended lists the gateways that joined after Since or were unknown to the evicting gateway. They get no keys until
+	// readmitted.
+	Suspended []JoinedGateway `json:"suspended"`
+	Members   []JoinedGateway `json:"members"` // gateways that have the new keys, most recently joined first
+	// APITokens names the suspended API tokens. Invitations names the devices whose unused invitation was revoked.
+	APITokens   []string `json:"api_tokens"`
+	Invitations []string `json:"invitations"`
+	// RefreshTokens names the people whose OpenID refresh token the evicted gateway may have read.
+	RefreshTokens []string   `json:"refresh_tokens"`
+	Exposed       []Exposure `json:"exposed"` // secrets that it may have read
+	// Passwords names the users who cannot log in until they get a new password, because theirs predates an eviction or was set
+	// by an evicted gateway.
+	Passwords []string `json:"passwords"`
+	// Files names the devices whose configuration has an old, still valid WireGuard key that an evicted gateway knows.
+	Files []string `json:"files"`
+}
+
+// Written is a record whose last change came from an evicted gateway.
+type Written struct {
+	Kind             string    `json:"kind"`
+	Name             string    `json:"name"` // "" if it has none
+	ID               string    `json:"id"`
+	Fields           []string  `json:"fields"`
+	At               time.Time `json:"at"`                 // by the evicted gateway's clock
+	UnseenAtEviction bool      `json:"unseen_at_eviction"` // arrived after the eviction
+}
+
+// JoinedGateway says when a gateway joined the cluster, and which gateway admitted it.
+type JoinedGateway struct {
+	Name    string    `json:"name"`
+	ID      string    `json:"id"`
+	Joined  time.Time `json:"joined"`  // as reported by Sponsor
+	Sponsor string    `json:"sponsor"` // name or ID of the gateway that admitted it
+}
+
+// Exposure is a secret that the evicted gateway may have read.
+type Exposure struct {
+	What   string `json:"what"`
+	Remedy string `json:"remedy"`
+	Done   bool   `json:"done"` // the eviction replaced it
+}
+
+// Readmitted is a gateway that was suspended and is a member again.
+type Readmitted struct {
+	Name string `json:"name"`
+	ID   string `json:"id"`
+}
+
+// ResetGateway moves this gateway's devices to others, ends its membership and stops it. The next start makes it a new
+// gateway.
+var ResetGateway = op[Reset, ResetDone]("POST /v1/reset", admins, "Take this gateway out of its cluster", untimed)
+
+// Reset is a request to leave the cluster.
+type Reset struct {
+	Force bool `json:"force" flag:"force" help:"reset the gateway even if other gateways are connected"`
+}
+
+// ResetDone is the result of [ResetGateway].
+type ResetDone struct {
+	Cluster string `json:"cluster"` // the cluster that it left
+	Saved   string `json:"saved"`   // directory where the next start puts a copy of its data
+	Moved   int    `json:"moved"`   // devices that other gateways have reached
+	Left    int    `json:"left"`    // devices that have not moved yet
+	Told    int    `json:"told"`    // other gateways that were notified
+}
+
+// These operations manage join tokens. A ref is a prefix of a token's ID, at least 6 digits.
+var (
+	// CreateToken creates a token. This gateway issues it and counts its uses.
+	CreateToken = op[NewToken, MintedToken]("POST /v1/tokens", admins, "Create a join token")
+	// ListTokens returns all tokens, the oldest first, without their secrets.
+	ListTokens = list[None, Token]("GET /v1/tokens", admins, "List join tokens")
+	// RevokeToken invalidates a token.
+	RevokeToken = op[None, Token]("DELETE /v1/tokens/{ref}", admins, "Revoke a join token")
+)
+
+// NewToken describes a token to create. Zero values are the defaults.
+type NewToken struct {
+	TTL     int      `json:"ttl" flag:"ttl DURATION" help:"validity, for example 24h; 1m to 720h" preset:"1h" min:"1"` // seconds; default an hour
+	Uses    int      `json:"uses" flag:"uses N" help:"number of gateways that may join with it" preset:"1" min:"1"`
+	Host    string   `json:"host,omitempty" flag:"host PREFIX" help:"addresses that gateways may join from (default any)"`
+	Standby bool     `json:"standby,omitempty" flag:"standby" help:"gateways that join with it are standby"`
+	Label   string   `json:"label,omitempty" flag:"label TEXT" help:"description"`
+	Address []string `json:"address,omitempty" flag:"address HOST[:PORT]" help:"another address of this gateway for joining gateways; may be repeated" repeat:"true"`
+}
+
+// States of a token.
+const (
+	TokenOpen      = "open"
+	TokenUsed      = "used up"
+	TokenExpired   = "expired"
+	TokenRevoked   = "revoked"
+	TokenSuspended = "suspended"    // an API token that predates an eviction, or whose creator lacks its role
+	TokenInvalid   = "key replaced" // the cluster key that it was created under was replaced
+	// TokenWaiting is the state of an open token that this gateway issued, but does not accept until it has connected to another
+	// gateway since starting.
+	TokenWaiting = "waiting"
+)
+
+// Token is a join token.
+type Token struct {
+	ID      string    `json:"id"`
+	State   string    `json:"state"`
+	Label   string    `json:"label"`
+	Gateway string    `json:"gateway"` // name of its issuer
+	Issuer  string    `json:"issuer"`  // ID of its issuer
+	Uses    int       `json:"uses"`    // maximum number of uses
+	Spent   int       `json:"spent"`
+	UsedBy  []string  `json:"used_by"` // names of gateways, or their IDs
+	Host    string    `json:"host"`    // prefix; "": any
+	Standby bool      `json:"standby"`
+	Created time.Time `json:"created"`
+	Expires time.Time `json:"expires"`
+}
+
+// MintedToken is a new token with its secret, which is returned only once.
+type MintedToken struct {
+	Token
+	Secret string `json:"token"` // gmt1-…
+}
+
+// These operations list and replace the secrets that gateways share. They never return a secret.
+var (
+	// ShowKeyRing returns the valid keys and the progress of their rotation.
+	ShowKeyRing = op[None, KeyRing]("GET /v1/keys", viewers, "List the cluster's keys, without secrets")
+	// RotateKey replaces the keys of a kind.
+	RotateKey = op[Rotation, KeyRing]("POST /v1/keys/{ref}/rotate", admins, "Replace a key")
+	// RetireKey retires the old WireGuard key with the given ID, or all old ones for KeyWireGuard, and returns the retired keys.
+	RetireKey = op[Retirement, []Key]("POST /v1/keys/{ref}/retire", admins, "Retire an old WireGuard key")
+)
+
+// Kinds of keys.
+const (
+	KeyGossip    = "gossip"    // encrypts gossip
+	KeyCluster   = "cluster"   // authenticates gateways that join
+	KeyWireGuard = "wireguard" // for handshakes with devices, whose configurations have the public key
+)
+
+// States of a key.
+const (
+	KeyNew   = "new"    // being installed at all gateways
+	KeyInUse = "in use" // used by this gateway
+	KeyOld   = "old"    // still accepted
+)
+
+// KeyRing is all valid keys, newest first.
+type KeyRing struct {
+	Gateway string      `json:"gateway"` // name of the responding gateway
+	Keys    []Key       `json:"keys"`
+	Status  []KeyStatus `json:"status"` // one per kind in Keys
+
+	// WireGuard lists the WireGuard keys separately, because their rotation waits for devices, not for gateways.
+	WireGuard []Key `json:"wireguard"`
+}
+
+// Key is one key without its secret.
+type Key struct {
+	Kind    string     `json:"kind"`
+	ID      string     `json:"id"`
+	State   string     `json:"state"` // KeyNew, KeyInUse or KeyOld
+	Made    *time.Time `json:"made"`  // nil: created with the cluster
+	By      string     `json:"by"`    // name of the gateway that made it; "" if Made is nil
+	Held    int        `json:"held"`  // number of gateways that accept it
+	Used    int        `json:"used"`  // number of gateways that use it
+	Of      int        `json:"of"`    // number of members
+	Urgent  bool       `json:"urgent"`
+	Skipped []string   `json:"skipped"` // names of gateways that the rotation does not wait for
+
+	// The remaining fields are set only for WireGuard keys, for which Held, Used and Of are 0.
+	PublicKey string   `json:"public_key,omitempty"`
+	Exposed   bool     `json:"exposed,omitempty"` // an evicted gateway may know it
+	Devices   []string `json:"devices,omitempty"` // for an old key: devices that use it, or may still load a configuration with it
+}
+
+// DevicesOf returns the names of the devices that need any of the keys, sorted.
+func DevicesOf(keys []Key) []string {
+	names := []string{}
+	for _, k := range keys {
+		names = append(names, k.Devices...)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// KeyStatus is the progress of the rotation of one kind.
+type KeyStatus struct {
+	Kind       string    `json:"kind"`
+	Rotating   bool      `json:"rotating"`    // more than one key is valid
+	WaitingFor []KeyWait `json:"waiting_for"` // gateways that still need the oldest key
+}
+
+// KeyWait is a gateway that does not use a newer key yet.
+type KeyWait struct {
+	Name   string `json:"name"`
+	ID     string `json:"id"`
+	Online bool   `json:"online"` // it is connected
+}
+
+// Rotation are the options of a rotation.
+type Rotation struct {
+	// Skip names gateways, by name or ID, that the rotation does not wait for. If a rotation is in progress, it continues
+	// without them and no new key is generated.
+	Skip []string `json:"skip,omitempty" flag:"force GATEWAY" help:"do not wait for this gateway; may be repeated" repeat:"true"`
+}
+
+// Retirement are the options of RetireKey.
+type Retirement struct {
+	Force bool `json:"force,omitempty" flag:"force" help:"retire the key even if that locks devices out"` // even if devices need the key or gateways are offline
+}
+
+// These operations set a new gateway up in a browser.
+var (
+	// SetupLink returns a link that makes its first visitor an administrator of this gateway, for SetupTime or until the
+	// cluster has one. It replaces the last link.
+	SetupLink = op[None, Link]("POST /v1/setup-link", socketOnly, "Create the setup link for a new cluster")
+	// JoinCluster makes this gateway, which must be alone and have no devices, leave its cluster and join another. It returns
+	// when that cluster has accepted the secret. The gateway then restarts as a member.
+	JoinCluster = op[Join, Joining]("POST /v1/join", admins, "Have this new gateway join another cluster", untimed)
+)
+
+// SetupTime is how long a setup link is valid.
+const SetupTime = 15 * time.Minute
+
+// Join identifies a cluster in one of three ways: by Token; by Key, with Address or by LAN discovery; or by Address, User and
+// Password.
+type Join struct {
+	Token    string `json:"token,omitempty"`
+	Key      string `json:"key,omitempty"`
+	Address  string `json:"address,omitempty"` // host[:port] of a member's mesh
+	User     string `json:"user,omitempty"`
+	Password string `json:"password,omitempty"`
+	Code     string `json:"code,omitempty"` // the user's one-time code
+	// Fingerprint is the ID of the member that may receive the password. If it is empty, the password is not sent, and the
+	// response has the fingerprint to confirm.
+	Fingerprint string `json:"fingerprint,omitempty"`
+	Standby     bool   `json:"standby,omitempty"`
+}
+
+// Joining is the answer to a [Join].
+type Joining struct {
+	Accepted    bool   `json:"accepted"`    // false: Fingerprint is to be confirmed first
+	Fingerprint string `json:"fingerprint"` // ID of the member
+}
+
+// ShowAuthority returns the cluster's CA certificate, for browsers to trust.
+var ShowAuthority = op[None, Authority]("GET /v1/authority", people, "Get the certificate of the cluster's certificate authority")
+
+// Authority is the cluster's certificate authority. Its certificate is reissued when the cluster's names change. Its key, and so
+// its Fingerprint, changes only with an eviction.
+type Authority struct {
+	Certificate string    `json:"certificate" multiline:"true"` // PEM
+	Fingerprint string    `json:"fingerprint"`                  // SHA-256 of its public key (SubjectPublicKeyInfo), hex
+	Names       []string  `json:"names"`                        // the only names and addresses for which it can sign
+	Expires     time.Time `json:"expires"`
+}
+
+// Issuers of the certificate of an [AdminPort].
+const (
+	IssuerCluster = "cluster"
+	IssuerFile    = "file"
+	IssuerACME    = "acme"
+)
+
+// AdminPort is where a gateway serves the API and the web page.
+type AdminPort struct {
+	URL         string    `json:"url"`         // https://HOST:PORT, or that of --admin-url
+	Proxied     bool      `json:"proxied"`     // URL is that of --admin-url, where browsers see the proxy's certificate
+	Issuer      string    `json:"issuer"`      // IssuerCluster, IssuerFile or IssuerACME
+	Fingerprint string    `json:"fingerprint"` // SHA-256 of the gateway's certificate, hex, as browsers show it
+	Authority   string    `json:"authority"`   // Authority.Fingerprint; "": signed by another CA
+	Expires     time.Time `json:"expires"`
+}

@@ -1,0 +1,339 @@
+package cli
+
+import (
+	"cmp"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"strings"
+
+	"github.com/urfave/cli/v2"
+	"golang.org/x/term"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+)
+
+var socketFlag = &cli.StringFlag{
+	Name: "socket", Usage: "`PATH` control socket of the gateway", EnvVars: []string{"GATEMESH_SOCKET"},
+	DefaultText: "gatemesh.sock in the data directory",
+}
+
+// rootData is the data directory of a gateway that root starts.
+const rootData = "/var/lib/gatemesh"
+
+// hasRootGateway reports whether root has started a gateway here. Other users must name its socket or use sudo.
+func hasRootGateway() bool {
+	_, err := os.Stat(rootData)
+	return err == nil && os.Geteuid() > 0
+}
+
+// defaultData returns the default data directory: the system directory for root, otherwise the user's (XDG base directory
+// specification).
+func defaultData() (string, error) {
+	if d := systemData(); d != "" {
+		return d, nil
+	}
+	if d := os.Getenv("XDG_DATA_HOME"); filepath.IsAbs(d) {
+		return filepath.Join(d, "gatemesh"), nil
+	}
+	if runtime.GOOS == "windows" {
+		d, err := os.UserCacheDir() // %LocalAppData%: a roaming profile would copy the keys to other machines
+		return filepath.Join(d, "gatemesh"), err
+	}
+	if runtime.GOOS == "darwin" {
+		d, err := os.UserConfigDir()
+		return filepath.Join(d, "gatemesh"), err
+	}
+	home, err := os.UserHomeDir()
+	return filepath.Join(home, ".local", "share", "gatemesh"), err
+}
+
+// dataDir returns the data directory, and whether it was set explicitly.
+func dataDir(flag string) (dir string, named bool, err error) {
+	if flag != "" {
+		dir, err = filepath.Abs(flag)
+		return dir, true, err
+	}
+	dir, err = defaultData()
+	if err != nil {
+		err = api.Hintf("name a directory with --data", "this user has no home directory")
+	}
+	return dir, false, err
+}
+
+// socketPath returns the path of the target gateway's control socket.
+func socketPath(c *cli.Context) (string, error) {
+	if s := c.String(socketFlag.Name); s != "" {
+		return s, nil
+	}
+	dir, _, err := dataDir(os.Getenv("GATEMESH_DATA"))
+	return filepath.Join(dir, node.SocketName), err
+}
+
+// ask calls f with a client of the target gateway.
+func ask(c *cli.Context, f func(*api.Client) error) error {
+	client, err := newClient(c)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	client.OnStored = func(s api.Stored) {
+		switch {
+		case s.Of <= 1:
+		case s.On == 1:
+			fmt.Fprintln(c.App.ErrWriter, "stored only on this gateway so far; the others get it when they are reachable")
+		default: // the gateway responds once there is a second copy, so the exact count is meaningless
+			fmt.Fprintln(c.App.ErrWriter, "stored and replicated")
+		}
+	}
+	return f(client)
+}
+
+// self returns the program's name as invoked, for use in suggested commands.
+func self() string {
+	exe, err := os.Executable()
+	switch {
+	case err != nil:
+		return "gatemesh"
+	case strings.Contains(exe, string(filepath.Separator)+"go-build"):
+		return "go run ."
+	}
+	if found, err := exec.LookPath("gatemesh"); err == nil {
+		if a, err := filepath.EvalSymlinks(found); err == nil && a == exe {
+			return "gatemesh"
+		}
+	}
+	if filepath.Base(exe) != "gatemesh" { // a test binary, or renamed
+		return "gatemesh"
+	}
+	return os.Args[0]
+}
+
+// Flags for addressing a gateway on another machine.
+var (
+	serverFlag = &cli.StringFlag{Name: "server", Usage: "`URL` use the gateway at this https:// address", EnvVars: env("SERVER")}
+	tokenFlag  = &cli.StringFlag{
+		Name: "token", Usage: "`file:PATH` API token for --server; " + fmt.Sprintf(fromEnvOrAsked, "GATEMESH_TOKEN"),
+	}
+	trustFlag = &cli.StringFlag{
+		Name: "trust", Usage: "`FINGERPRINT|file:PATH` certificate or CA to trust for --server", EnvVars: env("TRUST"),
+		DefaultText: "what this machine trusts",
+	}
+	apiToken = secret{
+		what: "API token", env: env("TOKEN"), hint: "use --token file:PATH or GATEMESH_TOKEN; `gatemesh api-token create` creates one",
+	}
+)
+
+// isRemote reports whether the command is for a gateway that --server names. --socket overrides the environment.
+func isRemote(c *cli.Context) bool {
+	return c.String(serverFlag.Name) != "" && (hasFlag(c, serverFlag) || !hasFlag(c, socketFlag))
+}
+
+// hasFlag reports whether the global flag f was set on the command line, that is, differs from its environment variable.
+func hasFlag(c *cli.Context, f *cli.StringFlag) bool {
+	return c.String(f.Name) != os.Getenv(f.EnvVars[0])
+}
+
+// newClient returns the cached client of the target gateway. Only the first call reads the API token.
+func newClient(c *cli.Context) (*api.Client, error) {
+	const key = "client"
+	if client, ok := c.App.Metadata[key].(*api.Client); ok {
+		return client, nil
+	}
+	dial, err := newDialer(c)
+	if err != nil {
+		return nil, err
+	}
+	client, err := dial("")
+	if err == nil {
+		c.App.Metadata[key] = client
+	}
+	return client, err
+}
+
+// newDialer returns a function that creates API clients. The url "" means the target gateway. With --server, url may name
+// another gateway, for which the same token and trust are used.
+func newDialer(c *cli.Context) (func(url string) (*api.Client, error), error) {
+	if !isRemote(c) {
+		if c.String(tokenFlag.Name) != "" {
+			return nil, usagef("--token needs --server")
+		}
+		path, err := socketPath(c)
+		return func(string) (*api.Client, error) { return api.NewClient(path), nil }, err
+	}
+	if hasFlag(c, socketFlag) {
+		return nil, usagef("use --server or --socket, not both")
+	}
+	path := c.String(tokenFlag.Name)
+	if path != "" && !strings.HasPrefix(path, "file:") {
+		return nil, usagef("--token takes file:PATH, since every process of this machine can read the arguments")
+	}
+	token, err := apiToken.read(c, path)
+	if err != nil {
+		return nil, err
+	}
+	trust, err := readTrust(c.String(trustFlag.Name))
+	if err != nil {
+		return nil, err
+	}
+	server := c.String(serverFlag.Name)
+	return func(url string) (*api.Client, error) {
+		return api.NewRemoteClient(cmp.Or(url, server), strings.TrimSpace(token), trust)
+	}, nil
+}
+
+func readTrust(value string) (t api.Trust, err error) {
+	path, isFile := strings.CutPrefix(value, "file:")
+	switch {
+	case value == "":
+	case isFile:
+		pem, err := readSecretFile(path)
+		if err != nil {
+			return t, fmt.Errorf("read --trust: %w", err)
+		}
+		if t.Authorities = x509.NewCertPool(); !t.Authorities.AppendCertsFromPEM([]byte(pem)) {
+			return t, api.Hintf("it must be in PEM form", "%s has no certificate", path)
+		}
+	default:
+		var ok bool
+		if t.Fingerprint, ok = api.ParseFingerprint(value); !ok {
+			return t, usagef("--trust takes a fingerprint of 64 hex digits, or file:PATH")
+		}
+	}
+	return t, nil
+}
+
+// secret describes a one-line secret that a command needs. It is read from a file, the environment or the terminal, but never
+// from an argument, which every process on the machine can read.
+type secret struct {
+	what  string   // "password"
+	env   []string // environment variables; the first that is set is used
+	hint  string   // shown if the secret is missing
+	twice bool     // prompt twice, for a new secret
+}
+
+const fromEnvOrAsked = "default: $%s, or a prompt"
+
+var (
+	passwordFlag = &cli.StringFlag{
+		Name: "password-file", Usage: "`PATH` file with the password; " + fmt.Sprintf(fromEnvOrAsked, "GATEMESH_PASSWORD"),
+	}
+	password     = secret{what: "password", env: []string{"GATEMESH_PASSWORD"}, hint: "use --password-file or GATEMESH_PASSWORD"}
+	newPassword  = secret{what: password.what, env: password.env, hint: password.hint, twice: true}
+	oneTimeCode  = secret{what: "one-time code", env: []string{"GATEMESH_TOTP"}, hint: "use GATEMESH_TOTP, or a join token"}
+	adoptionCode = secret{
+		what: "adoption code", env: []string{"GATEMESH_ADOPTION_CODE"},
+		hint: "use --code file:PATH or GATEMESH_ADOPTION_CODE",
+	}
+)
+
+// read returns the secret. path is the file that holds it, or "".
+func (s secret) read(c *cli.Context, path string) (string, error) {
+	if path != "" {
+		b, err := readSecretFile(strings.TrimPrefix(path, "file:"))
+		if err != nil {
+			return "", fmt.Errorf("read %s: %w", s.what, err)
+		}
+		return s.check(strings.TrimRight(b, "\r\n"), path)
+	}
+	for _, name := range s.env {
+		if v := os.Getenv(name); v != "" {
+			return s.check(v, name)
+		}
+	}
+	fd := int(os.Stdin.Fd())
+	if !term.IsTerminal(fd) {
+		return "", api.Hintf(s.hint, "missing %s", s.what)
+	}
+	first, err := s.ask(c, fd, s.what)
+	if err != nil || !s.twice {
+		return first, err
+	}
+	second, err := s.ask(c, fd, "repeat "+s.what)
+	if err == nil && first != second {
+		err = fmt.Errorf("the two %ss differ", s.what)
+	}
+	return first, err
+}
+
+func (s secret) ask(c *cli.Context, fd int, prompt string) (string, error) {
+	fmt.Fprintf(c.App.ErrWriter, "%s: ", prompt)
+	b, err := term.ReadPassword(fd)
+	fmt.Fprintln(c.App.ErrWriter)
+	if err != nil {
+		return "", fmt.Errorf("read %s: %w", s.what, err)
+	}
+	return s.check(string(b), "the input")
+}
+
+// check returns v if it is one line; where names its source.
+func (s secret) check(v, where string) (string, error) {
+	if v == "" || strings.ContainsAny(v, "\r\n") {
+		return "", api.Hintf("it must be one line and not empty", "%s is not a valid %s", where, s.what)
+	}
+	return v, nil
+}
+
+// maxSecretFile bounds a file with a secret, in bytes.
+const maxSecretFile = 64 << 10
+
+func readSecretFile(path string) (string, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return "", err
+	}
+	defer f.Close()
+	b, err := io.ReadAll(io.LimitReader(f, maxSecretFile+1))
+	if err == nil && len(b) > maxSecretFile {
+		err = fmt.Errorf("%s is larger than %d bytes", path, maxSecretFile)
+	}
+	return string(b), err
+}
+
+// yesFlag skips confirm.
+var yesFlag = &cli.BoolFlag{Name: "yes", Usage: "do not ask for confirmation"}
+
+// confirm asks question and returns nil if the next line of stdin is yes. flag is the alternative for scripts, named in the
+// hint.
+func confirm(c *cli.Context, question, flag string) error {
+	fmt.Fprintf(c.App.ErrWriter, "%s [yes/no] ", question)
+	line := make(chan string, 1)
+	go func() { line <- readAnswer(os.Stdin) }() // a signal doesn't interrupt the read, so the goroutine may leak until exit
+	answer := ""
+	select {
+	case answer = <-line:
+	case <-c.Done():
+	}
+	if !isTerminal(os.Stdin) || c.Err() != nil {
+		fmt.Fprintln(c.App.ErrWriter)
+	}
+	switch strings.ToLower(strings.TrimSpace(answer)) {
+	case "y", "yes":
+		return nil
+	case "":
+		return api.Hintf("use "+flag, "nothing was changed: this needs a confirmation")
+	}
+	return errors.New("nothing was changed")
+}
+
+// readAnswer reads one line of at most 64 bytes. It does not read ahead, because further input may be for the next question.
+func readAnswer(r io.Reader) string {
+	var line []byte
+	for b := make([]byte, 1); len(line) < 64; line = append(line, b[0]) {
+		if _, err := io.ReadFull(r, b); err != nil || b[0] == '\n' {
+			break
+		}
+	}
+	return string(line)
+}
+
+func isTerminal(w io.Writer) bool {
+	f, ok := unescaped(w).(*os.File)
+	return ok && term.IsTerminal(int(f.Fd()))
+}

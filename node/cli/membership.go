@@ -1,0 +1,370 @@
+package cli
+
+import (
+	"cmp"
+	"encoding/base64"
+	"fmt"
+	"io"
+	"net/netip"
+	"strings"
+	"time"
+
+	"github.com/jedib0t/go-pretty/v6/table"
+	"github.com/pelletier/go-toml/v2"
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+	"gatemesh/node/membership"
+)
+
+func adoptionCodeCommand() *cli.Command {
+	return derive(api.ShowAdoptionCode, cli.Command{
+		Name: "adoption-code", Usage: "print the code with which another cluster can adopt this gateway",
+		Description: "Run this at the gateway that is to change clusters, then `gatemesh gateway add` at a member of the new cluster.\n" +
+			"A gateway cannot be adopted until its code has been printed. The code can be used once.",
+	}, nil, func(o *output, code api.AdoptionCode) error {
+		warnOfAddress(o.Context, o.client)
+		o.notef("fingerprint %s\nat a member of the new cluster: gatemesh gateway add %s\n", code.Fingerprint, code.Mesh)
+		return o.printf("%s\n", code.Code)
+	})
+}
+
+func gatewayAddCommand() *cli.Command {
+	return &cli.Command{
+		Name: "add", Usage: "adopt a gateway that runs in another cluster",
+		ArgsUsage: "HOST[:PORT]",
+		Description: "HOST[:PORT] is that gateway's mesh address. You need the code that `gatemesh adoption-code` prints there. The gateway\n" +
+			"leaves its old cluster and keeps a copy of its data. The command first shows what the gateway will lose.",
+		Flags: []cli.Flag{
+			&cli.StringFlag{Name: "code", Usage: "`file:PATH` file with the gateway's adoption code; " + fmt.Sprintf(fromEnvOrAsked, "GATEMESH_ADOPTION_CODE")},
+			yesFlag,
+			&cli.BoolFlag{Name: "force", Usage: "adopt the gateway even if others are connected to it; they stay in the old cluster"},
+			jsonFlag,
+		},
+		Action: gatewayAdd,
+	}
+}
+
+func gatewayAdd(c *cli.Context) error {
+	where, err := oneArg(c)
+	if err != nil {
+		return err
+	}
+	if given := c.String("code"); given != "" && !strings.HasPrefix(given, "file:") {
+		return usagef("--code takes file:PATH, not the code: other users can see arguments")
+	}
+	code, err := adoptionCode.read(c, c.String("code"))
+	if err != nil {
+		return err
+	}
+	at := api.GatewayAt{Address: where, Code: code, Force: c.Bool("force")}
+	return ask(c, func(s *api.Client) error {
+		found, err := api.InspectGateway.Call(c.Context, s, "", at)
+		if err != nil {
+			return err
+		}
+		fmt.Fprint(c.App.ErrWriter, candidateText(found))
+		if found.Connected > 0 && !at.Force {
+			return api.Hintf("adopt the gateways one by one with --force, or remove this one from its cluster first",
+				"%d other gateways are connected to it", found.Connected)
+		}
+		if !c.Bool("yes") {
+			if err := confirm(c, "Replace its devices and settings by those of this cluster?", "--yes"); err != nil {
+				return err
+			}
+		}
+		at.Fingerprint = found.Fingerprint
+		added, err := api.AddGateway.Call(c.Context, s, "", at)
+		if err != nil {
+			return err
+		}
+		return printAdded(c, added)
+	})
+}
+
+// candidateText describes a gateway and what it would lose.
+func candidateText(g api.Candidate) string {
+	return fmt.Sprintf("gateway      %s\nfingerprint  %s\nversion      %s\nits cluster  %s, %s\nwill lose    %s and its settings; it keeps a copy\n",
+		dash(g.Name), g.Fingerprint, dash(g.Version), g.Cluster, count(g.Gateways, "gateway"), count(g.Devices, "device"))
+}
+
+func count[N int | uint64](n N, what string) string {
+	if n == 1 {
+		return "1 " + what
+	}
+	return fmt.Sprintf("%d %ss", n, what)
+}
+
+func printAdded(c *cli.Context, a api.AddedGateway) error {
+	var err error
+	if c.Bool("json") {
+		err = printJSON(c.App.Writer, a)
+	} else {
+		_, err = fmt.Fprintf(c.App.Writer, "gateway  %s\nid       %s\njoined   %v\ncopy     %s (there)\n", dash(a.Name), a.ID,
+			a.Joined, a.Saved)
+	}
+	if err == nil && !a.Joined {
+		err = api.Hintf("`gatemesh gateway list` shows when it joins; if it cannot within ten minutes, it returns to its old cluster",
+			"%s has not joined yet", dash(a.Name))
+	}
+	return err
+}
+
+// confirmFingerprint returns nil if fingerprint equals want. If want is empty, it prompts the user.
+func confirmFingerprint(c *cli.Context, where fmt.Stringer, fingerprint, want string) error {
+	want = strings.ToLower(strings.TrimSpace(want))
+	switch {
+	case want == fingerprint:
+		return nil
+	case want != "":
+		return api.Hintf("somebody may be intercepting the connection: investigate before you log in",
+			"the gateway at %s has the fingerprint %s, not %s", where, fingerprint, want)
+	}
+	fmt.Fprintf(c.App.ErrWriter, "The gateway at %s has the fingerprint\n\n    %s\n\n", where, fingerprint)
+	fmt.Fprintf(c.App.ErrWriter, "Compare it with the ID that `gatemesh gateway list` shows at a member.\n")
+	return confirm(c, "Is it the same?", "--fingerprint "+fingerprint+" if `gatemesh gateway list` shows that ID")
+}
+
+// loginFlags returns the flags for joining with an administrator's password.
+func loginFlags() []cli.Flag {
+	return []cli.Flag{
+		&cli.StringFlag{
+			Name: "user", Usage: "`NAME` log in at --join as this administrator, instead of a key or token",
+			EnvVars: env("USER"),
+		},
+		passwordFlag,
+		&cli.StringFlag{Name: "fingerprint", Usage: "`ID` expected ID of the gateway at --join; without it you are asked to confirm the ID", EnvVars: env("FINGERPRINT")},
+	}
+}
+
+// login returns the credentials for logging in at a member, or nil without --user.
+func login(given upSettings) (*membership.Login, error) {
+	user, join, path := given.forThisStart("user"), given.forThisStart("join"), given.forThisStart(passwordFlag.Name)
+	switch {
+	case user == "" && path != "":
+		return nil, usagef("--password-file needs --user")
+	case user == "":
+		return nil, nil
+	case join == "":
+		return nil, usagef("--user needs --join HOST")
+	case membership.IsJoinToken(join) || strings.HasPrefix(join, "file:"):
+		return nil, usagef("use either a join token or --user")
+	}
+	return &membership.Login{
+		User: user,
+		Trust: func(where netip.AddrPort, fingerprint string) error {
+			return confirmFingerprint(given.c, where, fingerprint, given.forThisStart("fingerprint"))
+		},
+		Password: func() (string, error) { return password.read(given.c, path) },
+		Code:     func() (string, error) { return oneTimeCode.read(given.c, "") },
+	}, nil
+}
+
+func gatewayRemoveCommand() *cli.Command {
+	return derive(api.RemoveGateway, cli.Command{
+		Name: "remove", Aliases: []string{"rm", "delete"}, Usage: "remove a gateway that is permanently down", ArgsUsage: "NAME",
+		Description: "The cluster stops waiting for the gateway, and its name and address can be reused. Its changes\n" +
+			"and the gateways that it admitted stay; its join tokens are revoked. No key is replaced: if somebody else may\n" +
+			"have its disk, use `gatemesh gateway evict`, now or later. If it starts again, it is refused and exits.",
+		Flags: []cli.Flag{yesFlag},
+	}, func(c *cli.Context, _ *api.None) error {
+		if err := ask(c, func(s *api.Client) error { return warnOfStranded(c, s) }); err != nil {
+			return err
+		}
+		return confirmArg(c, "Remove %s permanently?")
+	}, func(o *output, g api.RemovedGateway) error {
+		err := o.printf("removed %s (%s)\n", dash(g.Name), g.ID)
+		o.notef("No key was replaced. If somebody else may have its disk: `gatemesh gateway evict %s`\n", g.ID)
+		return err
+	})
+}
+
+// warnOfStranded lists the devices whose configuration names no running gateway.
+func warnOfStranded(c *cli.Context, s *api.Client) error {
+	const few = 5
+	devices, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{State: "stranded"})
+	total := len(devices)
+	if err != nil || total == 0 {
+		return err
+	}
+	var names []string
+	for _, d := range devices[:min(total, few)] {
+		names = append(names, d.Name)
+	}
+	if total > few {
+		names = append(names, fmt.Sprintf("and %d more", total-few))
+	}
+	fmt.Fprintf(c.App.ErrWriter, "warning: the files of these devices name no running gateway, so they cannot connect until they get new ones: %s\n"+
+		"hint: see `gatemesh device list --state stranded`; a new gateway at the same public address serves them, too\n", strings.Join(names, ", "))
+	return nil
+}
+
+// confirmArg asks for confirmation unless --yes is set. question is a format for the first argument.
+func confirmArg(c *cli.Context, question string) error {
+	if c.Bool("yes") {
+		return nil
+	}
+	return confirm(c, fmt.Sprintf(question, c.Args().First()), "--yes")
+}
+
+func evictCommand() *cli.Command {
+	return derive(api.EvictGateway, cli.Command{
+		Name: "evict", Usage: "ban a compromised gateway and replace the cluster's keys", ArgsUsage: "NAME",
+		Description: "For a gateway that is lost or stolen. Its devices move to the other gateways, the cluster key and the gossip key\n" +
+			"are replaced, and all join tokens, API tokens, enrol keys, invitations, logins and passwords are revoked. Its recent changes stay and\n" +
+			"are listed for review, here and by `gatemesh gateway evicted`. To take a gateway out of service use\n" +
+			"`gatemesh gateway reset` there instead, and for one that is dead `gatemesh gateway remove`.\n\n" +
+			"An attacker may have added a gateway of their own. With --since, gateways that joined since then get the new keys\n" +
+			"only after `gatemesh gateway admit`, and a directory that was set since then must be set again. Evict at a\n" +
+			"gateway that was a member before that time: a newer gateway cannot tell which are trustworthy, and suspends all others.\n\n" +
+			"The cluster also gets a new WireGuard key. Renew every device's configuration, then run `gatemesh key retire wireguard`.",
+		Flags: []cli.Flag{yesFlag},
+	}, func(c *cli.Context, e *api.EvictOptions) error {
+		question := "All passwords, API tokens, enrol keys and invitations will be revoked, and every device will need a new configuration. Evict %s permanently?"
+		if e.Since.IsZero() {
+			question = "Without --since every other gateway gets the new keys, including any that an attacker has added. " + question
+		}
+		return confirmArg(c, question)
+	}, toStdout(printEviction))
+}
+
+func evictedCommand() *cli.Command {
+	return derive(api.ListEvictions, cli.Command{
+		Name: "evicted", Usage: "list evicted gateways and what to review after them",
+	}, nil, func(o *output, all []api.Eviction) error {
+		for i, e := range all {
+			if i > 0 {
+				fmt.Fprintln(o.stdout)
+			}
+			if err := printEviction(o.stdout, e); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+func printEviction(w io.Writer, e api.Eviction) error {
+	fmt.Fprintf(w, "evicted  %s (%s) on %s at %s\ntokens   %d revoked\n", dash(e.Name), e.ID, e.At.Format(time.RFC3339),
+		e.By, e.Tokens)
+	fmt.Fprintf(w, "\nIt may have read:\n")
+	for _, x := range e.Exposed {
+		fmt.Fprintf(w, "  %s: %s\n", x.What, x.Remedy)
+	}
+	if err := printFilesToRenew(w, "It can still pose as the cluster to these devices, and read what they then send.", e.Files); err != nil {
+		return err
+	}
+	for _, x := range []struct {
+		title string
+		names []string
+	}{
+		{"These users need a new password (`gatemesh user password NAME`); until then they cannot log in", e.Passwords},
+		{"These API tokens are suspended; create again those that you know (`gatemesh api-token create NAME`)", e.APITokens},
+		{"The invitations for these devices have ended", e.Invitations},
+		{"It may have the refresh tokens of these people; revoke their sessions at the OpenID provider,\n" +
+			"and have them log in again within the setting owner-grace-hours, or their devices are disabled", e.RefreshTokens},
+	} {
+		if len(x.names) > 0 {
+			fmt.Fprintf(w, "\n%s:\n  %s\n", x.title, strings.Join(x.names, ", "))
+		}
+	}
+	printJoined(w, "These gateways are suspended, and get the new keys only after `gatemesh gateway admit NAME`", e.Suspended)
+	if len(e.Suspended) > 0 {
+		fmt.Fprintln(w, "Together with the evicted gateway they may keep serving devices, and receive no revocations: admit or stop them now.")
+	}
+	printJoined(w, "These gateways have the new keys; evict any that you do not know", e.Members)
+	if len(e.Written) == 0 {
+		return nil
+	}
+	fmt.Fprintf(w, "\nIts recent changes, to be reviewed:\n")
+	rows := make([]table.Row, 0, len(e.Written))
+	for _, x := range e.Written {
+		when := x.At.Format(time.RFC3339)
+		if x.UnseenAtEviction {
+			when += ", arrived after the eviction"
+		}
+		rows = append(rows, table.Row{x.Kind, dash(x.Name), strings.Join(x.Fields, " "), when, x.ID})
+	}
+	return printTable(w, table.Row{"kind", "name", "fields", "when", "id"}, rows)
+}
+
+func printJoined(w io.Writer, title string, all []api.JoinedGateway) {
+	if len(all) > 0 {
+		fmt.Fprintf(w, "\n%s:\n", title)
+	}
+	for _, g := range all {
+		fmt.Fprintf(w, "  %s (%s) joined on %s at %s\n", dash(g.Name), g.ID, g.Joined.Format(time.RFC3339), g.Sponsor)
+	}
+}
+
+func admitCommand() *cli.Command {
+	return derive(api.ReadmitGateway, cli.Command{
+		Name: "admit", Usage: "admit a gateway that an eviction has suspended", ArgsUsage: "NAME",
+	}, nil, func(o *output, g api.Readmitted) error { return o.printf("admitted %s (%s)\n", dash(g.Name), g.ID) })
+}
+
+func gatewayResetCommand() *cli.Command {
+	return derive(api.ResetGateway, cli.Command{
+		Name: "reset", Usage: "take this gateway out of its cluster and stop it",
+		Description: "Its devices move to the other gateways. Its data is kept as a copy. When it is started again it keeps its name,\n" +
+			"ports and public address, and creates a new cluster, or joins one with --join or --key.",
+	}, nil, printReset)
+}
+
+func printReset(o *output, r api.ResetDone) error {
+	err := o.printf("left   cluster %s\nmoved  %s\ncopy   %s\n", r.Cluster, count(r.Moved, "device"), r.Saved)
+	o.notef("The gateway stops. `gatemesh up` creates a new cluster; with --join or --key it joins one.\n")
+	if r.Left > 0 {
+		o.notef("%d devices have not connected to another gateway yet.\n", r.Left)
+	}
+	return err
+}
+
+// poolKeyFile is the default of --key-file.
+const poolKeyFile = "/etc/gatemesh/cluster.key"
+
+func poolCommand() *cli.Command {
+	return &cli.Command{
+		Name: "pool", Usage: "run many gateways with the same settings",
+		Subcommands: []*cli.Command{
+			fixedFormat(derive(api.ShowPoolConfig, cli.Command{
+				Name: "config", Usage: "print the settings for additional gateways",
+				Description: "It prints TOML for `gatemesh up --config FILE`: the settings of this gateway without its name, data directory and public\n" +
+					"address, and the gateways to join. With --base64 the output is for the environment variable GATEMESH_CONFIG. The cluster key is\n" +
+					"read from --key-file on the new machines, unless --secrets includes it.",
+				Flags: []cli.Flag{
+					&cli.BoolFlag{Name: "base64", Usage: "print base64 for " + configEnv},
+					&cli.StringFlag{Name: "join", Usage: "`HOST[:PORT]` DNS name of all gateways, in place of their addresses"},
+					&cli.BoolFlag{Name: "secrets", Usage: "include the cluster key"},
+					&cli.StringFlag{Name: "key-file", Usage: "`PATH` file with the cluster key on the new machines", Value: poolKeyFile},
+				},
+			}, func(c *cli.Context, q *api.SecretsQuery) error { q.Secrets = c.Bool("secrets"); return nil }, printPoolConfig)),
+		},
+	}
+}
+
+// poolFile is the TOML file that `gatemesh up --config` reads.
+type poolFile struct {
+	Key       string `toml:"key"`
+	Join      string `toml:"join"`
+	Listen    string `toml:"listen"`
+	Mesh      string `toml:"mesh"`
+	Capacity  int    `toml:"capacity"`
+	Dataplane string `toml:"dataplane"`
+}
+
+func printPoolConfig(o *output, p api.PoolConfig) error {
+	warnOfAddress(o.Context, o.client)
+	f := poolFile{"file:" + o.String("key-file"), cmp.Or(o.String("join"), p.Join), p.Listen, p.Mesh, p.Capacity, p.Dataplane}
+	if o.Bool("secrets") {
+		f.Key = p.Key
+	}
+	b, err := toml.Marshal(f)
+	if err != nil {
+		return fmt.Errorf("encode settings: %w", err)
+	}
+	if o.Bool("base64") {
+		return o.printf("%s\n", base64.StdEncoding.EncodeToString(b))
+	}
+	return o.printf("# further gateways of cluster %s\n%s", p.Cluster, b)
+}

@@ -1,0 +1,343 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/membership"
+	"gatemesh/node/membership/datadir"
+	"gatemesh/node/service"
+)
+
+// open opens the data directory, and carries out a reset that was scheduled before the last stop.
+func (n *Node) open() (err error) {
+	if err := checkData(n.cfg.Data); err != nil {
+		return err
+	}
+	if err := checkOwner(n.cfg.Data, serviceUser); err != nil {
+		return err
+	}
+	if err := datadir.Create(n.cfg.Data); err != nil {
+		return unwritable(err)
+	}
+	if err := n.openStore(); err != nil {
+		return err
+	}
+	if n.dir, err = datadir.Open(n.cfg.Data); err != nil {
+		return err
+	}
+	if n.cfg.ForgetEviction {
+		if err := n.dir.Apply(datadir.ForgetEviction); err != nil {
+			return unwritable(err)
+		}
+	}
+	if err := n.resetRemovedEphemeral(); err != nil {
+		return err
+	}
+	if n.dir.State().Reset == nil {
+		return nil
+	}
+	if err := n.store.Close(); err != nil {
+		return fmt.Errorf("close store: %w", err)
+	}
+	if err := n.dir.FinishReset(); err != nil {
+		return unwritable(err)
+	}
+	return n.openStore()
+}
+
+// resetRemovedEphemeral schedules a reset if this ephemeral gateway was removed while it was down, so that it starts as a new
+// gateway.
+func (n *Node) resetRemovedEphemeral() error {
+	state := n.dir.State()
+	if !n.cfg.Ephemeral || state.Reset != nil {
+		return nil
+	}
+	removals, err := n.store.Removals()
+	if err != nil {
+		return fmt.Errorf("read removals: %w", err)
+	}
+	if _, stored := removals[n.self]; !stored && (state.Eviction == nil || !state.Eviction.Removed) {
+		return nil
+	}
+	seed, _ := datadir.NewSeed()
+	saved := n.dir.SavedName(n.cfg.Now())
+	if err := n.dir.Apply(datadir.BeginReset(datadir.Reset{Saved: saved, Seed: seed})); err != nil {
+		return unwritable(err)
+	}
+	n.log.Warn("this ephemeral gateway was removed from its cluster; it joins as a new gateway", "saved", saved)
+	return nil
+}
+
+// checkData returns an error with a hint if this version cannot use the data directory. It changes nothing.
+func checkData(dir string) error {
+	var path *fs.PathError
+	switch err := datadir.Check(dir); {
+	case err == nil:
+		return nil
+	case errors.Is(err, datadir.ErrOlderBuild):
+		return api.Hintf("nothing was changed; move the directory away, or name an empty one with --data",
+			"data directory %s was %w", dir, err)
+	case errors.Is(err, datadir.ErrNewerVersion):
+		return api.Hintf("use the gatemesh that wrote it, or a newer one", "data directory %s: %w", dir, err)
+	case errors.As(err, &path):
+		return unwritable(err)
+	default:
+		return api.Hintf(damageHint, "data directory %s: %w", dir, err)
+	}
+}
+
+// serviceUser is the user in the systemd unit.
+const serviceUser = "gatemesh"
+
+const damageHint = "nothing was changed; put back a backup, or move the directory away and start with an empty one " +
+	"and --key or --join: the other gateways have the rest"
+
+// openStore loads the gateway's identity key and opens the store.
+func (n *Node) openStore() (err error) {
+	cfg := &n.cfg
+	n.key, err = datadir.Identity(cfg.Data)
+	var path *fs.PathError
+	if errors.As(err, &path) {
+		return unwritable(err)
+	} else if err != nil {
+		return err
+	}
+	store := filepath.Join(cfg.Data, datadir.StoreDir) // mode 0700 protects the files in it, whatever their modes
+	if err := errors.Join(os.MkdirAll(store, 0o700), os.Chmod(store, 0o700)); err != nil {
+		return unwritable(err)
+	}
+	n.self = cluster.NodeOf(n.key.Public().(ed25519.PublicKey))
+	n.store, err = cluster.Open(cluster.Config{
+		Dir: store, Node: n.self, Now: cfg.Now, Disk: cfg.Disk, Log: n.log.With("component", "cluster"),
+	})
+	if err != nil {
+		return n.explainStore(err)
+	}
+	n.onClose("store", n.store.Close)
+	name := cmp.Or(cfg.Name, membership.Hostname())
+	if err := datadir.WriteLockInfo(cfg.Data, name); err != nil && !n.store.Room().ReadOnly {
+		return unwritable(err)
+	}
+	return nil
+}
+
+// explainStore adds a hint to an error from opening the store.
+func (n *Node) explainStore(err error) error {
+	var format *cluster.FormatError
+	var inUse *cluster.InUseError
+	var full *cluster.ReadOnlyError
+	var damage *cluster.DamageError
+	var path *fs.PathError
+	switch {
+	case errors.As(err, &full):
+		return api.Hintf(fmt.Sprintf("free space on the volume of %s, then start again", n.cfg.Data), "%w", err)
+	case errors.As(err, &inUse):
+		return api.Hintf("stop it first, or use another --data directory",
+			"data directory %s is in use by %s", n.cfg.Data, datadir.LockInfo(n.cfg.Data))
+	case errors.As(err, &format):
+		return api.Hintf("use the gatemesh that wrote it, or a newer one", "%w", err)
+	case errors.Is(err, fs.ErrPermission):
+		return unwritable(err)
+	case errors.As(err, &damage):
+		return api.Hintf(damageHint, "%w", err)
+	case errors.As(err, &path):
+		return unwritable(err)
+	}
+	return fmt.Errorf("open store in %s: %w", n.cfg.Data, err)
+}
+
+func unwritable(err error) error {
+	return api.Hintf("use --data with a directory that this user may write", "data directory: %w", err)
+}
+
+// CheckOffline checks the data directory, ports and host of a gateway that is not running.
+func CheckOffline(cfg Config) ([]api.Check, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	all := []api.Check{service.CheckDirectory(cfg.Data)}
+	if e, ok := errors.AsType[*api.Error](checkData(cfg.Data)); ok && all[0].Result == api.OK {
+		all[0].Result, all[0].Text, all[0].Hint = api.Fail, e.Message, e.Hint
+	}
+	if free, total, err := cluster.MeasureDisk(existingParent(cfg.Data)); err == nil {
+		c := api.Check{Name: "disk", Result: api.OK, Text: fmt.Sprintf("%d MB free", free/1e6)}
+		if needed := cluster.MinFreeDisk(total); free < needed {
+			c.Result, c.Hint = api.Fail, "free space on the volume of "+cfg.Data
+			c.Text += fmt.Sprintf(", %d MB needed", needed/1e6)
+		}
+		all = append(all, c)
+	}
+	port, _ := cfg.listenPort(DefaultPort) // already validated
+	c := api.Check{
+		Name: "ports", Result: api.OK,
+		Text: fmt.Sprintf(":%d (UDP, devices) and %s (TCP and UDP, gateways) are free", port, cfg.Mesh),
+	}
+	if err := probePorts(&cfg, port); err != nil {
+		c.Result, c.Text = api.Fail, err.Error()
+		var known *api.Error
+		if errors.As(err, &known) {
+			c.Hint = known.Hint
+		}
+	}
+	return append(append(all, c), service.CheckHost(cfg.triesTUN(), cfg.OpenFirewall)...), nil
+}
+
+// existingParent returns dir if it exists, and otherwise its nearest existing ancestor.
+func existingParent(dir string) string {
+	for {
+		if _, err := os.Stat(dir); err == nil || filepath.Dir(dir) == dir {
+			return dir
+		}
+		dir = filepath.Dir(dir)
+	}
+}
+
+// Compatibility returns the protocol versions that this program speaks, such as "2-3", and the newest data format that
+// it understands.
+func Compatibility() (protocol string, format int) { return service.Compatibility() }
+
+// CheckBackup reads a whole backup and returns a summary of its contents.
+func CheckBackup(r io.Reader) (api.Restored, error) { return service.CheckBackup(r) }
+
+// ExplainBackup adds a hint to an error of [CheckBackup].
+func ExplainBackup(err error) error { return service.ExplainBackup(err) }
+
+// endpointsName is the file in the data directory that holds cluster.Backup.Endpoints, in CBOR.
+const endpointsName = "endpoints"
+
+// RestoreInto creates a data directory from a backup that has already been checked. The directory must be empty or missing. The
+// result is a new gateway in the backup's cluster, which starts alone and is admitted by the old members once they respond. With
+// cfg.Replace it replaces that gateway. On error the directory is left unchanged.
+func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored, err error) {
+	entries, err := os.ReadDir(cfg.Data)
+	switch {
+	case err != nil && !errors.Is(err, fs.ErrNotExist):
+		return out, unwritable(err)
+	case len(entries) > 0:
+		return out, api.Hintf("name an empty one with --data; or start the gateway, to merge the backup into its cluster",
+			"data directory %s is not empty", cfg.Data)
+	}
+	missing := err != nil
+	n, err := New(cfg)
+	if err != nil {
+		return out, err // do not clean up: the files may belong to another gateway that has just started
+	}
+	defer func() {
+		if err != nil {
+			err = errors.Join(err, clearDir(cfg.Data, missing))
+		}
+	}()
+	ctx, stop := context.WithCancel(cluster.WithActor(ctx, cluster.Actor{Name: "restore"}))
+	done := make(chan error, 1)
+	go func() { done <- n.store.Run(ctx) }()
+	b, err := n.restoreInto(ctx, r)
+	if out = service.Summary(b); err == nil {
+		err = n.takePlace(ctx, &out)
+	}
+	if err == nil { // last: the gateway refuses to start without its admission, so a partial restore never runs
+		err = n.admitRestored(ctx, b.Cluster)
+	}
+	stop()
+	return out, errors.Join(err, <-done, n.Close())
+}
+
+func (n *Node) restoreInto(ctx context.Context, r io.Reader) (cluster.Backup, error) {
+	// Mark the restore first, so that a start after a crash does not treat the directory as complete.
+	if err := n.dir.Apply(datadir.BeginRestore(n.cfg.Now())); err != nil {
+		return cluster.Backup{}, err
+	}
+	b, err := n.store.Restore(ctx, r)
+	if err == nil {
+		err = errors.Join(n.store.MarkRestored(ctx), n.saveEndpoints(b.Endpoints))
+	}
+	return b, err
+}
+
+// admitRestored makes the gateway a member of the restored cluster.
+func (n *Node) admitRestored(ctx context.Context, id [16]byte) error {
+	public, now := n.key.Public().(ed25519.PublicKey), n.cfg.Now()
+	err := n.store.Admit(ctx, cluster.Admission{
+		Key: public, Name: n.cfg.Name, Sponsor: n.self, At: now, Statement: cluster.SignAdmission(n.key, id, public, now),
+	})
+	if err != nil {
+		return fmt.Errorf("admit restored gateway: %w", err)
+	}
+	c, ok, err := membership.LoadCluster(n.store, n.self)
+	if err == nil && (!ok || c.ID != id) {
+		err = errors.New("the backup lacks the cluster's settings")
+	}
+	return err
+}
+
+// clearDir removes the contents of dir and, if missing is set, dir itself.
+func clearDir(dir string, missing bool) error {
+	if missing {
+		return os.RemoveAll(dir)
+	}
+	entries, err := os.ReadDir(dir)
+	for _, e := range entries {
+		err = errors.Join(err, os.RemoveAll(filepath.Join(dir, e.Name())))
+	}
+	return err
+}
+
+// takePlace replaces the gateway named by Config.Replace. Without that option it only reports which former gateway ran on this
+// host.
+func (n *Node) takePlace(ctx context.Context, out *api.Restored) (err error) {
+	if n.cfg.Replace != "" {
+		out.Replaced, err = membership.Replace(ctx, n.store, n.self, n.cfg.Replace)
+		return err
+	}
+	hostname, _ := os.Hostname() // on error, no former gateway is suggested
+	own, _ := net.InterfaceAddrs()
+	var addrs []netip.Addr
+	for _, a := range own {
+		if p, err := netip.ParsePrefix(a.String()); err == nil {
+			addrs = append(addrs, p.Addr())
+		}
+	}
+	out.FormerOnHost, err = membership.FormerOnHost(n.store, n.self, hostname, addrs)
+	return err
+}
+
+func (n *Node) saveEndpoints(all map[cluster.Key]netip.AddrPort) error {
+	b, err := cbor.Marshal(all)
+	if err == nil && len(all) > 0 {
+		err = datadir.WriteFile(filepath.Join(n.cfg.Data, endpointsName), b)
+	}
+	if err != nil {
+		return fmt.Errorf("save the addresses of devices: %w", err)
+	}
+	return nil
+}
+
+// reconnectRestored initiates handshakes with the devices that were connected when the backup was made. If ctx ends first, the next
+// start retries.
+func (n *Node) reconnectRestored(ctx context.Context) {
+	path := filepath.Join(n.cfg.Data, endpointsName)
+	var all map[cluster.Key]netip.AddrPort
+	b, err := os.ReadFile(path)
+	if err == nil {
+		err = cbor.Unmarshal(b, &all)
+	}
+	if err == nil && n.sessions.DialRestored(ctx, all) == nil {
+		err = os.Remove(path)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		n.log.Warn("cannot initiate handshakes with the devices in the backup", "err", err)
+	}
+}

@@ -1,0 +1,433 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strconv"
+	"syscall"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/admin"
+	"gatemesh/node/api"
+	"gatemesh/node/loop"
+	"gatemesh/node/membership"
+	"gatemesh/node/membership/private"
+	"gatemesh/node/monitor/health"
+	"gatemesh/node/network/dns"
+	"gatemesh/node/session"
+	"gatemesh/node/session/deviceport"
+	"gatemesh/vpn"
+	"gatemesh/vpn/agent/control"
+)
+
+// SocketName is the control socket's name in the data directory.
+const SocketName = "gatemesh.sock"
+
+// maxSocketPath is the longest portable Unix socket path. macOS allows 104 bytes, including the trailing NUL.
+const maxSocketPath = 103
+
+// listenControl opens the control socket, accessible to this user only. It replaces a stale socket left by a crash.
+func listenControl(cfg *Config) (net.Listener, error) {
+	if cfg.Control != nil {
+		return cfg.Control, nil
+	}
+	path := cfg.Socket
+	if path == "" {
+		path = filepath.Join(cfg.Data, SocketName)
+	}
+	if len(path) > maxSocketPath {
+		return nil, api.Hintf("choose a shorter one with --socket",
+			"the control socket's path %s is longer than %d bytes", path, maxSocketPath)
+	}
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		return nil, unwritableSocket(err)
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	if c, err := private.Dial(ctx, path); err == nil {
+		_ = c.Close()
+		return nil, api.Hintf("choose another with --socket", "another gateway listens on the control socket %s", path)
+	}
+	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
+		return nil, unwritableSocket(err)
+	}
+	l, err := private.Listen(path)
+	if err != nil {
+		return nil, unwritableSocket(err)
+	}
+	return l, nil
+}
+
+func unwritableSocket(err error) error {
+	return api.Hintf("choose another with --socket", "control socket: %w", err)
+}
+
+// serveAPI answers requests on the control socket until ctx ends.
+func (n *Node) serveAPI(ctx context.Context, l net.Listener) error {
+	srv := &http.Server{
+		Handler:           api.Handler(n.service, n.log.With("component", "api")),
+		ReadHeaderTimeout: 5 * time.Second,
+		IdleTimeout:       time.Minute,
+		ConnContext:       connContext,
+	}
+	stop := context.AfterFunc(ctx, func() {
+		n.events.Close() // ends requests that wait for events
+		grace, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
+		defer cancel()
+		if srv.Shutdown(grace) != nil {
+			_ = srv.Close()
+		}
+	})
+	defer stop()
+	if err := srv.Serve(l); !errors.Is(err, http.ErrServerClosed) {
+		return fmt.Errorf("control socket: %w", err)
+	}
+	return nil
+}
+
+// connContext implements [http.Server.ConnContext]. It attaches the peer's user and process ID for the audit log.
+func connContext(ctx context.Context, c net.Conn) context.Context {
+	a := cluster.Actor{Name: "unknown", Source: "control socket"}
+	if name, pid, ok := peerOf(c); ok {
+		a = cluster.Actor{Name: name, Source: fmt.Sprintf("control socket, process %d", pid)}
+	}
+	return cluster.WithActor(api.WithConn(ctx, c), a)
+}
+
+var errNoMeshAddress = errors.New("this host does not have the address of --mesh")
+
+const meshAddressHint = "bring the host's network up, or start with --mesh " + DefaultMesh + " to follow the host"
+
+// isAddressMissing reports whether a listen error may clear once the host's network is up.
+func isAddressMissing(err error) bool {
+	const windows = syscall.Errno(10049) // WSAEADDRNOTAVAIL, which package syscall does not map
+	var dns *net.DNSError
+	return errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, windows) || errors.As(err, &dns) && !dns.IsNotFound
+}
+
+// waitForMeshAddress blocks until the host has the address of Config.Mesh. At boot the gateway may start before DHCP completes.
+func (n *Node) waitForMeshAddress(ctx context.Context) error {
+	n.log.Warn("waiting until this host has the address of --mesh", "mesh", n.cfg.Mesh, "hint", meshAddressHint)
+	n.service.SetWaiting(api.Errorf(api.Unavailable, meshAddressHint,
+		"the gateway waits until this host has the address of --mesh %s", n.cfg.Mesh))
+	defer n.service.SetWaiting(nil)
+	for loop.Sleep(ctx, 500*time.Millisecond) == nil {
+		if err := probeMeshPort(&n.cfg); !errors.Is(err, errNoMeshAddress) {
+			return err
+		}
+	}
+	return ctx.Err()
+}
+
+// healthRetry is the interval between attempts to open the health port.
+const healthRetry = 2 * time.Second
+
+// validateHealth checks and normalizes the address of the health port.
+func (c *Config) validateHealth() error {
+	if c.Health == "" {
+		return nil
+	}
+	host, port, err := membership.SplitPort(c.Health)
+	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || host != "" && host != "localhost" && notAddr != nil {
+		return api.Hintf("use --health :8080, --health ADDRESS:PORT or --health none", "health address %.80q is not [ADDR]:PORT", c.Health)
+	}
+	c.Health = net.JoinHostPort(host, strconv.Itoa(int(port)))
+	return nil
+}
+
+// healthPort returns the port of Config.Health; 0: there is none.
+func (c *Config) healthPort() uint16 {
+	_, port, _ := membership.SplitPort(c.Health)
+	return port
+}
+
+// plainRoutes returns the handlers of the health port by URL pattern. They are served even while the gateway is still joining.
+func (n *Node) plainRoutes() map[string]http.Handler {
+	routes := health.Routes(n.Health())
+	if n.cfg.HealthMetrics {
+		routes["GET /metrics"] = http.HandlerFunc(n.servePlainMetrics)
+	}
+	return routes
+}
+
+// openHealth serves the health port, if configured. A port that is in use fails the startup. If the host lacks the address,
+// openHealth keeps retrying in the background and devices are served meanwhile.
+func (n *Node) openHealth(ctx context.Context, g *errgroup.Group) error {
+	if n.cfg.Health == "" {
+		return nil
+	}
+	network, routes := cmp.Or(n.cfg.Network, mesh.System), n.plainRoutes()
+	l, err := network.Listen(n.cfg.Health)
+	if err != nil && !isAddressMissing(err) {
+		return portInUse("TCP", n.cfg.Health, "--health", err)
+	}
+	g.Go(func() error {
+		for {
+			if err == nil {
+				err = admin.ServePlain(ctx, l, routes, n.log.With("component", "health"))
+			}
+			if ctx.Err() != nil {
+				return nil
+			}
+			n.log.Warn("health port is not open; the gateway keeps trying", "health", n.cfg.Health, "err", err)
+			for ; err != nil; l, err = network.Listen(n.cfg.Health) {
+				if loop.Sleep(ctx, healthRetry) != nil {
+					return nil
+				}
+			}
+		}
+	})
+	return nil
+}
+
+// publishHealthPort stores the health port, so that other gateways block their devices' access to it. The gateway's store entry
+// must exist.
+func (n *Node) publishHealthPort(ctx context.Context) error {
+	port := n.cfg.healthPort()
+	if own, err := n.store.Gateway(n.self); err == nil && own.HealthPort != port {
+		err := n.store.EditGateway(ctx, n.self, func(g *cluster.Gateway) { g.HealthPort = port })
+		if err != nil && !errors.Is(err, cluster.ErrReadOnly) {
+			return fmt.Errorf("write own entry: %w", err)
+		}
+	}
+	return nil
+}
+
+// Health returns the health state reported to load balancers and systemd. It can be used before Run and after Close.
+func (n *Node) Health() health.Gateway { return gatewayHealth{n.liveness, n} }
+
+type gatewayHealth struct {
+	*health.Liveness
+	n *Node
+}
+
+func (h gatewayHealth) State() (role, reason string) {
+	state, reason := h.n.sessions.HealthState()
+	switch {
+	case state != session.StateStopping && h.n.runCtx.Err() != nil:
+		state, reason = session.StateStopping, "the gateway is stopping"
+	case state == session.StateStarting && !h.n.connected.Load():
+		reason = "waiting for its network or its cluster"
+	}
+	return string(state), reason
+}
+
+func (h gatewayHealth) Components() []health.Component {
+	has := h.n.sessions.Has
+	return []health.Component{
+		health.Check("start", has(session.Starting), "it has not synced with its cluster yet"),
+		health.Check("membership", h.n.membership.Silenced() || has(session.Surplus), "the cluster does not let it serve devices"),
+		health.Check("mesh", has(session.Isolated), "it cannot reach other gateways and receives nothing from devices"),
+		health.Check("dataplane", has(session.DataplaneDown), "its TUN device or its socket has failed"),
+		health.Check("host", has(session.HostBroken) || h.n.connected.Load() && h.n.paths.Fails(), "it does not forward the packets of devices"),
+		health.Check("probe", h.n.uplink.Fails(), "the network behind it does not answer"),
+		health.Check("disk", h.n.store.Room().ReadOnly, "it is nearly full; changes are refused"),
+	}
+}
+
+// servePlainMetrics serves metrics without authentication, and therefore without per-device series.
+func (n *Node) servePlainMetrics(w http.ResponseWriter, r *http.Request) {
+	if r.URL.Query().Has("devices") {
+		http.Error(w, "per-device series are served only at the admin port, with an API token", http.StatusForbidden)
+		return
+	}
+	b, err := n.service.SharedMetrics(r.Context())
+	if err != nil { // the error may reveal file paths
+		http.Error(w, "there are no metrics now; `gatemesh metrics` at the gateway says why", http.StatusServiceUnavailable)
+		return
+	}
+	w.Header().Set("Content-Type", api.MetricsText)
+	_, _ = w.Write(b) // the client went away
+}
+
+// validateDNS checks and normalizes the listen address of the outside DNS server.
+func (c *Config) validateDNS() error {
+	if c.DNS == "" {
+		return nil
+	}
+	host, port, err := membership.SplitPort(c.DNS)
+	a, notIP := netip.ParseAddr(host)
+	switch {
+	case err != nil || port == 0 || host != "" && notIP != nil:
+		return api.Hintf("use --dns ADDRESS:53, --dns :53 or --dns none", "DNS address %.80q is not [ADDRESS]:PORT", c.DNS)
+	case hasAddr(c.Virtual, a):
+		return api.Hintf(fmt.Sprintf("--dns :%d answers there while this gateway holds it", port), "%s is a virtual address", a)
+	}
+	c.DNS = net.JoinHostPort(host, fmt.Sprint(port))
+	return nil
+}
+
+// listenDNS opens the sockets of the outside DNS server. It returns nil if that server is disabled.
+func (n *Node) listenDNS() (s *dns.Sockets, err error) {
+	if n.cfg.DNS == "" {
+		return nil, nil
+	}
+	s, network := new(dns.Sockets), cmp.Or(n.cfg.Network, mesh.System)
+	if s.UDP, err = network.ListenPacket(n.cfg.DNS); err == nil {
+		n.onClose("DNS socket", func() error { s.UDP.Close(); return nil }) // may be closed already
+		s.TCP, err = network.Listen(n.cfg.DNS)
+	}
+	if err != nil {
+		const hint = "name one address of this host: systemd-resolved uses port 53 at 127.0.0.53, " +
+			"and ports below 1024 need root or CAP_NET_BIND_SERVICE"
+		return nil, api.Hintf(hint, "cannot answer DNS queries at --dns %s: %w", n.cfg.DNS, err)
+	}
+	n.onClose("DNS listener", func() error { s.TCP.Close(); return nil })
+	return s, nil
+}
+
+// openDNS creates the inside and outside DNS servers, and publishes the outside server's address. The gateway's store entry must
+// exist.
+func (n *Node) openDNS(ctx context.Context, outside *dns.Sockets, engine *vpn.Gateway, peers *mesh.Mesh) (*dns.Server, error) {
+	if own, err := n.store.Gateway(n.self); err == nil && own.DNS != n.cfg.DNS {
+		err := n.store.EditGateway(ctx, n.self, func(g *cluster.Gateway) { g.DNS = n.cfg.DNS })
+		if err != nil && !errors.Is(err, cluster.ErrReadOnly) {
+			return nil, fmt.Errorf("write own entry: %w", err)
+		}
+	}
+	return dns.New(dns.Config{
+		Self: n.self, Store: n.store, Engine: engine, Mesh: peers, Outside: outside, Loads: n.sessions.Loads,
+		Resolve: n.cfg.Resolve, Dial: n.cfg.dialDNS, Log: n.log.With("component", "dns"),
+	})
+}
+
+// Special values of Config.TCP.
+const (
+	TCPAuto = "auto" // same number as the WireGuard port; open only while the cluster needs it
+	TCPOff  = cluster.TCPOff
+)
+
+// validateTCP checks and normalizes the addresses of the device port.
+func (c *Config) validateTCP() error {
+	if c.TCPPublic != "" {
+		host, port, _ := membership.SplitPort(c.TCPPublic)
+		if port == 0 || len(host) > 253 || membership.CheckPublic(c.TCPPublic) != nil {
+			return api.Hintf("use --tcp-public HOST:PORT as devices reach it", "public TCP address %.80q is not HOST:PORT", c.TCPPublic)
+		}
+	}
+	if c.TCP = cmp.Or(c.TCP, TCPAuto); c.TCP == TCPAuto || c.TCP == TCPOff {
+		return nil
+	}
+	host, port, err := membership.SplitPort(c.TCP)
+	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || host != "" && host != "localhost" && notAddr != nil {
+		return api.Hintf("use --tcp :443, --tcp ADDRESS:PORT, --tcp auto or --tcp off", "TCP address %.80q is not [ADDR]:PORT", c.TCP)
+	}
+	c.TCP = net.JoinHostPort(host, strconv.Itoa(int(port)))
+	return nil
+}
+
+// publishedTCP returns the value of cluster.Gateway.TCP.
+func (c *Config) publishedTCP() string {
+	switch {
+	case c.TCP == TCPOff:
+		return cluster.TCPOff
+	case c.TCPPublic != "" || c.TCP == TCPAuto:
+		return c.TCPPublic
+	}
+	_, port, _ := membership.SplitPort(c.TCP) // already validated
+	return fmt.Sprintf(":%d", port)
+}
+
+// devicePort is the TCP port for devices, and the state that decides whether it is open.
+type devicePort struct {
+	*deviceport.Port
+	cfg     *Config
+	store   *cluster.Store
+	address string                     // listen address
+	clients map[cluster.Key]bool       // devices that run the gatemesh client; nil: not read yet. Only wanted uses it
+	changed *loop.Pending[cluster.Key] // devices changed since the last call of wanted
+}
+
+// newDevicePort publishes the port's address and returns the port; Run opens it. The gateway's store entry must exist.
+func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Gateway) (*devicePort, error) {
+	p := &devicePort{cfg: &n.cfg, store: n.store, address: n.cfg.TCP, changed: loop.NewPending[cluster.Key]()}
+	if p.address == TCPAuto {
+		p.address = fmt.Sprintf(":%d", engine.Port())
+	}
+	p.Port = deviceport.New(deviceport.Config{
+		Listen: func() (net.Listener, error) { return cmp.Or(n.cfg.Network, mesh.System).Listen(p.address) },
+		Wanted: p.wanted, Secrets: p.secrets, Log: n.log.With("component", "deviceport"),
+	})
+	p.Handle(deviceport.TunnelPattern, deviceport.TunnelHandler(func(source netip.AddrPort, send func([][]byte)) deviceport.Stream {
+		return engine.OpenStream(source, send)
+	}))
+	p.Handle(control.DevicePattern, control.DeviceHandler(n.service.AnswerDevice))
+	n.store.Subscribe(p.onChange)
+	if own, err := n.store.Gateway(n.self); err == nil && own.TCP != n.cfg.publishedTCP() {
+		err := n.store.EditGateway(ctx, n.self, func(g *cluster.Gateway) { g.TCP = n.cfg.publishedTCP() })
+		if err != nil && !errors.Is(err, cluster.ErrReadOnly) {
+			return nil, fmt.Errorf("write own entry: %w", err)
+		}
+	}
+	return p, nil
+}
+
+// onChange is called by the store after each commit. It does not block.
+func (p *devicePort) onChange(refs []cluster.Ref) {
+	if p.cfg.TCP == TCPAuto {
+		p.changed.Add(cluster.DeviceKeys(refs)...)
+	}
+	p.Changed()
+}
+
+// wanted implements deviceport.Config.Wanted. With an explicitly configured address the port is always open.
+func (p *devicePort) wanted() (bool, error) {
+	if p.cfg.TCP != TCPAuto {
+		return p.cfg.TCP != TCPOff, nil
+	}
+	if p.hasClients() {
+		return true, nil
+	}
+	return p.store.HasEnrolKeys()
+}
+
+// hasClients reports whether any device runs the gatemesh client. The first call reads all devices, later calls only the changed
+// ones.
+func (p *devicePort) hasClients() bool {
+	changed := p.changed.Take()
+	if p.clients == nil {
+		p.clients = map[cluster.Key]bool{}
+		changed = p.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.File.Client != nil })
+	}
+	for _, k := range changed {
+		if delete(p.clients, k); p.store.DeviceFile(k).Client != nil {
+			p.clients[k] = true
+		}
+	}
+	return len(p.clients) > 0
+}
+
+// secrets implements deviceport.Config.Secrets.
+func (p *devicePort) secrets() (secrets [][32]byte, err error) {
+	keys, err := p.store.WireGuardKeys()
+	for _, k := range keys {
+		secrets = append(secrets, k.Secret)
+	}
+	return secrets, err
+}
+
+// check implements service.Running.CheckDevicePort. It returns nil while the port is not needed.
+func (p *devicePort) check() []api.Check {
+	switch s := p.State(); {
+	case s.Err != nil:
+		return []api.Check{{
+			Name: api.DevicePortCheck, Result: api.Warn,
+			Text: fmt.Sprintf("clients cannot enrol here, or connect where UDP is blocked: %v", s.Err),
+			Hint: "the gateway keeps trying; or choose another port with --tcp, or none with --tcp off",
+		}}
+	case s.Open:
+		return []api.Check{{Name: api.DevicePortCheck, Result: api.OK, Text: "listening for clients at TCP " + p.address}}
+	}
+	return nil
+}

@@ -1,0 +1,329 @@
+package membership
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/loop"
+	"gatemesh/node/membership/datadir"
+)
+
+// No member replicates to an evicted gateway, so its own store may not contain the eviction. The gateway learns of it when
+// members refuse its connections. The same holds for a gateway that is suspended, or that was removed as dead and runs again.
+//
+// A refusal names the eviction that caused it and the gateway that wrote the eviction. If the writer is a member according to
+// our store, one refusal is enough, because the store would accept the eviction itself from that writer. So gateways that were
+// excluded together cannot keep each other running. If the writer is not a member, it may be an evicted gateway that retaliated
+// with an eviction of its own. In that case, and if no cause is named, the refusing members must outnumber the connected
+// members.
+
+const (
+	// evictionGrace is how long a gateway must appear to be evicted before it exits. It serves no devices meanwhile.
+	evictionGrace = 2 * time.Second
+	evictionPoll  = 50 * time.Millisecond
+	// refusalExpiry is how long a refusal counts. A refusing member is redialed more often than that.
+	refusalExpiry = time.Minute
+)
+
+// rejoinHint is the hint in errors about an evicted gateway.
+const rejoinHint = "its key is never admitted again: to use this machine again, start it with an empty --data directory " +
+	"and a new key or token"
+
+// errEvicted is the store's read-only reason while this gateway appears to be evicted, because no member would replicate its
+// changes.
+var errEvicted = &cluster.ReadOnlyReason{
+	Reason: "this gateway was evicted from its cluster and refuses changes",
+	Advice: "make the change at another gateway",
+}
+
+// evictionWatch collects the refusals that this gateway receives from other members.
+type evictionWatch struct {
+	changed  chan struct{} // capacity 1
+	silenced atomic.Bool
+
+	mu       sync.Mutex                    // guards the fields below
+	removed  bool                          // a member reported a removal, not an eviction
+	refusals map[cluster.GatewayID]refusal // from members that have not connected since
+}
+
+// refusal is one member's refusal of this gateway.
+type refusal struct {
+	evicted bool // if false, this gateway is suspended until a member approves it
+	at      time.Time
+	cause   []byte // see ExclusionCause
+}
+
+func newEvictionWatch() *evictionWatch {
+	return &evictionWatch{changed: make(chan struct{}, 1), refusals: map[cluster.GatewayID]refusal{}}
+}
+
+// evaluateRefusals reports whether any recent refusal is trusted, and whether a trusted refusal reports an eviction. A refusal
+// is trusted if its cause is credible, or if the refusals outnumber the connected members.
+func evaluateRefusals(refusals map[cluster.GatewayID]refusal, connected int, credible func(cause []byte) bool, now time.Time,
+) (silenced, evicted bool) {
+	var recent []refusal
+	for _, r := range refusals {
+		if now.Sub(r.at) < refusalExpiry {
+			recent = append(recent, r)
+		}
+	}
+	for _, r := range recent {
+		if len(recent) > connected || credible(r.cause) {
+			silenced, evicted = true, evicted || r.evicted
+		}
+	}
+	return silenced, evicted
+}
+
+// ExclusionCause implements [mesh.Config.ExclusionCause]. It returns the ID of the evicted or removed gateway, followed by the
+// ID of the gateway that evicted or removed it. It reveals nothing else about the eviction, whose hash must stay unknown to the
+// evicted gateway.
+func (m *Manager) ExclusionCause(peer mesh.GatewayID) []byte {
+	subject, by, ok, err := m.store.ExclusionCause(cluster.GatewayID(peer))
+	if err != nil || !ok {
+		return nil // the peer counts refusals instead
+	}
+	return slices.Concat(subject[:], by[:])
+}
+
+// isCredible reports whether the cause of a refusal is an eviction or removal that a member wrote and that our store lacks. If
+// our store has the eviction, the store decides, because the refusing member may not know yet that this gateway was admitted
+// again.
+func (m *Manager) isCredible(cause []byte) bool {
+	const size = len(cluster.GatewayID{})
+	if len(cause) != 2*size {
+		return false
+	}
+	_, known, err1 := m.store.Evicted(cluster.GatewayID(cause[:size]))
+	_, member, err2 := m.store.Admitted(cluster.GatewayID(cause[size:]))
+	return err1 == nil && err2 == nil && member && !known
+}
+
+// Silenced reports whether this gateway appears to be evicted or suspended. It must then neither send to devices nor take over
+// devices.
+func (m *Manager) Silenced() bool { return m.eviction.silenced.Load() }
+
+// OnMeshEvent handles a mesh event. It does not block.
+func (m *Manager) OnMeshEvent(e mesh.Event) {
+	id := cluster.GatewayID(e.Member.ID)
+	m.eviction.mu.Lock()
+	switch e.Kind {
+	case mesh.RefusedByPeer:
+		r, known := m.eviction.refusals[id]
+		m.eviction.refusals[id] = refusal{r.evicted || e.Evicted, time.Now(), e.Cause}
+		m.eviction.removed = m.eviction.removed || e.Removed
+		if !known {
+			m.log.Warn("a member refuses this gateway", "member", id, "evicted", e.Evicted)
+		}
+	case mesh.Up:
+		delete(m.eviction.refusals, id)
+	case mesh.Down:
+		loop.Wake(m.scanDue)
+	case mesh.Synced:
+		m.store.ConfirmTokens()
+	default:
+	}
+	m.eviction.mu.Unlock()
+	m.evaluateEviction()
+	loop.Wake(m.eviction.changed)
+	loop.Wake(m.keysChanged)
+	loop.Wake(m.linksChanged)
+}
+
+// evaluateEviction updates Silenced and returns whether this gateway was evicted, as far as it knows now.
+func (m *Manager) evaluateEviction() (evicted bool) {
+	members := m.mesh.Members()
+	m.eviction.mu.Lock()
+	defer m.eviction.mu.Unlock()
+	m.dropNonMembers(m.eviction.refusals)
+	connected := 0
+	for _, peer := range members {
+		if _, refuses := m.eviction.refusals[cluster.GatewayID(peer.ID)]; peer.Linked && !refuses {
+			connected++
+		}
+	}
+	silenced, evicted := evaluateRefusals(m.eviction.refusals, connected, m.isCredible, time.Now())
+	if a, valid, err := m.store.Admitted(m.self); err == nil && !valid && a.Key != nil {
+		silenced = true
+	}
+	if e, known, err := m.storedEviction(); err == nil && known {
+		m.eviction.removed = e.Removed
+		silenced, evicted = true, true
+	}
+	if silenced && evicted {
+		m.store.SetReadOnly(errEvicted)
+	} else {
+		m.store.ClearReadOnly(errEvicted)
+	}
+	if was := m.eviction.silenced.Swap(silenced); was != silenced {
+		if silenced {
+			m.log.Warn("stopped serving devices: members refuse this gateway")
+		} else {
+			m.log.Info("serving devices again: members accept this gateway")
+		}
+		m.cfg.SilencedChanged()
+	}
+	return silenced && evicted
+}
+
+// dropNonMembers removes the refusals of gateways that are no longer members.
+func (m *Manager) dropNonMembers(refusals map[cluster.GatewayID]refusal) {
+	for id := range refusals {
+		if _, member, err := m.store.Admitted(id); err == nil && !member {
+			delete(refusals, id)
+		}
+	}
+}
+
+// watchEviction returns an error, which stops the gateway, once this gateway is known to be evicted.
+func (m *Manager) watchEviction(ctx context.Context) error {
+	var since time.Time
+	for {
+		var again <-chan time.Time
+		switch evicted := m.evaluateEviction(); {
+		case !evicted:
+			since = time.Time{}
+		case since.IsZero():
+			since = time.Now()
+		case time.Since(since) >= evictionGrace:
+			return m.stopEvicted()
+		}
+		if m.Silenced() {
+			again = time.After(evictionPoll)
+		}
+		if !loop.Wait(ctx, m.eviction.changed, again) {
+			return nil
+		}
+	}
+}
+
+// stopEvicted records the eviction in the data directory and returns the error with which the gateway exits.
+func (m *Manager) stopEvicted() error {
+	e := datadir.Eviction{At: m.cfg.Now().UTC().Truncate(time.Second)}
+	names, err := m.store.GatewayNames()
+	if err != nil {
+		m.log.Error("read gateways", "err", err)
+	}
+	m.eviction.mu.Lock()
+	e.Removed = m.eviction.removed
+	for id := range m.eviction.refusals {
+		e.By = append(e.By, cmp.Or(api.OneLine(names[id]), id.String()))
+	}
+	m.eviction.mu.Unlock()
+	slices.Sort(e.By)
+	if err := m.cfg.Dir.Apply(datadir.Evict(e)); err != nil {
+		m.log.Error("cannot save that this gateway was evicted", "err", err)
+	}
+	return m.evictedError(e)
+}
+
+// storedEviction returns the eviction or removal of this gateway from the local store, and whether there is one.
+func (m *Manager) storedEviction() (datadir.Eviction, bool, error) {
+	if v, evicted, err := m.store.Evicted(m.self); err != nil || evicted {
+		return datadir.Eviction{At: v.At}, evicted, err
+	}
+	removals, err := m.store.Removals()
+	at, removed := removals[m.self]
+	return datadir.Eviction{At: at, Removed: removed}, removed, err
+}
+
+// checkEvicted returns an error if this gateway was evicted, according to its store or its data directory.
+func (m *Manager) checkEvicted() error {
+	stored, evicted, err := m.storedEviction()
+	if err != nil {
+		return fmt.Errorf("read own eviction: %w", err)
+	}
+	if evicted {
+		return m.evictedError(stored)
+	}
+	if e := m.cfg.Dir.State().Eviction; e != nil {
+		return m.evictedError(*e)
+	}
+	return nil
+}
+
+func (m *Manager) evictedError(e datadir.Eviction) error {
+	text, hint := "this gateway was evicted from its cluster", rejoinHint
+	if e.Removed {
+		text = "this gateway was removed from its cluster"
+		hint = "to use this machine again, start it with an empty --data directory and the cluster key or a token"
+	}
+	if !e.At.IsZero() {
+		text += " on " + e.At.Format(time.RFC3339)
+	}
+	if len(e.By) > 0 {
+		text += fmt.Sprintf(", according to %v", e.By)
+		hint += "; if they are wrong, start it with `gatemesh up --forget-eviction`"
+	}
+	return api.Hintf(hint, "%s", text)
+}
+
+// An ephemeral gateway that is killed cannot leave its cluster, so the other gateways remove it. An unreachable gateway may
+// still be running on the other side of a network partition, and its removal would discard the changes that it has acknowledged.
+// So a removal needs a majority, which at most one side of a partition can have. A refused connection proves nothing: a firewall
+// may have rejected it, or the gateway may have restarted since.
+const (
+	ephemeralTimeout = 10 * time.Minute
+	ephemeralCheck   = time.Minute
+)
+
+// overdue reports whether the gateway self should remove the ephemeral member n.
+func overdue(n, self cluster.GatewayID, members []cluster.Admission, peers []mesh.Member, now time.Time) bool {
+	byNode := map[cluster.GatewayID]mesh.Member{self: {Status: mesh.Alive}}
+	for _, p := range peers {
+		byNode[cluster.GatewayID(p.ID)] = p
+	}
+	absent := byNode[n]
+	// If n was never linked since this gateway started, it is unknown when its absence began.
+	if absent.Key == nil || absent.Status == mesh.Alive || now.Sub(absent.Since) < ephemeralTimeout {
+		return false
+	}
+	alive, silent := 0, 0
+	for _, a := range members {
+		p, known := byNode[cluster.NodeOf(a.Key)]
+		switch {
+		case !known || p.Status != mesh.Alive:
+			silent++
+		case a.At.Add(maxClockSkew).Before(absent.Since): // the other side of a partition does not know later members
+			alive++
+		}
+	}
+	return alive > silent
+}
+
+// removeEphemeral removes the ephemeral gateways that have left or are overdue, until ctx ends.
+func (m *Manager) removeEphemeral(ctx context.Context) error {
+	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "ephemeral timeout"})
+	for loop.Sleep(ctx, loop.Until(ephemeralCheck)) == nil {
+		gateways, err1 := m.store.Gateways()
+		members, err2 := m.store.Admissions()
+		if err := cmp.Or(err1, err2); err != nil {
+			m.log.Error("read gateways", "err", err)
+			continue
+		}
+		alive, peers := m.Alive(), m.mesh.Members()
+		for _, g := range gateways {
+			if !g.Ephemeral || alive[g.Node] || m.Silenced() || m.store.Refusal() != nil {
+				continue
+			}
+			left, _ := m.store.Departed(g.Node) // the next check retries
+			if !left && !overdue(g.Node, m.self, members, peers, time.Now()) {
+				continue
+			}
+			if err := m.store.RemoveGateway(ctx, g.Node); err == nil {
+				m.log.Info("ephemeral gateway removed", "gateway", g.Name, "id", g.Node)
+			} else if ctx.Err() == nil {
+				m.log.Warn("ephemeral gateway not removed", "gateway", g.Name, "err", err)
+			}
+		}
+	}
+	return nil
+}

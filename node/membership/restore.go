@@ -1,0 +1,221 @@
+package membership
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/loop"
+	"gatemesh/node/membership/datadir"
+)
+
+// readmitPause is how long a restored gateway waits before it retries the members listed in its backup.
+const readmitPause = 5 * time.Second
+
+// checkRestoreComplete returns an error if a restore into the data directory was interrupted. It is called only if the gateway
+// is not a member, and a complete restore would have made it a member.
+func (m *Manager) checkRestoreComplete() error {
+	if m.cfg.Dir.State().Restored != "" {
+		return api.Hintf("empty the directory, and restore the backup again",
+			"a restore into %s was interrupted", m.cfg.Data)
+	}
+	return nil
+}
+
+// readmitAfterRestore asks another member, if any is left, to admit a gateway that was restored from a backup. The gateway
+// proves the cluster key like a newcomer and receives the changes since the backup. Until then it serves devices alone.
+func (m *Manager) readmitAfterRestore(ctx context.Context) error {
+	if m.cfg.Dir.State().Restored == "" {
+		return nil
+	}
+	members := m.KnownAddresses() // read now, before gateways unknown to the old cluster join here
+	ids := m.unlinkedMembers()
+	m.log.Info("restored from a backup; contacting its members", "addresses", len(members))
+	isMember := func(n cluster.GatewayID) bool { gone, err := m.store.Departed(n); return err != nil || !gone }
+	allReplaced := func() bool { return len(ids) > 0 && !slices.ContainsFunc(ids, isMember) }
+	for logged := false; len(members) > 0 && !allReplaced(); {
+		err := m.requestReadmission(ctx, append(m.findOnLAN(ctx, ids), members...))
+		if err == nil {
+			break
+		}
+		if errors.Is(err, mesh.ErrWrongKey) && !logged {
+			logged = true
+			m.log.Warn("the cluster key was replaced since the backup; to return to the cluster, join it with a new data directory", "err", err)
+		}
+		var refused *mesh.RefusedError
+		if errors.As(err, &refused) && refused.Final && !logged {
+			logged = true
+			m.log.Warn("the cluster refuses this gateway", "err", err, "hint", refused.Hint)
+		}
+		if loop.Sleep(ctx, readmitPause) != nil {
+			return nil
+		}
+	}
+	return m.cfg.Dir.Apply(datadir.FinishRestore)
+}
+
+// findOnLAN returns the addresses at which the given gateways announce themselves now.
+func (m *Manager) findOnLAN(ctx context.Context, ids []cluster.GatewayID) (addrs []netip.AddrPort) {
+	seen, _ := m.ScanLAN(ctx, lanScan) // watchLAN logs the same error
+	for _, g := range seen {
+		if g.Ours && slices.Contains(ids, cluster.GatewayID(g.ID)) && len(addrs) < maxResolved {
+			addrs = append(addrs, g.Addr)
+		}
+	}
+	return addrs
+}
+
+// requestReadmission tries the members in turn until one admits this gateway.
+func (m *Manager) requestReadmission(ctx context.Context, members []netip.AddrPort) error {
+	var errs []error
+	for _, a := range members {
+		err := m.requestReadmissionAt(ctx, a)
+		if err == nil {
+			m.log.Info("admitted by a member from the backup", "addr", a)
+			m.mesh.Connect([]netip.AddrPort{a})
+			return nil
+		}
+		errs = append(errs, err)
+	}
+	return errors.Join(errs...)
+}
+
+func (m *Manager) requestReadmissionAt(ctx context.Context, a netip.AddrPort) error {
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+	defer cancel()
+	key, err := m.ClusterKey()
+	if err != nil {
+		return err
+	}
+	_, _, err = mesh.Join(ctx, mesh.JoinConfig{
+		Key: m.cfg.Identity, Credential: mesh.Credential{Secret: key}, Name: m.name, Version: m.cfg.Version,
+		Format: cluster.Format, Network: m.cfg.Network, State: m.store, Log: m.log.With("component", "mesh"),
+		Accepted: m.cluster.checkSame,
+	}, a)
+	return err
+}
+
+// In a replacement, a new gateway takes over the name, public address, capacity, role, site and networks of a dead gateway,
+// which is removed. It cannot take over the gateway key, which no other gateway and no backup has.
+
+const (
+	// replaceWait is how long a gateway must be absent before a newcomer replaces it. The newcomer needs this time to find the
+	// other members.
+	replaceWait = 10 * time.Second
+	replacePoll = 250 * time.Millisecond
+)
+
+// inherit copies the settings of old into own, except for settings that own has from flags. The copies count as an
+// administrator's changes, so they last until a flag changes. A public address that old detected automatically is not copied.
+func inherit(own *cluster.Gateway, old cluster.Gateway) {
+	if own.Told == "" { // own has never started
+		usual := Advertised{Capacity: DefaultCapacity}
+		text, _ := json.Marshal(lastApplied{usual, usual}) // cannot fail for strings and numbers
+		own.Told, own.Format = string(text), cluster.Format
+	}
+	flags, was := lastAppliedBy(*own).Flags, lastAppliedBy(old)
+	if flags.Name == "" {
+		own.Name = old.Name
+	}
+	if detected := was.Flags.Public == "" && old.Public == was.Wrote.Public; flags.Public == "" && !detected {
+		own.Public = old.Public
+	}
+	if flags.Capacity == DefaultCapacity {
+		own.Capacity = old.Capacity
+	}
+	if flags.Site == "" {
+		own.Site = old.Site
+	}
+	own.Standby = own.Standby || old.Standby
+}
+
+// otherMembers returns the entries of the members other than self.
+func otherMembers(store *cluster.Store, self cluster.GatewayID) ([]cluster.Gateway, error) {
+	all, err := store.Members()
+	if err != nil {
+		return nil, fmt.Errorf("read gateways: %w", err)
+	}
+	return slices.DeleteFunc(all, func(g cluster.Gateway) bool { return g.Node == self }), nil
+}
+
+// findOther returns the member other than self whose name or ID is ref. Errors have a hint.
+func findOther(store *cluster.Store, self cluster.GatewayID, ref string) (cluster.Gateway, error) {
+	all, err := otherMembers(store, self)
+	if err != nil {
+		return cluster.Gateway{}, err
+	}
+	g, err := cluster.MatchGateway(all, ref)
+	if errors.Is(err, cluster.ErrNotFound) {
+		var names []string
+		for _, other := range all {
+			names = append(names, api.OneLine(other.Name))
+		}
+		return g, api.Errorf(api.NotFound, "the gateways are: "+strings.Join(names, ", "), "there is no gateway %q to replace", ref)
+	}
+	return g, err
+}
+
+// Replace makes the stopped gateway self replace the member whose name or ID is ref. It returns that member's name.
+func Replace(ctx context.Context, store *cluster.Store, self cluster.GatewayID, ref string) (string, error) {
+	old, err := findOther(store, self, ref)
+	if err != nil {
+		return "", err
+	}
+	return old.Name, store.ReplaceGateway(ctx, old.Node, inherit)
+}
+
+// FormerOnHost returns the name of the member other than self that had this host name or one of these addresses. It returns ""
+// unless exactly one member matches.
+func FormerOnHost(store *cluster.Store, self cluster.GatewayID, hostname string, addrs []netip.Addr) (string, error) {
+	all, err := otherMembers(store, self)
+	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool {
+		return (hostname == "" || g.Hostname != hostname) && !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool {
+			return !a.Addr().IsLoopback() && slices.Contains(addrs, a.Addr())
+		})
+	})
+	if len(all) != 1 {
+		return "", err
+	}
+	return all[0].Name, nil
+}
+
+// ReplaceAtStart makes this gateway replace the member whose name or ID is ref, unless that member turns out to be alive. It
+// acts only at the start at which the gateway joins, because the flag may remain in a service's settings. A failure is logged,
+// and the gateway keeps running.
+func (m *Manager) ReplaceAtStart(ctx context.Context, ref string) {
+	if ref == "" {
+		return
+	}
+	old, err := findOther(m.store, m.self, ref)
+	if !m.cluster.Joined {
+		if err != nil {
+			return // replaced at an earlier start
+		}
+		err = errors.New("--replace acts only at the start at which a gateway joins; reset this gateway and join again")
+	}
+	for end := time.Now().Add(replaceWait); err == nil && time.Now().Before(end); {
+		if err = loop.Sleep(ctx, replacePoll); m.Alive()[old.Node] {
+			err = errors.New("the gateway to replace is alive")
+		}
+	}
+	if err == nil && len(m.Alive()) == 1 {
+		err = errors.New("this gateway reaches no member, and cannot tell whether the gateway to replace is dead")
+	}
+	if err == nil {
+		err = m.store.ReplaceGateway(cluster.WithActor(ctx, cluster.Actor{Name: "up --replace"}), old.Node, inherit)
+	}
+	switch {
+	case err == nil:
+		m.log.Info("gateway replaced", "gateway", old.Name, "id", old.Node)
+	case ctx.Err() == nil:
+		m.log.Error("gateway not replaced", "gateway", ref, "err", err)
+	}
+}

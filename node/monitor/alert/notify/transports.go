@@ -1,0 +1,318 @@
+package notify
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"mime"
+	"net"
+	"net/http"
+	"net/textproto"
+	"net/url"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/wneessen/go-mail"
+
+	"gatemesh/node/api"
+)
+
+func (s Sender) mail(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) error {
+	msg, err := newMail(r, m)
+	if err != nil {
+		return err
+	}
+	dial := func(context.Context, string, string) (net.Conn, error) { // go-mail's context ends after the greeting
+		c, err := s.dial(ctx, "tcp", u.Host)
+		if err == nil && u.Scheme == "smtps" {
+			c = tls.Client(c, tlsConfig(r, u))
+		}
+		return c, err
+	}
+	options := []mail.Option{mail.WithDialContextFunc(dial), mail.WithTLSConfig(tlsConfig(r, u)), mail.WithoutRset(), mail.WithoutNoop()}
+	if u.Scheme != "smtp" {
+		options = append(options, mail.WithTLSPolicy(mail.NoTLS))
+	}
+	if r.User != "" { // Check allows a login over TLS only. With a custom dialer, go-mail's auto-detection mistakes smtps for plain text
+		options = append(options, mail.WithUsername(r.User), mail.WithPassword(r.Secret),
+			mail.WithOpportunisticSMTPAuth(mail.SMTPAuthPlain, mail.SMTPAuthLogin))
+	}
+	c, err := mail.NewClient(u.Hostname(), options...)
+	if err != nil {
+		return err
+	}
+	if err := c.DialAndSendWithContext(ctx, msg); err != nil && !msg.IsDelivered() {
+		return explainMail(err)
+	}
+	return nil
+}
+
+// newMail derives the Message-ID from the alert, whichever gateway sends it, and makes the resolution a reply (RFC 5322 section
+// 3.6.4).
+func newMail(r api.NewReceiver, m Message) (*mail.Msg, error) {
+	msg := mail.NewMsg(mail.WithNoDefaultUserAgent())
+	msg.Subject(m.title(160))
+	msg.SetBodyString(mail.TypeTextPlain, m.body(32<<10)+"\n")
+	msg.SetDateWithValue(m.Time)
+	msg.SetGenHeader("Auto-Submitted", "auto-generated") // RFC 3834: no out-of-office replies
+	msg.SetGenHeader("X-Gatemesh-Alert", m.ID+" "+m.Status)
+	id := fmt.Sprintf("%s.%s@%s.gatemesh.invalid", m.ID, r.Name, m.Cluster)
+	if m.Status == Solved {
+		msg.SetGenHeader(mail.HeaderInReplyTo, "<"+id+">")
+		msg.SetGenHeader(mail.HeaderReferences, "<"+id+">")
+		id = "solved." + m.Alerts[0].ID + "." + id
+	}
+	msg.SetMessageIDWithValue(id)
+	return msg, cmp.Or(msg.From(r.From), msg.To(r.To...))
+}
+
+func explainMail(err error) error {
+	code := 0
+	if e, ok := errors.AsType[*textproto.Error](err); ok {
+		code = e.Code
+	} else if e, ok := errors.AsType[*mail.SendError](err); ok {
+		code = e.ErrorCode()
+	}
+	switch text := err.Error(); {
+	case code == 530: // RFC 4954 section 6
+		return api.Hintf("add the receiver with smtp://, --user and --secret", "the server requires a login or TLS: %w", err)
+	case strings.Contains(text, "SMTP AUTH"):
+		return api.Hintf("check --user and --secret", "the server refuses the login: %w", err)
+	case strings.Contains(text, "does not support STARTTLS"):
+		return api.Hintf("use smtps://, or smtp+plain:// inside a network that you trust", "the server offers no STARTTLS")
+	case code != 0:
+		return api.Hintf("check --from and --to, and whether the server relays for the gateways", "the server refuses the mail: %w", err)
+	}
+	return err
+}
+
+// maxSyslog is the size that every receiver should accept, in bytes (RFC 5424 section 6.1).
+const maxSyslog = 2048
+
+// A server that refuses a message does so within refusalWait and a few round trips.
+const refusalWait, maxRefusalWait = 300 * time.Millisecond, 3 * time.Second
+
+func (s Sender) syslog(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) error {
+	network, line := "tcp", syslogLine(m)
+	switch {
+	case u.Scheme == "udp":
+		network = "udp"
+	case r.Framing == api.FramingNewline:
+		line += "\n" // RFC 6587 section 3.4.2
+	default:
+		line = fmt.Sprintf("%d %s", len(line), line) // RFC 5425 section 4.3, RFC 6587 section 3.4.1
+	}
+	began := time.Now()
+	c, err := s.dial(ctx, network, u.Host)
+	if err != nil {
+		return err
+	}
+	wait := min(refusalWait+3*time.Since(began), maxRefusalWait)
+	if u.Scheme == "tls" {
+		c = tls.Client(c, tlsConfig(r, u))
+	}
+	defer c.Close()
+	if _, err := c.Write([]byte(line)); err != nil {
+		return err
+	}
+	return awaitRefusal(c, u.Scheme, wait)
+}
+
+// awaitRefusal returns nil if the server neither answers nor closes the connection within wait. Syslog has no
+// acknowledgement, and a write succeeds before a refusal arrives: TLS 1.3 rejects a client certificate after the client's
+// handshake has ended (RFC 8446 section 4.4.2.4), and a closed UDP port answers by ICMP.
+func awaitRefusal(c net.Conn, scheme string, wait time.Duration) error {
+	if err := c.SetReadDeadline(time.Now().Add(wait)); err != nil {
+		return err
+	}
+	_, err := c.Read(make([]byte, 1))
+	switch {
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		return nil
+	case scheme == "tcp":
+		return api.Errorf(api.Unavailable, "if the port expects TLS, write tls://; else try the other --framing",
+			"the server answers or closes the connection, so it has not taken the message")
+	case err == nil:
+		return api.Errorf(api.Unavailable, "check the port", "the server answers, which a syslog server does not")
+	case scheme == "tls":
+		return api.Errorf(api.Unavailable, "give a client certificate that the server trusts with --cert and --key; else try the other --framing",
+			"the server refuses the message: %v", err)
+	}
+	return err
+}
+
+// syslogLine follows RFC 5424. It has no structured data, since that needs an enterprise number.
+func syslogLine(m Message) string {
+	const daemon = 3 << 3
+	level := map[string]int{api.SeverityCritical: 2, api.SeverityWarning: 4, "info": 6}[m.severity()]
+	var texts []string
+	for _, a := range m.Alerts {
+		texts = append(texts, Summary(a))
+	}
+	line := fmt.Sprintf("<%d>1 %s %s gatemesh - %s - alert=%s status=%s rule=%s cluster=%s: %s",
+		daemon|level, m.Time.UTC().Format("2006-01-02T15:04:05.000Z"), m.Sender, m.Status, m.ID, m.Status, m.Alerts[0].Rule, m.Cluster,
+		Line(strings.Join(append(texts, m.Alerts[0].Details...), "; "), maxSyslog))
+	return strings.ToValidUTF8(line[:min(len(line), maxSyslog)], "")
+}
+
+// Refresh is how often a firing alert must be resent to an Alertmanager. Without a refresh the alert expires after five times
+// that.
+const Refresh = time.Minute
+
+func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) error {
+	if m.Open > 0 && (r.Kind == api.ToPagerDuty || r.Kind == api.ToOpsgenie) {
+		return nil // the incident ends with the last of its alerts
+	}
+	req, err := newRequest(ctx, r, u, m)
+	if err != nil {
+		return err
+	}
+	client := http.Client{
+		Transport: &http.Transport{
+			DialContext: func(_ context.Context, network, address string) (net.Conn, error) {
+				return s.dial(ctx, network, address)
+			},
+			Proxy: s.Outbound.Proxy, TLSClientConfig: tlsConfig(r, &url.URL{}), // the transport sets the name
+			DisableKeepAlives: true, MaxResponseHeaderBytes: 64 << 10,
+		},
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}
+	resp, err := client.Do(req)
+	if err != nil {
+		return err
+	}
+	_ = resp.Body.Close() // unread: it may repeat the request's secrets
+	hint := "see the log or the status page of that service"
+	switch resp.StatusCode / 100 {
+	case 2:
+		return nil
+	case 3:
+		hint = "redirects are not followed; add the receiver with the URL to which this one leads"
+	case 4:
+		hint = "check the receiver's kind, URL and secret"
+	}
+	return api.Hintf(hint, "the server answers %d %s", resp.StatusCode, http.StatusText(resp.StatusCode))
+}
+
+type object = map[string]any
+
+func newRequest(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) (*http.Request, error) {
+	header, scheme := http.Header{"Content-Type": {"application/json"}, "User-Agent": {"gatemesh"}}, "Bearer "
+	var payload any
+	var body []byte
+	switch r.Kind {
+	case api.ToSlack: // escape, or "<!channel>" would notify everybody
+		payload = object{"text": strings.NewReplacer("&", "&amp;", "<", "&lt;", ">", "&gt;").Replace(m.title(200) + "\n" + m.body(3000))}
+	case api.ToDiscord:
+		payload = object{"content": m.title(200) + "\n" + m.body(1790), "allowed_mentions": object{"parse": []string{}}}
+	case api.ToTeams:
+		payload = teams(m)
+	case api.ToNtfy:
+		header.Set("Content-Type", "text/plain; charset=utf-8")
+		header.Set("Title", mime.BEncoding.Encode("UTF-8", m.title(200)))
+		header.Set("Priority", map[string]string{api.SeverityCritical: "5", api.SeverityWarning: "4", "info": "2"}[m.severity()])
+		body = []byte(m.body(2000))
+	case api.ToPagerDuty:
+		payload, r.Secret = pagerDuty(m, r.Secret), ""
+	case api.ToOpsgenie:
+		scheme = "GenieKey "
+		u, payload = opsgenie(u, m)
+	case api.ToAlertmanager:
+		u, payload = below(u, "api/v2/alerts"), alertmanager(m)
+	default:
+		payload = struct {
+			Message
+			Severity string `json:"severity"`
+			Title    string `json:"title"`
+			Text     string `json:"text"`
+		}{m, m.severity(), m.title(200), m.body(32 << 10)}
+	}
+	var err error
+	if payload != nil {
+		if body, err = json.Marshal(payload); err != nil {
+			return nil, err
+		}
+	}
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, u.String(), bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	req.Header = header
+	if r.User != "" {
+		req.SetBasicAuth(r.User, r.Secret)
+	} else if r.Secret != "" {
+		header.Set("Authorization", scheme+r.Secret)
+	}
+	return req, nil
+}
+
+// below appends path to u, unless u already ends with it.
+func below(u *url.URL, path string) *url.URL {
+	if strings.HasSuffix(u.Path, "/"+path) {
+		return u
+	}
+	return u.JoinPath(path)
+}
+
+// teams returns an Adaptive Card, the only format that Teams Workflows webhooks accept.
+func teams(m Message) object {
+	blocks := []object{{"type": "TextBlock", "text": m.title(200), "weight": "Bolder", "wrap": true}}
+	for line := range strings.Lines(m.body(3000)) {
+		if line = strings.TrimSpace(line); line != "" {
+			blocks = append(blocks, object{"type": "TextBlock", "text": line, "wrap": true})
+		}
+	}
+	card := object{"$schema": "http://adaptivecards.io/schemas/adaptive-card.json", "type": "AdaptiveCard", "version": "1.2", "body": blocks}
+	return object{"type": "message", "attachments": []object{{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}}}
+}
+
+// pagerDuty follows the Events API v2.
+func pagerDuty(m Message, key string) object {
+	event := object{"routing_key": key, "dedup_key": m.ID, "event_action": "resolve"}
+	if a := m.Alerts[0]; m.Status == Firing {
+		event["event_action"] = "trigger"
+		event["payload"] = object{
+			"summary": m.title(250), "source": "gatemesh " + m.Cluster, "severity": a.Severity, "timestamp": a.Since,
+			"group": a.Category, "class": a.Rule, "custom_details": object{"text": m.body(32 << 10)},
+		}
+	}
+	return event
+}
+
+// opsgenie follows the Alert API v2.
+func opsgenie(u *url.URL, m Message) (*url.URL, object) {
+	u, source := below(u, "v2/alerts"), "gatemesh "+m.Cluster
+	if m.Status == Solved {
+		u = u.JoinPath(m.ID, "close")
+		u.RawQuery = "identifierType=alias"
+		return u, object{"source": source}
+	}
+	return u, object{
+		"alias": m.ID, "message": m.title(130), "description": m.body(15000), "source": source, "tags": []string{m.Alerts[0].Category},
+		"priority": map[string]string{api.SeverityCritical: "P1", api.SeverityWarning: "P3"}[m.severity()],
+	}
+}
+
+// alertmanager follows the Alertmanager API v2. Labels identify an alert there, so they hold only values that never change.
+func alertmanager(m Message) (all []object) {
+	for _, a := range m.Alerts {
+		labels := object{"alertname": a.Rule, "alert_id": a.ID, "cluster": m.Cluster, "category": a.Category, "severity": a.Severity}
+		if a.Gateway != "" {
+			labels["gateway"] = a.Gateway
+		}
+		end := m.Time.Add(5 * Refresh)
+		if m.Status == Solved {
+			end = *a.Solved
+		}
+		all = append(all, object{
+			"labels": labels, "startsAt": a.Since, "endsAt": end,
+			"annotations": object{"summary": Summary(a), "description": strings.Join(a.Details, "\n"), "hint": a.Hint},
+		})
+	}
+	return all
+}

@@ -1,0 +1,421 @@
+package session
+
+import (
+	"cmp"
+	"iter"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/node/api"
+	"gatemesh/node/loop"
+)
+
+// An unreachable gateway may have claimed this gateway's devices and died before the claims replicated. A stock client would
+// keep sending to it forever. So while a gateway is unreachable, and shortly after, an owner gets its silent devices back by a
+// re-handshake. It does so less often if the gateway seems to have exited, because a rejecting firewall looks the same.
+const (
+	rehandshakeSilence  = 600 * time.Millisecond // of silence
+	quickRehandshakes   = 3                      // the other gateway may initiate again, and old keys last until the second handshake
+	idleAfter           = 2 * time.Second        // a device silent for this long gets only one quick re-handshake
+	rehandshakeInterval = 200 * time.Millisecond
+	rehandshakeBatch    = 200              // handshakes in one interval
+	rehandshakeLinger   = 3 * time.Second  // after the last unreachable gateway has synced, exited or been evicted
+	rehandshakeReset    = 30 * time.Second // of steady traffic, after which a device's backoff is reset
+	rehandshakeEnd      = time.Hour        // after the last failure; by then a gateway that cannot receive has given up
+	stayTime            = 15 * time.Second // after this much of a partition, the majority side has taken all devices it reaches
+	claimTimeout        = 2 * time.Second  // for the response to the first handshake after a claim
+	confirmTimeout      = time.Second      // for the first transport message after our response, during a claim
+)
+
+// rehandshakeBackoff returns how long a device must be silent before its next re-handshake, given the number of earlier ones.
+// The time grows because most silent devices are merely idle. The minority side waits much longer, or devices that reach both
+// sides would flap; it still tries eventually, because the other side may have died.
+func rehandshakeBackoff(attempts int, inMinority, urgent bool) time.Duration {
+	switch {
+	case inMinority:
+		return time.Minute << (2 * min(attempts, 2))
+	case !urgent && attempts > 0:
+		return time.Minute
+	case attempts < quickRehandshakes:
+		return rehandshakeSilence
+	}
+	return [...]time.Duration{idleAfter, 10 * time.Second, time.Minute}[min(attempts-quickRehandshakes, 2)]
+}
+
+// rehandshakes schedules the re-handshakes with silent devices. It reads no clock and does no I/O.
+type rehandshakes struct {
+	changed time.Time // the partition.changed that devices refers to
+	last    time.Time // time of the last round
+	backlog bool      // the last round skipped devices that have had no re-handshake yet
+	devices map[cluster.Key]rehandshakeState
+}
+
+type rehandshakeState struct {
+	attempts int
+	at       time.Time // of the last re-handshake
+	silent   time.Time // when it was last found silent
+	stayed   bool      // heard unprompted after stayTime, so it is not left to the majority side
+}
+
+// wanted reports whether re-handshakes are needed, because devices may be with a gateway that the session table does not show.
+func (r *rehandshakes) wanted(p partition, now time.Time) bool {
+	return p.anyUnreachable || r.recent(p, now)
+}
+
+// recent reports whether the failure is recent enough for idle devices to get re-handshakes too. Later, only a busy device that
+// goes silent gets one. That must never stop: an unreachable gateway that hears devices repeats its peerTest forever, and takes
+// all devices if the tested one stays.
+func (r *rehandshakes) recent(p partition, now time.Time) bool {
+	return r.urgent(p, now) || now.Sub(p.failed) < rehandshakeEnd
+}
+
+// urgent reports whether the re-handshakes are due to an unreachable gateway, rather than one that has exited.
+func (r *rehandshakes) urgent(p partition, now time.Time) bool {
+	age := now.Sub(p.changed)
+	return age < rehandshakeLinger || age < rehandshakeEnd && (p.anyUnreachable || r.backlog)
+}
+
+// due returns the devices that need a re-handshake now, given how long each has been silent. The most recently active come
+// first.
+func (r *rehandshakes) due(p partition, silences iter.Seq2[cluster.Key, time.Duration], now time.Time) (due []cluster.Key) {
+	if !r.wanted(p, now) {
+		r.devices = nil
+		return nil
+	}
+	if now.Sub(r.last) < rehandshakeInterval || p.state != connected && !(p.state == rejoining && p.hearsPeer) {
+		return nil
+	}
+	if r.last = now; r.devices == nil || !r.changed.Equal(p.changed) {
+		r.devices, r.changed = map[cluster.Key]rehandshakeState{}, p.changed
+	}
+	overdue, urgent, recent := map[cluster.Key]time.Duration{}, r.urgent(p, now), r.recent(p, now)
+	for k, silence := range silences {
+		if silence < rehandshakeSilence {
+			continue
+		}
+		d := r.devices[k]
+		d.stayed = d.stayed || d.at.IsZero() && now.Add(-silence).Sub(p.changed) > stayTime
+		inMinority := p.inMinority && !d.stayed && !(p.passed && d.at.IsZero())
+		if now.Sub(d.silent) > rehandshakeReset && !inMinority {
+			d.attempts = 0
+		}
+		if silence > idleAfter && !inMinority {
+			d.attempts = max(d.attempts, quickRehandshakes-1)
+		}
+		d.silent = now
+		r.devices[k] = d
+		if !recent && (inMinority || silence > idleAfter || d.attempts >= quickRehandshakes) {
+			continue
+		}
+		if min(silence, now.Sub(d.at)) >= rehandshakeBackoff(d.attempts, inMinority, urgent || !recent) {
+			overdue[k], due = silence+time.Duration(d.attempts)*time.Hour, append(due, k)
+		}
+	}
+	slices.SortFunc(due, func(a, b cluster.Key) int { return cmp.Compare(overdue[a], overdue[b]) })
+	n := min(len(due), rehandshakeBatch)
+	r.backlog = urgent && slices.ContainsFunc(due[n:], func(k cluster.Key) bool { return r.devices[k].at.IsZero() })
+	due = due[:n]
+	for _, k := range due {
+		r.devices[k] = rehandshakeState{r.devices[k].attempts + 1, now, now, r.devices[k].stayed}
+	}
+	return due
+}
+
+// startClaimTimer gives a claimed device claimTimeout to respond to the handshake that is about to start. m.mu is held.
+func (m *Manager) startClaimTimer(k cluster.Key) {
+	if deadline, ok := m.claims[k]; ok && deadline.IsZero() {
+		m.claims[k] = time.Now().Add(claimTimeout)
+		loop.Wake(m.failover.wakeup)
+	}
+}
+
+// prolongClaim extends a claim until a device that has sent an initiation can confirm the response. Otherwise the previous owner
+// could take the device back, and this gateway would drop the keys that the device is about to use. m.mu is held.
+func (m *Manager) prolongClaim(k cluster.Key) {
+	if deadline, least := m.claims[k], time.Now().Add(confirmTimeout); !deadline.IsZero() && deadline.Before(least) {
+		m.claims[k] = least
+	}
+}
+
+// expireClaims withdraws the claims on devices that have not responded in time, so that the previous owner or the next successor
+// can try. This gateway's handshakes continue until one of them succeeds. It reports whether more claims have a running
+// deadline.
+func (m *Manager) expireClaims(now time.Time) (more bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for k, deadline := range m.claims {
+		switch {
+		case now.Before(deadline):
+			more = true
+		case deadline.IsZero():
+		case m.awaitsBalancer(k):
+			m.claims[k] = time.Time{} // the next handshake starts the timer again
+		default:
+			m.giveBack(k)
+		}
+	}
+	return more
+}
+
+// giveBack withdraws the claim on a device that was taken over and has not responded. m.mu is held.
+func (m *Manager) giveBack(k cluster.Key) {
+	delete(m.claims, k)
+	if m.ownershipOf(k) == active {
+		m.table.Withdraw(k)
+		m.moves.withdrawn(k)
+		m.ownership[k] = initiating
+	}
+}
+
+// abandonTakeovers ends all takeovers that no device has answered. Their handshakes would draw the devices away from
+// other gateways as soon as the network is back.
+func (m *Manager) abandonTakeovers() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for k := range m.claims {
+		m.giveBack(k)
+	}
+	for k, o := range m.ownership {
+		if o == initiating {
+			m.transition(k, none, drop)
+		}
+	}
+}
+
+// A non-roaming client still accepts messages from a gateway that claims it wrongly. Its replay window then rejects the owner's
+// lower counters. The owner keeps hearing the device, so no re-handshake is triggered by silence. It detects the need for new
+// keys in afterUnknownResponse and rehandshakeWithdrawn instead.
+
+// rehandshakeDelay outlasts the other gateway's quick re-handshakes. A client keeps only one handshake in progress.
+const rehandshakeDelay = rehandshakeSilence + 2*rehandshakeInterval
+
+// OnUnknownResponse is the engine's callback for a handshake response with an unknown index. It does not block.
+func (m *Manager) OnUnknownResponse(from netip.AddrPort) {
+	select {
+	case m.misrouted.responses <- from:
+	default:
+	}
+}
+
+// afterUnknownResponse schedules a re-handshake with the device at from. During a partition, a non-roaming device sends its
+// response to the claimant's initiation here.
+func (m *Manager) afterUnknownResponse(from netip.AddrPort, now time.Time) {
+	m.mu.Lock()
+	k, _, ok := m.endpoints.device(from)
+	m.mu.Unlock()
+	if ok {
+		m.failover.rehandshakeAfter(k, now.Add(rehandshakeDelay))
+	}
+}
+
+// rehandshakeWithdrawn runs after a partition. It schedules a re-handshake with each device whose current keys appear in another
+// gateway's withdrawn claim.
+func (m *Manager) rehandshakeWithdrawn() {
+	for _, row := range m.table.OwnedBy(m.self) {
+		if m.table.ClaimWithdrawn(row) {
+			m.failover.rehandshakeAfter(row.Device, time.Now().Add(rehandshakeDelay))
+		}
+	}
+}
+
+// An outnumbered gateway that gets no liveness reply tests with one device whether its peers are dead. It starts a test
+// handshake, which moves the device here. A live owner would notice the silence and take the device back by a re-handshake. A
+// second initiation, with a timestamp just after the first, reveals whether that has happened, because a client ignores an
+// initiation older than the last one it accepted.
+const (
+	peerTestStep   = 200 * time.Millisecond // between attempts of either initiation; rechecks of a distant device take longer
+	peerTestGrowth = 3                      // factor by which each attempt widens the set of devices; some are switched off
+	peerTestStay   = rehandshakeDelay       // by then a live owner has taken the device back
+	recheckCount   = 3                      // attempts of the second initiation
+)
+
+// peerTestResult is the outcome of a peerTest.
+type peerTestResult uint8
+
+const (
+	peerTestOpen       peerTestResult = iota
+	peerTestPassed                    // the device has stayed, or there is none to test
+	peerTestTakenBack                 // another gateway has taken the device back
+	peerTestUnanswered                // no device has answered
+)
+
+// peerTest is the state of one test of whether the unreachable gateways are dead. Only failoverLoop uses it.
+type peerTest struct {
+	began      time.Time // start of the search for a device or, once tested is set, of its rechecks
+	next       time.Time // time of the next attempt
+	waiting    []placement.Session
+	initiated  []*testHandshake
+	tested     *testHandshake // nil: no device has answered yet
+	confirming bool           // one device already seems to have been taken back
+	dialsOwn   bool           // this gateway's own devices are still to be tried if no other responds
+}
+
+// testHandshake is a handshake that a peerTest has started with one device.
+type testHandshake struct {
+	session  placement.Session
+	sent     time.Time
+	answered time.Time // zero: no response yet
+	atPeer   time.Time // since when a live, linked peer owns the device; zero: none does
+}
+
+// runPeerTest starts, advances or ends the test according to the partition state. It returns the running test, or nil.
+func (m *Manager) runPeerTest(t *peerTest, planned []plannedTakeover, p partition, now time.Time) *peerTest {
+	if p.state != testingPeers {
+		if t != nil {
+			m.endTestHandshakes(t.initiated, p.mayClaim() && p.anyUnreachable)
+		}
+		return nil
+	}
+	if t == nil {
+		t = m.newPeerTest(planned, p, now)
+	}
+	result := m.advancePeerTest(t, now)
+	if result == peerTestOpen {
+		return t
+	}
+	if result == peerTestTakenBack {
+		m.log.Warn("a device was taken back by an unreachable gateway; leaving the devices to the other gateways")
+	}
+	m.endTestHandshakes(t.initiated, result == peerTestPassed)
+	m.partition.mu.Lock()
+	m.partition.now.peerTest = result
+	m.partition.mu.Unlock()
+	m.assess()
+	return nil
+}
+
+// newPeerTest returns a test over the devices of unreachable gateways. It sorts them by how likely they are to respond, then by
+// this gateway's rank as their successor.
+func (m *Manager) newPeerTest(planned []plannedTakeover, p partition, now time.Time) *peerTest {
+	planned = slices.DeleteFunc(slices.Clone(planned), func(t plannedTakeover) bool {
+		return !p.isUnreachable(t.session.Owner) || p.replies(t.session.Owner)
+	})
+	rand.Shuffle(len(planned), func(i, j int) { planned[i], planned[j] = planned[j], planned[i] })
+	doubt := make(map[cluster.Key]int, len(planned))
+	for _, t := range planned {
+		if _, open := m.paths.address(t.session.Device, m.self); m.NonRoaming(t.session) {
+			doubt[t.session.Device] = 2
+		} else if !open && t.session.Roaming != placement.Follows {
+			doubt[t.session.Device] = 1
+		}
+	}
+	slices.SortStableFunc(planned, func(a, b plannedTakeover) int {
+		return cmp.Or(cmp.Compare(doubt[a.session.Device], doubt[b.session.Device]), cmp.Compare(a.delay, b.delay))
+	})
+	t := &peerTest{began: now, dialsOwn: p.retries == 0}
+	for _, plan := range planned {
+		t.waiting = append(t.waiting, plan.session)
+	}
+	return t
+}
+
+// advancePeerTest sends the initiations that are due and returns the result so far.
+func (m *Manager) advancePeerTest(t *peerTest, now time.Time) peerTestResult {
+	for _, c := range t.initiated {
+		row, owned := m.table.Owner(c.session.Device)
+		if !owned || row.Owner == m.self || !m.peers.isAlive(row.Owner) || !m.isLinked(row.Owner) {
+			c.atPeer = time.Time{}
+		} else if c.atPeer.IsZero() {
+			c.atPeer = now
+		}
+		if c.answered.IsZero() && (!c.atPeer.IsZero() || m.engine.KeyedWithin(c.session.Device, now.Sub(c.sent))) {
+			c.answered = now
+		}
+	}
+	if t.tested == nil {
+		return m.findTestDevice(t, now)
+	}
+	result := m.recheckTestDevice(t, now)
+	if result != peerTestTakenBack || t.confirming {
+		return result
+	}
+	// The device may merely be asleep, or the initiations may have been lost. Confirm with a second device.
+	m.endTestHandshakes([]*testHandshake{t.tested}, false)
+	t.initiated = slices.DeleteFunc(t.initiated, func(c *testHandshake) bool { return c == t.tested })
+	t.tested, t.confirming, t.began, t.next = nil, true, now, now
+	return m.findTestDevice(t, now)
+}
+
+// findTestDevice starts handshakes with a growing number of devices until one responds.
+func (m *Manager) findTestDevice(t *peerTest, now time.Time) peerTestResult {
+	i := slices.IndexFunc(t.initiated, func(c *testHandshake) bool { return !c.answered.IsZero() })
+	noDevice, timedOut := len(t.waiting)+len(t.initiated) == 0, now.Sub(t.began) >= tryTime
+	switch {
+	case i >= 0:
+		t.tested = t.initiated[i]
+		t.began = now.Add(max(0, peerTestStay-now.Sub(t.tested.answered)))
+		t.next = t.began
+	case t.confirming && (noDevice || timedOut):
+		return peerTestTakenBack
+	case noDevice:
+		return peerTestPassed
+	case timedOut:
+		return peerTestUnanswered
+	case !now.Before(t.next):
+		if t.dialsOwn && !t.confirming && now.Sub(t.began) >= tryTime/2 { // the other gateways' devices may all be switched off
+			m.dialOwnDevices()
+			t.dialsOwn = false
+		}
+		n := min(len(t.waiting), (peerTestGrowth-1)*len(t.initiated)+1)
+		for _, s := range t.waiting[:n] {
+			m.startTestHandshake(s)
+			t.initiated = append(t.initiated, &testHandshake{session: s, sent: now})
+		}
+		t.waiting, t.next = t.waiting[n:], now.Add(peerTestStep)
+	}
+	return peerTestOpen
+}
+
+// recheckTestDevice determines whether the tested device has stayed on this side of the partition.
+func (m *Manager) recheckTestDevice(t *peerTest, now time.Time) peerTestResult {
+	c := t.tested
+	step := max(peerTestStep, 2*c.answered.Sub(c.sent)) // each initiation cancels the handshake of the previous one
+	switch rechecking := now.Sub(t.began); {
+	case !c.atPeer.IsZero():
+		// The peer may have taken the device for its own test, and withdraws its row if that test fails.
+		if now.Sub(c.atPeer) > peerTestStay+(2*recheckCount+1)*step {
+			return peerTestPassed
+		}
+	case rechecking > 0 && m.engine.KeyedWithin(c.session.Device, rechecking):
+		return peerTestPassed
+	case rechecking >= recheckCount*step:
+		return peerTestTakenBack
+	case !now.Before(t.next):
+		m.engine.Recheck(c.session.Device)
+		t.next = now.Add(step)
+	}
+	return peerTestOpen
+}
+
+// startTestHandshake starts a handshake with a device. It does not use the copied keys, because their higher counters would lock
+// out a live owner.
+func (m *Manager) startTestHandshake(s placement.Session) {
+	m.mu.Lock()
+	if m.ownershipOf(s.Device) == none {
+		m.ownership[s.Device] = initiating
+	}
+	m.mu.Unlock()
+	m.initiate(s)
+}
+
+// endTestHandshakes ends the given handshakes. If keep is set, devices that have responded stay here as part of the failover.
+// Devices that are silent are left to their owners.
+func (m *Manager) endTestHandshakes(handshakes []*testHandshake, keep bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, c := range handshakes {
+		s := c.session
+		switch o := m.ownershipOf(s.Device); {
+		case keep && o == active:
+			m.moves.begin(api.MoveFailover, []placement.Session{s}, nil)
+			m.moves.confirmed(s.Device)
+		case o == initiating, o == active && !m.engine.HeardWithin(s.Device, peerTestStep):
+			m.table.Withdraw(s.Device)
+			m.transition(s.Device, none, drop)
+		}
+	}
+}

@@ -1,0 +1,600 @@
+package vpn
+
+import (
+	"context"
+	"crypto/rand"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/crypto/chacha20poly1305"
+	"golang.zx2c4.com/wireguard/conn"
+)
+
+// A backup peer is an extra peer in a device's configuration file, with this gateway's own key, no allowed IPs and a persistent
+// keepalive. A client uses one socket for all peers, so these keepalives also keep the device's NAT mapping open for messages
+// under the cluster key, and reveal the address of that mapping.
+//
+// The gateway only receives from a backup peer. It keeps no sending key, and none of the peer's packets reach the TUN.
+
+const (
+	// backupPeerTimeout is how long a NAT mapping counts as open after a keepalive. Keepalives come every 25 s, so one may be
+	// lost.
+	backupPeerTimeout = 55 * time.Second
+	// BackupPeerDelay is the resolution of backupPeerTimeout, and the maximum delay of the event for a plain keepalive.
+	BackupPeerDelay = time.Second
+)
+
+// BackupPeerEvent is passed to Config.BackupPeer when a backup peer's keepalive arrives or its NAT mapping closes. Several
+// events may be merged into one.
+type BackupPeerEvent struct {
+	Device   Key
+	Endpoint netip.AddrPort // where this gateway reaches the device; invalid: the NAT mapping has closed
+	NewKeys  bool           // the device confirmed new keys: it has booted or rekeyed
+
+	Rekey     bool      // with NewKeys: a scheduled rekey from the same address, so the device has not booted
+	Initiated time.Time // with NewKeys: the timestamp of the initiation, by the device's clock
+}
+
+// backupPeer is the state of one device's backup peer.
+type backupPeer struct {
+	device Key
+	secret [32]byte // X25519 of the device's key and the gateway key
+	initiationFilter
+	current, next   backupPeerKey
+	addr            netip.AddrPort // of the NAT mapping; invalid: closed
+	heard           time.Duration  // last keepalive, on the engine's clock
+	nextTimestamp   Timestamp      // timestamp of the initiation that created next
+	queued, newKeys bool           // an event is queued; that event reports new keys
+	rekey           bool           // see BackupPeerEvent
+}
+
+// backupPeerKey is the receiving half of a keypair.
+type backupPeerKey struct {
+	key     [32]byte
+	from    netip.AddrPort // source of the initiation
+	created time.Duration  // on the engine's clock
+	counter uint64         // lowest acceptable counter; keepalives are too far apart to need a replay window
+	index   uint32         // 0: there is no key
+}
+
+// backupPeerTable holds the backup peers of all devices that initiated within eraseAfter.
+type backupPeerTable struct {
+	identity *identity // of the gateway key; nil: there is none
+	cookies  *cookies
+	started  time.Time
+	wake     chan struct{} // capacity 1: an event is urgent
+	filled   chan struct{} // capacity 1: needsSweep may have become true
+
+	mu             sync.Mutex // guards the fields below and what they point to
+	byDevice       map[Key]*backupPeer
+	byIndex        map[uint32]*backupPeer
+	changed        []*backupPeer          // peers with a queued event
+	former         map[Key]netip.AddrPort // addresses that wait for a ResumeBackupPeer handshake
+	resuming       map[uint32]*resumption // by our index
+	unknownSources []netip.AddrPort       // see UnknownBackupPeersFunc
+}
+
+// newBackupPeerTable returns a table that stays empty if the key is zero.
+func newBackupPeerTable(private Key) (t *backupPeerTable, err error) {
+	t = &backupPeerTable{
+		wake: make(chan struct{}, 1), filled: make(chan struct{}, 1), byDevice: map[Key]*backupPeer{}, byIndex: map[uint32]*backupPeer{},
+		resuming: map[uint32]*resumption{}, started: time.Now(),
+	}
+	if private == (Key{}) {
+		return t, nil
+	}
+	if t.identity, err = newIdentity(private); err != nil {
+		return nil, err
+	}
+	t.cookies = newCookies(t.identity)
+	return t, nil
+}
+
+// BackupPeer returns the source address of the keepalives of a device's backup peer, and whether its NAT mapping is open.
+func (g *Gateway) BackupPeer(k Key) (addr netip.AddrPort, open bool) {
+	t := g.backupPeers
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if h := t.byDevice[k]; h != nil {
+		addr = h.addr
+	}
+	return addr, addr.IsValid()
+}
+
+// CloseBackupPeer marks a backup peer's NAT mapping as closed if its address is still addr, which the device has left. The next
+// keepalive reopens it.
+func (g *Gateway) CloseBackupPeer(k Key, addr netip.AddrPort) {
+	t := g.backupPeers
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if h := t.byDevice[k]; h != nil && h.addr == addr {
+		t.report(h, netip.AddrPort{})
+	}
+}
+
+// watchBackupPeers expires silent backup peers, sends resumption handshakes, and passes events to Config.BackupPeer, until ctx
+// is done.
+func (g *Gateway) watchBackupPeers(ctx context.Context) error {
+	var sweep <-chan time.Time
+	for began := time.Now(); ; {
+		if sweep == nil && g.backupPeers.needsSweep() {
+			sweep = time.After(BackupPeerDelay - time.Since(began)%BackupPeerDelay)
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-sweep:
+			sweep = nil
+			g.backupPeers.expire(g.now())
+			if unknownSources := g.backupPeers.takeUnknownSources(); len(unknownSources) > 0 && g.cfg.UnknownBackupPeers != nil {
+				g.cfg.UnknownBackupPeers(unknownSources)
+			}
+			for k, addr := range g.backupPeers.nextFormer(g.now()) {
+				if err := g.initiateBackupPeer(k, addr); err != nil {
+					g.cfg.Log.Debug("resume backup peer", "to", addr, "error", err)
+				}
+			}
+		case <-g.backupPeers.filled:
+			continue
+		case <-g.backupPeers.wake:
+		}
+		for _, e := range g.backupPeers.takeEvents() {
+			g.cfg.BackupPeer(e)
+		}
+	}
+}
+
+// needsSweep reports whether the table holds anything.
+func (t *backupPeerTable) needsSweep() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.byDevice)+len(t.changed)+len(t.former)+len(t.resuming)+len(t.unknownSources) > 0
+}
+
+func (t *backupPeerTable) takeEvents() []BackupPeerEvent {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	events := make([]BackupPeerEvent, len(t.changed))
+	for i, h := range t.changed {
+		events[i] = BackupPeerEvent{Device: h.device, Endpoint: h.addr, NewKeys: h.newKeys && h.addr.IsValid()}
+		if events[i].NewKeys {
+			events[i].Rekey, events[i].Initiated = h.rekey, TimeOf(h.nextTimestamp)
+		}
+		h.queued, h.newKeys = false, false
+	}
+	t.changed = nil
+	return events
+}
+
+// report sets the address of a backup peer and queues an event. Called with mu held.
+func (t *backupPeerTable) report(h *backupPeer, addr netip.AddrPort) {
+	if !addr.IsValid() && !h.addr.IsValid() {
+		return
+	}
+	if !h.queued {
+		h.queued, t.changed = true, append(t.changed, h)
+	}
+	if h.newKeys || h.addr != addr {
+		wake(t.wake)
+	}
+	h.addr = addr
+}
+
+func (t *backupPeerTable) expire(now time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, h := range t.byDevice {
+		for _, k := range [...]*backupPeerKey{&h.current, &h.next} {
+			if k.index != 0 && now-k.created >= RejectAfterTime {
+				t.eraseKey(k)
+			}
+		}
+		switch {
+		case now-h.lastInitiation >= eraseAfter:
+			t.erase(h)
+		case now-h.heard >= backupPeerTimeout:
+			t.report(h, netip.AddrPort{})
+		}
+	}
+}
+
+// devices returns the devices that have an entry, whether their NAT mapping is open or not.
+func (t *backupPeerTable) devices() []Key {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return slices.Collect(maps.Keys(t.byDevice))
+}
+
+// drop removes the backup peers of the devices and erases their keys.
+func (t *backupPeerTable) drop(devices ...Key) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, k := range devices {
+		if h := t.byDevice[k]; h != nil {
+			t.erase(h)
+		}
+	}
+}
+
+// erase is called with mu held.
+func (t *backupPeerTable) erase(h *backupPeer) {
+	t.report(h, netip.AddrPort{})
+	t.eraseKey(&h.current)
+	t.eraseKey(&h.next)
+	clear(h.secret[:])
+	delete(t.byDevice, h.device)
+}
+
+// eraseKey is called with mu held.
+func (t *backupPeerTable) eraseKey(k *backupPeerKey) {
+	delete(t.byIndex, k.index)
+	*k = backupPeerKey{}
+}
+
+// backupPeerLag is how much older an initiation to the gateway key may be than the device's last initiation to the cluster key.
+// All peers of a device initiate at the same moment, so they cannot share one last timestamp. But the cluster's timestamp
+// survives a restart of this gateway, and so limits which initiations can be replayed afterwards.
+const backupPeerLag = 2 * RekeyTimeout
+
+// restartReplayWindow is the period before this process started whose timestamps are refused, because the previous process may
+// have answered them. It is kept short because it also delays devices with a slow clock: a clock that is 2 min behind locks the
+// backup peer out for 2 min after the start.
+const restartReplayWindow = 5 * time.Minute
+
+// backupPeerBit is set in the receiver index of a backup peer. It selects the upper half of the index table, which is unused
+// below half a million keypairs.
+const backupPeerBit = 1 << (slotBits - 1)
+
+// addressed reports whether a handshake message is an initiation or an awaited response addressed to the gateway key.
+func (t *backupPeerTable) addressed(m []byte) bool {
+	r, state := t.resumed(m)
+	state.erase()
+	return t.identity != nil && (r != nil || messageType(m) == typeInitiation) && checkMAC1(&t.identity.mac1Key, m)
+}
+
+// handleBackupPeerInitiation responds to an initiation to the gateway key. The NAT mapping does not count as open yet, because
+// the initiation may be a replay.
+func (g *Gateway) handleBackupPeerInitiation(d *handshakeMessage) {
+	in, err := g.backupPeers.identity.openInitiation(d.message())
+	if err != nil {
+		g.count.badHandshake.Add(1)
+		return
+	}
+	if t := g.trunks.index.Load().byKey[in.device]; t != nil {
+		g.answerTrunk(t, in, newEndpoint(d.from))
+		return
+	}
+	generation := g.generation.Load()
+	device, ok := g.cfg.Lookup(in.device)
+	if !ok {
+		g.count.unknownDevice.Add(1)
+		return
+	}
+	response, err := g.backupPeers.respond(in, device, d.addr, g.now())
+	g.refreshIfChanged(in.device, generation)
+	if err != nil {
+		g.countRefused(err)
+		return
+	}
+	g.handshakes.authentic()
+	// The fence does not apply: no other gateway has this key, and this is how an isolated gateway learns that devices reach it.
+	if err := g.cfg.Bind.Send([][]byte{response}, d.from); err != nil {
+		g.sendFailed(newEndpoint(d.from), err)
+	}
+	g.count.backupPeerResponses.Add(1)
+}
+
+// respond authenticates an initiation, and creates the next key and the response. It holds no lock during an X25519.
+func (t *backupPeerTable) respond(in *incoming, d Device, from netip.AddrPort, now time.Duration) ([]byte, error) {
+	static := newStaticKey(d.Key)
+	secret, err := t.secret(static)
+	if err != nil {
+		return nil, err
+	}
+	defer clear(secret[:])
+	ts, err := in.openTimestamp(&secret)
+	if err != nil {
+		return nil, err
+	}
+	h, err := t.recordTimestamp(d, &secret, ts, now)
+	if err != nil {
+		return nil, err
+	}
+	m, k, err := in.respond(static.key, &d.PresharedKey, 0)
+	if err != nil {
+		return nil, err
+	}
+	clear(k.send[:])
+	defer clear(k.receive[:])
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.byDevice[d.Key] != h || h.lastAnswered() != ts {
+		return nil, errDead
+	}
+	t.eraseKey(&h.next)
+	h.next, h.nextTimestamp = backupPeerKey{key: k.receive, from: from, created: now, index: t.freeIndex()}, ts
+	t.byIndex[h.next.index] = h
+	le.PutUint32(m[4:], h.next.index)
+	putMAC1(&static.mac1Key, m[:])
+	return m[:], nil
+}
+
+// secret returns the static shared secret. It costs one X25519 unless the device is in the table.
+func (t *backupPeerTable) secret(device *staticKey) ([32]byte, error) {
+	t.mu.Lock()
+	if h := t.byDevice[device.key]; h != nil {
+		defer t.mu.Unlock()
+		return h.secret, nil
+	}
+	t.mu.Unlock()
+	return t.identity.shared(device)
+}
+
+// recordTimestamp refuses replays and floods, and otherwise returns the device's backup peer.
+func (t *backupPeerTable) recordTimestamp(d Device, secret *[32]byte, ts Timestamp, now time.Duration) (*backupPeer, error) {
+	if after(stamp(t.started), ts) && after(ts, stamp(t.started.Add(-restartReplayWindow))) {
+		return nil, errStale
+	}
+	if d.Received != (Timestamp{}) {
+		d.Received = stamp(TimeOf(d.Received).Add(-backupPeerLag))
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	h := t.byDevice[d.Key]
+	if h == nil {
+		h = &backupPeer{device: d.Key}
+	}
+	if err := h.checkTimestamp(ts, d, now); err != nil {
+		return nil, err
+	}
+	h.noteAnswered(ts)
+	h.secret, h.lastInitiation = *secret, now
+	if t.byDevice[d.Key] = h; len(t.byDevice) == 1 {
+		wake(t.filled)
+	}
+	return h, nil
+}
+
+// freeIndex returns an unused receiver index. Called with mu held.
+func (t *backupPeerTable) freeIndex() uint32 {
+	for {
+		var random [4]byte
+		rand.Read(random[:])
+		if index := le.Uint32(random[:]) | backupPeerBit; t.byIndex[index] == nil && t.resuming[index] == nil {
+			return index
+		}
+	}
+}
+
+// handleBackupPeerMessage handles a transport message if its receiver index belongs to a backup peer, and reports whether it
+// does.
+func (g *Gateway) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time.Duration) bool {
+	t, index := g.backupPeers, le.Uint32(m[4:])
+	if index&backupPeerBit == 0 || IsStream(addrPort(from)) {
+		return false
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	h := t.byIndex[index]
+	if h == nil {
+		t.noteUnknownSource(addrPort(from))
+		g.reportUnknownSource(from)
+		return false
+	}
+	k := &h.current
+	if index == h.next.index {
+		k = &h.next
+	}
+	addr, counter := addrPort(from), le.Uint64(m[8:])
+	switch {
+	case len(m) != keepaliveSize:
+		g.count.badSource.Add(1) // a backup peer has no allowed IPs
+	case now-k.created >= RejectAfterTime:
+		g.count.expired.Add(1)
+	case !k.fresh(counter, addr, h.addr, k == &h.next):
+		g.count.replayed.Add(1)
+	case !k.authentic(m):
+		g.count.forged.Add(1)
+	default:
+		g.count.backupPeerKeepalives.Add(1)
+		silence := now - h.heard
+		k.counter, h.heard = counter+1, now
+		if k == &h.next {
+			h.rekey = addr == h.addr && dueForRekey(h.next.created-h.current.created, silence)
+			t.eraseKey(&h.current)
+			h.current, h.next, h.newKeys = h.next, backupPeerKey{}, true
+			h.confirmTimestamp(h.nextTimestamp)
+		}
+		t.report(h, addr)
+	}
+	return true
+}
+
+// dueForRekey reports whether a running client would replace keys of the given age after the given silence. There are three
+// cases. A keepalive triggers a regular rekey, whose first initiation may be lost. After a very fast response, wireguard-go
+// starts its retransmission timer too late and handshakes again. Keys from a resumption are replaced when they expire.
+func dueForRekey(age, silence time.Duration) bool {
+	const slack = 2 * rekeyTimeoutJitter
+	return age >= RekeyAfterTime && silence < RekeyTimeout+slack || (age-RekeyTimeout).Abs() < slack || age >= RejectAfterTime
+}
+
+// fresh reports whether to accept a keepalive from address from, while the NAT mapping is at address open. An eavesdropper can
+// make a copy arrive before the original, so the handshake's address is privileged: the confirming keepalive must come from
+// there, and a duplicate from there undoes the address change that the copy caused.
+func (k *backupPeerKey) fresh(counter uint64, from, open netip.AddrPort, confirms bool) bool {
+	switch {
+	case counter >= RejectAfterMessages, confirms && counter == 0 && from != k.from:
+		return false
+	case counter+1 == k.counter:
+		return from == k.from && open.IsValid() && open != from
+	}
+	return counter >= k.counter
+}
+
+// authentic checks the tag of a keepalive.
+func (k *backupPeerKey) authentic(m []byte) bool {
+	var nonce [chacha20poly1305.NonceSize]byte
+	copy(nonce[4:], m[8:headerSize])
+	_, err := newAEAD(&k.key).Open(nil, nonce[:], m[headerSize:], nil)
+	return err == nil
+}
+
+// A restarted gateway cannot decrypt a backup peer's keepalives, and the client does not notice until it rekeys two minutes
+// later. If the device roamed meanwhile, the gateway would lose its address. So the gateway initiates one handshake itself.
+
+// resumeBatch is how many backup peers are resumed per BackupPeerDelay. Each costs five X25519 operations.
+const resumeBatch = 500
+
+// resumption is an initiation to a backup peer that waits for its response.
+type resumption struct {
+	*outgoing
+	device Key
+	secret [32]byte
+	addr   netip.AddrPort
+}
+
+// ResumeBackupPeer queues a handshake with a device's backup peer at a likely address. The handshake is skipped if the NAT
+// mapping opens first. A response from addr opens the mapping. ResumeBackupPeer does not block.
+func (g *Gateway) ResumeBackupPeer(k Key, addr netip.AddrPort) {
+	t := g.backupPeers
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.former == nil {
+		t.former = map[Key]netip.AddrPort{}
+	}
+	if t.identity != nil && len(t.former) < maxRequests {
+		t.former[k] = addr
+		wake(t.filled)
+	}
+}
+
+// noteUnknownSource records the source of a message that may use the keys of a previous process. It does so only after all known
+// addresses have been tried. Called with mu held.
+func (t *backupPeerTable) noteUnknownSource(from netip.AddrPort) {
+	if len(t.former) == 0 && len(t.unknownSources) < resumeBatch && time.Since(t.started) < RejectAfterTime {
+		t.unknownSources = append(t.unknownSources, from)
+		wake(t.filled)
+	}
+}
+
+func (t *backupPeerTable) takeUnknownSources() (unknownSources []netip.AddrPort) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	unknownSources, t.unknownSources = t.unknownSources, nil
+	return unknownSources
+}
+
+// nextFormer drops the resumptions that have timed out, and returns the next batch of backup peers to resume.
+func (t *backupPeerTable) nextFormer(now time.Duration) map[Key]netip.AddrPort {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, r := range t.resuming {
+		if r.timedOut(now) {
+			t.endResumption(r)
+		}
+	}
+	batch := map[Key]netip.AddrPort{}
+	for k, addr := range t.former {
+		if len(batch) == resumeBatch {
+			return batch
+		}
+		if t.byDevice[k] == nil || !t.byDevice[k].addr.IsValid() {
+			batch[k] = addr
+		}
+		delete(t.former, k)
+	}
+	t.former = nil // release the memory: maps never shrink
+	return batch
+}
+
+// endResumption is called with mu held.
+func (t *backupPeerTable) endResumption(r *resumption) {
+	delete(t.resuming, r.local)
+	r.erase()
+	clear(r.secret[:])
+}
+
+func (g *Gateway) initiateBackupPeer(k Key, addr netip.AddrPort) error {
+	t, static := g.backupPeers, newStaticKey(k)
+	to, err := g.parseEndpoint(addr)
+	if err != nil {
+		return err
+	}
+	r := &resumption{device: k, addr: addrPort(to)}
+	if r.secret, err = t.secret(static); err != nil {
+		return err
+	}
+	m, out, err := t.identity.initiate(static, &r.secret, 0, stamp(g.cfg.Now()))
+	if err != nil {
+		return err
+	}
+	t.mu.Lock()
+	out.local, out.created = t.freeIndex(), g.now()
+	r.outgoing, t.resuming[out.local] = out, r
+	t.mu.Unlock()
+	le.PutUint32(m[4:], out.local)
+	putMAC1(&static.mac1Key, m[:])
+	return g.cfg.Bind.Send([][]byte{m[:]}, to)
+}
+
+// resumed returns the resumption that a message claims to answer, or nil, and a copy of its state.
+func (t *backupPeerTable) resumed(m []byte) (r *resumption, state outgoing) {
+	if messageType(m) != typeResponse {
+		return nil, state
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if r = t.resuming[le.Uint32(m[8:])]; r != nil {
+		state = *r.outgoing
+	}
+	return r, state
+}
+
+// handleBackupPeerResponse completes a resumption. It confirms the keys with a keepalive, the only message that the gateway ever
+// sends under them.
+func (g *Gateway) handleBackupPeerResponse(d *handshakeMessage) {
+	r, state := g.backupPeers.resumed(d.message())
+	defer state.erase()
+	if r == nil || d.addr != r.addr {
+		g.count.badHandshake.Add(1)
+		return
+	}
+	defer g.refreshIfChanged(r.device, g.generation.Load())
+	device, enrolled := g.cfg.Lookup(r.device)
+	k, err := g.backupPeers.identity.finish(state, &device.PresharedKey, d.message())
+	if !enrolled || err != nil || !g.backupPeers.reopen(r, &k, g.now()) {
+		g.count.badHandshake.Add(1)
+		return
+	}
+	kp := newKeypair(nil, nil, &k, 0, true)
+	defer kp.erase()
+	keepalive, _ := kp.sealer.seal(make([]byte, keepaliveSize), 0)
+	if err := g.cfg.Bind.Send([][]byte{keepalive}, d.from); err != nil {
+		g.sendFailed(newEndpoint(d.from), err)
+	}
+}
+
+// reopen completes a resumption and installs its keys. It returns false if the resumption has already ended, or if the device's
+// own handshake finished first: unconfirmed keys must not replace confirmed keys.
+func (t *backupPeerTable) reopen(r *resumption, k *keys, now time.Duration) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	h := t.byDevice[r.device]
+	if t.resuming[r.local] != r || h != nil && h.addr.IsValid() {
+		return false
+	}
+	if h == nil {
+		h = &backupPeer{device: r.device, secret: r.secret}
+	}
+	t.endResumption(r)
+	t.eraseKey(&h.current)
+	h.current = backupPeerKey{key: k.receive, from: r.addr, created: now, index: r.local}
+	h.heard, h.lastInitiation = now, now-initiationInterval
+	t.byDevice[h.device], t.byIndex[r.local] = h, h
+	t.report(h, r.addr)
+	return true
+}

@@ -1,0 +1,340 @@
+package tun
+
+// Splitter segments a super-packet read from a queue (GSO) and computes all checksums, as the kernel would (tcp_gso_segment,
+// __udp_gso_segment, inet_gso_segment). It retains the packet until the next Begin.
+type Splitter struct {
+	packet   []byte
+	protocol byte // 0 for a single packet
+	ip       int  // length of the IP header with its extensions
+	headers  int  // length of all headers
+	gso      int  // payload size of each packet but the last
+	done     int  // payload bytes emitted; -1 when finished
+	id       uint16
+	seq      uint32
+	pseudo   uint64 // sum of the pseudo header without the length
+}
+
+// Begin starts splitting b, a vnet header followed by a packet. It may modify b.
+func (s *Splitter) Begin(b []byte) error {
+	*s = Splitter{done: -1}
+	if len(b) < VnetSize+ipv4Header {
+		return errVnet
+	}
+	h := parseVnet(b)
+	p := b[VnetSize:]
+	field := int(h.checksumStart) + int(h.checksumOff)
+	if h.gsoType == gsoNone {
+		if h.flags&vnetNeedsChecksum != 0 {
+			if int(h.checksumStart) < ipv4Header || field+2 > len(p) {
+				return errVnet
+			}
+			finishChecksum(p[h.checksumStart:], int(h.checksumOff), 0)
+		}
+		s.packet, s.done = p, 0
+		return nil
+	}
+	return s.super(h, p)
+}
+
+// finishChecksum replaces the pseudo header sum at b[field:] with the final checksum. rest is the sum of the data after b.
+func finishChecksum(b []byte, field int, rest uint64) {
+	c := ^fold(sum(b, rest))
+	if c == 0 && field == udpChecksum {
+		c = 1<<16 - 1 // RFC 768: 0 is no checksum
+	}
+	le.PutUint16(b[field:], c)
+}
+
+func (s *Splitter) super(h vnetHeader, p []byte) error {
+	version := p[0] >> 4
+	t := h.gsoType &^ gsoECN
+	ip, want := int(h.checksumStart), 0
+	addresses := p[12:20]
+	switch {
+	case version == 4 && (t == gsoTCP4 || t == gsoUDP) && ip == int(p[0]&15)*4 && ip >= ipv4Header:
+	case version == 6 && (t == gsoTCP6 || t == gsoUDP) && ip >= ipv6Header && len(p) >= ip:
+		addresses = p[8:40]
+	default:
+		return errVnet
+	}
+	if t == gsoUDP {
+		s.protocol, s.headers, want = protocolUDP, ip+udpHeader, udpChecksum
+	} else {
+		if len(p) < ip+tcpHeader {
+			return errVnet
+		}
+		// Ignore h.headers: for forwarded packets the kernel sets it to the length of the whole first packet.
+		s.protocol, s.headers, want = protocolTCP, ip+int(p[ip+12]>>4)*4, tcpChecksum
+		s.seq = be.Uint32(p[ip+4:])
+		if s.headers < ip+tcpHeader {
+			return errVnet
+		}
+	}
+	if int(h.checksumOff) != want || h.gsoSize == 0 || len(p) <= s.headers || len(p) > 1<<16-1 {
+		return errVnet
+	}
+	s.packet, s.ip, s.gso, s.done = p, ip, int(h.gsoSize), 0
+	s.id = be.Uint16(p[4:])
+	s.pseudo = pseudoSum(addresses, s.protocol, 0)
+	return nil
+}
+
+// Size returns the length of the next packet, or 0 if none is left.
+func (s *Splitter) Size() int {
+	switch {
+	case s.done < 0:
+		return 0
+	case s.protocol == 0:
+		return len(s.packet)
+	}
+	return s.headers + min(s.gso, len(s.packet)-s.headers-s.done)
+}
+
+// Next writes the next packet to b, whose length must be Size.
+func (s *Splitter) Next(b []byte) {
+	if s.protocol == 0 {
+		copy(b, s.packet)
+		s.done = -1
+		return
+	}
+	payload := s.packet[s.headers+s.done:][:len(b)-s.headers]
+	copy(b, s.packet[:s.headers])
+	rest := copySum(b[s.headers:], payload)
+	last := s.headers+s.done+len(payload) == len(s.packet)
+	if b[0]>>4 == 4 {
+		be.PutUint16(b[2:], uint16(len(b)))
+		be.PutUint16(b[4:], s.id)
+		le.PutUint16(b[10:], 0)
+		le.PutUint16(b[10:], ^fold(sum(b[:s.ip], 0)))
+	} else {
+		be.PutUint16(b[4:], uint16(len(b)-ipv6Header))
+	}
+	t := b[s.ip:]
+	field := udpChecksum
+	if s.protocol == protocolTCP {
+		field = tcpChecksum
+		be.PutUint32(t[4:], s.seq+uint32(s.done))
+		if !last {
+			t[13] &^= tcpFIN | tcpPSH
+		}
+		if s.done > 0 {
+			t[13] &^= tcpCWR
+		}
+	} else {
+		be.PutUint16(t[4:], uint16(len(t)))
+	}
+	le.PutUint16(t[field:], fold(s.pseudo+uint64(be16(len(t)))))
+	finishChecksum(b[s.ip:s.headers], field, rest)
+	s.id++
+	s.done += len(payload)
+	if last {
+		s.done = -1
+	}
+}
+
+// be16 byte-swaps n, to match the little-endian words of sum.
+func be16(n int) uint16 { return uint16(n)<<8 | uint16(n)>>8 }
+
+// coalescer merges a batch of packets into super-packets (GRO) without copying: it builds headers and lists of payload slices.
+// It merges a packet only if the kernel's segmentation restores it exactly, with two exceptions:
+//
+//   - IPv4 packets with DF that all have the same identification come out with ascending IDs. Receivers must not depend on the ID
+//     (RFC 6864 §4.1).
+//   - The checksums of TCP and UDP are recomputed without being verified, as in the Linux kernel's WireGuard. The packet is
+//     authentic, so only errors from the device's own network are hidden.
+//
+// Packets of a flow stay in order.
+type coalescer struct {
+	udp    bool // the TUN accepts UDP super-packets
+	supers []super
+	n      int // supers in use
+	latest [flowSlots]uint16
+}
+
+const (
+	flowSlots   = 64
+	maxSegments = 64 // packets in a super-packet
+)
+
+// super is a super-packet being built, or a single packet that cannot be merged.
+type super struct {
+	pieces   [][]byte // the first piece includes the headers
+	protocol byte     // 0 if nothing can be merged into it
+	ip       int      // length of the IP header
+	headers  int      // length of all headers
+	gso      int      // payload size of each packet but the last
+	size     int      // total length
+	seq      uint32   // TCP sequence number expected next
+	id       uint16   // IPv4 ID of the last packet
+	fixedID  bool     // all packets have the same IPv4 ID
+	push     bool     // the last packet has PSH
+}
+
+// add adds a packet, which must not change until reset.
+func (c *coalescer) add(p []byte) {
+	var in super
+	if !in.describe(p) || in.protocol == protocolUDP && !c.udp {
+		// p cannot be merged. Later packets of its flow must not overtake it.
+		if in.ip > 0 {
+			c.latest[flowSlot(p, in.ip)] = 0
+		} else {
+			clear(c.latest[:])
+		}
+		c.put(&super{}, p)
+		return
+	}
+	latest := &c.latest[flowSlot(p, in.ip)]
+	if i := int(*latest); i > 0 && c.supers[i-1].join(&in, p) {
+		return
+	}
+	c.put(&in, p)
+	*latest = uint16(c.n)
+}
+
+// put starts a new super-packet with p.
+func (c *coalescer) put(in *super, p []byte) {
+	if c.n == len(c.supers) {
+		c.supers = append(c.supers, super{})
+	}
+	s := &c.supers[c.n]
+	in.pieces = append(s.pieces[:0], p)
+	*s = *in
+	c.n++
+}
+
+func (c *coalescer) reset() {
+	for i := range c.supers[:c.n] {
+		clear(c.supers[i].pieces)
+	}
+	c.n = 0
+	clear(c.latest[:])
+}
+
+// flowSlot hashes p's flow to an index into coalescer.latest. Collisions only reduce merging.
+func flowSlot(p []byte, ip int) uint64 {
+	h := le.Uint64(p[ip-8:]) ^ uint64(le.Uint32(p[ip:]))<<16
+	if ip == ipv6Header {
+		h ^= le.Uint64(p[16:])
+	}
+	return h * 0x9e3779b97f4a7c15 >> (64 - 6)
+}
+
+// describe parses p into s and reports whether p can be merged. Even if not, it sets s.ip if the ports may directly follow the
+// IP header.
+func (s *super) describe(p []byte) bool {
+	switch {
+	case len(p) < ipv4Header+udpHeader:
+		return false
+	case p[0] == 0x45 && p[6]&0x3f == 0 && p[7] == 0: // no options, no fragment
+		s.ip, s.protocol, s.id = ipv4Header, p[9], be.Uint16(p[4:])
+		// Require a clear reserved bit and a valid header checksum: merging would hide a bad checksum.
+		if int(be.Uint16(p[2:])) != len(p) || p[6]&^0x40 != 0 || fold(sum(p[:ipv4Header], 0)) != 1<<16-1 {
+			return false
+		}
+	case p[0]>>4 == 6 && len(p) >= ipv6Header+udpHeader && (p[6] == protocolTCP || p[6] == protocolUDP) && int(be.Uint16(p[4:])) == len(p)-ipv6Header:
+		s.ip, s.protocol = ipv6Header, p[6]
+	default:
+		return false
+	}
+	switch s.protocol {
+	case protocolTCP:
+		if len(p) < s.ip+tcpHeader {
+			return false
+		}
+		t := p[s.ip:]
+		flags := t[13]
+		s.headers = s.ip + int(t[12]>>4)*4
+		s.push = flags&tcpPSH != 0
+		s.seq = be.Uint32(t[4:])
+		if s.headers < s.ip+tcpHeader || flags&^(tcpPSH|tcpECE) != tcpACK {
+			return false
+		}
+	case protocolUDP:
+		s.headers = s.ip + udpHeader
+		if len(p) < s.headers || int(be.Uint16(p[s.ip+4:])) != len(p)-s.ip || be.Uint16(p[s.ip+udpChecksum:]) == 0 {
+			return false
+		}
+	default:
+		return false
+	}
+	s.gso = len(p) - s.headers
+	s.size = len(p)
+	s.seq += uint32(s.gso)
+	return s.gso > 0
+}
+
+// join appends packet p, described by in, to s if they can be merged.
+func (s *super) join(in *super, p []byte) bool {
+	first := s.pieces[0]
+	n := len(s.pieces)
+	if in.protocol != s.protocol || in.headers != s.headers || in.ip != s.ip || // different layout
+		s.push || s.headers+n*s.gso != s.size || // s is complete
+		in.gso > s.gso || s.size+in.gso > 1<<16-1 || n == maxSegments ||
+		!sameNetwork(first, p, s.ip) {
+		return false
+	}
+	fixed := false
+	if s.ip == ipv4Header && in.id != s.id+1 {
+		fixed = in.id == s.id && p[6]&0x40 != 0 && (n == 1 || s.fixedID)
+		if !fixed {
+			return false
+		}
+	}
+	if n > 1 && fixed != s.fixedID {
+		return false
+	}
+	if s.protocol == protocolTCP {
+		a, b := first[s.ip:s.headers], p[s.ip:s.headers]
+		if in.seq-uint32(in.gso) != s.seq || [5]byte(a[8:]) != [5]byte(b[8:]) || (a[13]^b[13])&^tcpPSH != 0 ||
+			[2]byte(a[14:]) != [2]byte(b[14:]) || string(a[18:]) != string(b[18:]) {
+			return false
+		}
+	}
+	s.pieces = append(s.pieces, p[s.headers:])
+	s.size += in.gso
+	s.seq, s.id, s.fixedID, s.push = in.seq, in.id, fixed, in.push
+	return true
+}
+
+// sameNetwork reports whether a and b have the same addresses, ports and other IP header fields that a super-packet shares.
+func sameNetwork(a, b []byte, ip int) bool {
+	if ip == ipv4Header {
+		return a[1] == b[1] && a[6] == b[6] && [2]byte(a[8:]) == [2]byte(b[8:]) && [12]byte(a[12:]) == [12]byte(b[12:])
+	}
+	return [4]byte(a) == [4]byte(b) && string(a[6:44]) == string(b[6:44])
+}
+
+// finish completes the headers in the first piece and returns the vnet header.
+func (s *super) finish() (h vnetHeader) {
+	if len(s.pieces) == 1 {
+		return h
+	}
+	p := s.pieces[0]
+	h = vnetHeader{
+		flags: vnetNeedsChecksum, gsoType: gsoUDP, headers: uint16(s.headers),
+		gsoSize: uint16(s.gso), checksumStart: uint16(s.ip), checksumOff: udpChecksum,
+	}
+	addresses := p[12:20]
+	if s.ip == ipv4Header {
+		be.PutUint16(p[2:], uint16(s.size))
+		le.PutUint16(p[10:], 0)
+		le.PutUint16(p[10:], ^fold(sum(p[:ipv4Header], 0)))
+	} else {
+		addresses = p[8:40]
+		be.PutUint16(p[4:], uint16(s.size-ipv6Header))
+	}
+	t := p[s.ip:]
+	if s.protocol == protocolTCP {
+		h.checksumOff, h.gsoType = tcpChecksum, gsoTCP6
+		if s.ip == ipv4Header {
+			h.gsoType = gsoTCP4
+		}
+		if s.push {
+			t[13] |= tcpPSH
+		}
+	} else {
+		be.PutUint16(t[4:], uint16(s.size-s.ip))
+	}
+	le.PutUint16(t[h.checksumOff:], fold(pseudoSum(addresses, s.protocol, s.size-s.ip)))
+	return h
+}
