@@ -240,7 +240,7 @@ const spareFiles = removers + 64
 // CheckFiles returns an error if the limit of open files does not allow one socket per device.
 func CheckFiles(devices int) error {
 	if limit := fileLimit(); devices+spareFiles > limit {
-		return api.Hintf(fmt.Sprintf("raise the limit with `ulimit -n %d`, which may need root, or use fewer", devices+spareFiles),
+		return api.Hintf(fmt.Sprintf("raise the limit with `ulimit -n %d`, which may need root, or use fewer devices", devices+spareFiles),
 			"%s need a socket each, but the limit of %d open files leaves room for %d", count(devices, "device"), limit, max(0, limit-spareFiles))
 	}
 	return nil
@@ -249,7 +249,7 @@ func CheckFiles(devices int) error {
 // Describe returns a description of what a run would do to a running cluster.
 func Describe(cfg Config, c *Cluster) string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "Gateway %s is in a cluster of %s with %s, %d connected. There this run would:\n",
+	fmt.Fprintf(&b, "Gateway %s is in a cluster of %s with %s, %d connected. In that cluster this run would:\n",
 		printable(c.status.Gateway), count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"), c.status.Sessions)
 	step := func(format string, args ...any) { fmt.Fprintf(&b, "  - "+format+"\n", args...) }
 	step("add %s with the tag %s", count(cfg.Devices, "device"), tag)
@@ -260,17 +260,17 @@ func Describe(cfg Config, c *Cluster) string {
 	case Connect:
 		step("have them all connect within %s, which may delay the handshakes of other devices", span(cfg.Window))
 	case Traffic:
-		step("have them send %s (%.0f pings a second) for %s, and get as much back", bitRate(cfg.Rate), cfg.Rate/float64(8*cfg.Size), span(cfg.Duration))
+		step("have them send %s (%.0f pings a second) for %s, and receive the same amount", bitRate(cfg.Rate), cfg.Rate/float64(8*cfg.Size), span(cfg.Duration))
 	case Failover:
-		step("ask you to stop a gateway; it stops none itself")
+		step("ask you to stop a gateway; the benchmark does not stop one itself")
 	case Drain:
-		step("drain %s, and undo that", targetText(cfg.Target))
+		step("drain %s, then undo the drain", targetText(cfg.Target))
 		step("move that gateway's real devices too, which ends their open connections")
 	case Writes:
 		step("change their notes for %s as fast as the cluster allows, with an audit record for each change", span(cfg.Duration))
 	}
-	step("remove its devices again; history and audit log keep their traces")
-	step("fill the gateway's list of the last 1,000 removals with them: a real device that drops off it cannot be restored")
+	step("remove the added devices; the history and the audit log keep their records")
+	step("add them to the gateway's list of the last 1,000 removals: a real device that drops off that list cannot be restored")
 	return b.String()
 }
 
@@ -312,7 +312,7 @@ func (r *run) checkNotOnlyServer(target string) error {
 	if r.Kind != Failover || r.cluster.own != nil || len(r.cluster.servers) > 1 || target != r.cluster.asked() {
 		return nil
 	}
-	return api.Hintf("use --server, another --target or more --devices", "gateway %s cannot be the one to stop: this run has no API access to any other", target)
+	return api.Hintf("use --server, another --target or more --devices", "gateway %s cannot be stopped: it is the only gateway whose API this run can use", target)
 }
 
 // checkDisks returns an error if a gateway refuses changes because its disk is nearly full.
@@ -341,16 +341,16 @@ func checkRoom(cfg Config, gateways []api.Gateway) error {
 	without := ""
 	switch takesOne := cfg.Kind == Failover || cfg.Kind == Drain; {
 	case len(serving) == 0:
-		return api.Hintf(list, "no gateway takes devices")
+		return api.Hintf(list, "no gateway accepts devices")
 	case takesOne && len(serving) == 1:
-		return api.Hintf(list, "%s needs two gateways that take devices, and only %s does", cfg.Kind, serving[0].Name)
+		return api.Hintf(list, "%s needs two gateways that accept devices, and only %s does", cfg.Kind, serving[0].Name)
 	case takesOne && !slices.ContainsFunc(serving, func(g api.Gateway) bool { return cfg.Target == "" || g.Name == cfg.Target }):
-		return api.Hintf("--target takes one of "+names(serving), "no gateway called %.64q takes devices", cfg.Target)
+		return api.Hintf("--target takes one of "+names(serving), "no gateway called %.64q accepts devices", cfg.Target)
 	case takesOne:
 		room, without = room-largest, " once one of them is gone"
 	}
 	if cfg.Devices > room {
-		return api.Hintf("use fewer, or raise it with `gatemesh gateway set NAME --capacity N`",
+		return api.Hintf("use fewer devices, or raise the capacity with `gatemesh gateway set NAME --capacity N`",
 			"--devices %d: the gateways' capacity has room for only %d%s", cfg.Devices, max(0, room), without)
 	}
 	return nil

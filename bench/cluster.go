@@ -185,7 +185,7 @@ func (r *run) watch(ctx context.Context) {
 		case ctx.Err() != nil:
 			return
 		case err != nil && answers && len(c.servers) == 1:
-			r.wentAway(c.asked(), "gateway %s does not answer, and no other can be asked; the run continues")
+			r.wentAway(c.asked(), "gateway %s does not answer, and no other gateway can be queried; the run continues")
 		case err != nil && answers:
 			r.wentAway(c.asked(), "neither gateway %s nor any other answers; the run continues")
 		case err == nil && !answers:
@@ -427,7 +427,7 @@ func (w *logTail) reason() string {
 // the last gateway removes.
 func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(context.Context) error) error {
 	if !strings.HasPrefix(filepath.Base(filepath.Dir(data)), dirPrefix) || data != filepath.Clean(data) {
-		return fmt.Errorf("%q is not in the directory of a run", data)
+		return fmt.Errorf("%q is not in the temporary directory of a benchmark run", data)
 	}
 	if err := os.Mkdir(data, 0o700); err != nil {
 		return err

@@ -94,7 +94,7 @@ func (f *fleet) open(n int, loopback bool) error {
 	for range n {
 		s, err := net.ListenUDP("udp", local)
 		if err != nil {
-			return api.Hintf("use fewer, or run on several machines", "%s need a UDP port each, but this machine gave only %d: %w",
+			return api.Hintf("use fewer devices, or run on several machines", "%s need a UDP port each, but this machine could open only %d: %w",
 				count(n, "device"), len(f.sockets), err)
 		}
 		_ = s.SetReadBuffer(1 << 20) // avoids loss during short stalls; the OS may grant less
@@ -119,7 +119,7 @@ func (f *fleet) configure(ctx context.Context, files []file, target netip.Addr) 
 			}
 			at, err := net.ResolveUDPAddr("udp", p.Endpoint)
 			if err != nil {
-				return api.Hintf("--endpoint and --no-backup-gateways change what the devices' files name", "find a gateway: %w", err)
+				return api.Hintf("--endpoint and --no-backup-gateways change the gateway addresses in the devices' configurations", "find a gateway: %w", err)
 			}
 			endpoints[p.Endpoint] = netip.AddrPortFrom(at.AddrPort().Addr().Unmap(), at.AddrPort().Port())
 		}
@@ -144,7 +144,7 @@ func (f *fleet) newDevice(socket client.Conn, file file, endpoints map[string]ne
 		}
 	}
 	if !d.address.IsValid() {
-		return nil, errors.New("the gateway has given a device no IPv4 address")
+		return nil, errors.New("the gateway assigned no IPv4 address to a device")
 	}
 	cfg := client.Config{
 		Key: file.key, Keepalive: time.Duration(file.Keepalive) * time.Second, Receive: func(packet []byte) { f.receive(d, packet) },
@@ -329,8 +329,8 @@ func (r *run) cleanUp(ctx context.Context) error {
 	case err != nil:
 		return api.Hintf("remove them with `"+r.cleanCommand()+"`", "%w", err)
 	case r.unsure || r.cluster.current.Load() != 0 && removed < len(r.ids):
-		return api.Hintf("when it is back, remove them with `"+r.cleanCommand()+"`",
-			"gateway %s stopped responding, and may have devices of this run that the others lack", r.cluster.servers[0].gateway)
+		return api.Hintf("when the gateway is back, remove the devices with `"+r.cleanCommand()+"`",
+			"gateway %s stopped responding, and may have devices of this run that the other gateways do not know", r.cluster.servers[0].gateway)
 	}
 	r.Progress.say("removed %s", count(removed, "device"))
 	return nil

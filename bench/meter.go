@@ -115,7 +115,7 @@ func (r *run) end(ctx context.Context) {
 	}
 	for _, g := range r.members {
 		if g.State != api.Alive {
-			res.Notes = append(res.Notes, fmt.Sprintf("Gateway %s took no part: it had %s before the run.", g.Name, g.State))
+			res.Notes = append(res.Notes, fmt.Sprintf("Gateway %s took no part: its state before the run was %s.", g.Name, g.State))
 			continue
 		}
 		load := Gateway{Name: g.Name}
@@ -159,7 +159,7 @@ func bottleneck(r *Result) string {
 	}
 	advice := " Use less load, or a machine with more cores."
 	if r.Own {
-		advice = " It shares " + count(g.Cores, "core") + " with the gateways: use less load, or run it beside a real cluster (--server)."
+		advice = " It shares " + count(g.Cores, "core") + " with the gateways: use less load, or run it against a real cluster (--server)."
 	}
 	switch available := r.Seconds * float64(g.Cores); {
 	case g.Unsent >= 1:
@@ -167,9 +167,9 @@ func bottleneck(r *Result) string {
 	case all >= 0.85*available:
 		return "The generator's machine was the bottleneck: its cores were busy nearly all the time." + advice
 	case g.Lag >= milliseconds(harmlessLag) && r.Kind == Connect:
-		return fmt.Sprintf("The generator was a bottleneck: it lagged by %s or more, which spreads out the handshakes and may lengthen the times.", ms(g.Lag)) + advice
+		return fmt.Sprintf("The generator was a bottleneck: it lagged by %s or more, which spreads out the handshakes and may inflate the measured times.", ms(g.Lag)) + advice
 	case g.Lag >= milliseconds(harmlessLag):
-		return fmt.Sprintf("The generator was a bottleneck: it waited %s or more for a core, which is part of the longer times.", ms(g.Lag)) + advice
+		return fmt.Sprintf("The generator was a bottleneck: it waited %s or more for a core, which inflates the slowest measured times.", ms(g.Lag)) + advice
 	}
 	return ""
 }

@@ -43,7 +43,7 @@ func (r *run) failover(ctx context.Context) error {
 	}
 	r.result.Summary = fmt.Sprintf("%s of %s served again", share(o.gaps.Count, o.moved, "device"), o.gateway)
 	if o.gaps.Count > 0 {
-		r.result.Summary += fmt.Sprintf(": half after at most %s without an answer, the last after %s", ms(o.gaps.Median), ms(o.gaps.Max))
+		r.result.Summary += fmt.Sprintf(": the median outage was %s, the longest %s", ms(o.gaps.Median), ms(o.gaps.Max))
 	}
 	r.result.Summary += "."
 	gateways, _ := r.api.gateways(ctx) // on error, checkFailover skips its state checks
@@ -60,7 +60,7 @@ func (r *run) checkFailover(o outage, gateways []api.Gateway) error {
 	case gateways[i].State == api.Left, gateways[i].State == api.Stopped:
 		return api.Hintf(again, "no failover was measured: gateway %s has shut down gracefully", o.gateway)
 	case gateways[i].State == api.Alive:
-		r.result.Notes = append(r.result.Notes, fmt.Sprintf("Gateway %s is up again. Unless it was killed and has restarted, this was no failover.", o.gateway))
+		r.result.Notes = append(r.result.Notes, fmt.Sprintf("Gateway %s is up again. Unless it was killed and has restarted, no failover was measured.", o.gateway))
 	}
 	return nil
 }
@@ -83,7 +83,7 @@ func (r *run) askToStop(ctx context.Context, target api.Gateway) (string, error)
 		target.Name, target.Hostname)
 	r.Progress.show(func() string { return "waiting for you to stop gateway " + target.Name })
 	if !until(ctx, forPerson, func() bool { return r.lastDown() != "" }) {
-		return "", cmp.Or(ctx.Err(), error(api.Hintf("run it again, and stop one when it says so", "no gateway has stopped within %s", span(forPerson))))
+		return "", cmp.Or(ctx.Err(), error(api.Hintf("run it again, and stop a gateway when prompted", "no gateway has stopped within %s", span(forPerson))))
 	}
 	return r.lastDown(), nil
 }
@@ -172,9 +172,9 @@ func (r *run) undrain(ctx context.Context, g api.Gateway, earlier error) error {
 	}
 	if err != nil {
 		r.printError(earlier)
-		return api.Hintf("end that with `"+r.undrainCommand(g)+"`, or restart it", "gateway %s may still be drained: %w", g.Name, err)
+		return api.Hintf("end the drain with `"+r.undrainCommand(g)+"`, or restart the gateway", "gateway %s may still be drained: %w", g.Name, err)
 	}
-	r.Progress.say("gateway %s takes devices again", g.Name)
+	r.Progress.say("gateway %s accepts devices again", g.Name)
 	return earlier
 }
 
@@ -271,12 +271,12 @@ func (o *outage) sortDevices(devices []*fleetDevice, owners map[string]string, s
 func (r *run) reportOutage(o outage, interval time.Duration) {
 	res := &r.result
 	res.figure("affected", "devices of "+o.gateway, float64(o.moved), fmt.Sprint(o.moved))
-	res.figure("silent", "without answers in the end", float64(o.silent), fmt.Sprint(o.silent))
+	res.figure("silent", "still without answers at the end", float64(o.silent), fmt.Sprint(o.silent))
 	res.figure("interval_ms", "", milliseconds(interval), "")
 	o.pings.report(res)
 	res.Times = Distributions{o.gaps, o.others, o.pings.roundTrips.summary("round_trip", "round trip")}
 	res.Timeline = r.timeline("answers per second", &o.pings.answers, o.stopped)
-	res.Notes = append(res.Notes, fmt.Sprintf("A gap is the time between two answers to a device, so %s (--interval) is no interruption.", span(interval)))
+	res.Notes = append(res.Notes, fmt.Sprintf("A gap is the time between two answers to a device, so a gap of %s (--interval) means no interruption.", span(interval)))
 }
 
 // checkRecovery returns an error if any device was without service at the end.

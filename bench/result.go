@@ -185,7 +185,7 @@ type table [][]string
 // place says where the run took place.
 func (r *Result) place() string {
 	if r.Own {
-		return fmt.Sprintf("%s of its own on this machine (%s, %s)", count(len(r.Gateways), "gateway"), r.Generator.System, count(r.Generator.Cores, "core"))
+		return fmt.Sprintf("a temporary cluster of %s on this machine (%s, %s)", count(len(r.Gateways), "gateway"), r.Generator.System, count(r.Generator.Cores, "core"))
 	}
 	return fmt.Sprintf("a running cluster of %s, from a machine with %s", count(len(r.Gateways), "gateway"), count(r.Generator.Cores, "core"))
 }

@@ -50,7 +50,7 @@ func (r *run) connect(ctx context.Context) error {
 		res.figure("last_served_s", "the last was served after", took.Seconds(), span(took))
 	}
 	res.Summary += "."
-	res.figure("knocking_s", "from the first initiation to the last", f.initiationSpan().Seconds(), span(f.initiationSpan()))
+	res.figure("initiation_span_s", "from the first initiation to the last", f.initiationSpan().Seconds(), span(f.initiationSpan()))
 	res.figure("cookies", "were asked for a cookie", float64(cookies), fmt.Sprint(cookies))
 	res.figure("retries", "had to try again, 5 s later", float64(retries), fmt.Sprint(retries))
 	res.Times = Distributions{times}
@@ -122,14 +122,14 @@ func (f *fleet) initiationSpan() time.Duration {
 // whyNobody returns an error that explains why no device is served although the gateways are running.
 func (f *fleet) whyNobody() error {
 	if slices.ContainsFunc(f.devices, func(d *fleetDevice) bool { return d.Stats().Handshakes > 0 }) {
-		return api.Hintf("name the gateways' address inside the tunnel with --ping; after an import it is the old server's",
+		return api.Hintf("set --ping to the gateways' tunnel address; after an import, that is the old server's tunnel address",
 			"the devices have connected, but %s does not answer their pings", f.target)
 	}
-	const hint = "let UDP pass to that port in all firewalls on the way, or name another address of the gateway with --endpoint"
+	const hint = "allow UDP to that port in all firewalls on the path, or specify another address of the gateway with --endpoint"
 	if err := f.devices[0].Stats().SendError; err != nil {
 		return api.Hintf(hint, "UDP cannot be sent to the gateway at %s: %w", f.endpoint, err)
 	}
-	return api.Hintf(hint, "no handshake was answered: UDP does not get through to the gateway at %s, or not back", f.endpoint)
+	return api.Hintf(hint, "no handshake was answered: UDP does not get through to or from the gateway at %s", f.endpoint)
 }
 
 // unserved returns an error if some devices were never served.
@@ -358,7 +358,7 @@ func (r *run) writes(ctx context.Context) error {
 	r.reportWrites(&w, float64(w.done.Load()-first)/max(stopped.Sub(began), time.Millisecond).Seconds())
 	r.result.Timeline = r.timeline("changes per second", &w.times, stopped.Sub(r.fleet.epoch))
 	if copyErr == nil {
-		r.result.figure("catch_up_s", "the last was everywhere after", caughtUp.Seconds(), span(caughtUp))
+		r.result.figure("catch_up_s", "all gateways had the last change after", caughtUp.Seconds(), span(caughtUp))
 	} else {
 		copyErr = fmt.Errorf("wait until all gateways have the changes: %w", copyErr)
 	}
@@ -388,12 +388,12 @@ func (r *run) reportWrites(w *writeCounts, rate float64) {
 	res.Title = fmt.Sprintf("changes to devices for %s, first by one writer and then by %d", span(r.Duration), r.Devices)
 	res.Summary = fmt.Sprintf("%s made %.0f changes a second.", writers, rate)
 	res.Times = Distributions{
-		w.everywhere.summary("everywhere", "until at every gateway, one writer"),
+		w.everywhere.summary("everywhere", "until replicated, one writer"),
 		w.alone.summary("acknowledged_alone", "until acknowledged, one writer"),
 		w.together.summary("acknowledged", "until acknowledged, "+writers),
 	}
 	if t := res.Times[0]; t.Count > 0 {
-		res.Summary += fmt.Sprintf(" Half of the single changes were at every gateway within %s, 99 %% within %s.", ms(t.Median), ms(t.P99))
+		res.Summary += fmt.Sprintf(" Half of the single writer's changes reached every gateway within %s, 99 %% within %s.", ms(t.Median), ms(t.P99))
 		single := float64(w.alone.count) / max(w.alone.sum, time.Microsecond).Seconds()
 		res.figure("writes_per_s_alone", "one writer", single, fmt.Sprintf("%.0f changes/s", single))
 	}

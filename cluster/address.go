@@ -36,7 +36,7 @@ func ValidatePool(pool netip.Prefix) error {
 	case pool.Bits() < MinPoolBits:
 		reason = "is too large, want /8 or smaller"
 	case a.IsMulticast(), a.IsLoopback(), a.IsLinkLocalUnicast(), a.As4()[0] == 0, a.As4()[0] >= 240:
-		reason = "is not a range for hosts"
+		reason = "is a multicast, loopback, link-local or reserved range"
 	}
 	if reason == "" {
 		return nil

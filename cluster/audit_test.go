@@ -217,7 +217,7 @@ func TestAuditTampered(t *testing.T) {
 	c.Value, err = forged.encode(auditRef(a, 3).ID())
 	check(t, err)
 	set(at(3), (&entity{Cells: []cell{c.Encoded()}}).Encode())
-	faulty("forged", 4, "does not follow the one before it")
+	faulty("forged", 4, "does not match the hash of the previous record")
 	set(at(3), good)
 	verified(t, s, 5)
 
@@ -228,7 +228,7 @@ func TestAuditTampered(t *testing.T) {
 	check(t, s.RecordAudit(by("anna"), "show", "more"))
 	verified(t, s, 6)
 	set(last, nil)
-	faulty("the end of a run", 1, "follows a record of an earlier start that is missing or damaged")
+	faulty("the end of a run", 1, "follows a missing or damaged record from an earlier run of the gateway")
 }
 
 func FuzzRecord(f *testing.F) {

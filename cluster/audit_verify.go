@@ -156,7 +156,7 @@ func (v *verifier) take(r AuditRecord, sound bool) {
 	case !sound:
 		v.fault(r, r.Seq, errAuditRecord.Error())
 	case v.known && r.Before != v.hash:
-		v.fault(r, r.Seq, "does not follow the one before it")
+		v.fault(r, r.Seq, "does not match the hash of the previous record")
 	case r.Seq == 1:
 		v.firsts = append(v.firsts, r)
 	}
@@ -170,14 +170,14 @@ func upTo(first, last uint64) string {
 	if first == last {
 		return ""
 	}
-	return ", like all up to " + strconv.FormatUint(last, 10)
+	return ", as are all records up to " + strconv.FormatUint(last, 10)
 }
 
 // end checks that each chain continues an earlier one of the same gateway.
 func (v *verifier) end() []AuditFault {
 	for _, r := range v.firsts {
 		if r.Before != ([32]byte{}) && v.hashes[r.Before] != r.Origin {
-			v.fault(r, r.Seq, "follows a record of an earlier start that is missing or damaged")
+			v.fault(r, r.Seq, "follows a missing or damaged record from an earlier run of the gateway")
 		}
 	}
 	return v.faults

@@ -104,7 +104,7 @@ func ParseAdminNames(s string) (names []string, err error) {
 		names = append(names, name)
 	}
 	if len(names) > maxAdminNames {
-		return nil, fmt.Errorf("%d names are more than %d", len(names), maxAdminNames)
+		return nil, fmt.Errorf("too many names: %d, the limit is %d", len(names), maxAdminNames)
 	}
 	return names, nil
 }

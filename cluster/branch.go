@@ -58,7 +58,7 @@ func (e *BranchError) Error() string {
 
 // Refusal implements [Refusal].
 func (e *BranchError) Refusal() (code, hint string) {
-	return "invalid", "name the range of the device's own LAN; if that lies elsewhere too, " +
+	return "invalid", "specify the range of the device's own LAN; if that range is also used elsewhere, " +
 		"map a free range of the same size to it, as in 10.77.5.0/24=192.168.1.0/24"
 }
 
@@ -230,7 +230,7 @@ func ParseBranchSummary(s string) ([]netip.Prefix, error) {
 	all, err := parsePrefixes(s, 16)
 	for _, p := range all {
 		if reason := unfitPrefix(p); reason != "" {
-			return nil, fmt.Errorf("%s %s; name a range such as 10.77.0.0/16", p, reason)
+			return nil, fmt.Errorf("%s %s; use a range such as 10.77.0.0/16", p, reason)
 		}
 	}
 	return all, err
@@ -296,7 +296,7 @@ func (n BranchNetwork) unfitMapping(own []BranchNetwork, obstacles []obstacle) s
 	case !n.LAN.IsValid():
 		return ""
 	case n.LAN.Bits() != n.Prefix.Bits() || n.LAN.Addr().Is4() != n.Prefix.Addr().Is4():
-		return fmt.Sprintf("cannot be mapped to %s, which has another size", n.LAN)
+		return fmt.Sprintf("cannot be mapped to %s, which has a different size", n.LAN)
 	case len(filter(own, func(o BranchNetwork) bool { return o.LAN.IsValid() })) > maxMapped:
 		return fmt.Sprintf("cannot be mapped: the device has more than %d mapped networks", maxMapped)
 	case n.LAN == n.Prefix.Masked():
@@ -438,7 +438,7 @@ func (s *Store) settleBranches() (changed []Key, err error) {
 func (s *Store) publishBranches() (changed []Ref) {
 	keys, err := s.settleBranches()
 	if err != nil && !errors.Is(err, ErrClosed) {
-		s.log.Error("settle the networks behind devices", "err", err)
+		s.log.Error("cannot update the networks behind devices", "err", err)
 	}
 	for _, key := range keys {
 		changed = append(changed, publicRef(deviceRef(key)), publicRef(crdt.RefOf(KindBranch, key[:])))

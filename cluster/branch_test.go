@@ -53,7 +53,7 @@ func TestBranchRefusals(t *testing.T) {
 		"fd20::/48":                   `is also behind device "br1"`,
 		"10.99.0.0/24":                `of network "servers"`,
 		"10.0.0.128/25":               "the address pool 10.0.0.0/24",
-		"10.77.5.0/24=192.168.0.0/16": "has another size",
+		"10.77.5.0/24=192.168.0.0/16": "has a different size",
 		"10.77.5.0/24=10.0.0.0/24":    "overlaps the address pool",
 		"10.77.5.0/24=10.31.0.0/24":   "the device also has",
 		"::/0":                        "default route",

@@ -309,7 +309,7 @@ const MaxNetworks = 1024
 
 const maxAddresses = 16 // per device; also limits the gateways' own addresses
 
-var tooManyAddresses = fmt.Sprintf("is beyond the %d that a device can have", maxAddresses)
+var tooManyAddresses = fmt.Sprintf("exceeds the limit of %d addresses per device", maxAddresses)
 
 // familyOf returns the field of the first address of a's family.
 func familyOf(a netip.Addr) string {

@@ -26,7 +26,7 @@ func (e *AddressError) Error() string {
 
 // Refusal implements [Refusal].
 func (e *AddressError) Refusal() (code, hint string) {
-	return "invalid", "leave its addresses out to have one allocated"
+	return "invalid", "omit the device's addresses to have one allocated"
 }
 
 // DesiredDevice is the desired state of a device.
@@ -83,7 +83,7 @@ func PlanDevices(have []Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, 
 		}
 		for _, a := range w.keeps(old) {
 			if other, ok := explicit[a]; ok {
-				return nil, &AddressError{other, a, "is that of " + w.Name}
+				return nil, &AddressError{other, a, "is also assigned to " + w.Name}
 			}
 		}
 		if old == nil || w.differs(old) {
@@ -144,13 +144,13 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 		for i, a := range w.Addresses {
 			reason := pool.checkAddress(a)
 			if other, ok := addresses[a]; ok {
-				reason = "is that of " + other
+				reason = "is also assigned to " + other
 			}
 			if i == maxAddresses {
 				reason = tooManyAddresses
 			}
 			if families[familyOf(a)] && !w.Exact {
-				reason = "is the second of its family"
+				reason = "is the device's second address of that IP version"
 			}
 			if reason != "" {
 				return &AddressError{w.Name, a, reason}

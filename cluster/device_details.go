@@ -263,7 +263,7 @@ func (t Tags) With(add, remove []string) (Tags, error) {
 	slices.Sort(tags)
 	tags = slices.DeleteFunc(slices.Compact(tags), func(tag string) bool { return slices.Contains(remove, tag) })
 	if len(tags) > MaxTags {
-		return "", &DetailError{DetailTags, fmt.Errorf("a device has at most %d", MaxTags)}
+		return "", &DetailError{DetailTags, fmt.Errorf("a device can have at most %d tags", MaxTags)}
 	}
 	return Tags(strings.Join(tags, ",")), nil
 }
@@ -315,7 +315,7 @@ func ParseTagRoles(s string) (map[string][]string, error) {
 		all[tag] = roles
 	}
 	if len(all) > maxTagRoles {
-		return nil, fmt.Errorf("%d tags are more than %d", len(all), maxTagRoles)
+		return nil, fmt.Errorf("too many tags: %d, the limit is %d", len(all), maxTagRoles)
 	}
 	return all, nil
 }

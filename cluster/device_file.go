@@ -139,7 +139,7 @@ func ParseDNS(s string) ([]string, error) {
 	}
 	all := splitList(s)
 	if len(all) > maxDNS {
-		return nil, fmt.Errorf("%d resolvers and search domains are more than %d", len(all), maxDNS)
+		return nil, fmt.Errorf("too many resolvers and search domains: %d, the limit is %d", len(all), maxDNS)
 	}
 	for _, f := range all {
 		if a, err := netip.ParseAddr(f); (err != nil || a.Zone() != "") && (len(f) > 253 || !searchDomain.MatchString(f)) {
@@ -233,7 +233,7 @@ type Balancers []Balancer
 func ParseBalancers(s string) (all Balancers, err error) {
 	entries := splitList(s)
 	if len(entries) > maxBalancers {
-		return nil, fmt.Errorf("%d balancers are more than %d", len(entries), maxBalancers)
+		return nil, fmt.Errorf("too many balancers: %d, the limit is %d", len(entries), maxBalancers)
 	}
 	for _, entry := range entries {
 		tag, endpoint, _ := strings.Cut(entry, "=")

@@ -434,7 +434,7 @@ func (s *Store) ChangeDevices(ctx context.Context, keys []Key, c DeviceChange) e
 	var claims Change
 	if c.Networks != nil || c.Name != nil {
 		if len(keys) != 1 {
-			return &LimitError{What: "number of devices that get a name or networks", Got: len(keys), Min: 1, Max: 1}
+			return &LimitError{What: "number of devices whose name or networks are set at once", Got: len(keys), Min: 1, Max: 1}
 		}
 		d, err := s.Device(keys[0])
 		if err != nil {

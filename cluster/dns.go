@@ -135,7 +135,7 @@ func ParseResolvers(s string) (all []Resolver, err error) {
 		all = append(all, r)
 	}
 	if len(all) > maxResolvers {
-		return nil, fmt.Errorf("%d resolvers are more than %d", len(all), maxResolvers)
+		return nil, fmt.Errorf("too many resolvers: %d, the limit is %d", len(all), maxResolvers)
 	}
 	return all, nil
 }

@@ -29,7 +29,7 @@ type Gateway struct {
 	Version  string
 	Started  time.Time // to the millisecond; zero: never
 	Standby  bool      // it serves devices only while no active gateway has room
-	Told     string    // last applied settings, in an encoding that only the gateway itself reads
+	Applied  string    // last applied settings, in an encoding that only the gateway itself reads
 	Format   int       // newest data format that it understands; 0: not reported, which means 1
 
 	WireGuard Key // public gateway key, used for its backup peer in configuration files; zero: none
@@ -94,7 +94,7 @@ var gatewayTable = declareTable(
 	columnOf("version", public, asText, func(g *Gateway) *string { return &g.Version }),
 	columnOf("started", public, asTime, func(g *Gateway) *time.Time { return &g.Started }),
 	columnOf("role", public, codec[bool]{roleText, func(s string) bool { return s == roleStandby }}, func(g *Gateway) *bool { return &g.Standby }),
-	columnOf("told", unaudited, asText, func(g *Gateway) *string { return &g.Told }),
+	columnOf("told", unaudited, asText, func(g *Gateway) *string { return &g.Applied }),
 	columnOf("format", public, asInt, func(g *Gateway) *int { return &g.Format }),
 	columnOf("wireguard", public, codec[Key]{keyText, keyOfText}, func(g *Gateway) *Key { return &g.WireGuard }),
 	columnOf("admin", public, asText, func(g *Gateway) *string { return &g.Admin }),

@@ -41,11 +41,11 @@ type HasDevicesError struct {
 }
 
 func (e *HasDevicesError) Error() string {
-	const text = "this cluster has devices, which would lose their key"
+	const text = "this cluster has devices, which depend on the WireGuard key that the import would replace"
 	if e.Device == "" {
 		return text
 	}
-	return fmt.Sprintf("%s: %q is one", text, e.Device)
+	return fmt.Sprintf("%s: for example %q", text, e.Device)
 }
 
 // ImportState returns the cluster's last import.
@@ -116,7 +116,7 @@ func (im *Import) mark(phase string) map[string][]byte {
 // beginImport writes the key and the devices.
 func (s *Store) beginImport(ctx context.Context, im *Import) error {
 	if im.PrivateKey == (Key{}) || PublicKeyOf(im.PrivateKey) != im.PublicKey {
-		return fmt.Errorf("%w: the private key is not that of the public one", ErrInvalidKey)
+		return fmt.Errorf("%w: the private key does not match the public key", ErrInvalidKey)
 	}
 	edits, err := s.planImport(im)
 	if err != nil {
@@ -149,7 +149,7 @@ func (s *Store) endImport(ctx context.Context, im *Import) error {
 		return err
 	}
 	if state.PublicKey != im.PublicKey {
-		return fmt.Errorf("%w: another gateway imports another server", ErrDevicesChanged)
+		return fmt.Errorf("%w: another gateway is importing a different server", ErrDevicesChanged)
 	}
 	if s.CountDevices() > len(im.Devices) {
 		for _, w := range im.Devices {

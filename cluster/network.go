@@ -311,7 +311,7 @@ func (n Network) check() error {
 	case len(n.Via) > MaxVia:
 		return &LimitError{What: "number of gateways", Got: len(n.Via), Max: MaxVia}
 	case len(n.Via) == 0:
-		return &NetworkError{n.Name, "has no gateway", "name those that reach it with --via"}
+		return &NetworkError{n.Name, "has no gateway", "use --via to list the gateways that can reach it"}
 	case n.Routed && slices.ContainsFunc(n.Prefixes, IsDefaultRoute): // the whole internet could connect to devices
 		return &NetworkError{n.Name, "has a default route, which cannot be routed", "use --masquerade"}
 	}
@@ -319,16 +319,16 @@ func (n Network) check() error {
 		if reason := unfitForNetwork(p); reason != "" {
 			return &NetworkError{
 				n.Name, fmt.Sprintf("cannot have %s, which %s", p, reason),
-				"name a range of hosts, such as 10.99.0.0/24, or 0.0.0.0/0,::/0 for all that is in no other network",
+				"use a unicast range such as 10.99.0.0/24, or 0.0.0.0/0,::/0 for all destinations outside the other networks",
 			}
 		}
 		if j := slices.IndexFunc(n.Prefixes[:i], p.Overlaps); j >= 0 {
-			return &NetworkError{n.Name, fmt.Sprintf("has %s and %s, which overlap", n.Prefixes[j], p), "leave out the smaller one"}
+			return &NetworkError{n.Name, fmt.Sprintf("has %s and %s, which overlap", n.Prefixes[j], p), "omit the smaller prefix"}
 		}
 	}
 	if n.Probe.IsValid() && !n.contains(n.Probe.Addr()) {
 		return &NetworkError{
-			n.Name, fmt.Sprintf("does not contain its probe %s", n.Probe.Addr()), "choose a host in " + joinPrefixes(n.Prefixes, " or "),
+			n.Name, fmt.Sprintf("does not contain its probe address %s", n.Probe.Addr()), "choose a host in " + joinPrefixes(n.Prefixes, " or "),
 		}
 	}
 	return checkName(n.Name)
@@ -477,7 +477,7 @@ func (s *Store) checkNetwork(t *tx, was, n Network) error {
 		return err
 	}
 	if slices.ContainsFunc(all, func(o Network) bool { return o.Name == n.Name && len(o.Via) < len(n.Via) }) {
-		return &NetworkError{n.Name, "names a gateway that has left the cluster", "name only members with --via"}
+		return &NetworkError{n.Name, "names a gateway that has left the cluster", "list only current members in --via"}
 	}
 	others := filter(all, func(o Network) bool { return o.Name != n.Name })
 	if len(others) >= MaxNamedNetworks && was.Name == "" {
@@ -494,13 +494,13 @@ func (s *Store) checkNetwork(t *tx, was, n Network) error {
 		if o, found := findOverlap(p, others, pool.All()); found {
 			return &NetworkError{
 				n.Name, fmt.Sprintf("cannot have %s, which overlaps %s (%s)", p, o.With, o.Other),
-				"a prefix can be in one place only, and not in the pool: choose a longer or shorter prefix, or another range",
+				"a prefix cannot be used twice or lie within the pool: choose a longer or shorter prefix, or another range",
 			}
 		}
 		if b, network, found := t.branches.find(func(q netip.Prefix) bool { return q == p }); found {
 			return &NetworkError{
 				n.Name, fmt.Sprintf("cannot have %s, which overlaps %s behind device %q", p, network, b.Name),
-				fmt.Sprintf("choose another range, or change that one first with `gatemesh device set %s --networks`", b.Name),
+				fmt.Sprintf("choose another range, or first change the device's range with `gatemesh device set %s --networks`", b.Name),
 			}
 		}
 	}

@@ -80,7 +80,7 @@ type Preferences []Preference
 func ParsePreferences(s string) (all Preferences, err error) {
 	fields := splitList(s)
 	if len(fields) > maxPreferences {
-		return nil, fmt.Errorf("%d preferences are more than %d", len(fields), maxPreferences)
+		return nil, fmt.Errorf("too many preferences: %d, the limit is %d", len(fields), maxPreferences)
 	}
 	for _, f := range fields {
 		tag, target, ok := strings.Cut(f, "=")

@@ -89,7 +89,7 @@ func (p Pool) checkAddress(a netip.Addr) string {
 		case slices.Contains(broadcasts, a):
 			return "is the broadcast address"
 		case slices.Contains(own, a) || a == q.Addr() && !anyContains(p.Imported, a):
-			return "is not for devices"
+			return "is reserved and cannot be assigned to a device"
 		}
 	}
 	return ""
@@ -240,7 +240,7 @@ func (t *tx) growPool(value string) error {
 		return err
 	}
 	if len(was.Prefixes) >= maxPrefixes && !slices.Contains(was.Prefixes, prefix) {
-		return &PoolError{value, fmt.Sprintf("is one more than the %d prefixes that a cluster can have", maxPrefixes)}
+		return &PoolError{value, fmt.Sprintf("would exceed the limit of %d pool prefixes per cluster", maxPrefixes)}
 	}
 	if o, found, err := t.overlappingNetwork(prefix); err != nil || found {
 		return cmp.Or[error](err, &PoolError{value, fmt.Sprintf("overlaps %s (%s)", o.With, o.Other)})
@@ -253,7 +253,7 @@ func (t *tx) growPool(value string) error {
 	}
 	for _, a := range was.notForDevices(prefix) {
 		if name, err := nameAt(t, a); err == nil {
-			return &PoolError{value, fmt.Sprintf("needs %s for itself, the address of device %q", a, name)}
+			return &PoolError{value, fmt.Sprintf("would reserve %s, which is the address of device %q", a, name)}
 		} else if !errors.Is(err, ErrNotFound) {
 			return err
 		}
@@ -287,7 +287,7 @@ func (p Pool) Fit(server []netip.Prefix, peers []netip.Addr) (fit Pool, notes []
 		switch {
 		case fit.isOwn(own.Addr()):
 		case !forHosts(own.Addr()) || own.Bits() < MinPoolBits || len(fit.Own) == maxAddresses:
-			notes = append(notes, fmt.Sprintf("the server's address %s is left out: gateways cannot have it", own))
+			notes = append(notes, fmt.Sprintf("the server's address %s is left out: gateways cannot use it", own))
 		default:
 			fit.Own, fit.Imported = append(fit.Own, own), appendNew(fit.Imported, own.Masked())
 		}
@@ -318,7 +318,7 @@ func (p *Pool) makeRoom(family func(netip.Addr) bool, peers []netip.Addr, fallba
 	}
 	network := networkAround(private)
 	p.Imported = append(slices.DeleteFunc(p.Imported, network.Overlaps), network)
-	notes = []string{fmt.Sprintf("the server names no network with room for new devices: %s is assumed", network)}
+	notes = []string{fmt.Sprintf("the server's configuration has no network with free addresses for new devices: %s is assumed", network)}
 	if first := GatewayAddress(network); len(own) == 0 && !slices.Contains(peers, first) {
 		p.Own = append(p.Own, netip.PrefixFrom(first, first.BitLen()))
 		notes[0] += fmt.Sprintf(", and %s as its own address", first)
@@ -411,7 +411,7 @@ func (p Pool) Sort(device string, addresses []netip.Addr) (fit []netip.Addr, mis
 		case p.isOwn(a):
 			reason = "is the server's own"
 		case !anyContains(p.Imported, a):
-			reason = "is one of too many outside the server's networks"
+			reason = "is outside the server's networks, and there are too many such addresses"
 		case len(fit) == maxAddresses:
 			reason = tooManyAddresses
 		}
@@ -431,7 +431,7 @@ func FitMTU(mtu int) (value, note string) {
 	case mtu == 0 || mtu >= maxGatewayMTU:
 		return "", ""
 	case mtu < minGatewayMTU:
-		note = fmt.Sprintf("gateways send packets of up to %d bytes, the least that IPv6 allows; the server's MTU is %d", minGatewayMTU, mtu)
+		note = fmt.Sprintf("gateways send packets of up to %d bytes, the minimum for IPv6; the server's MTU is %d", minGatewayMTU, mtu)
 	}
 	return strconv.Itoa(max(mtu, minGatewayMTU)), note
 }

@@ -65,7 +65,7 @@ func TestPoolSettlesAddressConflict(t *testing.T) {
 	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/29"), openReplica(t, 1)
 	converge(t, a, b)
 	fillPool(t, a, 0)
-	add(t, b, "twin", testKey(9))
+	add(t, b, "twofold", testKey(9))
 	check(t, setPool(t, a, "10.0.1.0/29"))
 	converge(t, a, b)
 	if _, err := a.DeviceIn(netip.MustParsePrefix("10.0.1.0/29")); err != nil {

@@ -75,7 +75,7 @@ func NewRule(from, to Selector, note string, expect Verdict) (Rule, error) {
 	}
 	switch {
 	case len(from.Ports) > 0:
-		return r, errors.New("only the destination has ports")
+		return r, errors.New("only the destination can have ports")
 	case expect != "" && expect != Allow && expect != Deny:
 		return r, fmt.Errorf("%.20q is neither allow nor deny", expect)
 	}

@@ -141,12 +141,12 @@ var AdminSettings = []AdminSetting{
 		oneOf(AuditAll, AuditSecurity, AuditOff),
 	},
 	{SettingBranchSummary, "", "none", "prefixes that cover all branches, so that a new branch needs no new configuration files", parses(ParseBranchSummary)},
-	{SettingClientBalancers, "", "none", "balancers that the clients of tagged devices try first: TAG=HOST:PORT, …", parses(ParseBalancers)},
+	{SettingClientBalancers, "", "none", "load balancers that clients on tagged devices try first: TAG=HOST:PORT, …", parses(ParseBalancers)},
 	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs},
 	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},
-	{SettingDeviceMTU, "", "auto", "MTU of devices without --mtu: in new files, and for the gateways", orNone(between(1280, 1420))},
+	{SettingDeviceMTU, "", "auto", "MTU of devices without --mtu; used in new configuration files and by the gateways", orNone(between(1280, 1420))},
 	{SettingDNS, "off", "", "whether gateways answer DNS queries inside the tunnel: on or off", oneOf("on", "off")},
-	{SettingDNSDomain, DefaultDNSDomain, "", "domain in which devices and gateways have their names", parses(parseOwnDomain)},
+	{SettingDNSDomain, DefaultDNSDomain, "", "DNS domain for the names of devices and gateways", parses(parseOwnDomain)},
 	{SettingDNSPublicName, "", "none", "NAME[:PORT] of the cluster in new device files; see `gatemesh dns`", orNone(checkPublicName)},
 	{SettingDNSResolvers, "", "host", "upstream resolvers for other names: [DOMAIN=]ADDRESS[:PORT], …", parses(ParseResolvers)},
 	{SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start", orNone(between(minGatewayMTU, maxGatewayMTU))},
@@ -154,21 +154,21 @@ var AdminSettings = []AdminSetting{
 	{SettingGatewayPort, "", "default", "UDP port of gateways without --listen, from their next start", orNone(between(1, 65535))},
 	{SettingHistoryDays, "90", "", "days for which events and traffic are kept", between(1, 3650)},
 	{SettingHistoryDetailDays, "7", "", "days for which traffic is kept in 5-minute intervals instead of hourly", between(1, 3650)},
-	{SettingHistoryMB, "1000", "", "megabytes that the history may take at each gateway; the oldest days are deleted first", between(10, 1_000_000)},
+	{SettingHistoryMB, "1000", "", "maximum size of the history on each gateway, in MB; the oldest days are deleted first", between(10, 1_000_000)},
 	{SettingJoinHosts, "", "any", "prefixes from which gateways may join", parses(ParseHosts)},
 	{SettingJoins, "on", "", "whether new gateways may join: on or off", oneOf("on", "off")},
 	{
-		SettingLoadBalancer, "", "unset", "load balancer at a shared --public: health-checked, unchecked or absent",
+		SettingLoadBalancer, "", "unset", "load balancer at a shared --public address: health-checked, unchecked or absent",
 		orNone(oneOf(BalancerHealthChecked, BalancerUnchecked, BalancerAbsent)),
 	},
 	{SettingLoginHours, "12", "", "hours after which a person has to log in again", between(1, 720)},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},
 	{SettingOwnDevices, "5", "", "devices that each person may add for themselves", between(0, 100)},
-	{SettingOwnerGraceHours, "168", "", "hours until the devices of a person whom the directory does not confirm are disabled", between(1, 2160)},
+	{SettingOwnerGraceHours, "168", "", "hours until a person's devices are disabled if the directory does not confirm the person", between(1, 2160)},
 	{SettingPolicy, LeastLoaded, "", "how gateways share devices: least-loaded, round-robin or weighted", oneOf(Policies...)},
 	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh policy`", parses(ParsePreferences)},
-	{SettingPool, "", "", "prefix from which new devices get addresses; the others keep theirs", checkPool},
-	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; only administrators for other tags that rules name", parses(ParseTagRoles)},
+	{SettingPool, "", "", "prefix from which new devices get addresses; existing devices keep theirs", checkPool},
+	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; unlisted tags used in rules need an administrator", parses(ParseTagRoles)},
 	{SettingTOTPRoles, "", "none", "roles whose local users must use one-time codes, such as admin,operator", checkRoles},
 }
 
@@ -237,7 +237,7 @@ func parsePrefixes(s string, limit int) (out []netip.Prefix, err error) {
 		out = append(out, p)
 	}
 	if len(out) > limit {
-		return nil, fmt.Errorf("%d prefixes are more than %d", len(out), limit)
+		return nil, fmt.Errorf("too many prefixes: %d, the limit is %d", len(out), limit)
 	}
 	return out, nil
 }

@@ -375,7 +375,7 @@ var (
 	// ErrPoolFull says that the address pool has no free address.
 	ErrPoolFull error = &refusal{
 		"address pool is full", "unavailable",
-		"add a prefix with `gatemesh cluster set pool PREFIX`, or remove devices that are gone and rules that name parts of the pool",
+		"add a prefix with `gatemesh cluster set pool PREFIX`, or remove unused devices and rules that refer to pool addresses",
 	}
 	// ErrNoPool says that the settings "pool" and "ula" are missing or invalid.
 	ErrNoPool = errors.New("cluster has no address pool")
@@ -418,7 +418,7 @@ func (e *ExistsError) Error() string {
 func (e *ExistsError) Refusal() (code, hint string) {
 	switch e.Field {
 	case "user":
-		return "exists", "`gatemesh user password NAME` gives it another password"
+		return "exists", "`gatemesh user password NAME` changes that user's password"
 	case KindNetwork:
 		return "exists", "choose another name, or change it with `gatemesh network set`"
 	}
@@ -429,7 +429,7 @@ func (e *ExistsError) Refusal() (code, hint string) {
 type NameError struct{ Name string }
 
 func (e *NameError) Error() string {
-	return fmt.Sprintf("name %q: 1 to %d letters, digits, '-', '_' or '.', the first and the last a letter or a digit", e.Name, MaxName)
+	return fmt.Sprintf("name %q: use 1 to %d letters, digits, '-', '_' or '.', starting and ending with a letter or digit", e.Name, MaxName)
 }
 
 // Refusal implements [Refusal].

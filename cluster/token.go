@@ -45,7 +45,7 @@ var (
 	ErrSpent       = errors.New("token has no uses left")
 	ErrRevoked     = errors.New("token was revoked")
 	ErrExpired     = errors.New("token has expired")
-	ErrNoRights    = errors.New("token was created on another disk of this gateway")
+	ErrNoRights    = errors.New("token was created with another copy of this gateway's data")
 	ErrUnconfirmed = errors.New("this gateway has not caught up with a peer since it started")
 	ErrWrongSecret = errors.New("token's secret is wrong")
 )

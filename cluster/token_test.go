@@ -125,7 +125,7 @@ func TestTokenLimits(t *testing.T) {
 		"length of gateway's name is 4097, at most 4096 is allowed": func() error {
 			return s.PutGateway(t.Context(), Gateway{Node: testNode(0), Name: strings.Repeat("n", 4097)})
 		},
-		`name "` + strings.Repeat("n", 64) + `": 1 to 63 letters, digits, '-', '_' or '.', the first and the last a letter or a digit`: func() error {
+		`name "` + strings.Repeat("n", 64) + `": use 1 to 63 letters, digits, '-', '_' or '.', starting and ending with a letter or digit`: func() error {
 			_, err := s.AddDevice(t.Context(), strings.Repeat("n", 64), testKey(0))
 			return err
 		},

@@ -12,9 +12,9 @@ import (
 	"gatemesh/node/nodetest/testenv"
 )
 
-// storm starts n gateways within a second, each with the address of one that started earlier. It
+// startBurst starts n gateways within a second, each with the address of one that started earlier. It
 // returns how long after the last start all were linked.
-func storm(t *testing.T, net *meshtest.Network, n int) ([]*gateway, time.Duration) {
+func startBurst(t *testing.T, net *meshtest.Network, n int) ([]*gateway, time.Duration) {
 	t.Helper()
 	rng := rand.New(rand.NewPCG(5, uint64(n)))
 	var list []*gateway
@@ -38,7 +38,7 @@ func TestSimultaneousStarts(t *testing.T) {
 			net := meshtest.NewNetwork(1)
 			net.Latency(5*time.Millisecond, 5*time.Millisecond)
 			net.Loss(c.loss)
-			g, took := storm(t, net, c.n)
+			g, took := startBurst(t, net, c.n)
 			at := time.Now()
 			time.Sleep(10 * time.Second)
 			for _, x := range g {
@@ -61,7 +61,7 @@ func TestHalvesHeal(t *testing.T) {
 		bubble(t, func(t *testing.T) {
 			net := meshtest.NewNetwork(1)
 			net.Latency(5*time.Millisecond, 5*time.Millisecond)
-			g, _ := storm(t, net, c.n)
+			g, _ := startBurst(t, net, c.n)
 			left, right := g[:c.n/2], g[c.n/2:]
 			net.Cut(hosts(left...), hosts(right...))
 			time.Sleep(c.long)
@@ -123,7 +123,7 @@ func TestCrashesAndReturnsElsewhere(t *testing.T) {
 		net := meshtest.NewNetwork(1)
 		net.Latency(5*time.Millisecond, 5*time.Millisecond)
 		net.Loss(.05)
-		g, _ := storm(t, net, testenv.Size(8, 24))
+		g, _ := startBurst(t, net, testenv.Size(8, 24))
 		for round := range testenv.Size(4, 12) {
 			i := 1 + round%(len(g)-1)
 			victim := g[i]

@@ -191,7 +191,7 @@ func TestEncryptedBackup(t *testing.T) {
 			"or it is damaged":         {File: good[:len(good)-1]},
 			"encrypted for recipients": {File: encrypt(plain.Bytes(), succeeds(age.GenerateX25519Identity()).Recipient())},
 			"too much memory":          {File: bytes.Replace(good, []byte(" 10\n"), []byte(" 19\n"), 1)},
-			"backup is of cluster":     {File: encrypt(foreign.Bytes(), quick)},
+			"backup is from cluster":   {File: encrypt(foreign.Bytes(), quick)},
 			"backup":                   {File: encrypt([]byte("a letter"), quick)},
 		} {
 			q.Passphrase = cmp.Or(q.Passphrase, "right")

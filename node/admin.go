@@ -61,7 +61,7 @@ func (c *Config) validateAdmin() error {
 		return api.Hintf("use --admin "+DefaultAdmin+", --admin ADDRESS:PORT or --admin off",
 			"admin address %.80q is not [ADDR]:PORT", c.Admin)
 	case (c.AdminCert == "") != (c.AdminKey == ""):
-		return api.Hintf("give both; they may name the same file", "--admin-cert and --admin-key must be given together")
+		return api.Hintf("set both flags; they may point to the same file", "--admin-cert and --admin-key must be given together")
 	case c.AdminCert != "" && c.AdminDomain != "":
 		return api.Hintf("add --admin-cert none or --admin-domain none", "--admin-cert and --admin-domain exclude each other")
 	case c.AdminDomain != "" && (!valid || !strings.Contains(domain, ".") || net.ParseIP(domain) != nil):
@@ -79,7 +79,7 @@ var adminURLForm = regexp.MustCompile(`^https://[\w.:\[\]-]+(/[\w-][\w.-]*)*$`)
 // validateProxy checks AdminURL and TrustedProxies, and removes a final slash from the URL.
 func (c *Config) validateProxy() error {
 	if slices.ContainsFunc(c.TrustedProxies, func(p netip.Prefix) bool { return p.Bits() <= 0 }) {
-		return api.Hintf("name the addresses of the proxies", "--trusted-proxy would let every client choose its address")
+		return api.Hintf("list only the addresses of your reverse proxies", "--trusted-proxy would let any client spoof its address")
 	}
 	if c.AdminURL == "" {
 		return nil
@@ -203,10 +203,10 @@ func (p *adminPort) setClosed(err error) {
 	}
 	c := &api.Check{
 		Name: "admin", Result: api.Warn, Text: fmt.Sprintf("the web page is not served: TCP port %s: %v", p.cfg.Admin, err),
-		Hint: "the gateway keeps trying; or choose another port with --admin, or none with --admin off",
+		Hint: "the gateway keeps retrying; choose another port with --admin, or disable it with --admin off",
 	}
 	if p.closed.Swap(c) == nil {
-		p.log.Warn("admin port is not open; devices are served without it", "admin", p.cfg.Admin, "err", err, "hint", c.Hint)
+		p.log.Warn("admin port is not open; devices are still served", "admin", p.cfg.Admin, "err", err, "hint", c.Hint)
 	}
 }
 

@@ -81,7 +81,7 @@ func TestGatewayAdd(t *testing.T) {
 		if _, err := a.AddGateway(ctx, other); !refused(err, "has the fingerprint "+where.Fingerprint) {
 			t.Errorf("another one: %v", err)
 		}
-		if _, err := a.InspectGateway(ctx, at(t, b)); !refused(err, "of this cluster already") {
+		if _, err := a.InspectGateway(ctx, at(t, b)); !refused(err, "already in this cluster") {
 			t.Errorf("its own member: %v", err)
 		}
 

@@ -142,7 +142,7 @@ func about(status, rule string, gateways ...string) string {
 }
 
 func down(names ...string) string { return about(notify.Firing, "gateway-down", names...) }
-func back(names ...string) string { return about(notify.Solved, "gateway-down", names...) }
+func back(names ...string) string { return about(notify.Resolved, "gateway-down", names...) }
 
 func (a *alerted) firing(at *nodetest.Gateway) []api.ClusterAlert {
 	all, err := at.ListAlerts(a.t.Context(), api.AlertQuery{})
@@ -161,8 +161,8 @@ func TestAlertOnce(t *testing.T) {
 				a.kill(g)
 				m := a.want(3*time.Second, down(g.Name))[0]
 				a.start(g)
-				if solved := a.want(15*time.Second, back(g.Name))[0]; solved.ID != m.ID || ids[m.ID] {
-					a.t.Errorf("IDs: %s, then %s, after %v", m.ID, solved.ID, ids)
+				if resolved := a.want(15*time.Second, back(g.Name))[0]; resolved.ID != m.ID || ids[m.ID] {
+					a.t.Errorf("IDs: %s, then %s, after %v", m.ID, resolved.ID, ids)
 				}
 				if ids[m.ID] = true; len(ids) == 1 && !strings.Contains(fmt.Sprint(m.Alerts[0].Details), "taken over from "+g.Name) {
 					a.t.Errorf("no word of the devices among %d: %+v", status.Sessions, m)
@@ -178,16 +178,16 @@ func TestAlertOnce(t *testing.T) {
 			a.want(3*time.Second, down(sender.Name, victim.Name))
 			a.start(sender, victim)
 			time.Sleep(5 * time.Second)
-			var solved []string
+			var resolved []string
 			a.with(func() {
 				for _, m := range a.got["hook"] {
-					if solved = append(solved, gatewaysIn(m)...); m.Status != notify.Solved {
+					if resolved = append(resolved, gatewaysIn(m)...); m.Status != notify.Resolved {
 						a.t.Errorf("%+v", m)
 					}
 				}
 			})
-			if len(solved) != 2 {
-				a.t.Errorf("solved: %v", solved)
+			if len(resolved) != 2 {
+				a.t.Errorf("resolved: %v", resolved)
 			}
 		})
 	}
@@ -278,7 +278,7 @@ func TestAlertRules(t *testing.T) {
 		a.want(15 * time.Second)
 		a.want(10*time.Second, about(notify.Firing, "gateway-absent", g.Name))
 		a.must(other.RemoveGateway(a.t.Context(), g.Name))
-		a.want(3*time.Second, about(notify.Solved, "gateway-absent", g.Name))
+		a.want(3*time.Second, about(notify.Resolved, "gateway-absent", g.Name))
 	})
 	if testenv.Long() {
 		withAlerts(t, "flapping", 2, func(a *alerted) {
@@ -300,7 +300,7 @@ func TestAlertRules(t *testing.T) {
 		a.must(g.AddSilence(a.t.Context(), api.NewSilence{Gateway: g.Name, Seconds: 25}))
 		var events []string
 		go a.gateways[0].Monitor(a.t.Context(), func(e api.Event) error {
-			if e.Kind == api.EventFiring || e.Kind == api.EventSolved {
+			if e.Kind == api.EventFiring || e.Kind == api.EventAlertResolved {
 				a.with(func() { events = append(events, e.Kind+" "+e.Gateway) })
 			}
 			return nil
@@ -314,7 +314,7 @@ func TestAlertRules(t *testing.T) {
 		a.want(3 * time.Second)
 		a.want(20*time.Second, down(g.Name)) // only the death that lasts
 		a.with(func() {
-			if want := []string{"firing " + g.Name, "solved " + g.Name, "firing " + g.Name}; !slices.Equal(events, want) {
+			if want := []string{"firing " + g.Name, "alert resolved " + g.Name, "firing " + g.Name}; !slices.Equal(events, want) {
 				a.t.Errorf("events: %q", events)
 			}
 		})

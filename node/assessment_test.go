@@ -27,25 +27,25 @@ import (
 )
 
 var (
-	verdictClusters = flag.Int("node.verdicts", 0, "random clusters in TestAssessmentAgainstKills; 0: a few")
-	verdictSeed     = flag.Uint64("node.verdict-seed", 1, "seed of the first of these clusters")
+	assessmentClusters = flag.Int("node.assessments", 0, "random clusters in TestAssessmentAgainstKills; 0: a few")
+	assessmentSeed     = flag.Uint64("node.assessment-seed", 1, "seed of the first of these clusters")
 )
 
 // recoveryTime is how long devices get to recover from a kill. It covers a client's new handshake and a keepalive.
 const recoveryTime = 30 * time.Second
 
 // TestAssessmentAgainstKills builds random clusters, kills each host in turn, and compares what real packets reach before and
-// after with what the gateways had predicted. Nothing here uses the verdict's model.
+// after with what the gateways had predicted. Nothing here uses the assessment's model.
 func TestAssessmentAgainstKills(t *testing.T) {
 	t.Parallel()
 	seeds := []uint64{2, 11} // two cheap clusters
-	if n := cmp.Or(*verdictClusters, testenv.Size(0, 16)); n > 0 {
+	if n := cmp.Or(*assessmentClusters, testenv.Size(0, 16)); n > 0 {
 		seeds = nil
 		for i := range uint64(n) {
-			seeds = append(seeds, *verdictSeed+i)
+			seeds = append(seeds, *assessmentSeed+i)
 		}
 	}
-	var total verdictScore
+	var total assessmentScore
 	for _, seed := range seeds {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { newRandomCluster(t, seed).killEach(&total) })
@@ -63,13 +63,13 @@ func TestAssessmentOfNetworks(t *testing.T) {
 		prefixes := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
 		succeeds(f.last().AddNetwork(f.t.Context(), api.NewNetwork{Name: "servers", Prefixes: prefixes, Via: []string{"a", "b"}}))
 		time.Sleep(time.Second)
-		f.wantVerdict(true, "would have room")
+		f.wantAssessment(true, "would have room")
 		f.gateways[0].Kill()
 		time.Sleep(time.Second)
-		f.wantVerdict(false, `without b, network "servers" would be unreachable; a is down already`, f.gateways[1:]...)
+		f.wantAssessment(false, `without b, network "servers" would be unreachable; a is down already`, f.gateways[1:]...)
 		f.gateways[1].Kill()
 		time.Sleep(time.Second)
-		f.wantVerdict(false, `network "servers" is unreachable now`, f.gateways[2:]...)
+		f.wantAssessment(false, `network "servers" is unreachable now`, f.gateways[2:]...)
 	})
 }
 
@@ -89,12 +89,12 @@ func TestAssessmentAfterRedirection(t *testing.T) {
 		d.SetEndpoint(f.t, netip.AddrPortFrom(f.gateways[next[0]-'a'].Addr, nodetest.DevicePort))
 		f.Wait("the device is served again", 20*time.Second, func() bool { return d.Ping(nodetest.Inner, 200*time.Millisecond) })
 		time.Sleep(4 * time.Second)
-		f.wantVerdict(false, "be cut off (anna)", f.gateways[1:]...)
+		f.wantAssessment(false, "be cut off (anna)", f.gateways[1:]...)
 	})
 }
 
-// verdictScore counts kills by their prediction. Might is a "no" that says that it is not certain.
-type verdictScore struct{ Yes, WrongYes, No, WrongNo, Might, WrongMight int }
+// assessmentScore counts kills by their prediction. Might is a "no" that says that it is not certain.
+type assessmentScore struct{ Yes, WrongYes, No, WrongNo, Might, WrongMight int }
 
 // randomCluster is a cluster together with the world around it: LANs, resolvers and the hosts that gateways share.
 type randomCluster struct {
@@ -444,7 +444,7 @@ func (c *randomCluster) predict(victim string) (loss api.Loss) {
 
 // killEach kills each living host, scores the prediction, and starts the host again. Each kill has a new prediction and a new
 // table, so it does not matter that the devices end up at other gateways.
-func (c *randomCluster) killEach(score *verdictScore) {
+func (c *randomCluster) killEach(score *assessmentScore) {
 	var hosts []string
 	for _, g := range c.living() {
 		hosts = append(hosts, g.host)
@@ -475,7 +475,7 @@ func (c *randomCluster) killEach(score *verdictScore) {
 	}
 }
 
-func (c *randomCluster) score(s *verdictScore, said api.Loss, lost []string) {
+func (c *randomCluster) score(s *assessmentScore, said api.Loss, lost []string) {
 	all, wrong := &s.No, &s.WrongNo
 	if said.Safe {
 		all, wrong = &s.Yes, &s.WrongYes

@@ -86,7 +86,7 @@ func TestBackupPeerSteering(t *testing.T) {
 		}
 		atRest(f.t, f.devices, f.gateways...)
 	})
-	withFleet(t, "the pinhole opens before the initiation is passed on", 2, 0, func(f *fleet) {
+	withFleet(t, "the NAT mapping opens before the initiation is passed on", 2, 0, func(f *fleet) {
 		boots := []func() *nodetest.Device{f.atHome(1, vpntest.Symmetric, f.gateways...), f.atHome(2, vpntest.Symmetric, f.gateways...)}
 		f.Net.Latency(20*time.Millisecond, 0)
 		f.repliesWithin(50*time.Millisecond, boots[0]())
@@ -260,9 +260,9 @@ func TestIgnoredPathIsNoFailover(t *testing.T) {
 		if row := f.row(d); row.Proxy.IsZero() || row.Roaming != placement.Filtered {
 			f.t.Fatalf("want a proxied device behind a router: %+v", row)
 		}
-		f.wantVerdict(false, "would be cut off (anna)")
-		if got, err := a.ShowDevice(f.t.Context(), "anna"); err != nil || len(got.Reach.OpenPaths) == 0 || !got.Reach.Dependent {
-			f.t.Errorf("want a dependent device with an open path: %+v, %v", got.Reach, err)
+		f.wantAssessment(false, "would be cut off (anna)")
+		if got, err := a.ShowDevice(f.t.Context(), "anna"); err != nil || len(got.Reach.NATMappings) == 0 || !got.Reach.Dependent {
+			f.t.Errorf("want a dependent device with a NAT mapping: %+v, %v", got.Reach, err)
 		}
 	}, asStandby)
 }

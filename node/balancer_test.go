@@ -232,7 +232,7 @@ func TestBalancerFailover(t *testing.T) {
 		{"address is kept", 3, 3500 * time.Millisecond, true},
 	} {
 		withBalancer(t, c.name, "health-checked", c.gateways, 1, func(f *fleet, b *balancer) {
-			f.wantVerdict(true, "health check")
+			f.wantAssessment(true, "health check")
 			a, next := f.gateways[0], f.shown(f.last(), f.devices[0]).Reach.Failures[0].Successor
 			to := f.gateways[1] // not the successor, if there is a choice
 			if to.Name == next {
@@ -292,7 +292,7 @@ func TestBalancerFailover(t *testing.T) {
 
 func TestBalancerWithoutHealthCheck(t *testing.T) {
 	t.Parallel()
-	withBalancer(t, "verdict", "unchecked", 3, 1, func(f *fleet, b *balancer) {
+	withBalancer(t, "assessment", "unchecked", 3, 1, func(f *fleet, b *balancer) {
 		d := f.devices[0]
 		b.change(func() { b.keepPort = true })
 		f.gateways[0].Kill()
@@ -300,7 +300,7 @@ func TestBalancerWithoutHealthCheck(t *testing.T) {
 		b.leaveOut(f.gateways[0]) // that shows nothing about the device
 		f.Wait("the device is served again", time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) })
 		time.Sleep(4 * time.Second)
-		f.wantVerdict(false, "would be cut off (d1)", f.gateways[1:]...)
+		f.wantAssessment(false, "would be cut off (d1)", f.gateways[1:]...)
 		r := f.shown(f.last(), d).Reach
 		if last := r.Failures[len(r.Failures)-1]; r.Balancer != balancerAddr.String() || !r.Dependent || !strings.Contains(last.Hint, "/readyz") {
 			f.t.Errorf("%+v", r)

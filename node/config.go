@@ -65,7 +65,7 @@ type Config struct {
 	Login     *membership.Login      // obtains a join token from the member at Join; may be nil
 	Capacity  int                    // maximum number of devices served; 0: DefaultCapacity
 	Replace   string                 // name or ID of a dead gateway to replace when joining, or in RestoreInto
-	Standby   bool                   // takes devices only while no active gateway has room
+	Standby   bool                   // takes devices only while no active gateway has free capacity
 	Site      string                 // location, such as berlin; "": none
 	Pool      netip.Prefix           // IPv4 addresses for devices of a new cluster; zero: DefaultPool
 	Dataplane string                 // one of the constants above; "": DataplaneAuto
@@ -181,10 +181,10 @@ func (c *Config) Flags() (all []Flag) {
 	const setting = FlagSaved | FlagPublic
 	add("key", &c.Key, 0, "", "`KEY` cluster key, gmk1-… or file:PATH")
 	add("join", &c.Join, FlagPublic, "", // a token goes to c.Token
-		"`TOKEN|HOST[:PORT]` join token, gmt1-… or file:PATH; or members, comma-separated, with --key or --user")
+		"`TOKEN|HOST[:PORT]` join token, gmt1-… or file:PATH; or comma-separated member addresses, with --key or --user")
 	add("bootstrap-expect", &c.BootstrapExpect, FlagPublic|FlagComputed, "never",
-		"`N` create the cluster once --join leads to N gateways, this one included, and all are new")
-	add("ephemeral", &c.Ephemeral, FlagPublic, "", "the data directory does not last: leave the cluster at a stop, and be no backup gateway")
+		"`N` create the cluster once --join finds N gateways, including this one, and all are new")
+	add("ephemeral", &c.Ephemeral, FlagPublic, "", "for a temporary data directory: leave the cluster on stop, never act as a backup gateway")
 	add("name", &c.Name, setting|FlagComputed, "the host's", "`NAME` name of this gateway")
 	add("data", &c.Data, FlagPublic|FlagComputed, "/var/lib/gatemesh for root, else in the user's home", "`DIR` data directory")
 	add("listen", &c.Listen, setting|FlagComputed, fmt.Sprintf("the cluster's gateway-port, or :%d", DefaultPort),
@@ -196,33 +196,33 @@ func (c *Config) Flags() (all []Flag) {
 	add("mesh-public", &c.MeshPublic, setting, "none", "`HOST:PORT` address that is forwarded to --mesh, TCP and UDP")
 	add("mdns", &c.MDNS, setting, MDNSAuto, "`MODE` multicast DNS on the interfaces of --mesh: on, off, or auto (not with public addresses)")
 	add("virtual-address", &c.Virtual, setting|FlagRepeatable, "none",
-		"`ADDR/BITS` address that one gateway of this network holds at a time; repeatable")
+		"`ADDR/BITS` floating address, held by one gateway on this network at a time; repeatable")
 	add("virtual-address-hook", &c.VirtualHook, FlagSaved, "none",
-		"`COMMAND` has a cloud lead a virtual address here; gets address and interface")
-	add("dns", &c.DNS, setting, "none", "`[ADDR]:PORT` UDP and TCP address that answers for the cluster's public name")
+		"`COMMAND` command that moves a virtual address here in a cloud; arguments: address, interface")
+	add("dns", &c.DNS, setting, "none", "`[ADDR]:PORT` UDP and TCP address for DNS queries about the cluster's public name")
 	add("health", &c.Health, setting, "none", "`[ADDR]:PORT` plain HTTP address for /livez, /readyz, /healthz and /role")
-	add("health-metrics", &c.HealthMetrics, setting, "", "serve /metrics there too, to anybody")
-	add("replace", &c.Replace, 0, "", "`GATEWAY` that is lost: when joining, take its name, settings and networks, and remove it")
-	add("capacity", &c.Capacity, setting, strconv.Itoa(DefaultCapacity), "`N` devices to serve at most")
-	add("standby", &c.Standby, setting, "", "serve devices only while no active gateway has room")
-	add("site", &c.Site, setting, "none", "`NAME` where it stands; devices stay at a site while that has room")
+	add("health-metrics", &c.HealthMetrics, setting, "", "also serve /metrics on the --health address, without authentication")
+	add("replace", &c.Replace, 0, "", "`GATEWAY` failed gateway to replace on joining: take its name, settings and networks, and remove it")
+	add("capacity", &c.Capacity, setting, strconv.Itoa(DefaultCapacity), "`N` maximum number of devices to serve")
+	add("standby", &c.Standby, setting, "", "serve devices only while no active gateway has free capacity")
+	add("site", &c.Site, setting, "none", "`NAME` location of this gateway; devices stay at a site while it has capacity")
 	add("pool", &c.Pool, FlagPublic|FlagComputed, DefaultPool, "`PREFIX` address pool for devices; only when a cluster is created")
 	add("dataplane", &c.Dataplane, setting, DefaultDataplane, "`MODE` auto, tun or userspace")
 	add("forwarding", &c.Forwarding, setting, DefaultForwarding,
 		"`MODE` what the host routes: tunnel, all, or auto (all if forwarding was on, else tunnel)")
-	add("open-firewall", &c.OpenFirewall, setting, "", "keep rules in the host's firewall that let it forward packets of devices")
-	add("allow-local-servers", &c.AllowLocalServers, setting, "", "let receivers, directories, probes and resolvers be loopback or link-local")
+	add("open-firewall", &c.OpenFirewall, setting, "", "maintain rules in the host's firewall that allow forwarding of device traffic")
+	add("allow-local-servers", &c.AllowLocalServers, setting, "", "allow loopback and link-local addresses for receivers, directories, probes and resolvers")
 	add("forget-eviction", &c.ForgetEviction, FlagNoEnv, "",
-		"start although members have said that this gateway was evicted, and ask them again")
+		"start even if members reported this gateway as evicted, and check with them again")
 	add("admin", &c.Admin, setting, DefaultAdmin, "`[ADDR]:PORT|off` TCP address of the web page and the API")
-	add("admin-cert", &c.AdminCert, FlagSaved|FlagFile, "none", "`FILE` certificate and chain for it in PEM, in place of the cluster's own")
-	add("admin-key", &c.AdminKey, FlagSaved|FlagFile, "", "`FILE` key of that certificate")
+	add("admin-cert", &c.AdminCert, FlagSaved|FlagFile, "none", "`FILE` PEM certificate and chain for the web page, instead of the cluster's own")
+	add("admin-key", &c.AdminKey, FlagSaved|FlagFile, "", "`FILE` private key for --admin-cert")
 	add("admin-domain", &c.AdminDomain, setting, "none",
-		"`NAME` get its certificate by ACME, under the issuer's terms; NAME:443 must lead to it")
+		"`NAME` get a certificate for NAME by ACME, accepting the CA's terms; NAME:443 must reach the web page")
 	add("admin-acme", &c.AdminACME, setting, LetsEncrypt, "`URL` ACME directory")
-	add("admin-url", &c.AdminURL, FlagSaved, "none", "`URL` of the web page at a reverse proxy, for links and redirects; it may have a path")
+	add("admin-url", &c.AdminURL, FlagSaved, "none", "`URL` web page's URL behind a reverse proxy, for links and redirects; may include a path")
 	add("trusted-proxy", &c.TrustedProxies, FlagSaved, "none",
-		"`ADDR[/BITS],…` reverse proxies whose X-Forwarded-For names the client of the web page")
+		"`ADDR[/BITS],…` reverse proxies whose X-Forwarded-For header the web page trusts")
 	return all
 }
 
@@ -287,9 +287,9 @@ func (c *Config) Validate() error {
 		return membership.ErrKey
 	case c.BootstrapExpect < 0 || c.BootstrapExpect > membership.MaxJoinAddresses:
 		return api.Hintf("give the number of gateways that start together",
-			"--bootstrap-expect is at most %d and not negative", membership.MaxJoinAddresses)
+			"--bootstrap-expect must be between 0 and %d", membership.MaxJoinAddresses)
 	case c.BootstrapExpect > 0 && (c.Key == nil || c.Join == "" || c.Login != nil):
-		return api.Hintf("give all gateways the same --key, and a --join that names them all", "--bootstrap-expect needs --key and --join HOST")
+		return api.Hintf("give all gateways the same --key, and a --join that lists them all", "--bootstrap-expect needs --key and --join HOST")
 	}
 	if err := membership.CheckCapacity(c.Capacity); err != nil {
 		return err

@@ -89,10 +89,10 @@ func checkData(dir string) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, datadir.ErrOlderBuild):
-		return api.Hintf("nothing was changed; move the directory away, or name an empty one with --data",
+		return api.Hintf("nothing was changed; move the directory away, or choose an empty one with --data",
 			"data directory %s was %w", dir, err)
 	case errors.Is(err, datadir.ErrNewerVersion):
-		return api.Hintf("use the gatemesh that wrote it, or a newer one", "data directory %s: %w", dir, err)
+		return api.Hintf("use the gatemesh version that wrote it, or a newer one", "data directory %s: %w", dir, err)
 	case errors.As(err, &path):
 		return unwritable(err)
 	default:
@@ -103,8 +103,8 @@ func checkData(dir string) error {
 // serviceUser is the user in the systemd unit.
 const serviceUser = "gatemesh"
 
-const damageHint = "nothing was changed; put back a backup, or move the directory away and start with an empty one " +
-	"and --key or --join: the other gateways have the rest"
+const damageHint = "nothing was changed; restore a backup, or move the directory away and start with an empty one " +
+	"and --key or --join: the data is then copied from the other gateways"
 
 // openStore loads the gateway's identity key and opens the store.
 func (n *Node) openStore() (err error) {
@@ -149,7 +149,7 @@ func (n *Node) explainStore(err error) error {
 		return api.Hintf("stop it first, or use another --data directory",
 			"data directory %s is in use by %s", n.cfg.Data, datadir.LockInfo(n.cfg.Data))
 	case errors.As(err, &format):
-		return api.Hintf("use the gatemesh that wrote it, or a newer one", "%w", err)
+		return api.Hintf("use the gatemesh version that wrote it, or a newer one", "%w", err)
 	case errors.Is(err, fs.ErrPermission):
 		return unwritable(err)
 	case errors.As(err, &damage):
@@ -228,7 +228,7 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return out, unwritable(err)
 	case len(entries) > 0:
-		return out, api.Hintf("name an empty one with --data; or start the gateway, to merge the backup into its cluster",
+		return out, api.Hintf("choose an empty directory with --data, or start the gateway first to merge the backup into its cluster",
 			"data directory %s is not empty", cfg.Data)
 	}
 	missing := err != nil

@@ -56,7 +56,7 @@ func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup)
 		case cfg.Dataplane == DataplaneTUN || !errors.Is(err, tun.ErrNoPermission) && !errors.Is(err, tun.ErrUnsupported):
 			return nil, explainTUN(err, cfg.Container)
 		case tun.Privileged():
-			cfg.Log.Warn("no TUN device; devices' connections are made in userspace", "err", err)
+			cfg.Log.Warn("no TUN device; using the userspace data plane", "err", err)
 		}
 	}
 	d.kind = DataplaneUserspace
@@ -155,7 +155,7 @@ func reopenHint(err error) string {
 	if errors.Is(err, vpn.ErrSocket) {
 		return "check the network with `dmesg` and `ss -lunp`"
 	}
-	return "find out what removed the interface or set it down, such as a network manager; it is created again"
+	return "find out what removed the interface or set it down, such as a network manager; the gateway recreates the interface"
 }
 
 // recover retries until the data plane is open or ctx ends. It returns the initial backoff for the next failure.
@@ -213,9 +213,9 @@ func explainTUN(err error, container bool) error {
 		return err
 	case errors.Is(err, tun.ErrNoPermission) && container:
 		return api.Hintf("run the container with --user 0 --cap-add NET_ADMIN --device /dev/net/tun and a --sysctl for forwarding, "+
-			"or leave --dataplane out", "open TUN device: %w", err)
+			"or omit --dataplane", "open TUN device: %w", err)
 	case errors.Is(err, tun.ErrNoPermission):
-		return api.Hintf("run as root, or leave --dataplane out", "open TUN device: %w", err)
+		return api.Hintf("run as root, or omit --dataplane", "open TUN device: %w", err)
 	case errors.Is(err, tun.ErrUnsupported):
 		return api.Hintf("leave --dataplane out", "open TUN device: %w", err)
 	}

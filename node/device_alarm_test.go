@@ -119,7 +119,7 @@ func resetClock(t *testing.T, g *nodetest.Gateway, name string) {
 	time.Sleep(100 * time.Millisecond)
 }
 
-// A stock client was once a year ahead. It knocks at a gateway that is not its owner.
+// A stock client was once a year ahead. It sends an initiation to a gateway that is not its owner.
 func TestDeviceClockWentBack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

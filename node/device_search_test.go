@@ -137,11 +137,11 @@ func TestSearchDevices(t *testing.T) {
 	})
 	withFleet(t, "conflicts", 2, 0, func(f *fleet) {
 		a, b := f.gateways[0], f.last()
-		f.Enrol(a, "twin2")
+		f.Enrol(a, "twofold2")
 		b.Disconnect()
 		time.Sleep(2 * time.Second)
-		_, e := f.Enrol(a, "twin")
-		f.Enrol(b, "twin")
+		_, e := f.Enrol(a, "twofold")
+		f.Enrol(b, "twofold")
 		f.search(a, api.DeviceQuery{})
 		b.Reconnect()
 		f.WaitReady(time.Minute, a, b)
@@ -151,7 +151,7 @@ func TestSearchDevices(t *testing.T) {
 		if i < 0 || !slices.Contains(shown.Conflicts, all[i].ID) || f.overview(a).Conflicts != len(all) {
 			f.t.Errorf("%+v of %+v", shown, all)
 		}
-		if got := f.search(a, api.DeviceQuery{State: "problems"}); got != "twin twin" {
+		if got := f.search(a, api.DeviceQuery{State: "problems"}); got != "twofold twofold" {
 			f.t.Errorf("problems: %q", got)
 		}
 	})

@@ -190,7 +190,7 @@ func (s *story) compare() bool {
 func (s *story) describe() string {
 	text := fmt.Sprintf("sends to %v", s.phones[0].Peer(s.t).Endpoint)
 	if d := succeeds(s.gateways[0].ShowDevice(s.t.Context(), "phone")); d.Reach != nil {
-		text += fmt.Sprintf(", owner %s, proxy %q, paths %v", d.Gateway, d.Reach.Proxy, d.Reach.OpenPaths)
+		text += fmt.Sprintf(", owner %s, proxy %q, paths %v", d.Gateway, d.Reach.Proxy, d.Reach.NATMappings)
 	}
 	return text
 }

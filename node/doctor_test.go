@@ -44,7 +44,7 @@ func TestDoctor(t *testing.T) {
 		want("gateways", api.OK, "all 2")
 		want("reachable", api.OK, "the other gateway can")
 		want("clock", api.OK, "within 1 ms")
-		want("multicast", api.OK, "gateways seen of this cluster: 1, of other clusters: 0")
+		want("multicast", api.OK, "gateways seen from this cluster: 1, from other clusters: 0")
 		want("versions", api.OK, "")
 
 		b.Stop()

@@ -26,12 +26,12 @@ func enrolRequest(key control.EnrolKey) control.DeviceRequest {
 	return control.NewDeviceRequest(private, preshared, &key, testReport)
 }
 
-// wantEnrolment checks the verdict on a new device, and then the state of the only enrol key.
-func wantEnrolment(t *testing.T, g *nodetest.Gateway, key control.EnrolKey, verdict control.DeviceState, state string) {
+// wantEnrolment checks the state of a new device, and then the state of the only enrol key.
+func wantEnrolment(t *testing.T, g *nodetest.Gateway, key control.EnrolKey, deviceState control.DeviceState, state string) {
 	t.Helper()
 	got := g.AnswerDevice(t.Context(), "192.0.2.1:1", enrolRequest(key)).State
-	if keys := succeeds(g.ListEnrolKeys(t.Context())); got != verdict || keys[0].State != state {
-		t.Errorf("the device is %q and the key %s, want %q and %s", got, keys[0].State, verdict, state)
+	if keys := succeeds(g.ListEnrolKeys(t.Context())); got != deviceState || keys[0].State != state {
+		t.Errorf("the device is %q and the key %s, want %q and %s", got, keys[0].State, deviceState, state)
 	}
 }
 
@@ -75,10 +75,10 @@ func TestEnrolKeyEndsWithItsMaker(t *testing.T) {
 		}
 		for _, c := range []struct {
 			role, state string
-			verdict     control.DeviceState
+			deviceState control.DeviceState
 		}{{api.RoleViewer, api.TokenSuspended, control.KeyEnded}, {api.RoleOperator, api.TokenOpen, control.DeviceActive}} {
 			succeeds(b.ChangeUser(t.Context(), "anna", api.UserChange{Role: new(c.role)}))
-			wantEnrolment(t, b, key, c.verdict, c.state)
+			wantEnrolment(t, b, key, c.deviceState, c.state)
 		}
 		noError(t, a.RemoveUser(t.Context(), "anna"))
 		time.Sleep(time.Second)

@@ -46,7 +46,7 @@ func (f *fleet) retry() {
 
 func TestExpiry(t *testing.T) {
 	t.Parallel()
-	withFleet(t, "proxied, with spare peers, in a failover, after a restart", 2, 0, func(f *fleet) {
+	withFleet(t, "proxied, with backup peers, in a failover, after a restart", 2, 0, func(f *fleet) {
 		f.homes(2, f.gateways...)
 		f.oldFiles(nodetest.Behind(vpntest.Symmetric))
 		f.wantProxied(1)
@@ -74,7 +74,7 @@ func TestExpiry(t *testing.T) {
 	withFleet(t, "warnings, and a clock that steps", 1, 2, func(f *fleet) {
 		wantWarning := func(n int) {
 			f.t.Helper()
-			if got := warning(f.t, f.gateways, "2 devices expire within 14 days, first d1"); got != n {
+			if got := warning(f.t, f.gateways, "2 devices expire within 14 days, starting with d1"); got != n {
 				f.t.Fatalf("%d warnings, want %d", got, n)
 			}
 		}

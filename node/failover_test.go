@@ -125,7 +125,7 @@ func TestKeysAreTakenOver(t *testing.T) {
 		c.Kill()
 		time.Sleep(900 * time.Millisecond) // before the paced rekey
 		handshakes := len(seen.take(1))
-		stopLater := steadily(devices) // stop waits for lost pings, and devices that pause are recalled
+		stopLater := steadily(devices) // stop waits for lost pings, and devices that pause get a re-handshake
 		lost, gap := stop()
 		t.Logf("%d pings lost, longest gap %v, %d handshakes", lost, gap, handshakes)
 		if gap > 300*time.Millisecond || handshakes > 0 {

@@ -77,7 +77,7 @@ func (n *Node) startHistory(engine *vpn.Gateway, peers *mesh.Mesh) {
 	if alive, stopped := n.history.LastRun(); !alive.IsZero() && !stopped {
 		e.Kind, e.Text = api.EventRecovered, "its process crashed or was killed; "+e.Text
 		if up, ok := uptime(); ok && up < n.cfg.Now().Sub(alive) {
-			e.Text = fmt.Sprintf("its host went down, and booted %v before; version %s", up.Round(time.Second), n.cfg.Version)
+			e.Text = fmt.Sprintf("its host went down, and booted %v before this start; version %s", up.Round(time.Second), n.cfg.Version)
 		}
 	}
 	n.history.Record(e)
@@ -119,7 +119,7 @@ func (c *eventRecorder) onEvent(e api.Event) {
 		}
 	case api.EventRotated: // every gateway reports it; record it as one event
 		e.GatewayID = ""
-	case api.EventReady, api.EventUnready, api.EventProbe, api.EventDraining, api.EventLeft, api.EventExpired, api.EventFiring, api.EventSolved:
+	case api.EventReady, api.EventUnready, api.EventProbe, api.EventDraining, api.EventLeft, api.EventExpired, api.EventFiring, api.EventAlertResolved:
 	default:
 		return
 	}
@@ -147,7 +147,7 @@ func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {
 			c.Record(history.Event{Kind: api.EventUp, Gateway: about})
 		}
 	case mesh.Stalled:
-		text := fmt.Sprintf("its process did not run for %v: a paused machine, or an overloaded one", e.Gap.Round(100*time.Millisecond))
+		text := fmt.Sprintf("its process did not run for %v: the machine was paused or overloaded", e.Gap.Round(100*time.Millisecond))
 		c.Record(history.Event{Kind: api.EventStalled, Gateway: c.self, Text: text})
 	default:
 	}

@@ -65,15 +65,15 @@ func TestHistory(t *testing.T) {
 				second.Name+" began to drain", second.Name+" was stopped")
 			h := f.history(third, d.Name)
 			f.tells(h, "lost contact with c", "took over", fmt.Sprintf("%s handed", second.Name))
-			var stays []string
-			for _, s := range h.Stays[:min(3, len(h.Stays))] {
-				stays = append(stays, s.Gateway+" "+s.Cause)
+			var sessions []string
+			for _, s := range h.Sessions[:min(3, len(h.Sessions))] {
+				sessions = append(sessions, s.Gateway+" "+s.Cause)
 			}
-			if want := []string{"c ", second.Name + " failover", third.Name + " drain"}; !slices.Equal(stays, want) {
-				f.t.Fatalf("stays %q, want %q", stays, want)
+			if want := []string{"c ", second.Name + " failover", third.Name + " drain"}; !slices.Equal(sessions, want) {
+				f.t.Fatalf("sessions %q, want %q", sessions, want)
 			}
-			if h.Stays[1].From.Sub(*h.Stays[0].Until).Abs() > 2*time.Second {
-				f.t.Errorf("stays do not meet: %+v", h.Stays)
+			if h.Sessions[1].From.Sub(*h.Sessions[0].Until).Abs() > 2*time.Second {
+				f.t.Errorf("sessions do not meet: %+v", h.Sessions)
 			}
 			if client := d.Peer(f.t); math.Abs(float64(h.Rx+h.Tx)/float64(client.RxBytes+client.TxBytes)-1) > 0.03 {
 				f.t.Errorf("%d and %d bytes, the client has %+v", h.Rx, h.Tx, client)
@@ -90,8 +90,8 @@ func TestHistory(t *testing.T) {
 		a, d := f.gateways[0], f.devices[0]
 		time.Sleep(time.Until(time.Now().Truncate(5 * time.Minute).Add(5*time.Minute + time.Second)))
 		client, h := d.Peer(f.t), f.history(a, d.Name)
-		if h.Rx == 0 || client.TxBytes-h.Rx > 200 || len(h.Stays) != 1 || h.Stays[0].Until != nil {
-			f.t.Errorf("after a step: %d bytes and %+v, the client has %+v", h.Rx, h.Stays, client)
+		if h.Rx == 0 || client.TxBytes-h.Rx > 200 || len(h.Sessions) != 1 || h.Sessions[0].Until != nil {
+			f.t.Errorf("after a step: %d bytes and %+v, the client has %+v", h.Rx, h.Sessions, client)
 		}
 		if steps := f.history(a, "").Traffic; math.Abs(steps[len(steps)-2].Devices-1.9) > 0.15 || steps[len(steps)-1].Devices != 2 {
 			f.t.Errorf("devices in the last steps: %+v", steps[len(steps)-2:])
@@ -100,8 +100,8 @@ func TestHistory(t *testing.T) {
 		if _, err := a.RekeyDevice(ctx, d.Name, api.NewKey{PublicKey: base64.StdEncoding.EncodeToString(public[:])}); err != nil {
 			f.t.Fatal(err)
 		}
-		if after := f.history(a, d.Name); after.Rx < h.Rx || len(after.Stays) != 1 || after.Stays[0].Until == nil {
-			f.t.Errorf("with a new key: %d bytes, %+v", after.Rx, after.Stays)
+		if after := f.history(a, d.Name); after.Rx < h.Rx || len(after.Sessions) != 1 || after.Sessions[0].Until == nil {
+			f.t.Errorf("with a new key: %d bytes, %+v", after.Rx, after.Sessions)
 		}
 		f.last().Kill()
 		time.Sleep(2 * time.Second)

@@ -21,7 +21,7 @@ import (
 // lossy is a service that never saves the answer to a request, as after a crash between the write and the answer.
 type lossy struct{ *service.Service }
 
-func (lossy) Remember(context.Context, api.Request, []byte) error { return nil }
+func (lossy) CacheAnswer(context.Context, api.Request, []byte) error { return nil }
 
 // A repeated request succeeds, although the first one has already done what it asks for.
 func TestRepeatedRequests(t *testing.T) {
@@ -66,9 +66,9 @@ type spying struct {
 	saved *strings.Builder
 }
 
-func (s spying) Remember(ctx context.Context, r api.Request, answer []byte) error {
+func (s spying) CacheAnswer(ctx context.Context, r api.Request, answer []byte) error {
 	s.saved.Write(answer)
-	return s.Service.Remember(ctx, r, answer)
+	return s.Service.CacheAnswer(ctx, r, answer)
 }
 
 func TestPresharedKeysAreNotSavedInAnswers(t *testing.T) {

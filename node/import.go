@@ -148,7 +148,7 @@ func (n *Node) checkRestart(running setup) []api.Check {
 	}
 	return []api.Check{{
 		Name: api.RestartCheck, Result: api.Warn, Hint: fmt.Sprintf("make sure that port %d is free, and restart this gateway", wanted.port),
-		Text: fmt.Sprintf("this gateway runs with port %d and MTU %d; the cluster's settings ask for port %d and MTU %d",
+		Text: fmt.Sprintf("this gateway runs with port %d and MTU %d; the cluster's settings specify port %d and MTU %d",
 			running.port, running.mtu, wanted.port, wanted.mtu),
 	}}
 }

@@ -141,7 +141,7 @@ func asStandby(c *node.Config) { c.Standby = true }
 func answersARP(c *node.Config) { c.Probe = func(context.Context, []netip.Addr) bool { return true } }
 
 // A gateway that sends but hears nothing leaves the devices of the others alone. Where it cannot know, it tries once and
-// their owners recall them.
+// their owners re-handshake with them.
 func TestDeafGateway(t *testing.T) {
 	t.Parallel()
 	deaf := func(others, length time.Duration) func(*fleet) {
@@ -173,7 +173,7 @@ func TestDeafGateway(t *testing.T) {
 	})
 }
 
-// A gateway behind its own firewall tries again after a minute. Then too the owners recall their devices.
+// A gateway behind its own firewall tries again after a minute. Then too the owners re-handshake with their devices.
 func TestDeafGatewayTriesAgain(t *testing.T) {
 	t.Parallel()
 	deaf := func(f *fleet, g *nodetest.Gateway) {

@@ -107,7 +107,7 @@ func connContext(ctx context.Context, c net.Conn) context.Context {
 
 var errNoMeshAddress = errors.New("this host does not have the address of --mesh")
 
-const meshAddressHint = "bring the host's network up, or start with --mesh " + DefaultMesh + " to follow the host"
+const meshAddressHint = "bring the host's network up, or start with --mesh " + DefaultMesh + " to use the host's current address"
 
 // isAddressMissing reports whether a listen error may clear once the host's network is up.
 func isAddressMissing(err error) bool {
@@ -231,7 +231,7 @@ func (h gatewayHealth) Components() []health.Component {
 		health.Check("mesh", has(session.Isolated), "it cannot reach other gateways and receives nothing from devices"),
 		health.Check("dataplane", has(session.DataplaneDown), "its TUN device or its socket has failed"),
 		health.Check("host", has(session.HostBroken) || h.n.connected.Load() && h.n.paths.Fails(), "it does not forward the packets of devices"),
-		health.Check("probe", h.n.uplink.Fails(), "the network behind it does not answer"),
+		health.Check("probe", h.n.uplink.Fails(), "its probe target does not answer"),
 		health.Check("disk", h.n.store.Room().ReadOnly, "it is nearly full; changes are refused"),
 	}
 }
@@ -244,7 +244,7 @@ func (n *Node) servePlainMetrics(w http.ResponseWriter, r *http.Request) {
 	}
 	b, err := n.service.SharedMetrics(r.Context())
 	if err != nil { // the error may reveal file paths
-		http.Error(w, "there are no metrics now; `gatemesh metrics` at the gateway says why", http.StatusServiceUnavailable)
+		http.Error(w, "metrics are unavailable; run `gatemesh metrics` on the gateway to see why", http.StatusServiceUnavailable)
 		return
 	}
 	w.Header().Set("Content-Type", api.MetricsText)
@@ -262,7 +262,7 @@ func (c *Config) validateDNS() error {
 	case err != nil || port == 0 || host != "" && notIP != nil:
 		return api.Hintf("use --dns ADDRESS:53, --dns :53 or --dns none", "DNS address %.80q is not [ADDRESS]:PORT", c.DNS)
 	case hasAddr(c.Virtual, a):
-		return api.Hintf(fmt.Sprintf("--dns :%d answers there while this gateway holds it", port), "%s is a virtual address", a)
+		return api.Hintf(fmt.Sprintf("use --dns :%d, which also answers on the virtual address while this gateway holds it", port), "%s is a virtual address", a)
 	}
 	c.DNS = net.JoinHostPort(host, fmt.Sprint(port))
 	return nil
@@ -279,7 +279,7 @@ func (n *Node) listenDNS() (s *dns.Sockets, err error) {
 		s.TCP, err = network.Listen(n.cfg.DNS)
 	}
 	if err != nil {
-		const hint = "name one address of this host: systemd-resolved uses port 53 at 127.0.0.53, " +
+		const hint = "specify one address of this host: systemd-resolved uses port 53 at 127.0.0.53, " +
 			"and ports below 1024 need root or CAP_NET_BIND_SERVICE"
 		return nil, api.Hintf(hint, "cannot answer DNS queries at --dns %s: %w", n.cfg.DNS, err)
 	}
@@ -313,7 +313,7 @@ func (c *Config) validateTCP() error {
 	if c.TCPPublic != "" {
 		host, port, _ := membership.SplitPort(c.TCPPublic)
 		if port == 0 || len(host) > 253 || membership.CheckPublic(c.TCPPublic) != nil {
-			return api.Hintf("use --tcp-public HOST:PORT as devices reach it", "public TCP address %.80q is not HOST:PORT", c.TCPPublic)
+			return api.Hintf("use --tcp-public HOST:PORT with the address that devices connect to", "public TCP address %.80q is not HOST:PORT", c.TCPPublic)
 		}
 	}
 	if c.TCP = cmp.Or(c.TCP, TCPAuto); c.TCP == TCPAuto || c.TCP == TCPOff {
@@ -424,7 +424,7 @@ func (p *devicePort) check() []api.Check {
 		return []api.Check{{
 			Name: api.DevicePortCheck, Result: api.Warn,
 			Text: fmt.Sprintf("clients cannot enrol here, or connect where UDP is blocked: %v", s.Err),
-			Hint: "the gateway keeps trying; or choose another port with --tcp, or none with --tcp off",
+			Hint: "the gateway keeps retrying; choose another port with --tcp, or disable it with --tcp off",
 		}}
 	case s.Open:
 		return []api.Check{{Name: api.DevicePortCheck, Result: api.OK, Text: "listening for clients at TCP " + p.address}}

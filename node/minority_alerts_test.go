@@ -15,7 +15,7 @@ import (
 )
 
 func cutOff(names ...string) string   { return about(notify.Firing, "gateway-cut-off", names...) }
-func rejoined(names ...string) string { return about(notify.Solved, "gateway-cut-off", names...) }
+func rejoined(names ...string) string { return about(notify.Resolved, "gateway-cut-off", names...) }
 
 // wantStory fails the test unless no alert fires, and all that the history has since a time, besides moves, is that g was cut off.
 func (a *alerted) wantStory(since time.Time, g *nodetest.Gateway) {

@@ -206,7 +206,7 @@ func TestLoneSurvivorSendsTestHandshake(t *testing.T) {
 // Two of five gateways try the same device. Both pass if the other three are dead, and neither does if those live.
 func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
 	t.Parallel()
-	const recalled = "a device was taken back"
+	const takenBack = "a device was taken back"
 	split := func(f *fleet) (two, three []*nodetest.Gateway) {
 		owner := f.devices[0].At(f.t, f.gateways...)
 		for _, g := range f.gateways {
@@ -227,7 +227,7 @@ func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
 			g.Disconnect()
 		}
 		time.Sleep(7 * time.Second)
-		if n := f.Logged(recalled); n > 0 {
+		if n := f.Logged(takenBack); n > 0 {
 			f.t.Errorf("%d trials have failed", n)
 		}
 		atRest(f.t, f.devices, two...)
@@ -243,7 +243,7 @@ func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
 			}
 			time.Sleep(7 * time.Second)
 		})
-		if n := f.Logged(recalled); n != 2 {
+		if n := f.Logged(takenBack); n != 2 {
 			f.t.Errorf("%d trials have failed, want 2", n)
 		}
 		atRest(f.t, f.devices, three...)

@@ -133,7 +133,7 @@ func (h *natHistory) describe(r *tenant) string {
 	for _, g := range h.gateways {
 		if d, err := g.ShowDevice(h.t.Context(), r.Name); err == nil && d.Reach != nil && d.Gateway == g.Name {
 			row := node.Row(g.Node, k)
-			s += fmt.Sprintf(" owner %s, proxy %q, paths %v, roaming %d, claimed %t, local %v;", g.Name, d.Reach.Proxy, d.Reach.OpenPaths, row.Roaming, row.Claimed, row.Local)
+			s += fmt.Sprintf(" owner %s, proxy %q, paths %v, roaming %d, claimed %t, local %v;", g.Name, d.Reach.Proxy, d.Reach.NATMappings, row.Roaming, row.Claimed, row.Local)
 		}
 	}
 	return s
@@ -270,7 +270,7 @@ func (h *natHistory) firewall(g *nodetest.Gateway) {
 	h.watch("no firewall", 2*time.Second, within(0), func() { cut(false) })
 }
 
-// reopen is the time in which spare peers open their paths again.
+// reopen is the time in which backup peers open their paths again.
 const reopen = 27 * time.Second
 
 func (h *natHistory) restartRouters(*nodetest.Gateway) {

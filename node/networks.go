@@ -184,9 +184,9 @@ func (c *Config) validateVirtual() error {
 	const hint = "choose a free address on the gateways' network, such as 192.0.2.100/24"
 	switch n := len(c.Virtual); {
 	case n > vip.MaxAddresses:
-		return api.Hintf("one for each network and IP version is enough", "%d virtual addresses are more than %d", n, vip.MaxAddresses)
+		return api.Hintf("one for each network and IP version is enough", "too many virtual addresses: %d, the limit is %d", n, vip.MaxAddresses)
 	case n == 0 && len(c.VirtualHook) > 0:
-		return api.Hintf("add --virtual-address, or use --virtual-address-hook none", "the hook has no virtual address to move")
+		return api.Hintf("add --virtual-address, or use --virtual-address-hook none", "--virtual-address-hook needs a virtual address")
 	}
 	listen, _ := netip.ParseAddrPort(c.Mesh)
 	public, _ := netip.ParseAddrPort(c.MeshPublic)
@@ -197,7 +197,7 @@ func (c *Config) validateVirtual() error {
 		case !vip.Usable(a) || reserved:
 			return api.Hintf(hint, "%s cannot be a virtual address", p)
 		case hasAddr(c.Virtual[:i], a):
-			return api.Hintf("name it once", "virtual address %s is given twice", a)
+			return api.Hintf("specify it only once", "virtual address %s is given twice", a)
 		case a == listen.Addr() || a == public.Addr():
 			return api.Hintf("give --mesh and --mesh-public an address that stays with this host",
 				"gateways cannot reach each other at virtual address %s", a)

@@ -18,7 +18,7 @@ import (
 )
 
 // BenchmarkPage measures what an open page asks of one of three gateways with 20,000 devices. 2,000 are connected, and
-// have no open paths: the dearest case. Run it with -benchtime 5x, for the sessions last three minutes.
+// have no NAT mappings: the costliest case. Run it with -benchtime 5x, for the sessions last three minutes.
 func BenchmarkPage(b *testing.B) {
 	a := largeCluster(b, 20_000, 2_000)
 	must := func(err error) {

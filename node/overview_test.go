@@ -26,8 +26,8 @@ func (f *fleet) overview(at *nodetest.Gateway) api.Overview {
 	return o
 }
 
-// wantVerdict checks the verdict of some gateways; none: of all.
-func (f *fleet) wantVerdict(yes bool, because string, at ...*nodetest.Gateway) {
+// wantAssessment checks the assessment of some gateways; none: of all.
+func (f *fleet) wantAssessment(yes bool, because string, at ...*nodetest.Gateway) {
 	f.t.Helper()
 	if len(at) == 0 {
 		at = f.gateways
@@ -54,7 +54,7 @@ func TestAssessmentComesTrue(t *testing.T) {
 		withFleet(t, fmt.Sprint("yes, and gateway ", victim, " dies"), 3, 0, func(f *fleet) {
 			f.homes(6, f.gateways...)
 			time.Sleep(2 * time.Second)
-			f.wantVerdict(true, "would serve 6 devices at 1 % of their capacity")
+			f.wantAssessment(true, "would serve 6 devices at 1 % of their capacity")
 			dead, loss := f.gateways[victim], f.overview(f.last()).Losses[victim]
 			dead.Kill()
 			time.Sleep(2 * time.Second)
@@ -62,7 +62,7 @@ func TestAssessmentComesTrue(t *testing.T) {
 				f.t.Errorf("cut off: %v", names)
 			}
 			rest := slices.Delete(slices.Clone(f.gateways), victim, victim+1)
-			f.wantVerdict(true, dead.Name+" is down already", rest...)
+			f.wantAssessment(true, dead.Name+" is down already", rest...)
 			o := f.overview(rest[0])
 			if len(o.Moves) != 1 || !reflect.DeepEqual(o.Moves, f.overview(rest[1]).Moves) {
 				f.t.Fatalf("moves: %+v and %+v", o.Moves, f.overview(rest[1]).Moves)
@@ -79,7 +79,7 @@ func TestAssessmentComesTrue(t *testing.T) {
 		a := f.gateways[0]
 		f.devices = append(f.devices, f.repliesWithin(time.Second, f.Device(1, "blocked", a, a, nodetest.Behind(vpntest.Symmetric))))
 		time.Sleep(4 * time.Second)
-		f.wantVerdict(false, "without a, 1 device might be cut off (blocked)")
+		f.wantAssessment(false, "without a, 1 device might be cut off (blocked)")
 		if got := f.search(f.last(), api.DeviceQuery{State: "dependent"}); got != "blocked" {
 			f.t.Errorf("dependent: %q", got)
 		}
@@ -98,26 +98,26 @@ func TestAssessmentComesTrue(t *testing.T) {
 		f.Internet.Down(f.devices[0].Addr, true)
 		for range 14 {
 			time.Sleep(5 * time.Second)
-			f.wantVerdict(true, "1 device")
+			f.wantAssessment(true, "1 device")
 		}
 	})
 	withFleet(t, "too little room", 2, 0, func(f *fleet) {
 		f.homes(3, f.gateways...)
-		f.wantVerdict(false, "without a, b would have 3 devices and room for 2")
+		f.wantAssessment(false, "without a, b would have 3 devices but capacity for only 2")
 	}, capacity(2))
 	withFleet(t, "one host", 2, 0, func(f *fleet) {
-		f.wantVerdict(false, "a and b run on one host")
+		f.wantAssessment(false, "a and b run on one host")
 	}, func(c *node.Config) { c.Host = "10.0.0.1" })
 	withFleet(t, "drained, then split", 2, 0, func(f *fleet) {
-		f.wantVerdict(true, "would have room")
+		f.wantAssessment(true, "would have room")
 		if _, err := f.last().Drain(f.t.Context(), api.Drain{}); err != nil {
 			f.t.Fatal(err)
 		}
 		time.Sleep(300 * time.Millisecond) // less than an overview is kept
-		f.wantVerdict(false, "b is drained or not ready")
+		f.wantAssessment(false, "b is drained or not ready")
 		f.last().Disconnect()
 		time.Sleep(3 * time.Second)
-		f.wantVerdict(false, "a cannot see b", f.gateways[0])
+		f.wantAssessment(false, "a cannot see b", f.gateways[0])
 	})
 }
 

@@ -163,7 +163,7 @@ func TestReset(t *testing.T) {
 		}
 		was := status(t, at).ID
 		done, err := at.ResetGateway(t.Context(), api.Reset{Force: true})
-		if err != nil || done.Moved != 1 || done.Left != 0 || done.Told != 2 {
+		if err != nil || done.Moved != 1 || done.Left != 0 || done.Notified != 2 {
 			t.Fatalf("%+v, %v", done, err)
 		}
 		if !d.Ping(nodetest.Inner, time.Second) {

@@ -274,7 +274,7 @@ func (r *poolRouter) apply() (err error) {
 	case *tun.Kernel:
 		err = dev.SetPrefixes(r.plan.own, r.plan.masquerade, prefixesOf(r.plan.outside)...)
 		if err == nil && len(r.plan.outside) > 0 {
-			r.log.Info("addresses of the pool stay outside the tunnel: this host needs them", "for", nameUses(r.plan.outside))
+			r.log.Info("some pool addresses are not routed into the tunnel because this host needs them", "for", nameUses(r.plan.outside))
 		}
 	case *tun.Userspace:
 		err = dev.SetAddresses(r.plan.addresses())
@@ -401,7 +401,7 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 		return api.Check{Name: "pool", Result: api.Fail, Text: fmt.Sprintf(format, args...), Hint: hint}
 	}
 	if failure != nil {
-		return problem("the gateway tries again by itself", "%v", failure)
+		return problem("the gateway retries automatically", "%v", failure)
 	}
 	if len(r.plan.collisions) > 0 {
 		c, effect := r.plan.collisions[0], "its devices reach nothing through this gateway"
@@ -427,9 +427,9 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 				"device %q has no IPv4 through this gateway: its address collides with this host's %s", name, u)
 		}
 	}
-	c := api.Check{Name: "pool", Result: api.OK, Text: "takes no address from this host"}
+	c := api.Check{Name: "pool", Result: api.OK, Text: "does not overlap any address that this host uses"}
 	if len(r.plan.outside) > 0 {
-		c.Text = "kept outside the tunnel and given to no device: " + nameUses(r.plan.outside)
+		c.Text = "excluded from the tunnel and not assigned to devices: " + nameUses(r.plan.outside)
 	}
 	return c
 }

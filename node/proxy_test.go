@@ -118,7 +118,7 @@ func TestProxySteering(t *testing.T) {
 		f.recovers(f.devices[0])
 		f.wantProxied(0)
 	})
-	withFleet(t, "a pinned device is served where it knocks", 2, 1, func(f *fleet) {
+	withFleet(t, "a non-roaming device is served by its entry gateway", 2, 1, func(f *fleet) {
 		boot, home := f.oldFile(2), nodetest.Behind(vpntest.PortKept)
 		f.devices[0] = f.repliesWithin(110*time.Millisecond, boot(home))
 		f.wantProxied(1)[0].Close()

@@ -85,11 +85,11 @@ func (n *Node) setOutdated(is bool) {
 	n.rules.SetOutdated(is)
 	var why string
 	if is {
-		why = "its disk is full, and more has changed than it can keep in memory"
+		why = "its disk is full, and the unsaved changes no longer fit in memory"
 	}
 	switch changed := n.sessions.SetFault(session.Outdated, why); {
 	case changed && is:
-		n.log.Error("disk full and too many changes to keep in memory: no flow passes here, and devices move to other gateways")
+		n.log.Error("disk full and too many changes to keep in memory: all traffic is blocked here, and devices move to other gateways")
 	case changed:
 		n.log.Info("caught up with the other gateways; serving devices")
 	}

@@ -150,7 +150,7 @@ func TestUplink(t *testing.T) {
 		u.wantProblem(a, "leaves its devices to other gateways")
 		u.devices = append(u.devices, u.oldFile(20)(nodetest.Behind(vpntest.Symmetric)))
 		if !u.devices[len(u.devices)-1].Ping(behind, time.Second) {
-			u.t.Error("a new device that knocks there does not reach the host")
+			u.t.Error("a new device that connects there does not reach the host")
 		}
 
 		u.cut[0].Store(false)

@@ -132,7 +132,7 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 	})
 }
 
-// The file of a device behind a router has a spare peer for a gateway that is evicted and ends.
+// The file of a device behind a router has a backup peer for a gateway that is evicted and ends.
 func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -189,7 +189,7 @@ func rotatedGateway(t *testing.T, w *nodetest.World, before func(*nodetest.Gatew
 	return a
 }
 
-// A spare peer would tell a gateway that only an evicted one has admitted where the device is, and open its router.
+// A backup peer would tell a gateway that only an evicted one has admitted where the device is, and open its router.
 func TestFileNamesNoSuspendedGateway(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

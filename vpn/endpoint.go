@@ -33,7 +33,7 @@ type Route struct {
 	DirectLocal netip.Addr
 }
 
-var errNoChannel = errors.New("no channel for that route")
+var errNoChannel = errors.New("no proxy channel for that route")
 
 // endpointOf returns the endpoint of a route to device k.
 func (g *Gateway) endpointOf(k Key, r Route) (*endpoint, error) {

@@ -9,7 +9,7 @@ import (
 // Reasons to ignore an initiation.
 var (
 	errStale       = errors.New("timestamp is not newer than the last one")
-	errTooFrequent = errors.New("initiations come too fast")
+	errTooFrequent = errors.New("handshake initiations are too frequent")
 	errDead        = errors.New("session was dropped meanwhile")
 )
 

@@ -19,14 +19,14 @@ const loadCommand = "load"
 // job is the message from the parent to that child. It waits for a go-ahead before each phase, and answers with an outcome.
 type job struct {
 	Devices []playedDevice // each gets a port of its own
-	Server  [32]byte       // the public key that all knock at
+	Server  [32]byte       // the public key that all devices send initiations to
 	Inner   netip.Addr     // of the gateway, in the tunnel
 	Phases  []int          // handshakes of each, the devices in turn; none: one phase, a power cut
 }
 
 type playedDevice struct {
 	Private [32]byte
-	To      netip.AddrPort // where it knocks
+	To      netip.AddrPort // where it sends its initiation
 	Address netip.Addr     // in the tunnel
 	Backups []backup       // its router lets in only these and To
 }
@@ -39,7 +39,7 @@ type backup struct {
 type outcome struct {
 	Done, Cookies int       // initiations that got a response; that got a cookie instead
 	Seconds       float64   // of the phase
-	Waits         []float64 // of a power cut: for each device, seconds from its turn to knock until a ping was answered; 5: not by then
+	Waits         []float64 // of a power cut: for each device, seconds from its turn to connect until a ping was answered; 5: not by then
 }
 
 // loadChild is a process of this program in the client's namespace.

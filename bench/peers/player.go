@@ -21,7 +21,7 @@ const (
 	window       = 64               // concurrent handshakes: few enough that no gateway regards them as a flood
 	retryAfter   = 5 * time.Second  // a stock client's wait for a response; a player gives up then
 	timestampGap = time.Millisecond // between two initiations of one device
-	knockTime    = 2 * time.Second  // within which all devices knock after a power cut
+	connectTime  = 2 * time.Second  // within which all devices connect after a power cut
 	pingInterval = time.Second
 )
 
@@ -31,8 +31,8 @@ type player struct {
 	conn *net.UDPConn
 }
 
-// knock is an initiation that was made beforehand.
-type knock struct {
+// preparedInitiation is a handshake initiation that was created beforehand.
+type preparedInitiation struct {
 	to         netip.AddrPort
 	index      uint32
 	initiation []byte
@@ -54,8 +54,8 @@ func preparePhases(j job) (phases []func() (outcome, error), err error) {
 		players[i] = player{d, conn}
 	}
 	now, made := time.Now(), 0
-	prepare := func(p player, server backup) knock {
-		k := knock{to: server.To, index: uint32(made)}
+	prepare := func(p player, server backup) preparedInitiation {
+		k := preparedInitiation{to: server.To, index: uint32(made)}
 		i, failed := vpntest.NewInitiator(p.Private, server.Public)
 		if failed == nil {
 			k.initiation, k.handshake, failed = i.Initiate(k.index, now.Add(time.Duration(made/len(players))*timestampGap))
@@ -64,36 +64,36 @@ func preparePhases(j job) (phases []func() (outcome, error), err error) {
 		return k
 	}
 	for _, n := range j.Phases {
-		knocks := make([]knock, n)
-		for i := range knocks {
+		prepared := make([]preparedInitiation, n)
+		for i := range prepared {
 			p := players[made%len(players)]
-			knocks[i] = prepare(p, backup{j.Server, p.To})
+			prepared[i] = prepare(p, backup{j.Server, p.To})
 		}
-		phases = append(phases, func() (outcome, error) { return shake(players, knocks) })
+		phases = append(phases, func() (outcome, error) { return shake(players, prepared) })
 	}
 	if len(j.Phases) > 0 {
 		return phases, err
 	}
-	knocks := make([][]knock, len(players))
+	prepared := make([][]preparedInitiation, len(players))
 	for i, p := range players {
 		for _, server := range append([]backup{{j.Server, p.To}}, p.Backups...) {
-			knocks[i] = append(knocks[i], prepare(p, server))
+			prepared[i] = append(prepared[i], prepare(p, server))
 		}
 	}
-	return append(phases, func() (outcome, error) { return bootAll(players, knocks, j.Inner) }), err
+	return append(phases, func() (outcome, error) { return bootAll(players, prepared, j.Inner) }), err
 }
 
 // shake keeps a window of concurrent handshakes until all are done.
-func shake(players []player, knocks []knock) (outcome, error) {
+func shake(players []player, prepared []preparedInitiation) (outcome, error) {
 	var next atomic.Int64
 	var count counts
 	var group errgroup.Group
 	begin := time.Now()
 	for range window {
 		group.Go(func() error {
-			for i := next.Add(1) - 1; i < int64(len(knocks)); i = next.Add(1) - 1 {
-				p := players[int(knocks[i].index)%len(players)]
-				if _, err := p.connect(knocks[i:i+1], netip.Addr{}, time.Now(), &count); err != nil {
+			for i := next.Add(1) - 1; i < int64(len(prepared)); i = next.Add(1) - 1 {
+				p := players[int(prepared[i].index)%len(players)]
+				if _, err := p.connect(prepared[i:i+1], netip.Addr{}, time.Now(), &count); err != nil {
 					return err
 				}
 			}
@@ -104,16 +104,16 @@ func shake(players []player, knocks []knock) (outcome, error) {
 	return outcome{Done: int(count.responses.Load()), Cookies: int(count.cookies.Load()), Seconds: time.Since(begin).Seconds()}, err
 }
 
-// bootAll has the devices knock at even intervals, whatever became of the earlier ones.
-func bootAll(players []player, knocks [][]knock, inner netip.Addr) (outcome, error) {
+// bootAll has the devices connect at even intervals, whatever became of the earlier ones.
+func bootAll(players []player, prepared [][]preparedInitiation, inner netip.Addr) (outcome, error) {
 	var count counts
 	var group errgroup.Group
 	waits, begin := make([]float64, len(players)), time.Now()
 	for i, p := range players {
-		turn := begin.Add(knockTime * time.Duration(i) / time.Duration(len(players)))
+		turn := begin.Add(connectTime * time.Duration(i) / time.Duration(len(players)))
 		time.Sleep(time.Until(turn))
 		group.Go(func() error {
-			took, err := p.connect(knocks[i], inner, turn, &count)
+			took, err := p.connect(prepared[i], inner, turn, &count)
 			waits[i] = took.Seconds()
 			return err
 		})
@@ -124,14 +124,14 @@ func bootAll(players []player, knocks [][]knock, inner netip.Addr) (outcome, err
 
 // connect sends the initiations, the cluster's first, and confirms their responses. It returns the time from begin until
 // a ping to inner was answered, or, without that address, until the response came; retryAfter: never.
-func (p player) connect(knocks []knock, inner netip.Addr, begin time.Time, count *counts) (time.Duration, error) {
-	for _, k := range knocks {
+func (p player) connect(prepared []preparedInitiation, inner netip.Addr, begin time.Time, count *counts) (time.Duration, error) {
+	for _, k := range prepared {
 		if _, err := p.conn.WriteToUDPAddrPort(k.initiation, k.to); err != nil {
 			return 0, err
 		}
 	}
 	var (
-		took, main, open = retryAfter, knocks[0].index, slices.Clone(knocks)
+		took, main, open = retryAfter, prepared[0].index, slices.Clone(prepared)
 		session          *vpntest.Session // with the cluster
 		gateway          netip.AddrPort   // that it was heard from
 		ping             []byte           // nil: a keepalive
@@ -151,10 +151,10 @@ func (p player) connect(knocks []knock, inner netip.Addr, begin time.Time, count
 			}
 		case readErr != nil:
 			err = readErr
-		case n < 12 || !slices.ContainsFunc(knocks, func(k knock) bool { return k.to == from }): // the router drops it
+		case n < 12 || !slices.ContainsFunc(prepared, func(k preparedInitiation) bool { return k.to == from }): // the router drops it
 		case m[0] == 2:
 			index := binary.LittleEndian.Uint32(m[8:])
-			i := slices.IndexFunc(open, func(k knock) bool { return k.index == index })
+			i := slices.IndexFunc(open, func(k preparedInitiation) bool { return k.index == index })
 			if i < 0 { // a repeated response
 				continue
 			}
@@ -170,7 +170,7 @@ func (p player) connect(knocks []knock, inner netip.Addr, begin time.Time, count
 			}
 		case m[0] == 3:
 			index := binary.LittleEndian.Uint32(m[4:])
-			open = slices.DeleteFunc(open, func(k knock) bool { return k.index == index })
+			open = slices.DeleteFunc(open, func(k preparedInitiation) bool { return k.index == index })
 			if count.cookies.Add(1); index == main {
 				return retryAfter, nil
 			}

@@ -13,7 +13,7 @@ import (
 // powerCut is a site whose devices all boot at once, behind a router that lets in only what they have sent to.
 type powerCut struct {
 	name    string
-	knocked int  // gateways that the files name, in turn
+	entries int  // gateways that the files name, in turn
 	backups bool // the files name backup gateways: three more handshakes for each device
 }
 
@@ -93,7 +93,7 @@ func (l *lab) clusterJob(c candidate, cut powerCut, devices []device) (job, []*p
 	time.Sleep(probeTime)
 	j := job{Server: parseKey(files[0].PublicKey), Inner: clusterInner}
 	for i, d := range devices {
-		played := playedDevice{Private: d.private, To: outerOf(i % cut.knocked), Address: addressOf(files[i])}
+		played := playedDevice{Private: d.private, To: outerOf(i % cut.entries), Address: addressOf(files[i])}
 		for _, b := range files[i].Backups {
 			played.Backups = append(played.Backups, backup{parseKey(b.PublicKey), netip.MustParseAddrPort(b.Endpoint)})
 		}

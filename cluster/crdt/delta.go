@@ -75,7 +75,7 @@ func (w WireDigest) Vector() (Vector, error) {
 		v[ReplicaID(w.Replicas[i*len(ReplicaID{}):])] = seq
 	}
 	if len(v) != n {
-		return nil, fmt.Errorf("%w: vector names a replica twice", ErrInvalidPart)
+		return nil, fmt.Errorf("%w: vector lists a replica twice", ErrInvalidPart)
 	}
 	return v, nil
 }

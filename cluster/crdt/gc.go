@@ -441,7 +441,7 @@ func (s *Store) syncRolledBack(t *Tx) error {
 	if len(nodes) == 0 {
 		return nil
 	}
-	s.log.Warn("peers restored from an older disk; sending a full sync", "gateways", len(nodes))
+	s.log.Warn("peers were restored from an older copy of their data; sending a full sync", "gateways", len(nodes))
 	return s.acknowledgeWith(t, nodes, 0, true)
 }
 

@@ -229,7 +229,7 @@ func (s *Store) detectClone(t *Tx, p *part) error {
 // suspectClone records that another replica has writes of our incarnation that we did not make. It does not block.
 func (s *Store) suspectClone(a ReplicaID) {
 	if !s.cloned.Swap(true) {
-		s.log.Debug("a peer has writes of this gateway that are not here", "replica", fmt.Sprintf("%x", a))
+		s.log.Debug("a peer has writes by this gateway that are missing locally", "replica", fmt.Sprintf("%x", a))
 	}
 	loop.Wake(s.raise)
 }

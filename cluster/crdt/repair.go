@@ -28,7 +28,7 @@ func (b *BucketHashes) Diff(o *BucketHashes) (numbers []byte) {
 func (r Ref) bucket() byte { return sha256.Sum256([]byte(r))[0] }
 
 // ErrNeedsFullSync says that this replica's data is too old to compare with others.
-var ErrNeedsFullSync = errors.New("replica waits for a full sync")
+var ErrNeedsFullSync = errors.New("replica is waiting for a full sync")
 
 // BucketHashes computes the hashes from all cells on the disk.
 func (s *Store) BucketHashes() (b BucketHashes, err error) {

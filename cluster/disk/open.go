@@ -125,7 +125,7 @@ func (v *Volume) Close(db *badger.DB, dir string) error {
 func (v *Volume) close(db *badger.DB, dir string) error {
 	if !v.freeForClose() {
 		free, _, _ := v.measure(dir)
-		v.log.Warn("no room to close the store; its logs are replayed at the next start", "free", free, "dir", dir)
+		v.log.Warn("not enough disk space to close the store; its logs are replayed at the next start", "free", free, "dir", dir)
 		return nil
 	}
 	return db.Close()

@@ -215,7 +215,7 @@ func TestPlacement(t *testing.T) {
 			uniform(s, 10_000, 10*second, 16)
 		}, 1.05, 0.45},
 		{"4 of 16 with four times the capacity", append(equalGateways(12, 1024), equalGateways(4, 4096)...), func(s *simulation) { uniform(s, 10_000, 10*second, 16) }, 1.08, 0.7},
-		{"16 gateways, a storm of 1 s at 4 entries", equalGateways(16, 1024), func(s *simulation) { uniform(s, 10_000, second, 4) }, 1.20, 1},
+		{"16 gateways, a reconnect burst of 1 s at 4 entries", equalGateways(16, 1024), func(s *simulation) { uniform(s, 10_000, second, 4) }, 1.20, 1},
 		{"16 gateways, no report ever comes", equalGateways(16, 1024), func(s *simulation) {
 			s.delay = nil
 			uniform(s, 10_000, 10*second, 16)

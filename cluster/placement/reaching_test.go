@@ -7,8 +7,8 @@ import (
 	"gatemesh/cluster"
 )
 
-// Devices all knock at the first gateway, and hold paths open to three of the first few others.
-func TestPlacementAlongOpenPaths(t *testing.T) {
+// Devices all connect to the first gateway, and keep NAT mappings open for three of the first few others.
+func TestPlacementAlongNATMappings(t *testing.T) {
 	run := func(gateways, named, devices int, span time.Duration) *simulation {
 		s := simulate(1, equalGateways(gateways, 4096)...)
 		s.paths = func() (open []cluster.GatewayID) {

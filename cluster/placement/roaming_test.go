@@ -8,8 +8,8 @@ import (
 func TestRoamingIsLearnedAndUnlearned(t *testing.T) {
 	s := Session{Endpoint: netip.MustParseAddrPort("192.0.2.7:7")}
 	for _, step := range []struct {
-		followed, pinhole bool
-		here, elsewhere   Roaming
+		followed, backupPeer bool
+		here, elsewhere      Roaming
 	}{
 		{true, true, RoamingUnknown, RoamingUnknown},
 		{true, false, Follows, RoamingUnknown},
@@ -19,7 +19,7 @@ func TestRoamingIsLearnedAndUnlearned(t *testing.T) {
 		{false, true, Missed, RoamingUnknown},
 		{true, true, RoamingUnknown, RoamingUnknown},
 	} {
-		s.Roaming = s.Roaming.After(step.followed, step.pinhole)
+		s.Roaming = s.Roaming.After(step.followed, step.backupPeer)
 		if s.RoamingAt(s.Endpoint) != step.here || s.RoamingAt(netip.MustParseAddrPort("198.51.100.1:1")) != step.elsewhere {
 			t.Fatalf("%+v: %d", step, s.Roaming)
 		}

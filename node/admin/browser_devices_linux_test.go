@@ -106,7 +106,7 @@ func TestBrowserTwoAdministrators(t *testing.T) {
 	anna.click("Save")
 	anna.see("Saved till.")
 	bert.click("Save")
-	bert.inspect("Somebody else has changed this meanwhile.", "theirs at the desk of anna", "yours at the desk of bert")
+	bert.inspect("Somebody else changed this while you were editing.", "theirs at the desk of anna", "yours at the desk of bert")
 	if device := g.CLI("device", "show", "till"); !strings.Contains(device, "at the desk of anna") {
 		t.Errorf("the first edit is lost:\n%s", device)
 	}

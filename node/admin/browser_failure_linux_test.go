@@ -58,23 +58,23 @@ func TestBrowserFailures(t *testing.T) {
 	second.Kill()
 	p.see("berlin cannot see "+second.Name, "Not reachable")
 	servedBy(first)
-	p.inspect(second.Name + " failed 1 device went on at " + first.Name + " after a gap of")
+	p.inspect(second.Name + " failed 1 device moved to " + first.Name + " after a gap of")
 
 	// The page's own gateway dies, and comes back.
 	p.click("Devices")
 	p.see("till")
 	own.Kill()
-	p.inspect("berlin does not answer.", "Go on at "+first.Name, "till")
+	p.inspect("berlin is not responding.", "Continue at "+first.Name, "till")
 	first.AddDevice("meanwhile")
 	own.Start()
 	p.see("meanwhile")
-	p.seeNo("berlin does not answer.")
+	p.seeNo("berlin is not responding.")
 
 	// It dies for good.
 	own.Kill()
-	p.see("berlin does not answer.")
+	p.see("berlin is not responding.")
 	p.watch.allow(pageOf(first))
-	p.click("Go on at " + first.Name)
+	p.click("Continue at " + first.Name)
 	p.logIn("anna", password) // a browser keeps the cookie for one host
 	p.see("at "+first.Name, "2 devices, 1 connected")
 }

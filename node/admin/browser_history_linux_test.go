@@ -61,7 +61,7 @@ func TestBrowserHistoryAndAlerts(t *testing.T) {
 	p.settle()
 	middle := read[struct{ X, Y float64 }](p, `(r => ({x: r.x + r.width / 2, y: r.y + 9}))(document.querySelector(".zoom").getBoundingClientRect())`)
 	p.must(run(p, chromedp.MouseClickXY(middle.X, middle.Y)))
-	p.see("It was not connected in this time", "No trouble was recorded", "0 changes by administrators")
+	p.see("Not connected in this period", "No trouble was recorded", "0 changes by administrators")
 	p.until(`probe.find("Until").control.value != ""`)
 	p.must(eval[chromedp.Void](p, "history.back()"))
 	p.see("by failover")

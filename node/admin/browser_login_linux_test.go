@@ -33,7 +33,7 @@ func TestBrowserOneTimeCodes(t *testing.T) {
 		check(t, err)
 		return code
 	}
-	p.fill("Present password", password)
+	p.fill("Current password", password)
 	p.fill("One-time code", codeIn(0))
 	p.click("Switch on")
 	p.inspect("Each works once")

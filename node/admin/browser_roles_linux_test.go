@@ -30,7 +30,7 @@ func TestBrowserRoles(t *testing.T) {
 		devices   = "Invite, Create enrol key, Add a list, Add device, Actions for till, Edit, Disable"
 		reading   = "Verify, Run checks"
 		staff     = ", Copy public key, Test, Show, Earlier, Later, Zoom out, "
-		watching  = "Overview, Alerts, Firing and solved, Receivers, Rules, History, Devices, Networks, My devices, "
+		watching  = "Overview, Alerts, Firing and resolved, Receivers, Rules, History, Devices, Networks, My devices, "
 	)
 	for _, want := range []struct{ role, navigation, buttons string }{
 		{"user", "My devices", everybody},
@@ -86,13 +86,13 @@ func TestBrowserTour(t *testing.T) {
 	}{
 		{[]string{"Add device", "More options"}, "No backup gateways"},
 		{[]string{"Actions for " + device}, "Renew file"},
-		{[]string{"Actions for " + device, "Renew file"}, "Its present file"},
+		{[]string{"Actions for " + device, "Renew file"}, "Its current file"},
 		{[]string{"Actions for " + device, "New key"}, "stops working at once"},
 		{[]string{device}, "Public key"},
 		{[]string{"Gateways", "Details"}, "Mesh addresses"},
 		{[]string{"Actions for " + g.Name, "Edit"}, "Capacity"},
-		{[]string{"Actions for " + g.Name, "Show adoption code", "Show code"}, "Make it void"},
-		{[]string{"Add gateway", "Runs already"}, "Its adoption code"},
+		{[]string{"Actions for " + g.Name, "Show adoption code", "Show code"}, "Revoke code"},
+		{[]string{"Add gateway", "Is already running"}, "Its adoption code"},
 		{[]string{"Settings"}, "Address pool"},
 		{[]string{"Change UDP port"}, "Change a setting"},
 		{[]string{"Users"}, "Logged in now"},
@@ -115,5 +115,5 @@ func TestBrowserTour(t *testing.T) {
 	p.goTo("account")
 	p.inspect("The cluster's certificate")
 	p.click("Change password")
-	p.inspect("Your other logins end.")
+	p.inspect("You are logged out everywhere else.")
 }

@@ -59,7 +59,7 @@ func TestBrowserFirstStart(t *testing.T) {
 	phone := s.connect("phone", p.scan())
 	p.inspect("Your first device is connected", "my-phone is connected as "+phone.Config.Addresses[0].Addr().String())
 	p.click("Go to the overview")
-	p.inspect("Not every gateway may fail.")
+	p.inspect("A single gateway failure can cause an outage.")
 	p.click("Devices")
 	p.inspect("1 device, 1 connected", phone.Addr.String())
 	p.click("my-phone")

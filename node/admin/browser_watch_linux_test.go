@@ -143,7 +143,7 @@ func (p *person) display(width int64, theme string) {
 	p.must(run(p, chromedp.EmulateViewport(width, 900)))
 	p.must(chromedp.Call(p.tab, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{Features: []*emulation.MediaFeature{
 		{Name: "prefers-color-scheme", Value: theme},
-		{Name: "prefers-reduced-motion", Value: "reduce"}, // what fades in has no colour to judge
+		{Name: "prefers-reduced-motion", Value: "reduce"}, // what fades in has no colour to check
 	}}))
 }
 

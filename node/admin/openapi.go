@@ -65,11 +65,11 @@ func describeOperation(op *api.Operation, schemas huma.Registry) *huma.Operation
 	}
 	done := &huma.Response{Description: "done", Content: content(op.Out, schemas)}
 	if item := done.Content["application/json"]; op.Stream {
-		done.Description = "one after another: as the data of server-sent events, or one per line"
+		done.Description = "a stream of items: as server-sent events, or one per line"
 		done.Content = map[string]*huma.MediaType{"text/event-stream": item, "application/x-ndjson": item}
 	}
 	if op.Paged {
-		done.Headers = map[string]*huma.Param{api.TotalHeader: {Description: "matches on all pages", Schema: &huma.Schema{Type: huma.TypeInteger}}}
+		done.Headers = map[string]*huma.Param{api.TotalHeader: {Description: "total number of matching items on all pages", Schema: &huma.Schema{Type: huma.TypeInteger}}}
 	}
 	out.Responses["200"] = done
 	return out
@@ -77,10 +77,10 @@ func describeOperation(op *api.Operation, schemas huma.Registry) *huma.Operation
 
 // paramDescriptions describes the query parameters that many operations share.
 var paramDescriptions = map[string]string{
-	"q":      "words that an item must all contain",
+	"q":      "search words; an item must contain all of them",
 	"sort":   `name of a field, with "-" before it for descending order`,
 	"offset": "items to skip",
-	"limit":  "items to return at most; without it all",
+	"limit":  "maximum number of items to return; default: all",
 	"expect": "JSON object with the fields to be changed, as they were read; if they differ now, the answer is 409 with both values",
 }
 

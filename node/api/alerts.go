@@ -48,7 +48,7 @@ type ClusterAlert struct {
 	Text      string     `json:"text"` // one line, as of when the alert fired
 	Hint      string     `json:"hint"`
 	Since     time.Time  `json:"since"`
-	Solved    *time.Time `json:"solved"` // when it was resolved; nil: still firing
+	Resolved  *time.Time `json:"resolved"` // when it was resolved; nil: still firing
 
 	Details    []string `json:"details,omitempty"`     // consequences of the problem
 	Cause      string   `json:"cause,omitempty"`       // ID of the alert that caused this one, which is then not sent separately
@@ -76,7 +76,7 @@ type AlertRuleChange struct {
 	Enabled   *bool   `json:"enabled,omitempty"`
 	Severity  *string `json:"severity,omitempty" flag:"severity LEVEL" help:"warning or critical"`
 	Wait      *int    `json:"wait_seconds,omitempty" flag:"wait DURATION" help:"how long the problem must last before the alert fires"`
-	Settle    *int    `json:"settle_seconds,omitempty" flag:"settle DURATION" help:"how long a problem that occurred three times in an hour must be absent to count as resolved"`
+	Settle    *int    `json:"settle_seconds,omitempty" flag:"settle DURATION" help:"how long a flapping problem (three times in an hour) must stay absent before its alert is resolved"`
 	Threshold *int    `json:"threshold,omitempty" flag:"threshold NUMBER" help:"threshold, in the rule's unit"`
 }
 

@@ -98,7 +98,7 @@ func RemoteHandler(s WebService, identify func(context.Context, Caller) context.
 	mux := &Router{service: s, log: log, guard: func(op *Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) }}
 	s.Routes(mux)
 	mux.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		Refuse(w, Errorf(NotFound, "/api/v1/openapi.json lists them; "+olderGateway, "the gateway has no such operation"))
+		Refuse(w, Errorf(NotFound, "/api/v1/openapi.json lists the operations; "+olderGateway, "the gateway has no such operation"))
 	})
 	return &mux.mux
 }
@@ -311,7 +311,7 @@ func ServeLogins(mux *Router, s Logins) {
 	mux.add(LogOut.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		c := CallerOf(r.Context())
 		if c.Method == ByAPIToken {
-			return Errorf(Invalid, "`gatemesh api-token revoke` ends it", "an API token cannot log out")
+			return Errorf(Invalid, "revoke it with `gatemesh api-token revoke`", "an API token cannot log out")
 		}
 		setCookie(w, LoginCookie, "", -time.Second, http.SameSiteStrictMode)
 		return replyWith(w, None(nil), s.RevokeLogin(r.Context(), c.Login))

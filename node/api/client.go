@@ -123,7 +123,7 @@ func (c *Client) roundTrip(ctx context.Context, method, path, key string, body i
 	return c.http.Do(req)
 }
 
-const olderGateway = "it may run an older version than this program: restart it"
+const olderGateway = "the gateway may run an older version than this program: restart it"
 
 // accept turns a failed or refused request into an error. Otherwise the caller closes the body.
 func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) {
@@ -220,7 +220,7 @@ func NewRemoteClient(server, token string, trust Trust) (*Client, error) {
 	}}, nil
 }
 
-var errFingerprint = errors.New("its certificate has another fingerprint")
+var errFingerprint = errors.New("its certificate has a different fingerprint")
 
 // verifyPinned accepts a chain whose leaf has the fingerprint, or is signed by a certificate in the chain that has it.
 func verifyPinned(chain []*x509.Certificate, fingerprint []byte) error {
@@ -252,7 +252,7 @@ func (c *Client) explainRemote(err error) error {
 	}
 	const fingerprint = "`gatemesh status` at the gateway shows the fingerprint for --trust"
 	if errors.Is(err, errFingerprint) {
-		return Hintf(fingerprint+"; an eviction replaces it", "the server at %s is not trusted: %w", c.where, err)
+		return Hintf(fingerprint+"; the fingerprint changes after an eviction", "the server at %s is not trusted: %w", c.where, err)
 	}
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		return Hintf(fingerprint, "the server at %s is not trusted: %w", c.where, e.Err)

@@ -207,7 +207,7 @@ func (o FileOptions) Check() error {
 	ipv4Only := o.IPv4Only != nil && *o.IPv4Only
 	switch {
 	case len(o.AllowedIPs) > maxAllowedIPs || slices.Contains(o.AllowedIPs, netip.Prefix{}):
-		return fmt.Errorf("--allowed-ips takes up to %d prefixes; write further ones into the file", maxAllowedIPs)
+		return fmt.Errorf("--allowed-ips takes up to %d prefixes; add any others to the configuration file by hand", maxAllowedIPs)
 	case ipv4Only && slices.ContainsFunc(o.AllowedIPs, func(p netip.Prefix) bool { return p.Addr().Is6() }):
 		return errors.New("--allowed-ips has an IPv6 prefix; it cannot be used with --ipv4-only")
 	case o.MTU != nil && *o.MTU != 0 && (*o.MTU > maxMTU || *o.MTU < minMTU4 || *o.MTU < minMTU6 && !ipv4Only):

@@ -183,10 +183,10 @@ type Request [16]byte
 
 // AnswerCache caches responses for a day.
 type AnswerCache interface {
-	// Recall returns the cached response to a request, or nil.
-	Recall(ctx context.Context, r Request) (answer []byte, err error)
-	// Remember caches the response to a request.
-	Remember(ctx context.Context, r Request, answer []byte) error
+	// CachedAnswer returns the cached response to a request, or nil.
+	CachedAnswer(ctx context.Context, r Request) (answer []byte, err error)
+	// CacheAnswer caches the response to a request.
+	CacheAnswer(ctx context.Context, r Request, answer []byte) error
 }
 
 type requestKey struct{}
@@ -206,7 +206,7 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 			return
 		}
 		if len(key) > maxIdempotencyKey {
-			Refuse(w, Errorf(Invalid, "", "%s of %d bytes: it may have %d", IdempotencyHeader, len(key), maxIdempotencyKey))
+			Refuse(w, Errorf(Invalid, "", "%s has %d bytes; the maximum is %d", IdempotencyHeader, len(key), maxIdempotencyKey))
 			return
 		}
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
@@ -218,7 +218,7 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 			return
 		}
 		id := requestID(CallerOf(r.Context()).ID+" "+key, r.Method, r.URL.Path, body)
-		if answer, err := m.Recall(r.Context(), id); err != nil {
+		if answer, err := m.CachedAnswer(r.Context(), id); err != nil {
 			log.Error("cannot read the cached response to a request", "err", err)
 		} else if answer != nil {
 			w.Header().Set("Content-Type", "application/json")
@@ -230,7 +230,7 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 		next.ServeHTTP(kept, r.WithContext(context.WithValue(r.Context(), requestKey{}, id)))
 		if !kept.refused && !presharedKey.Match(kept.answer.Bytes()) {
 			// Cache the response even if the client has disconnected: it will retry.
-			if err := m.Remember(context.WithoutCancel(r.Context()), id, kept.answer.Bytes()); err != nil {
+			if err := m.CacheAnswer(context.WithoutCancel(r.Context()), id, kept.answer.Bytes()); err != nil {
 				log.Warn("cannot cache the response to a request", "err", err)
 			}
 		}
@@ -330,7 +330,7 @@ const answerTimeout = 30 * time.Second
 const deadlineHeader = "Gatemesh-Deadline"
 
 var (
-	errCallerGone = Errorf(Unavailable, "repeat it", "the request was dropped: its caller has gone")
+	errCallerGone = Errorf(Unavailable, "repeat it", "the request was dropped: the client has disconnected")
 	errTooLate    = Errorf(Unavailable, "repeat it", "the request was dropped: its deadline passed before the gateway could start it")
 )
 
@@ -383,7 +383,7 @@ func dropAbandoned(next http.Handler, log *slog.Logger) http.Handler {
 		defer cancel(nil)
 		ctx := callerContext{inner, cancel, r.Header.Get(deadlineHeader)}
 		if r.Method != http.MethodGet && ctx.Err() != nil {
-			log.Warn("request dropped: its caller no longer waits", "method", r.Method, "path", r.URL.Path)
+			log.Warn("request dropped: the client is no longer waiting", "method", r.Method, "path", r.URL.Path)
 			Refuse(w, context.Cause(ctx))
 			return
 		}
@@ -395,7 +395,7 @@ func dropAbandoned(next http.Handler, log *slog.Logger) http.Handler {
 func (c *Client) unanswered(ctx context.Context, method string) error {
 	hint := "the gateway may be frozen, overloaded or waiting for its disk: look at its log"
 	if method != http.MethodGet {
-		hint = "it will not begin this change any more, but may have made it already: check before you repeat it"
+		hint = "the gateway will no longer start this change, but may have made it already: check before you repeat it"
 	}
 	return Hintf(hint, "no answer from the gateway at %s: %w", c.where, context.Cause(ctx))
 }

@@ -83,11 +83,11 @@ type LoadSample struct {
 // Reach describes how the cluster reaches a connected device, and how gateway failures would affect it. Gateways are given by
 // name.
 type Reach struct {
-	Proxy     string    `json:"proxy"`           // gateway that forwards its packets; "": none
-	Virtual   string    `json:"virtual_address"` // virtual address that it sends to; "": none
-	Balancer  string    `json:"balancer"`        // address of the load balancer that it sends to; "": none
-	OpenPaths []string  `json:"open_paths"`      // live gateways for which it keeps a NAT mapping open
-	Failures  []Failure `json:"failures"`        // of its gateway, then of its proxy; only the proxy's if the proxy is down
+	Proxy       string    `json:"proxy"`           // gateway that forwards its packets; "": none
+	Virtual     string    `json:"virtual_address"` // virtual address that it sends to; "": none
+	Balancer    string    `json:"balancer"`        // address of the load balancer that it sends to; "": none
+	NATMappings []string  `json:"nat_mappings"`    // live gateways for which it keeps a NAT mapping open
+	Failures    []Failure `json:"failures"`        // of its gateway, then of its proxy; only the proxy's if the proxy is down
 	// Dependent means that Status counts the device among those that depend, or may depend, on a single gateway. That gateway is
 	// in the last element of Failures.
 	Dependent bool `json:"dependent"`

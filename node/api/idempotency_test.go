@@ -37,13 +37,13 @@ func (c *counting) AddDevice(_ context.Context, _ string, d api.NewDevice) (api.
 	return api.Enrolment{Device: api.Device{Name: d.Name}, Keepalive: c.added}, nil
 }
 
-func (c *counting) Recall(_ context.Context, r api.Request) ([]byte, error) {
+func (c *counting) CachedAnswer(_ context.Context, r api.Request) ([]byte, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.known[r], nil
 }
 
-func (c *counting) Remember(_ context.Context, r api.Request, answer []byte) error {
+func (c *counting) CacheAnswer(_ context.Context, r api.Request, answer []byte) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.known[r] = answer

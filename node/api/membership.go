@@ -196,11 +196,11 @@ type Reset struct {
 
 // ResetDone is the result of [ResetGateway].
 type ResetDone struct {
-	Cluster string `json:"cluster"` // the cluster that it left
-	Saved   string `json:"saved"`   // directory where the next start puts a copy of its data
-	Moved   int    `json:"moved"`   // devices that other gateways have reached
-	Left    int    `json:"left"`    // devices that have not moved yet
-	Told    int    `json:"told"`    // other gateways that were notified
+	Cluster  string `json:"cluster"`  // the cluster that it left
+	Saved    string `json:"saved"`    // directory where the next start puts a copy of its data
+	Moved    int    `json:"moved"`    // devices that other gateways have reached
+	Left     int    `json:"left"`     // devices that have not moved yet
+	Notified int    `json:"notified"` // other gateways that were notified
 }
 
 // These operations manage join tokens. A ref is a prefix of a token's ID, at least 6 digits.
@@ -216,11 +216,11 @@ var (
 // NewToken describes a token to create. Zero values are the defaults.
 type NewToken struct {
 	TTL     int      `json:"ttl" flag:"ttl DURATION" help:"validity, for example 24h; 1m to 720h" preset:"1h" min:"1"` // seconds; default an hour
-	Uses    int      `json:"uses" flag:"uses N" help:"number of gateways that may join with it" preset:"1" min:"1"`
+	Uses    int      `json:"uses" flag:"uses N" help:"number of gateways that may join with the token" preset:"1" min:"1"`
 	Host    string   `json:"host,omitempty" flag:"host PREFIX" help:"addresses that gateways may join from (default any)"`
-	Standby bool     `json:"standby,omitempty" flag:"standby" help:"gateways that join with it are standby"`
+	Standby bool     `json:"standby,omitempty" flag:"standby" help:"gateways that join with the token become standby gateways"`
 	Label   string   `json:"label,omitempty" flag:"label TEXT" help:"description"`
-	Address []string `json:"address,omitempty" flag:"address HOST[:PORT]" help:"another address of this gateway for joining gateways; may be repeated" repeat:"true"`
+	Address []string `json:"address,omitempty" flag:"address HOST[:PORT]" help:"additional address at which joining gateways can reach this gateway; may be repeated" repeat:"true"`
 }
 
 // States of a token.

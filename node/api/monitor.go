@@ -19,32 +19,32 @@ var Monitor = stream[Event]("GET /v1/events", viewers, "Stream events", beforeSt
 
 // Kinds of an event.
 const (
-	EventJoined        = "joined"      // a gateway was admitted to the cluster
-	EventEvicted       = "evicted"     // a gateway was evicted
-	EventRemoved       = "removed"     // a dead gateway was removed
-	EventReset         = "reset"       // a gateway left the cluster permanently
-	EventRotated       = "rotated"     // this gateway uses a new key, or removed an old one
-	EventUp            = "up"          // a gateway is connected
-	EventFailed        = "failed"      // a gateway failed
-	EventUnreachable   = "unreachable" // a gateway and most others stopped responding, so this one may be isolated
-	EventLeft          = "left"        // a gateway stopped
-	EventChanged       = "changed"     // name, public address, capacity, role or version of a gateway changed
-	EventReady         = "ready"       // this gateway serves devices
-	EventUnready       = "unready"     // this gateway accepts no devices, for the reason in Text
-	EventProbe         = "probe"       // this gateway's probe is failing but it keeps its devices, or that state has ended
-	EventSteered       = "steered"     // a device's handshake was forwarded to the gateway
-	EventConnected     = "connected"   // a device completed a handshake with this gateway
-	EventExpired       = "expired"     // devices have expired
-	EventTakenOver     = "taken over"  // this gateway took over devices of the gateway
-	EventDraining      = "draining"    // this gateway moves its devices to others
-	EventDrained       = "drained"     // this gateway has moved its devices
-	EventConflict      = "conflict"    // two gateways made conflicting changes
-	EventResolved      = "resolved"    // a conflict was resolved
-	EventAlert         = "alert"       // replication to a gateway has a problem, or devices expire soon
-	EventAlertResolved = "alert ended" // the problem is over
-	EventFiring        = "firing"      // the cluster has raised an alert
-	EventSolved        = "solved"      // an alert was resolved
-	EventMissed        = "missed"      // events were dropped: the client reads too slowly
+	EventJoined        = "joined"         // a gateway was admitted to the cluster
+	EventEvicted       = "evicted"        // a gateway was evicted
+	EventRemoved       = "removed"        // a dead gateway was removed
+	EventReset         = "reset"          // a gateway left the cluster permanently
+	EventRotated       = "rotated"        // this gateway uses a new key, or removed an old one
+	EventUp            = "up"             // a gateway is connected
+	EventFailed        = "failed"         // a gateway failed
+	EventUnreachable   = "unreachable"    // a gateway and most others stopped responding, so this one may be isolated
+	EventLeft          = "left"           // a gateway stopped
+	EventChanged       = "changed"        // name, public address, capacity, role or version of a gateway changed
+	EventReady         = "ready"          // this gateway serves devices
+	EventUnready       = "unready"        // this gateway accepts no devices, for the reason in Text
+	EventProbe         = "probe"          // this gateway's probe is failing but it keeps its devices, or that state has ended
+	EventSteered       = "steered"        // a device's handshake was forwarded to the gateway
+	EventConnected     = "connected"      // a device completed a handshake with this gateway
+	EventExpired       = "expired"        // devices have expired
+	EventTakenOver     = "taken over"     // this gateway took over devices of the gateway
+	EventDraining      = "draining"       // this gateway moves its devices to others
+	EventDrained       = "drained"        // this gateway has moved its devices
+	EventConflict      = "conflict"       // two gateways made conflicting changes
+	EventResolved      = "resolved"       // a conflict was resolved
+	EventAlert         = "alert"          // replication to a gateway has a problem, or devices expire soon
+	EventAlertEnded    = "alert ended"    // the problem is over
+	EventFiring        = "firing"         // the cluster has raised an alert
+	EventAlertResolved = "alert resolved" // an alert was resolved
+	EventMissed        = "missed"         // events were dropped: the client reads too slowly
 )
 
 // Event is an event that a gateway has observed.
@@ -195,18 +195,18 @@ type HistoryQuery struct {
 
 // History is what all gateways have recorded of a device, a gateway or the cluster. Its lists are oldest first.
 type History struct {
-	Device  string            `json:"device,omitempty"`
-	Gateway string            `json:"gateway,omitempty"`
-	Since   time.Time         `json:"since"`
-	Until   time.Time         `json:"until"`
-	Events  []HistoryEvent    `json:"events"`  // for a device: events of the cluster, and of its gateways while they served it
-	Stays   []SessionRecord   `json:"stays"`   // only for a device
-	Omitted int               `json:"omitted"` // older events and session records beyond the limit of 1,000 each
-	Step    int               `json:"step"`    // traffic interval in seconds; whole hours if some data is only hourly
-	Traffic []TrafficInterval `json:"traffic"` // every interval that overlaps the period
-	Rx      uint64            `json:"rx"`      // sum of Traffic
-	Tx      uint64            `json:"tx"`
-	Warning string            `json:"warning,omitempty"` // why something may be missing
+	Device   string            `json:"device,omitempty"`
+	Gateway  string            `json:"gateway,omitempty"`
+	Since    time.Time         `json:"since"`
+	Until    time.Time         `json:"until"`
+	Events   []HistoryEvent    `json:"events"`   // for a device: events of the cluster, and of its gateways while they served it
+	Sessions []SessionRecord   `json:"sessions"` // only for a device
+	Omitted  int               `json:"omitted"`  // older events and session records beyond the limit of 1,000 each
+	Step     int               `json:"step"`     // traffic interval in seconds; whole hours if some data is only hourly
+	Traffic  []TrafficInterval `json:"traffic"`  // every interval that overlaps the period
+	Rx       uint64            `json:"rx"`       // sum of Traffic
+	Tx       uint64            `json:"tx"`
+	Warning  string            `json:"warning,omitempty"` // why something may be missing
 }
 
 // HistoryEvent is an event, merged from the records of all gateways.

@@ -39,8 +39,8 @@ func (s *oneLogin) AddUser(context.Context, string, NewUser) (User, error) {
 func (s *oneLogin) BeginOpenID(ctx context.Context) (OpenIDStart, error) {
 	return OpenIDStart{}, ctx.Err()
 }
-func (s *oneLogin) Recall(context.Context, Request) ([]byte, error) { return nil, nil }
-func (s *oneLogin) Remember(context.Context, Request, []byte) error { return nil }
+func (s *oneLogin) CachedAnswer(context.Context, Request) ([]byte, error) { return nil, nil }
+func (s *oneLogin) CacheAnswer(context.Context, Request, []byte) error    { return nil }
 
 func (s *oneLogin) serve(r *http.Request) (status int, logged string) {
 	var log bytes.Buffer

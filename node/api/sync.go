@@ -100,7 +100,7 @@ const (
 
 // Resolution says which value to keep.
 type Resolution struct {
-	Take string `json:"take" flag:"take SIDE" help:"value to keep: winner is the current one, other the replaced one" preset:"winner"` // TakeWinner or TakeOther
+	Take string `json:"take" flag:"take SIDE" help:"value to keep: winner (the current value) or other (the overwritten value)" preset:"winner"` // TakeWinner or TakeOther
 }
 
 // Address is an address and a device that has or had it.

@@ -73,8 +73,8 @@ func printAlerts(o *output, alerts []api.ClusterAlert) error {
 
 func alertState(a api.ClusterAlert) string {
 	switch {
-	case a.Solved != nil:
-		return "resolved after " + secondsText(int(a.Solved.Sub(a.Since).Seconds()))
+	case a.Resolved != nil:
+		return "resolved after " + secondsText(int(a.Resolved.Sub(a.Since).Seconds()))
 	case a.SilencedBy != "":
 		return a.Severity + ", silenced"
 	case a.Cause != "":
@@ -102,7 +102,7 @@ func parseSeconds(s string) (int, error) {
 }
 
 func printSilence(o *output, x api.Silence) error {
-	return o.printf("silenced %s until %s; `gatemesh alert unsilence %s` ends that\n", silenceScope(x), localTime(x.Until), x.ID)
+	return o.printf("silenced %s until %s; `gatemesh alert unsilence %s` ends the silence\n", silenceScope(x), localTime(x.Until), x.ID)
 }
 
 func silenceScope(x api.Silence) string {

@@ -144,7 +144,7 @@ func restore(c *cli.Context) error {
 	made := r.Made.Local().Format(time.DateTime)
 	if dir != "" {
 		start := fmt.Sprintf("%s up --data %s", self(), quote(dir))
-		text := fmt.Sprintf("%s is a gateway of cluster %s as of %s: %s\n", dir, r.Cluster, made, count(r.Devices, "device"))
+		text := fmt.Sprintf("%s now holds a gateway of cluster %s, from the backup of %s: %s\n", dir, r.Cluster, made, count(r.Devices, "device"))
 		if r.Replaced != "" {
 			text += fmt.Sprintf("it has the name, settings and networks of %s\n"+
 				"if that gateway still runs, it stops permanently as soon as the new gateway reaches the cluster\n", api.OneLine(r.Replaced))
@@ -156,7 +156,7 @@ func restore(c *cli.Context) error {
 		_, err = fmt.Fprint(c.App.Writer, text)
 		return err
 	}
-	_, err = fmt.Fprintf(c.App.Writer, "merged a backup of %s with %s: the cluster had %d and has %d\n", made, count(r.Devices, "device"), r.Before, r.After)
+	_, err = fmt.Fprintf(c.App.Writer, "merged a backup of %s with %s: the number of devices was %d and is now %d\n", made, count(r.Devices, "device"), r.Before, r.After)
 	return err
 }
 
@@ -244,7 +244,7 @@ func recipients(c *cli.Context) ([]age.Recipient, error) {
 	for _, s := range given {
 		rs, err := age.ParseRecipients(strings.NewReader(s))
 		if err != nil {
-			return nil, api.Hintf("`age-keygen` prints one: age1…", "--recipient is not an age recipient") // don't quote it: it may be a private key
+			return nil, api.Hintf("`age-keygen` prints a recipient (public key): age1…", "--recipient is not an age recipient") // don't quote it: it may be a private key
 		}
 		out = append(out, rs...)
 	}

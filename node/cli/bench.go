@@ -127,9 +127,9 @@ func benchCluster(ctx context.Context, c *cli.Context, cfg bench.Config) (*bench
 		return cluster, err
 	}
 	fmt.Fprint(c.App.ErrWriter, bench.Describe(cfg, cluster))
-	own := "leave --running, --server and --socket out"
+	own := "omit --running, --server and --socket"
 	if !c.Bool("running") && !hasFlag(c, serverFlag) && !hasFlag(c, socketFlag) {
-		own = "add --gateways 3, since the environment selects this cluster"
+		own = "add --gateways 3, because an environment variable selects the running cluster"
 	}
 	return nil, api.Hintf("add --yes to proceed; for a temporary cluster "+own, "nothing was done: a benchmark of a running cluster needs confirmation")
 }
@@ -233,7 +233,7 @@ func benchFlags(kind string) (flags []cli.Flag) {
 		flags = []cli.Flag{
 			spanFlag("timeout", "30s", "how long a device waits for a reply before it gives up"),
 			&cli.BoolFlag{Name: "no-backup-gateways", Usage: "configure no backup gateways, which saves up to three handshakes per device"},
-			&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` address that the devices connect to", DefaultText: "that of the queried gateway"},
+			&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` address that the devices connect to", DefaultText: "the public address of the queried gateway"},
 			&cli.StringFlag{Name: "ping", Usage: "`ADDRESS` IPv4 address that the devices ping", DefaultText: "the gateways' tunnel address, the first of the pool"},
 		}
 	}
@@ -300,9 +300,9 @@ func checkRunning(c *cli.Context, cfg bench.Config) error {
 	case c.Bool("running") && isRemote(c):
 		return usagef("--running is for this machine's gateway, but --server or GATEMESH_SERVER names another; use only one")
 	case cfg.Kind == bench.Writes && (cfg.Devices > maxRunningWriters || cfg.Duration > maxRunningWrites):
-		return usagef("at a running cluster use at most --writers %d and --duration %.0fs", maxRunningWriters, maxRunningWrites.Seconds())
+		return usagef("on a running cluster use at most --writers %d and --duration %.0fs", maxRunningWriters, maxRunningWrites.Seconds())
 	case cfg.Interval > 0 && float64(cfg.Devices)/cfg.Interval.Seconds() > maxRunningPings:
-		return usagef("--devices and --interval make more than %d pings a second, the limit at a running cluster", maxRunningPings)
+		return usagef("--devices and --interval result in more than %d pings a second, the limit for a running cluster", maxRunningPings)
 	}
 	return nil
 }

@@ -123,7 +123,7 @@ var (
 	}
 	trustFlag = &cli.StringFlag{
 		Name: "trust", Usage: "`FINGERPRINT|file:PATH` certificate or CA to trust for --server", EnvVars: env("TRUST"),
-		DefaultText: "what this machine trusts",
+		DefaultText: "the system's CAs",
 	}
 	apiToken = secret{
 		what: "API token", env: env("TOKEN"), hint: "use --token file:PATH or GATEMESH_TOKEN; `gatemesh api-token create` creates one",

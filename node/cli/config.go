@@ -148,7 +148,7 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 		return cfg, err
 	}
 	if f.Format == 0 {
-		return cfg, api.Hintf(fmt.Sprintf("begin it with the line format = %d", configFormat), "%s names no format", where)
+		return cfg, api.Hintf(fmt.Sprintf("begin it with the line format = %d", configFormat), "%s has no format version", where)
 	}
 	if f.Format != configFormat {
 		return cfg, fmt.Errorf("%s: unknown format %d, this version reads format = %d", where, f.Format, configFormat)
@@ -303,7 +303,7 @@ func (t *rulesTable) rules(where string) (*api.ConfigRules, error) {
 	out := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: t.Devices, Networks: t.Networks}}
 	for i, r := range slices.Concat(t.Allow, t.Expect) {
 		if (r.Verdict == "") != (i < len(t.Allow)) {
-			return nil, api.Hintf(`each [[rules.expect]] has verdict = "allow" or "deny", and no [[rules.allow]] has one`,
+			return nil, api.Hintf(`each [[rules.expect]] needs verdict = "allow" or "deny"; [[rules.allow]] must not have a verdict`,
 				"%s: from %.80q to %.80q: wrong verdict", where, r.From, r.To)
 		}
 		out.Rules = append(out.Rules, api.NewRule{From: r.From, To: r.To, Expect: r.Verdict, Note: r.Note})

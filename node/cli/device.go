@@ -39,7 +39,7 @@ func deviceCommand() *cli.Command {
 					&cli.IntFlag{Name: "limit", Usage: "`N` list at most N devices"},
 				},
 			}, readDeviceQuery, printDeviceList),
-			derive(api.ShowDevice, cli.Command{Name: "show", Usage: "show a device, how it is reached, and what a failure would do to it", ArgsUsage: ref}, nil,
+			derive(api.ShowDevice, cli.Command{Name: "show", Usage: "show a device, how it is reached, and how a gateway failure would affect it", ArgsUsage: ref}, nil,
 				func(o *output, d api.Device) error { return o.printf("%s", deviceText(d, time.Now())) }),
 			deviceSetCommand(),
 			deviceFileCommand(),
@@ -58,7 +58,7 @@ func deviceCommand() *cli.Command {
 				Flags: fileFlags(publicKeyFlag, noPresharedFlag), Action: deviceRekey,
 			},
 			derive(api.ChangeDevice, cli.Command{
-				Name: "reset-clock", Usage: "let a device whose clock went back connect again", ArgsUsage: ref,
+				Name: "reset-clock", Usage: "let a device connect again after its clock was set back", ArgsUsage: ref,
 			}, always(api.DeviceChange{ResetClock: true}), warnOfExpiry),
 			derive(api.RemoveDevice, cli.Command{
 				Name: "remove", Aliases: removeAliases, Usage: "remove a device", ArgsUsage: ref,
@@ -94,7 +94,7 @@ func deviceRekey(c *cli.Context) error {
 		}
 		warnOfAddress(c, s, e.Endpoint)
 		if err := printFile(c, e.Device.Name, wgquick.Text(e, file)); err != nil {
-			return api.Hintf("the old key is replaced and the new file is lost: repeat the command", "%w", err)
+			return api.Hintf("the key was replaced, but the new configuration could not be written: repeat the command", "%w", err)
 		}
 		return nil
 	})
@@ -238,7 +238,7 @@ func deviceText(d api.Device, now time.Time) string {
 		row("conflicts", fmt.Sprintf("%d; `gatemesh conflicts` lists them", len(d.Conflicts)))
 	}
 	if c := d.Client; c != nil {
-		row("client", fmt.Sprintf("version %s on %s, host %s; it follows the cluster", dash(c.Version), dash(c.OS), dash(c.Hostname)))
+		row("client", fmt.Sprintf("version %s on %s, host %s; it updates its configuration automatically", dash(c.Version), dash(c.OS), dash(c.Hostname)))
 	}
 	row("last file", fileText(d.File))
 	if needsFile(d) {
@@ -246,7 +246,7 @@ func deviceText(d api.Device, now time.Time) string {
 	}
 	if r := d.Reach; r != nil {
 		row("reached", reachText(r))
-		row("NAT open", dash(strings.Join(r.OpenPaths, ", ")))
+		row("NAT open", dash(strings.Join(r.NATMappings, ", ")))
 		for _, f := range r.Failures {
 			row("failover", failureText(f, d))
 			if f.Hint != "" {
@@ -273,7 +273,7 @@ func fileText(f *api.DeviceFile) string {
 func reachText(r *api.Reach) string {
 	text := "directly"
 	if r.Proxy != "" {
-		text = fmt.Sprintf("through %s, which passes its packets on", r.Proxy)
+		text = fmt.Sprintf("through %s, which forwards its packets", r.Proxy)
 	}
 	if r.Balancer != "" {
 		text += "; it sends to the load balancer at " + r.Balancer
@@ -338,7 +338,7 @@ func detailFlags(scopes ...string) []cli.Flag {
 var (
 	tagFlag     = &cli.StringSliceFlag{Name: "tag", Usage: "`TAG` tag to add, for use in rules and policies; separate several with commas"}
 	untagFlag   = &cli.StringSliceFlag{Name: "untag", Usage: "`TAG` tag to remove"}
-	noOwnerFlag = &cli.BoolFlag{Name: "no-owner", Usage: "detach the device from the person who added it, so that it is not disabled with them"}
+	noOwnerFlag = &cli.BoolFlag{Name: "no-owner", Usage: "remove the device's owner, so that disabling that person does not disable the device"}
 )
 
 func deviceSetCommand() *cli.Command {
@@ -423,7 +423,7 @@ func parseExpiry(text string, now time.Time) (string, error) {
 	case err != nil:
 		return "", errors.New("write it like 2030-12-31, 2030-12-31T18:00:00Z, 90d, 12h or never")
 	case !at.After(now):
-		return "", errors.New("that has passed; `gatemesh device disable` ends access now")
+		return "", errors.New("that time is in the past; `gatemesh device disable` ends access now")
 	}
 	return at.UTC().Format(time.RFC3339), nil
 }
@@ -506,7 +506,7 @@ func warnOfOldRoutes(c *cli.Context, s *api.Client) {
 	if n := len(names); n > few {
 		names = append(names[:few], fmt.Sprintf("and %d more, which `gatemesh device list` marks", n-few))
 	}
-	fmt.Fprintf(c.App.ErrWriter, "These devices have other networks in their files: %s.\n"+
+	fmt.Fprintf(c.App.ErrWriter, "The configuration files of these devices have outdated routes: %s.\n"+
 		"hint: renew each with `gatemesh device file NAME --update FILE`, and load it on the device\n", strings.Join(names, ", "))
 }
 
@@ -522,6 +522,6 @@ func warnOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.Enrolment) {
 		}
 	}
 	if list := strings.Join(dropped, ","); list != "" {
-		fmt.Fprintf(c.App.ErrWriter, "AllowedIPs no longer has all of %s.\nhint: to keep them, give --allowed-ips cluster,%[1]s\n", list)
+		fmt.Fprintf(c.App.ErrWriter, "AllowedIPs no longer fully covers %s.\nhint: to keep them, give --allowed-ips cluster,%[1]s\n", list)
 	}
 }

@@ -265,7 +265,7 @@ func addBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir) er
 		return err
 	}
 	if err := dir.write(c.Context, plan, keys); err != nil {
-		return api.Hintf("no device was added, and no file changed; --out names another directory", "%w", err)
+		return api.Hintf("no device was added, and no file changed; use --out to choose another directory", "%w", err)
 	}
 	return finishBatch(c, s, plan.Batch, dir, plan.Common.Endpoint)
 }
@@ -277,7 +277,7 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 	}
 	text, err := os.ReadFile(dir.journal())
 	if errors.Is(err, fs.ErrNotExist) {
-		return api.Hintf("--out names the directory of the command that was interrupted", "nothing is unfinished in %s", dir)
+		return api.Hintf("set --out to the directory of the interrupted command", "there is no interrupted run to resume in %s", dir)
 	}
 	var b api.DeviceBatch
 	if err := cmp.Or(err, json.Unmarshal(text, &b)); err != nil {
@@ -286,7 +286,7 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 	for _, d := range b.Devices {
 		text, _ := os.ReadFile(dir.file(d))
 		if f, err := wgquick.Parse(string(text)); err != nil || !f.HasKeyOf(d.PublicKey) {
-			return api.Hintf("put it back, or delete "+dir.journal()+" to give up", "%q is missing or has another key", dir.file(d))
+			return api.Hintf("restore the file, or delete "+dir.journal()+" to abandon the run", "%q is missing or has another key", dir.file(d))
 		}
 	}
 	return ask(c, func(s *api.Client) error { return finishBatch(c, s, b, dir, "") })

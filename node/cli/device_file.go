@@ -51,11 +51,11 @@ func deviceFileCommand() *cli.Command {
 	return &cli.Command{
 		Name: "file", Usage: "renew a device's configuration after gateways or networks have changed", ArgsUsage: "NAME",
 		Description: "The device keeps its key and stays connected. Options that you omit keep their last values.\n" +
-			"No gateway has the private key: --update and --from take it from the old file, along with your own lines.\n" +
+			"No gateway has the private key: --update and --from take it from the old file, along with any lines that you added.\n" +
 			"If you do not have the old file, `gatemesh device rekey` generates a complete new one.",
 		Flags: fileFlags(
 			&cli.StringFlag{Name: "update", Usage: "`FILE` the device's configuration file, to rewrite in place"},
-			&cli.StringFlag{Name: "from", Usage: "`FILE` the device's configuration file, only read; - is standard input"},
+			&cli.StringFlag{Name: "from", Usage: "`FILE` the device's configuration file, to read without changing it; - is standard input"},
 		),
 		Action: deviceFile,
 	}
@@ -177,7 +177,7 @@ func deviceFile(c *cli.Context) error {
 			fmt.Fprint(c.App.ErrWriter, "This file lacks the private key, which no gateway has.\n"+
 				"hint: copy the PrivateKey line from the old file, or give that file with --update\n")
 		case was != "" && was != e.Endpoint && options.Endpoint == nil:
-			fmt.Fprintf(c.App.ErrWriter, "The endpoint is now %s.\nhint: --endpoint %q brings the old one back\n", e.Endpoint, was)
+			fmt.Fprintf(c.App.ErrWriter, "The endpoint is now %s.\nhint: --endpoint %q restores the previous endpoint\n", e.Endpoint, was)
 		}
 		warnOfDroppedRoutes(c, old, e)
 		if path := c.String("update"); path != "" {
@@ -252,7 +252,7 @@ func checkFileIsOf(c *cli.Context, s *api.Client, ref string, old wgquick.File) 
 	if err != nil {
 		return err
 	}
-	hint := fmt.Sprintf("give its latest file; if that is lost, `gatemesh device rekey %s` makes a new one", d.Name)
+	hint := fmt.Sprintf("give the device's latest configuration file; if that is lost, `gatemesh device rekey %s` makes a new one", d.Name)
 	if old.Interface.Get("PrivateKey") == "" {
 		if !strings.HasPrefix(old.Interface.Get("Address"), firstOf(d.Addresses)+"/") {
 			return api.Hintf(hint, "the old file has neither the private key nor the address of %s", d.Name)
@@ -260,7 +260,7 @@ func checkFileIsOf(c *cli.Context, s *api.Client, ref string, old wgquick.File) 
 		return nil
 	}
 	if !old.HasKeyOf(d.ID) {
-		return api.Hintf(hint, "the private key in the old file is not that of %s", d.Name)
+		return api.Hintf(hint, "the private key in the old file does not belong to %s", d.Name)
 	}
 	return nil
 }

@@ -17,7 +17,7 @@ func TestShowProxiedDevice(t *testing.T) {
 	}}, time.Now())
 	const end = `
 last file  not recorded
-reached    through a, which passes its packets on
+reached    through a, which forwards its packets
 NAT open   -
 failover   if b dies, a takes over: this
 failover   if a dies, laptop is cut off: that

@@ -48,7 +48,7 @@ func directoryCommand() *cli.Command {
 					&cli.StringFlag{Name: "groups-claim", Usage: "`CLAIM` claim that lists a person's groups", DefaultText: "groups"},
 					&cli.StringSliceFlag{
 						Name: "scope", Usage: "`NAMES` all scopes to request besides openid, separated by commas",
-						DefaultText: "those of profile,email,groups,offline_access that the provider lists",
+						DefaultText: "profile,email,groups,offline_access, if the provider supports them",
 					},
 				),
 			},
@@ -211,10 +211,10 @@ func directoryRemove(c *cli.Context) error {
 		return err
 	}
 	if kind != "ldap" && kind != "oidc" {
-		return usagef("name ldap or oidc")
+		return usagef("specify ldap or oidc")
 	}
 	if !c.Bool(yesFlag.Name) {
-		if err := confirm(c, "Its people are logged out and cannot log in again; their devices stay. Remove it?", "--yes"); err != nil {
+		if err := confirm(c, "The directory's users will be logged out and cannot log in again; their devices are kept. Remove the directory?", "--yes"); err != nil {
 			return err
 		}
 	}
@@ -243,7 +243,7 @@ func directoryText(d api.Directory) string {
 	line := func(name, value string) { fmt.Fprintf(&b, "%-15s %s\n", name, value) }
 	common := func(ca string, groups map[string]string) {
 		if ca != "" {
-			line("  ca", "its own; --json shows it")
+			line("  ca", "custom; --json shows it")
 		}
 		for _, group := range slices.Sorted(maps.Keys(groups)) {
 			line("  group", groups[group]+":"+group)
@@ -261,7 +261,7 @@ func directoryText(d api.Directory) string {
 		line("  name", o.Name)
 		line("  client-id", o.ClientID)
 		line("  groups-claim", cmp.Or(o.GroupsClaim, "groups"))
-		line("  scope", cmp.Or(strings.Join(o.Scopes, ","), "as the provider lists them"))
+		line("  scope", cmp.Or(strings.Join(o.Scopes, ","), "the default scopes that the provider supports"))
 		common(o.CA, o.Groups)
 	}
 	return b.String()

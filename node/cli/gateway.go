@@ -117,10 +117,10 @@ func reportProbe(o *output, g api.Gateway) error {
 	}
 	switch g.ProbeState {
 	case api.ProbeUnknown:
-		fmt.Fprintf(o.App.ErrWriter, "warning: %s has not tried the probe: it may be down\n", g.Name)
+		fmt.Fprintf(o.App.ErrWriter, "warning: %s has not run the probe yet; the gateway may be down\n", g.Name)
 	case api.ProbeFailing:
-		fmt.Fprintf(o.App.ErrWriter, "warning: %s does not reach %s; it hands its devices to any gateway whose probe is answered\n"+
-			"hint: `gatemesh doctor` there says why; `gatemesh gateway set %[1]s --probe none` removes the probe\n", g.Name, g.Probe)
+		fmt.Fprintf(o.App.ErrWriter, "warning: %s does not reach %s; it moves its devices to any gateway whose probe succeeds\n"+
+			"hint: `gatemesh doctor` on that gateway says why; `gatemesh gateway set %[1]s --probe none` removes the probe\n", g.Name, g.Probe)
 	}
 	return nil
 }
@@ -231,11 +231,11 @@ func printDrained(o *output, d api.Drained) error {
 	}
 	err := o.printf("moved %d\nleft  %d\n", d.Moved, d.Left)
 	fmt.Fprint(o.stdout, leftBehindText(d.LeftBehind))
-	o.notef("%s takes no devices until a restart or `gatemesh %s`.\n", strings.ToUpper(it[:1])+it[1:], undo)
+	o.notef("%s accepts no devices until a restart or `gatemesh %s`.\n", strings.ToUpper(it[:1])+it[1:], undo)
 	if err != nil || d.Left == 0 {
 		return err
 	}
-	return api.Hintf("they work while "+it+" runs; stopping it may cut them off", "%s left behind", count(d.Left, "device"))
+	return api.Hintf("these devices keep working while "+it+" runs; stopping it may cut them off", "%s left behind", count(d.Left, "device"))
 }
 
 // maxNames is the maximum number of devices listed per reason.
@@ -287,7 +287,7 @@ func policyCommand() *cli.Command {
 				Name: "show", Aliases: []string{"list", "ls"}, Usage: "show policy, preferences and sites",
 			}, nil, toStdout(printPolicy))),
 			derive(api.SetPolicy, cli.Command{
-				Name: "set", Usage: "choose how gateways share the devices that connect", ArgsUsage: "POLICY",
+				Name: "set", Usage: "choose how new connections are distributed among the gateways", ArgsUsage: "POLICY",
 				Description: "least-loaded: lowest load relative to capacity. round-robin: each gateway in turn. weighted: in turn, in\n" +
 					"proportion to the capacities (`gatemesh gateway set NAME --capacity N`). Connected devices stay where they are.",
 			}, nil, toStdout(printPolicy)),
@@ -325,7 +325,7 @@ func printPolicy(w io.Writer, p api.Policy) error {
 
 // preferenceText describes a device's preference and why it is not met, if so. gateway is the device's current gateway, or "".
 func preferenceText(p api.Preference, gateway string) string {
-	text := fmt.Sprintf("%s, by its tag %s", p.Prefer, p.Tag)
+	text := fmt.Sprintf("%s, because of its tag %s", p.Prefer, p.Tag)
 	switch {
 	case slices.Contains(p.Gateways, gateway):
 	case p.Problem != "":

@@ -32,7 +32,7 @@ func historyCommand() *cli.Command {
 		Flags: []cli.Flag{
 			&cli.StringFlag{Name: "since", Usage: "`TIME` start: 03:00, \"2006-01-02 03:00\", 2006-01-02, or how long ago: 90m, 7d (default: 24h)"},
 			&cli.StringFlag{Name: "until", Usage: "`TIME` end, in the same formats (default: now)"},
-			&cli.StringFlag{Name: "step", Usage: "`DURATION` interval of each line of traffic: 5m, 1h, 1d (default: what fits a screen)"},
+			&cli.StringFlag{Name: "step", Usage: "`DURATION` time covered by each line of the traffic table: 5m, 1h, 1d (default: what fits a screen)"},
 		},
 	}, readHistoryQuery, toStdout(printHistory))
 }
@@ -117,7 +117,7 @@ func printHistory(w io.Writer, h api.History) error {
 	fmt.Fprintf(&b, "History of %s, %s to %s %s\n\n", of, local(h.Since), local(h.Until), h.Until.Local().Format("MST"))
 	_ = printTraffic(&b, h) // writing to a buffer cannot fail
 	var stays, events []table.Row
-	for _, s := range h.Stays {
+	for _, s := range h.Sessions {
 		until := "now"
 		if s.Until != nil {
 			until = local(*s.Until)
@@ -261,6 +261,6 @@ func printAuditReport(o *output, r api.AuditReport) error {
 		return err
 	}
 	f := r.Faults[0]
-	return api.Hintf("run it at other gateways: a gateway that passes this check has the original record",
+	return api.Hintf("run this command at other gateways: a gateway that passes this check has the original record",
 		"record %d of gateway %s %s", f.Seq, f.Gateway, f.Reason)
 }

@@ -94,7 +94,7 @@ func importOptions(given upSettings) (opts importer.Options, err error) {
 	for s := range strings.FieldsFuncSeq(given.forThisStart("address"), func(r rune) bool { return r == ',' || r == ' ' }) {
 		p, err := netip.ParsePrefix(s)
 		if err != nil {
-			return opts, usagef("--address takes addresses with their networks, such as 10.8.0.1/24,fd08::1/64")
+			return opts, usagef("--address takes addresses with prefix lengths, such as 10.8.0.1/24,fd08::1/64")
 		}
 		opts.Addresses = append(opts.Addresses, p)
 	}
@@ -128,7 +128,7 @@ func (q *importRequest) present(c *cli.Context, plan api.ImportPlan) error {
 	if err != nil || q.dryRun || q.yes {
 		return err
 	}
-	return confirm(c, "Import this server? It must be stopped by now.", "--yes")
+	return confirm(c, "Import this server? It must already be stopped.", "--yes")
 }
 
 // importRunning implements `gatemesh import`.
@@ -147,7 +147,7 @@ func importRunning(c *cli.Context) error {
 		case stopped && q.dryRun:
 			return q.dryRunAlone(c, node.Config{Data: "."}, path)
 		case stopped:
-			return api.Hintf("`"+self()+" up --import "+quote(path)+"` starts one and imports", "%w", api.ErrNotRunning)
+			return api.Hintf("`"+self()+" up --import "+quote(path)+"` starts a gateway and imports the server", "%w", api.ErrNotRunning)
 		case err != nil:
 			return err
 		}
@@ -191,7 +191,7 @@ func awaitRestart(ctx context.Context, s *api.Client) error {
 		}
 		select {
 		case <-ctx.Done():
-			return api.Hintf("see its log and `gatemesh status`", "the gateway has not come back with the server's port and MTU")
+			return api.Hintf("see its log and `gatemesh status`", "the gateway has not restarted with the server's port and MTU")
 		case <-time.After(50 * time.Millisecond):
 		}
 	}
@@ -238,7 +238,7 @@ func checkImportFlags(given upSettings, importing bool) error {
 	if importing {
 		for _, flag := range []string{"join", "pool"} {
 			if given.forThisStart(flag) != "" {
-				return usagef("--import makes the server a new cluster; it cannot be used with --%s", flag)
+				return usagef("--import creates a new cluster from the server; it cannot be used with --%s", flag)
 			}
 		}
 		return nil
@@ -298,42 +298,42 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 		}
 	}
 	if plan.Userspace != "" {
-		add(nil, "This gateway has no TUN interface, so clients lose its services at the tunnel's address, "+
-			"and nothing behind it can connect to them: %s.", plan.Userspace)
+		add(nil, "This gateway has no TUN interface, so clients cannot reach this host's services at the tunnel address, "+
+			"and hosts behind the gateway cannot connect to clients: %s.", plan.Userspace)
 	}
 	if slices.ContainsFunc(r.Hooks, importer.Hook.Urgent) {
 		add(nil, "Clients may reach more than before, because the hooks marked with ! are not run.")
 	}
 	if plan.Capacity > 0 {
-		add(nil, "A gateway serves only %d devices unless it has a --capacity. If this one has none, it gets %d; give that to every other one.",
+		add(nil, "A gateway serves only %d devices unless --capacity is set. If it is not set here, this gateway gets a capacity of %d; set the same on every other gateway.",
 			node.DefaultCapacity, plan.Capacity)
 	}
 	if len(plan.NoNAT) > 0 && plan.Userspace == "" {
-		add(nil, "This gateway routes %s without NAT, as the server did. Gateways that join masquerade, unless you give them "+
+		add(nil, "This gateway routes %s without NAT, as the server did. Gateways that join later use NAT, unless you turn it off with "+
 			"`gatemesh gateway set NAME --no-nat`.", wgquick.Join(plan.NoNAT, false))
 	}
 	if masqueradesMore(&r.Server, plan.NoNAT) {
-		add(nil, "Gateways masquerade (NAT) addresses that the server's files do not: other hosts will see a gateway's address in place of a "+
+		add(nil, "Gateways masquerade (NAT) addresses that the server's configuration did not masquerade: other hosts will see a gateway's address in place of a "+
 			"client's. If they have a route to the clients, prevent that with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
 	} else if slices.ContainsFunc(r.Hooks, importer.Hook.MayTranslate) && masqueradesMore(
 		&api.WireGuardServer{Peers: r.Server.Peers, NAT4: r.Masquerades}, plan.NoNAT) { // as if those hooks had no NAT
 		add(nil, "Gateways masquerade (NAT) all clients, in both IP versions; a hook of unknown effect may have done the same. "+
 			"If the server routed without NAT, restore that with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
 	}
-	add(nil, "Closed from now on: clients reach no link-local address and no cloud's metadata service, unless a rule names it, "+
-		"and not the host's loopback. "+
+	add(nil, "New restrictions: clients cannot reach link-local addresses or cloud metadata services unless a rule allows them explicitly, "+
+		"and can never reach the host's loopback addresses. "+
 		"Packets with a client's address are accepted only from the tunnel, and ICMP errors only about a client's own flows. "+
-		"Unless this host forwards already, it forwards only from and to the tunnel.")
-	add(nil, "Clients reach each other, and other hosts reach them, as long as the cluster has no defaults. After `gatemesh rule default`, "+
+		"If IP forwarding was off on this host, only traffic from and to the tunnel is forwarded.")
+	add(nil, "Clients reach each other, and other hosts reach them, as long as no rule defaults are set. After `gatemesh rule default`, "+
 		"hosts connect to clients only from a routed network or by a rule.")
 	if len(askServer) > 0 {
-		add(askServer, "Every gateway has the server's address inside the tunnel, so run its services on each. These clients ask a DNS resolver there:")
+		add(askServer, "Every gateway has the server's address inside the tunnel, so run the server's services on every gateway. These clients use a DNS resolver at that address:")
 	} else if len(r.Server.Addresses) > 0 {
 		add(nil, "Every gateway has the address %s. If clients use a service there, such as DNS, run it on every gateway.", r.Server.Addresses[0].Addr())
 	}
 	add(nil, "Hosts in the LAN need a routed network (`gatemesh network add --routed`) to reach the server's address inside the tunnel, "+
 		"and, once there is a second gateway, to reach clients that another gateway serves.")
-	add(nil, "While the gateway at the address in their files is dead, clients that start cannot connect, and those behind a router "+
+	add(nil, "While the gateway at the clients' configured endpoint is down, clients cannot start a connection, and clients behind a router "+
 		"are cut off. To prevent that, make that address a --virtual-address of the gateways, or renew their files with `gatemesh device file`.")
 	return all
 }
@@ -372,7 +372,7 @@ func (r *importReport) print(w io.Writer, full bool) error {
 	writeList(&b, "Warnings", append(warnings, r.Plan.Warnings...))
 	r.writeHooks(&b)
 	writeList(&b, "What changes for the clients", changes)
-	writeList(&b, "Before the import can be done", obstacles)
+	writeList(&b, "Fix before importing", obstacles)
 	_, err := io.WriteString(w, b.String())
 	return err
 }
@@ -388,7 +388,7 @@ func (r *importReport) writeServer(b *strings.Builder) {
 	row("public address", cmp.Or(s.Public, "not in its files; new devices get this host's address, or that of `gatemesh up --public`"))
 	row("in the tunnel", wgquick.Join(s.Addresses, false))
 	disabled := len(slices.DeleteFunc(slices.Clone(s.Peers), func(p api.WireGuardPeer) bool { return !p.Disabled }))
-	row("devices", fmt.Sprintf("%d, of them %d disabled; new ones get addresses from %s", len(s.Peers), disabled, wgquick.Join(r.Plan.Pool, false)))
+	row("devices", fmt.Sprintf("%d, including %d disabled; new ones get addresses from %s", len(s.Peers), disabled, wgquick.Join(r.Plan.Pool, false)))
 	label := "settings"
 	for _, name := range slices.Sorted(maps.Keys(r.Plan.Settings)) {
 		row(label, name+" "+r.Plan.Settings[name])

@@ -23,7 +23,7 @@ func keyCommand() *cli.Command {
 				Description: "It needs no running gateway. Start all gateways with this key as --key. `gatemesh key rotate cluster` replaces the key of a\n" +
 					"running cluster.",
 			},
-			derive(api.ShowClusterKey, cli.Command{Name: "show", Usage: "print the cluster key, with which gateways join"}, nil,
+			derive(api.ShowClusterKey, cli.Command{Name: "show", Usage: "print the cluster key that gateways use to join"}, nil,
 				func(o *output, k api.ClusterKey) error { return o.printf("%s\n", k.Key) }),
 			derive(api.ShowKeyRing, cli.Command{
 				Name: "list", Usage: "list the valid keys, without their secrets",
@@ -134,7 +134,7 @@ func printWireGuardStatus(w io.Writer, keys []api.Key) error {
 	}
 	state, devices := "one key", api.DevicesOf(keys)
 	if old := count(len(keys)-1, "old key"); len(devices) > 0 {
-		state = fmt.Sprintf("%s, needed by %s; when none is left, `gatemesh key retire wireguard`", old, count(len(devices), "device"))
+		state = fmt.Sprintf("%s, needed by %s; when no device needs it, run `gatemesh key retire wireguard`", old, count(len(devices), "device"))
 	} else if len(keys) > 1 {
 		state = old + ", needed by no device; finish with `gatemesh key retire wireguard`"
 	}

@@ -100,7 +100,7 @@ func printAdded(c *cli.Context, a api.AddedGateway) error {
 	if c.Bool("json") {
 		err = printJSON(c.App.Writer, a)
 	} else {
-		_, err = fmt.Fprintf(c.App.Writer, "gateway  %s\nid       %s\njoined   %v\ncopy     %s (there)\n", dash(a.Name), a.ID,
+		_, err = fmt.Fprintf(c.App.Writer, "gateway  %s\nid       %s\njoined   %v\ncopy     %s (on that gateway)\n", dash(a.Name), a.ID,
 			a.Joined, a.Saved)
 	}
 	if err == nil && !a.Joined {
@@ -211,7 +211,7 @@ func evictCommand() *cli.Command {
 	return derive(api.EvictGateway, cli.Command{
 		Name: "evict", Usage: "ban a compromised gateway and replace the cluster's keys", ArgsUsage: "NAME",
 		Description: "For a gateway that is lost or stolen. Its devices move to the other gateways, the cluster key and the gossip key\n" +
-			"are replaced, and all join tokens, API tokens, enrol keys, invitations, logins and passwords are revoked. Its recent changes stay and\n" +
+			"are replaced, and all join tokens, API tokens, enrol keys, invitations, logins and passwords are revoked. The changes it made recently stay and\n" +
 			"are listed for review, here and by `gatemesh gateway evicted`. To take a gateway out of service use\n" +
 			"`gatemesh gateway reset` there instead, and for one that is dead `gatemesh gateway remove`.\n\n" +
 			"An attacker may have added a gateway of their own. With --since, gateways that joined since then get the new keys\n" +
@@ -230,7 +230,7 @@ func evictCommand() *cli.Command {
 
 func evictedCommand() *cli.Command {
 	return derive(api.ListEvictions, cli.Command{
-		Name: "evicted", Usage: "list evicted gateways and what to review after them",
+		Name: "evicted", Usage: "list evicted gateways and what to review after each eviction",
 	}, nil, func(o *output, all []api.Eviction) error {
 		for i, e := range all {
 			if i > 0 {
@@ -247,11 +247,11 @@ func evictedCommand() *cli.Command {
 func printEviction(w io.Writer, e api.Eviction) error {
 	fmt.Fprintf(w, "evicted  %s (%s) on %s at %s\ntokens   %d revoked\n", dash(e.Name), e.ID, e.At.Format(time.RFC3339),
 		e.By, e.Tokens)
-	fmt.Fprintf(w, "\nIt may have read:\n")
+	fmt.Fprintf(w, "\nThe evicted gateway may have read:\n")
 	for _, x := range e.Exposed {
 		fmt.Fprintf(w, "  %s: %s\n", x.What, x.Remedy)
 	}
-	if err := printFilesToRenew(w, "It can still pose as the cluster to these devices, and read what they then send.", e.Files); err != nil {
+	if err := printFilesToRenew(w, "The evicted gateway can still pose as the cluster to these devices, and then read their traffic.", e.Files); err != nil {
 		return err
 	}
 	for _, x := range []struct {
@@ -259,9 +259,9 @@ func printEviction(w io.Writer, e api.Eviction) error {
 		names []string
 	}{
 		{"These users need a new password (`gatemesh user password NAME`); until then they cannot log in", e.Passwords},
-		{"These API tokens are suspended; create again those that you know (`gatemesh api-token create NAME`)", e.APITokens},
-		{"The invitations for these devices have ended", e.Invitations},
-		{"It may have the refresh tokens of these people; revoke their sessions at the OpenID provider,\n" +
+		{"These API tokens are suspended; recreate the ones that you recognise (`gatemesh api-token create NAME`)", e.APITokens},
+		{"The invitations for these devices are revoked", e.Invitations},
+		{"The evicted gateway may have the refresh tokens of these people; revoke their sessions at the OpenID provider,\n" +
 			"and have them log in again within the setting owner-grace-hours, or their devices are disabled", e.RefreshTokens},
 	} {
 		if len(x.names) > 0 {
@@ -270,13 +270,13 @@ func printEviction(w io.Writer, e api.Eviction) error {
 	}
 	printJoined(w, "These gateways are suspended, and get the new keys only after `gatemesh gateway admit NAME`", e.Suspended)
 	if len(e.Suspended) > 0 {
-		fmt.Fprintln(w, "Together with the evicted gateway they may keep serving devices, and receive no revocations: admit or stop them now.")
+		fmt.Fprintln(w, "They may keep serving devices alongside the evicted gateway, without receiving revocations: admit or stop them now.")
 	}
 	printJoined(w, "These gateways have the new keys; evict any that you do not know", e.Members)
 	if len(e.Written) == 0 {
 		return nil
 	}
-	fmt.Fprintf(w, "\nIts recent changes, to be reviewed:\n")
+	fmt.Fprintf(w, "\nReview these recent changes made by the evicted gateway:\n")
 	rows := make([]table.Row, 0, len(e.Written))
 	for _, x := range e.Written {
 		when := x.At.Format(time.RFC3339)

@@ -121,7 +121,7 @@ func networkText(n api.Network) string {
 			text += " (" + e.Problem + ")"
 		}
 		if e.Rank == 1 {
-			text += "; new flows from this gateway leave there"
+			text += "; this gateway uses it as the exit for new flows"
 		}
 		row("via", text)
 	}
@@ -155,7 +155,7 @@ func dnsCommand() *cli.Command {
 	return &cli.Command{
 		Name: "dns", Usage: "manage DNS names for devices, gateways and the cluster",
 		Subcommands: []*cli.Command{
-			derive(api.ShowDNS, cli.Command{Name: "show", Usage: "show both name servers, and the records for your zone"}, nil, printDNS),
+			derive(api.ShowDNS, cli.Command{Name: "show", Usage: "show the tunnel's and the public name server, and the records for your DNS zone"}, nil, printDNS),
 			{
 				Name: "set", Usage: "change the name servers",
 				Description: "Inside the tunnel the gateways answer for NAME.DOMAIN of each device and gateway, and forward other queries to the resolvers.\n" +
@@ -204,7 +204,7 @@ func dnsText(d api.DNS) string {
 		row("inside", "off")
 	}
 	row("domain", d.Domain)
-	row("resolvers", cmp.Or(strings.Join(d.Resolvers, ", "), "those of each gateway's host"))
+	row("resolvers", cmp.Or(strings.Join(d.Resolvers, ", "), "each gateway's system resolvers"))
 	if d.PublicName == "" {
 		row("public name", "none")
 	} else {
@@ -222,7 +222,7 @@ func dnsText(d api.DNS) string {
 	if _, parent, _ := strings.Cut(d.PublicName, "."); len(d.Records) > 0 {
 		fmt.Fprintf(&b, "\nPut these records into the zone of %s:\n\n    %s\n", parent, strings.Join(d.Records, "\n    "))
 		if otherPort {
-			b.WriteString("\nResolvers query only port 53: forward it to --dns, UDP and TCP.\n")
+			b.WriteString("\nResolvers query only port 53: forward UDP and TCP port 53 to the --dns address.\n")
 		}
 	}
 	if len(d.Checks) > 0 {

@@ -28,7 +28,7 @@ var (
 	lockOutFlag  = &cli.BoolFlag{Name: "force", Usage: "proceed even if it locks you out"}
 	flowFlags    = []cli.Flag{
 		&cli.StringFlag{Name: "from", Usage: "`SOURCE` a device, tag:NAME or an address"},
-		&cli.StringFlag{Name: "to", Usage: "`HOST:PORT` a device or an address, and 443, udp/53 or icmp"},
+		&cli.StringFlag{Name: "to", Usage: "`HOST:PORT` destination: a device or an address, with a port such as 443, udp/53 or icmp"},
 	}
 )
 
@@ -54,7 +54,7 @@ func ruleCommand() *cli.Command {
 				Name: "default", Usage: "show or set what happens to flows that no rule allows", Action: ruleDefault,
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "devices", Usage: "`VERDICT` allow or deny between devices, and the networks behind them"},
-					&cli.StringFlag{Name: "networks", Usage: "`VERDICT` allow or deny from devices and their networks to networks behind gateways and the internet, and from routed networks back"},
+					&cli.StringFlag{Name: "networks", Usage: "`VERDICT` allow or deny from devices (and their networks) to the internet and networks behind gateways, and from routed networks to devices"},
 					lockOutFlag,
 				},
 			},

@@ -52,7 +52,7 @@ func healthcheckCommand() *cli.Command {
 					return err
 				}
 				if !st.Ready {
-					return fmt.Errorf("the gateway takes no devices: %s", stateText(st))
+					return fmt.Errorf("the gateway accepts no devices: %s", stateText(st))
 				}
 				_, err = fmt.Fprintln(c.App.Writer, st.State)
 				return err
@@ -77,7 +77,7 @@ func statusText(st api.Status, o api.Overview) string {
 	if o.CanLoseOne {
 		row("failover", "you can lose any one gateway, because %s", o.Because)
 	} else if o.Because != "" {
-		row("failover", "not every gateway may fail, because %s", o.Because)
+		row("failover", "a single gateway failure can cause an outage, because %s", o.Because)
 		row("", "hint: %s", o.Hint)
 	}
 	for _, v := range st.Virtual {
@@ -93,7 +93,7 @@ func statusText(st api.Status, o api.Overview) string {
 	if a := st.Admin; a != nil {
 		row("web page", "%s", a.URL)
 		if a.Proxied {
-			row("", "behind that reverse proxy, this gateway has:")
+			row("", "that URL is a reverse proxy; the gateway itself uses:")
 		}
 		row("", "certificate SHA-256 %s, until %s", a.Fingerprint, a.Expires.Format(time.DateOnly))
 		if a.Authority != "" {
@@ -149,7 +149,7 @@ func warnOfAddress(c *cli.Context, s *api.Client, endpoints ...string) {
 	}
 	for _, p := range st.Problems {
 		if p.Name == api.AddressCheck {
-			fmt.Fprintf(c.App.ErrWriter, "warning: the address in this output may be useless elsewhere: %s\nhint: %s\n", p.Text, p.Hint)
+			fmt.Fprintf(c.App.ErrWriter, "warning: the address in this output may not be reachable from other machines: %s\nhint: %s\n", p.Text, p.Hint)
 		}
 	}
 }
@@ -350,7 +350,7 @@ func archivePath(c *cli.Context) (string, error) {
 func metricsCommand() *cli.Command {
 	return &cli.Command{
 		Name: "metrics", Usage: "print this gateway's metrics in Prometheus format",
-		Description: "Prometheus gets the same at /metrics of the admin port, with an API token.",
+		Description: "Prometheus can scrape the same metrics at /metrics on the admin port, with an API token.",
 		Flags:       []cli.Flag{&cli.BoolFlag{Name: "devices", Usage: "add the traffic and last handshake of each device that it serves"}},
 		Action: func(c *cli.Context) error {
 			if err := noArgs(c); err != nil {

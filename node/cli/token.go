@@ -38,7 +38,7 @@ func tokenCommand() *cli.Command {
 func printToken(o *output, t api.MintedToken) error {
 	warnOfAddress(o.Context, o.client)
 	if t.State == api.TokenWaiting {
-		fmt.Fprintf(o.App.ErrWriter, "warning: this gateway accepts join tokens only after it has connected to another gateway since its start\n")
+		fmt.Fprintf(o.App.ErrWriter, "warning: this gateway accepts join tokens only after it has connected to another gateway, which it has not done since it started\n")
 	}
 	join := self() + " up --join " + t.Secret
 	o.asJSON(struct {
@@ -106,7 +106,7 @@ func readJoin(s string, cfg *node.Config) error {
 		return api.Hintf("give it with --key", "--join is a cluster key, not an address or a join token")
 	} else if !membership.IsJoinToken(s) {
 		if api.HideSecrets(s) != s {
-			return api.Hintf("give a join token alone, and a cluster key with --key", "the list of --join has a secret")
+			return api.Hintf("give a join token alone, and a cluster key with --key", "the --join list contains a secret, such as a join token or a key")
 		}
 		cfg.Join = s
 		return nil

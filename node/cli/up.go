@@ -30,7 +30,7 @@ func upCommand() *cli.Command {
 		Usage: "start a gateway",
 		Description: "Without flags it creates a cluster, or returns to the one that it is a member of. With --key it joins the cluster\n" +
 			"with that key, at --join or on the LAN. With a join token (`gatemesh token create`) it needs no key. Flags are\n" +
-			"saved in the data directory: a restart needs none but --data.",
+			"saved in the data directory: a restart needs only --data.",
 		Flags: slices.Concat([]cli.Flag{configFlag}, gatewayFlags(), loginFlags(), []cli.Flag{
 			&cli.StringFlag{Name: importName, Usage: "`PATH` take the place of the WireGuard server in this file or directory", EnvVars: env("IMPORT")},
 		}, importFlags("with --import: ")),
@@ -178,7 +178,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	case cfg.HealthMetrics && cfg.Health == "" && given.forThisStart("health-metrics") != "": // a saved value must not block --health none
 		return cfg, usagef("--health-metrics needs a port, such as --health :8080")
 	case cfg.Ephemeral && cfg.Key == nil && cfg.Token == nil:
-		return cfg, usagef("--ephemeral needs --key or a join token: every start is a join")
+		return cfg, usagef("--ephemeral needs --key or a join token, because the gateway joins anew at every start")
 	}
 	return cfg, nil
 }
@@ -280,7 +280,7 @@ func (g greeting) print(s node.Started) {
 		fmt.Fprintf(&b, "Back in the cluster.\n\n")
 	}
 	if s.Imported {
-		fmt.Fprintf(&b, "  imported      %s; clients that send are back within 15 s\n                (to watch them: %s device list)\n",
+		fmt.Fprintf(&b, "  imported      %s; active clients reconnect within 15 s\n                (to watch them: %s device list)\n",
 			count(len(g.cfg.Import.Peers), "device"), ask)
 	}
 	fmt.Fprintf(&b, "  data          %s\n  for devices   %s (UDP)\n  for gateways  %s (TCP and UDP)\n\n", g.cfg.Data, s.Public, s.Mesh)

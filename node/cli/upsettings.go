@@ -20,7 +20,7 @@ const configEnv = "GATEMESH_CONFIG"
 
 var configFlag = &cli.StringFlag{
 	Name:  "config",
-	Usage: "`FILE` TOML file with these flags as keys; " + configEnv + " may hold one in base64",
+	Usage: "`FILE` TOML file with these flags as keys; " + configEnv + " may hold the file's content in base64",
 }
 
 // upSettings are the settings of `gatemesh up`. Each is taken from the first of
@@ -40,7 +40,7 @@ func readUpSettings(c *cli.Context) (upSettings, error) {
 	if text := os.Getenv(configEnv); text != "" {
 		b, err := base64.StdEncoding.DecodeString(strings.Join(strings.Fields(text), ""))
 		if err != nil {
-			return s, api.Hintf("it holds what `gatemesh pool config --base64` prints", "%s is not base64", configEnv)
+			return s, api.Hintf("set it to the output of `gatemesh pool config --base64`", "%s is not base64", configEnv)
 		}
 		if err := s.read(b, configEnv); err != nil {
 			return s, err

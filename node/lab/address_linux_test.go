@@ -286,7 +286,7 @@ func TestLabPortForwards(t *testing.T) {
 	for i, g := range gws {
 		lab.Eventually(recoverLimit, g.Name+" is reached through its router", func() bool {
 			c := checksByName(t, g)
-			return c["reachable"].Text == fmt.Sprintf("the other gateway can make connections to %s:%d", g.Addr, 17001+i) &&
+			return c["reachable"].Text == fmt.Sprintf("the other gateway can connect to %s:%d", g.Addr, 17001+i) &&
 				c["public"].Text == g.Public().String()+" (UDP, devices) is reached by 1 of 1 gateways asked"
 		})
 	}

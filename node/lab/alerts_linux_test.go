@@ -149,7 +149,7 @@ func TestLabAlerts(t *testing.T) {
 		kills = append(kills, k)
 		lab.Eventually(recoverLimit, "all hear that "+k.victim.Name+" is down", all("firing"))
 		k.victim.Start()
-		lab.Eventually(recoverLimit, "all hear that "+k.victim.Name+" is back", all("solved"))
+		lab.Eventually(recoverLimit, "all hear that "+k.victim.Name+" is back", all("resolved"))
 		waitOneCluster(lab, gws)
 	}
 	lab.Observe(size(time.Second, time.Minute)) // for second messages, from the last in rank, too
@@ -169,8 +169,8 @@ func TestLabAlerts(t *testing.T) {
 			if k.victim == sender {
 				senders++
 			}
-			if solved := l.since(k.at, kind, "solved", k.victim.Name)[0]; solved.id != first.id {
-				t.Errorf("%s: %+v is followed by %+v", kind, first, solved)
+			if resolved := l.since(k.at, kind, "resolved", k.victim.Name)[0]; resolved.id != first.id {
+				t.Errorf("%s: %+v is followed by %+v", kind, first, resolved)
 			}
 		}
 		table.Row(kind, len(kills), senders, took.P(.5), took.P(.99), took.P(1), twice, len(ids)-len(kills))

@@ -369,7 +369,7 @@ func (c *balancedCluster) measureGap(fault string, logs []labtest.PingLog, at ti
 	c.lab.Measure(worst <= delay+500*time.Millisecond, "%s: gap %v, of which the balancer took %v", fault, labtest.Round(worst), labtest.Round(delay))
 }
 
-// silence ends a host without a word, and compares the outcome with the verdict.
+// silence ends a host without a word, and compares the outcome with the assessment.
 func (c *balancedCluster) silence() {
 	g, killed := c.busiest(), time.Time{}
 	client := api.NewClient(g.Socket())
@@ -381,8 +381,8 @@ func (c *balancedCluster) silence() {
 	logs := c.watch(func(pingers []*labtest.Pinger) {
 		g.Run("ip", "link", "set", "eth1", "down")
 		killed = g.Kill()
-		back := c.allReply(pingers, time.Now(), verdictRecovery)
-		c.lab.Must(back == o.CanLoseOne && back == c.healthChecked(), "all devices return: %v; the verdict was %v: %s", back, o.CanLoseOne, o.Because)
+		back := c.allReply(pingers, time.Now(), killRecovery)
+		c.lab.Must(back == o.CanLoseOne && back == c.healthChecked(), "all devices return: %v; the assessment was %v: %s", back, o.CanLoseOne, o.Because)
 	})
 	if c.healthChecked() {
 		c.measureGap("silent host", logs, killed)

@@ -64,7 +64,7 @@ func (c *chaos) killAlone(g *labtest.Gateway) {
 func unreported(deaths []effect, alerts []api.ClusterAlert) (texts []string) {
 	for _, e := range deaths {
 		if !slices.ContainsFunc(alerts, func(a api.ClusterAlert) bool {
-			return a.Rule == "gateway-down" && a.Gateway == e.gateway && a.Since.Before(e.until) && a.Solved != nil && a.Solved.After(e.from)
+			return a.Rule == "gateway-down" && a.Gateway == e.gateway && a.Since.Before(e.until) && a.Resolved != nil && a.Resolved.After(e.from)
 		}) {
 			texts = append(texts, e.gateway+" at "+e.from.Format(time.TimeOnly))
 		}
@@ -115,12 +115,12 @@ func explained(a api.ClusterAlert, effects []effect) bool {
 // checkAlerts fails the test for each alert that is missing, that stays open, or that no fault explains.
 func (o *office) checkAlerts() {
 	var missing []string
-	o.lab.Within(solveLimit, func() bool {
+	o.lab.Within(resolveLimit, func() bool {
 		missing = unreported(o.deaths, o.hook.alerts())
 		return len(missing) == 0
 	})
 	o.lab.Must(len(missing) == 0, "each of %d long deaths has an alert: %q", len(o.deaths), missing)
-	o.hook.waitSolved(o.gws)
+	o.hook.waitResolved(o.gws)
 	all, wrong := o.hook.received(), 0
 	for _, a := range all {
 		if !explained(a, o.effects) {

@@ -34,7 +34,7 @@ type chaos struct {
 	gws     []*labtest.Gateway
 	devices []*labtest.Device
 	pingers []*labtest.Pinger
-	writes  *ledger
+	writes  *writeLog
 	made    int // gateways so far
 
 	effects []effect // of all faults so far
@@ -310,11 +310,11 @@ func (c *chaos) complaints() (all []string) {
 // TestLabChaos injects random faults into five gateways, while stock clients ping a server behind two of them, an administrator
 // writes, and a rule flips. No acknowledged write is lost, and every client comes back. A removed rule lets nothing pass from
 // when the cluster is whole again, also during later faults; the rest of the fault in which it was removed is not checked. A fault
-// explains each alert, a long death has an alert, every alert is solved, and doctor finds nothing in the end.
+// explains each alert, a long death has an alert, every alert is resolved, and doctor finds nothing in the end.
 func TestLabChaos(t *testing.T) {
 	patient(t)
 	c := newOffice(t)
-	c.writes = startLedger(c.chaos)
+	c.writes = startWriteLog(c.chaos)
 	faults := slices.DeleteFunc(c.faults(), func(f faultKind) bool { return *chaosOnly != "" && f.name != *chaosOnly })
 	silences, all := map[string]labtest.Durations{}, labtest.Durations{}
 	for begin := time.Now(); len(all) < len(faults) || time.Since(begin) < *chaosFor; {

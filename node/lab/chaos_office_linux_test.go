@@ -41,7 +41,7 @@ func newOffice(t *testing.T) *office {
 	o := &office{chaos: startChaos(t, 5, officeExits)}
 	g := o.gws[0]
 	o.server, o.hook = o.lab.Host("server").LAN, newWebhook(t, o.lab, g)
-	g.CLI("alert", "rule", "set", "devices-stranded", "--off") // evictions do strand the ledger's devices, which get no new files
+	g.CLI("alert", "rule", "set", "devices-stranded", "--off") // evictions do strand the writeLog's devices, which get no new files
 	for rule := range explanations {
 		g.CLI("alert", "rule", "set", rule, "--settle", "0s") // or an alert that has come three times would hide the next ones
 	}

@@ -129,7 +129,7 @@ func (m mishap) run(t *testing.T, rows []clientRow, results clientResults) {
 	if m.virtual {
 		victim = soleHolder(lab, gws, virtual4)
 	}
-	said, happened := forecasts(gws[2], victim), make(verdicts)
+	said, happened := forecasts(gws[2], victim), make(forecastCounts)
 	owner, at := ownerNames(victim), time.Now()
 	if m.drain {
 		drainAsFarAsPossible(t, victim)

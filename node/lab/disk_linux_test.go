@@ -131,7 +131,7 @@ func TestLabDiskFullLog(t *testing.T) {
 		lines[m[1]+m[2]]++
 	}
 	maps.DeleteFunc(lines, func(line string, n int) bool { // whether these come depends on the moment
-		return n == 1 && (line == "alert raised" || strings.HasPrefix(line, "disk fills up"))
+		return n == 1 && (line == "alert raised" || strings.HasPrefix(line, "disk space is low"))
 	})
 	if !maps.Equal(lines, map[string]int{
 		"disk nearly full: changes are refused, devices are still served": 1, "disk has room again: changes are accepted": 1,

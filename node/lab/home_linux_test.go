@@ -19,7 +19,7 @@ type fileKind string
 
 const (
 	fileNew  fileKind = "new"
-	fileOld  fileKind = "old"        // without spare peers
+	fileOld  fileKind = "old"        // without backup peers
 	fileLast fileKind = "last build" // the same, in a cluster of -lab.last
 )
 
@@ -125,10 +125,10 @@ func forecasts(g, victim *labtest.Gateway) map[string]string {
 	return outcome
 }
 
-// verdicts counts devices by what was forecast and what happened.
-type verdicts map[string]int
+// forecastCounts counts devices by what was forecast and what happened.
+type forecastCounts map[string]int
 
-func (v verdicts) add(forecast string, back bool) {
+func (v forecastCounts) add(forecast string, back bool) {
 	happened := "cut off"
 	if back {
 		happened = "back"
@@ -136,7 +136,7 @@ func (v verdicts) add(forecast string, back bool) {
 	v[cmp.Or(forecast, "unaffected")+" → "+happened]++
 }
 
-func (v verdicts) check(lab *labtest.Lab) {
+func (v forecastCounts) check(lab *labtest.Lab) {
 	wrong := v["unaffected → cut off"] + v[api.Survives+" → cut off"] + v[api.CutOff+" → back"]
 	lab.Must(len(v) > 0 && wrong == 0, "device show said beforehand what would happen: %v", v)
 }

@@ -295,7 +295,7 @@ func (m *matrixLab) expect(state, source string, round func() []*matrixProbe) {
 		m.port++
 		probes = round()
 		m.send(m.sources[source], probes)
-		leaks, missing = m.judge(probes)
+		leaks, missing = m.evaluate(probes)
 		return len(leaks) > 0 || len(missing) == 0
 	})
 	m.lab.Must(len(leaks)+len(missing) == 0, "%s, from %s: all %d probes are as documented%s",
@@ -344,7 +344,7 @@ func (m *matrixLab) send(from *labtest.Node, probes []*matrixProbe) {
 	others.Wait()
 }
 
-func (m *matrixLab) judge(probes []*matrixProbe) (leaks, missing []string) {
+func (m *matrixLab) evaluate(probes []*matrixProbe) (leaks, missing []string) {
 	for _, p := range probes {
 		arrived := m.arrivals.Has(p.target)
 		line := fmt.Sprintf("to %s, %s %s: arrived %t, answered %t", p.to, p.target.Protocol, p.target.AddrPort, arrived, p.answered)

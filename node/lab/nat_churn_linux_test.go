@@ -20,7 +20,7 @@ var churnTime = flag.Duration("lab.churn", 0, "let TestLabNATChurn run so long, 
 const (
 	failoverWindow  = time.Second
 	handshakeWindow = 21 * time.Second // a client without answers initiates after 15 s, and then every 5 s
-	keepaliveWindow = 26 * time.Second // spare peers open a router again within 25 s
+	keepaliveWindow = 26 * time.Second // backup peers open a router again within 25 s
 )
 
 // churnAlike is the number of devices with the same kind of router and file.

@@ -135,7 +135,7 @@ func (n *natRun) note(r *resident, at time.Time, direct, steered string) {
 func (n *natRun) kill() {
 	victim := n.gws[1]
 	late := n.enrol("late", victim)
-	said, happened := forecasts(n.gws[0], victim), make(verdicts)
+	said, happened := forecasts(n.gws[0], victim), make(forecastCounts)
 	at := victim.Kill()
 	dead := time.Now()
 	for _, r := range n.served {

@@ -15,7 +15,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// TestLabNATReplay records all that leaves a home: initiations, knocks at spare peers, keepalives and data. An attacker
+// TestLabNATReplay records all that leaves a home: initiations, handshakes with backup peers, keepalives and data. An attacker
 // sends it to every gateway while the device is served, and again after its gateway died. He diverts nothing.
 func TestLabNATReplay(t *testing.T) {
 	for _, f := range []fileKind{fileNew, fileOld} {

@@ -86,7 +86,7 @@ func TestLabNetworks(t *testing.T) {
 	}
 }
 
-// restartAll kills all gateways and starts them again. The devices are spared the 15 s after which they would knock.
+// restartAll kills all gateways and starts them again. The devices are spared the 15 s after which they would start a new handshake.
 func (c *threeSites) restartAll() {
 	for _, g := range c.running {
 		g.Kill()
@@ -173,7 +173,7 @@ func (c *threeSites) checkTable(after string) {
 		servedBy := c.servedBy()
 		cells := c.cells(servedBy)
 		c.probe(cells, time.Second<<min(c.round-first-1, 4)) // longer each time, for a busy machine
-		open, leaks, wrong := c.judge(cells)
+		open, leaks, wrong := c.evaluate(cells)
 		switch {
 		case len(leaks) > 0:
 			c.t.Fatalf("after %s %d forbidden cells pass:\n%s\nserved by %v", after, len(leaks), someOf(leaks), servedBy)
@@ -190,7 +190,7 @@ func (c *threeSites) checkTable(after string) {
 
 func someOf(lines []string) string { return strings.Join(lines[:min(len(lines), 60)], "\n") }
 
-func (c *threeSites) judge(cells []cell) (open int, leaks, wrong []string) {
+func (c *threeSites) evaluate(cells []cell) (open int, leaks, wrong []string) {
 	allowed := map[labtest.Target]bool{} // the ports of gateways are the same for all sources
 	for _, x := range cells {
 		allowed[x.target] = allowed[x.target] || x.allowed

@@ -185,7 +185,7 @@ func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
 	_, _, lost := c.gaps(began, time.Now(), ofOthers)
 	heal()
 	waitOneCluster(lab, gws)
-	hook.waitSolved(gws)
+	hook.waitResolved(gws)
 	var alerts []string
 	for _, a := range hook.alerts() {
 		alerts = append(alerts, a.Rule+" "+a.Gateway)

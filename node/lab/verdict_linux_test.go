@@ -20,8 +20,8 @@ import (
 
 var verdictClusters = flag.Int("lab.verdicts", 2, "random clusters in TestLabVerdict, from -lab.seed on")
 
-// verdictRecovery is how long devices get to recover from a kill that may harm them. It covers a client's new handshake after 15 s.
-const verdictRecovery = 22 * time.Second
+// killRecovery is how long devices get to recover from a kill that may harm them. It covers a client's new handshake after 15 s.
+const killRecovery = 22 * time.Second
 
 // safeBySeed names gateways whose loss must get a "yes", so that a run cannot pass with "no" alone. With seed 2, g1 is the only
 // exit and has room for all devices, whose files name backup gateways.
@@ -65,7 +65,7 @@ func newRandomCluster(t *testing.T, seed uint64) *randomCluster {
 	})
 	if len(c.gws) > 2 && c.chance(35) {
 		c.kill(c.gws[c.rnd.IntN(len(c.gws))])
-		for _, what := range c.missing(c.baseline, verdictRecovery) {
+		for _, what := range c.missing(c.baseline, killRecovery) {
 			delete(c.baseline, what)
 		}
 	}
@@ -215,7 +215,7 @@ func (c *randomCluster) killEach(safe string) {
 		if g.Name == safe {            // paths to a restarted gateway may need a keepalive to open
 			c.lab.Eventually(recoverLimit, "yes for "+safe, func() bool { return c.predict(safe).Safe })
 		}
-		before, said, limit := c.probe(), c.predict(g.Name), verdictRecovery
+		before, said, limit := c.probe(), c.predict(g.Name), killRecovery
 		maps.Copy(before, c.baseline)
 		if said.Safe {
 			limit = recoverLimit

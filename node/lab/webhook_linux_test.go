@@ -19,8 +19,8 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// solveLimit ends the wait for the end of alerts. A check must be in order for a minute, and is read every 30 s.
-const solveLimit = 150 * time.Second
+// resolveLimit ends the wait for the end of alerts. A check must be in order for a minute, and is read every 30 s.
+const resolveLimit = 150 * time.Second
 
 // Two gateways that raise the same alert may disagree on when its problem began, by at most this.
 const (
@@ -125,10 +125,10 @@ func (w *webhook) reused() (texts []string) {
 	return texts
 }
 
-// unsolved returns the alerts that fire, for the webhook or for one of the gateways.
-func (w *webhook) unsolved(gws []*labtest.Gateway) (texts []string) {
+// unresolved returns the alerts that fire, for the webhook or for one of the gateways.
+func (w *webhook) unresolved(gws []*labtest.Gateway) (texts []string) {
 	for _, a := range w.alerts() {
-		if a.Solved == nil {
+		if a.Resolved == nil {
 			texts = append(texts, fmt.Sprintf("webhook: %s %s", a.ID, a.Text))
 		}
 	}
@@ -142,13 +142,13 @@ func (w *webhook) unsolved(gws []*labtest.Gateway) (texts []string) {
 	return texts
 }
 
-// waitSolved fails the test unless all alerts end, and each ID has stood for one problem.
-func (w *webhook) waitSolved(gws []*labtest.Gateway) {
-	open := w.unsolved(gws)
-	for end := time.Now().Add(solveLimit); len(open) > 0 && time.Now().Before(end); open = w.unsolved(gws) {
+// waitResolved fails the test unless all alerts end, and each ID has stood for one problem.
+func (w *webhook) waitResolved(gws []*labtest.Gateway) {
+	open := w.unresolved(gws)
+	for end := time.Now().Add(resolveLimit); len(open) > 0 && time.Now().Before(end); open = w.unresolved(gws) {
 		w.lab.Observe(2 * time.Second)
 	}
-	w.lab.Must(len(open) == 0, "all %d alerts are solved: %q", len(w.alerts()), open)
+	w.lab.Must(len(open) == 0, "all %d alerts are resolved: %q", len(w.alerts()), open)
 	reused := w.reused()
 	w.lab.Must(len(reused) == 0, "no ID is used again: %q", reused)
 }

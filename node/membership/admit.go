@@ -132,7 +132,7 @@ func (m *Manager) checkJoinRules(c mesh.Newcomer) (limit int, err error) {
 		return 0, &mesh.RefusedError{
 			Reason: fmt.Sprintf("the clocks differ by %v: it is %s at the joining gateway and %s at %s", gap.Abs().Round(time.Second),
 				c.Time.Format(time.RFC3339), now.Format(time.RFC3339), m.name),
-			Hint: "set the clock of the machine that is wrong, best with NTP",
+			Hint: "correct the wrong clock, preferably with NTP",
 		}
 	case !rules.open:
 		return 0, &mesh.RefusedError{
@@ -473,7 +473,7 @@ func redeemRefusal(err error) error {
 	no := &mesh.RefusedError{Hint: newTokenHint}
 	switch {
 	case errors.Is(err, cluster.ErrNotFound):
-		no.Reason = "the gateway that issued the join token does not know it"
+		no.Reason = "the join token is unknown to the gateway that issued it"
 	case errors.Is(err, cluster.ErrSpent):
 		no.Reason = "the join token is used up"
 	case errors.Is(err, cluster.ErrRevoked):

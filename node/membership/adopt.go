@@ -131,7 +131,7 @@ func (m *Manager) contactCandidate(
 // checkOtherCluster refuses a gateway of this cluster.
 func (m *Manager) checkOtherCluster(info adoptionInfo) error {
 	if string(info.Cluster) == string(m.cluster.ID[:]) {
-		return api.Errorf(api.Exists, "`gatemesh gateway list` shows it", "that is a gateway of this cluster already")
+		return api.Errorf(api.Exists, "`gatemesh gateway list` shows it", "that gateway is already in this cluster")
 	}
 	return nil
 }
@@ -182,7 +182,7 @@ func adoptError(where string, err error) error {
 		return api.Errorf(api.Invalid, "`gatemesh adoption-code` at that gateway shows it",
 			"wrong adoption code for the gateway at %s", where)
 	case errors.Is(err, mesh.ErrNotMember):
-		return api.Errorf(api.Unavailable, "try again when `gatemesh status` there answers", "the gateway at %s cannot be adopted", where)
+		return api.Errorf(api.Unavailable, "try again when `gatemesh status` works on that gateway", "the gateway at %s cannot be adopted", where)
 	case errors.As(err, &other):
 		return api.Errorf(api.Invalid, "inspect the gateway again; somebody may be intercepting the connection", "%v", other)
 	}
@@ -377,11 +377,11 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	token, err := ParseJoinToken(o.Token)
 	switch {
 	case err != nil:
-		return refuse("", "the offer holds no join token")
+		return refuse("", "the adoption request contains no join token")
 	case h.accepted:
 		return refuse("", "it is joining another cluster already")
 	case string(token.Cluster) == string(info.Cluster):
-		return refuse("", "it is a gateway of this cluster already")
+		return refuse("", "it is already in this cluster")
 	case info.Connected > 0 && !o.Force:
 		return refuse("remove it from its cluster first, or use --force: the other gateways continue without it", "%d other gateways are connected to it",
 			info.Connected)
@@ -511,7 +511,7 @@ func readAdoptionCode(dir string) (AdoptionCode, error) {
 	}
 	c, err := ParseAdoptionCode(string(b))
 	if err != nil {
-		return "", api.Errorf(api.Unavailable, "`gatemesh adoption-code --renew` makes a new one", "%s does not hold an adoption code",
+		return "", api.Errorf(api.Unavailable, "`gatemesh adoption-code --renew` makes a new one", "%s does not contain an adoption code",
 			filepath.Join(dir, datadir.AdoptionFile))
 	}
 	return c, nil

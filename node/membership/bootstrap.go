@@ -95,9 +95,9 @@ func (r round) obstacle(self mesh.GatewayID, expect int) error {
 	case r.failure != nil:
 		return r.failure
 	case !slices.Contains(r.candidates, self):
-		return errors.New("--join does not lead to this gateway yet")
+		return errors.New("the --join addresses do not include this gateway yet")
 	case len(r.candidates) < expect:
-		return fmt.Errorf("--join leads to %d of the %d gateways of --bootstrap-expect", len(r.candidates), expect)
+		return fmt.Errorf("--join finds %d of the %d gateways that --bootstrap-expect requires", len(r.candidates), expect)
 	}
 	return nil
 }
@@ -109,7 +109,7 @@ func (m *Manager) bootstrap(ctx context.Context) ([]netip.AddrPort, error) {
 	cfg := mesh.Config{
 		Key: m.cfg.Identity, Name: m.name, Version: m.cfg.Version, Listen: m.cfg.Listen, Network: m.cfg.Network, SingleGateway: true,
 		Accept: c.answer, Log: m.log.With("component", "mesh"),
-		Admit: func(ed25519.PublicKey, []byte) error { return errors.New("this gateway is in no cluster yet") },
+		Admit: func(ed25519.PublicKey, []byte) error { return errors.New("this gateway is not in a cluster yet") },
 		Secrets: func(kind string, _ []byte) ([][32]byte, error) {
 			if kind != mesh.CredentialKey {
 				return nil, errors.New("the gateway is not in a cluster yet")
@@ -266,7 +266,7 @@ func (m *Manager) joinError(targets []joinTarget, results []error) (last error) 
 
 func (m *Manager) wrongKeyError(at netip.AddrPort) error {
 	if m.cfg.Token != nil {
-		return api.Hintf(newTokenHint, "the join token is for another cluster than the one at %s", at)
+		return api.Hintf(newTokenHint, "the join token is for another cluster, not the one at %s", at)
 	}
 	return api.Hintf("use the key that `gatemesh key show` prints at a member of that cluster",
 		"the cluster at %s has another key", at)

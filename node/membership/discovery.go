@@ -348,7 +348,7 @@ func (m *Manager) mergeIntoOlder(ctx context.Context) bool {
 		m.log.Error("cannot join the older cluster with the same key", "err", err)
 		return false
 	}
-	m.log.Warn("joining an older cluster with the same key: this one has no devices", "cluster", name,
+	m.log.Warn("joining an older cluster with the same key, because the current cluster has no devices", "cluster", name,
 		"at", oldest.member.Addr, "saved", saved)
 	m.cfg.Stop()
 	return true

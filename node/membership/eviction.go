@@ -34,7 +34,7 @@ const (
 )
 
 // rejoinHint is the hint in errors about an evicted gateway.
-const rejoinHint = "its key is never admitted again: to use this machine again, start it with an empty --data directory " +
+const rejoinHint = "its identity is permanently blocked: to use this machine again, start it with an empty --data directory " +
 	"and a new key or token"
 
 // errEvicted is the store's read-only reason while this gateway appears to be evicted, because no member would replicate its

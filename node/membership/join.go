@@ -108,7 +108,7 @@ func (m *Manager) checkFlags(c Cluster) error {
 	}
 	if t := m.cfg.Token; t != nil && string(t.Cluster) != string(c.ID[:]) {
 		return api.Hintf("omit --join; to move this gateway to another cluster, run `gatemesh gateway reset` first",
-			"this gateway is in another cluster than that of the join token")
+			"this gateway is already in a cluster, and the join token is for a different one")
 	}
 	pool, err := m.store.Pool() // includes earlier prefixes: a unit file may still name the first pool
 	if err != nil {
@@ -155,7 +155,7 @@ func (m *Manager) firstPool() netip.Prefix {
 	switch err := m.cfg.CheckPool(sharedAddresses); {
 	case err == nil:
 	case m.cfg.CheckPool(second) == nil:
-		m.log.Info("this host uses 100.64.0.0/10, so devices get other addresses", "pool", secondPool, "reason", err)
+		m.log.Info("this host uses 100.64.0.0/10, so the pool uses a different range", "pool", secondPool, "reason", err)
 		return second
 	default:
 		m.log.Warn("the pool is within 100.64.0.0/10, which this host also uses; if Tailscale runs here, create the cluster with another --pool",
@@ -186,7 +186,7 @@ func (m *Manager) joinByAddress(ctx context.Context) ([]netip.AddrPort, error) {
 		case err.Error() != logged:
 			logged = err.Error()
 			m.log.Warn("cannot reach a member, retrying", "err", err,
-				"hint", "the port is "+mesh.DefaultListen[1:]+" unless --join names another")
+				"hint", "the port is "+mesh.DefaultListen[1:]+" unless --join specifies another")
 		}
 		if err := loop.Sleep(ctx, joinRetryPause); err != nil {
 			return nil, err
@@ -346,7 +346,7 @@ func (m *Manager) resumeJoin() error {
 	j := m.cfg.Dir.State().Join
 	if j == nil {
 		if m.cfg.Join != "" && m.cfg.Key == nil && m.cfg.Token == nil && m.cfg.Login == nil {
-			return api.Hintf("add --key with the key that `gatemesh key show` prints at a member, or use a join token of `gatemesh token create`",
+			return api.Hintf("add --key with the key that `gatemesh key show` prints at a member, or use a join token from `gatemesh token create`",
 				"--join HOST needs the key of the cluster")
 		}
 		return nil

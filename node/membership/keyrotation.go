@@ -70,7 +70,7 @@ func (m *Manager) checkKeyFlag() error {
 		return nil
 	}
 	if _, was := r.Former[id]; was {
-		m.log.Warn("--key is a replaced key of this cluster; gateways cannot join with it",
+		m.log.Warn("--key is an old key of this cluster; gateways cannot join with it",
 			"hint", "`gatemesh key show` prints the current one")
 		return nil
 	}

@@ -28,7 +28,7 @@ var errLogin = &mesh.RefusedError{
 // errLoginDelayed is errLogin while logins are delayed.
 var errLoginDelayed = &mesh.RefusedError{
 	Reason: errLogin.Reason,
-	Hint: "many wrong passwords came from elsewhere, so each attempt is delayed by some seconds; to join without a password use " +
+	Hint: "many wrong passwords came from other addresses, so each attempt is delayed by some seconds; to join without a password use " +
 		"`gatemesh token create`",
 }
 

@@ -53,7 +53,7 @@ const savedAtStop = "before-last-stop"
 // the data saved at the previous stop.
 func (m *Manager) ResetAtStop(ctx context.Context) error {
 	if err := os.RemoveAll(filepath.Join(m.cfg.Data, savedAtStop)); err != nil {
-		return fmt.Errorf("remove the data of the previous stop: %w", err)
+		return fmt.Errorf("remove the data saved at the previous stop: %w", err)
 	}
 	_, err := m.leave(ctx, savedAtStop)
 	return err
@@ -186,7 +186,7 @@ func checkJoin(j api.Join) error {
 	return nil
 }
 
-const addressHint = "give the address of a running gateway's mesh, TCP port 7946 by default"
+const addressHint = "give the mesh address of a running gateway, TCP port 7946 by default"
 
 // checkNothingToLose refuses to leave a cluster that is in use.
 func (m *Manager) checkNothingToLose(ctx context.Context) error {
@@ -254,7 +254,7 @@ func (m *Manager) targetOfToken(ctx context.Context, text string) (rejoinTarget,
 		return rejoinTarget{}, api.Errorf(api.Invalid, "copy the whole token that `gatemesh token create` prints: gmt1-…",
 			"that is not a join token, or mistyped")
 	case string(t.Cluster) == string(m.cluster.ID[:]):
-		return rejoinTarget{}, api.Errorf(api.Invalid, "create one in the other cluster", "the join token is of this gateway's own cluster")
+		return rejoinTarget{}, api.Errorf(api.Invalid, "create one in the other cluster", "the join token is for this gateway's own cluster")
 	}
 	at, err := m.reachableMember(ctx, t)
 	if err != nil {
@@ -433,7 +433,7 @@ func (m *Manager) rejoinVia(ctx context.Context, target joinTarget) error {
 		}
 		return refusal
 	}
-	m.log.Warn("this gateway is alone and has no devices: it joins the cluster of --join", "at", target.addr, "saved", saved)
+	m.log.Warn("this gateway is alone and has no devices: joining the cluster given by --join", "at", target.addr, "saved", saved)
 	return ErrReset
 }
 
@@ -447,6 +447,6 @@ func (m *Manager) restartWithKey() error {
 	if err != nil {
 		return err
 	}
-	m.log.Warn("this gateway is alone and not configured: it leaves its cluster for the cluster of --key", "saved", saved)
+	m.log.Warn("this gateway is alone and not configured: leaving its cluster to join the one given by --key", "saved", saved)
 	return ErrStartAnew
 }

@@ -116,10 +116,10 @@ const (
 // inherit copies the settings of old into own, except for settings that own has from flags. The copies count as an
 // administrator's changes, so they last until a flag changes. A public address that old detected automatically is not copied.
 func inherit(own *cluster.Gateway, old cluster.Gateway) {
-	if own.Told == "" { // own has never started
+	if own.Applied == "" { // own has never started
 		usual := Advertised{Capacity: DefaultCapacity}
 		text, _ := json.Marshal(lastApplied{usual, usual}) // cannot fail for strings and numbers
-		own.Told, own.Format = string(text), cluster.Format
+		own.Applied, own.Format = string(text), cluster.Format
 	}
 	flags, was := lastAppliedBy(*own).Flags, lastAppliedBy(old)
 	if flags.Name == "" {
@@ -199,7 +199,7 @@ func (m *Manager) ReplaceAtStart(ctx context.Context, ref string) {
 		if err != nil {
 			return // replaced at an earlier start
 		}
-		err = errors.New("--replace acts only at the start at which a gateway joins; reset this gateway and join again")
+		err = errors.New("--replace works only when a gateway first joins a cluster; reset this gateway and join again")
 	}
 	for end := time.Now().Add(replaceWait); err == nil && time.Now().Before(end); {
 		if err = loop.Sleep(ctx, replacePoll); m.Alive()[old.Node] {

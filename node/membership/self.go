@@ -75,7 +75,7 @@ func advertisedBy(g cluster.Gateway) Advertised {
 }
 
 func lastAppliedBy(g cluster.Gateway) (t lastApplied) {
-	_ = json.Unmarshal([]byte(g.Told), &t) // treat malformed data as empty
+	_ = json.Unmarshal([]byte(g.Applied), &t) // treat malformed data as empty
 	return t
 }
 
@@ -95,13 +95,13 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 			addrs, own.Public = g.Mesh, cmp.Or(m.cfg.Flags.Public, last.Wrote.Public)
 		}
 		merged, now := mergeThreeWay(m.cfg.Flags, own, advertisedBy(*g), last)
-		if g.Told == "" && (m.cfg.Token != nil && m.cfg.Token.Standby || m.cfg.Dir.State().Standby) {
+		if g.Applied == "" && (m.cfg.Token != nil && m.cfg.Token.Standby || m.cfg.Dir.State().Standby) {
 			merged.Standby = true // requested by the token or the operator; counts as an administrator's change
 		}
 		text, _ := json.Marshal(now) // cannot fail for strings and numbers
 		*g = cluster.Gateway{
 			Node: m.self, Name: merged.Name, Public: merged.Public, Capacity: merged.Capacity, Standby: merged.Standby,
-			Site: merged.Site, Told: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
+			Site: merged.Site, Applied: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
 			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
 			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey, Ephemeral: m.cfg.Ephemeral,
 			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, DNS: g.DNS, Further: g.Further, // package node writes these
@@ -233,7 +233,7 @@ func (m *Manager) watchOwnAddress(ctx context.Context) error {
 		switch c := m.CheckAddress(); {
 		case c.Result != api.OK && c.Text != problem:
 			problem = c.Text
-			m.log.Warn("others may not reach this gateway", "reason", c.Text, "hint", c.Hint)
+			m.log.Warn("this gateway may be unreachable from other hosts", "reason", c.Text, "hint", c.Hint)
 		case c.Result == api.OK && problem != "":
 			problem = ""
 			m.log.Info("this gateway has a usable address now")
@@ -379,14 +379,14 @@ func CheckName(name string) error {
 func CheckPublic(address string) error {
 	host, _, err := SplitPort(address)
 	if _, notIP := netip.ParseAddr(host); err != nil || host == "" || notIP != nil && strings.ContainsFunc(host, InvalidInName) {
-		return api.Errorf(api.Invalid, "use --public HOST:PORT as devices reach it", "public address %q is not HOST:PORT", address)
+		return api.Errorf(api.Invalid, "use --public HOST:PORT with the address that devices connect to", "public address %q is not HOST:PORT", address)
 	}
 	return nil
 }
 
 // CheckMeshPublic returns an *api.Error if address is not a valid mesh address for gateways on other machines.
 func CheckMeshPublic(address string) error {
-	const hint = "use --mesh-public HOST:PORT as other gateways reach it"
+	const hint = "use --mesh-public HOST:PORT with the address that other gateways connect to"
 	host, port, err := SplitPort(address)
 	ip, notIP := netip.ParseAddr(host)
 	switch {

@@ -39,7 +39,7 @@ const (
 )
 
 // ErrToken is returned for a text that is not a complete join token.
-var ErrToken = errors.New("not a join token, or not all of it")
+var ErrToken = errors.New("not a join token, or an incomplete one")
 
 var errTokenPayload = errors.New("malformed payload of a join token")
 

@@ -468,7 +468,7 @@ func Probe(ctx context.Context, to netip.AddrPort) error {
 func ping(ctx context.Context, to netip.Addr) error {
 	c, addr, err := listenICMP(to)
 	if err != nil {
-		return fmt.Errorf("this user may not ping; probe a TCP port instead: %w", err)
+		return fmt.Errorf("the gateway's user is not permitted to ping; probe a TCP port instead: %w", err)
 	}
 	defer c.Close()
 	defer context.AfterFunc(ctx, func() { c.Close() })()

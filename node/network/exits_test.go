@@ -76,7 +76,7 @@ func TestProbe(t *testing.T) {
 	if l.Close(); open != nil || Probe(ctx, to) == nil {
 		t.Errorf("an open port: %v; or a closed one passes", open)
 	}
-	if err := Probe(ctx, netip.AddrPortFrom(to.Addr(), 0)); err != nil && strings.Contains(err.Error(), "may not ping") {
+	if err := Probe(ctx, netip.AddrPortFrom(to.Addr(), 0)); err != nil && strings.Contains(err.Error(), "not permitted to ping") {
 		testenv.Missing(t, "this test needs to send pings: %v", err)
 	} else if err != nil {
 		t.Error(err)

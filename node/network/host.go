@@ -206,7 +206,7 @@ func (p *hostPlan) keep(c clash) {
 // check returns the first problem, or nil. failure is the error of the last update, or nil.
 func (p hostPlan) check(failure error) *api.Check {
 	if failure != nil {
-		return &api.Check{Name: "routes", Result: api.Fail, Text: failure.Error(), Hint: "the gateway tries again by itself"}
+		return &api.Check{Name: "routes", Result: api.Fail, Text: failure.Error(), Hint: "the gateway retries automatically"}
 	}
 	if len(p.clashes) == 0 {
 		return nil
@@ -219,6 +219,6 @@ func (p hostPlan) check(failure error) *api.Check {
 	}
 	return &api.Check{
 		Name: "routes", Result: api.Warn, Text: text,
-		Hint: "give the branch another range with `gatemesh device set --networks`, or change the host",
+		Hint: "give the branch another range with `gatemesh device set --networks`, or change the host's network",
 	}
 }

@@ -222,7 +222,7 @@ func (p path) explained(explain func(tun.Path) string, host tun.Host) path {
 		blocking = host.Blocking4
 	}
 	if p.cause == "" && p.control && len(blocking) > 0 {
-		p.cause, p.certain = "the host's own ping is answered, and chain "+blocking[0]+" drops those of devices", true
+		p.cause, p.certain = "the host's own ping is answered, and chain "+blocking[0]+" drops pings from devices", true
 	}
 	return p
 }
@@ -348,7 +348,7 @@ func checkPaths(all []path, mtu int, evacuation evacuationState) (checks []api.C
 	case evacuation.away && !slices.ContainsFunc(checks, func(c api.Check) bool { return c.Result == api.Fail }):
 		checks = append(checks, api.Check{
 			Name: pathCheck, Result: api.Warn, Hint: "wait; the delay doubles each time the probes fail again soon after a recovery",
-			Text: fmt.Sprintf("probes pass this host again; this gateway takes devices once they have passed for %v", evacuation.hold),
+			Text: fmt.Sprintf("probes through this host succeed again; this gateway takes devices after %v without a failure", evacuation.hold),
 		})
 	case len(checks) == 0 && len(passed) > 0:
 		checks = append(checks, api.Check{
@@ -409,7 +409,7 @@ func checkLinks(all []path, mtu int) []api.Check {
 	case len(narrow) > 0:
 		return []api.Check{{
 			Name: mtuCheck, Result: api.Warn,
-			Text: fmt.Sprintf("packets of %d bytes are lost on the way to or from %s, and those of %d pass; trunks carry smaller TCP "+
+			Text: fmt.Sprintf("packets of %d bytes are lost on the way to or from %s, but packets of %d bytes pass; trunks carry smaller TCP "+
 				"segments, and other large packets take the mesh connection", mtu, strings.Join(narrow, ", "), least),
 			Hint: fmt.Sprintf("raise the MTU of that link; if devices use it too, give them `MTU = %d`", least),
 		}}
@@ -448,6 +448,6 @@ func checkUnprobed(all []path, subnets []tun.Path, explain func(tun.Path) string
 	}
 	return []api.Check{{
 		Name: pathCheck, Result: api.OK,
-		Text: "not probed: " + strings.Join(names, ", ") + ", where no address is known to answer; `gatemesh gateway set NAME --probe` names one",
+		Text: "not probed: " + strings.Join(names, ", ") + ", where no address is known to answer; set one with `gatemesh gateway set NAME --probe`",
 	}}
 }

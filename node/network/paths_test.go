@@ -171,7 +171,7 @@ func TestPaths(t *testing.T) {
 		time.Sleep(settled)
 		a.drops.Store(false)
 		time.Sleep(settled / 2)
-		a.want(t, api.Warn, "pass this host again", true)
+		a.want(t, api.Warn, "this host succeed again", true)
 		time.Sleep(recoverFor + settled/2)
 		a.want(t, api.OK, "", false)
 	})

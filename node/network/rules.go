@@ -124,7 +124,7 @@ func (r *Rules) followChanges(ctx context.Context) {
 		}
 		_, err := r.Current()
 		if err != nil && !failed && ctx.Err() == nil {
-			r.cfg.Log.Error("rules cannot be read: no packet of a device passes", "err", err)
+			r.cfg.Log.Error("rules cannot be read: all device traffic is dropped", "err", err)
 		}
 		failed, published = err != nil, false
 		_ = loop.Sleep(ctx, rulesPause)

@@ -186,7 +186,7 @@ func (u *Uplink) decide() {
 		u.cfg.Log.Info("serving devices again", "probe", cluster.ProbeText(u.to), "state", own.state)
 	}
 	if !u.evacuation.away && own.misses >= missesToReport && !u.reported {
-		u.cfg.Log.Warn("probe fails, and no other gateway does better; devices stay", "probe", cluster.ProbeText(u.to), "err", u.err)
+		u.cfg.Log.Warn("probe fails, but no healthier gateway is available; devices stay here", "probe", cluster.ProbeText(u.to), "err", u.err)
 		u.reportFailing(true, u.failure()+"; "+staysBecause)
 	} else if u.reported && own.state == api.ProbeAnswered {
 		u.cfg.Log.Info("probe is answered again", "probe", cluster.ProbeText(u.to))
@@ -197,7 +197,7 @@ func (u *Uplink) decide() {
 	}
 }
 
-const staysBecause = "the gateway keeps its devices, because no gateway with room for them has a probe that is answered"
+const staysBecause = "the gateway keeps its devices, because no gateway with free capacity has a working probe"
 
 // failure describes the last miss. The caller holds u.mu.
 func (u *Uplink) failure() string {

@@ -9,7 +9,7 @@ import (
 )
 
 // An Option changes a device before its client starts. Without any, it has an address of its own, follows, and has no
-// spare peers, like a device with an old file.
+// backup peers, like a device with an old file.
 type Option func(*Device, *vpntest.ClientConfig)
 
 // Behind puts the device behind a router of its own, which is [Device.Router] then.
@@ -32,7 +32,7 @@ func Toward(addr netip.Addr) Option {
 	return func(_ *Device, c *vpntest.ClientConfig) { c.Endpoint = netip.AddrPortFrom(addr, DevicePort) }
 }
 
-// NewFile is the Option for the spare peers that the device's file names.
+// NewFile is the Option for the backup peers that the device's file names.
 func NewFile(d *Device, c *vpntest.ClientConfig) {
 	for _, b := range d.file.Backups {
 		key, err := base64.StdEncoding.DecodeString(b.PublicKey)
@@ -43,7 +43,7 @@ func NewFile(d *Device, c *vpntest.ClientConfig) {
 	}
 }
 
-// Spares gives the device spare peers for these gateways, whichever its file names.
+// Spares gives the device backup peers for these gateways, whichever its file names.
 func Spares(gateways ...*Gateway) Option {
 	return func(d *Device, c *vpntest.ClientConfig) {
 		for _, g := range gateways {

@@ -149,8 +149,8 @@ func (m model) without(index int) hostFailure {
 		d.because = fmt.Sprintf("without %s, devices might move to %s, where %s", dead, rest.defect.Gateway, rest.defect.Text)
 	case load > rest.capacity:
 		d.outcome = overloads
-		d.because = fmt.Sprintf("without %s, %s would have %s and room for %d", dead, accepting, countDevices(load), rest.capacity)
-		d.hint = fmt.Sprintf("add a gateway, or room for %d more with `gatemesh gateway set NAME --capacity N`", load-rest.capacity)
+		d.because = fmt.Sprintf("without %s, %s would have %s but capacity for only %d", dead, accepting, countDevices(load), rest.capacity)
+		d.hint = fmt.Sprintf("add a gateway, or add capacity for %d more with `gatemesh gateway set NAME --capacity N`", load-rest.capacity)
 	case h.devices == 0 && load == 0:
 		d.because = fmt.Sprintf("without %s, %s would have room for %s", dead, accepting, countDevices(rest.capacity))
 	default:
@@ -168,9 +168,9 @@ func explainOutage(gateways []string, dead string, idle []string) (because, hint
 		return fmt.Sprintf("without %s no gateway would take devices: %s %s drained or not ready", dead, listed(idle), byNumber(len(idle), "is", "are")),
 			"`gatemesh status` there says why; `gatemesh drain --undo` cancels a drain"
 	case len(gateways) > 1:
-		return listed(gateways) + " run on one host, and would die together", "start a gateway on another machine"
+		return listed(gateways) + " run on one host, and would fail together", "start a gateway on another machine"
 	}
-	return dead + " is the only gateway that runs", "start a second one on another machine; `gatemesh token create` prints the command"
+	return dead + " is the only running gateway", "start a second one on another machine; `gatemesh token create` prints the command"
 }
 
 // damage summarizes the failed needs. The hint applies to the first effect listed.

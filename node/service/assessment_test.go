@@ -24,19 +24,19 @@ func TestAssess(t *testing.T) {
 	for _, c := range []struct {
 		hosts   []host
 		absent  []absentGateway
-		unsafe  string // "-": none, but the verdict is no
+		unsafe  string // "-": none, but the assessment is no
 		because string
 	}{
-		{[]host{on("a", 5, 10)}, nil, "a", "a is the only gateway that runs"},
+		{[]host{on("a", 5, 10)}, nil, "a", "a is the only running gateway"},
 		{[]host{on("a", 0, 10), on("b", 0, 10)}, nil, "", "without a, b would have room for 10 devices"},
 		{[]host{on("a", 6, 10), on("b", 4, 20)}, nil, "", "without b, a would serve 10 devices at 100 % of its capacity"},
-		{[]host{on("a", 6, 10), on("b", 5, 20)}, nil, "b", "without b, a would have 11 devices and room for 10"},
+		{[]host{on("a", 6, 10), on("b", 5, 20)}, nil, "b", "without b, a would have 11 devices but capacity for only 10"},
 		{[]host{on("a", 9, 10), on("b", 9, 10), on("c", 0, 10)}, nil, "", "without a, b and c would serve 18 devices at 90 % of their capacity"},
-		{[]host{on("a b", 2, 20)}, nil, "a b", "a and b run on one host, and would die together"},
+		{[]host{on("a b", 2, 20)}, nil, "a b", "a and b run on one host, and would fail together"},
 		{[]host{on("a b", 8, 20), on("c", 2, 10)}, nil, "", "without the host of a and b, c would serve 10 devices at 100 % of its capacity"},
-		{[]host{on("a b", 9, 20), on("c", 2, 10)}, nil, "a b", "without the host of a and b, c would have 11 devices and room for 10"},
+		{[]host{on("a b", 9, 20), on("c", 2, 10)}, nil, "a b", "without the host of a and b, c would have 11 devices but capacity for only 10"},
 		{[]host{on("a", 1, 10), drained("b", 1)}, nil, "a", "without a no gateway would take devices: b is drained or not ready"},
-		{[]host{on("a", 1, 10)}, []absentGateway{{"b", true}}, "a", "a is the only gateway that runs; b is down already"},
+		{[]host{on("a", 1, 10)}, []absentGateway{{"b", true}}, "a", "a is the only running gateway; b is down already"},
 		{
 			[]host{on("a", 1, 10), on("b", 1, 10)},
 			[]absentGateway{{"c", true}, {"d", false}},
@@ -96,7 +96,7 @@ func TestAssessNeeds(t *testing.T) {
 	}
 }
 
-// A probe that the host drops is only a warning, because that may be intended. The verdict must not rely on such a gateway.
+// A probe that the host drops is only a warning, because that may be intended. The assessment must not rely on such a gateway.
 func TestDroppedProbeIsADefect(t *testing.T) {
 	dropped := api.Check{Name: "path", Result: api.Warn, Text: "a device's ping gets no reply"}
 	if got := defectOf([]api.Check{{Name: "MTU", Result: api.Warn}, dropped}); got.Text != dropped.Text {

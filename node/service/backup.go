@@ -54,7 +54,7 @@ func readOwnBackup(from io.Reader, own membership.Cluster) (cluster.Backup, erro
 	b, err := cluster.ReadBackup(from, nil)
 	if err == nil && b.Cluster != own.ID {
 		err = api.Hintf("restore it with --data into an empty directory to create a gateway of that cluster",
-			"the backup is of cluster %s, this gateway is in %s", membership.ClusterName(b.Cluster), membership.ClusterName(own.ID))
+			"the backup is from cluster %s, but this gateway is in %s", membership.ClusterName(b.Cluster), membership.ClusterName(own.ID))
 	}
 	return b, backupError(err)
 }
@@ -109,7 +109,7 @@ func ExplainBackup(err error) error {
 	case bad.Newer:
 		return api.Hintf("use the gatemesh version that created the backup, or a newer one", "%w", err)
 	}
-	return api.Hintf("take another copy of this backup, or an older one; nothing was restored", "%w", err)
+	return api.Hintf("use another copy of this backup, or an older one; nothing was restored", "%w", err)
 }
 
 // CheckBackup reads a whole backup and returns a summary of its contents.

@@ -51,7 +51,7 @@ func withoutRemovals(edits []cluster.DeviceEdit) ([]cluster.DeviceEdit, error) {
 	}
 	for _, e := range edits {
 		if names[e.New.Name] {
-			return nil, api.Errorf(api.Exists, "rename one of them", "a device that is not in the file is called %q, too", e.New.Name)
+			return nil, api.Errorf(api.Exists, "rename one of them", "the name %q is already used by a device that is not in the file", e.New.Name)
 		}
 		for _, a := range e.New.Addresses {
 			if other, ok := addresses[a]; ok {

@@ -57,7 +57,7 @@ func (s *Service) indexConflicts(ctx context.Context) (conflictIndex, error) {
 // ResolveConflict implements [api.ResolveConflict].
 func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resolution) (api.Conflict, error) {
 	if r.Take != api.TakeWinner && r.Take != api.TakeOther {
-		return api.Conflict{}, api.Errorf(api.Invalid, "choose winner or other", "%q is not a side of a conflict", r.Take)
+		return api.Conflict{}, api.Errorf(api.Invalid, "choose winner or other", "%q is not a valid choice for a conflict", r.Take)
 	}
 	names, err := s.store.GatewayNames()
 	if err != nil {

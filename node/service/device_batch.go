@@ -148,7 +148,7 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) error {
 		devices = append(devices, d)
 	}
 	if c.Networks != nil && len(devices) != 1 {
-		return api.Errorf(api.Invalid, "name one device", "a network can be behind only one device")
+		return api.Errorf(api.Invalid, "select a single device", "a network can be behind only one device")
 	}
 	change := cluster.DeviceChange{Details: c.Texts(), Tag: c.Tag, Untag: c.Untag, Networks: convertNetworks[cluster.BranchNetwork](c.Networks)}
 	err := s.changeDevices(ctx, devices, change, c.Force)

@@ -148,7 +148,7 @@ func (s *Service) lastAlerts(ctx context.Context) (map[string]any, error) {
 	receivers, err3 := s.ListReceivers(ctx)
 	silences, err4 := s.ListSilences(ctx)
 	return map[string]any{
-		"alerts":    slices.DeleteFunc(alerts, func(a api.ClusterAlert) bool { return a.Solved != nil && s.cfg.Now().Sub(*a.Solved) > day }),
+		"alerts":    slices.DeleteFunc(alerts, func(a api.ClusterAlert) bool { return a.Resolved != nil && s.cfg.Now().Sub(*a.Resolved) > day }),
 		"rules":     slices.DeleteFunc(rules, func(r api.AlertRule) bool { return !r.Changed }),
 		"receivers": receivers, "silences": silences,
 	}, cmp.Or(err1, err2, err3, err4)

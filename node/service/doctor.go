@@ -124,7 +124,7 @@ func (s *Service) checkDisk() api.Check {
 	case d.ReadOnly:
 		effect := "changes are refused"
 		if s.store.Outdated() {
-			effect += ", and no devices are served: the other gateways have changed more than fits into memory"
+			effect += ", and no devices are served: the changes from other gateways no longer fit in memory"
 		}
 		return api.Check{
 			Name: "disk", Result: api.Fail,
@@ -173,7 +173,7 @@ func (s *Service) checkDevices() (all []api.Check) {
 		c := api.Check{Name: "devices", Result: api.Warn}
 		switch {
 		case i == maxDeviceChecks:
-			c.Text, c.Hint = fmt.Sprintf("further problems of devices: %d", len(alarms)-i), "`gatemesh device list` marks them"
+			c.Text, c.Hint = fmt.Sprintf("more device problems: %d", len(alarms)-i), "`gatemesh device list` marks them"
 			return append(all, c)
 		case a.Problem == api.ClockWentBack:
 			c.Text = fmt.Sprintf("device %s is locked out: its clock went back, so its handshakes look like replays", a.Name)
@@ -340,7 +340,7 @@ func CheckForwarding(h tun.Host) api.Check {
 	c := api.Check{Name: "forwarding", Result: api.OK, Text: "switched on for IPv4 and IPv6"}
 	switch {
 	case h.Fault != nil:
-		c.Result, c.Text = api.Fail, fmt.Sprintf("the set-up of %s cannot be kept: %v", h.Interface, h.Fault)
+		c.Result, c.Text = api.Fail, fmt.Sprintf("cannot maintain the configuration of %s: %v", h.Interface, h.Fault)
 		c.Hint = "stop the firewall or network manager from changing it (`nft monitor` and `ip monitor` show changes); " +
 			"the gateway then resumes automatically"
 	case h.IPv6Disabled:
@@ -356,7 +356,7 @@ func CheckForwarding(h tun.Host) api.Check {
 
 // CheckFirewall reports whether the host's firewall passes device traffic, with a hint on how to open it.
 func CheckFirewall(h tun.Host) api.Check {
-	c := api.Check{Name: "firewall", Result: api.OK, Text: "no chain of nftables blocks devices"}
+	c := api.Check{Name: "firewall", Result: api.OK, Text: "no nftables chain blocks devices"}
 	if len(h.Blocking) == 0 {
 		if h.FirewallErr != nil {
 			c.Text = "not checked: " + h.FirewallErr.Error()

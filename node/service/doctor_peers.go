@@ -60,7 +60,7 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 	}
 	c := api.Check{Name: "gateways", Result: api.OK, Text: fmt.Sprintf("all %d are connected", len(admitted))}
 	if len(admitted) < 2 {
-		c.Text = "this is the only one"
+		c.Text = "this is the only gateway"
 	}
 	if len(missing) > 0 {
 		c.Result, c.Text = api.Warn, fmt.Sprintf("%d of %d are not connected: %s", len(missing), len(admitted), nameFew(missing))
@@ -68,7 +68,7 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 			"to remove a dead gateway: `gatemesh gateway remove NAME`"
 	}
 	if len(heard) > 0 {
-		c.Hint = "running and discovered on the LAN: " + nameFew(heard) + "; open that port, TCP and UDP, in the firewalls between"
+		c.Hint = "running and discovered on the LAN: " + nameFew(heard) + "; open that port, TCP and UDP, in the firewalls between the gateways"
 	}
 	all = append(all, c)
 	for _, refusal := range r.Mesh.Refusals() {
@@ -151,10 +151,10 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 		c.Result, c.Text = api.Warn, fmt.Sprintf("gateways on other machines cannot reach %s", r.Mesh.Addr())
 		c.Hint = fmt.Sprintf("unless all gateways run on this machine, bring its network up and start with --mesh :%d", r.Mesh.Addr().Port())
 	case len(failed) == 0:
-		c.Text = fmt.Sprintf("%s can make connections to %s", otherGateways(asked), r.Mesh.Addr())
+		c.Text = fmt.Sprintf("%s can connect to %s", otherGateways(asked), r.Mesh.Addr())
 	default:
-		c.Result, c.Text = api.Warn, fmt.Sprintf("no connections to %s can be made by %s", r.Mesh.Addr(), nameFew(failed))
-		c.Hint = fmt.Sprintf("open TCP and UDP port %d of the firewalls between; behind a NAT, forward it and give --mesh-public",
+		c.Result, c.Text = api.Warn, fmt.Sprintf("%s is unreachable from %s", r.Mesh.Addr(), nameFew(failed))
+		c.Hint = fmt.Sprintf("open TCP and UDP port %d in the firewalls between the gateways; behind a NAT, forward it and give --mesh-public",
 			r.Mesh.Addr().Port())
 		if len(failed) == asked {
 			c.Result = api.Fail
@@ -343,7 +343,7 @@ func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all [
 	where := "the LAN"
 	switch lan := s.membership.LAN().(type) {
 	case discovery.Empty:
-		multicast.Text = "switched off; further gateways need --join"
+		multicast.Text = "switched off; new gateways need --join"
 		return nil, []api.Check{multicast}
 	case discovery.MDNS:
 		names, _ := lan.Interfaces() // the scan fails too, and says why
@@ -370,11 +370,11 @@ func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all [
 			duplicates = append(duplicates, g.Addr.String())
 		}
 	}
-	multicast.Text = fmt.Sprintf("announced on %s; gateways seen of this cluster: %d, of other clusters: %d", where,
+	multicast.Text = fmt.Sprintf("announced on %s; gateways seen from this cluster: %d, from other clusters: %d", where,
 		len(others), len(foreign))
 	if !own {
-		multicast.Result, multicast.Text = api.Warn, "this gateway's own announcement does not come back from "+where
-		multicast.Hint = "UDP port 5353 may be closed here; give further gateways --join"
+		multicast.Result, multicast.Text = api.Warn, "this gateway's own announcement is not received on "+where
+		multicast.Hint = "UDP port 5353 may be closed here; start new gateways with --join"
 	}
 	all = []api.Check{multicast}
 	if len(duplicates) > 0 {

@@ -85,7 +85,7 @@ func (s *Service) answerDevice(ctx context.Context, from string, r control.Devic
 	if err := s.store.Refusal(); err != nil {
 		return control.DeviceAnswer{}, err
 	} else if s.store.Outdated() {
-		return control.DeviceAnswer{}, errors.New("this gateway lacks changes of other gateways")
+		return control.DeviceAnswer{}, errors.New("this gateway is missing changes from other gateways")
 	}
 	d, proven, err := s.provenDevice(r)
 	switch {
@@ -211,7 +211,7 @@ func (s *Service) enrolAddresses(given []string) ([]string, error) {
 	}
 	all := gateways.enrolAddresses(given, public)
 	if len(all) == 0 {
-		return nil, api.Errorf(api.Unavailable, "start a gateway with --tcp auto, or name its address with --address",
+		return nil, api.Errorf(api.Unavailable, "start a gateway with --tcp auto, or give its address with --address",
 			"no gateway has a TCP address at which devices could enrol")
 	}
 	return all, nil

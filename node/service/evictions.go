@@ -20,7 +20,7 @@ const reviewPeriod = 30 * day
 // EvictGateway implements [api.EvictGateway].
 func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptions) (api.Eviction, error) {
 	if o.Since.After(s.cfg.Now()) {
-		return api.Eviction{}, api.Errorf(api.Invalid, "name the earliest time at which the gateway may have been stolen",
+		return api.Eviction{}, api.Errorf(api.Invalid, "give the earliest time at which the gateway may have been stolen",
 			"%s is in the future", o.Since.UTC().Format(time.RFC3339))
 	}
 	all, err := s.store.AdmittedGateways() // includes removed gateways, whose disks may still be stolen
@@ -170,7 +170,7 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 		},
 		wireGuard,
 		{
-			What:   "hashes of the users' passwords, and all passwords that were typed into its page",
+			What:   "hashes of the users' passwords, and all passwords that were entered on that gateway's web page",
 			Remedy: "`gatemesh user password NAME` for each, since the old ones are refused; directory users must change theirs",
 		},
 		{What: "logins, API tokens, invitations and enrol keys", Remedy: "all revoked", Done: true},
@@ -195,7 +195,7 @@ func (s *Service) checkSuspended() []api.Check {
 		names = append(names, cmp.Or(a.Name, cluster.NodeOf(a.Key).String()))
 	}
 	return []api.Check{{
-		Name: "replication", Result: api.Warn, Text: "gateways that get no changes, because they are suspended: " + nameFew(names),
+		Name: "replication", Result: api.Warn, Text: "suspended gateways, which receive no changes: " + nameFew(names),
 		Hint: "`gatemesh gateway admit NAME` if it is yours, otherwise `gatemesh gateway evict NAME`",
 	}}
 }

@@ -214,7 +214,7 @@ func (s *Service) checkStranded() []api.Check {
 	n, _ := s.stranded.get(context.Background(), state, time.Hour, s.countStranded) // other checks report store errors
 	s.stranded.some.Store(n > 0)
 	return warnIf(n > 0, "files", "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`",
-		"%s cannot connect any more: %s a former gateway, and no running one", countDevices(n), byNumber(n, "its file names", "their files name"))
+		"%s cannot connect any more: %s a former gateway but no running one", countDevices(n), byNumber(n, "its file names", "their files name"))
 }
 
 func (s *Service) countStranded() (n int, err error) {

@@ -407,7 +407,7 @@ func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, undo bo
 	by := cluster.ActorOf(ctx)
 	by.Name = strings.ToValidUTF8(by.Name, "\uFFFD") // CBOR requires UTF-8; an account name may be in any encoding
 	reply, err := kindDrain.Call(ctx, peers, mesh.GatewayID(g.Node), drainRequest{undo, by})
-	const look = "`gatemesh gateway list` shows whether it runs, and whether it is draining"
+	const look = "`gatemesh gateway list` shows whether it is running, and whether it is draining"
 	switch {
 	case errors.Is(err, mesh.ErrNotLinked):
 		return api.Drained{}, api.Errorf(api.Unavailable, look, "gateway %s is not connected to this one", g.Name)

@@ -34,7 +34,7 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 	if err != nil {
 		return api.History{}, err
 	}
-	out := api.History{Since: q.Since.UTC(), Until: q.Until.UTC(), Events: []api.HistoryEvent{}, Stays: []api.SessionRecord{}}
+	out := api.History{Since: q.Since.UTC(), Until: q.Until.UTC(), Events: []api.HistoryEvent{}, Sessions: []api.SessionRecord{}}
 	if out.Device, err = s.historySubject(want.Of, names, &q); err != nil {
 		return api.History{}, err
 	}
@@ -65,9 +65,9 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 	}
 	markEmergencies(out.Events)
 	if q.Device != nil {
-		a.Sessions, out.Stays = s.sessionRecords(q, a.Sessions, name)
+		a.Sessions, out.Sessions = s.sessionRecords(q, a.Sessions, name)
 	}
-	out.Omitted = len(a.Events) - len(out.Events) + len(a.Sessions) - len(out.Stays)
+	out.Omitted = len(a.Events) - len(out.Events) + len(a.Sessions) - len(out.Sessions)
 	out.Step, out.Traffic = int(a.Step.Seconds()), a.Traffic
 	for i := range out.Traffic {
 		step := &out.Traffic[i]
@@ -164,7 +164,7 @@ func (s *Service) historySubject(of string, names map[cluster.GatewayID]string, 
 	}
 	switch {
 	case noDevice == nil && noGateway == nil:
-		return "", api.Errorf(api.Ambiguous, fmt.Sprintf("use device/%s or gateway/%[1]s", ref), "%q is a device and a gateway", ref)
+		return "", api.Errorf(api.Ambiguous, fmt.Sprintf("use device/%s or gateway/%[1]s", ref), "%q is the name of both a device and a gateway", ref)
 	case noDevice == nil:
 		q.Device = &d.Key
 		return d.Name, nil
@@ -290,7 +290,7 @@ func markEmergencies(events []api.HistoryEvent) {
 			unready[e.Gateway] = e.Kind == api.EventUnready
 		case api.MoveDrain:
 			if unready[e.Gateway] {
-				events[i].Trouble, events[i].Text = true, e.Text+" because of its fault"
+				events[i].Trouble, events[i].Text = true, e.Text+" because of a fault"
 			}
 		}
 	}

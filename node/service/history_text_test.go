@@ -11,7 +11,7 @@ import (
 func TestEventsNameTheirGateway(t *testing.T) {
 	for want, e := range map[string]history.Event{
 		"paris: this gateway is full": {Kind: api.EventFiring, Gateway: cluster.GatewayID{1}, Text: "this gateway is full"},
-		"gateway paris is down":       {Kind: api.EventSolved, Gateway: cluster.GatewayID{1}, Text: "gateway paris is down"},
+		"gateway paris is down":       {Kind: api.EventAlertResolved, Gateway: cluster.GatewayID{1}, Text: "gateway paris is down"},
 		"of a later version [2J":      {Kind: "new", Text: "of a later version\x1b[2J"},
 	} {
 		if got := describeIncident(history.Incident{Event: e}, func(cluster.GatewayID) string { return "paris" }).Text; got != want {

@@ -158,7 +158,7 @@ func (s *Service) checkImported() []api.Check {
 		return nil
 	}
 	return []api.Check{{
-		Name: "import", Result: api.Fail, Text: "the import of a server has not finished, so its clients reach nothing",
+		Name: "import", Result: api.Fail, Text: "the import of a server has not finished, so its clients cannot reach anything",
 		Hint: "if it was interrupted, run `gatemesh import` with the same server again",
 	}}
 }
@@ -269,7 +269,7 @@ func (p *importPlanner) planSettings(server *api.WireGuardServer) {
 		}
 		setting, _ := cluster.FindAdminSetting(name)
 		if err := setting.Check(value); err != nil {
-			p.warnf("%s is not set: the server's value %.200v", name, err)
+			p.warnf("%s was not imported: the server's value %.200v", name, err)
 			continue
 		}
 		p.im.Settings[name] = []byte(value)
@@ -348,7 +348,7 @@ func parseNoNAT(text *string) (all []netip.Prefix, err error) {
 	if text == nil || *text == "" {
 		return nil, nil
 	}
-	const hint = "give prefixes of the pool or of branches, such as 192.168.7.208/28,2001:db8:8::/64; 0.0.0.0/0,::/0 stands for all"
+	const hint = "give prefixes of the pool or of branches, such as 192.168.7.208/28,2001:db8:8::/64; 0.0.0.0/0,::/0 means all addresses"
 	for s := range strings.SplitSeq(*text, ",") {
 		p, err := netip.ParsePrefix(strings.TrimSpace(s))
 		switch {

@@ -82,7 +82,7 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 		return s.rotateWireGuardKey(ctx, q)
 	}
 	if !slices.Contains(cluster.KeyKinds, k) {
-		return api.KeyRing{}, api.Errorf(api.Invalid, "name gossip, cluster or wireguard", "there are no keys of kind %q", kind)
+		return api.KeyRing{}, api.Errorf(api.Invalid, "use gossip, cluster or wireguard", "there are no keys of kind %q", kind)
 	}
 	members, err := s.membership.Members()
 	if err != nil {
@@ -95,7 +95,7 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 			return api.KeyRing{}, gatewayError(ref, err)
 		}
 		if g.Node == s.self || !slices.Contains(members, g.Node) {
-			hint := "name a member that is offline; `gatemesh key status` shows which gateways are waited for"
+			hint := "specify an offline member; `gatemesh key status` shows which gateways the rotation is waiting for"
 			return api.KeyRing{}, api.Errorf(api.Invalid, hint, "%s cannot be skipped", g.Name)
 		}
 		skip = append(skip, g.Node)
@@ -187,7 +187,7 @@ func oldKeysOf(f cluster.DeviceFile, keys cluster.WireGuardKeys) []int {
 
 func (s *Service) rotateWireGuardKey(ctx context.Context, q api.Rotation) (api.KeyRing, error) {
 	if len(q.Skip) > 0 {
-		return api.KeyRing{}, api.Errorf(api.Invalid, "leave --force out", "rotating the WireGuard key does not wait for gateways, so there are none to skip")
+		return api.KeyRing{}, api.Errorf(api.Invalid, "omit --force", "rotating the WireGuard key does not wait for gateways, so there are none to skip")
 	}
 	k, err := s.store.RotateKey(ctx, cluster.WireGuardKey, false)
 	var limit *cluster.LimitError

@@ -255,7 +255,7 @@ func (s *Service) TestDirectory(ctx context.Context, t api.DirectoryTest) ([]api
 	case err != nil:
 		return nil, err
 	case d == api.Directory{}:
-		return nil, api.Errorf(api.Invalid, "`gatemesh directory ldap` or `gatemesh directory oidc` sets one", "there is no directory to test")
+		return nil, api.Errorf(api.Invalid, "`gatemesh directory ldap` or `gatemesh directory oidc` configures one", "there is no directory to test")
 	case t.Person != "" && d.LDAP == nil:
 		return nil, api.Errorf(api.Invalid, "have the person log in", "looking up a person requires an LDAP directory")
 	case len(t.Person) > maxPassword:

@@ -126,7 +126,7 @@ const (
 	stopNotice  = 500 * time.Millisecond // for heartbeats from gateways that are stopping at the same time
 )
 
-// ResetGateway implements [api.ResetGateway]. The reset is on disk before the others are told: if the process ends in between,
+// ResetGateway implements [api.ResetGateway]. The reset is on disk before the others are notified: if the process ends in between,
 // the gateway is a new one at its next start all the same, and the others miss the old one until they remove it.
 func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetDone, err error) {
 	r := s.running.Load()
@@ -137,7 +137,7 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 		}
 	}
 	if others > 0 && !q.Force {
-		return out, api.Errorf(api.Unavailable, "add --force: its devices move to them first",
+		return out, api.Errorf(api.Unavailable, "add --force; this gateway's devices then move to the other gateways first",
 			"%d other gateways are connected", others)
 	}
 	if err := s.store.Refusal(); err != nil {
@@ -153,8 +153,8 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 		return out, err
 	}
 	ctx = context.WithoutCancel(ctx) // the reset is irreversible, so finish even if the caller is gone
-	out.Told = s.leaveMesh(ctx, r, others)
-	s.log.Warn("this gateway left its cluster and stops", "cluster", out.Cluster, "told", out.Told, "saved", out.Saved)
+	out.Notified = s.leaveMesh(ctx, r, others)
+	s.log.Warn("this gateway left its cluster and stops", "cluster", out.Cluster, "notified", out.Notified, "saved", out.Saved)
 	time.AfterFunc(answerGrace, s.cfg.Stop)
 	return out, nil
 }
@@ -183,7 +183,7 @@ func (s *Service) LeaveAtStop(ctx context.Context) {
 		s.log.Warn("this ephemeral gateway could not leave its cluster; the others remove it later", "err", err)
 		return
 	}
-	s.log.Info("this ephemeral gateway left its cluster", "told", s.leaveMesh(ctx, r, others))
+	s.log.Info("this ephemeral gateway left its cluster", "notified", s.leaveMesh(ctx, r, others))
 }
 
 // JoinCluster implements [api.JoinCluster].

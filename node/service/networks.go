@@ -208,13 +208,13 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 			o.Prefix, o.With, o.Other)
 	}
 	if slices.Contains(n.Prefixes, defaultRoutes[0]) && !ipv6Default {
-		add(api.Warn, "add ::/0 with "+set+" --prefixes`; an exit without IPv6 refuses it, and programs then use IPv4",
-			"has the default route of IPv4 only: IPv6 leaves at each device's own gateway")
+		add(api.Warn, "add ::/0 with "+set+" --prefixes`; an exit without IPv6 rejects IPv6 traffic, so programs fall back to IPv4",
+			"has only an IPv4 default route: IPv6 traffic exits at each device's own gateway")
 	}
 	if len(exits) == 0 {
-		add(api.Fail, "name others with "+set+" --via`", "is unreachable: its gateways have left the cluster")
+		add(api.Fail, "choose other gateways with "+set+" --via`", "is unreachable: its gateways have left the cluster")
 	} else if !slices.ContainsFunc(exits, func(e api.Exit) bool { return e.Rank > 0 }) {
-		add(api.Fail, "start one of them, or name others with "+set+" --via`", "is unreachable: none of its gateways carries packets")
+		add(api.Fail, "start one of them, or choose others with "+set+" --via`", "is unreachable: none of its gateways forwards traffic")
 	}
 	for _, e := range exits {
 		switch {
@@ -225,7 +225,7 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 			return all
 		case e.Health == api.ExitProbeFails:
 			add(api.Warn, "check the path from that host to "+n.Probe.Addr().String(),
-				"does not answer the probe of gateway %s, which is not used", e.Gateway)
+				"does not answer the probe of gateway %s, so that gateway is not used", e.Gateway)
 		case e.Health == api.ExitMasquerades:
 			add(api.Warn, "start it as root with --dataplane tun, or take it out with "+set+" --via`",
 				"is routed, but gateway %s runs in userspace and would masquerade", e.Gateway)
@@ -258,7 +258,7 @@ func (s *Service) checkNetworkConflicts() (all []api.Check) {
 		if c.Ref.Kind == cluster.KindNetwork {
 			all = append(all, api.Check{
 				Name: "networks", Result: api.Warn, Hint: "see `gatemesh conflicts`",
-				Text: fmt.Sprintf("network %q was changed at two gateways that did not see each other; one change is lost", c.Ref.ID),
+				Text: fmt.Sprintf("network %q was changed at two gateways while they were disconnected; one change is lost", c.Ref.ID),
 			})
 		}
 	}
@@ -304,7 +304,7 @@ func (s *Service) checkTrunks(r *Running) []api.Check {
 	}
 	return []api.Check{{
 		Name: "trunks", Result: api.Warn,
-		Text: fmt.Sprintf("packets for %s take the mesh connection, which is slow: WireGuard gets no answer", strings.Join(names, ", ")),
+		Text: fmt.Sprintf("packets for %s use the slower mesh fallback: WireGuard gets no answer", strings.Join(names, ", ")),
 		Hint: "allow UDP to the --listen port, at the mesh address or the --public address of either gateway",
 	}}
 }

@@ -86,7 +86,7 @@ func (p privileges) mayAssignDetails(details map[string]string) error {
 func (p privileges) mayUse(addresses []netip.Addr) error {
 	for _, a := range addresses {
 		if p.isNamed(a) {
-			return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not use the address %s, which a rule names",
+			return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not use the address %s, which is used in a rule",
 				p.role, a)
 		}
 	}
@@ -102,7 +102,7 @@ func (p privileges) mayGrantAccess(action string, d cluster.Device) error {
 	case len(d.Networks) > 0:
 		reason = "it has networks behind it"
 	case d.RuleID != "" && p.named(func(e cluster.Selector) bool { return e.Device == d.RuleID }):
-		reason = "a rule names it"
+		reason = "a rule refers to it"
 	case refused:
 		hint, reason = refusal.Hint, refusal.Message
 	default:

@@ -83,7 +83,7 @@ func ruleProblem(c *network.CompiledRules, r cluster.Rule) string {
 	case effect == network.NeverAsked:
 		return "no effect: only flows from or to devices are filtered"
 	case effect == network.AllowedAnyway && c.Unset():
-		return "no effect yet: this cluster has no defaults"
+		return "no effect yet: this cluster has no defaults set"
 	case effect == network.AllowedAnyway:
 		return "no effect: the defaults allow this anyway"
 	}
@@ -215,7 +215,7 @@ func (s *Service) checkRules() []api.Check {
 		all = append(all, api.Check{Name: "rules", Result: result, Text: text, Hint: hint})
 	}
 	if n := len(c.Unreadable); n > 0 {
-		report(api.Warn, fmt.Sprintf("rules that this version cannot read, and that allow nothing: %d", n), "update this gateway, or see `gatemesh rule list`")
+		report(api.Warn, fmt.Sprintf("rules that allow nothing because this version cannot read them: %d", n), "update this gateway, or see `gatemesh rule list`")
 	}
 	if broken := c.Broken(); len(broken) > 0 {
 		report(api.Fail, breachText(c, "is broken", broken), "`gatemesh rule list` marks it; change the rules, or remove the expectation")
@@ -299,7 +299,7 @@ func (e *ruleEnds) ofRule(fromText, toText string) (from, to cluster.Selector, e
 		return from, to, err
 	}
 	if len(from.Ports) > 0 {
-		return from, to, api.Errorf(api.Invalid, "put ports in --to; replies are allowed automatically", "from %q: only the destination has ports", fromText)
+		return from, to, api.Errorf(api.Invalid, "put ports in --to; replies are allowed automatically", "from %q: only the destination can have ports", fromText)
 	}
 	to, err = e.parse("to", toText)
 	return from, to, err
@@ -408,9 +408,9 @@ func reasonText(c *network.CompiledRules, o network.Outcome) string {
 	case o.Reason == filter.ByRule:
 		return ruleText(c, o.Rule) + " allows it"
 	case c.Unset():
-		return "this cluster has no defaults"
+		return "this cluster has no defaults set"
 	case o.Reason == filter.ByInbound:
-		return "no rule matches, and without a rule only routed networks connect to devices"
+		return "no rule matches, and without a rule only routed networks may connect to devices"
 	case o.Reason == filter.ByDevices:
 		return fmt.Sprintf("no rule matches, and the default between devices is %s", c.Devices)
 	}
@@ -547,7 +547,7 @@ func checkUnnamed(c *network.CompiledRules, rules []cluster.Rule, networks ...st
 			}
 		}
 		if len(naming) > 0 {
-			return api.Errorf(api.Invalid, "remove them first, or add --force: they then match nothing", "network %q is named by %s", name, nameFew(naming))
+			return api.Errorf(api.Invalid, "remove them first, or add --force: they then match nothing", "network %q is used by %s", name, nameFew(naming))
 		}
 	}
 	return nil

@@ -296,14 +296,14 @@ func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (ans
 
 var _ api.AnswerCache = (*Service)(nil)
 
-// Recall implements [api.AnswerCache].
-func (s *Service) Recall(_ context.Context, r api.Request) ([]byte, error) {
+// CachedAnswer implements [api.AnswerCache].
+func (s *Service) CachedAnswer(_ context.Context, r api.Request) ([]byte, error) {
 	return s.store.Answer(cluster.IdempotencyKey(r))
 }
 
-// Remember implements [api.AnswerCache]. A response is not saved if it is too large or the disk is full; the request still
+// CacheAnswer implements [api.AnswerCache]. A response is not saved if it is too large or the disk is full; the request still
 // executes only once.
-func (s *Service) Remember(ctx context.Context, r api.Request, answer []byte) error {
+func (s *Service) CacheAnswer(ctx context.Context, r api.Request, answer []byte) error {
 	err := s.store.SaveAnswer(ctx, cluster.IdempotencyKey(r), answer)
 	if errors.Is(err, cluster.ErrReadOnly) {
 		return nil // the store logs ErrReadOnly itself

@@ -144,7 +144,7 @@ func (s *Service) Resync(ctx context.Context, ref string) (api.Resynced, error) 
 		return api.Resynced{}, gatewayError(ref, err)
 	}
 	if g.Node == s.self {
-		return api.Resynced{}, api.Errorf(api.Invalid, "name another gateway; `gatemesh gateway list` shows them", "%s is this gateway itself", g.Name)
+		return api.Resynced{}, api.Errorf(api.Invalid, "choose another gateway; `gatemesh gateway list` shows them", "%s is this gateway itself", g.Name)
 	}
 	done, err := r.Replication.Repair(ctx, g.Node)
 	if err != nil {

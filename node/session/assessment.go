@@ -28,7 +28,7 @@ var (
 	byRoaming  = assessment{api.Survives, "the device has switched to another gateway before", ""}
 	byClient   = assessment{api.Survives, "the device's client connects to another gateway by TCP", ""}
 	byPath     = assessment{api.Likely, "the device reaches a backup gateway, and nearly all clients can switch", ""}
-	untried    = assessment{api.Uncertain, "the device reaches no backup gateway, which it needs if it is behind a NAT", newFileHint}
+	untried    = assessment{api.Uncertain, "the device reaches no backup gateway; behind a NAT it needs one to fail over", newFileHint}
 	missedPath = assessment{
 		api.Uncertain, "the device did not switch to a backup gateway, perhaps because of a stale NAT mapping",
 		"check again in a minute",
@@ -37,7 +37,7 @@ var (
 	noGateway = assessment{api.CutOff, "no other gateway takes devices", "start one, or see `gatemesh gateway list`"}
 	noRoaming = assessment{
 		api.CutOff, "the device's client sends only to the endpoint in its file",
-		"give two gateways a --virtual-address, and name it in the file (`gatemesh device file NAME --endpoint HOST:PORT`)",
+		"give two gateways a --virtual-address, and use it as the file's endpoint (`gatemesh device file NAME --endpoint HOST:PORT`)",
 	}
 
 	byBalancer    = assessment{api.Survives, "the load balancer moves the device when its health check has failed", ""}
@@ -51,10 +51,10 @@ var (
 	}
 	noAnswer  = assessment{api.Uncertain, "the device has not answered another gateway", "it may be offline; it is retried until its keys expire"}
 	behindNAT = assessment{
-		api.Uncertain, "the other gateways are behind a NAT or have private addresses, so the device could learn an address that fails in another network",
+		api.Uncertain, "the other gateways are behind a NAT or have private addresses, so the device could learn an address that is unreachable from other networks",
 		"give the gateways public addresses that work wherever the device's endpoint does, and load a file with backup gateways on the device" +
 			" (`gatemesh device file NAME`); with global addresses behind 1:1 NAT that keeps the port, `gatemesh cluster set gateway-nat one-to-one`" +
-			" may be enough; with names for the hosts' own addresses in a LAN, `gatemesh cluster set gateway-nat absent`",
+			" may be enough; if their names resolve to the hosts' own LAN addresses, use `gatemesh cluster set gateway-nat absent`",
 	}
 )
 
@@ -163,12 +163,12 @@ func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.GatewayID)
 	}
 	candidates := m.servingCandidates()
 	p := m.failoverOptionsOf(row, candidates).assessment()
-	r := &api.Reach{Balancer: m.balancerOfRow(row).Address, OpenPaths: []string{}, Dependent: m.isDependent(k, p) || m.renewalNotLoaded(k, p, stats)}
-	open := m.OpenPaths(k)
+	r := &api.Reach{Balancer: m.balancerOfRow(row).Address, NATMappings: []string{}, Dependent: m.isDependent(k, p) || m.renewalNotLoaded(k, p, stats)}
+	open := m.NATMappings(k)
 	for _, n := range open {
-		r.OpenPaths = append(r.OpenPaths, name(n))
+		r.NATMappings = append(r.NATMappings, name(n))
 	}
-	slices.Sort(r.OpenPaths)
+	slices.Sort(r.NATMappings)
 	if _, ok := m.cfg.Virtual.Lookup(row.Local); ok {
 		r.Virtual = row.Local.String()
 	}

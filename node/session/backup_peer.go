@@ -143,7 +143,7 @@ func (m *Manager) answerAtBackupPeer(k cluster.Key, answered netip.AddrPort) {
 // connection the mappings are still opening, so the backup gateways in its configuration file stand in for them. m.steering.mu
 // is held.
 func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *rand.Rand) (target cluster.GatewayID, here bool) {
-	open := m.OpenPaths(k)
+	open := m.NATMappings(k)
 	if len(open) == 0 || !m.paths.settled(k, time.Now()) {
 		a, _ := m.store.Access(k) // it may just have been removed
 		if len(a.Backups) == 0 {
@@ -297,7 +297,7 @@ func (m *Manager) arbiter(row placement.Session) cluster.GatewayID {
 		return row.Owner
 	}
 	var open []placement.Candidate
-	for _, n := range m.OpenPaths(row.Device) {
+	for _, n := range m.NATMappings(row.Device) {
 		open = append(open, placement.Candidate{Node: n, Capacity: 1})
 	}
 	if ranked := placement.Successors(row.Device, row.Owner, open); len(ranked) > 0 {
@@ -339,7 +339,7 @@ func (m *Manager) awaitsLastPath(row placement.Session) bool {
 	if last.IsZero() || !m.fileNames(row.Device, last) {
 		return false
 	}
-	open := m.OpenPaths(row.Device)
+	open := m.NATMappings(row.Device)
 	criteria, loads := m.initiatorChoice(row, append(open, last))
 	return !slices.Contains(open, last) && criteria.PrefersLast(loads)
 }
@@ -356,7 +356,7 @@ func (m *Manager) initiatorChoice(row placement.Session, gateways []cluster.Gate
 // arrangeDial makes a gateway with a NAT mapping initiate a handshake with the device: its owner if possible, otherwise the
 // gateway that the policy chooses.
 func (m *Manager) arrangeDial(row placement.Session) {
-	open := m.OpenPaths(row.Device)
+	open := m.NATMappings(row.Device)
 	if row.Owner == m.self && slices.Contains(open, m.self) && !m.ownLoad().Draining {
 		m.dial(row.Device, m.self)
 	} else if initiator, ok := m.steering.initiator(m.initiatorChoice(row, open)); ok {
@@ -397,7 +397,7 @@ func (m *Manager) dialNextPath(own placement.Session) {
 	if p := m.assess(); p.holdsBack(own.Proxy) || m.isBalanced(own) { // an unreachable proxy may be serving the device by now
 		return
 	}
-	open := placement.Prefer(m.OpenPaths(own.Device), func(n cluster.GatewayID) bool { return n == m.self })
+	open := placement.Prefer(m.NATMappings(own.Device), func(n cluster.GatewayID) bool { return n == m.self })
 	m.mu.Lock()
 	s, is := m.searches[own.Device], m.ownershipOf(own.Device)
 	i := slices.IndexFunc(open, func(n cluster.GatewayID) bool { return !slices.Contains(s.initiated, n) })

@@ -66,11 +66,11 @@ func (g expiryGroup) String() string {
 	case g.first.stage == expired && g.count == 1:
 		return fmt.Sprintf("device %s has expired", name)
 	case g.first.stage == expired:
-		return fmt.Sprintf("%d devices have expired, first %s", g.count, name)
+		return fmt.Sprintf("%d devices have expired, starting with %s", g.count, name)
 	case g.count == 1:
 		return fmt.Sprintf("device %s expires at %s", name, at)
 	}
-	return fmt.Sprintf("%d devices expire within %.0f days, first %s at %s", g.count, api.ExpiryWarning.Hours()/24, name, at)
+	return fmt.Sprintf("%d devices expire within %.0f days, starting with %s at %s", g.count, api.ExpiryWarning.Hours()/24, name, at)
 }
 
 // expiries holds the devices that have an expiry.
@@ -222,7 +222,7 @@ func (m *Manager) expiryNewsLoop(ctx context.Context) error {
 		}
 		if alarm && soon.count == 0 {
 			alarm = false
-			m.cfg.Publish(api.Event{Kind: api.EventAlertResolved, Text: "no device is about to expire"})
+			m.cfg.Publish(api.Event{Kind: api.EventAlertEnded, Text: "no device is about to expire"})
 		}
 	}
 	return nil

@@ -357,7 +357,7 @@ func (m *Manager) fault() (reason string, cause Condition) {
 	case m.Has(Surplus):
 		return "more gateways than max-instances allows, and this one was admitted last", Surplus
 	case m.Has(Outdated):
-		return "its disk is full, and it lacks changes of other gateways", Outdated
+		return "its disk is full, and it is missing changes from other gateways", Outdated
 	case m.Has(Isolated):
 		return "it cannot reach other gateways and receives nothing from devices", Isolated
 	case m.Has(UplinkDown):

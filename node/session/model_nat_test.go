@@ -9,7 +9,7 @@ import (
 )
 
 // modelRouter makes paths open one way only: the device reaches every gateway, but hears only those that it has lately
-// sent to, or has a spare peer for.
+// sent to, or has a backup peer for.
 type modelRouter struct {
 	mappings int // bit i: gateway i
 	sent     map[int]time.Duration
@@ -42,7 +42,7 @@ func (g *modelGateway) successors(owner cluster.GatewayID) []cluster.GatewayID {
 	})
 }
 
-// Whichever gateways have a pinhole, one of them has the device soon after its owner dies, goes deaf or drains. Gateways
+// Whichever gateways have a NAT mapping, one of them has the device soon after its owner dies, goes deaf or drains. Gateways
 // that ignore the paths are late, which shows that the model has the router.
 func TestOneWayHistories(t *testing.T) {
 	for name, fault := range map[string]func(*model){

@@ -76,7 +76,7 @@ func (g *modelGateway) members() (all []mesh.Member) {
 	return all
 }
 
-// assess is Manager.assess, onPartitionState and the recalls of the failover loop.
+// assess is Manager.assess, onPartitionState and the re-handshakes of the failover loop.
 func (g *modelGateway) assess() {
 	w, now := &g.watch, modelTime(g.m.now)
 	if !g.up || g.m.naive {

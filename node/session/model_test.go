@@ -257,14 +257,14 @@ func (m *model) link(a, b int) {
 }
 
 // cut breaks a link. Both ends detect the failure some time later, unless the link is back.
-func (m *model) cut(a, b int, verdict time.Duration) {
+func (m *model) cut(a, b int, detection time.Duration) {
 	if !m.linked[pairOf(a, b)] {
 		return
 	}
 	m.linked[pairOf(a, b)] = false
 	for _, at := range [2][2]int{{a, b}, {b, a}} {
 		g, o, boot := m.gws[at[0]], at[1], m.gws[at[0]].boot
-		m.after(verdict+time.Duration(m.rnd.IntN(30))*ms, func() {
+		m.after(detection+time.Duration(m.rnd.IntN(30))*ms, func() {
 			if g.boot == boot && !g.linkedTo(o) {
 				g.fall(o)
 			}

@@ -544,7 +544,7 @@ func (i *isolation) next(s observation, now time.Time) partitionState {
 	return i.state
 }
 
-// afterListening returns the state that follows listening, judging by device traffic. A live majority side takes this gateway's
+// afterListening returns the state that follows listening, based on device traffic. A live majority side takes this gateway's
 // devices at once. So steady traffic that stops together with the heartbeats indicates a partition, and traffic that continues
 // indicates that the peers died.
 func (i *isolation) afterListening(s observation, now time.Time) partitionState {

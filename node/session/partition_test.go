@@ -7,7 +7,7 @@ import (
 	"gatemesh/cluster"
 )
 
-// A gateway whose trials are all recalled tries again at least every 16 minutes, also if devices wake it in between.
+// A gateway whose test handshakes are all undone by re-handshakes tries again at least every 16 minutes, also if devices wake it in between.
 func TestBackOffEnds(t *testing.T) {
 	for _, presence := range []time.Duration{0, 5 * time.Minute} {
 		var i isolation
@@ -40,11 +40,11 @@ func TestLatePeerTestIsTakenBack(t *testing.T) {
 			calls[k]++
 		}
 		if age == peerTestStay && calls[busy] == 0 {
-			t.Error("the busy device was not recalled in time")
+			t.Error("the busy device got no re-handshake in time")
 		}
 	}
 	if calls[busy] > quickRehandshakes || calls[idle] > 0 {
-		t.Errorf("%d recalls of the busy device, %d of the idle device", calls[busy], calls[idle])
+		t.Errorf("%d re-handshakes of the busy device, %d of the idle device", calls[busy], calls[idle])
 	}
 }
 

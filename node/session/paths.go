@@ -49,9 +49,9 @@ func (m *Manager) servingCandidates() []placement.Candidate {
 	return all
 }
 
-// OpenPaths returns the live gateways for which a device's backup peers hold a NAT mapping open, unsorted. The caller owns the
+// NATMappings returns the live gateways for which a device's backup peers hold a NAT mapping open, unsorted. The caller owns the
 // slice.
-func (m *Manager) OpenPaths(device cluster.Key) []cluster.GatewayID {
+func (m *Manager) NATMappings(device cluster.Key) []cluster.GatewayID {
 	return slices.DeleteFunc(m.paths.gateways(device), func(n cluster.GatewayID) bool { return !m.lives(n) })
 }
 

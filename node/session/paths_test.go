@@ -28,7 +28,7 @@ func TestPathClosesWhenDeviceLeaves(t *testing.T) {
 		"another network":                 {"192.0.2.1:2", owner, "198.51.100.1:1", true},
 		"another port":                    {"192.0.2.1:1", owner, "192.0.2.1:3", true},
 		"one mapping of several changes":  {"192.0.2.1:2", owner, "192.0.2.1:3", false},
-		"the pinhole has moved first":     {"198.51.100.1:2", owner, "198.51.100.1:1", false},
+		"the backup peer moved first":     {"198.51.100.1:2", owner, "198.51.100.1:1", false},
 		"another owner sees it elsewhere": {"192.0.2.1:1", other, "[2001:db8::1]:1", false},
 	} {
 		var paths pathTable

@@ -7,7 +7,7 @@ import (
 	"gatemesh/cluster"
 )
 
-// A gateway whose calls nobody answers stops drawing devices away before their owners stop recalling them.
+// A gateway whose handshakes nobody answers stops drawing devices away before their owners stop re-handshaking.
 func TestTriesEndBeforeRehandshakes(t *testing.T) {
 	var i isolation
 	var last time.Duration
@@ -23,7 +23,7 @@ func TestTriesEndBeforeRehandshakes(t *testing.T) {
 	}
 }
 
-// Every idle device is recalled, however many there are, and not for ever.
+// Every idle device gets a re-handshake, however many there are, and not for ever.
 func TestRehandshakesReachAllAndEnd(t *testing.T) {
 	for _, c := range []struct {
 		name    string
@@ -51,7 +51,7 @@ func TestRehandshakesReachAllAndEnd(t *testing.T) {
 			}
 		}
 		if len(initiated) != c.devices || last > c.end {
-			t.Errorf("%s: %d devices recalled until %v, want %d within %v", c.name, len(initiated), last, c.devices, c.end)
+			t.Errorf("%s: %d devices got re-handshakes until %v, want %d within %v", c.name, len(initiated), last, c.devices, c.end)
 		}
 	}
 }

@@ -88,7 +88,7 @@ func (m *Manager) firstSuccessor(row placement.Session) cluster.GatewayID {
 	other := func(n cluster.GatewayID) bool { return !n.IsZero() && n != row.Owner }
 	switch {
 	case !virtual:
-	case row.Proxy.IsZero() && !row.Roaming.IgnoresPaths() && slices.ContainsFunc(m.OpenPaths(row.Device), other):
+	case row.Proxy.IsZero() && !row.Roaming.IgnoresPaths() && slices.ContainsFunc(m.NATMappings(row.Device), other):
 	case other(v.Holder):
 		return v.Holder
 	case len(v.Next) > 0:
@@ -104,7 +104,7 @@ func (m *Manager) awaitsHolder(row placement.Session, p partition) bool {
 	if !v.Holder.IsZero() || len(v.Next) == 0 || p.outnumbered || !slices.Contains(p.unreachable, mesh.GatewayID(row.Owner)) {
 		return false
 	}
-	return row.Roaming.IgnoresPaths() || !slices.ContainsFunc(m.OpenPaths(row.Device), m.lives)
+	return row.Roaming.IgnoresPaths() || !slices.ContainsFunc(m.NATMappings(row.Device), m.lives)
 }
 
 // routesViaFormerHolder reports whether the row's route leads through a former holder of its virtual address.

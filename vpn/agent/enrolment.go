@@ -161,7 +161,7 @@ func (o OpenOptions) reenrolledState(saved, unanswered State) State {
 	return state
 }
 
-var errOtherCluster = errors.New("belongs to a device of another cluster than the enrol key")
+var errOtherCluster = errors.New("belongs to a device of another cluster, not the cluster of the enrol key")
 
 // newDeviceState returns the state of a new device. It reuses the keys of an unanswered enrolment on this machine, because a
 // gateway may have added that device even though the response was lost.

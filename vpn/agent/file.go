@@ -155,7 +155,7 @@ func (f *File) addPeers(peers []*filePeer) error {
 			s.Config.Gateways = append(s.Config.Gateways,
 				control.Gateway{Name: cmp.Or(p.name, p.endpoint), Endpoint: p.endpoint, PublicKey: p.publicKey, Backup: true})
 		case cluster != nil:
-			return errors.New("it has several peers with AllowedIPs, and only one can be the cluster")
+			return errors.New("it has several peers with AllowedIPs, but only one (the cluster) is supported")
 		default:
 			cluster = p
 		}

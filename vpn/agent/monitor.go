@@ -37,7 +37,7 @@ const (
 // Reasons to begin a new search.
 var (
 	errSilent = errors.New("no gateway responds on the current session; starting a new handshake")
-	errSlept  = errors.New("the device has slept; starting a new handshake")
+	errSlept  = errors.New("the device has resumed from sleep; starting a new handshake")
 )
 
 // monitor checks the tunnel when packets go unanswered, on request and periodically. It returns errSilent if it cannot repair

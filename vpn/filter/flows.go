@@ -447,7 +447,7 @@ const flowSize = 14
 // MinCopy is the size of a copy of one flow, in bytes.
 const MinCopy = hashKeySize + flowSize
 
-var errMalformed = errors.New("malformed copy of flows")
+var errMalformed = errors.New("malformed flow table export")
 
 // Changed reports whether any flow has changed since the last call of Copies.
 func (t *Flows) Changed() bool { return t.changed.Load() }

@@ -196,7 +196,7 @@ func undoLeftovers(c Config, r hostRecord, others []gatewayLink, isolated []gues
 			continue
 		}
 		if err := removeBypass(port); err != nil {
-			c.Log.Warn("policy rules of a killed gateway may be left", "error", err)
+			c.Log.Warn("policy rules of a killed gateway may not have been removed", "error", err)
 		}
 	}
 	if r.Interface == "" {
@@ -207,7 +207,7 @@ func undoLeftovers(c Config, r hostRecord, others []gatewayLink, isolated []gues
 	}
 	if r.Firewall {
 		if err := closeFirewall(r.Interface); err != nil {
-			c.Log.Warn("firewall rules of a killed gateway may be left", "error", err)
+			c.Log.Warn("firewall rules of a killed gateway may not have been removed", "error", err)
 		}
 	}
 	if len(others) > 0 {

@@ -102,7 +102,7 @@ func (n *nat) ensure(c Config, rules ruleList) (damaged bool, err error) {
 	// NAT is decided on a flow's first packet. Delete flows that began without the table, or they would never get a reply.
 	for _, family := range []netlink.InetFamily{netlink.FAMILY_V4, netlink.FAMILY_V6} {
 		if _, err := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, family, devices); err != nil {
-			c.Log.Debug("flows without NAT not removed", "error", err)
+			c.Log.Debug("cannot delete conntrack entries that were created without NAT", "error", err)
 		}
 	}
 	return damaged, nil

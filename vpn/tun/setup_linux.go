@@ -245,7 +245,7 @@ func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
 	if all := mergeChanges(t.changes, plan.undo); len(all) > len(t.changes) {
 		t.changes = all
 		if err := t.recordAgain(); err != nil { // a full disk must not lock devices out
-			c.Log.Warn("changes to the host not recorded: if this gateway is killed, forwarding stays on", "error", err)
+			c.Log.Warn("cannot record the changes to the host: if this gateway is killed, forwarding stays on", "error", err)
 		}
 	}
 	links, err := linksWithout(t.isolated)
@@ -399,7 +399,7 @@ func (t *Kernel) checkHost(r *repairs) (pause time.Duration, ok bool) {
 	pause, shouldLog := r.add(begin, changed, err)
 	t.faulty = r.fault != nil
 	if shouldLog {
-		t.want.Log.Warn("another program changed the host's set-up; restored", "parts", strings.Join(changed, ", "))
+		t.want.Log.Warn("another program changed the host's network configuration; the gateway has restored it", "parts", strings.Join(changed, ", "))
 	}
 	t.updateHost(r.fault)
 	if len(changed) == 0 {

@@ -109,7 +109,7 @@ func open(c Config) (_ *Kernel, err error) {
 	isolated = append(slices.DeleteFunc(isolated, func(g guest) bool { return slices.Contains(left.Isolated, g) }), left.Isolated...)
 	inherited, err := undoLeftovers(c, left, others, isolated)
 	if err != nil {
-		return nil, fmt.Errorf("undo what a killed gateway left: %w", err)
+		return nil, fmt.Errorf("clean up after a killed gateway: %w", err)
 	}
 	device, queues, err := create(c.Name, c.MTU)
 	if err != nil {
@@ -273,7 +273,7 @@ func (t *Kernel) undo() error {
 	if len(kept) == 0 {
 		return removeRecord(t.state)
 	}
-	t.want.Log.Info("forwarding stays on for containers or virtual machines, and so does the nft table that limits it to them",
+	t.want.Log.Info("IP forwarding stays on for containers or virtual machines; the nft table that restricts forwarding to them is kept",
 		"table", t.nat.table)
 	r, ok, err := readRecord(t.state)
 	if !ok {

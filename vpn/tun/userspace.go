@@ -199,10 +199,10 @@ func (u *Userspace) configure() error {
 		return fmt.Errorf("create interface: %s", err)
 	}
 	if err := u.stack.SetPromiscuousMode(userspaceNIC, true); err != nil {
-		return fmt.Errorf("take packets for any address: %s", err)
+		return fmt.Errorf("enable promiscuous mode: %s", err)
 	}
 	if err := u.stack.SetSpoofing(userspaceNIC, true); err != nil {
-		return fmt.Errorf("send from any address: %s", err)
+		return fmt.Errorf("enable source address spoofing: %s", err)
 	}
 	u.stack.SetRouteTable([]tcpip.Route{
 		{Destination: header.IPv4EmptySubnet, NIC: userspaceNIC},

@@ -35,7 +35,7 @@ type ClientConfig struct {
 	Roaming      Roaming
 }
 
-// Spare is a spare peer. It has the client's preshared key, a keepalive of 25 s and no allowed IPs.
+// Spare is a backup peer. It has the client's preshared key, a keepalive of 25 s and no allowed IPs.
 type Spare struct {
 	Key      [32]byte // the gateway's own public key
 	Endpoint netip.AddrPort

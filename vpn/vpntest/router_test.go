@@ -68,7 +68,7 @@ func TestRoaming(t *testing.T) {
 				t.Errorf("roaming %d: %+v", roaming, s)
 			}
 			if s := c.PeerOf(t, spare); s.Endpoint.Port() != 3 || s.TxBytes == 0 {
-				t.Errorf("roaming %d: spare peer: %+v", roaming, s)
+				t.Errorf("roaming %d: backup peer: %+v", roaming, s)
 			}
 		})
 	}

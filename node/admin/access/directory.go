@@ -168,7 +168,7 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 			})
 		} else if fault != nil {
 			checks = append(checks, api.Check{
-				Name: method, Result: api.Warn, Text: fault.Summary + "; its people cannot log in here, and are not rechecked",
+				Name: method, Result: api.Warn, Text: fault.Summary + "; directory users cannot log in at this gateway, and their accounts are not rechecked",
 				Hint: "local users can log in; `gatemesh directory test` shows details",
 			})
 		}

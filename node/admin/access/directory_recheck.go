@@ -493,7 +493,7 @@ func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) 
 	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { _, holds := resources[o.ID]; return o.Disabled || !holds })
 	if r.method == api.ByOIDC && len(owners) > 0 && !m.contacts.reachesMajority(m.cfg.Self) {
 		checks = append(checks, api.Check{
-			Name: r.method, Result: api.Warn, Hint: "bring the other gateways back, or `gatemesh gateway remove NAME`",
+			Name: r.method, Result: api.Warn, Hint: "bring the other gateways back, or remove them with `gatemesh gateway remove NAME`",
 			Text: "this gateway cannot reach a majority of the gateways, so it does not recheck device owners with the OpenID provider",
 		})
 	}
@@ -509,8 +509,8 @@ func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) 
 	names := slices.SortedFunc(maps.Keys(left), func(a, b string) int { return cmp.Or(left[a]-left[b], strings.Compare(a, b)) })
 	return append(checks, api.Check{
 		Name: r.method, Result: api.Warn, Text: "the directory does not confirm these people, so their devices will be disabled: " + someNames(names),
-		Hint: fmt.Sprintf("the first within %d h; run `gatemesh directory test`, and have them log in again; if they have left, "+
-			"`gatemesh device disable` acts at once", left[names[0]]/roundsPerHour+1),
+		Hint: fmt.Sprintf("the first devices are disabled within %d h; run `gatemesh directory test`, and have these people log in again; if they have left, "+
+			"`gatemesh device disable` disables a device at once", left[names[0]]/roundsPerHour+1),
 	}), err
 }
 

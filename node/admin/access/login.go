@@ -187,7 +187,7 @@ func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c 
 		return api.NewLogin{}, api.Errorf(api.Forbidden, "an administrator can enable it: `gatemesh user enable "+u.Name+"`", "your account is disabled")
 	}
 	if u.Stale { // else whoever holds the evicted gateway could read the new cluster key
-		return api.NewLogin{}, api.Errorf(api.Forbidden, "an administrator sets a new one; at a gateway: `gatemesh user password "+u.Name+"`",
+		return api.NewLogin{}, api.Errorf(api.Forbidden, "ask an administrator to set a new password, or run at a gateway: `gatemesh user password "+u.Name+"`",
 			"your password is older than the last eviction, so the evicted gateway may know it")
 	}
 	if err := m.writes.check(cluster.PersonID(api.ByPassword, u.ID), loginWrites, m.cfg.Now()); err != nil {
@@ -217,7 +217,7 @@ func (m *Manager) checkPassword(ctx context.Context, who attempt, u cluster.User
 func (m *Manager) self(ctx context.Context) (cluster.User, error) {
 	c := api.CallerOf(ctx)
 	if c.Method != api.ByPassword {
-		return cluster.User{}, api.Errorf(api.Invalid, "change a directory account in the directory", "the cluster stores no password for your account")
+		return cluster.User{}, api.Errorf(api.Invalid, "directory accounts are managed in the directory (LDAP or OpenID)", "the cluster stores no password for your account")
 	}
 	u, err := m.store.User(c.Name)
 	if err != nil || cluster.PersonID(c.Method, u.ID) != c.ID {
@@ -281,7 +281,7 @@ type setup struct {
 
 var errHasAdmin = api.Errorf(api.Exists,
 	"log in; `gatemesh user password NAME` replaces a lost password, and `gatemesh user add NAME` adds an administrator",
-	"the cluster is set up: it has an administrator")
+	"the cluster is set up already: it has an administrator")
 
 // IsAdmin reports whether a user can log in as an administrator.
 func IsAdmin(u cluster.User) bool { return u.Role == api.RoleAdmin && !u.Suspended && !u.Disabled }
@@ -336,7 +336,7 @@ func (m *Manager) spendSetupLink(ctx context.Context, code string) (api.NewLogin
 	token := newSecret(loginPrefix)
 	if !m.endSetupIfDone() || !m.setup.spend(cluster.GrantIDOf(code), cluster.GrantIDOf(token), m.setupEnd()) {
 		return api.NewLogin{}, api.Errorf(api.Unauthenticated,
-			"log in, or run `gatemesh setup-link` on the gateway's machine for another", "the link was used before, or has expired")
+			"log in, or run `gatemesh setup-link` on the gateway's machine for a new link", "the link was used before, or has expired")
 	}
 	if err := m.store.RecordAudit(actAs(ctx, "setup", api.BySetupLink), "log in", "setup link"); err != nil {
 		return api.NewLogin{}, err

@@ -269,7 +269,7 @@ func (m *Manager) RunOffboarding(ctx context.Context) error {
 		var retry <-chan time.Time
 		if err := m.offboardAll(ctx, disabled); err != nil && ctx.Err() == nil {
 			if retry = time.After(offboardRetry); !errors.Is(err, cluster.ErrReadOnly) { // the store logs ErrReadOnly
-				m.cfg.Log.Error("disable the devices of disabled owners", "err", err)
+				m.cfg.Log.Error("cannot disable the devices of disabled owners", "err", err)
 			}
 		}
 		if !loop.Wait(ctx, m.offboardDue, retry) {

@@ -107,7 +107,7 @@ func (m *Manager) CheckAPITokenMakers() []api.Check {
 	return []api.Check{{
 		Name: "token makers", Result: api.Warn,
 		Text: "these API tokens are suspended, because their creators are demoted, disabled or removed: " + someNames(names),
-		Hint: "`gatemesh api-token revoke NAME`, and create new ones for the programs that are still needed",
+		Hint: "revoke them with `gatemesh api-token revoke NAME`, and create new ones for the programs that are still needed",
 	}}
 }
 

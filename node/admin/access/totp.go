@@ -54,8 +54,8 @@ func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 				way = "ahead of"
 			}
 			return step, api.Errorf(api.NeedsCode,
-				"set the clock that is wrong; the gateway's says "+now.UTC().Format("15:04:05 MST"),
-				"a clock is off: the one that made this code is about %s %s the gateway's",
+				"correct the clock that is wrong; the gateway's time is "+now.UTC().Format("15:04:05 MST"),
+				"a clock is off: your authenticator's clock is about %s %s the gateway's",
 				membership.Minutes(time.Duration(off/2)*time.Minute), way)
 		}
 	}
@@ -77,7 +77,7 @@ func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string, kn
 	}
 	now, source := m.cfg.Now(), fmt.Sprint(u.Seal, knownBrowser)
 	if locked := m.limits.codes.Begin(source, now); locked > 0 {
-		return api.Errorf(api.TooMany, "if they were not yours, somebody knows your password: have it changed",
+		return api.Errorf(api.TooMany, "if you did not enter them, somebody knows your password: have it changed",
 			"too many wrong one-time codes; try again in %s", membership.Minutes(locked))
 	}
 	err := m.spendCode(ctx, u, code, now)
@@ -172,7 +172,7 @@ func keepLogin(err error) error {
 // slow hash.
 const recoveryCodeLength = 16
 
-var errWrongRecoveryCode = api.Errorf(api.NeedsCode, "each works once; an administrator can make new ones: `gatemesh user recovery-codes NAME`",
+var errWrongRecoveryCode = api.Errorf(api.NeedsCode, "each code works once; an administrator can generate new ones: `gatemesh user recovery-codes NAME`",
 	"the recovery code is wrong, or was used before")
 
 // newRecoveryCodes returns codes for the user, and their hashes for the store.

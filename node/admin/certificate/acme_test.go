@@ -112,7 +112,7 @@ func TestACME(t *testing.T) {
 		t.Error("a failure has ended the certificate")
 	}
 	g.ahead.Store(int64(91 * day))
-	if wantProblem(t, k, "ACME gives none"); k.Describe(url).Issuer != api.IssuerCluster {
+	if wantProblem(t, k, "no ACME certificate could be obtained"); k.Describe(url).Issuer != api.IssuerCluster {
 		t.Error("an expired certificate is served")
 	}
 }

@@ -58,12 +58,12 @@ func (f Files) load(now time.Time) (*tls.Certificate, error) {
 	case err != nil && bytes.Contains(key, []byte("ENCRYPTED")):
 		return nil, api.Hintf("`openssl pkey` removes the passphrase", "the key in %s has a passphrase", f.Key)
 	case err != nil && strings.Contains(err.Error(), "does not match"): // crypto/tls has no error value for this
-		return nil, api.Hintf("use the key that it was requested with, and put the certificate before its chain",
-			"the certificate in %s does not fit the key in %s", f.Cert, f.Key)
+		return nil, api.Hintf("use the key that the certificate was issued for, and put the certificate before its chain",
+			"the certificate in %s does not match the key in %s", f.Cert, f.Key)
 	case err != nil:
 		return nil, api.Hintf("copy both files again", "%s and %s are not a valid certificate and key: %w", f.Cert, f.Key, err)
 	case now.After(cert.Leaf.NotAfter):
-		return nil, api.Hintf("renew it, or use the cluster's own with --admin-cert none",
+		return nil, api.Hintf("renew it, or use the cluster's own certificate with --admin-cert none",
 			"the certificate in %s expired on %s; this host's time is %s", f.Cert, dateOf(cert.Leaf.NotAfter), dateOf(now))
 	}
 	return &cert, nil
@@ -133,7 +133,7 @@ func (f *fromFiles) problems(now time.Time) []api.Check {
 	case left < min(30*day, lifetime(leaf)/4): // ACME clients renew when a third is left
 		c = warning(hint, "the certificate of the web page expires on %s", dateOf(leaf.NotAfter))
 	case is.failure != nil:
-		c = warning(hint, "the web page keeps its last certificate")
+		c = warning(hint, "the web page still uses the previous certificate")
 	default:
 		return nil
 	}
@@ -235,13 +235,13 @@ func (a *fromACME) renew(ctx context.Context) {
 	switch {
 	case err == nil:
 		if err := datadir.WriteFile(a.file, text); err != nil {
-			a.log.Warn("certificate is not saved; the next start orders another", "err", err)
+			a.log.Warn("cannot save the certificate; a new one will be ordered at the next start", "err", err)
 		}
 		a.is.Store(&externalCert{cert: &cert})
 		a.log.Info("certificate received by ACME", "domain", a.domain, "expires", cert.Leaf.NotAfter)
 	case ctx.Err() == nil:
 		a.is.Store(&externalCert{a.is.Load().cert, err})
-		a.log.Warn("no certificate by ACME", "domain", a.domain, "err", err)
+		a.log.Warn("cannot obtain a certificate by ACME", "domain", a.domain, "err", err)
 	}
 }
 
@@ -310,11 +310,11 @@ func (a *fromACME) problems() []api.Check {
 	if is.failure == nil {
 		return nil
 	}
-	text := "the web page has the cluster's certificate, because ACME gives none for " + a.domain
+	text := "the web page uses the cluster's own certificate, because no ACME certificate could be obtained for " + a.domain
 	if cert != nil {
 		text = fmt.Sprintf("the certificate for %s expires on %s and was not renewed", a.domain, dateOf(cert.Leaf.NotAfter))
 	}
-	hint := fmt.Sprintf("TCP port 443 of %s must lead to this gateway's admin port; it tries again within an hour", a.domain)
+	hint := fmt.Sprintf("TCP port 443 of %s must be forwarded to this gateway's admin port; the gateway retries within an hour", a.domain)
 	return []api.Check{warning(hint, "%s: %s", text, oneLine(is.failure.Error()))}
 }
 

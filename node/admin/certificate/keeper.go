@@ -166,7 +166,7 @@ func (k *Keeper) present(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 		if proof := k.acme.proof.Load(); proof != nil {
 			return proof, nil
 		}
-		return nil, errors.New("no ACME challenge is open")
+		return nil, errors.New("no ACME challenge is pending")
 	}
 	local, _, _ := net.SplitHostPort(hello.Conn.LocalAddr().String())
 	cert, _ := k.choose(cmp.Or(hello.ServerName, local))
@@ -219,8 +219,8 @@ func (k *Keeper) Problems() (all []api.Check) {
 			"the web page has a provisional certificate: %v", is.stopgap))
 	}
 	for _, name := range is.authority.left {
-		all = append(all, warning(fmt.Sprintf("if all names below it are the cluster's, add *.%s to the setting admin-names", name),
-			"the cluster's authority does not sign for %s, because it would then sign for all names below it", name))
+		all = append(all, warning(fmt.Sprintf("if all its subdomains belong to the cluster, add *.%s to the setting admin-names", name),
+			"the cluster's CA does not cover %s, because it would then also be valid for all subdomains", name))
 	}
 	return all
 }

@@ -110,7 +110,7 @@ func TestNewNamesKeepOldTrust(t *testing.T) {
 	if after := *k.Describe(g.own.Admin); after != before || old.SerialNumber.Cmp(rootOf(k).SerialNumber) == 0 {
 		t.Errorf("%v became %v, or the serial number stayed", before, after)
 	}
-	wantProblem(t, k, "does not sign for example.com")
+	wantProblem(t, k, "does not cover example.com")
 }
 
 // At any time a restart changes nothing, and a client's clock may be four weeks off.
@@ -181,7 +181,7 @@ func TestFiles(t *testing.T) {
 	next, nextKey := pemOf("admin.example.com", g.Now().Add(300*day))
 	old, oldKey := pemOf("admin.example.com", g.Now().Add(-400*day))
 	for text, files := range map[string][2]string{
-		"does not fit": {cert, nextKey}, "holds no certificate": {key, cert}, "holds no private key": {cert, ""},
+		"does not match": {cert, nextKey}, "holds no certificate": {key, cert}, "holds no private key": {cert, ""},
 		"expired on": {old, oldKey}, "not a valid certificate": {cert[:100], key}, "not a regular file": {cert, strings.Repeat(key, 5000)},
 		"has a passphrase": {cert, "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n"},
 	} {
@@ -209,7 +209,7 @@ func TestFiles(t *testing.T) {
 	g.ahead.Store(int64(340 * day))
 	step("expires on", false)
 	write(next, key)
-	step("does not fit", false)
+	step("does not match", false)
 	g.ahead.Store(int64(370 * day))
 	step("expired on", false)
 	write(next, nextKey)

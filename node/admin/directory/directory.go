@@ -70,7 +70,7 @@ var (
 )
 
 func noRole(name string) error {
-	return api.Errorf(api.Forbidden, "ask an administrator to add you to one", "%q is in no group that may use this VPN", name)
+	return api.Errorf(api.Forbidden, "ask an administrator to add you to a group with access", "%q is in no group that may use this VPN", name)
 }
 
 // Fault is the error for a directory that cannot be used. Its text is meant for administrators. The API sends the wrapped error
@@ -84,7 +84,7 @@ type Fault struct {
 func (f *Fault) Error() string { return f.Summary + ": " + f.Detail }
 
 func (f *Fault) Unwrap() error {
-	return api.Errorf(api.Unavailable, "local users can still log in; `gatemesh directory test` tells an administrator more", "%s", f.Summary)
+	return api.Errorf(api.Unavailable, "local users can still log in; an administrator can run `gatemesh directory test` for details", "%s", f.Summary)
 }
 
 // explain converts any server error to a Fault. server is the name used in messages, such as "the LDAP server".
@@ -125,7 +125,7 @@ func explainCertificate(c *x509.Certificate, err error) (detail, hint string) {
 			"put that authority's certificate into the settings (--ca)"
 	}
 	if _, ok := errors.AsType[x509.HostnameError](err); ok {
-		return err.Error(), "use a name in the URL that the certificate has"
+		return err.Error(), "in the URL, use a host name that the certificate is valid for"
 	}
 	return err.Error(), "check this gateway's clock, or renew the certificate"
 }
@@ -200,7 +200,7 @@ func validateLDAP(s api.LDAP) error {
 	case s.BindDN == "":
 		return api.Errorf(api.Invalid, "name an account that may read people and groups", "the bind DN is missing")
 	case s.BindPassword == "":
-		return api.Errorf(api.Invalid, "a stored one is kept only while URL, CA and bind DN stay the same", "the bind password is missing")
+		return api.Errorf(api.Invalid, "the stored password is reused only if URL, CA and bind DN are unchanged", "the bind password is missing")
 	case !isDN(s.BaseDN):
 		return api.Errorf(api.Invalid, "write it like dc=example,dc=com", "the base DN %q is not valid", s.BaseDN)
 	case s.Filter != "" && !isFilter(s.Filter):
@@ -208,7 +208,7 @@ func validateLDAP(s api.LDAP) error {
 	}
 	for _, group := range slices.Sorted(maps.Keys(s.Groups)) {
 		if group != api.EveryGroup && !isDN(group) {
-			return api.Errorf(api.Invalid, "write it like cn=vpn,ou=groups,dc=example,dc=com", "the group %q is no DN", group)
+			return api.Errorf(api.Invalid, "write it like cn=vpn,ou=groups,dc=example,dc=com", "the group %q is not a valid DN", group)
 		}
 	}
 	return nil
@@ -246,7 +246,7 @@ func validateOIDC(s api.OIDC) error {
 	case s.ClientID == "":
 		return api.Errorf(api.Invalid, "register gatemesh at the provider as a web application", "the client ID is missing")
 	case s.ClientSecret == "":
-		return api.Errorf(api.Invalid, "a stored one is kept only while issuer, CA and client ID stay the same", "the client secret is missing")
+		return api.Errorf(api.Invalid, "the stored secret is reused only if issuer, CA and client ID are unchanged", "the client secret is missing")
 	}
 	return nil
 }
@@ -267,12 +267,12 @@ func validateCommon(ca string, groups map[string]string, fields ...string) error
 	case slices.ContainsFunc(slices.Concat(fields, names), func(f string) bool { return len(f) > maxField }):
 		return api.Errorf(api.Invalid, "", "a setting of the directory is longer than %d bytes", maxField)
 	case len(ca) > maxCA:
-		return api.Errorf(api.Invalid, "give only the authority that has signed the server's certificate",
+		return api.Errorf(api.Invalid, "give only the certificate of the CA that signed the server's certificate",
 			"the CA is longer than %d bytes", maxCA)
 	case strings.Contains(ca, "PRIVATE KEY"):
 		return api.Errorf(api.Invalid, "give only the certificate", "the CA has a private key in it")
 	case ca != "" && !x509.NewCertPool().AppendCertsFromPEM([]byte(ca)):
-		return api.Errorf(api.Invalid, "it begins with -----BEGIN CERTIFICATE-----", "the CA is no certificate in PEM")
+		return api.Errorf(api.Invalid, "a PEM certificate begins with -----BEGIN CERTIFICATE-----", "the CA is not a PEM certificate")
 	case len(groups) == 0 || len(groups) > maxGroups:
 		return api.Errorf(api.Invalid, "the group * stands for everybody", "1 to %d groups must have a role", maxGroups)
 	}

@@ -137,7 +137,7 @@ func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
 	if e, err := l.find(c, anybody); err != nil && !errors.Is(err, errSeveral) {
 		return ldapFault(ctx, err)
 	} else if err == nil && e == nil {
-		return &Fault{ldapServer + " shows no people", "no entry below the base DN matches " + printable(anybody, maxText), hint}
+		return &Fault{ldapServer + " returns no user entries", "no entry below the base DN matches " + printable(anybody, maxText), hint}
 	}
 	for group := range l.Groups {
 		if !found || group == api.EveryGroup {
@@ -146,7 +146,7 @@ func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
 		if e, err := read(c, group, "1.1"); err != nil { // no attributes
 			return ldapFault(ctx, err)
 		} else if e == nil {
-			return &Fault{ldapServer + " lacks a group of the settings", printable(group, maxText), hint}
+			return &Fault{ldapServer + " does not have one of the configured groups", printable(group, maxText), hint}
 		}
 	}
 	return nil
@@ -281,7 +281,7 @@ func startTLS(c io.ReadWriter) error {
 	if err := ldap.GetLDAPError(answer); err != nil {
 		return &Fault{
 			ldapServer + " offers no encryption", printable(err.Error(), maxText),
-			"give it a certificate, or use ldaps://; no password is sent without TLS",
+			"install a certificate on the server, or use ldaps://; no password is sent without TLS",
 		}
 	}
 	return nil
@@ -516,11 +516,11 @@ func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
 		return ldapFault(ctx, err).Check(check)
 	} else if e == nil || e.get("memberOf") == "" {
 		return api.Check{
-			Name: check, Result: api.Fail, Text: "no person's memberOf names a group with a role, so nobody can log in",
-			Hint: "add a member; OpenLDAP needs the overlay memberof, 389 Directory Server the MemberOf plugin",
+			Name: check, Result: api.Fail, Text: "no person's memberOf attribute lists a group that has a role, so nobody can log in",
+			Hint: "add a member to such a group; OpenLDAP needs the memberof overlay, and 389 Directory Server needs the MemberOf plugin",
 		}
 	}
-	return passed(check, "people have a role, such as %s", printable(e.DN, maxText))
+	return passed(check, "at least one person has a role, such as %s", printable(e.DN, maxText))
 }
 
 // anybody returns a matching entry, or nil. It skips the bind account, which may have permission to read only its own entry.
@@ -561,8 +561,8 @@ func (l LDAP) testPerson(ctx context.Context, c *ldap.Conn, name string) api.Che
 	}
 	role := Role(l.Groups, p.Groups)
 	if role == "" {
-		return say(api.Warn, "give one of the groups a role; OpenLDAP needs the overlay memberof", "%s has no role; memberOf: %s",
+		return say(api.Warn, "give one of the groups a role; OpenLDAP needs the memberof overlay", "%s has no role; memberOf: %s",
 			e.DN, cmp.Or(strings.Join(e.GetEqualFoldAttributeValues("memberOf"), "; "), "none"))
 	}
-	return say(api.OK, "", "%s has the role %s, by %s", e.DN, role, cmp.Or(strings.Join(p.Groups, "; "), api.EveryGroup))
+	return say(api.OK, "", "%s has the role %s, through the group %s", e.DN, role, cmp.Or(strings.Join(p.Groups, "; "), api.EveryGroup))
 }

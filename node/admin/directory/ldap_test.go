@@ -150,12 +150,12 @@ func testServer(t *testing.T, s *directorytest.LDAPServer) {
 		blind, misspelt := l, l
 		blind.Filter, misspelt.Groups = "(&(cn={name})(sn=Nobody))", map[string]string{dn("vpn-usres"): api.RoleUser}
 		must(t, errors.Join(l.VerifyRefusal(t.Context(), true), misspelt.VerifyRefusal(t.Context(), false)))
-		wantSent(t, blind.VerifyRefusal(t.Context(), false), api.Unavailable, "shows no people")
-		wantSent(t, misspelt.VerifyRefusal(t.Context(), true), api.Unavailable, "lacks a group")
+		wantSent(t, blind.VerifyRefusal(t.Context(), false), api.Unavailable, "returns no user entries")
+		wantSent(t, misspelt.VerifyRefusal(t.Context(), true), api.Unavailable, "one of the configured groups")
 		groupless := l
 		groupless.Filter = "(&(cn={name})(!(memberOf=*)))"
 		must(t, groupless.VerifyRefusal(t.Context(), false))
-		wantSent(t, groupless.VerifyRefusal(t.Context(), true), api.Unavailable, "shows no people")
+		wantSent(t, groupless.VerifyRefusal(t.Context(), true), api.Unavailable, "returns no user entries")
 	})
 	t.Run("a successor inherits nothing", func(t *testing.T) {
 		s.AddPerson(t, "sam", password)

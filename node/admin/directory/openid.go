@@ -73,7 +73,7 @@ func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallba
 		return Person{}, api.Errorf(api.Forbidden, "try again, or ask your account's administrator", "%s has denied you access", o.Name)
 	case back.Error != "" || back.Code == "":
 		return Person{}, &Fault{
-			openIDProvider + " has refused the request", fmt.Sprintf("error %.64q", back.Error), "check the client's settings there",
+			openIDProvider + " has refused the request", fmt.Sprintf("error %.64q", back.Error), "check the client's settings at the provider",
 		}
 	}
 	ctx, cancel := o.limit(ctx, timeout)
@@ -93,7 +93,7 @@ func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallba
 		return Person{}, o.fault(err)
 	}
 	if Role(o.Groups, person.Groups) == "" {
-		return Person{}, api.Errorf(api.Forbidden, "ask an administrator to add you to one, or to check `gatemesh directory oidc --scope`",
+		return Person{}, api.Errorf(api.Forbidden, "ask an administrator to add you to a group with access, or to check `gatemesh directory oidc --scope`",
 			"%q is in no group that may use this VPN; %s", person.Name, person.groupsSent)
 	}
 	return person, nil
@@ -149,7 +149,7 @@ func (OpenID) VerifyRefusal(_ context.Context, found bool) error {
 	return ErrUnconfirmed
 }
 
-var errUserInfoRefused = errors.New("the user info is refused")
+var errUserInfoRefused = errors.New("the provider refused the UserInfo request")
 
 // refusedStatus matches go-oidc's error for a refused user info request. The error is untyped and starts with the HTTP status.
 var refusedStatus = regexp.MustCompile(`^40[134] `)
@@ -158,7 +158,7 @@ var refusedStatus = regexp.MustCompile(`^40[134] `)
 // token refresh, where the ID token is optional. Handle is set even on error.
 func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, nonce string) (Person, error) {
 	if len(token.RefreshToken) > maxRefreshToken {
-		return Person{}, fmt.Errorf("the refresh token has %d bytes", len(token.RefreshToken))
+		return Person{}, fmt.Errorf("the refresh token is too long: %d bytes", len(token.RefreshToken))
 	}
 	person := Person{Handle: token.RefreshToken}
 	var c claims
@@ -191,7 +191,7 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 		}
 	}
 	if c.text("sub") == "" {
-		return person, errors.New("the provider names no subject")
+		return person, errors.New("the provider sent no subject (sub) claim")
 	}
 	person.ID, person.Name = digest(api.ByOIDC, o.Issuer, c.text("sub")), firstName(c.name(), c.text("sub"), "?")
 	groups, known := c.list(o.claim())
@@ -225,7 +225,7 @@ func (o OpenID) Test(ctx context.Context, origin string) []api.Check {
 	_, err = p.client.Exchange(ctx, rand.Text(), oauth2.VerifierOption(oauth2.GenerateVerifier()))
 	switch code := oauthError(err); {
 	case err == nil || code == "invalid_grant":
-		checks = append(checks, passed("oidc client", "the provider does not object to the client %s and its secret", o.ClientID))
+		checks = append(checks, passed("oidc client", "the provider does not reject the client %s and its secret", o.ClientID))
 	case code == "" || refusesClient(code):
 		checks = append(checks, o.fault(err).Check("oidc client"))
 	default:
@@ -371,12 +371,12 @@ func (o OpenID) fault(err error) *Fault {
 	}
 	if other, ok := errors.AsType[*oidc.IssuerMismatchError](err); ok {
 		return &Fault{
-			openIDProvider + " is not the one in the settings", fmt.Sprintf("it calls itself %.200q, not %q", other.Discovered, o.Issuer),
-			"the issuer must match to the last slash",
+			openIDProvider + " does not match the configured issuer", fmt.Sprintf("it reports the issuer %.200q, not %q", other.Discovered, o.Issuer),
+			"the issuer must match exactly, including any trailing slash",
 		}
 	}
 	if late, ok := errors.AsType[*oidc.TokenExpiredError](err); ok {
-		return &Fault{"the clocks of the gateway and " + openIDProvider + " differ", late.Error(), "set both by NTP"}
+		return &Fault{"the clocks of the gateway and " + openIDProvider + " differ", late.Error(), "synchronise both clocks with NTP"}
 	}
 	return explain(openIDProvider, err)
 }

@@ -79,12 +79,12 @@ func TestOpenIDProvider(t *testing.T) {
 	})
 	t.Run("test", func(t *testing.T) {
 		wantCheck(t, o.Test(t.Context(), origin), api.OK, origin+api.OpenIDCallbackPath)
-		wantCheck(t, o.Test(t.Context(), ""), api.OK, "does not object")
+		wantCheck(t, o.Test(t.Context(), ""), api.OK, "does not reject")
 		wrong := o
 		wrong.ClientSecret = "wrong"
 		wantCheck(t, wrong.Test(t.Context(), origin), api.Fail, "refuses the gateway's own account")
 		wrong.Issuer += "/"
-		wantCheck(t, wrong.Test(t.Context(), origin), api.Fail, fmt.Sprintf("it calls itself %q", o.Issuer))
+		wantCheck(t, wrong.Test(t.Context(), origin), api.Fail, fmt.Sprintf("it reports the issuer %q", o.Issuer))
 	})
 	t.Run("new key, then down", func(t *testing.T) {
 		p.Restart(t)

@@ -30,7 +30,7 @@ func TestValidate(t *testing.T) {
 		{func(l *api.LDAP, _ *api.OIDC) { l.Filter = "(uid={name}" }, "filter"},
 		{func(l *api.LDAP, _ *api.OIDC) { l.Filter = "(uid:caseExactMatch:={name})" }, "filter"},
 		{func(l *api.LDAP, _ *api.OIDC) { l.CA = "ca.pem" }, "PEM"},
-		{func(l *api.LDAP, _ *api.OIDC) { l.Groups["admins"] = "admin" }, "no DN"},
+		{func(l *api.LDAP, _ *api.OIDC) { l.Groups["admins"] = "admin" }, "not a valid DN"},
 		{func(_ *api.LDAP, o *api.OIDC) { o.Groups["a"] = "root" }, "role"},
 		{func(_ *api.LDAP, o *api.OIDC) { o.Groups = nil }, "must have a role"},
 		{func(_ *api.LDAP, o *api.OIDC) { o.Issuer = "http://127.0.0.1.example.com" }, "URL"},

@@ -63,7 +63,7 @@ func explainMismatch(err *age.NoIdentityMatchError, ids []age.Identity) error {
 	case wanted:
 		return api.Hintf("omit --identity-file", "is encrypted with a passphrase")
 	}
-	return api.Hintf("use --identity-file with the identity of one of them", "is encrypted for other recipients")
+	return api.Hintf("use --identity-file with the identity of one of its recipients", "is encrypted for other recipients")
 }
 
 // chunks adds the file position to age's read errors.

@@ -114,7 +114,7 @@ func Parse(text string) (f File, err error) {
 		f.Peer = *peers[0]
 		return f, nil
 	}
-	return f, errors.New("it has several peers with AllowedIPs, and only one can be the cluster's")
+	return f, errors.New("it has several peers with AllowedIPs, but only one (the cluster) is supported")
 }
 
 // Text returns a device's configuration file. The addresses and the peers' keys and endpoints come from e. Other settings in old

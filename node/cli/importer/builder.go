@@ -176,7 +176,7 @@ func (b *builder) add(p peer) error {
 		b.warnf(known.where, warnDisabledKey, known, &p)
 		*known = p
 	default:
-		b.warnf(p.where, "%s has the key of %s (%s): they are one peer, with the allowed IPs of the last", &p, known, known.where)
+		b.warnf(p.where, "%s has the key of %s (%s): they are merged into one peer, with the allowed IPs of the later entry", &p, known, known.where)
 		b.holders.release(known)
 		known.merge(p)
 	}
@@ -247,7 +247,7 @@ func (b *builder) finishSecrets() error {
 			return err
 		}
 		if public != "" && public != b.Server.PublicKey {
-			return refusef(b.path, "`wg show INTERFACE private-key` prints the right one", "the given private key is not this server's")
+			return refusef(b.path, "`wg show INTERFACE private-key` prints the server's key", "the given private key is not this server's")
 		}
 	}
 	if b.Server.PrivateKey != "" {
@@ -391,7 +391,7 @@ func (b *builder) serverAddresses() (own []netip.Prefix) {
 			wide := enclose(p.Addr(), clients)
 			if len(b.Server.Addresses) == 1 || len(clients) == 0 || slices.ContainsFunc(clients, wide.Contains) {
 				p = wide
-				b.warnf(b.path, "the server's address has no network: assuming %s; %s", p, remedy)
+				b.warnf(b.path, "the server's address has no prefix length: assuming %s; %s", p, remedy)
 			}
 		}
 		if !slices.Contains(own, p) {
@@ -448,7 +448,7 @@ func enclose(a netip.Addr, clients []netip.Addr) netip.Prefix {
 func (b *builder) compare(other *builder) {
 	ours, theirs := &b.Server, other.Server
 	if differ(ours.PublicKey, theirs.PublicKey) {
-		b.warnf(other.path, "the server has another key here, which is not imported")
+		b.warnf(other.path, "this file has a different server key, which is not imported")
 	} else if ours.PrivateKey == "" && theirs.PrivateKey != "" {
 		ours.PrivateKey, ours.PublicKey = theirs.PrivateKey, theirs.PublicKey
 	}
@@ -457,7 +457,7 @@ func (b *builder) compare(other *builder) {
 	}
 	for _, q := range other.peers {
 		if b.byKey[q.PublicKey] == nil && !q.Disabled {
-			b.warnf(q.where, "%s is only here, and is not imported", q)
+			b.warnf(q.where, "%s appears only in this file, and is not imported", q)
 		}
 	}
 	for _, p := range b.peers {
@@ -484,7 +484,7 @@ func (b *builder) comparePeer(p, q *peer, allowed []netip.Prefix) {
 		return
 	}
 	if p.PresharedKey != q.PresharedKey && q.lacksPSK == "" {
-		b.warnf(q.where, "%s differs in its preshared key: the client connects only if it agrees with %s", p, p.where)
+		b.warnf(q.where, "%s has a different preshared key here: the client can connect only if it uses the key from %s", p, p.where)
 	}
 	if ours := b.holders.sorted(p); !slices.Equal(ours, allowed) {
 		b.warnf(q.where, "%s has the allowed IPs %v here, but %v are imported", p, allowed, ours)
@@ -512,7 +512,7 @@ func (b *builder) applyRunning(path string) error {
 	}
 	shared := slices.ContainsFunc(running.peers, func(q *peer) bool { return b.byKey[q.PublicKey] != nil })
 	if differ(b.Server.PublicKey, running.Server.PublicKey) || b.Server.PublicKey == "" && len(b.peers) > 0 && !shared {
-		return refusef(running.path, "give `wg showconf` the interface that is imported", "this is not the same server as %s", b.path)
+		return refusef(running.path, "run `wg showconf` for the interface that you are importing", "this is not the same server as %s", b.path)
 	}
 	saves := slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Key == "SaveConfig" }) // listed only if it is true
 	if b.scripted || saves {

@@ -80,7 +80,7 @@ func (b *builder) addConf(file, text string) error {
 		if err := b.addSection(file, s); err != nil && !s.disabled {
 			return err
 		} else if err != nil {
-			b.warnf(lineOf(file, s.heading.number), "the [Peer] that is commented out is left out (%v)", err)
+			b.warnf(lineOf(file, s.heading.number), "the commented-out [Peer] is not imported (%v)", err)
 		}
 	}
 	return nil
@@ -125,7 +125,7 @@ func (b *builder) quickSetting(where, key, value string) error {
 				return err
 			}
 			if len(b.Server.Addresses) >= maxAddresses {
-				return refusef(where, "import a copy with those that the clients use", "the server has more than %d addresses", maxAddresses)
+				return refusef(where, "import a copy with only the addresses that the clients use", "the server has more than %d addresses", maxAddresses)
 			}
 			b.Server.Addresses = append(b.Server.Addresses, p)
 		}
@@ -162,7 +162,7 @@ func (b *builder) peerLine(p *peer, where string, l confLine) (err error) {
 	switch key, value := l.setting(); key {
 	case "publickey=":
 		if differ(p.PublicKey, value) {
-			b.warnf(where, "this PublicKey replaces the one above, since no [Peer] stands between them")
+			b.warnf(where, "this PublicKey replaces the one above, since there is no [Peer] line between them")
 		}
 		p.PublicKey = value
 		_, err = parseKey(where, "the public key", value)
@@ -173,7 +173,7 @@ func (b *builder) peerLine(p *peer, where string, l confLine) (err error) {
 		p.Endpoint, err = parseEndpoint(where, value)
 	case "allowedips=":
 		if strings.Contains(","+value+",", ",,") {
-			return refusef(where, hintLikeWG, "AllowedIPs is empty or has a comma too many")
+			return refusef(where, hintLikeWG, "AllowedIPs is empty or has an extra comma")
 		}
 		allowed, err := b.allowedIPs(where, value)
 		p.allowed = append(p.allowed, allowed...)
@@ -233,7 +233,7 @@ type section struct {
 func checkText(file, text string) error {
 	switch head := text[:min(2, len(text))]; {
 	case strings.HasPrefix(text, "\ufeff"):
-		return refusef(lineOf(file, 1), "save it as UTF-8 without one", "the file begins with a byte order mark, which wg refuses")
+		return refusef(lineOf(file, 1), "save it as UTF-8 without a byte order mark", "the file begins with a byte order mark, which wg refuses")
 	case head == "\xff\xfe" || head == "\xfe\xff" || head == "[\x00" || head == "#\x00":
 		return refusef(lineOf(file, 1), "convert it: iconv -f UTF-16 -t UTF-8", "the file is in UTF-16, which wg refuses")
 	case strings.Contains(text, "\x00"):

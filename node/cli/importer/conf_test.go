@@ -177,7 +177,7 @@ func TestConfOfManagerAlone(t *testing.T) {
 func TestConfInDirectory(t *testing.T) {
 	want := expand(wantHead)
 	expect(t, folder(t, "wg0.conf", confHead, "phone.conf", ofClient, "peers.conf", peerA, "wg0.conf.bak", confHead), Options{}, want)
-	expect(t, folder(t, "phone.conf", ofClient), Options{}, "refused clients phone.conf")
+	expect(t, folder(t, "phone.conf", ofClient), Options{}, "refused client configuration phone.conf")
 	expect(t, folder(t), Options{}, "refused no server")
 	two := folder(t, "wg0.conf", confHead+"fault", "wg1.conf", confHead)
 	expect(t, two, Options{}, "refused wg0, wg1 --interface")

@@ -48,11 +48,11 @@ func (b *builder) hook(where, key, value string) {
 	case key == "Table":
 		h.Here = "gatemesh routes the devices' addresses in the main table, and in no other"
 	case key == "FwMark":
-		h.Here = "gatemesh does not mark its packets: rules that look for the mark must look for its UDP port"
+		h.Here = "gatemesh does not mark its packets: rules that match the mark must match the gateway's UDP port instead"
 	case key == "DNS":
-		h.Here = "this set the resolver of the server itself, which gatemesh leaves alone"
+		h.Here = "this setting configured the server's own DNS resolver; gatemesh does not change the host's resolver"
 	case key == "SaveConfig":
-		h.Here = "gatemesh saves every change at once; this file lacks the changes since the server's start, unless the server is stopped or --running is given"
+		h.Here = "gatemesh saves every change at once; changes made since the server started are imported only if you stop the server first or give --running"
 	default:
 		for _, h.words = range shellCommands(value) {
 			b.Hooks = append(b.Hooks, h)
@@ -164,7 +164,7 @@ const (
 
 const (
 	hereRestricts = "gatemesh does not run it, so clients may reach more than before: put it into each gateway's firewall, for gatemesh0"
-	hereFirewall  = "if the host's firewall blocks forwarding, `gatemesh up --open-firewall` lets through all that devices send, to every interface, and the replies"
+	hereFirewall  = "if the host's firewall blocks forwarding, `gatemesh up --open-firewall` allows all traffic from devices to every interface, and the replies"
 	hereNAT       = "gatemesh masquerades by itself, on all interfaces"
 )
 
@@ -197,13 +197,13 @@ var explanations = []struct {
 	},
 	{
 		regexp.MustCompile(inNAT + `.* (-o|oifname) %i (-j MASQUERADE|masquerade)$|` + firewall + `.*\b(?i:dnat|redirect)\b`), Manual,
-		"gatemesh neither forwards ports nor translates what goes to devices: put it into the host's firewall, for gatemesh0",
+		"gatemesh does not forward ports or apply NAT towards devices: put this rule into the host's firewall, for gatemesh0",
 	},
 	{
 		regexp.MustCompile(firewall + `.*\b(?i:masquerade|snat)\b`), Restricts,
-		"this translates only some packets; gatemesh masquerades all that devices send, so they may reach more than before",
+		"this translates only some packets; gatemesh masquerades all traffic from devices, so they may reach more than before",
 	},
-	{regexp.MustCompile(`^iptables .* -j TCPMSS --clamp-mss-to-pmtu$`), Covered, "gatemesh fits the segment size of TCP to the tunnel by itself"},
+	{regexp.MustCompile(`^iptables .* -j TCPMSS --clamp-mss-to-pmtu$`), Covered, "gatemesh clamps the TCP MSS to the tunnel's MTU by itself"},
 	{regexp.MustCompile(inForward + fromTunnel + toTunnel + accept), Manual, "for traffic between clients; " + hereFirewall},
 	{regexp.MustCompile(inForward + `(` + toOther + `)?(` + fromTunnel + `)+(` + toOther + `)?` + accept), Manual, hereFirewall},
 	{regexp.MustCompile(inForward + `(` + fromOther + `|` + toTunnel + `)*` + replies + accept), Manual, hereFirewall},
@@ -219,8 +219,8 @@ var explanations = []struct {
 		regexp.MustCompile(`^(iptables -A (IN|OUT)PUT|` + nftRule + `(?i:input)) .*(-j ACCEPT|accept)$|^ufw allow |^firewall-cmd (--zone[= ]\S+ )?--add-port[= ]\S+$`), Manual,
 		"gatemesh opens no ports, not even with --open-firewall: if the host's firewall needs this rule, make it permanent there",
 	},
-	{regexp.MustCompile(`^firewall-cmd .*--(add|change)-interface`), Restricts, "the zone says what clients may reach: give it to gatemesh0 on each gateway"},
-	{regexp.MustCompile(`^nft add table (\w+ )?[\w%-]+$|^nft add chain `), Manual, "needed only for those of its rules that you keep"},
+	{regexp.MustCompile(`^firewall-cmd .*--(add|change)-interface`), Restricts, "the zone controls what clients may reach: add gatemesh0 to it on each gateway"},
+	{regexp.MustCompile(`^nft add table (\w+ )?[\w%-]+$|^nft add chain `), Manual, "needed only if you keep rules in this table or chain"},
 	{regexp.MustCompile(`^ip( -[46])? route (add|replace) POOL dev %i$`), Covered, "gatemesh routes the devices' addresses by itself"},
 	{regexp.MustCompile(`^ip( -[46])? route (add|replace) \S+( via \S+)? dev %i$`), Manual, "gatemesh routes the networks in a client's AllowedIPs by itself; any other needs `gatemesh device set NAME --networks`"},
 }
@@ -236,7 +236,7 @@ func explanation(key, command string) (Effect, string) {
 			return e.effect, e.here
 		}
 	}
-	return Unknown, "gatemesh does not run it, and cannot tell what it does: see whether it restricts or adds clients"
+	return Unknown, "gatemesh does not run it, and cannot tell what it does: check whether it restricts or adds clients"
 }
 
 var (
@@ -263,7 +263,7 @@ func (b *builder) followHooks() error {
 		case err != nil:
 			return err
 		case followed:
-			b.Hooks[i].explain(Covered, "what it sets is part of the import")
+			b.Hooks[i].explain(Covered, "its settings are imported")
 		case b.opts.Running == "":
 			return refusef(h.Where, hintRunning, "%s runs `wg %s`, and its outcome cannot be determined from the files", h.Key, m[1])
 		default:

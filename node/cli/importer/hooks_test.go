@@ -12,7 +12,7 @@ func TestHooksExplained(t *testing.T) {
 		{"PostUp=iptables -A FORWARD -i %i -j ACCEPT && sudo /sbin/ip6tables -w -t nat -I POSTROUTING -o eth+ -j MASQUERADE;", "manual masquerades", "--open-firewall"},
 		{"PostUp=iptables -t nat -A POSTROUTING -s 10.0.0.0/24 -o $(ip r | cut -f5) -m comment --comment 'a; drop' -j MASQUERADE", "masquerades", "by itself"},
 		{"PostUp=iptables -t nat -A POSTROUTING -s 10.0.0.0/25 -j MASQUERADE", "restricts", "only some"},
-		{"PostUp=iptables -t nat -A POSTROUTING -o wg0 -j MASQUERADE", "manual", "to devices"},
+		{"PostUp=iptables -t nat -A POSTROUTING -o wg0 -j MASQUERADE", "manual", "towards devices"},
 		{"PostUp=iptables -t nat -A POSTROUTING -s 10.0.0.0/24 ! -d 10.0.0.0/24 -j SNAT --to 192.0.2.1", "masquerades", "outgoing"},
 		{"PostUp=iptables -t nat -A PREROUTING -p tcp --dport 80 -j DNAT --to 10.0.0.2", "manual", "ports"},
 		{"PostUp=iptables -I FORWARD -i wg0 -d 192.168.0.0/16 -j REJECT || true", "restricts covered", "192.168.0.0/16"},

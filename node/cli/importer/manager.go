@@ -26,7 +26,7 @@ type manager struct {
 	lacksLog bool     // see [sqlite.DB.LacksLog]
 }
 
-var errOtherServer = errors.New("the database is that of another server")
+var errOtherServer = errors.New("the database belongs to another server")
 
 // readManager reads a manager's database. path is the database, its directory, or the .conf file next to it.
 func readManager(b *builder, path string) (found bool, err error) {
@@ -65,7 +65,7 @@ func readManager(b *builder, path string) (found bool, err error) {
 // refuseNeighbours returns an error if a .conf file in dir describes a different server than the database does.
 func (m *manager) refuseNeighbours(dir string) error {
 	if m.conf != nil && !m.ownConf() {
-		return refusef(dir, "name the one that is in use", "%s and %s have different keys for %s", m.database, m.conf.path, m.Interface)
+		return refusef(dir, "give the path of the file that the server uses", "%s and %s have different keys for %s", m.database, m.conf.path, m.Interface)
 	}
 	names, _, err := m.confsIn(dir)
 	if err == nil && m.opts.Interface == "" {
@@ -114,7 +114,7 @@ func (m *manager) unknownDatabase() error {
 	if m.viaConf {
 		return errOtherServer
 	}
-	return refusef(fileName(m.database), "for wireguard-ui name its directory db; else "+hintShowconf,
+	return refusef(fileName(m.database), "for wireguard-ui, give the path of its db directory; otherwise "+hintShowconf,
 		"this is not a database of wg-easy, wg-portal 2 or wg-access-server")
 }
 
@@ -145,7 +145,7 @@ func (m *manager) chooseInterface(kind string, names, keys []string) (int, error
 	case amneziaLine.Match(m.contents[path]): // the database does not reveal AmneziaWG
 		return 0, err
 	default:
-		m.warnf(m.database, "the running server may be behind this database, since its .conf file is faulty (%v)", err)
+		m.warnf(m.database, "the running server may not have this database's latest changes, since its .conf file is invalid (%v)", err)
 	}
 	return i, nil
 }
@@ -170,7 +170,7 @@ func (m *manager) crossCheck() error {
 	case m.lacksLog && differs:
 		return refuseWithoutLog(where, "disagrees with "+m.conf.path)
 	case m.lacksLog:
-		m.warnf(where, "read without a log (-wal), since %s has the same clients; in a copy from a running server, names and expiry dates may be old", filepath.Base(m.conf.path))
+		m.warnf(where, "read without its write-ahead log (-wal), since %s has the same clients; if it was copied from a running server, names and expiry dates may be outdated", filepath.Base(m.conf.path))
 	}
 	return nil
 }
@@ -261,7 +261,7 @@ func snapshot(path string, read func(path string) ([]byte, error)) (file, log []
 			time.Sleep(100 * time.Millisecond)
 		}
 	}
-	return nil, nil, refusef(path, "stop its manager; if that has crashed, start and stop it once", "the database is in the middle of a change")
+	return nil, nil, refusef(path, "stop the program that uses the database; if that program crashed, start and stop it once", "the database has an unfinished transaction")
 }
 
 func readIfPresent(path string) ([]byte, error) {

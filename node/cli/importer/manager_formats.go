@@ -292,7 +292,7 @@ func (m *manager) readWireGuardUI() error {
 	keys, iface, global := read("keypair.json"), read("interfaces.json"), read("global_settings.json")
 	dir := filepath.Join(m.database, "clients")
 	if !isDir(dir) {
-		return refusef(dir, "copy the whole directory db", "the directory of the clients is missing")
+		return refusef(dir, "copy the whole db directory", "the directory of the clients is missing")
 	}
 	clients, err := filesIn([]string{dir}, ".json")
 	if err := cmp.Or(keys.err, iface.err, global.err, err); err != nil {

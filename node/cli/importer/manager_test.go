@@ -205,7 +205,7 @@ func TestSnapshot(t *testing.T) {
 		if string(file) != "new" {
 			t.Errorf("got %q, %v", file, err)
 		}
-		expect(t, dir+"/crash", Options{}, "refused middle of a change")
+		expect(t, dir+"/crash", Options{}, "refused unfinished transaction")
 	})
 }
 

@@ -83,7 +83,7 @@ func (b *builder) addNetdev(tree configTree, path string) error {
 			return r.err
 		case s.disabled:
 			if err := b.addNetworkdPeer(tree, s); err != nil {
-				b.warnf(s.where(), "the [WireGuardPeer] that is commented out is left out (%v)", err)
+				b.warnf(s.where(), "the commented-out [WireGuardPeer] is not imported (%v)", err)
 			}
 		case s.name == "WireGuardPeer":
 			r.check(b.addNetworkdPeer(tree, s))
@@ -144,7 +144,7 @@ func (b *builder) addAsNetworkd(p peer) error {
 		return b.add(p)
 	}
 	if first := b.byKey[p.PublicKey]; first != nil && !first.Disabled {
-		b.warnf(p.where, "this peer is left out: it has the key of %s (%s), and for networkd the first one counts", first, first.where)
+		b.warnf(p.where, "this peer is left out: it has the key of %s (%s), and networkd uses the first peer with a key", first, first.where)
 		return nil
 	}
 	p.allowed = slices.DeleteFunc(slices.Clone(p.allowed), func(prefix netip.Prefix) bool {
@@ -164,7 +164,7 @@ func (b *builder) addNetwork(tree configTree) error {
 		other := newBuilder(file, b.opts)
 		unit, err := other.readUnit(tree, file)
 		if err != nil {
-			b.warnf(file, "not searched for the server's addresses (%v)", err)
+			b.warnf(file, "this file was skipped when looking for the server's addresses (%v)", err)
 		}
 		if !unitMatches(unit, b.Interface) {
 			continue

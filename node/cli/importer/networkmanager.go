@@ -37,7 +37,7 @@ func readNetworkManager(b *builder, path string) (found bool, err error) {
 		}
 		name := cmp.Or(c.last("connection", "interface-name").value, c.last("connection", "id").value)
 		if taken[name] && name == cmp.Or(b.opts.Interface, name) {
-			return true, refusef(path, "name the file of the active one", "%s has several connections, among them %s", name, filepath.Base(file))
+			return true, refusef(path, "give the path of the active connection's file", "%s has several connections, among them %s", name, filepath.Base(file))
 		}
 		names, connections, taken[name] = append(names, name), append(connections, c), true
 	}
@@ -75,7 +75,7 @@ func (b *builder) addConnection(file string, c ini) error {
 		case isPeer && s == groups[s.name][0]:
 			r.check(b.addNMPeer(groups[s.name]))
 		case isPeer:
-			b.warnf(s.where(), "this section has the key of %s: they are one peer, and of two settings the last counts", groups[s.name][0].where())
+			b.warnf(s.where(), "this section has the key of %s: they are merged into one peer, and later settings override earlier ones", groups[s.name][0].where())
 		}
 	}
 	return r.err

@@ -83,7 +83,7 @@ func (b *builder) findConf(dir string) (string, error) {
 		return "", err
 	}
 	if len(servers) == 0 && len(clients) > 0 {
-		return "", refusef(dir, hintServerFile, "there are only files of clients, such as %s.conf", clients[0])
+		return "", refusef(dir, hintServerFile, "there are only client configuration files, such as %s.conf", clients[0])
 	}
 	if _, err := b.choose(dir, servers); err != nil {
 		return "", err
@@ -145,7 +145,7 @@ func (b *builder) readInstaller(text string) {
 			continue
 		}
 		if b.Server.Kind = w.kind; w.database != "" {
-			b.warnf(b.path, "%s leaves disabled clients out of this file, and any dates of expiry: to keep them, import its %s", w.kind, w.database)
+			b.warnf(b.path, "%s omits disabled clients and expiry dates from this file: to keep them, import its %s", w.kind, w.database)
 		}
 		break
 	}
@@ -215,7 +215,7 @@ func (b *builder) setPublic(host, port string) {
 	if b.Server.Public = public; err != nil {
 		b.warnf(b.path, "the public address is left out (%v)", err)
 	} else if differ(port, own) {
-		b.warnf(b.path, "clients send to port %s, the server listens on %s: unless a router keeps forwarding it, give --port %[1]s", port, own)
+		b.warnf(b.path, "clients send to port %s, but the server listens on %s: unless a router forwards the port, give --port %[1]s", port, own)
 	}
 }
 

@@ -64,7 +64,7 @@ func (h host) remove(paths ...string) (all error) {
 // create writes a file that must not exist.
 func (h host) create(path, content string, mode fs.FileMode, undo *undoList) error {
 	if h.exists(path) {
-		return api.Hintf("move it away, and give its settings as flags", "%s exists already", path)
+		return api.Hintf("move the file elsewhere, and pass the settings in it as flags", "%s exists already", path)
 	}
 	return h.replace(path, []byte(content), mode, undo)
 }

@@ -160,11 +160,11 @@ func (l *Lab) Must(ok bool, format string, args ...any) {
 // machine. That the measured event happens at all is for [Lab.Must] or [Lab.Eventually].
 func (l *Lab) Measure(met bool, format string, args ...any) {
 	l.tb.Helper()
-	verdict := "met"
+	result := "met"
 	if !met {
-		verdict = "MISSED"
+		result = "MISSED"
 	}
-	l.tb.Logf("target %s: %s", verdict, fmt.Sprintf(format, args...))
+	l.tb.Logf("target %s: %s", result, fmt.Sprintf(format, args...))
 }
 
 // pollEvery is how often Eventually asks.

@@ -24,7 +24,7 @@ AllowedIPs = 0.0.0.0/0, ::/0
 Endpoint = 192.0.2.1:51820
 PersistentKeepalive = 25
 
-[Peer] # pinhole
+[Peer] # backup
 PublicKey = TrMvSoP4jYQlY6RIzBgbssQqY3vxI2Pi+y71lOWWXX0=
 PresharedKey = FpCyhws9cxwWoV4xELtfJvjJN+zQVRPISllRWgeopVE=
 Endpoint = [2001:db8::1]:51820

@@ -88,7 +88,7 @@ const pingGrace = 250 * time.Millisecond
 //
 // A request whose answer was not there when the next one left is announced by
 // "no answer yet"; it is lost unless its answer comes later. One that had less
-// than [pingGrace] until the end of the output is not judged.
+// than [pingGrace] until the end of the output is not evaluated.
 func parsePing(text string, interval time.Duration) (log PingLog) {
 	answered := make(map[int]bool)
 	type request struct {

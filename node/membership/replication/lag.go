@@ -94,9 +94,9 @@ func (l *lag) revocationText() string {
 		what = fmt.Sprintf("%d revocations", l.revocations)
 	}
 	if !l.linked {
-		return "it lacks " + what + " and is not connected; if it still runs, it allows what was revoked"
+		return "it lacks " + what + " and is not connected; if it is still running, it still allows the revoked access"
 	}
-	return "it lacks " + what + " and may allow what was revoked"
+	return "it lacks " + what + " and may still allow the revoked access"
 }
 
 // keepsFailing reports whether exchanges with the peer fail repeatedly.

@@ -77,7 +77,7 @@ func (m *Monitor) watch(ctx context.Context) {
 			m.alert(alertLag, peer, l.behindTooLong(now), "it has been behind for more than "+lagLimit.String())
 			m.alert(alertRevocation, peer, l.revocations > 0, l.revocationText())
 			m.alert(alertPush, peer, l.keepsFailing(), "changes cannot be exchanged with it")
-			m.alert(alertDivergence, peer, diverged, "it has the same changes but different data")
+			m.alert(alertDivergence, peer, diverged, "its data differs although it has received the same changes")
 			if diverged && now.Sub(repaired[peer]) > repairPause {
 				repaired[peer] = now
 				if _, err := m.Repair(ctx, peer); err != nil && !errors.Is(err, cluster.ErrReadOnly) {
@@ -127,7 +127,7 @@ func (m *Monitor) alert(kind alertKind, peer cluster.GatewayID, active bool, tex
 	if active {
 		m.cfg.Log.Error("replication alert", "kind", kind, "peer", peer, "why", text)
 	} else {
-		event.Kind = api.EventAlertResolved
+		event.Kind = api.EventAlertEnded
 		m.cfg.Log.Info("replication alert resolved", "kind", kind, "peer", peer, "after", a.resolved.Sub(a.since))
 	}
 	m.cfg.Publish(event)

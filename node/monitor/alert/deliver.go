@@ -42,8 +42,8 @@ type outbox struct {
 
 // notification says that an alert is firing, or is resolved.
 type notification struct {
-	id     string
-	solved bool
+	id       string
+	resolved bool
 }
 
 type item struct {
@@ -56,13 +56,13 @@ type item struct {
 func (m *Manager) pendingFor(r receiver, e *entry, now time.Time) (n notification, ok bool) {
 	t, known := e.Deliveries[r.key]
 	switch {
-	case t.Solved || !e.fires() && now.Sub(time.UnixMilli(e.Solved)) > giveUp:
+	case t.Resolved || !e.fires() && now.Sub(time.UnixMilli(e.Resolved)) > giveUp:
 		return n, false
 	case known:
 		return notification{e.id, true}, !e.fires()
 	case m.cfg.Silenced():
 		return n, false
-	case !r.takes(e) || len(e.Deliveries) >= maxDeliveries || !e.fires() && (e.Moot || e.Solved < r.Added.UnixMilli()):
+	case !r.takes(e) || len(e.Deliveries) >= maxDeliveries || !e.fires() && (e.Moot || e.Resolved < r.Added.UnixMilli()):
 		return n, false
 	case r.Name == history:
 		return notification{id: e.id}, true
@@ -125,7 +125,7 @@ func (m *Manager) nextGroup(r receiver, o *outbox, next *alarmClock) []*entry {
 			continue
 		}
 		group := slices.DeleteFunc(all, func(e *entry) bool {
-			return byAlert[e].solved != n.solved || e.Key.Rule != first.Key.Rule || e.Deliveries[r.key] != first.Deliveries[r.key]
+			return byAlert[e].resolved != n.resolved || e.Key.Rule != first.Key.Rule || e.Deliveries[r.key] != first.Deliveries[r.key]
 		})
 		return group[:min(len(group), maxGroup)]
 	}
@@ -164,14 +164,14 @@ func (m *Manager) messages(r receiver, group []*entry) (all []notify.Message, he
 	}
 	for _, id := range heard.ids() {
 		msg := m.newMessage(id)
-		if heard.Solved {
-			msg.Status = notify.Solved
+		if heard.Resolved {
+			msg.Status = notify.Resolved
 			msg.Open = len(m.notificationLog.sorted(func(e *entry) bool { return e.fires() && slices.Contains(e.Deliveries[r.key].ids(), id) }))
 		}
 		for _, e := range group {
 			a := m.describe(e)
-			if !heard.Solved {
-				a.Solved = nil
+			if !heard.Resolved {
+				a.Resolved = nil
 			}
 			msg.Alerts = append(msg.Alerts, a)
 		}
@@ -184,7 +184,7 @@ func (m *Manager) send(ctx context.Context, r receiver, msg notify.Message) erro
 	if r.Name != history {
 		return m.cfg.Send(ctx, r.NewReceiver, msg)
 	}
-	kind := map[string]string{notify.Firing: api.EventFiring, notify.Solved: api.EventSolved}[msg.Status]
+	kind := map[string]string{notify.Firing: api.EventFiring, notify.Resolved: api.EventAlertResolved}[msg.Status]
 	for _, a := range msg.Alerts {
 		m.cfg.Publish(api.Event{Kind: kind, Gateway: a.Gateway, GatewayID: a.GatewayID, Text: a.Text})
 	}
@@ -199,7 +199,7 @@ func (m *Manager) onSent(r receiver, o *outbox, alerts []api.ClusterAlert, heard
 	o.busy = false
 	m.count(r, o, err)
 	for _, a := range alerts {
-		it, e := o.items[notification{a.ID, heard.Solved}], m.notificationLog.entries[a.ID]
+		it, e := o.items[notification{a.ID, heard.Resolved}], m.notificationLog.entries[a.ID]
 		switch {
 		case it == nil && r.Kind == api.ToAlertmanager: // only a refresh
 		case err != nil && it != nil:
@@ -248,13 +248,13 @@ func (m *Manager) Checks() (all []api.Check) {
 	for _, name := range m.settings.suspended {
 		all = append(all, api.Check{
 			Name: checkReceivers, Result: api.Warn, Hint: "add it again, or `gatemesh alert receiver remove " + name + "`",
-			Text: fmt.Sprintf("receiver %q gets no alerts: it was written by an evicted gateway or a later version", name),
+			Text: fmt.Sprintf("receiver %q gets no alerts: it was configured by an evicted gateway or a newer gatemesh version", name),
 		})
 	}
 	return all
 }
 
-// Test implements [api.TestReceivers]. The test alert is solved at once, so that no incident stays open. A receiver
+// Test implements [api.TestReceivers]. The test alert is resolved at once, so that no incident stays open. A receiver
 // that fails the test counts as failing until a message reaches it.
 func (m *Manager) Test(ctx context.Context, name string) ([]api.Check, error) {
 	s, err := m.current()
@@ -273,13 +273,13 @@ func (m *Manager) Test(ctx context.Context, name string) ([]api.Check, error) {
 	a := api.ClusterAlert{
 		ID: firing.ID, Rule: "test", Category: "cluster", Severity: warning, Since: firing.Time, Text: "this is a test; nothing is wrong",
 	}
-	solved := firing
-	firing.Alerts, a.Solved = []api.ClusterAlert{a}, &firing.Time
-	solved.Status, solved.Alerts = notify.Solved, []api.ClusterAlert{a}
+	resolved := firing
+	firing.Alerts, a.Resolved = []api.ClusterAlert{a}, &firing.Time
+	resolved.Status, resolved.Alerts = notify.Resolved, []api.ClusterAlert{a}
 	checks := make([]api.Check, len(all))
 	var tasks sync.WaitGroup
 	for i, r := range all {
-		tasks.Go(func() { checks[i] = m.test(ctx, r, firing, solved) })
+		tasks.Go(func() { checks[i] = m.test(ctx, r, firing, resolved) })
 	}
 	tasks.Wait()
 	return checks, ctx.Err()
@@ -296,10 +296,10 @@ func (m *Manager) reached(key string) {
 	loop.Wake(m.wakeup)
 }
 
-func (m *Manager) test(ctx context.Context, r receiver, firing, solved notify.Message) api.Check {
+func (m *Manager) test(ctx context.Context, r receiver, firing, resolved notify.Message) api.Check {
 	err := m.cfg.Send(ctx, r.NewReceiver, firing)
 	if err == nil {
-		err = m.cfg.Send(ctx, r.NewReceiver, solved)
+		err = m.cfg.Send(ctx, r.NewReceiver, resolved)
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -314,9 +314,9 @@ func (m *Manager) test(ctx context.Context, r receiver, firing, solved notify.Me
 	for _, p := range m.peers {
 		p.reached = append(p.reached, r.key)
 	}
-	text := fmt.Sprintf("%s has sent a test alert and its end to %s", firing.Sender, notify.Server(r.NewReceiver))
+	text := fmt.Sprintf("%s has sent a test alert and its resolution to %s", firing.Sender, notify.Server(r.NewReceiver))
 	if r.Kind == api.ToSyslog {
-		text += "; they were not refused, but syslog confirms nothing: look for them there"
+		text += "; syslog does not confirm delivery, so check on the server that they arrived"
 	}
 	return api.Check{Name: r.Name, Result: api.OK, Text: text}
 }

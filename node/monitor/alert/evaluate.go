@@ -127,7 +127,7 @@ func (m *Manager) problems() map[key]problem {
 				"gateway " + name + " is down: it has died, or is cut off", "check its host and the network; " + remove, d.run, d.at,
 			}
 		default:
-			found[absent] = problem{text: "gateway " + name + " does not run, or cannot be reached", hint: "start it; " + remove}
+			found[absent] = problem{text: "gateway " + name + " is not running, or cannot be reached", hint: "start it; " + remove}
 		}
 	}
 	return found
@@ -255,7 +255,7 @@ func (m *Manager) resolve(e *entry) {
 	e.Moot = m.neverDied(e) || m.wasStopped(e) || e.Key.Rule == ruleCutOff ||
 		m.settings.silencing(e, m.cfg.Now()) != "" || m.causeOf(e) != nil
 	e.resolve(m.cfg.Now())
-	m.cfg.Log.Info("alert solved", "alert", e.id, "rule", e.Key.Rule)
+	m.cfg.Log.Info("alert resolved", "alert", e.id, "rule", e.Key.Rule)
 	m.changed(e)
 }
 
@@ -274,7 +274,7 @@ func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
 func (m *Manager) causeOf(e *entry) (cause *entry) {
 	for id := range m.settings.members {
 		c := m.notificationLog.latest[key{Rule: ruleDown, Gateway: id}]
-		if c == nil || m.wasStopped(c) || !c.fires() && m.cfg.Now().Sub(time.UnixMilli(c.Solved)) >= causeWindow {
+		if c == nil || m.wasStopped(c) || !c.fires() && m.cfg.Now().Sub(time.UnixMilli(c.Resolved)) >= causeWindow {
 			continue
 		}
 		if m.follows(e.Key, e.since(), c) && (cause == nil || compareEntries(c, cause) < 0) {

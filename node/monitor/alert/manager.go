@@ -209,7 +209,7 @@ func (m *Manager) List(q api.AlertQuery) ([]api.ClusterAlert, error) {
 		all = append(all, a)
 	}
 	place := func(a api.ClusterAlert) int {
-		if a.Solved != nil {
+		if a.Resolved != nil {
 			return 1
 		}
 		return -slices.Index(api.Severities, a.Severity)

@@ -29,7 +29,7 @@ import (
 // Limits of the notification log.
 const (
 	retention     = 30 * day // of resolved alerts
-	keptSolved    = 256
+	keptResolved  = 256
 	maxEntries    = 2048
 	maxText       = 400 // characters
 	maxMessages   = 4
@@ -49,10 +49,10 @@ func (k key) isGone() bool { return k.Rule == ruleDown || k.Rule == ruleCutOff |
 
 // entry is one occurrence of a problem. Replicas of an entry converge in any merge order.
 type entry struct {
-	Key     key    `cbor:"1,keyasint"`
-	Episode uint64 `cbor:"2,keyasint"`
-	Raised  raised `cbor:"3,keyasint"`
-	Solved  int64  `cbor:"4,keyasint,omitempty"` // Unix milliseconds; 0: firing
+	Key      key    `cbor:"1,keyasint"`
+	Episode  uint64 `cbor:"2,keyasint"`
+	Raised   raised `cbor:"3,keyasint"`
+	Resolved int64  `cbor:"4,keyasint,omitempty"` // Unix milliseconds; 0: firing
 	// Moot means that receivers not yet notified need no notification: the alert was resolved while suppressed, or the gateway
 	// never died.
 	Moot       bool                `cbor:"5,keyasint,omitempty"`
@@ -76,7 +76,7 @@ type raised struct {
 // delivery records what a receiver has been sent about an alert.
 type delivery struct {
 	Messages string `cbor:"1,keyasint"`           // IDs of the "firing" messages, sorted and space-separated; several only after a partition
-	Solved   bool   `cbor:"2,keyasint,omitempty"` // all of them were resolved
+	Resolved bool   `cbor:"2,keyasint,omitempty"` // all of them were resolved
 }
 
 func (t delivery) ids() []string { return strings.Fields(t.Messages) }
@@ -84,13 +84,13 @@ func (t delivery) ids() []string { return strings.Fields(t.Messages) }
 func (t delivery) merge(o delivery) delivery {
 	ids := slices.Compact(slices.Sorted(slices.Values(append(t.ids(), o.ids()...))))
 	all := strings.Join(ids[:min(len(ids), maxMessages)], " ")
-	return delivery{all, t.Solved && t.Messages == all || o.Solved && o.Messages == all}
+	return delivery{all, t.Resolved && t.Messages == all || o.Resolved && o.Messages == all}
 }
 
-func (e *entry) fires() bool      { return e.Solved == 0 }
+func (e *entry) fires() bool      { return e.Resolved == 0 }
 func (e *entry) since() time.Time { return time.UnixMilli(e.Raised.Since).UTC() }
 
-func (e *entry) resolve(now time.Time) { e.Solved = max(now.UnixMilli(), e.Raised.Since) }
+func (e *entry) resolve(now time.Time) { e.Resolved = max(now.UnixMilli(), e.Raised.Since) }
 
 // markDelivered records a delivery to a receiver, and reports whether the entry changed.
 func (e *entry) markDelivered(receiver string, t delivery) bool {
@@ -115,7 +115,7 @@ func (e *entry) public() api.ClusterAlert {
 		a.GatewayID = e.Key.Gateway.String()
 	}
 	if !e.fires() {
-		a.Solved = new(time.UnixMilli(max(e.Solved, r.Since)).UTC())
+		a.Resolved = new(time.UnixMilli(max(e.Resolved, r.Since)).UTC())
 	}
 	return a
 }
@@ -130,7 +130,7 @@ func (e *entry) valid() bool {
 	const year9999 = 253402300799999
 	r := e.Raised
 	ok := validName.MatchString(e.Key.Rule) && validName.MatchString(r.Category) && slices.Contains(api.Severities, r.Severity) &&
-		r.Since > 0 && e.Solved >= 0 && max(r.Since, e.Solved) < year9999 && e.Episode < 1<<62 && len(e.Deliveries) <= maxDeliveries
+		r.Since > 0 && e.Resolved >= 0 && max(r.Since, e.Resolved) < year9999 && e.Episode < 1<<62 && len(e.Deliveries) <= maxDeliveries
 	for _, text := range []string{e.Key.Thing, r.Name, r.Text, r.Hint} {
 		ok = ok && text == notify.Line(text, maxText)
 	}
@@ -192,8 +192,8 @@ func (l *notificationLog) merge(in entry) (e *entry, changed bool) {
 	if a, b := in.Raised, e.Raised; cmp.Or(cmp.Compare(a.Since, b.Since), compareNodes(a.By, b.By)) < 0 {
 		e.Raised, changed = a, true
 	}
-	if in.Solved > e.Solved || in.Moot && !e.Moot {
-		e.Solved, e.Moot, changed = max(e.Solved, in.Solved), e.Moot || in.Moot, true
+	if in.Resolved > e.Resolved || in.Moot && !e.Moot {
+		e.Resolved, e.Moot, changed = max(e.Resolved, in.Resolved), e.Moot || in.Moot, true
 	}
 	for receiver, t := range in.Deliveries {
 		changed = e.markDelivered(receiver, t) || changed
@@ -228,10 +228,10 @@ func compareEntries(a, b *entry) int {
 // prune deletes resolved alerts that are too old or too many. A problem's last episode is kept until raise can no longer reuse
 // its number.
 func (l *notificationLog) prune(now time.Time) {
-	solved := l.sorted(func(e *entry) bool { return !e.fires() })
-	for i, e := range solved {
-		age, last := now.Sub(time.UnixMilli(e.Solved)), l.latest[e.Key] == e
-		if age > retention || len(solved)-i > keptSolved && (!last || age > 2*day) {
+	resolved := l.sorted(func(e *entry) bool { return !e.fires() })
+	for i, e := range resolved {
+		age, last := now.Sub(time.UnixMilli(e.Resolved)), l.latest[e.Key] == e
+		if age > retention || len(resolved)-i > keptResolved && (!last || age > 2*day) {
 			delete(l.entries, e.id)
 			if last {
 				delete(l.latest, e.Key)
@@ -321,7 +321,7 @@ func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 			m.pollWithin(gatherTime / 2) // to detect the consequences
 		}
 		for _, e := range m.notificationLog.entries { // the peer may have sent its changes to only some gateways
-			if e.fires() || m.cfg.Now().Sub(time.UnixMilli(e.Solved)) < time.Minute {
+			if e.fires() || m.cfg.Now().Sub(time.UnixMilli(e.Resolved)) < time.Minute {
 				m.changed(e)
 			}
 		}

@@ -22,11 +22,11 @@ func TestCopiesMergeInAnyOrder(t *testing.T) {
 	k, now := key{Rule: "disk-full"}, time.Now()
 	copies := []entry{
 		{Key: k, Episode: 1, Raised: raisedAt(now, 2), Deliveries: map[string]delivery{"a": {Messages: "y"}}},
-		{Key: k, Episode: 1, Raised: raisedAt(now, 1), Deliveries: map[string]delivery{"a": {"z", true}, "b": {Messages: "z"}}, Solved: 5},
-		{Key: k, Episode: 1, Raised: raisedAt(now.Add(time.Second), 0), Solved: 7, Moot: true},
+		{Key: k, Episode: 1, Raised: raisedAt(now, 1), Deliveries: map[string]delivery{"a": {"z", true}, "b": {Messages: "z"}}, Resolved: 5},
+		{Key: k, Episode: 1, Raised: raisedAt(now.Add(time.Second), 0), Resolved: 7, Moot: true},
 		{Key: k, Episode: 2, Raised: raisedAt(now, 3)},
 	}
-	want := entry{Key: k, Episode: 1, Raised: raisedAt(now, 1), Solved: 7, Moot: true, Deliveries: map[string]delivery{"a": {"y z", false}, "b": {Messages: "z"}}}
+	want := entry{Key: k, Episode: 1, Raised: raisedAt(now, 1), Resolved: 7, Moot: true, Deliveries: map[string]delivery{"a": {"y z", false}, "b": {Messages: "z"}}}
 	for range 50 {
 		rand.Shuffle(len(copies), reflect.Swapper(copies))
 		l := newNotificationLog("c")
@@ -49,7 +49,7 @@ func TestNotificationLogIsBoundedAndRepeatsNoID(t *testing.T) {
 		}
 		l.prune(now)
 		e := l.raise(key{Rule: "disk-full"}, raisedAt(now, 1))
-		if e.resolve(now); ids[e.id] || len(l.entries) > keptSolved+1 {
+		if e.resolve(now); ids[e.id] || len(l.entries) > keptResolved+1 {
 			t.Fatalf("episode %d: ID %s, %d entries", i, e.id, len(l.entries))
 		}
 		ids[e.id] = true
@@ -106,12 +106,12 @@ func TestDeathThatOthersHaveReported(t *testing.T) {
 		notificationLog: newNotificationLog("c"), deaths: map[cluster.GatewayID]death{dead: {run: 7}},
 		settings: &settings{rules: catalogue, members: map[cluster.GatewayID]string{dead: "b"}},
 	}
-	e := entry{Key: key{Rule: ruleDown, Gateway: dead}, Episode: 1, Raised: raisedAt(time.Now(), 1), Solved: 1}
+	e := entry{Key: key{Rule: ruleDown, Gateway: dead}, Episode: 1, Raised: raisedAt(time.Now(), 1), Resolved: 1}
 	for _, run := range []uint64{5, 7} {
 		e.Episode, e.Raised.Run = e.Episode+1, run
 		m.merge(e)
 		if _, raises := m.problems()[e.Key]; raises != (run != 7) {
-			t.Errorf("after a solved alert about run %d, the death of run 7 raises one: %v", run, raises)
+			t.Errorf("after a resolved alert about run %d, the death of run 7 raises one: %v", run, raises)
 		}
 	}
 }

@@ -73,34 +73,34 @@ var catalogue = []rule{
 		api.AddressCheck, "admin", api.DevicePortCheck, api.RestartCheck, "join", "endpoints"),
 	newRule("versions", "cluster", warning, 24*60*minute, "an update has not reached all gateways", "versions"),
 	newRule(ruleReceiver, "cluster", warning, minute, "alerts do not reach a receiver", checkReceivers).each(),
-	newRule("old-keys", "cluster", warning, 24*60*minute, "an old WireGuard key is in use; reads every device", CheckKeys).off(),
+	newRule("old-keys", "cluster", warning, 24*60*minute, "an old WireGuard key is in use (this check scans all devices)", CheckKeys).off(),
 
-	newRule("not-serving", "tunnels", critical, 0, "a gateway runs, but carries no packets", "ports", checkIsolated, "forwarding").only(api.Fail),
-	newRule("probe-fails", "tunnels", critical, 0, "a gateway does not reach the network behind it", "probe", "path").only(api.Fail),
-	newRule("host-setup", "tunnels", warning, 5*minute, "a host's firewall or routes keep packets from passing",
+	newRule("not-serving", "tunnels", critical, 0, "a gateway is running but forwards no traffic", "ports", checkIsolated, "forwarding").only(api.Fail),
+	newRule("probe-fails", "tunnels", critical, 0, "a gateway cannot reach the network behind it", "probe", "path").only(api.Fail),
+	newRule("host-setup", "tunnels", warning, 5*minute, "a host's firewall or routes block traffic",
 		"forwarding", "firewall", "routes", "pool", "path", "MTU"),
-	newRule("network-unreachable", "tunnels", critical, 0, "no gateway carries a network", "networks").only(api.Fail).consequence().each(),
-	newRule("network-degraded", "tunnels", warning, minute, "a network has lost a gateway, or its probe", "networks").consequence().each(),
-	newRule("virtual-address", "tunnels", warning, minute, "a virtual address has no holder, or no second one", "virtual").consequence(),
-	newRule("capacity", "tunnels", warning, 5*minute, "the gateways have little room for devices", CheckCapacity).
+	newRule("network-unreachable", "tunnels", critical, 0, "a network has no working gateway", "networks").only(api.Fail).consequence().each(),
+	newRule("network-degraded", "tunnels", warning, minute, "a network has lost a gateway, or its probe fails", "networks").consequence().each(),
+	newRule("virtual-address", "tunnels", warning, minute, "a virtual address has no holder, or no other gateway could take it over", "virtual").consequence(),
+	newRule("capacity", "tunnels", warning, 5*minute, "the gateways are near their device capacity", CheckCapacity).
 		from(90, 100, "% used").consequence(),
-	newRule("dns", "tunnels", warning, 2*minute, "devices cannot look names up", "dns"),
+	newRule("dns", "tunnels", warning, 2*minute, "devices cannot resolve DNS names", "dns"),
 	newRule("access-rules", "tunnels", warning, minute, "access rules do not have the intended effect", "rules"),
 	newRule("branches", "tunnels", warning, minute, "a network behind a device is not routed", "branches"),
 	newRule("import", "tunnels", critical, 15*minute, "an import has not finished", "import"),
-	newRule("device-trouble", "tunnels", warning, minute, "a device is locked out, or used twice", "devices").each(),
-	newRule("devices-stranded", "tunnels", critical, 0, "configuration files name a former gateway and no running one", "files"),
-	newRule("devices-dependent", "tunnels", warning, 60*minute, "devices depend on one gateway; reads every session", CheckDependents).
+	newRule("device-trouble", "tunnels", warning, minute, "a device is locked out, or used on two machines", "devices").each(),
+	newRule("devices-stranded", "tunnels", critical, 0, "configuration files list a former gateway but no running one", "files"),
+	newRule("devices-dependent", "tunnels", warning, 60*minute, "devices depend on one gateway (this check scans all sessions)", CheckDependents).
 		consequence().off(),
 
 	newRule("replication", "replication", critical, minute, "a gateway's data lags or differs", "replication"),
 	newRule("cpu", "cpu", warning, 10*minute, "a host's processors are busy", CheckCPU).from(90, 100, "% busy"),
-	newRule("disk-low", "disk", warning, 5*minute, "a gateway's disk fills up", CheckSpace).from(500, 1e6, "MB free"),
+	newRule("disk-low", "disk", warning, 5*minute, "a gateway is low on disk space", CheckSpace).from(500, 1e6, "MB free"),
 	newRule("disk-full", "disk", critical, 0, "a gateway refuses changes for lack of space", "disk"),
-	newRule("history", "disk", warning, 5*minute, "a gateway cannot keep its history", "history"),
-	newRule("certificate", "expiry", warning, 15*minute, "the web page's certificate expires, or is not renewed", "certificate"),
+	newRule("history", "disk", warning, 5*minute, "a gateway cannot store its history", "history"),
+	newRule("certificate", "expiry", warning, 15*minute, "the web page's certificate expires soon, or renewal fails", "certificate"),
 	newRule("devices-expire", "expiry", warning, minute, "devices expire within 14 days", "expiry"),
-	newRule("api-tokens-expire", "expiry", warning, minute, "a long-lived API token expires", CheckTokens).from(7, 365, "days").each(),
+	newRule("api-tokens-expire", "expiry", warning, minute, "a long-lived API token expires soon", CheckTokens).from(7, 365, "days").each(),
 	newRule("clock", "clock", warning, 5*minute, "the clocks of gateways differ by more than a second", "clock"),
 	newRule("failed-logins", "logins", warning, 0, "many logins fail at a gateway", CheckLogins).from(20, 1e6, "in 10 minutes"),
 	newRule("directory", "logins", warning, 5*minute, "a directory fails, or does not confirm owners of devices", api.ByLDAP, api.ByOIDC),
@@ -148,7 +148,7 @@ func (r rule) with(c api.AlertRuleChange) (rule, error) {
 	r.Changed = r.AlertRule != rules(catalogue).named(r.Name).AlertRule
 	switch {
 	case min(r.Wait, r.Settle) < 0 || max(r.Wait, r.Settle) > maxWait:
-		return r, api.Errorf(api.Invalid, "use a time from 0 to 168h", "rule %s cannot wait that long", r.Name)
+		return r, api.Errorf(api.Invalid, "use a time from 0 to 168h", "the delay for rule %s is out of range", r.Name)
 	case c.Threshold != nil && r.Unit == "":
 		return r, api.Errorf(api.Invalid, "`gatemesh alert rule list` shows which have one", "rule %s has no threshold", r.Name)
 	case c.Threshold != nil && (r.Threshold < 1 || r.Threshold > r.limit):

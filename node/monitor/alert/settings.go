@@ -196,7 +196,7 @@ func (m *Manager) Receivers() ([]api.Receiver, error) {
 		all = append(all, shown)
 	}
 	for _, name := range s.suspended {
-		all = append(all, api.Receiver{Name: name, Problem: "it was written by an evicted gateway or a later version"})
+		all = append(all, api.Receiver{Name: name, Problem: "it was configured by an evicted gateway or a newer gatemesh version"})
 	}
 	return all, nil
 }
@@ -228,7 +228,7 @@ func (m *Manager) AddReceiver(ctx context.Context, n api.NewReceiver) error {
 		case slices.ContainsFunc(s.receivers, func(o receiver) bool { return o.Name == n.Name }):
 			err = api.Errorf(api.Exists, "remove it first, or choose another name", "receiver %q exists already", n.Name)
 		case len(s.receivers) >= maxReceivers:
-			err = api.Errorf(api.Invalid, "remove one; an Alertmanager can pass alerts on to more", "there are %d receivers already", maxReceivers)
+			err = api.Errorf(api.Invalid, "remove one; to reach more destinations, forward alerts through an Alertmanager", "there are %d receivers already", maxReceivers)
 		}
 		return ReceiverPrefix + n.Name, strings.Join(slices.Concat([]string{n.Kind, notify.Server(n)}, n.To), " "), r, err
 	})
@@ -292,7 +292,7 @@ func (m *Manager) AddSilence(ctx context.Context, n api.NewSilence) (x api.Silen
 
 func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, err error) {
 	if n.Seconds < 1 || n.Seconds > int(maxSilence.Seconds()) {
-		return x, api.Errorf(api.Invalid, "to disable a rule, use `gatemesh alert rule set NAME --off`", "a silence lasts from a second to 90 days")
+		return x, api.Errorf(api.Invalid, "to disable a rule, use `gatemesh alert rule set NAME --off`", "a silence must last between 1 second and 90 days")
 	}
 	if n.Rule != "" {
 		err = checkRule(n.Rule)
@@ -301,7 +301,7 @@ func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, e
 		err = cmp.Or(err, checkCategory(n.Category))
 	}
 	if is := s.rules.named(n.Rule).Category; err == nil && n.Rule != "" && n.Category != "" && is != n.Category {
-		err = api.Errorf(api.Invalid, "leave out --category", "rule %s is of the category %s", n.Rule, is)
+		err = api.Errorf(api.Invalid, "leave out --category", "rule %s belongs to the category %s", n.Rule, is)
 	}
 	x = api.Silence{
 		Rule: n.Rule, Category: n.Category, Until: now.Add(seconds(n.Seconds)).UTC().Truncate(time.Second), Comment: notify.Line(n.Comment, 200),

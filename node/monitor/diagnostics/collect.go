@@ -160,7 +160,7 @@ func (c *Collector) offer(ctx context.Context, to mesh.GatewayID, opts options) 
 	c.mu.Lock()
 	if before := c.offered[to]; before != nil && before.report == nil {
 		c.mu.Unlock()
-		return errors.New("a report is being made")
+		return errors.New("a report is already being generated")
 	}
 	c.offered[to] = o
 	c.mu.Unlock()
@@ -265,7 +265,7 @@ func (s *scrubber) file(name string, content any, err error) reportFile {
 	_, needsNoScrub := content.(stacks)
 	switch e, _ := content.(excerpt); {
 	case s.blind && !needsNoScrub:
-		f.Problem = "texts are hidden: the gateway cannot read which secrets and names it has"
+		f.Problem = "texts are hidden: the gateway cannot load the secrets and names to redact"
 	case err != nil:
 		f.Problem = s.text(err.Error())
 	case e.dropped > 0:

@@ -284,7 +284,7 @@ var (
 
 func (s *scrubber) writeLog(b *strings.Builder, e excerpt) {
 	if e.dropped > 0 {
-		fmt.Fprintf(b, "# %d lines were dropped for lack of room: the oldest of the most frequent messages\n", e.dropped)
+		fmt.Fprintf(b, "# %d lines were dropped to save space: the oldest of the most frequent messages\n", e.dropped)
 	}
 	for _, l := range e.lines {
 		fmt.Fprintf(b, "%s %s %s", l.time.UTC().Format(timeFormat), l.level, s.withoutSecrets(l.message))

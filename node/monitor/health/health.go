@@ -54,7 +54,7 @@ func Check(name string, fails bool, problem string) Component {
 	return Component{name, !fails, problem}
 }
 
-const stuck = "its loops are stuck"
+const stuck = "its internal loops are stuck"
 
 // answer is the JSON response of all routes.
 type answer struct {
@@ -299,7 +299,7 @@ func (s *Systemd) Run(ctx context.Context) {
 func (s *Systemd) look(ctx context.Context) (live, started bool, status string) {
 	g := s.gateway.Load()
 	if g == nil {
-		return true, false, "starting: it opens its data directory"
+		return true, false, "starting: opening the data directory"
 	}
 	if !(*g).Live(ctx) {
 		return false, false, stuck

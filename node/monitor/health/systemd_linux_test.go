@@ -59,7 +59,7 @@ func TestSystemd(t *testing.T) {
 					t.Errorf("systemd got %q, want %q", got, want)
 				}
 			}
-			after(0, "STATUS=starting: it opens its data directory", dog)
+			after(0, "STATUS=starting: opening the data directory", dog)
 			test(s, after)
 			stop()
 			after(0, "STOPPING=1", "STATUS=stopping: its devices move to other gateways", "EXTEND_TIMEOUT_USEC=60000000")

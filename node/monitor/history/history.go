@@ -270,7 +270,7 @@ func (h *History) prune() {
 		h.report(err)
 	}
 	if early > 0 && keep.bytes < h.cfg.Limits().Bytes && h.cfg.Now().Unix()-h.shed.Swap(h.cfg.Now().Unix()) > int64(time.Hour.Seconds()) {
-		h.cfg.Log.Warn("disk fills up: the oldest history is deleted here; other gateways keep theirs", "dir", h.cfg.Dir)
+		h.cfg.Log.Warn("disk space is low: deleting the oldest history here; other gateways keep theirs", "dir", h.cfg.Dir)
 	}
 	if diskFull := h.cfg.Spare() < 0; h.diskFull.Swap(diskFull) && !diskFull {
 		h.fetchFromAll()
@@ -306,9 +306,9 @@ func (h *History) Check() []api.Check {
 	case h.diskFull.Load():
 		c.Text = "the disk is nearly full, so this gateway keeps only the history of the last day, in memory"
 	case h.cfg.Now().Unix()-h.shed.Load() < int64(dayLength.Seconds()) && h.cfg.Spare() < h.Size()/10:
-		c.Text = "the disk fills up, so this gateway deletes its oldest history"
+		c.Text = "disk space is low, so this gateway deletes its oldest history"
 	case failure != nil:
-		c.Text, c.Hint = fmt.Sprintf("the history cannot be written: %v", *failure), "check "+h.cfg.Dir+"; it may be deleted"
+		c.Text, c.Hint = fmt.Sprintf("the history cannot be written: %v", *failure), "check "+h.cfg.Dir+"; it is safe to delete"
 	default:
 		return nil
 	}

@@ -331,7 +331,7 @@ func markReplaced(all []Incident, replaced []bool, cut Incident) {
 		e := all[i]
 		l, about := link{e.By[0], e.Gateway}, e.Gateway == cut.Gateway
 		switch {
-		case replaced[i] || back[l] && l.from != l.to && e.Kind != api.EventFiring && e.Kind != api.EventSolved:
+		case replaced[i] || back[l] && l.from != l.to && e.Kind != api.EventFiring && e.Kind != api.EventAlertResolved:
 		case e.Kind == api.EventFailed && about, e.Kind == api.EventUnreachable && l.from == cut.Gateway:
 			if e.Time <= cut.Time+sameEvent.Milliseconds() {
 				replaced[i], lost[l] = true, true
@@ -347,7 +347,7 @@ func markReplaced(all []Incident, replaced []bool, cut Incident) {
 // repeatsCutOff reports whether an event is the alert of either side, or the gateway's isolation.
 func repeatsCutOff(e Event) bool {
 	switch e.Kind {
-	case api.EventFiring, api.EventSolved:
+	case api.EventFiring, api.EventAlertResolved:
 		return strings.Contains(e.Text, "is cut off")
 	case api.EventUnready, api.EventReady:
 		return strings.Contains(e.Text, "cannot reach other gateways")

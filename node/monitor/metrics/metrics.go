@@ -216,7 +216,7 @@ func (out sink) problems(checks []api.Check) {
 			counts[problem{c.Name, result}] += bit(c.Result == result)
 		}
 	}
-	add := out.gauge("problems", "Warnings and failures that gatemesh doctor explains. A check without any may be missing.", "check", "result")
+	add := out.gauge("problems", "Warnings and failures that gatemesh doctor explains. Checks without problems may be omitted.", "check", "result")
 	for p, n := range counts {
 		add(n, p.check, p.result)
 	}
@@ -224,10 +224,10 @@ func (out sink) problems(checks []api.Check) {
 
 func (out sink) store(s Store) {
 	out.gauge("configured_devices", "Devices of the cluster, connected or not.")(float64(s.Devices))
-	out.gauge("wireguard_keys", "WireGuard keys of the cluster. More than 1: an old one is still answered.")(float64(s.WireGuardKeys))
-	out.gauge("store_size_bytes", "Space that the store takes on the disk, with its reserve.")(float64(s.Size))
-	out.gauge("history_size_bytes", "Space that the history takes on the disk.")(float64(s.HistorySize))
-	out.count("store_commits_total", "Writes to the disk, each of one or more changes made here or elsewhere.", s.Commits)
+	out.gauge("wireguard_keys", "WireGuard keys of the cluster. More than 1: an old key is still accepted.")(float64(s.WireGuardKeys))
+	out.gauge("store_size_bytes", "Disk space used by the store, including its reserve.")(float64(s.Size))
+	out.gauge("history_size_bytes", "Disk space used by the history.")(float64(s.HistorySize))
+	out.count("store_commits_total", "Commits to disk; each holds one or more local or replicated changes.", s.Commits)
 	out.gauge("store_read_only", "1 while changes are refused because the disk is nearly full.")(bit(s.ReadOnly))
 	if s.DiskSize > 0 {
 		out.gauge("disk_free_bytes", "Free space on the volume of the data directory.")(float64(s.DiskFree))
@@ -237,7 +237,7 @@ func (out sink) store(s Store) {
 
 func (out sink) networks(all []api.Network) {
 	gateways := out.gauge("network_gateways", "Gateways that offer the network.", "network")
-	healthy := out.gauge("network_healthy_gateways", "Gateways of the network that are up, take new flows and fail no probe.", "network")
+	healthy := out.gauge("network_healthy_gateways", "Gateways of the network that are up, accept new flows and have no failing probe.", "network")
 	reachable := out.gauge("network_reachable", "1 if this gateway has an exit to the network, healthy or not.", "network")
 	for _, n := range all {
 		well := 0.0
@@ -251,7 +251,7 @@ func (out sink) networks(all []api.Network) {
 }
 
 func (out sink) names(c dns.Counters) {
-	out.countBy("dns_queries_total", "Queries of devices inside the tunnel.", "outcome", map[string]uint64{
+	out.countBy("dns_queries_total", "DNS queries from devices inside the tunnel.", "outcome", map[string]uint64{
 		"own": c.Own, "cached": c.Cached, "forwarded": c.Forwarded, "failed": c.Failed, "busy": c.Busy,
 	})
 	out.count("dns_public_queries_total", "Queries answered outside the tunnel.", c.Public)
@@ -275,9 +275,9 @@ func (out sink) engine(s vpn.Stats) {
 }
 
 func (out sink) packets(s vpn.Stats) {
-	out.count("received_packets_total", "Authentic transport messages from devices, with keepalives.", s.RxPackets)
+	out.count("received_packets_total", "Authenticated transport messages from devices, including keepalives.", s.RxPackets)
 	out.count("received_bytes_total", "Size of the messages from devices, without UDP and IP headers.", s.RxBytes)
-	out.count("sent_packets_total", "Transport messages to devices, with keepalives.", s.TxPackets)
+	out.count("sent_packets_total", "Transport messages to devices, including keepalives.", s.TxPackets)
 	out.count("sent_bytes_total", "Size of the messages to devices, without UDP and IP headers.", s.TxBytes)
 	out.countBy("dropped_packets_total", "Dropped datagrams and packets, except handshakes, which are counted by outcome.", "reason",
 		map[string]uint64{
@@ -289,7 +289,7 @@ func (out sink) packets(s vpn.Stats) {
 	out.count("unreachable_errors_total", "ICMP errors about packets for an address without a session.", s.Unreachable)
 	out.count("ignored_strays_total", "Messages with an unknown index whose owner was not looked up, because of the rate limit.", s.UnknownIndexDropped)
 	out.count("helped_packets_total", "Transport messages whose encryption or decryption a saturated core offloaded to another.", s.Helped)
-	out.count("lock_waits_total", "Times that one core waited for a key of a session that another was using.", s.LockWaits)
+	out.count("lock_waits_total", "Times that a core waited for a session key in use by another core.", s.LockWaits)
 	out.count("pinhole_keepalives_total", "Keepalives of devices that have this gateway as a backup.", s.BackupPeerKeepalives)
 }
 
@@ -314,26 +314,26 @@ func (out sink) sessions(c session.Counters) {
 	out.countBy("steering_decisions_total", "Handshake initiations from devices, by steering decision.", "decision", map[string]uint64{
 		"here": c.AnsweredHere, "passed_on": c.PassedOn, "not_passed_on": c.NotPassedOn,
 	})
-	out.count("steering_returns_total", "Initiations that were passed on and came back unanswered.", c.Returned)
+	out.count("steering_returns_total", "Handshake initiations that were forwarded to another gateway and returned unanswered.", c.Returned)
 	out.count("failovers_total", "Gateway failures after which this gateway took over devices.", c.Failovers)
 	out.countBy("taken_devices_total", "Devices that this gateway took over: by failover, or handed over by their gateway.", "cause",
 		map[string]uint64{
 			api.MoveFailover: c.Taken[api.MoveFailover], api.MoveDrain: c.Taken[api.MoveDrain], api.MoveSpread: c.Taken[api.MoveSpread],
 		})
-	out.count("abandoned_takeovers_total", "Devices not taken over after all: they did not answer, or their gateway came back.", c.Abandoned)
+	out.count("abandoned_takeovers_total", "Takeovers abandoned because the device did not answer or its gateway came back.", c.Abandoned)
 
 	buckets := map[float64]uint64{}
 	for i, bound := range session.GapBounds {
 		buckets[bound.Seconds()] = c.Gaps[i]
 	}
-	gap := describe("failover_gap_seconds", "For each device of a failover, from the last heartbeat of its gateway until this one served it.")
+	gap := describe("failover_gap_seconds", "Time from a failed gateway's last heartbeat until this gateway served the device, per device.")
 	out <- prometheus.MustNewConstHistogram(gap, c.GapCount, c.GapSum.Seconds(), buckets)
 }
 
 func (out sink) devices(all []Device) {
 	var (
-		received  = out.counter("device_received_bytes_total", "From the device, during its session at this gateway.", "device", "key")
-		sent      = out.counter("device_sent_bytes_total", "To the device, during its session at this gateway.", "device", "key")
+		received  = out.counter("device_received_bytes_total", "Bytes received from the device during its session at this gateway.", "device", "key")
+		sent      = out.counter("device_sent_bytes_total", "Bytes sent to the device during its session at this gateway.", "device", "key")
 		handshake = out.gauge("device_handshake_timestamp_seconds", "Time of the device's last handshake.", "device", "key")
 	)
 	for _, d := range all {
@@ -353,12 +353,12 @@ func (out sink) peers(all []Peer) {
 		rtt     = out.gauge("peer_round_trip_seconds", "Smoothed round-trip time of the mesh connection.", "peer")
 		clock   = out.gauge("peer_clock_offset_seconds", "By how much the other gateway's clock is ahead.", "peer")
 
-		lacks = out.gauge("replication_missing_cells", "Fields that the other gateway lacks by its last report, up to 10,000.", "peer")
-		lag   = out.gauge("replication_lag_seconds", "How long the other gateway has lacked changes. Its report may take 8 s.", "peer")
+		lacks = out.gauge("replication_missing_cells", "Fields missing at the other gateway according to its last report, up to 10,000.", "peer")
+		lag   = out.gauge("replication_lag_seconds", "How long the other gateway has lacked changes. Its report may be up to 8 s late.", "peer")
 
 		direct   = out.gauge("trunk_direct", "1 if packets for the other gateway travel by WireGuard, 0 if by the mesh fallback.", "peer")
-		received = out.counter("trunk_received_bytes_total", "Packets of devices that came from the other gateway.", "peer")
-		sent     = out.counter("trunk_sent_bytes_total", "Packets of devices that went to the other gateway.", "peer")
+		received = out.counter("trunk_received_bytes_total", "Bytes of device traffic received from the other gateway.", "peer")
+		sent     = out.counter("trunk_sent_bytes_total", "Bytes of device traffic sent to the other gateway.", "peer")
 		fallback = out.counter("trunk_detour_bytes_total", "Bytes sent to the other gateway by the mesh fallback.", "peer")
 		dropped  = out.counter("trunk_dropped_packets_total", "Packets for the other gateway that were dropped.", "peer")
 	)

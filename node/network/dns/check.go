@@ -50,9 +50,9 @@ func (s *Server) CheckSettings(changes map[string][]byte) error {
 }
 
 func checkResolver(r cluster.Resolver, d cluster.DNS, inner []netip.Addr, gateways []cluster.Gateway) error {
-	const hint = "name a resolver that finds answers elsewhere; without any, each gateway uses its host's resolver"
+	const hint = "use a resolver outside the cluster; if none is set, each gateway uses its host's resolver"
 	if r.Addr.Port() == port && slices.Contains(inner, r.Addr.Addr()) {
-		return api.Errorf(api.Invalid, hint, "resolver %s is the cluster's own name server in the tunnel: that is a loop", r)
+		return api.Errorf(api.Invalid, hint, "resolver %s is the cluster's own name server in the tunnel, which would cause a loop", r)
 	}
 	for _, g := range gateways {
 		if listensAt(g, r.Addr) && (d.PublicName == "" || r.Domain != d.PublicName) {
@@ -82,10 +82,10 @@ func leftOut(g cluster.Gateway, d cluster.DNS) *api.Error {
 	switch _, name, port := publicHost(g); {
 	case name != "" && within(name, d.PublicName+"."):
 		return api.Errorf(api.Invalid, "give the gateway its own address with `gatemesh gateway set "+g.Name+" --public ADDRESS:PORT`",
-			"%s cannot lead to gateway %s, whose public address is that name", d.PublicName, g.Name)
+			"%s cannot resolve to gateway %s, because that gateway uses the same name as its public address", d.PublicName, g.Name)
 	case port != d.PublicPort:
-		return api.Errorf(api.Invalid, "a name has no port: use one port at all gateways, and give it as `--public-name NAME:PORT`",
-			"%s:%d cannot lead to gateway %s, whose public port is %d", d.PublicName, d.PublicPort, g.Name, port)
+		return api.Errorf(api.Invalid, "DNS records carry no port: use the same port on all gateways, and give it as `--public-name NAME:PORT`",
+			"%s:%d cannot point to gateway %s, whose public port is %d", d.PublicName, d.PublicPort, g.Name, port)
 	}
 	return nil
 }
@@ -97,14 +97,14 @@ func (s *Server) Check() (all []api.Check) {
 		resolvers := v.forwarder.all()
 		if !slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.domain == "." }) {
 			all = append(all, api.Check{
-				Name: checkName, Result: api.Fail, Text: "this host names no resolver in " + s.host.path + "; devices cannot look up other names",
-				Hint: "choose some with `gatemesh dns set --resolvers`",
+				Name: checkName, Result: api.Fail, Text: "this host has no resolver in " + s.host.path + "; devices cannot look up other names",
+				Hint: "set resolvers with `gatemesh dns set --resolvers`",
 			})
 		}
 		for _, r := range resolvers {
 			if r.health().loops {
 				all = append(all, api.Check{
-					Name: checkName, Result: api.Fail, Text: r.String() + " passes queries back to the cluster: that is a loop", Hint: loopHint,
+					Name: checkName, Result: api.Fail, Text: r.String() + " passes queries back to the cluster, which causes a loop", Hint: loopHint,
 				})
 			}
 		}
@@ -119,7 +119,7 @@ func (s *Server) checkPublic(v *view) (all []api.Check) {
 	}
 	if v.PublicName == "" {
 		if s.cfg.Outside != nil {
-			warn("--dns has no name to answer for", "use `gatemesh dns set --public-name NAME`, or start with --dns none")
+			warn("--dns is set, but the cluster has no public name", "use `gatemesh dns set --public-name NAME`, or start with --dns none")
 		}
 		return all
 	}
@@ -162,12 +162,12 @@ func (s *Server) Probe(ctx context.Context) []api.Check {
 			switch code, err := v.forwarder.probe(ctx, r); {
 			case err != nil:
 				c.Text = fmt.Sprintf("%s does not answer: %v", r, err)
-				c.Hint = "if other gateways reach it, name its network with `gatemesh network add`; " +
-					"one at or behind a device needs gateways that run as root, and `gatemesh rule allow --from gateways --to DEVICE:udp/53,tcp/53`"
+				c.Hint = "if other gateways can reach it, add its network with `gatemesh network add`; " +
+					"a resolver on or behind a device needs gateways that run as root, and `gatemesh rule allow --from gateways --to DEVICE:udp/53,tcp/53`"
 			case r.health().loops:
 				return
 			case code != dns.RcodeSuccess && code != dns.RcodeNameError:
-				c.Text, c.Hint = fmt.Sprintf("%s answers %s", r, dns.RcodeToString[code]), "let it resolve names for the gateways' addresses"
+				c.Text, c.Hint = fmt.Sprintf("%s answers %s", r, dns.RcodeToString[code]), "configure the resolver to accept queries from the gateways' addresses"
 			default:
 				c.Result, c.Text = api.OK, r.String()+" answers"
 			}
@@ -192,7 +192,7 @@ func (v *view) checkHiddenZone(ctx context.Context) api.Check {
 		if err == nil && slices.ContainsFunc(m.Answer, isForeignZone) {
 			return api.Check{
 				Name: checkName, Result: api.Warn,
-				Text: fmt.Sprintf("%s knows a zone %s, whose names devices cannot look up: the gateways answer for that domain", r, v.Domain),
+				Text: fmt.Sprintf("%s has a zone %s, but devices cannot look up its names because the gateways answer for that domain", r, v.Domain),
 				Hint: fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers (devices with an owner then have no names)", v.Domain, cluster.Resolver{Domain: v.Domain, Addr: r.addr}),
 			}
 		}

@@ -130,7 +130,7 @@ func lifetime(m *dns.Msg) time.Duration {
 	return time.Duration(seconds) * time.Second
 }
 
-var errBusy = errors.New("too many questions wait for a resolver")
+var errBusy = errors.New("too many queries are waiting for a resolver")
 
 // forward returns a resolver's answer, which is read only, or nil if all resolvers have failed. The only error is errBusy.
 func (f *forwarder) forward(ctx context.Context, from netip.Addr, q question) (*dns.Msg, error) {
@@ -350,7 +350,7 @@ func (f *forwarder) probe(ctx context.Context, r *resolver) (code int, err error
 		return ok && slices.Equal(txt.Txt, []string{probeLabel})
 	})
 	if was := r.update(func(h *health) { h.probed, h.loops = time.Now(), loops }); loops && !was.loops {
-		f.log.Warn("DNS loop: a resolver passes queries back to the cluster, and is not asked", "resolver", r.addr, "hint", loopHint)
+		f.log.Warn("DNS loop: a resolver passes queries back to the cluster, so it is skipped", "resolver", r.addr, "hint", loopHint)
 	}
 	return m.Rcode, nil
 }

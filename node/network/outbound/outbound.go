@@ -84,7 +84,7 @@ func (d Dialer) check(a netip.Addr) error {
 		return nil
 	}
 	return api.Errorf(api.Forbidden, "use another address, or start the gateways with `gatemesh up --allow-local-servers`",
-		"loopback and link-local addresses are closed")
+		"loopback and link-local addresses are not allowed")
 }
 
 // isProxy reports whether an address is that of HTTP_PROXY or HTTPS_PROXY.

@@ -28,7 +28,7 @@ func TestLocalAddresses(t *testing.T) {
 	}
 }
 
-// A name is judged by its address. A proxy on loopback is reached, but is not asked for a local address.
+// A name is checked by its address. A proxy on loopback is reached, but is not asked for a local address.
 func TestDial(t *testing.T) {
 	var listeners [2]net.Listener
 	for i := range listeners {

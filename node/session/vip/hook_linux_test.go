@@ -18,7 +18,7 @@ func TestRunCommand(t *testing.T) {
 	}{
 		{`test -z "$GATEMESH_KEY"`, "<nil>", time.Minute},
 		{`seq 9999 >&2; echo denied >&2; exit 3`, `9999\ndenied"`, time.Minute},
-		{`sleep 60; true`, "did not end within 20ms", 20 * time.Millisecond},
+		{`sleep 60; true`, "did not finish within 20ms", 20 * time.Millisecond},
 	} {
 		got := fmt.Sprint(runCommand(t.Context(), c.limit, []string{"sh", "-c", c.script}))
 		if !strings.HasSuffix(got, c.want) || len(got) > 2*hookOutput {

@@ -10,7 +10,7 @@ import (
 )
 
 func openSystem(netip.Prefix, bool) (Link, error) {
-	return Link{}, api.Hintf("leave --virtual-address out; backup gateways work on every system", "virtual addresses need Linux")
+	return Link{}, api.Hintf("omit --virtual-address; backup gateways work on every system", "virtual addresses need Linux")
 }
 
 func killWithChildren(*exec.Cmd) {}

@@ -361,7 +361,7 @@ func (k *Keeper) report(a *address, held bool) {
 	case holds && !held:
 		k.cfg.Log.Info("virtual address taken", "address", a.addr, "interface", a.link.Interface)
 	case held && !holds:
-		k.cfg.Log.Info("virtual address given up", "address", a.addr)
+		k.cfg.Log.Info("virtual address released", "address", a.addr)
 	}
 	p := a.diagnose(time.Now())
 	if was := a.problem.Swap(p); p != nil && was == nil {
@@ -430,7 +430,7 @@ func runCommand(ctx context.Context, limit time.Duration, words []string) error 
 	case err == nil, errors.Is(err, exec.ErrWaitDelay):
 		return nil
 	case ctx.Err() != nil:
-		return fmt.Errorf("it did not end within %v", limit)
+		return fmt.Errorf("it did not finish within %v", limit)
 	case len(output) > 0:
 		return fmt.Errorf("%w: %q", err, strings.TrimSpace(string(output)))
 	default:

@@ -49,13 +49,13 @@ func New(version string) *cli.Command {
 		ArgsUsage: "[KEY|FILE]",
 		Description: "KEY is an enrol key from `gatemesh enrol-key create`, with which the device adds itself. Give it as file:PATH or in\n" +
 			"$" + keyVariable + ", since other users can read a command line. FILE is a device's file from `gatemesh device add`.\n" +
-			"Either is needed at the first start only: from then on the client follows the cluster's gateways, routes, DNS and key.\n" +
+			"Either is needed at the first start only: from then on the client gets updates of gateways, routes, DNS and key from the cluster.\n" +
 			"As root or administrator it creates a network interface. Otherwise it offers a SOCKS5 and HTTP proxy on loopback.",
 		Flags: []cli.Flag{
 			stateFlag(),
 			&cli.StringFlag{Name: "prefer", Usage: "`HOST:PORT` balancer or gateway to try first; saved for later starts; none clears it"},
 			&cli.BoolFlag{Name: "replace", Usage: "use KEY or FILE even if the state directory belongs to another device"},
-			&cli.BoolFlag{Name: "same-device", Usage: "keep the enrolled device although its hardware has changed; give it once"},
+			&cli.BoolFlag{Name: "same-device", Usage: "keep the enrolled device although its hardware has changed; needed only once"},
 			&cli.StringFlag{Name: "interface", Usage: "`NAME` of the network interface", Value: host.DefaultName},
 			&cli.StringFlag{Name: "proxy", Usage: "`[ADDRESS:]PORT` run the proxy there, instead of an interface", Value: defaultProxy},
 			&cli.StringSliceFlag{

@@ -63,7 +63,7 @@ func TestEnrolmentProvesThePrivateKey(t *testing.T) {
 	} {
 		r := NewDeviceRequest([32]byte{1: 2}, [32]byte{3}, &key, Report{})
 		if change(&r); r.ProvesPrivateKey(cluster) != (name == "") {
-			t.Errorf("wrong verdict with %q", name)
+			t.Errorf("wrong result with %q", name)
 		}
 	}
 }

@@ -212,7 +212,7 @@ func (h *Host) reconcile() error {
 		s.Addresses = slices.DeleteFunc(slices.Clone(s.Addresses), func(p netip.Prefix) bool { return p.Addr().Is6() })
 	}
 	branch, missing := planBranch(s.Networks, s.Claimed, n)
-	h.warn("no interface leads to a network of this branch router; its traffic is dropped", len(missing) > 0, "networks", missing)
+	h.warn("a network of this branch router is not reachable on any interface; its traffic is dropped", len(missing) > 0, "networks", missing)
 	firewallErr := h.firewall.apply(h.name, s, branch, n)
 	h.warn("cannot save the host's kernel settings in "+runDir, h.firewall.copyErr != nil, "error", h.firewall.copyErr)
 	if firewallErr != nil && slices.Contains(s.Routes, netip.PrefixFrom(netip.IPv4Unspecified(), 0)) && h.dropsReplies() {

@@ -136,7 +136,7 @@ func (h *sharedHost) keepOutside(set *recentSet, a netip.Addr) error {
 	}
 	if h.routed(a) {
 		set.remove(a)
-		return fmt.Errorf("cannot take %s out of the tunnel's routes", a)
+		return fmt.Errorf("cannot exclude %s from the tunnel's routes", a)
 	}
 	return nil
 }

@@ -12,14 +12,14 @@ import { Badge, Card, Copyable, Entrance, Facts, Heading, Icon, QR } from "./ui"
 export const methods: Record<string, string> = { password: "password", ldap: "LDAP", oidc: "OpenID Connect" }
 
 const PresentPassword = () => (
-  <Field label="Present password" name="old" type="password" autocomplete="current-password" required />
+  <Field label="Current password" name="old" type="password" autocomplete="current-password" required />
 )
 
 const changePassword = () =>
   confirm(
     "Change your password",
     <>
-      <p>Your other logins end.</p>
+      <p>You are logged out everywhere else.</p>
       <PresentPassword />
       <NewPassword label="New password" />
     </>,
@@ -45,7 +45,7 @@ export const showRecoveryCodes = (r: RecoveryCodes) => show(<RecoveryCodeList {.
 
 const setTOTP = (secret: string) => async (v: Record<string, string>) => {
   const recovery = await call("setTOTP", { password: v.old, secret, code: v.code })
-  if (secret) showRecoveryCodes(recovery) // first: they must not get lost with the next request
+  if (secret) showRecoveryCodes(recovery) // show them first, in case the next request fails
   await identify()
   return secret ? undefined : "One-time codes are off."
 }
@@ -56,7 +56,7 @@ const renewRecoveryCodes = () =>
   confirm(
     "Replace your recovery codes?",
     <>
-      <p>The present ones stop working.</p>
+      <p>The current codes stop working.</p>
       <OneTimeOrRecoveryCode />
       <PresentPassword />
     </>,
@@ -106,10 +106,10 @@ async function logOut() {
   go("#/")
 }
 
-/** All that a user sees whose role requires one-time codes, until they have some. */
+/** The only page shown to a user who must still set up one-time codes. */
 export const TOTPMissing = () => (
   <Entrance title="One-time codes are required">
-    <p>Your role needs a code from an authenticator app with every login. Set that up to go on.</p>
+    <p>Your role needs a code from an authenticator app with every login. Set it up to continue.</p>
     <button class="primary" onClick={() => attempt(switchTOTPOn)}>
       Set up codes
     </button>
@@ -141,7 +141,7 @@ export function Account() {
               title="One-time codes"
               lead={
                 <>
-                  <Badge tone={totp ? "ok" : "idle"}>{totp ? "on" : "off"}</Badge> With them, a stolen password is not enough.
+                  <Badge tone={totp ? "ok" : "idle"}>{totp ? "on" : "off"}</Badge> With codes, a stolen password is not enough.
                 </>
               }
               actions={
@@ -155,18 +155,18 @@ export function Account() {
             {totp && (
               <Card
                 title="Recovery codes"
-                lead={`You have ${count(recovery_codes, "unused code")}. With one you log in without your phone.`}
+                lead={`You have ${count(recovery_codes, "unused code")}. Each lets you log in once without your phone.`}
                 actions={<button onClick={renewRecoveryCodes}>Replace codes</button>}
               />
             )}
           </>
         ) : (
-          <Card title="Password" lead="Your company's directory keeps it. Change it there." />
+          <Card title="Password" lead="Your company's directory manages it. Change it there." />
         )}
         {authority?.certificate && (
           <Card
             title="The cluster's certificate"
-            lead="Import it into your browser or system, and no gateway's page causes a warning."
+            lead="Import it into your browser or system, to avoid certificate warnings at all gateways."
             actions={
               <button onClick={() => download("gatemesh-ca.crt", authority.certificate)}>
                 <Icon name="download" />
@@ -175,7 +175,7 @@ export function Account() {
             }>
             <Facts
               of={{
-                "Can vouch only for": names(authority.names, 20),
+                "Valid only for": names(authority.names, 20),
                 "SHA-256": <code>{authority.fingerprint}</code>,
                 "Valid until": date(authority.expires),
               }}

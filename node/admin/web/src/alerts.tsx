@@ -1,4 +1,4 @@
-// What the cluster tells people by itself: alerts, silences and rules.
+// Alerts, silences and alert rules.
 import { useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
 import { attempt, close, Menu } from "./dialog"
@@ -13,7 +13,7 @@ import { Badge, Card, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said,
 const pace = { on: ["gateways", "other"], gap: 1000, every: 4000 }
 
 export function Alerts() {
-  const tabs = { "": "Firing and solved", receivers: "Receivers", rules: "Rules" },
+  const tabs = { "": "Firing and resolved", receivers: "Receivers", rules: "Rules" },
     current = route.value[1] == "receivers" || route.value[1] == "rules" ? route.value[1] : ""
   const receivers = useRead(urlOf("listReceivers"), pace),
     failing = receivers.data?.filter(r => r.problem).map(r => r.name) ?? []
@@ -24,7 +24,7 @@ export function Alerts() {
   )
   return (
     <>
-      <Heading title="Alerts" lead="Each is sent once, whichever gateways are alive, and again when it is solved." />
+      <Heading title="Alerts" lead="Each alert is sent once when it fires, and once when it is resolved." />
       <nav class="tabs" aria-label="Alerts">
         {Object.entries(tabs).map(([to, label]) => (
           <a href={"#/alerts/" + to} aria-current={to == current ? "page" : undefined}>
@@ -35,7 +35,7 @@ export function Alerts() {
       </nav>
       <div class="stack">
         {!current && receivers.data?.length == 0 && (
-          <Note action={toReceivers}>Nobody is told of alerts, since there is no receiver.</Note>
+          <Note action={toReceivers}>Alerts are not sent, because there is no receiver.</Note>
         )}
         {!current && failing.length > 0 && (
           <Note tone="warn" action={toReceivers}>
@@ -56,7 +56,7 @@ function scopeOf(s: { rule?: string; category?: string; gateway?: string }) {
   return s.gateway ? `${what} of ${s.gateway}` : what
 }
 
-/** Offers to hold back an alert and wider circles around it; without one, the alerts of a gateway or all. */
+/** Offers to silence an alert or a wider scope. Without an alert, offers one gateway's alerts or all. */
 function silence(a?: ClusterAlert) {
   const member = gateways.value.find(g => g.id == a?.gateway_id)?.name
   const own = !a ? [] : member ? [{ rule: a.rule, gateway: member }, { rule: a.rule }, { gateway: member }] : [{ rule: a.rule }]
@@ -64,7 +64,7 @@ function silence(a?: ClusterAlert) {
   confirm(
     "Silence alerts",
     <>
-      <p>They are shown here, but not sent. Those that still fire at the end are sent then.</p>
+      <p>Silenced alerts are shown here, but not sent. Any that still fire when the silence ends are sent then.</p>
       <Select label="Which" name="scope" options={scopes.map((s, i) => [i, scopeOf(s)])} />
       <Select label="For" name="seconds" options={silenceSeconds.map(s => [s, duration(s * 1000)])} />
       <Field label="Reason" name="comment" maxLength={200} hint="For your colleagues. Optional." />
@@ -82,10 +82,10 @@ function silence(a?: ClusterAlert) {
 function Episode({ alert: a, all }: { alert: ClusterAlert; all: ClusterAlert[] }) {
   const cause = all.find(x => x.id == a.cause),
     critical = a.severity == "critical"
-  const tone = a.solved ? "ok" : critical ? "fail" : "warn"
+  const tone = a.resolved ? "ok" : critical ? "fail" : "warn"
   const facts = [
-    a.solved
-      ? `${moment(a.since)}, for ${duration(Date.parse(a.solved) - Date.parse(a.since))}`
+    a.resolved
+      ? `${moment(a.since)}, for ${duration(Date.parse(a.resolved) - Date.parse(a.since))}`
       : `Since ${moment(a.since)} (${lasting(a.since)})`,
     "rule " + a.rule,
     cause && `follows from “${cause.text}”`,
@@ -100,13 +100,13 @@ function Episode({ alert: a, all }: { alert: ClusterAlert; all: ClusterAlert[] }
           {a.gateway && !a.text.includes(a.gateway) && a.gateway + ": "}
           {a.text}
         </b>
-        <Badge tone={a.solved ? "idle" : tone}>{a.severity}</Badge> {a.silenced_by && <Badge>silenced</Badge>}
+        <Badge tone={a.resolved ? "idle" : tone}>{a.severity}</Badge> {a.silenced_by && <Badge>silenced</Badge>}
         {a.details?.map(line => (
           <p>
             <Said text={line} />
           </p>
         ))}
-        {!a.solved && a.hint && (
+        {!a.resolved && a.hint && (
           <p>
             <Said text={a.hint} />
           </p>
@@ -115,7 +115,7 @@ function Episode({ alert: a, all }: { alert: ClusterAlert; all: ClusterAlert[] }
           {facts.filter(f => f).join(" · ")} · <a href={historyLink(around(a.since))}>What happened then</a>
         </small>
       </div>
-      {may.administer() && !a.solved && !a.silenced_by && (
+      {may.administer() && !a.resolved && !a.silenced_by && (
         <button aria-label={`Silence ${a.rule}${a.gateway && " of " + a.gateway}`} onClick={() => silence(a)}>
           Silence
         </button>
@@ -129,8 +129,8 @@ function Episodes() {
   return (
     <Loaded read={useRead(urlOf("listAlerts", { all: true }), pace)}>
       {all => {
-        const firing = all.filter(a => !a.solved),
-          solved = all.filter(a => a.solved)
+        const firing = all.filter(a => !a.resolved),
+          resolved = all.filter(a => a.resolved)
         const list = (some: ClusterAlert[]) => (
           <ul class="list">
             {some.map(a => (
@@ -141,12 +141,12 @@ function Episodes() {
         return (
           <>
             <Card title="Firing" actions={may.administer() && <button onClick={() => silence()}>Silence for maintenance</button>}>
-              {firing.length ? list(firing) : <Empty title="No alert fires" />}
+              {firing.length ? list(firing) : <Empty title="No alerts are firing" />}
             </Card>
             <Silences />
-            <Card title="Solved" lead="Of the last 30 days at most.">
-              {solved.length ? list(solved.slice(offset, offset + pageSize)) : <Empty title="None so far" />}
-              <Pager offset={offset} total={solved.length} onMove={setOffset} />
+            <Card title="Resolved" lead="From the last 30 days at most.">
+              {resolved.length ? list(resolved.slice(offset, offset + pageSize)) : <Empty title="None so far" />}
+              <Pager offset={offset} total={resolved.length} onMove={setOffset} />
             </Card>
           </>
         )
@@ -194,8 +194,8 @@ function edit(r: AlertRule) {
     <>
       <p>It fires when {r.meaning}.</p>
       {r.unit && field("threshold", `Threshold (${r.unit})`)}
-      {field("wait_seconds", "Wait", "Seconds for which the problem must last.")}
-      {field("settle_seconds", "Settle", "Seconds for which it must be gone, if it has come three times within an hour.")}
+      {field("wait_seconds", "Wait", "Seconds that the problem must last before the alert fires.")}
+      {field("settle_seconds", "Settle", "Seconds that a flapping problem (three times in an hour) must stay absent.")}
       <Choice label="Severity" name="severity" initial={r.severity} options={["warning", "critical"].map(s => [s, capital(s)])} />
     </>,
     {

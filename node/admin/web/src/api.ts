@@ -1,11 +1,11 @@
-// Requests to the gateway, and who makes them.
+// The API client and the logged-in user.
 import { signal } from "@preact/signals"
 import type { Caller, Operations, Problem, StaleField } from "./types"
 
 /** Who is logged in; null: nobody; undefined: not known yet. */
 export const me = signal<Caller | null | undefined>(undefined)
 
-/** Why the login page is shown, if there is more to say than that nobody is logged in. */
+/** The error to show on the login page, if any. */
 export const loginReason = signal<Refusal | undefined>(undefined)
 
 const hasRole = (...roles: string[]) => roles.includes(me.value?.role ?? "")
@@ -20,7 +20,7 @@ export const may = {
 
 export const roles: Record<string, string> = { admin: "Administrator", operator: "Operator", viewer: "Viewer", user: "User" }
 
-/** What went wrong, and what to do. The code is an api.Code, or "unreachable". */
+/** An API error with a hint. The code is an api.Code, or "unreachable". */
 export class Refusal extends Error {
   constructor(
     message: string,
@@ -38,19 +38,19 @@ export const asRefusal = (e: unknown) => (e instanceof Refusal ? e : new Refusal
 export const query = (values: object) =>
   "?" + new URLSearchParams(Object.entries(values).flatMap(([name, v]) => (v ? [[name, String(v)]] : [])))
 
-/** Sends a request and throws a Refusal unless it succeeds. One that is refused for want of a login leads to the login page. */
+/** Sends a request and throws a Refusal unless it succeeds. If a login is required, the login page is shown. */
 export async function request(url: string, init: RequestInit = {}): Promise<Response> {
   const asker = me.peek()
   const answer = await fetch("api/v1" + url, init).catch(() => {
     const hint = init.method ? "it may or may not have made the change; repeat it when the gateway is back" : ""
-    throw new Refusal("the gateway does not answer", hint, "unreachable")
+    throw new Refusal("the gateway is not responding", hint, "unreachable")
   })
   if (answer.ok) return answer
   const p: Problem = await answer
     .json()
-    .catch(() => ({ detail: `the answer has the status ${answer.status}`, code: "unreachable" }))
+    .catch(() => ({ detail: `the response has status ${answer.status}`, code: "unreachable" }))
   const refusal = new Refusal(p.detail, p.hint, p.code, p.fields ?? [])
-  // Where a change is refused, the same code may mean a wrong password.
+  // For a write request, the same code may mean a wrong password.
   if (p.code == "unauthenticated" && !init.method && asker && asker.login == me.peek()?.login) {
     loginReason.value = refusal
     me.value = null
@@ -87,10 +87,10 @@ export function call<N extends Name>(name: N, ...args: Operations[N]["args"]): P
 /** Counts the changes that this page has made. */
 export const changesMade = signal(0)
 
-/** The gateway keeps answers only to requests up to this size, in bytes. */
+/** The gateway caches responses only for requests up to this size, in bytes. */
 const maxIdempotent = 64 << 10
 
-/** The last change without an answer. Its repetition gets the same key, so that it is carried out once. */
+/** The last write request that got no response. A retry reuses its idempotency key. */
 let unanswered = { change: "", key: "" }
 let storedOn = ""
 
@@ -114,7 +114,7 @@ async function send(method: string, url: string, body?: string) {
   }
 }
 
-/** Returns, once, a sentence about the last change if no other gateway had it when it was answered. */
+/** Returns and clears the warning that the last change was not yet replicated. */
 export function takeStored() {
   const text = storedOn
   storedOn = ""

@@ -1,4 +1,4 @@
-// The page's frame: who sees which sections, and what is said when gateways are missing.
+// The page layout: navigation by role, and banners for unreachable gateways.
 import { effect } from "@preact/signals"
 import { render } from "preact"
 import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "preact/hooks"
@@ -77,7 +77,7 @@ function Shell() {
     [section, ref] = route.value
   useEffect(() => {
     scrollTo(0, 0)
-    if (document.activeElement == document.body) main.current!.focus({ preventScroll: true }) // what had it is gone
+    if (document.activeElement == document.body) main.current!.focus({ preventScroll: true }) // the focused element was removed
   }, [section, ref])
   return (
     <div class="shell">
@@ -90,7 +90,7 @@ function Shell() {
   )
 }
 
-/** Keeps a fault in one page from taking the navigation with it. */
+/** An error boundary: the navigation survives an exception in a page. */
 function Guarded({ children }: { children: Children }) {
   const [fault] = useErrorBoundary(e => console.error(e))
   return fault ? <Trouble error={{ message: `this page has failed: ${fault}`, hint: "reload it" }} /> : <>{children}</>
@@ -147,7 +147,7 @@ function OtherGateways() {
     <div class="actions">
       {others.slice(0, 8).map(g => (
         <a class="button" href={pageOf(g) + "/" + location.hash}>
-          Go on at {g.name}
+          Continue at {g.name}
         </a>
       ))}
       <button onClick={() => location.reload()}>Reload</button>
@@ -161,9 +161,9 @@ function Banner() {
     return (
       <div class="banner sticky">
         <Note tone="fail" alert>
-          <b>{status?.gateway || knownGateways().own || "This gateway"} does not answer.</b>
+          <b>{status?.gateway || knownGateways().own || "This gateway"} is not responding.</b>
           <p>
-            What you see is from {seconds(goneSince.value)}. The page reconnects by itself, unless the gateway has got a new
+            What you see is from {seconds(goneSince.value)}. The page reconnects by itself, unless the gateway has a new
             certificate.
           </p>
           <OtherGateways />
@@ -179,7 +179,7 @@ function Banner() {
         <b>
           {status.gateway} cannot see {names(status.failed)}.
         </b>
-        <p>{they} down, or the network is split. Changes that you make here are passed on when the connection is back.</p>
+        <p>{they} down, or the network is split. Changes that you make here are replicated when the connection is restored.</p>
       </Note>
     </div>
   )
@@ -194,7 +194,7 @@ addEventListener("keydown", e => {
   search.select()
 })
 
-// A dialog belongs to its page and its login, unless it has the only copy of a key.
+// Close the dialog when the page or login changes, unless it holds the only copy of a key.
 const closeUnlessNeeded = () => void (unsaved.peek() || close())
 addEventListener("hashchange", closeUnlessNeeded)
 effect(() => void (me.value || closeUnlessNeeded()))

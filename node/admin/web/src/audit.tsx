@@ -12,7 +12,7 @@ const spans = [
   [1, "Last day"],
   [7, "Last 7 days"],
   [30, "Last 30 days"],
-  [0, "All that is kept"],
+  [0, "All records"],
 ] as const
 const daysAgo = (n: number) => (n ? new Date(Date.now() - n * 86_400_000).toISOString() : "")
 
@@ -51,7 +51,7 @@ async function verify() {
       {found.length ? (
         <>
           <Checks checks={found} />
-          <p>Verify it at other gateways: one whose records are intact has the originals.</p>
+          <p>Verify the log at the other gateways. A gateway with an intact log has the original records.</p>
         </>
       ) : (
         <Note tone="ok">None of {count(records, "record")} was changed or removed.</Note>
@@ -72,7 +72,7 @@ export function Audit() {
   })
   const empty = (
     <Empty icon="search" title="No record matches">
-      <p>Try a longer time, or fewer words.</p>
+      <p>Try a longer period, or fewer words.</p>
     </Empty>
   )
   return (

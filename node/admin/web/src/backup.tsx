@@ -13,7 +13,7 @@ async function backUp(v: Values, s: Submission) {
   })
   download(`gatemesh-${lastDay(new Date().toISOString())}.age`, await answer.blob())
   s.form.reset()
-  notify("Made the backup. Without its passphrase nobody can read it.")
+  notify("Created the backup. It cannot be read without its passphrase.")
 }
 
 async function check(v: Values, s: Submission) {
@@ -23,7 +23,7 @@ async function check(v: Values, s: Submission) {
     "Merge this backup into the cluster?",
     <>
       <Facts of={{ Made: moment(found.made), Contains: count(found.devices, "device"), Version: found.version }} />
-      <p>Lost records come back. Newer ones stay, and what was deleted since stays deleted.</p>
+      <p>Missing records are restored. Newer changes and deletions are kept.</p>
     </>,
     {
       submit: "Restore backup",
@@ -53,7 +53,7 @@ export const Backup = () => (
         </>
       }>
       <Form submit="Check backup" run={check}>
-        <Field label="Backup file" name="file" type="file" required hint="You see what is in it before anything changes." />
+        <Field label="Backup file" name="file" type="file" required hint="You see its contents before anything changes." />
         <Field label="Its passphrase" name="passphrase" type="password" required />
       </Form>
     </Card>

@@ -1,4 +1,4 @@
-// A figure, and how it got there.
+// A time series chart with its current value.
 import { useMemo, useState } from "preact/hooks"
 import { clock, dayOfYear, moment } from "./format"
 import type { LoadSample } from "./types"
@@ -9,26 +9,26 @@ interface ChartProps {
   samples: LoadSample[] // the oldest first; the last one is now
   value: (s: LoadSample) => number
   format: (value: number) => string
-  step: number // the scale's top is a round multiple of it
+  step: number // the y axis ends at a round multiple of this
   detail: (s: LoadSample) => Children
   marks: string[] // times at which something happened
-  past?: Past // without it the chart ends now
+  past?: Past // if unset, the chart ends now
 }
 
-/** A chosen time, in which each sample is the average of a step that begins with it. Times are milliseconds. */
+/** A selected period. Each sample is the average of the interval that starts at its time. Times are in milliseconds. */
 interface Past {
   since: number
   until: number
   step: number
-  changes: string[] // times of lesser marks
+  changes: string[] // times of minor marks
   onZoom: (since: number, until: number) => void
 }
 
-/** The drawing's own units. It is stretched to the room that it gets. */
+/** The SVG's viewBox size. The chart is stretched to the available space. */
 const width = 600,
   height = 100
 
-/** A gateway that has just started still shows this many milliseconds. */
+/** The minimum period shown, in milliseconds. */
 const minSpan = 20 * 60_000
 
 function roundUp(n: number) {

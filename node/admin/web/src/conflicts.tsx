@@ -1,4 +1,4 @@
-// Changes that gateways made without knowing of each other.
+// Conflicts between concurrent changes at different gateways.
 import { useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
 import { attempt } from "./dialog"
@@ -9,11 +9,11 @@ import type { Conflict, Side } from "./types"
 import { Card, Empty, Loaded, Pager, pageSize } from "./ui"
 
 const reasons: Record<string, string> = {
-  overwritten: "Two gateways changed it at once. One value counts until you choose.",
-  deleted: "It was changed at one gateway while another removed it. To have it back, add it again.",
-  readdressed: "Two devices got one address, so this one has another now. It needs a new file.",
+  overwritten: "Two gateways changed it at the same time. One value applies until you choose.",
+  deleted: "It was changed at one gateway while another removed it. To restore it, add it again.",
+  readdressed: "Two devices got the same address, so this device was given another. It needs a new file.",
   "same name": "Several devices got this name. Rename or remove all but one.",
-  future: "A gateway whose clock is far ahead wrote this. It does not count yet.",
+  future: "A gateway whose clock is far ahead wrote this. It is not in effect yet.",
 }
 
 export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
@@ -45,7 +45,7 @@ export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
         </ul>
       ) : (
         <div class="pair">
-          {side(c.stands, "Counts now", "winner", "Keep this value")}
+          {side(c.stands, "Current value", "winner", "Keep this value")}
           {side(c.other, "The other value", "other", c.reason != "deleted" && c.reason != "readdressed" && "Take this value")}
         </div>
       )}

@@ -1,4 +1,4 @@
-// One device: what is known of it, and what can be done to it.
+// The details and actions of one device.
 import { call, may, urlOf } from "./api"
 import { ConflictCard } from "./conflicts"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
@@ -44,7 +44,7 @@ const edit = (d: Device) =>
     <>
       <Field label="Device name" name="name" required maxLength={63} defaultValue={d.name} hint="Its file keeps working." />
       <DetailFields of={d} />
-      <Field label="Tags" name="tags" defaultValue={d.tags?.join(", ")} hint="Separated by commas. Rules can name them." />
+      <Field label="Tags" name="tags" defaultValue={d.tags?.join(", ")} hint="Separated by commas. Rules can refer to tags." />
       <More>
         {may.administer() && (
           <Field
@@ -61,14 +61,14 @@ const edit = (d: Device) =>
           type="number"
           min={0}
           defaultValue={String(d.keepalive)}
-          hint="Seconds of silence after which its gateway sends one. 0: never."
+          hint="Idle seconds after which the gateway sends a keepalive. 0: never."
         />
         <Field
           label="Call at"
           name="call_at"
           placeholder="host:port"
           defaultValue={d.call_at ?? ""}
-          hint="Where gateways call it while it is not connected."
+          hint="Where gateways send handshakes while the device is not connected."
         />
       </More>
     </>,
@@ -141,7 +141,7 @@ function explain(d: Device, problem: string): [string, MenuItem] {
   const resetClock = () => attempt(() => call("changeDevice", d.id, { reset_clock: true }), `${d.name} may connect again.`)
   if (problem == "clock went back") return ["Its handshakes are refused as replays.", ["Accept its clock", resetClock]]
   if (problem == "used twice")
-    return ["Two machines have its key, and disturb each other.", ["Replace its key", () => show(<Rekey device={d} />)]]
+    return ["Two machines use its key and disconnect each other.", ["Replace its key", () => show(<Rekey device={d} />)]]
   if (problem == "network not routed") return [d.unrouted?.join("; ") + ".", ["Edit device", () => edit(d)]]
   if (problem.startsWith("expire"))
     return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => edit(d)]]
@@ -155,7 +155,7 @@ function explain(d: Device, problem: string): [string, MenuItem] {
 function outcome(f: Failure, d: Device) {
   const lost = { "cut off": "it is cut off", uncertain: "it may be cut off" }[f.outcome]
   const then = lost ?? (f.successor == d.gateway ? `${d.gateway} keeps it` : `${f.successor} takes over`)
-  const text = `${f.down ? `${f.gateway} is down, so` : `If ${f.gateway} dies,`} ${then}: ${f.reason}`
+  const text = `${f.down ? `${f.gateway} is down, so` : `If ${f.gateway} fails,`} ${then}: ${f.reason}`
   return { result: lost ? "warn" : "ok", text, hint: f.hint.replaceAll("NAME", d.name) }
 }
 
@@ -170,7 +170,7 @@ export function DevicePage({ id }: { id: string }) {
       {read.error?.code == "not_found" ? (
         <>
           <Heading title="No such device" />
-          <Empty icon="devices" title="It was removed, or has got a new key." />
+          <Empty icon="devices" title="It was removed, or has a new key." />
         </>
       ) : (
         <Loaded read={read}>{d => <Details device={d} />}</Loaded>
@@ -208,7 +208,7 @@ function Details({ device: d }: { device: Device }) {
           )
         })}
         {!may.view() && !!d.conflicts?.length && (
-          <Note tone="warn">Two gateways changed it at once. An administrator can resolve that.</Note>
+          <Note tone="warn">Two gateways changed this device at the same time. An administrator can resolve the conflict.</Note>
         )}
         {conflicts
           ?.filter(c => d.conflicts?.includes(c.id))
@@ -221,13 +221,13 @@ function Details({ device: d }: { device: Device }) {
               of={{
                 Gateway: d.gateway || <span class="soft">not connected</span>,
                 "Served since": d.gateway && d.since && moment(d.since),
-                "Comes from": d.endpoint,
+                "Connects from": d.endpoint,
                 Path: d.reach && (d.reach.proxy ? "relayed by " + d.reach.proxy : "direct"),
                 "Virtual address": d.reach?.virtual_address,
                 "Load balancer": d.reach?.balancer,
-                "Open paths to": names(d.reach?.open_paths),
+                "NAT mappings for": names(d.reach?.nat_mappings),
                 "Last handshake": <When time={d.last_handshake} none="none known" />,
-                Traffic: `${bytes(d.rx_bytes)} from it, ${bytes(d.tx_bytes)} to it`,
+                Traffic: `${bytes(d.rx_bytes)} from the device, ${bytes(d.tx_bytes)} to it`,
               }}
             />
           </Card>

@@ -13,17 +13,17 @@ import { type Column, Empty, Heading, Icon, Loaded, Pager, pageSize, Search, Tab
 
 const everything = { q: "", state: "", gateway: "", sort: "name", offset: 0 }
 
-/** It outlasts a look at one device. */
+/** The filter is kept while a device's page is open. */
 const filter = signal(everything)
 const narrow = (by: Partial<typeof everything>) => void (filter.value = { ...filter.value, offset: 0, ...by })
 
-/** Goes to the devices that match. */
+/** Opens the device list with a filter. */
 export function showDevices(by: Partial<typeof everything>) {
   filter.value = { ...everything, ...by }
   go("#/devices")
 }
 
-/** What the lists of devices, invitations and enrol keys have above them. */
+/** The shared header of the lists of devices, invitations and enrol keys. */
 export function DevicesHeading() {
   const status = overview.value.data?.status
   const tab = (to: string, label: string) => (
@@ -92,7 +92,7 @@ const columns = (): (Column<Device> | false)[] => [
     ),
   },
   {
-    head: "Comes from",
+    head: "Connects from",
     class: "lg",
     cell: d =>
       d.endpoint && (
@@ -123,7 +123,7 @@ export function Devices() {
   const empty =
     f.q || f.state || f.gateway ? (
       <Empty icon="search" title="No device matches">
-        <p>The search looks at names, notes, owners, tags, addresses and keys.</p>
+        <p>The search covers names, notes, owners, tags, addresses and keys.</p>
         <button onClick={() => narrow(everything)}>Show all devices</button>
       </Empty>
     ) : (

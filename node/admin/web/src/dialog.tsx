@@ -1,4 +1,4 @@
-// What lies above the page: a dialog, menus, and notices of what was done.
+// Overlays: dialogs, menus and notices.
 import { signal } from "@preact/signals"
 import type { VNode } from "preact"
 import { useId, useLayoutEffect, useRef, useState } from "preact/hooks"
@@ -8,11 +8,11 @@ import { type Children, Icon, Note, Said } from "./ui"
 const shown = signal<VNode | undefined>(undefined)
 let dialogs = 0
 
-/** Shows a dialog in the place of the open one. */
+/** Shows a dialog, replacing any open one. */
 export const show = (dialog: VNode) => void (shown.value = <div key={++dialogs}>{dialog}</div>)
 export const close = () => void (shown.value = undefined)
 
-/** What is lost for good if the dialog or the tab is closed now; "": nothing. */
+/** A warning about what closing the dialog or tab would lose; "" if nothing. */
 export const unsaved = signal("")
 addEventListener("beforeunload", e => unsaved.peek() && e.preventDefault())
 
@@ -55,7 +55,7 @@ export function Dialog({ title, wide, children }: { title: string; wide?: boolea
       <div class="body stack">
         {warned && unsaved.value && (
           <Note tone="warn" alert>
-            {unsaved.value} Close again to give it up.
+            {unsaved.value} Close again to discard.
           </Note>
         )}
         {children}
@@ -85,12 +85,12 @@ function add(n: Notice) {
   if (!n.failed) setTimeout(() => dismiss(n), n.undo ? 60_000 : 5000)
 }
 
-/** Says what was done, and whether no other gateway has it yet. */
+/** Shows a success notice, with a warning if the change is not yet replicated. */
 export const notify = (text: string, undo?: Notice["undo"]) => add({ text, undo, more: takeStored() })
 
 export const notifyFailure = (e: unknown) => add({ text: asRefusal(e).message, more: asRefusal(e).hint, failed: true })
 
-/** Runs an action that has no form in which to show its failure. */
+/** Runs an action outside a form, and shows any failure as a notice. */
 export async function attempt(action: () => Promise<unknown>, done?: string) {
   try {
     await action()
@@ -136,7 +136,7 @@ export function Menu({ label, items }: { label: string; items: (MenuItem | false
     if (!open) return
     place()
     menu.current!.querySelector("button")?.focus({ preventScroll: true })
-    addEventListener("resize", place) // a phone is turned
+    addEventListener("resize", place) // as when a phone is rotated
     return () => removeEventListener("resize", place)
   }, [open])
   function place() {

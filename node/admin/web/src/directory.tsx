@@ -1,4 +1,4 @@
-// The servers that know a company's people: LDAP and OpenID Connect.
+// User directories: LDAP and OpenID Connect.
 import { useState } from "preact/hooks"
 import { asRefusal, call, roles, urlOf } from "./api"
 import { show } from "./dialog"
@@ -12,7 +12,7 @@ type Groups = LDAP["groups"]
 
 const titles = { ldap: "LDAP or Active Directory", oidc: "OpenID Connect" }
 
-/** The gateway takes no longer parameter, in bytes; long chains of certificates exceed it. */
+/** The gateway's size limit for a parameter, in bytes. Long certificate chains exceed it. */
 const maxExpect = 7000
 
 function save(was: Directory, kind: Kind, server: LDAP | OIDC | null, s: Submission) {
@@ -59,7 +59,7 @@ function GroupFields({ groups, example }: { groups?: Groups; example: string }) 
           Add group
         </button>
         <small>
-          <code>*</code> is everybody. Who is in none of them cannot log in.
+          <code>*</code> matches everybody. People in none of these groups cannot log in.
         </small>
       </div>
     </fieldset>
@@ -75,7 +75,7 @@ function serverOf(kind: Kind, v: Values): LDAP | OIDC {
     : { name, issuer, ca, client_id, client_secret, groups_claim, scopes: listOf(v.scopes ?? ""), groups }
 }
 
-const kept = "Empty: it stays, unless the server changes."
+const kept = "Leave empty to keep it, unless you change the server."
 
 const Authority = ({ pem }: { pem?: string }) => (
   <Lines
@@ -83,7 +83,7 @@ const Authority = ({ pem }: { pem?: string }) => (
     name="ca"
     defaultValue={pem}
     placeholder="-----BEGIN CERTIFICATE-----"
-    hint="Empty: those that the gateways' hosts trust."
+    hint="Default: the CAs that the gateways' hosts trust."
   />
 )
 
@@ -103,7 +103,7 @@ const LDAPFields = ({ ldap }: { ldap: LDAP | null }) => (
         name="filter"
         defaultValue={ldap?.filter}
         placeholder="(uid={name})"
-        hint="Empty: by uid, sAMAccountName or userPrincipalName."
+        hint="Default: match uid, sAMAccountName or userPrincipalName."
       />
     </More>
     <Field label="Person to look up in the test" name="person" hint="The test shows their groups and role." />
@@ -114,7 +114,7 @@ function RedirectURI() {
   const port = useRead(urlOf("showStatus")).data?.admin
   return (
     <>
-      <p>Register this redirect URI at the provider, and the same for every other name under which people open this page.</p>
+      <p>Register this redirect URI at the provider, and one for every other host name of this page.</p>
       <Copyable text={(port?.proxied ? port.url : ownPage) + "/api/v1/login/oidc/callback"} what="redirect URI" />
     </>
   )
@@ -138,7 +138,7 @@ const OIDCFields = ({ oidc }: { oidc: OIDC | null }) => (
         name="scopes"
         defaultValue={oidc?.scopes?.join(" ")}
         placeholder="profile email groups offline_access"
-        hint="Empty: those of these four that the provider lists."
+        hint="Default: each of these four that the provider supports."
       />
     </More>
   </>
@@ -182,7 +182,7 @@ function EditServer({ was, kind }: { was: Directory; kind: Kind }) {
 const disconnect = (was: Directory, kind: Kind) =>
   confirm(
     `Disconnect ${titles[kind]}?`,
-    <p>Its people can no longer log in, and these settings are lost. Their devices stay.</p>,
+    <p>Its users can no longer log in, and these settings are deleted. Their devices are kept.</p>,
     { submit: "Disconnect server", danger: true, run: (_, s) => save(was, kind, null, s).then(() => "Disconnected the server.") },
   )
 

@@ -20,11 +20,11 @@ export const KeyField = () => (
     label="Public key"
     name="public_key"
     pattern="\s*[A-Za-z0-9+\/]{43}=\s*"
-    hint="Only for a device that has a key already. Otherwise your browser makes one."
+    hint="Only for a device that has a key already. Otherwise your browser generates one."
   />
 )
 
-/** Returns the key for a form with a KeyField. A repetition gets the same one, since the first try may have arrived. */
+/** Returns the key for a form with a KeyField. A retry gets the same key, since the first request may have succeeded. */
 export function useKeyPair() {
   const made = useRef<KeyPair | undefined>(undefined)
   return async (v: Values) => (v.public_key ? { publicKey: v.public_key, privateKey: "" } : (made.current ??= await newKeyPair()))
@@ -53,7 +53,7 @@ const FileFields = () => (
       label="Routed through the tunnel"
       name="allowed_ips"
       placeholder="10.0.0.0/8, 192.168.1.0/24"
-      hint="This and the next three come from the cluster if they are empty."
+      hint="If empty, this field and the next three use the cluster's settings."
     />
     <Field label="Endpoint" name="endpoint" placeholder="host:port" />
     <div class="pair">
@@ -61,7 +61,11 @@ const FileFields = () => (
       <Field label="MTU" name="mtu" type="number" min={576} max={1420} />
     </div>
     <Tick label="IPv4 only" name="ipv4_only" hint="For a device that has IPv6 switched off." />
-    <Tick label="No backup gateways" name="no_backups" hint="One peer only, as some routers and Windows' kill switch need." />
+    <Tick
+      label="No backup gateways"
+      name="no_backups"
+      hint="A file with a single peer, which some routers and Windows' kill switch require."
+    />
   </>
 )
 
@@ -74,7 +78,7 @@ const fileOptionsOf = (v: Values): FileOptions => ({
   no_backup_gateways: v.no_backups ? true : undefined,
 })
 
-/** Reports whether a device is connected, for the staff. */
+/** Reports whether a device is connected. Only for staff roles. */
 export const useOnline = (id?: string) =>
   !!useRead(!!id && urlOf("showDevice", id), { on: ["sessions"], gap: 1000, every: 2000 }).data?.gateway
 
@@ -86,10 +90,10 @@ here is the VPN access for ${name}.
 2. In WireGuard, choose "Import tunnel from file" and open the attached ${fileName(name)}.
 3. Switch the tunnel on.
 
-The file is your key. Use it on this one device, pass it to nobody, and delete this message afterwards.
+The file is your key. Use it on this one device, do not share it, and delete this message afterwards.
 `
 
-/** A new file as a QR code and a download. own says that the device is the reader's. */
+/** A new file as a QR code and a download. own means that the device belongs to the logged-in user. */
 export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { online?: boolean; own?: boolean }) {
   const { name, addresses } = enrolment.device,
     text = withKey(enrolment.text ?? "", privateKey)
@@ -112,7 +116,7 @@ export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { 
           </ol>
         ) : (
           <p>
-            Put the device's private key in the place of <code>{"<private key>"}</code>, then load the file on the device.
+            Replace <code>{"<private key>"}</code> with the device's private key, then load the file on the device.
           </p>
         )}
         <div class="actions">
@@ -191,7 +195,7 @@ export function Rekey({ device }: { device: Device }) {
   }
   return (
     <FormDialog title={`Give ${device.name} a new key?`} submit="Replace key" danger run={rekey}>
-      <p>Its present file stops working at once, and it is offline until it has the new one. Name and addresses stay.</p>
+      <p>Its current file stops working at once, and it is offline until it has the new one. It keeps its name and addresses.</p>
       <More>
         <KeyField />
         <FileFields />
@@ -204,12 +208,12 @@ export const renewFile = (d: Device) =>
   confirm(
     `Renew the file of ${d.name}`,
     <>
-      <p>The new file names the present gateways and networks. The device keeps its key and stays connected.</p>
+      <p>The new file lists the current gateways and networks. The device keeps its key and stays connected.</p>
       <Field
-        label="Its present file"
+        label="Its current file"
         name="file"
         type="file"
-        hint="Only its private key is taken over, inside this browser. Without it you put the key in by hand."
+        hint="Only the private key is copied, within this browser. Without the file, you insert the key by hand."
       />
       <More>
         <FileFields />
@@ -221,7 +225,7 @@ export const renewFile = (d: Device) =>
         const old = chosenFile(s),
           keys = old && (await keyPairIn(await old.slice(0, 1 << 20).text()))
         if (keys && keys.publicKey != d.id)
-          throw new Refusal(`this is not the file of ${d.name}`, "if that is lost, give it a new key")
+          throw new Refusal(`this is not the file of ${d.name}`, "if its file is lost, give the device a new key")
         const enrolment = await call("renewDeviceFile", d.id, fileOptionsOf(v))
         show(<FileDialog enrolment={enrolment} privateKey={keys?.privateKey ?? ""} watch={false} />)
       },
@@ -236,9 +240,9 @@ function namesIn(list: string) {
     .split("\n")
     .map((line, i) => ({ where: `line ${i + 1}`, name: line.split("#")[0].trim() }))
     .filter(d => d.name)
-  const key = all.find(d => d.name.includes("=")) // it must not be sent
+  const key = all.find(d => d.name.includes("=")) // looks like a key, which must not be sent
   if (key) throw new Refusal(`${key.where} is not a name`, "write one name on each line")
-  if (all.length > maxBatch) throw new Refusal(`these are more than ${count(maxBatch, "name")}`, "split the list")
+  if (all.length > maxBatch) throw new Refusal(`the list has more than ${count(maxBatch, "name")}`, "split the list")
   return all
 }
 
@@ -250,7 +254,7 @@ export function AddDevices() {
     const plan = await call("planDevices", { devices, ...detailsOf(v), file: fileOptionsOf(v), texts: true })
     const files = zip(
       named.map(({ name }, i) => ({
-        name: name.length > 15 ? `${name}/${fileName(name)}` : fileName(name), // short forms may be the same
+        name: name.length > 15 ? `${name}/${fileName(name)}` : fileName(name), // truncated names may collide
         text: withKey(plan.texts![i], keys[i].privateKey),
       })),
     )
@@ -279,7 +283,7 @@ export function AddDevices() {
 function BatchFiles({ plan, files, ...p }: { plan: DevicePlan; files: Blob; failure?: Refusal }) {
   const [saved, setSaved] = useState(false),
     [failure, setFailure] = useState(p.failure)
-  useUnsaved(saved ? "" : "The files have not been saved, and they cannot be made again.")
+  useUnsaved(saved ? "" : "The files have not been saved, and they cannot be recreated.")
   const final = failure?.code == "invalid" || failure?.code == "exists"
   return (
     <Dialog title={failure ? "Not all devices were added" : `Added ${count(plan.batch.devices!.length, "device")}`}>

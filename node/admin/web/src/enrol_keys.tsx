@@ -1,4 +1,4 @@
-// Keys with which devices add themselves.
+// Enrol keys, with which devices enrol themselves.
 import { call, urlOf } from "./api"
 import { DevicesHeading } from "./devices"
 import { Dialog, Done, show } from "./dialog"
@@ -21,7 +21,7 @@ function CreateKey() {
     show(
       <Dialog title={"Enrol key " + k.name}>
         <p>
-          It is shown only now, and adds {count(k.uses, "device")} until {moment(k.expires)}.
+          The key is shown only now, and can enrol {count(k.uses, "device")} until {moment(k.expires)}.
         </p>
         <Copyable text={k.key} what="key" />
         <p>
@@ -36,9 +36,9 @@ function CreateKey() {
     <FormDialog title="Create an enrol key" submit="Create key" run={create}>
       <Field label="Name" name="name" required maxLength={63} placeholder="kiosks" />
       <Field label="Number of devices" name="uses" type="number" required min={1} defaultValue="1" />
-      <Field label="Tags" name="tags" hint="Of each device, separated by commas." />
+      <Field label="Tags" name="tags" hint="Given to each device. Separate them with commas." />
       <Select
-        label="The key works for"
+        label="Key is valid for"
         name="ttl"
         initial={2592000}
         options={[
@@ -54,7 +54,7 @@ function CreateKey() {
 }
 
 const revoke = (k: EnrolKey) =>
-  confirm(`Revoke the enrol key ${k.name}?`, <p>No further device can enrol with it. Its devices stay.</p>, {
+  confirm(`Revoke the enrol key ${k.name}?`, <p>No more devices can enrol with it. Enrolled devices are kept.</p>, {
     submit: "Revoke key",
     danger: true,
     run: () => call("revokeEnrolKey", k.id).then(() => "Revoked the key."),
@@ -70,7 +70,7 @@ const name = (k: EnrolKey) => (
 export function EnrolKeys() {
   const empty = (
     <Empty icon="devices" title="No enrol keys">
-      <p>With one key, many devices that run gatemesh connect add themselves.</p>
+      <p>With an enrol key, devices that run gatemesh connect enrol themselves.</p>
     </Empty>
   )
   return (
@@ -91,7 +91,7 @@ export function EnrolKeys() {
                 { head: "State", cell: k => <State tone={k.state == "open" ? "ok" : "idle"}>{capital(k.state)}</State> },
                 { head: "Used", cell: k => `${number(k.spent)} of ${number(k.uses)}` },
                 { head: "Created by", class: "lg", cell: k => k.created_by },
-                { head: "Key ends", class: "md", cell: k => <When time={k.expires} /> },
+                { head: "Expires", class: "md", cell: k => <When time={k.expires} /> },
                 { head: "Actions", class: "act", cell: k => <button onClick={() => revoke(k)}>Revoke</button> },
               ]}
             />

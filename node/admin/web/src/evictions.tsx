@@ -1,4 +1,4 @@
-// Shutting a gateway out, and what is left to do afterwards.
+// Evicting a gateway, and the follow-up tasks.
 import { call, may, Refusal, urlOf } from "./api"
 import { confirm, Field, More } from "./form"
 import { count, moment, names } from "./format"
@@ -8,11 +8,11 @@ import { Badge, Card, Checks, Table } from "./ui"
 
 export const evict = (g: Gateway) =>
   confirm(
-    `Evict ${g.name} for good?`,
+    `Evict ${g.name} permanently?`,
     <>
       <p>For a gateway that is lost or stolen. This cannot be undone. Afterwards this page lists what to review.</p>
       <ul class="bullets">
-        <li>Its devices move to the other gateways, and all join tokens, API tokens, enrol keys and invitations end.</li>
+        <li>Its devices move to the other gateways, and all join tokens, API tokens, enrol keys and invitations stop working.</li>
         <li>The cluster key, the gossip key and the WireGuard key are replaced.</li>
         <li>
           <b>Every device needs a new file</b> ({count(overview.value.data?.status.devices ?? 0, "device")}). The old files work
@@ -22,11 +22,11 @@ export const evict = (g: Gateway) =>
           <b>Everybody is logged out</b>, you too, and browsers must trust a new certificate.
         </li>
         <li>
-          <b>No user's password works any more.</b> To get in again, run <code>gatemesh user password NAME</code> at a gateway.
+          <b>All user passwords stop working.</b> To log in again, run <code>gatemesh user password NAME</code> at a gateway.
         </li>
       </ul>
       <Field
-        label="Somebody else may have had it since"
+        label="Possibly compromised since"
         name="since"
         type="datetime-local"
         hint="Gateways that joined since then get the new keys only when you admit them. Empty: all gateways get the keys."
@@ -63,8 +63,8 @@ function Review({ eviction: e }: { eviction: Eviction }) {
     "renew their files, then retire the old key under Settings, Keys",
   )
   warn(e.passwords, `these users need a new password: ${names(e.passwords)}`, "set them under Settings, Users")
-  warn(e.api_tokens, `these API tokens are suspended: ${names(e.api_tokens)}`, "create again those that you know")
-  warn(e.invitations, `the invitations have ended for ${names(e.invitations)}`, "invite them again")
+  warn(e.api_tokens, `these API tokens are suspended: ${names(e.api_tokens)}`, "recreate the ones that you recognise")
+  warn(e.invitations, `invitations were revoked for ${names(e.invitations)}`, "invite them again")
   warn(
     e.refresh_tokens,
     `it may have the refresh tokens of ${names(e.refresh_tokens)}`,

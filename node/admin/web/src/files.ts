@@ -1,7 +1,7 @@
 // Keys and files, made in the browser: no gateway ever sees a device's private key.
 import { Refusal } from "./api"
 
-/** Both halves in base64. The private one is "" if the device keeps it. */
+/** A key pair in base64. The private key is "" if the device keeps it. */
 export interface KeyPair {
   publicKey: string
   privateKey: string
@@ -20,8 +20,8 @@ export async function newKeyPair(): Promise<KeyPair> {
     return await exported(((await crypto.subtle.generateKey(x25519, true, ["deriveBits"])) as CryptoKeyPair).privateKey)
   } catch {
     throw new Refusal(
-      "this browser cannot make WireGuard keys",
-      "use a current one, or enter the device's public key under More options",
+      "this browser cannot generate WireGuard keys",
+      "use a current browser, or enter the device's public key under More options",
     )
   }
 }
@@ -37,7 +37,7 @@ export async function keyPairIn(file: string): Promise<KeyPair> {
   return { ...(await exported(await crypto.subtle.importKey("pkcs8", der, x25519, true, ["deriveBits"]))), privateKey: key }
 }
 
-/** Puts a private key in the place of api.KeyPlaceholder. */
+/** Replaces api.KeyPlaceholder with a private key. */
 export const withKey = (text: string, privateKey: string) => (privateKey ? text.replace("<private key>", privateKey) : text)
 
 /** wg-quick names the interface after the file, and Linux allows 15 characters. */

@@ -1,4 +1,4 @@
-// Forms. Their fields keep their own values, so nothing that is read meanwhile disturbs the typing.
+// Forms. The fields are uncontrolled, so background updates do not disturb typing.
 import type { InputHTMLAttributes } from "preact"
 import { useId, useLayoutEffect, useRef, useState } from "preact/hooks"
 import { asRefusal, Refusal, takeStored } from "./api"
@@ -11,8 +11,8 @@ export type Values = Record<string, string>
 
 export interface Submission {
   form: HTMLFormElement
-  forced: boolean // the person has seen the objection and overrides it
-  seen: Record<string, unknown> // values of somebody else's that the person has seen and replaces
+  forced: boolean // the user overrides the gateway's objection
+  seen: Record<string, unknown> // concurrent changes that the user has seen and overwrites
 }
 
 /** Returns the query that makes an edit conditional on the fields as they were read. */
@@ -68,7 +68,7 @@ export function Form(p: FormProps) {
   const objected = p.force && error?.hint.includes("--force")
   const stale = error?.code == "stale" && error.fields.length > 0
   return (
-    // A field that is not valid cannot say so while it is folded away.
+    // An invalid field cannot show its error while it is collapsed.
     <form
       ref={form}
       class="stack"
@@ -109,7 +109,7 @@ function BothValues({ error, mine }: { error: Refusal; mine: Values }) {
   )
   return (
     <Note tone="warn" alert>
-      <b>Somebody else has changed this meanwhile.</b>
+      <b>Somebody else changed this while you were editing.</b>
       {error.fields.map(({ field, current }) => (
         <Facts
           of={{ [capital(field) + ", theirs"]: text(current), [capital(field) + ", yours"]: field in mine && text(mine[field]) }}
@@ -141,7 +141,7 @@ export const FormDialog = ({ title, wide, run, ...form }: FormProps & { title: s
   </Dialog>
 )
 
-/** Says what an action will do, and does it if the person agrees. */
+/** Shows a confirmation dialog for an action. */
 export const confirm = (title: string, what: Children, form: FormProps) =>
   show(
     <FormDialog title={title} {...form}>

@@ -1,15 +1,15 @@
-// Numbers and times as people read them.
+// Formatting of numbers and times.
 
 const numbers = new Intl.NumberFormat("en")
 export const number = (n: number) => numbers.format(n)
 export const count = (n: number, what: string) => `${number(n)} ${what}${n == 1 ? "" : "s"}`
 export const capital = (text: string) => text.charAt(0).toUpperCase() + text.slice(1)
 
-/** Makes a sentence of one of the gateway's lines. A first word that looks like a name keeps its case. */
+/** Formats a message from the gateway as a sentence. A first word that looks like a name keeps its case. */
 export const sentence = (text: string) =>
   (/^[a-z']+[ ,:]/.test(text) ? capital(text) : text) + (!text || /[.?!…]$/.test(text) ? "" : ".")
 
-/** Returns "a, b and c", with at most so many names. unnamed counts further ones. */
+/** Returns "a, b and c", listing up to `most` names. `unnamed` counts further items. */
 export function names(all: string[] | null | undefined, most = 8, unnamed = 0) {
   const shown = (all ?? []).slice(0, most)
   const more = (all?.length ?? 0) - shown.length + unnamed
@@ -34,7 +34,7 @@ export function duration(ms: number) {
   return s < 47.5 * 3600 ? `${Math.round(s / 3600)} h` : count(Math.round(s / 86400), "day")
 }
 
-/** Returns how long something has lasted that began at a time. */
+/** Returns the formatted time elapsed since `since`. */
 export const lasting = (since: string) => duration(Math.max(1, Math.round((Date.now() - Date.parse(since)) / 1000)) * 1000)
 
 /** Returns "5 min ago" or "in 3 days". */
@@ -44,7 +44,7 @@ export function relative(time: string) {
 }
 
 function formatter(options: Intl.DateTimeFormatOptions) {
-  let format: Intl.DateTimeFormat | undefined // dear to make
+  let format: Intl.DateTimeFormat | undefined // expensive to create
   return (time: string | number) => (format ??= new Intl.DateTimeFormat("en-GB", options)).format(new Date(time))
 }
 
@@ -54,13 +54,13 @@ export const date = formatter({ dateStyle: "medium" })
 export const moment = formatter({ dateStyle: "medium", timeStyle: "short" })
 export const dayOfYear = formatter({ day: "numeric", month: "short" })
 
-/** Returns a time as in a field for a local date and time; "" if it is none. */
+/** Formats a time for a datetime-local input; "" if it is invalid. */
 export function localTime(time: string | number) {
   const t = new Date(time)
   return isNaN(+t) ? "" : new Date(+t - t.getTimezoneOffset() * 60_000).toISOString().slice(0, 16)
 }
 
-/** Returns the last day, as in a date field, on which something works that expires at a time. */
+/** Returns the last valid day before `expires`, formatted for a date input. */
 export function lastDay(expires: string | null) {
   return expires ? localTime(Date.parse(expires) - 1).slice(0, 10) : ""
 }

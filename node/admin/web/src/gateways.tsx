@@ -1,4 +1,4 @@
-// The gateways, and what can be done to one.
+// The list of gateways and their actions.
 import { useEffect, useState } from "preact/hooks"
 import { asRefusal, call, may, type Refusal, urlOf } from "./api"
 import { showDevices } from "./devices"
@@ -75,15 +75,15 @@ const edit = (g: Gateway) =>
         required
         min={1}
         defaultValue={String(g.capacity)}
-        hint="Devices that it serves at most."
+        hint="The maximum number of devices that it serves."
       />
-      <Field label="Site" name="site" defaultValue={g.site} hint="Gateways that stand at one place have the same. Empty: none." />
+      <Field label="Site" name="site" defaultValue={g.site} hint="Gateways at the same location share a site. Optional." />
       <Field
         label="Probe"
         name="probe"
         defaultValue={g.probe}
         placeholder="10.0.0.1 or 10.0.0.1:443"
-        hint="A host behind it that it pings, or connects to by TCP. While that fails, gateways whose probes are answered get its devices. Empty: none."
+        hint="A host that the gateway checks by ping or TCP. While the probe fails, its devices move to gateways whose probes succeed. Optional."
       />
     </>,
     {
@@ -94,7 +94,7 @@ const edit = (g: Gateway) =>
         const pick = (from: typeof want) => Object.fromEntries(changed.map(f => [f, from[f]]))
         if (!changed.length) return close()
         const now = await call("changeGateway", g.id, pick(want), expecting(pick(g), s))
-        return `Saved ${v.name}.${now.probe_state == "failing" ? " Its probe is not answered." : ""}`
+        return `Saved ${v.name}.${now.probe_state == "failing" ? " Its probe is failing." : ""}`
       },
     },
   )
@@ -104,7 +104,7 @@ function drain(g: Gateway) {
   confirm(
     `Drain ${g.name}?`,
     <>
-      <p>For maintenance. It takes no devices until you resume it, or it restarts.</p>
+      <p>For maintenance. It accepts no devices until you resume it, or it restarts.</p>
       {others.length ? (
         g.sessions > 0 && (
           <p>
@@ -138,7 +138,9 @@ function Draining({ gateway: g }: { gateway: Gateway }) {
       )}
       {result && left > 0 && (
         <>
-          <Note tone="warn">The others work while it runs, and are tried again. Stopping it may cut them off.</Note>
+          <Note tone="warn">
+            The remaining devices work while this gateway runs, and moving them is retried. Stopping it may cut them off.
+          </Note>
           <Checks
             checks={(result.left_behind ?? []).map(l => ({
               result: "warn",
@@ -149,7 +151,7 @@ function Draining({ gateway: g }: { gateway: Gateway }) {
           />
         </>
       )}
-      <Done label={result || error ? "Done" : "Go on in the background"} />
+      <Done label={result || error ? "Done" : "Continue in the background"} />
     </Dialog>
   )
 }
@@ -158,8 +160,8 @@ function changeRole(g: Gateway) {
   const role = g.role == "standby" ? "active" : "standby"
   const what =
     role == "active"
-      ? "It takes its share of the devices from now on."
-      : "Its devices move to the active gateways without losing packets. It serves again when none of those has room."
+      ? "It accepts its share of the devices from now on."
+      : "Its devices move to the active gateways without losing packets. It serves again when all active gateways are full."
   confirm(`Make ${g.name} ${role}?`, <p>{what}</p>, {
     submit: `Make it ${role}`,
     force: "Do it anyway",
@@ -170,16 +172,16 @@ function changeRole(g: Gateway) {
 function Stranded() {
   const { total } = useRead(urlOf("listDevices", { state: "stranded", limit: 1 }))
   return total ? (
-    <Note tone="warn">{count(total, "device")} cannot connect without a new file: the old one names no running gateway.</Note>
+    <Note tone="warn">{count(total, "device")} cannot connect without a new file: the old one lists no running gateway.</Note>
   ) : null
 }
 
 const removeGateway = (g: Gateway) =>
   confirm(
-    `Remove ${g.name} for good?`,
+    `Remove ${g.name} permanently?`,
     <>
       <p>
-        For a gateway that is dead. Nothing waits for it any more, its name and address are free, and its join tokens are revoked.
+        For a dead gateway. The cluster stops waiting for it, its name and address are released, and its join tokens are revoked.
         If it starts again, it is refused.
       </p>
       <Stranded />
@@ -281,7 +283,7 @@ export function Gateways() {
         {behind.length > 0 && (
           <Note>
             <b>An update is under way.</b>
-            <p>Still to do: {names(behind)}. Update one at a time; a gateway that is stopped hands its devices over first.</p>
+            <p>Not yet updated: {names(behind)}. Update one at a time; a gateway that is stopped hands its devices over first.</p>
           </Note>
         )}
         <Loaded read={overview.value}>{() => all.map(g => <GatewayCard key={g.id} gateway={g} />)}</Loaded>

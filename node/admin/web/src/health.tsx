@@ -1,4 +1,4 @@
-// The checks of `gatemesh doctor`, and how far the other gateways' copies are.
+// The checks of `gatemesh doctor`, and the replication state of the other gateways.
 import { useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
 import { close, show } from "./dialog"
@@ -12,7 +12,7 @@ import { Card, Checks, Empty, Facts, Loaded, Note, Said, State, Table, When } fr
 const compare = (p: SyncPeer) =>
   confirm(
     `Compare all data with ${p.name}?`,
-    <p>The two gateways exchange what differs. Nothing is lost, and devices notice nothing.</p>,
+    <p>The two gateways synchronise their differences. Nothing is lost, and devices are not affected.</p>,
     {
       submit: "Compare data",
       run: () => call("resync", p.id).then(r => `Received ${count(r.received, "record")}, sent ${r.sent}.`),
@@ -77,7 +77,7 @@ export function Health() {
     <>
       <Card
         title="Checks"
-        lead="Tries this gateway's ports, firewall, clock and disk. It takes a few seconds and changes nothing."
+        lead="Checks this gateway's ports, firewall, clock and disk. It takes a few seconds and changes nothing."
         actions={<Form submit="Run checks" run={() => call("doctor").then(setChecks)} />}>
         {checks && <Checks checks={checks} />}
       </Card>
@@ -107,7 +107,7 @@ export function Health() {
           title="Diagnostics"
           lead="One archive about all gateways for a bug report, without secrets. You see its contents first.">
           <Form submit="Collect diagnostics" run={collect}>
-            <Tick label="Keep names and public addresses" name="keep_names" hint="Else they get pseudonyms." />
+            <Tick label="Keep names and public addresses" name="keep_names" hint="Otherwise they are replaced by pseudonyms." />
           </Form>
         </Card>
       )}
@@ -117,7 +117,7 @@ export function Health() {
             of={{
               Cluster: <code>{status.cluster}</code>,
               State: status.state + (status.reason && ": " + status.reason),
-              "Free on its disk": status.disk.free > 0 && bytes(status.disk.free),
+              "Free disk space": status.disk.free > 0 && bytes(status.disk.free),
               Certificate: status.admin && `from ${issuers[status.admin.issuer]}, until ${date(status.admin.expires)}`,
               "Its SHA-256": status.admin && <code>{status.admin.fingerprint}</code>,
             }}

@@ -1,4 +1,4 @@
-// What happened when. The address says of what and for which time, so "back" undoes a zoom and a link shows the same.
+// The history page. The URL holds the subject and period, so "back" undoes a zoom and links can be shared.
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks"
 import { may, urlOf } from "./api"
 import { What } from "./audit"
@@ -22,7 +22,7 @@ const spans: Record<string, [label: string, ms: number]> = {
 const iso = (ms: number) => new Date(ms).toISOString().replace(".000", "")
 const linkWith = (changes: Record<string, string>) => historyLink({ ...params.value, ...changes })
 
-/** Shows a time of whole minutes, and at least ten. One that reaches the present goes on with it. */
+/** Shows a period of whole minutes, at least ten. A period that reaches the present stays live. */
 function zoom(since: number, until: number) {
   const lacking = Math.max(0, 10 * minute - (until - since)) / 2
   const from = Math.floor(Math.min(since - lacking, Date.now() - 10 * minute) / minute) * minute,
@@ -30,7 +30,7 @@ function zoom(since: number, until: number) {
   go(linkWith({ last: "", since: iso(from), until: to < Date.now() ? iso(to) : "" }))
 }
 
-/** Returns the traffic in bytes per second. The last step may not have ended. */
+/** Returns the traffic in bytes per second. The last interval may be incomplete. */
 export const samplesOf = (h?: History): LoadSample[] =>
   (h?.traffic ?? []).map(s => {
     const lasted = Math.min(h!.step, Math.max(10, (Date.now() - Date.parse(s.time)) / 1000))
@@ -40,7 +40,7 @@ export const samplesOf = (h?: History): LoadSample[] =>
 export function HistoryPage() {
   const { of = "", last = "", until = "" } = params.value
   const span = params.value.since || until ? "" : Object.hasOwn(spans, last) ? last : "day"
-  // The beginning moves in steps, or every answer would lead to the next request.
+  // The start advances in steps; otherwise every response would trigger another request.
   const since = span ? iso(Math.floor((Date.now() - spans[span][1]) / (5 * minute)) * 5 * minute) : (params.value.since ?? "")
   const read = useRead(urlOf("showHistory", { of, since, until }), { on: ["gateways"], gap: 2000, every: 10_000 })
   return (
@@ -61,7 +61,7 @@ const timeZone = () => new Intl.DateTimeFormat().resolvedOptions().timeZone
 function Selection({ of, span, ...time }: { of: string; span: string; since: string; until: string }) {
   const [typed, setTyped] = useState(of),
     form = useRef<HTMLFormElement>(null)
-  // Only another address fills the fields again: the passing of time must not disturb the typing.
+  // Refill the fields only when the URL changes, so that the clock does not disturb typing.
   const first = useMemo(() => time, [params.value])
   useLayoutEffect(() => {
     setTyped(of)
@@ -103,7 +103,7 @@ function Selection({ of, span, ...time }: { of: string; span: string; since: str
           {Object.entries(spans).map(([value, [label]]) => (
             <option value={value}>{label}</option>
           ))}
-          {!span && <option value="">As chosen</option>}
+          {!span && <option value="">Custom</option>}
         </select>
       </div>
       <label class="field">
@@ -121,7 +121,7 @@ function Selection({ of, span, ...time }: { of: string; span: string; since: str
 
 const maxChanges = 500
 
-/** Reports whether a record is somebody's change that can bear on what is shown. */
+/** Reports whether a record is a user's change that may be relevant to the history shown. */
 const bearsOn = (r: AuditRecord, { device }: History) =>
   !r.actor.startsWith("gateway ") &&
   !/^(login |setting alert-)/.test(r.object) &&
@@ -158,7 +158,7 @@ function Answer({ h, until }: { h: History; until: string }) {
           </h2>
           <small>
             To zoom in, click or drag in a chart, or choose an event's time. Amber lines mark trouble
-            {may.view() && ", grey ones changes"}.
+            {may.view() && ", grey lines mark changes"}.
           </small>
         </div>
         <div class="actions">
@@ -191,15 +191,15 @@ function Answer({ h, until }: { h: History; until: string }) {
           />
         </div>
       )}
-      {h.device && <Stays key={h.device + h.since} stays={h.stays ?? []} />}
+      {h.device && <Sessions key={h.device + h.since} sessions={h.sessions ?? []} />}
       {audit.error?.code != "unreachable" && <Trouble error={audit.error} />}
       <Events h={h} changes={changes} />
-      {omitted > 0 && <Note>Older lines are left out: up to {number(omitted)}. Choose a shorter or an earlier time.</Note>}
+      {omitted > 0 && <Note>Up to {number(omitted)} older entries are omitted. Choose a shorter or an earlier period.</Note>}
     </div>
   )
 }
 
-/** A time to the second, which leads to the half hour around it. */
+/** A timestamp that links to the half hour around it. */
 const Moment = ({ time }: { time: string }) => (
   <a class="moment" href={linkWith({ last: "", ...around(time) })} title="Zoom in on this time">
     {seconds(time)}
@@ -207,15 +207,15 @@ const Moment = ({ time }: { time: string }) => (
   </a>
 )
 
-function Stays({ stays }: { stays: SessionRecord[] }) {
+function Sessions({ sessions }: { sessions: SessionRecord[] }) {
   const [offset, setOffset] = useState(0)
   const causes: Record<string, string> = { "": "connecting", spread: "sharing the load" }
   return (
     <Card title="Where it was connected">
       <Table
-        rows={[...stays].reverse().slice(offset, offset + pageSize)}
+        rows={[...sessions].reverse().slice(offset, offset + pageSize)}
         id={s => s.from + s.gateway}
-        empty={<Empty title="It was not connected in this time" />}
+        empty={<Empty title="Not connected in this period" />}
         columns={[
           { head: "From", cell: s => <Moment time={s.from} /> },
           { head: "Until", cell: s => (s.until ? <Moment time={s.until} /> : "now") },
@@ -229,7 +229,7 @@ function Stays({ stays }: { stays: SessionRecord[] }) {
               </>
             ),
           },
-          { head: "Came from", class: "md", cell: s => s.endpoint || "–" },
+          { head: "Connected from", class: "md", cell: s => s.endpoint || "–" },
         ]}
       />
       <Pager offset={offset} total={stays.length} onMove={setOffset} />
@@ -260,10 +260,10 @@ function Events({ h, changes }: { h: History; changes: AuditRecord[] }) {
         e.time + e.kind + e.text,
         e.time,
         e.trouble,
-        <Icon name={e.trouble ? "warn" : e.kind == "solved" ? "ok" : "idle"} />,
+        <Icon name={e.trouble ? "warn" : e.kind == "alert resolved" ? "ok" : "idle"} />,
         <>
           {e.trouble && <span class="unseen">Trouble: </span>}
-          {(e.kind == "firing" || e.kind == "solved") && <b>{e.kind == "firing" ? "Alert" : "Alert ended"}: </b>}
+          {(e.kind == "firing" || e.kind == "alert resolved") && <b>{e.kind == "firing" ? "Alert" : "Alert resolved"}: </b>}
           {e.text}
         </>,
       ),
@@ -302,7 +302,7 @@ function Events({ h, changes }: { h: History; changes: AuditRecord[] }) {
       {rows.length ? (
         <ul class="timeline audit">{rows.slice(offset, offset + pageSize).map(r => r.item)}</ul>
       ) : (
-        <Empty title={only ? "No trouble was recorded in this time" : "Nothing was recorded in this time"}>
+        <Empty title={only ? "No trouble was recorded in this period" : "Nothing was recorded in this period"}>
           <p>Zoom out{h.device ? "" : ", or look at the device of somebody who complained"}.</p>
         </Empty>
       )}

@@ -1,4 +1,4 @@
-// Links with which somebody adds one device.
+// Invitations: links that each add one device.
 import { call, urlOf } from "./api"
 import { DevicesHeading } from "./devices"
 import { confirm } from "./form"
@@ -32,7 +32,7 @@ export function Invitations() {
               columns={[
                 { head: "Device", cell: i => i.device },
                 { head: "Invited by", class: "md", cell: i => i.created_by },
-                { head: "Link ends", cell: i => <When time={i.expires} /> },
+                { head: "Expires", cell: i => <When time={i.expires} /> },
                 { head: "Actions", class: "act", cell: i => <button onClick={() => revoke(i)}>Revoke</button> },
               ]}
             />

@@ -34,11 +34,11 @@ export function Invite() {
   }
   return (
     <FormDialog title="Invite somebody" submit="Create link" run={create}>
-      <p>You get a link with which somebody adds one device, without an account. The key is made in their browser.</p>
+      <p>You get a link with which somebody adds one device, without an account. The key is generated in their browser.</p>
       <Field label="Device name" name="name" required maxLength={63} placeholder="anna-phone" />
       <DetailFields />
       <Select
-        label="The link works for"
+        label="Link is valid for"
         name="ttl"
         initial={259200}
         options={[

@@ -1,4 +1,4 @@
-// How further gateways get into the cluster.
+// Adding gateways: join tokens and adoption.
 import { useState } from "preact/hooks"
 import { call, Refusal, urlOf } from "./api"
 import { attempt, Dialog, Done, show } from "./dialog"
@@ -20,14 +20,17 @@ export function AddGateway() {
     adopt({ address, code }, await call("inspectGateway", { address, code }))
   }
   return (
-    <FormDialog title="Add a gateway" submit={adopts ? "Look at it" : "Create join token"} run={adopts ? inspect : createToken}>
+    <FormDialog
+      title="Add a gateway"
+      submit={adopts ? "Inspect gateway" : "Create join token"}
+      run={adopts ? inspect : createToken}>
       <Choice
         label="The new gateway"
         name="how"
         onChange={v => setAdopts(v == "adopt")}
         options={[
           ["token", "Is not set up yet", "You get a command with a join token to run there."],
-          ["adopt", "Runs already", "Adopt it by its address and code. You see first what it would lose."],
+          ["adopt", "Is already running", "Adopt it by its address and code. You see first what it would lose."],
         ]}
       />
       {adopts ? (
@@ -46,11 +49,11 @@ export function AddGateway() {
         </div>
       ) : (
         <div class="stack" key="token">
-          <Tick label="Join as standby" name="standby" hint="It serves devices only while no active gateway has room." />
+          <Tick label="Join as standby" name="standby" hint="It serves devices only while all active gateways are full." />
           <More>
             <div class="pair">
               <Select
-                label="The token works for"
+                label="Token is valid for"
                 name="ttl"
                 options={[
                   [3600, "1 hour"],
@@ -116,7 +119,7 @@ const adopt = (at: { address: string; code: string }, c: Candidate) =>
         It loses its {count(c.devices, "device")} and its settings, and gets those of this cluster. It keeps a copy.
       </Note>
       {c.connected > 0 && (
-        <Tick label={`Adopt it although that leaves ${count(c.connected, "connected gateway")} behind`} name="force" />
+        <Tick label={`Adopt it even though this separates it from ${count(c.connected, "connected gateway")}`} name="force" />
       )}
     </>,
     {
@@ -125,7 +128,10 @@ const adopt = (at: { address: string; code: string }, c: Candidate) =>
       async run(v) {
         const added = await call("addGateway", { ...at, fingerprint: c.fingerprint, force: !!v.force })
         if (added.joined) return `${added.name} has joined.`
-        throw new Refusal(`${added.name} has not joined yet`, "if it cannot within ten minutes, it returns to its old cluster")
+        throw new Refusal(
+          `${added.name} has not joined yet`,
+          "if it cannot join within ten minutes, it returns to its old cluster",
+        )
       },
     },
   )
@@ -138,14 +144,14 @@ export const showAdoptionCode = () =>
       submit: "Show code",
       async run() {
         const { code, mesh, fingerprint } = await call("showAdoptionCode", { renew: false })
-        const renew = () => attempt(() => call("showAdoptionCode", { renew: true }), "That code is void.")
+        const renew = () => attempt(() => call("showAdoptionCode", { renew: true }), "Revoked the code.")
         show(
           <Dialog title="Adoption code">
             <p>Enter it in the other cluster, under Gateways, Add gateway.</p>
             <Copyable text={code} what="code" />
             <Facts of={{ "Mesh address": mesh, Fingerprint: <code>{fingerprint}</code> }} />
             <div class="actions">
-              <button onClick={renew}>Make it void</button>
+              <button onClick={renew}>Revoke code</button>
             </div>
             <Done />
           </Dialog>,
@@ -155,7 +161,7 @@ export const showAdoptionCode = () =>
   )
 
 const revoke = (t: Token) =>
-  confirm("Revoke this join token?", <p>No further gateway can join with it. Those that have joined stay.</p>, {
+  confirm("Revoke this join token?", <p>No more gateways can join with it. Gateways that have joined remain members.</p>, {
     submit: "Revoke token",
     danger: true,
     run: () => call("revokeToken", t.id).then(() => "Revoked the token."),

@@ -7,16 +7,15 @@ import { useRead } from "./live"
 import type { Key, KeyRing, KeyWait } from "./types"
 import { Badge, Card, Copyable, Loaded, Note, Table, When } from "./ui"
 
-const stepwise = "All gateways get the new key, then use it, then drop the old one. Devices notice nothing."
+const stepwise = "All gateways get the new key, then use it, then drop the old one. Devices are not affected."
 
 const kinds = {
   wireguard: {
     name: "WireGuard key",
-    use: "Answers devices. Its public half is in every device's file.",
-    rotation:
-      "New files get the new key. The old one works beside it until you retire it, and by then every device needs a new file.",
+    use: "Used for handshakes with devices. The public key is in every device's file.",
+    rotation: "New files get the new key. The old key also works until you retire it. Every device needs a new file before then.",
   },
-  cluster: { name: "cluster key", use: "Lets gateways join.", rotation: stepwise + " Open join tokens become void." },
+  cluster: { name: "cluster key", use: "Lets gateways join.", rotation: stepwise + " Unused join tokens stop working." },
   gossip: { name: "gossip key", use: "Encrypts the gossip between gateways.", rotation: stepwise },
 }
 type Kind = keyof typeof kinds
@@ -25,20 +24,20 @@ const rotate = (kind: Kind) =>
   confirm(`Replace the ${kinds[kind].name}?`, <p>{kinds[kind].rotation}</p>, {
     submit: "Replace key",
     danger: kind == "wireguard",
-    run: () => call("rotateKey", kind, {}).then(() => `Made a new ${kinds[kind].name}.`),
+    run: () => call("rotateKey", kind, {}).then(() => `Created a new ${kinds[kind].name}.`),
   })
 
 const skip = (kind: Kind, away: KeyWait[]) =>
-  confirm(`Go on without ${names(away.map(w => w.name || w.id))}?`, <p>They get the new key when they are back.</p>, {
-    submit: "Go on",
-    run: () => call("rotateKey", kind, { skip: away.map(w => w.id) }).then(() => "The rotation goes on."),
+  confirm(`Continue without ${names(away.map(w => w.name || w.id))}?`, <p>They get the new key when they are back.</p>, {
+    submit: "Continue",
+    run: () => call("rotateKey", kind, { skip: away.map(w => w.id) }).then(() => "The rotation continues."),
   })
 
 const retire = (k: Key) =>
   confirm(
     "Retire this WireGuard key?",
     <>
-      <p>Devices whose file has it are disconnected, and are not answered until they have a new file. This cannot be undone.</p>
+      <p>Devices that use this key are disconnected, and cannot connect until they have a new file. This cannot be undone.</p>
       {k.devices?.length ? (
         <Note tone="warn">Still needed by {names(k.devices, 20)}.</Note>
       ) : (

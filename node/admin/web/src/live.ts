@@ -1,20 +1,20 @@
-// Keeps what is on the screen current, and notices when the gateway is gone.
+// Live updates, and detection of an unreachable gateway.
 import { computed, effect, signal } from "@preact/signals"
 import { useEffect, useLayoutEffect, useState } from "preact/hooks"
 import { asRefusal, changesMade, identify, may, me, type Refusal, request, type Url, urlOf } from "./api"
 import type { Change, Gateway, Overview } from "./types"
 
-/** A gateway sends a Change at least every 2 s. After this many milliseconds without one it counts as gone. */
+/** A gateway sends a Change at least every 2 s. After this many milliseconds without one it counts as unreachable. */
 const maxSilence = 5000
 
-/** When the gateway was last heard, if it is gone; else 0. */
+/** The time of the last contact if the gateway is unreachable, otherwise 0. */
 export const goneSince = signal(0)
 
 /** When to read again. Times are milliseconds. */
 export interface Pace {
   on?: string[] // topics of a Change
-  gap?: number // at least between two reads for a topic
-  every?: number // at most between two reads
+  gap?: number // minimum time between reads triggered by a topic
+  every?: number // maximum time between reads
 }
 
 export interface Read<T> {
@@ -23,11 +23,11 @@ export interface Read<T> {
   error?: Refusal
 }
 
-/** Each is told the topics of a change, or nothing if anything may have changed. */
+/** Listeners get the topics of a change, or no argument if anything may have changed. */
 const readers = new Set<(topics?: string[]) => void>()
 const tell = (topics?: string[]) => readers.forEach(r => r(topics))
 
-/** Reads a path now and again, one request at a time, until the returned function is called. */
+/** Reads a path repeatedly, one request at a time, until the returned function is called. */
 function follow<T>(url: Url<T>, { on = ["other"], gap = 250, every = 30_000 }: Pace, got: (r: Partial<Read<T>>) => void) {
   let running: AbortController | undefined
   let last = 0,
@@ -89,7 +89,7 @@ export function useRead<T>(url: Url<T> | false, pace: Pace = {}): Read<T> {
   return read
 }
 
-/** The overview, which every page of the staff needs. */
+/** The overview, which every page for staff roles needs. */
 export const overview = signal<Read<Overview>>({ total: 0 })
 export const gateways = computed(() => overview.value.data?.gateways ?? [])
 
@@ -127,7 +127,7 @@ function rememberGateways({ status, gateways }: Overview) {
   if (localStorage.gateways != text) localStorage.gateways = text
 }
 
-/** Listens to the gateway while the tab is visible. Without a stream of changes it asks every two seconds. */
+/** Listens to the gateway while the tab is visible. Without a stream of changes it polls every two seconds. */
 function listen(withStream: boolean) {
   let stream: EventSource | undefined
   let heard = Date.now(),

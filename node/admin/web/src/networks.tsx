@@ -1,4 +1,4 @@
-// The networks behind gateways, and the rules for what may pass.
+// The networks behind gateways, and the access rules.
 import { useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
 import { close } from "./dialog"
@@ -30,7 +30,7 @@ const addNetwork = () =>
         label="Its servers see"
         name="mode"
         options={[
-          ["masquerade", "The gateway's address", "Masqueraded: nothing to set up, but connections end with that gateway."],
+          ["masquerade", "The gateway's address", "Masqueraded: nothing to set up, but connections break if that gateway fails."],
           ["routed", "The device's address", "Routed: the network needs a route back, which is shown afterwards."],
         ]}
       />
@@ -46,7 +46,7 @@ const addNetwork = () =>
   )
 
 const removeNetwork = ({ name }: Network) =>
-  confirm(`Remove ${name}?`, <p>Packets for its addresses then leave at each device's own gateway, if the rules allow it.</p>, {
+  confirm(`Remove ${name}?`, <p>Traffic to its addresses then exits at each device's own gateway, if the rules allow it.</p>, {
     submit: "Remove network",
     danger: true,
     force: "Remove anyway",
@@ -79,7 +79,7 @@ function NetworkCard() {
               id={n => n.name}
               empty={
                 <Empty title="No networks">
-                  <p>What lies in no network leaves at the device's own gateway.</p>
+                  <p>Traffic to addresses outside all networks exits at the device's own gateway.</p>
                 </Empty>
               }
               columns={[
@@ -127,7 +127,7 @@ const addRule = () =>
   confirm(
     "Add a rule",
     <>
-      <p>It allows flows that begin at one end, and their answers.</p>
+      <p>A rule allows flows from a source to a destination, and their replies.</p>
       <Field
         label="From"
         name="from"
@@ -140,7 +140,7 @@ const addRule = () =>
         name="to"
         required
         placeholder="network:servers:tcp/443"
-        hint="Likewise. It may go on with ports, as in :tcp/443,8000-8100,udp/53,icmp."
+        hint="The same, optionally followed by ports, as in :tcp/443,8000-8100,udp/53,icmp."
       />
       <Field label="Note" name="note" />
     </>,
@@ -167,7 +167,7 @@ function removeRule(r: Rule) {
 const RuleCard = ({ book }: { book: Rulebook }) => (
   <Card
     title="Rules"
-    lead="They only allow, so their order does not matter."
+    lead="Rules only allow, so their order does not matter."
     actions={may.administer() && <button onClick={addRule}>Add rule</button>}>
     <Table
       rows={[...(book.rules ?? []), ...(book.expectations ?? [])]}
@@ -217,7 +217,7 @@ const defaults = [
   [
     "networks",
     "Devices and networks",
-    "From devices to all behind gateways, the internet too, and from routed networks to devices.",
+    "From devices to everything behind gateways, including the internet, and from routed networks to devices.",
   ],
 ] as const
 
@@ -256,7 +256,7 @@ const changeDefaults = (was: RuleDefaults) =>
 const DefaultCard = ({ now }: { now: RuleDefaults }) => (
   <Card
     title="Defaults"
-    lead="They decide what no rule allows."
+    lead="Defaults apply to flows that no rule allows."
     actions={may.administer() && <button onClick={() => changeDefaults(now)}>Change defaults</button>}>
     {now.devices ? (
       <ul class="list">
@@ -289,7 +289,7 @@ function TestCard() {
     hint: `${f.from} to ${f.to}` + (f.alike ? `, and ${count(f.alike, "more flow")}` : ""),
   }))
   return (
-    <Card title="Test a flow" lead="Says what decides. No packet is sent.">
+    <Card title="Test a flow" lead="Shows which rule or default applies. No packet is sent.">
       <Form submit="Test" run={test}>
         <div class="pair">
           <Field label="Source" name="from" required hint="A device, tag:NAME or an address." />
@@ -303,7 +303,7 @@ function TestCard() {
 
 export const Networks = () => (
   <>
-    <Heading title="Networks" lead="What devices can reach, and what they may." />
+    <Heading title="Networks" lead="The networks behind gateways, and the rules for access." />
     <div class="stack">
       <NetworkCard />
       <Loaded read={useRead(urlOf("listRules"), { on: ["other", "devices"], gap: 1000 })}>

@@ -1,4 +1,4 @@
-// Is all well, and what if one gateway dies?
+// The overview: the cluster's health and failover assessment.
 import { may, urlOf } from "./api"
 import { Chart } from "./chart"
 import { showDevices } from "./devices"
@@ -15,7 +15,7 @@ import { Card, Checks, Empty, type Finding, Icon, Loaded, Said, Table, useTitle,
 
 const causes: Record<string, string> = { failover: "failed", drain: "was drained", spread: "shared its load" }
 
-/** Puts the history before what the gateway has in memory, which begins with its start. */
+/** Prepends recorded history to the gateway's in-memory data, which only goes back to its start. */
 function lastDay(o: Overview, load: LoadSample[], h?: History) {
   const before = (a: { time: string }, b?: { time: string }, by = 0) => !b || Date.parse(a.time) + by < Date.parse(b.time)
   const samples = [...load.filter(s => before(s, o.now)), o.now],
@@ -23,7 +23,7 @@ function lastDay(o: Overview, load: LoadSample[], h?: History) {
   const earlier = samplesOf(h).filter(s => before(s, samples[0], h!.step * 1000)),
     first = earlier.findIndex(s => s.sessions || s.rx)
   const earlierMoves = (h?.events ?? [])
-    .filter(e => Object.hasOwn(causes, e.kind) && before(e, moves.at(-1), 60_000)) // the two do not give a move the same time
+    .filter(e => Object.hasOwn(causes, e.kind) && before(e, moves.at(-1), 60_000)) // the two sources timestamp a migration differently
     .map((e): Move => ({
       time: e.time,
       cause: e.kind,
@@ -45,13 +45,13 @@ export function OverviewPage() {
         const { samples, moves } = lastDay(o, load, history)
         return (
           <div class="stack">
-            <Verdict o={o} />
+            <Assessment o={o} />
             <Alarms o={o} />
             <Load o={o} samples={samples} moves={moves} />
             <Card title="Gateways" actions={may.view() && <a href="#/gateways">Details</a>}>
               <GatewayTable o={o} />
             </Card>
-            <Card title="Failovers and moves" actions={<a href="#/history">All that happened</a>}>
+            <Card title="Failovers and moves" actions={<a href="#/history">Full history</a>}>
               <Moves moves={moves} />
             </Card>
           </div>
@@ -61,18 +61,22 @@ export function OverviewPage() {
   )
 }
 
-function Verdict({ o }: { o: Overview }) {
+function Assessment({ o }: { o: Overview }) {
   const calm = !o.alarms?.length && !o.conflicts,
     tone = o.can_lose_one ? "ok" : "warn"
   const alone = o.gateways?.length == 1 && may.administer(),
     unused = !o.status.devices && may.operate()
   return (
-    <header class={"verdict " + tone}>
+    <header class={"assessment " + tone}>
       <span class="seal">
         <Icon name={tone} />
       </span>
       <div>
-        <h1>{o.can_lose_one ? `${calm ? "All is well. " : ""}You can lose any one gateway.` : "Not every gateway may fail."}</h1>
+        <h1>
+          {o.can_lose_one
+            ? `${calm ? "All is well. " : ""}You can lose any one gateway.`
+            : "A single gateway failure can cause an outage."}
+        </h1>
         <p>
           <Said text={"because " + o.because} />
         </p>
@@ -109,7 +113,7 @@ function Alarms({ o }: { o: Overview }) {
     return { ...a, name, hint: "", action: <button onClick={() => showDevices({ state: "problems" })}>Show devices</button> }
   })
   if (o.conflicts) {
-    const text = `${count(o.conflicts, "conflict")}: gateways made changes without knowing of each other`
+    const text = `${count(o.conflicts, "conflict")}: different gateways made concurrent changes`
     const action = may.view() && (
       <a class="button" href="#/settings/conflicts">
         Show conflicts
@@ -155,7 +159,7 @@ function IfItDied({ loss, because }: { loss?: Loss; because: string }) {
   const text = loss.safe
     ? loss.devices
       ? `${count(loss.devices, "device")} would move`
-      : "No device would notice"
+      : "No device affected"
     : loss.cut_off
       ? `${count(loss.cut_off, "device")} at risk`
       : "Not safe"
@@ -196,7 +200,7 @@ const GatewayTable = ({ o }: { o: Overview }) => (
       { head: "Data path", class: "md", cell: g => g.dataplane || "–" },
       { head: "Version", class: "md", cell: g => <Version gateway={g} /> },
       {
-        head: "If it died now",
+        head: "If it failed now",
         class: "third prose",
         cell: g => <IfItDied because={o.because} loss={o.losses?.find(l => l.gateway == g.name)} />,
       },
@@ -207,7 +211,7 @@ const GatewayTable = ({ o }: { o: Overview }) => (
 function Moves({ moves }: { moves: Move[] }) {
   if (!moves.length)
     return (
-      <Empty title="Nothing has moved">
+      <Empty title="No devices have moved">
         <p>When devices change their gateway, you see here why and how fast.</p>
       </Empty>
     )
@@ -222,7 +226,7 @@ function Moves({ moves }: { moves: Move[] }) {
           <div>
             <b>{m.from}</b> {causes[m.cause] ?? m.cause}
             <small>
-              {count(m.devices, "device")} went on at {names(m.to) || "other gateways"}
+              {count(m.devices, "device")} moved to {names(m.to) || "other gateways"}
               {gap(m.gap_ms)}.
             </small>
           </div>

@@ -44,7 +44,7 @@ function OwnFile(file: MadeFile) {
 const removeOwn = (d: Device) =>
   confirm(
     `Remove ${d.name}?`,
-    <p>It is disconnected, and its file stops working for good. Do this at once if the device is lost.</p>,
+    <p>It is disconnected, and its file stops working permanently. Do this at once if the device is lost.</p>,
     { submit: "Remove device", danger: true, run: () => call("removeOwnDevice", d.id).then(() => `Removed ${d.name}.`) },
   )
 
@@ -74,7 +74,7 @@ export function OwnDevices() {
   const lead = !read.data
     ? " "
     : !limit
-      ? "In this cluster people do not add devices themselves."
+      ? "In this cluster you cannot add devices yourself."
       : `You have ${devices.length} of at most ${count(limit, "device")}.${room ? "" : " Remove one to add another."}`
   const empty = (
     <Empty icon="phone" title="You have no devices yet">
@@ -121,14 +121,14 @@ export function OwnDevices() {
   )
 }
 
-/** The code is spent only by a click, which the programs that scan links in e-mail do not make. */
+/** Only a click redeems the code, so e-mail link scanners do not use it up. */
 export function Invited() {
   const [file, setFile] = useState<MadeFile>(),
     [spent, setSpent] = useState(!link.value),
     keyPair = useKeyPair()
   const earlier = useRead(!link.value && urlOf("listOwnDevices")).data?.devices?.[0] // before a reload
   async function accept(v: Values) {
-    const { publicKey, privateKey } = await keyPair(v) // first, or a browser without keys would use the link up
+    const { publicKey, privateKey } = await keyPair(v) // first, so that a browser without X25519 does not use up the link
     if (!spent) await logIn("logInWithCode", { code: link.value!.code })
     setSpent(true)
     const { invited } = await call("listOwnDevices")
@@ -146,7 +146,7 @@ export function Invited() {
   if (file) return <InvitedFile {...file} />
   if (earlier) {
     return (
-      <Entrance title="This invitation is used">
+      <Entrance title="This invitation has been used">
         <p>{earlier.name} was added. Its file cannot be shown again; if you do not have it, ask for another invitation.</p>
         {other}
       </Entrance>

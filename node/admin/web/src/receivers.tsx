@@ -8,7 +8,7 @@ import type { Read } from "./live"
 import type { Check, Receiver } from "./types"
 import { Card, Checks, Empty, Loaded, Said, State, Table, Trouble } from "./ui"
 
-/** The kinds of api.ReceiverKinds. One with a key has a default URL; one with a login may have a user and a secret. */
+/** The kinds of api.ReceiverKinds. A kind with `key` has a default URL; a kind with `login` may have a user and a secret. */
 const kinds: Record<string, { label: string; url: string; hint?: string; key?: string; login?: boolean }> = {
   email: {
     label: "E-mail",
@@ -17,7 +17,7 @@ const kinds: Record<string, { label: string; url: string; hint?: string; key?: s
     login: true,
   },
   slack: { label: "Slack, Mattermost or Rocket.Chat", url: "https://hooks.slack.com/services/…" },
-  teams: { label: "Microsoft Teams", url: "https://…", hint: "Of a workflow that posts to a channel." },
+  teams: { label: "Microsoft Teams", url: "https://…", hint: "The URL of a workflow that posts to a channel." },
   discord: { label: "Discord", url: "https://discord.com/api/webhooks/…" },
   ntfy: { label: "ntfy", url: "https://ntfy.sh/TOPIC", login: true },
   pagerduty: { label: "PagerDuty", url: "", key: "Integration key" },
@@ -54,7 +54,7 @@ function AddReceiver() {
           name="url"
           required={!k.key}
           placeholder={k.url}
-          hint={k.key ? "Empty: the service's usual one." : (k.hint ?? "Only its host is shown again.")}
+          hint={k.key ? "Default: the service's standard URL." : (k.hint ?? "Only its host is shown again.")}
         />
         {kind == "syslog" && (
           <Select
@@ -70,7 +70,7 @@ function AddReceiver() {
         {mail && <Field label="Recipients" name="to" required hint="Addresses, separated by commas." />}
         {k.login && (
           <div class="pair">
-            <Field label="User" name="user" hint="If it wants a login." />
+            <Field label="User" name="user" hint="If the server requires a login." />
             <Field label={mail ? "Password" : "Password or token"} hint="It is not shown again." {...secret} />
           </div>
         )}
@@ -90,8 +90,8 @@ function AddReceiver() {
             <Tick label={c} name={c} />
           ))}
         </fieldset>
-        <Lines label="Certificate authority" name="ca" hint="In PEM. Empty: those that the gateways' hosts trust." />
-        <Lines label="Client certificate" name="certificate" hint="In PEM, if the server wants one." />
+        <Lines label="Certificate authority" name="ca" hint="In PEM. Default: the CAs that the gateways' hosts trust." />
+        <Lines label="Client certificate" name="certificate" hint="In PEM, if the server requires one." />
         <Lines label="Key of the client certificate" name="key" hint="In PEM. It is not shown again." />
       </More>
     </FormDialog>
@@ -112,7 +112,7 @@ function Test({ name }: { name: string }) {
 }
 
 const removeReceiver = (r: Receiver) =>
-  confirm(`Remove ${r.name}?`, <p>It gets no more alerts, nor the news that those which fire now are solved.</p>, {
+  confirm(`Remove ${r.name}?`, <p>It gets no more notifications, not even when current alerts are resolved.</p>, {
     submit: "Remove receiver",
     danger: true,
     run: () => call("removeReceiver", r.name).then(() => `Removed ${r.name}.`),
@@ -121,7 +121,7 @@ const removeReceiver = (r: Receiver) =>
 export const Receivers = ({ read }: { read: Read<Receiver[]> }) => (
   <Card
     title="Receivers"
-    lead="Every gateway must reach them, since any one may be the sender. To change one, remove it and add it again."
+    lead="Every gateway must reach the receivers, since any gateway may send an alert. To change a receiver, remove it and add it again."
     actions={may.administer() && <button onClick={() => show(<AddReceiver />)}>Add receiver</button>}>
     <Loaded read={read}>
       {all => (
@@ -129,8 +129,8 @@ export const Receivers = ({ read }: { read: Read<Receiver[]> }) => (
           rows={all}
           id={r => r.name}
           empty={
-            <Empty icon="alerts" title="Nobody is told of alerts">
-              <p>They can go to e-mail, a chat, an on-call service, syslog, Alertmanager or a webhook.</p>
+            <Empty icon="alerts" title="No alert receivers">
+              <p>Alerts can go to e-mail, a chat, an on-call service, syslog, Alertmanager or a webhook.</p>
             </Empty>
           }
           columns={[

@@ -1,11 +1,11 @@
-// Which page is shown: what stands after "#/" in the address.
+// Routing by the part of the URL after "#/".
 import { signal } from "@preact/signals"
 import { query } from "./api"
 
 /** The parts of the address: ["devices", ID]. */
 export const route = signal<string[]>([])
 
-/** What stands after "?" in the address. */
+/** The query parameters of the route. */
 export const params = signal<Record<string, string | undefined>>({})
 
 /** The code of a setup link or an invitation that was opened. */
@@ -40,7 +40,7 @@ read()
 
 export const go = (to: string) => void (location.hash = to)
 
-/** Gives the page that is shown another address. */
+/** Replaces the URL of the current page. */
 export function rename(to: string) {
   history.replaceState(null, "", to)
   read()

@@ -1,4 +1,4 @@
-// The pages under Settings, and the first of them: the cluster's own.
+// The pages under Settings, and the cluster settings page.
 import type { FunctionComponent } from "preact"
 import { call, may, urlOf } from "./api"
 import { Audit } from "./audit"
@@ -55,7 +55,7 @@ export function Settings() {
   )
 }
 
-/** What the page knows of a setting beyond what the gateway says. Others are shown by their name. */
+/** Labels, choices and warnings for settings. A setting that is not listed is shown by its name. */
 const known: Record<string, { label: string; choices?: string[]; warning?: string }> = {
   pool: { label: "Address pool" },
   "device-allowed-ips": { label: "Routed through the tunnel" },
@@ -73,7 +73,7 @@ const known: Record<string, { label: string; choices?: string[]; warning?: strin
   dns: {
     label: "Names inside the tunnel",
     choices: ["on", "off"],
-    warning: "While it is off, devices whose file names the gateways for DNS resolve nothing.",
+    warning: "While it is off, devices that use the gateways for DNS cannot resolve names.",
   },
   "dns-domain": { label: "Domain" },
   "dns-resolvers": { label: "Resolvers" },
@@ -81,17 +81,17 @@ const known: Record<string, { label: string; choices?: string[]; warning?: strin
   policy: { label: "Policy", choices: ["least-loaded", "round-robin", "weighted"] },
   joins: { label: "New gateways", choices: ["on", "off"] },
   "join-hosts": { label: "Join only from" },
-  "max-instances": { label: "Most serving gateways" },
+  "max-instances": { label: "Maximum serving gateways" },
   "own-devices": { label: "Own devices per person" },
   "owner-grace-hours": { label: "Grace period of unconfirmed owners, in hours" },
-  "admin-names": { label: "Further names" },
-  "login-hours": { label: "Hours of a login" },
+  "admin-names": { label: "Additional host names" },
+  "login-hours": { label: "Login duration, in hours" },
   "totp-roles": {
     label: "Roles that need one-time codes",
     warning: "Users of these roles who have no codes yet, perhaps you, can do nothing until they have set them up.",
   },
   "audit-level": { label: "What is recorded", choices: ["all", "security", "off"] },
-  "audit-days": { label: "Days to keep", warning: "With fewer days, older records are deleted for good." },
+  "audit-days": { label: "Days to keep", warning: "With fewer days, older records are deleted permanently." },
 }
 
 const labelOf = (s: Setting) => known[s.name]?.label ?? capital(s.name.replaceAll("-", " "))

@@ -211,7 +211,7 @@ export interface ClusterAlert {
   text: string
   hint: string
   since: string
-  solved: string | null
+  resolved: string | null
   details?: Array<string> | null
   cause?: string
   silenced_by?: string
@@ -610,10 +610,10 @@ export interface History {
   since: string
   until: string
   events: Array<HistoryEvent> | null
-  stays: Array<Stay> | null
+  sessions: Array<SessionRecord> | null
   omitted: number
   step: number
-  traffic: Array<TrafficStep> | null
+  traffic: Array<TrafficInterval> | null
   rx: number
   tx: number
   warning?: string
@@ -1162,7 +1162,7 @@ export interface Reach {
   proxy: string
   virtual_address: string
   balancer: string
-  open_paths: Array<string> | null
+  nat_mappings: Array<string> | null
   failures: Array<Failure> | null
   dependent: boolean
 }
@@ -1204,7 +1204,7 @@ export interface ResetDone {
   saved: string
   moved: number
   left: number
-  told: number
+  notified: number
 }
 
 export interface Resolution {
@@ -1284,6 +1284,14 @@ export interface RulesChanged {
   defaults: RuleDefaults
 }
 
+export interface SessionRecord {
+  gateway: string
+  from: string
+  until: string | null
+  endpoint: string
+  cause: string
+}
+
 export interface Setting {
   name: string
   value: string
@@ -1353,14 +1361,6 @@ export interface Status {
   container: boolean
 }
 
-export interface Stay {
-  gateway: string
-  from: string
-  until: string | null
-  endpoint: string
-  cause: string
-}
-
 export interface Sync {
   gateway: string
   peers: Array<SyncPeer> | null
@@ -1414,7 +1414,7 @@ export interface Traffic {
   tx: number
 }
 
-export interface TrafficStep {
+export interface TrafficInterval {
   time: string
   rx: number
   tx: number

@@ -1,4 +1,4 @@
-// The pieces of which pages are made.
+// Shared UI components.
 import type { ComponentChildren } from "preact"
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks"
 import { encode } from "uqr"
@@ -46,7 +46,7 @@ export const Brand = () => (
   </span>
 )
 
-/** A line of the gateway's as a sentence. What stands between backticks is code. */
+/** Shows a message from the gateway as a sentence. Text in backticks is shown as code. */
 export const Said = ({ text }: { text: string }) => (
   <>
     {sentence(text)
@@ -95,7 +95,7 @@ export interface Finding {
   result: string // of an api.Check
   text: string
   hint: string
-  name?: string // of what it is about
+  name?: string // of the subject
   action?: Children
 }
 
@@ -120,7 +120,7 @@ export const Checks = ({ checks }: { checks: Finding[] }) => (
   </ul>
 )
 
-/** Shows what was read, or why it was not. The last answer stays while the gateway is away. */
+/** Shows loaded data or the error. The last data stays while the gateway is unreachable. */
 export function Loaded<T>({ read: { data, error }, children }: { read: Read<T>; children: (data: T) => Children }) {
   const excused = error?.code == "unreachable" && (data || goneSince.value) // the banner says so
   return (
@@ -154,7 +154,7 @@ export function Heading({ title, lead, children }: { title: string; lead?: Child
   )
 }
 
-/** A page for somebody who is not inside yet. */
+/** The layout for login, setup and invitation pages. */
 export function Entrance({
   title,
   wide,
@@ -293,7 +293,7 @@ export function Pager({ offset, total, onMove }: { offset: number; total: number
   )
 }
 
-/** The key "/" leads to it. */
+/** A search field. The "/" key focuses it. */
 export const Search = ({ label, value, onInput }: { label: string; value: string; onInput: (text: string) => void }) => (
   <div class="search">
     <Icon name="search" />
@@ -336,7 +336,7 @@ export function Copy({ text, label, quiet, onCopy }: { text: string; label: stri
   )
 }
 
-/** A command, link or secret to take elsewhere. */
+/** A command, link or secret to copy. */
 export const Copyable = ({ text, what }: { text: string; what: string }) => (
   <div class="copyable">
     <code>{text}</code>

@@ -1,4 +1,4 @@
-// Who may get in: users, their logins, and API tokens.
+// Access: users, their logins, and API tokens.
 import { methods, showRecoveryCodes } from "./account"
 import { call, me, roles, urlOf } from "./api"
 import { Dialog, Done, Menu, show } from "./dialog"
@@ -9,9 +9,9 @@ import type { APIToken, Login, User } from "./types"
 import { Badge, Card, Copyable, Empty, Icon, Loaded, Note, Table, When } from "./ui"
 
 const powers: Record<string, string> = {
-  admin: "Does everything.",
+  admin: "Has full access.",
   operator: "Manages devices: the help desk.",
-  viewer: "Reads all but secrets and accounts.",
+  viewer: "Reads everything except secrets and accounts.",
   user: "Manages only their own devices.",
 }
 
@@ -46,7 +46,7 @@ const changeRole = (u: User) =>
   confirm(
     `Change the role of ${u.name}`,
     <>
-      <p>It takes effect at once, also where they are logged in.</p>
+      <p>It takes effect at once, also for current logins.</p>
       <RoleChoice initial={u.role} />
       {isMe(u) && <Note tone="warn">This is you. With another role you cannot change it back.</Note>}
     </>,
@@ -81,12 +81,12 @@ const resetTOTP = (u: User) =>
   )
 
 const renewRecoveryCodes = (u: User) =>
-  confirm(`Replace the recovery codes of ${u.name}?`, <p>The present ones stop working. Hand the new ones over safely.</p>, {
+  confirm(`Replace the recovery codes of ${u.name}?`, <p>The current codes stop working. Hand over the new codes securely.</p>, {
     submit: "Replace",
     run: () => call("renewRecoveryCodes", u.name).then(showRecoveryCodes),
   })
 
-/** What ends when a user is disabled or removed. */
+/** What stops working when a user is disabled or removed. */
 const Offboarding = ({ u }: { u: User }) => (
   <>
     <p>{isMe(u) ? "This is you. Your" : "Their"} logins end at once.</p>
@@ -132,7 +132,7 @@ export const Users = () => (
   <>
     <Card
       title="Users"
-      lead="People whose password the cluster keeps. They get in even while your directory is down."
+      lead="Users whose password is stored in the cluster. They can log in even while your directory is down."
       actions={
         <button class="primary" onClick={addUser}>
           <Icon name="plus" />
@@ -243,7 +243,7 @@ const createToken = () =>
     <>
       <Field label="Token name" name="name" required placeholder="monitoring" />
       <RoleChoice initial="viewer" without="user" />
-      <Select label="It works for" name="ttl" initial={90 * day} options={[7, 30, 90, 365].map(n => [n * day, `${n} days`])} />
+      <Select label="Valid for" name="ttl" initial={90 * day} options={[7, 30, 90, 365].map(n => [n * day, `${n} days`])} />
     </>,
     {
       submit: "Create",

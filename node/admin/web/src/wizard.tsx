@@ -21,7 +21,7 @@ function goTo(step: Step) {
   wizardStep.value = step
 }
 
-/** Spends the code of a setup link. */
+/** Redeems the code of a setup link. */
 export function SetupLink({ code }: { code: string }) {
   useEffect(() => {
     logIn("logInWithCode", { code })
@@ -84,7 +84,7 @@ function Cluster() {
   return (
     <Frame step="cluster" title="Welcome to gatemesh">
       <p>This gateway is running. A few questions, and your first device is connected.</p>
-      <Form submit={confirming ? "It is the same: join" : joins ? "Join cluster" : "Continue"} run={submit} focus>
+      <Form submit={confirming ? "It matches: join" : joins ? "Join cluster" : "Continue"} run={submit} focus>
         <Choice
           label="What is this gateway for?"
           name="kind"
@@ -108,7 +108,7 @@ function Cluster() {
               ]}
             />
             <JoinFields key={by} by={by} onAddress={() => setUnconfirmed(undefined)} />
-            <Tick label="Join as standby" name="standby" hint="It serves devices only while no active gateway has room." />
+            <Tick label="Join as standby" name="standby" hint="It serves devices only while all active gateways are full." />
           </>
         )}
         {confirming && (
@@ -133,7 +133,7 @@ function JoinFields({ by, onAddress }: { by: string; onAddress: () => void }) {
         name="token"
         required
         placeholder="gmt1-…"
-        hint="A member makes one under Gateways, Add gateway."
+        hint="Create one at a member, under Gateways, Add gateway."
       />
     )
   }
@@ -218,7 +218,7 @@ function Administrator() {
     try {
       if (!created.current) await call("addUser", { ...account, role: "admin" }) // this ends the setup link's login
     } catch (e) {
-      await call("showCaller") // leads to the login page if the link's time is over
+      await call("showCaller") // leads to the login page if the link has expired
       throw e
     }
     created.current = true
@@ -229,7 +229,7 @@ function Administrator() {
   return (
     <Frame step="admin" title="Create the administrator">
       <Form submit="Create administrator" run={submit} beside={<Back to="address" />} focus>
-        <p>This account works at every gateway of the cluster. With it the setup link ends.</p>
+        <p>This account works at every gateway of the cluster. Creating it disables the setup link.</p>
         <Field label="Name" name="name" autocomplete="username" required />
         <NewPassword />
       </Form>

@@ -92,7 +92,7 @@ func explain(err error, r api.NewReceiver, u *url.URL) *api.Error {
 		hint = e.Hint
 	}
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
-		text, hint = "its certificate is not trusted: "+e.Err.Error(), "use the name in its certificate, or give its authority with --ca"
+		text, hint = "its certificate is not trusted: "+e.Err.Error(), "use the name in its certificate, or give its CA certificate with --ca"
 	}
 	switch {
 	case errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded):
@@ -116,25 +116,25 @@ func Line(text string, limit int) string {
 
 // Statuses of a Message.
 const (
-	Firing = "firing"
-	Solved = "solved"
+	Firing   = "firing"
+	Resolved = "resolved"
 )
 
 // Message is a notification about alerts of one rule. A plain webhook receives it as JSON.
 type Message struct {
-	// ID is the ID of the first alert. A Solved message has the ID of its Firing message.
+	// ID is the ID of the first alert. A Resolved message has the ID of its Firing message.
 	ID      string             `json:"id"`
 	Status  string             `json:"status"`
 	Cluster string             `json:"cluster"`
 	Sender  string             `json:"sender"` // name of the gateway
 	Time    time.Time          `json:"time"`
 	Alerts  []api.ClusterAlert `json:"alerts"`              // at least one
-	Open    int                `json:"remaining,omitempty"` // for Solved: alerts of the Firing message that still fire
+	Open    int                `json:"remaining,omitempty"` // for Resolved: alerts of the Firing message that still fire
 }
 
 // severity returns the alerts' severity, or "info" if they are resolved.
 func (m Message) severity() string {
-	if m.Status == Solved {
+	if m.Status == Resolved {
 		return "info"
 	}
 	return m.Alerts[0].Severity
@@ -143,8 +143,8 @@ func (m Message) severity() string {
 // title is one line of at most limit characters.
 func (m Message) title(limit int) string {
 	label, text := m.severity(), Summary(m.Alerts[0])
-	if m.Status == Solved {
-		label = Solved
+	if m.Status == Resolved {
+		label = Resolved
 	}
 	if n := len(m.Alerts); n > 1 {
 		text = fmt.Sprintf("%d alerts: %s, …", n, text)
@@ -170,8 +170,8 @@ func (m Message) body(limit int) string {
 	}
 	for _, a := range m.Alerts {
 		when := "since " + a.Since.UTC().Format(time.DateTime) + " UTC"
-		if m.Status == Solved {
-			lines = append(lines, fmt.Sprintf("Solved after %v: %s (%s)", a.Solved.Sub(a.Since).Round(time.Second), Summary(a), when))
+		if m.Status == Resolved {
+			lines = append(lines, fmt.Sprintf("Resolved after %v: %s (%s)", a.Resolved.Sub(a.Since).Round(time.Second), Summary(a), when))
 			continue
 		}
 		lines = append(lines, fmt.Sprintf("%s (%s)", Summary(a), when))
@@ -185,7 +185,7 @@ func (m Message) body(limit int) string {
 		}
 	}
 	if m.Open > 0 {
-		note(fmt.Sprintf("Not solved yet: %d; see `gatemesh alert list`", m.Open))
+		note(fmt.Sprintf("Not resolved yet: %d; see `gatemesh alert list`", m.Open))
 	}
 	end := fmt.Sprintf("\n\nAlert %s, rule %s, cluster %s, sent by %s", m.ID, m.Alerts[0].Rule, m.Cluster, m.Sender)
 	return fmt.Sprintf("%.*s%s", limit-len(end), strings.Join(append(lines, notes...), "\n"), end)
@@ -265,11 +265,11 @@ func Check(r api.NewReceiver) error {
 	case len(r.User) > maxURL || len(r.Secret) > maxURL || strings.ContainsFunc(r.User+r.Secret, unicode.IsControl):
 		return invalid("", "the user or the secret is too long, or not one line")
 	case r.CA != "" && (len(r.CA) > maxCA || !x509.NewCertPool().AppendCertsFromPEM([]byte(r.CA))):
-		return invalid("give a PEM file of at most 32 KiB", "the authority has no certificate")
+		return invalid("give a PEM file of at most 32 KiB", "the CA file contains no certificate")
 	case r.Kind == api.ToSyslog && r.User+r.Secret != "":
-		return invalid("leave them out", "syslog has no user and no secret")
+		return invalid("leave them out", "syslog takes no user or secret")
 	case r.Framing != "" && (r.Kind != api.ToSyslog || u.Scheme == "udp"):
-		return invalid("leave out --framing", "only syslog over TCP or TLS has a framing")
+		return invalid("leave out --framing", "framing applies only to syslog over TCP or TLS")
 	case !slices.Contains([]string{"", api.FramingOctetCounting, api.FramingNewline}, r.Framing):
 		return invalid("use "+api.FramingOctetCounting+" or "+api.FramingNewline, "there is no such framing")
 	case needsKey && (r.Secret == "" || r.User != ""):

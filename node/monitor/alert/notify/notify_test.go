@@ -34,16 +34,16 @@ import (
 
 const secret = "s3cr3t-canary"
 
-func messages() (firing, solved Message) {
+func messages() (firing, resolved Message) {
 	now := time.Now().UTC()
 	a := api.ClusterAlert{
 		ID: "00c0ffee", Rule: "gateway-down", Category: "cluster", Severity: api.SeverityCritical, Gateway: "gwa",
 		Text: `gateway gwa is down <!channel> "ä]`, Hint: "start it", Since: now.Add(-time.Minute), Details: []string{"3 devices moved"},
 	}
 	firing = Message{ID: a.ID, Status: Firing, Cluster: "c1", Sender: "gwb", Time: now, Alerts: []api.ClusterAlert{a}}
-	solved, a.Solved = firing, &now
-	solved.Status, solved.Alerts = Solved, []api.ClusterAlert{a}
-	return firing, solved
+	resolved, a.Resolved = firing, &now
+	resolved.Status, resolved.Alerts = Resolved, []api.ClusterAlert{a}
+	return firing, resolved
 }
 
 // send fails the test unless the error says want and has a hint; "": unless there is none.
@@ -137,9 +137,9 @@ func TestMail(t *testing.T) {
 		Name: "ops", Kind: api.ToEmail, URL: "smtp://" + starts, User: "vpn", Secret: secret, CA: ca,
 		From: "vpn@example.org", To: []string{"ops@example.org"},
 	}
-	firing, solved := messages()
+	firing, resolved := messages()
 	send(t, local, good, firing, "")
-	send(t, local, good, solved, "")
+	send(t, local, good, resolved, "")
 	if len(got) != 2 {
 		t.Fatalf("%d mails", len(got))
 	}
@@ -208,18 +208,18 @@ func TestWebhooks(t *testing.T) {
 	s.StartTLS()
 	defer s.Close()
 	_, ca := certificate()
-	firing, solved := messages()
+	firing, resolved := messages()
 	for kind, want := range map[string][2][]string{
-		api.ToWebhook:      {{"Bearer " + secret, `"id":"00c0ffee","status":"firing"`, "3 devices moved"}, {`"status":"solved"`, `"severity":"info"`}},
-		api.ToSlack:        {{`{"text":"[gatemesh] CRITICAL: gateway gwa is down \u0026lt;!channel`}, {"SOLVED"}},
-		api.ToDiscord:      {{`"allowed_mentions":{"parse":[]},"content":"[gatemesh] CRITICAL`}, {"Solved after 1m0s"}},
-		api.ToTeams:        {{`"contentType":"application/vnd.microsoft.card.adaptive"`, "What to do: start it"}, {"SOLVED"}},
-		api.ToNtfy:         {{" 5 gateway gwa is down"}, {" 2 Solved after"}},
+		api.ToWebhook:      {{"Bearer " + secret, `"id":"00c0ffee","status":"firing"`, "3 devices moved"}, {`"status":"resolved"`, `"severity":"info"`}},
+		api.ToSlack:        {{`{"text":"[gatemesh] CRITICAL: gateway gwa is down \u0026lt;!channel`}, {"RESOLVED"}},
+		api.ToDiscord:      {{`"allowed_mentions":{"parse":[]},"content":"[gatemesh] CRITICAL`}, {"Resolved after 1m0s"}},
+		api.ToTeams:        {{`"contentType":"application/vnd.microsoft.card.adaptive"`, "What to do: start it"}, {"RESOLVED"}},
+		api.ToNtfy:         {{" 5 gateway gwa is down"}, {" 2 Resolved after"}},
 		api.ToPagerDuty:    {{`/   {"dedup_key":"00c0ffee","event_action":"trigger"`, `"routing_key":"` + secret}, {`"00c0ffee","event_action":"resolve"`}},
 		api.ToOpsgenie:     {{"/v2/alerts GenieKey " + secret, `"alias":"00c0ffee"`, "P1"}, {"/v2/alerts/00c0ffee/close?identifierType=alias "}},
 		api.ToAlertmanager: {{"/api/v2/alerts Bearer"}, {`"alert_id":"00c0ffee"`}},
 	} {
-		for i, m := range []Message{firing, solved} {
+		for i, m := range []Message{firing, resolved} {
 			if send(t, local, api.NewReceiver{Kind: kind, URL: s.URL, Secret: secret, CA: ca}, m, ""); len(got) == 0 {
 				t.Fatalf("%s: nothing has come", kind)
 			}
@@ -231,8 +231,8 @@ func TestWebhooks(t *testing.T) {
 			}
 		}
 	}
-	solved.Open = 1
-	send(t, local, api.NewReceiver{Kind: api.ToPagerDuty, URL: s.URL, Secret: secret, CA: ca}, solved, "")
+	resolved.Open = 1
+	send(t, local, api.NewReceiver{Kind: api.ToPagerDuty, URL: s.URL, Secret: secret, CA: ca}, resolved, "")
 	send(t, local, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/broken/" + secret, CA: ca}, firing, "answers 500")
 	send(t, local, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/moved?" + secret, CA: ca}, firing, "answers 307")
 	send(t, local, api.NewReceiver{Kind: api.ToSlack, URL: s.URL + "/" + secret}, firing, "certificate is not trusted")
@@ -300,7 +300,7 @@ func TestSyslogRefusals(t *testing.T) {
 	}}
 	for url, want := range map[string]string{
 		"tls://" + ln.Addr().String(): "refuses the message",
-		"tcp://" + ln.Addr().String(): "has not taken the message",
+		"tcp://" + ln.Addr().String(): "did not accept the message",
 		"udp://127.0.0.1:9":           "read",
 	} {
 		send(t, patient, api.NewReceiver{Kind: api.ToSyslog, URL: url, CA: ca}, firing, want)
@@ -347,7 +347,7 @@ func TestCheck(t *testing.T) {
 		"no certificate":       {Kind: api.ToNtfy, URL: "https://hook", CA: secret},
 		"needs TLS":            {Kind: api.ToSyslog, URL: "tcp://log", Certificate: "x", Key: secret},
 		"do not match":         {Kind: api.ToSyslog, URL: "tls://log", Key: secret},
-		"has a framing":        {Kind: api.ToSyslog, URL: "udp://log", Framing: api.FramingNewline},
+		"framing applies":      {Kind: api.ToSyslog, URL: "udp://log", Framing: api.FramingNewline},
 		"not an e-mail":        {Kind: api.ToEmail, URL: "smtp://mail", From: "a@b\r\nBcc: c@d", To: []string{"c@d"}},
 	} {
 		if text := fmt.Sprint(Check(r)); !strings.Contains(text, want) || strings.Contains(text, secret) {
@@ -381,8 +381,8 @@ func TestRealAlertmanager(t *testing.T) {
 			break
 		}
 	}
-	firing, solved := messages()
-	for i, m := range []Message{firing, firing, solved} {
+	firing, resolved := messages()
+	for i, m := range []Message{firing, firing, resolved} {
 		send(t, local, api.NewReceiver{Kind: api.ToAlertmanager, URL: url}, m, "")
 		if all, err := active(); err != nil || len(all) != 1-i/2 || i < 2 && all[0].Labels["alert_id"] != m.ID {
 			t.Errorf("after message %d: %v, %v", i, all, err)
@@ -396,6 +396,6 @@ var local = Sender{Outbound: outbound.Dialer{AllowLocal: true}}
 func TestLocalReceiversAreRefused(t *testing.T) {
 	firing, _ := messages()
 	for kind, url := range map[string]string{api.ToSlack: "https://localhost:1/x", api.ToSyslog: "udp://127.0.0.1:9"} {
-		send(t, Sender{}, api.NewReceiver{Kind: kind, URL: url}, firing, "loopback and link-local addresses are closed")
+		send(t, Sender{}, api.NewReceiver{Kind: kind, URL: url}, firing, "loopback and link-local addresses are not allowed")
 	}
 }

@@ -62,10 +62,10 @@ func newMail(r api.NewReceiver, m Message) (*mail.Msg, error) {
 	msg.SetGenHeader("Auto-Submitted", "auto-generated") // RFC 3834: no out-of-office replies
 	msg.SetGenHeader("X-Gatemesh-Alert", m.ID+" "+m.Status)
 	id := fmt.Sprintf("%s.%s@%s.gatemesh.invalid", m.ID, r.Name, m.Cluster)
-	if m.Status == Solved {
+	if m.Status == Resolved {
 		msg.SetGenHeader(mail.HeaderInReplyTo, "<"+id+">")
 		msg.SetGenHeader(mail.HeaderReferences, "<"+id+">")
-		id = "solved." + m.Alerts[0].ID + "." + id
+		id = "resolved." + m.Alerts[0].ID + "." + id
 	}
 	msg.SetMessageIDWithValue(id)
 	return msg, cmp.Or(msg.From(r.From), msg.To(r.To...))
@@ -136,9 +136,9 @@ func awaitRefusal(c net.Conn, scheme string, wait time.Duration) error {
 		return nil
 	case scheme == "tcp":
 		return api.Errorf(api.Unavailable, "if the port expects TLS, write tls://; else try the other --framing",
-			"the server answers or closes the connection, so it has not taken the message")
+			"the server replied or closed the connection, so it did not accept the message")
 	case err == nil:
-		return api.Errorf(api.Unavailable, "check the port", "the server answers, which a syslog server does not")
+		return api.Errorf(api.Unavailable, "check the port", "the server sent a reply, so it is not a syslog server")
 	case scheme == "tls":
 		return api.Errorf(api.Unavailable, "give a client certificate that the server trusts with --cert and --key; else try the other --framing",
 			"the server refuses the message: %v", err)
@@ -192,7 +192,7 @@ func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 	case 2:
 		return nil
 	case 3:
-		hint = "redirects are not followed; add the receiver with the URL to which this one leads"
+		hint = "redirects are not followed; add the receiver with the redirect's target URL"
 	case 4:
 		hint = "check the receiver's kind, URL and secret"
 	}
@@ -287,7 +287,7 @@ func pagerDuty(m Message, key string) object {
 // opsgenie follows the Alert API v2.
 func opsgenie(u *url.URL, m Message) (*url.URL, object) {
 	u, source := below(u, "v2/alerts"), "gatemesh "+m.Cluster
-	if m.Status == Solved {
+	if m.Status == Resolved {
 		u = u.JoinPath(m.ID, "close")
 		u.RawQuery = "identifierType=alias"
 		return u, object{"source": source}
@@ -306,8 +306,8 @@ func alertmanager(m Message) (all []object) {
 			labels["gateway"] = a.Gateway
 		}
 		end := m.Time.Add(5 * Refresh)
-		if m.Status == Solved {
-			end = *a.Solved
+		if m.Status == Resolved {
+			end = *a.Resolved
 		}
 		all = append(all, object{
 			"labels": labels, "startsAt": a.Since, "endsAt": end,

@@ -14,11 +14,11 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// ledgerPrefix begins the names of the ledger's devices.
-const ledgerPrefix = "w-"
+// writeLogPrefix begins the names of the writeLog's devices.
+const writeLogPrefix = "w-"
 
-// ledger adds, renames and removes devices at random gateways, and remembers what was acknowledged.
-type ledger struct {
+// writeLog adds, renames and removes devices at random gateways, and remembers what was acknowledged.
+type writeLog struct {
 	stop func()
 
 	mu           sync.Mutex // held during a write; guards the fields below, and changes of chaos.gws
@@ -28,16 +28,16 @@ type ledger struct {
 	acknowledged int
 }
 
-func startLedger(c *chaos) *ledger {
+func startWriteLog(c *chaos) *writeLog {
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var writer sync.WaitGroup
-	l := &ledger{stop: func() { cancel(); writer.Wait() }}
+	l := &writeLog{stop: func() { cancel(); writer.Wait() }}
 	c.t.Cleanup(l.stop)
 	writer.Go(func() {
 		rnd := rand.New(rand.NewPCG(*chaosSeed, 1))
 		for n := 0; ctx.Err() == nil; n++ {
 			l.mu.Lock()
-			l.write(c.gws[rnd.IntN(len(c.gws))], fmt.Sprint(ledgerPrefix, n), rnd)
+			l.write(c.gws[rnd.IntN(len(c.gws))], fmt.Sprint(writeLogPrefix, n), rnd)
 			l.mu.Unlock()
 			c.lab.Observe(300 * time.Millisecond)
 		}
@@ -46,7 +46,7 @@ func startLedger(c *chaos) *ledger {
 }
 
 // write changes a device by its last acknowledged name, so only a gateway that knows all earlier changes can do it.
-func (l *ledger) write(g *labtest.Gateway, name string, rnd *rand.Rand) {
+func (l *writeLog) write(g *labtest.Gateway, name string, rnd *rand.Rand) {
 	try := func(args ...string) bool {
 		_, err := g.TryCLI(append([]string{"device"}, args...)...)
 		if err == nil {
@@ -76,7 +76,7 @@ func (l *ledger) write(g *labtest.Gateway, name string, rnd *rand.Rand) {
 }
 
 // replicated waits until every gateway has every acknowledged write, and calls then before the next write.
-func (l *ledger) replicated(c *chaos, then func()) {
+func (l *writeLog) replicated(c *chaos, then func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, g := range c.gws {
@@ -89,7 +89,7 @@ func (l *ledger) replicated(c *chaos, then func()) {
 	then()
 }
 
-func (l *ledger) lostAt(g *labtest.Gateway) (lost []string) {
+func (l *writeLog) lostAt(g *labtest.Gateway) (lost []string) {
 	has := map[string]bool{}
 	for _, d := range g.Devices() {
 		has[d.Name] = true
@@ -105,18 +105,18 @@ func (l *ledger) lostAt(g *labtest.Gateway) (lost []string) {
 }
 
 // verify ends the writes and fails the test unless every gateway has all that were acknowledged.
-func (l *ledger) verify(c *chaos) {
+func (l *writeLog) verify(c *chaos) {
 	l.stop()
 	l.replicated(c, func() { c.t.Logf("%d writes acknowledged, none missing", l.acknowledged) })
 }
 
-// removeStranded removes the ledger's devices whose files name only evicted gateways. They get no new files, so doctor
+// removeStranded removes the writeLog's devices whose files name only evicted gateways. They get no new files, so doctor
 // rightly warns of them. A stranded device of a real client stays, and doctor reports it.
-func (l *ledger) removeStranded(g *labtest.Gateway) {
+func (l *writeLog) removeStranded(g *labtest.Gateway) {
 	var stranded []labtest.DeviceInfo
 	g.JSON(&stranded, "device", "list", "--state", "stranded")
 	for _, d := range stranded {
-		if strings.HasPrefix(d.Name, ledgerPrefix) {
+		if strings.HasPrefix(d.Name, writeLogPrefix) {
 			g.CLI("device", "remove", d.Name)
 		}
 	}

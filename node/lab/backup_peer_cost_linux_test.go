@@ -19,9 +19,9 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// TestLabPinholeCost runs two clusters of five side by side with the same 10,000 idle devices. The files of only one name
+// TestLabBackupPeerCost runs two clusters of five side by side with the same 10,000 idle devices. The files of only one name
 // backup gateways, so the difference is what they cost.
-func TestLabPinholeCost(t *testing.T) {
+func TestLabBackupPeerCost(t *testing.T) {
 	if !labtest.Full() {
 		t.Skip("runs with -lab.full")
 	}
