@@ -175,6 +175,7 @@ func TestDocsNameFiles(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	pages = append(pages, "docs/design/code-map.md", "docs/design/decisions.md")
 	for _, page := range append(pages, "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md") {
 		text, err := os.ReadFile(page)
 		if err != nil {
@@ -198,6 +199,9 @@ func TestDocsNameFiles(t *testing.T) {
 		}
 		if page != "ARCHITECTURE.md" {
 			continue
+		}
+		if n := strings.Count(string(text), "\n"); n >= 150 {
+			t.Errorf("%s has %d lines, want fewer than 150", page, n)
 		}
 		way := ""
 		for line := range strings.Lines(string(text)) {
