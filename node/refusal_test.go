@@ -59,7 +59,6 @@ func requestsInTwoParts() []twoParts {
 		{api.ChangeNetwork, "lan", `{"prefixes":["10.99.0.0/16"]}`, `{"via":["nobody"]}`, ""},
 		{api.ChangeRules, "", `{"add":[{"from":"one","to":"any:icmp"}]}`, `{"remove":["0123456789"]}`, ""},
 		{api.ChangeSettings, "", `{"device-mtu":"1380"}`, `{"pool":"10.99.0.0/16"}`, ""},
-		{api.Prefer, "staff", `{"prefer":"a"}`, `{"prefer":"nobody"}`, ""},
 		{api.ChangeGateway, "b", `{"site":"berlin"}`, `{"name":"a"}`, ""},
 		{api.RotateKey, "gossip", `{"skip":["b"]}`, `{"skip":["b","nobody"]}`, ""},
 		{api.AddUser, "", `{"name":"ben","password":"a long password"}`, `{"role":"king"}`, ""},
@@ -82,8 +81,10 @@ var withoutTwoParts = map[string][]fmt.Stringer{
 	"it changes no configuration": {
 		api.PlanDevices, api.InspectGateway, api.TestReceivers, api.TestDirectory, api.EncryptedBackup, api.ShowAdoptionCode, api.DrainGateway,
 	},
-	"it has one value, perhaps with force":                             {api.SetPolicy, api.SetRole, api.SetPassword, api.ResolveConflict, api.RetireKey, api.ResetGateway},
-	"it has only credentials":                                          {api.LogIn, api.LogInWithCode, api.RenewOwnRecoveryCodes, api.AddGateway, api.JoinCluster},
+	"it has one value, perhaps with force": {
+		api.SetPolicy, api.Prefer, api.SetRole, api.SetPassword, api.ResolveConflict, api.RetireKey, api.ResetGateway,
+	},
+	"it has only credentials": {api.LogIn, api.LogInWithCode, api.RenewOwnRecoveryCodes, api.AddGateway, api.JoinCluster},
 	"it has one file, which is read to its end before the first write": {api.Restore, api.RestoreEncrypted},
 }
 
@@ -112,7 +113,9 @@ func TestRefusedRequestsChangeNothing(t *testing.T) {
 		check := func(c twoParts) {
 			covered[c.op.String()] = true
 			answer, changed := send(c, c.valid, c.invalid)
-			if answer.Code == http.StatusOK || changed || !strings.Contains(answer.Body.String(), c.refusal) {
+			undecoded := strings.Contains(answer.Body.String(), `"request: `) // such a request does not reach the service
+			if answer.Code == http.StatusOK || answer.Code == http.StatusInternalServerError || undecoded || changed ||
+				!strings.Contains(answer.Body.String(), c.refusal) {
 				t.Errorf("%s with %.200s: changed: %v, %d %.300s", c.op, c.invalid, changed, answer.Code, answer.Body)
 			}
 			if c.refusal != "" {
