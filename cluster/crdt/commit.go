@@ -308,10 +308,8 @@ func (p *pipeline) apply(r *request) {
 	defer t.reset()
 	t.read, t.group, t.Replica = p.reader(), g.writes, *s.replica.Load()
 	err = s.perform(r, t)
-	size := t.mine.bytes()
-	if err == nil && (len(t.mine) > maxEntries || size > maxBytes) {
-		err = fmt.Errorf("transaction of %d entries and %d bytes: %w", len(t.mine), size, ErrTooLarge)
-	}
+	size, tooLarge := t.size()
+	err = cmp.Or(err, tooLarge)
 	if err == nil && len(g.done) > 0 && (len(g.writes)+len(t.mine) > maxEntries || g.bytes+size > maxBytes) {
 		p.deferred = r
 		return

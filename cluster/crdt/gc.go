@@ -217,7 +217,6 @@ func (t *Tx) drop(r Ref, e *Entity, i int) error {
 		}
 	}
 	t.refs[r] = struct{}{}
-	t.DeleteKey(DotKey(r, &c))
 	return t.account(r, &c, -1)
 }
 

@@ -43,8 +43,10 @@ func KeyAt[T ~string | ~[]byte](at byte, rest T) []byte {
 
 func EntityKey(r Ref) []byte { return KeyAt(AtEntity, r) }
 
+func dotKeySize(r Ref, c *Cell) int { return 1 + len(c.Stamp.Replica) + 8 + len(r) + len(c.Field) }
+
 func DotKey(r Ref, c *Cell) []byte {
-	b := make([]byte, 0, 1+len(c.Stamp.Replica)+8+len(r)+len(c.Field))
+	b := make([]byte, 0, dotKeySize(r, c))
 	b = append(append(b, AtDot), c.Stamp.Replica[:]...)
 	b = binary.BigEndian.AppendUint64(b, c.Seq)
 	b = append(b, r...)
@@ -129,10 +131,12 @@ func ReadNumber(r Reader, key []byte) (uint64, error) {
 // Overlay holds uncommitted writes; nil deletes.
 type Overlay map[string][]byte
 
+const entryOverhead = 16 // bytes that Badger adds to a key and its value
+
 // bytes estimates the size of the overlay as Badger counts it.
 func (o Overlay) bytes() (n int) {
 	for k, v := range o {
-		n += len(k) + len(v) + 16
+		n += len(k) + len(v) + entryOverhead
 	}
 	return n
 }

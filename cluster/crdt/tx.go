@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
+	"maps"
 	"slices"
 )
 
@@ -30,6 +31,9 @@ type Tx struct {
 	losses      []PlacedCell           // writes that lost to concurrent ones
 	applied     func()                 // see OnApplied; may be nil
 	rolledBack  map[GatewayID]struct{} // members whose disk was rolled back; may be nil
+
+	dry            bool // a dry run, which hashes no cells and only counts the keys of dots
+	dots, dotBytes int  // the keys that a dry run has left out of mine, and their size in an Overlay
 }
 
 // txHead is a head cached in a transaction.
@@ -47,22 +51,32 @@ func (s *Store) NewTx(read Source) *Tx {
 }
 
 // DryRun runs a transaction outside the committer, on a snapshot with earlier writes on top. It commits nothing, and on success
-// adds its own writes to earlier.
+// adds its own writes to earlier. It leaves out the dots and the state hash, which no transaction reads.
 func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error {
 	t, now := s.NewTx(txn), s.clock.now()
 	t.group, t.Time, t.futureLimit, t.stampLimit = earlier, WallTime(now), futureLimit(now), futureLimit(now)
+	t.dry = true
+	t.SetNumber(MetaStateHash, 0) // counts towards the size
 	if err := run(t); err != nil {
 		return err
 	}
 	if err := t.finish(); err != nil {
 		return err
 	}
-	for key, value := range t.mine {
-		if key[0] != AtDot { // dots are most of the keys, and no transaction reads them
-			earlier[key] = value
-		}
+	if _, err := t.size(); err != nil {
+		return err
 	}
+	maps.Copy(earlier, t.mine)
 	return nil
+}
+
+// size returns the bytes that a finished transaction writes, and ErrTooLarge (wrapped) if they do not fit one commit.
+func (t *Tx) size() (int, error) {
+	entries, size := len(t.mine)+t.dots, t.mine.bytes()+t.dotBytes
+	if entries > maxEntries || size > maxBytes {
+		return size, fmt.Errorf("transaction of %d entries and %d bytes: %w", entries, size, ErrTooLarge)
+	}
+	return size, nil
 }
 
 // reset clears t for the next transaction. It reuses small maps, which are most of the allocations of a small write.
@@ -177,16 +191,14 @@ func (t *Tx) apply(r Ref, c Cell) error {
 	}
 	t.refs[r] = struct{}{}
 	for i := range gone {
-		t.DeleteKey(DotKey(r, &gone[i]))
 		if err := t.account(r, &gone[i], -1); err != nil {
 			return err
 		}
 	}
-	t.SetKey(DotKey(r, &c), []byte{})
 	return t.account(r, &c, 1)
 }
 
-// account adds a cell to the cell count and the state hash (n = 1), or removes it (n = -1).
+// account adds a cell to the cell count, the dots and the state hash (n = 1), or removes it (n = -1).
 func (t *Tx) account(r Ref, c *Cell, n int) error {
 	h, err := t.head(c.Stamp.Replica)
 	if err != nil {
@@ -194,7 +206,20 @@ func (t *Tx) account(r Ref, c *Cell, n int) error {
 	}
 	h.Cells += uint64(n)
 	t.SetHead(c.Stamp.Replica, h)
+	if t.dry {
+		// Removing a cell of this transaction reuses its key. A field that is written twice counts twice, which errs on the safe side.
+		if n > 0 || c.Stamp.Replica != t.Replica || c.Seq != t.seq {
+			t.dots++
+			t.dotBytes += dotKeySize(r, c) + entryOverhead
+		}
+		return nil
+	}
 	t.hashes ^= c.Hash(r)
+	if n > 0 {
+		t.SetKey(DotKey(r, c), []byte{})
+	} else {
+		t.DeleteKey(DotKey(r, c))
+	}
 	return nil
 }
 
