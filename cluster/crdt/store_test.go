@@ -2,6 +2,7 @@ package crdt
 
 import (
 	"errors"
+	"strconv"
 	"testing"
 )
 
@@ -14,5 +15,38 @@ func TestNewerFormat(t *testing.T) {
 	var newer *FormatError
 	if !errors.As(err, &newer) || newer.Found != Format+1 || newer.Known != Format || newer.Dir != dir {
 		t.Fatal(err)
+	}
+}
+
+// Deleting an entity writes one small cell, but removes the dot of each of its cells.
+func TestDryRunCountsDots(t *testing.T) {
+	const cells = 1000 // of each entity
+	s := openReplica(t, 0)
+	var refs []Ref
+	for i := range maxEntries / cells {
+		r := settingRef(strconv.Itoa(i))
+		refs = append(refs, r)
+		check(t, s.Submit(t.Context(), func(tx *Tx) error {
+			err := tx.Create(r)
+			for field := range cells {
+				err = errors.Join(err, tx.Put(r, strconv.Itoa(field), nil))
+			}
+			return err
+		}))
+	}
+	for _, c := range []struct {
+		refs []Ref
+		want error
+	}{{refs, ErrTooLarge}, {refs[1:], nil}} {
+		remove := func(tx *Tx) (err error) {
+			for _, r := range c.refs {
+				err = errors.Join(err, tx.Delete(r))
+			}
+			return err
+		}
+		dry := s.View(func(txn Snapshot) error { return s.DryRun(txn, Overlay{}, remove) })
+		if write := s.Submit(t.Context(), remove); !errors.Is(dry, c.want) || !errors.Is(write, c.want) {
+			t.Errorf("%d entities: dry run %v, write %v, want %v", len(c.refs), dry, write, c.want)
+		}
 	}
 }
