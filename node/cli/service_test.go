@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"io"
 	"maps"
 	"os"
@@ -56,5 +57,40 @@ func TestServiceSettings(t *testing.T) {
 	}
 	if _, err := read("--dataplane", "paper"); err == nil {
 		t.Error("a bad flag is accepted")
+	}
+}
+
+// Environment files often define a variable without a value.
+func TestEmptyVariableIsNotSet(t *testing.T) {
+	for _, tc := range []struct {
+		name, flag, variable string
+		args                 []string
+		want                 string // "": the flag is not set
+	}{
+		{name: "boolean", flag: "standby"},
+		{name: "boolean of an import", flag: "dry-run"},
+		{name: "text", flag: "site"},
+		{name: "list", flag: "virtual-address"},
+		{name: "false in the variable", flag: "standby", variable: "false", want: "false"},
+		{name: "false as a flag", flag: "standby", args: []string{"--standby=false"}, want: "false"},
+		{name: "true as a flag", flag: "standby", args: []string{"--standby"}, want: "true"},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			cmd := upCommand()
+			t.Setenv(findFlag(cmd.Flags, tc.flag).(cli.DocGenerationFlag).GetEnvVars()[0], tc.variable)
+			given := upSettings{file: map[string]string{tc.flag: "from the file"}, saved: savedFlags{}}
+			cmd.Action = func(c *cli.Context) error { given.c = c; return nil }
+			app := &cli.App{Commands: []*cli.Command{cmd}, Writer: io.Discard, ErrWriter: io.Discard}
+			if err := app.Run(append([]string{"gatemesh", "up"}, tc.args...)); err != nil {
+				t.Fatal(err)
+			}
+			want := cmp.Or(tc.want, "from the file")
+			if once, value := given.forThisStart(tc.flag), given.value(tc.flag, ""); once != want || value != want {
+				t.Errorf("forThisStart is %q and value is %q, want %q", once, value, want)
+			}
+			if got := given.saved[tc.flag]; got != tc.want {
+				t.Errorf("saved %q, want %q", got, tc.want)
+			}
+		})
 	}
 }

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"encoding/base64"
 	"fmt"
 	"maps"
@@ -89,24 +90,30 @@ func settingKeys(cmd *cli.Command) (keys []string) {
 	return keys
 }
 
+// flagValue returns a setting from the command line or the environment; "" if there is none.
+func (s upSettings) flagValue(flag string) string {
+	if !s.c.IsSet(flag) {
+		return ""
+	}
+	// Package cli reads an empty variable as false. Count only counts the command line.
+	if f, ok := findFlag(s.c.Command.Flags, flag).(*cli.BoolFlag); ok && s.c.Count(flag) == 0 && os.Getenv(firstOf(f.EnvVars)) == "" {
+		return ""
+	}
+	if list, ok := s.c.Value(flag).(cli.StringSlice); ok {
+		return strings.Join(list.Value(), ",")
+	}
+	return fmt.Sprint(s.c.Value(flag))
+}
+
 // forThisStart returns a setting that is not saved; "" if there is none.
 func (s upSettings) forThisStart(flag string) string {
-	if s.c.IsSet(flag) {
-		if v := fmt.Sprint(s.c.Value(flag)); v != "" {
-			return v
-		}
-	}
-	return s.file[flag]
+	return cmp.Or(s.flagValue(flag), s.file[flag])
 }
 
 // value returns a setting, or def. It is saved for the next start if the command line or the environment gives it; a
 // file is read again then.
 func (s upSettings) value(flag, def string) string {
-	v := s.c.String(flag)
-	if list, ok := s.c.Value(flag).(cli.StringSlice); ok {
-		v = strings.Join(list.Value(), ",")
-	}
-	if s.c.IsSet(flag) && v != "" {
+	if v := s.flagValue(flag); v != "" {
 		s.saved[flag] = v
 		return v
 	}
