@@ -188,8 +188,7 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 	}
 	if err := probePorts(&cfg, port); err != nil {
 		c.Result, c.Text = api.Fail, err.Error()
-		var known *api.Error
-		if errors.As(err, &known) {
+		if known, ok := errors.AsType[*api.Error](err); ok {
 			c.Hint = known.Hint
 		}
 	}

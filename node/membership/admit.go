@@ -393,8 +393,7 @@ func (m *Manager) redeemAtIssuer(ctx context.Context, issuer cluster.GatewayID, 
 	ctx, cancel := context.WithTimeout(ctx, redeemTimeout)
 	defer cancel()
 	reply, err := kindRedeem.Call(ctx, m.mesh, mesh.GatewayID(issuer), redeemRequest{id[:], by[:]})
-	var remote *mesh.RemoteError
-	if errors.As(err, &remote) || errors.Is(err, mesh.ErrMalformed) {
+	if _, ok := errors.AsType[*mesh.RemoteError](err); ok || errors.Is(err, mesh.ErrMalformed) {
 		return fmt.Errorf("ask the token's issuer: %w", err)
 	}
 	if err != nil {

@@ -101,8 +101,7 @@ func (m *Manager) contactCandidate(
 	ctx, cancel := context.WithTimeout(ctx, adoptTimeout)
 	defer cancel()
 	addrs, err := resolve(ctx, a.Address)
-	var malformed *api.Error
-	if errors.As(err, &malformed) {
+	if _, ok := errors.AsType[*api.Error](err); ok {
 		return nil, api.Errorf(api.Invalid, "give HOST or HOST:PORT", "%v", err)
 	}
 	if err != nil {
@@ -139,8 +138,7 @@ func (m *Manager) checkOtherCluster(info adoptionInfo) error {
 // checkWouldAdmit returns an error if the join rules would refuse a gateway at this address.
 func (m *Manager) checkWouldAdmit(at netip.AddrPort) error {
 	_, err := m.checkJoinRules(mesh.Newcomer{Addr: at})
-	var refused *mesh.RefusedError
-	if errors.As(err, &refused) {
+	if refused, ok := errors.AsType[*mesh.RefusedError](err); ok {
 		return api.Errorf(api.Unavailable, refused.Hint, "%s", refused.Reason)
 	}
 	return err
@@ -345,8 +343,7 @@ func (h *adoptionHandler) Accept(ctx context.Context, secret [32]byte, offer []b
 		}
 		return o.checkDeviceLoss(devices)
 	})
-	var busy *api.Error
-	if errors.As(err, &busy) {
+	if busy, ok := errors.AsType[*api.Error](err); ok {
 		return nil, &mesh.RefusedError{Reason: busy.Message, Hint: busy.Hint}
 	}
 	if err != nil {

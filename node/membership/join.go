@@ -217,8 +217,7 @@ func (m *Manager) joinOnLAN(ctx context.Context) ([]netip.AddrPort, error) {
 		if err == nil {
 			return reached, nil
 		}
-		var refused *mesh.RefusedError
-		if errors.As(err, &refused) && refused.Final {
+		if refused, ok := errors.AsType[*mesh.RefusedError](err); ok && refused.Final {
 			return nil, err
 		}
 		m.log.Warn("joining over the LAN failed, retrying", "members", members, "err", err)

@@ -84,8 +84,7 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 	token, err := m.issueTokenFor(ctx, c.Key, "login of "+user)
 	if err != nil {
 		log.Error("cannot create the token for a login", "err", err)
-		var refused *mesh.RefusedError
-		if errors.As(err, &refused) {
+		if refused, ok := errors.AsType[*mesh.RefusedError](err); ok {
 			return nil, refused
 		}
 		return nil, &mesh.RefusedError{Reason: "cannot create a token", Hint: "the log of that gateway says why"}

@@ -50,8 +50,7 @@ func (m *Manager) readmitAfterRestore(ctx context.Context) error {
 			logged = true
 			m.log.Warn("the cluster key was replaced since the backup; to return to the cluster, join it with a new data directory", "err", err)
 		}
-		var refused *mesh.RefusedError
-		if errors.As(err, &refused) && refused.Final && !logged {
+		if refused, ok := errors.AsType[*mesh.RefusedError](err); ok && refused.Final && !logged {
 			logged = true
 			m.log.Warn("the cluster refuses this gateway", "err", err, "hint", refused.Hint)
 		}

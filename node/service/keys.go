@@ -109,8 +109,7 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 	} else {
 		_, err = s.store.RotateKey(ctx, k, false, skip...)
 	}
-	var limit *cluster.LimitError
-	if errors.As(err, &limit) {
+	if _, ok := errors.AsType[*cluster.LimitError](err); ok {
 		hint := "wait for the gateways that `gatemesh key status` names, or skip them with --force"
 		return api.KeyRing{}, api.Errorf(api.Unavailable, hint, "%d %s keys are valid already", cluster.MaxKeys, kind)
 	}
@@ -190,8 +189,7 @@ func (s *Service) rotateWireGuardKey(ctx context.Context, q api.Rotation) (api.K
 		return api.KeyRing{}, api.Errorf(api.Invalid, "omit --force", "rotating the WireGuard key does not wait for gateways, so there are none to skip")
 	}
 	k, err := s.store.RotateKey(ctx, cluster.WireGuardKey, false)
-	var limit *cluster.LimitError
-	if errors.As(err, &limit) {
+	if _, ok := errors.AsType[*cluster.LimitError](err); ok {
 		hint := "retire one with `gatemesh key retire ID`; `gatemesh key list` shows which are unused"
 		return api.KeyRing{}, api.Errorf(api.Unavailable, hint, "at most %d WireGuard keys may be valid", cluster.MaxKeys)
 	}

@@ -17,8 +17,7 @@ import (
 func (s *Service) AdoptionCode(ctx context.Context, q api.AdoptionCodeQuery) (api.AdoptionCode, error) {
 	r := s.running.Load()
 	code, renewed, err := s.membership.AdoptionCode(q.Renew)
-	var known *api.Error
-	if errors.As(err, &known) {
+	if known, ok := errors.AsType[*api.Error](err); ok {
 		return api.AdoptionCode{}, api.Errorf(api.Unavailable, known.Hint, "%v", err)
 	}
 	if err != nil {
