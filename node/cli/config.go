@@ -19,7 +19,6 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
-	"gatemesh/node/membership/datadir"
 )
 
 var mergeFlag = &cli.BoolFlag{Name: "merge", Usage: "only add and change; keep everything that the file omits"}
@@ -28,14 +27,13 @@ func configCommand() *cli.Command {
 	return &cli.Command{
 		Name: "config", Usage: "keep devices, rules and settings in a TOML file",
 		Subcommands: []*cli.Command{
-			{
+			fixedFormat(derive(api.ExportConfig, cli.Command{
 				Name: "export", Usage: "print devices, rules and settings as TOML",
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file"},
 					&cli.BoolFlag{Name: "secrets", Usage: "include the devices' preshared keys"},
 				},
-				Action: configExport,
-			},
+			}, readSecretsFlag, exportConfig)),
 			{
 				Name: "diff", Usage: "show what apply would change", ArgsUsage: "FILE|-",
 				Description: "The exit status is 0 without differences, 1 with differences, 2 after an error.",
@@ -90,26 +88,18 @@ var configKeys = slices.Concat(slices.Sorted(maps.Keys(api.DetailFields)), ruleK
 	[]string{"network", "prefixes", "via", "probe", "routed"},
 	[]string{"format", "settings", "device", "name", "key", "addresses", "exact-addresses", "networks", "enabled", "preshared-key"})
 
-func configExport(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
+func readSecretsFlag(c *cli.Context, q *api.SecretsQuery) error {
+	q.Secrets = c.Bool("secrets")
+	return nil
+}
+
+func exportConfig(o *output, cfg api.Config) error {
+	b, err := toml.Marshal(toFile(cfg))
+	if err != nil {
+		return fmt.Errorf("encode configuration: %w", err)
 	}
-	return ask(c, func(s *api.Client) error {
-		cfg, err := api.ExportConfig.Call(c.Context, s, "", api.SecretsQuery{Secrets: c.Bool("secrets")})
-		if err != nil {
-			return err
-		}
-		b, err := toml.Marshal(toFile(cfg))
-		if err != nil {
-			return fmt.Errorf("encode configuration: %w", err)
-		}
-		if path := c.String("out"); path != "" {
-			return datadir.ReplaceFile(path, func(w io.Writer) error {
-				_, err := w.Write(b)
-				return err
-			})
-		}
-		_, err = c.App.Writer.Write(b)
+	return o.export(func(w io.Writer) error {
+		_, err := w.Write(b)
 		return err
 	})
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
-	"gatemesh/node/membership/datadir"
 )
 
 const (
@@ -238,7 +237,7 @@ func auditValue(field, value string) string {
 }
 
 func exportAudit(o *output, records []api.AuditRecord) error {
-	write := func(w io.Writer) error {
+	return o.export(func(w io.Writer) error {
 		e := json.NewEncoder(w)
 		for _, r := range records {
 			if err := e.Encode(r); err != nil {
@@ -246,11 +245,7 @@ func exportAudit(o *output, records []api.AuditRecord) error {
 			}
 		}
 		return nil
-	}
-	if path := o.String("out"); path != "" {
-		return datadir.ReplaceFile(path, write)
-	}
-	return write(o.stdout)
+	})
 }
 
 func printAuditReport(o *output, r api.AuditReport) error {

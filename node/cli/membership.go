@@ -74,11 +74,7 @@ func gatewayAdd(c *cli.Context) error {
 			}
 		}
 		at.Fingerprint = found.Fingerprint
-		added, err := api.AddGateway.Call(c.Context, s, "", at)
-		if err != nil {
-			return err
-		}
-		return printAdded(c, added)
+		return callAndPrint(c, api.AddGateway, "", at, printAdded)
 	})
 }
 
@@ -95,14 +91,8 @@ func count[N int | uint64](n N, what string) string {
 	return fmt.Sprintf("%d %ss", n, what)
 }
 
-func printAdded(c *cli.Context, a api.AddedGateway) error {
-	var err error
-	if c.Bool("json") {
-		err = printJSON(c.App.Writer, a)
-	} else {
-		_, err = fmt.Fprintf(c.App.Writer, "gateway  %s\nid       %s\njoined   %v\ncopy     %s (on that gateway)\n", dash(a.Name), a.ID,
-			a.Joined, a.Saved)
-	}
+func printAdded(o *output, a api.AddedGateway) error {
+	err := o.printf("gateway  %s\nid       %s\njoined   %v\ncopy     %s (on that gateway)\n", dash(a.Name), a.ID, a.Joined, a.Saved)
 	if err == nil && !a.Joined {
 		err = api.Hintf("`gatemesh gateway list` shows when it joins; if it cannot within ten minutes, it returns to its old cluster",
 			"%s has not joined yet", dash(a.Name))
@@ -338,7 +328,7 @@ func poolCommand() *cli.Command {
 					&cli.BoolFlag{Name: "secrets", Usage: "include the cluster key"},
 					&cli.StringFlag{Name: "key-file", Usage: "`PATH` file with the cluster key on the new machines", Value: poolKeyFile},
 				},
-			}, func(c *cli.Context, q *api.SecretsQuery) error { q.Secrets = c.Bool("secrets"); return nil }, printPoolConfig)),
+			}, readSecretsFlag, printPoolConfig)),
 		},
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
+	"gatemesh/node/membership/datadir"
 )
 
 // derive completes a command that calls one operation:
@@ -198,6 +199,14 @@ func (o *output) printf(format string, args ...any) error {
 }
 
 func (o *output) notef(format string, args ...any) { fmt.Fprintf(o.notes, format, args...) }
+
+// export calls write with the file that --out names, or else with standard output.
+func (o *output) export(write func(io.Writer) error) error {
+	if path := o.String("out"); path != "" {
+		return datadir.ReplaceFile(path, write)
+	}
+	return write(o.stdout)
+}
 
 // asJSON replaces what --json prints.
 func (o *output) asJSON(v any) {
