@@ -29,15 +29,11 @@ func backupCommand() *cli.Command {
 			&cli.StringSliceFlag{Name: "recipient", Usage: "`KEY` age public key to encrypt the backup for, age1…; may be repeated"},
 			passphraseFlag,
 		},
-		Action: backup,
+		Action: withArg(backup),
 	}
 }
 
-func backup(c *cli.Context) error {
-	path, err := oneArg(c)
-	if err != nil {
-		return err
-	}
+func backup(c *cli.Context, path string) error {
 	if path == "-" && isTerminal(c.App.Writer) {
 		return usagef("refusing to write a backup to the terminal; redirect it")
 	}
@@ -102,15 +98,11 @@ func restoreCommand() *cli.Command {
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory", DefaultText: "as for up"},
 			jsonFlag,
 		},
-		Action: restore,
+		Action: withArg(restore),
 	}
 }
 
-func restore(c *cli.Context) error {
-	path, err := oneArg(c)
-	if err != nil {
-		return err
-	}
+func restore(c *cli.Context, path string) error {
 	ids, err := identities(c)
 	if err != nil {
 		return err

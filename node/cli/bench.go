@@ -49,7 +49,7 @@ func benchCommand() *cli.Command {
 				"It changes the notes of devices: sequentially for half of the time, then with all writers in parallel.",
 				&cli.IntFlag{Name: "writers", Value: 128, Usage: "`N` concurrent requests"}, spanFlag("duration", "10s", "length of the run")),
 			{
-				Name: "clean", Usage: "remove the devices of a run that was killed", ArgsUsage: "RUN", Action: benchClean,
+				Name: "clean", Usage: "remove the devices of a run that was killed", ArgsUsage: "RUN", Action: withArg(benchClean),
 				Description: "RUN is the name that the run printed, such as bench-abcdef. It is the prefix of its devices' names.",
 			},
 			{Name: benchGateway, Usage: "run one of a benchmark's own gateways", Hidden: true, Flags: upCommand().Flags, Action: func(c *cli.Context) error {
@@ -177,16 +177,12 @@ func printBenchResult(c *cli.Context, r *bench.Result, report string) (err error
 	return err
 }
 
-func benchClean(c *cli.Context) error {
-	run, err := oneArg(c)
-	if err != nil {
-		return err
-	}
+func benchClean(c *cli.Context, run string) error {
 	if !bench.IsRun(run) {
 		return usagef("%.64q is not the name of a run, such as bench-abcdef", run)
 	}
 	var removed int
-	err = withProgress(c, func(ctx context.Context, p *bench.Progress) error {
+	err := withProgress(c, func(ctx context.Context, p *bench.Progress) error {
 		cluster, err := reachCluster(ctx, c)
 		if err == nil {
 			removed, err = bench.Clean(ctx, cluster, run, p)

@@ -321,6 +321,27 @@ func noArgs(c *cli.Context) error {
 	return err
 }
 
+// withArg returns the action of a command that has exactly one argument.
+func withArg(action func(c *cli.Context, arg string) error) cli.ActionFunc {
+	return func(c *cli.Context) error {
+		arg, err := oneArg(c)
+		if err != nil {
+			return err
+		}
+		return action(c, arg)
+	}
+}
+
+// withoutArgs returns the action of a command that refuses arguments.
+func withoutArgs(action cli.ActionFunc) cli.ActionFunc {
+	return func(c *cli.Context) error {
+		if err := noArgs(c); err != nil {
+			return err
+		}
+		return action(c)
+	}
+}
+
 // programName is what the program is called in its help.
 const programName = "gatemesh"
 
@@ -490,17 +511,14 @@ func versionCommand() *cli.Command {
 		Name:  "version",
 		Usage: "print the version, the protocol and the data format",
 		Flags: []cli.Flag{jsonFlag},
-		Action: func(c *cli.Context) error {
-			if err := noArgs(c); err != nil {
-				return err
-			}
+		Action: withoutArgs(func(c *cli.Context) error {
 			protocol, format := node.Compatibility()
 			if c.Bool("json") {
 				return printJSON(c.App.Writer, map[string]any{"version": Version(), "protocol": protocol, "format": format})
 			}
 			_, err := fmt.Fprintf(c.App.Writer, "gatemesh %s (protocol %s, data format %d)\n", Version(), protocol, format)
 			return err
-		},
+		}),
 	}
 }
 

@@ -50,12 +50,12 @@ func deviceCommand() *cli.Command {
 			derive(api.ChangeDevice, cli.Command{Name: "enable", Usage: "let a disabled device connect again", ArgsUsage: ref},
 				always(api.DeviceChange{Enabled: new(true)}), warnOfExpiry),
 			{
-				Name: "approve", Usage: "approve a device that has enrolled, so that it can connect", ArgsUsage: ref, Action: deviceApprove,
+				Name: "approve", Usage: "approve a device that has enrolled, so that it can connect", ArgsUsage: ref, Action: withArg(deviceApprove),
 				Description: "`gatemesh device list --state pending` lists the devices that await approval. `gatemesh device remove` rejects one.",
 			},
 			{
 				Name: "rekey", Usage: "replace a device's key and preshared key, and print its new configuration", ArgsUsage: ref,
-				Flags: fileFlags(publicKeyFlag, noPresharedFlag), Action: deviceRekey,
+				Flags: fileFlags(publicKeyFlag, noPresharedFlag), Action: withArg(deviceRekey),
 			},
 			derive(api.ChangeDevice, cli.Command{
 				Name: "reset-clock", Usage: "let a device connect again after its clock was set back", ArgsUsage: ref,
@@ -74,11 +74,7 @@ func deviceCommand() *cli.Command {
 
 var removeAliases = []string{"rm", "delete"}
 
-func deviceRekey(c *cli.Context) error {
-	ref, err := oneArg(c)
-	if err != nil {
-		return err
-	}
+func deviceRekey(c *cli.Context, ref string) error {
 	options, err := parseFileOptions(c)
 	if err != nil {
 		return err

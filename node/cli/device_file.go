@@ -57,7 +57,7 @@ func deviceFileCommand() *cli.Command {
 			&cli.StringFlag{Name: "update", Usage: "`FILE` the device's configuration file, to rewrite in place"},
 			&cli.StringFlag{Name: "from", Usage: "`FILE` the device's configuration file, to read without changing it; - is standard input"},
 		),
-		Action: deviceFile,
+		Action: withArg(deviceFile),
 	}
 }
 
@@ -146,11 +146,7 @@ func printQR(out, warn io.Writer, text string) error {
 	return err
 }
 
-func deviceFile(c *cli.Context) error {
-	ref, err := oneArg(c)
-	if err != nil {
-		return err
-	}
+func deviceFile(c *cli.Context, ref string) error {
 	options, err := parseFileOptions(c)
 	if err != nil {
 		return err

@@ -58,7 +58,7 @@ func directoryCommand() *cli.Command {
 			},
 			{
 				Name: "remove", Aliases: removeAliases, Usage: "remove a directory, and log out everybody who logged in through it", ArgsUsage: "ldap|oidc",
-				Flags: []cli.Flag{yesFlag}, Action: directoryRemove,
+				Flags: []cli.Flag{yesFlag}, Action: withArg(directoryRemove),
 			},
 		},
 	}
@@ -205,11 +205,7 @@ func directoryTest(c *cli.Context) error {
 	})
 }
 
-func directoryRemove(c *cli.Context) error {
-	kind, err := oneArg(c)
-	if err != nil {
-		return err
-	}
+func directoryRemove(c *cli.Context, kind string) error {
 	if kind != "ldap" && kind != "oidc" {
 		return usagef("specify ldap or oidc")
 	}

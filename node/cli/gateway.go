@@ -298,9 +298,9 @@ func policyCommand() *cli.Command {
 				Flags: []cli.Flag{
 					tag, &cli.BoolFlag{Name: "force", Usage: "proceed even if the tag, the gateway or the site does not exist yet"}, jsonFlag,
 				},
-				Action: policyPrefer,
+				Action: withArg(policyPrefer),
 			},
-			{Name: "remove", Aliases: []string{"rm"}, Usage: "remove the preference of a tag", Flags: []cli.Flag{tag, jsonFlag}, Action: policyRemove},
+			{Name: "remove", Aliases: []string{"rm"}, Usage: "remove the preference of a tag", Flags: []cli.Flag{tag, jsonFlag}, Action: withoutArgs(policyRemove)},
 		},
 	}
 }
@@ -336,11 +336,7 @@ func preferenceText(p api.Preference, gateway string) string {
 	return text
 }
 
-func policyPrefer(c *cli.Context) error {
-	target, err := oneArg(c)
-	if err != nil {
-		return err
-	}
+func policyPrefer(c *cli.Context, target string) error {
 	if c.String("tag") == "" {
 		return usagef("missing --tag")
 	}
@@ -349,9 +345,6 @@ func policyPrefer(c *cli.Context) error {
 }
 
 func policyRemove(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
 	if c.String("tag") == "" {
 		return usagef("missing --tag")
 	}

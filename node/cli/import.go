@@ -55,7 +55,7 @@ func importCommand() *cli.Command {
 		Description: "PATH is the server's configuration file or directory, such as /etc/wireguard. The cluster must have no devices. It gets\n" +
 			"the server's key, port, networks and peers. A dry run needs no gateway, and the server may still run.\n" +
 			"`gatemesh up --import PATH` starts a gateway and imports in one step.",
-		Flags: append(importFlags(""), jsonFlag), Action: importRunning,
+		Flags: append(importFlags(""), jsonFlag), Action: withArg(importRunning),
 	}
 }
 
@@ -132,11 +132,7 @@ func (q *importRequest) present(c *cli.Context, plan api.ImportPlan) error {
 }
 
 // importRunning implements `gatemesh import`.
-func importRunning(c *cli.Context) error {
-	path, err := oneArg(c)
-	if err != nil {
-		return err
-	}
+func importRunning(c *cli.Context, path string) error {
 	q, err := readImport(upSettings{c: c}, path)
 	if err != nil {
 		return err

@@ -19,7 +19,7 @@ func keyCommand() *cli.Command {
 		Name: "key", Usage: "show and replace the secrets that gateways share",
 		Subcommands: []*cli.Command{
 			{
-				Name: "generate", Usage: "print a new cluster key, for gateways that do not run yet", Action: keyGenerate,
+				Name: "generate", Usage: "print a new cluster key, for gateways that do not run yet", Action: withoutArgs(keyGenerate),
 				Description: "It needs no running gateway. Start all gateways with this key as --key. `gatemesh key rotate cluster` replaces the key of a\n" +
 					"running cluster.",
 			},
@@ -44,9 +44,6 @@ func keyCommand() *cli.Command {
 }
 
 func keyGenerate(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
 	_, err := fmt.Fprintln(c.App.Writer, membership.NewClusterKey())
 	return err
 }

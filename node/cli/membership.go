@@ -41,15 +41,11 @@ func gatewayAddCommand() *cli.Command {
 			&cli.BoolFlag{Name: "force", Usage: "adopt the gateway even if others are connected to it; they stay in the old cluster"},
 			jsonFlag,
 		},
-		Action: gatewayAdd,
+		Action: withArg(gatewayAdd),
 	}
 }
 
-func gatewayAdd(c *cli.Context) error {
-	where, err := oneArg(c)
-	if err != nil {
-		return err
-	}
+func gatewayAdd(c *cli.Context, where string) error {
 	if given := c.String("code"); given != "" && !strings.HasPrefix(given, "file:") {
 		return usagef("--code takes file:PATH, not the code: other users can see arguments")
 	}

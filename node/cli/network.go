@@ -168,16 +168,13 @@ func dnsCommand() *cli.Command {
 					&cli.StringFlag{Name: "public-name", Usage: "`NAME[:PORT]` DNS name that resolves to healthy gateways, or none"},
 					jsonFlag,
 				},
-				Action: dnsSet,
+				Action: withoutArgs(dnsSet),
 			},
 		},
 	}
 }
 
 func dnsSet(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
 	values := map[string]string{}
 	for flag, setting := range dnsSettings {
 		if c.IsSet(flag) {

@@ -51,7 +51,7 @@ func ruleCommand() *cli.Command {
 				Flags: []cli.Flag{lockOutFlag},
 			}, readRemovedRules, nil),
 			{
-				Name: "default", Usage: "show or set what happens to flows that no rule allows", Action: ruleDefault,
+				Name: "default", Usage: "show or set what happens to flows that no rule allows", Action: withoutArgs(ruleDefault),
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "devices", Usage: "`VERDICT` allow or deny between devices, and the networks behind them"},
 					&cli.StringFlag{Name: "networks", Usage: "`VERDICT` allow or deny from devices (and their networks) to the internet and networks behind gateways, and from routed networks to devices"},
@@ -142,9 +142,6 @@ func readRemovedRules(c *cli.Context, change *api.RuleChange) error {
 }
 
 func ruleDefault(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
 	want := api.RuleDefaults{Devices: c.String("devices"), Networks: c.String("networks")}
 	for _, flag := range []string{"devices", "networks"} {
 		if v := c.String(flag); c.IsSet(flag) && v != api.Allow && v != api.Deny {

@@ -33,12 +33,12 @@ func serviceCommand() *cli.Command {
 				Description: "The flags are those of `gatemesh up`. They are saved in a file that only the administrator can read, along with the contents\n" +
 					"of any file:PATH. If the gateway does not start, the installation is undone. If gatemesh is installed as a package, the\n" +
 					"service runs the package's program.",
-				Flags: serviceFlags(), Action: serviceInstall,
+				Flags: serviceFlags(), Action: withoutArgs(serviceInstall),
 			},
-			{Name: "uninstall", Usage: "stop the gateway and remove the service; its data and the program stay", Action: serviceUninstall},
+			{Name: "uninstall", Usage: "stop the gateway and remove the service; its data and the program stay", Action: withoutArgs(serviceUninstall)},
 			{
 				Name: "status", Usage: "show the state of the service and of its gateway", Flags: []cli.Flag{jsonFlag},
-				Description: "The exit status is 1 unless the service runs and its gateway answers.", Action: serviceStatus,
+				Description: "The exit status is 1 unless the service runs and its gateway answers.", Action: withoutArgs(serviceStatus),
 			},
 		},
 	}
@@ -106,7 +106,7 @@ func absoluteHook(command []string) (string, error) {
 }
 
 func serviceInstall(c *cli.Context) error {
-	in, err := newInstaller(c)
+	in, err := installer.New()
 	if err != nil {
 		return err
 	}
@@ -168,15 +168,8 @@ func serviceGateway(ctx context.Context, in *installer.Installer) (string, error
 	return fmt.Sprintf("%s; gateways: %s", stateText(st), gatewaysText(st)), nil
 }
 
-func newInstaller(c *cli.Context) (*installer.Installer, error) {
-	if err := noArgs(c); err != nil {
-		return nil, err
-	}
-	return installer.New()
-}
-
 func serviceUninstall(c *cli.Context) error {
-	in, err := newInstaller(c)
+	in, err := installer.New()
 	if err == nil {
 		err = in.Uninstall(c.Context)
 	}
@@ -188,7 +181,7 @@ func serviceUninstall(c *cli.Context) error {
 }
 
 func serviceStatus(c *cli.Context) error {
-	in, err := newInstaller(c)
+	in, err := installer.New()
 	if err != nil {
 		return err
 	}

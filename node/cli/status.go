@@ -40,10 +40,7 @@ const healthcheckTimeout = 5 * time.Second
 func healthcheckCommand() *cli.Command {
 	return &cli.Command{
 		Name: "healthcheck", Usage: "exit with 0 if the gateway accepts devices, and with 1 if not; for containers",
-		Action: func(c *cli.Context) error {
-			if err := noArgs(c); err != nil {
-				return err
-			}
+		Action: withoutArgs(func(c *cli.Context) error {
 			ctx, cancel := context.WithTimeout(c.Context, healthcheckTimeout)
 			defer cancel()
 			return ask(c, func(s *api.Client) error {
@@ -57,7 +54,7 @@ func healthcheckCommand() *cli.Command {
 				_, err = fmt.Fprintln(c.App.Writer, st.State)
 				return err
 			})
-		},
+		}),
 	}
 }
 
@@ -171,14 +168,11 @@ func doctorCommand() *cli.Command {
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory of a gateway that does not run", EnvVars: env("DATA")},
 			jsonFlag,
 		},
-		Action: doctor,
+		Action: withoutArgs(doctor),
 	}
 }
 
 func doctor(c *cli.Context) error {
-	if err := noArgs(c); err != nil {
-		return err
-	}
 	var checks []api.Check
 	err := ask(c, func(s *api.Client) (err error) {
 		checks, err = api.Doctor.Call(c.Context, s, "", nil)
@@ -352,14 +346,11 @@ func metricsCommand() *cli.Command {
 		Name: "metrics", Usage: "print this gateway's metrics in Prometheus format",
 		Description: "Prometheus can scrape the same metrics at /metrics on the admin port, with an API token.",
 		Flags:       []cli.Flag{&cli.BoolFlag{Name: "devices", Usage: "add the traffic and last handshake of each device that it serves"}},
-		Action: func(c *cli.Context) error {
-			if err := noArgs(c); err != nil {
-				return err
-			}
+		Action: withoutArgs(func(c *cli.Context) error {
 			return ask(c, func(s *api.Client) error {
 				return api.Metrics.Call(c.Context, s, api.MetricsQuery{Devices: c.Bool("devices")}, c.App.Writer)
 			})
-		},
+		}),
 	}
 }
 
@@ -369,10 +360,7 @@ func monitorCommand() *cli.Command {
 		Description: "Events are those that this gateway sees: gateways that connect, fail or change, devices that connect or move,\n" +
 			"drains, conflicts and alerts.",
 		Flags: []cli.Flag{jsonFlag},
-		Action: func(c *cli.Context) error {
-			if err := noArgs(c); err != nil {
-				return err
-			}
+		Action: withoutArgs(func(c *cli.Context) error {
 			return ask(c, func(s *api.Client) error {
 				return api.Monitor.Call(c.Context, s, func(e api.Event) error {
 					if c.Bool("json") {
@@ -382,7 +370,7 @@ func monitorCommand() *cli.Command {
 					return err
 				})
 			})
-		},
+		}),
 	}
 }
 

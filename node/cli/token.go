@@ -220,11 +220,7 @@ func enrolmentText(d api.Device) string {
 }
 
 // deviceApprove enables a device only if it awaits approval, so that it cannot undo a `device disable` by mistake.
-func deviceApprove(c *cli.Context) error {
-	ref, err := oneArg(c)
-	if err != nil {
-		return err
-	}
+func deviceApprove(c *cli.Context, ref string) error {
 	return ask(c, func(s *api.Client) error {
 		d, err := api.ShowDevice.Call(c.Context, s, ref, nil)
 		switch {

@@ -48,7 +48,7 @@ func userCommand() *cli.Command {
 				Flags:       []cli.Flag{yesFlag},
 			}, func(c *cli.Context, _ *api.None) error { return confirmOffboarding(c, "Remove") }, nil),
 			derive(api.ListLogins, cli.Command{Name: "logins", Usage: "list who is logged in"}, nil, loginTable),
-			{Name: "logout", Usage: "end a login, or all logins of a person", ArgsUsage: "ID|NAME", Action: logOut},
+			{Name: "logout", Usage: "end a login, or all logins of a person", ArgsUsage: "ID|NAME", Action: withArg(logOut)},
 		},
 	}
 }
@@ -111,11 +111,7 @@ func printOffboarding(w io.Writer, u api.User) {
 	}
 }
 
-func logOut(c *cli.Context) error {
-	ref, err := oneArg(c)
-	if err != nil {
-		return err
-	}
+func logOut(c *cli.Context, ref string) error {
 	return ask(c, func(s *api.Client) error {
 		all, err := api.ListLogins.Call(c.Context, s, "", nil)
 		if err != nil {
