@@ -9,7 +9,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"time"
 
 	"filippo.io/age"
 	"github.com/urfave/cli/v2"
@@ -133,7 +132,7 @@ func restore(c *cli.Context, path string) error {
 	if c.Bool("json") {
 		return printJSON(c.App.Writer, r)
 	}
-	made := r.Made.Local().Format(time.DateTime)
+	made := localTime(r.Made)
 	if dir != "" {
 		start := fmt.Sprintf("%s up --data %s", self(), quote(dir))
 		text := fmt.Sprintf("%s now holds a gateway of cluster %s, from the backup of %s: %s\n", dir, r.Cluster, made, count(r.Devices, "device"))

@@ -270,9 +270,7 @@ func benchConfig(c *cli.Context) (cfg bench.Config, err error) {
 	if err := readBenchSpans(c, &cfg); err != nil {
 		return cfg, err
 	}
-	if c.IsSet("endpoint") {
-		cfg.File.Endpoint = new(c.String("endpoint"))
-	}
+	cfg.File.Endpoint = ifSet(c, "endpoint", c.String)
 	cfg.File.NoBackups = new(c.Bool("no-backup-gateways"))
 	cfg.Ping, _ = netip.ParseAddr(c.String("ping"))
 	switch rate := c.Float64("rate"); {

@@ -10,6 +10,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -109,7 +110,6 @@ func report(stderr io.Writer, err error, path []*cli.Command) int {
 	var advice *agent.Error
 	var usage *usageError
 	var clientUsage *command.UsageError
-	var own *statusError
 	switch {
 	case errors.As(err, &refused):
 		hint = refused.Hint
@@ -125,7 +125,7 @@ func report(stderr io.Writer, err error, path []*cli.Command) int {
 	case errors.As(err, &usage), errors.As(err, &clientUsage):
 		hint, status = "see `"+name(path)+" --help`", exitUsage
 	}
-	if errors.As(err, &own) {
+	if own, ok := errors.AsType[*statusError](err); ok {
 		status = own.status
 	}
 	if hint != "" {
@@ -409,13 +409,9 @@ func writeCommands(b *strings.Builder, commands []*cli.Command) {
 				rows = append(rows, [2]string{strings.Join(append([]string{c.Name}, c.Aliases...), ", "), c.Usage})
 			}
 		}
-		if category == "" {
-			category = "Commands"
-		}
-		fmt.Fprintf(b, "\n%s:\n", category)
+		fmt.Fprintf(b, "\n%s:\n", cmp.Or(category, "Commands"))
 		writeColumns(b, rows)
-		first := commands[0].Category
-		commands = slices.DeleteFunc(slices.Clone(commands), func(c *cli.Command) bool { return c.Category == first })
+		commands = slices.DeleteFunc(commands, func(c *cli.Command) bool { return c.Category == category })
 	}
 }
 

@@ -349,10 +349,7 @@ func decodeTOML(b []byte, where string, v any, keys []string) error {
 }
 
 func unknownKey(where string, line int, key string, keys []string) error {
-	hint := "the keys are " + strings.Join(keys, ", ")
-	if near := api.Nearest(key, keys); near != "" {
-		hint = fmt.Sprintf("did you mean %q?", near)
-	}
+	hint := api.DidYouMean(key, keys, "the keys are "+strings.Join(keys, ", "))
 	return api.Hintf(hint, "%s:%d: unknown key %q", where, line, key)
 }
 

@@ -66,8 +66,7 @@ func ifSet[T any](c *cli.Context, flag string, value func(string) T) *T {
 	if !c.IsSet(flag) {
 		return nil
 	}
-	v := value(flag)
-	return &v
+	return new(value(flag))
 }
 
 func parseFileOptions(c *cli.Context) (api.FileOptions, error) {
@@ -232,8 +231,7 @@ func combine(old wgquick.File, o api.FileOptions) (wgquick.File, api.FileOptions
 		old.Peer = old.Peer.With("AllowedIPs", strings.TrimSpace(strings.Join(allowed, ",")))
 	}
 	if addresses := old.Interface.Get("Address"); o.IPv4Only == nil && addresses != "" {
-		ipv4Only := !is6(addresses)
-		o.IPv4Only = &ipv4Only
+		o.IPv4Only = new(!is6(addresses))
 	}
 	return old, o
 }

@@ -105,7 +105,6 @@ func parseSpan(text string) (time.Duration, bool) {
 }
 
 func printHistory(w io.Writer, h api.History) error {
-	local := func(t time.Time) string { return t.Local().Format(time.DateTime) }
 	of := "the cluster"
 	if h.Device != "" {
 		of = "device " + h.Device
@@ -113,15 +112,15 @@ func printHistory(w io.Writer, h api.History) error {
 		of = "gateway " + h.Gateway
 	}
 	var b bytes.Buffer // no width limit: the last column matters most
-	fmt.Fprintf(&b, "History of %s, %s to %s %s\n\n", of, local(h.Since), local(h.Until), h.Until.Local().Format("MST"))
+	fmt.Fprintf(&b, "History of %s, %s to %s %s\n\n", of, localTime(h.Since), localTime(h.Until), h.Until.Local().Format("MST"))
 	_ = printTraffic(&b, h) // writing to a buffer cannot fail
 	var stays, events []table.Row
 	for _, s := range h.Sessions {
 		until := "now"
 		if s.Until != nil {
-			until = local(*s.Until)
+			until = localTime(*s.Until)
 		}
-		stays = append(stays, table.Row{local(s.From), until, s.Gateway, dash(s.Endpoint), cmp.Or(s.Cause, "connecting")})
+		stays = append(stays, table.Row{localTime(s.From), until, s.Gateway, dash(s.Endpoint), cmp.Or(s.Cause, "connecting")})
 	}
 	if len(stays) > 0 {
 		_ = printTable(&b, table.Row{"from", "until", "gateway", "endpoint", "came by"}, stays)
@@ -134,7 +133,7 @@ func printHistory(w io.Writer, h api.History) error {
 		if e.Trouble {
 			mark = "!"
 		}
-		events = append(events, table.Row{local(e.Time), mark + " " + strings.Replace(e.Kind, api.EventFiring, "alert", 1), e.Text})
+		events = append(events, table.Row{localTime(e.Time), mark + " " + strings.Replace(e.Kind, api.EventFiring, "alert", 1), e.Text})
 	}
 	if len(events) > 0 {
 		_ = printTable(&b, table.Row{"time", "  event", "what happened"}, events)

@@ -23,15 +23,14 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/cli/importer"
+	"gatemesh/node/loop"
 )
 
 const importName = "import"
 
 // importFlags returns the flags that `gatemesh import` and `gatemesh up --import` share. prefix begins each help text.
 func importFlags(prefix string) (all []cli.Flag) {
-	variable := func(name string) []string {
-		return env("IMPORT_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_")))
-	}
+	variable := func(name string) []string { return env("import-" + name) }
 	all = []cli.Flag{
 		&cli.BoolFlag{Name: "dry-run", Usage: prefix + "show what the import would do, and change nothing", EnvVars: variable("dry-run")},
 		&cli.BoolFlag{Name: yesFlag.Name, Usage: prefix + yesFlag.Usage, EnvVars: variable(yesFlag.Name)},
@@ -91,7 +90,7 @@ func importOptions(given upSettings) (opts importer.Options, err error) {
 		}
 		opts.Port = uint16(port)
 	}
-	for s := range strings.FieldsFuncSeq(given.forThisStart("address"), func(r rune) bool { return r == ',' || r == ' ' }) {
+	for _, s := range commaFields(given.forThisStart("address")) {
 		p, err := netip.ParsePrefix(s)
 		if err != nil {
 			return opts, usagef("--address takes addresses with prefix lengths, such as 10.8.0.1/24,fd08::1/64")
@@ -185,10 +184,8 @@ func awaitRestart(ctx context.Context, s *api.Client) error {
 		if err == nil && st.State != "starting" && !slices.ContainsFunc(st.Problems, func(c api.Check) bool { return c.Name == api.RestartCheck }) {
 			return nil
 		}
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, 50*time.Millisecond) != nil {
 			return api.Hintf("see its log and `gatemesh status`", "the gateway has not restarted with the server's port and MTU")
-		case <-time.After(50 * time.Millisecond):
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"slices"
@@ -88,10 +89,7 @@ func rotationText(s api.KeyStatus) string {
 	var names []string
 	away := false
 	for _, w := range s.WaitingFor {
-		name := w.Name
-		if name == "" {
-			name = w.ID
-		}
+		name := cmp.Or(w.Name, w.ID)
 		if !w.Online {
 			name, away = name+" (offline)", true
 		}

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -20,6 +21,8 @@ import (
 	"github.com/lmittmann/tint"
 	"github.com/urfave/cli/v2"
 	"golang.org/x/term"
+
+	"gatemesh/node/loop"
 )
 
 var jsonFlag = &cli.BoolFlag{Name: "json", Usage: "print JSON"}
@@ -137,12 +140,7 @@ func ago(t *time.Time, now time.Time) string {
 }
 
 // dash returns s, or "-" if s is empty.
-func dash(s string) string {
-	if s == "" {
-		return "-"
-	}
-	return s
-}
+func dash(s string) string { return cmp.Or(s, "-") }
 
 // escapingWriter wraps the output of all commands. Much of that text comes from other gateways, devices and directories, so it
 // replaces terminal control characters with \uXXXX, which leaves the meaning of JSON unchanged. Line feeds and tabs pass
@@ -295,10 +293,8 @@ func watch(c *cli.Context, every time.Duration, show func() error) error {
 			}
 			return err
 		}
-		select {
-		case <-c.Context.Done():
+		if !loop.Wait(c.Context, nil, tick.C) {
 			return nil
-		case <-tick.C:
 		}
 	}
 }

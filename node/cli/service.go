@@ -16,6 +16,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/cli/installer"
+	"gatemesh/node/loop"
 )
 
 const (
@@ -145,10 +146,8 @@ func awaitGateway(ctx context.Context, in *installer.Installer, end time.Time) (
 		if state, _ := in.State(ctx); ctx.Err() == nil && (late || state == installer.Failed) {
 			return "", api.Hintf(in.LogHint, "the service did not start")
 		}
-		select {
-		case <-ctx.Done():
-			return "", context.Cause(ctx)
-		case <-time.After(servicePoll):
+		if err := loop.Sleep(ctx, servicePoll); err != nil {
+			return "", err
 		}
 	}
 }

@@ -221,15 +221,7 @@ func checkOffline(c *cli.Context) ([]api.Check, error) {
 	if err != nil {
 		return nil, err
 	}
-	value := func(name, def string) string {
-		if v := os.Getenv("GATEMESH_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))); v != "" {
-			return v
-		}
-		if v, ok := old[name]; ok {
-			return v
-		}
-		return def
-	}
+	value := func(name, def string) string { return cmp.Or(os.Getenv(env(name)[0]), old[name], def) }
 	open, _ := strconv.ParseBool(value("open-firewall", "false")) // `up` refuses anything else
 	checks, err := node.CheckOffline(node.Config{
 		OpenFirewall: open,
@@ -378,10 +370,7 @@ func monitorCommand() *cli.Command {
 func eventText(e api.Event) string {
 	parts := []string{e.Time.Local().Format(time.TimeOnly), fmt.Sprintf("%-11s", e.Kind)}
 	name := func(what, name, id string) {
-		if name == "" && id != "" {
-			name = id
-		}
-		if name != "" {
+		if name = cmp.Or(name, id); name != "" {
 			parts = append(parts, what+" "+name)
 		}
 	}

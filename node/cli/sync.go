@@ -41,11 +41,7 @@ func printSync(w io.Writer, st api.Sync) error {
 	}
 	rows = rows[:0]
 	for _, a := range st.Alerts {
-		resolved := "-"
-		if a.Resolved != nil {
-			resolved = ago(a.Resolved, now)
-		}
-		rows = append(rows, table.Row{a.Kind, dash(a.Gateway), ago(&a.Since, now), resolved, a.Text})
+		rows = append(rows, table.Row{a.Kind, dash(a.Gateway), ago(&a.Since, now), ago(a.Resolved, now), a.Text})
 	}
 	fmt.Fprintln(w)
 	return printTable(w, table.Row{"alert", "gateway", "since", "resolved", "what"}, rows)

@@ -22,7 +22,10 @@ import (
 	"gatemesh/node/monitor/health"
 )
 
-func env(name string) []string { return []string{"GATEMESH_" + name} }
+// env returns the environment variable of a flag, such as GATEMESH_ADMIN_URL for admin-url.
+func env(name string) []string {
+	return []string{"GATEMESH_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))}
+}
 
 func upCommand() *cli.Command {
 	return &cli.Command{
@@ -41,7 +44,7 @@ func upCommand() *cli.Command {
 // gatewayFlags returns the flags that [node.Config.Flags] declares, and the flags for logging.
 func gatewayFlags() (all []cli.Flag) {
 	for _, f := range new(node.Config).Flags() {
-		variable := env(strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_")))
+		variable := env(f.Name)
 		if f.Has(node.FlagNoEnv) {
 			variable = nil
 		}

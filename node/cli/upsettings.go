@@ -117,13 +117,7 @@ func (s upSettings) value(flag, def string) string {
 		s.saved[flag] = v
 		return v
 	}
-	if v := s.file[flag]; v != "" {
-		return v
-	}
-	if v, ok := s.saved[flag]; ok {
-		return v
-	}
-	return def
+	return cmp.Or(s.file[flag], s.saved[flag], def)
 }
 
 // text returns the value of a declared flag, or its default. It returns "" if the flag's field is to stay zero.
