@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
 	"testing"
@@ -512,4 +513,21 @@ func TestRekeyOnBothSides(t *testing.T) {
 		t.Errorf("addresses %v and %v", one.Addresses, two.Addresses)
 	}
 	sound(t, a)
+}
+
+// AddDevice is AddDesiredDevice for a device with only a name and a key.
+func (s *Store) AddDevice(ctx context.Context, name string, key Key) (Device, error) {
+	return s.AddDeviceWithFile(ctx, name, key, DeviceFile{}, nil)
+}
+
+// AddDeviceWithFile is AddDesiredDevice for a device without a preshared key.
+func (s *Store) AddDeviceWithFile(
+	ctx context.Context, name string, key Key, f DeviceFile, details map[string]string, networks ...netip.Prefix,
+) (Device, error) {
+	return s.AddDesiredDevice(ctx, DesiredDevice{Name: name, Key: key, File: f, Details: details, Networks: Unmapped(networks)})
+}
+
+// RekeyDevice is RekeyDeviceWithFile without a file or a new preshared key.
+func (s *Store) RekeyDevice(ctx context.Context, old, key Key) (Device, error) {
+	return s.RekeyDeviceWithFile(ctx, old, key, nil, DeviceFile{})
 }

@@ -30,20 +30,9 @@ func checkName(name string) error {
 	return nil
 }
 
-// AddDevice adds an enabled device and allocates its addresses from the settings "pool" and "ula". Errors:
+// AddDesiredDevice adds an enabled device with the name, key, preshared key, details, networks and file of want, in one
+// transaction. It ignores the remaining fields, and allocates the addresses from the settings "pool" and "ula". Errors:
 // *ExistsError (name or key), *NameError, ErrInvalidKey, ErrPoolFull, ErrNoPool.
-func (s *Store) AddDevice(ctx context.Context, name string, key Key) (Device, error) {
-	return s.AddDeviceWithFile(ctx, name, key, DeviceFile{}, nil)
-}
-
-// AddDeviceWithFile is AddDevice, SetDeviceFile and ChangeDevices in one transaction.
-func (s *Store) AddDeviceWithFile(
-	ctx context.Context, name string, key Key, f DeviceFile, details map[string]string, networks ...netip.Prefix,
-) (Device, error) {
-	return s.AddDesiredDevice(ctx, DesiredDevice{Name: name, Key: key, File: f, Details: details, Networks: Unmapped(networks)})
-}
-
-// AddDesiredDevice is like AddDeviceWithFile, but also sets the preshared key. It ignores the remaining fields of want.
 func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Device, err error) {
 	name, key, f, details, networks := want.Name, want.Key, want.File, want.Details, want.Networks
 	if err := checkName(name); err != nil {
@@ -284,13 +273,9 @@ func (t *tx) enable(key Key, e *entity) error {
 	return nil
 }
 
-// RekeyDevice replaces a device's public key in one transaction. Name, addresses, preshared key, creation time,
-// details and a disabled state stay. It returns an error that wraps ErrNotFound, ErrInvalidKey, or an *ExistsError.
-func (s *Store) RekeyDevice(ctx context.Context, old, key Key) (Device, error) {
-	return s.RekeyDeviceWithFile(ctx, old, key, nil, DeviceFile{})
-}
-
-// RekeyDeviceWithFile is RekeyDevice and SetDeviceFile in one transaction. psk replaces the preshared key; nil: it stays.
+// RekeyDeviceWithFile replaces a device's public key and records its file, in one transaction. Name, addresses, creation time,
+// details and a disabled state stay. psk replaces the preshared key; nil: it stays. It returns an error that wraps ErrNotFound,
+// ErrInvalidKey, or an *ExistsError.
 func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key, f DeviceFile) (Device, error) {
 	if err := validKey(key); err != nil {
 		return Device{}, err
@@ -350,7 +335,7 @@ func (e *BatchError) Error() string { return fmt.Sprintf("device %d: %v", e.Inde
 func (e *BatchError) Unwrap() error { return e.Err }
 
 // ChooseAddresses fills in the Addresses that the new devices would get now. It writes and reserves nothing. It returns a
-// *BatchError that wraps an error of AddDevice.
+// *BatchError that wraps an error of AddDesiredDevice.
 func (s *Store) ChooseAddresses(want []DesiredDevice) error {
 	return s.View(func(txn snapshot) error {
 		t := s.newTx(s.NewTx(txn))

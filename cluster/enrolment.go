@@ -100,7 +100,7 @@ type Applicant struct {
 }
 
 // EnrolDevice adds a device and counts the use of the enrol key in one transaction. Errors: ErrNotFound (wrapped) for the
-// enrol key, those of [Grant.CheckEnrolment], and those of AddDevice.
+// enrol key, those of [Grant.CheckEnrolment], and those of AddDesiredDevice.
 func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Device, error) {
 	if err := validKey(a.Key); err != nil {
 		return Device{}, err

@@ -212,7 +212,7 @@ func (p *planted) plantNames() {
 	p.must(err, a.RemoveDevice(ctx, "leopold-laptop"))
 	store, log := node.Inside(a.Node)
 	root := cluster.WithActor(ctx, cluster.Actor{Name: "root"})
-	_, err = store.AddDevice(root, "kunigunde", cluster.Key{9})
+	_, err = store.AddDesiredDevice(root, cluster.DesiredDevice{Name: "kunigunde", Key: cluster.Key{9}})
 	p.must(err, store.ChangeDevices(root, []cluster.Key{{9}}, cluster.DeviceChange{Name: new("spare")}))
 	log.Warn("stale", "problem", "kunigunde is used twice")
 	log.Warn("mail refused", "err", errors.New("no mailbox ottilie@kranich-gmbh.de for Ottilie at 10.1.2.3:25"))

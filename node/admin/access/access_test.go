@@ -275,7 +275,7 @@ func TestAPITokens(t *testing.T) {
 func (g gateway) addOwn(ctx context.Context, name string, i byte) error {
 	key := cluster.Key{i, 9}
 	return g.AddOwnDevice(ctx, api.NewOwnDevice{Name: name, PublicKey: cluster.KeyString(key)}, func(d api.NewDevice) error {
-		_, err := g.store.AddDeviceWithFile(ctx, d.Name, key, cluster.DeviceFile{}, d.Texts())
+		_, err := g.store.AddDesiredDevice(ctx, cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts()})
 		return err
 	})
 }
@@ -315,7 +315,7 @@ func TestOwnDevices(t *testing.T) {
 		g.owns(anna, "anna.laptop anna.phone")
 		g.owns(namesake, "anna.laptop_"+l.ID[:6])
 
-		_, err = g.store.RekeyDevice(g.ctx, cluster.Key{1, 9}, cluster.Key{5, 9})
+		_, err = g.store.RekeyDeviceWithFile(g.ctx, cluster.Key{1, 9}, cluster.Key{5, 9}, nil, cluster.DeviceFile{})
 		must(t, errors.Join(err, g.store.ChangeDevices(g.ctx, []cluster.Key{{3, 9}}, cluster.DeviceChange{Details: map[string]string{cluster.DetailOwner: ""}})))
 		g.owns(anna, "anna.laptop")
 	})
