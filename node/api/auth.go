@@ -13,6 +13,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"gatemesh/node/loop"
 )
 
 // WebService is a [Service] that can be offered over HTTPS.
@@ -177,14 +179,9 @@ func (b recheckedBody) Read(p []byte) (int, error) {
 func cancelWhen(ctx context.Context, cancel func(), revoked func() bool) {
 	tick := time.NewTicker(recheckInterval)
 	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-			if revoked() {
-				cancel()
-			}
+	for loop.Wait(ctx, nil, tick.C) {
+		if revoked() {
+			cancel()
 		}
 	}
 }

@@ -3,6 +3,7 @@ package api
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
@@ -85,7 +86,7 @@ func (c *Client) call(ctx context.Context, op *Operation, ref string, in any) (*
 	if err != nil {
 		return nil, err
 	}
-	key := newIdempotencyKey()
+	key := rand.Text()
 	if len(body) > maxBody { // too large for the response cache; repeating such a request is harmless
 		key = ""
 	}
@@ -165,8 +166,7 @@ func answer[Out any](resp *http.Response) (out Out, err error) {
 
 // dialing returns the dial error in err, or nil. After a dial error no request was sent.
 func dialing(err error) error {
-	var op *net.OpError
-	if errors.As(err, &op) && op.Op == "dial" {
+	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "dial" {
 		return op
 	}
 	return nil

@@ -3,7 +3,6 @@ package api
 import (
 	"bytes"
 	"context"
-	"crypto/rand"
 	"crypto/sha256"
 	"encoding/json"
 	"errors"
@@ -201,7 +200,7 @@ func RequestOf(ctx context.Context) (Request, bool) {
 func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		key := r.Header.Get(IdempotencyHeader)
-		if key == "" || r.Method == http.MethodGet {
+		if key == "" {
 			next.ServeHTTP(w, r)
 			return
 		}
@@ -266,9 +265,6 @@ func requestID(key, method, path string, body []byte) Request {
 	h.Write(body)
 	return Request(h.Sum(nil)[:16])
 }
-
-// newIdempotencyKey returns a random key.
-func newIdempotencyKey() string { return rand.Text() }
 
 // Stored counts the members that have stored a change (On), and all members (Of).
 type Stored struct{ On, Of int }

@@ -101,9 +101,8 @@ func (m *Manager) ListLogins(context.Context) ([]api.Login, error) {
 	all, err := m.store.Grants(cluster.GrantLogin)
 	out := []api.Login{}
 	for _, g := range all {
-		var ended *api.Error
 		c, err := m.callerOf(g)
-		if errors.As(err, &ended) {
+		if _, ended := errors.AsType[*api.Error](err); ended {
 			continue
 		} else if err != nil {
 			return nil, err
