@@ -317,13 +317,7 @@ func (n BranchNetwork) unfitMapping(own []BranchNetwork, obstacles []obstacle) s
 	return ""
 }
 
-func joinNetworks(networks []BranchNetwork) string {
-	texts := make([]string, len(networks))
-	for i, n := range networks {
-		texts[i] = n.String()
-	}
-	return strings.Join(texts, " ")
-}
+func joinNetworks(networks []BranchNetwork) string { return joinAddrs(networks) }
 
 // splitNetworks is the inverse of joinNetworks. It skips malformed words.
 func splitNetworks(value []byte) (all []BranchNetwork) {

@@ -461,11 +461,4 @@ func (t *tx) installPool(p Pool) error {
 }
 
 // splitPrefixes reads prefixes that are separated by spaces. It skips malformed ones.
-func splitPrefixes(value []byte) (all []netip.Prefix) {
-	for text := range strings.FieldsSeq(string(value)) {
-		if q, err := netip.ParsePrefix(text); err == nil {
-			all = append(all, q)
-		}
-	}
-	return all
-}
+func splitPrefixes(value []byte) []netip.Prefix { return splitAddrs(string(value), netip.ParsePrefix) }

@@ -23,7 +23,6 @@ const (
 	AtEntity    = 'e'
 	AtDot       = 'd'
 	AtHead      = 'h'
-	atMeta      = 'm'
 	AtHeld      = 'f'
 	atTombstone = 'g'
 )
