@@ -96,7 +96,7 @@ var gatewayTable = declareTable(
 	columnOf("role", public, codec[bool]{roleText, func(s string) bool { return s == roleStandby }}, func(g *Gateway) *bool { return &g.Standby }),
 	columnOf("told", unaudited, asText, func(g *Gateway) *string { return &g.Applied }),
 	columnOf("format", public, asInt, func(g *Gateway) *int { return &g.Format }),
-	columnOf("wireguard", public, codec[Key]{keyText, keyOfText}, func(g *Gateway) *Key { return &g.WireGuard }),
+	columnOf("wireguard", public, codec[Key]{KeyText, keyOfText}, func(g *Gateway) *Key { return &g.WireGuard }),
 	columnOf("admin", public, asText, func(g *Gateway) *string { return &g.Admin }),
 	columnOf("admin-url", public, asText, func(g *Gateway) *string { return &g.AdminURL }),
 	columnOf("dataplane", public, asText, func(g *Gateway) *string { return &g.Dataplane }),
@@ -166,7 +166,8 @@ func roleText(standby bool) string {
 	return roleActive
 }
 
-func keyText(k Key) string {
+// KeyText is like KeyString, but returns "" for the zero key.
+func KeyText(k Key) string {
 	if k == (Key{}) {
 		return ""
 	}

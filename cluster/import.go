@@ -110,7 +110,7 @@ func (s *Store) Import(ctx context.Context, im *Import) error {
 
 // mark returns the setting that records a phase of the import.
 func (im *Import) mark(phase string) map[string][]byte {
-	return map[string][]byte{SettingImport: []byte(phase + " " + keyText(im.PublicKey))}
+	return map[string][]byte{SettingImport: []byte(phase + " " + KeyText(im.PublicKey))}
 }
 
 // beginImport writes the key and the devices.

@@ -95,7 +95,7 @@ func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
 		} else if err != nil {
 			return err
 		}
-		return t.Put(deviceRef(device), fieldKeyInUse, []byte(keyText(byDevice[device])))
+		return t.Put(deviceRef(device), fieldKeyInUse, []byte(KeyText(byDevice[device])))
 	})
 }
 
@@ -107,7 +107,7 @@ func (t *tx) keepKeyInUse(device, next Key) error {
 	if e.Get(fieldKeyInUse) != nil || inUse == next {
 		return nil
 	}
-	return t.Put(deviceRef(device), fieldKeyInUse, []byte(keyText(inUse)))
+	return t.Put(deviceRef(device), fieldKeyInUse, []byte(KeyText(inUse)))
 }
 
 // fileOf returns the file of a device, with KeyInUse and Client.

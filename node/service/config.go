@@ -49,8 +49,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		c.Exact, c.Networks = d.Exact, convertNetworks[api.BranchNetwork](d.Networks)
 		c.Addresses = addressTexts(d.Device)
 		if secrets {
-			text := pskText(d.PresharedKey)
-			c.PresharedKey = &text
+			c.PresharedKey = new(cluster.KeyText(d.PresharedKey))
 		}
 		out.Devices = append(out.Devices, c)
 	}
@@ -58,13 +57,6 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Key, b.Key))
 	})
 	return out, err
-}
-
-func pskText(k cluster.Key) string {
-	if k == (cluster.Key{}) {
-		return ""
-	}
-	return cluster.KeyString(k)
 }
 
 // ApplyConfig implements [api.ApplyConfig].

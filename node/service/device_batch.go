@@ -35,7 +35,7 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	}
 	plan.Batch = api.DeviceBatch{Details: b.Details, File: b.File, Gateways: hashGateways(want)}
 	for i, d := range b.Devices {
-		d.Addresses, d.PresharedKey = nil, pskText(*newPresharedKey(b.NoPresharedKeys))
+		d.Addresses, d.PresharedKey = nil, cluster.KeyText(*newPresharedKey(b.NoPresharedKeys))
 		for _, a := range want[i].Addresses {
 			d.Addresses = append(d.Addresses, a.String())
 		}

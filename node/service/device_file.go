@@ -129,7 +129,7 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	if err != nil {
 		return e, err
 	}
-	e.PresharedKey = pskText(d.PresharedKey)
+	e.PresharedKey = cluster.KeyText(d.PresharedKey)
 	gateways, err := s.store.Gateways()
 	e.Device, e.Backups = s.device(d, nil, session.Stats{}), backupsOf(f, gateways)
 	e.Text = wgquick.Template(e)
