@@ -246,19 +246,12 @@ type Started struct {
 
 // Validate sets defaults and rejects invalid values.
 func (c *Config) Validate() error {
-	set := func(s *string, def string) {
-		if *s == "" {
-			*s = def
-		}
-	}
-	set(&c.Mesh, DefaultMesh)
-	set(&c.Dataplane, DefaultDataplane)
+	c.Mesh = cmp.Or(c.Mesh, DefaultMesh)
+	c.Dataplane = cmp.Or(c.Dataplane, DefaultDataplane)
 	if c.Horizon < time.Second {
 		c.Horizon = cluster.DefaultMaxAbsence
 	}
-	if c.Capacity == 0 {
-		c.Capacity = DefaultCapacity
-	}
+	c.Capacity = cmp.Or(c.Capacity, DefaultCapacity)
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
 	}

@@ -42,10 +42,7 @@ func listenControl(cfg *Config) (net.Listener, error) {
 	if cfg.Control != nil {
 		return cfg.Control, nil
 	}
-	path := cfg.Socket
-	if path == "" {
-		path = filepath.Join(cfg.Data, SocketName)
-	}
+	path := cmp.Or(cfg.Socket, filepath.Join(cfg.Data, SocketName))
 	if len(path) > maxSocketPath {
 		return nil, api.Hintf("choose a shorter one with --socket",
 			"the control socket's path %s is longer than %d bytes", path, maxSocketPath)

@@ -217,12 +217,10 @@ func (n *Node) prepareVirtual(ctx context.Context) error {
 		defer n.service.SetWaiting(nil)
 	}
 	for errors.Is(err, vip.ErrNoNetwork) {
-		select {
-		case <-ctx.Done():
+		if loop.Sleep(ctx, 500*time.Millisecond) != nil {
 			return ctx.Err()
-		case <-time.After(500 * time.Millisecond):
-			err = n.virtual.Prepare(ctx)
 		}
+		err = n.virtual.Prepare(ctx)
 	}
 	return err
 }

@@ -233,10 +233,7 @@ func (m *Manager) joinError(targets []joinTarget, results []error) (last error) 
 		var refused *mesh.RefusedError
 		switch {
 		case errors.As(r, &refused) && refused.Final:
-			hint := refused.Hint
-			if hint == "" {
-				hint = "ask an administrator of the cluster"
-			}
+			hint := cmp.Or(refused.Hint, "ask an administrator of the cluster")
 			return api.Hintf(hint, "the gateway at %s refuses: %w", targets[i].addr, &reasonOnly{refused})
 		case errors.As(r, &refused) && refused.VersionMismatch():
 			wrong = api.Hintf("update the older of the two gateways", "the gateway at %s refuses: %w",

@@ -241,8 +241,7 @@ func (s *Service) device(d cluster.Device, names map[cluster.GatewayID]string, s
 		out.Problems = append(out.Problems, api.ExpiresSoon)
 	}
 	if !v.Handshake.IsZero() {
-		handshake := v.Handshake.UTC().Truncate(time.Second)
-		out.LastHandshake = &handshake
+		out.LastHandshake = new(v.Handshake.UTC().Truncate(time.Second))
 	}
 	return out
 }

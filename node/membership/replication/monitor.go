@@ -208,8 +208,7 @@ func (m *Monitor) Peers(names map[cluster.GatewayID]string) (all []api.SyncPeer,
 			Revocations: l.revocations,
 		}
 		if !l.lastSeen.IsZero() {
-			lastSeen := second(l.lastSeen)
-			p.LastSeen = &lastSeen
+			p.LastSeen = new(second(l.lastSeen))
 			if p.Behind, p.Ahead, err = m.cfg.Store.Missing(l.digest); err != nil {
 				return all, err
 			}
@@ -229,8 +228,7 @@ func (m *Monitor) Alerts(names map[cluster.GatewayID]string) []api.Alert {
 	for _, a := range m.alerts.recent(time.Now()) {
 		x := api.Alert{Kind: string(a.kind), Gateway: names[a.peer], ID: a.peer.String(), Text: a.text, Since: second(a.since)}
 		if !a.resolved.IsZero() {
-			resolved := second(a.resolved)
-			x.Resolved = &resolved
+			x.Resolved = new(second(a.resolved))
 		}
 		all = append(all, x)
 	}
