@@ -252,11 +252,7 @@ func (s *Service) ownProblems(r *Running) []api.Check {
 }
 
 func (s *Service) onProblems(context.Context, mesh.GatewayID, struct{}) ([]api.Check, error) {
-	r, err := s.started()
-	if err != nil {
-		return nil, err
-	}
-	return s.ownProblems(r), nil
+	return s.ownProblems(s.running.Load()), nil
 }
 
 // sanitizeProblems bounds the problems that another gateway reports, and makes their texts printable.

@@ -376,10 +376,7 @@ const poolWait = 2 * time.Second
 // checkNewPool refuses a prefix that any gateway's host already uses. A gateway that does not reply reports a collision later,
 // when it receives the prefix.
 func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
-	r, err := s.started()
-	if err != nil {
-		return err
-	}
+	r := s.running.Load()
 	refusal := func(gateway string, answer []byte) error {
 		if len(answer) == 0 {
 			return nil
@@ -406,15 +403,11 @@ func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
 }
 
 func (s *Service) onPool(_ context.Context, _ mesh.GatewayID, payload []byte) ([]byte, error) {
-	r, err := s.started()
-	if err != nil {
-		return nil, err
-	}
 	prefix, err := cluster.ParsePool(string(payload))
 	if err != nil {
 		return nil, err
 	}
-	if reason := r.CheckPool(prefix); reason != nil {
+	if reason := s.running.Load().CheckPool(prefix); reason != nil {
 		return []byte(reason.Error()), nil
 	}
 	return nil, nil

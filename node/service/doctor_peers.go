@@ -209,10 +209,7 @@ func (s *Service) probe(ctx context.Context, public string) {
 // onReach tries to connect to the requesting peer's mesh port. It accepts only the peer's known addresses, so that a peer cannot
 // use this gateway for port scans.
 func (s *Service) onReach(ctx context.Context, from mesh.GatewayID, at netip.AddrPort) ([]byte, error) {
-	r, err := s.started()
-	if err != nil {
-		return nil, err
-	}
+	r := s.running.Load()
 	known := slices.ContainsFunc(r.Mesh.Members(), func(m mesh.Member) bool { return m.ID == from && m.Addr == at })
 	g, err := s.store.Gateway(cluster.GatewayID(from))
 	known = known || err == nil && slices.Contains(g.Mesh, at)
@@ -471,9 +468,5 @@ func (s *Service) malformedCounts(ctx context.Context, r *Running) map[cluster.G
 }
 
 func (s *Service) onMalformed(context.Context, mesh.GatewayID, struct{}) (uint64, error) {
-	r, err := s.started()
-	if err != nil {
-		return 0, err
-	}
-	return r.Engine.Stats().Malformed, nil
+	return s.running.Load().Engine.Stats().Malformed, nil
 }
