@@ -64,10 +64,7 @@ func (s *Service) planFile(old, key cluster.Key, o api.FileOptions, own []cluste
 
 // planCommonFile is planFile without the choice of backup gateways, which differs per device.
 func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []cluster.BranchNetwork) (cluster.DeviceFile, fileGateways, error) {
-	r, err := s.started()
-	if err != nil {
-		return cluster.DeviceFile{}, nil, err
-	}
+	r := s.running.Load()
 	current, err := s.currentKey()
 	if err != nil {
 		return cluster.DeviceFile{}, nil, err

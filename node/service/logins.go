@@ -80,11 +80,10 @@ func (s *Service) SetupLink(ctx context.Context) (api.Link, error) {
 
 // pageOrigin returns the origin of the web page: the caller's if it has one, otherwise this gateway's admin URL.
 func (s *Service) pageOrigin(ctx context.Context) (string, error) {
-	r, err := s.started()
-	if origin := api.CallerOf(ctx).Origin; err != nil || origin != "" {
-		return origin, err
+	if origin := api.CallerOf(ctx).Origin; origin != "" {
+		return origin, nil
 	}
-	if r.Admin != nil {
+	if r := s.running.Load(); r.Admin != nil {
 		if port := r.Admin(); port != nil {
 			return port.URL, nil
 		}
