@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"encoding/hex"
 	"errors"
@@ -70,7 +69,7 @@ func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRec
 
 func auditRecord(r cluster.AuditRecord, names map[cluster.GatewayID]string) api.AuditRecord {
 	a := api.AuditRecord{
-		Time: r.Time, Gateway: auditGateway(r.Origin, names), Origin: r.Origin.String(), Run: runText(r.Run), Seq: r.Seq,
+		Time: r.Time, Gateway: gatewayName(r.Origin, names), Origin: r.Origin.String(), Run: runText(r.Run), Seq: r.Seq,
 		Level: r.Level, Actor: r.Actor.Name, Source: r.Actor.Source, Action: r.Action, Object: r.Object,
 		Previous: hex.EncodeToString(r.Before[:]), Hash: hex.EncodeToString(r.Hash[:]),
 	}
@@ -81,10 +80,6 @@ func auditRecord(r cluster.AuditRecord, names map[cluster.GatewayID]string) api.
 		a.Changes = append(a.Changes, api.AuditChange(c))
 	}
 	return a
-}
-
-func auditGateway(id cluster.GatewayID, names map[cluster.GatewayID]string) string {
-	return cmp.Or(names[id], id.String())
 }
 
 func runText(run uint64) string { return fmt.Sprintf("%016x", run) }
@@ -102,7 +97,7 @@ func (s *Service) VerifyAudit(context.Context) (api.AuditReport, error) {
 	out := api.AuditReport{Records: records, Faults: []api.AuditFault{}}
 	for _, f := range faults {
 		out.Faults = append(out.Faults, api.AuditFault{
-			Gateway: auditGateway(f.Origin, names), Origin: f.Origin.String(), Run: runText(f.Run), Seq: f.Seq, Reason: f.Reason,
+			Gateway: gatewayName(f.Origin, names), Origin: f.Origin.String(), Run: runText(f.Run), Seq: f.Seq, Reason: f.Reason,
 		})
 	}
 	return out, nil

@@ -94,7 +94,7 @@ func side(s cluster.ConflictSide, names map[cluster.GatewayID]string) api.Side {
 	if s.Node.IsZero() {
 		return out
 	}
-	out.Gateway, out.At = cmp.Or(names[s.Node], s.Node.String()), &s.At
+	out.Gateway, out.At = gatewayName(s.Node, names), &s.At
 	return out
 }
 
@@ -116,7 +116,7 @@ func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
 		if !c.Keeps {
 			why = "an older assignment keeps the address; the device will get another one"
 		}
-		why += fmt.Sprintf(" (%s, by %s)", c.At.Format(time.RFC3339), cmp.Or(names[c.By], c.By.String()))
+		why += fmt.Sprintf(" (%s, by %s)", c.At.Format(time.RFC3339), gatewayName(c.By, names))
 		out = append(out, api.Address{
 			Address: c.Address.String(), Device: c.Name, ID: cluster.KeyString(c.Device), Keeps: c.Keeps, Contested: true, Why: why,
 		})

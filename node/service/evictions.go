@@ -110,7 +110,7 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 		return api.Eviction{}, err
 	}
 	e := api.Eviction{
-		Name: v.Name, ID: v.Node.String(), At: v.At.Truncate(time.Second), By: cmp.Or(names[v.By], v.By.String()),
+		Name: v.Name, ID: v.Node.String(), At: v.At.Truncate(time.Second), By: gatewayName(v.By, names),
 		Written: []api.Written{}, Exposed: exposedSecrets(wireGuard), Passwords: []string{},
 		Files: files,
 	}
@@ -149,7 +149,7 @@ func (s *Service) addGateways(e *api.Eviction, evicted cluster.GatewayID, names 
 			n := cluster.NodeOf(a.Key)
 			all = append(all, api.JoinedGateway{
 				Name: cmp.Or(names[n], a.Name), ID: n.String(), Joined: a.At.Truncate(time.Second),
-				Sponsor: cmp.Or(names[a.Sponsor], a.Sponsor.String()),
+				Sponsor: gatewayName(a.Sponsor, names),
 			})
 		}
 		slices.SortStableFunc(all, func(a, b api.JoinedGateway) int { return b.Joined.Compare(a.Joined) })

@@ -68,10 +68,7 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 
 // gatewayName returns the name of a gateway, or its ID if none is known.
 func gatewayName(id cluster.GatewayID, names map[cluster.GatewayID]string) string {
-	if name := names[id]; name != "" {
-		return name
-	}
-	return id.String()
+	return cmp.Or(names[id], id.String())
 }
 
 // gateway returns the API form of a gateway, combining data from the store, its heartbeats and the mesh.
@@ -128,8 +125,7 @@ func (s *Service) gateway(r *Running, g cluster.Gateway, members map[cluster.Gat
 }
 
 func milliseconds(d time.Duration) *float64 {
-	ms := float64(d.Microseconds()) / 1000
-	return &ms
+	return new(float64(d.Microseconds()) / 1000)
 }
 
 // protocolText returns the protocol versions that this program speaks, such as "2" or "2-3".

@@ -1,7 +1,6 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"encoding/hex"
 	"errors"
@@ -58,10 +57,10 @@ func showKey(k cluster.SharedKey, state string, r *cluster.Keyring, members []cl
 	}
 	if k.Generation > 0 {
 		made := k.Made.Truncate(time.Second)
-		out.Made, out.By = &made, cmp.Or(names[k.By], k.By.String())
+		out.Made, out.By = &made, gatewayName(k.By, names)
 	}
 	for _, m := range k.Skipped {
-		out.Skipped = append(out.Skipped, cmp.Or(names[m], m.String()))
+		out.Skipped = append(out.Skipped, gatewayName(m, names))
 	}
 	for _, m := range members {
 		h, said := r.Status[m][k.Kind]
