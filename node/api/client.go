@@ -266,6 +266,15 @@ func (c *Client) explainRemote(err error) error {
 // OneLine replaces each line feed by a space.
 func OneLine(text string) string { return strings.ReplaceAll(text, "\n", " ") }
 
+// NameFew joins up to five names with commas, for a message.
+func NameFew(names []string) string {
+	const few = 5
+	if len(names) > few {
+		return strings.Join(names[:few], ", ") + ", …"
+	}
+	return strings.Join(names, ", ")
+}
+
 // joinLines applies OneLine to all strings in the decoded response that p points to, except in fields tagged `multiline:"true"`.
 // Other gateways can write any text, and must not be able to inject lines into a command's output. The output writer cannot
 // prevent that, because it cannot tell their line feeds from the command's own.

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -311,15 +310,6 @@ func (m *Manager) Pending() ([]cluster.Admission, error) {
 // Approve admits a gateway that Pending returned, with this gateway as the sponsor.
 func (m *Manager) Approve(ctx context.Context, a cluster.Admission) error {
 	return m.admit(ctx, a.Key, a.Name, 0)
-}
-
-// joinNames joins up to five names with commas.
-func joinNames(names []string) string {
-	const few = 5
-	if len(names) > few {
-		return strings.Join(names[:few], ", ") + ", …"
-	}
-	return strings.Join(names, ", ")
 }
 
 // The uses of a join token are counted at the gateway that issued it, because two members that cannot reach each other

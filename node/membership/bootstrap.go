@@ -256,7 +256,7 @@ func (m *Manager) joinError(targets []joinTarget, results []error) (last error) 
 			at = append(at, a.String())
 		}
 		return api.Hintf("create another token if that gateway was reinstalled; otherwise somebody may be intercepting the connection",
-			"the gateway at %v is not the one that issued the join token", joinNames(at))
+			"the gateway at %v is not the one that issued the join token", api.NameFew(at))
 	}
 	return last
 }

@@ -122,16 +122,7 @@ func checkRemovals(a api.ConfigApply, what string, names []string) error {
 		return nil
 	}
 	return api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
-		"%d %s are not in the file: %s", len(names), what, nameFew(names))
-}
-
-// nameFew joins up to five names with commas.
-func nameFew(names []string) string {
-	const few = 5
-	if len(names) > few {
-		return strings.Join(names[:few], ", ") + ", …"
-	}
-	return strings.Join(names, ", ")
+		"%d %s are not in the file: %s", len(names), what, api.NameFew(names))
 }
 
 // changedSettings returns the settings in want that differ from the cluster's, and a description of each change.

@@ -123,7 +123,7 @@ func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) 
 	}
 	if len(plan.Remove) > 0 && !a.Remove && !a.DryRun {
 		return plan, api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
-			"%d networks are not in the file: %s", len(plan.Remove), nameFew(plan.Remove))
+			"%d networks are not in the file: %s", len(plan.Remove), api.NameFew(plan.Remove))
 	}
 	plan.Force = true // checkTogether validates the resulting branches
 	return plan, networkError("", s.store.TryNetworks(plan.NetworkEdits))

@@ -367,7 +367,7 @@ func CheckFirewall(h tun.Host) api.Check {
 		}
 		return c
 	}
-	c.Result, c.Text = api.Warn, "the firewall blocks forwarding of device traffic: chain "+nameFew(h.Blocking)
+	c.Result, c.Text = api.Warn, "the firewall blocks forwarding of device traffic: chain "+api.NameFew(h.Blocking)
 	c.Hint = fmt.Sprintf("accept packets from %s and the replies in that chain", h.Interface)
 	if strings.Contains(c.Text, " firewalld ") {
 		c.Hint = fmt.Sprintf("run `firewall-cmd --permanent --zone=trusted --add-interface=%s && firewall-cmd --reload`", h.Interface)

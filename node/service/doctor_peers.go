@@ -63,12 +63,12 @@ func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api
 		c.Text = "this is the only gateway"
 	}
 	if len(missing) > 0 {
-		c.Result, c.Text = api.Warn, fmt.Sprintf("%d of %d are not connected: %s", len(missing), len(admitted), nameFew(missing))
+		c.Result, c.Text = api.Warn, fmt.Sprintf("%d of %d are not connected: %s", len(missing), len(admitted), api.NameFew(missing))
 		c.Hint = "start them; if they are running, check the network, or restart this gateway with --join and their new address; " +
 			"to remove a dead gateway: `gatemesh gateway remove NAME`"
 	}
 	if len(heard) > 0 {
-		c.Hint = "running and discovered on the LAN: " + nameFew(heard) + "; open that port, TCP and UDP, in the firewalls between the gateways"
+		c.Hint = "running and discovered on the LAN: " + api.NameFew(heard) + "; open that port, TCP and UDP, in the firewalls between the gateways"
 	}
 	all = append(all, c)
 	for _, refusal := range r.Mesh.Refusals() {
@@ -111,7 +111,7 @@ func (s *Service) checkRelays(r *Running) []api.Check {
 		return nil
 	}
 	return []api.Check{{
-		Name: "relay", Result: api.Warn, Text: "no direct connection to " + nameFew(relayed),
+		Name: "relay", Result: api.Warn, Text: "no direct connection to " + api.NameFew(relayed),
 		Hint: "this works only while a relay is running; open that TCP and UDP port between the two gateways, or behind a NAT forward it and set --mesh-public",
 	}}
 }
@@ -153,7 +153,7 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 	case len(failed) == 0:
 		c.Text = fmt.Sprintf("%s can connect to %s", otherGateways(asked), r.Mesh.Addr())
 	default:
-		c.Result, c.Text = api.Warn, fmt.Sprintf("%s is unreachable from %s", r.Mesh.Addr(), nameFew(failed))
+		c.Result, c.Text = api.Warn, fmt.Sprintf("%s is unreachable from %s", r.Mesh.Addr(), api.NameFew(failed))
 		c.Hint = fmt.Sprintf("open TCP and UDP port %d in the firewalls between the gateways; behind a NAT, forward it and give --mesh-public",
 			r.Mesh.Addr().Port())
 		if len(failed) == asked {
@@ -275,10 +275,10 @@ func (s *Service) checkClocks(r *Running) api.Check {
 	}
 	text := []string{}
 	if len(ahead) > 0 {
-		text = append(text, "ahead of this one: "+nameFew(ahead))
+		text = append(text, "ahead of this one: "+api.NameFew(ahead))
 	}
 	if len(behind) > 0 {
-		text = append(text, "behind: "+nameFew(behind))
+		text = append(text, "behind: "+api.NameFew(behind))
 	}
 	c.Text = fmt.Sprintf("clocks differ by up to %s; %s", worst.Abs().Round(time.Millisecond), strings.Join(text, "; "))
 	return c
@@ -299,7 +299,7 @@ func (s *Service) checkVersions() api.Check {
 	}
 	return api.Check{
 		Name: "versions", Result: api.Warn,
-		Text: fmt.Sprintf("data format %d is not used yet, because these gateways do not support it: %s", cluster.Format, nameFew(names)),
+		Text: fmt.Sprintf("data format %d is not used yet, because these gateways do not support it: %s", cluster.Format, api.NameFew(names)),
 		Hint: "update these gateways when convenient",
 	}
 }
@@ -328,7 +328,7 @@ func (s *Service) checkReplicationAlerts(r *Running, counts func(api.Alert) bool
 	if len(text) == 0 {
 		return api.Check{Name: "replication", Result: api.OK, Text: "no alerts"}
 	}
-	return api.Check{Name: "replication", Result: api.Fail, Text: nameFew(text), Hint: "see `gatemesh sync status`"}
+	return api.Check{Name: "replication", Result: api.Fail, Text: api.NameFew(text), Hint: "see `gatemesh sync status`"}
 }
 
 // checkLAN lists the gateways on the LAN and checks that this gateway's own announcements are received.
@@ -344,7 +344,7 @@ func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all [
 		return nil, []api.Check{multicast}
 	case discovery.MDNS:
 		names, _ := lan.Interfaces() // the scan fails too, and says why
-		where = nameFew(names) + " (see --mdns)"
+		where = api.NameFew(names) + " (see --mdns)"
 	}
 	seen, err := s.membership.ScanLAN(ctx, lanScan)
 	if err != nil {
@@ -376,7 +376,7 @@ func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all [
 	all = []api.Check{multicast}
 	if len(duplicates) > 0 {
 		all = append(all, api.Check{
-			Name: "cluster key", Result: api.Fail, Text: "another cluster on this LAN has the same key: " + nameFew(duplicates),
+			Name: "cluster key", Result: api.Fail, Text: "another cluster on this LAN has the same key: " + api.NameFew(duplicates),
 			Hint: "move the gateways of one cluster to the other: reset them and start them with --join",
 		})
 	}

@@ -195,7 +195,7 @@ func (s *Service) checkSuspended() []api.Check {
 		names = append(names, cmp.Or(a.Name, cluster.NodeOf(a.Key).String()))
 	}
 	return []api.Check{{
-		Name: "replication", Result: api.Warn, Text: "suspended gateways, which receive no changes: " + nameFew(names),
+		Name: "replication", Result: api.Warn, Text: "suspended gateways, which receive no changes: " + api.NameFew(names),
 		Hint: "`gatemesh gateway admit NAME` if it is yours, otherwise `gatemesh gateway evict NAME`",
 	}}
 }
@@ -239,7 +239,7 @@ func findSuspended(all []cluster.Admission, ref string) (cluster.Admission, erro
 	}
 	slices.Sort(candidates)
 	return cluster.Admission{}, api.Errorf(api.Ambiguous, "use one of these ids", "%q is ambiguous: %s", ref,
-		nameFew(candidates))
+		api.NameFew(candidates))
 }
 
 // minGatewayID is the shortest ID prefix that identifies a gateway.

@@ -104,7 +104,7 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error
 	}
 	if len(offline) > 0 {
 		return api.Errorf(api.Unavailable, "wait for them, or run `gatemesh gateway remove NAME`",
-			"gateways that are offline may have devices: %s", nameFew(offline))
+			"gateways that are offline may have devices: %s", api.NameFew(offline))
 	}
 	return r.CheckImport(port, im.Pool)
 }

@@ -221,13 +221,13 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	case q.Force:
 	case len(devices) > 0:
 		return nil, api.Errorf(api.Unavailable, renewFilesHint+"; --force locks them out until then",
-			"devices that still need the old key (%d): %s", len(devices), nameFew(devices))
+			"devices that still need the old key (%d): %s", len(devices), api.NameFew(devices))
 	case len(enrolKeys) > 0:
 		return nil, api.Errorf(api.Unavailable, "create new enrol keys and revoke these with `gatemesh enrol-key revoke`; --force invalidates them",
-			"enrol keys that still need the old key: %s", nameFew(enrolKeys))
+			"enrol keys that still need the old key: %s", api.NameFew(enrolKeys))
 	case len(offline) > 0:
 		return nil, api.Errorf(api.Unavailable, "wait for them, or use --force",
-			"gateways that are offline may have given out files with the old key: %s", nameFew(offline))
+			"gateways that are offline may have given out files with the old key: %s", api.NameFew(offline))
 	}
 	ids := make([]cluster.KeyID, len(keys))
 	for i, k := range keys {
@@ -287,7 +287,7 @@ func describeOldKeys(old []api.Key) (text, hint string) {
 	if len(devices) == 0 {
 		return text + "; no device needs it", "retire it with `gatemesh key retire wireguard`"
 	}
-	return fmt.Sprintf("%s; devices that need it (%d): %s", text, len(devices), nameFew(devices)),
+	return fmt.Sprintf("%s; devices that need it (%d): %s", text, len(devices), api.NameFew(devices)),
 		renewFilesHint + ", then `gatemesh key retire wireguard`"
 }
 

@@ -116,7 +116,7 @@ func (s *Service) findToken(ref string) (id cluster.TokenID, err error) {
 	case 1:
 		return id, nil
 	}
-	return id, api.Errorf(api.Ambiguous, "use one of these ids", "%q is ambiguous: %s", ref, nameFew(found))
+	return id, api.Errorf(api.Ambiguous, "use one of these ids", "%q is ambiguous: %s", ref, api.NameFew(found))
 }
 
 const (

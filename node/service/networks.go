@@ -272,7 +272,7 @@ func checkStateful(h tun.Host) []api.Check {
 	}
 	return []api.Check{{
 		Name: "firewall", Result: api.Warn,
-		Text: "the firewall drops the packets of routed networks, which are not tracked: chain " + nameFew(h.Stateful),
+		Text: "the firewall drops the packets of routed networks, which are not tracked: chain " + api.NameFew(h.Stateful),
 		Hint: "start with `gatemesh up --open-firewall`, or accept `ct state untracked` from and to " + h.Interface + " in that chain",
 	}}
 }

@@ -64,7 +64,7 @@ func describePreference(p cluster.Preference, gateways []api.Gateway) api.Prefer
 	case len(out.Gateways) == 0:
 		out.Problem = fmt.Sprintf("no gateway is called %q", p.Gateway)
 	case len(problems) == len(out.Gateways):
-		out.Problem = nameFew(problems)
+		out.Problem = api.NameFew(problems)
 	}
 	return out
 }

@@ -180,7 +180,7 @@ func (p *rulePlan) remove(refs []string) error {
 		case 1:
 			p.change.Remove = append(p.change.Remove, found[0])
 		default:
-			return api.Errorf(api.Ambiguous, "use a longer prefix of the id", "%q is ambiguous: %s", ref, nameFew(found))
+			return api.Errorf(api.Ambiguous, "use a longer prefix of the id", "%q is ambiguous: %s", ref, api.NameFew(found))
 		}
 	}
 	return nil
@@ -547,7 +547,7 @@ func checkUnnamed(c *network.CompiledRules, rules []cluster.Rule, networks ...st
 			}
 		}
 		if len(naming) > 0 {
-			return api.Errorf(api.Invalid, "remove them first, or add --force: they then match nothing", "network %q is used by %s", name, nameFew(naming))
+			return api.Errorf(api.Invalid, "remove them first, or add --force: they then match nothing", "network %q is used by %s", name, api.NameFew(naming))
 		}
 	}
 	return nil
