@@ -53,7 +53,7 @@ func TestLinkLosesLargePackets(t *testing.T) {
 		if time.Sleep(100 * time.Millisecond); mss.Load() != 1312-40 {
 			t.Errorf("MSS %d", mss.Load())
 		}
-		f.wantMTUCheck(f.last(), api.Warn, "those of 1312 pass")
+		f.wantMTUCheck(f.last(), api.Warn, "packets of 1312 bytes pass")
 		f.Internet.LimitSize(a.Addr, f.last().Addr, 0)
 		f.wantMTUCheck(f.last(), api.OK, "1420 bytes pass to and from a")
 	}, h.behind)

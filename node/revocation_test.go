@@ -245,7 +245,7 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 			t.Fatalf("%+v, %v", e, err)
 		}
 		letsIn(t, a, token.Secret, "suspended")
-		if s, err := a.Status(ctx); err != nil || !strings.Contains(fmt.Sprint(s.Problems), "suspended: early") {
+		if s, err := a.Status(ctx); err != nil || !strings.Contains(fmt.Sprint(s.Problems), "receive no changes: early") {
 			t.Errorf("%+v, %v", s.Problems, err)
 		}
 		listed, err := a.ListGateways(ctx)
