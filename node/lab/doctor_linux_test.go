@@ -49,7 +49,7 @@ var hostFaults = []hostFault{
 		name: "links between gateways drop frames above 1400 bytes",
 		begin: nftRule("input", "ip saddr 192.0.2.1-192.0.2.3 udp length > 1366 drop") +
 			nftRule("output", "ip daddr 192.0.2.1-192.0.2.3 udp length > 1366 drop"),
-		sees: (*doctorLab).reachesOtherDevice, says: "those of 1312 pass", servesAgain: true,
+		sees: (*doctorLab).reachesOtherDevice, says: "packets of 1312 bytes pass", servesAgain: true,
 	},
 	{name: "a forward chain drops all", begin: nftRule("forward", "policy drop"), says: "chain inet other forward", servesAgain: true},
 	{
@@ -95,7 +95,7 @@ var hostFaults = []hostFault{
 	{name: "the WireGuard port is blocked on output", begin: nftRule("output", "udp sport 51820 drop"), says: "no answer from the WireGuard port"},
 	{
 		name: "the uplink's MTU is lowered", begin: "ip link set eth0 mtu 1300", end: "ip link set eth0 mtu 1500",
-		sees: (*doctorLab).reachesLANAtFullSize, says: "eth0 carries 1300 bytes",
+		sees: (*doctorLab).reachesLANAtFullSize, says: "eth0 has an MTU of 1300;",
 	},
 }
 
