@@ -83,7 +83,7 @@ const edit = (g: Gateway) =>
         name="probe"
         defaultValue={g.probe}
         placeholder="10.0.0.1 or 10.0.0.1:443"
-        hint="A host that the gateway checks by ping or TCP. While the probe fails, its devices move to gateways whose probes succeed. Optional."
+        hint="A host behind the gateway, which it checks by ping or TCP. While the probe fails, its devices move to gateways whose probes succeed. Optional."
       />
     </>,
     {
@@ -161,7 +161,7 @@ function changeRole(g: Gateway) {
   const what =
     role == "active"
       ? "It accepts its share of the devices from now on."
-      : "Its devices move to the active gateways without losing packets. It serves again when all active gateways are full."
+      : "Its devices move to the active gateways without losing packets. It serves again when no active gateway has room."
   confirm(`Make ${g.name} ${role}?`, <p>{what}</p>, {
     submit: `Make it ${role}`,
     force: "Do it anyway",

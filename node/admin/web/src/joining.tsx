@@ -49,7 +49,7 @@ export function AddGateway() {
         </div>
       ) : (
         <div class="stack" key="token">
-          <Tick label="Join as standby" name="standby" hint="It serves devices only while all active gateways are full." />
+          <Tick label="Join as standby" name="standby" hint="It serves devices only while no active gateway has room." />
           <More>
             <div class="pair">
               <Select

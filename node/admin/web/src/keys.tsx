@@ -15,7 +15,7 @@ const kinds = {
     use: "Used for handshakes with devices. The public key is in every device's file.",
     rotation: "New files get the new key. The old key also works until you retire it. Every device needs a new file before then.",
   },
-  cluster: { name: "cluster key", use: "Lets gateways join.", rotation: stepwise + " Unused join tokens stop working." },
+  cluster: { name: "cluster key", use: "Lets gateways join.", rotation: stepwise + " Existing join tokens stop working." },
   gossip: { name: "gossip key", use: "Encrypts the gossip between gateways.", rotation: stepwise },
 }
 type Kind = keyof typeof kinds

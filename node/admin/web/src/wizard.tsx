@@ -108,7 +108,7 @@ function Cluster() {
               ]}
             />
             <JoinFields key={by} by={by} onAddress={() => setUnconfirmed(undefined)} />
-            <Tick label="Join as standby" name="standby" hint="It serves devices only while all active gateways are full." />
+            <Tick label="Join as standby" name="standby" hint="It serves devices only while no active gateway has room." />
           </>
         )}
         {confirming && (
