@@ -232,7 +232,7 @@ function Sessions({ sessions }: { sessions: SessionRecord[] }) {
           { head: "Connected from", class: "md", cell: s => s.endpoint || "–" },
         ]}
       />
-      <Pager offset={offset} total={stays.length} onMove={setOffset} />
+      <Pager offset={offset} total={sessions.length} onMove={setOffset} />
     </Card>
   )
 }
