@@ -69,14 +69,14 @@ type Config struct {
 	Devices int           // for Writes: the number of writers, each with one device
 	Timeout time.Duration // how long to wait for a device that gets no reply
 	File    api.FileOptions
-	Ping    netip.Addr // IPv4 address to ping; zero means the pool's first address, which is the gateways'
+	Ping    netip.Addr // IPv4 address to ping; zero means the first address of the pool, which belongs to the gateways
 
 	Window   time.Duration // Connect: all devices start their handshake within this time
 	Duration time.Duration // Traffic and Writes
 	Rate     float64       // Traffic: total bits per second of all devices, counted inside the tunnel
 	Size     int           // Traffic: packet size in bytes
 	Interval time.Duration // Failover and Drain: time between a device's pings; 0 means the shortest safe value
-	Target   string        // Failover and Drain: gateway name; "" means the busiest, sparing the one used for API calls
+	Target   string        // Failover and Drain: gateway name; "" means the busiest gateway, avoiding the gateway used for API calls
 
 	Command  string // CLI prefix for this cluster, used in hints: "gatemesh --server URL"
 	Progress *Progress
@@ -93,7 +93,7 @@ type run struct {
 	name    string // prefix of the run's device names
 	cluster *Cluster
 	api     *caller
-	members []api.Gateway // at the start
+	members []api.Gateway // the gateways at the start of the run
 	fleet   fleet
 	meter   loadMeter
 	result  Result
@@ -209,7 +209,7 @@ func (r *run) note(format string, args ...any) {
 	r.Progress.say("%s", text)
 }
 
-// until polls done, and reports whether it became true within the given time and before ctx was done.
+// until polls the function done. It reports whether done returned true before the time limit passed or ctx was cancelled.
 func until(ctx context.Context, within time.Duration, done func() bool) bool {
 	for end := time.Now().Add(within); !done(); {
 		if !time.Now().Before(end) || loop.Sleep(ctx, 20*time.Millisecond) != nil {
@@ -306,8 +306,8 @@ func (r *run) check(ctx context.Context) (err error) {
 	return cmp.Or(checkRoom(r.Config, r.members), r.checkNotOnlyServer(r.Target))
 }
 
-// checkNotOnlyServer returns an error if the user would have to stop the only gateway through which the run can remove its
-// devices.
+// checkNotOnlyServer returns an error if the user would have to stop target although no other gateway's API is available. The
+// run could then not remove its devices.
 func (r *run) checkNotOnlyServer(target string) error {
 	if r.Kind != Failover || r.cluster.own != nil || len(r.cluster.servers) > 1 || target != r.cluster.asked() {
 		return nil

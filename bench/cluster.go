@@ -34,7 +34,7 @@ type Cluster struct {
 	dial    func(address string) (*api.Client, error)
 	servers []server
 	current atomic.Int32 // index of the server that answered last
-	status  api.Status   // of the first server, before the run
+	status  api.Status   // status of the first server before the run
 	own     *processes   // nil unless Start created the cluster
 }
 
@@ -136,8 +136,8 @@ func denied(err error) bool {
 	return refusal(err) == api.Forbidden || refusal(err) == api.Unauthenticated
 }
 
-// gateways lists the gateways. The first attempt has a short timeout, so that the other gateways can quickly report a frozen
-// one.
+// gateways lists the gateways. The first attempt has a short timeout, so that the request quickly moves on to another gateway if
+// the queried gateway is frozen.
 func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
 	list := func(ctx context.Context, s *api.Client) (err error) {
 		all, err = api.ListGateways.Call(ctx, s, "", nil)
@@ -364,7 +364,8 @@ func (p *process) kill() {
 	<-p.ended
 }
 
-// kill kills the named gateway and deletes its data at once, since nobody else would if this process were killed next.
+// kill kills the named gateway. It deletes the gateway's data at once, because the data would be left behind if this process
+// were killed next.
 func (ps *processes) kill(name string) {
 	p := ps.all[slices.IndexFunc(ps.all, func(p *process) bool { return p.name == name })]
 	p.kill()
@@ -422,9 +423,9 @@ func (w *logTail) reason() string {
 	return string(lines[len(lines)-1])
 }
 
-// Tethered runs a gateway in a child process of Start, and stops it when tether, its standard input, is closed. It creates the
-// data directory and deletes it afterwards, so it never deletes an existing one. data must be inside a run's directory, which
-// the last gateway removes.
+// Tethered runs a gateway inside a child process that Start has created. It stops the gateway when tether, the standard input of
+// the process, is closed. Tethered creates the directory data and deletes it afterwards; it never deletes a directory that
+// existed before. The directory must be inside the temporary directory of a run, which is removed by the last gateway to exit.
 func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(context.Context) error) error {
 	if !strings.HasPrefix(filepath.Base(filepath.Dir(data)), dirPrefix) || data != filepath.Clean(data) {
 		return fmt.Errorf("%q is not in the temporary directory of a benchmark run", data)
@@ -440,7 +441,7 @@ func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(c
 	signal.Ignore(syscall.SIGPIPE) // the log is also a pipe to the run
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	go func() { // the read cannot be interrupted; it ends with the process
+	go func() { // the read cannot be interrupted, so this goroutine may run until the process exits
 		_, _ = io.Copy(io.Discard, tether)
 		stop()
 		time.Sleep(stopWithoutRun)

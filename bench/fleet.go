@@ -228,8 +228,9 @@ func filterDevices(devices []*fleetDevice, test func(record) bool) []*fleetDevic
 
 const (
 	tag = "gatemesh-bench" // set on the devices of every run
-	// life is the lifetime of a run's devices, in case the run is killed. Their private keys die with the run, so there is no
-	// hurry, and a shorter lifetime would trigger the alert for devices that expire soon.
+	// life is the time after which a run's devices expire, in case the run is killed before it removes them. A long lifetime is
+	// safe, because their private keys are lost when the run exits. A shorter lifetime would trigger the alert for devices that
+	// expire soon.
 	life = api.ExpiryWarning + 24*time.Hour
 
 	perBatch = 1000
@@ -280,11 +281,12 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 		}
 		added.Store(int64(len(files)))
 	}
-	_ = r.api.awaitCopies(ctx) // operators may not query this; a gateway may then refuse a first handshake
+	_ = r.api.awaitCopies(ctx) // the operator role may not query this; without the wait, a gateway may refuse a first handshake
 	return files, ctx.Err()
 }
 
-// plan validates a batch at the first gateway, so the configurations name that gateway, as with `gatemesh device add`.
+// plan validates a batch of devices at the first gateway. The devices' configurations therefore name that gateway, as they do
+// with `gatemesh device add`.
 func (r *run) plan(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
 	err = r.api.askAt(ctx, 0, time.Minute, func(ctx context.Context, s *api.Client) (err error) {
 		plan, err = api.PlanDevices.Call(ctx, s, "", b)
@@ -348,8 +350,8 @@ func Clean(ctx context.Context, c *Cluster, name string, progress *Progress) (in
 	return r.remove(ctx, func(d api.Device) bool { return named.MatchString(d.Name) && slices.Contains(d.Tags, tag) })
 }
 
-// remove removes the devices in r.ids, and then the run's devices that match, until the cluster lists none. It must repeat
-// because a gateway may die before it has replicated a removal.
+// remove first removes the devices in r.ids. It then lists the run's devices and removes those that satisfy match, until none is
+// left. The repetition is needed because a gateway may die before it has replicated a removal.
 func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, error) {
 	var removed atomic.Int64
 	r.Progress.show(func() string { return fmt.Sprintf("removing devices: %d so far", removed.Load()) })
@@ -358,7 +360,7 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 	for fewest, done := math.MaxInt, -1; ; {
 		failure := r.cluster.removeEach(ctx, ids, &removed)
 		if failure == nil && len(ids) > 0 {
-			_ = r.api.awaitCopies(ctx) // operators may not query this; if the gateway has died, another one is listed next
+			_ = r.api.awaitCopies(ctx) // the operator role may not query this; if the gateway has died, the next request goes to another gateway
 		}
 		listed, err := r.api.devices(ctx, r.name)
 		if err == nil {
@@ -375,7 +377,8 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 				advanced, fewest = time.Now(), len(ids)
 			}
 		}
-		// Removals beyond the number of devices are repeats that did not persist, so they are not progress.
+		// If there are more removals than devices, the extra removals repeat earlier ones that were lost. They do not count as
+		// progress.
 		most = max(most, len(ids))
 		if n := min(int(removed.Load()), most); n > done {
 			advanced, done = time.Now(), n

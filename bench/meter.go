@@ -39,8 +39,9 @@ type usage struct {
 	waits     *metrics.Float64Histogram
 }
 
-// pace calls a sender for each i below n, gap nanoseconds apart, until ctx is done. It runs one sender on each of half the
-// cores, leaving the rest for replies. If maySkip is true, calls delayed by more than tooLate are skipped.
+// pace makes n calls to the functions that newSender returns, passing the call's number. Calls are gap nanoseconds apart, and
+// stop when ctx is done. Half of the cores run one sender each, which leaves the other cores for replies. If maySkip is true,
+// calls delayed by more than tooLate are skipped.
 func (m *loadMeter) pace(ctx context.Context, n int64, gap float64, maySkip bool, newSender func() func(i int64)) {
 	began, workers := time.Now(), int64(max(1, runtime.GOMAXPROCS(0)/2))
 	var all sync.WaitGroup
@@ -177,7 +178,7 @@ func bottleneck(r *Result) string {
 // A histogram has one bucket per value in microseconds with three significant digits: 0 to 999, 1000 to 9990, and so on.
 const (
 	perDecade = 900
-	buckets   = 1000 + 9*perDecade // 11 days
+	buckets   = 1000 + 9*perDecade // covers durations up to 11 days
 )
 
 // histogram counts durations in constant space. The zero value is empty. It is safe for concurrent use.
@@ -245,8 +246,8 @@ func (h *histogram) summary(key, label string) Distribution {
 	return d
 }
 
-// bins returns bins that cover the shortest to the longest duration. Their edges are steps, in microseconds, times powers of
-// ten.
+// bins returns bins that cover the range from the shortest to the longest duration. Each bin edge, in microseconds, is an
+// element of steps multiplied by a power of ten.
 func (h *histogram) bins(steps []time.Duration) []Bin {
 	all, from := []Bin{}, time.Duration(0)
 	for i, unit, left := 0, time.Microsecond, h.count; left > 0; i++ {
@@ -271,7 +272,7 @@ func (h *histogram) bins(steps []time.Duration) []Bin {
 
 const (
 	tick      = 20 * time.Millisecond // resolution of a timeline
-	maxPoints = 200                   // in a result's timeline
+	maxPoints = 200                   // maximum number of points in a result's timeline
 )
 
 // timeline counts events by their time on a fleet's clock. The zero value is empty. It is safe for concurrent use.
@@ -290,7 +291,8 @@ func (t *timeline) add(at time.Duration) {
 	t.counts[i]++
 }
 
-// rates returns the events per second for each whole step between from and to.
+// rates divides the given time range into equal steps. It returns the step length, and the events per second in each complete
+// step.
 func (t *timeline) rates(from, to time.Duration) (step time.Duration, perSecond []float64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	minInterval = 10 * time.Millisecond  // between one device's pings, unless Config.Interval is set
-	minPingGap  = 200 * time.Microsecond // between any two pings
+	minInterval = 10 * time.Millisecond  // minimum time between one device's pings, unless Config.Interval is set
+	minPingGap  = 200 * time.Microsecond // minimum time between any two pings
 	calm        = time.Second            // warm-up before the gateway is taken down
 	forPerson   = 5 * time.Minute        // time for the user to stop a gateway
 	forDrain    = 2 * time.Minute
@@ -25,7 +25,7 @@ const (
 type outage struct {
 	gateway      string
 	moved        int          // number of devices that the gateway served
-	silent       int          // devices, of any gateway, that got no replies at the end
+	silent       int          // number of devices, on any gateway, that got no replies at the end
 	gaps, others Distribution // longest gaps of the gateway's devices and of the others, excluding silent devices
 	pings        *pings
 	stopped      time.Duration // when the pings stopped
@@ -160,7 +160,7 @@ func (c *caller) endDrain(ctx context.Context, g api.Gateway) error {
 
 func (r *run) undrainCommand(g api.Gateway) string { return r.Command + " drain --undo " + g.ID }
 
-// undrain undoes a drain. earlier is the run's error so far, which undrain returns unless it fails itself.
+// undrain undoes the drain of g. If that succeeds, it returns the argument earlier, which is the run's error so far.
 func (r *run) undrain(ctx context.Context, g api.Gateway, earlier error) error {
 	if r.cluster.own != nil {
 		return earlier
@@ -178,8 +178,8 @@ func (r *run) undrain(ctx context.Context, g api.Gateway, earlier error) error {
 	return earlier
 }
 
-// outage has all devices ping while cause takes a gateway down, until they are served again. cause returns the gateway's name
-// once the gateway has stopped serving.
+// outage makes all devices send pings, calls the function cause to take a gateway down, and waits until the devices are served
+// again. The function cause must return the gateway's name once the gateway has stopped serving.
 func (r *run) outage(ctx context.Context, verb string, cause func(context.Context, api.Gateway) (string, error)) (o outage, err error) {
 	devices, err := r.connectAll(ctx)
 	if err != nil {
@@ -231,8 +231,9 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 	return o, nil
 }
 
-// chooseTarget returns the gateway to take down: the named one, or else the one with the most of the run's devices. The gateway
-// used for API calls is the last choice, since it may be the only one through which the devices can be removed.
+// chooseTarget returns the gateway to take down. If no gateway is named, it picks the gateway that serves the most devices of
+// the run. The gateway used for API calls is the last choice, because the run may have no other gateway through which to remove
+// its devices.
 func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked string) (api.Gateway, error) {
 	gateways = slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool {
 		return !takesDevices(g) || servedBy(g.Name, owners) == 0 || named != "" && g.Name != named
@@ -249,8 +250,8 @@ func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked
 	return slices.MaxFunc(gateways, func(a, b api.Gateway) int { return weight(a) - weight(b) }), nil
 }
 
-// sortDevices records the longest gaps of the gateway's devices and of the others. Devices without a reply to a ping sent at or
-// after since count as silent.
+// sortDevices records each device's longest gap, separately for the devices of the affected gateway and for the other devices. A
+// device counts as silent if it got no reply to any ping sent at or after the given time.
 func (o *outage) sortDevices(devices []*fleetDevice, owners map[string]string, since time.Duration) {
 	var gaps, others histogram
 	for _, d := range devices {

@@ -24,7 +24,7 @@ type Result struct {
 	Seconds float64   `json:"seconds"` // duration of the measurement, without setup and cleanup
 	Devices int       `json:"devices"`
 	Own     bool      `json:"own_cluster"` // the gateways were started for the run, on the generator's machine
-	Version string    `json:"version"`     // of the gateway used for API calls
+	Version string    `json:"version"`     // version of the gateway used for API calls
 
 	Figures   Figures       `json:"figures"`
 	Times     Distributions `json:"times"` // the first is the run's main measurement
@@ -82,7 +82,7 @@ type Distribution struct {
 	Histogram []Bin   `json:"histogram"`
 }
 
-// Bin counts the durations from From to less than To milliseconds.
+// Bin counts the durations d, in milliseconds, with From <= d < To.
 type Bin struct {
 	From  float64 `json:"from_ms"`
 	To    float64 `json:"to_ms"`
@@ -109,9 +109,9 @@ type Generator struct {
 	System     string  `json:"system"`
 	Cores      int     `json:"cores"`
 	CPU        float64 `json:"cpu_s"`
-	Lag        float64 `json:"lag_p99_ms"`           // 99th percentile of its scheduling delay
-	Unsent     float64 `json:"unsent_percent"`       // share of pings skipped because it lagged
-	Bottleneck string  `json:"bottleneck,omitempty"` // why it limited the result; "" if it did not
+	Lag        float64 `json:"lag_p99_ms"`           // 99th percentile of the generator's scheduling delay
+	Unsent     float64 `json:"unsent_percent"`       // share of pings that were skipped because the generator lagged
+	Bottleneck string  `json:"bottleneck,omitempty"` // why the generator limited the result; "" if it did not
 }
 
 // Event is something that happened during a run.

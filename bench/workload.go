@@ -18,7 +18,7 @@ const (
 	// noAnswer is how long a run waits if no device gets any response. A stock client has tried twice by then.
 	noAnswer  = 6 * time.Second
 	pingAgain = 500 * time.Millisecond // retry interval for a device that has completed a handshake but got no ping reply
-	gentleGap = 2 * time.Millisecond   // between handshake initiations in runs that do not measure them
+	gentleGap = 2 * time.Millisecond   // time between handshake initiations in runs that do not measure handshakes
 )
 
 // connect measures a burst of handshakes.
@@ -180,7 +180,8 @@ func (r *run) owners(ctx context.Context, devices []*fleetDevice) (owners map[st
 	return owners
 }
 
-// countDevices adds each gateway's number of devices to the result: as Before if before is true, and otherwise as Devices.
+// countDevices stores each gateway's number of devices in the result. It sets Gateway.Before if the argument before is true, and
+// otherwise Gateway.Devices.
 func (r *run) countDevices(owners map[string]string, before bool) {
 	for i := range r.result.Gateways {
 		switch g := &r.result.Gateways[i]; {
@@ -290,7 +291,7 @@ func (r *run) sendPings(ctx context.Context, devices []*fleetDevice, n int64, ga
 	})
 }
 
-// await waits for the replies still in flight. It does so even after Ctrl-C, or they would count as lost.
+// await waits for the replies still in flight. It waits even after Ctrl-C, because those replies would otherwise count as lost.
 func (p *pings) await() {
 	until(context.Background(), linger, func() bool { return p.lost() == 0 })
 }
@@ -307,10 +308,10 @@ func (p *pings) report(res *Result) {
 	res.figure("pings_lost", "pings lost", float64(lost), text)
 }
 
-// settleTime returns how long a served device that pings at interval needs, at most, to get a reply.
+// settleTime returns the maximum time that a served device needs to get a reply when it pings at the given interval.
 func settleTime(interval time.Duration) time.Duration { return max(2*time.Second, 3*interval) }
 
-// silent returns the devices without a reply to any ping sent at or after since.
+// silent returns the devices that got no reply to any ping sent at or after the given time.
 func silent(devices []*fleetDevice, since time.Duration) []*fleetDevice {
 	return filterDevices(devices, func(d record) bool { return d.answered < since })
 }

@@ -65,7 +65,7 @@ func Allocate(pool netip.Prefix, key Key, taken func(netip.Addr) bool) (netip.Ad
 	return allocate4(pool, key, nil, taken)
 }
 
-// allocate4 is like Allocate, but skips addresses that rules name specifically.
+// allocate4 is like Allocate, but skips addresses that a rule singles out (see namedPrefixes.singlesOut).
 func allocate4(pool netip.Prefix, key Key, named *namedPrefixes, taken func(netip.Addr) bool) (netip.Addr, error) {
 	if err := ValidatePool(pool); err != nil {
 		return netip.Addr{}, err
@@ -107,8 +107,9 @@ func allocate6(prefix netip.Prefix, key Key, named *namedPrefixes, taken func(ne
 	return firstFree(prefix, searchStart(prefix, key, named, Address6), named, 1<<16, taken)
 }
 
-// searchStart returns the address at which allocation for key starts. While a rule names that address specifically, it rehashes
-// the key, up to 256 times. Otherwise all keys that hash into a named prefix would compete for the first address after it.
+// searchStart returns the address at which the search for a free address for key starts. If a rule singles out that address, the
+// key is hashed again, up to 256 times. Without rehashing, all keys that hash into the rule's prefix would compete for the first
+// address after that prefix.
 func searchStart(prefix netip.Prefix, key Key, named *namedPrefixes, address func(netip.Prefix, Key) netip.Addr) (a netip.Addr) {
 	for range 256 {
 		a = address(prefix, key)
@@ -140,7 +141,7 @@ func firstFree(prefix netip.Prefix, start netip.Addr, named *namedPrefixes, limi
 	return netip.Addr{}
 }
 
-// hashKey returns the SHA-256 of a label and parts as four numbers. All versions must agree on it.
+// hashKey returns the SHA-256 of label and parts as four numbers. The result must be the same in all versions of the program.
 func hashKey(label string, parts ...[32]byte) [4]uint64 {
 	h := sha256.New()
 	h.Write([]byte(label))
@@ -208,9 +209,9 @@ func (t *tx) reservations() (reservations, error) {
 // During a partition two gateways may assign the same address to two devices. Every replica resolves this the same way: the
 // older stamp keeps the address, and the other device has no address of that family until it is reassigned.
 //
-// The gateway that wrote the losing address reassigns it as soon as it sees the conflict. In case that gateway is gone, any
-// other does so conflictDelay to 2*conflictDelay after seeing the conflict. Of two concurrent reassignments the later stamp
-// wins. Each gateway picks an address that is free in its view, so the process terminates.
+// The gateway that wrote the losing address assigns a new one as soon as it sees the conflict. Because that gateway may be gone,
+// the other gateways do the same after waiting between conflictDelay and 2*conflictDelay. If two gateways reassign concurrently,
+// the later stamp wins. Each gateway picks an address that is free in its own view, so the process terminates.
 const conflictDelay = 10 * time.Second
 
 // missingAddressDelay is how long a device may lack an address of a family before any gateway assigns one. It is long because
@@ -252,8 +253,8 @@ func (c addressConflicts) wait(now time.Time) time.Duration {
 	return wait
 }
 
-// reassignDue assigns new addresses to devices that lost theirs: at once if this gateway had assigned the lost one,
-// otherwise when the delay is over.
+// reassignDue assigns new addresses to devices that lost theirs in a conflict. If this gateway had assigned the lost address, it
+// acts at once. Otherwise it acts after the delay.
 func (s *Store) reassignDue(now time.Time) error {
 	for _, key := range slices.Sorted(maps.Keys(s.addressConflicts)) {
 		due := s.addressConflicts[key]
@@ -275,7 +276,7 @@ func (s *Store) reassignDue(now time.Time) error {
 	return nil
 }
 
-// reassign resolves one index key, one device per transaction.
+// reassign assigns new addresses to the devices affected by one index key. It uses one transaction per device.
 func (s *Store) reassign(key string, all bool) error {
 	at, more := []byte(key[1:]), true
 	for n := 0; more && n < maxReassigned; n++ {
@@ -377,7 +378,7 @@ type AddressClaim struct {
 	Address netip.Addr
 	Device  Key
 	Name    string
-	Keeps   bool      // this is the oldest claim, which wins; the others get new addresses
+	Keeps   bool      // this claim is the oldest and keeps the address
 	By      GatewayID // gateway that assigned it
 	At      time.Time
 }

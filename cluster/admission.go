@@ -59,7 +59,7 @@ type Admission struct {
 	Statement []byte    // the sponsor's signature, see SignAdmission; at most 4 KiB
 	Limit     int       // max-instances as the sponsor knew it; 0: no limit
 
-	knownEvictions []uint64 // hashes of the evictions that its writer knew
+	knownEvictions []uint64 // hashes of the evictions known to the gateway that wrote the admission
 }
 
 // wireAdmission is the value of fieldAdmission in CBOR.
@@ -113,7 +113,8 @@ func (t *tx) indexAdmission(r ref) error {
 	return t.raiseAdmissionsVersion()
 }
 
-// Admitted returns the admission of a gateway and whether it is valid. It returns invalid ones, too: see Suspended.
+// Admitted returns the admission of a gateway and whether it is valid. An invalid admission is returned too, with ok set to
+// false; see Suspended.
 func (s *Store) Admitted(n GatewayID) (a Admission, ok bool, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) (err error) {
 		a, ok, err = v.memberAdmission(txn, n)
@@ -196,7 +197,7 @@ func decodeAdmission(id []byte, e *entity) (Admission, bool) {
 //	version  cluster  newcomer  sponsor  at       signature
 //	1        16       32        32       8        64
 //
-// at is in Unix milliseconds, big-endian. The sponsor signs a context string and all fields before the signature.
+// The field "at" is in Unix milliseconds, big-endian. The sponsor signs a context string and all fields before the signature.
 const (
 	statementVersion = 1
 	statementSigned  = 1 + 16 + 32 + 32 + 8
@@ -216,8 +217,8 @@ func SignAdmission(sponsor ed25519.PrivateKey, cluster [16]byte, newcomer ed2551
 	return append(b, ed25519.Sign(sponsor, append([]byte(statementContext), b...))...)
 }
 
-// VerifyAdmission checks the signature of a statement and that it was made for this cluster. The caller checks
-// whether the sponsor is a member. Any error wraps ErrInvalidStatement. The keys are copies.
+// VerifyAdmission checks that a statement is correctly signed and was made for this cluster. The caller must check that the
+// sponsor is a member. Any error wraps ErrInvalidStatement. The returned keys are copies.
 func VerifyAdmission(statement []byte, cluster [16]byte) (newcomer, sponsor ed25519.PublicKey, at time.Time, err error) {
 	if len(statement) != statementSize || statement[0] != statementVersion {
 		return nil, nil, time.Time{}, fmt.Errorf("%w: unknown format", ErrInvalidStatement)
@@ -235,8 +236,8 @@ func VerifyAdmission(statement []byte, cluster [16]byte) (newcomer, sponsor ed25
 	return newcomer, sponsor, time.UnixMilli(ms).UTC(), nil
 }
 
-// isUnauthorized reports whether a cell must be dropped because only another gateway may write its field, or because
-// it sets an admission's generation, which would delete what others wrote.
+// isUnauthorized reports whether a cell of an admission must be dropped. That is the case if its writer is not the one gateway
+// that may write the field. It is also the case if the cell sets the generation, which would delete what other gateways wrote.
 func isUnauthorized(id []byte, c *cell) bool {
 	by := c.Stamp.Replica.Node()
 	if c.Field == fieldLeft {
@@ -281,8 +282,8 @@ func (v *evictionEffects) addRemovals(s source, cells map[GatewayID][]cell) erro
 	return nil
 }
 
-// RemoveGateway ends the membership of another gateway for good, so that no member waits for it any more. It can still
-// be evicted. It returns an error that wraps ErrNotFound.
+// RemoveGateway permanently ends the membership of another gateway, so that no member waits for that gateway any more. A removed
+// gateway can still be evicted. The error wraps ErrNotFound if n has no admission or is this gateway.
 func (s *Store) RemoveGateway(ctx context.Context, n GatewayID) error {
 	return s.update(ctx, func(t *tx) error { return s.removeGateway(t, n) })
 }
@@ -298,7 +299,7 @@ func (s *Store) removeGateway(t *tx, n GatewayID) error {
 	return t.Put(admissionRef(n), fieldRemoved+s.node.String(), nil)
 }
 
-// Removals returns when gateways were removed, without those that were also evicted. The caller owns the map.
+// Removals returns the removal time of each removed gateway. It omits gateways that were also evicted. The caller owns the map.
 func (s *Store) Removals() (all map[GatewayID]time.Time, err error) {
 	err = s.viewMembership(func(_ snapshot, v *evictionEffects) error {
 		all = make(map[GatewayID]time.Time, len(v.removed))
@@ -310,9 +311,9 @@ func (s *Store) Removals() (all map[GatewayID]time.Time, err error) {
 	return all, err
 }
 
-// ReplaceGateway replaces gateway old with this gateway in one transaction: this gateway becomes an exit of old's networks, edit
-// copies settings from old's record, and old is removed. edit may be called several times, and must have no side effects. The
-// error may wrap ErrNotFound.
+// ReplaceGateway makes this gateway take the place of the gateway with the ID old. In one transaction, it calls edit to copy
+// settings from the old gateway's record, makes this gateway an exit of the old gateway's networks, and removes the old gateway.
+// The edit function may be called several times and must have no side effects. The error may wrap ErrNotFound.
 func (s *Store) ReplaceGateway(ctx context.Context, old GatewayID, edit func(own *Gateway, old Gateway)) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := t.Entity(gatewayRef(old))
@@ -366,14 +367,14 @@ func ParseMaxInstances(value []byte) (int, error) {
 // Instance describes a running member for Serving.
 type Instance struct {
 	Node  GatewayID
-	At    time.Time // of its admission, to the millisecond
+	At    time.Time // time of admission, to the millisecond
 	Limit int       // max-instances as the sponsor knew it; 0: no limit
 }
 
-// Serving returns the members that may serve devices, in order of admission. A member may serve if its position is within the
-// current limit or the limit at its admission (0 means no limit), so lowering the limit stops no serving gateway. If both sides
-// of a partition filled the last slot, the later admission loses. The order of members does not matter; duplicates count once,
-// with the earliest admission.
+// Serving returns the members that may serve devices, in order of admission. A member may serve if its position in that order is
+// within the current limit, or within the limit that applied when it was admitted. Lowering the limit therefore stops no serving
+// gateway. A limit of 0 means no limit. If both sides of a partition filled the last slot, the later admission loses. The input
+// may be in any order. A member that is listed twice counts once, with its earliest admission.
 func Serving(members []Instance, limit int) []GatewayID {
 	members = slices.Clone(members)
 	slices.SortFunc(members, func(a, b Instance) int {

@@ -26,7 +26,7 @@ const (
 
 // Levels of the audit log.
 const (
-	AuditAll      = "all"      // also changes of names, and of what gateways report about themselves
+	AuditAll      = "all"      // AuditSecurity, plus changes of names and of what gateways report about themselves
 	AuditSecurity = "security" // access, membership, secrets, settings
 	AuditOff      = "off"      // nothing
 )
@@ -39,7 +39,7 @@ type Actor struct {
 
 type actorKey struct{}
 
-// WithActor makes writes with the context appear in the audit log as made by a. Writes without an actor are not
+// WithActor returns a context whose writes are attributed to the given actor in the audit log. Writes without an actor are not
 // logged.
 func WithActor(ctx context.Context, a Actor) context.Context {
 	return context.WithValue(ctx, actorKey{}, &a)
@@ -59,7 +59,7 @@ func actorOf(ctx context.Context) *Actor {
 type AuditRecord struct {
 	Origin  GatewayID
 	Run     uint64 // incarnation of the origin
-	Seq     uint64 // in this run, from 1
+	Seq     uint64 // sequence number within the run, starting at 1
 	Time    time.Time
 	Actor   Actor
 	Action  string // "add", "remove", "change", …
@@ -91,8 +91,9 @@ type wireAudit struct {
 	Before  []byte      `cbor:"8,keyasint"`
 }
 
-// A record is the only cell of an entity of kind "audit", whose ID is the replica and seq. Its value is the hash and
-// then the CBOR; the hash is SHA-256 over a context string, the ID and the CBOR.
+// An audit record is stored as the only cell of an entity of kind "audit". The entity's ID consists of the replica ID and the
+// sequence number. The cell's value is a hash followed by the record in CBOR. The hash is the SHA-256 of a context string, the
+// ID and the CBOR.
 const (
 	kindAudit    = "audit"
 	fieldRecord  = "record"
@@ -100,8 +101,8 @@ const (
 	auditIDSize  = len(crdt.ReplicaID{}) + 8
 )
 
-// An entity of kind "audit-cut" marks where a chain was truncated. Its ID is the replica; its rank and value are the seq and
-// hash of the last deleted record.
+// An entity of kind "audit-cut" marks where a hash chain was truncated. The entity's ID is the replica ID. Its cell holds the
+// sequence number of the last deleted record as the rank, and that record's hash as the value.
 const (
 	kindAuditCut = "audit-cut"
 	fieldCut     = "cut"
@@ -256,7 +257,8 @@ func (t *tx) appendAudit(r AuditRecord) error {
 	return t.Put(at, fieldRecord, value)
 }
 
-// auditRecordOf describes the change of an entity from was to is. A record without an Action is not to be logged.
+// auditRecordOf returns the audit record for an entity, given its state before (was) and after (is) a change. An empty Action
+// means that the change must not be logged.
 func auditRecordOf(r ref, was, is *entity) AuditRecord {
 	k := kindOf(r)
 	if k.flags&unaudited != 0 {
@@ -276,7 +278,7 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 	return rec
 }
 
-// dropIfUnchanged is the kind.audit that drops the record of an entity that was rewritten with the same values.
+// dropIfUnchanged is a kind.audit function. It suppresses the audit record if the entity was rewritten with the same values.
 func dropIfUnchanged(rec *AuditRecord, _ []byte, _, _ *entity) {
 	if rec.Action == "change" && len(rec.Changes) == 0 {
 		rec.Action = ""
@@ -328,9 +330,9 @@ type AuditQuery struct {
 	Last         int       // only the newest Last records; 0: all
 }
 
-// SearchAudit returns the matching records, sorted by time, origin, run and seq. It omits altered records, which VerifyAudit
-// reports. It scans all records, because a clock correction breaks the time order of a chain, but decodes and keeps few more
-// than it returns.
+// SearchAudit returns the matching records, sorted by time, origin, run and sequence number. It omits altered records, which
+// VerifyAudit reports. It must scan all records, because a chain is not in time order after a clock correction. Most records
+// that it does not return are neither decoded nor kept in memory.
 func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 	trim := func() {
 		slices.SortFunc(found, compareAuditRecords)
@@ -345,7 +347,7 @@ func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 		defer it.Close()
 		for it.Seek(slices.Concat(prefix, bytes.Repeat([]byte{0xff}, auditIDSize))); it.Valid(); it.Next() {
 			err := it.Item().Value(func(b []byte) error {
-				if e, err := crdt.DecodeEntity(b); err == nil && e.Generation() == 0 { // else altered, or deleted by CutAudit
+				if e, err := crdt.DecodeEntity(b); err == nil && e.Generation() == 0 { // skip records that were altered, or deleted by CutAudit
 					found = q.appendIfWanted(found, it.Item().Key()[len(prefix):], e.Value(fieldRecord))
 				}
 				return nil

@@ -26,7 +26,8 @@ func (f AuditFault) Error() string {
 }
 
 // AuditRecords yields all records of one snapshot, chain by chain, in order. An altered record is yielded with an AuditFault,
-// and only its Origin, Run and Seq are valid. Any other error ends the sequence. Close waits until the sequence has ended.
+// and only its Origin, Run and Seq are valid. Any other error ends the iteration. Store.Close blocks until the iteration has
+// ended.
 func (s *Store) AuditRecords() iter.Seq2[AuditRecord, error] {
 	return func(yield func(AuditRecord, error) bool) {
 		err := s.View(func(txn snapshot) error {
@@ -126,7 +127,7 @@ func chainOf(a crdt.ReplicaID) chain { return chain{a.Node(), a.Incarnation()} }
 // verifier checks records that come chain by chain, in order.
 type verifier struct {
 	cuts   map[chain]cutPoint
-	hashes map[[32]byte]GatewayID // of valid records and of the last deleted ones
+	hashes map[[32]byte]GatewayID // hashes of the valid records and of each chain's last deleted record
 	faults []AuditFault
 	firsts []AuditRecord // records with seq 1
 
@@ -146,7 +147,7 @@ func (v *verifier) take(r AuditRecord, sound bool) {
 		v.at, v.seq, v.hash, v.known = c, cut.seq, cut.hash, was
 	}
 	if r.Seq <= v.seq {
-		return // cut, but the deletion has not arrived yet
+		return // the chain was truncated here, but the record's deletion has not arrived yet
 	}
 	if r.Seq > v.seq+1 {
 		v.fault(r, v.seq+1, "is missing"+upTo(v.seq+1, r.Seq-1))
@@ -186,9 +187,9 @@ func (v *verifier) end() []AuditFault {
 // cutsPerWrite limits one transaction of CutAudit.
 const cutsPerWrite = 256
 
-// CutAudit deletes old records from the start of each chain, and keeps the hash of the last deleted record. own is the cutoff
-// time for this gateway's records; others is the cutoff for other gateways', which may be gone. It returns the number of deleted
-// records.
+// CutAudit deletes old records from the start of each chain, and keeps the hash of the last deleted record. The parameter own is
+// the cutoff time for this gateway's records. The parameter others is the cutoff time for the records of other gateways, which
+// may no longer exist. CutAudit returns the number of deleted records.
 func (s *Store) CutAudit(ctx context.Context, own, others time.Time) (n int, err error) {
 	var old []AuditRecord
 	var kept chain // chain whose remaining records are kept

@@ -13,15 +13,16 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// authorityKey is the key of the cluster's certificate authority. It is stored as a shared key, so that no gateway receives a
-// new key before the eviction that caused it. It is not in the [Keyring], because it has no staged rotation.
+// authorityKey is the kind of the key of the cluster's certificate authority. The key is stored as a shared key, so that a
+// gateway always learns of an eviction before it receives the replacement key. The key is not in the [Keyring], because it is
+// not rotated in stages.
 const authorityKey KeyKind = "authority"
 
-// ErrNotMember is returned for a write that the members would ignore: this gateway is evicted or suspended.
+// ErrNotMember is returned if this gateway is evicted or suspended, so that the members would ignore the write.
 var ErrNotMember = errors.New("this gateway is not a valid member")
 
-// AuthorityKey returns a key for the certificate authority that no evicted gateway has. If there is none, it generates one,
-// which may fail with ErrReadOnly or ErrNotMember.
+// AuthorityKey returns a certificate authority key that is unknown to all evicted gateways. If there is no such key, it
+// generates one, which may fail with ErrReadOnly or ErrNotMember.
 func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		k, _, err = readAuthorityKey(txn, v)

@@ -42,9 +42,9 @@ const (
 type Backup struct {
 	Cluster [16]byte
 	Made    time.Time // to the second
-	Version string    // of the program that wrote it; at most 255 bytes
+	Version string    // version of the program that wrote the backup; at most 255 bytes
 	Cells   uint64
-	Devices uint64 // without deleted ones
+	Devices uint64 // number of devices, excluding deleted ones
 	// Endpoints are the addresses of the devices that were connected; nil: none.
 	Endpoints map[Key]netip.AddrPort
 }
@@ -88,8 +88,9 @@ func (b *Backup) addEndpoint(body []byte) bool {
 	return true
 }
 
-// Backup writes one snapshot to w. b supplies the metadata; the result is b with the counts filled in. Writes continue
-// meanwhile, but Close waits. After an error the stream is incomplete, and ReadBackup rejects it.
+// Backup writes a snapshot of the store to w, with the metadata in b. It returns b with the counts filled in. The store accepts
+// writes during the backup, but Close blocks until the backup ends. After an error the stream is incomplete, and ReadBackup
+// rejects it.
 func (s *Store) Backup(w io.Writer, b Backup) (Backup, error) {
 	b.Cells, b.Devices = 0, 0
 	bw := &backupWriter{w: w, sum: sha256.New()}
@@ -144,7 +145,7 @@ var ErrOldBackup = errors.New("the backup was made by an older build of gatemesh
 
 // BackupError says what is wrong with a backup.
 type BackupError struct {
-	Offset int64  // of the frame, in bytes of the stream
+	Offset int64  // byte offset of the faulty frame in the stream
 	Reason string // "is cut short", …
 	Newer  bool   // written by a newer version
 }
@@ -153,8 +154,9 @@ func (e *BackupError) Error() string {
 	return fmt.Sprintf("backup %s at byte %d", e.Reason, e.Offset)
 }
 
-// ReadBackup verifies a backup and, unless part is nil, calls it with each part in order; part owns the slice. The backup is
-// known to be intact only when ReadBackup returns nil. Errors: *BackupError, ErrOldBackup, or an error of r or part.
+// ReadBackup verifies a backup. If the callback part is not nil, it is called with each part of the backup in order, and may
+// keep the slice. The backup is known to be intact only when ReadBackup returns nil. Errors: *BackupError, ErrOldBackup, or an
+// error from r or from the callback.
 func ReadBackup(r io.Reader, part func([]byte) error) (Backup, error) {
 	br := &backupReader{r: bufio.NewReaderSize(io.LimitReader(r, maxBackup), 64<<10), sum: sha256.New()}
 	b, err := br.read(part)
@@ -167,7 +169,7 @@ func ReadBackup(r io.Reader, part func([]byte) error) (Backup, error) {
 type backupReader struct {
 	r      *bufio.Reader
 	sum    hash.Hash
-	offset int64 // of the current frame
+	offset int64 // offset of the current frame
 	next   int64
 }
 
@@ -280,9 +282,10 @@ func (r *backupReader) end(body []byte, b Backup, sum []byte) error {
 	return nil
 }
 
-// Restore merges a backup, which the caller should first verify with ReadBackup. Cells that this store already covers change
-// nothing: newer values stay, and deleted entities stay deleted even if their tombstones are purged. Restore blocks until Run is
-// running. If ctx is canceled, it stops between two parts and keeps what was merged.
+// Restore merges a backup into the store. The caller should first verify the backup with ReadBackup. Cells that the store's
+// version vector already covers are ignored, so newer values stay, and deleted entities stay deleted even if their tombstones
+// have been purged. Restore blocks until Run is running. If ctx is canceled, Restore stops between two parts and keeps what it
+// has merged.
 func (s *Store) Restore(ctx context.Context, r io.Reader) (Backup, error) {
 	b, err := ReadBackup(r, func(data []byte) error {
 		if ctx.Err() != nil {

@@ -29,13 +29,14 @@ type Branch struct {
 	Key      Key
 	Name     string
 	Prefixes []netip.Prefix  // claimed prefixes that are in effect
-	Unusable []*BranchError  // claimed prefixes that are not
-	Networks []netip.Prefix  // what is routed to it: Prefixes without the longer prefixes of others
-	Mapped   []BranchNetwork // those of Prefixes that have a LAN
+	Unusable []*BranchError  // claimed prefixes that are not in effect
+	Networks []netip.Prefix  // routed ranges: Prefixes minus any longer prefixes in use elsewhere
+	Mapped   []BranchNetwork // the entries of Prefixes that are mapped to a LAN
 }
 
-// Reserved returns the unusable prefixes that are valid in themselves. Their addresses do not fall to a shorter prefix, except a
-// default route; otherwise the rules of that prefix's network or branch would apply to them.
+// Reserved returns the branch's prefixes that are valid but cannot be used. Addresses in these prefixes are not routed by a
+// shorter enclosing prefix, unless that is a default route. Otherwise the rules of the enclosing network or branch would apply
+// to them.
 func (b Branch) Reserved() (all []netip.Prefix) {
 	for _, e := range b.Unusable {
 		if unfitPrefix(e.Network) == "" {
@@ -70,7 +71,8 @@ type branchClaim struct {
 	since    uint64 // hybrid time
 }
 
-// sinceMark and a hybrid time follow the prefixes in fieldNetworks if the claim is older than its cell, as after a rekey.
+// sinceMark separates the prefixes in fieldNetworks from the hybrid time of the claim. Both the mark and the time are present
+// only if the claim is older than its cell, for example after a rekey.
 const sinceMark = " since="
 
 func branchClaimOf(key Key, e *entity) branchClaim {
@@ -139,8 +141,8 @@ func (g Gateway) addresses() []netip.Addr {
 	return all
 }
 
-// gatewayObstacles returns the gateway addresses, which would be unreachable for gateways if routed into the tunnel. A branch
-// may still enclose a named network that contains such an address.
+// gatewayObstacles returns an obstacle for each gateway address, because gateways could not reach such an address if it were
+// routed into the tunnel. If a named network contains the address, a branch may still claim a prefix that encloses this network.
 func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 	for _, g := range gateways {
 		for _, a := range g.addresses() {
@@ -167,7 +169,7 @@ type branchTable struct {
 	reserved []netip.Prefix  // Reserved prefixes of all branches
 }
 
-// settleBranches decides which networks are routed. It sorts claims.
+// settleBranches decides which of the claimed networks are routed. It sorts the claims slice in place.
 func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 	slices.SortFunc(claims, func(a, b branchClaim) int { return cmp.Or(cmp.Compare(a.since, b.since), compareKeys(a.key, b.key)) })
 	t := &branchTable{byKey: make(map[Key]Branch, len(claims))}
@@ -290,7 +292,8 @@ func Unmapped(prefixes []netip.Prefix) []BranchNetwork {
 // maxMapped limits the mapped networks of one device. The engine scans them for each packet.
 const maxMapped = 16
 
-// unfitMapping returns why the network's mapping is invalid, or "" if it is valid or absent. own is all networks of the device.
+// unfitMapping returns why the network's mapping is invalid, or "" if the mapping is valid or absent. The parameter own lists
+// all networks of the device.
 func (n BranchNetwork) unfitMapping(own []BranchNetwork, obstacles []obstacle) string {
 	switch {
 	case !n.LAN.IsValid():
@@ -332,8 +335,8 @@ func splitNetworks(value []byte) (all []BranchNetwork) {
 	return all
 }
 
-// KindBranch is the Ref.Kind that notifies subscribers of a changed name or prefixes in [Store.Branches]. The device's own Ref
-// is always sent too, even if the device itself did not change. Nothing is stored under this kind.
+// KindBranch is the Ref.Kind with which subscribers are notified when the name or prefixes of an entry in [Store.Branches]
+// change. The device's own Ref is always sent too, even if the device itself did not change. Nothing is stored under this kind.
 const KindBranch = "branch"
 
 var _ = declare(kind{name: KindBranch, Kind: crdt.Kind{IDSize: len(Key{})}, idText: keyID})
@@ -341,7 +344,7 @@ var _ = declare(kind{name: KindBranch, Kind: crdt.Kind{IDSize: len(Key{})}, idTe
 // branchIndex is the in-memory index of branches, built by loadBranches.
 type branchIndex struct {
 	table   atomic.Pointer[branchTable]
-	writing chan struct{} // capacity 1: held from the check of new networks until they are written
+	writing chan struct{} // semaphore, held while new networks are checked and written
 
 	mu     sync.Mutex // guards claims, which only the committer changes
 	claims map[Key]branchClaim
@@ -351,8 +354,8 @@ type branchIndex struct {
 // shared and must not be modified. See KindBranch for change notifications.
 func (s *Store) Branches() []Branch { return s.branches.table.Load().all }
 
-// BranchPrefixes returns the Prefixes of all branches, oldest claim first, and the Reserved prefixes of the same state. The
-// slices are shared and must not be modified.
+// BranchPrefixes returns the Prefixes of all branches, oldest claim first, and their Reserved prefixes. Both come from the same
+// snapshot. The slices are shared and must not be modified.
 func (s *Store) BranchPrefixes() (usable, reserved []netip.Prefix) {
 	t := s.branches.table.Load()
 	return t.prefixes, t.reserved
@@ -459,8 +462,8 @@ func (e DeviceEdit) claimsNetworks() bool {
 	return e.New != nil && !e.imported && len(e.New.Networks) > 0 && (e.Old == nil || e.New.ChangesNetworks(e.Old))
 }
 
-// claiming calls write if CheckBranches accepts c. It serializes local claims, so that only one of two requests for a network
-// succeeds.
+// claiming calls write if CheckBranches accepts the change c. It serializes the claims made on this gateway, so that only one of
+// two requests for the same network succeeds.
 func (s *Store) claiming(ctx context.Context, c Change, write func() error) error {
 	if !slices.ContainsFunc(c.Devices, DeviceEdit.claimsNetworks) {
 		return write()
@@ -478,9 +481,9 @@ func (s *Store) claiming(ctx context.Context, c Change, write func() error) erro
 	return write()
 }
 
-// CheckBranches reports whether Apply would reject the networks that edits assign to devices, after networks is applied; the
-// error is a *BranchError or a *LimitError. Unless networks.Force is set, it returns a *NetworkError if a remaining branch would
-// no longer be routed. It writes nothing.
+// CheckBranches returns the error with which Apply would reject the networks that the device edits assign: a *BranchError or a
+// *LimitError. It checks against the state after the network edits. Unless networks.Force is set, it returns a *NetworkError if
+// a remaining branch would no longer be routed. It writes nothing.
 func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, networks NetworkEdits) error {
 	claiming := filter(edits, DeviceEdit.claimsNetworks)
 	mustStay := len(networks.Put)+len(networks.Remove) > 0 && !networks.Force

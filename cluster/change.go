@@ -22,9 +22,10 @@ type Change struct {
 	Rules    RuleChange
 }
 
-// Apply makes a change in one transaction. A change that is too large is validated as a whole and then written in several; only
-// a concurrent write, a disk failure or cancellation of ctx can stop it halfway. Errors: ErrDevicesChanged, ErrPoolFull,
-// ErrNoPool, *AddressError, and those of ApplyNetworks, SetSettings, CheckBranches and ChangeRules.
+// Apply writes a change in one transaction. If the change is too large for that, it is validated as a whole and then written in
+// several transactions. Only a concurrent write, a disk failure or cancellation of ctx can stop such a change halfway. Errors:
+// ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and the errors of ApplyNetworks, SetSettings, CheckBranches and
+// ChangeRules.
 func (s *Store) Apply(ctx context.Context, c Change) error {
 	var steps []step
 	if len(c.Networks.Put)+len(c.Networks.Remove) > 0 {
@@ -37,8 +38,8 @@ func (s *Store) Apply(ctx context.Context, c Change) error {
 	return s.claiming(ctx, c, func() error { return s.updateAll(ctx, steps) })
 }
 
-// step is the smallest part of a change: it is never split between transactions. It may run several times, also outside
-// the committer, so it must neither read the committer's state nor have an effect outside the transaction.
+// A step is the smallest part of a change, and is never split between transactions. A step may run several times, and may run
+// outside the committer. It must therefore neither read the committer's state nor have an effect outside the transaction.
 type step func(*tx) error
 
 // stepsPerWrite is the initial number of steps per transaction when a change is split.
@@ -107,8 +108,9 @@ func (s *Store) dryRun(steps ...step) error {
 	})
 }
 
-// updateInParts writes steps in order, in several transactions. It prepares a transaction while earlier ones are being
-// committed, but begins the last only when all others are durable: a change whose last step is visible is complete.
+// updateInParts writes steps in order, in several transactions. It prepares each transaction while earlier ones are being
+// committed. The last transaction begins only when all others are durable, so a change is complete once its last step is
+// visible.
 func (s *Store) updateInParts(ctx context.Context, steps []step) error {
 	ctx, cancel := context.WithCancelCause(ctx) // not errgroup.WithContext: parts may follow the first Wait
 	defer cancel(nil)
@@ -145,7 +147,7 @@ const (
 	idempotencyTTL     = 24 * time.Hour
 	maxIdempotencyKeys = 10_000   // the oldest are dropped first
 	maxAnswer          = 64 << 10 // larger answers are not stored
-	maxExpired         = 1000     // in one transaction
+	maxExpired         = 1000     // maximum number of keys deleted in one transaction
 )
 
 // ErrRepeated means that a write with the same IdempotencyKey has already been made.
@@ -156,8 +158,8 @@ type IdempotencyKey [16]byte
 
 type idempotencyContextKey struct{}
 
-// WithIdempotencyKey makes a write with the context happen at most once. The key is stored in the same transaction,
-// on this disk only, for a day. A second write with the same key changes nothing and returns ErrRepeated.
+// WithIdempotencyKey returns a context with which a write happens at most once. The key is stored in the same transaction as the
+// write, is not replicated, and is kept for a day. A second write with the same key changes nothing and returns ErrRepeated.
 func WithIdempotencyKey(ctx context.Context, id IdempotencyKey) context.Context {
 	return context.WithValue(ctx, idempotencyContextKey{}, id)
 }

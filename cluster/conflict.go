@@ -31,13 +31,13 @@ const (
 	Future      Reason = "future"      // stamped far ahead of the local clock, so not shown yet
 )
 
-// Conflict is a write that was lost because two gateways wrote without seeing each other's change, or that is not
-// shown as it was written.
+// Conflict describes a write that is not in effect as written. Typically it was lost because two gateways each wrote without
+// seeing the other's change. See Reason for all cases.
 type Conflict struct {
 	ID     string // 32 hex digits; the same at every gateway
 	Reason Reason
 	Ref    Ref          // for SameName, Ref.ID is the name
-	Name   string       // of the device or gateway, "" if it has none
+	Name   string       // name of the device or gateway, or "" if it has none
 	Field  string       // "name", "psk", "enabled", "value", "address", "public", "capacity"; "" for a whole entity
 	Stands ConflictSide // the write in effect
 	Other  ConflictSide // the lost or held write
@@ -45,7 +45,7 @@ type Conflict struct {
 	order  crdt.Stamp
 }
 
-// ConflictSide is one of two writes; zero: none, or unknown.
+// ConflictSide describes one of the two writes in a conflict. The zero value means that the write does not exist or is unknown.
 type ConflictSide struct {
 	Text    string    // the value
 	Secret  bool      // the value is a secret and left out
@@ -80,7 +80,7 @@ func (s *Store) sortedConflicts(prefix string) (all []Conflict, err error) {
 	return all, err
 }
 
-// readConflicts returns the conflicts, unsorted. It checks only names that begin with prefix for SameName.
+// readConflicts returns the conflicts, unsorted. The search for SameName conflicts is limited to names that begin with prefix.
 func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 	r := txn
 	err = crdt.EachOf(txn, crdt.KindConflict, func(id []byte, e *entity) error {
@@ -108,7 +108,8 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 	return append(all, names...), err
 }
 
-// conflictOf compares a lost write with the current entity; shown is false if the values are equal.
+// conflictOf describes the conflict between a lost write and the current entity. The result "shown" is false if the lost value
+// equals the current value.
 func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool) {
 	c = Conflict{
 		ID: id, Reason: Overwritten, Ref: publicRef(l.Ref), Name: titleOf(l.Ref, e),
@@ -231,8 +232,9 @@ type ChoiceError struct {
 
 func (e *ChoiceError) Error() string { return e.Reason }
 
-// ResolveConflict resolves a conflict by rewriting the current value, or the lost value if other is set, so that both writes are
-// superseded. Errors: ErrNotFound (wrapped), *AmbiguousError, *ChoiceError, or those of the write, such as *ExistsError.
+// ResolveConflict resolves a conflict with a new write that supersedes both conflicting writes. It writes the current value
+// again or, if the parameter other is true, the lost value. Errors: ErrNotFound (wrapped), *AmbiguousError, *ChoiceError, or an
+// error of the write, such as *ExistsError.
 func (s *Store) ResolveConflict(ctx context.Context, id string, other bool) (Conflict, error) {
 	c, err := s.FindConflict(id)
 	if err != nil {
@@ -309,7 +311,8 @@ func (t *tx) rewriteLost(l *crdt.LostWrite) error {
 	return t.Write(l.Ref, cell{Field: l.Cell.Field, Value: l.Cell.Value, Supersedes: l.Cell.History()})
 }
 
-// resolveFuture rewrites the shown values, or the held values if other is set, with a current stamp.
+// resolveFuture resolves a Future conflict by writing values again with a current stamp. It writes the visible values or, if the
+// parameter other is true, the values that are held back.
 func (t *tx) resolveFuture(c Conflict, other bool) error {
 	r := settingRef(c.Ref.ID)
 	if c.Ref.Kind == kindDevice {

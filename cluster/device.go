@@ -21,8 +21,9 @@ const (
 	// fieldClockReset is the time of the last DeviceChange.ResetClock, encoded like fieldCreated. The cell's rank identifies the
 	// reset.
 	fieldClockReset = "clock-reset"
-	// fieldOff is followed by the ID of the gateway that disabled the device. An odd rank means disabled, an even rank enabled
-	// again. The device is enabled if no rank is odd, so enabling does not undo a concurrent disable at another gateway.
+	// fieldOff is a field name prefix, followed by the ID of the gateway that disabled the device. An odd rank means disabled,
+	// and an even rank means enabled again. The device is enabled only if none of these fields has an odd rank. Enabling
+	// therefore does not undo a concurrent disable at another gateway.
 	fieldOff = "off/"
 )
 
@@ -37,12 +38,12 @@ type Device struct {
 	Key          Key
 	Name         string
 	Addresses    []netip.Addr    // IPv4 first; omits addresses lost to an older device, see AddressConflicts
-	Exact        bool            // it deliberately does not have exactly one address per family
-	Networks     []BranchNetwork // claimed networks behind it; see Store.Branch for those that are routed
+	Exact        bool            // the device deliberately has no address, or several, in some IP family
+	Networks     []BranchNetwork // networks claimed behind the device; Store.Branch returns the routed ones
 	PresharedKey Key             // zero: none
 	Enabled      bool
 	Created      time.Time // to the millisecond
-	RuleID       string    // identifies it in rules; "" if no rule has ever named it
+	RuleID       string    // identifies the device in rules; "" if no rule has ever named it
 	Enrolment    Enrolment
 	Details
 }
@@ -151,8 +152,8 @@ func enabled(e *entity) bool {
 	return true
 }
 
-// ownerOfAddress returns the device that has an address: of several, the one with the oldest stamp. It returns the
-// zero key if there is none.
+// ownerOfAddress returns the device that has an address, or the zero key if there is none. If several devices claim the address,
+// the claim with the oldest stamp wins.
 func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
 	b, err := r.Get(addressKey(a))
 	if err != nil || len(b) < len(Key{}) {
@@ -176,8 +177,8 @@ func ownerOfAddress(r reader, a netip.Addr) (Key, error) {
 	return keeper, nil
 }
 
-// FindDevice returns a device by its name, its base64 key, or a prefix of the key with at least 6 characters, in this
-// order. It returns an error that wraps ErrNotFound, or an *AmbiguousError with some of the keys.
+// FindDevice looks up a device by name, then by base64 key, then by a key prefix of at least 6 characters. If nothing matches,
+// the error wraps ErrNotFound. If several devices match, the error is an *AmbiguousError that lists some of their keys.
 func (s *Store) FindDevice(nameOrKey string) (Device, error) {
 	keys, err := s.findKeys(nameOrKey)
 	switch {
@@ -196,7 +197,8 @@ func (s *Store) FindDevice(nameOrKey string) (Device, error) {
 	return Device{}, e
 }
 
-// findKeys returns the devices with a name, or else up to 16 whose key in base64 begins with text.
+// findKeys returns the keys of the devices whose name equals text. If there are none, it returns up to 16 keys whose base64 form
+// begins with text.
 func (s *Store) findKeys(text string) (keys []Key, err error) {
 	if len(text) == 0 || len(text) > MaxName {
 		return nil, nil
@@ -258,8 +260,8 @@ func ParseKey(s string) (Key, error) {
 	return k, nil
 }
 
-// lowOrder are the u-coordinates below 2^255 of the points of low order, of the curve and its
-// twist, little-endian: 0, 1, the two of order 8, p-1, p and p+1 (as libsodium has them).
+// lowOrder lists the u-coordinates below 2^255 of the low-order points on the curve and its twist, in little-endian form. As in
+// libsodium, they are 0, 1, the two points of order 8, p-1, p and p+1.
 var lowOrder = [...]Key{
 	{},
 	{0: 1},
@@ -384,7 +386,8 @@ func isExact(e *entity) bool {
 	return slices.ContainsFunc(families[:], func(f string) bool { return omitsAddress(e, f) || len(e.Value(f+"/2")) > 0 })
 }
 
-// addressCells returns the fields that give a device the desired addresses and networks. e is the device, or nil for a new one.
+// addressCells returns the field values that give a device the desired addresses and networks. The parameter e is the device's
+// current entity, or nil for a new device.
 func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 	fields, count := map[string][]byte{}, map[string]int{}
 	if w.Exact {
@@ -408,7 +411,7 @@ func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 	if e != nil {
 		has = splitNetworks(e.Value(fieldNetworks))
 	}
-	if w.Networks != nil && !slices.Equal(w.Networks, has) { // an unchanged claim keeps its age
+	if w.Networks != nil && !slices.Equal(w.Networks, has) { // do not rewrite an unchanged claim, so that it keeps its age
 		fields[fieldNetworks] = []byte(joinNetworks(w.Networks))
 	}
 	return fields
@@ -513,8 +516,8 @@ func (t *tx) reindexName(key Key, was, is *entity) error {
 	return nil
 }
 
-// reindexAddresses updates the devices of each address and the list of address conflicts. Devices that share an address
-// count as changed, since another one may own it now.
+// reindexAddresses updates the index from addresses to devices, and the list of address conflicts. It marks all devices that
+// share an affected address as changed, since the owner of the address may have changed.
 func (t *tx) reindexAddresses(key Key, was, is []netip.Addr) error {
 	if slices.Equal(was, is) {
 		return nil

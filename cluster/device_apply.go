@@ -33,12 +33,12 @@ func (e *AddressError) Refusal() (code, hint string) {
 type DesiredDevice struct {
 	Name         string
 	Key          Key
-	Addresses    []netip.Addr    // at most one of each family; a missing one is kept or allocated
+	Addresses    []netip.Addr    // at most one per IP family; for an omitted family, the address is kept or allocated
 	Exact        bool            // the device gets exactly Addresses, in any number per family
-	Networks     []BranchNetwork // behind it, at most MaxNetworks; nil: unchanged
+	Networks     []BranchNetwork // networks behind the device, at most MaxNetworks; nil leaves them unchanged
 	Enabled      bool
 	PresharedKey *Key              // nil: unchanged; zero: none
-	Details      map[string]string // as from Details.Texts or NormalDetails; missing: unchanged; "": none
+	Details      map[string]string // in the form of Details.Texts; an omitted detail is unchanged, and "" clears it
 	File         DeviceFile        // recorded when the device is added; zero: none
 	Created      time.Time         // recorded when the device is added; zero: now
 }
@@ -51,9 +51,10 @@ type DeviceEdit struct {
 	imported bool // the device keeps its addresses, even if a gateway's host needs one
 }
 
-// PlanDevices returns the edits that turn the devices in have into those in want, removals first, the others in the
-// order of want. A device is matched by key, then by name, in which case it gets a new key. Errors: *NameError,
-// ErrInvalidKey, *ExistsError for duplicates in want, *AddressError, *DetailError.
+// PlanDevices returns the edits that turn the current devices (have) into the desired devices (want). Removals come first, and
+// the other edits follow in the order of the desired devices. Devices are matched by key or, failing that, by name. A device
+// matched by name gets the new key. Errors: *NameError, ErrInvalidKey, *ExistsError for duplicates among the desired devices,
+// *AddressError, *DetailError.
 func PlanDevices(have []Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, error) {
 	if err := checkDesired(want, pool); err != nil {
 		return nil, err
@@ -98,7 +99,7 @@ func PlanDevices(have []Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, 
 	return append(removals, edits...), nil
 }
 
-// keeps returns the addresses that old keeps because w names none of their family.
+// keeps returns the addresses that the existing device keeps because w specifies no address of the same IP family.
 func (w *DesiredDevice) keeps(old *Device) []netip.Addr {
 	if old == nil || w.Exact {
 		return nil
@@ -214,7 +215,8 @@ func (t *tx) edit(e DeviceEdit, planned map[Key]bool, created time.Time) error {
 	return t.applyDesired(e.Old, *e.New, created)
 }
 
-// checkPlanned returns ErrDevicesChanged if a device outside the plan has the name or an address.
+// checkPlanned returns ErrDevicesChanged if a device outside the plan already has the name, or one of the addresses, that w
+// specifies.
 func (t *tx) checkPlanned(w DesiredDevice, planned map[Key]bool) error {
 	keys := [][]byte{nameKey(w.Name)}
 	for _, a := range w.Addresses {

@@ -16,7 +16,7 @@ import (
 const (
 	DetailNote      = "note"
 	DetailExpires   = "expires" // RFC 3339
-	DetailEndpoint  = "call-at" // to users, "endpoint" means the line in the configuration file
+	DetailEndpoint  = "call-at" // not named "endpoint", which to users means a line in the configuration file
 	DetailKeepalive = "keepalive"
 	DetailOwner     = "owner" // Details.OwnerID, a space, and Details.Owner
 	DetailTags      = "tags"
@@ -28,11 +28,11 @@ const MaxNote = 1024
 // Details are the optional fields of a device. Each is one cell with human-readable text.
 type Details struct {
 	Note           string    // one printable line
-	Expires        time.Time // from then on the device is refused; to the second; zero: never
-	Endpoint       string    // host:port to which gateways initiate handshakes while it has no session
-	Keepalive      uint16    // idle seconds after which its gateway sends it a keepalive; 0: never
-	Owner, OwnerID string    // name and ID, 32 hex digits, of the person who may remove it
-	Tags           Tags      // used by rules and policies to select it
+	Expires        time.Time // time from which the device is refused, to the second; zero means never
+	Endpoint       string    // host:port to which gateways initiate handshakes while the device has no session
+	Keepalive      uint16    // idle seconds after which the gateway sends the device a keepalive; 0 means never
+	Owner, OwnerID string    // name and ID (32 hex digits) of the person who may remove the device
+	Tags           Tags      // used by rules and policies to select the device
 }
 
 // ExpiredAt reports whether the device has expired at now.
@@ -220,8 +220,9 @@ const MaxTags = 32
 
 // Tags are the tags of a device: sorted, and separated by commas.
 //
-// The tags are one cell, so concurrent edits yield the tags of one edit and a conflict, never an unintended union. An edit that
-// removes a tag raises the cell's rank, and so wins over an edit that only adds.
+// All tags of a device are stored in one cell. Of two concurrent edits, one therefore wins and the other is listed as a
+// conflict; their tags are never combined. An edit that removes a tag raises the cell's rank, so it wins over an edit that only
+// adds tags.
 type Tags string
 
 var tagText = regexp.MustCompile(`^[a-z0-9]([a-z0-9_.-]{0,30}[a-z0-9])?$`)
@@ -252,7 +253,7 @@ func (t Tags) Has(tag string) bool {
 	return false
 }
 
-// With returns the tags after some were added and others removed, or a *DetailError.
+// With returns t with the given tags added and removed, or a *DetailError.
 func (t Tags) With(add, remove []string) (Tags, error) {
 	tags := slices.Concat(t.List(), add)
 	for _, tag := range slices.Concat(tags, remove) {

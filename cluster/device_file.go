@@ -26,11 +26,11 @@ type DeviceFile struct {
 	Backups    []BackupGateway `cbor:"4,keyasint,omitempty"` // at most MaxBackups
 
 	// Options chosen by the administrator.
-	AllowedIPs []netip.Prefix `cbor:"5,keyasint,omitempty"` // none: the setting device-allowed-ips
-	MTU        int            `cbor:"6,keyasint,omitempty"` // in bytes; 0: the setting device-mtu
+	AllowedIPs []netip.Prefix `cbor:"5,keyasint,omitempty"` // if empty, the setting device-allowed-ips applies
+	MTU        int            `cbor:"6,keyasint,omitempty"` // in bytes; if 0, the setting device-mtu applies
 	IPv4Only   bool           `cbor:"7,keyasint,omitempty"`
 	NoBackups  bool           `cbor:"8,keyasint,omitempty"`
-	DNS        string         `cbor:"9,keyasint,omitempty"` // for ParseDNS; "": the setting device-dns
+	DNS        string         `cbor:"9,keyasint,omitempty"` // in the syntax of ParseDNS; if empty, the setting device-dns applies
 	// AllowCluster adds the pool and all networks to AllowedIPs.
 	AllowCluster bool `cbor:"10,keyasint,omitempty"`
 
@@ -46,12 +46,12 @@ type DeviceFile struct {
 	// Renewed says that an earlier file for the same key names other backup gateways. The device may still use that file.
 	Renewed bool `cbor:"14,keyasint,omitempty"`
 
-	// KeyInUse is the cluster's public key in the device's last handshake, or else in its first file; zero: the cluster's
-	// first key. It is written by SetKeysInUse, not with the file.
+	// KeyInUse is the cluster public key that the device used in its last handshake or, if no handshake is recorded, the key in
+	// its first file. Zero means the cluster's first key. SetKeysInUse writes this field; it is not stored with the file.
 	KeyInUse Key `cbor:"-"`
 
-	// Client is what the device's client has reported; nil: the device uses its file. With a Client, Backups are the
-	// client's. It is written by SetClients, and removed by SetDeviceFile.
+	// Client is what the device's client program has reported, or nil if the device uses its configuration file. If Client is
+	// set, Backups holds the client's backup gateways. SetClients writes this field, and SetDeviceFile clears it.
 	Client *Client `cbor:"-"`
 }
 
@@ -177,7 +177,7 @@ type Client struct {
 	Version  string          `cbor:"1,keyasint,omitempty"`
 	OS       string          `cbor:"2,keyasint,omitempty"`
 	Hostname string          `cbor:"3,keyasint,omitempty"`
-	Backups  []BackupGateway `cbor:"4,keyasint,omitempty"` // in the last configuration that it has acknowledged
+	Backups  []BackupGateway `cbor:"4,keyasint,omitempty"` // backup gateways in the last configuration that the client acknowledged
 }
 
 // Equal reports whether c equals other, which may be nil.
@@ -223,7 +223,7 @@ const SettingClientBalancers = "client-balancers"
 
 const maxBalancers = 256
 
-// Balancer is the endpoint that the clients of devices with a tag try first.
+// Balancer assigns an endpoint to a tag. The client of a device with that tag tries the endpoint first.
 type Balancer struct{ Tag, Endpoint string }
 
 // Balancers is ordered by precedence, and has at most one entry per tag.

@@ -35,9 +35,9 @@ func compareRecords(a, b *DeviceRecord) int {
 	return compareKeys(a.Key, b.Key)
 }
 
-// deviceTable holds all devices in memory, about 600 bytes each. It serves reads outside transactions, also after Close;
-// only FindDevice also reads the database, which may be one commit ahead. The committer updates the table before the digest
-// changes, and before subscribers or writers learn of a commit.
+// deviceTable holds all devices in memory, at about 600 bytes each. It serves reads outside transactions, even after Close. Of
+// these reads, only FindDevice also uses the database, which may be one commit ahead. The committer updates the table before the
+// digest changes, and before subscribers or writers learn of a commit.
 type deviceTable struct {
 	files map[[3]string]*DeviceFile // cache keyed by the file, key-in-use and client cells; only the committer uses it
 
@@ -45,7 +45,7 @@ type deviceTable struct {
 	byKey      map[Key]*DeviceRecord
 	received   map[Key]Received // see SaveTimestamps
 	defaultMTU int              // SettingDeviceMTU; 0: not set
-	changed    map[Key]bool     // keys changed since sorted was built; nil: rebuild it
+	changed    map[Key]bool     // devices changed since the sorted slice was built; nil forces a full rebuild
 
 	sorting sync.Mutex      // guards sorted; taken before mu
 	sorted  []*DeviceRecord // never modified, only replaced
@@ -163,7 +163,7 @@ func (s *Store) DeviceRecord(key Key) (*DeviceRecord, error) {
 	return s.devices.record(key)
 }
 
-// record is DeviceRecord for a caller that holds mu.
+// record is like Store.DeviceRecord, but the caller must hold x.mu.
 func (x *deviceTable) record(key Key) (*DeviceRecord, error) {
 	if d := x.byKey[key]; d != nil {
 		return d, nil
@@ -171,7 +171,7 @@ func (x *deviceTable) record(key Key) (*DeviceRecord, error) {
 	return nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
 }
 
-// Device returns a copy of a device that the caller owns, or an error that wraps ErrNotFound. It also answers after Close.
+// Device returns a copy of a device, which the caller owns, or an error that wraps ErrNotFound. It works even after Close.
 func (s *Store) Device(key Key) (Device, error) {
 	record, err := s.DeviceRecord(key)
 	if err != nil {
@@ -199,8 +199,8 @@ func (s *Store) DevicesWhere(match func(*DeviceRecord) bool) (keys []Key) {
 	return keys
 }
 
-// Devices returns all devices of one committed state by name, then key. The slice is shared: read only. Only the devices that
-// have changed since the last call are sorted again.
+// Devices returns all devices of one committed state, sorted by name and then by key. The slice is shared and must not be
+// modified. Only the devices that have changed since the last call are sorted again.
 func (s *Store) Devices() []*DeviceRecord {
 	x := &s.devices
 	x.sorting.Lock()
@@ -226,7 +226,7 @@ func (s *Store) Devices() []*DeviceRecord {
 	return x.sorted
 }
 
-// takeChanged returns and resets x.changed, and returns the current records of these devices.
+// takeChanged returns the current records of the devices in x.changed, and the set itself. It then resets x.changed.
 func (x *deviceTable) takeChanged() (fresh []*DeviceRecord, changed map[Key]bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -245,9 +245,9 @@ func (x *deviceTable) takeChanged() (fresh []*DeviceRecord, changed map[Key]bool
 type Access struct {
 	PresharedKey Key            // zero: none
 	Addresses    []netip.Prefix // Device.Addresses, each as a prefix of full length
-	Backups      []GatewayID    // backup gateways of its client, or else of its last configuration file
-	Endpoint     netip.Addr     // from its last configuration file; invalid if a host name or unknown
-	Received     Received       // see SaveTimestamps; without a timestamp if there is none since the last reset
+	Backups      []GatewayID    // backup gateways of the device's client or, without one, of its last configuration file
+	Endpoint     netip.Addr     // endpoint in the last configuration file; invalid if that is a host name or unknown
+	Received     Received       // see SaveTimestamps; Timestamp is zero if none was received since the last clock reset
 	Expires      time.Time      // zero: never
 	Keepalive    uint16         // in seconds; 0: never
 	MTU          uint16         // from its configuration file, or else SettingDeviceMTU; 0 if neither is set
@@ -286,7 +286,7 @@ func (s *Store) Access(key Key) (Access, error) {
 	return a, nil
 }
 
-// timestampsPerWrite limits one transaction of SaveTimestamps, and so how long other writes wait for it.
+// timestampsPerWrite limits the timestamps in one transaction of SaveTimestamps, so that other writes do not wait long.
 const timestampsPerWrite = 2048
 
 func timestampKey(k Key) []byte { return crdt.KeyAt(atTimestamp, k[:]) }
@@ -320,7 +320,7 @@ func decodeReceived(b []byte) (r Received) {
 
 // resetClock implements [DeviceChange.ResetClock].
 func (t *tx) resetClock(key Key, e *entity, now time.Time) error {
-	rank := t.Time // above resets that this gateway has not seen
+	rank := t.Time // the current time outranks earlier resets that this gateway has not seen
 	if c := e.Get(fieldClockReset); c != nil {
 		rank = max(rank, c.Rank+1)
 	}

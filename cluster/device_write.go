@@ -30,9 +30,9 @@ func checkName(name string) error {
 	return nil
 }
 
-// AddDesiredDevice adds an enabled device with the name, key, preshared key, details, networks and file of want, in one
-// transaction. It ignores the remaining fields, and allocates the addresses from the settings "pool" and "ula". Errors:
-// *ExistsError (name or key), *NameError, ErrInvalidKey, ErrPoolFull, ErrNoPool.
+// AddDesiredDevice adds an enabled device in one transaction. It uses only the Name, Key, PresharedKey, Details, Networks and
+// File fields of its argument. Addresses are allocated from the settings "pool" and "ula". Errors: *ExistsError (name or key),
+// *NameError, ErrInvalidKey, ErrPoolFull, ErrNoPool.
 func (s *Store) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Device, err error) {
 	name, key, f, details, networks := want.Name, want.Key, want.File, want.Details, want.Networks
 	if err := checkName(name); err != nil {
@@ -169,8 +169,9 @@ func (t *tx) checkKeyFree(key Key) error {
 	return nil
 }
 
-// allocate returns a free address for a field. It skips addresses that a rule names specifically, because a user can steer the
-// search by choosing the key. If an imported IPv6 prefix is full, it returns the zero address, since that prefix cannot grow.
+// allocate returns a free address for an address field. It skips addresses that a rule singles out, because a user could
+// otherwise obtain such an address by choosing a suitable key. If an imported IPv6 prefix is full, allocate returns the zero
+// address, since that prefix cannot grow.
 func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
 	if t.allocatesIn == nil {
 		pool, err := t.pool()
@@ -246,8 +247,8 @@ func (t *tx) removeDevice(key Key) error {
 	return t.Write(deviceRef(key), cell{Generation: e.Generation() + 1})
 }
 
-// disable raises the rank of this gateway's fieldOff to the next odd number, even if it is already odd, so that a concurrent
-// enable does not undo it.
+// disable disables a device by raising the rank of this gateway's fieldOff cell to the next odd number. It raises the rank even
+// if it is already odd, so that a concurrent enable does not undo this disable.
 func (t *tx) disable(key Key, e *entity) error {
 	field := fieldOff + t.Replica.Node().String()
 	rank := uint64(1)
@@ -257,7 +258,8 @@ func (t *tx) disable(key Key, e *entity) error {
 	return t.Write(deviceRef(key), cell{Field: field, Rank: rank})
 }
 
-// enable raises every odd fieldOff rank to an even one. It may return an *OwnerDisabledError.
+// enable enables a device by raising the rank of each fieldOff cell with an odd rank to an even number. It may return an
+// *OwnerDisabledError.
 func (t *tx) enable(key Key, e *entity) error {
 	if err := t.checkOwnerEnabled(e); err != nil {
 		return err
@@ -273,9 +275,9 @@ func (t *tx) enable(key Key, e *entity) error {
 	return nil
 }
 
-// RekeyDeviceWithFile replaces a device's public key and records its file, in one transaction. Name, addresses, creation time,
-// details and a disabled state stay. psk replaces the preshared key; nil: it stays. It returns an error that wraps ErrNotFound,
-// ErrInvalidKey, or an *ExistsError.
+// RekeyDeviceWithFile replaces a device's public key and records its configuration file, in one transaction. The device keeps
+// its name, addresses, creation time and details, and a disabled device stays disabled. If psk is not nil, it replaces the
+// preshared key. Errors: ErrNotFound or ErrInvalidKey (both wrapped), *ExistsError.
 func (s *Store) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key, f DeviceFile) (Device, error) {
 	if err := validKey(key); err != nil {
 		return Device{}, err
@@ -364,7 +366,7 @@ func (t *tx) chooseAddresses(w *DesiredDevice) error {
 		if err != nil {
 			return err
 		}
-		if a.IsValid() { // else an imported IPv6 prefix is full
+		if a.IsValid() { // the address is invalid if an imported IPv6 prefix is full
 			w.Addresses = append(w.Addresses, a)
 		}
 	}
@@ -397,9 +399,9 @@ type DeviceChange struct {
 	Name *string
 	// Enabled enables or disables the device. Enabling does not undo a concurrent disable on another gateway.
 	Enabled    *bool
-	Networks   []BranchNetwork   // replace those behind the device; an empty list clears them
+	Networks   []BranchNetwork   // replaces the networks behind the device; an empty list clears them
 	Details    map[string]string // as in a DesiredDevice
-	Tag, Untag []string          // added and removed after Details are set
+	Tag, Untag []string          // tags to add and to remove, applied after Details
 	ResetClock bool              // invalidates the handshake timestamps received from the device at all gateways
 }
 
@@ -508,7 +510,7 @@ func (s *Store) TakeDevice(ctx context.Context, key Key) (RemovedDevice, error) 
 }
 
 // RestoreDevice re-adds a removed device in one transaction. It returns an *ExistsError if the name or key has been taken
-// meanwhile, or an *AddressError if an address has.
+// meanwhile, and an *AddressError if one of the addresses has been taken.
 func (s *Store) RestoreDevice(ctx context.Context, r RemovedDevice) error {
 	return s.update(ctx, func(t *tx) error {
 		if err := cmp.Or(t.checkKeyFree(r.Key), t.checkNameFree(r.Name, r.Key), t.checkAddressesFree(r.Device)); err != nil {

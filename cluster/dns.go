@@ -12,15 +12,15 @@ import (
 
 // Settings of the name servers.
 const (
-	SettingDNS           = "dns"             // "on" or "off": the name server inside the tunnel
+	SettingDNS           = "dns"             // "on" or "off"; enables the name server inside the tunnel
 	SettingDNSDomain     = "dns-domain"      // parent domain of device and gateway names
-	SettingDNSResolvers  = "dns-resolvers"   // for ParseResolvers; empty: the resolvers of each gateway's host
+	SettingDNSResolvers  = "dns-resolvers"   // see ParseResolvers; if empty, each gateway uses its host's resolvers
 	SettingDNSPublicName = "dns-public-name" // NAME or NAME:PORT; empty: the cluster has none
 )
 
 const (
 	maxResolvers      = 64
-	maxDomain         = 253 - 1 - MaxName // bytes; there is room for one more label
+	maxDomain         = 253 - 1 - MaxName // in bytes; leaves room for one more label
 	dnsPort           = 53
 	defaultDevicePort = 51820
 )
@@ -52,8 +52,8 @@ func (r Resolver) String() string {
 	return strings.TrimPrefix(r.Domain+"="+text, "=")
 }
 
-// DNS returns the name server settings with changes applied; changes may be nil. Settings are replicated unchecked, so an
-// invalid value counts as unset.
+// DNS returns the name server settings as they would be after the given changes, which may be nil. Settings are not validated
+// during replication, so an invalid value counts as unset.
 func (s *Store) DNS(changes map[string][]byte) (d DNS, err error) {
 	value := func(name string) string {
 		if v, ok := changes[name]; ok {
@@ -156,7 +156,7 @@ func parseResolver(s string) (netip.AddrPort, error) {
 	}
 }
 
-// InnerAddresses returns the addresses that every gateway has inside the tunnel; those for new devices come first.
+// InnerAddresses returns the addresses that every gateway has inside the tunnel. The addresses that new devices use come first.
 func (p Pool) InnerAddresses() (all []netip.Addr) {
 	seen := map[netip.Addr]bool{}
 	for _, prefix := range p.All() {

@@ -13,13 +13,14 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// An enrol key is a grant with which devices add themselves at any gateway. Its uses are a grow-only counter: each gateway
-// counts in the rank of its own fieldUsed cell, and refuses a device once the sum that it knows reaches the limit. So concurrent
-// uses at several gateways can exceed the limit. A second counter, fieldRefunded, subtracts the duplicate use when two gateways
-// enrol the same device concurrently.
+// An enrol key is a grant that lets devices add themselves at any gateway. Its uses are tracked in a grow-only counter. Each
+// gateway keeps its own count in the rank of its fieldUsed cell, and refuses a device once the sum of the counts it knows
+// reaches the limit. Concurrent uses at several gateways can therefore exceed the limit. A second counter, fieldRefunded,
+// subtracts the duplicate use when two gateways enrol the same device concurrently.
 
 const (
-	// fieldEnrolment is the ID of the enrol key with which a device was added, followed by ephemeralMark if that applies.
+	// fieldEnrolment holds the ID of the enrol key with which a device was added. For an ephemeral device, ephemeralMark follows
+	// the ID.
 	fieldEnrolment = "enrolment"
 	ephemeralMark  = " ephemeral"
 	// fieldRefunded is a field of an enrol key, followed by a gateway ID.
@@ -34,17 +35,17 @@ const (
 // EnrolTerms says what an enrol key allows.
 type EnrolTerms struct {
 	Uses      int  `cbor:"1,keyasint"`           // how many devices may enrol
-	Tags      Tags `cbor:"2,keyasint,omitempty"` // of each device
+	Tags      Tags `cbor:"2,keyasint,omitempty"` // tags that each enrolled device gets
 	Approve   bool `cbor:"3,keyasint,omitempty"` // devices are disabled until somebody approves them
 	Ephemeral bool `cbor:"4,keyasint,omitempty"` // devices are removed some time after their last session
 
-	// WireGuard is the cluster's key from which the pin in the enrol key's text is derived.
+	// WireGuard identifies the cluster's WireGuard key from which the pin was derived. The pin is part of the enrol key's text.
 	WireGuard KeyID `cbor:"5,keyasint"`
 }
 
 // Enrolment describes how a device enrolled itself. It is zero for devices added in other ways.
 type Enrolment struct {
-	Key       GrantID // of the enrol key, which may be gone
+	Key       GrantID // ID of the enrol key, which may no longer exist
 	Ephemeral bool
 	Pending   bool // the device awaits approval, and is not enabled
 }
@@ -161,8 +162,9 @@ func (t *tx) increment(r ref, e *entity, counter string) error {
 	return t.Write(r, count)
 }
 
-// RefundIfReplaced refunds the use that this gateway counted for a device, if another gateway's enrolment of the same device has
-// won. Once it has reported true, it must not be called again for the device. It usually only reads.
+// RefundIfReplaced refunds the enrol key use that this gateway counted for a device, if another gateway enrolled the same device
+// concurrently and won. After a true result, the caller must not call it again for that device. In the usual case it writes
+// nothing.
 func (s *Store) RefundIfReplaced(ctx context.Context, id GrantID, device Key) (replaced bool, err error) {
 	err = s.View(func(txn snapshot) error {
 		e, err := crdt.ReadEntity(txn, deviceRef(device))
@@ -209,8 +211,9 @@ func (t *tx) freeName(name string, key Key) (free string, err error) {
 	return free, err
 }
 
-// SettleName renames the enrolled devices that share a name with another device, as after concurrent enrolments. A manually
-// added device keeps the name, or else the oldest device does. It usually only reads.
+// SettleName renames enrolled devices that share a name with another device, which can happen after concurrent enrolments. If
+// one of the devices was added manually, it keeps the name. Otherwise the oldest device keeps it. In the usual case SettleName
+// writes nothing.
 func (s *Store) SettleName(ctx context.Context, name string) error {
 	var losers []Key
 	err := s.View(func(txn snapshot) (err error) {

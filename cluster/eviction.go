@@ -19,10 +19,10 @@ import (
 // An eviction is a field of an admission, named after the evicting gateway. Its value records the time, and which writes of the
 // evicted gateway were known then.
 //
-// Members refuse an evicted gateway's connections, so its later writes can arrive only through members that have not seen the
-// eviction yet. Such writes stay, because the overwritten values are gone, and are listed for review. But every replica ignores
-// those that concern members, evictions, keys and passwords. Otherwise one side of a partition could permanently admit gateways
-// that the evicted gateway sponsored.
+// Members refuse connections from an evicted gateway, so its later writes can arrive only through members that have not seen the
+// eviction yet. Such writes are kept, because the values that they overwrote are gone, and they are listed for review. But every
+// replica ignores such writes if they concern members, evictions, keys or passwords. Otherwise one side of a partition could
+// permanently admit gateways that the evicted gateway sponsored.
 
 // Eviction permanently ends a gateway's membership.
 type Eviction struct {
@@ -42,8 +42,9 @@ type Eviction struct {
 type wireEviction struct {
 	At          int64           `cbor:"1,keyasint"` // Unix milliseconds
 	KnownWrites crdt.WireDigest `cbor:"2,keyasint"` // vector of the evicted gateway's writes
-	// Trusted lists the gateways that stay members: those known to the writer, except any that joined at or after Since. Other
-	// gateways may have joined with the stolen key, and must be readmitted by a member that has seen the eviction.
+	// Trusted lists the gateways that stay members. These are all gateways known to the evicting gateway, except those that
+	// joined at or after the time in the Since field. Any unlisted gateway may have joined with the stolen key, and must be
+	// readmitted by a member that has seen the eviction.
 	Trusted [][]byte `cbor:"3,keyasint"`
 	Since   int64    `cbor:"4,keyasint,omitempty"` // Unix milliseconds
 	Salt    []byte   `cbor:"5,keyasint,omitempty"` // random, so that nobody can guess the hash of the cell
@@ -85,11 +86,12 @@ func (v *Eviction) unseenAtEviction(c *cell) bool { return c.Seq > v.knownWrites
 // EvictAndRotateKeys ends a gateway's membership, regardless of concurrent writes. It may return an error that wraps
 // ErrNotFound.
 //
-// It creates a new key of each kind in the same transaction. The old cluster keys are invalid
-// at once, the old gossip keys when all present members have the new one. Old WireGuard keys stay until retired.
+// It creates a new key of each kind in the same transaction. The old cluster keys become invalid at once. The old gossip keys
+// become invalid when all present members have the new gossip key. Old WireGuard keys stay valid until they are retired.
 //
-// Unless since is zero, other gateways that joined at or after since are suspended, and get no new key until a member readmits
-// them. If this gateway itself joined after since, it cannot tell when the others joined, and suspends them all.
+// The parameter since, if not zero, is the earliest time of compromise. Other gateways that joined at or after that time are
+// suspended, and get no new key until a member readmits them. If this gateway itself joined after that time, it cannot tell when
+// the others joined, so it suspends them all.
 //
 // The secrets of invalid keys are overwritten afterwards, since they may be too many for one transaction.
 func (s *Store) EvictAndRotateKeys(ctx context.Context, n GatewayID, since time.Time) error {
@@ -134,7 +136,7 @@ func (s *Store) evict(t *tx, n GatewayID, since time.Time) (done bool, err error
 	if _, evicted := v.evicted[n]; evicted {
 		return false, nil
 	}
-	var known crdt.Vector // what a suspended gateway has written stays ignored
+	var known crdt.Vector // empty for a suspended gateway, so that its writes stay ignored
 	_, valid, err := v.admissionOf(t, n)
 	if valid {
 		known, err = s.KnownWritesOf(t.Tx, n)
@@ -209,9 +211,9 @@ func (s *Store) Suspended() (all []Admission, err error) {
 	return all, err
 }
 
-// ExclusionCause returns the eviction or removal because of which n is not a member. by is the gateway that issued it. subject
-// is its target: n, or the gateway whose eviction suspended n. ok is false if n is a member, or if no single eviction or removal
-// is the cause.
+// ExclusionCause identifies the eviction or removal that excludes gateway n from the cluster. It returns the target of that
+// action (subject) and the gateway that issued it (by). The target is either n itself, or the gateway whose eviction suspended
+// n. The result ok is false if n is a member, or if no single eviction or removal is the cause.
 func (s *Store) ExclusionCause(n GatewayID) (subject, by GatewayID, ok bool, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		if x, evicted := v.evicted[n]; evicted {
@@ -236,27 +238,28 @@ func (s *Store) ExclusionCause(n GatewayID) (subject, by GatewayID, ok bool, err
 	return subject, by, ok, err
 }
 
-// WrittenEntity lists what a gateway wrote last in one entity, for review.
+// WrittenEntity lists, for review, the fields of one entity that a given gateway was the last to write.
 type WrittenEntity struct {
 	Ref    Ref
 	Name   string    // "" if it has none
-	Fields []string  // sorted; "" if it created or deleted the entity
-	At     time.Time // of the newest write, by its clock
-	// Suspect says that the write was not known when the gateway was evicted and arrived through another one, or that
-	// the gateway's admission is invalid.
+	Fields []string  // sorted; the entry "" means that the gateway created or deleted the entity
+	At     time.Time // time of the newest write, by the writer's clock
+	// Suspect is set in two cases. Either the write was unknown when the gateway was evicted, and arrived later through another
+	// gateway. Or the gateway's admission is invalid.
 	Suspect bool
 }
 
 // maxWrittenEntities limits a review.
 const maxWrittenEntities = 1000
 
-// WritesBy returns the current cells that a gateway wrote since a time, and all suspect ones, newest first and at
-// most 1000 entities. It leaves out the audit log and what the gateway wrote about itself.
+// WritesBy lists the entities with current cells that gateway n wrote at or after the given time. Suspect cells are included
+// regardless of their time. The result is sorted newest first, and has at most 1000 entities. It omits the audit log and what
+// the gateway wrote about itself.
 func (s *Store) WritesBy(n GatewayID, since time.Time) ([]WrittenEntity, error) {
 	found := map[ref]*WrittenEntity{}
 	err := s.viewMembership(func(txn snapshot, v *evictionEffects) (err error) {
 		var last ref
-		var e *entity // entity of last; a transaction's cells of one entity are adjacent
+		var e *entity // the entity that was read last; a transaction's cells of one entity are adjacent
 		crdt.EachDot(txn, n[:], nil, func(r ref, field string) bool {
 			if string(r.ID()) == string(n[:]) && kindOf(r).automatic || hasFlag(r, field, unreviewed) {
 				return true
@@ -298,7 +301,8 @@ func (s *Store) WritesBy(n GatewayID, since time.Time) ([]WrittenEntity, error) 
 
 // evictionEffects holds the effective evictions and removals.
 type evictionEffects struct {
-	// Evictions by evicted gateway. If a gateway was evicted several times, the known writes are the union.
+	// Evictions, keyed by the evicted gateway. If a gateway was evicted several times, its entry has the union of the known
+	// writes.
 	evicted map[GatewayID]Eviction
 	// All effective evictions, including repeated evictions of one gateway.
 	counted []Eviction
@@ -342,8 +346,9 @@ func (t *tx) raiseAdmissionsVersion() error {
 	return err
 }
 
-// readEvictionEffects computes which evictions are effective. It processes them in stamp order and skips those that earlier ones
-// invalidate. So neither an evicted gateway nor the gateways that it admitted can evict in return.
+// readEvictionEffects computes which evictions are effective. It processes the evictions in stamp order, and skips any that an
+// earlier eviction invalidates. So neither an evicted gateway nor the gateways that it admitted can retaliate with an eviction
+// of their own.
 func readEvictionEffects(s source) (evictionEffects, error) {
 	v := evictionEffects{evicted: map[GatewayID]Eviction{}}
 	type written struct {
@@ -399,7 +404,7 @@ func readEvictionEffects(s source) (evictionEffects, error) {
 	return v, err
 }
 
-// with returns v merged with the known writes of o, another eviction of the same gateway.
+// with returns a copy of v that also includes the known writes of o, another eviction of the same gateway.
 func (v Eviction) with(o *Eviction) Eviction {
 	known := maps.Clone(o.knownWrites)
 	for a, seq := range v.knownWrites {
@@ -438,8 +443,9 @@ func (v *evictionEffects) unseenAtEviction(c *cell) bool {
 	return evicted && x.unseenAtEviction(c)
 }
 
-// ignored reports whether a cell about members, keys or passwords is ignored: its writer was evicted and the write
-// was not known then, or its writer's own admission is invalid, even if it has left since. c may be nil.
+// ignored reports whether a cell about members, keys or passwords must be ignored. If the cell's writer was evicted, the cell is
+// ignored unless it was known at the time of the eviction. Otherwise the cell is ignored if the writer's admission is invalid,
+// even if the writer has since left. The cell may be nil.
 func (v *evictionEffects) ignored(s source, c *cell) (bool, error) {
 	if c == nil || len(v.evicted) == 0 {
 		return false, nil
@@ -474,9 +480,10 @@ func (v *evictionEffects) memberAdmission(s source, n GatewayID) (Admission, boo
 // admissionOf returns the admission of a gateway, even if the gateway has left or was evicted, and whether it is
 // valid.
 //
-// Each eviction must either list the gateway as trusted, or have been known to the writer of the admission. If no eviction lists
-// the gateway, that writer must be the gateway itself, a valid member, or an evicted gateway whose evictor already had this
-// admission. Gateways that only admitted each other are not members.
+// An admission is valid if two conditions hold. First, each eviction must list the gateway as trusted, or have been known to the
+// writer of the admission. Second, if no eviction lists the gateway, the writer must be the gateway itself, a valid member, or
+// an evicted gateway that wrote the admission before its eviction and whose evictor had received it. Gateways that only admitted
+// each other are not members.
 func (v *evictionEffects) admissionOf(s source, n GatewayID) (Admission, bool, error) {
 	var first Admission
 	for seen := map[GatewayID]bool{}; !seen[n]; {
@@ -510,8 +517,9 @@ func (v *evictionEffects) admissionOf(s source, n GatewayID) (Admission, bool, e
 	return first, false, nil
 }
 
-// screen checks gateway n against the evictions. passes means that none suspends it, listed that in addition at least one lists
-// it as trusted. known is the evictions that its admission names.
+// screen checks gateway n against the evictions. The parameter "known" holds the hashes of the evictions recorded in n's
+// admission. The result "passes" is true if no eviction suspends n. The result "listed" is true if, in addition, at least one
+// eviction lists n as trusted.
 func (v *evictionEffects) screen(n GatewayID, known []uint64) (listed, passes bool) {
 	for _, x := range v.counted {
 		if x.suspends(n, known) {
@@ -522,15 +530,16 @@ func (v *evictionEffects) screen(n GatewayID, known []uint64) (listed, passes bo
 	return listed, true
 }
 
-// suspends reports whether the eviction suspends gateway n, whose admission names the known evictions. An eviction that cannot be
-// read suspends nobody.
+// suspends reports whether the eviction suspends gateway n. The parameter known holds the hashes of the evictions recorded in
+// n's admission. An eviction that cannot be decoded suspends nobody.
 func (v *Eviction) suspends(n GatewayID, known []uint64) bool {
 	return v.trusted != nil && !v.trusted[n] && !slices.Contains(known, v.hash)
 }
 
-// inCompromisedPeriod reports whether a cell may have been written with an evicted gateway's secrets: its writer had not seen the
-// eviction, and its stamp is after Eviction.Since, or after the eviction if Since is zero. If Since is set, the evicted
-// gateway's own stamps are not trusted. known is the evictions that the writer had seen.
+// inCompromisedPeriod reports whether a cell may have been written with an evicted gateway's secrets. That is the case if the
+// writer had not seen the eviction, and the cell is stamped at or after Eviction.Since (or the time of the eviction, if that
+// field is zero). If Eviction.Since is set, the stamps of the evicted gateway itself are not trusted. The parameter known holds
+// the hashes of the evictions that the writer had seen.
 func (v *evictionEffects) inCompromisedPeriod(c *cell, known []uint64) bool {
 	return slices.ContainsFunc(v.counted, func(x Eviction) bool {
 		late := !c.Stamp.WallTime().Before(cmp.Or(x.Since, x.At))

@@ -28,32 +28,33 @@ type Gateway struct {
 	Hostname string
 	Version  string
 	Started  time.Time // to the millisecond; zero: never
-	Standby  bool      // it serves devices only while no active gateway has room
+	Standby  bool      // the gateway serves devices only while no active gateway has room
 	Applied  string    // last applied settings, in an encoding that only the gateway itself reads
-	Format   int       // newest data format that it understands; 0: not reported, which means 1
+	Format   int       // newest data format that the gateway understands; 0 (not reported) means 1
 
 	WireGuard Key // public gateway key, used for its backup peer in configuration files; zero: none
 
-	Admin     string         // URL of its web page; "": it has none
-	AdminURL  string         // URL of that page at a reverse proxy; "": there is none
+	Admin     string         // URL of the gateway's web page; empty if it has none
+	AdminURL  string         // URL of the web page behind a reverse proxy; empty if there is none
 	Dataplane string         // data plane in use; "": not reported
 	Virtual   []netip.Addr   // virtual addresses that it shares with other gateways
-	Further   []netip.Addr   // host addresses other than Mesh; the rules protect its ports there too
+	Further   []netip.Addr   // host addresses other than Mesh; the rules protect the gateway's ports at these too
 	Links     []netip.Prefix // the on-link prefixes of its host; the rules do not count them as internet
-	DNS       string         // [address]:port at which it answers for the cluster's public name; "": it does not
+	DNS       string         // [address]:port of the name server for the cluster's public name; empty if none
 
 	HealthPort uint16         // TCP port of the unauthenticated health check; 0: none
-	Probe      netip.AddrPort // uplink probe target; port 0: ICMP echo, else TCP; zero: no probe
+	Probe      netip.AddrPort // uplink probe target, or zero for none; port 0 means ICMP echo, any other port TCP
 
 	Site string // location, such as berlin; "": none
 
 	// NoNAT lists the source prefixes that the host never masquerades, whatever the destination.
 	NoNAT []netip.Prefix
 
-	// TCP is where devices reach its device port: HOST:PORT, :PORT at the host of Public, or TCPOff; "": at Public.
+	// TCP is the address at which devices reach the gateway's device port. It is HOST:PORT, or :PORT to use the host in the
+	// Public field, or TCPOff. If it is empty, the address in the Public field is used.
 	TCP string
 
-	Ephemeral bool // its data directory is not persistent
+	Ephemeral bool // the gateway's data directory is not persistent
 }
 
 // TCPOff is the value of Gateway.TCP for a gateway without a device port.
@@ -335,7 +336,7 @@ func (s *Store) FindGateway(nameOrID string) (Gateway, error) {
 	return MatchGateway(all, nameOrID)
 }
 
-// MatchGateway is FindGateway among the given gateways.
+// MatchGateway is like FindGateway, but searches the given gateways.
 func MatchGateway(all []Gateway, nameOrID string) (Gateway, error) {
 	named := func(g Gateway) bool { return g.Name == nameOrID }
 	begins := func(g Gateway) bool { return strings.HasPrefix(g.Node.String(), nameOrID) }

@@ -33,8 +33,8 @@ var grantTables = map[GrantKind]table[GrantState]{
 	GrantEnrolKey:   declareGrant(kind{name: string(GrantEnrolKey)}, revokes),
 }
 
-// declareGrant declares a kind of grant; deletion holds the flags of the cell that deletes it. A restore skips grants, because
-// they may have been revoked since the backup.
+// declareGrant declares a kind of grant. The parameter deletion holds the flags of the cell that deletes such a grant. A restore
+// skips grants, because they may have been revoked since the backup.
 func declareGrant(k kind, deletion crdt.Flags) table[GrantState] {
 	k.NotRestored = true
 	k.fields = []field{{name: existence, flags: deletion}, {name: fieldName, flags: public}, {name: fieldTerms}}
@@ -81,17 +81,17 @@ type Grant struct {
 	ID               GrantID
 	Name             string            // of the person, the token, or the invited device
 	Method           string            // login method
-	Person           string            // in a login, the person's permanent ID for Method; otherwise the creator's PersonID
+	Person           string            // for a login, the person's permanent ID under the login method; otherwise the creator's PersonID
 	From             string            // in a login, the client address; otherwise the creator
-	Details          map[string]string // of an invited device
+	Details          map[string]string // details of the invited device
 	Created, Expires time.Time         // to the millisecond
-	Enrol            EnrolTerms        // of an enrol key
+	Enrol            EnrolTerms        // terms of an enrol key
 	Used             int               // how many devices have enrolled with it, as far as this gateway knows
 	GrantState
 
-	// Void means that an evicted gateway wrote the grant, or that the grant predates an eviction: the evicted gateway may have
-	// seen the secret in a request, or had another gateway create the grant. An enrol key is also void once its WireGuard key is
-	// retired.
+	// Void is set if an evicted gateway wrote the grant, or if the grant predates an eviction. In the second case, the evicted
+	// gateway may have seen the secret in a request, or made another gateway create the grant. An enrol key is also void once
+	// its WireGuard key is retired.
 	Void bool
 }
 
@@ -100,7 +100,7 @@ type GrantState struct {
 	Role    string
 	Seal    string // User.Seal, in the login of a user
 	Secret  []byte // used to query the directory about the person again
-	SpentBy string // ID of the login that used an invitation; of concurrent uses, one wins
+	SpentBy string // ID of the login that used an invitation; if uses are concurrent, one of them wins
 	Added   string // key of the device that was added with an invitation
 }
 
@@ -118,7 +118,8 @@ type wireTerms struct {
 
 func grantRef(kind GrantKind, id GrantID) ref { return crdt.RefOf(string(kind), id[:]) }
 
-// AddGrant stores a grant. It returns a *NameError, except for a login, whose name may come from a directory.
+// AddGrant stores a grant. It returns a *NameError if the grant's name is invalid. The name of a login is not checked, because
+// it may come from a directory.
 func (s *Store) AddGrant(ctx context.Context, g Grant) error {
 	if err := checkName(g.Name); err != nil && g.Kind != GrantLogin {
 		return err
@@ -143,8 +144,8 @@ func (s *Store) AddGrant(ctx context.Context, g Grant) error {
 	})
 }
 
-// ChangeGrant applies change to a grant's state and stores the result, unless change fails. change runs in the committer,
-// possibly twice. If the grant does not exist, the error wraps ErrNotFound.
+// ChangeGrant calls the given function on a grant's state and, if the function succeeds, stores the result. The function runs in
+// the committer, possibly twice. If the grant does not exist, the error wraps ErrNotFound.
 func (s *Store) ChangeGrant(ctx context.Context, kind GrantKind, id GrantID, change func(*GrantState) error) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := grantTables[kind].existing(t, id[:])
@@ -173,8 +174,8 @@ func (t *tx) deleteGrants(kind GrantKind, ids []GrantID) error {
 	return nil
 }
 
-// PurgeGrants deletes grants that expired before a time, without audit records. It skips grants written by other current
-// members, so that each grant is deleted once, by the clock that set its expiry.
+// PurgeGrants deletes the grants that expired before the given time, and writes no audit records. It skips grants written by
+// other current members. That way each grant is deleted only once, according to the same clock that set its expiry.
 func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Time) error {
 	var ids []GrantID
 	err := s.viewMembership(func(txn snapshot, v *evictionEffects) error {

@@ -22,7 +22,7 @@ var ErrRetiredKey = errors.New("this cluster has retired the server's key")
 // Import describes a WireGuard server to import.
 type Import struct {
 	PublicKey  Key
-	PrivateKey Key  // zero: unknown, which only CheckImport accepts
+	PrivateKey Key  // zero if unknown, which only CheckImport accepts
 	Pool       Pool // from [Pool.Fit]
 	Settings   map[string][]byte
 	Devices    []DesiredDevice
@@ -31,13 +31,13 @@ type Import struct {
 
 // ImportState describes the cluster's last import. It is zero if there was none.
 type ImportState struct {
-	PublicKey Key  // of the server
-	Done      bool // false: running or interrupted
+	PublicKey Key  // public key of the imported server
+	Done      bool // false if the import is running or was interrupted
 }
 
 // HasDevicesError says that a cluster has devices, which an import would lock out by replacing its key.
 type HasDevicesError struct {
-	Device string // name of one of them; "": unknown
+	Device string // name of one of the devices, or "" if unknown
 }
 
 func (e *HasDevicesError) Error() string {
@@ -96,9 +96,9 @@ func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
 	return edits, err
 }
 
-// Import imports a server into this cluster, which must have no devices. It takes several transactions; after a failure,
-// repeating the call completes it. The key is written first, so that devices added meanwhile get it. The pool is written last,
-// so that no gateway reserves for its host the address of a peer that is not imported yet.
+// Import imports a server into this cluster, which must have no devices. It takes several transactions. After a failure, calling
+// Import again completes the import. The server's key is written first, so that devices added meanwhile get that key. The pool
+// is written last, so that no gateway can reserve the address of a peer that has not been imported yet.
 //
 // Errors: *HasDevicesError, ErrRetiredKey, and those of PlanDevices and Apply.
 func (s *Store) Import(ctx context.Context, im *Import) error {

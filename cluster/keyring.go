@@ -32,12 +32,12 @@ type SharedKey struct {
 	ID         KeyID
 	Kind       KeyKind
 	Secret     [32]byte
-	Generation uint64 // 0 for a cluster's first key; above all generations that the creator knew
+	Generation uint64 // 0 for a cluster's first key; otherwise greater than all generations that the creator knew
 	Made       time.Time
 	By         GatewayID
-	// Urgent says that an older key has leaked: its removal does not wait for absent members.
+	// Urgent is set if an older key has leaked. The older key is then removed without waiting for absent members.
 	Urgent  bool
-	Skipped []GatewayID // members that the removal of older keys does not wait for, sorted
+	Skipped []GatewayID // members that need not be waited for before older keys are removed, sorted
 	// Safe says that the key's creator knew all current evictions, so no evicted gateway has the key.
 	Safe bool
 
@@ -99,20 +99,20 @@ func (r *Keyring) Rotated() bool {
 	return len(r.Former) > 0 || slices.ContainsFunc(r.Keys, func(k SharedKey) bool { return k.Generation > 0 })
 }
 
-// RotationStep is what a member does next about the keys of one kind. Several members may take the same step, and
-// repeat it.
+// RotationStep describes what a member must do next with the keys of one kind. Several members may take the same step, and a
+// step may be repeated.
 //
 //	install ── all present members accept it ──► use ── all use it, or a newer one ──► remove older keys
 type RotationStep struct {
-	Accept   []SharedKey // accept these, newest first
-	Use      KeyID       // encrypt with this one
-	Remove   []KeyID     // remove these, after reporting that it uses a newer one
-	WaitsFor []GatewayID // members that the removal of the oldest key waits for, sorted; nil if there is one key
+	Accept   []SharedKey // keys to accept, newest first
+	Use      KeyID       // key to encrypt with
+	Remove   []KeyID     // keys to remove after the member has reported that it uses a newer key
+	WaitsFor []GatewayID // members that delay the removal of the oldest key, sorted; nil if there is only one key
 }
 
-// NextRotationStep returns the next step for self. members lists all admitted gateways, and present reports whether self is
-// connected to one. Members with the same data reach the same result, so no leader is needed. Absent members take no part: they
-// get the valid keys when they return, over links that do not depend on these keys.
+// NextRotationStep returns the next step for the gateway self. The members slice lists all admitted gateways, and the present
+// function reports whether self is connected to a given gateway. Members with the same data reach the same result, so no leader
+// is needed. Absent members take no part. They get the valid keys when they return, over links that do not depend on these keys.
 func NextRotationStep(r *Keyring, kind KeyKind, self GatewayID, members []GatewayID, present func(GatewayID) bool) RotationStep {
 	t := RotationStep{Accept: r.Of(kind)}
 	if len(t.Accept) == 0 {
@@ -181,8 +181,8 @@ const (
 	fieldSkipped   = "behind/" // followed by the ID of a member in SharedKey.Skipped
 	fieldKeyStatus = "ring"
 
-	// maxGeneration limits a key's generation, and maxGenerationStep its distance from the previous one. Keys beyond these
-	// limits are ignored, because they could exhaust the generations.
+	// maxGeneration limits a key's generation. maxGenerationStep limits the difference from the previous key's generation. Keys
+	// beyond these limits are ignored, because they could exhaust the generations.
 	maxGeneration     = 1 << 30 // fits the int of a 32-bit system
 	maxGenerationStep = 1000
 
@@ -249,7 +249,7 @@ type wireKeyStatus struct {
 	Uses    []byte   `cbor:"3,keyasint"`
 }
 
-// decodeSharedKey reads a key. gone says that it was deleted, ok is false if it is malformed.
+// decodeSharedKey decodes a key. The result gone is true if the key was deleted, and ok is false if it is malformed.
 func decodeSharedKey(id []byte, e *entity) (k SharedKey, gone, ok bool) {
 	c := e.Get(fieldSecret)
 	var w wireKey
@@ -305,8 +305,8 @@ func (s *Store) Keyring() (r Keyring, err error) {
 	return r, err
 }
 
-// readKeyring reads the valid keys. It ignores keys written by evicted gateways or invalid members, see
-// evictionEffects.ignored, and unsafe cluster keys once there is a safe one.
+// readKeyring reads the valid keys. It ignores keys written by evicted gateways or invalid members (see
+// evictionEffects.ignored). Once there is a safe cluster key, it also ignores unsafe cluster keys.
 func readKeyring(s source, v *evictionEffects) (Keyring, error) {
 	r := Keyring{Former: map[KeyID]KeyKind{}, Status: map[GatewayID]map[KeyKind]KeyStatus{}}
 	err := crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
@@ -321,7 +321,7 @@ func readKeyring(s source, v *evictionEffects) (Keyring, error) {
 		switch {
 		case gone:
 			r.Former[k.ID] = k.Kind
-		case ignored && k.Kind == WireGuardKey: // configuration files may use it, and it grants no access
+		case ignored && k.Kind == WireGuardKey: // keep the key: configuration files may use it, and it grants no access
 			k.suspect = true
 			r.Keys = append(r.Keys, k)
 		case ignored:
@@ -417,8 +417,8 @@ func (s *Store) ReportKeys(ctx context.Context, held map[KeyKind]KeyStatus) erro
 // maxDeletedKeys limits the keys that are deleted in one transaction.
 const maxDeletedKeys = 100
 
-// RotateKey creates a key that replaces all existing keys of its kind. urgent and behind set [SharedKey.Urgent] and
-// [SharedKey.Skipped]. It returns a *LimitError if there are already MaxKeys keys.
+// RotateKey creates a key that replaces all existing keys of its kind. The parameter urgent sets [SharedKey.Urgent], and the
+// parameter behind sets [SharedKey.Skipped]. RotateKey returns a *LimitError if there are already MaxKeys keys.
 func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind ...GatewayID) (k SharedKey, err error) {
 	err = s.update(ctx, func(t *tx) error {
 		v, r, err := t.keyring()
@@ -545,7 +545,8 @@ func (t *tx) skipMembers(id KeyID, members []GatewayID) error {
 	return nil
 }
 
-// RemoveKeys deletes keys for good, in as many transactions as needed. It skips keys that are no longer valid.
+// RemoveKeys permanently deletes the secrets of the given keys, in as many transactions as needed. It skips keys that are
+// already deleted.
 func (s *Store) RemoveKeys(ctx context.Context, keys ...SharedKey) error {
 	for some := range slices.Chunk(keys, maxDeletedKeys) {
 		if err := s.update(ctx, func(t *tx) error { return t.removeKeys(some) }); err != nil {

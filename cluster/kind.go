@@ -17,11 +17,11 @@ import (
 // A kind declares one type of entity to the store. The declaration drives replication, the audit log, conflicts, the review of
 // an evicted gateway's writes, and subscriber notifications. Each kind is declared in the file that reads and writes it.
 type kind struct {
-	crdt.Kind // how it is replicated; declare sets Flags
+	crdt.Kind // replication rules; the function declare sets their Flags field
 
 	name   string
-	fields []field    // the first match counts; an undeclared field has no flags, and so is secret
-	flags  crdt.Flags // apply to every field, declared or not: unaudited, unreviewed
+	fields []field    // the first matching entry applies; an undeclared field has no flags, so it is secret
+	flags  crdt.Flags // flags for all fields, even undeclared ones: unaudited or unreviewed
 
 	automatic bool // gateways write it on their own, so IsConfigured ignores it
 	silent    bool // subscribers are not notified
@@ -34,7 +34,8 @@ type kind struct {
 	flagsOf func(id string) crdt.Flags
 	// title returns the display name of an entity; the default is the field "name", if that is public.
 	title func(id []byte, e *entity) string
-	// audit adjusts the record of a change, whose Object is still only the title. An empty Action drops the record.
+	// audit adjusts the audit record of a change. When it is called, the record's Object field holds only the entity's title.
+	// Setting Action to "" drops the record.
 	audit func(rec *AuditRecord, id []byte, was, is *entity)
 	// index updates local indexes at the end of each transaction that has changed an entity.
 	index func(*tx, ref) error
@@ -43,12 +44,12 @@ type kind struct {
 // existence is the field name of the generation cell, which creates and deletes an entity.
 const existence = ""
 
-// A field declares one field of a kind. Its value is secret unless it has the flag public.
+// A field declares one field of a kind. Its value is secret unless the flag "public" is set.
 type field struct {
 	name  string // a final * matches any text
 	flags crdt.Flags
-	label string             // in conflicts and reviews; "": the name of the cell's field
-	text  func(*cell) string // formats a public value; nil: the value is text
+	label string             // name shown in conflicts and reviews; if empty, the cell's field name is shown
+	text  func(*cell) string // formats a public value; if nil, the value is shown as it is
 }
 
 // Flags of fields.
@@ -59,7 +60,7 @@ const (
 	unreviewed                               // WritesBy leaves out changes
 	keptOnRekey                              // a device keeps the value when it gets a new key
 
-	conflicts = crdt.ListConflicts // for what administrators set, not for what gateways report about themselves
+	conflicts = crdt.ListConflicts // for fields that administrators set, not those that gateways report about themselves
 )
 
 // kinds has the declared kinds by name. It does not change after initialisation.
@@ -208,7 +209,7 @@ func asList[V fmt.Stringer](parse func(string) (V, error)) codec[[]V] {
 	return codec[[]V]{joinAddrs[V], func(s string) []V { return splitAddrs(s, parse) }}
 }
 
-// columnOf declares a column for the field of T that at returns a pointer to.
+// columnOf declares a column for one field of T. The accessor function "at" returns a pointer to that field.
 func columnOf[T, V any](name string, flags crdt.Flags, c codec[V], at func(*T) *V) column[T] {
 	return column[T]{
 		field{name: name, flags: flags},
@@ -255,8 +256,8 @@ var formats = map[string]int{}
 // OldFormatError says that a kind cannot be written yet, because some gateways do not understand it.
 type OldFormatError struct {
 	Kind     string
-	Format   int      // that introduced the kind
-	Gateways []string // names
+	Format   int      // format that introduced the kind
+	Gateways []string // names of the gateways that do not understand the format
 }
 
 func (e *OldFormatError) Error() string {

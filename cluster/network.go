@@ -27,11 +27,11 @@ var networkKind = declare(kind{
 type Network struct {
 	Name     string
 	Prefixes []netip.Prefix // prefixes in effect: not taken by another network, and not within the pool
-	Via      []GatewayID    // the members that offer it
-	Probe    netip.AddrPort // probe target; port 0: ICMP echo, else TCP; zero: no probe
+	Via      []GatewayID    // the members that offer the network
+	Probe    netip.AddrPort // probe target, or zero for none; port 0 means ICMP echo, any other port TCP
 	Routed   bool           // packets keep the device's address, instead of being masqueraded
 
-	Routes   []netip.Prefix // the parts of Prefixes that are routed to Via, see route
+	Routes   []netip.Prefix // the parts of Prefixes that are routed to the gateways in Via; see route
 	Shadowed []Overlap      // prefixes without effect, after changes on both sides of a partition
 }
 
@@ -122,8 +122,8 @@ func (s *Store) NetworksWithoutRoutes() ([]Network, error) {
 	return all, err
 }
 
-// networksAfter returns the networks as edits would leave them, by name and without Routes. If there are any, it also returns
-// the pool in use.
+// networksAfter returns the networks as they would be after the edits, sorted by name and without Routes. If there is at least
+// one network, it also returns the pool in use.
 func (s *Store) networksAfter(edits NetworkEdits) (all []Network, pool Pool, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		all, err = v.networks(txn)
@@ -148,10 +148,10 @@ func (s *Store) networksAfter(edits NetworkEdits) (all []Network, pool Pool, err
 	return all, pool, nil
 }
 
-// route computes each network's Routes: its Prefixes minus the pool and the longer prefixes of other networks and branches. A
-// default route gets everything not routed elsewhere. That includes the Reserved prefixes of branches, whose traffic would
-// otherwise leave with a different public address. It excludes gateway addresses, so that administrators reach them while its
-// exits are down.
+// route computes each network's Routes, which are its Prefixes minus the pool and minus the longer prefixes of other networks
+// and branches. A default route gets all addresses that are not routed elsewhere. These include the Reserved prefixes of
+// branches, whose traffic would otherwise leave with a different public address. A default route excludes gateway addresses, so
+// that administrators can reach the gateways while the route's exits are down.
 func route(networks []Network, pool Pool, branches *branchTable, gateways []Gateway) {
 	taken := slices.Concat(pool.All(), branches.prefixes, branches.reserved)
 	for _, n := range networks {
@@ -176,7 +176,7 @@ func route(networks []Network, pool Pool, branches *branchTable, gateways []Gate
 	}
 }
 
-// networks returns the networks as they were written, the oldest first, without the gateways that have departed.
+// networks returns the networks as they were written, oldest first. Departed gateways are removed from each network's Via field.
 func (v *evictionEffects) networks(s source) (all []Network, err error) {
 	created := map[string]uint64{}
 	err = crdt.EachIn(s, KindNetwork, func(id []byte, e *entity) (err error) {
@@ -196,7 +196,8 @@ func (v *evictionEffects) networks(s source) (all []Network, err error) {
 	return all, err
 }
 
-// shadow moves to Shadowed the prefixes that are within the pool or belong to an earlier network.
+// shadow finds the prefixes that are within the pool or belong to an earlier network. It moves each of them from its network's
+// Prefixes field to the Shadowed field.
 func shadow(all []Network, pool []netip.Prefix) {
 	for i := range all {
 		n := &all[i]
@@ -245,8 +246,8 @@ func (t *tx) overlappingNetwork(p netip.Prefix) (Overlap, bool, error) {
 // Limits of networks.
 const (
 	MaxNamedNetworks   = 256
-	MaxNetworkPrefixes = 32 // of one network
-	MaxVia             = 64 // gateways that offer one network
+	MaxNetworkPrefixes = 32 // maximum number of prefixes per network
+	MaxVia             = 64 // maximum number of gateways that offer one network
 )
 
 // NetworkError explains why a network change is rejected.
@@ -312,7 +313,7 @@ func (n Network) check() error {
 		return &LimitError{What: "number of gateways", Got: len(n.Via), Max: MaxVia}
 	case len(n.Via) == 0:
 		return &NetworkError{n.Name, "has no gateway", "use --via to list the gateways that can reach it"}
-	case n.Routed && slices.ContainsFunc(n.Prefixes, IsDefaultRoute): // the whole internet could connect to devices
+	case n.Routed && slices.ContainsFunc(n.Prefixes, IsDefaultRoute): // a routed default route would let the whole internet connect to devices
 		return &NetworkError{n.Name, "has a default route, which cannot be routed", "use --masquerade"}
 	}
 	for i, p := range n.Prefixes {
@@ -344,8 +345,9 @@ func (s *Store) AddNetwork(ctx context.Context, n Network) error {
 	})
 }
 
-// EditNetwork applies edit to a network, whose Prefixes include the shadowed ones. edit must not change the name or have side
-// effects; it may be called several times. Errors: ErrNotFound (wrapped), and those of edit and AddNetwork.
+// EditNetwork calls the edit function on a network and stores the result. The network's Prefixes include the shadowed prefixes.
+// The function may be called several times, and must not change the name or have side effects. Errors: ErrNotFound (wrapped),
+// the function's error, and the errors of AddNetwork.
 func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*Network) error) error {
 	return s.update(ctx, func(t *tx) error {
 		n, err := t.network(name)
@@ -359,7 +361,8 @@ func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*Network
 	})
 }
 
-// RemoveNetwork deletes a network. Errors: ErrNotFound (wrapped), and without force *NetworkError.
+// RemoveNetwork deletes a network. The error wraps ErrNotFound if the network does not exist. Unless force is set, RemoveNetwork
+// may also return a *NetworkError.
 func (s *Store) RemoveNetwork(ctx context.Context, name string, force bool) error {
 	return s.ApplyNetworks(ctx, NetworkEdits{Remove: []string{name}, Force: force})
 }
@@ -368,7 +371,7 @@ func (s *Store) RemoveNetwork(ctx context.Context, name string, force bool) erro
 type NetworkEdits struct {
 	Put    []Network // networks to add, or to replace by name
 	Remove []string
-	Force  bool // apply even if a branch is then no longer routed
+	Force  bool // apply the edits even if they leave a branch unrouted
 }
 
 // ApplyNetworks makes the edits in one transaction. Errors are those of AddNetwork and RemoveNetwork.
@@ -419,8 +422,9 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 	return cmp.Or(err1, err2, checkBranchesStay(t.branches, before, gatewayObstacles(gateways, after)))
 }
 
-// checkBranchesStay rejects taking a gateway's address out of a network that a branch encloses; see gatewayObstacles. branches
-// and before describe the state before the change, obstacles the state after it.
+// checkBranchesStay returns an error if a change would leave a branch unrouted. That happens if the branch encloses a network
+// that contained a gateway's address and no longer does; see gatewayObstacles. The first two parameters describe the state
+// before the change, and the obstacles describe the state after it.
 func checkBranchesStay(branches *branchTable, before []Network, obstacles []obstacle) error {
 	for _, o := range obstacles {
 		b, prefix, found := branches.find(o.blocks)
@@ -508,8 +512,8 @@ func (s *Store) checkNetwork(t *tx, was, n Network) error {
 }
 
 // Ranges is a sorted list of the prefixes of the pool, networks and branches. An address belongs to the longest prefix that
-// contains it. Routes, source checks and rules are built from [Ranges.Remaining], so they never see overlaps, and traffic for an
-// unreachable inner range never falls back to the outer range.
+// contains it. Routes, source checks and rules are built from [Ranges.Remaining], so they never see overlapping prefixes. As a
+// result, traffic for an unreachable inner range never falls back to the enclosing range.
 type Ranges []netip.Prefix
 
 // NewRanges returns the Ranges of the given prefixes. It adds the unroutable ranges, so that default routes exclude them.
@@ -522,7 +526,8 @@ func NewRanges(lists ...[]netip.Prefix) Ranges {
 	return all
 }
 
-// Remaining returns the prefixes of one network or branch without the longer prefixes of all others.
+// Remaining takes the prefixes of one network or branch, and returns what is left of them after subtracting all longer prefixes
+// that belong to others.
 func (r Ranges) Remaining(own []netip.Prefix) (remaining []netip.Prefix) {
 	for _, p := range own {
 		inner := filter(r.within(p), func(q netip.Prefix) bool { return !slices.Contains(own, q) })

@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// kindOwner is the record of a person who can own devices. It is one cell, and is never deleted, because a device added
-	// concurrently with its owner's removal may be replicated at any later time.
+	// kindOwner is the kind of the record of a person who can own devices. The record is one cell. It is never deleted, because
+	// a device that was added concurrently with its owner's removal may be replicated at any later time.
 	kindOwner = "owner" // the ID is Owner.ID, decoded
 
 	// fieldOwnerOff disables a device because its owner is disabled. All gateways write this same field. It is separate from the
@@ -24,13 +24,15 @@ const (
 // MethodPassword is the [Owner.Method] of a [User].
 const MethodPassword = "password"
 
-// Owner is a person who can own devices. AddUser stores the record of a user, ChangeOwner that of a person in a directory.
+// Owner is a person who can own devices. AddUser stores the Owner of a local user. ChangeOwner stores the Owner of a person in a
+// directory.
 type Owner struct {
-	ID     string `cbor:"-"`          // PersonID of Method and Person; the same as Details.OwnerID
+	ID     string `cbor:"-"`          // PersonID(Method, Person); equals Details.OwnerID
 	Method string `cbor:"1,keyasint"` // as in the person's logins
 	Person string `cbor:"2,keyasint"`
 	Name   string `cbor:"3,keyasint"`
-	// Disabled says that the person's devices must not connect. For a user it is derived: the user is disabled or removed.
+	// Disabled means that the person's devices must not connect. For a local user it is computed, and is true if the user is
+	// disabled or removed.
 	Disabled bool   `cbor:"4,keyasint,omitempty"`
 	Secret   []byte `cbor:"5,keyasint,omitempty"` // for directory queries about the person, in the caller's encoding
 }
@@ -75,8 +77,9 @@ func decodeOwner(e *entity) (o Owner) {
 	return o
 }
 
-// ownerOf is decodeOwner with the present state of a user. A user and the record are written in one transaction, so a
-// record without its user means that the user was removed, even after the tombstone is purged.
+// ownerOf is like decodeOwner, but for a local user it derives Disabled from the user's current state. A user and their owner
+// record are written in one transaction. So a record without a user means that the user was removed, even after the tombstone
+// has been purged.
 func ownerOf(s source, e *entity) (Owner, error) {
 	o := decodeOwner(e)
 	if o.Method != MethodPassword || len(o.Name) > crdt.MaxID {
@@ -107,7 +110,7 @@ func (s *Store) Owner(id string) (o Owner, err error) {
 	return o, err
 }
 
-// Owners returns all records, also those of removed users.
+// Owners returns all owner records, including those of removed users.
 func (s *Store) Owners() (all []Owner, err error) {
 	err = s.View(func(txn snapshot) error {
 		return crdt.EachOf(txn, kindOwner, func(_ []byte, e *entity) error {
@@ -121,8 +124,8 @@ func (s *Store) Owners() (all []Owner, err error) {
 	return all, err
 }
 
-// ChangeOwner applies change to the record of a person in a directory, creating the record if needed. change runs in the
-// committer, possibly twice. Devices are not changed; see SetOwnedDevices.
+// ChangeOwner calls the given function on the record of a person in a directory, and stores the result. It creates the record if
+// needed. The function runs in the committer, possibly twice. Devices are not changed; see SetOwnedDevices.
 func (s *Store) ChangeOwner(ctx context.Context, method, person string, change func(*Owner)) error {
 	return s.update(ctx, func(t *tx) error {
 		o, err := readOwner(t, PersonID(method, person))
@@ -165,8 +168,9 @@ func (s *Store) SetOwnedDevices(ctx context.Context, keys []Key) error {
 	})
 }
 
-// RemoveOwnDevice removes a device on behalf of its owner. So that the owner cannot lift a restriction by re-adding the key, a
-// device with a future expiry is disabled instead, and a disabled or expired device gives ErrRestricted.
+// RemoveOwnDevice removes a device on behalf of its owner. The owner must not be able to lift a restriction by adding the same
+// key again. So a device that will expire is disabled instead of removed, and for a disabled or expired device the result is
+// ErrRestricted.
 func (s *Store) RemoveOwnDevice(ctx context.Context, key Key, now time.Time) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := t.aliveDevice(key)

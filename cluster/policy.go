@@ -12,16 +12,16 @@ import (
 // Settings that decide which gateway serves a device.
 const (
 	SettingPolicy = "policy"
-	// SettingPreferences holds all preferences; see ParsePreferences. They are one cell because their order matters: concurrent
-	// edits yield one of the two lists and a conflict.
+	// SettingPreferences holds all preferences; see ParsePreferences. They are stored in one cell because their order matters.
+	// Of two concurrent edits, one list wins and the other is listed as a conflict.
 	SettingPreferences = "policy-preferences"
 )
 
 // Values of SettingPolicy: how devices that connect are shared among gateways.
 const (
-	LeastLoaded = "least-loaded" // to a gateway with low load relative to its capacity
-	RoundRobin  = "round-robin"  // to each in turn
-	Weighted    = "weighted"     // in turn, in proportion to the capacities
+	LeastLoaded = "least-loaded" // choose a gateway with low load relative to its capacity
+	RoundRobin  = "round-robin"  // choose each gateway in turn
+	Weighted    = "weighted"     // choose each gateway in turn, in proportion to its capacity
 )
 
 // Policies lists the values of SettingPolicy, the default first.
@@ -60,7 +60,7 @@ func NewPreference(tag, target string) (Preference, error) {
 	return Preference{Tag: tag, Gateway: target}, CheckTag(tag)
 }
 
-// Target returns what NewPreference reads.
+// Target returns the preferred gateway or site in the syntax that NewPreference accepts.
 func (p Preference) Target() string {
 	if p.Site != "" {
 		return sitePrefix + p.Site
@@ -168,8 +168,8 @@ func (t *tx) editPreferences(edit func(Preferences) Preferences) error {
 	return t.setSettings(map[string][]byte{SettingPreferences: []byte(all.String())})
 }
 
-// Members returns the entries of the gateways that belong to the cluster, as Gateways sorts them. Unlike Gateways it
-// leaves out those that have left.
+// Members returns the records of the gateways that belong to the cluster, in the same order as Store.Gateways. Unlike that
+// method, it omits gateways that have left.
 func (s *Store) Members() ([]Gateway, error) {
 	gateways, err := s.Gateways()
 	admitted, err2 := s.Admissions()

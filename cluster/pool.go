@@ -12,8 +12,8 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// The value of the setting "pool" is the prefix for new devices. A change also writes the old and the new prefix to separate
-// fields, which only an import clears. So after two concurrent changes one value wins, but both prefixes stay in the pool.
+// The value of the setting "pool" is the prefix for new devices. Changing it also writes the old and the new prefix to separate
+// fields, which only an import clears. So after two concurrent changes, one value wins but both prefixes stay in the pool.
 const (
 	fieldPrefix = "prefix " // followed by the prefix
 	maxPrefixes = 64
@@ -22,10 +22,10 @@ const (
 // Pool holds the prefixes from which device addresses are allocated.
 type Pool struct {
 	Prefixes []netip.Prefix // at least one; new devices get IPv4 addresses from the first. They may overlap.
-	ULA      netip.Prefix   // new devices get IPv6 addresses from it; unique local unless it was imported
+	ULA      netip.Prefix   // prefix for the IPv6 addresses of new devices; a unique local prefix unless imported
 
-	Imported []netip.Prefix // prefixes above that came from an imported server; any family and length
-	Own      []netip.Prefix // the imported server's interface addresses, now the gateways': 10.8.0.254/24
+	Imported []netip.Prefix // entries of Prefixes and ULA that came from an imported server; any family and length
+	Own      []netip.Prefix // the imported server's interface addresses, such as 10.8.0.254/24, now used by the gateways
 }
 
 // With returns the pool in which new devices get addresses from prefix.
@@ -40,8 +40,8 @@ func (p Pool) All() []netip.Prefix {
 	return filter(append(slices.Clone(p.Prefixes), p.ULA), netip.Prefix.IsValid)
 }
 
-// Gateway returns the addresses that every gateway has in a prefix, in the form of Own: those of an imported server,
-// or else the first host. In an imported prefix there may be none.
+// Gateway returns the addresses that every gateway has in a prefix, with prefix lengths as in Pool.Own. These are the imported
+// server's addresses, if any, and otherwise the first host address. For an imported prefix the result may be empty.
 func (p Pool) Gateway(prefix netip.Prefix) []netip.Prefix {
 	own := filter(p.Own, func(q netip.Prefix) bool { return prefix.Contains(q.Addr()) })
 	if len(own) > 0 || slices.Contains(p.Imported, prefix) {
@@ -146,7 +146,7 @@ func (s *Store) PoolInUse() (Pool, error) {
 			return p, err
 		}
 	}
-	// Imported devices may use any address of their server, also one in a prefix without devices.
+	// Imported devices may send to any address of their former server, even an address in a prefix without devices.
 	imported := func(q netip.Prefix) bool { return slices.Contains(p.Imported, q) }
 	serverInUse := slices.ContainsFunc(used, imported)
 	p.Prefixes = filter(p.Prefixes, func(q netip.Prefix) bool {
@@ -279,9 +279,10 @@ const (
 // maxPoolBits6 is the length of the smallest IPv6 prefix from which new devices get addresses.
 const maxPoolBits6 = 120
 
-// Fit returns the pool that replaces p when a WireGuard server is imported. server lists its interface addresses with prefix
-// lengths, and peers the addresses of all its peers. If the server has no room in a family, new devices keep using the prefix of
-// p. notes tell the user what was guessed or will differ; for peers, see [Pool.Sort].
+// Fit returns the pool that replaces p when a WireGuard server is imported. The arguments are the server's interface addresses,
+// with prefix lengths, and the addresses of all its peers. If the server has no free addresses in an IP family, new devices keep
+// using the prefix of p. The returned notes tell the user what was guessed or will differ. For problems with peer addresses, see
+// [Pool.Sort].
 func (p Pool) Fit(server []netip.Prefix, peers []netip.Addr) (fit Pool, notes []string) {
 	for _, own := range server {
 		switch {
@@ -302,8 +303,9 @@ func (p Pool) Fit(server []netip.Prefix, peers []netip.Addr) (fit Pool, notes []
 	return fit.withImported().With(ipv4), notes
 }
 
-// makeRoom returns the prefix of a family for new devices. It prefers the server's first prefix that is large enough, then a
-// private network around the server or its peers (which it adds to p), then fallback.
+// makeRoom returns the prefix from which new devices get addresses of one IP family. It takes the first of the server's prefixes
+// that is large enough. Failing that, it takes a private network around the addresses of the server or its peers, and adds that
+// network to p. Failing that, it returns the fallback prefix.
 func (p *Pool) makeRoom(family func(netip.Addr) bool, peers []netip.Addr, fallback netip.Prefix) (_ netip.Prefix, notes []string) {
 	var own []netip.Addr
 	for _, q := range filter(p.Own, func(q netip.Prefix) bool { return family(q.Addr()) }) {
@@ -330,8 +332,8 @@ func hasRoom(q netip.Prefix) bool {
 	return ValidatePool(q) == nil || q.Addr().Is6() && q.Bits() <= maxPoolBits6
 }
 
-// networkAround returns the /64 or /24 of the first address. The /24 is doubled while that takes in more of the
-// others, up to a /16.
+// networkAround returns the /64 or /24 that contains the first address. The /24 is widened one bit at a time, up to a /16, as
+// long as each step includes more of the other addresses.
 func networkAround(all []netip.Addr) netip.Prefix {
 	if all[0].Is6() {
 		return prefixAt(all[0], 64)
@@ -371,7 +373,7 @@ func cover(addresses []netip.Addr) (all []netip.Prefix) {
 	return all[:limit]
 }
 
-// sharedSpace is for carrier-grade NAT (RFC 6598), and as good as private for a tunnel.
+// sharedSpace is the range for carrier-grade NAT (RFC 6598). For a tunnel, it can be treated as private.
 var sharedSpace = netip.MustParsePrefix("100.64.0.0/10")
 
 func isPrivate(a netip.Addr) bool { return a.IsPrivate() || sharedSpace.Contains(a) }
@@ -424,8 +426,8 @@ func (p Pool) Sort(device string, addresses []netip.Addr) (fit []netip.Addr, mis
 	return fit, misfits
 }
 
-// FitMTU returns the value of SettingGatewayMTU for a server's MTU in bytes (0 if unset), or "" if the default suffices. note
-// describes any difference from the server.
+// FitMTU converts a server's MTU in bytes (0 if unset) to a value of SettingGatewayMTU. The value is empty if the default
+// suffices. The returned note describes any difference from the server's MTU.
 func FitMTU(mtu int) (value, note string) {
 	switch {
 	case mtu == 0 || mtu >= maxGatewayMTU:
@@ -447,7 +449,8 @@ func (t *tx) installPool(p Pool) error {
 		fieldImported: []byte(joinPrefixes(p.Imported, " ")),
 		fieldOwn:      []byte(joinPrefixes(p.Own, " ")),
 	}
-	// Earlier prefixes stay, for a device that is being added elsewhere, unless imported devices would keep them in use.
+	// Keep the earlier prefixes, because another gateway may be adding a device in one of them. Drop those that overlap an
+	// imported prefix, because imported devices would keep them in use.
 	for _, q := range filter(was.Prefixes, func(q netip.Prefix) bool { return ValidatePool(q) == nil }) {
 		fields[fieldPrefix+q.String()] = []byte(q.String())
 		if slices.ContainsFunc(p.Imported, q.Overlaps) {

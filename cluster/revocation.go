@@ -6,9 +6,10 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// MissingRevocations returns the number of entities in which a gateway, according to its digest, lacks a change that may revoke
-// access: a removal, a disabled device or user, a changed tag or password, a default of deny, an eviction, or a revoked key or
-// token. It counts only changes by other gateways that the digest upTo covers, and examines at most 10,000 cells.
+// MissingRevocations counts the entities for which a gateway, according to its digest, lacks a change that may revoke access.
+// Such changes are a removal, a disabled device or user, a changed tag or password, a default of deny, an eviction, and a
+// revoked key or token. Only changes that other gateways wrote and that the second digest (upTo) covers are counted. At most
+// 10,000 cells are examined.
 func (s *Store) MissingRevocations(gateway GatewayID, digest, upTo []byte) (int, error) {
 	theirs, err1 := crdt.DecodeDigest(digest)
 	limit, err2 := crdt.DecodeDigest(upTo)
@@ -38,8 +39,8 @@ func (s *Store) MissingRevocations(gateway GatewayID, digest, upTo []byte) (int,
 	return len(found), err
 }
 
-// isRevocation reports whether a cell of a field with the flag revokes may revoke access. If that depends on the replaced value,
-// it returns true.
+// isRevocation reports whether a cell may revoke access. The cell's field must have the flag "revokes". If the answer depends on
+// the value that the cell replaced, isRevocation returns true.
 func isRevocation(r ref, e *entity, c *cell) bool {
 	switch {
 	case c.Field == "":

@@ -30,7 +30,7 @@ const (
 )
 
 const (
-	fieldEnds   = "ends"   // From, a space, and To
+	fieldEnds   = "ends"   // Rule.From and Rule.To, separated by a space
 	fieldExpect = "expect" // Rule.Expect
 	// fieldRuleID is written to a device when a rule first names it. It survives a rekey and a restore. Another device that
 	// takes the name or the old key does not inherit it.
@@ -57,12 +57,12 @@ const (
 	Deny  Verdict = "deny"
 )
 
-// Rule allows the flows from From to To. If Expect is set, it is an expectation instead: it allows nothing, and asserts the
-// verdict of the rules for these flows.
+// Rule allows the flows from the source selector (From) to the destination selector (To). If the Expect field is set, the Rule
+// is an expectation instead. An expectation allows nothing, and only asserts which verdict the rules give for these flows.
 type Rule struct {
-	// ID is 32 hex digits derived from From and To, so the same rule written at two gateways is one rule.
+	// ID is 32 hex digits derived from the two selectors. So if two gateways write the same rule, the result is one rule.
 	ID       string
-	From, To Selector // only To has ports
+	From, To Selector // source and destination; only the destination has ports
 	Note     string
 	Expect   Verdict
 }
@@ -102,7 +102,8 @@ func (r Rule) kind() string {
 
 func isRuleID(s string) bool { return len(s) == 32 && strings.Trim(s, "0123456789abcdef") == "" }
 
-// RuleIDOrNew returns the RuleID that a device has once a rule names it. It is the same at every gateway.
+// RuleIDOrNew returns the device's RuleID or, if it has none yet, the RuleID that it will get when a rule first names it. The
+// result is the same at every gateway.
 func (d Device) RuleIDOrNew() string {
 	sum := sha256.Sum256(append(d.Key[:], formatTime(d.Created)...))
 	return cmp.Or(d.RuleID, hex.EncodeToString(sum[:16]))
@@ -167,10 +168,10 @@ func decodeRule(kind string, id []byte, e *entity) (Rule, bool) {
 
 // RuleChange is a change of the Rulebook.
 type RuleChange struct {
-	Put      []Rule   // from NewRule; an existing rule gets the new note and verdict
+	Put      []Rule   // rules created with NewRule; an existing rule gets the new note and verdict
 	Remove   []string // IDs
 	Defaults          // "": unchanged
-	Named    []Key    // the devices that Put names and that have no RuleID yet
+	Named    []Key    // devices that the rules in Put refer to and that have no RuleID yet
 }
 
 // With returns the Rulebook after a change.
@@ -208,7 +209,7 @@ func (s *Store) ChangeRules(ctx context.Context, c RuleChange) error {
 
 func (c RuleChange) steps() []step {
 	steps := append(stepsFor(c.Named, (*tx).putRuleID), stepsFor(c.Put, (*tx).putRule)...)
-	if c.Defaults != (Defaults{}) || len(c.Put) > 0 { // else an import could leave the rules without effect
+	if c.Defaults != (Defaults{}) || len(c.Put) > 0 { // store the defaults with any rule; otherwise an import could leave the rules without effect
 		steps = append(steps, func(t *tx) error { return t.putDefaults(c.Defaults) })
 	}
 	return append(steps, stepsFor(c.Remove, (*tx).removeRule)...)
@@ -250,11 +251,11 @@ const (
 	settingDefaultNetworks = "default-networks"
 )
 
-// Defaults are the verdicts for flows that no rule allows. If a cluster imports a server before it has a rule, no defaults are
-// set (the zero value): the server's clients keep reaching each other and all networks.
+// Defaults are the verdicts for flows that no rule allows. If a cluster imports a server before it has any rule, no defaults are
+// set, which is the zero value. The server's clients can then still reach each other and all networks.
 type Defaults struct {
-	Devices  Verdict // between devices, and the networks behind them
-	Networks Verdict // from devices and their networks to networks behind gateways, and back from routed networks
+	Devices  Verdict // for flows between devices, including the networks behind them
+	Networks Verdict // for flows from devices and their networks to networks behind gateways, and back from routed networks
 }
 
 // FirstDefaults are the defaults of a new cluster.
@@ -263,7 +264,8 @@ var FirstDefaults = Defaults{Devices: Deny, Networks: Allow}
 // Unset reports whether there are no defaults.
 func (d Defaults) Unset() bool { return d == Defaults{} }
 
-// with returns d overridden by the non-empty fields of set. If only one default has been set, the other becomes Allow.
+// with returns d with each field replaced by the argument's field, if that is not empty. If only one of the two defaults has a
+// value, the other becomes Allow.
 func (d Defaults) with(set Defaults) Defaults {
 	if set.Unset() {
 		return d
@@ -275,7 +277,8 @@ func isDefault(setting string) bool {
 	return setting == settingDefaultDevices || setting == settingDefaultNetworks
 }
 
-// DefaultsAfterImport returns the defaults that an import would leave: the zero value, unless a rule or a default was written.
+// DefaultsAfterImport returns the defaults that would apply after an import. The result is the zero value unless a rule or a
+// default has been written.
 func (s *Store) DefaultsAfterImport() (d Defaults, err error) {
 	err = s.View(func(txn snapshot) error {
 		d, err = readDefaultsOver(txn, Defaults{})
@@ -350,8 +353,9 @@ type ruleIndex struct {
 // namedPrefixes is the immutable set of prefixes that rules name.
 type namedPrefixes struct{ prefixes bart.Table[netip.Prefix] }
 
-// singlesOut returns a prefix by which a rule names the address specifically. pool is the allocation prefix of the address's
-// family. A prefix that covers all of pool does not count, because its rule applies to every new device. n may be nil.
+// singlesOut reports whether a rule names the address specifically, and returns the rule's prefix. The parameter pool is the
+// prefix from which addresses of that family are allocated. A rule's prefix that covers the whole pool does not count, because
+// such a rule applies to every new device. The receiver may be nil.
 func (n *namedPrefixes) singlesOut(a netip.Addr, pool netip.Prefix) (_ netip.Prefix, ok bool) {
 	if n == nil {
 		return netip.Prefix{}, false

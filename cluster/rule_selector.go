@@ -30,15 +30,15 @@ var selectorWords = []SelectorKind{SelectDevices, SelectGateways, SelectInternet
 // Limits of a selector.
 const (
 	maxSelector = 1024 // bytes
-	maxPorts    = 64   // ports and ranges
+	maxPorts    = 64   // maximum number of ports and port ranges
 )
 
 // Selector is one end of a rule.
 type Selector struct {
 	Kind   SelectorKind
-	Name   string       // of the tag or network, or of the device when the rule was written
-	Device string       // the device's RuleID; "": Name is not resolved yet
-	Prefix netip.Prefix // of SelectPrefix
+	Name   string       // name of the tag or network, or the device's name when the rule was written
+	Device string       // the device's RuleID; empty until Name has been resolved
+	Prefix netip.Prefix // set if Kind is SelectPrefix
 	Ports  []Ports      // sorted; none: all protocols
 }
 
@@ -50,9 +50,10 @@ type Ports struct {
 
 func (p Ports) isAll() bool { return p.First == 0 && p.Last == 65535 }
 
-// ParseSelector parses anna, device:anna, tag:branch, network:servers, 10.0.0.0/8, fd00::1, devices, gateways, internet or any.
-// Ports may follow a colon, as in tcp/443,8000-8100,udp/53,icmp. They always begin with a protocol, so they cannot be confused
-// with part of an IPv6 address. An IPv6 address with ports must be in brackets.
+// ParseSelector parses a selector such as "anna", "device:anna", "tag:branch", "network:servers", "10.0.0.0/8" or "fd00::1", or
+// one of the words "devices", "gateways", "internet" and "any". Ports may follow after a colon, as in
+// "tcp/443,8000-8100,udp/53,icmp". They always begin with a protocol, so they cannot be confused with part of an IPv6 address.
+// An IPv6 address with ports must be in brackets.
 func ParseSelector(text string) (s Selector, err error) {
 	if len(text) > maxSelector {
 		return s, fmt.Errorf("it is longer than %d bytes", maxSelector)

@@ -86,8 +86,8 @@ const SettingGatewayNAT = "gateway-nat"
 
 // Values of SettingGatewayNAT.
 const (
-	NATOneToOne = "one-to-one" // all that a gateway sends to the internet leaves from its public address and port
-	NATAbsent   = "absent"     // a public name that resolves to a private address also does so for devices
+	NATOneToOne = "one-to-one" // everything that a gateway sends to the internet leaves from its public address and port
+	NATAbsent   = "absent"     // no NAT: if a public name resolves to a private address, devices get that address too
 )
 
 // Settings for users and logins.
@@ -96,8 +96,8 @@ const (
 	SettingOwnDevices = "own-devices" // number of devices that a person may add, decimal
 	SettingTOTPRoles  = "totp-roles"  // roles that require one-time codes, separated by commas
 
-	// SettingOwnerGraceHours is how long a person's devices keep working while the directory does not confirm the person,
-	// decimal.
+	// SettingOwnerGraceHours is the number of hours, in decimal, for which a person's devices keep working while the directory
+	// does not confirm the person.
 	SettingOwnerGraceHours = "owner-grace-hours"
 )
 
@@ -110,8 +110,8 @@ const (
 
 // Settings that a gateway reads when it starts.
 const (
-	SettingGatewayMTU  = "gateway-mtu"  // bytes of the largest packet that it sends into the tunnel; empty: 1420
-	SettingGatewayPort = "gateway-port" // UDP port for devices, unless it was given one; empty: 51820
+	SettingGatewayMTU  = "gateway-mtu"  // size in bytes of the largest packet that a gateway sends into the tunnel; default 1420
+	SettingGatewayPort = "gateway-port" // UDP port for devices, on gateways without a port of their own; default 51820
 )
 
 const minGatewayMTU, maxGatewayMTU = 1280, 1420
@@ -126,7 +126,7 @@ const (
 type AdminSetting struct {
 	Name    string
 	Default string             // value while it is not set
-	Empty   string             // word for the empty value in commands; "": none
+	Empty   string             // word that stands for the empty value in commands; "" if there is no such word
 	Meaning string             // one line for help texts
 	Check   func(string) error // returns why a value is invalid
 }
@@ -363,8 +363,8 @@ type Directory struct {
 	Suspended bool
 }
 
-// encodeDirectory returns the value of a setting: a line with the summary, a line with the hashes of the evictions that its
-// writer knows, and the settings.
+// encodeDirectory returns the stored value of a directory setting. The first line is the summary. The second line lists the
+// hashes of the evictions that the writer knows. The settings follow.
 func encodeDirectory(d Directory, known []uint64) []byte {
 	if d.Settings == nil {
 		return nil
@@ -402,8 +402,8 @@ func (s *Store) Directory(setting string) (d Directory, err error) {
 	return d, err
 }
 
-// suspendsDirectory computes Directory.Suspended. Without it, an attacker who configured their own directory could log in again
-// after the eviction. c may be nil.
+// suspendsDirectory computes Directory.Suspended. Without this check, an attacker who had configured their own directory could
+// log in again after the eviction. The cell may be nil.
 func (v *evictionEffects) suspendsDirectory(s source, setting string, c *cell) (bool, error) {
 	if (setting == SettingLDAP || setting == SettingOIDC) && c != nil && len(c.Value) > 0 {
 		if _, known := decodeDirectory(c.Value); v.inCompromisedPeriod(c, known) {

@@ -109,8 +109,8 @@ func compareRefs(a, b Ref) int {
 	return cmp.Or(strings.Compare(a.Kind, b.Kind), strings.Compare(a.ID, b.ID))
 }
 
-// Store is the replicated configuration on disk. Its methods may be called from several goroutines. Reads return
-// committed data, writes need Run.
+// Store is the replicated configuration on disk. Its methods are safe for concurrent use. Reads return committed data. Writes
+// complete only while Run is running.
 type Store struct {
 	*crdt.Store
 
@@ -134,7 +134,7 @@ type Store struct {
 	// The committer's state, loaded by Open.
 	addressConflicts addressConflicts
 	idempotency      idempotencyLog
-	actor            *Actor // of Run's context
+	actor            *Actor // actor of the context passed to Run
 }
 
 // Open opens or creates a store. Errors: *InUseError if another process has it open, *FormatError if a newer version
@@ -226,10 +226,10 @@ func (s *Store) maintain(ctx context.Context, now time.Time) error {
 type tx struct {
 	*crdt.Tx
 	branches         *branchTable            // as committed; nil: unknown
-	named            *namedPrefixes          // likewise
+	named            *namedPrefixes          // as committed; nil if unknown
 	allocated        map[netip.Addr]struct{} // addresses allocated so far; may be nil
 	reserved         map[netip.Addr]struct{} // addresses that must not be allocated; read-only
-	hostReservations reservations            // cached by reservations; nil: not read yet
+	hostReservations reservations            // cached result of tx.reservations; nil if not read yet
 	allocatesIn      *Pool                   // the pool at the first allocation; nil before that
 }
 
@@ -255,7 +255,7 @@ func (s *Store) updateNow(run func(*tx) error) error { return s.SubmitNow(s.adap
 func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
 	run, actor := s.idempotent(ctx, run), actorOf(ctx)
 	return s.submit(ctx, func(t *tx) error {
-		if ctx.Err() != nil { // t is already stamped, so it orders before whatever the caller writes after canceling
+		if ctx.Err() != nil { // t already has its stamp, so it is ordered before anything the caller writes after canceling
 			return context.Cause(ctx)
 		}
 		if err := run(t); err != nil || actor == nil {
@@ -265,17 +265,17 @@ func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
 	})
 }
 
-// Subscribe calls fn after each commit of local or merged changes, before the write returns. It gets the changed
-// entities, sorted, in a slice shared by all subscribers. fn runs in the committer: it may read, but must not block
-// or write.
+// Subscribe registers fn to be called after each commit of local or merged changes, before the write returns. The callback
+// receives the changed entities, sorted, in a slice that all subscribers share. It runs in the committer, so it may read the
+// store but must not block or write.
 func (s *Store) Subscribe(fn func([]Ref)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.subscribers = append(s.subscribers[:len(s.subscribers):len(s.subscribers)], fn)
 }
 
-// IsConfigured reports whether the store holds anything besides members, keys, logins, the audit log and the settings in
-// initial. Deleted entities count until their tombstones are purged.
+// IsConfigured reports whether the store holds anything besides members, keys, logins, the audit log and the named initial
+// settings. Deleted entities count until their tombstones are purged.
 func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
 	err = s.View(func(txn snapshot) error {
 		return crdt.EachEntity(txn, nil, func(r ref, _ *entity) error {
@@ -302,8 +302,8 @@ func (s *Store) notify(refs []Ref) {
 	}
 }
 
-// update runs a local transaction and waits until it is durable. If ctx is canceled before the transaction starts, it does not
-// run; if later, it may still be committed.
+// update runs a local transaction and waits until it is durable. If ctx is canceled before the transaction starts, the
+// transaction does not run. If ctx is canceled later, the transaction may still be committed.
 func (s *Store) update(ctx context.Context, run func(*tx) error) error {
 	return s.updateAlways(ctx, s.unlessReadOnly(run))
 }
@@ -334,14 +334,14 @@ func (e *ReadOnlyReason) Hint() string { return e.Advice }
 
 func (e *ReadOnlyReason) Unwrap() error { return ErrReadOnly }
 
-// SetReadOnly makes the store refuse changes with e, unless it is read-only already. Changes that were carried out before
-// are durable. Leave and Merge still work. It does not block.
+// SetReadOnly makes the store refuse changes with the error e, unless the store is already read-only. Changes that have already
+// run are still made durable. Store.Leave and Store.Merge keep working. SetReadOnly does not block.
 func (s *Store) SetReadOnly(e *ReadOnlyReason) { s.readOnlyReason.CompareAndSwap(nil, e) }
 
 // ReplaceReadOnlyReason makes the store refuse changes with e, even if it is read-only already.
 func (s *Store) ReplaceReadOnlyReason(e *ReadOnlyReason) { s.readOnlyReason.Store(e) }
 
-// ClearReadOnly makes the store accept changes again if it refuses them with e.
+// ClearReadOnly makes the store accept changes again, but only if e is the current reason for refusing them.
 func (s *Store) ClearReadOnly(e *ReadOnlyReason) { s.readOnlyReason.CompareAndSwap(e, nil) }
 
 // unlessReadOnly wraps run so that it fails if the store is read-only when the transaction starts.
@@ -401,7 +401,7 @@ type (
 type ExistsError struct {
 	Field string // "name" or "key" of a device, or "user"
 	Value string
-	ID    string // of the device or user that has it
+	ID    string // ID of the device or user that already has the value
 }
 
 func (e *ExistsError) Error() string {

@@ -15,13 +15,15 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// A join token has a limited number of uses in the whole cluster, even during a partition. So only its issuer grants uses, and
-// only from the disk on which the token was created. A use is durable before it is granted.
+// A join token has a limited number of uses in the whole cluster, even during a partition. To enforce that, only the issuing
+// gateway grants uses, and only while it runs on the disk on which the token was created. A use is written to disk before it is
+// granted.
 //
-// A recreated store, for example from a backup, has a new disk ID and cannot grant uses of earlier tokens. A rolled-back disk
-// keeps its ID, so two rules limit the damage. First, no use is granted before ConfirmTokens, that is, until the gateway has
-// caught up with a peer or knows that it has none. Second, a store that receives an unknown write of its own gateway changes its
-// disk ID. So a token can be overused only if no peer contacted since the rollback knows of the lost uses.
+// A store that was recreated, for example from a backup, has a new disk ID and cannot grant uses of earlier tokens. A
+// rolled-back disk keeps its ID, so two rules limit the damage. First, no use is granted until ConfirmTokens is called, which
+// happens once the gateway has caught up with a peer or knows that it has no peers. Second, a store changes its disk ID when it
+// receives a write by its own gateway that it does not have. So a token can be overused only if none of the peers contacted
+// since the rollback knows of the lost uses.
 //
 // A use is a field named after the gateway that used the token, so repeating it does not count twice.
 
@@ -81,7 +83,7 @@ type wireMint struct {
 	_       struct{} `cbor:",toarray"`
 	Issuer  []byte
 	Disk    []byte
-	Hash    []byte // of the secret, which is not stored
+	Hash    []byte // hash of the secret; the secret itself is not stored
 	Uses    uint64
 	Minted  int64 // Unix milliseconds
 	Expires int64
@@ -96,8 +98,8 @@ var tokenKind = declare(kind{
 
 func tokenRef(id TokenID) ref { return tokenKind.ref(id[:]) }
 
-// MintToken creates a token issued by this gateway. hash is the SHA-256 of its secret, or zero if the use is
-// authenticated otherwise. It returns a *LimitError unless uses is 1 to MaxUses.
+// MintToken creates a token issued by this gateway. The parameter hash is the SHA-256 of the token's secret, or zero if uses are
+// authenticated in another way. MintToken returns a *LimitError unless the number of uses is between 1 and MaxUses.
 func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, expires time.Time, hash [32]byte) (Token, error) {
 	if uses < 1 || uses > MaxUses {
 		return Token{}, &LimitError{What: "number of uses", Got: uses, Min: 1, Max: MaxUses}
@@ -107,7 +109,7 @@ func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, e
 	}
 	var id TokenID
 	_, _ = rand.Read(id[:])                                     // never fails, crypto/rand
-	if lead := s.SteadyNow().Sub(s.now()); lead > time.Second { // expires refers to the wall clock as it is set now
+	if lead := s.SteadyNow().Sub(s.now()); lead > time.Second { // the expiry time refers to the wall clock as it is set now
 		s.tokenLeads.Store(id, lead)
 	}
 	w := wireMint{
@@ -169,9 +171,9 @@ func (s *Store) voidTokens(t *tx) error {
 	return nil
 }
 
-// SpendToken grants a node one use of a token, and returns when that is durable. A node that used the token before is
-// accepted again without spending another use. Errors: ErrNotFound (wrapped), *ElsewhereError, ErrSpent and the
-// others listed there.
+// SpendToken grants a node one use of a token, and returns when the use is durable. A node that has used the token before is
+// accepted again without spending another use. Errors: ErrNotFound (wrapped), *ElsewhereError, ErrSpent, ErrRevoked, ErrExpired,
+// ErrNoRights, ErrUnconfirmed, ErrWrongSecret.
 func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by GatewayID) (Token, error) {
 	now := s.now()
 	var tok Token
@@ -238,8 +240,9 @@ func (t *tx) revokeToken(id TokenID) error {
 	return t.Write(tokenRef(id), cell{Field: fieldRevoked, Rank: 1})
 }
 
-// RevokeTokensOf revokes all tokens that a gateway has issued, all or nothing as Apply does. Call it after the gateway's eviction
-// or removal has been committed: the gateway controls the number and the size of its tokens, which must not delay either.
+// RevokeTokensOf revokes all tokens that a gateway has issued, with the same atomicity as Apply. Call it only after the
+// gateway's eviction or removal has been committed. That gateway controls the number and size of its tokens, and must not be
+// able to delay its eviction or removal with them.
 func (s *Store) RevokeTokensOf(ctx context.Context, issuer GatewayID) error {
 	tokens, err := s.Tokens()
 	if err != nil {
@@ -254,8 +257,8 @@ func (s *Store) RevokeTokensOf(ctx context.Context, issuer GatewayID) error {
 	}))
 }
 
-// DropToken deletes a token that was revoked or has expired; others must be revoked first. It returns an error that
-// wraps ErrNotFound.
+// DropToken deletes a token that was revoked or has expired. A token that is still valid must be revoked first. If the token
+// does not exist, the error wraps ErrNotFound.
 func (s *Store) DropToken(ctx context.Context, id TokenID) error {
 	now := s.now()
 	return s.update(ctx, func(t *tx) error {
@@ -348,8 +351,9 @@ func tokenOf(id TokenID, w *wireMint, e *entity) Token {
 	return tok
 }
 
-// TokenNow returns the time to compare a token's expiry with: the wall clock, ignoring backward steps since the token was
-// created here or, failing that, since the store was opened.
+// TokenNow returns the current time for checking a token's expiry. This is the wall clock, ignoring any backward steps since the
+// token was created. If the token was not created in this run of this gateway, it ignores the backward steps since the store was
+// opened.
 func (s *Store) TokenNow(id TokenID) time.Time {
 	now, wall := s.SteadyNow(), s.now()
 	stored, _ := s.tokenLeads.Load(id)

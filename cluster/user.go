@@ -38,7 +38,7 @@ const roleLeast = "user"
 
 // User is a local account, whose password hash the cluster stores.
 type User struct {
-	ID            string // differs from that of an earlier user with the same name
+	ID            string // differs from the ID of any earlier user with the same name
 	Name          string
 	Role          string
 	Verifier      string // password hash in the caller's encoding; at most 255 bytes
@@ -46,10 +46,11 @@ type User struct {
 	Created       time.Time
 	Disabled      bool // the user cannot log in, and their devices cannot connect
 	RecoveryCodes int  // how many are unused
-	// Seal changes with every write of the password, TOTP or Disabled, which invalidates earlier logins.
+	// Seal changes whenever the password, the TOTP secret or the Disabled field is written. A changed Seal invalidates earlier
+	// logins.
 	Seal string
-	// Suspended says that the role, the password, TOTP or Disabled was written by an evicted or invalid gateway and is ignored,
-	// see evictionEffects.ignored. The user cannot log in until a member sets a new password.
+	// Suspended means that an evicted or invalid gateway wrote the user's role, password, TOTP secret or Disabled field, so that
+	// the write is ignored (see evictionEffects.ignored). The user cannot log in until a member sets a new password.
 	Suspended bool
 	// Stale says that the password was set without knowledge of all evictions, so an evicted gateway may have its
 	// hash.
@@ -115,10 +116,11 @@ func (s *Store) SetPassword(ctx context.Context, name, verifier string) error {
 // UserChange is a partial update of a User. Nil fields are left unchanged.
 type UserChange struct {
 	Role, Verifier, TOTP *string
-	Disabled             *bool // the caller then calls SetOwnedDevices
+	Disabled             *bool // after changing this field, the caller must call SetOwnedDevices
 	// RecoveryCodes are hashes that replace all existing codes. Changing TOTP without them deletes all codes.
 	RecoveryCodes [][]byte
-	// By is the user's own login that requests the change, and stays valid after it; zero: none.
+	// By identifies the user's own login that requests the change, or is zero if there is none. That login stays valid after the
+	// change.
 	By GrantID
 }
 
@@ -199,8 +201,8 @@ func sealOf(e *entity) string {
 	return string(sum[:16])
 }
 
-// UseCode records that the one-time code of a time step was used, and forgets the steps before oldest. It returns
-// ErrCodeUsed, or an error that wraps ErrNotFound.
+// UseCode records that the one-time code of a time step was used. It forgets all steps before the oldest step given. It returns
+// ErrCodeUsed if the code was used before, or an error that wraps ErrNotFound if the user does not exist.
 func (s *Store) UseCode(ctx context.Context, name string, step, oldest uint64) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := userTable.existing(t, []byte(name))

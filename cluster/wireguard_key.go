@@ -53,7 +53,7 @@ func (s *Store) WireGuardKeys() (keys WireGuardKeys, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("read WireGuard keys: %w", err)
 	}
-	all := filter(r.Of(WireGuardKey), func(k SharedKey) bool { return k.Secret != Key{} }) // the engine refuses zero
+	all := filter(r.Of(WireGuardKey), func(k SharedKey) bool { return k.Secret != Key{} }) // the engine refuses an all-zero key
 	for _, k := range all[:min(len(all), maxWireGuardKeys)] {
 		keys = append(keys, KeyPair{k, PublicKeyOf(k.Secret)})
 	}
@@ -86,8 +86,8 @@ func (r *Keyring) KindsToReplace() []KeyKind {
 	return kinds
 }
 
-// SetKeysInUse records with which public key of the cluster each device has made a handshake. It skips devices that are
-// gone.
+// SetKeysInUse records, for each device, the cluster public key that the device used in a handshake. It skips devices that no
+// longer exist.
 func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
 	return s.updateEach(ctx, slices.Collect(maps.Keys(byDevice)), func(t *tx, device Key) error {
 		if _, err := t.aliveDevice(device); errors.Is(err, ErrNotFound) {
@@ -99,8 +99,8 @@ func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
 	})
 }
 
-// keepKeyInUse preserves KeyInUse before a device gets a new configuration file with the key next. The device is assumed to use
-// its old file until a handshake shows otherwise.
+// keepKeyInUse preserves DeviceFile.KeyInUse before a device gets a new configuration file. The last argument is the cluster key
+// in the new file. The device is assumed to use its old file until a handshake shows otherwise.
 func (t *tx) keepKeyInUse(device, next Key) error {
 	e := t.Shown(deviceRef(device))
 	inUse := fileOf(e).KeyInUse

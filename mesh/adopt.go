@@ -25,9 +25,9 @@ import (
 const credentialAdoption = "adoption"
 
 const (
-	maxAdoptBody      = 16 << 10             // a description, an offer or an answer
-	adoptLimit        = maxAdoptBody + 1<<10 // a frame with such a body
-	adoptFrameTimeout = 30 * time.Second     // for each frame, including the work before it is sent
+	maxAdoptBody      = 16 << 10             // maximum size of a description, an offer or an answer
+	adoptLimit        = maxAdoptBody + 1<<10 // maximum size of an adoption frame
+	adoptFrameTimeout = 30 * time.Second     // timeout for each frame, including the time to prepare the frame
 )
 
 // ErrWrongCode means that the two sides do not know the same adoption code.
@@ -35,24 +35,24 @@ var ErrWrongCode = errors.New("wrong adoption code")
 
 // Adoptee is the adopted gateway's side of an adoption. Errors of its methods are sent to the adopting member, see RefusedError.
 type Adoptee interface {
-	// Code returns the secret of the adoption code. The call counts as a failed attempt from the given address until Proven is
-	// called.
+	// Code returns the secret of the adoption code. Each call counts as a failed attempt by the client's address, unless Proven
+	// is called afterwards.
 	Code(from netip.Addr) (secret [32]byte, err error)
 	// Proven is called when the client at the given address has proven the code. It returns a description of this gateway, at
 	// most 16 KiB.
 	Proven(from netip.Addr) (about []byte, err error)
-	// Accept records on disk that this gateway accepts an offer, and returns the answer, at most 16 KiB. secret is the secret
-	// that the member has proven.
+	// Accept records on disk that this gateway accepts an offer, and returns the answer, at most 16 KiB. The secret parameter is
+	// the secret of the code that the member has proven.
 	Accept(ctx context.Context, secret [32]byte, offer []byte) (answer []byte, err error)
-	// Answered is called after Accept succeeded and its answer was sent, or could not be sent.
+	// Answered is called after a successful Accept, once the attempt to send the answer has finished, even if sending failed.
 	Answered()
 }
 
 // AdoptConfig configures Adopt.
 type AdoptConfig struct {
 	Key     ed25519.PrivateKey // this gateway's private key
-	Secret  [32]byte           // of the adoption code; proven, never sent
-	Gateway GatewayID          // expected gateway; any other is sent nothing; zero accepts any
+	Secret  [32]byte           // the secret of the adoption code; never sent over the network
+	Gateway GatewayID          // the expected gateway; nothing is sent to any other gateway; zero accepts any gateway
 	Network Network            // nil means System
 }
 
@@ -90,12 +90,12 @@ func parseOfferBody(body []byte) (offerBody, error) {
 	return o, nil
 }
 
-// Adopt adopts the gateway at addr. After both sides have proven the code, decide receives the
-// other gateway's ID and description and returns the offer, within 30 seconds. Adopt returns the
-// answer to the offer. If the offer is nil, it returns nil and nothing has changed.
+// Adopt adopts the gateway at addr and returns that gateway's answer to the offer. After both sides have proven the code, Adopt
+// calls decide with the other gateway's ID and description. The decide function must return the offer within 30 seconds. If the
+// offer is nil, Adopt returns nil and changes nothing.
 //
-// Errors are ErrWrongCode, ErrNotMember if the gateway cannot be adopted, *WrongGatewayError, *RefusedError, the error of
-// decide, and wrapped network errors. After a network error the offer may have been accepted.
+// Adopt returns ErrWrongCode, ErrNotMember (the gateway cannot be adopted), *WrongGatewayError, *RefusedError, the error
+// returned by decide, or a wrapped network error. After a network error the offer may have been accepted.
 func Adopt(
 	ctx context.Context, cfg AdoptConfig, addr netip.AddrPort,
 	decide func(id GatewayID, about []byte) (offer []byte, err error),

@@ -21,9 +21,10 @@ var (
 	ErrSuspended = errors.New("suspended after an eviction")
 )
 
-// Block disconnects the given members and refuses them from now on. Each member is sent the reason, removed from gossip, no
-// longer dialed, and reported as Left, even if it was Down. Its data that is not merged yet is discarded. Each call replaces the
-// previous list, so a member that is no longer listed may reconnect. Block does not wait and may be called before Run.
+// Block disconnects the given members and refuses them from now on. Each blocked member is sent the reason, is removed from
+// gossip and is no longer dialed. It is reported as Left, even if it was Down. Data received from it but not yet merged is
+// discarded. Each call replaces the previous list, so a member that is no longer listed may reconnect. Block does not wait and
+// may be called before Run.
 func (m *Mesh) Block(ids ...GatewayID) {
 	m.mu.Lock()
 	maps.DeleteFunc(m.blocked, func(id GatewayID, _ struct{}) bool { return !slices.Contains(ids, id) })
@@ -51,9 +52,9 @@ func (m *Mesh) Block(ids ...GatewayID) {
 	m.pruneBlocked()
 }
 
-// Recheck calls Config.Admit again for every linked peer. It closes the links to evicted and suspended peers at once, and the
-// links to other refused peers after leaveGrace; such peers are Down and may reconnect. Peers whose last link attempt was
-// refused are redialed now. Recheck blocks only for Admit.
+// Recheck calls Config.Admit again for every linked peer. Links to evicted and suspended peers are closed at once. Links to
+// peers that Admit refuses for another reason are closed after leaveGrace. A disconnected peer is reported as Down and may
+// reconnect. Recheck also redials the peers whose last link attempt was refused. It blocks only while Admit runs.
 func (m *Mesh) Recheck() {
 	m.mu.Lock()
 	m.rechecks++

@@ -27,8 +27,8 @@ func isConnRefused(err error) bool {
 		errors.As(err, &errno) && (errno == 10061 || errno == 10054)
 }
 
-// dialLink dials a, establishes a link and returns the ID of the remote gateway. It is not an error if that gateway is already
-// linked or a preferred link replaces the new one.
+// dialLink dials the address, establishes a link and returns the ID of the remote gateway. It returns no error if that gateway
+// is already linked, or if a preferred link replaces the new link.
 func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Duration) (GatewayID, error) {
 	m.mu.Lock()
 	m.dialing[a]++
@@ -101,7 +101,7 @@ func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (Gateway
 	return id, nil
 }
 
-// dialWire opens an authenticated connection to a.
+// dialWire opens an authenticated connection to the address.
 func (m *Mesh) dialWire(ctx context.Context, a netip.AddrPort, timeout time.Duration) (*wire, error) {
 	dialing, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -281,12 +281,12 @@ func (l *link) attach(w *wire, c class) error {
 }
 
 const (
-	dialTimeout        = time.Second            // for TCP to connect
-	probeTimeout       = 250 * time.Millisecond // for TCP to connect, after a link broke
-	retryMin           = 500 * time.Millisecond // for a peer that should be linked
+	dialTimeout        = time.Second            // TCP connect timeout
+	probeTimeout       = 250 * time.Millisecond // TCP connect timeout after a link broke
+	retryMin           = 500 * time.Millisecond // minimum backoff before redialing a peer
 	retryMax           = 5 * time.Second
-	addrStagger        = 100 * time.Millisecond // between two addresses of the same peer
-	redialSpread       = 100 * time.Millisecond // spreads the dials of many gateways to one
+	addrStagger        = 100 * time.Millisecond // delay between dials to two addresses of the same peer
+	redialSpread       = 100 * time.Millisecond // jitter, so that many gateways do not dial the same peer at once
 	redialSoonInterval = time.Second            // minimum time between two redialSoon dials of one peer
 	higherIDDelay      = time.Second            // lets the gateway with the lower ID dial first
 	rejoinMin          = 2 * time.Second
@@ -306,8 +306,9 @@ func (m *Mesh) Connect(addrs []netip.AddrPort) {
 	}
 }
 
-// SeenAt reports that id may be listening at a, and dials a once unless id is linked directly. A false report is harmless,
-// because links are authenticated. SeenAt does not block.
+// SeenAt tells the mesh that gateway id may be listening at the given address. The mesh dials the address once, unless it
+// already has a direct link to that gateway. A wrong address is harmless, because links are authenticated. SeenAt does not
+// block.
 func (m *Mesh) SeenAt(id GatewayID, a netip.AddrPort) {
 	if id == m.self.id || m.isBlocked(id) || m.linkTo(id).isDirect() {
 		return
@@ -408,8 +409,8 @@ func (m *Mesh) dialPeers(ctx context.Context, now time.Time) time.Time {
 	return next
 }
 
-// wantsLink reports whether p should be linked directly and is not. A peer that went down is dialed
-// forever. The caller holds Mesh.mu.
+// wantsLink reports whether p needs a direct link but has none. A peer that went down is redialed forever. The caller holds
+// Mesh.mu.
 func (p *peer) wantsLink() bool {
 	return !p.link.isDirect() && !p.left && len(p.addrs) > 0 && (p.up || p.down || p.gossip == gossipAlive)
 }
@@ -450,7 +451,7 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 			break
 		}
 		var no *RefusedError
-		if errors.As(r.err, &no) { // alive, and likely to refuse again
+		if errors.As(r.err, &no) { // the peer is alive and will probably refuse again
 			m.mu.Lock()
 			if checks == m.rechecks {
 				pause, p.refusedAt = retryMax, time.Now()
@@ -489,12 +490,12 @@ func (p *peer) scheduleDial(pause time.Duration) {
 
 type dialResult struct {
 	addr netip.AddrPort
-	id   GatewayID // of the gateway that answered
+	id   GatewayID // the ID of the gateway that answered
 	err  error
 }
 
-// dialStaggered dials addrs one after the other, without waiting for answers, and returns one
-// result for each. After stop no further dial begins.
+// dialStaggered starts a dial to each address, addrStagger apart, without waiting for earlier dials to finish. It delivers one
+// result per address. Calling stop prevents further dials from starting.
 func (m *Mesh) dialStaggered(ctx context.Context, addrs []netip.AddrPort, timeout time.Duration) (
 	results <-chan dialResult, stop context.CancelFunc,
 ) {
@@ -526,8 +527,8 @@ func (m *Mesh) redialSoon(p *peer, now time.Time) {
 	loop.Wake(m.dialDue)
 }
 
-// onDatagram is called for each datagram of the cluster. Its source is not authenticated, so it
-// only triggers a dial.
+// onDatagram is called with the source address of each datagram of the cluster. The address is not authenticated, so it is used
+// only to trigger a dial.
 func (m *Mesh) onDatagram(a netip.AddrPort) {
 	m.EndSingleGateway()
 	m.mu.Lock()
@@ -552,8 +553,8 @@ func (m *Mesh) readKnownAddrs() []netip.AddrPort {
 	return list
 }
 
-// dialKnownAddrs dials one known address that belongs to no linked peer, chosen at random among those dialed least often. If all
-// is set, it dials all such addresses.
+// dialKnownAddrs dials known addresses that belong to no linked peer. If the parameter all is true, it dials every such address.
+// Otherwise it picks one at random from the addresses that were dialed least often.
 func (m *Mesh) dialKnownAddrs(ctx context.Context, seeds []netip.AddrPort, dialed map[netip.AddrPort]int, all bool) {
 	addrs := append(slices.Clone(seeds), m.readKnownAddrs()...)
 	m.mu.Lock()
@@ -582,7 +583,7 @@ func (m *Mesh) dialKnownAddrs(ctx context.Context, seeds []netip.AddrPort, diale
 	}
 }
 
-// isWorthDialing reports whether a dial to a may lead to a new link. The caller holds m.mu.
+// isWorthDialing reports whether dialing the address may lead to a new link. The caller holds m.mu.
 func (m *Mesh) isWorthDialing(a netip.AddrPort) bool {
 	if a == m.addr || !a.IsValid() || m.leaving {
 		return false
@@ -595,7 +596,7 @@ func (m *Mesh) isWorthDialing(a netip.AddrPort) bool {
 	return id != m.self.id && (p == nil || !p.link.isDirect())
 }
 
-// dialAddr dials a in a goroutine, unless that is useless or in progress.
+// dialAddr dials the address in a goroutine, unless the dial cannot lead to a new link or is already in progress.
 func (m *Mesh) dialAddr(ctx context.Context, a netip.AddrPort) {
 	a = netip.AddrPortFrom(a.Addr().Unmap(), a.Port())
 	m.mu.Lock()

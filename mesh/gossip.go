@@ -94,7 +94,7 @@ func (m *Mesh) gossipConfig(events chan<- serf.Event) *serf.Config {
 	c.MemberlistConfig = ml
 	c.Logger = logger
 	c.LogOutput = nil
-	c.EnableNameConflictResolution = false // it would shut down a member that came back
+	c.EnableNameConflictResolution = false // conflict resolution would shut down a returning member
 	c.DisableCoordinates = true            // heartbeats measure the round-trip time
 	c.ReconnectInterval = 5 * time.Second
 	c.ReconnectTimeoutOverride = supersededTimeout{m}
@@ -122,8 +122,8 @@ func (f aliveFilter) NotifyAlive(n *memberlist.Node) error {
 // supersededTimeout makes serf forget old processes of a member soon after a new one has started.
 type supersededTimeout struct{ m *Mesh }
 
-// ReconnectTimeout implements [serf.ReconnectTimeoutOverrider]. serf calls it with a lock held, so
-// nothing here may call serf with Mesh.mu held.
+// ReconnectTimeout implements [serf.ReconnectTimeoutOverrider]. serf calls it with a serf lock held, and it takes Mesh.mu. To
+// avoid a deadlock, this package must never call serf while holding Mesh.mu.
 func (o supersededTimeout) ReconnectTimeout(member *serf.Member, timeout time.Duration) time.Duration {
 	id, boot, ok := parseNodeName(member.Name)
 	if !ok {
@@ -156,7 +156,7 @@ func (m *Mesh) runGossip(ctx context.Context) error {
 func (m *Mesh) runSerf(ctx context.Context) error {
 	m.resetGossip()
 	select {
-	case <-m.addrChanged: // changed in single-gateway mode
+	case <-m.addrChanged: // discard a change from the time in single-gateway mode
 	default:
 	}
 	// serf sends events with its locks held. The buffer absorbs events that arrive after the loop below has returned.
@@ -213,7 +213,7 @@ func (m *Mesh) resetGossip() {
 	}
 }
 
-// joinSerf makes serf exchange its members with the gateway at a.
+// joinSerf makes serf exchange member lists with the gateway at the given address.
 func (m *Mesh) joinSerf(s *serf.Serf, a netip.AddrPort) {
 	if m.gossipKnows(a) {
 		return
@@ -248,7 +248,7 @@ func (m *Mesh) joinMissing() {
 	}
 }
 
-// gossipKnows reports whether serf lists the process that is linked at a as alive.
+// gossipKnows reports whether a peer is linked at the given address and serf lists that peer's process as alive.
 func (m *Mesh) gossipKnows(a netip.AddrPort) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -285,8 +285,8 @@ func (m *Mesh) onGossip(e serf.MemberEvent) {
 	loop.Wake(m.dialDue)
 }
 
-// recordGossipNode records the status of one name in serf. It may return a link that the caller
-// closes. The caller holds m.mu.
+// recordGossipNode records the status of one serf node. If it returns a link, the caller must close the link. The caller holds
+// m.mu.
 func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) *link {
 	if n.status == gossipUnknown {
 		delete(m.gossipNodes, member.Name)
@@ -353,8 +353,8 @@ func (m *Mesh) SetGossipKeys(keys [][32]byte) error {
 			return fmt.Errorf("install gossip key: %w", err)
 		}
 	}
-	// RemoveKey shifts the slice that memberlist's readers got from GetKeys, unless the removed key
-	// is the last. UseKey puts a key first, so afterwards the old keys are last.
+	// RemoveKey shifts the elements of a slice that memberlist may still be reading (see GetKeys), unless the removed key is the
+	// last element. UseKey moves a key to the front, so this loop leaves the old keys at the end.
 	for _, k := range slices.Backward(keys) {
 		if err := m.keyring.UseKey(k[:]); err != nil {
 			return fmt.Errorf("use gossip key: %w", err)
@@ -489,8 +489,8 @@ func (t *transport) WriteTo(b []byte, addr string) (time.Time, error) {
 	if err != nil {
 		return time.Time{}, fmt.Errorf("send packet: %w", err)
 	}
-	// Not wrapped: memberlist suspects a member only after a bare *net.OpError (failedRemote in its
-	// state.go).
+	// The error is not wrapped, because memberlist suspects a member only after a bare *net.OpError (see failedRemote in
+	// memberlist's state.go).
 	_, err = t.port.udp.WriteTo(b, net.UDPAddrFromAddrPort(to))
 	return time.Now(), err
 }

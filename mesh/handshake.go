@@ -41,7 +41,7 @@ type hello struct {
 	Class    class          `cbor:"7,keyasint"`
 	Addr     netip.AddrPort `cbor:"8,keyasint"`            // where the sender listens
 	Boot     uint64         `cbor:"9,keyasint"`            // boot number of the sender's process
-	Link     []byte         `cbor:"10,keyasint"`           // link ID: 16 random bytes chosen by the dialer; the same on control and bulk
+	Link     []byte         `cbor:"10,keyasint"`           // link ID: 16 random bytes chosen by the dialer; the same on the control and bulk connections
 	States   []string       `cbor:"11,keyasint,omitempty"` // names of the sender's states
 	Gossip   uint64         `cbor:"12,keyasint,omitempty"` // boot number in the sender's serf name; 0 if equal to Boot
 }
@@ -189,7 +189,8 @@ const protoMin = 2
 // Protocol returns the range of protocol versions that this program supports.
 func Protocol() (oldest, newest uint) { return protoMin, protoMax }
 
-// commonVersion returns the newest version that this program shares with a peer that supports oldest to newest.
+// commonVersion returns the newest protocol version that both this program and a peer support. The parameters are the peer's
+// oldest and newest versions.
 func commonVersion(oldest, newest uint) (version uint, ok bool) {
 	return min(newest, protoMax), oldest <= protoMax && newest >= protoMin
 }
@@ -257,7 +258,7 @@ func (i identity) config(protos ...string) *tls.Config {
 		MinVersion:             tls.VersionTLS13,
 		NextProtos:             protos,
 		ClientAuth:             tls.RequireAnyClientCert,
-		InsecureSkipVerify:     true, // there is no CA: VerifyConnection checks the key, Config.Admit decides
+		InsecureSkipVerify:     true, // there is no CA; VerifyConnection checks the key type, and Config.Admit checks membership
 		SessionTicketsDisabled: true,
 		VerifyConnection: func(s tls.ConnectionState) error {
 			_, err := peerKey(s)
@@ -285,7 +286,7 @@ type wire struct {
 	raw   net.Conn
 	r     *bufio.Reader
 	proto string
-	key   ed25519.PublicKey // of the other side
+	key   ed25519.PublicKey // the public key of the other side
 	via   *link             // link to the relay; nil if the connection is direct
 }
 

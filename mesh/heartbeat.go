@@ -26,7 +26,7 @@ type witnessReply struct {
 	Hear bool   `cbor:"2,keyasint,omitempty"`
 }
 
-// maxLateness is how late the heartbeat loop may run before its delay is discounted, see discountDelay.
+// maxLateness is how late the heartbeat loop may run before discountDelay compensates for the delay.
 const maxLateness = 50 * time.Millisecond
 
 // runHeartbeats sends heartbeats and runs the failure detector. The goroutine never blocks on anything else, so a gap in the
@@ -159,7 +159,7 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 	var dead []*link
 	m.mu.Lock()
 	for _, p := range m.peers {
-		if !p.up || m.leaving { // after our goodbye, live peers stop sending too
+		if !p.up || m.leaving { // after our goodbye, even live peers stop sending heartbeats
 			continue
 		}
 		e := m.gatherEvidence(p, now)
@@ -332,7 +332,7 @@ const (
 	minSuspectAfter   = 600 * time.Millisecond // three heartbeats
 	suspectRTTs       = 4
 	freshHeartbeat    = 2 * heartbeatInterval // a peer with a heartbeat this recent is certainly alive
-	allSilentGrace    = 2 * heartbeatInterval // added when all peers are silent: the fault may be local
+	allSilentGrace    = 2 * heartbeatInterval // extra wait when all peers are silent, because the fault may be local
 	witnessTimeout    = 200 * time.Millisecond
 	witnessRetry      = 500 * time.Millisecond
 	relinkAfter       = 2 * time.Second // redial if our link is silent but witnesses still reach the peer
@@ -344,16 +344,16 @@ func suspectAfter(rtt time.Duration) time.Duration { return max(minSuspectAfter,
 
 // evidence is the failure detector's input for one peer that is up.
 type evidence struct {
-	silence      time.Duration // since its last heartbeat
+	silence      time.Duration // time since the peer's last heartbeat
 	rtt          time.Duration
 	linked       bool
 	gossipDead   bool          // serf declared the peer dead, and no member can relay to it
 	asked        bool          // witnesses were asked
-	waited       time.Duration // since they were asked
-	witnesses    int           // other peers that are linked and not suspected
-	othersSilent int           // other peers that are up and suspected
-	heardBy      int           // witnesses that receive the peer's heartbeats
-	missedBy     int           // witnesses that do not receive them
+	waited       time.Duration // time since the witnesses were asked
+	witnesses    int           // number of other peers that are linked and not suspected
+	othersSilent int           // number of other peers that are up and suspected
+	heardBy      int           // number of witnesses that receive the peer's heartbeats
+	missedBy     int           // number of witnesses that do not receive the peer's heartbeats
 }
 
 // peerState is the result of evaluatePeer.

@@ -17,7 +17,7 @@ import (
 const joinState = "config"
 
 const (
-	joinFrameTimeout = 30 * time.Second // for each frame
+	joinFrameTimeout = 30 * time.Second // timeout for each frame
 	acceptTimeout    = 10 * time.Second
 )
 
@@ -31,7 +31,8 @@ var (
 	ErrNotMember = errors.New("that gateway cannot admit others")
 )
 
-// NotMemberError is ErrNotMember from a gateway that has proven the credential.
+// NotMemberError wraps ErrNotMember. It is returned if the remote gateway has proven the credential but cannot admit other
+// gateways.
 type NotMemberError struct{ ID GatewayID }
 
 // Error implements error.
@@ -46,13 +47,13 @@ type JoinConfig struct {
 	Credential Credential
 	Name       string
 	Version    string
-	Format     int              // the newest data format that this gateway understands, for Config.Accept
+	Format     int              // the newest data format that this gateway understands; passed to the member's Config.Accept
 	Now        func() time.Time // this gateway's clock, which the member compares with its own; nil means time.Now
 	Network    Network          // nil means System
 	// Accepted receives the result of the member's Config.Accept before any part of the state arrives. If it returns an error,
 	// Join fails with that error. It may be nil.
 	Accepted func(data []byte) error
-	State    State        // receives all of "config"
+	State    State        // receives the member's complete "config" state
 	Log      *slog.Logger // nil means slog.Default
 }
 
@@ -63,8 +64,8 @@ type joinHello struct {
 	Name     string `cbor:"3,keyasint,omitempty"`
 	Version  string `cbor:"4,keyasint,omitempty"`
 	Proof    []byte `cbor:"5,keyasint"`
-	Kind     string `cbor:"6,keyasint,omitempty"` // of the credential; "" means CredentialKey
-	ID       []byte `cbor:"7,keyasint,omitempty"` // of the credential
+	Kind     string `cbor:"6,keyasint,omitempty"` // the kind of the credential; "" means CredentialKey
+	ID       []byte `cbor:"7,keyasint,omitempty"` // the ID of the credential
 	Time     int64  `cbor:"8,keyasint,omitempty"` // the newcomer's clock in Unix milliseconds; 0 if not sent
 	Format   int    `cbor:"9,keyasint,omitempty"`
 }
@@ -263,7 +264,7 @@ func (w *wire) receive(s State) error {
 	}
 }
 
-// replyMargin is subtracted from the timeout of a request on the handling side, so that the answer arrives in time.
+// replyMargin is how much earlier the handler of a request times out than the requester, so that the answer arrives in time.
 const replyMargin = 5 * time.Second
 
 // WrongGatewayError means that the gateway at an address does not have the expected key.
@@ -286,7 +287,8 @@ func Identify(ctx context.Context, key ed25519.PrivateKey, network Network, addr
 	return id, nil
 }
 
-// withTLS connects to the gateway at addr and calls talk. The connection is closed when ctx ends; talk must return then.
+// withTLS connects to the gateway at addr and calls the function talk. When ctx is done, the connection is closed and talk must
+// return.
 func withTLS(
 	ctx context.Context, key ed25519.PrivateKey, network Network, addr netip.AddrPort, proto string,
 	talk func(*wire, identity) error,
@@ -421,14 +423,14 @@ const (
 type Credential struct {
 	Kind   string   // at most 64 bytes; "" means CredentialKey
 	ID     []byte   // identifies the credential within its kind; at most 4 KiB; not secret from the member
-	Secret [32]byte // proven, never sent
-	// Fingerprint is a prefix of the SHA-256 of the expected member's key, at least 16 bytes. Any other gateway is sent nothing.
-	// If Fingerprint is nil, any member is accepted.
+	Secret [32]byte // never sent; each side only proves that it knows the secret
+	// Fingerprint is a prefix of the SHA-256 of the expected member's key, at least 16 bytes. Nothing is sent to any other
+	// gateway. If Fingerprint is nil, any member is accepted.
 	Fingerprint []byte
 }
 
 const (
-	maxCredential  = 4 << 10 // ID of a credential
+	maxCredential  = 4 << 10 // maximum size of a credential's ID
 	minFingerprint = 16      // in bytes
 )
 

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	controlTimeout = 5 * time.Second // of one write
+	controlTimeout = 5 * time.Second // timeout for one write
 	goodbyeTimeout = 250 * time.Millisecond
 )
 
@@ -42,7 +42,7 @@ type link struct {
 	mesh    *Mesh
 	id      GatewayID
 	key     ed25519.PublicKey
-	hello   hello // of the peer
+	hello   hello // the peer's hello
 	proto   uint  // version of the protocol on this link
 	dialer  GatewayID
 	addr    netip.AddrPort // remote address; the peer's listener if we dialed; zero if relayed
@@ -56,10 +56,10 @@ type link struct {
 	done       chan struct{}
 
 	blocked  atomic.Bool // ignore incoming frames, see block
-	expiring atomic.Bool // closes after leaveGrace, unless the peer is admitted again
+	expiring atomic.Bool // the link will close after leaveGrace, unless the peer is admitted again
 
-	relayConns    atomic.Int32       // number open or being dialed
-	calledBack    chan *relayConn    // unbuffered: delivers to requestRelayConn
+	relayConns    atomic.Int32       // number of relay connections that are open or being dialed
+	calledBack    chan *relayConn    // unbuffered: passes incoming relay connections to requestRelayConn
 	neighbors     map[GatewayID]bool // members to which the peer can relay; guarded by Mesh.mu
 	sentNeighbors []byte             // the last kindNeighbors sent; guarded by Mesh.mu
 
@@ -68,7 +68,7 @@ type link struct {
 	cause     error
 	calls     map[uint64]chan answer
 	lastCall  uint64
-	sent      [32]sentHeartbeat // by Seq, to measure round trips
+	sent      [32]sentHeartbeat // recently sent heartbeats, indexed by Seq, to measure round trips
 	peerSeq   uint64            // Seq of the last heartbeat received; 0 once echoed
 	peerSeqAt time.Time
 	sync      *syncConn // the bulk connection; nil if there is none
@@ -221,7 +221,8 @@ func (l *link) stampHeartbeat(b heartbeat) []byte {
 	return encode(kindHeartbeat, b)
 }
 
-// onHeartbeat records a heartbeat and returns the round-trip time, if it echoes one of ours.
+// onHeartbeat records a received heartbeat. If the heartbeat echoes one that we sent, onHeartbeat returns the round-trip time
+// and true.
 func (l *link) onHeartbeat(b heartbeat, now time.Time) (time.Duration, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -82,8 +82,8 @@ func ignoreClosed(err error) error {
 	return err
 }
 
-// accept accepts connections until the port is closed or ctx ends. Each is served in a goroutine
-// started by spawn, if the limits allow it.
+// accept accepts connections until the port is closed or ctx is done. Each connection that is within the limits is served in a
+// goroutine started by spawn.
 func (p *port) accept(ctx context.Context, spawn func(func()), serve func(*unauthenticatedConn)) error {
 	for {
 		conn, err := p.tcp.Accept()
@@ -166,9 +166,9 @@ func (m *Mesh) serveConn(ctx context.Context, s *unauthenticatedConn) {
 	}
 }
 
-// serveLink serves an incoming link connection. The link starts only after the dialer has also accepted our hello. from is zero
-// for a relayed connection. The callback authenticated lifts the connection's limits, and release detaches the connection from
-// ctx.
+// serveLink serves an incoming link connection. The link starts only after the dialer has also accepted our hello. The remote
+// address, from, is zero for a relayed connection. The authenticated callback lifts the connection's limits. The release
+// callback detaches the connection from ctx.
 func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, authenticated func(), release func() bool) error {
 	body, err := w.readFirst(kindHello)
 	if err != nil {
@@ -258,12 +258,12 @@ func (m *Mesh) linkFor(w *wire, theirs hello) *link {
 
 // Limits for connections whose remote side has not authenticated yet.
 const (
-	maxUnauthenticated      = 256 // in total, not counting addresses of members
-	maxUnauthenticatedPerIP = 32  // from one source, see sourcePrefix
+	maxUnauthenticated      = 256 // maximum connections in total, not counting those from member addresses
+	maxUnauthenticatedPerIP = 32  // maximum connections from one source, see sourcePrefix
 	peekTimeout             = 5 * time.Second
-	helloBytes              = 64 << 10 // until the hello is read; a certificate takes 300
-	gossipStreamLimit       = 1 << 20  // one memberlist stream: 3,000 members
-	gossipBytes             = 16 << 20 // all open streams together; memberlist holds two copies
+	helloBytes              = 64 << 10 // maximum bytes until the hello has been read; a certificate takes 300
+	gossipStreamLimit       = 1 << 20  // maximum bytes of one memberlist stream; enough for 3,000 members
+	gossipBytes             = 16 << 20 // maximum bytes of all open streams together; memberlist holds two copies
 
 	// A TLS handshake costs about half a millisecond of CPU. Beyond this rate connections wait, and
 	// are closed after handshakeWait.
@@ -385,13 +385,13 @@ type connLimiter struct {
 	mu         sync.Mutex // guards the fields below
 	conns      map[*unauthenticatedConn]bool
 	perSource  map[netip.Prefix]int
-	bytes      int64         // of gossip read from open connections
+	bytes      int64         // bytes of gossip read from open connections
 	handshakes *rate.Limiter // nil before the first handshake
 }
 
-// sourcePrefix returns the prefix under which a connection is counted. That is the address itself or, for a global IPv6 address
-// of a non-member, its /64, in which one host may have any number of addresses. Private and link-local addresses are counted
-// individually, because all gateways of a LAN share a /64.
+// sourcePrefix returns the prefix under which a connection is counted. Usually that is the single address. A global IPv6 address
+// of a non-member is counted under its /64, because one host may have any number of addresses there. Private and link-local
+// addresses are counted individually, because all gateways of a LAN share a /64.
 func sourcePrefix(a netip.Addr, isMember bool) netip.Prefix {
 	a = a.Unmap().WithZone("")
 	bits := a.BitLen()
@@ -402,8 +402,8 @@ func sourcePrefix(a netip.Addr, isMember bool) netip.Prefix {
 	return p
 }
 
-// acquire admits s if its source has fewer than maxUnauthenticatedPerIP connections. If the total limit is reached, it returns a
-// random other connection in out, which the caller closes. Refusing new connections instead would let a flood of idle
+// acquire admits s if its source has fewer than maxUnauthenticatedPerIP connections. If the total limit is reached, acquire also
+// returns a random other connection, which the caller must close. Refusing new connections instead would let a flood of idle
 // connections lock everybody out.
 func (l *connLimiter) acquire(s *unauthenticatedConn) (ok bool, out *unauthenticatedConn) {
 	s.fromPeer = l.isPeer != nil && l.isPeer(s.from.Addr())
@@ -421,7 +421,7 @@ func (l *connLimiter) acquire(s *unauthenticatedConn) (ok bool, out *unauthentic
 		return true, nil
 	}
 	if len(l.conns) >= maxUnauthenticated {
-		for out = range l.conns { // a random one
+		for out = range l.conns { // pick a random connection
 			break
 		}
 	}
@@ -460,5 +460,5 @@ func (l *connLimiter) waitForHandshake(ctx context.Context, s *unauthenticatedCo
 	l.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, handshakeWait)
 	defer cancel()
-	return l.handshakes.Wait(ctx) == nil // fails at once, and takes no token, if it would miss the deadline
+	return l.handshakes.Wait(ctx) == nil // Wait fails at once, without taking a token, if it would miss the deadline
 }

@@ -18,13 +18,13 @@ const (
 	maxCode      = 32
 	maxGrant     = 16 << 10
 	grantLimit   = maxGrant + 1<<10
-	loginTimeout = 25 * time.Second // for the member to check the password
+	loginTimeout = 25 * time.Second // time allowed for the member to check the password
 )
 
 // LoginConfig configures Login.
 type LoginConfig struct {
 	Key            ed25519.PrivateKey // this gateway's private key
-	Member         GatewayID          // expected member; any other is sent nothing
+	Member         GatewayID          // the expected member; nothing is sent to any other gateway
 	Name, Version  string
 	User, Password string  // at most 64 and 256 bytes
 	Code           string  // the user's one-time code or a recovery code, at most 32 bytes; "": none

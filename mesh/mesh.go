@@ -67,35 +67,36 @@ type Config struct {
 	Cluster   [16]byte // the cluster that this gateway belongs to
 	GossipKey [32]byte // encrypts gossip; see SetGossipKeys
 
-	// Secrets returns the valid secrets for the credential that a newcomer names by kind and ID; the newcomer must prove one of
-	// them. Secrets runs before authentication, so id is untrusted; it has at most 4 KiB. The text of an error is sent to the
-	// newcomer; return a RefusedError for a policy decision. If Secrets is nil, nobody can join here.
+	// Secrets returns the valid secrets for the credential with the given kind and ID. The newcomer must prove that it knows one
+	// of these secrets. Secrets runs before authentication, so id is untrusted input of at most 4 KiB. The text of a returned
+	// error is sent to the newcomer; use a RefusedError for a policy decision. If Secrets is nil, nobody can join here.
 	Secrets func(kind string, id []byte) ([][32]byte, error)
 
 	Listen  string  // [host]:port for TCP and UDP; "" means DefaultListen
 	Network Network // nil means System
 
-	// Advertise returns the address at which other gateways reach this gateway if that is not a host address, as behind a port
-	// forward. It is called every second and must not block. If it is nil or returns zero, a host address is advertised.
+	// Advertise returns the address at which other gateways reach this gateway, for cases such as port forwarding where that is
+	// not an address of the host. It is called every second and must not block. If Advertise is nil or returns zero, an address
+	// of the host is advertised.
 	Advertise func() netip.AddrPort
 
 	// AddrsChanged is called when [Mesh.Addrs] or the addresses of the host have changed. It must
 	// not block. It may be nil.
 	AddrsChanged func()
 
-	// States are the replicated states, by name. Two gateways exchange the states that both have. A
-	// newcomer receives the one called "config" when it joins.
+	// States are the replicated states, by name. Two gateways exchange the states that both have. A newcomer receives the state
+	// named "config" when it joins.
 	States map[string]State
 
-	// ExclusionCause returns the cause to send to an evicted, removed or suspended peer: at most 256 bytes, which the peer
-	// receives as Event.Cause. It may be nil, and may return nil.
+	// ExclusionCause returns an explanation of at most 256 bytes for an evicted, removed or suspended peer. The peer receives
+	// the explanation as Event.Cause. ExclusionCause may be nil, and may return nil.
 	ExclusionCause func(peer GatewayID) []byte
 
-	// Admit returns nil if the holder of the key is a cluster member, and otherwise the reason for refusing it. The peer is
-	// notified if the reason is ErrEvicted or ErrSuspended. voucher is what the peer received from the gateway that admitted it:
-	// at most 4 KiB, or nil. If Admit is nil, every key is admitted.
+	// Admit returns nil if the holder of the key is a cluster member, and otherwise the reason for refusing the peer. The peer
+	// is notified if the reason is ErrEvicted or ErrSuspended. The voucher is the data that the peer received from the gateway
+	// that admitted it. A voucher has at most 4 KiB and may be nil. If Admit is nil, every key is admitted.
 	Admit   func(peer ed25519.PublicKey, voucher []byte) error
-	Voucher []byte // sent to peers, for their Admit; at most 4 KiB
+	Voucher []byte // sent to peers, which pass it to their Admit function; at most 4 KiB
 
 	// Accept is called after a newcomer has proven its credential. It records the admission on disk and returns data for the
 	// newcomer, at most 64 KiB. An error is sent to the newcomer, see RefusedError. If Accept is nil or returns ErrNotMember,
@@ -113,8 +114,9 @@ type Config struct {
 	// and must not block. If it is nil, heartbeats are empty.
 	Heartbeat func() []byte
 
-	// SingleGateway says that this is the only gateway. Until another one shows up, or [Mesh.Wake] is called,
-	// Heartbeat and Advertise are called only every [loop.Period], and gossip does not run.
+	// SingleGateway starts the mesh in single-gateway mode, for a cluster with no other gateway. In this mode gossip does not
+	// run, and Heartbeat and Advertise are called only every [loop.Period]. The mode ends when another gateway appears or
+	// [Mesh.EndSingleGateway] is called.
 	SingleGateway bool
 
 	// KnownAddrs returns every address at which a member was ever seen. The mesh keeps dialing
@@ -132,9 +134,9 @@ type Newcomer struct {
 	Key           ed25519.PublicKey
 	Name, Version string
 	Addr          netip.AddrPort // the remote address of its connection
-	Kind          string         // of the credential
-	ID            []byte         // of the credential
-	Time          time.Time      // its clock at the time of the request; zero if not sent
+	Kind          string         // the kind of the credential
+	ID            []byte         // the ID of the credential
+	Time          time.Time      // the newcomer's clock at the time of the request; zero if not sent
 	Format        int            // see JoinConfig; 0 if not sent
 }
 
@@ -188,10 +190,10 @@ type Mesh struct {
 	limitedLog    *LimitedLog
 	stateNames    []string // keys of Config.States, sorted
 	handlers      map[string]Handler
-	mergeSlots    map[string]chan struct{} // by state; limits merges that run at once
+	mergeSlots    map[string]chan struct{} // one semaphore per state; limits concurrent merges
 	leaveRequests chan chan error          // handled by the goroutine that calls serf
 	pruneNames    chan string              // names that serf shall forget
-	keyring       *memberlist.Keyring      // of serf
+	keyring       *memberlist.Keyring      // serf's encryption keys
 	singleMode    *singleMode
 
 	connects    chan []netip.AddrPort // addresses to dial now
@@ -210,7 +212,7 @@ type Mesh struct {
 	mu          sync.Mutex     // guards the fields below
 	addr        netip.AddrPort // where other gateways reach this one
 	own         Addrs
-	gossipBoot  uint64 // boot number in our serf name: boot, or a new one after addr changed
+	gossipBoot  uint64 // boot number in our serf name; equals boot until addr changes
 	state       runState
 	stop        context.CancelFunc // cancels Run
 	leaving     bool               // a goodbye was sent; no new links
@@ -222,7 +224,7 @@ type Mesh struct {
 	rechecks    int                          // number of calls of Recheck
 	events      []Event
 
-	lastTick   time.Time           // of the heartbeat loop; zero before the first
+	lastTick   time.Time           // when the heartbeat loop last ran; zero before the first run
 	refusals   []Refusal           // oldest first
 	knownAddrs map[netip.Addr]bool // the last result of Config.KnownAddrs; replaced, never modified
 }
@@ -407,14 +409,15 @@ func (m *Mesh) goodbye(k kind) {
 	}
 }
 
-// singleMode is the time in which a gateway has never had another one to talk to. It runs no gossip, and its heartbeats are
-// loop.Period apart. It ends once and for all, so a gateway that has peers, or has lost them, never depends on it.
+// singleMode tracks single-gateway mode, in which a gateway has never had a peer. In this mode gossip does not run, and
+// heartbeats are loop.Period apart. The mode never resumes after it has ended, so it does not affect a gateway that has or had
+// peers.
 //
 //	        End…, a link, gossip         a heartbeat has run
 //	single ─────────────────────► ended ────────────────────► links may start
 type singleMode struct {
 	singleEnded, firstHeartbeat chan struct{}
-	end, beat                   func() // close the channels, once
+	end, beat                   func() // close singleEnded and firstHeartbeat, respectively; safe to call repeatedly
 }
 
 func newSingleMode(single bool) *singleMode {
@@ -456,7 +459,7 @@ type LimitedLog struct {
 // limitedLine is the state of one message.
 type limitedLine struct {
 	at         time.Time
-	suppressed int // since at
+	suppressed int // number of repeats suppressed since the message was last logged
 }
 
 const limitedInterval = time.Minute

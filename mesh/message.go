@@ -15,12 +15,12 @@ import (
 
 // Limits of messages.
 const (
-	MaxMessage = 64 << 10 // bytes in a payload of Send and Call
-	MaxAnswer  = 1 << 20  // bytes in an answer
+	MaxMessage = 64 << 10 // maximum bytes in a payload of Send and Call
+	MaxAnswer  = 1 << 20  // maximum bytes in an answer
 
-	queueLen = 256  // frames that wait to be sent
-	inboxLen = 1024 // messages that wait for their handler
-	maxCalls = 64   // calls of one peer that are handled at once
+	queueLen = 256  // maximum number of frames waiting to be sent
+	inboxLen = 1024 // maximum number of messages waiting for their handler
+	maxCalls = 64   // maximum number of concurrently handled calls per peer
 )
 
 // Errors of Send and Call.
@@ -38,8 +38,8 @@ type RemoteError struct{ Text string }
 // Error implements error.
 func (e *RemoteError) Error() string { return e.Text }
 
-// Handler handles a message from a member. It owns payload. For a Call, its result is the answer,
-// at most [MaxAnswer] bytes, or an error whose text is sent back; for a Send it is ignored.
+// Handler handles a message from a member and takes ownership of payload. For a Call, the handler returns the answer, at most
+// [MaxAnswer] bytes, or an error whose text is sent back. For a Send, the result is ignored.
 //
 // Messages sent over one link are handled sequentially, in order. If too many are queued, new messages are dropped. Calls are
 // handled concurrently, up to a limit, and their ctx is cancelled when the link closes. A call that was pending while this
@@ -91,14 +91,14 @@ func (m *Mesh) Call(ctx context.Context, to GatewayID, kind string, payload []by
 type message struct {
 	Kind    string `cbor:"1,keyasint"`
 	Payload []byte `cbor:"2,keyasint,omitempty"`
-	ID      uint64 `cbor:"3,keyasint,omitempty"` // of a call
+	ID      uint64 `cbor:"3,keyasint,omitempty"` // the call ID; set only for calls
 }
 
 // answer is the body of kindAnswer.
 type answer struct {
 	ID      uint64  `cbor:"1,keyasint"`
 	Outcome outcome `cbor:"2,keyasint,omitempty"`
-	Payload []byte  `cbor:"3,keyasint,omitempty"` // or the text of the error
+	Payload []byte  `cbor:"3,keyasint,omitempty"` // the result, or the text of the error
 }
 
 type outcome uint8
@@ -262,7 +262,7 @@ type kind uint8
 const (
 	kindHello  kind = 1 // both directions: first frame
 	kindRefuse kind = 2 // refusal with its reason; last frame
-	kindOpen   kind = 3 // dialer: accepts the other side's hello
+	kindOpen   kind = 3 // sent by the dialer to accept the other side's hello
 
 	kindHeartbeat    kind = 8  // control: heartbeat
 	kindWitnessQuery kind = 9  // control: do you receive heartbeats from this member?
@@ -299,9 +299,9 @@ const (
 	bulkLimit    = 256<<10 + 64<<10  // frames on bulk: parts and digests
 	joinLimit    = bulkLimit + 4<<10 // frames of a join: parts and results of Accept
 	frameHeader  = 4 + 1             // length of the rest, kind
-	wireChunk    = 64 << 10          // allocated at a time while a frame arrives
+	wireChunk    = 64 << 10          // size of the first allocation for an arriving frame
 	maxNames     = 32                // number of states of one member
-	maxNameLen   = 64                // of a state, message, gateway or version
+	maxNameLen   = 64                // length of a state name, message kind, gateway name or version
 	maxVoucher   = 4 << 10           // see Config.Voucher
 	maxReason    = 256               // text of a refusal
 	maxHeartbeat = 4 << 10           // payload of a heartbeat

@@ -11,17 +11,17 @@ import (
 // ErrMalformed means that a payload cannot be decoded or is not valid. The error never quotes the payload.
 var ErrMalformed = errors.New("malformed payload")
 
-// A Caller makes calls to other members. [Mesh] is one.
+// A Caller makes calls to other members. [Mesh] implements it.
 type Caller interface {
 	Call(ctx context.Context, to GatewayID, kind string, payload []byte) ([]byte, error)
 }
 
-// A Sender sends messages to other members. [Mesh] is one.
+// A Sender sends messages to other members. [Mesh] implements it.
 type Sender interface {
 	Send(to GatewayID, kind string, payload []byte) error
 }
 
-// A Mux passes messages and calls to their handlers. [Mesh] is one.
+// A Mux passes messages and calls to their handlers. [Mesh] implements it.
 type Mux interface {
 	Handle(kind string, fn Handler)
 }
@@ -47,7 +47,7 @@ func (k Method[Req, Resp]) Handle(m Mux, fn func(ctx context.Context, from Gatew
 	})
 }
 
-// Call calls the method on a member. Errors are those of [Mesh.Call], and ErrMalformed for the response.
+// Call calls the method on a member. It returns the errors of [Mesh.Call], or ErrMalformed if the response is invalid.
 func (k Method[Req, Resp]) Call(ctx context.Context, c Caller, to GatewayID, request Req) (response Resp, err error) {
 	payload, err := encodePayload(request)
 	if err != nil {
@@ -125,7 +125,8 @@ func encodePayload(v any) ([]byte, error) {
 	return encMode.Marshal(v)
 }
 
-// wipe clears an encoded request, which may hold session keys. A []byte is its own encoding and is left alone.
+// wipe zeroes an encoded request, which may hold session keys. If T is []byte, the payload is the caller's own slice and is left
+// unchanged.
 func wipe[T any](payload []byte) {
 	if _, raw := any((*T)(nil)).(*[]byte); !raw {
 		clear(payload)

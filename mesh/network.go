@@ -22,16 +22,16 @@ type Network interface {
 	ListenPacket(addr string) (net.PacketConn, error)
 	// Listen opens a TCP listener at addr, [host]:port.
 	Listen(addr string) (net.Listener, error)
-	// Dial opens a TCP connection, or fails when ctx ends. A link-local address may lack its zone, here and as the destination
-	// of a packet.
+	// Dial opens a TCP connection, or fails when ctx is done. A link-local address may be given without a zone. The same is true
+	// for the destination of a UDP packet.
 	Dial(ctx context.Context, addr netip.AddrPort) (net.Conn, error)
-	// Source returns the local address that the system uses to reach to; the zero Addr if there is
+	// Source returns the local address that the system uses to reach the given destination. It returns the zero Addr if there is
 	// no route.
 	Source(to netip.Addr) netip.Addr
 	// Addrs returns the addresses at which other hosts may reach this host, with their prefix lengths, the most likely address
 	// first. Loopback and container bridge addresses are omitted.
 	Addrs() []netip.Prefix
-	// Local reports whether a is an address of this host.
+	// Local reports whether the address belongs to this host.
 	Local(a netip.Addr) bool
 }
 
@@ -54,7 +54,7 @@ func (system) ListenPacket(addr string) (net.PacketConn, error) {
 
 func (system) Listen(addr string) (net.Listener, error) {
 	c := net.ListenConfig{Control: limitSegments}
-	c.SetMultipathTCP(false) // Go's default for listeners, on which most kernels refuse TCP_MAXSEG
+	c.SetMultipathTCP(false) // Go enables MPTCP on listeners by default, but most kernels refuse TCP_MAXSEG with MPTCP
 	return c.Listen(context.Background(), "tcp", addr)
 }
 
@@ -114,7 +114,7 @@ func (s system) Addrs() []netip.Prefix {
 	return all
 }
 
-// indexAddr returns the index of a in a result of Addrs, or -1.
+// indexAddr returns the index of the address in a result of Addrs, or -1 if it is absent.
 func indexAddr(addrs []netip.Prefix, a netip.Addr) int {
 	return slices.IndexFunc(addrs, func(p netip.Prefix) bool { return p.Addr() == a })
 }
@@ -178,7 +178,8 @@ const maxLinks = 16
 
 var errNoLink = errors.New("no interface for a link-local address")
 
-// onLinks returns a copy of a for each interface's zone if a is link-local and has no zone. Otherwise it returns only a.
+// onLinks returns the addresses to try for a destination. For a link-local IPv6 address without a zone, it returns one copy per
+// interface, with that interface as the zone. Any other address is returned unchanged.
 func onLinks(a netip.AddrPort) []netip.AddrPort {
 	ip := a.Addr()
 	if !ip.Is6() || !ip.IsLinkLocalUnicast() || ip.Zone() != "" {
@@ -273,20 +274,20 @@ func (c linkConn) WriteTo(b []byte, to net.Addr) (n int, err error) {
 
 const (
 	addrCheckInterval = time.Second // how often the host's addresses are read
-	// addrChecks is how many consecutive checks must choose a new address before it replaces a routable one. An interface that
-	// is being reconfigured briefly has no address, or a different one.
+	// addrChecks is how many consecutive checks must choose a new address before it replaces a routable address. The delay is
+	// needed because an interface briefly has no address, or a different address, while it is being reconfigured.
 	addrChecks = 3
 )
 
 var errAddrChanged = errors.New("address of this gateway changed")
 
-// Addrs are the host addresses that a gateway uses. If Config.Listen names an address, that address is used. Otherwise they
-// track the host's addresses, and are 127.0.0.1 until the host has a network.
+// Addrs are the host addresses that a gateway uses. If Config.Listen names an address, that address is used. Otherwise the
+// fields follow the host's current addresses, and hold 127.0.0.1 until the host has a network.
 type Addrs struct {
 	Local   netip.AddrPort // where the mesh listens, on the network that leads to the members
 	Default netip.Addr     // where other clients most likely reach the host
 	Fixed   bool           // Config.Listen names the address
-	Missing bool           // the host has lost Local, or had no network yet
+	Missing bool           // the host no longer has the address in Local, or has no network yet
 }
 
 // Addrs returns the addresses of the host that are in use now.
@@ -296,8 +297,8 @@ func (m *Mesh) Addrs() Addrs {
 	return m.own
 }
 
-// chooseAddr returns the address to use in place of current. host is the result of Network.Addrs; toMembers are the source
-// addresses of the routes to the members.
+// chooseAddr returns the address that should replace the current address. The host parameter is the result of Network.Addrs, and
+// toMembers holds the source addresses of the routes to the members.
 func chooseAddr(current netip.Addr, host []netip.Prefix, toMembers []netip.Addr) netip.Addr {
 	good := slices.DeleteFunc(slices.Clone(host), func(p netip.Prefix) bool {
 		return !p.Addr().IsGlobalUnicast() || !slices.Contains(toMembers, p.Addr())
@@ -317,7 +318,7 @@ func chooseAddr(current netip.Addr, host []netip.Prefix, toMembers []netip.Addr)
 // debouncedAddr is an address that changes only after the new value has been stable for addrChecks checks.
 type debouncedAddr struct {
 	addr, next netip.Addr
-	checks     int // consecutive checks that chose next
+	checks     int // number of consecutive checks that chose the address in next
 }
 
 func (s *debouncedAddr) propose(a netip.Addr) {
@@ -330,14 +331,14 @@ func (s *debouncedAddr) propose(a netip.Addr) {
 }
 
 // hostFollower reselects the gateway's addresses when the host's addresses change. It ignores address changes of other members,
-// or two gateways could chase each other from network to network forever.
+// because two gateways could otherwise chase each other from network to network forever.
 type hostFollower struct {
 	network Network
 	members func() []netip.AddrPort // may be nil
 	bound   netip.AddrPort
 
-	host             []netip.Prefix // at the last check
-	unchanged        int            // checks since host changed
+	host             []netip.Prefix // the host's addresses at the last check
+	unchanged        int            // number of checks since the host's addresses changed
 	local, byDefault debouncedAddr
 }
 
@@ -356,7 +357,7 @@ func (f *hostFollower) check() (own Addrs, changed bool) {
 	if a := f.bound.Addr(); a.IsValid() && !a.IsUnspecified() {
 		return Addrs{Local: f.bound, Default: a, Fixed: true, Missing: !a.IsLoopback() && !f.network.Local(a)}, changed
 	}
-	if f.unchanged < 2 || f.local.next != f.local.addr { // twice: routes appear after addresses
+	if f.unchanged < 2 || f.local.next != f.local.addr { // check twice after a change, because routes appear later than addresses
 		f.local.propose(chooseAddr(f.local.addr, host, f.sourcesToMembers()))
 	}
 	f.byDefault.propose(chooseAddr(f.byDefault.addr, host, nil))

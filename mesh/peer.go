@@ -43,10 +43,10 @@ func parseID(s string) (GatewayID, bool) {
 // Status is the status of a member as seen by this gateway.
 type Status uint8
 
-// The values of Status; the third is [Left].
+// The values of Status. The third value, [Left], is declared separately.
 const (
 	Alive  Status = 1 // linked, or alive in serf and not declared down here
-	Failed Status = 2 // neither
+	Failed Status = 2 // neither linked nor considered alive
 )
 
 // Left is both a Status (the member has announced that it leaves the cluster) and the EventKind that reports this status.
@@ -74,10 +74,10 @@ type Member struct {
 	Status        Status
 	Linked        bool          // a link to it is up
 	Relay         GatewayID     // the member that relays the link; zero if the link is direct or absent
-	Exited        bool          // Failed and known not to run: it said goodbye, or its host refuses connections
-	Stopped       bool          // Exited after a goodbye, not by a crash
+	Exited        bool          // the member is Failed and known not to run: it said goodbye, or its host refuses connections
+	Stopped       bool          // the member exited with a goodbye and did not crash
 	Protocol      uint          // version of the protocol on the link; 0 without a link
-	Synced        bool          // all state that it had when the link came up is merged
+	Synced        bool          // we have merged all state that the member had when the link came up
 	RTT           time.Duration // smoothed; 0 if not measured
 	Heartbeat     []byte        // payload of its last heartbeat; read-only
 	HeartbeatAge  time.Duration // time since that heartbeat
@@ -87,11 +87,11 @@ type Member struct {
 // EventKind is the kind of an Event.
 type EventKind uint8
 
-// The values of EventKind; the third is [Left]. The first event for a member is Up, and two Up events are always separated by
-// Down or Left.
+// The values of EventKind. The third value, [Left], is declared separately. The first event for a member is Up, and two Up
+// events are always separated by Down or Left.
 const (
-	Up        EventKind = 1 // a link to it is authenticated
-	Down      EventKind = 2 // the failure detector declared it dead, or it announced its shutdown
+	Up        EventKind = 1 // a link to the member was authenticated
+	Down      EventKind = 2 // the failure detector declared the member dead, or the member announced its shutdown
 	Heartbeat EventKind = 4 // a heartbeat with a payload arrived
 	Synced    EventKind = 5 // every state was exchanged completely over a new link
 	// Stalled means that this process was suspended for more than a second. All links are closed and reestablished, so every
@@ -129,7 +129,7 @@ type Event struct {
 	Member  Member        // zero for Stalled; only ID and Key for RefusedByPeer
 	Gap     time.Duration // for Stalled: how long this process did not run
 	Evicted bool          // for RefusedByPeer: evicted permanently
-	Removed bool          // with Evicted: see ErrRemoved
+	Removed bool          // set together with Evicted if this gateway was removed as dead, see ErrRemoved
 	Cause   []byte        // for RefusedByPeer: what the peer's Config.ExclusionCause returned; may be nil
 }
 
@@ -183,7 +183,7 @@ type peer struct {
 	id            GatewayID
 	key           ed25519.PublicKey
 	name, version string
-	boot          uint64           // of the last linked process
+	boot          uint64           // boot number of the last linked process
 	gossipBoot    uint64           // boot number in its serf name
 	addr          netip.AddrPort   // its advertised listen address
 	addrs         []netip.AddrPort // where it may be reached, the best first
@@ -191,15 +191,15 @@ type peer struct {
 
 	link       *link // nil if not linked
 	dialLocked bool  // a link to it is being established, see lockDial
-	up         bool  // after Up, until Down or Left
-	down       bool  // after Down, until Up
+	up         bool  // true from an Up event until a Down or Left event
+	down       bool  // true from a Down event until an Up event
 	exited     bool  // see Member.Exited
 	stopped    bool  // see Member.Stopped
 	left       bool  // it announced that it leaves the cluster
 	synced     bool
-	gossip     gossipStatus // the best status of its names in serf
+	gossip     gossipStatus // the highest status among the peer's serf nodes
 	since      time.Time    // when lastStatus changed
-	lastStatus Status       // what status returned last
+	lastStatus Status       // the last result of the status method
 
 	lastHeard   time.Time // last heartbeat on a link
 	rtt         time.Duration
@@ -207,7 +207,7 @@ type peer struct {
 	heartbeatAt time.Time
 
 	askedAt time.Time          // when witnesses were asked; zero if they were not
-	replies map[GatewayID]bool // by witness: whether the witness receives its heartbeats
+	replies map[GatewayID]bool // the answer of each witness: whether it receives the peer's heartbeats
 
 	downSince   time.Time // when it went down; valid while down
 	dials       int       // dials in progress
@@ -216,9 +216,9 @@ type peer struct {
 	refusedAt   time.Time // when one side refused the other
 	backoff     time.Duration
 	nextDial    time.Time // when to dial it again
-	hostRefused bool      // since the last link closed, its host refused a connection from us or from the relay
+	hostRefused bool      // the peer's host has refused a connection from us or from the relay since the last link closed
 
-	via          GatewayID // the relay of its last link; zero if that was direct
+	via          GatewayID // the relay of the last link; zero if that link was direct
 	relayAt      time.Time // when to dial it through a relay; zero if no relay is available or needed
 	relayBackoff time.Duration
 	relayDialing bool
@@ -261,7 +261,8 @@ func (p *peer) member(now time.Time) Member {
 	return m
 }
 
-// addAddr adds an address of p. If first is set, p was just reached at the address, which is then put first.
+// addAddr adds an address of p. The caller sets first if p was just reached at this address, which moves the address to the
+// front of the list.
 func (p *peer) addAddr(a netip.AddrPort, first bool) {
 	if !a.IsValid() || a.Port() == 0 || a.Addr().IsUnspecified() {
 		return
@@ -293,7 +294,7 @@ func (m *Mesh) peer(id GatewayID) *peer {
 	return p
 }
 
-// isPeerAddr reports whether a is an address of a member that was linked before, or is in Config.KnownAddrs.
+// isPeerAddr reports whether the address belongs to a previously linked member or is in Config.KnownAddrs.
 func (m *Mesh) isPeerAddr(a netip.Addr) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -308,11 +309,11 @@ func (m *Mesh) isPeerAddr(a netip.Addr) bool {
 	return false
 }
 
-// installLink makes l the link to its peer; ours is the hello that this gateway sent on l. It returns false if the caller must
-// close l, because the existing link is preferred or this gateway is leaving.
+// installLink makes l the current link to its peer. The parameter ours is the hello that this gateway sent on l. installLink
+// returns false if the existing link is preferred or this gateway is leaving; the caller must then close l.
 func (m *Mesh) installLink(l *link, ours hello) bool {
 	m.EndSingleGateway()
-	<-m.singleMode.firstHeartbeat // first let a heartbeat cancel the long send lease of single-gateway mode
+	<-m.singleMode.firstHeartbeat // wait until a heartbeat has cancelled the long send lease of single-gateway mode
 	now := time.Now()
 	m.mu.Lock()
 	p := m.peer(l.id)
@@ -337,13 +338,13 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	if l.dialer == m.self.id {
 		p.addAddr(l.addr, true)
 		p.listenAddr = l.addr
-	} else if l.addr.Addr() == l.hello.Addr.Addr() { // no NAT in between, and its address has not changed
+	} else if l.addr.Addr() == l.hello.Addr.Addr() { // there is no NAT in between, and the peer's address has not changed
 		p.listenAddr = l.hello.Addr
 	}
 	p.addAddr(l.hello.Addr, false)
 	listens := netip.AddrPortFrom(l.addr.Addr(), l.hello.Addr.Port())
 	p.addAddr(listens, false)
-	if l.isDirect() && len(m.idAt) < maxAddrs { // so that the address is not dialed again, which could replace this link
+	if l.isDirect() && len(m.idAt) < maxAddrs { // prevents another dial to this address, which could replace this link
 		m.idAt[listens] = p.id
 	}
 	p.link, p.synced, p.left, p.down, p.exited, p.redialNow = l, false, false, false, false, false
@@ -377,9 +378,9 @@ func (m *Mesh) endIfOutdated(l *link, ours hello) {
 	}
 }
 
-// yieldsTo reports whether a new link over w replaces the working link l. Both ends must decide alike: a direct link wins, then
-// the dialer with the lower ID. Of two links with the same dialer the newer wins, because a gateway redials only after it has
-// lost the first link.
+// yieldsTo reports whether a new link over w replaces the working link l. Both ends must reach the same decision. A direct link
+// wins over a relayed link. Otherwise the link whose dialer has the lower ID wins. If both links have the same dialer, the newer
+// link wins, because a gateway redials only after it has lost the first link.
 func (l *link) yieldsTo(w *wire, dialer GatewayID) bool {
 	if direct := w.via == nil; direct != l.isDirect() {
 		return direct
@@ -404,8 +405,7 @@ func (m *Mesh) onLinkClosed(l *link) {
 	}
 }
 
-// setGone marks a peer that is up as Down or Left. It returns the peer's link, which the caller
-// closes after it has released m.mu.
+// setGone marks a peer that is up as Down or Left. It returns the peer's link, which the caller must close after releasing m.mu.
 func (m *Mesh) setGone(p *peer, k EventKind) *link {
 	l := p.link
 	if !p.up {
@@ -421,8 +421,8 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 	return l
 }
 
-// markGone records that a peer has exited, provided that l is still its link (nil if it has no link). The caller does not hold
-// m.mu.
+// markGone records that a peer has exited. It does nothing unless l is the peer's current link; pass nil for a peer without a
+// link. The caller must not hold m.mu.
 func (m *Mesh) markGone(id GatewayID, l *link, k EventKind, why string) {
 	m.mu.Lock()
 	p := m.peers[id]

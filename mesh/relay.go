@@ -19,13 +19,13 @@ import (
 
 // How long direct dials are tried before a relay is used.
 const (
-	relayKnownAfter = 2 * probeTimeout            // a peer that was linked directly
-	relayNewAfter   = higherIDDelay + dialTimeout // a peer that was never linked
+	relayKnownAfter = 2 * probeTimeout            // for a peer that was linked directly before
+	relayNewAfter   = higherIDDelay + dialTimeout // for a peer that was never linked
 )
 
 // neighbors is the body of kindNeighbors, which is sent whenever its content changes. Its fields are concatenated IDs.
 type neighbors struct {
-	Heard   []byte `cbor:"1,keyasint,omitempty"` // the sender can relay to these
+	Heard   []byte `cbor:"1,keyasint,omitempty"` // the members to which the sender can relay
 	Refused []byte `cbor:"2,keyasint,omitempty"` // see peer.hostRefused
 }
 
@@ -107,7 +107,7 @@ func (m *Mesh) directPeers() (list []*peer) {
 	return list
 }
 
-// relaysTo returns those of directPeers that can relay to id now. The caller holds Mesh.mu.
+// relaysTo returns the peers in directPeers that can currently relay to the gateway id. The caller holds Mesh.mu.
 func relaysTo(id GatewayID, directPeers []*peer, now time.Time) []*peer {
 	return slices.DeleteFunc(slices.Clone(directPeers), func(p *peer) bool { return !p.canWitness(now) || !p.link.neighbors[id] })
 }
@@ -144,7 +144,7 @@ func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
 		}
 		named := slices.ContainsFunc(directPeers, func(c *peer) bool { return c.link.neighbors[id] })
 		if !named && p.key == nil && len(p.addrs) == 0 && p.gossip == gossipUnknown && !p.dialLocked {
-			delete(m.peers, id) // only a relay knew of it
+			delete(m.peers, id) // the peer was known only from a relay's neighbor list
 		}
 	}
 	m.mu.Unlock()
@@ -166,8 +166,8 @@ func (p *peer) relayDelay(self GatewayID) (d time.Duration) {
 	return d
 }
 
-// relayWhenDue dials p through the relay with the lowest RTT, and after a failure through a random relay, with backoff. The
-// caller holds m.mu.
+// relayWhenDue dials p through a relay if an attempt is due. The first attempt uses the relay with the lowest RTT. Later
+// attempts use a random relay, with backoff. The caller holds m.mu.
 func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, relays []*peer, now time.Time) {
 	if p.relayAt.IsZero() {
 		p.relayAt = now.Add(p.relayDelay(m.self.id))
@@ -221,8 +221,8 @@ const maxRelayConns = 256
 
 var errNoRelay = errors.New("no direct link that can relay")
 
-// relayConn is a relay connection: an additional connection of a direct link. A relay splices two of them, and the gateways at
-// the far ends run TLS through both, as they would over TCP.
+// relayConn is a relay connection: an additional connection of a direct link. A relay splices two relay connections together.
+// The gateways at the far ends run TLS over the spliced pair as if it were a TCP connection.
 //
 //	a ══════ kindRelayTo b ═══► relay ═════ kindRelayed ════► b
 //	└────────────── TLS: control or bulk of a and b ──────────┘
@@ -285,8 +285,8 @@ func (l *link) reserveRelayConn() error {
 	return nil
 }
 
-// holdRelayConn blocks until g is closed. If the link closes first, it closes g after goodbyeTimeout, so that a goodbye frame
-// can still pass.
+// holdRelayConn blocks until g is closed. If the link closes first, holdRelayConn closes g after goodbyeTimeout, so that a
+// goodbye frame can still pass.
 func (l *link) holdRelayConn(g *relayConn) {
 	defer l.relayConns.Add(-1)
 	select {

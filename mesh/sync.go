@@ -24,9 +24,9 @@ type State interface {
 	// sequence.
 	Delta(digest []byte) iter.Seq2[[]byte, error]
 
-	// Merge merges one part of a delta. It may block to write to disk. behind reports that data between this part and the local
-	// replica is missing. An error whose Temporary method returns true, such as a full disk, is not logged by the mesh; the
-	// State logs when that condition begins and ends.
+	// Merge merges one part of a delta. It may block to write to disk. The result behind is true if the local replica lacks data
+	// that precedes this part. The mesh does not log an error whose Temporary method returns true, such as a full disk. The
+	// State itself must log when such a condition begins and ends.
 	Merge(part []byte) (behind bool, err error)
 
 	// Changed returns a channel of capacity 1 that receives a value after local changes.
@@ -36,17 +36,17 @@ type State interface {
 // Progress is the replication progress of a linked peer for one state.
 type Progress struct {
 	Peer     GatewayID
-	Digest   []byte    // its last digest, read-only; nil if none arrived on this link
-	DigestAt time.Time // when that arrived; zero if none did
+	Digest   []byte    // the peer's last digest, read-only; nil if none has arrived on this link
+	DigestAt time.Time // when Digest arrived; zero if no digest has arrived
 	// Unsaved reports that some of the data described by Digest is only in the peer's memory. A State signals this with an
 	// optional method Unsaved() bool.
 	Unsaved bool
-	// FailedDeltas counts the failed deltas in both directions since the link came up: the peer did not merge or acknowledge a
-	// delta in time, or a part from the peer could not be merged here.
+	// FailedDeltas counts the failed deltas in both directions since the link came up. An outgoing delta fails if the peer does
+	// not merge it or does not acknowledge it in time. An incoming delta fails if one of its parts cannot be merged.
 	FailedDeltas uint64
 }
 
-// Progress returns the progress of all linked peers with a state, in no particular order.
+// Progress returns the replication progress of the named state for all linked peers, in no particular order.
 func (m *Mesh) Progress(state string) (all []Progress) {
 	for _, x := range m.syncConns() {
 		x.mu.Lock()
@@ -59,10 +59,10 @@ func (m *Mesh) Progress(state string) (all []Progress) {
 }
 
 const (
-	bulkTimeout   = 30 * time.Second // of one write
+	bulkTimeout   = 30 * time.Second // timeout for one write
 	digestPeriod  = 5 * time.Second
 	spreadDelay   = 100 * time.Millisecond
-	ackTimeout    = 30 * time.Second      // for the peer to acknowledge a delta
+	ackTimeout    = 30 * time.Second      // time allowed for the peer to acknowledge a delta
 	maxMerges     = 4                     // concurrent merges into one state
 	deltaInterval = 10 * time.Millisecond // minimum time between deltas to one peer, after a burst of deltaBurst
 	deltaBurst    = 64
@@ -135,9 +135,9 @@ func (m *Mesh) Resync(ctx context.Context) error {
 type digest struct {
 	Name    string `cbor:"1,keyasint"`
 	Have    []byte `cbor:"2,keyasint,omitempty"`
-	Want    bool   `cbor:"3,keyasint,omitempty"` // send kindEnd even if nothing is missing
+	Want    bool   `cbor:"3,keyasint,omitempty"` // asks the receiver to send kindEnd even if nothing is missing
 	Ack     bool   `cbor:"4,keyasint,omitempty"` // the last delta is merged
-	Ask     bool   `cbor:"5,keyasint,omitempty"` // send your digest if it differs
+	Ask     bool   `cbor:"5,keyasint,omitempty"` // asks the receiver to send its own digest if that differs
 	Unsaved bool   `cbor:"6,keyasint,omitempty"` // see Progress.Unsaved
 }
 
@@ -194,9 +194,9 @@ func parseEnd(body []byte) (end, error) {
 //	digest (ack)  ───────────────────►
 //	              ◄─── changes since then, if any
 //
-// Local changes are pushed in the same way, without the first message. At most one delta is in flight in each direction, and the
-// next delta is computed from the digest that acknowledges it. So a slow peer is not overloaded, and records that change
-// repeatedly are sent once.
+// Local changes are pushed in the same way, but without the first message. At most one delta is in flight in each direction. The
+// next delta is computed from the digest that acknowledges the previous delta. As a result, a slow peer is not overloaded, and
+// records that change repeatedly are sent once.
 //
 // The mutex of the syncConn guards all fields.
 type stateSync struct {
@@ -210,9 +210,9 @@ type stateSync struct {
 	owesEnd     bool // the peer requested kindEnd
 	changed     bool // our state has changed
 	digestCame  bool // a new digest arrived from the peer
-	digestAsked bool // that digest requested ours
+	digestAsked bool // the peer's new digest asked for our digest
 
-	known     bool      // theirs is valid
+	known     bool      // the field theirs is valid
 	theirs    []byte    // the peer's last digest
 	unsaved   bool      // see Progress.Unsaved
 	sent      []byte    // the last digest that we sent
@@ -220,7 +220,7 @@ type stateSync struct {
 	stuck     bool      // the peer acknowledged a delta, but its digest is still deltaBase
 	sending   bool      // a delta is being sent
 	inFlight  time.Time // when the last delta was sent; zero if acknowledged
-	theirsAt  time.Time // when theirs arrived
+	theirsAt  time.Time // when the peer's last digest arrived
 	failures  uint64    // see Progress.FailedDeltas
 
 	merging bool // a delta from the peer is arriving
@@ -259,10 +259,11 @@ type step struct {
 	want, ack, ask bool
 	delta          bool   // everything that the peer lacks, according to its digest
 	from           []byte // the peer's digest
-	end            bool   // a kindEnd that answers the peer's digest, after the delta if any
+	end            bool   // send a kindEnd in answer to the peer's digest, after any delta
 }
 
-// nextStep returns what to send next and clears the flags that this satisfies. ours is the current digest of the state.
+// nextStep returns what to send next and clears the flags that the step satisfies. The parameter ours is the current digest of
+// the local state.
 func (r *stateSync) nextStep(ours []byte, now time.Time) step {
 	var s step
 	differ := !r.known || !bytes.Equal(r.theirs, ours)

@@ -280,7 +280,7 @@ func (x *syncConn) beginDeltas() ([]*deltaStream, error) {
 		if s.digest {
 			d := digest{Name: r.name, Have: ours, Want: s.want, Ack: s.ack, Ask: s.ask}
 			if state, ok := r.state.(interface{ Unsaved() bool }); ok {
-				d.Unsaved = state.Unsaved() // after Digest, so that it covers everything in that digest
+				d.Unsaved = state.Unsaved() // call Unsaved after Digest, so that the flag covers everything in the digest
 			}
 			if err := x.wire.write(bulkTimeout, encode(kindDigest, d)); err != nil {
 				return begun, fmt.Errorf("write bulk: %w", err)

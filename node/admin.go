@@ -104,7 +104,8 @@ func (c *Config) adminURL() *url.URL {
 }
 
 // probeAdminPort runs before the gateway joins a cluster. It fails if the certificate files are invalid, or if an explicitly
-// configured port is in use. A missing address is no error: DHCP, the tunnel or a virtual address may add it later.
+// configured port is in use. It is not an error if the host lacks the listen address, because DHCP, the tunnel or a virtual
+// address may add it later.
 func probeAdminPort(cfg *Config) error {
 	if cfg.AdminCert != "" {
 		if err := (certificate.Files{Cert: cfg.AdminCert, Key: cfg.AdminKey}).Check(cfg.Now()); err != nil {
@@ -137,8 +138,8 @@ func adminAddress(listen string, own netip.Addr) (host string, port uint16) {
 }
 
 const (
-	adminRetry   = 15 * time.Second // between attempts to listen
-	adminRefresh = time.Minute      // between checks of certificate expiry and files
+	adminRetry   = 15 * time.Second // interval between attempts to listen
+	adminRefresh = time.Minute      // interval between checks of certificate expiry and files
 )
 
 // adminPort keeps the admin port open, renews its certificates, and publishes its URL in the gateway's store entry. Failures
@@ -153,7 +154,7 @@ type adminPort struct {
 	certificates *certificate.Keeper
 
 	changed  chan struct{}             // capacity 1
-	listener net.Listener              // nil: not open; used by openAdmin, then by serve
+	listener net.Listener              // nil if the port is not open; used first by openAdmin, then by the serve method
 	closed   atomic.Pointer[api.Check] // why the port is not open; nil: open or disabled
 	url      atomic.Pointer[string]    // "": the port is off or not open
 
@@ -256,7 +257,8 @@ func (p *adminPort) follow(ctx context.Context) error {
 	return nil
 }
 
-// update publishes the gateway's entry and, if certificates is set, updates the certificates to match it.
+// update publishes the gateway's store entry. If the certificates argument is true, it also updates the certificates to match
+// the entry.
 func (p *adminPort) update(ctx context.Context, certificates bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()

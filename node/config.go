@@ -59,7 +59,7 @@ type Config struct {
 	Listen    string                 // UDP :PORT for devices; "": the cluster's setting, or else DefaultPort
 	Public    string                 // host:port that devices connect to; "": the host of MeshPublic or Mesh, or this host
 	Mesh      string                 // [host]:port for other gateways, TCP and UDP; "": DefaultMesh
-	Key       *membership.ClusterKey // joins a LAN cluster that has this key, or else creates it; nil: creates a cluster
+	Key       *membership.ClusterKey // join the LAN cluster that has this key, or else create it; nil: create a new cluster
 	Join      string                 // comma-separated host[:port] of members to join; "": searches the LAN
 	Token     *membership.JoinToken  // replaces Key and Join; may be nil
 	Login     *membership.Login      // obtains a join token from the member at Join; may be nil
@@ -70,22 +70,23 @@ type Config struct {
 	Pool      netip.Prefix           // IPv4 addresses for devices of a new cluster; zero: DefaultPool
 	Dataplane string                 // one of the constants above; "": DataplaneAuto
 	Socket    string                 // path of the control socket; "": SocketName in Data
-	Version   string                 // of this program
+	Version   string                 // version of this program
 	Horizon   time.Duration          // longest absence after which a gateway still receives deletions; < 1 s: 30 days
 	Log       *slog.Logger           // nil: no log
 	Started   func(Started)          // called once the cluster is known; may be nil
 	Ready     func()                 // called once the gateway serves devices; may be nil
 
-	// BootstrapExpect lets the gateways at Join create the cluster once this many of them respond and all are new; 0: never.
+	// If BootstrapExpect is not 0, the gateways listed in Join create the cluster once this many of them respond and all are
+	// new.
 	BootstrapExpect int
 	// Ephemeral means that Data is not persistent. The gateway leaves its cluster when it stops, and is never a backup gateway.
 	Ephemeral bool
 	// Container means that the gateway runs in a container, whose own address is rarely reachable by devices.
 	Container bool
-	// Import is a WireGuard server to import before any device is served, unless it was imported earlier; may be nil.
+	// Import is a WireGuard server to import before any device is served, unless it was imported earlier. It may be nil.
 	Import *api.WireGuardServer
-	// ForgetEviction starts a gateway that stopped because members reported its eviction. If it really was evicted, it stops
-	// again.
+	// ForgetEviction allows a gateway to start although it stopped earlier because members reported its eviction. If the gateway
+	// really was evicted, it stops again.
 	ForgetEviction bool
 	// AllowLocalServers allows loopback and link-local addresses for alert receivers, directories, probes and resolvers.
 	AllowLocalServers bool
@@ -93,7 +94,8 @@ type Config struct {
 	OpenFirewall bool
 	// Forwarding selects what the host forwards besides device traffic, see tun.Forwarding; "": DefaultForwarding.
 	Forwarding string
-	// MeshPublic is the host:port at which other gateways reach Mesh through a port forward; "": there is none.
+	// MeshPublic is the host:port at which other gateways reach the Mesh address through a port forward. It is empty if there is
+	// no port forward.
 	MeshPublic string
 	// Virtual lists the virtual addresses that this gateway shares with others, each with the prefix length of its network.
 	Virtual []netip.Prefix
@@ -101,24 +103,26 @@ type Config struct {
 	VirtualHook []string
 	// DNS is the UDP and TCP [address]:port of the name server for the cluster's public name; "": disabled.
 	DNS string
-	// Health is the TCP [address]:port for unauthenticated plain-HTTP health checks; "": only the admin port serves them.
+	// Health is the TCP [address]:port for unauthenticated plain-HTTP health checks. If it is empty, only the admin port serves
+	// them.
 	Health string
 	// HealthMetrics also serves /metrics on the health port.
 	HealthMetrics bool
 
 	// TCP is the [address]:port of the device port (package deviceport), or TCPOff; "": TCPAuto.
 	TCP string
-	// TCPPublic is the host:port at which devices reach the device port, for example through a reverse proxy; "": the host of
-	// Public.
+	// TCPPublic is the host:port at which devices reach the device port, for example through a reverse proxy. If it is empty,
+	// the host of the Public field is used.
 	TCPPublic string
 
-	// Admin is the [address]:port of the web page and the API, TCP; "": there is none.
+	// Admin is the TCP [address]:port of the web page and the API. If it is empty, the admin port is disabled.
 	Admin string
 	// AdminOptional lets the gateway start even if the admin port is in use.
 	AdminOptional bool
 	// AdminCert and AdminKey are the certificate and key files of the admin port; "": the cluster's CA issues a certificate.
 	AdminCert, AdminKey string
-	// AdminDomain is the domain for an ACME certificate; "": none. AdminACME is the ACME directory URL; "": Let's Encrypt.
+	// AdminDomain is the domain for an ACME certificate, or empty for none. AdminACME is the ACME directory URL, or empty for
+	// Let's Encrypt.
 	AdminDomain, AdminACME string
 	// AdminURL is where browsers find the page behind a reverse proxy, https://HOST[:PORT][/PATH]; "": there is no proxy.
 	AdminURL string
@@ -132,28 +136,28 @@ type Config struct {
 	LAN     discovery.LAN
 	Bind    conn.Bind
 	TUN     wgtun.Device
-	OpenTUN func() (wgtun.Device, error)                        // opens another device when TUN has failed; nil: fails
-	Control net.Listener                                        // instead of the control socket
+	OpenTUN func() (wgtun.Device, error)                        // opens another device when the TUN field's device has failed; if nil, reopening fails
+	Control net.Listener                                        // listener to use instead of the control socket
 	Probe   func(ctx context.Context, toward []netip.Addr) bool // see session.Config
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	DialDNS func(ctx context.Context, network, address string) (net.Conn, error) // dials upstream resolvers
 	Link    vip.OpenFunc
 	Host    string // identifies the machine; gateways with the same Host fail together
 	Now     func() time.Time
-	Disk    func(dir string) (free, total uint64, err error) // in bytes, of the store's volume
+	Disk    func(dir string) (free, total uint64, err error) // returns the free and total bytes of the store's volume
 
 	ProbeExit func(context.Context, netip.AddrPort) error // see network.Probe; used for the probes of networks and of the uplink
 
 	DialAlerts func(ctx context.Context, network, address string) (net.Conn, error) // dials alert receivers
 }
 
-// A Flag declares a flag of `gatemesh up`. The command line, the environment variable, the key in the configuration file, the
-// saved flags and the diagnostics all follow from it.
+// A Flag declares a flag of `gatemesh up`. The command-line flag, the environment variable, the configuration file key, the
+// saved flags and the diagnostics are all derived from this declaration.
 type Flag struct {
-	Name    string // --mesh-public is also read from GATEMESH_MESH_PUBLIC
+	Name    string // also names the environment variable: --mesh-public is read from GATEMESH_MESH_PUBLIC
 	Field   any    // points into a Config
 	Options FlagOptions
-	Default string // if it is "none", that word leaves Field zero
+	Default string // if the default is "none", passing "none" leaves Field zero
 	Usage   string // begins with the name of the value in backquotes, unless Field is a *bool
 }
 
@@ -163,7 +167,7 @@ type FlagOptions uint8
 // Properties of a [Flag].
 const (
 	FlagSaved      FlagOptions = 1 << iota // the value is kept in the data directory for the next start
-	FlagPublic                             // diagnostics show the value; otherwise it is secret, and they show only whether it is set
+	FlagPublic                             // diagnostics show the value; without this option, they show only whether it is set
 	FlagComputed                           // Default only describes what a zero Field means
 	FlagFile                               // the value is a path, and is made absolute
 	FlagRepeatable                         // the flag may be given several times
@@ -239,8 +243,8 @@ type Started struct {
 	PrivateEndpoint bool
 	// NeedsJoin means that gateways on other hosts cannot find this gateway by multicast DNS.
 	NeedsJoin bool
-	// SetupLink creates the link that sets up the first administrator; nil if there is an administrator already, or Admin is
-	// nil.
+	// SetupLink creates the link that sets up the first administrator. It is nil if there is already an administrator, or if the
+	// Admin field is nil.
 	SetupLink func() (api.Link, error)
 }
 

@@ -219,8 +219,8 @@ func ExplainBackup(err error) error { return service.ExplainBackup(err) }
 const endpointsName = "endpoints"
 
 // RestoreInto creates a data directory from a backup that has already been checked. The directory must be empty or missing. The
-// result is a new gateway in the backup's cluster, which starts alone and is admitted by the old members once they respond. With
-// cfg.Replace it replaces that gateway. On error the directory is left unchanged.
+// result is a new gateway in the backup's cluster. The new gateway starts alone, and the old members admit it once they respond.
+// If cfg.Replace is set, the new gateway replaces the gateway named there. On error the directory is left unchanged.
 func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored, err error) {
 	entries, err := os.ReadDir(cfg.Data)
 	switch {
@@ -247,7 +247,7 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 	if out = service.Summary(b); err == nil {
 		err = n.takePlace(ctx, &out)
 	}
-	if err == nil { // last: the gateway refuses to start without its admission, so a partial restore never runs
+	if err == nil { // do this last: the gateway refuses to start without its admission, so a partial restore never runs
 		err = n.admitRestored(ctx, b.Cluster)
 	}
 	stop()
@@ -282,7 +282,7 @@ func (n *Node) admitRestored(ctx context.Context, id [16]byte) error {
 	return err
 }
 
-// clearDir removes the contents of dir and, if missing is set, dir itself.
+// clearDir removes the contents of dir. If the missing argument is true, it also removes dir itself.
 func clearDir(dir string, missing bool) error {
 	if missing {
 		return os.RemoveAll(dir)

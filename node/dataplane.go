@@ -32,11 +32,11 @@ type dataplane struct {
 	pool   *poolRouter
 	routes *network.Host
 	mtu    int          // bytes
-	port   uint16       // UDP, for devices; 0: any
+	port   uint16       // UDP port for devices; 0 means any port
 	kind   string       // DataplaneTUN or DataplaneUserspace
 	device wgtun.Device // the device opened at startup
 
-	engine   atomic.Pointer[vpn.Gateway] // nil until run is called
+	engine   atomic.Pointer[vpn.Gateway] // nil until the run method is called
 	kernel   atomic.Pointer[tun.Kernel]  // the current kernel TUN device; nil: none
 	reported tun.Host                    // the state last passed to onHost
 }
@@ -192,7 +192,7 @@ func (d *dataplane) recover(ctx context.Context, engine *vpn.Gateway, sessions *
 	}
 }
 
-// triesTUN reports whether openDataplane is going to try a TUN device, and may succeed.
+// triesTUN reports whether openDataplane will try to open a TUN device and has a chance of succeeding.
 func (c *Config) triesTUN() bool {
 	return c.TUN == nil && (c.Dataplane == DataplaneTUN ||
 		c.Dataplane == DataplaneAuto && tun.Privileged())
@@ -321,7 +321,7 @@ func (d *dataplane) onHost(h tun.Host, sessions *session.Manager) {
 	}
 }
 
-// host returns the state of the host; false if the data plane does not depend on it.
+// host returns the state of the host. The second result is false if the data plane does not depend on the host's configuration.
 func (d *dataplane) host() (tun.Host, bool) {
 	if k := d.kernel.Load(); k != nil {
 		return k.Host(), true

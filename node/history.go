@@ -153,7 +153,7 @@ func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {
 	}
 }
 
-// onArrival implements [session.Config.Arrived].
+// onArrival implements [session.Config.Migrated].
 func (c *eventRecorder) onArrival(a session.Migration) {
 	c.Record(history.Event{
 		Time: cmp.Or(a.Time, 1), Kind: a.Cause, Gateway: a.From, Devices: int(a.Devices), Gap: a.Gap, Version: a.Version,

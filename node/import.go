@@ -23,7 +23,7 @@ const hintStopServer = "nothing was imported; first stop the old server for good
 
 // setup holds the parameters that can only change with a restart.
 type setup struct {
-	port uint16 // UDP, for devices; 0: any
+	port uint16 // UDP port for devices; 0 means any port
 	mtu  int    // bytes
 }
 
@@ -83,8 +83,8 @@ func (n *Node) prepareImport() (setup, error) {
 	return s, n.checkImport(n.cfg.Import.Port, pool, 0)
 }
 
-// checkImport returns an error if the imported server's port or networks conflict with this host. bound is the port that the
-// gateway already has open, or 0.
+// checkImport returns an error if the imported server's port or networks conflict with this host. The bound argument is the port
+// that the gateway already has open, or 0.
 func (n *Node) checkImport(port uint16, pool cluster.Pool, bound uint16) error {
 	if err := checkServerPort(&n.cfg, port, bound); err != nil {
 		return err
@@ -112,7 +112,8 @@ func checkServerPort(cfg *Config, port, bound uint16) *api.Error {
 	return nil
 }
 
-// checkFirstPool is checkPool for a cluster that is being created. An import replaces that pool before it is routed.
+// checkFirstPool is like checkPool, for a cluster that is being created. It skips the check if there is an import, because the
+// import replaces the pool before it is routed.
 func (n *Node) checkFirstPool(prefix netip.Prefix) error {
 	if n.cfg.Import != nil {
 		return nil
@@ -160,8 +161,8 @@ func (n *Node) watchImports() <-chan struct{} {
 	return changed
 }
 
-// restartPause gives an import time to be answered and replicated. It is also the retry interval while the old server still
-// holds the port.
+// restartPause is the delay before a restart, so that the import request can be answered and its changes replicated. It is also
+// the retry interval while the old server still holds the port.
 const restartPause = time.Second
 
 // restartAfterImport stops the gateway with ErrRestart when an import has changed its setup. The cluster had no devices, so all
@@ -181,7 +182,7 @@ func (n *Node) restartAfterImport(ctx context.Context, imported <-chan struct{},
 			case wanted.port != running.port && probeDevicePort(&n.cfg, wanted.port) != nil:
 				due = time.After(restartPause)
 			default:
-				n.restarts.Store(n.runCtx.Err() == nil) // not if it was stopped for another reason
+				n.restarts.Store(n.runCtx.Err() == nil) // do not restart if the gateway was stopped for another reason
 				n.endRun()
 				return nil
 			}

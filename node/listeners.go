@@ -245,7 +245,7 @@ func (n *Node) servePlainMetrics(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	w.Header().Set("Content-Type", api.MetricsText)
-	_, _ = w.Write(b) // the client went away
+	_, _ = w.Write(b) // an error means that the client has disconnected
 }
 
 // validateDNS checks and normalizes the listen address of the outside DNS server.
@@ -342,8 +342,8 @@ type devicePort struct {
 	cfg     *Config
 	store   *cluster.Store
 	address string                     // listen address
-	clients map[cluster.Key]bool       // devices that run the gatemesh client; nil: not read yet. Only wanted uses it
-	changed *loop.Pending[cluster.Key] // devices changed since the last call of wanted
+	clients map[cluster.Key]bool       // devices that run the gatemesh client, or nil if not read yet; used only by the wanted method
+	changed *loop.Pending[cluster.Key] // devices changed since the last call of the wanted method
 }
 
 // newDevicePort publishes the port's address and returns the port; Run opens it. The gateway's store entry must exist.

@@ -89,8 +89,8 @@ type Node struct {
 
 	runCtx    context.Context    // cancelled to make Run return
 	endRun    context.CancelFunc // cancels runCtx
-	connected atomic.Bool        // run has wired up the components
-	restarts  atomic.Bool        // Run returns ErrRestart
+	connected atomic.Bool        // set once Node.run has wired up the components
+	restarts  atomic.Bool        // if set, Run returns ErrRestart
 }
 
 type closer struct {
@@ -98,7 +98,7 @@ type closer struct {
 	close func() error
 }
 
-// New opens the data directory and creates the components. The caller must call Close; on error, New has done so itself.
+// New opens the data directory and creates the components. The caller must call Close, unless New returns an error.
 func New(cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -125,7 +125,7 @@ func New(cfg Config) (*Node, error) {
 		BootstrapExpect: cfg.BootstrapExpect, Ephemeral: cfg.Ephemeral, Resolve: cfg.Resolve,
 		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby, Site: cfg.Site},
 		CheckPool: n.checkFirstPool,
-		// Not called before Run.
+		// These callbacks are not called before Run.
 		CheckCode:       func(ctx context.Context, u cluster.User, code string) error { return n.access.CheckCode(ctx, u, code) },
 		Starting:        func() bool { return n.sessions.Has(session.Starting) },
 		RoleChanged:     func(standby bool) { n.sessions.RoleChanged(standby) },
@@ -188,10 +188,10 @@ func (n *Node) Close() error {
 // Service returns the service that handles administrators' requests. It can be used before Run.
 func (n *Node) Service() *service.Service { return n.service }
 
-// Run joins or creates a cluster and serves devices. When ctx ends, Run moves the devices to other gateways and returns nil.
-// Otherwise it returns the error of a failed component, [ErrRestart] if the gateway must restart, [membership.ErrReset] if it
-// must restart in another cluster, [membership.ErrStartAnew] if it must restart as a new gateway, or [membership.ErrLeft] if it
-// has left its cluster permanently.
+// Run joins or creates a cluster and serves devices. When ctx ends, Run moves the devices to other gateways and returns nil. If
+// a component fails, Run returns its error. Run returns [ErrRestart] if the gateway must restart, [membership.ErrReset] if it
+// must restart in another cluster, and [membership.ErrStartAnew] if it must restart as a new gateway. It returns
+// [membership.ErrLeft] if the gateway has left its cluster permanently.
 func (n *Node) Run(ctx context.Context) error {
 	// The components outlive ctx, because they are needed to move the devices.
 	inner, stop := context.WithCancel(cluster.WithActor(context.WithoutCancel(ctx), service.Actor))
@@ -441,7 +441,7 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 	if n.isAlone() {
 		wait = 0
 	}
-	n.uplink.WaitDecided(ctx) // otherwise it might accept devices only to move them away again
+	n.uplink.WaitDecided(ctx) // otherwise the gateway might accept devices only to move them away again
 	if err := n.sessions.WaitSynced(ctx, wait); err != nil {
 		return nil // the gateway is being stopped
 	}
@@ -508,7 +508,7 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 	return m
 }
 
-// ownDiagnostics returns what only the node knows for `gatemesh diagnostics`.
+// ownDiagnostics returns the data for `gatemesh diagnostics` that is available only in the Node.
 func (n *Node) ownDiagnostics(log *diagnostics.Log) service.OwnDiagnostics {
 	c := &n.cfg
 	gatewayKey, _ := datadir.GatewayKey(n.key)

@@ -25,7 +25,7 @@ const (
 	nameServerInterval = loop.Period            // between checks of the name servers, which DHCP may set late
 	hostRouteInterval  = time.Minute            // between reads of the routing table, which may be large
 	poolPause          = 100 * time.Millisecond // minimum time between updates, to batch device additions
-	maxPeers           = 128                    // peer addresses excluded from the tunnel; each costs up to 24 routes
+	maxPeers           = 128                    // maximum peer addresses excluded from the tunnel; each costs up to 24 routes
 )
 
 // poolRouter routes the cluster's address pool into the data plane, except for addresses that the host itself uses. The
@@ -35,7 +35,7 @@ type poolRouter struct {
 	log      *slog.Logger
 	changed  chan struct{}             // capacity 1
 	problem  atomic.Pointer[api.Check] // nil before the first update
-	reserved []netip.Prefix            // as written to the store; nil: unknown. Only update uses it.
+	reserved []netip.Prefix            // the reservations last written to the store, or nil if unknown; used only by the update method
 
 	mu      sync.Mutex   // guards the fields below
 	device  wgtun.Device // nil: not open yet, or a test device
@@ -60,8 +60,9 @@ func newPoolRouter(store *cluster.Store, log *slog.Logger) *poolRouter {
 	return r
 }
 
-// readHost finds the addresses within prefixes that the host depends on. Once a prefix is routed into the tunnel, connections
-// from it come from devices, so peers are detected only before that and then remembered.
+// readHost finds the addresses within the given prefixes that the host depends on. Once a prefix is routed into the tunnel,
+// connections from that prefix come from devices. So the host's peers are detected only before the prefix is routed, and are
+// remembered afterwards.
 func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 	routed := func(u tun.Use) bool { return slices.ContainsFunc(r.plan.routed, u.Prefix.Overlaps) }
 	h = hostUses{servers: tun.NameServers(), read: time.Now()}
@@ -96,7 +97,7 @@ func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 
 // members returns the mesh addresses of all gateways. After a restart they cannot be found among the host's open connections.
 func (r *poolRouter) members(pool cluster.Pool) (all []tun.Use, err error) {
-	inner := innerAddresses(pool) // skipped, or a gateway that advertises one would break the pool on all others
+	inner := innerAddresses(pool) // skip these addresses, or a gateway that advertises one would break the pool on all other gateways
 	gateways, err := r.store.Gateways()
 	for _, g := range gateways {
 		for _, at := range g.Mesh {
@@ -286,7 +287,7 @@ func (r *poolRouter) apply() (err error) {
 		}
 	}
 	if errors.Is(err, os.ErrClosed) {
-		err = nil // the next device is opened with the plan
+		err = nil // the plan is applied when the device is reopened
 	}
 	r.applied = err == nil
 	return err
@@ -295,8 +296,8 @@ func (r *poolRouter) apply() (err error) {
 // poolPlan says which parts of the pool are routed into the tunnel on this host.
 type poolPlan struct {
 	routed     []netip.Prefix // the pool's prefixes that are routed into the tunnel
-	outside    []tun.Use      // exceptions within routed, which the host uses
-	masquerade []netip.Prefix // routed, and the pool's ULA
+	outside    []tun.Use      // addresses within the routed prefixes that are excluded because the host uses them
+	masquerade []netip.Prefix // the routed prefixes, plus the pool's ULA
 	own        []netip.Prefix // the gateway's addresses in those prefixes
 	collisions []collision
 }
@@ -311,14 +312,15 @@ func (c collision) Error() string {
 	return fmt.Sprintf("the pool %s collides with this host's %s", c.prefix, nameUses(c.uses))
 }
 
-// planPool decides what is routed into the tunnel. Addresses that the host uses are excluded. If the host uses a whole prefix,
-// or an address that the interface itself needs, the prefix is omitted, unless it is already routed and has working devices.
+// planPool decides what is routed into the tunnel. Addresses that the host uses are excluded. A prefix is omitted entirely if
+// the host uses all of it, or uses an address that the tunnel interface itself needs. A prefix that is already routed is never
+// omitted, because it has working devices.
 func planPool(pool cluster.Pool, routed []netip.Prefix, uses []tun.Use) (plan poolPlan) {
 	for _, p := range pool.Prefixes {
 		c, own := collision{prefix: p}, slices.Concat(pool.Local(p)) // Linux treats the network address like any other
 		for _, u := range uses {
 			if u.Prefix.Bits() < p.Bits() && slices.Contains(pool.Imported, p) {
-				continue // the imported server's more specific route overrode it, too
+				continue // the imported server's more specific route also overrode this route
 			}
 			if u.Prefix == p || slices.ContainsFunc(own, u.Prefix.Contains) {
 				c.uses = append(c.uses, u)
@@ -392,7 +394,7 @@ func nameUses(uses []tun.Use) string {
 	return strings.Join(names, ", ")
 }
 
-// lastCheck returns the result of the last update. update must have been called.
+// lastCheck returns the result of the last update. The update method must have been called at least once.
 func (r *poolRouter) lastCheck() api.Check { return *r.problem.Load() }
 
 // diagnose returns the most serious problem of the pool at this gateway. failure is the error of the last update, or nil.
@@ -412,7 +414,7 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 			"%v: %s", c, effect)
 	}
 	taken := slices.Clone(r.plan.outside)
-	for _, p := range r.plan.routed { // a device can have one of these addresses if it and the prefix were added on different sides of a partition
+	for _, p := range r.plan.routed { // a device can get one of these addresses if the device and the prefix were added on different sides of a partition
 		own, broadcasts := r.pool.Local(p)
 		for _, a := range own {
 			taken = append(taken, tun.UseOf("inner address", a))

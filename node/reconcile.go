@@ -32,7 +32,7 @@ type reconciler struct {
 	events     *service.Events
 	log        *slog.Logger
 
-	devices   *loop.Pending[cluster.Key] // devices.C is also signalled when instances is set
+	devices   *loop.Pending[cluster.Key] // changed devices; devices.C is also signalled when the instances flag is set
 	instances atomic.Bool                // members, their states or settings have changed
 }
 
@@ -135,19 +135,20 @@ type keyTracker struct {
 	store     *cluster.Store
 	log       *slog.Logger
 	changed   chan struct{}         // capacity 1: the keys may have changed
-	confirmed chan struct{}         // capacity 1: inUse has entries
+	confirmed chan struct{}         // capacity 1; signalled when the inUse map has entries
 	keys      cluster.WireGuardKeys // the keys that the engine has
-	changes   map[cluster.Key]int   // key changes recorded in this changePeriod, by device
+	changes   map[cluster.Key]int   // number of key changes recorded for each device in this changePeriod
 
 	mu    sync.Mutex                  // guards the field below
-	inUse map[cluster.Key]cluster.Key // cluster key by device; not yet compared with the store
+	inUse map[cluster.Key]cluster.Key // the cluster key that each device uses; not yet compared with the store
 }
 
 const (
 	recordDelay = 200 * time.Millisecond // batches handshakes into one write
 
-	// Each change of a device's key in use creates an audit record on every gateway. After maxChanges in a changePeriod, only
-	// changes to an older key are recorded, because they prevent that key from being retired.
+	// Each time a device switches to another cluster key, every gateway gets an audit record. So after maxChanges switches in a
+	// changePeriod, only switches to an older key are recorded. Those are still needed because they prevent the older key from
+	// being retired.
 	maxChanges   = 4
 	changePeriod = time.Hour
 )
@@ -212,7 +213,7 @@ func (t *keyTracker) read() (keys []vpn.ClusterKey, err error) {
 	return keys, err
 }
 
-// record stores the key in use of each device whose key has changed.
+// record stores which cluster key each device now uses, for the devices that have switched keys.
 func (t *keyTracker) record(ctx context.Context) error {
 	t.mu.Lock()
 	inUse := t.inUse

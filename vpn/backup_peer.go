@@ -23,7 +23,8 @@ const (
 	// backupPeerTimeout is how long a NAT mapping counts as open after a keepalive. Keepalives come every 25 s, so one may be
 	// lost.
 	backupPeerTimeout = 55 * time.Second
-	// BackupPeerDelay is the resolution of backupPeerTimeout, and the maximum delay of the event for a plain keepalive.
+	// BackupPeerDelay is the interval at which backupPeerTimeout is checked. It is also the longest time by which the event for
+	// an ordinary keepalive is delayed.
 	BackupPeerDelay = time.Second
 )
 
@@ -34,8 +35,8 @@ type BackupPeerEvent struct {
 	Endpoint netip.AddrPort // where this gateway reaches the device; invalid: the NAT mapping has closed
 	NewKeys  bool           // the device confirmed new keys: it has booted or rekeyed
 
-	Rekey     bool      // with NewKeys: a scheduled rekey from the same address, so the device has not booted
-	Initiated time.Time // with NewKeys: the timestamp of the initiation, by the device's clock
+	Rekey     bool      // set only with NewKeys: this was a scheduled rekey from the same address, not a boot
+	Initiated time.Time // set only with NewKeys: the timestamp of the initiation, by the device's clock
 }
 
 // backupPeer is the state of one device's backup peer.
@@ -44,10 +45,10 @@ type backupPeer struct {
 	secret [32]byte // X25519 of the device's key and the gateway key
 	initiationFilter
 	current, next   backupPeerKey
-	addr            netip.AddrPort // of the NAT mapping; invalid: closed
+	addr            netip.AddrPort // address of the NAT mapping; invalid if the mapping is closed
 	heard           time.Duration  // last keepalive, on the engine's clock
-	nextTimestamp   Timestamp      // timestamp of the initiation that created next
-	queued, newKeys bool           // an event is queued; that event reports new keys
+	nextTimestamp   Timestamp      // timestamp of the initiation that created the key in field next
+	queued, newKeys bool           // whether an event is queued, and whether that event reports new keys
 	rekey           bool           // see BackupPeerEvent
 }
 
@@ -62,18 +63,18 @@ type backupPeerKey struct {
 
 // backupPeerTable holds the backup peers of all devices that initiated within eraseAfter.
 type backupPeerTable struct {
-	identity *identity // of the gateway key; nil: there is none
+	identity *identity // derived from the gateway key; nil if there is no gateway key
 	cookies  *cookies
 	started  time.Time
-	wake     chan struct{} // capacity 1: an event is urgent
-	filled   chan struct{} // capacity 1: needsSweep may have become true
+	wake     chan struct{} // capacity 1; signalled when an urgent event is queued
+	filled   chan struct{} // capacity 1; signalled when needsSweep may have become true
 
 	mu             sync.Mutex // guards the fields below and what they point to
 	byDevice       map[Key]*backupPeer
 	byIndex        map[uint32]*backupPeer
 	changed        []*backupPeer          // peers with a queued event
 	former         map[Key]netip.AddrPort // addresses that wait for a ResumeBackupPeer handshake
-	resuming       map[uint32]*resumption // by our index
+	resuming       map[uint32]*resumption // pending resumptions, keyed by local index
 	unknownSources []netip.AddrPort       // see UnknownBackupPeersFunc
 }
 
@@ -104,8 +105,8 @@ func (g *Gateway) BackupPeer(k Key) (addr netip.AddrPort, open bool) {
 	return addr, addr.IsValid()
 }
 
-// CloseBackupPeer marks a backup peer's NAT mapping as closed if its address is still addr, which the device has left. The next
-// keepalive reopens it.
+// CloseBackupPeer reports that the device has left addr. If the NAT mapping of the device's backup peer still has that address,
+// the mapping is marked as closed. The next keepalive reopens it.
 func (g *Gateway) CloseBackupPeer(k Key, addr netip.AddrPort) {
 	t := g.backupPeers
 	t.mu.Lock()
@@ -219,7 +220,7 @@ func (t *backupPeerTable) drop(devices ...Key) {
 	}
 }
 
-// erase is called with mu held.
+// erase removes a backup peer and erases its keys. Called with mu held.
 func (t *backupPeerTable) erase(h *backupPeer) {
 	t.report(h, netip.AddrPort{})
 	t.eraseKey(&h.current)
@@ -228,20 +229,20 @@ func (t *backupPeerTable) erase(h *backupPeer) {
 	delete(t.byDevice, h.device)
 }
 
-// eraseKey is called with mu held.
+// eraseKey erases k and frees its index. Called with mu held.
 func (t *backupPeerTable) eraseKey(k *backupPeerKey) {
 	delete(t.byIndex, k.index)
 	*k = backupPeerKey{}
 }
 
 // backupPeerLag is how much older an initiation to the gateway key may be than the device's last initiation to the cluster key.
-// All peers of a device initiate at the same moment, so they cannot share one last timestamp. But the cluster's timestamp
-// survives a restart of this gateway, and so limits which initiations can be replayed afterwards.
+// Some lag must be allowed, because a device initiates to all its peers at the same moment. The comparison is still useful: the
+// cluster's timestamp survives a restart of this gateway, so it limits which initiations can be replayed after the restart.
 const backupPeerLag = 2 * RekeyTimeout
 
-// restartReplayWindow is the period before this process started whose timestamps are refused, because the previous process may
-// have answered them. It is kept short because it also delays devices with a slow clock: a clock that is 2 min behind locks the
-// backup peer out for 2 min after the start.
+// restartReplayWindow is the length of a period that ends at the start of this process. Initiations with a timestamp in that
+// period are refused, because the previous process may have answered them. The period is short because it also affects devices
+// with a slow clock: if a clock is 2 min behind, the backup peer is locked out for 2 min after the start.
 const restartReplayWindow = 5 * time.Minute
 
 // backupPeerBit is set in the receiver index of a backup peer. It selects the upper half of the index table, which is unused
@@ -280,7 +281,8 @@ func (g *Gateway) handleBackupPeerInitiation(d *handshakeMessage) {
 		return
 	}
 	g.handshakes.authentic()
-	// The fence does not apply: no other gateway has this key, and this is how an isolated gateway learns that devices reach it.
+	// The response is sent even while the gateway is fenced. No other gateway has this key, and an isolated gateway relies on
+	// this handshake to learn that devices can reach it.
 	if err := g.cfg.Bind.Send([][]byte{response}, d.from); err != nil {
 		g.sendFailed(newEndpoint(d.from), err)
 	}
@@ -334,7 +336,8 @@ func (t *backupPeerTable) secret(device *staticKey) ([32]byte, error) {
 	return t.identity.shared(device)
 }
 
-// recordTimestamp refuses replays and floods, and otherwise returns the device's backup peer.
+// recordTimestamp records the timestamp of an initiation and returns the device's backup peer. It returns an error if the
+// initiation is a replay or part of a flood.
 func (t *backupPeerTable) recordTimestamp(d Device, secret *[32]byte, ts Timestamp, now time.Duration) (*backupPeer, error) {
 	if after(stamp(t.started), ts) && after(ts, stamp(t.started.Add(-restartReplayWindow))) {
 		return nil, errStale
@@ -422,9 +425,10 @@ func dueForRekey(age, silence time.Duration) bool {
 	return age >= RekeyAfterTime && silence < RekeyTimeout+slack || (age-RekeyTimeout).Abs() < slack || age >= RejectAfterTime
 }
 
-// fresh reports whether to accept a keepalive from address from, while the NAT mapping is at address open. An eavesdropper can
-// make a copy arrive before the original, so the handshake's address is privileged: the confirming keepalive must come from
-// there, and a duplicate from there undoes the address change that the copy caused.
+// fresh reports whether to accept a keepalive with the given counter and source address. The argument open is the current
+// address of the NAT mapping. An eavesdropper can make a copy of a keepalive arrive before the original, so two rules favour the
+// address of the handshake. First, the keepalive that confirms the keys must come from that address. Second, a duplicate from
+// that address is accepted, to undo the address change that the copy caused.
 func (k *backupPeerKey) fresh(counter uint64, from, open netip.AddrPort, confirms bool) bool {
 	switch {
 	case counter >= RejectAfterMessages, confirms && counter == 0 && from != k.from:
@@ -511,7 +515,7 @@ func (t *backupPeerTable) nextFormer(now time.Duration) map[Key]netip.AddrPort {
 	return batch
 }
 
-// endResumption is called with mu held.
+// endResumption removes r and erases its secrets. Called with mu held.
 func (t *backupPeerTable) endResumption(r *resumption) {
 	delete(t.resuming, r.local)
 	r.erase()
@@ -541,7 +545,8 @@ func (g *Gateway) initiateBackupPeer(k Key, addr netip.AddrPort) error {
 	return g.cfg.Bind.Send([][]byte{m[:]}, to)
 }
 
-// resumed returns the resumption that a message claims to answer, or nil, and a copy of its state.
+// resumed returns the resumption that m claims to answer, and a copy of the resumption's handshake state. r is nil if there is
+// no such resumption.
 func (t *backupPeerTable) resumed(m []byte) (r *resumption, state outgoing) {
 	if messageType(m) != typeResponse {
 		return nil, state

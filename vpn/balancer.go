@@ -17,9 +17,9 @@ const (
 	// candidateInterval is the minimum time between the first two initiations triggered by candidate addresses. It doubles with
 	// each further initiation, because replays may come from any address and each initiation cancels the handshake in progress.
 	candidateInterval    = 200 * time.Millisecond
-	maxCandidateAttempts = 6 // the interval then exceeds RekeyTimeout, so a retransmission comes first
+	maxCandidateAttempts = 6 // at this count the interval exceeds RekeyTimeout, so the regular retransmission is sent first
 
-	maxEarlyMessages = 1024        // messages waiting for their proxy channel to open
+	maxEarlyMessages = 1024        // maximum number of messages that wait for their proxy channel to open
 	maxEarlySize     = 2048        // bytes; more than any tunnel MTU needs
 	earlyLifetime    = time.Second // older messages are dropped
 )
@@ -42,8 +42,9 @@ func (g *Gateway) PassedWithin(k Key, d time.Duration) bool {
 	})
 }
 
-// initiateToCandidate starts a handshake that is also sent to a candidate address. It does not wait for RekeyTimeout, because
-// the last initiation probably went to an address that the device has left. Called with p.mu held.
+// initiateToCandidate starts a handshake, and sends the initiation to a candidate address as well as to the known address. It
+// does not wait for RekeyTimeout, because the last initiation probably went to an address that the device has left. Called with
+// p.mu held.
 func (g *Gateway) initiateToCandidate(p *peer, from *endpoint) {
 	now := g.now()
 	age := now - time.Duration(p.sentHandshake.Load())

@@ -26,8 +26,8 @@ import (
 // sealBuffer is the size of the buffer for the sealed packets of one TUN read. It holds at least one packet.
 const sealBuffer = 2 << 16
 
-// maxSealed limits the packets per batch. Without it, small packets would wait too long, and their counters would run too far
-// ahead of another queue's counters for the device's replay window.
+// maxSealed limits the number of packets per batch. Without the limit, small packets would wait too long. Their counters could
+// also get so far ahead of another queue's counters that the difference exceeds the device's replay window.
 const maxSealed = 512
 
 // movePackets starts the goroutines that move packets.
@@ -208,10 +208,10 @@ type part struct {
 	authentic []bool // decryption result of each message
 
 	aead  cipher.AEAD
-	key   *Key // inside aead; zero between batches
+	key   *Key // points to the key inside aead; the key is zeroed between batches
 	nonce [chacha20poly1305.NonceSize]byte
 
-	free atomic.Bool        // offered and unclaimed; the goroutine that clears the flag runs the part
+	free atomic.Bool        // the part is offered and not yet claimed; the goroutine that clears this flag runs the part
 	done chan time.Duration // receives the time that a helper spent on the part
 	ran  bool               // the offering goroutine ran the part itself
 }
@@ -265,8 +265,8 @@ type team struct {
 	offers chan<- *part // nil: there are no helpers
 	load   load
 	parts  []*part // allocated on first use
-	n      int     // parts of this batch
-	effort effort  // of this batch
+	n      int     // number of parts in the current batch
+	effort effort  // time spent on the current batch
 }
 
 // shares reports whether batches are to be shared now.
@@ -288,8 +288,8 @@ func (t *team) next(seals bool) *part {
 	return p
 }
 
-// add offers the part returned by next to the helpers. The first part of a batch is not offered, because the goroutine needs it
-// at once.
+// add adds p, which t.next returned, to the batch and offers it to the helpers. The first part of a batch is not offered,
+// because the calling goroutine needs that part at once.
 func (t *team) add(p *part) {
 	p.free.Store(true)
 	if t.n++; t.n > 1 {
@@ -321,13 +321,13 @@ func (t *team) await(i int) *part {
 	return p
 }
 
-// finish ends a shared batch that started at began. Call it after the last await.
+// finish ends a shared batch and records its duration. Call it after the last call of await.
 func (t *team) finish(began, now time.Duration) {
 	t.effort.shared += now - began
 	t.n = 0
 }
 
-// worked records that the goroutine was busy since began.
+// worked records the given time range as a period in which the goroutine was busy.
 func (t *team) worked(began, now time.Duration) {
 	t.effort.busy = now - began
 	t.load.add(t.effort, now)
@@ -337,7 +337,7 @@ func (t *team) worked(began, now time.Duration) {
 // receiveShared is like receiveBatch, with helpers. It writes each buffer's packets while the helpers decrypt the following
 // buffers.
 func (r *receiver) receiveShared(t *team, batch []udp.Segments, now time.Duration) {
-	var keypairs [maxParts]*keypair // for each buffer that became a part
+	var keypairs [maxParts]*keypair // the keypair of each buffer that became a part
 	for i := range min(len(batch), maxParts) {
 		keypairs[i] = r.offer(t, &batch[i], now)
 	}
@@ -363,8 +363,9 @@ func (r *receiver) receiveShared(t *team, batch []udp.Segments, now time.Duratio
 	t.finish(now, r.g.now())
 }
 
-// offer turns a buffer into a part if it holds only transport messages under one keypair, and returns that keypair. It returns
-// nil for other buffers, and if a message may be needed again after a failed decryption.
+// offer turns a buffer into a part if the buffer holds only transport messages under one keypair, and returns that keypair.
+// Otherwise it returns nil. It also returns nil if a message may still be needed after a failed decryption, which overwrites the
+// message.
 func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 	g, b := r.g, s.Buffer[:s.N]
 	if len(b) < keepaliveSize || g.channels.proxying.Load() && g.channels.uplinksOf(addrPort(s.From)) != (uplinks{}) {
@@ -390,8 +391,8 @@ func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 	return kp
 }
 
-// sendShared is like sendRun, with helpers. It sends each part while the helpers encrypt the following parts. It returns the
-// number of packets handled, which is short if kp runs out of counters.
+// sendShared is like sendRun, but uses helpers. It sends each part while the helpers encrypt the following parts. It returns the
+// number of packets handled, which is less than len(buffers) if kp runs out of counters.
 func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes []int, now time.Duration) (done int) {
 	g, began := t.g, t.g.now()
 	for done < len(buffers) {
@@ -418,7 +419,8 @@ func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes 
 	return done
 }
 
-// fill pads as many packets as fit into the part, at least one, and returns how many. It skips those of size 0.
+// fill pads packets and adds them to the part until the part is full. It always takes at least one packet, and skips packets of
+// size 0. It returns the number of buffers consumed.
 func (p *part) fill(buffers [][]byte, sizes []int, mtu int) int {
 	bytes := 0
 	for i, b := range buffers {
@@ -452,15 +454,16 @@ const (
 
 // effort is the time spent on batches.
 type effort struct {
-	busy   time.Duration // by the goroutine, from the read until the last write
-	shared time.Duration // part of busy spent in batches that were offered to helpers
-	waited time.Duration // part of shared spent waiting for helpers
-	helped time.Duration // by helpers
+	busy   time.Duration // time that the goroutine spent, from the read until the last write
+	shared time.Duration // the portion of effort.busy spent on batches that were offered to helpers
+	waited time.Duration // the portion of effort.shared spent waiting for helpers
+	helped time.Duration // time that the helpers spent
 }
 
-// load decides whether a packet path goroutine shares its batches with helpers. It shares while it would be saturated alone.
-// Only trying reveals whether other cores are idle: if helpers are late or preempted, they save nothing, and the goroutine
-// suspends sharing, four times as long after each failure. The zero value is ready.
+// load decides whether a goroutine on the packet path shares its batches with helpers. The goroutine shares as long as it would
+// be saturated without them. Whether other cores are idle can only be found out by trying. If the helpers save no time because
+// they are late or preempted, sharing is suspended. Each such failure makes the suspension four times as long. The zero value is
+// ready to use.
 type load struct {
 	shares bool
 
@@ -488,7 +491,7 @@ func (l *load) add(e effort, now time.Duration) {
 	default:
 		l.suspension = max(l.suspension-period, 0)
 	}
-	if l.streak = min(l.streak+1, minStreak); s.busy+saved < period*4/5 { // reading takes most of the last fifth
+	if l.streak = min(l.streak+1, minStreak); s.busy+saved < period*4/5 { // the remaining fifth of the period is mostly spent reading
 		l.streak = 0
 	}
 	l.shares = l.streak == minStreak && now >= l.resume

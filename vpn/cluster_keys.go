@@ -10,7 +10,7 @@ import (
 // configuration files.
 type ClusterKey struct {
 	Private Key
-	First   bool // the cluster's original key. Exports omit it to save space
+	First   bool // this is the cluster's original key; exported sessions do not name it, to save space
 }
 
 // clusterIdentity is a ClusterKey with the values derived from it.
@@ -18,7 +18,7 @@ type clusterIdentity struct {
 	*identity
 	cookies *cookies
 	name    Key         // identifies the key in exports: the public key, or zero for the first key
-	retired atomic.Bool // set before its keypairs are erased; check it under the peer's lock before adding a keypair
+	retired atomic.Bool // set before the key's keypairs are erased; callers must check it under the peer's lock before adding a keypair
 }
 
 // clusterIdentities holds the cluster keys that the gateway accepts handshakes for.
@@ -30,7 +30,7 @@ type clusterIdentities struct {
 func (c *clusterIdentities) all() []*clusterIdentity   { return *c.list.Load() }
 func (c *clusterIdentities) current() *clusterIdentity { return c.all()[0] }
 
-// find returns nil if none matches.
+// find returns the first key that satisfies match, or nil.
 func (c *clusterIdentities) find(match func(*clusterIdentity) bool) *clusterIdentity {
 	all := c.all()
 	if i := slices.IndexFunc(all, match); i >= 0 {
@@ -44,8 +44,8 @@ func (c *clusterIdentities) addressed(m []byte) bool {
 	return c.find(func(id *clusterIdentity) bool { return checkMAC1(&id.mac1Key, m) }) != nil
 }
 
-// of returns the key that a message is addressed to; addressed must have accepted the message. If that key has been retired
-// since, it returns another key, which will fail to decrypt the message.
+// of returns the cluster key that m is addressed to. The caller must have checked m with c.addressed. If the key has been
+// retired since that check, another key is returned, which will fail to decrypt m.
 func (c *clusterIdentities) of(m []byte) *clusterIdentity {
 	all := c.all()
 	for _, id := range all[1:] {
@@ -56,8 +56,8 @@ func (c *clusterIdentities) of(m []byte) *clusterIdentity {
 	return all[0]
 }
 
-// SetClusterKeys replaces the cluster keys that the gateway accepts, initially those in Config. keys[0] is the current key.
-// Sessions and imports under any other key end before it returns. On error, nothing changes.
+// SetClusterKeys replaces the cluster keys that the gateway accepts; the initial keys come from Config. keys[0] is the current
+// key. Sessions and imports that use a removed key are closed before SetClusterKeys returns. On error, nothing changes.
 //
 // Anyone with a cluster private key can forge any device's initiation to that key, though not finish the handshake. A forged
 // future timestamp would lock the device out. Old keys may have leaked, so under an old key a timestamp is recorded only once
@@ -160,8 +160,9 @@ func (g *Gateway) likelyIdentity(p *peer) *clusterIdentity {
 	return g.identities.current()
 }
 
-// initiateUnderOtherKeys repeats the initiation just sent under each of the other cluster keys, because a silent device may have
-// any of them in its configuration file. The device ignores all but one. It does nothing for a plain rekey.
+// initiateUnderOtherKeys repeats the initiation that was just sent, once for each of the other cluster keys. A device that does
+// not respond may have any of these keys in its configuration file, and it ignores the initiations for the other keys. Nothing
+// is sent for an ordinary rekey.
 func (g *Gateway) initiateUnderOtherKeys(p *peer, q initiationRequest, to []*endpoint) {
 	if kp := p.current.Load(); kp != nil && kp.confirmed.Load() && !q.retry && q.target == nil {
 		return

@@ -27,7 +27,7 @@ type Config struct {
 	Lookup             LookupFunc             // required
 	Steer              SteerFunc              // nil: every initiation is answered here
 	Stale              StaleFunc              // nil: none
-	Notify             func(Event)            // nil: none. Must not block, may call the Gateway but not Close; called from several goroutines
+	Notify             func(Event)            // receives events from several goroutines; must not block or call Close; nil: none
 	BackupPeer         BackupPeerFunc         // nil: none
 	UnknownBackupPeers UnknownBackupPeersFunc // nil: none
 	Forward            ForwardFunc            // nil: packets for transferred devices are dropped
@@ -41,9 +41,9 @@ type Config struct {
 	// Virtual reports whether a local address is a virtual address, which the kernel never picks as a source. Messages to a
 	// silent device keep using such a source address. The function must not block; nil: no virtual addresses.
 	Virtual func(netip.Addr) bool
-	// Wanted is called with the destination of a packet that is dropped for lack of a session. It returns true if a handshake
-	// with that device is about to be initiated, which suppresses the ICMP error. It runs on the packet path and must not block;
-	// nil: always false.
+	// Wanted is called with the destination of a packet that is dropped because the device has no session. It should return true
+	// if a handshake with that device is about to be initiated; no ICMP error is sent in that case. It runs on the packet path
+	// and must not block. A nil function counts as returning false.
 	Wanted func(netip.Addr) bool
 
 	// Control receives the packets that devices send to ControlAddrs, bypassing the filter rules. The engine drops every packet
@@ -52,8 +52,8 @@ type Config struct {
 	ControlAddrs [2]netip.Addr
 }
 
-// ControlFunc is like [QueryFunc], for a packet from device k. The packet may have any source except ControlAddrs. Use
-// [Gateway.Deliver] to answer later.
+// ControlFunc is like [QueryFunc], but handles a packet from device k. The packet may have any source address except those in
+// Config.ControlAddrs. To answer later, use [Gateway.Deliver].
 type ControlFunc func(k Key, answer, packet []byte) []byte
 
 // Key is an X25519 key, or a preshared key.
@@ -63,13 +63,13 @@ type Key = [32]byte
 type Device struct {
 	Key          Key
 	PresharedKey Key            // zero: none
-	Addresses    []netip.Prefix // its allowed IPs
+	Addresses    []netip.Prefix // the device's allowed IPs
 	Mappings     []Mapping      // translate some of Addresses to LAN addresses behind the device; prefixes do not overlap
-	Received     Timestamp      // latest TAI64N received from it by any gateway
-	Sent         Timestamp      // latest TAI64N sent to it by any gateway
+	Received     Timestamp      // latest TAI64N timestamp that any gateway has received from the device
+	Sent         Timestamp      // latest TAI64N timestamp that any gateway has sent to the device
 	ClockReset   uint64         // increases with each clock reset, which voids earlier received timestamps; 0: never reset
 	Keepalive    time.Duration  // silence after which the device is sent a persistent keepalive; 0: never
-	MTU          int            // of its interface, in bytes; 0: as Config.MTU
+	MTU          int            // MTU of the device's interface, in bytes; 0 means Config.MTU
 }
 
 // Mapping translates between the LAN addresses behind a device and the addresses that the cluster sees.
@@ -86,8 +86,9 @@ type LookupFunc func(Key) (Device, bool)
 // during the call. It runs in a handshake worker and delays other handshakes.
 type SteerFunc func(k Key, from Route, initiation []byte) bool
 
-// StaleFunc is called for an authentic initiation that was refused because its timestamp, clock, is too old: it is a replay, or
-// the device's clock went back. It runs in a handshake worker and delays other handshakes.
+// StaleFunc is called for an authentic initiation that was refused because its timestamp is too old. Either the initiation is a
+// replay, or the device's clock went back. The argument clock is that timestamp. The function runs in a handshake worker and
+// delays other handshakes.
 type StaleFunc func(d Device, clock time.Time)
 
 // ForwardFunc receives a packet for a device whose session was transferred, to pass it to the device's new gateway. It
@@ -102,9 +103,9 @@ type UnknownFunc func(index uint32, from Route, message []byte)
 // except Close.
 type BackupPeerFunc func(BackupPeerEvent)
 
-// UnknownBackupPeersFunc receives the sources of keepalives that backup peers appear to send under the keys of a previous
-// process. It is called at most once a second, and only in the first three minutes. The sources may be forged. It may call
-// ResumeBackupPeer.
+// UnknownBackupPeersFunc receives the source addresses of messages that look like backup peer keepalives sent under the keys of
+// a previous process. The addresses may be forged. The function is called at most once a second, and only in the first three
+// minutes after the start. It may call ResumeBackupPeer.
 type UnknownBackupPeersFunc func(from []netip.AddrPort)
 
 // EventKind is the kind of an Event.
@@ -114,13 +115,14 @@ const (
 	// Answered: the gateway accepted an initiation of the device and is about to send the response. The device is not
 	// known to have received it.
 	Answered EventKind = iota + 1
-	// Confirmed: new keys are in use; also reported after each rekey. As responder, the gateway received the first transport
-	// message under the keys; as initiator, it received the response. With Imported set, the first message under the keys of a
-	// takeover has arrived; this is reported once per takeover.
+	// Confirmed: new keys are in use. The event is also reported after each rekey. If the gateway is the responder, it has
+	// received the first transport message under the keys; if it is the initiator, it has received the response. If
+	// Event.Imported is set, the first message after a takeover has arrived; this is reported once per takeover.
 	Confirmed
 	// Roamed: the confirmed route changed without new keys. Several changes may be reported as one.
 	Roamed
-	// Initiating: the gateway is about to send an initiation with the timestamp Event.Sent. It is sent after Notify returns.
+	// Initiating: the gateway is about to send an initiation with the timestamp Event.Sent. The initiation is sent after Notify
+	// returns.
 	Initiating
 	// HeardWhilePaused: a device that another gateway serves still sends to this one (see Pause and Export).
 	HeardWhilePaused
@@ -146,18 +148,17 @@ func (k EventKind) String() string {
 	return "unknown"
 }
 
-// Event is passed to Config.Notify. The events of one device arrive one at a time, in the order in which they happened,
-// and Ended comes before any event of its next session. Only Initiating comes from another goroutine, a handshake
-// worker.
+// Event is passed to Config.Notify. The events of one device arrive one at a time and in order, and Ended arrives before any
+// event of the device's next session. Initiating is the exception: it is delivered by a different goroutine, a handshake worker.
 type Event struct {
 	Kind       EventKind
 	Device     Key
 	Endpoint   netip.AddrPort // confirmed address, or invalid; for Answered and Initiating the destination of the message
-	Local      netip.Addr     // of the Route to Endpoint
-	Proxy      PartnerID      // of that Route
+	Local      netip.Addr     // Route.Local of the route to Endpoint
+	Proxy      PartnerID      // Route.Proxy of the route to Endpoint
 	Received   Timestamp      // latest TAI64N that any gateway is known to have received from the device
 	ClockReset uint64         // the Device.ClockReset that Received belongs to
-	Sent       Timestamp      // latest TAI64N that any gateway is known to have sent to it
+	Sent       Timestamp      // latest TAI64N that any gateway is known to have sent to the device
 	Initiator  bool           // the gateway started the handshake
 	Index      uint32         // receiver index of the current keys; 0: none
 	ClusterKey Key            // public cluster key with which the current keys were negotiated
@@ -212,7 +213,7 @@ func (n *queuedEvent) current() Event {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.roamedEvent == n { // else a handshake was confirmed since; its event follows
+	if p.roamedEvent == n { // otherwise a handshake has been confirmed meanwhile, and its event follows
 		p.roamedEvent = nil
 		n.setRoute(p.endpoint.Load())
 	}

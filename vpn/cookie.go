@@ -29,9 +29,9 @@ type cookieSecrets struct {
 }
 
 const (
-	cookieQueue  = 8192                // initiations that wait for a cookie reply
+	cookieQueue  = 8192                // maximum number of initiations that wait for a cookie reply
 	cookieRate   = 20_000              // cookie replies per second
-	cookieSlot   = 120                 // seconds
+	cookieSlot   = 120                 // length of a time slot, in seconds
 	labelSecrets = "gatemesh cookies1" // differs from every label of the protocol
 )
 
@@ -39,7 +39,7 @@ func newCookies(id *identity) *cookies {
 	key := hash([]byte(labelCookie), id.public[:])
 	aead, err := chacha20poly1305.NewX(key[:])
 	if err != nil {
-		panic(err) // the length is right
+		panic(err) // cannot happen: the key has the right length
 	}
 	secret := hmac(&id.scalar, []byte(labelSecrets), nil)
 	return &cookies{aead: aead, key: secret}
@@ -71,7 +71,7 @@ func cookie(secret *[32]byte, of netip.AddrPort) [macSize]byte {
 	return mac(secret[:], b[:])
 }
 
-// checkMAC2 reports whether an initiation's mac2 proves that the sender received a cookie at address from.
+// checkMAC2 reports whether an initiation's mac2 proves that the sender has received a cookie at the given source address.
 func (c *cookies) checkMAC2(m []byte, from netip.AddrPort, now time.Time) bool {
 	at := len(m) - macSize
 	if [macSize]byte(m[at:]) == [macSize]byte{} {
@@ -151,7 +151,7 @@ func (g *Gateway) handleCookie(m []byte) {
 	}
 	aead, err := chacha20poly1305.NewX(p.cookieKey[:])
 	if err != nil {
-		panic(err) // the length is right
+		panic(err) // cannot happen: the key has the right length
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -18,7 +18,7 @@ const MinEchoSize = 64
 // echoTable holds the echoes that await a response.
 type echoTable struct {
 	mu      sync.Mutex          // guards the field below
-	waiting map[uint32]chan int // by a random ID; see respond
+	waiting map[uint32]chan int // keyed by the echo's random ID; see echoTable.respond
 }
 
 // exchange calls send with a new ID, and waits for the response with that ID or the end of ctx.
@@ -59,8 +59,9 @@ func (t *echoTable) respond(id uint32, mtu int) bool {
 	return ok
 }
 
-// EchoHost writes an ICMP echo request of size bytes to the TUN, as if a device had sent it, and reports whether the reply
-// arrives before ctx is done. from must not be a device's address. Like a device, it follows path MTU discovery (RFC 1191).
+// EchoHost writes an ICMP echo request of the given size in bytes to the TUN, as if a device had sent it. It reports whether the
+// reply arrives before ctx is done. The source address must not belong to a device. Like a device, EchoHost retries with a
+// smaller size if path MTU discovery (RFC 1191) requires it.
 func (g *Gateway) EchoHost(ctx context.Context, from, to netip.Addr, size int) bool {
 	for size >= MinEchoSize {
 		mtu, responded := g.echoes.exchange(ctx, func(id uint32) {
@@ -80,8 +81,9 @@ func (g *Gateway) takeEcho(packet []byte) bool {
 	return ok && g.echoes.respond(id, mtu)
 }
 
-// EchoPartner sends an echo to a gateway that was passed to Probe, and reports whether it comes back whole before ctx is done.
-// The datagram is as large as one that carries a packet of size bytes; size is at least MinEchoSize.
+// EchoPartner sends an echo to a gateway that was passed to Probe, and reports whether the complete echo returns before ctx is
+// done. The echo's datagram is as large as a datagram that carries a packet of the given size in bytes. The size must be at
+// least MinEchoSize.
 func (g *Gateway) EchoPartner(ctx context.Context, id PartnerID, size int) bool {
 	p := g.channels.partner(id)
 	if p == nil {

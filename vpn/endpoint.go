@@ -23,11 +23,12 @@ const (
 type Route struct {
 	Addr  netip.AddrPort // the device's address, as its entry gateway sees it
 	Local netip.Addr     // the address that the device sends to and replies come from; invalid: the kernel chooses
-	Proxy PartnerID      // the entry gateway; zero: this gateway. A Channel with this route must be open
+	Proxy PartnerID      // the entry gateway, or zero for this gateway; if set, a Channel with this route must be open
 
-	// Direct is an address at which the device may be reachable without the Proxy; invalid: none is tried. During the trial,
-	// each message is sent there first. A device that gets both copies drops the second as a replay, and so follows the first.
-	// The trial ends with a message from Direct, or with a message through the proxy after DirectTrial.
+	// Direct is an address at which the device may be reachable without the proxy. If it is valid, a trial begins, during which
+	// each message is sent to Direct first and then through the proxy. A device that gets both copies drops the second as a
+	// replay, so it replies on the path of the first. The trial ends when a message arrives from Direct, or when a message
+	// arrives through the proxy after DirectTrial has elapsed.
 	Direct netip.AddrPort
 	// DirectLocal is the local address to use with Direct.
 	DirectLocal netip.Addr
@@ -182,7 +183,8 @@ func (g *Gateway) sendHeld(p *peer) {
 	}
 }
 
-// endpoint wraps a conn.Endpoint and caches the fields that are compared for each packet. Only single and bare are mutable.
+// endpoint wraps a conn.Endpoint and caches the fields that are compared for each packet. All fields except endpoint.single and
+// endpoint.bare are immutable.
 type endpoint struct {
 	conn.Endpoint
 	addr   netip.AddrPort
@@ -213,8 +215,9 @@ func (e *endpoint) form() conn.Endpoint {
 	return e.Endpoint
 }
 
-// unbindSource lets the kernel choose the source address after sending from src failed: the host may have lost the address or
-// its interface. It reports whether anything changed, so that a retry is worthwhile. The device's next message sets src again.
+// unbindSource lets the kernel choose the source address. It is called after sending from e.src has failed, since the host may
+// have lost that address or its interface. It reports whether anything changed, in which case a retry is worthwhile. The
+// device's next message sets the source address again.
 func (g *Gateway) unbindSource(e *endpoint) bool {
 	if !e.src.IsValid() || e.bare.Load() != nil {
 		return false

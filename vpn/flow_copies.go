@@ -12,7 +12,7 @@ import (
 // A device's flow table follows its session: the gateway that received the last export gets all flows, and then incremental
 // changes.
 //
-// The format of a chunk. The length is little endian, the piece is that of [filter.Flows.Copies].
+// The format of a chunk. The length is little endian, and each piece comes from [filter.Flows.Copies].
 //
 //	(device 32 │ length 2 │ piece)…
 const (
@@ -27,8 +27,8 @@ const (
 
 // flowSuccessor identifies the gateway to which a peer's flows are copied.
 type flowSuccessor struct {
-	incarnation uint64      // 0: nowhere; guarded by dueFlows.mu
-	lacksAll    bool        // guarded by dueFlows.mu
+	incarnation uint64      // the successor's incarnation, or 0 if there is no successor; guarded by dueFlows.mu
+	lacksAll    bool        // the successor still needs all flows, not only the changed ones; guarded by dueFlows.mu
 	noted       atomic.Bool // the packet path need not report another change
 }
 
@@ -38,8 +38,8 @@ type dueFlows struct {
 	peers map[*peer]struct{}
 }
 
-// note records that p's flows may have changed. The packet path calls it once per run; it takes a lock at most once between two
-// copies.
+// note records that p's flows may have changed. The packet path calls it once per run of packets. It takes the lock at most once
+// between two exports of p's flows.
 func (d *dueFlows) note(p *peer) {
 	if p.flows.Changed() && !p.successor.noted.Load() {
 		d.mu.Lock()
@@ -48,7 +48,7 @@ func (d *dueFlows) note(p *peer) {
 	}
 }
 
-// add is called with mu held.
+// add marks p's flows as due, if p has a successor. Called with mu held.
 func (d *dueFlows) add(p *peer) {
 	p.successor.noted.Store(true)
 	if p.successor.incarnation == 0 {
@@ -60,7 +60,7 @@ func (d *dueFlows) add(p *peer) {
 	d.peers[p] = struct{}{}
 }
 
-// direct sets p's successor. All flows become due if the successor has changed or again is true.
+// direct sets p's successor. All of p's flows become due if the successor has changed, or if the argument again is true.
 func (d *dueFlows) direct(p *peer, to uint64, again bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -108,7 +108,7 @@ func (d *dueFlows) lost(peers []*peer) {
 	}
 }
 
-// FlowsDue reports whether ExportFlows may have something for that incarnation.
+// FlowsDue reports whether ExportFlows may have flows to send to the given incarnation.
 func (g *Gateway) FlowsDue(to uint64) bool { return len(g.dueFlows.list(to)) > 0 }
 
 // ExportFlows calls send with the flows that the given incarnation does not have yet. If devices are given, it exports their
@@ -196,8 +196,8 @@ type flowCopy struct {
 	until time.Duration
 }
 
-// renew extends the lifetime of a device's copy and returns it. It returns nil if there is no copy and either create is false or
-// the table is full.
+// renew extends the lifetime of a device's copy and returns the copy. If there is no copy, renew creates one, provided that
+// create is true and the table is not full. Otherwise it returns nil.
 func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flows {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -216,8 +216,8 @@ func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flo
 	return &c.Flows
 }
 
-// giveTo merges the imported flows into p. The copy is kept until p has keys, because the handshake may fail and the owner
-// continue. Called with p.mu held.
+// giveTo merges the imported flows into p. The copy is kept until p has keys, because the handshake may fail and the device may
+// stay with its current owner. Called with p.mu held.
 func (m *importedFlows) giveTo(p *peer, now time.Duration) {
 	m.mu.Lock()
 	c := m.byDevice[p.key]
@@ -230,7 +230,7 @@ func (m *importedFlows) giveTo(p *peer, now time.Duration) {
 	}
 }
 
-// expire removes the copies that were not renewed, and returns when to call it again; 0: there are none.
+// expire removes the copies that were not renewed. It returns the time of the next call, or 0 if no copies remain.
 func (m *importedFlows) expire(now time.Duration) (next time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -181,7 +181,7 @@ func (g *Gateway) fromHost(p *filter.Packet, now time.Duration) hop {
 // batch, so that changes to rules or routes take effect at once.
 type decision struct {
 	peer   *peer  // the peer that sent the packet
-	trunk  *trunk // or the trunk that it arrived on
+	trunk  *trunk // the trunk that the packet arrived on, if no peer sent it
 	packet filter.Packet
 	hop    hop
 }
@@ -397,14 +397,15 @@ func (g *Gateway) refuse(p *peer, packet []byte, now time.Duration) {
 	}
 }
 
-// refuseByTrunk is like refuse, at an exit, for a device that another gateway serves.
+// refuseByTrunk is like refuse, but is used at an exit for a device that another gateway serves.
 func (r *receiver) refuseByTrunk(from *trunk, packet []byte, now time.Duration) {
 	if b := tun.Unreachable(packet, 0); b != nil {
 		r.forward(hop{kind: toTrunk, trunk: from}, withRoom(b), len(b), now)
 	}
 }
 
-// tooBigInterval is the mean time between two ICMP "packet too big" errors for one device. The burst is one second's worth.
+// tooBigInterval is the mean time between two ICMP "packet too big" errors for one device. A burst may use up the allowance of
+// one second.
 const tooBigInterval = 10 * time.Millisecond
 
 // mtuOf returns a device's MTU, or the gateway's if that is less.

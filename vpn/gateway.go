@@ -69,9 +69,9 @@ type Gateway struct {
 	deferRenewals      atomic.Bool
 	behindBalancer     atomic.Bool
 	early              earlyMessages
-	clockAdvance       atomic.Int64  // sum of AdvanceClock
-	staged             atomic.Int64  // packets of all devices that wait for keys
-	confirmed          atomic.Int64  // devices with a current keypair
+	clockAdvance       atomic.Int64  // total duration passed to AdvanceClock
+	staged             atomic.Int64  // number of packets that wait for keys, across all devices
+	confirmed          atomic.Int64  // number of devices with a current keypair
 	generation         atomic.Uint64 // incremented by Refresh, when the results of Lookup may have changed
 	exported           atomic.Uint64 // number of the last export
 	lastRenewal        atomic.Int64  // when the last handshake after a takeover was scheduled, on the engine's clock
@@ -85,7 +85,7 @@ type Gateway struct {
 	life struct {
 		sync.Mutex                // guards the fields below
 		closed     chan struct{}  // closed by Close
-		running    sync.WaitGroup // Run
+		running    sync.WaitGroup // counts the running call of Run
 		isClosed   bool
 		started    bool
 		isRunning  bool
@@ -178,10 +178,10 @@ func (g *Gateway) open() (err error) {
 	return nil
 }
 
-// Run moves packets until ctx is done, and then returns nil. It returns an error that wraps ErrSocket or ErrTUN if the
-// port or the TUN was closed or set down by others, or only failed for 5 s; the sessions are kept, and Reopen is
-// possible. All other errors of the socket and the TUN are counted, and the call is repeated. When Run returns, both
-// are closed.
+// Run moves packets until ctx is done, and then returns nil. It returns an error that wraps ErrSocket or ErrTUN if the port or
+// the TUN was closed or set down externally, or has failed continuously for 5 s. Sessions survive such an error, and the caller
+// may call Reopen. Any other socket or TUN error is counted, and the failed operation is retried. The port and the TUN are
+// closed when Run returns.
 func (g *Gateway) Run(ctx context.Context) error {
 	closeIO, err := g.beginRun()
 	if err != nil {
@@ -240,7 +240,7 @@ func (g *Gateway) unblock(ctx context.Context, cancel context.CancelFunc, closeI
 	case <-g.life.closed:
 		cancel()
 	}
-	closeIO() // Close returns its error
+	closeIO() // Gateway.Close reports the error
 	return nil
 }
 
@@ -381,7 +381,8 @@ var (
 	ErrTUN    = errors.New("TUN failed")
 )
 
-// minDownTime is how long the TUN must be down to count as failed. It also reports down briefly during setup.
+// minDownTime is how long the TUN must be down to count as failed. The delay is needed because the TUN also reports being down
+// briefly during setup.
 const minDownTime = time.Second
 
 // Reopen reopens the port and replaces the TUN after Run has returned ErrSocket or ErrTUN, so that Run can be called again. The

@@ -87,7 +87,7 @@ func (in *incoming) openTimestamp(static *[32]byte) (ts Timestamp, err error) {
 	return ts, nil
 }
 
-// respond creates the response, without MACs, and the keys. It consumes the state of in and costs three X25519 operations.
+// respond creates the response, without MACs, and the keys. It consumes the handshake state and costs three X25519 operations.
 func (in *incoming) respond(device Key, psk *Key, local uint32) (m [responseSize]byte, k keys, err error) {
 	ephemeral := newEphemeral()
 	defer ephemeral.erase()
@@ -117,7 +117,7 @@ type outgoing struct {
 	symmetric
 	ephemeral privateKey
 	local     uint32
-	created   time.Duration // since start
+	created   time.Duration // on the engine's clock
 	identity  *identity
 	other     *outgoing // the same initiation under another cluster key; nil: none
 }
@@ -127,10 +127,10 @@ func (out *outgoing) erase() {
 	out.ephemeral.erase()
 }
 
-// timedOut reports whether it is too late for a response. Usually a retransmission has replaced this initiation by then, but
-// there is none if the device's own handshake was confirmed meanwhile. Without this limit, an attacker could hold back the
-// response and complete the handshake at any time. An earlier response must be accepted, because the device relies on the new
-// keys.
+// timedOut reports whether it is too late to accept a response. By that time a retransmission has usually replaced this
+// initiation, but no retransmission is sent if the device's own handshake was confirmed meanwhile. Without this limit, an
+// attacker could hold back the response and complete the handshake at any time. A response within the limit must be accepted,
+// because the device relies on the new keys.
 func (out *outgoing) timedOut(now time.Duration) bool {
 	return now-out.created > RekeyTimeout+rekeyTimeoutJitter
 }
@@ -239,7 +239,7 @@ type symmetric struct {
 	chain, hash [32]byte
 }
 
-// newSymmetric is the state after the responder's static key, which both sides know, is mixed in.
+// newSymmetric returns the initial handshake state, with the responder's static key already mixed in. Both sides know that key.
 func newSymmetric(responder Key) symmetric {
 	return symmetric{initialChain, hash(initialHash[:], responder[:])}
 }
@@ -248,13 +248,13 @@ func (s *symmetric) mixHash(data []byte) { s.hash = hash(s.hash[:], data) }
 
 func (s *symmetric) mixKey(input []byte) { s.chain, _, _ = kdf(&s.chain, input, 1) }
 
-// mixDH is MixKey of a shared secret; key encrypts the next field.
+// mixDH performs Noise's MixKey with a shared secret. The returned key encrypts the next field.
 func (s *symmetric) mixDH(secret []byte) (key [32]byte) {
 	s.chain, key, _ = kdf(&s.chain, secret, 2)
 	return key
 }
 
-// mixPSK is MixKeyAndHash of the preshared key; key encrypts the next field.
+// mixPSK performs Noise's MixKeyAndHash with the preshared key. The returned key encrypts the next field.
 func (s *symmetric) mixPSK(psk *Key) (key [32]byte) {
 	var tau [32]byte
 	s.chain, tau, key = kdf(&s.chain, psk[:], 3)
@@ -269,7 +269,8 @@ func (s *symmetric) seal(key *[32]byte, dst, plaintext []byte) {
 	clear(key[:])
 }
 
-// open decrypts sealed to dst[:0] and mixes it in; it reports whether sealed is authentic.
+// open decrypts a ciphertext into dst[:0] and mixes the ciphertext into the hash. It reports whether the ciphertext is
+// authentic.
 func (s *symmetric) open(key *[32]byte, dst, sealed []byte) bool {
 	_, err := newAEAD(key).Open(dst[:0], zeroNonce[:], sealed, s.hash[:])
 	s.mixHash(sealed)
@@ -293,7 +294,7 @@ func (s *symmetric) erase() {
 func newAEAD(key *[32]byte) cipher.AEAD {
 	aead, err := chacha20poly1305.New(key[:])
 	if err != nil {
-		panic(err) // the length is right; only a FIPS-only build refuses the cipher of the protocol
+		panic(err) // the key length is correct, so only a FIPS-only build can refuse this cipher
 	}
 	return aead
 }
@@ -311,7 +312,8 @@ func mac(key, data []byte) (sum [macSize]byte) {
 
 func mac1Key(public Key) [32]byte { return hash([]byte(labelMAC1), public[:]) }
 
-// checkMAC1 reports whether a handshake message proves knowledge of the public key behind key (whitepaper §5.3).
+// checkMAC1 reports whether the mac1 of a handshake message is valid under the given mac1 key. A valid mac1 proves that the
+// sender knows the recipient's public key (whitepaper §5.3).
 func checkMAC1(key *[32]byte, m []byte) bool {
 	at := len(m) - 2*macSize
 	sum := mac(key[:], m[:at])
@@ -348,7 +350,7 @@ func newPrivateKey(scalar Key, circl bool) (k privateKey) {
 	}
 	parsed, err := ecdh.X25519().NewPrivateKey(append([]byte(nil), scalar[:]...)) // a copy, so that only this path allocates
 	if err != nil {
-		panic(err) // the length is right; only a FIPS-only build refuses the curve of the protocol
+		panic(err) // the key length is correct, so only a FIPS-only build can refuse this curve
 	}
 	k.parsed, k.public = parsed, Key(parsed.PublicKey().Bytes())
 	return k

@@ -11,7 +11,7 @@ import (
 
 const (
 	priorityQueueSize = 4096
-	queueSize         = 1 << 15                    // of each other queue: all devices of a large site may initiate at once
+	queueSize         = 1 << 15                    // size of each of the other queues; all devices of a large site may initiate at once
 	maxWait           = RekeyTimeout - time.Second // maximum time in a queue; the sender gives up soon after
 	loadThreshold     = 1024                       // queue length from which a flood triggers cookies
 	floodSuspects     = 64                         // value of handshakeQueue.suspects that indicates a flood
@@ -23,7 +23,7 @@ type handshakeMessage struct {
 	bytes      [initiationSize]byte
 	size       int
 	from       conn.Endpoint
-	addr       netip.AddrPort // of from
+	addr       netip.AddrPort // source address of the message
 	queued     time.Duration  // time of enqueuing, on the engine's clock
 	injected   bool           // passed here by another gateway: not to be steered again
 	backupPeer bool           // addressed to the gateway key
@@ -68,7 +68,7 @@ type handshakeQueue struct {
 	priority, regular, steered, backup fairQueue
 	needCookie                         fairQueue // initiations to answer with a cookie reply
 	turn                               uint
-	suspects                           int           // suspect minus authentic initiations since the queues were last empty
+	suspects                           int           // number of suspect initiations minus authentic initiations, since the queues were last empty
 	loadedUntil                        time.Duration // on the engine's clock; 0: never under load
 	rejected                           int           // regular initiations rejected since loadedUntil was set
 	loadedTime                         time.Duration // sum of all time under load
@@ -148,7 +148,8 @@ func (q *handshakeQueue) underLoad(now time.Duration) bool {
 	return now < q.loadedUntil
 }
 
-// put adds a message. It may replace or drop this or another one.
+// put adds d to the given queue. It reports whether d replaced a waiting message, and whether a message, either d or another,
+// was dropped.
 func (q *handshakeQueue) put(queue *fairQueue, d *handshakeMessage, now time.Duration) (replaced, dropped bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -185,7 +186,7 @@ func (q *handshakeQueue) suspect() { q.suspects = min(q.suspects+1, 2*floodSuspe
 func (q *handshakeQueue) authentic() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.suspects = max(q.suspects-2, 0) // also undoes the increment in take
+	q.suspects = max(q.suspects-2, 0) // subtracting 2 also undoes the increment in handshakeQueue.take
 }
 
 // take returns the next message for a worker, or nil. expired counts the messages dropped after maxWait.
@@ -283,7 +284,7 @@ func (q *handshakeQueue) timeLoaded(now time.Duration) time.Duration {
 //	         2001:db8::/64 │ 1 │
 //	         198.51.100.9  │ 1 2 │     turns: one message each, round and round
 type fairQueue struct {
-	limit   int // messages; set once
+	limit   int // maximum number of messages; set once
 	size    int
 	grown   bool                         // the maps are large: replace them once empty, since maps never shrink
 	sources map[netip.Addr]*source       // sources with waiting messages
@@ -302,10 +303,10 @@ type sender struct {
 type source struct {
 	addr    netip.Addr
 	waiting []*handshakeMessage // oldest first
-	index   int                 // in longest
+	index   int                 // position in the heap fairQueue.longest
 }
 
-// before and position implement ordered for fairQueue.longest.
+// The methods before and position implement the interface ordered, for the heap fairQueue.longest.
 func (s *source) before(other *source) bool { return len(s.waiting) > len(other.waiting) }
 func (s *source) position() *int            { return &s.index }
 
@@ -402,7 +403,7 @@ const (
 )
 
 // knownSources is the set of addresses of devices with a session, stored as keyed hashes. If two devices share an address, the
-// first to leave removes it, which only costs the other device its priority.
+// address is removed when the first of them leaves. The only consequence is that the other device loses its priority.
 type knownSources struct {
 	seed maphash.Seed // set once
 
@@ -436,7 +437,7 @@ func (g *Gateway) hasPriority(addr netip.AddrPort, now time.Duration) bool {
 	return s.initiations[slot].take(priorityRate, priorityBurst, now)
 }
 
-// move replaces the address of a device; nil: none.
+// move replaces a device's old address with its new address. Either endpoint may be nil.
 func (s *knownSources) move(from, to *endpoint) {
 	if from != nil && to != nil && from.addr == to.addr {
 		return
@@ -451,6 +452,6 @@ func (s *knownSources) move(from, to *endpoint) {
 	}
 }
 
-// setEndpoint sets a device's confirmed address and updates knownSources. Writes that keep the address may bypass it. Called
-// with p.mu held.
+// setEndpoint sets a device's confirmed address and updates knownSources. Code that replaces the endpoint without changing its
+// address may write p.endpoint directly. Called with p.mu held.
 func (g *Gateway) setEndpoint(p *peer, at *endpoint) { g.knownSources.move(p.endpoint.Swap(at), at) }

@@ -12,8 +12,8 @@ import (
 	"gatemesh/vpn/poll"
 )
 
-// Inject answers an initiation from device k that another gateway has forwarded here. It responds on route from, without calling
-// Config.Steer. It copies the message, never blocks, and drops the message if the queue is full.
+// Inject answers an initiation from device k that another gateway has forwarded here. It responds on the given route, without
+// calling Config.Steer. It copies the message, never blocks, and drops the message if the queue is full.
 func (g *Gateway) Inject(k Key, initiation []byte, from Route) {
 	if messageType(initiation) != typeInitiation {
 		g.count.malformed.Add(1)
@@ -82,7 +82,7 @@ const maxRequests = 1 << 17
 // initiationRequest is an initiation to be sent.
 type initiationRequest struct {
 	key    Key
-	peer   *peer         // nil: a call of Initiate
+	peer   *peer         // nil if the request comes from Initiate
 	target *endpoint     // set by Initiate
 	call   *initiateCall // set when an Initiate request is queued
 	retry  bool          // a retransmission
@@ -91,13 +91,13 @@ type initiationRequest struct {
 
 // initiateCall is a call of Initiate that waits for a worker, or whose worker has not started the handshake yet.
 type initiateCall struct {
-	target *endpoint // from the latest call
-	once   bool      // from the latest call
+	target *endpoint // target of the latest call
+	once   bool      // whether the latest call was InitiateOnce
 	queued bool
 }
 
-// initiationQueue holds the outgoing initiations that wait for a worker. Each device has at most one from Initiate and one from
-// its session.
+// initiationQueue holds the outgoing initiations that wait for a worker. Each device has at most two: one requested by Initiate,
+// and one requested by its session.
 type initiationQueue struct {
 	wake chan struct{} // capacity 1: there is something to take
 
@@ -137,7 +137,8 @@ func (r *initiationQueue) put(q initiationRequest) bool {
 	return true
 }
 
-// take returns the oldest request; ok is false if there is none. Call begin before acting on an Initiate.
+// take returns the oldest request; ok is false if there is none. If the request comes from Initiate, the caller must call
+// r.begin before acting on it.
 func (r *initiationQueue) take() (q initiationRequest, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -181,7 +182,7 @@ func (r *initiationQueue) cancel(k Key) {
 // handshakeWorker handles handshake messages and requests until ctx is done.
 func (g *Gateway) handshakeWorker(ctx context.Context) error {
 	for handled := 1; ; handled++ {
-		if handled%128 == 0 { // forged initiations cause no system call
+		if handled%128 == 0 { // a flood of forged initiations causes no system call that would wake the runtime's monitor
 			poll.WakeMonitor()
 		}
 		select {
@@ -323,8 +324,8 @@ func (g *Gateway) peerToInitiate(q initiationRequest, d Device) (*peer, error) {
 	return g.addPeer(p), nil
 }
 
-// beginInitiation decides whether an initiation is sent now, and where to, and schedules its retransmission. If ok, the
-// caller must send it or call retrySoon.
+// beginInitiation decides whether to send an initiation now, returns its destinations, and schedules its retransmission. If ok
+// is true, the caller must either send the initiation or call retrySoon.
 func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to []*endpoint, ok bool) {
 	now := g.now()
 	p.mu.Lock()
@@ -343,8 +344,8 @@ func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to []
 	if p.paused.Load() { // Pause was called after Initiate
 		return nil, false
 	}
-	// A device that has received an initiation sends its packets here, but its response may be lost. So a retransmission is sent
-	// even when a new handshake is not allowed.
+	// A device that has received an initiation already sends its packets here, but its response may have been lost. A
+	// retransmission is therefore sent even when a new handshake is not allowed.
 	if q.target == nil && p.target == nil && !q.retry && !g.mayInitiate(p, now) {
 		return nil, false
 	}
@@ -509,7 +510,7 @@ func (g *Gateway) complete(p *peer, out *outgoing, kp *keypair, from *endpoint) 
 	p.mu.Lock()
 	if p.dead.Load() || p.pending != out || kp.identity.retired.Load() {
 		p.mu.Unlock()
-		kp.erase() // its index belongs to out
+		kp.erase() // do not release kp's index, which the outgoing handshake owns
 		return
 	}
 	g.pending.remove(out.local)

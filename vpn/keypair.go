@@ -20,7 +20,7 @@ type keypair struct {
 	local        uint32           // receiver index in messages to us
 	created      time.Duration    // on the engine's clock; for imported keys, derived from their age at export
 	initiator    bool
-	foreignIndex bool                      // another gateway has chosen local
+	foreignIndex bool                      // the local index was chosen by another gateway
 	confirmed    atomic.Bool               // the device has proven to this gateway that it has the keys
 	imported     atomic.Bool               // the keys were taken over, so a new source address is only a candidate
 	unreported   atomic.Bool               // the Confirmed event of these keys was not reported yet
@@ -92,7 +92,7 @@ type sealer struct {
 	aead           cipher.AEAD // nil: erased
 	nonce          [chacha20poly1305.NonceSize]byte
 	counters       counterRange
-	subrangesGiven int  // number of exports of this range
+	subrangesGiven int  // number of subranges of sealer.counters that have been exported
 	stopped        bool // nothing is sealed
 }
 
@@ -150,8 +150,8 @@ func (s *sealer) exportKey(stop bool) (key Key, sub counterRange, ok bool) {
 	return *raw, sub, true
 }
 
-// advance switches to a counter range that another gateway has exported back, starting at counter from. It returns false if the
-// range is not above all counters used here.
+// advance switches to a counter range that another gateway has exported back to this gateway. The second argument is the next
+// counter to use. It returns false unless the range is above all counters used here.
 func (s *sealer) advance(to counterRange, from uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -225,7 +225,7 @@ func (o *opener) hasAccepted() bool {
 	return o.top > 0
 }
 
-// accept does the replay check of open for a message that was already authenticated with a copy of the key.
+// accept performs the same replay check as opener.open, for a message that was already authenticated with a copy of the key.
 func (o *opener) accept(m []byte) openResult {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -266,14 +266,14 @@ func (o *opener) minForSuccessor() uint64 {
 	return max(o.minCounter, o.top)
 }
 
-// raiseMinCounter refuses counters below to from now on.
+// raiseMinCounter makes o refuse all counters below the given value from now on.
 func (o *opener) raiseMinCounter(to uint64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.minCounter = max(o.minCounter, to)
 }
 
-// key returns the key; false: it was erased.
+// key returns the receiving key, or false if the key has been erased.
 func (o *opener) key() (Key, bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -310,14 +310,14 @@ func aeadKey(aead cipher.AEAD) *[chacha20poly1305.KeySize]byte {
 	return (*[chacha20poly1305.KeySize]byte)(field.Addr().UnsafePointer())
 }
 
-// smallWindow is how many counters a window covers before it needs the memory of a full one: an idle device sends only
-// a few keepalives under a key.
+// smallWindow is the number of counters that a replay window covers before it allocates a full-size filter. An idle device sends
+// only a few keepalives under a key, so it never needs the full filter.
 const smallWindow = 256
 
 // window is a replay window. It starts as a small bitmap, and switches to wireguard-go's filter (RFC 6479, 8128 counters, 1 KB)
 // at the first counter beyond smallWindow. The zero value is ready.
 type window struct {
-	seen  [smallWindow / 64]uint64 // one bit for each counter below smallWindow, while whole is nil
+	seen  [smallWindow / 64]uint64 // one bit for each counter below smallWindow; used only while window.whole is nil
 	whole *replay.Filter
 }
 
@@ -373,7 +373,7 @@ type indexTable struct {
 
 	mu   sync.Mutex // guards the fields below, indexPage.reserved, and writes to keypairs and chains
 	free []uint32   // free slots in the pages that grow has added
-	made uint32     // number of pages added by grow
+	made uint32     // number of pages added by indexTable.grow
 }
 
 type indexPage struct {

@@ -61,7 +61,7 @@ func padded(n, mtu int) int {
 const (
 	RekeyAfterMessages  = 1 << 60           // §6.2: a sender starts a handshake after so many messages
 	RejectAfterMessages = 1<<64 - 1<<13 - 1 // §6.2: the first counter that is neither sent nor accepted
-	RekeyAfterTime      = 120 * time.Second // §6.2: an initiator that sends starts a handshake when its keys have this age
+	RekeyAfterTime      = 120 * time.Second // §6.2: when sending, the initiator starts a new handshake once its keys reach this age
 	RejectAfterTime     = 180 * time.Second // §6.2: keys of this age are neither used for sending nor accepted
 	RekeyAttemptTime    = 90 * time.Second  // §6.4: a handshake is given up after this time
 	RekeyTimeout        = 5 * time.Second   // §6.1: the minimum time between two initiations
@@ -72,9 +72,9 @@ const (
 const (
 	rekeyTimeoutJitter = 334 * time.Millisecond                            // §6.1: added to RekeyTimeout against collisions
 	maxAttempts        = int32(RekeyAttemptTime / RekeyTimeout)            // retransmissions before giving up
-	rekeyOnReceive     = RejectAfterTime - KeepaliveTimeout - RekeyTimeout // §6.2: an initiator that only receives starts a handshake at this age
-	newHandshakeAfter  = KeepaliveTimeout + RekeyTimeout                   // §6.5: after data was sent and nothing received
-	eraseAfter         = 3 * RejectAfterTime                               // §6.3: the state of an idle device is erased
+	rekeyOnReceive     = RejectAfterTime - KeepaliveTimeout - RekeyTimeout // §6.2: key age at which an initiator that only receives starts a new handshake
+	newHandshakeAfter  = KeepaliveTimeout + RekeyTimeout                   // §6.5: a handshake starts this long after data was sent, if nothing was received
+	eraseAfter         = 3 * RejectAfterTime                               // §6.3: idle time after which a device's state is erased
 	initiationInterval = time.Second / 50                                  // §5.1: minimum time between accepted initiations of a device
 	cookieLifetime     = 120 * time.Second                                 // §5.4.7: how long a received cookie is used
 	paddingMultiple    = 16                                                // §5.4.6
@@ -87,7 +87,7 @@ type Timestamp = [12]byte
 const (
 	tai64Base   = 0x400000000000000a
 	nanosecond  = 1_000_000_000
-	whitenerLow = 1<<24 - 1 // these bits of the nanoseconds are cleared as in wireguard-go, against timing leaks
+	whitenerLow = 1<<24 - 1 // these bits of the nanoseconds are cleared to prevent timing leaks, as in wireguard-go
 )
 
 // stamp converts a wall clock time to a TAI64N timestamp.
@@ -125,8 +125,8 @@ func successor(ts Timestamp) (next Timestamp, ok bool) {
 	return next, after(next, ts)
 }
 
-// nextSent returns the timestamp for the next initiation: now, or just after last if the clock is behind, so that a slow clock
-// delays nothing.
+// nextSent returns the timestamp for the next initiation. That is the current time or, if the clock is behind, the smallest
+// timestamp after the last one sent. A slow clock therefore delays nothing.
 func nextSent(now time.Time, last Timestamp) (Timestamp, bool) {
 	ts := stamp(now)
 	if after(ts, last) {

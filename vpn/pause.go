@@ -9,9 +9,9 @@ import (
 
 const (
 	pauseGrace     = 600 * time.Millisecond // delay of HeardWhilePaused after Pause: covers the takeover's last messages and a round trip
-	transferGrace  = 200 * time.Millisecond // the same after a final export
-	heardInterval  = 100 * time.Millisecond // between two reports about a transferred device
-	partitionGrace = 2 * time.Second        // a device heard within this time is served here, even if other gateways are unreachable
+	transferGrace  = 200 * time.Millisecond // delay of HeardWhilePaused after a final export
+	heardInterval  = 100 * time.Millisecond // minimum time between two reports about a transferred device
+	partitionGrace = 2 * time.Second        // a device that sent a message within this time is served here, even if other gateways are unreachable
 )
 
 // A paused session sends nothing and starts no handshake, but still opens what it receives. A handshake in progress is
@@ -53,13 +53,13 @@ func (g *Gateway) Unpause(k Key) {
 	}
 }
 
-// SetPartitionSuspected sets whether a gateway that may serve the same devices is unreachable. While it is set, this gateway
-// starts no handshake with a device that has been silent for 2 s, as long as it has usable keys that it negotiated itself.
-// Handshakes in progress and Initiate are not affected.
+// SetPartitionSuspected sets whether a gateway that may serve the same devices is unreachable. While the flag is set, this
+// gateway starts no handshake with a device that has been silent for 2 s, provided that it still has usable keys from its own
+// handshake with the device. Handshakes in progress and calls of Initiate are not affected.
 func (g *Gateway) SetPartitionSuspected(suspected bool) { g.partitionSuspected.Store(suspected) }
 
-// pausePeer pauses p and returns its staged packets. It cancels our own handshake, because no other gateway would have the
-// resulting keys, but not a handshake that the device initiated. Called with p.mu held.
+// pausePeer pauses p and returns its staged packets. It cancels a handshake that this gateway initiated, because no other
+// gateway would have the resulting keys. A handshake that the device initiated continues. Called with p.mu held.
 func (g *Gateway) pausePeer(p *peer) (staged [][]byte) {
 	p.paused.Store(true)
 	p.target = nil
@@ -135,7 +135,7 @@ func (g *Gateway) Deliver(k Key, packet []byte) bool {
 		return false
 	}
 	packet, _, dst, ok := tun.ParseIP(packet)
-	if !ok || g.allowed.lookup(dst) != p && !p.inLAN(dst) { // the former gateway may have translated it already
+	if !ok || g.allowed.lookup(dst) != p && !p.inLAN(dst) { // the former gateway may already have translated the destination to a LAN address
 		g.count.badPacket.Add(1)
 		return false
 	}
@@ -143,17 +143,17 @@ func (g *Gateway) Deliver(k Key, packet []byte) bool {
 	return true
 }
 
-// Keepalive sends the device an empty message now, if there are keys. A device sends to the gateway that it last received from,
-// so this brings back a device that followed a late packet from its former gateway. After an unconfirmed takeover, one message
-// is sent under each key.
+// Keepalive sends an empty message to the device now, if there are keys. A device always sends to the gateway from which it last
+// received. The keepalive therefore brings back a device that has roamed to its former gateway because of a late packet. After
+// an unconfirmed takeover, one message is sent under each key.
 func (g *Gateway) Keepalive(k Key) {
 	if p := g.peer(k); p != nil {
 		g.sendKeepalive(p)
 	}
 }
 
-// CancelInitiate stops the retransmissions of Initiate, for when the device's own gateway turns out to be available. It does
-// nothing if the device has keys here.
+// CancelInitiate stops the retransmissions started by Initiate. Call it when the device's own gateway turns out to be available.
+// It does nothing if this gateway has keys for the device.
 func (g *Gateway) CancelInitiate(k Key) {
 	p := g.peer(k)
 	if p != nil && p.current.Load() == nil {
@@ -163,7 +163,7 @@ func (g *Gateway) CancelInitiate(k Key) {
 
 const (
 	rehandshakeTimeout = 500 * time.Millisecond // after this, Rehandshake replaces an unanswered initiation
-	presentWithin      = 300 * time.Millisecond // a device that was heard within this time still sends here
+	presentWithin      = 300 * time.Millisecond // a device whose last message is at most this old is assumed to still send to this gateway
 )
 
 // Silences yields each device to which this gateway sends, with the time since its last message or its takeover.
@@ -179,9 +179,10 @@ func (g *Gateway) Silences() iter.Seq2[Key, time.Duration] {
 }
 
 // Rehandshake starts a handshake at a device's confirmed address, which brings the device back from any other gateway. Unlike
-// Initiate, it ignores paused devices and does not wait for RekeyTimeout: a device keeps only one handshake, so another
-// gateway's initiation may have replaced ours. lead is how far that gateway's clock may be ahead; the device ignores an
-// initiation with an older timestamp than the last. Rehandshake never blocks.
+// Initiate, it ignores paused devices. It also does not wait for RekeyTimeout, because a device keeps only one handshake and
+// another gateway's initiation may have replaced ours. The argument lead is how far that gateway's clock may be ahead. It is
+// added to the timestamp, because the device ignores an initiation that is older than the last one it accepted. Rehandshake
+// never blocks.
 func (g *Gateway) Rehandshake(k Key, lead time.Duration) {
 	p := g.peer(k)
 	if p == nil {
@@ -198,9 +199,9 @@ func (g *Gateway) Rehandshake(k Key, lead time.Duration) {
 	g.queueInitiation(p, true)
 }
 
-// Recheck sends one initiation to a device that has a session, with the smallest timestamp after this gateway's last. A device
-// that has since accepted another gateway's initiation ignores it and stays with that gateway. [Gateway.KeyedWithin] reports
-// whether the device has answered.
+// Recheck sends one initiation to a device that has a session. Its timestamp is only just after the last timestamp that this
+// gateway sent. If the device has accepted another gateway's initiation in the meantime, it ignores this initiation and stays
+// with that gateway. [Gateway.KeyedWithin] reports whether the device has answered.
 func (g *Gateway) Recheck(k Key) {
 	p := g.peer(k)
 	if p == nil || p.current.Load() == nil {
@@ -222,8 +223,9 @@ func (g *Gateway) InitiateNow(k Key, to Route) {
 	g.Initiate(k, to)
 }
 
-// DeferRenewals sets whether this gateway yields to unreachable gateways. While it is set, imported keys are not renewed for a
-// device that confirmed the takeover and then fell silent, because the handshake would pull the device away from those gateways.
+// DeferRenewals sets whether this gateway yields to unreachable gateways. While the flag is set, imported keys are not renewed
+// for a device that confirmed the takeover and then stopped sending. The renewal handshake would pull such a device away from
+// the unreachable gateways.
 func (g *Gateway) DeferRenewals(on bool) { g.deferRenewals.Store(on) }
 
 // mayRenew reports whether kp, the keys of a takeover, may be replaced now.

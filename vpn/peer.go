@@ -16,7 +16,7 @@ import (
 type peer struct {
 	*staticKey
 	trunk    *trunk           // nil: the peer is a device
-	secret   [32]byte         // shared secret of the static keys; guarded by mu; zero until a handshake needs it, and after the session
+	secret   [32]byte         // shared secret of the static keys; guarded by mu; zero before the first handshake and after the session ends
 	secretOf *clusterIdentity // the cluster key from which secret was computed; guarded by mu
 
 	// Read by the packet path without a lock; written under mu.
@@ -41,7 +41,7 @@ type peer struct {
 	takenTx   atomic.Uint64
 
 	sentHandshake  atomic.Int64 // when the last initiation or response was sent, on the engine's clock; 0: never
-	rekeyRequested atomic.Bool  // the current keypair's last-minute handshake (rekeyOnReceive) was requested
+	rekeyRequested atomic.Bool  // a handshake was requested because the current keypair reached the age rekeyOnReceive
 	queued         atomic.Bool  // an initiation waits for a worker
 
 	mu                sync.Mutex // guards the fields below
@@ -54,27 +54,28 @@ type peer struct {
 	addresses         []netip.Prefix
 	keepalive         time.Duration        // see Device
 	sent              Timestamp            // latest timestamp that any gateway is known to have sent
-	nextTimestamp     Timestamp            // timestamp of the initiation that created next
+	nextTimestamp     Timestamp            // timestamp of the initiation that created the keypair in field next
 	response          *unconfirmedResponse // our response to that initiation, until the device confirms it
 	held              *heldHandshake       // nil: none
-	roamedEvent       *queuedEvent         // not reported yet; nil: none
+	roamedEvent       *queuedEvent         // the queued Roamed event that has not been delivered yet, or nil
 	handshake         time.Time
 	since             time.Time
 	staged            [][]byte // packets that wait for keys, oldest first, each with room for header, padding and tag
 	cookie            [macSize]byte
 	cookieAt          time.Duration // 0: no cookie
 	lastMAC1          [macSize]byte
-	attempts          int32 // beside the booleans, to save padding
+	attempts          int32 // number of handshake retries; placed next to the booleans to save padding
 	candidateAttempts uint8 // initiations triggered by candidates since the takeover, up to maxCandidateAttempts
 	hasLastMAC1       bool
-	routed            bool // addresses are in allowedIPs
-	established       bool // was confirmed, or started by Initiate: Ended will be reported
+	routed            bool // the peer's addresses are in the allowedIPs table
+	established       bool // the session was confirmed or started by Initiate, so Ended will be reported
 	initiationFilter
 	schedulePosition
 }
 
-// install adds a new keypair (whitepaper §6.3) and returns the keypairs that it replaces. As initiator, the gateway uses the new
-// keypair at once; as responder, it keeps it as next until the device's first packet. Called with mu held.
+// install adds a new keypair (whitepaper §6.3) and returns the keypairs that it replaces. If the gateway is the initiator, it
+// uses the new keypair at once. If it is the responder, the keypair waits in p.next until the device's first packet arrives.
+// Called with mu held.
 //
 //	initiator  next ─► previous (or current ─► previous), new ─► current
 //	responder  new ─► next; on its first packet current ─► previous, next ─► current
@@ -96,8 +97,8 @@ func (p *peer) install(kp *keypair) (retired [3]*keypair) {
 	return retired
 }
 
-// promote makes kp, which must be next, the current keypair. It returns the keypair that is not needed any more. The
-// previous keypair may be younger than the current one if it was taken over later. Called with mu held.
+// promote makes kp the current keypair; kp must be p.next. It returns the keypair that is no longer needed. The previous keypair
+// may be younger than the current keypair if it was taken over later. Called with mu held.
 func (p *peer) promote(kp *keypair) (retired *keypair) {
 	retired = p.previous
 	p.previous, p.next, p.response = p.current.Load(), nil, nil
@@ -171,10 +172,11 @@ func (p *peer) inLAN(a netip.Addr) bool {
 // maxCachedSecrets is the size of each of the cache's two generations.
 const maxCachedSecrets = 1 << 14
 
-// staticSecretCache caches the static shared secrets of devices without a session: the session has ended, as in a power cut, or
-// the device's initiations failed authentication or were steered elsewhere. A hit saves one X25519. A flood that names enrolled
-// devices therefore costs no more than a flood with unknown keys, and no device has to be blocked because others forge its name.
-// The cache keeps the most recently used secrets in two generations. Refresh removes deleted devices.
+// staticSecretCache caches the static shared secrets of devices that have no session here. Such a device's session has ended, as
+// in a power cut, or its initiations failed authentication or were steered elsewhere. A cache hit saves one X25519. A flood of
+// initiations that name enrolled devices therefore costs no more than a flood with unknown keys, and no device has to be blocked
+// because others forge its identity. The cache keeps the most recently used secrets in two generations. Gateway.Refresh removes
+// deleted devices.
 type staticSecretCache struct {
 	mu         sync.Mutex // guards the fields below and what they point to
 	young, old map[Key]*cachedSecret
@@ -228,7 +230,7 @@ func (r *staticSecretCache) noteSteered(k Key, now time.Duration) bool {
 	return true
 }
 
-// insert is called with mu held.
+// insert adds an entry to the young generation, and starts a new generation if that one is full. Called with mu held.
 func (r *staticSecretCache) insert(k Key, d *cachedSecret) {
 	if r.young == nil || len(r.young) >= maxCachedSecrets {
 		eraseSecrets(r.old)

@@ -29,12 +29,12 @@ const (
 
 // proxying is the receiver's state for proxied datagrams. It caches lookups until the batch ends.
 type proxying struct {
-	source  conn.Endpoint // of the last datagram from a device
-	uplinks uplinks       // of source
+	source  conn.Endpoint // source of the last datagram from a device
+	uplinks uplinks       // the uplinks of that source
 
-	sender  conn.Endpoint // of the last datagram from a gateway
-	header  uint32        // of that datagram
-	channel *channel      // of sender and header
+	sender  conn.Endpoint // source of the last datagram from a gateway
+	header  uint32        // header of that datagram
+	channel *channel      // the channel that this sender and header identify
 
 	passed      [][]byte // the current run of messages with the same target
 	proxyTarget proxyTarget
@@ -117,7 +117,7 @@ func (r *receiver) passToOwner(m []byte, from conn.Endpoint, now time.Duration) 
 	case m[0] == typeResponse && g.backupPeers.addressed(m):
 		return false
 	case m[0] != typeTransport:
-		r.pass(m, proxyTarget{owners: x.uplinks}) // only a worker can tell which gateway it is for
+		r.pass(m, proxyTarget{owners: x.uplinks}) // only a handshake worker can tell which gateway the message is for
 		return g.awaitingPeer(m) == nil
 	case r.opensHere(m):
 		return false
@@ -189,7 +189,7 @@ const (
 	maxChannelNumber  = 1<<24 - 1
 	maxChannels       = 1 << 17
 	channelsPerDevice = 8
-	channelLinger     = RekeyTimeout // a device that has not used the channel by then sends a new initiation
+	channelLinger     = RekeyTimeout // how long an unused channel stays open; after this time a device sends a new initiation anyway
 )
 
 // Channel is this gateway's end of a proxy channel, over which a proxy forwards one device's encrypted datagrams to the owner
@@ -202,7 +202,7 @@ type Channel struct {
 	AtProxy bool           // this gateway is the proxy; false: the owner
 }
 
-// channel is an open Channel. Only needed and passed change.
+// channel is an open Channel. All fields except channel.needed and channel.passed are immutable.
 type channel struct {
 	Channel
 	number  uint32
@@ -221,8 +221,9 @@ type channelID struct {
 
 func (c *channel) id() channelID { return channelID{c.partner, c.number, c.AtProxy} }
 
-// uplinks are the channels on which a proxy forwards datagrams from one source address; nil: none. The source of an initiation
-// may be forged, so a new channel only receives copies until a session uses it.
+// uplinks holds the channels on which a proxy forwards the datagrams from one source address. Either channel may be nil. The
+// source of an initiation may be forged, so a new channel does not replace the channel in use. It only gets copies of the
+// datagrams until a session uses it.
 type uplinks struct{ inUse, newest *channel }
 
 // use records that a session uses c. It does not replace another device's channel, because a device can roam to a forged
@@ -261,9 +262,9 @@ var (
 	errChannels      = errors.New("too many channels")
 )
 
-// OpenChannel opens this end of a channel to a gateway that was passed to Probe, and returns the channel number. Open the first
-// end with number 0, which picks a random number or keeps the existing one, and the other end with the returned number. See
-// ReviewChannels for how long a channel stays open.
+// OpenChannel opens this end of a channel to a gateway that was passed to Probe, and returns the channel number. To open the
+// first end, pass number 0; this picks a random number, or keeps the number of an existing channel. To open the other end, pass
+// the number that the first call returned. See ReviewChannels for how long a channel stays open.
 func (g *Gateway) OpenChannel(c Channel, number uint32) (uint32, error) {
 	device, err := g.directEndpoint(c.Addr, c.Local)
 	if err != nil {
@@ -308,7 +309,7 @@ func (t *channelTable) open(c *channel) (uint32, error) {
 	return c.number, nil
 }
 
-// link applies change to the uplinks of c's address, if this gateway is c's proxy. Called with mu held.
+// link calls the function change on the uplinks of c's address, if this gateway is c's proxy. Called with mu held.
 func (t *channelTable) link(c *channel, change func(*uplinks)) {
 	if !c.AtProxy {
 		return
@@ -321,7 +322,7 @@ func (t *channelTable) link(c *channel, change func(*uplinks)) {
 	t.proxying.Store(len(t.byAddr) > 0)
 }
 
-// close is called with mu held.
+// close removes c from the table. Called with mu held.
 func (t *channelTable) close(c *channel) {
 	delete(t.byID, c.id())
 	rest := slices.DeleteFunc(t.byDevice[c.Device], func(o *channel) bool { return o == c })
@@ -392,7 +393,7 @@ func (t *channelTable) findLocked(c Channel) *channel {
 	return nil
 }
 
-// numbered returns the channel with the given number to the gateway at address from, or nil.
+// numbered returns the channel that has the given number and leads to the gateway at the given address, or nil.
 func (t *channelTable) numbered(from netip.AddrPort, number uint32, atProxy bool) *channel {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
@@ -406,14 +407,14 @@ func (t *channelTable) uplinksOf(from netip.AddrPort) uplinks {
 }
 
 const (
-	probeInterval = 3 * time.Second        // while a partner answers
-	probeRetry    = 900 * time.Millisecond // while a partner does not answer
+	probeInterval = 3 * time.Second        // time between probes while a partner answers
+	probeRetry    = 900 * time.Millisecond // time between probes while a partner does not answer
 	probeTimeout  = 2 * probeInterval      // a partner is unreachable this long after its last answer
 	flushTimeout  = 100 * time.Millisecond
 )
 
-// A probe has the size of a keepalive: typeProbe or typeProbeAnswer, then a random token that the answer repeats. EchoPartner
-// appends the echo's ID and padding, which the answer repeats too.
+// A probe has the size of a keepalive. It consists of typeProbe or typeProbeAnswer, followed by a random token. EchoPartner
+// appends the echo's ID and padding. The answer repeats everything after the type.
 const (
 	typeProbe       = toOwner
 	typeProbeAnswer = toProxy
@@ -431,8 +432,8 @@ type partner struct {
 	answered atomic.Int64 // on the engine's clock; 0: never
 }
 
-// Probe sends a probe, if one is due, from address local to another gateway's WireGuard port at addr. Call it at least once a
-// second. Datagrams from that gateway are accepted from addr only.
+// Probe sends a probe to another gateway's WireGuard port at addr, if a probe is due. The argument local is the source address.
+// The caller must call Probe at least once a second. Datagrams from that gateway are accepted only from addr.
 func (g *Gateway) Probe(id PartnerID, addr netip.AddrPort, local netip.Addr) {
 	p, now := g.channels.partner(id), g.now()
 	if p != nil && p.endpoint.Load().addr == addr &&

@@ -11,9 +11,9 @@ import (
 const (
 	minBackoff   = time.Millisecond      // pause after the first failed read; doubled after each further one
 	maxBackoff   = time.Second           // maximum pause
-	failsAtOnce  = 50 * time.Millisecond // a read that takes longer to fail has waited for data
+	failsAtOnce  = 50 * time.Millisecond // a read that fails after more than this time is assumed to have waited for data
 	failingFor   = 5 * time.Second       // reads that keep failing for this long have failed permanently
-	warnInterval = time.Minute           // between two warnings of one reading goroutine
+	warnInterval = time.Minute           // minimum time between two warnings of one reading goroutine
 )
 
 // backoff delays a loop whose reads fail: by minBackoff after the first error, then twice as long each time, up to
@@ -45,8 +45,8 @@ func (b *backoff) failed(ctx context.Context, doing string, err error) bool {
 	return awake
 }
 
-// lasting reports whether reads have failed immediately for failingFor. Failures after waiting for data do not count, because an
-// idle host may see those. Neither do memory shortages and unparsable datagrams.
+// lasting reports whether reads have kept failing immediately for the duration failingFor. Reads that fail after waiting for
+// data do not count, because that can happen on an idle host. Memory shortages and unparsable datagrams do not count either.
 func (b *backoff) lasting() bool { return !b.first.IsZero() && b.until.Sub(b.first) >= failingFor }
 
 func (b *backoff) succeeded() { b.wait, b.first = 0, time.Time{} }

@@ -25,7 +25,7 @@ const bufferSize = 1<<16 - 1 + headerSize + tagSize + paddingMultiple
 type receiver struct {
 	g     *Gateway
 	out   [][]byte         // packets of this batch for the TUN, at offset headerSize
-	super *tun.BatchWriter // writes out; nil: use the TUN's Write
+	super *tun.BatchWriter // writes the packets in receiver.out; if nil, the TUN's Write method is used
 
 	injected bool            // messages were passed here by another gateway
 	spare    []byte          // copy of a message to try it under several keys
@@ -34,7 +34,7 @@ type receiver struct {
 
 	last    decision
 	onward  onward
-	answers []byte // buffer for answers of the resolver and Config.Control that wait in onward
+	answers []byte // buffer for answers from the resolver and Config.Control while they wait in receiver.onward
 
 	// the current run of messages under one keypair
 	run   *keypair
@@ -69,8 +69,8 @@ func (g *Gateway) receiveFrom(ctx context.Context, receive conn.ReceiveFunc, out
 	}
 }
 
-// receiveFailed handles a socket error. It reports whether the receive loop must stop, and with which error; otherwise it backs
-// off first.
+// receiveFailed handles a socket error. It reports whether the receive loop must stop, and with which error. If the loop may
+// continue, receiveFailed backs off before it returns.
 func (g *Gateway) receiveFailed(ctx context.Context, err error, pause *backoff) (bool, error) {
 	var socket net.Error // syscall.Errno implements net.Error too
 	switch {
@@ -316,7 +316,8 @@ func (s *unknownIndexLimiter) allow(from netip.AddrPort, behindBalancer bool, no
 		s.total.take(unknownRate, unknownRate/10, now)
 }
 
-// ExpectUnknown suspends the rate limits for Config.Unknown for d. Meanwhile Config.Unknown must limit its own work.
+// ExpectUnknown suspends the rate limits for Config.Unknown for the duration d. During that time, Config.Unknown must limit its
+// own work.
 func (g *Gateway) ExpectUnknown(d time.Duration) {
 	g.unknownIndices.mu.Lock()
 	defer g.unknownIndices.mu.Unlock()
@@ -334,7 +335,7 @@ func (g *Gateway) reportUnknownIndex(m []byte, from conn.Endpoint, now time.Dura
 		g.count.unknownIndexDropped.Add(1)
 		return
 	}
-	if !g.isTrunkAddr(addr) { // otherwise it uses a trunk's former keys, and is not from a device
+	if !g.isTrunkAddr(addr) { // a message from a trunk address uses the trunk's former keys, and is not from a device
 		g.cfg.Unknown(le.Uint32(m[4:]), Route{Addr: addr, Local: from.SrcIP()}, m)
 	}
 }
@@ -349,9 +350,9 @@ func (g *Gateway) reportUnknownResponse(m []byte, from conn.Endpoint) {
 	}
 }
 
-// WatchUnknownSources registers f to receive the sources of messages that backup peers may have sent to a former gateway at this
-// address: handshakes for an unknown key, and keepalives with an unknown index. The sources may be forged, and are not
-// rate-limited. f must not block or call the Gateway. A nil f ends the watch.
+// WatchUnknownSources registers f to receive the source addresses of certain messages: handshakes for an unknown key, and
+// keepalives with an unknown index. Backup peers may have sent these to a gateway that formerly had this gateway's address. The
+// sources may be forged, and calls are not rate-limited. f must not block or call the Gateway. A nil f ends the watch.
 func (g *Gateway) WatchUnknownSources(f func(from netip.AddrPort)) { g.unknownSourceWatch.Store(&f) }
 
 func (g *Gateway) reportUnknownSource(from conn.Endpoint) {

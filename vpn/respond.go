@@ -228,8 +228,8 @@ func (g *Gateway) confirmKeypair(kp *keypair, from *endpoint) {
 	g.sendStaged(p, staged)
 }
 
-// markConfirmed records that the device has the current keys and is at address from, and reports Confirmed. Called with p.mu
-// held.
+// markConfirmed records that the device has the current keys and is at the given endpoint, and reports Confirmed. Called with
+// p.mu held.
 func (g *Gateway) markConfirmed(p *peer, from *endpoint) {
 	g.setEndpoint(p, from)
 	p.timers.complete()
@@ -250,8 +250,9 @@ func (g *Gateway) markConfirmed(p *peer, from *endpoint) {
 	p.roamedEvent = nil // later address changes are reported after this event
 }
 
-// endpointChanged handles a message under kp whose source is not the confirmed address. If another gateway received the message
-// (injected), a NAT may block this gateway from that source. The address is then kept, and a keepalive brings the device back.
+// endpointChanged handles a message under kp whose source is not the confirmed address. The argument injected means that another
+// gateway received the message, so a NAT may block traffic from this gateway to that source. In that case the confirmed address
+// is kept, and a keepalive brings the device back.
 func (g *Gateway) endpointChanged(kp *keypair, from *endpoint, injected bool) {
 	p := kp.peer
 	at := p.endpoint.Load()
@@ -281,9 +282,9 @@ func (g *Gateway) roam(p *peer, from *endpoint) {
 	g.moveEndpoint(p, from)
 }
 
-// noteCandidate is like roam, for imported keys. The message may be a replay of one sent to the former gateway, so the new
-// address is only a candidate, and a handshake is started that goes there too. A device uses the imported keys until it receives
-// a message under the new keys, and may roam just before that.
+// noteCandidate is like roam, but for imported keys. The message may be a replay of a message sent to the former gateway, so its
+// source is only a candidate address. A handshake is started, and its initiation is also sent to the candidate. A device keeps
+// using the imported keys until it receives a message under the new keys, and it may roam just before that.
 func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -302,15 +303,15 @@ func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 // previously recorded initiations look new, and replaying one would lock the device out again. So such a device's timestamp is
 // recorded only once the handshake is confirmed, which requires the initiator's ephemeral key.
 
-// maxUnconfirmed is how many unconfirmed timestamps a session remembers, so that no replayed initiation is answered twice. Each
-// answer displaces any handshake that the device has in progress.
+// maxUnconfirmed is how many unconfirmed timestamps a session remembers, so that a replayed initiation is not answered again.
+// Answering a replay would displace any handshake that the device has in progress.
 const maxUnconfirmed = 1024
 
 // initiationFilter detects replayed initiations of one device. The lock of the embedding struct guards it.
 type initiationFilter struct {
 	received       Timestamp     // the latest known timestamp
-	lastCounted    bool          // the last accepted timestamp is in received, not in unconfirmed
-	clockReset     uint64        // the Device.ClockReset that received belongs to
+	lastCounted    bool          // the last accepted timestamp was stored in the field received, not in the field unconfirmed
+	clockReset     uint64        // the Device.ClockReset that initiationFilter.received belongs to
 	unconfirmed    []Timestamp   // timestamps of answered but unconfirmed initiations, oldest first
 	lastInitiation time.Duration // when the last initiation was accepted, on the engine's clock
 }
@@ -346,7 +347,7 @@ func (f *initiationFilter) noteAnswered(ts Timestamp) {
 	f.noteUnconfirmed(ts)
 }
 
-// noteUnconfirmed is like noteAnswered, but advances received only once the handshake is confirmed.
+// noteUnconfirmed is like noteAnswered, but f.received advances only when the handshake is confirmed.
 func (f *initiationFilter) noteUnconfirmed(ts Timestamp) {
 	f.lastCounted = false
 	f.unconfirmed = append(f.unconfirmed[max(0, len(f.unconfirmed)+1-maxUnconfirmed):], ts)
@@ -360,7 +361,7 @@ func (f *initiationFilter) lastAnswered() Timestamp {
 	return f.received
 }
 
-// confirmTimestamp stores the timestamp of a confirmed handshake, unless a reset came in between.
+// confirmTimestamp stores the timestamp of a confirmed handshake, unless the device's clock was reset during the handshake.
 func (f *initiationFilter) confirmTimestamp(ts Timestamp) {
 	if i := slices.Index(f.unconfirmed, ts); i >= 0 {
 		f.received, f.unconfirmed = later(f.received, ts), slices.Delete(f.unconfirmed, i, i+1)
@@ -371,8 +372,8 @@ func (f *initiationFilter) confirmTimestamp(ts Timestamp) {
 // ephemeral key, and therefore its own alternate keypair. A client that accepts two copies then cannot reuse a counter under one
 // key. Copies are spaced out, because each costs three X25519 operations.
 const (
-	// repeatGap is the delay of the first copy to a port, if the device sent its initiation to another gateway. Behind a
-	// symmetric NAT only this copy arrives, and the device is waiting for it.
+	// repeatGap is the delay before the first copy of a response is sent to a port, if the device sent its initiation to another
+	// gateway. The delay is short because behind a symmetric NAT only this copy arrives, and the device is waiting for it.
 	repeatGap = 5 * time.Millisecond
 	// repeatWait is the delay in all other cases, when an earlier copy has probably arrived.
 	repeatWait = 40 * time.Millisecond
@@ -381,7 +382,7 @@ const (
 
 // unconfirmedResponse is the response that created a peer's next keypair.
 type unconfirmedResponse struct {
-	initiation incoming      // authenticated, as it was before the first copy
+	initiation incoming      // state of the authenticated initiation before the first response was created
 	sent       time.Duration // when the last copy was sent, on the engine's clock; 0: none yet
 	ports      []uint16      // destination ports of the copies so far
 	arrived    bool          // a copy was sent on the initiation's route, so it probably arrived
@@ -414,7 +415,7 @@ func (g *Gateway) responded(p *peer, port uint16) {
 	}
 }
 
-// scheduleRepeat is called with p.mu held.
+// scheduleRepeat sets the timer for the next copy of p's response. Called with p.mu held.
 func (g *Gateway) scheduleRepeat(p *peer) {
 	r := p.response
 	if r.sent == 0 || r.repeat == nil || p.dead.Load() {
@@ -438,7 +439,7 @@ func (g *Gateway) sendRepeat(p *peer, now time.Duration) {
 	}
 	to := r.repeat
 	r.repeat = nil
-	if held := p.timers.held.Load(); held != 0 { // keep the copy for the proxy spaced out too
+	if held := p.timers.held.Load(); held != 0 { // also delay the copy through the proxy, so that the copies stay spaced out
 		p.timers.held.Store(max(held, int64(now+repeatWait)))
 	}
 	p.mu.Unlock()
@@ -478,9 +479,9 @@ func (g *Gateway) makeAlternate(p *peer) []byte {
 	return m[:]
 }
 
-// chooseAlternate handles the first packet under kp if kp is an alternate keypair: kp becomes the next keypair. If the device
-// has already confirmed other keys, it has accepted two copies and may use either, so a new handshake is started. Called with
-// p.mu held.
+// chooseAlternate handles the first packet under kp, if kp is an alternate keypair. Normally kp becomes the next keypair. But if
+// the device has already confirmed other keys, it has accepted two copies of the response and may use either keypair. In that
+// case a new handshake is started. Called with p.mu held.
 func (g *Gateway) chooseAlternate(p *peer, kp *keypair) {
 	switch i := slices.Index(p.alternates, kp); {
 	case i < 0:

@@ -45,9 +45,9 @@ func (r *routes) init() {
 	r.resolver.Store(new(resolver))
 }
 
-// SetFilter replaces the rules, also for existing flows. With hairpin, packets between devices pass through the TUN and so
-// through the host's firewall. hairpin is ignored for the userspace stack, which cannot send them back. Before the first call,
-// all packets pass and hairpin is on.
+// SetFilter replaces the rules; the new rules apply to existing flows too. If hairpin is true, packets between devices pass
+// through the TUN, and therefore through the host's firewall. The flag is ignored for the userspace stack, which cannot send
+// such packets back. Before the first call, all packets pass and hairpin is on.
 func (g *Gateway) SetFilter(f *filter.Filter, hairpin bool) {
 	_, userspace := g.tun().(*tun.Userspace)
 	g.routes.policy.Store(&policy{f, hairpin && !userspace})
@@ -87,7 +87,7 @@ func (g *Gateway) SetOwners(changes ...Owner) {
 // Network is a range of addresses behind gateways.
 type Network struct {
 	Prefix netip.Prefix
-	Exits  []PartnerID // the gateways that reach it now, nearest first; empty: unreachable
+	Exits  []PartnerID // the gateways that can currently reach the network, nearest first; empty if it is unreachable
 }
 
 // SetNetworks replaces all networks. self is this gateway's ID. A new flow takes the nearest exit, and keeps that exit for as
@@ -106,13 +106,13 @@ func (g *Gateway) SetNetworks(self PartnerID, networks []Network) {
 	g.routes.networks.Store(t)
 }
 
-// QueryFunc receives a device's UDP or TCP packet for port 53 of the resolver. The packet path calls it from several goroutines:
-// it must not block, and must copy what it keeps. To reply, it appends an IP packet to answer and returns the result, or returns
-// nil and calls [Gateway.Send] later.
+// QueryFunc receives a device's UDP or TCP packet for port 53 of the resolver. The packet path calls it from several goroutines;
+// it must not block, and must copy what it keeps. To reply at once, it appends an IP packet to the buffer answer and returns the
+// result. To reply later, it returns nil and calls [Gateway.Send].
 type QueryFunc func(answer, packet []byte) []byte
 
-// SetResolver diverts the packets that devices send to port 53 of these addresses from the TUN to query. An empty list disables
-// the resolver.
+// SetResolver sets the resolver's addresses. Packets that devices send to port 53 of these addresses go to the function query
+// instead of the TUN. An empty list disables the resolver.
 func (g *Gateway) SetResolver(addresses []netip.Addr, query QueryFunc) {
 	g.routes.resolver.Store(&resolver{addresses, query})
 }

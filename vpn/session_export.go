@@ -22,14 +22,14 @@ var ErrNoCounterRange = errors.New("session cannot be exported before its next h
 // successor would not get the new keys.
 var ErrBusy = errors.New("a handshake with that device is in progress")
 
-// handshakeReplyTime is how long after our last initiation or response a handshake is regarded as in progress. A device
-// that answers later is confirmed here once more.
+// handshakeReplyTime is how long a handshake is regarded as in progress after our last initiation or response. If a device
+// answers after this time, its session is confirmed at this gateway once more.
 const handshakeReplyTime = time.Second
 
 // keyExport is the last export of a keypair.
 type keyExport struct {
 	id       keyID
-	to       uint64      // incarnation of the successor; 0: none, the keys were imported
+	to       uint64      // incarnation of the successor; 0 if the keys were imported and not exported since
 	reported atomic.Bool // the successor knows the current minimum counter
 }
 
@@ -37,8 +37,8 @@ type keyExport struct {
 // incarnation, and others refuse it.
 func (g *Gateway) Incarnation() uint64 { return g.incarnation }
 
-// Export returns what another gateway, the successor, needs to continue the confirmed session of a device without a
-// handshake. to is the successor's incarnation.
+// Export returns the state that another gateway, the successor, needs to continue a device's confirmed session without a
+// handshake. The second argument is the successor's incarnation.
 //
 // The result is secret. Send it only to the successor, over an authenticated and encrypted connection, and never write it to
 // disk. It must be imported within 1 s, or the successor would use the keys for too long. Each call permanently gives up another
@@ -49,7 +49,8 @@ func (g *Gateway) Incarnation() uint64 { return g.incarnation }
 // packets for the device to Config.Forward, until Drop, Unpause, new keys or key expiry. If the device still sends to this
 // gateway 200 ms later, HeardWhilePaused is reported every 100 ms.
 //
-// Errors: ErrNoSession, also if the device is paused; ErrNoCounterRange; and, if final, ErrBusy.
+// Export returns ErrNoSession if there are no usable keys or the device is paused. It may also return ErrNoCounterRange and, for
+// a final export only, ErrBusy.
 func (g *Gateway) Export(k Key, to uint64, final bool) ([]byte, error) {
 	p := g.peer(k)
 	if p == nil {
@@ -135,10 +136,10 @@ func (g *Gateway) exportKeypair(kp *keypair, to uint64, final bool, now time.Dur
 	}, true
 }
 
-// Import stores a copy of an export and returns its device. The copy is kept until TakeOver, a newer export or key expiry;
-// before TakeOver, nothing is sent or accepted under its keys. Import refuses exports that are malformed, too old, for another
-// incarnation or an unenrolled device, or whose counters overlap an earlier import. Drop does not remove an import, which
-// belongs to another gateway's session.
+// Import stores a copy of an export and returns its device. The copy is kept until TakeOver is called, a newer export arrives,
+// or the keys expire. Before TakeOver, nothing is sent or accepted under its keys. Import refuses an export that is malformed,
+// too old, meant for another incarnation, or for a device that is not enrolled. It also refuses an export whose counters overlap
+// those of an earlier import. Drop does not remove an import, because the import belongs to another gateway's session.
 func (g *Gateway) Import(export []byte) (Key, error) {
 	h, err := g.parseImport(export)
 	if err == nil {
@@ -222,8 +223,8 @@ const (
 
 // exportedSession is the content of an export.
 type exportedSession struct {
-	to, from   uint64 // incarnations
-	number     uint64 // sequence number of the export at incarnation from
+	to, from   uint64 // incarnations of the importing and the exporting gateway
+	number     uint64 // sequence number of the export at the exporting gateway
 	device     Key
 	clusterKey Key // public key; zero: the cluster's first key
 	received   Timestamp
@@ -233,7 +234,8 @@ type exportedSession struct {
 	pairs      [maxExportedPairs]exportedKeypair
 }
 
-// exportedKeypair is a keypair of an export; the first one is the current one. It must be erased after use.
+// exportedKeypair is one keypair of an export, which lists the current keypair first. An exportedKeypair must be erased after
+// use.
 type exportedKeypair struct {
 	id            keyID
 	send, receive Key
@@ -374,9 +376,9 @@ func decodePair(b []byte) (p exportedKeypair, ok bool) {
 //	                         │0 successor sends│1│ … │31│
 const (
 	subrangeBits   = 5
-	maxRangeDepth  = 4                   // takeovers of one key; the last subrange has 2^35 counters
-	maxSubranges   = 1<<subrangeBits - 1 // exports per range
-	maxStartOffset = 1 << 30             // limit of a successor's random start offset: 32-bit kernels compute replay window distances modulo 2^37
+	maxRangeDepth  = 4                   // maximum number of takeovers of one key; the last subrange has 2^35 counters
+	maxSubranges   = 1<<subrangeBits - 1 // maximum number of exports per range
+	maxStartOffset = 1 << 30             // upper limit of a successor's random start offset, because 32-bit kernels compute replay window distances modulo 2^37
 	counterMargin  = 1 << 32             // messages sent in RejectAfterTime at 20 million per second
 )
 
@@ -416,9 +418,9 @@ type minCounter struct {
 
 const minCounterSize = 16 + 8
 
-// MinCounters reports the highest counters received under exported keys, so that the successor can refuse replays. For the keys
-// exported to the given incarnation, it calls fn with the changes since the last call, in chunks of at most size bytes. Send the
-// chunks like exports. fn must not retain a chunk.
+// MinCounters reports the highest counters received under exported keys, so that the successor can refuse replays. It covers the
+// keys exported to the given incarnation, and calls fn with the changes since the last call, in chunks of at most size bytes.
+// The caller must send the chunks over the same kind of connection as exports. fn must not retain a chunk.
 func (g *Gateway) MinCounters(to uint64, size int, fn func(chunk []byte)) {
 	chunk := make([]byte, 0, max(size, minCounterSize))
 	for _, m := range g.imports.takeUnreported(to, g.now()) {

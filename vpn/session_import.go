@@ -11,17 +11,17 @@ import (
 const (
 	minRenewal    = time.Second
 	renewalJitter = 2 * time.Second
-	renewalRate   = 500 // per second
+	renewalRate   = 500 // maximum renewals per second
 )
 
 // TakeOver activates a device's imported session: from now on this gateway encrypts and decrypts under its keys. Call it after
 // the cluster has recorded this gateway as the owner. The device is sent an empty message under each key, which makes it send
 // its packets here. New keys follow within seconds.
 //
-// to is the route to the device; if it has no address, the export's address is used. If a session already exists, the newest
-// keys are used for sending. TakeOver calls Lookup but does not block otherwise. It returns ErrNoSession if there is no usable
-// import or the device is no longer enrolled; the caller must then fall back to Initiate. The first message from the device is
-// reported as Confirmed with Imported set.
+// The second argument is the route to the device. If the route has no address, the address in the export is used. If a session
+// already exists, the newest keys are used for sending. TakeOver calls Lookup, but otherwise does not block. It returns
+// ErrNoSession if there is no usable import or the device is no longer enrolled; the caller must then fall back to Initiate. The
+// first message from the device is reported as Confirmed, with Event.Imported set.
 func (g *Gateway) TakeOver(k Key, to Route) error {
 	h := g.imports.take(k)
 	if h == nil {
@@ -62,7 +62,7 @@ func (g *Gateway) useImport(p *peer, d Device, h *importedSession, to Route) boo
 		return false
 	}
 	g.applyDevice(p, d)
-	p.mergeReceived(0, h.received) // an export may be older than any reset
+	p.mergeReceived(0, h.received) // use reset number 0, because the export may predate any clock reset
 	p.sent = later(p.sent, h.sent)
 	had := p.current.Load() != nil
 	usable := false
@@ -108,7 +108,7 @@ func (g *Gateway) useImportedKeypair(p *peer, id *clusterIdentity, from *exporte
 			return false
 		}
 		g.imports.trackKeypair(kp, from.id)
-		g.indices.put(kp) // last, so that the minimum counter applies to all received messages
+		g.indices.put(kp) // publish kp last, so that the minimum counter applies to all received messages
 		return true
 	}
 	kp.opener.raiseMinCounter(from.minCounter)
@@ -266,11 +266,11 @@ func (g *Gateway) sendLastKeepalive(p *peer, to *endpoint) {
 	p.txBytes.Add(keepaliveSize)
 }
 
-// confirmTakeover handles a message under the imported keypair kp, and reports the takeover as confirmed on the first such
-// message. Only messages from the device's known address count: others may be delayed messages to the former gateway, which may
-// still be running. From other addresses, only new keys confirm the takeover. An attacker who forges the known address can still
-// deceive this gateway with a message that the former gateway did not receive, or received within the last second. Called with
-// p.mu held.
+// confirmTakeover handles a message under the imported keypair kp. The first such message from the device's known address
+// confirms the takeover. Messages from other addresses do not count, because they may be delayed messages to the former gateway,
+// which may still be running. A device at another address must confirm the takeover with new keys. One weakness remains: an
+// attacker who forges the known address can replay a message that the former gateway did not receive, or received within the
+// last second. Called with p.mu held.
 func (g *Gateway) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 	current := p.current.Load()
 	if at := p.endpoint.Load(); at != nil && !at.leadsTo(from.addr) {
@@ -297,8 +297,8 @@ func (g *Gateway) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 const (
 	maxImportedSessions = 1 << 17
 	maxKeyRecords       = 4 * maxImportedSessions // imports are refused above this number
-	keyRecordLifetime   = 200 * time.Second       // from the creation of the keys: 20 s more than they are valid
-	maxTransit          = time.Second             // from Export to Import; the importer underestimates the keys' age by this time
+	keyRecordLifetime   = 200 * time.Second       // counted from the creation of the keys; 20 s longer than the keys are valid
+	maxTransit          = time.Second             // maximum time from Export to Import; the importer underestimates the keys' age by up to this much
 )
 
 // importedSessions keeps imported sessions until they are taken over. It also records which counters were used for every
@@ -308,13 +308,13 @@ const (
 //	                  ├─ newer import of the device ─► erased
 //	                  └─ 180 s, Refresh, Close ─► erased
 type importedSessions struct {
-	mu            sync.Mutex // guards the fields below and what records points to
+	mu            sync.Mutex // guards the fields below and the keyRecord values
 	byDevice      map[Key]*importedSession
 	records       map[keyID]*keyRecord
 	sessionExpiry priorityQueue[*importedSession]
 	recordExpiry  priorityQueue[*keyRecord]
 	unreported    []*keypair    // exported keypairs whose successor needs a new minimum counter
-	pruned        time.Duration // when expired keypairs were last removed from unreported
+	pruned        time.Duration // when expired keypairs were last removed from importedSessions.unreported
 	closed        bool
 }
 
@@ -322,7 +322,7 @@ type importedSessions struct {
 type importedSession struct {
 	exportedSession
 	identity *clusterIdentity
-	created  [maxExportedPairs]time.Duration // since start
+	created  [maxExportedPairs]time.Duration // creation times of the keypairs, on the engine's clock
 	deadline
 }
 
@@ -335,7 +335,8 @@ type keyRecord struct {
 	deadline
 }
 
-// expire erases the expired keypairs, oldest (last) first, and sets the deadline for the next expiry.
+// expire erases the expired keypairs, starting with the oldest, which is last in the list. It also sets the deadline for the
+// next expiry.
 func (h *importedSession) expire(now time.Duration) {
 	n := h.n
 	for n > 0 && now-h.created[n-1] >= RejectAfterTime {
@@ -368,8 +369,9 @@ func newImportedSessions() *importedSessions {
 	return &importedSessions{byDevice: make(map[Key]*importedSession), records: make(map[keyID]*keyRecord)}
 }
 
-// put stores an import, replacing the device's earlier import. If the counters of the previous keypair may overlap an earlier
-// import, which happens if earlier owners had that keypair too, only the current keypair is kept. next is when to call expire.
+// put stores an import, replacing the device's earlier import, and returns the time at which to call m.expire. The counters of
+// the import's previous keypair may overlap an earlier import if earlier owners had that keypair too. In that case only the
+// current keypair is kept.
 func (m *importedSessions) put(h *importedSession) (next time.Duration, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -496,7 +498,7 @@ func (m *importedSessions) untrackKeypair(kp *keypair) {
 	}
 }
 
-// expire removes what is due and returns when to call it again; 0: nothing is stored.
+// expire removes the expired imports and key records. It returns the time of the next call, or 0 if nothing is stored.
 func (m *importedSessions) expire(now time.Duration) (next time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -544,7 +546,7 @@ func (m *importedSessions) clear() {
 
 // deadline is the expiry time and heap position of an entry in importedSessions.
 type deadline struct {
-	at    time.Duration // since start
+	at    time.Duration // on the engine's clock
 	index int
 }
 

@@ -12,7 +12,7 @@ type Session struct {
 	Endpoint         netip.AddrPort // confirmed address; invalid: none yet
 	Handshake        time.Time      // wall clock time of the last handshake; zero: none yet
 	Since            time.Time      // first confirmation in this gateway, wall clock; zero: none yet
-	RxBytes, TxBytes uint64         // of whole messages, including handshakes
+	RxBytes, TxBytes uint64         // bytes of whole messages, including handshakes
 	Confirmed        bool           // there are usable keys
 	Initiator        bool           // the gateway started the handshake of the current keys
 }
@@ -173,9 +173,9 @@ func (g *Gateway) assignAddresses(p *peer, changed bool) {
 	}
 }
 
-// route routes the device's addresses to p, also if another peer had them. Called with p.mu held.
+// route routes the device's addresses to p, even if another peer had them. Called with p.mu held.
 func (g *Gateway) route(p *peer) {
-	g.importedFlows.giveTo(p, g.now()) // first: packets may follow at once
+	g.importedFlows.giveTo(p, g.now()) // do this first, because packets may arrive as soon as the route exists
 	p.routed = true
 	g.allowed.insert(p, p.addresses)
 }
@@ -242,10 +242,10 @@ func (g *Gateway) refresh(keys ...Key) {
 	}
 }
 
-// Drop ends a session at once, for when another gateway has a newer session. It stops sending, erases the keys, and cancels an
-// Initiate that has not started. An import that was not taken over is kept.
+// Drop ends a session at once. Call it when another gateway has a newer session. It stops sending, erases the keys, and cancels
+// a call of Initiate whose handshake has not started. An import that was not taken over is kept.
 func (g *Gateway) Drop(k Key) {
-	g.initiations.cancel(k) // first: an Initiate that has already begun has a peer, which is found below
+	g.initiations.cancel(k) // cancel first: if an Initiate has already begun, it has a peer, which the next line finds
 	if p := g.peer(k); p != nil {
 		g.endSession(p, true)
 	}
@@ -258,7 +258,7 @@ func (g *Gateway) endSession(p *peer, dropped bool) {
 		p.mu.Unlock()
 		return
 	}
-	if p.established { // before setting dead, so that Ended precedes the events of the next session
+	if p.established { // queue the event before setting p.dead, so that Ended precedes the events of the next session
 		gone := p.event(Ended, g.cfg.Now())
 		gone.Dropped, gone.Initiator = dropped, gone.Initiator || p.handshake.IsZero()
 		g.events.put(&queuedEvent{Event: gone})

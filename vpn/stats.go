@@ -14,12 +14,12 @@ type Stats struct {
 	TxPackets, TxBytes uint64
 
 	InitiationsReceived uint64 // with a valid mac1
-	InitiationsInjected uint64 // of these, passed here by Inject
-	InitiationsSteered  uint64 // of these, passed to another gateway
+	InitiationsInjected uint64 // the part of InitiationsReceived that was passed to Inject
+	InitiationsSteered  uint64 // the part of InitiationsReceived that was passed to another gateway
 	InitiationsSent     uint64
 	ResponsesSent       uint64
-	ResponsesReceived   uint64 // authenticated
-	CookiesReceived     uint64 // authenticated
+	ResponsesReceived   uint64 // authenticated responses
+	CookiesReceived     uint64 // authenticated cookie replies
 	CookiesSent         uint64 // sent instead of a response, under load
 	Confirmed           uint64 // handshakes confirmed, both roles
 	GivenUp             uint64 // handshakes given up
@@ -53,17 +53,17 @@ type Stats struct {
 	Overflow            uint64 // packets dropped while they waited for keys
 	Fenced              uint64 // messages not sent because of the send deadline
 	SendErrors          uint64
-	ReceiveErrors       uint64 // of the socket
-	ReadErrors          uint64 // of the TUN
+	ReceiveErrors       uint64 // errors from reading the socket
+	ReadErrors          uint64 // errors from reading the TUN
 	WriteErrors         uint64 // batches that the TUN refused completely or in part
 	Exports             uint64
-	Imports             uint64 // stored
+	Imports             uint64 // imports that were stored
 	ImportsRefused      uint64
-	TakenOver           uint64 // sessions
+	TakenOver           uint64 // sessions taken over
 	Forwarded           uint64 // packets for transferred devices, passed to Config.Forward
 	Paused              uint64 // packets dropped because another gateway owns the device
 	TransportInjected   uint64 // transport messages passed here by InjectTransport
-	UnknownIndexDropped uint64 // of UnknownIndex, not reported because there were too many
+	UnknownIndexDropped uint64 // the part of UnknownIndex that was not reported because of the rate limit
 	RequestsDropped     uint64 // initiations not sent because too many waited for a worker
 
 	Helped    uint64 // transport messages that a helper encrypted or decrypted for a saturated core
@@ -117,9 +117,9 @@ func (g *Gateway) Stats() Stats {
 // Usage is the traffic of one session since TakeUsage last returned it.
 type Usage struct {
 	Device           Key
-	RxBytes, TxBytes uint64         // of whole messages, including handshakes
+	RxBytes, TxBytes uint64         // bytes of whole messages, including handshakes
 	Endpoint         netip.AddrPort // invalid: none was confirmed
-	Since, Heard     time.Time      // first confirmation and last message, wall clock; zero: it was never confirmed
+	Since, Heard     time.Time      // wall clock times of the first confirmation and the last message; zero if the session was never confirmed
 }
 
 // endedUsage holds the unreported traffic of ended sessions.

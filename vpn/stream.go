@@ -128,7 +128,7 @@ func (s *Stream) InUse() bool {
 // Close removes the stream. The session stays, and what is sent to the stream's address is lost.
 func (s *Stream) Close() { s.g.streams.open.Delete(s.from.AddrPort) }
 
-// write sends messages through the bind, or through the stream if to is a stream address.
+// write sends messages through the bind or, if the destination is a stream address, through that stream.
 func (g *Gateway) write(messages [][]byte, to conn.Endpoint) error {
 	e, ok := to.(*streamEndpoint)
 	if !ok {

@@ -113,7 +113,7 @@ type schedulePosition struct {
 
 func newSchedule() *schedule { return &schedule{wake: make(chan struct{}, 1)} }
 
-// at schedules p for that time, unless it is scheduled earlier.
+// at schedules p for the given time, unless p is already scheduled earlier.
 func (s *schedule) at(p *peer, when time.Duration) {
 	if due := p.due.Load(); due != 0 && due <= int64(when) {
 		return
@@ -160,7 +160,7 @@ func (s *schedule) remove(p *peer) {
 	}
 }
 
-// before and position implement ordered for the schedule.
+// The methods before and position implement the interface ordered, for the schedule's heap.
 func (p *peer) before(other *peer) bool { return p.due.Load() < other.due.Load() }
 func (p *peer) position() *int          { return &p.index }
 
@@ -239,7 +239,7 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 	}
 }
 
-// manyDevices is the number of devices from which one wake-up per expired key would be a noticeable load on an idle gateway.
+// manyDevices is the device count at which waking up for each expired key becomes a noticeable load on an idle gateway.
 const manyDevices = 1000
 
 // eraseAt returns when to erase keys that expire at expiry. With many devices it rounds up to a full second, to batch the
@@ -251,7 +251,8 @@ func (g *Gateway) eraseAt(expiry time.Duration) time.Duration {
 	return (expiry + time.Second - 1).Truncate(time.Second)
 }
 
-// schedulePersistent sets p's next persistent keepalive to one interval after since, or to none. Called with p.mu held.
+// schedulePersistent schedules p's next persistent keepalive one interval after the given time. It stops the timer if p has no
+// keepalive interval. Called with p.mu held.
 func (g *Gateway) schedulePersistent(p *peer, since time.Duration) {
 	if p.keepalive == 0 {
 		p.timers.persistent.Store(0)
@@ -261,8 +262,9 @@ func (g *Gateway) schedulePersistent(p *peer, since time.Duration) {
 	g.schedule.at(p, since+p.keepalive)
 }
 
-// sendPersistent sends a persistent keepalive unless p has sent a message within the interval. Checking this here saves a timer
-// update on the packet path. Pause and the send deadline block it like any other message.
+// sendPersistent sends a persistent keepalive, unless a message has arrived from the device within the keepalive interval.
+// Checking that here saves a timer update on the packet path. Pause and the send deadline block the keepalive like any other
+// message.
 func (g *Gateway) sendPersistent(p *peer, now time.Duration) {
 	p.mu.Lock()
 	since := time.Duration(p.heard.Load())
@@ -315,7 +317,7 @@ func (g *Gateway) expire(p *peer, now time.Duration) (forget bool) {
 	if due(&p.timers.erase, now) {
 		return true
 	}
-	// Without keys, a pending handshake or a confirmed address the session cannot continue.
+	// The session cannot continue if it has no keys, no pending handshake and no confirmed address.
 	return p.hasNoKeys() && p.endpoint.Load() == nil && p.timers.retransmit.Load() == 0 && !p.queued.Load()
 }
 

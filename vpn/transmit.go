@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	stagedPerPeer = 16                     // packets of one device that wait for keys
-	stagedTotal   = 4096                   // the same, for all devices together
+	stagedPerPeer = 16                     // maximum number of packets per device that wait for keys
+	stagedTotal   = 4096                   // maximum number of such packets for all devices together
 	fenceRetry    = 500 * time.Millisecond // retry delay for messages that the send deadline blocked
 )
 
@@ -44,8 +44,8 @@ func (g *Gateway) transmit(ctx context.Context) error {
 	}
 }
 
-// readFailed handles a TUN error. It reports whether the read loop must stop, and with which error; otherwise it backs off
-// first.
+// readFailed handles a TUN error. It reports whether the read loop must stop, and with which error. If the loop may continue,
+// readFailed backs off before it returns.
 func (g *Gateway) readFailed(ctx context.Context, err error, pause *backoff) (bool, error) {
 	switch {
 	case ctx.Err() != nil:
@@ -67,7 +67,7 @@ func (g *Gateway) readFailed(ctx context.Context, err error, pause *backoff) (bo
 func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration) {
 	var p, last filter.Packet
 	var next hop
-	begin := 0 // start of the run for next
+	begin := 0 // index of the first packet of the current run
 	for i := range buffers {
 		if sizes[i] = p.Parse(buffers[i][headerSize : headerSize+sizes[i]]); sizes[i] == 0 {
 			t.g.count.badPacket.Add(1)
@@ -155,7 +155,8 @@ func sealPacket(kp *keypair, b []byte, n, mtu int) ([]byte, bool) {
 	return kp.sealer.seal(b, pad(b, n, mtu))
 }
 
-// pad pads the packet of n bytes at b[headerSize:], as far as b has room beside the tag, and returns its new size.
+// pad pads the packet of n bytes at b[headerSize:] and returns its new size. The padding is shortened if b would otherwise have
+// no room for the tag.
 func pad(b []byte, n, mtu int) int {
 	size := min(padded(n, mtu), len(b)-headerSize-tagSize)
 	clear(b[headerSize+n : headerSize+size])

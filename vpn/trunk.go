@@ -15,9 +15,9 @@ import (
 // Trunk describes another cluster member, for the tunnel to that member.
 type Trunk struct {
 	ID          PartnerID
-	Key         Key              // its public gateway key
-	Alive       bool             // false: packets for it are dropped
-	Incarnation uint64           // of its engine. A change means that it has lost its keys, and its clock may have gone back
+	Key         Key              // the member's public gateway key
+	Alive       bool             // if false, packets for the member are dropped
+	Incarnation uint64           // incarnation of the member's engine; a change means that the member has lost its keys, and its clock may have gone back
 	Addrs       []netip.AddrPort // candidate addresses of its WireGuard port, the most likely first
 
 	// Fallback sends a packet over the mesh while WireGuard datagrams do not get through, and reports whether there was room.
@@ -49,7 +49,7 @@ type trunkMember struct {
 
 // trunkTable finds trunks. Readers take no lock: each change publishes a new trunkIndex.
 type trunkTable struct {
-	identity *clusterIdentity // of the gateway key; nil: there is none
+	identity *clusterIdentity // derived from the gateway key; nil if there is no gateway key
 	index    atomic.Pointer[trunkIndex]
 	liveness atomic.Uint32 // see SetLiveness
 
@@ -60,7 +60,7 @@ type trunkTable struct {
 // trunkIndex has the trunks of members.
 type trunkIndex struct {
 	byKey  map[Key]*trunk
-	byExit map[filter.Exit]*trunk // only those that are alive
+	byExit map[filter.Exit]*trunk // only trunks to members that are alive
 }
 
 // openTrunks enables trunks if there is a gateway key, and wraps Config.Lookup so that a gateway's key never matches a device.
@@ -89,7 +89,7 @@ func (g *Gateway) trunkTo(id PartnerID) *trunk {
 	return g.trunks.to(id)
 }
 
-// to is trunkTo with mu held.
+// to is like Gateway.trunkTo, but the caller must hold mu.
 func (t *trunkTable) to(id PartnerID) *trunk {
 	if t.byID[id] == nil {
 		t.byID[id] = &trunk{id: id}
@@ -136,7 +136,7 @@ func (g *Gateway) setTrunks(members []Trunk) (added []Key) {
 	return added
 }
 
-// setMember is called with the table's lock held.
+// setMember updates t with the member's current description. Called with the table's lock held.
 func (g *Gateway) setMember(t *trunk, m Trunk) {
 	m.Addrs = slices.Clone(m.Addrs)
 	old := t.member.Load()
@@ -175,7 +175,7 @@ type TrunkStats struct {
 	TxBytes uint64
 
 	FallbackBytes uint64 // the part of TxBytes sent over the mesh fallback
-	Dropped       uint64 // packets: the gateway was down, the fallback queue full, or they were a trunk's own datagrams
+	Dropped       uint64 // packets dropped because the gateway was down, the fallback queue was full, or they were a trunk's own datagrams
 }
 
 // TrunkStats returns the state of the trunk to a gateway.
@@ -200,7 +200,7 @@ func (g *Gateway) TrunkStats(id PartnerID) TrunkStats {
 }
 
 // A trunk sends WireGuard datagrams only while the other end is known to receive them. Otherwise packets take the mesh fallback,
-// and each requests a handshake. So no packet waits for keys, and an idle trunk sends nothing.
+// and each of them triggers a handshake request. As a result, no packet waits for keys, and an idle trunk sends nothing.
 //
 //	         handshake, or any message of the other gateway
 //	fallback ◄─────────────────────────────────────────────► direct
@@ -303,7 +303,7 @@ func (g *Gateway) isTrunkAddr(addr netip.AddrPort) bool {
 // sendSealed sends a trunk's transport messages. The fence does not apply: it keeps two gateways from sending to one device, but
 // no other gateway has these keys.
 func (g *Gateway) sendSealed(p *peer, messages [][]byte) {
-	p.timers.anySent() // first: a packet that comes in from now on needs another answer
+	p.timers.anySent() // do this before sending, because a packet that arrives from now on needs another answer
 	if to := p.endpoint.Load(); to != nil {
 		g.sendUnfenced(messages, to)
 	}
@@ -317,7 +317,8 @@ func (g *Gateway) sendTrunkKeepalive(p *peer, now time.Duration) {
 	}
 }
 
-// heardTrunk is finishRun for a trunk. It keeps the address, which only a handshake changes.
+// heardTrunk is the part of finishRun that handles a trunk. It does not update the address, because only a handshake changes a
+// trunk's address.
 func (g *Gateway) heardTrunk(p *peer, data bool, now time.Duration) {
 	p.heard.Store(int64(now))
 	if p.trunk.awaited.Load() != 0 {
@@ -342,7 +343,7 @@ func (g *Gateway) FromFallback(from PartnerID, packets [][]byte) {
 		r.fromTrunk(t, withRoom(packet)[:headerSize+len(packet)+tagSize], now)
 	}
 	r.flush(now)
-	if !t.carries(m.peer, now) { // if this end is behind a NAT, only it can initiate
+	if !t.carries(m.peer, now) { // if this gateway is behind a NAT, the other gateway cannot initiate the handshake
 		g.requestTrunk(m.peer, now)
 	}
 }

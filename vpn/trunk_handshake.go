@@ -10,15 +10,15 @@ import (
 // peer.alternates. It then does not matter which keypair the other end has chosen.
 
 const (
-	trunkRetry    = 500 * time.Millisecond // after the first initiation; doubles up to RekeyTimeout
+	trunkRetry    = 500 * time.Millisecond // retry delay after the first initiation; doubles up to RekeyTimeout
 	maxFormerKeys = 4
 )
 
 // trunkPSK is not secret. It separates trunk handshakes from backup peer handshakes, which use the same gateway key.
 var trunkPSK = hash([]byte("gatemesh trunk v1"), nil)
 
-// dueAtTrunk reports whether a trunk's keypair needs a rekey. Unlike in stale, the responder rekeys too, a little later, because
-// after crossed handshakes both ends may be responders.
+// dueAtTrunk reports whether a trunk's keypair needs a rekey. Unlike keypair.stale, it makes the responder rekey too, a little
+// later than the initiator. This is needed because both ends may be responders after simultaneous handshakes.
 func (kp *keypair) dueAtTrunk(now time.Duration) bool {
 	return kp.stale(now) || now-kp.created > RekeyAfterTime+newHandshakeAfter
 }
@@ -30,8 +30,8 @@ func (g *Gateway) requestTrunk(p *peer, now time.Duration) {
 	}
 }
 
-// initiateTrunk sends an initiation: the first attempt to the most likely address, later attempts to all addresses. The next
-// packet, not a timer, triggers a retry.
+// initiateTrunk sends an initiation. The first attempt goes to the most likely address, and later attempts go to all addresses.
+// A retry is triggered by the next packet, not by a timer.
 func (g *Gateway) initiateTrunk(p *peer) {
 	defer p.queued.Store(false)
 	member, now := p.trunk.member.Load(), g.now()

@@ -24,8 +24,8 @@ const (
 	maxCell  = MaxValue + 4<<10
 	maxArray = 8192 // elements of an array in CBOR
 
-	// maxEntity limits the size in bytes of an entity after a local write. It is a quarter of a commit, so that the entity still
-	// fits one after several gateways have added to it during a partition.
+	// maxEntity limits the size in bytes of an entity after a local write. It is a quarter of the maximum commit size, so that
+	// the entity still fits in one commit after several gateways have added to it during a partition.
 	maxEntity = 256 << 10
 )
 
@@ -83,8 +83,8 @@ func (s Stamp) Append(b []byte) []byte {
 // WallTime returns the stamp's time to the millisecond.
 func (s Stamp) WallTime() time.Time { return time.UnixMilli(int64(s.Time >> 16)).UTC() }
 
-// maxSupersedes limits the number of nodes in a cell's history. If a write of an omitted node arrives again, it is wrongly
-// listed as a conflict.
+// maxSupersedes limits the number of nodes in a cell's history. If a node has been dropped from the history and its write is
+// received again, that write is wrongly listed as a conflict.
 const maxSupersedes = 16
 
 // newestPerNode returns the newest stamp of each node, ascending by node. It does not change its arguments.
@@ -110,8 +110,8 @@ func newestPerNode(stamps ...[]Stamp) (all []Stamp) {
 // History returns the newest stamp per node among the cell and the writes that it supersedes.
 func (c *Cell) History() []Stamp { return newestPerNode(c.Supersedes, []Stamp{c.Stamp}) }
 
-// saw reports whether the writer of c had seen o, or a later write by o's node. A node's writes to a field are ordered by stamp,
-// so comparing with the newest is enough.
+// saw reports whether the writer of cell c had seen cell o, or a later write by the node that wrote o. A node's writes to a
+// field are ordered by stamp, so it is enough to compare with that node's newest stamp.
 func (c *Cell) saw(o *Cell) bool {
 	return slices.ContainsFunc(c.Supersedes, func(s Stamp) bool {
 		return s.Replica.Node() == o.Stamp.Replica.Node() && s.Time >= o.Stamp.Time
@@ -188,7 +188,7 @@ func (e *Entity) Get(field string) *Cell {
 }
 
 func (e *Entity) find(field string) (int, bool) {
-	i := sort.Search(len(e.Cells), func(i int) bool { return e.Cells[i].Field >= field }) // package slices copies cells
+	i := sort.Search(len(e.Cells), func(i int) bool { return e.Cells[i].Field >= field }) // not slices.BinarySearchFunc, which would copy the cells
 	return i, i < len(e.Cells) && e.Cells[i].Field == field
 }
 
@@ -200,7 +200,8 @@ func (e *Entity) Value(field string) []byte {
 	return nil
 }
 
-// Generation returns the causal length of the entity: odd while it exists, even after a deletion, 0 if it was never created.
+// Generation returns the causal length of the entity. It is an odd number while the entity exists, an even number once it is
+// deleted, and 0 if it was never created.
 func (e *Entity) Generation() uint64 {
 	if len(e.Cells) > 0 && e.Cells[0].Field == "" {
 		return e.Cells[0].Generation

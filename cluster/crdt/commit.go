@@ -26,7 +26,7 @@ const (
 // request is one transaction for the committer.
 type request struct {
 	run      func(*Tx) error // may run more than once; nil: only raise the clock's ceiling
-	failed   func()          // called by the committer when run's writes are lost; may be nil
+	failed   func()          // called by the committer when the writes of run are discarded; may be nil
 	local    bool            // to be pushed to other gateways
 	received bool            // merges remote data, so it may be kept in memory; see unsavedWrites
 	done     chan error      // buffered 1
@@ -222,8 +222,8 @@ const (
 	maxYields = 8
 )
 
-// pipeline applies and commits groups of requests. While one group is being synced to disk, the next is applied in memory on top
-// of it; if the first fails, so does the second. Writers get their result when their group is durable.
+// pipeline applies and commits groups of requests. While one group is being synced to disk, the next group is applied in memory
+// on top of it. If the first group fails, the next group fails too. Writers get their result when their group is durable.
 //
 //	requests ─► next ─► committing ─► answered
 //
@@ -231,14 +231,14 @@ const (
 type pipeline struct {
 	store      *Store
 	send       func(o Overlay, done chan<- error) error // [Store.send], replaced in tests of failures
-	base       *badger.Txn                              // committed state before the group in committing; nil: not open
+	base       *badger.Txn                              // snapshot from before the commit in progress; nil if not open
 	tx         *Tx                                      // reused; empty between requests
 	next       *group
 	committing *group     // nil: none
-	committed  chan error // buffered 1: result of committing
-	deferred   *request   // did not fit into next
+	committed  chan error // receives the result of the commit in progress; capacity 1
+	deferred   *request   // request that did not fit into the next group
 	last       int        // requests in the previous group
-	internal   bool       // next holds maintenance, which must not stop halfway on a nearly full disk
+	internal   bool       // the next group holds maintenance writes, which must complete even on a nearly full disk
 }
 
 // group is a batch of requests that are committed together.
@@ -275,8 +275,9 @@ func (p *pipeline) inlet() <-chan *request {
 	return p.store.requests
 }
 
-// gather applies waiting requests. Writers of one group tend to write again at the same time, so gather yields to them if the
-// group is smaller than the previous one. A large group does not wait: the next can be prepared while it is written.
+// gather applies waiting requests to the next group. The writers of one group tend to write again at the same time, so gather
+// yields the processor to them while the group is smaller than the previous one. A large group is committed without waiting,
+// because the following group can be prepared while it is written.
 func (p *pipeline) gather() {
 	for n := 0; p.committing != nil || p.next.bytes < largeGroup; {
 		select {
@@ -359,7 +360,7 @@ func (p *pipeline) commit() error {
 	if len(g.done) == 0 {
 		return err
 	}
-	err = cmp.Or(err, p.openBase()) // if opened later, the snapshot would wait for this commit
+	err = cmp.Or(err, p.openBase()) // open the snapshot now; opening it later would block until this commit ends
 	if ceiling, raised := s.clock.ceilingFor(); raised {
 		g.writes[string(MetaCeiling)], g.ceiling = Number(ceiling), ceiling
 	}
@@ -538,7 +539,7 @@ func (s *Store) begin() (*badger.Txn, error) {
 	for {
 		writes := s.unsaved.writes.Load()
 		txn := s.db.NewTransaction(writes != nil)
-		if s.unsaved.writes.Load() != writes { // txn may not match the state that writes is based on
+		if s.unsaved.writes.Load() != writes { // the unsaved writes changed meanwhile, so txn may not match them
 			txn.Discard()
 			continue
 		}
@@ -563,11 +564,11 @@ func (s *Store) read(fn func(Snapshot) error) error {
 	return fn(Snapshot{txn})
 }
 
-// Unsaved reports whether some of what Digest describes is in memory only, because the disk is full.
+// Unsaved reports whether part of the state that Digest describes exists only in memory, because the disk is full.
 func (s *Store) Unsaved() bool { return s.unsaved.writes.Load() != nil }
 
-// Outdated reports whether the store has refused changes of other gateways because they fit neither on disk nor in memory. Any
-// of them may be a revocation. It stays true until CaughtUp is called.
+// Outdated reports whether the store has refused changes from other gateways because they fit neither on disk nor in memory. Any
+// refused change may be a revocation. The result stays true until CaughtUp is called.
 func (s *Store) Outdated() bool { return s.unsaved.state.Load() != upToDate }
 
 // CaughtUp records that the caller has synced with the other gateways since the disk regained room. It does nothing while the

@@ -14,8 +14,9 @@ import (
 // entity. Its generation is 1 while it is listed, and permanently 2 once it is resolved or dropped, so that a late arrival of
 // the lost cell does not list it again.
 //
-// A replica keeps its own cell until it merges one that supersedes it. Either the new cell's writer had seen the old cell, or
-// the replica lists the conflict. So no conflict is missed while one replica that had the cell survives.
+// A replica keeps a cell until it merges a cell that replaces it. At that point either the new cell's writer had seen the old
+// cell, or the replica lists a conflict. So no conflict is missed as long as at least one replica that had the old cell
+// survives.
 
 const (
 	FieldLost = "lost"

@@ -43,7 +43,7 @@ func (v Vector) covers(o Vector) bool {
 }
 
 // WireDigest is a digest in CBOR: a version vector and the state hash. The hash distinguishes states that have equal vectors but
-// different cells above the vector.
+// differ in cells that the vector does not cover yet.
 type WireDigest struct {
 	_         struct{} `cbor:",toarray"`
 	Replicas  []byte   // 24 bytes each, sorted
@@ -119,8 +119,8 @@ func ReadHeads(txn Snapshot) (map[ReplicaID]Head, error) {
 	return heads, nil
 }
 
-// KnownWritesOf returns the vector of a gateway's writes. It omits incarnations without stored cells and, beyond maxReplicas,
-// those with the fewest cells.
+// KnownWritesOf returns the version vector of a gateway's writes. It omits incarnations without stored cells. If more than
+// maxReplicas incarnations remain, it omits those with the fewest cells.
 func (s *Store) KnownWritesOf(t *Tx, n GatewayID) (Vector, error) {
 	heads := map[ReplicaID]Head{}
 	for a := range s.heads {
@@ -178,9 +178,10 @@ type wirePlacedCell struct {
 // modified.
 func (s *Store) Digest() []byte { return *s.digest.Load() }
 
-// Delta yields the cells that a replica with the given digest lacks, in parts of at most 256 KiB, read from one snapshot. It
-// yields nothing if none are missing; nil is the digest of an empty store. An error ends the sequence; a malformed digest gives
-// ErrInvalidPart. The caller owns the parts. Close waits until the sequence has ended.
+// Delta yields the cells that a replica with the given digest lacks. A nil digest stands for an empty store. The cells are read
+// from one snapshot and yielded in parts of at most 256 KiB, which the caller owns. If no cells are missing, Delta yields
+// nothing. An error ends the iteration; for a malformed digest the error is ErrInvalidPart. Close blocks until the iteration has
+// ended.
 func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		from, err := DecodeDigest(digest)
@@ -235,7 +236,7 @@ type packer struct {
 	entity    *Entity
 }
 
-// addMissing adds the cells above a vector, replica by replica.
+// addMissing adds the cells that the given version vector does not cover, replica by replica.
 func (p *packer) addMissing(txn Snapshot, from Vector) error {
 	it := txn.NewIterator(KeysOnly([]byte{AtDot}))
 	defer it.Close()
@@ -296,7 +297,7 @@ func (p *packer) add(r Reader, at Ref, field string) error {
 		return fmt.Errorf("index lists a missing cell of %s", at.Kind())
 	}
 	if full := p.addCell(wirePlacedCell{Kind: at.Kind(), ID: at.ID(), Cell: c.Raw}); full {
-		return p.endTransaction() // written by another version, with other limits
+		return p.endTransaction() // oversized transaction, written by a program version with other limits
 	}
 	return nil
 }

@@ -6,9 +6,10 @@ import (
 	"sync"
 )
 
-// Full sync. A replica that was absent for too long has missed purged tombstones, and would keep deleted entities. So it
-// requests all cells from a peer (with an empty digest), and drops those that the peer's version vector covers but the peer no
-// longer has. The replica's own writes from its absence are above that vector, and stay.
+// Full sync. A replica that was absent for too long never received some tombstones that have since been purged, so it would keep
+// deleted entities. It therefore requests all cells from a peer by sending an empty digest. It then drops each local cell that
+// the peer's version vector covers but the peer no longer has. Writes that the replica made while absent are not covered by that
+// vector, so they stay.
 
 // maxFullDeltas limits how many incoming deltas are tracked at once.
 const maxFullDeltas = 8
@@ -24,7 +25,7 @@ type fullSync struct {
 // fullDelta is an incoming delta that has been received without gaps so far.
 type fullDelta struct {
 	next   uint64              // next part expected
-	hashes map[uint64]struct{} // of the cells received
+	hashes map[uint64]struct{} // hashes of the cells received
 }
 
 func (w *fullSync) isRequested() bool {
@@ -113,9 +114,10 @@ func (s *Store) markRestored(t *Tx) {
 	s.fullSync.restoredFromBackup = true
 }
 
-// needsFullSync reports whether members may have purged tombstones that this replica never had: they excluded it, or a disk
-// rollback lost its own acknowledgement. It is called for the last part of a delta, before the vector advances. By then a peer
-// that purged tombstones has sent the acknowledgements that allowed the purge.
+// needsFullSync reports whether members may have purged tombstones that this replica never received. That can happen if the
+// members excluded this replica, or if a disk rollback lost this replica's acknowledgement. needsFullSync is called for the last
+// part of a delta, before the vector advances. By that time, a peer that purged tombstones has already sent the acknowledgements
+// that allowed the purge.
 func (s *Store) needsFullSync(t *Tx, p *part) (bool, error) {
 	if s.fullSync.isRestored() || s.fullSync.isRequested() {
 		return true, nil
@@ -156,8 +158,8 @@ func (s *Store) endFullSync(t *Tx) error {
 	return nil
 }
 
-// dropPurged drops the cells that the sender of a full sync covers with its vector but no longer has. Local edits of deleted
-// entities remain without a generation cell, and are later purged as tombstones.
+// dropPurged drops the cells that the sender of a full sync no longer has, although its version vector covers them. Local edits
+// of deleted entities remain without a generation cell, and are later purged as tombstones.
 func (s *Store) dropPurged(received map[uint64]struct{}, to Vector) error {
 	var gone []PlacedCell
 	err := s.View(func(txn Snapshot) error {

@@ -80,8 +80,8 @@ func (m *tombstone) capBelow(v Vector) {
 
 func TombstoneKey(r Ref) []byte { return KeyAt(atTombstone, r) }
 
-// IsTombstone reports whether an entity is deleted. Edits without a generation cell also count: once the vector covers them,
-// their entity must have been deleted and purged.
+// IsTombstone reports whether an entity is deleted. An entity that has edits but no generation cell also counts as deleted. Once
+// the version vector covers such edits, the entity must have been deleted and purged.
 func (e *Entity) IsTombstone() bool {
 	if e.Generation() > 0 {
 		return !e.Alive()
@@ -170,9 +170,9 @@ func (s *Store) purgeTombstones() error {
 	return err
 }
 
-// purgeable returns the vector that all members have acknowledged. While this replica lacks writes that a member made before
-// acknowledging, the result is empty and purgeDue stays set, because those writes may admit another member. Writes of departed
-// members are not awaited.
+// purgeable returns the vector that all members have acknowledged. If this replica still lacks writes that a member made before
+// its acknowledgement, the result is empty and purgeDue stays set, because those writes may admit another member. Missing writes
+// of departed members are ignored.
 func (s *Store) purgeable() (cut Vector, err error) {
 	err = s.read(func(txn Snapshot) error {
 		t := s.NewTx(txn)
@@ -225,10 +225,10 @@ const fieldAck = "have"
 
 // ack is a member's acknowledgement.
 type ack struct {
-	replica      ReplicaID // dot of the cell, with seq; zero if the member never acknowledged
+	replica      ReplicaID // with seq, identifies the write of this acknowledgement; zero if there was none
 	seq          uint64
 	time         uint64 // hybrid time of the cell
-	acknowledged Vector // the member has every write up to here, or one that supersedes it
+	acknowledged Vector // the member has every write that this vector covers, or a write that supersedes it
 	excluded     []exclusion
 	rolledBack   []exclusion // members that are still awaited, but must do a full sync
 	departed     bool        // left, removed or evicted
@@ -366,7 +366,7 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbs
 	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[GatewayID]exclusion{}
 	err = s.eachTombstone(func(m tombstone) bool {
 		if m.cells[0].Generation >= t.Time {
-			m.capBelow(have) // our clock would create a generation below this one
+			m.capBelow(have) // do not acknowledge yet: re-creating the entity by our clock would give a lower generation
 			return true
 		}
 		wanted = wanted || !m.covered(own.acknowledged)
@@ -406,8 +406,9 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbs
 	return s.writeAck(t, ack{acknowledged: have, excluded: slices.Collect(maps.Values(out)), rolledBack: slices.Collect(maps.Values(toSync))})
 }
 
-// noteRollback detects a member whose disk was rolled back: two of its acknowledgements are concurrent. Other members may have
-// purged tombstones based on the lost acknowledgement, and the member's next one may hide that.
+// noteRollback detects that a member's disk was rolled back, which shows as two concurrent acknowledgements from that member.
+// Other members may have purged tombstones based on the lost acknowledgement, and the member's next acknowledgement may hide the
+// rollback.
 func (t *Tx) noteRollback(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	if r.Kind() != KindAck || c.Field != fieldAck || len(r.ID()) != len(GatewayID{}) {
 		return
@@ -425,8 +426,8 @@ func (t *Tx) noteRollback(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	t.rolledBack[GatewayID(r.ID())] = struct{}{}
 }
 
-// syncRolledBack triggers a full sync of rolled-back members. This replica marks itself as restored; other members are marked in
-// our acknowledgement.
+// syncRolledBack triggers a full sync of each member whose disk was rolled back. If that member is this replica, it marks itself
+// as restored. Any other member is listed as rolled back in this replica's acknowledgement.
 func (s *Store) syncRolledBack(t *Tx) error {
 	if len(t.rolledBack) == 0 {
 		return nil

@@ -24,8 +24,8 @@ func WallTime(t time.Time) uint64 { return uint64(max(t.UnixMilli(), 0)) << 16 }
 // nextTime returns the hybrid time of the next event.
 func nextTime(last, now uint64) uint64 { return max(last+1, now) }
 
-// seenTime returns a clock's hybrid time after it received another gateway's stamp, which counts at most up to now +
-// MaxOffset.
+// seenTime returns a clock's hybrid time after it has received another gateway's stamp. The stamp is capped at MaxOffset ahead
+// of the current time.
 func seenTime(last, now, stamp uint64) uint64 {
 	return max(last, min(stamp, now+uint64(MaxOffset.Milliseconds())<<16))
 }
@@ -37,7 +37,7 @@ type clock struct {
 
 	mu      sync.Mutex // guards the fields below
 	last    uint64     // greatest time returned or received
-	ceiling uint64     // stored on disk; a time above it makes the next commit raise it
+	ceiling uint64     // upper bound stored on disk; the next commit raises it if the clock has passed it
 	near    uint64     // last substitute time returned by nextWithin
 }
 
@@ -54,8 +54,9 @@ func (c *clock) next() (t uint64, above bool) {
 	return c.last, c.last > c.ceiling
 }
 
-// nextWithin returns a time for a write, at most limit. After a fast wall clock is corrected, next still returns future times;
-// nextWithin then uses the wall clock, and the write wins by rank instead.
+// nextWithin returns the time for a write. The result does not exceed limit. After a wall clock that ran ahead is corrected,
+// clock.next still returns future times. In that case nextWithin uses the wall clock, and the write wins by its rank instead of
+// its stamp.
 func (c *clock) nextWithin(limit uint64) uint64 {
 	t, _ := c.next()
 	if t <= limit {
@@ -97,8 +98,9 @@ func (c *clock) raised(ceiling uint64) {
 // than all earlier ones, even after a restart with the wall clock set back. It does not block.
 func (s *Store) Stamp() uint64 { return s.StampAfter(0) }
 
-// StampAfter is like Stamp, but the result is also greater than seen, the stamp of a causally earlier event, even if that came
-// from a gateway with a fast clock. seen pushes our clock at most 500 ms ahead.
+// StampAfter is like Stamp, but the result is also greater than the parameter seen, which is the stamp of a causally earlier
+// event. This holds even if that stamp came from a gateway whose clock is ahead. The stamp pushes the local clock at most 500 ms
+// ahead.
 func (s *Store) StampAfter(seen uint64) uint64 {
 	if seen > 0 {
 		s.clock.see(seen)
@@ -114,15 +116,15 @@ func (s *Store) StampAfter(seen uint64) uint64 {
 // clock set back. Other gateways can push it at most 500 ms ahead of the wall clock.
 func (s *Store) Now() time.Time { return time.UnixMilli(int64(s.Stamp() >> 16)) }
 
-// steadyClock is the wall clock without the backward steps since the store was opened. The time before a step may be the wrong
-// one, so it is used only where a later time is safer: to expire tokens, and to avoid holding back changes of other gateways,
-// such as the removal of a device.
+// steadyClock follows the wall clock, but ignores any backward steps since the store was opened. The wall clock may have been
+// wrong before such a step, so steadyClock is used only where a later time is the safer error. It is used to expire tokens, and
+// to avoid holding back changes from other gateways, such as the removal of a device.
 type steadyClock struct {
 	wall   func() time.Time
-	opened time.Time // monotonic
+	opened time.Time // monotonic time at which the store was opened
 
 	mu     sync.Mutex // guards the fields below
-	origin time.Time  // latest wall time computed for opened
+	origin time.Time  // greatest estimate so far of the wall time at opening
 }
 
 func newSteadyClock(wall func() time.Time) *steadyClock {
@@ -144,11 +146,11 @@ func (s *Store) SteadyNow() time.Time { return s.clock.steady.now() }
 
 // A cell stamped more than maxClockLead ahead of the wall clock comes from a gateway with a wrong date (a wrong time zone is off
 // by less). The cell is stored, counted and forwarded as usual, because convergence must not depend on clocks. But it is held
-// back: until the clock catches up, readers get a local copy of the entity without it, the shown copy. If a replica never had
-// the cell that the held cell replaced, the field reads as unset.
+// back from readers until the clock catches up. Readers get the "shown copy", a local copy of the entity without the held cell.
+// If a replica never had the cell that the held cell replaced, the field reads as unset.
 //
-// A local edit must win over a held cell without a future stamp of its own. So it takes a greater rank instead, and later edits
-// keep that rank. If the entity's generation is held, the shown copy is first rewritten in a new generation.
+// A local edit must win over a held cell, but must not get a future stamp itself. It therefore takes a greater rank, and later
+// edits keep that rank. If the entity's generation cell is held, the shown copy is first rewritten in a new generation.
 const maxClockLead = 24 * time.Hour
 
 // futureLimit returns the hybrid time above which cells are held back.
@@ -166,7 +168,8 @@ func (e *Entity) hasFuture(limit uint64) bool {
 	return false
 }
 
-// release adds to shown the cells that are no longer from the future, and reports whether that changed it.
+// release merges into the shown copy those cells of e whose stamps no longer exceed limit. It reports whether the shown copy
+// changed.
 func (e *Entity) release(shown *Entity, limit uint64) (changed bool) {
 	for _, c := range e.Cells {
 		if c.Stamp.Time <= limit {
@@ -198,7 +201,8 @@ func (t *Tx) Shown(r Ref) *Entity {
 	return t.entities[r]
 }
 
-// holdBack updates the shown copy after c was applied. was is the entity before that; it is needed only if c has a future stamp.
+// holdBack updates the shown copy after cell c was applied. The parameter "was" is the entity's previous state, and is needed
+// only if c has a future stamp.
 func (t *Tx) holdBack(r Ref, was *Entity, c Cell, taken bool) {
 	far := c.Stamp.Time > t.futureLimit
 	switch h := t.Held[r]; {

@@ -11,7 +11,8 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// Key layout in Badger. All numbers are big-endian. The caller may use other first bytes, and other names after m.
+// Key layout in Badger. All numbers are big-endian. The caller may use keys with other first bytes, and keys with the prefix 'm'
+// and other names.
 //
 //	e ref                      an entity: its cells
 //	d replica seq ref field    the dot of a stored cell: its writer, and the number of the write
@@ -35,7 +36,7 @@ var (
 	MetaRestored  = []byte("mforeign") // the cells came from a backup, see fullsync.go
 )
 
-// KeyAt returns the database key with prefix at, using one allocation.
+// KeyAt returns the database key that consists of a prefix byte followed by rest. It allocates once.
 func KeyAt[T ~string | ~[]byte](at byte, rest T) []byte {
 	return append(append(make([]byte, 0, 1+len(rest)), at), rest...)
 }
@@ -87,7 +88,7 @@ func (h Head) encode() []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(make([]byte, 0, 16), h.Seq), h.Cells)
 }
 
-// Reader reads one state of the store. It returns nil for a missing key. The slice is valid as long as the state.
+// Reader reads one state of the store. Get returns nil for a missing key. The returned slice is valid as long as that state is.
 type Reader interface {
 	Get(key []byte) ([]byte, error)
 }
@@ -127,7 +128,7 @@ func ReadNumber(r Reader, key []byte) (uint64, error) {
 	return binary.BigEndian.Uint64(b), nil
 }
 
-// Overlay holds uncommitted writes; nil deletes.
+// Overlay holds uncommitted writes by key. A nil value deletes the key.
 type Overlay map[string][]byte
 
 const entryOverhead = 16 // bytes that Badger adds to a key and its value
@@ -160,7 +161,7 @@ type Source interface {
 	Reader
 	// Entity returns an entity, an empty one if it does not exist. It must not be modified.
 	Entity(r Ref) (*Entity, error)
-	// ListRefs adds the refs of a kind to found. Some may not exist any more.
+	// ListRefs adds the refs of all entities of a kind to the given set. Some of these entities may no longer exist.
 	ListRefs(kind string, found map[Ref]struct{})
 }
 
@@ -172,7 +173,8 @@ var (
 
 func KindPrefix(kind string) string { return string(append([]byte{byte(len(kind))}, kind...)) }
 
-// EachIn calls fn with every entity of a kind, by ID. It reads them one by one, so it suits kinds with few entities.
+// EachIn calls fn with every entity of a kind, in ID order. It reads the entities one by one, so it suits kinds that have few of
+// them.
 func EachIn(s Source, kind string, fn func(id []byte, e *Entity) error) error {
 	found := map[Ref]struct{}{}
 	s.ListRefs(kind, found)
@@ -232,7 +234,7 @@ func (t *Tx) ListRefs(kind string, found map[Ref]struct{}) {
 	t.read.ListRefs(kind, found)
 }
 
-// Each calls fn with every entity of a kind, by ID, of one committed state. fn may keep its arguments.
+// Each calls fn with every entity of a kind in one snapshot, in ID order. The callback may keep its arguments.
 func (s *Store) Each(kind string, fn func(id []byte, e *Entity) error) error {
 	return s.View(func(txn Snapshot) error { return EachOf(txn, kind, fn) })
 }

@@ -23,10 +23,10 @@ type part struct {
 	last      bool
 	cells     []PlacedCell
 	from, to  Vector
-	received  bool // from another gateway, not from a backup
+	received  bool // the part came from another gateway, not from a backup
 	cellsOnly bool // the part belongs to no delta
-	repair    bool // merge also cells that the vector covers
-	fullSync  bool // set by merge: the delta is a full sync, so cells missing in it must be dropped first
+	repair    bool // merge cells even if the vector already covers them
+	fullSync  bool // set by merge if the delta is a full sync; local cells that the delta lacks must be dropped first
 	purged    bool // the missing cells have been dropped
 }
 
@@ -64,9 +64,10 @@ func DecodePart(b []byte) (part, error) {
 	return p, err
 }
 
-// Merge merges one part of a delta. It returns when the part is durable or, on a full disk, in memory (see Unsaved and
-// Outdated). behind means that earlier parts are missing, so the caller should request a new delta. An invalid part changes
-// nothing, and the error wraps ErrInvalidPart. b must not be modified during the call. Merge blocks until Run is running.
+// Merge merges one part of a delta. It returns when the part is durable or, if the disk is full, kept in memory (see Unsaved and
+// Outdated). If the result behind is true, earlier parts are missing, and the caller should request a new delta. An invalid part
+// changes nothing, and the error wraps ErrInvalidPart. The caller must not modify b during the call. Merge blocks until Run is
+// running.
 func (s *Store) Merge(b []byte) (behind bool, err error) {
 	p, err := DecodePart(b)
 	if err != nil {
@@ -162,8 +163,8 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 	if enough, err := s.mayAdvance(t, p); err != nil || !enough {
 		return true, err
 	}
-	// The sender left out cells that are superseded by others that we claimed to have. So the vector may advance only
-	// if we have everything in the vector that the delta was made for.
+	// The sender omitted cells that, according to the digest it was given, we already have or have superseded. So our vector may
+	// advance only if we really have everything in that digest's vector, p.from.
 	for a, seq := range p.from {
 		h, err := t.head(a)
 		if err != nil {
@@ -192,8 +193,8 @@ func (t *Tx) isCovered(c *Cell) (bool, error) {
 	return h.Seq >= c.Seq, err
 }
 
-// mayAdvance reports whether the vector may advance after a complete delta. It may not while this replica needs a
-// full sync; if this delta is one, p.fullSync is set.
+// mayAdvance reports whether the vector may advance after a complete delta. It returns false while this replica needs a full
+// sync. If the delta is itself the full sync, mayAdvance sets p.fullSync.
 func (s *Store) mayAdvance(t *Tx, p *part) (bool, error) {
 	if p.purged {
 		return true, s.endFullSync(t)
@@ -237,7 +238,7 @@ func (s *Store) suspectClone(a ReplicaID) {
 // maxDeltas limits how many incoming deltas are tracked.
 const maxDeltas = 256
 
-// incomingDeltas tracks the progress of incoming deltas. A delta that is dropped from it is requested again.
+// incomingDeltas tracks the progress of incoming deltas. If a delta's entry is dropped, the delta is requested again.
 type incomingDeltas struct {
 	next  map[uint64]uint64
 	order []uint64 // oldest first
@@ -270,8 +271,8 @@ func (d *incomingDeltas) drop(id uint64) {
 	d.order = slices.DeleteFunc(d.order, func(o uint64) bool { return o == id })
 }
 
-// detectRollback calls Schema.OwnWritesLost if rs has writes of this gateway that are not on this disk: the disk was rolled
-// back, or a clone has run.
+// detectRollback calls Schema.OwnWritesLost if the received cells include writes by this gateway that are missing from its disk.
+// That happens if the disk was rolled back, or if a clone of this gateway has run.
 func (s *Store) detectRollback(t *Tx, rs []PlacedCell) error {
 	for _, r := range rs {
 		a := r.Cell.Stamp.Replica
@@ -316,8 +317,8 @@ func DecodeCells(b []byte) ([]PlacedCell, error) {
 	return p.cells, err
 }
 
-// renewIncarnation switches to a new incarnation after a clone of this machine wrote with the current one. It rewrites our cells
-// under the new incarnation and resets the old head, so that the clone's cells can be merged.
+// renewIncarnation switches to a new incarnation after a clone of this machine wrote with the current incarnation. It rewrites
+// our cells under the new incarnation. It also resets the head of the old incarnation, so that the clone's cells can be merged.
 func (s *Store) renewIncarnation() error {
 	if err := s.pipeline.drain(); err != nil {
 		return err
@@ -366,7 +367,8 @@ func (s *Store) dotsOf(a ReplicaID, limit int) (dots []dot, err error) {
 	return dots, err
 }
 
-// rewrite writes our cells again under the current incarnation: at least one, at most as many as fit a transaction.
+// rewrite writes the given cells again under the current incarnation. It writes as many as fit in a transaction, but at least
+// one.
 func (t *Tx) rewrite(dots []dot) error {
 	for _, d := range dots {
 		e, err := t.Entity(d.ref)

@@ -46,8 +46,9 @@ func (s *Store) BucketHashes() (b BucketHashes, err error) {
 	return b, err
 }
 
-// RepairPage returns cells of the given buckets as one part of at most 256 KiB, for RepairCells. after is the cursor to resume
-// from, nil at the start. upTo is the next cursor, nil at the end.
+// RepairPage returns one page of the cells in the given buckets, encoded for RepairCells as a part of at most 256 KiB. The
+// parameter after is the cursor to resume from, or nil for the first page. The result upTo is the cursor for the next page, or
+// nil on the last page.
 func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error) {
 	if s.fullSync.isRequested() {
 		return nil, nil, ErrNeedsFullSync
@@ -91,8 +92,8 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 	return part, upTo, err
 }
 
-// RepairCells merges a page of another replica, even cells that the vector covers. It returns how many entities
-// changed.
+// RepairCells merges a page from another replica's RepairPage, including cells that the version vector already covers. It
+// returns how many entities changed.
 func (s *Store) RepairCells(b []byte) (changed int, err error) {
 	p, err := DecodePart(b)
 	if err != nil {
@@ -117,11 +118,11 @@ func (s *Store) RepairCells(b []byte) (changed int, err error) {
 	return changed, nil
 }
 
-// MaxMissing is the count at which Missing stops.
+// MaxMissing is the maximum number of cells that Store.Missing counts.
 const MaxMissing = 10_000
 
-// Missing returns how many cells a replica with the given digest lacks, up to MaxMissing, and by how many writes that replica is
-// ahead of this one.
+// Missing compares this replica with the replica that has the given digest. It returns the number of cells that the other
+// replica lacks, up to MaxMissing, and the number of writes by which the other replica is ahead.
 func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
 	theirs, err := DecodeDigest(digest)
 	if err != nil {
@@ -143,7 +144,8 @@ func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
 	return cells, ahead, err
 }
 
-// EachDot calls fn for each cell above a vector until it returns false. It visits only the replicas whose IDs begin with writer.
+// EachDot calls fn for each cell that the vector v does not cover, until fn returns false. It visits only the replicas whose IDs
+// have the prefix given in writer.
 func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, field string) bool) {
 	it := txn.NewIterator(KeysOnly(KeyAt(AtDot, writer)))
 	defer it.Close()

@@ -63,8 +63,8 @@ func (c Config) WithDefaults() Config {
 	return c
 }
 
-// Store is one replica of the entities, on disk. Its methods may be called from several goroutines. Reads return
-// committed data, writes need Run.
+// Store is one on-disk replica of the entities. Its methods are safe for concurrent use. Reads return committed data. Writes
+// complete only while Run is running.
 type Store struct {
 	schema Schema
 	dir    string
@@ -84,7 +84,7 @@ type Store struct {
 	running  atomic.Bool
 	cloned   atomic.Bool // another replica has writes of our incarnation that we did not make
 
-	replica atomic.Pointer[ReplicaID] // our own; only the committer changes it
+	replica atomic.Pointer[ReplicaID] // this store's replica ID; only the committer changes it
 	digest  atomic.Pointer[[]byte]
 	mark    atomic.Pointer[Mark]
 	commits atomic.Uint64
@@ -294,7 +294,7 @@ func (s *Store) DiskRefusal() error { return s.volume.Refusal() }
 // Room returns the free space of the store's volume as of the last check, at most a second ago.
 func (s *Store) Room() disk.Room { return s.volume.Room() }
 
-// Usage returns the bytes that the store's files take on the disk, and its commits since Open.
+// Usage returns the size of the store's files on disk in bytes, and the number of commits since Open.
 func (s *Store) Usage() (size, commits uint64) { return disk.Size(s.dir), s.commits.Load() }
 
 // Schema defines the meaning of a store's entities. All functions must be set. The committer calls them, so they may read the
@@ -317,7 +317,7 @@ type Schema struct {
 	Changed func([]ChangedEntity)
 	// Maintain is called between commits with the context of Run, and may call SubmitNow. An error ends Run.
 	Maintain func(ctx context.Context, now time.Time) error
-	// NextMaintenance returns the time after which Maintain is called even without a commit.
+	// NextMaintenance returns the delay after which Maintain is called even if nothing is committed.
 	NextMaintenance func(now time.Time) time.Duration
 }
 

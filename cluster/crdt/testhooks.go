@@ -19,7 +19,8 @@ func (h TestHooks) InterceptCommits(send func(o Overlay, done chan<- error) erro
 	h.Store.pipeline.send = send
 }
 
-// SetNextRelease sets when held cells are checked next, and reports whether any may exist. Only a transaction may call it.
+// SetNextRelease sets the time of the next check of held cells, and reports whether any cells may be held. It must be called
+// from within a transaction.
 func (h TestHooks) SetNextRelease(at time.Time) (held bool) {
 	h.Store.releaseAt = at
 	return h.Store.held > 0
@@ -51,8 +52,8 @@ func (TestHooks) Excludes(s Source, by, member GatewayID) (bool, error) {
 	return excluded, nil
 }
 
-// TxAfter returns a transaction on top of the uncommitted writes of its own and the previous group, and the overlay that
-// receives its writes.
+// TxAfter returns a transaction that sees the uncommitted writes of its own group and of the group being committed. It also
+// returns the overlay that receives the transaction's writes.
 func (TestHooks) TxAfter(group, committing Overlay) (*Tx, Overlay) {
 	t := &Tx{group: group, read: layered{over: committing}, mine: Overlay{}}
 	return t, t.mine

@@ -20,7 +20,7 @@ type Tx struct {
 	futureLimit uint64
 	stampLimit  uint64 // maximum stamp of local writes; below futureLimit if the wall clock was set back
 
-	seq         uint64          // of local writes; 0 before the first
+	seq         uint64          // sequence number of this transaction's local writes; 0 before the first write
 	written     int             // bytes of local cells
 	shownBefore map[Ref]*Entity // entities as readers saw them before the transaction
 	entities    map[Ref]*Entity
@@ -32,8 +32,8 @@ type Tx struct {
 	applied     func()                 // see OnApplied; may be nil
 	rolledBack  map[GatewayID]struct{} // members whose disk was rolled back; may be nil
 
-	dry            bool // a dry run, which hashes no cells and only counts the keys of dots
-	dots, dotBytes int  // the keys that a dry run has left out of mine, and their size in an Overlay
+	dry            bool // in a dry run, cells are not hashed, and dot keys are counted but not written
+	dots, dotBytes int  // number and size in bytes of the dot keys that a dry run did not write
 }
 
 // txHead is a head cached in a transaction.
@@ -42,7 +42,8 @@ type txHead struct {
 	changed bool
 }
 
-// NewTx returns a transaction on read that is never committed, for evaluating a change.
+// NewTx returns a transaction on top of the given state. The transaction is never committed, and serves only to evaluate a
+// change.
 func (s *Store) NewTx(read Source) *Tx {
 	t := &Tx{schema: &s.schema}
 	t.reset()
@@ -50,8 +51,9 @@ func (s *Store) NewTx(read Source) *Tx {
 	return t
 }
 
-// DryRun runs a transaction outside the committer, on a snapshot with earlier writes on top. It commits nothing, and on success
-// adds its own writes to earlier. It leaves out the dots and the state hash, which no transaction reads.
+// DryRun runs a transaction outside the committer and commits nothing. The transaction sees the snapshot txn plus the writes in
+// the given overlay. On success, its own writes are added to that overlay, except the dots and the state hash, which no
+// transaction reads.
 func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error {
 	t, now := s.NewTx(txn), s.clock.now()
 	t.group, t.Time, t.futureLimit, t.stampLimit = earlier, WallTime(now), futureLimit(now), futureLimit(now)
@@ -162,7 +164,8 @@ func (t *Tx) HasHeld(r Ref) bool { return t.Held[r] != nil }
 // Committed returns the state before the group of transactions to which t belongs.
 func (t *Tx) Committed() Source { return t.read }
 
-// OnApplied makes the committer call fn once later transactions see the writes of t, which is before they are durable.
+// OnApplied registers fn to be called by the committer as soon as later transactions can see the writes of t. At that point the
+// writes are not durable yet.
 func (t *Tx) OnApplied(fn func()) { t.applied = fn }
 
 // Touch marks an entity as changed. The transaction must read the entity before it ends.
@@ -207,7 +210,8 @@ func (t *Tx) account(r Ref, c *Cell, n int) error {
 	h.Cells += uint64(n)
 	t.SetHead(c.Stamp.Replica, h)
 	if t.dry {
-		// Removing a cell of this transaction reuses its key. A field that is written twice counts twice, which errs on the safe side.
+		// Removing a cell that this transaction wrote needs no new key. A field that is written twice is counted twice, which
+		// only overestimates the size.
 		if n > 0 || c.Stamp.Replica != t.Replica || c.Seq != t.seq {
 			t.dots++
 			t.dotBytes += dotKeySize(r, c) + entryOverhead
@@ -280,8 +284,9 @@ func (t *Tx) PutChanged(r Ref, fields map[string][]byte) error {
 	return nil
 }
 
-// NextGeneration returns the generation for an entity that is created after generation old. The result is odd and at least now,
-// so it is above any tombstone, even one that was purged elsewhere.
+// NextGeneration returns the generation for creating an entity whose previous generation is old. The result is odd and not less
+// than the current hybrid time. It is therefore greater than the generation of any tombstone, even one that was purged
+// elsewhere.
 func NextGeneration(old, now uint64) uint64 { return max(old+1, now) | 1 }
 
 // Create starts a new generation of an entity, without fields, unless the entity exists.

@@ -23,9 +23,9 @@ import (
 // closeTimeout limits the wait for Badger's Close, which never returns if the directory was removed.
 const closeTimeout = 10 * time.Second
 
-// Open opens the database in dir, which is created if missing; "" keeps everything in memory. measure returns the free
-// and total bytes of the volume; nil means [Measure]. Errors: *InUseError, *DamageError, and *ReadOnlyError if the
-// volume has no room even for opening.
+// Open opens the database in dir, and creates the directory if it is missing. If dir is empty, everything is kept in memory. The
+// measure function returns the free and total bytes of the volume; nil means [Measure]. Errors: *InUseError, *DamageError, and
+// *ReadOnlyError if the volume is too full to open the database.
 func Open(dir string, measure func(string) (free, total uint64, err error), log *slog.Logger) (*badger.DB, *Volume, error) {
 	if dir != "" {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -136,8 +136,8 @@ func (v *Volume) close(db *badger.DB, dir string) error {
 func options(dir string, log *slog.Logger) badger.Options {
 	o := badger.DefaultOptions(dir)
 	if strconv.IntSize == 32 {
-		// With the default, Badger 4.9.6 has written damaged tables on these systems, and panicked when it read them.
-		// The tests of this package as GOARCH=386 show whether a later version still needs this.
+		// With the default table size, Badger 4.9.6 has written damaged tables on 32-bit systems, and panicked when reading
+		// them. To find out whether a later version still needs this workaround, run this package's tests with GOARCH=386.
 		o = o.WithBaseTableSize(32 << 20)
 	}
 	return o.
@@ -183,8 +183,9 @@ func (badgerLog) Debugf(string, ...any) {}
 
 // removeEmptyLogs removes Badger's zero-length log files. The caller must hold the directory lock.
 //
-// Badger truncates a log before it removes it, and sizes a new one after it created it. A crash in between makes its
-// next Open fail with "Create a new file" (dgraph-io/badger#2207). An empty log holds no acknowledged write.
+// Badger truncates a log file before removing it, and sets the size of a new log file only after creating it. A crash between
+// the two steps leaves an empty file, and the next Open fails with "Create a new file" (dgraph-io/badger#2207). An empty log
+// holds no acknowledged write.
 func removeEmptyLogs(dir string) {
 	files, err := os.ReadDir(dir)
 	if err != nil {

@@ -32,9 +32,9 @@ const (
 	// CheckInterval is how often free space is checked while it is low; see [Volume.NextCheck].
 	CheckInterval = time.Second
 
-	maxBallast  = 64 << 20 // for opening with three full logs
-	maxMinFree  = 64 << 20 // one table, and compaction, which writes tables before it removes others
-	openReserve = 2 << 20  // for opening, in addition to the logs that it rewrites
+	maxBallast  = 64 << 20 // enough to open the database with three full logs
+	maxMinFree  = 64 << 20 // room for one table and for a compaction, which writes new tables before removing old ones
+	openReserve = 2 << 20  // space needed to open the database, in addition to the logs that are rewritten
 )
 
 // Room is the free space of a store's volume.
@@ -47,7 +47,7 @@ type Room struct {
 // Volume monitors the free space for a store's directory. Room, Refusal and ReadOnly are safe for concurrent use; the other
 // methods are not.
 type Volume struct {
-	dir                 string // "" if in memory or not measurable; then never full
+	dir                 string // empty if the store is in memory or cannot be measured; such a volume never counts as full
 	log                 *slog.Logger
 	measure             func(dir string) (free, total uint64, err error)
 	minFree, resumeFree uint64
@@ -263,9 +263,9 @@ func MinFree(total uint64) uint64 {
 }
 
 const (
-	maxNewTables  = 2                // level-0 tables, one per flushed log; more trigger a compaction
-	manyNewTables = 10               // compaction is overdue: at 15 Badger stalls writes, even in Open
-	compactRetry  = 10 * time.Second // after a failure
+	maxNewTables  = 2                // maximum number of level-0 tables (one per flushed log) before a compaction starts
+	manyNewTables = 10               // level-0 tables at which compaction is overdue; at 15, Badger stalls writes, even in Open
+	compactRetry  = 10 * time.Second // delay before a failed compaction is retried
 )
 
 // compactor compacts Badger's tables on demand. It replaces Badger's own compactors, which poll 40 times a second.
@@ -273,7 +273,7 @@ type compactor struct {
 	db    *badger.DB
 	spare func() uint64 // disk space that a compaction may use, in bytes
 	due   chan struct{} // capacity 1
-	stop  func()        // waits for a running compaction
+	stop  func()        // stops the compactor, and waits for a running compaction to end
 }
 
 func startCompactor(db *badger.DB, spare func() uint64, log *slog.Logger) *compactor {

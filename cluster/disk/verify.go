@@ -42,7 +42,8 @@ func verify(dir string) error {
 	return nil
 }
 
-// verifyFiles fails if a file cannot be opened for writing. For some files, Badger would exit the process.
+// verifyFiles returns an error if a file cannot be opened for writing. This is checked first because Badger exits the process if
+// it cannot open certain files.
 func verifyFiles(dir string) error {
 	files, err := os.ReadDir(dir)
 	if err != nil {
@@ -102,9 +103,9 @@ func verifyEmpty(dir string) error {
 // unlistedTable returns a table that is missing from the manifest and holds entries that no other file has, or "" if there is
 // none.
 //
-// A crash between writing a table and updating the manifest also leaves an unlisted table, but then its source still exists.
-// After a compaction, the table's versions are not above those of the listed tables. After a flush, they are not below the first
-// version in the log.
+// A crash between writing a table and updating the manifest also leaves an unlisted table, but in that case the table's data
+// still exists elsewhere. If a compaction wrote the table, its versions do not exceed those of the listed tables. If a flush
+// wrote it, its versions are not below the first version in the log.
 func unlistedTable(dir string, m badger.Manifest) string {
 	var named uint64
 	for id, t := range m.Tables {

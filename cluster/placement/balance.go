@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// MaxLoadAge is the age from which a load report is ignored.
+	// MaxLoadAge is the age at which a load report becomes too old to be used.
 	MaxLoadAge = 3 * time.Second
 	// drawTwoBelow is the local session count below which Choose samples two peers instead of one. With few sessions, a single
 	// random peer is too often a poor choice.
@@ -27,14 +27,14 @@ const (
 // Load is what is known about a gateway's load. For the local gateway, Arriving, Growth and Age are zero.
 type Load struct {
 	Node     cluster.GatewayID
-	Sessions int           // reported
-	Pending  int           // steered to it, but not yet in its report
+	Sessions int           // number of sessions in the gateway's report
+	Pending  int           // devices steered to the gateway that its report does not include yet
 	Arriving int           // handshakes in progress; they count for balancing, but not against Capacity
-	Growth   float64       // sessions per second that other gateways steer to it
-	Age      time.Duration // of the report
+	Growth   float64       // sessions per second that other gateways steer to the gateway
+	Age      time.Duration // age of the report
 	Capacity int           // maximum number of sessions; 0 or less: accepts none
 	Draining bool
-	Standby  bool // it takes devices only while no active gateway has room
+	Standby  bool // the gateway takes devices only while no active gateway has room
 }
 
 // expected estimates the current number of sessions.
@@ -48,18 +48,18 @@ func (l Load) hasRoom() bool {
 	return !l.Draining && l.Age < MaxLoadAge && l.Capacity > 0 && l.expected() < float64(l.Capacity)
 }
 
-// Choose decides which gateway answers a handshake that arrived here: this one (here is true), or target. It draws
-// one peer at random, weighted by capacity, or two with fewer than 64 sessions of our own, and sends the device to
-// the less loaded one if
+// Choose decides which gateway answers a handshake that arrived at this gateway. It returns that gateway, and true if it is this
+// gateway. Choose draws one peer at random, weighted by capacity. If this gateway has fewer than 64 sessions, it draws two peers
+// and takes the less loaded. The device is sent to the drawn peer if
 //
 //	expected/capacity + own/capacity/32 < own/capacity.
 //
-// It only considers peers that are neither draining nor full and whose report is younger than MaxLoadAge. If this
-// gateway is draining or full, the device goes to the drawn peer whatever its load. If there is no such peer, this
-// gateway serves the device even beyond its capacity: no device is refused. Standby gateways are considered only if
-// no active one has room, and a standby sends every device to an active one with room. The random choice keeps
-// gateways with the same reports from all sending to the same peer (Mitzenmacher, The Power of Two Choices, 2001).
-// rnd must not be used concurrently.
+// Choose considers only peers that are neither draining nor full, and whose report is younger than MaxLoadAge. If this gateway
+// is draining or full, the device goes to the drawn peer regardless of that peer's load. If no peer qualifies, this gateway
+// serves the device even beyond its capacity, so no device is refused. Standby gateways are considered only if no active gateway
+// has room, and a standby gateway sends every device to an active gateway that has room. The random choice keeps gateways with
+// the same reports from all sending to the same peer (Mitzenmacher, The Power of Two Choices, 2001). The generator rnd must not
+// be used concurrently.
 func Choose(own Load, peers []Load, rnd *rand.Rand) (target cluster.GatewayID, here bool) {
 	full := own.isFull()
 	standby := false
@@ -128,8 +128,8 @@ func Owed(own Load, peers []Load, to cluster.GatewayID) int {
 // share returns the expected load relative to the capacity.
 func (l Load) share() float64 { return (l.expected() + float64(l.Arriving)) / float64(l.Capacity) }
 
-// draw returns the index of a random peer with room, weighted by capacity, or -1. It considers only peers with the given role.
-// It never picks this gateway or peers[but].
+// draw returns the index of a random peer with room, weighted by capacity, or -1 if there is none. It considers only peers whose
+// Standby field equals standby. It never picks this gateway or the peer at the excluded index.
 func draw(peers []Load, self cluster.GatewayID, but int, standby bool, rnd *rand.Rand) int {
 	chosen, total := -1, 0
 	for i := range peers {
@@ -148,16 +148,16 @@ func draw(peers []Load, self cluster.GatewayID, but int, standby bool, rnd *rand
 // PeerLoad estimates a peer's Load from its reports. The zero value returns a Load that is too old to be used. PeerLoad reads no
 // clock and is not safe for concurrent use.
 //
-// A report contains the peer's session count and how many of the devices that we steered to it are included. This avoids
-// comparing clocks.
+// A report contains the peer's session count, and the number of devices steered by this gateway that the count includes. So the
+// two gateways need not compare clocks.
 type PeerLoad struct {
-	sessions int       // as reported
-	growth   float64   // from other gateways, see Load.Growth
+	sessions int       // session count in the last report
+	growth   float64   // growth caused by other gateways; see Load.Growth
 	at       time.Time // when the report was made
 	counted  uint64    // devices steered by us that the report includes
 	sent     uint64    // devices steered by us, comparable to counted
 
-	total   int // see SetTotal; includes the devices sent since
+	total   int // load from SetTotal, plus the devices sent to the peer since that call
 	totalAt time.Time
 
 	recent, before int       // devices sent in the current and the previous window of MaxLoadAge
@@ -186,8 +186,8 @@ func (o *PeerLoad) moveWindow(at time.Time) {
 	}
 }
 
-// Report updates the estimate from a load report. at is the report's time by our clock: the time of receipt minus half a round
-// trip. counted is the peer's running total of confirmed devices that we steered to it.
+// Report updates the estimate from a load report. The time argument is when the report was made, by our clock: the time of
+// receipt minus half a round trip. The parameter counted is the peer's running total of confirmed devices that we steered to it.
 func (o *PeerLoad) Report(at time.Time, sessions int, counted uint64) {
 	if o.at.IsZero() || counted < o.counted {
 		o.sent = counted // first report, or the peer restarted
@@ -198,8 +198,8 @@ func (o *PeerLoad) Report(at time.Time, sessions int, counted uint64) {
 	o.at, o.sessions, o.counted = at, sessions, counted
 }
 
-// Load returns the peer's estimated load at the given time. A steered device that the peer has not counted after one to two
-// times MaxLoadAge is no longer included.
+// Load returns the peer's estimated load at the given time. If the peer never counts a steered device, that device drops out of
+// the estimate after between MaxLoadAge and 2*MaxLoadAge.
 func (o *PeerLoad) Load(n cluster.GatewayID, capacity int, draining bool, at time.Time) Load {
 	l := Load{
 		Node: n, Sessions: o.sessions, Growth: o.growth, Age: MaxLoadAge,
@@ -213,19 +213,20 @@ func (o *PeerLoad) Load(n cluster.GatewayID, capacity int, draining bool, at tim
 		l.Pending = min(int(o.sent-o.counted), o.recent+o.before)
 	}
 	if !o.totalAt.IsZero() {
-		grown := max(o.growth, 0) * min(max(o.totalAt.Sub(o.at), 0), growthHorizon).Seconds() // already included by expected
+		grown := max(o.growth, 0) * min(max(o.totalAt.Sub(o.at), 0), growthHorizon).Seconds() // growth that Load.expected already includes
 		l.Arriving = max(o.total-o.sessions-l.Pending-int(grown), 0)
 	}
 	return l
 }
 
-// reachSlack is the imbalance, in sessions, that is tolerated before a gateway that may not reach the device is considered.
+// reachSlack is the load imbalance, in sessions, that Reaching tolerates before it considers a gateway that might be unable to
+// reach the device.
 const reachSlack = 8
 
-// Reaching filters peers, in place, down to the candidates for Choose. It keeps the peers that are known to reach the device.
-// Any other peer may need a proxy, so it is kept only if its load is less than half that of this gateway and of every reaching
-// peer, or if none of those is active and has room. This lets a new gateway get devices whose configuration files do not list
-// it.
+// Reaching filters peers in place, and returns the candidates for Choose. It keeps every peer that is known to reach the device.
+// Any other peer may need a proxy, so it is kept only if its load is less than half the lowest load among this gateway and the
+// reaching peers. If none of these gateways is active and has room, all peers are kept. This lets a new gateway get devices
+// whose configuration files do not list it.
 func Reaching(own Load, peers []Load, reaches func(cluster.GatewayID) bool) []Load {
 	least := own
 	for _, l := range peers {
@@ -242,8 +243,8 @@ func Reaching(own Load, peers []Load, reaches func(cluster.GatewayID) bool) []Lo
 	})
 }
 
-// LeastLoaded returns the gateway with the least load for its capacity, and false if there is none. Active gateways with
-// room come first, then standby ones with room, then full ones, then draining ones: no device is refused.
+// LeastLoaded returns the gateway with the lowest load relative to its capacity, or false if loads is empty. It prefers active
+// gateways with room, then standby gateways with room, then full gateways, then draining gateways. So no device is refused.
 func LeastLoaded(loads []Load) (cluster.GatewayID, bool) {
 	if len(loads) == 0 {
 		return cluster.GatewayID{}, false
@@ -276,16 +277,17 @@ type Group func(cluster.GatewayID) bool
 // Criteria holds the inputs, other than load, for choosing a device's gateway.
 type Criteria struct {
 	Policy  string            // one of cluster.Policies; any other means cluster.LeastLoaded
-	Groups  []Group           // the first group with an active gateway that has room is used; if none has, any gateway
-	Reaches Group             // see Reaching; nil: all
+	Groups  []Group           // the first group that has an active gateway with room is used; without one, any gateway may be
+	Reaches Group             // gateways known to reach the device (see Reaching); nil means all
 	Last    cluster.GatewayID // previous owner, which may still have the device's connection state; zero: none
 }
 
-// PrefersLast reports whether Initiator would choose Last among loads. It modifies loads.
+// PrefersLast reports whether Placer.Initiator would choose the previous owner, w.Last. It modifies loads.
 func (w Criteria) PrefersLast(loads []Load) bool { return w.returnsToLast(w.narrow(loads)) }
 
-// returnsToLast reports whether Last is among loads and can take the device without exceeding the average load by more than
-// random variation. Devices wake in random order, so a gateway's session count varies by about its square root.
+// returnsToLast reports whether the device should return to its previous owner, w.Last. That gateway must be in loads, and
+// taking the device must not raise its load above the average by more than random variation. Devices wake in random order, so a
+// gateway's session count varies by about its square root.
 func (w Criteria) returnsToLast(loads []Load) bool {
 	var last Load
 	var sessions, capacity float64
@@ -361,10 +363,10 @@ func (p *Placer) Initiator(w Criteria, loads []Load) (cluster.GatewayID, bool) {
 	return LeastLoaded(loads)
 }
 
-// turn picks the next of the candidate gateways (some). It returns false if the policy is not round-robin or no candidate has
-// room. It implements nginx's smooth weighted round-robin: every gateway earns its share of credit, and the candidate with the
-// most credit is chosen and charged. A gateway without room keeps its credit but earns none, so it gets no burst of devices
-// later.
+// turn picks the next gateway in round-robin order from the candidates, which are passed as the last argument. It returns false
+// if the policy is not round-robin or no candidate has room. It implements nginx's smooth weighted round-robin: every gateway
+// earns its share of credit, and the candidate with the most credit is chosen and charged. A gateway without room keeps its
+// credit but earns none, so it gets no burst of devices later.
 func (p *Placer) turn(policy string, all, some []Load) (cluster.GatewayID, bool) {
 	if policy != cluster.RoundRobin && policy != cluster.Weighted {
 		return cluster.GatewayID{}, false

@@ -6,17 +6,17 @@ import (
 	"gatemesh/cluster"
 )
 
-// Roaming records whether a device switched its endpoint to ("followed") another gateway the last time that one sent to it
-// directly.
+// Roaming records whether a device followed another gateway the last time that gateway sent to the device directly. A device
+// "follows" a gateway by switching its endpoint to that gateway.
 type Roaming uint8
 
 // The values of Roaming. They are sent to other gateways.
 const (
 	RoamingUnknown Roaming = iota // never tried, or only through a backup peer's NAT mapping
-	Follows                       // followed without a NAT mapping: any gateway can reach it
-	Filtered                      // did not follow without a NAT mapping, as is usual behind a NAT
-	Fixed                         // did not follow even with a NAT mapping: its client does not roam
-	Missed                        // did not follow with a possibly stale NAT mapping; a second miss makes it Fixed
+	Follows                       // the device followed without a NAT mapping, so any gateway can reach it
+	Filtered                      // the device had no NAT mapping and did not follow, as is usual behind a NAT
+	Fixed                         // the device did not follow despite a NAT mapping, so its client does not roam
+	Missed                        // the device did not follow, but its NAT mapping may have been stale; a second miss means Fixed
 )
 
 // IgnoresPaths reports whether the device failed to follow a gateway for which it had a NAT mapping.
@@ -57,9 +57,9 @@ func (s Session) Entry() cluster.GatewayID {
 	return s.Proxy
 }
 
-// WorthProxying reports whether a non-roaming device should go to the target picked by Choose, although this gateway must then
-// proxy it. Proxying costs about half as much as serving and adds a hop. It is worthwhile only if this gateway cannot take the
-// device, or its load exceeds the target's by an eighth plus two sessions.
+// WorthProxying reports whether a non-roaming device should go to the target picked by Choose, even though this gateway would
+// have to proxy its traffic. Proxying costs about half as much as serving, and adds a hop. So it is worthwhile only if this
+// gateway cannot take the device, or if this gateway's load exceeds the target's by an eighth plus two sessions.
 func WorthProxying(own, target Load) bool {
 	if own.isFull() || own.Standby && !target.Standby {
 		return true

@@ -19,7 +19,8 @@ type Candidate struct {
 	Full     bool // self-reported; matters only if a standby gateway has room
 }
 
-// rank returns the priority of a candidate, lower first. spare says that a standby gateway has room.
+// rank returns the priority of a candidate; lower values come first. The parameter spare is true if some standby gateway has
+// room.
 func (w Candidate) rank(spare bool) int {
 	switch {
 	case w.Standby && !w.Full:
@@ -33,9 +34,10 @@ func (w Candidate) rank(spare bool) int {
 }
 
 // Successors returns the gateways that may take over a device from a dead gateway, in order of preference. It uses rendezvous
-// hashing weighted by capacity: gateways that see the same peers agree without communicating, each takes over in proportion to
-// its capacity, and adding or removing a gateway does not reassign the devices of others. Active gateways come before standby
-// ones, unless they are full and a standby has room. The dead gateway and gateways without capacity are omitted.
+// hashing weighted by capacity. So gateways that see the same peers agree without communicating, and each gateway takes over
+// devices in proportion to its capacity. Adding or removing a gateway does not reassign the devices of other gateways. Active
+// gateways come before standby gateways, unless they are full and a standby gateway has room. The dead gateway and gateways
+// without capacity are omitted.
 func Successors(device cluster.Key, dead cluster.GatewayID, alive []Candidate) []cluster.GatewayID {
 	type ranked struct {
 		node  cluster.GatewayID
@@ -62,8 +64,8 @@ func Successors(device cluster.Key, dead cluster.GatewayID, alive []Candidate) [
 	return slices.Compact(nodes)
 }
 
-// Prefer moves the gateways for which reaches returns true to the start of ranked, otherwise preserving the order. It modifies
-// and returns ranked.
+// Prefer moves the gateways that satisfy the predicate to the front of the slice, and otherwise preserves the order. It modifies
+// the slice and returns it.
 func Prefer(ranked []cluster.GatewayID, reaches func(cluster.GatewayID) bool) []cluster.GatewayID {
 	front := 0
 	for i, n := range ranked {
@@ -94,8 +96,8 @@ type Overflow uint8
 // MaxOverflow stands for all devices.
 const MaxOverflow Overflow = 16
 
-// Next returns the new Overflow of a gateway with the given number of sessions. site holds the other gateways of its site. The
-// value rises at once but falls with hysteresis, because each change assigns new successors and causes session copies.
+// Next returns the new Overflow of a gateway, given its number of sessions and the loads of the other gateways of its site. The
+// value rises at once but falls with hysteresis, because each change assigns new successors and causes sessions to be copied.
 func (o Overflow) Next(sessions int, site []Load) Overflow {
 	var room int64
 	for _, l := range site {
@@ -123,9 +125,10 @@ type Site struct {
 	Overflow Overflow
 }
 
-// First reorders ranked, the successors of a device, so that the site's gateways come first, or the other gateways if the site
-// has no room for the device. It never promotes a full gateway, a standby over an active one, or a gateway without a NAT mapping
-// (see open) over one that has it. Every entry of ranked must be in candidates. First modifies and returns ranked.
+// First reorders a device's successors so that the site's gateways come first. If the site has no room for the device, the
+// gateways outside the site come first instead. A full gateway is never promoted. Nor is a standby gateway promoted over an
+// active one, or a gateway without a NAT mapping over one that has a mapping (as reported by the open function). Every successor
+// must be in candidates. First modifies the slice and returns it.
 //
 // The gateway that was first ends up no lower than second. So even if gateways disagree about sites, as while a change
 // replicates, the takeover is delayed by at most one rank.
@@ -145,9 +148,10 @@ func (s Site) First(device cluster.Key, ranked []cluster.GatewayID, candidates [
 	return ranked
 }
 
-// Backups returns up to n backup gateways for a device's configuration file: ranked[0], then others of its site, but at least
-// one of another site, so that the device survives the loss of a site. site returns "" for a gateway without a site. Only
-// gateways in fit are promoted. It modifies ranked.
+// Backups returns up to n backup gateways for a device's configuration file. It takes ranked[0], followed by other gateways of
+// the same site. It includes at least one gateway of another site, so that the device survives the loss of a site. Only gateways
+// for which fit returns true are promoted. The site function returns "" for a gateway without a site. Backups modifies the given
+// slice.
 func Backups(ranked []cluster.GatewayID, n int, site func(cluster.GatewayID) string, fit Group) []cluster.GatewayID {
 	if len(ranked) <= n {
 		return ranked

@@ -18,7 +18,7 @@ type Session struct {
 	Device    cluster.Key
 	Owner     cluster.GatewayID
 	Epoch     uint64            // see Store.Stamp; the row with the greatest (Epoch, Owner) owns the device
-	Claimed   bool              // taken over, and the new owner has received nothing from the device yet
+	Claimed   bool              // the device was taken over, and the new owner has received nothing from it yet
 	Released  bool              // the owner stopped serving: keys expired, device removed or transferred
 	Index     uint32            // receiver index of the owner's current keys; 0: none
 	Previous  uint32            // receiver index of the previous keys, which late messages may use; 0: none
@@ -26,10 +26,10 @@ type Session struct {
 	Proxy     cluster.GatewayID // gateway that forwards the device's datagrams; zero: it sends to the owner
 	Local     netip.Addr        // entry gateway's address that the device sends to; invalid: unknown
 	Roaming   Roaming
-	Since     time.Time // to the millisecond, like Handshake
-	Handshake time.Time // time of the last handshake, by which rows expire
-	Received  [12]byte  // greatest TAI64N received from the device that the owner knows
-	Reset     uint64    // clock reset that Received belongs to
+	Since     time.Time // to the millisecond, like the Handshake field
+	Handshake time.Time // time of the last handshake; determines when the row expires
+	Received  [12]byte  // greatest TAI64N timestamp from the device, as far as the owner knows
+	Reset     uint64    // clock reset to which the Received field belongs
 	Sent      [12]byte  // greatest TAI64N sent to the device
 }
 
@@ -68,7 +68,7 @@ type row struct {
 	Session
 	writer   *writerRows
 	seq      uint64
-	previous *row // lower seq
+	previous *row // row with the next lower seq
 	next     *row
 }
 
@@ -106,7 +106,8 @@ type Table struct {
 	moved       chan struct{} // capacity 1; nil until WatchMoves is called
 }
 
-// NewTable returns an empty table. incarnation must be greater than at the last start, such as a stamp taken now.
+// NewTable returns an empty table. The incarnation must be greater than the one used at the previous start; a current stamp is
+// suitable.
 func NewTable(self cluster.GatewayID, incarnation uint64, log *slog.Logger) *Table {
 	if log == nil {
 		log = slog.Default()
@@ -130,8 +131,8 @@ func (t *Table) Put(s Session) {
 	loop.Wake(t.changed)
 }
 
-// Confirm writes a row that makes this gateway the device's owner. The row's Epoch is stamp, or higher if that is needed to
-// outrank all known rows, so clock skew does not matter.
+// Confirm writes a row that makes this gateway the device's owner. The row's Epoch is the given stamp, raised if necessary to
+// outrank all known rows. So clock skew does not matter.
 func (t *Table) Confirm(s Session, stamp uint64) {
 	t.mu.Lock()
 	s.Claimed, s.Epoch = false, t.nextEpoch(s.Device, stamp)
@@ -149,8 +150,8 @@ func (t *Table) put(s Session) {
 	t.setRow(c, s, c.head)
 }
 
-// Own returns the row that this gateway wrote for a device in this run, even if another owns the device, and false if
-// there is none.
+// Own returns the row that this gateway wrote for a device in the current run, or false if there is none. It returns the row
+// even if another gateway owns the device.
 func (t *Table) Own(k cluster.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -241,8 +242,8 @@ func (t *Table) Count(n cluster.GatewayID) int {
 	return t.counts[n]
 }
 
-// Turnover returns how often a written or merged row has changed a device's owner, including to or from none. Rekeys do not
-// count.
+// Turnover returns how many times a written or merged row has changed a device's owner. Gaining a first owner and losing the
+// owner both count. Rekeys do not count.
 func (t *Table) Turnover() uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -274,8 +275,8 @@ func (t *Table) Subscribe(fn func(Session)) {
 	t.subscribers = append(t.subscribers[:len(t.subscribers):len(t.subscribers)], fn)
 }
 
-// Expire removes sessions whose last handshake was before a time, and ignores such rows from then on. All gateways
-// must use the same age.
+// Expire removes the sessions whose last handshake was before the given time, and makes the table ignore such rows in future.
+// All gateways must expire sessions at the same age.
 func (t *Table) Expire(before time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -400,9 +401,10 @@ func (c *writerRows) unlink(r *row) {
 	r.previous, r.next = nil, nil
 }
 
-// Claim takes over devices for this gateway, which may then send to them. Like Confirm it writes owning rows, but with Claimed
-// set and an Epoch above that of the given session, which may not have replicated yet. The previous owner's session ends only
-// when the device confirms. All claims are replicated in one batch.
+// Claim takes over devices for this gateway, which may then send to them. Like Confirm, it writes rows that make this gateway
+// the owner, but it sets their Claimed field. Each row's Epoch also exceeds that of the given session, whose own row may not
+// have been replicated yet. The previous owner's session ends only when the device confirms. All claims are replicated in one
+// batch.
 func (t *Table) Claim(sessions []Session, stamp uint64) {
 	t.mu.Lock()
 	for _, s := range sessions {
@@ -496,8 +498,8 @@ func (t *Table) noteTimestamp(s Session) {
 	}
 }
 
-// RisenTimestamps returns the greatest received TAI64N of each device for which it has increased since the last call. The caller
-// stores them with Store.SaveTimestamps.
+// RisenTimestamps returns the greatest TAI64N timestamp received from each device, but only for devices whose timestamp has
+// increased since the last call. The caller should store the result with Store.SaveTimestamps.
 func (t *Table) RisenTimestamps() map[cluster.Key]cluster.Received {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -522,8 +524,8 @@ func (t *Table) KeepRisen(clocks map[cluster.Key]cluster.Received) {
 	}
 }
 
-// ClaimWithdrawn reports whether another gateway claimed the session with its current keys and then withdrew. That gateway may
-// have sent with those keys.
+// ClaimWithdrawn reports whether another gateway claimed the session while it had its current keys, and then withdrew the claim.
+// That gateway may have sent messages with those keys.
 func (t *Table) ClaimWithdrawn(s Session) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -541,8 +543,9 @@ type Move struct {
 	Owner  cluster.GatewayID // zero: nobody
 }
 
-// WatchMoves returns a channel that receives a value when TakeMoves has results. The first results cover all devices; later ones
-// cover devices whose owner changed through any gateway's row or through expiry. Only one watcher is supported.
+// WatchMoves returns a channel that receives a value when TakeMoves has results. The first results cover all devices. Later
+// results cover the devices whose owner has changed, whether because a gateway wrote a row or because a row expired. Only one
+// watcher is supported.
 func (t *Table) WatchMoves() <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()

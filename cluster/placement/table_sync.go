@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	maxWriters = 1024 // in a digest or part
-	maxRows    = 1024 // in a part
+	maxWriters = 1024 // maximum number of writers in a digest or part
+	maxRows    = 1024 // maximum number of rows in a part
 	maxPart    = 256 << 10
 	maxNumber  = 1 << 63 // exclusive limit of every number in a row
 )
@@ -41,8 +41,8 @@ func codec() (cbor.EncMode, cbor.DecMode) {
 	return e, d
 }
 
-// wireWriter is the CBOR form of a writer. In a digest, To is its head. In a part, Rows holds all its rows with From < seq <=
-// To, sorted by seq.
+// wireWriter is the CBOR form of a writer. In a digest, the field To is the writer's head. In a part, the field Rows holds all
+// of the writer's rows with From < seq <= To, sorted by seq.
 type wireWriter struct {
 	Node        []byte    `cbor:"1,keyasint"`
 	Incarnation uint64    `cbor:"2,keyasint"`
@@ -148,7 +148,7 @@ func (t *Table) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	}
 }
 
-// missing returns copies of the rows whose seq is above their writer's head in known.
+// missing returns copies of the rows that a peer lacks. The map holds the peer's head for each writer.
 func (t *Table) missing(known map[writer]uint64) (w []wireWriter) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -294,8 +294,8 @@ func decodeSessionPart(b []byte) ([]sessionRows, error) {
 	return parts, nil
 }
 
-// Merge merges a part and then calls the subscribers. behind says that earlier rows are missing, so this replica
-// should request a delta for its digest.
+// Merge merges a part and then calls the subscribers. If the result behind is true, earlier rows are missing, and the caller
+// should request a delta for this table's digest.
 func (t *Table) Merge(b []byte) (behind bool, err error) {
 	parts, err := decodeSessionPart(b)
 	if err != nil {

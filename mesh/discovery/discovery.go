@@ -27,11 +27,11 @@ import (
 )
 
 const (
-	beaconInterval  = 250 * time.Millisecond // of candidates and new members
-	collectMember   = 200 * time.Millisecond // wait for further members after the first has answered
+	beaconInterval  = 250 * time.Millisecond // time between the beacons of a candidate or a new member
+	collectMember   = 200 * time.Millisecond // how long to wait for more members after the first has answered
 	maxFound        = 32
-	memberBeacons   = 12 // sent by a new member
-	founderBeacons  = 4  // sent by a founder just before it creates the cluster
+	memberBeacons   = 12 // number of beacons that a new member sends
+	founderBeacons  = 4  // number of beacons that a founder sends just before it creates the cluster
 	founderInterval = 25 * time.Millisecond
 )
 
@@ -41,7 +41,7 @@ type Config struct {
 	ClusterKey [32]byte           // only gateways with the same key find each other
 	Cluster    [16]byte           // for members: the ID of their cluster
 	Created    time.Time          // for members: when the cluster was created
-	Port       uint16             // on which this gateway's mesh listens or will listen
+	Port       uint16             // the port on which this gateway's mesh listens or will listen
 	LAN        LAN                // nil means the zero MDNS
 	Log        *slog.Logger       // nil means slog.Default
 }
@@ -84,7 +84,7 @@ func Find(ctx context.Context, cfg Config) ([]netip.AddrPort, error) {
 	return f.elect(ctx, seen)
 }
 
-// Announce announces this gateway as a member until ctx ends, and returns nil then.
+// Announce announces this gateway as a member until ctx is done, and then returns nil.
 func Announce(ctx context.Context, cfg Config) error {
 	f, err := cfg.open()
 	if err != nil {
@@ -94,8 +94,7 @@ func Announce(ctx context.Context, cfg Config) error {
 	return f.repeat(ctx, roleMember, beaconInterval, memberBeacons)
 }
 
-// repeat announces role r n times, because packets get lost, and then answers requests until ctx
-// ends.
+// repeat announces the role n times, because packets may be lost. It then answers queries until ctx is done.
 func (f *finder) repeat(ctx context.Context, r role, every time.Duration, n int) error {
 	tick := time.Tick(every)
 	for range n {
@@ -144,7 +143,7 @@ func (cfg Config) open() (*finder, error) {
 	if _, err := rand.Read(boot[:]); err != nil {
 		return nil, fmt.Errorf("generate process number: %w", err)
 	}
-	// unique even if several gateways run on this host, or one calls Find twice
+	// The name is unique even if several gateways run on this host, or a gateway calls Find twice.
 	name := fmt.Sprintf("%s-%x", self, boot[:4])
 	conn, err := cfg.LAN.Open(name, cfg.Port, cfg.Log)
 	if err != nil {
@@ -170,7 +169,8 @@ func (f *finder) announce(r role) error {
 	return nil
 }
 
-// listen sends the beacons of other gateways with our key to seen, until ctx ends or the LAN fails.
+// listen receives beacons and sends those of other gateways with our cluster key to the channel seen. It returns when ctx is
+// done or the LAN fails.
 func (f *finder) listen(ctx context.Context, seen chan<- receivedBeacon, ended chan<- struct{}) {
 	defer close(ended)
 	for {
@@ -246,8 +246,8 @@ func (f *finder) elect(ctx context.Context, seen <-chan receivedBeacon) ([]netip
 type Gateway struct {
 	Addr   netip.AddrPort // where it listens
 	ID     mesh.GatewayID // as claimed by the beacon; zero if the beacon is malformed
-	Ours   bool           // it has our cluster key; if not, the fields below are zero
-	Member bool           // it belongs to a cluster; if not, it looks for one
+	Ours   bool           // the gateway has our cluster key; if false, the fields below are zero
+	Member bool           // the gateway belongs to a cluster; if false, it is looking for a cluster
 
 	// Members only: the first bytes of the cluster's ID, and when it was created.
 	Cluster [8]byte
@@ -293,10 +293,10 @@ func Listen(ctx context.Context, cfg Config, long time.Duration) ([]Gateway, err
 
 // Timing of the election.
 const (
-	listenTime    = 2 * time.Second        // no cluster is created earlier
+	listenTime    = 2 * time.Second        // minimum time to listen before creating a cluster
 	foundingTime  = 300 * time.Millisecond // how long a founder announces its role before it creates the cluster
 	candidateGone = 3 * time.Second        // a candidate that is silent for this long is gone
-	founderGone   = 15 * time.Second       // longer, because a founder is busy creating the cluster
+	founderGone   = 15 * time.Second       // like candidateGone, but longer because a founder is busy creating the cluster
 	maxCandidates = 64
 )
 
@@ -395,7 +395,7 @@ type election struct {
 
 type candidate struct {
 	beacon beacon
-	at     time.Duration // when its count last increased
+	at     time.Duration // when the count in the candidate's beacon last increased
 }
 
 // observe records the beacon of another candidate or founder.

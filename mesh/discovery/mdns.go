@@ -24,15 +24,15 @@ import (
 
 const (
 	mdnsService       = "_gatemesh._tcp"
-	txtKey            = "h"                    // of the TXT record that holds a beacon
-	queryInterval     = 500 * time.Millisecond // while receiving
+	txtKey            = "h"                    // the key of the TXT entry that holds a beacon
+	queryInterval     = 500 * time.Millisecond // time between queries while receiving
 	interfaceInterval = time.Second            // how often the interfaces are checked while receiving or offline
 )
 
 // MDNS is multicast DNS service discovery (RFC 6762, RFC 6763). It works beside other mDNS responders of the host. The
 // service is _gatemesh._tcp, and a TXT record holds the beacon. The zero MDNS uses all interfaces on private networks.
 type MDNS struct {
-	Host   string // address or name at which the mesh listens; only its interface is used. "": all addresses
+	Host   string // address or name at which the mesh listens; only its interface is used; "" means all addresses
 	Public bool   // interfaces with public addresses are used too
 }
 
@@ -125,10 +125,11 @@ func (c *mdnsConn) listen() error {
 	return browse(c.mdns)
 }
 
-// dial opens sockets for IPv4 and IPv6, as far as available. It announces bound, unless that is zero.
+// dial opens an IPv4 and an IPv6 socket, or whichever of the two is available. If the address bound is not zero, mDNS announces
+// that address.
 //
-// pion/mdns answers only queries that arrive on its interfaces, but that includes queries from beyond a router, which RFC 6762
-// section 5.5 forbids. Its answers are sent from these sockets, so a hop limit of 1 keeps them on the local link.
+// pion/mdns answers any query that arrives on its interfaces, even a query from beyond a router, which RFC 6762 section 5.5
+// forbids. The answers are sent from these sockets, so a hop limit of 1 keeps the answers on the local link.
 func (c *mdnsConn) dial(interfaces []net.Interface, bound netip.Addr) (*mdns.Conn, error) {
 	var p4 *ipv4.PacketConn
 	var p6 *ipv6.PacketConn
@@ -332,8 +333,8 @@ func (m MDNS) Interfaces() (names []string, err error) {
 	return names, err
 }
 
-// NeedsJoin reports whether gateways on other hosts cannot discover this gateway on lan, because multicast DNS is off, or runs
-// only on loopback although the mesh listens on other interfaces.
+// NeedsJoin reports whether this gateway is undiscoverable from other hosts on lan. That is the case if multicast DNS is off, or
+// if it runs only on loopback although the mesh listens on other interfaces.
 func NeedsJoin(lan LAN) bool {
 	switch lan := lan.(type) {
 	case Empty:
@@ -366,7 +367,7 @@ func (m MDNS) interfaces() (chosen []net.Interface, bound netip.Addr, err error)
 			continue
 		}
 		l := link{Interface: i}
-		addrs, _ := i.Addrs() // an interface that has vanished has none
+		addrs, _ := i.Addrs() // an interface that has vanished has no addresses
 		for _, a := range addrs {
 			if p, err := netip.ParsePrefix(a.String()); err == nil {
 				l.addrs = append(l.addrs, p.Addr())
@@ -385,7 +386,7 @@ func chooseInterfaces(links []link, bound netip.Addr, public bool) (chosen []net
 		case l.Flags&net.FlagLoopback != 0:
 			loopback = append(loopback, l.Interface)
 		case len(l.addrs) == 0 || l.Flags&net.FlagMulticast == 0:
-		case strings.HasPrefix(l.Name, "gatemesh"): // leads to devices
+		case strings.HasPrefix(l.Name, "gatemesh"): // our own interface, which leads to devices
 		case bound.IsValid() && !slices.Contains(l.addrs, bound):
 		case public || !isPublicLink(l.addrs):
 			chosen = append(chosen, l.Interface)

@@ -14,11 +14,11 @@ import (
 	"gatemesh/node/api"
 )
 
-// describe returns the OpenAPI 3.1 document of the operations. Its schemas come from their Go types. Each operation has
-// the extension x-roles: who may call it, with "anybody" for callers without a login.
+// describe returns the OpenAPI 3.1 document of the operations. The schemas are generated from the operations' Go types. Each
+// operation has the extension x-roles, which lists the roles that may call it. The role "anybody" means that no login is needed.
 func describe(version string) ([]byte, error) {
 	schemas := huma.NewMapRegistry("#/components/schemas/", huma.DefaultSchemaNamer)
-	schemas.RegisterTypeAlias(reflect.TypeFor[netip.Addr](), reflect.TypeFor[string]()) // of either IP version
+	schemas.RegisterTypeAlias(reflect.TypeFor[netip.Addr](), reflect.TypeFor[string]()) // a plain string, because the address may be IPv4 or IPv6
 	doc := &huma.OpenAPI{
 		OpenAPI: "3.1.0",
 		Info:    &huma.Info{Title: "gatemesh", Version: version},
@@ -29,7 +29,7 @@ func describe(version string) ([]byte, error) {
 		}},
 	}
 	for _, op := range api.All {
-		if op.Audience.Has(api.RoleAdmin) { // else it is only for the control socket
+		if op.Audience.Has(api.RoleAdmin) { // other operations are available only on the control socket
 			doc.AddOperation(describeOperation(op, schemas))
 		}
 	}

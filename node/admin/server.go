@@ -48,10 +48,10 @@ type Config struct {
 // Limits for untrusted clients.
 const (
 	headerTimeout = 10 * time.Second // includes the TLS handshake
-	bodyTimeout   = 10 * time.Second // for a caller without a login
+	bodyTimeout   = 10 * time.Second // time to read the body of an unauthenticated request
 	maxHeader     = 32 << 10         // bytes
 	maxFrame      = 16 << 10         // bytes per HTTP/2 frame; buffered per connection, like maxUnread
-	maxUnread     = 128 << 10        // bytes of unread request bodies
+	maxUnread     = 128 << 10        // maximum bytes of unread request bodies
 )
 
 // Serve answers requests on l until ctx ends, and closes l.
@@ -68,7 +68,7 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 		BaseContext: func(net.Listener) context.Context { return stopping },
 		ErrorLog:    slog.NewLogLogger(cfg.Log.Handler(), slog.LevelDebug), // mostly browsers that distrust the certificate
 	}
-	defer srv.Close() // closes the remaining connections, also after l has failed
+	defer srv.Close() // closes the remaining connections, even if the listener has failed
 	served := make(chan error, 1)
 	go func() { served <- srv.ServeTLS(limitConnections(l), "", "") }()
 	select {
@@ -156,8 +156,8 @@ func Handler(cfg Config) http.Handler {
 // maxConnections limits the memory and file descriptors that clients of the admin port can consume.
 const maxConnections = 512
 
-// fairListener keeps at most maxConnections open. To make room it closes the oldest connection of the host that has the most, so
-// that one host's idle connections cannot lock others out.
+// fairListener keeps at most maxConnections connections open. At the limit, it finds the host with the most connections and
+// closes that host's oldest connection. One host's idle connections therefore cannot lock other hosts out.
 type fairListener struct {
 	net.Listener
 	mu     sync.Mutex                   // guards the fields below
@@ -255,7 +255,8 @@ type Proxy struct {
 	Trusted []netip.Prefix
 }
 
-// unwrap restores each request's client address and strips the path of URL, unless the proxy has already stripped it.
+// unwrap returns a handler that restores the real client address of each request. The handler also strips the path of p.URL from
+// the request path, unless the proxy has already done so.
 func (p Proxy) unwrap(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ctx, handler := r.Context(), next
@@ -277,8 +278,9 @@ func (p Proxy) unwrap(next http.Handler) http.Handler {
 	})
 }
 
-// client returns the address of the client behind peer. Each proxy appends its own peer's address to the header, so the entries
-// are read from the end while they come from a trusted proxy. The client may have forged the rest.
+// client returns the address of the real client, given the connection's remote address (peer) and the X-Forwarded-For header.
+// Each proxy appends the address from which it received the request. So the header is read backwards, for as long as the entries
+// were added by trusted proxies. The client may have forged the earlier entries.
 func (p Proxy) client(peer netip.Addr, forwardedFor []string) netip.Addr {
 	for list := strings.Join(forwardedFor, ","); p.trusts(peer); {
 		comma := strings.LastIndexByte(list, ',')

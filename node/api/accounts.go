@@ -21,16 +21,17 @@ type User struct {
 	TOTP    bool      `json:"totp"` // a login needs a one-time code, too
 	// TOTPMissing says that the role requires one-time codes, and the user has not set them up yet.
 	TOTPMissing   bool `json:"totp_missing"`
-	RecoveryCodes int  `json:"recovery_codes"` // how many are unused
+	RecoveryCodes int  `json:"recovery_codes"` // number of unused recovery codes
 	Disabled      bool `json:"disabled"`       // the user cannot log in, and their devices cannot connect
 	// Devices are the names of the user's own devices, sorted. They are disabled when the user is disabled or removed.
 	Devices     []string `json:"devices"`
-	Invitations int      `json:"invitations"` // the user's unused invitations; revoked when the user is disabled or removed
-	JoinTokens  int      `json:"join_tokens"` // the user's unused join tokens; revoked likewise
+	Invitations int      `json:"invitations"` // number of the user's unused invitations, which are revoked when the user is disabled or removed
+	JoinTokens  int      `json:"join_tokens"` // number of the user's unused join tokens, which are revoked when the user is disabled or removed
 	// APITokens names the open API tokens that the user has created, directly or through other tokens. They are suspended while
 	// the user is disabled or removed.
 	APITokens []string `json:"api_tokens"`
-	// EnrolKeys are the names of the open enrol keys that the user has made. They enrol nothing while the user is disabled or removed.
+	// EnrolKeys names the open enrol keys that the user has created. The keys cannot be used while the user is disabled or
+	// removed.
 	EnrolKeys []string `json:"enrol_keys,omitempty"`
 }
 
@@ -46,7 +47,8 @@ type Password struct {
 	Password string `json:"password"`
 }
 
-// These operations manage users' access and logins. A login's ref is a prefix of its ID, at least 6 digits.
+// These operations manage users' access and logins. In a path, {ref} identifies a login by at least the first 6 digits of its
+// ID.
 var (
 	// ChangeUser changes a user. The change applies to existing logins immediately.
 	ChangeUser = op[UserChange, User]("PATCH /v1/users/{ref}", admins,
@@ -62,8 +64,8 @@ var (
 type UserChange struct {
 	Role      *string `json:"role,omitempty" arg:"ROLE"`
 	ResetTOTP bool    `json:"reset_totp,omitempty"` // turn one-time codes off, as after a lost phone
-	// Disabled set to true ends the user's logins and invitations, and disables their own devices. Set to false it enables
-	// those devices again, except those that were also disabled individually.
+	// Disabled disables or enables the user. True ends the user's logins and invitations, and disables the user's own devices.
+	// False enables those devices again, except for devices that were also disabled individually.
 	Disabled *bool `json:"disabled,omitempty"`
 }
 
@@ -78,7 +80,7 @@ type Login struct {
 	Expires time.Time `json:"expires"`
 }
 
-// These operations manage API tokens. A ref is a name or an ID prefix.
+// These operations manage API tokens. In a path, {ref} is a token's name or a prefix of its ID.
 var (
 	CreateAPIToken = op[NewAPIToken, MintedAPIToken]("POST /v1/api-tokens", admins, "Create an API token")
 	// ListAPITokens returns all API tokens without their secrets, oldest first.
@@ -112,7 +114,7 @@ type MintedAPIToken struct {
 
 func (MintedAPIToken) shownOnce() {}
 
-// These operations let the [Caller], who is a [User], change how they log in.
+// These operations let a local [User] change their own password and one-time codes.
 var (
 	// ChangeOwnPassword ends the user's other logins.
 	ChangeOwnPassword = op[PasswordChange, None]("PUT /v1/me/password", people, "Change the caller's password", httpsOnly)
@@ -142,7 +144,7 @@ func (TOTPSecret) shownOnce() {}
 type TOTPChange struct {
 	Password string `json:"password"`
 	Secret   string `json:"secret"` // "": off
-	Code     string `json:"code"`   // a code for Secret; to switch off, a code for the current secret or a recovery code
+	Code     string `json:"code"`   // a one-time code for Secret. Switching off requires a code for the current secret, or a recovery code.
 }
 
 // Confirmation re-authenticates the caller.
@@ -161,8 +163,8 @@ func (RecoveryCodes) shownOnce() {}
 // These operations manage the devices of the [Caller], and no other devices.
 var (
 	ListOwnDevices = op[None, OwnDeviceList]("GET /v1/me/devices", people, "List the caller's devices", httpsOnly)
-	// AddOwnDevice adds a device, and may prefix its name with the caller's name. For a caller with an invitation it works once,
-	// and the invitation determines the name.
+	// AddOwnDevice adds a device, and may prefix the device's name with the caller's name. A caller who logged in with an
+	// invitation can add only one device, whose name is set by the invitation.
 	AddOwnDevice = op[NewOwnDevice, Enrolment]("POST /v1/me/devices", people, "Add a device owned by the caller", httpsOnly)
 	// RemoveOwnDevice removes a device, or only disables it if it has an expiry. It refuses a disabled or expired device.
 	RemoveOwnDevice = op[None, None]("DELETE /v1/me/devices/{ref}", people,
@@ -182,8 +184,8 @@ type NewOwnDevice struct {
 	PublicKey string `json:"public_key"`
 }
 
-// These operations manage invitations: links with which somebody without an account adds one device. A ref is the device's name
-// or an ID prefix.
+// These operations manage invitations. An invitation is a link that lets a person without an account add one device. In a path,
+// {ref} is the device's name or a prefix of the invitation's ID.
 var (
 	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations", operators, "Create an invitation link for adding one device")
 	// ListInvitations returns the open invitations, oldest first.
@@ -193,7 +195,7 @@ var (
 
 // NewInvitation describes an invitation to create.
 type NewInvitation struct {
-	Device string `json:"device" arg:"NAME"` // its name
+	Device string `json:"device" arg:"NAME"` // name of the device to add
 	Details
 	TTL int `json:"ttl" flag:"ttl DURATION" help:"validity of the link; 1m to 720h (default 72h)" min:"1"` // seconds; 0: three days
 }
@@ -242,7 +244,7 @@ type LDAP struct {
 	// Filter is the search filter for a person; {name} is replaced with the login name. "" searches by uid, sAMAccountName or
 	// userPrincipalName.
 	Filter string            `json:"filter,omitempty"`
-	Groups map[string]string `json:"groups"` // DN of a group, or EveryGroup → one of Roles
+	Groups map[string]string `json:"groups"` // maps a group's DN, or EveryGroup, to one of Roles
 }
 
 // SameAccount reports whether l and o send the bind password to the same server and account.
@@ -255,11 +257,11 @@ type OIDC struct {
 	CA           string `json:"ca,omitempty" multiline:"true"` // PEM; "": the system's CAs
 	ClientID     string `json:"client_id"`
 	ClientSecret string `json:"client_secret,omitempty"`
-	GroupsClaim  string `json:"groups_claim,omitempty"` // "": groups
+	GroupsClaim  string `json:"groups_claim,omitempty"` // name of the claim that lists the groups; "" means "groups"
 	// Scopes are requested in addition to openid. The default is profile, email, offline_access and the groups claim, if the
 	// provider lists them.
 	Scopes []string          `json:"scopes,omitempty"`
-	Groups map[string]string `json:"groups"` // name of a group, or EveryGroup → one of Roles
+	Groups map[string]string `json:"groups"` // maps a group's name, or EveryGroup, to one of Roles
 }
 
 // SameAccount reports whether c and o send the client secret to the same provider and client.

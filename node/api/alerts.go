@@ -45,13 +45,13 @@ type ClusterAlert struct {
 	Severity  string     `json:"severity"`
 	Gateway   string     `json:"gateway"` // name of the affected gateway; "": the whole cluster
 	GatewayID string     `json:"gateway_id"`
-	Text      string     `json:"text"` // one line, as of when the alert fired
+	Text      string     `json:"text"` // one-line description, written when the alert fired
 	Hint      string     `json:"hint"`
 	Since     time.Time  `json:"since"`
 	Resolved  *time.Time `json:"resolved"` // when it was resolved; nil: still firing
 
 	Details    []string `json:"details,omitempty"`     // consequences of the problem
-	Cause      string   `json:"cause,omitempty"`       // ID of the alert that caused this one, which is then not sent separately
+	Cause      string   `json:"cause,omitempty"`       // ID of the alert that caused this alert. An alert with a cause is not sent separately.
 	SilencedBy string   `json:"silenced_by,omitempty"` // ID of a Silence
 	SentTo     []string `json:"sent_to,omitempty"`     // names of receivers
 }
@@ -64,10 +64,10 @@ type AlertRule struct {
 	Enabled   bool   `json:"enabled"`
 	Severity  string `json:"severity"`
 	Wait      int    `json:"wait_seconds"`   // how long the problem must last
-	Settle    int    `json:"settle_seconds"` // how long a flapping problem (three times in an hour) must be absent
+	Settle    int    `json:"settle_seconds"` // how long a flapping problem (three times in an hour) must be absent before the alert is resolved
 	Threshold int    `json:"threshold"`      // in Unit
 	Unit      string `json:"unit"`           // "": the rule has no threshold
-	Changed   bool   `json:"changed"`        // it differs from the default
+	Changed   bool   `json:"changed"`        // the rule differs from its defaults
 }
 
 // AlertRuleChange changes the fields of an [AlertRule] that are not nil.
@@ -107,18 +107,19 @@ const (
 type NewReceiver struct {
 	Name string `json:"name" arg:"NAME"`
 	Kind string `json:"kind" arg:"KIND"` // one of ReceiverKinds
-	// URL is smtp:// (STARTTLS), smtps:// or smtp+plain://HOST[:PORT] for e-mail; udp://, tcp:// or tls://HOST[:PORT] for syslog;
-	// else http(s)://. PagerDuty and Opsgenie have a default.
+	// URL is the server's address. For e-mail the scheme is smtp:// (STARTTLS), smtps:// or smtp+plain://, and for syslog it is
+	// udp://, tcp:// or tls://, each followed by HOST[:PORT]. Other kinds use http:// or https://. PagerDuty and Opsgenie have a
+	// default URL.
 	URL         string   `json:"url,omitempty" flag:"url URL" help:"the server's URL, or file:PATH"`
 	User        string   `json:"user,omitempty" flag:"user NAME" help:"user name for logging in to the server"`
-	Secret      string   `json:"secret,omitempty"`                                                                                                                       // User's password; without a User the service's key, or a bearer token
+	Secret      string   `json:"secret,omitempty"`                                                                                                                       // the password of User. If User is empty, it is the service's key or a bearer token.
 	CA          string   `json:"ca,omitempty" multiline:"true" flag:"ca PATH" help:"PEM file of the CA that signed the server's certificate (default the system's CAs)"` // PEM; "": the system's CAs
 	Certificate string   `json:"certificate,omitempty" multiline:"true" flag:"cert PATH" help:"PEM file of a client certificate, if the server requires one"`
 	Key         string   `json:"key,omitempty" multiline:"true" flag:"key PATH" help:"PEM file of the client certificate's private key"` // PEM
 	Framing     string   `json:"framing,omitempty" flag:"framing METHOD" help:"for syslog over TCP or TLS: octet-counting or newline (default octet-counting)"`
 	From        string   `json:"from,omitempty" flag:"from ADDRESS" help:"sender of e-mail"`
 	To          []string `json:"to,omitempty" flag:"to ADDRESSES" help:"recipients of e-mail, separated by commas"`
-	Categories  []string `json:"categories,omitempty"`                                                                                            // none: all
+	Categories  []string `json:"categories,omitempty"`                                                                                            // empty means all categories
 	Severity    string   `json:"severity,omitempty" flag:"severity LEVEL" help:"minimum severity to send: warning or critical (default warning)"` // "": all
 }
 
@@ -152,7 +153,7 @@ type Silence struct {
 	ID        string    `json:"id"`
 	Rule      string    `json:"rule"`
 	Category  string    `json:"category"`
-	Gateway   string    `json:"gateway"` // its name when the silence began
+	Gateway   string    `json:"gateway"` // the gateway's name when the silence began
 	GatewayID string    `json:"gateway_id"`
 	Until     time.Time `json:"until"`
 	Comment   string    `json:"comment"`

@@ -20,7 +20,7 @@ var (
 	DrainGateway = op[Drain, Drained]("POST /v1/drain", admins, "Move a gateway's devices to others", untimed)
 )
 
-// These operations manage devices. A ref is a name, a public key, or a unique prefix of a public key.
+// These operations manage devices. In a path, {ref} is a device's name, its public key, or a unique prefix of that key.
 var (
 	// ListDevices returns a page of the devices that match.
 	ListDevices  = list[DeviceQuery, Device]("GET /v1/devices", staff, "List devices", untimed)
@@ -31,7 +31,8 @@ var (
 	// RenewDeviceFile selects and records a new set of gateways for a device's configuration file.
 	RenewDeviceFile = op[FileOptions, Enrolment]("POST /v1/devices/{ref}/file", operators, "Renew a device's configuration file")
 	RemoveDevice    = op[None, None]("DELETE /v1/devices/{ref}", operators, "Remove a device")
-	// RestoreDevice undoes a RemoveDevice made at this gateway within UndoTime. The device's configuration works again.
+	// RestoreDevice undoes a RemoveDevice. The device must have been removed at this gateway within the last UndoTime. The
+	// device's existing configuration works again.
 	RestoreDevice = op[None, Device]("POST /v1/devices/{ref}/restore", operators, "Undo the removal of a device")
 )
 
@@ -47,8 +48,8 @@ type DeviceQuery struct {
 }
 
 // DeviceStates are the values of DeviceQuery.State. "offline" devices are allowed to connect but are not connected. "pending"
-// devices await approval. "dependent" devices are those that a [Loss] counts as cut off. "problems" selects dependent devices
-// and those with Problems or Conflicts. "stranded" devices have the problem FileStranded.
+// devices await approval. "dependent" devices would or might be cut off if one gateway failed (see [Loss]). "stranded" devices
+// have the problem FileStranded. "problems" selects dependent devices, and devices that have Problems or Conflicts.
 var DeviceStates = []string{"connected", "offline", "pending", "disabled", "expired", "dependent", "stranded", "problems"}
 
 // DeviceSorts are the values of DeviceQuery.Sort.
@@ -66,11 +67,11 @@ type DuplicateCluster struct {
 type Status struct {
 	Cluster   string `json:"cluster"`   // cluster ID
 	Gateway   string `json:"gateway"`   // name of the responding gateway
-	ID        string `json:"id"`        // its ID
-	Ready     bool   `json:"ready"`     // it accepts devices: State is active or standby
+	ID        string `json:"id"`        // ID of the responding gateway
+	Ready     bool   `json:"ready"`     // the gateway accepts devices, that is, State is active or standby
 	NotReady  string `json:"not_ready"` // why Ready is false
 	State     string `json:"state"`     // starting, active, standby, draining, unavailable, silenced or stopping
-	Reason    string `json:"reason"`    // why it is in State; "" for active and standby, unless it was restored
+	Reason    string `json:"reason"`    // why the gateway is in State; "" for active and standby, unless the gateway was restored
 	Gateways  int    `json:"gateways"`  // live gateways, including this one
 	Devices   int    `json:"devices"`   // all devices, connected or not
 	Sessions  int    `json:"sessions"`  // connected devices of the whole cluster
@@ -79,7 +80,7 @@ type Status struct {
 	Pool      string `json:"pool"`
 	Version   string `json:"version"`
 	Role      string `json:"role"`     // Active or Standby
-	Site      string `json:"site"`     // of this gateway; "": none
+	Site      string `json:"site"`     // this gateway's site; "" if it has none
 	Protocol  string `json:"protocol"` // supported protocol versions: "2", "2-3"
 	Format    int    `json:"format"`   // newest supported data format
 	// Virtual lists the virtual addresses of the live gateways.
@@ -98,11 +99,11 @@ type Status struct {
 	Problems []Check `json:"problems"`
 
 	Admin *AdminPort `json:"admin"` // nil: the admin port is off
-	// EarlierPools are the prefixes besides Pool in which devices still have addresses.
+	// EarlierPools lists former address pools in which some devices still have addresses. It does not include Pool.
 	EarlierPools []string `json:"earlier_pools"`
 
-	// PrivateEndpoint is the endpoint in device configurations if that is an automatically chosen private address, and ""
-	// otherwise.
+	// PrivateEndpoint is the endpoint written into device configurations. It is set only if that endpoint is a private address
+	// that was chosen automatically.
 	PrivateEndpoint string `json:"private_endpoint"`
 	Container       bool   `json:"container"` // the gateway runs in a container
 }
@@ -152,19 +153,20 @@ type Gateway struct {
 	Role      string    `json:"role"` // Active or Standby
 	Site      string    `json:"site"` // "": none
 
-	Probe      string `json:"probe"`       // ADDRESS that it pings, or ADDRESS:PORT for TCP; "": none
+	Probe      string `json:"probe"`       // target of the gateway's probe: ADDRESS for ping, ADDRESS:PORT for TCP, or "" for no probe
 	ProbeState string `json:"probe_state"` // ProbeAnswered and so on; "" without a probe
 
-	NoNAT []netip.Prefix `json:"no_nat"` // sources that it does not masquerade
+	NoNAT []netip.Prefix `json:"no_nat"` // source prefixes that the gateway does not masquerade
 
 	Addresses  []string   `json:"addresses"`   // where other gateways may reach it
 	Holds      []string   `json:"holds"`       // virtual addresses that it holds
 	AdmittedBy string     `json:"admitted_by"` // name of the admitting gateway; "" for a non-member
 	Admitted   *time.Time `json:"admitted"`
-	// Since is when the responding gateway saw this gateway enter State. For the responding gateway it is the start time.
+	// Since is when the responding gateway saw the described gateway enter State. In the responding gateway's own entry, Since
+	// is its start time.
 	Since       *time.Time `json:"since"`
 	RoundTrip   *float64   `json:"round_trip_ms"`   // nil for the responding gateway, or if not connected
-	ClockOffset *float64   `json:"clock_offset_ms"` // how far its clock is ahead of this gateway's; nil: unknown
+	ClockOffset *float64   `json:"clock_offset_ms"` // how far its clock is ahead of the responding gateway's clock; nil if unknown
 	Protocol    uint       `json:"protocol"`        // protocol version in use with it; 0: not connected
 	Relay       string     `json:"relay"`           // name of the relay through which it is reached; "": none
 	Format      int        `json:"format"`          // newest supported data format
@@ -175,7 +177,7 @@ type Gateway struct {
 const (
 	TrunkDirect = "direct" // WireGuard between the two gateways
 	TrunkMesh   = "mesh"   // over their mesh connection, because WireGuard is blocked
-	TrunkNone   = "none"   // the responding gateway itself, or one that is not alive
+	TrunkNone   = "none"   // no trunk: the gateway is the responding gateway itself, or is not alive
 )
 
 // Trunk describes the tunnel between the responding gateway and another gateway. The counters start when the responding gateway
@@ -185,7 +187,7 @@ type Trunk struct {
 	RxBytes   uint64 `json:"rx_bytes"`
 	TxBytes   uint64 `json:"tx_bytes"`
 	MeshBytes uint64 `json:"mesh_bytes"` // the part of TxBytes sent over the mesh
-	Dropped   uint64 `json:"dropped"`    // packets
+	Dropped   uint64 `json:"dropped"`    // number of dropped packets
 }
 
 // Drain starts or undoes a drain.
@@ -196,7 +198,7 @@ type Drain struct {
 
 // Drained is the result of a drain.
 type Drained struct {
-	Moved int `json:"moved"` // devices that other gateways have reached
+	Moved int `json:"moved"` // number of devices that other gateways have reached
 	Left  int `json:"left"`  // devices that have not moved yet
 
 	LeftBehind []LeftBehind `json:"left_behind,omitempty"` // the devices counted in Left
@@ -210,13 +212,13 @@ type Device struct {
 	Networks      []BranchNetwork `json:"networks,omitempty"` // networks behind the device
 	Unrouted      []string        `json:"unrouted,omitempty"` // the Networks that are not routed, each with the reason
 	Gateway       string          `json:"gateway"`            // name of its gateway; "" if not connected
-	Endpoint      string          `json:"endpoint"`           // HOST:PORT, with /tcp after it over WebSocket; "" if not connected
+	Endpoint      string          `json:"endpoint"`           // HOST:PORT, or HOST:PORT/tcp for a WebSocket connection; "" if not connected
 	LastHandshake *time.Time      `json:"last_handshake"`     // nil: unknown to all running gateways
 	Since         *time.Time      `json:"since"`              // when its gateway began serving it; nil: not connected, or unknown
 	RxBytes       uint64          `json:"rx_bytes"`           // received from the device
 	TxBytes       uint64          `json:"tx_bytes"`           // sent to the device
 	Enabled       bool            `json:"enabled"`
-	Problems      []string        `json:"problems"` // ClockWentBack, UsedTwice (Status says more), ExpiresSoon, NetworkUnrouted, FileProblems
+	Problems      []string        `json:"problems"` // any of ClockWentBack, UsedTwice (details are in Status), ExpiresSoon, NetworkUnrouted and FileProblems
 
 	Conflicts []string `json:"conflicts,omitempty"` // IDs of the conflicts that involve it
 
@@ -224,19 +226,20 @@ type Device struct {
 	// keepalive interval.
 	Silent bool `json:"silent,omitempty"`
 
-	// All fields of Details are set, except that Tags may be nil. Owner and Expires hide its fields of these names.
+	// All fields of the embedded Details are non-nil, except possibly Tags. Details.Owner and Details.Expires are shadowed by
+	// the fields below.
 	Details
-	Owner   string     `json:"owner"`   // name of the person who added it as their own; "": nobody
+	Owner   string     `json:"owner"`   // name of the person who added the device as their own; "" if it has no owner
 	Expires *time.Time `json:"expires"` // nil: never
-	Expired bool       `json:"expired"` // it is refused, even if it is enabled
+	Expired bool       `json:"expired"` // an expired device is refused even if it is enabled
 
-	File  *DeviceFile `json:"file"`  // nil: none was recorded
+	File  *DeviceFile `json:"file"`  // nil if no configuration file was recorded
 	Reach *Reach      `json:"reach"` // nil: not connected
 
 	Client    *DeviceClient    `json:"client,omitempty"`    // nil: a stock WireGuard client
 	Enrolment *DeviceEnrolment `json:"enrolment,omitempty"` // nil: it was not added with an enrol key
 
-	Preference *Preference `json:"preference,omitempty"` // the preference that applies; nil if none, and in lists
+	Preference *Preference `json:"preference,omitempty"` // the gateway preference that applies to the device; nil if there is none, and always nil in lists
 }
 
 // Problems of a device.

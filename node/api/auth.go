@@ -42,7 +42,7 @@ const (
 
 // Caller is the sender of a request.
 type Caller struct {
-	ID      string    `json:"id"` // of the person or API token; unique even if names are the same
+	ID      string    `json:"id"` // ID of the person or API token; unique even if names are the same
 	Name    string    `json:"name"`
 	Role    string    `json:"role"`   // one of Roles; "": not logged in
 	Method  string    `json:"method"` // ByPassword, …
@@ -51,16 +51,16 @@ type Caller struct {
 	TOTP    bool      `json:"totp"` // the user has switched one-time codes on
 	// TOTPMissing says that the role requires one-time codes and the user has none. The login is good only for setting them up.
 	TOTPMissing   bool `json:"totp_missing"`
-	RecoveryCodes int  `json:"recovery_codes"` // how many the user has left
+	RecoveryCodes int  `json:"recovery_codes"` // number of unused recovery codes
 
 	Address netip.Addr     `json:"-"` // source address of the request
 	Local   netip.AddrPort `json:"-"` // local address of the connection
-	Origin  string         `json:"-"` // the page's URL: from WithPageURL, or else the request's https://HOST[:PORT]
+	Origin  string         `json:"-"` // the web page's URL: the value set by WithPageURL, or else https://HOST[:PORT] of the request
 }
 
 type callerKey struct{}
 
-// WithCaller returns the context of a request by c.
+// WithCaller returns a copy of ctx that records c as the sender of the request.
 func WithCaller(ctx context.Context, c Caller) context.Context {
 	return context.WithValue(ctx, callerKey{}, c)
 }
@@ -73,12 +73,12 @@ func CallerOf(ctx context.Context) Caller {
 
 type pageURLKey struct{}
 
-// WithPageURL returns the context of a request whose links and redirects lead to url, which has no final slash.
+// WithPageURL returns a copy of ctx that records url as the base of links and redirects. url must not end with a slash.
 func WithPageURL(ctx context.Context, url string) context.Context {
 	return context.WithValue(ctx, pageURLKey{}, url)
 }
 
-// pageURL returns the URL of WithPageURL; "": none.
+// pageURL returns the URL that WithPageURL stored in ctx, or "" if there is none.
 func pageURL(ctx context.Context) string {
 	url, _ := ctx.Value(pageURLKey{}).(string)
 	return url
@@ -94,8 +94,8 @@ const (
 // recheckInterval is how often a long request is authenticated again, so that a revocation ends it.
 const recheckInterval = 500 * time.Millisecond
 
-// RemoteHandler is like [Handler], for HTTPS: it serves each operation only to its [Audience]. identify adds the caller's
-// identity to the request's context for other packages.
+// RemoteHandler is like [Handler], but for HTTPS. It serves each operation only to the operation's [Audience]. The identify
+// function adds the caller's identity to the request's context, for use by other packages.
 func RemoteHandler(s WebService, identify func(context.Context, Caller) context.Context, log *slog.Logger) http.Handler {
 	mux := &Router{service: s, log: log, guard: func(op *Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) }}
 	s.Routes(mux)
@@ -105,7 +105,7 @@ func RemoteHandler(s WebService, identify func(context.Context, Caller) context.
 	return &mux.mux
 }
 
-// TokenOf returns the API token or the token of the login with which a request was sent; "": none.
+// TokenOf returns the request's API token or login token, or "" if it has neither.
 func TokenOf(r *http.Request) string {
 	if scheme, token, ok := strings.Cut(r.Header.Get("Authorization"), " "); ok && strings.EqualFold(scheme, "Bearer") {
 		return token
@@ -158,8 +158,8 @@ func authorize(op *Operation, next http.Handler, a Authenticator, identify func(
 	})
 }
 
-// recheckedBody authorizes the caller again at EOF, and returns an error if access was revoked. A caller can delay the body
-// indefinitely, and no operation acts before it has read the whole body.
+// recheckedBody authorizes the caller again at EOF, and returns an error if access was revoked. This is needed because a caller
+// can delay the body indefinitely. No operation acts before it has read the whole body.
 type recheckedBody struct {
 	io.ReadCloser
 	check func() (Caller, error)
@@ -194,7 +194,7 @@ func (op *Operation) forbidden(role string) error {
 	return Errorf(Forbidden, "it needs the role "+strings.Join(may, " or "), "the role %s may not do this", role)
 }
 
-// These operations start and end logins. [ServeLogins] and [ServeOpenID] serve those that use cookies.
+// These operations start and end logins. The operations that use cookies are served by [ServeLogins] and [ServeOpenID].
 var (
 	ShowLoginMethods = op[None, LoginMethods]("GET /v1/login", Anybody, "List the ways to log in", httpsOnly)
 	ShowCaller       = op[None, Caller]("GET /v1/me", people, "Show the authenticated caller", httpsOnly, forTOTPSetup)
@@ -207,8 +207,9 @@ var (
 
 // Logins authenticates people. A login's token is kept in an HttpOnly cookie.
 type Logins interface {
-	// Login checks the password of a user, or else of a person in the LDAP directory. Its errors have the codes
-	// Unauthenticated, NeedsCode, Forbidden (no group has a role), TooMany and Unavailable (the directory).
+	// Login checks the password of a local user, or else of a person in the LDAP directory. Its errors have the codes
+	// Unauthenticated, NeedsCode, Forbidden (none of the person's groups has a role), TooMany and Unavailable (the directory is
+	// unavailable).
 	Login(ctx context.Context, c Credentials) (NewLogin, error)
 	// LoginWithCode redeems the code of a setup link or an invitation.
 	LoginWithCode(ctx context.Context, c LinkCode) (NewLogin, error)
@@ -249,7 +250,7 @@ type OpenIDLogins interface {
 	FinishOpenID(ctx context.Context, c OpenIDCallback) (NewLogin, error)
 }
 
-// OpenIDCallbackPath follows Caller.Origin in the redirect URI.
+// OpenIDCallbackPath is appended to Caller.Origin to form the redirect URI.
 const OpenIDCallbackPath = "/api/v1/login/oidc/callback"
 
 // OpenIDStart is the redirect that sends a browser to the provider.
@@ -322,7 +323,7 @@ const RefusalCookie = "__Host-gatemesh-refusal"
 // ServeOpenID serves [BeginOpenID] and [FinishOpenID].
 func ServeOpenID(mux *Router, s OpenIDLogins) {
 	backToPage := func(w http.ResponseWriter, r *http.Request, err error) error {
-		if err != nil && r.Context().Err() == nil { // else the browser has gone
+		if err != nil && r.Context().Err() == nil { // a cancelled context means that the browser has disconnected
 			e := asError(err)
 			if e.Code == Internal {
 				mux.log.Error("request", "route", r.Pattern, "err", err)

@@ -76,8 +76,8 @@ func (op *Operation) encode(ref string, in any) (path string, body []byte, err e
 	return path, body, nil
 }
 
-// call sends an operation's request and returns the successful response, whose body the caller closes. If the connection breaks,
-// call retries once, unless the input is a file.
+// call sends an operation's request and returns the response if it is successful. The caller must close the body. If the
+// connection breaks, call retries once, unless the input is a file.
 func (c *Client) call(ctx context.Context, op *Operation, ref string, in any) (*http.Response, error) {
 	if file, ok := in.(io.Reader); ok {
 		return c.send(ctx, op.Method, op.Path, file)
@@ -102,13 +102,13 @@ func (c *Client) call(ctx context.Context, op *Operation, ref string, in any) (*
 	return c.accept(resp, err)
 }
 
-// send sends one request and returns a successful response, whose body the caller closes.
+// send sends one request and returns the response if it is successful. The caller must close the body.
 func (c *Client) send(ctx context.Context, method, path string, body io.Reader) (*http.Response, error) {
 	resp, err := c.roundTrip(ctx, method, path, "", body)
 	return c.accept(resp, err)
 }
 
-// roundTrip sends a request, with the idempotency key unless that is "".
+// roundTrip sends a request. If key is not empty, it is sent as the idempotency key.
 func (c *Client) roundTrip(ctx context.Context, method, path, key string, body io.Reader) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, method, c.base+path, body)
 	if err != nil {
@@ -126,7 +126,7 @@ func (c *Client) roundTrip(ctx context.Context, method, path, key string, body i
 
 const olderGateway = "the gateway may run an older version than this program: restart it"
 
-// accept turns a failed or refused request into an error. Otherwise the caller closes the body.
+// accept turns a failed or refused request into an error. On success the caller must close the response body.
 func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) {
 	if err != nil {
 		return nil, c.explain(err)
@@ -188,8 +188,8 @@ func (c *Client) explain(err error) error {
 // Trust says which certificates a client accepts. The zero value uses the system's CAs.
 type Trust struct {
 	Authorities *x509.CertPool
-	// Fingerprint is the SHA-256 of the gateway's certificate, of its CA's certificate, or of the public key of either. If it is
-	// set, the host name is not verified.
+	// Fingerprint is the SHA-256 hash of the gateway's certificate or of the CA's certificate. It may also be the hash of the
+	// public key in either certificate. If Fingerprint is set, the host name is not verified.
 	Fingerprint []byte
 }
 
@@ -199,7 +199,8 @@ func ParseFingerprint(s string) ([]byte, bool) {
 	return b, err == nil && len(b) == sha256.Size
 }
 
-// NewRemoteClient returns a client of the gateway at https://HOST[:PORT][/PATH], which sends an API token.
+// NewRemoteClient returns a client for the gateway at server, which has the form https://HOST[:PORT][/PATH]. The client
+// authenticates with an API token.
 func NewRemoteClient(server, token string, trust Trust) (*Client, error) {
 	if !strings.Contains(server, "://") {
 		server = "https://" + server
@@ -222,7 +223,8 @@ func NewRemoteClient(server, token string, trust Trust) (*Client, error) {
 
 var errFingerprint = errors.New("its certificate has a different fingerprint")
 
-// verifyPinned accepts a chain whose leaf has the fingerprint, or is signed by a certificate in the chain that has it.
+// verifyPinned accepts a chain if the leaf certificate matches the fingerprint, or if the leaf is signed by a certificate in the
+// chain that matches.
 func verifyPinned(chain []*x509.Certificate, fingerprint []byte) error {
 	roots, others := x509.NewCertPool(), x509.NewCertPool()
 	for i, c := range chain {
@@ -276,8 +278,8 @@ func NameFew(names []string) string {
 }
 
 // joinLines applies OneLine to all strings in the decoded response that p points to, except in fields tagged `multiline:"true"`.
-// Other gateways can write any text, and must not be able to inject lines into a command's output. The output writer cannot
-// prevent that, because it cannot tell their line feeds from the command's own.
+// The strings may come from other gateways, which must not be able to inject lines into a command's output. The output writer
+// cannot prevent that, because it cannot distinguish injected line feeds from the command's own.
 func joinLines(p any) { joinLinesIn(reflect.ValueOf(p)) }
 
 func joinLinesIn(v reflect.Value) {

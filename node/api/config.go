@@ -24,9 +24,9 @@ var (
 // documents.
 type Config struct {
 	Settings map[string]string `json:"settings"`
-	Networks []NewNetwork      `json:"networks,omitzero"` // sorted by name; nil: keep them
+	Networks []NewNetwork      `json:"networks,omitzero"` // sorted by name; nil leaves the networks unchanged
 	Devices  []ConfigDevice    `json:"devices"`
-	Rules    *ConfigRules      `json:"rules,omitempty"` // nil: no rules or defaults on export, unchanged on apply
+	Rules    *ConfigRules      `json:"rules,omitempty"` // nil in an export if the cluster has no rules or defaults. Applying nil leaves them unchanged.
 }
 
 // ConfigRules are the defaults, rules and expectations in a [Config]. They refer to devices by their names in that Config.
@@ -39,12 +39,12 @@ type ConfigRules struct {
 type ConfigDevice struct {
 	Name      string   `json:"name" toml:"name"`
 	Key       string   `json:"key" toml:"key"`
-	Addresses []string `json:"addresses,omitempty" toml:"addresses,omitempty"` // none: keep them, or allocate new ones
-	// Exact says that the device has exactly Addresses, regardless of how many there are per IP version.
+	Addresses []string `json:"addresses,omitempty" toml:"addresses,omitempty"` // if empty, the device keeps its addresses or is allocated new ones
+	// Exact means that the device has exactly the listed Addresses, however many of them are IPv4 or IPv6.
 	Exact        bool            `json:"exact_addresses,omitempty" toml:"exact-addresses,omitempty"`
 	Networks     []BranchNetwork `json:"networks,omitzero" toml:"networks,omitzero"`             // networks behind the device; nil: keep them
-	Enabled      *bool           `json:"enabled" toml:"enabled"`                                 // nil: true; with ConfigApply.Merge: keep it
-	PresharedKey *string         `json:"preshared_key,omitempty" toml:"preshared-key,omitempty"` // nil: keep it; "": none
+	Enabled      *bool           `json:"enabled" toml:"enabled"`                                 // nil means true, or unchanged if ConfigApply.Merge is set
+	PresharedKey *string         `json:"preshared_key,omitempty" toml:"preshared-key,omitempty"` // nil keeps the current key; "" means no key
 	Details
 }
 
@@ -52,10 +52,10 @@ type ConfigDevice struct {
 type ConfigApply struct {
 	Config Config `json:"config"` // settings that it omits stay as they are
 	DryRun bool   `json:"dry_run"`
-	Remove bool   `json:"remove"` // remove devices and rules that are not in Config; without it such a document is refused, unless DryRun is set
+	Remove bool   `json:"remove"` // remove the devices and rules that Config omits. If false, a Config that omits any is refused, except in a dry run.
 	// Merge keeps the devices and rules that are not in Config. A device that Config lists without a key keeps its key.
 	Merge bool `json:"merge,omitempty"`
-	Force bool `json:"force,omitempty"` // even if that locks the caller out, or removes a network that a rule or branch uses
+	Force bool `json:"force,omitempty"` // apply even if the change locks the caller out, or removes a network that a rule or branch uses
 }
 
 // ConfigApplied lists what was changed, or with DryRun what would be.
@@ -109,7 +109,7 @@ type Setting struct {
 	Name    string `json:"name"`
 	Value   string `json:"value"`
 	Default string `json:"default"` // used while it is not set
-	Empty   string `json:"empty"`   // word for the empty value; "" if it cannot be empty
+	Empty   string `json:"empty"`   // the word that stands for the empty value; "" if the setting cannot be empty
 	Meaning string `json:"meaning"`
 }
 
@@ -118,8 +118,8 @@ type Setting struct {
 var (
 	// Backup returns a consistent copy while the gateway keeps running. After an error the output is incomplete.
 	Backup = download[None]("GET /v1/backup", admins, "Get a backup, not encrypted", untimed)
-	// Restore merges a backup into the cluster. It refuses a damaged one, or one of another cluster, before it changes
-	// anything.
+	// Restore merges a backup into the cluster. If the backup is damaged or belongs to another cluster, Restore fails without
+	// changing anything.
 	Restore = op[io.Reader, Restored]("POST /v1/restore", admins, "Merge an unencrypted backup into the cluster", untimed)
 )
 
@@ -128,13 +128,13 @@ type Restored struct {
 	Cluster string    `json:"cluster"` // cluster ID
 	Made    time.Time `json:"made"`
 	Version string    `json:"version"` // version of the program that wrote it
-	Records uint64    `json:"records"` // in the backup
-	Devices uint64    `json:"devices"` // in the backup
+	Records uint64    `json:"records"` // number of records in the backup
+	Devices uint64    `json:"devices"` // number of devices in the backup
 	Before  int       `json:"before"`  // devices of the cluster before the restore
 	After   int       `json:"after"`   // devices of the cluster after the restore
 
-	// These are set only by a restore into a data directory. Replaced names the gateway that the new one replaces; otherwise
-	// FormerOnHost names the gateway that used to run on this host.
+	// The following fields are set only by a restore into a data directory. Replaced names the gateway that the restored gateway
+	// replaces. If it replaces none, FormerOnHost names the gateway that used to run on this host.
 	Replaced     string `json:"replaced,omitempty"`
 	FormerOnHost string `json:"former_on_host,omitempty"`
 }
@@ -180,7 +180,7 @@ func (o Download[In]) Call(ctx context.Context, c *Client, in In, w io.Writer) e
 	}
 	defer resp.Body.Close()
 	file := io.Reader(resp.Body)
-	if o.timeout > 0 { // the size does not grow with the cluster's data
+	if o.timeout > 0 { // a download with a timeout does not grow with the cluster's data, so limit its size
 		file = io.LimitReader(file, maxAnswer)
 	}
 	_, err = io.Copy(w, file)
@@ -227,7 +227,7 @@ type Import struct {
 
 // ImportPlan is the configuration that an import derives from a server, apart from its key and peers.
 type ImportPlan struct {
-	Pool      []netip.Prefix    `json:"pool"`               // from which new devices get their addresses
+	Pool      []netip.Prefix    `json:"pool"`               // prefixes from which new devices get their addresses
 	NoNAT     []netip.Prefix    `json:"no_nat"`             // sources that the importing gateway does not masquerade
 	Settings  map[string]string `json:"settings"`           // cluster settings
 	Capacity  int               `json:"capacity"`           // capacity needed to serve all clients; 0: the default suffices
@@ -242,15 +242,15 @@ const RestartCheck = "restart"
 // WireGuardServer is the configuration of an existing WireGuard server that is to be imported.
 type WireGuardServer struct {
 	Kind       string `json:"kind"`        // the software that wrote its files: "wg-quick", "wg-easy 15", …
-	PrivateKey string `json:"private_key"` // base64; "": the files lack it, which only a dry run accepts
+	PrivateKey string `json:"private_key"` // base64; "" if the server's files lack the key, which is allowed only in a dry run
 	PublicKey  string `json:"public_key"`  // base64; "": unknown
-	Port       uint16 `json:"port"`        // 0: the files name none
+	Port       uint16 `json:"port"`        // 0 if the server's files specify no port
 	Public     string `json:"public"`      // HOST:PORT that its clients send to; "": unknown
-	MTU        int    `json:"mtu"`         // of its interface, in bytes; 0: not set
+	MTU        int    `json:"mtu"`         // MTU of the server's interface, in bytes; 0 if not set
 	// Addresses are the server's tunnel addresses with their prefix lengths, such as 10.8.0.1/24.
 	Addresses []netip.Prefix `json:"addresses"`
-	// NAT4 and NAT6 say that the server's files configure NAT for some clients, or have a hook that might. The host's firewall
-	// may do NAT regardless.
+	// NAT4 and NAT6 report whether the server's files configure NAT for some clients, or have a hook that might do so. Even if
+	// they are false, the host's firewall may perform NAT.
 	NAT4 bool `json:"nat4,omitempty"`
 	NAT6 bool `json:"nat6,omitempty"`
 	// Defaults holds the settings that the server's software writes into new client configurations.
@@ -276,7 +276,7 @@ func (s WireGuardServer) WithoutSecrets() WireGuardServer {
 // WireGuardPeer is a client of a [WireGuardServer]. No two share a name, a key or an address.
 type WireGuardPeer struct {
 	Name         string         `json:"name"`          // valid for a device
-	Note         string         `json:"note"`          // its name at the server if that differs, its owner, remarks
+	Note         string         `json:"note"`          // the peer's name at the server (if different from Name), its owner, and remarks
 	PublicKey    string         `json:"public_key"`    // base64
 	PresharedKey string         `json:"preshared_key"` // base64; "": none
 	Addresses    []netip.Addr   `json:"addresses"`     // its single-address allowed IPs, IPv4 first; may be empty
@@ -286,10 +286,10 @@ type WireGuardPeer struct {
 	Disabled     bool           `json:"disabled"`
 	Created      time.Time      `json:"created,omitzero"` // zero: unknown
 	Expires      time.Time      `json:"expires,omitzero"` // zero: never
-	Client       ClientSettings `json:"client,omitzero"`  // where its file differs from the server's defaults
+	Client       ClientSettings `json:"client,omitzero"`  // the settings in which the peer's configuration differs from the server's defaults
 }
 
-// ClientSettings are the settings of a client's configuration that the server's software knows. Zero values are unknown.
+// ClientSettings holds the client configuration values that the server's software has stored. A zero value means unknown.
 type ClientSettings struct {
 	DNS        []string       `json:"dns,omitempty"`         // addresses and search domains
 	MTU        int            `json:"mtu,omitempty"`         // bytes

@@ -12,11 +12,12 @@ import (
 	"time"
 )
 
-// Details are the optional fields of a device. In a request, a nil field stays as it is and an empty one is removed.
+// Details are the optional fields of a device. In a request, a nil field keeps the stored value and an empty field removes it.
 //
-// A field that is added here and to the table in cluster/device_details.go, under its TOML name, appears in the API, in the
-// configuration file and, with the tag "command", on the command line: "set" is `device set`, "add" is `device add` as well.
-// The tag "value" names the flag's argument. The field's type is a pointer to a string or an int, or a list of strings.
+// To add a field, declare it here and add its TOML name to the table in cluster/device_details.go. The field must be a *string,
+// an *int or a []string. It then appears in the API and in the configuration file. The tag "command" also makes it a flag: "set"
+// adds the flag to `device set`, and "add" adds it to both `device set` and `device add`. The tag "value" names the flag's
+// argument.
 type Details struct {
 	Note      *string  `json:"note,omitzero" toml:"note,omitzero" command:"add" value:"TEXT" help:"one-line note for administrators, such as the owner"`
 	Expires   *string  `json:"expires,omitzero" toml:"expires,omitzero" help:"when access ends, in RFC 3339; '': never"`
@@ -52,8 +53,8 @@ func (d Details) Texts() map[string]string {
 	return texts
 }
 
-// DetailsOf is the inverse of [Details.Texts]. It skips unknown names. It fails only for a number that is malformed, and
-// returns the other details even then.
+// DetailsOf is the inverse of [Details.Texts]. It skips unknown names. The only possible error is a malformed number, in which
+// case the other details are still returned.
 func DetailsOf(texts map[string]string) (d Details, err error) {
 	v := reflect.ValueOf(&d).Elem()
 	for name, text := range texts {
@@ -122,8 +123,8 @@ var (
 	// PlanDevices checks a batch and chooses its addresses. It changes nothing.
 	PlanDevices = op[DeviceBatch, DevicePlan]("POST /v1/batch/plan", operators,
 		"Check many new devices and choose their addresses", untimed, largeBody)
-	// AddDevices adds the devices of a plan, in order. After a failure, repeating it adds the rest, unless the error code was
-	// Invalid or Exists.
+	// AddDevices adds the devices of a plan, in order. After a failure, repeating the request adds the remaining devices, unless
+	// the error code was Invalid or Exists.
 	AddDevices = op[DeviceBatch, None]("POST /v1/batch", operators, "Add many devices", untimed, largeBody)
 	// SetDetails changes devices. If one of them is not found, it changes none.
 	SetDetails = op[DetailChange, None]("PATCH /v1/batch", operators, "Change many devices", untimed, largeBody)
@@ -155,7 +156,7 @@ type BatchDevice struct {
 // DevicePlan is a batch that is ready to be added, with the data for its configuration files.
 type DevicePlan struct {
 	Batch   DeviceBatch       `json:"batch"`
-	Common  Enrolment         `json:"common"`          // without Device, PresharedKey and Backups
+	Common  Enrolment         `json:"common"`          // the part that all devices share; Device, PresharedKey and Backups are not set
 	Backups [][]BackupGateway `json:"backup_gateways"` // per device
 	Texts   []string          `json:"texts,omitempty"` // Enrolment.Text per device, if DeviceBatch.Texts is set
 }
@@ -170,12 +171,12 @@ func (p DevicePlan) Enrolment(i int) Enrolment {
 
 // DetailChange gives several devices the same details.
 type DetailChange struct {
-	Devices []string `json:"devices"` // refs, as for ShowDevice
+	Devices []string `json:"devices"` // names, public keys or key prefixes, as for ShowDevice
 	Details
 	Tag   []string `json:"tag,omitempty"`   // tags to add to each device
 	Untag []string `json:"untag,omitempty"` // tags to remove from each device
-	Force bool     `json:"force,omitempty"` // even if that locks the caller out
-	// Networks is as in a DeviceChange, and for one device only.
+	Force bool     `json:"force,omitempty"` // apply the change even if it locks the caller out
+	// Networks is the same as DeviceChange.Networks. It may be set only if Devices has exactly one entry.
 	Networks []BranchNetwork `json:"networks,omitzero"`
 }
 
@@ -192,17 +193,18 @@ const (
 // FileOptions are the options for a device's WireGuard configuration. Nil fields keep their values from the previous
 // configuration.
 type FileOptions struct {
-	Endpoint   *string        `json:"endpoint,omitempty"`    // host:port; "": that of the responding gateway
-	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // initially the setting device-allowed-ips
-	DNS        *string        `json:"dns,omitempty"`         // resolvers and search domains with commas, or "none"; "": the setting device-dns
+	Endpoint   *string        `json:"endpoint,omitempty"`    // host:port; "" selects the responding gateway's endpoint
+	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // a new device defaults to the setting device-allowed-ips
+	DNS        *string        `json:"dns,omitempty"`         // comma-separated resolvers and search domains, or "none"; "" selects the setting device-dns
 	MTU        *int           `json:"mtu,omitempty"`         // inside the tunnel, in bytes; 0: the setting device-mtu
 	IPv4Only   *bool          `json:"ipv4_only,omitempty"`
 	NoBackups  *bool          `json:"no_backup_gateways,omitempty"`
-	// AllowCluster adds the pool and the networks behind gateways and devices to AllowedIPs. Setting either field replaces both.
+	// AllowCluster adds the pool, and the networks behind gateways and devices, to AllowedIPs. Setting either AllowCluster or
+	// AllowedIPs replaces the previous values of both.
 	AllowCluster bool `json:"allow_cluster,omitempty"`
 }
 
-// Check returns an error if no device could use these destinations or this MTU.
+// Check returns an error if the allowed IPs or the MTU in o are invalid for any device.
 func (o FileOptions) Check() error {
 	ipv4Only := o.IPv4Only != nil && *o.IPv4Only
 	switch {
@@ -216,15 +218,15 @@ func (o FileOptions) Check() error {
 	return nil
 }
 
-// Enrolment is what a device needs for its configuration beside its private key.
+// Enrolment holds everything that a device's configuration needs, except the private key.
 type Enrolment struct {
 	Device       Device          `json:"device"`
 	PublicKey    string          `json:"public_key"`    // the cluster's key
-	PresharedKey string          `json:"preshared_key"` // a secret, for all peers; "": none
+	PresharedKey string          `json:"preshared_key"` // a secret, used for all peers in the configuration; "" if there is none
 	Endpoint     string          `json:"endpoint"`      // host:port
-	AllowedIPs   []netip.Prefix  `json:"allowed_ips"`   // none: all destinations
+	AllowedIPs   []netip.Prefix  `json:"allowed_ips"`   // empty means all destinations
 	DNS          []string        `json:"dns"`           // resolvers and search domains
-	InsideDNS    bool            `json:"inside_dns"`    // DNS is the cluster's own, reachable only through the tunnel
+	InsideDNS    bool            `json:"inside_dns"`    // DNS refers to the cluster's own name server, which is reachable only through the tunnel
 	Keepalive    int             `json:"keepalive"`     // seconds, for all peers
 	MTU          int             `json:"mtu"`           // inside the tunnel, in bytes; 0: the device chooses
 	IPv4Only     bool            `json:"ipv4_only"`     // IPv6 addresses and destinations are to be left out
@@ -249,12 +251,12 @@ type BackupGateway struct {
 // DeviceFile is the last configuration that was written for a device. The device may still use an earlier one.
 type DeviceFile struct {
 	Endpoint  string   `json:"endpoint"`
-	Backups   []string `json:"backup_gateways"`    // gateway names; with a DeviceClient, those that the client uses
-	NoBackups bool     `json:"no_backup_gateways"` // backup gateways are omitted on purpose, also on renewal
+	Backups   []string `json:"backup_gateways"`    // gateway names. For a device with a DeviceClient, these are the backup gateways that the client uses.
+	NoBackups bool     `json:"no_backup_gateways"` // backup gateways are omitted on purpose, even when the file is renewed
 }
 
-// DeviceClient is what a `gatemesh connect` client has reported about itself; the gateways cannot verify it. Of the
-// FileProblems, such a device can have only FileOldKey (until its next connection) and FileRetiredKey.
+// DeviceClient is what a `gatemesh connect` client has reported about itself. The gateways cannot verify it. Only two of the
+// FileProblems apply to such a device: FileOldKey (until its next connection) and FileRetiredKey.
 type DeviceClient struct {
 	Version  string `json:"version"`
 	OS       string `json:"os"`
@@ -263,15 +265,15 @@ type DeviceClient struct {
 
 // Problems of a device that a new configuration file fixes.
 const (
-	FileNamesFormer  = "file names former gateway"     // a gateway that was evicted or removed, or has left
+	FileNamesFormer  = "file names former gateway"     // the file names a gateway that was evicted or removed, or has left
 	FileOldEndpoint  = "file has old endpoint"         // a gateway's public address has changed
-	FileLacksBackups = "file lacks backups"            // fewer than two live gateways, or only one site; a new file would have more
-	FileOldRoutes    = "file has old routes"           // networks have changed, and its allowed IPs depend on them
-	FileOldSettings  = "file has old settings"         // a new one would have another DNS or MTU line
-	FileStranded     = "file names no running gateway" // so the device cannot connect
-	FileNotInUse     = "new file not in use"           // renewed, but the connected device has no NAT mapping to one of its backup gateways
+	FileLacksBackups = "file lacks backups"            // the file covers fewer than two live gateways or only one site, and a new file would cover more
+	FileOldRoutes    = "file has old routes"           // the file's allowed IPs depend on networks that have changed
+	FileOldSettings  = "file has old settings"         // a new file would have a different DNS or MTU line
+	FileStranded     = "file names no running gateway" // the device cannot connect
+	FileNotInUse     = "new file not in use"           // the file was renewed, but the connected device lacks a NAT mapping to one of its backup gateways
 	FileOldKey       = "uses old key"                  // its last handshake did not use the cluster's current WireGuard key
-	FileRetiredKey   = "uses retired key"              // so its handshakes are ignored
+	FileRetiredKey   = "uses retired key"              // the device's handshakes are ignored
 )
 
 // FileProblems lists the problems that a new configuration file fixes.
@@ -279,9 +281,10 @@ var FileProblems = []string{
 	FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldRoutes, FileOldSettings, FileStranded, FileNotInUse, FileOldKey, FileRetiredKey,
 }
 
-// These operations manage the keys with which devices add themselves. A ref is a key's name, or at least 6 digits of its ID.
+// These operations manage the keys with which devices add themselves. In a path, {ref} is a key's name, or at least 6 digits of
+// its ID.
 var (
-	// CreateEnrolKey creates a key. Every gateway accepts it, also while this one is down.
+	// CreateEnrolKey creates a key. Every gateway accepts the key, even while the gateway that created it is down.
 	CreateEnrolKey = op[NewEnrolKey, MintedEnrolKey]("POST /v1/enrol-keys", operators, "Create a key with which devices add themselves")
 	// ListEnrolKeys returns all keys, the oldest first, without their secrets.
 	ListEnrolKeys = list[None, EnrolKey]("GET /v1/enrol-keys", operators, "List enrol keys")
@@ -309,7 +312,7 @@ type EnrolKey struct {
 	Name      string    `json:"name"`
 	State     string    `json:"state"` // TokenOpen, TokenUsed, TokenExpired or TokenSuspended
 	Uses      int       `json:"uses"`  // maximum number of uses
-	Spent     int       `json:"spent"` // may exceed Uses after concurrent enrolments at different gateways
+	Spent     int       `json:"spent"` // number of uses so far; may exceed Uses after concurrent enrolments at different gateways
 	Tags      []string  `json:"tags,omitempty"`
 	Approve   bool      `json:"approve"`
 	Ephemeral bool      `json:"ephemeral"`
@@ -331,5 +334,5 @@ func (MintedEnrolKey) shownOnce() {}
 type DeviceEnrolment struct {
 	Key       string `json:"key"`       // ID of the enrol key
 	Ephemeral bool   `json:"ephemeral"` // it is removed some time after its last session
-	Pending   bool   `json:"pending"`   // it awaits approval: enabling it approves it
+	Pending   bool   `json:"pending"`   // the device awaits approval, which is given by enabling the device
 }

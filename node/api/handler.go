@@ -31,9 +31,9 @@ type Starter interface {
 	Started() error
 }
 
-// Handler serves s as JSON over HTTP under /v1/, without authorization: it is for the control socket. If s is also an
-// [AnswerCache], a repeated change gets the cached response and is not executed again. A change is not started if its caller no
-// longer waits.
+// Handler serves s as JSON over HTTP under /v1/. It is meant for the control socket, and performs no authorization. If s is also
+// an [AnswerCache], a repeated change gets the cached response and is not executed again. A change is not started if the client
+// has stopped waiting for it.
 func Handler(s Service, log *slog.Logger) http.Handler {
 	mux := &Router{service: s, log: log}
 	s.Routes(mux)
@@ -48,7 +48,7 @@ type Router struct {
 	mux     http.ServeMux
 }
 
-// add registers an operation. serve returns an error only if it has written nothing.
+// add registers serve as the handler of op. serve may return an error only if it has written nothing.
 func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Request) error) {
 	if op.httpsOnly && m.guard == nil {
 		return
@@ -173,11 +173,11 @@ const IdempotencyHeader = "Idempotency-Key"
 // maxIdempotencyKey bounds the key, in bytes.
 const maxIdempotencyKey = 64
 
-// presharedKey matches responses that must not be cached, because the secret would stay on disk after its device is removed. For
-// a retry, the service rebuilds such a response without repeating the write.
+// presharedKey matches responses that contain a preshared key. These must not be cached, because the key would stay on disk
+// after its device is removed. On a retry, the service rebuilds the response without repeating the write.
 var presharedKey = regexp.MustCompile(`"preshared_key":\s*"[^"]`)
 
-// Request is a hash of a request and its key.
+// Request is a hash of a request and its idempotency key.
 type Request [16]byte
 
 // AnswerCache caches responses for a day.
@@ -190,7 +190,7 @@ type AnswerCache interface {
 
 type requestKey struct{}
 
-// RequestOf returns the request that ctx belongs to, if it has a key.
+// RequestOf returns the hash of the request that ctx belongs to. It returns false if the request has no idempotency key.
 func RequestOf(ctx context.Context) (Request, bool) {
 	r, ok := ctx.Value(requestKey{}).(Request)
 	return r, ok
@@ -266,7 +266,8 @@ func requestID(key, method, path string, body []byte) Request {
 	return Request(h.Sum(nil)[:16])
 }
 
-// Stored counts the members that have stored a change (On), and all members (Of).
+// Stored reports how far a change has been replicated. The field On is the number of members that have stored the change, and
+// the field Of is the total number of members.
 type Stored struct{ On, Of int }
 
 // Writes is implemented by a [Service] that knows how many gateways have stored its changes. Responses to changes then have a
@@ -274,8 +275,8 @@ type Stored struct{ On, Of int }
 type Writes interface {
 	// Position returns a comparable value that differs after every change.
 	Position() any
-	// Stored waits up to 300 ms for one other gateway to store the changes made since position before. It returns false if there
-	// are none.
+	// Stored waits up to 300 ms for one other gateway to store the recent changes. The argument is an earlier result of
+	// Position. Stored returns false if nothing has changed since that position.
 	Stored(ctx context.Context, before any) (Stored, bool)
 }
 
@@ -314,11 +315,12 @@ func parseStored(h http.Header) (s Stored, ok bool) {
 	return s, err == nil && n == 2
 }
 
-// A request may wait a long time in the backlog of a frozen gateway, or for the disk. Meanwhile its caller gives up and makes
-// other changes at other gateways. If the request ran later, it would count as the newest change and overwrite those. So a
-// change is not started after its caller has disconnected or its deadline has passed.
+// A request may wait a long time in the backlog of a frozen gateway, or for the disk. Meanwhile the client gives up and makes
+// other changes at other gateways. If the request ran later, it would count as the newest change and overwrite the client's
+// other changes. Therefore a change is not started after the client has disconnected or the deadline has passed.
 
-// answerTimeout is how long a client waits for an answer, unless the work grows with the number of devices.
+// answerTimeout is the default time that a client waits for a response. It does not apply to operations whose work grows with
+// the number of devices.
 const answerTimeout = 30 * time.Second
 
 // deadlineHeader holds the name of a boot clock and the client's deadline on that clock, in nanoseconds. Unlike the wall clock,
@@ -338,8 +340,8 @@ func setDeadline(r *http.Request) {
 	}
 }
 
-// pastDeadline reports whether the deadline in a deadlineHeader has passed. A deadline on another clock, as over a forwarded
-// socket, never passes.
+// pastDeadline reports whether the deadline in a deadlineHeader has passed. It returns false if the deadline refers to a
+// different clock, as happens over a forwarded socket.
 func pastDeadline(header string) bool {
 	var theirs string
 	var at time.Duration

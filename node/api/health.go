@@ -20,7 +20,8 @@ var (
 type Overview struct {
 	Status   Status    `json:"status"`
 	Gateways []Gateway `json:"gateways"`
-	// CanLoseOne says that every connected device keeps its connection, its networks and its names whichever gateway dies now.
+	// CanLoseOne reports whether the cluster would survive the failure of any one gateway now. That means that every connected
+	// device would keep its connection, its access to networks, and name resolution.
 	CanLoseOne bool   `json:"can_lose_one"`
 	Because    string `json:"because"` // completes "You can(not) lose any one gateway, because …"
 	Hint       string `json:"hint"`    // how to make CanLoseOne true
@@ -39,7 +40,7 @@ type Loss struct {
 	Safe    bool   `json:"safe"`
 	Devices int    `json:"devices"` // devices that would move
 	CutOff  int    `json:"cut_off"` // devices that would or might lose their connection
-	Reason  string `json:"reason"`  // if it is not safe
+	Reason  string `json:"reason"`  // why Safe is false
 }
 
 // Traffic is what one gateway carries, in bytes per second.
@@ -53,7 +54,7 @@ type Traffic struct {
 const (
 	MoveFailover = "failover" // their gateway failed or was isolated
 	MoveDrain    = "drain"    // their gateway was drained
-	MoveSpread   = "spread"   // rebalancing: to a new gateway, or from a standby to an active gateway
+	MoveSpread   = "spread"   // rebalancing: devices moved to a new gateway, or from a standby to an active gateway
 )
 
 // Move is a migration: a group of devices that changed gateways for the same cause.
@@ -87,9 +88,9 @@ type Reach struct {
 	Virtual     string    `json:"virtual_address"` // virtual address that it sends to; "": none
 	Balancer    string    `json:"balancer"`        // address of the load balancer that it sends to; "": none
 	NATMappings []string  `json:"nat_mappings"`    // live gateways for which it keeps a NAT mapping open
-	Failures    []Failure `json:"failures"`        // of its gateway, then of its proxy; only the proxy's if the proxy is down
-	// Dependent means that Status counts the device among those that depend, or may depend, on a single gateway. That gateway is
-	// in the last element of Failures.
+	Failures    []Failure `json:"failures"`        // the effects of a failure of the device's gateway, then of its proxy. If the proxy is down, only the proxy is listed.
+	// Dependent means that Status counts the device as depending, or possibly depending, on a single gateway. The last element
+	// of Failures names that gateway.
 	Dependent bool `json:"dependent"`
 }
 
@@ -106,15 +107,15 @@ type Failure struct {
 // Outcomes of a [Failure].
 const (
 	Survives  = "survives"
-	Likely    = "likely"  // it survives, unless its client is one of the few that do not roam
-	CutOff    = "cut off" // until the gateway is back
+	Likely    = "likely"  // the device survives, unless its client is one of the few that do not roam
+	CutOff    = "cut off" // the device is disconnected until the gateway is back
 	Uncertain = "uncertain"
 )
 
-// LeftBehind lists the devices that a drain could not move for the same reason.
+// LeftBehind lists devices that a drain could not move, and the reason that they share.
 type LeftBehind struct {
 	Devices []string `json:"devices"`           // names, sorted
-	Unnamed int      `json:"unnamed,omitempty"` // number of further devices, if another gateway has thousands
+	Unnamed int      `json:"unnamed,omitempty"` // number of devices omitted from Devices, which happens if another gateway has thousands
 	Reason  string   `json:"reason"`            // phrased for a single device
 	Hint    string   `json:"hint"`
 }
@@ -123,7 +124,7 @@ type LeftBehind struct {
 type VirtualAddress struct {
 	Address string   `json:"address"`
 	Holder  string   `json:"holder"` // name of a gateway; "": no connected gateway holds it
-	Next    []string `json:"next"`   // the gateways that would take it, in that order
+	Next    []string `json:"next"`   // the gateways that would take over the address, in order
 }
 
 // Doctor runs all checks. It takes a few seconds.
@@ -132,7 +133,7 @@ var Doctor = op[None, []Check]("GET /v1/doctor", viewers, "Run all checks")
 // Results of a check.
 const (
 	OK   = "ok"
-	Warn = "warn" // works, but not fully or not for long
+	Warn = "warn" // it works, but only partly or not for much longer
 	Fail = "fail"
 )
 
@@ -177,7 +178,7 @@ type DiagnosticsQuery struct {
 type Archive struct {
 	Made     time.Time         `json:"made"`
 	Gateways []ArchivedGateway `json:"gateways"` // the responding gateway first
-	Privacy  []string          `json:"privacy"`  // sentences about what is left out, and what is not
+	Privacy  []string          `json:"privacy"`  // sentences that explain which data the archive omits and which it contains
 	Zip      []byte            `json:"zip,omitempty"`
 }
 
@@ -188,7 +189,7 @@ type ArchivedGateway struct {
 	Files   []ArchivedFile `json:"files"`
 }
 
-// ArchivedFile is a file of an [Archive]. An empty one is only listed.
+// ArchivedFile is a file of an [Archive]. An empty file appears only in the listing.
 type ArchivedFile struct {
 	Name    string `json:"name"`
 	Size    int    `json:"size"`              // in bytes

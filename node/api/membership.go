@@ -16,10 +16,11 @@ const (
 	ProbeUnknown    = "unknown" // not probed yet, or the gateway is not alive
 	ProbeAnswered   = "answered"
 	ProbeFailing    = "failing"
-	ProbeRecovering = "recovering" // answered again, for less than 10 s
+	ProbeRecovering = "recovering" // the probe succeeds again, but for less than 10 s so far
 )
 
-// These operations change a gateway and can be called at any gateway. A ref is a name, an ID, or a unique ID prefix.
+// These operations change a gateway and can be called at any gateway. In a path, {ref} is a gateway's name, its ID, or a unique
+// prefix of the ID.
 var (
 	ChangeGateway = op[GatewayChange, Gateway]("PATCH /v1/gateways/{ref}", admins, "Change a gateway", conditional)
 	// SetRole makes a gateway active or standby.
@@ -40,7 +41,7 @@ type GatewayChange struct {
 	Name     *string `json:"name,omitempty" flag:"name NEWNAME" help:"new name"`
 	Capacity *int    `json:"capacity,omitempty" flag:"capacity N" help:"maximum number of devices to serve"`
 	Site     *string `json:"site,omitempty" flag:"site SITE" help:"the gateway's site, or none" empty:"none"` // "": none
-	// Probe is as in Gateway. The response waits up to 3 s for the first probe result.
+	// Probe has the same format as Gateway.Probe. The response is delayed by up to 3 s to wait for the first probe result.
 	Probe *string `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"host behind the gateway to check by ping, or by TCP with a port; or none" empty:"none"`
 	// NoNAT lists the source prefixes that the gateway does not masquerade, separated by commas; "": none.
 	NoNAT *string `json:"no_nat,omitempty" flag:"no-nat PREFIX,…" help:"device addresses that the gateway does not masquerade, or none" empty:"none"`
@@ -64,10 +65,11 @@ var (
 	// or Renew is set.
 	ShowAdoptionCode = op[AdoptionCodeQuery, AdoptionCode]("POST /v1/adoption-code", admins,
 		"Get the code with which this gateway can be adopted")
-	// InspectGateway queries another gateway for what it would lose by adoption. That gateway verifies the code.
+	// InspectGateway asks another gateway what that gateway would lose by being adopted. The other gateway verifies the adoption
+	// code.
 	InspectGateway = op[GatewayAt, Candidate]("POST /v1/candidates", admins, "Show what a gateway would lose by being adopted", untimed)
-	// AddGateway makes another gateway leave its cluster and join this one. It returns when it has joined, or after a
-	// minute.
+	// AddGateway makes another gateway leave its cluster and join this cluster. The operation returns when the gateway has
+	// joined, or after a minute.
 	AddGateway = op[GatewayAt, AddedGateway]("POST /v1/gateways", admins, "Adopt a running gateway", untimed)
 )
 
@@ -87,7 +89,8 @@ type AdoptionCode struct {
 type GatewayAt struct {
 	Address string `json:"address"` // mesh address, host[:port]
 	Code    string `json:"code"`
-	// Fingerprint is the one that InspectGateway returned. AddGateway requires it and talks to no other gateway.
+	// Fingerprint is the value that InspectGateway returned. AddGateway requires it, and talks only to the gateway with this
+	// fingerprint.
 	Fingerprint string `json:"fingerprint,omitempty"`
 	Force       bool   `json:"force,omitempty"` // adopt even if other gateways are connected to it
 }
@@ -123,8 +126,9 @@ var (
 
 // EvictOptions is the input of [EvictGateway].
 type EvictOptions struct {
-	// Since is the earliest time at which somebody else may have had the gateway's secrets. Gateways that joined since then
-	// are suspended, and so is a directory that was set since then. Zero: all current members are trusted.
+	// Since is the earliest time at which the gateway's secrets may have been compromised. Gateways that joined after that time
+	// are suspended. A user directory that was configured after that time is suspended too. If Since is zero, all current
+	// members are trusted.
 	Since time.Time `json:"since,omitzero" flag:"since TIME" help:"earliest time at which the gateway may have been compromised: 2006-01-02, 03:00, or how long ago: 7d"`
 }
 
@@ -133,12 +137,12 @@ type Eviction struct {
 	Name    string     `json:"name"`
 	ID      string     `json:"id"`
 	At      time.Time  `json:"at"`
-	By      string     `json:"by"`      // name of the gateway where it was evicted
+	By      string     `json:"by"`      // name of the gateway that performed the eviction
 	Tokens  int        `json:"tokens"`  // number of join tokens that it had issued; all are revoked
-	Written []Written  `json:"written"` // its changes of the last 30 days, newest first
+	Written []Written  `json:"written"` // the evicted gateway's changes of the last 30 days, newest first
 	Since   *time.Time `json:"since"`   // see EvictOptions; nil: not given
-	// Suspended lists the gateways that joined after Since or were unknown to the evicting gateway. They get no keys until
-	// readmitted.
+	// Suspended lists the gateways that joined after the time in Since, or that the evicting gateway did not know. They get no
+	// keys until they are readmitted.
 	Suspended []JoinedGateway `json:"suspended"`
 	Members   []JoinedGateway `json:"members"` // gateways that have the new keys, most recently joined first
 	// APITokens names the suspended API tokens. Invitations names the devices whose unused invitation was revoked.
@@ -146,11 +150,12 @@ type Eviction struct {
 	Invitations []string `json:"invitations"`
 	// RefreshTokens names the people whose OpenID refresh token the evicted gateway may have read.
 	RefreshTokens []string   `json:"refresh_tokens"`
-	Exposed       []Exposure `json:"exposed"` // secrets that it may have read
-	// Passwords names the users who cannot log in until they get a new password, because theirs predates an eviction or was set
+	Exposed       []Exposure `json:"exposed"` // secrets that the evicted gateway may have read
+	// Passwords names the users who cannot log in until they get a new password. Their password predates an eviction, or was set
 	// by an evicted gateway.
 	Passwords []string `json:"passwords"`
-	// Files names the devices whose configuration has an old, still valid WireGuard key that an evicted gateway knows.
+	// Files names the devices whose configuration uses an old WireGuard key that is still valid and is known to an evicted
+	// gateway.
 	Files []string `json:"files"`
 }
 
@@ -176,7 +181,7 @@ type JoinedGateway struct {
 type Exposure struct {
 	What   string `json:"what"`
 	Remedy string `json:"remedy"`
-	Done   bool   `json:"done"` // the eviction replaced it
+	Done   bool   `json:"done"` // the eviction has already replaced the secret
 }
 
 // Readmitted is a gateway that was suspended and is a member again.
@@ -203,7 +208,7 @@ type ResetDone struct {
 	Notified int    `json:"notified"` // other gateways that were notified
 }
 
-// These operations manage join tokens. A ref is a prefix of a token's ID, at least 6 digits.
+// These operations manage join tokens. In a path, {ref} is at least the first 6 digits of a token's ID.
 var (
 	// CreateToken creates a token. This gateway issues it and counts its uses.
 	CreateToken = op[NewToken, MintedToken]("POST /v1/tokens", admins, "Create a join token")
@@ -229,10 +234,10 @@ const (
 	TokenUsed      = "used up"
 	TokenExpired   = "expired"
 	TokenRevoked   = "revoked"
-	TokenSuspended = "suspended"    // an API token that predates an eviction, or whose creator lacks its role
-	TokenInvalid   = "key replaced" // the cluster key that it was created under was replaced
-	// TokenWaiting is the state of an open token that this gateway issued, but does not accept until it has connected to another
-	// gateway since starting.
+	TokenSuspended = "suspended"    // the API token predates an eviction, or its creator does not have the token's role
+	TokenInvalid   = "key replaced" // the token was created under a cluster key that has since been replaced
+	// TokenWaiting is the state of an open token that this gateway issued but does not accept yet. After a start, the gateway
+	// accepts its tokens only once it has connected to another gateway.
 	TokenWaiting = "waiting"
 )
 
@@ -246,7 +251,7 @@ type Token struct {
 	Uses    int       `json:"uses"`    // maximum number of uses
 	Spent   int       `json:"spent"`
 	UsedBy  []string  `json:"used_by"` // names of gateways, or their IDs
-	Host    string    `json:"host"`    // prefix; "": any
+	Host    string    `json:"host"`    // prefix of the addresses that gateways may join from; "" allows any address
 	Standby bool      `json:"standby"`
 	Created time.Time `json:"created"`
 	Expires time.Time `json:"expires"`
@@ -264,7 +269,8 @@ var (
 	ShowKeyRing = op[None, KeyRing]("GET /v1/keys", viewers, "List the cluster's keys, without secrets")
 	// RotateKey replaces the keys of a kind.
 	RotateKey = op[Rotation, KeyRing]("POST /v1/keys/{ref}/rotate", admins, "Replace a key")
-	// RetireKey retires the old WireGuard key with the given ID, or all old ones for KeyWireGuard, and returns the retired keys.
+	// RetireKey retires the old WireGuard key whose ID is {ref}. If {ref} is KeyWireGuard, it retires all old WireGuard keys. It
+	// returns the retired keys.
 	RetireKey = op[Retirement, []Key]("POST /v1/keys/{ref}/retire", admins, "Retire an old WireGuard key")
 )
 
@@ -272,7 +278,7 @@ var (
 const (
 	KeyGossip    = "gossip"    // encrypts gossip
 	KeyCluster   = "cluster"   // authenticates gateways that join
-	KeyWireGuard = "wireguard" // for handshakes with devices, whose configurations have the public key
+	KeyWireGuard = "wireguard" // used in handshakes with devices, whose configurations contain the public key
 )
 
 // States of a key.
@@ -305,10 +311,10 @@ type Key struct {
 	Urgent  bool       `json:"urgent"`
 	Skipped []string   `json:"skipped"` // names of gateways that the rotation does not wait for
 
-	// The remaining fields are set only for WireGuard keys, for which Held, Used and Of are 0.
+	// The remaining fields are set only for WireGuard keys. For those keys, the fields Held, Used and Of are 0.
 	PublicKey string   `json:"public_key,omitempty"`
 	Exposed   bool     `json:"exposed,omitempty"` // an evicted gateway may know it
-	Devices   []string `json:"devices,omitempty"` // for an old key: devices that use it, or may still load a configuration with it
+	Devices   []string `json:"devices,omitempty"` // for an old key, the devices that use the key or may still load a configuration that contains it
 }
 
 // DevicesOf returns the names of the devices that need any of the keys, sorted.
@@ -335,33 +341,34 @@ type KeyWait struct {
 	Online bool   `json:"online"` // it is connected
 }
 
-// Rotation are the options of a rotation.
+// Rotation holds the options of [RotateKey].
 type Rotation struct {
 	// Skip names gateways, by name or ID, that the rotation does not wait for. If a rotation is in progress, it continues
 	// without them and no new key is generated.
 	Skip []string `json:"skip,omitempty" flag:"force GATEWAY" help:"do not wait for this gateway; may be repeated" repeat:"true"`
 }
 
-// Retirement are the options of RetireKey.
+// Retirement holds the options of [RetireKey].
 type Retirement struct {
 	Force bool `json:"force,omitempty" flag:"force" help:"retire the key even if that locks devices out"` // even if devices need the key or gateways are offline
 }
 
 // These operations set a new gateway up in a browser.
 var (
-	// SetupLink returns a link that makes its first visitor an administrator of this gateway, for SetupTime or until the
-	// cluster has one. It replaces the last link.
+	// SetupLink returns a link that makes its first visitor an administrator of this gateway. The link is valid for SetupTime,
+	// or until the cluster has an administrator. It replaces any previous link.
 	SetupLink = op[None, Link]("POST /v1/setup-link", socketOnly, "Create the setup link for a new cluster")
-	// JoinCluster makes this gateway, which must be alone and have no devices, leave its cluster and join another. It returns
-	// when that cluster has accepted the secret. The gateway then restarts as a member.
+	// JoinCluster makes this gateway leave its cluster and join another. The gateway must be the only member and have no
+	// devices. JoinCluster returns when the other cluster has accepted the secret. The gateway then restarts as a member of that
+	// cluster.
 	JoinCluster = op[Join, Joining]("POST /v1/join", admins, "Have this new gateway join another cluster", untimed)
 )
 
 // SetupTime is how long a setup link is valid.
 const SetupTime = 15 * time.Minute
 
-// Join identifies a cluster in one of three ways: by Token; by Key, with Address or by LAN discovery; or by Address, User and
-// Password.
+// Join identifies the cluster to join. There are three ways. The first sets only Token. The second sets Key, and either sets
+// Address or relies on LAN discovery. The third sets Address, User and Password.
 type Join struct {
 	Token    string `json:"token,omitempty"`
 	Key      string `json:"key,omitempty"`
@@ -377,15 +384,15 @@ type Join struct {
 
 // Joining is the answer to a [Join].
 type Joining struct {
-	Accepted    bool   `json:"accepted"`    // false: Fingerprint is to be confirmed first
+	Accepted    bool   `json:"accepted"`    // if false, the caller must confirm Fingerprint first
 	Fingerprint string `json:"fingerprint"` // ID of the member
 }
 
 // ShowAuthority returns the cluster's CA certificate, for browsers to trust.
 var ShowAuthority = op[None, Authority]("GET /v1/authority", people, "Get the certificate of the cluster's certificate authority")
 
-// Authority is the cluster's certificate authority. Its certificate is reissued when the cluster's names change. Its key, and so
-// its Fingerprint, changes only with an eviction.
+// Authority is the cluster's certificate authority. Its certificate is reissued when the cluster's names change. Only an
+// eviction changes its key, and with the key its Fingerprint.
 type Authority struct {
 	Certificate string    `json:"certificate" multiline:"true"` // PEM
 	Fingerprint string    `json:"fingerprint"`                  // SHA-256 of its public key (SubjectPublicKeyInfo), hex
@@ -402,10 +409,10 @@ const (
 
 // AdminPort is where a gateway serves the API and the web page.
 type AdminPort struct {
-	URL         string    `json:"url"`         // https://HOST:PORT, or that of --admin-url
-	Proxied     bool      `json:"proxied"`     // URL is that of --admin-url, where browsers see the proxy's certificate
+	URL         string    `json:"url"`         // https://HOST:PORT, or the value of --admin-url
+	Proxied     bool      `json:"proxied"`     // URL comes from --admin-url, so browsers see the proxy's certificate
 	Issuer      string    `json:"issuer"`      // IssuerCluster, IssuerFile or IssuerACME
 	Fingerprint string    `json:"fingerprint"` // SHA-256 of the gateway's certificate, hex, as browsers show it
-	Authority   string    `json:"authority"`   // Authority.Fingerprint; "": signed by another CA
+	Authority   string    `json:"authority"`   // the value of Authority.Fingerprint; "" if another CA signed the certificate
 	Expires     time.Time `json:"expires"`
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/prometheus/common/expfmt"
 )
 
-// Monitor streams each event that this gateway sees from now on, until the request ends or the gateway stops. If the
-// client is too slow, events are dropped and replaced by one of kind EventMissed.
+// Monitor streams each event that this gateway sees from now on, until the request ends or the gateway stops. If the client is
+// too slow, events are dropped and replaced by a single EventMissed event.
 var Monitor = stream[Event]("GET /v1/events", viewers, "Stream events", beforeStart)
 
 // Kinds of an event.
@@ -31,11 +31,11 @@ const (
 	EventChanged       = "changed"        // name, public address, capacity, role or version of a gateway changed
 	EventReady         = "ready"          // this gateway serves devices
 	EventUnready       = "unready"        // this gateway accepts no devices, for the reason in Text
-	EventProbe         = "probe"          // this gateway's probe is failing but it keeps its devices, or that state has ended
-	EventSteered       = "steered"        // a device's handshake was forwarded to the gateway
+	EventProbe         = "probe"          // this gateway keeps its devices although its probe is failing, or that condition has ended
+	EventSteered       = "steered"        // a device's handshake was forwarded to the gateway named in the event
 	EventConnected     = "connected"      // a device completed a handshake with this gateway
 	EventExpired       = "expired"        // devices have expired
-	EventTakenOver     = "taken over"     // this gateway took over devices of the gateway
+	EventTakenOver     = "taken over"     // this gateway took over devices from the gateway named in the event
 	EventDraining      = "draining"       // this gateway moves its devices to others
 	EventDrained       = "drained"        // this gateway has moved its devices
 	EventConflict      = "conflict"       // two gateways made conflicting changes
@@ -51,11 +51,11 @@ const (
 type Event struct {
 	Time      time.Time `json:"time"`
 	Kind      string    `json:"kind"`
-	Gateway   string    `json:"gateway,omitempty"` // its name; "" if the event is about none
+	Gateway   string    `json:"gateway,omitempty"` // name of the gateway concerned; "" if there is none
 	GatewayID string    `json:"gateway_id,omitempty"`
-	Device    string    `json:"device,omitempty"` // its name; "" if the event is about none
+	Device    string    `json:"device,omitempty"` // name of the device concerned; "" if there is none
 	DeviceID  string    `json:"device_id,omitempty"`
-	Count     int       `json:"count,omitempty"` // devices, or dropped events
+	Count     int       `json:"count,omitempty"` // number of devices, or of dropped events
 	Text      string    `json:"text,omitempty"`  // human-readable details
 }
 
@@ -96,8 +96,8 @@ func (o Stream[T]) Call(ctx context.Context, c *Client, f func(T) error) error {
 	}
 }
 
-// Watch streams a Change at once, after changes (at most four times a second), and at least every two seconds. It ends as
-// Monitor does.
+// Watch streams a Change immediately, and then whenever something changes. It sends at most four per second, and at least one
+// every two seconds. The stream ends when the request ends or the gateway stops.
 var Watch = stream[Change]("GET /v1/changes", staff, "Stream change notifications", httpsOnly)
 
 // Topics of a [Change].
@@ -113,7 +113,8 @@ type Change struct {
 	Topics []string `json:"topics"`
 }
 
-// Serve serves values as JSON: as server-sent events to a client that accepts them, else one per line.
+// Serve registers a handler that streams values as JSON. The handler sends server-sent events if the client accepts them, and
+// otherwise one value per line.
 func (o Stream[T]) Serve(mux *Router, stream func(context.Context, func(T) error) error) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		contentType, format := "application/x-ndjson", "%s\n"
@@ -121,7 +122,7 @@ func (o Stream[T]) Serve(mux *Router, stream func(context.Context, func(T) error
 			contentType, format = "text/event-stream", "data: %s\n\n"
 		}
 		w.Header().Set("Content-Type", contentType)
-		w.Header().Set("X-Accel-Buffering", "no") // or nginx buffers the stream
+		w.Header().Set("X-Accel-Buffering", "no") // keeps nginx from buffering the stream
 		rc := http.NewResponseController(w)
 		if err := rc.Flush(); err != nil { // the client waits for the header
 			return err
@@ -178,10 +179,10 @@ var ShowHistory = op[HistoryQuery, History]("GET /v1/history", staff, "Show even
 // Kinds of event that occur only in the history. The causes of a [Move] are event kinds too.
 const (
 	EventStarted   = "started"   // a gateway process started
-	EventRecovered = "recovered" // it started after an unclean shutdown
-	EventStopped   = "stopped"   // it shut down cleanly
-	EventStalled   = "suspended" // it was suspended or frozen for a while
-	EventCutOff    = "cut off"   // it ran, but could not reach the majority for a while
+	EventRecovered = "recovered" // a gateway started after an unclean shutdown
+	EventStopped   = "stopped"   // a gateway shut down cleanly
+	EventStalled   = "suspended" // a gateway was suspended or frozen for a while
+	EventCutOff    = "cut off"   // a gateway was running, but could not reach the majority for a while
 	EventRekeyed   = "rekeyed"   // a device got another key
 )
 
@@ -190,7 +191,7 @@ type HistoryQuery struct {
 	Of    string    `query:"of"`    // name or ID of a device or gateway; device/NAME or gateway/NAME if ambiguous
 	Since time.Time `query:"since"` // zero: a day before Until
 	Until time.Time `query:"until"` // zero: now
-	Step  int       `query:"step"`  // traffic interval in seconds, a multiple of 300; 0: 300 for up to two days, else 3600
+	Step  int       `query:"step"`  // traffic interval in seconds, a multiple of 300. The default is 300 for a period of up to two days, and 3600 otherwise.
 }
 
 // History is what all gateways have recorded of a device, a gateway or the cluster. Its lists are oldest first.
@@ -199,9 +200,9 @@ type History struct {
 	Gateway  string            `json:"gateway,omitempty"`
 	Since    time.Time         `json:"since"`
 	Until    time.Time         `json:"until"`
-	Events   []HistoryEvent    `json:"events"`   // for a device: events of the cluster, and of its gateways while they served it
+	Events   []HistoryEvent    `json:"events"`   // a device's history has the cluster's events, and the events of each gateway while it served the device
 	Sessions []SessionRecord   `json:"sessions"` // only for a device
-	Omitted  int               `json:"omitted"`  // older events and session records beyond the limit of 1,000 each
+	Omitted  int               `json:"omitted"`  // number of older events and session records left out, because each list is limited to 1,000
 	Step     int               `json:"step"`     // traffic interval in seconds; whole hours if some data is only hourly
 	Traffic  []TrafficInterval `json:"traffic"`  // every interval that overlaps the period
 	Rx       uint64            `json:"rx"`       // sum of Traffic
@@ -225,9 +226,9 @@ type HistoryEvent struct {
 type SessionRecord struct {
 	Gateway  string     `json:"gateway"`
 	From     time.Time  `json:"from"`
-	Until    *time.Time `json:"until"`    // last packet from the device, or its transfer; nil: still served
+	Until    *time.Time `json:"until"`    // time of the device's last packet or of its transfer; nil if the device is still served
 	Endpoint string     `json:"endpoint"` // the device's last endpoint
-	Cause    string     `json:"cause"`    // cause of the Move that brought the device here; "": it connected
+	Cause    string     `json:"cause"`    // cause of the Move that brought the device to this gateway; "" if the device connected by itself
 }
 
 // TrafficInterval is the traffic of one interval, summed over gateways. It counts the bytes of WireGuard messages, as `wg show`
@@ -236,7 +237,7 @@ type TrafficInterval struct {
 	Time    time.Time `json:"time"`    // start of the interval
 	Rx      uint64    `json:"rx"`      // bytes from devices
 	Tx      uint64    `json:"tx"`      // bytes to devices
-	Devices float64   `json:"devices"` // average connected, or current if the interval is open; 0 in a device's history
+	Devices float64   `json:"devices"` // average number of connected devices, or the current number if the interval is not over; 0 in a device's history
 }
 
 // These operations read the audit log.
@@ -261,7 +262,7 @@ type AuditRecord struct {
 	Gateway  string        `json:"gateway"` // its name, or its ID if it has none
 	Origin   string        `json:"origin"`  // id of the gateway
 	Run      string        `json:"run"`     // random ID, new at each start of that gateway
-	Seq      uint64        `json:"seq"`     // in the run, from 1
+	Seq      uint64        `json:"seq"`     // sequence number within the run, starting at 1
 	Level    string        `json:"level"`   // "security" or "all"
 	Actor    string        `json:"actor"`
 	Source   string        `json:"source"`

@@ -19,7 +19,7 @@ type Removal struct {
 	Force bool `query:"force" flag:"force" help:"remove the network even if a rule or a branch uses it"`
 }
 
-// NewNetwork describes a network to add, also in a [Config].
+// NewNetwork describes a network to add. It is also the form of a network in a [Config].
 type NewNetwork struct {
 	Name     string         `json:"name" arg:"NAME"`
 	Prefixes []netip.Prefix `json:"prefixes" arg:"PREFIXES"`
@@ -39,7 +39,7 @@ type Network struct {
 // Health of an [Exit].
 const (
 	ExitHealthy     = "healthy"
-	ExitDraining    = "draining"    // or starting: it keeps its flows, and other exits get new flows
+	ExitDraining    = "draining"    // the gateway is draining or starting. It keeps its flows, but new flows use other exits.
 	ExitMasquerades = "masquerades" // no new flows: the network is routed, but the gateway runs in userspace
 	ExitUnsure      = "unsure"      // no new flows: its probe result has just changed
 	ExitProbeFails  = "probe fails"
@@ -52,14 +52,14 @@ type Exit struct {
 	Gateway string `json:"gateway"`
 	ID      string `json:"id"`
 	Health  string `json:"health"`
-	Rank    int    `json:"rank"`              // 1: the responding gateway's new flows exit here; 0: neither new nor old flows do
+	Rank    int    `json:"rank"`              // 1 if the responding gateway's new flows use this exit; 0 if neither new nor existing flows use it
 	Problem string `json:"problem,omitempty"` // why the probe failed; known only for the responding gateway
 }
 
 // LANRoute is a route back to devices.
 type LANRoute struct {
 	To  netip.Prefix `json:"to"`
-	Via netip.Addr   `json:"via"` // a virtual address, or else a gateway's; "": no known address is within the network
+	Via netip.Addr   `json:"via"` // next hop: a virtual address, or else a gateway's address; "" if no known address is within the network
 }
 
 // NetworkChange changes the fields of a [NewNetwork] that are not nil.
@@ -90,20 +90,21 @@ const (
 // RuleDefaults say what happens to flows that no rule allows: Allow or Deny.
 type RuleDefaults struct {
 	Devices  string `json:"devices,omitempty"`  // between devices, and the networks behind them
-	Networks string `json:"networks,omitempty"` // from devices and their networks to networks behind gateways, and from routed networks back
+	Networks string `json:"networks,omitempty"` // flows from devices and their networks to networks behind gateways, and flows in reverse from routed networks
 }
 
 // Rulebook is defaults, rules and expectations.
 type Rulebook struct {
-	// Defaults are empty in a cluster that has imported a server, until one is set. Empty defaults allow everything but
+	// Defaults is empty in a cluster that has imported a server, until a default is set. Empty defaults allow everything except
 	// link-local destinations.
 	Defaults     RuleDefaults `json:"defaults"`
 	Rules        []Rule       `json:"rules"` // the oldest first
 	Expectations []Rule       `json:"expectations"`
 }
 
-// NewRule allows flows from From to To, and their replies. If Expect is set it is an expectation instead, which allows nothing
-// and has From and To as in a [RuleTest].
+// NewRule describes a rule that allows flows from the source in From to the destination in To, and their replies. If Expect is
+// set, it describes an expectation instead. An expectation allows nothing, and its From and To fields have the same form as in a
+// [RuleTest].
 type NewRule struct {
 	From   string `json:"from"`
 	To     string `json:"to"`
@@ -115,12 +116,12 @@ type NewRule struct {
 type Rule struct {
 	ID string `json:"id"`
 	NewRule
-	Problem string `json:"problem,omitempty"` // why it has no effect, or does not hold
+	Problem string `json:"problem,omitempty"` // why the rule has no effect, or why the expectation does not hold
 }
 
 // RuleChange changes the Rulebook.
 type RuleChange struct {
-	Add      []NewRule    `json:"add,omitempty"`     // for an existing rule, updates Note and Expect
+	Add      []NewRule    `json:"add,omitempty"`     // adding an existing rule updates its Note and Expect
 	Remove   []string     `json:"remove,omitempty"`  // ID prefixes
 	Defaults RuleDefaults `json:"defaults,omitzero"` // "": unchanged
 	// Force accepts a tag that no device has yet, and a change that locks the caller out.
@@ -152,7 +153,7 @@ type FlowVerdict struct {
 	Allowed bool   `json:"allowed"`
 	Why     string `json:"why"`
 	Rule    string `json:"rule"`  // ID of the rule that allows it; "": none
-	Alike   int    `json:"alike"` // further flows with the same decision
+	Alike   int    `json:"alike"` // number of further flows with the same decision
 }
 
 // ShowDNS returns the DNS state. It queries each resolver, and so takes up to 2 s.
@@ -161,7 +162,7 @@ var ShowDNS = op[None, DNS]("GET /v1/dns", viewers, "Show the name servers, and 
 // DNS is the state of the in-tunnel and public name servers, as this gateway sees it.
 type DNS struct {
 	Inside    bool         `json:"inside"`    // the gateways answer inside the tunnel
-	Domain    string       `json:"domain"`    // of devices and gateways
+	Domain    string       `json:"domain"`    // DNS domain of devices and gateways
 	Addresses []netip.Addr `json:"addresses"` // name server addresses for devices
 	Resolvers []string     `json:"resolvers"` // [DOMAIN=]ADDRESS[:PORT]; the fallback is each gateway's system resolver
 
@@ -177,7 +178,7 @@ type DNS struct {
 // NameServer is a gateway that answers for the public name.
 type NameServer struct {
 	Gateway string `json:"gateway"` // its name
-	Listen  string `json:"listen"`  // its --dns
+	Listen  string `json:"listen"`  // value of the gateway's --dns flag
 }
 
 // These operations decide which gateway serves a device.
@@ -190,15 +191,15 @@ var (
 	RemovePreference = op[None, Policy]("DELETE /v1/preferences/{ref}", admins, "Remove the preference of a tag")
 )
 
-// Policy holds everything that selects a device's gateway, in this order: the device's preference, the site that receives its
-// handshake, and the balancing policy.
+// Policy holds the settings that select a device's gateway. The criteria apply in this order: the device's preference, the site
+// that receives the device's handshake, and the balancing policy.
 type Policy struct {
 	Policy      string       `json:"policy"`      // least-loaded, round-robin or weighted
-	Preferences []Preference `json:"preferences"` // the first that matches one of a device's tags applies
+	Preferences []Preference `json:"preferences"` // a device gets the first preference that matches one of its tags
 	Sites       []Site       `json:"sites"`       // by name
 }
 
-// Preference says where the devices with a tag are served if possible.
+// Preference names the gateway or site that should serve the devices with a given tag, if possible.
 type Preference struct {
 	Tag      string   `json:"tag"`
 	Prefer   string   `json:"prefer"`   // GATEWAY or site:SITE
@@ -220,5 +221,5 @@ type PolicyChange struct {
 // NewPreference is the input of [Prefer].
 type NewPreference struct {
 	Prefer string `json:"prefer"`          // a gateway's name or ID, or site:SITE
-	Force  bool   `json:"force,omitempty"` // even if no device has the tag, or the gateway or site does not exist yet
+	Force  bool   `json:"force,omitempty"` // accept the preference even if no device has the tag, or the gateway or site does not exist yet
 }

@@ -30,7 +30,7 @@ const (
 	RoleUser     = "user"     // manages their own devices
 )
 
-// Roles lists all roles. A person in several groups gets the first role that any of the groups has.
+// Roles lists all roles. A person in several groups gets whichever of the groups' roles comes first in this list.
 var Roles = []string{RoleAdmin, RoleOperator, RoleViewer, RoleUser}
 
 // Audience is the set of roles that may call an operation over HTTPS. It is not checked on the control socket.
@@ -66,12 +66,12 @@ type Operation struct {
 	Summary      string
 	Audience     Audience
 	Query        []reflect.StructField // the URL's parameters, named by the tag "query"
-	In, Out      reflect.Type          // body types; []byte: not JSON; nil: no body, or for Out a redirect
+	In, Out      reflect.Type          // body types. []byte means that the body is not JSON, and nil that there is no body. A nil Out marks a redirect.
 	Paged        bool                  // the response has a TotalHeader
 	Stream       bool                  // the response is an endless stream of Out values
 
 	timeout                              time.Duration // client timeout; 0: none
-	maxBody                              int64         // bytes
+	maxBody                              int64         // maximum size of the request body, in bytes
 	httpsOnly, beforeStart, forTOTPSetup bool          // see the options of these names
 }
 
@@ -81,8 +81,8 @@ func (op *Operation) String() string { return op.Method + " " + op.Path }
 // HasRef reports whether the path names an object.
 func (op *Operation) HasRef() bool { return strings.Contains(op.Path, "{ref}") }
 
-// Idempotent reports whether an [IdempotencyHeader] has an effect. It has none for logins and files, or if the response contains
-// a secret of which only the hash may be stored.
+// Idempotent reports whether an [IdempotencyHeader] has an effect on op. The header has no effect on logins and file transfers.
+// It also has no effect if the response contains a secret that may be stored only as a hash.
 func (op *Operation) Idempotent() bool {
 	secret := op.Out != nil && op.Out.Implements(reflect.TypeFor[interface{ shownOnce() }]())
 	return op.Method != http.MethodGet && op.Audience != Anybody && op.In != rawBytes && op.Out != rawBytes && !secret
@@ -109,7 +109,7 @@ func httpsOnly(op *Operation) { op.httpsOnly = true }
 // beforeStart allows the operation while the gateway is not in its cluster yet.
 func beforeStart(op *Operation) { op.beforeStart = true }
 
-// forTOTPSetup allows the operation to a [Caller] with TOTPMissing.
+// forTOTPSetup allows the operation even if [Caller.TOTPMissing] is set.
 func forTOTPSetup(op *Operation) { op.forTOTPSetup = true }
 
 // redirects says that the response sends a browser to another page.
@@ -121,8 +121,8 @@ type None *struct{}
 // rawBytes is the type of a body that is not JSON.
 var rawBytes = reflect.TypeFor[[]byte]()
 
-// Op is an operation with its input and output types. The input of GET and DELETE is the URL's query. Other methods send
-// it as JSON, or an [io.Reader] as it is.
+// Op is an operation with its input and output types. GET and DELETE send the input in the URL's query. Other methods send the
+// input as a JSON body, except that an [io.Reader] is sent unchanged.
 type Op[In, Out any] struct {
 	*Operation
 	page func(Out, Page) (Out, int, error) // selectPage for a list; else nil

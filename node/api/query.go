@@ -21,7 +21,7 @@ const TotalHeader = "Gatemesh-Total"
 
 // Page selects a part of a list. Its zero value selects all, in the list's own order.
 type Page struct {
-	Search string `query:"q"`      // words that an item must all contain, case-insensitive
+	Search string `query:"q"`      // case-insensitive words; an item must contain all of them
 	Sort   string `query:"sort"`   // name of a field, with "-" before it for descending order
 	Offset int    `query:"offset"` // items to skip
 	Limit  int    `query:"limit"`  // items to return at most; 0: all
@@ -48,7 +48,7 @@ func ServePage[Q, T any](mux *Router, o Op[Q, []T], f func(context.Context, Q) (
 	})
 }
 
-// replyPage is replyWith for a slice that holds some of total items.
+// replyPage is like replyWith, for one page of a list. total is the number of items on all pages.
 func replyPage(w http.ResponseWriter, page any, total int, err error) error {
 	if err != nil {
 		return err
@@ -176,7 +176,7 @@ func encodeQuery(q any) string {
 
 // expectQuery makes an edit conditional, so that nobody overwrites a change that they have not seen.
 type expectQuery struct {
-	// Expect is a JSON object with the fields to be changed, as the caller has read them.
+	// Expect is a JSON object that holds the fields to be changed, with the values that the caller last read.
 	Expect string `query:"expect"`
 }
 
@@ -187,8 +187,8 @@ type StaleField struct {
 	Current  any    `json:"current"`
 }
 
-// ServeEdit is like [Op.Serve], for a change that may have an expectQuery. read returns the object's current state. Concurrent
-// edits at different gateways are not detected here, and become a [Conflict].
+// ServeEdit is like [Op.Serve], for a change that may have an expectQuery. The read function returns the object's current state.
+// Concurrent edits at different gateways are not detected here, and become a [Conflict].
 func ServeEdit[In, Out, Thing any](mux *Router, o Op[In, Out], edit func(context.Context, string, In) (Out, error),
 	read func(context.Context, string) (Thing, error),
 ) {
@@ -221,8 +221,8 @@ func mayOmit(t reflect.Type, field string) bool {
 	})
 }
 
-// compareFields returns an error with the code Stale if thing does not have the values of a JSON object. A field that is
-// omitted counts as null.
+// compareFields compares the fields in the JSON object expect with the same fields of thing. It returns an error with the code
+// Stale if any differ. An omitted field counts as null.
 func compareFields(expect string, thing any) error {
 	var want, have map[string]any
 	if len(expect) > maxParameter || json.Unmarshal([]byte(expect), &want) != nil {

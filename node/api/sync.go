@@ -15,7 +15,7 @@ var (
 type Sync struct {
 	Gateway string     `json:"gateway"` // name of this gateway
 	Peers   []SyncPeer `json:"peers"`   // all other members, by name
-	Alerts  []Alert    `json:"alerts"`  // oldest first; resolved ones for a day
+	Alerts  []Alert    `json:"alerts"`  // oldest first; resolved alerts stay listed for a day
 	// Deletions is the number of deletions that not all members have acknowledged.
 	Deletions int `json:"deletions"`
 }
@@ -26,21 +26,21 @@ type SyncPeer struct {
 	ID          string     `json:"id"`
 	Linked      bool       `json:"linked"`
 	InSync      bool       `json:"in_sync"`     // it has all changes that this gateway has
-	Behind      int        `json:"behind"`      // fields that it lacks, by its last report; at most 10,000
-	Ahead       uint64     `json:"ahead"`       // changes that it has and this gateway lacks
-	Revocations int        `json:"revocations"` // objects (devices, rules, users, …) for which it lacks a revocation
+	Behind      int        `json:"behind"`      // number of fields that the peer lacks, according to its last report; at most 10,000
+	Ahead       uint64     `json:"ahead"`       // number of changes that the peer has and this gateway lacks
+	Revocations int        `json:"revocations"` // number of objects (devices, rules, users, …) whose revocation the peer has not received
 	Differs     bool       `json:"differs"`     // both have the same changes, but different data
 	Since       time.Time  `json:"since"`       // when InSync last changed
-	LastSeen    *time.Time `json:"last_seen"`   // its last report; nil: none since this gateway started
+	LastSeen    *time.Time `json:"last_seen"`   // time of the peer's last report; nil if it has sent none since this gateway started
 	Failed      uint64     `json:"failed"`      // failed exchanges since it connected
 }
 
 // Kinds of an [Alert].
 const (
 	AlertLag        = "lag"        // a gateway has been behind for too long
-	AlertRevocation = "revocation" // it lacks a change that revokes access
-	AlertPush       = "push"       // exchanges with it fail
-	AlertDivergence = "divergence" // it has the same changes but different data
+	AlertRevocation = "revocation" // a gateway lacks a change that revokes access
+	AlertPush       = "push"       // exchanges with a gateway fail
+	AlertDivergence = "divergence" // a gateway has the same changes as this gateway, but different data
 )
 
 // Alert is a replication problem that an administrator should look at.
@@ -56,8 +56,8 @@ type Alert struct {
 // Resynced is the result of a comparison.
 type Resynced struct {
 	Buckets  int `json:"buckets"`  // hash buckets that differed, out of 256
-	Received int `json:"received"` // records that changed here
-	Sent     int `json:"sent"`     // records that changed there
+	Received int `json:"received"` // number of records that changed at this gateway
+	Sent     int `json:"sent"`     // number of records that changed at the other gateway
 }
 
 // These operations list and resolve conflicts: concurrent changes at different gateways.
@@ -76,12 +76,12 @@ type Conflict struct {
 	ID     string   `json:"id"`
 	Reason string   `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "future"
 	Kind   string   `json:"kind"`   // "device", "gateway" or "setting"
-	Object string   `json:"object"` // public key, ID of a gateway, name of a setting, or name of several devices
+	Object string   `json:"object"` // a device's public key, a gateway's ID, a setting's name, or the name that several devices share
 	Name   string   `json:"name"`   // display name of Object
 	Field  string   `json:"field"`
 	Stands Side     `json:"stands"`
 	Other  Side     `json:"other"`
-	IDs    []string `json:"ids,omitempty"` // for "same name": the devices
+	IDs    []string `json:"ids,omitempty"` // IDs of the devices, if Reason is "same name"
 }
 
 // Side is one of the two values of a [Conflict].

@@ -208,7 +208,8 @@ var passphraseFlag = &cli.StringFlag{
 	Name: "passphrase-file", Usage: "`PATH` file with the passphrase; " + fmt.Sprintf(fromEnvOrAsked, passphraseEnv),
 }
 
-// readPassphrase returns the passphrase of a backup. other names the alternative flag, for the hint.
+// readPassphrase returns the passphrase of a backup. The other argument is the name of a flag that can be used instead of a
+// passphrase; it appears in the hint.
 func readPassphrase(c *cli.Context, other string, twice bool) (string, error) {
 	s := secret{
 		what: "passphrase", env: []string{passphraseEnv}, twice: twice,
@@ -217,7 +218,8 @@ func readPassphrase(c *cli.Context, other string, twice bool) (string, error) {
 	return s.read(c, c.String(passphraseFlag.Name))
 }
 
-// recipients returns the public keys that a backup is encrypted for: --recipient, else a passphrase.
+// recipients returns the age recipients to encrypt a backup for: the keys given with --recipient or, without that flag, a
+// passphrase.
 func recipients(c *cli.Context) ([]age.Recipient, error) {
 	given := c.StringSlice("recipient")
 	if len(given) == 0 {

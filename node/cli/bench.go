@@ -204,7 +204,7 @@ const (
 const (
 	maxRunningWriters = 256
 	maxRunningWrites  = time.Minute
-	maxRunningPings   = 50_000 // per second, except in the traffic benchmark
+	maxRunningPings   = 50_000 // pings per second; does not apply to the traffic benchmark
 )
 
 func devicesFlag(n int) cli.Flag {
@@ -322,7 +322,7 @@ func readBenchSpans(c *cli.Context, cfg *bench.Config) (err error) {
 	return nil
 }
 
-// askCommand returns a command prefix, with global flags, that addresses the same gateway as this invocation.
+// askCommand returns the start of a command line, including global flags, that targets the same gateway as the current command.
 func askCommand(c *cli.Context) string {
 	command := self()
 	for _, f := range []*cli.StringFlag{socketFlag, serverFlag, tokenFlag, trustFlag} {

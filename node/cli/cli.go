@@ -1,9 +1,9 @@
 // Package cli implements the command line. It starts a gateway (up) and is otherwise a client of a running gateway (node/api).
 //
-// Results go to stdout, everything else to stderr. An error is one line "gatemesh: what went wrong" and, where it is
-// known, one line "hint: what to do". The exit status is 0, 1 after an error, 2 after a mistake in the command line.
+// Results go to stdout, everything else to stderr. An error is printed as one line, "gatemesh: what went wrong". If a remedy is
+// known, a second line "hint: what to do" follows. The exit status is 0 on success, 1 after an error, and 2 after a usage error.
 //
-// A command that calls one operation is derived from it: see derive.
+// A command that only calls one API operation is generated from that operation; see derive.
 //
 // Each command's help text is next to its implementation. A flag's Usage begins with the placeholder for its value, in
 // backquotes. docs/commands.md is generated from the help texts: see TestCommandsPage.
@@ -69,7 +69,8 @@ func Main(args []string, stdout, stderr io.Writer) int {
 	return report(stderr, err, l.path)
 }
 
-// unknownCommand prints the help of the mistyped command's parent, and then the error, so that the error does not scroll away.
+// unknownCommand reports a mistyped command. It prints the parent command's help first and the error last, so that the error
+// does not scroll away.
 func unknownCommand(app *cli.App, l commandLine) int {
 	commands := app.Commands
 	if len(l.path) > 0 {
@@ -102,7 +103,7 @@ func (e *statusError) Unwrap() error { return e.err }
 
 // report prints the error of the command at path, with a hint if there is one, and returns the exit status.
 func report(stderr io.Writer, err error, path []*cli.Command) int {
-	if !errors.Is(err, errDiffers) && !errors.Is(err, errDenied) && !errors.Is(err, command.ErrNotConnected) { // the command has printed why
+	if !errors.Is(err, errDiffers) && !errors.Is(err, errDenied) && !errors.Is(err, command.ErrNotConnected) { // for these errors, the command has already printed the reason
 		fmt.Fprintf(stderr, "gatemesh: %s\n", api.HideSecrets(err.Error()))
 	}
 	hint, status := "", exitError
@@ -139,7 +140,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		Name:           programName,
 		Usage:          "a peer-to-peer mesh of WireGuard gateways",
 		Description:    "`gatemesh up` starts a gateway. The other commands talk to the gateway that runs on this machine,\nor the one at --server.",
-		HideHelp:       true, // Main shows it
+		HideHelp:       true, // Main prints the help
 		HideVersion:    true,
 		Writer:         stdout,
 		ErrWriter:      stderr,
@@ -207,11 +208,11 @@ type commandLine struct {
 	unknown string         // an unknown command name, or ""
 	help    bool           // help was requested
 	args    []string       // as package cli expects them: flags before other arguments
-	err     error          // a flag that has no value, or an unknown one before any command
+	err     error          // set if a flag lacks its value, or an unknown flag precedes the command
 }
 
-// parse finds the command that args invoke. It accepts flags before and after other arguments, global flags anywhere, and help
-// as a flag or as a command at any level. After "--" nothing is a flag.
+// parse finds the command that args invoke. Flags may come before or after other arguments, and global flags may appear
+// anywhere. Help can be requested at any level, with --help or with the command "help". Arguments after "--" are never flags.
 func parse(app *cli.App, args []string) commandLine {
 	var l commandLine
 	var global, local, words []string
@@ -285,8 +286,8 @@ func takesValue(f cli.Flag) bool {
 	return ok && d.TakesValue() && f.Names()[0] != watchName // --watch takes a value only after "="
 }
 
-// arguments returns the command's arguments, one for each word of its ArgsUsage. The last word may be "[OPTIONAL]", or
-// "REPEATED...", or both.
+// arguments returns the command's arguments after checking them against its ArgsUsage, which has one word per argument. The last
+// word may be optional ("[NAME]"), repeatable ("NAME..."), or both.
 func arguments(c *cli.Context) ([]string, error) {
 	want, got := strings.Fields(c.Command.ArgsUsage), c.Args().Slice()
 	required := len(want) - strings.Count(c.Command.ArgsUsage, " [")
@@ -454,8 +455,8 @@ func writeColumns(b *strings.Builder, rows [][2]string) {
 	}
 }
 
-// completionFlag, as the last argument, makes the program print [completions] and run no command. The scripts in
-// packaging/completions append it to what has been typed so far.
+// completionFlag makes the program print [completions] instead of running a command. It must be the last argument. The scripts
+// in packaging/completions append it to what has been typed so far.
 const completionFlag = "--generate-bash-completion"
 
 // completions lists the subcommands and flags of the command at path, one on each line.
@@ -518,7 +519,7 @@ func versionCommand() *cli.Command {
 	}
 }
 
-// versionText describes the version, and which older gateways limit the data format.
+// versionText formats the gateway's version, and lists the older gateways that limit the data format.
 func versionText(st api.Status) string {
 	text := fmt.Sprintf("%s (protocol %s, data format %d)", st.Version, st.Protocol, st.Format)
 	if len(st.Older) > 0 {

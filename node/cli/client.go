@@ -33,8 +33,8 @@ func hasRootGateway() bool {
 	return err == nil && os.Geteuid() > 0
 }
 
-// defaultData returns the default data directory: the system directory for root, otherwise the user's (XDG base directory
-// specification).
+// defaultData returns the default data directory. For root this is the system directory. For other users it is a per-user
+// directory (XDG base directory specification).
 func defaultData() (string, error) {
 	if d := systemData(); d != "" {
 		return d, nil
@@ -43,7 +43,7 @@ func defaultData() (string, error) {
 		return filepath.Join(d, "gatemesh"), nil
 	}
 	if runtime.GOOS == "windows" {
-		d, err := os.UserCacheDir() // %LocalAppData%: a roaming profile would copy the keys to other machines
+		d, err := os.UserCacheDir() // %LocalAppData%, because a roaming profile would copy the keys to other machines
 		return filepath.Join(d, "gatemesh"), err
 	}
 	if runtime.GOOS == "darwin" {
@@ -135,7 +135,8 @@ func isRemote(c *cli.Context) bool {
 	return c.String(serverFlag.Name) != "" && (hasFlag(c, serverFlag) || !hasFlag(c, socketFlag))
 }
 
-// hasFlag reports whether the global flag f was set on the command line, that is, differs from its environment variable.
+// hasFlag reports whether the global flag f was set on the command line. It detects this by comparing the flag's value with the
+// flag's environment variable.
 func hasFlag(c *cli.Context, f *cli.StringFlag) bool {
 	return c.String(f.Name) != os.Getenv(f.EnvVars[0])
 }
@@ -157,8 +158,8 @@ func newClient(c *cli.Context) (*api.Client, error) {
 	return client, err
 }
 
-// newDialer returns a function that creates API clients. The url "" means the target gateway. With --server, url may name
-// another gateway, for which the same token and trust are used.
+// newDialer returns a function that creates an API client for a URL. An empty URL means the target gateway. With --server, the
+// URL may name another gateway; the client then uses the same token and --trust setting.
 func newDialer(c *cli.Context) (func(url string) (*api.Client, error), error) {
 	if !isRemote(c) {
 		if c.String(tokenFlag.Name) != "" {
@@ -212,7 +213,7 @@ func readTrust(value string) (t api.Trust, err error) {
 // secret describes a one-line secret that a command needs. It is read from a file, the environment or the terminal, but never
 // from an argument, which every process on the machine can read.
 type secret struct {
-	what  string   // "password"
+	what  string   // name used in prompts and errors, such as "password"
 	env   []string // environment variables; the first that is set is used
 	hint  string   // shown if the secret is missing
 	twice bool     // prompt twice, for a new secret
@@ -272,7 +273,7 @@ func (s secret) ask(c *cli.Context, fd int, prompt string) (string, error) {
 	return s.check(string(b), "the input")
 }
 
-// check returns v if it is one line; where names its source.
+// check returns v if it is a single non-empty line. The where argument names the source of v in the error message.
 func (s secret) check(v, where string) (string, error) {
 	if v == "" || strings.ContainsAny(v, "\r\n") {
 		return "", api.Hintf("it must be one line and not empty", "%s is not a valid %s", where, s.what)
@@ -296,11 +297,11 @@ func readSecretFile(path string) (string, error) {
 	return string(b), err
 }
 
-// yesFlag skips confirm.
+// yesFlag skips the confirmation prompt.
 var yesFlag = &cli.BoolFlag{Name: "yes", Usage: "do not ask for confirmation"}
 
-// confirm asks question and returns nil if the next line of stdin is yes. flag is the alternative for scripts, named in the
-// hint.
+// confirm prints the question and returns nil if the next line of stdin is "yes". The flag argument names the flag that skips
+// the question in scripts; it appears in the hint.
 func confirm(c *cli.Context, question, flag string) error {
 	fmt.Fprintf(c.App.ErrWriter, "%s [yes/no] ", question)
 	line := make(chan string, 1)

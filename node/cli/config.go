@@ -64,8 +64,8 @@ const configFormat = 1
 type configFile struct {
 	Format   int            `toml:"format"`
 	Settings map[string]any `toml:"settings"`
-	Networks []networkTable `toml:"network,omitempty"` // nil: unchanged
-	Rules    *rulesTable    `toml:"rules,omitempty"`   // nil: unchanged
+	Networks []networkTable `toml:"network,omitempty"` // nil leaves the networks unchanged
+	Rules    *rulesTable    `toml:"rules,omitempty"`   // nil leaves the rules unchanged
 	Devices  []fileDevice   `toml:"device"`
 }
 
@@ -78,7 +78,7 @@ type networkTable struct {
 	Routed   bool           `toml:"routed,omitempty"`
 }
 
-// fileDevice lets the expiry of a device be one of TOML's dates, which only a field of type any accepts.
+// fileDevice is a device in the TOML file. Expires has type any so that it can also hold a TOML date.
 type fileDevice struct {
 	api.ConfigDevice
 	Expires any `toml:"expires,omitempty"`
@@ -325,8 +325,8 @@ func readTOML(path string, stdin io.Reader) ([]byte, error) {
 	return b, nil
 }
 
-// decodeTOML decodes b into v and rejects unknown keys. where is the file name for errors, and keys are the suggestions for a
-// mistyped key.
+// decodeTOML decodes b into v and rejects unknown keys. The where argument is the file name used in errors. The keys argument
+// lists the valid keys, which are suggested for a mistyped key.
 func decodeTOML(b []byte, where string, v any, keys []string) error {
 	d := toml.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()

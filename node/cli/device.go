@@ -160,7 +160,7 @@ func printDevices(w io.Writer, devices []api.Device, now time.Time) error {
 }
 
 func needsFile(d api.Device) bool {
-	if d.Client != nil { // our client fetches the current key on connecting, unless its key is retired
+	if d.Client != nil { // the gatemesh client fetches the current key when it connects, unless the key that it has is retired
 		return slices.Contains(d.Problems, api.FileRetiredKey)
 	}
 	return slices.ContainsFunc(d.Problems, func(p string) bool { return slices.Contains(api.FileProblems, p) })
@@ -320,7 +320,7 @@ const day = 24 * time.Hour
 const expiresHelp = "With --expires 2030-12-31 a device works through that day, until midnight in this host's time zone.\n" +
 	"90d and 12h count from now; 2030-12-31T18:00:00Z is an exact time. `gatemesh status` warns 14 days before."
 
-// detailFlags returns --expires and the flags of those [api.Details] whose tag "command" is one of scopes.
+// detailFlags returns the --expires flag, plus a flag for each [api.Details] field whose "command" struct tag is in scopes.
 func detailFlags(scopes ...string) []cli.Flag {
 	flags := []cli.Flag{&cli.StringFlag{Name: "expires", Usage: "`WHEN` access ends: a date, a time, a duration such as 90d, or never"}}
 	for _, name := range slices.Sorted(maps.Keys(api.DetailFields)) {
@@ -412,7 +412,7 @@ func parseExpiry(text string, now time.Time) (string, error) {
 	at, err := time.Parse(time.RFC3339, fixedExpiry(text, now.Location()))
 	if n, e := strconv.ParseUint(strings.TrimSuffix(text, "d"), 10, 16); e == nil && strings.HasSuffix(text, "d") {
 		at, err = now.Add(time.Duration(n)*day), nil
-	} else if span, e := time.ParseDuration(text); e == nil && strings.ContainsAny(text, "hs") { // 6m may mean months
+	} else if span, e := time.ParseDuration(text); e == nil && strings.ContainsAny(text, "hs") { // rejects "6m", which could be meant as months
 		at, err = now.Add(span), nil
 	}
 	switch {

@@ -194,21 +194,23 @@ func readNames(r io.Reader, path string) (all []api.BatchDevice, err error) {
 	return all, nil
 }
 
-// batchDir is the directory for the configuration files of a batch. The files hold the only copies of the private keys, so they
-// are written to disk before any device is added, and deleted only if their devices certainly do not exist.
+// batchDir is the directory for the configuration files of a batch. The files hold the only copies of the private keys. They are
+// therefore written to disk before any device is added, and a file is deleted only if it is certain that its device does not
+// exist.
 type batchDir string
 
 func (dir batchDir) file(d api.BatchDevice) string { return filepath.Join(string(dir), d.Name+".conf") }
 
-// journal returns the path of the file that records the batch until the gateway has responded. It is written after the
-// configuration files, contains the preshared keys, and has the same mode as those files.
+// journal returns the path of the journal file, which records the batch until the gateway has responded. The journal is written
+// after the configuration files. It contains the preshared keys, and has the same file mode as the configuration files.
 func (dir batchDir) journal() string { return filepath.Join(string(dir), "gatemesh-unfinished.json") }
 
 func (dir batchDir) resumeHint() string {
 	return fmt.Sprintf("`gatemesh device add --resume --out %s` adds the devices that are missing; keep the files there", dir)
 }
 
-// write durably creates a plan's configuration files and its journal, all or nothing. keys are in the order of the plan.
+// write durably creates a plan's configuration files and its journal, all or nothing. The keys argument holds one private key
+// for each device, in the order of the plan.
 func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgquick.File) error {
 	journal, err := json.Marshal(plan.Batch)
 	if err != nil {
@@ -322,7 +324,8 @@ func finishBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir,
 	return err
 }
 
-// abandonBatch removes the files of the devices that were not added, and returns refusal with a hint on how to proceed.
+// abandonBatch cleans up after the gateway has refused a batch. It removes the files of the devices that were not added, and
+// returns the refusal error with a hint on how to proceed.
 func abandonBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir, refusal error) error {
 	all, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	if err != nil {
@@ -335,7 +338,7 @@ func abandonBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir
 	missing := slices.DeleteFunc(slices.Clone(b.Devices), func(d api.BatchDevice) bool { return exists[d.PublicKey] })
 	hint := fmt.Sprintf("%d of %d devices were added, and only they have files in %s; add the others again",
 		len(b.Devices)-len(missing), len(b.Devices), dir)
-	if c.Bool("resume") { // this may be another gateway, which lacks some devices that the first one added
+	if c.Bool("resume") { // an earlier run may have added devices at another gateway, which this gateway does not know yet
 		aside, err := dir.setAside(missing)
 		if err != nil {
 			return errors.Join(refusal, err)

@@ -34,7 +34,7 @@ var publicKeyFlag = &cli.StringFlag{
 
 var noPresharedFlag = &cli.BoolFlag{Name: "no-preshared-key", Usage: "generate no preshared key, for a client that does not support one"}
 
-// fileFlags returns own, followed by the flags shared by all commands that print a device's configuration.
+// fileFlags returns the given flags, followed by the flags shared by all commands that print a device's configuration.
 func fileFlags(own ...cli.Flag) []cli.Flag {
 	return append(own,
 		&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` address to connect to, such as a virtual address; default: a gateway's public address"},
@@ -182,7 +182,7 @@ func deviceFile(c *cli.Context, ref string) error {
 	})
 }
 
-// readOldFile reads the file of --from or --update. Without these it returns the zero value.
+// readOldFile reads the file named by --from or --update. It returns the zero value if neither flag is set.
 func readOldFile(c *cli.Context) (wgquick.File, error) {
 	update := c.String("update")
 	path, r := cmp.Or(update, c.String("from")), c.App.Reader
@@ -214,8 +214,8 @@ func readOldFile(c *cli.Context) (wgquick.File, error) {
 	return old, nil
 }
 
-// combine removes the lines of an old configuration that the options replace. A configuration without an IPv6 address stays
-// IPv4-only.
+// combine reconciles an old configuration with new options. It removes the lines that the options replace. If the old
+// configuration has no IPv6 address, it sets IPv4Only, unless that option was given.
 func combine(old wgquick.File, o api.FileOptions) (wgquick.File, api.FileOptions) {
 	if o.DNS != nil {
 		old.Interface = old.Interface.With("DNS", "")
@@ -236,8 +236,8 @@ func combine(old wgquick.File, o api.FileOptions) (wgquick.File, api.FileOptions
 	return old, o
 }
 
-// checkFileIsOf verifies that an old configuration belongs to the device ref: by its private key or, if it has none, by its
-// address.
+// checkFileIsOf verifies that an old configuration belongs to the device named by ref. It compares the private key or, if the
+// configuration has no private key, the address.
 func checkFileIsOf(c *cli.Context, s *api.Client, ref string, old wgquick.File) error {
 	if old.Peer == nil {
 		return nil

@@ -66,7 +66,8 @@ func directoryCommand() *cli.Command {
 
 const defaultProviderName = "OpenID Connect"
 
-// directoryFlags returns own, followed by the flags that LDAP and OIDC share. group is the help's placeholder for a group.
+// directoryFlags returns the given flags, followed by the flags that LDAP and OIDC share. The group argument is the placeholder
+// for a group in the help text.
 func directoryFlags(group string, own ...cli.Flag) []cli.Flag {
 	return append(own,
 		&cli.StringFlag{
@@ -112,8 +113,8 @@ func applyDirectoryFlags(c *cli.Context, ca *string, groups *map[string]string, 
 	return err
 }
 
-// readUnlessKept reads the secret that flag names. It returns "" if none is given and kept says that the gateway keeps its
-// stored secret.
+// readUnlessKept reads the secret for the named flag. The kept argument means that the gateway will keep its stored secret. In
+// that case the secret is optional, and readUnlessKept returns "" if none is given.
 func (s secret) readUnlessKept(c *cli.Context, flag string, kept bool) (string, error) {
 	from := c.String(flag)
 	if from != "" && !strings.HasPrefix(from, "file:") {
@@ -162,7 +163,8 @@ func directoryOIDC(c *cli.Context) error {
 	})
 }
 
-// changeDirectory applies change to the directory settings and stores them, if the part that change returns passes the test.
+// changeDirectory applies the change function to the directory settings and stores them. The function returns the part that it
+// has changed. Unless --force is set, that part is tested first, and nothing is stored if the test fails.
 func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory, error)) error {
 	if err := noArgs(c); err != nil {
 		return err
@@ -183,7 +185,7 @@ func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory,
 	})
 }
 
-// tryDirectory tests the settings and prints the checks. If a check fails, it returns an error with hint.
+// tryDirectory tests the settings and prints the checks. If a check fails, it returns an error with the given hint.
 func tryDirectory(c *cli.Context, s *api.Client, t api.DirectoryTest, hint string) error {
 	checks, err := api.TestDirectory.Call(c.Context, s, "", t)
 	if err != nil {

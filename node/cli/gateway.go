@@ -147,8 +147,8 @@ func protocol(g api.Gateway) string {
 	return fmt.Sprint(g.Protocol)
 }
 
-// milliseconds formats a duration followed by a suffix, or returns "-" for nil. A negative duration is printed as positive, and
-// "ahead of" in the suffix becomes "behind".
+// milliseconds formats a duration, or returns "-" for nil. The ahead argument is appended as a suffix. A negative duration is
+// printed without its sign, and "ahead of" in the suffix becomes "behind".
 func milliseconds(ms *float64, ahead string) string {
 	if ms == nil {
 		return "-"
@@ -323,7 +323,8 @@ func printPolicy(w io.Writer, p api.Policy) error {
 	return err
 }
 
-// preferenceText describes a device's preference and why it is not met, if so. gateway is the device's current gateway, or "".
+// preferenceText describes a device's gateway preference. If the preference is not met, the text says why. The gateway argument
+// is the device's current gateway, or "".
 func preferenceText(p api.Preference, gateway string) string {
 	text := fmt.Sprintf("%s, because of its tag %s", p.Prefer, p.Tag)
 	switch {

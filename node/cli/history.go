@@ -67,8 +67,8 @@ func fittingStep(span time.Duration) (step time.Duration) {
 	return step
 }
 
-// timeFlag parses a flag that holds a past time, and returns zero if the flag is not set. A time of day means its last
-// occurrence up to latest.
+// timeFlag parses a flag that holds a past time. It returns the zero time if the flag is not set. A time of day without a date
+// resolves to its most recent occurrence that is not after the latest argument.
 func timeFlag(c *cli.Context, name string, now, latest time.Time) (time.Time, error) {
 	text := c.String(name)
 	if text == "" {
@@ -94,7 +94,7 @@ func timeFlag(c *cli.Context, name string, now, latest time.Time) (time.Time, er
 	return time.Time{}, usagef("--%s %q is neither a time nor a duration", name, text)
 }
 
-// parseSpan is [time.ParseDuration] with days, and without a sign.
+// parseSpan is like [time.ParseDuration], but also accepts days ("7d") and rejects negative durations.
 func parseSpan(text string) (time.Duration, bool) {
 	if days, ok := strings.CutSuffix(text, "d"); ok {
 		n, err := strconv.ParseUint(days, 10, 16)

@@ -28,7 +28,8 @@ import (
 
 const importName = "import"
 
-// importFlags returns the flags that `gatemesh import` and `gatemesh up --import` share. prefix begins each help text.
+// importFlags returns the flags that `gatemesh import` and `gatemesh up --import` share. The prefix is prepended to each flag's
+// help text.
 func importFlags(prefix string) (all []cli.Flag) {
 	variable := func(name string) []string { return env("import-" + name) }
 	all = []cli.Flag{
@@ -102,7 +103,7 @@ func importOptions(given upSettings) (opts importer.Options, err error) {
 		if path := given.forThisStart(flag); path != "" {
 			*into, err = secret{what: what}.read(given.c, path)
 		}
-		if unread := new(fs.PathError); errors.As(err, &unread) { // the path may be the secret itself
+		if unread := new(fs.PathError); errors.As(err, &unread) { // omit the path from the error: the user may have passed the secret itself
 			err = api.Hintf("name a file that holds the "+what, "--%s: %w", flag, unread.Err)
 		}
 		if err != nil {
@@ -190,7 +191,8 @@ func awaitRestart(ctx context.Context, s *api.Client) error {
 	}
 }
 
-// importAtStart sets cfg.Import if `gatemesh up` is to import. start is false after a dry run.
+// importAtStart sets cfg.Import if `gatemesh up` was asked to import a server. The start result reports whether the gateway
+// should start; it is false after a dry run.
 func importAtStart(given upSettings, cfg *node.Config) (start bool, err error) {
 	path := given.forThisStart(importName)
 	if err := checkImportFlags(given, path != ""); err != nil || path == "" {
@@ -208,7 +210,7 @@ func importAtStart(given upSettings, cfg *node.Config) (start bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	if given.forThisStart("listen") == "" { // a saved port may be from a test run alongside the server
+	if given.forThisStart("listen") == "" { // ignore a saved port: it may come from a test run while the old server was running
 		delete(given.saved, "listen")
 		cfg.Listen = ""
 	}
@@ -244,7 +246,7 @@ func checkImportFlags(given upSettings, importing bool) error {
 	return nil
 }
 
-// importReport is all that an administrator should know before an import. It holds no secret.
+// importReport holds everything that an administrator should know before an import. It contains no secrets.
 type importReport struct {
 	Files     []string            `json:"files"`
 	Interface string              `json:"interface"`
@@ -259,7 +261,7 @@ type importReport struct {
 // importChange describes a change in behaviour that affects the server's clients.
 type importChange struct {
 	Text    string   `json:"text"`
-	Devices []string `json:"devices,omitempty"` // affected devices; empty: possibly all
+	Devices []string `json:"devices,omitempty"` // affected devices; if empty, any device may be affected
 }
 
 func newImportReport(r importer.Result, plan api.ImportPlan) importReport {
@@ -309,7 +311,7 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 		add(nil, "Gateways masquerade (NAT) addresses that the server's configuration did not masquerade: other hosts will see a gateway's address in place of a "+
 			"client's. If they have a route to the clients, prevent that with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
 	} else if slices.ContainsFunc(r.Hooks, importer.Hook.MayTranslate) && masqueradesMore(
-		&api.WireGuardServer{Peers: r.Server.Peers, NAT4: r.Masquerades}, plan.NoNAT) { // as if those hooks had no NAT
+		&api.WireGuardServer{Peers: r.Server.Peers, NAT4: r.Masquerades}, plan.NoNAT) { // check again, assuming that those hooks set up no NAT
 		add(nil, "Gateways masquerade (NAT) all clients, in both IP versions; a hook of unknown effect may have done the same. "+
 			"If the server routed without NAT, restore that with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
 	}
@@ -331,7 +333,8 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	return all
 }
 
-// masqueradesMore reports whether the gateway translates an address of a client for which the server's files have no NAT.
+// masqueradesMore reports whether the gateway will apply NAT to a client address that the server's configuration did not
+// translate.
 func masqueradesMore(s *api.WireGuardServer, noNAT []netip.Prefix) bool {
 	newlyTranslated := func(a netip.Addr) bool {
 		return (a.Is4() && !s.NAT4 || a.Is6() && !s.NAT6) && !slices.ContainsFunc(noNAT, func(p netip.Prefix) bool { return p.Contains(a) })
@@ -339,7 +342,8 @@ func masqueradesMore(s *api.WireGuardServer, noNAT []netip.Prefix) bool {
 	return slices.ContainsFunc(s.Peers, func(p api.WireGuardPeer) bool { return slices.ContainsFunc(p.Addresses, newlyTranslated) })
 }
 
-// print writes the report as text. full adds a line per device, and lists all devices that a change affects.
+// print writes the report as text. If full is true, it adds a line per device and does not shorten the lists of affected
+// devices.
 func (r *importReport) print(w io.Writer, full bool) error {
 	var b strings.Builder
 	r.writeServer(&b)

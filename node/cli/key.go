@@ -124,7 +124,7 @@ func keyRetireCommand() *cli.Command {
 
 // printWireGuardStatus describes the progress of a rotation of the WireGuard key.
 func printWireGuardStatus(w io.Writer, keys []api.Key) error {
-	if len(keys) == 0 { // the sides of a partition have retired each other's keys
+	if len(keys) == 0 { // no key is left if the sides of a partition have retired each other's keys
 		return nil
 	}
 	state, devices := "one key", api.DevicesOf(keys)

@@ -74,7 +74,7 @@ func gatewayAdd(c *cli.Context, where string) error {
 	})
 }
 
-// candidateText describes a gateway and what it would lose.
+// candidateText describes a gateway that is about to be adopted, and the data that it would lose.
 func candidateText(g api.Candidate) string {
 	return fmt.Sprintf("gateway      %s\nfingerprint  %s\nversion      %s\nits cluster  %s, %s\nwill lose    %s and its settings; it keeps a copy\n",
 		dash(g.Name), g.Fingerprint, dash(g.Version), g.Cluster, count(g.Gateways, "gateway"), count(g.Devices, "device"))
@@ -185,7 +185,8 @@ func warnOfStranded(c *cli.Context, s *api.Client) error {
 	return nil
 }
 
-// confirmArg asks for confirmation unless --yes is set. question is a format for the first argument.
+// confirmArg asks for confirmation unless --yes is set. The question is a format string, into which the command's first argument
+// is inserted.
 func confirmArg(c *cli.Context, question string) error {
 	if c.Bool("yes") {
 		return nil

@@ -95,8 +95,8 @@ func networkMode(n api.Network) string {
 	return "masqueraded"
 }
 
-// printChangedNetwork returns the printer for a changed network. done is the verb, such as "added". Health is omitted, because
-// the gateways have not reported it yet.
+// printChangedNetwork returns the printer for a changed network. The done argument is the verb to print, such as "added". The
+// network's health is omitted, because the gateways have not reported it yet.
 func printChangedNetwork(done string) printer[api.Network] {
 	return func(o *output, n api.Network) error {
 		err := o.printf("%s network %s: %s via %s, %s\n%s", done, n.Name, networkPrefixes(n), strings.Join(n.Via, ", "), networkMode(n),

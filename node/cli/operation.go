@@ -28,7 +28,7 @@ import (
 //   - Each field with the tag "flag" becomes a flag: see inputFlag. They precede cmd.Flags.
 //   - It gets --json if the operation has an output, and --watch if it lists something.
 //
-// read validates and completes the input, and show prints the output. Either may be nil.
+// The read function validates and completes the input, and the show function prints the output. Either may be nil.
 func derive[In, Out any](op api.Op[In, Out], cmd cli.Command, read func(*cli.Context, *In) error, show printer[Out]) *cli.Command {
 	fields := inputFields[In]()
 	var flags []cli.Flag
@@ -78,7 +78,7 @@ func fixedFormat(cmd *cli.Command) *cli.Command {
 	return cmd
 }
 
-// always returns the read function of a command whose input is fixed.
+// always returns a read function for derive that sets the input to a fixed value.
 func always[In any](value In) func(*cli.Context, *In) error {
 	return func(_ *cli.Context, in *In) error { *in = value; return nil }
 }
@@ -121,7 +121,8 @@ func inputFlag(f reflect.StructField) cli.Flag {
 	return &cli.StringFlag{Name: name, Usage: usage, Value: f.Tag.Get("preset")}
 }
 
-// readField sets the value v of a field from its argument or its flag, if that was given.
+// readField sets v, the value of the struct field f, from the field's argument or flag. It does nothing if the flag was not
+// given and has no preset.
 func readField(c *cli.Context, f reflect.StructField, v reflect.Value) error {
 	name, _, _ := strings.Cut(f.Tag.Get("flag"), " ")
 	arg := slices.Index(strings.Fields(c.Command.ArgsUsage), f.Tag.Get("arg"))
@@ -179,15 +180,16 @@ func parseInt(f reflect.StructField, flag, text string) (int, error) {
 	return n, err
 }
 
-// A printer prints the output of an operation as text. It also runs with --json, to print warnings and return its error.
+// A printer prints the output of an operation as text. The printer is called even with --json, so that it can print warnings and
+// return an error.
 type printer[T any] = func(*output, T) error
 
-// output is where a printer writes. Warnings, which appear in any mode, go to App.ErrWriter.
+// output is the destination of a printer. Warnings are written to App.ErrWriter instead, so that they appear in every mode.
 type output struct {
 	*cli.Context
 	client *api.Client // for further requests
-	stdout io.Writer   // discards with --json
-	notes  io.Writer   // standard error, for text that explains stdout; discards with --json and --watch
+	stdout io.Writer   // standard output; io.Discard with --json
+	notes  io.Writer   // standard error, for text that explains the output; io.Discard with --json or --watch
 	json   any         // what --json prints, initially the operation's output; nil without --json
 }
 
@@ -223,7 +225,7 @@ func toStdout[T any](write func(io.Writer, T) error) printer[T] {
 // asTable returns a printer of a list with one row for each item.
 func asTable[T any](head table.Row, row func(T) table.Row) printer[[]T] {
 	return func(o *output, all []T) error {
-		if o.json != nil { // a table of thousands of rows takes long
+		if o.json != nil { // skip the table, which is slow for thousands of rows
 			return nil
 		}
 		rows := make([]table.Row, len(all))
@@ -234,8 +236,8 @@ func asTable[T any](head table.Row, row func(T) table.Row) printer[[]T] {
 	}
 }
 
-// callAndPrint calls an operation and prints its output as JSON, or with show, which may be nil. With --watch it repeats the
-// call, printing one JSON document per line or redrawing the text.
+// callAndPrint calls an operation and prints the result. With --json it prints JSON. Otherwise it prints text with the show
+// function, which may be nil. With --watch it repeats the call, and prints one JSON document per line or redraws the text.
 func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, in In, show printer[Out]) error {
 	return ask(c, func(s *api.Client) error {
 		once := func(stdout, notes io.Writer, encode func(io.Writer, any) error) error {
@@ -256,7 +258,7 @@ func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, i
 			return err
 		}
 		every, _ := c.Generic(watchName).(*interval)
-		if every == nil || every.d == 0 || op.Method != http.MethodGet { // the flag may be a parent command's
+		if every == nil || every.d == 0 || op.Method != http.MethodGet { // --watch may have been set on a parent command
 			return once(c.App.Writer, c.App.ErrWriter, printJSON)
 		}
 		return watch(c, every.d, func() error {

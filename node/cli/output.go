@@ -45,7 +45,7 @@ func fittingColumns(header table.Row, rows []table.Row, width int) int {
 	if width <= 0 {
 		return len(header)
 	}
-	needed := 0 // for columns 0 to i
+	needed := 0 // width needed for columns 0 to i
 	for i := range header {
 		widest := text.LongestLineLen(fmt.Sprint(header[i]))
 		for _, r := range rows {
@@ -142,9 +142,9 @@ func ago(t *time.Time, now time.Time) string {
 // dash returns s, or "-" if s is empty.
 func dash(s string) string { return cmp.Or(s, "-") }
 
-// escapingWriter wraps the output of all commands. Much of that text comes from other gateways, devices and directories, so it
-// replaces terminal control characters with \uXXXX, which leaves the meaning of JSON unchanged. Line feeds and tabs pass
-// through; api.Client has already removed line feeds from untrusted text. It is safe for concurrent use.
+// escapingWriter replaces terminal control characters with \uXXXX, which does not change the meaning of JSON. It wraps the
+// output of all commands, because much of that text comes from other gateways, devices and directories. Line feeds and tabs pass
+// through; api.Client has already removed line feeds from untrusted text. An escapingWriter is safe for concurrent use.
 type escapingWriter struct {
 	w io.Writer
 
@@ -164,7 +164,8 @@ func (e *escapingWriter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// escapeControls escapes control characters and invalid UTF-8 in text. rest is an incomplete UTF-8 sequence at its end.
+// escapeControls escapes control characters and invalid UTF-8 in text. If the text ends with an incomplete UTF-8 sequence, that
+// sequence is returned as the second result.
 func escapeControls(text []byte) (out, rest []byte) {
 	out = make([]byte, 0, len(text))
 	for len(text) > 0 && utf8.FullRune(text) {
@@ -192,8 +193,7 @@ func unescaped(w io.Writer) io.Writer {
 	return w
 }
 
-// newLog returns a logger in format text or json. On a terminal text is
-// coloured unless NO_COLOR is set.
+// newLog returns a logger. The format is "text" or "json". Text logs are coloured on a terminal, unless NO_COLOR is set.
 func newLog(w io.Writer, format string, debug bool) (*slog.Logger, error) {
 	level := slog.LevelInfo
 	if debug {
@@ -228,10 +228,10 @@ func newTerminalLog(w io.Writer, level slog.Level) *slog.Logger {
 // watchEvery is the default interval of --watch.
 const watchEvery = 2 * time.Second
 
-// interval is the value of --watch, which may be left out.
+// interval is the optional value of the --watch flag.
 type interval struct{ d time.Duration }
 
-// Set implements [flag.Value]. Without a value package flag sets "true".
+// Set implements [flag.Value]. If the flag is given without a value, package flag calls Set with "true".
 func (p *interval) Set(s string) error {
 	if s == "true" {
 		p.d = watchEvery

@@ -84,7 +84,8 @@ func expectCommand() *cli.Command {
 	}
 }
 
-// givenAt returns the context of the command, c or an ancestor, on which flag was set. It returns c if the flag was not set.
+// givenAt returns the context on which the named flag was set, which is c or one of its ancestors. It returns c if the flag was
+// not set.
 func givenAt(c *cli.Context, flag string) *cli.Context {
 	for _, at := range c.Lineage() {
 		if at.Command != nil && at.IsSet(flag) {

@@ -13,14 +13,15 @@ import (
 	"gatemesh/node/membership/private"
 )
 
-// savedFlags maps names of flags to the values with which the gateway last became ready, so that a restart needs none.
+// savedFlags holds the flag values from the gateway's last successful start, by flag name. They let the gateway restart without
+// flags.
 type savedFlags map[string]string
 
 func loadSavedFlags(dir string) (savedFlags, error) {
 	path := filepath.Join(dir, datadir.FlagsFile)
 	b, err := private.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
-		return savedFlags{}, nil // the store will say what is wrong with the directory
+		return savedFlags{}, nil // opening the store will report any problem with the directory
 	}
 	if err != nil {
 		return nil, api.Hintf("use --data with a directory that this user may write", "data directory: %w", err)

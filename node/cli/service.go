@@ -45,7 +45,8 @@ func serviceCommand() *cli.Command {
 	}
 }
 
-// serviceFlags returns the flags of `gatemesh up`, except --data, which is fixed, and the flags for a single interactive start.
+// serviceFlags returns the flags of `gatemesh up` that apply to a service. It omits --data, because the service's data directory
+// is fixed, and the flags that apply only to a single interactive start.
 func serviceFlags() []cli.Flag {
 	oneStart := slices.Concat(loginFlags(), importFlags(""))
 	return slices.DeleteFunc(upCommand().Flags, func(f cli.Flag) bool {
@@ -134,8 +135,8 @@ func serviceInstall(c *cli.Context) error {
 	return err
 }
 
-// awaitGateway waits until the service's gateway has started, or until end, and returns its state. It returns an error if the
-// gateway has exited or does not respond.
+// awaitGateway waits until the service's gateway has started or the deadline (end) has passed, and returns the gateway's state.
+// It returns an error if the gateway has exited or does not respond.
 func awaitGateway(ctx context.Context, in *installer.Installer, end time.Time) (string, error) {
 	for {
 		text, err := serviceGateway(ctx, in)

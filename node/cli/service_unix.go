@@ -16,5 +16,5 @@ func systemData() string {
 	return ""
 }
 
-// underServiceManager returns up unchanged: systemd and launchd need no special flag.
+// underServiceManager returns the command unchanged, because systemd and launchd need no special flag.
 func underServiceManager(up *cli.Command) *cli.Command { return up }

@@ -137,8 +137,8 @@ func stateText(st api.Status) string {
 	return st.State + ": " + st.Reason
 }
 
-// warnOfAddress is for commands that print the gateway's address for use elsewhere. It warns if that address is only a fallback,
-// or if one of endpoints is a private address that was chosen automatically.
+// warnOfAddress warns if the gateway's address is only a fallback, or if one of the given endpoints is a private address that
+// was chosen automatically. It is called by commands that print the address for use on other machines.
 func warnOfAddress(c *cli.Context, s *api.Client, endpoints ...string) {
 	st, _ := api.ShowStatus.Call(c.Context, s, "", nil) // best effort: the command has already succeeded
 	if st.PrivateEndpoint != "" && slices.Contains(endpoints, st.PrivateEndpoint) {
@@ -187,7 +187,7 @@ func doctor(c *cli.Context) error {
 	return printChecks(c, checks, "follow the hints above and run it again")
 }
 
-// printChecks prints the checks. If a check fails, it returns an error with hint.
+// printChecks prints the checks. If a check fails, it returns an error with the given hint.
 func printChecks(c *cli.Context, checks []api.Check, hint string) (err error) {
 	if c.Bool("json") {
 		err = printJSON(c.App.Writer, checks)

@@ -109,7 +109,7 @@ func checkResolution(_ *cli.Context, r *api.Resolution) error {
 	return nil
 }
 
-// sideText formats one side's value on a single line.
+// sideText formats one of a conflict's two values on a single line.
 func sideText(s api.Side) string {
 	switch {
 	case s.Secret:

@@ -80,10 +80,11 @@ var tokenTable = asTable(table.Row{"id", "state", "used", "expires", "for", "iss
 		}
 	})
 
-// maxTokenFile bounds what is read of a token's file, in bytes.
+// maxTokenFile is the maximum number of bytes read from a token file.
 const maxTokenFile = 16 << 10
 
-// readJoin reads the value of --join: a member's address, a token, or a file that contains a token or a command with one.
+// readJoin parses the value of --join into cfg. The value is a member's address, a join token, or file:PATH. The file may
+// contain just the token, or a command line that includes the token.
 func readJoin(s string, cfg *node.Config) error {
 	text, where := s, "--join"
 	if path, ok := strings.CutPrefix(s, "file:"); ok {
@@ -243,7 +244,7 @@ func setupLinkCommand() *cli.Command {
 
 // printLink prints only the link to stdout, and the instructions around it to stderr.
 func printLink(o *output, link api.Link, what string) error {
-	if o.json != nil { // saves the request below
+	if o.json != nil { // skip the status request below
 		return nil
 	}
 	o.notef("%s; it works once, until %s:\n\n", what, localTime(link.Expires))

@@ -110,7 +110,7 @@ func up(c *cli.Context) error {
 	return err
 }
 
-// run runs a gateway, and again after a reset or an import.
+// run runs a gateway, and restarts it after a reset or an import.
 func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 	var background sync.WaitGroup
 	defer background.Wait()
@@ -141,14 +141,14 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 		}
 		cfg.Log.Info("gateway restarts after its reset")
 		next := cfg.Reset()
-		if errors.Is(err, membership.ErrRejoined) { // --replace is about the cluster of --join
+		if errors.Is(err, membership.ErrRejoined) { // keep --replace, which refers to the cluster named by --join
 			next.Replace = cfg.Replace
 		}
 		*cfg = next
 	}
 }
 
-// upConfig makes the settings of `gatemesh up` a configuration.
+// upConfig converts the settings of `gatemesh up` to a node.Config.
 func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	if cfg.Log, err = newLog(given.c.App.ErrWriter, given.value("log", "text"), given.forThisStart("debug") == "true"); err != nil {
 		return cfg, err
@@ -163,12 +163,12 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		}
 	}
 	cfg.Data, cfg.Socket, cfg.Version = data, given.c.String(socketFlag.Name), Version()
-	cfg.Container = os.Getenv("container") != "" || os.Getenv("KUBERNETES_SERVICE_HOST") != "" // podman and our image set the first
-	cfg.AdminOptional = given.value("admin", "") == ""                                         // only a port that was asked for has to be free
+	cfg.Container = os.Getenv("container") != "" || os.Getenv("KUBERNETES_SERVICE_HOST") != "" // podman and the gatemesh image set $container
+	cfg.AdminOptional = given.value("admin", "") == ""                                         // a busy admin port is an error only if --admin was set
 	if given.c.Command.Name == benchGateway {
 		cfg.MDNS = node.MDNSOff
 	}
-	// These values mean an empty field.
+	// Each of these special flag values is represented by an empty field.
 	for field, zero := range map[*string]string{&cfg.Health: "off", &cfg.Admin: "off", &cfg.AdminACME: node.LetsEncrypt} {
 		if *field == zero {
 			*field = ""
@@ -178,7 +178,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		cfg.AdminKey = ""
 	}
 	switch {
-	case cfg.HealthMetrics && cfg.Health == "" && given.forThisStart("health-metrics") != "": // a saved value must not block --health none
+	case cfg.HealthMetrics && cfg.Health == "" && given.forThisStart("health-metrics") != "": // checked only if set for this start, so that a saved --health-metrics does not block --health none
 		return cfg, usagef("--health-metrics needs a port, such as --health :8080")
 	case cfg.Ephemeral && cfg.Key == nil && cfg.Token == nil:
 		return cfg, usagef("--ephemeral needs --key or a join token, because the gateway joins anew at every start")
@@ -223,10 +223,10 @@ func setField(cfg *node.Config, f node.Flag, text string) (err error) {
 	return err
 }
 
-// maxKeyFile bounds what is read of a key file, in bytes.
+// maxKeyFile is the maximum number of bytes read from a key file.
 const maxKeyFile = 4096
 
-// readKey reads a cluster key, or the file that holds one.
+// readKey parses the value of --key, which is a cluster key or file:PATH.
 func readKey(s string) (membership.ClusterKey, error) {
 	where := "--key"
 	if path, ok := strings.CutPrefix(s, "file:"); ok {
@@ -250,12 +250,12 @@ func readKey(s string) (membership.ClusterKey, error) {
 	return key, nil
 }
 
-// greeting is printed at the start and says what to do next.
+// greeting prints the startup message, which tells the user what to do next.
 type greeting struct {
 	out      io.Writer
 	cfg      *node.Config
-	named    bool // the data directory was named
-	terminal bool // out is one; else it may be a journal that others read, and gets no secret
+	named    bool // the data directory was set explicitly
+	terminal bool // out is a terminal; if not, it may be a log that others read, so no secrets are printed
 }
 
 func (g greeting) print(s node.Started) {
@@ -300,7 +300,7 @@ func (g greeting) print(s node.Started) {
 	_, _ = io.WriteString(g.out, b.String()) // stdout may be closed
 }
 
-// printJoin tells how to add a gateway. up is the command without --join.
+// printJoin prints instructions for adding a gateway. The up argument is the `gatemesh up` command line, without --join.
 func printJoin(w io.Writer, s node.Started, up string) {
 	join := "ADDRESS"
 	if s.Mesh.Addr().IsGlobalUnicast() {
@@ -314,11 +314,12 @@ func printJoin(w io.Writer, s node.Started, up string) {
 	fmt.Fprintf(w, "To keep the key out of the process list\nuse --key file:PATH or GATEMESH_KEY.\n\n")
 }
 
-// printPage comes last, where the eye is. ask is the command that reaches this gateway.
+// printPage prints how to open the web page. It is printed last, where the user is most likely to see it. The ask argument is
+// the command prefix that targets this gateway.
 func (g greeting) printPage(w io.Writer, s node.Started, ask string) {
 	var link api.Link
 	if s.SetupLink != nil && g.terminal {
-		link, _ = s.SetupLink() // the command that is printed instead says what is wrong
+		link, _ = s.SetupLink() // on error the setup-link command is printed instead, and running it shows the error
 	}
 	switch {
 	case link.URL != "":
@@ -331,7 +332,7 @@ func (g greeting) printPage(w io.Writer, s node.Started, ask string) {
 	fmt.Fprintf(w, "%s\n\n", certificateText(s.Admin))
 }
 
-// quote makes s one word of a shell command.
+// quote quotes s, if necessary, so that a shell treats it as one word.
 func quote(s string) string {
 	if strings.ContainsAny(s, " \t'\"\\$`&|;<>()*?[]#~!") {
 		return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"

@@ -16,7 +16,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// configEnv holds the settings of a gateway: base64 of what --config reads.
+// configEnv is the environment variable that may hold the content of a --config file, encoded in base64.
 const configEnv = "GATEMESH_CONFIG"
 
 var configFlag = &cli.StringFlag{
@@ -24,14 +24,14 @@ var configFlag = &cli.StringFlag{
 	Usage: "`FILE` TOML file with these flags as keys; " + configEnv + " may hold the file's content in base64",
 }
 
-// upSettings are the settings of `gatemesh up`. Each is taken from the first of
+// upSettings are the settings of `gatemesh up`. Each setting is taken from the first of these sources that has it:
 //
 //	flag, environment, --config, GATEMESH_CONFIG, flags of the last start
 //
-// An empty value counts as none, as environment files have it.
+// An empty value counts as unset, as is usual in environment files.
 type upSettings struct {
 	c     *cli.Context
-	file  map[string]string // --config over GATEMESH_CONFIG
+	file  map[string]string // settings from --config and GATEMESH_CONFIG; --config takes precedence
 	saved savedFlags        // nil until the data directory is known
 }
 
@@ -58,7 +58,7 @@ func readUpSettings(c *cli.Context) (upSettings, error) {
 	return s, s.read(b, path)
 }
 
-// read takes the settings of a TOML file.
+// read adds the settings in the TOML text b to s.file. The where argument names the source in errors.
 func (s upSettings) read(b []byte, where string) error {
 	all := map[string]any{}
 	keys := settingKeys(s.c.Command)
@@ -80,7 +80,7 @@ func (s upSettings) read(b []byte, where string) error {
 	return nil
 }
 
-// settingKeys returns what a file may hold: the names of a command's flags.
+// settingKeys returns the keys that a configuration file may contain, which are the names of the command's flags.
 func settingKeys(cmd *cli.Command) (keys []string) {
 	for _, f := range cmd.Flags {
 		if name := f.Names()[0]; name != configFlag.Name && name != "help" {
@@ -95,7 +95,8 @@ func (s upSettings) flagValue(flag string) string {
 	if !s.c.IsSet(flag) {
 		return ""
 	}
-	// Package cli reads an empty variable as false. Count only counts the command line.
+	// Package cli reports an empty environment variable as a flag set to false; treat it as unset. Count includes only
+	// occurrences on the command line.
 	if f, ok := findFlag(s.c.Command.Flags, flag).(*cli.BoolFlag); ok && s.c.Count(flag) == 0 && os.Getenv(firstOf(f.EnvVars)) == "" {
 		return ""
 	}
@@ -105,13 +106,13 @@ func (s upSettings) flagValue(flag string) string {
 	return fmt.Sprint(s.c.Value(flag))
 }
 
-// forThisStart returns a setting that is not saved; "" if there is none.
+// forThisStart returns a setting given for this start, or "" if there is none. It neither reads nor updates the saved flags.
 func (s upSettings) forThisStart(flag string) string {
 	return cmp.Or(s.flagValue(flag), s.file[flag])
 }
 
-// value returns a setting, or def. It is saved for the next start if the command line or the environment gives it; a
-// file is read again then.
+// value returns a setting, or def if it is not set. A value from the command line or the environment is saved for the next
+// start. A value from a configuration file is not saved, because the file is read again at the next start.
 func (s upSettings) value(flag, def string) string {
 	if v := s.flagValue(flag); v != "" {
 		s.saved[flag] = v

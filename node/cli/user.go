@@ -73,7 +73,8 @@ func readPassword(c *cli.Context, p *api.Password) (err error) {
 const offboardHelp = "The user's logins end, their invitations and join tokens are revoked, and their API tokens and enrol keys are\n" +
 	"suspended. If the user has any of these or devices, the command lists them and asks first."
 
-// confirmOffboarding lists what will be disabled or revoked with the user, and asks for confirmation if there is anything.
+// confirmOffboarding lists what will be disabled or revoked along with the user. It asks for confirmation unless the list is
+// empty.
 func confirmOffboarding(c *cli.Context, verb string) error {
 	return ask(c, func(s *api.Client) error {
 		users, err := api.ListUsers.Call(c.Context, s, "", nil)

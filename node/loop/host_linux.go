@@ -6,11 +6,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Host tells whether the host's interfaces, addresses or routes have changed. Asking it takes one system call, reading them
-// dozens. It wakes nobody. A nil Host always says yes. One goroutine at a time may use it.
+// Host detects changes to the host's interfaces, addresses and routes. A check takes one system call, whereas reading the
+// configuration takes dozens. Host sends no notifications, so the caller must poll Changed. A nil Host always reports a change.
+// Host is not safe for concurrent use.
 type Host struct{ socket int }
 
-// WatchHost returns nil where the system does not tell of changes.
+// WatchHost starts watching for changes. It returns nil if the system cannot report them.
 func WatchHost() *Host {
 	const groups = unix.RTMGRP_LINK | unix.RTMGRP_IPV4_IFADDR | unix.RTMGRP_IPV6_IFADDR |
 		unix.RTMGRP_IPV4_ROUTE | unix.RTMGRP_IPV6_ROUTE | unix.RTMGRP_IPV4_RULE | 1<<(unix.RTNLGRP_IPV6_RULE-1)
@@ -18,7 +19,7 @@ func WatchHost() *Host {
 	if err != nil {
 		return nil
 	}
-	_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUF, 0) // the least: an overflow says as much as the messages
+	_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUF, 0) // use the smallest buffer: an overflow also signals a change
 	if err := unix.Bind(fd, &unix.SockaddrNetlink{Groups: groups}); err != nil {
 		_ = unix.Close(fd)
 		return nil
@@ -26,10 +27,10 @@ func WatchHost() *Host {
 	return &Host{fd}
 }
 
-// maxMessages bounds one call of Changed on a host whose routes change all the time.
+// maxMessages limits the messages read by one call of Changed, in case the host's routes change constantly.
 const maxMessages = 64
 
-// Changed reports whether there was a change since the last call, or since WatchHost. In doubt it says yes.
+// Changed reports whether there was a change since the last call, or since WatchHost. It returns true if it cannot tell.
 func (h *Host) Changed() bool {
 	if h == nil {
 		return true

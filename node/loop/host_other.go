@@ -2,13 +2,13 @@
 
 package loop
 
-// Host tells whether the host's interfaces, addresses or routes have changed. Only Linux has one.
+// Host detects changes to the host's interfaces, addresses and routes. It is implemented only on Linux.
 type Host struct{}
 
 // WatchHost returns nil.
 func WatchHost() *Host { return nil }
 
-// Changed says yes.
+// Changed always returns true.
 func (*Host) Changed() bool { return true }
 
 // Close does nothing.

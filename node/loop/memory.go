@@ -9,11 +9,12 @@ import (
 
 const (
 	leastGarbage = 1 << 20     // bytes
-	pausePerMB   = time.Second // a collection takes about a millisecond for each MB with pointers: a thousandth of a core
+	pausePerMB   = time.Second // a collection takes about 1 ms per MB scanned, so this limits it to 0.1% of a core
 )
 
-// ReturnMemory gives garbage back to the system until ctx ends. Left alone, the runtime lets the heap grow to twice what
-// is in use, which includes room that was never touched, and stays near that size. A process needs only one ReturnMemory.
+// ReturnMemory periodically returns unused memory to the operating system until ctx ends. Without it, the runtime lets the heap
+// grow to twice the size in use (counting memory that was allocated but never touched) and keeps it near that size. Run it only
+// once per process.
 func ReturnMemory(ctx context.Context) {
 	heap := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/scan/heap:bytes"}, {Name: "/gc/cycles/automatic:gc-cycles"}}
 	var last collection
@@ -25,7 +26,7 @@ func ReturnMemory(ctx context.Context) {
 		case <-After(Period):
 		}
 		metrics.Read(heap)
-		busy := heap[2].Value.Uint64() != cycles // the process would take the memory back at once
+		busy := heap[2].Value.Uint64() != cycles // a busy process would reallocate the freed memory at once
 		if cycles = heap[2].Value.Uint64(); !busy && last.isDueAgain(heap[0].Value.Uint64(), time.Now()) {
 			debug.FreeOSMemory()
 			metrics.Read(heap)
@@ -34,14 +35,15 @@ func ReturnMemory(ctx context.Context) {
 	}
 }
 
-// collection is one of ReturnMemory.
+// collection records a garbage collection that ReturnMemory forced.
 type collection struct {
 	at        time.Time
 	allocated uint64 // bytes since the process began
 	scanned   uint64 // bytes with pointers that were in use
 }
 
-// isDueAgain reports whether there may be enough garbage, and the time has come that pays for collecting it.
+// isDueAgain reports whether to force another collection. Enough must have been allocated to make garbage likely, and enough
+// time must have passed to justify the CPU cost.
 func (c collection) isDueAgain(allocated uint64, now time.Time) bool {
 	return allocated-c.allocated >= max(leastGarbage, c.scanned/16) && now.Sub(c.at) >= time.Duration(c.scanned>>20)*pausePerMB
 }

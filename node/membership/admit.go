@@ -20,9 +20,10 @@ import (
 // win over later changes of other gateways, or lose against earlier ones.
 const maxClockSkew = time.Minute
 
-// Admit implements [mesh.Config.Admit]: it returns nil if the holder of key is a member, and otherwise the reason for refusing
-// it. A member that is not in the store yet may present the signed statement of the member that admitted it. After an eviction a
-// statement is not enough, because its signer may have missed the eviction and accepted the stolen cluster key.
+// Admit implements [mesh.Config.Admit]. It returns nil if the holder of key is a member, and otherwise the reason for refusing
+// it. A member that is not in the store yet may present a statement signed by the member that admitted it. Once the cluster has
+// evicted any gateway, a statement is no longer enough: its signer may have missed the eviction and accepted the stolen cluster
+// key.
 func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	a, ok, err := m.store.Admitted(cluster.NodeOf(key))
 	if err != nil || ok {
@@ -93,7 +94,7 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	}
 	m.admitMu.Lock()
 	defer m.admitMu.Unlock()
-	if err := m.checkInstanceLimit(limit); err != nil { // again: others may have joined meanwhile
+	if err := m.checkInstanceLimit(limit); err != nil { // check again, because other gateways may have joined meanwhile
 		return err
 	}
 	if err := m.admit(ctx, c.Key, c.Name, limit); err != nil {
@@ -103,7 +104,7 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	return nil
 }
 
-// admit records that a gateway is a member. limit is max-instances at that time; 0: none.
+// admit records that a gateway is a member. limit is the current max-instances setting, or 0 if there is no limit.
 func (m *Manager) admit(ctx context.Context, key ed25519.PublicKey, name string, limit int) error {
 	now := m.cfg.Now()
 	return m.store.Admit(ctx, cluster.Admission{
@@ -119,7 +120,8 @@ func errOrRefusal(err error, reason, hint string) error {
 	return &mesh.RefusedError{Reason: reason, Hint: hint}
 }
 
-// checkJoinRules applies the cluster's rules to a newcomer. It returns the current max-instances; 0: none.
+// checkJoinRules applies the cluster's rules to a newcomer. It returns the current max-instances setting, or 0 if there is no
+// limit.
 func (m *Manager) checkJoinRules(c mesh.Newcomer) (limit int, err error) {
 	rules, err := m.joinRules()
 	if err != nil {
@@ -149,7 +151,7 @@ func (m *Manager) checkJoinRules(c mesh.Newcomer) (limit int, err error) {
 // startGrace is how long an admitted gateway counts as running before it has connected.
 const startGrace = 30 * time.Second
 
-// checkInstanceLimit refuses a newcomer if as many members run as max-instances permits.
+// checkInstanceLimit refuses a newcomer if the number of running members has reached max-instances.
 func (m *Manager) checkInstanceLimit(limit int) error {
 	all, err := m.store.Admissions()
 	if err != nil || limit == 0 || len(all) < limit {
@@ -165,8 +167,9 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 	}
 	for _, a := range all {
 		wasLinked := slices.ContainsFunc(peers, func(p mesh.Member) bool { return a.Key.Equal(p.Key) })
-		// A member that was admitted before this gateway may have run and stopped unnoticed. Admission times come from the
-		// sponsor's clock and may be skewed, so newcomers that this gateway admitted always count as later.
+		// Only gateways admitted later than this gateway can count as starting, because an earlier member may have run and
+		// stopped unnoticed. Admission times come from the sponsor's clock and may be skewed, so a newcomer that this gateway
+		// admitted always counts as later.
 		later := a.Sponsor == m.self || !a.At.Before(joined)
 		starting := !wasLinked && later && m.cfg.Now().Sub(a.At) < startGrace
 		if linked[cluster.NodeOf(a.Key)] || starting {
@@ -185,7 +188,7 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 // joinRules are the cluster's settings about who may join.
 type joinRules struct {
 	open  bool
-	hosts []netip.Prefix // none: from anywhere
+	hosts []netip.Prefix // prefixes from which gateways may join; empty means anywhere
 	limit int            // max-instances; 0: none
 }
 
@@ -234,7 +237,7 @@ func (m *Manager) refuseWithoutKey(err error) error {
 	return &mesh.RefusedError{Reason: "this gateway has no valid cluster key yet", Hint: "try again in a minute"}
 }
 
-// tokenSecrets returns the secret of the join token with this payload, which is not verified yet.
+// tokenSecrets returns the secret of the join token with this payload. The payload has not been verified yet.
 func (m *Manager) tokenSecrets(payload []byte) ([][32]byte, error) {
 	c, err := parseTokenPayload(payload)
 	if err != nil {
@@ -265,8 +268,8 @@ func (m *Manager) tokenSecrets(payload []byte) ([][32]byte, error) {
 // maxPending limits the number of remembered gateways that wait for approval.
 const maxPending = 64
 
-// pendingAdmissions are gateways that are unknown to the store and connected with the statement of a former member. The zero
-// value is empty.
+// pendingAdmissions lists gateways that are not in the store but presented an admission statement from a former member. The zero
+// value is an empty list.
 type pendingAdmissions struct {
 	mu  sync.Mutex // guards all
 	all []cluster.Admission
@@ -320,14 +323,14 @@ const kindRedeem mesh.Method[redeemRequest, redeemReply] = "spend"
 
 const (
 	redeemTimeout = 5 * time.Second
-	confirmWait   = 3 * time.Second // for a freshly started issuer to sync with another member
+	confirmWait   = 3 * time.Second // time allowed for a freshly started issuer to sync with another member
 	confirmPause  = 100 * time.Millisecond
 )
 
 // redeemRequest is the payload of a kindRedeem.
 type redeemRequest struct {
-	Token []byte `cbor:"1,keyasint"` // 16 bytes
-	By    []byte `cbor:"2,keyasint"` // 16 bytes, the newcomer
+	Token []byte `cbor:"1,keyasint"` // the token's ID, 16 bytes
+	By    []byte `cbor:"2,keyasint"` // the newcomer's ID, 16 bytes
 }
 
 func (r *redeemRequest) Valid() bool {
@@ -366,7 +369,7 @@ func (m *Manager) validateAndRedeem(ctx context.Context, newcomer cluster.Gatewa
 		}
 	}
 	token := cluster.TokenID(payload.ID)
-	if t, err := m.store.Token(token); err == nil && t.Revoked { // the issuer may not know it yet
+	if t, err := m.store.Token(token); err == nil && t.Revoked { // the issuer may not know of the revocation yet
 		return redeemRefusal(cluster.ErrRevoked)
 	}
 	if _, ok, err := m.store.Admitted(payload.issuer()); err != nil || !ok {
@@ -402,7 +405,7 @@ func (m *Manager) redeemAtIssuer(ctx context.Context, issuer cluster.GatewayID, 
 	return nil
 }
 
-// onRedeem counts a use for another member.
+// onRedeem counts a use of a token at the request of another member.
 func (m *Manager) onRedeem(ctx context.Context, _ mesh.GatewayID, r redeemRequest) (redeemReply, error) {
 	err := m.redeemLocally(ctx, cluster.TokenID(r.Token), cluster.GatewayID(r.By))
 	if refused, ok := errors.AsType[*mesh.RefusedError](err); ok {

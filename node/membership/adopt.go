@@ -26,7 +26,7 @@ import (
 )
 
 const (
-	adoptTimeout = time.Minute // for one connection to the adopted gateway
+	adoptTimeout = time.Minute // timeout for one connection to the adopted gateway
 	// admittedWait is how long a member waits for an adopted gateway to join.
 	admittedWait = time.Minute
 	admittedPoll = 100 * time.Millisecond
@@ -64,7 +64,7 @@ func (m *Manager) AddGateway(ctx context.Context, a api.GatewayAt) (out api.Adde
 	})
 	if err != nil {
 		var refused *mesh.RefusedError
-		if token.ID != (cluster.TokenID{}) && errors.As(err, &refused) { // otherwise the offer may have been accepted
+		if token.ID != (cluster.TokenID{}) && errors.As(err, &refused) { // revoke only after a refusal; after other errors the offer may have been accepted
 			if err := m.store.RevokeToken(ctx, token.ID); err != nil {
 				m.log.Warn("cannot revoke an unused join token", "id", token.ID, "err", err)
 			}
@@ -108,7 +108,7 @@ func (m *Manager) contactCandidate(
 		return nil, err
 	}
 	for _, at := range addrs {
-		answered := false // if set, other addresses would reach the same gateway
+		answered := false // once the gateway has answered, its other addresses need not be tried
 		var answer []byte
 		answer, err = mesh.Adopt(ctx, cfg, at, func(id mesh.GatewayID, b []byte) ([]byte, error) {
 			answered = true
@@ -191,11 +191,11 @@ func adoptError(where string, err error) error {
 }
 
 const (
-	maxCodeFailures = 5                // wrong codes after which an address is locked out
+	maxCodeFailures = 5                // number of wrong codes after which an address is locked out
 	codeLockout     = 10 * time.Minute // duration of that lockout
 	// dialBackTimeout is how long a gateway tries to reach the cluster that adopts it.
 	dialBackTimeout = 10 * time.Second
-	maxOfferText    = 4 << 10 // bytes of a text in an offer or a reply
+	maxOfferText    = 4 << 10 // maximum size in bytes of a text field in an offer or a reply
 )
 
 // adoptionInfo is the description that a gateway sends to the member that wants to adopt it.
@@ -270,7 +270,7 @@ type adoptionHandler struct {
 	m        *Manager
 	failures FailureCounter
 	nextKey  ed25519.PrivateKey // the key with which the gateway would join
-	seed     string             // of nextKey
+	seed     string             // the seed of nextKey
 
 	mu       sync.Mutex // held while an offer is checked and accepted; guards accepted
 	accepted bool
@@ -427,7 +427,7 @@ func (m *Manager) reachableMember(ctx context.Context, t JoinToken) (joinTarget,
 }
 
 // AdoptionCode returns the code with which another cluster can adopt this gateway. It generates a new code if there is none or
-// if renew is set, and reports that in renewed.
+// if renew is set. The result renewed reports whether the code is new.
 func (m *Manager) AdoptionCode(renew bool) (code AdoptionCode, renewed bool, err error) {
 	code, err = readAdoptionCode(m.cfg.Data)
 	if renew || err == nil && code == "" {
@@ -469,8 +469,8 @@ func (c AdoptionCode) String() string {
 	return adoptionCodePrefix + strings.Join(groups, "-")
 }
 
-// ParseAdoptionCode reads what [AdoptionCode.String] returned, in any case, with white space around it, and with or
-// without the dashes between the groups.
+// ParseAdoptionCode parses the output of [AdoptionCode.String]. It ignores letter case, surrounding white space and the dashes
+// between the groups.
 func ParseAdoptionCode(s string) (AdoptionCode, error) {
 	if len(s) > maxAdoptionCodeText {
 		return "", ErrAdoptionCode

@@ -23,13 +23,14 @@ import (
 )
 
 // Gateways that start together with the same key, --join and --bootstrap-expect elect one gateway to create the cluster. Each
-// gateway is a candidate: it answers a join with its ID and "not a member". The candidate with the lowest ID creates the
-// cluster, but only if every address answers as a candidate, because an address that does not answer may belong to a member.
+// gateway is a candidate, and answers a join request with its ID and "not a member". The candidate with the lowest ID creates
+// the cluster. It does so only if a candidate answers at every address, because an address that does not answer may belong to a
+// member.
 //
-// DNS may show a candidate only some of the other candidates. So a candidate that has answered a request from a lower ID does
-// not create the cluster for yieldTime, even if its own lookups do not return that gateway.
+// DNS may show a candidate only some of the other candidates. Therefore a candidate that receives a request from a lower ID does
+// not create the cluster for the next yieldTime. This applies even if its own lookups do not return the requesting gateway.
 const (
-	maxRound  = 2 * joinTimeout // older answers do not count
+	maxRound  = 2 * joinTimeout // answers older than this do not count
 	yieldTime = 3 * maxRound
 )
 
@@ -66,8 +67,8 @@ func (c *candidacy) win(candidates []mesh.GatewayID) bool {
 // round holds the answers from the --join addresses when none of them has admitted this gateway.
 type round struct {
 	candidates []mesh.GatewayID // distinct and ascending; includes this gateway if an address leads to it
-	otherKey   []netip.AddrPort // of gateways with another cluster key
-	failure    error            // error from any other address that is not a candidate; nil: none
+	otherKey   []netip.AddrPort // addresses of gateways with another cluster key
+	failure    error            // an error from any of the remaining addresses; nil if there was none
 }
 
 func newRound(targets []joinTarget, results []error) (r round) {
@@ -85,10 +86,11 @@ func newRound(targets []joinTarget, results []error) (r round) {
 	return r
 }
 
-// obstacle returns why no cluster can be created after this round, or nil. It is an *api.Error if waiting does not help.
+// obstacle returns the reason why no cluster can be created after this round, or nil. The error is an *api.Error if waiting will
+// not help.
 func (r round) obstacle(self mesh.GatewayID, expect int) error {
 	switch {
-	case len(r.otherKey) > max(1, len(r.candidates)): // the majority may have the right key, and should keep waiting
+	case len(r.otherKey) > max(1, len(r.candidates)): // only a minority gives up; the majority may have the right key and should keep waiting
 		return api.Hintf("give all gateways the same --key", "the gateway at %s has another cluster key", r.otherKey[0])
 	case len(r.otherKey) > 0:
 		return fmt.Errorf("the gateway at %s has another cluster key", slices.MinFunc(r.otherKey, netip.AddrPort.Compare))
@@ -166,7 +168,8 @@ func (m *Manager) joinOrWin(ctx context.Context, c *candidacy) ([]netip.AddrPort
 // enough.
 const maxLoggedObstacles = 64
 
-// finalRefusal returns a member's refusal that makes retrying useless, such as a reached max-instances, or nil.
+// finalRefusal returns an error if a member's refusal makes retrying useless, for example because max-instances is reached.
+// Otherwise it returns nil.
 func (m *Manager) finalRefusal(targets []joinTarget, results []error) error {
 	for i, err := range results {
 		if refused, ok := errors.AsType[*mesh.RefusedError](err); ok && (refused.Final || refused.VersionMismatch()) {
@@ -179,7 +182,7 @@ func (m *Manager) finalRefusal(targets []joinTarget, results []error) error {
 // joinTarget is a member that a newcomer contacts.
 type joinTarget struct {
 	addr        netip.AddrPort
-	fingerprint []byte // of the expected member; nil: any member that proves the key
+	fingerprint []byte // the fingerprint of the expected member; nil accepts any member that proves the key
 }
 
 func targetsAt(addrs []netip.AddrPort) (targets []joinTarget) {
@@ -341,7 +344,7 @@ func resolveWith(ctx context.Context, lookup lookupFunc, target string, limit in
 	return out, nil
 }
 
-// SplitPort splits host:port. A port alone needs no colon.
+// SplitPort splits host:port into host and port. It also accepts a bare port without a colon.
 func SplitPort(s string) (host string, port uint16, err error) {
 	if !strings.Contains(s, ":") {
 		s = ":" + s

@@ -90,8 +90,9 @@ const (
 	mergeWait = 10 * time.Second       // wait after the start for other members to replicate recently added devices
 )
 
-// scanPause returns the pause between two LAN scans. since is the time since the start, a change of the host's addresses or the
-// loss of a member. Every gateway answers every scan, so scans are frequent only while they are likely to help.
+// scanPause returns the pause between two LAN scans. The parameter since is the time elapsed after the latest of three events:
+// the start, a change of the host's addresses, or the loss of a member. Every gateway answers every scan, so scans are frequent
+// only while they are likely to help.
 func scanPause(searching bool, since time.Duration) time.Duration {
 	switch {
 	case searching && since < 10*time.Second:
@@ -112,8 +113,8 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 		}
 		unlinked := m.unlinkedMembers()
 		for _, g := range seen {
-			// A recently admitted member is recognized by its cluster ID, and a member that missed a key rotation by its gateway
-			// ID.
+			// Match by cluster ID to find recently admitted members. Match by gateway ID to find members that missed a key
+			// rotation.
 			if m.inThisCluster(g) || slices.Contains(unlinked, cluster.GatewayID(g.ID)) {
 				m.mesh.SeenAt(g.ID, g.Addr)
 			}
@@ -172,10 +173,10 @@ func (m *Manager) unlinkedMembers() []cluster.GatewayID {
 // these duplicates would admit the other's newcomers, so members scan the LAN for duplicates. If the younger cluster has no
 // devices, its gateways join the older cluster. Otherwise an administrator has to decide.
 const (
-	duplicateExpiry = 5 * time.Minute // since it was last seen
+	duplicateExpiry = 5 * time.Minute // how long a duplicate is remembered after it was last seen
 	maxDuplicates   = 16
 
-	duplicateJoinTimeout = 2 * time.Minute // then the gateway returns to its old cluster
+	duplicateJoinTimeout = 2 * time.Minute // after this time the gateway gives up and returns to its old cluster
 	duplicateJoinRetry   = time.Hour
 )
 
@@ -201,8 +202,8 @@ type duplicateClusters struct {
 	all map[[8]byte]duplicateCluster
 }
 
-// observe records a gateway that was seen on the LAN and reports whether it belongs to a previously unknown duplicate. own is
-// the ID of this cluster.
+// observe records a gateway that was seen on the LAN, and reports whether the gateway belongs to a previously unknown duplicate.
+// The parameter own is the ID of this cluster.
 func (t *duplicateClusters) observe(g discovery.Gateway, own [16]byte, now time.Time) bool {
 	if !g.Ours || !g.Member || g.Cluster == [8]byte(own[:8]) {
 		return false
@@ -225,7 +226,8 @@ func (t *duplicateClusters) observe(g discovery.Gateway, own [16]byte, now time.
 	return !known
 }
 
-// forgetAt deletes the duplicate that was last seen at a. It is called when the gateway at a has left that duplicate.
+// forgetAt deletes the duplicate that was last seen at the given address. It is called when the gateway at that address has left
+// the duplicate cluster.
 func (t *duplicateClusters) forgetAt(a netip.AddrPort) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -305,8 +307,8 @@ func (m *Manager) Duplicates() (out []api.DuplicateCluster) {
 	return out
 }
 
-// mergeIntoOlder schedules a reset after which this gateway joins an older duplicate, if this cluster has no devices. It then
-// stops the gateway and returns true. The old data is kept.
+// mergeIntoOlder moves this gateway to an older duplicate cluster if this cluster has no devices. It schedules a reset, stops
+// the gateway and returns true. The old data is kept.
 func (m *Manager) mergeIntoOlder(ctx context.Context) bool {
 	all := m.duplicates.list(time.Now())
 	if len(all) == 0 || m.store.CountDevices() > 0 || m.store.Refusal() != nil {
@@ -362,7 +364,8 @@ const (
 	redialMax = 16 * time.Second
 )
 
-// redialMembers dials members that have no direct link at addresses that the mesh does not know, until ctx ends.
+// redialMembers runs until ctx is done. While a member has no direct link, it dials addresses that the mesh does not know: the
+// --join addresses and the member's public address.
 func (m *Manager) redialMembers(ctx context.Context) error {
 	for pause := redialMin; loop.Sleep(ctx, pause) == nil; {
 		if missing := m.withoutDirectLink(); len(missing) > 0 {
@@ -402,8 +405,8 @@ func (m *Manager) dialJoinAddresses(ctx context.Context) {
 	}
 }
 
-// dialPublicAddresses dials each member's mesh port at the host of its --public. Behind 1:1 NAT, as in clouds, a gateway knows
-// only its private address, and is reachable only at that host.
+// dialPublicAddresses dials each member's mesh port at the host given in that member's --public flag. Behind 1:1 NAT, as in
+// clouds, a gateway knows only its private address but is reachable only at its public host.
 func (m *Manager) dialPublicAddresses(ctx context.Context, members []cluster.GatewayID) {
 	var lookups errgroup.Group
 	lookups.SetLimit(maxResolved)
@@ -411,7 +414,7 @@ func (m *Manager) dialPublicAddresses(ctx context.Context, members []cluster.Gat
 		g, err := m.store.Gateway(n)
 		host, _, malformed := net.SplitHostPort(g.Public)
 		if err != nil || malformed != nil || len(g.Mesh) == 0 {
-			continue // its entry has not arrived yet
+			continue // the member's entry has not been replicated here yet
 		}
 		lookups.Go(func() error {
 			target := net.JoinHostPort(host, strconv.Itoa(int(g.Mesh[0].Port())))

@@ -19,11 +19,11 @@ import (
 // No member replicates to an evicted gateway, so its own store may not contain the eviction. The gateway learns of it when
 // members refuse its connections. The same holds for a gateway that is suspended, or that was removed as dead and runs again.
 //
-// A refusal names the eviction that caused it and the gateway that wrote the eviction. If the writer is a member according to
-// our store, one refusal is enough, because the store would accept the eviction itself from that writer. So gateways that were
-// excluded together cannot keep each other running. If the writer is not a member, it may be an evicted gateway that retaliated
-// with an eviction of its own. In that case, and if no cause is named, the refusing members must outnumber the connected
-// members.
+// A refusal names the eviction that caused it and the gateway that wrote the eviction. If our store lists the writer as a
+// member, one refusal is enough, because the store would also accept the eviction itself from that writer. This rule prevents
+// gateways that were excluded together from keeping each other running. If the writer is not a member, it may be an evicted
+// gateway that retaliated with an eviction of its own. The refusal then counts only if the refusing members outnumber the
+// connected members. The same applies to a refusal that names no cause.
 
 const (
 	// evictionGrace is how long a gateway must appear to be evicted before it exits. It serves no devices meanwhile.
@@ -51,7 +51,7 @@ type evictionWatch struct {
 
 	mu       sync.Mutex                    // guards the fields below
 	removed  bool                          // a member reported a removal, not an eviction
-	refusals map[cluster.GatewayID]refusal // from members that have not connected since
+	refusals map[cluster.GatewayID]refusal // refusals from members that have not connected since they refused
 }
 
 // refusal is one member's refusal of this gateway.
@@ -94,9 +94,9 @@ func (m *Manager) ExclusionCause(peer mesh.GatewayID) []byte {
 	return slices.Concat(subject[:], by[:])
 }
 
-// isCredible reports whether the cause of a refusal is an eviction or removal that a member wrote and that our store lacks. If
-// our store has the eviction, the store decides, because the refusing member may not know yet that this gateway was admitted
-// again.
+// isCredible reports whether the cause of a refusal can be trusted. The cause must be an eviction or removal that was written by
+// a member and is missing from our store. If our store already has the eviction, the store takes precedence, because the
+// refusing member may not know yet that this gateway was admitted again.
 func (m *Manager) isCredible(cause []byte) bool {
 	const size = len(cluster.GatewayID{})
 	if len(cause) != 2*size {
@@ -107,8 +107,8 @@ func (m *Manager) isCredible(cause []byte) bool {
 	return err1 == nil && err2 == nil && member && !known
 }
 
-// Silenced reports whether this gateway appears to be evicted or suspended. It must then neither send to devices nor take over
-// devices.
+// Silenced reports whether this gateway appears to be evicted or suspended. A silenced gateway must not send to devices or take
+// over devices.
 func (m *Manager) Silenced() bool { return m.eviction.silenced.Load() }
 
 // OnMeshEvent handles a mesh event. It does not block.
@@ -275,7 +275,7 @@ const (
 	ephemeralCheck   = time.Minute
 )
 
-// overdue reports whether the gateway self should remove the ephemeral member n.
+// overdue reports whether the ephemeral member n has been absent for so long that this gateway (self) should remove it.
 func overdue(n, self cluster.GatewayID, members []cluster.Admission, peers []mesh.Member, now time.Time) bool {
 	byNode := map[cluster.GatewayID]mesh.Member{self: {Status: mesh.Alive}}
 	for _, p := range peers {
@@ -292,7 +292,7 @@ func overdue(n, self cluster.GatewayID, members []cluster.Admission, peers []mes
 		switch {
 		case !known || p.Status != mesh.Alive:
 			silent++
-		case a.At.Add(maxClockSkew).Before(absent.Since): // the other side of a partition does not know later members
+		case a.At.Add(maxClockSkew).Before(absent.Since): // count only members admitted before the absence; the other side of a partition does not know later members
 			alive++
 		}
 	}

@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	joinTimeout    = 10 * time.Second // until a member begins to send the configuration
+	joinTimeout    = 10 * time.Second // time allowed for a member to begin sending the configuration
 	joinRetryPause = time.Second
 	joinStagger    = 500 * time.Millisecond // delay before the next member is tried in parallel
 	maxStagger     = 4 * time.Second        // maximum delay before the last member is tried
@@ -252,7 +252,7 @@ func (m *Manager) askMembers(ctx context.Context, targets []joinTarget) ([]error
 	if err := m.recordJoin(); err != nil {
 		return nil, err
 	}
-	partial := m.partialJoinCluster // a copy: the chosen member changes the field
+	partial := m.partialJoinCluster // copy the field, because recordJoinCluster changes it during the join
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var chosen atomic.Int64 // 1-based index of the member that sends its configuration; 0: none yet
@@ -286,7 +286,7 @@ func (m *Manager) askMembers(ctx context.Context, targets []joinTarget) ([]error
 				},
 			}, target.addr)
 			if results[i] == nil {
-				cancel() // the others are not needed
+				cancel() // cancel the requests to the other members
 			}
 			return nil
 		})
@@ -307,7 +307,8 @@ var errOtherMember = errors.New("another member answered first")
 
 func (s *exclusiveStore) isChosen() bool { return s.chosen.Load() == s.member }
 
-// choose makes this member the chosen member if there is none yet, and reports whether it is the chosen member.
+// choose selects this attempt's member unless another member is already selected. It reports whether this attempt's member is
+// the selected member.
 func (s *exclusiveStore) choose() bool { return s.chosen.CompareAndSwap(0, s.member) || s.isChosen() }
 
 // Merge implements [mesh.State].
@@ -340,7 +341,7 @@ func (m *Manager) recordJoin() error {
 }
 
 // resumeJoin continues an unfinished join unless the flags name a different join. It refuses a different join if the store holds
-// partial data from the first.
+// partial data from the unfinished join.
 func (m *Manager) resumeJoin() error {
 	j := m.cfg.Dir.State().Join
 	if j == nil {
@@ -408,8 +409,9 @@ func (m *Manager) checkNothingReceived() error {
 // clusterIDText formats a cluster ID for [datadir.Join].
 func clusterIDText(id []byte) string { return fmt.Sprintf("%x", id) }
 
-// checkSameCluster returns errPartialJoin if a member's cluster ID differs from partial, the cluster whose partial data is in
-// the store. Two clusters may have the same key. id is empty if the member sent none.
+// checkSameCluster returns errPartialJoin if a member is in another cluster than the one whose partial data is in the store. The
+// check is needed because two clusters may have the same key. The parameter partial is the ID of the stored cluster. The
+// parameter id is the member's cluster ID, or empty if the member sent none.
 func (m *Manager) checkSameCluster(partial string, id []byte) error {
 	if partial == "" || len(id) == 0 || clusterIDText(id) == partial {
 		return nil
@@ -444,7 +446,8 @@ func (m *Manager) storeIsEmpty() bool {
 // A gateway that is adopted, rejoins another cluster or merges into an older duplicate leaves its old cluster before it has any
 // data of the new cluster. Until that data arrives, the join can be reverted by restoring the old data.
 
-// revertibleTokenTimeout exceeds the lifetime of an adoption or login token. Other tokens may be valid for weeks.
+// revertibleTokenTimeout limits a revertible join that uses a token. It exceeds the lifetime of an adoption or login token. A
+// limit is needed because other tokens may be valid for weeks.
 const revertibleTokenTimeout = boundTokenTTL + 2*maxClockSkew
 
 // joinIsRevertible reports whether dir has a pending join that can be reverted.
@@ -465,7 +468,7 @@ func (m *Manager) limitRevertibleJoin(ctx context.Context) (context.Context, con
 }
 
 // revertJoin schedules a reset that restores the old data, and returns ErrReset. If the join is not revertible, or data of the
-// new cluster is already stored, it returns cause.
+// new cluster is already stored, it returns the given error unchanged.
 func (m *Manager) revertJoin(cause error) error {
 	if !joinIsRevertible(m.cfg.Dir) || !m.storeIsEmpty() {
 		return cause

@@ -14,12 +14,12 @@ import (
 	"gatemesh/node/loop"
 )
 
-// The gossip key and the cluster key can be rotated while the cluster runs. The valid keys are in the store. Each member
-// performs the steps that are due for it (cluster.NextRotationStep) and records which keys it accepts and uses. So there is no
-// leader, and a member that was offline receives the current keys over its links, which depend on neither key.
+// The gossip key and the cluster key can be rotated while the cluster runs. The valid keys are in the store. There is no leader:
+// each member performs its own steps when they are due (cluster.NextRotationStep), and records which keys it accepts and uses. A
+// member that was offline receives the current keys over its links, which depend on neither key.
 
-// keyCheckInterval is how often the keys are checked when nothing has changed, for example because the member responsible for
-// the next step does not perform it.
+// keyCheckInterval is how often the keys are checked when nothing has changed. The periodic check helps, for example, when the
+// member responsible for the next step does not perform it.
 const keyCheckInterval = 10 * time.Second
 
 // errNoKey means that no cluster key is valid. The members generate a new key as soon as they notice.
@@ -92,8 +92,8 @@ func (m *Manager) GossipKeys() ([][32]byte, error) {
 	return inUseFirst(keys, r.Status[m.self][cluster.GossipKey].Uses), nil
 }
 
-// inUseFirst returns the secrets of keys, newest first, except that the key id is moved to the front. If id is not among keys,
-// the oldest key is moved instead. keys must not be empty.
+// inUseFirst returns the secrets of keys, newest first, except that the key with the given ID is moved to the front. If there is
+// no such key, the oldest key is moved to the front instead. The list of keys must not be empty.
 func inUseFirst(keys []cluster.SharedKey, id cluster.KeyID) [][32]byte {
 	out := secretsOf(keys)
 	i := slices.IndexFunc(keys, func(k cluster.SharedKey) bool { return k.ID == id })
@@ -110,7 +110,7 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 	defer tick.Stop()
 	for late := false; ; {
 		due := tick.C
-		if m.mesh.IsSingleGateway() { // only when alone: members must not all time out at the same moment
+		if m.mesh.IsSingleGateway() { // use the aligned timer only when alone, because members must not all time out at once
 			due = loop.After(keyCheckInterval.Truncate(loop.Period))
 		}
 		if err := m.rotateStep(ctx, late); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
@@ -128,8 +128,8 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 }
 
 // rotateStep performs the next rotation step for each kind of key. Some steps are assigned to one member: the member that began
-// the rotation, or the member with the lowest ID. If late is set, that member has had time to act, and any member may perform
-// the step.
+// the rotation, or the member with the lowest ID. If the parameter late is true, the assigned member has had time to act, and
+// any member may perform the step.
 func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 	r, err := m.store.Keyring()
 	if err != nil {

@@ -75,7 +75,7 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 		m.unauthenticated.Warn("login refused by the cluster's settings", append(who, "err", err)...)
 		return nil, err
 	}
-	if err := m.checkCode(ctx, u, code); err != nil { // last, because it consumes the code
+	if err := m.checkCode(ctx, u, code); err != nil { // check the code last, because the check consumes it
 		m.unauthenticated.Warn("login refused: missing or wrong one-time code", append(who, "err", err)...)
 		return nil, err
 	}
@@ -93,7 +93,8 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 	return []byte(token.Secret.String()), nil
 }
 
-// waitLoginTurn waits for the delay of a login, and then until no other delayed login of the user is being checked.
+// waitLoginTurn sleeps for the given delay. A delayed login then also waits until no other delayed login of the same user is
+// being checked.
 func (m *Manager) waitLoginTurn(ctx context.Context, user string, delay time.Duration) error {
 	err := loop.Sleep(ctx, delay)
 	for delay > 0 && err == nil && !m.logins.takeTurn(user, time.Now()) {
@@ -173,7 +174,7 @@ func (m *Manager) loginForToken(ctx context.Context) error {
 	return m.recordJoin()
 }
 
-// login exchanges an administrator's password for a join token at the member at target.
+// login logs in at the member at the target address, and exchanges an administrator's password for a join token.
 func (m *Manager) login(ctx context.Context, target string) (string, error) {
 	at, member, err := m.firstToAnswer(ctx, target)
 	if err != nil {
@@ -231,16 +232,17 @@ func loginError(at netip.AddrPort, err error) error {
 	return err
 }
 
-// Wrong passwords from one address lock out that user at that address, or the whole address, for loginLockout and only at this
-// gateway. A global IPv6 address is counted by its /64, in which one host can use any address. Wrong passwords from many
-// addresses only delay further logins; otherwise anybody could lock an administrator out.
+// Too many wrong passwords from one address lock out that user at that address, or all users at that address. The lockout lasts
+// for loginLockout and applies only at this gateway. A global IPv6 address is counted by its /64, in which one host can use any
+// address. Wrong passwords from many addresses only delay further logins, because otherwise anybody could lock an administrator
+// out.
 const (
-	maxUserHostFailures     = 3  // of a user from one address
-	maxHostFailures         = 10 // of all users from one address
-	userFailuresBeforeDelay = 20 // of a user from everywhere
-	allFailuresBeforeDelay  = 60 // of all users from everywhere
+	maxUserHostFailures     = 3  // limit for one user from one address
+	maxHostFailures         = 10 // limit for all users from one address
+	userFailuresBeforeDelay = 20 // threshold for one user from all addresses
+	allFailuresBeforeDelay  = 60 // threshold for all users from all addresses
 	loginLockout            = 10 * time.Minute
-	loginDelayStep          = time.Second // for each failure above these thresholds
+	loginDelayStep          = time.Second // delay added for each failure above these thresholds
 	maxLoginDelay           = 10 * time.Second
 	delayedLoginInterval    = time.Second // minimum time between two delayed logins of one user
 )
@@ -285,7 +287,7 @@ func (l *loginLimiter) begin(user string, from netip.Addr, now time.Time) (locke
 		l.host.Cancel(host)
 		return locked, 0
 	}
-	_ = l.user.Begin(user, now) // has no limit
+	_ = l.user.Begin(user, now) // this counter has no limit, so it never locks
 	one, all := l.user.Failures(user, now)
 	beyond := max(0, one-userFailuresBeforeDelay, all-allFailuresBeforeDelay)
 	return 0, min(time.Duration(beyond)*loginDelayStep, maxLoginDelay)
@@ -325,8 +327,8 @@ func HostOf(from netip.Addr) string {
 // FailureCounter counts attempts to guess a secret, by source. An attempt counts as a failure as soon as it begins, so that
 // concurrent attempts cannot bypass the limit.
 type FailureCounter struct {
-	Limit   int           // consecutive failures that lock a source; 0: no limit
-	Lockout time.Duration // measured from the last failure; also how long failures count
+	Limit   int           // number of consecutive failures that lock a source out; 0 means no limit
+	Lockout time.Duration // length of a lockout, counted from the last failure; failures also expire after this time
 
 	mu       sync.Mutex // guards the fields below
 	bySource map[string]failureCount

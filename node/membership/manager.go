@@ -48,7 +48,7 @@ type Config struct {
 	Data     string             // the data directory
 	Dir      *datadir.Dir       // the opened data directory
 	Identity ed25519.PrivateKey // the gateway's own key
-	Store    *cluster.Store     // the caller runs and closes it
+	Store    *cluster.Store     // the caller must run and close the store
 	Listen   string             // [host]:port of the mesh
 	Version  string             // of this program
 	Network  mesh.Network       // nil: the host's network
@@ -56,18 +56,18 @@ type Config struct {
 	Now      func() time.Time
 	Log      *slog.Logger
 
-	// MeshPublic is the host:port that is forwarded to Listen; "": none.
+	// MeshPublic is the public host:port that is forwarded to the Listen address, or "" if there is none.
 	MeshPublic string
 
 	// How to join if the gateway is in no cluster yet. If none of these fields is set, the gateway creates a cluster.
-	Key   *ClusterKey  // looks for members on the LAN unless Join is given
+	Key   *ClusterKey  // the cluster key; unless Join is set, the gateway looks for members on the LAN
 	Join  string       // host[:port] of members, separated by commas; needs Key or Login
-	Token *JoinToken   // in place of Key and Join
-	Login *Login       // obtains a token from the member at Join
-	Pool  netip.Prefix // of a new cluster; zero: see firstPool
+	Token *JoinToken   // a join token, used instead of Key and Join
+	Login *Login       // credentials for obtaining a token from the member named in Join
+	Pool  netip.Prefix // the address pool of a new cluster; if zero, firstPool chooses it
 
-	// BootstrapExpect lets the gateways at Join create the cluster once this many of them answer and none is a member yet. 0
-	// disables that.
+	// BootstrapExpect lets the gateways listed in Join create the cluster. They do so once this many of them answer and none is
+	// a member yet. Zero disables bootstrapping.
 	BootstrapExpect int
 	// Ephemeral marks a gateway whose data directory is not persistent.
 	Ephemeral bool
@@ -81,7 +81,8 @@ type Config struct {
 	CheckCode func(ctx context.Context, u cluster.User, code string) error
 	// CheckPool returns an error if this host cannot use a prefix as the pool of a new cluster.
 	CheckPool func(netip.Prefix) error
-	// Starting reports whether the gateway is still looking for the other members after its start; nil: never.
+	// Starting reports whether the gateway is still looking for the other members after its start. A nil function counts as
+	// false.
 	Starting func() bool
 	// RoleChanged is called when the gateway became a standby or an active gateway.
 	RoleChanged func(standby bool)
@@ -115,7 +116,7 @@ type Manager struct {
 	partialJoinCluster string // hex ID of the cluster whose data an interrupted join left in the store; "" if none or unknown
 
 	// Set by Join.
-	name    string // at this start; Self returns the current one
+	name    string // the gateway's name at this start; Self returns the current name
 	cluster Cluster
 	seeds   []netip.AddrPort // members that were reached while joining
 
@@ -127,7 +128,7 @@ type Manager struct {
 	publishLater bool                       // the entry could not be written because the disk was full
 
 	meshPublic atomic.Pointer[lookup] // never nil
-	published  addresses              // last written to the entry; used by Start, then by watchOwnAddress
+	published  addresses              // the addresses last written to the store entry; used by Start, then by watchOwnAddress
 
 	admitMu         sync.Mutex // held while the members are counted and one is added
 	pending         pendingAdmissions
@@ -150,7 +151,7 @@ type Manager struct {
 
 // New returns a Manager for the gateway that owns cfg.Store. It does no I/O.
 func New(cfg Config) *Manager {
-	if joinIsRevertible(cfg.Dir) { // the flags are about the old cluster
+	if joinIsRevertible(cfg.Dir) { // the flags refer to the old cluster
 		cfg.Key, cfg.Join, cfg.Token, cfg.Login, cfg.Pool = nil, "", nil, nil, netip.Prefix{}
 	}
 	m := &Manager{
@@ -177,7 +178,7 @@ func (m *Manager) Join(ctx context.Context) (Cluster, error) {
 		return Cluster{}, err
 	}
 	m.resolveMeshPublic(ctx)
-	return m.cluster, m.chooseName() // again: the names of the others are known now
+	return m.cluster, m.chooseName() // choose the name again, now that the other gateways' names are known
 }
 
 // Start attaches the manager to the mesh and publishes this gateway's entry. It must be called before the mesh runs and before
@@ -256,8 +257,8 @@ func (m *Manager) Alive() map[cluster.GatewayID]bool {
 	return out
 }
 
-// Running returns this gateway and the linked gateways. Unlike Alive it ignores gossip, in which a newcomer may see a stopped
-// gateway as alive for some seconds.
+// Running returns this gateway and the linked gateways. Unlike Alive, it ignores gossip, because gossip may tell a newcomer for
+// some seconds that a stopped gateway is alive.
 func (m *Manager) Running() map[cluster.GatewayID]bool {
 	out := map[cluster.GatewayID]bool{m.self: true}
 	for _, peer := range m.mesh.Members() {
@@ -288,10 +289,10 @@ func (m *Manager) KnownAddresses() []netip.AddrPort {
 // to members. Keys that can be rotated are not part of it, see keyrotation.go.
 type Cluster struct {
 	ID   [16]byte
-	Pool netip.Prefix // for new devices, as of this start; the only field that can change, see [cluster.Store.Pool]
+	Pool netip.Prefix // the pool for new devices at this start; the only field that can change, see [cluster.Store.Pool]
 	ULA  netip.Prefix // inner IPv6 addresses of devices
 
-	Created, Joined bool // this start created or joined the cluster
+	Created, Joined bool // whether the gateway created or joined the cluster at this start
 }
 
 // Names of the settings.
@@ -407,7 +408,7 @@ func (k ClusterKey) String() string {
 	return keyPrefix + textEncoding.EncodeToString(append(k[:], sum[:]...))
 }
 
-// ParseClusterKey reads what [ClusterKey.String] returned, in any case and with white space around it.
+// ParseClusterKey parses the output of [ClusterKey.String]. It ignores letter case and surrounding white space.
 func ParseClusterKey(s string) (k ClusterKey, err error) {
 	s = strings.ToLower(strings.TrimSpace(s))
 	text, ok := strings.CutPrefix(s, keyPrefix)

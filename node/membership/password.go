@@ -26,8 +26,8 @@ const (
 // PasswordMemory is the Argon2 memory cost of a new hash, in KiB. Tests reduce it.
 var PasswordMemory uint32 = 64 << 10
 
-// These semaphores limit the memory used for hashing. Logins at the mesh port have a separate slot: unauthenticated clients can
-// queue many of them, and must not delay the admin port, which serves known browsers first.
+// These semaphores limit the memory used for hashing. Logins at the mesh port have a separate slot, because unauthenticated
+// clients can queue many such logins. That queue must not delay logins at the admin port, which serves known browsers first.
 var (
 	hashSlots     = make(chan struct{}, 2)
 	meshHashSlots = make(chan struct{}, 1)
@@ -62,8 +62,8 @@ func (v verifier) matches(ctx context.Context, slots chan struct{}, password str
 	return err == nil && len(v.hash) > 0 && subtle.ConstantTimeCompare(got, v.hash) == 1, err
 }
 
-// CheckPassword reports whether hash, a result of HashPassword, matches password. If hash is empty or malformed, it takes
-// equally long to return false.
+// CheckPassword reports whether password matches hash, a result of HashPassword. If hash is empty or malformed, CheckPassword
+// returns false after the same time that a real check takes.
 func CheckPassword(ctx context.Context, hash, password string) (bool, error) {
 	return verifierOrDummy(hash).matches(ctx, hashSlots, password)
 }

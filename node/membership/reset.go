@@ -20,7 +20,7 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// ErrReset means that the gateway has given up its cluster. The caller reopens the same data directory, without any cluster
+// ErrReset means that the gateway has given up its cluster. The caller must reopen the same data directory, without any cluster
 // flags.
 var ErrReset = errors.New("the gateway was reset")
 
@@ -43,7 +43,7 @@ func (m *Manager) Outcome() error {
 }
 
 // Reset permanently removes this gateway from its cluster and returns the directory to which its old data will be moved. The
-// caller then stops the gateway. If the process exits before that, the next start still completes the reset.
+// caller must then stop the gateway. Even if the process exits before that, the next start completes the reset.
 func (m *Manager) Reset(ctx context.Context) (saved string, err error) { return m.leave(ctx, "") }
 
 // savedAtStop is the directory that holds an ephemeral gateway's data from before its last stop.
@@ -78,8 +78,8 @@ var errLeaving = &cluster.ReadOnlyReason{
 }
 
 // scheduleReset records a reset for the next start to perform, because a reset needs the store to be closed. It returns the
-// directory for the old data: r.Saved, or a generated name if that is empty. The caller stops the gateway. Only one reset can be
-// scheduled.
+// directory for the old data, which is r.Saved or, if that is empty, a generated name. The caller must then stop the gateway.
+// Only one reset can be scheduled.
 //
 // If check is not nil, it is called after the store has become read-only. If check returns an error, nothing is scheduled.
 func (m *Manager) scheduleReset(r datadir.Reset, check func() error) (saved string, err error) {
@@ -94,7 +94,7 @@ func (m *Manager) scheduleReset(r datadir.Reset, check func() error) (saved stri
 	if r.Saved == "" {
 		r.Saved = m.cfg.Dir.SavedName(m.cfg.Now())
 	}
-	m.store.ReplaceReadOnlyReason(errLeaving) // errEvicted may be set and cleared meanwhile
+	m.store.ReplaceReadOnlyReason(errLeaving) // replace the reason, because errEvicted may be set and cleared meanwhile
 	if check != nil {
 		err = check()
 	}
@@ -128,9 +128,9 @@ func (m *Manager) countCommittedDevices(ctx context.Context) (int, error) {
 }
 
 // In a rejoin, a gateway that has just created its own cluster leaves it for another cluster. The gateway first schedules the
-// reset, and then, while it still runs, asks a member to admit its next key. So the operator sees a refusal, and the reset can
-// be cancelled. After the restart the gateway joins as an existing member. In the opposite order, a crash in between would leave
-// the other cluster with a member whose key nobody has.
+// reset. While still running, it then asks a member of the other cluster to admit its next key. If the member refuses, the
+// operator sees the refusal and the reset can be cancelled. Otherwise the gateway restarts and joins as an existing member. The
+// order matters: if the admission came first, a crash could leave the other cluster with a member whose key nobody has.
 
 // rejoinTarget is a member of the other cluster and the credential to prove to it.
 type rejoinTarget struct {
@@ -141,7 +141,7 @@ type rejoinTarget struct {
 	standby    bool           // the token makes the gateway a standby
 }
 
-// Rejoin is [api.JoinCluster]. If the answer is Accepted, the caller stops the gateway. Otherwise nothing has
+// Rejoin implements [api.JoinCluster]. If the result has Accepted set, the caller must stop the gateway. Otherwise nothing has
 // changed.
 func (m *Manager) Rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
 	if err := cmp.Or(checkJoin(j), m.checkNothingToLose(ctx), m.store.Refusal()); err != nil {
@@ -159,7 +159,7 @@ func (m *Manager) Rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
 	}
 	if refusal := m.requestAdmission(ctx, to, next); refusal != nil {
 		if err := m.cancelReset(); err != nil {
-			m.cfg.Stop() // the next start is refused too, and reverts the reset
+			m.cfg.Stop() // the join after the restart will be refused too, which reverts the reset
 			return api.Joining{}, err
 		}
 		return api.Joining{}, rejoinError(refusal)
@@ -301,8 +301,8 @@ func (m *Manager) requestAdmission(ctx context.Context, to rejoinTarget, key ed2
 	return err
 }
 
-// rejoinError converts err to an *api.Error. A wrong secret is Invalid, because Unauthenticated would refer to the login at this
-// gateway.
+// rejoinError converts err to an *api.Error. A wrong secret gets the code api.Invalid, because api.Unauthenticated would suggest
+// a failed login at this gateway.
 func rejoinError(err error) error {
 	var known *api.Error
 	var refused *mesh.RefusedError
@@ -323,12 +323,14 @@ func rejoinError(err error) error {
 	return api.Errorf(api.Unavailable, addressHint, "%v", err)
 }
 
-// rejoinAtStart moves a gateway that is alone in its cluster c and has no devices to the cluster that --join or --key names.
-// This happens to a service that was started before it was configured. It returns ErrRejoined or ErrStartAnew if the gateway
-// must restart, and nil if it stays in c. The old data is kept, as in Rejoin.
+// rejoinAtStart moves this gateway to the cluster that --join or --key names, provided that the gateway is alone in its current
+// cluster c and has no devices. This case arises when the service was started before it was configured. rejoinAtStart returns
+// ErrRejoined or ErrStartAnew if the gateway must restart, and nil if the gateway stays in c. The old data is kept, as in
+// Rejoin.
 //
-// A cluster that an administrator has configured is given up only for another cluster's credential, and only after that cluster
-// has admitted the gateway. An adopted gateway stays, because its flags may refer to its former cluster.
+// If an administrator has configured the current cluster, the gateway leaves it only if the credential belongs to another
+// cluster and that cluster has admitted the gateway. An adopted gateway never leaves, because its flags may refer to its former
+// cluster.
 func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 	token, key := m.cfg.Token, m.cfg.Key
 	if token == nil && key == nil || token != nil && string(token.Cluster) == string(c.ID[:]) ||
@@ -358,8 +360,9 @@ func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 // ErrRejoined is an [ErrReset] that means that the cluster named by --join has admitted the gateway.
 var ErrRejoined = fmt.Errorf("%w to follow --join", ErrReset)
 
-// rejoinMember asks a member that --join names to admit this gateway's next key. Unless the credential belongs to another
-// cluster (foreign), --join may name this gateway's own cluster, so rejoinMember tries only once and ignores a failure.
+// rejoinMember asks a member that --join names to admit this gateway's next key. The parameter foreign is true if the credential
+// belongs to another cluster. If foreign is false, --join may name this gateway's own cluster, so rejoinMember tries only once
+// and ignores a failure.
 func (m *Manager) rejoinMember(ctx context.Context, foreign, configured bool) error {
 	if !foreign {
 		limited, stop := context.WithTimeout(ctx, ownKeyTimeout)
@@ -429,7 +432,7 @@ func (m *Manager) rejoinVia(ctx context.Context, target joinTarget) error {
 	}
 	if refusal := m.requestAdmission(ctx, rejoinTarget{addr: target.addr, credential: m.credential(target)}, next); refusal != nil {
 		if m.cancelReset() != nil {
-			return ErrReset // the next start is refused too, and reverts the reset
+			return ErrReset // the join after the restart will be refused too, which reverts the reset
 		}
 		return refusal
 	}
@@ -437,7 +440,8 @@ func (m *Manager) rejoinVia(ctx context.Context, target joinTarget) error {
 	return ErrReset
 }
 
-// ErrStartAnew means that the gateway has given up its cluster. The caller reopens the same data directory with the same flags.
+// ErrStartAnew means that the gateway has given up its cluster. The caller must reopen the same data directory with the same
+// flags.
 var ErrStartAnew = errors.New("the gateway restarts with a new identity")
 
 // restartWithKey makes the gateway restart as if its data directory were empty.

@@ -30,8 +30,9 @@ func (m *Manager) checkRestoreComplete() error {
 	return nil
 }
 
-// readmitAfterRestore asks another member, if any is left, to admit a gateway that was restored from a backup. The gateway
-// proves the cluster key like a newcomer and receives the changes since the backup. Until then it serves devices alone.
+// readmitAfterRestore runs after this gateway was restored from a backup. If the cluster has other members, it asks one of them
+// to admit this gateway again. The gateway proves the cluster key like a newcomer and receives the changes made since the
+// backup. Until it is admitted, the gateway serves devices alone.
 func (m *Manager) readmitAfterRestore(ctx context.Context) error {
 	if m.cfg.Dir.State().Restored == "" {
 		return nil
@@ -112,10 +113,11 @@ const (
 	replacePoll = 250 * time.Millisecond
 )
 
-// inherit copies the settings of old into own, except for settings that own has from flags. The copies count as an
-// administrator's changes, so they last until a flag changes. A public address that old detected automatically is not copied.
+// inherit copies the settings of the replaced gateway (old) to the new gateway (own), except for settings that the new gateway
+// has from flags. The copies count as an administrator's changes, so they last until a flag changes. A public address that the
+// replaced gateway detected automatically is not copied.
 func inherit(own *cluster.Gateway, old cluster.Gateway) {
-	if own.Applied == "" { // own has never started
+	if own.Applied == "" { // the new gateway has never started
 		usual := Advertised{Capacity: DefaultCapacity}
 		text, _ := json.Marshal(lastApplied{usual, usual}) // cannot fail for strings and numbers
 		own.Applied, own.Format = string(text), cluster.Format
@@ -162,7 +164,8 @@ func findOther(store *cluster.Store, self cluster.GatewayID, ref string) (cluste
 	return g, err
 }
 
-// Replace makes the stopped gateway self replace the member whose name or ID is ref. It returns that member's name.
+// Replace makes this gateway (self), which must be stopped, replace the member whose name or ID is ref. It returns that member's
+// name.
 func Replace(ctx context.Context, store *cluster.Store, self cluster.GatewayID, ref string) (string, error) {
 	old, err := findOther(store, self, ref)
 	if err != nil {
@@ -171,7 +174,7 @@ func Replace(ctx context.Context, store *cluster.Store, self cluster.GatewayID, 
 	return old.Name, store.ReplaceGateway(ctx, old.Node, inherit)
 }
 
-// FormerOnHost returns the name of the member other than self that had this host name or one of these addresses. It returns ""
+// FormerOnHost returns the name of another member that had the given host name or one of the given addresses. It returns ""
 // unless exactly one member matches.
 func FormerOnHost(store *cluster.Store, self cluster.GatewayID, hostname string, addrs []netip.Addr) (string, error) {
 	all, err := otherMembers(store, self)
@@ -187,8 +190,8 @@ func FormerOnHost(store *cluster.Store, self cluster.GatewayID, hostname string,
 }
 
 // ReplaceAtStart makes this gateway replace the member whose name or ID is ref, unless that member turns out to be alive. It
-// acts only at the start at which the gateway joins, because the flag may remain in a service's settings. A failure is logged,
-// and the gateway keeps running.
+// acts only if the gateway joined the cluster during this start, because the --replace flag may remain in a service's settings.
+// A failure is logged, and the gateway keeps running.
 func (m *Manager) ReplaceAtStart(ctx context.Context, ref string) {
 	if ref == "" {
 		return

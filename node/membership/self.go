@@ -21,7 +21,7 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-const roomCheckInterval = 5 * time.Second // between attempts to write this gateway's entry while the disk is full
+const roomCheckInterval = 5 * time.Second // time between attempts to write this gateway's entry while the disk is full
 
 // Advertised holds a gateway's replicated settings, which an administrator can change at any gateway.
 type Advertised struct {
@@ -39,9 +39,10 @@ type lastApplied struct {
 	Wrote Advertised `json:"wrote"`
 }
 
-// mergeThreeWay chooses each value at startup, like kubectl apply. If a flag differs from the last start, the flag wins.
-// Otherwise a value that an administrator has changed in the cluster since then wins. own is flags with defaults filled in, and
-// stored is the entry in the store. It returns the values to write and the base for the next merge.
+// mergeThreeWay chooses each setting at startup, like kubectl apply. If a flag differs from the last start, the flag wins.
+// Otherwise a value that an administrator has changed since the last start wins. The parameter own holds the flags with defaults
+// filled in, and the parameter stored holds the entry in the store. mergeThreeWay returns the values to write and the base for
+// the next merge.
 func mergeThreeWay(flags, own, stored Advertised, last lastApplied) (merged Advertised, now lastApplied) {
 	now = lastApplied{flags, last.Wrote}
 	merged.Name = mergeField(flags.Name, last.Flags.Name, own.Name, stored.Name, &now.Wrote.Name)
@@ -137,7 +138,7 @@ func (m *Manager) applyOwnEntry() error {
 	}
 	is, was := advertisedBy(g), m.Self()
 	if is.Capacity < 1 {
-		is.Capacity = was.Capacity // invalid, so no gateway of this version wrote it
+		is.Capacity = was.Capacity // the stored value is invalid; no gateway of this version writes it
 	}
 	if m.ownEntry.Swap(&is) == nil || is == was {
 		return nil
@@ -164,8 +165,9 @@ func (m *Manager) watchOwnEntry(ctx context.Context) error {
 	return nil
 }
 
-// chooseName sets the gateway's name for this start. In order of precedence, that is the flag or an administrator's later
-// change, the previous name, or the host name, with a suffix if another gateway has that name.
+// chooseName sets the gateway's name for this start. The first choice is the name from the flag, or an administrator's later
+// change to it. The second choice is the previous name. The last choice is the host name, with a suffix if another gateway
+// already has that name.
 func (m *Manager) chooseName() error {
 	gateways, err := m.store.Gateways()
 	if err != nil {
@@ -216,8 +218,8 @@ func InvalidInName(r rune) bool {
 }
 
 const (
-	resolveInterval = 30 * time.Second // between lookups of the name in Config.MeshPublic
-	resolveRetry    = 2 * time.Second  // after a failed lookup
+	resolveInterval = 30 * time.Second // time between lookups of the name in Config.MeshPublic
+	resolveRetry    = 2 * time.Second  // time before a failed lookup is retried
 )
 
 // OnAddrsChanged implements [mesh.Config.AddrsChanged].
@@ -333,8 +335,8 @@ type lookup struct {
 // MeshPublic returns the resolved address of Config.MeshPublic, or zero if there is none. It implements [mesh.Config.Advertise].
 func (m *Manager) MeshPublic() netip.AddrPort { return m.meshPublic.Load().addr }
 
-// resolveMeshPublic resolves Config.MeshPublic. It keeps the current address if the answer contains that address or no usable
-// address.
+// resolveMeshPublic resolves Config.MeshPublic. It keeps the current address if the answer still contains that address, or if
+// the answer has no usable address.
 func (m *Manager) resolveMeshPublic(ctx context.Context) {
 	if m.cfg.MeshPublic == "" {
 		return

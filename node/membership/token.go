@@ -31,10 +31,10 @@ const (
 	tokenMACSize      = sha256.Size
 	tokenChecksumSize = 4
 
-	maxTokenPayload = 2 << 10 // bytes, encoded
+	maxTokenPayload = 2 << 10 // maximum size of the encoded payload in bytes
 	maxTokenText    = len(tokenPrefix) + (maxTokenPayload+tokenMACSize+tokenChecksumSize)*8/5 + 1
 	maxTokenMembers = 8
-	maxMemberAddr   = 255 // bytes of host:port
+	maxMemberAddr   = 255 // maximum length of a member's host:port in bytes
 	keyNameSize     = 8
 )
 
@@ -56,11 +56,11 @@ type tokenPayload struct {
 	ID      []byte        `cbor:"2,keyasint"`           // 16 bytes, a cluster.TokenID
 	Key     []byte        `cbor:"3,keyasint"`           // name of the cluster key used for the MAC, see keyName
 	Expires int64         `cbor:"4,keyasint"`           // Unix seconds
-	Uses    int           `cbor:"5,keyasint"`           // number of uses at issue
+	Uses    int           `cbor:"5,keyasint"`           // number of uses allowed when the token was issued
 	Standby bool          `cbor:"6,keyasint,omitempty"` // the newcomer becomes a standby gateway
-	Host    string        `cbor:"7,keyasint,omitempty"` // prefix from which it may be used; "": from anywhere
+	Host    string        `cbor:"7,keyasint,omitempty"` // the prefix from which the token may be used; "" means anywhere
 	Members []tokenMember `cbor:"8,keyasint"`           // where to join; the first is the issuer
-	For     []byte        `cbor:"9,keyasint,omitempty"` // 16 bytes, the only cluster.GatewayID that may use it; none: any
+	For     []byte        `cbor:"9,keyasint,omitempty"` // the only cluster.GatewayID that may use the token, 16 bytes; empty means any gateway
 }
 
 // tokenMember is a member and its mesh address.
@@ -152,7 +152,7 @@ func IsJoinToken(s string) bool {
 	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(s)), tokenPrefix)
 }
 
-// ParseJoinToken reads what [JoinToken.String] returned, in any case and with white space around it. Only a member can
+// ParseJoinToken parses the output of [JoinToken.String]. It ignores letter case and surrounding white space. Only a member can
 // tell whether the token is valid.
 func ParseJoinToken(s string) (t JoinToken, err error) {
 	s = strings.TrimSpace(s)
@@ -188,12 +188,12 @@ const (
 	defaultTokenTTL = time.Hour
 	minTokenTTL     = time.Minute
 	maxTokenTTL     = 30 * day
-	maxOtherMembers = 3 // members that a token names besides the issuer
+	maxOtherMembers = 3 // maximum number of members that a token names besides the issuer
 	newTokenHint    = "create another one with `gatemesh token create` at a member"
 
 	tokenCleanupInterval = time.Hour
-	keepOwnTokens        = 7 * day  // after they have expired
-	keepOtherTokens      = 14 * day // longer, because the issuer normally deletes them first
+	keepOwnTokens        = 7 * day  // how long this gateway's own tokens are kept after they expire
+	keepOtherTokens      = 14 * day // the same for other gateways' tokens; longer, because the issuer normally deletes them first
 )
 
 // tokenTerms is what the store keeps of a join token in cluster.Token.Purpose:
@@ -203,7 +203,7 @@ type tokenTerms struct {
 	key     string // keyName in hex
 	standby bool
 	host    string
-	maker   string // see cluster.PersonID; "": none
+	maker   string // the cluster.PersonID of the token's creator; "" if none
 }
 
 const tokenPurpose = "join"
@@ -255,8 +255,8 @@ type IssuedToken struct {
 	Secret JoinToken
 }
 
-// IssueToken creates a join token. If only is not nil, no other gateway can use the token. Zero fields of want get defaults;
-// invalid fields cause an *api.Error. maker is stored for [TokenMaker].
+// IssueToken creates a join token. If the parameter only is not nil, the token is valid for that gateway alone. Zero fields in
+// the request get defaults, and invalid fields cause an *api.Error. The maker is stored for [TokenMaker].
 func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, maker string, only *cluster.GatewayID) (out IssuedToken, err error) {
 	if err := checkNewToken(&want); err != nil {
 		return out, err

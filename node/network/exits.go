@@ -61,7 +61,7 @@ type probe struct {
 	to      netip.AddrPort
 	stop    context.CancelFunc // nil: not started yet
 	history probeHistory
-	err     error // of the last failed probe
+	err     error // error of the last failed probe
 }
 
 // NewExits returns an Exits, which is idle until Attach is called.
@@ -170,8 +170,9 @@ func (x *Exits) onProbe(name string, p *probe, err error) {
 	}
 }
 
-// Heartbeat records this gateway's fitness and returns its heartbeat payload: at most 1281 bytes, read only. cutOff means that
-// its uplink probe fails; it is then used only for networks that no other gateway reaches.
+// Heartbeat records this gateway's fitness and returns its heartbeat payload. The payload has at most 1281 bytes and must not be
+// modified. cutOff means that this gateway's uplink probe fails. A cut-off gateway is used as an exit only for networks that no
+// other gateway reaches.
 func (x *Exits) Heartbeat(f Fitness, cutOff bool) []byte {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -277,8 +278,8 @@ type candidate struct {
 	masquerades bool // the network is routed, but the gateway now runs in userspace and so masquerades
 }
 
-// orderExits returns the candidates that may carry flows, best first. A candidate whose probe fails is dropped only if another's
-// probe succeeds: if all fail, the probe target may be down rather than the network.
+// orderExits returns the candidates that may carry flows, best first. A candidate whose probe fails is dropped only if another
+// candidate's probe succeeds. If all probes fail, the probe target may be down rather than the network.
 func orderExits(all []candidate) []candidate {
 	exits := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return c.fitness == Unfit })
 	if slices.ContainsFunc(exits, func(c candidate) bool { return c.reachability == reached }) {
@@ -318,8 +319,9 @@ func (c candidate) health() string {
 	return api.ExitHealthy
 }
 
-// routesOf returns the engine's routes to a network. An exit's own address in the network is routed to that exit. Through
-// another exit, the packet would arrive from the LAN and be answered into the tunnel, which rp_filter forbids.
+// routesOf returns the engine's routes to a network. If an exit has its own address in the network, that address is routed to
+// that exit. Otherwise a packet sent through another exit would reach that address from the LAN, while the reply would go into
+// the tunnel. rp_filter forbids such asymmetric routes.
 func routesOf(prefixes []netip.Prefix, exits []candidate) (routes []vpn.Network) {
 	ids := make([]vpn.PartnerID, len(exits))
 	for i, e := range exits {
@@ -404,14 +406,15 @@ func (r exitReport) reachability(name string) reachability {
 const (
 	probeInterval = time.Second // also the probe timeout
 
-	// Consecutive probe results:
+	// Numbers of consecutive probe results that change the reachability:
 	missesToDoubt  = 2
 	missesToFail   = 4
 	answersToTrust = 3
 )
 
-// reachability is the result of a gateway's probes of a network. Gateways do not probe in sync. The doubtful state ensures that
-// when the probe target dies or returns, all gateways become doubtful before any changes further, so no flows move between them.
+// reachability is the result of a gateway's probes of a network. Gateways do not probe at the same moments, so there is an
+// intermediate state, doubtful. When the probe target dies or returns, all gateways enter that state before any gateway leaves
+// it, so no flows move between gateways.
 //
 //	          missesToDoubt             missesToFail
 //	reached ───────────────► doubtful ──────────────► unreached
@@ -420,15 +423,15 @@ const (
 type reachability uint8
 
 const (
-	reached  reachability = iota // also without a probe
-	doubtful                     // also before the first probe
+	reached  reachability = iota // also the state of a network that has no probe
+	doubtful                     // also the state before the first probe
 	unreached
 )
 
 // probeHistory derives the reachability of a network from probe results. It uses no clock.
 type probeHistory struct {
 	reachability    reachability
-	answers, misses int // consecutive
+	answers, misses int // numbers of consecutive answers and misses
 }
 
 // newProbeHistory returns a history in which a single answer marks the network as reachable.

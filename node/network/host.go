@@ -76,8 +76,8 @@ func (h *Host) Run(ctx context.Context) error {
 	}
 }
 
-// update brings the kernel in line with the store and the host. If starting is set, the host's open connections to branches are
-// ignored: they went through the previous process's tunnel.
+// update brings the kernel in line with the store and the host. If the "starting" flag is set, the host's open connections to
+// branches are ignored, because they went through the previous process's tunnel.
 func (h *Host) update(starting bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -142,9 +142,10 @@ type clash struct {
 	use     tun.Use
 }
 
-// planBranches decides what is routed into the tunnel. Addresses that the host uses are excluded, but a more specific branch
-// overrides a route via a router, as it does the default route. Once a branch is routed, connections from it arrive through the
-// tunnel, so only peers that connected earlier are excluded, until they disconnect.
+// planBranches decides what is routed into the tunnel. Addresses that the host itself uses are excluded. However, a branch
+// overrides a less specific route via a router, just as it overrides the default route. The address of a connected peer is
+// excluded only if the peer connected before the branch was routed, and only until it disconnects; later connections arrive
+// through the tunnel.
 func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (plan hostPlan) {
 	var routed bart.Lite
 	for _, p := range was.Branches {
@@ -169,7 +170,7 @@ func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (pla
 	return plan
 }
 
-// claimedBits returns the length of the branch's configured prefix that contains part.
+// claimedBits returns the length of the longest configured prefix of branch b that contains the given prefix.
 func claimedBits(b cluster.Branch, part netip.Prefix) (bits int) {
 	for _, p := range b.Prefixes {
 		if cluster.Covers(p, part) {
@@ -179,8 +180,8 @@ func claimedBits(b cluster.Branch, part netip.Prefix) (bits int) {
 	return bits
 }
 
-// addRouted adds the routed networks. A gateway serves the networks for which it is an exit. With a virtual address it serves
-// all of them, because return traffic may be routed to that address.
+// addRouted adds the routed networks to the plan. A gateway serves the networks for which it is an exit. A gateway with a
+// virtual address serves all routed networks, because return traffic may be routed to that address.
 func (p *hostPlan) addRouted(networks []cluster.Network, self cluster.GatewayID, virtual bool) {
 	for _, n := range networks {
 		switch {

@@ -93,7 +93,7 @@ func (o *Owners) update() {
 	regrouped := !slices.Equal(gateways, o.routable)
 	o.routable = gateways
 	review := func(k cluster.Key, d *ownedDevice) {
-		if o.route(&c, d); d.prefixes == nil && len(gateways) > 0 { // a single gateway needs no prefixes
+		if o.route(&c, d); d.prefixes == nil && len(gateways) > 0 { // a gateway without peers needs no prefixes
 			unread = append(unread, k)
 		}
 	}
@@ -156,8 +156,8 @@ func (o *Owners) keepShared(c *routeChanges) {
 	}
 }
 
-// route points a device's route at its owner. A device that has moved to this gateway keeps its old route: the local session
-// takes precedence, and until that exists the route spares senders an ICMP error.
+// route points a device's route at the device's owner. A device that has moved to this gateway keeps its old route. The local
+// session takes precedence over that route, and until the session exists, the route keeps senders from getting an ICMP error.
 func (o *Owners) route(c *routeChanges, d *ownedDevice) {
 	switch {
 	case d.owner == o.cfg.Self || d.prefixes == nil:

@@ -23,17 +23,18 @@ const (
 	maxTimerDelay    = 250 * time.Millisecond // a timer that fires later than this means that the process was stalled
 	roundsToConfirm  = 2                      // consecutive rounds without a full-size reply before a failure counts
 	maxSkipped       = 3                      // consecutive inconclusive rounds after which an earlier reply is no longer reported
-	minLinkMTU       = 1024                   // bytes; if only smaller packets pass, the link is taken to be congested
+	minLinkMTU       = 1024                   // in bytes; if only smaller packets pass, the link is assumed to be congested
 )
 
-// linkSizes are tried on a link that loses full-size packets. They are multiples of 16, to which WireGuard pads.
+// linkSizes are the packet sizes to try on a link that loses full-size packets. They are multiples of 16, because WireGuard pads
+// to that.
 var linkSizes = []int{1408, 1376, 1344, 1312, 1280, 1248, 1216, 1152, minLinkMTU, vpn.MinEchoSize}
 
 // prober probes one path once.
 type prober struct {
 	echo    func(ctx context.Context, size int) bool
 	control func(context.Context) bool // pings the same address from the host itself; nil: not applicable
-	full    int                        // bytes
+	full    int                        // size of a full-size echo, in bytes
 	smaller []int
 }
 
@@ -97,7 +98,7 @@ type path struct {
 	tun.Path                       // zero for a link
 	gateway      cluster.GatewayID // the peer, for a link
 	name         string            // name of the gateway at the far end; "": none
-	isRemembered bool              // probed because it answered earlier; see remembered
+	isRemembered bool              // probed because it answered earlier; see the function remembered
 	listed       time.Time         // when the host last listed the address
 	pathState
 }
@@ -114,9 +115,9 @@ type pathState struct {
 	proven  bool      // any echo has ever been answered
 	fitted  bool      // a full-size echo has ever been answered
 	via     string    // interface of the last reply, or else of the last probe
-	network networkID // the network that via led to at that time
+	network networkID // the network that the interface in p.via led to at that time
 	cause   string    // the host configuration that blocks all echoes; "": unknown
-	certain bool      // cause is a fault, not the administrator's intent
+	certain bool      // p.cause is a fault, not the administrator's intent
 }
 
 func (p path) isLink() bool { return !p.gateway.IsZero() }
@@ -153,8 +154,8 @@ func (p path) isDown() bool { return p.empty >= roundsToConfirm }
 // isBlocked reports whether the last round showed that this host drops device packets but not its own.
 func (p path) isBlocked() bool { return p.empty > 0 && (p.control || p.Kind == tun.ToInner) }
 
-// isDiverted reports whether the host has lost the link on which a remembered address answered. A probe would take another
-// route, usually the default route, and an unrelated host might answer.
+// isDiverted reports whether the host has lost the link on which a remembered address answered. A probe of that address would
+// now take another route, usually the default route, and an unrelated host might answer.
 func (p path) isDiverted() bool { return p.isRemembered && p.Interface != p.via && !p.Subnet.IsValid() }
 
 // passes reports whether p leads through the host and its last round was answered.
@@ -232,8 +233,8 @@ type finding uint8
 
 const (
 	harmless   finding = iota
-	unanswered         // answered earlier, now not even the host's own ping; the fault may be anywhere
-	filtered           // dropped by this host, perhaps on purpose: it never passed, others pass, or only ICMP may be filtered
+	unanswered         // answered earlier, but now misses even the host's own ping; the fault may be anywhere
+	filtered           // dropped by this host, perhaps on purpose (the path never passed, other paths pass, or only ICMP may be filtered)
 	broken             // this host does not forward device packets, and its configuration shows why
 )
 
@@ -256,7 +257,8 @@ func findingOf(p path, all []path) finding {
 	return harmless
 }
 
-// isVouchedFor reports whether a configured probe target answers, in which case a firewall may legitimately block p.
+// isVouchedFor reports whether a configured probe target answers. If such a target answers, a firewall may legitimately block
+// path p.
 func isVouchedFor(p path, all []path) bool {
 	return p.Kind != tun.ToInner && p.cause == "" &&
 		slices.ContainsFunc(all, func(q path) bool { return q.Kind == tun.ToHost && q.size > 0 && q.To.Is4() == p.To.Is4() })
@@ -266,12 +268,12 @@ func isVouchedFor(p path, all []path) bool {
 type pathAssessment struct {
 	fault   string      // why devices should move to another gateway; "": no fault
 	lost    []networkID // networks of the broken paths
-	passing []networkID // networks that this gateway reaches, as evidence for other gateways to evacuate
-	vouches bool        // healthy enough for an evacuated gateway to stay evacuated; true if passing is not empty
+	passing []networkID // networks that this gateway reaches; other gateways use this as evidence when deciding to evacuate
+	vouches bool        // this gateway is healthy enough for an evacuated peer to stay evacuated; always true if v.passing is not empty
 }
 
-// assessPaths summarizes a round. Making another gateway evacuate needs more evidence than keeping it evacuated: an unanswered
-// path clears passing, but clears vouches only if the host is confirmed to forward nothing.
+// assessPaths summarizes a round. Making another gateway evacuate needs more evidence than keeping that gateway evacuated. An
+// unanswered path therefore clears v.passing, but clears v.vouches only if the host is confirmed to forward nothing.
 func assessPaths(all []path) (v pathAssessment) {
 	forwards := slices.ContainsFunc(all, func(p path) bool { return !p.isLink() && p.Kind != tun.ToInner && p.proven && !p.isDown() })
 	doubted, unfit := false, false
@@ -282,7 +284,7 @@ func assessPaths(all []path) (v pathAssessment) {
 		case filtered:
 			unfit = true
 		case unanswered:
-			// A neighbour that does not answer may be the faulty gateway that needs this one as its witness.
+			// A neighbour that does not answer may itself be the faulty gateway. That gateway needs this gateway as its witness.
 			doubted, unfit = doubted || p.Kind != tun.ToNeighbour, unfit || !forwards
 		case harmless:
 			if p.passes() && !slices.Contains(v.passing, p.network) {
@@ -296,8 +298,8 @@ func assessPaths(all []path) (v pathAssessment) {
 	return v
 }
 
-// isOutage reports whether a broken path counts as a failure of the gateway. It does not while the host forwards on other paths
-// and no other gateway is known to do better, because devices may not need that path.
+// isOutage reports whether a broken path counts as a failure of the gateway. Devices may not need the broken path. It is
+// therefore no failure as long as the host forwards on other paths and no other gateway is known to do better.
 func isOutage(all []path, away bool) bool { return away || !slices.ContainsFunc(all, path.isForwarded) }
 
 // String describes the destination of the path.
@@ -331,7 +333,8 @@ func (p path) problem() string {
 	return fmt.Sprintf("%v has stopped answering pings, both from devices and from this host", p)
 }
 
-// checkPaths reports confirmed results: one check for each interface and kind of problem, or else the paths that passed.
+// checkPaths reports confirmed results. It returns one check for each interface and kind of problem. If there is no problem, it
+// lists the paths that passed.
 func checkPaths(all []path, mtu int, evacuation evacuationState) (checks []api.Check) {
 	var passed []string
 	reported := map[string]bool{}
@@ -420,7 +423,8 @@ func checkLinks(all []path, mtu int) []api.Check {
 	return nil
 }
 
-// checkUnprobed reports the host's subnets in which no address is known to answer. For these it can only examine the routes.
+// checkUnprobed reports the host's subnets in which no address is known to answer pings. For these subnets, only the routes can
+// be examined.
 func checkUnprobed(all []path, subnets []tun.Path, explain func(tun.Path) string) (checks []api.Check) {
 	var names []string
 	for _, s := range subnets {

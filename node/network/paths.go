@@ -57,9 +57,9 @@ type PathsConfig struct {
 	Away        func(why string)                            // starts evacuating the devices; "" ends the evacuation
 }
 
-// Paths probes the routes of device traffic with full-size packets: into the host and back, through the host to its routers and
-// neighbours, and to the WireGuard ports of other gateways. It lowers the MTU of trunks as needed, and evacuates the devices
-// while this host drops their packets and another gateway does not.
+// Paths probes the routes of device traffic with full-size packets. It probes into the host and back, through the host to its
+// routers and neighbours, and to the WireGuard ports of other gateways. It lowers the MTU of trunks as needed. It evacuates the
+// devices while this host drops their packets and another gateway forwards them.
 type Paths struct {
 	cfg   PathsConfig
 	stale atomic.Bool                // the store or a peer's addresses have changed
@@ -69,7 +69,7 @@ type Paths struct {
 	planned planInputs
 
 	mu         sync.Mutex // guards the fields below, and serializes calls of cfg.Away
-	paths      []path     // replaced by the holder of turn, never modified
+	paths      []path     // replaced by the goroutine that holds p.turn, never modified
 	subnets    []tun.Path
 	peers      map[cluster.GatewayID]witness // live peers only
 	addresses  map[cluster.GatewayID][]byte  // addresses of those peers; see decodeAddresses
@@ -83,7 +83,7 @@ type shownPaths struct {
 	addresses pathReport
 	history   uplinkHistory
 	passing   []networkID // see pathAssessment
-	vouches   bool        // likewise
+	vouches   bool        // see pathAssessment
 }
 
 // planInputs is what the paths were derived from, besides the store and the host.
@@ -103,7 +103,7 @@ func NewPaths(cfg PathsConfig) *Paths {
 	return p
 }
 
-// Run probes every [loop.Period] until ctx ends, and without a pause while a failure is to be confirmed.
+// Run probes every [loop.Period] until ctx ends. While a failure awaits confirmation, it probes again without a pause.
 func (p *Paths) Run(ctx context.Context) error {
 	for {
 		if loop.Sleep(ctx, loop.Until(loop.Period)) != nil {
@@ -146,7 +146,8 @@ func (p *Paths) Probe(ctx context.Context) []api.Check {
 	return all
 }
 
-// round probes the paths that are due, or all, and acts on the results. It reports whether no result awaits confirmation.
+// round probes the paths that are due and acts on the results. If the "all" flag is set, it probes every path. It returns true
+// if no result awaits confirmation.
 func (p *Paths) round(ctx context.Context, all bool) (settled bool) {
 	select {
 	case p.turn <- struct{}{}:
@@ -235,7 +236,7 @@ func (p *Paths) plan(kernel PathKernel) []path {
 	alive := slices.SortedFunc(maps.Keys(p.peers), func(a, b cluster.GatewayID) int { return bytes.Compare(a[:], b[:]) })
 	p.mu.Unlock()
 	stale := p.stale.Swap(false) || kernel != p.planned.kernel || !slices.Equal(alive, p.planned.peers)
-	if kernel != nil { // after a miss, a device may have got the source address
+	if kernel != nil { // a miss may mean that a device has taken the probe's source address
 		stale = p.cfg.HostChanged() || stale || slices.ContainsFunc(was, func(q path) bool { return q.proven && q.misses > 0 })
 	}
 	if !stale {
@@ -361,8 +362,8 @@ func (p *Paths) applyLinkMTUs(was []path) {
 	}
 }
 
-// OnPeer handles a mesh event. For a heartbeat, report is the result of the peer's Heartbeat, and takes and full say whether the
-// peer accepts devices and whether it is at capacity.
+// OnPeer handles a mesh event. For a heartbeat, the report argument is the result of the peer's Heartbeat method. The "takes"
+// flag says whether the peer accepts devices, and the "full" flag whether it is at capacity.
 func (p *Paths) OnPeer(e mesh.Event, report []byte, takes, full bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -132,7 +132,8 @@ func (r *Rules) followChanges(ctx context.Context) {
 }
 
 // publishAddresses writes the host's additional addresses and on-link prefixes to this gateway's store entry, because devices
-// can also reach them through other gateways. A read-only store reports that itself, and the next tick retries.
+// can also reach those addresses through other gateways. A failure is not logged: a read-only store reports its own state, and
+// the next tick retries.
 func (r *Rules) publishAddresses(ctx context.Context) (done bool) {
 	r.updating.Lock()
 	gateways, host := r.gateways, r.host
@@ -269,7 +270,7 @@ func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 	pool, err := r.cfg.Store.PoolInUse()
 	own := r.host
 	own.Outside = slices.DeleteFunc(slices.Clone(own.Outside), func(hole netip.Prefix) bool {
-		_, err := r.cfg.Store.DeviceIn(hole) // the rules still apply to a device whose address the host also uses
+		_, err := r.cfg.Store.DeviceIn(hole) // the rules still apply to a device even if the host uses the same address
 		return !errors.Is(err, cluster.ErrNotFound)
 	})
 	return layoutOf(pool, r.gateways, own), err
@@ -363,8 +364,8 @@ func CheckFlow(from, to cluster.Selector) error {
 	return nil
 }
 
-// Test evaluates the flows between two selectors, using the devices' own addresses and not the networks behind them. It returns
-// one Outcome for each IP version and decision, and none if there are no flows or CheckFlow fails.
+// Test evaluates the flows between two selectors. It uses the devices' own addresses, not the networks behind the devices. It
+// returns one Outcome for each IP version and decision. The result is empty if there are no flows or CheckFlow fails.
 func (c *CompiledRules) Test(from, to cluster.Selector) []Outcome {
 	if CheckFlow(from, to) != nil {
 		return nil
@@ -413,8 +414,8 @@ func (c *CompiledRules) Allows(from netip.Addr, to netip.AddrPort) bool {
 	return c.filter.Explain(from, to.Addr(), filter.TCP, to.Port()).Allowed
 }
 
-// Peers returns a function that reports whether a device may open a flow to a branch's prefix, or the reverse. The function is
-// not safe for concurrent use.
+// Peers returns a function that reports whether a flow may be opened between a device and a branch's prefix, in either
+// direction. The function is not safe for concurrent use.
 func (c *CompiledRules) Peers() func(d *cluster.Device, branch netip.Prefix) bool {
 	var last *cluster.Key
 	var device filter.Party
@@ -455,7 +456,7 @@ type Effect int
 const (
 	Opens         Effect = iota
 	NeverAsked           // neither end is a device, and only the flows of devices are filtered
-	AllowedAnyway        // by the defaults
+	AllowedAnyway        // the defaults already allow these flows
 )
 
 // Effect returns the effect of a rule.

@@ -17,7 +17,7 @@ type RuleState struct {
 	Selectable map[cluster.Key]Selectable
 	Branches   map[cluster.Key][]netip.Prefix
 	Networks   map[string][]netip.Prefix
-	Routed     map[string][]netip.Prefix      // those of Networks that are not masqueraded
+	Routed     map[string][]netip.Prefix      // the entries of Networks that are not masqueraded
 	Reserved   map[cluster.Key][]netip.Prefix // see [cluster.Branch.Reserved]
 	Layout
 }
@@ -96,8 +96,8 @@ func withEntry[K comparable](m map[K][]netip.Prefix, key K, prefixes []netip.Pre
 
 // Layout says which addresses belong to devices and which to gateways.
 type Layout struct {
-	Pool, Outside []netip.Prefix   // as Devices and Outside of [filter.Policy]
-	Inner         []netip.Addr     // as Inner of [filter.Policy]
+	Pool, Outside []netip.Prefix   // see the fields Devices and Outside of [filter.Policy]
+	Inner         []netip.Addr     // see the field Inner of [filter.Policy]
 	Gateways      []netip.Addr     // all known routable gateway addresses, including Inner
 	Further       []netip.Addr     // the other addresses of the gateways' hosts
 	Guarded       []netip.AddrPort // the gateways' mesh and admin ports
@@ -118,8 +118,8 @@ type OwnHost struct {
 	Outside   []netip.Prefix // parts of the pool that are excluded from the tunnel
 }
 
-// HostWith returns the Addresses and Links of a host with these interface addresses and on-link routes. A neighbour can add
-// routes by router advertisements, so the routes that contain no address of the host come last.
+// HostWith returns an OwnHost with Addresses and Links computed from the given interface addresses and on-link routes. Routes
+// that contain no address of the host come last in Links, because a neighbour can add such routes by router advertisements.
 func HostWith(addresses, routes []netip.Prefix) (h OwnHost) {
 	for _, p := range addresses {
 		h.Addresses = append(h.Addresses, p.Addr())
@@ -163,9 +163,9 @@ func sortedPrefixes(all []netip.Prefix) []netip.Prefix {
 	return slices.Compact(all)
 }
 
-// sharedAddresses returns the addresses on which a host receives packets although they are not assigned to it: each link's IPv4
-// broadcast addresses, all ones and the older all zeros (RFC 1122 §3.3.6), and its subnet-router anycast address (RFC 4291
-// §2.6.1).
+// sharedAddresses returns the addresses on which a host receives packets although they are not assigned to the host. For an IPv4
+// link, these are the all-ones and the older all-zeros broadcast addresses (RFC 1122 §3.3.6). For an IPv6 link, it is the
+// subnet-router anycast address (RFC 4291 §2.6.1).
 func sharedAddresses(links []netip.Prefix) (all []netip.Addr) {
 	for _, p := range links {
 		if p.Addr().BitLen()-p.Bits() < 2 { // RFC 3021, RFC 6164
@@ -189,7 +189,8 @@ func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout
 		inner, _ := pool.Local(p)
 		l.Inner = append(l.Inner, inner...)
 	}
-	// Further addresses are not added to Gateways: at another site, a private address may belong to a different host.
+	// The addresses in Layout.Further are not added to Layout.Gateways, because at another site a private address may belong to
+	// a different host.
 	add := func(addresses, further []netip.Addr, links []netip.Prefix, ports []uint16) {
 		for _, a := range slices.Concat(addresses, l.Inner) {
 			if a = a.Unmap().WithZone(""); a.IsGlobalUnicast() {
@@ -285,7 +286,7 @@ func (s RuleState) selection() selection {
 		for _, tag := range d.Tags.List() {
 			x.byTag[tag] = append(x.byTag[tag], key)
 		}
-		if d.RuleID != "" { // shared by two devices if one got a new key on both sides of a partition
+		if d.RuleID != "" { // two devices share a RuleID if a device got a new key on both sides of a partition
 			x.byRuleID[d.RuleID] = append(x.byRuleID[d.RuleID], key)
 		}
 	}
@@ -337,8 +338,8 @@ func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
 
 var everywhere = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0)}
 
-// inbound returns the sources that may connect to devices under the default for networks. With no defaults set that is every
-// source, as on the imported server.
+// inbound returns the sources that the default policy for networks allows to connect to devices. If no defaults are set, every
+// source is allowed, as it was on the imported server.
 func (s RuleState) inbound(x selection) []netip.Prefix {
 	if s.Unset() {
 		return everywhere
@@ -346,7 +347,8 @@ func (s RuleState) inbound(x selection) []netip.Prefix {
 	return x.routed
 }
 
-// unrouted returns the exceptions to inbound: the gateways' addresses, which any program on their hosts can use.
+// unrouted returns the exceptions to RuleState.inbound. These are the gateways' addresses, because any program on a gateway's
+// host can send from them.
 func (s RuleState) unrouted() []netip.Addr {
 	if s.Unset() {
 		return nil
@@ -419,9 +421,9 @@ func filterPorts(ports []cluster.Ports) (all []filter.Ports) {
 	return all
 }
 
-// named returns the otherwise closed ports that a destination opens by naming them explicitly, and whether there are any.
-// Link-local addresses need a link-local prefix. A guarded port needs its exact number, with the gateways or a single address as
-// destination.
+// named returns the ports that are normally closed but that a rule's destination opens by naming them explicitly. It also
+// reports whether there are any. To open link-local addresses, the destination must be a link-local prefix. To open a guarded
+// port, the destination must give the exact port number and must select the gateways or a single address.
 func (s RuleState) named(to cluster.Selector) (ports []filter.Ports, ok bool) {
 	var guarded []uint16
 	for _, at := range s.guarded() {
@@ -444,7 +446,7 @@ func (s RuleState) named(to cluster.Selector) (ports []filter.Ports, ok bool) {
 	return ports, len(ports) > 0
 }
 
-// withoutPorts removes ports from the TCP and UDP ranges. Empty ranges mean all of TCP, UDP and ICMP.
+// withoutPorts removes the given ports from the TCP and UDP ranges. An empty list of ranges stands for all of TCP, UDP and ICMP.
 func withoutPorts(ranges []filter.Ports, ports []uint16) []filter.Ports {
 	if len(ranges) == 0 {
 		for _, protocol := range []uint8{filter.ICMP, filter.TCP, filter.UDP} {

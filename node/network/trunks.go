@@ -49,7 +49,8 @@ type TrunksConfig struct {
 	Mesh   *mesh.Mesh
 	Log    *slog.Logger
 
-	// Report returns the WireGuard port and the engine's incarnation in a gateway's last heartbeat; 0: there was none.
+	// Report returns the WireGuard port and the engine's incarnation from a gateway's last heartbeat. It returns 0 if there has
+	// been no heartbeat.
 	Report func(cluster.GatewayID) (port uint16, incarnation uint64)
 	// Resolve is [net.Resolver.LookupNetIP].
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
@@ -152,7 +153,7 @@ func (t *Trunks) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// readMembers brings ends in line with the store, if that has changed.
+// readMembers updates the map of trunk ends from the store, if the members have changed.
 func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[cluster.GatewayID]*trunkEnd) error {
 	t.mu.Lock()
 	stale := t.stale
@@ -227,7 +228,8 @@ func (t *Trunks) apply(ends map[cluster.GatewayID]*trunkEnd) (again <-chan time.
 	return time.After(wait)
 }
 
-// trunkAddrs returns the candidate addresses of a gateway's WireGuard port: on its mesh address, and its public address.
+// trunkAddrs returns the candidate addresses of a gateway's WireGuard port: that port on the gateway's mesh address, and the
+// gateway's public address.
 func trunkAddrs(s peerState, public string) (addrs []netip.AddrPort) {
 	if s.port != 0 {
 		addrs = append(addrs, netip.AddrPortFrom(s.addr, s.port))
@@ -258,7 +260,7 @@ func (t *Trunks) resolveWhenUsed(ctx context.Context, id cluster.GatewayID, used
 	}
 }
 
-// resolve looks up the gateway's public address. It returns nil unless that is a host name.
+// resolve looks up the gateway's public address. It returns nil unless that address is a host name.
 func (t *Trunks) resolve(ctx context.Context, id cluster.GatewayID) (addrs []netip.AddrPort, err error) {
 	gw, err := t.cfg.Store.Gateway(id)
 	if err != nil {
@@ -368,7 +370,7 @@ type pace struct {
 
 func newPace() pace { return pace{minBatch, fallbackTimeout} }
 
-// after returns the updated pace after a batch of n bytes.
+// after returns the updated pace following a batch of n bytes that took the given time to deliver.
 func (p pace) after(n int, took time.Duration) pace {
 	p.fastest = min(p.fastest, took)
 	switch delay := took - p.fastest; {

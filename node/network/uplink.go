@@ -23,8 +23,8 @@ import (
 // ProbeSettleTime is how long a gateway needs to learn of a new probe, get a result, and report it to the other gateways.
 const ProbeSettleTime = (uplinkMisses + 3) * uplinkInterval
 
-// missesToReport is the number of misses after which a gateway reports that it keeps its devices. With fewer, it may still
-// evacuate.
+// missesToReport is the number of missed probes after which a gateway reports that it keeps its devices despite the failure.
+// Until then, the gateway may still evacuate them.
 const missesToReport = uplinkMisses + 3
 
 // UplinkConfig configures Uplink. All fields are required. No function but Probe may block.
@@ -45,12 +45,12 @@ type Uplink struct {
 	decided     chan struct{} // closed after the first decision, or if there is no probe
 	markDecided func()        // closes decided, once
 
-	shown atomic.Pointer[probed] // for heartbeats, which must not wait while decide logs; set under mu
+	shown atomic.Pointer[probed] // read by heartbeats, which must not block while Uplink.decide logs; written under mu
 
 	mu         sync.Mutex     // guards the fields below, and serializes calls of cfg.Away
 	to         netip.AddrPort // zero: there is no probe
 	history    uplinkHistory
-	err        error // of the last failed probe
+	err        error // error of the last failed probe
 	evacuation evacuationState
 	reported   bool // an event has reported that the probe fails and the devices stay
 	peers      map[cluster.GatewayID]uplinkPeer
@@ -116,7 +116,7 @@ func (u *Uplink) read() (to netip.AddrPort, isNew bool) {
 	own, err := u.cfg.Store.Gateway(u.cfg.Self)
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // not found: the disk has been full since the gateway joined
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // the entry is missing if the disk has been full since the gateway joined
 		u.cfg.Log.Error("read own entry", "err", err)
 	}
 	if err != nil || own.Probe == u.to {
@@ -147,8 +147,8 @@ func (u *Uplink) probe(ctx context.Context, to netip.AddrPort) {
 	u.decide()
 }
 
-// OnPeer handles a mesh event. For a heartbeat, report is the result of the peer's Heartbeat, and takes and full say whether the
-// peer accepts devices and whether it is at capacity.
+// OnPeer handles a mesh event. For a heartbeat, the report argument is the result of the peer's Heartbeat method. The "takes"
+// flag says whether the peer accepts devices, and the "full" flag whether it is at capacity.
 func (u *Uplink) OnPeer(e mesh.Event, report []byte, takes, full bool) {
 	if e.Kind != mesh.Heartbeat && e.Kind != mesh.Down && e.Kind != mesh.Left {
 		return
@@ -204,8 +204,8 @@ func (u *Uplink) failure() string {
 	return fmt.Sprintf("its probe of %s fails (%v)", cluster.ProbeText(u.to), u.err)
 }
 
-// reportFailing publishes an event when the probe of a gateway that keeps its devices starts or stops failing. The caller holds
-// u.mu.
+// reportFailing publishes an event when the probe starts or stops failing while this gateway keeps its devices. The caller must
+// hold u.mu.
 func (u *Uplink) reportFailing(fails bool, text string) {
 	if u.reported != fails {
 		u.reported = fails
@@ -280,12 +280,12 @@ const (
 	// witnessFor is how long another gateway's probes must succeed while this gateway's probes fail. A fault that hits all
 	// gateways within this time moves no devices.
 	witnessFor = 900 * time.Millisecond
-	// recoverFor is how long a failed probe must succeed before it counts as healthy. A target that returns to all gateways
-	// within this time moves no devices.
+	// recoverFor is how long a probe must succeed after a failure before it counts as healthy. No devices move if the target
+	// becomes reachable again for all gateways within this time.
 	recoverFor = 10 * time.Second
 
 	maxHold    = 32 * recoverFor
-	holdMemory = 10 * time.Minute // another evacuation within this time after a return doubles the hold
+	holdMemory = 10 * time.Minute // the hold time doubles if a new evacuation starts this soon after the last one ended
 )
 
 // uplinkHistory summarizes the probe results of one gateway. It uses no clock; its times are the start times of probes.
@@ -297,7 +297,7 @@ const (
 //	        uplinkMisses      └─────────────────────────────────────────────────┘ recoverFor
 type uplinkHistory struct {
 	state       string    // api.ProbeUnknown and so on; "": there is no probe
-	misses      int       // consecutive
+	misses      int       // number of consecutive misses
 	first, last time.Time // bounds of the current run of answers or misses
 	back        time.Time // the first answer after the last failure; zero: never failed
 }
@@ -320,15 +320,15 @@ func (h uplinkHistory) after(answered bool, began time.Time) uplinkHistory {
 	return h
 }
 
-// answeredFor reports whether the probe succeeds and has not been failing for at least d.
+// answeredFor reports whether the last probe succeeded, and at least d has passed since the probe was last in the failing state.
 func (h uplinkHistory) answeredFor(d time.Duration) bool {
 	return h.state != api.ProbeFailing && h.misses == 0 && !h.last.IsZero() && h.last.Sub(h.back) >= d
 }
 
 // witness is the probe state of another live gateway.
 type witness struct {
-	takes, full bool      // it accepts devices; it is at capacity
-	state       string    // of its probe; "": it has none
+	takes, full bool      // whether the gateway accepts devices, and whether it is at capacity
+	state       string    // state of the gateway's probe; "" if it has no probe
 	first, last time.Time // bounds of its current run of answers, by this gateway's clock; zero: its last probe failed
 }
 
@@ -350,11 +350,11 @@ func (w witness) saw(h uplinkHistory) bool {
 type evacuationState struct {
 	away     bool
 	hold     time.Duration // how long the probe must succeed before the evacuation ends
-	returned time.Time     // zero: never
+	returned time.Time     // when the last evacuation ended; zero if there was none
 }
 
-// next returns the following state. A gateway evacuates only if the fault is its own, and stays evacuated only while another
-// gateway is healthy.
+// next returns the next evacuation state. A gateway evacuates only if the fault is its own, and stays evacuated only while
+// another gateway is healthy.
 func (s evacuationState) next(own uplinkHistory, others []witness, now time.Time) evacuationState {
 	relieves := func(w witness) bool { return w.well() && !w.full && w.saw(own) }
 	switch {

@@ -100,7 +100,7 @@ const (
 // gauges is the state that AlertChecks keeps between calls.
 type gauges struct {
 	cpu         cpuTimes
-	failures    []loginSample // samples within loginWindow, plus the one before
+	failures    []loginSample // the samples within loginWindow, plus the last sample before that window
 	expensive   []api.Check
 	expensiveAt time.Time
 }
@@ -268,7 +268,8 @@ func sanitizeProblems(all []api.Check) []api.Check {
 	return all
 }
 
-// askProblems queries the connected gateways for their problems. It returns, by gateway ID, a function that yields the reply.
+// askProblems queries the connected gateways for their problems. It returns a map from gateway ID to a function that returns
+// that gateway's reply.
 func (s *Service) askProblems(ctx context.Context, r *Running) map[string]func() []api.Check {
 	answers := map[string]func() []api.Check{s.self.String(): func() []api.Check { return s.ownProblems(r) }}
 	for _, m := range r.Mesh.Members() {

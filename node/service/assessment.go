@@ -30,15 +30,15 @@ type host struct {
 	devices  int // number of devices served
 
 	accepting      []string  // the gateways that accept devices
-	capacity, load int       // of the accepting gateways, in devices
-	defect         api.Alarm // of an accepting gateway, see defectOf; zero: none
+	capacity, load int       // total capacity and load of the accepting gateways, in devices
+	defect         api.Alarm // a defect of one accepting gateway (see defectOf); zero if there is none
 }
 
-// need is a dependency that works while at least one provider is alive: a part of the infrastructure, or the connections of some
-// devices.
+// need is something that keeps working as long as at least one of its provider gateways is alive. It is either a part of the
+// infrastructure or the connections of some devices.
 type need struct {
-	providers []cluster.GatewayID // live gateways; empty if it has already failed
-	uncertain bool                // it may work without the providers
+	providers []cluster.GatewayID // the live gateways that provide the need; empty if the need has already failed
+	uncertain bool                // the need might still be met without the providers
 	hint      string              // how to add a provider
 
 	subject string   // such as `network "servers"`; "" for devices
@@ -54,7 +54,7 @@ func (n need) failsWithout(h host) bool {
 // absentGateway is a member that this gateway cannot reach.
 type absentGateway struct {
 	name    string
-	stopped bool // known to be stopped; otherwise it may be serving across a partition
+	stopped bool // the gateway is known to be stopped. If false, it may still be serving on the other side of a partition.
 }
 
 // assessment answers the question "can the cluster lose any one gateway?".
@@ -287,8 +287,8 @@ func (n exitNetwork) providers() []cluster.GatewayID {
 	return used
 }
 
-// networkNeeds returns the exits of each network, and the next hop of a routed network that has no virtual address. The
-// cluster cannot see the routes of a LAN, so any exit may be that next hop.
+// networkNeeds returns a need for the exits of each network. For a routed network without a virtual address, it also returns
+// needs for the next hop of the return route. The cluster cannot see the routes of a LAN, so any exit may be that next hop.
 func (in infrastructure) networkNeeds() (all []need) {
 	for _, n := range in.networks {
 		providers := n.providers()
@@ -309,9 +309,9 @@ func (in infrastructure) networkNeeds() (all []need) {
 	return all
 }
 
-// hasVirtualNextHop reports whether an exit has a virtual address that a routed network can use as its next hop. For an
-// on-link network that is an address on the same link. For a network beyond a router it is an address inside any named
-// network or on its link, which leaves out the address that devices on the internet connect to.
+// hasVirtualNextHop reports whether an exit has a virtual address that a routed network can use as its next hop. For an on-link
+// network, the address must be on the same link. For a network beyond a router, the address must be inside any named network or
+// on such a network's link. This excludes the address that devices on the internet connect to.
 func (in infrastructure) hasVirtualNextHop(n exitNetwork, exit fileGateway) bool {
 	linksOf := func(n exitNetwork) []netip.Prefix {
 		return slices.DeleteFunc(slices.Clone(exit.Links), func(link netip.Prefix) bool { return !slices.ContainsFunc(n.Prefixes, link.Overlaps) })
@@ -348,8 +348,8 @@ func (in infrastructure) resolverNeeds() (all []need) {
 	return all
 }
 
-// providersOf returns the live gateways that an address depends on: those whose host has the address, or else the exits of its
-// network. depends is false if neither case applies.
+// providersOf returns the live gateways that address a depends on. These are the gateways whose host has the address, or else
+// the exits of the network that contains it. The second result is false if neither case applies.
 func (in infrastructure) providersOf(a netip.Addr) (nodes []cluster.GatewayID, depends bool) {
 	has := func(g fileGateway) bool {
 		return slices.Contains(g.Further, a) || slices.ContainsFunc(g.Mesh, func(m netip.AddrPort) bool { return m.Addr() == a })
@@ -382,7 +382,7 @@ func (in infrastructure) publicNameNeeds() []need {
 	}}
 }
 
-// virtualNeeds returns a need for each virtual address, including those that only dead gateways can hold.
+// virtualNeeds returns a need for each virtual address, even if only dead gateways can hold the address.
 func (in infrastructure) virtualNeeds() (all []need) {
 	providers := map[netip.Addr][]cluster.GatewayID{}
 	for _, g := range in.gateways {

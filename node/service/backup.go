@@ -32,7 +32,7 @@ func (s *Service) Backup(ctx context.Context, w io.Writer) error {
 	return nil
 }
 
-// Restore implements [api.Restore]. Nothing is merged before the whole backup was read into a file and checked.
+// Restore implements [api.Restore]. It reads the whole backup into a file and checks it before merging anything.
 func (s *Service) Restore(ctx context.Context, from io.Reader) (api.Restored, error) {
 	r := s.running.Load()
 	f, err := os.CreateTemp(s.cfg.Data, ".restore-*")
@@ -49,7 +49,7 @@ func (s *Service) Restore(ctx context.Context, from io.Reader) (api.Restored, er
 	return s.mergeBackup(ctx, b, f)
 }
 
-// readOwnBackup reads a whole backup. It fails if the backup is damaged or belongs to a cluster other than own.
+// readOwnBackup reads a whole backup. It fails if the backup is damaged or does not belong to the given cluster.
 func readOwnBackup(from io.Reader, own membership.Cluster) (cluster.Backup, error) {
 	b, err := cluster.ReadBackup(from, nil)
 	if err == nil && b.Cluster != own.ID {
@@ -169,7 +169,8 @@ func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) 
 	return out, nil
 }
 
-// withScrypt serializes calls of f and returns their memory to the OS immediately, because gateways run on small machines.
+// withScrypt runs f, one call at a time. Afterwards it returns the freed memory to the OS immediately, because gateways run on
+// small machines.
 func (s *Service) withScrypt(ctx context.Context, f func() error) error {
 	select {
 	case s.scrypt <- struct{}{}:

@@ -75,7 +75,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	s := &c.settings
 	recorded := f
 	f.Endpoint, f.Gateway = s.gateways.endpoint(f)
-	from := f // its endpoint determines which addresses the device can reach
+	from := f // the endpoint in this file determines which addresses the device can reach
 	if f.Endpoint == "" {
 		f.Endpoint, from = publicEndpointOf(s.names), recorded
 		from.Endpoint = cmp.Or(recorded.Endpoint, f.Endpoint)
@@ -88,7 +88,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 		Networks: s.routes.local(d.Networks),
 	}
 	for _, n := range d.Networks {
-		if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left one
+		if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
 			config.Claimed = append(config.Claimed, n.Local())
 		}
 	}
@@ -113,8 +113,9 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	return config, backups
 }
 
-// clientBackups chooses a client's backup gateways. It keeps those that the client has acknowledged while they remain members,
-// and replaces a dead gateway only with a live one. A partitioned gateway therefore removes no backups from its clients.
+// clientBackups chooses a client's backup gateways. A backup gateway that the client has acknowledged is kept as long as it is a
+// member. A dead backup gateway is replaced only by a live gateway. A partitioned gateway therefore removes no backups from its
+// clients.
 func (all fileGateways) clientBackups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
 	dead := func(b cluster.BackupGateway) bool { return !all.byNode(b.Node).alive }
 	if !all.byNode(f.Gateway).alive {
@@ -161,8 +162,9 @@ func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []cluster.BranchNetw
 	return e
 }
 
-// gatewaysFor lists a device's endpoints for the cluster, in order: its file's endpoint (unless that is a gateway's own), the
-// running gateways in successor order, the virtual addresses, the public name, and the dead backup gateways.
+// gatewaysFor lists the endpoints at which a device can reach the cluster. The endpoint in the device's file comes first, unless
+// it is a gateway's own endpoint. It is followed by the running gateways in successor order, the virtual addresses, the public
+// name, and the dead backup gateways.
 func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, backups []cluster.BackupGateway) (all []control.Gateway) {
 	add := func(g control.Gateway) {
 		if !g.Valid() { // the gateway is still usable without its device port
@@ -204,8 +206,8 @@ func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, b
 	return all
 }
 
-// virtualEndpoints returns the gateway's virtual addresses with its public port. It returns nil unless the public address is one
-// of the host's own, because otherwise devices reach the gateway through a router.
+// virtualEndpoints returns the gateway's virtual addresses, each with the gateway's public port. It returns nil if the public
+// address is not an address of the gateway's host, because devices then reach the gateway through a router.
 func (g fileGateway) virtualEndpoints() (all []string) {
 	public, err := netip.ParseAddrPort(g.Public)
 	if err != nil || !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool { return a.Addr() == g.ip }) {

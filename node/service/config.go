@@ -168,7 +168,8 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string) (
 	return settings, changes, nil
 }
 
-// changedDevices returns the edits that produce the devices of a, assuming that settings are applied.
+// changedDevices returns the edits that make the cluster's devices match the document in a. It assumes that the given settings
+// have been applied.
 func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte) ([]cluster.DeviceEdit, error) {
 	have := make([]cluster.Device, 0, s.store.CountDevices())
 	for _, d := range s.store.Devices() { // removals are listed in this order
@@ -357,11 +358,11 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 	return out, nil
 }
 
-// kindPool is the mesh call that checks whether a peer's host can route the prefix in the request. The reply is the reason why
-// not, or empty if it can.
+// kindPool is the mesh call that checks whether a peer's host can route the prefix in the request. The reply is empty if the
+// host can, and otherwise holds the reason.
 const kindPool mesh.Method[[]byte, []byte] = "pool"
 
-// poolWait is the timeout for the replies.
+// poolWait is the timeout for replies to kindPool.
 const poolWait = 2 * time.Second
 
 // checkNewPool refuses a prefix that any gateway's host already uses. A gateway that does not reply reports a collision later,

@@ -11,7 +11,7 @@ import (
 	"gatemesh/node/network"
 )
 
-// withOmitted returns a copy of want in which omitted keys and enabled states are filled in from the existing devices.
+// withOmitted returns a copy of the wanted devices, with missing keys and enabled states filled in from the existing devices.
 func withOmitted(want []api.ConfigDevice, have []cluster.Device) ([]api.ConfigDevice, error) {
 	byKey, byName := map[string]cluster.Device{}, map[string][]cluster.Device{}
 	for _, d := range have {
@@ -129,10 +129,10 @@ func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) 
 	return plan, networkError("", s.store.TryNetworks(plan.NetworkEdits))
 }
 
-// checkTogether checks the networks, the branches and the pool of a document against each other.
-// With force, a branch that stays may become unusable.
+// checkTogether checks the networks, the branches and the pool of a document against each other. If force is set, it accepts a
+// change that makes a remaining branch unusable.
 func (s *Service) checkTogether(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, settings map[string][]byte, force bool) error {
-	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // if unchanged: the zero prefix, which covers nothing
+	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // an unchanged pool yields the zero prefix, which covers nothing
 	for _, n := range networks.Put {
 		if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return cluster.Covers(pool, p) }); i >= 0 {
 			return api.Errorf(api.Invalid, "ranges must not overlap: choose another range",
@@ -178,8 +178,8 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 }
 
 // planConfigRules returns the rule changes that a configuration document requires, assuming that edits are applied. The document
-// may name tags and networks that do not exist, because exported rules can too. Its defaults are always in the plan: a new
-// cluster's defaults are not stored, and an import would drop them.
+// may name tags and networks that do not exist, because exported rules can do so too. The plan always includes the document's
+// defaults. The reason is that a new cluster's defaults are not stored, so an import would drop them.
 func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit) (*rulePlan, error) {
 	c, err := s.rules()
 	if err != nil {

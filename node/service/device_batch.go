@@ -158,8 +158,8 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) error {
 	return deviceError("", err)
 }
 
-// mayChange refuses a change that gives a device a tag which the caller may not assign, or that lifts the limits
-// of a privileged device.
+// mayChange returns an error if the caller may not make change c to device d. That is the case if c adds a tag that the caller
+// may not assign, or lifts the limits of a privileged device.
 func (p privileges) mayChange(d cluster.Device, c cluster.DeviceChange) error {
 	set, err1 := cluster.DeviceChange{Details: c.Details}.TagsOf(d.Details)
 	after, err2 := c.TagsOf(d.Details)
@@ -170,8 +170,8 @@ func (p privileges) mayChange(d cluster.Device, c cluster.DeviceChange) error {
 	return err
 }
 
-// changeDevices makes a change in one transaction, if the caller may make it and it breaks no expectation. Without force,
-// new tags must not lock the caller out.
+// changeDevices applies change c to the devices in one transaction. It refuses the change if the caller may not make it, or if
+// it would break an expectation. Unless force is set, it also refuses tag changes that would lock the caller out.
 func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c cluster.DeviceChange, force bool) (err error) {
 	if err := mayRouteToDevice(ctx); err != nil && c.Networks != nil {
 		return err

@@ -54,8 +54,8 @@ func newPresharedKey(none bool) *cluster.Key {
 	return k
 }
 
-// planFile returns the next configuration file of a device whose key changes from old to key. own lists the networks behind the
-// device.
+// planFile returns the next configuration file of a device. The parameter old is the device's previous public key, and the
+// parameter key is its new public key; they may be equal. The parameter own lists the networks behind the device.
 func (s *Service) planFile(old, key cluster.Key, o api.FileOptions, own []cluster.BranchNetwork) (cluster.DeviceFile, error) {
 	f, gateways, err := s.planCommonFile(old, o, own)
 	f.Backups = gateways.backups(key, f)
@@ -93,7 +93,7 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []clust
 	return f, gateways, err
 }
 
-// withOptions returns f with the options that are set, or an *api.Error if no device could use the result.
+// withOptions returns f with the options in o applied. It returns an *api.Error if no device could use the result.
 func withOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, error) {
 	f.MTU, f.IPv4Only, f.NoBackups = *cmp.Or(o.MTU, &f.MTU), *cmp.Or(o.IPv4Only, &f.IPv4Only), *cmp.Or(o.NoBackups, &f.NoBackups)
 	if o.AllowedIPs != nil || o.AllowCluster {
@@ -146,8 +146,8 @@ func (s *Service) commonEnrolment(f cluster.DeviceFile, own []cluster.BranchNetw
 type fileSettings struct {
 	gateways fileGateways
 	routes   clusterRoutes
-	dns      string       // device-dns
-	mtu      int          // device-mtu; 0: not set
+	dns      string       // the setting device-dns
+	mtu      int          // the setting device-mtu; 0 if not set
 	names    cluster.DNS  // the cluster's own name servers
 	inner    []netip.Addr // the gateways' addresses inside the tunnel
 }
@@ -170,7 +170,7 @@ func (s *Service) fileSettings() (fileSettings, error) {
 // options.
 func (s fileSettings) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) api.Enrolment {
 	if len(own) > 0 {
-		f.DNS = cmp.Or(f.DNS, "none") // a router keeps its resolver; wg-quick fails on DNS= without resolvconf
+		f.DNS = cmp.Or(f.DNS, "none") // a branch router keeps its own resolver, because wg-quick fails on a DNS line without resolvconf
 	}
 	f.DNS = cmp.Or(f.DNS, s.dns)
 	dns, _ := cluster.ParseDNS(f.DNS) // replicated values are not validated; omit invalid ones
@@ -221,7 +221,8 @@ func backupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.Back
 	return all
 }
 
-// fileProblems returns the problems of a device's last configuration file. problem is the result of fileGateways.problem.
+// fileProblems returns the problems of a device's last configuration file. The problem argument is the result of
+// fileGateways.problem.
 func (s *Service) fileProblems(d *cluster.DeviceRecord, problem string, v *deviceView) (all []string) {
 	add := func(wrong bool, problem string) {
 		if wrong {
@@ -249,7 +250,8 @@ func addFile(d *api.Device, f *cluster.DeviceFile, v *deviceView) {
 	}
 }
 
-// fileGateways is like clientGateways but marks names that do not resolve, which must not appear in a stock client's file.
+// fileGateways is like clientGateways, but marks the gateways whose host names do not resolve. Such names must not appear in the
+// file of a stock WireGuard client.
 func (s *Service) fileGateways() (fileGateways, error) {
 	all, err := s.clientGateways()
 	for i, g := range all {
@@ -296,8 +298,9 @@ func publicEndpointOf(d cluster.DNS) string {
 	return net.JoinHostPort(d.PublicName, strconv.Itoa(int(d.PublicPort)))
 }
 
-// withResolver returns e with the cluster's name servers and a search domain. For each IP version it picks the first inner
-// address that e routes into the tunnel. If e routes none, it adds a route to the first.
+// withResolver returns e with the cluster's name servers and a search domain added. The inner argument lists the gateways'
+// addresses inside the tunnel. For each IP version, withResolver picks the first of these addresses that e routes into the
+// tunnel. If e routes none of them, it picks the first address and adds a route to it.
 func withResolver(e api.Enrolment, inner []netip.Addr, domain string) api.Enrolment {
 	var chosen []netip.Addr
 	for _, a := range inner {
@@ -350,7 +353,8 @@ func hostNameOf(endpoint string) string {
 	return name
 }
 
-// lookUp resolves a name. unknown is true if the name definitely does not exist; any other error is inconclusive.
+// lookUp resolves a name. The first result is true if the name definitely does not exist. Any other lookup error is
+// inconclusive.
 func (s *Service) lookUp(ctx context.Context, name string) (unknown bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
@@ -423,8 +427,9 @@ func (s *Service) checkHostNames() (all []api.Check) {
 	return all
 }
 
-// newEndpoint chooses the endpoint for a file that has none, and returns the gateway that owns the address. It tries the
-// cluster's public name, this gateway's endpoint, then another live gateway's. It returns an *api.Error if none resolves.
+// newEndpoint chooses the endpoint for a file that has none, and also returns the gateway that owns the address. It tries the
+// cluster's public name, then this gateway's endpoint, then the endpoint of another live gateway. It returns an *api.Error if
+// none of them resolves.
 func (s *Service) newEndpoint(r *Running, gateways fileGateways) (string, cluster.GatewayID, error) {
 	public, err := s.publicEndpoint()
 	if err != nil || public != "" && !s.hostNames.isUnknown(public) {

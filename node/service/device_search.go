@@ -15,7 +15,7 @@ import (
 
 const (
 	maxSearchWords = 16
-	minKeyWord     = 4 // shorter words match too many key prefixes by chance
+	minKeyWord     = 4 // minimum length for matching a key prefix; shorter words match too often by chance
 )
 
 // SearchDevices implements [api.ListDevices]. Traffic counters and Since may be some seconds old.
@@ -125,8 +125,8 @@ func (s *Service) stateFilter(
 	}, err
 }
 
-// sortDevices stably sorts devices, already sorted by name, by one of [api.DeviceSorts]. Devices without a gateway, handshake,
-// traffic or expiry come last in both directions.
+// sortDevices stably sorts devices by order, which is one of [api.DeviceSorts]. The devices must already be sorted by name.
+// Devices that have no value for the sort field come last in both directions.
 func sortDevices(devices []*cluster.DeviceRecord, order string, descending bool, v deviceView, connected map[cluster.Key]placement.Session) {
 	switch order {
 	case "address":
@@ -146,7 +146,7 @@ func sortDevices(devices []*cluster.DeviceRecord, order string, descending bool,
 	}
 }
 
-// sortBy sorts by key, calling it once per device. Devices with a zero key come last.
+// sortBy sorts devices by the result of the key function, which it calls once per device. Devices with a zero result come last.
 func sortBy[K comparable](devices []*cluster.DeviceRecord, descending bool, compare func(a, b K) int, key func(*cluster.DeviceRecord) K) {
 	type keyed struct {
 		key K

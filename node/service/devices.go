@@ -55,7 +55,7 @@ type deviceView struct {
 	keys      cluster.WireGuardKeys
 	stats     session.Stats
 	conflicts map[cluster.Key][]string
-	peers     func(*cluster.Device, netip.Prefix) bool // whether rules let a device and a branch connect
+	peers     func(*cluster.Device, netip.Prefix) bool // reports whether the rules allow traffic between a device and a branch prefix
 }
 
 func (s *Service) deviceView(stats session.Stats, conflicts conflictIndex) (deviceView, error) {
@@ -172,7 +172,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 		f, err = s.planFile(d.Key, key, k.File, d.Networks)
 	}
 	if former := d.Key; err == nil {
-		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == cluster.Key{}) // its client may not support preshared keys
+		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == cluster.Key{}) // a device without a preshared key gets none, because its client may not support one
 		if d, err = s.store.RekeyDeviceWithFile(once(ctx), former, key, psk, f); err == nil {
 			s.cfg.History.Rekeyed(former, key)
 		}
@@ -246,8 +246,8 @@ func (s *Service) device(d cluster.Device, names map[cluster.GatewayID]string, s
 	return out
 }
 
-// storeError turns an error of the store into an [api.Error] with a code and a hint. noun is the kind of entity that the
-// request names, as on the command line, and ref is its name in the request. Other errors, and nil, are returned unchanged.
+// storeError converts a store error to an [api.Error] with a code and a hint. The noun argument is the kind of entity, spelled
+// as on the command line, and ref is the entity's name in the request. Unrecognized errors and nil are returned unchanged.
 func storeError(noun, ref string, err error) error {
 	switch refusal, refused := errors.AsType[cluster.Refusal](err); {
 	case errors.Is(err, cluster.ErrNotFound):
@@ -274,7 +274,7 @@ func addressTexts(d cluster.Device) []string {
 	return texts
 }
 
-// apiDetails converts texts of the store's details, which are valid.
+// apiDetails converts a device's stored details to their API form. Stored details are valid, so the error is ignored.
 func apiDetails(texts map[string]string) api.Details {
 	d, _ := api.DetailsOf(texts)
 	return d
@@ -286,7 +286,7 @@ const maxRemoved = 1000
 // removedDevices holds the devices removed on this gateway within [api.UndoTime]. It is in memory only, so that the preshared
 // key of a removed device does not stay on disk. The zero value is empty.
 type removedDevices struct {
-	mu  sync.Mutex      // guards all
+	mu  sync.Mutex      // guards the slice below
 	all []removedDevice // the newest first
 }
 
@@ -349,7 +349,8 @@ func (s *Service) RestoreDevice(ctx context.Context, ref string) (api.Device, er
 	return s.ShowDevice(ctx, cluster.KeyString(d.Key))
 }
 
-// mayRouteToDevice allows only administrators, because a network behind a device attracts other devices' traffic.
+// mayRouteToDevice returns an error unless the caller may set the networks behind a device. Only administrators may, because
+// such a network attracts other devices' traffic.
 func mayRouteToDevice(ctx context.Context) error {
 	if role := restrictedRole(ctx); role != "" {
 		return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not set the networks behind a device", role)

@@ -59,7 +59,7 @@ func part[T any](name string, read func(context.Context) (T, error)) diagnostics
 	return diagnostics.Part{Name: name, Read: func(ctx context.Context) (any, error) { return read(ctx) }}
 }
 
-// partAfterStart is part for a function that must not be called before Start.
+// partAfterStart is like [part], for a read function that must not be called before Start.
 func partAfterStart[T any](s *Service, name string, read func(context.Context) (T, error)) diagnostics.Part {
 	return diagnostics.Part{Name: name, Read: func(ctx context.Context) (any, error) {
 		if err := s.Started(); err != nil {
@@ -69,7 +69,7 @@ func partAfterStart[T any](s *Service, name string, read func(context.Context) (
 	}}
 }
 
-// Diagnostics implements [api.Diagnostics]. A gateway that has not joined its cluster yet reports about itself.
+// Diagnostics implements [api.Diagnostics]. A gateway that has not joined its cluster yet reports only about itself.
 func (s *Service) Diagnostics(ctx context.Context, q api.DiagnosticsQuery) (api.Archive, error) {
 	gateways := []diagnostics.Gateway{{Name: s.ownName()}}
 	if r := s.running.Load(); r != nil {
@@ -243,9 +243,9 @@ func (s *Service) knownFormer(k *diagnostics.Known) error {
 	return nil
 }
 
-// knownPlaces adds gateways, networks and hosts.
+// knownPlaces adds the names of gateways, sites, networks and hosts to k.
 func (s *Service) knownPlaces(k *diagnostics.Known) error {
-	hostname, _ := os.Hostname() // on error, no text contains the hostname either
+	hostname, _ := os.Hostname() // if this fails, the diagnostics cannot contain the hostname either
 	knownHosts(k, hostname)
 	knownHosts(k, s.cfg.Diagnostics.Hosts...)
 	gateways, err := s.store.Gateways()
@@ -288,7 +288,8 @@ func (s *Service) knownReceivers(k *diagnostics.Known) error {
 	return err
 }
 
-// knownHosts adds the host of each HOST[:PORT] if it has no dot. Such names cannot be recognized by their format.
+// knownHosts adds to k each host name that has no dot, because such names cannot be recognized by their format. Each of hosts
+// has the form HOST[:PORT].
 func knownHosts(k *diagnostics.Known, hosts ...string) {
 	for _, h := range hosts {
 		if name, _, _ := strings.Cut(h, ":"); name != "" && !strings.Contains(name, ".") && strings.Count(h, ":") < 2 {

@@ -26,7 +26,7 @@ import (
 func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	r := s.running.Load()
 	all := []api.Check{CheckDirectory(s.cfg.Data), s.checkDisk(), s.checkDataplane(r)}
-	all = append(all, r.DNS.Probe(ctx)...) // first, because it detects loops
+	all = append(all, r.DNS.Probe(ctx)...) // DNS is probed first, because its probe detects loops
 	var paths []api.Check
 	var probes errgroup.Group
 	probes.Go(func() error { paths = r.Paths.Probe(ctx); return nil })
@@ -147,7 +147,7 @@ func (s *Service) checkDataplane(r *Running) api.Check {
 	case s.sessions.Has(session.DataplaneDown):
 		c.Result, c.Text, c.Hint = api.Fail, "the data plane failed; no devices are served",
 			"the gateway's log says why; it retries by itself"
-	case s.sessions.Has(session.HostBroken | session.Isolated | session.UplinkDown | session.Outdated): // the ports are open; other checks report these
+	case s.sessions.Has(session.HostBroken | session.Isolated | session.UplinkDown | session.Outdated): // the ports are open, and other checks report these conditions
 	case !s.sessions.Ready():
 		c.Result, c.Text, c.Hint = api.Warn, "the gateway is starting and serves no devices yet", "wait a moment"
 	case s.sessions.Has(session.Draining):
@@ -157,7 +157,8 @@ func (s *Service) checkDataplane(r *Running) api.Check {
 	return c
 }
 
-// maxDeviceChecks keeps the status readable after a power cut has set back the clocks of a whole site.
+// maxDeviceChecks limits the number of device problems that are listed individually. It keeps the status readable when, for
+// example, a power cut has set back the clocks of a whole site.
 const maxDeviceChecks = 5
 
 // checkDevices reports the alarms of devices.
@@ -272,8 +273,8 @@ func multicastInterfaces() (up []net.Interface) {
 	return up
 }
 
-// CheckHost checks, without a running gateway, whether the host can forward device traffic. kernel selects the TUN data plane;
-// openFirewall means that the gateway may add firewall rules.
+// CheckHost checks whether the host can forward device traffic. It does not need a running gateway. If kernel is true, it checks
+// for the TUN data plane. If openFirewall is true, it assumes that the gateway may add firewall rules.
 func CheckHost(kernel, openFirewall bool) []api.Check {
 	all := checkMTU(netip.Addr{}, tun.DefaultMTU)
 	if !kernel {
@@ -382,8 +383,8 @@ func CheckFirewall(h tun.Host) api.Check {
 	return c
 }
 
-// checkMTU warns if the interface with the given address (any interface for the zero address) has too small an MTU for the
-// tunnel. Probes cannot detect this, because the host fragments its own datagrams.
+// checkMTU warns if the MTU of the interface with the given address is too small for the tunnel. The zero address matches any
+// interface. Probes cannot detect this problem, because the host fragments its own datagrams.
 func checkMTU(at netip.Addr, mtu int) []api.Check {
 	for _, i := range multicastInterfaces() {
 		addrs, _ := i.Addrs() // on error, no address matches

@@ -27,10 +27,10 @@ const kindReach mesh.Method[netip.AddrPort, []byte] = "reach"
 const probes = 3
 
 const (
-	reachTimeout  = 2 * time.Second // for one connection
-	reachWait     = 3 * time.Second // for the answers of all peers
+	reachTimeout  = 2 * time.Second // timeout for one connection attempt
+	reachWait     = 3 * time.Second // time to wait for the answers of all peers
 	maxReachAsked = 8               // maximum number of peers queried
-	probeWait     = 2 * time.Second // for probes to arrive
+	probeWait     = 2 * time.Second // time to wait for probes to arrive
 	probePoll     = 50 * time.Millisecond
 	clockWarn     = time.Second
 	clockFail     = time.Minute
@@ -38,8 +38,8 @@ const (
 	refusalListed = 10 * time.Minute // older refusals are not reported
 )
 
-// checkGateways reports disconnected members, and mesh connections refused by either side. seen lists the gateways discovered on
-// the LAN.
+// checkGateways reports disconnected members, and mesh connections refused by either side. The seen argument lists the gateways
+// discovered on the LAN.
 func (s *Service) checkGateways(r *Running, seen []discovery.Gateway) (all []api.Check) {
 	admitted, err := s.store.Admissions()
 	if err != nil {
@@ -163,8 +163,8 @@ func (s *Service) checkReach(ctx context.Context, r *Running) []api.Check {
 	return []api.Check{c, s.checkPublic(ctx, asked, arrived)}
 }
 
-// checkPublic reports whether the probes of the queried peers arrived at the WireGuard port. asked is the number of those peers;
-// arrived is the result of countProbes.
+// checkPublic reports whether the probes of the queried peers arrived at the WireGuard port. The asked argument is the number of
+// those peers. The arrived argument is the function that countProbes returned.
 func (s *Service) checkPublic(ctx context.Context, asked int, arrived func() uint64) api.Check {
 	public := s.membership.Self().Public
 	c := api.Check{Name: "public", Result: api.OK, Text: "there is no other gateway to probe " + public}
@@ -343,7 +343,7 @@ func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all [
 		multicast.Text = "switched off; new gateways need --join"
 		return nil, []api.Check{multicast}
 	case discovery.MDNS:
-		names, _ := lan.Interfaces() // the scan fails too, and says why
+		names, _ := lan.Interfaces() // if this fails, the scan below fails too and reports the reason
 		where = api.NameFew(names) + " (see --mdns)"
 	}
 	seen, err := s.membership.ScanLAN(ctx, lanScan)
@@ -362,7 +362,7 @@ func (s *Service) checkLAN(ctx context.Context) (seen []discovery.Gateway, all [
 		case cluster.GatewayID(g.ID) == s.self:
 			own = true
 		case err == nil && admitted:
-			others[g.ID] = true // once, though it may be seen on several interfaces
+			others[g.ID] = true // counted once, even if it is seen on several interfaces
 		case err == nil && g.Member && !slices.Contains(duplicates, g.Addr.String()):
 			duplicates = append(duplicates, g.Addr.String())
 		}
@@ -437,8 +437,8 @@ func (s *Service) checkSharedAddress() []api.Check {
 	}}
 }
 
-// countProbes returns a function that counts the malformed datagrams received at this gateway's public address since this call.
-// It includes all gateways behind the same load balancer, since any of them may receive a probe.
+// countProbes returns a function that counts the malformed datagrams received at this gateway's public address since countProbes
+// was called. The count includes all gateways behind the same load balancer, because any of them may receive a probe.
 func (s *Service) countProbes(ctx context.Context, r *Running) func() uint64 {
 	before := s.malformedCounts(ctx, r)
 	return func() (arrived uint64) {
@@ -451,7 +451,8 @@ func (s *Service) countProbes(ctx context.Context, r *Running) func() uint64 {
 	}
 }
 
-// malformedCounts returns the counts of this gateway, and of the gateways behind the same balancer that answer in time.
+// malformedCounts returns the number of malformed datagrams that each gateway has received. It covers this gateway, and the
+// gateways behind the same load balancer that answer in time.
 func (s *Service) malformedCounts(ctx context.Context, r *Running) map[cluster.GatewayID]uint64 {
 	counts := map[cluster.GatewayID]uint64{s.self: r.Engine.Stats().Malformed}
 	own := s.sessions.BalancerOf(s.self)

@@ -53,8 +53,8 @@ func (s *Service) RevokeEnrolKey(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeEnrolKey(ctx, ref) })
 }
 
-// AnswerDevice returns a device's state, first enrolling the device if it is unknown and presents an enrol key. The request is
-// unauthenticated. from is the sender's address, for the audit log.
+// AnswerDevice returns a device's state. If the device is unknown and presents an enrol key, it is enrolled first. The request
+// is unauthenticated. The from argument is the sender's address, for the audit log.
 func (s *Service) AnswerDevice(ctx context.Context, from string, r control.DeviceRequest) control.DeviceAnswer {
 	answer, err := s.answerDevice(ctx, from, r)
 	for cause, state := range map[error]control.DeviceState{
@@ -102,7 +102,8 @@ func (s *Service) answerDevice(ctx context.Context, from string, r control.Devic
 	return s.describeToDevice(d)
 }
 
-// provenDevice returns the device named in a request. proven is true if it exists and the sender knows its preshared key.
+// provenDevice returns the device named in a request. The second result is true if the device exists and the sender knows its
+// preshared key.
 func (s *Service) provenDevice(r control.DeviceRequest) (d cluster.Device, proven bool, err error) {
 	d, err = s.store.Device(r.PublicKey)
 	if errors.Is(err, cluster.ErrNotFound) {
@@ -217,8 +218,9 @@ func (s *Service) enrolAddresses(given []string) ([]string, error) {
 	return all, nil
 }
 
-// enrolAddresses lists the enrolment addresses in order: the given ones, the cluster's public name if any, the running gateways,
-// the stopped gateways. All devices try them in this order, so most enrol at the same gateway, which keeps the use count exact.
+// enrolAddresses lists the addresses at which devices can enrol. The given addresses come first, then the cluster's public name
+// (if any), the running gateways and the stopped gateways. All devices try the addresses in this order, so most enrol at the
+// same gateway. That keeps the enrol key's use count exact.
 func (all fileGateways) enrolAddresses(given []string, public string) (addresses []string) {
 	candidates := slices.Clone(given)
 	publicHost, _, _ := net.SplitHostPort(public) // "" for none
@@ -247,7 +249,7 @@ func validTCPEndpoint(address string) bool {
 	return ok && control.Gateway{Endpoint: address}.Valid()
 }
 
-// enrolKeysOf returns the names of the usable enrol keys that retiring these WireGuard keys would invalidate.
+// enrolKeysOf returns the names of the usable enrol keys that would become invalid if the given WireGuard keys were retired.
 func (s *Service) enrolKeysOf(keys []api.Key) (names []string, err error) {
 	all, err := s.store.Grants(cluster.GrantEnrolKey)
 	for _, g := range all {
@@ -265,7 +267,7 @@ const (
 	ephemeralLife        = 30 * time.Minute
 	ephemeralLifeInDoubt = 24 * time.Hour
 	ephemeralCheck       = time.Minute
-	settleDelay          = time.Second // batches changes
+	settleDelay          = time.Second // delay for collecting changes into one batch
 )
 
 // ephemeralWatch tracks when ephemeral devices were last connected.
@@ -274,8 +276,8 @@ type ephemeralWatch struct {
 	gatewayMissed time.Time                 // last time that any gateway was unreachable
 }
 
-// enrolledLoop gives enrolled devices unique names and removes expired ephemeral devices, until ctx ends. Every gateway runs it
-// with the same result. It sleeps while no device changes and none is ephemeral.
+// enrolledLoop gives enrolled devices unique names and removes expired ephemeral devices, until ctx ends. Every gateway runs the
+// loop with the same result. The loop sleeps as long as no device changes and there are no ephemeral devices.
 func (s *Service) enrolledLoop(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "enrolled device"})
 	changed := loop.NewPending[cluster.Key]()
@@ -306,8 +308,8 @@ func (s *Service) enrolledLoop(ctx context.Context) error {
 	}
 }
 
-// reviewDevice handles a changed device: it refunds the enrol key's use if the device was replaced, makes the name unique, and
-// adds the device to lastSeen or removes it.
+// reviewDevice handles a changed device. If the device was replaced, it refunds the use of the enrol key. It makes the device's
+// name unique. It also adds the device to the lastSeen map or removes it from that map.
 func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[cluster.Key]time.Time) error {
 	d, err := s.store.Device(k)
 	if errors.Is(err, cluster.ErrNotFound) {
@@ -319,7 +321,7 @@ func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[
 	}
 	if id, ok := s.enrolledHere.Load(k); ok {
 		replaced, err := s.store.RefundIfReplaced(ctx, id.(cluster.GrantID), k)
-		if replaced { // even on error: a use must not be refunded twice
+		if replaced { // delete the entry even on error, so that a use is never refunded twice
 			s.enrolledHere.Delete(k)
 		}
 		if err != nil {
@@ -335,7 +337,7 @@ func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[
 	return s.store.SettleName(ctx, d.Name)
 }
 
-// removeEphemeral removes the devices of w that have had no session for long enough.
+// removeEphemeral removes the ephemeral devices tracked by w that have been without a session for too long.
 func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error {
 	if len(w.lastSeen) == 0 {
 		return nil
@@ -359,7 +361,7 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 }
 
 // observe records which gateways are alive and which devices are connected, and returns the devices to remove. Idle time counts
-// only while a majority of gateways is alive; otherwise this gateway may be partitioned.
+// only while a majority of gateways is alive, because without a majority this gateway may be partitioned.
 func (w *ephemeralWatch) observe(now time.Time, gateways fileGateways, connected func(cluster.Key) bool) (remove []cluster.Key) {
 	alive := 0
 	for _, g := range gateways {

@@ -27,7 +27,7 @@ type Events struct {
 
 	now       func() time.Time
 	closed    chan struct{}
-	count     atomic.Int32 // of listeners
+	count     atomic.Int32 // number of listeners
 	mu        sync.Mutex   // guards listeners
 	listeners map[*listener]struct{}
 }
@@ -69,8 +69,8 @@ func (e *Events) Publish(event api.Event) {
 	}
 }
 
-// PublishMember publishes that another gateway came up, failed or left. doubtful means that this gateway may itself be
-// partitioned.
+// PublishMember publishes that another gateway came up, failed or left. If doubtful is true, this gateway may itself be
+// partitioned, so a failure is published as EventUnreachable.
 func (e *Events) PublishMember(event mesh.Event, doubtful bool) {
 	kind := ""
 	switch event.Kind {
@@ -168,8 +168,8 @@ func (s *Service) Monitor(ctx context.Context, f func(api.Event) error) error {
 	}
 }
 
-// completeEvent fills in names and change details from the store. A removed gateway or device gets no name. ok is false if the
-// event should be skipped.
+// completeEvent fills in names and change details from the store. A removed gateway or device gets no name. It returns false if
+// the event should be skipped.
 func (s *Service) completeEvent(e *api.Event) (ok bool) {
 	if k, err := cluster.ParseKey(e.DeviceID); err == nil && e.Device == "" {
 		if d, err := s.store.Device(k); err == nil {
@@ -274,7 +274,7 @@ type watched struct {
 	storeVersion
 	members   gatewayVersion
 	turnover  uint64
-	connected int // drops when keys expire, which turnover does not count
+	connected int // number of connected devices; it falls when session keys expire, which turnover does not count
 }
 
 func (s *Service) watched() watched {
@@ -286,7 +286,7 @@ func (s *Service) watched() watched {
 	return w
 }
 
-// since returns the topics that differ.
+// since returns the topics that differ between w and an earlier state.
 func (w watched) since(was watched) []string {
 	topics := []string{}
 	add := func(topic string, changed bool) {

@@ -14,7 +14,7 @@ import (
 	"gatemesh/node/session"
 )
 
-// reviewPeriod is how far back from an eviction the evicted gateway's writes are listed.
+// reviewPeriod is the period before an eviction for which the evicted gateway's writes are listed.
 const reviewPeriod = 30 * day
 
 // EvictGateway implements [api.EvictGateway].
@@ -216,7 +216,7 @@ func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitte
 	return api.Readmitted{Name: a.Name, ID: cluster.NodeOf(a.Key).String()}, nil
 }
 
-// findSuspended returns the gateway whose name or ID is ref, or else the one whose ID begins with ref.
+// findSuspended returns the gateway whose name or ID is ref. If there is none, it returns the gateway whose ID begins with ref.
 func findSuspended(all []cluster.Admission, ref string) (cluster.Admission, error) {
 	id := func(a cluster.Admission) string { return cluster.NodeOf(a.Key).String() }
 	filter := func(is func(cluster.Admission) bool) []cluster.Admission {

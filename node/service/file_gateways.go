@@ -23,7 +23,7 @@ type fileGateways []fileGateway
 type fileGateway struct {
 	cluster.Gateway
 	alive    bool
-	ip       netip.Addr // of Public; zero for a host name
+	ip       netip.Addr // IP address in Gateway.Public; zero if Public has a host name
 	distinct bool       // has a gateway key and a valid endpoint that no other live gateway shares
 
 	unresolved bool // its endpoint is a host name that does not exist
@@ -77,12 +77,13 @@ func (all fileGateways) namesMember(f cluster.DeviceFile) bool {
 		slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return !all.byNode(b.Node).Node.IsZero() })
 }
 
-// endpoint returns the main endpoint for the file that replaces f, and the gateway that owns the address. The endpoint follows
-// its gateway while that is alive; an address owned by no gateway never changes. "" lets the caller choose.
+// endpoint returns the main endpoint for the file that replaces f, and the gateway that owns the address. If the endpoint
+// belongs to a live gateway, the result is that gateway's current address. An endpoint that belongs to no gateway never changes.
+// If the result is "", the caller must choose an endpoint.
 func (all fileGateways) endpoint(f cluster.DeviceFile) (string, cluster.GatewayID) {
 	switch g := all.byNode(f.Gateway); {
 	case f.Gateway.IsZero():
-		if at := all.byEndpoint(f.Endpoint); !at.unresolved { // otherwise keep the name that the administrator chose
+		if at := all.byEndpoint(f.Endpoint); !at.unresolved { // if the name does not resolve, keep it as the administrator chose it
 			f.Gateway = at.Node
 		}
 	case g.alive && !g.unresolved:
@@ -122,9 +123,9 @@ func (all fileGateways) candidates(f cluster.DeviceFile) (some []placement.Candi
 	return some
 }
 
-// backups chooses a file's backup gateways. The gateway of the main endpoint comes first, because nothing else keeps its NAT
-// mapping open once the device has moved. The device's successors follow, live ones first and from more than one site. A single
-// gateway is not its own backup.
+// backups chooses a file's backup gateways. The gateway of the main endpoint comes first, because nothing else keeps the NAT
+// mapping to that gateway open once the device has moved. The device's successors follow. Live successors are preferred, and
+// they are chosen from more than one site. If there is only one gateway, the file has no backups.
 func (all fileGateways) backups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
 	ranked := placement.Successors(device, cluster.GatewayID{}, all.candidates(f))
 	if len(all) == 1 || slices.Equal(ranked, []cluster.GatewayID{f.Gateway}) {
@@ -157,7 +158,7 @@ func (all fileGateways) namesOneSite(f cluster.DeviceFile) bool {
 
 // problem returns the most serious reason to replace a file (one of [api.FileProblems]), or "".
 func (all fileGateways) problem(f cluster.DeviceFile) string {
-	if f.Client != nil { // our client updates its configuration itself
+	if f.Client != nil { // a gatemesh client updates its configuration itself
 		return ""
 	}
 	named := f.Backups
@@ -204,8 +205,8 @@ type strandedCount struct {
 	some atomic.Bool // the last count was nonzero, so device changes may lower it
 }
 
-// checkStranded reports devices cut off by the removal of a gateway; a gateway that is merely down has its own alarm. Counting
-// reads every device, so the count is cached until the gateways change.
+// checkStranded reports devices that were cut off by the removal of a gateway. A gateway that is merely down has its own alarm.
+// Counting reads every device, so the count is cached until the gateways change.
 func (s *Service) checkStranded() []api.Check {
 	state := [2]any{s.gatewayVersion(s.sessions.Gateways())}
 	if s.stranded.some.Load() {
@@ -278,8 +279,9 @@ func (s *Service) checkVirtual() (all []api.Check) {
 	return all
 }
 
-// defaultEndpoint returns the default endpoint for configuration files, and the gateway that owns the address. A virtual address
-// replaces the host's own address in the same prefix, but not an address that an administrator configured.
+// defaultEndpoint returns the default endpoint for configuration files, and the gateway that owns the address. If the public
+// address is the host's own and a virtual address is in the same prefix, the virtual address is used instead. An address that an
+// administrator configured is not replaced.
 func (s *Service) defaultEndpoint(r *Running) (string, cluster.GatewayID) {
 	public := s.membership.Self().Public
 	own := netip.AddrPortFrom(r.Mesh.Addrs().Default, r.Engine.Port())

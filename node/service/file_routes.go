@@ -17,20 +17,21 @@ import (
 // destinations a configuration file routes into the tunnel.
 type clusterRoutes struct {
 	pool     []netip.Prefix
-	networks []netip.Prefix // behind gateways and devices, without default routes
-	ranges   cluster.Ranges // of pool and networks
+	networks []netip.Prefix // networks behind gateways and devices, without default routes
+	ranges   cluster.Ranges // address ranges of the pool and the networks
 	gateways []netip.Addr   // the addresses that devices send to
 
 	// hash identifies the routes. It is a running sum over branches, so a file's hash shows which branches were added later.
 	hash     uint64
 	branches []netip.Prefix // oldest first; omits those covered by an older route
-	earlier  map[uint64]int // maps each past value of hash to len(branches) at that time
+	earlier  map[uint64]int // maps each past value of the hash field to len(branches) at that time
 
-	setting        []netip.Prefix // device-allowed-ips
+	setting        []netip.Prefix // the prefixes in the setting device-allowed-ips
 	settingCluster bool           // device-allowed-ips contains "cluster"
 }
 
-// clusterRoutes returns the cluster's routes, including the prefixes in coming of a branch that is being added.
+// clusterRoutes returns the cluster's routes. The coming argument lists the prefixes of a branch that is being added, which are
+// included in the result.
 func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (r clusterRoutes, err error) {
 	pool, err1 := s.store.PoolInUse()
 	networks, err2 := s.store.NetworksWithoutRoutes()
@@ -71,8 +72,8 @@ func (r *clusterRoutes) addBranches(prefixes []netip.Prefix) {
 	r.networks = append(r.networks, r.branches...)
 }
 
-// chosen returns a file's destinations from its options, or else from the cluster setting. own lists the networks behind the
-// device. By default a branch gets the cluster's routes and no default route.
+// chosen returns a file's destinations. They come from the file's options, or else from the cluster setting. The own argument
+// lists the networks behind the device. By default a branch gets the cluster's routes and no default route.
 func (r clusterRoutes) chosen(f cluster.DeviceFile, own []cluster.BranchNetwork) (prefixes []netip.Prefix, withCluster bool) {
 	switch {
 	case f.AllowCluster || len(f.AllowedIPs) > 0:
@@ -97,7 +98,7 @@ func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetw
 		chosen = slices.Concat(chosen, r.networks, r.pool)
 	}
 	var outside, inside netipx.IPSetBuilder
-	unusable := func(p netip.Prefix) bool { // an import may have left such prefixes
+	unusable := func(p netip.Prefix) bool { // an import may have left branch prefixes that lie within the pool
 		return slices.ContainsFunc(r.pool, func(q netip.Prefix) bool { return cluster.Covers(q, p) })
 	}
 	for _, p := range slices.DeleteFunc(r.behind(own), unusable) {
@@ -131,14 +132,14 @@ func (r clusterRoutes) local(own []cluster.BranchNetwork) (all []netip.Prefix) {
 	for _, n := range own {
 		if n.LAN.IsValid() {
 			all = append(all, n.LAN)
-		} else if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left one
+		} else if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
 			unmapped = append(unmapped, n.Prefix)
 		}
 	}
 	return append(all, r.ranges.Remaining(unmapped)...)
 }
 
-// behind returns the prefixes of local, plus the cluster-side prefixes that they are mapped to.
+// behind returns the result of r.local, plus the cluster-side prefixes to which those LAN prefixes are mapped.
 func (r clusterRoutes) behind(own []cluster.BranchNetwork) []netip.Prefix {
 	mapped := slices.DeleteFunc(slices.Clone(own), func(n cluster.BranchNetwork) bool { return !n.LAN.IsValid() })
 	return append(r.local(own), r.ranges.Remaining(cluster.BranchPrefixesOf(mapped))...)
@@ -168,7 +169,7 @@ func (r clusterRoutes) ownHash(own []cluster.BranchNetwork) uint64 {
 // outdated reports whether a new file would have different routes because networks have changed. A newly added branch counts
 // only if the device needs a route to it.
 func (r clusterRoutes) outdated(f cluster.DeviceFile, own []cluster.BranchNetwork, needs func(branch netip.Prefix) bool) bool {
-	if f.Client != nil { // our client updates its configuration itself
+	if f.Client != nil { // a gatemesh client updates its configuration itself
 		return false
 	}
 	if f.Routes != 0 {
@@ -190,7 +191,7 @@ func (r clusterRoutes) outdated(f cluster.DeviceFile, own []cluster.BranchNetwor
 	return len(f.AllowedIPs) == 0 || slices.ContainsFunc(f.AllowedIPs, overlapsOwn)
 }
 
-// hashPrefixes returns an odd hash, so that a mark is never 0.
+// hashPrefixes returns a hash of prefixes. The hash is odd, so that the value that mark derives from it is never 0.
 func hashPrefixes(prefixes []netip.Prefix) uint64 {
 	var b []byte
 	for _, p := range prefixes {

@@ -246,7 +246,7 @@ func (s *Service) checkChange(g cluster.Gateway, c api.GatewayChange) error {
 }
 
 const (
-	reportWait = time.Second // for the first heartbeat of a gateway that has just connected
+	reportWait = time.Second // time to wait for the first heartbeat of a gateway that has just connected
 	reportPoll = 50 * time.Millisecond
 )
 
@@ -324,8 +324,8 @@ func parseProbe(s string) (netip.AddrPort, error) {
 	return to, nil
 }
 
-// parseGatewayProbe is parseProbe plus a check that the address can be probed, since no network's prefixes constrain it. It
-// returns the zero value for nil.
+// parseGatewayProbe is like parseProbe, but also checks that the address can be probed. The check is needed because a gateway's
+// probe is not restricted to the prefixes of a network. It returns the zero value if s is nil.
 func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 	if s == nil || *s == "" {
 		return netip.AddrPort{}, nil
@@ -348,12 +348,12 @@ func (s *Service) waitForProbe(ctx context.Context, r *Running, g cluster.Gatewa
 	}
 }
 
-// kindDrain has a peer drain itself, or end that.
+// kindDrain is the mesh call that makes a peer start or undo a drain.
 const kindDrain mesh.Method[drainRequest, drainReply] = "drain"
 
 const (
-	maxLeftBehind = 5000        // device names per drainReply, to fit mesh.MaxAnswer
-	auditWait     = time.Second // a hung disk is a reason to drain, and must not block the drain
+	maxLeftBehind = 5000        // maximum number of device names in a drainReply, so that it fits mesh.MaxAnswer
+	auditWait     = time.Second // timeout for an audit write. A hung disk is a reason to drain, so it must not block the drain.
 )
 
 type drainRequest struct {

@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	maxHistoryRows  = 1000 // limit for events, and for session records
+	maxHistoryRows  = 1000 // maximum number of events, and of session records, in a response
 	maxHistorySteps = 10_000
 )
 
@@ -136,8 +136,8 @@ func (s *Service) membersEver() (names map[cluster.GatewayID]string, events []hi
 	return names, events, nil
 }
 
-// historySubject looks up the named device or gateway, sets it in q, and returns the device's name. Removed devices and gateways
-// have a history too; a removed device is found by its key.
+// historySubject looks up the named device or gateway and stores it in q. For a device it also returns the name. Removed devices
+// and gateways have a history too. A removed device is found by its key.
 func (s *Service) historySubject(of string, names map[cluster.GatewayID]string, q *history.Query) (device string, err error) {
 	if of == "" {
 		return "", nil
@@ -157,7 +157,7 @@ func (s *Service) historySubject(of string, names map[cluster.GatewayID]string, 
 		}
 	}
 	if !onlyDevice {
-		members, _ := s.store.AdmittedGateways() // members first: a replacement reuses the old gateway's name
+		members, _ := s.store.AdmittedGateways() // search the members first, because a replacement gateway reuses the old gateway's name
 		if g, noGateway = cluster.MatchGateway(members, ref); errors.Is(noGateway, cluster.ErrNotFound) {
 			g, noGateway = cluster.MatchGateway(all, ref)
 		}
@@ -181,8 +181,8 @@ func (s *Service) historySubject(of string, names map[cluster.GatewayID]string, 
 		"no device or gateway is called %.80q", of)
 }
 
-// sessionRecords returns the session records that overlap the query's time range, and the last maxHistoryRows of them in API
-// form.
+// sessionRecords returns the session records that overlap the query's time range. The second result holds the last
+// maxHistoryRows of those records, in API form.
 func (s *Service) sessionRecords(q history.Query, all []history.SessionRecord, name func(cluster.GatewayID) string) (some []history.SessionRecord, out []api.SessionRecord) {
 	out = []api.SessionRecord{}
 	owner, connected := s.sessions.ConnectedAt(*q.Device)
@@ -211,8 +211,8 @@ func (s *Service) connectedAt(gateway cluster.GatewayID) (n int) {
 	return n
 }
 
-// eventTemplates holds, for each event kind, its text and whether it can explain an outage. BY stands for the gateways that
-// recorded the event.
+// eventTemplates holds the text of each event kind, and whether such an event can explain an outage. In a text, the placeholder
+// BY stands for the gateways that recorded the event.
 var eventTemplates = map[string]struct {
 	text    string
 	trouble bool
@@ -255,7 +255,7 @@ func describeIncident(e history.Incident, name func(cluster.GatewayID) string) a
 	slices.Sort(out.By)
 	s := eventTemplates[e.Kind]
 	text := strings.NewReplacer("GATEWAY", out.Gateway, "BY", listed(out.By), "DEVICES", countDevices(e.Devices)).Replace(s.text)
-	if s.text == "" && !slices.Contains(strings.Fields(e.Text), out.Gateway) { // an alert's text says only "this gateway"
+	if s.text == "" && !slices.Contains(strings.Fields(e.Text), out.Gateway) { // prefix the gateway's name, because an alert's text says only "this gateway"
 		text = out.Gateway
 	}
 	if e.Kind == api.EventCutOff {

@@ -109,8 +109,9 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error
 	return r.CheckImport(port, im.Pool)
 }
 
-// install writes an import. This gateway takes the server's place, so it routes what the server routed, and gets its public address,
-// unless it has one. With a capacity of 0 the gateway keeps its own.
+// install writes an import to the store. This gateway takes the server's place, so it routes the prefixes that the server
+// routed. It also gets the server's public address, unless an address was configured for the gateway. If capacity is 0, the
+// gateway's capacity is unchanged.
 func (s *Service) install(ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix, capacity int) error {
 	if _, valid := parseEndpoint(public); !valid || s.cfg.KnowsPublic {
 		public = ""
@@ -166,8 +167,8 @@ func (s *Service) checkImported() []api.Check {
 // maxPeers bounds the peers of an imported server.
 const maxPeers = 1 << 18
 
-// importPlanner converts a WireGuard server to a cluster.Import. Unsupported values that a client needs to connect cause an
-// error. Unsupported values that affect only future configuration files are dropped with a warning.
+// importPlanner converts a WireGuard server to a cluster.Import. An unsupported value is an error if a client needs it in order
+// to connect. If the value affects only future configuration files, it is dropped with a warning.
 type importPlanner struct {
 	im       cluster.Import
 	warnings []string
@@ -362,14 +363,15 @@ func parseNoNAT(text *string) (all []netip.Prefix, err error) {
 	return all, nil
 }
 
-// linkFunc is [tun.LinkAround].
+// linkFunc is the type of [tun.LinkAround].
 type linkFunc func(netip.Prefix) (tun.Link, error)
 
-// routedByServer returns the imported prefixes that the server evidently routed without NAT and whose replies will still reach
-// this host. All others are masqueraded, which works in any network.
+// routedByServer returns the imported prefixes that should be exempt from NAT. A prefix qualifies if the server evidently routed
+// it without NAT, and if replies to it will still reach this host. All other prefixes are masqueraded, which works in any
+// network.
 //
-// A public IPv4 prefix is not evidence, because many servers use one that they do not own. An on-link IPv6 prefix needs an NDP
-// proxy, which is set up by hooks that gatemesh does not run.
+// A public IPv4 prefix is no evidence of routing, because many servers use a public prefix that they do not own. An on-link IPv6
+// prefix does not qualify either. It needs an NDP proxy, which is set up by hooks that gatemesh does not run.
 func routedByServer(server *api.WireGuardServer, imported []netip.Prefix, around linkFunc) []netip.Prefix {
 	return slices.DeleteFunc(append([]netip.Prefix{}, imported...), func(p netip.Prefix) bool {
 		link, err := around(p)

@@ -134,7 +134,7 @@ func (s *Service) currentKey() (cluster.Key, error) {
 	return keys[0].Public, nil
 }
 
-// addKey marks a device that does not use the current key.
+// addKey adds a problem to d if the device does not use the cluster's current WireGuard key.
 func addKey(d *api.Device, f *cluster.DeviceFile, keys cluster.WireGuardKeys) {
 	switch i := keys.Index(f.KeyInUse); {
 	case i < 0:
@@ -172,8 +172,8 @@ func (s *Service) wireGuardKeys() ([]api.Key, error) {
 	return out, nil
 }
 
-// oldKeysOf returns the indexes of the old keys that a device needs: the key in use, and the key of a newer file that it may
-// still load.
+// oldKeysOf returns the indexes of the old WireGuard keys that a device needs. A device needs the key that it uses now, and the
+// key in a newer configuration file that it may still load.
 func oldKeysOf(f cluster.DeviceFile, keys cluster.WireGuardKeys) []int {
 	inUse, written := keys.Index(f.KeyInUse), keys.Index(f.ClusterKey)
 	needed := []int{inUse}
@@ -291,8 +291,8 @@ func describeOldKeys(old []api.Key) (text, hint string) {
 		renewFilesHint + ", then `gatemesh key retire wireguard`"
 }
 
-// wireGuardExposure returns the remaining action for WireGuard keys that evicted gateways know, and the devices whose files use
-// such a key.
+// wireGuardExposure describes what remains to be done about the WireGuard keys that evicted gateways know. It also returns the
+// devices whose files use such a key.
 func (s *Service) wireGuardExposure() (x api.Exposure, files []string, err error) {
 	keys, err := s.wireGuardKeys()
 	exposed := slices.DeleteFunc(slices.Clone(keys), func(k api.Key) bool { return !k.Exposed })

@@ -59,7 +59,8 @@ func (s *Service) RevokeAPIToken(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeAPIToken(ctx, ref) })
 }
 
-// doOnce executes a request that makes a single write, unless an earlier attempt already made it.
+// doOnce calls the given function, which must make a single write. It skips the call if an earlier attempt of the same request
+// already made that write.
 func (s *Service) doOnce(ctx context.Context, do func(context.Context) error) error {
 	if r, ok := api.RequestOf(ctx); ok {
 		if done, err := s.store.Done(cluster.IdempotencyKey(r)); err != nil || done {
@@ -78,7 +79,8 @@ func (s *Service) SetupLink(ctx context.Context) (api.Link, error) {
 	return s.cfg.Access.SetupLink(ctx, origin)
 }
 
-// pageOrigin returns the origin of the web page: the caller's if it has one, otherwise this gateway's admin URL.
+// pageOrigin returns the origin of the web page. That is the origin of the caller's request if it has one, and otherwise this
+// gateway's admin URL.
 func (s *Service) pageOrigin(ctx context.Context) (string, error) {
 	if origin := api.CallerOf(ctx).Origin; origin != "" {
 		return origin, nil
@@ -154,7 +156,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 	}
 	err = s.cfg.Access.AddOwnDevice(ctx, want, func(d api.NewDevice) error {
 		own, err := s.cfg.Access.OwnDevices(ctx)
-		if err == nil { // a rule may have named one of the tags since the invitation was created
+		if err == nil { // a rule that names one of the tags may have been added since the invitation was created
 			inviter := api.WithCaller(ctx, api.Caller{Role: own.InviterRole})
 			err = s.checkPrivileges(inviter, func(p privileges) error { return p.mayAssignDetails(d.Texts()) })
 		}
@@ -174,7 +176,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 	return s.enrolment(d)
 }
 
-// RemoveOwnDevice implements [api.RemoveOwnDevice]. It answers the same for the device of another as for none.
+// RemoveOwnDevice implements [api.RemoveOwnDevice]. Another person's device gets the same error as a device that does not exist.
 func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error {
 		own, err := s.cfg.Access.OwnDevices(ctx)

@@ -120,13 +120,14 @@ func (s *Service) findToken(ref string) (id cluster.TokenID, err error) {
 }
 
 const (
-	leaveWait   = 5 * time.Second        // for the last writes to replicate
-	answerGrace = 500 * time.Millisecond // for the response to be sent before the gateway stops
-	stopNotice  = 500 * time.Millisecond // for heartbeats from gateways that are stopping at the same time
+	leaveWait   = 5 * time.Second        // time to wait for the last writes to replicate
+	answerGrace = 500 * time.Millisecond // time allowed for sending the response before the gateway stops
+	stopNotice  = 500 * time.Millisecond // time to wait for heartbeats from gateways that are stopping at the same time
 )
 
-// ResetGateway implements [api.ResetGateway]. The reset is on disk before the others are notified: if the process ends in between,
-// the gateway is a new one at its next start all the same, and the others miss the old one until they remove it.
+// ResetGateway implements [api.ResetGateway]. The reset is written to disk before the other gateways are notified. If the
+// process exits between these steps, the gateway still starts as a new gateway next time. The other gateways then report the old
+// gateway as missing until it is removed.
 func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetDone, err error) {
 	r := s.running.Load()
 	others := 0
@@ -158,8 +159,9 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 	return out, nil
 }
 
-// LeaveAtStop ends the membership of an ephemeral gateway that is stopping. The gateway stays a member unless a gateway that
-// keeps running has all its changes, because its data directory may hold the only copy.
+// LeaveAtStop ends the membership of an ephemeral gateway that is stopping. The gateway leaves only if another gateway that
+// keeps running has all of its changes. Otherwise it stays a member, because its data directory may hold the only copy of those
+// changes.
 func (s *Service) LeaveAtStop(ctx context.Context) {
 	r, err := s.started()
 	if err != nil || s.store.Refusal() != nil || loop.Sleep(ctx, stopNotice) != nil {
@@ -204,7 +206,8 @@ func (s *Service) leaveMesh(ctx context.Context, r *Running, others int) (told i
 	return told
 }
 
-// awaitCopies waits up to leaveWait until want other gateways have this gateway's last writes. It returns the number that do.
+// awaitCopies waits up to leaveWait for this gateway's last writes to reach the wanted number of other gateways. It returns the
+// number of gateways that have the writes.
 func (s *Service) awaitCopies(ctx context.Context, r *Running, want int) int {
 	mark := s.store.Mark()
 	for end := time.Now().Add(leaveWait); ; {

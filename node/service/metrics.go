@@ -25,8 +25,8 @@ func (s *Service) Metrics(ctx context.Context, q api.MetricsQuery, w io.Writer) 
 	return err
 }
 
-// SharedMetrics is Metrics for unauthenticated callers. It is cached to cost at most 1 % of a core; see cacheTTL. The result has
-// the format [api.MetricsText] and is read-only.
+// SharedMetrics is like Metrics, for unauthenticated callers. The result is cached, so that requests cost at most 1 % of a core
+// (see cacheTTL). It has the format [api.MetricsText], and the caller must not modify it.
 func (s *Service) SharedMetrics(ctx context.Context) ([]byte, error) {
 	return s.metrics.get(ctx, nil, 0, func() ([]byte, error) { return s.scrape(ctx, api.MetricsQuery{}) })
 }

@@ -179,7 +179,7 @@ func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Pr
 			return !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
 		})
 	}
-	hops := slices.Concat(within(virtual), virtual, within(own)) // the network may be behind a router
+	hops := slices.Concat(within(virtual), virtual, within(own)) // a virtual address outside the network qualifies too, because the network may be behind a router
 	routes := []api.LANRoute{}
 	for _, to := range devices {
 		if !n.Routed || !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Addr().Is4() == to.Addr().Is4() }) {
@@ -194,8 +194,8 @@ func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Pr
 	return routes
 }
 
-// networkProblems returns a network's problems. It omits gateways that are down while another serves the network, because other
-// checks report them. ipv6Default is true if any network contains ::/0.
+// networkProblems returns a network's problems. A gateway that is down is not reported if another gateway serves the network,
+// because other checks report it. ipv6Default is true if any network contains ::/0.
 func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []api.Check {
 	all := []api.Check{}
 	add := func(result, hint, format string, args ...any) {
@@ -218,7 +218,7 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 	}
 	for _, e := range exits {
 		switch {
-		case e.Health == api.ExitProbeFails && !n.Probe.IsValid(): // the gateway's uplink probe, which has its own check
+		case e.Health == api.ExitProbeFails && !n.Probe.IsValid(): // the failing probe is the gateway's uplink probe, which has its own check
 		case e.Health == api.ExitProbeFails && e.Rank > 0:
 			add(api.Warn, "check the probed host, or choose another with "+set+" --probe`",
 				"does not answer any gateway's probe, so all gateways are used: %s", cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
@@ -265,7 +265,7 @@ func (s *Service) checkNetworkConflicts() (all []api.Check) {
 	return all
 }
 
-// checkStateful reports a firewall that passes device traffic except to and from routed networks.
+// checkStateful warns if the firewall passes device traffic in general, but drops the traffic to and from routed networks.
 func checkStateful(h tun.Host) []api.Check {
 	if len(h.Stateful) == 0 || len(h.Blocking) > 0 {
 		return nil

@@ -15,11 +15,11 @@ import (
 	"gatemesh/node/session"
 )
 
-// overviewAge is how long an overview is cached. A change of gateways, or of anything in the store but devices, invalidates it
-// sooner.
+// overviewAge is how long an overview is cached. The cache is invalidated sooner if the gateways change, or if anything in the
+// store other than devices changes.
 const overviewAge = time.Second
 
-// Overview implements [api.ShowOverview]. Its slices are shared: read only.
+// Overview implements [api.ShowOverview]. The slices in the result are shared, and the caller must not modify them.
 func (s *Service) Overview(ctx context.Context) (api.Overview, error) {
 	r := s.running.Load()
 	living := s.sessions.Gateways()
@@ -65,7 +65,8 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	return o, nil
 }
 
-// absentGateways returns the members that are neither in living nor connected, sorted by name.
+// absentGateways returns the members that are not connected and are missing from the list of live gateways. The result is sorted
+// by name.
 func (s *Service) absentGateways(r *Running, living []session.Gateway, names map[cluster.GatewayID]string) (absent []absentGateway, err error) {
 	admissions, err := s.store.Admissions()
 	members := map[cluster.GatewayID]mesh.Member{}
@@ -144,8 +145,9 @@ func hostsOf(living []session.Gateway, name func(cluster.GatewayID) string, defe
 const (
 	loadPeriod     = time.Minute
 	maxLoadSamples = int(day / loadPeriod)
-	maxLoadAnswer  = 288 // one sample per five minutes of a day
-	// Until it has earlySamples, a gateway also samples whenever the web page polls, so that the chart fills quickly.
+	maxLoadAnswer  = 288 // maximum number of samples in a response: one per five minutes of a day
+	// earlySamples is the number of samples up to which a gateway also takes a sample whenever the web page polls. This fills
+	// the chart quickly.
 	earlySamples = 60
 	earlyPeriod  = 4 * time.Second
 	// minRateTime is the shortest interval for computing a rate, because packets arrive in bursts.
@@ -157,7 +159,7 @@ type meter map[cluster.GatewayID]reading
 
 type reading struct {
 	session.Gateway
-	rx, tx uint64 // bytes per second, up to Gateway.At
+	rx, tx uint64 // rates in bytes per second, for the interval that ends at Gateway.At
 }
 
 // next returns the meter updated with new counters. A new or restarted gateway has no rate until the following call.
@@ -190,13 +192,12 @@ func (m meter) sample(now time.Time) api.LoadSample {
 type loadHistory struct {
 	mu       sync.Mutex // guards the fields below
 	samples  []api.LoadSample
-	recorded time.Time // of the last sample, by the monotonic clock
-	slow     meter     // as of the last sample
-	quick    meter     // as of the last update
+	recorded time.Time // time of the last sample, by the monotonic clock
+	slow     meter     // rates as of the last sample
+	quick    meter     // rates as of the last call of update
 }
 
-// update returns the rates since the last update. It records a sample if one is due. If always is true, it records one
-// regardless.
+// update returns the rates since the previous call. It records a sample if one is due, or if the always argument is true.
 func (h *loadHistory) update(now time.Time, living []session.Gateway, always bool) meter {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -234,8 +235,8 @@ func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
 	return downsample(s.load.samples, maxLoadAnswer), nil
 }
 
-// loadLoop samples the load and drops the device index when it is idle. The first sample is delayed until the other gateways
-// have reported, so that it does not look like an outage.
+// loadLoop samples the cluster's load until ctx ends. The first sample is delayed until the other gateways have reported, so
+// that it does not look like an outage.
 func (s *Service) loadLoop(ctx context.Context) error {
 	for wait := earlyPeriod; loop.Sleep(ctx, wait) == nil; wait = loadPeriod {
 		s.load.update(s.cfg.Now(), s.sessions.Gateways(), true)

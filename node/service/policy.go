@@ -39,13 +39,14 @@ func (s *Service) ShowPolicy(ctx context.Context) (api.Policy, error) {
 	return out, err
 }
 
-// memberGateways is ListGateways without those that have left the cluster.
+// memberGateways is like ListGateways, but omits the gateways that have left the cluster.
 func (s *Service) memberGateways(ctx context.Context) ([]api.Gateway, error) {
 	all, err := s.ListGateways(ctx)
 	return slices.DeleteFunc(all, func(g api.Gateway) bool { return g.Admitted == nil }), err
 }
 
-// describePreference resolves a preference to its gateways and reports why it has no effect, if so.
+// describePreference resolves a preference to its gateways. If the preference has no effect, the result's Problem field says
+// why.
 func describePreference(p cluster.Preference, gateways []api.Gateway) api.Preference {
 	out := api.Preference{Tag: p.Tag, Prefer: p.Target(), Gateways: []string{}}
 	var problems []string
@@ -157,7 +158,7 @@ func checkPreferred(p cluster.Preference, members []cluster.Gateway) error {
 	return api.Errorf(api.NotFound, hint, "%s", describePreference(p, nil).Problem)
 }
 
-// checkTagged returns an *api.Error if no device has a tag.
+// checkTagged returns an *api.Error if no device has the given tag.
 func (s *Service) checkTagged(tag string) error {
 	c, err := s.rules()
 	if err != nil {
@@ -176,7 +177,7 @@ func (s *Service) RemovePreference(ctx context.Context, tag string) (api.Policy,
 		}
 		return slices.DeleteFunc(all, func(p cluster.Preference) bool { return p.Tag == tag })
 	})
-	if err == nil && tags != nil && !slices.Contains(tags, tag) { // nil tags: a retry of a completed request
+	if err == nil && tags != nil && !slices.Contains(tags, tag) { // tags is nil if this is a retry of a completed request
 		hint := api.DidYouMean(tag, tags, "`gatemesh policy show` lists them")
 		return p, api.Errorf(api.NotFound, hint, "the tag %.40q has no preference", tag)
 	}

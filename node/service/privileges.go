@@ -14,10 +14,11 @@ import (
 	"gatemesh/node/api"
 )
 
-// privileges decides whether a device has more access than other devices. Only administrators write rules, so other roles must
-// not obtain such a device by assigning a tag or an address, by rekeying it, or by undoing its revocation.
+// privileges decides whether a device is privileged, that is, has more access than other devices. Only administrators write
+// rules, so other roles must not be able to obtain a privileged device. They could otherwise do so by assigning a tag or an
+// address, by rekeying a device, or by undoing a revocation.
 type privileges struct {
-	role     string                // of the caller
+	role     string                // the caller's role
 	rules    []cluster.Rule        // all rules
 	tagRoles map[string][]string   // see cluster.SettingTagRoles
 	isNamed  func(netip.Addr) bool // see cluster.Store.NamedByRules
@@ -31,7 +32,8 @@ func restrictedRole(ctx context.Context) string {
 	return ""
 }
 
-// checkPrivileges returns the result of check, unless the caller is an administrator.
+// checkPrivileges calls the check function with the caller's privileges and returns its result. For an administrator it returns
+// nil without checking.
 func (s *Service) checkPrivileges(ctx context.Context, check func(privileges) error) error {
 	role := restrictedRole(ctx)
 	if role == "" {
@@ -56,12 +58,13 @@ func (s *Service) checkPrivileges(ctx context.Context, check func(privileges) er
 	return check(privileges{role, c.Rules, tagRoles, isNamed})
 }
 
-// named reports whether the source or destination of any rule matches.
+// named reports whether the matches function returns true for the source or destination of any rule.
 func (p privileges) named(matches func(cluster.Selector) bool) bool {
 	return slices.ContainsFunc(p.rules, func(r cluster.Rule) bool { return matches(r.From) || matches(r.To) })
 }
 
-// mayAssign refuses any tag that is in after but not in before, if the role may not assign it.
+// mayAssign returns an error if a change of tags adds a tag that the role may not assign. The arguments are the old and the new
+// tags.
 func (p privileges) mayAssign(before, after cluster.Tags) error {
 	for _, tag := range after.List() {
 		roles, listed := p.tagRoles[tag]
@@ -82,7 +85,7 @@ func (p privileges) mayAssignDetails(details map[string]string) error {
 	return p.mayAssign("", cluster.Tags(normal[cluster.DetailTags]))
 }
 
-// mayUse refuses addresses that a rule names. They are never allocated automatically.
+// mayUse returns an error if a rule names any of the addresses. Such addresses are never allocated automatically.
 func (p privileges) mayUse(addresses []netip.Addr) error {
 	for _, a := range addresses {
 		if p.isNamed(a) {
@@ -93,8 +96,8 @@ func (p privileges) mayUse(addresses []netip.Addr) error {
 	return nil
 }
 
-// mayGrantAccess refuses an action that lets a device connect, unless the role could have created that device. action is a verb
-// for the error message.
+// mayGrantAccess checks an action that lets device d connect. It returns an error unless the caller's role could have created
+// that device. The action argument is a verb for the error message.
 func (p privileges) mayGrantAccess(action string, d cluster.Device) error {
 	hint, reason := "it needs the role admin", ""
 	refusal, refused := errors.AsType[*api.Error](cmp.Or(p.mayAssign("", d.Tags), p.mayUse(d.Addresses)))
@@ -111,8 +114,8 @@ func (p privileges) mayGrantAccess(action string, d cluster.Device) error {
 	return api.Errorf(api.Forbidden, hint, "the role %s may not %s %s: %s", p.role, action, d.Name, reason)
 }
 
-// mayLiftLimits is mayGrantAccess for details that extend a device's lifetime: postponing or removing its expiry, or changing or
-// removing its owner. Invalid details are reported later, by the write.
+// mayLiftLimits applies mayGrantAccess if the given details would extend a device's lifetime. They do so if they postpone or
+// remove the expiry, or if they change or remove the owner. Invalid details are reported later, by the write.
 func (p privileges) mayLiftLimits(d cluster.Device, details map[string]string) error {
 	normal, _ := cluster.NormalDetails(details)
 	if text, set := normal[cluster.DetailExpires]; set && !d.Expires.IsZero() {

@@ -186,7 +186,8 @@ func withSecrets[Out any](f func(context.Context, bool) (Out, error)) handler[ap
 	return func(ctx context.Context, _ string, q api.SecretsQuery) (Out, error) { return f(ctx, q.Secrets) }
 }
 
-// pageOfDevices answers an empty query with current traffic counters, and any other query from the cached ones.
+// pageOfDevices serves [api.ListDevices]. An empty query gets current traffic counters, and any other query gets cached
+// counters.
 func (s *Service) pageOfDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
 	if q != (api.DeviceQuery{}) {
 		return s.SearchDevices(ctx, q)

@@ -186,8 +186,8 @@ func (p *rulePlan) remove(refs []string) error {
 	return nil
 }
 
-// checkLimits enforces the maximum numbers of rules and expectations. A rulebook that a partition left too large may still
-// shrink.
+// checkLimits enforces the maximum numbers of rules and expectations. After a partition the rulebook may already exceed a limit.
+// In that case, changes that do not enlarge it are still allowed.
 func (p *rulePlan) checkLimits() error {
 	switch was, is := p.rules.Rulebook, p.rules.With(p.change); {
 	case len(is.Rules) > max(cluster.MaxRules, len(was.Rules)):
@@ -234,10 +234,10 @@ func (s *Service) checkRules() []api.Check {
 // ruleEnds parses the ends (source and destination) of rules, and binds device names to the devices that currently have them.
 type ruleEnds struct {
 	rules *network.CompiledRules
-	find  func(name string) (cluster.Device, error) // returns API errors
+	find  func(name string) (cluster.Device, error) // finds a device by name; its errors are API errors
 
 	named   []cluster.Device // the devices found so far, each with its RuleID
-	unnamed []cluster.Key    // the subset whose RuleID is not stored yet
+	unnamed []cluster.Key    // keys of the found devices whose RuleID is not stored yet
 }
 
 func (s *Service) ruleEnds(c *network.CompiledRules) *ruleEnds {
@@ -429,8 +429,10 @@ func breachText(c *network.CompiledRules, verb string, broken []network.Breach) 
 	return text
 }
 
-// keepingExpectations calls write unless the change, as applied by simulate, breaks an expectation or (without force) locks the
-// caller out. It sees only the local replica; checkRules reports breaches caused by concurrent changes elsewhere.
+// keepingExpectations checks a change and then calls the write function. The simulate function applies the change to a RuleState
+// for the check. The change is refused if it breaks an expectation. Unless force is set, it is also refused if it locks the
+// caller out. The check sees only the local replica. Breaches caused by concurrent changes at other gateways are reported by
+// checkRules.
 func (s *Service) keepingExpectations(
 	ctx context.Context, force bool, simulate func(network.RuleState) network.RuleState, write func() error,
 ) error {
@@ -445,7 +447,7 @@ func (s *Service) keepingExpectations(
 	return write()
 }
 
-// lockRules acquires s.ruling, unless ctx ends first.
+// lockRules acquires s.changingRules, unless ctx ends first.
 func (s *Service) lockRules(ctx context.Context) (unlock func(), err error) {
 	select {
 	case s.changingRules <- struct{}{}:
@@ -455,7 +457,8 @@ func (s *Service) lockRules(ctx context.Context) (unlock func(), err error) {
 	}
 }
 
-// checkExpectations is the check of keepingExpectations. The caller holds s.ruling until it has written the change.
+// checkExpectations performs the check described at keepingExpectations. The caller must hold s.changingRules until it has
+// written the change.
 func (s *Service) checkExpectations(ctx context.Context, force bool, simulate func(network.RuleState) network.RuleState) error {
 	before, err := s.rules()
 	if err != nil {
@@ -468,7 +471,7 @@ func (s *Service) checkExpectations(ctx context.Context, force bool, simulate fu
 		if err := newBreach(before, after); err != nil {
 			return err
 		}
-		if inTunnel && !after.Allows(caller.Address, caller.Local) { // check first: after the write, the response could not reach the caller
+		if inTunnel && !after.Allows(caller.Address, caller.Local) { // this must be checked before the write, because afterwards the response could not reach the caller
 			hint := fmt.Sprintf("first run `gatemesh rule allow --from %s --to %s`, or add --force",
 				caller.Address, withPort(caller.Local.Addr(), fmt.Sprint("tcp/", caller.Local.Port())))
 			return api.Errorf(api.Invalid, hint, "this change would lock you out: you reach %s through the tunnel, from %s", caller.Local, caller.Address)
@@ -495,8 +498,8 @@ func newBreach(before, after *network.CompiledRules) error {
 		"%s", breachText(after, "would break", broken))
 }
 
-// changingDevices is keepingExpectations for a write that results in the given devices. A device without addresses is new. Nil
-// Networks means unchanged.
+// changingDevices calls keepingExpectations for a write that changes devices. The devices argument holds their state after the
+// write. A device without addresses is treated as new. A nil Networks field means that the device's networks are unchanged.
 func (s *Service) changingDevices(ctx context.Context, force bool, devices []cluster.Device, write func() error) error {
 	return s.keepingExpectations(ctx, force, func(state network.RuleState) network.RuleState { return withDevices(state, devices) }, write)
 }
@@ -516,12 +519,12 @@ func withDevices(state network.RuleState, devices []cluster.Device) network.Rule
 	return state
 }
 
-// addingDevices is changingDevices for new devices that all have the same details. It skips the check if they have no tags or
-// networks, because no rule can select them.
+// addingDevices calls changingDevices for new devices, which must all have the same details. It skips the check if the devices
+// have no tags or networks, because no rule can select such devices.
 func (s *Service) addingDevices(ctx context.Context, want []cluster.DesiredDevice, write func() error) error {
 	details, err := cluster.NormalDetails(want[0].Details)
 	if err != nil || details[cluster.DetailTags] == "" && len(want[0].Networks) == 0 {
-		return write() // write reports invalid details
+		return write() // the write function reports invalid details itself
 	}
 	devices := make([]cluster.Device, len(want))
 	for i, w := range want {
@@ -531,12 +534,13 @@ func (s *Service) addingDevices(ctx context.Context, want []cluster.DesiredDevic
 	return s.changingDevices(ctx, true, devices, write)
 }
 
-// changingNetworks is keepingExpectations for a write that makes these edits.
+// changingNetworks calls keepingExpectations for a write that makes the given network edits.
 func (s *Service) changingNetworks(ctx context.Context, edits cluster.NetworkEdits, write func() error) error {
 	return s.keepingExpectations(ctx, true, func(state network.RuleState) network.RuleState { return state.WithNetworks(edits) }, write)
 }
 
-// checkUnnamed refuses to remove networks that rules name. Expectations cannot name networks.
+// checkUnnamed returns an error if a rule refers to any of the networks that are to be removed. Expectations are not checked,
+// because they cannot refer to networks.
 func checkUnnamed(c *network.CompiledRules, rules []cluster.Rule, networks ...string) error {
 	for _, name := range networks {
 		var naming []string

@@ -74,8 +74,8 @@ type Config struct {
 type Running struct {
 	Cluster     membership.Cluster
 	Dataplane   string                  // the data plane in use
-	Host        func() (tun.Host, bool) // false if the data plane is not TUN
-	CheckEcho   func() error            // why the userspace data plane cannot carry ping
+	Host        func() (tun.Host, bool) // returns false if the data plane is not TUN
+	CheckEcho   func() error            // returns an error if the userspace data plane cannot carry ping
 	Engine      *vpn.Gateway
 	Mesh        *mesh.Mesh
 	Replication *replication.Monitor
@@ -85,21 +85,21 @@ type Running struct {
 	DNS         *dns.Server
 	Alerts      *alert.Manager
 
-	CheckPool func(netip.Prefix) error // why this host cannot route an additional prefix
+	CheckPool func(netip.Prefix) error // returns an error if this host cannot route an additional prefix
 	PoolState func() api.Check         // reports conflicts between the pool and this host
 
 	Exits       func(cluster.Network) []api.Exit // the state of a network's exits
 	CheckRoutes func() []api.Check               // reports networks that this host does not route
 
-	MTU          int                                        // of the data plane, in bytes
-	CheckImport  func(port uint16, pool cluster.Pool) error // why this host cannot use a server's port or networks
+	MTU          int                                        // MTU of the data plane, in bytes
+	CheckImport  func(port uint16, pool cluster.Pool) error // returns an error if this host cannot use a server's port or networks
 	CheckRestart func() []api.Check                         // warns if the port or MTU differs from the cluster's
 
 	Admin      func() *api.AdminPort // returns nil if the port is off or in use
-	CheckAdmin func() []api.Check    // the admin port and its certificate
+	CheckAdmin func() []api.Check    // checks the admin port and its certificate
 	Authority  func(context.Context) (api.Authority, error)
 
-	CheckDevicePort func() []api.Check // the TCP port for devices
+	CheckDevicePort func() []api.Check // checks the TCP port for devices
 }
 
 // Service implements [api.Service]. Until Start is called it refuses most requests with [api.Unavailable].
@@ -112,16 +112,16 @@ type Service struct {
 	log        *slog.Logger
 	limitedLog *mesh.LimitedLog // rate-limited, for messages that devices can trigger
 
-	enrolledHere sync.Map // cluster.Key to cluster.GrantID: enrol key uses counted by this process
+	enrolledHere sync.Map // maps a device's cluster.Key to the cluster.GrantID of its enrol key, if this process counted the use
 
 	running       atomic.Pointer[Running]   // nil until Start
 	waiting       atomic.Pointer[api.Error] // see SetWaiting
 	resetting     sync.Mutex                // held while this gateway leaves its cluster, and until it stops
-	demoting      sync.Mutex                // held from counting the administrators until one is demoted
-	adding        chan struct{}             // capacity 1; full during AddDevices and Import
-	scrypt        chan struct{}             // capacity 1; full while a key is derived from a passphrase
-	changingRules chan struct{}             // capacity 1; full from checking a change against the expectations until it is written
-	scraping      chan struct{}             // capacity 1; full while metrics are gathered
+	demoting      sync.Mutex                // held while counting the administrators and then demoting one of them
+	adding        chan struct{}             // lock (capacity 1), held during AddDevices and Import
+	scrypt        chan struct{}             // lock (capacity 1), held while a key is derived from a passphrase
+	changingRules chan struct{}             // lock (capacity 1), held while a change is checked against the expectations and then written
+	scraping      chan struct{}             // lock (capacity 1), held while metrics are gathered
 	removed       removedDevices
 	gauges        gauges
 	logins        loginCounts
@@ -180,10 +180,12 @@ func (s *Service) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// SetWaiting makes requests fail with why, which says what the gateway's startup is waiting for. nil clears it.
+// SetWaiting makes requests fail with the given error, which says what the gateway's startup is waiting for. A nil error clears
+// it.
 func (s *Service) SetWaiting(why *api.Error) { s.waiting.Store(why) }
 
-// Started implements [api.Starter]. The methods that answer operations rely on it: most of them must not be called before Start.
+// Started implements [api.Starter]. Most operation handlers must not be called before Start, and rely on this check to prevent
+// that.
 func (s *Service) Started() error {
 	_, err := s.started()
 	return err
@@ -205,12 +207,13 @@ func (s *Service) started() (*Running, error) {
 	return r, nil
 }
 
-// cacheTTL returns the TTL for a result, given the time that it took to compute, so that continuous requests cost 1 % of a core.
+// cacheTTL returns how long to cache a result, given the time that it took to compute. The TTL is chosen so that continuous
+// requests cost 1 % of a core.
 func cacheTTL(took time.Duration) time.Duration { return min(100*took, 10*time.Second) }
 
 // cached holds a computed result that all callers share. The zero value is an empty cache.
 type cached[T any] struct {
-	expensive bool // extends the TTL to cacheTTL, if that is longer
+	expensive bool // if true, a result is kept for at least cacheTTL
 
 	once sync.Once
 	turn chan struct{} // capacity 1; a cancelable lock that guards the fields below
@@ -220,8 +223,8 @@ type cached[T any] struct {
 	expires time.Time
 }
 
-// get returns the cached result if it is younger than maxAge and was computed for the same state; otherwise it calls compute.
-// state must be comparable. Errors are not cached. The result is read-only.
+// get returns the cached result if it is younger than maxAge and was computed for the same state. Otherwise it calls compute.
+// The state argument must be comparable. Errors are not cached. The caller must not modify the result.
 func (c *cached[T]) get(ctx context.Context, state any, maxAge time.Duration, compute func() (T, error)) (value T, err error) {
 	c.once.Do(func() { c.turn = make(chan struct{}, 1) })
 	select {
@@ -257,7 +260,7 @@ type polled[T any] struct {
 	value T
 	began time.Time     // start of the last request
 	done  chan struct{} // closed when that request completes
-	fresh bool          // value may be used
+	fresh bool          // the value field holds a usable reply
 }
 
 // start begins a refresh if one is due. The returned function yields the reply, or the zero value if none arrives in time.
@@ -311,7 +314,8 @@ func (s *Service) CacheAnswer(ctx context.Context, r api.Request, answer []byte)
 	return err
 }
 
-// once makes the store carry out the transaction of a request only once, however often the request comes.
+// once adds the request's idempotency key to ctx. The store then executes the request's transaction only once, even if the
+// request is repeated.
 func once(ctx context.Context) context.Context {
 	if r, ok := api.RequestOf(ctx); ok {
 		return cluster.WithIdempotencyKey(ctx, cluster.IdempotencyKey(r))
@@ -319,8 +323,8 @@ func once(ctx context.Context) context.Context {
 	return ctx
 }
 
-// findOnce is FindDevice for the write of a request. It returns cluster.ErrRepeated if the device is not found
-// because that write was carried out before, and renamed or removed it.
+// findOnce is like FindDevice, for a request that may be a retry. An earlier attempt of the request may have renamed or removed
+// the device. If the device is not found and the request has already been executed, findOnce returns cluster.ErrRepeated.
 func (s *Service) findOnce(ctx context.Context, ref string) (cluster.Device, error) {
 	d, err := s.store.FindDevice(ref)
 	if r, ok := api.RequestOf(ctx); ok && errors.Is(err, cluster.ErrNotFound) {

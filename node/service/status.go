@@ -66,7 +66,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	return out, err
 }
 
-// privateEndpoint is api.Status.PrivateEndpoint.
+// privateEndpoint returns the value for [api.Status.PrivateEndpoint].
 func (s *Service) privateEndpoint() string {
 	if s.cfg.KnowsPublic {
 		return ""

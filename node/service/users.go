@@ -13,7 +13,7 @@ import (
 	"gatemesh/node/membership"
 )
 
-// A password's length, in bytes.
+// Limits on the length of a password, in bytes.
 const (
 	minPassword = 10
 	maxPassword = 256
@@ -161,7 +161,7 @@ func (s *Service) RemoveUser(ctx context.Context, name string) error {
 		}
 		return s.store.RemoveUser(ctx, name)
 	})
-	if err != nil || removed.ID == "" { // no ID: a retry of a completed request
+	if err != nil || removed.ID == "" { // the ID is empty if this is a retry of a completed request
 		return userError(name, err)
 	}
 	return s.cfg.Access.ApplyOwnerState(context.WithoutCancel(ctx), ownerID(removed))

@@ -43,7 +43,7 @@ type Alarm struct {
 	until time.Time
 }
 
-// Valid reports whether the problem is known, and removes the zones of the addresses. It is for [mesh.Decode].
+// Valid reports whether the problem is known, and strips the IPv6 zones from the addresses. [mesh.Decode] calls it.
 func (a *Alarm) Valid() bool {
 	for i, at := range a.Addresses { // strip zones, which may be arbitrary text
 		a.Addresses[i] = netip.AddrPortFrom(at.Addr().WithZone(""), at.Port())
@@ -104,8 +104,8 @@ func (m *Manager) announceIfSilent(a Alarm) {
 	}
 }
 
-// watchAlternation checks the confirmed rows of all gateways for a key that two machines use. The gateway that confirmed the
-// third address change announces the alarm, because the others may have missed a row.
+// watchAlternation examines each confirmed row, from any gateway, to detect two machines that use the same key. Only the gateway
+// that confirmed the third address change announces the alarm, because the other gateways may have missed a row.
 func (m *Manager) watchAlternation(row placement.Session) {
 	m.symptoms.mu.Lock()
 	t := m.symptoms.alternation[row.Device]
@@ -194,7 +194,7 @@ func (m *Manager) Alarms() []Alarm {
 }
 
 const (
-	lockoutRefusals = 3                // in a row
+	lockoutRefusals = 3                // consecutive refusals that indicate a lockout
 	maxRetryGap     = 30 * time.Second // a device retries after 5 s and renews its keys after 120 s
 	retryJitter     = time.Second      // allowed variation of the network delay
 )
@@ -207,7 +207,7 @@ type refusals struct {
 	at, clock time.Time // our time and the device's timestamp at the last counted refusal
 }
 
-// observe reports whether the device seems to be locked out, at most once per retryGap.
+// observe records a refusal and reports whether the device seems to be locked out. It returns true at most once per retryGap.
 func (r *refusals) observe(clock, now time.Time) bool {
 	gap := now.Sub(r.at)
 	switch {
@@ -220,8 +220,8 @@ func (r *refusals) observe(clock, now time.Time) bool {
 	return r.n >= lockoutRefusals
 }
 
-// alternationWindow is the time within which three address changes show that two machines use one key. The machine that gets no
-// replies rekeys after 15 s, whereas a roaming device keeps its keys.
+// Three address changes within alternationWindow show that two machines use the same key. In that case, the machine that gets no
+// replies rekeys after 15 s. A single roaming device would keep its keys.
 const alternationWindow = time.Minute
 
 // alternation tracks the addresses from which a device confirms new keys.

@@ -60,13 +60,13 @@ var (
 
 // failoverOptions lists the ways in which a device can reach a gateway other than its entry gateway.
 type failoverOptions struct {
-	gateway bool // another gateway can serve it
-	path    bool // it has a NAT mapping for such a gateway
-	virtual bool // it sends to a virtual address that another gateway can hold
-	tcp     bool // it is connected by TCP, which only our own client does
+	gateway bool // another gateway can serve the device
+	path    bool // the device has a NAT mapping for such a gateway
+	virtual bool // the device sends to a virtual address that another gateway can hold
+	tcp     bool // the device is connected by TCP, which only our own client does
 	roaming placement.Roaming
 
-	balancer Balancer // the load balancer that it sends to
+	balancer Balancer // the load balancer that the device sends to
 	backend  bool     // another gateway behind that balancer accepts devices
 }
 
@@ -115,8 +115,9 @@ func (m *Manager) failoverOptionsOf(row placement.Session, candidates []placemen
 	return f
 }
 
-// isDependent reports whether an assessment deserves a warning. noGateway does not, because it has a separate warning. Nor does
-// a device that has backup gateways but no NAT mapping: it has most likely just been switched off.
+// isDependent reports whether assessment p of device k deserves a warning. It returns false for noGateway, which has a separate
+// warning. It also returns false for a device that has backup gateways but no NAT mapping, because that device has most likely
+// just been switched off.
 func (m *Manager) isDependent(k cluster.Key, p assessment) bool {
 	if p == untried {
 		f := m.store.DeviceFile(k)
@@ -154,8 +155,8 @@ func (m *Manager) renewalNotLoaded(k cluster.Key, p assessment, stats Stats) boo
 	return m.UsesOlderFile(k, new(m.store.DeviceFile(k)), stats)
 }
 
-// Reach describes how a device is connected and how failures would affect it. It returns nil if the device has no owner. name
-// maps a gateway's ID to its name.
+// Reach describes how a device is connected and how failures would affect it. It returns nil if the device has no owner. The
+// name function maps a gateway's ID to its name.
 func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.GatewayID) string) *api.Reach {
 	row, owned := m.table.Owner(k)
 	if !owned {
@@ -201,8 +202,8 @@ func (m *Manager) Reach(k cluster.Key, stats Stats, name func(cluster.GatewayID)
 	return r
 }
 
-// Dependents counts the connected devices that the failure of one gateway would certainly, or possibly, cut off. It queries
-// other gateways about devices with renewed configuration files, until ctx ends.
+// Dependents counts the connected devices that the failure of one gateway would cut off, either certainly or possibly. For
+// devices with renewed configuration files it must query other gateways; ctx bounds those queries.
 func (m *Manager) Dependents(ctx context.Context) (certain, uncertain int) {
 	candidates, now := m.servingCandidates(), m.store.Now()
 	var renewed []cluster.Key
@@ -230,7 +231,8 @@ func (m *Manager) isRenewed(k cluster.Key) bool {
 	return m.store.DeviceFile(k).Renewed
 }
 
-// CertainDependents is the first count of Dependents. Unlike the second it reads only the store's Access, of few devices.
+// CertainDependents returns only the first result of Dependents. It is cheaper, because it reads nothing from the store except
+// the Access records of a few devices.
 func (m *Manager) CertainDependents() (n int) {
 	candidates, now := m.servingCandidates(), m.store.Now()
 	for row := range m.table.Owned() {
@@ -249,7 +251,7 @@ func hasKeys(row placement.Session, now time.Time) bool {
 	return now.Sub(row.Handshake) <= vpn.RejectAfterTime
 }
 
-// leftBehind groups the devices that a drain has not moved by reason.
+// leftBehind takes the devices that a drain has not moved, and groups them by the reason.
 func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 	names, candidates := map[assessment][]string{}, m.servingCandidates()
 	for _, k := range devices {
@@ -262,10 +264,10 @@ func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 			p = notMoved
 		} else if p.outcome != api.CutOff && mustFollow && len(candidates) > 0 && !slices.ContainsFunc(candidates, direct) {
 			p = behindNAT
-		} else if p.outcome != api.CutOff && p != missedPath || p == noGateway && len(candidates) > 0 { // in the second case, its only successor is still trying
+		} else if p.outcome != api.CutOff && p != missedPath || p == noGateway && len(candidates) > 0 { // noGateway despite a candidate means that the only successor is still trying
 			p = noAnswer
 		}
-		d, _ := m.store.Device(k) // it may just have been removed
+		d, _ := m.store.Device(k) // the device may just have been removed
 		names[p] = append(names[p], cmp.Or(d.Name, cluster.KeyString(k)))
 	}
 	for _, p := range slices.SortedFunc(maps.Keys(names), func(a, b assessment) int { return cmp.Compare(a.reason, b.reason) }) {
@@ -294,7 +296,7 @@ type Gateway struct {
 
 	Run    uint64    // changes when Rx and Tx are reset
 	Rx, Tx uint64    // bytes from and to devices
-	At     time.Time // of Rx and Tx, by the monotonic clock
+	At     time.Time // when Rx and Tx were sampled, by the monotonic clock
 }
 
 // Gateways returns this gateway and all live gateways that have sent a heartbeat, ordered by ID.
@@ -321,7 +323,7 @@ func (p *peers) gateways() (all []Gateway) {
 	return all
 }
 
-// HostDependency is a group of connected devices that only the gateways of one host are known to reach.
+// HostDependency is a group of connected devices that depend on one host: no gateway on another host is known to reach them.
 type HostDependency struct {
 	Gateways  []cluster.GatewayID // the devices stay connected as long as one of these is alive
 	Devices   []cluster.Key
@@ -333,13 +335,14 @@ const (
 	// pathsWithin is the time that a newly connected device needs to open its NAT mappings, and for all gateways to learn of
 	// them.
 	pathsWithin = 3 * time.Second
-	// maxAsked bounds the devices whose owners are queried to find out whether the devices are switched off.
+	// maxAsked is the maximum number of devices for which owners are queried, to find out whether those devices are switched
+	// off.
 	maxAsked = 512
 )
 
-// HostDependencies returns the connected devices that only the gateways of one host are known to reach, although other hosts
-// accept devices. Unlike Dependents, it includes devices that have backup gateways but no NAT mapping (a firewall may block it),
-// unless their owners report them silent. It waits for those reports for at most a second, or until ctx ends. living is the
+// HostDependencies returns the connected devices that depend on one host, although other hosts accept devices. Unlike
+// Dependents, it includes devices that have backup gateways but no NAT mapping (a firewall may block it), unless their owners
+// report them as silent. It waits for those reports for at most a second, or until ctx ends. The living argument must be the
 // result of Gateways.
 func (m *Manager) HostDependencies(ctx context.Context, living []Gateway) (all []HostDependency) {
 	hosts, takers := map[cluster.GatewayID]uint64{}, []cluster.GatewayID(nil)

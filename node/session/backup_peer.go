@@ -51,9 +51,10 @@ func (m *Manager) OnBackupPeer(e vpn.BackupPeerEvent) {
 	}
 }
 
-// hasMoved reports whether a device has changed networks while its session still has the old address. That is so if the backup
-// peer's IP address has changed, or if it had no mapping and the session is silent. A mere difference between the two addresses
-// proves nothing: it also occurs with two IP versions or behind a balancer.
+// hasMoved reports whether a device has changed networks while its session still has the old address. This is the case if the
+// backup peer's IP address has changed, or if the backup peer had no NAT mapping before and the session is silent. It is not
+// enough that the backup peer and the session have different addresses, because that also happens with two IP versions or behind
+// a balancer.
 func hasMoved(was, is, session netip.Addr, silent bool) bool {
 	return (was.IsValid() || silent) && was != is && is != session && is.BitLen() == session.BitLen()
 }
@@ -73,8 +74,8 @@ func (m *Manager) backupRoute(k cluster.Key) (to vpn.Route, ok bool) {
 const maxGuesses = 4
 
 // OnUnknownBackupPeers is the engine's callback for backup peer keepalives with an unknown index. It finds devices that moved
-// while this gateway restarted. The candidates are devices without a NAT mapping here whose owner sees them at the same IP
-// address; only the right one can respond.
+// while this gateway restarted. A device is a candidate if it has no NAT mapping here and its owner sees it at the keepalive's
+// IP address. Only the right candidate can respond to the handshake.
 func (m *Manager) OnUnknownBackupPeers(from []netip.AddrPort) {
 	byHost, guesses := map[netip.Addr][]netip.AddrPort{}, map[netip.AddrPort]int{}
 	for _, at := range from {
@@ -123,13 +124,14 @@ func (m *Manager) setPath(k cluster.Key, gateway cluster.GatewayID, at netip.Add
 func (m *Manager) closeLeftPath(row placement.Session) {
 	was, _ := m.paths.address(row.Device, m.self)
 	if m.paths.follow(row.Device, row.Entry(), row.Endpoint, m.self) {
-		m.engine.CloseBackupPeer(row.Device, was) // or a late event for its last keepalive would reopen it
+		m.engine.CloseBackupPeer(row.Device, was) // otherwise a late event for the last keepalive would reopen the mapping
 		m.reports.changed(row.Device, 0)
 	}
 }
 
-// answerAtBackupPeer repeats a handshake response to the backup peer's NAT mapping, if it was sent to another address. Either
-// address may fail: the one that another gateway saw is closed behind a symmetric NAT, and the mapping is stale after a reboot.
+// answerAtBackupPeer resends a handshake response to the backup peer's NAT mapping, if the response first went to another
+// address. Both are tried because either may fail. Behind a symmetric NAT, the address that another gateway saw is closed to
+// this gateway. After a reboot of the device, the NAT mapping is stale.
 func (m *Manager) answerAtBackupPeer(k cluster.Key, answered netip.AddrPort) {
 	if m.addressOf(k, answered) == answered || vpn.IsStream(answered) {
 		return
@@ -139,13 +141,13 @@ func (m *Manager) answerAtBackupPeer(k cluster.Key, answered netip.AddrPort) {
 	}
 }
 
-// place chooses the gateway for a new device by the policy, preferring gateways for which it has a NAT mapping. On a first
-// connection the mappings are still opening, so the backup gateways in its configuration file stand in for them. m.steering.mu
-// is held.
+// place chooses the gateway for a new device according to the policy. It prefers gateways for which the device has a NAT
+// mapping. On a first connection the mappings are still opening, so place also counts the backup gateways in the device's
+// configuration file. m.steering.mu is held.
 func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *rand.Rand) (target cluster.GatewayID, here bool) {
 	open := m.NATMappings(k)
 	if len(open) == 0 || !m.paths.settled(k, time.Now()) {
-		a, _ := m.store.Access(k) // it may just have been removed
+		a, _ := m.store.Access(k) // the device may just have been removed
 		if len(a.Backups) == 0 {
 			open = nil // the first mappings do not predict the rest
 		}
@@ -163,10 +165,11 @@ func (m *Manager) place(k cluster.Key, own placement.Load, now time.Time, r *ran
 // A device without a session returns to its last gateway for this long after its last handshake.
 const (
 	connectionLife        = 24 * time.Hour // covers a night's sleep
-	proxiedConnectionLife = 2 * time.Hour  // if it would need a proxy; TCP's default keepalive time
+	proxiedConnectionLife = 2 * time.Hour  // applies if the device would need a proxy; TCP's default keepalive time
 )
 
-// lastGateway returns the gateway at which the session of a device has ended; zero: none, or connectionLife has passed.
+// lastGateway returns the gateway at which a device's last session ended. It returns zero if there is none, or if connectionLife
+// has passed since the last handshake.
 func (m *Manager) lastGateway(k cluster.Key, now time.Time) cluster.GatewayID {
 	if row, _ := m.table.Latest(k); row.Released && row.Endpoint.IsValid() && now.Sub(row.Handshake) < connectionLife {
 		return row.Owner
@@ -177,18 +180,19 @@ func (m *Manager) lastGateway(k cluster.Key, now time.Time) cluster.GatewayID {
 // lives reports whether n is this gateway or a live peer.
 func (m *Manager) lives(n cluster.GatewayID) bool { return n == m.self || m.peers.isAlive(n) }
 
-// A device whose configured gateway is dead still reaches its backup gateways. One of them then initiates a handshake with it.
-// It must be exactly one, because a client keeps only one handshake in progress. Gateways see different loads, so an arbiter
-// chooses: the device's owner if it is alive, otherwise the highest-ranked gateway with a NAT mapping.
+// A device whose configured gateway is dead still reaches its backup gateways. Exactly one backup gateway must then initiate a
+// handshake with the device, because a client keeps only one handshake in progress. Gateways see different loads and could
+// disagree, so an arbiter chooses the initiator. The arbiter is the device's owner if that is alive, and otherwise the
+// highest-ranked gateway with a NAT mapping.
 
 // kindDial asks the receiver to initiate a handshake with a device. It carries the device's key.
 const kindDial mesh.Message[[]byte] = "call-device"
 
 const (
-	presenceWait = 300 * time.Millisecond // for reports of the device's regular handshake and other NAT mappings
-	answeredWait = 2 * time.Second        // for that handshake to complete, if a gateway has responded
-	lastPathWait = dialRetry              // for the mapping to its last gateway, whose first handshake may fail
-	presenceTTL  = 10 * time.Second       // how long a presence waits until this gateway may act
+	presenceWait = 300 * time.Millisecond // wait for reports of the device's regular handshake and other NAT mappings
+	answeredWait = 2 * time.Second        // wait for the regular handshake to complete, if a gateway has responded
+	lastPathWait = dialRetry              // wait for the NAT mapping to the device's last gateway, whose first handshake may fail
+	presenceTTL  = 10 * time.Second       // maximum time that a presence waits for this gateway to be allowed to act
 	sameBoot     = 500 * time.Millisecond // all peers of a device initiate within this time
 	maxPresences = 1 << 16
 )
@@ -196,8 +200,8 @@ const (
 // presence is a message from a backup peer which shows that a device is online and may be unserved.
 type presence struct {
 	at time.Time
-	// boot is when the backup peer restarted, in which case the device may have lost all its keys. It is in Unix milliseconds by
-	// the device's clock, and 0 for a keepalive or rekey.
+	// boot is the time at which the backup peer restarted, in Unix milliseconds by the device's clock. After a restart the
+	// device may have lost all its keys. The value is 0 for a keepalive or rekey.
 	boot int64
 	// moved means that the device has changed networks, so its endpoint may no longer work. See hasMoved.
 	moved bool
@@ -211,7 +215,7 @@ type presenceQueue struct {
 	waiting map[cluster.Key]presence
 }
 
-// put queues a presence. Several from the same boot count as one.
+// put queues a presence. Several presences from the same boot count as one.
 func (q *presenceQueue) put(k cluster.Key, n presence) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -247,15 +251,15 @@ func (q *presenceQueue) takeDue(now time.Time) map[cluster.Key]presence {
 
 // presenceFacts is what the arbiter knows about a device for which it has a presence.
 type presenceFacts struct {
-	age        time.Duration // of the presence
+	age        time.Duration // time since the presence arrived
 	booted     bool
-	served     bool // served here, with keys that the device still has
-	fixed      bool // its client does not roam, and its entry gateway is alive
+	served     bool // this gateway serves the device, with keys that the device still has
+	fixed      bool // the device's client does not roam, and its entry gateway is alive
 	answered   bool // a gateway has responded to the regular initiation of this boot
-	held       bool // this gateway may not take over its owner's devices now
-	inMinority bool // the majority side of a partition may be serving it
+	held       bool // this gateway may not take over devices from the device's owner now
+	inMinority bool // the majority side of a partition may be serving the device
 
-	awaitsLast bool // it should return to its last gateway, but has no NAT mapping for it yet
+	awaitsLast bool // the device should return to its last gateway, but has no NAT mapping for that gateway yet
 }
 
 // decide returns whether to initiate a handshake now, or else whether to requeue the presence.
@@ -315,7 +319,7 @@ func (m *Manager) factsOf(n presence, row placement.Session, p partition) presen
 	if f.booted {
 		f.held = p.holdsBackRequester(row.Owner) || m.Has(Starting) || m.cfg.Silenced()
 	}
-	if p.state == rejoining && row.Owner == m.self { // it may be about to learn that others have taken over
+	if p.state == rejoining && row.Owner == m.self { // this gateway may be about to learn that others have taken over
 		f.held = true
 	}
 	if f.booted { // both timestamps are of the device's clock
@@ -376,8 +380,8 @@ func (m *Manager) requestDial(initiator cluster.GatewayID, k cluster.Key) {
 // searchPause is the minimum time between two gateways' handshakes in a search. A client keeps only one handshake in progress.
 const searchPause = 500 * time.Millisecond
 
-// search is the owner's progress in reconnecting a device whose proxy is dead. Each gateway with a NAT mapping initiates a
-// handshake in turn, regardless of the device's Roaming state, because both may be out of date.
+// search tracks the owner's attempts to reconnect a device whose proxy is dead. Each gateway with a NAT mapping initiates a
+// handshake in turn. The device's Roaming state is ignored, because both that state and the mappings may be out of date.
 type search struct {
 	initiated []cluster.GatewayID
 	next      time.Time

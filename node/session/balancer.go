@@ -33,7 +33,7 @@ const (
 // Balancer is the load balancer in front of a gateway. The zero value means that there is none.
 type Balancer struct {
 	Address string // the public address that the gateways share
-	Checked bool   // it polls /readyz, according to the cluster's setting
+	Checked bool   // the balancer polls /readyz, according to the cluster's setting
 }
 
 // findBalancers returns the balancer of each member that has one. setting is the value of [cluster.SettingLoadBalancer].
@@ -74,8 +74,8 @@ func (b *balancers) onChange(refs []cluster.Ref) {
 
 // deviceTarget is the endpoint that a device is configured to send to.
 type deviceTarget struct {
-	endpoint string // host:port; "": not known
-	public   bool   // it sends to the public address of any gateway
+	endpoint string // host:port, or "" if unknown
+	public   bool   // the device sends to the public address of any gateway
 }
 
 // targetOf returns the target of a device with the configuration file f. preferred is the device's entry in
@@ -130,8 +130,9 @@ func (m *Manager) updateBalancers(members []cluster.Gateway, setting string) {
 // BalancerOf returns the load balancer in front of a gateway.
 func (m *Manager) BalancerOf(gateway cluster.GatewayID) Balancer { return m.balancers.all()[gateway] }
 
-// balancerOfRow returns the balancer that the row's device depends on, if any. A device with a backup peer's NAT mapping reaches
-// a gateway without the balancer, and a loopback source is a tunnel that ends on the gateway's host. It does not take m.mu.
+// balancerOfRow returns the balancer that the row's device depends on, if any. A device depends on none if its backup peer has a
+// NAT mapping, which bypasses the balancer. Nor does a device with a loopback source address, which indicates a tunnel that ends
+// on the gateway's host. balancerOfRow does not take m.mu.
 func (m *Manager) balancerOfRow(row placement.Session) Balancer {
 	all := m.balancers.all()
 	if len(all) == 0 || vpn.IsStream(row.Endpoint) || row.Endpoint.Addr().IsLoopback() || m.IsVirtual(row.Local) ||
@@ -151,8 +152,9 @@ func (m *Manager) balancerOfRow(row placement.Session) Balancer {
 // isBalanced reports whether the device of a row depends on a load balancer.
 func (m *Manager) isBalanced(row placement.Session) bool { return m.balancerOfRow(row).Address != "" }
 
-// awaitsBalancer reports whether a device that was taken over cannot respond until the balancer has moved its flow. The claim is
-// then kept: no other gateway could do better, and the claim shows the flow's next gateway who has the keys.
+// awaitsBalancer reports whether a device that was taken over cannot respond until the balancer has moved its flow. In that case
+// this gateway keeps its claim. No other gateway could do better, and the claim tells the gateway that next receives the flow
+// where the keys are.
 func (m *Manager) awaitsBalancer(k cluster.Key) bool {
 	own, _ := m.table.Own(k)
 	return m.isBalanced(own) && !m.lives(own.Entry())
@@ -188,9 +190,9 @@ func (m *Manager) datagramsFromDevices() uint64 {
 // A balancer that expires a flow between two keepalives gives each keepalive a new source port. In between, the device is
 // unreachable.
 const (
-	forgottenAfter = 2               // port changes in a row
+	forgottenAfter = 2               // consecutive port changes that indicate an expired flow
 	forgottenFor   = 2 * time.Minute // how long a device counts after its last port change
-	keepaliveBytes = 256             // most that an idle device sends from one port, including a handshake
+	keepaliveBytes = 256             // maximum bytes that an idle device sends from one port, including a handshake
 )
 
 // portChanges detects devices whose flows expire at the balancer.

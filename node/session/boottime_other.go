@@ -4,5 +4,5 @@ package session
 
 import "time"
 
-// suspended is not implemented here; slept compares the clocks instead.
+// suspended is not implemented on this platform. The function slept compares the clocks instead.
 func suspended() (total time.Duration, known bool) { return 0, false }

@@ -20,9 +20,9 @@ import (
 )
 
 const (
-	minCounterInterval = time.Second // between two rounds of minimum counters
+	minCounterInterval = time.Second // interval at which minimum counters are sent to successors
 	minCounterChunk    = mesh.MaxMessage - 1<<10
-	copyTries          = 4 // per successor and keypair; 1, 2 and 4 s apart
+	copyTries          = 4 // maximum attempts per successor and keypair; they are 1, 2 and 4 s apart
 )
 
 // sessionCopies schedules the copying of this gateway's sessions to their successors. A session is copied when it gets new keys,
@@ -34,12 +34,12 @@ type sessionCopies struct {
 	due      map[cluster.Key]attempt
 	copied   map[cluster.Key]successor  // the successor that has the newest keys
 	inFlight map[cluster.GatewayID]bool // successors that have not answered yet
-	unsure   map[cluster.Key]bool       // devices that may have another successor now
+	unsure   map[cluster.Key]bool       // devices whose successor may have changed
 }
 
 // attempt is a scheduled copy.
 type attempt struct {
-	tries int       // so far
+	tries int       // number of attempts so far
 	at    time.Time // earliest time of the next try
 }
 
@@ -90,7 +90,7 @@ func (c *sessionCopies) review(k cluster.Key) {
 	loop.Wake(c.wakeup)
 }
 
-// takeUnsure removes and returns the devices given to review.
+// takeUnsure removes and returns the devices that were marked by the review method.
 func (c *sessionCopies) takeUnsure() map[cluster.Key]bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -119,8 +119,8 @@ func (c *sessionCopies) callInFlight(id cluster.GatewayID) bool {
 	return c.inFlight[id]
 }
 
-// takeDue returns the devices whose copy is due and for which may returns true. It schedules a retry for each, which
-// copyAnswered cancels.
+// takeDue returns the devices whose copy is due and that the given filter function accepts. It schedules a retry for each
+// device; copyAnswered cancels that retry.
 func (c *sessionCopies) takeDue(now time.Time, may func(cluster.Key) bool) (keys []cluster.Key) {
 	c.mu.Lock()
 	ready := make([]cluster.Key, 0, len(c.due))
@@ -130,7 +130,7 @@ func (c *sessionCopies) takeDue(now time.Time, may func(cluster.Key) bool) (keys
 		}
 	}
 	c.mu.Unlock()
-	ready = slices.DeleteFunc(ready, func(k cluster.Key) bool { return !may(k) }) // without the lock: may takes it
+	ready = slices.DeleteFunc(ready, func(k cluster.Key) bool { return !may(k) }) // call the filter without the lock, because it takes the lock itself
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, k := range ready {
@@ -222,7 +222,7 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 	return nil
 }
 
-// successorOf returns the first successor of a device of this gateway; zero: there is none.
+// successorOf returns the first successor of one of this gateway's devices, or zero if there is none.
 func (m *Manager) successorOf(device cluster.Key, candidates []successor) successor {
 	row, _ := m.table.Own(device)
 	weighted := make([]placement.Candidate, len(candidates))
@@ -293,7 +293,8 @@ func (m *Manager) copyTo(ctx context.Context, to successor, keys []cluster.Key) 
 	}
 }
 
-// sendMinCounters sends each successor the current minimum message counters, below which it must reject messages as replays.
+// sendMinCounters sends each successor the current minimum message counters. The successor must reject messages with lower
+// counters as replays.
 func (m *Manager) sendMinCounters() {
 	for _, to := range m.peers.successorCandidates() {
 		m.engine.MinCounters(to.incarnation, minCounterChunk, func(chunk []byte) {
@@ -342,11 +343,12 @@ func (m *Manager) copyFlows(ctx context.Context, to successor, devices ...cluste
 		return kindFlows.Call(ctx, m.mesh, mesh.GatewayID(to.Node), chunk)
 	}, devices...)
 	if err != nil {
-		m.log.Debug("flows not copied to the successor", "successor", to.Node, "err", err) // they stay due
+		m.log.Debug("flows not copied to the successor", "successor", to.Node, "err", err) // the flows remain due and are retried
 	}
 }
 
-// lastFlows returns the flows of these devices that have changed since copyFlows, at most one chunk, or nil.
+// lastFlows returns at most one chunk with the devices' flows that have changed since copyFlows. It returns nil if there are
+// none.
 func (m *Manager) lastFlows(to successor, devices []cluster.Key) (first []byte) {
 	_ = m.engine.ExportFlows(to.incarnation, finalFlowChunk, func(chunk []byte) error {
 		if first != nil {
@@ -363,22 +365,22 @@ func (m *Manager) onFlows(_ mesh.GatewayID, payload []byte) error {
 }
 
 const (
-	kindTransfer    mesh.Method[transferRequest, []bool] = "handover" // an RPC with a transferRequest; the reply has a bool for each accepted export
+	kindTransfer    mesh.Method[transferRequest, []bool] = "handover" // RPC whose reply says, for each export, whether it was accepted
 	kindMinCounters mesh.Message[[]byte]                 = "floors"   // a chunk of vpn.Floors
 )
 
 const (
-	transferTimeout     = time.Second         // of one RPC
+	transferTimeout     = time.Second         // timeout of one RPC
 	maxTransferBytes    = mesh.MaxMessage / 2 // no export is added to an RPC beyond this size
-	maxTransferSessions = 512                 // per RPC
+	maxTransferSessions = 512                 // maximum number of sessions per RPC
 )
 
 // transferRequest carries sessions that the receiver should keep as copies or, if Final is set, take over now.
 type transferRequest struct {
 	Final   bool       `cbor:"1,keyasint,omitempty"` // the sender has stopped sending to the devices: take them over now
 	Exports [][]byte   `cbor:"2,keyasint"`           // made by vpn.Gateway.Export
-	Epochs  []uint64   `cbor:"3,keyasint,omitempty"` // if Final, one per export: the epoch of the sender's row, which may arrive later
-	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // of the same rows
+	Epochs  []uint64   `cbor:"3,keyasint,omitempty"` // if Final, the epoch of the sender's row for each export; the row itself may arrive later
+	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // the route in the sender's row for each export
 	Spread  bool       `cbor:"5,keyasint,omitempty"` // rebalancing, not a drain: the sender keeps other devices
 	Flows   []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Gateway.ExportFlows
 
@@ -450,7 +452,8 @@ func (m *Manager) onTransfer(_ context.Context, from mesh.GatewayID, r transferR
 	return taken, nil
 }
 
-// mayTransfer reports whether a gateway may transfer a device to this one: no other gateway that is alive owns it.
+// mayTransfer reports whether the sending gateway may transfer device k to this gateway. It may unless a different live gateway
+// owns the device.
 func (m *Manager) mayTransfer(from cluster.GatewayID, k cluster.Key) bool {
 	s, owned := m.table.Owner(k)
 	return !owned || s.Owner == from || s.Owner != m.self && !m.peers.isAlive(s.Owner)

@@ -98,7 +98,7 @@ func (m *Manager) dialRound(ctx context.Context, lookups *errgroup.Group, now ti
 			} else if c.orphaned.IsZero() {
 				c.orphaned = now
 			}
-			if c.orphaned.IsZero() || now.Sub(c.orphaned) < vpn.RekeyAttemptTime { // a successor gives up when the engine does
+			if c.orphaned.IsZero() || now.Sub(c.orphaned) < vpn.RekeyAttemptTime { // a successor stops resolving when the engine stops retrying
 				lookups.Go(func() error { m.followName(ctx, k, endpoint, attempt); return nil })
 			}
 		}
@@ -128,9 +128,9 @@ func (m *Manager) initiators() (nodes []cluster.GatewayID) {
 	return nodes
 }
 
-// chooseInitiator returns the candidate that the device's router is most likely to admit: the gateway in its configuration file,
-// else the holder of a virtual address, else the first candidate, which has usually replaced the imported server. It returns
-// zero if there are no candidates.
+// chooseInitiator returns the candidate that the device's router is most likely to admit. The first choice is the gateway in the
+// device's configuration file, and the second is the holder of a virtual address. The fallback is the first candidate, which has
+// usually replaced the imported server. It returns zero if there are no candidates.
 func chooseInitiator(candidates []cluster.GatewayID, virtual []vip.Status, configured cluster.GatewayID) cluster.GatewayID {
 	if slices.Contains(candidates, configured) {
 		return configured
@@ -165,8 +165,8 @@ func (m *Manager) dialEndpoint(ctx context.Context, k cluster.Key, endpoint stri
 	m.engine.InitiateOnce(k, route)
 }
 
-// followName resolves the host name of a device that does not respond to this gateway, its owner or a successor. If the address
-// has changed, it sends an initiation there.
+// followName resolves the host name of a device that does not respond to this gateway. This gateway is the device's owner or a
+// successor. If the address has changed, followName sends an initiation to the new address.
 func (m *Manager) followName(ctx context.Context, k cluster.Key, endpoint string, attempt int) {
 	before, _ := m.table.Owner(k)
 	addrs, err := m.resolve(ctx, endpoint)
@@ -184,8 +184,8 @@ func (m *Manager) followName(ctx context.Context, k cluster.Key, endpoint string
 	}
 }
 
-// ifStillSilent calls f with the device's current row and m.mu held, provided that this gateway is still trying to reach the
-// device and has not heard from it since the given row was read. It reports whether it called f.
+// ifStillSilent calls f if this gateway is still trying to reach the device and has not heard from it since the given row was
+// read. It passes the device's current row to f, and holds m.mu during the call. It reports whether it called f.
 func (m *Manager) ifStillSilent(before placement.Session, f func(placement.Session)) bool {
 	k := before.Device
 	m.mu.Lock()
@@ -237,8 +237,8 @@ func (m *Manager) resolve(ctx context.Context, endpoint string) (all []netip.Add
 }
 
 const (
-	quickDials       = 3                              // initial attempts, dialRetry apart; without keepalive, further ones need a packet
-	dialRetry        = vpn.RekeyTimeout + time.Second // by then the engine has abandoned the previous attempt
+	quickDials       = 3                              // initial attempts, dialRetry apart; without a keepalive, later attempts need a packet for the device
+	dialRetry        = vpn.RekeyTimeout + time.Second // long enough for the engine to abandon the previous attempt
 	slowDialRetry    = 30 * time.Second
 	failoverDialTime = vpn.RekeyAttemptTime + 3*dialRetry // how long a dead gateway's devices are left to its successors
 
@@ -252,20 +252,20 @@ const (
 // the atomic fields may be used.
 type dialTarget struct {
 	endpoint   string // host:port
-	persistent bool   // it has a keepalive, so attempts continue until it responds
+	persistent bool   // the device has a keepalive, so attempts continue until it responds
 	addresses  []netip.Addr
-	configured cluster.GatewayID // the gateway in its configuration file; zero: unknown
+	configured cluster.GatewayID // the gateway in the device's configuration file, or zero if unknown
 
-	attempts int       // attempts by any gateway since it was last served
-	lookups  int       // by followName
+	attempts int       // attempts by any gateway since the device was last served
+	lookups  int       // number of name lookups by followName
 	owed     int       // attempts still due even without a keepalive or a packet
-	checked  time.Time // when it was last due
-	orphaned time.Time // since when its owner is known to be dead
+	checked  time.Time // when the device was last checked
+	orphaned time.Time // when the device's owner was first found dead
 
-	wanted atomic.Bool // a packet for it has arrived since the last check
-	ours   atomic.Bool // this gateway was its initiator at the last check
+	wanted atomic.Bool // a packet for the device has arrived since the last check
+	ours   atomic.Bool // this gateway was the chosen initiator at the last check
 
-	unanswered atomic.Pointer[time.Time] // when an unanswered initiation was sent to its session's endpoint; nil: none
+	unanswered atomic.Pointer[time.Time] // when an unanswered initiation was sent to the session's endpoint, or nil
 }
 
 // hasName reports whether the endpoint is a host name, whose address can change.
@@ -274,7 +274,8 @@ func (c *dialTarget) hasName() bool {
 	return err != nil
 }
 
-// lookupDue returns when to resolve the host name of a device with a session again, or false if no handshake is unanswered.
+// lookupDue returns when to resolve the device's host name again. It returns false unless an initiation to the session's
+// endpoint is unanswered.
 func (c *dialTarget) lookupDue() (time.Time, bool) {
 	if sent := c.unanswered.Load(); sent != nil {
 		return sent.Add(responseWait), true
@@ -290,7 +291,8 @@ func (c *dialTarget) due() (time.Time, bool) {
 	return c.checked.Add(slowDialRetry), c.persistent
 }
 
-// check reports whether to initiate a handshake with a device that is due. served means that its owner is alive.
+// check reports whether to initiate a handshake with a device that is due. The served argument says whether the device's owner
+// is alive.
 func (c *dialTarget) check(owned, served bool, now time.Time) bool {
 	c.checked = now
 	c.wanted.Store(false)
@@ -341,7 +343,8 @@ func (all *dialTargets) put(k cluster.Key, c *dialTarget) {
 	}
 }
 
-// onEvent tracks unanswered handshakes. at is the endpoint of the device's session, invalid if it has none. It does not block.
+// onEvent tracks unanswered handshakes. The address argument is the endpoint of the device's session, and is invalid if there is
+// no session. onEvent does not block.
 func (all *dialTargets) onEvent(e vpn.Event, at netip.AddrPort) {
 	v, _ := all.byDevice.Load(cluster.Key(e.Device))
 	switch c, ok := v.(*dialTarget); {
@@ -383,13 +386,14 @@ const (
 	maxCandidatePorts = 16 // per IP address
 )
 
-// candidatePorts finds devices behind a symmetric NAT (RFC 4787, section 4.1), where the port in the backup is open only to the
-// device's last gateway. The device's backup peer still sends to this gateway, from a port that is open to it. Those messages
-// cannot be authenticated, so they count only if their IP address is in the backup.
+// candidatePorts finds devices behind a symmetric NAT (RFC 4787, section 4.1). There, the port recorded in the restored backup
+// is open only to the device's last gateway. But the device's backup peer still sends to this gateway, from a port that this
+// gateway can reach. Those messages cannot be authenticated, so they count only if the restored backup contains their IP
+// address.
 type candidatePorts struct {
 	mu    sync.Mutex // guards the fields below
 	byIP  map[netip.Addr][]uint16
-	known map[netip.AddrPort]bool // in the backup, or in use by a device that has come back
+	known map[netip.AddrPort]bool // addresses that are in the backup, or in use by a device that has reconnected
 }
 
 func newCandidatePorts(endpoints map[cluster.Key]netip.AddrPort) *candidatePorts {
@@ -419,7 +423,8 @@ func (s *candidatePorts) exclude(at netip.AddrPort) {
 }
 
 // target returns the address for a handshake attempt. Every fourth attempt uses the port in the backup, so that forged messages
-// cannot block it. dialEndpoint changes its source address every third attempt, so each port is tried from each source.
+// cannot prevent that port from being tried. dialEndpoint changes its source address every third attempt, so each port is tried
+// from each source.
 func (s *candidatePorts) target(last netip.AddrPort, attempt int) netip.AddrPort {
 	s.mu.Lock()
 	defer s.mu.Unlock()

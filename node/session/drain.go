@@ -15,13 +15,13 @@ import (
 )
 
 const (
-	stopTimeout     = 5 * time.Second        // of the drain before the process ends
-	stopLinger      = 500 * time.Millisecond // after that drain, for forwarding packets still in flight
+	stopTimeout     = 5 * time.Second        // stall timeout of the drain before the process exits
+	stopLinger      = 500 * time.Millisecond // wait after that drain, to forward packets still in flight
 	drainStall      = 10 * time.Second       // Drain gives up if no device has moved for this long
-	drainPause      = 200 * time.Millisecond // between two rounds
+	drainPause      = 200 * time.Millisecond // pause between two drain rounds
 	drainPoll       = 50 * time.Millisecond  // between checks of the remaining devices
 	drainBatchSize  = 64                     // sessions per RPC; their devices are paused until the reply
-	keepUnreachable = 30 * time.Second       // before a device that no successor reached is transferred again
+	keepUnreachable = 30 * time.Second       // wait before retrying the transfer of a device that no successor reached
 )
 
 // returnAfter is the key age at which a standby gateway returns a device to an active gateway with room. The device is about to
@@ -72,8 +72,8 @@ func (m *Manager) Undrain() (devices int) {
 // Shutdown transfers all devices to other gateways before the process exits, and saves their timestamps. It takes at most about
 // 10 s, or 35 s behind a load balancer. Run must still be running.
 func (m *Manager) Shutdown(ctx context.Context) {
-	// Owners that normally may not send directly try it once their proxy is stopping, at their next channel review. Wait for
-	// that.
+	// Some owners normally may not send directly to their devices. They try it when their proxy is stopping, but only at their
+	// next channel review, so wait for that review.
 	awaitsDirect := slices.ContainsFunc(m.Proxied(), func(row placement.Session) bool {
 		return !m.isBalanced(row) && !m.maySendDirectly(row.Owner, row)
 	})
@@ -103,7 +103,7 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []cluste
 	m.waitForTransfers(ctx, stall)
 	ceased := m.BalancerOf(m.self).Address != "" && m.waitForBalancer(ctx, deadline)
 	left, _ = m.remainingDevices()
-	if ceased { // a proxied device that missed a keepalive here is off, or sends elsewhere
+	if ceased { // a proxied device that missed a keepalive here is switched off, or sends elsewhere
 		left = slices.DeleteFunc(left, func(k cluster.Key) bool {
 			row, _ := m.table.Owner(k)
 			return row.Proxy == m.self && !row.Claimed && m.balancerOfRow(row).Checked && !m.engine.PassedWithin(k, flowQuiet)
@@ -135,8 +135,8 @@ func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
 	}
 }
 
-// remainingDevices returns the devices that this gateway serves, proxies, or has transferred without confirmation so far. kept
-// is the number of these that only this gateway reaches.
+// remainingDevices returns the devices that this gateway serves, proxies, or has transferred without confirmation so far. The
+// second result counts those devices that no other gateway reaches.
 func (m *Manager) remainingDevices() (devices []cluster.Key, kept int) {
 	m.mu.Lock() // lock first, or a transferred device that becomes a proxied one is missed
 	defer m.mu.Unlock()
@@ -225,7 +225,7 @@ func (m *Manager) mayTransferAny() bool {
 func (m *Manager) drainLoop(ctx context.Context) error {
 	timer := time.NewTimer(drainPause)
 	defer timer.Stop()
-	var spread time.Time // last round
+	var spread time.Time // time of the last rebalancing round
 	var misplacedDue <-chan time.Time
 	for {
 		select {
@@ -264,8 +264,8 @@ func (m *Manager) drainLoop(ctx context.Context) error {
 	}
 }
 
-// drainRound tries once to transfer each device to its successor among the candidates. room limits the devices per successor;
-// nil means no limit.
+// drainRound tries once to transfer each device to its successor among the candidates. The room map limits the number of devices
+// per successor. A nil map means no limit.
 func (m *Manager) drainRound(ctx context.Context, devices []cluster.Key, candidates []successor, room map[successor]int) {
 	chosen := map[successor][]cluster.Key{}
 	for _, k := range devices {
@@ -334,8 +334,8 @@ func (m *Manager) transferTo(ctx context.Context, to successor, keys []cluster.K
 	}
 }
 
-// pauseAndExport stops sending to devices and returns their sessions for the successor, in the order of paused. A device
-// is left out while a handshake with it is in progress.
+// pauseAndExport stops sending to the devices. It returns the paused devices, and a transfer request with their sessions in the
+// same order. It skips any device with a handshake in progress.
 func (m *Manager) pauseAndExport(to successor, keys []cluster.Key) (paused []cluster.Key, request transferRequest) {
 	request.Final, request.Spread, request.Stopping = true, !m.Has(evacuating|demoted), m.Has(Stopping)
 	m.mu.Lock()
@@ -344,7 +344,7 @@ func (m *Manager) pauseAndExport(to successor, keys []cluster.Key) (paused []clu
 		if m.ownershipOf(k) != active {
 			continue
 		}
-		m.forwarder.hold(k) // first: the engine diverts packets as soon as the session is exported
+		m.forwarder.hold(k) // must come first, because the engine diverts packets as soon as the session is exported
 		b, err := m.engine.Export(k, to.incarnation, true)
 		if err != nil {
 			m.forwarder.stop(k)
@@ -360,8 +360,8 @@ func (m *Manager) pauseAndExport(to successor, keys []cluster.Key) (paused []clu
 	return paused, request
 }
 
-// undoTransfer resumes serving a device whose transfer was not acknowledged. If the successor did take it, its claim arrives
-// later.
+// undoTransfer resumes serving a device whose transfer was not acknowledged. If the successor did take the device, the
+// successor's claim will arrive later.
 func (m *Manager) undoTransfer(k cluster.Key) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -17,8 +17,8 @@ import (
 // again, which erases its session, standby copy and backup peer state.
 
 const (
-	clockCheck = time.Second     // timers notice neither a step of the wall clock nor a host that slept
-	newsDelay  = 2 * time.Second // devices that reach a stage within it are reported together
+	clockCheck = time.Second     // polling interval, because timers do not notice a wall clock step or a host suspend
+	newsDelay  = 2 * time.Second // devices that reach a stage within this time are reported together
 )
 
 // stage is how near a device is to its expiry.
@@ -35,7 +35,7 @@ type expiry struct {
 	name    string
 	enabled bool
 	at      time.Time
-	stage   stage // never decreases unless at changes, so setting the clock back readmits no device
+	stage   stage // decreases only if the expiry time changes, so setting the clock back readmits no device
 }
 
 // due returns when the next stage begins.
@@ -75,12 +75,12 @@ func (g expiryGroup) String() string {
 
 // expiries holds the devices that have an expiry.
 type expiries struct {
-	changed    *loop.Pending[cluster.Key] // to be read from the store
+	changed    *loop.Pending[cluster.Key] // devices to reread from the store
 	newsWakeup chan struct{}              // capacity 1
 
 	mu   sync.Mutex // guards the fields below
 	all  map[cluster.Key]expiry
-	next time.Time                // advance has nothing to do before this time
+	next time.Time                // the advance method has nothing to do before this time
 	soon expiryGroup              // enabled devices that are expiring
 	news [expired + 1]expiryGroup // enabled devices that have reached a stage since the last report
 }
@@ -109,8 +109,8 @@ func (x *expiries) set(k cluster.Key, d cluster.Device) {
 	}
 }
 
-// advance returns the devices that have expired since the last call, and how long to wait before calling it again. Expiries
-// before started are not reported as events.
+// advance returns the devices that have expired since the last call, and how long to wait before the next call. Expiries earlier
+// than the started argument are not reported as events.
 func (x *expiries) advance(now, started time.Time) (ended []cluster.Key, wait time.Duration) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -232,8 +232,9 @@ const (
 	// timestampInterval is the time between saves. If all gateways crash, an initiation accepted within this time can be
 	// replayed afterwards.
 	timestampInterval = time.Second
-	timestampTimeout  = 5 * time.Second // of one write
-	// rowLife is how long the session table keeps rows that nobody renews: their timestamps protect against replays.
+	timestampTimeout  = 5 * time.Second // timeout of one write
+	// rowLife is how long the session table keeps rows that are no longer updated. They are kept because their timestamps
+	// protect against replays.
 	rowLife        = 7 * 24 * time.Hour
 	expireInterval = time.Minute
 )
@@ -242,7 +243,7 @@ const (
 // still refused after all gateways restart. It also expires session table rows and alarms.
 func (m *Manager) timestampLoop(ctx context.Context) error {
 	tick, expire := loop.After(timestampInterval), loop.After(expireInterval)
-	var written, awake <-chan struct{} // nil unless tick is slowed down for single-gateway mode
+	var written, awake <-chan struct{} // both are nil unless the tick is slowed down for single-gateway mode
 	for failed := false; ; {
 		select {
 		case <-ctx.Done():

@@ -39,7 +39,7 @@ type failoverQueue struct {
 
 	mu           sync.Mutex                      // guards the fields below
 	down         []cluster.GatewayID             // gateways whose devices are to be taken over
-	recheck      map[cluster.GatewayID]time.Time // takeover times for gateways that are down here, but not for others
+	recheck      map[cluster.GatewayID]time.Time // takeover times for gateways that this gateway sees as down, but others do not
 	retries      []keepaliveRetry
 	rehandshakes map[cluster.Key]time.Time // scheduled re-handshakes
 }
@@ -62,8 +62,8 @@ func (q *failoverQueue) ownerDown(id cluster.GatewayID) {
 	loop.Wake(q.wakeup)
 }
 
-// retryLater schedules the takeover of a gateway's devices after reconnectGrace. It is used when a new row of a down gateway
-// arrives through a third one: either the row was delayed, or the gateway is alive and will reconnect soon.
+// retryLater schedules the takeover of a gateway's devices after reconnectGrace. It is used when a third gateway forwards a new
+// row from a gateway that is down. Either the row was delayed, or its author is alive and will reconnect soon.
 func (q *failoverQueue) retryLater(id cluster.GatewayID, now time.Time) {
 	q.mu.Lock()
 	if _, waits := q.recheck[id]; !waits {
@@ -92,8 +92,8 @@ func (q *failoverQueue) retryKeepalives(now time.Time, devices ...cluster.Key) {
 	}
 }
 
-// rehandshakeAfter schedules a re-handshake with a device, replacing any earlier schedule. It takes place even if the device is
-// not silent, provided that re-handshakes are wanted at that time.
+// rehandshakeAfter schedules a re-handshake with a device, replacing any earlier schedule. The re-handshake takes place even if
+// the device is not silent, provided that re-handshakes are wanted at that time.
 func (q *failoverQueue) rehandshakeAfter(k cluster.Key, at time.Time) {
 	q.mu.Lock()
 	q.rehandshakes[k] = at
@@ -150,7 +150,7 @@ func (q *failoverQueue) dueKeepalives(now time.Time) (devices []cluster.Key) {
 type plannedTakeover struct {
 	session placement.Session
 	at      time.Time
-	delay   time.Duration // according to this gateway's rank
+	delay   time.Duration // the delay for this gateway's rank among the successors
 }
 
 // planFailover returns when this gateway takes over each session that a dead gateway owned: at once if it is the first
@@ -214,12 +214,13 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 	return nil
 }
 
-// startFailover returns the planned takeovers for a dead gateway's devices. Devices whose initiation this gateway had just
-// forwarded to it are taken over at once, because only this gateway knows their current address.
+// startFailover returns the planned takeovers for a dead gateway's devices. If this gateway had just forwarded a device's
+// initiation to the dead gateway, it takes that device over at once, because no other gateway knows the device's current
+// address.
 func (m *Manager) startFailover(dead cluster.GatewayID, now time.Time) []plannedTakeover {
 	var answered map[cluster.Key]placement.Session
 	p := m.assess()
-	if !m.peers.isAlive(dead) && !m.isLinked(dead) && !m.Has(Isolated) && !p.replies(dead) { // otherwise it may be alive
+	if !m.peers.isAlive(dead) && !m.isLinked(dead) && !m.Has(Isolated) && !p.replies(dead) { // otherwise that gateway may be alive
 		answered = m.steering.unconfirmed(dead, m.now(), m.rowOf)
 	}
 	sessions := slices.DeleteFunc(m.table.OwnedBy(dead), func(s placement.Session) bool {
@@ -260,7 +261,7 @@ func (m *Manager) takeOverDue(planned []plannedTakeover, p partition, now time.T
 	var sessions []placement.Session
 	for _, t := range planned {
 		held := p.holdsBack(t.session.Owner)
-		if held && m.entryOf(t.session) == m.self && m.NonRoaming(t.session) { // its owner reaches it only through this gateway
+		if held && m.entryOf(t.session) == m.self && m.NonRoaming(t.session) { // the device's owner reaches it only through this gateway
 			held = p.holdsBackRequester(t.session.Owner)
 		}
 		held = held || m.awaitsHolder(t.session, p)
@@ -272,7 +273,7 @@ func (m *Manager) takeOverDue(planned []plannedTakeover, p partition, now time.T
 			continue
 		}
 		switch row, known := m.table.Latest(t.session.Device); {
-		case !known || row.Released && row.Epoch < t.session.Epoch: // its gateway has restarted and forgotten the device
+		case !known || row.Released && row.Epoch < t.session.Epoch: // the device's gateway has restarted and forgotten the device
 			sessions = append(sessions, t.session)
 		case !row.Released && row.Owner == t.session.Owner && !m.peers.isAlive(row.Owner) && !m.isLinked(row.Owner):
 			sessions = append(sessions, row)
@@ -285,9 +286,10 @@ func (m *Manager) takeOverDue(planned []plannedTakeover, p partition, now time.T
 	return rest
 }
 
-// takeOver makes this gateway the owner of sessions. Sessions whose keys it holds are claimed in one write and continue without
-// a handshake. For the others it starts a handshake, and claims them only when that succeeds. If cause is not a failover, the
-// previous owner has just transferred the sessions, so the endpoints that came with the keys are newer than the table's.
+// takeOver makes this gateway the owner of the sessions. If it holds a session's keys, the session continues without a
+// handshake; all such sessions are claimed in one write. For the other sessions it starts a handshake, and claims them only when
+// that succeeds. Any cause other than a failover means that the previous owner has just transferred the sessions. The endpoints
+// that came with the keys are then newer than those in the table.
 func (m *Manager) takeOver(sessions []placement.Session, cause string) {
 	for batch := range slices.Chunk(sessions, takeOverBatchSize) { // table changes are applied in between
 		m.takeOverBatch(batch, cause)
@@ -373,7 +375,7 @@ func (m *Manager) OnPeer(e mesh.Event) {
 	switch e.Kind {
 	case mesh.Down, mesh.Left:
 		m.count.gatewayDown(id)
-		if e.Member.HeartbeatAge > heardWithin { // it may have been cut off before it exited
+		if e.Member.HeartbeatAge > heardWithin { // that gateway may have been cut off before it exited
 			m.restartRehandshakes()
 		}
 		m.onGatewayDown(id)
@@ -392,7 +394,8 @@ func (m *Manager) OnPeer(e mesh.Event) {
 	loop.Wake(m.copies.wakeup) // devices may have other successors now
 }
 
-// onGatewayDown schedules the takeover of a gateway's devices, and takes back those that were just transferred to it.
+// onGatewayDown schedules the takeover of a gateway's devices. It also takes back the devices that were just transferred to that
+// gateway.
 func (m *Manager) onGatewayDown(id cluster.GatewayID) {
 	m.failover.ownerDown(id)
 	m.mu.Lock()
@@ -421,14 +424,14 @@ func (m *Manager) cancelFailover(id cluster.GatewayID) {
 			} else {
 				m.engine.CancelInitiate(device)
 			}
-			m.applyTableRow(device) // it may have been passive before
+			m.applyTableRow(device) // this gateway may have been passive for the device before
 		}
 	}
 }
 
-// keepaliveAll sends keepalives to all devices of this gateway. A gateway that considered this one dead may have sent them
-// initiations. A stock client roams on an initiation alone, and would then send to a gateway without keys until it times out 15
-// s later.
+// keepaliveAll sends keepalives to all devices of this gateway, to make them roam back. Another gateway that considered this one
+// dead may have sent them initiations. An initiation alone makes a stock client roam, so the client would send to a gateway that
+// lacks its keys, until a timeout 15 s later.
 func (m *Manager) keepaliveAll() {
 	sessions := m.table.OwnedBy(m.self)
 	devices := make([]cluster.Key, 0, len(sessions))
@@ -439,7 +442,8 @@ func (m *Manager) keepaliveAll() {
 	m.failover.retryKeepalives(time.Now(), devices...)
 }
 
-// isLinked reports whether there is a link to a gateway right now, which is known before the mesh event arrives.
+// isLinked reports whether there is a link to a gateway right now. It reflects a change before the corresponding mesh event
+// arrives.
 func (m *Manager) isLinked(id cluster.GatewayID) bool {
 	return slices.ContainsFunc(m.mesh.Members(), func(member mesh.Member) bool {
 		return member.ID == mesh.GatewayID(id) && member.Linked

@@ -25,8 +25,8 @@ const (
 )
 
 type keepaliveRequest struct {
-	Device []byte   `cbor:"1,keyasint"` // a cluster.Key; the decoder would pad or cut an array
-	Route  rowRoute `cbor:"2,keyasint"` // on which the sender receives from the device
+	Device []byte   `cbor:"1,keyasint"` // a cluster.Key; not an array, which the decoder would pad or truncate
+	Route  rowRoute `cbor:"2,keyasint"` // the route on which the sender receives from the device
 }
 
 func (r *keepaliveRequest) Valid() bool {
@@ -35,8 +35,8 @@ func (r *keepaliveRequest) Valid() bool {
 
 // Limits on the packets that are buffered until a successor has acknowledged the transfer.
 const (
-	maxHeldPackets = 64      // per device
-	maxHeldBytes   = 4 << 20 // in all
+	maxHeldPackets = 64      // maximum packets per device
+	maxHeldBytes   = 4 << 20 // maximum bytes for all devices together
 )
 
 // forwarder sends packets for transferred devices to their successors.
@@ -77,8 +77,8 @@ func (f *forwarder) start(k cluster.Key, to cluster.GatewayID, now time.Time, se
 	}
 }
 
-// successor returns the gateway to which a device was transferred and when it acknowledged. Both are zero if there is no
-// acknowledged transfer.
+// successor returns the gateway to which a device was transferred, and the time of that gateway's acknowledgement. Both are zero
+// if there is no acknowledged transfer.
 func (f *forwarder) successor(k cluster.Key) (to cluster.GatewayID, since time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -141,7 +141,8 @@ func (f *forwarder) forward(k cluster.Key, packet []byte, send func(cluster.Gate
 // block.
 func (m *Manager) Forward(k vpn.Key, packet []byte) { m.forwarder.forward(k, packet, m.sendPacket) }
 
-// sendPacket sends a packet to the gateway of its device. It is lost if the queue is full, as in a router.
+// sendPacket sends a packet to the gateway that serves the packet's device. Like a router, it drops the packet if the queue is
+// full.
 func (m *Manager) sendPacket(to cluster.GatewayID, k cluster.Key, packet []byte) {
 	b := append(make([]byte, 0, len(k)+len(packet)), k[:]...)
 	_ = kindPacket.Send(m.mesh, mesh.GatewayID(to), append(b, packet...))
@@ -164,7 +165,7 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 	to, since := m.forwarder.successor(k)
 	is := m.ownershipOf(k)
 	if is == transferred && to.IsZero() {
-		return // its successor has not answered yet
+		return // the device's successor has not answered yet
 	}
 	proxy := is == transferred && m.becomesProxy(k, to)
 	if proxy && m.Has(UplinkDown|HostBroken|Outdated) { // a faulty gateway must not decrypt; without keys it only proxies
@@ -203,11 +204,11 @@ func (m *Manager) onKeepaliveRequest(from mesh.GatewayID, r keepaliveRequest) er
 const kindDatagram mesh.Message[datagram] = "datagram"
 
 const (
-	misroutedQueueSize = 256                    // messages
-	misroutedInterval  = 5 * time.Second        // between two handshakes with one device because of misrouted messages
+	misroutedQueueSize = 256                    // maximum number of queued messages
+	misroutedInterval  = 5 * time.Second        // misrouted messages trigger at most one handshake per device in this time
 	uncertainPause     = 100 * time.Millisecond // see mayInitiate
 	yieldPause         = 2 * rehandshakeSilence // replaces uncertainPause on the minority side, so that the majority acts first
-	maxInitiated       = 4096                   // limit of misroutedQueue.initiated
+	maxInitiated       = 4096                   // maximum number of entries in misroutedQueue.initiated
 )
 
 // misroutedPacket is a transport message with a receiver index that the engine does not know.
@@ -240,10 +241,10 @@ func (q *misroutedQueue) put(index uint32, from vpn.Route, message []byte) {
 	}
 }
 
-// mayInitiate limits the handshakes triggered by misrouted messages to one per device per misroutedInterval. The caller passes a
-// pause if another gateway may still serve the device. The first message is then ignored, and only one that arrives after the
-// pause counts: the first may have been in flight while the device rekeyed elsewhere, and clients ignore an initiation within 50
-// ms of the last.
+// mayInitiate limits the handshakes triggered by misrouted messages to one per device per misroutedInterval. If another gateway
+// may still serve the device, the caller must pass a nonzero pause. mayInitiate then ignores the first message, and accepts only
+// a message that arrives after the pause. The reason is that the first message may have been in flight while the device rekeyed
+// elsewhere, and clients ignore an initiation within 50 ms of the previous one.
 func (q *misroutedQueue) mayInitiate(k cluster.Key, pause time.Duration, now time.Time) bool {
 	last, ok := q.initiated[k]
 	if ok && now.Sub(last) < misroutedInterval {
@@ -328,9 +329,10 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 	}
 }
 
-// rehandshakeAt starts a handshake with this gateway's device at the given address, which has sent a message with keys that no
-// table row shows. The device negotiated those keys with an unreachable gateway, and then roamed back on one of our in-flight
-// messages. That can happen only after a takeover or during a partition.
+// rehandshakeAt starts a handshake with this gateway's device at the given address. It is called when that address sends a
+// message with keys that are in no table row. This means that the device negotiated the keys with an unreachable gateway, and
+// then roamed back because of a message from this gateway that was still in flight. That can happen only after a takeover or
+// during a partition.
 func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -14,21 +14,21 @@ import (
 
 // loadReport is the payload of a heartbeat. It holds what other gateways need in order to steer devices to this one.
 type loadReport struct {
-	Sessions    int            `cbor:"1,keyasint"` // confirmed
-	Capacity    int            `cbor:"2,keyasint"` // greatest number of sessions
+	Sessions    int            `cbor:"1,keyasint"` // number of confirmed sessions
+	Capacity    int            `cbor:"2,keyasint"` // maximum number of sessions
 	Serving     bool           `cbor:"3,keyasint"` // see Manager.Ready
 	Draining    bool           `cbor:"4,keyasint"` // takes no new devices
 	Steered     []steeredCount `cbor:"5,keyasint"`
-	Incarnation uint64         `cbor:"6,keyasint,omitempty"`  // of its engine; session copies are bound to it; 0: accepts none
+	Incarnation uint64         `cbor:"6,keyasint,omitempty"`  // identifies the engine instance to which session copies are bound; 0 if it accepts no copies
 	ReadOnly    bool           `cbor:"7,keyasint,omitempty"`  // its disk is nearly full, so it accepts no changes
 	Standby     bool           `cbor:"8,keyasint,omitempty"`  // takes devices only while no active gateway has room
 	Full        bool           `cbor:"9,keyasint,omitempty"`  // see isFull
 	Clock       int64          `cbor:"10,keyasint,omitempty"` // its wall clock in microseconds since 1970; 0: unknown
-	Port        uint16         `cbor:"13,keyasint,omitempty"` // of WireGuard
+	Port        uint16         `cbor:"13,keyasint,omitempty"` // the WireGuard port
 
 	Virtual []vip.Claim `cbor:"15,keyasint,omitempty"`
 
-	// For the overview.
+	// The following fields are used for the cluster overview.
 	Host uint64 `cbor:"16,keyasint,omitempty"` // see Config.Host
 	Rx   uint64 `cbor:"17,keyasint,omitempty"` // bytes from devices, in this Incarnation
 	Tx   uint64 `cbor:"18,keyasint,omitempty"`
@@ -38,11 +38,12 @@ type loadReport struct {
 	Uplink   []byte             `cbor:"31,keyasint,omitempty"` // see Config.Uplink
 	Arriving int                `cbor:"40,keyasint,omitempty"` // see Manager.arriving
 	Paths    []byte             `cbor:"53,keyasint,omitempty"` // see Config.Uplink
-	Address  addressKind        `cbor:"61,keyasint,omitempty"` // of its public address
+	Address  addressKind        `cbor:"61,keyasint,omitempty"` // the kind of the gateway's public address
 	Stopping bool               `cbor:"62,keyasint,omitempty"`
 }
 
-// steeredCount is the number of devices steered by From that the reporting gateway has confirmed since it started.
+// steeredCount counts the devices that gateway From steered to the reporting gateway, and that the reporting gateway has
+// confirmed since it started.
 type steeredCount struct {
 	From cluster.GatewayID `cbor:"1,keyasint"`
 	N    uint64            `cbor:"2,keyasint"`
@@ -51,7 +52,7 @@ type steeredCount struct {
 // maxLoad bounds the device counts that another gateway reports.
 const maxLoad = 1 << 30
 
-// maxSteeredCounts bounds the gateways in a report: a heartbeat has room for 4 KiB.
+// maxSteeredCounts is the maximum number of steeredCount entries in a report. A heartbeat has room for only 4 KiB.
 const maxSteeredCounts = 128
 
 // minSteeredCount is the least size of an encoded steeredCount in bytes.
@@ -80,7 +81,7 @@ func decodeReport(b []byte) (r loadReport, err error) {
 	return r, nil
 }
 
-// steeredFrom returns how many of the devices steered by the given gateway the reporting gateway has confirmed.
+// steeredFrom returns the number of confirmed devices that the given gateway steered to the reporting gateway.
 func (r loadReport) steeredFrom(from cluster.GatewayID) uint64 {
 	for _, c := range r.Steered {
 		if c.From == from {
@@ -90,8 +91,8 @@ func (r loadReport) steeredFrom(from cluster.GatewayID) uint64 {
 	return 0
 }
 
-// Heartbeat returns the payload of a heartbeat and renews the send lease (see fence). The mesh calls it for every heartbeat; in
-// single-gateway mode only every few seconds and after refreshHeartbeat.
+// Heartbeat returns the payload of a heartbeat and renews the send lease (see fence). The mesh calls it for every heartbeat. In
+// single-gateway mode, that happens only every few seconds and after refreshHeartbeat.
 func (m *Manager) Heartbeat() []byte {
 	until, asleep := m.peers.onHeartbeat(time.Now())
 	m.engine.AdvanceClock(asleep)
@@ -152,7 +153,7 @@ func isFull(was bool, sessions, capacity int) bool {
 // a longer silence (600 ms, see package mesh), so this gateway has stopped sending by then.
 const (
 	fenceLease  = 500 * time.Millisecond
-	fencePause  = 150 * time.Millisecond // after a gap longer than the lease, to read queued datagrams first
+	fencePause  = 150 * time.Millisecond // pause in sending after a gap longer than the lease, so that queued datagrams are read first
 	fenceGap    = time.Second            // a longer gap requires a sync with all peers
 	fenceResync = 3 * time.Second        // maximum wait for that sync
 
@@ -160,7 +161,7 @@ const (
 	singleGatewayLease = 2 * loop.Period
 )
 
-// fence decides until when datagrams may be sent. It reads no clock, and the caller must serialize access.
+// fence computes the deadline for sending datagrams. It reads no clock, and the caller must serialize access.
 //
 //	  heartbeat in time
 //	 ┌───┐
@@ -171,13 +172,13 @@ const (
 //	                          all peers have synced or fenceResync is over
 type fence[ID comparable] struct {
 	last    time.Time       // time of the last heartbeat
-	pause   time.Time       // closed until then
+	pause   time.Time       // nothing may be sent before this time
 	waiting map[ID]struct{} // peers that have not synced since the gap
-	resync  time.Time       // deadline for their sync
+	resync  time.Time       // deadline for the waiting peers to sync
 }
 
-// onHeartbeat records a heartbeat at now, given the live peers. It returns until when datagrams may be sent, or the zero time if
-// they may not.
+// onHeartbeat records a heartbeat, given the current time and the live peers. It returns the deadline for sending datagrams, or
+// the zero time if none may be sent.
 func (f *fence[ID]) onHeartbeat(now time.Time, alive []ID) (until time.Time) {
 	// While a host is suspended, the monotonic clock stops and the wall clock does not. Setting the wall clock forward therefore
 	// also causes a pause.
@@ -203,12 +204,12 @@ func (f *fence[ID]) onHeartbeat(now time.Time, alive []ID) (until time.Time) {
 // peerSynced ends the wait for a peer that has synced or is gone.
 func (f *fence[ID]) peerSynced(id ID) { delete(f.waiting, id) }
 
-// minSleep is the least difference between the clocks that counts as a suspended host. A clock that is slewed differs by
-// far less between two heartbeats.
+// minSleep is the smallest difference between the wall and monotonic clocks that counts as a host suspend. Clock slewing causes
+// a far smaller difference between two heartbeats.
 const minSleep = time.Second
 
-// slept estimates how long the host was suspended, or frozen by its hypervisor, from the time elapsed on both clocks. Setting
-// the wall clock forward looks the same and makes keys expire early, so this is only a fallback for suspended.
+// slept estimates how long the host was suspended, or frozen by its hypervisor, from the time elapsed on both clocks. It is only
+// a fallback for the function suspended, because setting the wall clock forward looks the same and would make keys expire early.
 func slept(monotonic, wall time.Duration) time.Duration {
 	if d := wall - monotonic; d > minSleep {
 		return d
@@ -216,7 +217,8 @@ func slept(monotonic, wall time.Duration) time.Duration {
 	return 0
 }
 
-// monotonicAndWall returns the time between two moments by both clocks, zero if from is the zero time.
+// monotonicAndWall returns the time between two moments, by the monotonic clock and by the wall clock. Both results are zero if
+// the first moment is the zero time.
 func monotonicAndWall(from, to time.Time) (monotonic, wall time.Duration) {
 	if from.IsZero() {
 		return 0, 0

@@ -55,7 +55,7 @@ type Config struct {
 	Store *cluster.Store
 	Now   func() time.Time // the wall clock
 	Log   *slog.Logger
-	Host  uint64 // the same at all gateways that run on one machine
+	Host  uint64 // host identifier; the same for all gateways on one machine
 
 	Virtual *vip.Keeper // its claims are sent in the heartbeats
 
@@ -66,10 +66,11 @@ type Config struct {
 	TookOver     func([]cluster.Key)                 // called with the devices whose sessions this gateway continues; must not block
 	EventsWanted func() bool                         // false: there are no subscribers, so events can be skipped
 
-	// Exit returns at most 2 KiB to include in a heartbeat; peers read it as Peer.Exit. fenced means that no datagram may be
-	// sent now.
+	// Exit returns at most 2 KiB to include in a heartbeat; peers read the data as Peer.Exit. The fenced argument is true if no
+	// datagram may be sent now.
 	Exit func(fenced bool) []byte
-	// Uplink returns at most 128 and 160 bytes to include in a heartbeat; peers read them as Peer.Uplink and Peer.Paths.
+	// Uplink returns data to include in a heartbeat: at most 128 bytes for uplink and 160 bytes for paths. Peers read them as
+	// Peer.Uplink and Peer.Paths.
 	Uplink func() (uplink, paths []byte)
 
 	// IsLocal reports whether an address is assigned to this host.
@@ -126,11 +127,11 @@ type Manager struct {
 
 	mu            sync.Mutex                          // makes updates of our table rows atomic, and guards the fields below
 	ownership     map[cluster.Key]ownership           // omits the states active and none, which follow from the table
-	endpoints     *endpointIndex                      // of active devices
+	endpoints     *endpointIndex                      // endpoints of the active devices
 	keepUntil     map[cluster.Key]time.Time           // earliest next transfer of devices that no successor reached
 	missed        map[cluster.Key][]cluster.GatewayID // successors that failed to reach a device, while others remain to try
 	searches      map[cluster.Key]search              // devices whose proxy is dead
-	directRetries map[cluster.Key]time.Time           // end of each Missed device's second direct attempt, see confirmMiss
+	directRetries map[cluster.Key]time.Time           // when the second direct attempt ends, for each device in the Missed state; see confirmMiss
 	invited       map[cluster.Key]rowRoute            // previous routes of devices that were taken over and not heard since
 	lingering     map[cluster.Key]bool                // devices whose sessions are kept after their transfer, see drainLingering
 	claims        map[cluster.Key]time.Time           // deadlines of unconfirmed claims; zero: no handshake started yet
@@ -222,7 +223,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	g.Go(func() error { return m.migrationLoop(ctx) })
 	select {
 	case <-ctx.Done():
-	case <-m.mesh.SingleGatewayEnded(): // not needed in single-gateway mode
+	case <-m.mesh.SingleGatewayEnded(): // these loops are not needed in single-gateway mode
 		g.Go(func() error { return m.publicLoop(ctx) })
 		g.Go(func() error { return m.askLoop(ctx) })
 		g.Go(func() error { return m.reportLoop(ctx) })
@@ -258,8 +259,8 @@ func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 	}, true
 }
 
-// newPace returns a rate limiter for a loop that every handshake wakes and whose rounds cost more than a handshake. The first
-// rounds run at once; during a reconnect burst, each round batches 10 ms of work.
+// newPace returns a rate limiter for an expensive loop: one that is woken by every handshake, and whose rounds cost more than a
+// handshake. The first rounds run at once. During a reconnect burst, each round handles the work that accumulated in 10 ms.
 func newPace() *rate.Limiter { return rate.NewLimiter(100, 64) }
 
 // Condition is a bit that describes a deviation from normal service. Several conditions can hold at once, and each is cleared
@@ -267,25 +268,25 @@ func newPace() *rate.Limiter { return rate.NewLimiter(100, 64) }
 type Condition uint32
 
 const (
-	Starting      Condition = 1 << iota // it does not know yet which gateway serves which device
-	DataplaneDown                       // its TUN device or socket has failed: it keeps its devices but accepts no new ones
-	DataplaneLost                       // DataplaneDown has lasted so long that its devices move to other gateways
-	HostBroken                          // the host cannot be configured to forward: its devices move to other gateways
-	UplinkDown                          // its probes fail and those of another gateway do not: its devices move to other gateways
-	Surplus                             // there are more gateways than max-instances allows: its devices move to others
-	Outdated                            // it lacks changes that may be revocations: its devices move to other gateways
-	Draining                            // it takes no new devices and moves those it has to other gateways
-	Stopping                            // the process is exiting: it takes back no device
-	Isolated                            // it hears no device and other gateways are unreachable: it sends nothing
+	Starting      Condition = 1 << iota // the gateway does not know yet which gateway serves which device
+	DataplaneDown                       // the TUN device or socket has failed; the gateway keeps its devices but accepts no new ones
+	DataplaneLost                       // DataplaneDown has lasted so long that the devices move to other gateways
+	HostBroken                          // the host cannot be configured to forward; devices move to other gateways
+	UplinkDown                          // this gateway's probes fail while another gateway's succeed; devices move to other gateways
+	Surplus                             // there are more gateways than max-instances allows; devices move to other gateways
+	Outdated                            // the gateway lacks changes that may be revocations; devices move to other gateways
+	Draining                            // the gateway accepts no new devices and moves its devices to other gateways
+	Stopping                            // the process is exiting, so the gateway takes no device back
+	Isolated                            // the gateway hears no device and cannot reach other gateways, so it sends nothing
 
-	demoted        // it became a standby gateway, and moves all its devices to active ones
+	demoted        // the gateway became a standby, and moves all its devices to active gateways
 	full           // see isFull
-	leavingProxies // it has devices that must leave their proxy
-	spreading      // a new gateway may be owed some of its devices
-	returning      // it is transferring devices to gateways that they prefer
+	leavingProxies // some devices must leave their proxy
+	spreading      // some devices may have to be rebalanced to a new gateway
+	returning      // devices are being transferred to their preferred gateways
 
 	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Outdated | Draining            // all devices move to other gateways
-	unready    = Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | Isolated // it takes no devices
+	unready    = Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | Isolated // the gateway accepts no devices
 )
 
 // State is a gateway's service state. It is not stored, but derived from the conditions, the role, and whether other members
@@ -303,7 +304,7 @@ type State string
 // The states, in order of precedence.
 const (
 	StateStopping    State = "stopping"    // moves its devices to other gateways, then ends
-	StateSilenced    State = "silenced"    // sends nothing: more members refuse it than are connected to it
+	StateSilenced    State = "silenced"    // sends nothing, because the members that refuse it outnumber those connected to it
 	StateStarting    State = "starting"    // until it has synced with a peer, or found none
 	StateUnavailable State = "unavailable" // serves no devices, for the reason that NotReady returns
 	StateDraining    State = "draining"    // until it is undrained
@@ -311,11 +312,11 @@ const (
 	StateActive      State = "active"
 )
 
-// State returns the state of this gateway, and why it is not active or standby; "" if it is.
+// State returns the state of this gateway and the reason for it. The reason is "" for the active and standby states.
 func (m *Manager) State() (s State, reason string) { return m.state(m.Ready()) }
 
-// HealthState is like State, for health checks. Behind a health-checking balancer an isolated gateway counts as ready: only
-// traffic from a device ends the isolation, and the balancer would otherwise send none.
+// HealthState is like State, but for health checks. Behind a health-checking balancer, an isolated gateway counts as ready. Only
+// traffic from a device ends the isolation, and the balancer sends no traffic to a gateway that is not ready.
 func (m *Manager) HealthState() (s State, reason string) {
 	return m.state(m.Ready() || m.BalancerOf(m.self).Checked && !m.Has(unready&^Isolated))
 }
@@ -408,17 +409,17 @@ func (s *conditions) set(c Condition, on bool) (changed bool) {
 type announcements struct {
 	mu   sync.Mutex           // guards the fields below, and orders the events
 	why  map[Condition]string // see SetFault
-	last string               // last result of unready
+	last string               // last result of Manager.unready
 }
 
-// Results of unready for which announce publishes no event.
+// Results of Manager.unready for which Manager.announce publishes no event.
 const (
 	whileStarting = "starting"
 	whileDrained  = "drained"
 )
 
-// SetFault sets the condition c if why is not empty, and clears it otherwise. why appears in events, and may contain details
-// that the public NotReady must not reveal.
+// SetFault sets the condition c if the given explanation is not empty, and clears c otherwise. The explanation appears in
+// events. It may contain details that NotReady must not reveal, because the result of NotReady is public.
 func (m *Manager) SetFault(c Condition, why string) (changed bool) {
 	a := &m.announcements
 	a.mu.Lock()

@@ -15,8 +15,9 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Each gateway records the devices that it takes over, because only it knows the timing. It broadcasts the records, and every
-// gateway sends all that it has to a gateway that connects. So the log is the same everywhere and survives a rolling update.
+// Each gateway records the devices that it takes over, because no other gateway knows the timing. It broadcasts these records.
+// In addition, every gateway sends its whole log to any gateway that connects. So the log is the same everywhere and survives a
+// rolling update.
 
 // kindMigrations is a message that carries a list of Migration.
 const kindMigrations mesh.Message[arrivalBatch] = "moves"
@@ -24,26 +25,27 @@ const kindMigrations mesh.Message[arrivalBatch] = "moves"
 const (
 	maxMoves       = 20
 	maxMigrations  = 256
-	broadcastPause = 500 * time.Millisecond // between two messages
+	broadcastPause = 500 * time.Millisecond // minimum time between two broadcasts
 )
 
 // migrationWindow is the time within which devices that leave a gateway for the same cause count as one migration. The window
 // for api.MoveSpread is long because a standby gateway returns its devices gradually.
 var migrationWindow = map[string]time.Duration{api.MoveFailover: 30 * time.Second, api.MoveDrain: 30 * time.Second, api.MoveSpread: 3 * time.Minute}
 
-// Migration counts the devices that moved from one gateway to another for one cause. Only the gateway To modifies it.
+// Migration counts the devices that moved from one gateway to another for one cause. Only the destination gateway (To) modifies
+// it.
 type Migration struct {
 	From    cluster.GatewayID `cbor:"1,keyasint"`
 	To      cluster.GatewayID `cbor:"2,keyasint"`
 	Cause   string            `cbor:"3,keyasint"`
-	Time    int64             `cbor:"4,keyasint"` // of the first device, in milliseconds since 1970
+	Time    int64             `cbor:"4,keyasint"` // when the first device moved, in milliseconds since 1970
 	Devices int32             `cbor:"5,keyasint"`
-	Gap     time.Duration     `cbor:"6,keyasint"` // longest time from From's last heartbeat until a device was served; 0: unknown
+	Gap     time.Duration     `cbor:"6,keyasint"` // longest time between the source gateway's last heartbeat and a device being served; 0 if unknown
 	Version uint64            `cbor:"7,keyasint"` // grows with each change
 
-	heard    time.Time // From's last heartbeat, by the monotonic clock; zero: unknown
+	heard    time.Time // the source gateway's last heartbeat, by the monotonic clock; zero if unknown
 	reported uint64    // the Version last passed to Config.Migrated
-	tallied  bool      // Counters includes at least one of its devices
+	tallied  bool      // Counters includes at least one device of this migration
 }
 
 // migratingDevice is a device that was taken over and has not responded yet.
@@ -63,7 +65,7 @@ type migrationLog struct {
 
 	mu         sync.Mutex                       // guards the fields below, and the migrations
 	migrations []*Migration                     // sorted by Time
-	open       map[cluster.GatewayID]*Migration // migrations to this gateway that more devices may join, by From
+	open       map[cluster.GatewayID]*Migration // migrations to this gateway that more devices may join, keyed by source gateway
 	pending    map[cluster.Key]migratingDevice
 	heard      map[cluster.GatewayID]time.Time // last heartbeats of gateways that are down
 }
@@ -86,13 +88,13 @@ func (l *migrationLog) onMeshEvent(e mesh.Event) {
 		l.heard[id] = time.Now().Add(-e.Member.HeartbeatAge)
 	case e.Kind == mesh.Synced:
 		delete(l.heard, id)
-		delete(l.open, id) // its next failure starts a new migration
+		delete(l.open, id) // that gateway's next failure starts a new migration
 		loop.Wake(l.wakeup)
 	}
 }
 
-// begin records that this gateway takes over sessions. Devices in continued keep their keys and count at once, because an idle
-// device may stay silent for a long time. The others count when they respond.
+// begin records that this gateway takes over sessions. The continued argument lists the devices that keep their keys. These
+// count at once, because an idle device may stay silent for a long time. The other devices count when they respond.
 func (l *migrationLog) begin(cause string, sessions []placement.Session, continued []cluster.Key) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -142,7 +144,8 @@ func (l *migrationLog) count(k cluster.Key, served bool) {
 	loop.Wake(l.wakeup)
 }
 
-// confirmed records that a device has responded to this gateway, failed that it never will, and withdrawn that it has not yet.
+// confirmed records that a device has responded to this gateway. Similarly, the method failed records that the device will never
+// respond, and withdrawn records that it has not responded yet.
 func (l *migrationLog) confirmed(k cluster.Key) { l.settle(k, true, true) }
 func (l *migrationLog) failed(k cluster.Key)    { l.settle(k, false, true) }
 func (l *migrationLog) withdrawn(k cluster.Key) { l.settle(k, false, false) }
@@ -235,7 +238,8 @@ func (m *Manager) onMigrations(_ mesh.GatewayID, received arrivalBatch) error {
 
 type arrivalBatch []Migration
 
-// Valid also removes the arrivals that make no sense, such as those with the causes of later versions.
+// Valid reports whether the batch is within the size limit. It also removes invalid migrations, such as those with a cause that
+// only later versions know.
 func (b *arrivalBatch) Valid() bool {
 	const year10000 = 253_402_300_800_000 // later times cannot be encoded as JSON
 	n := len(*b)
@@ -245,7 +249,7 @@ func (b *arrivalBatch) Valid() bool {
 	return n <= maxMigrations
 }
 
-// Moves returns the most recent migrations in the cluster, newest first. name maps a gateway's ID to its name.
+// Moves returns the most recent migrations in the cluster, newest first. The name function maps a gateway's ID to its name.
 func (m *Manager) Moves(name func(cluster.GatewayID) string) []api.Move {
 	return groupMigrations(m.moves.all(), name)
 }

@@ -25,7 +25,7 @@ const (
 	initiating                   // a handshake was started, nothing is confirmed
 	active                       // claimed or confirmed by this gateway: sends and receives
 	passive                      // claimed by another gateway: only receives
-	transferred                  // transferred to a successor: receives, and forwards outgoing packets to it
+	transferred                  // transferred to a successor; this gateway still receives, and forwards outgoing packets to the successor
 )
 
 // action is what a transition requires from the engine and the session table.
@@ -35,16 +35,16 @@ const (
 	noAction            action = iota
 	pause                      // stop sending
 	drop                       // delete the session
-	rehandshake                // claim the device and replace all its keys by a handshake; like resume while stopping
-	resume                     // claim the device and send with its current keys, which the next successor then gets
+	rehandshake                // claim the device and replace all its keys by a handshake; acts like resume if the gateway is stopping
+	resume                     // claim the device and send with its current keys, which later go to the next successor
 	askSuccessorToRetry        // ask the successor to send another keepalive
 )
 
 // successorGrace is how long a successor may try to reach a device that still sends to this gateway.
 const successorGrace = time.Second
 
-// afterRow returns the next ownership and action, given the device's highest-ranking table row. known is false if the table has
-// no row.
+// afterRow returns the next ownership and action, given the device's highest-ranking table row. The known argument is false if
+// the table has no row.
 func (o ownership) afterRow(self cluster.GatewayID, row placement.Session, known bool) (ownership, action) {
 	foreign := known && row.Owner != self && !row.Released
 	switch {
@@ -61,8 +61,9 @@ func (o ownership) afterRow(self cluster.GatewayID, row placement.Session, known
 }
 
 // afterHeard returns the next ownership and action when a device still sends to this gateway although another gateway has
-// claimed it. since is the time since the transfer. Behind a filtering NAT only this gateway may be able to reach the device, so
-// it takes the device back, unless letsGo is set because it is stopping or stays on as the proxy.
+// claimed it. The duration is the time since the transfer. This gateway normally takes the device back, because behind a
+// filtering NAT no other gateway may be able to reach it. The caller sets letsGo to prevent that, if this gateway is stopping or
+// remains the device's proxy.
 func (o ownership) afterHeard(since time.Duration, letsGo bool) (ownership, action) {
 	switch {
 	case o == transferred && (letsGo || since < successorGrace):
@@ -73,9 +74,9 @@ func (o ownership) afterHeard(since time.Duration, letsGo bool) (ownership, acti
 	return o, noAction
 }
 
-// confirmedBy reports whether a message with new or imported keys makes this gateway the owner. With imported keys it does not
-// if another gateway has claimed the device since: the message may have been in flight, and the claimant's counters may exceed
-// ours. If the device keeps sending here, afterHeard handles it.
+// confirmedBy reports whether a message from the device makes this gateway the owner. A message with new keys always does. A
+// message with imported keys does not if another gateway has since claimed the device: the message may have been in flight, and
+// the claimant's counters may exceed ours. If the device keeps sending here, afterHeard handles it.
 func (o ownership) confirmedBy(imported bool) bool {
 	return !imported || o != passive && o != transferred
 }
@@ -148,9 +149,9 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 	m.checkPreferred(e.Device)
 }
 
-// onSessionEnded cleans up after the engine has ended a session. owned says whether the table still lists this gateway as the
-// owner. If so, and the session was dropped, two gateways confirmed the device simultaneously and both dropped it. A new
-// handshake is then started, or no gateway would serve the device. m.mu is held.
+// onSessionEnded cleans up after the engine has ended a session. The owned argument says whether the table still lists this
+// gateway as the owner. If an owned session was dropped, then two gateways confirmed the device simultaneously and both dropped
+// it. In that case onSessionEnded starts a new handshake, because otherwise no gateway would serve the device. m.mu is held.
 func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	delete(m.ownership, e.Device)
 	delete(m.keepUntil, e.Device)
@@ -171,9 +172,9 @@ func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	}
 }
 
-// rowAfter returns the row to write for a device after an event, and whether to write it. own is the last row that this gateway
-// wrote; owner is the owner's row, valid if owned. If this gateway is not the owner, the row is written as released, only to
-// keep the device's timestamps for replay protection.
+// rowAfter returns the row to write for a device after an event, and whether to write it. The argument own is the last row that
+// this gateway wrote. The argument owner is the owner's row, and is valid only if owned is true. If this gateway is not the
+// owner, the row is marked as released and serves only to keep the device's timestamps for replay protection.
 func rowAfter(self cluster.GatewayID, own, owner placement.Session, owned bool, e vpn.Event) (row placement.Session, write bool) {
 	ours := owned && owner.Owner == self
 	live := own.Device == e.Device && !own.Released // this gateway has keys, even if another one claimed the device

@@ -23,30 +23,31 @@ const (
 
 	askInterval = 150 * time.Millisecond // between liveness requests while a decision depends on the reply
 	askRarely   = 5 * time.Second        // between liveness requests otherwise
-	askTime     = 150 * time.Millisecond // wait for the first reply, plus three round trips
-	replyLife   = time.Second            // validity of a reply, from the time of its request
+	askTime     = 150 * time.Millisecond // time to wait for the first reply, in addition to three round trips
+	replyLife   = time.Second            // how long a reply is valid, counted from its request
 )
 
-// sides compares the gateways that this one hears with the unreachable ones, which have stopped responding but may still be
-// running. This is not a quorum: each side serves any device that contacts it. It only keeps the sides from fighting over
-// devices that reach both.
+// sides compares the two sides of a possible partition: the gateways that this gateway hears, and the unreachable gateways,
+// which have stopped responding but may still be running. This is not a quorum, because each side serves any device that
+// contacts it. The comparison only keeps the sides from fighting over devices that reach both.
 type sides struct {
 	anyUnreachable bool
 	hearsPeer      bool
 	outnumbered    bool // the other side is larger
 	inMinority     bool // the other side is larger, or equally large and has the lowest ID
-	mustYield      bool // inMinority, and a replying gateway is taking over or has a lower ID than any on this side
+	mustYield      bool // this side is the minority, and a replying gateway is taking over or has a lower ID than any on this side
 	overtaken      bool // a gateway of the other side replies that it is taking over
 }
 
-// doubts reports whether this gateway must query the unreachable gateways before taking over their devices. The majority side
-// does not.
+// doubts reports whether this gateway must query the unreachable gateways before taking over their devices. A gateway on the
+// majority side need not query them.
 func (s sides) doubts() bool { return s.anyUnreachable && (s.inMinority || !s.hearsPeer) }
 
 // replies holds other gateways' recent liveness replies, received through their trunks. It never contains vpn.NoReply.
 type replies map[mesh.GatewayID]vpn.Liveness
 
-// sidesOf compares the sides and returns the unreachable gateways. Gateways in before stay unreachable until they have synced.
+// sidesOf compares the sides and returns the unreachable gateways. The before argument lists the gateways that were unreachable
+// last time. They still count as unreachable until they have synced.
 func sidesOf(self mesh.GatewayID, members []mesh.Member, before []mesh.GatewayID, replied replies) (s sides, unreachable []mesh.GatewayID) {
 	var last time.Time
 	for _, m := range members {
@@ -101,9 +102,9 @@ type partition struct {
 	unreachable []mesh.GatewayID
 	replying    []mesh.GatewayID // unreachable gateways that have replied to a liveness request
 	toAsk       []mesh.GatewayID // gateways to send liveness requests to
-	asking      time.Time        // since when requests are sent every askInterval; zero: they are not
+	asking      time.Time        // start of the period in which requests are sent every askInterval; zero outside such a period
 	peerTest    peerTestResult   // result for the next observation
-	changed     time.Time        // when unreachable or replying last changed
+	changed     time.Time        // when the unreachable or replying list last changed
 	failed      time.Time        // latest failure among the gateways that are still down; zero: none is down
 	network     time.Time        // see observation
 	nonRoaming  bool             // see observation
@@ -112,8 +113,8 @@ type partition struct {
 	peers   int       // number of other gateways in the store at that time
 }
 
-// observe updates p from the mesh members and their liveness replies. device and initiated say whether a device was heard, or an
-// initiation was sent, since the last call.
+// observe updates p from the mesh members and their liveness replies. The device flag says whether a device was heard since the
+// last call. The initiated flag says whether an initiation was sent since the last call.
 func (p *partition) observe(self mesh.GatewayID, members []mesh.Member, replied replies, device, initiated bool, now time.Time) {
 	before, wasReplying := p.unreachable, p.replying
 	p.sides, p.unreachable = sidesOf(self, members, before, replied)
@@ -144,8 +145,8 @@ func (p *partition) observe(self mesh.GatewayID, members []mesh.Member, replied 
 	p.planAsking(silentPeers(members, now), now)
 }
 
-// planAsking decides which gateways get liveness requests. To save time, a gateway that hears no peer starts before any peer is
-// declared unreachable.
+// planAsking decides which gateways get liveness requests. To save time, a gateway that hears no peer starts sending requests
+// before any peer is declared unreachable.
 func (p *partition) planAsking(silent []mesh.GatewayID, now time.Time) {
 	p.toAsk = silent
 	if p.doubts() {
@@ -186,14 +187,14 @@ type partitionWatch struct {
 	probe chan struct{}         // capacity 1
 	ask   chan []mesh.GatewayID // capacity 1
 
-	initiatedUnbalanced atomic.Bool // since the last observation, see noteInitiation
+	initiatedUnbalanced atomic.Bool // an initiation went to a device without a balancer since the last observation; see noteInitiation
 
 	mu                      sync.Mutex // guards the fields below, and orders the engine's send deadlines
 	now                     partition
 	received, unknown, sent uint64    // the engine's counters at the last observation
 	lease                   time.Time // the fence's send deadline
 	asked                   time.Time // time of the last liveness request
-	deviceBooted            bool      // since the last observation, see heardBackupPeer
+	deviceBooted            bool      // a device has booted since the last observation; see heardBackupPeer
 }
 
 // assess updates the partition state from the mesh and the engine, enables or disables sending accordingly, and returns the
@@ -229,9 +230,9 @@ func (m *Manager) assess() partition {
 	return w.now
 }
 
-// noteInitiation handles an Initiating event in a cluster with a load balancer. An initiation cannot reach a device whose
-// balancer flow leads to an unreachable gateway, so only unanswered initiations to other devices suggest that this gateway
-// cannot receive.
+// noteInitiation handles an Initiating event in a cluster with a load balancer. An unanswered initiation normally suggests that
+// this gateway cannot receive. But an initiation cannot reach a device whose balancer flow leads to an unreachable gateway, so
+// only initiations to devices without a balancer are counted.
 func (m *Manager) noteInitiation(e vpn.Event) {
 	row := placement.Session{Device: e.Device, Owner: m.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: e.Proxy}
 	if len(m.balancers.all()) > 0 && !m.isBalanced(row) {
@@ -300,8 +301,9 @@ func (m *Manager) noteNonRoaming(p partition) {
 	m.partition.now.nonRoaming = nonRoaming
 }
 
-// heardBackupPeer records a message from a backup peer. If the device has just booted, it counts like an initiation. Keepalives
-// arrive no matter who serves the device, so they show that this gateway can receive, but not that the others are dead.
+// heardBackupPeer records a message from a backup peer. If the device has just booted, the message counts like an initiation. A
+// keepalive proves less, because keepalives arrive no matter which gateway serves the device. It shows that this gateway can
+// receive, but not that the other gateways are dead.
 func (m *Manager) heardBackupPeer(booted bool) {
 	w := &m.partition
 	w.mu.Lock()
@@ -425,12 +427,12 @@ const (
 )
 
 const (
-	leaveTime   = 300 * time.Millisecond  // time for the minority side's devices to move to the majority side
+	leaveTime   = 300 * time.Millisecond  // time allowed for the minority side's devices to move to the majority side
 	listenTime  = 1500 * time.Millisecond // leaveTime plus steadyGap
 	tryTime     = 800 * time.Millisecond  // ends before the engine renews keys that were taken over
 	rejoinTime  = 3 * time.Second         // the mesh reconnects within this time
-	firstRetry  = time.Minute             // for an isolated gateway whose network works; then four times longer each time
-	maxRetries  = 3                       // for a gateway that may be unable to receive; the last is well before rehandshakeEnd
+	firstRetry  = time.Minute             // first retry delay of an isolated gateway whose network works; it quadruples with each retry
+	maxRetries  = 3                       // retry limit for a gateway that may be unable to receive; the last retry is well before rehandshakeEnd
 	steadyGap   = 1200 * time.Millisecond // longest pause within steady traffic
 	steadyCount = 5                       // observations after which traffic counts as steady
 )
@@ -439,9 +441,9 @@ const (
 type observation struct {
 	sides
 	moreUnreachable  bool      // a gateway has become unreachable since the last observation
-	fewerUnreachable bool      // an unreachable gateway has synced, exited or been evicted since then
-	device           bool      // a device was heard since then
-	initiated        bool      // an initiation was sent since then
+	fewerUnreachable bool      // an unreachable gateway has synced, exited or been evicted since the last observation
+	device           bool      // a device was heard since the last observation
+	initiated        bool      // an initiation was sent since the last observation
 	network          time.Time // start time of the last successful network probe
 	asked            bool      // the unreachable gateways have had time to reply through their trunks
 	nonRoaming       bool      // this gateway owns a device that cannot move to the other side
@@ -455,12 +457,12 @@ type isolation struct {
 	since     time.Time // when the state was entered
 	muted     bool      // no datagram may be sent
 	initiated bool      // an initiation was sent in this state
-	retry     time.Time // before this time, a successful probe does not end isolated
+	retry     time.Time // before this time, a successful probe does not end the isolated state
 	retries   int
 
 	witnessed  bool // a device was heard when this state was entered
-	woken      bool // a device ended the isolation; it may be idle now, so do not mute again
-	takenBack  bool // the last test's device was taken back, or a woken gateway got no response
+	woken      bool // a device ended the isolation; do not mute again, because the device may just be idle now
+	takenBack  bool // the last peer test's device was taken back, or this gateway got no response after a device ended its isolation
 	passed     bool // the last test found the other gateways dead
 	hadToYield bool // sides.mustYield at the last observation
 
@@ -492,7 +494,7 @@ func (i *isolation) observe(s observation, now time.Time) {
 	switch {
 	case next == connected:
 		i.retry, i.retries, i.takenBack = time.Time{}, 0, false
-	case i.backsOff(s, now): // keep the time of the next test
+	case i.backsOff(s, now): // leave the time of the next test unchanged
 	case failed, next == isolated && (i.state == trying || i.state == testingPeers || i.networkWorks(s)):
 		i.retry, i.retries = now.Add(firstRetry<<(2*min(i.retries, maxRetries-1))), i.retries+1
 	}
@@ -544,9 +546,9 @@ func (i *isolation) next(s observation, now time.Time) partitionState {
 	return i.state
 }
 
-// afterListening returns the state that follows listening, based on device traffic. A live majority side takes this gateway's
-// devices at once. So steady traffic that stops together with the heartbeats indicates a partition, and traffic that continues
-// indicates that the peers died.
+// afterListening returns the state that follows the listening state, based on device traffic. If a majority side is alive, it
+// takes over this gateway's devices at once. So if steady traffic stops together with the heartbeats, there is a partition. If
+// the traffic continues, the peers have died.
 func (i *isolation) afterListening(s observation, now time.Time) partitionState {
 	age := now.Sub(i.since)
 	deserted := s.outnumbered && i.streak >= steadyCount && i.since.Sub(i.heard) < listenTime

@@ -17,9 +17,9 @@ import (
 	"gatemesh/node/loop"
 )
 
-// reaches returns a predicate for the gateways that are known to reach the row's device. These rank first among its successors
-// for failover, copies and drain, so all gateways must get the same result. Other gateways may reach it too: most devices on a
-// LAN need no NAT mapping. It does not take m.mu.
+// reaches returns a predicate that selects the gateways known to reach the row's device. These gateways rank first among the
+// device's successors for failover, copies and drain, so all gateways must compute the same result. Other gateways may reach the
+// device too, because most devices on a LAN need no NAT mapping. reaches does not take m.mu.
 func (m *Manager) reaches(row placement.Session) func(cluster.GatewayID) bool {
 	open := m.paths.gateways(row.Device)
 	entry := m.firstSuccessor(row)
@@ -49,15 +49,15 @@ func (m *Manager) servingCandidates() []placement.Candidate {
 	return all
 }
 
-// NATMappings returns the live gateways for which a device's backup peers hold a NAT mapping open, unsorted. The caller owns the
-// slice.
+// NATMappings returns, in no particular order, the live gateways for which a device's backup peers hold a NAT mapping open. The
+// caller owns the slice.
 func (m *Manager) NATMappings(device cluster.Key) []cluster.GatewayID {
 	return slices.DeleteFunc(m.paths.gateways(device), func(n cluster.GatewayID) bool { return !m.lives(n) })
 }
 
-// trustedPaths returns the gateways with a NAT mapping to which the row's device is expected to roam. It returns nil for a
-// Filtered device with a mapping that its latest configuration file does not list, because its client may have ignored that
-// mapping and be non-roaming (see learnRoute).
+// trustedPaths returns the gateways that have a NAT mapping for the row's device and to which the device is expected to roam. It
+// returns nil if the device is Filtered and has a mapping that its latest configuration file does not list. Such a client may
+// have ignored that mapping and be non-roaming (see learnRoute).
 func (m *Manager) trustedPaths(row placement.Session) []cluster.GatewayID {
 	open := m.paths.gateways(row.Device)
 	unnamed := func(n cluster.GatewayID) bool { return n != row.Entry() && m.lives(n) && !m.fileNames(row.Device, n) }
@@ -67,8 +67,8 @@ func (m *Manager) trustedPaths(row placement.Session) []cluster.GatewayID {
 	return open
 }
 
-// addressOf returns this gateway's NAT mapping for a device, or else seen, the address at which another gateway saw it. A
-// symmetric NAT uses a different port for each gateway.
+// addressOf returns this gateway's NAT mapping for a device. Without a mapping it returns the given address, at which another
+// gateway saw the device. The two differ behind a symmetric NAT, which uses a different port for each gateway.
 func (m *Manager) addressOf(device cluster.Key, seen netip.AddrPort) netip.AddrPort {
 	if own, open := m.paths.address(device, m.self); open {
 		return own
@@ -77,7 +77,8 @@ func (m *Manager) addressOf(device cluster.Key, seen netip.AddrPort) netip.AddrP
 }
 
 const (
-	// settleTime is how long after a device's first NAT mapping more are expected. Its backup peers all initiate at once.
+	// settleTime is how long to expect further NAT mappings after a device's first one. All backup peers of a device initiate at
+	// once.
 	settleTime = time.Second
 	// maxPathDevices bounds the memory that other gateways' reports can use.
 	maxPathDevices = 1 << 20
@@ -101,12 +102,12 @@ func (p path) addr() netip.AddrPort {
 
 // devicePaths holds the NAT mappings of one device.
 type devicePaths struct {
-	open    []path // not empty
+	open    []path // the open mappings; never empty
 	session path   // the session's entry gateway and endpoint; zero: unknown
 	since   int64  // when the first mapping opened, in Unix milliseconds
 }
 
-// index returns the index of a gateway's mapping in open, or -1. d may be nil.
+// index returns the index of a gateway's mapping in d.open, or -1. d may be nil.
 func (d *devicePaths) index(gateway cluster.GatewayID) int {
 	if d == nil {
 		return -1
@@ -153,8 +154,8 @@ func (t *pathTable) begin(k cluster.Key, entry cluster.GatewayID, at netip.AddrP
 	}
 }
 
-// follow records the address at which the entry gateway sees a device. If the change shows that the mapping of self is stale, it
-// removes that mapping and returns true. Addresses seen by different entry gateways are not compared.
+// follow records the address at which the entry gateway sees a device. If the change shows that this gateway's own mapping is
+// stale, follow removes that mapping and returns true. Addresses seen by different entry gateways are not compared.
 func (t *pathTable) follow(k cluster.Key, entry cluster.GatewayID, at netip.AddrPort, self cluster.GatewayID) (left bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -216,7 +217,7 @@ func (t *pathTable) address(k cluster.Key, gateway cluster.GatewayID) (at netip.
 	return netip.AddrPort{}, false
 }
 
-// of returns the NAT mappings of one gateway, unsorted.
+// of returns the given gateway's NAT mappings, in no particular order.
 func (t *pathTable) of(gateway cluster.GatewayID) (paths []reportedPath) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -228,33 +229,34 @@ func (t *pathTable) of(gateway cluster.GatewayID) (paths []reportedPath) {
 	return paths
 }
 
-// Each gateway reports its NAT mappings to the others: all of them on a new link, then only changes. Keepalives and rekeys
-// change nothing, so they cause no message.
+// Each gateway reports its NAT mappings to the other gateways. On a new link it reports all mappings, and after that only
+// changes. Keepalives and rekeys do not change a mapping, so they cause no report.
 
 // kindPaths is an RPC that carries a pathReport. If Restarted is set, the reply is a pathReport with the sender's mappings from
 // before its restart.
 const kindPaths mesh.Method[pathReport, pathReport] = "paths"
 
 const (
-	reportSize     = 512    // mappings per RPC
-	maxFormerPaths = 16_000 // per reply, so that it fits into mesh.MaxAnswer
+	reportSize     = 512    // maximum mappings per RPC
+	maxFormerPaths = 16_000 // maximum mappings per reply, so that the reply fits into mesh.MaxAnswer
 	reportPause    = 20 * time.Millisecond
 	reportRetry    = time.Second
 	// formerPathLife is how long a gateway's NAT mappings are kept after its process ends. Keepalives still hold the mappings
-	// open, but the next process cannot decrypt them until the backup peer rekeys, with the first keepalive after 120 s.
+	// open. But the next process cannot decrypt those keepalives until the backup peer rekeys, which it does with its first
+	// keepalive after 120 s.
 	formerPathLife = 150 * time.Second
 )
 
 type pathReport struct {
 	Paths     []reportedPath `cbor:"1,keyasint,omitempty"`
-	First     bool           `cbor:"2,keyasint,omitempty"` // replaces all that the sender has reported before
-	Restarted bool           `cbor:"3,keyasint,omitempty"` // with First: the sender requests its former mappings
+	First     bool           `cbor:"2,keyasint,omitempty"` // this report replaces all earlier reports from the sender
+	Restarted bool           `cbor:"3,keyasint,omitempty"` // only with First; the sender requests its mappings from before its restart
 }
 
 type reportedPath struct {
 	Device   cluster.Key    `cbor:"1,keyasint"`
-	Endpoint netip.AddrPort `cbor:"2,keyasint"`           // invalid: closed
-	Boot     int64          `cbor:"3,keyasint,omitempty"` // see presence
+	Endpoint netip.AddrPort `cbor:"2,keyasint"`           // invalid if the mapping has closed
+	Boot     int64          `cbor:"3,keyasint,omitempty"` // see presence.boot
 }
 
 func (r *pathReport) Valid() bool {
@@ -270,7 +272,7 @@ type pathReports struct {
 	mu       sync.Mutex // guards the fields below
 	backlogs map[cluster.GatewayID]pathBacklog
 	inFlight map[cluster.GatewayID]bool      // one RPC at a time keeps the reports in order
-	gone     map[cluster.GatewayID]time.Time // when a gateway's last process ended, while its mappings are kept
+	gone     map[cluster.GatewayID]time.Time // when each gateway's last process ended; present while its mappings are kept
 }
 
 type pathBacklog struct {
@@ -317,7 +319,7 @@ func (r *pathReports) changed(k cluster.Key, boot int64) {
 	loop.Wake(r.wakeup)
 }
 
-// take removes and returns the backlogs that can be sent now. The caller must call done for each.
+// take removes and returns the backlogs that can be sent now. The caller must call the done method for each of them.
 func (r *pathReports) take() map[cluster.GatewayID]pathBacklog {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -19,9 +19,9 @@ type peers struct {
 	mu          sync.Mutex // guards the fields below
 	loads       map[cluster.GatewayID]*peerState
 	alive       map[cluster.GatewayID]bool
-	down        map[cluster.GatewayID]bool // were alive and are not any more
-	unreachable map[cluster.GatewayID]bool // went down without leaving, and have not synced since
-	returning   map[cluster.GatewayID]bool // were down, are alive, and have not synced yet
+	down        map[cluster.GatewayID]bool // peers that were alive and no longer are
+	unreachable map[cluster.GatewayID]bool // peers that went down without leaving, and have not synced since
+	returning   map[cluster.GatewayID]bool // peers that are alive again after being down, and have not synced yet
 	synced      map[cluster.GatewayID]bool
 	leads       map[cluster.GatewayID]time.Duration      // how far each peer's clock is ahead, as last reported
 	overflows   map[cluster.GatewayID]placement.Overflow // as last reported
@@ -35,8 +35,8 @@ type peers struct {
 // peerState is the load of one peer.
 type peerState struct {
 	loadReport
-	received time.Time // by the monotonic clock
-	takes    time.Time // since when it has continuously accepted devices (monotonic); zero: it does not
+	received time.Time // when the report arrived, by the monotonic clock
+	takes    time.Time // when the peer began to accept devices without interruption (monotonic clock); zero if it accepts none
 	estimate placement.PeerLoad
 	clock    clockSkew
 }
@@ -99,7 +99,7 @@ func (p *peers) onMeshEvent(e mesh.Event, now time.Time) {
 	}
 }
 
-// onHeartbeat returns until when datagrams may be sent (see fence), and how long the host was suspended since the last
+// onHeartbeat returns the deadline for sending datagrams (see fence), and how long the host was suspended since the last
 // heartbeat.
 func (p *peers) onHeartbeat(now time.Time) (until time.Time, asleep time.Duration) {
 	p.mu.Lock()
@@ -190,13 +190,14 @@ func (p *peers) accepts(id cluster.GatewayID) bool {
 	return p.takesDevices(id)
 }
 
-// takesDevices is accepts with p.mu held.
+// takesDevices is like the accepts method, but the caller must hold p.mu.
 func (p *peers) takesDevices(id cluster.GatewayID) bool {
 	l := p.loads[id]
 	return p.alive[id] && l != nil && l.Serving && !l.Draining
 }
 
-// takesSince returns since when a peer has continuously accepted devices, or the zero time if it does not accept them.
+// takesSince returns the time at which a peer began to accept devices without interruption. It returns the zero time if the peer
+// does not accept devices.
 func (p *peers) takesSince(id cluster.GatewayID) time.Time {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -294,7 +295,7 @@ func (p *peers) clock(id cluster.GatewayID) (time.Duration, bool) {
 // maxLead limits how far one wrong clock can advance the initiation timestamps of all gateways.
 const maxLead = 10 * time.Minute
 
-// lead returns how far the most advanced clock of all peers, alive or not, is ahead of ours, at most maxLead.
+// lead returns how far the most advanced peer clock is ahead of ours, up to maxLead. Dead peers count too.
 func (p *peers) lead() (lead time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -304,7 +305,7 @@ func (p *peers) lead() (lead time.Duration) {
 	return min(lead, maxLead)
 }
 
-// waitSynced returns when a peer has synced, or after maxWait.
+// waitSynced blocks until a peer has synced, for at most maxWait.
 func (p *peers) waitSynced(ctx context.Context, maxWait time.Duration) error {
 	t := time.NewTimer(maxWait)
 	defer t.Stop()
@@ -341,8 +342,8 @@ type Peer struct {
 	Full     bool
 	ReadOnly bool // its disk is nearly full
 
-	Port        uint16 // of WireGuard
-	Incarnation uint64 // of its engine
+	Port        uint16 // the WireGuard port
+	Incarnation uint64 // identifies the peer's engine instance
 
 	Exit   []byte // see Config.Exit; read only
 	Uplink []byte // see Config.Uplink; read only
@@ -375,7 +376,8 @@ type clockSkew struct {
 	settled          bool // previous is valid
 }
 
-// observe records the peer's clock, in Unix microseconds, from a heartbeat that arrived at now. 0 is ignored.
+// observe records the peer's clock from a heartbeat, given the heartbeat's arrival time. The clock value is in Unix
+// microseconds, and is ignored if it is 0.
 func (s *clockSkew) observe(clock int64, now time.Time, rtt time.Duration) {
 	if clock == 0 {
 		return

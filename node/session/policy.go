@@ -42,7 +42,7 @@ type policies struct {
 	mu      sync.Mutex                   // guards the fields below
 	stale   bool                         // settings or gateways have changed
 	changed map[string]bool              // IDs of devices that are to be read again
-	tags    map[cluster.Key]cluster.Tags // of all tagged devices; nil while there are no preferences
+	tags    map[cluster.Key]cluster.Tags // tags of all tagged devices; nil while there are no preferences
 }
 
 func newPolicies() *policies {
@@ -117,8 +117,8 @@ func (p *policies) preferred(k cluster.Key) placement.Group {
 	return func(n cluster.GatewayID) bool { return preference.Includes(now.gateways[n]) }
 }
 
-// criteria returns the placement criteria for a device that contacts the given entry gateway: the device's preference, then the
-// entry gateway's site, then the policy. The first two are restricted to usable gateways.
+// criteria returns the placement criteria for a device that contacts the given entry gateway. In order of precedence they are
+// the device's preference, the entry gateway's site, and the policy. The first two match only gateways in the usable group.
 func (p *policies) criteria(k cluster.Key, entry cluster.GatewayID, usable placement.Group) placement.Criteria {
 	now := p.current.Load()
 	w := placement.Criteria{Policy: now.name}
@@ -227,14 +227,14 @@ func within(in placement.Group, loads []placement.Load) []placement.Load {
 }
 
 // comesHome reports whether a device that initiates a handshake here should move from its owner to this gateway's site. This
-// gateway itself must have room, or the device might hop between remote gateways with each handshake.
+// gateway itself must have room. Otherwise the device might hop between remote gateways with each handshake.
 func (m *Manager) comesHome(k cluster.Key, owner cluster.GatewayID) bool {
 	site := m.policies.current.Load().siteOf(m.self)
 	return site != nil && !site(owner) && m.policies.preferred(k) == nil && placement.ActiveHasRoom(m.ownLoad(), nil)
 }
 
-// homeOf returns the gateway that determines the site of a device that contacts all its backup gateways: the gateway in its
-// configuration file, or else its last owner.
+// homeOf returns the gateway that determines a device's site when the device contacts all its backup gateways. This is the
+// gateway in the device's configuration file, or else the device's last owner.
 func (m *Manager) homeOf(row placement.Session) cluster.GatewayID {
 	for _, g := range m.policies.current.Load().gateways {
 		if g.Site != "" { // without sites the result does not matter
@@ -248,10 +248,11 @@ func (m *Manager) homeOf(row placement.Session) cluster.GatewayID {
 // If a device prefers another gateway, its owner transfers it there as in a drain. Successors ignore preferences, so gateways
 // need not agree on them.
 const (
-	// stableAfter is how long a preferred gateway must have continuously accepted devices before any return to it. A transfer
-	// breaks connections, so devices must not follow a flapping gateway.
+	// stableAfter is how long a preferred gateway must have continuously accepted devices before devices are returned to it. A
+	// transfer breaks connections, so devices must not follow a flapping gateway.
 	stableAfter = 30 * time.Second
-	// returnAgain is the delay before a device is transferred again to a gateway at which it did not stay.
+	// returnAgain is the delay before retrying the transfer of a device to a preferred gateway, if the device did not stay
+	// there.
 	returnAgain = 10 * time.Minute
 )
 
@@ -263,8 +264,8 @@ type misplaced struct {
 	given map[returnAttempt]time.Time // time of each attempt; only drainLoop uses it
 }
 
-// returnAttempt identifies the transfer of a device to a preferred gateway, within one period in which that gateway continuously
-// accepted devices.
+// returnAttempt identifies the transfer of a device to a preferred gateway. It is specific to one period during which that
+// gateway continuously accepted devices.
 type returnAttempt struct {
 	device cluster.Key
 	to     cluster.GatewayID
@@ -274,8 +275,8 @@ type returnAttempt struct {
 // returnTarget is a gateway to which misplaced devices may be transferred.
 type returnTarget struct {
 	successor
-	since time.Time // since when it accepts devices
-	room  int       // how many devices this gateway may send it in this round
+	since time.Time // when the gateway began to accept devices
+	room  int       // number of devices that may still be transferred to the target in this round
 }
 
 // checkPreferred marks one of this gateway's devices as misplaced if it prefers other gateways. It does not take m.mu.
@@ -357,13 +358,13 @@ func (m *Manager) returnTargetFor(k cluster.Key, preferred placement.Group, retu
 // a share of their devices to a gateway that joins. Devices move only to a newer member than their owner, and only soon after
 // its admission. So they never move back, and a restart moves nothing.
 const (
-	spreadAfter    = 5 * time.Second // after admission, so that gateways that start together get their shares at once
+	spreadAfter    = 5 * time.Second // delay after admission, so that gateways that start together get their shares at once
 	spreadUntil    = 5 * time.Minute
-	spreadInterval = 2 * time.Second // between rounds, for the loads to be reported
-	spreadBatch    = 512             // devices for one gateway in a round
+	spreadInterval = 2 * time.Second // pause between rounds, so that the new loads can be reported
+	spreadBatch    = 512             // maximum devices transferred to one gateway per round
 )
 
-// spread transfers devices to gateways that have just joined. It clears the condition spreading when there are no such gateways.
+// spread transfers devices to gateways that have just joined. If there are no such gateways, it clears the spreading condition.
 func (m *Manager) spread(ctx context.Context) {
 	m.conditions.set(spreading, false) // clear first: another gateway may join meanwhile
 	admitted := m.newcomers()
@@ -405,8 +406,8 @@ func (m *Manager) newcomers() map[cluster.GatewayID]time.Time {
 }
 
 // give transfers up to n devices to another gateway. It picks devices that connected before the given time and prefer no other
-// gateway. They must be behind a load balancer, or the receiver must be allowed to send to them directly. Devices with the least
-// traffic go first, because they have the fewest connections to lose.
+// gateway. In addition, each device must be behind a load balancer, or the receiving gateway must be allowed to send to it
+// directly. Devices with the least traffic go first, because they have the fewest connections to lose.
 func (m *Manager) give(ctx context.Context, to successor, n int, before time.Time) {
 	sessions := map[cluster.Key]vpn.Session{}
 	for _, s := range m.engine.Sessions() {

@@ -16,15 +16,16 @@ import (
 	"gatemesh/vpn"
 )
 
-// A proxy opens a proxy channel with each initiation that it forwards. An owner opens one when it takes a device over, or
-// receives from the device through another gateway. Both ends keep the channel as long as the session's row refers to it.
+// A proxy opens a proxy channel with each initiation that it forwards. An owner opens a channel when it takes a device over, or
+// when it receives from the device through another gateway. Both ends keep the channel as long as the session's row refers to
+// it.
 
 // kindChannels carries a list of channelRequest from an owner to a proxy.
 const kindChannels mesh.Message[channelBatch] = "channels"
 
 const (
 	channelReview      = time.Second
-	maxChannelRequests = 256 // in one message
+	maxChannelRequests = 256 // maximum requests per message
 )
 
 // channelRequest asks a proxy to open its end of a channel.
@@ -113,8 +114,8 @@ func (m *Manager) answerRoute(i steeredInitiation, from cluster.GatewayID) vpn.R
 	return r
 }
 
-// openRoute opens the owner's end of the route's proxy channel and reports whether that succeeded. The caller must then call
-// announceChannels.
+// openRoute opens the owner's end of the route's proxy channel and reports whether that succeeded. After a successful call, the
+// caller must call announceChannels.
 func (m *Manager) openRoute(k cluster.Key, r vpn.Route) bool {
 	number := m.openChannel(vpn.Channel{Device: k, Addr: r.Addr, Local: r.Local, Partner: r.Proxy}, 0)
 	if number == 0 {
@@ -130,14 +131,14 @@ func (m *Manager) openRoute(k cluster.Key, r vpn.Route) bool {
 	return true
 }
 
-// announceChannels asks the proxies to open their ends. It does not block.
+// announceChannels asks the proxies to open their ends of the newly opened channels. It does not block.
 func (m *Manager) announceChannels() {
 	q := &m.channelRequests
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for proxy, requests := range q.waiting {
 		for batch := range slices.Chunk(requests, maxChannelRequests) {
-			_ = kindChannels.Send(m.mesh, mesh.GatewayID(proxy), batch) // if it is lost, the device's next message comes over the mesh
+			_ = kindChannels.Send(m.mesh, mesh.GatewayID(proxy), batch) // if the request is lost, the device's next message comes over the mesh
 		}
 	}
 	q.waiting = nil
@@ -202,8 +203,8 @@ func (m *Manager) channelLoop(ctx context.Context) error {
 	return nil
 }
 
-// reviewProxied repairs the route of a proxied device that this gateway owns. fresh means that the proxy may have lost the
-// channel's state.
+// reviewProxied repairs the route of a proxied device that this gateway owns. The fresh argument is true if the proxy may have
+// lost the channel's state.
 func (m *Manager) reviewProxied(k cluster.Key, fresh bool) {
 	switch own, _ := m.table.Own(k); {
 	case own.Proxy.IsZero():
@@ -230,8 +231,8 @@ func (m *Manager) redial(own placement.Session) {
 	}
 }
 
-// dialThrough starts handshakes, through a gateway that has restarted, with its former devices that have not switched to this
-// gateway. Such devices are non-roaming, which was not known at the takeover.
+// dialThrough is called when an entry gateway has restarted. Through that gateway, it starts handshakes with the gateway's
+// former devices that have not switched to this one. Such devices are non-roaming, which was not known at the takeover.
 func (m *Manager) dialThrough(entry cluster.GatewayID) {
 	var rows []placement.Session
 	m.mu.Lock()
@@ -275,9 +276,9 @@ func (m *Manager) NonRoaming(row placement.Session) bool {
 		row.Roaming == placement.Filtered && len(m.paths.gateways(row.Device)) == 0
 }
 
-// latestAt returns the latest row of a device, updated with the route of an initiation: its entry gateway and the local address
-// there. That route decides whether the device is non-roaming. The initiation's source replaces the row's endpoint only if TCP
-// or loopback is involved.
+// latestAt returns the latest row of a device, updated with the route of an initiation. The route consists of the entry gateway
+// and the local address there, and decides whether the device is non-roaming. The initiation's source address replaces the row's
+// endpoint only if TCP or loopback is involved.
 func (m *Manager) latestAt(k cluster.Key, from netip.AddrPort, entry cluster.GatewayID, local netip.Addr) placement.Session {
 	last, _ := m.table.Latest(k)
 	last.Proxy, last.Local = entry, local
@@ -299,9 +300,9 @@ func (m *Manager) Proxied() (rows []placement.Session) {
 	return rows
 }
 
-// routeTo returns the route by which this gateway takes over, or initiates a handshake with, the row's device. If a proxy may be
-// needed, the route tries both the proxy and the direct path, and the caller must call announceChannels. transferred means that
-// the row's owner is alive and is handing the device over.
+// routeTo returns the route that this gateway uses for a takeover of the row's device, or for a handshake with it. If a proxy
+// may be needed, the route tries both the proxy and the direct path, and the caller must call announceChannels. The transferred
+// argument is true if the row's owner is alive and is handing the device over.
 func (m *Manager) routeTo(row placement.Session, transferred bool) vpn.Route {
 	entry := m.entryOf(row)
 	if entry == m.self {
@@ -333,8 +334,9 @@ func (m *Manager) initiate(row placement.Session) {
 	m.engine.Initiate(row.Device, route)
 }
 
-// routeThrough returns the route through an entry gateway that has forwarded an authentic message from a device over the mesh.
-// That happens when the device has a new port or its proxy has restarted. The zero Route means that the current route is kept.
+// routeThrough returns a route to a device through the given entry gateway. It is called when that gateway has forwarded an
+// authentic message from the device over the mesh, which happens when the device has a new port or its proxy has restarted. A
+// zero result means that the current route is kept.
 func (m *Manager) routeThrough(entry cluster.GatewayID, k cluster.Key, d datagram) vpn.Route {
 	m.mu.Lock()
 	is := m.ownershipOf(k)
@@ -366,8 +368,8 @@ func (m *Manager) fileNames(k cluster.Key, gateway cluster.GatewayID) bool {
 	return err == nil && slices.Contains(a.Backups, gateway)
 }
 
-// placeReachably is like place, but keeps the device here if the target may not reach it and proxying is impossible or not
-// worthwhile. last is the device's latest row, and from is the source of its initiation.
+// placeReachably is like Manager.place, but keeps the device here if the target might not reach it and proxying is impossible or
+// not worthwhile. It takes the device's latest row and the source address of the device's initiation.
 func (m *Manager) placeReachably(
 	last placement.Session, from netip.AddrPort, own placement.Load, now time.Time, r *rand.Rand,
 ) (target cluster.GatewayID, here bool) {
@@ -399,12 +401,12 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 	if e.Kind == vpn.Confirmed && !e.Initiator && !e.Imported {
 		invited = m.steering.wasSteered(e.Device)
 	} else if e.Endpoint != last.Endpoint && !m.hasBackupPeer(e.Device, m.self) {
-		invited = false // it responds from another address, so something else, such as a balancer, led it here
+		invited = false // the device responds from another address, so something else, such as a balancer, led it here
 	}
 	delete(m.invited, e.Device)
 	delete(m.searches, e.Device)
 	delete(m.directRetries, e.Device)
-	if vpn.IsStream(e.Endpoint) { // that says nothing about the device's UDP
+	if vpn.IsStream(e.Endpoint) { // a TCP connection says nothing about how the device roams over UDP
 		return known
 	}
 	row := placement.Session{Device: e.Device, Owner: m.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: proxy}
@@ -439,17 +441,17 @@ func (m *Manager) learnRoute(e vpn.Event) placement.Roaming {
 		period = 0
 	}
 	m.engine.TryDirect(e.Device, m.directTo(row, m.addressOf(e.Device, at)), period)
-	if period > 0 { // a reply still in flight through the proxy would make it roam back
+	if period > 0 { // a reply still in flight through the proxy would make the device roam back
 		m.failover.retryKeepalives(time.Now(), e.Device)
 	}
-	// A mapping outlives its configuration file by minutes. If a device with a renewed file ignores such a mapping, its client
-	// may still roam.
+	// A NAT mapping stays open for minutes after its configuration file was replaced. So a device with a renewed file may ignore
+	// such a mapping even though its client can roam.
 	return known.After(false, open && m.fileNames(e.Device, m.self))
 }
 
-// confirmMiss handles a backup peer's keepalive from its known address, for a device in the state Missed. A router that
-// preserves ports may just have reopened the mapping, so the first keepalive starts another direct attempt. If the device still
-// uses its proxy after that, it is marked Fixed.
+// confirmMiss handles a keepalive that a backup peer sends from its known address while the device is in the Missed state. A
+// router that preserves ports may just have reopened the mapping, so the first such keepalive starts another direct attempt. If
+// the device still uses its proxy after that attempt, it is marked Fixed.
 func (m *Manager) confirmMiss(k cluster.Key) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -481,8 +483,8 @@ func (m *Manager) mustLeaveProxy(row placement.Session) bool {
 	return !row.Proxy.IsZero() && !row.Claimed && m.entryOf(row) == row.Proxy && !m.peers.accepts(row.Proxy) && m.hasOtherPath(row)
 }
 
-// mustJoinEntry reports whether a device should be transferred to its entry gateway, because that gateway cannot proxy it, or
-// not with full-size packets.
+// mustJoinEntry reports whether a device should be transferred to its entry gateway. That is the case if the entry gateway
+// cannot act as a proxy, or cannot proxy full-size packets.
 func (m *Manager) mustJoinEntry(row placement.Session) bool {
 	entry := m.entryOf(row)
 	return entry != m.self && m.peers.accepts(entry) && !m.proxiesWell(entry)

@@ -17,19 +17,20 @@ import (
 )
 
 // A client keeps the source of the last authentic message as its endpoint, even after it changes networks. So a gateway other
-// than the entry gateway sends to a device directly only if its source address works everywhere that the configured endpoint
-// does. Otherwise the entry gateway acts as proxy. Only IPv4 is considered, because IPv6 is rarely translated.
+// than the entry gateway may send to a device directly only if the gateway's source address is reachable from everywhere that
+// the configured endpoint is. Otherwise the entry gateway acts as proxy. Only IPv4 is considered, because IPv6 is rarely
+// translated.
 
 const (
 	publicReview  = time.Minute
-	publicTimeout = 2 * time.Second // of a lookup
+	publicTimeout = 2 * time.Second // timeout of a name lookup
 )
 
 // addressKind describes a gateway's public address. The zero value is a global address of its host, or an unknown address.
 type addressKind uint8
 
 const (
-	privateAddress    addressKind = 1 << iota // it works only within one network
+	privateAddress    addressKind = 1 << iota // the address works only within one network
 	translatedAddress                         // belongs to a NAT or balancer; new outgoing flows may use another source
 	oneToOneNAT                               // with translatedAddress: new flows to the internet use the public address
 )
@@ -51,8 +52,8 @@ func isLocalName(name string) bool {
 // position is what a gateway knows of a device when it decides whether to send directly.
 type position struct {
 	privateEndpoint bool // the device sends to a private address
-	privateSource   bool // its source address is private, so it may bypass the gateways' NAT
-	hasMapping      bool // it has opened a flow to the public address, which the NAT restores in replies
+	privateSource   bool // the device's source address is private, so it may bypass the gateways' NAT
+	hasMapping      bool // the device has opened a flow to the public address, so the NAT restores that address in replies
 }
 
 // allowsDirect reports whether a gateway with this kind of address may send to a device directly.
@@ -66,7 +67,7 @@ func (k addressKind) allowsDirect(p position) bool {
 // publicAddress is what a gateway has found out about its own public address.
 type publicAddress struct {
 	kind   addressKind
-	source netip.Addr // to send from; invalid: the kernel chooses
+	source netip.Addr // the source address to send from; if invalid, the kernel chooses
 	port   uint16     // 0: not known
 }
 
@@ -97,9 +98,9 @@ func (f publicFacts) classify() (p publicAddress) {
 	global, own := a.IsValid() && !isPrivate(a), i >= 0
 	switch {
 	case f.name == "" && !a.IsValid():
-	case !a.IsValid() && f.globalHost && !isLocalName(f.name): // as with the host's own name at 127.0.1.1 in /etc/hosts
+	case !a.IsValid() && f.globalHost && !isLocalName(f.name): // for example, /etc/hosts maps the host's own name to 127.0.1.1
 	case global && slices.Contains(f.virtual, a):
-		if !f.globalHost { // a gateway that does not hold the address sends from its own
+		if !f.globalHost { // a gateway that does not hold the virtual address sends from its own address
 			p.kind = translatedAddress
 		}
 	case global && own:
@@ -165,7 +166,7 @@ func (m *Manager) publicLoop(ctx context.Context) error {
 func (m *Manager) lookUp(ctx context.Context, name string) (addrs []netip.Addr) {
 	ctx, cancel := context.WithTimeout(ctx, publicTimeout)
 	defer cancel()
-	found, _ := m.cfg.Resolve(ctx, "ip", name) // status warns of a name that does not exist
+	found, _ := m.cfg.Resolve(ctx, "ip", name) // ignore the error: the status command warns of a name that does not exist
 	for _, a := range found {
 		addrs = append(addrs, a.Unmap())
 	}
@@ -188,9 +189,9 @@ func (m *Manager) addressKindOf(n cluster.GatewayID) addressKind {
 	return p.kind
 }
 
-// hasPrivateEndpoint reports whether the row's device sends to a private address. The entry gateway can see that only if its
-// public address is on its own host. Otherwise the endpoint in the device's configuration file decides or, if that is a name,
-// the entry gateway's public address.
+// hasPrivateEndpoint reports whether the row's device sends to a private address. The entry gateway can observe this only if its
+// public address is assigned to its own host. Otherwise the result depends on the endpoint in the device's configuration file.
+// If that endpoint is a name, the entry gateway's public address is used instead.
 func (m *Manager) hasPrivateEndpoint(row placement.Session) bool {
 	entry := m.entryOf(row)
 	kind := m.addressKindOf(entry)
@@ -201,8 +202,8 @@ func (m *Manager) hasPrivateEndpoint(row placement.Session) bool {
 	return seen || kind&privateAddress != 0
 }
 
-// allowsDirect reports whether the public address of gateway n allows it to send to the row's device without a proxy. It always
-// does if the device is losing its entry gateway.
+// allowsDirect reports whether gateway n may send to the row's device without a proxy, given the gateway's public address. It
+// always returns true if the device is losing its entry gateway.
 func (m *Manager) allowsDirect(n cluster.GatewayID, row placement.Session, hasMapping bool) bool {
 	kind, source := m.addressKindOf(n), row.Endpoint.Addr()
 	return kind == 0 || !source.Is4() || m.losesEntry(row) ||

@@ -15,25 +15,26 @@ import (
 )
 
 // An unreachable gateway may have claimed this gateway's devices and died before the claims replicated. A stock client would
-// keep sending to it forever. So while a gateway is unreachable, and shortly after, an owner gets its silent devices back by a
-// re-handshake. It does so less often if the gateway seems to have exited, because a rejecting firewall looks the same.
+// keep sending to that gateway forever. So while a gateway is unreachable, and shortly after, an owner recovers its silent
+// devices by a re-handshake. The owner also does so, less often, if the other gateway seems to have exited, because a rejecting
+// firewall looks like an exit.
 const (
-	rehandshakeSilence  = 600 * time.Millisecond // of silence
-	quickRehandshakes   = 3                      // the other gateway may initiate again, and old keys last until the second handshake
+	rehandshakeSilence  = 600 * time.Millisecond // minimum silence before a re-handshake
+	quickRehandshakes   = 3                      // attempts without backoff; the other gateway may initiate again, and old keys last until the second handshake
 	idleAfter           = 2 * time.Second        // a device silent for this long gets only one quick re-handshake
 	rehandshakeInterval = 200 * time.Millisecond
-	rehandshakeBatch    = 200              // handshakes in one interval
-	rehandshakeLinger   = 3 * time.Second  // after the last unreachable gateway has synced, exited or been evicted
-	rehandshakeReset    = 30 * time.Second // of steady traffic, after which a device's backoff is reset
-	rehandshakeEnd      = time.Hour        // after the last failure; by then a gateway that cannot receive has given up
-	stayTime            = 15 * time.Second // after this much of a partition, the majority side has taken all devices it reaches
-	claimTimeout        = 2 * time.Second  // for the response to the first handshake after a claim
-	confirmTimeout      = time.Second      // for the first transport message after our response, during a claim
+	rehandshakeBatch    = 200              // maximum handshakes per rehandshakeInterval
+	rehandshakeLinger   = 3 * time.Second  // how long re-handshakes continue after the last unreachable gateway has synced, exited or been evicted
+	rehandshakeReset    = 30 * time.Second // duration of steady traffic that resets a device's backoff
+	rehandshakeEnd      = time.Hour        // time limit after the last failure; by then a gateway that cannot receive has given up
+	stayTime            = 15 * time.Second // after a partition has lasted this long, the majority side has taken all devices that it reaches
+	claimTimeout        = 2 * time.Second  // timeout for the response to the first handshake after a claim
+	confirmTimeout      = time.Second      // during a claim, timeout for the first transport message after our response
 )
 
-// rehandshakeBackoff returns how long a device must be silent before its next re-handshake, given the number of earlier ones.
-// The time grows because most silent devices are merely idle. The minority side waits much longer, or devices that reach both
-// sides would flap; it still tries eventually, because the other side may have died.
+// rehandshakeBackoff returns how long a device must be silent before its next re-handshake, given the number of earlier
+// attempts. The time grows because most silent devices are merely idle. The minority side waits much longer, because otherwise
+// devices that reach both sides would flap. It still tries eventually, because the other side may have died.
 func rehandshakeBackoff(attempts int, inMinority, urgent bool) time.Duration {
 	switch {
 	case inMinority:
@@ -48,7 +49,7 @@ func rehandshakeBackoff(attempts int, inMinority, urgent bool) time.Duration {
 
 // rehandshakes schedules the re-handshakes with silent devices. It reads no clock and does no I/O.
 type rehandshakes struct {
-	changed time.Time // the partition.changed that devices refers to
+	changed time.Time // the value of partition.changed for which the devices map is valid
 	last    time.Time // time of the last round
 	backlog bool      // the last round skipped devices that have had no re-handshake yet
 	devices map[cluster.Key]rehandshakeState
@@ -56,9 +57,9 @@ type rehandshakes struct {
 
 type rehandshakeState struct {
 	attempts int
-	at       time.Time // of the last re-handshake
-	silent   time.Time // when it was last found silent
-	stayed   bool      // heard unprompted after stayTime, so it is not left to the majority side
+	at       time.Time // time of the last re-handshake
+	silent   time.Time // when the device was last found silent
+	stayed   bool      // the device sent unprompted after stayTime, so it is not left to the majority side
 }
 
 // wanted reports whether re-handshakes are needed, because devices may be with a gateway that the session table does not show.
@@ -66,14 +67,14 @@ func (r *rehandshakes) wanted(p partition, now time.Time) bool {
 	return p.anyUnreachable || r.recent(p, now)
 }
 
-// recent reports whether the failure is recent enough for idle devices to get re-handshakes too. Later, only a busy device that
-// goes silent gets one. That must never stop: an unreachable gateway that hears devices repeats its peerTest forever, and takes
-// all devices if the tested one stays.
+// recent reports whether the failure is so recent that even idle devices get re-handshakes. Later, only a busy device that goes
+// silent gets a re-handshake. Those re-handshakes must never stop, because an unreachable gateway that hears devices repeats its
+// peerTest forever. It would take all devices if the tested device were not taken back.
 func (r *rehandshakes) recent(p partition, now time.Time) bool {
 	return r.urgent(p, now) || now.Sub(p.failed) < rehandshakeEnd
 }
 
-// urgent reports whether the re-handshakes are due to an unreachable gateway, rather than one that has exited.
+// urgent reports whether the re-handshakes are caused by an unreachable gateway, rather than by a gateway that has exited.
 func (r *rehandshakes) urgent(p partition, now time.Time) bool {
 	age := now.Sub(p.changed)
 	return age < rehandshakeLinger || age < rehandshakeEnd && (p.anyUnreachable || r.backlog)
@@ -133,8 +134,9 @@ func (m *Manager) startClaimTimer(k cluster.Key) {
 	}
 }
 
-// prolongClaim extends a claim until a device that has sent an initiation can confirm the response. Otherwise the previous owner
-// could take the device back, and this gateway would drop the keys that the device is about to use. m.mu is held.
+// prolongClaim extends the claim on a device that has sent an initiation, to give the device time to confirm the response.
+// Otherwise the previous owner could take the device back, and this gateway would drop the keys that the device is about to use.
+// m.mu is held.
 func (m *Manager) prolongClaim(k cluster.Key) {
 	if deadline, least := m.claims[k], time.Now().Add(confirmTimeout); !deadline.IsZero() && deadline.Before(least) {
 		m.claims[k] = least
@@ -142,8 +144,8 @@ func (m *Manager) prolongClaim(k cluster.Key) {
 }
 
 // expireClaims withdraws the claims on devices that have not responded in time, so that the previous owner or the next successor
-// can try. This gateway's handshakes continue until one of them succeeds. It reports whether more claims have a running
-// deadline.
+// can try. This gateway keeps sending handshakes until one of those gateways, or this one, succeeds. expireClaims reports
+// whether any remaining claim has a running deadline.
 func (m *Manager) expireClaims(now time.Time) (more bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -186,9 +188,9 @@ func (m *Manager) abandonTakeovers() {
 	}
 }
 
-// A non-roaming client still accepts messages from a gateway that claims it wrongly. Its replay window then rejects the owner's
-// lower counters. The owner keeps hearing the device, so no re-handshake is triggered by silence. It detects the need for new
-// keys in afterUnknownResponse and rehandshakeWithdrawn instead.
+// A non-roaming client still accepts messages from a gateway that claims it wrongly. The client's replay window then rejects the
+// owner's lower counters, so the owner needs new keys. Silence does not reveal this, because the owner keeps hearing the device.
+// Instead, afterUnknownResponse and rehandshakeWithdrawn detect it.
 
 // rehandshakeDelay outlasts the other gateway's quick re-handshakes. A client keeps only one handshake in progress.
 const rehandshakeDelay = rehandshakeSilence + 2*rehandshakeInterval
@@ -201,8 +203,8 @@ func (m *Manager) OnUnknownResponse(from netip.AddrPort) {
 	}
 }
 
-// afterUnknownResponse schedules a re-handshake with the device at from. During a partition, a non-roaming device sends its
-// response to the claimant's initiation here.
+// afterUnknownResponse schedules a re-handshake with the device at the given address. During a partition, another gateway may
+// claim a non-roaming device and send it an initiation. The device then sends its response to this gateway.
 func (m *Manager) afterUnknownResponse(from netip.AddrPort, now time.Time) {
 	m.mu.Lock()
 	k, _, ok := m.endpoints.device(from)
@@ -222,14 +224,14 @@ func (m *Manager) rehandshakeWithdrawn() {
 	}
 }
 
-// An outnumbered gateway that gets no liveness reply tests with one device whether its peers are dead. It starts a test
-// handshake, which moves the device here. A live owner would notice the silence and take the device back by a re-handshake. A
-// second initiation, with a timestamp just after the first, reveals whether that has happened, because a client ignores an
-// initiation older than the last one it accepted.
+// An outnumbered gateway that gets no liveness reply uses one device to test whether its peers are dead. It starts a test
+// handshake, which moves the device here. A live owner would notice the silence and take the device back by a re-handshake. To
+// detect that, the gateway sends a second initiation with a timestamp just after the first. A device that was taken back does
+// not respond, because a client ignores an initiation older than the last one it accepted.
 const (
-	peerTestStep   = 200 * time.Millisecond // between attempts of either initiation; rechecks of a distant device take longer
-	peerTestGrowth = 3                      // factor by which each attempt widens the set of devices; some are switched off
-	peerTestStay   = rehandshakeDelay       // by then a live owner has taken the device back
+	peerTestStep   = 200 * time.Millisecond // interval between attempts of either initiation; rechecks of a distant device take longer
+	peerTestGrowth = 3                      // factor by which each attempt enlarges the set of devices, because some are switched off
+	peerTestStay   = rehandshakeDelay       // time within which a live owner takes the device back
 	recheckCount   = 3                      // attempts of the second initiation
 )
 
@@ -245,7 +247,7 @@ const (
 
 // peerTest is the state of one test of whether the unreachable gateways are dead. Only failoverLoop uses it.
 type peerTest struct {
-	began      time.Time // start of the search for a device or, once tested is set, of its rechecks
+	began      time.Time // when the search for a device began or, once t.tested is set, when the rechecks began
 	next       time.Time // time of the next attempt
 	waiting    []placement.Session
 	initiated  []*testHandshake
@@ -259,7 +261,7 @@ type testHandshake struct {
 	session  placement.Session
 	sent     time.Time
 	answered time.Time // zero: no response yet
-	atPeer   time.Time // since when a live, linked peer owns the device; zero: none does
+	atPeer   time.Time // when a live, linked peer became the device's owner; zero if no such peer owns it
 }
 
 // runPeerTest starts, advances or ends the test according to the partition state. It returns the running test, or nil.
@@ -402,8 +404,8 @@ func (m *Manager) startTestHandshake(s placement.Session) {
 	m.initiate(s)
 }
 
-// endTestHandshakes ends the given handshakes. If keep is set, devices that have responded stay here as part of the failover.
-// Devices that are silent are left to their owners.
+// endTestHandshakes ends the given handshakes. If keep is true, devices that have responded stay here as part of the failover.
+// Silent devices are left to their owners.
 func (m *Manager) endTestHandshakes(handshakes []*testHandshake, keep bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -16,16 +16,16 @@ import (
 	"gatemesh/vpn"
 )
 
-// kindSessionStats requests a page of sessionStats, sorted by device key and starting after the first key in the request. Any
-// further keys restrict the result to those devices.
+// kindSessionStats requests a page of sessionStats, sorted by device key. The request is a list of keys, and the page starts
+// after the first key. Any further keys restrict the result to those devices.
 const kindSessionStats mesh.Method[[]byte, []sessionStats] = "sessions"
 
 const (
-	statsPageSize = 4096        // sessions in one answer
-	statsTimeout  = time.Second // for all gateways
+	statsPageSize = 4096        // maximum sessions per reply
+	statsTimeout  = time.Second // timeout for querying all gateways
 	relinkWait    = 50 * time.Millisecond
-	// silentAfter is longer than the keepalive in a device's configuration file, and shorter than the timeout of its NAT
-	// mappings.
+	// silentAfter is the time without a message after which a device counts as silent. It is longer than the keepalive interval
+	// in a device's configuration file, and shorter than the timeout of the device's NAT mappings.
 	silentAfter = 27 * time.Second
 )
 
@@ -56,7 +56,7 @@ func (s Stats) Traffic(k cluster.Key) uint64 { return s.sessions[k].Rx + s.sessi
 // HasAlarm reports whether a device has Problems.
 func (s Stats) HasAlarm(k cluster.Key) bool { return len(s.problems[k]) > 0 }
 
-// Reuse returns Stats with the traffic counters of old and everything else from this gateway's current state. It queries no
+// Reuse returns Stats that combine the traffic counters of an older snapshot with this gateway's current state. It queries no
 // other gateway.
 func (m *Manager) Reuse(old Stats) Stats {
 	return Stats{sessions: old.sessions, problems: m.problems(), reused: true}
@@ -116,14 +116,14 @@ func (m *Manager) Served() int {
 // Device is the session of one device.
 type Device struct {
 	Connected        bool
-	CutOff           bool              // a gateway has its keys, but its entry gateway is dead
+	CutOff           bool              // a gateway has the device's keys, but the device's entry gateway is dead
 	Silent           bool              // Connected, but not heard for silentAfter
 	Gateway          cluster.GatewayID // valid if Connected
 	Endpoint         netip.AddrPort    // valid if Connected
-	Handshake        time.Time         // the last one; zero: none is known
-	Since            time.Time         // from when Gateway has served it; zero: unknown
+	Handshake        time.Time         // time of the last handshake; zero if none is known
+	Since            time.Time         // when Gateway began to serve the device; zero if unknown
 	RxBytes, TxBytes uint64            // since the last handshake or takeover; 0 if its gateway did not answer
-	Problems         []string          // of its alarms
+	Problems         []string          // the Problem of each of the device's alarms
 }
 
 // Device combines a device's table row with stats. If the device's gateway did not respond, only the table is used.
@@ -199,7 +199,7 @@ func (m *Manager) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 	return stats
 }
 
-// requestStats collects the pages of one gateway.
+// requestStats fetches all pages of session statistics from one gateway.
 func (m *Manager) requestStats(ctx context.Context, id mesh.GatewayID, devices []cluster.Key) (all []sessionStats, err error) {
 	var after [32]byte
 	for {

@@ -24,24 +24,24 @@ const (
 	retryGap = time.Second
 	// pendingTTL is how long an unconfirmed handshake counts toward this gateway's load.
 	pendingTTL = 3 * time.Second
-	// unconfirmedTTL is how long after an initiation a device may be connected to the target without a table row showing it. By
-	// then, a device that got no response has retried (REKEY_TIMEOUT).
+	// unconfirmedTTL is how long after an initiation a device may be connected to the target gateway although no table row shows
+	// it. After that time, a device that got no response has retried (REKEY_TIMEOUT).
 	unconfirmedTTL = 5 * time.Second
 )
 
 // decision records the gateway to which a device's last initiation was steered.
 type decision struct {
 	target cluster.GatewayID
-	epoch  uint64         // of the device's row at that time; a greater one shows that the target responded
-	from   netip.AddrPort // of the last initiation
-	at     time.Time      // of the last initiation
+	epoch  uint64         // epoch of the device's row at the time of the decision; a greater epoch shows that the target responded
+	from   netip.AddrPort // source address of the last initiation
+	at     time.Time      // time of the last initiation
 	until  time.Time
 }
 
 // destination is the gateway that answers an initiation.
 type destination struct {
 	gateway cluster.GatewayID
-	remote  bool // it is another gateway, so the initiation is forwarded
+	remote  bool // the gateway is not this one, so the initiation is forwarded
 }
 
 // handshakeRequest is an authentic initiation with what is known about its device.
@@ -53,7 +53,7 @@ type handshakeRequest struct {
 	owned        bool
 	successor    cluster.GatewayID            // the gateway that this one transferred the device to; zero: none
 	accepts      func(cluster.GatewayID) bool // whether a gateway takes devices
-	moveToActive bool                         // its owner is a standby gateway, and an active one has room
+	moveToActive bool                         // the device's owner is a standby gateway, and an active gateway has room
 	comesHome    bool                         // see Manager.comesHome
 }
 
@@ -65,7 +65,7 @@ type steering struct {
 	mu                sync.Mutex // guards the fields below
 	decisions         map[cluster.Key]decision
 	pendingHandshakes map[cluster.Key]pendingHandshake
-	steeredConfirmed  map[cluster.GatewayID]uint64 // devices confirmed here, by the gateway that steered them
+	steeredConfirmed  map[cluster.GatewayID]uint64 // number of devices confirmed here, keyed by the gateway that steered them
 	lastExpiry        time.Time
 	rnd               *rand.Rand
 	placer            *placement.Placer
@@ -88,8 +88,8 @@ func newSteering(self cluster.GatewayID, seed uint64) *steering {
 	}
 }
 
-// decide returns the gateway that responds to an initiation. The first matching rule applies; the last calls place, which
-// balances load:
+// decide returns the gateway that responds to an initiation. The first matching rule applies. The last rule calls the place
+// function, which balances load:
 //
 //	transferred, successor accepts devices ──────────► the successor
 //	owned by this gateway, need not move to active ──► here
@@ -156,17 +156,17 @@ func (r *handshakeRequest) ownedElsewhere(self cluster.GatewayID) bool {
 	return r.owned && r.owner.Owner != self && r.accepts(r.owner.Owner)
 }
 
-// answerHere records that this gateway responds, because the initiation could not be forwarded or was returned. epoch is that of
-// the device's table row.
+// answerHere records that this gateway responds, because the initiation could not be forwarded or was returned. The epoch
+// argument comes from the device's table row.
 func (s *steering) answerHere(device cluster.Key, epoch uint64, from netip.AddrPort, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.remember(device, s.self, epoch, from, now)
 }
 
-// unconfirmed returns the devices whose last initiation was forwarded to a gateway that is now down, and that have no newer
-// table row. That gateway may have died after responding but before replicating its row. Such a device has roamed to the dead
-// gateway and would stay there. rowOf returns a device's table row.
+// unconfirmed returns the devices whose last initiation was forwarded to the given gateway, which is now down. It omits devices
+// that have a table row newer than that initiation. The gateway may have died after responding but before replicating its row.
+// The device has then roamed to the dead gateway and would stay there. The rowOf function returns a device's table row.
 func (s *steering) unconfirmed(
 	down cluster.GatewayID, now time.Time, rowOf func(cluster.Key) placement.Session,
 ) map[cluster.Key]placement.Session {
@@ -185,7 +185,7 @@ func (s *steering) unconfirmed(
 	return out
 }
 
-// forget deletes the decision for a device that is transferred: its new gateway decides.
+// forget deletes the decision for a device that is being transferred, because its new gateway makes the decisions from now on.
 func (s *steering) forget(device cluster.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -385,8 +385,8 @@ func (m *Manager) canServe(device cluster.Key) bool {
 // arriving returns the number of handshakes that are queued or unconfirmed at this gateway.
 func (m *Manager) arriving() int { return m.steering.answering(m.now()) + m.engine.Waiting() }
 
-// ownLoad returns this gateway's load for placement. Unlike a peer's load it omits queued initiations, so that gateways with
-// equal queues do not forward to each other, which would double the cost of a handshake.
+// ownLoad returns this gateway's load for placement. Unlike a peer's load, it omits queued initiations. Otherwise gateways with
+// equal queues would forward initiations to each other, which would double the cost of a handshake.
 func (m *Manager) ownLoad() placement.Load {
 	capacity, standby := m.cfg.Offer()
 	return placement.Load{

@@ -16,8 +16,8 @@ import (
 
 const (
 	reliefTimeout = time.Second // how long a drain waits for other gateways to take the virtual addresses
-	// reliefPoll gives the new holder time to open its proxy channels before the devices are transferred. Until then their
-	// datagrams travel over the mesh, and could arrive after their sessions have ended here.
+	// reliefPoll gives the new holder time to open its proxy channels before the devices are transferred. Until the channels are
+	// open, the devices' datagrams travel over the mesh and could arrive after the sessions have ended here.
 	reliefPoll = 150 * time.Millisecond
 )
 
@@ -69,8 +69,8 @@ func (m *Manager) IsVirtual(addr netip.Addr) bool {
 // draining former holder can still send from the address for a second, so no packets are lost meanwhile.
 
 const (
-	channelTime  = 400 * time.Millisecond // for a new holder to open its channels, and for a drain to move most devices
-	holderReview = time.Second            // between checks: a late datagram can lead a route back to a former holder
+	channelTime  = 400 * time.Millisecond // time for a new holder to open its channels, and for a drain to move most devices
+	holderReview = time.Second            // interval between route checks; a late datagram can switch a route back to a former holder
 )
 
 // holderOf returns the holder of the virtual address that the row's device sends to. It returns zero if the address is not
@@ -81,8 +81,8 @@ func (m *Manager) holderOf(row placement.Session) cluster.GatewayID {
 }
 
 // firstSuccessor returns the gateway that the row's device will send to once its owner is gone. The result is the same before
-// and after a virtual address moves. It returns the owner if no gateway takes precedence, as for a holder's devices with other
-// NAT mappings, which are spread over all gateways.
+// and after a virtual address moves. It returns the owner if no gateway takes precedence. For example, if the holder owns
+// devices that have NAT mappings for other gateways, those devices are spread over all gateways.
 func (m *Manager) firstSuccessor(row placement.Session) cluster.GatewayID {
 	v, virtual := m.cfg.Virtual.Lookup(row.Local)
 	other := func(n cluster.GatewayID) bool { return !n.IsZero() && n != row.Owner }
@@ -112,9 +112,9 @@ func (m *Manager) routesViaFormerHolder(row placement.Session) bool {
 	return m.entryOf(row) != row.Entry()
 }
 
-// awaitsHolderLoop reports whether rerouting should be left to holderLoop. That is so if the datagram reached another gateway
-// only because a virtual address moved there, and the old route still works. Replies by the new route would arrive before its
-// proxy channel is open.
+// awaitsHolderLoop reports whether rerouting should be left to holderLoop. That is the case if the datagram reached another
+// gateway only because a virtual address moved there, and the old route still works. Rerouting now would send replies along the
+// new route before its proxy channel is open.
 func (m *Manager) awaitsHolderLoop(own placement.Session, entry cluster.GatewayID, d datagram) bool {
 	return m.IsVirtual(own.Local) && d.Local == own.Local && d.From == own.Endpoint && entry != own.Entry() && m.lives(own.Entry())
 }
@@ -141,8 +141,8 @@ func (m *Manager) holderLoop(ctx context.Context) error {
 	}
 }
 
-// followHolders changes the routes that lead through former holders. If early is set and the old route still works, it only
-// opens the new proxy channel; the device's first datagram through it then changes the route.
+// followHolders changes the routes that lead through former holders. If early is true and the old route still works, it only
+// opens the new proxy channel. The route then changes with the device's first datagram through that channel.
 func (m *Manager) followHolders(early bool) {
 	routes := map[cluster.Key]vpn.Route{}
 	for _, row := range m.table.OwnedBy(m.self) {

@@ -57,10 +57,10 @@ type Options struct {
 	Network Network
 	Log     *slog.Logger
 	Report  control.Report
-	// Interface or Proxy is shown in the status as the way that programs reach the tunnel.
+	// Interface is the name of the TUN interface, and Proxy is the address of the proxy. The status shows whichever is set.
 	Interface, Proxy string
 
-	Bind conn.Bind // nil: UDP sockets
+	Bind conn.Bind // if nil, UDP sockets are used
 	Mark uint32    // the sockets' fwmark; 0: none
 	// Lookup resolves host names outside the tunnel, like [net.Resolver.LookupNetIP]. If nil, the system's resolver is used.
 	Lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)
@@ -88,10 +88,10 @@ type Agent struct {
 	roundFailed    signal // a search round ended without a response
 
 	transportChanged signal     // switched between UDP and TCP
-	returns          udpReturns // used only by returnToUDP
+	returns          udpReturns // state of returnToUDP; no other code uses it
 
 	applying sync.Mutex // held by apply; guards source
-	source   netip.Addr // source address of client
+	source   netip.Addr // source address of the control client's packets
 
 	mu      sync.Mutex // guards current
 	current connection
@@ -142,7 +142,7 @@ func New(store *Store, o Options) (*Agent, error) {
 		a.tunnel.device.Close()
 		return nil, err
 	}
-	if err := a.apply(); err != nil { // not fatal: a working configuration can only arrive through the tunnel
+	if err := a.apply(); err != nil { // not fatal, because a corrected configuration must come through the tunnel
 		a.log.Warn("cannot apply the saved configuration", "error", err)
 	}
 	return a, nil
@@ -174,7 +174,7 @@ func (a *Agent) connect(ctx context.Context) {
 	queries.Go(func() error { a.explainFailures(ctx); return nil })
 	for pong := a.search(ctx); pong != nil; pong = a.search(ctx) {
 		if !a.answered.Swap(true) {
-			_ = a.apply() // follow retries and reports the error
+			_ = a.apply() // Agent.follow retries and reports any error
 		}
 		a.setConnected(*pong, a.tunnel.clusterKey())
 		if err := a.stayConnected(ctx); ctx.Err() == nil {
@@ -210,7 +210,7 @@ func (a *Agent) connection() connection {
 
 func (a *Agent) roundTrip() time.Duration { return a.connection().pong.RTT }
 
-// raiseRoundTrip raises the RTT estimate to at least d, until the next ping is answered.
+// raiseRoundTrip raises the RTT estimate to at least d. The next answered ping replaces the estimate.
 func (a *Agent) raiseRoundTrip(d time.Duration) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -266,7 +266,8 @@ func (a *Agent) save(change func(*State)) {
 	a.current.saveErr = err
 }
 
-// logFailure logs a failed tunnel change, which the next check or search round retries.
+// logFailure logs err, a failure to reconfigure the tunnel, unless it is nil. The next tunnel check or search round retries the
+// change.
 func (a *Agent) logFailure(err error) {
 	if err != nil {
 		a.log.Warn("cannot change the tunnel", "error", err)
@@ -306,7 +307,7 @@ type Status struct {
 	Warning string `json:"warning,omitempty"` // why the state cannot be saved
 	Device  string `json:"device"`
 
-	// Set only while the tunnel is up.
+	// Gateway, Endpoint, Transport and RoundTripMS are set only while the tunnel is up.
 	Gateway     string  `json:"gateway,omitempty"`  // the gateway that serves the device
 	Endpoint    string  `json:"endpoint,omitempty"` // HOST:PORT of the entry gateway, which may differ from Gateway
 	Transport   string  `json:"transport,omitempty"`
@@ -326,7 +327,7 @@ type Status struct {
 type GatewayStatus struct {
 	Name     string `json:"name"`
 	Endpoint string `json:"endpoint"`
-	Default  bool   `json:"default"` // the next search starts here, after the preferred endpoint
+	Default  bool   `json:"default"` // a search tries this gateway first, unless Status.Preferred is set
 	Backup   bool   `json:"backup"`  // the client keeps a backup peer for this gateway
 }
 
@@ -369,8 +370,8 @@ const (
 	statusTimeout = 15 * time.Second
 )
 
-// Listen opens the status socket in the state directory, for this user only. It replaces the socket of a client that has
-// crashed.
+// Listen opens the status socket in the state directory. Only the current user can connect. A socket left behind by a crashed
+// client is replaced.
 func (s *Store) Listen() (net.Listener, error) {
 	path := filepath.Join(s.dir, socketFile)
 	if len(path) > maxSocketPath {
@@ -394,7 +395,7 @@ func (a *Agent) ServeStatus(ctx context.Context, l net.Listener) {
 	requests.SetLimit(8)
 	for ctx.Err() == nil {
 		c, err := l.Accept()
-		if err != nil { // e.g. out of file descriptors; must not stop the tunnel
+		if err != nil { // keep running after errors such as too many open files
 			_ = loop.Sleep(ctx, time.Second)
 			continue
 		}

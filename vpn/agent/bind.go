@@ -30,9 +30,10 @@ import (
 
 // searchBind is a conn.Bind that lets the gateway search control where and when handshake initiations for the cluster are sent.
 //
-// WireGuard can complete only its latest handshake, so a new initiation per gateway would cancel the earlier attempts. During a
-// search the bind therefore holds the initiation back, and the search sends copies of it. A gateway that has already seen the
-// timestamp drops the copy as a replay. If two gateways respond, the device uses the first response.
+// WireGuard can complete only its latest handshake, so creating a new initiation for each gateway would cancel the earlier
+// attempts. During a search, the bind therefore stores the initiation instead of sending it, and the search sends a copy to each
+// gateway. A gateway that has already seen the timestamp drops the copy as a replay. If two gateways respond, the device uses
+// the first response.
 type searchBind struct {
 	conn.Bind
 	searching atomic.Bool
@@ -96,7 +97,8 @@ func (b *searchBind) keepaliveSent() {
 	}
 }
 
-// hold stores an initiation for the cluster during a search, and reports whether it did so.
+// hold stores the initiation if it is addressed to the cluster and a search is running. It reports whether it stored the
+// initiation.
 func (b *searchBind) hold(initiation []byte) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -118,7 +120,7 @@ func (b *searchBind) setClusterKey(k key) {
 	b.initiation = nil
 }
 
-// sendInitiation sends a copy of the initiation that was held back last.
+// sendInitiation sends a copy of the most recently stored initiation to the given address.
 func (b *searchBind) sendInitiation(to netip.AddrPort) error {
 	endpoint, err := b.ParseEndpoint(to.String())
 	if err != nil {
@@ -296,8 +298,8 @@ func (b *tcpBind) keepOnly(addr netip.AddrPort) {
 	}
 }
 
-// redirectToUDP reports datagrams from the open connections as coming from the UDP address addr, so that datagrams in flight
-// still arrive without making WireGuard roam back to TCP. The gateways close the connections.
+// redirectToUDP makes datagrams from the open TCP connections appear to come from the UDP address addr. Datagrams in flight are
+// thus still delivered, but do not make WireGuard roam back to TCP. Closing the connections is left to the gateways.
 func (b *tcpBind) redirectToUDP(addr netip.AddrPort) error {
 	udp, err := b.Bind.ParseEndpoint(addr.String())
 	if err != nil {
@@ -370,7 +372,7 @@ func (b *tcpBind) streamTo(addr netip.AddrPort) (*stream, error) {
 	return s, nil
 }
 
-// run opens a connection, and carries datagrams until it ends.
+// run opens the connection to the named endpoint and carries datagrams until the connection closes.
 func (b *tcpBind) run(s *stream, name string) {
 	defer s.cancel()
 	socket, err := b.dial(s.ctx, name)
@@ -481,8 +483,8 @@ func (d Dialer) dialThrough(ctx context.Context, proxy *url.URL, address string)
 	return c, nil
 }
 
-// requestTunnel sends CONNECT and reads the response. Buffered reading loses no data, because the client speaks first in the
-// tunnel.
+// requestTunnel sends CONNECT and reads the response. The buffered reader cannot consume tunnel data, because the server sends
+// nothing until the client has sent its first message.
 func requestTunnel(c net.Conn, user *url.Userinfo, address string) error {
 	request := &http.Request{Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address, Header: http.Header{}}
 	if user != nil {

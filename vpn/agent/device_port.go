@@ -26,14 +26,16 @@ const (
 	// The backoff between device requests doubles from minRequestWait to maxRequestWait.
 	minRequestWait = time.Second
 	maxRequestWait = 30 * time.Second
-	// maxDisputed is how long the client retries while some gateways refuse it and others do not respond. After that the refusal
-	// is final, because a read-only gateway may not respond for days.
+	// maxDisputed is how long the client keeps retrying when some gateways refuse the device and others do not respond. After
+	// this time the client treats the refusal as final. It cannot wait for all gateways, because a read-only gateway may not
+	// respond for days.
 	maxDisputed = 30 * time.Second
 )
 
 const newKeyHint = "create a new key with `gatemesh enrol-key create` on a gateway"
 
-// rejections holds the message for each state in which a device may not connect. Only final enrolment failures have a hint.
+// rejections holds the message for each state in which a device may not connect. A hint is set only for the states that make
+// enrolment fail permanently.
 var rejections = map[control.DeviceState]struct{ reason, hint string }{
 	control.DevicePending:  {reason: "this device awaits approval: run `gatemesh device approve` on a gateway"},
 	control.DeviceDisabled: {reason: "this device is disabled"},
@@ -95,7 +97,7 @@ func (a *Agent) enrol(ctx context.Context) error {
 	}
 }
 
-// resumeNewer abandons restoring the previous device and switches back to the newer one.
+// resumeNewer gives up the attempt to restore the previous device identity, and switches back to the identity in State.newer.
 func (a *Agent) resumeNewer() error {
 	a.save(func(s *State) {
 		s.newer.Preferred = s.Preferred
@@ -106,7 +108,7 @@ func (a *Agent) resumeNewer() error {
 		return err
 	}
 	a.logFailure(a.tunnel.setClusterKey(state.WorkingKey))
-	_ = a.apply() // follow retries and reports the error
+	_ = a.apply() // Agent.follow retries and reports any error
 	return nil
 }
 
@@ -115,7 +117,7 @@ func (a *Agent) resumeNewer() error {
 func (a *Agent) explainFailures(ctx context.Context) {
 	for wait := minRequestWait; loop.Wait(ctx, a.roundFailed, nil); {
 		before, rejection := a.store.State(), a.connection().rejection
-		if pin, _ := before.devicePort(); pin == (control.Pin{}) || before.PresharedKey == (key{}) { // the request could not be authenticated
+		if pin, _ := before.devicePort(); pin == (control.Pin{}) || before.PresharedKey == (key{}) { // both are needed to authenticate the request
 			continue
 		}
 		result, err := a.queryDevicePort(ctx)
@@ -149,8 +151,9 @@ func (a *Agent) setRejection(reason string) {
 	a.current.rejection, a.current.reason = reason, cmp.Or(reason, a.current.reason)
 }
 
-// queryDevicePort sends a device request, and saves and applies the response. On success the result is DeviceActive or a key of
-// rejections. On error it is "", or the refusal from some gateways if another gateway did not respond.
+// queryDevicePort sends a device request, and saves and applies the response. On success, the returned state is DeviceActive or
+// a key of the rejections map. On error the state is normally "". If some gateways refused the device and another did not
+// respond, both the refusal and an error are returned.
 func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceState, error) {
 	state := a.store.State()
 	wasConfigured := state.configured()
@@ -168,7 +171,7 @@ func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceState, error
 	if !wasConfigured {
 		a.logFailure(a.tunnel.setClusterKey(state.WorkingKey))
 	}
-	_ = a.apply() // follow retries and reports the error
+	_ = a.apply() // Agent.follow retries and reports any error
 	return answer.State, nil
 }
 
@@ -179,9 +182,9 @@ type portConnection struct {
 	err   error
 }
 
-// askGateways dials the addresses in parallel, but sends the request on one connection at a time, because two gateways would
-// both count a use of the enrol key. After a refusal that may be due to one gateway's replication lag or clock, it tries the
-// other gateways. If one of them is busy, it returns both the refusal and an error.
+// askGateways dials the addresses in parallel, but sends the request on one connection at a time. Otherwise two gateways could
+// each count a use of the enrol key. If a refusal may be caused by a gateway's replication lag or clock, askGateways tries the
+// other gateways. If any of those gateways is busy, it returns both the refusal and an error.
 func (a *Agent) askGateways(
 	ctx context.Context, config *tls.Config, addresses []string, r control.DeviceRequest,
 ) (control.DeviceAnswer, error) {
@@ -213,7 +216,7 @@ func (a *Agent) askGateways(
 				failures[c.index] = fmt.Errorf("%s: %w", addresses[c.index], err)
 			case answer.State == control.KeyEnded, answer.State == control.KeyExpired:
 				refusal = answer
-			case answer.State == control.DeviceUnknown, answer.State == control.KeyUnknown: // less specific, so they never replace another refusal
+			case answer.State == control.DeviceUnknown, answer.State == control.KeyUnknown: // these vague refusals never replace an earlier one
 				refusal.State = cmp.Or(refusal.State, answer.State)
 			default:
 				return answer, nil
@@ -229,7 +232,7 @@ func (a *Agent) askGateways(
 	return refusal, nil
 }
 
-// Errors for a single address. Their texts are constant, so that each is logged only once.
+// Errors from querying one device port address. Their texts are constant, so that a repeated failure is logged only once.
 var (
 	errOtherServer = errors.New("the server is not a gateway of this cluster: it may be a captive portal, a TLS-terminating proxy " +
 		"or another cluster, or the WireGuard key that the enrol key pins was retired")

@@ -21,18 +21,20 @@ import (
 type enrolment struct {
 	// Key is kept so that copies of a disk image, and ephemeral devices, can enrol again.
 	Key       control.EnrolKey `json:"key"`
-	Machine   Machine          `json:"machine"`             // where the device's keys were generated
+	Machine   Machine          `json:"machine"`             // the machine on which the device's keys were generated
 	Accepted  bool             `json:"accepted,omitempty"`  // a gateway has confirmed that the device exists
 	Ephemeral bool             `json:"ephemeral,omitempty"` // enrol again if the cluster removes the device
 	Copied    bool             `json:"copied,omitempty"`    // the state directory was copied from another machine
-	// Barred is set if the device was pending, disabled or expired in the last response and has not connected since. A removal
-	// in that state is deliberate, so even an ephemeral device does not enrol again.
+	// Barred is set if the last response reported the device as pending, disabled or expired, and the device has not connected
+	// since. If the cluster removes such a device, the removal is deliberate, so the device does not enrol again even if it is
+	// ephemeral.
 	Barred bool `json:"barred,omitempty"`
-	// Used holds hashes of all enrol keys and pins that this state directory has used, oldest first. They are not accepted
-	// again: a service may pass an old key at every boot, and an evicted gateway may still match that key's pin.
+	// Used holds hashes of all enrol keys and pins that this state directory has used, oldest first. The client does not accept
+	// these keys and pins again. A service may pass an old key at every boot, and an evicted gateway may still match the old
+	// key's pin.
 	Used []string `json:"used,omitempty"`
-	// NamedPin is the pin of a newer enrol key that was passed for this device. It is trusted until the next configuration
-	// arrives, which lets a device recover after it has missed a rotation of the WireGuard key.
+	// NamedPin is the pin from a newer enrol key that the user supplied for this device. The client trusts this pin until the
+	// next configuration arrives. This lets a device recover after missing a rotation of the WireGuard key.
 	NamedPin control.Pin `json:"named_pin,omitzero"`
 }
 
@@ -42,8 +44,8 @@ const maxUsed = 256
 
 func hashPin(p control.Pin) string { return hashIdentifier(string(p[:])) }
 
-// used returns Enrolment.Used plus the current enrol key and pin. Above maxUsed it drops entries from the middle, because the
-// oldest key is the most likely to be passed again.
+// used returns Enrolment.Used plus the hashes of the current enrol key and pin. If the list exceeds maxUsed entries, entries are
+// dropped from the middle. The oldest are kept because the oldest key is the most likely to be passed again.
 func (s *State) used() []string {
 	if !s.Enrolment.exists() {
 		return nil
@@ -78,8 +80,8 @@ func (s *State) devicePort() (control.Pin, []string) {
 	return cmp.Or(s.Config.Pin, s.Enrolment.Key.Pin), distinct(slices.Concat(listed, s.Enrolment.Key.Addresses))
 }
 
-// deviceRequest builds a request for the device's state. The request also enrols the device, unless it may have been removed
-// deliberately.
+// deviceRequest builds a request for the device's state. The request also enrols the device, unless the device may have been
+// deliberately removed from the cluster.
 func (s *State) deviceRequest(report control.Report) control.DeviceRequest {
 	var enrolKey *control.EnrolKey
 	if e := &s.Enrolment; s.enrolling() || e.Ephemeral && !e.Barred {
@@ -105,8 +107,8 @@ func (s *State) accept(answer control.DeviceAnswer) {
 }
 
 // startingState returns the initial state of a client started without a configuration file. saved is the device in the state
-// directory, and unanswered is an enrolment that no gateway has accepted yet; both may be zero only if o.Key is set. previous is
-// the device that saved replaced, or zero.
+// directory. unanswered is an enrolment that no gateway has accepted yet. If both are zero, o.Key must be set. previous is the
+// device that the directory held before saved, or zero.
 func (o OpenOptions) startingState(saved, unanswered, previous State) (State, error) {
 	e := &saved.Enrolment
 	switch hasDevice := saved.PrivateKey != (key{}); {
@@ -115,8 +117,8 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 	case o.Key == nil && !e.exists():
 		return saved, nil
 	case o.Key == nil:
-		// On a copied machine, a new enrol key is saved only in the unanswered enrolment. Recover it: install-service passes the
-		// key only once.
+		// If the state directory was copied from another machine, a new enrol key is stored only in the unanswered enrolment.
+		// Take the key from there, because install-service passes it only once.
 		u := unanswered.Enrolment
 		if u.Copied && u.Key.Cluster == e.Key.Cluster && !u.Machine.differs(o.Machine) && saved.isNew(u.Key) {
 			e.Used = saved.used()
@@ -152,7 +154,7 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 	return state, nil
 }
 
-// reenrolledState returns the state of a new device that uses saved's enrol key, pin and gateway addresses.
+// reenrolledState returns the state of a new device that takes its enrol key, pin and gateway addresses from the saved state.
 func (o OpenOptions) reenrolledState(saved, unanswered State) State {
 	current := saved.Enrolment.Key
 	current.Pin, current.Addresses = saved.devicePort()
@@ -182,8 +184,8 @@ func (o OpenOptions) newDeviceState(enrolKey control.EnrolKey, saved, unanswered
 // Machine identifies the hardware, to distinguish a device from copies of its disk image. Each value is a hash, or empty if
 // unknown.
 type Machine struct {
-	UUID string   `json:"uuid,omitempty"` // of the firmware (SMBIOS); only root can read it
-	MACs []string `json:"macs,omitempty"` // of the built-in network adapters
+	UUID string   `json:"uuid,omitempty"` // the firmware's (SMBIOS) UUID; only root can read it
+	MACs []string `json:"macs,omitempty"` // MAC addresses of the built-in network adapters
 	ID   string   `json:"id,omitempty"`   // machine-id(5)
 }
 
@@ -195,7 +197,7 @@ func ThisMachine() Machine {
 	var m Machine
 	interfaces, _ := net.Interfaces() // on error, copies go undetected
 	for _, i := range interfaces {
-		const locallyAdministered = 0x02 // virtual adapters, and randomized addresses
+		const locallyAdministered = 0x02 // set in virtual adapters and randomized addresses
 		if len(i.HardwareAddr) == 6 && i.HardwareAddr[0]&locallyAdministered == 0 {
 			m.MACs = append(m.MACs, hashIdentifier(i.HardwareAddr.String()))
 		}
@@ -231,8 +233,9 @@ func hashIdentifier(id string) string {
 	return hex.EncodeToString(sum[:12])
 }
 
-// differs reports whether now is a different machine from m. Equal UUIDs prove nothing, because some boards share one UUID. The
-// machine-id is compared only if there are no hardware identifiers, because a read-only system generates a new one at each boot.
+// differs reports whether the two values describe different machines. Equal UUIDs do not prove that the machine is the same,
+// because some boards share one UUID. The machine-id is compared only if there are no hardware identifiers, because a read-only
+// system generates a new machine-id at each boot.
 func (m Machine) differs(now Machine) bool {
 	uuids, macs := m.UUID != "" && now.UUID != "", len(m.MACs) > 0 && len(now.MACs) > 0
 	if !uuids && !macs {
@@ -248,7 +251,8 @@ func (m Machine) sharesMAC(other Machine) bool {
 // maxMACs bounds the adapters that a Machine remembers.
 const maxMACs = 32
 
-// updated returns now, with missing values filled in from m, such as the MAC of an adapter that is switched off.
+// updated returns a copy of its argument in which missing values are filled in from m. An example is the MAC address of an
+// adapter that is currently switched off.
 func (m Machine) updated(now Machine) Machine {
 	macs := distinct(slices.Concat(now.MACs, m.MACs))
 	return Machine{UUID: cmp.Or(now.UUID, m.UUID), MACs: macs[:min(len(macs), maxMACs)], ID: cmp.Or(now.ID, m.ID)}

@@ -19,7 +19,7 @@ import (
 // MaxFileSize is the largest configuration file that ParseFile accepts, in bytes.
 const MaxFileSize = 1 << 20
 
-// Comments in which `gatemesh device add` names the device and its backup gateways.
+// Prefixes of the comment lines in which `gatemesh device add` writes the names of the device and its backup gateways.
 const (
 	titleComment  = "# gatemesh: "
 	backupComment = "# backup gateway "

@@ -72,8 +72,8 @@ func (a *Agent) fetch(ctx context.Context) error {
 	return nil
 }
 
-// apply applies the saved configuration to WireGuard and the network. Until a gateway has responded, it sets only addresses and
-// MTU, so that a disabled device, or one behind a captive portal, keeps its own routes and DNS.
+// apply applies the saved configuration to WireGuard and the network. Until a gateway has responded, it sets only the addresses
+// and the MTU. A device that is disabled or behind a captive portal thus keeps its own routes and DNS.
 func (a *Agent) apply() error {
 	a.applying.Lock()
 	defer a.applying.Unlock()
@@ -107,7 +107,7 @@ func sourceAddress(addresses []netip.Prefix) netip.Addr {
 }
 
 // syncBackupPeers maintains a backup peer for each backup gateway (docs/nat.md). It also resolves the names of all gateways, so
-// that check has their addresses. Over TCP it does neither.
+// that Agent.check can use their addresses. While the tunnel runs over TCP, it only removes the backup peers.
 func (a *Agent) syncBackupPeers(ctx context.Context) error {
 	if a.onTCP() {
 		return a.tunnel.setBackupPeers(nil)
@@ -141,7 +141,7 @@ func (a *Agent) syncBackupPeers(ctx context.Context) error {
 }
 
 // adoptKey switches to the cluster's new WireGuard key, if there is one. The old key carries traffic until a handshake with the
-// new key completes, and stays on disk until a ping with the new key is answered.
+// new key completes. The old key stays on disk until a ping sent with the new key is answered.
 func (a *Agent) adoptKey(ctx context.Context) error {
 	next := key(a.store.State().Config.ClusterKey)
 	if next == a.tunnel.clusterKey() || loop.Sleep(ctx, a.tunnel.bind.untilNextInitiation()) != nil {
@@ -161,8 +161,8 @@ func (a *Agent) adoptKey(ctx context.Context) error {
 		return err
 	}
 	a.log.Info("changed to the cluster's new key")
-	// All clients switch keys at once, which may slow the gateway. Lengthen the check's timeouts, so that needless repairs do
-	// not add to its load.
+	// All clients switch keys at once, which may slow the gateway down. Lengthen the timeouts of the tunnel check, so that
+	// needless reconnection attempts do not add to the gateway's load.
 	a.raiseRoundTrip(time.Since(began))
 	a.checkNow.raise()
 	return nil

@@ -16,17 +16,20 @@ import (
 )
 
 const (
-	// answerWait plus one round trip is how long the device's packets may go unanswered before a ping checks the tunnel.
+	// A ping checks the tunnel when the device's packets have gone unanswered for answerWait plus one round trip.
 	answerWait = 300 * time.Millisecond
-	// idlePing is the ping interval otherwise. WireGuard acknowledges the pong with a keepalive after 10 s, so the next ping
-	// comes just before the persistent keepalive would be sent, and replaces it.
+	// idlePing is the ping interval while no packets go unanswered. WireGuard acknowledges each pong with a keepalive after 10
+	// s. With this interval, the next ping is sent just before the persistent keepalive is due, and makes that keepalive
+	// unnecessary.
 	idlePing = 34 * time.Second
 	// congestionWait is how long pings may go unanswered while other packets still arrive.
 	congestionWait = 5 * time.Second
-	// tcpRepairPings is the number of pings sent to each other gateway over TCP. After a failover the successor does not answer
-	// the first ping, because it requires a handshake before it trusts the new connection.
+	// tcpRepairPings is the number of pings that repair sends to each alternative gateway over TCP. One ping is not enough:
+	// after a failover, the successor requires a handshake before it trusts the new connection, so it does not answer the first
+	// ping.
 	tcpRepairPings = 5
-	// tcpRoundTrips is how many round trips a new connection takes: TCP, a proxy, TLS and the upgrade.
+	// tcpRoundTrips is the number of round trips needed to open a connection: one each for TCP, the HTTP proxy, TLS and the
+	// WebSocket upgrade.
 	tcpRoundTrips = 4
 
 	// clockPeriod is how often the wall clock is read. A jump of more than sleepGap means that the device has slept.
@@ -40,8 +43,8 @@ var (
 	errSlept  = errors.New("the device has resumed from sleep; starting a new handshake")
 )
 
-// monitor checks the tunnel when packets go unanswered, on request and periodically. It returns errSilent if it cannot repair
-// the tunnel.
+// monitor checks the tunnel periodically, on request, and whenever packets go unanswered. It returns errSilent if it cannot
+// repair the tunnel.
 func (a *Agent) monitor(ctx context.Context) error {
 	checked := time.Now()
 	for {
@@ -98,8 +101,9 @@ func (a *Agent) check(ctx context.Context) *control.Pong {
 	return pong
 }
 
-// repair pings through each other gateway over the same transport, then from a new source port, until a ping is answered.
-// Neither step needs a handshake, because every gateway forwards messages to the session's owner.
+// repair tries to restore the path until a ping is answered. It first pings through each of the other gateways, using the
+// current transport. It then pings from a new source port. Neither step needs a handshake, because every gateway forwards
+// messages to the session's owner.
 func (a *Agent) repair(r *race, gap time.Duration) {
 	state, current := a.store.State(), a.tunnel.clusterPeer().endpoint
 	others, pings, lastWait := state.alternatives(current), 1, gap-attemptGap
@@ -117,7 +121,7 @@ func (a *Agent) repair(r *race, gap time.Duration) {
 		}
 	}
 	a.logFailure(a.tunnel.sendTo(current))
-	if r.wait(lastWait) { // replies to the old port are lost after this
+	if r.wait(lastWait) { // wait first: changing the port loses replies to the old port
 		a.logFailure(a.tunnel.changePort())
 		r.pingEvery(gap, 2)
 	}
@@ -152,7 +156,7 @@ const (
 	defaultMTU = 1420
 	// minMTU is the lower bound of path MTU discovery. Below it, an interface loses its IPv6 addresses (RFC 8200).
 	minMTU = 1280
-	// mtuTries is how many pings of a size must be lost before that size counts as too large (MAX_PROBES of RFC 8899).
+	// mtuTries is the number of lost pings after which a packet size is considered too large (MAX_PROBES in RFC 8899).
 	mtuTries = 3
 	// mtuRaiseWait is the delay before a lowered MTU is measured again (PMTU_RAISE_TIMER of RFC 8899).
 	mtuRaiseWait = 10 * time.Minute
@@ -165,7 +169,8 @@ func (a *Agent) mtu(c control.Config) int {
 	return min(configuredMTU(c), cmp.Or(a.connection().pathMTU, configuredMTU(c)))
 }
 
-// probeSizes returns the packet sizes to probe, largest first: full, then multiples of 16, to which WireGuard pads.
+// probeSizes returns the packet sizes to probe, largest first. The first size is the full MTU. The others are multiples of 16,
+// because WireGuard pads packets to such sizes.
 func probeSizes(full int) []int {
 	sizes := []int{full}
 	for size := min(full-1, 1440) &^ 15; size >= minMTU; size -= 16 {
@@ -195,8 +200,8 @@ func (a *Agent) measurePath(ctx context.Context) {
 	}
 }
 
-// findMTU returns the largest size between minMTU and full at which a ping is answered. It returns false if small pings are lost
-// too, because then the size is not the cause.
+// findMTU returns the largest packet size, from minMTU up to the full MTU, for which a ping is answered. It returns false if
+// even small pings are lost, because in that case the loss is not caused by the size.
 func (a *Agent) findMTU(ctx context.Context, full int) (int, bool) {
 	if full <= minMTU || a.pingSizes(ctx, []int{full})[0] {
 		return full, true
@@ -242,7 +247,7 @@ func (a *Agent) setPathMTU(mtu int) {
 	}
 	a.log.Info("the path's MTU has changed", "mtu", a.mtu(a.store.State().Config))
 	if a.apply() != nil {
-		a.outdated.raise() // follow reports the error and retries
+		a.outdated.raise() // Agent.follow reports the error and retries
 	}
 }
 
@@ -253,8 +258,9 @@ const (
 	// probeTimeout plus one round trip limits a UDP probe, including its DNS lookup.
 	probeTimeout = 2 * time.Second
 
-	// A return to UDP counts as failed if the client is back on TCP within stableUDP: some firewalls pass the handshake and
-	// block the flow later. Each failure costs seconds, so the client backs off, up to maxHoldoff.
+	// A switch back to UDP counts as failed if the client falls back to TCP again within stableUDP. This happens when a firewall
+	// passes the handshake but blocks the flow later. Each failure costs seconds, so the client waits longer before each new
+	// attempt, up to maxHoldoff.
 	stableUDP  = 2 * time.Minute
 	maxHoldoff = 15 * time.Minute
 )
@@ -306,7 +312,8 @@ func (a *Agent) probeUDP(ctx context.Context) (netip.AddrPort, bool) {
 	return netip.AddrPort{}, false
 }
 
-// probeTargets returns the gateways to probe: the serving gateway, which needs no proxy, then one other at random.
+// probeTargets returns the gateways to probe. The first is the gateway that serves the device, because packets sent there need
+// no proxying. The second is chosen at random from the other gateways.
 func probeTargets(all []control.Gateway, serving string) (targets []control.Gateway) {
 	var others []control.Gateway
 	for _, g := range all {
@@ -324,7 +331,8 @@ func probeTargets(all []control.Gateway, serving string) (targets []control.Gate
 	return targets
 }
 
-// probeGateway tries a UDP handshake with a gateway's own key, like a backup peer. This does not affect the session.
+// probeGateway attempts a UDP handshake using the gateway's own public key, as is done for a backup peer. The session with the
+// cluster is not affected.
 func (a *Agent) probeGateway(ctx context.Context, g control.Gateway) (netip.AddrPort, bool) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout+a.roundTrip())
 	defer cancel()

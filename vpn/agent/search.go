@@ -29,11 +29,13 @@ const (
 	lookupGrace = time.Second
 	// maxAddresses is how many addresses of one host name are tried.
 	maxAddresses = 8
-	// roundsPerPort is how many rounds use one source port. A gateway under load binds its cookie to the port.
+	// roundsPerPort is the number of search rounds before the source port changes. The port is kept that long because the
+	// WireGuard cookie from a gateway under load is valid for one port only.
 	roundsPerPort = 4
-	// tcpDelay is the head start of UDP.
+	// tcpDelay is how long the TCP attempts are delayed after the UDP attempts begin.
 	tcpDelay = 300 * time.Millisecond
-	// tcpResponseWait plus the dial time is how long the first round waits for a response on an open TCP connection.
+	// In the first round, the client waits for a response on an open TCP connection for tcpResponseWait plus the time that the
+	// dial took.
 	tcpResponseWait = time.Second
 )
 
@@ -49,7 +51,7 @@ const (
 // search attempts handshakes with the gateways until a ping is answered. It returns nil when ctx is done.
 func (a *Agent) search(ctx context.Context) *control.Pong {
 	a.tunnel.bind.searching.Store(true)
-	a.logFailure(a.tunnel.setBackupPeers(nil)) // a gateway would react to a backup peer's handshake with its own initiation, out of search order
+	a.logFailure(a.tunnel.setBackupPeers(nil)) // backup peers would trigger initiations from gateways, bypassing the search order
 	a.tcp.keepOnly(netip.AddrPort{})
 	reachedByTCP := false
 	for number := 0; ctx.Err() == nil; number++ {
@@ -81,7 +83,7 @@ type round struct {
 	*race
 	agent *Agent
 	key   key
-	// handshake is the cluster peer's peerState.handshake from before the round.
+	// handshake is the value of the cluster peer's peerState.handshake before the round began.
 	handshake string
 
 	mu        sync.Mutex // guards the fields below
@@ -93,10 +95,11 @@ type round struct {
 	tcpErr       error // first TCP dial error
 }
 
-// try runs the round. It reports whether it ended early because the device woke or its network changed.
+// try runs the round. It reports whether the round ended early because the device woke from sleep or its network changed.
 //
-// TCP normally starts tcpDelay after UDP. But if UDP works in one direction only, or only for handshakes, the UDP attempt always
-// consumes the initiation. So every second pass starts with TCP if the previous round reached a gateway over TCP.
+// TCP normally starts tcpDelay after UDP. But if UDP works in only one direction, or only for handshakes, the UDP copy of the
+// initiation always arrives first, and the TCP copy is dropped as a replay. Therefore every second pass (see State.pass) starts
+// with TCP, provided that the previous round reached a gateway over TCP.
 func (r *round) try(number int, reachedByTCP bool) (interrupted bool) {
 	a := r.agent
 	state := a.store.State()
@@ -144,8 +147,8 @@ func (r *round) tryTCP(endpoints []string, number int) {
 	}
 }
 
-// attemptTCP connects and sends the initiation. In the first round it gives up early without a response, so that a round that
-// starts with TCP follows soon.
+// attemptTCP connects to addr and sends the initiation. If no response arrives in the first round, it ends that round early, so
+// that a round that starts with TCP follows soon.
 func (r *round) attemptTCP(addr netip.AddrPort, number int) {
 	began := time.Now()
 	err := r.agent.tcp.connect(r.ctx, addr)
@@ -199,7 +202,8 @@ func (r *round) pingOnReceive() {
 	}
 }
 
-// attempt sends the initiation to an endpoint. A host name is resolved again; known holds its cached addresses.
+// attempt sends the initiation to an endpoint. If the endpoint has a host name, the name is resolved again. The known slice
+// holds the endpoint's cached addresses.
 func (r *round) attempt(endpoint string, known []netip.AddrPort) {
 	if _, err := netip.ParseAddrPort(endpoint); err == nil {
 		r.sendToEach(known)
@@ -294,7 +298,7 @@ func (a *Agent) resolve(ctx context.Context, endpoint string) ([]netip.AddrPort,
 	}
 	found, err := a.options.Lookup(ctx, "ip", host)
 	if err != nil || len(found) == 0 {
-		a.log.Debug("lookup failed", "host", host, "error", err) // debug only: the text varies with the source port
+		a.log.Debug("lookup failed", "host", host, "error", err) // logged at debug level only, because the text varies with the source port
 		return nil, fmt.Errorf("cannot look up %s", host)
 	}
 	var addrs []netip.AddrPort
@@ -310,8 +314,8 @@ func (a *Agent) resolve(ctx context.Context, endpoint string) ([]netip.AddrPort,
 	return addrs, nil
 }
 
-// maxFormer is the number of endpoints remembered after they leave the gateway list. The list has only running gateways, and
-// after an outage a stopped gateway may be the first to come back.
+// maxFormer is the number of endpoints that the client remembers after they leave the gateway list. They are remembered because
+// the list has only running gateways, and after an outage a stopped gateway may be the first to restart.
 const maxFormer = 8
 
 // preferred returns the endpoint that is tried first; "": none.
@@ -327,8 +331,9 @@ func (s *State) order() []string {
 
 // plan returns the cluster key and the endpoint order for a search round, numbered from 0.
 //
-// Every second pass starts further down the order. Otherwise a gateway that receives from the device but cannot reach it would
-// always consume the initiation's timestamp first, and the other gateways would drop their copies as replays.
+// Every second pass starts at a later endpoint. This protects against a gateway that receives the device's packets but cannot
+// send to the device. If that gateway were always tried first, the other gateways would always drop their copies of the
+// initiation as replays.
 func (s *State) plan(round int) (key, []string) {
 	keys, order := s.clusterKeys(), s.order()
 	if pass := s.pass(round); pass%2 == 1 {
@@ -342,7 +347,8 @@ func (s *State) clusterKeys() []key { return slices.Compact([]key{s.WorkingKey, 
 // pass returns how many times each cluster key was tried before the given round.
 func (s *State) pass(round int) int { return round / len(s.clusterKeys()) }
 
-// overTCP maps UDP endpoints to distinct TCP endpoints. The HOST:PORT is the same unless the configuration lists another.
+// overTCP returns the TCP endpoints for the given UDP endpoints, without duplicates. A gateway's TCP endpoint equals its UDP
+// endpoint unless the configuration lists a different one.
 func (s *State) overTCP(endpoints []string) []string {
 	named := map[string]string{}
 	for _, g := range s.Config.Gateways {
@@ -366,7 +372,7 @@ func roundWait(round int) time.Duration {
 	return 30 * time.Second
 }
 
-// follow replaces the configuration, and remembers the endpoints that it no longer lists.
+// follow replaces the configuration with c. Endpoints that c no longer lists are remembered in s.Former.
 func (s *State) follow(c control.Config) {
 	listed := endpointsOf(c.Gateways)
 	former := slices.DeleteFunc(distinct(slices.Concat(endpointsOf(s.Config.Gateways), s.Former)), func(e string) bool {
@@ -382,7 +388,8 @@ func (s *State) follow(c control.Config) {
 	maps.DeleteFunc(s.Resolved, func(e string, _ []netip.AddrPort) bool { return !slices.Contains(order, e) })
 }
 
-// use records the last used gateway: the one at addr or, if there is none (as behind a load balancer), the one with this name.
+// use records in s.Last the gateway that was used last. It looks the gateway up by addr. If no gateway has that address, as
+// happens behind a load balancer, it looks the gateway up by name.
 func (s *State) use(addr netip.AddrPort, name string) {
 	gateways := s.Config.Gateways
 	for _, matches := range []func(control.Gateway) bool{
@@ -405,14 +412,14 @@ func (s *State) addressesOf(endpoint string) []netip.AddrPort {
 	return s.Resolved[endpoint]
 }
 
-// repairOrder returns the endpoints to send to when the current one does not answer: the listed gateways, then the
-// preferred endpoint, which may be "".
+// repairOrder returns the endpoints to try when the current endpoint does not respond. The listed gateways come first. The last
+// element is the preferred endpoint, which may be "".
 func (s *State) repairOrder() []string {
 	list := endpointsOf(s.Config.Gateways)
 	return append(rotate(list, max(0, slices.Index(list, s.Last))), s.preferred())
 }
 
-// alternatives returns the UDP addresses of repairOrder, without current.
+// alternatives returns the UDP addresses of the endpoints from repairOrder, except the current address.
 func (s *State) alternatives(current netip.AddrPort) []netip.AddrPort {
 	var addrs []netip.AddrPort
 	for _, endpoint := range s.repairOrder() {
@@ -447,7 +454,8 @@ func distinct[T comparable](s []T) []T {
 	return out
 }
 
-// signal is a wake-up channel for one goroutine. Repeated raises coalesce until it is received.
+// signal is a wake-up channel for one goroutine. Several calls to raise before the goroutine receives result in a single
+// wake-up.
 type signal chan struct{}
 
 func newSignal() signal { return make(signal, 1) }
@@ -500,10 +508,10 @@ func (r *race) ping() {
 	})
 }
 
-// wait waits for d, and reports whether the race is still open.
+// wait sleeps for d and reports whether the race is still running.
 func (r *race) wait(d time.Duration) bool { return loop.Sleep(r.ctx, d) == nil }
 
-// pingEvery sends n pings and waits for gap after each. It reports whether the race is still open.
+// pingEvery sends n pings and waits for the duration gap after each ping. It reports whether the race is still running.
 func (r *race) pingEvery(gap time.Duration, n int) bool {
 	for range n {
 		if r.ping(); !r.wait(gap) {

@@ -27,8 +27,9 @@ const (
 	socketFile = "client.sock"
 	// enrolmentFile holds a new device's state until a gateway accepts it, so that a refusal leaves stateFile unchanged.
 	enrolmentFile = "enrolment.json"
-	// previousFile holds the device that was replaced because it appeared to belong to another machine. It is restored on its
-	// original machine, or with SameDevice, if the cluster still has it.
+	// previousFile holds the state of a device that was replaced because the state appeared to come from another machine. That
+	// device is restored when the client runs on the original machine or with OpenOptions.SameDevice, provided that the device
+	// still exists in the cluster.
 	previousFile = stateFile + ".previous"
 	damagedFile  = stateFile + ".damaged" // backup of the last stateFile that could not be decoded
 )
@@ -57,7 +58,7 @@ type State struct {
 	Format int `json:"format"`
 
 	// From the device's configuration file or its enrolment.
-	FileHash     key          `json:"file_hash"` // SHA-256
+	FileHash     key          `json:"file_hash"` // SHA-256 of the configuration file
 	FileEndpoint string       `json:"file_endpoint"`
 	PrivateKey   key          `json:"private_key"`
 	PresharedKey key          `json:"preshared_key"`         // zero: none
@@ -73,8 +74,8 @@ type State struct {
 	WorkingKey key                         `json:"working_key"`         // the cluster key with which a ping last succeeded
 	Config     control.Config              `json:"config"`
 
-	// newer is the device in stateFile while the device in previousFile is being restored. It stays on disk until a gateway
-	// confirms that the previous device is active.
+	// newer is set only while the device from previousFile is being restored, and holds the device from stateFile. stateFile is
+	// not overwritten until a gateway confirms that the previous device is active.
 	newer *State
 }
 
@@ -133,7 +134,7 @@ type Store struct {
 	mu           sync.Mutex // guards the fields below
 	state        State
 	written      []byte // the encoded state as last read or written
-	dropPrevious bool   // delete previousFile when a device that is not a copy is saved
+	dropPrevious bool   // delete previousFile on the next save, unless Enrolment.Copied is set
 	keepAs       string // back up stateFile under this name before the next write; "" for no backup
 }
 
@@ -142,10 +143,11 @@ var ErrOtherDevice = errors.New("belongs to a device with another key")
 
 // OpenOptions lists the changes that OpenStore makes to the state.
 type OpenOptions struct {
-	// File is imported unless it is the same file as last time, in which case the newer saved state is kept.
+	// File is the configuration file to import. If the same file was imported last time, the saved state is kept instead,
+	// because it is newer.
 	File *File
-	// Key enrols a new device, unless the directory already has a device enrolled in the same cluster. Without File and Key, the
-	// directory must contain a state.
+	// Key enrols a new device, unless the directory already has a device enrolled in the same cluster. If both File and Key are
+	// nil, the directory must already contain a state.
 	Key *control.EnrolKey
 	// Replace allows File or Key to replace the state of another device.
 	Replace bool
@@ -153,7 +155,7 @@ type OpenOptions struct {
 	// unless SameDevice is set. SameDevice also undoes such an enrolment.
 	Machine    Machine
 	SameDevice bool
-	// Preferred sets the endpoint that is tried first; "" clears it. nil: unchanged.
+	// Preferred sets the endpoint that is tried first. An empty string clears the setting, and nil leaves it unchanged.
 	Preferred *string
 }
 
@@ -253,7 +255,7 @@ func (s *Store) read(name string) (State, []byte, error) {
 		return State{}, nil, hintf("run the client as the user who owns the directory", "cannot read the state: %w", err)
 	}
 	var state State
-	malformed := json.Unmarshal(text, &state) // its message may quote a secret
+	malformed := json.Unmarshal(text, &state) // never shown, because the message may quote a secret
 	if state.Format > stateFormat {
 		return State{}, nil, hintf("update this program, or pass the device's configuration file with --replace", "a newer version wrote %s", path)
 	}
@@ -263,7 +265,7 @@ func (s *Store) read(name string) (State, []byte, error) {
 	return state, text, nil
 }
 
-// ReadFile returns the first limit+1 bytes of a file, so that its parser can refuse a larger one.
+// ReadFile returns at most limit+1 bytes of a file. The extra byte lets the caller detect a file that exceeds the limit.
 func ReadFile(path string, limit int64) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -280,8 +282,8 @@ func (s *Store) State() State {
 	return s.state
 }
 
-// update changes the state, and writes it if it differs from the file. If that fails the change stays in memory, and the
-// next update writes it.
+// update calls the change function on the state, and writes the result if it differs from the file. If writing fails, the change
+// stays in memory and the next update writes it.
 func (s *Store) update(change func(*State)) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -313,7 +315,7 @@ func (s *Store) update(change func(*State)) error {
 	return nil
 }
 
-// keepCopy copies stateFile to s.keepAs, once. s.mu must be held.
+// keepCopy copies stateFile to the file named by s.keepAs, if set, and then clears s.keepAs. s.mu must be held.
 func (s *Store) keepCopy() error {
 	if s.keepAs == "" {
 		return nil

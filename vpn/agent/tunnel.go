@@ -39,7 +39,7 @@ type tunnel struct {
 	listenPort   uint16
 	keepalive    uint16
 
-	mu          sync.Mutex // guards the fields below; also serializes device changes, or wireguard-go can hang
+	mu          sync.Mutex // guards the fields below; also serializes device changes, which can hang wireguard-go if concurrent
 	cluster     key
 	allowed     []netip.Prefix
 	backupPeers map[key]netip.AddrPort
@@ -184,7 +184,7 @@ func (t *tunnel) initiate(k key, addr netip.AddrPort) error {
 		return err
 	}
 	p := t.peer(k)
-	p.ExpireCurrentKeypairs() // also lifts the limit of one initiation in 5 s
+	p.ExpireCurrentKeypairs() // also resets the rate limit of one initiation per 5 s
 	return p.SendHandshakeInitiation(false)
 }
 
@@ -198,9 +198,9 @@ func (t *tunnel) abandon(k key) {
 	}
 }
 
-// awaitHandshake reports whether a new peer completes a handshake before ctx is done. WireGuard has no event for this, so it
-// wakes on the keepalive with which an idle initiator confirms a session (WireGuard paper, section 6.3). It also polls, because
-// a responder sends no such keepalive.
+// awaitHandshake reports whether a new peer completes a handshake before ctx is done. WireGuard has no event for this, so
+// awaitHandshake checks whenever a keepalive is sent: an idle initiator confirms a new session with a keepalive (WireGuard
+// paper, section 6.3). It also polls, because a responder sends no such keepalive.
 func (t *tunnel) awaitHandshake(ctx context.Context, k key) bool {
 	poll := time.NewTicker(handshakePoll)
 	defer poll.Stop()
@@ -286,7 +286,7 @@ type tap struct {
 	receive func(packet []byte) bool // consumes responses to control packets
 
 	own     chan []byte
-	batches chan [][]byte // packets from the TUN device; readDevice waits for copied before reusing the buffers
+	batches chan [][]byte // packets from the TUN device; readDevice reuses the buffers only after a signal on the copied channel
 	copied  chan struct{}
 	events  chan tun.Event
 	closed  chan struct{}
@@ -295,7 +295,7 @@ type tap struct {
 
 	start      time.Time
 	unanswered atomic.Int64  // when the oldest unanswered packet was sent, relative to start; 0 if none
-	sent       signal        // raised when unanswered is set
+	sent       signal        // raised when the unanswered field is set
 	received   atomic.Uint64 // number of batches received from the tunnel
 }
 
@@ -345,7 +345,8 @@ func (t *tap) readDevice() error {
 	}
 }
 
-// discardEvents drains the TUN device's events. The agent brings WireGuard up and sets its MTU itself.
+// discardEvents drains the TUN device's events. They are not needed, because the agent itself brings WireGuard up and sets its
+// MTU.
 func (t *tap) discardEvents(ctx context.Context) {
 	for events := t.Device.Events(); ; {
 		select {

@@ -1,6 +1,6 @@
-// Package client is a lightweight WireGuard client for load tests: a [Device] costs one socket, one goroutine and a few
-// kilobytes. On the wire it behaves like the stock clients. It shares no code with package vpn, so that a bug there cannot
-// cancel itself out.
+// Package client is a lightweight WireGuard client for load tests. A [Device] costs one socket, one goroutine and a few
+// kilobytes. On the wire it behaves like the stock clients. It shares no code with package vpn, so that a bug cannot go
+// unnoticed by being present on both sides.
 //
 // Do not use it to protect real traffic: it does not erase keys from memory, and never demands a cookie.
 package client
@@ -190,7 +190,8 @@ func (d *Device) addressed(m []byte) bool {
 	return mac(d.mac1[:], m[:at]) == [macSize]byte(m[at:])
 }
 
-// wakeBy makes the timer fire no later than at. Most deadlines are only postponed, so packets seldom reset the timer.
+// wakeBy makes the timer fire no later than the given time. Most deadlines are only postponed, so packets seldom reset the
+// timer.
 func (d *Device) wakeBy(at time.Time) {
 	if at.IsZero() || !d.wake.IsZero() && !at.Before(d.wake) {
 		return
@@ -257,8 +258,8 @@ type peer struct {
 	previous, current, next *keypair
 
 	pending      *Handshake // nil: no response is awaited
-	unsent       []byte     // precomputed part of pending's initiation; nil once it is sent
-	retries      int        // in the current handshake attempt
+	unsent       []byte     // precomputed part of the pending handshake's initiation; nil once the initiation is sent
+	retries      int        // number of retransmissions in the current handshake attempt
 	lastSent     time.Time  // when the last initiation or response was sent
 	lastIndex    uint32     // sender index of that message
 	lastMAC1     []byte

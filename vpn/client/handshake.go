@@ -23,7 +23,7 @@ const (
 	typeCookie, cookieSize         = 3, 64
 	typeTransport, transportSize   = 4, 32 // with an empty payload
 
-	headerSize = 16 // of a transport message
+	headerSize = 16 // header size of a transport message
 	macSize    = 16
 
 	rejectAfterMessages = 1<<64 - 1<<13 - 1
@@ -87,7 +87,7 @@ func (i *Initiator) begin(index uint32) ([]byte, *Handshake) {
 	return h.seal(m, h.mixDH(h.ephemeral.shared(i.server[:])), i.static.Public[:]), h
 }
 
-// stamp adds the timestamp and MACs to an initiation from begin.
+// stamp adds the timestamp and MACs to an initiation that Initiator.begin has created.
 func (h *Handshake) stamp(m []byte, at time.Time) []byte {
 	tai := binary.BigEndian.AppendUint64(nil, 0x400000000000000a+uint64(at.Unix()))
 	tai = binary.BigEndian.AppendUint32(tai, uint32(at.Nanosecond()))
@@ -128,7 +128,7 @@ type peerInitiation struct {
 	initiatorKey [32]byte
 }
 
-// openInitiation decrypts the initiator's static key. It returns nil if the initiation is not addressed to static.
+// openInitiation decrypts the initiator's static key. It returns nil if the initiation is not addressed to the given key pair.
 func openInitiation(static *KeyPair, m []byte) *peerInitiation {
 	c := &peerInitiation{noise: beginNoise(static.Public), message: m}
 	c.mixEphemeral(m[8:40])
@@ -144,8 +144,8 @@ func openInitiation(static *KeyPair, m []byte) *peerInitiation {
 	return c
 }
 
-// respond answers an initiation from i's peer and returns its timestamp. The session is nil unless the initiation is authentic
-// and newer than last.
+// respond answers an initiation from i's peer. It returns the response, the initiation's timestamp and the new session. The
+// session is nil unless the initiation is authentic and its timestamp is newer than the argument last.
 func (i *Initiator) respond(c *peerInitiation, last []byte, index uint32) (response, timestamp []byte, s *Session) {
 	timestamp, ok := c.open(c.mixDH(i.secret), c.message[88:116])
 	if !ok || bytes.Compare(timestamp, last) <= 0 {
@@ -250,7 +250,7 @@ func (n *noise) mixPreshared(preshared [32]byte) (key [32]byte) {
 	return t[2]
 }
 
-// seal appends the encrypted plaintext to m and mixes it in.
+// seal encrypts plaintext, appends the ciphertext to m, and mixes the ciphertext into the hash.
 func (n *noise) seal(m []byte, key [32]byte, plaintext []byte) []byte {
 	at := len(m)
 	m = newAEAD(key).Seal(m, make([]byte, chacha20poly1305.NonceSize), plaintext, n.hash[:])

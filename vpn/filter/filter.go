@@ -62,12 +62,12 @@ func (s directions) within(other directions) bool { return s != 0 && s&^other ==
 // passes everything.
 type Filter struct {
 	memo      memo
-	devices   bart.Fast[bool] // the isDevice trait of classes, in a small, fast table
+	devices   bart.Fast[bool] // whether an address has the isDevice trait; a smaller and faster table than Filter.classes
 	classes   bart.Table[*class]
 	nowhere   *class // the class of invalid addresses
 	protocols [256]*portRules
 	portless  ruleSet // the rules without Ports
-	naming    ruleSet // the rules with Names
+	naming    ruleSet // the rules that have Rule.Names set
 
 	guarded      map[netip.AddrPort]bool
 	guardedPorts []uint16
@@ -98,11 +98,11 @@ const (
 	special = isInner | isGuarded | isAnyHost | isLinkLocal | isMetadata | isNAT64
 )
 
-// port is a port number, 0 for an echo and for protocols without ports, or one of the following.
+// port is a port number or one of the special values below. It is 0 for an ICMP echo and for protocols without ports.
 type port int32
 
 const (
-	noEcho    port = -1 - iota // other ICMP
+	noEcho    port = -1 - iota // ICMP other than an echo
 	somePort                   // asks whether any port of the protocol is allowed
 	everyPort                  // asks whether all protocols and ports are allowed
 )
@@ -157,7 +157,8 @@ func (f *Filter) ends(p *Packet, d Direction) (src, dst end) {
 	return src, dst
 }
 
-// Explain returns the verdict that Pass would give the first packet of a new flow. ICMP means an echo request.
+// Explain returns the verdict that Pass would give the first packet of a new flow. If protocol is ICMP, the packet is taken to
+// be an echo request.
 func (f *Filter) Explain(src, dst netip.Addr, protocol uint8, dstPort uint16) Decision {
 	if f == nil {
 		return Decision{Allowed: true, Reason: ByNetworks}
@@ -190,8 +191,8 @@ func (f *Filter) decide(src *class, dst end, protocol uint8, to port) Decision {
 	return Decision{Allowed: f.withNetworks, Reason: ByNetworks}
 }
 
-// decideSpecial handles destinations that are always open, or closed unless a rule with Names allows them. ok is false for other
-// destinations.
+// decideSpecial handles two kinds of destinations: those that are always open, and those that only a rule with Rule.Names can
+// open. For all other destinations, ok is false.
 func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d Decision, ok bool) {
 	dns := hasPorts(protocol) && (to == dnsPort || to == somePort)
 	switch {
@@ -212,9 +213,9 @@ func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d 
 	return d, true
 }
 
-// decideTranslated evaluates a NAT64 address by its embedded IPv4 address. If that address is public and not allowed, ok is
-// false, so that rules for the NAT64 prefix apply. The local-use prefix may embed the address at other bits, so there the
-// embedded address can only deny.
+// decideTranslated evaluates a NAT64 address by its embedded IPv4 address. If the IPv4 address is public and not allowed, ok is
+// false, so that the rules for the NAT64 prefix apply instead. Under the local-use prefix, the IPv4 address may be embedded at a
+// different position. For that prefix, the IPv4 address can therefore deny a flow but never allow one.
 func (f *Filter) decideTranslated(src *class, dst netip.Addr, protocol uint8, to port) (d Decision, ok bool) {
 	b := dst.As16()
 	embedded := netip.AddrFrom4([4]byte(b[12:]))
@@ -239,7 +240,7 @@ func (f *Filter) guardsPort(dst end, protocol uint8, to port) bool {
 	return f.guarded[netip.AddrPortFrom(*dst.addr, uint16(to))]
 }
 
-// rulesFor returns the words of the set of rules that allow a port.
+// rulesFor returns the set of rules that allow a port, as the words of a bit set.
 func (f *Filter) rulesFor(protocol uint8, to port) []uint64 {
 	r := f.protocols[protocol]
 	switch {
@@ -251,8 +252,8 @@ func (f *Filter) rulesFor(protocol uint8, to port) []uint64 {
 	return r.spans[r.span[min(int(to), len(r.span)-1)]].words
 }
 
-// firstCommon returns the first rule that is in a, b, c and d, or -1. A nil d is ignored. Only the words marked in used are
-// examined.
+// firstCommon returns the first rule that is in all four bit sets a, b, c and d, or -1 if there is none. A nil d is ignored. The
+// bit mask in the first argument selects the words to examine.
 func firstCommon(used uint64, a, b, c, d []uint64) int {
 	for base := 0; base < len(a); base += 64 {
 		for rest := used; rest != 0; rest &= rest - 1 {
@@ -354,8 +355,8 @@ func (p *Packet) laterFragments() Packet {
 	return Packet{Src: p.Src, Dst: p.Dst, Protocol: p.Protocol, kind: fragment}
 }
 
-// Guards reports whether a device's packet is addressed to a guarded port or a link-local address that no rule with Names
-// allows.
+// Guards reports whether a device's packet is addressed to a guarded port or a link-local address, and is not allowed by any
+// rule that has Rule.Names set.
 func (f *Filter) Guards(p *Packet) bool {
 	if f == nil {
 		return false
@@ -386,7 +387,8 @@ func (f *Filter) IsDevice(a netip.Addr) bool {
 // memo caches which packets have passed in the current second, so that a flow is looked up only once a second. Each Filter has
 // its own memo, so a rule change takes effect at once.
 //
-// Each slot holds a keyed hash of a packet. The hash's low bits select the row, and are replaced by the time in the slot.
+// Each slot holds a keyed hash of a packet. The low bits of the hash select the row. In the stored value, those bits are
+// replaced by the current time.
 type memo struct {
 	key  hashKey
 	rows *[memoRows][4]atomic.Uint64
@@ -396,7 +398,7 @@ const (
 	memoRows = 1 << 13 // 256 KiB
 	tickBits = 30      // 2^30 ns
 
-	withDevice = memoRows // the bit above the time: the other end is a device
+	withDevice = memoRows // flag bit above the time bits; set if the other end is a device
 )
 
 func newMemo() memo { return memo{newHashKey(), new([memoRows][4]atomic.Uint64)} }

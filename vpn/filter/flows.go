@@ -49,8 +49,8 @@ func (t *Flows) open(p *Packet, d Direction, initiator directions, now time.Dura
 	}
 }
 
-// admit reports whether a packet that may belong to an existing flow passes, and refreshes that flow. allowed holds the
-// directions in which the current rules let such a flow start.
+// admit reports whether a packet that may belong to an existing flow passes, and refreshes that flow. The argument allowed holds
+// the directions in which the current rules let such a flow start.
 func (t *Flows) admit(p *Packet, d Direction, allowed directions, now time.Duration) bool {
 	s, e := t.find(p, d, forAnswers, now)
 	segment, mayBegin := p.Protocol == TCP && p.kind == following, only(d).within(allowed)
@@ -62,7 +62,7 @@ func (t *Flows) admit(p *Packet, d Direction, allowed directions, now time.Durat
 		}
 		t.refresh(s, e, newEntry(now, e.exit(), state))
 		return true
-	case s != nil && segment: // the rule was removed: the entry must outlast the retransmissions
+	case s != nil && segment: // the rule was removed; keep the entry so that retransmissions are denied too
 		t.refresh(s, e, newEntry(now, e.exit(), established))
 		return false
 	case segment:
@@ -73,9 +73,9 @@ func (t *Flows) admit(p *Packet, d Direction, allowed directions, now time.Durat
 	return mayBegin
 }
 
-// admitUnknown handles a TCP segment without an entry. It passes if either side may initiate the connection: an idle connection
-// must survive a restart, and a half-closed one must get its reply. All such sides are recorded as initiators. A host that may
-// not connect to the device cannot add entries.
+// admitUnknown handles a TCP segment whose connection has no entry. The segment passes if either side may initiate the
+// connection, because an idle connection must survive a restart and a half-closed connection must get its reply. Every side that
+// may initiate is recorded as an initiator. Segments from a host that may not connect to the device add no entry.
 func (t *Flows) admitUnknown(p *Packet, d Direction, allowed directions, now time.Duration) bool {
 	if allowed != 0 && p.flags&closing == 0 && (only(d).within(allowed) || d == FromDevice) {
 		t.put(p, d, forAnswers, newEntry(now, Exit(allowed), 0))
@@ -83,9 +83,9 @@ func (t *Flows) admitUnknown(p *Packet, d Direction, allowed directions, now tim
 	return allowed != 0
 }
 
-// stateAfter returns the state of a TCP connection after a segment. The initiator alone cannot establish a connection. If the
-// other side may connect too, the initiator cannot close it either: without an entry, the connection could pass as initiated by
-// the other side.
+// stateAfter returns the state of a TCP connection after a segment. Segments from the initiator alone cannot establish a
+// connection. If the rules also let the other side connect, the initiator cannot close the connection either. Otherwise the
+// entry would expire, and the connection could then pass as if the other side had initiated it.
 func (e entry) stateAfter(p *Packet, d Direction, allowed directions) entry {
 	state, closes := e&stateBits, p.flags&closing != 0
 	fromInitiator := only(FromDevice).within(e.initiator()) == (d == FromDevice) // if both sides are recorded, the device counts as initiator
@@ -147,8 +147,8 @@ func (t *Flows) pinFragments(p *Packet, d Direction, to Exit, now time.Duration)
 	}
 }
 
-// nextState tracks the TCP state of a pin, possibly from one direction only. It tracks just enough that SYN scans and closed
-// connections leave no long-lived entries.
+// nextState returns the TCP state of a pinned flow after packet p. It may see only one direction of the connection. The tracking
+// is minimal: it only ensures that SYN scans and closed connections leave no long-lived entries.
 func nextState(state entry, p *Packet) entry {
 	switch {
 	case p.Protocol != TCP || p.kind != following || p.SYN:
@@ -205,8 +205,8 @@ func (t *Flows) store(tab *table, hash uint64, e entry, now time.Duration) bool 
 	return t.table.Load() == tab
 }
 
-// resize replaces old with a table of n slots. No entry is lost: entries stored before the swap are copied after it, and store
-// retries entries stored later.
+// resize replaces the table old with a table of n slots. No entry is lost: entries stored before the swap are copied again after
+// the swap, and Flows.store retries entries that were stored in the old table later.
 func (t *Flows) resize(old *table, n int, now time.Duration) {
 	tab := newTable(old.key, n)
 	tab.tidied.Store(int64(now))
@@ -220,7 +220,7 @@ func (t *Flows) resize(old *table, n int, now time.Duration) {
 			tab = t.table.Load()
 		}
 	}
-	t.changed.Store(true) // Copies may have missed entries between the two passes
+	t.changed.Store(true) // a concurrent call of Copies may have missed entries between the two passes
 }
 
 // Tidy releases the memory of expired flows. It does so at most once a minute, however often it is called.
@@ -245,12 +245,12 @@ func (t *Flows) Tidy(now time.Duration) {
 
 const (
 	shortLife    = 3 * time.Minute  // RFC 4787 REQ-5 requires at least two minutes
-	longLife     = 24 * time.Hour   // of an established TCP connection
+	longLife     = 24 * time.Hour   // lifetime of an established TCP connection
 	refreshAfter = 30 * time.Second // so that a busy flow is seldom written and copied
 
 	window   = 16      // slots probed per lookup
 	minSlots = window  // 256 bytes
-	ownSlots = 1 << 10 // guaranteed to every device: 16 KiB
+	ownSlots = 1 << 10 // number of slots guaranteed to every device (16 KiB)
 	maxSlots = 1 << 17 // 2 MiB, for some 60,000 flows
 
 	maxSharedSlots = 1 << 24 // total for all larger tables: 256 MiB
@@ -341,8 +341,8 @@ func (t *table) find(hash uint64, now time.Duration) (*slot, entry) {
 	return nil, 0
 }
 
-// put stores an entry, unless a newer entry has the same hash. It returns false if that would evict an unexpired entry and
-// displace is false.
+// put stores an entry, unless a newer entry has the same hash. If storing would evict an unexpired entry, put does so only if
+// displace is true; otherwise it returns false.
 func (t *table) put(hash uint64, e entry, now time.Duration, displace bool) bool {
 	e = e&^checkBits | checkOf(hash)
 	for {
@@ -394,7 +394,8 @@ func (t *table) putAll(from *table, now time.Duration) {
 	}
 }
 
-// hashKey is a table's secret key. It is copied to the device's next gateway, which hash/maphash would not allow.
+// hashKey is a table's secret key. The table does not use hash/maphash, because the key must be copied to the device's next
+// gateway and a maphash seed cannot be exported.
 type hashKey [8]uint64
 
 const hashKeySize = 8 * len(hashKey{})
@@ -452,9 +453,9 @@ var errMalformed = errors.New("malformed flow table export")
 // Changed reports whether any flow has changed since the last call of Copies.
 func (t *Flows) Changed() bool { return t.changed.Load() }
 
-// Copies yields the flows that have changed since the last call, or all flows, encoded for Merge. Each piece has at most size
-// bytes; size must be at least MinCopy. An active flow changes every 30 s. A piece is secret, and valid only until the next is
-// yielded.
+// Copies yields flows in pieces that are encoded for Merge. If the argument all is true, it yields every flow; otherwise only
+// the flows that have changed since the last call. An active flow changes every 30 s. Each piece has at most size bytes, and
+// size must be at least MinCopy. A piece is secret, and is valid only until the next piece is yielded.
 func (t *Flows) Copies(all bool, size int, now time.Duration) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		t.changed.Store(false)
@@ -506,7 +507,7 @@ func (t *Flows) Merge(piece []byte, now time.Duration) error {
 	return nil
 }
 
-// Adopt adds the flows in from, like Merge.
+// Adopt adds the flows of another Flows to t, like Merge.
 func (t *Flows) Adopt(from *Flows, now time.Duration) {
 	tab := from.table.Load()
 	if tab == nil || t.table.CompareAndSwap(nil, tab) {

@@ -30,7 +30,7 @@ const (
 	icmpError              // quotes a packet that the error's destination has sent
 	fragment               // any fragment but the first
 	opaque                 // the ports cannot be trusted
-	misleading             // the destination cannot be trusted; or ICMP that changes how a host sends, such as a redirect
+	misleading             // the destination cannot be trusted, or the packet is ICMP that changes how a host sends, such as a redirect
 )
 
 // Flags of a Packet.
@@ -51,7 +51,7 @@ const (
 	ipv4Header = 20
 	ipv6Header = 40
 	tcpHeader  = 20
-	minHeader  = 8 // of UDP and ICMP, and what an ICMP error must quote of any protocol (RFC 792)
+	minHeader  = 8 // header size of UDP and ICMP; also the number of payload bytes that an ICMP error must quote (RFC 792)
 
 	tcpFIN, tcpSYN, tcpRST, tcpACK = 0x01, 0x02, 0x04, 0x10
 
@@ -160,7 +160,7 @@ func (p *Packet) setFragment(offset uint16) {
 	switch offset {
 	case 0:
 		p.flags |= firstFragment
-	case 1: // it would overwrite the flags of TCP (RFC 1858 §3.2)
+	case 1: // this fragment would overwrite the TCP flags (RFC 1858 §3.2)
 		p.kind = opaque
 	default:
 		p.kind = fragment

@@ -19,7 +19,7 @@ type Policy struct {
 	// the longest prefix wins. All other addresses are behind gateways.
 	Devices, Outside []netip.Prefix
 	// Inner holds the addresses that every gateway has inside the tunnel. They are not devices, and always accept echo requests
-	// and port 53.
+	// and traffic to port 53.
 	Inner []netip.Addr
 	// NoServices blocks the gateway's own services for devices: Inner, and the engine's control addresses.
 	NoServices bool
@@ -32,8 +32,8 @@ type Policy struct {
 	// Unrouted are exceptions from Routed.
 	Unrouted []netip.Addr
 
-	// Guarded holds the mesh and admin ports of gateways, TCP and UDP. Like link-local destinations, they are closed to devices
-	// regardless of the defaults, unless a rule with Names allows them.
+	// Guarded holds the TCP and UDP mesh and admin ports of gateways. Like link-local destinations, they are closed to devices
+	// regardless of the defaults. Only a rule with Rule.Names set can open them.
 	Guarded []netip.AddrPort
 
 	Sets  []Set
@@ -44,11 +44,11 @@ type Policy struct {
 type Set struct {
 	Prefixes []netip.Prefix
 	Devices  bool // the set also contains all devices
-	Internet bool // the set also contains all public addresses, except devices and Except
+	Internet bool // the set also contains all public addresses, other than devices and the prefixes in Set.Except
 	Except   []netip.Prefix
 }
 
-// Rule allows flows initiated from From to To, and their replies.
+// Rule allows flows from its source set to its destination set, and the replies in those flows.
 type Rule struct {
 	From, To int     // indices of Policy.Sets
 	Ports    []Ports // none: all protocols
@@ -64,11 +64,12 @@ type Ports struct {
 var (
 	linkLocal = prefixes("169.254.0.0/16", "fe80::/10")
 
-	// loopback counts as link-local. A host with route_localnet, as Kubernetes sets it, would deliver such packets.
+	// loopback addresses are treated as link-local. A host with route_localnet enabled, as on Kubernetes, would deliver packets
+	// to them.
 	loopback = prefixes("127.0.0.0/8", "::1/128")
 
-	// metadata holds the cloud metadata addresses that are not link-local. They are treated as link-local unless a device has
-	// them. Port 53 is exempt, because Azure's address is also its resolver.
+	// metadata holds the cloud metadata addresses that are not link-local. They are treated as link-local unless they are
+	// assigned to a device. Port 53 is exempt, because Azure's metadata address is also its DNS resolver.
 	metadata = prefixes(
 		"fd00:ec2::254/128", "fd00:ec2::23/128", // AWS: instances, EKS pods
 		"fd20:ce::254/128",   // Google
@@ -83,7 +84,8 @@ var (
 	wellKnownNAT64 = netip.MustParsePrefix("64:ff9b::/96")
 	nat64          = []netip.Prefix{wellKnownNAT64, netip.MustParsePrefix("64:ff9b:1::/48")}
 
-	// The internet is public minus private and minus all prefixes above.
+	// The internet consists of the prefixes in the variable public, minus those in the variable private and in all the lists
+	// above.
 	public  = prefixes("0.0.0.0/0", "2000::/3")
 	private = prefixes("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.0.0.0/24", "192.168.0.0/16", "240.0.0.0/4")
 )
@@ -124,7 +126,7 @@ func (s ruleSet) clone() ruleSet { return ruleSet{s.used, slices.Clone(s.words)}
 // portRules holds the rules that allow ports of one protocol, including rules without Ports.
 type portRules struct {
 	some  ruleSet   // rules that allow at least one port
-	span  []uint16  // maps a port to an index into spans; the last entry covers all higher ports. Empty: the protocol has no ports
+	span  []uint16  // maps a port to an index into spans, the last entry covering all higher ports; empty if the protocol has no ports
 	spans []ruleSet // the rules for each span of ports that all rules treat alike
 }
 
@@ -156,8 +158,8 @@ type compiler struct {
 	blank    label
 	labels   map[netip.Prefix]*label
 	serial   int
-	devices  set    // union of all sets with Devices
-	internet []*set // the sets with Internet
+	devices  set    // union of all sets that have Set.Devices set
+	internet []*set // the sets that have Set.Internet set
 }
 
 // Compile builds a Filter and retains no reference to p. It ignores invalid prefixes, and rules whose sets do not exist.
@@ -278,7 +280,7 @@ func (c *compiler) classify(f *Filter) {
 	}
 }
 
-// derive returns the class of a prefix with label l inside a prefix of class around.
+// derive returns the class of a prefix, given its label l and the class of the enclosing prefix.
 func (c *compiler) derive(around draft, l *label) draft {
 	d := draft{in: slices.Clone(around.in), except: slices.Clone(around.except)}
 	var gives, takes traits

@@ -7,13 +7,13 @@ import (
 	"unsafe"
 )
 
-// maxUnpolled is how long Call uses RawSyscall after the network poller last woke a Reader. The runtime's sysmon thread would
-// not poll the network any sooner.
+// maxUnpolled is how long Call keeps using RawSyscall after the network poller last woke a Reader. The runtime's sysmon thread
+// would not poll the network within this time either.
 const maxUnpolled = 10 * time.Millisecond
 
 var (
 	start  = time.Now()
-	polled atomic.Int64 // when the poller last woke a Reader, since start; there is one poller in a process
+	polled atomic.Int64 // time at which the process's network poller last woke a Reader, relative to the variable start
 )
 
 // notePolled records that the poller has woken a Reader. It seldom writes, because all cores read the value.
@@ -43,6 +43,6 @@ func Call(trap, fd uintptr, p unsafe.Pointer, n, flags uintptr) (int, syscall.Er
 	}
 }
 
-// WakeMonitor wakes the sysmon thread with an ordinary system call. A goroutine that computes for a long time after a raw Call
-// must call it, or nothing preempts the goroutine or polls the network.
+// WakeMonitor wakes the sysmon thread by making an ordinary system call. A goroutine must call WakeMonitor if it computes for a
+// long time after Call has used RawSyscall. Otherwise nothing preempts the goroutine or polls the network.
 func WakeMonitor() { syscall.Syscall(syscall.SYS_GETPID, 0, 0, 0) }

@@ -40,8 +40,8 @@ func (r *Reader) try(fd uintptr) bool {
 	return ok
 }
 
-// wait is the callback for RawConn.Read; it returns false to wait for the poller. It does so even after a nap: the napping
-// thread is usually the polling thread, so this lets all other descriptors be polled too.
+// wait is the callback for RawConn.Read. It returns false to wait for the network poller, even after a nap. The napping thread
+// is usually the polling thread, so waiting lets all other descriptors be polled too.
 func (r *Reader) wait(fd uintptr) bool {
 	if r.waiting {
 		now := time.Since(start)
@@ -60,22 +60,23 @@ const (
 	nap    = 150 * time.Microsecond // the kernel's timer slack adds 50 µs
 	dense  = 150 * time.Microsecond // maximum mean packet spacing at which a nap can batch packets
 	sparse = 600 * time.Microsecond // a longer gap between wake-ups means that the stream has paused
-	bulk   = 32 << 10               // bytes that justify their own wake-up
+	bulk   = 32 << 10               // a read of this many bytes is worth a wake-up of its own
 
 	roundLength = 32   // wake-ups per measurement round
-	maxPatience = 1024 // rounds
+	maxPatience = 1024 // maximum backoff, in rounds
 )
 
 // pacer decides whether a reader that found no data sleeps briefly (naps) before it waits, so that the next packets are read as
-// a batch. It measures a round of wake-ups, and starts napping if packets arrived densely but few at a time. It continues while
-// naps batch packets and the stream keeps its rate. A sender that waits for replies slows down instead; the pacer then backs
-// off, four times as long after each failure. The zero value is ready.
+// a batch. It measures a round of wake-ups, and starts napping if packets arrived at short intervals but only a few per wake-up.
+// Napping continues as long as it batches packets and the stream keeps its rate. If the sender waits for replies, naps slow the
+// stream down. The pacer then backs off, and each such failure makes the backoff four times as long. The zero value is ready to
+// use.
 type pacer struct {
 	wokeAt time.Duration
-	bytes  int // since wokeAt
+	bytes  int // bytes read since wokeAt
 
 	began          time.Duration // start of the current round
-	wakes, packets int           // in the round
+	wakes, packets int           // wake-ups and packets in the current round
 
 	spacing  time.Duration // mean packet spacing before the naps began; 0: not napping
 	patience int           // length of the backoff after the last failure, in rounds
@@ -121,6 +122,6 @@ func (p *pacer) endRound(spacing time.Duration) {
 	}
 }
 
-// naps reports whether to nap before the next wait. Some waits skip the nap: another thread may have become the network poller
-// meanwhile, and each packet wakes it needlessly until the reader's goroutine moves to that thread.
+// naps reports whether to nap before the next wait. The nap is skipped now and then, because another thread may have become the
+// network poller meanwhile. Each packet would wake that thread needlessly until the reader's goroutine moves to it.
 func (p *pacer) naps() bool { return p.spacing > 0 && p.bytes < bulk && p.wakes%(roundLength/2) != 0 }

@@ -4,8 +4,8 @@ package tun
 
 import "golang.org/x/sys/cpu"
 
-// copySum copies src to dst, which must have room and not overlap it, and returns sum(src, 0) or a value that folds to
-// the same. It reads src once.
+// copySum copies src to dst and computes the checksum of src in the same pass. The result equals sum(src, 0) after both are
+// folded. dst must be large enough and must not overlap src.
 func copySum(dst, src []byte) uint64 {
 	var acc uint64
 	if n := len(src) &^ 31; n > 0 && cpu.X86.HasAVX2 {

@@ -2,7 +2,7 @@
 
 package tun
 
-// copySum copies src to dst, which must have room and not overlap it, and returns sum(src, 0).
+// copySum copies src to dst and returns sum(src, 0). dst must be large enough and must not overlap src.
 func copySum(dst, src []byte) uint64 {
 	copy(dst, src)
 	return sum(src, 0)

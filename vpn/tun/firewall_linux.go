@@ -15,9 +15,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that drop all TCP connections of one of the
-// pools from the named interface to the host's networks. A chain that may accept some is assumed to be configured on purpose.
-// BlockingChains reads nftables, so it sees iptables-nft but not iptables-legacy. It needs CAP_NET_ADMIN.
+// BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that block a pool. A chain blocks a pool if it
+// drops all of the pool's TCP connections from the named interface to the host's networks. A chain that may accept some of these
+// connections is assumed to be configured on purpose. BlockingChains reads nftables, so it sees iptables-nft but not
+// iptables-legacy. It needs CAP_NET_ADMIN.
 func BlockingChains(name string, pools []netip.Prefix) (chains []string, err error) {
 	return blockingChains(name, pools, false)
 }
@@ -126,12 +127,12 @@ func directions(tunnel port) []probe {
 	}
 }
 
-// openChain keeps the accept rule for p's direction in a base chain while any pool needs it. The rule goes after specific drop
-// rules and before the catch-all drop. openChain reports whether the chain was closed. It leaves subchains alone, because input
-// traffic and deliberate drop rules may jump to them too.
+// openChain ensures that base chain c has the accept rule for p's direction if any pool needs the rule, and removes the rule
+// otherwise. The rule is placed after specific drop rules and before the catch-all drop. openChain reports whether the chain was
+// blocking the traffic. It does not change subchains, because input traffic and deliberate drop rules may jump to them too.
 func (s *ruleset) openChain(c *nftables.Chain, p probe, pools []netip.Prefix) (opened bool, err error) {
 	rules, comment := s.rules(c.Table, c.Name), p.comment()
-	end, closedAt := 0, map[int][]probe{} // the rule accepts all pools, so it must follow the rules for every pool
+	end, closedAt := 0, map[int][]probe{} // the accept rule covers all pools, so it must come after each pool's own rules
 	for _, p.devices = range pools {
 		if all, at := s.drops(c, p, true); all {
 			end, closedAt[at] = max(end, at), append(closedAt[at], p)
@@ -185,7 +186,8 @@ func (p probe) comment() string {
 	return "gatemesh: from " + p.tunnel.name
 }
 
-// accept inserts the accept rule for p's direction before the rule with the given handle, or appends it if before is 0.
+// accept adds the accept rule for p's direction to chain c. The last parameter is the handle of the rule in front of which it is
+// inserted. A handle of 0 appends the rule.
 func (s *ruleset) accept(c *nftables.Chain, p probe, before uint64) error {
 	name, comment := p.tunnel.name, p.comment()
 	if err := s.remove(c, comment); err != nil { // it may exist at the wrong position
@@ -211,8 +213,9 @@ func (s *ruleset) accept(c *nftables.Chain, p probe, before uint64) error {
 	return s.commit(c)
 }
 
-// inState returns the conntrack match for untracked packets if p.routed, else for established and related packets. Chains of
-// iptables-nft get an xt match: a native `ct state` would make iptables reject the whole table, breaking Docker and ufw.
+// inState returns a conntrack match. If p.routed is set, it matches untracked packets; otherwise it matches established and
+// related packets. For a chain managed by iptables-nft, the result is an xt match. A native `ct state` match would make iptables
+// reject the whole table, which breaks Docker and ufw.
 func inState(c *nftables.Chain, p probe) []expr.Any {
 	related := expr.CtStateBitRELATED
 	if p.routed {

@@ -20,8 +20,8 @@ import (
 
 const sysctlDir = "/proc/sys/"
 
-// sysctlChange is a change of a kernel setting, given by its path below /proc/sys. It is undone only if the value is
-// still New. Its text form is key=old,new.
+// sysctlChange is a change of a kernel setting. Key is the setting's path below /proc/sys. The change is undone only if the
+// setting still has the value in the New field. The text form is key=old,new.
 type sysctlChange struct{ Key, Old, New string }
 
 // MarshalText implements encoding.TextMarshaler.
@@ -98,14 +98,14 @@ func readConf(conf string) (map[string]string, error) {
 	return state, nil
 }
 
-// forwardingPlan returns the changes that enable forwarding for one family, and those that undo it. state holds the current
-// settings under conf. Two side effects of the global setting need care.
+// forwardingPlan returns the changes that enable forwarding for one IP family, and the changes that undo this. The state map
+// holds the current settings in the sysctl directory conf. The plan handles two side effects of the global forwarding setting.
 //
-// The kernel (devinet.c inet_forward_change, addrconf.c addrconf_forward_change) copies it to every interface, and sets IPv4's
-// all/accept_redirects to the opposite. The undo list restores settings that differed.
+// First, the kernel copies the global setting to every interface, and sets IPv4's all/accept_redirects to the opposite value
+// (devinet.c inet_forward_change, addrconf.c addrconf_forward_change). The undo list restores the settings that this overwrites.
 //
-// A host that forwards IPv6 ignores router advertisements and drops the default routes learned from them unless accept_ra is 2.
-// To keep the host online, the plan changes accept_ra from 1 to 2.
+// Second, a host that forwards IPv6 ignores router advertisements and drops the default routes learned from them, unless
+// accept_ra is 2. To keep the host online, the plan changes accept_ra from 1 to 2.
 func forwardingPlan(master, conf string, state map[string]string) (plan forwarding) {
 	plan.undo = []sysctlChange{{master, "0", "1"}}
 	for _, key := range slices.Sorted(maps.Keys(state)) {
@@ -125,7 +125,8 @@ func forwardingPlan(master, conf string, state map[string]string) (plan forwardi
 	return plan
 }
 
-// mergeChanges returns a, and those changes of b whose setting is not in a.
+// mergeChanges returns all changes from the first list, followed by the changes from the second list whose Key is not in the
+// result yet.
 func mergeChanges(a, b []sysctlChange) []sysctlChange {
 	merged := slices.Clone(a)
 	for _, c := range b {
@@ -187,14 +188,15 @@ func writeSysctl(key, value string) error {
 // Transit traffic is traffic that the host forwards between two interfaces that are not gateway tunnels. The kernel cannot
 // enable forwarding for the tunnel alone, so a gateway that has enabled forwarding drops transit traffic in its nft table.
 
-// interfaceGroup is the link group of all gateway interfaces. One gateway's rules use it to let other gateways' packets pass.
+// interfaceGroup is the link group of all gateway interfaces. A gateway's nft rules match this group to accept the packets of
+// other gateways on the same host.
 const interfaceGroup = 0x676d
 
 // hostLinks describes the host's interfaces, as input for the nft rules.
 type hostLinks struct {
 	bridges   []string
 	guests    []guest
-	addresses map[string][]netip.Addr // global unicast, by the name of the interface
+	addresses map[string][]netip.Addr // global unicast addresses by interface name
 }
 
 // guest is a guest bridge: a bridge to containers or virtual machines that is up and has an address of the given family.
@@ -294,8 +296,8 @@ func (m Forwarding) restricts(f ipFamily, changes []sysctlChange) bool {
 	return m == ForwardTunnel || m == ForwardAuto && f.switchedOn(changes)
 }
 
-// transitRules returns the rules that drop transit traffic, except traffic that the host forwarded before the changes and
-// traffic of guest bridges.
+// transitRules returns the rules that drop transit traffic. They exempt traffic of guest bridges, and traffic that the host
+// already forwarded before the sysctl changes.
 func transitRules(mode Forwarding, changes []sysctlChange, h hostLinks, boot string) (l ruleList) {
 	for _, f := range ipFamilies {
 		if !mode.restricts(f, changes) {
@@ -309,8 +311,8 @@ func transitRules(mode Forwarding, changes []sysctlChange, h hostLinks, boot str
 		}
 		l.add("transit", "from guests", f.any(), iifname.in(guests), accept)
 		l.add("transit", "replies to guests", f.any(), oifname.in(guests), ctEstablished, accept)
-		// libvirt supports routed networks and firewalls its other networks itself. Docker does not if forwarding was on when it
-		// started.
+		// libvirt supports routed networks, and has its own firewall rules for its other networks. Docker has no such rules if
+		// forwarding was already on when Docker started.
 		l.add("transit", "to virtual machines", f.any(), oifname.in(libvirt), accept)
 		l.add("transit", "forwarded ports", f.any(), ctDNAT, accept)
 		// With br_netfilter, bridged frames pass the forward hook too.
@@ -332,14 +334,14 @@ func guestRules(h hostLinks) (l ruleList) {
 	return l
 }
 
-// switchedOnComment returns the rule comment that records that a gateway enabled forwarding. It includes the boot ID, because a
-// saved ruleset may restore the rule after a reboot, on a host that forwards for other reasons.
+// switchedOnComment returns the nft rule comment that marks forwarding as enabled by a gateway. The comment includes the boot
+// ID, because a saved ruleset may restore the rule after a reboot, when the host may be forwarding for other reasons.
 func (f ipFamily) switchedOnComment(boot string) string {
 	return fmt.Sprintf("gatemesh switched %s forwarding on in boot %.4x", f.name, sha256.Sum256([]byte(boot)))
 }
 
-// switchedOnByGateways returns the forwarding settings that any gateway has enabled, according to the gateways' nft tables. This
-// covers a killed gateway whose record is missing or in another directory.
+// switchedOnByGateways returns the forwarding settings that any gateway has enabled, according to the gateways' nft tables. It
+// finds the changes of a killed gateway even if that gateway's hostRecord is missing or in another directory.
 func switchedOnByGateways(boot string) (changes []sysctlChange, err error) {
 	s, err := openRuleset()
 	if err != nil {
@@ -360,8 +362,9 @@ func switchedOnByGateways(boot string) (changes []sysctlChange, err error) {
 	return changes, nil
 }
 
-// switchOff reverts the changes, except for a family that guest bridges now depend on: their manager (such as Docker) found
-// forwarding enabled and would not enable it again. It returns the changes it kept.
+// switchOff reverts the sysctl changes and returns those that it left in place. It leaves an IP family's changes in place if
+// guest bridges now depend on them. The manager of these bridges, such as Docker, found forwarding enabled and would not enable
+// it again.
 func switchOff(changes []sysctlChange, h hostLinks) (kept []sysctlChange, err error) {
 	var reverted []sysctlChange
 	for _, c := range changes {

@@ -10,21 +10,22 @@ import (
 	"strings"
 )
 
-// Use is an address range that the host itself needs, and could no longer reach if it were routed into the tunnel.
+// Use is an address range that the host itself needs to reach. Routing the range into the tunnel would make it unreachable for
+// the host.
 type Use struct {
 	Prefix netip.Prefix
 	Text   string // such as "name server 100.100.2.136"
 }
 
-// UseOf returns the Use for a single address. what describes its role, such as "name server".
+// UseOf returns the Use for a single address. The first argument describes the address's role, such as "name server".
 func UseOf(what string, a netip.Addr) Use {
 	return Use{netip.PrefixFrom(a, a.BitLen()), what + " " + a.String()}
 }
 
 func (u Use) String() string { return u.Text }
 
-// resolverFiles lists files in resolv.conf(5) format. If the first names a stub resolver on loopback, one of the others names
-// the upstream servers.
+// resolverFiles lists files in resolv.conf(5) format. If /etc/resolv.conf points to a stub resolver on loopback, one of the
+// other files lists the upstream servers.
 var resolverFiles = []string{
 	"/etc/resolv.conf",
 	"/run/systemd/resolve/resolv.conf",
@@ -70,7 +71,7 @@ func appendUse(all []Use, what string, ip []byte) []Use {
 	return append(all, UseOf(what, a))
 }
 
-// subtract returns the fewest prefixes that cover p, which has no host bits, without the holes.
+// subtract returns the shortest list of prefixes that covers p minus the holes. p must have no host bits set.
 func subtract(p netip.Prefix, holes []netip.Prefix) []netip.Prefix {
 	var within []netip.Prefix
 	for _, h := range holes {

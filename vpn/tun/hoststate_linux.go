@@ -18,16 +18,16 @@ import (
 
 const (
 	recordName  = "tun.json"
-	recordLimit = 1 << 20 // bytes; a change needs less than 128
+	recordLimit = 1 << 20 // maximum file size in bytes; one change takes less than 128
 	aliasPrefix = "gatemesh"
 	aliasLimit  = 255 // bytes; IFALIASZ minus the terminating NUL
 	lockName    = "gatemesh-lock"
 	lockTimeout = 30 * time.Second // a gateway normally holds the lock for about 50 ms
 )
 
-// namespace is the calling thread's network namespace, locked against other gateways that open or close a Kernel in it. The lock
-// is a TUN interface named lockName. Unlike a file lock on the namespace, it needs CAP_NET_ADMIN to take; it also works across
-// containers and users, and is released when the process exits.
+// namespace is a lock on the calling thread's network namespace. It keeps other gateways from opening or closing a Kernel in
+// that namespace. The lock is a TUN interface named lockName, so taking it requires CAP_NET_ADMIN, which a file lock on the
+// namespace would not. It works across containers and users, and is released when the process exits.
 type namespace struct {
 	file *os.File // keeps the lock interface alive
 	id   string   // namespace ID, unique until the next boot
@@ -97,8 +97,8 @@ type hostRecord struct {
 	Interface string         `json:"interface"`
 	Changes   []sysctlChange `json:"changes"`
 	Firewall  bool           `json:"firewall,omitempty"` // openFirewall may have added rules
-	Isolated  []guest        `json:"isolated,omitempty"` // from isolatedGuests, which only works before forwarding is on
-	Port      uint16         `json:"port,omitempty"`     // UDP port that may have a bypass
+	Isolated  []guest        `json:"isolated,omitempty"` // result of isolatedGuests, which must run before forwarding is enabled
+	Port      uint16         `json:"port,omitempty"`     // UDP port for which bypass rules may exist
 }
 
 // write replaces the record in dir. It does not fsync: a kernel crash resets the settings and so makes the record obsolete.
@@ -187,11 +187,11 @@ func readLeftovers(c Config, ns *namespace) hostRecord {
 	return r
 }
 
-// undoLeftovers reverts the changes of a killed gateway, whose interface the kernel has already removed. It returns the changes
-// it keeps: all of them if other gateways run here, else those that guest bridges depend on, in which case the nft table stays
-// too.
+// undoLeftovers reverts the changes of a killed gateway, whose interface the kernel has already removed. It returns the sysctl
+// changes that it leaves in place. If other gateways run in this namespace, all changes stay. Otherwise only the changes that
+// guest bridges depend on stay, and if there are any, the nft table stays too.
 func undoLeftovers(c Config, r hostRecord, others []gatewayLink, isolated []guest) (kept []sysctlChange, err error) {
-	for _, port := range slices.Compact([]uint16{r.Port, c.Port}) { // a gateway that now uses r.Port restores its own bypass
+	for _, port := range slices.Compact([]uint16{r.Port, c.Port}) { // if another gateway now uses r.Port, it will restore its bypass rules
 		if port == 0 {
 			continue
 		}
@@ -227,7 +227,8 @@ func undoLeftovers(c Config, r hostRecord, others []gatewayLink, isolated []gues
 	return nil, removeRecord(c.StateDir)
 }
 
-// gatewayLink is a gateway's interface in this namespace, with the sysctl changes to undo. They are stored in its alias:
+// gatewayLink is a gateway's interface in this namespace, with the sysctl changes to undo. The changes are stored in the
+// interface's alias:
 //
 //	gatemesh net/ipv4/ip_forward=0,1 net/ipv6/conf/all/forwarding=0,1
 type gatewayLink struct {

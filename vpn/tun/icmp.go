@@ -15,9 +15,10 @@ const (
 	maxErrorSize6 = 1280 // size limit of an ICMPv6 error packet (RFC 4443 §2.4)
 )
 
-// Unreachable builds the ICMP error "host unreachable" (RFC 792) or "address unreachable" (RFC 4443 §3.1) for an IP packet, at
-// offset in a new slice. It returns nil if no error may be sent (RFC 1122 §3.2.2, RFC 4443 §2.4). The error's source is the
-// unreachable address, because the kernel drops incoming packets with one of the host's own addresses as source.
+// Unreachable builds the ICMP error "host unreachable" (RFC 792) or "address unreachable" (RFC 4443 §3.1) for an IP packet. It
+// returns a new slice in which the error packet starts at offset, or nil if no error may be sent (RFC 1122 §3.2.2, RFC 4443
+// §2.4). The error's source is the unreachable address, because the kernel drops incoming packets whose source is one of the
+// host's own addresses.
 func Unreachable(packet []byte, offset int) []byte {
 	packet, src, dst, ok := ParseIP(packet)
 	if !ok || !answerable(src) || !answerable(dst) {
@@ -30,10 +31,11 @@ func Unreachable(packet []byte, offset int) []byte {
 }
 
 // TooBig builds the ICMP error "fragmentation needed" (RFC 1191) or "packet too big" (RFC 4443 §3.2) for a packet that exceeds
-// mtu bytes. It returns nil where [Unreachable] does, for an IPv4 packet without DF, and if mtu is below the IPv6 minimum.
+// mtu bytes. It returns nil in three cases: [Unreachable] would return nil, the packet is IPv4 without the DF flag, or the
+// packet is IPv6 and mtu is below the IPv6 minimum.
 func TooBig(packet []byte, mtu int) []byte {
 	const dontFragment = 0x40
-	_, dst, src, ok := ParseIP(packet) // swapped: the addresses of the ICMP error
+	_, dst, src, ok := ParseIP(packet) // swapped, because the error travels in the opposite direction
 	if !ok || src.Is4() && packet[6]&dontFragment == 0 || src.Is6() && mtu < maxErrorSize6 {
 		return nil
 	}
@@ -143,8 +145,9 @@ const (
 	packetTooBig        = 2
 )
 
-// EchoRequest returns a new slice with an ICMP echo request at offset. size includes the IP header and must be at least 48. The
-// packet must not be fragmented (DF). id fills the identifier and sequence number. src and dst must be of the same family.
+// EchoRequest returns a new slice in which an ICMP echo request starts at offset. size includes the IP header and must be at
+// least 48. An IPv4 packet has the DF flag set. id fills the identifier and sequence number fields. src and dst must be of the
+// same family.
 func EchoRequest(src, dst netip.Addr, id uint32, size, offset int) []byte {
 	b := make([]byte, offset+size)
 	ip := b[offset:]
@@ -172,8 +175,8 @@ func EchoRequest(src, dst netip.Addr, id uint32, size, offset int) []byte {
 	return b
 }
 
-// EchoResponse parses a response to an [EchoRequest]: an echo reply (mtu is 0), or an ICMP error saying that the request exceeds
-// mtu bytes. ok is false for any other input.
+// EchoResponse parses a response to an [EchoRequest]. For an echo reply, mtu is 0. For an ICMP error that reports the request as
+// too big, mtu is the reported limit in bytes. For any other input, ok is false.
 func EchoResponse(packet []byte) (id uint32, mtu int, ok bool) {
 	icmp, src := icmpIn(packet)
 	switch {
@@ -191,8 +194,8 @@ func EchoResponse(packet []byte) (id uint32, mtu int, ok bool) {
 	return be.Uint32(request[4:]), mtu, true
 }
 
-// icmpIn returns the ICMP message and source address of a possibly truncated packet. It returns nil if the ICMP header is
-// incomplete, or for packets with IP options or extension headers and for non-first fragments.
+// icmpIn returns the ICMP message and the source address of a packet, which may be truncated. It returns nil if the ICMP header
+// is incomplete, if the packet has IP options or extension headers, or if it is not the first fragment.
 func icmpIn(packet []byte) (icmp []byte, src netip.Addr) {
 	switch {
 	case len(packet) >= ipv4Header+icmpHeader && packet[0] == 0x45 && packet[9] == protocolICMP && be.Uint16(packet[6:])&0x1fff == 0:
@@ -214,7 +217,7 @@ const (
 type icmpError struct {
 	from       netip.Addr // sender; zero means no error
 	kind, code uint8
-	mtu        uint32 // bytes, if a packet was too big
+	mtu        uint32 // MTU in bytes, for a "packet too big" error
 }
 
 func hostUnreachable(from netip.Addr) icmpError {

@@ -21,8 +21,8 @@ type nat struct {
 	name  string // interface name
 	table string
 
-	written ruleList       // the rules in place after the last successful ensure
-	sources []netip.Prefix // the prefixes that those rules masquerade
+	written ruleList       // the rules installed by the last successful call to ensure
+	sources []netip.Prefix // the prefixes that the installed rules masquerade
 }
 
 func tableOf(name string) string {
@@ -74,7 +74,8 @@ func baseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, p
 	return nftables.Chain{Name: name, Type: kind, Hooknum: hook, Priority: priority}
 }
 
-// ensure writes the table unless it already has these rules. damaged reports that the table was altered since the last call.
+// ensure writes the table unless it already has these rules. The damaged result is true if something else has altered the table
+// since the last call.
 func (n *nat) ensure(c Config, rules ruleList) (damaged bool, err error) {
 	if n.holds(rules) {
 		n.written = rules // a killed process may have left the table
@@ -86,7 +87,7 @@ func (n *nat) ensure(c Config, rules ruleList) (damaged bool, err error) {
 	if err := n.install(rules); err != nil {
 		return damaged, err
 	}
-	sources := c.Networks.tunnelled() // excludes the host's own peers: a stateful firewall needs their flows
+	sources := c.Networks.tunnelled() // excludes the host's own peers, whose conntrack entries a stateful firewall needs
 	for _, p := range c.Masquerade {
 		sources = append(sources, subtract(p.Masked(), c.Outside)...)
 	}
@@ -99,7 +100,8 @@ func (n *nat) ensure(c Config, rules ruleList) (damaged bool, err error) {
 	if n.written, n.sources = rules, sources; len(devices.fresh) == 0 {
 		return damaged, nil
 	}
-	// NAT is decided on a flow's first packet. Delete flows that began without the table, or they would never get a reply.
+	// The kernel decides on NAT at a flow's first packet. Delete the conntrack entries of flows that began before the table
+	// existed, because these flows would never get a reply.
 	for _, family := range []netlink.InetFamily{netlink.FAMILY_V4, netlink.FAMILY_V6} {
 		if _, err := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, family, devices); err != nil {
 			c.Log.Debug("cannot delete conntrack entries that were created without NAT", "error", err)
@@ -108,7 +110,8 @@ func (n *nat) ensure(c Config, rules ruleList) (damaged bool, err error) {
 	return damaged, nil
 }
 
-// untranslated selects conntrack flows without NAT whose source is in fresh and whose destination is outside all.
+// untranslated is a conntrack filter. It matches flows without NAT whose source is in a `fresh` prefix and whose destination is
+// in none of the `all` prefixes.
 type untranslated struct{ all, fresh []netip.Prefix }
 
 // MatchConntrackFlow implements netlink.CustomConntrackFilter.
@@ -189,11 +192,11 @@ func removeTable(name string) error { return newNAT(name).remove() }
 
 // ipFamily holds what differs between IPv4 and IPv6 in rules and kernel settings.
 type ipFamily struct {
-	name   string // in "meta nfproto" and below /proc/sys/net
+	name   string // name in "meta nfproto" and directory name below /proc/sys/net
 	master string // the global forwarding sysctl
 	is     func(netip.Addr) bool
 
-	number       byte   // in "meta nfproto"
+	number       byte   // numeric value of "meta nfproto"
 	header       string // header keyword in nft syntax
 	sourceOffset uint32 // offset of the source address; the destination follows
 	addressType  nftables.SetDatatype
@@ -228,8 +231,8 @@ type rule struct {
 
 type ruleList []rule
 
-// add appends a rule, unless one of its terms matches against an empty set. The rule's comment is purpose plus a hash of its
-// text.
+// add appends a rule, unless one of the terms matches against an empty set. The rule's comment consists of the purpose argument
+// and a hash of the rule's text.
 func (l *ruleList) add(chain, purpose string, terms ...term) {
 	var texts []string
 	for _, t := range terms {
@@ -281,19 +284,22 @@ func (l *ruleList) checkAddresses(c Config, f ipFamily) {
 	l.add("prerouting", "from routed networks", f.in(saddr, routed), daddr.routedTo(c.Name), notrack)
 	l.add("prerouting", "own address as source", f.in(saddr, own), notFromTunnel, notFromHost, drop)
 	l.add("prerouting", "own address from outside", f.in(daddr, own), notFromTunnel, notFromHost, f.notIn(saddr, routed), jump("inner"))
-	// Match by route lookup, so that addresses routed outside the tunnel pass, and everything passes once the interface is gone.
+	// Match by route lookup. Source addresses that are routed outside the tunnel then pass, and all packets pass after the
+	// interface is deleted.
 	l.add("prerouting", "device as source", inner, notFromTunnel, notFromHost, saddr.routedTo(c.Name), jump("spoofed"))
 
 	// A provider's routers may have addresses in 100.64.0.0/10, and path MTU discovery needs their errors.
 	l.add("spoofed", "errors of routers", f.icmpErrors, daddr.local(is), returnToCaller)
-	// WireGuard authenticates these datagrams, and the replies take the bypass.
+	// Accept WireGuard datagrams from branch routers. WireGuard authenticates them, and the bypass rules keep the replies out of
+	// the tunnel.
 	l.add("spoofed", "routers of branches", f.in(saddr, c.Networks.tunnelled()), udpTo(c.Port), daddr.local(is), returnToCaller)
 	l.add("spoofed", "forged", f.any(), counter, drop)
 	l.add("inner", "not for neighbours", f.any(), counter, drop)
 }
 
-// otherExitRules returns the rules that accept packets with device addresses from other exits of a routed network. They apply on
-// interfaces with an address in such a network, to local and forwarded packets. They must precede tunnelRules.
+// otherExitRules returns the rules that accept packets that have a device's source address and arrive from another exit of a
+// routed network. The rules apply on interfaces that have an address in such a network, to both local and forwarded packets.
+// They must precede the rules from tunnelRules.
 func otherExitRules(n Networks, h hostLinks) (l ruleList) {
 	routed := slices.Concat(n.Routed, n.RoutedByOthers)
 	var names []string
@@ -309,7 +315,8 @@ func otherExitRules(n Networks, h hostLinks) (l ruleList) {
 	return l
 }
 
-// masquerade adds the source NAT rules for devices. NAT skips packets outside a tracked flow, so those packets are dropped.
+// masquerade adds the source NAT rules for devices. It also adds a rule that drops packets that belong to no tracked flow,
+// because NAT would not translate them.
 func (l *ruleList) masquerade(c Config, f ipFamily) {
 	var translated []netip.Prefix
 	for _, p := range slices.Concat(c.Masquerade, c.Networks.tunnelled()) {
@@ -317,7 +324,8 @@ func (l *ruleList) masquerade(c Config, f ipFamily) {
 	}
 	sources := f.in(saddr, translated)
 	fromTunnel, leaving := iifname.match(is, c.Name), oifname.match(isNot, c.Name)
-	// Such a FIN comes from a device that has migrated to this gateway. Without a reset it would retransmit for minutes.
+	// A FIN of an unknown flow comes from a device that has migrated to this gateway. Without a reset, the device would
+	// retransmit the FIN for minutes.
 	l.add("forward", "FIN of an unknown flow", fromTunnel, leaving, ctInvalid, sources, tcpFin, rejectAsTCP)
 	l.add("forward", "no NAT possible", fromTunnel, leaving, ctNoFlow, sources, f.notIn(daddr, c.Networks.Routed), drop)
 	l.add("postrouting", "NAT", sources, f.notIn(saddr, c.Outside), leaving, masquerade)
@@ -325,9 +333,9 @@ func (l *ruleList) masquerade(c Config, f ipFamily) {
 
 // Flow limits. All flows share the host's conntrack table, and flows to the same server share 64,000 NAT ports.
 const (
-	maxKernelFlows = 8192               // per address: an eighth of the NAT ports
-	maxBranchFlows = 4 * maxKernelFlows // per branch and address family
-	maxSources     = 1 << 18            // addresses with active flows, per family
+	maxKernelFlows = 8192               // maximum flows per address, an eighth of the NAT ports
+	maxBranchFlows = 4 * maxKernelFlows // maximum flows per branch and address family
+	maxSources     = 1 << 18            // maximum number of addresses with active flows, per family
 )
 
 // flowLimits holds the maximum number of tracked flows per address, and per branch and address family.
@@ -347,8 +355,9 @@ func hostFlowLimits() flowLimits {
 	return flowLimits{maxKernelFlows, maxBranchFlows}
 }
 
-// DroppedFlows returns how many first packets from the named interface the flow limits have dropped since its nft table was last
-// written. It returns 0 if the table cannot be read.
+// DroppedFlows returns the number of packets from the named interface that were dropped because they would have opened a flow
+// beyond the flow limits. The count restarts whenever the interface's nft table is written. DroppedFlows returns 0 if the table
+// cannot be read.
 func DroppedFlows(name string) (packets uint64) {
 	s, err := openRuleset()
 	if err != nil {
@@ -377,8 +386,9 @@ func (f ipFamily) rateSet() setHead {
 	return s
 }
 
-// tooFast matches new flows above a rate of limit/4 per second, with a burst of limit. "ct count" walks the list of a source's
-// flows, so without this rate limit a source at its flow limit would delay the packets of all devices.
+// tooFast matches new flows above a rate of limit/4 per second, with a burst of limit flows. The rate is limited because "ct
+// count" walks the list of a source's flows for each new flow. A source at its flow limit could otherwise delay the packets of
+// all devices.
 func tooFast(limit int) term {
 	rate := max(min(limit, maxKernelFlows)/4, 1)
 	return newTerm(fmt.Sprintf("limit rate over %d/second burst %d packets", rate, limit),
@@ -393,7 +403,8 @@ func flowsOver(limit int) term {
 	return newTerm(fmt.Sprintf("ct count over %d", limit), &expr.Connlimit{Count: uint32(limit), Flags: expr.NFT_CONNLIMIT_F_INV})
 }
 
-// perSource applies limit to each source address, keeping the state in set s. If s has a timeout, each packet renews it.
+// perSource applies the limit term to each source address separately, keeping the state in set s. If s has a timeout, each
+// packet renews the timeout of its address.
 func (f ipFamily) perSource(s setHead, limit term) term {
 	verb, operation := "add", uint32(unix.NFT_DYNSET_OP_ADD)
 	if s.timeout > 0 {
@@ -405,8 +416,9 @@ func (f ipFamily) perSource(s setHead, limit term) term {
 	}
 }
 
-// flowRules returns the rules that drop the first packet of a flow from the tunnel that exceeds the limits. They match
-// unconfirmed flows, because "ct state new" would also match later packets of an admitted flow that has had no reply.
+// flowRules returns the rules that enforce the flow limits by dropping the first packet of each excess flow from the tunnel. The
+// rules match unconfirmed flows rather than "ct state new". That state would also match later packets of an admitted flow that
+// has not received a reply yet.
 func flowRules(c Config, limits flowLimits) (l ruleList) {
 	l.add("flows", "first packets", iifname.match(is, c.Name), ctUnconfirmed, jump("admit"))
 	for _, f := range ipFamilies {

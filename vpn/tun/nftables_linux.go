@@ -21,16 +21,16 @@ import (
 
 const (
 	batchTimeout       = 30 * time.Second // a batch takes milliseconds
-	elementsPerMessage = 1000             // each at most 44 bytes; an attribute holds at most 64 KiB
+	elementsPerMessage = 1000             // an element takes up to 44 bytes, and a netlink attribute holds up to 64 KiB
 	anonymousSet       = "__set%d"        // the kernel chooses the number
 	tableUserdata      = 6                // NFTA_TABLE_USERDATA
 )
 
 // batch is an nftables transaction on one inet table: the kernel applies all of its messages or none.
 //
-// It replaces nftables.Conn (v0.3.0), which fails on large tables: Conn silently truncates element lists at 64 KiB, requests two
-// replies per rule, which overflow the socket after the commit, and marks anonymous sets as big-endian, so that nft prints
-// interface names wrongly. The library still encodes the expressions.
+// batch is used instead of nftables.Conn (v0.3.0), which has three problems. Conn silently truncates element lists at 64 KiB. It
+// requests two replies per rule, which for a large table overflow the socket after the commit. It also marks anonymous sets as
+// big-endian, so nft prints interface names wrongly. The library is still used to encode the expressions.
 type batch struct {
 	table    string
 	messages []netlink.Message
@@ -209,8 +209,9 @@ func (b *batch) send(end ...netlink.Message) error {
 	return err
 }
 
-// term is a match or a statement in an nft rule. exprs go to the kernel; text is the equivalent in nft syntax, for hashes and
-// diagnostics (TestTableEqualsItsText compares them). The zero term is a match against an empty set.
+// term is a match or a statement in an nft rule. The exprs field is what the kernel receives. The text field is the equivalent
+// in nft syntax, used for hashes and diagnostics. TestTableEqualsItsText checks that the two agree. The zero term is a match
+// against an empty set.
 type term struct {
 	text   string
 	family byte // NFPROTO_IPV4 or NFPROTO_IPV6 if the term matches only that family
@@ -316,7 +317,8 @@ func udpTo(port uint16) term {
 		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}, is.compare(be.AppendUint16(nil, port)))
 }
 
-// ctBits masks a flow's conntrack state or status with bits and compares the result with zero.
+// ctBits masks a flow's conntrack state or status with the bits argument, and compares the result with zero using the relation
+// toZero.
 func ctBits(text string, key expr.CtKey, bits uint32, toZero relation) term {
 	return newTerm(text, &expr.Ct{Key: key, Register: 1}, keepBits(native32(bits)), toZero.compare(native32(0)))
 }
@@ -345,8 +347,8 @@ func (f linkField) match(r relation, name string) term {
 	return newTerm(f.name+string(r)+quoted(name), loadMeta(f.key), r.compare(paddedName(name)))
 }
 
-// in matches any of the interface names. It omits names that fail validName, because nft could not load a saved ruleset with
-// them.
+// in returns a term that matches any of the interface names. Names that do not match validName are omitted, because nft could
+// not load a saved ruleset that contains them.
 func (f linkField) in(names []string) term {
 	var texts []string
 	set := &lookup{keyType: nftables.TypeIFName}
@@ -364,7 +366,7 @@ func (f linkField) in(names []string) term {
 	return term{text: f.name + " " + braced(texts), exprs: []expr.Any{loadMeta(f.key)}, lookup: set}
 }
 
-// withinOneOf matches packets whose input and output interface are the same and in names.
+// withinOneOf matches packets that enter and leave through the same interface, if that interface is in the given list.
 func withinOneOf(names []string) term {
 	var texts []string
 	set := &lookup{keyType: nftables.MustConcatSetType(nftables.TypeIFName, nftables.TypeIFName)}
@@ -401,7 +403,7 @@ const (
 	daddr addressField = "daddr"
 )
 
-// local matches if the address is (or, with isNot, is not) one of the host's own.
+// local matches if the address belongs to the host. With the relation isNot, it matches all other addresses.
 func (a addressField) local(r relation) term {
 	return newTerm(fmt.Sprintf("fib %s type%slocal", a, r),
 		&expr.Fib{Register: 1, FlagSADDR: a == saddr, FlagDADDR: a == daddr, ResultADDRTYPE: true}, r.compare(native32(unix.RTN_LOCAL)))
@@ -413,10 +415,11 @@ func (a addressField) routedTo(name string) term {
 		&expr.Fib{Register: 1, FlagSADDR: a == saddr, FlagDADDR: a == daddr, ResultOIFNAME: true}, is.compare(paddedName(name)))
 }
 
-// any matches all packets of the family.
+// any returns a term that matches all packets of the family.
 func (f ipFamily) any() term { return term{text: "meta nfproto " + f.name, family: f.number} }
 
-// in matches packets whose address is in one of the prefixes. It returns the zero term if no prefix belongs to the family.
+// in returns a term that matches packets whose address is within one of the prefixes. It returns the zero term if no prefix
+// belongs to the family.
 func (f ipFamily) in(a addressField, prefixes []netip.Prefix) term {
 	return f.matchAddress(a, is, prefixes)
 }

@@ -7,7 +7,7 @@ type Splitter struct {
 	protocol byte // 0 for a single packet
 	ip       int  // length of the IP header with its extensions
 	headers  int  // length of all headers
-	gso      int  // payload size of each packet but the last
+	gso      int  // payload size of each packet except the last
 	done     int  // payload bytes emitted; -1 when finished
 	id       uint16
 	seq      uint32
@@ -36,7 +36,8 @@ func (s *Splitter) Begin(b []byte) error {
 	return s.super(h, p)
 }
 
-// finishChecksum replaces the pseudo header sum at b[field:] with the final checksum. rest is the sum of the data after b.
+// finishChecksum replaces the pseudo header sum at b[field:] with the final checksum. The rest argument is the sum of the data
+// that follows b in the packet.
 func finishChecksum(b []byte, field int, rest uint64) {
 	c := ^fold(sum(b, rest))
 	if c == 0 && field == udpChecksum {
@@ -132,7 +133,7 @@ func (s *Splitter) Next(b []byte) {
 	}
 }
 
-// be16 byte-swaps n, to match the little-endian words of sum.
+// be16 byte-swaps n, because the sum function works on little-endian words.
 func be16(n int) uint16 { return uint16(n)<<8 | uint16(n)>>8 }
 
 // coalescer merges a batch of packets into super-packets (GRO) without copying: it builds headers and lists of payload slices.
@@ -147,22 +148,22 @@ func be16(n int) uint16 { return uint16(n)<<8 | uint16(n)>>8 }
 type coalescer struct {
 	udp    bool // the TUN accepts UDP super-packets
 	supers []super
-	n      int // supers in use
+	n      int // number of elements of supers in use
 	latest [flowSlots]uint16
 }
 
 const (
 	flowSlots   = 64
-	maxSegments = 64 // packets in a super-packet
+	maxSegments = 64 // maximum number of packets in a super-packet
 )
 
 // super is a super-packet being built, or a single packet that cannot be merged.
 type super struct {
 	pieces   [][]byte // the first piece includes the headers
-	protocol byte     // 0 if nothing can be merged into it
+	protocol byte     // 0 if no further packet can be merged
 	ip       int      // length of the IP header
 	headers  int      // length of all headers
-	gso      int      // payload size of each packet but the last
+	gso      int      // payload size of each packet except the last
 	size     int      // total length
 	seq      uint32   // TCP sequence number expected next
 	id       uint16   // IPv4 ID of the last packet
@@ -170,7 +171,7 @@ type super struct {
 	push     bool     // the last packet has PSH
 }
 
-// add adds a packet, which must not change until reset.
+// add adds a packet. The caller must not modify the packet until reset is called.
 func (c *coalescer) add(p []byte) {
 	var in super
 	if !in.describe(p) || in.protocol == protocolUDP && !c.udp {
@@ -219,8 +220,8 @@ func flowSlot(p []byte, ip int) uint64 {
 	return h * 0x9e3779b97f4a7c15 >> (64 - 6)
 }
 
-// describe parses p into s and reports whether p can be merged. Even if not, it sets s.ip if the ports may directly follow the
-// IP header.
+// describe parses p into s and reports whether p can be merged. It sets s.ip whenever the ports may directly follow the IP
+// header, even if p cannot be merged.
 func (s *super) describe(p []byte) bool {
 	switch {
 	case len(p) < ipv4Header+udpHeader:
@@ -263,7 +264,8 @@ func (s *super) describe(p []byte) bool {
 	return s.gso > 0
 }
 
-// join appends packet p, described by in, to s if they can be merged.
+// join appends packet p to s if they can be merged, and reports whether it did. The first argument is the result of parsing p
+// with super.describe.
 func (s *super) join(in *super, p []byte) bool {
 	first := s.pieces[0]
 	n := len(s.pieces)

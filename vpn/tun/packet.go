@@ -105,8 +105,8 @@ func ParseIP(b []byte) (packet []byte, src, dst netip.Addr, ok bool) {
 	return nil, src, dst, false
 }
 
-// sum adds b, as little-endian 16-bit words, to a ones' complement sum (RFC 1071). Only the last part of a sum may have
-// an odd length.
+// sum adds b, as little-endian 16-bit words, to the ones' complement sum acc (RFC 1071). If data is summed in several calls,
+// only the last slice may have an odd length.
 func sum(b []byte, acc uint64) uint64 {
 	var carry uint64
 	for len(b) >= 64 {
@@ -244,8 +244,8 @@ func (m Mappings) translate(b []byte, fromLAN bool) {
 	}
 }
 
-// rewrite translates the source or destination of a possibly truncated packet and updates the checksums. It returns the result
-// of upperLayer.
+// rewrite translates the source or destination address of a packet, which may be truncated, and updates the checksums. It
+// returns the packet's protocol and payload, as upperLayer does.
 func (m Mappings) rewrite(packet []byte, source, fromLAN bool) (protocol byte, payload []byte) {
 	is4, at, size := packet[0]>>4 == 4, 8, 16
 	if is4 {
@@ -293,7 +293,8 @@ func (m Mappings) replace(address []byte, fromLAN bool) {
 	}
 }
 
-// upperLayer returns the protocol of a packet, and what follows its IP headers; nil for a fragment that is not the first.
+// upperLayer returns a packet's transport protocol and the payload that follows its IP headers. The payload is nil for a
+// fragment other than the first.
 func upperLayer(packet []byte) (protocol byte, payload []byte) {
 	if packet[0]>>4 == 4 {
 		n := int(packet[0]&15) * 4
@@ -319,7 +320,8 @@ func upperLayer(packet []byte) (protocol byte, payload []byte) {
 
 const protocolDCCP, protocolUDPLite = 33, 136
 
-// pseudoChecksumAt returns the offset of a protocol's checksum if it covers the IP addresses, or 0.
+// pseudoChecksumAt returns the offset of the checksum in a protocol's header. It returns 0 if that checksum does not cover the
+// IP addresses.
 func pseudoChecksumAt(protocol byte, is4 bool) int {
 	switch {
 	case protocol == protocolTCP:
@@ -343,7 +345,7 @@ func adjustTransportChecksum(checksum []byte, protocol byte, old, now uint16) {
 	}
 }
 
-// checksumWord returns the ones' complement sum of b, as adjustChecksum takes it.
+// checksumWord returns the ones' complement sum of b, in the byte order that adjustChecksum expects.
 func checksumWord(b []byte) uint16 {
 	s := fold(sum(b, 0))
 	return s<<8 | s>>8

@@ -17,13 +17,14 @@ import (
 )
 
 const (
-	maxRouters    = 8  // in the result of Paths
-	maxNeighbours = 3  // for each subnet
+	maxRouters    = 8  // maximum number of routers that Paths returns
+	maxNeighbours = 3  // maximum number of neighbours per subnet
 	maxSourceTry  = 16 // pool addresses to try when looking for a free source
 )
 
-// Paths returns the paths on which echo requests can verify that the host forwards device packets. It omits routed networks and
-// sources without NAT, whose replies may go to another gateway. It must be called in the same network namespace as Open.
+// Paths returns paths along which the caller can send echo requests to verify that the host forwards device packets. Routed
+// networks and sources without NAT are omitted, because their replies may go to another gateway. Paths must be called in the
+// same network namespace as Open.
 func (t *Kernel) Paths(q PathQuery) ([]Path, error) {
 	t.mu.Lock()
 	c := t.effectiveConfig()
@@ -64,12 +65,12 @@ func (t *Kernel) Paths(q PathQuery) ([]Path, error) {
 type pathList struct {
 	config  Config
 	subnets []subnet
-	sources map[bool]netip.Addr // keyed by Is4
+	sources map[bool]netip.Addr // source address by family; the key is true for IPv4
 	all     []Path
 }
 
-// add appends a path to an address, unless it is a duplicate or a device's packet to that address would not leave the host with
-// NAT.
+// add appends a path to the given address and reports whether it did. It skips duplicates, and addresses for which a device's
+// packet would not leave the host through NAT.
 func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
 	c, from := l.config, l.sources[to.Is4()]
 	inTunnel := withinAny(to, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled())) && !withinAny(to, c.Outside)
@@ -133,8 +134,9 @@ func hostSubnets(tunnel string) (all []subnet, err error) {
 	return all, nil
 }
 
-// freeSource returns an unused address near the start of own's network, or the zero Addr. This is usually the network address,
-// which no device gets; but IPv6, and IPv4 before Linux 5.14, reserve that address for the host.
+// freeSource returns an unused address near the start of the given pool, or the zero Addr if it finds none. The result is
+// usually the network address, which is never assigned to a device. With IPv6, and with IPv4 before Linux 5.14, the kernel
+// reserves the network address for the host, so a later address is used.
 func freeSource(own netip.Prefix, outside []netip.Prefix, taken func(netip.Addr) bool) netip.Addr {
 	a := own.Masked().Addr()
 	if a.Is6() {
@@ -159,7 +161,8 @@ type route struct {
 // routeOf returns the route of a packet that the host sends.
 func routeOf(to netip.Addr) route { return lookUpRoute(to, netip.Addr{}, "") }
 
-// lookUpRoute is like `ip route get TO from FROM iif IN`. from may be zero; in is "" for a locally generated packet.
+// lookUpRoute is like `ip route get TO from FROM iif IN`. The source address may be zero. The input interface is "" for a
+// locally generated packet.
 func lookUpRoute(to, from netip.Addr, in string) route {
 	found, err := netlink.RouteGetWithOptions(to.AsSlice(), &netlink.RouteGetOptions{SrcAddr: from.AsSlice(), Iif: in})
 	if err != nil || len(found) == 0 {
@@ -227,8 +230,8 @@ func explainLink(p Path) string {
 	return ""
 }
 
-// Overruns returns how many packets the kernel has dropped because the gateway did not read the interface fast enough; 0 if
-// that cannot be read.
+// Overruns returns the number of packets that the kernel has dropped because the gateway did not read the interface fast enough.
+// It returns 0 if the counter cannot be read.
 func (t *Kernel) Overruns() uint64 {
 	link, err := netlink.LinkByIndex(t.link.Attrs().Index)
 	if err != nil || link.Attrs().Statistics == nil {
@@ -320,7 +323,7 @@ func describePolicy(p *nftables.ChainPolicy) string {
 
 // describeRule formats a rule and its counter. It strips quotes, because quoted text in logs marks untrusted input.
 func describeRule(r *nftables.Rule, texts map[string]string) string {
-	const header = 2 // type and length
+	const header = 2 // size of the type and length bytes
 	comment := string(bytes.TrimSuffix(r.UserData[min(header, len(r.UserData)):], []byte{0}))
 	text, ok := texts[comment]
 	if !ok {

@@ -21,16 +21,16 @@ const (
 	udpOffloads = unix.TUN_F_USO4 | unix.TUN_F_USO6 // since Linux 6.2
 )
 
-// queueSet holds the queues of an interface. The kernel sends a flow's packets to the queue on which that flow was written, and
-// other packets to any queue.
+// queueSet holds the queues of an interface. Once a packet of a flow has been written to a queue, the kernel delivers that
+// flow's packets to the same queue. Other packets may arrive on any queue.
 type queueSet struct {
 	mu    sync.Mutex // guards the fields below
 	spare []int      // descriptors opened in this network namespace, not attached to the interface yet
-	files []*os.File // all queues but the first, which the tun.Device closes
+	files []*os.File // all queues except the first, which belongs to the tun.Device
 }
 
-// create creates a TUN interface. The returned device is its first queue. On some kernels, and for interfaces that already
-// exist, it is the only queue.
+// create creates a TUN interface. The returned device is the interface's first queue. No further queues are available on some
+// kernels, or if the interface already existed.
 func create(name string, mtu int) (tun.Device, *queueSet, error) {
 	q := new(queueSet)
 	fd, err := unix.Open(cloneDevice, unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
@@ -46,7 +46,7 @@ func create(name string, mtu int) (tun.Device, *queueSet, error) {
 		device, err := tun.CreateTUN(name, mtu)
 		return device, q, err
 	}
-	device, _, err := tun.CreateUnmonitoredTUNFromFD(fd) // a monitored one polls each second; see watchLink
+	device, _, err := tun.CreateUnmonitoredTUNFromFD(fd) // a monitored device would poll every second; see watchLink
 	if err != nil {
 		return nil, nil, err // fd is now owned by an os.File in wireguard-go
 	}
@@ -60,8 +60,9 @@ func create(name string, mtu int) (tun.Device, *queueSet, error) {
 	return device, q, nil
 }
 
-// takeOwnership restricts the new interface to this user. Without an owner, some kernels let anyone who can open cloneDevice
-// attach a queue and read and write device packets. If that has already happened, takeOwnership deletes the interface.
+// takeOwnership restricts the new interface to the current user. If an interface has no owner, some kernels let anyone who can
+// open cloneDevice attach a queue, and so read and write device packets. If another process has already attached a queue,
+// takeOwnership deletes the interface.
 func takeOwnership(fd int) error {
 	if err := unix.IoctlSetInt(fd, unix.TUNSETOWNER, os.Geteuid()); err != nil {
 		return err
@@ -218,7 +219,7 @@ func (q *kernelQueue) Writer() func(*[VnetSize]byte, [][]byte) error {
 			vectors[i+1].SetLen(len(p))
 		}
 		n = 1 + len(pieces)
-		err := q.raw.Control(try) // unlike Write it does not wait for other writers
+		err := q.raw.Control(try) // unlike raw.Write, raw.Control does not wait for other writers
 		if err == nil && errno == unix.EAGAIN {
 			err = q.raw.Write(writev)
 		}

@@ -14,9 +14,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// OverlappingRoutes returns the host's routes and addresses, from all routing tables, that overlap prefix. If prefix were a
-// pool, either the devices or those networks would be unreachable. It ignores default routes, the /1 routes that other VPNs set,
-// and the interface named own, if any.
+// OverlappingRoutes returns the host's routes and addresses, from all routing tables, that overlap prefix. If prefix were used
+// as a pool, either the devices or the overlapping networks would be unreachable. Default routes and the /1 routes that other
+// VPNs set are ignored. If `own` is not empty, the interface with that name is ignored too.
 func OverlappingRoutes(prefix netip.Prefix, own string) ([]Use, error) {
 	family := netlink.FAMILY_V6
 	if prefix.Addr().Is4() {
@@ -52,7 +52,8 @@ func allRoutes(family int) ([]netlink.Route, error) {
 	return routes, nil
 }
 
-// otherRoutes returns all routes except those in bypass tables or on the interface named own, and the interface names by index.
+// otherRoutes returns the host's routes and a map from interface index to name. It omits routes in bypass tables, and routes of
+// the interface whose name is in the `own` parameter.
 func otherRoutes(family int, own string) ([]netlink.Route, map[int]string, error) {
 	routes, err := allRoutes(family)
 	if err != nil {
@@ -63,7 +64,7 @@ func otherRoutes(family int, own string) ([]netlink.Route, map[int]string, error
 	return slices.DeleteFunc(routes, ours), names, err
 }
 
-// routeOverlap returns r's destination and whether it counts as overlapping prefix.
+// routeOverlap returns r's destination and reports whether the route conflicts with the given prefix.
 func routeOverlap(r netlink.Route, prefix netip.Prefix) (netip.Prefix, bool) {
 	dst, ok := prefixOf(r.Dst)
 	if !ok || dst.Bits() <= 1 || !dst.Overlaps(prefix) {
@@ -141,8 +142,8 @@ func prefixOf(n *net.IPNet) (netip.Prefix, bool) {
 	return netip.PrefixFrom(a, ones), ok
 }
 
-// NextHops returns the IPv4 next hops of all routing tables, except those on the interface named own. An "onlink" next hop is
-// outside all of the host's networks.
+// NextHops returns the IPv4 next hops of all routing tables. It skips the interface whose name is in the `own` parameter. A next
+// hop with the "onlink" flag can lie outside all of the host's networks.
 func NextHops(own string) (all []Use, err error) {
 	routes, _, err := otherRoutes(netlink.FAMILY_V4, own)
 	for _, r := range routes {
@@ -177,8 +178,8 @@ func OnLinkRoutes() (all []netip.Prefix, err error) {
 	return all, nil
 }
 
-// LinkAround returns the interface whose subnet contains p, where neighbours would resolve p's addresses by ARP or neighbour
-// discovery. It ignores tunnels, and returns the zero Link if there is no such interface.
+// LinkAround returns the interface whose subnet contains p. Neighbours on that interface would try to resolve p's addresses by
+// ARP or neighbour discovery. LinkAround ignores tunnels, and returns the zero Link if there is no such interface.
 func LinkAround(p netip.Prefix) (Link, error) {
 	subnets, err := hostSubnets("")
 	for _, s := range subnets {
@@ -197,8 +198,8 @@ func isOnLink(r netlink.Route) bool {
 	return r.Type == unix.RTN_UNICAST && r.Gw == nil && r.Via == nil && len(r.MultiPath) == 0
 }
 
-// Peers returns the remote addresses in a prefix to which a TCP or UDP socket is connected. On error it returns a partial
-// result: the kernel may lack the module tcp_diag or udp_diag.
+// Peers returns the remote addresses of the host's connected TCP and UDP sockets, limited to the given prefix. On error it
+// returns a partial result, because the kernel may lack just one of the modules tcp_diag and udp_diag.
 func Peers(within netip.Prefix) (all []Use, err error) {
 	for _, list := range []func(uint8) ([]*netlink.Socket, error){netlink.SocketDiagTCP, netlink.SocketDiagUDP} {
 		for _, family := range []uint8{unix.AF_INET, unix.AF_INET6} { // IPv6 sockets carry IPv4, too
@@ -217,8 +218,8 @@ func Peers(within netip.Prefix) (all []Use, err error) {
 	return all, err
 }
 
-// ReadHostUse returns the addresses that the host uses, from all routing tables and the connections that the kernel can list. It
-// ignores the interface named own.
+// ReadHostUse returns the addresses that the host uses. It reads all routing tables and the connections that the kernel can
+// list. It skips the interface whose name is in the `own` parameter.
 func ReadHostUse(own string) (h HostUse, err error) {
 	routes, names, err := otherRoutes(netlink.FAMILY_ALL, own)
 	h.Local = nameServers()
@@ -245,21 +246,21 @@ func ReadHostUse(own string) (h HostUse, err error) {
 }
 
 // A branch's router may send from an address inside the branch's networks, which are routed into the tunnel. The bypass keeps
-// the gateway's WireGuard datagrams to such an address out of the tunnel: a policy rule for the WireGuard port selects a table
-// that routes each branch as the main table would without the tunnel.
+// the gateway's WireGuard datagrams to such an address out of the tunnel. It consists of policy rules for the WireGuard port and
+// a separate routing table. That table routes each branch as the main table would without the tunnel.
 //
 //	32764: from all oif gatemesh0 ipproto udp sport 51820 lookup main
 //	32765: from all iif lo ipproto udp sport 51820 lookup 1735248492
 //
-// The first rule serves a device behind a branch whose datagrams arrive through that branch's tunnel: replies are bound to the
-// incoming interface. Unlike a firewall mark, the second rule also applies to the reverse path filter's lookup for datagrams
-// from outside. This requires the first rule too, because Linux passes ports to the filter only if some rule without "iif lo"
-// matches on ports (findings/linux-rp-filter-ignores-ports.sh).
+// The first rule is for a device behind a branch, whose datagrams arrive through that branch's tunnel. Replies to such a device
+// are bound to the incoming interface. The second rule selects the bypass table. Unlike a firewall mark, it also applies when
+// the reverse path filter checks datagrams from outside. That check needs the first rule too, because Linux passes ports to the
+// filter only if some rule without "iif lo" matches on ports (findings/linux-rp-filter-ignores-ports.sh).
 //
 // A host without branches gets no rule, because any custom policy rule slows down all route lookups.
 const (
 	bypassPriority = 32765                // last before the main table, so that the host's own rules go first
-	bypassTables   = interfaceGroup << 16 // plus the UDP port, which is unique in the namespace
+	bypassTables   = interfaceGroup << 16 // base table number; the UDP port, unique in the namespace, is added
 	bypassMetric   = 1024                 // IPv6 has no metric 0
 )
 
@@ -267,8 +268,9 @@ func bypassTable(port uint16) int { return bypassTables | int(port) }
 
 func isBypassTable(table int) bool { return table&^0xffff == bypassTables }
 
-// ensureBypass syncs the bypass with the branches and the host's routes. It never reports a change, because the host may change
-// its routes at any rate. Errors go to Host.BypassErr instead of failing the setup, because few devices need the bypass.
+// ensureBypass updates the bypass to match the branches and the host's routes. It always returns false for changed, because the
+// host may legitimately change its routes at any rate. Errors are reported in Host.BypassErr and do not fail the setup, because
+// few devices need the bypass.
 func (t *Kernel) ensureBypass(c Config) (changed bool, err error) {
 	branches := c.Networks.tunnelled()
 	if c.Port == 0 || len(branches) == 0 && !t.bypassed {
@@ -373,8 +375,8 @@ func setBypassRules(port uint16, tunnel string, branches []netip.Prefix) error {
 	return nil
 }
 
-// bypassRoutes returns the routes that the main table would have for the branches without the tunnel, by destination. A branch
-// to which the host has no other route gets none.
+// bypassRoutes returns, by destination, the routes that the main table would use for the branches if there were no tunnel. A
+// branch is omitted if the host has no route to it except through the tunnel.
 func bypassRoutes(routes []netlink.Route, tunnel int, branches []netip.Prefix) map[netip.Prefix]netlink.Route {
 	var main bart.Table[*netlink.Route]
 	for i, r := range routes {

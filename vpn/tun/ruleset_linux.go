@@ -129,8 +129,8 @@ func hasComment(r *nftables.Rule, text string) bool {
 	return bytes.Contains(r.UserData, commentData(text))
 }
 
-// probe is a symbolic packet for simulating firewall rules: it represents all forwarded device packets that match its known
-// bits.
+// probe is a symbolic packet for simulating firewall rules. Only some of its fields are known, and it stands for all forwarded
+// device packets that agree with those fields.
 type probe struct {
 	devices  netip.Prefix
 	tunnel   port // the gateway's interface
@@ -151,7 +151,7 @@ type match int
 
 const (
 	never match = iota
-	maybe       // for some packets, or the condition is unsupported
+	maybe       // holds for some packets, or the condition cannot be evaluated
 	always
 )
 
@@ -162,7 +162,8 @@ func (m match) invertedIf(invert bool) match {
 	return m
 }
 
-// registers models the registers of an nftables rule. known masks the known bits; unknown bits of value are 0.
+// registers models the registers of an nftables rule. The `known` field is a mask of the bits whose value is known. Unknown bits
+// are 0 in the `value` field.
 type registers struct{ value, known [80]byte }
 
 // offsetOf returns a register's byte offset. Numbers below 8 are 16-byte registers, which alias the 4-byte registers.
@@ -173,7 +174,8 @@ func offsetOf(register uint32) int {
 	return int(register-unix.NFT_REG32_00)*4 + 16
 }
 
-// put stores value at an offset and marks everything after it as unknown. known masks the known bits; nil means all.
+// put stores value at the given offset and marks all later bytes as unknown. The `known` argument is a mask of the known bits in
+// value; nil means that all bits are known.
 func (b *registers) put(at int, value, known []byte) {
 	if known == nil {
 		known = bytes.Repeat([]byte{0xff}, len(value))
@@ -197,7 +199,7 @@ func (b *registers) equals(at int, data []byte) match {
 	return m
 }
 
-// within matches the register against the interval [from, to). A nil to means no upper bound.
+// within matches the register against the interval [from, to). If `to` is nil, the interval has no upper bound.
 func (b *registers) within(at int, from, to []byte) match {
 	least := b.value[at : at+len(from)]
 	most := bytes.Clone(least)
@@ -229,7 +231,7 @@ func (b *registers) hits(at int, s set, i int) match {
 	}
 }
 
-// load evaluates e if it is an expression that loads a register, and reports whether it is.
+// load reports whether e is an expression that loads a register. If so, it performs the load on b.
 func (p probe) load(b *registers, e expr.Any) bool {
 	switch e := e.(type) {
 	case *expr.Meta:
@@ -309,7 +311,8 @@ func (p probe) family() nftables.TableFamily {
 	return nftables.TableFamilyIPv6
 }
 
-// xtState is like state, but for iptables, where only the untracked bit differs (xt_conntrack.h XT_CONNTRACK_STATE_UNTRACKED).
+// xtState returns the probe's conntrack state bit in iptables' encoding. It differs from probe.state only for untracked packets
+// (xt_conntrack.h XT_CONNTRACK_STATE_UNTRACKED).
 func (p probe) xtState() uint32 {
 	if p.routed {
 		return 1 << 8
@@ -356,9 +359,9 @@ type outcomes int
 
 const (
 	accepted  outcomes = 1 << iota
-	dropped            // or rejected
-	returned           // to the calling chain, or to the policy
-	continued          // with the next rule
+	dropped            // the packet is dropped or rejected
+	returned           // evaluation returns to the calling chain, or the chain's policy applies
+	continued          // evaluation continues with the next rule
 )
 
 // trace simulates a probe's path through the chains of one table (like nf_tables_core.c nft_do_chain).
@@ -370,9 +373,9 @@ type trace struct {
 	chains  map[string]outcomes // cached results of visited chains
 }
 
-// drops reports whether a base chain drops all packets of a probe. at is the index of the rule that no packet gets past: the
-// number of rules stands for the policy, and -1 for a chain of another family. If general is set, drops ignores rules that match
-// only some of the packets.
+// drops reports whether a base chain drops all packets of a probe. The second result is the index of the first rule that no
+// packet gets past. It equals the number of rules if packets reach the chain's policy, and is -1 for a chain of another IP
+// family. If `general` is true, rules that match only some of the packets are ignored.
 func (s *ruleset) drops(c *nftables.Chain, p probe, general bool) (all bool, at int) {
 	if f := c.Table.Family; f != nftables.TableFamilyINet && f != p.family() {
 		return false, -1
@@ -417,7 +420,7 @@ func (t trace) rule(r *nftables.Rule) outcomes {
 		if m = min(m, t.condition(&b, e)); m == never {
 			break
 		}
-		b = registers{} // the library omits loads that it cannot decode
+		b = registers{} // reset, because the library omits loads that it cannot decode
 	}
 	return continued
 }

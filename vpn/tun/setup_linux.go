@@ -64,7 +64,7 @@ func (t *Kernel) reconcile() (changed []string, err error) {
 	}{
 		{"interface", t.ensureLink},
 		{"addresses", t.ensureAddresses},
-		{"bypass", t.ensureBypass}, // before a branch is routed
+		{"bypass", t.ensureBypass}, // must run before a branch is routed into the tunnel
 		{"routes", t.ensureRoutes},
 		{"nft table", t.ensureTable},
 		{"forwarding", t.ensureForwarding},
@@ -87,8 +87,8 @@ func (t *Kernel) effectiveConfig() Config {
 	return t.want.withoutIPv6()
 }
 
-// ensureLink keeps the interface up, with the right MTU and group. It disables the link-local address, because nobody would
-// receive its solicitations.
+// ensureLink keeps the interface up, with the right MTU and group. It disables the IPv6 link-local address, because no host
+// would receive the solicitations sent from that address.
 func (t *Kernel) ensureLink(c Config) (changed bool, err error) {
 	link, err := netlink.LinkByIndex(t.link.Attrs().Index)
 	if err != nil {
@@ -115,7 +115,8 @@ func (t *Kernel) ensureLink(c Config) (changed bool, err error) {
 	return true, nil
 }
 
-// ensureAddresses adds the configured addresses and removes previously configured ones. It keeps addresses that others added.
+// ensureAddresses adds the configured addresses and removes addresses that are no longer configured. It keeps addresses that
+// other programs added.
 func (t *Kernel) ensureAddresses(c Config) (changed bool, err error) {
 	for _, p := range t.addresses {
 		if slices.Contains(t.want.Addresses, p) {
@@ -147,8 +148,8 @@ func (t *Kernel) ensureAddresses(c Config) (changed bool, err error) {
 	return changed, nil
 }
 
-// ensureRoutes routes the pools and c.Masquerade, minus c.Outside, to the interface. The routes mimic the kernel's own prefix
-// routes, so that they are deleted with the address.
+// ensureRoutes routes the pools and c.Masquerade, minus c.Outside, to the interface. The routes imitate the kernel's own prefix
+// routes, so that the kernel deletes them together with the interface's address.
 func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
 	have, err := dumpAll(func() ([]netlink.Route, error) { return netlink.RouteList(t.link, netlink.FAMILY_ALL) })
 	if err != nil {
@@ -181,8 +182,8 @@ func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
 	return changed, err
 }
 
-// routes maps each destination routed to the interface to the gateway's source address for it, or to the zero Addr if it has
-// none.
+// routes returns the destinations that are routed to the interface. Each maps to the source address that the gateway uses for
+// that destination, or to the zero Addr if there is no such address.
 func (c Config) routes() map[netip.Prefix]netip.Addr {
 	all := map[netip.Prefix]netip.Addr{}
 	for _, p := range slices.Concat(c.Networks.tunnelled(), c.Masquerade) {
@@ -223,7 +224,8 @@ func (t *Kernel) addRoute(dst netip.Prefix, source netip.Addr) error {
 }
 
 // plan returns the sysctl changes that enable forwarding. The undo list includes settings that other gateways enabled. It
-// excludes settings that the host itself had enabled, because firewall scripts may disable forwarding briefly.
+// excludes settings that the host itself had enabled, even if they are off right now, because firewall scripts may disable
+// forwarding briefly.
 func (t *Kernel) plan(c Config) (forwarding, error) {
 	plan, err := planForwarding(c)
 	if err != nil {
@@ -279,7 +281,8 @@ func (t *Kernel) ensureForwarding(c Config) (changed bool, err error) {
 	return len(t.switches) > 0, applyChanges(t.switches)
 }
 
-// recordAgain records t.changes after Open. It waits only briefly for the namespace lock, because device traffic is waiting.
+// recordAgain records t.changes when they have grown after Open. It waits only briefly for the namespace lock, because waiting
+// delays device traffic.
 func (t *Kernel) recordAgain() error {
 	ns, err := lockNamespace(250 * time.Millisecond)
 	if err != nil {
@@ -304,9 +307,9 @@ func isPrefix(n *net.IPNet, p netip.Prefix) bool {
 
 const (
 	settleTime    = 30 * time.Millisecond  // debounce delay: host changes come in bursts
-	maxCheckPause = 400 * time.Millisecond // cap on the pause after a slow check
-	retryPause    = 150 * time.Millisecond // after a failure
-	faultPause    = 2 * time.Second        // between attempts during a fault
+	maxCheckPause = 400 * time.Millisecond // maximum pause after a slow check
+	retryPause    = 150 * time.Millisecond // pause after a failed attempt
+	faultPause    = 2 * time.Second        // pause between attempts during a fault
 	failureLimit  = 3                      // consecutive failures that count as a fault
 	streakLimit   = 6                      // consecutive repairs of one part that count as a fault
 	streakGap     = 1500 * time.Millisecond
@@ -354,8 +357,9 @@ func (t *Kernel) listen(socket *os.File) {
 	}
 }
 
-// isRenewal reports whether a message announces a deprecated address. Virtual addresses are renewed like this several times a
-// second. If the address is new, its route triggers another message.
+// isRenewal reports whether a netlink message announces an address with the "deprecated" flag. Renewing a virtual address causes
+// such messages several times a second, so they are ignored. A new address is still noticed, because its route triggers another
+// message.
 func isRenewal(message []byte) bool {
 	const kind, flags = 4, unix.NLMSG_HDRLEN + 2 // offsets of nlmsg_type and ifa_flags
 	return binary.NativeEndian.Uint16(message[kind:]) == unix.RTM_NEWADDR && message[flags]&unix.IFA_F_DEPRECATED != 0
@@ -408,20 +412,21 @@ func (t *Kernel) checkHost(r *repairs) (pause time.Duration, ok bool) {
 	return pause, true
 }
 
-// repairs tracks repair attempts and detects a fault: the kernel rejects them, or another program keeps undoing them.
+// repairs tracks attempts to repair the host setup and detects faults. A fault means that the kernel keeps rejecting the
+// repairs, or that another program keeps undoing them.
 type repairs struct {
 	fault    error
-	failures int // in a row
+	failures int // number of consecutive failed attempts
 	parts    map[string]repair
 }
 
 type repair struct {
 	last, logged time.Time
-	streak       int // consecutive repairs, each within streakGap of the last or during a fault
+	streak       int // number of consecutive repairs; restarts after a pause over streakGap, except during a fault
 }
 
-// add records a result of reconcile. It returns the pause before the next attempt, and whether to log (at most once a minute per
-// part).
+// add records a result of reconcile. It returns the pause before the next attempt, and whether the caller should log the repair.
+// Each part is logged at most once a minute.
 func (r *repairs) add(now time.Time, changed []string, err error) (pause time.Duration, shouldLog bool) {
 	if r.parts == nil {
 		r.parts = make(map[string]repair)
@@ -505,8 +510,9 @@ func routes6() *bart.Lite {
 	return routed
 }
 
-// Refuses reports whether the host cannot forward a valid IPv6 packet. With IPv6 disabled the kernel would drop it silently;
-// without a route it would send ICMP errors for only the first few packets of a burst.
+// Refuses reports whether the host cannot forward the packet, which must be valid IPv6. The kernel does not report this
+// reliably. If IPv6 is disabled, it drops the packet silently. If there is no route, it sends ICMP errors for only the first few
+// packets of a burst.
 func (t *Kernel) Refuses(packet []byte) bool {
 	dst, routed := netip.AddrFrom16([16]byte(packet[24:])), t.routes6.Load()
 	return t.host.Load().IPv6Disabled || routed != nil && internet6.Contains(dst) && !routed.Contains(dst)
@@ -560,7 +566,7 @@ func (t *Kernel) handleLinkUpdate(u netlink.LinkUpdate) {
 	t.sendEvent(e)
 }
 
-// sendEvent never blocks. Events that are not read are dropped.
+// sendEvent queues an event without blocking. It drops the event if the queue is full.
 func (t *Kernel) sendEvent(e tun.Event) {
 	select {
 	case t.events <- e:

@@ -35,14 +35,14 @@ var (
 	ErrUnsupported = errors.New("no kernel data plane on this system")
 )
 
-// Forwarding says whether the host forwards packets that neither come from the tunnel nor go into it.
+// Forwarding says whether the host forwards transit traffic: packets that neither come from the tunnel nor go into it.
 type Forwarding string
 
 // The values of Forwarding. All of them permit port forwards and the bridges of Docker, Podman, libvirt, LXC and Incus.
 const (
-	ForwardAuto   Forwarding = "auto"   // only for address families that the host already forwarded
-	ForwardTunnel Forwarding = "tunnel" // never
-	ForwardAll    Forwarding = "all"    // always, subject to the host's own firewall
+	ForwardAuto   Forwarding = "auto"   // forward transit traffic only for address families that the host already forwarded
+	ForwardTunnel Forwarding = "tunnel" // never forward transit traffic
+	ForwardAll    Forwarding = "all"    // always forward transit traffic, subject to the host's firewall
 )
 
 // Validate returns an error unless m is one of the constants.
@@ -55,29 +55,31 @@ func (m Forwarding) Validate() error {
 
 // Config configures [Open].
 type Config struct {
-	// Name of the interface, at most 15 characters of A-Z a-z 0-9 _ - and dot;
-	// a %d in it is replaced by the first free number. Empty: DefaultName.
+	// Name is the name of the interface: at most 15 letters, digits, underscores, hyphens or dots. A %d in the name is replaced
+	// by the first free number. If Name is empty, DefaultName is used.
 	Name string
 
-	// MTU of the interface in bytes. 0: 1420. With IPv6 at least 1280.
+	// MTU is the interface's MTU in bytes. 0 means 1420. With IPv6 it must be at least 1280.
 	MTU int
 
-	// Addresses are the gateway's inner addresses with the prefix length of their pool, to which the kernel adds a
-	// route. An address family without an address and without a masqueraded prefix is not forwarded.
+	// Addresses are the gateway's own addresses inside the tunnel. Each has the prefix length of its pool, and the pool is
+	// routed to the interface. An address family is forwarded only if it occurs in Addresses or Masquerade.
 	Addresses []netip.Prefix
 
-	// Masquerade are the source prefixes that get source NAT on other interfaces. If empty, the LAN needs a return route. They
-	// are routed to the interface, even if it has no address in them.
+	// Masquerade lists the source prefixes that get source NAT when they leave through other interfaces. The prefixes are routed
+	// to the tunnel interface, even if it has no address in them. If Masquerade is empty, the LAN needs a return route to the
+	// devices.
 	Masquerade []netip.Prefix
 
-	// Outside are IPv4 ranges excluded from the routes to the pools, so that the host reaches them over its own routes, even
-	// after those change. Packets from the interface with such a source are dropped.
+	// Outside lists IPv4 ranges that are cut out of the routes to the pools. The host keeps reaching these ranges over its own
+	// routes, even after those routes change. Packets from the interface with a source in these ranges are dropped.
 	Outside []netip.Prefix
 
 	// Networks lists the networks behind devices and the networks that are exempt from NAT.
 	Networks Networks
 
-	// Port is the gateway's UDP port. Its datagrams to addresses in a branch bypass the interface. 0 disables the bypass.
+	// Port is the gateway's UDP port. Datagrams sent from this port to addresses in a branch bypass the tunnel interface. 0
+	// disables the bypass.
 	Port uint16
 
 	// Forwarding limits what else the host forwards. Empty: ForwardAuto.
@@ -87,8 +89,8 @@ type Config struct {
 	// replies. Close removes the rules.
 	OpenFirewall bool
 
-	// StateDir is an existing directory for tun.json, the record of changes to the host. Empty: there is no record, and
-	// the changes of a killed gateway stay until the next boot.
+	// StateDir is an existing directory for tun.json, the record of changes to the host. If StateDir is empty, no record is
+	// kept, and the changes of a killed gateway stay until the next boot.
 	StateDir string
 
 	// Log receives warnings. nil: none.
@@ -101,14 +103,14 @@ type Host struct {
 	Fault     error // why the setup cannot be maintained; nil if it is in place
 	BypassErr error // why the bypass for Config.Port could not be set up
 
-	TunnelOnly []string // "IPv4", "IPv6": the families that are forwarded for the tunnel only; read only
+	TunnelOnly []string // families ("IPv4", "IPv6") that are forwarded only for the tunnel; read only
 
 	RuleTexts map[string]string // text of each rule in the gateway's nft table, by comment; read only
 
 	IPv6Disabled bool
 	NoIPv6Route  bool // no IPv6 route to the internet
 
-	OpenFirewall bool     // as configured
+	OpenFirewall bool     // copy of Config.OpenFirewall
 	Blocking     []string // see [BlockingChains]; read only
 	Blocking4    []string // the subset of Blocking that blocks IPv4; read only
 	Blocking6    []string // the subset of Blocking that blocks IPv6; read only
@@ -180,16 +182,17 @@ type Networks struct {
 	// ByDevice groups Branches by device. Each group shares one flow limit.
 	ByDevice [][]netip.Prefix
 
-	// Kept are the parts of Branches that the host keeps reaching over its existing routes. Packets from the interface with such
-	// a source are dropped.
+	// Kept are the parts of Branches that are not routed to the interface, so that the host still reaches them over its existing
+	// routes. Packets from the interface with a source in Kept are dropped.
 	Kept []netip.Prefix
 
-	// Routed are destinations that see the devices' real addresses. Replies may return through another gateway, and conntrack
-	// treats one-sided connections as invalid, so these flows are untracked. This also exempts them from NAT.
+	// Routed are destination networks that see the devices' real addresses. Flows to them are not tracked, which also exempts
+	// them from NAT. Tracking would fail because replies may return through another gateway, and conntrack treats one-sided
+	// connections as invalid.
 	Routed []netip.Prefix
 
-	// RoutedByOthers are the routed networks that only other gateways serve. If this host is in such a network, packets with
-	// device addresses may arrive from it.
+	// RoutedByOthers are the routed networks that only other gateways serve. If this host is attached to such a network, it may
+	// receive packets with device addresses from that network.
 	RoutedByOthers []netip.Prefix
 
 	// NoNAT are sources that are never masqueraded. Unlike with Routed, their flows are tracked, so the host's own firewall and
@@ -220,8 +223,8 @@ func ofFamily(all []netip.Prefix, is func(netip.Addr) bool) []netip.Prefix {
 // probedBranches limits how many branches per family the firewall check samples, because each one takes time.
 const probedBranches = 8
 
-// sources returns the source prefixes that the host's firewall must accept, in tracked flows and in the untracked flows of
-// routed networks.
+// sources returns the source prefixes that the host's firewall must accept. The first result applies to tracked flows, and the
+// second to the untracked flows of routed networks.
 func (c Config) sources() (tracked, untracked []netip.Prefix) {
 	tracked = slices.Clone(c.Addresses)
 	for _, is := range []func(netip.Addr) bool{netip.Addr.Is4, netip.Addr.Is6} {
@@ -236,9 +239,9 @@ func (c Config) sources() (tracked, untracked []netip.Prefix) {
 
 // HostUse lists the IPv4 and IPv6 addresses that the host itself uses.
 type HostUse struct {
-	Local  []Use // its addresses, the networks on its links, its routers and name servers
-	Remote []Use // its other routes, except default routes
-	Peers  []Use // the hosts to which it has connections
+	Local  []Use // the host's addresses, on-link networks, routers and name servers
+	Remote []Use // the host's other routes, except default routes
+	Peers  []Use // remote addresses of the host's connections
 }
 
 // Link is the result of [LinkAround].
@@ -279,8 +282,8 @@ type PathQuery struct {
 // MultiQueue is a tun.Device with several parallel queues, which carry super-packets prefixed with vnet headers.
 type MultiQueue interface {
 	tun.Device
-	// Queues opens up to n queues and reports whether they accept UDP super-packets. It is called once. If it returns any
-	// queues, they replace Read and Write. Close closes them.
+	// Queues opens up to n queues and reports whether they accept UDP super-packets. It must be called only once. If it returns
+	// any queues, the caller must use them instead of the device's Read and Write. Closing the device closes the queues.
 	Queues(n int) (queues []Queue, udp bool)
 }
 

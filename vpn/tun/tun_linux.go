@@ -24,9 +24,9 @@ import (
 //	device ─► gateway ─► Kernel ─► routes, nft    ─► other interfaces ─► LAN
 //	device ◄─ gateway ◄─ Kernel ◄─ un-NAT, routes ◄───────────────────── LAN
 //
-// It is a tun.Device whose Write needs an offset of at least 10 bytes. Open enables forwarding and writes an nft table; Close
-// undoes both. Gateways in the same network namespace find each other through their interface aliases, which record the changed
-// kernel settings, so that whichever gateway closes last can restore them.
+// Kernel is a tun.Device whose Write needs an offset of at least 10 bytes. Open enables forwarding and writes an nft table, and
+// Close undoes both. Gateways in the same network namespace find each other through their interface aliases. The aliases record
+// the changed kernel settings, so that the last gateway to close can restore them.
 type Kernel struct {
 	tun.Device
 	queues *queueSet
@@ -44,8 +44,8 @@ type Kernel struct {
 	want      Config                      // desired state, with the actual interface name
 	addresses []netip.Prefix              // addresses last applied
 	routes    map[netip.Prefix]netip.Addr // routes last applied
-	announced bool                        // the record and the aliases were written
-	changes   []sysctlChange              // to be reverted
+	announced bool                        // the host record and the interface aliases have been written
+	changes   []sysctlChange              // sysctl changes to revert at Close
 	switches  []sysctlChange              // queued by ensureTable for ensureForwarding
 	guarded   bool                        // set by ensureTable if the table is in place
 	faulty    bool                        // Watch has found a fault
@@ -53,7 +53,7 @@ type Kernel struct {
 	notOpened error                       // why Config.OpenFirewall failed
 
 	bypassed  bool  // the host may have rules or routes of the bypass
-	bypassErr error // of the last attempt
+	bypassErr error // error from the last attempt to set up the bypass
 
 	host    atomic.Pointer[Host]
 	routes6 atomic.Pointer[bart.Lite] // see func routes6
@@ -62,7 +62,7 @@ type Kernel struct {
 
 	events       chan tun.Event
 	stopWatching chan struct{}  // closed to stop followLink; nil if it is not running
-	g            errgroup.Group // forwardEvents, followLink, listen
+	g            errgroup.Group // runs forwardEvents, followLink and listen
 
 	closeOnce sync.Once
 	closeErr  error
@@ -129,7 +129,7 @@ func open(c Config) (_ *Kernel, err error) {
 	return t, nil
 }
 
-// open sets up the host. undo reverts it.
+// open sets up the host. Kernel.undo reverts the setup.
 func (t *Kernel) open(c Config, ns *namespace, others []gatewayLink, inherited []sysctlChange) error {
 	name, err := t.Name()
 	if err != nil {
@@ -175,8 +175,8 @@ func (t *Kernel) open(c Config, ns *namespace, others []gatewayLink, inherited [
 	return t.subscribe()
 }
 
-// recordChanges records host changes before they are applied: in a file for this gateway's next start, and in the interface
-// aliases for whichever gateway in the namespace closes last.
+// recordChanges records host changes before they are applied. It writes them to a file, for this gateway's next start. It also
+// writes them to the interface aliases, for the last gateway in the namespace to close.
 func (t *Kernel) recordChanges(ns *namespace, others []gatewayLink, changes []sysctlChange) error {
 	for _, n := range others {
 		changes = mergeChanges(changes, n.changes)
@@ -238,13 +238,13 @@ func (t *Kernel) Close() error {
 // setDown takes the interface down. It does not need the namespace lock.
 func (t *Kernel) setDown() error {
 	err := netlink.LinkSetDown(t.link)
-	if err == nil || errors.Is(err, unix.ENODEV) { // somebody else has removed it
+	if err == nil || errors.Is(err, unix.ENODEV) { // ENODEV: another program has removed the interface
 		return nil
 	}
 	return fmt.Errorf("set %s down: %w", t.link.Attrs().Name, err)
 }
 
-// undo reverts all that open has done so far, in reverse order.
+// undo reverts, in reverse order, all changes that Kernel.open has made so far.
 func (t *Kernel) undo() error {
 	var errs []error
 	if t.nat != nil && t.want.OpenFirewall {
@@ -283,7 +283,8 @@ func (t *Kernel) undo() error {
 	return r.write(t.state)
 }
 
-// undoForwarding disables forwarding if this is the last gateway, and then removes the table. It returns the changes it kept.
+// undoForwarding disables forwarding if this is the last gateway in the namespace, and removes the nft table. It returns the
+// sysctl changes that it leaves in place for guest bridges. If there are any, the table stays, with only the transit rules.
 func (t *Kernel) undoForwarding(last bool) (kept []sysctlChange, err error) {
 	if !last {
 		return nil, t.nat.remove()

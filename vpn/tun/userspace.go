@@ -40,34 +40,35 @@ const (
 // Limits on the host resources that devices can use, in total and per source address. Socket quotas shrink to fit the process's
 // file descriptor limit.
 const (
-	maxConns, connsEach       = 4096, 256     // TCP; each needs a socket and two buffers
+	maxConns, connsEach       = 4096, 256     // TCP connections; each needs a socket and two buffers
 	maxDials, dialsEach       = 1024, 64      // pending TCP dials; excess SYNs are dropped and retransmitted
 	maxMappings, mappingsEach = 8192, 512     // UDP source ports; each needs a socket and a goroutine
 	maxPings, pingsEach       = 1024, 128     // echo identifiers; each needs a socket and a goroutine
 	maxFlows, flowsEach       = 1 << 16, 4096 // UDP and echo flows
 
 	dialTimeout = 10 * time.Second
-	connIdle    = 2*time.Hour + 4*time.Minute // without data in either direction; RFC 5382 REQ-5
+	connIdle    = 2*time.Hour + 4*time.Minute // TCP idle timeout (RFC 5382 REQ-5); data in either direction resets it
 )
 
 // UserspaceConfig configures [NewUserspace].
 type UserspaceConfig struct {
-	// MTU inside the tunnel in bytes, 1280 to 65535. 0: 1420.
+	// MTU is the tunnel's MTU in bytes, from 1280 to 65535. 0 means 1420.
 	MTU int
 
 	// Addresses are the gateway's own inner addresses. They answer echo requests and refuse connections.
 	Addresses []netip.Addr
 
 	// Dial connects to a device's destination, with network "tcp". Connections should implement CloseWrite and SetLinger like
-	// *net.TCPConn; otherwise EOF in one direction closes both. If nil, a net.Dialer is used.
+	// *net.TCPConn. Without CloseWrite, EOF in one direction closes both directions. If Dial is nil, a net.Dialer is used.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
 	// Routed reports whether Dial has a route to an IPv6 address, like [HostRoutes]. It must not block. Results are cached for
 	// up to a second. If nil, all addresses count as routed.
 	Routed func(netip.Addr) bool
 
-	// Guards reports whether the access rules deny src a link-local or NAT64-translated IPv4 destination. protocol is 1 for echo
-	// requests. It must not block. If nil, link-local destinations are denied and translated ones allowed.
+	// Guards reports whether the access rules forbid src to reach dst. It is called only for link-local and NAT64-translated
+	// IPv4 destinations. For echo requests, protocol is 1. Guards must not block. If it is nil, link-local destinations are
+	// denied and translated destinations are allowed.
 	Guards func(protocol uint8, src netip.Addr, dst netip.AddrPort) bool
 
 	// Branch returns the name of the branch that a source address is behind, or "". The hosts of one branch get at most half of
@@ -87,7 +88,7 @@ type UserspaceConfig struct {
 // The stack reassembles UDP datagrams and echo requests, which then leave through host sockets (see translator). Other protocols
 // get "protocol unreachable". The host's network cannot initiate connections to devices.
 //
-// Write never blocks. Any goroutine may call Write, and one goroutine at a time Read.
+// Write never blocks and may be called concurrently. Only one goroutine at a time may call Read.
 type Userspace struct {
 	mtu    int
 	own    atomic.Pointer[[]netip.Addr]
@@ -98,7 +99,7 @@ type Userspace struct {
 	log    *slog.Logger
 
 	dialTimeout, connIdle time.Duration
-	conns, dials          *Quota // conns includes dials
+	conns, dials          *Quota // the conns quota also counts pending dials
 	udp, echo             *translator
 	warnOfEcho            sync.Once
 
@@ -107,15 +108,16 @@ type Userspace struct {
 	events chan tun.Event
 	ctx    context.Context // canceled by Close
 	cancel context.CancelFunc
-	wg     sync.WaitGroup // connections
+	wg     sync.WaitGroup // counts the open connections
 
 	mu     sync.Mutex // guards closed
-	closed bool       // no further connections
+	closed bool       // if set, new connections are refused
 
 	dialed, refused, failed atomic.Uint64
 }
 
-// UserspaceStats holds counters since NewUserspace. Open and Flows are gauges.
+// UserspaceStats holds the statistics of a Userspace. The Open and Flows fields are current values. The other fields are totals
+// since NewUserspace.
 type UserspaceStats struct {
 	Open    int    // current connections, including those that are being dialed
 	Flows   int    // current flows of UDP and echo
@@ -184,7 +186,7 @@ func (u *Userspace) setLimits(branch func(netip.Addr) string) {
 	fitDescriptors(descriptorLimit(), u.conns, u.udp.sockets, u.echo.sockets)
 }
 
-// configure makes the stack accept packets for any address and send from any.
+// configure sets up the stack so that it accepts packets for any destination address and can send from any source address.
 func (u *Userspace) configure() error {
 	sack := tcpip.TCPSACKEnabled(true)
 	cubic := tcpip.CongestionControlOption("cubic")
@@ -290,7 +292,8 @@ func (u *Userspace) Write(bufs [][]byte, offset int) (int, error) {
 	return len(bufs), nil
 }
 
-// Close closes all connections and flows, unblocks Read, and waits for them. It may be called more than once.
+// Close closes all connections and flows, and waits for their goroutines. It also unblocks Read. Close may be called more than
+// once.
 func (u *Userspace) Close() error {
 	u.mu.Lock()
 	first := !u.closed
@@ -333,14 +336,15 @@ func (u *Userspace) Events() <-chan tun.Event { return u.events }
 func (u *Userspace) BatchSize() int { return conn.IdealBatchSize }
 
 const (
-	spliceBuffer   = 16 << 10  // bytes, each direction
-	stackBuffer    = 256 << 10 // initial TCP buffer of the stack; bytes, each direction
+	spliceBuffer   = 16 << 10  // copy buffer size in bytes, per direction
+	stackBuffer    = 256 << 10 // initial size of the stack's TCP buffers in bytes, per direction
 	minStackBuffer = 4 << 10
 	maxStackBuffer = 1 << 20
 )
 
-// handleSYN refuses a device's SYN with RST, or dials the destination and only then completes the handshake, so that the device
-// sees the same result as without a gateway. The stack calls it in a new goroutine.
+// handleSYN handles a device's SYN. It either refuses the SYN with an RST or dials the destination. The handshake with the
+// device completes only after the dial succeeds, so the device sees the same result as without a gateway. The stack calls
+// handleSYN in a new goroutine.
 func (u *Userspace) handleSYN(r *tcp.ForwarderRequest) {
 	id := r.ID()
 	device := fromStack(id.RemoteAddress)
@@ -386,7 +390,8 @@ func (u *Userspace) connect(r *tcp.ForwarderRequest, destination netip.AddrPort)
 	return proxiedConn{device: gonet.NewTCPConn(&queue, endpoint), endpoint: endpoint, host: host}, nil
 }
 
-// reserve takes connection and dial quota and increments u.wg. It returns nil functions if a limit is reached.
+// reserve takes one unit each from the connection and dial quotas, and increments u.wg. It returns the functions that release
+// the units, or nil functions if a limit is reached.
 func (u *Userspace) reserve(device netip.Addr) (release, endDial func()) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -407,12 +412,12 @@ func (u *Userspace) reserve(device netip.Addr) (release, endDial func()) {
 // proxiedConn pairs a device's TCP connection with the host connection that carries it to the destination.
 type proxiedConn struct {
 	device   *gonet.TCPConn
-	endpoint tcpip.Endpoint // underlies device
+	endpoint tcpip.Endpoint // the gVisor endpoint underlying the device field
 	host     net.Conn
 }
 
-// run copies in both directions until both reach EOF, either fails, the idle timeout expires, or ctx is done. EOF is passed on
-// as FIN, and everything else as RST.
+// run copies data in both directions until both reach EOF, either fails, the idle timeout expires, or ctx is done. EOF is passed
+// on to the other side as a FIN. In all other cases both connections are reset.
 func (c proxiedConn) run(ctx context.Context, idle time.Duration) {
 	defer c.device.Close()
 	defer c.host.Close()
@@ -424,7 +429,7 @@ func (c proxiedConn) run(ctx context.Context, idle time.Duration) {
 	alive := func() { timer.Reset(idle) }
 	g.Go(func() error { return c.send(c.host, c.device, alive) })
 	g.Go(func() error { return c.send(c.device, c.host, alive) })
-	_ = g.Wait() // send handles the errors
+	_ = g.Wait() // proxiedConn.send has handled the errors
 }
 
 // send copies one direction.
@@ -491,9 +496,9 @@ func toStack(a netip.Addr) tcpip.Address { return tcpip.AddrFromSlice(a.AsSlice(
 // nat64 is the well-known NAT64 prefix (RFC 6052 §2.1).
 var nat64 = netip.MustParsePrefix("64:ff9b::/96")
 
-// permits reports whether a packet may leave through the host. The gateway's filter has already accepted it. permits checks
-// again for link-local destinations, where a mistake would expose the host's credentials, and for the IPv4 address inside a
-// NAT64 destination.
+// permits reports whether a packet may leave through the host. The gateway's filter has already accepted the packet, but two
+// kinds of destination are checked again. The first is a link-local address, where a mistake would expose the host's
+// credentials. The second is the IPv4 address embedded in a NAT64 address.
 func (u *Userspace) permits(protocol uint8, src netip.Addr, dst netip.AddrPort) bool {
 	if !answerable(src) || !forwardable(dst.Addr(), *u.own.Load()) {
 		return false
@@ -527,8 +532,8 @@ func forwardable(dst netip.Addr, own []netip.Addr) bool {
 
 func embedded(a netip.Addr) netip.Addr { return netip.AddrFrom4([4]byte(a.AsSlice()[12:])) }
 
-// Refuses reports whether a valid IPv6 packet is a TCP SYN or ICMPv6 message to an address without a route. UDP skips this
-// lookup: the stack sends the same ICMP error when the socket finds no route.
+// Refuses reports whether the packet, which must be valid IPv6, is a TCP SYN or ICMPv6 message for an address without a route.
+// UDP packets need no such lookup, because the stack sends the same ICMP error when the host socket finds no route.
 func (u *Userspace) Refuses(packet []byte) bool {
 	ip, segment := header.IPv6(packet), header.TCP(packet[header.IPv6MinimumSize:])
 	syn := ip.TransportProtocol() == header.TCPProtocolNumber && len(segment) >= header.TCPMinimumSize &&
@@ -542,13 +547,13 @@ func (u *Userspace) Refuses(packet []byte) bool {
 
 const (
 	routeCacheTime = time.Second
-	routeCacheSize = 4096 // destinations
+	routeCacheSize = 4096 // maximum number of cached destinations
 )
 
 // routeCache caches the results of UserspaceConfig.Routed, because each call may open a socket.
 type routeCache struct {
 	mu      sync.Mutex
-	expires time.Time // for all entries
+	expires time.Time // all entries expire together at this time
 	answers map[netip.Addr]bool
 }
 

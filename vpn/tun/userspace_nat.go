@@ -21,8 +21,8 @@ import (
 
 // Idle timeouts of flows, counted from the last packet in either direction.
 const (
-	answeredIdle   = 3 * time.Minute  // RFC 4787 REQ-5
-	unansweredIdle = 30 * time.Second // as in Linux
+	answeredIdle   = 3 * time.Minute  // for flows that have had a reply (RFC 4787 REQ-5)
+	unansweredIdle = 30 * time.Second // for flows without a reply, as in Linux
 	queryIdle      = 10 * time.Second // for DNS and echo
 	sweepInterval  = 10 * time.Second // how often a mapping's flows are checked for expiry
 
@@ -37,13 +37,13 @@ var (
 // socket is a host socket for UDP or ICMP echo. For UDP, data is the payload. For echo, data is the whole ICMP message and peers
 // have port 0.
 type socket interface {
-	// send sends data without blocking. It may modify data but does not retain it. errNoRoute means the device should get an
-	// ICMP error.
+	// send sends data without blocking. It may modify data but does not retain it. If send returns errNoRoute, the caller should
+	// send the device an ICMP error.
 	send(data []byte, to netip.AddrPort, ttl uint8) error
 	// receive calls deliver for each message until the socket is closed or fails. deliver may modify the data but must not
 	// retain it.
 	receive(deliver func(inboundMessage))
-	// close may be called more than once, also from deliver.
+	// close closes the socket. It may be called more than once, and may be called from the deliver callback.
 	close()
 }
 
@@ -55,9 +55,9 @@ type inboundMessage struct {
 }
 
 // translator is a NAT for the UDP datagrams or echo requests of devices, like Linux's masquerade. Each device port maps to one
-// host socket, and only peers that the device has sent to may reply (RFC 4787: endpoint-independent mapping, address and
-// port-dependent filtering), so STUN and hole punching work. Unlike Linux it does not preserve the source port, or devices could
-// occupy the ports of the host's services.
+// host socket, and only peers that the device has sent to may reply. In RFC 4787 terms, this is endpoint-independent mapping
+// with address and port-dependent filtering, so STUN and hole punching work. Unlike Linux, translator does not preserve the
+// source port, because devices could then occupy the ports of the host's services.
 type translator struct {
 	echo           bool
 	open           func(first netip.AddrPort) (socket, error)
@@ -227,7 +227,7 @@ func (n *translator) sweep(m *mapping) {
 	}
 }
 
-// drop deletes the flows of m for which over returns true, and closes m if no flow remains.
+// drop deletes the flows of m for which the given function returns true, and closes m if no flow remains.
 func (n *translator) drop(m *mapping, over func(netip.AddrPort, *natFlow) bool) {
 	n.mu.Lock()
 	for peer, f := range m.flows {
@@ -352,8 +352,8 @@ func (u *Userspace) toDevice(src, dst netip.Addr, protocol uint8, message []byte
 	_ = r.WritePacket(stack.NetworkHeaderParams{Protocol: tcpip.TransportProtocolNumber(protocol), TTL: r.DefaultTTL()}, p)
 }
 
-// The stack answers IPv6 echo requests to every address itself, and has no hook after reassembly. So echo requests to other
-// hosts are relabelled with an unassigned protocol number, which handleEcho handles.
+// The stack itself answers IPv6 echo requests to any address, and has no hook to intercept them after reassembly. Echo requests
+// for other hosts are therefore relabelled with an unassigned protocol number, for which handleEcho is registered.
 const (
 	protocolEcho6      = 252
 	protocolExperiment = 253 // the stack treats it as an extension header
@@ -369,7 +369,8 @@ func (echo6Protocol) Number() tcpip.TransportProtocolNumber { return protocolEch
 func (echo6Protocol) Parse(p *stack.PacketBuffer) bool      { return parse.ICMPv6(p) }
 
 // relabelEcho6 sets the protocol of an IPv6 echo request, or of its first fragment, to protocolEcho6. It returns false if the
-// packet could hide an echo request: if its headers are truncated (RFC 7112), or it uses protocolEcho6 or protocolExperiment.
+// packet could conceal an echo request. That is the case if its headers are truncated (RFC 7112), or if it already uses
+// protocolEcho6 or protocolExperiment.
 func relabelEcho6(packet []byte) bool {
 	for next, at := 6, ipv6Header; ; {
 		switch protocol := packet[next]; {
@@ -395,19 +396,20 @@ func relabelEcho6(packet []byte) bool {
 }
 
 const (
-	socketBuffer = 256 << 10             // bytes; the macOS default rejects datagrams above 9 KB
+	socketBuffer = 256 << 10             // socket buffer size in bytes; the macOS default rejects datagrams above 9 KB
 	longestSend  = 20 * time.Millisecond // write timeout; only on Windows can a send block
 )
 
 // datagrams pools buffers of the maximum datagram size. A socket takes a buffer only when it is readable.
 var datagrams = sync.Pool{New: func() any { return new([1 << 16]byte) }}
 
-// portableSocket is the UDP socket for systems other than Linux, which report ICMP errors only to connected sockets. It stays
-// connected while it has a single peer, which is the common case. For a second peer it is reopened unconnected on the same port.
+// portableSocket is the UDP socket for systems other than Linux. These systems report ICMP errors only to connected sockets, so
+// the socket stays connected while it has a single peer, which is the common case. When a second peer is added, the socket is
+// reopened unconnected on the same port.
 type portableSocket struct {
 	mu     sync.Mutex // guards the fields below
 	conn   *net.UDPConn
-	only   netip.AddrPort // the peer of conn; zero: it is not connected
+	only   netip.AddrPort // the peer to which conn is connected; zero if unconnected
 	closed bool
 }
 

@@ -35,7 +35,7 @@ func setTTL(fd int, family netip.Addr, ttl uint8) error {
 //
 //	errno 4 │ origin 1 │ type 1 │ code 1 │ 1 │ info 4 │ data 4 │ sockaddr_in or sockaddr_in6
 func readICMPError(fd int, b []byte) (inboundMessage, bool) {
-	const sender = 16 // offset
+	const sender = 16 // offset of the sender's address
 	var control [128]byte
 	n, controlLen, _, to, err := unix.Recvmsg(fd, b, control[:], unix.MSG_ERRQUEUE)
 	if err != nil {

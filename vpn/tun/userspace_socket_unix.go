@@ -115,8 +115,8 @@ func (s *unixSocket) receive(deliver func(inboundMessage)) {
 	}
 }
 
-// readUnix reads a datagram or an ICMP error. It returns false if none is queued, and a message without a peer for input to
-// ignore.
+// readUnix reads a datagram or an ICMP error. It returns false if nothing is queued. If the returned message has no peer, the
+// caller must ignore it.
 func readUnix(fd int, b []byte) (inboundMessage, bool) {
 	n, from, err := unix.Recvfrom(fd, b, 0)
 	if err == nil {
@@ -142,7 +142,7 @@ func (s *unixSocket) close() { s.file.Close() }
 type echoSocket struct {
 	*unixSocket
 	shared bool   // receives all of the host's ICMP messages, unlike a Linux ping socket
-	id     uint16 // if shared
+	id     uint16 // the echo identifier; used only if the socket is shared
 	free   func() // releases id
 }
 

@@ -27,8 +27,8 @@ func forbidBroadcast(fd uintptr) error {
 	return windows.SetsockoptInt(windows.Handle(fd), windows.SOL_SOCKET, windows.SO_BROADCAST, 0)
 }
 
-// reportRefusals makes reads fail after an ICMP "port unreachable", which package net disables. Otherwise devices would time
-// out.
+// reportRefusals makes reads on the socket fail after an ICMP "port unreachable" arrives. Package net disables this behaviour.
+// Without it, devices would time out instead of getting the error.
 func reportRefusals(c syscall.Conn) {
 	if raw, err := c.SyscallConn(); err == nil {
 		_ = raw.Control(func(fd uintptr) {
@@ -61,8 +61,8 @@ var (
 )
 
 const (
-	echoTimeout   = 4000 // milliseconds, as ping.exe waits
-	echoesPending = 8    // per socket; each request blocks a thread
+	echoTimeout   = 4000 // in milliseconds; the same timeout as ping.exe
+	echoesPending = 8    // maximum pending requests per socket; each blocks a thread
 	echoSlack     = 256  // extra bytes in a reply buffer, for the struct, an ICMP error and an IO_STATUS_BLOCK
 )
 
@@ -93,7 +93,7 @@ func (s *echoSocket) send(data []byte, to netip.AddrPort, _ uint8) error {
 		return errQuota
 	}
 	message := slices.Clone(data)
-	go func() { // cannot be interrupted, so close does not wait for it
+	go func() { // sendEcho cannot be interrupted, so close does not wait for this goroutine
 		defer func() { <-echoThreads; <-s.pending }()
 		if payload, ok := sendEcho(to.Addr(), message[icmpHeader:]); ok {
 			message[0] = echoReplyOf(to.Addr())

@@ -21,7 +21,7 @@ type Socket interface {
 type Segments struct {
 	Buffer []byte // provided by the reader
 	N      int    // bytes used in Buffer
-	Size   int    // of each datagram but the last, which may be shorter
+	Size   int    // size of each datagram except the last, which may be shorter
 	From   conn.Endpoint
 }
 

@@ -92,8 +92,8 @@ func (s *socketSet) close() (err error) {
 	return err
 }
 
-// openSocket opens the i-th of n sockets at a port. The first one is bound without SO_REUSEPORT, so that a port in use
-// is refused, also if another gateway of the same user has it.
+// openSocket opens the i-th of n sockets on a port. The first socket is bound without SO_REUSEPORT, so that binding fails if the
+// port is in use, even if it is used by another gateway of the same user.
 func openSocket(network string, port uint16, i, n int) (*socket, error) {
 	listener := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) (err error) {
 		if e := c.Control(func(fd uintptr) { err = setOptions(int(fd), network, i > 0) }); e != nil {
@@ -128,7 +128,8 @@ func setOptions(fd int, network string, reuse bool) error {
 	for _, option := range []int{unix.SO_RCVBUF, unix.SO_SNDBUF, unix.SO_RCVBUFFORCE, unix.SO_SNDBUFFORCE} {
 		_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, option, socketBuffer)
 	}
-	// UDP_GRO has bugs before Linux 5.12, the first version that can return the option.
+	// UDP_GRO has bugs before Linux 5.12. That is also the first version in which getsockopt supports the option, so this call
+	// serves as a version check.
 	if _, err := unix.GetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_GRO); err == nil {
 		_ = unix.SetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_GRO, 1)
 	}
@@ -138,8 +139,9 @@ func setOptions(fd int, network string, reuse bool) error {
 		}
 	}
 	if network == "udp4" {
-		// Where ICMP is filtered, a datagram with DF that exceeds the path's MTU vanishes. So routers may fragment, as
-		// with Linux's WireGuard (drivers/net/wireguard/socket.c, send4). Under IPv6 only the sender can, and does.
+		// Where ICMP is filtered, a datagram with the DF bit that exceeds the path MTU is lost silently. So DF is cleared to let
+		// routers fragment, as in Linux's WireGuard (drivers/net/wireguard/socket.c, send4). With IPv6 only the sender can
+		// fragment, and it already does.
 		return errors.Join(unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_PKTINFO, 1),
 			unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_DONT))
 	}
@@ -248,7 +250,7 @@ func (e *Endpoint) WithSource(src netip.Addr) conn.Endpoint {
 	return &Endpoint{AddrPort: e.AddrPort, src: src}
 }
 
-// ClearSrc implements conn.Endpoint and does nothing: an endpoint of ParseEndpoint has no source.
+// ClearSrc implements conn.Endpoint and does nothing. To get an endpoint without a source address, use ParseEndpoint.
 func (e *Endpoint) ClearSrc() {}
 
 // SrcToString implements conn.Endpoint.

@@ -1,7 +1,7 @@
 // Package wsconn carries datagrams over a WebSocket (RFC 6455), for networks that block UDP. It implements both client and
 // server.
 //
-// A binary message holds one or more whole datagrams, each after its length in two bytes, big-endian. See
+// A binary message holds one or more whole datagrams. Each datagram is preceded by its length, as two big-endian bytes. See
 // docs/client-tcp.md.
 package wsconn
 
@@ -25,7 +25,7 @@ const Path = "/v1/wireguard"
 const (
 	prefixSize = 2
 	maxMessage = 1<<16 - 1 // bytes; a buffer has one spare byte, to detect longer messages
-	maxQueued  = 8         // messages that wait for the connection
+	maxQueued  = 8         // maximum number of messages that wait for the connection
 	maxHeader  = 16 << 10  // limit of the server's response header, in bytes
 )
 
@@ -132,10 +132,11 @@ func Upgrade(ctx context.Context, c net.Conn, host string) (*Conn, error) {
 	return nil, err
 }
 
-// Run sends the datagrams from q, and passes the datagrams of each received message to receive, which may overwrite but not
-// retain them. When the connection fails or ctx is done, Run closes the connection and returns an error.
+// Run sends the datagrams from q, and calls the function receive with the datagrams of each incoming message. That function may
+// overwrite the datagrams, but must not retain them. When the connection fails or ctx is done, Run closes the connection and
+// returns an error.
 func (c *Conn) Run(ctx context.Context, q *Queue, receive func(datagrams [][]byte)) error {
-	c.socket.SetReadLimit(-1) // read enforces the limit
+	c.socket.SetReadLimit(-1) // Conn.read enforces the limit
 	group, ctx := errgroup.WithContext(ctx)
 	calls := context.WithoutCancel(ctx) // closing the socket unblocks calls; a cancellable context would allocate per call
 	group.Go(func() error {

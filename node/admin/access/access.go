@@ -134,7 +134,8 @@ func (m *Manager) intSetting(setting string) (int, error) {
 	return strconv.Atoi(text)
 }
 
-// lifetime validates a TTL from the API and converts it to a duration. A TTL of 0 seconds selects the given default.
+// lifetime validates a TTL from the API and converts it to a duration. If seconds is 0, it returns the default, which the
+// parameter "usual" holds.
 func lifetime(seconds int, usual, most time.Duration) (time.Duration, error) {
 	if seconds == 0 {
 		return usual, nil
@@ -157,8 +158,8 @@ func creator(ctx context.Context) string {
 // minRef is the length of the shortest ID prefix that selects a grant.
 const minRef = 6
 
-// find returns the grant named ref, or else the grant whose ID starts with ref. lists is the CLI command that error hints
-// suggest.
+// find returns the grant named ref, or else the grant whose ID starts with ref. The parameter "lists" is the CLI command that
+// error hints suggest.
 func find(all []cluster.Grant, ref, what, lists string) (cluster.Grant, error) {
 	var named, numbered []cluster.Grant
 	for _, g := range all {
@@ -286,18 +287,20 @@ func (m *Manager) tokenHolder(id cluster.GrantID) (api.Caller, error) {
 	return api.Caller{ID: id.String(), Name: g.Name, Role: role, Method: api.ByAPIToken, Login: id.String(), Expires: g.Expires}, nil
 }
 
-// contactLimit is how long a gateway keeps accepting logins that an unreachable member may have revoked. Logins created after
-// contact was lost stay valid: that member either does not know them, or replicates through a third gateway.
+// contactLimit is how long a gateway keeps accepting logins that an unreachable member may have revoked. The limit does not
+// apply to logins created after contact was lost: the unreachable member either does not know those logins, or still replicates
+// through a third gateway.
 const contactLimit = 10 * time.Minute
 
 // contacts tracks which members are unreachable from this gateway.
 type contacts struct {
 	mu      sync.Mutex // guards the fields below
 	heard   map[cluster.GatewayID]bool
-	unheard map[cluster.GatewayID]time.Time // when contact was lost; has all other members, even reachable ones
+	unheard map[cluster.GatewayID]time.Time // when contact was lost; has an entry for every other member, even a reachable one
 }
 
-// OnContact is called when this gateway has caught up with gateway n (heard is true), and when n becomes unreachable.
+// OnContact must be called with heard set to true when this gateway has caught up with gateway n, and with heard set to false
+// when n becomes unreachable.
 func (m *Manager) OnContact(n cluster.GatewayID, heard bool) {
 	c := &m.contacts
 	c.mu.Lock()
@@ -342,8 +345,8 @@ func (c *contacts) unreachableAfter(made, now time.Time) bool {
 	return false
 }
 
-// reachesMajority reports whether self and its reachable members are more than half of the cluster. On a tie, the half with the
-// lowest ID counts as the majority, so at most one side of a partition has it.
+// reachesMajority reports whether this gateway and the members that it can reach are more than half of the cluster. On a tie,
+// the half with the lowest gateway ID wins, so at most one side of a partition is the majority.
 func (c *contacts) reachesMajority(self cluster.GatewayID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -34,7 +34,7 @@ func (m *Manager) Directory() (d api.Directory, err error) {
 	return d, nil
 }
 
-// usableDirectory is Directory for the login path: damaged settings are treated as absent, so that local users can still log in.
+// usableDirectory is like Directory, but treats damaged settings as absent, so that local users can still log in.
 func (m *Manager) usableDirectory() api.Directory {
 	d, err := m.Directory()
 	if err != nil {
@@ -88,8 +88,8 @@ type server interface {
 	Source() string
 	Probe(context.Context) error
 	Recheck(ctx context.Context, handle string) (directory.Person, error)
-	// VerifyRefusal returns nil if the directory's refusal is explicit: the person does not exist or, if found is true, has no
-	// role.
+	// VerifyRefusal returns nil if the directory has explicitly refused a person. If found is false, the refusal is that the
+	// person does not exist. If found is true, the refusal is that the person has no role.
 	VerifyRefusal(ctx context.Context, found bool) error
 }
 

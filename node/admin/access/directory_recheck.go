@@ -27,7 +27,7 @@ import (
 const (
 	recheckEvery = 5 * time.Minute
 	recheckFor   = 4 * time.Minute // leaves time to replicate new tokens before the next round
-	maxFailures  = 3               // rounds with directory.ErrUnconfirmed that count as a refusal
+	maxFailures  = 3               // this many rounds with directory.ErrUnconfirmed count as a refusal
 )
 
 // RunRechecks periodically rechecks directory accounts, until ctx is done. It revokes the logins and disables the devices of
@@ -72,8 +72,8 @@ type recheckRound struct {
 	grace  int    // the grace period of owners, in rounds
 }
 
-// recheckDirectory probes the directory and updates the warnings; every gateway does that. Only the gateway chosen for the round
-// rechecks people, and only if its store is writable, since a new refresh token must not be lost.
+// recheckDirectory runs one round against one directory. Every gateway probes the directory and updates its warnings. Only the
+// gateway chosen for the round rechecks people, and only if its store is writable, since a new refresh token must not be lost.
 func (m *Manager) recheckDirectory(ctx context.Context, r recheckRound) error {
 	hours, err := m.intSetting(cluster.SettingOwnerGraceHours)
 	if err != nil {
@@ -127,7 +127,7 @@ type recheckQuery struct {
 	login                cluster.GrantID // may no longer exist, if the query is only for an owner
 	directoryStatus      directoryStatus
 	verify               bool          // a refusal may disable an owner
-	isolated             bool          // a refusal means that the owner has left, see isolatedRefusals
+	isolated             bool          // a refusal means that the owner has left the organisation; see isolatedRefusals
 	devices              []cluster.Key // the owner's devices
 }
 
@@ -169,8 +169,8 @@ func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheck
 }
 
 // mayAsk reports whether this gateway may use the directory reference of a login created at loggedIn. If both sides of a
-// partition used a refresh token, the provider would revoke it, so the minority uses only tokens issued after the partition
-// began.
+// partition used the same refresh token, the provider would revoke the token. The minority side therefore uses only tokens
+// issued after the partition began.
 func (m *Manager) mayAsk(r recheckRound, loggedIn time.Time) bool {
 	othersHaveIt := m.contacts.unreachableAfter(loggedIn, m.cfg.Now().Add(contactLimit))
 	return r.method != api.ByOIDC || !othersHaveIt || m.contacts.reachesMajority(m.cfg.Self)
@@ -181,7 +181,8 @@ func (r recheckRound) canAsk(s directoryStatus) bool {
 	return r.server != nil && s.Handle != "" && (r.method != api.ByOIDC || s.Source == r.source)
 }
 
-// askAll runs the queries of a round, starting none after recheckFor. It returns the first error.
+// askAll runs the queries of a round and returns the first error. It starts no further query once the round has lasted for
+// recheckFor.
 func (m *Manager) askAll(ctx context.Context, r recheckRound) error {
 	all, err := m.recheckQueries(ctx, r)
 	if err != nil {
@@ -208,7 +209,8 @@ const (
 	denied      // explicit refusal: also disables the owner at once
 )
 
-// evaluate returns the new directory status and the result for a response. It never returns denied; ask decides that.
+// evaluate turns a directory's response into the new directory status and a result. The result is never denied; only Manager.ask
+// decides on a denial.
 func (r recheckRound) evaluate(q recheckQuery, p directory.Person, err error) (directoryStatus, recheckResult) {
 	s := q.directoryStatus
 	s.Handle = cmp.Or(p.Handle, s.Handle)
@@ -270,8 +272,8 @@ func (m *Manager) updateLogin(ctx context.Context, r recheckRound, q recheckQuer
 	return err
 }
 
-// RevokeRoleless deletes the logins that have no role under the current settings. They are rejected already, but would become
-// valid again if the old settings were restored.
+// RevokeRoleless deletes the logins that have no role under the current settings. Authentication already rejects these logins,
+// but they would become valid again if the old settings were restored.
 func (m *Manager) RevokeRoleless(ctx context.Context) error {
 	d, err := m.Directory()
 	if err != nil {
@@ -292,10 +294,10 @@ func (m *Manager) RevokeRoleless(ctx context.Context) error {
 	return err
 }
 
-// An owner whom the directory explicitly denies is disabled at once. An owner who is merely unconfirmed is disabled after a
-// grace period, see [cluster.SettingOwnerGraceHours]. The reason: a provider's refusal of a refresh token looks the same whether
-// the person has left, or the token was revoked, restored from a backup, or rotated in a lost response. Only an isolated refusal
-// counts as a denial, see isolatedRefusals.
+// An owner whom the directory explicitly denies is disabled at once. An owner who is merely unconfirmed is disabled only after a
+// grace period (see [cluster.SettingOwnerGraceHours]), because a refused refresh token is ambiguous. The person may have left,
+// but the token may also have been revoked, restored from a backup, or rotated in a lost response. Only an isolated refusal
+// counts as a denial; see isolatedRefusals.
 //
 // The grace period is counted in recheck rounds, not in wall time, so it pauses while the directory is unreachable.
 const (
@@ -312,16 +314,18 @@ type ownerState struct {
 	// exists, a single recheck covers both the login and the owner.
 	Login    string    `json:"login"`
 	LoggedIn time.Time `json:"logged_in"`
-	// Unconfirmed counts the rounds since the last confirmation or login in which the person was not confirmed.
+	// Unconfirmed counts the rounds in which the directory did not confirm the person. A confirmation or a login resets the
+	// count.
 	Unconfirmed int `json:"unconfirmed,omitempty"`
-	// Issued is when the OpenID provider last issued or accepted the refresh token. It is zero if a response may have been lost
-	// since.
+	// Issued is when the OpenID provider last issued or accepted the refresh token. It is zero if a later response from the
+	// provider may have been lost.
 	Issued time.Time `json:"issued,omitzero"`
 }
 
-// isolatedRefusals returns the IDs of the owners whose next refusal counts as a denial. Their token was valid within the last
-// hour and has since been refused twice. If more than two owners and more than a tenth of all were refused recently, it assumes
-// a provider fault and returns nil; two rounds are enough for such a fault to affect every owner.
+// isolatedRefusals returns the IDs of the owners whose next refusal counts as a denial. These are the owners whose token was
+// valid within the last hour and has since been refused twice. If the recent refusals affect more than two owners and more than
+// a tenth of all owners, the function assumes a provider fault and returns nil. Two rounds are enough for such a fault to affect
+// every owner.
 func isolatedRefusals(owners []cluster.Owner, now time.Time) []string {
 	var ids []string
 	recent := 0
@@ -412,7 +416,8 @@ func (m *Manager) adoptLatestLogins(ctx context.Context, logins []cluster.Grant)
 	return nil
 }
 
-// after returns the state after a round with the given result, and whether the owner is then disabled. grace is in rounds.
+// after returns the owner's state following a round with result v, and whether the owner is disabled in that state. The grace
+// period is given in rounds.
 func (s ownerState) after(v recheckResult, disabled bool, grace int) (ownerState, bool) {
 	switch {
 	case v == undecided:
@@ -473,7 +478,7 @@ func (m *Manager) ownersOf(method string) ([]cluster.Owner, map[string]OwnedReso
 	return owners, resources, err
 }
 
-// ownersWithExposedTokens returns the names of the owners whose refresh token comes from a login before an eviction.
+// ownersWithExposedTokens returns the names of the owners whose refresh token comes from a login that predates an eviction.
 func (m *Manager) ownersWithExposedTokens() (names []string, err error) {
 	evictions, err1 := m.store.Evictions()
 	owners, err2 := m.store.Owners()
@@ -487,7 +492,8 @@ func (m *Manager) ownersWithExposedTokens() (names []string, err error) {
 	return names, cmp.Or(err1, err2)
 }
 
-// ownerWarnings warns about owners in their grace period, and if this gateway is not allowed to recheck owners.
+// ownerWarnings returns a warning if any owners are in their grace period, and another warning if this gateway is not allowed to
+// recheck owners.
 func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) {
 	owners, resources, err := m.ownersOf(r.method)
 	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { _, holds := resources[o.ID]; return o.Disabled || !holds })

@@ -21,9 +21,10 @@ import (
 	"gatemesh/node/membership"
 )
 
-// Wrong passwords lock out their source, never the account: otherwise anybody could lock an administrator out. A browser in
-// which the person has logged in before counts as a separate source (OWASP's device cookie), so it works even from an attacker's
-// address. A queue bounds the total rate of attempts, and serves the sources with the fewest attempts first.
+// Wrong passwords lock out the client that sent them, never the account; otherwise anybody could lock an administrator out. A
+// browser in which the person has logged in before counts as a separate source (OWASP's device cookie), so that browser can log
+// in even from an attacker's address. A queue bounds the total rate of attempts, and gives priority to the sources with the
+// fewest attempts.
 const (
 	maxNameFailures = 5  // per name, from one address or one browser
 	maxHostFailures = 30 // per address, for all names; a whole office may share an address
@@ -35,7 +36,7 @@ const (
 // attempt identifies the source of a password attempt.
 type attempt struct {
 	name, host string
-	browser    string // proof of an earlier login with that name, or ""
+	browser    string // proof that the browser has logged in under this name before, or ""
 }
 
 // limits holds this gateway's login rate limits.
@@ -74,8 +75,8 @@ func restAfterHash(took time.Duration) time.Duration {
 	return restOnCores(took, min(4, runtime.GOMAXPROCS(0)))
 }
 
-// restOnCores returns the pause that limits work on the given number of cores to half a core on average. The pause is capped, so
-// that logins stay possible on an overloaded machine, where took is inflated.
+// restOnCores returns how long to pause after work on the given number of cores, so that the average load is half a core. The
+// pause is capped, so that logins stay possible on an overloaded machine, where the measured duration of the work is inflated.
 func restOnCores(took time.Duration, cores int) time.Duration {
 	return min(took*time.Duration(2*cores-1), time.Second)
 }
@@ -83,8 +84,8 @@ func restOnCores(took time.Duration, cores int) time.Duration {
 // restAfterDirectory pads each request to 250 ms, which keeps guessing slow even with a fast server.
 func restAfterDirectory(took time.Duration) time.Duration { return 250*time.Millisecond - took }
 
-// rank counts an attempt, regardless of its outcome, and returns a function for its queue priority. The lowest value is served
-// first.
+// rank counts an attempt, regardless of its outcome, and returns a function that computes the attempt's queue priority. The
+// lowest value is served first.
 func (l *limits) rank(a attempt) func() int {
 	source, lead := a.host, 0
 	if a.browser != "" {
@@ -97,7 +98,8 @@ func (l *limits) rank(a attempt) func() int {
 	}
 }
 
-// try runs check through the queue, unless the source is locked out. An errWrongPassword result counts against the source.
+// try runs the check function through the queue, unless the source is locked out. If check returns errWrongPassword, that counts
+// as a failure of the source.
 func (l *limits) try(ctx context.Context, a attempt, q *lane, check func() error) error {
 	now, name := l.now(), a.browser
 	if a.browser == "" || l.names.Begin(name, now) > 0 { // a locked-out cookie may be stolen: use the address
@@ -133,8 +135,8 @@ func lockedError(d time.Duration) error {
 		"too many wrong passwords came from your address; it is locked for another %s", membership.Minutes(d))
 }
 
-// markBrowser returns a cookie that proves that name has logged in, or "" if no key is available. id is the local user's ID, if
-// any.
+// markBrowser returns a cookie that proves that the named person has logged in, or "" if no key is available. id is the local
+// user's ID, if any.
 func (m *Manager) markBrowser(name, id string) string {
 	keys, err := m.cfg.Keys()
 	if err != nil {
@@ -260,7 +262,7 @@ func (q *queue) remove(w *waiter) bool {
 // role. Logging out and removing a device are never refused: each undoes a write that was counted.
 const (
 	writeBurst    = 60
-	writeInterval = time.Minute // after the burst
+	writeInterval = time.Minute // time between writes once the burst is used up
 )
 
 // Kinds of writes. Each has its own budget, so that a person who has made too many changes can still log in.
@@ -275,7 +277,8 @@ type writeLimits struct {
 	buckets map[[2]string]*rate.Limiter
 }
 
-// take counts a write by person, an [api.Caller.ID], or returns an *api.Error with the code TooMany.
+// take counts one write by a person, who is identified by an [api.Caller.ID]. If the person's budget is used up, it returns an
+// *api.Error with the code TooMany.
 func (w *writeLimits) take(person, kind string, now time.Time) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -13,7 +13,8 @@ import (
 	"gatemesh/node/membership"
 )
 
-// Above these limits the oldest login is revoked. Refusing the newest instead would let anybody with a password lock others out.
+// When one of these limits is exceeded, the oldest login is revoked. Refusing the new login instead would let anybody with a
+// password lock others out.
 const (
 	maxPersonLogins = 10
 	maxLogins       = 5000
@@ -57,7 +58,8 @@ func actAs(ctx context.Context, name, method string) context.Context {
 	return cluster.WithActor(ctx, cluster.Actor{Name: name, Source: method + " from " + api.CallerOf(ctx).Address.String()})
 }
 
-// displaced returns the logins that must be revoked to make room for next. all is sorted oldest first.
+// displaced returns the logins that must be revoked to make room for a new login. The existing logins must be sorted oldest
+// first.
 func displaced(all []cluster.Grant, next cluster.Grant) (ids []cluster.GrantID) {
 	own, total := 1, 1
 	for _, g := range slices.Backward(all) {
@@ -172,7 +174,7 @@ func (m *Manager) Login(ctx context.Context, c api.Credentials) (l api.NewLogin,
 	if err == nil {
 		l.Browser = m.markBrowser(c.Name, u.ID)
 	} else if !errors.Is(err, errNoCode) {
-		m.cfg.Warn("login refused", "user", u.Name, "from", who.host, "err", err) // logs no unknown name: it may be a password
+		m.cfg.Warn("login refused", "user", u.Name, "from", who.host, "err", err) // an unknown name is not logged, since it may be a password
 	}
 	return l, err
 }
@@ -253,7 +255,7 @@ func (m *Manager) changeSelf(ctx context.Context, change cluster.UserChange) err
 	return nil
 }
 
-// ChangeOwnPassword implements [api.ChangeOwnPassword], for a new password that is acceptable.
+// ChangeOwnPassword implements [api.ChangeOwnPassword]. The caller must have checked that the new password is acceptable.
 func (m *Manager) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) error {
 	u, err := m.confirmSelf(ctx, c.Old)
 	if err != nil {
@@ -295,8 +297,8 @@ func (m *Manager) needsSetup() (bool, error) {
 	return err == nil && !m.hasAdminGroup(d), err
 }
 
-// endSetupIfDone permanently invalidates the setup link and its login if an administrator exists. It reports whether either is
-// still valid.
+// endSetupIfDone permanently invalidates the setup link and the setup login if an administrator exists. It reports whether the
+// link or the login is still valid.
 func (m *Manager) endSetupIfDone() (valid bool) {
 	s := &m.setup
 	s.mu.Lock()
@@ -304,7 +306,7 @@ func (m *Manager) endSetupIfDone() (valid bool) {
 	if !m.cfg.Now().Before(s.expires) {
 		return false
 	}
-	if needed, _ := m.needsSetup(); !needed { // also on error: fail closed
+	if needed, _ := m.needsSetup(); !needed { // an error ends the setup too (fail closed)
 		s.expires = time.Time{}
 	}
 	return !s.expires.IsZero()
@@ -367,7 +369,7 @@ func (m *Manager) setupCaller(id cluster.GrantID) (api.Caller, bool) {
 	return api.Caller{ID: id.String(), Name: "setup", Role: api.RoleAdmin, Method: api.BySetupLink, Login: id.String(), Expires: expires}, true
 }
 
-// logOut invalidates the setup login if ref is its ID, and reports whether it was.
+// logOut invalidates the setup login if ref is that login's ID. It reports whether ref matched.
 func (s *setup) logOut(ref string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

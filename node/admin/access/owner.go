@@ -51,9 +51,9 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 	return own, err
 }
 
-// AddOwnDevice checks the caller's request and calls add with the resulting device. It does nothing if the caller already has
-// that device. Each gateway enforces the limit on its own, so concurrent requests to several gateways may exceed it by one per
-// gateway.
+// AddOwnDevice checks the caller's request and passes the resulting device to the add function. It does nothing if the caller
+// already has that device. Each gateway enforces the device limit on its own, so concurrent requests to several gateways may
+// exceed the limit by one device per gateway.
 func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add func(api.NewDevice) error) error {
 	c := api.CallerOf(ctx)
 	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
@@ -94,8 +94,8 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 	return add(api.NewDevice{Name: name, PublicKey: want.PublicKey, Details: owner})
 }
 
-// addInvited adds the device and then records it in the invitation. After a crash in between, the device name is taken, which
-// prevents a second device.
+// addInvited adds the device and then records it in the invitation. A crash between the two steps cannot allow a second device,
+// because the device name is already taken.
 func (m *Manager) addInvited(ctx context.Context, key string, add func(api.NewDevice) error) error {
 	i, err := m.invitationOf(api.CallerOf(ctx))
 	if err != nil {
@@ -143,8 +143,8 @@ func (m *Manager) devicesOf(id string) []cluster.Key {
 	return m.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.OwnerID == id && id != "" })
 }
 
-// The gateway that disables an owner also disables the devices that it knows of. Every gateway handles the rest in the
-// background: devices that were restored or added concurrently elsewhere, and work that a crash interrupted.
+// The gateway that disables an owner also disables the owner's devices that it knows of. Every gateway handles the remaining
+// cases in the background: devices that were restored or added concurrently elsewhere, and work that a crash interrupted.
 const (
 	offboardDelay = 500 * time.Millisecond // waits for the first gateway's writes, and batches changes
 	offboardRetry = 10 * time.Second
@@ -155,7 +155,7 @@ type OwnedResources struct {
 	Devices     []cluster.Key
 	Invitations []cluster.GrantID // created by the person, and still usable to add a device
 	APITokens   []string          // names of the usable tokens created by the person
-	EnrolKeys   []string          // as APITokens
+	EnrolKeys   []string          // names of the usable enrol keys created by the person
 	JoinTokens  []cluster.TokenID // created by the person, and still usable to join
 }
 
@@ -259,9 +259,9 @@ func (m *Manager) enabledDevices(keys []cluster.Key) (enabled []cluster.Key, err
 	return enabled, nil
 }
 
-// RunOffboarding disables the devices and revokes the invitations and join tokens of disabled owners, until ctx is done. It
-// enables devices only when it sees their owner change from disabled to enabled, since it may have disabled them based on stale
-// data. Enabling them in any other case would let a gateway that lags behind undo the work of the others.
+// RunOffboarding disables the devices and revokes the invitations and join tokens of disabled owners, until ctx is done. Because
+// it may have acted on stale data, it re-enables an owner's devices when it sees that owner change from disabled to enabled. It
+// enables devices in no other case, since a gateway that lags behind would otherwise undo the work of the other gateways.
 func (m *Manager) RunOffboarding(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "disabled owner"})
 	disabled := map[string]bool{}
@@ -279,7 +279,8 @@ func (m *Manager) RunOffboarding(ctx context.Context) error {
 	return nil
 }
 
-// offboardAll runs one offboarding pass. disabled carries the IDs of the owners seen as disabled from pass to pass.
+// offboardAll runs one offboarding pass. The map holds the IDs of the owners that were seen as disabled; the caller must keep it
+// between passes.
 func (m *Manager) offboardAll(ctx context.Context, disabled map[string]bool) error {
 	owners, err := m.store.Owners()
 	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { return !o.Disabled && !disabled[o.ID] })

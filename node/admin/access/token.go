@@ -139,8 +139,8 @@ func (m *Manager) isOpen(g cluster.Grant) bool {
 	return !g.Void && !m.expired(g) && g.SpentBy == "" && (g.Kind != cluster.GrantEnrolKey || g.Used < g.Enrol.Uses)
 }
 
-// EndedByEviction returns the sorted names of the API tokens and unused invitations that evictions have invalidated, and of the
-// people whose OpenID refresh token was stored before an eviction.
+// EndedByEviction returns three sorted lists of names: the API tokens that evictions have invalidated, the unused invitations
+// that evictions have invalidated, and the people whose OpenID refresh token was stored before an eviction.
 func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err error) {
 	names := func(kind cluster.GrantKind, counts func(cluster.Grant) bool) []string {
 		all, failed := m.store.Grants(kind)
@@ -196,8 +196,8 @@ func (m *Manager) apiToken(g cluster.Grant) api.APIToken {
 
 const maxEnrolKeys = 1000
 
-// CreateEnrolKey stores an enrol key and returns its secret. pinned identifies a WireGuard key of the cluster; retiring that key
-// invalidates the enrol key. The error may be a *cluster.NameError or a *cluster.DetailError.
+// CreateEnrolKey stores an enrol key and returns its secret. The parameter "pinned" identifies a WireGuard key of the cluster.
+// Retiring that WireGuard key invalidates the enrol key. The error may be a *cluster.NameError or a *cluster.DetailError.
 func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey, pinned cluster.KeyID) (out api.EnrolKey, secret string, err error) {
 	ttl, err := lifetime(k.TTL, 30*day, 3650*day)
 	if err != nil {
@@ -316,13 +316,13 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 	return out, err
 }
 
-// RevokeInvitation implements [api.RevokeInvitation]. It also ends the login for which the invitation was spent.
+// RevokeInvitation implements [api.RevokeInvitation]. If the invitation has been redeemed, the resulting login ends too.
 func (m *Manager) RevokeInvitation(ctx context.Context, ref string) error {
 	return m.revoke(ctx, cluster.GrantInvitation, ref, "invitation", "`gatemesh device invitations`")
 }
 
-// spendInvitation redeems an invitation for a login, and records the login in the invitation. If two gateways do so
-// concurrently, one write wins everywhere, and the other login becomes invalid once they have synchronised.
+// spendInvitation redeems an invitation for a login, and records the login in the invitation. If two gateways redeem the same
+// invitation concurrently, one write wins everywhere. The losing login becomes invalid once the gateways have synchronised.
 func (m *Manager) spendInvitation(ctx context.Context, code string) (api.NewLogin, error) {
 	i, err := m.store.Grant(cluster.GrantInvitation, cluster.GrantIDOf(code))
 	if errors.Is(err, cluster.ErrNotFound) || err == nil && !m.isOpen(i) {

@@ -22,9 +22,9 @@ import (
 const (
 	codeStep  = 30 // seconds
 	goodSteps = 1  // steps by which a code may be early or late
-	farSteps  = 21 // offset in steps that is still reported as clock skew: 10 minutes
-	// Wrong codes are counted only after a correct password, so they can safely lock the user regardless of the source. Known
-	// browsers have a separate count.
+	farSteps  = 21 // largest offset, in steps, that is reported as clock skew (10 minutes)
+	// Wrong codes are counted only after a correct password, so it is safe to lock the user out regardless of the source
+	// address. Known browsers have a separate count.
 	maxCodeFailures = 5
 	codeLockout     = 15 * time.Minute
 )
@@ -62,8 +62,8 @@ func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 	return 0, errWrongCode
 }
 
-// CheckCode verifies and consumes the one-time code or recovery code of a user who has entered the correct password, if the user
-// needs one. A refusal is an *api.Error with the code NeedsCode or TooMany.
+// CheckCode verifies and consumes a one-time code or recovery code. The user must already have entered the correct password. It
+// returns nil if the user needs no code. A refusal is an *api.Error with the code NeedsCode or TooMany.
 func (m *Manager) CheckCode(ctx context.Context, u cluster.User, code string) error {
 	return m.checkCode(ctx, u, code, false)
 }

@@ -31,7 +31,8 @@ const (
 	clockMargin = 30 * day // extra validity before and after the period
 )
 
-// The CA is replaced by an eviction and not by expiry, so its validity covers any time that a gateway's clock may show.
+// The CA is replaced when a gateway is evicted, never because it expires. Its validity therefore covers any time that a
+// gateway's clock may show.
 var (
 	authorityBegins = time.Unix(0, 0)
 	authorityEnds   = time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)
@@ -42,7 +43,7 @@ type authority struct {
 	key   *ecdsa.PrivateKey
 	cert  *x509.Certificate
 	names []string // names that the CA can sign for
-	left  []string // names that it cannot sign for, see constrain
+	left  []string // names that the CA cannot sign for; see constrain
 }
 
 // newAuthority derives the CA from a secret and the cluster's names, which include loopback.
@@ -66,9 +67,9 @@ func newAuthority(secret []byte, names []string) (a authority, err error) {
 	return a, err
 }
 
-// constrain sets the CA's name constraints to names, which must be sorted. A permitted name also covers its subdomains, so these
-// are explicitly excluded. That is impossible if one subdomain is itself a cluster name; the parent name is then left out,
-// unless *.NAME allows it.
+// constrain sets the CA's name constraints to names, which must be sorted. In X.509 a permitted name also covers its subdomains,
+// so constrain excludes the subdomains explicitly. It cannot do that if a subdomain is itself in names. In that case the parent
+// name is not permitted and is returned in left, unless a wildcard (*.NAME) covers it.
 func constrain(c *x509.Certificate, names []string) (permitted, left []string) {
 	c.PermittedDNSDomainsCritical = true
 	// A name type without a constraint would be unrestricted. RFC 2606 reserves the domain "invalid".
@@ -97,7 +98,8 @@ func constrain(c *x509.Certificate, names []string) (permitted, left []string) {
 	return permitted, left
 }
 
-// issue returns a gateway's certificate for the period that begins at from, followed by the CA certificate.
+// issue returns a gateway's certificate, followed by the CA certificate. The from argument is the start of the certificate's
+// period.
 func (a authority) issue(key *ecdsa.PrivateKey, names []string, from time.Time) (*tls.Certificate, error) {
 	public, err := key.PublicKey.Bytes()
 	if err != nil {
@@ -105,7 +107,7 @@ func (a authority) issue(key *ecdsa.PrivateKey, names []string, from time.Time) 
 	}
 	template := &x509.Certificate{
 		SerialNumber: serial(a.cert.RawSubjectPublicKeyInfo, public, names, from.Unix()),
-		Subject:      pkix.Name{CommonName: "gatemesh gateway"}, // OpenSSL would check a host name here against the constraints
+		Subject:      pkix.Name{CommonName: "gatemesh gateway"}, // not a host name, which OpenSSL would check against the constraints
 		NotBefore:    from.Add(-clockMargin), NotAfter: from.Add(period + clockMargin - time.Second),
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 		BasicConstraintsValid: true,
@@ -140,11 +142,12 @@ func (a authority) describe() api.Authority {
 	}
 }
 
-// periodAt returns the start of the period that contains now. Periods are aligned to first.
+// periodAt returns the start of the certificate period that contains the time now. Periods are counted from the time given in
+// first.
 func periodAt(now, first time.Time) time.Time {
 	first = first.Truncate(time.Second)
 	from := first.Add(now.Sub(first) / period * period)
-	if from.Sub(now) > day { // less than a day is taken as clock skew to the key's creator
+	if from.Sub(now) > day { // up to a day is treated as clock skew between this gateway and the key's creator
 		from = from.Add(-period)
 	}
 	return from
@@ -174,17 +177,19 @@ func fingerprint(der []byte) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// loopback names are safe to permit, and ensure that every CA has constraints for DNS names, IPv4 and IPv6.
+// loopback lists the loopback names. They are safe to permit, and they ensure that every CA has constraints for DNS names, IPv4
+// and IPv6.
 var loopback = []string{"localhost", "127.0.0.1", "::1"}
 
 // names holds the host names and addresses of a cluster. Each list is sorted.
 type names struct {
-	own    []string // refer to this gateway
-	shared []string // may refer to any gateway
+	own    []string // names that refer to this gateway
+	shared []string // names that may refer to any gateway
 	all    []string
 }
 
-// readNames returns the names of the cluster. own may be newer than this gateway's entry in the store.
+// readNames returns the host names and addresses of the cluster. The own argument describes this gateway, and may be newer than
+// its entry in the store.
 func readNames(store *cluster.Store, own cluster.Gateway) (n names, err error) {
 	gateways, err := store.Gateways()
 	if err != nil {

@@ -94,7 +94,7 @@ type externalCert struct {
 type fromFiles struct {
 	Files
 	log *slog.Logger
-	is  atomic.Pointer[externalCert] // has a certificate once start has succeeded
+	is  atomic.Pointer[externalCert] // current certificate; set once start has succeeded
 }
 
 func (f *fromFiles) start(now time.Time) error {
@@ -130,7 +130,7 @@ func (f *fromFiles) problems(now time.Time) []api.Check {
 		c.Result = api.Fail
 	case now.Before(leaf.NotBefore):
 		c = warning("check this host's clock", "the certificate of the web page is not valid before %s", dateOf(leaf.NotBefore))
-	case left < min(30*day, lifetime(leaf)/4): // ACME clients renew when a third is left
+	case left < min(30*day, lifetime(leaf)/4): // ACME clients renew when a third of the lifetime is left
 		c = warning(hint, "the certificate of the web page expires on %s", dateOf(leaf.NotAfter))
 	case is.failure != nil:
 		c = warning(hint, "the web page still uses the previous certificate")
@@ -145,8 +145,9 @@ func (f *fromFiles) problems(now time.Time) []api.Check {
 
 func lifetime(c *x509.Certificate) time.Duration { return c.NotAfter.Sub(c.NotBefore) }
 
-// hostIn returns the first of hosts for which leaf is valid, or else leaf's first name. It returns hosts[0] if leaf has no names
-// or has a wildcard, since the other names in a wildcard certificate usually belong to the company's web site.
+// hostIn chooses a host name for the certificate leaf. It returns the first entry of hosts for which the certificate is valid.
+// If there is none, it returns the certificate's first DNS name, or hosts[0] if the certificate has no DNS names or has a
+// wildcard. (The other names in a wildcard certificate usually belong to the company's web site.)
 func hostIn(leaf *x509.Certificate, hosts []string) string {
 	if i := slices.IndexFunc(hosts, func(h string) bool { return leaf.VerifyHostname(h) == nil }); i >= 0 {
 		return hosts[i]
@@ -173,7 +174,7 @@ type fromACME struct {
 	now    func() time.Time
 	log    *slog.Logger
 
-	is    atomic.Pointer[externalCert]    // never nil
+	is    atomic.Pointer[externalCert]    // current certificate and last error; never nil
 	proof atomic.Pointer[tls.Certificate] // nil unless a challenge is pending
 }
 

@@ -45,8 +45,8 @@ type Config struct {
 	Directory string // ACME directory URL; "" means Let's Encrypt
 }
 
-// Keeper manages the certificates of one gateway. Update must not be called concurrently, and must succeed once before any other
-// method except URL is called. The other methods are safe for concurrent use.
+// Keeper manages the certificates of one gateway. The caller must call Update successfully once before using any other method
+// except URL. Update must not be called concurrently with itself; the other methods are safe for concurrent use.
 type Keeper struct {
 	cfg    Config
 	issued atomic.Pointer[issued]
@@ -57,7 +57,7 @@ type Keeper struct {
 // issued holds the certificates that the cluster's CA has signed for this gateway.
 type issued struct {
 	authority authority
-	stopgap   error                       // why a provisional local CA is in use; nil for the cluster's CA
+	stopgap   error                       // reason for using a provisional local CA; nil if the cluster's CA is used
 	main      *tls.Certificate            // for the gateway's own addresses and loopback
 	single    map[string]*tls.Certificate // one certificate for each other name
 }
@@ -75,15 +75,16 @@ func New(cfg Config) (k *Keeper, err error) {
 	return k, err
 }
 
-// Run obtains and renews the ACME certificate until ctx is done. A server must be using [Keeper.TLS] meanwhile, to answer
-// challenges.
+// Run obtains and renews the ACME certificate until ctx is done. While Run is running, the caller must run a server with
+// [Keeper.TLS], which answers the ACME challenges.
 func (k *Keeper) Run(ctx context.Context) {
 	if k.acme != nil {
 		k.acme.run(ctx)
 	}
 }
 
-// URL returns the URL of the admin port at host, using a name that the certificate covers. own is this gateway's entry.
+// URL returns the URL of the admin port at host, using a name that the certificate covers. The own argument describes this
+// gateway.
 func (k *Keeper) URL(host string, port uint16, own cluster.Gateway) string {
 	switch {
 	case k.acme != nil:
@@ -96,8 +97,8 @@ func (k *Keeper) URL(host string, port uint16, own cluster.Gateway) string {
 	return u.String()
 }
 
-// Update refreshes the certificates from the store, the files and the clock. own is this gateway's entry. On error the previous
-// certificates stay in use.
+// Update refreshes the certificates from the store, the files and the clock. The own argument describes this gateway. On error
+// the previous certificates stay in use.
 func (k *Keeper) Update(ctx context.Context, own cluster.Gateway) error {
 	if k.files != nil {
 		k.files.reload(k.cfg.Now())
@@ -123,7 +124,7 @@ func (k *Keeper) Update(ctx context.Context, own cluster.Gateway) error {
 	return nil
 }
 
-// issue signs the gateway's certificates for the period that begins at from.
+// issue signs the gateway's certificates for one period. The from argument is the start of that period.
 func (is *issued) issue(identity ed25519.PrivateKey, n names, from time.Time) error {
 	key, err := deriveKey(identity.Seed(), "gatemesh admin key v1")
 	if err != nil {
@@ -186,7 +187,7 @@ func (k *Keeper) choose(host string) (*tls.Certificate, string) {
 	return k.issued.Load().certificate(host), api.IssuerCluster
 }
 
-// Describe describes the certificate that a client is served at the URL address.
+// Describe returns details of the certificate that is served to a client that opens the given URL.
 func (k *Keeper) Describe(address string) *api.AdminPort {
 	cert, issuer := k.choose(hostOf(address))
 	p := &api.AdminPort{URL: address, Issuer: issuer, Fingerprint: fingerprint(cert.Leaf.Raw), Expires: cert.Leaf.NotAfter}

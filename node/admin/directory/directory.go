@@ -27,10 +27,10 @@ import (
 
 // Limits on server requests and responses.
 const (
-	timeout   = 5 * time.Second // for all requests of one login
-	maxAnswer = 1 << 20         // bytes on one LDAP connection, or in one HTTP response
-	maxName   = 64              // characters of Person.Name
-	maxText   = 300             // characters of server-supplied text in an error
+	timeout   = 5 * time.Second // total time for all requests of one login
+	maxAnswer = 1 << 20         // maximum bytes read from one LDAP connection or one HTTP response
+	maxName   = 64              // maximum characters in Person.Name
+	maxText   = 300             // maximum characters of server-supplied text in an error
 )
 
 // Person is an account in a directory.
@@ -46,7 +46,8 @@ type Person struct {
 	groupsSent string // describes all groups that an OpenID provider sent, even those without a role
 }
 
-// Role returns the highest role that roles assigns to one of the groups or to everybody, or "" for none.
+// Role returns the highest role of a person who is in the given groups, or "" if there is none. The roles map assigns a role to
+// each group; its entry for api.EveryGroup applies to everybody.
 func Role(roles map[string]string, groups []string) string {
 	for _, role := range api.Roles {
 		if roles[api.EveryGroup] == role || slices.ContainsFunc(groups, func(g string) bool { return roles[g] == role }) {
@@ -73,8 +74,8 @@ func noRole(name string) error {
 	return api.Errorf(api.Forbidden, "ask an administrator to add you to a group with access", "%q is in no group that may use this VPN", name)
 }
 
-// Fault is the error for a directory that cannot be used. Its text is meant for administrators. The API sends the wrapped error
-// instead, which contains no addresses and no text from the server.
+// Fault is the error for a directory that cannot be used. Its text is meant for administrators. API clients receive the error
+// from Unwrap instead, which contains no addresses and no text from the server.
 type Fault struct {
 	Summary string // such as "the LDAP server cannot be reached"
 	Detail  string
@@ -100,7 +101,7 @@ func explain(server string, err error) *Fault {
 		return &Fault{server + " cannot be reached", closed.Message, closed.Hint}
 	}
 	detail := printable(err.Error(), maxText)
-	if strings.Contains(detail, "x509: negative serial number") { // crypto/tls keeps only the text
+	if strings.Contains(detail, "x509: negative serial number") { // crypto/tls reports this error only as text
 		return &Fault{
 			"the certificate of " + server + " is not trusted",
 			"its serial number is negative, as can happen in Samba's self-signed certificate", "install another certificate on the server",

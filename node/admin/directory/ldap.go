@@ -43,10 +43,11 @@ const (
 // Source returns a hash of the settings that determine people's identities. A login becomes invalid when the hash changes.
 func (l LDAP) Source() string { return digest(api.ByLDAP, l.URL, l.BaseDN, l.Filter) }
 
-// Login checks a password. Before sending it to the server, Login calls mayTry with the person's ID: several spellings of a name
-// match one entry, and the server counts their failures together.
+// Login checks a password. Before sending the password to the server, Login calls mayTry with the person's ID. It passes the ID
+// and not the name because several spellings of a name match one entry, and the server counts their failures together.
 //
-// The error is [ErrWrongPassword], a [Fault] or, only after a correct password, an error with the code Forbidden.
+// The error is [ErrWrongPassword], a [Fault], or an error with the code Forbidden. Forbidden is returned only if the password
+// was correct.
 func (l LDAP) Login(ctx context.Context, name, password string, mayTry func(id string) bool) (Person, error) {
 	if password == "" { // the server would accept it as an anonymous bind
 		return Person{}, ErrNotAsked
@@ -119,9 +120,9 @@ func (l LDAP) Recheck(ctx context.Context, handle string) (Person, error) {
 	return p, nil
 }
 
-// VerifyRefusal returns a [Fault] if wrong settings or service account permissions could explain a refusal. That is the case if
-// the filter matches nobody or, for a person who was found but has no role, if a group is missing or no memberships are
-// readable.
+// VerifyRefusal returns a [Fault] if a person may have been refused because of wrong settings or missing service account
+// permissions. It checks that the filter matches at least one person. The found argument means that the person exists but has no
+// role. In that case it also checks that every configured group exists and that group memberships are readable.
 func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
 	const hint = "check the settings, and what the bind account may read"
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -172,8 +173,8 @@ func (l LDAP) dummyBind(ctx context.Context, why string) error {
 	return fmt.Errorf("%w: %s", ErrWrongPassword, why)
 }
 
-// bind checks a password on a separate connection, because servers differ in which identity a connection has after a failed
-// bind.
+// bind checks a password. It uses a separate connection, because after a failed bind the identity of a connection depends on the
+// server implementation.
 func (l LDAP) bind(ctx context.Context, dn, password string) error {
 	c, err := l.dial(ctx)
 	if err != nil {
@@ -187,8 +188,8 @@ func (l LDAP) bind(ctx context.Context, dn, password string) error {
 	return bindError(answer.Controls, err)
 }
 
-// refusals maps Active Directory error codes to the errors that a server reveals only after a correct password. A locked account
-// (775) is revealed to anybody, so it stays an ErrWrongPassword.
+// refusals maps Active Directory error codes to errors. It holds only the codes that the server returns after a correct
+// password. The server returns code 775 (account locked) to anybody, so that code is treated as ErrWrongPassword.
 var refusals = map[string]*api.Error{
 	"530": api.Errorf(api.Forbidden, "ask your account's administrator", "your account may not log in at this time"),
 	"531": api.Errorf(api.Forbidden, "ask your account's administrator", "your account may log in at certain computers only"),
@@ -269,7 +270,8 @@ func (c limitedConn) Read(b []byte) (int, error) { return c.r.Read(b) }
 // startTLSRequest is message 1 with the extended request of RFC 4511, section 4.14.1.
 const startTLSRequest = "\x30\x1d\x02\x01\x01\x77\x18\x80\x161.3.6.1.4.1.1466.20037"
 
-// startTLS sends the StartTLS request. go-ldap's method would also run the handshake, and reduce certificate errors to text.
+// startTLS sends the StartTLS request. It does not use go-ldap's StartTLS method, which would also run the handshake and turn
+// certificate errors into plain text.
 func startTLS(c io.ReadWriter) error {
 	if _, err := io.WriteString(c, startTLSRequest); err != nil {
 		return err
@@ -303,7 +305,8 @@ func (l LDAP) connect(ctx context.Context) (*ldap.Conn, error) {
 	return c, err
 }
 
-// ldapFault converts err to a Fault. If ctx is done, it reports ctx's error, not the resulting error of the closed connection.
+// ldapFault converts err to a Fault. If ctx is done, it reports ctx's error instead, because err then only says that the
+// connection was closed.
 func ldapFault(ctx context.Context, err error) *Fault {
 	return explain(ldapServer, cmp.Or(ctx.Err(), err))
 }
@@ -372,8 +375,8 @@ func (e *entry) get(attribute string) string { return e.GetEqualFoldAttributeVal
 // Prefixes of Person.Handle for Active Directory and 389 Directory Server.
 const guidPrefix, nsPrefix = "guid:", "ns:"
 
-// handle returns the entry's stable ID. It prefers nsUniqueId to entryUUID, which 389 Directory Server may add later or hide
-// from readers.
+// handle returns the entry's stable ID. It prefers nsUniqueId to entryUUID, because 389 Directory Server may add entryUUID later
+// or hide it from readers.
 func (e *entry) handle() string {
 	if guid := e.GetEqualFoldRawAttributeValue("objectGUID"); len(guid) > 0 {
 		return guidPrefix + hex.EncodeToString(guid)
@@ -440,8 +443,9 @@ func (l LDAP) person(c *ldap.Conn, e *entry) (Person, error) {
 	return p, nil
 }
 
-// securityGroups returns the SIDs of a person's Active Directory groups. They include nested groups, which memberOf omits, and
-// the primary group, which the matching rule "in chain" omits.
+// securityGroups returns the SIDs of a person's Active Directory groups. The result includes nested groups and the primary
+// group. The alternatives are incomplete: memberOf omits nested groups, and the "in chain" matching rule omits the primary
+// group.
 func securityGroups(c *ldap.Conn, e *entry) ([]string, error) {
 	if !strings.HasPrefix(e.handle(), guidPrefix) {
 		return nil, nil

@@ -21,9 +21,9 @@ import (
 	"gatemesh/node/network/outbound"
 )
 
-// OpenID is a client for an OpenID provider, using the authorization code flow with PKCE; its settings must be valid. Nothing is
-// cached, so a signing key is trusted only while the provider publishes it. Each call takes at most five seconds, except Recheck
-// (30).
+// OpenID is a client for an OpenID provider, using the authorization code flow with PKCE. Its settings must be valid. Nothing is
+// cached, so a signing key is trusted only while the provider publishes it. Recheck takes at most 30 seconds, and every other
+// call at most five.
 type OpenID struct {
 	api.OIDC
 	Dialer outbound.Dialer
@@ -105,8 +105,9 @@ func (o OpenID) Probe(ctx context.Context) error {
 	return err
 }
 
-// Recheck looks up the current state of the person whose refresh token is handle. The error is [ErrGone], [ErrUnconfirmed] or a
-// [Fault]. The call may consume the token: a Handle in the result replaces it, even if there is also an error.
+// Recheck looks up the current state of a person. The handle argument is the person's refresh token. The error is [ErrGone],
+// [ErrUnconfirmed] or a [Fault]. The call may consume the token. If the result has a Handle, the caller must use it as the new
+// token, even if Recheck also returns an error.
 func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	ctx, cancel := o.limit(ctx, refreshTimeout)
 	defer cancel()
@@ -121,7 +122,7 @@ func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	if refusesToken(err) {
 		return Person{}, ErrGone
 	}
-	if failsForToken(err) { // a healthy provider cleanly refuses a random token
+	if failsForToken(err) { // test the provider with a random token, which a healthy provider refuses cleanly
 		if _, control := refresh(rand.Text()); refusesToken(control) {
 			return Person{}, ErrUnconfirmed
 		}
@@ -154,8 +155,9 @@ var errUserInfoRefused = errors.New("the provider refused the UserInfo request")
 // refusedStatus matches go-oidc's error for a refused user info request. The error is untyped and starts with the HTTP status.
 var refusedStatus = regexp.MustCompile(`^40[134] `)
 
-// person verifies the ID token, and requests the user info if the token lacks the groups or the name. An empty nonce means a
-// token refresh, where the ID token is optional. Handle is set even on error.
+// person builds a Person from a token response. It verifies the ID token, and requests the user info if the ID token lacks the
+// groups or the name. An empty nonce means a token refresh, where the ID token is optional. The result's Handle is set even on
+// error.
 func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, nonce string) (Person, error) {
 	if len(token.RefreshToken) > maxRefreshToken {
 		return Person{}, fmt.Errorf("the refresh token is too long: %d bytes", len(token.RefreshToken))
@@ -355,8 +357,8 @@ func refusesToken(err error) bool {
 	return !slices.Contains([]string{"", "unsupported_grant_type", "server_error", "temporarily_unavailable", "slow_down"}, refused.ErrorCode)
 }
 
-// failsForToken reports whether the refresh token may have caused a token endpoint error. That excludes overload and proxy
-// errors.
+// failsForToken reports whether err is a token endpoint error that the refresh token may have caused. Overload and proxy errors
+// do not count.
 func failsForToken(err error) bool {
 	refused, ok := errors.AsType[*oauth2.RetrieveError](err)
 	return ok && refused.Response.StatusCode <= http.StatusInternalServerError && refused.Response.StatusCode != http.StatusTooManyRequests

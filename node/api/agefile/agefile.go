@@ -12,7 +12,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// Errors that Decrypt wraps. Like all of its errors, they are worded to follow the file name.
+// These errors are wrapped by Decrypt. The caller is expected to print the file name before the message of any error from
+// Decrypt.
 var (
 	ErrMalformed     = errors.New("not an age file, or truncated or modified")
 	ErrForRecipients = errors.New("is encrypted for recipients, not with a passphrase")
@@ -33,8 +34,8 @@ func PassphraseRecipient(passphrase string) (age.Recipient, error) {
 	return r, nil
 }
 
-// Decrypt returns a reader for the plaintext of f, which has length bytes. Errors are *api.Error. A read error names the chunk
-// that failed authentication.
+// Decrypt returns a reader for the plaintext of f. length is the size of f in bytes. Errors are of type *api.Error. An error
+// from the reader names the chunk that failed authentication.
 func Decrypt(f io.ReaderAt, length int64, ids []age.Identity) (*io.SectionReader, error) {
 	r, size, err := age.DecryptReaderAt(f, length, ids...)
 	var mismatch *age.NoIdentityMatchError

@@ -117,8 +117,9 @@ func Parse(text string) (f File, err error) {
 	return f, errors.New("it has several peers with AllowedIPs, but only one (the cluster) is supported")
 }
 
-// Text returns a device's configuration file. The addresses and the peers' keys and endpoints come from e. Other settings in old
-// are kept, unless they are derived from networks. If old has no private key, a comment marks where the user must add it.
+// Text returns a device's configuration file. The addresses and the peers' keys and endpoints come from e. Other settings are
+// kept from the previous file, old, unless they are derived from networks. If the previous file has no private key, a comment
+// marks where the user must add the key.
 func Text(e api.Enrolment, old File) string {
 	if e.FollowsNetworks || old.branch {
 		old.Peer = old.Peer.With("AllowedIPs", "")
@@ -152,8 +153,8 @@ func Text(e api.Enrolment, old File) string {
 	return text
 }
 
-// branchAdvice returns comments on what a branch router needs besides the configuration file. PostUp lines would work only with
-// wg-quick.
+// branchAdvice returns comments that describe the setup that a branch router needs besides the configuration file. They are
+// comments because PostUp lines would work only with wg-quick.
 func branchAdvice(networks []api.BranchNetwork) string {
 	if len(networks) == 0 {
 		return ""

@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	maxFile     = 32 << 20 // bytes; wg-portal, the most verbose, needs 30 MB for a full /16
-	maxAllowed  = 1 << 19  // total of all peers' allowed IPs
+	maxFile     = 32 << 20 // maximum file size in bytes; wg-portal, the most verbose format, needs 30 MB for a full /16
+	maxAllowed  = 1 << 19  // maximum number of allowed IPs of all peers together
 	maxWarnings = 1000
 )
 
@@ -24,20 +24,21 @@ const (
 type builder struct {
 	Result
 	opts     Options
-	path     string            // for messages about the server as a whole
+	path     string            // path named in messages about the server as a whole
 	peers    []*peer           // in the order of the files
 	byKey    map[string]*peer  // by public key
 	holders  holders           // owners of the enabled peers' allowed IPs
 	contents map[string][]byte // cache by path, since a pipe can be read only once
 	nAllowed int               // allowed IPs read so far
-	scripted bool              // a hook changes keys or peers, and only the running server shows the result
+	scripted bool              // true if a hook changes keys or peers in a way that only the running server shows
 }
 
-// peer is a peer as the old server has it. Name and Note are not sanitised yet; Addresses and Networks are derived from allowed.
+// peer is a peer as configured on the old server. Name and Note are not sanitised yet. Addresses and Networks are derived later
+// from the allowed field.
 type peer struct {
 	api.WireGuardPeer
 	where        string         // FILE:LINE, or a file and its record
-	allowed      []netip.Prefix // with host bits as written
+	allowed      []netip.Prefix // allowed IPs as written, including host bits
 	lacksPSK     string         // why the preshared key is unknown ("is in FILE, which …"); "" if known or unset
 	keepaliveOff bool           // the file explicitly sets Keepalive to 0
 }
@@ -145,8 +146,9 @@ func (b *builder) setPrivateKey(where, text string) error {
 	return nil
 }
 
-// add validates a peer's keys and endpoint, and adds the peer as wg does: a known key updates the existing peer, and an allowed
-// IP moves from its previous owner. A disabled peer never takes anything from an enabled one.
+// add validates a peer's keys and endpoint, and adds the peer the way wg does. If the public key is already known, the existing
+// peer is updated. If another peer has one of the allowed IPs, that allowed IP moves to the new peer. A disabled peer never
+// takes a key or an allowed IP from an enabled peer.
 func (b *builder) add(p peer) error {
 	key, err := parseKey(p.where, "the public key", p.PublicKey)
 	if err == nil && p.PresharedKey != "" {
@@ -276,7 +278,7 @@ func (h holders) release(p *peer) {
 	}
 }
 
-// of returns the allowed IPs that p still owns, as written and without duplicates.
+// of returns the allowed IPs that p still owns, with their host bits and without duplicates.
 func (h holders) of(p *peer) (held []netip.Prefix) {
 	seen := map[netip.Prefix]bool{}
 	for _, prefix := range p.allowed {
@@ -341,8 +343,8 @@ func (b *builder) assignAddresses() {
 	}
 }
 
-// claimHostBits assigns 10.8.0.2 to a peer whose allowed IP is 10.8.0.2/24. That mistake is common, since it works with a single
-// peer.
+// claimHostBits handles allowed IPs that have host bits: a peer with the allowed IP 10.8.0.2/24 is also assigned the address
+// 10.8.0.2. This mistake is common, since it works as long as there is only one peer.
 func (b *builder) claimHostBits(p *peer) {
 	for _, prefix := range b.holders.of(p) {
 		addr := single(prefix.Addr())
@@ -428,8 +430,9 @@ func (b *builder) guessAddresses(clients []netip.Addr) (own []netip.Prefix) {
 	return own
 }
 
-// enclose guesses the prefix of address a: /64 for IPv6; for IPv4, /24 widened as far as /16 to cover the clients. Without that
-// limit, one outlying client could pull networks into the tunnel that the old server never routed.
+// enclose guesses the network prefix of an address. For IPv6 it is /64. For IPv4 it starts at /24 and is widened to cover the
+// clients, but not beyond /16. Without that limit, one outlying client could pull networks into the tunnel that the old server
+// never routed.
 func enclose(a netip.Addr, clients []netip.Addr) netip.Prefix {
 	if a.Is6() {
 		return netip.PrefixFrom(a, 64)
@@ -443,8 +446,8 @@ func enclose(a netip.Addr, clients []netip.Addr) netip.Prefix {
 	return netip.PrefixFrom(a, bits)
 }
 
-// compare warns about differences between b and another description of the same server, and copies from other the secrets that b
-// lacks.
+// compare checks b against a second description of the same server. It warns about the differences, and copies the secrets that
+// only the second description has.
 func (b *builder) compare(other *builder) {
 	ours, theirs := &b.Server, other.Server
 	if differ(ours.PublicKey, theirs.PublicKey) {
@@ -501,7 +504,8 @@ func (h holders) sorted(p *peer) []netip.Prefix {
 	return held
 }
 
-// applyRunning adds what the running server has and its files lack: keys, port, peers and their last endpoints.
+// applyRunning reads the running server's configuration from path, and adds what the server's files lack: keys, port, peers and
+// the peers' last endpoints.
 func (b *builder) applyRunning(path string) error {
 	running, err := b.parseConf(path)
 	if err != nil {
@@ -514,7 +518,7 @@ func (b *builder) applyRunning(path string) error {
 	if differ(b.Server.PublicKey, running.Server.PublicKey) || b.Server.PublicKey == "" && len(b.peers) > 0 && !shared {
 		return refusef(running.path, "run `wg showconf` for the interface that you are importing", "this is not the same server as %s", b.path)
 	}
-	saves := slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Key == "SaveConfig" }) // listed only if it is true
+	saves := slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Key == "SaveConfig" }) // SaveConfig is in Hooks only if it is true
 	if b.scripted || saves {
 		b.yieldTo(running)
 	}
@@ -540,8 +544,8 @@ func (b *builder) applyRunning(path string) error {
 	return nil
 }
 
-// yieldTo replaces the peers' allowed IPs, preshared keys and keepalives with those of the running server, and disables the
-// peers that it lacks.
+// yieldTo replaces the peers' allowed IPs, preshared keys and keepalives with the running server's values. It disables the peers
+// that the running server does not have.
 func (b *builder) yieldTo(running *builder) {
 	clear(b.holders)
 	for _, p := range b.peers {

@@ -57,7 +57,7 @@ func (b *builder) parseConf(path string) (*builder, error) {
 	return conf, conf.addConf(conf.path, string(data))
 }
 
-// addConf adds the settings and peers of a .conf file. It accepts what wg-quick and wg accept together.
+// addConf adds the settings and peers of a .conf file. It accepts the settings of both wg and wg-quick.
 func (b *builder) addConf(file, text string) error {
 	sections, err := splitSections(file, text)
 	if err != nil {
@@ -212,8 +212,8 @@ func unknownLine(where string, l confLine, place string) error {
 }
 
 const (
-	maxLines = 1 << 20 // non-empty lines
-	maxLine  = 1 << 20 // bytes
+	maxLines = 1 << 20 // maximum number of non-empty lines
+	maxLine  = 1 << 20 // maximum bytes in a line
 )
 
 // section is an [Interface] or a [Peer] of a .conf file.
@@ -222,11 +222,11 @@ type section struct {
 	isPeer   bool
 	disabled bool       // commented out
 	lines    []confLine // its settings
-	comments []string   // comments on this section, the most likely name first
-	// Comment lines by position.
-	above  []confLine // between the last setting and the heading
+	comments []string   // comments on this section, ordered by how likely they are to hold the peer's name
+	// The section's comment lines, grouped by position.
+	above  []confLine // between the previous section's last setting and the heading
 	below  []string   // between the heading and the first setting
-	beside []string   // at and between the settings
+	beside []string   // on the same line as a setting, or between settings
 }
 
 // checkText returns an error unless text is plain text.
@@ -263,7 +263,8 @@ func splitLines(file, text string) (lines []confLine, err error) {
 	return lines, nil
 }
 
-// uncommented undoes the commenting-out of a line, whether done by hand or by PiVPN.
+// uncommented returns a commented-out line with its comment marker removed. It handles both a plain "#" and PiVPN's
+// "#[disabled]".
 func (l confLine) uncommented() confLine {
 	text, ok := strings.CutPrefix(l.comment, "#[disabled]")
 	if !ok {
@@ -282,8 +283,8 @@ func splitSections(file, text string) (sections []*section, err error) {
 	if err != nil {
 		return nil, err
 	}
-	var live, last *section // the last active section; the last section, which may be commented out
-	var comments []confLine // since the last setting
+	var live, last *section // live is the latest active section; last is the latest section, even if commented out
+	var comments []confLine // comments since the last setting
 	for _, l := range lines {
 		disabled := l.code == ""
 		written := l
@@ -339,9 +340,9 @@ var (
 	endsPeer  = regexp.MustCompile(`^(### end |# END_PEER |[#\s]*(?i:AllowedIPs)\s*=)`)
 )
 
-// assignComments assigns the comments between two sections to the section that they are adjacent to. If no empty line separates
-// them from either, they go to the next section, unless the file puts names after peers: its first peer has no name above it and
-// its last peer has one below.
+// assignComments assigns each comment between two sections to the adjacent section. Comments that touch both sections, with no
+// empty line in between, normally go to the next section. They go to the previous section if the file puts names after peers.
+// That is assumed if the first peer has no name above it and the last peer has a name below it.
 func assignComments(sections []*section, end []confLine) {
 	named := func(comments []string) bool { name, _ := nameInComments(comments); return name != "" }
 	first := slices.IndexFunc(sections, func(s *section) bool { return s.isPeer })
@@ -356,7 +357,7 @@ func assignComments(sections []*section, end []confLine) {
 			previous = previous[:i]
 		}
 		above := commentsOf(lastParagraph(s.above[len(previous):]))
-		if s.heading.spaced && named(s.below) { // a heading for several peers
+		if s.heading.spaced && named(s.below) { // the comment above is a heading for several peers, not this peer's name
 			above = nil
 		}
 		s.comments = slices.Concat([]string{s.heading.comment}, s.below, above, s.beside, commentsOf(end))
@@ -364,7 +365,7 @@ func assignComments(sections []*section, end []confLine) {
 	}
 }
 
-// firstParagraph returns the lines before the first empty line. That may be none of them.
+// firstParagraph returns the lines before the first empty line. The result may be empty.
 func firstParagraph(lines []confLine) []confLine {
 	if i := slices.IndexFunc(lines, func(l confLine) bool { return l.spaced }); i >= 0 {
 		return lines[:i]
@@ -372,7 +373,8 @@ func firstParagraph(lines []confLine) []confLine {
 	return lines
 }
 
-// lastParagraph returns the lines from the last empty line or installer's marker on. Earlier lines belong to a deleted peer.
+// lastParagraph returns the last block of lines. A block starts after an empty line or at an installer's peer marker. Earlier
+// lines belong to a deleted peer.
 func lastParagraph(lines []confLine) []confLine {
 	for i, l := range slices.Backward(lines) {
 		if endsPeer.MatchString(l.comment) {

@@ -39,7 +39,8 @@ const (
 // Urgent reports whether clients may reach more than before because the hook is not run.
 func (h Hook) Urgent() bool { return h.Effect == Restricts || h.Effect == Unknown }
 
-// hook adds to Result.Hooks the commands of a line such as PostUp, or one of the settings Table, FwMark, DNS and SaveConfig.
+// hook records a wg-quick setting in Result.Hooks. A command line such as PostUp adds one Hook per command. The settings Table,
+// FwMark, DNS and SaveConfig add a single Hook.
 func (b *builder) hook(where, key, value string) {
 	h := Hook{Where: printable(where), Key: key, Command: shorten(sanitize(value), maxCommand), Effect: Manual}
 	switch setting := key + "=" + lower(value); {
@@ -63,8 +64,8 @@ func (b *builder) hook(where, key, value string) {
 }
 
 const (
-	maxHooks   = 50000 // a server with more is refused
-	maxCommand = 300   // bytes shown of a command
+	maxHooks   = 50000 // a server with more hooks is refused
+	maxCommand = 300   // maximum bytes of a command to show
 )
 
 // explainHooks sets the effect and the gatemesh equivalent of each command. The server's interface and addresses must be known.
@@ -244,8 +245,8 @@ var (
 	addsAddress   = regexp.MustCompile(`^(?:\S*/)?ip (?:-[46] )?a\w* add (\S+) dev (\S+)$`)
 )
 
-// followHooks applies the PostUp commands that add keys, peers or addresses, by reading the files that they name. If the outcome
-// cannot be determined that way, it requires Options.Running.
+// followHooks applies the PostUp commands that add keys, peers or addresses, by reading the files that the commands name. If the
+// files do not show a command's outcome, followHooks fails unless Options.Running is set.
 func (b *builder) followHooks() error {
 	for i, h := range b.Hooks {
 		if h.Key != "PostUp" && (h.Key != "PreUp" || len(h.words) == 5 && h.words[3] == "private-key") {
@@ -277,8 +278,8 @@ func (b *builder) followHooks() error {
 	return nil
 }
 
-// followWG applies `wg addconf` and the key options of `wg set`. It skips PreUp, where their effect depends on wg-quick's
-// version.
+// followWG applies a `wg addconf` command, or the key options of a `wg set` command. It skips PreUp hooks, because the effect of
+// these commands in PreUp depends on the wg-quick version.
 func (b *builder) followWG(h Hook) (followed bool, err error) {
 	w := h.words
 	switch {
@@ -357,7 +358,7 @@ func (b *builder) readIfThere(path string) (text string, ok bool) {
 }
 
 const (
-	maxScript = 64 << 10 // bytes; the parser recurses
+	maxScript = 64 << 10 // maximum script size in bytes, because the parser is recursive
 	computed  = "$(…)"   // placeholder for a value that is known only at run time
 )
 

@@ -22,7 +22,7 @@ type manager struct {
 	*builder
 	database string   // path of the database file, or of wireguard-ui's directory
 	conf     *builder // the .conf file, or nil
-	viaConf  bool     // the administrator named the .conf file, so the database may be another server's
+	viaConf  bool     // the user named the .conf file, not the database, so the database may belong to another server
 	lacksLog bool     // see [sqlite.DB.LacksLog]
 }
 
@@ -120,8 +120,8 @@ func (m *manager) unknownDatabase() error {
 
 var amneziaLine = regexp.MustCompile(`(?mi)^(Jc|S1|H1) *=`)
 
-// chooseInterface returns the index of the interface to import, given all names and public keys, and finds its .conf file.
-// Readers must not modify the builder before calling it.
+// chooseInterface returns the index of the interface to import, given the names and public keys of all interfaces. It also finds
+// that interface's .conf file. A reader must call chooseInterface before it modifies the builder.
 func (m *manager) chooseInterface(kind string, names, keys []string) (int, error) {
 	if m.viaConf {
 		for i, key := range keys {
@@ -142,7 +142,7 @@ func (m *manager) chooseInterface(kind string, names, keys []string) (int, error
 	switch {
 	case err == nil:
 		m.conf = conf
-	case amneziaLine.Match(m.contents[path]): // the database does not reveal AmneziaWG
+	case amneziaLine.Match(m.contents[path]): // AmneziaWG can be detected only in the .conf file, not in the database
 		return 0, err
 	default:
 		m.warnf(m.database, "the running server may not have this database's latest changes, since its .conf file is invalid (%v)", err)
@@ -241,8 +241,9 @@ func (m *manager) openSQLite() (*sqlite.DB, error) {
 	return db, nil
 }
 
-// snapshot returns a consistent copy of a database and its write-ahead log, by reading until two readings agree. SQLite's own
-// locks would block a running manager, and need an extra file next to the database.
+// snapshot returns a consistent copy of a database and its write-ahead log. It reads the files repeatedly until two consecutive
+// reads are equal. It does not use SQLite's locks, which would block a running manager and need an extra file next to the
+// database.
 func snapshot(path string, read func(path string) ([]byte, error)) (file, log []byte, err error) {
 	var last [][]byte
 	for try := range 20 {
@@ -271,8 +272,8 @@ func readIfPresent(path string) ([]byte, error) {
 	return peek(path)
 }
 
-// rows returns the rows of a table. Callers require only the columns that decide who may connect, since the others vary between
-// versions.
+// rows returns the rows of a table. Callers should list as required only the columns that decide who may connect, because the
+// other columns vary between versions.
 func (r *record) rows(db *sqlite.DB, table string, required ...string) []sqlite.Row {
 	rows, err := db.Rows(table, required...)
 	if err != nil {

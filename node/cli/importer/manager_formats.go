@@ -52,7 +52,7 @@ func (m *manager) readWGEasy14() error {
 		m.Server.Port, m.Server.MTU, m.Hooks = m.conf.Server.Port, m.conf.Server.MTU, m.conf.Hooks
 	} else {
 		m.assumePort(server.where, "WG_PORT")
-		m.Masquerades = true // wg-easy's default PostUp does
+		m.Masquerades = true // wg-easy's default PostUp enables masquerading
 	}
 	oldestFirst := func(a, b string) int {
 		return cmp.Or(cmp.Compare(file.Clients[a].CreatedAt, file.Clients[b].CreatedAt), cmp.Compare(a, b))
@@ -166,7 +166,7 @@ func (m *manager) readWGPortal(db *sqlite.DB) error {
 		if err := m.portalPeer(row, column(addresses[id], "cidr_cidr")); err != nil {
 			return err
 		}
-		delete(addresses, id) // else rows with the same identifier would multiply the addresses
+		delete(addresses, id) // otherwise every row with the same identifier would get these addresses
 	}
 	return nil
 }
@@ -192,8 +192,8 @@ func (m *manager) portalInterface(row sqlite.Row, addresses []string) error {
 	return r.err
 }
 
-// portalPeer adds a peer. The row's endpoint, keepalive and allowed IPs belong to the peer's own configuration, unless the peer
-// is itself a server.
+// portalPeer adds a wg-portal peer. The row's endpoint, keepalive and allowed IPs normally describe the peer's own configuration
+// file, not the server's entry for the peer. The exception is a peer that is itself a server.
 func (m *manager) portalPeer(row sqlite.Row, addresses []string) error {
 	r := m.rowRecord("peers", row)
 	var p peer
@@ -219,7 +219,7 @@ func (m *manager) portalPeer(row sqlite.Row, addresses []string) error {
 	return r.add(p)
 }
 
-// portalSecret returns a key, decrypted if necessary. If the key is unavailable, lacks says why.
+// portalSecret returns a key, decrypted if necessary. If the key is unavailable, the second result gives the reason.
 func (r *record) portalSecret(value string) (key, lacks string) {
 	const hint = "give encryption_passphrase of wg-portal's configuration with --passphrase-file FILE"
 	sealed, encrypted := strings.CutPrefix(value, "WG_ENC_")
@@ -467,8 +467,9 @@ func (m *manager) accessInterface(r *record, config yamlNode) {
 	m.Server.NAT6 = accessSetting(config, "vpn.nat66", "WG_IPV6_NAT_ENABLED") != "false"
 }
 
-// accessNetwork adds the server's network for one IP version; the setting "0" means none. Without a setting, the clients'
-// addresses show whether the server used the default network or one from its environment.
+// accessNetwork adds the server's network for one IP version. The setting "0" means that there is no such network. If the
+// setting is empty, the network is inferred from the clients' addresses: the server used either the default network (usual) or a
+// network set in its environment.
 func (m *manager) accessNetwork(r *record, setting string, usual netip.Prefix) {
 	var clients []netip.Addr
 	for prefix := range m.holders {

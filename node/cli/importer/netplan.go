@@ -66,7 +66,8 @@ func (b *builder) netplanTunnels(tree configTree) (map[string][]yamlNode, error)
 	return tunnels, err
 }
 
-// addTunnel applies a tunnel's definition from one file. Lists extend those of earlier files; other values replace theirs.
+// addTunnel applies a tunnel's definition from one file. Lists are appended to the lists from earlier files. Other values
+// replace the earlier values.
 func (b *builder) addTunnel(tree configTree, tunnel yamlNode) error {
 	for key, value := range tunnel.entries {
 		r := b.record(value.where())
@@ -102,7 +103,8 @@ func (b *builder) addTunnel(tree configTree, tunnel yamlNode) error {
 	return nil
 }
 
-// netplanKey returns a key that is given inline or as a path. A leading slash does not decide it: one in 64 base64 keys has one.
+// netplanKey returns a key that is given either inline or as a file path. A leading slash alone does not identify a path,
+// because one in 64 base64 keys starts with a slash.
 func (b *builder) netplanKey(tree configTree, text string) (key, lacks string) {
 	if strings.HasPrefix(text, "/") && !strings.HasSuffix(text, "=") {
 		return b.keyFile(tree, text)
@@ -186,7 +188,8 @@ func (b *builder) readYAML(path string) (yamlNode, error) {
 	return yamlNode{document.Content[0], r.where}, nil
 }
 
-// expandAliases replaces aliases with their values. It reports false if that exceeds the byte budget left or maxYAMLDepth.
+// expandAliases replaces aliases with their values. The left argument is the remaining byte budget. expandAliases returns false
+// if the expansion exceeds that budget or maxYAMLDepth.
 func expandAliases(n *yaml.Node, depth int, left *int) bool {
 	if *left -= 1 + len(n.Value) + len(n.HeadComment) + len(n.LineComment); *left < 0 || depth > maxYAMLDepth {
 		return false

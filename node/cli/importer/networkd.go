@@ -13,8 +13,8 @@ var networkdDirs = []string{
 	"/etc/systemd/network", "/run/systemd/network", "/usr/local/lib/systemd/network", "/usr/lib/systemd/network", "/lib/systemd/network",
 }
 
-// readNetworkd reads a systemd-networkd interface. path is its .netdev file, or a .network file or directory if that is
-// unambiguous.
+// readNetworkd reads a systemd-networkd interface. The path names the interface's .netdev file. It may also name a .network file
+// or a directory, if that identifies a single interface.
 func readNetworkd(b *builder, path string) (found bool, err error) {
 	dir, named := dirAndFile(path)
 	if unit := strings.TrimSuffix(filepath.Clean(dir), ".d"); filepath.Ext(unit) == ".netdev" { // a drop-in
@@ -101,7 +101,8 @@ func (r *record) networkdPort(text string) uint16 {
 	return r.number("the port", text)
 }
 
-// networkdKey returns a key from its file, its credential or its inline value. If the key is unavailable, lacks says why.
+// networkdKey returns a key, which may be given as a file, as a systemd credential or inline. If the key is unavailable, the
+// second result gives the reason.
 func (r *record) networkdKey(tree configTree, unit ini, section, name string) (key, lacks string) {
 	if file := r.at(unit.last(section, name+"File")); file != "" {
 		return r.b.keyFile(tree, file)
@@ -137,8 +138,8 @@ func (b *builder) addNetworkdPeer(tree configTree, s iniSection) error {
 	return b.addAsNetworkd(p)
 }
 
-// addAsNetworkd adds a peer with networkd's precedence. networkd passes peers to the kernel in reverse order, so, unlike with
-// wg, the first peer wins a duplicate key or allowed IP.
+// addAsNetworkd adds a peer with networkd's precedence: if two peers have the same key or allowed IP, the first peer wins. This
+// is the opposite of wg, because networkd passes peers to the kernel in reverse order.
 func (b *builder) addAsNetworkd(p peer) error {
 	if p.Disabled {
 		return b.add(p)
@@ -254,7 +255,8 @@ func (f ini) all(name, key string) (found []iniSetting) {
 	return found
 }
 
-// last returns the last, and thus effective, setting of key, or the zero value.
+// last returns the last setting of key in the named sections, which is the one in effect. It returns the zero value if there is
+// none.
 func (f ini) last(name, key string) (last iniSetting) {
 	if all := f.all(name, key); len(all) > 0 {
 		last = all[len(all)-1]

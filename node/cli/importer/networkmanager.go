@@ -85,12 +85,12 @@ func (r *record) addNMAddresses(s iniSection) {
 	for setting := range s.settings {
 		if nmAddress.MatchString(setting.key) {
 			value := r.at(setting)
-			r.addAddresses(value[:strings.IndexAny(value+",", ",;")]) // a gateway may follow
+			r.addAddresses(value[:strings.IndexAny(value+",", ",;")]) // the address may be followed by a gateway address
 		}
 	}
 }
 
-// nmSecret returns a key. If the key is not in the file, lacks says why.
+// nmSecret returns a key. If the key is not in the file, the second result gives the reason.
 func (r *record) nmSecret(c ini, section, name string) (key, lacks string) {
 	const agentOwned, notSaved = 1, 2
 	flags := r.number(name+"-flags", r.at(c.last(section, name+"-flags")))

@@ -25,11 +25,11 @@ import (
 type Options struct {
 	Interface  string         // the interface to import, if there are several
 	PrivateKey string         // the server's key in base64; an error if the files have a different one
-	Passphrase string         // for an encrypted database
+	Passphrase string         // passphrase of an encrypted database
 	Addresses  []netip.Prefix // overrides the server's tunnel addresses
 	Port       uint16         // overrides the listen port
 	Running    string         // path of the running server's `wg showconf` output
-	Stdin      io.Reader      // read for the path "-"
+	Stdin      io.Reader      // input that is read if the path is "-"
 }
 
 // Result is the imported server, with notes for its administrator. Only the keys in Server are secret; all text is printable.
@@ -39,7 +39,7 @@ type Result struct {
 	Files       []string // all files that were read
 	Warnings    []Warning
 	Hooks       []Hook
-	Masquerades bool      // a file enables masquerading; if false, the host's firewall still may
+	Masquerades bool      // true if a file enables masquerading; even if false, the host's firewall may masquerade
 	Missing     []Missing // if not empty, Server is usable for a dry run only
 }
 
@@ -67,8 +67,8 @@ type Missing struct {
 	Err    *api.Error // the error to refuse the import with
 }
 
-// managers lists the readers for servers that are more than a .conf file. Each reports whether it recognises path, a file or a
-// directory.
+// managers lists the readers for servers that are not configured by a plain .conf file alone. Each reader reports whether it
+// recognises the path, which may be a file or a directory.
 var managers = []func(b *builder, path string) (found bool, err error){
 	readManagerConfig, readManager, readNetworkd, readNetworkManager, readNetplan,
 }
@@ -192,8 +192,8 @@ func newConfigTree(dir string, usual []string) configTree {
 	return configTree{dirs: []string{dir}, copies: map[string]string{}}
 }
 
-// findCopy returns the file in a copied directory that matches the longest suffix of path and is not already used for another
-// path, or "".
+// findCopy looks in a copied directory for the file that was originally at path. It returns the file that matches the longest
+// suffix of path, skipping files already matched to another path. It returns "" if there is none.
 func (t configTree) findCopy(path string) string {
 	for rest := path; rest != ""; _, rest, _ = strings.Cut(rest, "/") {
 		if file := firstFile(t.dirs[0], rest); file != "" && !differ(t.copies[file], path) {
@@ -204,8 +204,8 @@ func (t configTree) findCopy(path string) string {
 	return ""
 }
 
-// keyFile returns the key in a file. If the key is unavailable, lacks says why. For a copied directory it never reads this
-// host's own key files, which may belong to another server.
+// keyFile returns the key in a file. If the key is unavailable, the second result gives the reason. For a copied directory,
+// keyFile never reads this host's own key files, which may belong to another server.
 func (b *builder) keyFile(tree configTree, path string) (key, lacks string) {
 	path = filepath.ToSlash(filepath.Clean("/" + shorten(path, 4096)))
 	file, problem := filepath.Join(tree.root, path), "cannot be read"
@@ -229,7 +229,8 @@ func (b *builder) keyFile(tree configTree, path string) (key, lacks string) {
 // onlyBase64 matches a damaged key that was mistaken for a path.
 var onlyBase64 = regexp.MustCompile(`^[A-Za-z0-9+/=]{36,}$`)
 
-// setPrivateKey sets the server's key, or records lacks as the reason why it is missing. It does nothing if both are empty.
+// setPrivateKey sets the server's private key. If key is empty, it records the key as missing, with the lacks argument as the
+// reason. It does nothing if both arguments are empty.
 func (r *record) setPrivateKey(key, lacks string) {
 	if key != "" {
 		r.check(r.b.setPrivateKey(r.where, key))

@@ -21,7 +21,8 @@ import (
 
 const zeroKey = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
 
-// parseKey decodes a key as strictly as wg does, so that equal keys have equal text. what names the key in the error.
+// parseKey decodes a key as strictly as wg does, so that equal keys have equal text. The what argument names the key in the
+// error message.
 func parseKey(where, what, text string) ([]byte, error) {
 	key, err := base64.StdEncoding.Strict().DecodeString(text)
 	if err != nil || len(key) != 32 || len(text) != len(zeroKey) {
@@ -209,8 +210,9 @@ func (p *peer) String() string {
 	return deviceName("peer-" + p.PublicKey[:min(8, len(p.PublicKey))])
 }
 
-// assignNames makes all names valid and unique, and keeps the original names in the notes. Enabled peers take precedence, and a
-// numeric suffix never produces another peer's name.
+// assignNames makes all peer names valid and unique. If it changes a name, it keeps the original in the peer's note. When names
+// collide, an enabled peer takes precedence over a disabled one. The other peer gets a numeric suffix, chosen so that the result
+// is not another peer's name.
 func assignNames(peers []*peer) {
 	names, owners := make([]string, len(peers)), map[string]*peer{}
 	for i, p := range peers {
@@ -244,8 +246,9 @@ var (
 	wordy = regexp.MustCompile(`[\pL\pN]`)
 )
 
-// nameInComments extracts a peer's name from its comment lines: a labelled name, or else the first remark up to a comma or
-// semicolon. note holds all remarks, unless they consist of just the name.
+// nameInComments extracts a peer's name and note from its comment lines. An explicitly labelled name is preferred. Otherwise the
+// name is the first remark, up to a comma or semicolon. The note holds all remarks, or is empty if they consist of just the
+// name.
 func nameInComments(lines []string) (name, note string) {
 	var remarks []string
 	for _, line := range lines {
@@ -301,8 +304,8 @@ func (r *record) keepalive(text string) uint16 {
 	return r.number("the keepalive", text)
 }
 
-// parseTime reads a time as JavaScript, SQLite and its drivers write it, in UTC unless it says otherwise. It returns
-// the zero time for anything else.
+// parseTime parses the time formats that JavaScript, SQLite and SQLite drivers write. A time without a zone is in UTC. It
+// returns the zero time for any other text.
 func parseTime(text string) time.Time {
 	words := strings.SplitN(text, " ", 4) // time.Time.String has more fields after the offset
 	text = strings.Join(words[:min(3, len(words))], " ")
@@ -392,14 +395,15 @@ func (r *record) client(dns []string, mtu string, routes ...string) (c api.Clien
 	return c
 }
 
-// hooks records wg-quick's four hooks and its Table setting. get returns each value by the column name that managers use.
+// hooks records wg-quick's four hooks and its Table setting. The get function returns the value of a column in the manager's
+// database.
 func (r *record) hooks(get func(name string) string) {
 	for _, h := range [][2]string{{"Table", "routing_table"}, {"PreUp", "pre_up"}, {"PostUp", "post_up"}, {"PreDown", "pre_down"}, {"PostDown", "post_down"}} {
 		r.b.hook(r.where, h[0], get(h[1]))
 	}
 }
 
-// restriction records, as a Hook, a manager's setting that limits what clients can reach.
+// restriction records a manager setting that limits what clients can reach. The setting is stored as a Hook.
 func (r *record) restriction(key, value string) {
 	r.b.Hooks = append(r.b.Hooks, Hook{
 		Where: printable(r.where), Key: key, Command: sanitize(shorten(value, maxNote)), Effect: Restricts,

@@ -49,9 +49,10 @@ func (b *builder) refuseClient() error {
 	return nil
 }
 
-// serverOfClient detects a client's configuration: it returns the peer that is the server, or nil if b does not look like a
-// client. A client has an endpoint for every peer, and either no listen port or a single peer. That peer's allowed IPs hold the
-// client's own network, or that network's first address, or (if the file has no Address) only networks.
+// serverOfClient detects whether b holds a client's configuration. If so, it returns the peer that is the server; otherwise it
+// returns nil. In a client's configuration every peer has an endpoint. In addition, there is either no listen port, or a single
+// peer whose allowed IPs look like a server's. Such allowed IPs cover the client's own network, or include that network's first
+// address, or (if the file has no Address) contain only networks.
 func (b *builder) serverOfClient() *peer {
 	routed := slices.DeleteFunc(slices.Clone(b.peers), func(p *peer) bool { return p.Disabled || len(p.allowed) == 0 })
 	if len(routed) == 0 || slices.ContainsFunc(routed, func(p *peer) bool { return p.Endpoint == "" }) {
@@ -120,7 +121,7 @@ func (b *builder) confsIn(dir string) (servers, clients []string, err error) {
 var writers = []struct {
 	kind     string
 	mark     *regexp.Regexp
-	database string // where it keeps the peers that the file lacks; "" if it has no database
+	database string // database that holds the peers missing from the .conf file; "" if there is none
 }{
 	{"wg-portal", regexp.MustCompile(`# -WGP- `), "data/sqlite.db"},
 	{"wireguard-ui", regexp.MustCompile(`# Address updated at:`), "directory db"},
@@ -151,10 +152,10 @@ func (b *builder) readInstaller(text string) {
 	}
 	switch b.Server.Kind {
 	case "Nyr":
-		b.Masquerades = true // through firewalld or its own service
+		b.Masquerades = true // Nyr's installer sets up NAT through firewalld or its own service
 		b.setPublic(nyrEndpoint.FindStringSubmatch(text)[1], "")
 	case "PiVPN":
-		b.Masquerades = true // through ufw or iptables-persistent
+		b.Masquerades = true // PiVPN sets up NAT through ufw or iptables-persistent
 		b.readPiVPN()
 	}
 	b.readAngristan()

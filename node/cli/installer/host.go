@@ -51,7 +51,7 @@ func (h host) exists(path string) bool {
 	return err == nil
 }
 
-// remove removes the files that exist.
+// remove removes the given files, ignoring any that do not exist.
 func (h host) remove(paths ...string) (all error) {
 	for _, path := range paths {
 		if err := os.Remove(h.root + path); !errors.Is(err, fs.ErrNotExist) {

@@ -38,13 +38,13 @@ type Installer struct {
 	LogHint  string // tells the user where to find the log
 
 	manager      manager
-	startCommand string // starts a stopped service, now and at every boot; may be empty
+	startCommand string // command that starts a stopped service and enables it at boot; may be empty
 }
 
 // manager is a service manager.
 type manager interface {
 	state(context.Context) (State, error)
-	// install creates and starts the service, and adds a rollback function to undo for each step.
+	// install creates and starts the service. For each step it appends a rollback function to the undo list.
 	install(ctx context.Context, s Settings, undo *undoList) error
 	uninstall(context.Context) error
 }
@@ -65,8 +65,8 @@ func (u undoList) run(ctx context.Context) error {
 	return nil
 }
 
-// removeIfNew adds a step that removes dir, if dir does not exist yet. The step does nothing if the data directory holds an
-// identity by then.
+// removeIfNew adds a rollback step that removes dir. It adds no step if dir already exists. At rollback, dir is kept if the data
+// directory holds a gateway identity.
 func (u *undoList) removeIfNew(dir, data string) {
 	if _, err := os.Lstat(dir); !errors.Is(err, fs.ErrNotExist) {
 		return
@@ -88,8 +88,9 @@ func hasIdentity(data string) bool {
 // State returns the state of the service.
 func (in *Installer) State(ctx context.Context) (State, error) { return in.manager.state(ctx) }
 
-// Install copies this program, creates the service and starts it. await must return nil once the gateway has started. On error
-// the service and its files are removed, and so is the data directory unless it existed before or holds an identity.
+// Install copies this program, creates the service and starts it. It then calls await, which must wait for the gateway and
+// return nil once the gateway has started. On error, Install removes the service and its files. It also removes the data
+// directory, unless that directory existed before or holds an identity.
 func (in *Installer) Install(ctx context.Context, s Settings, await func(context.Context) error) error {
 	switch state, err := in.State(ctx); {
 	case err != nil:

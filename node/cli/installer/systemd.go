@@ -135,8 +135,9 @@ func (d systemd) addUser(ctx context.Context, undo *undoList) error {
 	return d.restoreFlagsAtUndo(undo)
 }
 
-// restoreFlagsAtUndo adds a rollback step that restores the saved flags. The unit's user can modify them, and they can name a
-// command that the directory's former owner, such as root, would then run.
+// restoreFlagsAtUndo adds a rollback step that restores the saved flags file. This is a security measure: the unit's user can
+// modify the file, and the flags can name a command. After a rollback, the directory's former owner, such as root, would run
+// that command.
 func (d systemd) restoreFlagsAtUndo(undo *undoList) error {
 	dir, err := os.OpenRoot(d.root + unixData) // does not follow links out of the directory
 	if err != nil {
@@ -192,7 +193,7 @@ func (d systemd) uninstall(ctx context.Context) error {
 	return errors.Join(d.remove(unitFile, unitUserFile, unitSettings), d.step("systemctl", "daemon-reload")(ctx))
 }
 
-// environmentFile returns the settings as variables, quoted as EnvironmentFile in systemd.exec(5) reads them.
+// environmentFile formats the settings as environment variables, quoted for EnvironmentFile (see systemd.exec(5)).
 func environmentFile(s Settings) string {
 	quote := strings.NewReplacer(`\`, `\\`, `"`, `\"`, "`", "\\`", `$`, `\$`)
 	var b strings.Builder

@@ -37,9 +37,10 @@ func (s Service) LogHint() string {
 	return "the Application event log has its messages, under the source " + s.Name
 }
 
-// Run calls run under the service manager, with a context that is cancelled when the service must stop. Each write to log must
-// be one slog.TextHandler record, and becomes an event. If run fails, the service is marked as failed and restarted. Run returns
-// an error only if this process was not started by the service manager.
+// Run runs the given function under the service manager. The function's context is cancelled when the service must stop. Each
+// write to the function's log must be one slog.TextHandler record, and becomes an event log entry. If the function fails, the
+// service is marked as failed and restarted. Run itself returns an error only if this process was not started by the service
+// manager.
 func (s Service) Run(run func(ctx context.Context, log io.Writer) error) error {
 	return svc.Run(s.Name, handler{s.Name, run})
 }
@@ -180,8 +181,9 @@ func (s Service) remove(ctx context.Context, handle *mgr.Service) error {
 	return nil
 }
 
-// awaitState waits until the service is in state want. svc.Running must last for 2 s, since a program that cannot open its
-// interface or port usually exits within that time. For svc.Stopped, it sends a stop request as soon as the service is running.
+// awaitState waits until the service is in the wanted state. For svc.Running, the service must stay running for 2 s, because a
+// program that cannot open its interface or port usually exits within that time. For svc.Stopped, awaitState sends a stop
+// request as soon as the service is running.
 func awaitState(ctx context.Context, s *mgr.Service, want svc.State) error {
 	ctx, cancel := context.WithTimeout(ctx, serviceTimeout)
 	defer cancel()

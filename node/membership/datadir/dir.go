@@ -9,8 +9,8 @@
 //	endpoints      after a restore: the addresses of the connected devices, until handshakes are initiated
 //	adoption-code  code with which another cluster may adopt this gateway
 //
-// The store records whether the gateway is in a cluster. A [State] records what must be completed first, or what prevents the
-// gateway from starting. A State is in one [Phase], and each [Transition] is one durable step:
+// The store records whether the gateway is in a cluster. A [State] records operations that must be completed first, and
+// conditions that prevent the gateway from starting. A State is in one [Phase], and each [Transition] is one durable step:
 //
 //	         BeginJoin                FinishJoin
 //	stable ─────────────► joining ────────────────► stable, as a member
@@ -62,7 +62,7 @@ var ErrNewerVersion = errors.New("a newer version of gatemesh wrote it")
 type Dir struct {
 	path string
 
-	mu    sync.Mutex // guards state, and is held while it is written
+	mu    sync.Mutex // guards state; also held while state.json is written
 	state State
 }
 
@@ -203,8 +203,8 @@ const (
 	AdoptionFile = "adoption-code" // code with which another cluster may adopt the gateway
 )
 
-// Identity reads the gateway's key from a data directory, or creates it at the first start. Both may fail with an
-// [fs.PathError].
+// Identity reads the gateway's key from a data directory, or creates the key at the first start. Reading and creating may both
+// fail with an [fs.PathError].
 func Identity(dir string) (ed25519.PrivateKey, error) {
 	path := filepath.Join(dir, IdentityFile)
 	b, ok, err := readSmall(path)
@@ -258,8 +258,8 @@ func GatewayKey(identity ed25519.PrivateKey) (private, public [32]byte) {
 	return [32]byte(secret), [32]byte(k.PublicKey().Bytes())
 }
 
-// lockInfoFile names the process that has the store open, for the error message of a second process. It is informational; the
-// store has its own lock.
+// lockInfoFile is the file that names the process that has the store open. A second process uses it for its error message. The
+// file is only informational; the store has its own lock.
 const lockInfoFile = "running"
 
 // WriteLockInfo records that this process, the gateway called name, has the store open.
@@ -267,7 +267,8 @@ func WriteLockInfo(dir, name string) error {
 	return os.WriteFile(filepath.Join(dir, lockInfoFile), fmt.Appendf(nil, "gateway %s, process %d\n", name, os.Getpid()), 0o600)
 }
 
-// LockInfo returns what WriteLockInfo wrote, in one line of at most 200 bytes; "another process" if that is not known.
+// LockInfo returns the line that WriteLockInfo wrote, at most 200 bytes. If that line is not available, it returns "another
+// process".
 func LockInfo(dir string) string {
 	b, _, err := readSmall(filepath.Join(dir, lockInfoFile))
 	line, _, _ := strings.Cut(string(b), "\n")

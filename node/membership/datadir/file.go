@@ -17,7 +17,8 @@ import (
 // read the file.
 func WriteFile(path string, b []byte) error { return place(path, content(b), os.Rename) }
 
-// ReplaceFile is like WriteFile, but write produces the content. If write fails, path is unchanged.
+// ReplaceFile is like WriteFile, but the content comes from the write callback. If the callback fails, the file at path is
+// unchanged.
 func ReplaceFile(path string, write func(io.Writer) error) error {
 	return place(path, write, os.Rename)
 }
@@ -29,7 +30,8 @@ func content(b []byte) func(io.Writer) error {
 	}
 }
 
-// place durably writes a temporary file next to path and moves it to path with move, which renames or links.
+// place durably writes a temporary file next to path, and then puts the file at path by calling move, which is os.Rename or
+// os.Link.
 func place(path string, write func(io.Writer) error, move func(from, to string) error) error {
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+"-*")
 	if err != nil {
@@ -58,8 +60,8 @@ type File struct {
 	Content []byte
 }
 
-// CreateFiles durably creates files in dir, and dir if it is missing. Only the owner may read the files. It fails if a file
-// exists. After any error it removes the files that it has created.
+// CreateFiles durably creates files in dir. It also creates dir if necessary. Only the owner may read the files. CreateFiles
+// fails if a file already exists. After any error it removes the files that it has created.
 func CreateFiles(ctx context.Context, dir string, files []File) (err error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err

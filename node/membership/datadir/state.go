@@ -56,9 +56,9 @@ type Eviction struct {
 // zero.
 type Reset struct {
 	Saved string `json:"saved"`          // subdirectory of the data directory for the old data
-	Seed  string `json:"seed,omitempty"` // of the next identity key, from [NewSeed]
+	Seed  string `json:"seed,omitempty"` // the seed of the next identity key, from [NewSeed]
 	Target
-	// Revert restores the data in Saved instead; Seed and Target are ignored.
+	// If Revert is set, the reset restores the data in Saved, and Seed and Target are ignored.
 	Revert bool `json:"revert,omitempty"`
 
 	Standby  bool     `json:"standby,omitempty"` // copied to the next State if Target is set
@@ -251,7 +251,7 @@ func (d *Dir) FinishReset() error {
 	return nil
 }
 
-// replace moves the gateway's old data into saved, and sets up the data directory for a new gateway.
+// replace moves the gateway's old data into the directory named by saved, and sets up the data directory for a new gateway.
 func (d *Dir) replace(r Reset, saved string) error {
 	if _, err := parseSeed(r.Seed); err != nil {
 		return fmt.Errorf("next identity: %w", err)
@@ -281,9 +281,9 @@ func (d *Dir) replace(r Reset, saved string) error {
 	return d.set(d.state.afterReset())
 }
 
-// revert restores the gateway's data from saved. The current data is lost.
+// revert restores the gateway's data from the directory named by saved. The current data is lost.
 func (d *Dir) revert(r Reset, saved string) error {
-	done := saved + "-done" // saved is renamed to this once it is restored
+	done := saved + "-done" // the new name of the saved directory once its data is restored
 	if exists(saved) {
 		if err := d.restoreSaved(saved); err != nil {
 			return err
@@ -303,7 +303,7 @@ func (d *Dir) revert(r Reset, saved string) error {
 	return d.set(next)
 }
 
-// restoreSaved moves the data in saved back into the data directory. The reset stays pending.
+// restoreSaved moves the data from the saved directory back into the data directory. The reset stays pending.
 func (d *Dir) restoreSaved(saved string) error {
 	for _, name := range []string{StoreDir, HistoryDir} {
 		if from, to := filepath.Join(saved, name), filepath.Join(d.path, name); exists(from) {
@@ -329,7 +329,7 @@ func (d *Dir) restoreSaved(saved string) error {
 	return d.set(next)
 }
 
-// copyOnce copies a small file if from exists and to does not.
+// copyOnce copies a small file if the source exists and the destination does not.
 func copyOnce(from, to string) error {
 	if exists(to) {
 		return nil
@@ -341,8 +341,8 @@ func copyOnce(from, to string) error {
 	return WriteFile(to, b)
 }
 
-// moveStore moves a directory. If the destination exists, the move was already done and the source is newer, so the source is
-// deleted instead.
+// moveStore moves a directory. If the destination exists, an earlier attempt has already moved the directory. The source was
+// then created after that move, and is deleted.
 func moveStore(from, to string) error {
 	if exists(to) {
 		return os.RemoveAll(from)

@@ -19,9 +19,9 @@ import (
 )
 
 // MakeDir creates a directory and its parents. The directory inherits no access rights: only the system, administrators and this
-// user can enter it. An existing directory gets these rights if it is empty. An existing directory is refused if it is a link,
-// grants access to another user, or if another user owns it or one of its entries, because every user may create directories and
-// files in %ProgramData%.
+// user can enter it. An existing directory gets these rights if it is empty. Every user may create directories and files in
+// %ProgramData%, so MakeDir checks an existing directory. It fails if the directory is a link, if it grants access to another
+// user, or if another user owns it or one of its entries.
 func MakeDir(dir string) error {
 	if err := os.MkdirAll(filepath.Dir(filepath.Clean(dir)), 0o700); err != nil {
 		return err
@@ -65,7 +65,7 @@ func adoptDir(dir string, descriptor *windows.SECURITY_DESCRIPTOR) error {
 			return err
 		}
 	}
-	// Until the list was set, another user could make the directory a junction, or put a file into it.
+	// Check again: before the access list was set, another user could have made the directory a junction or put a file into it.
 	return cmp.Or(checkNoLink(dir), checkAccessList(h), checkEntries(dir))
 }
 
@@ -129,7 +129,8 @@ func ReadFile(path string) ([]byte, error) {
 	return io.ReadAll(f)
 }
 
-// securityDescriptor admits the system, administrators and this user. An elevated user is admitted only as an administrator.
+// securityDescriptor returns a descriptor that grants access to the system, administrators and this user. If the process is
+// elevated, this user gets access only as an administrator.
 func securityDescriptor() (*windows.SECURITY_DESCRIPTOR, error) {
 	const administrators = "D:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)"
 	token := windows.GetCurrentProcessToken()

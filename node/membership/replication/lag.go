@@ -15,8 +15,9 @@ const (
 	lagLimit     = 30 * time.Second // a gateway that is behind for longer is reported
 	failureLimit = 3                // consecutive failed exchanges that raise an alert
 
-	// A linked gateway sends its digest at least every 7.5 s, but not after every change. So a missing revocation is reported
-	// only if a digest sent revocationGrace after the revocation lacks it, or if no digest has arrived for revocationLimit.
+	// A linked gateway sends its digest at least every 7.5 s, but not after every change. A missing revocation is therefore
+	// reported in only two cases: a digest sent at least revocationGrace after the revocation still lacks it, or no digest has
+	// arrived for revocationLimit.
 	revocationGrace = time.Second
 	revocationLimit = 10 * time.Second
 )
@@ -30,17 +31,17 @@ type lagTable struct {
 // lag is the replication progress of one member.
 type lag struct {
 	linked      bool
-	digest      []byte    // its last digest, kept after it disconnects; nil: none yet
-	saved       []byte    // its last digest whose changes were all on disk; nil: none yet
-	lastSeen    time.Time // when digest arrived
-	failures    uint64    // exchanges that failed since it was linked
-	oldFailures uint64    // value of failures when it was last in sync
+	digest      []byte    // the member's last digest, kept after it disconnects; nil if none has arrived
+	saved       []byte    // the member's last digest whose changes were all on disk; nil if none has arrived
+	lastSeen    time.Time // when the last digest arrived
+	failures    uint64    // number of failed exchanges since the link came up
+	oldFailures uint64    // the value of the failures field when the member was last in sync
 	inSync      bool
-	behind      bool      // it is known to lack changes that this gateway has
+	behind      bool      // the member is known to lack changes that this gateway has
 	since       time.Time // when inSync or behind last changed
 
-	revocations int       // number of overdue revocations that it lacks
-	expected    []byte    // this gateway's digest when it began to lack a revocation; nil: it lacks none
+	revocations int       // number of overdue revocations that the member lacks
+	expected    []byte    // our digest when the member began to lack a revocation; nil if it lacks none
 	expectedAt  time.Time // when expected was set
 }
 
@@ -69,8 +70,8 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 // behindTooLong reports whether the peer has been behind for longer than lagLimit.
 func (l *lag) behindTooLong(now time.Time) bool { return l.behind && now.Sub(l.since) > lagLimit }
 
-// updateRevocations must be called after update. missing returns how many of the revocations covered by upTo, a digest of this
-// gateway, the peer lacks.
+// updateRevocations updates the number of overdue revocations that the peer lacks. It must be called after update. The callback
+// missing takes a digest of this gateway, and returns how many of the revocations covered by that digest the peer lacks.
 func (l *lag) updateRevocations(missing func(upTo []byte) int, ours []byte, now time.Time) {
 	lacks := 0
 	if l.behind {
@@ -158,7 +159,7 @@ type alert struct {
 
 const (
 	maxAlerts      = 256
-	alertRetention = 24 * time.Hour // after it was resolved
+	alertRetention = 24 * time.Hour // how long an alert stays listed after it is resolved
 )
 
 // alertLog holds the alerts since this process started, oldest first.

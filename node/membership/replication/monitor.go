@@ -27,9 +27,9 @@ import (
 const State = "config"
 
 const (
-	lagInterval         = 2 * time.Second  // between two measurements of the peers' lag
-	acknowledgeInterval = 10 * time.Minute // between two acknowledgements of deletions, with jitter
-	repairPause         = 10 * time.Minute // between two repairs of one peer
+	lagInterval         = 2 * time.Second  // time between two measurements of the peers' lag
+	acknowledgeInterval = 10 * time.Minute // time between two acknowledgements of deletions, with jitter
+	repairPause         = 10 * time.Minute // minimum time between two repairs of one peer
 )
 
 // Config configures a Monitor. All fields are required.
@@ -40,7 +40,8 @@ type Config struct {
 	// Horizon is how long an absent gateway delays the deletion of tombstones.
 	Horizon time.Duration
 	Publish func(api.Event)
-	// Outdated is called with whether this gateway lacks changes that its store has refused, see [cluster.Store.Outdated].
+	// Outdated is a callback. Its argument says whether this gateway lacks changes because its store refused them, see
+	// [cluster.Store.Outdated].
 	Outdated func(bool)
 	Log      *slog.Logger
 }
@@ -53,7 +54,7 @@ type Monitor struct {
 	repairing sync.Mutex // held while a repair runs
 }
 
-// New returns a Monitor. The caller must register its Handlers with the mesh.
+// New returns a Monitor. The caller must call Attach to register the handlers with the mesh.
 func New(cfg Config) *Monitor { return &Monitor{cfg: cfg} }
 
 // Run runs the monitor until ctx ends, and then returns nil.
@@ -247,7 +248,7 @@ const (
 
 const (
 	repairTimeout = 10 * time.Minute
-	maxCursor     = 512 // bytes of a page's Next
+	maxCursor     = 512 // maximum size of page.Next in bytes
 )
 
 var (

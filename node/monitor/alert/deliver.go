@@ -18,15 +18,16 @@ import (
 )
 
 const (
-	// gatherTime delays a message, so that related alerts are grouped and the devices of a dead gateway are taken over first.
+	// gatherTime is how long a message is delayed. The delay lets related alerts be grouped, and lets other gateways take over
+	// the devices of a dead gateway first.
 	gatherTime = time.Second
-	// rankStep is the extra send delay per rank. By then the preceding gateway has succeeded or timed out, and none of its
-	// retries starts at the same moment.
+	// rankStep is how much longer a gateway waits before sending than the gateway ranked just before it. The step is long enough
+	// for that gateway to succeed or time out, and does not coincide with the start of any of its retries.
 	rankStep   = notify.Timeout + firstRetry + time.Second
-	firstRetry = 2 * time.Second // doubles
+	firstRetry = 2 * time.Second // doubles with each retry
 	lastRetry  = 15 * time.Minute
 	giveUp     = day
-	maxGroup   = 50 // alerts in one message
+	maxGroup   = 50 // maximum number of alerts in one message
 )
 
 // history names the pseudo-receiver that writes to Config.Publish. It is not a valid name for a real receiver.
@@ -36,7 +37,7 @@ const history = "."
 type outbox struct {
 	busy      bool // a message is in flight
 	items     map[notification]*item
-	failure   *api.Error // of the last attempt; nil: a gateway has reached the receiver since
+	failure   *api.Error // error of the last attempt; nil once any gateway has reached the receiver
 	refreshed time.Time  // when firing alerts were last resent to an Alertmanager
 }
 
@@ -47,12 +48,12 @@ type notification struct {
 }
 
 type item struct {
-	due, retry time.Time // when it became pending; earliest time for the next attempt
+	due, retry time.Time // when the item became pending, and the earliest time for the next attempt
 	failures   int
 }
 
-// pendingFor returns the notification that a receiver is still due for an alert. "Firing" is sent first even if the alert is
-// already resolved.
+// pendingFor returns the notification about an alert that must still be sent to a receiver. The "firing" notification is sent
+// first, even if the alert is already resolved.
 func (m *Manager) pendingFor(r receiver, e *entry, now time.Time) (n notification, ok bool) {
 	t, known := e.Deliveries[r.key]
 	switch {
@@ -154,8 +155,8 @@ func (m *Manager) ownName() string {
 	return cmp.Or(m.settings.members[m.cfg.Self], m.cfg.Self.String())
 }
 
-// messages returns the messages for a group of alerts, and the delivery state after sending them. There is one message, unless
-// the sides of a partition sent "firing" under different IDs; then each ID is resolved.
+// messages returns the messages for a group of alerts, and the delivery state after sending them. Normally there is one message.
+// If the sides of a partition sent "firing" under different IDs, there is one "resolved" message for each ID.
 func (m *Manager) messages(r receiver, group []*entry) (all []notify.Message, heard delivery) {
 	t, known := group[0].Deliveries[r.key]
 	heard = delivery{Messages: group[0].id}

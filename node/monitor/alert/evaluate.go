@@ -19,11 +19,11 @@ const (
 	// clearTime is how long a check must pass before its alert is resolved. A restarted process needs about that long to detect
 	// its problems again.
 	clearTime = time.Minute
-	// causeWindow is how soon after a gateway's death a problem must begin to count as its consequence, and how long after the
-	// gateway's return it still counts as one.
+	// causeWindow limits which problems count as consequences of a gateway's death. A problem must begin within this time after
+	// the death, and stops counting as a consequence this long after the gateway's return.
 	causeWindow = 3 * time.Minute
-	// goodbyeWindow is the maximum time between two gateways noticing the same stop, one by the goodbye message and the other by
-	// a timeout.
+	// goodbyeWindow is the maximum delay between two observations of the same gateway stop: one peer receives the goodbye
+	// message, and another peer detects a timeout.
 	goodbyeWindow = 3 * time.Second
 )
 
@@ -31,14 +31,14 @@ const (
 type problem struct {
 	text, hint string
 	run        uint64    // run ID of the gateway that is gone
-	first      time.Time // when this gateway noticed it, by the monotonic clock
+	first      time.Time // when this gateway first noticed the problem, by the monotonic clock
 }
 
 // death is a gateway's disappearance without a goodbye message.
 type death struct {
 	run      uint64
 	at       time.Time
-	doubtful bool // this gateway was outnumbered then
+	doubtful bool // this gateway was outnumbered at the time, and may itself be cut off
 }
 
 // goodbye is the orderly stop of a gateway.
@@ -116,7 +116,7 @@ func (m *Manager) problems() map[key]problem {
 		switch p := m.peers[id]; {
 		case id == m.cfg.Self:
 		case m.notificationLog.firing(down) != nil:
-			delete(m.deaths, id) // or the alert would be raised again if another gateway sees the return first
+			delete(m.deaths, id) // otherwise the alert would be raised again if another gateway sees the return first
 			if p == nil || !p.answered {
 				found[down] = problem{}
 			}
@@ -168,7 +168,8 @@ func (m *Manager) evaluate(next *alarmClock) {
 	m.gone = gone
 }
 
-// departed reports whether a gateway is a former member. Absence is not enough: the store may not know a new member yet.
+// departed reports whether a gateway is a former member. Absence from the member list does not prove that, because the store may
+// not know a new member yet.
 func (m *Manager) departed(id cluster.GatewayID) bool {
 	if _, member := m.settings.members[id]; member || id.IsZero() {
 		return false
@@ -177,8 +178,8 @@ func (m *Manager) departed(id cluster.GatewayID) bool {
 	return gone && err == nil
 }
 
-// othersHave reports whether another gateway has just raised an alert for the same problem on its own host, so that both alerts
-// can share one message.
+// othersHave reports whether another gateway has just raised an alert for the same problem on that gateway's host. If so, both
+// alerts can share one message.
 func (m *Manager) othersHave(k key) bool {
 	if k.isGone() || k.Gateway.IsZero() {
 		return false
@@ -192,7 +193,7 @@ func (m *Manager) othersHave(k key) bool {
 }
 
 // decides reports whether this gateway is responsible for resolving an alert. An alert about a missing gateway is left to the
-// gateway that raised it; if another resolved it, the alert would flap.
+// gateway that raised the alert. If another gateway resolved it, the alert would flap.
 func (m *Manager) decides(e *entry, r rule) bool {
 	switch {
 	case !e.Key.isGone() && e.Key.Gateway.IsZero():
@@ -234,8 +235,8 @@ func (m *Manager) raise(k key, r rule, p problem) {
 	m.changed(e)
 }
 
-// neverDied reports whether a gateway that is reported down is still running as the same process. Without this check, after a
-// partition the side that could not send would report the death of gateways that never stopped.
+// neverDied reports whether a gateway that is reported down is still running as the same process. After a partition heals, this
+// check keeps the side that could not send notifications from reporting the death of gateways that never stopped.
 func (m *Manager) neverDied(e *entry) bool {
 	run := m.run
 	if p := m.peers[e.Key.Gateway]; p != nil {
@@ -244,8 +245,9 @@ func (m *Manager) neverDied(e *entry) bool {
 	return e.Raised.Run != 0 && e.Raised.Run == run
 }
 
-// wasStopped reports whether a gateway that is reported down sent this gateway a goodbye at about that time. The gateway that
-// raised the alert missed the goodbye, because its link had just broken.
+// wasStopped reports whether a gateway that is reported down actually stopped in an orderly way: this gateway received its
+// goodbye message at about the time of the alert. The gateway that raised the alert missed the goodbye because its link had just
+// broken.
 func (m *Manager) wasStopped(e *entry) bool {
 	g, heard := m.goodbyes[e.Key.Gateway]
 	return heard && e.Key.Rule == ruleDown && e.Raised.Run == g.run && e.since().Sub(g.at).Abs() < goodbyeWindow
@@ -259,8 +261,8 @@ func (m *Manager) resolve(e *entry) {
 	m.changed(e)
 }
 
-// follows reports whether a problem that began at since may be a consequence of a gateway's death. A critical problem counts
-// only if the message about the death mentions it.
+// follows reports whether problem k, which began at the given time, may be a consequence of a gateway's death. A critical
+// problem counts as a consequence only if the message about the death mentions that problem.
 func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
 	r, after := m.settings.rules.named(k.Rule), since.Sub(cause.since())
 	if r.Severity == critical && (after >= gatherTime || m.settings.silencing(cause, m.cfg.Now()) != "") {
@@ -269,8 +271,9 @@ func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
 	return cause.Key.Rule == ruleDown && r.follows && after > -time.Second && after < causeWindow
 }
 
-// causeOf returns the earliest alert of which e is a consequence, or nil. A death that turned out to be an orderly stop is not a
-// cause: its consequences may not have been mentioned in any message, so the gateways that received the goodbye send them.
+// causeOf returns the earliest alert of which e is a consequence, or nil. A death that turned out to be an orderly stop does not
+// count as a cause, because no message may have mentioned its consequences. The gateways that received the goodbye send the
+// alerts for those consequences.
 func (m *Manager) causeOf(e *entry) (cause *entry) {
 	for id := range m.settings.members {
 		c := m.notificationLog.latest[key{Rule: ruleDown, Gateway: id}]
@@ -317,8 +320,9 @@ func (m *Manager) describe(e *entry) api.ClusterAlert {
 	return a
 }
 
-// A gateway that loses more peers at once than it still reaches is outnumbered, and cannot tell whether they are dead. It raises
-// one alert about itself, and none about those peers or the consequences of their absence.
+// A gateway is outnumbered if it loses more peers at once than it can still reach. An outnumbered gateway cannot tell whether
+// the lost peers are dead. It raises one alert about itself, and no alerts about those peers or the consequences of their
+// absence.
 
 // rejoinTime is how long the remaining links get to reconnect once a gateway is no longer outnumbered. Peers still missing after
 // that count as down.
@@ -369,8 +373,8 @@ func (m *Manager) onRefused(id cluster.GatewayID) {
 	}
 }
 
-// withdraw runs instead of evaluate while the cluster refuses this gateway. It resolves this gateway's cut-off alert, which no
-// other gateway would.
+// withdraw runs instead of evaluate while the cluster refuses this gateway. It resolves this gateway's cut-off alert, because no
+// other gateway would resolve that alert.
 func (m *Manager) withdraw() {
 	clear(m.deaths)
 	if e := m.notificationLog.firing(key{Rule: ruleCutOff, Gateway: m.cfg.Self}); e != nil {

@@ -1,9 +1,9 @@
 // Package alert turns persistent problems into alerts, and notifies each receiver once of each alert.
 //
-// Every gateway keeps the whole notification log, in memory and in a file, and sends its changes to the others. The log is not
-// in the store, because alerts must work while the store is read-only. Each gateway raises and resolves alerts for its own
-// problems; the live gateway with the lowest ID does so for cluster-wide problems. That gateway also sends the messages. Each
-// other gateway sends them after a delay, unless the log shows by then that they were delivered.
+// Every gateway keeps the whole notification log, in memory and in a file, and sends its changes to the other gateways. The log
+// is not in the store, because alerts must work while the store is read-only. Each gateway raises and resolves alerts for its
+// own problems. The live gateway with the lowest ID handles cluster-wide problems, and also sends the messages. Every other
+// gateway waits, and sends a message only if the log still does not show it as delivered.
 package alert
 
 import (
@@ -36,7 +36,7 @@ type Config struct {
 	Send    func(context.Context, api.NewReceiver, notify.Message) error
 	Publish func(api.Event)
 
-	// Silenced reports whether the cluster refuses this gateway. It then raises no alerts, and sends only resolutions.
+	// Silenced reports whether the cluster refuses this gateway. A refused gateway raises no alerts, and sends only resolutions.
 	Silenced func() bool
 	// Look returns the checks of this gateway, and those of the cluster. It may call the Manager.
 	Look func(Query) (own, shared []api.Check)
@@ -57,24 +57,24 @@ type Manager struct {
 	run      uint64        // random ID that distinguishes this process from earlier ones
 	wakeup   chan struct{} // capacity 1
 	unsaved  chan struct{} // capacity 1
-	stale    atomic.Bool   // settings differ from the store
+	stale    atomic.Bool   // the cached settings differ from the store
 	reading  sync.Mutex    // held while the settings are read
 	changing sync.Mutex    // held during a read-modify-write of the settings
 
 	mu              sync.Mutex // guards the fields below
-	settings        *settings  // replaced, never modified; writers also hold reading
+	settings        *settings  // replaced, never modified; writers must also hold m.reading
 	notificationLog *notificationLog
 	peers           map[cluster.GatewayID]*peer   // connected gateways
 	deaths          map[cluster.GatewayID]death   // observed by this gateway, and without an alert yet
 	goodbyes        map[cluster.GatewayID]goodbye // the last one received from each gateway
 	started         time.Time                     // when Run began, or the process last woke from a stall
 	cutOff          bool                          // as of the last pass, see evaluateCutOff
-	doubtEnds       time.Time                     // when its view of the cluster is trusted again, after it was outnumbered
+	doubtEnds       time.Time                     // when this gateway trusts its view of the cluster again after being outnumbered
 	nextPoll        time.Time
 	polled          map[key]problem      // as of the last poll
 	shared          bool                 // the last poll included cluster-wide checks
 	waiting         map[key]problem      // problems without an alert
-	gone            map[string]time.Time // by ID of a firing alert: when its problem disappeared
+	gone            map[string]time.Time // when the problem of each firing alert disappeared, by alert ID
 	outboxes        map[string]*outbox   // by receiver
 	counts          Stats
 }
@@ -153,8 +153,8 @@ func (c *alarmClock) reached(t time.Time) bool {
 // startWait bounds how long a starting gateway waits for the notification logs of its peers.
 const startWait = 3 * time.Second
 
-// informed reports whether the notification log is complete enough to act on. After an absence it lacks the deliveries made
-// meanwhile.
+// informed reports whether the notification log is complete enough to act on. After this gateway has been away, its log lacks
+// the deliveries that other gateways made meanwhile.
 func (m *Manager) informed(next *alarmClock) bool {
 	for id := range m.settings.members {
 		if p := m.peers[id]; id != m.cfg.Self && (p == nil || !p.heard) {

@@ -28,10 +28,10 @@ import (
 
 // Limits of the notification log.
 const (
-	retention     = 30 * day // of resolved alerts
+	retention     = 30 * day // how long resolved alerts are kept
 	keptResolved  = 256
 	maxEntries    = 2048
-	maxText       = 400 // characters
+	maxText       = 400 // maximum text length, in characters
 	maxMessages   = 4
 	maxDeliveries = 2 * maxReceivers
 
@@ -42,7 +42,7 @@ const (
 type key struct {
 	Rule    string            `cbor:"1,keyasint"`
 	Gateway cluster.GatewayID `cbor:"2,keyasint"`           // zero: the whole cluster
-	Thing   string            `cbor:"3,keyasint,omitempty"` // a network, a receiver, an unknown check
+	Thing   string            `cbor:"3,keyasint,omitempty"` // the subject, such as a network, a receiver or an unknown check
 }
 
 func (k key) isGone() bool { return k.Rule == ruleDown || k.Rule == ruleCutOff || k.Rule == ruleAbsent }
@@ -53,8 +53,8 @@ type entry struct {
 	Episode  uint64 `cbor:"2,keyasint"`
 	Raised   raised `cbor:"3,keyasint"`
 	Resolved int64  `cbor:"4,keyasint,omitempty"` // Unix milliseconds; 0: firing
-	// Moot means that receivers not yet notified need no notification: the alert was resolved while suppressed, or the gateway
-	// never died.
+	// Moot means that receivers that have not been notified yet need no notification. It is set if the alert was resolved while
+	// suppressed, or if the gateway never died.
 	Moot       bool                `cbor:"5,keyasint,omitempty"`
 	Deliveries map[string]delivery `cbor:"6,keyasint,omitempty"` // by receiver key
 
@@ -68,7 +68,7 @@ type raised struct {
 	Run      uint64            `cbor:"3,keyasint,omitempty"` // run ID of the gateway that is gone; 0: unknown
 	Category string            `cbor:"4,keyasint"`
 	Severity string            `cbor:"5,keyasint"`
-	Name     string            `cbor:"6,keyasint,omitempty"` // of Key.Gateway
+	Name     string            `cbor:"6,keyasint,omitempty"` // name of Key.Gateway
 	Text     string            `cbor:"7,keyasint"`
 	Hint     string            `cbor:"8,keyasint,omitempty"`
 }
@@ -76,7 +76,7 @@ type raised struct {
 // delivery records what a receiver has been sent about an alert.
 type delivery struct {
 	Messages string `cbor:"1,keyasint"`           // IDs of the "firing" messages, sorted and space-separated; several only after a partition
-	Resolved bool   `cbor:"2,keyasint,omitempty"` // all of them were resolved
+	Resolved bool   `cbor:"2,keyasint,omitempty"` // a resolution was sent for every ID in Messages
 }
 
 func (t delivery) ids() []string { return strings.Fields(t.Messages) }
@@ -125,7 +125,8 @@ var (
 	validMessages = regexp.MustCompile(`^\w{1,16}( \w{1,16}){0,3}$`)
 )
 
-// valid reports whether an entry from a peer or the file is within limits, and its texts are safe in a header and on a terminal.
+// valid checks an entry that comes from a peer or from the file. It reports whether the entry is within the limits and its texts
+// are safe to put in a header or print on a terminal.
 func (e *entry) valid() bool {
 	const year9999 = 253402300799999
 	r := e.Raised
@@ -168,8 +169,8 @@ func (l *notificationLog) firing(k key) *entry {
 	return nil
 }
 
-// raise starts the next episode of a problem, or returns nil if the log is full. Gateways that raise it concurrently get the
-// same ID. The first episode number includes the day, so that an ID is not reused after it has been pruned.
+// raise starts the next episode of a problem, or returns nil if the log is full. Gateways that raise the same problem
+// concurrently get the same alert ID. The first episode number includes the day, so that the ID of a pruned alert is not reused.
 func (l *notificationLog) raise(k key, r raised) *entry {
 	episode := uint64(r.Since/day.Milliseconds()) << 20
 	if last := l.latest[k]; last != nil {
@@ -179,7 +180,8 @@ func (l *notificationLog) raise(k key, r raised) *entry {
 	return e
 }
 
-// merge merges a replica of an entry. It returns the log's own entry and whether that changed, or nil if the log is full.
+// merge merges a replica of an entry into the log. It returns the log's own entry and reports whether that entry changed. If the
+// log is full, it returns nil.
 func (l *notificationLog) merge(in entry) (e *entry, changed bool) {
 	id := l.idOf(in.Key, in.Episode)
 	if e = l.entries[id]; e == nil {
@@ -210,7 +212,7 @@ func (l *notificationLog) flaps(e *entry, now time.Time) bool {
 	return third != nil && now.Sub(third.since()) < time.Hour
 }
 
-// sorted returns the entries that satisfy fits, oldest first.
+// sorted returns the entries that match the predicate, oldest first.
 func (l *notificationLog) sorted(fits func(*entry) bool) (all []*entry) {
 	for _, e := range l.entries {
 		if fits(e) {
@@ -225,8 +227,8 @@ func compareEntries(a, b *entry) int {
 	return cmp.Or(cmp.Compare(a.Raised.Since, b.Raised.Since), cmp.Compare(a.id, b.id))
 }
 
-// prune deletes resolved alerts that are too old or too many. A problem's last episode is kept until raise can no longer reuse
-// its number.
+// prune deletes resolved alerts that are too old or exceed keptResolved. A problem's last episode is kept until
+// notificationLog.raise can no longer reuse its episode number.
 func (l *notificationLog) prune(now time.Time) {
 	resolved := l.sorted(func(e *entry) bool { return !e.fires() })
 	for i, e := range resolved {
@@ -246,7 +248,7 @@ func compareNodes(a, b cluster.GatewayID) int { return slices.Compare(a[:], b[:]
 const Kind mesh.Method[update, update] = "alerts"
 
 const (
-	maxUpdate   = 20 << 10 // bytes; one entry may exceed it
+	maxUpdate   = 20 << 10 // size limit in bytes; the last entry of an update may exceed it
 	callTimeout = 5 * time.Second
 	callRetry   = time.Second
 )
@@ -277,19 +279,19 @@ func encode(v any) []byte {
 
 // peer is the replication state for another gateway, for the life of one link.
 type peer struct {
-	answered bool // run is known
-	heard    bool // it has sent its whole log
+	answered bool // the peer's run ID is known
+	heard    bool // the peer has sent its whole log
 	run      uint64
 
-	unsent  map[string]bool // IDs of entries
-	reached []string        // see update
-	greeted bool            // a call to it has succeeded
+	unsent  map[string]bool // IDs of the entries not yet sent to the peer
+	reached []string        // receiver keys to send in update.Reached
+	greeted bool            // a call to the peer has succeeded
 	busy    bool
 	retry   time.Time
 }
 
-// OnPeer handles a mesh event. draining says that the peer was draining, and doubtful that this gateway may be the one that is
-// cut off. It may block during a pass of Run.
+// OnPeer handles a mesh event. The draining flag means that the peer was draining. The doubtful flag means that this gateway,
+// rather than the peer, may be cut off. OnPeer may block during a pass of Run.
 func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 	if e.Kind == mesh.Heartbeat {
 		return
@@ -347,8 +349,8 @@ func (m *Manager) living() []cluster.GatewayID {
 	return all
 }
 
-// rank returns this gateway's position by ID among the live gateways, leaving out the given gateway. It returns -1 if the given
-// gateway is this one.
+// rank returns this gateway's position among the live gateways, sorted by ID. The gateway passed as the argument is excluded. If
+// the excluded gateway is this gateway, rank returns -1.
 func (m *Manager) rank(but cluster.GatewayID) int {
 	all := slices.DeleteFunc(m.living(), func(id cluster.GatewayID) bool { return id == but })
 	slices.SortFunc(all, compareNodes)
@@ -434,8 +436,8 @@ func (m *Manager) merge(in entry) {
 		return
 	}
 	loop.Wake(m.unsaved)
-	// Another gateway raised the alert first. Forget the local death: the alert may be resolved before this gateway, if it has
-	// just started, evaluates it or sees the return.
+	// Another gateway raised the alert first, so delete the local record of the death. If this gateway has just started, the
+	// alert may be resolved before this gateway evaluates the death or sees the dead gateway return.
 	if e.Key.Rule == ruleDown && (known == nil && e.fires() || e.Raised.Run == m.deaths[e.Key.Gateway].run) {
 		delete(m.deaths, e.Key.Gateway)
 	}

@@ -38,10 +38,10 @@ const (
 // rule is an api.AlertRule with its fixed properties.
 type rule struct {
 	api.AlertRule
-	checks   []string // names of the checks that it matches; nil: any check, if result is set
-	result   string   // the required result; "": api.Warn or api.Fail
-	limit    int      // greatest Threshold
-	follows  bool     // a gateway's death may cause it
+	checks   []string // names of the checks that the rule matches; nil matches any check if the result field is set
+	result   string   // the result that a check must have; "" matches api.Warn and api.Fail
+	limit    int      // maximum value of Threshold
+	follows  bool     // the problem may be a consequence of a gateway's death
 	perThing bool     // one alert per subject named in the check's text
 }
 
@@ -112,7 +112,7 @@ var catalogue = []rule{
 // rules is the catalogue with the administrator's changes.
 type rules []rule
 
-// named returns a rule by name, or the zero rule if it is unknown, as for a later version's rule.
+// named returns the rule with the given name. It returns the zero rule for an unknown name, such as a rule from a later version.
 func (all rules) named(name string) rule {
 	if i := slices.IndexFunc(all, func(r rule) bool { return r.Name == name }); i >= 0 {
 		return all[i]

@@ -31,7 +31,7 @@ type receiver struct {
 	api.NewReceiver
 	Added time.Time `json:"added"`
 
-	key string // key in the notification log; differs from that of an earlier receiver of this name
+	key string // key in the notification log; a re-added receiver with the same name gets a new key
 }
 
 // takes reports whether an alert is for this receiver. An alert about a failing receiver goes only to the other receivers.
@@ -111,7 +111,8 @@ func readSettings(store *cluster.Store) (*settings, error) {
 	return s, nil
 }
 
-// change writes the setting that f returns. A nil value removes it; the summary is for the audit log.
+// change writes the setting that f returns. If f returns a nil value, the setting is removed. The summary that f returns goes to
+// the audit log.
 func (m *Manager) change(ctx context.Context, f func(*settings) (setting, summary string, value any, err error)) error {
 	m.changing.Lock()
 	defer m.changing.Unlock()
@@ -144,7 +145,8 @@ func (m *Manager) Rules() (all []api.AlertRule, err error) {
 	return all, nil
 }
 
-// ChangeRule implements [api.ChangeAlertRule]. Only what was set is stored, so the rest follows later defaults.
+// ChangeRule implements [api.ChangeAlertRule]. Only the fields that differ from the defaults are stored, so the other fields
+// follow the defaults of later versions.
 func (m *Manager) ChangeRule(ctx context.Context, name string, c api.AlertRuleChange) (api.AlertRule, error) {
 	var r rule
 	err := m.change(ctx, func(s *settings) (string, string, any, error) {
@@ -280,7 +282,8 @@ func (s *settings) lasting(now time.Time) []api.Silence {
 	return slices.DeleteFunc(append([]api.Silence{}, s.silences...), func(x api.Silence) bool { return !now.Before(x.Until) })
 }
 
-// AddSilence implements [api.AddSilence]. The ID follows from what is silenced, so ended silences do not pile up in the store.
+// AddSilence implements [api.AddSilence]. The ID is derived from what is silenced, so that expired silences do not pile up in
+// the store.
 func (m *Manager) AddSilence(ctx context.Context, n api.NewSilence) (x api.Silence, err error) {
 	err = m.change(ctx, func(s *settings) (_, _ string, _ any, err error) {
 		x, err = s.newSilence(n, m.cfg.Now())

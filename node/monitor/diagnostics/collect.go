@@ -30,8 +30,8 @@ import (
 	"gatemesh/node/loop"
 )
 
-// Kind is the mesh call for a piece of a gateway's report. It carries a Request. The answer has pieceSize bytes,
-// and fewer at the end.
+// Kind is the mesh call that fetches one piece of a gateway's report. It carries a Request. The response has pieceSize bytes;
+// only the last piece is shorter.
 const Kind mesh.Method[Request, []byte] = "diagnostics"
 
 // Request asks for a piece of a report.
@@ -40,11 +40,11 @@ type Request struct {
 	Offset int `json:"offset"` // 0 starts a new report
 }
 
-// Valid is for [mesh.Decode].
+// Valid reports whether the request is well formed. [mesh.Decode] calls it.
 func (q *Request) Valid() bool { return q.Offset >= 0 }
 
 const (
-	pieceSize      = 32 << 10 // bytes; heartbeats share the connection
+	pieceSize      = 32 << 10 // in bytes; small because heartbeats share the connection
 	gatewayTimeout = 25 * time.Second
 	totalTimeout   = 90 * time.Second
 	atOnce         = 16 // gateways queried concurrently
@@ -134,7 +134,8 @@ func fetch(ctx context.Context, g Gateway, o options) (report []byte, err error)
 	return nil, errReport
 }
 
-// Handle handles Kind. It keeps one report for each gateway, until that has all of it or has given up.
+// Handle serves calls of Kind. It keeps one report for each requesting gateway, until that gateway has fetched the whole report
+// or has given up.
 func (c *Collector) Handle(ctx context.Context, from mesh.GatewayID, q Request) ([]byte, error) {
 	if q.Offset == 0 {
 		if err := c.offer(ctx, from, q.options); err != nil {
@@ -188,7 +189,7 @@ type Part struct {
 
 // Limits of a report. Sizes are in bytes.
 const (
-	partTimeout = 12 * time.Second // doctor takes up to ten
+	partTimeout = 12 * time.Second // the doctor checks take up to ten seconds
 	maxFiles    = 64
 	maxFile     = 2 << 20
 	maxReport   = 4 << 20  // compressed
@@ -197,7 +198,7 @@ const (
 
 // options are the same for all reports of an archive.
 type options struct {
-	Key       [32]byte `json:"key"` // of the pseudonyms
+	Key       [32]byte `json:"key"` // the key from which pseudonyms are derived
 	KeepNames bool     `json:"keep_names"`
 }
 
@@ -208,8 +209,8 @@ type reportFile struct {
 	Problem string `json:"problem"` // why Content is missing or incomplete
 }
 
-// begin starts read in the background, and returns a function that waits for the result until ctx ends. A stuck read is
-// abandoned, because the report of a hanging gateway is the most valuable one.
+// begin starts the read function in the background. The returned function waits for the result, or until ctx ends. A stuck read
+// is abandoned so that a hanging gateway still delivers its report, which is the most valuable one.
 func begin[T any](ctx context.Context, read func(context.Context) (T, error)) func() (T, error) {
 	var value T
 	var err error

@@ -16,18 +16,19 @@ const (
 	logSize  = 1 << 20
 	maxValue = 1 << 10
 
-	lineOverhead, attrOverhead = 96, 40 // the structs themselves
+	lineOverhead, attrOverhead = 96, 40 // memory used by the structs themselves
 )
 
-// Log keeps the last hour of log lines in memory, at level Info and above. When it is full, it drops the oldest line of the
-// message that uses the most space, so that a flood displaces only its own lines. It uses no timer.
+// Log keeps the last hour of log lines in memory, at level Info and above. Lines are grouped by their message. When the Log is
+// full, it drops the oldest line of the largest group, so that a flood of one message displaces only its own lines. The Log uses
+// no timer.
 type Log struct {
 	now func() time.Time
 
 	mu       sync.Mutex // guards the fields below
 	messages map[string]*sameMessage
 	size     int
-	count    uint64 // of all lines so far
+	count    uint64 // number of lines logged so far
 	lost     int    // dropped lines that are not counted in any line.dropped
 }
 
@@ -58,7 +59,7 @@ func (l line) size() int {
 	return n
 }
 
-// NewLog returns an empty Log with a clock.
+// NewLog returns an empty Log that reads the time from the given clock.
 func NewLog(now func() time.Time) *Log { return &Log{now: now, messages: map[string]*sameMessage{}} }
 
 // Tee returns a logger that writes to both next and the Log.

@@ -27,7 +27,7 @@ import (
 // Known lists the secrets and names that may appear in a gateway's texts.
 type Known struct {
 	Secrets []string // raw bytes or text; they are hidden in every encoding
-	Names   []string // of people, devices and hosts; they get pseudonyms
+	Names   []string // names of people, devices and hosts; replaced by pseudonyms
 	Public  []string // names that stay readable, such as those of gateways
 }
 
@@ -36,14 +36,14 @@ const minSecret = 6
 
 // scrubber removes secrets and personal data from text.
 type scrubber struct {
-	key           [32]byte // of the pseudonyms
+	key           [32]byte // the key from which pseudonyms are derived
 	keepNames     bool
 	blind         bool // Known could not be read, so all text is hidden
 	secrets       *strings.Replacer
 	names, public map[string]bool // in lower case
 }
 
-// harmless are words that look like names or like quoted input, and are neither.
+// harmless lists texts that the scrubber leaves readable, although they look like names or quoted input.
 var harmless = []string{
 	"", "localhost", "allow", "deny", "unreachable",
 	"connection refused", "i/o timeout", "no route to host", "network is unreachable", "context deadline exceeded",
@@ -134,8 +134,8 @@ func (s *scrubber) text(text string) string {
 	return word.ReplaceAllStringFunc(ipv6.ReplaceAllStringFunc(text, s.address), s.word)
 }
 
-// withoutSecrets hides known secrets and anything that could be an unknown one: quoted text, because errors quote their input,
-// which may be a misplaced password; and every part of a URL but its server.
+// withoutSecrets hides known secrets and anything that could be an unknown secret. It hides every part of a URL except the
+// server. It also hides quoted text, because errors quote their input, and that input may be a misplaced password.
 func (s *scrubber) withoutSecrets(text string) string {
 	text = api.HideSecrets(s.secrets.Replace(text))
 	if !utf8.ValidString(text) || strings.ContainsFunc(text, func(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) }) {
@@ -183,14 +183,15 @@ func (s *scrubber) word(w string) string {
 	return ipv4.ReplaceAllStringFunc(w, s.address)
 }
 
-// everywhere lists further ranges that reveal nothing about a site: RFC 6598, the base addresses of the upper-half routes that
-// VPNs use, and the IPv6 prefix of embedded IPv4 addresses, which are checked separately.
+// everywhere lists further address ranges that reveal nothing about a site: the shared range of RFC 6598, the base addresses of
+// the upper-half routes that VPNs use, and the IPv6 prefix for embedded IPv4 addresses. An embedded IPv4 address is checked
+// separately.
 var everywhere = []netip.Prefix{
 	netip.MustParsePrefix("100.64.0.0/10"), netip.MustParsePrefix("128.0.0.0/32"), netip.MustParsePrefix("8000::/128"),
 	netip.MustParsePrefix("::/96"),
 }
 
-// address replaces a public IP address, and one that holds a MAC address (RFC 4291, appendix A).
+// address replaces an IP address with a pseudonym if the address is public or contains a MAC address (RFC 4291, appendix A).
 func (s *scrubber) address(text string) string {
 	a, err := netip.ParseAddr(text)
 	in := func(p netip.Prefix) bool { return p.Contains(a) }
@@ -204,7 +205,7 @@ func (s *scrubber) address(text string) string {
 	return s.pseudonym("ipv6", text)
 }
 
-// name is like text, for a value that is entirely a name, known or not.
+// name is like scrubber.text, but treats the whole value as a name, even if that name is not known.
 func (s *scrubber) name(name string) string {
 	if s.keepNames || s.public[strings.ToLower(name)] || isAddress(name) {
 		return s.text(name)
@@ -248,7 +249,8 @@ func (s *scrubber) render(content any) (string, error) {
 	return b.String(), nil
 }
 
-// The groups of both patterns are the text before a string, the key within that text, and the string.
+// Both patterns have three capture groups: the text before a string value, the key within that text, and the string value
+// itself.
 var (
 	jsonString  = regexp.MustCompile(`(?m)^( *(?:"([\w-]+)": )?)("(?:[^"\\]|\\.)*")`)
 	metricLabel = regexp.MustCompile(`([{,](\w+)=)("(?:[^"\\]|\\.)*")`)

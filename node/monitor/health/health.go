@@ -30,7 +30,8 @@ import (
 type Gateway interface {
 	// Live is [Liveness.Live].
 	Live(context.Context) bool
-	// State returns one of Roles, and the reason why the gateway takes no devices, or "" if it does.
+	// State returns the gateway's role, which is one of Roles. The reason says why the gateway accepts no devices; it is "" if
+	// the gateway accepts devices.
 	State() (role, reason string)
 	// Components returns a slice that belongs to the caller.
 	Components() []Component
@@ -138,7 +139,7 @@ func (h handlers) healthz(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// reply writes a as JSON if the client requests that, and text otherwise.
+// reply writes the answer as JSON if the client requests JSON, and as plain text otherwise.
 func reply(w http.ResponseWriter, r *http.Request, a answer, text string) {
 	contentType := "text/plain; charset=utf-8"
 	if r.URL.Query().Has("json") || strings.Contains(r.Header.Get("Accept"), "application/json") {
@@ -154,8 +155,8 @@ func reply(w http.ResponseWriter, r *http.Request, a answer, text string) {
 }
 
 const (
-	// stuckAfter is counted in steps with separate timers, so that a suspension of the process, however long, counts as one
-	// step.
+	// stuckAfter is how long a ping may take before the loops count as stuck. It is measured in steps, each with its own timer,
+	// so that a suspension of the process counts as a single step however long it lasts.
 	stuckAfter = 10 * time.Second
 	stuckStep  = time.Second
 	liveFor    = time.Second // how long a successful ping is cached
@@ -167,7 +168,7 @@ type Liveness struct {
 
 	mu    sync.Mutex // guards the fields below
 	ping  func()     // nil: the loops have not been started
-	round *round     // the last; nil: none
+	round *round     // the latest round; nil if there has been none
 }
 
 // round is one call of ping. Rounds never overlap.
@@ -229,8 +230,8 @@ func (l *Liveness) currentRound() *round {
 }
 
 const (
-	// readyAnyway is when READY=1 is sent even if the gateway still waits for its cluster or network. Otherwise it would delay
-	// the boot, and systemd would kill it after 90 s.
+	// readyAnyway is the time after which READY=1 is sent even if the gateway is still waiting for its cluster or network.
+	// Otherwise the gateway would delay the boot, and systemd would kill it after 90 s.
 	readyAnyway    = 30 * time.Second
 	statusInterval = 10 * time.Second // maximum time between status checks
 	stopTime       = 60 * time.Second // for the drain, which may wait 30 s for a load balancer, and for closing the store
@@ -260,8 +261,9 @@ func (s *Systemd) Changed() {
 	loop.Wake(s.changed)
 }
 
-// Run sends notifications until ctx ends, which must mean that the process exits: systemd ignores READY=1 after STOPPING=1, so
-// an in-process restart is reported only as a status. Without NOTIFY_SOCKET it returns at once.
+// Run sends notifications to systemd until ctx ends. The caller must end ctx only when the process is exiting, because systemd
+// ignores READY=1 after STOPPING=1. An in-process restart is therefore reported only as a status. Without NOTIFY_SOCKET, Run
+// returns at once.
 func (s *Systemd) Run(ctx context.Context) {
 	if os.Getenv("NOTIFY_SOCKET") == "" {
 		return

@@ -19,14 +19,14 @@ import (
 	"gatemesh/node/membership/datadir"
 )
 
-// maxHeadRows is the head size that triggers a compaction. If nothing can be written, new rows of other gateways are dropped at
-// twice this size.
+// maxHeadRows is the number of rows in the head that triggers a compaction. If the compaction cannot write and the head grows to
+// twice this size, new rows from other gateways are dropped.
 const maxHeadRows = 100_000
 
 // Limits says how much history is kept.
 type Limits struct {
 	Days     int   // whole days before today
-	FineDays int   // how many of those keep fine intervals
+	FineDays int   // how many of these days keep fine intervals
 	Bytes    int64 // on disk; the oldest days are deleted first
 }
 
@@ -57,8 +57,8 @@ type archive struct {
 	journal  journal
 }
 
-// openArchive reads a directory, which may be missing. It removes crash leftovers and malformed day files, of which other
-// gateways have copies. The archive is usable even if there is an error.
+// openArchive opens the archive in dir, which need not exist. It removes files left by a crash, and also malformed day files,
+// since other gateways have copies of those. The archive is usable even if there is an error.
 func openArchive(dir string, self cluster.GatewayID) (*archive, error) {
 	a := &archive{
 		dir: dir, self: self, dayFiles: map[dayFileID]summary{}, head: map[dayFileID]map[series]row{},
@@ -147,8 +147,8 @@ func (a *archive) usage() (bytes int64, full bool) {
 	return a.size + a.journal.size, a.journal.size >= maxJournal || a.headRows >= maxHeadRows
 }
 
-// trusted returns the reference day for retention. After a gap it lags behind today until three days have records, so that a
-// temporary forward clock jump deletes nothing.
+// trusted returns the day from which retention is counted. After a gap in the records, the result lags behind today until three
+// new days have records. A temporary forward jump of the clock therefore deletes nothing.
 func (a *archive) trusted(today day) day {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
@@ -236,7 +236,7 @@ func (a *archive) prune(keep retention) (early int, err error) {
 	return early, nil
 }
 
-// forget drops the head's rows older than the given day. They remain only if writes have kept failing.
+// forget drops the head's rows that are older than the given day. Such rows exist only if writes have kept failing.
 func (a *archive) forget(before day) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -353,8 +353,9 @@ func (a *archive) close() error {
 	return a.journal.close()
 }
 
-// journal holds this gateway's records until they are in a day file. It is not fsynced: it survives a process crash, and the
-// copies on other gateways survive a machine crash. A frame is a length (4 bytes), a CRC-32C (4 bytes), and records.
+// journal holds this gateway's records until they are in a day file. The file is not fsynced, so it survives only a process
+// crash. After a machine crash, other gateways still have copies of the records. Each frame consists of a length (4 bytes), a
+// CRC-32C (4 bytes), and records.
 type journal struct {
 	path string
 	file *os.File // nil until the first write
@@ -366,7 +367,7 @@ const (
 	maxJournal  = 8 << 20 // size in bytes that triggers a compaction
 )
 
-// read returns the records up to the first damaged frame, which the next write overwrites.
+// read returns the records that precede the first damaged frame. The next write overwrites the damaged frame.
 func (j *journal) read() (all []record, err error) {
 	f, err := os.Open(j.path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -381,7 +382,7 @@ func (j *journal) read() (all []record, err error) {
 		if n == frameHeader || n > int64(len(b)) || crc32.Checksum(b[frameHeader:n], castagnoli) != binary.BigEndian.Uint32(b[4:]) {
 			break
 		}
-		records, _ := decodeRecords(b[frameHeader:n]) // none, if a later version wrote them
+		records, _ := decodeRecords(b[frameHeader:n]) // yields no records if a later version wrote the frame
 		all, b, j.size = append(all, records...), b[n:], j.size+n
 	}
 	return all, err

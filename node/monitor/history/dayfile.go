@@ -30,7 +30,7 @@ const (
 	entrySize     = 12
 	trailerSize   = 12
 	dayFileFormat = 1
-	maxDayFile    = 256 << 20 // bytes: 200,000 devices
+	maxDayFile    = 256 << 20 // in bytes; enough for 200,000 devices
 	maxRow        = 8 << 20   // bytes
 )
 
@@ -222,7 +222,7 @@ type series uint64
 
 const (
 	gatewaySeries   series = 0 // the gateway's total traffic, and its events
-	connectedSeries series = 1 // rx is connected device-seconds, which can be summed over gateways
+	connectedSeries series = 1 // its rx value counts connected device-seconds, which can be summed over gateways
 )
 
 func seriesOf(k cluster.Key) series {
@@ -232,7 +232,7 @@ func seriesOf(k cluster.Key) series {
 // amount is an order-preserving 16-bit float: exact below 2,048, and within 0.05 % above.
 type amount uint16
 
-const maxAmount amount = 41 << 10 // a petabyte, so that no sum overflows
+const maxAmount amount = 41 << 10 // one petabyte; the cap keeps sums from overflowing
 
 func amountOf(n uint64) amount {
 	shift := bits.Len64(n) - 11
@@ -270,7 +270,7 @@ type storedSession struct {
 // Event is something that a gateway did or saw.
 type Event struct {
 	Time    int64             `cbor:"1,keyasint"`           // milliseconds since 1970
-	Kind    string            `cbor:"2,keyasint"`           // one of api.Event or api.Move
+	Kind    string            `cbor:"2,keyasint"`           // an event kind of api.Event, or a cause of api.Move
 	Gateway cluster.GatewayID `cbor:"3,keyasint"`           // the gateway concerned; zero: none
 	Text    string            `cbor:"4,keyasint,omitempty"` // at most 600 bytes
 	Devices int               `cbor:"5,keyasint,omitempty"`
@@ -333,8 +333,8 @@ func (r row) merge(o row) row {
 	return out
 }
 
-// union merges two sorted lists and returns the last limit elements. Of two elements that are equal by order, it keeps the
-// greater by version.
+// union merges two sorted lists and returns at most limit elements from the end of the result. If the order function finds two
+// elements equal, union keeps the element that the version function ranks higher.
 func union[T any](a, b []T, limit int, order, version func(T, T) int) []T {
 	switch {
 	case len(a) == 0:

@@ -39,7 +39,7 @@ const (
 	tidyPeriod   = time.Hour
 	retryPeriod  = time.Minute
 	flushTimeout = 300 * time.Millisecond
-	maxQueued    = 1024     // events, and messages in each direction
+	maxQueued    = 1024     // capacity of the event queue, the inbox and the outbox
 	messageBytes = 16 << 10 // size at which a new message is started
 )
 
@@ -48,7 +48,8 @@ type Config struct {
 	Self   cluster.GatewayID
 	Dir    string // created on the first write
 	Limits func() Limits
-	// Spare returns the bytes that may still be written to the volume. If it is negative, the history frees that much.
+	// Spare returns how many bytes may still be written to the volume. If the result is negative, the history frees that many
+	// bytes.
 	Spare func() int64
 	Now   func() time.Time // the wall clock
 	Log   *slog.Logger
@@ -61,8 +62,8 @@ type Mesh interface {
 	mesh.Caller
 }
 
-// History records, copies and answers. Create it with New, connect it to the mesh with Handle and OnMeshEvent, then call Attach and Run.
-// A failing disk never ends Run: see Check.
+// History records and replicates the history, and answers queries about it. Create it with New, connect it to the mesh with
+// Handle and OnMeshEvent, then call Attach and Run. A failing disk never stops Run; Check reports the problem.
 type History struct {
 	cfg     Config
 	archive *archive
@@ -77,7 +78,7 @@ type History struct {
 
 	diskFull atomic.Bool           // the volume has no room: records stay in memory
 	shed     atomic.Int64          // when day files were last deleted for space, in Unix seconds
-	failure  atomic.Pointer[error] // of the last write; nil: it worked
+	failure  atomic.Pointer[error] // error of the last write; nil if it succeeded
 
 	recording sync.Mutex // guards recorder, and is held from taking records until they are in the outbox
 	recorder  recorder
@@ -97,7 +98,7 @@ func New(cfg Config) *History {
 	}
 }
 
-// Attach connects the History to the engine and the mesh, before any of the three runs.
+// Attach connects the History to the engine and the mesh. It must be called before the History, the engine or the mesh runs.
 func (h *History) Attach(engine Engine, peers Mesh) {
 	h.recorder.engine, h.mesh = engine, peers
 	h.pass(false)
@@ -119,8 +120,8 @@ func (h *History) Run(ctx context.Context) error {
 // Close closes the journal.
 func (h *History) Close() error { return h.archive.close() }
 
-// Record records an event without blocking. A zero Time means now. An event replaces one with the same Time, Kind, Gateway and
-// Text and a lower Version.
+// Record records an event without blocking. If e.Time is zero, the current time is used. The event replaces an earlier event
+// that has the same Time, Kind, Gateway and Text but a lower Version.
 func (h *History) Record(e Event) { h.recordIn(gatewaySeries, e) }
 
 // Rekeyed records that a device has a new key, so that it keeps its history.
@@ -224,7 +225,7 @@ func (h *History) write(records []record) {
 		}
 		select {
 		case h.outbox <- message:
-		default: // the other gateways fetch the day file within an hour
+		default: // outbox full: the other gateways fetch the day file within an hour
 		}
 		message = nil
 	}
@@ -331,12 +332,13 @@ func waiting[T any](c <-chan T) func(yield func(T) bool) {
 	}
 }
 
-// Unrecorded traffic is lost if the gateway is killed. So it records often, but only the busiest devices, which keeps the cost
-// independent of device count and traffic. The other devices are recorded at the end of each interval.
+// Traffic that is not recorded yet is lost if the gateway is killed, so the gateway records often. These frequent passes cover
+// only the busiest devices, which keeps their cost independent of device count and traffic. The other devices are recorded at
+// the end of each interval.
 const (
 	busyPeriod      = 250 * time.Millisecond // after a pass that recorded devices
 	idlePeriod      = 2 * time.Second
-	leastUsage      = 4 << 10 // bytes; more than an interval's keepalives and handshakes
+	leastUsage      = 4 << 10 // minimum bytes worth recording; exceeds an interval's keepalives and handshakes
 	usagesPerPass   = 64      // average limit of devices recorded per busyPeriod
 	connectedPeriod = 15 * time.Second
 )
@@ -351,8 +353,8 @@ type Engine interface {
 // total is the bytes from and to devices.
 type total struct{ rx, tx uint64 }
 
-// recorder turns the engine's counters into records. A record holds the running total of its interval, so it replaces earlier
-// ones.
+// recorder turns the engine's counters into records. Each record holds the running total of its interval, so it replaces the
+// earlier records for that interval.
 type recorder struct {
 	engine Engine
 	stored func(d day, interval int) map[series]total
@@ -362,11 +364,11 @@ type recorder struct {
 	carried          uint64        // the engine's byte total at the last pass
 	passed           time.Time     // the last pass, by the monotonic clock
 	connected        time.Duration // connected time summed over devices, not yet in totals
-	noted            time.Time     // when connected was last added to totals, by the monotonic clock
+	noted            time.Time     // when the "connected" field was last added to totals, by the monotonic clock
 }
 
-// pass returns the records that are due at now or, if all is set, every record that has changed. busy reports whether any is a
-// device's.
+// pass returns the records that are due at the given time. If the "all" flag is set, it returns every record that has changed.
+// The busy result reports whether any of the records belongs to a device.
 func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 	interval := now.Truncate(FineInterval)
 	if r.totals == nil {

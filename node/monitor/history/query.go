@@ -24,7 +24,7 @@ type Query struct {
 
 // Answer is the result of a Query, merged from all gateways. The lists are oldest first.
 type Answer struct {
-	Events   []Incident      // for a device: its own events, and those of gateways while they served it
+	Events   []Incident      // for a device: its own events, and each gateway's events while that gateway served it
 	Sessions []SessionRecord // for a device only
 	Step     time.Duration
 	Traffic  []api.TrafficInterval // every interval that overlaps the queried period
@@ -68,7 +68,7 @@ func (h *History) Read(q Query) (Answer, error) {
 	return a, err
 }
 
-// readDevice returns a device's rows from day first on, including those under its former keys.
+// readDevice returns a device's rows, starting at the given day. It includes the rows stored under the device's former keys.
 func (h *History) readDevice(k cluster.Key, first day) (rows []dayRow, err error) {
 	keys := []series{seriesOf(k)}
 	for i := 0; i < min(len(keys), maxKeys); i++ {
@@ -108,8 +108,8 @@ func sumIntervals(q Query, traffic, connected []dayRow) []api.TrafficInterval {
 	return intervals
 }
 
-// LastRun returns the approximate time of this gateway's last record, and whether that run ended with a clean stop. The time is
-// zero if there is no history.
+// LastRun returns the approximate time of this gateway's last record, and whether the run that wrote the record ended with a
+// clean stop. The time is zero if there is no history.
 func (h *History) LastRun() (alive time.Time, stopped bool) {
 	rows, _ := h.archive.read(gatewaySeries, h.cfg.Self, 0, dayOf(h.cfg.Now())+1) // damaged files are skipped
 	var last int64
@@ -142,7 +142,7 @@ func (h *History) Names() map[cluster.GatewayID]string {
 
 // Each gateway records its own view. The functions below merge those views into one timeline.
 
-// sameEvent is the window within which gateways' records count as one event, allowing for clock skew.
+// sameEvent is the time window within which records from different gateways count as one event. It allows for clock skew.
 const sameEvent = 10 * time.Second
 
 // moveWindow is the window within which devices that leave a gateway for the same cause count as one migration.
@@ -151,7 +151,8 @@ var moveWindow = map[string]time.Duration{api.MoveFailover: 30 * time.Second, ap
 // sessionSlack is how long a session may last beyond its Until, because an idle device is recorded only once per interval.
 const sessionSlack = FineInterval + time.Minute
 
-// Incident is an event merged from the records of all gateways. Devices is their sum, and Gap their maximum.
+// Incident is an event merged from the records of all gateways. Its Devices field is the sum over those records, and its Gap
+// field is the maximum.
 type Incident struct {
 	Event
 	By    []cluster.GatewayID // the gateways that recorded it; for a migration, those that took the devices
@@ -196,9 +197,9 @@ func joinEvents(rows []dayRow) []Incident {
 // SessionRecord is a period in which one gateway served a device.
 type SessionRecord struct {
 	Gateway     cluster.GatewayID
-	From, Until time.Time      // Until: the device's last packet, or its migration
+	From, Until time.Time      // Until is the time of the device's last packet, or of its migration
 	Endpoint    netip.AddrPort // the last endpoint
-	Cause       string         // cause of the migration that brought the device; "": it connected
+	Cause       string         // cause of the migration to this gateway; "" if the device connected by itself
 }
 
 // joinSessions returns the session records in a device's rows, sorted by From. It takes the causes of migrations from events.
@@ -244,7 +245,8 @@ func moveBetween(was, is SessionRecord, moves []Incident) (Incident, bool) {
 	return Incident{}, false
 }
 
-// concerning returns the incidents that affect a device: cluster-wide ones, and those of a gateway while it served the device.
+// concerning returns the incidents that affect a device. These are the cluster-wide incidents, and the incidents of a gateway
+// during the time when that gateway served the device.
 func concerning(events []Incident, sessions []SessionRecord) (some []Incident) {
 	for _, e := range events {
 		at := time.UnixMilli(e.Time)
@@ -263,11 +265,11 @@ func concerning(events []Incident, sessions []SessionRecord) (some []Incident) {
 	return some
 }
 
-// A gateway on the minority side of a partition records the others as unreachable, and they record it as failed. Combining both
-// records shows that no gateway failed.
+// During a partition, a gateway on the minority side records the other gateways as unreachable, while they record that gateway
+// as failed. Taken together, these records show that no gateway failed.
 
 // joinCutOffs replaces all events of a healed partition with one incident for each gateway of the minority side. Device
-// migrations are kept. The incidents in all must have one recorder each, and be sorted by Time.
+// migrations are kept. The input must be sorted by Time, and each incident in it must have exactly one gateway in By.
 func joinCutOffs(all []Incident) []Incident {
 	var cuts []Incident
 	replaced := make([]bool, len(all))
@@ -289,14 +291,15 @@ func joinCutOffs(all []Incident) []Incident {
 	return cuts
 }
 
-// from returns the index of the first incident that is not before a time.
+// from returns the index of the first incident at or after the given time.
 func from(all []Incident, time int64) int {
 	i, _ := slices.BinarySearchFunc(all, Incident{Event: Event{Time: time}}, byTime)
 	return i
 }
 
-// cutOffAt returns the cut-off incident that starts with all[i]. There is one if another gateway recorded the failure of
-// all[i]'s recorder at about that time, and the two reconnected without a restart of either.
+// cutOffAt returns the cut-off incident that starts with all[i], if there is one. The gateway that recorded all[i] was cut off
+// if two conditions hold: another gateway recorded it as failed at about that time, and the two gateways reconnected without
+// either restarting.
 func cutOffAt(all []Incident, replaced []bool, i int) (cut Incident, ok bool) {
 	began, gateway := all[i].Time, all[i].By[0]
 	cut = Incident{Event: Event{Time: began, Kind: api.EventCutOff, Gateway: gateway}}
@@ -322,8 +325,8 @@ func cutOffAt(all []Incident, replaced []bool, i int) (cut Incident, ok bool) {
 	return cut, false
 }
 
-// markReplaced marks the events that cut replaces: the loss and return of each link between the two sides, and events that
-// repeat them.
+// markReplaced marks the events that a cut-off incident replaces. These are the loss and the return of each link between the two
+// sides, and any other events that report the same cut-off.
 func markReplaced(all []Incident, replaced []bool, cut Incident) {
 	type link struct{ from, to cluster.GatewayID }
 	lost, back := map[link]bool{}, map[link]bool{}
@@ -344,7 +347,8 @@ func markReplaced(all []Incident, replaced []bool, cut Incident) {
 	}
 }
 
-// repeatsCutOff reports whether an event is the alert of either side, or the gateway's isolation.
+// repeatsCutOff reports whether an event merely restates a cut-off: it is either side's alert about the cut-off, or it reports
+// that the gateway is isolated.
 func repeatsCutOff(e Event) bool {
 	switch e.Kind {
 	case api.EventFiring, api.EventAlertResolved:

@@ -76,7 +76,7 @@ func (h *History) OnMeshEvent(e mesh.Event) {
 	case mesh.Synced:
 		h.copies.missed.Store(true) // a link that was replaced without a Down may also have lost messages
 		h.fetchLater(e.Member.ID, fetchTries)
-	case mesh.Down, mesh.Left: // its last records may exist only in our memory: compact soon
+	case mesh.Down, mesh.Left: // the peer's last records may exist only in this gateway's memory, so compact soon
 		h.fetchLater(e.Member.ID, 0)
 	default:
 	}
@@ -190,8 +190,8 @@ func (h *History) fetchLoop(ctx context.Context) error {
 	}
 }
 
-// fetch merges a peer's day files that differ from the local ones, newest first. It skips files of a third gateway that is
-// connected itself. A failed file does not stop the others.
+// fetch merges a peer's day files that differ from the local copies, newest first. It skips the files of any other gateway that
+// is itself connected to this gateway. If one file fails, the remaining files are still fetched.
 func (h *History) fetch(ctx context.Context, from mesh.GatewayID) (failed error) {
 	third := map[cluster.GatewayID]bool{}
 	for _, m := range h.mesh.Members() {
@@ -223,7 +223,8 @@ func (h *History) fetch(ctx context.Context, from mesh.GatewayID) (failed error)
 	}
 }
 
-// wants reports whether a peer's day file may hold new data, and would not be pruned at once for lack of space.
+// wants reports whether a peer's day file is worth fetching: the file may hold new data, and would not be pruned at once for
+// lack of space.
 func (a *archive) wants(l listed, keep retention) bool {
 	a.mu.RLock()
 	defer a.mu.RUnlock()

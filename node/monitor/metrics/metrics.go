@@ -154,7 +154,7 @@ type Store struct {
 	Size, Commits          uint64
 	HistorySize            int64
 	ReadOnly               bool
-	DiskFree, DiskSize     uint64 // of its volume, in bytes; DiskSize 0: unknown
+	DiskFree, DiskSize     uint64 // free space and size of the store's volume, in bytes; DiskSize is 0 if unknown
 }
 
 // Peer is another gateway as this one sees it.
@@ -207,7 +207,8 @@ func (out sink) gateway(s *Snapshot) {
 		map[string]uint64{"sent": s.Alerts.Sent, "failed": s.Alerts.Failed})
 }
 
-// problems counts by check name. A check's text would be a bad label: it contains device names and changing numbers.
+// problems emits the number of warnings and failures for each check name. A check's text would be a bad label, because it
+// contains device names and changing numbers.
 func (out sink) problems(checks []api.Check) {
 	type problem struct{ check, result string }
 	counts := map[problem]float64{}

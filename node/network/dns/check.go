@@ -74,10 +74,10 @@ func listensAt(g cluster.Gateway, at netip.AddrPort) bool {
 	return own && strings.HasSuffix(g.DNS, fmt.Sprintf(":%d", at.Port()))
 }
 
-// LeadsTo reports whether the public name can lead to a gateway.
+// LeadsTo reports whether the cluster's public name can resolve to gateway g.
 func LeadsTo(d cluster.DNS, g cluster.Gateway) bool { return leftOut(g, d) == nil }
 
-// leftOut returns why the public name cannot lead to a gateway, or nil.
+// leftOut returns the reason why the public name cannot resolve to gateway g, or nil if it can.
 func leftOut(g cluster.Gateway, d cluster.DNS) *api.Error {
 	switch _, name, port := publicHost(g); {
 	case name != "" && within(name, d.PublicName+"."):

@@ -22,18 +22,19 @@ import (
 )
 
 const (
-	attemptWait = 2 * time.Second  // for one resolver
-	forwardWait = 4 * time.Second  // for all; stub resolvers give up after 5 s
+	attemptWait = 2 * time.Second  // timeout for one resolver
+	forwardWait = 4 * time.Second  // timeout for all resolvers together; stub resolvers give up after 5 s
 	healthLife  = 30 * time.Second // how long a resolver's failure is remembered
 
-	// After deadAfter consecutive failures a resolver counts as dead for healthLife. It is still tried once, with the timeout
-	// deadWait, because the failures may have been caused by slow names. A single query makes two attempts.
+	// After deadAfter consecutive failures, a resolver counts as dead for the duration healthLife. A dead resolver is still
+	// tried once, with the shorter timeout deadWait, because the failures may have been caused by names that are slow to
+	// resolve. A single query makes two attempts, so it cannot reach deadAfter alone.
 	deadAfter = 3
 	deadWait  = 500 * time.Millisecond
 
-	maxCached     = 4096 // answers
-	maxCachedSize = 2048 // bytes per answer
-	maxCachedLife = 300  // seconds
+	maxCached     = 4096 // maximum number of cached answers
+	maxCachedSize = 2048 // maximum size of a cached answer, in bytes
+	maxCachedLife = 300  // maximum time that an answer is cached, in seconds
 )
 
 // forwarder forwards queries to resolvers. Identical questions share one upstream query, which also stops forwarding loops.
@@ -262,11 +263,11 @@ type resolver struct {
 
 // health is the observed state of a resolver.
 type health struct {
-	failed   time.Time // time of the last failure; zero: it has answered since
+	failed   time.Time // time of the last failure; zero if the resolver has answered since then
 	failures int       // attempts since its last answer, at most deadAfter
 	probed   time.Time // when it was last checked for a loop
 	loops    bool      // it passes queries on to the inside server
-	exit     int       // index of the gateway to try first among its network's exits
+	exit     int       // index of the exit gateway to try first, among the exits of the resolver's network
 }
 
 func (h health) isDead(now time.Time) bool {
@@ -292,7 +293,7 @@ func (r *resolver) update(change func(*health)) (was health) {
 	return was
 }
 
-// byHealth returns a copy of all with recently failed resolvers last, ordered by time of failure.
+// byHealth returns a copy of the resolver list in which recently failed resolvers come last, ordered by time of failure.
 func byHealth(all []*resolver, now time.Time) []*resolver {
 	failed := func(r *resolver) time.Time {
 		if at := r.health().failed; now.Sub(at) < healthLife {
@@ -303,11 +304,12 @@ func byHealth(all []*resolver, now time.Time) []*resolver {
 	return slices.SortedStableFunc(slices.Values(all), func(a, b *resolver) int { return failed(a).Compare(failed(b)) })
 }
 
-// Loop detection queries a resolver for RANDOM.gatemesh-loop in its domain, which only a gateway's inside server answers.
-// Marking ordinary queries would not work, because stub resolvers drop what they do not recognize.
+// To detect a loop, a resolver is queried for the name RANDOM.gatemesh-loop within the resolver's domain. Only a gateway's
+// inside server answers that name. Marking ordinary queries instead would not work, because stub resolvers drop what they do not
+// recognize.
 const (
 	probeLabel = "gatemesh-loop"
-	probeWait  = 500 * time.Millisecond // during a device's query
+	probeWait  = 500 * time.Millisecond // timeout for a probe sent during a device's query
 	loopHint   = "make that resolver forward elsewhere, or choose other resolvers with `gatemesh dns set --resolvers`"
 )
 
@@ -399,8 +401,8 @@ func (h *hostResolvers) get() []*resolver {
 // space, and the query; the response is the resolver's answer.
 const kindQuery mesh.Method[[]byte, []byte] = "dns"
 
-// exchange queries a resolver, directly or through the gateways that offer the resolver's network. It starts with this gateway
-// if that is one of them, and then tries the others, because this host may have lost its link to the network.
+// exchange queries a resolver, directly or through the gateways that offer the resolver's network. If this gateway offers the
+// network, it is tried first. The other gateways are tried next, because this host may have lost its link to the network.
 func (s *Server) exchange(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
 	via := exitsTo(r.addr.Addr(), s.view.Load().networks)
 	if r.ofHost || len(via) == 0 {
@@ -520,7 +522,8 @@ func readDatagram(c net.Conn) ([]byte, error) {
 	return b[:n], err
 }
 
-// answerTo parses b and returns it if it answers query, or else nil. A truncated message need not parse completely.
+// answerTo parses b and returns the message if it answers the given query, or else nil. A truncated message need not parse
+// completely.
 func answerTo(query *dns.Msg, b []byte) *dns.Msg {
 	m, q := new(dns.Msg), query.Question[0]
 	if err := m.Unpack(b); err != nil && !m.Truncated || !m.Response || m.Id != query.Id {

@@ -53,7 +53,8 @@ func parse(b []byte) *request {
 	return r
 }
 
-// hasQuestion is needed because Unpack accepts a message that ends before its question does.
+// hasQuestion reports whether the request has one complete question. The check is needed because Unpack accepts a message that
+// is cut off within its question.
 func (r *request) hasQuestion() bool { return len(r.Question) == 1 && r.Question[0].Qclass != 0 }
 
 // reply returns a response without records. It preserves the question's case, which resolvers check to detect forgery.
@@ -66,7 +67,8 @@ func (r *request) reply(code int) *dns.Msg {
 	return m
 }
 
-// authoritative returns the answer for a name in zone, given all records of that name. No records means NXDOMAIN.
+// authoritative returns the answer for a name in the given zone. The caller must pass all records of that name. If there are no
+// records, the answer is NXDOMAIN.
 func (r *request) authoritative(zone string, records []dns.RR) *dns.Msg {
 	m := r.reply(dns.RcodeSuccess)
 	m.Authoritative = true
@@ -151,7 +153,8 @@ type datagram struct {
 }
 
 // parsePacket returns the protocol of an IP packet and, for UDP, the datagram. The protocol is 0 for malformed packets and for
-// fragments, since a query fits any MTU. Checksums are not verified: WireGuard has authenticated the packet.
+// fragments; a query fits any MTU, so it is never fragmented. Checksums are not verified, because WireGuard has authenticated
+// the packet.
 func parsePacket(b []byte) (protocol tcpip.TransportProtocolNumber, d datagram) {
 	var ip header.Network
 	switch v4, v6 := header.IPv4(b), header.IPv6(b); {

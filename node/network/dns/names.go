@@ -14,8 +14,8 @@ import (
 	"gatemesh/cluster"
 )
 
-// label converts a device or gateway name to a single DNS label. Dots are replaced, or a user could impersonate www.example.org
-// below the search domain.
+// label converts a device or gateway name to a single DNS label. Dots are replaced; otherwise a user could impersonate a name
+// such as www.example.org below the search domain.
 func label(name string) string {
 	return strings.Map(func(r rune) rune {
 		if r >= 'a' && r <= 'z' || r >= '0' && r <= '9' {
@@ -103,7 +103,7 @@ func (c claims[K]) remove(key K, h *host) {
 	}
 }
 
-// set replaces the host with an ID; nil removes it.
+// set replaces the host that has the given ID. If h is nil, the host is removed.
 func (x *hosts) set(id cluster.Key, h *host) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -136,7 +136,8 @@ func (x *hosts) named(label string) *host {
 	return nil
 }
 
-// at returns the label of the host with an address; "" if there is none, or another host has its label.
+// at returns the label of the host with address a. It returns "" if there is no such host, or if another host has won that
+// label.
 func (x *hosts) at(a netip.Addr) string {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
@@ -155,7 +156,7 @@ type insideZone struct {
 	public string // the cluster's public name, excluded even if within domain; "": none
 	inner  []netip.Addr
 	pool   []netip.Prefix
-	shared []string // domain or its subdomains, where they also have configured resolvers
+	shared []string // the cluster's domain or its subdomains for which resolvers are also configured
 	hosts  *hosts
 }
 
@@ -197,7 +198,7 @@ func (z *insideZone) answer(r *request) *dns.Msg {
 			return r.authoritative(z.domain, nil)
 		}
 		m := r.authoritative(z.domain, addressRecords(asked, h.addresses))
-		m.Rcode = dns.RcodeSuccess // also without addresses
+		m.Rcode = dns.RcodeSuccess // even if the host has no addresses
 		return m
 	}
 	a := parseReverse(r.name)

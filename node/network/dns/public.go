@@ -161,7 +161,8 @@ func nameServers(zone string, gateways []cluster.Gateway) (all []nameServer) {
 			continue
 		}
 		a, name, _ := publicHost(g)
-		// A private address is taken to be behind NAT, unless devices use a private one, too.
+		// A private listen address is assumed to be behind NAT, unless the address that devices use for the gateway is private
+		// too.
 		if at, _ := netip.ParseAddrPort(g.DNS); at.Addr().IsGlobalUnicast() && (!at.Addr().IsPrivate() || a.IsPrivate()) {
 			a = at.Addr()
 		}
@@ -177,7 +178,8 @@ func nameServers(zone string, gateways []cluster.Gateway) (all []nameServer) {
 }
 
 // rankAddresses returns the addresses of the gateways that should get devices, least loaded first, with ties in random order. If
-// no gateway is healthy it uses all live gateways. addresses omits gateways that the public name cannot lead to.
+// no gateway is healthy, it uses all live gateways. The addresses map must omit the gateways that the public name cannot resolve
+// to.
 func rankAddresses(loads []placement.Load, addresses map[cluster.GatewayID][]netip.Addr) (best []netip.Addr) {
 	const active, standby, unhealthy = 0, 1, 2
 	class := func(l placement.Load) int {
@@ -246,8 +248,8 @@ func (s nameServer) address(name string) dns.RR {
 	return rr
 }
 
-// answerDatagram returns the answer to a UDP query, or nil. The source may be forged, so the answer is limited to 1.5 times the
-// query's size. To fit, it first drops the SOA record of a negative answer.
+// answerDatagram returns the answer to a UDP query, or nil. The source address may be forged, so the answer is limited to 1.5
+// times the query's size. If a negative answer is too large, its SOA record is dropped first.
 func (z *publicZone) answerDatagram(query []byte) []byte {
 	r := parse(query)
 	if r == nil {
@@ -262,11 +264,11 @@ func (z *publicZone) answerDatagram(query []byte) []byte {
 
 const (
 	socketBuffer = 1 << 20 // bytes
-	batchSize    = 64      // datagrams
+	batchSize    = 64      // maximum number of datagrams per batch
 
 	// A wakeup costs more than an answer, so under load the server pauses briefly to read larger batches.
 	busyWindow  = 10 * time.Millisecond
-	busyQueries = 30 // in that window
+	busyQueries = 30 // queries within busyWindow that count as load
 	busyPause   = 4 * time.Millisecond
 )
 
@@ -290,7 +292,7 @@ func (s *Server) serveUDP(ctx context.Context, c net.PacketConn) {
 		}
 		if answer := s.publicZone().answerDatagram(b[:n]); answer != nil && err == nil {
 			s.count.public.Add(1)
-			_, _ = c.WriteTo(answer, from) // the source is forged, or will retry
+			_, _ = c.WriteTo(answer, from) // on failure, the client retries or its address was forged
 		}
 	}
 }

@@ -55,9 +55,9 @@ type Config struct {
 	Engine  Engine
 	Mesh    Mesh                    // must not run yet
 	Outside *Sockets                // Run closes them; nil: there is no outside server
-	Loads   func() []placement.Load // of all live gateways
+	Loads   func() []placement.Load // returns the loads of all live gateways
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
-	Dial    func(ctx context.Context, network, address string) (net.Conn, error) // to resolvers; nil: a net.Dialer's
+	Dial    func(ctx context.Context, network, address string) (net.Conn, error) // dials resolvers; nil means net.Dialer
 	Log     *slog.Logger
 }
 
@@ -84,7 +84,7 @@ type view struct {
 	cluster.DNS
 	gateways  []cluster.Gateway
 	networks  []cluster.Network
-	inside    insideZone // without hosts while the inside server is off
+	inside    insideZone // has no hosts while the inside server is off
 	forwarder *forwarder
 }
 
@@ -195,7 +195,7 @@ func (s *Server) apply(c changes) error {
 }
 
 func (s *Server) readDevice(into *hosts, id string) error {
-	key, _ := base64.StdEncoding.DecodeString(id) // cluster.ParseKey would cost an X25519
+	key, _ := base64.StdEncoding.DecodeString(id) // avoids cluster.ParseKey, which costs an X25519 operation
 	if len(key) != len(cluster.Key{}) {
 		return nil
 	}
@@ -311,9 +311,9 @@ const (
 
 // limits divides the forwarding resources among query sources.
 type limits struct {
-	waiting *tun.Quota // queries
-	sockets *tun.Quota // different questions
-	retries *tun.Quota // replaces sockets for questions whose resolvers are all dead
+	waiting *tun.Quota // limits the queries waiting to be forwarded
+	sockets *tun.Quota // limits the distinct questions in flight
+	retries *tun.Quota // used instead of the sockets quota if all resolvers for a question are dead
 }
 
 func newLimits(branchOf func(netip.Addr) string) limits {

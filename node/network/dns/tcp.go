@@ -30,7 +30,7 @@ const (
 	maxConns       = 512
 	maxConnsOfEach = 16              // per source
 	connIdle       = 5 * time.Second // timeout for each read and each write
-	connLife       = time.Minute     // age after which a connection's next query is not read
+	connLife       = time.Minute     // after this age, no further query is read from a connection
 
 	segmentQueue = 256             // packets, in each direction
 	stackBuffer  = 32 << 10        // bytes for each direction of a connection
@@ -164,7 +164,7 @@ func newTCPStack() (*tcpStack, error) {
 			return nil, fmt.Errorf("%s", err)
 		}
 	}
-	l, err := gonet.ListenTCP(t.stack, tcpip.FullAddress{Port: port}, ipv6.ProtocolNumber) // and IPv4
+	l, err := gonet.ListenTCP(t.stack, tcpip.FullAddress{Port: port}, ipv6.ProtocolNumber) // accepts IPv4 too
 	if err != nil {
 		t.close()
 		return nil, err

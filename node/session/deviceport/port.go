@@ -1,8 +1,8 @@
 // Package deviceport implements a gateway's TCP port for devices that run our client: HTTP/1.1 over TLS 1.3, open only while
 // Config.Wanted returns true. It serves the handlers registered with Handle, never the admin API. See docs/client-protocol.md.
 //
-// The TLS keys are derived from the cluster's WireGuard keys. So all gateways share them, an eviction introduces a key that the
-// evicted gateway lacks, and retiring a WireGuard key invalidates its pin.
+// The TLS keys are derived from the cluster's WireGuard keys. As a result, all gateways share the TLS keys, and an eviction
+// introduces a TLS key that the evicted gateway lacks. Retiring a WireGuard key invalidates the pin of the derived TLS key.
 package deviceport
 
 import (
@@ -36,7 +36,7 @@ import (
 const (
 	retryWait = 5 * time.Second // after a failure to open the port or read the store
 
-	// Limits of a request. A connection has one request.
+	// Limits on a request. Each connection carries only one request.
 	readTimeout  = 10 * time.Second // for the TLS handshake, and again for the request
 	writeTimeout = 30 * time.Second // from the end of the request's header
 	maxHeader    = 8 << 10          // bytes
@@ -47,7 +47,7 @@ const (
 type Config struct {
 	// Listen opens the TCP port. Tests listen in memory.
 	Listen func() (net.Listener, error)
-	// Wanted reports whether the port is to be open. Run calls it at its start and after Changed.
+	// Wanted reports whether the port should be open. Run calls it on startup and after each call of Changed.
 	Wanted func() (bool, error)
 	// Secrets returns the cluster's valid private WireGuard keys, the current one first.
 	Secrets func() ([][32]byte, error)
@@ -128,7 +128,7 @@ func (p *Port) serve(ctx context.Context) error {
 	p.state.Store(&State{Open: true})
 	p.cfg.Log.Info("device port is open", "addr", l.Addr())
 	group, ctx := errgroup.WithContext(ctx)
-	var handlers sync.RWMutex // read-locked by each handler: the server does not wait for them
+	var handlers sync.RWMutex // each handler holds a read lock, because the server does not wait for handlers
 	server := p.newServer(ctx, &handlers)
 	group.Go(func() error { return server.Serve(tls.NewListener(limit(l), p.tlsConfig())) })
 	group.Go(func() error {
@@ -243,7 +243,7 @@ func (p *Port) certificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error)
 	return all[max(0, slices.IndexFunc(all, asked))], nil
 }
 
-// Pin returns the pin of the current key, also while the port is closed; zero: there is no valid key.
+// Pin returns the pin of the current key, even while the port is closed. It returns zero if there is no valid key.
 func (p *Port) Pin() control.Pin {
 	secrets, err := p.cfg.Secrets()
 	if err != nil || len(secrets) == 0 {
@@ -254,11 +254,11 @@ func (p *Port) Pin() control.Pin {
 
 // Limits on unauthenticated connections, which carry no device session.
 const (
-	maxUnauthenticated = 1024 // open at once
+	maxUnauthenticated = 1024 // maximum number open at once
 
-	// Each connection costs a TLS handshake. A source first uses the small rate limit of its hash slot, then a shared limit,
-	// which allows for many devices behind one address. The fixed number of slots bounds the total rate. A flood from n other
-	// sources exhausts a given device's slot with a probability of at most n/sourceSlots.
+	// Each connection costs a TLS handshake, so connections are rate limited. A source first uses the small limit of its hash
+	// slot. It then uses a shared limit, which allows for many devices behind one address. The fixed number of slots bounds the
+	// total rate. A flood from n other sources exhausts a given device's slot with a probability of at most n/sourceSlots.
 	sourceRate, sourceBurst = 1, 8 // connections per second, and burst size
 	sharedRate, sharedBurst = 200, 1024
 	sourceSlots             = 1024 // rate limiters, assigned to sources by a keyed hash
@@ -345,7 +345,7 @@ func (c *conn) setUnauthenticated(anonymous bool) {
 	}
 }
 
-// oldestOfBusiest returns the oldest connection of the source that has the most. l.mu is held.
+// oldestOfBusiest returns the oldest connection of the source with the most unauthenticated connections. l.mu is held.
 func (l *listener) oldestOfBusiest() *conn {
 	var most []*conn
 	for _, conns := range l.unauthenticated {
@@ -398,7 +398,7 @@ func TunnelHandler(open func(source netip.AddrPort, send func(datagrams [][]byte
 		group.Go(func() error {
 			admitted := false
 			return socket.Run(ctx, queue, func(datagrams [][]byte) {
-				if stream.Receive(datagrams); !admitted && stream.InUse() { // exempt it at once, or a flood could evict it before the next check
+				if stream.Receive(datagrams); !admitted && stream.InUse() { // exempt the connection from the limit at once, or a flood could evict it before the next check
 					admitted = true
 					c.setUnauthenticated(false)
 				}

@@ -13,14 +13,14 @@ import (
 
 // Per-device limits. Pings have a separate budget, so that a large fetch does not make the path look broken.
 const (
-	requestRate  = 200 // per second, for pings and for other requests each
+	requestRate  = 200 // requests per second; pings and other requests are counted separately
 	requestBurst = 200
-	maxWaiting   = 8 // requests queued until the device's record has been read
+	maxWaiting   = 8 // maximum requests queued until the device's record has been read
 
 	saveBurst    = 8           // burst of store writes, which all gateways must replicate
-	saveInterval = time.Minute // between store writes after the burst
+	saveInterval = time.Minute // minimum time between store writes after the burst
 
-	maxPushes       = 9 // per version, over 16 s; after that, the client's next ping reveals the version
+	maxPushes       = 9 // pushes per version, spread over 16 s; after that, the client learns the version from its next ping
 	pushInterval    = 400 * time.Millisecond
 	maxPushInterval = 8 * pushInterval
 
@@ -35,13 +35,13 @@ type client struct {
 	pings, fetches, saves *rate.Limiter
 	waiting               []control.Request
 
-	device  *cluster.Device // nil until it has been read
+	device  *cluster.Device // nil until it has been read from the store
 	file    cluster.DeviceFile
 	config  control.Encoded
-	backups []cluster.BackupGateway // in config
+	backups []cluster.BackupGateway // the backup gateways listed in config
 
-	heard  bool            // it has sent a request
-	has    uint64          // the version in its last ping
+	heard  bool            // the client has sent a request
+	has    uint64          // the configuration version in the client's last ping
 	report *control.Report // received from the client, and not yet stored
 
 	silent int // handshakes and takeovers since its last request
@@ -62,12 +62,12 @@ type sender int
 
 const (
 	fromOutsidePool sender = iota // ignored
-	fromUnknown                   // the device or a host behind it: answered, but changes no state
+	fromUnknown                   // may be the device or a host behind it; the request is answered but changes no state
 	fromDevice
 )
 
-// senderOf classifies a source address. A client whose address has changed, as after a conflict, uses its old pool address until
-// it learns the new one. A host behind a branch can forge such an address.
+// senderOf classifies a source address. After a client's address has changed, for example because of a conflict, the client uses
+// its old pool address until it learns the new one. But a host behind a branch can forge such an address.
 func (c *client) senderOf(source netip.Addr, pool []netip.Prefix) sender {
 	switch {
 	case slices.Contains(c.device.Addresses, source):
@@ -87,7 +87,7 @@ func (c *client) allows(r control.Request, now time.Time) bool {
 	return c.fetches.AllowN(now, 1)
 }
 
-// setReport holds r, which may be nil, for saving, unless the store already has the same values.
+// setReport keeps the report r until it is saved, unless the store already has the same values. The report may be nil.
 func (c *client) setReport(r *control.Report) {
 	saved := c.file.Client
 	if r != nil && saved != nil && *r == (control.Report{Version: saved.Version, OS: saved.OS, Hostname: saved.Hostname}) {

@@ -39,23 +39,23 @@ type Engine interface {
 type Config struct {
 	Store   *cluster.Store
 	Configs Configs
-	Name    func() string // of this gateway
+	Name    func() string // returns this gateway's name
 	Log     *slog.Logger
 }
 
-// Server answers clients' requests. Its methods other than Run block on nothing but a read of the store.
+// Server answers clients' requests. Except for Run, its methods block only to read the store.
 type Server struct {
 	cfg     Config
-	arrived chan struct{} // capacity 1: unread or pushing has a new entry
+	arrived chan struct{} // capacity 1; signaled when the unread or pushing map has a new entry
 	changed chan struct{} // capacity 1: the store or the running gateways have changed
-	unsaved chan struct{} // capacity 1: saving has a new entry
+	unsaved chan struct{} // capacity 1; signaled when the saving map has a new entry
 
 	mu      sync.Mutex // guards the fields below, and the clients
 	name    string
-	pool    []netip.Prefix // including the earlier prefixes
+	pool    []netip.Prefix // the address pool, including its earlier prefixes
 	stale   bool           // Configs needs a Refresh
 	clients map[cluster.Key]*client
-	unread  map[cluster.Key]*client // to be read from the store
+	unread  map[cluster.Key]*client // clients whose device must be read from the store
 	pushing map[cluster.Key]*client
 	saving  map[cluster.Key]*client
 }
@@ -127,7 +127,7 @@ func (s *Server) answer(c *client, r control.Request, b []byte) []byte {
 
 // schedule queues a client for the pushes and the write that it needs. s.mu is held.
 func (s *Server) schedule(c *client) {
-	if c.needsPush() && (s.pushing[c.key] == nil || c.nextPush.IsZero()) { // new, or due at once
+	if c.needsPush() && (s.pushing[c.key] == nil || c.nextPush.IsZero()) { // the push is new, or is due at once
 		s.pushing[c.key] = c
 		loop.Wake(s.arrived)
 	}
@@ -137,8 +137,8 @@ func (s *Server) schedule(c *client) {
 	}
 }
 
-// Serving notifies the Server of a handshake with, or a takeover of, devices. It schedules pushes to those that are recorded as
-// running our client.
+// Serving notifies the Server that this gateway has completed a handshake with the devices, or has taken them over. It schedules
+// pushes to the devices that are recorded as running our client.
 func (s *Server) Serving(devices ...cluster.Key) {
 	for _, k := range devices {
 		if a, err := s.cfg.Store.Access(k); err != nil || !a.HasClient {
@@ -214,7 +214,7 @@ func (s *Server) markStale() {
 const (
 	changeDelay = 50 * time.Millisecond  // batches changes, and lets them reach the other gateways
 	saveDelay   = 500 * time.Millisecond // batches records into one write
-	retryDelay  = 5 * time.Second        // after an error of the store, or for a device that has used up its writes
+	retryDelay  = 5 * time.Second        // wait after a store error, or after a device has reached its write limit
 )
 
 // Run keeps the configurations current, pushes them and records reports, until ctx ends.
@@ -288,7 +288,7 @@ func (s *Server) update(engine Engine) (err error) {
 		err = cmp.Or(err, s.read(c, engine))
 	}
 	for _, c := range others {
-		if unread[c.key] == nil && c.device != nil { // only this goroutine writes device and file
+		if unread[c.key] == nil && c.device != nil { // no lock needed: only this goroutine writes c.device and c.file
 			s.build(c, c.device, c.file, engine)
 		}
 	}
@@ -351,7 +351,7 @@ func (s *Server) install(
 ) (answers [][]byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.clients[c.key] != c { // its session has ended meanwhile
+	if s.clients[c.key] != c { // the client's session has ended meanwhile
 		return nil
 	}
 	pushed := c.versionToPush()
@@ -431,7 +431,7 @@ func (s *Server) saveLoop(ctx context.Context) {
 	}
 }
 
-// takeRecords returns the records to write now, and whether others have to wait.
+// takeRecords returns the records to write now, and whether the rate limit has postponed any other records.
 func (s *Server) takeRecords() (records map[cluster.Key]*cluster.Client, postponed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -14,8 +14,8 @@ import (
 // MaxAddresses bounds the virtual addresses of one gateway.
 const MaxAddresses = 8
 
-// Priority orders the gateways that can hold an address. A gateway with a higher priority preempts the holder only if that is
-// Leaving.
+// Priority orders the gateways that can hold an address. A gateway with a higher priority preempts the holder only if the
+// holder's priority is Leaving.
 type Priority uint8
 
 const (
@@ -30,7 +30,7 @@ type Claim struct {
 	Addr     netip.Addr `cbor:"1,keyasint"`
 	Priority Priority   `cbor:"2,keyasint,omitempty"`
 	Holds    bool       `cbor:"3,keyasint,omitempty"`
-	Term     uint32     `cbor:"4,keyasint,omitempty"` // the last term in which it was the holder; each takeover starts a higher one
+	Term     uint32     `cbor:"4,keyasint,omitempty"` // the last term in which the gateway was the holder; each takeover starts a higher term
 }
 
 // ValidClaims reports whether the claims of a heartbeat are within bounds.
@@ -56,8 +56,9 @@ func (s Status) Equal(o Status) bool {
 // claims holds the live gateways' claims to one address.
 type claims map[cluster.GatewayID]Claim
 
-// status computes the holder and its successors. Of two holders the one with the higher term wins, because it has announced the
-// address last. The order does not depend on the address, so addresses shared by the same gateways move together.
+// status computes the holder and its successors. If two gateways hold the address, the one with the higher term wins, because it
+// announced the address last. The order of successors does not depend on the address, so addresses shared by the same gateways
+// move together.
 func (all claims) status(addr netip.Addr) Status {
 	s := Status{Addr: addr}
 	for n, c := range all {
@@ -82,28 +83,28 @@ const Lifetime = 2 * time.Second
 
 const (
 	leftover       = Lifetime + time.Second // after this time, a former holder's kernel has surely dropped the address
-	repeatInterval = 150 * time.Millisecond // minimum between renewals, probes or announcements: one per heartbeat
-	probeWait      = 50 * time.Millisecond  // for an objection to the first probe
+	repeatInterval = 150 * time.Millisecond // minimum time between renewals, probes or announcements; allows one per heartbeat
+	probeWait      = 50 * time.Millisecond  // time to wait for an objection to the first probe
 	splitWait      = 150 * time.Millisecond // replaces probeWait if the holder may be alive but busy
-	objectionTime  = 700 * time.Millisecond // how long an objection counts: three more probes
+	objectionTime  = 700 * time.Millisecond // how long an objection is valid; covers three more probes
 	defenceGap     = 20 * time.Millisecond  // least time between two answers to probes
-	patrolInterval = time.Second            // between a holder's probes for a second holder
-	remindInterval = 10 * time.Second       // between announcements for hosts that missed the first ones
+	patrolInterval = time.Second            // interval at which a holder probes for a second holder
+	remindInterval = 10 * time.Second       // interval of repeated announcements, for hosts that missed the first ones
 	stallGap       = 500 * time.Millisecond // after this long without a heartbeat, others may have taken the address
 	doubtTime      = 150 * time.Millisecond // how long a gateway only listens after a stall
 	meshFirst      = 350 * time.Millisecond // how long two holders wait for heartbeats to resolve the conflict
 	lingerTime     = time.Second            // how long a former holder keeps the address for packets in flight
-	neededTime     = 10 * time.Second       // how long an unanswered request counts: devices retry after 5 s
+	neededTime     = 10 * time.Second       // how long an unanswered request for the address is remembered; devices retry after 5 s
 )
 
-// Fitness describes how fit a gateway is to hold addresses. Unsure and Isolated are ignored when a host's requests for the
-// address go unanswered, because that shows that this gateway can receive and that there is no holder.
+// Fitness describes how fit a gateway is to hold addresses. The Unsure and Isolated fields are ignored when this gateway sees a
+// host's requests for the address go unanswered. Such requests show that this gateway can receive and that there is no holder.
 type Fitness struct {
 	Priority Priority
 	Split    bool // another gateway is unreachable and may still be running
-	Yields   bool // it is on the minority side of a partition: it sends no periodic announcements
-	Unsure   bool // the unreachable gateways may be healthy: it takes no address
-	Isolated bool // it hears no device either: it gives up its addresses
+	Yields   bool // this gateway is on the minority side of a partition, so it sends no periodic announcements
+	Unsure   bool // the unreachable gateways may be healthy, so this gateway takes no address
+	Isolated bool // this gateway hears no device either, so it gives up its addresses
 }
 
 // view is the input of an election step, other than the frames from the segment.
@@ -115,7 +116,7 @@ type view struct {
 
 // actions lists what to do after a step, in this order.
 type actions struct {
-	remove, renew   bool // the address
+	remove, renew   bool // remove or renew the address on the host
 	announce, probe bool
 	taken           bool // this gateway has taken or retaken the address
 }
@@ -125,18 +126,18 @@ type election struct {
 	self   cluster.GatewayID
 	mac    MAC
 	own    Claim
-	latest uint32 // the greatest term that it has seen
+	latest uint32 // the greatest term seen so far
 
-	stepped, renewed, announced, probed time.Time // time of the last of each
+	stepped, renewed, announced, probed time.Time // when each action last happened
 
 	probing   time.Time // when probing began; zero: not probing
 	doubt     time.Time // end of the listening period after a stall
-	insist    time.Time // until when announcements are repeated
-	linger    time.Time // when to remove the address; zero: it is held, or removed
-	defend    bool      // a probe waits for its answer
-	overslept bool      // it lost the address in a stall, and no heartbeat has shown a holder since
-	contested bool      // another gateway held it at the last step, and was not leaving
-	held      time.Time // when another gateway was last known to hold it
+	insist    time.Time // announcements are repeated until this time
+	linger    time.Time // when to remove the address from the host; zero if it is held or already removed
+	defend    bool      // a probe has arrived and must be answered
+	overslept bool      // this gateway lost the address in a stall, and no heartbeat has shown a holder since
+	contested bool      // another gateway held the address at the last step, and was not leaving
+	held      time.Time // when another gateway was last known to hold the address
 	needed    time.Time // time of the last unanswered request for the address
 
 	rival, senior, foreign, asker sighting // senior: a rival with a lower MAC
@@ -168,7 +169,7 @@ func (e *election) hear(f Frame, now time.Time) {
 		e.held, e.insist = now, now.Add(leftover)
 		e.rival.add(f.From, now, objectionTime)
 		if bytes.Compare(f.From[:], e.mac[:]) < 0 {
-			e.senior.add(MAC{}, now, objectionTime) // several count as one
+			e.senior.add(MAC{}, now, objectionTime) // treat all senior rivals as one host
 		}
 	case Answer:
 		if now.Sub(e.held) > leftover {
@@ -186,7 +187,7 @@ func (e *election) hear(f Frame, now time.Time) {
 }
 
 // step advances the election and returns the actions to perform. It is called after each heartbeat, frame and change of the
-// claims, and every hurriedStep while hurried returns true.
+// claims. While the hurried method returns true, it is also called every hurriedStep.
 func (e *election) step(v view, now time.Time) (do actions) {
 	if now.Sub(e.stepped) > stallGap || now.Sub(v.heartbeat) > stallGap {
 		e.doubt, e.probing = now.Add(doubtTime), time.Time{}
@@ -214,7 +215,7 @@ func (e *election) step(v view, now time.Time) (do actions) {
 	case s.Holder != e.self, e.own.Priority == Unfit, now.Sub(e.renewed) > Lifetime, e.outranked(claimed, now):
 		e.own.Holds, e.linger, e.overslept = false, now, now.Before(e.doubt)
 	case now.Before(e.doubt):
-	default: // if another gateway held it meanwhile, hosts may still send there
+	default: // if another gateway held the address meanwhile, hosts may still send to that gateway
 		do.taken = !contested && (e.contested || term > e.own.Term)
 	}
 	e.contested, e.overslept = contested, e.overslept && !claimed && !do.taken
@@ -247,8 +248,8 @@ func (e *election) mayTake(s Status, v view, now time.Time) bool {
 	return !v.Unsure && now.Sub(e.probing) >= wait && !objects(e.rival) && !objects(e.foreign)
 }
 
-// outranked reports whether frames show another holder to which this gateway must yield. claimed says whether heartbeats show
-// another holder.
+// outranked reports whether frames show another holder to which this gateway must yield. The claimed argument says whether
+// heartbeats show another holder.
 func (e *election) outranked(claimed bool, now time.Time) bool {
 	if now.Before(e.doubt) {
 		return e.rival.within(doubtTime, now)

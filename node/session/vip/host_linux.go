@@ -28,7 +28,7 @@ import (
 
 const (
 	lifetimeSeconds = int(Lifetime / time.Second)
-	routeWait       = 50 * time.Millisecond // at most, see Renew
+	routeWait       = 50 * time.Millisecond // maximum wait for the local route; see Renew
 )
 
 // openSystem is the OpenFunc for the real host. It removes the address if an earlier process has left it behind.
@@ -74,7 +74,8 @@ func findInterface(address netip.Prefix, routed bool) (card *net.Interface, sour
 		}
 	}
 	if index == 0 && routed {
-		// Look up a neighbouring address: the address itself is routed locally while a leftover remains.
+		// Look up a neighbouring address, because the address itself is routed locally if an earlier process has left it
+		// assigned.
 		if routes, _ := netlink.RouteGet(address.Addr().Prev().AsSlice()); len(routes) > 0 {
 			index = routes[0].LinkIndex
 			source, _ = netip.AddrFromSlice(routes[0].Src)
@@ -126,8 +127,8 @@ func (h systemHost) Remove() error {
 	return nil
 }
 
-// change adds or deletes the address. The kernel does not choose it as a source: under IPv4 because it has no subnet,
-// under IPv6 because it is deprecated (RFC 6724 section 5, rule 3).
+// change adds or deletes the address. The address is set up so that the kernel does not choose it as a source address. An IPv4
+// address has no subnet, and an IPv6 address is marked deprecated (RFC 6724 section 5, rule 3).
 func (h systemHost) change(do func(netlink.Link, *netlink.Addr) error) error {
 	link, err := netlink.LinkByName(h.name)
 	if err != nil {

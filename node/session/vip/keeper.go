@@ -39,7 +39,7 @@ import (
 // Config is what a Keeper needs. Its functions must not block.
 type Config struct {
 	Self      cluster.GatewayID
-	Addresses []netip.Prefix // that this gateway can hold; if empty, it only tracks the other holders
+	Addresses []netip.Prefix // the addresses that this gateway can hold; if empty, the Keeper only tracks other holders
 	Hook      []string       // command that routes an address here; address and interface are appended
 	Open      OpenFunc       // nil: use the real host
 	Log       *slog.Logger
@@ -108,7 +108,7 @@ func (k *Keeper) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// Heartbeat returns the claims for a heartbeat. Addresses are renewed only while it is called, every 200 ms.
+// Heartbeat returns the claims for a heartbeat. It must be called every 200 ms, or the addresses are not renewed.
 func (k *Keeper) Heartbeat() (own []Claim) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -186,12 +186,12 @@ func (k *Keeper) view(addr netip.Addr) view {
 	v := view{peers: maps.Clone(k.claims[addr]), heartbeat: k.heartbeat}
 	k.mu.Unlock()
 	delete(v.peers, k.cfg.Self)
-	v.Fitness = k.cfg.Fitness() // after the claims, so that it covers every gateway missing from them
+	v.Fitness = k.cfg.Fitness() // read after the claims, so that the fitness reflects every gateway that is missing from them
 	return v
 }
 
-// All returns the virtual addresses of the living gateways in ascending order, read only. It takes no lock. A nil Keeper
-// has none.
+// All returns the virtual addresses of the live gateways in ascending order. The caller must not modify the result. All takes no
+// lock, and returns nil for a nil Keeper.
 func (k *Keeper) All() []Status {
 	if k == nil {
 		return nil
@@ -199,7 +199,7 @@ func (k *Keeper) All() []Status {
 	return *k.status.Load()
 }
 
-// Lookup returns the entry of All for an address, and whether it is a virtual one.
+// Lookup returns the status of an address, and whether the address is virtual.
 func (k *Keeper) Lookup(addr netip.Addr) (Status, bool) {
 	for _, s := range k.All() {
 		if s.Addr == addr {
@@ -234,8 +234,8 @@ func (k *Keeper) Relievable() bool {
 const (
 	frameQueue  = 64
 	hurriedStep = 10 * time.Millisecond
-	linkTime    = 2 * time.Second // for a starting gateway to hear the holder's heartbeat; clouds drop probes
-	refusalTime = 5 * time.Second // for which a gateway is unfit after its host refused the address
+	linkTime    = 2 * time.Second // time for a starting gateway to hear the holder's heartbeat, because clouds drop probes
+	refusalTime = 5 * time.Second // how long a gateway is unfit after its host refused the address
 )
 
 // address is one virtual address of this gateway.
@@ -387,10 +387,10 @@ func (a *address) diagnose(now time.Time) *api.Error {
 }
 
 const (
-	hookTimeout = 30 * time.Second // limit of one run, and of the pause between runs
+	hookTimeout = 30 * time.Second // timeout of one run, and maximum pause between runs
 	hookTries   = 3                // consecutive failures after which another gateway may try
 	hookPenalty = 2 * time.Minute  // how long a failure is remembered
-	hookOutput  = 200              // trailing bytes of its output that are shown
+	hookOutput  = 200              // number of trailing bytes of the hook's output that are shown
 )
 
 // hookFailure records the last error of a series of failed hook runs.

@@ -15,7 +15,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// ErrNoNetwork is wrapped by the error of [Keeper.Prepare] if that may succeed once the host's network is up.
+// ErrNoNetwork is wrapped by an error from [Keeper.Prepare] if a retry may succeed once the host's network is up.
 var ErrNoNetwork = errors.New("this host has no address of that IP version yet")
 
 // Link is the network interface on which this host can hold one virtual address. It need not be closed.
@@ -38,7 +38,7 @@ type Host interface {
 
 // Segment sends and receives frames about the address.
 type Segment interface {
-	// Listen calls hear for the frames of other hosts until ctx ends or the interface fails.
+	// Listen calls the given function for each frame from another host, until ctx ends or the interface fails.
 	Listen(ctx context.Context, hear func(Frame)) error
 	// Send sends a Probe or an Announcement. It may fail unless Listen runs.
 	Send(Kind) error
@@ -48,8 +48,9 @@ type Segment interface {
 // within an interface's prefix.
 type OpenFunc func(address netip.Prefix, routed bool) (Link, error)
 
-// checkFree returns an error if a host other than a gateway uses the address. While a kernel replies, it waits long enough for a
-// dead gateway's address to expire; otherwise it returns after three unanswered probes.
+// checkFree returns an error if a host other than a gateway uses the address. As long as some host's kernel replies to the
+// probes, checkFree waits long enough for a dead gateway's address to expire. Otherwise it returns after three unanswered
+// probes.
 func checkFree(ctx context.Context, addr netip.Addr, segment Segment) error {
 	const interval = 2 * probeWait
 	ctx, stop := context.WithCancel(ctx)
@@ -161,9 +162,9 @@ func arpKind(p header.ARP, addr netip.Addr) Kind {
 	return 0
 }
 
-// ndpMark is a nonce option (RFC 3971 section 5.3.2) that distinguishes the messages of gateways from those of kernels. A
-// duplicate address detection probe cannot be used instead: a dead holder's kernel would reply to all hosts and attract their
-// traffic again.
+// ndpMark is a nonce option (RFC 3971 section 5.3.2) that distinguishes the messages of gateways from those of kernels. Gateways
+// cannot use a duplicate address detection probe instead, because a dead holder's kernel would send its reply to all hosts and
+// attract their traffic again.
 var ndpMark = header.NDPNonceOption("gmesh1")
 
 func ndpPacket(kind Kind, addr, source netip.Addr, from MAC) ([]byte, MAC) {
@@ -177,7 +178,7 @@ func ndpPacket(kind Kind, addr, source netip.Addr, from MAC) ([]byte, MAC) {
 		m := header.NDPNeighborAdvert(icmp.MessageBody())
 		m.SetTargetAddress(target)
 		m.SetOverrideFlag(true)
-		m.SetRouterFlag(true) // or hosts would stop using it as their next hop (RFC 4861 section 7.2.5)
+		m.SetRouterFlag(true) // otherwise hosts would stop using the address as their next hop (RFC 4861 section 7.2.5)
 		m.Options().Serialize(header.NDPOptionsSerializer{header.NDPTargetLinkLayerAddressOption(from[:]), ndpMark})
 	} else {
 		src, dst = tcpip.AddrFrom16(source.As16()), header.SolicitedNodeAddr(target)

@@ -40,8 +40,8 @@ const defaultProxy = "127.0.0.1:1080"
 // keyVariable is the environment variable with an enrol key or file:PATH. It is used if there is no argument.
 const keyVariable = "GATEMESH_ENROL_KEY"
 
-// New returns the command `connect`. The client reports version to the cluster. Errors may be a [*UsageError] or an
-// [*agent.Error].
+// New returns the `connect` command. version is the program version that the client reports to the cluster. The command's errors
+// may be of type [*UsageError] or [*agent.Error].
 func New(version string) *cli.Command {
 	return withService(&cli.Command{
 		Name:      "connect",
@@ -120,8 +120,8 @@ func defaultState() (string, error) {
 	return filepath.Join(home, ".local", "state", stateName), err
 }
 
-// gcPercent overrides the default GOGC. Most of the heap is untouched packet buffers, and the default would let the same amount
-// of garbage become resident.
+// gcPercent overrides the default GOGC. Most of the heap consists of packet buffers that are never touched and so use no
+// physical memory. With the default, garbage could grow to the size of those buffers, and garbage does use physical memory.
 const gcPercent = 10
 
 func connect(c *cli.Context, version string) error {
@@ -219,7 +219,8 @@ func readStateChanges(c *cli.Context) (agent.OpenOptions, error) {
 	return o, nil
 }
 
-// readSource sets o.Key or o.File. source is an enrol key, or the PATH or file:PATH of an enrol key or a configuration file.
+// readSource sets o.Key or o.File from source. source is either an enrol key or a path, with an optional "file:" prefix. The
+// file at that path holds an enrol key or a device configuration.
 func readSource(source string, o *agent.OpenOptions) (err error) {
 	const hint = "at a gateway, `gatemesh enrol-key create` prints an enrol key (gme1-…), and `gatemesh device add NAME` a device's file"
 	path, text := strings.TrimPrefix(source, "file:"), []byte(source)

@@ -34,8 +34,8 @@ func systemState() (string, error) {
 
 // withService adds the flag and the subcommands for the Windows service.
 func withService(connect *cli.Command) *cli.Command {
-	// --replace and --same-device take effect only after a gateway has responded, so they need a foreground run. For --state,
-	// see installService.
+	// install-service omits three flags. --replace and --same-device take effect only after a gateway has responded, so they
+	// need a foreground run. installService explains why --state is omitted.
 	installFlags := slices.DeleteFunc(slices.Clone(connect.Flags), func(f cli.Flag) bool {
 		return slices.Contains([]string{"replace", "same-device", "state"}, f.Names()[0])
 	})
@@ -75,11 +75,11 @@ func asService(c *cli.Context, run cli.ActionFunc) func(context.Context, io.Writ
 	}
 }
 
-// installService installs the Windows service. It saves the key or file in the state directory, because every user can read a
-// service's command line. It uses only the default directory: another user could have created any other directory, and could
-// then read or replace the state.
+// installService installs the Windows service. It saves the enrol key or configuration file in the state directory, because
+// every user can read a service's command line. Only the default state directory is allowed: any other directory might have been
+// created by another user, who could read or replace the state.
 func installService(c *cli.Context) error {
-	if c.String("state") != "" { // set before the subcommand, or in the environment
+	if c.String("state") != "" { // --state may precede the subcommand or come from the environment
 		return usagef("the service uses only the default state directory: omit --state, and unset GATEMESH_CONNECT_STATE")
 	}
 	if _, err := readProxyFlags(c); err != nil {

@@ -16,7 +16,7 @@ import (
 
 const (
 	firstRetry  = 250 * time.Millisecond // initial retransmission timeout of a chunk request
-	maxRetry    = 2 * time.Second        // cap of the doubling timeout
+	maxRetry    = 2 * time.Second        // maximum retransmission timeout
 	fetchWindow = 8                      // maximum chunk requests in flight
 )
 
@@ -36,25 +36,26 @@ type ClientConfig struct {
 // Client is the device's end of the protocol. It has no goroutine, and its methods may be called concurrently.
 type Client struct {
 	cfg     ClientConfig
-	version atomic.Uint64 // of the last fetched Config
+	version atomic.Uint64 // version of the last fetched Config
 
 	mu      sync.Mutex // guards the fields below
 	lastID  uint32
-	waiting map[uint32]chan answer // by request ID; capacity 1
+	waiting map[uint32]chan answer // response channels by request ID, each with capacity 1
 }
 
 type answer struct {
 	message
-	size int // of the IP packet
+	size int // size of the IP packet in bytes
 }
 
-// NewClient returns a client. Until its first Fetch, the gateway considers it out of date and sends it a few pushes.
+// NewClient returns a client. Until the first Fetch, the gateway considers the client's configuration outdated and sends a few
+// push messages.
 func NewClient(cfg ClientConfig) *Client {
 	return &Client{cfg: cfg, lastID: rand.Uint32(), waiting: map[uint32]chan answer{}}
 }
 
-// Receive is called with every decrypted IP packet. It reports whether the packet came from the server's address, in which case
-// the caller must not pass it to the host. It never blocks and does not retain the packet.
+// Receive must be called with every decrypted IP packet. It reports whether the packet came from the server's address. If so,
+// the caller must not pass the packet to the host. Receive never blocks and does not retain the packet.
 func (c *Client) Receive(packet []byte) bool {
 	if src, _ := addresses(packet); src != server4 && src != server6 {
 		return false
@@ -71,7 +72,7 @@ func (c *Client) Receive(packet []byte) bool {
 		defer c.mu.Unlock()
 		select {
 		case c.waiting[m.id] <- answer{m, size}:
-		default: // late, or a duplicate
+		default: // drop a late or duplicate response
 		}
 	}
 	return true
@@ -121,8 +122,8 @@ type Pong struct {
 	RTT     time.Duration
 }
 
-// Ping sends one ping and waits for the pong until ctx is done. Both are padded to IP packets of size bytes, at most MaxPacket;
-// 0 means no padding. The error may wrap the cause of ctx, or ErrProtocol.
+// Ping sends one ping and waits for the pong until ctx is done. The ping and the pong are padded to IP packets of size bytes.
+// size must not exceed MaxPacket, and 0 means no padding. The error may wrap the cause of ctx, or ErrProtocol.
 func (c *Client) Ping(ctx context.Context, size int) (Pong, error) {
 	if size > MaxPacket {
 		return Pong{}, fmt.Errorf("a ping has at most %d bytes, not %d", MaxPacket, size)
@@ -138,8 +139,8 @@ func (c *Client) Ping(ctx context.Context, size int) (Pong, error) {
 	return Pong{Gateway: string(a.body), Version: a.version, RTT: time.Since(start)}, nil
 }
 
-// Fetch sends the Report and returns the device's validated Config. It repeats lost requests, and starts again if the
-// Config changes meanwhile, until ctx ends. The error may wrap the cause of ctx, or ErrProtocol.
+// Fetch sends the Report and returns the device's validated Config. It retransmits lost requests and restarts if the Config
+// changes during the transfer. It gives up when ctx is done. The error may wrap the cause of ctx, or ErrProtocol.
 func (c *Client) Fetch(ctx context.Context) (Config, error) {
 	encoded, err := c.fetchChunks(ctx)
 	for errors.Is(err, errChanged) && ctx.Err() == nil {

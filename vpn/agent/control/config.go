@@ -18,10 +18,10 @@ import (
 
 // Limits of a Config.
 const (
-	maxConfigSize = 512 << 10 // bytes, encoded
-	maxItems      = 1 << 15   // of any list
+	maxConfigSize = 512 << 10 // maximum encoded size in bytes
+	maxItems      = 1 << 15   // maximum length of any list
 	maxGateways   = 1024
-	maxDNS        = 16 // resolvers, and search domains
+	maxDNS        = 16 // maximum number of resolvers, and of search domains
 	maxName       = 260
 	minMTU        = 576
 )
@@ -29,39 +29,40 @@ const (
 // Config is the configuration that a client fetches from the cluster. It contains no secrets.
 type Config struct {
 	Version    uint64         `cbor:"-"`          // hash of the other fields, the same on all gateways; never 0
-	Name       string         `cbor:"1,keyasint"` // of the device
+	Name       string         `cbor:"1,keyasint"` // the device's name
 	ClusterKey [32]byte       `cbor:"2,keyasint"` // the cluster's current WireGuard public key
 	Addresses  []netip.Prefix `cbor:"3,keyasint"`
-	Gateways   []Gateway      `cbor:"4,keyasint,omitempty"`  // running gateways in a stable per-device order, then Down gateways
+	Gateways   []Gateway      `cbor:"4,keyasint,omitempty"`  // running gateways first, in a stable per-device order; gateways with Down set come last
 	Preferred  string         `cbor:"5,keyasint,omitempty"`  // HOST:PORT of the load balancer configured for a tag, or ""
 	Routes     []netip.Prefix `cbor:"6,keyasint,omitempty"`  // all routes, including default routes
 	DNS        []netip.Addr   `cbor:"7,keyasint,omitempty"`  // if empty, the device keeps its own resolver
 	Domains    []string       `cbor:"8,keyasint,omitempty"`  // search domains; a "~" prefix marks a routing-only domain
-	InsideDNS  bool           `cbor:"9,keyasint,omitempty"`  // DNS is the cluster's own server
+	InsideDNS  bool           `cbor:"9,keyasint,omitempty"`  // the DNS field lists the cluster's own DNS server
 	MTU        int            `cbor:"10,keyasint,omitempty"` // in bytes; 0: the client chooses
-	Networks   []netip.Prefix `cbor:"11,keyasint,omitempty"` // behind this device, if it is a branch router
+	Networks   []netip.Prefix `cbor:"11,keyasint,omitempty"` // networks behind this device, if it is a branch router
 	Keep       Keep           `cbor:"12,keyasint"`
-	Pin        Pin            `cbor:"13,keyasint"`           // the device port's pin for ClusterKey
-	Claimed    []netip.Prefix `cbor:"14,keyasint,omitempty"` // Networks, before subtracting other branches' longer prefixes
+	Pin        Pin            `cbor:"13,keyasint"`           // identifies the device port's TLS key that belongs to ClusterKey
+	Claimed    []netip.Prefix `cbor:"14,keyasint,omitempty"` // like Networks, but without cutting out other branches' more specific prefixes
 }
 
-// Keep selects the settings that the client takes from its configuration file, because the cluster neither wrote that file nor
-// has a value for them. The values in Config are then defaults, for a file without routes or MTU.
+// Keep selects the settings that the client takes from its configuration file instead of from Config. A setting is selected if
+// the cluster did not write that file and has no value for the setting. The value in Config is then only a default, used if the
+// file has no routes or no MTU.
 type Keep struct {
 	Routes bool `cbor:"1,keyasint,omitempty"`
-	DNS    bool `cbor:"2,keyasint,omitempty"` // includes Domains
+	DNS    bool `cbor:"2,keyasint,omitempty"` // also applies to Config.Domains
 	MTU    bool `cbor:"3,keyasint,omitempty"`
 }
 
-// Gateway is an endpoint of the cluster. Endpoints that belong to no single gateway, such as a virtual address or the public
-// name, use the endpoint as Name and have no PublicKey.
+// Gateway is an endpoint of the cluster. Some endpoints, such as a virtual address or the public name, belong to no single
+// gateway. For these, Name equals Endpoint and PublicKey is zero.
 type Gateway struct {
 	Name      string   `cbor:"1,keyasint"`
 	Endpoint  string   `cbor:"2,keyasint"`           // HOST:PORT
 	PublicKey [32]byte `cbor:"3,keyasint"`           // the gateway's own key; zero: none
 	Backup    bool     `cbor:"4,keyasint,omitempty"` // keep a backup peer for this gateway (docs/nat.md)
 	Down      bool     `cbor:"5,keyasint,omitempty"` // a backup gateway that does not seem to be running
-	TCP       string   `cbor:"6,keyasint,omitempty"` // HOST:PORT of its device port; "": none, or not known
+	TCP       string   `cbor:"6,keyasint,omitempty"` // HOST:PORT of the gateway's device port; "" if absent or unknown
 }
 
 var (
@@ -123,8 +124,8 @@ func (c Config) Validate() error {
 	return fmt.Errorf("configuration has invalid %s", part)
 }
 
-// Encoded is a serialized Config, as a gateway serves it. With the zero value, pings are answered with version 0 and chunk
-// requests are ignored.
+// Encoded is a serialized Config, ready to be served by a gateway. A gateway that serves the zero Encoded answers pings with
+// version 0 and ignores chunk requests.
 type Encoded struct {
 	version uint64
 	data    []byte

@@ -22,8 +22,8 @@ import (
 	"github.com/fxamacker/cbor/v2"
 )
 
-// A device request is sent outside the tunnel, over TLS to a gateway's device port. It enrols a device, or returns the reason
-// why a device gets no handshake. It is idempotent.
+// A device request is sent outside the tunnel, over TLS to a gateway's device port. A client uses it to enrol a device, or to
+// learn why the device's handshakes go unanswered. Device requests are idempotent.
 
 // DevicePattern is the route of DeviceHandler, for an [http.ServeMux].
 const DevicePattern = http.MethodPost + " " + devicePath
@@ -31,29 +31,30 @@ const DevicePattern = http.MethodPost + " " + devicePath
 const (
 	devicePath       = "/v1/device"
 	maxDeviceRequest = 1 << 10                // bytes
-	maxDeviceAnswer  = maxConfigSize + 16<<10 // bytes, with the HTTP header
+	maxDeviceAnswer  = maxConfigSize + 16<<10 // in bytes, including the HTTP header
 )
 
 // DeviceRequest asks for the state of a device.
 type DeviceRequest struct {
 	PublicKey [32]byte      `cbor:"1,keyasint"`
-	Proof     [32]byte      `cbor:"2,keyasint"`           // see Proof
+	Proof     [32]byte      `cbor:"2,keyasint"`           // result of the Proof function
 	Enrol     *EnrolRequest `cbor:"3,keyasint,omitempty"` // if set, adds the device unless it already exists
 }
 
 // EnrolRequest is what a gateway needs to add a device.
 type EnrolRequest struct {
-	Secret string `cbor:"1,keyasint"` // of the enrol key
+	Secret string `cbor:"1,keyasint"` // the enrol key's secret
 	// PresharedKey is chosen by the client, so that a repeated request has the same key. The connection's hybrid post-quantum
 	// key exchange protects it.
 	PresharedKey [32]byte `cbor:"2,keyasint"`
 	Report       Report   `cbor:"3,keyasint"`
-	// KeyProof proves possession of the device's private key. Without it, anyone with an enrol key could replace a device
-	// through a gateway to which that device has not been replicated yet.
+	// KeyProof proves possession of the device's private key. Without this proof, anyone with an enrol key could replace an
+	// existing device by enrolling at a gateway that has not yet received the device through replication.
 	KeyProof [32]byte `cbor:"4,keyasint"`
 }
 
-// NewDeviceRequest returns the request of the device with these keys. Unless key is nil, the request also enrols the device.
+// NewDeviceRequest returns a request for the device with the given private and preshared keys. If key is not nil, the request
+// also enrols the device.
 func NewDeviceRequest(privateKey, presharedKey [32]byte, key *EnrolKey, report Report) DeviceRequest {
 	private, _ := ecdh.X25519().NewPrivateKey(privateKey[:]) // any 32 bytes are a key
 	public := [32]byte(private.PublicKey().Bytes())
@@ -100,17 +101,17 @@ type DeviceState string
 // States of an existing device.
 const (
 	DeviceActive   DeviceState = "active"
-	DevicePending  DeviceState = "pending" // it awaits approval
+	DevicePending  DeviceState = "pending" // the device awaits approval
 	DeviceDisabled DeviceState = "disabled"
 	DeviceExpired  DeviceState = "expired"
 )
 
-// Refusals.
+// States with which a gateway refuses a request.
 const (
 	DeviceUnknown      DeviceState = "unknown"     // there is no such device, or the proof is wrong
 	DeviceRefused      DeviceState = "refused"     // the enrol key is valid, but the cluster's rules forbid the device
 	KeyUnknown         DeviceState = "key unknown" // revoked, or not replicated to this gateway yet
-	KeyEnded           DeviceState = "key ended"   // after an eviction, the end of its creator's access, or the retirement of its WireGuard key
+	KeyEnded           DeviceState = "key ended"   // a gateway was evicted, the key's creator lost access, or its WireGuard key was retired
 	KeyExpired         DeviceState = "key expired"
 	KeyUsedUp          DeviceState = "key used up"
 	GatewayUnavailable DeviceState = "unavailable" // another gateway, or a later request, may succeed
@@ -124,7 +125,7 @@ func (s DeviceState) Exists() bool {
 // DeviceAnswer is the response to a DeviceRequest. Its strings are safe to print.
 type DeviceAnswer struct {
 	State     DeviceState `cbor:"1,keyasint"`
-	Name      string      `cbor:"2,keyasint,omitempty"` // of the device, if it exists
+	Name      string      `cbor:"2,keyasint,omitempty"` // the device's name, if the device exists
 	Ephemeral bool        `cbor:"3,keyasint,omitempty"` // the cluster removes the device some time after its last session
 	Config    Config      `cbor:"-"`                    // only for DeviceActive
 }
@@ -170,8 +171,8 @@ func parseDeviceRequest(b []byte) (r DeviceRequest, ok bool) {
 	return r, ok && r.Enrol.PresharedKey != [32]byte{} && r.Proof == Proof(r.PublicKey, r.Enrol.PresharedKey)
 }
 
-// DeviceHandler returns a handler that calls answer with each device request and its remote address. It rejects TLS connections
-// without the hybrid post-quantum key exchange.
+// DeviceHandler returns a handler that passes each device request and its remote address to the answer function. The handler
+// rejects TLS connections that do not use the hybrid post-quantum key exchange.
 func DeviceHandler(answer func(ctx context.Context, from string, r DeviceRequest) DeviceAnswer) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS == nil || r.TLS.CurveID != tls.X25519MLKEM768 {
@@ -243,7 +244,7 @@ var keyEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPad
 type EnrolKey struct {
 	Cluster   [8]byte  `cbor:"1,keyasint"` // prefix of the cluster ID
 	Pin       Pin      `cbor:"2,keyasint"`
-	Secret    string   `cbor:"3,keyasint"` // the cluster stores its hash
+	Secret    string   `cbor:"3,keyasint"` // the cluster stores only a hash of the secret
 	Addresses []string `cbor:"4,keyasint"` // HOST:PORT of device ports, in the order in which they are tried
 	// WireGuard is the cluster's public key at the time the enrol key was created. See EnrolRequest.KeyProof.
 	WireGuard [32]byte `cbor:"5,keyasint"`
@@ -291,13 +292,14 @@ func PinOf(c *x509.Certificate) Pin { return sha256.Sum256(c.RawSubjectPublicKey
 // ServerName returns the TLS server name (SNI, RFC 6066) with which a client selects this Pin's key.
 func (p Pin) ServerName() string { return hex.EncodeToString(p[:8]) + ".gatemesh.invalid" }
 
-// ErrOtherServer means that a server's key matches no pin: it belongs to another cluster, is a captive portal or a
-// TLS-terminating proxy, or the key was retired.
+// ErrOtherServer means that a server's TLS key matches no pin. The server may belong to another cluster, or be a captive portal
+// or a TLS-terminating proxy. It is also possible that the pinned key was retired.
 var ErrOtherServer = errors.New("the server is not a gateway of this cluster")
 
-// TLSConfig returns the client configuration for the device port: TLS 1.3 with X25519MLKEM768 only. It requests the key of the
-// first pin and accepts any of the pins. Any other key fails the handshake with ErrOtherServer. A server without TLS 1.3 or that
-// key exchange fails earlier, with an error from package tls.
+// TLSConfig returns the client configuration for the device port, which allows only TLS 1.3 with X25519MLKEM768. The client
+// requests the server key that matches the first pin, but accepts a key that matches any pin. With any other key, the handshake
+// fails with ErrOtherServer. If the server lacks TLS 1.3 or X25519MLKEM768, the handshake fails earlier, with an error from
+// package tls.
 func TLSConfig(pins ...Pin) *tls.Config {
 	c := &tls.Config{
 		MinVersion: tls.VersionTLS13, CurvePreferences: []tls.CurveID{tls.X25519MLKEM768},

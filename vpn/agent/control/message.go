@@ -46,11 +46,11 @@ type kind uint8
 
 const (
 	kindUnsupported kind = iota // the answer to a request with another protocol version
-	kindPing                    // version: the client's current version
-	kindPong                    // version: the current one; body: the gateway's name
-	kindFetch                   // position: the offset of the wanted chunk; body: the Report, at offset 0
-	kindChunk                   // version: the current one; position: the size of the Config; body: the chunk
-	kindPush                    // version: the current one, or 0 to ask for the Report
+	kindPing                    // version is the client's Config version
+	kindPong                    // version is the current Config version; body is the gateway's name
+	kindFetch                   // position is the chunk's offset; if it is 0, body is the Report
+	kindChunk                   // carries the current version, the Config's size (in position) and the chunk (in body)
+	kindPush                    // version is the current Config version, or 0 to request the Report
 )
 
 const (
@@ -136,9 +136,10 @@ func addresses(packet []byte) (src, dst netip.Addr) {
 	return src, dst
 }
 
-// parsePacket returns the message in a packet, and the packet's size. addresses must have accepted the packet. It accepts only
-// what putHeaders writes: no options, extension headers or fragments, and the full hop limit, which excludes hosts behind a
-// masquerading device. It ignores checksums, because WireGuard has authenticated the packet.
+// parsePacket returns the message in a packet, and the packet's size. The caller must first check with the addresses function
+// that the packet has an IP header. Only packets like those from putHeaders are accepted: no options, extension headers or
+// fragments, and the maximum hop limit. The hop limit check rejects packets from hosts behind a masquerading device. Checksums
+// are ignored, because WireGuard has authenticated the packet.
 func parsePacket(packet []byte) (m message, size int, ok bool) {
 	header := ipv6Header
 	if packet[0]>>4 == 4 {
@@ -191,22 +192,22 @@ func sum(b []byte) (s uint32) {
 	return s
 }
 
-// checksum folds a sum into an internet checksum (RFC 1071). It is never 0, which in UDP means that there is none.
+// checksum folds a sum into an internet checksum (RFC 1071). The result is never 0, because in UDP 0 means "no checksum".
 func checksum(s uint32) uint16 {
 	return ^uint16(s % 0xffff)
 }
 
 // Request is a client's request, as parsed by the gateway. It does not alias the packet.
 type Request struct {
-	Source netip.Addr // the caller must check that it is not the address of a host behind the device
+	Source netip.Addr // the caller must check that this is the device itself, not a host behind it
 	Ping   bool       // false for a chunk request or another protocol version
 	Has    uint64     // for a ping: the version that the client last fetched, or 0
-	Report *Report    // nil: none
+	Report *Report    // nil if the request has no report
 
 	kind   kind // kind of the response
 	id     uint32
 	offset uint32
-	size   int // of the IP packet
+	size   int // size of the IP packet in bytes
 }
 
 // ParseRequest parses an IP packet from a device. It returns false unless the packet is a well-formed request.
@@ -234,8 +235,8 @@ func ParseRequest(packet []byte) (Request, bool) {
 	return r, ok
 }
 
-// AppendAnswer appends the response to r, if any, to b as an IP packet. gateway is this gateway's name, and config is the
-// device's configuration.
+// AppendAnswer appends the response to request r to b, as an IP packet. If there is no response, it returns b unchanged. gateway
+// is this gateway's name, and config is the device's configuration.
 func (r Request) AppendAnswer(b []byte, gateway string, config Encoded) []byte {
 	m, size := message{kind: r.kind, id: r.id, version: config.version}, 0
 	switch r.kind {
@@ -252,8 +253,8 @@ func (r Request) AppendAnswer(b []byte, gateway string, config Encoded) []byte {
 	return m.appendPacket(b, serverFor(r.Source), r.Source, size)
 }
 
-// Push returns an IP packet that announces the current Config version to the client at address to. Version 0 forces a fetch,
-// which makes the client send its Report. The client acknowledges a push with a ping.
+// Push returns an IP packet that announces the current Config version to the client with the given address. Version 0 forces a
+// fetch, which makes the client send its Report. The client acknowledges a push with a ping.
 func Push(to netip.Addr, version uint64) []byte {
 	return message{kind: kindPush, version: version}.appendPacket(nil, serverFor(to), to, 0)
 }

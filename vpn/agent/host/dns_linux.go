@@ -24,7 +24,7 @@ import (
 const (
 	resolvConf         = "/etc/resolv.conf"
 	resolvedUplinkConf = "/run/systemd/resolve/resolv.conf"
-	resolvconfRecord   = "tun99.gatemesh" // Debian's resolvconf puts tun* first, and openresolv tun[0-9]*
+	resolvconfRecord   = "tun99.gatemesh" // Debian's resolvconf sorts tun* records first; openresolv does so for tun[0-9]*
 	dnsTimeout         = 10 * time.Second
 )
 
@@ -33,12 +33,12 @@ type nameService struct {
 	linkIndex int
 	log       *slog.Logger
 
-	manager dnsManager // the manager with which plan is installed; "" if none
+	manager dnsManager // the manager that installed the plan; "" if none
 	plan    dnsPlan
-	content string   // of resolv.conf when the plan was installed
+	content string   // content of resolv.conf when the plan was installed
 	lock    *os.File // held while plan is installed in resolv.conf or resolvconf; see lockDNS
 
-	outside atomic.Pointer[[]netip.Addr] // the host's own servers
+	outside atomic.Pointer[[]netip.Addr] // the host's own name servers
 }
 
 // apply installs the plan, unless neither the plan nor resolv.conf has changed.
@@ -61,7 +61,7 @@ func (d *nameService) apply(plan dnsPlan) error {
 		}
 		d.manager = manager
 	}
-	d.plan, d.content = plan, "\x00" // an impossible content forces a retry after a failure
+	d.plan, d.content = plan, "\x00" // content that never matches, so a failure is retried
 	if err := d.install(manager, plan); err != nil {
 		return fmt.Errorf("set name servers with %s: %w", manager, err)
 	}
@@ -74,8 +74,8 @@ func (d *nameService) apply(plan dnsPlan) error {
 	return err
 }
 
-// remove undoes the DNS changes of this process or a crashed client. systemd-resolved needs no cleanup: it forgets a deleted
-// link.
+// remove undoes the DNS changes made by this process or by a crashed client. systemd-resolved needs no cleanup, because it
+// discards the settings of a deleted link.
 func (d *nameService) remove() error {
 	managers := []dnsManager{managerFile, managerResolvconf}
 	if d.manager == managerResolvconf {
@@ -128,8 +128,9 @@ func (d *nameService) unlock() {
 	}
 }
 
-// findOutsideServers records the name servers that the host would use without the tunnel. It replaces systemd-resolved's stub
-// with its upstream servers, because the stub's queries carry no fwmark and would enter the tunnel.
+// findOutsideServers records the name servers that the host would use without the tunnel. If the host uses systemd-resolved's
+// stub resolver, the stub's upstream servers are recorded instead. The stub's own queries carry no fwmark and would enter the
+// tunnel.
 func (d *nameService) findOutsideServers() {
 	content, _ := readResolvConf() // apply reports the error
 	servers := nameServers(withoutTunnel(content))
@@ -149,8 +150,8 @@ func (d *nameService) outsideServers() []netip.Addr {
 	return *d.outside.Load()
 }
 
-// resolvedRuns reports whether systemd-resolved runs in this network namespace and responds on D-Bus. D-Bus alone could reach
-// the resolver of another namespace, where the tunnel's interface index refers to a different link.
+// resolvedRuns reports whether systemd-resolved runs in this network namespace and responds on D-Bus. Checking D-Bus is not
+// enough: it could reach the resolver of another namespace, where the tunnel's interface index refers to a different link.
 func resolvedRuns() bool {
 	conn, err := net.DialTimeout("tcp", netip.AddrPortFrom(resolvedStub, 53).String(), time.Second)
 	if err != nil {
@@ -216,8 +217,8 @@ func hasResolvconf() bool {
 	return err == nil
 }
 
-// runResolvconf adds or deletes the tunnel's record. The record is never exclusive (-x), which only openresolv offers and
-// which would hide the servers that are needed to find a gateway.
+// runResolvconf adds or deletes the tunnel's resolvconf record. It never marks the record as exclusive (-x). Only openresolv
+// supports that flag, and it would hide the name servers that are needed to find a gateway.
 func runResolvconf(plan dnsPlan) error {
 	ctx, cancel := context.WithTimeout(context.Background(), dnsTimeout)
 	defer cancel()
@@ -233,7 +234,7 @@ func runResolvconf(plan dnsPlan) error {
 	return nil
 }
 
-// readResolvConf treats a missing file as an empty one, as resolvers do.
+// readResolvConf returns the content of resolv.conf. Like the system's resolver, it treats a missing file as empty.
 func readResolvConf() (string, error) {
 	content, err := os.ReadFile(resolvConf)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -250,8 +251,8 @@ func editResolvConf(plan dnsPlan) error {
 		return err
 	}
 	if path, err := filepath.EvalSymlinks(resolvConf); err == nil {
-		// In a container the file is a mount point, which cannot be replaced, so write it in place. Do not do that after other
-		// errors, such as a full disk: it could leave an empty file.
+		// In a container the file is a mount point and cannot be replaced, so it is overwritten in place below. Do not overwrite
+		// it after other errors, such as a full disk, because that could leave the file empty.
 		err := replaceFile(path, edited)
 		if !errors.Is(err, unix.EBUSY) && !errors.Is(err, unix.EROFS) {
 			return err
@@ -300,8 +301,9 @@ func chooseManager(content string, resolvedRuns, hasResolvconf bool) dnsManager 
 	return managerFile
 }
 
-// Edits to resolv.conf can be undone from the file alone: the client adds a block between two comments and disables lines with a
-// prefix. If another program replaces the file, it has no such markers and is left unchanged.
+// These markers let the client undo its edits to resolv.conf without any other state. The client adds its lines between two
+// comments, and disables existing lines with a prefix. If another program replaces the file, the new file has no markers, so
+// undoing leaves it unchanged.
 const (
 	blockBegin     = "# begin of lines added by gatemesh\n"
 	blockEnd       = "# end of lines added by gatemesh\n"
@@ -333,7 +335,7 @@ func withTunnel(content string, plan dnsPlan) string {
 	for line := range strings.Lines(content) {
 		switch keyword, values := splitDirective(line); {
 		case keyword == "search" || keyword == "domain":
-			search = values // the last line counts
+			search = values // the last such line takes effect
 			rest.WriteString(disabledPrefix)
 		case keyword == "nameserver" && plan.exclusive:
 			rest.WriteString(disabledPrefix)

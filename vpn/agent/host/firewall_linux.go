@@ -28,8 +28,8 @@ var (
 	outputChain     = baseChain("output", nftables.ChainHookOutput, nftables.ChainPriorityMangle)
 	forwardChain    = baseChain("forward", nftables.ChainHookForward, nftables.ChainPriorityFilter)
 
-	// savedChain has no hook. Its rule comments store the original sysctl values, so that this record lasts as long as the rules
-	// that restrict forwarding. A copy in runDir survives a flush of the ruleset.
+	// savedChain has no hook and only stores data: the comments of its rules hold the original sysctl values. The values thus
+	// exist as long as the rules that restrict forwarding. A copy is kept in runDir in case the ruleset is flushed.
 	savedChain = &nftables.Chain{Table: nftTable, Name: "saved"}
 )
 
@@ -48,8 +48,8 @@ type firewallPlan struct {
 
 // firewall manages the nftables table and the sysctls, which depend on each other.
 type firewall struct {
-	plan    firewallPlan // what is installed
-	copyErr error        // of the last attempt to copy plan.saved to runDir
+	plan    firewallPlan // the currently installed plan
+	copyErr error        // error from the last attempt to copy plan.saved to runDir
 }
 
 // apply updates the table and the sysctls. It installs rules before enabling forwarding, and disables forwarding before removing
@@ -111,8 +111,8 @@ func tableExists() bool {
 	return slices.ContainsFunc(tables, func(t *nftables.Table) bool { return t.Name == nftTable.Name })
 }
 
-// installed reports whether each chain has the plan's rules, comparing their comments. Reloading the host's firewall often
-// deletes all tables.
+// installed reports whether each chain in the kernel has the plan's rules. Rules are compared by their comments. The check is
+// needed because reloading the host's firewall often deletes all tables.
 func (p firewallPlan) installed() bool {
 	want := map[*nftables.Chain][]*nftables.Rule{}
 	for _, r := range p.rules() {
@@ -153,7 +153,8 @@ func replaceTable(rules []*nftables.Rule) error {
 	return nil
 }
 
-// bootID returns the tag that ties saved settings to this boot, because a saved ruleset can restore the table after a reboot.
+// bootID returns a tag that identifies the current boot. Saved sysctl values carry this tag, because a saved ruleset can bring
+// the table back after a reboot.
 func bootID() string {
 	id, _ := os.ReadFile("/proc/sys/kernel/random/boot_id") // on error, all boots get the same tag
 	return fmt.Sprintf("boot:%.8s", id)
@@ -203,10 +204,11 @@ func (p firewallPlan) rules() (l ruleList) {
 	return l
 }
 
-// addForwardRules permits forwarding between the tunnel and the branch's networks. It drops all other forwarding from or to the
-// tunnel, and anything that the host would not forward without the client's sysctl changes.
+// addForwardRules permits forwarding between the tunnel and the branch's networks. The rules drop all other packets forwarded
+// from or to the tunnel. They also drop packets that the host forwards only because the client changed its sysctls.
 //
-// Established connections get no exception: they would leave by the default route when the branch's link goes down.
+// There is no rule that accepts established connections, because their packets would follow the default route when the branch's
+// link goes down.
 func (p firewallPlan) addForwardRules(l *ruleList) {
 	l.add(forwardChain, "clamp MSS", fromLink(p.tunnel), clampMSS)
 	l.add(forwardChain, "clamp MSS", toLink(p.tunnel), clampMSS)
@@ -290,7 +292,7 @@ const (
 	srcValidMark   = "ipv4/conf/all/src_valid_mark"
 )
 
-// sysctls are kernel settings by their path below sysctlDir.
+// sysctls maps the path of a kernel setting, relative to sysctlDir, to its value.
 type sysctls map[string]string
 
 // sysctlKey splits "ipv4/conf/eth0/forwarding".
@@ -304,9 +306,9 @@ func sysctlKey(key string) (family, link, name string) {
 
 // planSysctls returns the settings that the tunnel needs, given the host's own values.
 //
-// IPv4 forwarding depends on the incoming interface, so it is enabled only for the tunnel and the branch's links. IPv6 has one
-// global setting, which overwrites each interface's setting and makes the kernel ignore router advertisements unless accept_ra
-// is 2.
+// IPv4 forwarding depends on the incoming interface, so it is enabled only for the tunnel and the branch's links. IPv6
+// forwarding has one global setting. Enabling it overwrites each interface's setting, and makes the kernel ignore router
+// advertisements unless accept_ra is 2.
 func planSysctls(own sysctls, tunnel string, branch []branchLink) sysctls {
 	want := sysctls{}
 	switchOn := func(key string) {
@@ -323,7 +325,7 @@ func planSysctls(own sysctls, tunnel string, branch []branchLink) sysctls {
 		}
 	}
 	if strictReversePath(own) {
-		switchOn(srcValidMark) // the filter must see the mark of replies to the tunnel's sockets
+		switchOn(srcValidMark) // rp_filter must see the mark on replies to the tunnel's sockets
 	}
 	for key, value := range own {
 		family, link, name := sysctlKey(key)
@@ -348,7 +350,8 @@ func strictReversePath(values sysctls) bool {
 	return false
 }
 
-// ownSysctls returns the values that the host would have without the client. saved has the values before its changes.
+// ownSysctls returns the sysctl values that the host would have without the client. The saved argument holds the original values
+// of the settings that the client changed.
 func ownSysctls(current, saved sysctls) sysctls {
 	own := maps.Clone(current)
 	for key := range current {
@@ -391,8 +394,9 @@ func readSysctl(key string) (string, error) {
 	return strings.TrimSpace(string(b)), err
 }
 
-// writeSysctls writes the values that differ, skipping interfaces that no longer exist. It enables IPv6 forwarding last, after
-// accept_ra protects the default routes, and disables it first, because that overwrites other settings.
+// writeSysctls writes the values that differ from the kernel's, skipping interfaces that no longer exist. IPv6 forwarding is
+// enabled last, so that accept_ra is already set and the default routes survive. It is disabled first, because disabling it
+// overwrites other settings.
 func writeSysctls(values sysctls) error {
 	keys := slices.Sorted(maps.Keys(values))
 	if i := slices.Index(keys, ipv6Forwarding); i >= 0 {

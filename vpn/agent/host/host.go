@@ -2,8 +2,9 @@
 // branch router on Linux, forwarding. That needs CAP_NET_ADMIN on Linux, root on macOS, and an administrator and
 // wintun.dll on Windows. [Settings], [Watch] and [NewResolver] work everywhere.
 //
-// The package stores nothing in the client's state directory. Each change either disappears with the interface or records how to
-// undo it, so [Open] can clean up after a crash even if the client's state is lost.
+// The package stores nothing in the client's state directory. Each change to the host either disappears with the interface, or
+// is stored together with the information needed to undo it. [Open] can therefore clean up after a crash even if the client's
+// state is lost.
 package host
 
 import (
@@ -19,7 +20,8 @@ import (
 	"sync/atomic"
 )
 
-// DefaultName is the default name of the TUN interface. macOS allows only utunN, so there it selects the first free utunN.
+// DefaultName is the default name of the TUN interface. macOS allows only names of the form utunN, so on macOS DefaultName
+// selects the first free utunN.
 const DefaultName = "gmconnect0"
 
 // DefaultMTU is the tunnel's default MTU in bytes.
@@ -40,16 +42,16 @@ var (
 
 // Config configures [Open]. The zero value is valid.
 type Config struct {
-	Name string       // of the TUN interface; "": DefaultName
+	Name string       // name of the TUN interface; "" means DefaultName
 	Log  *slog.Logger // nil: no log
 }
 
 // Settings describe the device's end of the tunnel.
 type Settings struct {
-	Addresses []netip.Prefix // of the device; the prefix lengths are ignored
+	Addresses []netip.Prefix // the device's addresses; the prefix lengths are ignored
 	Routes    []netip.Prefix // destinations that are reached through the tunnel, default routes included
-	Networks  []netip.Prefix // behind this device, if it is a branch router
-	Claimed   []netip.Prefix // Networks, before subtracting other branches' longer prefixes
+	Networks  []netip.Prefix // networks behind this device, if it is a branch router
+	Claimed   []netip.Prefix // like Networks, but without cutting out other branches' more specific prefixes
 	DNS       []netip.Addr   // name servers; only those that are reached through the tunnel are used
 	MTU       int            // in bytes, 576 to 65535; 0: DefaultMTU. Below 1280 the tunnel carries no IPv6
 
@@ -134,12 +136,13 @@ const (
 // warnings logs persistent conditions without repeating them.
 type warnings struct {
 	logger  *slog.Logger
-	details map[string]string // the last details by message
+	details map[string]string // the details last logged for each message
 }
 
 func newWarnings(log *slog.Logger) warnings { return warnings{log, map[string]string{}} }
 
-// warn logs a condition when it begins, and when its details change.
+// warn logs message if holds is true, unless the condition was already logged with the same value. If holds is false, it resets
+// the condition.
 func (w warnings) warn(message string, holds bool, key string, value any) {
 	if !holds {
 		delete(w.details, message)
@@ -153,8 +156,8 @@ func (w warnings) warn(message string, holds bool, key string, value any) {
 type network struct {
 	links     map[int]string // names by index
 	bridges   []string
-	routes    []hostRoute              // of the main table
-	addresses map[string][]hostAddress // by link
+	routes    []hostRoute              // routes of the main table
+	addresses map[string][]hostAddress // addresses by link name
 }
 
 func newNetwork() network {
@@ -175,8 +178,8 @@ type hostRoute struct {
 	metric int
 }
 
-// Minimum prefix lengths of an attached subnet. Without them, a DHCP server or router advertisement could take half of the
-// internet out of the tunnel with one prefix.
+// Minimum prefix lengths for a subnet to count as directly attached. Without these limits, a DHCP server or router advertisement
+// could announce one short prefix and make half of the internet bypass the tunnel.
 const (
 	shortestIPv4Subnet = 8
 	shortestIPv6Subnet = 48
@@ -222,7 +225,7 @@ func anyCovers(outer []netip.Prefix, inner netip.Prefix) bool {
 	return slices.ContainsFunc(outer, func(p netip.Prefix) bool { return covers(p, inner) })
 }
 
-// describe lists the usable addresses and the routes of all links except the link named ignore.
+// describe lists the usable addresses and the routes of all links. It skips the link whose name is in the ignore parameter.
 func (n network) describe(ignore string) (lines []string) {
 	for name, addresses := range n.addresses {
 		for _, a := range addresses {
@@ -244,15 +247,15 @@ func (n network) describe(ignore string) (lines []string) {
 type dnsPlan struct {
 	servers   []netip.Addr
 	domains   []string
-	allNames  bool // send all queries to servers, not only those for domains
+	allNames  bool // use these servers for all names, not only for the listed domains
 	exclusive bool // do not keep the host's servers in resolv.conf as a fallback
 }
 
 // planDNS returns the DNS plan for s. It uses only servers that are reached through the tunnel: an address in a local subnet may
 // belong to an untrusted host.
 //
-// As with wg-quick, search domains do not restrict which queries go to the servers, which may serve other internal zones. Only a
-// domain with "~" enables split DNS.
+// As with wg-quick, search domains do not limit which queries go to the tunnel's servers, because these servers may also serve
+// other internal zones. Only a domain with the "~" prefix enables split DNS.
 func planDNS(s Settings, local []netip.Prefix) dnsPlan {
 	servers := slices.DeleteFunc(slices.Clone(s.DNS), func(a netip.Addr) bool { return !s.Reaches(a) || containsAddr(local, a) })
 	if len(servers) == 0 {
@@ -265,8 +268,8 @@ func planDNS(s Settings, local []netip.Prefix) dnsPlan {
 	return dnsPlan{servers: servers, domains: domains, allNames: exclusive || !split, exclusive: exclusive}
 }
 
-// scutilScript returns the commands for scutil(8) of macOS that install the plan, or that remove an earlier plan. Search
-// domains need a key of their own, since SupplementalMatchDomainsNoSearch applies to a whole key.
+// scutilScript returns the macOS scutil(8) commands that install the plan or remove an earlier plan. Search domains are stored
+// under a separate key, because SupplementalMatchDomainsNoSearch applies to all domains of a key.
 func (p dnsPlan) scutilScript() string {
 	var matchOnly []string
 	for _, domain := range p.domains {
@@ -303,9 +306,9 @@ func scutilServers(output string) (servers []netip.Addr) {
 	return servers
 }
 
-// NewResolver returns a resolver that queries the given name servers instead of the system's. It calls servers for each query,
-// and moves to the next server when one does not respond. If the list is empty, it queries the system's server, also through
-// dial. For the network "udp", dial must return a net.PacketConn.
+// NewResolver returns a resolver that queries the given name servers instead of the system's. It calls the servers function for
+// each query, and moves to the next server when one does not respond. If the list is empty, it queries the system's server. All
+// connections are opened with dial, which must return a net.PacketConn for the network "udp".
 func NewResolver(servers func() []netip.Addr, dial func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error)) *net.Resolver {
 	var current atomic.Uint32
 	return &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, address string) (net.Conn, error) {
@@ -333,7 +336,7 @@ type datagramConn interface {
 	net.PacketConn
 }
 
-// queryConn calls failed when the name server does not respond.
+// queryConn is a DNS connection that calls its failed function when the name server does not respond.
 type queryConn struct {
 	datagramConn
 	failed func()

@@ -95,7 +95,8 @@ func (h *Host) createLink() (err error) {
 	return err
 }
 
-// checkLinks returns an error if an interface other than index own has this name or belongs to another client.
+// checkLinks returns an error if an interface already has the given name or belongs to another client. It skips the caller's
+// interface, whose index is in the own parameter.
 func checkLinks(name string, own int) error {
 	links, err := dump(netlink.LinkList)
 	if err != nil {
@@ -142,8 +143,8 @@ func markSocket(_, _ string, c syscall.RawConn) (err error) {
 	return errors.Join(failure, err)
 }
 
-// Apply updates the host to match s without interrupting connections. Invalid settings change nothing. After any other error it
-// still applies the remaining parts, and Run retries. It returns os.ErrClosed after Close.
+// Apply updates the host to match s without interrupting connections. If s is invalid, nothing is changed. If one step fails,
+// Apply still performs the other steps, and Run retries later. After Close, Apply returns os.ErrClosed.
 func (h *Host) Apply(s Settings) error {
 	s, err := s.Normalize()
 	if err != nil {
@@ -236,7 +237,7 @@ func (h *Host) reconcile() error {
 }
 
 // dropsReplies reports whether strict reverse path filtering would drop the gateway's replies if the tunnel had a default route.
-// Firewall rules that are still installed from an earlier call prevent that.
+// The replies are not dropped if the firewall rules from an earlier call are still installed.
 func (h *Host) dropsReplies() bool {
 	sysctls := readSysctls()
 	marked := h.firewall.plan.tunnel != "" && h.firewall.plan.installed() && sysctls[srcValidMark] == "1"
@@ -260,11 +261,12 @@ func (h *Host) undo() error {
 	return errors.Join(h.dns.remove(), setPolicyRules(false), setRoutes(0, nil), h.firewall.remove())
 }
 
-// settleTime is the debounce delay for the messages of one change, such as an address and its routes.
+// settleTime is how long to wait for further netlink messages that belong to the same change, such as an address and its routes.
 const settleTime = 20 * time.Millisecond
 
-// Watch calls changed whenever the host's addresses or main-table routes change, and returns nil when ctx is done. It ignores
-// lease renewals and the interface named ignore. It needs no privileges.
+// Watch calls the changed function whenever the host's addresses or main-table routes change. It returns nil when ctx is done.
+// Lease renewals are not reported, nor are changes to the interface whose name is in the ignore parameter. Watch needs no
+// privileges.
 func Watch(ctx context.Context, ignore string, changed func()) error {
 	events, err := subscribe()
 	if err != nil {
@@ -312,7 +314,8 @@ func subscribe() (subscription, error) {
 
 func (s subscription) close() { _ = s.socket.Close() }
 
-// wait reports whether a message arrives before the deadline (zero: none) and before ctx ends.
+// wait waits for a netlink message and reports whether one arrived before the deadline passed or ctx was done. A zero deadline
+// means no deadline.
 func (s subscription) wait(ctx context.Context, deadline time.Time) (changed bool, err error) {
 	defer context.AfterFunc(ctx, s.close)()
 	var start [1]byte // the kernel drops the rest of a message
@@ -364,8 +367,8 @@ func resolvConfID() string {
 	return fmt.Sprintf("%d-%d-%d", s.Dev_major, s.Dev_minor, s.Ino)
 }
 
-// savedCopyPath returns the path of the saved sysctls for this boot and network namespace. It uses the namespace's cookie, or
-// before Linux 5.14 its inode number, which the kernel may reuse.
+// savedCopyPath returns the path of the file that holds the saved sysctls for this boot and network namespace. The namespace is
+// identified by its cookie. Before Linux 5.14 its inode number is used instead, although the kernel may reuse that number.
 func savedCopyPath() string {
 	var id uint64
 	if fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0); err == nil {
@@ -378,7 +381,7 @@ func savedCopyPath() string {
 	return filepath.Join(runDir, fmt.Sprintf("sysctls-%s-%d.json", bootID(), id))
 }
 
-// writeSavedCopy replaces the copy of the saved kernel settings. Without settings it deletes the copy.
+// writeSavedCopy replaces the copy of the saved kernel settings. If there are no settings to save, it deletes the copy.
 func writeSavedCopy(saved sysctls) error {
 	path := savedCopyPath()
 	if len(saved) == 0 {
@@ -397,7 +400,7 @@ func writeSavedCopy(saved sysctls) error {
 	return os.Rename(path+".new", path)
 }
 
-// readSavedCopy returns an empty map if there is no usable copy.
+// readSavedCopy reads the copy of the saved kernel settings. It returns an empty map if there is no usable copy.
 func readSavedCopy() sysctls {
 	var saved sysctls
 	if content, err := os.ReadFile(savedCopyPath()); err != nil || json.Unmarshal(content, &saved) != nil || saved == nil {

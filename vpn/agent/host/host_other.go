@@ -26,11 +26,11 @@ func Open(c Config) (*Host, error) {
 	return &Host{newSharedHost(s, c.Log)}, nil
 }
 
-// Watch calls changed whenever the host's addresses or routes change, and returns nil when ctx is done. It polls once a second
-// and ignores the interface named ignore.
+// Watch calls the changed function whenever the host's addresses or routes change. It polls once a second, and returns nil when
+// ctx is done. It skips the interface whose name is in the ignore parameter.
 func Watch(ctx context.Context, ignore string, changed func()) error {
 	ticker := time.Tick(time.Second)
-	last, _ := readNetwork() // early in a boot this fails; the first success then counts as a change
+	last, _ := readNetwork() // may fail early in boot; the first successful read then counts as a change
 	for loop.Wait(ctx, nil, ticker) {
 		// After an error the next tick reads the network again.
 		if now, err := readNetwork(); err == nil && !slices.Equal(now.describe(ignore), last.describe(ignore)) {

@@ -34,7 +34,7 @@ type system struct {
 	setMTU      func(mtu int) error
 	setAddress  func(address netip.Prefix, wanted bool) error
 	setRoute    func(to netip.Prefix, wanted bool) error
-	setDNS      func(dnsPlan) error // an empty plan also removes the plan of a crashed client
+	setDNS      func(dnsPlan) error // an empty plan removes any installed plan, even a crashed client's
 	unlock      func()              // lets another client start
 }
 
@@ -121,8 +121,8 @@ func (c outsideConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// keepOutside adds an address to set and excludes it from the tunnel's routes. It returns an error if a tunnel route still
-// covers the address, because a WireGuard datagram to it would loop.
+// keepOutside adds an address to the given set and excludes the address from the tunnel's routes. It returns an error if a
+// tunnel route still covers the address, because a WireGuard datagram sent there would loop back into the tunnel.
 func (h *sharedHost) keepOutside(set *recentSet, a netip.Addr) error {
 	if a = a.Unmap().WithZone(""); set.refresh(a) {
 		return nil
@@ -151,8 +151,8 @@ func (h *sharedHost) routed(a netip.Addr) bool {
 	return false
 }
 
-// Apply updates the host to match s without interrupting connections. Invalid settings change nothing. After any other error Run
-// retries. It returns os.ErrClosed after Close.
+// Apply updates the host to match s without interrupting connections. If s is invalid, nothing is changed. If applying fails,
+// Run retries later. After Close, Apply returns os.ErrClosed.
 func (h *sharedHost) Apply(s Settings) error {
 	s, err := s.Normalize()
 	if err != nil {
@@ -223,7 +223,7 @@ func (h *sharedHost) applyLink(s Settings, have []hostAddress) (set []netip.Pref
 	missing := func(p netip.Prefix) bool {
 		return !slices.ContainsFunc(have, func(a hostAddress) bool { return a.Addr() == p.Addr() })
 	}
-	if s.MTU != h.mtu || slices.ContainsFunc(s.Addresses, missing) { // Windows has an MTU per family, and adds families late
+	if s.MTU != h.mtu || slices.ContainsFunc(s.Addresses, missing) { // Windows keeps an MTU per IP family, and a family may appear late
 		if err := h.system.setMTU(s.MTU); err != nil {
 			return nil, fmt.Errorf("set MTU %d: %w", s.MTU, err)
 		}
@@ -255,8 +255,8 @@ func (h *sharedHost) applyLink(s Settings, have []hostAddress) (set []netip.Pref
 	return set, nil
 }
 
-// applyRoutes adds new routes before deleting old ones, so that traffic covered by both never leaves the tunnel. present holds
-// the interface's routes, including those that the system added.
+// applyRoutes adds new routes before deleting old routes, so that traffic covered by both never bypasses the tunnel. The present
+// map holds the interface's current routes, including routes that the system added.
 func (h *sharedHost) applyRoutes(s Settings, plan []netip.Prefix, present map[netip.Prefix]bool) error {
 	var failure, familyErr error
 	wanted := map[netip.Prefix]bool{}
@@ -317,11 +317,11 @@ func (h *sharedHost) Close() error {
 // hostScoped are IPv4 destinations that never leave the host (RFC 1122, section 3.2.1.3).
 var hostScoped = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/8"), netip.MustParsePrefix("127.0.0.0/8")}
 
-// planSharedRoutes returns the tunnel's routes for a table that it shares with the host: the smallest list of prefixes
-// that covers the routes without the excluded prefixes.
+// planSharedRoutes returns the routes that the tunnel adds to the host's routing table. The result is the smallest list of
+// prefixes that covers the given routes minus the excluded prefixes.
 //
-// Excluded prefixes then follow the host's own routes. The client thus adds no routes to other interfaces, which a network
-// change could invalidate or a crash could leave behind. The result never contains a default route.
+// Traffic to the excluded prefixes follows the host's own routes. The client therefore needs no routes on other interfaces,
+// where a network change could invalidate them or a crash could leave them behind. The result never contains a default route.
 func planSharedRoutes(routes, excluded []netip.Prefix) []netip.Prefix {
 	var b netipx.IPSetBuilder
 	for _, p := range routes {
@@ -338,7 +338,7 @@ const (
 	// recentTime is how long an address stays outside the tunnel after the client has last sent to it. That is several
 	// times the interval of the client's keepalives and pings.
 	recentTime = 2 * time.Minute
-	// maxRecent bounds a recentSet. An address costs up to 32 routes, or 128 for IPv6.
+	// maxRecent is the maximum size of a recentSet. Excluding one address takes up to 32 routes for IPv4, or 128 for IPv6.
 	maxRecent = 64
 )
 
@@ -350,7 +350,7 @@ type recentSet struct {
 	pending netip.Addr // address whose routes are being changed, or zero
 }
 
-// refresh updates the last use of a, and reports whether a is in the set and not pending.
+// refresh updates the time at which the address was last used. It reports whether the address is in the set and is not pending.
 func (r *recentSet) refresh(a netip.Addr) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -361,7 +361,8 @@ func (r *recentSet) refresh(a netip.Addr) bool {
 	return ok && a != r.pending
 }
 
-// setPending makes refresh return false for the address, until the next call.
+// setPending marks the address as pending, so that refresh returns false for it. The mark lasts until the next call to
+// setPending.
 func (r *recentSet) setPending(a netip.Addr) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -12,7 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// One policy rule per family sends all packets without the mark to the tunnel's table, before the main table.
+// One policy rule per IP family makes the kernel look up all packets without socketMark in routeTable, before it tries the main
+// table.
 const (
 	routeTable   = 0x676d63 // "gmc"
 	socketMark   = 0x676d63
@@ -56,7 +57,7 @@ func destination(r netlink.Route) netip.Prefix {
 	return p
 }
 
-// readNetwork reads the host's links, addresses and routes, except those of the interface named ignore.
+// readNetwork reads the host's links, addresses and routes. It skips the interface whose name is in the ignore parameter.
 func readNetwork(ignore string) (network, error) {
 	n := newNetwork()
 	links, err := dump(netlink.LinkList)
@@ -122,8 +123,8 @@ func setLink(link netlink.Link, mtu int) error {
 	return nil
 }
 
-// setAddresses syncs the interface's addresses. It adds before deleting, because the kernel drops an interface's routes with its
-// last address.
+// setAddresses makes the interface's addresses match want. It adds addresses before deleting any, because the kernel removes an
+// interface's routes when its last address is deleted.
 func setAddresses(link netlink.Link, want []netip.Prefix) error {
 	have, err := dump(func() ([]netlink.Addr, error) { return netlink.AddrList(link, netlink.FAMILY_ALL) })
 	if err != nil {
@@ -215,8 +216,8 @@ type routePlan map[netip.Prefix]int
 
 // planRoutes returns the tunnel's routing table, and the routes that it omits because they are within a local prefix.
 //
-// A local prefix inside a route becomes a throw route, which continues the lookup in the main table. A route of a family for
-// which the device has no address becomes unreachable, so that its traffic does not leak outside the tunnel.
+// A local prefix inside a tunnel route becomes a throw route, which continues the lookup in the main table. If the device has no
+// address of a route's IP family, the route gets the type "unreachable", so that its traffic does not leak outside the tunnel.
 func planRoutes(s Settings, local []netip.Prefix) (plan routePlan, omitted []netip.Prefix) {
 	plan = routePlan{}
 	for _, route := range s.Routes {
@@ -243,8 +244,9 @@ type branchLink struct {
 	link    string
 }
 
-// planBranch finds the interfaces that lead to each network, and the networks without any. A route wider than the network counts
-// only if it is an attached subnet or within a claimed prefix. Other wide routes, such as the default route, lead to the uplink.
+// planBranch returns the interfaces that lead to each network, and the networks to which no interface leads. A route that is
+// wider than the network is used only if it is an attached subnet or lies within a claimed prefix. Other wide routes, such as
+// the default route, are assumed to lead to the uplink.
 func planBranch(networks, claimed []netip.Prefix, n network) (links []branchLink, missing []netip.Prefix) {
 	for _, network := range networks {
 		var names []string

@@ -137,7 +137,8 @@ func fromRouteAddr(a route.Addr) netip.Addr {
 	return netip.Addr{}
 }
 
-// readNetwork reads the running links, and their routes without the entries that the kernel caches for single hosts.
+// readNetwork reads the running links and their routes. It omits the single-host routes that the kernel creates as cache
+// entries.
 func readNetwork() (network, error) {
 	n, err := readLinks()
 	if err != nil {
@@ -172,7 +173,8 @@ func readNetwork() (network, error) {
 	return n, nil
 }
 
-// setDNS writes to the dynamic store, which a reboot empties. scutil reports failures only by printing them.
+// setDNS writes the plan to the macOS dynamic store, which is cleared at reboot. The output of scutil is checked, because scutil
+// reports failures only by printing them.
 func setDNS(plan dnsPlan) error {
 	output, err := runProgram(plan.scutilScript(), "/usr/sbin/scutil")
 	if failure := strings.TrimSpace(strings.ReplaceAll(output, "No such key", "")); failure != "" {

@@ -4,5 +4,5 @@ package host
 
 func openSystem(string) (system, error) { return system{}, ErrUnsupported }
 
-// readNetwork reads no routes on these systems.
+// readNetwork reads only links and addresses. Reading routes is not implemented on these systems.
 func readNetwork() (network, error) { return readLinks() }

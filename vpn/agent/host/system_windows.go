@@ -63,8 +63,8 @@ func openSystem(name string) (system, error) {
 	}, nil
 }
 
-// openLock opens the lock file exclusively. Only administrators can create or open the file, whereas any user could hold a
-// named mutex.
+// openLock opens the lock file exclusively. The lock is a file because only administrators can create or open it, whereas any
+// user could hold a named mutex.
 func openLock() (windows.Handle, error) {
 	programFiles, err := windows.KnownFolderPath(windows.FOLDERID_ProgramFiles, 0)
 	if err != nil {

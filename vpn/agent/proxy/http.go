@@ -50,8 +50,8 @@ func (p *Proxy) newHTTPServer(ctx context.Context) *http.Server {
 // plainTransport makes one connection for each request, so that each is checked against the current routes.
 type plainTransport struct{ proxy *Proxy }
 
-// RoundTrip dials synchronously, so that the dial counts against the client's connection slot. http.Transport's own dial can
-// outlive its request.
+// RoundTrip dials synchronously, so that the dial happens while the client holds its connection slot. A dial started by
+// http.Transport could outlive the request.
 func (t plainTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	to, err := parseTarget(net.JoinHostPort(r.URL.Hostname(), cmp.Or(r.URL.Port(), "80")))
 	if err != nil {
@@ -69,7 +69,7 @@ func (t plainTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	}
 	response, err := transport.RoundTrip(r)
 	if err != nil {
-		_ = server.Close() // the transport may not have taken it
+		_ = server.Close() // the transport may not have taken ownership of the connection
 	}
 	return response, err
 }
@@ -113,7 +113,7 @@ func writeFailure(w http.ResponseWriter, err error) {
 
 // connQueue is a net.Listener that yields the connections that are not SOCKS.
 type connQueue struct {
-	ctx   context.Context // ends Accept
+	ctx   context.Context // Accept fails once ctx is done
 	addr  net.Addr
 	conns chan net.Conn
 }
@@ -130,7 +130,7 @@ func (q connQueue) Accept() (net.Conn, error) {
 func (q connQueue) Addr() net.Addr { return q.addr }
 func (connQueue) Close() error     { return nil }
 
-// serve hands a connection to the HTTP server, and waits until it is closed.
+// serve hands a connection to the HTTP server and waits until the connection is closed.
 func (q connQueue) serve(client *clientConn) {
 	select {
 	case q.conns <- client:

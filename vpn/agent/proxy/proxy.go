@@ -29,14 +29,14 @@ import (
 )
 
 const (
-	maxConns       = 512              // across all ports; further clients wait
-	requestTimeout = 10 * time.Second // for a client to send its destination
+	maxConns       = 512              // maximum connections across all ports; further clients wait
+	requestTimeout = 10 * time.Second // time allowed for a client to send its destination
 	acceptPause    = 100 * time.Millisecond
 )
 
 // Config configures [New].
 type Config struct {
-	Listen   netip.AddrPort // loopback address of the SOCKS5 and HTTP proxy; port 0 picks any; zero disables the proxy
+	Listen   netip.AddrPort // loopback address of the SOCKS5 and HTTP proxy; port 0 picks a free port; the zero value disables the proxy
 	Forwards []Forward
 	Log      *slog.Logger // nil: no log
 }
@@ -44,7 +44,7 @@ type Config struct {
 // Proxy is the userspace end of the tunnel. Its methods may be called concurrently.
 type Proxy struct {
 	stack    *netStack
-	listener *net.TCPListener // nil: none
+	listener *net.TCPListener // listener of the SOCKS5 and HTTP proxy; nil if disabled
 	forwards map[*net.TCPListener]target
 	slots    chan struct{} // holds one element for each open connection
 	log      *slog.Logger
@@ -59,8 +59,8 @@ type Proxy struct {
 	cancel context.CancelFunc
 }
 
-// New listens on all configured ports, or on none if it returns an error. Run serves the connections, which fail until Apply is
-// called.
+// New returns a Proxy that listens on all configured ports. On error, no port stays open. The caller must call Run to serve
+// connections. Connections fail until Apply has been called.
 func New(c Config) (*Proxy, error) {
 	stack, err := newNetStack()
 	if err != nil {
@@ -181,7 +181,7 @@ func (p *Proxy) accept(ctx context.Context, group *errgroup.Group, listener *net
 			if len(p.slots) == cap(p.slots) {
 				p.logLimit.Do(func() { p.log.Warn("proxy has too many connections; further ones wait", "limit", cap(p.slots)) })
 			}
-			p.slots <- struct{}{} // when ctx ends, all slots become free
+			p.slots <- struct{}{} // cannot block forever: canceling ctx frees all slots
 			group.Go(func() error {
 				client := newClientConn(socket)
 				defer func() { <-p.slots }()
@@ -309,7 +309,7 @@ const halfClosedTimeout = 5 * time.Minute
 // clientConn is a connection from a local program.
 type clientConn struct {
 	net.Conn
-	socket  *net.TCPConn // same as Conn; not embedded, because its WriteTo would skip pending
+	socket  *net.TCPConn // same as Conn; not embedded, because its WriteTo would skip the pending bytes
 	pending []byte       // bytes pushed back by unread
 	closed  chan struct{}
 	once    sync.Once
@@ -343,8 +343,8 @@ func (c *clientConn) reset() {
 	_ = c.Close()
 }
 
-// refuse sends a final response. It drains the client's unread data, which would otherwise cause a reset that can overtake the
-// response. Errors are ignored: they mean that the client is gone.
+// refuse sends a final response and then discards the client's unread data. Closing with unread data would cause a TCP reset,
+// which can overtake the response. Errors are ignored, because they mean that the client has disconnected.
 func (c *clientConn) refuse(answer []byte) {
 	_ = c.SetDeadline(time.Now().Add(time.Second))
 	_, _ = c.Write(answer)

@@ -29,7 +29,7 @@ import (
 
 const (
 	nicID       = 1
-	queueLength = 2048 // packets on their way to the tunnel
+	queueLength = 2048 // maximum number of packets queued for the tunnel
 )
 
 // netStack is gVisor's TCP/IP stack as a tun.Device. Unlike wireguard-go's netstack, it can change its addresses and MTU.
@@ -146,7 +146,7 @@ func (c serverConn) reset() {
 	}
 }
 
-// Read waits for packets to the tunnel. It returns os.ErrClosed after Close.
+// Read waits for packets that the stack sends into the tunnel. It returns os.ErrClosed after Close.
 func (s *netStack) Read(bufs [][]byte, sizes []int, offset int) (int, error) {
 	packet := s.link.ReadContext(context.Background()) // ends when the link is closed
 	if packet == nil {
@@ -166,7 +166,7 @@ func (s *netStack) Read(bufs [][]byte, sizes []int, offset int) (int, error) {
 	return n, nil
 }
 
-// Write hands packets from the tunnel to the stack. It drops what is not IP.
+// Write passes packets from the tunnel to the stack. Packets that are not IP are dropped.
 func (s *netStack) Write(bufs [][]byte, offset int) (int, error) {
 	for _, buf := range bufs {
 		protocol := ipv4.ProtocolNumber
@@ -200,11 +200,11 @@ func (*netStack) File() *os.File             { return nil }
 func (*netStack) BatchSize() int             { return 1 }
 
 const (
-	dialTimeout    = 30 * time.Second // total, for the lookup and all addresses
-	addressTimeout = 5 * time.Second  // per address, except the last
+	dialTimeout    = 30 * time.Second // timeout for the DNS lookup and all connection attempts together
+	addressTimeout = 5 * time.Second  // timeout for each address except the last
 )
 
-// Why a connection fails. SOCKS and HTTP have a code for each reason.
+// Reasons why a connection fails. SOCKS and HTTP have a status code for each reason.
 var (
 	errNotReady  = errors.New("the tunnel has not connected yet, or has no routes")
 	errNotRouted = errors.New("not among the routes of the tunnel; connect without the proxy")

@@ -27,8 +27,8 @@ const (
 
 // DB is a read-only database, as of its last commit.
 type DB struct {
-	// LacksLog is true if the database is in WAL mode and no commit was found in a log. Either it was closed cleanly,
-	// or it was copied without its last changes: the file does not say which.
+	// LacksLog is true if the database is in WAL mode and no commit was found in a write-ahead log. This means either that the
+	// database was closed cleanly, or that it was copied without its latest changes. The two cases cannot be told apart.
 	LacksLog bool
 
 	files  files
@@ -76,7 +76,7 @@ func Open(file, log []byte) (*DB, error) {
 	})
 }
 
-// Has reports whether there is a table or view of that name, which is in lower case.
+// Has reports whether the database has a table or view with the given name. The name must be in lower case.
 func (db *DB) Has(table string) bool { return db.find(table) >= 0 }
 
 func (db *DB) find(table string) int {

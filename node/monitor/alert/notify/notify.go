@@ -1,5 +1,5 @@
 // Package notify sends one message to one receiver by e-mail, HTTP or syslog. It is stateless and does not retry. Its errors
-// have a hint, and reveal neither the receiver's secret nor any part of its URL but the host.
+// include a hint. They never reveal the receiver's secret, and of the receiver's URL they show only the host.
 package notify
 
 import (
@@ -34,7 +34,8 @@ type Sender struct {
 	Outbound outbound.Dialer
 }
 
-// Send returns nil if the receiver has accepted the message; for syslog, if the receiver has not refused it.
+// Send sends a message, and returns nil if the receiver has accepted it. For syslog, nil means only that the receiver has not
+// refused the message.
 func (s Sender) Send(ctx context.Context, r api.NewReceiver, m Message) error {
 	u, err := parseURL(r)
 	if err != nil {
@@ -56,8 +57,8 @@ func (s Sender) Send(ctx context.Context, r api.NewReceiver, m Message) error {
 	return explain(cmp.Or(ctx.Err(), err), r, u)
 }
 
-// dial returns a connection that is closed when ctx ends. go-mail follows the context only while it dials, and leaves the
-// connection open when the greeting, STARTTLS or the login fails.
+// dial returns a connection that is closed when ctx ends. This is needed because go-mail honours the context only while
+// dialling, and leaves the connection open when the greeting, STARTTLS or the login fails.
 func (s Sender) dial(ctx context.Context, network, address string) (net.Conn, error) {
 	dial := s.Dial
 	if dial == nil {
@@ -129,7 +130,7 @@ type Message struct {
 	Sender  string             `json:"sender"` // name of the gateway
 	Time    time.Time          `json:"time"`
 	Alerts  []api.ClusterAlert `json:"alerts"`              // at least one
-	Open    int                `json:"remaining,omitempty"` // for Resolved: alerts of the Firing message that still fire
+	Open    int                `json:"remaining,omitempty"` // in a Resolved message: how many alerts of the Firing message still fire
 }
 
 // severity returns the alerts' severity, or "info" if they are resolved.
@@ -140,7 +141,7 @@ func (m Message) severity() string {
 	return m.Alerts[0].Severity
 }
 
-// title is one line of at most limit characters.
+// title returns the message's title: one line of at most limit characters.
 func (m Message) title(limit int) string {
 	label, text := m.severity(), Summary(m.Alerts[0])
 	if m.Status == Resolved {
@@ -160,7 +161,7 @@ func Summary(a api.ClusterAlert) string {
 	return a.Gateway + ": " + a.Text
 }
 
-// body is plain text of at most limit characters.
+// body returns the message as plain text of at most limit characters.
 func (m Message) body(limit int) string {
 	var lines, notes []string
 	note := func(text string) {
@@ -193,7 +194,7 @@ func (m Message) body(limit int) string {
 
 // Size limits of a receiver's settings.
 const (
-	maxURL        = 2048 // bytes, also of User, Secret and an address
+	maxURL        = 2048 // in bytes; also limits User, Secret and an address
 	maxCA         = 32 << 10
 	maxKeyPair    = 16 << 10
 	maxRecipients = 20

@@ -52,8 +52,8 @@ func (s Sender) mail(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 	return nil
 }
 
-// newMail derives the Message-ID from the alert, whichever gateway sends it, and makes the resolution a reply (RFC 5322 section
-// 3.6.4).
+// newMail builds the e-mail for m. The Message-ID is derived from the alert, so it is the same whichever gateway sends the
+// e-mail. A resolution is sent as a reply to the firing e-mail (RFC 5322 section 3.6.4).
 func newMail(r api.NewReceiver, m Message) (*mail.Msg, error) {
 	msg := mail.NewMsg(mail.WithNoDefaultUserAgent())
 	msg.Subject(m.title(160))
@@ -123,9 +123,9 @@ func (s Sender) syslog(ctx context.Context, r api.NewReceiver, u *url.URL, m Mes
 	return awaitRefusal(c, u.Scheme, wait)
 }
 
-// awaitRefusal returns nil if the server neither answers nor closes the connection within wait. Syslog has no
-// acknowledgement, and a write succeeds before a refusal arrives: TLS 1.3 rejects a client certificate after the client's
-// handshake has ended (RFC 8446 section 4.4.2.4), and a closed UDP port answers by ICMP.
+// awaitRefusal returns nil if the server neither answers nor closes the connection within the given time. The wait is needed
+// because syslog has no acknowledgement, and a write succeeds before a refusal arrives. For example, TLS 1.3 rejects a client
+// certificate after the client's handshake has ended (RFC 8446 section 4.4.2.4), and a closed UDP port answers by ICMP.
 func awaitRefusal(c net.Conn, scheme string, wait time.Duration) error {
 	if err := c.SetReadDeadline(time.Now().Add(wait)); err != nil {
 		return err
@@ -160,8 +160,8 @@ func syslogLine(m Message) string {
 	return strings.ToValidUTF8(line[:min(len(line), maxSyslog)], "")
 }
 
-// Refresh is how often a firing alert must be resent to an Alertmanager. Without a refresh the alert expires after five times
-// that.
+// Refresh is how often a firing alert must be resent to an Alertmanager. An alert that is not resent expires after five of these
+// intervals.
 const Refresh = time.Minute
 
 func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) error {
@@ -186,7 +186,7 @@ func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 	if err != nil {
 		return err
 	}
-	_ = resp.Body.Close() // unread: it may repeat the request's secrets
+	_ = resp.Body.Close() // the body is not read, since it may repeat the request's secrets
 	hint := "see the log or the status page of that service"
 	switch resp.StatusCode / 100 {
 	case 2:
@@ -206,7 +206,7 @@ func newRequest(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) (
 	var payload any
 	var body []byte
 	switch r.Kind {
-	case api.ToSlack: // escape, or "<!channel>" would notify everybody
+	case api.ToSlack: // escape the text; otherwise "<!channel>" would notify everybody
 		payload = object{"text": strings.NewReplacer("&", "&amp;", "<", "&lt;", ">", "&gt;").Replace(m.title(200) + "\n" + m.body(3000))}
 	case api.ToDiscord:
 		payload = object{"content": m.title(200) + "\n" + m.body(1790), "allowed_mentions": object{"parse": []string{}}}
