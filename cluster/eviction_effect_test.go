@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"reflect"
 	"slices"
 	"testing"
 	"time"
@@ -405,7 +406,7 @@ func TestUsersOfTheEvicted(t *testing.T) {
 		out := map[string]string{}
 		for _, u := range users {
 			out[u.Name] = map[bool]string{true: "unknown"}[u.Suspended] + map[bool]string{true: "stale"}[u.Stale]
-			if one, err := a.User(u.Name); err != nil || one != u {
+			if one, err := a.User(u.Name); err != nil || !reflect.DeepEqual(one, u) {
 				t.Errorf("%+v, %+v, %v", u, one, err)
 			}
 		}

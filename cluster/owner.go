@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
@@ -35,6 +36,8 @@ type Owner struct {
 	// disabled or removed.
 	Disabled bool   `cbor:"4,keyasint,omitempty"`
 	Secret   []byte `cbor:"5,keyasint,omitempty"` // for directory queries about the person, in the caller's encoding
+	// Groups are the person's groups at the directory's last confirmation, sorted, and not qualified. See User for local groups.
+	Groups []string `cbor:"6,keyasint,omitempty"`
 }
 
 // PersonID returns 32 hex digits that identify a person across all login methods.
@@ -132,6 +135,14 @@ func (s *Store) ChangeOwner(ctx context.Context, method, person string, change f
 		if err != nil {
 			return err
 		}
+		r := ownerRef(PersonID(method, person))
+		ignored, err := t.isIgnored(r, fieldValue)
+		if err != nil {
+			return err
+		}
+		if ignored { // this write must not validate groups that an evicted gateway wrote
+			o.Groups = nil
+		}
 		change(&o)
 		o.Method, o.Person = method, person
 		return t.putOwner(o)
@@ -143,7 +154,8 @@ func (t *tx) putOwner(o Owner) error {
 	if err != nil {
 		return fmt.Errorf("encode owner: %w", err)
 	}
-	return t.PutChanged(ownerRef(PersonID(o.Method, o.Person)), map[string][]byte{fieldValue: value})
+	r := ownerRef(PersonID(o.Method, o.Person))
+	return cmp.Or(t.replaceIgnored(r, fieldValue, value), t.PutChanged(r, map[string][]byte{fieldValue: value}))
 }
 
 // SetOwnedDevices disables or re-enables each device to match the state of its owner. A device that an administrator has

@@ -67,7 +67,7 @@ type Rule struct {
 	Expect   Verdict
 }
 
-// NewRule returns a rule, or an expectation if expect is set. Device selectors must already be resolved to a RuleID.
+// NewRule returns a rule, or an expectation if expect is set. Device and user selectors must already be resolved to an ID.
 func NewRule(from, to Selector, note string, expect Verdict) (Rule, error) {
 	r := Rule{From: from, To: to, Note: note, Expect: expect}
 	if err := new(Details).parseNote(note); err != nil {
@@ -81,10 +81,10 @@ func NewRule(from, to Selector, note string, expect Verdict) (Rule, error) {
 	}
 	h := sha256.New()
 	for _, s := range []Selector{from, to} {
-		if s.Kind == SelectDevice && s.Device == "" {
-			return r, fmt.Errorf("device %q: %w", s.Name, ErrNotFound)
+		if s.Kind == SelectDevice && s.Device == "" || s.Kind == SelectUser && s.Person == "" {
+			return r, fmt.Errorf("%s %q: %w", s.Kind, s.Name, ErrNotFound)
 		}
-		if s.Device != "" {
+		if s.Device != "" || s.Person != "" {
 			s.Name = ""
 		}
 		fmt.Fprintln(h, r.kind(), s)
@@ -116,9 +116,9 @@ func ruleIDOf(e *entity) string {
 	return ""
 }
 
-// SelectableDevices returns the keys of the devices that may have Tags or a RuleID.
+// SelectableDevices returns the keys of the devices that may have Tags, an owner or a RuleID.
 func (s *Store) SelectableDevices() []Key {
-	return s.DevicesWhere(func(d *DeviceRecord) bool { return d.Tags != "" || d.RuleID != "" })
+	return s.DevicesWhere(func(d *DeviceRecord) bool { return d.Tags != "" || d.OwnerID != "" || d.RuleID != "" })
 }
 
 // Rulebook holds the defaults, rules and expectations.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"net/url"
 	"slices"
 	"strconv"
 	"strings"
@@ -17,6 +18,8 @@ type SelectorKind string
 const (
 	SelectDevice   SelectorKind = "device"  // a device and the networks behind it
 	SelectTag      SelectorKind = "tag"     // all devices with a tag, and their networks
+	SelectUser     SelectorKind = "user"    // the devices that a person owns, and their networks
+	SelectGroup    SelectorKind = "group"   // the devices that the members of a group own, and their networks
 	SelectNetwork  SelectorKind = "network" // a network behind gateways
 	SelectPrefix   SelectorKind = "prefix"
 	SelectDevices  SelectorKind = "devices"
@@ -27,6 +30,9 @@ const (
 
 var selectorWords = []SelectorKind{SelectDevices, SelectGateways, SelectInternet, SelectAny}
 
+// namedKinds are the kinds that are written KIND:NAME.
+var namedKinds = []SelectorKind{SelectDevice, SelectTag, SelectUser, SelectGroup, SelectNetwork}
+
 // Limits of a selector.
 const (
 	maxSelector = 1024 // bytes
@@ -36,11 +42,15 @@ const (
 // Selector is one end of a rule.
 type Selector struct {
 	Kind   SelectorKind
-	Name   string       // name of the tag or network, or the device's name when the rule was written
+	Name   string       // name of the tag, group or network, or the device's or person's name when the rule was written
 	Device string       // the device's RuleID; empty until Name has been resolved
+	Person string       // the person's ID; empty until Name has been resolved
 	Prefix netip.Prefix // set if Kind is SelectPrefix
 	Ports  []Ports      // sorted; none: all protocols
 }
+
+// Group returns the qualified name of the group that s selects; see Qualify.
+func (s Selector) Group() string { return strings.TrimPrefix(s.Name, SourceLocal+"/") }
 
 // Ports is a range of destination ports of one protocol. For ICMP it is always the full range.
 type Ports struct {
@@ -54,6 +64,9 @@ func (p Ports) isAll() bool { return p.First == 0 && p.Last == 65535 }
 // one of the words "devices", "gateways", "internet" and "any". Ports may follow after a colon, as in
 // "tcp/443,8000-8100,udp/53,icmp". They always begin with a protocol, so they cannot be confused with part of an IPv6 address.
 // An IPv6 address with ports must be in brackets.
+//
+// In "user:anna" and "group:ops", the name may begin with its source, as in "group:oidc/ops". A colon or percent sign in such a
+// name must be percent-encoded.
 func ParseSelector(text string) (s Selector, err error) {
 	if len(text) > maxSelector {
 		return s, fmt.Errorf("it is longer than %d bytes", maxSelector)
@@ -72,13 +85,13 @@ func ParseSelector(text string) (s Selector, err error) {
 		if s, ok, err = parseAddressSelector(host); !ok || !hasPorts && !strings.HasSuffix(text, "]") {
 			err = errors.New("want an address or prefix in the brackets, as in [fd00::5]:tcp/443")
 		}
-	case hasPorts && (kind == SelectDevice || kind == SelectTag || kind == SelectNetwork):
+	case hasPorts && slices.Contains(namedKinds, kind):
 		host, ports, hasPorts = strings.Cut(ports, ":")
 		s, err = parseNamedSelector(kind, host)
 	case strings.Contains(text, "::") || strings.Count(text, ":") > 6:
 		err = errors.New("an IPv6 address with ports must be in brackets, as in [fd00::5]:tcp/443")
 	case strings.Contains(ports, ":"):
-		err = fmt.Errorf("%.40q is not device, tag or network", host)
+		err = fmt.Errorf("%.40q is not device, tag, user, group or network", host)
 	case slices.Contains(selectorWords, kind):
 		s.Kind = kind
 	default:
@@ -117,11 +130,31 @@ func parseNamedSelector(kind SelectorKind, name string) (Selector, error) {
 	if kind == SelectTag {
 		return s, CheckTag(name)
 	}
+	if kind == SelectUser || kind == SelectGroup {
+		return parsePeopleSelector(kind, name)
+	}
 	if name, id, bound := strings.Cut(name, "@"); bound && kind == SelectDevice && isRuleID(id) {
 		s.Name, s.Device = name, id
 	}
 	if checkName(s.Name) != nil {
 		return s, fmt.Errorf("%.64q cannot be the name of a %s", name, kind)
+	}
+	return s, nil
+}
+
+// nameEscaper encodes the characters of a person's or group's name that separate selectors and their parts.
+var nameEscaper = strings.NewReplacer("%", "%25", " ", "%20", ":", "%3A")
+
+// parsePeopleSelector parses the name of a person or group. Directories allow almost any character in a name.
+func parsePeopleSelector(kind SelectorKind, text string) (Selector, error) {
+	s := Selector{Kind: kind}
+	if at := strings.LastIndex(text, "@"); kind == SelectUser && at >= 0 && isRuleID(text[at+1:]) {
+		text, s.Person = text[:at], text[at+1:]
+	}
+	s.Name, _ = url.PathUnescape(text) // empty after an error
+	_, name := SplitSource(s.Name)
+	if name == "" || !isPrintable(name) || len(nameEscaper.Replace(s.Name)) > maxSelector/2 {
+		return s, fmt.Errorf("%.64q cannot be the name of a %s", text, kind)
 	}
 	return s, nil
 }
@@ -172,6 +205,14 @@ func (s Selector) String() string {
 		}
 	case SelectTag, SelectNetwork:
 		text += ":" + s.Name
+	case SelectUser, SelectGroup:
+		name := nameEscaper.Replace(s.Name)
+		if s.Person != "" {
+			name += "@" + s.Person
+		} else if at := strings.LastIndex(name, "@"); at >= 0 && isRuleID(name[at+1:]) { // must not be read as another person's ID
+			name = name[:at] + "%40" + name[at+1:]
+		}
+		text += ":" + name
 	case SelectPrefix:
 		if text = s.Prefix.String(); s.Prefix.IsSingleIP() {
 			text = s.Prefix.Addr().String()

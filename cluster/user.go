@@ -46,6 +46,8 @@ type User struct {
 	Created       time.Time
 	Disabled      bool // the user cannot log in, and their devices cannot connect
 	RecoveryCodes int  // how many are unused
+	// Groups are the local groups that the user is in, sorted.
+	Groups []string
 	// Seal changes whenever the password, the TOTP secret or the Disabled field is written. A changed Seal invalidates earlier
 	// logins.
 	Seal string
@@ -60,7 +62,7 @@ type User struct {
 var userTable = declareTable(
 	kind{
 		name: kindUser, idText: nameID, audit: dropIfUnchanged,
-		fields: []field{{name: fieldUsedTOTP, flags: unaudited | unreviewed}, {name: "*", flags: revokes}},
+		fields: []field{{name: fieldUsedTOTP, flags: unaudited | unreviewed}, {name: fieldGroup + "*", flags: public | revokes}, {name: "*", flags: revokes}},
 	},
 	columnOf(fieldCreated, public|revokes, asTime, func(u *User) *time.Time { return &u.Created }),
 	columnOf(fieldRole, public|conflicts|revokes, asText, func(u *User) *string { return &u.Role }),
@@ -78,8 +80,8 @@ func userID(name string, e *entity) string {
 
 func userDisabled(e *entity) bool { return len(e.Value(fieldDisabled)) > 0 }
 
-// AddUser adds a user. It returns an *ExistsError with the field "user", or a *NameError.
-func (s *Store) AddUser(ctx context.Context, name, role, verifier string) error {
+// AddUser adds a user. It returns an *ExistsError with the field "user", a *NameError or a *GroupError.
+func (s *Store) AddUser(ctx context.Context, name, role, verifier string, groups ...string) error {
 	if err := checkName(name); err != nil {
 		return err
 	}
@@ -103,6 +105,7 @@ func (s *Store) AddUser(ctx context.Context, name, role, verifier string) error 
 		return cmp.Or(
 			t.Create(r),
 			userTable.put(t, []byte(name), User{Created: created, Role: role, Verifier: string(password)}),
+			t.changeGroups(r, GroupChange{Groups: groups}),
 			t.putOwner(Owner{Method: MethodPassword, Person: userID(name, e), Name: name}),
 		)
 	})
@@ -117,6 +120,7 @@ func (s *Store) SetPassword(ctx context.Context, name, verifier string) error {
 type UserChange struct {
 	Role, Verifier, TOTP *string
 	Disabled             *bool // after changing this field, the caller must call SetOwnedDevices
+	GroupChange
 	// RecoveryCodes are hashes that replace all existing codes. Changing TOTP without them deletes all codes.
 	RecoveryCodes [][]byte
 	// By identifies the user's own login that requests the change, or is zero if there is none. That login stays valid after the
@@ -158,6 +162,9 @@ func (t *tx) changeUser(r ref, e *entity, c UserChange) error {
 		if err := t.Put(r, fieldRole, []byte(*c.Role)); err != nil {
 			return err
 		}
+	}
+	if err := t.changeGroups(r, c.GroupChange); err != nil {
+		return err
 	}
 	if c.Disabled != nil && *c.Disabled != userDisabled(e) {
 		if err := t.Put(r, fieldDisabled, []byte(flagText(*c.Disabled))); err != nil {
@@ -224,18 +231,23 @@ func (s *Store) UseCode(ctx context.Context, name string, step, oldest uint64) e
 
 // replaceIgnored overwrites a field if its cell is ignored because of an eviction.
 func (t *tx) replaceIgnored(r ref, field string, value []byte) error {
-	v, err := readEvictionEffects(t)
-	if err != nil {
-		return err
-	}
-	e, err := t.Entity(r)
-	if err != nil {
-		return err
-	}
-	if ignored, err := v.ignored(t, e.Get(field)); err != nil || !ignored {
+	if ignored, err := t.isIgnored(r, field); err != nil || !ignored {
 		return err
 	}
 	return t.Put(r, field, value)
+}
+
+// isIgnored reports whether the cell of a field is ignored because of an eviction.
+func (t *tx) isIgnored(r ref, field string) (bool, error) {
+	e, err := t.Entity(r)
+	if err != nil || e.Get(field) == nil {
+		return false, err
+	}
+	v, err := readEvictionEffects(t)
+	if err != nil {
+		return false, err
+	}
+	return v.ignored(t, e.Get(field))
 }
 
 // RemoveUser deletes a user, which disables the user's [Owner]. It returns an error that wraps ErrNotFound.
@@ -290,7 +302,10 @@ func (v *evictionEffects) userOf(s source, name string, e *entity) (User, error)
 	u.Verifier, sum, _ = strings.Cut(u.Verifier, evictionsMark)
 	u.Stale = e.Get(fieldPassword) != nil && !u.Suspended && sum != string(v.hash())
 	unused, err := v.unusedRecoveryCodes(s, e)
-	u.RecoveryCodes = len(unused)
+	if err == nil {
+		u.RecoveryCodes = len(unused)
+		u.Groups, err = v.groupsOf(s, e)
+	}
 	return u, err
 }
 

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"errors"
+	"reflect"
 	"strings"
 	"testing"
 )
@@ -74,7 +75,7 @@ func TestPasswordConflict(t *testing.T) {
 	converge(t, a, b)
 	x, _ := a.User("anna")
 	y, _ := b.User("anna")
-	if all, _ := b.Conflicts(); len(all) != 0 || x != y {
+	if all, _ := b.Conflicts(); len(all) != 0 || !reflect.DeepEqual(x, y) {
 		t.Errorf("%+v, %+v, %+v", all, x, y)
 	}
 }

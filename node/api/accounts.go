@@ -23,6 +23,8 @@ type User struct {
 	TOTPMissing   bool `json:"totp_missing"`
 	RecoveryCodes int  `json:"recovery_codes"` // number of unused recovery codes
 	Disabled      bool `json:"disabled"`       // the user cannot log in, and their devices cannot connect
+	// Groups are the local groups that the user is in, sorted. A rule with group:NAME selects the devices of a group's members.
+	Groups []string `json:"groups"`
 	// Devices are the names of the user's own devices, sorted. They are disabled when the user is disabled or removed.
 	Devices     []string `json:"devices"`
 	Invitations int      `json:"invitations"` // number of the user's unused invitations, which are revoked when the user is disabled or removed
@@ -37,9 +39,10 @@ type User struct {
 
 // NewUser describes a user to add.
 type NewUser struct {
-	Name     string `json:"name" arg:"NAME"`
-	Role     string `json:"role,omitempty" flag:"role ROLE" help:"admin, operator, viewer or user" preset:"admin"` // "": RoleAdmin
-	Password string `json:"password"`
+	Name     string   `json:"name" arg:"NAME"`
+	Role     string   `json:"role,omitempty" flag:"role ROLE" help:"admin, operator, viewer or user" preset:"admin"` // "": RoleAdmin
+	Password string   `json:"password"`
+	Groups   []string `json:"groups,omitempty" flag:"group GROUP" help:"local group that the user is in; may be repeated" repeat:"true"`
 }
 
 // Password is a new password.
@@ -52,7 +55,7 @@ type Password struct {
 var (
 	// ChangeUser changes a user. The change applies to existing logins immediately.
 	ChangeUser = op[UserChange, User]("PATCH /v1/users/{ref}", admins,
-		"Change a user's role, disable or enable them, or switch their one-time codes off", conditional)
+		"Change a user's role or groups, disable or enable them, or switch their one-time codes off", conditional)
 	// RenewRecoveryCodes replaces all recovery codes of a user who has one-time codes.
 	RenewRecoveryCodes = op[None, RecoveryCodes]("POST /v1/users/{ref}/recovery", admins, "Replace a user's recovery codes")
 	// ListLogins returns the valid logins, oldest first.
@@ -67,6 +70,11 @@ type UserChange struct {
 	// Disabled disables or enables the user. True ends the user's logins and invitations, and disables the user's own devices.
 	// False enables those devices again, except for devices that were also disabled individually.
 	Disabled *bool `json:"disabled,omitempty"`
+	// Groups replace the user's local groups; an empty list removes all. Join and Leave then add and remove single groups.
+	Groups []string `json:"groups,omitzero"`
+	Join   []string `json:"join,omitempty"`
+	Leave  []string `json:"leave,omitempty"`
+	Force  bool     `json:"force,omitempty"` // change the groups even if that locks the caller out
 }
 
 // Login is a person's authenticated browser session.

@@ -71,8 +71,8 @@ type NetworkChange struct {
 }
 
 // These operations control which flows are allowed between devices and networks. A rule's source or destination is a device's
-// name, tag:NAME, network:NAME, an address or prefix, devices, gateways, internet or any. A destination may be followed by
-// ports, as in [fd00::5]:tcp/443,8000-8100,udp/53,icmp.
+// name, tag:NAME, user:NAME, group:NAME, network:NAME, an address or prefix, devices, gateways, internet or any. A destination
+// may be followed by ports, as in [fd00::5]:tcp/443,8000-8100,udp/53,icmp.
 var (
 	ListRules = op[None, Rulebook]("GET /v1/rules", staff, "List defaults, rules and expectations")
 	// ChangeRules refuses a change after which an expectation no longer holds.

@@ -14,7 +14,8 @@ import (
 )
 
 const endsHelp = "An END is a device's NAME (with the networks behind it), tag:NAME, network:NAME, an address, a prefix,\n" +
-	"devices, gateways, internet or any. --to may be followed by ports: network:servers:tcp/443,8000-8100,udp/53,icmp.\n" +
+	"devices, gateways, internet or any. user:NAME and group:NAME select the devices that those people own.\n" +
+	"--to may be followed by ports: network:servers:tcp/443,8000-8100,udp/53,icmp.\n" +
 	"Put an IPv6 address in brackets if ports follow: [fd00::/64]:tcp/22. Replies to allowed flows pass automatically.\n" +
 	"Link-local addresses are allowed only by a link-local prefix. A gateway's mesh and admin ports are allowed only by a\n" +
 	"rule that lists exactly that port, with gateways or a single address as the destination."
@@ -27,7 +28,7 @@ var (
 	ruleNoteFlag = &cli.StringFlag{Name: "note", Usage: "`TEXT` one-line comment"}
 	lockOutFlag  = &cli.BoolFlag{Name: "force", Usage: "proceed even if it locks you out"}
 	flowFlags    = []cli.Flag{
-		&cli.StringFlag{Name: "from", Usage: "`SOURCE` a device, tag:NAME or an address"},
+		&cli.StringFlag{Name: "from", Usage: "`SOURCE` a device, tag:NAME, user:NAME, group:NAME or an address"},
 		&cli.StringFlag{Name: "to", Usage: "`HOST:PORT` destination: a device or an address, with a port such as 443, udp/53 or icmp"},
 	}
 )

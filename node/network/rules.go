@@ -32,8 +32,8 @@ type RulesConfig struct {
 	Log       *slog.Logger
 }
 
-// Rules keeps the engine's filter in line with the store and the host. It holds the tagged and named devices in memory, and
-// reads only what has changed.
+// Rules keeps the engine's filter in line with the store and the host. It holds the tagged, owned and named devices in
+// memory, and reads only what has changed.
 type Rules struct {
 	cfg             RulesConfig
 	wakeup, askHost chan struct{} // capacity 1
@@ -52,7 +52,7 @@ type Rules struct {
 type staleRules struct {
 	all                bool
 	rulebook, networks bool
-	gateways           bool
+	gateways, people   bool
 	devices            map[cluster.Key]struct{}
 }
 
@@ -90,8 +90,11 @@ func (r *Rules) onChange(refs []cluster.Ref) {
 			r.stale.rulebook, r.stale.networks = true, true
 		case cluster.KindNetwork, cluster.KindBranch:
 			r.stale.networks = true
+		case "user", "owner":
+			r.stale.people = true
 		case "gateway", "admission":
 			r.stale.gateways = true
+			r.stale.people = r.stale.people || ref.Kind == "admission" // an eviction may void group memberships
 			loop.Wake(r.askHost)
 		default:
 			continue
@@ -245,6 +248,13 @@ func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, 
 		devices[i].Key = key
 	}
 	s, differs = s.WithDevices(devices...)
+	if stale.all || stale.people {
+		people, err := store.People()
+		if err != nil {
+			return s, false, err
+		}
+		s.People, differs = people, differs || !people.Equal(s.People)
+	}
 	layout, err := r.readLayout(stale.all || stale.gateways)
 	if err != nil {
 		return s, false, err
@@ -315,11 +325,20 @@ func (s RuleState) Compile() *CompiledRules {
 // Tags returns the tags in use, sorted.
 func (c *CompiledRules) Tags() []string { return slices.Sorted(maps.Keys(c.selected.byTag)) }
 
-// Exists reports whether the device, tag or network that a selector names exists.
+// Selected returns the keys of the devices that a device, tag, user or group selector selects, in no order. The slice is shared.
+func (c *CompiledRules) Selected(s cluster.Selector) []cluster.Key { return c.selected.keys(s) }
+
+// Exists reports whether the device, tag, person, group or network that a selector names exists.
 func (c *CompiledRules) Exists(s cluster.Selector) bool {
 	switch s.Kind {
 	case cluster.SelectDevice, cluster.SelectTag:
 		return len(c.selected.keys(s)) > 0
+	case cluster.SelectUser:
+		_, ok := c.People[s.Person]
+		return ok
+	case cluster.SelectGroup:
+		_, ok := c.selected.byGroup[s.Group()]
+		return ok
 	case cluster.SelectNetwork:
 		_, ok := c.Networks[s.Name]
 		return ok
@@ -329,10 +348,14 @@ func (c *CompiledRules) Exists(s cluster.Selector) bool {
 }
 
 // Text formats a selector for display. A device is shown by its current name; a deleted device by its ID, because another device
-// may now have the name.
+// may now have the name. The same holds for a person.
 func (c *CompiledRules) Text(s cluster.Selector) string {
 	if keys := c.selected.keys(s); s.Kind == cluster.SelectDevice && len(keys) > 0 {
 		s.Name, s.Device = c.Selectable[keys[0]].Name, ""
+	}
+	if p, ok := c.People[s.Person]; ok {
+		current := c.People.Selector(p)
+		s.Name, s.Person = current.Name, current.Person
 	}
 	return s.String()
 }
@@ -354,8 +377,8 @@ type Outcome struct {
 func CheckFlow(from, to cluster.Selector) error {
 	single := func(s cluster.Selector) bool { return s.Kind == cluster.SelectDevice || s.Prefix.IsSingleIP() }
 	switch {
-	case !single(from) && from.Kind != cluster.SelectTag:
-		return errors.New("the source must be a device, a tag or one address")
+	case !single(from) && from.Kind != cluster.SelectTag && from.Kind != cluster.SelectUser && from.Kind != cluster.SelectGroup:
+		return errors.New("the source must be a device, a tag, a user, a group or one address")
 	case !single(to):
 		return errors.New("the destination must be a device or one address")
 	case len(to.Ports) != 1 || to.Ports[0].Protocol != "icmp" && to.Ports[0].First != to.Ports[0].Last:
@@ -489,7 +512,7 @@ func (c *CompiledRules) isRouted(s cluster.Selector) bool {
 // sides reports whether a selector may match device addresses, and whether it may match other addresses.
 func (c *CompiledRules) sides(s cluster.Selector) (devices, others bool) {
 	switch s.Kind {
-	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectDevices:
+	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectUser, cluster.SelectGroup, cluster.SelectDevices:
 		return true, false
 	case cluster.SelectAny:
 		return true, true

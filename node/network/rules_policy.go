@@ -15,6 +15,7 @@ import (
 type RuleState struct {
 	cluster.Rulebook
 	Selectable map[cluster.Key]Selectable
+	People     cluster.People
 	Branches   map[cluster.Key][]netip.Prefix
 	Networks   map[string][]netip.Prefix
 	Routed     map[string][]netip.Prefix      // the entries of Networks that are not masqueraded
@@ -22,23 +23,24 @@ type RuleState struct {
 	Layout
 }
 
-// Selectable is a device that has tags or is named by a rule.
+// Selectable is a device that has tags or an owner, or is named by a rule.
 type Selectable struct {
 	Name, RuleID string
 	Tags         cluster.Tags
 	Addresses    []netip.Addr
+	OwnerID      string
 }
 
 func (d Selectable) equal(o Selectable) bool {
-	return d.Name == o.Name && d.RuleID == o.RuleID && d.Tags == o.Tags && slices.Equal(d.Addresses, o.Addresses)
+	return d.Name == o.Name && d.RuleID == o.RuleID && d.Tags == o.Tags && d.OwnerID == o.OwnerID && slices.Equal(d.Addresses, o.Addresses)
 }
 
 // selectableOf returns the zero value for a device that no rule can select.
 func selectableOf(d cluster.Device) Selectable {
-	if d.Tags == "" && d.RuleID == "" {
+	if d.Tags == "" && d.OwnerID == "" && d.RuleID == "" {
 		return Selectable{}
 	}
-	return Selectable{d.Name, d.RuleID, d.Tags, d.Addresses}
+	return Selectable{d.Name, d.RuleID, d.Tags, d.Addresses, d.OwnerID}
 }
 
 // WithDevices returns the state with devices updated, and whether it differs from s. Pass a deleted device with only its key
@@ -59,6 +61,15 @@ func (s RuleState) WithDevices(devices ...cluster.Device) (_ RuleState, differs 
 		}
 	}
 	return s, differs
+}
+
+// WithPerson returns the state with a person added or replaced.
+func (s RuleState) WithPerson(p cluster.Person) RuleState {
+	was := s.People
+	s.People = make(cluster.People, len(was)+1)
+	maps.Copy(s.People, was)
+	s.People[p.ID] = p
+	return s
 }
 
 // WithNetworks returns the state after networks were edited.
@@ -270,6 +281,8 @@ func listensAt(g cluster.Gateway) (addresses []netip.Addr, ports []uint16) {
 // selection indexes the devices that rules can select, and holds the addresses of each network and branch.
 type selection struct {
 	byTag, byRuleID map[string][]cluster.Key
+	byOwner         map[string][]cluster.Key
+	byGroup         map[string][]cluster.Key // has an entry for each group with a member, even without devices
 	ranges          cluster.Ranges
 	branches        map[cluster.Key][]netip.Prefix
 	routed          []netip.Prefix
@@ -282,12 +295,21 @@ func (s RuleState) selection() selection {
 		x.branches[key] = x.ranges.Remaining(prefixes)
 	}
 	x.routed = x.ranges.Remaining(allPrefixes(s.Routed))
+	x.byOwner, x.byGroup = map[string][]cluster.Key{}, map[string][]cluster.Key{}
 	for key, d := range s.Selectable {
+		if d.OwnerID != "" {
+			x.byOwner[d.OwnerID] = append(x.byOwner[d.OwnerID], key)
+		}
 		for _, tag := range d.Tags.List() {
 			x.byTag[tag] = append(x.byTag[tag], key)
 		}
 		if d.RuleID != "" { // two devices share a RuleID if a device got a new key on both sides of a partition
 			x.byRuleID[d.RuleID] = append(x.byRuleID[d.RuleID], key)
+		}
+	}
+	for id, p := range s.People {
+		for _, group := range p.Groups {
+			x.byGroup[group] = append(x.byGroup[group], x.byOwner[id]...)
 		}
 	}
 	return x
@@ -303,6 +325,10 @@ func (x selection) keys(s cluster.Selector) []cluster.Key {
 		return x.byTag[s.Name]
 	case cluster.SelectDevice:
 		return x.byRuleID[s.Device]
+	case cluster.SelectUser:
+		return x.byOwner[s.Person]
+	case cluster.SelectGroup:
+		return x.byGroup[s.Group()]
 	default:
 		return nil
 	}
@@ -365,7 +391,7 @@ func (s RuleState) guarded() []netip.AddrPort {
 
 func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
 	switch end.Kind {
-	case cluster.SelectDevice, cluster.SelectTag:
+	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectUser, cluster.SelectGroup:
 		for _, key := range x.keys(end) {
 			set.Prefixes = append(appendSingles(set.Prefixes, s.Selectable[key].Addresses), x.branches[key]...)
 		}

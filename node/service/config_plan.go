@@ -251,6 +251,7 @@ func edited(e cluster.DeviceEdit) (d cluster.Device) {
 	if text, ok := e.New.Details[cluster.DetailTags]; ok {
 		d.Tags = cluster.Tags(text)
 	}
+	d.OwnerID = ownerAfter(d, e.New.Details)
 	return d
 }
 
@@ -285,6 +286,7 @@ func (p *rulePlan) describe() (changes []api.ConfigChange, removed []string) {
 	}
 	for _, r := range p.change.Put {
 		r.From.Device, r.To.Device = "", "" // print the device names used in the file
+		r.From.Person, r.To.Person = "", ""
 		change := api.ConfigChange{What: api.Added, Object: fmt.Sprintf("rule from %s to %s", r.From, r.To)}
 		if r.Expect != "" {
 			change.Object = fmt.Sprintf("expectation %s from %s to %s", r.Expect, r.From, r.To)

@@ -164,6 +164,9 @@ func (p privileges) mayChange(d cluster.Device, c cluster.DeviceChange) error {
 	set, err1 := cluster.DeviceChange{Details: c.Details}.TagsOf(d.Details)
 	after, err2 := c.TagsOf(d.Details)
 	err := cmp.Or(err1, err2, p.mayAssign(d.Tags, set), p.mayAssign(d.Tags, after), p.mayLiftLimits(d, c.Details))
+	if owner := ownerAfter(d, c.Details); err == nil && owner != d.OwnerID {
+		err = p.mayAssignOwner(owner)
+	}
 	if err == nil && c.Enabled != nil && *c.Enabled {
 		return p.mayGrantAccess("enable", d)
 	}
@@ -171,7 +174,7 @@ func (p privileges) mayChange(d cluster.Device, c cluster.DeviceChange) error {
 }
 
 // changeDevices applies change c to the devices in one transaction. It refuses the change if the caller may not make it, or if
-// it would break an expectation. Unless force is set, it also refuses tag changes that would lock the caller out.
+// it would break an expectation. Unless force is set, it also refuses tag and owner changes that would lock the caller out.
 func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c cluster.DeviceChange, force bool) (err error) {
 	if err := mayRouteToDevice(ctx); err != nil && c.Networks != nil {
 		return err
@@ -190,11 +193,12 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 		if after[i].Tags, err = c.TagsOf(d.Details); err != nil {
 			return err
 		}
-		keys[i], after[i].Networks = d.Key, c.Networks
+		keys[i], after[i].Networks, after[i].OwnerID = d.Key, c.Networks, ownerAfter(d, c.Details)
 	}
 	write := func() error { return done(s.store.ChangeDevices(once(ctx), keys, c)) }
 	_, setsTags := c.Details[cluster.DetailTags]
-	retags := setsTags || len(c.Tag)+len(c.Untag) > 0
+	_, setsOwner := c.Details[cluster.DetailOwner]
+	retags := setsTags || setsOwner || len(c.Tag)+len(c.Untag) > 0
 	if !retags && c.Networks == nil {
 		return write()
 	}

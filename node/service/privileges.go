@@ -15,13 +15,14 @@ import (
 )
 
 // privileges decides whether a device is privileged, that is, has more access than other devices. Only administrators write
-// rules, so other roles must not be able to obtain a privileged device. They could otherwise do so by assigning a tag or an
-// address, by rekeying a device, or by undoing a revocation.
+// rules, so other roles must not be able to obtain a privileged device. They could otherwise do so by assigning a tag, an
+// owner or an address, by rekeying a device, or by undoing a revocation.
 type privileges struct {
 	role     string                // the caller's role
 	rules    []cluster.Rule        // all rules
 	tagRoles map[string][]string   // see cluster.SettingTagRoles
 	isNamed  func(netip.Addr) bool // see cluster.Store.NamedByRules
+	people   cluster.People
 }
 
 // restrictedRole returns the caller's role; "" for an administrator and on the control socket.
@@ -55,7 +56,7 @@ func (s *Service) checkPrivileges(ctx context.Context, check func(privileges) er
 	if err != nil {
 		return err
 	}
-	return check(privileges{role, c.Rules, tagRoles, isNamed})
+	return check(privileges{role, c.Rules, tagRoles, isNamed, c.People})
 }
 
 // named reports whether the matches function returns true for the source or destination of any rule.
@@ -79,10 +80,27 @@ func (p privileges) mayAssign(before, after cluster.Tags) error {
 	return nil
 }
 
-// mayAssignDetails is mayAssign for a new device. Invalid details are reported later, by the write.
+// mayAssignOwner returns an error if a rule selects the devices of the person with the given ID, which may be "". A person whose
+// directory groups are not known may turn out to be in any of them at their next login.
+func (p privileges) mayAssignOwner(id string) error {
+	owner := p.people[id]
+	owner.ID = id
+	unknown := owner.Source != cluster.SourceLocal && len(owner.Groups) == 0
+	selects := func(e cluster.Selector) bool {
+		source, _ := cluster.SplitSource(e.Group())
+		return e.Selects(owner) || unknown && e.Kind == cluster.SelectGroup && source != ""
+	}
+	if id == "" || !p.named(selects) {
+		return nil
+	}
+	return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not assign devices to %s, because rules give access by user or group",
+		p.role, cmp.Or(owner.Name, id))
+}
+
+// mayAssignDetails is mayAssign and mayAssignOwner for a new device. The write reports invalid details later.
 func (p privileges) mayAssignDetails(details map[string]string) error {
 	normal, _ := cluster.NormalDetails(details)
-	return p.mayAssign("", cluster.Tags(normal[cluster.DetailTags]))
+	return cmp.Or(p.mayAssign("", cluster.Tags(normal[cluster.DetailTags])), p.mayAssignOwner(ownerAfter(cluster.Device{}, normal)))
 }
 
 // mayUse returns an error if a rule names any of the addresses. Such addresses are never allocated automatically.
@@ -106,6 +124,8 @@ func (p privileges) mayGrantAccess(action string, d cluster.Device) error {
 		reason = "it has networks behind it"
 	case d.RuleID != "" && p.named(func(e cluster.Selector) bool { return e.Device == d.RuleID }):
 		reason = "a rule refers to it"
+	case p.mayAssignOwner(d.OwnerID) != nil:
+		reason = "rules give access to its owner by user or group"
 	case refused:
 		hint, reason = refusal.Hint, refusal.Message
 	default:

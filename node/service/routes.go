@@ -90,6 +90,7 @@ func (s *Service) accountRoutes(r *api.Router) {
 	api.ServeLogins(r, s)
 	api.ServeOpenID(r, s)
 	api.ListUsers.Serve(r, noInput(s.ListUsers))
+	api.ListGroups.Serve(r, noInput(s.ListGroups))
 	api.AddUser.Serve(r, byInput(s.AddUser))
 	api.SetPassword.Serve(r, func(ctx context.Context, name string, p api.Password) (api.None, error) {
 		return nil, s.SetPassword(ctx, name, p)

@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
@@ -96,6 +97,10 @@ func missingEnd(c *network.CompiledRules, end cluster.Selector) string {
 		return ""
 	case end.Kind == cluster.SelectTag:
 		return "no device has the tag " + end.Name
+	case end.Kind == cluster.SelectGroup:
+		return "no known person is in the group " + end.Name
+	case end.Kind == cluster.SelectUser && strings.Contains(end.Name, "/"): // in a directory
+		return end.Name + " owns no device"
 	}
 	return fmt.Sprintf("%s %s was removed", end.Kind, end.Name)
 }
@@ -125,7 +130,7 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 // rulePlan converts an administrator's rule input to a store change.
 type rulePlan struct {
 	*ruleEnds
-	anyTag, anyNetwork bool // accept tags or networks that do not exist
+	anyTag, anyNetwork bool // accept tags and groups, or networks, that do not exist
 	change             cluster.RuleChange
 }
 
@@ -154,7 +159,7 @@ func (p *rulePlan) add(rules []api.NewRule) error {
 			return api.Errorf(api.Invalid, "", "from %s to %s: %v", w.From, w.To, err)
 		}
 		for _, end := range []cluster.Selector{from, to} {
-			if end.Kind == cluster.SelectTag && !p.anyTag || end.Kind == cluster.SelectNetwork && !p.anyNetwork {
+			if (end.Kind == cluster.SelectTag || end.Kind == cluster.SelectGroup) && !p.anyTag || end.Kind == cluster.SelectNetwork && !p.anyNetwork {
 				err = cmp.Or(err, p.checkExists(end, ", or add --force"))
 			}
 		}
@@ -235,13 +240,21 @@ func (s *Service) checkRules() []api.Check {
 type ruleEnds struct {
 	rules *network.CompiledRules
 	find  func(name string) (cluster.Device, error) // finds a device by name; its errors are API errors
+	// people and groups return what user and group selectors can name.
+	people func() (cluster.People, error)
+	groups func() []api.Group
 
 	named   []cluster.Device // the devices found so far, each with its RuleID
 	unnamed []cluster.Key    // keys of the found devices whose RuleID is not stored yet
 }
 
 func (s *Service) ruleEnds(c *network.CompiledRules) *ruleEnds {
-	return &ruleEnds{rules: c, find: s.deviceCalled}
+	e := &ruleEnds{rules: c, find: s.deviceCalled, people: sync.OnceValues(s.cfg.Access.People)}
+	e.groups = sync.OnceValue(func() []api.Group {
+		people, _ := e.people() // bindPeople reports the error
+		return s.groups(people)
+	})
+	return e
 }
 
 // deviceCalled is like FindDevice but matches only names, so that a mistyped name is not taken for a key prefix.
@@ -264,7 +277,7 @@ func (s *Service) deviceCalled(name string) (cluster.Device, error) {
 	}
 	names = append(names, "devices", "gateways", "internet") // never suggest "any": it resembles many names and allows everything
 	hint := api.DidYouMean(name, names, "`gatemesh device list` lists them")
-	for _, kind := range []cluster.SelectorKind{cluster.SelectTag, cluster.SelectNetwork} {
+	for _, kind := range []cluster.SelectorKind{cluster.SelectGroup, cluster.SelectTag, cluster.SelectNetwork} {
 		if other := (cluster.Selector{Kind: kind, Name: name}); c.Exists(other) {
 			hint = fmt.Sprintf("did you mean %q?", other)
 		}
@@ -275,8 +288,11 @@ func (s *Service) deviceCalled(name string) (cluster.Device, error) {
 func (e *ruleEnds) parse(which, text string) (cluster.Selector, error) {
 	end, err := cluster.ParseSelector(text)
 	if err != nil {
-		const hint = "write a device's name, tag:NAME, network:NAME, an address, a prefix, devices, gateways, internet or any"
+		const hint = "write a device's name, tag:NAME, user:NAME, group:NAME, network:NAME, an address, a prefix, devices, gateways, internet or any"
 		return end, api.Errorf(api.Invalid, hint, "%s %.80q: %v", which, text, err)
+	}
+	if end.Kind == cluster.SelectUser || end.Kind == cluster.SelectGroup {
+		return e.bindPeople(end)
 	}
 	if end.Kind != cluster.SelectDevice || end.Device != "" {
 		return end, nil
@@ -320,13 +336,15 @@ func (e *ruleEnds) ofFlow(fromText, toText string) (from, to cluster.Selector, e
 	return from, to, nil
 }
 
-// checkExists refuses a tag or a network that does not exist. orForce is appended to the hint for a tag.
+// checkExists refuses a tag, group or network that does not exist. orForce is appended to the hint for a tag or group.
 func (e *ruleEnds) checkExists(end cluster.Selector, orForce string) error {
 	switch {
 	case e.rules.Exists(end):
 	case end.Kind == cluster.SelectTag:
 		hint := fmt.Sprintf("assign it to a device with `gatemesh device set NAME --tag %s`%s", end.Name, orForce)
 		return api.Errorf(api.NotFound, api.DidYouMean(end.Name, e.rules.Tags(), hint), "no device has the tag %q", end.Name)
+	case end.Kind == cluster.SelectGroup:
+		return e.checkGroup(end, orForce)
 	case end.Kind == cluster.SelectNetwork:
 		names := slices.Sorted(maps.Keys(e.rules.Networks))
 		return api.Errorf(api.NotFound, api.DidYouMean(end.Name, names, "`gatemesh network list` lists them"), "no network is called %q", end.Name)
@@ -507,7 +525,7 @@ func (s *Service) changingDevices(ctx context.Context, force bool, devices []clu
 func withDevices(state network.RuleState, devices []cluster.Device) network.RuleState {
 	devices = slices.Clone(devices)
 	for i, d := range devices {
-		if len(d.Addresses) == 0 && d.Tags != "" && len(state.Pool) > 0 { // predict the address that it will get
+		if len(d.Addresses) == 0 && (d.Tags != "" || d.OwnerID != "") && len(state.Pool) > 0 { // predict the address that it will get
 			a, _ := cluster.Allocate(state.Pool[0], d.Key, func(a netip.Addr) bool { return slices.Contains(state.Inner, a) })
 			devices[i].Addresses = []netip.Addr{a}
 		}
@@ -520,16 +538,16 @@ func withDevices(state network.RuleState, devices []cluster.Device) network.Rule
 }
 
 // addingDevices calls changingDevices for new devices, which must all have the same details. It skips the check if the devices
-// have no tags or networks, because no rule can select such devices.
+// have no tags, owner or networks, because no rule can select such devices.
 func (s *Service) addingDevices(ctx context.Context, want []cluster.DesiredDevice, write func() error) error {
 	details, err := cluster.NormalDetails(want[0].Details)
-	if err != nil || details[cluster.DetailTags] == "" && len(want[0].Networks) == 0 {
+	if err != nil || details[cluster.DetailTags]+details[cluster.DetailOwner] == "" && len(want[0].Networks) == 0 {
 		return write() // the write function reports invalid details itself
 	}
 	devices := make([]cluster.Device, len(want))
 	for i, w := range want {
 		devices[i] = cluster.Device{Key: w.Key, Name: w.Name, Addresses: w.Addresses, Networks: w.Networks}
-		devices[i].Tags = cluster.Tags(details[cluster.DetailTags])
+		devices[i].Tags, devices[i].OwnerID = cluster.Tags(details[cluster.DetailTags]), ownerAfter(cluster.Device{}, details)
 	}
 	return s.changingDevices(ctx, true, devices, write)
 }

@@ -11,6 +11,7 @@ import (
 	"gatemesh/node/admin/access"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
+	"gatemesh/node/network"
 )
 
 // Limits on the length of a password, in bytes.
@@ -52,6 +53,7 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 			Name: u.Name, Role: u.Role, Created: u.Created, TOTP: u.TOTP != "", Disabled: u.Disabled,
 			TOTPMissing: required && u.TOTP == "", RecoveryCodes: u.RecoveryCodes, Devices: devices, Invitations: len(h.Invitations),
 			APITokens: append([]string{}, h.APITokens...), JoinTokens: len(h.JoinTokens), EnrolKeys: h.EnrolKeys,
+			Groups: append([]string{}, u.Groups...),
 		})
 	}
 	return out, nil
@@ -81,7 +83,7 @@ func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) 
 	if err != nil {
 		return api.User{}, err
 	}
-	if err := done(s.store.AddUser(once(ctx), u.Name, u.Role, v)); err != nil {
+	if err := done(s.store.AddUser(once(ctx), u.Name, u.Role, v, u.Groups...)); err != nil {
 		return api.User{}, userError(u.Name, err)
 	}
 	s.log.Info("user added", "user", u.Name, "role", u.Role)
@@ -91,6 +93,7 @@ func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) 
 // ChangeUser implements [api.ChangeUser].
 func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange) (api.User, error) {
 	change := cluster.UserChange{Role: c.Role, Disabled: c.Disabled}
+	change.GroupChange = cluster.GroupChange{Groups: c.Groups, Join: c.Join, Leave: c.Leave}
 	if c.ResetTOTP {
 		change.TOTP = new(string)
 	}
@@ -107,6 +110,9 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 				return err
 			}
 		}
+		if !change.GroupChange.IsZero() {
+			return s.changeGroups(ctx, name, change, c.Force)
+		}
 		return s.store.ChangeUser(ctx, name, change)
 	})
 	if err == nil && c.Disabled != nil {
@@ -119,6 +125,26 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 		return api.User{}, userError(name, err)
 	}
 	return s.showUser(name)
+}
+
+// changeGroups writes a change that includes groups. It refuses groups that would break an expectation or, unless force is set,
+// lock the caller out.
+func (s *Service) changeGroups(ctx context.Context, name string, c cluster.UserChange, force bool) error {
+	u, err := s.store.User(name)
+	if err != nil {
+		return err
+	}
+	for _, group := range c.Leave {
+		if !slices.Contains(u.Groups, group) { // a mistyped name must not look like a revocation
+			return api.Errorf(api.NotFound, api.DidYouMean(group, u.Groups, "nothing was changed"), "%s is not in the local group %.70q", name, group)
+		}
+	}
+	after := cluster.Person{ID: ownerID(u), Source: cluster.SourceLocal, Name: name}
+	if after.Groups, err = c.Apply(u.Groups); err != nil {
+		return err
+	}
+	simulate := func(state network.RuleState) network.RuleState { return state.WithPerson(after) }
+	return s.keepingExpectations(ctx, force, simulate, func() error { return s.store.ChangeUser(ctx, name, c) })
 }
 
 // RenewRecoveryCodes implements [api.RenewRecoveryCodes].

@@ -1,0 +1,219 @@
+package cluster
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster/crdt"
+)
+
+// The sources of people and groups. A directory's source equals its [Owner.Method].
+const (
+	SourceLocal = "local"
+	SourceLDAP  = "ldap"
+	SourceOIDC  = "oidc"
+)
+
+// Qualify returns the qualified name of a person or group: NAME for a local one, and SOURCE/NAME for one in a directory. Local
+// names have no slash, so equal names from different sources stay distinct.
+func Qualify(source, name string) string {
+	if source == SourceLocal {
+		return name
+	}
+	return source + "/" + name
+}
+
+// SplitSource splits SOURCE/NAME. The source is "" if text does not begin with one.
+func SplitSource(text string) (source, name string) {
+	if source, name, ok := strings.Cut(text, "/"); ok && (source == SourceLocal || source == SourceLDAP || source == SourceOIDC) {
+		return source, name
+	}
+	return "", text
+}
+
+// Person is a local user or a person in a directory, as rules see them.
+type Person struct {
+	ID       string // as in Details.OwnerID
+	Source   string
+	Name     string
+	Groups   []string // qualified names, sorted
+	Disabled bool
+}
+
+// Selects reports whether s is a user or group selector that selects the devices of p.
+func (s Selector) Selects(p Person) bool {
+	return s.Kind == SelectUser && s.Person == p.ID && p.ID != "" || s.Kind == SelectGroup && slices.Contains(p.Groups, s.Group())
+}
+
+// People holds people by ID.
+type People map[string]Person
+
+// Equal reports whether both have the same people with the same fields.
+func (all People) Equal(other People) bool {
+	return maps.EqualFunc(all, other, func(a, b Person) bool {
+		return a.Name == b.Name && a.Disabled == b.Disabled && slices.Equal(a.Groups, b.Groups) // the ID implies the source
+	})
+}
+
+// Find returns the people that NAME or SOURCE/NAME refers to, sorted by source and ID. A directory may give the name of a person
+// who has left to somebody else, so a disabled person is left out if their source has an enabled namesake.
+func (all People) Find(text string) (found []Person) {
+	source, name := SplitSource(text)
+	enabled := map[string]bool{} // by source
+	for _, p := range all {
+		if p.Name == name && (source == "" || p.Source == source) {
+			found, enabled[p.Source] = append(found, p), enabled[p.Source] || !p.Disabled
+		}
+	}
+	slices.SortFunc(found, func(a, b Person) int {
+		return cmp.Or(strings.Compare(a.Source, b.Source), strings.Compare(a.ID, b.ID))
+	})
+	return slices.DeleteFunc(found, func(p Person) bool { return p.Disabled && enabled[p.Source] })
+}
+
+// Selector returns a selector for p. It has the ID only if Find cannot identify p by name.
+func (all People) Selector(p Person) Selector {
+	for _, name := range []string{Qualify(p.Source, p.Name), p.Source + "/" + p.Name} {
+		if found := all.Find(name); len(found) == 1 && found[0].ID == p.ID {
+			return Selector{Kind: SelectUser, Name: name}
+		}
+	}
+	return Selector{Kind: SelectUser, Name: Qualify(p.Source, p.Name), Person: p.ID}
+}
+
+// People returns the local users, and the people in directories who have an [Owner] record. A group membership that an evicted
+// gateway wrote is left out (see evictionEffects.ignored).
+func (s *Store) People() (People, error) {
+	all := People{}
+	return all, s.viewMembership(func(txn snapshot, v *evictionEffects) error {
+		users := crdt.EachOf(txn, kindUser, func(name []byte, e *entity) (err error) {
+			if !e.Alive() {
+				return nil
+			}
+			p := Person{ID: PersonID(MethodPassword, userID(string(name), e)), Source: SourceLocal, Name: string(name), Disabled: userDisabled(e)}
+			p.Groups, err = v.groupsOf(txn, e)
+			all[p.ID] = p
+			return err
+		})
+		return cmp.Or(users, crdt.EachOf(txn, kindOwner, func(id []byte, e *entity) error {
+			o := decodeOwner(e)
+			if o.Method != SourceLDAP && o.Method != SourceOIDC || o.ID != fmt.Sprintf("%x", id) {
+				return nil
+			}
+			ignored, err := v.ignored(txn, e.Get(fieldValue))
+			if ignored {
+				o.Groups = nil
+			}
+			all[o.ID] = o.AsPerson()
+			return err
+		}))
+	})
+}
+
+// AsPerson converts the record of a person in a directory.
+func (o Owner) AsPerson() Person {
+	p := Person{ID: o.ID, Source: o.Method, Name: o.Name, Disabled: o.Disabled}
+	for _, group := range o.Groups {
+		p.Groups = append(p.Groups, Qualify(o.Method, group))
+	}
+	return p
+}
+
+const (
+	// fieldGroup, followed by the name of a local group, is a field of a user that is not empty while the user is a member. Each
+	// membership has its own cell, so concurrent edits of different groups all take effect, and adding a user to one group never
+	// undoes their removal from another.
+	fieldGroup = "group/"
+
+	// MaxGroups is the number of local groups that one user may be in.
+	MaxGroups = 64
+)
+
+// GroupError says why a list of local groups is not valid.
+type GroupError struct{ Reason string }
+
+func (e *GroupError) Error() string { return e.Reason }
+
+// Refusal implements [Refusal].
+func (e *GroupError) Refusal() (code, hint string) { return "invalid", "" }
+
+func checkGroup(name string) error {
+	if !tagText.MatchString(name) {
+		return &GroupError{fmt.Sprintf("%.40q is not a valid group: want up to 32 lower-case letters, digits, '-', '_' and '.'", name)}
+	}
+	return nil
+}
+
+// NormalGroups returns the names of local groups sorted and without duplicates, or a *GroupError.
+func NormalGroups(groups []string) ([]string, error) {
+	groups = slices.Compact(slices.Sorted(slices.Values(groups)))
+	for _, name := range groups {
+		if err := checkGroup(name); err != nil {
+			return nil, err
+		}
+	}
+	if len(groups) > MaxGroups {
+		return nil, &GroupError{fmt.Sprintf("a user can be in at most %d groups", MaxGroups)}
+	}
+	return groups, nil
+}
+
+// groupsOf returns User.Groups.
+func (v *evictionEffects) groupsOf(s source, user *entity) (groups []string, err error) {
+	for i := range user.Cells {
+		c := &user.Cells[i]
+		name, ok := strings.CutPrefix(c.Field, fieldGroup)
+		if !ok || len(c.Value) == 0 || checkGroup(name) != nil {
+			continue
+		}
+		if ignored, err := v.ignored(s, c); err != nil {
+			return nil, err
+		} else if !ignored {
+			groups = append(groups, name)
+		}
+	}
+	slices.Sort(groups)
+	return groups, nil
+}
+
+// GroupChange is a change of a user's local groups. The zero value changes nothing.
+type GroupChange struct {
+	Groups      []string // if not nil, replaces the groups
+	Join, Leave []string // are then added and removed
+}
+
+// IsZero reports whether c changes nothing.
+func (c GroupChange) IsZero() bool { return c.Groups == nil && len(c.Join)+len(c.Leave) == 0 }
+
+// Apply returns the groups after the change, sorted, or a *GroupError.
+func (c GroupChange) Apply(groups []string) ([]string, error) {
+	if c.Groups != nil {
+		groups = c.Groups
+	}
+	leaves := func(name string) bool { return slices.Contains(c.Leave, name) }
+	return NormalGroups(slices.DeleteFunc(slices.Concat(groups, c.Join), leaves))
+}
+
+// changeGroups writes the memberships that c changes.
+func (t *tx) changeGroups(user ref, c GroupChange) error {
+	if c.IsZero() {
+		return nil
+	}
+	e, err1 := t.Entity(user)
+	v, err2 := readEvictionEffects(t)
+	if err := cmp.Or(err1, err2); err != nil {
+		return err
+	}
+	was, err1 := v.groupsOf(t, e)
+	is, err2 := c.Apply(was)
+	err := cmp.Or(err1, err2)
+	for _, name := range slices.Concat(was, is) {
+		if member := slices.Contains(is, name); err == nil && member != slices.Contains(was, name) {
+			err = t.Put(user, fieldGroup+name, []byte(flagText(member)))
+		}
+	}
+	return err
+}

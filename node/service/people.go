@@ -1,0 +1,154 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/node/admin/directory"
+	"gatemesh/node/api"
+)
+
+// ListGroups implements [api.ListGroups].
+func (s *Service) ListGroups(context.Context) ([]api.Group, error) {
+	people, err := s.cfg.Access.People()
+	if err != nil {
+		return nil, err
+	}
+	return s.groups(people), nil
+}
+
+// groups returns the groups that have a member among people, and the directory groups that have a role. They are sorted by name.
+func (s *Service) groups(people cluster.People) []api.Group {
+	members := map[string]int{}
+	for _, id := range s.cfg.Access.RoleGroups() {
+		members[id] = 0
+	}
+	for _, p := range people {
+		for _, id := range p.Groups {
+			members[id]++
+		}
+	}
+	all, namesakes := make([]api.Group, 0, len(members)), map[string]int{}
+	for _, id := range slices.Sorted(maps.Keys(members)) {
+		g := describeGroup(id)
+		g.People = members[id]
+		all = append(all, g)
+		namesakes[g.Name]++
+	}
+	for i, g := range all {
+		if g.Source == cluster.SourceLocal && namesakes[g.Name] > 1 {
+			all[i].Selector = cluster.Selector{Kind: cluster.SelectGroup, Name: g.Source + "/" + g.Name}.String()
+		}
+	}
+	slices.SortStableFunc(all, func(a, b api.Group) int { return strings.Compare(a.Name, b.Name) })
+	return all
+}
+
+// describeGroup returns the group with a qualified name, without its number of people.
+func describeGroup(id string) api.Group {
+	source, name := cluster.SplitSource(id)
+	if source == cluster.SourceLDAP {
+		name = directory.ShortName(name)
+	}
+	return api.Group{ID: id, Name: name, Source: cmp.Or(source, cluster.SourceLocal), Selector: cluster.Selector{Kind: cluster.SelectGroup, Name: id}.String()}
+}
+
+// findPerson returns the one person that NAME or SOURCE/NAME refers to. Its errors are API errors.
+func findPerson(people cluster.People, name string) (cluster.Person, error) {
+	found := people.Find(name)
+	if len(found) == 1 {
+		return found[0], nil
+	}
+	var names []string
+	for _, p := range found {
+		names = append(names, people.Selector(p).String())
+	}
+	if len(found) > 1 {
+		return cluster.Person{}, api.Errorf(api.Ambiguous, "choose one of "+api.NameFew(names), "several people are called %.70q", name)
+	}
+	for _, p := range people {
+		names = append(names, p.Name)
+	}
+	slices.Sort(names)
+	hint := api.DidYouMean(name, names, "add the user first; a person in a directory must log in once")
+	return cluster.Person{}, api.Errorf(api.NotFound, hint, "no person is called %.70q", name)
+}
+
+// findGroup returns the qualified name of the group that NAME or SOURCE/NAME refers to, and whether that group is among groups.
+// An unknown name without a source is taken for a local group. The errors are API errors.
+func findGroup(groups []api.Group, text string) (id string, known bool, err error) {
+	source, name := cluster.SplitSource(text)
+	dn, isDN := directory.NormalDN(name)
+	var found []api.Group
+	var selectors []string
+	for _, g := range groups {
+		same := g.Name == name || g.Source == cluster.SourceLDAP && (strings.EqualFold(g.Name, name) || isDN && g.ID == cluster.Qualify(g.Source, dn))
+		if same && (source == "" || g.Source == source) {
+			found, selectors = append(found, g), append(selectors, g.Selector)
+		}
+	}
+	switch {
+	case len(found) == 1:
+		return found[0].ID, true, nil
+	case len(found) > 1:
+		return "", false, api.Errorf(api.Ambiguous, "choose one of "+api.NameFew(selectors), "several groups are called %.70q", text)
+	case source == cluster.SourceLDAP && isDN:
+		return cluster.Qualify(source, dn), false, nil
+	case source == cluster.SourceOIDC:
+		return text, false, nil
+	}
+	if _, err := cluster.NormalGroups([]string{name}); err != nil || source == cluster.SourceLDAP {
+		return "", false, unknownGroup(groups, text, "")
+	}
+	return name, false, nil
+}
+
+// unknownGroup returns the error for a group without known members. orForce is appended to the hint.
+func unknownGroup(groups []api.Group, text, orForce string) error {
+	names := make([]string, len(groups))
+	for i, g := range groups {
+		names[i] = g.Name
+	}
+	hint := "add a user to the group; for a directory's group, have a member log in, or write group:ldap/DN or group:oidc/NAME" + orForce
+	return api.Errorf(api.NotFound, api.DidYouMean(text, names, hint), "no known person is in the group %.200q", text)
+}
+
+// bindPeople resolves a user selector to one person and a group selector to one source, so that no namesake gets their access.
+func (e *ruleEnds) bindPeople(end cluster.Selector) (cluster.Selector, error) {
+	if end.Person != "" {
+		return end, nil
+	}
+	people, err := e.people()
+	if err != nil {
+		return end, err
+	}
+	if end.Kind == cluster.SelectGroup {
+		end.Name, _, err = findGroup(e.groups(), end.Name)
+		return end, err
+	}
+	p, err := findPerson(people, end.Name)
+	end.Name, end.Person = cluster.Qualify(p.Source, p.Name), p.ID
+	return end, err
+}
+
+// checkGroup refuses a group that has neither a known member nor a role.
+func (e *ruleEnds) checkGroup(end cluster.Selector, orForce string) error {
+	if slices.ContainsFunc(e.groups(), func(g api.Group) bool { return g.ID == end.Group() }) {
+		return nil
+	}
+	return unknownGroup(e.groups(), end.Name, orForce)
+}
+
+// ownerAfter returns the ID of the owner that d has once the given details are written.
+func ownerAfter(d cluster.Device, details map[string]string) string {
+	text, set := details[cluster.DetailOwner]
+	if !set {
+		return d.OwnerID
+	}
+	id, _, _ := strings.Cut(text, " ")
+	return id
+}
