@@ -36,7 +36,8 @@ type Owner struct {
 	// disabled or removed.
 	Disabled bool   `cbor:"4,keyasint,omitempty"`
 	Secret   []byte `cbor:"5,keyasint,omitempty"` // for directory queries about the person, in the caller's encoding
-	// Groups are the person's groups at the directory's last confirmation, sorted, and not qualified. See User for local groups.
+	// Groups are the person's groups in the directory, sorted and not qualified. They are empty while the directory does not
+	// confirm the person. See User for local groups.
 	Groups []string `cbor:"6,keyasint,omitempty"`
 }
 

@@ -40,12 +40,25 @@ type Person struct {
 	Source   string
 	Name     string
 	Groups   []string // qualified names, sorted
-	Disabled bool
+	Disabled bool     // no user or group selector selects the person's devices
 }
 
-// Selects reports whether s is a user or group selector that selects the devices of p.
+// Selects reports whether s is a user or group selector that names p or one of p's groups. It ignores p.Disabled.
 func (s Selector) Selects(p Person) bool {
 	return s.Kind == SelectUser && s.Person == p.ID && p.ID != "" || s.Kind == SelectGroup && slices.Contains(p.Groups, s.Group())
+}
+
+// Groups returns the qualified names of the groups that rules and expectations name, sorted.
+func (b Rulebook) Groups() (groups []string) {
+	for _, r := range slices.Concat(b.Rules, b.Expectations) {
+		for _, end := range []Selector{r.From, r.To} {
+			if end.Kind == SelectGroup {
+				groups = append(groups, end.Group())
+			}
+		}
+	}
+	slices.Sort(groups)
+	return slices.Compact(groups)
 }
 
 // People holds people by ID.
@@ -84,19 +97,20 @@ func (all People) Selector(p Person) Selector {
 	return Selector{Kind: SelectUser, Name: Qualify(p.Source, p.Name), Person: p.ID}
 }
 
-// People returns the local users, and the people in directories who have an [Owner] record. A group membership that an evicted
-// gateway wrote is left out (see evictionEffects.ignored).
+// People returns the local users, and the people in directories who have an [Owner] record. Ignored writes of an evicted
+// gateway grant nothing: such a group membership is left out, and a person whom such a write enables counts as disabled.
 func (s *Store) People() (People, error) {
 	all := People{}
 	return all, s.viewMembership(func(txn snapshot, v *evictionEffects) error {
-		users := crdt.EachOf(txn, kindUser, func(name []byte, e *entity) (err error) {
+		users := crdt.EachOf(txn, kindUser, func(name []byte, e *entity) error {
 			if !e.Alive() {
 				return nil
 			}
-			p := Person{ID: PersonID(MethodPassword, userID(string(name), e)), Source: SourceLocal, Name: string(name), Disabled: userDisabled(e)}
-			p.Groups, err = v.groupsOf(txn, e)
-			all[p.ID] = p
-			return err
+			id := PersonID(MethodPassword, userID(string(name), e))
+			groups, err1 := v.groupsOf(txn, e)
+			ignored, err2 := v.ignored(txn, e.Get(fieldDisabled))
+			all[id] = Person{ID: id, Source: SourceLocal, Name: string(name), Groups: groups, Disabled: ignored || userDisabled(e)}
+			return cmp.Or(err1, err2)
 		})
 		return cmp.Or(users, crdt.EachOf(txn, kindOwner, func(id []byte, e *entity) error {
 			o := decodeOwner(e)
@@ -105,7 +119,7 @@ func (s *Store) People() (People, error) {
 			}
 			ignored, err := v.ignored(txn, e.Get(fieldValue))
 			if ignored {
-				o.Groups = nil
+				o.Groups, o.Disabled = nil, true
 			}
 			all[o.ID] = o.AsPerson()
 			return err

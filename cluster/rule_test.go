@@ -15,10 +15,11 @@ var selectorTexts = map[string]string{ // what is written, and how it is shown; 
 	"device:10.0.0.1": "device:10.0.0.1", "tag:tcp": "tag:tcp", "gateways:tcp/8443": "gateways:tcp/8443",
 	"network:servers:udp/53,tcp/3389,443,443,icmp": "network:servers:icmp,tcp/443,3389,udp/53",
 	"any:tcp,tcp/8000-8100":                        "any:tcp,tcp/8000-8100",
-	"10.0.0.5/32:tcp/1":                            "10.0.0.5:tcp/1", "fd00::5:443": "fd00::5:443", "[fd00::/64]": "fd00::/64", "[fd00::5]:udp/53": "[fd00::5]:udp/53",
+	"group:ldap/cn=a b,dc=c:tcp/22":                "group:ldap/cn=a%20b,dc=c:tcp/22", "user:anna@example.org": "user:anna@example.org",
+	"10.0.0.5/32:tcp/1": "10.0.0.5:tcp/1", "fd00::5:443": "fd00::5:443", "[fd00::/64]": "fd00::/64", "[fd00::5]:udp/53": "[fd00::5]:udp/53",
 
 	"": "", "anna:": "", "anna:443": "", "anna:tcp/0": "", "anna:tcp/65536": "", "anna:tcp/2-1": "", "anna:icmp/8": "", "anna:icmp,80": "",
-	"tag:": "", "tag:Big": "", "group:x:tcp": "", "10.0.0.5/24": "", "10.0.0.0/33": "", "fd00::5:tcp/443": "", "[fd00::5": "", "[anna]": "",
+	"tag:": "", "tag:Big": "", "team:x:tcp": "", "group:": "", "user:ldap/": "", "user:%zz": "", "10.0.0.5/24": "", "10.0.0.0/33": "", "fd00::5:tcp/443": "", "[fd00::5": "", "[anna]": "",
 	"fe80::1%eth0": "", "::ffff:10.0.0.1": "", "anna@1": "", "an na": "",
 }
 

@@ -63,6 +63,8 @@ func requestsInTwoParts() []twoParts {
 		{api.RotateKey, "gossip", `{"skip":["b"]}`, `{"skip":["b","nobody"]}`, ""},
 		{api.AddUser, "", `{"name":"ben","password":"a long password"}`, `{"role":"king"}`, ""},
 		{api.ChangeUser, "ben", `{"disabled":true}`, `{"role":"king"}`, ""},
+		{api.ChangeUser, "ben", `{"role":"viewer","join":["ops"]}`, `{"leave":["dev"]}`, ""},
+		{api.AddUser, "", `{"name":"cleo","password":"a long password"}`, `{"groups":["No Group"]}`, ""},
 		{api.CreateAPIToken, "", `{"name":"robot","role":"viewer"}`, `{"ttl":-1}`, ""},
 		{api.CreateToken, "", `{"label":"next"}`, `{"address":["no such!"]}`, ""},
 		{api.CreateEnrolKey, "", `{"name":"fleet"}`, `{"tags":["No Tag"]}`, ""},

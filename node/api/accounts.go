@@ -15,6 +15,7 @@ var (
 
 // User is a person with a password in the cluster.
 type User struct {
+	ID      string    `json:"id"` // as in Person.ID; a new user with the name of a removed user has another ID
 	Name    string    `json:"name"`
 	Role    string    `json:"role"`
 	Created time.Time `json:"created"`

@@ -229,9 +229,10 @@ type Device struct {
 	// All fields of the embedded Details are non-nil, except possibly Tags. Details.Owner and Details.Expires are shadowed by
 	// the fields below.
 	Details
-	Owner   string     `json:"owner"`   // name of the person who added the device as their own; "" if it has no owner
-	Expires *time.Time `json:"expires"` // nil: never
-	Expired bool       `json:"expired"` // an expired device is refused even if it is enabled
+	Owner   string     `json:"owner"`    // name of the person who owns the device; "" if it has no owner
+	OwnerID string     `json:"owner_id"` // ID of that person
+	Expires *time.Time `json:"expires"`  // nil: never
+	Expired bool       `json:"expired"`  // an expired device is refused even if it is enabled
 
 	File  *DeviceFile `json:"file"`  // nil if no configuration file was recorded
 	Reach *Reach      `json:"reach"` // nil: not connected

@@ -1,7 +1,37 @@
 package api
 
-// ListGroups returns the groups that have a known member, and the directory groups that have a role. They are sorted by name.
-var ListGroups = list[None, Group]("GET /v1/groups", viewers, "List the groups that rules can name")
+// These operations show the people and groups that rules can name. A person in a directory is known while they are logged in,
+// and from their first device on.
+var (
+	// ListGroups returns the groups that have a known member or a role, or that a rule names. They are sorted by name.
+	ListGroups = list[None, Group]("GET /v1/groups", viewers, "List the groups that rules can name")
+	// ListPeople returns the local users and the known people in directories, sorted by name.
+	ListPeople = list[None, Person]("GET /v1/people", admins, "List the people that rules can name")
+	// ShowPerson takes a person's ID, NAME or SOURCE/NAME.
+	ShowPerson = op[None, PersonDetails]("GET /v1/people/{ref}", admins, "Show a person with their devices and rules")
+)
+
+// Person is a local user or a person in a directory.
+type Person struct {
+	ID       string   `json:"id"` // as in Device.OwnerID
+	Name     string   `json:"name"`
+	Source   string   `json:"source"`   // "local", "ldap" or "oidc"
+	Selector string   `json:"selector"` // names exactly this person in a rule
+	Groups   []string `json:"groups"`   // the Group.Name of each group, sorted
+	Disabled bool     `json:"disabled"` // the person's devices cannot connect
+	Devices  int      `json:"devices"`  // number of devices that the person owns
+}
+
+// MaxPersonDevices is the maximum length of PersonDetails.Owned.
+const MaxPersonDevices = 50
+
+// PersonDetails is a person with their devices and rules.
+type PersonDetails struct {
+	Person
+	User  *User    `json:"user"`  // nil for a person in a directory
+	Owned []Device `json:"owned"` // the first devices by name
+	Rules []Rule   `json:"rules"` // the rules that name the person or one of their groups
+}
 
 // Group is a set of people. A local group exists while a [User] is in it.
 type Group struct {

@@ -342,7 +342,7 @@ func deviceSetCommand() *cli.Command {
 		Name: "set", Usage: "change the tags, expiry, note or other details of devices", ArgsUsage: "NAME...",
 		Description: expiresHelp + "\nAn expired device that is renewed connects again with its existing configuration.\n" +
 			"To change that configuration, such as DNS and MTU, use `gatemesh device file`.",
-		Flags:  slices.Concat([]cli.Flag{namesFlag, tagFlag, untagFlag, networksFlag}, detailFlags("add", "set"), []cli.Flag{noOwnerFlag, lockOutFlag}),
+		Flags:  slices.Concat([]cli.Flag{namesFlag, tagFlag, untagFlag, networksFlag}, detailFlags("add", "set"), []cli.Flag{ownerFlag, noOwnerFlag, lockOutFlag}),
 		Action: deviceSet,
 	}
 }
@@ -358,6 +358,9 @@ func deviceSet(c *cli.Context) error {
 	}
 	if c.Bool(noOwnerFlag.Name) {
 		change.Owner = new("")
+	}
+	if err := readOwner(c, &change.Details); err != nil {
+		return err
 	}
 	if change.Networks, err = parseNetworks(c, len(devices)); err != nil {
 		return err

@@ -27,6 +27,10 @@ func userCommand() *cli.Command {
 				Flags: []cli.Flag{passwordFlag},
 			}, readPassword, nil),
 			derive(api.ChangeUser, cli.Command{Name: "role", Usage: "change a user's role", ArgsUsage: "NAME ROLE"}, nil, nil),
+			groupChangeCommand("add-group", "add a user to a local group", func(c *api.UserChange) *[]string { return &c.Join }),
+			groupChangeCommand("remove-group", "remove a user from a local group", func(c *api.UserChange) *[]string { return &c.Leave }),
+			derive(api.ListGroups, cli.Command{Name: "groups", Usage: "list the local and directory groups that rules can name"}, nil, groupTable),
+			derive(api.ListPeople, cli.Command{Name: "people", Usage: "list the users and directory people that rules can name"}, nil, personTable),
 			derive(api.ChangeUser, cli.Command{Name: "reset-totp", Usage: "switch a user's one-time codes off, and end their logins", ArgsUsage: name},
 				always(api.UserChange{ResetTOTP: true}), nil),
 			derive(api.RenewRecoveryCodes, cli.Command{
@@ -131,7 +135,7 @@ func logOut(c *cli.Context, ref string) error {
 	})
 }
 
-var userTable = asTable(table.Row{"name", "role", "totp", "created", "state", "devices"},
+var userTable = asTable(table.Row{"name", "role", "totp", "created", "state", "devices", "groups"},
 	func(u api.User) table.Row {
 		totp := "off"
 		if u.TOTP {
@@ -143,7 +147,7 @@ var userTable = asTable(table.Row{"name", "role", "totp", "created", "state", "d
 		if u.Disabled {
 			state = "disabled"
 		}
-		return table.Row{u.Name, u.Role, totp, localTime(u.Created), state, len(u.Devices)}
+		return table.Row{u.Name, u.Role, totp, localTime(u.Created), state, len(u.Devices), strings.Join(u.Groups, ",")}
 	})
 
 var loginTable = asTable(table.Row{"id", "name", "role", "by", "from", "since", "expires"},

@@ -348,7 +348,8 @@ func (c *CompiledRules) Exists(s cluster.Selector) bool {
 }
 
 // Text formats a selector for display. A device is shown by its current name; a deleted device by its ID, because another device
-// may now have the name. The same holds for a person.
+// may now have the name. The same holds for a person. A local group is shown with its source once people in a directory own
+// devices, because the directory may have a group of the same name.
 func (c *CompiledRules) Text(s cluster.Selector) string {
 	if keys := c.selected.keys(s); s.Kind == cluster.SelectDevice && len(keys) > 0 {
 		s.Name, s.Device = c.Selectable[keys[0]].Name, ""
@@ -356,6 +357,9 @@ func (c *CompiledRules) Text(s cluster.Selector) string {
 	if p, ok := c.People[s.Person]; ok {
 		current := c.People.Selector(p)
 		s.Name, s.Person = current.Name, current.Person
+	}
+	if source, _ := cluster.SplitSource(s.Name); s.Kind == cluster.SelectGroup && source == "" && c.selected.hasDirectory {
+		s.Name = cluster.SourceLocal + "/" + s.Name
 	}
 	return s.String()
 }

@@ -281,8 +281,9 @@ func listensAt(g cluster.Gateway) (addresses []netip.Addr, ports []uint16) {
 // selection indexes the devices that rules can select, and holds the addresses of each network and branch.
 type selection struct {
 	byTag, byRuleID map[string][]cluster.Key
-	byOwner         map[string][]cluster.Key
+	byOwner         map[string][]cluster.Key // only for people who exist and are enabled
 	byGroup         map[string][]cluster.Key // has an entry for each group with a member, even without devices
+	hasDirectory    bool                     // some person is in a directory
 	ranges          cluster.Ranges
 	branches        map[cluster.Key][]netip.Prefix
 	routed          []netip.Prefix
@@ -297,7 +298,7 @@ func (s RuleState) selection() selection {
 	x.routed = x.ranges.Remaining(allPrefixes(s.Routed))
 	x.byOwner, x.byGroup = map[string][]cluster.Key{}, map[string][]cluster.Key{}
 	for key, d := range s.Selectable {
-		if d.OwnerID != "" {
+		if owner, ok := s.People[d.OwnerID]; ok && !owner.Disabled {
 			x.byOwner[d.OwnerID] = append(x.byOwner[d.OwnerID], key)
 		}
 		for _, tag := range d.Tags.List() {
@@ -308,6 +309,7 @@ func (s RuleState) selection() selection {
 		}
 	}
 	for id, p := range s.People {
+		x.hasDirectory = x.hasDirectory || p.Source != cluster.SourceLocal
 		for _, group := range p.Groups {
 			x.byGroup[group] = append(x.byGroup[group], x.byOwner[id]...)
 		}

@@ -230,7 +230,7 @@ func (s *Service) device(d cluster.Device, names map[cluster.GatewayID]string, s
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)
 	out.Details = apiDetails(d.AllTexts())
-	out.Tags, out.Owner, out.Expired = d.Tags.List(), d.Owner, s.sessions.Expired(d)
+	out.Tags, out.Owner, out.OwnerID, out.Expired = d.Tags.List(), d.Owner, d.OwnerID, s.sessions.Expired(d)
 	if !d.Expires.IsZero() {
 		out.Expires = new(d.Expires)
 	}

@@ -3,6 +3,7 @@ package service
 import (
 	"cmp"
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"strings"
@@ -11,6 +12,84 @@ import (
 	"gatemesh/node/admin/directory"
 	"gatemesh/node/api"
 )
+
+// ListPeople implements [api.ListPeople].
+func (s *Service) ListPeople(context.Context) ([]api.Person, error) {
+	people, err1 := s.cfg.Access.People()
+	owned, err2 := s.cfg.Access.OwnedResources()
+	if err := cmp.Or(err1, err2); err != nil {
+		return nil, err
+	}
+	namesakes := map[string]cluster.People{} // avoids a search through all people for each selector
+	for id, p := range people {
+		if namesakes[p.Name] == nil {
+			namesakes[p.Name] = cluster.People{}
+		}
+		namesakes[p.Name][id] = p
+	}
+	all := make([]api.Person, 0, len(people))
+	for id, p := range people {
+		all = append(all, describePerson(namesakes[p.Name], p, len(owned[id].Devices)))
+	}
+	slices.SortFunc(all, func(a, b api.Person) int { return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.ID, b.ID)) })
+	return all, nil
+}
+
+// describePerson converts p. The people must include p's namesakes.
+func describePerson(people cluster.People, p cluster.Person, devices int) api.Person {
+	groups := make([]string, len(p.Groups))
+	for i, id := range p.Groups {
+		groups[i] = describeGroup(id).Name
+	}
+	slices.Sort(groups)
+	return api.Person{
+		ID: p.ID, Name: p.Name, Source: p.Source, Selector: people.Selector(p).String(), Groups: groups, Disabled: p.Disabled, Devices: devices,
+	}
+}
+
+// ShowPerson implements [api.ShowPerson].
+func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDetails, err error) {
+	people, err1 := s.cfg.Access.People()
+	c, err2 := s.rules()
+	if err := cmp.Or(err1, err2); err != nil {
+		return out, err
+	}
+	p, isID := people[ref]
+	if !isID {
+		if p, err = findPerson(people, ref); err != nil {
+			return out, err
+		}
+	}
+	keys := s.cfg.Access.DevicesOf(p.ID)
+	out.Person = describePerson(people, p, len(keys))
+	out.Rules = describeRules(c, slices.DeleteFunc(slices.Clone(c.Rules), func(r cluster.Rule) bool { return !r.From.Selects(p) && !r.To.Selects(p) }))
+	if p.Source == cluster.SourceLocal {
+		u, err := s.showUser(p.Name)
+		if err != nil {
+			return out, err
+		}
+		out.User = &u
+	}
+	out.Owned, err = s.describeDevices(ctx, keys[:min(len(keys), api.MaxPersonDevices)])
+	return out, err
+}
+
+// describeDevices returns the devices with the given keys. It skips devices that were removed meanwhile.
+func (s *Service) describeDevices(ctx context.Context, keys []cluster.Key) ([]api.Device, error) {
+	names, err := s.store.GatewayNames()
+	if err != nil {
+		return nil, err
+	}
+	all, stats := []api.Device{}, s.sessions.Stats(ctx)
+	for _, key := range keys {
+		if d, err := s.store.Device(key); err == nil {
+			all = append(all, s.device(d, names, stats))
+		} else if !errors.Is(err, cluster.ErrNotFound) {
+			return nil, err
+		}
+	}
+	return all, nil
+}
 
 // ListGroups implements [api.ListGroups].
 func (s *Service) ListGroups(context.Context) ([]api.Group, error) {
@@ -21,10 +100,14 @@ func (s *Service) ListGroups(context.Context) ([]api.Group, error) {
 	return s.groups(people), nil
 }
 
-// groups returns the groups that have a member among people, and the directory groups that have a role. They are sorted by name.
+// groups returns the groups that have a member among people or a role, or that a rule names. They are sorted by name.
 func (s *Service) groups(people cluster.People) []api.Group {
 	members := map[string]int{}
-	for _, id := range s.cfg.Access.RoleGroups() {
+	known := s.cfg.Access.RoleGroups()
+	if c, err := s.rules(); err == nil { // a gateway that has not started has no rules
+		known = append(known, c.Groups()...)
+	}
+	for _, id := range known {
 		members[id] = 0
 	}
 	for _, p := range people {
@@ -78,9 +161,9 @@ func findPerson(people cluster.People, name string) (cluster.Person, error) {
 	return cluster.Person{}, api.Errorf(api.NotFound, hint, "no person is called %.70q", name)
 }
 
-// findGroup returns the qualified name of the group that NAME or SOURCE/NAME refers to, and whether that group is among groups.
-// An unknown name without a source is taken for a local group. The errors are API errors.
-func findGroup(groups []api.Group, text string) (id string, known bool, err error) {
+// findGroup returns the qualified name of the group that NAME or SOURCE/NAME refers to. An unknown name without a source is
+// taken for a local group. The errors are API errors.
+func findGroup(groups []api.Group, text string) (id string, err error) {
 	source, name := cluster.SplitSource(text)
 	dn, isDN := directory.NormalDN(name)
 	var found []api.Group
@@ -93,18 +176,18 @@ func findGroup(groups []api.Group, text string) (id string, known bool, err erro
 	}
 	switch {
 	case len(found) == 1:
-		return found[0].ID, true, nil
+		return found[0].ID, nil
 	case len(found) > 1:
-		return "", false, api.Errorf(api.Ambiguous, "choose one of "+api.NameFew(selectors), "several groups are called %.70q", text)
+		return "", api.Errorf(api.Ambiguous, "choose one of "+api.NameFew(selectors), "several groups are called %.70q", text)
 	case source == cluster.SourceLDAP && isDN:
-		return cluster.Qualify(source, dn), false, nil
+		return cluster.Qualify(source, dn), nil
 	case source == cluster.SourceOIDC:
-		return text, false, nil
+		return text, nil
 	}
 	if _, err := cluster.NormalGroups([]string{name}); err != nil || source == cluster.SourceLDAP {
-		return "", false, unknownGroup(groups, text, "")
+		return "", unknownGroup(groups, text, "")
 	}
-	return name, false, nil
+	return name, nil
 }
 
 // unknownGroup returns the error for a group without known members. orForce is appended to the hint.
@@ -127,7 +210,7 @@ func (e *ruleEnds) bindPeople(end cluster.Selector) (cluster.Selector, error) {
 		return end, err
 	}
 	if end.Kind == cluster.SelectGroup {
-		end.Name, _, err = findGroup(e.groups(), end.Name)
+		end.Name, err = findGroup(e.groups(), end.Name)
 		return end, err
 	}
 	p, err := findPerson(people, end.Name)
@@ -135,7 +218,7 @@ func (e *ruleEnds) bindPeople(end cluster.Selector) (cluster.Selector, error) {
 	return end, err
 }
 
-// checkGroup refuses a group that has neither a known member nor a role.
+// checkGroup refuses a group that is not among e.groups.
 func (e *ruleEnds) checkGroup(end cluster.Selector, orForce string) error {
 	if slices.ContainsFunc(e.groups(), func(g api.Group) bool { return g.ID == end.Group() }) {
 		return nil

@@ -80,21 +80,26 @@ func (p privileges) mayAssign(before, after cluster.Tags) error {
 	return nil
 }
 
-// mayAssignOwner returns an error if a rule selects the devices of the person with the given ID, which may be "". A person whose
-// directory groups are not known may turn out to be in any of them at their next login.
+// mayAssignOwner returns an error if rules may give access to the devices of the person with the given ID, which may be "". Any
+// rule with a group counts, because the person may join that group later, and a directory does not ask an administrator first.
 func (p privileges) mayAssignOwner(id string) error {
-	owner := p.people[id]
-	owner.ID = id
-	unknown := owner.Source != cluster.SourceLocal && len(owner.Groups) == 0
-	selects := func(e cluster.Selector) bool {
-		source, _ := cluster.SplitSource(e.Group())
-		return e.Selects(owner) || unknown && e.Kind == cluster.SelectGroup && source != ""
-	}
-	if id == "" || !p.named(selects) {
+	if id == "" || !p.named(func(e cluster.Selector) bool { return e.Kind == cluster.SelectGroup || e.Person == id }) {
 		return nil
 	}
-	return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not assign devices to %s, because rules give access by user or group",
-		p.role, cmp.Or(owner.Name, id))
+	return api.Errorf(api.Forbidden, "it needs the role admin; people can add their own devices",
+		"the role %s may not choose this owner, because rules give access by user or group", p.role)
+}
+
+// namesOwner reports whether a rule names the person with the given ID, which may be "", or one of the person's groups. If the
+// person is in a directory and their groups are not known, any group of a directory counts.
+func (p privileges) namesOwner(id string) bool {
+	owner := p.people[id]
+	owner.ID = id
+	groupsUnknown := owner.Source != cluster.SourceLocal && len(owner.Groups) == 0
+	return id != "" && p.named(func(e cluster.Selector) bool {
+		source, _ := cluster.SplitSource(e.Group())
+		return e.Selects(owner) || groupsUnknown && e.Kind == cluster.SelectGroup && source != ""
+	})
 }
 
 // mayAssignDetails is mayAssign and mayAssignOwner for a new device. The write reports invalid details later.
@@ -124,8 +129,8 @@ func (p privileges) mayGrantAccess(action string, d cluster.Device) error {
 		reason = "it has networks behind it"
 	case d.RuleID != "" && p.named(func(e cluster.Selector) bool { return e.Device == d.RuleID }):
 		reason = "a rule refers to it"
-	case p.mayAssignOwner(d.OwnerID) != nil:
-		reason = "rules give access to its owner by user or group"
+	case p.namesOwner(d.OwnerID):
+		reason = "a rule refers to its owner, or to a group of its owner"
 	case refused:
 		hint, reason = refusal.Hint, refusal.Message
 	default:

@@ -91,6 +91,8 @@ func (s *Service) accountRoutes(r *api.Router) {
 	api.ServeOpenID(r, s)
 	api.ListUsers.Serve(r, noInput(s.ListUsers))
 	api.ListGroups.Serve(r, noInput(s.ListGroups))
+	api.ListPeople.Serve(r, noInput(s.ListPeople))
+	api.ShowPerson.Serve(r, byRef(s.ShowPerson))
 	api.AddUser.Serve(r, byInput(s.AddUser))
 	api.SetPassword.Serve(r, func(ctx context.Context, name string, p api.Password) (api.None, error) {
 		return nil, s.SetPassword(ctx, name, p)

@@ -53,7 +53,7 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 			Name: u.Name, Role: u.Role, Created: u.Created, TOTP: u.TOTP != "", Disabled: u.Disabled,
 			TOTPMissing: required && u.TOTP == "", RecoveryCodes: u.RecoveryCodes, Devices: devices, Invitations: len(h.Invitations),
 			APITokens: append([]string{}, h.APITokens...), JoinTokens: len(h.JoinTokens), EnrolKeys: h.EnrolKeys,
-			Groups: append([]string{}, u.Groups...),
+			ID: ownerID(u), Groups: append([]string{}, u.Groups...),
 		})
 	}
 	return out, nil
@@ -139,7 +139,7 @@ func (s *Service) changeGroups(ctx context.Context, name string, c cluster.UserC
 			return api.Errorf(api.NotFound, api.DidYouMean(group, u.Groups, "nothing was changed"), "%s is not in the local group %.70q", name, group)
 		}
 	}
-	after := cluster.Person{ID: ownerID(u), Source: cluster.SourceLocal, Name: name}
+	after := cluster.Person{ID: ownerID(u), Source: cluster.SourceLocal, Name: name, Disabled: *cmp.Or(c.Disabled, &u.Disabled)}
 	if after.Groups, err = c.Apply(u.Groups); err != nil {
 		return err
 	}

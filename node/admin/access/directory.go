@@ -198,6 +198,8 @@ type directoryStatus struct {
 	Source string   `json:"source"`
 	Groups []string `json:"groups"`
 	Handle string   `json:"handle"`
+	// AllGroups is directory.Person.AllGroups, limited by boundedGroups. An owner's record has the list in its own field instead.
+	AllGroups []string `json:"all_groups,omitempty"`
 	// Failures counts the rounds that ended with directory.ErrUnconfirmed since the last successful recheck.
 	Failures int `json:"failures,omitempty"`
 }
@@ -225,7 +227,8 @@ func (m *Manager) directoryRole(d api.Directory, g cluster.Grant) string {
 func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p directory.Person) (l api.NewLogin, err error) {
 	from, roles := m.serverOf(d, method)
 	g := cluster.Grant{Method: method, Person: p.ID, Name: p.Name}
-	g.Role, g.Secret = directory.Role(roles, p.Groups), directoryStatus{Source: from.Source(), Groups: p.Groups, Handle: p.Handle}.encode()
+	status := directoryStatus{Source: from.Source(), Groups: p.Groups, Handle: p.Handle, AllGroups: m.boundedGroups(method, p.AllGroups)}
+	g.Role, g.Secret = directory.Role(roles, p.Groups), status.encode()
 	if p.Handle == "" {
 		l, err = m.storeLogin(ctx, g, newSecret(loginPrefix), uncheckedLogin)
 	} else {

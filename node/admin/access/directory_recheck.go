@@ -163,6 +163,8 @@ func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheck
 		case s.Handle != "" && r.method == api.ByOIDC && m.cfg.Now().Sub(s.LoggedIn) >= tokenRetention && err == nil:
 			q.directoryStatus.Handle = "" // drop a refresh token that is no longer needed
 			err = m.recordAnswer(ctx, r, q, q.directoryStatus, undecided)
+		case len(o.Groups) > 0 && err == nil: // the person is not rechecked, so the groups would become stale
+			err = m.store.ChangeOwner(ctx, o.Method, o.Person, func(o *cluster.Owner) { o.Groups = nil })
 		}
 	}
 	return slices.Collect(maps.Values(byLogin)), err
@@ -228,6 +230,7 @@ func (r recheckRound) evaluate(q recheckQuery, p directory.Person, err error) (d
 	if s.Groups, s.Failures = p.Groups, 0; p.ID != q.person || directory.Role(r.roles, p.Groups) == "" {
 		return s, unconfirmed
 	}
+	s.AllGroups = p.AllGroups
 	s.Source = r.source // an LDAP reference stays valid when the server's URL changes
 	return s, confirmed
 }
@@ -239,6 +242,7 @@ func (m *Manager) ask(ctx context.Context, r recheckRound, q recheckQuery) error
 		return m.recordAnswer(ctx, r, q, q.directoryStatus, unconfirmed)
 	}
 	p, fault := r.server.Recheck(ctx, q.directoryStatus.Handle)
+	p.AllGroups = m.boundedGroups(r.method, p.AllGroups)
 	next, v := r.evaluate(q, p, fault)
 	found := fault == nil
 	if v == unconfirmed || errors.Is(fault, directory.ErrUnconfirmed) {
@@ -350,6 +354,7 @@ func ownerStateOf(o cluster.Owner) (s ownerState) {
 }
 
 func (s ownerState) encode() []byte {
+	s.AllGroups = nil       // stored as cluster.Owner.Groups
 	b, _ := json.Marshal(s) // cannot fail
 	return b
 }
@@ -366,7 +371,7 @@ func (m *Manager) copyToOwner(ctx context.Context, login string) error {
 		next.Issued = g.Created
 	}
 	return m.store.ChangeOwner(ctx, g.Method, g.Person, func(o *cluster.Owner) {
-		o.Name, o.Disabled, o.Secret = g.Name, false, next.encode()
+		o.Name, o.Disabled, o.Secret, o.Groups = g.Name, false, next.encode(), next.AllGroups
 	})
 }
 
@@ -390,7 +395,7 @@ func (m *Manager) registerOwner(ctx context.Context) error {
 // renewOwner is called after a directory has accepted a login. It re-enables the devices that were disabled along with the
 // person.
 func (m *Manager) renewOwner(ctx context.Context, c api.Caller) error {
-	keys := m.devicesOf(c.ID)
+	keys := m.DevicesOf(c.ID)
 	if o, err := m.store.Owner(c.ID); err != nil || o.ID == "" && len(keys) == 0 {
 		return err
 	}
@@ -402,11 +407,13 @@ func (m *Manager) renewOwner(ctx context.Context, c api.Caller) error {
 }
 
 // adoptLatestLogins repairs owner records that lack the person's latest login, because another gateway wrote the record
-// concurrently or during a partition. logins must be sorted oldest first.
+// concurrently or during a partition. It also creates the record of a person to whom an administrator has assigned a first
+// device. logins must be sorted oldest first.
 func (m *Manager) adoptLatestLogins(ctx context.Context, logins []cluster.Grant) error {
 	for _, g := range slices.Backward(logins) {
-		o, err := m.store.Owner(cluster.PersonID(g.Method, g.Person))
-		if err == nil && o.ID != "" && g.Created.After(ownerStateOf(o).LoggedIn) {
+		id := cluster.PersonID(g.Method, g.Person)
+		o, err := m.store.Owner(id)
+		if err == nil && (o.ID != "" || len(m.DevicesOf(id)) > 0) && g.Created.After(ownerStateOf(o).LoggedIn) {
 			err = m.copyToOwner(ctx, g.ID.String())
 		}
 		if err != nil && !errors.Is(err, errEnded) {
@@ -447,6 +454,7 @@ func (m *Manager) recordAnswer(ctx context.Context, r recheckRound, q recheckQue
 			} else if v == undecided && next.Failures == 0 {
 				s.Issued = time.Time{}
 			}
+			o.Groups = s.groupsAfter(v, o.Groups, r.start)
 			s, o.Disabled = s.after(v, o.Disabled, r.grace)
 			if q.method == api.ByOIDC && o.Disabled && s.Unconfirmed >= retentionRounds {
 				s.Handle = ""
@@ -514,7 +522,7 @@ func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) 
 	}
 	names := slices.SortedFunc(maps.Keys(left), func(a, b string) int { return cmp.Or(left[a]-left[b], strings.Compare(a, b)) })
 	return append(checks, api.Check{
-		Name: r.method, Result: api.Warn, Text: "the directory does not confirm these people, so their devices will be disabled: " + someNames(names),
+		Name: r.method, Result: api.Warn, Text: "the directory does not confirm these people, so they count as in no group, and their devices will be disabled: " + someNames(names),
 		Hint: fmt.Sprintf("the first devices are disabled within %d h; run `gatemesh directory test`, and have these people log in again; if they have left, "+
 			"`gatemesh device disable` disables a device at once", left[names[0]]/roundsPerHour+1),
 	}), err

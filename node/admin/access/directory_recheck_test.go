@@ -71,7 +71,7 @@ func (p *provider) Recheck(_ context.Context, handle string) (directory.Person, 
 }
 
 func employee(name, handle string) directory.Person {
-	return directory.Person{ID: name, Name: name, Handle: handle, Groups: []string{"staff"}}
+	return directory.Person{ID: name, Name: name, Handle: handle, Groups: []string{"staff"}, AllGroups: []string{"ops", "staff"}}
 }
 
 func (p *provider) logIn(name, handle string) api.NewLogin {

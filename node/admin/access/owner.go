@@ -31,7 +31,7 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 	switch c.Method {
 	case api.ByPassword, api.ByLDAP, api.ByOIDC:
 		own.Limit, err = m.intSetting(cluster.SettingOwnDevices)
-		keys = m.devicesOf(c.ID)
+		keys = m.DevicesOf(c.ID)
 	case api.ByInvitation:
 		var i cluster.Grant
 		i, err = m.invitationOf(c)
@@ -138,8 +138,8 @@ func printable(r rune) rune {
 	return '?'
 }
 
-// devicesOf returns the keys of a person's devices.
-func (m *Manager) devicesOf(id string) []cluster.Key {
+// DevicesOf returns the keys of a person's devices, sorted by device name.
+func (m *Manager) DevicesOf(id string) []cluster.Key {
 	return m.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.OwnerID == id && id != "" })
 }
 

@@ -1,13 +1,28 @@
 package access
 
 import (
+	"cmp"
+	"slices"
+	"time"
+
 	"gatemesh/cluster"
 	"gatemesh/node/admin/directory"
 	"gatemesh/node/api"
 )
 
-// People returns the people that rules can name.
-func (m *Manager) People() (cluster.People, error) { return m.store.People() }
+// People returns the people that rules can name: those of [cluster.Store.People], and the people in a directory who are logged in.
+func (m *Manager) People() (cluster.People, error) {
+	people, err1 := m.store.People()
+	logins, err2 := m.store.Grants(cluster.GrantLogin)
+	d := m.usableDirectory()
+	for _, g := range slices.Backward(logins) { // the latest login first
+		id := cluster.PersonID(g.Method, g.Person)
+		if _, known := people[id]; !known && !g.Void && !m.expired(g) && m.directoryRole(d, g) != "" {
+			people[id] = cluster.Owner{ID: id, Method: g.Method, Name: g.Name, Groups: directoryStatusOf(g).AllGroups}.AsPerson()
+		}
+	}
+	return people, cmp.Or(err1, err2)
+}
 
 // RoleGroups returns the qualified names of the directory groups that have a role.
 func (m *Manager) RoleGroups() (groups []string) {
@@ -24,4 +39,52 @@ func (m *Manager) RoleGroups() (groups []string) {
 		}
 	}
 	return groups
+}
+
+// maxGroupBytes limits the total length of the directory groups that are stored for one person.
+const maxGroupBytes = 8 << 10
+
+// boundedGroups returns as many of a person's directory groups as fit into maxGroupBytes, sorted. Groups that rules name come
+// first.
+func (m *Manager) boundedGroups(method string, groups []string) []string {
+	if all := fitting(groups); len(all) == len(groups) {
+		return all
+	}
+	book, err := m.store.Rulebook()
+	if err != nil {
+		m.cfg.Warn("read the groups of rules", "err", err)
+	}
+	inRules := book.Groups()
+	var named, others []string
+	for _, name := range groups {
+		if slices.Contains(inRules, cluster.Qualify(method, name)) {
+			named = append(named, name)
+		} else {
+			others = append(others, name)
+		}
+	}
+	return slices.Sorted(slices.Values(fitting(append(named, others...))))
+}
+
+// fitting returns the longest prefix of groups that fits into maxGroupBytes.
+func fitting(groups []string) []string {
+	size := 0
+	for i, name := range groups {
+		if size += len(name) + len(`"",`); size > maxGroupBytes {
+			return groups[:i]
+		}
+	}
+	return groups
+}
+
+// groupsAfter returns an owner's groups following a round with result v. Unlike devices, groups have no grace period: otherwise a
+// person could keep a group after leaving it, by revoking their own refresh token.
+func (s ownerState) groupsAfter(v recheckResult, before []string, now time.Time) []string {
+	switch {
+	case v == confirmed:
+		return s.AllGroups
+	case v == undecided, s.Handle == "" && now.Sub(s.LoggedIn) < uncheckedLogin: // the groups last as long as the login
+		return before
+	}
+	return nil
 }

@@ -40,6 +40,9 @@ type Person struct {
 	Name string
 	// Groups lists the configured groups that the person is a member of, sorted, without api.EveryGroup.
 	Groups []string
+	// AllGroups lists the person's groups for use in rules, including groups without a role. It is sorted. LDAP groups are
+	// spelled as by NormalDN.
+	AllGroups []string
 	// Handle is the directory reference that Recheck needs, or "" if the person cannot be rechecked. For OpenID it is a secret.
 	Handle string
 

@@ -1,6 +1,8 @@
 package directory
 
 import (
+	"cmp"
+	"slices"
 	"strings"
 
 	"github.com/go-ldap/ldap/v3"
@@ -26,4 +28,58 @@ func ShortName(text string) string {
 		return printable(dn.RDNs[0].Attributes[0].Value, maxField)
 	}
 	return text
+}
+
+// normalDNs returns Person.AllGroups for the DNs of groups. It modifies its argument.
+func normalDNs(groups []string) []string {
+	for i, group := range groups {
+		groups[i], _ = NormalDN(group)
+	}
+	return usableGroups(groups)
+}
+
+// usableGroups sorts names, and drops duplicates and the names that are empty, too long or not printable. It modifies its
+// argument.
+func usableGroups(names []string) []string {
+	names = slices.DeleteFunc(names, func(name string) bool { return name == "" || name != printable(name, maxField) })
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// groupsBySID returns the DNs of the Active Directory groups with the given SIDs. It searches the whole domain of the person e,
+// because groups are often outside the base DN.
+func (l LDAP) groupsBySID(c *ldap.Conn, e *entry, sids []string) (groups []string, err error) {
+	for some := range slices.Chunk(sids, 200) { // stays below the server's limit of 1,000 results
+		var filter strings.Builder
+		for _, sid := range some {
+			filter.WriteString("(objectSid=" + ldap.EscapeFilter(sid) + ")")
+		}
+		found, err := c.Search(&ldap.SearchRequest{
+			BaseDN: cmp.Or(domainOf(e.DN), l.BaseDN), Scope: ldap.ScopeWholeSubtree, Filter: "(|" + filter.String() + ")",
+			Attributes: []string{"1.1"}, // no attributes
+		})
+		if ldap.IsErrorAnyOf(err, ldap.LDAPResultNoSuchObject, ldap.LDAPResultReferral) { // the service account cannot see the domain
+			return nil, nil
+		} else if err != nil {
+			return nil, err
+		}
+		for _, group := range found.Entries {
+			groups = append(groups, group.DN)
+		}
+	}
+	return groups, nil
+}
+
+// domainOf returns the part of a DN that begins at its first domain component, or "" if there is none.
+func domainOf(text string) string {
+	dn, err := ldap.ParseDN(text)
+	if err != nil {
+		return ""
+	}
+	for i, rdn := range dn.RDNs {
+		if len(rdn.Attributes) > 0 && strings.EqualFold(rdn.Attributes[0].Type, "dc") {
+			return (&ldap.DN{RDNs: dn.RDNs[i:]}).String()
+		}
+	}
+	return ""
 }

@@ -440,6 +440,11 @@ func (l LDAP) person(c *ldap.Conn, e *entry) (Person, error) {
 			p.Groups = append(p.Groups, group)
 		}
 	}
+	nested, err := l.groupsBySID(c, e, sids)
+	if err != nil {
+		return Person{}, err
+	}
+	p.AllGroups = normalDNs(slices.Concat(direct, nested, p.Groups))
 	return p, nil
 }
 

@@ -281,6 +281,13 @@ func TestActiveDirectory(t *testing.T) {
 		if p := login(t, wide, "nora"); !slices.Equal(p.Groups, []string{dn("Domain Users"), dn("staff")}) {
 			t.Errorf("%+v", p)
 		}
+		wide.Groups = map[string]string{api.EveryGroup: api.RoleUser}
+		all := login(t, wide, "nora").AllGroups
+		for _, group := range []string{"canteen", "domain users", "staff"} {
+			if !slices.Contains(all, dn(group)) {
+				t.Errorf("%s is missing from the groups without a role: %q", group, all)
+			}
+		}
 	})
 	t.Run("computers are no people", func(t *testing.T) {
 		wantCheck(t, l.Test(t.Context(), "DC1$"), api.Fail, "no entry matches")

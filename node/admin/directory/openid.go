@@ -203,6 +203,7 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 	if person.groupsSent = fmt.Sprintf("the provider has sent no claim %q", o.claim()); known {
 		person.groupsSent = "the provider has sent the groups: " + cmp.Or(printable(strings.Join(groups, ", "), maxText), "none")
 	}
+	person.AllGroups = usableGroups(slices.Clone(groups))
 	groups = slices.DeleteFunc(groups, func(g string) bool { return g == api.EveryGroup || o.Groups[g] == "" })
 	slices.Sort(groups)
 	person.Groups = slices.Compact(groups)

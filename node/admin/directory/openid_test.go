@@ -67,8 +67,11 @@ func TestOpenIDProvider(t *testing.T) {
 	})
 	t.Run("recheck", func(t *testing.T) {
 		first := login(t, "vera")
-		p.SetGroups(t, "vera", "vpn-admins", "vpn-viewers")
+		p.SetGroups(t, "vera", "vpn-admins", "vpn-viewers", "no role", "not\nprintable")
 		second, err := o.Recheck(t.Context(), first.Handle)
+		if got := strings.Join(second.AllGroups, ","); got != "no role,vpn-admins,vpn-viewers" {
+			t.Errorf("all groups: %q", got)
+		}
 		if err != nil || second.ID != first.ID || second.Handle == first.Handle || Role(o.Groups, second.Groups) != api.RoleAdmin {
 			t.Errorf("%+v, %v", second, err)
 		}

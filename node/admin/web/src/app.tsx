@@ -18,6 +18,7 @@ import { Login } from "./login"
 import { Networks } from "./networks"
 import { OverviewPage } from "./overview"
 import { Invited, OwnDevices } from "./own"
+import { PersonPage } from "./people"
 import { link, route } from "./route"
 import { Settings } from "./settings"
 import { Brand, type Children, Empty, Entrance, Heading, Icon, type IconName, Note, Trouble } from "./ui"
@@ -54,6 +55,7 @@ function currentPage() {
   if (section == "alerts") return <Alerts />
   if (section == "history") return <HistoryPage />
   if (section == "devices") return ref ? <DevicePage key={ref} id={ref} /> : <Devices />
+  if (section == "people" && ref && may.administer()) return <PersonPage key={ref} id={ref} />
   if (section == "invitations" && may.operate()) return <Invitations />
   if (section == "enrol-keys" && may.operate()) return <EnrolKeys />
   if (section == "gateways" && may.view()) return <Gateways />

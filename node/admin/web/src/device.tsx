@@ -6,6 +6,7 @@ import { DetailFields, Rekey, renewFile } from "./enrol"
 import { confirm, expecting, Field, listOf, More } from "./form"
 import { bytes, capital, endOfDay, lastDay, moment, names } from "./format"
 import { useRead } from "./live"
+import { changeOwner, OwnerLink } from "./owner"
 import { go, historyLink, route } from "./route"
 import type { Device, Failure } from "./types"
 import { Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, State, When } from "./ui"
@@ -131,6 +132,7 @@ export const deviceActions = (d: Device): (MenuItem | false)[] => [
         d.enrolment?.pending ? "Approve" : "Enable",
         () => attempt(() => call("changeDevice", d.id, { enabled: true }), `Enabled ${d.name}.`),
       ],
+  may.administer() && ["Change owner", () => changeOwner(d)],
   ["Renew file", () => renewFile(d)],
   ["New key", () => show(<Rekey device={d} />)],
   ["Remove", () => removeDevice(d), true],
@@ -243,7 +245,7 @@ function Details({ device: d }: { device: Device }) {
                     <Copy text={d.id} label="Copy public key" quiet />
                   </span>
                 ),
-                Owner: d.owner,
+                Owner: d.owner_id && <OwnerLink device={d} />,
                 Expires: d.expires ? moment(d.expires) : "never",
                 Client: d.client && `version ${d.client.version} on ${d.client.os}, host ${d.client.hostname}`,
                 "Endpoint in its file": d.file?.endpoint,

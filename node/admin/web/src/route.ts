@@ -48,6 +48,8 @@ export function rename(to: string) {
 
 export const deviceLink = (ref: string) => "#/devices/" + encodeURIComponent(ref)
 
+export const personLink = (id: string) => "#/people/" + encodeURIComponent(id)
+
 export const historyLink = (of: Record<string, string | undefined>) => "#/history" + query(of).replace(/^\?$/, "")
 
 /** Returns the half hour around a time, for historyLink. */

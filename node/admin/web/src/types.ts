@@ -339,6 +339,7 @@ export interface Device {
   keepalive?: number | null
   tags?: Array<string> | null
   owner: string
+  owner_id: string
   expires: string | null
   expired: boolean
   file: DeviceFile | null
@@ -602,6 +603,14 @@ export interface GatewayChange {
   site?: string | null
   probe?: string | null
   no_nat?: string | null
+}
+
+export interface Group {
+  id: string
+  name: string
+  source: string
+  selector: string
+  people: number
 }
 
 export interface History {
@@ -957,6 +966,7 @@ export interface NewUser {
   name: string
   role?: string
   password: string
+  groups?: Array<string> | null
 }
 
 export interface OIDC {
@@ -1014,11 +1024,13 @@ export interface Operations {
   listEnrolKeys: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<EnrolKey> }
   listEvictions: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Eviction> }
   listGateways: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Gateway> }
+  listGroups: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Group> }
   listInvitations: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Invitation> }
   listLoad: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<LoadSample> }
   listLogins: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Login> }
   listNetworks: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Network> }
   listOwnDevices: { args: []; out: OwnDeviceList }
+  listPeople: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Person> }
   listReceivers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Receiver> }
   listRules: { args: []; out: Rulebook }
   listSettings: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Setting> }
@@ -1078,6 +1090,7 @@ export interface Operations {
   showLoginMethods: { args: []; out: LoginMethods }
   showNetwork: { args: [ref: string]; out: Network }
   showOverview: { args: []; out: Overview }
+  showPerson: { args: [ref: string]; out: PersonDetails }
   showPolicy: { args: []; out: Policy }
   showPoolConfig: { args: [query?: { secrets?: boolean }]; out: PoolConfig }
   showStatus: { args: []; out: Status }
@@ -1120,6 +1133,29 @@ export interface Password {
 export interface PasswordChange {
   old: string
   new: string
+}
+
+export interface Person {
+  id: string
+  name: string
+  source: string
+  selector: string
+  groups: Array<string> | null
+  disabled: boolean
+  devices: number
+}
+
+export interface PersonDetails {
+  id: string
+  name: string
+  source: string
+  selector: string
+  groups: Array<string> | null
+  disabled: boolean
+  devices: number
+  user: User | null
+  owned: Array<Device> | null
+  rules: Array<Rule> | null
 }
 
 export interface Policy {
@@ -1430,6 +1466,7 @@ export interface Trunk {
 }
 
 export interface User {
+  id: string
   name: string
   role: string
   created: string
@@ -1437,6 +1474,7 @@ export interface User {
   totp_missing: boolean
   recovery_codes: number
   disabled: boolean
+  groups: Array<string> | null
   devices: Array<string> | null
   invitations: number
   join_tokens: number
@@ -1448,6 +1486,10 @@ export interface UserChange {
   role?: string | null
   reset_totp?: boolean
   disabled?: boolean | null
+  groups?: Array<string> | null
+  join?: Array<string> | null
+  leave?: Array<string> | null
+  force?: boolean
 }
 
 export interface VirtualAddress {

@@ -1,11 +1,12 @@
 // Access: users, their logins, and API tokens.
 import { methods, showRecoveryCodes } from "./account"
 import { call, me, roles, urlOf } from "./api"
-import { Dialog, Done, Menu, show } from "./dialog"
-import { Choice, confirm, expecting, Field, NewPassword, newPassword, Select } from "./form"
+import { Dialog, Done, Menu, type MenuItem, show } from "./dialog"
+import { Choice, confirm, expecting, Field, listOf, NewPassword, newPassword, Select } from "./form"
 import { count, date, names } from "./format"
 import { ownPage, useRead } from "./live"
-import type { APIToken, Login, User } from "./types"
+import { personLink } from "./route"
+import type { APIToken, Login, Person, User } from "./types"
 import { Badge, Card, Copyable, Empty, Icon, Loaded, Note, Table, When } from "./ui"
 
 const powers: Record<string, string> = {
@@ -28,17 +29,38 @@ const RoleChoice = ({ initial, without }: { initial: string; without?: string })
 
 const isMe = (u: User) => me.value?.method == "password" && me.value.name == u.name
 
+function GroupsField({ of }: { of?: User }) {
+  const inUse = useRead(urlOf("listGroups")).data?.filter(g => g.source == "local")
+  const hint =
+    "Separated by commas. Rules can refer to groups." + (inUse?.length ? ` In use: ${names(inUse.map(g => g.name))}.` : "")
+  return <Field label="Groups" name="groups" defaultValue={of?.groups?.join(", ")} hint={hint} />
+}
+
+export const changeGroups = (u: User) =>
+  confirm(`Change the groups of ${u.name}`, <GroupsField of={u} />, {
+    submit: "Save",
+    force: "Save anyway",
+    run: (v, s) =>
+      call("changeUser", u.name, { groups: listOf(v.groups), force: s.forced }, expecting({ groups: u.groups }, s)).then(
+        () => `Saved ${u.name}.`,
+      ),
+  })
+
 const addUser = () =>
   confirm(
     "Add a user",
     <>
       <Field label="Name" name="name" required />
       <RoleChoice initial="viewer" />
+      <GroupsField />
       <NewPassword />
     </>,
     {
       submit: "Create user",
-      run: v => call("addUser", { name: v.name, role: v.role, password: newPassword(v) }).then(() => `Added ${v.name}.`),
+      run: v =>
+        call("addUser", { name: v.name, role: v.role, groups: listOf(v.groups), password: newPassword(v) }).then(
+          () => `Added ${v.name}.`,
+        ),
     },
   )
 
@@ -122,6 +144,52 @@ const removeUser = (u: User) =>
     run: () => call("removeUser", u.name).then(() => `Removed ${u.name}.`),
   })
 
+export const disableOrEnable = (u: User): MenuItem =>
+  u.disabled ? ["Enable", () => enableUser(u)] : ["Disable", () => disableUser(u)]
+
+export const userActions = (u: User): (MenuItem | false)[] => [
+  ["Change role", () => changeRole(u)],
+  ["Change groups", () => changeGroups(u)],
+  ["Set password", () => setPassword(u)],
+  u.totp && ["New recovery codes", () => renewRecoveryCodes(u)],
+  u.totp && ["Switch codes off", () => resetTOTP(u)],
+  disableOrEnable(u),
+  ["Remove", () => removeUser(u), true],
+]
+
+export const sources: Record<string, string> = { local: "Local user", ldap: "LDAP", oidc: "OpenID Connect" }
+
+function DirectoryPeople() {
+  const people = useRead(urlOf("listPeople")).data?.filter(p => p.source != "local")
+  if (!people?.length) return null
+  return (
+    <Card
+      title="People in your directory"
+      lead="People who are logged in or have owned a device. Their groups are rechecked every 5 minutes.">
+      <Table<Person>
+        rows={people}
+        id={p => p.id}
+        columns={[
+          {
+            head: "Name",
+            cell: p => (
+              <>
+                <a class="named" href={personLink(p.id)}>
+                  {p.name}
+                </a>
+                {p.disabled && <Badge tone="warn">disabled</Badge>}
+                <small>{sources[p.source]}</small>
+              </>
+            ),
+          },
+          { head: "Groups", class: "md", cell: p => names(p.groups) },
+          { head: "Devices", class: "end", cell: p => p.devices },
+        ]}
+      />
+    </Card>
+  )
+}
+
 const endLogin = (l: Login) =>
   confirm(`End this login of ${l.name}?`, <p>That browser is logged out at once. They can log in again.</p>, {
     submit: "End login",
@@ -154,13 +222,17 @@ export const Users = () => (
                 head: "Name",
                 cell: u => (
                   <>
-                    <span class="named">{u.name}</span>
+                    <a class="named" href={personLink(u.id)}>
+                      {u.name}
+                    </a>
                     {isMe(u) && <Badge>you</Badge>}
                     {u.disabled && <Badge tone="warn">disabled</Badge>}
                   </>
                 ),
               },
               { head: "Role", cell: u => roles[u.role] ?? u.role },
+              { head: "Groups", class: "md", cell: u => names(u.groups) },
+              { head: "Devices", class: "md", cell: u => u.devices?.length ?? 0 },
               {
                 head: "One-time codes",
                 class: "md",
@@ -171,29 +243,26 @@ export const Users = () => (
                     <Badge tone={u.totp ? "ok" : "idle"}>{u.totp ? "on" : "off"}</Badge>
                   ),
               },
-              { head: "Added", class: "md", cell: u => date(u.created) },
+              { head: "Added", class: "lg", cell: u => date(u.created) },
               {
-                head: "Actions",
-                class: "act",
-                cell: u => (
-                  <Menu
-                    label={"Actions for " + u.name}
-                    items={[
-                      ["Change role", () => changeRole(u)],
-                      ["Set password", () => setPassword(u)],
-                      u.totp && ["New recovery codes", () => renewRecoveryCodes(u)],
-                      u.totp && ["Switch codes off", () => resetTOTP(u)],
-                      u.disabled ? ["Enable", () => enableUser(u)] : ["Disable", () => disableUser(u)],
-                      ["Remove", () => removeUser(u), true],
-                    ]}
-                  />
-                ),
+                head: "Access",
+                class: "act md",
+                cell(u) {
+                  const [label, run] = disableOrEnable(u)
+                  return (
+                    <button aria-label={`${label} ${u.name}`} onClick={run}>
+                      {label}
+                    </button>
+                  )
+                },
               },
+              { head: "Actions", class: "act", cell: u => <Menu label={"Actions for " + u.name} items={userActions(u)} /> },
             ]}
           />
         )}
       </Loaded>
     </Card>
+    <DirectoryPeople />
     <Card title="Logged in now">
       <Loaded read={useRead(urlOf("listLogins", { sort: "-created", limit: 200 }))}>
         {rows => (

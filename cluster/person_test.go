@@ -1,0 +1,72 @@
+package cluster
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+// wantPeople checks the name, groups and state of all people.
+func wantPeople(t *testing.T, s *Store, want string) {
+	t.Helper()
+	var all []string
+	for _, p := range must(s.People()) {
+		all = append(all, fmt.Sprint(p.Name, p.Groups, map[bool]string{true: "disabled"}[p.Disabled]))
+	}
+	slices.Sort(all)
+	if got := strings.Join(all, " "); got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}
+
+func TestConcurrentGroupChanges(t *testing.T) {
+	c, ctx := newCrew(t, 2), t.Context()
+	a, b := c.all[0], c.all[1]
+	check(t, a.AddUser(ctx, "anna", RoleAdmin, "old", "ops", "dev"))
+	converge(t, a, b)
+	check(t, a.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Leave: []string{"ops"}}}))
+	c.clock.move(time.Minute)
+	check(t, b.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Groups: []string{"dev", "ops", "sales"}}}))
+	converge(t, a, b)
+	wantPeople(t, a, "anna[dev sales]")
+}
+
+func TestEvictedGatewayGrantsNoGroups(t *testing.T) {
+	c, ctx := newCrew(t, 3), t.Context()
+	a, b, evicted := c.all[0], c.all[1], c.all[2]
+	check(t, a.AddUser(ctx, "anna", RoleAdmin, "old", "staff"))
+	check(t, a.AddUser(ctx, "bob", RoleAdmin, "old"))
+	check(t, a.ChangeUser(ctx, "bob", UserChange{Disabled: new(true)}))
+	converge(t, c.all...)
+	check(t, a.Evict(ctx, memberNode(2)))
+	c.clock.move(time.Minute)
+	joinOps := UserChange{GroupChange: GroupChange{Join: []string{"ops"}}}
+	check(t, evicted.ChangeUser(ctx, "anna", joinOps))
+	check(t, evicted.ChangeUser(ctx, "bob", UserChange{Disabled: new(false)}))
+	check(t, evicted.ChangeOwner(ctx, SourceLDAP, "carl", func(o *Owner) { o.Name, o.Groups = "carl", []string{"cn=ops"} }))
+	converge(t, b, evicted)
+	converge(t, a, b)
+	wantPeople(t, a, "anna[staff] bob[]disabled carl[]disabled")
+
+	// Other changes by a member do not validate the groups.
+	check(t, a.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"dev"}}}))
+	check(t, a.ChangeOwner(ctx, SourceLDAP, "carl", func(*Owner) {}))
+	wantPeople(t, a, "anna[dev staff] bob[]disabled carl[]")
+
+	check(t, a.ChangeUser(ctx, "anna", joinOps))
+	wantPeople(t, a, "anna[dev ops staff] bob[]disabled carl[]")
+}
+
+// A person chooses their name at some providers. No name may be read as the ID of another person, or as ports.
+func TestPeopleSelectorsKeepNames(t *testing.T) {
+	for _, name := range []string{"anna", "oidc/anna@example.org", "oidc/x@" + PersonID("a", "b"), "oidc/a:tcp/22 100%", `ldap/cn=a\,b,dc=c`} {
+		for _, s := range []Selector{{Kind: SelectGroup, Name: name}, {Kind: SelectUser, Name: name}, {Kind: SelectUser, Name: name, Person: PersonID("c", "d")}} {
+			got, err := ParseSelector(s.String())
+			if err != nil || got.Name != name || got.Person != s.Person || got.Ports != nil || strings.Contains(s.String(), " ") {
+				t.Errorf("%s is read as %#v, %v", s, got, err)
+			}
+		}
+	}
+}

@@ -1,0 +1,119 @@
+// The page of one person: a local user, or a person in a directory.
+import { roles, urlOf } from "./api"
+import { deviceActions, DeviceState, Marks } from "./device"
+import { Menu } from "./dialog"
+import { count } from "./format"
+import { useRead } from "./live"
+import { deviceLink } from "./route"
+import type { PersonDetails } from "./types"
+import { Badge, Card, Empty, Facts, Heading, Icon, Loaded, Note, Table, When } from "./ui"
+import { changeGroups, disableOrEnable, sources, userActions } from "./users"
+
+export function PersonPage({ id }: { id: string }) {
+  const read = useRead(urlOf("showPerson", id), { on: ["devices", "other"], every: 5000 })
+  return (
+    <>
+      <a class="up" href="#/settings/users">
+        <Icon name="back" />
+        All users
+      </a>
+      {read.error?.code == "not_found" ? (
+        <>
+          <Heading title="No such person" />
+          <Empty title="The user was removed, or the person has to log in first.">
+            <a href={devicesOf(id)}>Show their devices</a>
+          </Empty>
+        </>
+      ) : (
+        <Loaded read={read}>{p => <Details person={p} />}</Loaded>
+      )}
+    </>
+  )
+}
+
+const devicesOf = (id: string) => "#/devices?owner=" + encodeURIComponent(id)
+
+function Details({ person: p }: { person: PersonDetails }) {
+  const user = p.user,
+    toggle = user && disableOrEnable(user)
+  return (
+    <>
+      <Heading title={p.name} lead={sources[p.source] + (user ? " · " + (roles[user.role] ?? user.role) : "")}>
+        {user && toggle && (
+          <>
+            <button onClick={() => changeGroups(user)}>Change groups</button>
+            <button onClick={toggle[1]}>{toggle[0]}</button>
+            <Menu label={"Actions for " + p.name} items={userActions(user)} />
+          </>
+        )}
+      </Heading>
+      <div class="stack">
+        {p.disabled && (
+          <Note tone="warn">
+            <b>{user ? "This user is disabled." : "The directory does not confirm this person."}</b> No rule selects their devices
+            by user or group.
+          </Note>
+        )}
+        <Devices person={p} />
+        <Card
+          title="Access"
+          lead={!user && "To change their groups or to disable them, use your directory. Gateways follow within 5 minutes."}>
+          <Facts
+            of={{
+              "Name in rules": <code>{p.selector}</code>,
+              Groups: p.groups?.length ? p.groups.map(g => <Badge>{g}</Badge>) : <span class="soft">none</span>,
+              Rules: p.rules?.length ? (
+                p.rules.map(r => (
+                  <div>
+                    from <code>{r.from}</code> to <code>{r.to}</code>
+                  </div>
+                ))
+              ) : (
+                <span class="soft">none for this person or their groups</span>
+              ),
+            }}
+          />
+        </Card>
+      </div>
+    </>
+  )
+}
+
+const Devices = ({ person: p }: { person: PersonDetails }) => (
+  <Card
+    title="Devices"
+    actions={
+      p.devices > 0 && (
+        <a class="button" href={devicesOf(p.id)}>
+          Show {count(p.devices, "device")} in the list
+        </a>
+      )
+    }>
+    <Table
+      rows={p.owned ?? []}
+      id={d => d.id}
+      empty={
+        <Empty icon="devices" title="No devices">
+          <p>They can add devices under My devices, or you can change the owner of a device.</p>
+        </Empty>
+      }
+      columns={[
+        {
+          head: "Name",
+          cell: d => (
+            <>
+              <a class="named" href={deviceLink(d.id)}>
+                {d.name}
+              </a>
+              <Marks device={d} />
+            </>
+          ),
+        },
+        { head: "State", cell: d => <DeviceState device={d} /> },
+        { head: "Address", class: "md", cell: d => d.addresses?.[0] },
+        { head: "Last handshake", class: "md", cell: d => <When time={d.last_handshake} none="none known" /> },
+        { head: "Actions", class: "act", cell: d => <Menu label={"Actions for " + d.name} items={deviceActions(d)} /> },
+      ]}
+    />
+  </Card>
+)
