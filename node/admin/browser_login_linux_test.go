@@ -140,6 +140,11 @@ func TestBrowserLDAP(t *testing.T) {
 	p.see("You have no devices yet")
 	s.Eventually(patience, "the removed device is cut off", func() bool { return !answered(phone) })
 
+	anna.goTo("settings/users")
+	anna.inspect("People in your directory")
+	anna.click("ursula")
+	anna.inspect("user:ldap/ursula", "vpn-users")
+
 	server.Stop()
 	p.logOut()
 	p.logIn("ursula", directorytest.Password)

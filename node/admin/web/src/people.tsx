@@ -6,7 +6,7 @@ import { count } from "./format"
 import { useRead } from "./live"
 import { deviceLink } from "./route"
 import type { PersonDetails } from "./types"
-import { Badge, Card, Empty, Facts, Heading, Icon, Loaded, Note, Table, When } from "./ui"
+import { Card, Empty, Facts, Heading, Icon, Loaded, Note, Table, When } from "./ui"
 import { changeGroups, disableOrEnable, sources, userActions } from "./users"
 
 export function PersonPage({ id }: { id: string }) {
@@ -61,7 +61,7 @@ function Details({ person: p }: { person: PersonDetails }) {
           <Facts
             of={{
               "Name in rules": <code>{p.selector}</code>,
-              Groups: p.groups?.length ? p.groups.map(g => <Badge>{g}</Badge>) : <span class="soft">none</span>,
+              Groups: p.groups?.join(", ") || <span class="soft">none</span>,
               Rules: p.rules?.length ? (
                 p.rules.map(r => (
                   <div>

@@ -27,6 +27,8 @@ const RoleChoice = ({ initial, without }: { initial: string; without?: string })
   />
 )
 
+const withDevices = { on: ["devices", "other"], gap: 1000 }
+
 const isMe = (u: User) => me.value?.method == "password" && me.value.name == u.name
 
 function GroupsField({ of }: { of?: User }) {
@@ -124,8 +126,14 @@ const Offboarding = ({ u }: { u: User }) => (
   </>
 )
 
+/** Reads the user again, because the list may be older than the user's latest devices. */
+function CurrentOffboarding({ u }: { u: User }) {
+  const current = useRead(urlOf("listUsers"), withDevices).data?.find(other => other.id == u.id)
+  return <Offboarding u={current ?? u} />
+}
+
 const disableUser = (u: User) =>
-  confirm(`Disable ${u.name}?`, <Offboarding u={u} />, {
+  confirm(`Disable ${u.name}?`, <CurrentOffboarding u={u} />, {
     submit: "Disable user",
     danger: true,
     run: () => call("changeUser", u.name, { disabled: true }).then(() => `Disabled ${u.name}.`),
@@ -138,7 +146,7 @@ const enableUser = (u: User) =>
   })
 
 const removeUser = (u: User) =>
-  confirm(`Remove ${u.name}?`, <Offboarding u={u} />, {
+  confirm(`Remove ${u.name}?`, <CurrentOffboarding u={u} />, {
     submit: "Remove user",
     danger: true,
     run: () => call("removeUser", u.name).then(() => `Removed ${u.name}.`),
@@ -160,7 +168,7 @@ export const userActions = (u: User): (MenuItem | false)[] => [
 export const sources: Record<string, string> = { local: "Local user", ldap: "LDAP", oidc: "OpenID Connect" }
 
 function DirectoryPeople() {
-  const people = useRead(urlOf("listPeople")).data?.filter(p => p.source != "local")
+  const people = useRead(urlOf("listPeople"), withDevices).data?.filter(p => p.source != "local")
   if (!people?.length) return null
   return (
     <Card
@@ -207,7 +215,7 @@ export const Users = () => (
           Add user
         </button>
       }>
-      <Loaded read={useRead(urlOf("listUsers"))}>
+      <Loaded read={useRead(urlOf("listUsers"), withDevices)}>
         {rows => (
           <Table
             rows={rows}
@@ -250,9 +258,11 @@ export const Users = () => (
                 cell(u) {
                   const [label, run] = disableOrEnable(u)
                   return (
-                    <button aria-label={`${label} ${u.name}`} onClick={run}>
-                      {label}
-                    </button>
+                    !isMe(u) && (
+                      <button aria-label={`${label} ${u.name}`} onClick={run}>
+                        {label}
+                      </button>
+                    )
                   )
                 },
               },

@@ -1,0 +1,51 @@
+//go:build lab && !race
+
+package admin_test
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestBrowserPeople(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	anna := s.user(g, "anna", "admin")
+	anna.goTo("settings/users")
+	anna.click("Add user")
+	anna.fill("Name", "bob")
+	anna.fill("Groups", "ops, sales")
+	anna.fill("Password", password)
+	anna.fill("Repeat password", password)
+	anna.click("Create user")
+	anna.inspect("ops and sales")
+
+	for _, name := range []string{"laptop", "phone", "tablet"} {
+		g.AddDevice(name)
+	}
+	g.CLI("device", "set", "--owner", "bob", "laptop", "phone")
+	g.CLI("rule", "allow", "--from", "group:ops", "--to", "10.99.0.0/24:tcp/22,443")
+	anna.goTo("devices/tablet")
+	anna.click("Actions for tablet", "Change owner")
+	anna.inspect("It is disabled when the person is")
+	anna.choose("Owner", "bob (Local user)")
+	anna.click("Save", "bob")
+	anna.inspect("user:bob", "laptop", "phone", "tablet", "Show 3 devices", "group:ops")
+
+	anna.click("Change groups")
+	anna.inspect("In use: ops and sales")
+	anna.fill("Groups", "")
+	anna.click("Save")
+	anna.see("none for this person or their groups")
+
+	anna.goTo("")
+	anna.click("Settings", "Users", "Disable bob")
+	anna.see("This disables 3 devices")
+	anna.click("Disable user") // the fourth click
+	anna.see("Disabled bob.")
+	if out := g.CLI("device", "list"); strings.Count(out, "disabled") != 3 {
+		t.Errorf("after offboarding:\n%s", out)
+	}
+	anna.click("bob")
+	anna.inspect("This user is disabled")
+}
