@@ -24,13 +24,18 @@ const (
 	GrantAPIToken   GrantKind = "api-token"
 	GrantInvitation GrantKind = "invitation"
 	GrantEnrolKey   GrantKind = "enrol-key"
+	GrantDeviceLogin GrantKind = "device-login" // see DeviceLogin
 )
+
+// IsLogin reports whether grants of this kind are named after the person who has logged in.
+func (k GrantKind) IsLogin() bool { return k == GrantLogin || k == GrantDeviceLogin }
 
 var grantTables = map[GrantKind]table[GrantState]{
 	GrantLogin:      declareGrant(kind{name: string(GrantLogin), flags: unreviewed, automatic: true}, 0),
 	GrantAPIToken:   declareGrant(kind{name: string(GrantAPIToken)}, revokes),
 	GrantInvitation: declareGrant(kind{name: string(GrantInvitation)}, revokes),
 	GrantEnrolKey:   declareGrant(kind{name: string(GrantEnrolKey)}, revokes),
+	GrantDeviceLogin: declareGrant(kind{name: string(GrantDeviceLogin), flags: unreviewed, automatic: true}, revokes),
 }
 
 // declareGrant declares a kind of grant. The parameter deletion holds the flags of the cell that deletes such a grant. A restore
@@ -75,7 +80,7 @@ func ParseGrantID(s string) (id GrantID, ok bool) {
 
 func (id GrantID) String() string { return hex.EncodeToString(id[:]) }
 
-// Grant is a login, an API token, an invitation or an enrol key.
+// Grant is a login, a device login, an API token, an invitation or an enrol key.
 type Grant struct {
 	Kind             GrantKind
 	ID               GrantID
@@ -83,7 +88,7 @@ type Grant struct {
 	Method           string            // login method
 	Person           string            // for a login, the person's permanent ID under the login method; otherwise the creator's PersonID
 	From             string            // in a login, the client address; otherwise the creator
-	Details          map[string]string // details of the invited device
+	Details          map[string]string // details of the invited device, or of a device login
 	Created, Expires time.Time         // to the millisecond
 	Enrol            EnrolTerms        // terms of an enrol key
 	Used             int               // how many devices have enrolled with it, as far as this gateway knows
@@ -118,10 +123,10 @@ type wireTerms struct {
 
 func grantRef(kind GrantKind, id GrantID) ref { return crdt.RefOf(string(kind), id[:]) }
 
-// AddGrant stores a grant. It returns a *NameError if the grant's name is invalid. The name of a login is not checked, because
-// it may come from a directory.
-func (s *Store) AddGrant(ctx context.Context, g Grant) error {
-	if err := checkName(g.Name); err != nil && g.Kind != GrantLogin {
+// AddGrant stores a grant, and deletes the grants of the same kind that it replaces. It returns a *NameError if the grant's name
+// is invalid. The name of a login is not checked, because it may come from a directory.
+func (s *Store) AddGrant(ctx context.Context, g Grant, replaces ...GrantID) error {
+	if err := checkName(g.Name); err != nil && !g.Kind.IsLogin() {
 		return err
 	}
 	return s.update(ctx, func(t *tx) error {
@@ -140,7 +145,7 @@ func (s *Store) AddGrant(ctx context.Context, g Grant) error {
 		if err := t.Write(r, cell{Generation: 1}); err != nil {
 			return err
 		}
-		return cmp.Or(t.PutChanged(r, fields), grantTables[g.Kind].put(t, g.ID[:], g.GrantState))
+		return cmp.Or(t.PutChanged(r, fields), grantTables[g.Kind].put(t, g.ID[:], g.GrantState), t.deleteGrants(g.Kind, replaces))
 	})
 }
 
@@ -272,7 +277,7 @@ func grantAction(r ref, was, is *entity) (action string, changes []FieldChange) 
 	if before, after := auditText(r, was.Get(fieldRole)), auditText(r, is.Get(fieldRole)); before != after {
 		changes = append(changes, FieldChange{fieldRole, before, after})
 	}
-	login := GrantKind(r.Kind()) == GrantLogin
+	login := GrantKind(r.Kind()).IsLogin()
 	w, alive := decodeTerms(r.ID(), is)
 	switch {
 	case !alive && login:
@@ -281,6 +286,9 @@ func grantAction(r ref, was, is *entity) (action string, changes []FieldChange) 
 		return "revoke", nil
 	case !was.Alive():
 		changes = append(changes, FieldChange{"expires", "", time.UnixMilli(w.Expires).UTC().Format(time.RFC3339)})
+		if device := w.Details[DetailDeviceName]; login && device != "" {
+			changes = append(changes, FieldChange{DetailDeviceName, "", brief(device)})
+		}
 		if login {
 			return "log in", changes
 		}

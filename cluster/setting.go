@@ -29,7 +29,7 @@ func settingFlags(name string) (flags crdt.Flags) {
 	if _, ok := FindAdminSetting(name); ok || name == settingULA || name == SettingImport || isDefault(name) {
 		flags |= public
 	}
-	if isDefault(name) || name == SettingLDAP || name == SettingOIDC || name == SettingTagRoles {
+	if isDefault(name) || name == SettingLDAP || name == SettingOIDC || name == SettingTagRoles || isLoginPolicy(name) {
 		flags |= revokes
 	}
 	return flags
@@ -161,6 +161,7 @@ var AdminSettings = []AdminSetting{
 		SettingLoadBalancer, "", "unset", "load balancer at a shared --public address: health-checked, unchecked or absent",
 		orNone(oneOf(BalancerHealthChecked, BalancerUnchecked, BalancerAbsent)),
 	},
+	{SettingLoginDestinations, "", "none", "what devices may reach before their owner has logged in, such as an OpenID provider", parses(ParseLoginDestinations)},
 	{SettingLoginHours, "12", "", "hours after which a person has to log in again", between(1, 720)},
 	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},
 	{SettingOwnDevices, "5", "", "devices that each person may add for themselves", between(0, 100)},
@@ -168,6 +169,7 @@ var AdminSettings = []AdminSetting{
 	{SettingPolicy, LeastLoaded, "", "how gateways share devices: least-loaded, round-robin or weighted", oneOf(Policies...)},
 	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh policy`", parses(ParsePreferences)},
 	{SettingPool, "", "", "prefix from which new devices get addresses; existing devices keep theirs", checkPool},
+	{SettingRequireLogin, "", "none", "devices that need a login of their owner; see `gatemesh rule login`", parses(ParseLoginRequirements)},
 	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; unlisted tags used in rules need an administrator", parses(ParseTagRoles)},
 	{SettingTOTPRoles, "", "none", "roles whose local users must use one-time codes, such as admin,operator", checkRoles},
 }

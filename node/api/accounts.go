@@ -69,13 +69,14 @@ type UserChange struct {
 	Disabled *bool `json:"disabled,omitempty"`
 }
 
-// Login is a person's authenticated browser session.
+// Login is a person's authenticated browser session, or their login for a device that needs one.
 type Login struct {
 	ID      string    `json:"id"`
 	Name    string    `json:"name"`
 	Role    string    `json:"role"`
 	Method  string    `json:"method"`  // see Caller.Method
 	Address string    `json:"address"` // client address at login
+	Device string `json:"device,omitempty"` // the device that the login unlocks; "" for a browser session
 	Created time.Time `json:"created"`
 	Expires time.Time `json:"expires"`
 }
@@ -176,6 +177,10 @@ type OwnDeviceList struct {
 	Devices []Device `json:"devices"`
 	Limit   int      `json:"limit"`   // maximum number of devices
 	Invited string   `json:"invited"` // name of the device that the caller's invitation is for; "": none
+
+	Current string `json:"current,omitempty"` // name of the device through whose tunnel the request came
+	// FreshLogin says that the caller has logged in recently enough for LogInDevice. It is false if no device needs a login.
+	FreshLogin bool `json:"fresh_login,omitempty"`
 }
 
 // NewOwnDevice describes a device to add.

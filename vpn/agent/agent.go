@@ -66,6 +66,9 @@ type Options struct {
 	Lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	Dialer Dialer           // for TCP, outside the tunnel
 	Now    func() time.Time // the wall clock; nil: time.Now
+
+	// OpenLink opens the login page in a browser when the device is locked. If it is nil, the link is only logged.
+	OpenLink func(link string) error
 }
 
 // Agent keeps one device connected to its cluster.
@@ -84,6 +87,7 @@ type Agent struct {
 	networkChanged signal // the host's addresses or routes have changed
 	checkNow       signal // requests an immediate tunnel check
 	outdated       signal // the gateway has a newer configuration
+	fetched signal // a configuration was fetched and saved
 	pathChanged    signal // requests a path MTU measurement
 	roundFailed    signal // a search round ended without a response
 
@@ -123,7 +127,7 @@ func New(store *Store, o Options) (*Agent, error) {
 	a := &Agent{
 		options: o, log: o.Log, store: store, current: connection{reason: reasonStarting},
 		woke: newSignal(), networkChanged: newSignal(), checkNow: newSignal(), outdated: newSignal(), pathChanged: newSignal(),
-		roundFailed: newSignal(), transportChanged: newSignal(),
+		roundFailed: newSignal(), transportChanged: newSignal(), fetched: newSignal(),
 	}
 	a.tcp = newTCPBind(o.Bind, o.Dialer, a.checkNow.raise)
 	a.tap = newTap(o.Network.Device(), func(packet []byte) bool {
@@ -155,6 +159,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	group.Go(a.tap.readDevice)
 	group.Go(func() error { a.tap.discardEvents(ctx); return nil })
 	group.Go(func() error { a.watchClock(ctx); return nil })
+	group.Go(func() error { a.watchLogin(ctx); return nil })
 	group.Go(func() error {
 		err := a.enrol(ctx)
 		if err == nil && ctx.Err() == nil {
@@ -291,6 +296,7 @@ func hintf(hint, format string, args ...any) error {
 const (
 	Connected    = "connected"
 	Degraded     = "degraded" // the tunnel answers, but the device's addresses, routes or DNS could not be set
+	LoginRequired = "login required" // the tunnel answers, but leads only to the login page
 	NotConnected = "not connected"
 )
 
@@ -306,6 +312,8 @@ type Status struct {
 	Reason  string `json:"reason,omitempty"`  // why the state is not Connected
 	Warning string `json:"warning,omitempty"` // why the state cannot be saved
 	Device  string `json:"device"`
+
+	Login *LoginStatus `json:"login,omitempty"` // nil: the device needs no login
 
 	// Gateway, Endpoint, Transport and RoundTripMS are set only while the tunnel is up.
 	Gateway     string  `json:"gateway,omitempty"`  // the gateway that serves the device
@@ -354,6 +362,7 @@ func (a *Agent) Status(ctx context.Context) Status {
 		status.Warning = "cannot save the state: " + current.saveErr.Error()
 	}
 	config := state.Config
+	status.addLogin(config.Login)
 	status.Device, status.Preferred, status.MTU = config.Name, state.preferred(), a.mtu(config)
 	status.Addresses, status.Routes, status.DNS = config.Addresses, config.Routes, config.DNS
 	for _, g := range config.Gateways {

@@ -63,6 +63,7 @@ func (a *Agent) fetch(ctx context.Context) error {
 		s.follow(config)
 		s.use(addr, gateway)
 	})
+	a.fetched.raise()
 	if config.Version != before.Config.Version {
 		a.log.Info("new configuration", "gateways", len(config.Gateways), "routes", len(after.Config.Routes))
 	}

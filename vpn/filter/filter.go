@@ -72,6 +72,9 @@ type Filter struct {
 	guarded      map[netip.AddrPort]bool
 	guardedPorts []uint16
 
+	pages  map[netip.AddrPort]bool // Login.Pages
+	exempt ruleSet                 // the rules that stand for Login.Exempt
+
 	betweenDevices, withNetworks, noServices bool
 }
 
@@ -94,6 +97,8 @@ const (
 	isLinkLocal
 	isMetadata
 	isNAT64
+	needsLogin
+	isLocked
 
 	special = isInner | isGuarded | isAnyHost | isLinkLocal | isMetadata | isNAT64
 )
@@ -114,7 +119,8 @@ type Reason uint8
 
 // The reasons, in the order in which they are tried.
 const (
-	ByInner     Reason = iota // echo or DNS at Policy.Inner
+	ByPage      Reason = iota // one of Login.Pages
+	ByInner // echo or DNS at Policy.Inner
 	ByGuard                   // a guarded port
 	ByLinkLocal               // a link-local or loopback destination
 	ByRule                    // see Decision.Rule
@@ -126,6 +132,7 @@ const (
 // Decision is the result of Explain.
 type Decision struct {
 	Allowed bool
+	Locked bool // the flow is denied only because one end is in Login.Locked; Reason says what would allow it
 	Reason  Reason
 	Rule    int // for ByRule: index of the first rule that allows the flow
 }
@@ -170,8 +177,8 @@ func (f *Filter) Explain(src, dst netip.Addr, protocol uint8, dstPort uint16) De
 	return f.decide(f.classOf(src), end{f.classOf(dst), &dst}, protocol, port(dstPort))
 }
 
-// decide returns the verdict for a new flow.
-func (f *Filter) decide(src *class, dst end, protocol uint8, to port) Decision {
+// decideByRules returns the verdict for a new flow, without regard to Policy.Login.
+func (f *Filter) decideByRules(src *class, dst end, protocol uint8, to port) Decision {
 	if dst.traits&special != 0 {
 		if d, ok := f.decideSpecial(src, dst, protocol, to); ok {
 			return d
@@ -220,7 +227,7 @@ func (f *Filter) decideTranslated(src *class, dst netip.Addr, protocol uint8, to
 	b := dst.As16()
 	embedded := netip.AddrFrom4([4]byte(b[12:]))
 	behind := f.classOf(embedded)
-	if d = f.decide(src, end{behind, &embedded}, protocol, to); d.Reason == ByInner { // the packet would leave the gateway
+	if d = f.decideByRules(src, end{behind, &embedded}, protocol, to); d.Reason == ByInner { // the packet would leave the gateway
 		d = Decision{Allowed: f.withNetworks, Reason: ByNetworks}
 	}
 	return d, d.guarded() || wellKnownNAT64.Contains(dst) && (d.Allowed || behind.traits&isPublic == 0)

@@ -36,6 +36,8 @@ type Policy struct {
 	// regardless of the defaults. Only a rule with Rule.Names set can open them.
 	Guarded []netip.AddrPort
 
+	Login Login
+
 	Sets  []Set
 	Rules []Rule
 }
@@ -164,6 +166,8 @@ type compiler struct {
 
 // Compile builds a Filter and retains no reference to p. It ignores invalid prefixes, and rules whose sets do not exist.
 func Compile(p Policy) *Filter {
+	firstExempt := len(p.Rules)
+	p = p.withExemptRules()
 	c := &compiler{words: (len(p.Rules) + 63) / 64, labels: map[netip.Prefix]*label{}}
 	f := &Filter{
 		memo: newMemo(), betweenDevices: p.BetweenDevices, withNetworks: p.WithNetworks, noServices: p.NoServices,
@@ -192,6 +196,7 @@ func Compile(p Policy) *Filter {
 	c.say(hosts(p.Unrouted), statement{takes: isRouted})
 	c.say(hosts(p.Inner), statement{gives: isInner, takes: isDevice | isPublic})
 	c.say(hosts(guarded), statement{gives: isGuarded})
+	c.addLogin(f, p.Login, firstExempt)
 	c.addSets(p)
 	c.classify(f)
 	addPorts(f, p.Rules)

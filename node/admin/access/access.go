@@ -84,6 +84,7 @@ const day = 24 * time.Hour
 // grantRetention is how long an expired grant stays in the store.
 var grantRetention = map[cluster.GrantKind]time.Duration{
 	cluster.GrantLogin:      0,
+	cluster.GrantDeviceLogin: 0,
 	cluster.GrantAPIToken:   30 * day, // so that the token list shows why a program stopped working
 	cluster.GrantInvitation: invitedTime,
 	cluster.GrantEnrolKey:   30 * day, // so that a device can be told that its key expired
@@ -163,7 +164,7 @@ const minRef = 6
 func find(all []cluster.Grant, ref, what, lists string) (cluster.Grant, error) {
 	var named, numbered []cluster.Grant
 	for _, g := range all {
-		if g.Name == ref && g.Kind != cluster.GrantLogin {
+		if g.Name == ref && !g.Kind.IsLogin() {
 			named = append(named, g)
 		}
 		if len(ref) >= minRef && strings.HasPrefix(g.ID.String(), strings.ToLower(ref)) {

@@ -100,7 +100,7 @@ func (m *Manager) LoginWithCode(ctx context.Context, c api.LinkCode) (l api.NewL
 
 // ListLogins implements [api.ListLogins].
 func (m *Manager) ListLogins(context.Context) ([]api.Login, error) {
-	all, err := m.store.Grants(cluster.GrantLogin)
+	all, err := m.allLogins()
 	out := []api.Login{}
 	for _, g := range all {
 		c, err := m.callerOf(g)
@@ -110,7 +110,7 @@ func (m *Manager) ListLogins(context.Context) ([]api.Login, error) {
 			return nil, err
 		}
 		out = append(out, api.Login{
-			ID: c.Login, Name: c.Name, Role: c.Role, Method: c.Method, Address: g.From,
+			ID: c.Login, Name: c.Name, Role: c.Role, Method: c.Method, Address: g.From, Device: g.Details[cluster.DetailDeviceName],
 			Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 		})
 	}
@@ -122,7 +122,15 @@ func (m *Manager) RevokeLogin(ctx context.Context, ref string) error {
 	if m.setup.logOut(ref) {
 		return nil
 	}
-	return m.revoke(ctx, cluster.GrantLogin, ref, "login", "`gatemesh user logins`")
+	all, err := m.allLogins()
+	if err != nil {
+		return err
+	}
+	g, err := find(all, ref, "login", "`gatemesh user logins`")
+	if err != nil {
+		return err
+	}
+	return m.store.RevokeGrants(ctx, g.Kind, g.ID)
 }
 
 func (m *Manager) revoke(ctx context.Context, kind cluster.GrantKind, ref, what, lists string) error {

@@ -62,6 +62,7 @@ func New(version string) *cli.Command {
 				Name: "forward", Aliases: []string{"L"},
 				Usage: "`[ADDRESS:]PORT:HOST:PORT` forward a local TCP port through the tunnel, instead of an interface; repeatable",
 			},
+			&cli.BoolFlag{Name: "no-browser", Usage: "only print the link when a login is required"},
 			&cli.BoolFlag{Name: "debug", Usage: "log more"},
 		},
 		Action: func(c *cli.Context) error { return connect(c, version) },
@@ -166,6 +167,7 @@ func connect(c *cli.Context, version string) error {
 	}
 	hostname, _ := os.Hostname() // the hostname is optional
 	options := agent.Options{Log: log, Report: control.Report{Version: version, OS: runtime.GOOS + "/" + runtime.GOARCH, Hostname: hostname}}
+	options.OpenLink = linkOpener(c)
 	runNetwork, err := openNetwork(c, proxyConfig, &options)
 	if err != nil {
 		return err
@@ -337,6 +339,7 @@ func printStatus(w io.Writer, s agent.Status) error {
 		{"Reason", s.Reason},
 		{"Warning", s.Warning},
 		{"Device", s.Device},
+		{"Login", loginText(s.Login)},
 		{"Gateway", gateway},
 		{"Transport", s.Transport},
 		{"Round trip", roundTrip},

@@ -1,0 +1,172 @@
+package network
+
+import (
+	"maps"
+	"net/netip"
+	"net/url"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/vpn/filter"
+)
+
+const (
+	// maxLoginSkew is how far in the future a device login may have been created. It limits the time by which a gateway with a
+	// fast clock can extend a login at the other gateways.
+	maxLoginSkew = 5 * time.Minute
+	// loginPoll is the longest wait for the end of a login. Timers do not follow steps of the wall clock.
+	loginPoll = 500 * time.Millisecond
+)
+
+// LoginState is the state of a device that needs a login of its owner.
+type LoginState struct {
+	Lifetime time.Duration   // the shortest lifetime among the requirements that select the device
+	Login    cluster.GrantID // zero if the device is locked
+	Until    time.Time       // when the login ends; zero if the device is locked
+}
+
+// Locked reports whether the device has no login.
+func (s LoginState) Locked() bool { return s.Until.IsZero() }
+
+// WithSettings returns the state after the given settings were written. The settings must be valid.
+func (s RuleState) WithSettings(settings map[string][]byte) RuleState {
+	s.LoginPolicy, _ = s.LoginPolicy.With(settings)
+	return s
+}
+
+// loginStates returns the state at s.Now of each device that needs a login. It also returns the next time at which a state may
+// change by itself, or the zero time.
+func (s RuleState) loginStates(x selection) (states map[cluster.Key]LoginState, next time.Time) {
+	states = map[cluster.Key]LoginState{}
+	for _, r := range s.LoginPolicy.Requirements {
+		for _, key := range x.keys(r.Devices) {
+			if other, ok := states[key]; !ok || r.Lifetime < other.Lifetime {
+				states[key] = LoginState{Lifetime: r.Lifetime}
+			}
+		}
+	}
+	for _, l := range s.DeviceLogins {
+		state, required := states[l.Device]
+		begin, end := l.Created.Add(-maxLoginSkew), l.Created.Add(state.Lifetime) // a shortened lifetime applies at once
+		if l.Expires.Before(end) {
+			end = l.Expires
+		}
+		if !required || l.OwnerID != s.Selectable[l.Device].OwnerID || !s.Now.Before(end) {
+			continue
+		}
+		change := end
+		if s.Now.Before(begin) {
+			change = begin
+		} else if end.After(state.Until) {
+			states[l.Device] = LoginState{state.Lifetime, l.ID, end}
+		}
+		if next.IsZero() || change.Before(next) {
+			next = change
+		}
+	}
+	return states, next
+}
+
+// addLogin adds the login requirements to a filter policy.
+func (s RuleState) addLogin(p *filter.Policy, x selection, states map[cluster.Key]LoginState) {
+	if len(states) == 0 {
+		return
+	}
+	p.Login.Pages = s.Pages
+	for key, state := range states {
+		prefixes := append(appendSingles(nil, s.Selectable[key].Addresses), x.branches[key]...)
+		if p.Login.Required = append(p.Login.Required, prefixes...); state.Locked() {
+			p.Login.Locked = append(p.Login.Locked, prefixes...)
+		}
+	}
+	for _, to := range s.LoginPolicy.Destinations {
+		p.Login.Exempt = append(p.Login.Exempt, filter.Destination{To: len(p.Sets), Ports: filterPorts(to.Ports)})
+		p.Sets = append(p.Sets, s.set(to, x))
+	}
+}
+
+// pagesOf returns the addresses at which devices can reach the web page.
+func pagesOf(inner []netip.Addr, gateways []cluster.Gateway, own OwnHost) (pages []netip.AddrPort) {
+	add := func(addresses []netip.Addr, port uint16) {
+		for _, a := range addresses {
+			if a = a.Unmap(); a.IsGlobalUnicast() && port != 0 {
+				pages = append(pages, netip.AddrPortFrom(a, port))
+			}
+		}
+	}
+	add(inner, own.InnerAdminPort)
+	for _, g := range gateways {
+		if !IsRemoteURL(g.Admin) {
+			continue
+		}
+		addresses, _ := listensAt(g)
+		_, ports := listensAt(cluster.Gateway{Admin: g.Admin})
+		add(addresses, ports[0])
+	}
+	slices.SortFunc(pages, netip.AddrPort.Compare)
+	return slices.Compact(pages)
+}
+
+// IsRemoteURL reports whether a gateway's admin URL is set and can be opened on other hosts.
+func IsRemoteURL(admin string) bool {
+	u, err := url.Parse(admin)
+	if err != nil {
+		return false
+	}
+	a, _ := netip.ParseAddr(u.Hostname())
+	return u.Hostname() != "" && u.Hostname() != "localhost" && !a.IsLoopback()
+}
+
+// readLogins updates the login policy, the device logins and the time in s. It reports whether a login state may have changed.
+func (r *Rules) readLogins(s *RuleState, stale staleRules) (differs bool, err error) {
+	s.Now = r.cfg.Now()
+	differs = !r.current.loginChange.IsZero() && !s.Now.Before(r.current.loginChange)
+	if stale.all || stale.rulebook {
+		if s.LoginPolicy, err = r.cfg.Store.LoginPolicy(); err != nil {
+			return false, err
+		}
+	}
+	if len(s.LoginPolicy.Requirements) == 0 {
+		s.DeviceLogins = nil
+	} else if stale.all || stale.rulebook || stale.people || stale.logins {
+		was := s.DeviceLogins
+		s.DeviceLogins, err = r.cfg.DeviceLogins()
+		differs = differs || !slices.Equal(was, s.DeviceLogins)
+	}
+	return differs, err
+}
+
+// untilLoginChange returns the time until a login state may change by itself. ok is false if no such change is ahead.
+func (r *Rules) untilLoginChange() (wait time.Duration, ok bool) {
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	return r.current.loginChange.Sub(r.cfg.Now()), !r.current.loginChange.IsZero()
+}
+
+// Login returns the login state of a device, and whether the device needs a login.
+func (c *CompiledRules) Login(key cluster.Key) (state LoginState, required bool) {
+	state, required = c.logins[key]
+	return state, required
+}
+
+// ChangedLogins returns the devices whose login state differs from that in the earlier rules, which may be nil.
+func (c *CompiledRules) ChangedLogins(earlier *CompiledRules) (keys []cluster.Key) {
+	if earlier == nil {
+		return slices.Collect(maps.Keys(c.logins))
+	}
+	if earlier == c {
+		return nil
+	}
+	for key, state := range c.logins {
+		if state != earlier.logins[key] {
+			keys = append(keys, key)
+		}
+	}
+	for key := range earlier.logins {
+		if _, ok := c.logins[key]; !ok {
+			keys = append(keys, key)
+		}
+	}
+	return keys
+}
