@@ -20,10 +20,10 @@ type GrantKind string
 
 // Kinds of grants.
 const (
-	GrantLogin      GrantKind = "login"
-	GrantAPIToken   GrantKind = "api-token"
-	GrantInvitation GrantKind = "invitation"
-	GrantEnrolKey   GrantKind = "enrol-key"
+	GrantLogin       GrantKind = "login"
+	GrantAPIToken    GrantKind = "api-token"
+	GrantInvitation  GrantKind = "invitation"
+	GrantEnrolKey    GrantKind = "enrol-key"
 	GrantDeviceLogin GrantKind = "device-login" // see DeviceLogin
 )
 
@@ -31,10 +31,10 @@ const (
 func (k GrantKind) IsLogin() bool { return k == GrantLogin || k == GrantDeviceLogin }
 
 var grantTables = map[GrantKind]table[GrantState]{
-	GrantLogin:      declareGrant(kind{name: string(GrantLogin), flags: unreviewed, automatic: true}, 0),
-	GrantAPIToken:   declareGrant(kind{name: string(GrantAPIToken)}, revokes),
-	GrantInvitation: declareGrant(kind{name: string(GrantInvitation)}, revokes),
-	GrantEnrolKey:   declareGrant(kind{name: string(GrantEnrolKey)}, revokes),
+	GrantLogin:       declareGrant(kind{name: string(GrantLogin), flags: unreviewed, automatic: true}, 0),
+	GrantAPIToken:    declareGrant(kind{name: string(GrantAPIToken)}, revokes),
+	GrantInvitation:  declareGrant(kind{name: string(GrantInvitation)}, revokes),
+	GrantEnrolKey:    declareGrant(kind{name: string(GrantEnrolKey)}, revokes),
 	GrantDeviceLogin: declareGrant(kind{name: string(GrantDeviceLogin), flags: unreviewed, automatic: true}, revokes),
 }
 

@@ -82,7 +82,7 @@ type LoginRequirements []LoginRequirement
 // splitSelectors splits a list at white space. A comma may follow each item, but does not separate items, because ports and LDAP
 // group names contain commas.
 func splitSelectors(text string) ([]string, error) {
-	items := strings.Fields(text)
+	items := strings.FieldsFunc(text, func(r rune) bool { return r <= ' ' }) // a group's name may contain other Unicode spaces
 	if len(items) > maxLoginEntries {
 		return nil, fmt.Errorf("too many entries: %d, the limit is %d", len(items), maxLoginEntries)
 	}
@@ -120,7 +120,9 @@ func (all LoginRequirements) String() string {
 
 // Index returns the position of the requirement for a selector, or -1.
 func (all LoginRequirements) Index(devices Selector) int {
-	return slices.IndexFunc(all, func(r LoginRequirement) bool { return r.Devices.Kind == devices.Kind && r.Devices.Group() == devices.Group() })
+	return slices.IndexFunc(all, func(r LoginRequirement) bool {
+		return r.Devices.Kind == devices.Kind && r.Devices.Group() == devices.Group()
+	})
 }
 
 // With returns a copy in which r replaces the requirement for the same selector, or is appended. If r has no lifetime, With

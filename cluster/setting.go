@@ -169,7 +169,7 @@ var AdminSettings = []AdminSetting{
 	{SettingPolicy, LeastLoaded, "", "how gateways share devices: least-loaded, round-robin or weighted", oneOf(Policies...)},
 	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh policy`", parses(ParsePreferences)},
 	{SettingPool, "", "", "prefix from which new devices get addresses; existing devices keep theirs", checkPool},
-	{SettingRequireLogin, "", "none", "devices that need a login of their owner; see `gatemesh rule login`", parses(ParseLoginRequirements)},
+	{SettingRequireLogin, "", "none", "devices that need a login of their owner, and its lifetime: tag:NAME=12h group:NAME=7d …", parses(ParseLoginRequirements)},
 	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; unlisted tags used in rules need an administrator", parses(ParseTagRoles)},
 	{SettingTOTPRoles, "", "none", "roles whose local users must use one-time codes, such as admin,operator", checkRoles},
 }

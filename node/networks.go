@@ -58,20 +58,26 @@ func (n *Node) reportExit(fenced bool) []byte {
 }
 
 // newRules installs the packet filter in the engine, which must not be running yet.
-func (n *Node) newRules(engine *vpn.Gateway, peers *mesh.Mesh) (*network.Rules, error) {
+func (n *Node) newRules(engine *vpn.Gateway, peers *mesh.Mesh, dataplane string) (*network.Rules, error) {
 	addresses := n.hostAddresses()
 	host := func() (network.OwnHost, error) {
 		h, err := addresses()
 		h.Ports, h.Outside = []uint16{peers.Addrs().Local.Port()}, n.pool.outside()
-		if _, port, err := membership.SplitPort(n.cfg.Admin); err == nil && n.cfg.Admin != "" {
+		if host, port, err := membership.SplitPort(n.cfg.Admin); err == nil && n.cfg.Admin != "" {
 			h.Ports = append(h.Ports, port)
+			if a, _ := netip.ParseAddr(host); (host == "" || a.IsUnspecified()) && dataplane != DataplaneUserspace {
+				h.InnerAdminPort = port
+			}
 		}
 		if port := n.cfg.healthPort(); port != 0 {
 			h.Ports = append(h.Ports, port)
 		}
 		return h, err
 	}
-	return network.NewRules(network.RulesConfig{Store: n.store, Self: n.self, SetFilter: engine.SetFilter, Host: host, Log: n.log})
+	return network.NewRules(network.RulesConfig{
+		Store: n.store, Self: n.self, SetFilter: engine.SetFilter, Host: host, Log: n.log,
+		Now: n.cfg.Now, DeviceLogins: n.access.DeviceLogins, LoginsChanged: n.clients.LoginsChanged,
+	})
 }
 
 // hostAddresses returns a function that caches readAddresses until the host's network changes. It is not safe for concurrent

@@ -343,7 +343,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		return err
 	}
 	n.pool.update(ctx) // before the first device is added
-	if n.rules, err = n.newRules(engine, peers); err != nil {
+	if n.rules, err = n.newRules(engine, peers, plane.kind); err != nil {
 		return err
 	}
 	n.changes = newReconciler(n, engine, peers)

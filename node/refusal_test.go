@@ -58,6 +58,7 @@ func requestsInTwoParts() []twoParts {
 		{api.AddNetwork, "", `{"name":"lan","prefixes":["10.99.0.0/24"],"via":["a"]}`, `{"probe":"10.1.1.1"}`, ""},
 		{api.ChangeNetwork, "lan", `{"prefixes":["10.99.0.0/16"]}`, `{"via":["nobody"]}`, ""},
 		{api.ChangeRules, "", `{"add":[{"from":"one","to":"any:icmp"}]}`, `{"remove":["0123456789"]}`, ""},
+		{api.RequireLogin, "", `{"devices":"tag:kiosk","lifetime":3600,"force":true}`, `{"lifetime":1}`, ""},
 		{api.ChangeSettings, "", `{"device-mtu":"1380"}`, `{"pool":"10.99.0.0/16"}`, ""},
 		{api.ChangeGateway, "b", `{"site":"berlin"}`, `{"name":"a"}`, ""},
 		{api.RotateKey, "gossip", `{"skip":["b"]}`, `{"skip":["b","nobody"]}`, ""},

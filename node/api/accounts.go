@@ -82,9 +82,9 @@ type Login struct {
 	ID      string    `json:"id"`
 	Name    string    `json:"name"`
 	Role    string    `json:"role"`
-	Method  string    `json:"method"`  // see Caller.Method
-	Address string    `json:"address"` // client address at login
-	Device string `json:"device,omitempty"` // the device that the login unlocks; "" for a browser session
+	Method  string    `json:"method"`           // see Caller.Method
+	Address string    `json:"address"`          // client address at login
+	Device  string    `json:"device,omitempty"` // the device that the login unlocks; "" for a browser session
 	Created time.Time `json:"created"`
 	Expires time.Time `json:"expires"`
 }
@@ -187,7 +187,7 @@ type OwnDeviceList struct {
 	Invited string   `json:"invited"` // name of the device that the caller's invitation is for; "": none
 
 	Current string `json:"current,omitempty"` // name of the device through whose tunnel the request came
-	// FreshLogin says that the caller has logged in recently enough for LogInDevice. It is false if no device needs a login.
+	// FreshLogin says that the caller has logged in recently enough for LogInDevice. It is false if the cluster requires no logins.
 	FreshLogin bool `json:"fresh_login,omitempty"`
 }
 

@@ -238,6 +238,7 @@ type Device struct {
 
 	Client    *DeviceClient    `json:"client,omitempty"`    // nil: a stock WireGuard client
 	Enrolment *DeviceEnrolment `json:"enrolment,omitempty"` // nil: it was not added with an enrol key
+	Login     *DeviceLogin     `json:"login,omitempty"`     // nil: it needs no login of its owner
 
 	Preference *Preference `json:"preference,omitempty"` // the gateway preference that applies to the device; nil if there is none, and always nil in lists
 }

@@ -205,6 +205,9 @@ func deviceText(d api.Device, now time.Time) string {
 	if d.Enrolment != nil {
 		row("enrolled", enrolmentText(d))
 	}
+	if d.Login != nil {
+		row("login", deviceLoginText(d))
+	}
 	if d.Expired {
 		row("expired", expiryText(d))
 	} else if d.Expires != nil {

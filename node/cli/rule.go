@@ -51,6 +51,7 @@ func ruleCommand() *cli.Command {
 				Name: "remove", Aliases: removeAliases, Usage: "remove rules; established flows that they allowed are blocked", ArgsUsage: "ID...",
 				Flags: []cli.Flag{lockOutFlag},
 			}, readRemovedRules, nil),
+			ruleLoginCommand(),
 			{
 				Name: "default", Usage: "show or set what happens to flows that no rule allows", Action: withoutArgs(ruleDefault),
 				Flags: []cli.Flag{

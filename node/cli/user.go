@@ -146,7 +146,7 @@ var userTable = asTable(table.Row{"name", "role", "totp", "created", "state", "d
 		return table.Row{u.Name, u.Role, totp, localTime(u.Created), state, len(u.Devices)}
 	})
 
-var loginTable = asTable(table.Row{"id", "name", "role", "by", "from", "since", "expires"},
+var loginTable = asTable(table.Row{"id", "name", "role", "by", "from", "since", "expires", "device"},
 	func(l api.Login) table.Row {
-		return table.Row{l.ID[:8], l.Name, l.Role, l.Method, l.Address, localTime(l.Created), localTime(l.Expires)}
+		return table.Row{l.ID[:8], l.Name, l.Role, l.Method, l.Address, localTime(l.Created), localTime(l.Expires), dash(l.Device)}
 	})

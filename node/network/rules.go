@@ -30,6 +30,10 @@ type RulesConfig struct {
 	SetFilter func(f *filter.Filter, hairpin bool) // the engine's SetFilter
 	Host      func() (OwnHost, error)              // may be slow: it reads all routes
 	Log       *slog.Logger
+
+	Now           func() time.Time                      // the wall clock
+	DeviceLogins  func() ([]cluster.DeviceLogin, error) // returns the valid device logins, in a stable order
+	LoginsChanged func()                                // is called after the login state of a device has changed; must not block
 }
 
 // Rules keeps the engine's filter in line with the store and the host. It holds the tagged, owned and named devices in
@@ -53,6 +57,7 @@ type staleRules struct {
 	all                bool
 	rulebook, networks bool
 	gateways, people   bool
+	logins             bool
 	devices            map[cluster.Key]struct{}
 }
 
@@ -90,6 +95,8 @@ func (r *Rules) onChange(refs []cluster.Ref) {
 			r.stale.rulebook, r.stale.networks = true, true
 		case cluster.KindNetwork, cluster.KindBranch:
 			r.stale.networks = true
+		case string(cluster.GrantDeviceLogin):
+			r.stale.logins = true
 		case "user", "owner":
 			r.stale.people = true
 		case "gateway", "admission":
@@ -121,6 +128,10 @@ func (r *Rules) followChanges(ctx context.Context) {
 		case <-tick:
 			tick = loop.After(rulesHostInterval)
 			if !failed {
+				continue
+			}
+		case <-r.loginTimer(failed):
+			if !r.Latest().loginChangeDue(r.cfg.Now()) {
 				continue
 			}
 		case <-r.wakeup:
@@ -206,7 +217,10 @@ func (r *Rules) update(always bool) (*CompiledRules, error) {
 		return nil, fmt.Errorf("read rules: %w", err)
 	}
 	if differs {
-		r.current = state.Compile()
+		earlier := r.current
+		if r.current = state.Compile(); !maps.Equal(r.current.logins, earlier.logins) {
+			defer r.cfg.LoginsChanged()
+		}
 	}
 	switch {
 	case !differs && !always:
@@ -255,6 +269,11 @@ func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, 
 		}
 		s.People, differs = people, differs || !people.Equal(s.People)
 	}
+	loginsDiffer, err := r.readLogins(&s, stale)
+	if err != nil {
+		return s, false, err
+	}
+	differs = differs || loginsDiffer
 	layout, err := r.readLayout(stale.all || stale.gateways)
 	if err != nil {
 		return s, false, err
@@ -311,6 +330,9 @@ type CompiledRules struct {
 	filter   *filter.Filter
 	selected selection
 	origins  []int
+
+	logins      map[cluster.Key]LoginState // of the devices that need a login
+	loginChange time.Time                  // when an entry of logins may next change by itself; zero: never
 }
 
 // Compile resolves and compiles the rules.
@@ -318,6 +340,8 @@ func (s RuleState) Compile() *CompiledRules {
 	c := &CompiledRules{RuleState: s, selected: s.selection()}
 	var p filter.Policy
 	p, c.origins = s.policy(c.selected)
+	c.logins, c.loginChange = s.loginStates(c.selected)
+	s.addLogin(&p, c.selected, c.logins)
 	c.filter, c.Broken = filter.Compile(p), sync.OnceValue(c.breaches)
 	return c
 }
@@ -367,7 +391,8 @@ func (c *CompiledRules) IsDevice(a netip.Addr) bool { return c.filter.IsDevice(a
 type Outcome struct {
 	From, To netip.Addr
 	Port     cluster.Ports // one port, or ICMP
-	Allowed  bool
+	Allowed  bool          // by the rules, once the owners have logged in
+	Locked   bool          // the flow is allowed, but blocked until the owner of one of its ends has logged in
 	Reason   filter.Reason
 	Rule     cluster.Rule // the first matching rule, if Reason is filter.ByRule
 	Alike    int          // number of other address pairs with the same decision
@@ -411,7 +436,7 @@ func (c *CompiledRules) Test(from, to cluster.Selector) []Outcome {
 				}
 				continue
 			}
-			o := Outcome{From: src, To: dst, Port: port, Allowed: d.Allowed, Reason: d.Reason}
+			o := Outcome{From: src, To: dst, Port: port, Allowed: d.Allowed || d.Locked, Locked: d.Locked, Reason: d.Reason}
 			if d.Reason == filter.ByRule {
 				o.Rule = c.Rules[c.origins[d.Rule]]
 			}

@@ -29,10 +29,25 @@ type LoginState struct {
 // Locked reports whether the device has no login.
 func (s LoginState) Locked() bool { return s.Until.IsZero() }
 
-// WithSettings returns the state after the given settings were written. The settings must be valid.
-func (s RuleState) WithSettings(settings map[string][]byte) RuleState {
-	s.LoginPolicy, _ = s.LoginPolicy.With(settings)
-	return s
+// needingLogin returns the devices that a requirement's selector selects. A directory's group also selects the devices of owners
+// who may be members: those for whom no group is known. Otherwise a device would be unlocked when its owner's groups are lost.
+func (s RuleState) needingLogin(devices cluster.Selector, x selection) []cluster.Key {
+	keys := slices.Clip(x.keys(devices))
+	source, _ := cluster.SplitSource(devices.Group())
+	if devices.Kind != cluster.SelectGroup || source == "" {
+		return keys
+	}
+	for id, owned := range x.byOwner {
+		if p, known := s.People[id]; !known || p.Source == source && len(p.Groups) == 0 {
+			keys = append(keys, owned...)
+		}
+	}
+	return keys
+}
+
+// NeedingLogin returns the devices to which a login requirement applies, in no order. The slice is shared.
+func (c *CompiledRules) NeedingLogin(r cluster.LoginRequirement) []cluster.Key {
+	return c.needingLogin(r.Devices, c.selected)
 }
 
 // loginStates returns the state at s.Now of each device that needs a login. It also returns the next time at which a state may
@@ -40,7 +55,7 @@ func (s RuleState) WithSettings(settings map[string][]byte) RuleState {
 func (s RuleState) loginStates(x selection) (states map[cluster.Key]LoginState, next time.Time) {
 	states = map[cluster.Key]LoginState{}
 	for _, r := range s.LoginPolicy.Requirements {
-		for _, key := range x.keys(r.Devices) {
+		for _, key := range s.needingLogin(r.Devices, x) {
 			if other, ok := states[key]; !ok || r.Lifetime < other.Lifetime {
 				states[key] = LoginState{Lifetime: r.Lifetime}
 			}
@@ -86,26 +101,27 @@ func (s RuleState) addLogin(p *filter.Policy, x selection, states map[cluster.Ke
 	}
 }
 
-// pagesOf returns the addresses at which devices can reach the web page.
-func pagesOf(inner []netip.Addr, gateways []cluster.Gateway, own OwnHost) (pages []netip.AddrPort) {
+// addPages sets l.Pages and l.InnerPage.
+func (l *Layout) addPages(gateways []cluster.Gateway, innerPort uint16) {
 	add := func(addresses []netip.Addr, port uint16) {
 		for _, a := range addresses {
 			if a = a.Unmap(); a.IsGlobalUnicast() && port != 0 {
-				pages = append(pages, netip.AddrPortFrom(a, port))
+				l.Pages = append(l.Pages, netip.AddrPortFrom(a, port))
 			}
 		}
 	}
-	add(inner, own.InnerAdminPort)
-	for _, g := range gateways {
-		if !IsRemoteURL(g.Admin) {
-			continue
-		}
-		addresses, _ := listensAt(g)
-		_, ports := listensAt(cluster.Gateway{Admin: g.Admin})
-		add(addresses, ports[0])
+	if add(l.Inner, innerPort); len(l.Pages) > 0 {
+		l.InnerPage = l.Pages[0]
 	}
-	slices.SortFunc(pages, netip.AddrPort.Compare)
-	return slices.Compact(pages)
+	for _, g := range gateways {
+		if IsRemoteURL(g.Admin) {
+			addresses, _ := listensAt(g)
+			_, adminPort := listensAt(cluster.Gateway{Admin: g.Admin})
+			add(addresses, adminPort[0])
+		}
+	}
+	slices.SortFunc(l.Pages, netip.AddrPort.Compare)
+	l.Pages = slices.Compact(l.Pages)
 }
 
 // IsRemoteURL reports whether a gateway's admin URL is set and can be opened on other hosts.
@@ -121,7 +137,7 @@ func IsRemoteURL(admin string) bool {
 // readLogins updates the login policy, the device logins and the time in s. It reports whether a login state may have changed.
 func (r *Rules) readLogins(s *RuleState, stale staleRules) (differs bool, err error) {
 	s.Now = r.cfg.Now()
-	differs = !r.current.loginChange.IsZero() && !s.Now.Before(r.current.loginChange)
+	differs = r.current.loginChangeDue(s.Now)
 	if stale.all || stale.rulebook {
 		if s.LoginPolicy, err = r.cfg.Store.LoginPolicy(); err != nil {
 			return false, err
@@ -137,11 +153,25 @@ func (r *Rules) readLogins(s *RuleState, stale staleRules) (differs bool, err er
 	return differs, err
 }
 
-// untilLoginChange returns the time until a login state may change by itself. ok is false if no such change is ahead.
-func (r *Rules) untilLoginChange() (wait time.Duration, ok bool) {
+func (c *CompiledRules) loginChangeDue(now time.Time) bool {
+	return !c.loginChange.IsZero() && !now.Before(c.loginChange)
+}
+
+// loginTimer returns a channel that fires no later than when a login state changes by itself. It returns nil if no such change is
+// ahead, or if the last update has failed, because all traffic is dropped then.
+func (r *Rules) loginTimer(failed bool) <-chan time.Time {
+	at := r.Latest().loginChange
+	if at.IsZero() || failed {
+		return nil
+	}
+	return time.After(min(at.Sub(r.cfg.Now()), loginPoll))
+}
+
+// Latest returns the rules of the last successful update. Unlike Current, it does not read the store.
+func (r *Rules) Latest() *CompiledRules {
 	r.updating.Lock()
 	defer r.updating.Unlock()
-	return r.current.loginChange.Sub(r.cfg.Now()), !r.current.loginChange.IsZero()
+	return r.current
 }
 
 // Login returns the login state of a device, and whether the device needs a login.

@@ -6,6 +6,7 @@ import (
 	"net/url"
 	"slices"
 	"strconv"
+	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/vpn/filter"
@@ -21,6 +22,10 @@ type RuleState struct {
 	Routed     map[string][]netip.Prefix      // the entries of Networks that are not masqueraded
 	Reserved   map[cluster.Key][]netip.Prefix // see [cluster.Branch.Reserved]
 	Layout
+
+	LoginPolicy  cluster.LoginPolicy
+	DeviceLogins []cluster.DeviceLogin
+	Now          time.Time // the time for which DeviceLogins are evaluated
 }
 
 // Selectable is a device that has tags or an owner, or is named by a rule.
@@ -113,12 +118,14 @@ type Layout struct {
 	Further       []netip.Addr     // the other addresses of the gateways' hosts
 	Guarded       []netip.AddrPort // the gateways' mesh and admin ports
 	Links         []netip.Prefix   // the on-link prefixes of the gateways' hosts
+	Pages         []netip.AddrPort // where devices can reach the web page
+	InnerPage     netip.AddrPort   // the preferred entry of Pages inside the tunnel; zero: none
 }
 
 func (l Layout) equal(o Layout) bool {
 	return slices.Equal(l.Pool, o.Pool) && slices.Equal(l.Outside, o.Outside) && slices.Equal(l.Inner, o.Inner) &&
 		slices.Equal(l.Gateways, o.Gateways) && slices.Equal(l.Guarded, o.Guarded) && slices.Equal(l.Links, o.Links) &&
-		slices.Equal(l.Further, o.Further)
+		slices.Equal(l.Further, o.Further) && slices.Equal(l.Pages, o.Pages) && l.InnerPage == o.InnerPage
 }
 
 // OwnHost describes this gateway's host, including details that other gateways do not know.
@@ -127,6 +134,8 @@ type OwnHost struct {
 	Links     []netip.Prefix // on-link prefixes, starting with those that contain its addresses
 	Ports     []uint16       // listen ports for gateways and administrators
 	Outside   []netip.Prefix // parts of the pool that are excluded from the tunnel
+
+	InnerAdminPort uint16 // port of the web page at the addresses inside the tunnel; 0: it is not served there
 }
 
 // HostWith returns an OwnHost with Addresses and Links computed from the given interface addresses and on-link routes. Routes
@@ -221,6 +230,7 @@ func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout
 		add(addresses, g.Further, publishedLinks(g.Links, pool), ports)
 	}
 	l.Links = sortedPrefixes(l.Links)
+	l.addPages(gateways, own.InnerAdminPort)
 	slices.SortFunc(l.Gateways, netip.Addr.Compare)
 	slices.SortFunc(l.Guarded, netip.AddrPort.Compare)
 	l.Gateways, l.Guarded = slices.Compact(l.Gateways), slices.Compact(l.Guarded)

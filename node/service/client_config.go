@@ -26,6 +26,7 @@ type ClientConfigs struct {
 	service    *Service
 	settings   clientSettings
 	enrolments map[string]api.Enrolment // cache, keyed by file options
+	logins     clientLogins
 }
 
 // clientSettings holds the inputs common to all client configurations.
@@ -35,6 +36,7 @@ type clientSettings struct {
 	pin        control.Pin
 	balancers  cluster.Balancers
 	gatewayMTU int // 0: not set
+	loginURL   string
 }
 
 // ClientConfigs returns a builder. Call its Refresh first.
@@ -51,11 +53,12 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	mtu, err4 := s.store.AdminSetting(cluster.SettingGatewayMTU)
 	keys, err5 := s.store.WireGuardKeys()
 	gateways, err6 := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
-	if err := cmp.Or(err1, err2, err3, err4, err5, err6); err != nil {
+	loginURL, err7 := c.refreshLogins()
+	if err := cmp.Or(err1, err2, err3, err4, err5, err6, err7); err != nil {
 		return false, err
 	}
 	files.gateways = gateways
-	next := clientSettings{fileSettings: files, key: key}
+	next := clientSettings{fileSettings: files, key: key, loginURL: loginURL}
 	if i := keys.Index(key); i >= 0 {
 		next.pin = deviceport.PinOf(keys[i].Secret)
 	}
@@ -85,7 +88,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	config := control.Config{
 		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
 		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
-		Networks: s.routes.local(d.Networks),
+		Networks: s.routes.local(d.Networks), Login: c.loginOf(d),
 	}
 	for _, n := range d.Networks {
 		if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks

@@ -167,6 +167,7 @@ func (p privileges) mayChange(d cluster.Device, c cluster.DeviceChange) error {
 	if owner := ownerAfter(d, c.Details); err == nil && owner != d.OwnerID {
 		err = p.mayAssignOwner(owner)
 	}
+	err = cmp.Or(err, p.mayKeepLogin(d, after, ownerAfter(d, c.Details)))
 	if err == nil && c.Enabled != nil && *c.Enabled {
 		return p.mayGrantAccess("enable", d)
 	}

@@ -35,7 +35,7 @@ func (s *Service) ShowLoginPolicy(context.Context) (api.LoginPolicy, error) {
 func describeRequirement(c *network.CompiledRules, r cluster.LoginRequirement) api.LoginRequirement {
 	out := api.LoginRequirement{Devices: c.Text(r.Devices), Lifetime: int(r.Lifetime / time.Second), Problem: missingEnd(c, r.Devices)}
 	var ownerless []string
-	for _, key := range c.Selected(r.Devices) {
+	for _, key := range c.NeedingLogin(r) {
 		out.Selected++
 		if state, _ := c.Login(key); state.Locked() {
 			out.Locked++
@@ -111,22 +111,10 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 
 const noLoginPage = "no gateway serves a web page at which owners could log in"
 
-// changingSettings calls keepingExpectations for a write of settings, if they can lock the caller out.
-func (s *Service) changingSettings(ctx context.Context, settings map[string][]byte, write func() error) error {
-	if _, ok := settings[cluster.SettingRequireLogin]; !ok || !api.CallerOf(ctx).Address.IsValid() {
-		return write() // the control socket can thus repair an unreadable setting
-	}
-	return s.keepingExpectations(ctx, false, func(state network.RuleState) network.RuleState { return state.WithSettings(settings) }, write)
-}
-
 // loginURL returns the URL of the page at which owners unlock their devices, or "" if no gateway serves the page.
 func (s *Service) loginURL(c *network.CompiledRules) (string, error) {
 	gateways, err := s.store.Members()
-	var inner netip.AddrPort
-	if port := s.running.Load().InnerAdminPort; port != 0 && len(c.Inner) > 0 {
-		inner = netip.AddrPortFrom(c.Inner[0], port)
-	}
-	return chooseLoginURL(gateways, s.self, inner), err
+	return chooseLoginURL(gateways, s.self, c.InnerPage), err
 }
 
 // chooseLoginURL prefers a host name, because a reverse proxy or a trusted certificate works only under that name. The next
@@ -160,11 +148,12 @@ func (s *Service) checkLoginPolicy() (all []api.Check) {
 		all = append(all, api.Check{Name: "login", Result: api.Warn, Text: text, Hint: hint})
 	}
 	for _, r := range c.LoginPolicy.Requirements {
-		switch d := describeRequirement(c, r); {
-		case d.Ownerless > 0:
-			warn(fmt.Sprintf("%s requires a login, but %s", d.Devices, d.Problem), "give them an owner, or remove the tag")
-		case d.Problem != "":
-			warn(fmt.Sprintf("%s requires a login, but %s", d.Devices, d.Problem), "check the name, or remove the requirement")
+		d, hint := describeRequirement(c, r), "check the name, or remove the requirement"
+		if d.Ownerless > 0 {
+			hint = "give them an owner, or remove the tag"
+		}
+		if d.Problem != "" {
+			warn(fmt.Sprintf("%s requires a login, but %s", d.Devices, d.Problem), hint)
 		}
 	}
 	if page, err := s.loginURL(c); err == nil && page == "" {
@@ -189,24 +178,27 @@ func deviceLogin(c *network.CompiledRules, key cluster.Key) *api.DeviceLogin {
 	return out
 }
 
-// addOwnLogins adds the login states to the list of the caller's devices. list.Devices must correspond to devices.
-func (s *Service) addOwnLogins(ctx context.Context, list *api.OwnDeviceList, devices []cluster.Device) error {
-	c, err := s.rules()
-	if err != nil {
-		return err
+// latestLogin is deviceLogin for lists of devices: it does not wait for changes to be applied.
+func (s *Service) latestLogin(key cluster.Key) *api.DeviceLogin {
+	if r := s.running.Load(); r != nil && r.Rules != nil {
+		return deviceLogin(r.Rules.Latest(), key)
 	}
-	caller, required := api.CallerOf(ctx), false
-	for i, d := range devices {
-		list.Devices[i].Login = deviceLogin(c, d.Key)
-		if required = required || list.Devices[i].Login != nil; comesFrom(c, caller, d) {
+	return nil
+}
+
+// describeOwnLogins sets the fields of list that help the caller to log in for their devices.
+func (s *Service) describeOwnLogins(ctx context.Context, list *api.OwnDeviceList, devices []cluster.Device) {
+	c, err := s.rules()
+	if err != nil || len(c.LoginPolicy.Requirements) == 0 { // checkRules reports the error
+		return
+	}
+	caller := api.CallerOf(ctx)
+	list.FreshLogin = s.cfg.Access.IsFresh(caller)
+	for _, d := range devices {
+		if comesFrom(c, caller, d) {
 			list.Current = d.Name
 		}
 	}
-	if required {
-		list.FreshLogin = s.cfg.Access.IsFresh(caller)
-		list.LoginURL, err = s.loginURL(c)
-	}
-	return err
 }
 
 // comesFrom reports whether a request has come through the tunnel of device d. The local address matters, because outside the
@@ -229,11 +221,11 @@ func (s *Service) findOwnDevice(ctx context.Context, ref string) (cluster.Device
 	return own.Devices[i], nil
 }
 
-// LogInDevice implements [api.LogInDevice].
+// LogInDevice implements [api.LogInDevice]. A repeated request only renews the login.
 func (s *Service) LogInDevice(ctx context.Context, ref string) (api.DeviceLogin, error) {
 	d, err := s.findOwnDevice(ctx, ref)
 	if err == nil {
-		err = s.doOnce(ctx, func(ctx context.Context) error { return s.logInDevice(ctx, d) })
+		err = s.logInDevice(ctx, d)
 	}
 	if err != nil {
 		return api.DeviceLogin{}, err
@@ -266,39 +258,17 @@ func (s *Service) LogOutDevice(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.LogOutDevice(ctx, d.Key) })
 }
 
-// unlockSender unlocks the device through whose tunnel a person has just logged in, if the person owns that device. A failure
-// does not fail the login: the page then shows the device as locked, and a retry there shows the reason.
-func (s *Service) unlockSender(ctx context.Context, l api.NewLogin) {
-	c, err := s.rules()
-	caller, request := l.Caller, api.CallerOf(ctx)
-	if err != nil || len(c.LoginPolicy.Requirements) == 0 || !c.IsDevice(request.Address) {
-		return
-	}
-	caller.Address, caller.Local = request.Address, request.Local
-	ctx = api.WithCaller(ctx, caller)
-	own, err := s.cfg.Access.OwnDevices(ctx)
-	for _, d := range own.Devices {
-		if _, required := c.Login(d.Key); required && comesFrom(c, caller, d) {
-			err = s.logInDevice(ctx, d)
-		}
-	}
-	if err != nil {
-		s.limitedLog.Warn("login did not unlock the device that it came from", "name", caller.Name, "from", caller.Address, "err", err)
-	}
-}
-
 // mayKeepLogin returns an error if a change could lift a device's login requirement, or let another person log in for it. The
 // arguments are the device, and its tags and owner after the change.
 func (p privileges) mayKeepLogin(d cluster.Device, tags cluster.Tags, ownerID string) error {
 	const hint = "it needs the role admin"
-	for _, r := range p.logins {
-		tagged := r.Devices.Kind == cluster.SelectTag && d.Tags.Has(r.Devices.Name)
-		switch {
-		case tagged && !tags.Has(r.Devices.Name):
-			return api.Errorf(api.Forbidden, hint, "the role %s may not remove the tag %s, which requires a login", p.role, r.Devices.Name)
-		case ownerID != d.OwnerID && (tagged || r.Devices.Selects(p.people[d.OwnerID])):
-			return api.Errorf(api.Forbidden, hint, "the role %s may not change the owner of %s, which needs its owner's login", p.role, d.Name)
+	for _, r := range p.compiled.LoginPolicy.Requirements {
+		if tag := r.Devices.Name; r.Devices.Kind == cluster.SelectTag && d.Tags.Has(tag) && !tags.Has(tag) {
+			return api.Errorf(api.Forbidden, hint, "the role %s may not remove the tag %s, which requires a login", p.role, tag)
 		}
+	}
+	if _, required := p.compiled.Login(d.Key); required && ownerID != d.OwnerID {
+		return api.Errorf(api.Forbidden, hint, "the role %s may not change the owner of %s, which needs its owner's login", p.role, d.Name)
 	}
 	return nil
 }

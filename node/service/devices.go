@@ -229,7 +229,7 @@ func (s *Service) device(d cluster.Device, names map[cluster.GatewayID]string, s
 	}
 	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
 	out.Problems = append([]string{}, v.Problems...)
-	out.Details = apiDetails(d.AllTexts())
+	out.Details, out.Login = apiDetails(d.AllTexts()), s.latestLogin(d.Key)
 	out.Tags, out.Owner, out.Expired = d.Tags.List(), d.Owner, s.sessions.Expired(d)
 	if !d.Expires.IsZero() {
 		out.Expires = new(d.Expires)

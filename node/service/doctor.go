@@ -63,7 +63,7 @@ func (s *Service) clusterChecks() []api.Check {
 // lightClusterChecks returns the cluster checks that do not scan all devices in the store.
 func (s *Service) lightClusterChecks() []api.Check {
 	return slices.Concat(s.checkImported(), s.membership.CheckReverted(), s.checkDevices(), s.checkBranches(), s.checkRules(),
-		s.checkSuspended(), s.cfg.Access.CheckAPITokenMakers())
+		s.checkLoginPolicy(), s.checkSuspended(), s.cfg.Access.CheckAPITokenMakers())
 }
 
 // gatewayChecks returns the passive checks that are specific to this gateway.

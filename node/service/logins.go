@@ -138,6 +138,7 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 	if err != nil || len(own.Devices) == 0 {
 		return list, err
 	}
+	s.describeOwnLogins(ctx, &list, own.Devices)
 	names, err := s.store.GatewayNames()
 	stats := s.sessions.Stats(ctx)
 	for _, d := range own.Devices {
@@ -179,15 +180,11 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 // RemoveOwnDevice implements [api.RemoveOwnDevice]. Another person's device gets the same error as a device that does not exist.
 func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error {
-		own, err := s.cfg.Access.OwnDevices(ctx)
+		d, err := s.findOwnDevice(ctx, ref)
 		if err != nil {
 			return err
 		}
-		i := slices.IndexFunc(own.Devices, func(d cluster.Device) bool { return d.Name == ref || cluster.KeyString(d.Key) == ref })
-		if i < 0 {
-			return api.Errorf(api.NotFound, "use its whole name, or its id", "no device of yours is called %q", ref)
-		}
-		err = s.store.RemoveOwnDevice(ctx, own.Devices[i].Key, s.cfg.Now())
+		err = s.store.RemoveOwnDevice(ctx, d.Key, s.cfg.Now())
 		if errors.Is(err, cluster.ErrRestricted) {
 			return api.Errorf(api.Forbidden, "it cannot connect; ask an administrator to remove it", "%v", err)
 		}

@@ -12,6 +12,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/network"
 )
 
 // privileges decides whether a device is privileged, that is, has more access than other devices. Only administrators write
@@ -23,6 +24,7 @@ type privileges struct {
 	tagRoles map[string][]string   // see cluster.SettingTagRoles
 	isNamed  func(netip.Addr) bool // see cluster.Store.NamedByRules
 	people   cluster.People
+	compiled *network.CompiledRules
 }
 
 // restrictedRole returns the caller's role; "" for an administrator and on the control socket.
@@ -56,7 +58,7 @@ func (s *Service) checkPrivileges(ctx context.Context, check func(privileges) er
 	if err != nil {
 		return err
 	}
-	return check(privileges{role, c.Rules, tagRoles, isNamed, c.People})
+	return check(privileges{role, c.Rules, tagRoles, isNamed, c.People, c})
 }
 
 // named reports whether the matches function returns true for the source or destination of any rule.

@@ -40,6 +40,8 @@ func (s *Service) deviceRoutes(r *api.Router) {
 	api.ListOwnDevices.Serve(r, noInput(s.ListOwnDevices))
 	api.AddOwnDevice.Serve(r, byInput(s.AddOwnDevice))
 	api.RemoveOwnDevice.Serve(r, actionByRef(s.RemoveOwnDevice))
+	api.LogInDevice.Serve(r, byRef(s.LogInDevice))
+	api.LogOutDevice.Serve(r, actionByRef(s.LogOutDevice))
 	api.ImportServer.Serve(r, byInput(s.Import))
 }
 
@@ -82,6 +84,8 @@ func (s *Service) networkRoutes(r *api.Router) {
 	api.ChangeRules.Serve(r, byInput(s.ChangeRules))
 	api.TestRules.Serve(r, byInput(s.TestRules))
 	api.ShowDNS.Serve(r, noInput(s.DNS))
+	api.ShowLoginPolicy.Serve(r, noInput(s.ShowLoginPolicy))
+	api.RequireLogin.Serve(r, byInput(s.RequireLogin))
 }
 
 func (s *Service) accountRoutes(r *api.Router) {

@@ -415,6 +415,11 @@ func destinationText(o network.Outcome) string {
 
 func reasonText(c *network.CompiledRules, o network.Outcome) string {
 	switch {
+	case o.Locked:
+		o.Locked = false
+		return reasonText(c, o) + "; but it is blocked until the device's owner has logged in"
+	case o.Reason == filter.ByPage:
+		return "a device that needs a login may always reach the web page"
 	case o.Reason == filter.ByInner:
 		return "every gateway answers ping and DNS at its address in the tunnel"
 	case o.Reason == filter.ByGuard:

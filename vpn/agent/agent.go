@@ -87,7 +87,7 @@ type Agent struct {
 	networkChanged signal // the host's addresses or routes have changed
 	checkNow       signal // requests an immediate tunnel check
 	outdated       signal // the gateway has a newer configuration
-	fetched signal // a configuration was fetched and saved
+	fetched        signal // a configuration was fetched and saved
 	pathChanged    signal // requests a path MTU measurement
 	roundFailed    signal // a search round ended without a response
 
@@ -294,10 +294,10 @@ func hintf(hint, format string, args ...any) error {
 
 // Values of Status.State.
 const (
-	Connected    = "connected"
-	Degraded     = "degraded" // the tunnel answers, but the device's addresses, routes or DNS could not be set
+	Connected     = "connected"
+	Degraded      = "degraded"       // the tunnel answers, but the device's addresses, routes or DNS could not be set
 	LoginRequired = "login required" // the tunnel answers, but leads only to the login page
-	NotConnected = "not connected"
+	NotConnected  = "not connected"
 )
 
 // Values of Status.Transport.

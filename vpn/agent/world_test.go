@@ -3,6 +3,7 @@ package agent_test
 import (
 	"context"
 	"errors"
+	"io"
 	"log/slog"
 	"net"
 	"net/http"
@@ -35,6 +36,9 @@ type world struct {
 	failApply   atomic.Bool
 	dials       atomic.Int64                                           // TCP connections that the device has begun
 	drop        atomic.Pointer[func(port uint16, message []byte) bool] // of what the device sends
+
+	openLink func(string) error // see agent.Options
+	log      io.Writer          // gets a copy of the client's log, if set
 
 	// Of the running client.
 	agent    *agent.Agent
@@ -126,11 +130,15 @@ func (w *world) start() {
 		w.dials.Add(1)
 		return direct(ctx, network, address)
 	}
+	log := w.t.Output()
+	if w.log != nil {
+		log = io.MultiWriter(log, w.log)
+	}
 	w.agent, err = agent.New(w.store, agent.Options{
-		Network: network{w, w.tun}, Bind: filteredBind{w.bind, w}, Lookup: w.lookup,
+		Network: network{w, w.tun}, Bind: filteredBind{w.bind, w}, Lookup: w.lookup, OpenLink: w.openLink,
 		Dialer: agent.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
 		Now:    func() time.Time { return time.Now().Add(time.Duration(w.slept.Load())) },
-		Log:    slog.New(slog.NewTextHandler(w.t.Output(), nil)).With("device", "laptop"),
+		Log:    slog.New(slog.NewTextHandler(log, nil)).With("device", "laptop"),
 	})
 	w.must(err)
 	ctx, cancel := context.WithCancel(context.Background())

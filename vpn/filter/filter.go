@@ -120,7 +120,7 @@ type Reason uint8
 // The reasons, in the order in which they are tried.
 const (
 	ByPage      Reason = iota // one of Login.Pages
-	ByInner // echo or DNS at Policy.Inner
+	ByInner                   // echo or DNS at Policy.Inner
 	ByGuard                   // a guarded port
 	ByLinkLocal               // a link-local or loopback destination
 	ByRule                    // see Decision.Rule
@@ -132,7 +132,7 @@ const (
 // Decision is the result of Explain.
 type Decision struct {
 	Allowed bool
-	Locked bool // the flow is denied only because one end is in Login.Locked; Reason says what would allow it
+	Locked  bool // the flow is denied only because one end is in Login.Locked; Reason says what would allow it
 	Reason  Reason
 	Rule    int // for ByRule: index of the first rule that allows the flow
 }

@@ -1,8 +1,8 @@
 package filter
 
 import (
-"net/netip"
-"slices"
+	"net/netip"
+	"slices"
 )
 
 // Login restricts the devices that need a login of their owner. The zero value restricts nothing.

@@ -83,11 +83,11 @@ const day = 24 * time.Hour
 
 // grantRetention is how long an expired grant stays in the store.
 var grantRetention = map[cluster.GrantKind]time.Duration{
-	cluster.GrantLogin:      0,
+	cluster.GrantLogin:       0,
 	cluster.GrantDeviceLogin: 0,
-	cluster.GrantAPIToken:   30 * day, // so that the token list shows why a program stopped working
-	cluster.GrantInvitation: invitedTime,
-	cluster.GrantEnrolKey:   30 * day, // so that a device can be told that its key expired
+	cluster.GrantAPIToken:    30 * day, // so that the token list shows why a program stopped working
+	cluster.GrantInvitation:  invitedTime,
+	cluster.GrantEnrolKey:    30 * day, // so that a device can be told that its key expired
 }
 
 // Run deletes expired grants every hour, until ctx is done.

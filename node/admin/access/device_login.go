@@ -68,8 +68,8 @@ func (m *Manager) LogInDevice(ctx context.Context, d cluster.Device, lifetime ti
 	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
 		return err
 	}
-	if o, err := m.store.Owner(c.ID); err != nil || o.Disabled {
-		return orEnded(err)
+	if err := m.registerOwner(ctx); err != nil { // so that the directory is rechecked after the page login has expired
+		return err
 	}
 	g := cluster.Grant{
 		Kind: cluster.GrantDeviceLogin, ID: cluster.GrantIDOf(newSecret("")), Name: page.Name, Method: page.Method, Person: page.Person,

@@ -224,7 +224,7 @@ func (m *Manager) directoryRole(d api.Directory, g cluster.Grant) string {
 // admit creates a login for a person whom a directory has authenticated.
 func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p directory.Person) (l api.NewLogin, err error) {
 	from, roles := m.serverOf(d, method)
-	g := cluster.Grant{Method: method, Person: p.ID, Name: p.Name}
+	g := cluster.Grant{Method: method, Person: p.ID, Name: p.Name, Details: loginDetails(p)}
 	g.Role, g.Secret = directory.Role(roles, p.Groups), directoryStatus{Source: from.Source(), Groups: p.Groups, Handle: p.Handle}.encode()
 	if p.Handle == "" {
 		l, err = m.storeLogin(ctx, g, newSecret(loginPrefix), uncheckedLogin)
@@ -297,6 +297,7 @@ func (m *Manager) askProvider(ctx context.Context, ask func(directory.OpenID) er
 // BeginOpenID implements [api.OpenIDLogins].
 func (m *Manager) BeginOpenID(ctx context.Context) (start api.OpenIDStart, err error) {
 	_, err = m.askProvider(ctx, func(o directory.OpenID) error {
+		o.MaxAge = m.maxProviderAge()
 		if start, err = o.Begin(ctx, api.CallerOf(ctx).Origin); err != nil {
 			m.noteFault(ctx, api.ByOIDC, err)
 		}

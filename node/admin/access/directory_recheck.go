@@ -246,6 +246,10 @@ func (m *Manager) ask(ctx context.Context, r recheckRound, q recheckQuery) error
 	}
 	storing := context.WithoutCancel(ctx) // a new refresh token must not be lost
 	err := m.updateLogin(storing, r, q, next, v)
+	if v == unconfirmed && q.verify {
+		isOwn := func(g cluster.Grant) bool { return g.Method == q.method && g.Person == q.person }
+		err = cmp.Or(err, m.revokeDeviceLogins(storing, isOwn))
+	}
 	if v == unconfirmed && q.verify && next.Source == r.source && (q.isolated || r.server.VerifyRefusal(ctx, found) == nil) {
 		v = denied
 	}
@@ -279,10 +283,16 @@ func (m *Manager) RevokeRoleless(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	roleless := func(g cluster.Grant) bool {
+		return directorySettings[g.Method] != "" && !m.expired(g) && m.directoryRole(d, g) == ""
+	}
+	if err := m.revokeDeviceLogins(ctx, roleless); err != nil {
+		return err
+	}
 	all, err := m.store.Grants(cluster.GrantLogin)
 	var ids []cluster.GrantID
 	for _, g := range all {
-		if directorySettings[g.Method] != "" && !m.expired(g) && m.directoryRole(d, g) == "" {
+		if roleless(g) {
 			ids = append(ids, g.ID)
 		}
 	}

@@ -42,6 +42,8 @@ type Person struct {
 	Groups []string
 	// Handle is the directory reference that Recheck needs, or "" if the person cannot be rechecked. For OpenID it is a secret.
 	Handle string
+	// Authenticated is when an OpenID provider last authenticated the person. It is zero if the provider does not say.
+	Authenticated time.Time
 
 	groupsSent string // describes all groups that an OpenID provider sent, even those without a role
 }

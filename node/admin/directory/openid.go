@@ -27,6 +27,7 @@ import (
 type OpenID struct {
 	api.OIDC
 	Dialer outbound.Dialer
+	MaxAge time.Duration // if not 0, Begin asks the provider to authenticate people again whose session there is older
 }
 
 // maxRefreshToken bounds Person.Handle, in bytes.
@@ -57,6 +58,9 @@ func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, erro
 	options := []oauth2.AuthCodeOption{oidc.Nonce(o.derive("nonce", secret)), oauth2.S256ChallengeOption(o.derive("verifier", secret))}
 	if slices.Contains(p.client.Scopes, oidc.ScopeOfflineAccess) {
 		options = append(options, oauth2.SetAuthURLParam("prompt", "consent")) // OpenID Connect Core 1.0, section 11
+	}
+	if o.MaxAge > 0 {
+		options = append(options, oauth2.SetAuthURLParam("max_age", fmt.Sprint(int(o.MaxAge.Seconds()))))
 	}
 	return api.OpenIDStart{URL: p.client.AuthCodeURL(o.derive("state", secret), options...), Secret: secret}, nil
 }
@@ -196,6 +200,9 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 		return person, errors.New("the provider sent no subject (sub) claim")
 	}
 	person.ID, person.Name = digest(api.ByOIDC, o.Issuer, c.text("sub")), firstName(c.name(), c.text("sub"), "?")
+	if at, ok := c["auth_time"].(float64); ok {
+		person.Authenticated = time.Unix(int64(at), 0)
+	}
 	groups, known := c.list(o.claim())
 	if !known && nonce == "" && Role(o.Groups, nil) == "" { // a misconfigured provider also causes this
 		return person, fmt.Errorf("%w: the groups claim is missing", ErrGone)

@@ -468,6 +468,8 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"POST /v1/login/code":              {"", `{"code":"gms1-` + canary + `"}`, 401},
 		"GET /v1/login/oidc":               {"", "", 303},
 		"GET /v1/login/oidc/callback":      {"", "", 303},
+		"PATCH /v1/login-policy":           {"", `{"devices":"tag:unused"}`, 404},
+		"POST /v1/me/devices/{ref}/login":  {me + "-kept", "", 404},
 		"DELETE /v1/logins/{ref}":          {"0123456789", "", 404},
 		"POST /v1/me/devices":              {"", `{"name":"own","public_key":"` + own + `"}`, 200},
 		"DELETE /v1/me/devices/{ref}":      {me + "-kept", "", 404}, // not the caller's own
@@ -492,6 +494,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"DELETE /v1/users/{ref}":           {"other", "", 200},
 		"PUT /v1/users/{ref}/password":     {"other", `{"password":` + password + `}`, 404},
 	}
+	known["DELETE /v1/me/devices/{ref}/login"] = known["POST /v1/me/devices/{ref}/login"]
 	return func(op *operation) (input, int) {
 		k, ok := known[op.String()]
 		if !ok { // the zero values will do

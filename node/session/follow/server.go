@@ -26,6 +26,8 @@ import (
 type Configs interface {
 	// Refresh reads what all configurations have in common, and reports whether that has changed.
 	Refresh() (changed bool, err error)
+	// ChangedLogins returns the devices whose login state Refresh has changed since the last call.
+	ChangedLogins() []cluster.Key
 	// For returns the configuration of a device, and the backup gateways in it.
 	For(cluster.Device, cluster.DeviceFile) (control.Config, []cluster.BackupGateway)
 }
@@ -204,6 +206,9 @@ func (s *Server) GatewaysChanged() {
 	s.markStale()
 }
 
+// LoginsChanged notifies the Server that a device may have been locked or unlocked.
+func (s *Server) LoginsChanged() { s.GatewaysChanged() }
+
 // markStale schedules a Refresh. It wakes Run only if there are clients. s.mu is held.
 func (s *Server) markStale() {
 	if s.stale = true; len(s.clients) > 0 {
@@ -295,10 +300,11 @@ func (s *Server) update(engine Engine) (err error) {
 	return err
 }
 
-// refresh reads what all configurations have in common. If that has changed, it returns all clients.
+// refresh reads what all configurations have in common. If that has changed, it returns all clients, and otherwise
+// the clients whose login state has changed.
 func (s *Server) refresh() ([]*client, error) {
 	changed, err := s.cfg.Configs.Refresh()
-	name := s.cfg.Name()
+	name, logins := s.cfg.Name(), s.cfg.Configs.ChangedLogins()
 	pool, poolErr := s.cfg.Store.Pool()
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -306,10 +312,16 @@ func (s *Server) refresh() ([]*client, error) {
 		s.pool = pool.All()
 	}
 	s.name, s.stale = name, s.stale || err != nil
-	if !changed {
-		return nil, err
+	if changed {
+		return slices.Collect(maps.Values(s.clients)), err
 	}
-	return slices.Collect(maps.Values(s.clients)), err
+	var some []*client
+	for _, k := range logins {
+		if c := s.clients[k]; c != nil {
+			some = append(some, c)
+		}
+	}
+	return some, err
 }
 
 // read reads a client's device, and builds its configuration.

@@ -7,12 +7,12 @@ import (
 	"os/exec"
 	"runtime"
 	"strconv"
-"time"
+	"time"
 
 	"github.com/urfave/cli/v2"
 	"golang.org/x/term"
 
-"gatemesh/vpn/agent"
+	"gatemesh/vpn/agent"
 )
 
 // loginText describes the login in the status. It returns "" if the device needs no login.

@@ -43,7 +43,7 @@ type Config struct {
 	Keep       Keep           `cbor:"12,keyasint"`
 	Pin        Pin            `cbor:"13,keyasint"`           // identifies the device port's TLS key that belongs to ClusterKey
 	Claimed    []netip.Prefix `cbor:"14,keyasint,omitempty"` // like Networks, but without cutting out other branches' more specific prefixes
-	Login Login `cbor:"15,keyasint,omitzero"`
+	Login      Login          `cbor:"15,keyasint,omitzero"`
 }
 
 // Keep selects the settings that the client takes from its configuration file instead of from Config. A setting is selected if

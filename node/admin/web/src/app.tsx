@@ -49,7 +49,7 @@ function App() {
 function currentPage() {
   const [section, ref] = route.value
   if (section == "account") return <Account />
-  if (section == "me" || !may.watch()) return <OwnDevices />
+  if (section == "me" || section == "connect" || !may.watch()) return <OwnDevices />
   if (section == "") return <OverviewPage />
   if (section == "alerts") return <Alerts />
   if (section == "history") return <HistoryPage />
@@ -101,7 +101,7 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
     { name, role } = me.value!
   const firing = useRead(may.watch() && urlOf("listAlerts"), { on: ["gateways", "other"], gap: 1000, every: 10_000 }).data
   let section = ["invitations", "enrol-keys"].includes(route.value[0]) ? "devices" : route.value[0]
-  if (!may.watch() && section != "account") section = "me"
+  if (section == "connect" || (!may.watch() && section != "account")) section = "me"
   const item = (to: string, icon: IconName, label: string, n?: number, warn?: boolean) => (
     <a href={"#/" + to} aria-current={section == to ? "page" : undefined}>
       <Icon name={icon} />

@@ -1,6 +1,7 @@
 // The details and actions of one device.
 import { call, may, urlOf } from "./api"
 import { ConflictCard } from "./conflicts"
+import { isLocked, loginText } from "./device_login"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
 import { DetailFields, Rekey, renewFile } from "./enrol"
 import { confirm, expecting, Field, listOf, More } from "./form"
@@ -29,6 +30,7 @@ export const Marks = ({ device: d }: { device: Device }) => (
     {d.tags?.map(t => (
       <Badge>{t}</Badge>
     ))}
+    {isLocked(d) && <Badge>locked</Badge>}
     {d.enrolment?.ephemeral && <Badge>ephemeral</Badge>}
     {!!d.conflicts?.length && <Badge tone="warn">conflict</Badge>}
     {d.reach?.dependent && <Badge tone="warn">at risk</Badge>}
@@ -245,6 +247,7 @@ function Details({ device: d }: { device: Device }) {
                 ),
                 Owner: d.owner,
                 Expires: d.expires ? moment(d.expires) : "never",
+                Login: loginText(d),
                 Client: d.client && `version ${d.client.version} on ${d.client.os}, host ${d.client.hostname}`,
                 "Endpoint in its file": d.file?.endpoint,
                 "Backup gateways": d.file && (names(d.file.backup_gateways) || "none"),

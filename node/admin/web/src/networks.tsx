@@ -1,6 +1,7 @@
 // The networks behind gateways, and the access rules.
 import { useState } from "preact/hooks"
 import { call, may, urlOf } from "./api"
+import { LoginRequirements } from "./device_login"
 import { close } from "./dialog"
 import { Choice, confirm, Field, Form, listOf, Select, type Submission, Tick, type Values } from "./form"
 import { count } from "./format"
@@ -310,6 +311,7 @@ export const Networks = () => (
         {book => (
           <>
             <RuleCard book={book} />
+            <LoginRequirements />
             <div class="columns">
               <DefaultCard now={book.defaults} />
               <TestCard />

@@ -2,6 +2,7 @@
 import { useState } from "preact/hooks"
 import { call, logIn, me, urlOf } from "./api"
 import { DeviceState } from "./device"
+import { loginColumn, UnlockNote } from "./device_login"
 import { Dialog, Done, show } from "./dialog"
 import { DeviceFile, KeyField, type MadeFile, useKeyPair } from "./enrol"
 import { confirm, Field, Form, FormDialog, More, type Values } from "./form"
@@ -91,9 +92,10 @@ export function OwnDevices() {
           </button>
         )}
       </Heading>
+      <UnlockNote list={read.data} />
       <div class="card">
         <Loaded read={read}>
-          {() => (
+          {list => (
             <Table
               rows={devices}
               id={d => d.id}
@@ -109,6 +111,7 @@ export function OwnDevices() {
                   ),
                 },
                 { head: "Gateway", cell: d => <DeviceState device={d} /> },
+                loginColumn(list),
                 { head: "Last seen", class: "md", cell: d => <When time={d.last_handshake} none="–" /> },
                 { head: "Expires", class: "md", cell: d => <When time={d.expires} /> },
                 { head: "Actions", class: "act", cell: d => <OwnAction d={d} /> },

@@ -85,6 +85,8 @@ const known: Record<string, { label: string; choices?: string[]; warning?: strin
   "own-devices": { label: "Own devices per person" },
   "owner-grace-hours": { label: "Grace period of unconfirmed owners, in hours" },
   "admin-names": { label: "Additional host names" },
+  "require-login": { label: "Devices that need a login", warning: "Devices that you add here are locked at once." },
+  "login-destinations": { label: "Reachable before a login" },
   "login-hours": { label: "Login duration, in hours" },
   "totp-roles": {
     label: "Roles that need one-time codes",
@@ -101,7 +103,7 @@ const groups: [string, RegExp][] = [
   ["Devices", /device|pool|client/],
   ["Gateways", /^(gateway|join|max-instances|policy|preferences)/],
   ["Names", /^dns/],
-  ["Web page", /^(admin|login|totp)/],
+  ["Web page", /^(admin|login|require-login|totp)/],
   ["Audit log", /^audit/],
   ["History", /^history/],
   ["Other", /./],

@@ -345,6 +345,7 @@ export interface Device {
   reach: Reach | null
   client?: DeviceClient | null
   enrolment?: DeviceEnrolment | null
+  login?: DeviceLogin | null
   preference?: Preference | null
 }
 
@@ -391,6 +392,12 @@ export interface DeviceFile {
   endpoint: string
   backup_gateways: Array<string> | null
   no_backup_gateways: boolean
+}
+
+export interface DeviceLogin {
+  lifetime: number
+  until: string | null
+  id: string
 }
 
 export interface DevicePlan {
@@ -604,6 +611,14 @@ export interface GatewayChange {
   no_nat?: string | null
 }
 
+export interface Group {
+  id: string
+  name: string
+  source: string
+  selector: string
+  people: number
+}
+
 export interface History {
   device?: string
   gateway?: string
@@ -755,6 +770,7 @@ export interface Login {
   role: string
   method: string
   address: string
+  device?: string
   created: string
   expires: string
 }
@@ -763,6 +779,27 @@ export interface LoginMethods {
   setup: boolean
   ldap: boolean
   oidc: string
+}
+
+export interface LoginPolicy {
+  requirements: Array<LoginRequirement> | null
+  destinations: Array<string> | null
+  url: string
+}
+
+export interface LoginRequirement {
+  devices: string
+  lifetime: number
+  selected: number
+  locked: number
+  ownerless: number
+  problem?: string
+}
+
+export interface LoginRequirementChange {
+  devices: string
+  lifetime: number
+  force?: boolean
 }
 
 export interface Loss {
@@ -957,6 +994,7 @@ export interface NewUser {
   name: string
   role?: string
   password: string
+  groups?: Array<string> | null
 }
 
 export interface OIDC {
@@ -1014,6 +1052,7 @@ export interface Operations {
   listEnrolKeys: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<EnrolKey> }
   listEvictions: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Eviction> }
   listGateways: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Gateway> }
+  listGroups: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Group> }
   listInvitations: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Invitation> }
   listLoad: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<LoadSample> }
   listLogins: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Login> }
@@ -1026,8 +1065,10 @@ export interface Operations {
   listTokens: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Token> }
   listUsers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<User> }
   logIn: { args: [body: Input<Credentials>]; out: Caller }
+  logInDevice: { args: [ref: string]; out: DeviceLogin }
   logInWithCode: { args: [body: Input<LinkCode>]; out: Caller }
   logOut: { args: []; out: unknown }
+  logOutDevice: { args: [ref: string]; out: unknown }
   metrics: { args: [query?: { devices?: boolean }]; out: string }
   monitor: { args: []; out: Event }
   newTOTP: { args: []; out: TOTPSecret }
@@ -1046,6 +1087,7 @@ export interface Operations {
   renewDeviceFile: { args: [ref: string, body: Input<FileOptions>]; out: Enrolment }
   renewOwnRecoveryCodes: { args: [body: Input<Confirmation>]; out: RecoveryCodes }
   renewRecoveryCodes: { args: [ref: string]; out: RecoveryCodes }
+  requireLogin: { args: [body: Input<LoginRequirementChange>]; out: LoginPolicy }
   resetGateway: { args: [body: Input<Reset>]; out: ResetDone }
   resolveConflict: { args: [ref: string, body: Input<Resolution>]; out: Conflict }
   restore: { args: [body: Input<string>]; out: Restored }
@@ -1076,6 +1118,7 @@ export interface Operations {
   showHistory: { args: [query?: { of?: string; since?: string; until?: string; step?: number }]; out: History }
   showKeyRing: { args: []; out: KeyRing }
   showLoginMethods: { args: []; out: LoginMethods }
+  showLoginPolicy: { args: []; out: LoginPolicy }
   showNetwork: { args: [ref: string]; out: Network }
   showOverview: { args: []; out: Overview }
   showPolicy: { args: []; out: Policy }
@@ -1107,6 +1150,8 @@ export interface OwnDeviceList {
   devices: Array<Device> | null
   limit: number
   invited: string
+  current?: string
+  fresh_login?: boolean
 }
 
 export interface Passphrase {
@@ -1437,6 +1482,7 @@ export interface User {
   totp_missing: boolean
   recovery_codes: number
   disabled: boolean
+  groups: Array<string> | null
   devices: Array<string> | null
   invitations: number
   join_tokens: number
@@ -1448,6 +1494,10 @@ export interface UserChange {
   role?: string | null
   reset_totp?: boolean
   disabled?: boolean | null
+  groups?: Array<string> | null
+  join?: Array<string> | null
+  leave?: Array<string> | null
+  force?: boolean
 }
 
 export interface VirtualAddress {

@@ -123,10 +123,11 @@ const removeUser = (u: User) =>
   })
 
 const endLogin = (l: Login) =>
-  confirm(`End this login of ${l.name}?`, <p>That browser is logged out at once. They can log in again.</p>, {
-    submit: "End login",
-    run: () => call("revokeLogin", l.id).then(() => "Ended the login."),
-  })
+  confirm(
+    `End this login of ${l.name}?`,
+    <p>{l.device ? l.device + " is locked" : "That browser is logged out"} at once. They can log in again.</p>,
+    { submit: "End login", run: () => call("revokeLogin", l.id).then(() => "Ended the login.") },
+  )
 
 export const Users = () => (
   <>
@@ -208,6 +209,7 @@ export const Users = () => (
                     {l.name}
                     <small>
                       {roles[l.role]}, by {methods[l.method] ?? l.method}
+                      {l.device && ", for " + l.device}
                     </small>
                   </>
                 ),
