@@ -238,8 +238,8 @@ func TestDeviceLoginWithLDAP(t *testing.T) {
 	t.Parallel()
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 2, api.Directory{LDAP: &s.Settings}, func(c *company) {
+		c.ownLaptops(c.logInAll("oscar", "ursula"))
 		logins := c.logInAll("oscar", "ursula")
-		c.ownLaptops(logins)
 		for _, l := range logins {
 			c.requireLogin(l.Name+".pc", 10*time.Minute)
 			succeeds(c.gateways[0].LogInDevice(api.WithCaller(c.t.Context(), l.Caller), l.Name+".pc"))

@@ -29,17 +29,19 @@ type LoginState struct {
 // Locked reports whether the device has no login.
 func (s LoginState) Locked() bool { return s.Until.IsZero() }
 
-// needingLogin returns the devices that a requirement's selector selects. A directory's group also selects the devices of owners
-// who may be members: those for whom no group is known. Otherwise a device would be unlocked when its owner's groups are lost.
-func (s RuleState) needingLogin(devices cluster.Selector, x selection) []cluster.Key {
-	keys := slices.Clip(x.keys(devices))
-	source, _ := cluster.SplitSource(devices.Group())
-	if devices.Kind != cluster.SelectGroup || source == "" {
-		return keys
+// needingLogin returns the devices to which a requirement's selector applies. Unlike in a rule, a group includes its disabled
+// members, and a directory's group includes the owners for whom no group is known. Otherwise a device would be unlocked when its
+// owner loses access.
+func (s RuleState) needingLogin(devices cluster.Selector, x selection) (keys []cluster.Key) {
+	if devices.Kind != cluster.SelectGroup {
+		return x.keys(devices)
 	}
-	for id, owned := range x.byOwner {
-		if p, known := s.People[id]; !known || p.Source == source && len(p.Groups) == 0 {
-			keys = append(keys, owned...)
+	source, _ := cluster.SplitSource(devices.Group())
+	for key, d := range s.Selectable {
+		owner, known := s.People[d.OwnerID]
+		mayBeMember := d.OwnerID != "" && source != "" && (!known || owner.Source == source && len(owner.Groups) == 0)
+		if mayBeMember || devices.Selects(owner) {
+			keys = append(keys, key)
 		}
 	}
 	return keys

@@ -16,6 +16,7 @@ func TestLoginStates(t *testing.T) {
 		"member":    {Source: cluster.SourceOIDC, Groups: []string{"oidc/ops"}},
 		"both":      {Source: cluster.SourceOIDC, Groups: []string{"oidc/admins", "oidc/ops"}},
 		"outsider":  {Source: cluster.SourceOIDC, Groups: []string{"oidc/sales"}},
+		"disabled":  {Source: cluster.SourceOIDC, Groups: []string{"oidc/ops"}, Disabled: true},
 		"groupless": {Source: cluster.SourceOIDC},
 		"local":     {Source: cluster.SourceLocal},
 	}
@@ -32,6 +33,7 @@ func TestLoginStates(t *testing.T) {
 		{"login from the future", "member", "member", -time.Hour, true, true},
 		{"in another group", "outsider", "", 0, false, true},
 		{"local user", "local", "", 0, false, true},
+		{"disabled member", "disabled", "", 0, true, true},
 		{"no known group", "groupless", "", 0, true, true},
 		{"unknown person", "stranger", "", 0, true, true},
 	} {

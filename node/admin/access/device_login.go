@@ -78,7 +78,7 @@ func (m *Manager) LogInDevice(ctx context.Context, d cluster.Device, lifetime ti
 	}
 	g.Expires = g.Created.Add(lifetime)
 	if status := directoryStatusOf(page); page.Method != api.ByPassword {
-		status.Handle = "" // only the page login and the owner's record may hold the refresh token
+		status.Handle, status.AllGroups = "", nil // only the role is needed; the refresh token must not be copied
 		g.Secret = status.encode()
 	}
 	m.granting.Lock()

@@ -49,7 +49,7 @@ function unlock(d: Device, list: OwnDeviceList) {
     `Unlock ${d.name}?`,
     <>
       <p>Continue only if you have this device with you. Whoever holds its key gets access for {lifetime(d.login!.lifetime)}.</p>
-      <Facts of={{ "Connected from": d.endpoint || "not connected", Host: d.client?.hostname }} />
+      <Facts of={{ Address: d.endpoint || "not connected", Host: d.client?.hostname }} />
     </>,
     { submit: "Unlock device", run: () => logInDevice(d) },
   )

@@ -110,7 +110,7 @@ export function OwnDevices() {
                     </>
                   ),
                 },
-                { head: "Gateway", cell: d => <DeviceState device={d} /> },
+                { head: "Gateway", class: loginColumn(list) ? "md" : undefined, cell: d => <DeviceState device={d} /> },
                 loginColumn(list),
                 { head: "Last seen", class: "md", cell: d => <When time={d.last_handshake} none="–" /> },
                 { head: "Expires", class: "md", cell: d => <When time={d.expires} /> },
