@@ -44,8 +44,8 @@ func (m *Manager) RoleGroups() (groups []string) {
 // maxGroupBytes limits the total length of the directory groups that are stored for one person.
 const maxGroupBytes = 8 << 10
 
-// boundedGroups returns as many of a person's directory groups as fit into maxGroupBytes, sorted. Groups that rules name come
-// first.
+// boundedGroups returns as many of a person's directory groups as fit into maxGroupBytes, sorted. Groups that rules or login
+// requirements name come first.
 func (m *Manager) boundedGroups(method string, groups []string) []string {
 	if all := fitting(groups); len(all) == len(groups) {
 		return all
@@ -55,6 +55,10 @@ func (m *Manager) boundedGroups(method string, groups []string) []string {
 		m.cfg.Warn("read the groups of rules", "err", err)
 	}
 	inRules := book.Groups()
+	policy, _ := m.store.LoginPolicy() // after an error, all traffic is dropped anyway
+	for _, r := range policy.Requirements {
+		inRules = append(inRules, r.Devices.Group())
+	}
 	var named, others []string
 	for _, name := range groups {
 		if slices.Contains(inRules, cluster.Qualify(method, name)) {

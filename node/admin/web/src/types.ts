@@ -346,6 +346,7 @@ export interface Device {
   reach: Reach | null
   client?: DeviceClient | null
   enrolment?: DeviceEnrolment | null
+  login?: DeviceLogin | null
   preference?: Preference | null
 }
 
@@ -392,6 +393,12 @@ export interface DeviceFile {
   endpoint: string
   backup_gateways: Array<string> | null
   no_backup_gateways: boolean
+}
+
+export interface DeviceLogin {
+  lifetime: number
+  until: string | null
+  id: string
 }
 
 export interface DevicePlan {
@@ -764,6 +771,7 @@ export interface Login {
   role: string
   method: string
   address: string
+  device?: string
   created: string
   expires: string
 }
@@ -772,6 +780,27 @@ export interface LoginMethods {
   setup: boolean
   ldap: boolean
   oidc: string
+}
+
+export interface LoginPolicy {
+  requirements: Array<LoginRequirement> | null
+  destinations: Array<string> | null
+  url: string
+}
+
+export interface LoginRequirement {
+  devices: string
+  lifetime: number
+  selected: number
+  locked: number
+  ownerless: number
+  problem?: string
+}
+
+export interface LoginRequirementChange {
+  devices: string
+  lifetime: number
+  force?: boolean
 }
 
 export interface Loss {
@@ -1038,8 +1067,10 @@ export interface Operations {
   listTokens: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Token> }
   listUsers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<User> }
   logIn: { args: [body: Input<Credentials>]; out: Caller }
+  logInDevice: { args: [ref: string]; out: DeviceLogin }
   logInWithCode: { args: [body: Input<LinkCode>]; out: Caller }
   logOut: { args: []; out: unknown }
+  logOutDevice: { args: [ref: string]; out: unknown }
   metrics: { args: [query?: { devices?: boolean }]; out: string }
   monitor: { args: []; out: Event }
   newTOTP: { args: []; out: TOTPSecret }
@@ -1058,6 +1089,7 @@ export interface Operations {
   renewDeviceFile: { args: [ref: string, body: Input<FileOptions>]; out: Enrolment }
   renewOwnRecoveryCodes: { args: [body: Input<Confirmation>]; out: RecoveryCodes }
   renewRecoveryCodes: { args: [ref: string]; out: RecoveryCodes }
+  requireLogin: { args: [body: Input<LoginRequirementChange>]; out: LoginPolicy }
   resetGateway: { args: [body: Input<Reset>]; out: ResetDone }
   resolveConflict: { args: [ref: string, body: Input<Resolution>]; out: Conflict }
   restore: { args: [body: Input<string>]; out: Restored }
@@ -1088,6 +1120,7 @@ export interface Operations {
   showHistory: { args: [query?: { of?: string; since?: string; until?: string; step?: number }]; out: History }
   showKeyRing: { args: []; out: KeyRing }
   showLoginMethods: { args: []; out: LoginMethods }
+  showLoginPolicy: { args: []; out: LoginPolicy }
   showNetwork: { args: [ref: string]; out: Network }
   showOverview: { args: []; out: Overview }
   showPerson: { args: [ref: string]; out: PersonDetails }
@@ -1120,6 +1153,8 @@ export interface OwnDeviceList {
   devices: Array<Device> | null
   limit: number
   invited: string
+  current?: string
+  fresh_login?: boolean
 }
 
 export interface Passphrase {
