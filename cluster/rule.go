@@ -32,6 +32,8 @@ const (
 const (
 	fieldEnds   = "ends"   // Rule.From and Rule.To, separated by a space
 	fieldExpect = "expect" // Rule.Expect
+	// fieldRuleDisabled holds Rule.Disabled. Disabling a rule wins over a concurrent change that enables it.
+	fieldRuleDisabled = "disabled"
 	// fieldRuleID is written to a device when a rule first names it. It survives a rekey and a restore. Another device that
 	// takes the name or the old key does not inherit it.
 	fieldRuleID = "rule-id"
@@ -44,7 +46,9 @@ var ruleFields = []field{
 }
 
 var (
-	_ = declare(kind{name: KindRule, fields: append([]field{{name: existence, flags: revokes}}, ruleFields...)})
+	_ = declare(kind{name: KindRule, fields: append([]field{
+		{name: existence, flags: revokes}, {name: fieldRuleDisabled, flags: public | conflicts | revokes},
+	}, ruleFields...)})
 	_ = declare(kind{name: KindExpectation, fields: ruleFields})
 )
 
@@ -65,6 +69,9 @@ type Rule struct {
 	From, To Selector // source and destination; only the destination has ports
 	Note     string
 	Expect   Verdict
+	// Disabled is set for a rule that is kept but allows nothing. The rule still reserves the tags and addresses that it names.
+	// An expectation cannot be disabled.
+	Disabled bool
 }
 
 // NewRule returns a rule, or an expectation if expect is set. Device selectors must already be resolved to a RuleID.
@@ -163,12 +170,13 @@ func decodeRule(kind string, id []byte, e *entity) (Rule, bool) {
 	from, err1 := ParseSelector(a)
 	to, err2 := ParseSelector(b)
 	r, err3 := NewRule(from, to, detailsOf(e).Note, Verdict(e.Value(fieldExpect)))
+	r.Disabled = len(e.Value(fieldRuleDisabled)) > 0
 	return r, cmp.Or(err1, err2, err3) == nil && r.kind() == kind && r.ID == hex.EncodeToString(id)
 }
 
 // RuleChange is a change of the Rulebook.
 type RuleChange struct {
-	Put      []Rule   // rules created with NewRule; an existing rule gets the new note and verdict
+	Put      []Rule   // rules created with NewRule; an existing rule gets the new Note, Expect and Disabled
 	Remove   []string // IDs
 	Defaults          // "": unchanged
 	Named    []Key    // devices that the rules in Put refer to and that have no RuleID yet
@@ -232,9 +240,13 @@ func (t *tx) putRule(r Rule) error {
 	if err := t.Create(at); err != nil {
 		return err
 	}
-	return t.PutChanged(at, map[string][]byte{
+	err = t.PutChanged(at, map[string][]byte{
 		fieldEnds: fmt.Append(nil, r.From, r.To), fieldExpect: []byte(r.Expect), DetailNote: []byte(r.Note),
 	})
+	if err != nil || r.Expect != "" {
+		return err
+	}
+	return t.putRanked(at, fieldRuleDisabled, flagText(r.Disabled), r.Disabled)
 }
 
 func (t *tx) removeRule(text string) error {
@@ -329,18 +341,24 @@ func (t *tx) putDefaults(set Defaults) error {
 }
 
 func (t *tx) putDefault(name string, v Verdict) error {
-	e, err := t.Entity(settingRef(name))
-	if err != nil || t.IsUnchanged(settingRef(name), fieldValue, []byte(v)) {
+	return t.putRanked(settingRef(name), fieldValue, string(v), v == Deny)
+}
+
+// putRanked writes a field if its value differs. A value that denies access raises the rank of the cell, so that the value wins
+// over a concurrent write that allows access.
+func (t *tx) putRanked(at ref, field, value string, denies bool) error {
+	e, err := t.Entity(at)
+	if err != nil || t.IsUnchanged(at, field, []byte(value)) {
 		return err
 	}
-	c := cell{Field: fieldValue, Value: []byte(v)}
-	if v == Deny {
+	c := cell{Field: field, Value: []byte(value)}
+	if denies {
 		c.Rank = 1
-		if old := e.Get(fieldValue); old != nil {
+		if old := e.Get(field); old != nil {
 			c.Rank += old.Rank
 		}
 	}
-	return t.Write(settingRef(name), c)
+	return t.Write(at, c)
 }
 
 // ruleIndex tracks the addresses that rules name, so that a new device does not inherit the access granted to an address. It is

@@ -182,12 +182,13 @@ func (s Selector) String() string {
 	default:
 	}
 	if len(s.Ports) > 0 {
-		text += ":" + portsText(s.Ports)
+		text += ":" + FormatPorts(s.Ports)
 	}
 	return text
 }
 
-func portsText(all []Ports) string {
+// FormatPorts returns sorted ports as they are written in a selector, such as "icmp,tcp/443,8000-8100".
+func FormatPorts(all []Ports) string {
 	items := make([]string, len(all))
 	for i, p := range all {
 		switch {

@@ -379,3 +379,27 @@ func TestFailingReceivers(t *testing.T) {
 		}
 	})
 }
+
+func TestChangeReceiver(t *testing.T) {
+	t.Parallel()
+	withAlerts(t, "keeps the secret at its address", 1, func(a *alerted) {
+		g, ctx := a.last(), a.t.Context()
+		a.must(g.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("http://moved/" + hookSecret)}))
+		a.must(g.ChangeReceiver(ctx, "hook", api.ReceiverChange{Severity: new("critical")}))
+		a.must(g.TestReceivers(ctx, api.ReceiverTest{}))
+		a.with(func() {
+			if len(a.got["moved"]) == 0 || a.tries["hook"] > 0 {
+				a.t.Errorf("connections by host: %v", a.tries)
+			}
+		})
+		changed := succeeds(g.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("https://moved/"), Secret: new(hookSecret)}))
+		_, err := g.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("https://evil/")})
+		receivers := succeeds(g.ListReceivers(ctx))
+		if r := receivers[0]; err == nil || r.Server != "https://moved" || !r.HasSecret || r.Severity != "critical" {
+			a.t.Errorf("after a new URL without the secret: %+v, error %v", r, err)
+		}
+		if strings.Contains(fmt.Sprint(changed, err, receivers, succeeds(g.ListAudit(ctx, api.AuditQuery{}))), hookSecret) || a.Logged(hookSecret) > 0 {
+			a.t.Error("the secret is shown")
+		}
+	})
+}

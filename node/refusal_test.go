@@ -70,6 +70,7 @@ func requestsInTwoParts() []twoParts {
 		{api.SetDirectory, "", `{` + ldap + `}`, `{"oidc":{"issuer":"no URL"}}`, ""},
 		{api.ChangeAlertRule, "cpu", `{"threshold":80}`, `{"severity":"dire"}`, ""},
 		{api.AddReceiver, "", `{"name":"log","kind":"syslog","url":"udp://10.9.9.9:9"}`, `{"categories":["none"]}`, ""},
+		{api.ChangeReceiver, "log", `{"url":"udp://10.9.9.8:9"}`, `{"severity":"dire"}`, ""},
 		{api.AddSilence, "", `{"seconds":60}`, `{"rule":"none"}`, ""},
 		{api.SetTOTP, "", `{"password":"korrekt pferd","secret":"` + strings.Repeat("A", 32) + `"}`, `{"code":"no"}`, "code"},
 		{api.ChangeOwnPassword, "", `{"old":"korrekt pferd","new":"another password"}`, `{"new":"short"}`, ""},

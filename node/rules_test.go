@@ -2,6 +2,7 @@ package node_test
 
 import (
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -38,6 +39,12 @@ func TestRules(t *testing.T) {
 			if got := from.Ping(to.Inner, time.Second); got != want {
 				f.t.Fatalf("%s: ping answered: %v", when, got)
 			}
+			for _, q := range []api.AccessQuery{{From: from.Name}, {To: to.Name}} {
+				list := succeeds(writer.ListAccess(ctx, q))
+				if slices.ContainsFunc(list, func(a api.Access) bool { return a.From == from.Name && a.To == to.Name }) != want {
+					f.t.Fatalf("%s: ping answered: %v, but the access list is %+v", when, want, list)
+				}
+			}
 		}
 		retag := func(c api.DetailChange, when string, want bool) {
 			f.t.Helper()
@@ -56,6 +63,12 @@ func TestRules(t *testing.T) {
 		}
 		retag(api.DetailChange{Untag: []string{"desk"}}, "untagged", false)
 		retag(api.DetailChange{Tag: []string{"desk"}}, "tagged again", true)
+		f.changeRules(writer, api.RuleChange{Disable: []string{rule.ID}})
+		expect("rule disabled", false)
+		f.changeRules(writer, api.RuleChange{Enable: []string{rule.ID}})
+		expect("rule enabled", true)
+		f.changeRules(writer, api.RuleChange{Add: []api.NewRule{{From: rule.From, To: rule.To, Note: "edited"}}, Remove: []string{rule.ID}})
+		expect("rule replaced by itself", true)
 		f.changeRules(writer, api.RuleChange{Remove: []string{rule.ID}})
 		expect("rule removed", false)
 		f.changeRules(writer, api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Allow}})
@@ -80,6 +93,19 @@ func TestRules(t *testing.T) {
 			}
 			return n == 2
 		})
+	})
+
+	withFleet(t, "disabling wins over a later concurrent enabling", 2, 1, func(f *fleet) {
+		a, b := f.gateways[0], f.gateways[1]
+		ids := []string{f.changeRules(a, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "devices", Disabled: true}}}).Added[0].ID}
+		time.Sleep(time.Second)
+		f.Net.Cut(f.sides(a))
+		f.changeRules(a, api.RuleChange{Enable: ids})
+		f.changeRules(a, api.RuleChange{Disable: ids})
+		time.Sleep(time.Second)
+		f.changeRules(b, api.RuleChange{Enable: ids})
+		f.heal()
+		f.Wait("the rule is disabled at the other gateway", time.Minute, func() bool { return succeeds(b.ListRules(f.t.Context())).Rules[0].Disabled })
 	})
 
 	withFleet(t, "who would lock themselves out is warned", 1, 1, func(f *fleet) {

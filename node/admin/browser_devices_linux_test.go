@@ -134,7 +134,7 @@ func TestBrowserNetworks(t *testing.T) {
 	p.click("Add network")
 	p.see("berlin: healthy")
 
-	p.click("Change defaults")
+	p.click("Access rules", "Change defaults")
 	p.choose("Devices and networks", "deny")
 	p.click("Save")
 	p.see("Saved the defaults.")
@@ -144,15 +144,16 @@ func TestBrowserNetworks(t *testing.T) {
 	p.see("Denied")
 	p.click("Add rule")
 	p.fill("From", "tag:shop")
-	p.fill("To", "network:servers:tcp/443")
+	p.fill("To", "network:servers")
+	p.fill("Ports", "443")
 	p.click("Add rule")
 	p.see("Added the rule.")
 	p.click("Test")
 	p.inspect("Allowed", "network:servers:tcp/443")
 
-	p.click("Remove servers", "Remove network", "Remove anyway")
+	p.click("Networks", "Actions for servers", "Remove", "Remove network", "Remove anyway")
 	p.see("No networks")
-	p.click("Remove tag:shop to network:servers:tcp/443", "Remove rule")
+	p.click("Access rules", "Actions for tag:shop to network:servers:tcp/443", "Remove", "Remove rule")
 	p.see("No rules")
 }
 
@@ -161,7 +162,7 @@ func TestBrowserBackup(t *testing.T) {
 	g := s.gateway("berlin")
 	g.AddDevice("till")
 	p := s.user(g, "anna", "admin")
-	p.click("Settings", "Backup")
+	p.click("Backups")
 	p.upload("Backup file", s.file("holiday.jpg", []byte("\xff\xd8\xff\xe0 a beach")))
 	p.fill("Its passphrase", password)
 	p.click("Check backup")

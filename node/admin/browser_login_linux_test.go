@@ -75,7 +75,7 @@ func TestBrowserDisableUser(t *testing.T) {
 	bob.click("Cancel")
 	bob.logOut()
 
-	anna.click("Settings", "Users", "Actions for bob", "Disable")
+	anna.click("Users", "Actions for bob", "Disable")
 	anna.inspect("This disables 1 device: bob.phone")
 	anna.click("Disable user")
 	anna.inspect("Disabled bob.")

@@ -15,8 +15,8 @@ import (
 var routes = []string{
 	"", "devices", "devices/till", "invitations", "enrol-keys", "gateways", "networks", "me", "account",
 	"alerts", "alerts/receivers", "alerts/rules", "history", "history?of=till",
-	"settings/cluster", "settings/users", "settings/directory", "settings/tokens", "settings/keys", "settings/backup",
-	"settings/conflicts", "settings/audit", "settings/health",
+	"rules", "rules/access?of=till", "users", "audit", "backups",
+	"settings/cluster", "settings/directory", "settings/tokens", "settings/keys", "settings/conflicts", "settings/health",
 }
 
 // TestBrowserRoles has each role type in the address of every page, its own or not, and compares what it is offered there.
@@ -30,7 +30,7 @@ func TestBrowserRoles(t *testing.T) {
 		devices   = "Invite, Create enrol key, Add a list, Add device, Actions for till, Edit, Disable"
 		reading   = "Verify, Run checks"
 		staff     = ", Copy public key, Test, Show, Earlier, Later, Zoom out, "
-		watching  = "Overview, Alerts, Firing and resolved, Receivers, Rules, History, Devices, Networks, My devices, "
+		watching  = "Overview, Alerts, Firing and resolved, Receivers, Rules, History, Devices, Networks, Access rules, Who reaches what, My devices, "
 	)
 	for _, want := range []struct{ role, navigation, buttons string }{
 		{"user", "My devices", everybody},
@@ -38,7 +38,7 @@ func TestBrowserRoles(t *testing.T) {
 		{"viewer", watching + "Gateways, Settings, Cluster, Keys, Conflicts, Audit log, Health", everybody + staff + reading},
 		{
 			"admin", watching + "Gateways, Settings, All devices, Invitations, Enrol keys, " +
-				"Cluster, Users, Directory, API tokens, Keys, Backup, Conflicts, Audit log, Health",
+				"Cluster, Users, Directory, API tokens, Keys, Backups, Conflicts, Audit log, Health",
 			"", // TestBrowserTour uses them
 		},
 	} {
@@ -97,14 +97,14 @@ func TestBrowserTour(t *testing.T) {
 		{[]string{"Change UDP port"}, "Change a setting"},
 		{[]string{"Users"}, "Logged in now"},
 		{[]string{"Add user"}, "Repeat password"},
-		{[]string{"Directory"}, "Connect LDAP"},
+		{[]string{"Settings", "Directory"}, "Connect LDAP"},
 		{[]string{"API tokens", "Create token"}, "Token name"},
 		{nil, "No API tokens"},
 		{[]string{"Keys"}, "The gossip key"},
 		{[]string{"Show key"}, "gmk1-"},
 		{[]string{"Conflicts"}, "No conflicts"},
 		{[]string{"Audit log"}, device},
-		{[]string{"Health", "Run checks"}, "ok:"},
+		{[]string{"Settings", "Health", "Run checks"}, "ok:"},
 		{[]string{"Collect diagnostics"}, "Download archive"},
 	} {
 		p.click(stop.clicks...)

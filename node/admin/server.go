@@ -4,6 +4,7 @@
 //	/api/v1/openapi.json   their description, to anybody with a login or token
 //	/metrics               the same as /api/v1/metrics
 //	/healthz, …            Config.Open, to anybody
+//	/docs/…                the documentation, rendered from Markdown
 //	/                      the page: web/src, bundled into web/dist by `go generate`
 //
 // The page uses nothing but the API.
@@ -126,7 +127,8 @@ func Handler(cfg Config) http.Handler {
 		w.Header().Set("Content-Type", "application/openapi+json")
 		_, _ = w.Write(b) // fails only if the client has disconnected
 	})
-	mux.HandleFunc("/", servePage)
+	mux.Handle("/docs/", serveFiles(docFiles))
+	mux.Handle("/", serveFiles(pageFiles))
 
 	sameOrigin := http.NewCrossOriginProtection()
 	sameOrigin.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -311,28 +313,35 @@ type pageFile struct {
 	etag, contentType string
 }
 
+func newPageFile(plain []byte, contentType string) pageFile {
+	var compressed bytes.Buffer
+	z := gzip.NewWriter(&compressed)
+	_, _ = z.Write(plain) // writing to memory cannot fail
+	_ = z.Close()
+	return pageFile{plain, compressed.Bytes(), fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain)), contentType}
+}
+
 // pageFiles returns the page's files by URL path. It loads them on first use, so an unused page costs no memory.
 var pageFiles = sync.OnceValue(func() map[string]pageFile {
 	files := map[string]pageFile{}
 	names, _ := fs.Glob(dist, "web/dist/*") // reading an embed.FS cannot fail
 	for _, name := range names {
 		plain, _ := dist.ReadFile(name)
-		var compressed bytes.Buffer
-		z := gzip.NewWriter(&compressed)
-		_, _ = z.Write(plain)
-		_ = z.Close()
 		contentType := mime.TypeByExtension(path.Ext(name))
 		if path.Ext(name) == ".js" { // the Windows registry may map .js to text/plain
 			contentType = "text/javascript; charset=utf-8"
 		}
 		url := "/" + strings.TrimSuffix(path.Base(name), "index.html")
-		files[url] = pageFile{plain, compressed.Bytes(), fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain)), contentType}
+		files[url] = newPageFile(plain, contentType)
 	}
 	return files
 })
 
-func servePage(w http.ResponseWriter, r *http.Request) {
-	f, ok := pageFiles()[r.URL.Path]
+// serveFiles is a handler for the files that the function returns by URL path.
+type serveFiles func() map[string]pageFile
+
+func (files serveFiles) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	f, ok := files()[r.URL.Path]
 	if !ok || r.Method != http.MethodGet && r.Method != http.MethodHead {
 		http.NotFound(w, r)
 		return

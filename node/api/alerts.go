@@ -10,6 +10,7 @@ var (
 	ChangeAlertRule = op[AlertRuleChange, AlertRule]("PATCH /v1/alert-rules/{ref}", admins, "Change an alert rule")
 	ListReceivers   = list[None, Receiver]("GET /v1/receivers", staff, "List the receivers of alerts, without secrets")
 	AddReceiver     = op[NewReceiver, Receiver]("POST /v1/receivers", admins, "Add a receiver")
+	ChangeReceiver  = op[ReceiverChange, Receiver]("PATCH /v1/receivers/{ref}", admins, "Change a receiver")
 	RemoveReceiver  = op[None, None]("DELETE /v1/receivers/{ref}", admins, "Remove a receiver")
 	// TestReceivers sends a message from this gateway, and returns one Check for each receiver.
 	TestReceivers = op[ReceiverTest, []Check]("POST /v1/alerts/test", admins, "Send a test alert")
@@ -132,6 +133,27 @@ type Receiver struct {
 	Categories []string `json:"categories,omitempty"`
 	Severity   string   `json:"severity"`
 	Problem    string   `json:"problem,omitempty"` // why delivery fails
+
+	From      string `json:"from,omitempty"`
+	Framing   string `json:"framing,omitempty"`
+	HasSecret bool   `json:"has_secret,omitempty"` // it has a password, key or token
+	HasTLS    bool   `json:"has_tls,omitempty"`    // it has its own CA or a client certificate
+}
+
+// ReceiverChange changes the fields of a [NewReceiver] that are not nil. A stored secret is never sent to another address: a
+// change that sets URL or a new CA must set Secret too. A change that sets a new CA must also set URL if the stored URL has a path.
+type ReceiverChange struct {
+	URL         *string   `json:"url,omitempty"`
+	User        *string   `json:"user,omitempty"`
+	Secret      *string   `json:"secret,omitempty"`
+	CA          *string   `json:"ca,omitempty"`
+	Certificate *string   `json:"certificate,omitempty"`
+	Key         *string   `json:"key,omitempty"`
+	Framing     *string   `json:"framing,omitempty"`
+	From        *string   `json:"from,omitempty"`
+	To          *[]string `json:"to,omitempty"`
+	Categories  *[]string `json:"categories,omitempty"`
+	Severity    *string   `json:"severity,omitempty"`
 }
 
 // ReceiverTest selects the receivers of a test message.

@@ -76,9 +76,11 @@ type NetworkChange struct {
 var (
 	ListRules = op[None, Rulebook]("GET /v1/rules", staff, "List defaults, rules and expectations")
 	// ChangeRules refuses a change after which an expectation no longer holds.
-	ChangeRules = op[RuleChange, RulesChanged]("PATCH /v1/rules", admins, "Add or remove rules and expectations, or set defaults")
+	ChangeRules = op[RuleChange, RulesChanged]("PATCH /v1/rules", admins, "Change rules, expectations and defaults")
 	// TestRules reports whether this gateway would allow new flows, and why.
 	TestRules = op[RuleTest, RuleVerdict]("GET /v1/rules/test", staff, "Show whether a flow is allowed, and why")
+	// ListAccess returns what a source can reach, or who can reach a destination, according to this gateway's packet filter.
+	ListAccess = list[AccessQuery, Access]("GET /v1/rules/access", staff, "List what a source can reach, or who can reach a destination")
 )
 
 // Verdicts about flows.
@@ -100,6 +102,7 @@ type Rulebook struct {
 	Defaults     RuleDefaults `json:"defaults"`
 	Rules        []Rule       `json:"rules"` // the oldest first
 	Expectations []Rule       `json:"expectations"`
+	Tags         []string     `json:"tags,omitempty"` // the tags that devices have, sorted
 }
 
 // NewRule describes a rule that allows flows from the source in From to the destination in To, and their replies. If Expect is
@@ -110,6 +113,8 @@ type NewRule struct {
 	To     string `json:"to"`
 	Expect string `json:"expect,omitempty"` // Allow or Deny
 	Note   string `json:"note,omitempty"`
+
+	Disabled bool `json:"disabled,omitempty"` // the rule is kept, but allows nothing; not for expectations
 }
 
 // Rule is a rule or an expectation.
@@ -121,8 +126,10 @@ type Rule struct {
 
 // RuleChange changes the Rulebook.
 type RuleChange struct {
-	Add      []NewRule    `json:"add,omitempty"`     // adding an existing rule updates its Note and Expect
-	Remove   []string     `json:"remove,omitempty"`  // ID prefixes
+	Add      []NewRule    `json:"add,omitempty"`     // adding an existing rule updates its Note, Expect and Disabled
+	Remove   []string     `json:"remove,omitempty"`  // ID prefixes; a rule that is also in Add is kept, so the two fields together replace a rule
+	Enable   []string     `json:"enable,omitempty"`  // ID prefixes
+	Disable  []string     `json:"disable,omitempty"` // ID prefixes
 	Defaults RuleDefaults `json:"defaults,omitzero"` // "": unchanged
 	// Force accepts a tag that no device has yet, and a change that locks the caller out.
 	Force bool `json:"force,omitempty"`
@@ -130,7 +137,7 @@ type RuleChange struct {
 
 // RulesChanged is the result of a [RuleChange].
 type RulesChanged struct {
-	Added    []Rule       `json:"added"`
+	Added    []Rule       `json:"added"` // the rules of Add, Enable and Disable
 	Defaults RuleDefaults `json:"defaults"`
 }
 
@@ -154,6 +161,25 @@ type FlowVerdict struct {
 	Why     string `json:"why"`
 	Rule    string `json:"rule"`  // ID of the rule that allows it; "": none
 	Alike   int    `json:"alike"` // number of further flows with the same decision
+}
+
+// AccessQuery is the input of [ListAccess]. Exactly one field must be set: to a device's name, network:NAME, an address,
+// gateways or internet.
+type AccessQuery struct {
+	From string `query:"from" flag:"from SOURCE" help:"list what this source can reach"`
+	To   string `query:"to" flag:"to DESTINATION" help:"list who can reach this destination"`
+}
+
+// Access lists the ports on which a source may open flows to a destination. An entry for a prefix does not cover the devices,
+// networks and gateways inside that prefix, which have their own entries.
+type Access struct {
+	From          string   `json:"from"`           // a device's name, network:NAME, gateways, internet, an address, a prefix or "other local addresses"
+	FromAddresses string   `json:"from_addresses"` // the addresses and prefixes of From that the entry covers, separated by commas
+	To            string   `json:"to"`             // like From
+	ToAddresses   string   `json:"to_addresses"`
+	Ports         string   `json:"ports"`              // of TCP, UDP and ICMP: "all", "tcp/443,icmp" or "all except tcp/7443"
+	Why           []string `json:"why"`                // the rules and defaults that allow the flows
+	Inactive      bool     `json:"inactive,omitempty"` // the device at one end is disabled or expired, so it cannot connect now
 }
 
 // ShowDNS returns the DNS state. It queries each resolver, and so takes up to 2 s.

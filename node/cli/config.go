@@ -266,9 +266,11 @@ type ruleTable struct {
 	To      string `toml:"to"`
 	Verdict string `toml:"verdict,omitempty"` // only for an expectation
 	Note    string `toml:"note,omitempty"`
+
+	Disabled bool `toml:"disabled,omitempty"` // only for a rule
 }
 
-var ruleKeys = []string{"rules", "devices", "allow", "expect", "from", "to", "verdict"}
+var ruleKeys = []string{"rules", "devices", "allow", "expect", "from", "to", "verdict", "disabled"}
 
 func toRulesTable(rules *api.ConfigRules) *rulesTable {
 	if rules == nil {
@@ -276,7 +278,7 @@ func toRulesTable(rules *api.ConfigRules) *rulesTable {
 	}
 	t := &rulesTable{Devices: rules.Defaults.Devices, Networks: rules.Defaults.Networks}
 	for _, r := range rules.Rules {
-		if row := (ruleTable{r.From, r.To, r.Expect, r.Note}); r.Expect == "" {
+		if row := (ruleTable{r.From, r.To, r.Expect, r.Note, r.Disabled}); r.Expect == "" {
 			t.Allow = append(t.Allow, row)
 		} else {
 			t.Expect = append(t.Expect, row)
@@ -296,7 +298,7 @@ func (t *rulesTable) rules(where string) (*api.ConfigRules, error) {
 			return nil, api.Hintf(`each [[rules.expect]] needs verdict = "allow" or "deny"; [[rules.allow]] must not have a verdict`,
 				"%s: from %.80q to %.80q: wrong verdict", where, r.From, r.To)
 		}
-		out.Rules = append(out.Rules, api.NewRule{From: r.From, To: r.To, Expect: r.Verdict, Note: r.Note})
+		out.Rules = append(out.Rules, api.NewRule{From: r.From, To: r.To, Expect: r.Verdict, Note: r.Note, Disabled: r.Disabled})
 	}
 	return out, nil
 }

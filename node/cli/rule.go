@@ -50,6 +50,11 @@ func ruleCommand() *cli.Command {
 				Name: "remove", Aliases: removeAliases, Usage: "remove rules; established flows that they allowed are blocked", ArgsUsage: "ID...",
 				Flags: []cli.Flag{lockOutFlag},
 			}, readRemovedRules, nil),
+			derive(api.ChangeRules, cli.Command{
+				Name: "disable", Usage: "switch rules off without removing them; established flows that they allowed are blocked", ArgsUsage: "ID...",
+				Flags: []cli.Flag{lockOutFlag},
+			}, readDisabledRules, nil),
+			derive(api.ChangeRules, cli.Command{Name: "enable", Usage: "switch disabled rules on again", ArgsUsage: "ID..."}, readEnabledRules, nil),
 			{
 				Name: "default", Usage: "show or set what happens to flows that no rule allows", Action: withoutArgs(ruleDefault),
 				Flags: []cli.Flag{
@@ -63,6 +68,10 @@ func ruleCommand() *cli.Command {
 				Description: "--to may also name a gateway. The exit status is 0 if the flow is allowed, 1 if it is denied, 2 after an error.",
 				Flags:       append(slices.Clone(flowFlags), jsonFlag),
 			},
+			derive(api.ListAccess, cli.Command{
+				Name: "access", Usage: "list what a source can reach, or who can reach a destination",
+				Description: "Give either --from or --to: a device's name, network:NAME, an address, gateways or internet.",
+			}, checkAccessQuery, accessTable),
 			expectCommand(),
 		},
 	}
@@ -142,6 +151,37 @@ func readRemovedRules(c *cli.Context, change *api.RuleChange) error {
 	return nil
 }
 
+func readDisabledRules(c *cli.Context, change *api.RuleChange) error {
+	change.Disable, change.Force = c.Args().Slice(), c.Bool("force")
+	return nil
+}
+
+func readEnabledRules(c *cli.Context, change *api.RuleChange) error {
+	change.Enable = c.Args().Slice()
+	return nil
+}
+
+func checkAccessQuery(_ *cli.Context, q *api.AccessQuery) error {
+	if (q.From == "") == (q.To == "") {
+		return usagef("give either --from or --to")
+	}
+	return nil
+}
+
+var accessTable = asTable(table.Row{"from", "to", "ports", "allowed by"}, func(a api.Access) table.Row {
+	end := func(name, addresses string) string {
+		if name == addresses {
+			return name
+		}
+		return name + " (" + addresses + ")"
+	}
+	why := strings.Join(a.Why, "; ")
+	if a.Inactive {
+		why += "; but the device is disabled or expired"
+	}
+	return table.Row{end(a.From, a.FromAddresses), end(a.To, a.ToAddresses), a.Ports, why}
+})
+
 func ruleDefault(c *cli.Context) error {
 	want := api.RuleDefaults{Devices: c.String("devices"), Networks: c.String("networks")}
 	for _, flag := range []string{"devices", "networks"} {
@@ -190,6 +230,9 @@ func printRules(w io.Writer, rules []api.Rule, expectations bool) error {
 	}
 	rows := make([]table.Row, len(rules))
 	for i, r := range rules {
+		if r.Disabled {
+			r.Problem = strings.TrimSuffix("disabled; "+r.Problem, "; ")
+		}
 		rows[i] = row(shortRuleID(r), dash(r.From), dash(r.To), r.Expect, dash(r.Problem), dash(r.Note))
 	}
 	return printTable(w, row("id", "from", "to", "expected", "problem", "note"), rows)

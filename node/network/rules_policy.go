@@ -327,6 +327,9 @@ func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
 		return sets[text]
 	}
 	for i, r := range s.Rules {
+		if r.Disabled {
+			continue
+		}
 		from, to := set(r.From), set(r.To)
 		p.Rules, origins = append(p.Rules, filter.Rule{From: from, To: to, Ports: filterPorts(r.To.Ports)}), append(origins, i)
 		if ports, ok := s.named(r.To); ok {

@@ -44,11 +44,30 @@ func (s *Service) AddReceiver(ctx context.Context, n api.NewReceiver) (api.Recei
 	if err != nil {
 		return api.Receiver{}, err
 	}
+	return s.writtenReceiver(ctx, n.Name)
+}
+
+// ChangeReceiver implements [api.ChangeReceiver].
+func (s *Service) ChangeReceiver(ctx context.Context, name string, c api.ReceiverChange) (api.Receiver, error) {
+	if c.URL != nil {
+		if err := s.cfg.Outbound.CheckURL(*c.URL); err != nil {
+			return api.Receiver{}, err
+		}
+	}
+	err := s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.ChangeReceiver(ctx, name, c) })
+	if err != nil {
+		return api.Receiver{}, err
+	}
+	return s.writtenReceiver(ctx, name)
+}
+
+// writtenReceiver returns a receiver that was just added or changed.
+func (s *Service) writtenReceiver(ctx context.Context, name string) (api.Receiver, error) {
 	all, err := s.ListReceivers(ctx)
-	if i := slices.IndexFunc(all, func(r api.Receiver) bool { return r.Name == n.Name }); i >= 0 {
+	if i := slices.IndexFunc(all, func(r api.Receiver) bool { return r.Name == name }); i >= 0 {
 		return all[i], nil
 	}
-	return api.Receiver{Name: n.Name, Kind: n.Kind}, err // removed concurrently
+	return api.Receiver{Name: name}, err // removed concurrently
 }
 
 // RemoveReceiver implements [api.RemoveReceiver].

@@ -208,7 +208,7 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit)
 	}
 	p.change.Put = slices.DeleteFunc(p.change.Put, func(r cluster.Rule) bool {
 		old, ok := have[r.ID]
-		return ok && old.Note == r.Note && old.Expect == r.Expect
+		return ok && old.Note == r.Note && old.Expect == r.Expect && old.Disabled == r.Disabled
 	})
 	return p, p.checkLimits()
 }
@@ -291,6 +291,9 @@ func (p *rulePlan) describe() (changes []api.ConfigChange, removed []string) {
 		}
 		if _, ok := have[r.ID]; ok {
 			change.What = api.Changed
+		}
+		if was := have[r.ID].Disabled; was != r.Disabled {
+			change.Fields = []string{fmt.Sprintf("disabled: %v → %v", was, r.Disabled)}
 		}
 		changes = append(changes, change)
 	}

@@ -81,6 +81,7 @@ func (s *Service) networkRoutes(r *api.Router) {
 	api.ListRules.Serve(r, noInput(s.ListRules))
 	api.ChangeRules.Serve(r, byInput(s.ChangeRules))
 	api.TestRules.Serve(r, byInput(s.TestRules))
+	api.ListAccess.Serve(r, byInput(s.ListAccess))
 	api.ShowDNS.Serve(r, noInput(s.DNS))
 }
 
@@ -150,6 +151,7 @@ func (s *Service) monitorRoutes(r *api.Router) {
 	api.ChangeAlertRule.Serve(r, s.ChangeAlertRule)
 	api.ListReceivers.Serve(r, noInput(s.ListReceivers))
 	api.AddReceiver.Serve(r, byInput(s.AddReceiver))
+	api.ChangeReceiver.Serve(r, s.ChangeReceiver)
 	api.RemoveReceiver.Serve(r, actionByRef(s.RemoveReceiver))
 	api.TestReceivers.Serve(r, byInput(s.TestReceivers))
 	api.ListSilences.Serve(r, noInput(s.ListSilences))

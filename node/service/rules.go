@@ -38,6 +38,7 @@ func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
 		return api.Rulebook{}, err
 	}
 	b := api.Rulebook{Defaults: ruleDefaults(c.Defaults), Rules: describeRules(c, c.Rules), Expectations: describeRules(c, c.Expectations)}
+	b.Tags = c.Tags()
 	for _, id := range c.Unreadable {
 		b.Rules = append(b.Rules, api.Rule{ID: id, Problem: "this version cannot read it, so it allows nothing"})
 	}
@@ -57,7 +58,7 @@ func describeRules(c *network.CompiledRules, rules []cluster.Rule) []api.Rule {
 }
 
 func writtenRule(c *network.CompiledRules, r cluster.Rule) api.NewRule {
-	return api.NewRule{From: c.Text(r.From), To: c.Text(r.To), Expect: string(r.Expect), Note: r.Note}
+	return api.NewRule{From: c.Text(r.From), To: c.Text(r.To), Expect: string(r.Expect), Note: r.Note, Disabled: r.Disabled}
 }
 
 // ruleText describes a rule or an expectation for use in a message.
@@ -102,17 +103,26 @@ func missingEnd(c *network.CompiledRules, end cluster.Selector) string {
 
 // ChangeRules implements [api.ChangeRules].
 func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api.RulesChanged, err error) {
+	unlock, err := s.lockRules(ctx) // before planning, so that enabling a rule cannot undo its concurrent removal
+	if err != nil {
+		return out, err
+	}
+	defer unlock()
 	c, err := s.rules()
 	if err != nil {
 		return out, err
 	}
 	p := rulePlan{ruleEnds: s.ruleEnds(c), anyTag: want.Force}
-	if err := cmp.Or(p.setDefaults(want.Defaults), p.add(want.Add), p.remove(want.Remove), p.checkLimits()); err != nil {
+	err = cmp.Or(p.setDefaults(want.Defaults), p.add(want.Add), p.remove(want.Remove),
+		p.setDisabled(want.Enable, false), p.setDisabled(want.Disable, true), p.checkLimits())
+	if err != nil {
 		return out, err
 	}
-	write := func() error { return deviceError("", s.store.ChangeRules(ctx, p.change)) }
-	if err := s.keepingExpectations(ctx, want.Force, p.simulate, write); err != nil {
+	if err := s.checkExpectations(ctx, want.Force, p.simulate); err != nil {
 		return out, err
+	}
+	if err := s.store.ChangeRules(ctx, p.change); err != nil {
+		return out, deviceError("", err)
 	}
 	if c, err = s.rules(); err != nil {
 		return out, err
@@ -153,6 +163,9 @@ func (p *rulePlan) add(rules []api.NewRule) error {
 		if err != nil {
 			return api.Errorf(api.Invalid, "", "from %s to %s: %v", w.From, w.To, err)
 		}
+		if r.Disabled = w.Disabled; r.Disabled && r.Expect != "" {
+			return errDisabledExpectation
+		}
 		for _, end := range []cluster.Selector{from, to} {
 			if end.Kind == cluster.SelectTag && !p.anyTag || end.Kind == cluster.SelectNetwork && !p.anyNetwork {
 				err = cmp.Or(err, p.checkExists(end, ", or add --force"))
@@ -167,7 +180,8 @@ func (p *rulePlan) add(rules []api.NewRule) error {
 	return nil
 }
 
-func (p *rulePlan) remove(refs []string) error {
+// findIDs returns the ID of the rule or expectation that each ID prefix selects.
+func (p *rulePlan) findIDs(refs []string) (all []string, err error) {
 	ids := slices.Clone(p.rules.Unreadable)
 	for _, r := range slices.Concat(p.rules.Rules, p.rules.Expectations) {
 		ids = append(ids, r.ID)
@@ -176,14 +190,48 @@ func (p *rulePlan) remove(refs []string) error {
 		other := func(id string) bool { return len(ref) < minRuleID || !strings.HasPrefix(id, ref) }
 		switch found := slices.DeleteFunc(slices.Clone(ids), other); len(found) {
 		case 0:
-			return api.Errorf(api.NotFound, "`gatemesh rule list` lists them", "no rule or expectation has the id %.40q", ref)
+			return nil, api.Errorf(api.NotFound, "`gatemesh rule list` lists them", "no rule or expectation has the id %.40q", ref)
 		case 1:
-			p.change.Remove = append(p.change.Remove, found[0])
+			all = append(all, found[0])
 		default:
-			return api.Errorf(api.Ambiguous, "use a longer prefix of the id", "%q is ambiguous: %s", ref, api.NameFew(found))
+			return nil, api.Errorf(api.Ambiguous, "use a longer prefix of the id", "%q is ambiguous: %s", ref, api.NameFew(found))
 		}
 	}
-	return nil
+	return all, nil
+}
+
+// puts reports whether the plan already writes the rule with the given ID.
+func (p *rulePlan) puts(id string) bool {
+	return slices.ContainsFunc(p.change.Put, func(r cluster.Rule) bool { return r.ID == id })
+}
+
+// remove plans the removal of rules and expectations, except those that the plan adds again.
+func (p *rulePlan) remove(refs []string) error {
+	ids, err := p.findIDs(refs)
+	p.change.Remove = slices.DeleteFunc(ids, p.puts)
+	return err
+}
+
+var errDisabledExpectation = api.Errorf(api.Invalid, "remove it instead", "an expectation cannot be disabled")
+
+// setDisabled plans to disable or enable existing rules.
+func (p *rulePlan) setDisabled(refs []string, disabled bool) error {
+	ids, err := p.findIDs(refs)
+	for _, id := range slices.Compact(slices.Sorted(slices.Values(ids))) {
+		i := slices.IndexFunc(p.rules.Rules, func(r cluster.Rule) bool { return r.ID == id })
+		switch {
+		case slices.Contains(p.rules.Unreadable, id):
+			return api.Errorf(api.Invalid, "update this gateway", "this version cannot read rule %.8s", id)
+		case i < 0:
+			return errDisabledExpectation
+		case p.puts(id) || slices.Contains(p.change.Remove, id):
+			return api.Errorf(api.Invalid, "", "the request changes rule %.8s twice", id)
+		}
+		r := p.rules.Rules[i]
+		r.Disabled = disabled
+		p.change.Put = append(p.change.Put, r)
+	}
+	return err
 }
 
 // checkLimits enforces the maximum numbers of rules and expectations. After a partition the rulebook may already exceed a limit.

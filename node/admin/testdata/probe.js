@@ -11,7 +11,7 @@ window.probe = (() => {
     return e.getAttribute("aria-label") ?? copy.textContent.replace(/\s+/g, " ").trim()
   }
   const all = selector => [...front().querySelectorAll(selector)].filter(shown)
-  const find = name => all("a[href], button, summary, label, input[aria-label], select[aria-label]").find(e => nameOf(e) == name)
+  const find = name => all("a[href], button, summary, label, input[aria-label], select[aria-label], [role=option]").find(e => nameOf(e) == name)
 
   // The page is live, so a control may move between aim and click. Such a click is swallowed, and repeated by the test.
   let aimedAt, missed = false

@@ -46,8 +46,8 @@ var mayImport = map[string][]string{
 	"node/session/vip":            {"node/api", "cluster"},
 	"node/admin/access":           {"node/api", "node/admin/directory", "node/network/outbound", "node/membership", "cluster"},
 	"node/api":                    {"node/membership/private"},
-	"node/admin":                  {"node/api", "+vpn/vpntest", "+node/lab/labtest", "+node/admin/directory/directorytest"},
-	"node/admin/web":              {"node/api"},
+	"node/admin":                  {"docs", "node/api", "+vpn/vpntest", "+node/lab/labtest", "+node/admin/directory/directorytest"},
+	"node/admin/web":              {"node/api", "+cluster"},
 	"node/admin/certificate":      {"node/api", "node/membership/datadir", "cluster"},
 	"node/cli/importer":           {"node/api", "node/cli/importer/sqlite"},
 	"node/cli/importer/sqlite":    {},
@@ -62,6 +62,7 @@ var mayImport = map[string][]string{
 
 	"node/cli/installer":  {"node/api", "node/membership/datadir", "node/membership/private", "node/cli/winservice", "packaging"},
 	"node/cli/winservice": {},
+	"docs":                {},
 	"packaging":           {"+node/lab/labtest"},
 
 	"vpn/agent/host":  {},

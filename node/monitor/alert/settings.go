@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
+	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -43,8 +44,43 @@ func (r receiver) takes(e *entry) bool {
 func (r receiver) public() api.Receiver {
 	return api.Receiver{
 		Name: r.Name, Kind: r.Kind, Server: notify.Server(r.NewReceiver), To: r.To, Categories: r.Categories,
-		Severity: cmp.Or(r.Severity, warning),
+		Severity: cmp.Or(r.Severity, warning), From: r.From, Framing: r.Framing,
+		HasSecret: r.Secret != "", HasTLS: r.CA != "" || r.Certificate != "",
 	}
+}
+
+// summary describes a receiver for the audit log, without secrets.
+func (r receiver) summary() string {
+	return strings.Join(slices.Concat([]string{r.Kind, notify.Server(r.NewReceiver)}, r.To, r.Categories, strings.Fields(r.Severity)), " ")
+}
+
+// with returns the receiver after a change. The receiver keeps its key, so it is still told when its firing alerts are resolved.
+func (r receiver) with(c api.ReceiverChange) (receiver, error) {
+	was := r.NewReceiver
+	for field, value := range map[*string]*string{
+		&r.URL: c.URL, &r.User: c.User, &r.Secret: c.Secret, &r.CA: c.CA, &r.Certificate: c.Certificate, &r.Key: c.Key,
+		&r.Framing: c.Framing, &r.From: c.From, &r.Severity: c.Severity,
+	} {
+		*field = *cmp.Or(value, field)
+	}
+	r.To = *cmp.Or(c.To, &r.To)
+	r.Categories = slices.Compact(slices.Sorted(slices.Values(*cmp.Or(c.Categories, &r.Categories))))
+	return r, cmp.Or(checkReceiver(r.NewReceiver), checkKeptSecrets(was, c))
+}
+
+// checkKeptSecrets returns an error if a change could send a stored secret to somebody else. Another path on the same host may
+// belong to another customer, and a new CA can vouch for any server. The new URL is not compared with the stored URL, because
+// the result would confirm a guess of the stored URL.
+func checkKeptSecrets(was api.NewReceiver, c api.ReceiverChange) error {
+	newCA := c.CA != nil && *c.CA != "" && *c.CA != was.CA
+	u, err := url.Parse(was.URL)
+	switch {
+	case was.Secret != "" && c.Secret == nil && (c.URL != nil || newCA):
+		return api.Errorf(api.Invalid, "enter the password, key or token again", "the stored secret is not used with a new URL or certificate authority")
+	case newCA && c.URL == nil && (err != nil || u.RequestURI() != "/"):
+		return api.Errorf(api.Invalid, "enter the URL again", "the stored URL may contain a secret, so it is not used with a new certificate authority")
+	}
+	return nil
 }
 
 // settings is a snapshot of the alert configuration in the store.
@@ -232,7 +268,22 @@ func (m *Manager) AddReceiver(ctx context.Context, n api.NewReceiver) error {
 		case len(s.receivers) >= maxReceivers:
 			err = api.Errorf(api.Invalid, "remove one; to reach more destinations, forward alerts through an Alertmanager", "there are %d receivers already", maxReceivers)
 		}
-		return ReceiverPrefix + n.Name, strings.Join(slices.Concat([]string{n.Kind, notify.Server(n)}, n.To), " "), r, err
+		return ReceiverPrefix + n.Name, r.summary(), r, err
+	})
+}
+
+// ChangeReceiver implements [api.ChangeReceiver].
+func (m *Manager) ChangeReceiver(ctx context.Context, name string, c api.ReceiverChange) error {
+	return m.change(ctx, func(s *settings) (string, string, any, error) {
+		i := slices.IndexFunc(s.receivers, func(r receiver) bool { return r.Name == name })
+		switch {
+		case slices.Contains(s.suspended, name): // saving it would make an evicted gateway's receiver trusted
+			return "", "", nil, api.Errorf(api.Invalid, "remove it, and add it again", "receiver %q is suspended", name)
+		case i < 0:
+			return "", "", nil, s.noReceiver(name)
+		}
+		r, err := s.receivers[i].with(c)
+		return ReceiverPrefix + name, r.summary(), r, err
 	})
 }
 

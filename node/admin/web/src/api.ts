@@ -49,6 +49,10 @@ export async function request(url: string, init: RequestInit = {}): Promise<Resp
   const p: Problem = await answer
     .json()
     .catch(() => ({ detail: `the response has status ${answer.status}`, code: "unreachable" }))
+  if (p.code == "internal" && !p.hint) {
+    // The text of an unexpected error is a raw Go error. The gateway has logged it.
+    Object.assign(p, { detail: "the gateway could not complete the request", hint: "its log has the details" })
+  }
   const refusal = new Refusal(p.detail, p.hint, p.code, p.fields ?? [])
   // For a write request, the same code may mean a wrong password.
   if (p.code == "unauthenticated" && !init.method && asker && asker.login == me.peek()?.login) {

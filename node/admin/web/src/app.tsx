@@ -5,12 +5,15 @@ import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "
 import { Account, TOTPMissing } from "./account"
 import { Alerts } from "./alerts"
 import { asRefusal, identify, may, me, type Refusal, roles, urlOf } from "./api"
+import { Audit } from "./audit"
+import { Backup } from "./backup"
 import { DevicePage } from "./device"
 import { Devices } from "./devices"
 import { close, Overlays, unsaved } from "./dialog"
 import { EnrolKeys } from "./enrol_keys"
 import { names, number, seconds } from "./format"
 import { Gateways } from "./gateways"
+import { HelpLink } from "./help"
 import { HistoryPage } from "./history"
 import { Invitations } from "./invitations"
 import { goneSince, knownGateways, overview, pageOf, useLive, useRead } from "./live"
@@ -19,8 +22,10 @@ import { Networks } from "./networks"
 import { OverviewPage } from "./overview"
 import { Invited, OwnDevices } from "./own"
 import { link, route } from "./route"
+import { Rules } from "./rules"
 import { Settings } from "./settings"
 import { Brand, type Children, Empty, Entrance, Heading, Icon, type IconName, Note, Trouble } from "./ui"
+import { Users } from "./users"
 import { SetupLink, Wizard, wizardStep } from "./wizard"
 
 function App() {
@@ -58,9 +63,21 @@ function currentPage() {
   if (section == "enrol-keys" && may.operate()) return <EnrolKeys />
   if (section == "gateways" && may.view()) return <Gateways />
   if (section == "networks") return <Networks />
+  if (section == "rules") return <Rules />
+  if (section == "users" && may.administer()) return headed("Users", "Who may log in, and with which role.", <Users />)
+  if (section == "audit" && may.view()) return headed("Audit log", "Who changed what, at any gateway.", <Audit />)
+  if (section == "backups" && may.administer())
+    return headed("Backups", "Save and restore the cluster's configuration.", <Backup />)
   if (section == "settings" && may.view()) return <Settings />
   return <NoPage />
 }
+
+const headed = (title: string, lead: string, content: Children) => (
+  <>
+    <Heading title={title} lead={lead} />
+    <div class="stack">{content}</div>
+  </>
+)
 
 const NoPage = () => (
   <>
@@ -83,6 +100,7 @@ function Shell() {
     <div class="shell">
       <Sidebar onSkip={() => main.current!.focus()} />
       <main ref={main} tabIndex={-1} class={goneSince.value ? "old" : ""}>
+        <HelpLink route={may.watch() || section == "account" ? route.value : ["me"]} />
         <Banner />
         <Guarded key={section}>{currentPage()}</Guarded>
       </main>
@@ -100,10 +118,11 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
   const o = overview.value.data,
     { name, role } = me.value!
   const firing = useRead(may.watch() && urlOf("listAlerts"), { on: ["gateways", "other"], gap: 1000, every: 10_000 }).data
+  const [expanded, setExpanded] = useState(false) // on phones, which show only the first sections
   let section = ["invitations", "enrol-keys"].includes(route.value[0]) ? "devices" : route.value[0]
   if (!may.watch() && section != "account") section = "me"
   const item = (to: string, icon: IconName, label: string, n?: number, warn?: boolean) => (
-    <a href={"#/" + to} aria-current={section == to ? "page" : undefined}>
+    <a href={"#/" + to} aria-current={section == to ? "page" : undefined} onClick={() => setExpanded(false)}>
       <Icon name={icon} />
       <span>{label}</span>
       {n ? <i class={warn ? "warn" : ""}>{number(n)}</i> : null}
@@ -118,15 +137,25 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
         <Brand />
         {o && <small>at {o.status.gateway}</small>}
       </div>
-      <nav aria-label="Sections">
+      <nav aria-label="Sections" class={expanded ? "expanded" : ""}>
         {may.watch() && item("", "overview", "Overview", o?.alarms?.length, true)}
         {may.watch() && item("alerts", "alerts", "Alerts", firing?.filter(a => !a.silenced_by).length, true)}
         {may.watch() && item("history", "history", "History")}
         {may.watch() && item("devices", "devices", "Devices", o?.status.devices)}
         {may.view() && item("gateways", "gateways", "Gateways", o?.gateways?.length)}
         {may.watch() && item("networks", "networks", "Networks")}
+        {may.watch() && item("rules", "rules", "Access rules")}
+        {may.administer() && item("users", "users", "Users")}
+        {may.view() && item("audit", "audit", "Audit log")}
+        {may.administer() && item("backups", "backups", "Backups")}
         {may.view() && item("settings", "settings", "Settings", o?.conflicts, true)}
         {item("me", "phone", "My devices")}
+        {may.watch() && (
+          <button class="quiet" aria-expanded={expanded} onClick={() => setExpanded(!expanded)}>
+            <Icon name={expanded ? "close" : "more"} />
+            More
+          </button>
+        )}
       </nav>
       <a class="account" href="#/account" title="Account" aria-current={section == "account" ? "page" : undefined}>
         <span class="avatar" aria-hidden="true">

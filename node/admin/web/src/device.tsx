@@ -1,4 +1,5 @@
 // The details and actions of one device.
+import { DeviceAccess } from "./access"
 import { call, may, urlOf } from "./api"
 import { ConflictCard } from "./conflicts"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
@@ -259,6 +260,7 @@ function Details({ device: d }: { device: Device }) {
             <Checks checks={d.reach.failures.map(f => outcome(f, d))} />
           </Card>
         )}
+        <DeviceAccess key={d.name} name={d.name} />
       </div>
     </>
   )

@@ -62,7 +62,7 @@ function Review({ eviction: e }: { eviction: Eviction }) {
     `it can still pose as the cluster to ${names(e.files)}`,
     "renew their files, then retire the old key under Settings, Keys",
   )
-  warn(e.passwords, `these users need a new password: ${names(e.passwords)}`, "set them under Settings, Users")
+  warn(e.passwords, `these users need a new password: ${names(e.passwords)}`, "set them under Users")
   warn(e.api_tokens, `these API tokens are suspended: ${names(e.api_tokens)}`, "recreate the ones that you recognise")
   warn(e.invitations, `invitations were revoked for ${names(e.invitations)}`, "invite them again")
   warn(

@@ -5,6 +5,7 @@ import { asRefusal, Refusal, takeStored } from "./api"
 import { close, Dialog, notify, notifyFailure, show } from "./dialog"
 import { capital } from "./format"
 import { type Children, Facts, Note, Trouble } from "./ui"
+import { withForceButton } from "./wording"
 
 /** The fields by name. Those that are not passwords are trimmed; a box that is not ticked is missing. */
 export type Values = Record<string, string>
@@ -75,7 +76,11 @@ export function Form(p: FormProps) {
       onSubmit={e => (e.preventDefault(), submit())}
       onInvalidCapture={e => (e.target as Element).closest("details")?.setAttribute("open", "")}>
       {p.children}
-      {stale ? <BothValues error={error} mine={valuesOf(form.current!)} /> : <Trouble error={error} />}
+      {stale ? (
+        <BothValues error={error} mine={valuesOf(form.current!)} />
+      ) : (
+        <Trouble error={objected ? { message: error!.message, hint: withForceButton(error!.hint, p.force!) } : error} />
+      )}
       <div class="buttons">
         {stale ? (
           <button type="button" onClick={close}>
@@ -198,9 +203,9 @@ export function Select(p: Labelled & { options: Options; initial?: string | numb
   )
 }
 
-export const Tick = ({ label, name, hint }: Labelled) => (
+export const Tick = ({ label, name, hint, initial }: Labelled & { initial?: boolean }) => (
   <label class="tick">
-    <input type="checkbox" name={name} />
+    <input type="checkbox" name={name} defaultChecked={initial} />
     <span>
       {label}
       {hint && <small>{hint}</small>}
@@ -214,11 +219,12 @@ export function Choice(p: {
   name: string
   options: Options
   initial?: string
+  stacked?: boolean // one option per line, even without explanations
   onChange?: (value: string) => void
 }) {
   const [value, setValue] = useState(p.initial ?? p.options[0][0])
   return (
-    <fieldset class={p.options[0][2] ? "choice" : "choice inline"}>
+    <fieldset class={p.stacked || p.options[0][2] ? "choice" : "choice inline"}>
       <legend>{p.label}</legend>
       {p.options.map(([v, label, hint]) => (
         <label class="tick">

@@ -5,9 +5,11 @@ export const number = (n: number) => numbers.format(n)
 export const count = (n: number, what: string) => `${number(n)} ${what}${n == 1 ? "" : "s"}`
 export const capital = (text: string) => text.charAt(0).toUpperCase() + text.slice(1)
 
-/** Formats a message from the gateway as a sentence. A first word that looks like a name keeps its case. */
-export const sentence = (text: string) =>
-  (/^[a-z']+[ ,:]/.test(text) ? capital(text) : text) + (!text || /[.?!…]$/.test(text) ? "" : ".")
+/** Capitalises the first word, unless it looks like a name. */
+export const capitalWord = (text: string) => (/^[a-z']+[ ,:]/.test(text) ? capital(text) : text)
+
+/** Formats a message from the gateway as a sentence. */
+export const sentence = (text: string) => capitalWord(text) + (!text || /[.?!…]$/.test(text) ? "" : ".")
 
 /** Returns "a, b and c", listing up to `most` names. `unnamed` counts further items. */
 export function names(all: string[] | null | undefined, most = 8, unnamed = 0) {

@@ -1,15 +1,15 @@
 // The list of gateways and their actions.
 import { useEffect, useState } from "preact/hooks"
-import { asRefusal, call, may, type Refusal, urlOf } from "./api"
+import { asRefusal, call, may, Refusal, urlOf } from "./api"
 import { showDevices } from "./devices"
 import { attempt, close, Dialog, Done, Menu, type MenuItem, show } from "./dialog"
 import { evict, Evictions } from "./evictions"
-import { confirm, expecting, Field, More } from "./form"
+import { Cancel, confirm, expecting, Field, More } from "./form"
 import { count, duration, names, number } from "./format"
 import { AddGateway, JoinTokens, showAdoptionCode } from "./joining"
 import { gateways, overview, pageOf, useRead } from "./live"
 import { historyLink } from "./route"
-import type { Drained, Gateway } from "./types"
+import type { Drained, Gateway, ResetDone } from "./types"
 import { Badge, Checks, Facts, Heading, Icon, Loaded, Meter, Note, State, Trouble, When } from "./ui"
 
 const isOwn = (g: Gateway) => g.id == overview.value.data?.status.id
@@ -190,10 +190,71 @@ const removeGateway = (g: Gateway) =>
     { submit: "Remove gateway", danger: true, run: () => call("removeGateway", g.id).then(() => `Removed ${g.name}.`) },
   )
 
+/** A gateway can only reset itself, so another gateway is reset on its own page. */
+function reset(g: Gateway) {
+  const others = gateways.value.filter(x => x.id != g.id && x.state == "alive")
+  if (!isOwn(g)) {
+    return show(
+      <Dialog title={`Reset ${g.name}`}>
+        <p>A gateway is reset on its own page.</p>
+        <div class="buttons">
+          <Cancel />
+          <a class="button" href={pageOf(g) + "/#/gateways"}>
+            Continue at {g.name}
+          </a>
+        </div>
+      </Dialog>,
+    )
+  }
+  confirm(
+    `Reset ${g.name}?`,
+    <>
+      <p>
+        It leaves the cluster and stops, and this page stops with it. A copy of its data is kept. When it is started again, it
+        creates a new cluster or joins one.
+      </p>
+      {others.length ? (
+        <p>Its devices move to {names(others.map(x => x.name))} first.</p>
+      ) : (
+        <Note tone="warn">No other gateway is running, so all devices lose their connection.</Note>
+      )}
+      <Field label="Type its name to confirm" name="name" required placeholder={g.name} />
+    </>,
+    {
+      submit: "Reset gateway",
+      danger: true,
+      async run(v) {
+        if (v.name != g.name) throw new Refusal("that is not this gateway's name", `type ${g.name}`)
+        const done = await call("resetGateway", { force: true })
+        show(<WasReset name={g.name} done={done} next={others.find(pageOf)} />)
+      },
+    },
+  )
+}
+
+function WasReset({ name, done, next }: { name: string; done: ResetDone; next?: Gateway }) {
+  return (
+    <Dialog title={`${name} has left the cluster`}>
+      <Facts of={{ Moved: count(done.moved, "device"), "Copy of its data": <code>{done.saved}</code> }} />
+      {done.left > 0 && <Note tone="warn">{count(done.left, "device")} did not connect to another gateway yet.</Note>}
+      {next ? (
+        <div class="buttons">
+          <a class="button" href={pageOf(next) + "/#/gateways"}>
+            Continue at {next.name}
+          </a>
+        </div>
+      ) : (
+        <Done />
+      )}
+    </Dialog>
+  )
+}
+
 const actions = (g: Gateway): (MenuItem | false)[] => [
   ["Edit", () => edit(g)],
   [g.role == "standby" ? "Make active" : "Make standby", () => changeRole(g)],
   isOwn(g) && ["Show adoption code", showAdoptionCode],
+  g.state == "alive" && (isOwn(g) || !!pageOf(g)) && ["Reset", () => reset(g), true],
   g.state != "alive" && ["Remove", () => removeGateway(g), true],
   !isOwn(g) && ["Evict", () => evict(g), true],
 ]

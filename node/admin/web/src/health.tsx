@@ -8,6 +8,7 @@ import { bytes, count, date, localTime } from "./format"
 import { overview, useRead } from "./live"
 import type { Check, SyncPeer } from "./types"
 import { Card, Checks, Empty, Facts, Loaded, Note, Said, State, Table, When } from "./ui"
+import { withoutGoErrors } from "./wording"
 
 const compare = (p: SyncPeer) =>
   confirm(
@@ -34,7 +35,7 @@ async function collect(v: Values) {
       {a.gateways?.map(g =>
         g.problem ? (
           <Note tone="warn">
-            {g.name} is missing: {g.problem}
+            {g.name} is missing: <Said text={g.problem} />
           </Note>
         ) : (
           <More label={`${g.name}: ${count(g.files?.length ?? 0, "file")}`}>
@@ -42,7 +43,7 @@ async function collect(v: Values) {
               {g.files?.map(f => (
                 <small>
                   {f.name}, {bytes(f.size)}
-                  {f.problem && ": " + f.problem}
+                  {f.problem && ": " + withoutGoErrors(f.problem)}
                 </small>
               ))}
             </div>
@@ -116,7 +117,7 @@ export function Health() {
           <Facts
             of={{
               Cluster: <code>{status.cluster}</code>,
-              State: status.state + (status.reason && ": " + status.reason),
+              State: status.state + (status.reason && ": " + withoutGoErrors(status.reason)),
               "Free disk space": status.disk.free > 0 && bytes(status.disk.free),
               Certificate: status.admin && `from ${issuers[status.admin.issuer]}, until ${date(status.admin.expires)}`,
               "Its SHA-256": status.admin && <code>{status.admin.fingerprint}</code>,

@@ -9,6 +9,7 @@ import { gateways, useRead } from "./live"
 import { around, go, historyLink, params } from "./route"
 import type { AuditRecord, History, LoadSample, SessionRecord } from "./types"
 import { Card, type Children, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said, Table, Trouble } from "./ui"
+import { withoutGoErrors } from "./wording"
 
 const minute = 60_000,
   day = 24 * 60 * minute
@@ -264,7 +265,7 @@ function Events({ h, changes }: { h: History; changes: AuditRecord[] }) {
         <>
           {e.trouble && <span class="unseen">Trouble: </span>}
           {(e.kind == "firing" || e.kind == "alert resolved") && <b>{e.kind == "firing" ? "Alert" : "Alert resolved"}: </b>}
-          {e.text}
+          {withoutGoErrors(e.text)}
         </>,
       ),
     ),

@@ -2,7 +2,7 @@
 import { useEffect, useState } from "preact/hooks"
 import { asRefusal, call, may, type Refusal } from "./api"
 import { Dialog, Done, Menu, show } from "./dialog"
-import { confirm, Field, FormDialog, Lines, listOf, More, Select, Tick } from "./form"
+import { confirm, Field, FormDialog, Lines, listOf, More, Select, Tick, type Values } from "./form"
 import { names } from "./format"
 import type { Read } from "./live"
 import type { Check, Receiver } from "./types"
@@ -30,55 +30,68 @@ const kinds: Record<string, { label: string; url: string; hint?: string; key?: s
 /** As api.AlertCategories. */
 const categories = ["cluster", "tunnels", "replication", "cpu", "disk", "expiry", "clock", "logins"]
 
-function AddReceiver() {
-  const [kind, setKind] = useState("email"),
+/** Adds a receiver, or edits the given one. The fields that no gateway shows again keep their values if they stay empty. */
+function ReceiverDialog({ receiver: r }: { receiver?: Receiver }) {
+  const [kind, setKind] = useState(r?.kind ?? "email"),
     k = kinds[kind],
     mail = kind == "email"
   const secret = { name: "secret", type: "password", autocomplete: "new-password" } as const
+  const keptSecret = r?.has_secret ? "Unchanged" : undefined,
+    keptTLS = r?.has_tls ? "Unchanged" : undefined
+  async function save({ name, url, user, secret, ca, certificate, key, framing, from, to, severity, ...ticked }: Values) {
+    const shown = { framing, from, to: listOf(to ?? ""), severity, categories: categories.filter(c => c in ticked) }
+    const hidden = Object.fromEntries(Object.entries({ url, user, secret, ca, certificate, key }).filter(([, value]) => value))
+    const removed = { ...(ticked.noLogin && { user: "", secret: "" }), ...(ticked.noTLS && { ca: "", certificate: "", key: "" }) }
+    if (r) await call("changeReceiver", r.name, { ...shown, ...removed, ...hidden })
+    else await call("addReceiver", { name, kind, ...shown, ...hidden })
+    show(<Test name={r?.name ?? name} />)
+  }
   return (
-    <FormDialog
-      title="Add a receiver"
-      submit="Add and test"
-      run={async ({ name, url, user, secret, ca, certificate, key, framing, from, to, severity, ...ticked }) => {
-        const wanted = { severity, categories: categories.filter(c => c in ticked) }
-        const tls = { ca, certificate, key }
-        await call("addReceiver", { name, kind, url, user, secret, ...tls, framing, from, to: listOf(to ?? ""), ...wanted })
-        show(<Test name={name} />)
-      }}>
-      <Field label="Receiver name" name="name" required maxLength={63} placeholder="on-call" />
-      <Select label="Kind" name="kind" options={Object.entries(kinds).map(([v, k]) => [v, k.label])} onChange={setKind} />
+    <FormDialog title={r ? `Edit ${r.name}` : "Add a receiver"} submit={r ? "Save and test" : "Add and test"} run={save}>
+      {!r && <Field label="Receiver name" name="name" required maxLength={63} placeholder="on-call" />}
+      {!r && <Select label="Kind" name="kind" options={Object.entries(kinds).map(([v, k]) => [v, k.label])} onChange={setKind} />}
       <div class="stack" key={kind}>
-        {k.key && <Field label={k.key} required hint="It is not shown again." {...secret} />}
+        {k.key && <Field label={k.key} required={!r} placeholder={keptSecret} hint="It is not shown again." {...secret} />}
         <Field
           label="URL"
           name="url"
-          required={!k.key}
-          placeholder={k.url}
+          required={!r && !k.key}
+          placeholder={r ? `Unchanged, at ${r.server}` : k.url}
           hint={k.key ? "Default: the service's standard URL." : (k.hint ?? "Only its host is shown again.")}
         />
         {kind == "syslog" && (
           <Select
             label="Framing over TCP and TLS"
             name="framing"
+            initial={r?.framing == "newline" ? "newline" : ""}
             options={[
               ["", "Octet counting"],
               ["newline", "Newline, as for the network() source of syslog-ng"],
             ]}
           />
         )}
-        {mail && <Field label="Sender" name="from" required placeholder="gatemesh@example.com" />}
-        {mail && <Field label="Recipients" name="to" required hint="Addresses, separated by commas." />}
+        {mail && <Field label="Sender" name="from" required placeholder="gatemesh@example.com" defaultValue={r?.from} />}
+        {mail && (
+          <Field label="Recipients" name="to" required hint="Addresses, separated by commas." defaultValue={r?.to?.join(", ")} />
+        )}
         {k.login && (
           <div class="pair">
-            <Field label="User" name="user" hint="If the server requires a login." />
-            <Field label={mail ? "Password" : "Password or token"} hint="It is not shown again." {...secret} />
+            <Field label="User" name="user" placeholder={keptSecret} hint="If the server requires a login." />
+            <Field
+              label={mail ? "Password" : "Password or token"}
+              placeholder={keptSecret}
+              hint="It is not shown again."
+              {...secret}
+            />
           </div>
         )}
+        {k.login && keptSecret && <Tick label="Remove the stored user and password" name="noLogin" />}
       </div>
       <More>
         <Select
           label="Severity"
           name="severity"
+          initial={r?.severity == "critical" ? "critical" : ""}
           options={[
             ["", "All alerts"],
             ["critical", "Only critical ones"],
@@ -87,12 +100,18 @@ function AddReceiver() {
         <fieldset class="pair">
           <legend>Only these categories</legend>
           {categories.map(c => (
-            <Tick label={c} name={c} />
+            <Tick label={c} name={c} initial={r?.categories?.includes(c)} />
           ))}
         </fieldset>
-        <Lines label="Certificate authority" name="ca" hint="In PEM. Default: the CAs that the gateways' hosts trust." />
-        <Lines label="Client certificate" name="certificate" hint="In PEM, if the server requires one." />
-        <Lines label="Key of the client certificate" name="key" hint="In PEM. It is not shown again." />
+        <Lines
+          label="Certificate authority"
+          name="ca"
+          placeholder={keptTLS}
+          hint="In PEM. Default: the CAs that the gateways' hosts trust."
+        />
+        <Lines label="Client certificate" name="certificate" placeholder={keptTLS} hint="In PEM, if the server requires one." />
+        <Lines label="Key of the client certificate" name="key" placeholder={keptTLS} hint="In PEM. It is not shown again." />
+        {keptTLS && <Tick label="Remove the stored certificates and key" name="noTLS" />}
       </More>
     </FormDialog>
   )
@@ -121,8 +140,8 @@ const removeReceiver = (r: Receiver) =>
 export const Receivers = ({ read }: { read: Read<Receiver[]> }) => (
   <Card
     title="Receivers"
-    lead="Every gateway must reach the receivers, since any gateway may send an alert. To change a receiver, remove it and add it again."
-    actions={may.administer() && <button onClick={() => show(<AddReceiver />)}>Add receiver</button>}>
+    lead="Every gateway must reach the receivers, since any gateway may send an alert."
+    actions={may.administer() && <button onClick={() => show(<ReceiverDialog />)}>Add receiver</button>}>
     <Loaded read={read}>
       {all => (
         <Table
@@ -175,6 +194,7 @@ export const Receivers = ({ read }: { read: Read<Receiver[]> }) => (
                 <Menu
                   label={"Actions for " + r.name}
                   items={[
+                    r.kind in kinds && ["Edit", () => show(<ReceiverDialog receiver={r} />)],
                     ["Send a test", () => show(<Test name={r.name} />)],
                     ["Remove", () => removeReceiver(r), true],
                   ]}

@@ -13,6 +13,16 @@ export interface APIToken {
   expires: string
 }
 
+export interface Access {
+  from: string
+  from_addresses: string
+  to: string
+  to_addresses: string
+  ports: string
+  why: Array<string> | null
+  inactive?: boolean
+}
+
 export interface AddedGateway {
   name: string
   id: string
@@ -934,6 +944,7 @@ export interface NewRule {
   to: string
   expect?: string
   note?: string
+  disabled?: boolean
 }
 
 export interface NewSilence {
@@ -987,6 +998,7 @@ export interface Operations {
   changeGateway: { args: [ref: string, body: Input<GatewayChange>, query?: { expect?: string }]; out: Gateway }
   changeNetwork: { args: [ref: string, body: Input<NetworkChange>, query?: { expect?: string }]; out: Network }
   changeOwnPassword: { args: [body: Input<PasswordChange>]; out: unknown }
+  changeReceiver: { args: [ref: string, body: Input<ReceiverChange>]; out: Receiver }
   changeRules: { args: [body: Input<RuleChange>]; out: RulesChanged }
   changeSettings: { args: [body: Input<Record<string, string> | null>, query?: { expect?: string }]; out: ConfigApplied }
   changeUser: { args: [ref: string, body: Input<UserChange>, query?: { expect?: string }]; out: User }
@@ -1005,6 +1017,7 @@ export interface Operations {
   inspectGateway: { args: [body: Input<GatewayAt>]; out: Candidate }
   joinCluster: { args: [body: Input<Join>]; out: Joining }
   listAPITokens: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<APIToken> }
+  listAccess: { args: [query?: { from?: string; to?: string; q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Access> }
   listAddresses: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Address> }
   listAlertRules: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<AlertRule> }
   listAlerts: { args: [query?: { all?: boolean }]; out: Array<ClusterAlert> }
@@ -1180,6 +1193,24 @@ export interface Receiver {
   categories?: Array<string> | null
   severity: string
   problem?: string
+  from?: string
+  framing?: string
+  has_secret?: boolean
+  has_tls?: boolean
+}
+
+export interface ReceiverChange {
+  url?: string | null
+  user?: string | null
+  secret?: string | null
+  ca?: string | null
+  certificate?: string | null
+  key?: string | null
+  framing?: string | null
+  from?: string | null
+  to?: Array<string> | null | null
+  categories?: Array<string> | null | null
+  severity?: string | null
 }
 
 export interface ReceiverTest {
@@ -1253,12 +1284,15 @@ export interface Rule {
   to: string
   expect?: string
   note?: string
+  disabled?: boolean
   problem?: string
 }
 
 export interface RuleChange {
   add?: Array<NewRule> | null
   remove?: Array<string> | null
+  enable?: Array<string> | null
+  disable?: Array<string> | null
   defaults?: RuleDefaults
   force?: boolean
 }
@@ -1277,6 +1311,7 @@ export interface Rulebook {
   defaults: RuleDefaults
   rules: Array<Rule> | null
   expectations: Array<Rule> | null
+  tags?: Array<string> | null
 }
 
 export interface RulesChanged {

@@ -2,8 +2,9 @@
 import type { ComponentChildren } from "preact"
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks"
 import { encode } from "uqr"
-import { moment, number, relative, sentence } from "./format"
+import { capitalWord, moment, number, relative, sentence } from "./format"
 import { goneSince, type Read } from "./live"
+import { reword } from "./wording"
 
 export type Children = ComponentChildren
 export type Tone = "ok" | "warn" | "fail" | "idle"
@@ -17,6 +18,11 @@ const icons = {
   gateways: "M4 4h16v6.5H4zM4 13.5h16V20H4zM7.5 7.25h.01M7.5 16.75h.01",
   networks: "M9 3.5h6v5H9zM3 15.5h6v5H3zM15 15.5h6v5h-6zM12 8.5V12m-6 3.5V12h12v3.5",
   settings: "M4 7h9m4 0h3M4 17h3m4 0h9M13 7a2 2 0 1 0 4 0 2 2 0 0 0-4 0M7 17a2 2 0 1 0 4 0 2 2 0 0 0-4 0",
+  rules: "M12 3l7.5 3v5.5c0 4.5-3 8-7.5 9.5-4.5-1.5-7.5-5-7.5-9.5V6zM9 12l2.2 2.2L15 10",
+  users: "M9 4.5a3.5 3.5 0 1 0 0 7 3.5 3.5 0 0 0 0-7M2.5 20a6.5 5.5 0 0 1 13 0M16 5a3.5 3.5 0 0 1 0 6M18 15c2 .8 3.5 2.6 3.5 5",
+  audit: "M5 3h14v18H5zM8.5 8h7M8.5 12h7M8.5 16h4",
+  backups: "M3 4h18v4.5H3zM5 8.5V20h14V8.5M10 12.5h4",
+  help: ring + "M9.5 9.5a2.5 2.5 0 1 1 3.5 2.3c-.7.3-1 .9-1 1.7M12 16.5h.01",
   phone: "M7 3h10v18H7zM11 17.5h2",
   ok: ring + "M8.5 12.3l2.4 2.4 4.6-5",
   warn: "M12 4 2.8 20h18.4zM12 10.5v4M12 17.2h.01",
@@ -46,12 +52,24 @@ export const Brand = () => (
   </span>
 )
 
-/** Shows a message from the gateway as a sentence. Text in backticks is shown as code. */
+/** Shows a message from the gateway as a sentence. Commands that the page can replace are shown as links. */
 export const Said = ({ text }: { text: string }) => (
   <>
-    {sentence(text)
-      .split("`")
-      .map((s, i) => (i % 2 ? <code>{s}</code> : s))}
+    {reword(sentence(text)).map(({ text, kind, href }, i) =>
+      kind == "text" ? (
+        i ? (
+          text
+        ) : (
+          capitalWord(text)
+        )
+      ) : kind == "code" ? (
+        <code>{text}</code>
+      ) : href ? (
+        <a href={href}>{text}</a>
+      ) : (
+        <b>{text}</b>
+      ),
+    )}
   </>
 )
 

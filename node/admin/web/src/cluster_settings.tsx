@@ -1,0 +1,135 @@
+// The settings of the cluster.
+import { asRefusal, call, may, Refusal, urlOf } from "./api"
+import { Choice, confirm, expecting, Field, Lines, listOf, Tick, type Values } from "./form"
+import { capital, number, sentence } from "./format"
+import { overview, useRead } from "./live"
+import { type SettingForm, settingForms, settingGroups } from "./setting_forms"
+import type { Setting } from "./types"
+import { Card, Loaded, Note, Said } from "./ui"
+
+/** Returns the form of a setting. A setting that the page does not know is entered as text. */
+const formOf = (s: Setting): SettingForm =>
+  settingForms[s.name] ?? {
+    label: capital(s.name.replaceAll("-", " ")),
+    help: sentence(s.meaning),
+    input: { text: "" },
+    empty: capital(s.empty),
+  }
+
+/** Formats a value of a setting for reading. */
+function display(value: string, { input, empty = "" }: SettingForm) {
+  if ("choices" in input) return input.choices.find(c => c[0] == value)?.[1] ?? value
+  if (!value) return empty
+  if ("number" in input)
+    return input.unit ? `${number(+value)} ${+value == 1 ? input.unit.replace(/s$/, "") : input.unit}` : value
+  const labels = Object.fromEntries("ticks" in input ? input.ticks : [])
+  return listOf(value)
+    .map(item => labels[item] ?? item)
+    .join(", ")
+}
+
+function Input({ setting: s }: { setting: Setting }) {
+  const form = formOf(s),
+    { label, input } = form
+  const usual = s.empty ? `If empty: ${form.empty}.` : s.default && `Default: ${display(s.default, form)}.`
+  const field = { label, name: s.name, required: !s.empty, defaultValue: s.value, hint: usual }
+  if ("choices" in input) return <Choice stacked label={label} name={s.name} options={input.choices} initial={s.value} />
+  if ("text" in input) return <Field {...field} placeholder={input.text} />
+  if ("lines" in input) {
+    const lines = listOf(s.value).join("\n")
+    return <Lines {...field} rows={4} defaultValue={lines} placeholder={input.lines} hint={"One entry per line. " + usual} />
+  }
+  if ("number" in input) {
+    const [min, max] = input.number
+    const range = `From ${display(String(min), form)} to ${display(String(max), form)}. `
+    return <Field {...field} type="number" min={min} max={max} hint={range + usual} />
+  }
+  return (
+    <fieldset>
+      <legend>{label}</legend>
+      {input.ticks.map(([value, text]) => (
+        <Tick label={text} name={value} initial={listOf(s.value).includes(value)} />
+      ))}
+    </fieldset>
+  )
+}
+
+/** Returns the value that was entered into an Input. */
+function entered(s: Setting, v: Values) {
+  const { input } = formOf(s)
+  if ("ticks" in input) return Object.keys(v).join(",")
+  return "lines" in input ? listOf(v[s.name]).join(",") : v[s.name]
+}
+
+function change(s: Setting) {
+  const { label, help, warning } = formOf(s)
+  confirm(
+    "Change a setting",
+    <>
+      <Input setting={s} />
+      <p>
+        <Said text={help} />
+      </p>
+      {warning && <Note tone="warn">{warning}</Note>}
+    </>,
+    {
+      submit: "Save",
+      async run(v, sent) {
+        await call("changeSettings", { [s.name]: entered(s, v) }, expecting({ [s.name]: s.value }, sent)).catch(e => {
+          const { message, hint, code, fields } = asRefusal(e)
+          throw new Refusal(message.replace(`setting "${s.name}"`, `“${label}”`), hint, code, fields)
+        })
+        return "Saved the setting."
+      },
+    },
+  )
+}
+
+function Row({ setting: s }: { setting: Setting }) {
+  const form = formOf(s),
+    earlier = s.name == "pool" && overview.value.data?.status.earlier_pools?.join(", ")
+  return (
+    <li class="setting">
+      <div>
+        <b>{form.label}</b>
+        <small>
+          <Said text={form.help} />
+        </small>
+      </div>
+      <span class={s.value ? "" : "soft"}>
+        {display(s.value, form)}
+        {earlier && <small>Still in use: {earlier}</small>}
+      </span>
+      {may.administer() && (
+        <button aria-label={"Change " + form.label} onClick={() => change(s)}>
+          Change
+        </button>
+      )}
+    </li>
+  )
+}
+
+function byGroup(all: Setting[]): [string, Setting[]][] {
+  const listed = (forms: object) => Object.keys(forms).flatMap(name => all.filter(s => s.name == name))
+  const groups = Object.entries(settingGroups).map(([title, forms]): [string, Setting[]] => [title, listed(forms)])
+  return [...groups, ["Other settings", all.filter(s => !settingForms[s.name])]]
+}
+
+export const ClusterSettings = () => (
+  <Loaded read={useRead(urlOf("listSettings"))}>
+    {all =>
+      byGroup(all).map(
+        ([title, rows]) =>
+          rows.length > 0 && (
+            <Card title={title}>
+              <ul class="list">
+                {rows.map(s => (
+                  <Row key={s.name} setting={s} />
+                ))}
+              </ul>
+            </Card>
+          ),
+      )
+    }
+  </Loaded>
+)

@@ -1,0 +1,81 @@
+// The dialog that adds or edits a rule or an expectation.
+import { call } from "./api"
+import { Choice, confirm, Field, listOf, type Submission, type Values } from "./form"
+import { allKinds, Picker } from "./picker"
+import type { Input, Rule, RuleChange } from "./types"
+
+export const changeRules = (change: Input<RuleChange>, s?: Submission) => call("changeRules", { ...change, force: s?.forced })
+
+/** Splits a destination such as [fd00::5]:tcp/22 into its selector and its ports. */
+export function splitPorts(to: string): [selector: string, ports: string] {
+  const [, selector, ports] = /^(.+):((?:tcp|udp|icmp)(?:[/,][^:]*)?)$/.exec(to) ?? []
+  if (!selector || /^(device|tag|network|user|group)$/.test(selector)) return [to, ""] // a tag may be called tcp
+  return [selector.replace(/^\[(.*)\]$/, "$1"), ports]
+}
+
+/** The inverse of splitPorts. A number without a protocol before it is a TCP port. */
+function joinPorts(selector: string, text: string) {
+  const ports = listOf(text.toLowerCase()).join(",")
+  if (!ports) return selector
+  const isIPv6 = /^[\da-f.]*:[\da-f:.]*(\/\d+)?$/i.test(selector)
+  return `${isIPv6 ? `[${selector}]` : selector}:${ports.replace(/(^|icmp,)(?=\d)/g, "$1tcp/")}`
+}
+
+function Fields({ rule: r }: { rule: Partial<Rule> }) {
+  const [to, ports] = splitPorts(r.to ?? "")
+  return (
+    <>
+      <p>
+        {r.expect
+          ? "An expectation is a test that the cluster keeps. A change that would break it is refused."
+          : "A rule allows flows from a source to a destination, and their replies."}
+      </p>
+      <Picker label="From" name="from" initial={r.from} kinds={r.expect ? ["group", "tag", "user", "device"] : allKinds} />
+      <Picker label="To" name="to" initial={to} kinds={r.expect ? ["device"] : allKinds} />
+      <Field
+        label={r.expect ? "Port" : "Ports"}
+        name="ports"
+        defaultValue={ports}
+        required={!!r.expect}
+        placeholder={r.expect ? "" : "All ports"}
+        hint={r.expect ? "One port, such as 443, udp/53 or icmp." : "Such as 443, 8000-8100, udp/53, icmp. TCP is the default."}
+      />
+      {r.expect && (
+        <Choice
+          label="The flow must be"
+          name="expect"
+          initial={r.expect}
+          options={[
+            ["allow", "Allowed"],
+            ["deny", "Denied"],
+          ]}
+        />
+      )}
+      <Field label="Note" name="note" defaultValue={r.note} />
+    </>
+  )
+}
+
+const entered = (v: Values) => ({ from: v.from, to: joinPorts(v.to, v.ports), expect: v.expect, note: v.note })
+
+export const kindOf = (r: Partial<Rule>) => (r.expect ? "expectation" : "rule")
+
+/** Adds a rule, or an expectation if `preset` has a verdict. */
+export const addRule = (preset: Partial<Rule> = {}) =>
+  confirm(preset.expect ? "Add an expectation" : "Add a rule", <Fields rule={preset} />, {
+    submit: "Add " + kindOf(preset),
+    force: "Add anyway",
+    run: (v, s) => changeRules({ add: [entered(v)] }, s).then(() => `Added the ${kindOf(preset)}.`),
+  })
+
+/** Replaces a rule in one request, so flows that both versions allow are not interrupted. */
+export const editRule = (r: Rule) =>
+  confirm(`Edit the ${kindOf(r)}`, <Fields rule={r} />, {
+    submit: "Save",
+    force: "Save anyway",
+    async run(v, s) {
+      const disabled = (await call("listRules")).rules?.find(now => now.id == r.id)?.disabled // it may have changed meanwhile
+      await changeRules({ add: [{ ...entered(v), disabled }], remove: [r.id] }, s)
+      return `Saved the ${kindOf(r)}.`
+    },
+  })

@@ -1,0 +1,271 @@
+// The access rules, their defaults and expectations.
+import { useState } from "preact/hooks"
+import { AccessPage } from "./access"
+import { asRefusal, call, may, urlOf } from "./api"
+import { close, Menu, notify, notifyFailure } from "./dialog"
+import { confirm, Field, Form, Select, type Values } from "./form"
+import { count } from "./format"
+import { useRead } from "./live"
+import { route } from "./route"
+import { addRule, changeRules, editRule, kindOf, splitPorts } from "./rule_form"
+import type { Rule, RuleDefaults, RuleVerdict } from "./types"
+import { Badge, Card, Checks, Empty, Facts, Heading, Icon, Loaded, Note, Pager, pageSize, Said, Search, Table } from "./ui"
+
+const nameOf = (r: Rule) => `${r.from} to ${r.to}`
+
+const removeRule = (r: Rule) =>
+  confirm(
+    `Remove this ${kindOf(r)}?`,
+    <>
+      <Facts of={{ From: r.from, To: r.to, Note: r.note }} />
+      <p>{r.expect ? "Changes that break it are no longer refused." : "Flows that nothing else allows stop at once."}</p>
+    </>,
+    {
+      submit: "Remove " + kindOf(r),
+      danger: true,
+      force: "Remove anyway",
+      run: (_, s) => changeRules({ remove: [r.id] }, s).then(() => `Removed the ${kindOf(r)}.`),
+    },
+  )
+
+/** Switches a rule off or on. It asks first only if that would lock the user out. */
+async function toggle(r: Rule) {
+  const change = { [r.disabled ? "enable" : "disable"]: [r.id] },
+    done = `Switched the rule ${r.disabled ? "on" : "off"}.`
+  try {
+    await changeRules(change)
+    notify(done)
+  } catch (e) {
+    const { message, hint } = asRefusal(e)
+    if (!hint.includes("--force")) return notifyFailure(e)
+    confirm(
+      "Switch this rule off?",
+      <Note tone="warn">
+        <Said text={message} />
+      </Note>,
+      { submit: "Switch off anyway", danger: true, run: () => changeRules({ ...change, force: true }).then(() => done) },
+    )
+  }
+}
+
+const Switch = ({ rule: r }: { rule: Rule }) =>
+  may.administer() && r.from ? (
+    <button class="switch" role="switch" aria-checked={!r.disabled} aria-label={"Allow " + nameOf(r)} onClick={() => toggle(r)} />
+  ) : null
+
+const portsOf = (r: Rule) => splitPorts(r.to)[1].replaceAll(",", ", ") || "All ports"
+
+function RuleTable({ rows, empty }: { rows: Rule[]; empty: string }) {
+  const [offset, setOffset] = useState(0)
+  return (
+    <>
+      <Table
+        rows={rows.slice(offset, offset + pageSize)}
+        id={r => r.id}
+        empty={<Empty title={empty} />}
+        columns={[
+          {
+            head: "From",
+            class: "third",
+            cell: r => (
+              <div class="rule">
+                {!r.expect && <Switch rule={r} />}
+                <div class={r.disabled ? "soft" : ""}>
+                  {r.from} {r.disabled && <Badge>off</Badge>}
+                  {r.expect && <Badge>must be {r.expect == "allow" ? "allowed" : "denied"}</Badge>}
+                  <small>{[r.note, r.id.slice(0, 8)].filter(s => s).join(" · ")}</small>
+                </div>
+              </div>
+            ),
+          },
+          {
+            head: "To",
+            class: "prose",
+            cell: r => (
+              <>
+                {splitPorts(r.to)[0]} {r.problem && <Badge tone="warn">{r.expect ? "broken" : "no effect"}</Badge>}
+                <small class="sm">{portsOf(r)}</small>
+                {r.problem && (
+                  <small>
+                    <Said text={r.problem} />
+                  </small>
+                )}
+              </>
+            ),
+          },
+          { head: "Ports", class: "fifth md prose", cell: portsOf },
+          may.administer() && {
+            head: "Actions",
+            class: "act",
+            cell: r => (
+              <>
+                {r.from && (
+                  <button class="md" aria-label={"Edit " + nameOf(r)} onClick={() => editRule(r)}>
+                    Edit
+                  </button>
+                )}
+                <Menu
+                  label={"Actions for " + nameOf(r)}
+                  items={[!!r.from && ["Edit", () => editRule(r)], ["Remove", () => removeRule(r), true]]}
+                />
+              </>
+            ),
+          },
+        ]}
+      />
+      <Pager offset={offset} total={rows.length} onMove={setOffset} />
+    </>
+  )
+}
+
+function RuleCard({ rules }: { rules: Rule[] }) {
+  const [search, setSearch] = useState("")
+  const matches = (r: Rule) => [r.from, r.to, r.note, r.id].join(" ").toLowerCase().includes(search.trim().toLowerCase())
+  return (
+    <Card
+      title="Rules"
+      lead="Rules only allow, so their order does not matter."
+      actions={(search || rules.length > 10) && <Search label="Search rules" value={search} onInput={setSearch} />}>
+      <RuleTable rows={rules.filter(matches)} empty={search ? "No rule matches" : "No rules"} />
+    </Card>
+  )
+}
+
+const ExpectationCard = ({ expectations }: { expectations: Rule[] }) => (
+  <Card
+    title="Expectations"
+    lead="Tests that the cluster keeps. A change that would break one is refused."
+    actions={may.administer() && <button onClick={() => addRule({ expect: "allow" })}>Add expectation</button>}>
+    <RuleTable rows={expectations} empty="No expectations" />
+  </Card>
+)
+
+const defaults = [
+  ["devices", "Between devices", "Also the networks behind them."],
+  [
+    "networks",
+    "Devices and networks",
+    "From devices to everything behind gateways, including the internet, and from routed networks to devices.",
+  ],
+] as const
+
+const changeDefaults = (was: RuleDefaults) =>
+  confirm(
+    "Change the defaults",
+    <>
+      {!was.devices && (
+        <Note tone="warn">
+          From then on, devices reach the gateways' mesh and admin ports only by a rule, and hosts connect to devices only from a
+          routed network or by a rule.
+        </Note>
+      )}
+      {defaults.map(([name, label, hint]) => (
+        <Select
+          {...{ name, label, hint }}
+          initial={was[name]}
+          options={[
+            ["allow", "allow"],
+            ["deny", "deny"],
+          ]}
+        />
+      ))}
+    </>,
+    {
+      submit: "Save",
+      force: "Save anyway",
+      async run(v, s) {
+        const changed = defaults.map(([name]) => name).filter(name => v[name] != was[name]) // the other may have changed meanwhile
+        if (!changed.length) return close()
+        await changeRules({ defaults: Object.fromEntries(changed.map(name => [name, v[name]])) }, s)
+        return "Saved the defaults."
+      },
+    },
+  )
+
+const DefaultCard = ({ now }: { now: RuleDefaults }) => (
+  <Card
+    title="Defaults"
+    lead="Defaults apply to flows that no rule allows."
+    actions={may.administer() && <button onClick={() => changeDefaults(now)}>Change defaults</button>}>
+    {now.devices ? (
+      <ul class="list">
+        {defaults.map(([name, label, hint]) => (
+          <li class="setting">
+            <div>
+              <b>{label}</b>
+              <small>{hint}</small>
+            </div>
+            <span>{now[name]}</span>
+          </li>
+        ))}
+      </ul>
+    ) : (
+      <Note>No defaults are set: devices reach each other and all networks.</Note>
+    )}
+  </Card>
+)
+
+function TestCard() {
+  const [verdict, setVerdict] = useState<RuleVerdict>()
+  async function test(v: Values) {
+    setVerdict(undefined)
+    setVerdict(await call("testRules", v))
+  }
+  const findings = (verdict?.flows ?? []).map(f => ({
+    result: f.allowed ? "ok" : "fail",
+    name: f.allowed ? "Allowed" : "Denied",
+    text: f.why,
+    hint: `${f.from} to ${f.to}` + (f.alike ? `, and ${count(f.alike, "more flow")}` : ""),
+  }))
+  return (
+    <Card title="Test a flow" lead="Shows which rule or default applies. No packet is sent.">
+      <Form submit="Test" run={test}>
+        <div class="pair">
+          <Field label="Source" name="from" required hint="A device, tag:NAME or an address." />
+          <Field label="Destination and port" name="to" required hint="Such as 10.99.0.5:443 or anna:icmp." />
+        </div>
+        <div role="status">{verdict && <Checks checks={findings} />}</div>
+      </Form>
+    </Card>
+  )
+}
+
+const Rulebook = () => (
+  <Loaded read={useRead(urlOf("listRules"), { on: ["other", "devices"], gap: 1000 })}>
+    {book => (
+      <div class="stack">
+        <RuleCard rules={book.rules ?? []} />
+        <div class="columns">
+          <DefaultCard now={book.defaults} />
+          <TestCard />
+        </div>
+        <ExpectationCard expectations={book.expectations ?? []} />
+      </div>
+    )}
+  </Loaded>
+)
+
+export function Rules() {
+  const access = route.value[1] == "access"
+  return (
+    <>
+      <Heading title="Access rules" lead="What devices may reach, and who may reach them.">
+        {may.administer() && (
+          <button class="primary" onClick={() => addRule()}>
+            <Icon name="plus" />
+            Add rule
+          </button>
+        )}
+      </Heading>
+      <nav class="tabs" aria-label="Access rules">
+        <a href="#/rules" aria-current={access ? undefined : "page"}>
+          Rules
+        </a>
+        <a href="#/rules/access" aria-current={access ? "page" : undefined}>
+          Who reaches what
+        </a>
+      </nav>
+      {access ? <AccessPage /> : <Rulebook />}
+    </>
+  )
+}

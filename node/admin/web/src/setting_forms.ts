@@ -1,0 +1,231 @@
+// How each cluster setting is labelled, grouped and entered. The gateway checks the values.
+
+export type SettingInput =
+  | { number: [min: number, max: number]; unit: string }
+  | { choices: [value: string, label: string, hint?: string][] }
+  | { ticks: [value: string, label: string][] } // any of them
+  | { lines: string } // a list, with an example
+  | { text: string } // with an example
+
+export interface SettingForm {
+  label: string
+  help: string
+  input: SettingInput
+  empty?: string // what the empty value means
+  warning?: string
+}
+
+const onOff: SettingInput = {
+  choices: [
+    ["on", "On"],
+    ["off", "Off"],
+  ],
+}
+const days: SettingInput = { number: [1, 3650], unit: "days" }
+const mtu: SettingInput = { number: [1280, 1420], unit: "bytes" }
+
+/** The settings by group and name, in the order in which they are shown. */
+export const settingGroups: Record<string, Record<string, SettingForm>> = {
+  Devices: {
+    pool: {
+      label: "Address pool",
+      help: "New devices get their addresses from this prefix. Existing devices keep their addresses.",
+      input: { text: "100.64.0.0/12" },
+    },
+    "device-allowed-ips": {
+      label: "Routed through the tunnel",
+      help: "The destinations in new configuration files. The word “cluster” stands for the pool and all networks.",
+      input: { lines: "cluster\n192.0.2.0/24" },
+      empty: "All traffic",
+    },
+    "device-dns": {
+      label: "DNS of devices",
+      help: "The resolvers and search domains in new configuration files.",
+      input: { lines: "10.0.0.53\nexample.com" },
+      empty: "None",
+    },
+    "device-mtu": { label: "MTU of devices", help: "Applies to devices without their own MTU.", input: mtu, empty: "Automatic" },
+    "branch-summary": {
+      label: "Range of all branches",
+      help: "Prefixes that cover all branches, so that a new branch needs no new configuration files.",
+      input: { lines: "10.20.0.0/14" },
+      empty: "None",
+    },
+    "tag-roles": {
+      label: "Who may assign a tag",
+      help: "A tag that is not listed here needs an administrator if a rule uses it.",
+      input: { lines: "kiosk=operator\nservers=admin" },
+      empty: "No tags listed",
+    },
+  },
+  "Distribution of devices": {
+    policy: {
+      label: "Balancing policy",
+      help: "Chooses the gateway for a device that connects. Connected devices are not moved.",
+      input: {
+        choices: [
+          ["least-loaded", "Least loaded"],
+          ["round-robin", "Round robin"],
+          ["weighted", "Weighted by capacity"],
+        ],
+      },
+    },
+    "policy-preferences": {
+      label: "Preferred gateways",
+      help: "The gateway or site that serves the devices with a tag, if possible. The first matching entry applies.",
+      input: { lines: "warehouse=gw2\nparis=site:paris" },
+      empty: "None",
+    },
+    "load-balancer": {
+      label: "Load balancer",
+      help: "What is in front of gateways that share a public address.",
+      input: {
+        choices: [
+          ["", "Not specified"],
+          ["health-checked", "A load balancer that checks /readyz"],
+          ["unchecked", "A load balancer without a health check"],
+          ["absent", "None: the name has a record for each gateway"],
+        ],
+      },
+    },
+    "client-balancers": {
+      label: "Load balancers by tag",
+      help: "The gatemesh client on a device with the tag tries this address first.",
+      input: { lines: "warehouse=lb.example.com:51820" },
+      empty: "None",
+    },
+  },
+  Gateways: {
+    joins: { label: "New gateways may join", help: "While this is off, no key or token admits a gateway.", input: onOff },
+    "join-hosts": {
+      label: "Join only from",
+      help: "The addresses and prefixes from which gateways may join.",
+      input: { lines: "192.0.2.0/24" },
+      empty: "Anywhere",
+    },
+    "max-instances": {
+      label: "Maximum serving gateways",
+      help: "Limits how many gateways serve devices.",
+      input: { number: [1, 10_000], unit: "gateways" },
+      empty: "No limit",
+    },
+    "gateway-port": {
+      label: "UDP port",
+      help: "The port for devices on gateways without their own port, from their next start.",
+      input: { number: [1, 65535], unit: "" },
+      empty: "51820",
+      warning: "Devices whose file has the old port cannot reach a gateway that has restarted.",
+    },
+    "gateway-mtu": {
+      label: "MTU of gateways",
+      help: "Applies from each gateway's next start.",
+      input: mtu,
+      empty: "1,420 bytes",
+    },
+    "gateway-nat": {
+      label: "NAT in front of gateways",
+      help: "The NAT between the gateways and the internet.",
+      input: {
+        choices: [
+          ["", "Not specified"],
+          ["one-to-one", "One-to-one NAT that keeps the port"],
+          ["absent", "No NAT"],
+        ],
+      },
+    },
+  },
+  Names: {
+    dns: {
+      label: "DNS inside the tunnel",
+      help: "The gateways answer the DNS queries of devices.",
+      input: onOff,
+      warning: "While it is off, devices that use the gateways for DNS cannot resolve names.",
+    },
+    "dns-domain": {
+      label: "Domain",
+      help: "The domain of the names of devices and gateways.",
+      input: { text: "vpn.example.com" },
+    },
+    "dns-resolvers": {
+      label: "Upstream resolvers",
+      help: "They answer for all other names, or for one domain.",
+      input: { lines: "9.9.9.9\ncorp.example.com=10.0.0.53" },
+      empty: "Those of each gateway's host",
+    },
+    "dns-public-name": {
+      label: "One name for all gateways",
+      help: "The endpoint in new configuration files, with an optional port.",
+      input: { text: "vpn.example.com" },
+      empty: "None",
+    },
+  },
+  "People and logins": {
+    "login-hours": {
+      label: "Login duration",
+      help: "After this time a person has to log in to the page again.",
+      input: { number: [1, 720], unit: "hours" },
+    },
+    "totp-roles": {
+      label: "Roles that need one-time codes",
+      help: "Applies to local users.",
+      input: {
+        ticks: [
+          ["admin", "Administrator"],
+          ["operator", "Operator"],
+          ["viewer", "Viewer"],
+          ["user", "User"],
+        ],
+      },
+      empty: "None",
+      warning: "Users of these roles who have no codes yet, perhaps you, can do nothing until they have set them up.",
+    },
+    "own-devices": {
+      label: "Own devices per person",
+      help: "How many devices each person may add for themselves.",
+      input: { number: [0, 100], unit: "devices" },
+    },
+    "owner-grace-hours": {
+      label: "Grace period without the directory",
+      help: "A person's devices are disabled if the directory does not confirm the person for this long.",
+      input: { number: [1, 2160], unit: "hours" },
+    },
+    "admin-names": {
+      label: "Host names of this page",
+      help: "Additional names for which the cluster's certificate is valid.",
+      input: { lines: "vpn.example.com" },
+      empty: "None",
+    },
+  },
+  "History and audit log": {
+    "history-days": { label: "Keep the history for", help: "Applies to events and traffic.", input: days },
+    "history-detail-days": {
+      label: "Keep detailed traffic for",
+      help: "Traffic is kept in 5-minute intervals for this long, and hourly afterwards.",
+      input: days,
+    },
+    "history-mb": {
+      label: "Maximum size of the history",
+      help: "Applies to each gateway. The oldest days are deleted first.",
+      input: { number: [10, 1_000_000], unit: "MB" },
+    },
+    "audit-level": {
+      label: "The audit log records",
+      help: "Applies to changes from now on.",
+      input: {
+        choices: [
+          ["all", "All changes"],
+          ["security", "Security changes only"],
+          ["off", "Nothing"],
+        ],
+      },
+    },
+    "audit-days": {
+      label: "Keep the audit log for",
+      help: "Older records are deleted.",
+      input: days,
+      warning: "With fewer days, older records are deleted permanently.",
+    },
+  },
+}
+
+export const settingForms: Record<string, SettingForm> = Object.assign({}, ...Object.values(settingGroups))
