@@ -60,7 +60,9 @@ func renderDocs(fsys fs.FS) map[string]pageFile {
 		})
 		var body bytes.Buffer
 		_ = markdown.Renderer().Render(&body, source, tree) // writing to memory cannot fail
-		files[at] = newPageFile(docPage(name, source, body.Bytes()), "text/html; charset=utf-8")
+		// Markdown requires a header row even if it is empty, but an empty header confuses screen readers.
+		page := docPage(name, source, bytes.ReplaceAll(body.Bytes(), []byte("<th></th>"), []byte("<td></td>")))
+		files[at] = newPageFile(page, "text/html; charset=utf-8")
 	}
 	return files
 }

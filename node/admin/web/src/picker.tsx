@@ -33,10 +33,14 @@ const perKind = 30
 function useSuggestions(kinds: Kind[], text: string): Suggestion[] {
   const wants = (kind: Kind) => kinds.includes(kind),
     pace = { every: Infinity, on: [] }
-  const tags = useRead(wants("tag") && urlOf("listRules"), pace).data?.tags ?? [],
+  const groups = useRead(wants("group") && may.view() && urlOf("listGroups"), pace).data ?? [],
+    people = useRead(wants("user") && may.administer() && urlOf("listUsers"), pace).data ?? [],
+    tags = useRead(wants("tag") && urlOf("listRules"), pace).data?.tags ?? [],
     networks = useRead(wants("network") && urlOf("listNetworks"), pace).data ?? [],
     devices = useRead(urlOf("listDevices", { q: text.replace(/^device:/, "").slice(0, 200), limit: perKind }), pace).data ?? []
   const all: Partial<Record<Kind, Suggestion[]>> = {
+    group: groups.map(g => ({ selector: g.selector, about: "Devices of " + count(g.people, "member") })),
+    user: people.map(p => ({ selector: "user:" + p.name, about: "This person's devices" })),
     tag: tags.map(tag => ({ selector: "tag:" + tag, about: "Devices with this tag" })),
     network: networks.map(n => ({ selector: "network:" + n.name, about: n.prefixes?.join(", ") ?? "" })),
     device: devices

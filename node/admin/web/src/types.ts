@@ -614,6 +614,14 @@ export interface GatewayChange {
   no_nat?: string | null
 }
 
+export interface Group {
+  id: string
+  name: string
+  source: string
+  selector: string
+  people: number
+}
+
 export interface History {
   device?: string
   gateway?: string
@@ -968,6 +976,7 @@ export interface NewUser {
   name: string
   role?: string
   password: string
+  groups?: Array<string> | null
 }
 
 export interface OIDC {
@@ -1027,6 +1036,7 @@ export interface Operations {
   listEnrolKeys: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<EnrolKey> }
   listEvictions: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Eviction> }
   listGateways: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Gateway> }
+  listGroups: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Group> }
   listInvitations: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Invitation> }
   listLoad: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<LoadSample> }
   listLogins: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Login> }
@@ -1472,6 +1482,7 @@ export interface User {
   totp_missing: boolean
   recovery_codes: number
   disabled: boolean
+  groups: Array<string> | null
   devices: Array<string> | null
   invitations: number
   join_tokens: number
@@ -1483,6 +1494,10 @@ export interface UserChange {
   role?: string | null
   reset_totp?: boolean
   disabled?: boolean | null
+  groups?: Array<string> | null
+  join?: Array<string> | null
+  leave?: Array<string> | null
+  force?: boolean
 }
 
 export interface VirtualAddress {

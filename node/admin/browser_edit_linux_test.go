@@ -1,0 +1,139 @@
+//go:build lab && !race
+
+package admin_test
+
+import (
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+)
+
+// TestBrowserRules lets a group reach a branch, edits the rule and switches it off. After each step it compares the access
+// tables with the TCP connections that a stock client can open.
+func TestBrowserRules(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	g.CLI("user", "add", "--role", "user", "--group", "sales", "--password-file", s.file("password", []byte(password)), "bob")
+	p, bob := s.user(g, "anna", "admin"), s.person("bob", g)
+	bob.open(pageOf(g))
+	bob.logIn("bob", password)
+	bob.click("Add my device")
+	bob.fill("Device name", "laptop")
+	bob.click("Create file")
+	laptop := s.connect("laptop", bob.scan())
+	bob.click("Done")
+	router := s.connect("hamburg", g.CLI("device", "add", "--networks", "10.20.0.0/24", "hamburg"))
+	server, ports := netip.MustParseAddr("10.20.0.5"), []uint16{443, 8443}
+	check(t, router.AddAddress("lo", netip.PrefixFrom(server, 32)))
+	for _, port := range ports {
+		router.Echo(netip.AddrPortFrom(server, port))
+	}
+	expectOpen := func(open ...uint16) {
+		t.Helper()
+		var want []string
+		for _, port := range ports {
+			isOpen := slices.Contains(open, port)
+			s.Eventually(patience, "the filter follows the rule", func() bool {
+				_, err := laptop.Ask(netip.AddrPortFrom(server, port), time.Second)
+				return (err == nil) == isOpen
+			})
+			if isOpen {
+				want = append(want, "tcp/"+strconv.Itoa(int(port)))
+			}
+		}
+		for subject, peer := range map[string]string{"bob.laptop": "hamburg", "hamburg": "bob.laptop"} {
+			p.goTo("rules/access?of=" + subject)
+			p.see("Who can reach " + subject + "?")
+			p.until(script(`[...document.querySelectorAll("tbody tr")].filter(r => r.innerText.startsWith(%s))
+				.map(r => r.cells[1].innerText.split("\n")[0]).join() == %s`, peer, strings.Join(want, ",")))
+		}
+		p.inspect()
+		p.goTo("")
+	}
+	expectOpen()
+
+	p.click("Access rules", "Add rule", "From")
+	p.inspect("user:bob")
+	p.click("group:sales", "To", "hamburg", "Add rule") // 7 clicks
+	p.inspect("Added the rule.", "All ports")
+	p.click("Edit group:sales to hamburg")
+	p.fill("Ports", "443")
+	p.click("Save")
+	expectOpen(443)
+
+	p.click("Access rules", "Edit group:sales to hamburg:tcp/443")
+	p.fill("Ports", "8443")
+	p.click("Save") // 4 clicks
+	expectOpen(8443)
+
+	p.click("Access rules", "Allow group:sales to hamburg:tcp/8443")
+	p.inspect("Switched the rule off.")
+	expectOpen()
+	p.click("Access rules", "Allow group:sales to hamburg:tcp/8443")
+	expectOpen(8443)
+
+	p.click("Access rules", "Add rule")
+	p.fill("From", "tag:nobody")
+	p.fill("To", "hamburg")
+	p.click("Add rule")
+	p.inspect("choose “Add anyway”")
+	p.seeNo("--force")
+}
+
+// TestBrowserEditing edits a network, a receiver and settings, reads the documentation, and resets the gateway.
+func TestBrowserEditing(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin", "--allow-local-servers")
+	g.CLI("network", "add", "--via", "berlin", "servers", "10.77.0.0/24")
+	p := s.user(g, "anna", "admin")
+
+	p.click("Networks", "Actions for servers", "Edit")
+	p.inspect("Edit servers")
+	p.fill("Prefixes", "10.77.0.0/24, 10.78.0.0/24")
+	p.click("Save")
+	p.see("Saved servers.", "10.78.0.0/24", "berlin: healthy")
+
+	p.click("Alerts", "Receivers", "Add receiver")
+	p.fill("Receiver name", "on-call")
+	p.choose("Kind", "Webhook with JSON")
+	p.fill("URL", "http://127.0.0.1:9/secret-path")
+	p.fill("Password or token", "secret-token")
+	p.click("Add and test", "Done", "Actions for on-call", "Edit")
+	p.inspect("Edit on-call")
+	p.until(`!/secret-(path|token)/.test(document.body.innerHTML + [...document.querySelectorAll("input")].map(e => e.value))`)
+	p.fill("URL", "http://127.0.0.1:10/")
+	p.click("Save and test")
+	p.inspect("The stored secret is not used with a new URL")
+	p.fill("Password or token", "another-token")
+	p.click("Save and test")
+	p.see("Test of on-call", "refused")
+	p.seeNo("dial tcp")
+	p.click("Done")
+	p.see("webhook at http://127.0.0.1:10")
+
+	p.click("Settings")
+	p.see("100.64.0.0/12")
+	p.click("Change Address pool")
+	p.fill("Address pool", "172.29.0.0/16")
+	p.click("Save")
+	p.see("Saved the setting.", "172.29.0.0/16")
+	p.click("Change Balancing policy", "Round robin", "Save")
+	p.seeNo("Least loaded")
+
+	p.open(read[string](p, `probe.find("Documentation").href`))
+	p.inspect("The web page and the API")
+	p.click("All documentation")
+	p.seeNo("First start")
+
+	p.open(pageOf(g))
+	p.click("Gateways", "Actions for berlin", "Reset")
+	p.inspect("No other gateway is running")
+	p.fill("Type its name to confirm", "berlin")
+	p.click("Reset gateway")
+	p.see("berlin has left the cluster")
+	s.Eventually(patience, "the gateway stops", g.Process.Ended)
+	g.Kill() // tells the lab that the exit was expected
+}
