@@ -21,10 +21,12 @@ function AccessCard({ subject, inbound }: { subject: string; inbound?: boolean }
     gap: 2000,
   })
   const addresses = (a: Access, end: "from" | "to") => a[`${end}_addresses`]
+  const ownAddresses = [...new Set(read.data?.map(a => addresses(a, own)))] // shown once if they are the same in all rows
   const why = (a: Access) => a.why?.map(text => <div>{capital(text)}</div>)
   return (
     <Card
       title={inbound ? `Who can reach ${subject}?` : `What can ${subject} reach?`}
+      lead={ownAddresses.length == 1 && `${capital(own)} ${ownAddresses[0]}`}
       actions={
         <>
           {(q || read.total > 10) && (
@@ -62,9 +64,7 @@ function AccessCard({ subject, inbound }: { subject: string; inbound?: boolean }
                 cell: a => (
                   <>
                     {a.ports.replace(/^all\b/, "All").replaceAll(",", ", ")}
-                    <small>
-                      {own} {addresses(a, own)}
-                    </small>
+                    {ownAddresses.length > 1 && <small>{`${own} ${addresses(a, own)}`}</small>}
                     <small class="sm">{why(a)}</small>
                   </>
                 ),

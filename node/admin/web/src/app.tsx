@@ -21,6 +21,7 @@ import { Login } from "./login"
 import { Networks } from "./networks"
 import { OverviewPage } from "./overview"
 import { Invited, OwnDevices } from "./own"
+import { PersonPage } from "./people"
 import { link, route } from "./route"
 import { Rules } from "./rules"
 import { Settings } from "./settings"
@@ -59,6 +60,7 @@ function currentPage() {
   if (section == "alerts") return <Alerts />
   if (section == "history") return <HistoryPage />
   if (section == "devices") return ref ? <DevicePage key={ref} id={ref} /> : <Devices />
+  if (section == "people" && ref && may.administer()) return <PersonPage key={ref} id={ref} />
   if (section == "invitations" && may.operate()) return <Invitations />
   if (section == "enrol-keys" && may.operate()) return <EnrolKeys />
   if (section == "gateways" && may.view()) return <Gateways />
@@ -120,6 +122,7 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
   const firing = useRead(may.watch() && urlOf("listAlerts"), { on: ["gateways", "other"], gap: 1000, every: 10_000 }).data
   const [expanded, setExpanded] = useState(false) // on phones, which show only the first sections
   let section = ["invitations", "enrol-keys"].includes(route.value[0]) ? "devices" : route.value[0]
+  if (section == "people") section = "users"
   if (!may.watch() && section != "account") section = "me"
   const item = (to: string, icon: IconName, label: string, n?: number, warn?: boolean) => (
     <a href={"#/" + to} aria-current={section == to ? "page" : undefined} onClick={() => setExpanded(false)}>

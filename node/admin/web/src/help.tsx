@@ -15,6 +15,7 @@ const documents: Record<string, string> = {
   invitations: "admin.md#devices-of-ones-own",
   me: "admin.md#devices-of-ones-own",
   networks: "networks.md#networks-behind-gateways",
+  people: "networks.md#people-in-rules",
   rules: "networks.md#rules",
   "rules/access": "networks.md#what-can-a-device-reach",
   settings: "admin.md#settings",

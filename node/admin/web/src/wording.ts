@@ -69,6 +69,7 @@ const commands: [words: string, path: string][] = [
   ["up", ""],
   ["user", "Users"],
   ["user add", "Users › Add user"],
+  ["user add-group", "Users › Change groups"],
   ["user enable", "Users › Enable"],
   ["user password", "Users › Set password"],
   ["user recovery-codes", "Users › New recovery codes"],
