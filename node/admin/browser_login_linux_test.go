@@ -75,7 +75,7 @@ func TestBrowserDisableUser(t *testing.T) {
 	bob.click("Cancel")
 	bob.logOut()
 
-	anna.click("Settings", "Users", "Actions for bob", "Disable")
+	anna.click("Users", "Actions for bob", "Disable")
 	anna.inspect("This disables 1 device: bob.phone")
 	anna.click("Disable user")
 	anna.inspect("Disabled bob.")
@@ -140,7 +140,7 @@ func TestBrowserLDAP(t *testing.T) {
 	p.see("You have no devices yet")
 	s.Eventually(patience, "the removed device is cut off", func() bool { return !answered(phone) })
 
-	anna.goTo("settings/users")
+	anna.goTo("users")
 	anna.inspect("People in your directory")
 	anna.click("ursula")
 	anna.inspect("user:ldap/ursula", "vpn-users")

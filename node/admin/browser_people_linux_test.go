@@ -11,7 +11,7 @@ func TestBrowserPeople(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
 	anna := s.user(g, "anna", "admin")
-	anna.goTo("settings/users")
+	anna.goTo("users")
 	anna.click("Add user")
 	anna.fill("Name", "bob")
 	anna.fill("Groups", "ops, sales")

@@ -13,7 +13,7 @@ export function PersonPage({ id }: { id: string }) {
   const read = useRead(urlOf("showPerson", id), { on: ["devices", "other"], every: 5000 })
   return (
     <>
-      <a class="up" href="#/settings/users">
+      <a class="up" href="#/users">
         <Icon name="back" />
         All users
       </a>
@@ -65,7 +65,10 @@ function Details({ person: p }: { person: PersonDetails }) {
               Rules: p.rules?.length ? (
                 p.rules.map(r => (
                   <div>
-                    from <code>{r.from}</code> to <code>{r.to}</code>
+                    from <code>{r.from}</code> to{" "}
+                    <code>
+                      {r.to} {r.disabled && <Badge>off</Badge>}
+                    </code>
                   </div>
                 ))
               ) : (
