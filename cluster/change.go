@@ -16,16 +16,20 @@ import (
 
 // Change is a set of writes that are accepted or refused together. They are made in the order of the fields.
 type Change struct {
-	Networks NetworkEdits
-	Settings map[string][]byte
-	Devices  []DeviceEdit // from PlanDevices
-	Rules    RuleChange
+	Networks  NetworkEdits
+	Settings  map[string][]byte
+	Alerts    map[string]Directory // alert settings, as for SetDirectories
+	EnrolKeys EnrolKeyEdits
+	Users     []UserEdit
+	Devices   []DeviceEdit // from PlanDevices
+	Owned     []Owned
+	Rules     RuleChange
 }
 
 // Apply writes a change in one transaction. If the change is too large for that, it is validated as a whole and then written in
 // several transactions. Only a concurrent write, a disk failure or cancellation of ctx can stop such a change halfway. Errors:
-// ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and the errors of ApplyNetworks, SetSettings, CheckBranches and
-// ChangeRules.
+// ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and the errors of ApplyNetworks, SetSettings, TryEnrolKeys,
+// AddUser, ChangeUser, CheckBranches and ChangeRules.
 func (s *Store) Apply(ctx context.Context, c Change) error {
 	var steps []step
 	if len(c.Networks.Put)+len(c.Networks.Remove) > 0 {
@@ -34,7 +38,16 @@ func (s *Store) Apply(ctx context.Context, c Change) error {
 	if len(c.Settings) > 0 {
 		steps = append(steps, func(t *tx) error { return t.setSettings(c.Settings) })
 	}
-	steps = append(append(steps, s.editSteps(c.Devices)...), c.Rules.steps()...)
+	if len(c.Alerts) > 0 {
+		steps = append(steps, func(t *tx) error { return t.setDirectories(c.Alerts) })
+	}
+	now := s.now()
+	users := stepsFor(c.Users, func(t *tx, e UserEdit) error { return t.editUser(e, now) })
+	steps = slices.Concat(steps, c.EnrolKeys.steps(), users, s.editSteps(c.Devices))
+	for _, o := range c.Owned {
+		steps = append(steps, o.steps()...)
+	}
+	steps = append(steps, c.Rules.steps()...)
 	return s.claiming(ctx, c, func() error { return s.updateAll(ctx, steps) })
 }
 

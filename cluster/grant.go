@@ -104,7 +104,7 @@ type GrantState struct {
 	Added   string // key of the device that was added with an invitation
 }
 
-// wireTerms is the value of fieldTerms in CBOR. It never changes.
+// wireTerms is the value of fieldTerms in CBOR. It changes only in changeEnrolKey.
 type wireTerms struct {
 	Created   int64             `cbor:"1,keyasint"` // Unix milliseconds
 	Expires   int64             `cbor:"2,keyasint"`
@@ -124,24 +124,26 @@ func (s *Store) AddGrant(ctx context.Context, g Grant) error {
 	if err := checkName(g.Name); err != nil && g.Kind != GrantLogin {
 		return err
 	}
-	return s.update(ctx, func(t *tx) error {
-		v, err := readEvictionEffects(t)
-		if err != nil {
-			return err
-		}
-		fields := map[string][]byte{fieldName: []byte(brief(g.Name))}
-		fields[fieldTerms], err = encoder.Marshal(wireTerms{
-			g.Created.UnixMilli(), g.Expires.UnixMilli(), g.Method, []byte(g.Person), brief(g.From), g.Details, v.hash(), g.Enrol,
-		})
-		if err != nil {
-			return fmt.Errorf("encode %s: %w", g.Kind, err)
-		}
-		r := grantRef(g.Kind, g.ID)
-		if err := t.Write(r, cell{Generation: 1}); err != nil {
-			return err
-		}
-		return cmp.Or(t.PutChanged(r, fields), grantTables[g.Kind].put(t, g.ID[:], g.GrantState))
+	return s.update(ctx, func(t *tx) error { return t.addGrant(g) })
+}
+
+func (t *tx) addGrant(g Grant) error {
+	v, err := readEvictionEffects(t)
+	if err != nil {
+		return err
+	}
+	fields := map[string][]byte{fieldName: []byte(brief(g.Name))}
+	fields[fieldTerms], err = encoder.Marshal(wireTerms{
+		g.Created.UnixMilli(), g.Expires.UnixMilli(), g.Method, []byte(g.Person), brief(g.From), g.Details, v.hash(), g.Enrol,
 	})
+	if err != nil {
+		return fmt.Errorf("encode %s: %w", g.Kind, err)
+	}
+	r := grantRef(g.Kind, g.ID)
+	if err := t.Write(r, cell{Generation: 1}); err != nil {
+		return err
+	}
+	return cmp.Or(t.PutChanged(r, fields), grantTables[g.Kind].put(t, g.ID[:], g.GrantState))
 }
 
 // ChangeGrant calls the given function on a grant's state and, if the function succeeds, stores the result. The function runs in
@@ -274,6 +276,9 @@ func grantAction(r ref, was, is *entity) (action string, changes []FieldChange) 
 	}
 	login := GrantKind(r.Kind()) == GrantLogin
 	w, alive := decodeTerms(r.ID(), is)
+	if old, ok := decodeTerms(r.ID(), was); ok && alive {
+		changes = append(changes, changedTerms(old, w)...)
+	}
 	switch {
 	case !alive && login:
 		return "log out", nil

@@ -161,23 +161,25 @@ func (t *tx) putOwner(o Owner) error {
 // SetOwnedDevices disables or re-enables each device to match the state of its owner. A device that an administrator has
 // disabled stays disabled. Missing devices are skipped.
 func (s *Store) SetOwnedDevices(ctx context.Context, keys []Key) error {
-	return s.updateEach(ctx, keys, func(t *tx, key Key) error {
-		e, err := t.aliveDevice(key)
-		if errors.Is(err, ErrNotFound) {
-			return nil
-		} else if err != nil {
-			return err
-		}
-		o, err := readOwner(t, detailsOf(e).OwnerID)
-		var rank uint64
-		if c := e.Get(fieldOwnerOff); c != nil {
-			rank = c.Rank
-		}
-		if err != nil || o.ID == "" || o.Disabled == (rank%2 == 1) {
-			return err
-		}
-		return t.Write(deviceRef(key), cell{Field: fieldOwnerOff, Rank: rank + 1})
-	})
+	return s.updateEach(ctx, keys, (*tx).followOwner)
+}
+
+func (t *tx) followOwner(key Key) error {
+	e, err := t.aliveDevice(key)
+	if errors.Is(err, ErrNotFound) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	o, err := readOwner(t, detailsOf(e).OwnerID)
+	var rank uint64
+	if c := e.Get(fieldOwnerOff); c != nil {
+		rank = c.Rank
+	}
+	if err != nil || o.ID == "" || o.Disabled == (rank%2 == 1) {
+		return err
+	}
+	return t.Write(deviceRef(key), cell{Field: fieldOwnerOff, Rank: rank + 1})
 }
 
 // RemoveOwnDevice removes a device on behalf of its owner. The owner must not be able to lift a restriction by adding the same

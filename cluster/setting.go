@@ -432,25 +432,27 @@ func (s *Store) AlertSettings() (map[string]Directory, error) {
 
 // SetDirectories writes the settings that differ or are suspended. It may return an error that wraps ErrTooLarge.
 func (s *Store) SetDirectories(ctx context.Context, bySetting map[string]Directory) error {
-	return s.update(ctx, func(t *tx) error {
-		v, err := readEvictionEffects(t)
+	return s.update(ctx, func(t *tx) error { return t.setDirectories(bySetting) })
+}
+
+func (t *tx) setDirectories(bySetting map[string]Directory) error {
+	v, err := readEvictionEffects(t)
+	if err != nil {
+		return err
+	}
+	for _, setting := range slices.Sorted(maps.Keys(bySetting)) {
+		r, value := settingRef(setting), encodeDirectory(bySetting[setting], v.hashes)
+		e, err := t.Entity(r)
 		if err != nil {
 			return err
 		}
-		for _, setting := range slices.Sorted(maps.Keys(bySetting)) {
-			r, value := settingRef(setting), encodeDirectory(bySetting[setting], v.hashes)
-			e, err := t.Entity(r)
-			if err != nil {
-				return err
-			}
-			ignored, err := v.suspendsDirectory(t, setting, e.Get(fieldValue))
-			if err == nil && (ignored || !t.IsUnchanged(r, fieldValue, value)) {
-				err = t.Put(r, fieldValue, value)
-			}
-			if err != nil {
-				return err
-			}
+		ignored, err := v.suspendsDirectory(t, setting, e.Get(fieldValue))
+		if err == nil && (ignored || !t.IsUnchanged(r, fieldValue, value)) {
+			err = t.Put(r, fieldValue, value)
 		}
-		return nil
-	})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -367,6 +367,14 @@ func (c Config) Reset() Config {
 	return c
 }
 
+// Settings returns the names and meanings of the cluster's settings, for callers that have no gateway to ask.
+func Settings() (all []api.Setting) {
+	for _, x := range cluster.AdminSettings {
+		all = append(all, api.Setting{Name: x.Name, Meaning: x.Meaning})
+	}
+	return all
+}
+
 func (c *Config) outbound() outbound.Dialer { return outbound.Dialer{AllowLocal: c.AllowLocalServers} }
 
 // probeExit calls ProbeExit if the outbound policy allows the address. The address is untrusted: another gateway may have stored

@@ -38,6 +38,8 @@ func requestsInTwoParts() []twoParts {
 			all = append(all, fmt.Sprintf(`{"name":"filed%d","key":%q}`, i, newPublicKey()))
 		}
 		return `{"merge":true,"config":{"networks":[{"name":"dmz","prefixes":["10.97.0.0/24"],"via":["a"]}],"settings":{"pool":"10.50.0.0/29"},
+			"users":[{"name":"filer","initial_password":"a long password"}],"receivers":[{"name":"filed","kind":"syslog","url":"udp://10.9.9.9"}],
+			"enrol_keys":[{"name":"filed","secret":"` + strings.Repeat("s", 26) + `","expires":"2001-01-01T00:00:00Z"}],
 			"rules":{"rules":[{"from":"filed0","to":"any:icmp"}]},"devices":[` + strings.Join(all, ",") + `]}}`
 	}
 	server := newOldServer(2, 51820).WireGuardServer
@@ -80,6 +82,7 @@ func requestsInTwoParts() []twoParts {
 var withoutTwoParts = map[string][]fmt.Stringer{
 	"it changes no configuration": {
 		api.PlanDevices, api.InspectGateway, api.TestReceivers, api.TestDirectory, api.EncryptedBackup, api.ShowAdoptionCode, api.DrainGateway,
+		api.PrintEnrolKey,
 	},
 	"it has one value, perhaps with force": {
 		api.SetPolicy, api.Prefer, api.SetRole, api.SetPassword, api.ResolveConflict, api.RetireKey, api.ResetGateway,

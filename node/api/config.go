@@ -2,6 +2,7 @@ package api
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"io"
 	"net/http"
@@ -10,23 +11,27 @@ import (
 	"time"
 )
 
-// These operations read and write devices and settings as one document, and return the settings for additional gateways.
+// These operations read and write the configuration as one document, and return the settings for additional gateways.
 var (
-	// ExportConfig returns the document, with preshared keys if Secrets is set.
-	ExportConfig = op[SecretsQuery, Config]("GET /v1/config", admins, "Get devices and settings as one document", untimed)
+	// ExportConfig returns the document. It has no secrets, except for the devices' preshared keys if Secrets is set.
+	ExportConfig = op[SecretsQuery, Config]("GET /v1/config", admins, "Get the configuration as one document", untimed)
 	// ApplyConfig changes the cluster to match a document.
-	ApplyConfig = op[ConfigApply, ConfigApplied]("POST /v1/config", admins, "Apply a document with devices and settings", untimed, largeBody)
+	ApplyConfig = op[ConfigApply, ConfigApplied]("POST /v1/config", admins, "Apply a configuration document", untimed, largeBody)
 	// ShowPoolConfig returns the settings for further gateways, with the cluster key if Secrets is set.
 	ShowPoolConfig = op[SecretsQuery, PoolConfig]("GET /v1/pool", admins, "Get the settings for additional gateways")
 )
 
-// Config is the devices and settings of a cluster. Devices are sorted by name, then key, so equal configurations are equal
-// documents.
+// Config is the configuration of a cluster. Lists are sorted by name, and devices then by key, so equal configurations are equal
+// documents. Applying a nil list leaves that part of the cluster unchanged.
 type Config struct {
 	Settings map[string]string `json:"settings"`
 	Networks []NewNetwork      `json:"networks,omitzero"` // sorted by name; nil leaves the networks unchanged
 	Devices  []ConfigDevice    `json:"devices"`
 	Rules    *ConfigRules      `json:"rules,omitempty"` // nil in an export if the cluster has no rules or defaults. Applying nil leaves them unchanged.
+
+	Users     []ConfigUser     `json:"users,omitzero"`
+	Receivers []ConfigReceiver `json:"receivers,omitzero"`
+	EnrolKeys []ConfigEnrolKey `json:"enrol_keys,omitzero"`
 }
 
 // ConfigRules are the defaults, rules and expectations in a [Config]. They refer to devices by their names in that Config.
@@ -37,14 +42,14 @@ type ConfigRules struct {
 
 // ConfigDevice is a device in a [Config].
 type ConfigDevice struct {
-	Name      string   `json:"name" toml:"name"`
-	Key       string   `json:"key" toml:"key"`
+	Name      string   `json:"name" toml:"name" required:"true"`
+	Key       string   `json:"key" toml:"key" help:"WireGuard public key"`
 	Addresses []string `json:"addresses,omitempty" toml:"addresses,omitempty"` // if empty, the device keeps its addresses or is allocated new ones
 	// Exact means that the device has exactly the listed Addresses, however many of them are IPv4 or IPv6.
 	Exact        bool            `json:"exact_addresses,omitempty" toml:"exact-addresses,omitempty"`
-	Networks     []BranchNetwork `json:"networks,omitzero" toml:"networks,omitzero"`             // networks behind the device; nil: keep them
-	Enabled      *bool           `json:"enabled" toml:"enabled"`                                 // nil means true, or unchanged if ConfigApply.Merge is set
-	PresharedKey *string         `json:"preshared_key,omitempty" toml:"preshared-key,omitempty"` // nil keeps the current key; "" means no key
+	Networks     []BranchNetwork `json:"networks,omitzero" toml:"networks,omitzero"`                                                                    // networks behind the device; nil: keep them
+	Enabled      *bool           `json:"enabled" toml:"enabled"`                                                                                        // nil means true, or unchanged if ConfigApply.Merge is set
+	PresharedKey *string         `json:"preshared_key,omitempty" toml:"preshared-key,omitempty" reference:"line" help:"an empty value removes the key"` // nil keeps the current key
 	Details
 }
 
@@ -52,15 +57,16 @@ type ConfigDevice struct {
 type ConfigApply struct {
 	Config Config `json:"config"` // settings that it omits stay as they are
 	DryRun bool   `json:"dry_run"`
-	Remove bool   `json:"remove"` // remove the devices and rules that Config omits. If false, a Config that omits any is refused, except in a dry run.
-	// Merge keeps the devices and rules that are not in Config. A device that Config lists without a key keeps its key.
+	Remove bool   `json:"remove"` // remove the objects that Config's lists omit. If false, a Config that omits any is refused, except in a dry run.
+	// Merge keeps the objects that Config's lists omit. A device that Config lists without a key keeps its key.
 	Merge bool `json:"merge,omitempty"`
 	Force bool `json:"force,omitempty"` // apply even if the change locks the caller out, or removes a network that a rule or branch uses
 }
 
 // ConfigApplied lists what was changed, or with DryRun what would be.
 type ConfigApplied struct {
-	Changes []ConfigChange `json:"changes"`
+	Changes  []ConfigChange `json:"changes"`
+	Warnings []string       `json:"warnings,omitempty"` // parts of the document that have no effect
 }
 
 // Kinds of a [ConfigChange].
@@ -75,6 +81,11 @@ type ConfigChange struct {
 	What   string   `json:"what"` // Added, Removed or Changed
 	Object string   `json:"object"`
 	Fields []string `json:"fields,omitempty"` // "name: old → new"; no secrets
+}
+
+// FieldChangeText returns an element of [ConfigChange.Fields].
+func FieldChangeText(name, was, is string) string {
+	return name + ": " + cmp.Or(was, "none") + " → " + cmp.Or(is, "none")
 }
 
 // PoolConfig is the settings for further gateways.

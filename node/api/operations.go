@@ -237,6 +237,16 @@ func Hintf(hint, format string, args ...any) *Error {
 	return &Error{Message: err.Error(), Hint: hint, cause: err}
 }
 
+// About returns err with "subject: " before its message. It keeps the code and the hint of an Error, and returns nil for nil.
+func About(subject string, err error) error {
+	if e, ok := errors.AsType[*Error](err); ok {
+		return &Error{Code: e.Code, Message: subject + ": " + e.Message, Hint: e.Hint, cause: err}
+	} else if err != nil {
+		return fmt.Errorf("%s: %w", subject, err)
+	}
+	return nil
+}
+
 var statusOf = map[Code]int{
 	Invalid:         http.StatusBadRequest,
 	NotFound:        http.StatusNotFound,

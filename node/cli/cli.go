@@ -35,6 +35,8 @@ const (
 	exitOK    = 0
 	exitError = 1
 	exitUsage = 2
+
+	exitChanged = 3 // only with --detailed-exitcode
 )
 
 // Main runs the program with args, the first of which is its name, and returns

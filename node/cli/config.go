@@ -9,6 +9,8 @@ import (
 	"maps"
 	"net/netip"
 	"os"
+	"path/filepath"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -25,10 +27,10 @@ var mergeFlag = &cli.BoolFlag{Name: "merge", Usage: "only add and change; keep e
 
 func configCommand() *cli.Command {
 	return &cli.Command{
-		Name: "config", Usage: "keep devices, rules and settings in a TOML file",
+		Name: "config", Usage: "keep the cluster's configuration in a TOML file",
 		Subcommands: []*cli.Command{
 			fixedFormat(derive(api.ExportConfig, cli.Command{
-				Name: "export", Usage: "print devices, rules and settings as TOML",
+				Name: "export", Usage: "print settings, networks, rules, users, receivers, enrol keys and devices as TOML",
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file"},
 					&cli.BoolFlag{Name: "secrets", Usage: "include the devices' preshared keys"},
@@ -40,19 +42,22 @@ func configCommand() *cli.Command {
 				Flags:       []cli.Flag{mergeFlag, jsonFlag}, Action: configDiff,
 			},
 			{
-				Name: "apply", Usage: "change devices, rules and settings to match a file", ArgsUsage: "FILE|-",
-				Description: "Devices are matched by key, else by name. Settings and fields that the file omits stay as they are,\n" +
+				Name: "apply", Usage: "change the cluster to match a file", ArgsUsage: "FILE|-",
+				Description: "Devices are matched by key, else by name. Sections and fields that the file omits stay as they are,\n" +
 					"but without --merge a device needs its key, and is enabled unless the file says otherwise.\n" +
-					"If the file omits devices, or its [rules] table omits rules, --merge keeps them and --remove removes them.",
+					"If a section omits some of its objects, --merge keeps them and --remove removes them.\n" +
+					"A secret may be written as file:PATH, relative to the file, or as env:NAME. This command reads it, not the gateway.",
 				Flags: []cli.Flag{
 					&cli.BoolFlag{Name: "dry-run", Usage: "show the changes without making them"},
 					mergeFlag,
-					&cli.BoolFlag{Name: "remove", Usage: "remove devices, networks and rules that are not in the file"},
-					&cli.BoolFlag{Name: "force", Usage: "apply even if it locks you out, or removes a network that a rule or a branch uses"},
+					&cli.BoolFlag{Name: "remove", Usage: "remove the objects that the file's sections omit"},
+					&cli.BoolFlag{Name: "force", Usage: "apply even if it locks you out, leaves no administrator, or removes a network that is in use"},
+					&cli.BoolFlag{Name: "detailed-exitcode", Usage: "exit with 3 if anything has changed, or would with --dry-run, and with 0 if not"},
 					jsonFlag,
 				},
 				Action: configApply,
 			},
+			schemaCommand(),
 		},
 	}
 }
@@ -60,33 +65,38 @@ func configCommand() *cli.Command {
 // configFormat is the version of the file format.
 const configFormat = 1
 
-// configFile is the cluster's configuration in TOML.
+// configFile is the cluster's configuration in TOML. A nil section leaves that part of the cluster unchanged.
 type configFile struct {
-	Format   int            `toml:"format"`
-	Settings map[string]any `toml:"settings"`
-	Networks []networkTable `toml:"network,omitempty"` // nil leaves the networks unchanged
-	Rules    *rulesTable    `toml:"rules,omitempty"`   // nil leaves the rules unchanged
-	Devices  []fileDevice   `toml:"device"`
+	Format    int                  `toml:"format" required:"true" help:"version of the file format"`
+	Settings  map[string]any       `toml:"settings" help:"settings of all gateways"`
+	Networks  []networkTable       `toml:"network,omitempty" help:"networks behind gateways"`
+	Rules     *rulesTable          `toml:"rules,omitempty" help:"defaults, rules that allow traffic, and expectations that no change may break"`
+	Users     []api.ConfigUser     `toml:"user,omitempty" help:"people who log in with a password"`
+	Receivers []api.ConfigReceiver `toml:"receiver,omitempty" help:"receivers of alerts"`
+	EnrolKeys []fileEnrolKey       `toml:"enrol-key,omitempty" help:"keys with which devices add themselves"`
+	Devices   []fileDevice         `toml:"device" help:"WireGuard clients"`
 }
 
 // networkTable is an [api.NewNetwork] in TOML.
 type networkTable struct {
-	Name     string         `toml:"name"`
-	Prefixes []netip.Prefix `toml:"prefixes"`
-	Via      []string       `toml:"via"`
-	Probe    string         `toml:"probe,omitempty"`
-	Routed   bool           `toml:"routed,omitempty"`
+	Name     string         `toml:"name" required:"true"`
+	Prefixes []netip.Prefix `toml:"prefixes" help:"address ranges, such as 10.1.0.0/16"`
+	Via      []string       `toml:"via" help:"gateways that reach the network"`
+	Probe    string         `toml:"probe,omitempty" help:"address in the network that the gateways probe"`
+	Routed   bool           `toml:"routed,omitempty" help:"do not masquerade the addresses of devices"`
 }
 
 // fileDevice is a device in the TOML file. Expires has type any so that it can also hold a TOML date.
 type fileDevice struct {
 	api.ConfigDevice
-	Expires any `toml:"expires,omitempty"`
+	Expires any `toml:"expires,omitempty" help:"when access ends: a date, a time in RFC 3339, or never"`
 }
 
-var configKeys = slices.Concat(slices.Sorted(maps.Keys(api.DetailFields)), ruleKeys,
-	[]string{"network", "prefixes", "via", "probe", "routed"},
-	[]string{"format", "settings", "device", "name", "key", "addresses", "exact-addresses", "networks", "enabled", "preshared-key"})
+// fileEnrolKey is an enrol key in the TOML file. Expires is as in [fileDevice].
+type fileEnrolKey struct {
+	api.ConfigEnrolKey
+	Expires any `toml:"expires,omitempty" help:"a date, or a time in RFC 3339; required for a new key"`
+}
 
 func readSecretsFlag(c *cli.Context, q *api.SecretsQuery) error {
 	q.Secrets = c.Bool("secrets")
@@ -94,18 +104,19 @@ func readSecretsFlag(c *cli.Context, q *api.SecretsQuery) error {
 }
 
 func exportConfig(o *output, cfg api.Config) error {
+	escapeReferences(&cfg)
 	b, err := toml.Marshal(toFile(cfg))
 	if err != nil {
 		return fmt.Errorf("encode configuration: %w", err)
 	}
 	return o.export(func(w io.Writer) error {
-		_, err := w.Write(b)
+		_, err := fmt.Fprintf(w, "#:schema ./%s\n%s", schemaFile, b)
 		return err
 	})
 }
 
 func toFile(cfg api.Config) configFile {
-	f := configFile{Format: configFormat, Settings: map[string]any{}, Rules: toRulesTable(cfg.Rules)}
+	f := configFile{Format: configFormat, Settings: map[string]any{}, Rules: toRulesTable(cfg.Rules), Users: cfg.Users, Receivers: cfg.Receivers}
 	for name, v := range cfg.Settings {
 		if v == "" { // never set
 			continue
@@ -117,6 +128,11 @@ func toFile(cfg api.Config) configFile {
 	}
 	for _, n := range cfg.Networks {
 		f.Networks = append(f.Networks, networkTable(n))
+	}
+	for _, k := range cfg.EnrolKeys {
+		entry := fileEnrolKey{k, k.Expires}
+		entry.ConfigEnrolKey.Expires = ""
+		f.EnrolKeys = append(f.EnrolKeys, entry)
 	}
 	for _, d := range cfg.Devices {
 		if d.PresharedKey != nil && *d.PresharedKey == "" {
@@ -134,7 +150,7 @@ func toFile(cfg api.Config) configFile {
 // fromFile parses a configuration file. settings lists the valid setting names.
 func fromFile(b []byte, where string, settings []string) (cfg api.Config, err error) {
 	f := configFile{}
-	if err := decodeTOML(b, where, &f, configKeys); err != nil {
+	if err := decodeTOML(b, where, &f, keysOf(typeSchema(reflect.TypeOf(f)))); err != nil {
 		return cfg, err
 	}
 	if f.Format == 0 {
@@ -143,7 +159,7 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 	if f.Format != configFormat {
 		return cfg, fmt.Errorf("%s: unknown format %d, this version reads format = %d", where, f.Format, configFormat)
 	}
-	cfg = api.Config{Settings: map[string]string{}, Devices: make([]api.ConfigDevice, 0, len(f.Devices))}
+	cfg = api.Config{Settings: map[string]string{}, Users: f.Users, Receivers: f.Receivers}
 	for _, name := range slices.Sorted(maps.Keys(f.Settings)) {
 		if !slices.Contains(settings, name) {
 			return cfg, unknownKey(where, lineOf(b, name), name, settings)
@@ -155,26 +171,47 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 			return cfg, fmt.Errorf("%s:%d: %s is neither text nor a number", where, lineOf(b, name), name)
 		}
 	}
-	if f.Networks != nil {
-		cfg.Networks = []api.NewNetwork{}
-	}
+	cfg.Networks, cfg.EnrolKeys, cfg.Devices = sectionFor[api.NewNetwork](f.Networks), sectionFor[api.ConfigEnrolKey](f.EnrolKeys), sectionFor[api.ConfigDevice](f.Devices)
 	for _, t := range f.Networks {
 		cfg.Networks = append(cfg.Networks, api.NewNetwork(t))
 	}
+	for _, k := range f.EnrolKeys {
+		at, ok := expiryInFile(k.Expires)
+		if !ok || at != nil && *at == "" {
+			return cfg, fmt.Errorf("%s: enrol key %q: expires must be a date or a time", where, k.Name)
+		} else if at != nil {
+			k.ConfigEnrolKey.Expires = *at
+		}
+		cfg.EnrolKeys = append(cfg.EnrolKeys, k.ConfigEnrolKey)
+	}
 	for _, d := range f.Devices {
-		switch at := d.Expires.(type) {
-		case nil:
-		case time.Time:
-			d.ConfigDevice.Expires = new(at.Format(time.RFC3339))
-		case string, fmt.Stringer:
-			d.ConfigDevice.Expires = new(fixedExpiry(fmt.Sprint(at), time.Local))
-		default:
+		var ok bool
+		if d.ConfigDevice.Expires, ok = expiryInFile(d.Expires); !ok {
 			return cfg, fmt.Errorf("%s: device %q: expires must be text in quotes", where, d.Name)
 		}
 		cfg.Devices = append(cfg.Devices, d.ConfigDevice)
 	}
 	cfg.Rules, err = f.Rules.rules(where)
 	return cfg, err
+}
+
+// sectionFor returns an empty list for the tables of a section, or nil if the file omits the section.
+func sectionFor[To, From any](tables []From) []To {
+	if tables == nil {
+		return nil
+	}
+	return make([]To, 0, len(tables))
+}
+
+// expiryInFile returns the text of an "expires" key: nil if the key is omitted, and "" for never. ok is false for a wrong type.
+func expiryInFile(value any) (text *string, ok bool) {
+	switch at := value.(type) {
+	case time.Time:
+		return new(at.Format(time.RFC3339)), true
+	case string, fmt.Stringer:
+		return new(fixedExpiry(fmt.Sprint(at), time.Local)), true
+	}
+	return nil, value == nil
 }
 
 // applyFile sends the file named by the command's argument to the gateway to be applied.
@@ -202,6 +239,9 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		}
 		slices.Sort(names)
 		cfg, err := fromFile(b, path, names)
+		if err == nil {
+			err = resolveReferences(&cfg, filepath.Dir(path))
+		}
 		if err != nil {
 			return err
 		}
@@ -210,6 +250,9 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		})
 		return err
 	})
+	for _, warning := range out.Warnings {
+		fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
+	}
 	return out, err
 }
 
@@ -231,10 +274,13 @@ var errDiffers = errors.New("the cluster differs from the file")
 
 func configApply(c *cli.Context) error {
 	out, err := applyFile(c, c.Bool("dry-run"))
-	if err != nil {
-		return err
+	if err == nil {
+		err = printChanges(c, out.Changes)
 	}
-	return printChanges(c, out.Changes)
+	if err == nil && len(out.Changes) > 0 && c.Bool("detailed-exitcode") {
+		return &statusError{errDiffers, exitChanged}
+	}
+	return err
 }
 
 func printChanges(c *cli.Context, changes []api.ConfigChange) error {
@@ -255,8 +301,8 @@ func printChanges(c *cli.Context, changes []api.ConfigChange) error {
 
 // rulesTable is [api.ConfigRules] in TOML.
 type rulesTable struct {
-	Devices  string      `toml:"devices,omitempty"`
-	Networks string      `toml:"networks,omitempty"`
+	Devices  string      `toml:"devices,omitempty" help:"default for traffic to devices"`
+	Networks string      `toml:"networks,omitempty" help:"default for traffic to networks"`
 	Allow    []ruleTable `toml:"allow,omitempty"`
 	Expect   []ruleTable `toml:"expect,omitempty"`
 }
@@ -267,8 +313,6 @@ type ruleTable struct {
 	Verdict string `toml:"verdict,omitempty"` // only for an expectation
 	Note    string `toml:"note,omitempty"`
 }
-
-var ruleKeys = []string{"rules", "devices", "allow", "expect", "from", "to", "verdict"}
 
 func toRulesTable(rules *api.ConfigRules) *rulesTable {
 	if rules == nil {

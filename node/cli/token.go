@@ -148,6 +148,8 @@ var apiTokenTable = asTable(table.Row{"name", "id", "role", "state", "expires", 
 		return table.Row{t.Name, t.ID[:8], t.Role, t.State, localTime(t.Expires), t.CreatedBy}
 	})
 
+var enrolSecret = secret{what: "secret", env: []string{"GATEMESH_ENROL_SECRET"}, hint: "use --secret file:PATH or GATEMESH_ENROL_SECRET"}
+
 func enrolKeyCommand() *cli.Command {
 	return &cli.Command{
 		Name: "enrol-key", Usage: "create and revoke keys with which devices add themselves",
@@ -159,6 +161,15 @@ func enrolKeyCommand() *cli.Command {
 					&cli.StringFlag{Name: "expires", Usage: "`WHEN` the key expires, such as 12h, 90d or 2030-12-31; enrolled devices are not affected", DefaultText: "30d"},
 				},
 			}, readEnrolKeyExpiry, printEnrolKey),
+			derive(api.PrintEnrolKey, cli.Command{
+				Name: "print", Usage: "print a key that `gatemesh config apply` has added, given its secret", ArgsUsage: "NAME",
+				Flags: []cli.Flag{
+					&cli.StringFlag{Name: "secret", Usage: "`file:PATH` the key's secret; " + fmt.Sprintf(fromEnvOrAsked, enrolSecret.env[0])},
+				},
+			}, func(c *cli.Context, in *api.EnrolKeySecret) (err error) {
+				in.Secret, err = enrolSecret.readUnlessKept(c, "secret", false)
+				return err
+			}, func(o *output, k api.MintedEnrolKey) error { return o.printf("%s\n", k.Secret) }),
 			derive(api.ListEnrolKeys, cli.Command{Name: "list", Usage: "list enrol keys"}, nil, enrolKeyTable),
 			derive(api.RevokeEnrolKey, cli.Command{
 				Name: "revoke", Aliases: removeAliases, Usage: "revoke an enrol key", ArgsUsage: "NAME",

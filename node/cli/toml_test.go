@@ -52,6 +52,7 @@ func FuzzConfigFile(f *testing.F) {
 	f.Add([]byte("format = 1\n[[device]]\nnmae = 1\n"))
 	f.Add([]byte("format = 2"))
 	f.Add([]byte("format = 1\n[[device]]\nnote = ''\nexpires = 2030-01-02 03:04:05Z\nkeepalive = 0\ntags = []\n"))
+	f.Add([]byte("format = 1\n[[user]]\ngroups = []\n[[receiver]]\nca = 'c'\n[[enrol-key]]\nexpires = 2030-01-02\nuses = 3\n"))
 	known := []string{"a", "b"}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		cfg, err := fromFile(b, "FILE", known)

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -20,6 +21,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
+	"gatemesh/node/network"
 )
 
 // Config implements [api.ExportConfig].
@@ -44,6 +46,9 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		return out, err
 	}
 	out.Rules = rules
+	if err := s.exportSections(&out); err != nil {
+		return out, err
+	}
 	for _, d := range s.store.Devices() {
 		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: new(d.Enabled), Details: apiDetails(d.Texts())}
 		c.Exact, c.Networks = d.Exact, convertNetworks[api.BranchNetwork](d.Networks)
@@ -60,61 +65,131 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 }
 
 // ApplyConfig implements [api.ApplyConfig].
-func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (api.ConfigApplied, error) {
-	out := api.ConfigApplied{Changes: []api.ConfigChange{}}
-	settings, changes, err := s.changedSettings(ctx, a.Config.Settings)
+func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (out api.ConfigApplied, err error) {
+	if err := checkSections(a.Config); err != nil {
+		return out, err
+	}
+	hashes, err := s.hashPasswords(ctx, a)
 	if err != nil {
 		return out, err
 	}
-	edits, err := s.changedDevices(a, settings)
+	p, err := s.writeConfig(ctx, a, hashes)
 	if err != nil {
-		return out, configError(err)
+		return out, err
+	}
+	if !a.DryRun {
+		s.log.Info("configuration applied", "changes", len(p.Changes))
+		if len(p.change.EnrolKeys.Add) > 0 { // a device may use a new key at any gateway
+			s.Spread(ctx)
+		}
+	}
+	return p.ConfigApplied, nil
+}
+
+// configPlan is the change that a configuration document requires, and its description.
+type configPlan struct {
+	api.ConfigApplied
+	change cluster.Change
+}
+
+// writeConfig plans the change for a document, and writes it unless the request is a dry run. The hashes come from
+// hashPasswords. Each lock is taken before its section is planned, because the plan depends on what exists.
+func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map[string]string) (p configPlan, err error) {
+	if a.Config.Users != nil {
+		s.demoting.Lock()
+		defer s.demoting.Unlock()
+	}
+	users, err := s.planUsers(a, hashes)
+	if err == nil && !a.DryRun {
+		err = s.checkAdmins(ctx, users, a.Force)
+	}
+	if err != nil {
+		return p, err
+	}
+	people := sync.OnceValues(func() (cluster.People, error) {
+		all, err := s.cfg.Access.People()
+		return users.people(all), err
+	})
+	if p, err = s.planDevicesAndNetworks(ctx, a, users, people); err != nil {
+		return p, err
+	}
+	p.change.Users, p.Changes = users.edits, append(p.Changes, users.changes...)
+	unlock, err := s.lockRules(ctx)
+	if err != nil {
+		return p, err
+	}
+	defer unlock()
+	if a.Config.Receivers != nil {
+		defer s.running.Load().Alerts.LockSettings()()
+	}
+	if a.Config.EnrolKeys != nil {
+		defer s.cfg.Access.LockGrants()()
+	}
+	if err := cmp.Or(s.addRules(ctx, &p, a, users, people), s.addReceivers(&p, a), s.addEnrolKeys(&p, a)); err != nil || a.DryRun {
+		return p, err
+	}
+	if err := s.cfg.Access.SetCreator(ctx, p.change.EnrolKeys.Add); err != nil {
+		return p, err
+	}
+	return p, configError(s.store.Apply(ctx, p.change))
+}
+
+// planDevicesAndNetworks returns the plan for a document's settings, networks and devices, which depend on each other.
+func (s *Service) planDevicesAndNetworks(ctx context.Context, a api.ConfigApply, users *userPlan, people peopleFunc) (p configPlan, err error) {
+	settings, changes, err := s.changedSettings(ctx, a.Config.Settings)
+	if err != nil {
+		return p, err
+	}
+	edits, err := s.changedDevices(a, settings, people)
+	if err != nil {
+		return p, configError(err)
+	}
+	owned, err := s.planOwned(a, users, edits)
+	if err == nil && !a.Force && !a.DryRun {
+		err = s.checkCallersDevice(ctx, owned)
+	}
+	if edits = owned.edits; err != nil {
+		return p, err
 	}
 	networks, err := s.planNetworks(a)
 	if err == nil {
 		err = s.checkTogether(networks.NetworkEdits, edits, settings, a.Force || a.DryRun)
 	}
 	if err != nil {
-		return out, err
+		return p, err
 	}
 	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch) // without Force, the write checks the branches again
-	changes = append(changes, networks.changes...)
+	p.change = cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Owned: owned.owned}
+	p.Changes, p.Warnings = append(append([]api.ConfigChange{}, changes...), networks.changes...), owned.warnings
 	var removed []string
 	for _, e := range edits {
-		changes = append(changes, describeEdit(e))
+		p.Changes = append(p.Changes, describeEdit(e))
 		if e.New == nil {
 			removed = append(removed, e.Old.Name)
 		}
 	}
-	unlock, err := s.lockRules(ctx) // before planning: the plan depends on which rules exist
+	return p, checkRemovals(a, "devices", removed)
+}
+
+// addRules adds a document's rules to p, and checks all of p against the expectations. The caller must hold s.changingRules.
+func (s *Service) addRules(ctx context.Context, p *configPlan, a api.ConfigApply, users *userPlan, people peopleFunc) error {
+	rules, err := s.planConfigRules(a, p.change.Devices, people)
 	if err != nil {
-		return out, err
+		return err
 	}
-	defer unlock()
-	rules, err := s.planConfigRules(a, edits)
-	if err != nil {
-		return out, err
+	changes, removed := rules.describe()
+	p.change.Rules, p.Changes = rules.change, append(p.Changes, changes...)
+	if err := checkRemovals(a, "rules", removed); err != nil {
+		return err
 	}
-	ruleChanges, removedRules := rules.describe()
-	changes = append(changes, ruleChanges...)
-	if err := cmp.Or(checkRemovals(a, "devices", removed), checkRemovals(a, "rules", removedRules)); err != nil {
-		return out, err
+	if err := checkUnnamed(rules.rules, rules.rules.With(rules.change).Rules, p.change.Networks.Remove...); err != nil && !a.Force && !a.DryRun {
+		return err
 	}
-	if err := checkUnnamed(rules.rules, rules.rules.With(rules.change).Rules, networks.Remove...); err != nil && !a.Force && !a.DryRun {
-		return out, err
-	}
-	err = s.checkExpectations(ctx, a.Force || a.DryRun, simulateConfig(networks.NetworkEdits, edits, rules))
-	if err == nil && !a.DryRun {
-		change := cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Rules: rules.change}
-		err = configError(s.store.Apply(ctx, change))
-	}
-	if err != nil {
-		return out, err
-	}
-	if out.Changes = append(out.Changes, changes...); !a.DryRun {
-		s.log.Info("configuration applied", "changes", len(changes))
-	}
-	return out, nil
+	simulate := simulateConfig(p.change.Networks, p.change.Devices, rules)
+	return s.checkExpectations(ctx, a.Force || a.DryRun, func(state network.RuleState) network.RuleState {
+		state.People = users.people(state.People)
+		return simulate(state)
+	})
 }
 
 func checkRemovals(a api.ConfigApply, what string, names []string) error {
@@ -170,7 +245,10 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string) (
 
 // changedDevices returns the edits that make the cluster's devices match the document in a. It assumes that the given settings
 // have been applied.
-func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte) ([]cluster.DeviceEdit, error) {
+func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, people peopleFunc) ([]cluster.DeviceEdit, error) {
+	if a.Config.Devices == nil {
+		return nil, nil
+	}
 	have := make([]cluster.Device, 0, s.store.CountDevices())
 	for _, d := range s.store.Devices() { // removals are listed in this order
 		have = append(have, d.Device)
@@ -184,6 +262,9 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte) 
 	}
 	desired, now := make([]cluster.DesiredDevice, len(want)), s.cfg.Now()
 	for i, w := range want {
+		if err := s.ownerByName(&w, people); err != nil {
+			return nil, err
+		}
 		d, err := parseDesired(w)
 		if err != nil {
 			return nil, err
@@ -275,9 +356,9 @@ func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
 func configError(err error) error {
 	var exists *cluster.ExistsError
 	switch {
-	case errors.As(err, &exists):
+	case errors.As(err, &exists) && exists.Field != "user":
 		return api.Errorf(api.Invalid, "names and keys are unique", "%s %s is in the file twice", exists.Field, exists.Value)
-	case errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, cluster.ErrNotFound): // changed or removed since the plan
+	case exists != nil, errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, cluster.ErrNotFound): // added, changed or removed since the plan
 		return api.Errorf(api.Unavailable, "look at `gatemesh config diff` and apply again", "%v", err)
 	}
 	return deviceError("", err)

@@ -168,7 +168,9 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 		return nil, err
 	}
 	out := &api.ConfigRules{Defaults: ruleDefaults(c.Defaults), Rules: []api.NewRule{}}
+	groups := s.groups(c.People)
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
+		r.From, r.To = unambiguousGroup(groups, r.From), unambiguousGroup(groups, r.To)
 		out.Rules = append(out.Rules, writtenRule(c, r))
 	}
 	slices.SortFunc(out.Rules, func(a, b api.NewRule) int {
@@ -180,7 +182,7 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 // planConfigRules returns the rule changes that a configuration document requires, assuming that edits are applied. The document
 // may name tags and networks that do not exist, because exported rules can do so too. The plan always includes the document's
 // defaults. The reason is that a new cluster's defaults are not stored, so an import would drop them.
-func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit) (*rulePlan, error) {
+func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit, people peopleFunc) (*rulePlan, error) {
 	c, err := s.rules()
 	if err != nil {
 		return nil, err
@@ -193,7 +195,7 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit)
 	if n := cluster.MaxRules + cluster.MaxExpectations; len(want.Rules) > max(n, len(c.Rules)+len(c.Expectations)) {
 		return nil, api.Errorf(api.Invalid, "", "a cluster has at most %d rules and %d expectations", cluster.MaxRules, cluster.MaxExpectations)
 	}
-	p.find = findAfter(edits, s.deviceCalled)
+	p.find, p.people = findAfter(edits, s.deviceCalled), people
 	if err := cmp.Or(p.setDefaults(want.Defaults), p.add(want.Rules)); err != nil {
 		return nil, err
 	}

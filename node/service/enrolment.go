@@ -18,7 +18,6 @@ import (
 
 // CreateEnrolKey implements [api.CreateEnrolKey].
 func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out api.MintedEnrolKey, err error) {
-	r := s.running.Load()
 	tags, err := cluster.Tags("").With(want.Tags, nil)
 	if err != nil {
 		return out, deviceError("", err)
@@ -32,8 +31,8 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 	} else if len(keys) == 0 {
 		return out, errNoWireGuardKey
 	}
-	key := control.EnrolKey{Cluster: [8]byte(r.Cluster.ID[:8]), Pin: deviceport.PinOf(keys[0].Secret), WireGuard: keys[0].Public}
-	if key.Addresses, err = s.enrolAddresses(want.Addresses); err != nil {
+	key, err := s.enrolKeyFor(keys[0], want.Addresses)
+	if err != nil {
 		return out, err
 	}
 	if out.EnrolKey, key.Secret, err = s.cfg.Access.CreateEnrolKey(ctx, want, keys[0].ID); err != nil {
@@ -41,6 +40,13 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 	}
 	out.Secret, out.Addresses = key.Text(), key.Addresses
 	return out, nil
+}
+
+// enrolKeyFor returns an enrol key without its secret. Devices try the given addresses first.
+func (s *Service) enrolKeyFor(pinned cluster.KeyPair, addresses []string) (key control.EnrolKey, err error) {
+	key = control.EnrolKey{Cluster: [8]byte(s.running.Load().Cluster.ID[:8]), Pin: deviceport.PinOf(pinned.Secret), WireGuard: pinned.Public}
+	key.Addresses, err = s.enrolAddresses(addresses)
+	return key, err
 }
 
 // ListEnrolKeys implements [api.ListEnrolKeys].

@@ -35,6 +35,7 @@ func (s *Service) deviceRoutes(r *api.Router) {
 	api.ListInvitations.Serve(r, noInput(s.ListInvitations))
 	api.RevokeInvitation.Serve(r, actionByRef(s.RevokeInvitation))
 	api.CreateEnrolKey.Serve(r, byInput(s.CreateEnrolKey))
+	api.PrintEnrolKey.Serve(r, s.PrintEnrolKey)
 	api.ListEnrolKeys.Serve(r, noInput(s.ListEnrolKeys))
 	api.RevokeEnrolKey.Serve(r, actionByRef(s.RevokeEnrolKey))
 	api.ListOwnDevices.Serve(r, noInput(s.ListOwnDevices))

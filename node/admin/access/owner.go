@@ -159,6 +159,12 @@ type OwnedResources struct {
 	JoinTokens  []cluster.TokenID // created by the person, and still usable to join
 }
 
+// Of returns the resources that a [cluster.Change] must update when their owner, who has the given ID, is disabled, enabled or
+// removed.
+func (r OwnedResources) Of(owner string) cluster.Owned {
+	return cluster.Owned{Owner: owner, Devices: r.Devices, Invitations: r.Invitations, JoinTokens: r.JoinTokens}
+}
+
 // OwnedResources returns the resources of all people who own any, keyed by [api.Caller.ID].
 func (m *Manager) OwnedResources() (map[string]OwnedResources, error) {
 	all := map[string]OwnedResources{}

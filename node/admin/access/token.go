@@ -194,12 +194,15 @@ func (m *Manager) apiToken(g cluster.Grant) api.APIToken {
 	return t
 }
 
-const maxEnrolKeys = 1000
+const (
+	maxEnrolKeys    = 1000
+	maxEnrolKeyLife = 3650 * day
+)
 
 // CreateEnrolKey stores an enrol key and returns its secret. The parameter "pinned" identifies a WireGuard key of the cluster.
 // Retiring that WireGuard key invalidates the enrol key. The error may be a *cluster.NameError or a *cluster.DetailError.
 func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey, pinned cluster.KeyID) (out api.EnrolKey, secret string, err error) {
-	ttl, err := lifetime(k.TTL, 30*day, 3650*day)
+	ttl, err := lifetime(k.TTL, 30*day, maxEnrolKeyLife)
 	if err != nil {
 		return out, "", err
 	}

@@ -83,6 +83,8 @@ func inNamespace(command ...string) *exec.Cmd {
 //	appears FILE RE      wait until FILE has a match of RE
 //	saved FILE RE        set the variable SAVED to the first match of RE in FILE
 //	eventually RE ARGS   run gatemesh with ARGS until its stdout has a match of RE, whatever its exit status
+//	exits STATUS ARGS    run gatemesh with ARGS, and check its exit status
+//	validates FILE       check a configuration file against the published JSON Schema
 //
 // the conditions [root], [netns] (root in a network namespace of its own) and [long] (GATEMESH_TEST=long), and free
 // ports in $PORT1 … $PORT6.
@@ -127,6 +129,8 @@ func TestScripts(t *testing.T) {
 			"appears":    appears,
 			"saved":      saved,
 			"eventually": eventually,
+			"exits":      exits,
+			"validates":  validates,
 		},
 	})
 }

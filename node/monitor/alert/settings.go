@@ -47,6 +47,11 @@ func (r receiver) public() api.Receiver {
 	}
 }
 
+// summary returns the receiver's line in the audit log.
+func (r receiver) summary() string {
+	return strings.Join(slices.Concat([]string{r.Kind, notify.Server(r.NewReceiver)}, r.To), " ")
+}
+
 // settings is a snapshot of the alert configuration in the store.
 type settings struct {
 	members   map[cluster.GatewayID]string // gateway names
@@ -232,7 +237,7 @@ func (m *Manager) AddReceiver(ctx context.Context, n api.NewReceiver) error {
 		case len(s.receivers) >= maxReceivers:
 			err = api.Errorf(api.Invalid, "remove one; to reach more destinations, forward alerts through an Alertmanager", "there are %d receivers already", maxReceivers)
 		}
-		return ReceiverPrefix + n.Name, strings.Join(slices.Concat([]string{n.Kind, notify.Server(n)}, n.To), " "), r, err
+		return ReceiverPrefix + n.Name, r.summary(), r, err
 	})
 }
 

@@ -227,10 +227,14 @@ export interface Config {
   networks?: Array<NewNetwork> | null
   devices: Array<ConfigDevice> | null
   rules?: ConfigRules | null
+  users?: Array<ConfigUser> | null
+  receivers?: Array<ConfigReceiver> | null
+  enrol_keys?: Array<ConfigEnrolKey> | null
 }
 
 export interface ConfigApplied {
   changes: Array<ConfigChange> | null
+  warnings?: Array<string> | null
 }
 
 export interface ConfigApply {
@@ -263,9 +267,44 @@ export interface ConfigDevice {
   tags?: Array<string> | null
 }
 
+export interface ConfigEnrolKey {
+  name: string
+  secret?: string
+  expires?: string
+  uses?: number | null
+  tags?: Array<string> | null
+  approve?: boolean | null
+  ephemeral?: boolean | null
+}
+
+export interface ConfigReceiver {
+  name: string
+  kind?: string | null
+  url?: string | null
+  user?: string | null
+  secret?: string | null
+  ca?: string | null
+  certificate?: string | null
+  key?: string | null
+  framing?: string | null
+  from?: string | null
+  to?: Array<string> | null
+  categories?: Array<string> | null
+  severity?: string | null
+}
+
 export interface ConfigRules {
   defaults: RuleDefaults
   rules: Array<NewRule> | null
+}
+
+export interface ConfigUser {
+  name: string
+  role?: string
+  enabled?: boolean | null
+  groups?: Array<string> | null
+  password?: string
+  initial_password?: string
 }
 
 export interface Confirmation {
@@ -454,6 +493,11 @@ export interface EnrolKey {
   expires: string
 }
 
+export interface EnrolKeySecret {
+  secret: string
+  addresses?: Array<string> | null
+}
+
 export interface Enrolment {
   device: Device
   public_key: string
@@ -602,6 +646,14 @@ export interface GatewayChange {
   site?: string | null
   probe?: string | null
   no_nat?: string | null
+}
+
+export interface Group {
+  id: string
+  name: string
+  source: string
+  selector: string
+  people: number
 }
 
 export interface History {
@@ -957,6 +1009,7 @@ export interface NewUser {
   name: string
   role?: string
   password: string
+  groups?: Array<string> | null
 }
 
 export interface OIDC {
@@ -1014,6 +1067,7 @@ export interface Operations {
   listEnrolKeys: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<EnrolKey> }
   listEvictions: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Eviction> }
   listGateways: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Gateway> }
+  listGroups: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Group> }
   listInvitations: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Invitation> }
   listLoad: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<LoadSample> }
   listLogins: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Login> }
@@ -1033,6 +1087,7 @@ export interface Operations {
   newTOTP: { args: []; out: TOTPSecret }
   planDevices: { args: [body: Input<DeviceBatch>]; out: DevicePlan }
   prefer: { args: [ref: string, body: Input<NewPreference>]; out: Policy }
+  printEnrolKey: { args: [ref: string, body: Input<EnrolKeySecret>]; out: MintedEnrolKey }
   readmitGateway: { args: [ref: string]; out: Readmitted }
   rekeyDevice: { args: [ref: string, body: Input<NewKey>]; out: Enrolment }
   removeDevice: { args: [ref: string]; out: unknown }
@@ -1437,6 +1492,7 @@ export interface User {
   totp_missing: boolean
   recovery_codes: number
   disabled: boolean
+  groups: Array<string> | null
   devices: Array<string> | null
   invitations: number
   join_tokens: number
@@ -1448,6 +1504,10 @@ export interface UserChange {
   role?: string | null
   reset_totp?: boolean
   disabled?: boolean | null
+  groups?: Array<string> | null
+  join?: Array<string> | null
+  leave?: Array<string> | null
+  force?: boolean
 }
 
 export interface VirtualAddress {

@@ -1,0 +1,105 @@
+package cluster
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"gatemesh/cluster/crdt"
+)
+
+// UserEdit adds, changes or removes a user in a [Change]. An edit that adds a user comes from [Store.PlanNewUser].
+type UserEdit struct {
+	Name       string
+	ID         string // User.ID
+	Remove     bool
+	UserChange // By is ignored
+
+	generation uint64 // of a new user; 0: the user exists
+}
+
+// PlanNewUser returns an edit that adds a user, who needs a Role and a Verifier. The ID is chosen now, so that devices and rules
+// in the same change can refer to the user. The error may be a *NameError.
+func (s *Store) PlanNewUser(name string) (edit UserEdit, err error) {
+	if err := checkName(name); err != nil {
+		return edit, err
+	}
+	err = s.View(func(txn snapshot) error {
+		e, err := txn.Entity(userRef(name))
+		if err == nil {
+			generation := crdt.NextGeneration(e.Generation(), crdt.WallTime(s.now()))
+			edit = UserEdit{Name: name, ID: name + "/" + strconv.FormatUint(generation, 16), generation: generation}
+		}
+		return err
+	})
+	return edit, err
+}
+
+// editUser applies one edit. It returns an *ExistsError if a new user's name was taken since the plan, and an error that wraps
+// ErrNotFound if an existing user was removed.
+func (t *tx) editUser(edit UserEdit, now time.Time) error {
+	r := userRef(edit.Name)
+	e, err := t.Entity(r)
+	switch {
+	case err != nil:
+		return err
+	case edit.generation != 0 && (e.Alive() || e.Generation() >= edit.generation):
+		return &ExistsError{Field: "user", Value: edit.Name, ID: edit.Name}
+	case edit.generation != 0:
+		err = cmp.Or(
+			t.Write(r, cell{Generation: edit.generation}),
+			t.Put(r, fieldCreated, []byte(formatTime(now))),
+			t.putOwner(Owner{Method: MethodPassword, Person: edit.ID, Name: edit.Name}),
+		)
+	case !e.Alive() || userID(edit.Name, e) != edit.ID:
+		return fmt.Errorf("user %q: %w", edit.Name, ErrNotFound)
+	case edit.Remove:
+		return t.Delete(r)
+	}
+	// The password is written first, because that resets the fields that an evicted gateway wrote.
+	password, rest := UserChange{Verifier: edit.Verifier}, edit.UserChange
+	rest.Verifier = nil
+	return cmp.Or(err, t.changeUser(r, e, password), t.changeUser(r, e, rest))
+}
+
+// Owned lists what belongs to a person whom a [Change] may disable, enable or remove. The change disables or re-enables the
+// devices, as SetOwnedDevices does. If the person ends up disabled or removed, it also revokes the invitations and join tokens.
+type Owned struct {
+	Owner        string // Owner.ID
+	Devices      []Key
+	KeepDisabled []Key // devices that must stay disabled when the person is enabled
+	Invitations  []GrantID
+	JoinTokens   []TokenID
+}
+
+func (o Owned) steps() []step {
+	ifDisabled := func(t *tx, revoke func() error) error {
+		owner, err := readOwner(t, o.Owner)
+		if err != nil || !owner.Disabled {
+			return err
+		}
+		if err := revoke(); !errors.Is(err, ErrNotFound) {
+			return err
+		}
+		return nil
+	}
+	return slices.Concat(
+		stepsFor(o.KeepDisabled, func(t *tx, key Key) error {
+			e, err := t.aliveDevice(key)
+			if err != nil {
+				return err
+			}
+			return t.disable(key, e)
+		}),
+		stepsFor(o.Devices, (*tx).followOwner),
+		stepsFor(o.Invitations, func(t *tx, id GrantID) error {
+			return ifDisabled(t, func() error { return t.Delete(grantRef(GrantInvitation, id)) })
+		}),
+		stepsFor(o.JoinTokens, func(t *tx, id TokenID) error {
+			return ifDisabled(t, func() error { return t.revokeToken(id) })
+		}),
+	)
+}

@@ -1,0 +1,40 @@
+package cli
+
+import (
+	"os"
+	"strings"
+	"testing"
+
+	"gatemesh/node/api"
+)
+
+// TestSchemaPage fails if the published schema is not what the program prints. To update the file:
+//
+//	go test ./node/cli -run TestSchemaPage -update
+func TestSchemaPage(t *testing.T) {
+	const path = "../../docs/" + schemaFile
+	var want strings.Builder
+	if status := Main([]string{"gatemesh", "config", "schema"}, &want, &want); status != exitOK {
+		t.Fatalf("status %d: %s", status, &want)
+	}
+	if *update {
+		if err := os.WriteFile(path, []byte(want.String()), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	is, err := os.ReadFile(path)
+	if err != nil || strings.ReplaceAll(string(is), "\r\n", "\n") != want.String() {
+		t.Errorf("%s is not what the program prints (%v); run: go test ./node/cli -run TestSchemaPage -update", path, err)
+	}
+}
+
+// A value in the cluster must not become a reference by being exported and applied.
+func TestExportEscapesReferences(t *testing.T) {
+	for _, stored := range []string{"file:/etc/passwd", "env:PATH", "literal:x", "plain"} {
+		cfg := api.Config{Receivers: []api.ConfigReceiver{{Name: "hook", CA: new(stored)}}}
+		escapeReferences(&cfg)
+		if err := resolveReferences(&cfg, "."); err != nil || *cfg.Receivers[0].CA != stored {
+			t.Errorf("%q is read as %.20q, %v", stored, *cfg.Receivers[0].CA, err)
+		}
+	}
+}

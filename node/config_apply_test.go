@@ -1,0 +1,254 @@
+package node_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/agent/control"
+)
+
+// document parses the fields of an [api.ConfigApply], where those of its Config stand at the top level.
+func document(t *testing.T, format string, args ...any) (a api.ConfigApply) {
+	t.Helper()
+	text := []byte("{" + fmt.Sprintf(format, args...) + "}")
+	noError(t, json.Unmarshal(text, &a))
+	noError(t, json.Unmarshal(text, &a.Config))
+	return a
+}
+
+// applyTwice applies a document and checks the changes. It then checks that neither the same document nor an export writes
+// anything.
+func applyTwice(ctx context.Context, t *testing.T, g *nodetest.Gateway, a api.ConfigApply, want string) {
+	t.Helper()
+	out, err := g.ApplyConfig(ctx, a)
+	noError(t, err)
+	var got []string
+	for _, c := range out.Changes {
+		got = append(got, strings.TrimSpace(c.What+" "+c.Object+" "+strings.Join(c.Fields, ", ")))
+	}
+	if got := strings.Join(got, "; "); got != want {
+		t.Errorf("changes:\n%s\nwant:\n%s", got, want)
+	}
+	time.Sleep(2 * time.Second) // for the background work on the devices of disabled owners
+	store, _ := node.Inside(g.Node)
+	for i, again := range []api.ConfigApply{a, {Config: succeeds(g.Config(ctx, false))}, {Config: succeeds(g.Config(ctx, true))}} {
+		if again.Config.Rules != nil { // an apply stores the defaults of a new cluster
+			again.Config.Rules.Defaults = api.RuleDefaults{}
+		}
+		before := store.Digest()
+		if out, err := g.ApplyConfig(ctx, again); err != nil || len(out.Changes) > 0 || !bytes.Equal(before, store.Digest()) {
+			t.Errorf("repetition %d of %q: %v, %v, or the store has changed", i, want, out.Changes, err)
+		}
+	}
+}
+
+// applyRefused checks that a document is refused without a write and without showing a secret.
+func applyRefused(ctx context.Context, t *testing.T, g *nodetest.Gateway, a api.ConfigApply, says string) {
+	t.Helper()
+	store, _ := node.Inside(g.Node)
+	synctest.Wait()
+	before := store.Digest()
+	_, err := g.ApplyConfig(ctx, a)
+	e, ok := errors.AsType[*api.Error](err)
+	if !ok || !strings.Contains(e.Message, says) || strings.Contains(e.Message+e.Hint, "hush") || !bytes.Equal(before, store.Digest()) {
+		t.Errorf("got %v, want %q and an unchanged store", err, says)
+	}
+}
+
+func TestConfigUsers(t *testing.T) {
+	t.Parallel()
+	withAnna(t, func(t *testing.T, _ *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
+		ctx, key := t.Context(), newPublicKey()
+		const anna = `{"name":"anna","password":"korrekt pferd"}`
+		file := func(ben, laptop string) api.ConfigApply {
+			return document(t, `"users":[%s,{"name":"ben","initial_password":"hush hush hush",%s}],
+				"devices":[{"name":"laptop","key":%q,"owner":"ben",%s}],
+				"rules":{"defaults":{"networks":"deny"},"rules":[{"from":"user:ben","to":"10.1.0.1"},{"from":"group:staff","to":"10.2.0.1"},
+					{"from":"laptop","to":"10.1.0.1:22","expect":"allow"},{"from":"laptop","to":"10.2.0.1:22","expect":"allow"}]}`, anna, ben, key, laptop)
+		}
+		succeeds(a.ApplyConfig(ctx, file(`"groups":["staff"]`, `"enabled":true`))) // rules and a device refer to a user who is new
+		applyTwice(ctx, t, a, file(`"groups":["staff"]`, `"enabled":true`), "")
+		letsIn(t, a, l.Token, "")
+		if ben := succeeds(b.ListUsers(ctx))[1]; ben.Role != api.RoleUser || !slices.Equal(ben.Devices, []string{"laptop"}) {
+			t.Errorf("%+v", ben)
+		}
+		succeeds(b.Login(ctx, api.Credentials{Name: "ben", Password: "hush hush hush"}))
+		noError(t, a.SetPassword(ctx, "ben", api.Password{Password: "his own choice"}))
+		applyTwice(ctx, t, a, file(`"role":"viewer"`, `"enabled":true`), "changed user ben role: user → viewer")
+		applyRefused(ctx, t, a, file(`"groups":[]`, `"enabled":true`), "would break")
+
+		succeeds(a.ApplyConfig(ctx, file(`"enabled":false`, `"enabled":true`)))
+		wantEnabled(t, "", a) // without the background work
+		applyTwice(ctx, t, a, file(`"enabled":false`, `"enabled":true`), "")
+		applyTwice(ctx, t, a, document(t, `"merge":true,"users":[{"name":"ben","enabled":true}]`), "changed user ben enabled: false → true")
+		wantEnabled(t, "laptop", a, b)
+		succeeds(a.ChangeUser(ctx, "ben", api.UserChange{Disabled: new(true)}))
+		applyTwice(ctx, t, a, file(`"enabled":true`, `"enabled":false`), "changed user ben enabled: false → true")
+		wantEnabled(t, "", a, b)
+		applyTwice(ctx, t, a, file(`"enabled":true`, `"enabled":true`), "changed device laptop enabled: false → true")
+
+		for users, says := range map[string]string{
+			anna:                                   "1 users are not in the file: ben",
+			anna + "," + anna:                      "in the file twice",
+			`{"name":"cleo"}`:                      "needs a password",
+			`{"name":"cleo","password":"hush"}`:    "too short",
+			`{"name":"ben","role":"king"}`:         "not a valid role",
+			`{"name":"ben","groups":["No Group"]}`: "not a valid group",
+			`{"name":"ben","password":"hush hush hush","initial_password":"hush hush hush"}`: "two passwords",
+		} {
+			applyRefused(ctx, t, a, document(t, `"settings":{"audit-days":"7"},"users":[%s]`, users), says)
+		}
+		applyTwice(ctx, t, a, document(t, `"remove":true,"users":[%s],"devices":[{"name":"laptop","key":%q,"owner":"ben"}],"rules":{}`, anna, key),
+			"removed user ben; "+removedRules(succeeds(a.ApplyConfig(ctx, document(t, `"dry_run":true,"rules":{}`)))))
+		wantEnabled(t, "", a, b)
+	})
+}
+
+// A directory's group that appears later neither takes over an exported rule nor makes it ambiguous.
+func TestConfigExportsLocalGroups(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "namesake", 1, 0, func(f *fleet) {
+		t, ctx, g := f.t, f.t.Context(), f.last()
+		succeeds(g.ApplyConfig(ctx, document(t, `"rules":{"rules":[{"from":"group:staff","to":"10.2.0.1"}]}`)))
+		store, _ := node.Inside(g.Node)
+		noError(t, store.ChangeOwner(ctx, api.ByOIDC, "1", func(o *cluster.Owner) { o.Name, o.Groups = "dora", []string{"staff"} }))
+		applyTwice(ctx, t, g, api.ConfigApply{}, "")
+	})
+}
+
+func removedRules(out api.ConfigApplied) string {
+	var all []string
+	for _, c := range out.Changes {
+		all = append(all, c.What+" "+c.Object)
+	}
+	return strings.Join(all, "; ")
+}
+
+func TestConfigRefusesLockOut(t *testing.T) {
+	t.Parallel()
+	withAnna(t, func(t *testing.T, _ *nodetest.World, a, _ *nodetest.Gateway, l api.NewLogin) {
+		socket, anna := t.Context(), api.WithCaller(t.Context(), l.Caller)
+		token := succeeds(a.CreateAPIToken(anna, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin}))
+		robot := api.WithCaller(socket, succeeds(a.Authenticate(socket, token.Secret)))
+		const ben = `{"name":"ben","role":"admin","password":"a long password"}`
+		for _, users := range []string{``, `{"name":"anna","role":"viewer"}`, `{"name":"anna","enabled":false}`} {
+			applyRefused(socket, t, a, document(t, `"remove":true,"users":[%s]`, users), "last administrator")
+			applyRefused(anna, t, a, document(t, `"remove":true,"force":true,"users":[%s]`, users), "last administrator")
+			for _, author := range []context.Context{anna, robot} {
+				applyRefused(author, t, a, document(t, `"remove":true,"users":[%s]`, strings.Trim(ben+","+users, ",")), "lock you out")
+			}
+		}
+
+		_, laptop := addOwnDevice(t, a, l, "laptop")
+		inTunnel := api.Caller{Role: api.RoleAdmin, Address: netip.MustParseAddr(laptop.Device.Addresses[0])}
+		handOver := document(t, `"users":[%s,{"name":"anna","enabled":false}]`, ben)
+		applyRefused(api.WithCaller(socket, inTunnel), t, a, handOver, "disconnects anna.laptop")
+		rekey := document(t, `"merge":true,"devices":[{"name":"anna.laptop","key":%q}]`, newPublicKey())
+		applyRefused(api.WithCaller(socket, inTunnel), t, a, rekey, "disconnects anna.laptop")
+		handOver.Force = true
+		succeeds(a.ApplyConfig(anna, handOver))
+		applyTwice(socket, t, a, document(t, `"remove":true,"force":true,"users":[]`), "removed user anna; removed user ben")
+	})
+}
+
+func TestConfigReceiversAndEnrolKeys(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "receivers", 1, 0, func(f *fleet) {
+		t, ctx, g := f.t, f.t.Context(), f.last()
+		receiver := func(fields string) api.ConfigApply { return document(t, `"receivers":[{"name":"hook",%s}]`, fields) }
+		applyTwice(ctx, t, g, receiver(`"kind":"webhook","url":"https://a.example/hush","secret":"hush"`), "added receiver hook")
+		applyTwice(ctx, t, g, receiver(`"severity":"critical"`), "changed receiver hook severity: warning → critical")
+		applyRefused(ctx, t, g, receiver(`"url":"https://b.example/hush"`), "for another server")
+		applyRefused(ctx, t, g, receiver(`"url":"https://a.example/other"`), "for another server")
+		applyRefused(ctx, t, g, receiver(`"kind":"slack","secret":""`), "may contain a secret")
+		if export := string(succeeds(json.Marshal(succeeds(g.Config(ctx, true))))); strings.Contains(export, "hush") {
+			t.Errorf("the export has a secret: %s", export)
+		}
+		applyRefused(ctx, t, g, receiver(`"url":"hush","secret":"hush"`), `receiver "hook": the URL is missing`)
+		applyTwice(ctx, t, g, receiver(`"url":"https://b.example/hush","secret":"hush2"`),
+			"changed receiver hook server: https://a.example → https://b.example, url, secret")
+		if all := succeeds(g.ListReceivers(ctx)); len(all) != 1 || all[0].Server != "https://b.example" {
+			t.Errorf("%+v", all)
+		}
+	})
+	withFleet(t, "enrol keys", 1, 0, func(f *fleet) {
+		t, ctx, g := f.t, cluster.WithActor(f.t.Context(), cluster.Actor{Name: "anna"}), f.last()
+		first, second := strings.Repeat("hush1", 6), strings.Repeat("hush2", 6)
+		file := func(secret, fields string) api.ConfigApply {
+			return document(t, `"enrol_keys":[{"name":"kiosks","secret":%q,%s}]`, secret, fields)
+		}
+		printed := func(secret string) control.EnrolKey {
+			return succeeds(control.ParseEnrolKey(succeeds(g.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: secret})).Secret))
+		}
+		const expires = `"expires":"2001-01-01T00:00:00Z"`
+		applyRefused(ctx, t, g, file("", expires), "has no secret")
+		applyRefused(ctx, t, g, file("hush", expires), "26 to 64")
+		applyRefused(ctx, t, g, file(first, `"uses":2`), "needs an expiry")
+		applyTwice(ctx, t, g, file(first, expires), "added enrol key kiosks")
+		if _, err := g.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: second}); !refused(err, "not the secret") {
+			t.Errorf("a wrong secret: %v", err)
+		}
+		key := printed(first)
+		wantEnrolment(t, g, key, control.DeviceActive, api.TokenUsed)
+		applyTwice(ctx, t, g, file(key.Text(), expires), "") // neither a new key nor a new count
+		wantEnrolment(t, g, key, control.KeyUsedUp, api.TokenUsed)
+		applyTwice(ctx, t, g, file(first, `"uses":2,"approve":true`), "changed enrol key kiosks uses: 1 → 2, approve: false → true")
+		wantEnrolment(t, g, key, control.DevicePending, api.TokenUsed)
+		if audit := fmt.Sprint(succeeds(g.ListAudit(ctx, api.AuditQuery{}))); !strings.Contains(audit, "{uses 1 2}") {
+			t.Errorf("the audit log lacks the change: %s", audit)
+		}
+
+		applyTwice(ctx, t, g, file(second, expires), "changed enrol key kiosks secret")
+		wantEnrolment(t, g, key, control.KeyUnknown, api.TokenOpen)
+		wantEnrolment(t, g, printed(second), control.DevicePending, api.TokenOpen)
+		noError(t, g.RevokeEnrolKey(ctx, "kiosks"))
+		applyRefused(ctx, t, g, file(second, expires), "was revoked")
+	})
+}
+
+// Applying an export or an old file does not make valid what an evicted gateway wrote or knows.
+func TestConfigAfterAnEviction(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx := t.Context()
+		a, b, stolen := three(t, nodetest.New(t, 32))
+		const key = `"enrol_keys":[{"name":"kiosks","secret":"%026d","expires":"2001-01-01T00:00:00Z"%s}]`
+		succeeds(a.ApplyConfig(ctx, document(t, key, 1, "")))
+		time.Sleep(time.Second)
+		a.Disconnect()
+		time.Sleep(5 * time.Second)
+		succeeds(stolen.ApplyConfig(ctx, document(t, key+`,"users":[{"name":"eve","role":"admin","groups":["staff"],"password":"a long password"}],
+			"receivers":[{"name":"spy","kind":"syslog","url":"udp://10.9.9.9"}]`, 1, `,"tags":["admins"]`)))
+		time.Sleep(time.Second)
+		stolen.Kill()
+		succeeds(a.EvictGateway(ctx, stolen.Name, api.EvictOptions{}))
+		a.Reconnect()
+		time.Sleep(time.Minute)
+
+		export := succeeds(b.Config(ctx, true))
+		if got := string(succeeds(json.Marshal([]any{export.Users, export.Receivers}))); got != `[[{"name":"eve","groups":[]}],[{"name":"spy"}]]` {
+			t.Errorf("exported: %s", got)
+		}
+		applyTwice(ctx, t, b, document(t, key, 1, ""), "")
+		applyRefused(ctx, t, b, document(t, key, 1, `,"uses":5`), "is suspended")
+		applyTwice(ctx, t, b, document(t, key, 2, ""), "changed enrol key kiosks tags: admins → none, secret")
+		applyTwice(ctx, t, b, document(t, `"users":[{"name":"eve","enabled":true,"password":"a long password"}]`),
+			"changed user eve enabled: true → true, password")
+		if l := succeeds(b.Login(ctx, api.Credentials{Name: "eve", Password: "a long password"})); l.Role != api.RoleUser {
+			t.Errorf("eve has the role %s", l.Role)
+		}
+	})
+}

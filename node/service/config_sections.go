@@ -1,0 +1,102 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/vpn/agent/control"
+)
+
+// maxSection limits the users, receivers and enrol keys of a document, each.
+const maxSection = 10_000
+
+// checkSections refuses a document with too many users, receivers or enrol keys, or with a name twice.
+func checkSections(c api.Config) error {
+	return cmp.Or(
+		checkSection("user", c.Users, func(u api.ConfigUser) string { return u.Name }),
+		checkSection("receiver", c.Receivers, func(r api.ConfigReceiver) string { return r.Name }),
+		checkSection("enrol key", c.EnrolKeys, func(k api.ConfigEnrolKey) string { return k.Name }),
+	)
+}
+
+func checkSection[T any](noun string, all []T, name func(T) string) error {
+	if len(all) > maxSection {
+		return api.Errorf(api.Invalid, "split it, and apply the parts with --merge", "the file has more than %d %ss", maxSection, noun)
+	}
+	seen := map[string]bool{}
+	for _, x := range all {
+		if seen[name(x)] {
+			return api.Errorf(api.Invalid, "names are unique", "%s %.70q is in the file twice", noun, name(x))
+		}
+		seen[name(x)] = true
+	}
+	return nil
+}
+
+// exportSections sets the users, receivers and enrol keys of c, without their secrets.
+func (s *Service) exportSections(c *api.Config) error {
+	var err1, err2, err3 error
+	c.Users, err1 = s.configUsers()
+	c.Receivers, err2 = s.running.Load().Alerts.ConfigReceivers()
+	c.EnrolKeys, err3 = s.cfg.Access.ConfigEnrolKeys()
+	return cmp.Or(err1, err2, err3)
+}
+
+// addReceivers adds a document's receivers to p.
+func (s *Service) addReceivers(p *configPlan, a api.ConfigApply) error {
+	if a.Config.Receivers == nil {
+		return nil
+	}
+	plan, err := s.running.Load().Alerts.PlanReceivers(a.Config.Receivers, a.Merge, s.cfg.Outbound.CheckURL)
+	p.change.Alerts, p.Changes = plan.Settings, append(p.Changes, plan.Changes...)
+	return cmp.Or(err, checkRemovals(a, "receivers", plan.Removed))
+}
+
+// addEnrolKeys adds a document's enrol keys to p.
+func (s *Service) addEnrolKeys(p *configPlan, a api.ConfigApply) error {
+	if a.Config.EnrolKeys == nil {
+		return nil
+	}
+	keys, err := s.store.WireGuardKeys()
+	if err != nil || len(keys) == 0 {
+		return cmp.Or[error](err, errNoWireGuardKey)
+	}
+	want := slices.Clone(a.Config.EnrolKeys)
+	for i := range want {
+		want[i].Secret = enrolSecret(want[i].Secret)
+	}
+	plan, err := s.cfg.Access.PlanEnrolKeys(want, a.Merge, keys[0].ID)
+	p.change.EnrolKeys, p.Changes, p.Warnings = plan.EnrolKeyEdits, append(p.Changes, plan.Changes...), append(p.Warnings, plan.Warnings...)
+	return cmp.Or(configError(err), checkRemovals(a, "enrol keys", plan.Removed))
+}
+
+// enrolSecret returns the secret within a whole enrol key. It returns any other text unchanged.
+func enrolSecret(text string) string {
+	if key, err := control.ParseEnrolKey(text); err == nil {
+		return key.Secret
+	}
+	return text
+}
+
+// PrintEnrolKey implements [api.PrintEnrolKey].
+func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySecret) (api.MintedEnrolKey, error) {
+	secret := enrolSecret(in.Secret)
+	described, pinned, err := s.cfg.Access.EnrolKeyWithSecret(ref, secret)
+	if err != nil {
+		return api.MintedEnrolKey{}, err
+	}
+	keys, err := s.store.WireGuardKeys()
+	i := slices.IndexFunc(keys, func(k cluster.KeyPair) bool { return k.ID == pinned })
+	if i < 0 {
+		return api.MintedEnrolKey{}, cmp.Or[error](err, errNoWireGuardKey)
+	}
+	key, err := s.enrolKeyFor(keys[i], in.Addresses)
+	if err != nil {
+		return api.MintedEnrolKey{}, err
+	}
+	key.Secret = secret
+	return api.MintedEnrolKey{EnrolKey: described, Secret: key.Text(), Addresses: key.Addresses}, nil
+}
