@@ -82,7 +82,7 @@ type networkTable struct {
 	Name     string         `toml:"name" required:"true"`
 	Prefixes []netip.Prefix `toml:"prefixes" help:"address ranges, such as 10.1.0.0/16"`
 	Via      []string       `toml:"via" help:"gateways that reach the network"`
-	Probe    string         `toml:"probe,omitempty" help:"address in the network that the gateways probe"`
+	Probe    string         `toml:"probe,omitempty" help:"host that the gateways check by ping, or by TCP with a port"`
 	Routed   bool           `toml:"routed,omitempty" help:"do not masquerade the addresses of devices"`
 }
 

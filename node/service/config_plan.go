@@ -168,7 +168,7 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 		return nil, err
 	}
 	out := &api.ConfigRules{Defaults: ruleDefaults(c.Defaults), Rules: []api.NewRule{}}
-	groups := s.groups(c.People)
+	groups := s.ruleEnds(c).groups()
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
 		r.From, r.To = unambiguousGroup(groups, r.From), unambiguousGroup(groups, r.To)
 		out.Rules = append(out.Rules, writtenRule(c, r))

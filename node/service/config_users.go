@@ -176,7 +176,7 @@ func (p *userPlan) people(all cluster.People) cluster.People {
 // unambiguousGroup returns end, with the source "local" if its name alone would select a directory's group or be ambiguous.
 func unambiguousGroup(groups []api.Group, end cluster.Selector) cluster.Selector {
 	if source, _ := cluster.SplitSource(end.Name); end.Kind == cluster.SelectGroup && source == "" {
-		if id, _, _ := findGroup(groups, end.Name); id != end.Name {
+		if id, _ := findGroup(groups, end.Name); id != end.Name {
 			end.Name = cluster.SourceLocal + "/" + end.Name
 		}
 	}

@@ -378,6 +378,7 @@ export interface Device {
   keepalive?: number | null
   tags?: Array<string> | null
   owner: string
+  owner_id: string
   expires: string | null
   expired: boolean
   file: DeviceFile | null
@@ -1073,6 +1074,7 @@ export interface Operations {
   listLogins: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Login> }
   listNetworks: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Network> }
   listOwnDevices: { args: []; out: OwnDeviceList }
+  listPeople: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Person> }
   listReceivers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Receiver> }
   listRules: { args: []; out: Rulebook }
   listSettings: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Setting> }
@@ -1133,6 +1135,7 @@ export interface Operations {
   showLoginMethods: { args: []; out: LoginMethods }
   showNetwork: { args: [ref: string]; out: Network }
   showOverview: { args: []; out: Overview }
+  showPerson: { args: [ref: string]; out: PersonDetails }
   showPolicy: { args: []; out: Policy }
   showPoolConfig: { args: [query?: { secrets?: boolean }]; out: PoolConfig }
   showStatus: { args: []; out: Status }
@@ -1175,6 +1178,29 @@ export interface Password {
 export interface PasswordChange {
   old: string
   new: string
+}
+
+export interface Person {
+  id: string
+  name: string
+  source: string
+  selector: string
+  groups: Array<string> | null
+  disabled: boolean
+  devices: number
+}
+
+export interface PersonDetails {
+  id: string
+  name: string
+  source: string
+  selector: string
+  groups: Array<string> | null
+  disabled: boolean
+  devices: number
+  user: User | null
+  owned: Array<Device> | null
+  rules: Array<Rule> | null
 }
 
 export interface Policy {
@@ -1485,6 +1511,7 @@ export interface Trunk {
 }
 
 export interface User {
+  id: string
   name: string
   role: string
   created: string
