@@ -237,10 +237,14 @@ export interface Config {
   networks?: Array<NewNetwork> | null
   devices: Array<ConfigDevice> | null
   rules?: ConfigRules | null
+  users?: Array<ConfigUser> | null
+  receivers?: Array<ConfigReceiver> | null
+  enrol_keys?: Array<ConfigEnrolKey> | null
 }
 
 export interface ConfigApplied {
   changes: Array<ConfigChange> | null
+  warnings?: Array<string> | null
 }
 
 export interface ConfigApply {
@@ -273,9 +277,44 @@ export interface ConfigDevice {
   tags?: Array<string> | null
 }
 
+export interface ConfigEnrolKey {
+  name: string
+  secret?: string
+  expires?: string
+  uses?: number | null
+  tags?: Array<string> | null
+  approve?: boolean | null
+  ephemeral?: boolean | null
+}
+
+export interface ConfigReceiver {
+  name: string
+  kind?: string | null
+  url?: string | null
+  user?: string | null
+  secret?: string | null
+  ca?: string | null
+  certificate?: string | null
+  key?: string | null
+  framing?: string | null
+  from?: string | null
+  to?: Array<string> | null
+  categories?: Array<string> | null
+  severity?: string | null
+}
+
 export interface ConfigRules {
   defaults: RuleDefaults
   rules: Array<NewRule> | null
+}
+
+export interface ConfigUser {
+  name: string
+  role?: string
+  enabled?: boolean | null
+  groups?: Array<string> | null
+  password?: string
+  initial_password?: string
 }
 
 export interface Confirmation {
@@ -470,6 +509,11 @@ export interface EnrolKey {
   created_by: string
   created: string
   expires: string
+}
+
+export interface EnrolKeySecret {
+  secret: string
+  addresses?: Array<string> | null
 }
 
 export interface Enrolment {
@@ -1089,6 +1133,7 @@ export interface Operations {
   newTOTP: { args: []; out: TOTPSecret }
   planDevices: { args: [body: Input<DeviceBatch>]; out: DevicePlan }
   prefer: { args: [ref: string, body: Input<NewPreference>]; out: Policy }
+  printEnrolKey: { args: [ref: string, body: Input<EnrolKeySecret>]; out: MintedEnrolKey }
   readmitGateway: { args: [ref: string]; out: Readmitted }
   rekeyDevice: { args: [ref: string, body: Input<NewKey>]; out: Enrolment }
   removeDevice: { args: [ref: string]; out: unknown }
