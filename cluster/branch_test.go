@@ -110,14 +110,14 @@ func TestOlderBranchWins(t *testing.T) {
 
 	var told []Ref
 	a.Subscribe(func(refs []Ref) { told = append(told, refs...) })
-	removed, err := a.TakeDevice(t.Context(), testKey(3))
+	removed, err := a.TakeDevices(t.Context(), []Key{testKey(3)})
 	check(t, err)
 	for _, kind := range []string{KindBranch, kindDevice} {
 		if !slices.Contains(told, Ref{kind, KeyString(testKey(1))}) {
 			t.Errorf("subscribers were not told of the %s that has won: %v", kind, told)
 		}
 	}
-	check(t, a.RestoreDevice(t.Context(), removed))
+	check(t, a.RestoreDevices(t.Context(), removed))
 	wantBranches(t, "br1 10.20.0.0/16 10.21.0.0/24; br2 !10.20.0.0/16", a)
 }
 

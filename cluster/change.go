@@ -72,6 +72,9 @@ func (s *Store) updateAll(ctx context.Context, steps []step) error {
 	if len(steps) == 0 {
 		return nil
 	}
+	if IsDryRun(ctx) {
+		return cmp.Or(s.Refusal(), s.dryRun(steps...))
+	}
 	err := s.update(ctx, sequence(steps))
 	// An address that a step releases is free only in the next transaction, so a split may also make room in the pool.
 	if !errors.Is(err, ErrTooLarge) && !errors.Is(err, ErrPoolFull) {
@@ -83,8 +86,9 @@ func (s *Store) updateAll(ctx context.Context, steps []step) error {
 	return s.updateInParts(context.WithValue(ctx, idempotencyContextKey{}, nil), steps)
 }
 
-// inParts calls write with consecutive parts of steps. It halves the parts when write returns ErrTooLarge.
-func inParts(steps []step, write func(part step, last bool) error) (done int, err error) {
+// inParts calls write with consecutive parts of steps. It halves the parts when write returns ErrTooLarge. It reports its progress
+// to ctx; see WithProgress.
+func inParts(ctx context.Context, steps []step, write func(part step, last bool) error) (done int, err error) {
 	for n := stepsPerWrite; done < len(steps); {
 		n = min(n, len(steps)-done)
 		switch err := write(sequence(steps[done:done+n]), done+n == len(steps)); {
@@ -94,6 +98,7 @@ func inParts(steps []step, write func(part step, last bool) error) (done int, er
 			return done, err
 		default:
 			done += n
+			reportProgress(ctx, done)
 		}
 	}
 	return done, nil
@@ -103,7 +108,7 @@ func inParts(steps []step, write func(part step, last bool) error) (done int, er
 func (s *Store) dryRun(steps ...step) error {
 	return s.View(func(txn snapshot) error {
 		writes := crdt.Overlay{}
-		_, err := inParts(steps, func(part step, _ bool) error { return s.DryRun(txn, writes, s.adapt(part)) })
+		_, err := inParts(context.Background(), steps, func(part step, _ bool) error { return s.DryRun(txn, writes, s.adapt(part)) })
 		return err
 	})
 }
@@ -116,7 +121,7 @@ func (s *Store) updateInParts(ctx context.Context, steps []step) error {
 	defer cancel(nil)
 	var pending errgroup.Group
 	pending.SetLimit(4)
-	done, err := inParts(steps, func(part step, last bool) error {
+	done, err := inParts(ctx, steps, func(part step, last bool) error {
 		if last {
 			if err := pending.Wait(); err != nil {
 				return err

@@ -9,6 +9,7 @@ import (
 	"reflect"
 	"slices"
 	"testing"
+	"time"
 
 	"gatemesh/cluster/crdt"
 )
@@ -109,7 +110,7 @@ func TestTimestampsFollowUncommittedWrites(t *testing.T) {
 	for _, before := range [][2]crdt.Overlay{{writes, nil}, {nil, writes}} {
 		inner, mine := crdt.TestHooks{}.TxAfter(before[0], before[1])
 		t1 := &tx{Tx: inner}
-		check(t, t1.saveTimestamps([]Key{removed, newer}, map[Key]Received{removed: taiOf(5), newer: taiOf(5)}, &c))
+		check(t, t1.saveTimestamps([]Key{removed, newer}, map[Key]Received{removed: taiOf(5), newer: taiOf(5)}, &c, time.Now()))
 		if len(mine) != 0 {
 			t.Errorf("written: %q", mine)
 		}

@@ -44,6 +44,7 @@ type deviceTable struct {
 	mu         sync.RWMutex // guards the fields below
 	byKey      map[Key]*DeviceRecord
 	received   map[Key]Received // see SaveTimestamps
+	lastSeen   map[Key]int64    // see LastSeen; Unix seconds
 	defaultMTU int              // SettingDeviceMTU; 0: not set
 	changed    map[Key]bool     // devices changed since the sorted slice was built; nil forces a full rebuild
 
@@ -54,7 +55,7 @@ type deviceTable struct {
 // loadDevices fills the table and the claims of branches when the store is opened.
 func (s *Store) loadDevices(txn snapshot) error {
 	x := &s.devices
-	x.byKey, x.received = map[Key]*DeviceRecord{}, map[Key]Received{}
+	x.byKey, x.received, x.lastSeen = map[Key]*DeviceRecord{}, map[Key]Received{}, map[Key]int64{}
 	note := func(r ref, stored, shown *entity) {
 		changes := []crdt.ChangedEntity{{Ref: r, Shown: shown, Stored: stored}}
 		s.updateDevices(nil, changes)
@@ -109,9 +110,14 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 func (x *deviceTable) noteTimestamp(at string, value []byte) {
 	var key Key
 	copy(key[:], at[1:])
-	if x.received[key] = decodeReceived(value); value == nil {
+	if value == nil {
 		delete(x.received, key)
+		delete(x.lastSeen, key)
+		return
 	}
+	r := decodeReceived(value)
+	x.received[key] = r
+	x.lastSeen[key], _ = binary.Varint(value[min(len(r.encode()), len(value)):]) // 0 if missing
 }
 
 // newRecord decodes a committed device. It returns nil for one that is deleted.
@@ -331,16 +337,29 @@ func (t *tx) resetClock(key Key, e *entity, now time.Time) error {
 // initiations are recognized after a restart. It ignores values below the stored one, and devices that do not exist.
 // Removing a device removes its timestamp.
 func (s *Store) SaveTimestamps(ctx context.Context, clocks map[Key]Received) error {
+	now := s.now()
 	for keys := range slices.Chunk(slices.Collect(maps.Keys(clocks)), timestampsPerWrite) {
-		if err := s.submit(ctx, func(t *tx) error { return t.saveTimestamps(keys, clocks, &s.devices) }); err != nil {
+		if err := s.submit(ctx, func(t *tx) error { return t.saveTimestamps(keys, clocks, &s.devices, now) }); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// saveTimestamps stores the timestamps of keys. It reads the database only for devices with uncommitted changes.
-func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received, committed *deviceTable) error {
+// LastSeen returns when SaveTimestamps last stored a newer timestamp of a device, or the zero time if it never did. That is when
+// this gateway learned of the device's last handshake initiation.
+func (s *Store) LastSeen(key Key) time.Time {
+	s.devices.mu.RLock()
+	defer s.devices.mu.RUnlock()
+	if at := s.devices.lastSeen[key]; at != 0 {
+		return time.Unix(at, 0)
+	}
+	return time.Time{}
+}
+
+// saveTimestamps stores the timestamps of keys, each followed by the current time.
+// It reads the database only for devices with uncommitted changes.
+func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received, committed *deviceTable, now time.Time) error {
 	for _, k := range keys {
 		committed.mu.RLock()
 		exists, known := committed.byKey[k] != nil, committed.received[k]
@@ -354,7 +373,7 @@ func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received, committed *devi
 			exists, known = e.Alive(), decodeReceived(b)
 		}
 		if exists && clocks[k].After(known) {
-			t.SetKey(timestampKey(k), clocks[k].encode())
+			t.SetKey(timestampKey(k), binary.AppendVarint(clocks[k].encode(), now.Unix()))
 		}
 	}
 	return nil

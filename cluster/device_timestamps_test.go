@@ -32,6 +32,9 @@ func TestSaveTimestamps(t *testing.T) {
 	want(0, 5)
 	want(1, 6)
 	want(2, 0) // never added
+	if s.LastSeen(testKey(0)).IsZero() || !s.LastSeen(testKey(2)).IsZero() {
+		t.Errorf("after a restart, last seen at %v and %v", s.LastSeen(testKey(0)), s.LastSeen(testKey(2)))
+	}
 	check(t, s.RemoveDevice(ctx, testKey(1)))
 	want(1, 0)
 	want(0, 5)

@@ -336,43 +336,6 @@ type BatchError struct {
 func (e *BatchError) Error() string { return fmt.Sprintf("device %d: %v", e.Index+1, e.Err) }
 func (e *BatchError) Unwrap() error { return e.Err }
 
-// ChooseAddresses fills in the Addresses that the new devices would get now. It writes and reserves nothing. It returns a
-// *BatchError that wraps an error of AddDesiredDevice.
-func (s *Store) ChooseAddresses(want []DesiredDevice) error {
-	return s.View(func(txn snapshot) error {
-		t := s.newTx(s.NewTx(txn))
-		for i := range want {
-			if err := t.chooseAddresses(&want[i]); err != nil {
-				return &BatchError{i, err}
-			}
-		}
-		return nil
-	})
-}
-
-func (t *tx) chooseAddresses(w *DesiredDevice) error {
-	if err := checkName(w.Name); err != nil {
-		return err
-	}
-	if err := t.checkNameFree(w.Name, w.Key); err != nil {
-		return err
-	}
-	if err := t.checkKeyFree(w.Key); err != nil {
-		return err
-	}
-	w.Addresses = make([]netip.Addr, 0, len(families))
-	for _, f := range families {
-		a, err := t.allocate(w.Key, f)
-		if err != nil {
-			return err
-		}
-		if a.IsValid() { // the address is invalid if an imported IPv6 prefix is full
-			w.Addresses = append(w.Addresses, a)
-		}
-	}
-	return nil
-}
-
 // AddDevices adds the devices whose keys do not exist yet, so it can be retried after a failure. Errors: those of PlanDevices
 // and Apply.
 func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
@@ -473,57 +436,7 @@ func (s *Store) updateEach(ctx context.Context, keys []Key, change func(*tx, Key
 	return s.updateAll(ctx, stepsFor(keys, change))
 }
 
-// RemovedDevice is the full state of a device at its removal, which a tombstone does not keep.
-type RemovedDevice struct {
-	Device
-	fields map[string][]byte
-}
-
-// TakeDevice is like RemoveDevice, but returns the state that RestoreDevice needs.
-func (s *Store) TakeDevice(ctx context.Context, key Key) (RemovedDevice, error) {
-	var r RemovedDevice
-	err := s.update(ctx, func(t *tx) (err error) {
-		if _, err := t.aliveDevice(key); err != nil {
-			return err
-		}
-		e := t.Shown(deviceRef(key))
-		if r.Device, err = deviceOf(t, key, e); err != nil {
-			return err
-		}
-		r.fields = map[string][]byte{}
-		for _, c := range e.Cells {
-			ranked := c.Field == "" || c.Field == fieldClockReset || strings.HasPrefix(c.Field, fieldOff)
-			lost := isAddressField(c.Field) && len(c.Value) > 0 && !slices.Contains(r.Addresses, addressOf(e, c.Field))
-			if !ranked && !lost {
-				r.fields[c.Field] = slices.Clone(c.Value)
-			}
-		}
-		if len(r.Networks) > 0 { // drop sinceMark, so that a claim made in the meantime wins
-			r.fields[fieldNetworks] = []byte(joinNetworks(r.Networks))
-		}
-		return t.removeDevice(key)
-	})
-	if err != nil {
-		return RemovedDevice{}, err // if ctx ended, the committer may still write to r
-	}
-	return r, nil
-}
-
-// RestoreDevice re-adds a removed device in one transaction. It returns an *ExistsError if the name or key has been taken
-// meanwhile, and an *AddressError if one of the addresses has been taken.
-func (s *Store) RestoreDevice(ctx context.Context, r RemovedDevice) error {
-	return s.update(ctx, func(t *tx) error {
-		if err := cmp.Or(t.checkKeyFree(r.Key), t.checkNameFree(r.Name, r.Key), t.checkAddressesFree(r.Device)); err != nil {
-			return err
-		}
-		if _, err := t.createDevice(r.Key, maps.Clone(r.fields)); err != nil || r.Enabled {
-			return err
-		}
-		return t.disable(r.Key, t.Stored(deviceRef(r.Key)))
-	})
-}
-
-// checkAddressesFree returns an *AddressError unless the addresses of the removed device d are available.
+// checkAddressesFree returns an *AddressError unless the addresses of the new or removed device d are available.
 func (t *tx) checkAddressesFree(d Device) error {
 	pool, err1 := t.pool()
 	hosts, err2 := t.reservations()
@@ -540,7 +453,7 @@ func (t *tx) checkAddressesFree(d Device) error {
 			reason = "is needed by the host of gateway " + gateway
 		}
 		if holders != nil {
-			reason = "belongs to another device now"
+			reason = "belongs to another device"
 		}
 		if reason != "" {
 			return &AddressError{d.Name, a, reason}

@@ -56,7 +56,7 @@ func TestRuleIDStaysWithItsDevice(t *testing.T) {
 	check(t, s.ChangeRules(ctx, RuleChange{Put: []Rule{allowAll("anna@" + id)}, Named: []Key{testKey(0)}}))
 	check(t, s.RenameDevice(ctx, testKey(0), "berta"))
 	must(s.RekeyDevice(ctx, testKey(0), testKey(1)))
-	check(t, s.RestoreDevice(ctx, must(s.TakeDevice(ctx, testKey(1)))))
+	check(t, s.RestoreDevices(ctx, must(s.TakeDevices(ctx, []Key{testKey(1)}))))
 	if d := must(s.Device(testKey(1))); d.RuleID != id {
 		t.Errorf("the device has the ID %q, want %q", d.RuleID, id)
 	}

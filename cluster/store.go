@@ -305,6 +305,9 @@ func (s *Store) notify(refs []Ref) {
 // update runs a local transaction and waits until it is durable. If ctx is canceled before the transaction starts, the
 // transaction does not run. If ctx is canceled later, the transaction may still be committed.
 func (s *Store) update(ctx context.Context, run func(*tx) error) error {
+	if IsDryRun(ctx) {
+		return s.updateAll(ctx, []step{run})
+	}
 	return s.updateAlways(ctx, s.unlessReadOnly(run))
 }
 

@@ -18,7 +18,7 @@ func (f *fleet) expireIn(d time.Duration) time.Time {
 	for _, d := range f.devices {
 		change.Devices = append(change.Devices, d.Name)
 	}
-	if err := f.gateways[0].SetDetails(f.t.Context(), change); err != nil {
+	if _, err := f.gateways[0].SetDetails(f.t.Context(), change); err != nil {
 		f.t.Fatal(err)
 	}
 	time.Sleep(20 * time.Millisecond)

@@ -51,7 +51,7 @@ func BenchmarkPage(b *testing.B) {
 	run("list", 0, func() { search(api.DeviceQuery{}) })
 	run("search", 0, func() { search(api.DeviceQuery{Page: api.Page{Search: "ice-12"}}) })
 	run("search after a write", 0, func() {
-		must(a.SetDetails(b.Context(), api.DetailChange{Devices: []string{"device-7"}, Details: api.Details{Note: new(time.Now().String())}}))
+		must(errorOf(a.SetDetails(b.Context(), api.DetailChange{Devices: []string{"device-7"}, Details: api.Details{Note: new(time.Now().String())}})))
 		search(api.DeviceQuery{Page: api.Page{Search: "ice-12"}})
 	})
 	run("connected by traffic", 0, func() { search(api.DeviceQuery{State: "connected", Page: api.Page{Sort: "-traffic"}}) })

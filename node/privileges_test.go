@@ -74,9 +74,9 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			"add many with the tag":     batch(tags("admins")),
 			"add with a rule's address": batch(api.Details{}, "100.64.9.9"),
 			"set the tag":               change("plain", "admins"),
-			"add the tag to many":       g.SetDetails(operator, api.DetailChange{Devices: []string{"plain"}, Tag: []string{"admins"}}),
-			"set the tag for a moment": g.SetDetails(operator,
-				api.DetailChange{Devices: []string{"plain"}, Details: tags("admins"), Untag: []string{"admins"}}),
+			"add the tag to many":       errorOf(g.SetDetails(operator, api.DetailChange{Devices: []string{"plain"}, Tag: []string{"admins"}})),
+			"set the tag for a moment": errorOf(g.SetDetails(operator,
+				api.DetailChange{Devices: []string{"plain"}, Details: tags("admins"), Untag: []string{"admins"}})),
 			"invite with the tag":       invite("admins"),
 			"rekey a tagged device":     rekey("boss"),
 			"rekey a named device":      rekey("named"),
@@ -176,7 +176,7 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 			f.ok(change(api.DeviceChange{Enabled: new(false), Details: details("expires", "2039-01-01T00:00:00Z")}))
 			check("enable", change(api.DeviceChange{Enabled: new(true)}))
 			check("extend", change(api.DeviceChange{Details: details("expires", "2041-01-01T00:00:00Z")}))
-			check("clear the expiry of", g.SetDetails(operator, api.DetailChange{Devices: []string{d.Name}, Details: details("expires", "")}))
+			check("clear the expiry of", errorOf(g.SetDetails(operator, api.DetailChange{Devices: []string{d.Name}, Details: details("expires", "")})))
 			check("detach", change(api.DeviceChange{Details: details("owner", "")}))
 			f.ok(g.RemoveDevice(admin, d.Name))
 			_, err := g.RestoreDevice(operator, d.Name)

@@ -51,6 +51,11 @@ func requestsInTwoParts() []twoParts {
 		{api.ChangeDevice, "two", `{"name":"three","enabled":false}`, `{"call_at":"nowhere"}`, ""},
 		{api.SetDetails, "", `{"devices":["one"],"networks":["10.31.0.0/16"]}`, `{"keepalive":70000}`, ""},
 		{api.SetDetails, "", `{"devices":["one"],"note":"n","tag":["staff"]}`, `{"devices":["one","nobody"]}`, ""},
+		{api.SetDetails, "", `{"devices":["o*","tag:staff"],"enabled":false}`, `{"filter":{"seen":"lately"}}`, ""},
+		{api.AddDevice, "", device("brief"), `{"name":"one"}`, ""},
+		{api.RemoveDevices, "", `{"devices":["brief"]}`, `{"devices":["brief","nobody-*"]}`, ""},
+		{api.RestoreDevices, "", `{"devices":["brief"]}`, `{"devices":["brief","nobody"]}`, ""},
+		{api.RemoveDevices, "", `{"devices":["br*"]}`, `{"filter":{"state":"none"}}`, ""},
 		{api.RekeyDevice, "one", `{"public_key":"` + newPublicKey() + `"}`, `{"file":{"mtu":1}}`, ""},
 		{api.RenewDeviceFile, "one", `{"mtu":1280}`, `{"dns":"no such!"}`, ""},
 		{api.AddOwnDevice, "", device("laptop"), `{"name":"-"}`, ""},
@@ -80,6 +85,7 @@ func requestsInTwoParts() []twoParts {
 var withoutTwoParts = map[string][]fmt.Stringer{
 	"it changes no configuration": {
 		api.PlanDevices, api.InspectGateway, api.TestReceivers, api.TestDirectory, api.EncryptedBackup, api.ShowAdoptionCode, api.DrainGateway,
+		api.CheckFiles, api.SelectDevices, api.ExportDevices, api.ParseDevices,
 	},
 	"it has one value, perhaps with force": {
 		api.SetPolicy, api.Prefer, api.SetRole, api.SetPassword, api.ResolveConflict, api.RetireKey, api.ResetGateway,

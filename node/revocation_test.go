@@ -64,7 +64,7 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 	withFleet(t, "holds within a second", 2, 12, func(f *fleet) {
 		ctx, a, b := f.t.Context(), f.gateways[0], f.gateways[1]
 		d := f.devicesAt(b, 6)
-		f.ok(a.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Tag: []string{"desk"}}))
+		f.ok(errorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Tag: []string{"desk"}})))
 		rules := f.changeRules(a, api.RuleChange{Add: []api.NewRule{{From: d[0].Name, To: d[5].Name}, {From: "tag:desk", To: d[5].Name}}})
 		_, err := a.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd"})
 		f.ok(err)
@@ -98,7 +98,7 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 				return err
 			}},
 			{"tag", reaches(d[1], d[5]), func() error {
-				return a.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Untag: []string{"desk"}})
+				return errorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Untag: []string{"desk"}}))
 			}},
 			{"disable", connects(d[2]), func() error {
 				_, err := a.ChangeDevice(ctx, d[2].Name, api.DeviceChange{Enabled: new(false)})

@@ -42,7 +42,7 @@ func TestRules(t *testing.T) {
 		retag := func(c api.DetailChange, when string, want bool) {
 			f.t.Helper()
 			c.Devices = []string{from.Name}
-			if err := writer.SetDetails(ctx, c); err != nil {
+			if _, err := writer.SetDetails(ctx, c); err != nil {
 				f.t.Fatal(err)
 			}
 			expect(when, want)

@@ -30,7 +30,8 @@ var (
 	RekeyDevice  = op[NewKey, Enrolment]("POST /v1/devices/{ref}/rekey", operators, "Give a device another key")
 	// RenewDeviceFile selects and records a new set of gateways for a device's configuration file.
 	RenewDeviceFile = op[FileOptions, Enrolment]("POST /v1/devices/{ref}/file", operators, "Renew a device's configuration file")
-	RemoveDevice    = op[None, None]("DELETE /v1/devices/{ref}", operators, "Remove a device")
+	// RemoveDevice removes a device unconditionally, like RemoveDevices with Force.
+	RemoveDevice = op[None, None]("DELETE /v1/devices/{ref}", operators, "Remove a device")
 	// RestoreDevice undoes a RemoveDevice. The device must have been removed at this gateway within the last UndoTime. The
 	// device's existing configuration works again.
 	RestoreDevice = op[None, Device]("POST /v1/devices/{ref}/restore", operators, "Undo the removal of a device")
@@ -39,12 +40,20 @@ var (
 // UndoTime is how long a removed device can be restored.
 const UndoTime = 10 * time.Minute
 
-// DeviceQuery selects devices. Page.Search matches name, note, owner, tags, addresses and a key prefix; a word such as
-// tag:branch matches exactly that tag. Page.Sort is one of DeviceSorts; the default is name.
+// DeviceQuery selects the devices that match all fields that are set. Page.Search matches name, note, owner, tags, addresses and a
+// key prefix; a word such as tag:branch matches exactly that tag, and a pattern such as till-* matches whole names. Page.Sort is
+// one of DeviceSorts; the default is name.
 type DeviceQuery struct {
 	Page
-	State   string `query:"state"`   // one of DeviceStates; "": any
-	Gateway string `query:"gateway"` // name of the serving gateway; "": any
+	State   string `query:"state" json:"state,omitempty"`     // one of DeviceStates
+	Gateway string `query:"gateway" json:"gateway,omitempty"` // name of the serving gateway
+	Site    string `query:"site" json:"site,omitempty"`       // site of the serving gateway
+	Tag     string `query:"tag" json:"tag,omitempty"`
+	Owner   string `query:"owner" json:"owner,omitempty"` // a person's ID or name
+	// Seen selects the devices that are connected or had a handshake within a duration, such as 12h or 30d. NotSeen selects the
+	// other devices, including those without any known handshake.
+	Seen    string `query:"seen" json:"seen,omitempty"`
+	NotSeen string `query:"not_seen" json:"not_seen,omitempty"`
 }
 
 // DeviceStates are the values of DeviceQuery.State. "offline" devices are allowed to connect but are not connected. "pending"
@@ -53,7 +62,7 @@ type DeviceQuery struct {
 var DeviceStates = []string{"connected", "offline", "pending", "disabled", "expired", "dependent", "stranded", "problems"}
 
 // DeviceSorts are the values of DeviceQuery.Sort.
-var DeviceSorts = []string{"name", "address", "gateway", "last_handshake", "traffic", "expires"}
+var DeviceSorts = []string{"name", "address", "gateway", "last_handshake", "traffic", "rate", "expires"}
 
 // DuplicateCluster is another cluster on this gateway's LAN that was created separately with the same key.
 type DuplicateCluster struct {
@@ -213,7 +222,7 @@ type Device struct {
 	Unrouted      []string        `json:"unrouted,omitempty"` // the Networks that are not routed, each with the reason
 	Gateway       string          `json:"gateway"`            // name of its gateway; "" if not connected
 	Endpoint      string          `json:"endpoint"`           // HOST:PORT, or HOST:PORT/tcp for a WebSocket connection; "" if not connected
-	LastHandshake *time.Time      `json:"last_handshake"`     // nil: unknown to all running gateways
+	LastHandshake *time.Time      `json:"last_handshake"`     // nil: none is known
 	Since         *time.Time      `json:"since"`              // when its gateway began serving it; nil: not connected, or unknown
 	RxBytes       uint64          `json:"rx_bytes"`           // received from the device
 	TxBytes       uint64          `json:"tx_bytes"`           // sent to the device
@@ -221,6 +230,10 @@ type Device struct {
 	Problems      []string        `json:"problems"` // any of ClockWentBack, UsedTwice (details are in Status), ExpiresSoon, NetworkUnrouted and FileProblems
 
 	Conflicts []string `json:"conflicts,omitempty"` // IDs of the conflicts that involve it
+
+	// Rate is the traffic in both directions in bytes per second. The gateway measures it between lists that have a query and are
+	// requested 2 to 10 s apart. It is nil otherwise, and for a device that is not connected.
+	Rate *float64 `json:"rate,omitempty"`
 
 	// Silent means that the device has a session, but its gateway has received nothing from it for longer than the 25 s
 	// keepalive interval.
@@ -266,6 +279,8 @@ type NewDevice struct {
 	File     FileOptions     `json:"file,omitzero"`
 	// NoPresharedKey stops the gateway from generating a preshared key, for a client that does not support one.
 	NoPresharedKey bool `json:"no_preshared_key,omitempty"`
+	// DryRun makes all checks and adds nothing. The response is empty.
+	DryRun bool `json:"dry_run,omitempty"`
 }
 
 // NewKey replaces the key of a device, and its preshared key if it has one.

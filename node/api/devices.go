@@ -126,8 +126,8 @@ var (
 	// AddDevices adds the devices of a plan, in order. After a failure, repeating the request adds the remaining devices, unless
 	// the error code was Invalid or Exists.
 	AddDevices = op[DeviceBatch, None]("POST /v1/batch", operators, "Add many devices", untimed, largeBody)
-	// SetDetails changes devices. If one of them is not found, it changes none.
-	SetDetails = op[DetailChange, None]("PATCH /v1/batch", operators, "Change many devices", untimed, largeBody)
+	// SetDetails changes devices. If the change is refused for one of them, it changes none.
+	SetDetails = op[DetailChange, Affected]("PATCH /v1/batch", operators, "Change many devices", untimed, largeBody)
 )
 
 // MaxBatch is the maximum number of devices in one batch.
@@ -149,8 +149,12 @@ type BatchDevice struct {
 	Where        string   `json:"where"` // prefix for errors, such as "names.txt:7"
 	Name         string   `json:"name"`
 	PublicKey    string   `json:"public_key"`
-	Addresses    []string `json:"addresses,omitempty"`     // set by PlanDevices
+	Addresses    []string `json:"addresses,omitempty"`     // at most one of each IP version; PlanDevices adds the missing ones
 	PresharedKey string   `json:"preshared_key,omitempty"` // set by PlanDevices; a secret
+	// The device's own Details replace those of the batch, except that it gets the tags of both.
+	Details
+	Networks []BranchNetwork `json:"networks,omitempty"` // as in a NewDevice
+	Disabled bool            `json:"disabled,omitempty"`
 }
 
 // DevicePlan is a batch that is ready to be added, with the data for its configuration files.
@@ -159,24 +163,36 @@ type DevicePlan struct {
 	Common  Enrolment         `json:"common"`          // the part that all devices share; Device, PresharedKey and Backups are not set
 	Backups [][]BackupGateway `json:"backup_gateways"` // per device
 	Texts   []string          `json:"texts,omitempty"` // Enrolment.Text per device, if DeviceBatch.Texts is set
+	// Branches replaces Common for the devices that have networks, by name.
+	Branches map[string]Enrolment `json:"branches,omitempty"`
 }
 
 // Enrolment returns the Enrolment of the batch's device at index i.
 func (p DevicePlan) Enrolment(i int) Enrolment {
 	e, d := p.Common, p.Batch.Devices[i]
-	e.Device, e.Backups = Device{Name: d.Name, ID: d.PublicKey, Addresses: d.Addresses}, p.Backups[i]
+	if own, ok := p.Branches[d.Name]; ok {
+		e = own
+	}
+	e.Device, e.Backups = Device{Name: d.Name, ID: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks}, p.Backups[i]
 	e.PresharedKey = d.PresharedKey
 	return e
 }
 
-// DetailChange gives several devices the same details.
+// DetailChange makes the same change to several devices.
 type DetailChange struct {
-	Devices []string `json:"devices"` // names, public keys or key prefixes, as for ShowDevice
+	Devices []string     `json:"devices"`          // as in a DeviceSelection
+	Filter  *DeviceQuery `json:"filter,omitempty"` // as in a DeviceSelection
+	Except  []string     `json:"except,omitempty"` // as in a DeviceSelection
 	Details
-	Tag   []string `json:"tag,omitempty"`   // tags to add to each device
-	Untag []string `json:"untag,omitempty"` // tags to remove from each device
-	Force bool     `json:"force,omitempty"` // apply the change even if it locks the caller out
-	// Networks is the same as DeviceChange.Networks. It may be set only if Devices has exactly one entry.
+	Tag        []string `json:"tag,omitempty"`   // tags to add to each device
+	Untag      []string `json:"untag,omitempty"` // tags to remove from each device
+	Enabled    *bool    `json:"enabled,omitempty"`
+	Approve    bool     `json:"approve,omitempty"`     // enable the devices that await approval, and leave the other devices unchanged
+	ResetClock bool     `json:"reset_clock,omitempty"` // as in a DeviceChange
+	Force      bool     `json:"force,omitempty"`       // apply the change even if it locks the caller out
+	DryRun     bool     `json:"dry_run,omitempty"`     // make all checks, and change nothing
+	// Name and Networks are the same as in a DeviceChange. They may be set only if exactly one device is selected.
+	Name     *string         `json:"name,omitempty"`
 	Networks []BranchNetwork `json:"networks,omitzero"`
 }
 

@@ -72,7 +72,7 @@ func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Reques
 		}
 		Refuse(w, err)
 	})
-	if w, ok := m.service.(Writes); ok && op.Out != rawBytes {
+	if w, ok := m.service.(Writes); ok && op.Out != rawBytes && !op.readOnly {
 		h = withStoredHeader(w, h)
 	}
 	if cache, ok := m.service.(AnswerCache); ok && op.Idempotent() {

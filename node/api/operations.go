@@ -73,6 +73,7 @@ type Operation struct {
 	timeout                              time.Duration // client timeout; 0: none
 	maxBody                              int64         // maximum size of the request body, in bytes
 	httpsOnly, beforeStart, forTOTPSetup bool          // see the options of these names
+	readOnly                             bool          // see the option of this name
 }
 
 // String returns the pattern, such as "GET /v1/devices/{ref}".
@@ -85,7 +86,7 @@ func (op *Operation) HasRef() bool { return strings.Contains(op.Path, "{ref}") }
 // It also has no effect if the response contains a secret that may be stored only as a hash.
 func (op *Operation) Idempotent() bool {
 	secret := op.Out != nil && op.Out.Implements(reflect.TypeFor[interface{ shownOnce() }]())
-	return op.Method != http.MethodGet && op.Audience != Anybody && op.In != rawBytes && op.Out != rawBytes && !secret
+	return op.Method != http.MethodGet && !op.readOnly && op.Audience != Anybody && op.In != rawBytes && op.Out != rawBytes && !secret
 }
 
 // An option changes a default of an operation.
@@ -99,6 +100,9 @@ func untimed(op *Operation) { op.timeout = 0 }
 
 // largeBody allows a request as large as a whole configuration.
 func largeBody(op *Operation) { op.maxBody = maxConfig }
+
+// readOnly marks a POST that changes nothing, so that its response is not cached.
+func readOnly(op *Operation) { op.readOnly = true }
 
 // conditional adds the parameter "expect". Serve the operation with [ServeEdit].
 func conditional(op *Operation) { op.Query = append(op.Query, queryFields[expectQuery]()...) }

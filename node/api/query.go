@@ -21,10 +21,10 @@ const TotalHeader = "Gatemesh-Total"
 
 // Page selects a part of a list. Its zero value selects all, in the list's own order.
 type Page struct {
-	Search string `query:"q"`      // case-insensitive words; an item must contain all of them
-	Sort   string `query:"sort"`   // name of a field, with "-" before it for descending order
-	Offset int    `query:"offset"` // items to skip
-	Limit  int    `query:"limit"`  // items to return at most; 0: all
+	Search string `query:"q" json:"q,omitempty"` // case-insensitive words; an item must contain all of them
+	Sort   string `query:"sort" json:"-"`        // name of a field, with "-" before it for descending order
+	Offset int    `query:"offset" json:"-"`      // items to skip
+	Limit  int    `query:"limit" json:"-"`       // items to return at most; 0: all
 }
 
 // Bounds returns the part of a list of n items that Offset and Limit select.
@@ -249,4 +249,14 @@ func compareFields(expect string, thing any) error {
 		return stale
 	}
 	return nil
+}
+
+// ParseSpan is like [time.ParseDuration], but also accepts days ("7d") and rejects negative durations.
+func ParseSpan(text string) (time.Duration, bool) {
+	if days, ok := strings.CutSuffix(text, "d"); ok {
+		n, err := strconv.ParseUint(days, 10, 16)
+		return time.Duration(n) * 24 * time.Hour, err == nil
+	}
+	d, err := time.ParseDuration(text)
+	return d, err == nil && d >= 0
 }

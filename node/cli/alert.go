@@ -94,7 +94,7 @@ func secondsText(n int) string {
 
 // parseSeconds parses a duration, which may be in days, and returns it in seconds.
 func parseSeconds(s string) (int, error) {
-	d, ok := parseSpan(s)
+	d, ok := api.ParseSpan(s)
 	if !ok || d%time.Second != 0 || d > 1<<19*time.Hour {
 		return 0, usagef("%q is not a duration such as 90s, 30m, 2h or 7d", s)
 	}

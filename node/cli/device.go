@@ -21,70 +21,81 @@ import (
 )
 
 func deviceCommand() *cli.Command {
-	const ref = "NAME"
 	return &cli.Command{
 		Name:        "device",
 		Usage:       "add devices, and see where they are connected",
-		Description: "NAME may also be a device's public key, or a prefix of it.",
+		Description: selectionHelp,
 		Subcommands: append([]*cli.Command{
 			deviceAddCommand(),
 			derive(api.ListDevices, cli.Command{
 				Name: "list", Usage: "list devices", ArgsUsage: "[WORD...]",
 				Description: "Each WORD must be in a device's name, note, owner, tags, addresses or networks, or be a prefix of its key.\n" +
-					"tag:branch matches exactly that tag.",
-				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "state", Usage: "`STATE` only devices in this state: " + strings.Join(api.DeviceStates, ", ")},
-					&cli.StringFlag{Name: "gateway", Usage: "`NAME` only devices that this gateway serves"},
+					"tag:branch matches exactly that tag, and a pattern such as 'till-*' matches whole names.",
+				Flags: slices.Concat(filterFlags, []cli.Flag{
 					&cli.StringFlag{Name: "sort", Usage: "`FIELD` sort by this field, or -FIELD for descending order: " + strings.Join(api.DeviceSorts, ", ")},
 					&cli.IntFlag{Name: "limit", Usage: "`N` list at most N devices"},
-				},
+				}),
 			}, readDeviceQuery, printDeviceList),
-			derive(api.ShowDevice, cli.Command{Name: "show", Usage: "show a device, how it is reached, and how a gateway failure would affect it", ArgsUsage: ref}, nil,
-				func(o *output, d api.Device) error { return o.printf("%s", deviceText(d, time.Now())) }),
+			selecting(cli.Command{
+				Name: "show", Usage: "show devices, how they are reached, and how a gateway failure would affect them", Flags: []cli.Flag{jsonFlag},
+			}, deviceShow),
+			deviceExportCommand(),
 			deviceSetCommand(),
 			deviceFileCommand(),
-			derive(api.ChangeDevice, cli.Command{Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME"},
-				func(c *cli.Context, ch *api.DeviceChange) error { ch.Name = new(c.Args().Get(1)); return nil }, nil),
-			derive(api.ChangeDevice, cli.Command{Name: "disable", Usage: "disconnect a device and refuse it until it is enabled", ArgsUsage: ref},
-				always(api.DeviceChange{Enabled: new(false)}), nil),
-			derive(api.ChangeDevice, cli.Command{Name: "enable", Usage: "let a disabled device connect again", ArgsUsage: ref},
-				always(api.DeviceChange{Enabled: new(true)}), warnOfExpiry),
-			{
-				Name: "approve", Usage: "approve a device that has enrolled, so that it can connect", ArgsUsage: ref, Action: withArg(deviceApprove),
+			{Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME", Flags: []cli.Flag{dryRunFlag, jsonFlag}, Action: deviceRename},
+			changeCommand(cli.Command{Name: "disable", Usage: "disconnect devices and refuse them until they are enabled", Flags: []cli.Flag{lockOutFlag}},
+				verb{"disable", "Disabled"}, api.DetailChange{Enabled: new(false)}),
+			changeCommand(cli.Command{Name: "enable", Usage: "let disabled devices connect again", Description: "This also approves devices that await approval."},
+				verb{"enable", "Enabled"}, api.DetailChange{Enabled: new(true)}),
+			changeCommand(cli.Command{
+				Name: "approve", Usage: "approve devices that have enrolled, so that they can connect",
 				Description: "`gatemesh device list --state pending` lists the devices that await approval. `gatemesh device remove` rejects one.",
-			},
+			}, verb{"approve", "Approved"}, api.DetailChange{Approve: true}),
+			selecting(cli.Command{
+				Name: "rekey", Usage: "replace the key and preshared key of devices, and generate their new configurations",
+				Description: "A single device's configuration is printed. Several devices need --out, and a confirmation.",
+				Flags: append(fileFlags(publicKeyFlag, noPresharedFlag,
+					&cli.StringFlag{Name: "out", Usage: "`DIR` directory in which to write NAME.conf for each device"}), yesFlag, dryRunFlag),
+			}, deviceRekey),
+			changeCommand(cli.Command{Name: "reset-clock", Usage: "let devices connect again after their clock was set back"},
+				verb{"reset the clock of", "Reset the clock of"}, api.DetailChange{ResetClock: true}),
+			selecting(cli.Command{
+				Name: "remove", Aliases: removeAliases, Usage: "remove devices",
+				Description: "It asks for confirmation unless you name a single device.\n" +
+					"`gatemesh device restore NAME` undoes the removal of up to 1,000 devices within 10 minutes.",
+				Flags: []cli.Flag{
+					yesFlag, &cli.BoolFlag{Name: "force", Usage: "proceed even if it locks you out or breaks an expectation"}, dryRunFlag, jsonFlag,
+				},
+			}, deviceRemove),
 			{
-				Name: "rekey", Usage: "replace a device's key and preshared key, and print its new configuration", ArgsUsage: ref,
-				Flags: fileFlags(publicKeyFlag, noPresharedFlag), Action: withArg(deviceRekey),
+				Name: "restore", Usage: "undo the removal of devices; their configurations work again", ArgsUsage: "NAME...",
+				Description: "This works for 10 minutes at the gateway that removed the devices, unless it has restarted.\n" +
+					"NAME may be the full public key, a pattern such as 'till-*', or tag:TAG.",
+				Flags: []cli.Flag{namesFlag, dryRunFlag, jsonFlag}, Action: deviceRestore,
 			},
-			derive(api.ChangeDevice, cli.Command{
-				Name: "reset-clock", Usage: "let a device connect again after its clock was set back", ArgsUsage: ref,
-			}, always(api.DeviceChange{ResetClock: true}), warnOfExpiry),
-			derive(api.RemoveDevice, cli.Command{
-				Name: "remove", Aliases: removeAliases, Usage: "remove a device", ArgsUsage: ref,
-				Description: "`gatemesh device restore NAME` undoes the removal within 10 minutes.",
-			}, nil, nil),
-			derive(api.RestoreDevice, cli.Command{
-				Name: "restore", Usage: "undo the removal of a device; its configuration works again", ArgsUsage: ref,
-				Description: "This works for 10 minutes at the gateway that removed the device, unless it has restarted. NAME may be the full public key.",
-			}, nil, nil),
 		}, invitationCommands()...),
 	}
 }
 
 var removeAliases = []string{"rm", "delete"}
 
-func deviceRekey(c *cli.Context, ref string) error {
+func deviceRekey(c *cli.Context, sel api.DeviceSelection) error {
 	options, err := parseFileOptions(c)
 	if err != nil {
 		return err
+	}
+	if !isSingle(c, sel) || c.IsSet("out") {
+		return rekeyDevices(c, sel, options)
 	}
 	file, public, err := keyOfDevice(c)
 	if err != nil {
 		return err
 	}
 	return ask(c, func(s *api.Client) error {
-		e, err := api.RekeyDevice.Call(c.Context, s, ref, api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
+		if c.Bool("dry-run") {
+			return checkFile(c, s, rekeyVerb, api.FileCheck{DeviceSelection: sel, File: options, Rekey: true, PublicKey: public})
+		}
+		e, err := api.RekeyDevice.Call(c.Context, s, sel.Devices[0], api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
 		if err != nil {
 			return err
 		}
@@ -96,10 +107,10 @@ func deviceRekey(c *cli.Context, ref string) error {
 	})
 }
 
-func readDeviceQuery(c *cli.Context, q *api.DeviceQuery) error {
+func readDeviceQuery(c *cli.Context, q *api.DeviceQuery) (err error) {
+	*q, err = readFilter(c)
 	q.Page = api.Page{Search: strings.Join(c.Args().Slice(), " "), Sort: c.String("sort"), Limit: c.Int("limit")}
-	q.State, q.Gateway = c.String("state"), c.String("gateway")
-	return nil
+	return err
 }
 
 func printDeviceList(o *output, devices []api.Device) error {
@@ -173,13 +184,6 @@ func firstOf(s []string) string {
 	return s[0]
 }
 
-func warnOfExpiry(o *output, d api.Device) error {
-	if d.Enabled && d.Expired {
-		fmt.Fprintf(o.App.ErrWriter, "warning: %s has expired, and is still refused\n%s\n", d.Name, renewalHint(d))
-	}
-	return nil
-}
-
 func deviceText(d api.Device, now time.Time) string {
 	var b strings.Builder
 	row := func(name, text string) { fmt.Fprintf(&b, "%-10s %s\n", name, text) }
@@ -211,7 +215,7 @@ func deviceText(d api.Device, now time.Time) string {
 		row("expires", expiryText(d))
 	}
 	if d.Expired || slices.Contains(d.Problems, api.ExpiresSoon) {
-		row("", renewalHint(d))
+		row("", renewalHint(d.Name))
 	}
 	if valueOf(d.CallAt) != "" {
 		row("call at", *d.CallAt)
@@ -338,44 +342,30 @@ var (
 )
 
 func deviceSetCommand() *cli.Command {
-	return &cli.Command{
-		Name: "set", Usage: "change the tags, expiry, note or other details of devices", ArgsUsage: "NAME...",
+	return selecting(cli.Command{
+		Name: "set", Usage: "change the tags, expiry, note or other details of devices",
 		Description: expiresHelp + "\nAn expired device that is renewed connects again with its existing configuration.\n" +
 			"To change that configuration, such as DNS and MTU, use `gatemesh device file`.",
-		Flags:  slices.Concat([]cli.Flag{namesFlag, tagFlag, untagFlag, networksFlag}, detailFlags("add", "set"), []cli.Flag{noOwnerFlag, lockOutFlag}),
-		Action: deviceSet,
-	}
+		Flags: slices.Concat([]cli.Flag{tagFlag, untagFlag, networksFlag}, detailFlags("add", "set"),
+			[]cli.Flag{noOwnerFlag, lockOutFlag, dryRunFlag, jsonFlag}),
+	}, deviceSet)
 }
 
-func deviceSet(c *cli.Context) error {
-	devices, err := namedDevices(c)
-	if err != nil {
-		return err
-	}
-	change := api.DetailChange{Tag: c.StringSlice("tag"), Untag: c.StringSlice("untag"), Force: c.Bool("force")}
+func deviceSet(c *cli.Context, sel api.DeviceSelection) (err error) {
+	change := api.DetailChange{Tag: c.StringSlice("tag"), Untag: c.StringSlice("untag")}
 	if change.Details, err = parseDetails(c); err != nil {
 		return err
 	}
 	if c.Bool(noOwnerFlag.Name) {
 		change.Owner = new("")
 	}
-	if change.Networks, err = parseNetworks(c, len(devices)); err != nil {
+	if change.Networks, err = parseNetworks(c, len(sel.Devices)); err != nil {
 		return err
 	}
 	if len(change.Texts())+len(change.Tag)+len(change.Untag) == 0 && change.Networks == nil {
 		return usagef("nothing to change: give a flag such as --expires or --note")
 	}
-	for _, d := range devices {
-		change.Devices = append(change.Devices, d.Name)
-	}
-	err = ask(c, func(s *api.Client) error {
-		err := api.SetDetails.Do(c.Context, s, "", change)
-		if err == nil && change.Networks != nil {
-			warnOfOldRoutes(c, s)
-		}
-		return err
-	})
-	if err != nil {
+	if err := changeDevices(c, verb{"change", "Changed"}, sel, change); err != nil {
 		return err
 	}
 	printExpiry(c, change.Details)
@@ -442,7 +432,7 @@ func fixedExpiry(text string, zone *time.Location) string {
 
 // printExpiry prints the time that --expires resolved to.
 func printExpiry(c *cli.Context, details api.Details) {
-	if at, err := time.Parse(time.RFC3339, details.Texts()["expires"]); err == nil {
+	if at, err := time.Parse(time.RFC3339, details.Texts()["expires"]); err == nil && !c.Bool("dry-run") {
 		fmt.Fprintf(c.App.ErrWriter, "Access ends at %s.\n", api.ExpiryText(at))
 	}
 }
@@ -455,8 +445,8 @@ func expiryText(d api.Device) string {
 	return api.ExpiryText(*d.Expires)
 }
 
-func renewalHint(d api.Device) string {
-	return fmt.Sprintf("hint: renew it with `gatemesh device set %s --expires 90d`", d.Name)
+func renewalHint(name string) string {
+	return fmt.Sprintf("hint: renew it with `gatemesh device set %s --expires 90d`", name)
 }
 
 var networksFlag = &cli.StringFlag{Name: "networks", Usage: "`PREFIXES` networks behind the device (a branch router), each as PREFIX or as a mapping PREFIX=LAN; or none"}

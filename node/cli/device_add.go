@@ -34,15 +34,17 @@ var namesFlag = &cli.StringFlag{Name: "file", Usage: "`FILE` read names from thi
 
 func deviceAddCommand() *cli.Command {
 	own := []cli.Flag{
-		namesFlag, tagFlag, networksFlag,
+		namesFlag, &cli.StringFlag{Name: "csv", Usage: "`FILE` read devices from CSV, as `device export` writes it; - is standard input"},
+		tagFlag, networksFlag,
 		&cli.StringFlag{Name: "out", Value: "devices", Usage: "`DIR` directory in which to write NAME.conf for each device"},
 		&cli.BoolFlag{Name: "resume", Usage: "finish an interrupted run whose files are already in --out"},
 	}
 	return &cli.Command{
 		Name: "add", Usage: "add one or more devices and generate their WireGuard configurations", ArgsUsage: "NAME...",
-		Description: "A single device's configuration is printed. With several names, --file or --out, files are written to a directory.\n" +
-			"No file is overwritten, and if one name is refused, no device is added.\n" + expiresHelp,
-		Flags: slices.Concat(own, detailFlags("add"), fileFlags(publicKeyFlag, noPresharedFlag), []cli.Flag{jsonFlag}), Action: deviceAdd,
+		Description: "A single device's configuration is printed. With several names, --file, --csv or --out, files are written to a directory.\n" +
+			"No file is overwritten, and if one name is refused, no device is added.\n" +
+			"CSV needs a header line with the column name. It may have addresses, tags, note, expires, enabled, networks and public_key.\n" + expiresHelp,
+		Flags: slices.Concat(own, detailFlags("add"), fileFlags(publicKeyFlag, noPresharedFlag), []cli.Flag{dryRunFlag, jsonFlag}), Action: deviceAdd,
 	}
 }
 
@@ -61,10 +63,13 @@ func deviceAdd(c *cli.Context) (err error) {
 		return usagef("--out needs a directory")
 	}
 	if c.Bool("resume") {
+		if c.Bool("dry-run") {
+			return usagef("--resume cannot be used with --dry-run")
+		}
 		return resumeBatch(c, dir)
 	}
 	b := api.DeviceBatch{NoPresharedKeys: c.Bool(noPresharedFlag.Name)}
-	if b.Devices, err = namedDevices(c); err != nil {
+	if b.Devices, err = newDevices(c); err != nil {
 		return err
 	}
 	if b.Details, err = parseDetails(c); err != nil {
@@ -85,7 +90,7 @@ func deviceAdd(c *cli.Context) (err error) {
 	case c.NArg() == 1 && !c.IsSet("file") && !c.IsSet("out"):
 		err = addOne(c, api.NewDevice{Name: b.Devices[0].Name, Details: b.Details, Networks: networks, File: b.File})
 	case c.Bool("qr") || c.IsSet("public-key") || networks != nil:
-		return usagef("--networks, --qr and --public-key are for one device, without --file and --out")
+		return usagef("--networks, --qr and --public-key are for one device, without --file, --csv and --out")
 	default:
 		err = ask(c, func(s *api.Client) error { return addBatch(c, s, b, dir) })
 	}
@@ -102,6 +107,14 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		return err
 	}
 	d.PublicKey, d.NoPresharedKey = public, c.Bool(noPresharedFlag.Name)
+	if d.DryRun = c.Bool("dry-run"); d.DryRun {
+		return ask(c, func(s *api.Client) error {
+			if err := api.AddDevice.Do(c.Context, s, "", d); err != nil {
+				return err
+			}
+			return printPlanned(c, []api.BatchDevice{{Name: d.Name}})
+		})
+	}
 	signal.Ignore(syscall.SIGPIPE)
 	return ask(c, func(s *api.Client) error {
 		e, err := api.AddDevice.Call(c.Context, s, "", d)
@@ -133,6 +146,42 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 func isFinal(err error) bool {
 	var e *api.Error
 	return errors.As(err, &e) && (e.Code == api.Invalid || e.Code == api.Exists)
+}
+
+// printPlanned prints the result of a dry run.
+func printPlanned(c *cli.Context, devices []api.BatchDevice) error {
+	a := api.Affected{DryRun: true}
+	for _, d := range devices {
+		a.Devices = append(a.Devices, api.AffectedDevice{Name: d.Name})
+	}
+	return printAffected(c, verb{present: "add"}, a)
+}
+
+// newDevices returns the devices in --csv, or else those of namedDevices.
+func newDevices(c *cli.Context) ([]api.BatchDevice, error) {
+	path, r := c.String("csv"), c.App.Reader
+	switch {
+	case path == "":
+		return namedDevices(c)
+	case c.NArg() > 0 || c.IsSet("file"):
+		return nil, usagef("--csv cannot be used with NAME or --file")
+	case path == "-":
+		path = "standard input"
+	default:
+		f, err := os.Open(path)
+		if err != nil {
+			return nil, err
+		}
+		defer f.Close()
+		r = f
+	}
+	devices, err := api.ReadDeviceCSV(r, path)
+	for _, d := range devices {
+		if d.Expires != nil {
+			*d.Expires = fixedExpiry(*d.Expires, time.Local)
+		}
+	}
+	return devices, err
 }
 
 // namedDevices returns the devices named in the arguments and in --file. It fails if there are none.
@@ -254,6 +303,9 @@ func addBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir) er
 	var g errgroup.Group
 	g.SetLimit(64)
 	for i := range keys {
+		if b.Devices[i].PublicKey != "" { // the device keeps its private key
+			continue
+		}
 		g.Go(func() (err error) {
 			keys[i], b.Devices[i].PublicKey, err = newKey()
 			return err
@@ -266,8 +318,21 @@ func addBatch(c *cli.Context, s *api.Client, b api.DeviceBatch, dir batchDir) er
 	if err != nil {
 		return err
 	}
+	const hint = "no device was added, and no file changed; use --out to choose another directory"
+	if c.Bool("dry-run") {
+		for _, d := range b.Devices {
+			if _, err := os.Lstat(dir.file(d)); err == nil {
+				return api.Hintf(hint, "%s exists", dir.file(d))
+			}
+		}
+		return printPlanned(c, b.Devices)
+	}
 	if err := dir.write(c.Context, plan, keys); err != nil {
-		return api.Hintf("no device was added, and no file changed; use --out to choose another directory", "%w", err)
+		return api.Hintf(hint, "%w", err)
+	}
+	if n := len(slices.DeleteFunc(keys, func(f wgquick.File) bool { return f.Interface != nil })); n > 0 {
+		fmt.Fprintf(c.App.ErrWriter, "note: the files of %s with a public_key lack the private key; without that column, new keys are generated\n",
+			count(n, "device"))
 	}
 	return finishBatch(c, s, plan.Batch, dir, plan.Common.Endpoint)
 }
@@ -287,7 +352,7 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 	}
 	for _, d := range b.Devices {
 		text, _ := os.ReadFile(dir.file(d))
-		if f, err := wgquick.Parse(string(text)); err != nil || !f.HasKeyOf(d.PublicKey) {
+		if f, err := wgquick.Parse(string(text)); err != nil || !f.HasKeyOf(d.PublicKey) && !wgquick.AsksForKeyOf(string(text), d.PublicKey) {
 			return api.Hintf("restore the file, or delete "+dir.journal()+" to abandon the run", "%q is missing or has another key", dir.file(d))
 		}
 	}

@@ -2,13 +2,13 @@ package cli
 
 import (
 	"context"
-	"fmt"
 	"io"
 	"log/slog"
 	"net"
 	"net/http"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -44,7 +44,7 @@ func TestParseExpiry(t *testing.T) {
 
 func TestReadNames(t *testing.T) {
 	for _, text := range []string{"\ufeffa\r\n# x=y\r\n  b # z", "\xff\xfea\x00\n\x00\n\x00b\x00"} {
-		if got, err := readNames(strings.NewReader(text), "f"); err != nil || fmt.Sprint(got) != "[{f:1 a  [] } {f:3 b  [] }]" {
+		if got, err := readNames(strings.NewReader(text), "f"); err != nil || !reflect.DeepEqual(got, []api.BatchDevice{{Where: "f:1", Name: "a"}, {Where: "f:3", Name: "b"}}) {
 			t.Errorf("%q: %v, %v", text, got, err)
 		}
 	}

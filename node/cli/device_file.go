@@ -48,17 +48,16 @@ func fileFlags(own ...cli.Flag) []cli.Flag {
 }
 
 func deviceFileCommand() *cli.Command {
-	return &cli.Command{
-		Name: "file", Usage: "renew a device's configuration after gateways or networks have changed", ArgsUsage: "NAME",
+	return selecting(cli.Command{
+		Name: "file", Usage: "renew the configurations of devices after gateways or networks have changed",
 		Description: "The device keeps its key and stays connected. Options that you omit keep their last values.\n" +
 			"No gateway has the private key: --update and --from take it from the old file, along with any lines that you added.\n" +
 			"If you do not have the old file, `gatemesh device rekey` generates a complete new one.",
-		Flags: fileFlags(
-			&cli.StringFlag{Name: "update", Usage: "`FILE` the device's configuration file, to rewrite in place"},
+		Flags: append(fileFlags(
+			&cli.StringFlag{Name: "update", Usage: "`FILE` the device's configuration file, to rewrite in place; for several devices, the directory with NAME.conf"},
 			&cli.StringFlag{Name: "from", Usage: "`FILE` the device's configuration file, to read without changing it; - is standard input"},
-		),
-		Action: withArg(deviceFile),
-	}
+		), dryRunFlag),
+	}, deviceFile)
 }
 
 // ifSet returns the value of a flag, or nil if it was not given.
@@ -145,11 +144,15 @@ func printQR(out, warn io.Writer, text string) error {
 	return err
 }
 
-func deviceFile(c *cli.Context, ref string) error {
+func deviceFile(c *cli.Context, sel api.DeviceSelection) error {
 	options, err := parseFileOptions(c)
 	if err != nil {
 		return err
 	}
+	if info, err := os.Stat(c.String("update")); !isSingle(c, sel) || err == nil && info.IsDir() {
+		return renewFiles(c, sel, options)
+	}
+	ref := sel.Devices[0]
 	old, err := readOldFile(c)
 	if err != nil {
 		return err
@@ -161,6 +164,9 @@ func deviceFile(c *cli.Context, ref string) error {
 	return ask(c, func(s *api.Client) error {
 		if err := checkFileIsOf(c, s, ref, old); err != nil {
 			return err
+		}
+		if c.Bool("dry-run") {
+			return checkFile(c, s, renewVerb, api.FileCheck{DeviceSelection: sel, File: options})
 		}
 		e, err := api.RenewDeviceFile.Call(c.Context, s, ref, options)
 		if err != nil {
@@ -185,13 +191,20 @@ func deviceFile(c *cli.Context, ref string) error {
 // readOldFile reads the file named by --from or --update. It returns the zero value if neither flag is set.
 func readOldFile(c *cli.Context) (wgquick.File, error) {
 	update := c.String("update")
-	path, r := cmp.Or(update, c.String("from")), c.App.Reader
+	path := cmp.Or(update, c.String("from"))
 	switch {
 	case update == "-" || update != "" && (c.IsSet("from") || c.Bool("qr")):
 		return wgquick.File{}, usagef("--update rewrites a file; it cannot be used with standard input, --from or --qr")
 	case path == "":
 		return wgquick.File{}, nil
-	case path != "-":
+	}
+	return readDeviceFile(c, path)
+}
+
+// readDeviceFile reads a device's configuration. The path "-" is standard input.
+func readDeviceFile(c *cli.Context, path string) (wgquick.File, error) {
+	r := c.App.Reader
+	if path != "-" {
 		f, err := os.Open(path)
 		if err != nil {
 			return wgquick.File{}, err

@@ -47,7 +47,7 @@ func readHistoryQuery(c *cli.Context, q *api.HistoryQuery) (err error) {
 		return err
 	}
 	if text := c.String("step"); text != "" {
-		step, ok := parseSpan(text)
+		step, ok := api.ParseSpan(text)
 		if !ok || step == 0 || step%(5*time.Minute) != 0 || step > 365*24*time.Hour {
 			return usagef("--step %q is not a multiple of 5 minutes up to a year, such as 5m, 1h or 1d", text)
 		}
@@ -74,7 +74,7 @@ func timeFlag(c *cli.Context, name string, now, latest time.Time) (time.Time, er
 	if text == "" {
 		return time.Time{}, nil
 	}
-	if d, ok := parseSpan(text); ok {
+	if d, ok := api.ParseSpan(text); ok {
 		return now.Add(-d), nil
 	}
 	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04", time.DateOnly} {
@@ -92,16 +92,6 @@ func timeFlag(c *cli.Context, name string, now, latest time.Time) (time.Time, er
 		}
 	}
 	return time.Time{}, usagef("--%s %q is neither a time nor a duration", name, text)
-}
-
-// parseSpan is like [time.ParseDuration], but also accepts days ("7d") and rejects negative durations.
-func parseSpan(text string) (time.Duration, bool) {
-	if days, ok := strings.CutSuffix(text, "d"); ok {
-		n, err := strconv.ParseUint(days, 10, 16)
-		return time.Duration(n) * 24 * time.Hour, err == nil
-	}
-	d, err := time.ParseDuration(text)
-	return d, err == nil && d >= 0
 }
 
 func printHistory(w io.Writer, h api.History) error {

@@ -220,21 +220,6 @@ func enrolmentText(d api.Device) string {
 	return text
 }
 
-// deviceApprove enables a device only if it awaits approval, so that it cannot undo a `device disable` by mistake.
-func deviceApprove(c *cli.Context, ref string) error {
-	return ask(c, func(s *api.Client) error {
-		d, err := api.ShowDevice.Call(c.Context, s, ref, nil)
-		switch {
-		case err != nil || d.Enabled:
-			return err
-		case d.Enrolment == nil || !d.Enrolment.Pending:
-			return api.Hintf("`gatemesh device enable` lets it connect again", "%s does not await approval: it is disabled", d.Name)
-		}
-		_, err = api.ChangeDevice.Call(c.Context, s, d.ID, api.DeviceChange{Enabled: new(true)})
-		return err
-	})
-}
-
 func setupLinkCommand() *cli.Command {
 	return derive(api.SetupLink, cli.Command{
 		Name: "setup-link", Usage: "print the link that sets a new cluster up in a browser",

@@ -7,7 +7,10 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"strings"
+	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
@@ -26,18 +29,23 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	if err := s.addingDevices(ctx, want, func() error { return nil }); err != nil {
 		return plan, err
 	}
-	if plan.Common, err = s.commonEnrolment(want[0].File, nil); err != nil {
+	settings, err1 := s.fileSettings()
+	gateways, err2 := s.store.Gateways()
+	if err := cmp.Or(err1, err2); err != nil {
 		return plan, err
 	}
-	gateways, err := s.store.Gateways()
-	if err != nil {
-		return plan, err
+	plan.Common, plan.Branches = settings.enrolment(want[0].File, nil), map[string]api.Enrolment{}
+	if i := slices.IndexFunc(want, func(w cluster.DesiredDevice) bool { return len(w.Networks) == 0 }); i > 0 {
+		plan.Common = settings.enrolment(want[i].File, nil)
 	}
 	plan.Batch = api.DeviceBatch{Details: b.Details, File: b.File, Gateways: hashGateways(want)}
 	for i, d := range b.Devices {
 		d.Addresses, d.PresharedKey = nil, cluster.KeyText(*newPresharedKey(b.NoPresharedKeys))
 		for _, a := range want[i].Addresses {
 			d.Addresses = append(d.Addresses, a.String())
+		}
+		if len(d.Networks) > 0 {
+			plan.Branches[d.Name] = settings.enrolment(want[i].File, want[i].Networks)
 		}
 		plan.Batch.Devices, plan.Backups = append(plan.Batch.Devices, d), append(plan.Backups, backupsOf(want[i].File, gateways))
 		if b.Texts {
@@ -89,30 +97,50 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 	if file.Endpoint == "" {
 		return nil, api.Errorf(api.Unavailable, "see `gatemesh gateway list`, or give --endpoint", "no gateway has a valid endpoint")
 	}
-	details, err := cluster.NormalDetails(b.Details.Texts())
-	if err != nil {
+	if _, err := cluster.NormalDetails(b.Details.Texts()); err != nil {
 		return nil, deviceError("", err)
 	}
 	want, seen := make([]cluster.DesiredDevice, 0, len(b.Devices)), map[string]string{}
-	for _, d := range b.Devices {
+	for i, d := range b.Devices {
 		if first, ok := seen[d.Name]; ok {
 			return nil, api.Errorf(api.Invalid, "no device was added; remove one of the two", "%s: %.64q repeats %s", d.Where, d.Name, first)
 		}
-		w, err := parseDesired(api.ConfigDevice{Name: d.Name, Key: d.PublicKey, Addresses: d.Addresses, PresharedKey: &d.PresharedKey})
-		if err != nil {
-			return nil, err
+		w, err := parseBatchDevice(d, b.Details)
+		if w.File = file; err == nil && len(w.Networks) > 0 {
+			if err = mayRouteToDevice(ctx); err == nil {
+				w.File, _, err = s.planCommonFile(w.Key, b.File, w.Networks)
+			}
 		}
-		w.Details, w.File = details, file
-		w.File.Backups = gateways.backups(w.Key, file)
+		if err != nil {
+			return nil, batchError(b, &cluster.BatchError{Index: i, Err: err})
+		}
+		w.File.Backups = gateways.backups(w.Key, w.File)
 		want, seen[d.Name] = append(want, w), d.Where
 	}
 	return want, s.checkPrivileges(ctx, func(p privileges) error {
-		err := p.mayAssignDetails(details)
-		for _, w := range want {
-			err = cmp.Or(err, p.mayUse(w.Addresses))
+		for i, w := range want {
+			if err := cmp.Or(p.mayAssignDetails(w.Details), p.mayUse(w.Addresses)); err != nil {
+				return batchError(b, &cluster.BatchError{Index: i, Err: err})
+			}
 		}
-		return err
+		return nil
 	})
+}
+
+// parseBatchDevice returns a device of a batch that has the given common details.
+func parseBatchDevice(d api.BatchDevice, common api.Details) (cluster.DesiredDevice, error) {
+	if d.Tags != nil {
+		d.Tags = slices.Concat(d.Tags, common.Tags)
+	}
+	texts := common.Texts()
+	maps.Copy(texts, d.Texts())
+	w, err := parseDesired(api.ConfigDevice{
+		Name: d.Name, Key: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks, Enabled: new(!d.Disabled), PresharedKey: &d.PresharedKey,
+	})
+	if err == nil {
+		w.Details, err = cluster.NormalDetails(texts)
+	}
+	return w, err
 }
 
 // hashGateways returns [api.DeviceBatch.Gateways].
@@ -129,31 +157,86 @@ func batchError(b api.DeviceBatch, err error) error {
 	var refused *cluster.BatchError
 	var e *api.Error
 	if !errors.As(err, &refused) || !errors.As(deviceError("", refused.Err), &e) {
-		return err
+		return deviceError("", err)
 	}
 	if errors.Is(err, cluster.ErrPoolFull) {
 		e.Message = fmt.Sprintf("the pool has room for only %d of %d devices", refused.Index, len(b.Devices))
 	}
-	return api.Errorf(e.Code, "no device was added; "+e.Hint, "%s: %.200s", b.Devices[refused.Index].Where, e.Message)
+	return api.Errorf(e.Code, strings.TrimSuffix("no device was added; "+e.Hint, "; "), "%s: %.200s", b.Devices[refused.Index].Where, e.Message)
 }
 
 // SetDetails implements [api.SetDetails].
-func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) error {
+func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affected, error) {
+	selected, err := s.selectDevices(ctx, api.DeviceSelection{Devices: c.Devices, Filter: c.Filter, Except: c.Except})
+	if err != nil {
+		return api.Affected{}, s.unlessRepeated(ctx, err)
+	}
+	change, err := s.parseChange(ctx, c, selected)
+	if err != nil {
+		return api.Affected{}, err
+	}
+	out := s.affected(selected, c.DryRun)
 	var devices []cluster.Device
-	for _, ref := range c.Devices {
-		d, err := s.store.FindDevice(ref)
-		if err != nil {
-			return deviceError(ref, err)
+	for i, d := range selected {
+		skip := c.Approve && !d.Enrolment.Pending
+		out.Devices[i].Unchanged = skip || !alters(change, d)
+		// Enabling needs privileges, so it skips enabled devices. Other changes are written even to unchanged devices, because the
+		// write may override a concurrent change at another gateway.
+		if enables := change.Enabled != nil && *change.Enabled; !enables || !out.Devices[i].Unchanged {
+			devices = append(devices, d)
 		}
-		devices = append(devices, d)
 	}
-	if c.Networks != nil && len(devices) != 1 {
-		return api.Errorf(api.Invalid, "select a single device", "a network can be behind only one device")
+	ctx, end := s.trackProgress(withDryRun(ctx, c.DryRun), len(devices))
+	defer end()
+	return out, selectionError(s.changeDevices(ctx, devices, change, c.Force))
+}
+
+// parseChange returns the store's form of c, after the checks that depend on the selected devices as a whole.
+func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices []cluster.Device) (cluster.DeviceChange, error) {
+	details, err := cluster.NormalDetails(c.Texts())
+	change := cluster.DeviceChange{
+		Name: c.Name, Enabled: c.Enabled, Details: details, Tag: c.Tag, Untag: c.Untag, ResetClock: c.ResetClock,
+		Networks: convertNetworks[cluster.BranchNetwork](c.Networks),
 	}
-	change := cluster.DeviceChange{Details: c.Texts(), Tag: c.Tag, Untag: c.Untag, Networks: convertNetworks[cluster.BranchNetwork](c.Networks)}
-	err := s.changeDevices(ctx, devices, change, c.Force)
+	if c.Approve {
+		change.Enabled = new(true)
+	}
+	expires, notATime := time.Parse(time.RFC3339, details[cluster.DetailExpires])
+	endsAccess := change.Enabled != nil && !*change.Enabled || notATime == nil && !expires.After(s.cfg.Now())
+	switch d := devices[0]; {
+	case err != nil:
+		return change, deviceError("", err)
+	case c.Networks != nil && len(devices) > 1:
+		return change, api.Errorf(api.Invalid, "select a single device", "a network can be behind only one device")
+	case c.Name != nil && len(devices) > 1:
+		return change, api.Errorf(api.Invalid, "select a single device", "%d devices cannot have the same name", len(devices))
+	case c.Approve && len(devices) == 1 && !d.Enabled && !d.Enrolment.Pending:
+		return change, api.Errorf(api.Invalid, "`gatemesh device enable` lets it connect again", "%s does not await approval: it is disabled", d.Name)
+	case endsAccess && !c.Force:
+		return change, checkCallerStays(ctx, devices, hintLeaveOut)
+	}
+	return change, nil
+}
+
+// alters reports whether change c, whose details must be normalized, makes a difference to device d.
+func alters(c cluster.DeviceChange, d cluster.Device) bool {
+	if len(c.Details) > 0 {
+		has := d.AllTexts()
+		for name, text := range c.Details {
+			if name != cluster.DetailTags && text != has[name] {
+				return true
+			}
+		}
+	}
+	tags, err := c.TagsOf(d.Details)
+	return err != nil || tags != d.Tags || c.ResetClock || c.Name != nil && *c.Name != d.Name ||
+		c.Enabled != nil && *c.Enabled != d.Enabled || c.Networks != nil && !slices.Equal(c.Networks, d.Networks)
+}
+
+// selectionError is like deviceError, for a write to selected devices.
+func selectionError(err error) error {
 	if errors.Is(err, cluster.ErrNotFound) {
-		return api.Errorf(api.NotFound, "it was removed meanwhile; repeat the command without it", "%v", err)
+		return api.Errorf(api.NotFound, "it was removed meanwhile; try again without it", "%v", err)
 	}
 	return deviceError("", err)
 }
@@ -176,13 +259,7 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 	if err := mayRouteToDevice(ctx); err != nil && c.Networks != nil {
 		return err
 	}
-	err = s.checkPrivileges(ctx, func(p privileges) (err error) {
-		for _, d := range devices {
-			err = cmp.Or(err, p.mayChange(d, c))
-		}
-		return err
-	})
-	if err != nil {
+	if err := s.checkEach(ctx, devices, func(p privileges, d cluster.Device) error { return p.mayChange(d, c) }); err != nil {
 		return err
 	}
 	keys, after := make([]cluster.Key, len(devices)), slices.Clone(devices)
@@ -198,7 +275,7 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 	if !retags && c.Networks == nil {
 		return write()
 	}
-	if err = s.changingDevices(ctx, force || !retags, after, write); err == nil && c.Networks != nil {
+	if err = s.changingDevices(ctx, force || !retags, after, write); err == nil && c.Networks != nil && len(devices) > 0 && !cluster.IsDryRun(ctx) {
 		s.log.Info("networks behind device set", "device", devices[0].Name, "networks", c.Networks)
 	}
 	return err

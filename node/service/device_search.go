@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
@@ -20,37 +21,87 @@ const (
 
 // SearchDevices implements [api.ListDevices]. Traffic counters and Since may be some seconds old.
 func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
+	found, v, err := s.findDevices(ctx, q)
+	if err != nil {
+		return nil, 0, err
+	}
+	from, to := q.Bounds(len(found))
+	return s.devices(found[from:to], v), len(found), nil
+}
+
+// findDevices returns the devices that match q on all pages, in the order of q.
+func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*cluster.DeviceRecord, v deviceView, err error) {
 	words := strings.Fields(strings.ToLower(q.Search))
 	order, descending := strings.CutPrefix(q.Sort, "-")
 	if err := checkQuery(q, words, order); err != nil {
-		return nil, 0, err
+		return nil, v, err
 	}
-	stats := s.stats.start(ctx, func(ctx context.Context) session.Stats { return s.sessions.Stats(ctx) })
+	stats := s.stats.start(ctx, func(ctx context.Context) session.Stats {
+		stats := s.sessions.Stats(ctx)
+		stats.MeasureRates(s.stats.last())
+		return stats
+	})
 	conflicts, err := s.indexConflicts(ctx)
 	if err != nil {
-		return nil, 0, err
+		return nil, v, err
 	}
-	v, err := s.deviceView(s.sessions.Reuse(stats()), conflicts)
-	if err != nil {
-		return nil, 0, err
+	if v, err = s.deviceView(s.sessions.Reuse(stats()), conflicts); err != nil {
+		return nil, v, err
 	}
 	var connected map[cluster.Key]placement.Session
-	if q.State != "" || q.Gateway != "" || order == "gateway" || order == "last_handshake" {
+	if q.State+q.Gateway+q.Site+q.Seen+q.NotSeen != "" || order == "gateway" {
 		connected = s.sessions.Connected()
 	}
-	inState, err := s.stateFilter(ctx, q.State, v, connected)
-	if err != nil {
-		return nil, 0, err
+	inState, err1 := s.stateFilter(ctx, q.State, v, connected)
+	atGateway, err2 := s.gatewayFilter(q, v, connected)
+	wasSeen, err3 := s.seenFilter(q, connected)
+	if err := cmp.Or(err1, err2, err3); err != nil {
+		return nil, v, err
 	}
-	var found []*cluster.DeviceRecord
 	for _, d := range s.store.Devices() {
-		if matches(d, words) && (q.Gateway == "" || v.names[connected[d.Key].Owner] == q.Gateway) && inState(d) {
+		owned := q.Owner == "" || d.OwnerID == q.Owner || d.Owner == q.Owner
+		if owned && (q.Tag == "" || d.Tags.Has(q.Tag)) && matches(d, words) && atGateway(d) && inState(d) && wasSeen(d) {
 			found = append(found, d)
 		}
 	}
-	sortDevices(found, order, descending, v, connected)
-	from, to := q.Bounds(len(found))
-	return s.devices(found[from:to], v), len(found), nil
+	s.sortDevices(found, order, descending, v, connected)
+	return found, v, nil
+}
+
+// gatewayFilter returns a predicate for the fields Gateway and Site of q.
+func (s *Service) gatewayFilter(
+	q api.DeviceQuery, v deviceView, connected map[cluster.Key]placement.Session,
+) (func(*cluster.DeviceRecord) bool, error) {
+	sites := map[cluster.GatewayID]string{}
+	if q.Site != "" {
+		gateways, err := s.store.Gateways()
+		if err != nil {
+			return nil, err
+		}
+		for _, g := range gateways {
+			sites[g.Node] = g.Site
+		}
+	}
+	return func(d *cluster.DeviceRecord) bool {
+		return (q.Gateway == "" || v.names[connected[d.Key].Owner] == q.Gateway) && (q.Site == "" || sites[connected[d.Key].Owner] == q.Site)
+	}, nil
+}
+
+// seenFilter returns a predicate for the fields Seen and NotSeen of q.
+func (s *Service) seenFilter(q api.DeviceQuery, connected map[cluster.Key]placement.Session) (func(*cluster.DeviceRecord) bool, error) {
+	seen, ok1 := api.ParseSpan(cmp.Or(q.Seen, "0"))
+	notSeen, ok2 := api.ParseSpan(cmp.Or(q.NotSeen, "0"))
+	if !ok1 || !ok2 {
+		return nil, api.Errorf(api.Invalid, "give a duration such as 12h or 30d", "the time since devices were last seen is malformed")
+	}
+	now := s.cfg.Now()
+	within := func(d *cluster.DeviceRecord, span time.Duration) bool {
+		_, isConnected := connected[d.Key]
+		return isConnected || s.sessions.LastHandshake(d.Key).After(now.Add(-span))
+	}
+	return func(d *cluster.DeviceRecord) bool {
+		return (q.Seen == "" || within(d, seen)) && (q.NotSeen == "" || !within(d, notSeen))
+	}, nil
 }
 
 func checkQuery(q api.DeviceQuery, words []string, order string) error {
@@ -68,10 +119,10 @@ func checkQuery(q api.DeviceQuery, words []string, order string) error {
 }
 
 // matches reports whether the device matches all lower-case words. A word matches as a substring (see contains), as a prefix of
-// the key, or as tag:NAME.
+// the key, or as a pattern (see [api.IsPattern]).
 func matches(d *cluster.DeviceRecord, words []string) bool {
 	for _, w := range words {
-		if tag, ok := strings.CutPrefix(w, "tag:"); ok && d.Tags.Has(tag) {
+		if api.IsPattern(w) && len(w) <= maxPattern && matchesPattern(w, strings.ToLower(d.Name), d.Tags) {
 			continue
 		}
 		if !contains(d, w) && (len(w) < minKeyWord || !strings.HasPrefix(strings.ToLower(cluster.KeyString(d.Key)), w)) {
@@ -127,16 +178,20 @@ func (s *Service) stateFilter(
 
 // sortDevices stably sorts devices by order, which is one of [api.DeviceSorts]. The devices must already be sorted by name.
 // Devices that have no value for the sort field come last in both directions.
-func sortDevices(devices []*cluster.DeviceRecord, order string, descending bool, v deviceView, connected map[cluster.Key]placement.Session) {
+func (s *Service) sortDevices(
+	devices []*cluster.DeviceRecord, order string, descending bool, v deviceView, connected map[cluster.Key]placement.Session,
+) {
 	switch order {
 	case "address":
 		sortBy(devices, descending, netip.Addr.Compare, func(d *cluster.DeviceRecord) netip.Addr { return cmp.Or(d.Addresses...) })
 	case "gateway":
 		sortBy(devices, descending, strings.Compare, func(d *cluster.DeviceRecord) string { return v.names[connected[d.Key].Owner] })
 	case "last_handshake":
-		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(connected[d.Key].Handshake.Unix(), 0) })
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(s.sessions.LastHandshake(d.Key).Unix(), 0) })
 	case "traffic":
 		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) uint64 { return v.stats.Traffic(d.Key) })
+	case "rate":
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) float64 { rate, _ := v.stats.Rate(d.Key); return rate })
 	case "expires":
 		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(d.Expires.Unix()+1, 0) })
 	default:

@@ -6,8 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"slices"
-	"sync"
 	"time"
 
 	"gatemesh/cluster"
@@ -101,8 +99,8 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 	if err := s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssignDetails(d.Texts()) }); err != nil {
 		return api.Enrolment{}, err
 	}
-	added, err := s.addDevice(ctx, key, d)
-	if err != nil {
+	added, err := s.addDevice(withDryRun(ctx, d.DryRun), key, d)
+	if err != nil || d.DryRun {
 		return api.Enrolment{}, err
 	}
 	return s.enrolment(added)
@@ -127,7 +125,7 @@ func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevic
 	if errors.Is(err, cluster.ErrRepeated) {
 		added, err = s.store.Device(key)
 	}
-	if err != nil {
+	if err != nil || cluster.IsDryRun(ctx) {
 		return added, deviceError(d.Name, err)
 	}
 	s.log.Info("device added", "device", added.Name, "addresses", added.Addresses)
@@ -186,24 +184,6 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	return s.enrolment(d)
 }
 
-// RemoveDevice implements [api.RemoveDevice].
-func (s *Service) RemoveDevice(ctx context.Context, ref string) error {
-	d, err := s.findOnce(ctx, ref)
-	var removed cluster.RemovedDevice
-	if err == nil {
-		removed, err = s.store.TakeDevice(once(ctx), d.Key)
-	}
-	if errors.Is(err, cluster.ErrRepeated) {
-		return nil
-	}
-	if err != nil {
-		return deviceError(ref, err)
-	}
-	s.removed.add(removed, s.cfg.Now())
-	s.log.Info("device removed", "device", d.Name)
-	return nil
-}
-
 // parseDeviceKey parses a public key. The error does not quote s, which may be a mistyped private key.
 func parseDeviceKey(s string) (cluster.Key, error) {
 	k, err := cluster.ParseKey(s)
@@ -239,6 +219,12 @@ func (s *Service) device(d cluster.Device, names map[cluster.GatewayID]string, s
 	}
 	if d.Enabled && !out.Expired && d.ExpiredAt(s.cfg.Now().Add(api.ExpiryWarning)) {
 		out.Problems = append(out.Problems, api.ExpiresSoon)
+	}
+	if rate, ok := stats.Rate(d.Key); ok && v.Connected {
+		out.Rate = &rate
+	}
+	if v.Handshake.IsZero() {
+		v.Handshake = s.sessions.LastHandshake(d.Key)
 	}
 	if !v.Handshake.IsZero() {
 		out.LastHandshake = new(v.Handshake.UTC().Truncate(time.Second))
@@ -278,75 +264,6 @@ func addressTexts(d cluster.Device) []string {
 func apiDetails(texts map[string]string) api.Details {
 	d, _ := api.DetailsOf(texts)
 	return d
-}
-
-// maxRemoved is how many removed devices a gateway remembers. The oldest are forgotten first.
-const maxRemoved = 1000
-
-// removedDevices holds the devices removed on this gateway within [api.UndoTime]. It is in memory only, so that the preshared
-// key of a removed device does not stay on disk. The zero value is empty.
-type removedDevices struct {
-	mu  sync.Mutex      // guards the slice below
-	all []removedDevice // the newest first
-}
-
-type removedDevice struct {
-	cluster.RemovedDevice
-	at time.Time
-}
-
-func (r *removedDevices) add(d cluster.RemovedDevice, now time.Time) {
-	r.forget(d.Key)
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.all = slices.Insert(r.all[:min(len(r.all), maxRemoved-1)], 0, removedDevice{d, now})
-}
-
-func (r *removedDevices) forget(key cluster.Key) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.all = slices.DeleteFunc(r.all, func(d removedDevice) bool { return d.Key == key })
-}
-
-// find returns the most recently removed device whose name or key is ref.
-func (r *removedDevices) find(ref string, now time.Time) (cluster.RemovedDevice, bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.all = slices.DeleteFunc(r.all, func(d removedDevice) bool { return now.Sub(d.at) > api.UndoTime })
-	for _, d := range r.all {
-		if d.Name == ref || cluster.KeyString(d.Key) == ref {
-			return d.RemovedDevice, true
-		}
-	}
-	return cluster.RemovedDevice{}, false
-}
-
-// RestoreDevice implements [api.RestoreDevice].
-func (s *Service) RestoreDevice(ctx context.Context, ref string) (api.Device, error) {
-	d, ok := s.removed.find(ref, s.cfg.Now())
-	if !ok {
-		return api.Device{}, api.Errorf(api.NotFound,
-			"only the gateway that removed it can restore it, and not after a restart; `gatemesh device add` makes a new one",
-			"no device called %.64q was removed at this gateway in the last %.0f minutes", ref, api.UndoTime.Minutes())
-	}
-	if err := s.checkPrivileges(ctx, func(p privileges) error { return p.mayGrantAccess("restore", d.Device) }); err != nil {
-		return api.Device{}, err
-	}
-	var exists *cluster.ExistsError
-	var address *cluster.AddressError
-	switch err := done(s.store.RestoreDevice(once(ctx), d)); {
-	case errors.As(err, &exists):
-		return api.Device{}, api.Errorf(api.Exists, "`gatemesh device show "+exists.ID+"` shows it",
-			"cannot restore %s: another device has its %s now", d.Name, exists.Field)
-	case errors.As(err, &address):
-		return api.Device{}, api.Errorf(api.Exists, "`gatemesh device add` makes a new device, with a new file",
-			"cannot restore %s: its address %s %s", d.Name, address.Address, address.Reason)
-	case err != nil:
-		return api.Device{}, deviceError(ref, err)
-	}
-	s.removed.forget(d.Key)
-	s.log.Info("device restored", "device", d.Name)
-	return s.ShowDevice(ctx, cluster.KeyString(d.Key))
 }
 
 // mayRouteToDevice returns an error unless the caller may set the networks behind a device. Only administrators may, because

@@ -519,17 +519,19 @@ func withDevices(state network.RuleState, devices []cluster.Device) network.Rule
 	return state
 }
 
-// addingDevices calls changingDevices for new devices, which must all have the same details. It skips the check if the devices
-// have no tags or networks, because no rule can select such devices.
+// addingDevices calls changingDevices for new devices. It skips the check if the devices have no tags or networks, because no rule
+// can select such devices.
 func (s *Service) addingDevices(ctx context.Context, want []cluster.DesiredDevice, write func() error) error {
-	details, err := cluster.NormalDetails(want[0].Details)
-	if err != nil || details[cluster.DetailTags] == "" && len(want[0].Networks) == 0 {
-		return write() // the write function reports invalid details itself
+	var devices []cluster.Device
+	for _, w := range want {
+		details, _ := cluster.NormalDetails(w.Details) // the write function reports invalid details itself
+		d := cluster.Device{Key: w.Key, Name: w.Name, Addresses: w.Addresses, Networks: w.Networks}
+		if d.Tags = cluster.Tags(details[cluster.DetailTags]); d.Tags != "" || len(d.Networks) > 0 {
+			devices = append(devices, d)
+		}
 	}
-	devices := make([]cluster.Device, len(want))
-	for i, w := range want {
-		devices[i] = cluster.Device{Key: w.Key, Name: w.Name, Addresses: w.Addresses, Networks: w.Networks}
-		devices[i].Tags = cluster.Tags(details[cluster.DetailTags])
+	if len(devices) == 0 {
+		return write()
 	}
 	return s.changingDevices(ctx, true, devices, write)
 }

@@ -139,6 +139,7 @@ type Service struct {
 	conflicts cached[conflictIndex]
 	stats     polled[session.Stats]
 	problems  sync.Map // mesh.GatewayID to *polled[[]api.Check]
+	progress  sync.Map // api.Caller.Login to *progress
 }
 
 var _ api.Starter = (*Service)(nil)
@@ -291,10 +292,15 @@ func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (ans
 			case <-time.After(time.Until(giveUp)):
 			}
 		}
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		return p.value
+		return p.last()
 	}
+}
+
+// last returns the cached reply, or the zero value if there is none.
+func (p *polled[T]) last() T {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.value
 }
 
 var _ api.AnswerCache = (*Service)(nil)
@@ -308,7 +314,7 @@ func (s *Service) CachedAnswer(_ context.Context, r api.Request) ([]byte, error)
 // executes only once.
 func (s *Service) CacheAnswer(ctx context.Context, r api.Request, answer []byte) error {
 	err := s.store.SaveAnswer(ctx, cluster.IdempotencyKey(r), answer)
-	if errors.Is(err, cluster.ErrReadOnly) {
+	if errors.Is(err, cluster.ErrReadOnly) || errors.Is(err, cluster.ErrTooLarge) {
 		return nil // the store logs ErrReadOnly itself
 	}
 	return err

@@ -40,6 +40,8 @@ type sessionStats struct {
 	Silent    bool           `cbor:"7,keyasint,omitempty"` // not heard for silentAfter
 
 	gateway cluster.GatewayID // the gateway that reported it
+	rate    float64           // see Stats.Rate
+	hasRate bool
 }
 
 // Stats is a snapshot of the sessions that the gateways reported. The zero value is empty.
@@ -48,7 +50,24 @@ type Stats struct {
 	answered map[cluster.GatewayID]bool
 	problems map[cluster.Key][]string
 	reused   bool // see Reuse
+	taken    time.Time
 }
+
+// MeasureRates computes the devices' rates from an earlier snapshot. It modifies s, which must not be shared yet.
+func (s Stats) MeasureRates(earlier Stats) {
+	seconds := s.taken.Sub(earlier.taken).Seconds()
+	for k, is := range s.sessions {
+		was, known := earlier.sessions[k]
+		if !known || seconds <= 0 || is.gateway != was.gateway || is.Rx < was.Rx || is.Tx < was.Tx { // the counters may have restarted
+			continue
+		}
+		is.rate, is.hasRate = float64(is.Rx-was.Rx+is.Tx-was.Tx)/seconds, true
+		s.sessions[k] = is
+	}
+}
+
+// Rate returns the bytes per second from and to a device, and whether MeasureRates has measured them.
+func (s Stats) Rate(k cluster.Key) (float64, bool) { return s.sessions[k].rate, s.sessions[k].hasRate }
 
 // Traffic returns the bytes from and to a device.
 func (s Stats) Traffic(k cluster.Key) uint64 { return s.sessions[k].Rx + s.sessions[k].Tx }
@@ -85,6 +104,15 @@ func (m *Manager) Connected() map[cluster.Key]placement.Session {
 func (m *Manager) ConnectedAt(k cluster.Key) (gateway cluster.GatewayID, ok bool) {
 	row, owned := m.table.Owner(k)
 	return row.Owner, owned && m.isConnected(row, m.store.Now())
+}
+
+// LastHandshake returns the time of a device's last handshake, whether or not it is still connected. For a device that the session
+// table no longer has, it returns [cluster.Store.LastSeen].
+func (m *Manager) LastHandshake(k cluster.Key) time.Time {
+	if row, ok := m.table.Latest(k); ok && !row.Handshake.IsZero() {
+		return row.Handshake
+	}
+	return m.store.LastSeen(k)
 }
 
 func (m *Manager) isConnected(row placement.Session, now time.Time) bool {
@@ -179,7 +207,7 @@ func (m *Manager) Stats(ctx context.Context, devices ...cluster.Key) Stats {
 	}
 	_ = g.Wait() // no error is returned
 	stats := Stats{sessions: map[cluster.Key]sessionStats{}, answered: map[cluster.GatewayID]bool{m.self: true}}
-	stats.problems = m.problems()
+	stats.problems, stats.taken = m.problems(), time.Now()
 	for _, s := range m.ownSessionStats(devices) {
 		stats.sessions[s.Device] = s
 	}

@@ -43,6 +43,9 @@ func (f File) HasKeyOf(public string) bool {
 	return malformed == nil && err == nil && base64.StdEncoding.EncodeToString(k.PublicKey().Bytes()) == public
 }
 
+// AsksForKeyOf reports whether a file was written without a private key, for the device with the given public key.
+func AsksForKeyOf(text, public string) bool { return strings.Contains(text, keyComment+public) }
+
 func splitLine(line string) (key, value string) {
 	line, _, _ = strings.Cut(line, "#")
 	key, value, _ = strings.Cut(line, "=")

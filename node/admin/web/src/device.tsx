@@ -1,6 +1,7 @@
 // The details and actions of one device.
 import { call, may, urlOf } from "./api"
 import { ConflictCard } from "./conflicts"
+import { lastList } from "./device_filter"
 import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
 import { DetailFields, Rekey, renewFile } from "./enrol"
 import { confirm, expecting, Field, listOf, More } from "./form"
@@ -104,7 +105,11 @@ const disable = (d: Device) =>
   confirm(
     `Disable ${d.name}?`,
     <p>It is disconnected and refused until you enable it again. It keeps its file and addresses.</p>,
-    { submit: "Disable device", run: () => call("changeDevice", d.id, { enabled: false }).then(() => `Disabled ${d.name}.`) },
+    {
+      submit: "Disable device",
+      force: "Disable anyway",
+      run: (_, s) => call("setDetails", { devices: [d.id], enabled: false, force: s.forced }).then(() => `Disabled ${d.name}.`),
+    },
   )
 
 const removeDevice = (d: Device) =>
@@ -114,11 +119,12 @@ const removeDevice = (d: Device) =>
     {
       submit: "Remove device",
       danger: true,
+      force: "Remove anyway",
       async run(_, s) {
-        await call("removeDevice", d.id)
+        await call("removeDevices", { devices: [d.id], force: s.forced })
         if (s.form.isConnected) close()
         notify(`Removed ${d.name}.`, () => call("restoreDevice", d.id).then(() => notify(`Restored ${d.name}.`)))
-        if (route.value[1]) go("#/devices")
+        if (route.value[1]) go(lastList.value)
       },
     },
   )
@@ -163,7 +169,7 @@ export function DevicePage({ id }: { id: string }) {
   const read = useRead(urlOf("showDevice", id), { on: ["devices"], every: 2000 })
   return (
     <>
-      <a class="up" href="#/devices">
+      <a class="up" href={lastList.value}>
         <Icon name="back" />
         All devices
       </a>

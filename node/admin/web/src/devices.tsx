@@ -1,27 +1,16 @@
 // The list of devices.
-import { signal } from "@preact/signals"
 import { may, urlOf } from "./api"
 import { deviceActions, DeviceState, Marks } from "./device"
+import { currentFilter, currentView, Filters, narrow, noFilter } from "./device_filter"
+import { Pick, SelectionBar, useSelection } from "./device_selection"
 import { Menu, show } from "./dialog"
-import { AddDevice, AddDevices } from "./enrol"
-import { bytes, count, lasting, number } from "./format"
+import { AddBranch, AddDevice, AddDevices } from "./enrol"
+import { bytes, count, lasting, number, rate } from "./format"
 import { Invite } from "./invite"
-import { gateways, overview, useRead } from "./live"
-import { deviceLink, go, route } from "./route"
+import { overview, useRead } from "./live"
+import { deviceLink, route } from "./route"
 import type { Device } from "./types"
-import { type Column, Empty, Heading, Icon, Loaded, Pager, pageSize, Search, Table, When } from "./ui"
-
-const everything = { q: "", state: "", gateway: "", sort: "name", offset: 0 }
-
-/** The filter is kept while a device's page is open. */
-const filter = signal(everything)
-const narrow = (by: Partial<typeof everything>) => void (filter.value = { ...filter.value, offset: 0, ...by })
-
-/** Opens the device list with a filter. */
-export function showDevices(by: Partial<typeof everything>) {
-  filter.value = { ...everything, ...by }
-  go("#/devices")
-}
+import { type Column, Empty, Heading, Icon, Loaded, Pager, pageSize, Table, When } from "./ui"
 
 /** The shared header of the lists of devices, invitations and enrol keys. */
 export function DevicesHeading() {
@@ -38,6 +27,7 @@ export function DevicesHeading() {
           <>
             <button onClick={() => show(<Invite />)}>Invite</button>
             <button onClick={() => show(<AddDevices />)}>Add a list</button>
+            {may.administer() && <button onClick={() => show(<AddBranch />)}>Add branch</button>}
             <button class="primary" onClick={() => show(<AddDevice />)}>
               <Icon name="plus" />
               Add device
@@ -56,17 +46,14 @@ export function DevicesHeading() {
   )
 }
 
-const states = [
-  ["", "Any state"],
-  ["connected", "Connected"],
-  ["offline", "Offline"],
-  ["pending", "Awaiting approval"],
-  ["disabled", "Disabled"],
-  ["expired", "Expired"],
-  ["dependent", "At risk"],
-  ["stranded", "No running gateway"],
-  ["problems", "With problems"],
-]
+const detailsText = (d: Device) => [d.addresses?.[0], d.networks?.join(", "), d.owner, d.note].filter(s => s).join(" · ")
+
+/** Describes the session of a connected device; "" for other devices. */
+const sessionText = (d: Device) =>
+  d.endpoint &&
+  `Connects from ${d.endpoint}${d.reach?.proxy ? ", relayed by " + d.reach.proxy : ""}${d.since ? ", for " + lasting(d.since) : ""}`
+
+const dash = <span class="soft">–</span>
 
 const columns = (): (Column<Device> | false)[] => [
   {
@@ -77,38 +64,29 @@ const columns = (): (Column<Device> | false)[] => [
       <>
         <a href={deviceLink(d.id)}>{d.name}</a>
         <Marks device={d} />
-        <small>{[d.addresses?.[0], d.networks?.join(", "), d.owner, d.note].filter(s => s).join(" · ")}</small>
+        <small class="sm">{detailsText(d)}</small>
       </>
     ),
   },
+  { head: "Details", sort: "address", class: "md details", cell: d => <span title={detailsText(d)}>{detailsText(d)}</span> },
   {
     head: "Gateway",
     sort: "gateway",
+    class: "where-served",
     cell: d => (
-      <>
+      <span title={sessionText(d)}>
         <DeviceState device={d} />
-        {d.gateway && d.since && <small class="indent">for {lasting(d.since)}</small>}
-      </>
+      </span>
     ),
   },
-  {
-    head: "Connects from",
-    class: "lg",
-    cell: d =>
-      d.endpoint && (
-        <>
-          {d.endpoint}
-          <small>{d.reach?.proxy ? "relayed by " + d.reach.proxy : "direct"}</small>
-        </>
-      ),
-  },
-  { head: "Handshake", sort: "-last_handshake", class: "md", cell: d => <When time={d.last_handshake} none="–" /> },
-  { head: "Expires", sort: "expires", class: "md", cell: d => <When time={d.expires} /> },
+  { head: "Last seen", sort: "-last_handshake", class: "md", cell: d => <When time={d.last_handshake} none="–" /> },
+  { head: "Expires", sort: "expires", class: "lg", cell: d => <When time={d.expires} /> },
+  { head: "Rate", sort: "-rate", class: "md end", cell: d => (d.rate == null ? dash : rate(d.rate)) },
   {
     head: "Traffic",
     sort: "-traffic",
-    class: "md end",
-    cell: d => (d.rx_bytes + d.tx_bytes ? bytes(d.rx_bytes + d.tx_bytes) : <span class="soft">–</span>),
+    class: "lg end",
+    cell: d => (d.rx_bytes + d.tx_bytes ? bytes(d.rx_bytes + d.tx_bytes) : dash),
   },
   may.operate() && {
     head: "Actions",
@@ -118,49 +96,46 @@ const columns = (): (Column<Device> | false)[] => [
 ]
 
 export function Devices() {
-  const f = filter.value
-  const read = useRead(urlOf("listDevices", { ...f, limit: pageSize }), { on: ["devices"], gap: 500, every: 2000 })
-  const empty =
-    f.q || f.state || f.gateway ? (
-      <Empty icon="search" title="No device matches">
-        <p>The search covers names, notes, owners, tags, addresses and keys.</p>
-        <button onClick={() => narrow(everything)}>Show all devices</button>
-      </Empty>
-    ) : (
-      <Empty icon="devices" title="No devices yet">
-        <p>
-          {may.operate()
-            ? "Add one to get its QR code, or invite somebody to add their own."
-            : "An administrator or operator adds them."}
-        </p>
-      </Empty>
-    )
+  const filter = currentFilter(),
+    view = currentView()
+  useSelection(filter)
+  const read = useRead(urlOf("listDevices", { ...view, limit: pageSize }), { on: ["devices"], gap: 500, every: 2000 })
+  const empty = Object.values(filter).some(v => v) ? (
+    <Empty icon="search" title="No device matches">
+      <p>The search covers names, notes, owners, tags, addresses and keys.</p>
+      <button onClick={() => narrow(noFilter)}>Show all devices</button>
+    </Empty>
+  ) : (
+    <Empty icon="devices" title="No devices yet">
+      <p>
+        {may.operate()
+          ? "Add one to get its QR code, or invite somebody to add their own."
+          : "An administrator or operator adds them."}
+      </p>
+    </Empty>
+  )
   return (
     <>
       <DevicesHeading />
-      <div class="toolbar">
-        <Search label="Search devices" value={f.q} onInput={q => narrow({ q })} />
-        <select aria-label="State" value={f.state} onChange={e => narrow({ state: e.currentTarget.value })}>
-          {states.map(([value, label]) => (
-            <option value={value}>{label}</option>
-          ))}
-        </select>
-        <select aria-label="Gateway" value={f.gateway} onChange={e => narrow({ gateway: e.currentTarget.value })}>
-          <option value="">Any gateway</option>
-          {gateways.value.map(g => (
-            <option key={g.id} value={g.name}>
-              {g.name}
-            </option>
-          ))}
-        </select>
-      </div>
+      <Filters />
       <div class="card devices">
         <Loaded read={read}>
           {rows => (
-            <Table rows={rows} id={d => d.id} columns={columns()} empty={empty} sort={f.sort} onSort={sort => narrow({ sort })} />
+            <>
+              {rows.length > 0 && <SelectionBar filter={filter} total={read.total} />}
+              <Table
+                rows={rows}
+                id={d => d.id}
+                columns={columns()}
+                empty={empty}
+                sort={view.sort || "name"}
+                onSort={sort => narrow({ sort })}
+                pick={d => <Pick devices={d ? [d] : rows} label={"Select " + (d?.name ?? "this page")} />}
+              />
+            </>
           )}
         </Loaded>
-        <Pager offset={f.offset} total={read.total} onMove={offset => (narrow({ offset }), scrollTo(0, 0))} />
+        <Pager offset={view.offset} total={read.total} onMove={offset => (narrow({ offset }), scrollTo(0, 0))} />
       </div>
     </>
   )

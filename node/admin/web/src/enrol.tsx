@@ -1,13 +1,27 @@
 // Adding devices, and handing their files over.
-import { useRef, useState } from "preact/hooks"
+import { useId, useRef, useState } from "preact/hooks"
 import { asRefusal, call, Refusal, urlOf } from "./api"
+import { useFacets } from "./device_filter"
 import { Dialog, Done, show, useUnsaved } from "./dialog"
-import { download, fileName, type KeyPair, keyPairIn, newKeyPair, withKey, zip } from "./files"
-import { chosenFile, confirm, Field, Form, FormDialog, Lines, listOf, More, Tick, type Values } from "./form"
+import { base64Of, download, fileName, type KeyPair, keyPairIn, newKeyPair, withKey, zip } from "./files"
+import {
+  Choice,
+  chosenFile,
+  confirm,
+  Field,
+  Form,
+  FormDialog,
+  Lines,
+  listOf,
+  More,
+  type Submission,
+  Tick,
+  type Values,
+} from "./form"
 import { count, endOfDay, lastDay } from "./format"
 import { useRead } from "./live"
 import { deviceLink, rename, route } from "./route"
-import type { Device, DevicePlan, Enrolment, FileOptions } from "./types"
+import type { BatchDevice, Device, DevicePlan, Enrolment, FileOptions } from "./types"
 import { Copy, Icon, Note, QR, Trouble } from "./ui"
 
 export interface MadeFile {
@@ -30,6 +44,22 @@ export function useKeyPair() {
   return async (v: Values) => (v.public_key ? { publicKey: v.public_key, privateKey: "" } : (made.current ??= await newKeyPair()))
 }
 
+/** A field for tags, which suggests the tags that devices have. */
+export function TagsField({ label = "Tags", name = "tags", hint = "Separated by commas. Rules can refer to tags." }) {
+  const list = useId(),
+    facets = useFacets()
+  return (
+    <>
+      <Field {...{ label, name, hint, list }} />
+      <datalist id={list}>
+        {facets?.tags?.map(t => (
+          <option value={t.name} />
+        ))}
+      </datalist>
+    </>
+  )
+}
+
 export const DetailFields = ({ of }: { of?: Device }) => (
   <div class="pair">
     <Field label="Note" name="note" defaultValue={of?.note ?? ""} hint="Such as who uses it." />
@@ -45,7 +75,11 @@ export const DetailFields = ({ of }: { of?: Device }) => (
   </div>
 )
 
-export const detailsOf = (v: Values) => ({ ...(v.note && { note: v.note }), ...(v.expires && { expires: endOfDay(v.expires) }) })
+export const detailsOf = (v: Values) => ({
+  ...(v.note && { note: v.note }),
+  ...(v.expires && { expires: endOfDay(v.expires) }),
+  ...(v.tags && { tags: listOf(v.tags) }),
+})
 
 const FileFields = () => (
   <>
@@ -95,16 +129,25 @@ The file is your key. Use it on this one device, do not share it, and delete thi
 
 /** A new file as a QR code and a download. own means that the device belongs to the logged-in user. */
 export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { online?: boolean; own?: boolean }) {
-  const { name, addresses } = enrolment.device,
+  const { name, addresses, networks } = enrolment.device,
     text = withKey(enrolment.text ?? "", privateKey)
   const [saved, setSaved] = useState(false)
   useUnsaved(saved || online || !privateKey ? "" : "This file has not been saved, and it cannot be shown again.")
   const withoutComments = text.replace(/^(#.*)?\n/gm, "") // a smaller code is easier to scan
+  const branch = !!networks?.length
   return (
-    <div class={privateKey ? "handover" : ""}>
-      {privateKey && <QR text={withoutComments} label={"QR code with the configuration of " + name} />}
+    <div class={privateKey && !branch ? "handover" : ""}>
+      {privateKey && !branch && <QR text={withoutComments} label={"QR code with the configuration of " + name} />}
       <div class="stack">
-        {privateKey ? (
+        {privateKey && branch ? (
+          <ol class="howto">
+            <li>Download the file, and load it into WireGuard on the router.</li>
+            <li>Let the router forward between its LAN and the tunnel, without NAT.</li>
+            <li>
+              Renew the files of the devices that the list now marks with <b>file has old routes</b>, if any.
+            </li>
+          </ol>
+        ) : privateKey ? (
           <ol class="howto">
             <li>
               Install the <b>WireGuard</b> app on the device.
@@ -124,7 +167,7 @@ export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { 
             <Icon name="download" />
             Download file
           </button>
-          {!own && <Copy text={emailText(name)} label="Copy e-mail text" />}
+          {!own && !branch && <Copy text={emailText(name)} label="Copy e-mail text" />}
         </div>
         {online !== undefined && (
           <p class={online ? "watch ok" : "watch"} role="status">
@@ -165,17 +208,46 @@ function FileDialog({ watch = true, ...file }: MadeFile & { watch?: boolean }) {
   )
 }
 
-export function AddDevice() {
+/** Returns the function that submits the form of a new device or branch. */
+function useAdd() {
   const keyPair = useKeyPair()
-  async function add(v: Values) {
+  return async (v: Values) => {
     const { publicKey, privateKey } = await keyPair(v)
-    const device = { name: v.name, public_key: publicKey, ...detailsOf(v), file: fileOptionsOf(v) }
+    const networks = v.networks ? listOf(v.networks) : undefined
+    const device = { name: v.name, public_key: publicKey, networks, ...detailsOf(v), file: fileOptionsOf(v) }
     show(<FileDialog enrolment={await call("addDevice", device)} privateKey={privateKey} />)
   }
+}
+
+export function AddBranch() {
+  return (
+    <FormDialog title="Add a branch" submit="Create file" run={useAdd()}>
+      <p>A branch is a router with networks behind it. The gateways route these networks to the router, and you get its file.</p>
+      <Field label="Branch name" name="name" required maxLength={63} placeholder="office-hamburg" />
+      <Field
+        label="Networks behind it"
+        name="networks"
+        required
+        placeholder="10.20.0.0/16, fd20::/48"
+        hint="If another branch has the same LAN, map the LAN to a free range: 10.77.5.0/24=192.168.1.0/24."
+      />
+      <TagsField />
+      <More>
+        <DetailFields />
+        <KeyField />
+        <FileFields />
+      </More>
+    </FormDialog>
+  )
+}
+
+export function AddDevice() {
+  const add = useAdd()
   return (
     <FormDialog title="Add a device" submit="Create file" run={add}>
       <p>The device gets an address, and you get its file and QR code.</p>
       <Field label="Device name" name="name" required maxLength={63} placeholder="anna-laptop" />
+      <TagsField />
       <DetailFields />
       <More>
         <KeyField />
@@ -246,10 +318,32 @@ function namesIn(list: string) {
   return all
 }
 
+/** Returns the devices in a CSV file. The gateway decodes it. */
+async function devicesIn(file: File) {
+  if (file.size > maxCSV) throw new Refusal(`${file.name} is larger than 16 MiB`, "split the file")
+  if (/^\s*PrivateKey\s*=/im.test(await file.text()))
+    // must not be sent
+    throw new Refusal(`${file.name} is a WireGuard configuration`, "choose a CSV file")
+  const all = (await call("parseDevices", { name: file.name, content: await base64Of(file) })) ?? []
+  return all.map(d => ({ ...d, expires: d.expires && fixedExpiry(d.expires) }))
+}
+
+/** See api.ReadDeviceCSV. */
+const maxCSV = 16 << 20
+
+/** Converts a date to the end of that day, and "never" to "". The gateway checks any other text. */
+function fixedExpiry(text: string) {
+  if (text == "never") return ""
+  return /^\d{4}-\d\d-\d\d$/.test(text) && lastDay(endOfDay(text)) == text ? endOfDay(text) : text
+}
+
 export function AddDevices() {
-  async function add(v: Values) {
-    const named = namesIn(v.names),
-      keys = await Promise.all(named.map(newKeyPair))
+  const [csv, setCSV] = useState(false)
+  async function add(v: Values, s: Submission) {
+    const named: (Partial<BatchDevice> & { where: string; name: string })[] = csv
+      ? await devicesIn(chosenFile(s)!)
+      : namesIn(v.names)
+    const keys = await Promise.all(named.map(d => (d.public_key ? { publicKey: d.public_key, privateKey: "" } : newKeyPair())))
     const devices = named.map((d, i) => ({ ...d, public_key: keys[i].publicKey }))
     const plan = await call("planDevices", { devices, ...detailsOf(v), file: fileOptionsOf(v), texts: true })
     const files = zip(
@@ -259,19 +353,40 @@ export function AddDevices() {
       })),
     )
     const failure = await call("addDevices", plan.batch).then(() => undefined, asRefusal)
-    show(<BatchFiles plan={plan} files={files} failure={failure} />)
+    show(<BatchFiles plan={plan} files={files} keyless={keys.filter(k => !k.privateKey).length} failure={failure} />)
   }
   return (
     <FormDialog title="Add a list of devices" submit="Create files" run={add}>
-      <p>You get one zip archive with a file for each device. If one name is refused, no device is added.</p>
-      <Lines
-        label="Device names"
-        name="names"
-        rows={7}
-        required
-        placeholder={"till-01\ntill-02\ntill-03"}
-        hint="One on each line."
+      <p>You get one zip archive with a file for each device. If one line is refused, no device is added.</p>
+      <Choice
+        label="Source"
+        name="source"
+        options={[
+          ["names", "Names"],
+          ["csv", "CSV"],
+        ]}
+        onChange={v => setCSV(v == "csv")}
       />
+      {csv ? (
+        <Field
+          label="CSV file"
+          name="csv"
+          type="file"
+          accept=".csv,.tsv,.txt"
+          required
+          hint="The first line names the columns: name, and any of tags, note, addresses, expires, enabled, networks and public_key. An exported list works too."
+        />
+      ) : (
+        <Lines
+          label="Device names"
+          name="names"
+          rows={7}
+          required
+          placeholder={"till-01\ntill-02\ntill-03"}
+          hint="One on each line."
+        />
+      )}
+      <TagsField />
       <DetailFields />
       <More>
         <FileFields />
@@ -280,7 +395,7 @@ export function AddDevices() {
   )
 }
 
-function BatchFiles({ plan, files, ...p }: { plan: DevicePlan; files: Blob; failure?: Refusal }) {
+function BatchFiles({ plan, files, keyless, ...p }: { plan: DevicePlan; files: Blob; keyless: number; failure?: Refusal }) {
   const [saved, setSaved] = useState(false),
     [failure, setFailure] = useState(p.failure)
   useUnsaved(saved ? "" : "The files have not been saved, and they cannot be recreated.")
@@ -289,7 +404,10 @@ function BatchFiles({ plan, files, ...p }: { plan: DevicePlan; files: Blob; fail
     <Dialog title={failure ? "Not all devices were added" : `Added ${count(plan.batch.devices!.length, "device")}`}>
       <Trouble error={failure} />
       {failure && <p>Some of them may exist. Save the files in any case{final ? ", and add the missing devices again" : ""}.</p>}
-      <Note tone={saved ? "ok" : "warn"}>The archive has the only copies of the private keys.</Note>
+      {keyless < plan.batch.devices!.length && (
+        <Note tone={saved ? "ok" : "warn"}>The archive has the only copies of the private keys.</Note>
+      )}
+      {keyless > 0 && <p>The files of {count(keyless, "device")} with a public key in the list lack the private key.</p>}
       <div class="buttons">
         <button class={saved ? "" : "primary"} onClick={() => (download("devices.zip", files), setSaved(true))}>
           <Icon name="download" />

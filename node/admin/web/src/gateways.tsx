@@ -1,7 +1,7 @@
 // The list of gateways and their actions.
 import { useEffect, useState } from "preact/hooks"
 import { asRefusal, call, may, type Refusal, urlOf } from "./api"
-import { showDevices } from "./devices"
+import { showDevices } from "./device_filter"
 import { attempt, close, Dialog, Done, Menu, type MenuItem, show } from "./dialog"
 import { evict, Evictions } from "./evictions"
 import { confirm, expecting, Field, More } from "./form"

@@ -1,7 +1,7 @@
 // The dialog that creates an invitation.
 import { call } from "./api"
 import { Dialog, Done, show } from "./dialog"
-import { DetailFields, detailsOf } from "./enrol"
+import { DetailFields, detailsOf, TagsField } from "./enrol"
 import { Field, FormDialog, Select, type Values } from "./form"
 import { moment } from "./format"
 import type { Link } from "./types"
@@ -36,6 +36,7 @@ export function Invite() {
     <FormDialog title="Invite somebody" submit="Create link" run={create}>
       <p>You get a link with which somebody adds one device, without an account. The key is generated in their browser.</p>
       <Field label="Device name" name="name" required maxLength={63} placeholder="anna-phone" />
+      <TagsField />
       <DetailFields />
       <Select
         label="Link is valid for"

@@ -1,7 +1,7 @@
 // The overview: the cluster's health and failover assessment.
 import { may, urlOf } from "./api"
 import { Chart } from "./chart"
-import { showDevices } from "./devices"
+import { showDevices } from "./device_filter"
 import { show } from "./dialog"
 import { AddDevice } from "./enrol"
 import { count, duration, names, number, rate } from "./format"

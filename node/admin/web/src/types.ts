@@ -48,6 +48,18 @@ export interface AdoptionCodeQuery {
   renew: boolean
 }
 
+export interface Affected {
+  devices: Array<AffectedDevice> | null
+  dry_run: boolean
+}
+
+export interface AffectedDevice {
+  name: string
+  id: string
+  unchanged?: boolean
+  expired?: boolean
+}
+
 export interface Alarm {
   name: string
   result: string
@@ -160,6 +172,19 @@ export interface BatchDevice {
   public_key: string
   addresses?: Array<string> | null
   preshared_key?: string
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
+  networks?: Array<string> | null
+  disabled?: boolean
+}
+
+export interface CSVFile {
+  name: string
+  content: string
 }
 
 export interface Caller {
@@ -306,6 +331,8 @@ export interface DNS {
 
 export interface DetailChange {
   devices: Array<string> | null
+  filter?: DeviceQuery | null
+  except?: Array<string> | null
   note?: string | null
   expires?: string | null
   call_at?: string | null
@@ -314,7 +341,12 @@ export interface DetailChange {
   tags?: Array<string> | null
   tag?: Array<string> | null
   untag?: Array<string> | null
+  enabled?: boolean | null
+  approve?: boolean
+  reset_clock?: boolean
   force?: boolean
+  dry_run?: boolean
+  name?: string | null
   networks?: Array<string> | null
 }
 
@@ -333,6 +365,7 @@ export interface Device {
   enabled: boolean
   problems: Array<string> | null
   conflicts?: Array<string> | null
+  rate?: number | null
   silent?: boolean
   note?: string | null
   call_at?: string | null
@@ -387,6 +420,16 @@ export interface DeviceEnrolment {
   pending: boolean
 }
 
+export interface DeviceExport {
+  csv: string
+  devices: number
+}
+
+export interface DeviceFacets {
+  tags: Array<Facet> | null
+  owners: Array<Facet> | null
+}
+
 export interface DeviceFile {
   endpoint: string
   backup_gateways: Array<string> | null
@@ -398,6 +441,37 @@ export interface DevicePlan {
   common: Enrolment
   backup_gateways: Array<Array<BackupGateway> | null> | null
   texts?: Array<string> | null
+  branches?: Record<string, Enrolment> | null
+}
+
+export interface DeviceQuery {
+  q?: string
+  state?: string
+  gateway?: string
+  site?: string
+  tag?: string
+  owner?: string
+  seen?: string
+  not_seen?: string
+}
+
+export interface DeviceRemoval {
+  devices?: Array<string> | null
+  filter?: DeviceQuery | null
+  except?: Array<string> | null
+  dry_run?: boolean
+  force?: boolean
+}
+
+export interface DeviceRestoration {
+  devices: Array<string> | null
+  dry_run?: boolean
+}
+
+export interface DeviceSelection {
+  devices?: Array<string> | null
+  filter?: DeviceQuery | null
+  except?: Array<string> | null
 }
 
 export interface Directory {
@@ -524,6 +598,12 @@ export interface Exposure {
   done: boolean
 }
 
+export interface Facet {
+  value: string
+  name: string
+  devices: number
+}
+
 export interface Failure {
   gateway: string
   down: boolean
@@ -531,6 +611,15 @@ export interface Failure {
   successor: string
   reason: string
   hint: string
+}
+
+export interface FileCheck {
+  devices?: Array<string> | null
+  filter?: DeviceQuery | null
+  except?: Array<string> | null
+  file?: FileOptions
+  rekey?: boolean
+  public_key?: string
 }
 
 export interface FileOptions {
@@ -866,6 +955,7 @@ export interface NewDevice {
   networks?: Array<string> | null
   file?: FileOptions
   no_preshared_key?: boolean
+  dry_run?: boolean
 }
 
 export interface NewEnrolKey {
@@ -990,6 +1080,7 @@ export interface Operations {
   changeRules: { args: [body: Input<RuleChange>]; out: RulesChanged }
   changeSettings: { args: [body: Input<Record<string, string> | null>, query?: { expect?: string }]; out: ConfigApplied }
   changeUser: { args: [ref: string, body: Input<UserChange>, query?: { expect?: string }]; out: User }
+  checkFiles: { args: [body: Input<FileCheck>]; out: Affected }
   createAPIToken: { args: [body: Input<NewAPIToken>]; out: MintedAPIToken }
   createEnrolKey: { args: [body: Input<NewEnrolKey>]; out: MintedEnrolKey }
   createInvitation: { args: [body: Input<NewInvitation>]; out: Link }
@@ -1000,6 +1091,7 @@ export interface Operations {
   encryptedBackup: { args: [body: Input<Passphrase>]; out: string }
   evictGateway: { args: [ref: string, body: Input<EvictOptions>]; out: Eviction }
   exportConfig: { args: [query?: { secrets?: boolean }]; out: Config }
+  exportDevices: { args: [body: Input<DeviceSelection>]; out: DeviceExport }
   finishOpenID: { args: [query?: { code?: string; state?: string; error?: string }]; out: unknown }
   importServer: { args: [body: Input<Import>]; out: ImportPlan }
   inspectGateway: { args: [body: Input<GatewayAt>]; out: Candidate }
@@ -1010,7 +1102,7 @@ export interface Operations {
   listAlerts: { args: [query?: { all?: boolean }]; out: Array<ClusterAlert> }
   listAudit: { args: [query?: { since?: string; until?: string; level?: string; last?: number; q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<AuditRecord> }
   listConflicts: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Conflict> }
-  listDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number; state?: string; gateway?: string }]; out: Array<Device> }
+  listDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number; state?: string; gateway?: string; site?: string; tag?: string; owner?: string; seen?: string; not_seen?: string }]; out: Array<Device> }
   listEnrolKeys: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<EnrolKey> }
   listEvictions: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Eviction> }
   listGateways: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Gateway> }
@@ -1031,11 +1123,13 @@ export interface Operations {
   metrics: { args: [query?: { devices?: boolean }]; out: string }
   monitor: { args: []; out: Event }
   newTOTP: { args: []; out: TOTPSecret }
+  parseDevices: { args: [body: Input<CSVFile>]; out: Array<BatchDevice> }
   planDevices: { args: [body: Input<DeviceBatch>]; out: DevicePlan }
   prefer: { args: [ref: string, body: Input<NewPreference>]; out: Policy }
   readmitGateway: { args: [ref: string]; out: Readmitted }
   rekeyDevice: { args: [ref: string, body: Input<NewKey>]; out: Enrolment }
   removeDevice: { args: [ref: string]; out: unknown }
+  removeDevices: { args: [body: Input<DeviceRemoval>]; out: Affected }
   removeGateway: { args: [ref: string]; out: RemovedGateway }
   removeNetwork: { args: [ref: string, query?: { force?: boolean }]; out: unknown }
   removeOwnDevice: { args: [ref: string]; out: unknown }
@@ -1050,6 +1144,7 @@ export interface Operations {
   resolveConflict: { args: [ref: string, body: Input<Resolution>]; out: Conflict }
   restore: { args: [body: Input<string>]; out: Restored }
   restoreDevice: { args: [ref: string]; out: Device }
+  restoreDevices: { args: [body: Input<DeviceRestoration>]; out: Affected }
   restoreEncrypted: { args: [body: Input<EncryptedRestore>]; out: Restored }
   resync: { args: [ref: string]; out: Resynced }
   retireKey: { args: [ref: string, body: Input<Retirement>]; out: Array<Key> }
@@ -1059,7 +1154,8 @@ export interface Operations {
   revokeLogin: { args: [ref: string]; out: unknown }
   revokeToken: { args: [ref: string]; out: Token }
   rotateKey: { args: [ref: string, body: Input<Rotation>]; out: KeyRing }
-  setDetails: { args: [body: Input<DetailChange>]; out: unknown }
+  selectDevices: { args: [body: Input<DeviceSelection>]; out: Array<Device> }
+  setDetails: { args: [body: Input<DetailChange>]; out: Affected }
   setDirectory: { args: [body: Input<Directory>, query?: { expect?: string }]; out: Directory }
   setPassword: { args: [ref: string, body: Input<Password>]; out: unknown }
   setPolicy: { args: [body: Input<PolicyChange>]; out: Policy }
@@ -1072,6 +1168,7 @@ export interface Operations {
   showClusterKey: { args: []; out: ClusterKey }
   showDNS: { args: []; out: DNS }
   showDevice: { args: [ref: string]; out: Device }
+  showDeviceFacets: { args: []; out: DeviceFacets }
   showDirectory: { args: []; out: Directory }
   showHistory: { args: [query?: { of?: string; since?: string; until?: string; step?: number }]; out: History }
   showKeyRing: { args: []; out: KeyRing }
@@ -1080,6 +1177,7 @@ export interface Operations {
   showOverview: { args: []; out: Overview }
   showPolicy: { args: []; out: Policy }
   showPoolConfig: { args: [query?: { secrets?: boolean }]; out: PoolConfig }
+  showProgress: { args: []; out: Progress }
   showStatus: { args: []; out: Status }
   syncStatus: { args: []; out: Sync }
   testDirectory: { args: [body: Input<DirectoryTest>]; out: Array<Check> }
@@ -1156,6 +1254,11 @@ export interface Problem {
   code: string
   hint?: string
   fields?: Array<StaleField> | null
+}
+
+export interface Progress {
+  done: number
+  total: number
 }
 
 export interface Reach {

@@ -234,6 +234,7 @@ interface TableProps<T> {
   empty?: Children
   sort?: string // as the API takes it
   onSort?: (sort: string) => void
+  pick?: (row?: T) => Children // the checkbox before a row, or without a row the checkbox in the head
 }
 
 export function Table<T>({ rows, id, empty, sort = "", onSort, ...p }: TableProps<T>) {
@@ -251,11 +252,15 @@ export function Table<T>({ rows, id, empty, sort = "", onSort, ...p }: TableProp
   return (
     <table>
       <thead>
-        <tr>{columns.map(head)}</tr>
+        <tr>
+          {p.pick && <td class="pick">{p.pick()}</td>}
+          {columns.map(head)}
+        </tr>
       </thead>
       <tbody>
         {rows.map(row => (
           <tr key={id(row)}>
+            {p.pick && <td class="pick">{p.pick(row)}</td>}
             {columns.map((c, i) =>
               i ? (
                 <td class={c.class}>{c.cell(row)}</td>

@@ -1,0 +1,121 @@
+//go:build lab && !race
+
+package admin_test
+
+import (
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/node/lab/labtest"
+)
+
+// tills returns CSV with n devices.
+func tills(n int) []byte {
+	csv := []byte("name,note\n")
+	for i := range n {
+		csv = fmt.Appendf(csv, "till-%03d,=shop %d\n", i, i/10)
+	}
+	return csv
+}
+
+func TestBrowserSelection(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	p := s.user(g, "anna", api.RoleAdmin)
+	p.click("Devices", "Add a list", "CSV")
+	p.upload("CSV file", s.file("bad.csv", []byte("name,tags\na,\nb,Big\n")))
+	p.click("Create files")
+	p.inspect("bad.csv:3:", "No device was added")
+	p.upload("CSV file", s.file("tills.csv", tills(300)))
+	p.fill("Tags", "new")
+	p.click("Create files")
+	p.download("Download files", "devices.zip")
+	p.click("Close", "Overview")
+
+	p.click("Devices", "Select all 300", "Tag")
+	p.press("shop") // the field has the focus
+	p.inspect("Tag 300 devices")
+	p.click("Save tags")
+	p.see("Changed the tags of 300 devices.")
+
+	p.click("Add branch")
+	p.fill("Branch name", "office")
+	p.fill("Networks behind it", "10.20.0.0/16")
+	p.fill("Tags", "branch")
+	p.inspect("Add a branch")
+	p.click("Create file")
+	p.inspect("Let the router forward")
+	p.download("Download file", "office.conf")
+	p.click("Done")
+	p.choose("Filter by tag", "branch")
+	p.rows("office")
+	p.see("10.20.0.0/16")
+	p.until(`location.hash == "#/devices?tag=branch"`)
+	p.click("office", "All devices")
+	p.rows("office")
+
+	p.goTo("devices?tag=shop&not_seen=30d")
+	p.click("Select all 300", "Select till-001")
+	p.inspect("299 selected")
+	p.click("Disable", "Disable 299 devices")
+	p.see("Disabled 299 devices.")
+	p.choose("State", "Offline")
+	p.rows("till-001")
+	p.click("Select this page")
+	p.see("1 selected")
+	p.goTo("devices?q=till-00*")
+	p.seeNo("selected") // another filter clears the selection
+
+	p.click("Select till-002", "Select till-003", "Set expiry")
+	p.inspect("Set the expiry of 2 devices")
+	p.must(eval[string](p, `probe.find("Last day of access").control.value = "2099-12-31"`))
+	p.click("Save expiry")
+	p.see("Changed the expiry of 2 devices.")
+	p.click("Select this page", "Enable", "Enable 10 devices")
+	p.see("Enabled 9 devices; 1 unchanged.")
+	p.click("Select this page")
+	csv, err := os.ReadFile(p.download("Export", "devices.csv"))
+	check(t, err)
+	if text := string(csv); strings.Count(text, ",new shop,'=shop 0,") != 10 || strings.Count(text, ":00Z,true,") != 2 {
+		t.Errorf("the export:\n%s", text)
+	}
+
+	g.CLI("rule", "allow", "--from", "till-004", "--to", "office:tcp/443")
+	g.CLI("rule", "expect", "--from", "till-004", "--to", "office:tcp/443", "allow")
+	p.click("Remove", "Remove 10 devices")
+	p.inspect("would break")
+	p.click("Remove anyway")
+	p.see("No device matches")
+	p.click("Undo")
+	p.see("Restored 10 devices.", "till-009")
+}
+
+// TestSelectionAtScale measures how long the page takes to tag 20,000 devices.
+func TestSelectionAtScale(t *testing.T) {
+	needFull(t)
+	s := newSite(t)
+	g := s.gateway("a")
+	g.CLI("device", "add", "--csv", s.file("tills.csv", tills(20_000)), "--out", t.TempDir())
+	p := s.user(g, "anna", api.RoleAdmin)
+	p.click("Devices")
+	for _, tag := range []string{"first", "second", "third"} {
+		p.click("Select all 20,000", "Tag")
+		p.press(tag)
+		p.must(eval[bool](p, `window.steps = new Set(), window.observer?.disconnect(),
+			window.observer = new MutationObserver(() => steps.add(probe.text(".progress"))),
+			observer.observe(document.querySelector("dialog"), {childList: true, characterData: true, subtree: true}), true`))
+		s.Observe(3 * time.Second) // the gateway finishes its earlier work
+		start, cpu := time.Now(), cpuOf([]*labtest.Gateway{g})
+		p.click("Save tags")
+		p.see("Changed the tags of 20,000 devices.")
+		took, used := time.Since(start), cpuOf([]*labtest.Gateway{g})-cpu
+		s.Measure(took <= 5*time.Second, "tagging takes %v, at most 5 s; the gateway uses %v of CPU", took, used)
+		steps := read[[]string](p, `[...steps].filter(text => text.includes(" of "))`)
+		s.Measure(len(steps) > 0, "the page shows %d steps of progress", len(steps))
+		p.click("Dismiss")
+	}
+}

@@ -1,0 +1,249 @@
+// Selecting devices in the list, and the actions on a selection. The gateway resolves the selection, as it does for the command line.
+import { signal } from "@preact/signals"
+import { useLayoutEffect, useState } from "preact/hooks"
+import { call, may, Refusal } from "./api"
+import type { Filter } from "./device_filter"
+import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
+import { TagsField } from "./enrol"
+import { download } from "./files"
+import { Choice, confirm, Field, FormDialog, listOf, type Submission } from "./form"
+import { count, endOfDay, lastDay, names, number } from "./format"
+import type { Affected, DetailChange, Device, DeviceSelection, Progress } from "./types"
+import { Icon } from "./ui"
+
+/** If all is set, the selection is every device that matches the filter except those in ids. Otherwise it is those in ids. */
+interface Picked {
+  all: boolean
+  ids: string[]
+}
+
+const nothing: Picked = { all: false, ids: [] }
+const picked = signal(nothing)
+const clear = () => void (picked.value = nothing)
+
+/** Clears the selection when the filter changes or the list is left, so that no action affects devices that the list does not have. */
+export const useSelection = (filter: Filter) => useLayoutEffect(() => clear, [JSON.stringify(filter)])
+
+const isPicked = (d: Device) => picked.value.ids.includes(d.id) != picked.value.all
+
+function pick(devices: Device[], on: boolean) {
+  const { all, ids } = picked.value,
+    these = devices.map(d => d.id)
+  picked.value = { all, ids: [...ids.filter(id => !these.includes(id)), ...(on != all ? these : [])] }
+}
+
+/** The checkbox that selects devices: one row, or all rows of the page. */
+export function Pick({ devices, label }: { devices: Device[]; label: string }) {
+  const n = devices.filter(isPicked).length
+  return (
+    <label>
+      <input
+        type="checkbox"
+        aria-label={label}
+        checked={n == devices.length}
+        indeterminate={n > 0 && n < devices.length}
+        onChange={e => pick(devices, e.currentTarget.checked)}
+      />
+    </label>
+  )
+}
+
+/** The progress of the running change; undefined if there is none. */
+const progress = signal<Progress | undefined>(undefined)
+
+/** Waits for a change, and meanwhile polls its progress. */
+async function withProgress<T>(change: Promise<T>) {
+  let running = true
+  async function poll() {
+    const p = running && (await call("showProgress").catch(() => undefined))
+    if (!running) return
+    if (p && p.total) progress.value = p
+    setTimeout(poll, 250)
+  }
+  setTimeout(poll, 150) // a quick change shows no progress
+  try {
+    return await change
+  } finally {
+    running = false
+    progress.value = undefined
+  }
+}
+
+function ProgressBar() {
+  const p = progress.value
+  if (!p) return null
+  return (
+    <label class="progress">
+      {p.done ? <progress value={p.done} max={p.total} /> : <progress />}
+      <small>{p.done ? `${number(p.done)} of ${count(p.total, "device")}` : `Checking ${count(p.total, "device")}…`}</small>
+    </label>
+  )
+}
+
+/** Changes the selected devices, and returns the notice, which begins with the verb. */
+async function change(selection: DeviceSelection, verb: string, c: Omit<DetailChange, "devices">, s: Submission) {
+  const all = (await withProgress(call("setDetails", { devices: null, ...selection, ...c, force: s.forced }))).devices ?? []
+  const same = all.filter(d => d.unchanged).length,
+    expired = c.enabled ? all.filter(d => d.expired).length : 0
+  clear()
+  return (
+    `${verb} ${count(all.length - same, "device")}${same ? `; ${number(same)} unchanged` : ""}.` +
+    (expired ? ` Expired and still refused: ${number(expired)}.` : "")
+  )
+}
+
+const tag = (selection: DeviceSelection, what: string) =>
+  confirm(
+    `Tag ${what}`,
+    <>
+      <TagsField label="Add tags" name="tag" />
+      <TagsField label="Remove tags" name="untag" hint="The devices keep their other tags." />
+      <ProgressBar />
+    </>,
+    {
+      submit: "Save tags",
+      force: "Save anyway",
+      async run(v, s) {
+        if (!v.tag && !v.untag) throw new Refusal("no tag is given", "enter a tag to add or to remove")
+        return change(selection, "Changed the tags of", { tag: listOf(v.tag), untag: listOf(v.untag) }, s)
+      },
+    },
+  )
+
+function setEnabled(selection: DeviceSelection, what: string, enabled: boolean) {
+  const verb = enabled ? "Enable" : "Disable"
+  confirm(
+    `${verb} ${what}?`,
+    <>
+      <p>
+        {enabled
+          ? "Enabled devices can connect with their files. This also approves the devices that await approval."
+          : "Disabled devices are disconnected and refused until you enable them again. They keep their files and addresses."}
+      </p>
+      <ProgressBar />
+    </>,
+    { submit: `${verb} ${what}`, force: verb + " anyway", run: (_, s) => change(selection, verb + "d", { enabled }, s) },
+  )
+}
+
+function SetExpiry({ selection, what }: { selection: DeviceSelection; what: string }) {
+  const [ends, setEnds] = useState(true)
+  return (
+    <FormDialog
+      title={`Set the expiry of ${what}`}
+      submit="Save expiry"
+      force="Save anyway"
+      run={(v, s) => change(selection, "Changed the expiry of", { expires: ends ? endOfDay(v.expires) : "" }, s)}>
+      <Choice
+        label="Access"
+        name="ends"
+        options={[
+          ["yes", "Ends on a date"],
+          ["no", "Has no end"],
+        ]}
+        onChange={v => setEnds(v == "yes")}
+      />
+      {ends && (
+        <Field
+          label="Last day of access"
+          name="expires"
+          type="date"
+          required
+          min={lastDay(new Date().toISOString())}
+          max="9998-12-31"
+        />
+      )}
+      <ProgressBar />
+    </FormDialog>
+  )
+}
+
+/** See api.MaxUndo. */
+const maxUndo = 1000
+
+const idsOf = (a: Affected) => (a.devices ?? []).map(d => d.id)
+
+/** Resolves the selection first, so that exactly the confirmed devices are removed even if more match by then. */
+async function remove(selection: DeviceSelection) {
+  const found = await call("removeDevices", { ...selection, dry_run: true, force: true })
+  const devices = idsOf(found),
+    what = count(devices.length, "device"),
+    undoable = devices.length <= maxUndo
+  const restore = () => call("restoreDevices", { devices }).then(() => notify(`Restored ${what}.`))
+  confirm(
+    `Remove ${what}?`,
+    <>
+      <p>
+        <b>{names(found.devices!.map(d => d.name))}</b>
+      </p>
+      <p>
+        Removed devices are disconnected, their files stop working, and their addresses become free.{" "}
+        {undoable
+          ? "You can undo this right afterwards."
+          : `The removal of more than ${count(maxUndo, "device")} cannot be undone.`}
+      </p>
+      <ProgressBar />
+    </>,
+    {
+      submit: "Remove " + what,
+      danger: true,
+      force: "Remove anyway",
+      async run(_, s) {
+        await withProgress(call("removeDevices", { devices, force: s.forced }))
+        clear()
+        if (s.form.isConnected) close()
+        notify(`Removed ${what}.`, undoable ? restore : undefined)
+      },
+    },
+  )
+}
+
+async function exportCSV(selection: DeviceSelection) {
+  const { csv, devices } = await call("exportDevices", selection)
+  download("devices.csv", "\ufeff" + csv) // without a byte order mark, Excel does not read UTF-8
+  notify(`Exported ${count(devices, "device")}.`)
+}
+
+/** The bar above the list: how many of the total matches are selected, and the actions on them. */
+export function SelectionBar({ filter, total }: { filter: Filter; total: number }) {
+  const { all, ids } = picked.value,
+    n = all ? Math.max(0, total - ids.length) : ids.length,
+    what = count(n, "device")
+  const selection = all ? { filter, except: ids } : { devices: ids }
+  const exporting: MenuItem = ["Export", () => attempt(() => exportCSV(selection))]
+  const actions: MenuItem[] = may.operate()
+    ? [
+        ["Tag", () => tag(selection, what)],
+        ["Disable", () => setEnabled(selection, what, false)],
+        ["Enable", () => setEnabled(selection, what, true)],
+        ["Set expiry", () => show(<SetExpiry selection={selection} what={what} />)],
+        exporting,
+        ["Remove", () => attempt(() => remove(selection)), true],
+      ]
+    : [exporting]
+  return (
+    <div class={n ? "selected some" : "selected"} role="group" aria-label="Selection">
+      <span role="status">{n ? <b>{number(n)} selected</b> : count(total, "device")}</span>
+      {n < total && total > 1 && (
+        <button class="quiet all" onClick={() => (picked.value = { all: true, ids: [] })}>
+          Select all {number(total)}
+        </button>
+      )}
+      {n > 0 && (
+        <div class="inline">
+          {actions.map(([label, run, danger]) => (
+            <button class={danger ? "md fail" : "md"} onClick={run}>
+              {label}
+            </button>
+          ))}
+          <div class="sm">
+            <Menu label="Actions for the selection" items={actions} />
+          </div>
+          <button class="quiet square" aria-label="Clear selection" onClick={clear}>
+            <Icon name="close" />
+          </button>
+        </div>
+      )}
+    </div>
+  )
+}

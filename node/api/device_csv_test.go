@@ -1,0 +1,95 @@
+package api
+
+import (
+	"errors"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+	"unicode/utf8"
+)
+
+func TestReadDeviceCSV(t *testing.T) {
+	want := []BatchDevice{
+		{Where: "f:2", Name: "a", Addresses: []string{"10.0.0.7"}, Details: Details{Tags: []string{"x", "y"}, Note: new("Büro")}},
+		{Where: "f:4", Name: "b", Addresses: []string{}, Disabled: true},
+	}
+	const text = "Name,tags,note,addresses,enabled\r\na,x y,Büro,10.0.0.7,\r\n,,,,\r\n b ,,,,FALSE\r\n"
+	utf16 := []byte{0xff, 0xfe}
+	for _, r := range strings.ReplaceAll(text, ",", "\t") {
+		utf16 = append(utf16, byte(r), 0)
+	}
+	for _, text := range []string{text, "\ufeff" + strings.ReplaceAll(text, ",", ";"), string(utf16)} {
+		if got, err := ReadDeviceCSV(strings.NewReader(text), "f"); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("%q: %+v, %v", text, got, err)
+		}
+	}
+	for text, want := range map[string]string{
+		"":                             "f has no devices",
+		"PrivateKey = secret\n":        "f:1: column 1 has an unknown heading",
+		"name,name\n":                  "f:1: there are two columns name",
+		"note\nx\n":                    "f:1: the column name is missing",
+		"name,note\na,\"1\n2\"\nb,c,d": "f:4: wrong number of fields",
+		"name,note\na,\xfc":            "f:2: the column note is not UTF-8",
+		"name,enabled\na,\nb,maybe":    "f:3: the column enabled has an invalid value",
+		"name,networks\na,10.20":       "f:2: the column networks has an invalid value",
+		"name,owner\na,anna":           "f:2: an owner needs an owner_id",
+	} {
+		devices, err := ReadDeviceCSV(strings.NewReader(text), "f")
+		if e, ok := errors.AsType[*Error](err); !ok || e.Message != want || e.Hint == "" || devices != nil {
+			t.Errorf("%q: %v, want %q", text, err, want)
+		}
+	}
+}
+
+func FuzzReadDeviceCSV(f *testing.F) {
+	f.Add("name,tags,note\na,\"x,y\",'=1\n")
+	f.Add("\xff\xfen\x00a\x00m\x00e\x00\n\x00a\x00")
+	f.Add("name;networks;enabled;owner_id\nb;10.77.5.0/24=192.168.1.0/24;no;1\n\"")
+	f.Fuzz(func(t *testing.T, text string) {
+		devices, err := ReadDeviceCSV(strings.NewReader(text), "f")
+		if (err == nil) != (len(devices) > 0) {
+			t.Fatalf("%d devices, and the error %v", len(devices), err)
+		}
+		if e, ok := errors.AsType[*Error](err); err != nil && (!ok || e.Hint == "" || strings.Contains(e.Message, "\n")) {
+			t.Errorf("%q is not one line with a hint", err)
+		}
+	})
+}
+
+// FuzzWriteDeviceCSV checks that no note becomes a formula, and that reading reverses the escaping.
+func FuzzWriteDeviceCSV(f *testing.F) {
+	for _, note := range []string{
+		"plain", `=HYPERLINK("http://x")`, "+1", "-1", "@SUM(A1)", " =1", "\t=1", `"=1`, "a;=1", "a,b;;+1", "a\n\n=1", "＝1", "'=1", "'", ";';=",
+	} {
+		f.Add(note)
+	}
+	f.Fuzz(func(t *testing.T, note string) {
+		expires := time.Date(2030, 1, 2, 3, 4, 5, 0, time.UTC)
+		d := Device{Name: "a", ID: "+key=", Addresses: []string{"10.0.0.7", "fd00::7"}, Expires: &expires}
+		d.Details = Details{Note: &note, Tags: []string{"x", "y"}, Owner: new("0123 =Anna B")}
+		var text strings.Builder
+		if err := WriteDeviceCSV(&text, []Device{d}); err != nil {
+			t.Fatal(err)
+		}
+		// Only a comma is always quoted, so a spreadsheet that expects another separator may split inside a cell.
+		cells := strings.FieldsFunc(text.String(), func(r rune) bool {
+			return strings.ContainsRune(";\t\r\n", r) || r == ',' && !strings.Contains(note, ",")
+		})
+		for _, cell := range cells {
+			if strings.IndexAny(strings.TrimLeft(cell, ` "`), "=+-@＝＋－＠") == 0 {
+				t.Errorf("a spreadsheet would evaluate %q", cell)
+			}
+		}
+		if note == "" || !utf8.ValidString(note) || strings.Contains(note, "\r") { // encoding/csv drops a carriage return
+			return
+		}
+		d.Details.Expires = new("2030-01-02T03:04:05Z")
+		want := BatchDevice{Where: "f:2", Name: "a", PublicKey: d.ID, Addresses: d.Addresses, Details: d.Details, Disabled: true}
+		got, err := ReadDeviceCSV(strings.NewReader(text.String()), "f")
+		if err != nil || !slices.ContainsFunc(got, func(d BatchDevice) bool { return reflect.DeepEqual(d, want) }) {
+			t.Errorf("%q was read as %+v, %v", text.String(), got, err)
+		}
+	})
+}

@@ -1,0 +1,99 @@
+package api
+
+import "strings"
+
+// These operations act on the devices of a [DeviceSelection], as [SetDetails] does. A refused request changes no device.
+var (
+	// RemoveDevices removes devices. Unless Force is set, it refuses to lock the caller out, to break an expectation, and to remove
+	// the last source or the destination of an expectation that allows a flow.
+	RemoveDevices = op[DeviceRemoval, Affected]("POST /v1/batch/remove", operators, "Remove many devices", untimed, largeBody)
+	// RestoreDevices selects among the devices that were removed at this gateway within the last UndoTime.
+	RestoreDevices = op[DeviceRestoration, Affected]("POST /v1/batch/restore", operators, "Undo the removal of many devices", untimed, largeBody)
+	// CheckFiles makes the checks of RenewDeviceFile or RekeyDevice for each device.
+	CheckFiles = op[FileCheck, Affected]("POST /v1/batch/check-files", operators,
+		"Check that many devices can get new configuration files", untimed, largeBody, readOnly)
+	SelectDevices = op[DeviceSelection, []Device]("POST /v1/batch/select", staff, "Show many devices", untimed, largeBody, readOnly)
+	// ShowProgress describes the SetDetails or RemoveDevices that is running for the caller's login at this gateway.
+	ShowProgress = op[None, Progress]("GET /v1/batch/progress", operators, "Show the progress of your change of many devices")
+	// ShowDeviceFacets returns the values by which devices can be filtered.
+	ShowDeviceFacets = op[None, DeviceFacets]("GET /v1/device-facets", staff, "List the tags and owners of devices")
+)
+
+// DeviceSelection selects devices. Devices or Filter must be set. If both are, a device must match both. A selection without any
+// device is refused.
+type DeviceSelection struct {
+	// Devices holds names, public keys or key prefixes, as for ShowDevice, and up to MaxPatterns patterns (see [IsPattern]). Each
+	// entry must match a device.
+	Devices []string `json:"devices,omitempty"`
+	// Filter selects the devices that ListDevices returns for this query. An empty query selects all devices.
+	Filter *DeviceQuery `json:"filter,omitempty"`
+	// Except leaves devices out. Its entries are like those of Devices.
+	Except []string `json:"except,omitempty"`
+}
+
+// MaxPatterns is the maximum number of patterns in a [DeviceSelection].
+const MaxPatterns = 100
+
+// MaxUndo is the number of removed devices that a gateway remembers. A removal of more devices at once cannot be undone.
+const MaxUndo = 1000
+
+// IsPattern reports whether an entry of a [DeviceSelection] can match several devices. It is then tag:NAME, or a pattern for names
+// in the syntax of [path.Match], such as till-*. No name or key is a pattern.
+func IsPattern(ref string) bool {
+	return strings.HasPrefix(ref, "tag:") || strings.ContainsAny(ref, "*?[")
+}
+
+// DeviceRemoval is the input of [RemoveDevices].
+type DeviceRemoval struct {
+	DeviceSelection
+	DryRun bool `json:"dry_run,omitempty"` // make all checks, and change nothing
+	Force  bool `json:"force,omitempty"`
+}
+
+// DeviceRestoration is the input of [RestoreDevices].
+type DeviceRestoration struct {
+	Devices []string `json:"devices"`           // names, full public keys or patterns
+	DryRun  bool     `json:"dry_run,omitempty"` // make all checks, and change nothing
+}
+
+// FileCheck is the input of [CheckFiles].
+type FileCheck struct {
+	DeviceSelection
+	File  FileOptions `json:"file,omitzero"`
+	Rekey bool        `json:"rekey,omitempty"` // the devices are to get new keys
+	// PublicKey is the new key of a single device, if it is known already.
+	PublicKey string `json:"public_key,omitempty"`
+}
+
+// Affected lists the devices that a request selected, sorted by name.
+type Affected struct {
+	Devices []AffectedDevice `json:"devices"`
+	DryRun  bool             `json:"dry_run"` // nothing was changed
+}
+
+// AffectedDevice is a device in [Affected].
+type AffectedDevice struct {
+	Name      string `json:"name"`
+	ID        string `json:"id"`
+	Unchanged bool   `json:"unchanged,omitempty"` // the request does not alter this device
+	Expired   bool   `json:"expired,omitempty"`   // the device had expired before the request
+}
+
+// Progress says how far a change of many devices is. The zero value means that none is running.
+type Progress struct {
+	Done  int `json:"done"` // devices written; 0 while the change is being checked
+	Total int `json:"total"`
+}
+
+// DeviceFacets lists the tags and owners that devices have, sorted by name.
+type DeviceFacets struct {
+	Tags   []Facet `json:"tags"`
+	Owners []Facet `json:"owners"`
+}
+
+// Facet is one value of a filter.
+type Facet struct {
+	Value   string `json:"value"` // as a DeviceQuery takes it
+	Name    string `json:"name"`
+	Devices int    `json:"devices"`
+}

@@ -1,0 +1,259 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+)
+
+const selectionHelp = "NAME is a device's name, its public key or a prefix of that key, a pattern such as 'till-*', or tag:TAG.\n" +
+	"Flags such as --state narrow the selection; without NAME they select among all devices."
+
+var dryRunFlag = &cli.BoolFlag{Name: "dry-run", Usage: "make all checks and list the devices, but change nothing"}
+
+var exceptFlag = &cli.StringSliceFlag{Name: "except", Usage: "`NAME` leave out these devices; may be repeated"}
+
+// filterFlags set the fields of an [api.DeviceQuery]; see readFilter.
+var filterFlags = []cli.Flag{
+	&cli.StringFlag{Name: "state", Usage: "`STATE` only devices in this state: " + strings.Join(api.DeviceStates, ", ")},
+	&cli.StringFlag{Name: "gateway", Usage: "`NAME` only devices that this gateway serves"},
+	&cli.StringFlag{Name: "site", Usage: "`SITE` only devices that a gateway of this site serves"},
+	&cli.StringFlag{Name: "owned-by", Usage: "`USER` only devices of this person"},
+	&cli.StringFlag{Name: "seen", Usage: "`DURATION` only devices that were connected within this time, such as 12h"},
+	&cli.StringFlag{Name: "not-seen", Usage: "`DURATION` only devices that were not connected within this time, such as 30d"},
+}
+
+// readFilter reads filterFlags. It refuses an empty value, as from an unset shell variable, which would select more devices than
+// intended.
+func readFilter(c *cli.Context) (api.DeviceQuery, error) {
+	for _, f := range filterFlags {
+		if name := f.Names()[0]; c.IsSet(name) && c.String(name) == "" {
+			return api.DeviceQuery{}, usagef("--%s needs a value", name)
+		}
+	}
+	return api.DeviceQuery{
+		State: c.String("state"), Gateway: c.String("gateway"), Site: c.String("site"), Owner: c.String("owned-by"),
+		Seen: c.String("seen"), NotSeen: c.String("not-seen"),
+	}, nil
+}
+
+// selecting completes a command that acts on the devices that its arguments and flags select.
+func selecting(cmd cli.Command, action func(*cli.Context, api.DeviceSelection) error) *cli.Command {
+	cmd.ArgsUsage, cmd.Description = "NAME...", strings.TrimSpace(cmd.Description+"\n\n"+selectionHelp)
+	cmd.Flags = slices.Concat(cmd.Flags, []cli.Flag{namesFlag, exceptFlag}, filterFlags)
+	cmd.Action = func(c *cli.Context) error {
+		sel, err := readSelection(c)
+		if err != nil {
+			return err
+		}
+		return action(c, sel)
+	}
+	return &cmd
+}
+
+// readSelection returns the devices that the arguments, --file and filterFlags select, less --except. One of the three must be given.
+func readSelection(c *cli.Context) (sel api.DeviceSelection, err error) {
+	filter, err := readFilter(c)
+	if err != nil {
+		return sel, err
+	}
+	sel.Except = c.StringSlice(exceptFlag.Name)
+	if filter != (api.DeviceQuery{}) {
+		if sel.Filter = &filter; c.NArg() == 0 && !c.IsSet("file") {
+			return sel, nil
+		}
+	}
+	named, err := namedDevices(c)
+	for _, d := range named {
+		sel.Devices = append(sel.Devices, d.Name)
+	}
+	return sel, err
+}
+
+// isSingle reports whether the command line names exactly one device, without a pattern, a filter or a list in a file.
+func isSingle(c *cli.Context, sel api.DeviceSelection) bool {
+	return len(sel.Devices) == 1 && c.NArg() == 1 && !api.IsPattern(sel.Devices[0]) && sel.Filter == nil && len(sel.Except) == 0
+}
+
+// verb is an action on devices, for messages.
+type verb struct{ present, past string }
+
+// printAffected prints how many devices a command has changed. After a dry run it lists the devices that would be changed.
+func printAffected(c *cli.Context, v verb, a api.Affected) error {
+	if c.Bool("json") {
+		return printJSON(c.App.Writer, a)
+	}
+	var names []string
+	for _, d := range a.Devices {
+		if !d.Unchanged {
+			names = append(names, d.Name)
+		}
+	}
+	var unchanged string
+	if n := len(a.Devices) - len(names); n > 0 {
+		unchanged = fmt.Sprintf("; %d unchanged", n)
+	}
+	if a.DryRun {
+		_, err := io.WriteString(c.App.Writer, strings.Join(append(names, ""), "\n"))
+		fmt.Fprintf(c.App.ErrWriter, "Would %s %s%s. This was a dry run.\n", v.present, count(len(names), "device"), unchanged)
+		return err
+	}
+	text := v.past + " " + count(len(names), "device")
+	if len(names) > 0 {
+		text += " (" + api.NameFew(names) + ")"
+	}
+	_, err := fmt.Fprintf(c.App.Writer, "%s%s.\n", text, unchanged)
+	return err
+}
+
+// changeCommand completes a command that makes a fixed change to the selected devices.
+func changeCommand(cmd cli.Command, v verb, change api.DetailChange) *cli.Command {
+	cmd.Flags = append(cmd.Flags, dryRunFlag, jsonFlag)
+	return selecting(cmd, func(c *cli.Context, sel api.DeviceSelection) error { return changeDevices(c, v, sel, change) })
+}
+
+func changeDevices(c *cli.Context, v verb, sel api.DeviceSelection, change api.DetailChange) error {
+	change.Devices, change.Filter, change.Except = sel.Devices, sel.Filter, sel.Except
+	change.Force, change.DryRun = c.Bool("force"), c.Bool("dry-run")
+	return ask(c, func(s *api.Client) error {
+		a, err := api.SetDetails.Call(c.Context, s, "", change)
+		if err != nil {
+			return err
+		}
+		if valueOf(change.Enabled) || change.Approve || change.ResetClock {
+			warnOfExpiry(c, a)
+		}
+		if change.Networks != nil && !a.DryRun {
+			warnOfOldRoutes(c, s)
+		}
+		return printAffected(c, v, a)
+	})
+}
+
+func warnOfExpiry(c *cli.Context, a api.Affected) {
+	var names []string
+	for _, d := range a.Devices {
+		if d.Expired {
+			names = append(names, d.Name)
+		}
+	}
+	switch n := len(names); {
+	case n == 1:
+		fmt.Fprintf(c.App.ErrWriter, "warning: %s has expired, and is still refused\n%s\n", names[0], renewalHint(names[0]))
+	case n > 1:
+		fmt.Fprintf(c.App.ErrWriter, "warning: %d devices have expired, and are still refused: %s\n"+
+			"hint: renew them with `gatemesh device set NAME --expires 90d`\n", n, api.NameFew(names))
+	}
+}
+
+func deviceRename(c *cli.Context) error {
+	args, err := arguments(c)
+	if err != nil {
+		return err
+	}
+	return changeDevices(c, verb{"rename", "Renamed"}, api.DeviceSelection{Devices: args[:1]}, api.DetailChange{Name: &args[1]})
+}
+
+// confirmAffected asks whether to proceed with the devices, unless --yes is set. The consequence is a sentence.
+func confirmAffected(c *cli.Context, action string, a api.Affected, consequence string) error {
+	if c.Bool(yesFlag.Name) {
+		return nil
+	}
+	var names []string
+	for _, d := range a.Devices {
+		names = append(names, d.Name)
+	}
+	return confirm(c, fmt.Sprintf("%s %s %s (%s)?", consequence, action, count(len(names), "device"), api.NameFew(names)), "--yes")
+}
+
+func deviceRemove(c *cli.Context, sel api.DeviceSelection) error {
+	r := api.DeviceRemoval{DeviceSelection: sel, DryRun: c.Bool("dry-run"), Force: c.Bool("force")}
+	return ask(c, func(s *api.Client) error {
+		if !r.DryRun && !isSingle(c, sel) && !c.Bool(yesFlag.Name) {
+			a, err := api.RemoveDevices.Call(c.Context, s, "", api.DeviceRemoval{DeviceSelection: sel, DryRun: true, Force: r.Force})
+			if err != nil {
+				return err
+			}
+			consequence := fmt.Sprintf("This can be undone for %.0f minutes.", api.UndoTime.Minutes())
+			if len(a.Devices) > api.MaxUndo {
+				consequence = "This cannot be undone."
+			}
+			if err := confirmAffected(c, "Remove", a, consequence); err != nil {
+				return err
+			}
+			r.DeviceSelection = api.DeviceSelection{} // remove what was confirmed, even if more devices match by now
+			for _, d := range a.Devices {
+				r.Devices = append(r.Devices, d.ID)
+			}
+		}
+		a, err := api.RemoveDevices.Call(c.Context, s, "", r)
+		if err != nil {
+			return err
+		}
+		return printAffected(c, verb{"remove", "Removed"}, a)
+	})
+}
+
+func deviceRestore(c *cli.Context) error {
+	sel, err := readSelection(c)
+	if err != nil {
+		return err
+	}
+	return ask(c, func(s *api.Client) error {
+		a, err := api.RestoreDevices.Call(c.Context, s, "", api.DeviceRestoration{Devices: sel.Devices, DryRun: c.Bool("dry-run")})
+		if err != nil {
+			return err
+		}
+		return printAffected(c, verb{"restore", "Restored"}, a)
+	})
+}
+
+// deviceShow prints one JSON object for a single device, and otherwise an array.
+func deviceShow(c *cli.Context, sel api.DeviceSelection) error {
+	if isSingle(c, sel) {
+		return callAndPrint(c, api.ShowDevice, sel.Devices[0], nil, func(o *output, d api.Device) error {
+			return o.printf("%s", deviceText(d, time.Now()))
+		})
+	}
+	return callAndPrint(c, api.SelectDevices, "", sel, func(o *output, devices []api.Device) error {
+		for _, d := range devices {
+			if err := o.printf("%s\n", deviceText(d, time.Now())); err != nil {
+				return err
+			}
+		}
+		o.notef("%s\n", count(len(devices), "device"))
+		return nil
+	})
+}
+
+func deviceExportCommand() *cli.Command {
+	cmd := selecting(cli.Command{
+		Name: "export", Usage: "print devices as CSV, for a spreadsheet or for `device add --csv`",
+		Description: "Without NAME and flags, all devices are exported. The output has no secrets.",
+		Flags:       []cli.Flag{&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file instead of standard output"}},
+	}, deviceExport)
+	exportSome := cmd.Action
+	cmd.ArgsUsage, cmd.Action = "[NAME...]", func(c *cli.Context) error {
+		if filter, err := readFilter(c); err == nil && c.NArg() == 0 && !c.IsSet("file") {
+			return deviceExport(c, api.DeviceSelection{Filter: &filter, Except: c.StringSlice(exceptFlag.Name)})
+		}
+		return exportSome(c)
+	}
+	return cmd
+}
+
+func deviceExport(c *cli.Context, sel api.DeviceSelection) error {
+	return callAndPrint(c, api.ExportDevices, "", sel, func(o *output, e api.DeviceExport) error {
+		err := o.export(func(w io.Writer) error { _, err := io.WriteString(w, e.CSV); return err })
+		if err == nil {
+			o.notef("Exported %s.\n", count(e.Devices, "device"))
+		}
+		return err
+	})
+}
