@@ -34,6 +34,9 @@ func succeeds[T any](v T, err error) T {
 	return v
 }
 
+// errorOf returns the error of a call that has two results.
+func errorOf[T any](_ T, err error) error { return err }
+
 func TestFileAsText(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "one and many", 1, 0, func(f *fleet) {

@@ -69,12 +69,12 @@ func TestDeviceSelection(t *testing.T) {
 		f.addTagged("till-2", "shop")
 		f.changeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Networks: api.Deny}, Add: []api.NewRule{
 			{From: "tag:admins", To: "gateways:tcp/8443"},
-			{From: "tag:shop", To: "10.99.0.5:443"},
-			{From: "tag:shop", To: "10.99.0.5:443", Expect: api.Allow},
+			{From: "tag:shop", To: "10.99.0.5:tcp/443"},
+			{From: "tag:shop", To: "10.99.0.5:tcp/443", Expect: api.Allow},
 		}})
 		f.wantRefusal(errorOf(g.SetDetails(admin, api.DetailChange{Tag: []string{"x"}})), "no device is selected")
 		f.wantRefusal(errorOf(g.RemoveDevices(admin, api.DeviceRemoval{DeviceSelection: named("till-*")})), "would break")
-		f.changeRules(g, api.RuleChange{Add: []api.NewRule{{From: "till-2", To: "10.99.0.5:443", Expect: api.Allow}}})
+		f.changeRules(g, api.RuleChange{Add: []api.NewRule{{From: "till-2", To: "10.99.0.5:tcp/443", Expect: api.Allow}}})
 		f.wantRefusal(errorOf(g.SetDetails(admin, api.DetailChange{Filter: all, Untag: []string{"shop"}})), "would break")
 
 		address := netip.MustParseAddr(succeeds(g.ShowDevice(admin, "boss")).Addresses[0])
