@@ -55,7 +55,9 @@ func TestBrowserSelection(t *testing.T) {
 	p.rows("office")
 	p.see("10.20.0.0/16")
 	p.until(`location.hash == "#/devices?tag=branch"`)
-	p.click("office", "All devices")
+	p.click("office")
+	p.see("Public key")
+	p.click("All devices")
 	p.rows("office")
 
 	p.goTo("devices?tag=shop&not_seen=30d")
@@ -74,7 +76,7 @@ func TestBrowserSelection(t *testing.T) {
 	p.inspect("Set the expiry of 2 devices")
 	p.must(eval[string](p, `probe.find("Last day of access").control.value = "2099-12-31"`))
 	p.click("Save expiry")
-	p.see("Changed the expiry of 2 devices.")
+	p.see("Changed the expiry of 2 devices.", "10 devices")
 	p.click("Select this page", "Enable", "Enable 10 devices")
 	p.see("Enabled 9 devices; 1 unchanged.")
 	p.click("Select this page")
@@ -85,7 +87,7 @@ func TestBrowserSelection(t *testing.T) {
 	}
 
 	g.CLI("rule", "allow", "--from", "till-004", "--to", "office:tcp/443")
-	g.CLI("rule", "expect", "--from", "till-004", "--to", "office:tcp/443", "allow")
+	g.CLI("rule", "expect", "--from", "till-004", "--to", "10.20.0.5:443", "allow")
 	p.click("Remove", "Remove 10 devices")
 	p.inspect("would break")
 	p.click("Remove anyway")

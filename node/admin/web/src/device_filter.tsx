@@ -30,7 +30,8 @@ export const showDevices = (by: Partial<Filter>) => go(linkTo(by))
 /** The link to the list as it was last shown. */
 export const lastList = signal("#/devices")
 effect(() => {
-  if (route.value[0] == "devices" && !route.value[1]) lastList.value = linkTo(currentView())
+  // The parameters change before the route does, so this must depend on the route alone.
+  if (route.value[0] == "devices" && !route.value[1]) lastList.value = linkTo(params.peek())
 })
 
 /** Returns the tags and owners that devices have. */
