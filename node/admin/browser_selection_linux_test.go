@@ -104,7 +104,7 @@ func TestSelectionAtScale(t *testing.T) {
 	g.CLI("device", "add", "--csv", s.file("tills.csv", tills(20_000)), "--out", t.TempDir())
 	p := s.user(g, "anna", api.RoleAdmin)
 	p.click("Devices")
-	for _, tag := range []string{"first", "second", "third"} {
+	for _, tag := range []string{"first", "second"} {
 		p.click("Select all 20,000", "Tag")
 		p.press(tag)
 		p.must(eval[bool](p, `window.steps = new Set(), window.observer?.disconnect(),

@@ -49,7 +49,7 @@ export function Pick({ devices, label }: { devices: Device[]; label: string }) {
 }
 
 /** The progress of the running change; undefined if there is none. */
-const progress = signal<Progress | undefined>(undefined)
+export const progress = signal<Progress | undefined>(undefined)
 
 /** Waits for a change, and meanwhile polls its progress. */
 async function withProgress<T>(change: Promise<T>) {

@@ -1,8 +1,9 @@
 // The list of devices.
+import { useComputed } from "@preact/signals"
 import { may, urlOf } from "./api"
 import { deviceActions, DeviceState, Marks } from "./device"
 import { currentFilter, currentView, Filters, narrow, noFilter } from "./device_filter"
-import { Pick, SelectionBar, useSelection } from "./device_selection"
+import { Pick, progress, SelectionBar, useSelection } from "./device_selection"
 import { Menu, show } from "./dialog"
 import { AddBranch, AddDevice, AddDevices } from "./enrol"
 import { bytes, count, lasting, number, rate } from "./format"
@@ -99,7 +100,8 @@ export function Devices() {
   const filter = currentFilter(),
     view = currentView()
   useSelection(filter)
-  const read = useRead(urlOf("listDevices", { ...view, limit: pageSize }), { on: ["devices"], gap: 500, every: 2000 })
+  const paused = useComputed(() => !!progress.value).value // reading the list would slow a large change down
+  const read = useRead(!paused && urlOf("listDevices", { ...view, limit: pageSize }), { on: ["devices"], gap: 500, every: 2000 })
   const empty = Object.values(filter).some(v => v) ? (
     <Empty icon="search" title="No device matches">
       <p>The search covers names, notes, owners, tags, addresses and keys.</p>
