@@ -36,7 +36,7 @@ function Input({ setting: s }: { setting: Setting }) {
   if ("choices" in input) return <Choice stacked label={label} name={s.name} options={input.choices} initial={s.value} />
   if ("text" in input) return <Field {...field} placeholder={input.text} />
   if ("lines" in input) {
-    const lines = listOf(s.value).join("\n")
+    const lines = (input.commas ? s.value.split(/\s+/) : listOf(s.value)).join("\n")
     return <Lines {...field} rows={4} defaultValue={lines} placeholder={input.lines} hint={"One entry per line. " + usual} />
   }
   if ("number" in input) {
@@ -58,6 +58,7 @@ function Input({ setting: s }: { setting: Setting }) {
 function entered(s: Setting, v: Values) {
   const { input } = formOf(s)
   if ("ticks" in input) return Object.keys(v).join(",")
+  if ("lines" in input && input.commas) return v[s.name].trim().split(/\s+/).join(" ")
   return "lines" in input ? listOf(v[s.name]).join(",") : v[s.name]
 }
 

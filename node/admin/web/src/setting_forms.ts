@@ -4,7 +4,7 @@ export type SettingInput =
   | { number: [min: number, max: number]; unit: string }
   | { choices: [value: string, label: string, hint?: string][] }
   | { ticks: [value: string, label: string][] } // any of them
-  | { lines: string } // a list, with an example
+  | { lines: string; commas?: true } // a list, with an example. commas: an entry may contain commas, so only spaces separate entries
   | { text: string } // with an example
 
 export interface SettingForm {
@@ -168,14 +168,14 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "require-login": {
       label: "Devices that need a login",
       help: "Tags and groups whose devices stay locked until their owner has logged in. It is easier to edit them under Access rules.",
-      input: { lines: "tag:laptop=12h" },
+      input: { lines: "tag:laptop=12h", commas: true },
       empty: "None",
       warning: "Devices that you add here are locked at once.",
     },
     "login-destinations": {
       label: "Reachable before a login",
       help: "What a locked device may reach besides this page, such as an OpenID provider. The rules must allow it, too.",
-      input: { lines: "192.0.2.7:tcp/443\nnetwork:sso" },
+      input: { lines: "192.0.2.7:tcp/443\nnetwork:sso", commas: true },
       empty: "Nothing else",
     },
     "totp-roles": {
