@@ -103,7 +103,7 @@ func TestAssessmentComesTrue(t *testing.T) {
 	})
 	withFleet(t, "too little room", 2, 0, func(f *fleet) {
 		f.homes(3, f.gateways...)
-		f.wantAssessment(false, "without a, b would have 3 devices but capacity for only 2")
+		f.wantAssessment(false, "b would have 3 devices but capacity for only 2 if a failed")
 	}, capacity(2))
 	withFleet(t, "one host", 2, 0, func(f *fleet) {
 		f.wantAssessment(false, "a and b run on one host")

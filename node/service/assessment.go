@@ -149,14 +149,14 @@ func (m model) without(index int) hostFailure {
 		d.because = fmt.Sprintf("without %s, devices might move to %s, where %s", dead, rest.defect.Gateway, rest.defect.Text)
 	case load > rest.capacity:
 		d.outcome = overloads
-		d.because = fmt.Sprintf("without %s, %s would have %s but capacity for only %d", dead, accepting, countDevices(load), rest.capacity)
+		d.because = fmt.Sprintf("%s would have %s but capacity for only %d if %s failed", accepting, countDevices(load), rest.capacity, dead)
 		d.hint = fmt.Sprintf("add a gateway, or add capacity for %d more with `gatemesh gateway set NAME --capacity N`", load-rest.capacity)
 	case h.devices == 0 && load == 0:
-		d.because = fmt.Sprintf("without %s, %s would have room for %s", dead, accepting, countDevices(rest.capacity))
+		d.because = fmt.Sprintf("%s would have room for %s if %s failed", accepting, countDevices(rest.capacity), dead)
 	default:
 		percent := (100*load + rest.capacity - 1) / rest.capacity
-		d.because = fmt.Sprintf("without %s, %s would serve %s at %d %% of %s capacity",
-			dead, accepting, countDevices(load), percent, byNumber(len(rest.accepting), "its", "their"))
+		d.because = fmt.Sprintf("%s would serve %s at %d %% of %s capacity if %s failed",
+			accepting, countDevices(load), percent, byNumber(len(rest.accepting), "its", "their"), dead)
 	}
 	return d
 }

@@ -28,13 +28,13 @@ func TestAssess(t *testing.T) {
 		because string
 	}{
 		{[]host{on("a", 5, 10)}, nil, "a", "a is the only running gateway"},
-		{[]host{on("a", 0, 10), on("b", 0, 10)}, nil, "", "without a, b would have room for 10 devices"},
-		{[]host{on("a", 6, 10), on("b", 4, 20)}, nil, "", "without b, a would serve 10 devices at 100 % of its capacity"},
-		{[]host{on("a", 6, 10), on("b", 5, 20)}, nil, "b", "without b, a would have 11 devices but capacity for only 10"},
-		{[]host{on("a", 9, 10), on("b", 9, 10), on("c", 0, 10)}, nil, "", "without a, b and c would serve 18 devices at 90 % of their capacity"},
+		{[]host{on("a", 0, 10), on("b", 0, 10)}, nil, "", "b would have room for 10 devices if a failed"},
+		{[]host{on("a", 6, 10), on("b", 4, 20)}, nil, "", "a would serve 10 devices at 100 % of its capacity if b failed"},
+		{[]host{on("a", 6, 10), on("b", 5, 20)}, nil, "b", "a would have 11 devices but capacity for only 10 if b failed"},
+		{[]host{on("a", 9, 10), on("b", 9, 10), on("c", 0, 10)}, nil, "", "b and c would serve 18 devices at 90 % of their capacity if a failed"},
 		{[]host{on("a b", 2, 20)}, nil, "a b", "a and b run on one host, and would fail together"},
-		{[]host{on("a b", 8, 20), on("c", 2, 10)}, nil, "", "without the host of a and b, c would serve 10 devices at 100 % of its capacity"},
-		{[]host{on("a b", 9, 20), on("c", 2, 10)}, nil, "a b", "without the host of a and b, c would have 11 devices but capacity for only 10"},
+		{[]host{on("a b", 8, 20), on("c", 2, 10)}, nil, "", "c would serve 10 devices at 100 % of its capacity if the host of a and b failed"},
+		{[]host{on("a b", 9, 20), on("c", 2, 10)}, nil, "a b", "c would have 11 devices but capacity for only 10 if the host of a and b failed"},
 		{[]host{on("a", 1, 10), drained("b", 1)}, nil, "a", "without a no gateway would take devices: b is drained or not ready"},
 		{[]host{on("a", 1, 10)}, []absentGateway{{"b", true}}, "a", "a is the only running gateway; b is down already"},
 		{
@@ -72,7 +72,7 @@ func TestAssessNeeds(t *testing.T) {
 		defective string
 		because   string
 	}{
-		{[]need{thing("x", "a c"), thing("y", "c d")}, "", "without the host of a and b, c and d would serve 4 devices at 23 % of their capacity"},
+		{[]need{thing("x", "a c"), thing("y", "c d")}, "", "c and d would serve 4 devices at 23 % of their capacity if the host of a and b failed"},
 		{[]need{thing("x", "a b")}, "", "without the host of a and b, x would be unreachable"},
 		{[]need{thing("x", "c"), thing("y", "c"), thing("z", "c d")}, "", "without c, x and y would be unreachable"},
 		{[]need{thing("x", "")}, "", "x is unreachable now"},
