@@ -124,7 +124,7 @@ func (c *eventRecorder) onEvent(e api.Event) {
 		return
 	}
 	about, _ := cluster.ParseNode(e.GatewayID) // zero: none
-	c.Record(history.Event{Kind: e.Kind, Gateway: about, Text: e.Text, Devices: e.Count})
+	c.Record(history.Event{Kind: e.Kind, Gateway: about, Text: e.Text, Devices: e.Count, Isolation: e.Isolation})
 }
 
 func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {

@@ -3,6 +3,7 @@ package node_test
 import (
 	"context"
 	"fmt"
+	"maps"
 	"reflect"
 	"slices"
 	"strings"
@@ -179,6 +180,36 @@ func TestAlarmsAndLoadOfOtherGateways(t *testing.T) {
 			f.t.Errorf("%+v after %+v", quiet, o.Now)
 		}
 	}, func(c *node.Config) { c.Now = func() time.Time { return time.Now().Add(10 * time.Second) } })
+}
+
+func TestLinksAndSharesAfterAFailure(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "c fails", 3, 3, func(f *fleet) {
+		a := f.gateways[0]
+		want := func(states []string, devices int, gateways ...string) {
+			f.t.Helper()
+			links, err := a.ListLinks(f.t.Context())
+			var got []string
+			for _, l := range links {
+				got = append(got, l.State)
+			}
+			if slices.Sort(got); err != nil || !slices.Equal(got, states) {
+				f.t.Errorf("links: %+v, %v; want %q", links, err, states)
+			}
+			intervals := f.history(a, "").Traffic
+			for _, shares := range []api.Shares{f.overview(a).Now.ByGateway, intervals[len(intervals)-1].ByGateway} {
+				sum := shares.Devices["a"] + shares.Devices["b"] + shares.Devices["c"]
+				if !slices.Equal(slices.Sorted(maps.Keys(shares.Devices)), gateways) || sum != float64(devices) {
+					f.t.Errorf("shares: %+v; want %d devices at %q", shares, devices, gateways)
+				}
+			}
+		}
+		time.Sleep(2 * time.Second)
+		want([]string{api.LinkDirect, api.LinkDirect, api.LinkDirect}, 3, "a", "b", "c")
+		f.last().Kill()
+		time.Sleep(12 * time.Second) // a cached reply is discarded after 10 s
+		want([]string{api.LinkDirect, api.LinkDown, api.LinkDown}, 3, "a", "b")
+	})
 }
 
 func TestWatch(t *testing.T) {

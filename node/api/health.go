@@ -79,6 +79,14 @@ type LoadSample struct {
 	Sessions int       `json:"sessions"`
 	Rx       uint64    `json:"rx"` // bytes per second from devices
 	Tx       uint64    `json:"tx"` // bytes per second to devices
+
+	ByGateway Shares `json:"by_gateway"` // of the gateways that the responding gateway could reach
+}
+
+// Shares divides a load among gateways, by their names. If a gateway is missing from a map, its share is unknown, not zero.
+type Shares struct {
+	Devices map[string]float64 `json:"devices"` // connected devices
+	Traffic map[string]float64 `json:"traffic"` // Rx plus Tx, in the unit of those fields
 }
 
 // Reach describes how the cluster reaches a connected device, and how gateway failures would affect it. Gateways are given by

@@ -57,6 +57,8 @@ type Event struct {
 	DeviceID  string    `json:"device_id,omitempty"`
 	Count     int       `json:"count,omitempty"` // number of devices, or of dropped events
 	Text      string    `json:"text,omitempty"`  // human-readable details
+	// Isolation marks an alert or a change of readiness whose cause is that the gateway has no contact with the other gateways.
+	Isolation bool `json:"isolation,omitempty"`
 }
 
 // maxEvent bounds what a client reads of one event, in bytes.
@@ -238,6 +240,10 @@ type TrafficInterval struct {
 	Rx      uint64    `json:"rx"`      // bytes from devices
 	Tx      uint64    `json:"tx"`      // bytes to devices
 	Devices float64   `json:"devices"` // average number of connected devices, or the current number if the interval is not over; 0 in a device's history
+
+	// ByGateway has the gateways whose records cover the interval. In a device's history it has only the gateways that carried
+	// the device's traffic. Its Devices are current numbers if the interval is not over.
+	ByGateway Shares `json:"by_gateway"`
 }
 
 // These operations read the audit log.

@@ -47,13 +47,7 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 	} else if problems := s.cfg.History.Check(); len(problems) > 0 {
 		out.Warning = problems[0].Text
 	}
-	former := sync.OnceValue(s.cfg.History.Names) // names of gateways that were reset
-	name := func(n cluster.GatewayID) string {
-		if names[n] != "" {
-			return names[n]
-		}
-		return printable(gatewayName(n, former()))
-	}
+	name := s.namer(names)
 	for _, e := range members {
 		if at := time.UnixMilli(e.Time); q.Device == nil && (q.Gateway.IsZero() || q.Gateway == e.Gateway) && !at.Before(q.Since) && !at.After(q.Until) {
 			a.Events = append(a.Events, e)
@@ -72,8 +66,9 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 	for i := range out.Traffic {
 		step := &out.Traffic[i]
 		if step.Devices = math.Round(step.Devices*10) / 10; q.Device == nil && step.Time.Add(a.Step).After(now) {
-			step.Devices = float64(s.connectedAt(q.Gateway))
+			step.Devices, a.Shares[i].Devices = s.connectedAt(q.Gateway)
 		}
+		step.ByGateway = namedShares(a.Shares[i], name)
 		out.Rx, out.Tx = out.Rx+step.Rx, out.Tx+step.Tx
 	}
 	return out, nil
@@ -134,6 +129,17 @@ func (s *Service) membersEver() (names map[cluster.GatewayID]string, events []hi
 		names[g.Node] = cmp.Or(g.Name, names[g.Node])
 	}
 	return names, events, nil
+}
+
+// namer returns a function that looks up a gateway's name in names. A gateway that was reset gets its name from the history.
+func (s *Service) namer(names map[cluster.GatewayID]string) func(cluster.GatewayID) string {
+	former := sync.OnceValue(s.cfg.History.Names)
+	return func(n cluster.GatewayID) string {
+		if names[n] != "" {
+			return names[n]
+		}
+		return printable(gatewayName(n, former()))
+	}
 }
 
 // historySubject looks up the named device or gateway and stores it in q. For a device it also returns the name. Removed devices
@@ -201,14 +207,37 @@ func (s *Service) sessionRecords(q history.Query, all []history.SessionRecord, n
 	return some, out[max(0, len(out)-maxHistoryRows):]
 }
 
-// connectedAt counts the devices connected to a gateway, or to any gateway if the ID is zero.
-func (s *Service) connectedAt(gateway cluster.GatewayID) (n int) {
-	for _, row := range s.sessions.Connected() {
-		if gateway.IsZero() || row.Owner == gateway {
-			n++
+// connectedAt counts the devices connected to a gateway, or to any gateway if the ID is zero. The map has the count of each such
+// gateway that is alive.
+func (s *Service) connectedAt(gateway cluster.GatewayID) (total float64, alive map[cluster.GatewayID]float64) {
+	alive = map[cluster.GatewayID]float64{}
+	for _, g := range s.sessions.Gateways() {
+		if gateway.IsZero() || g.Node == gateway {
+			alive[g.Node] = 0
 		}
 	}
-	return n
+	for _, row := range s.sessions.Connected() {
+		if gateway.IsZero() || row.Owner == gateway {
+			total++
+		}
+		if _, ok := alive[row.Owner]; ok {
+			alive[row.Owner]++
+		}
+	}
+	return total, alive
+}
+
+// namedShares returns the API form of shares, rounded to one decimal. It adds up gateways that have the same name, such as a
+// gateway and its replacement.
+func namedShares(shares history.Shares, name func(cluster.GatewayID) string) api.Shares {
+	named := func(byID map[cluster.GatewayID]float64) map[string]float64 {
+		out := make(map[string]float64, len(byID))
+		for id, v := range byID {
+			out[name(id)] = math.Round((out[name(id)]+v)*10) / 10
+		}
+		return out
+	}
+	return api.Shares{Devices: named(shares.Devices), Traffic: named(shares.Traffic)}
 }
 
 // eventTemplates holds the text of each event kind, and whether such an event can explain an outage. In a text, the placeholder

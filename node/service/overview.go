@@ -12,6 +12,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
+	"gatemesh/node/monitor/history"
 	"gatemesh/node/session"
 )
 
@@ -58,7 +59,7 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 	o.Moves, o.Conflicts = s.sessions.Moves(name), conflicts.count
 	o.Alarms = s.alarms(o.Status, o.Gateways, absent, problems)
 	rates := s.load.update(s.cfg.Now(), living, false)
-	o.Now, o.Traffic = rates.sample(s.cfg.Now()), []api.Traffic{}
+	o.Now, o.Traffic = rates.sample(s.cfg.Now()).named(name), []api.Traffic{}
 	for _, g := range living {
 		o.Traffic = append(o.Traffic, api.Traffic{Gateway: name(g.Node), Rx: rates[g.Node].rx, Tx: rates[g.Node].tx})
 	}
@@ -147,7 +148,7 @@ const (
 	maxLoadSamples = int(day / loadPeriod)
 	maxLoadAnswer  = 288 // maximum number of samples in a response: one per five minutes of a day
 	// earlySamples is the number of samples up to which a gateway also takes a sample whenever the web page polls. This fills
-	// the chart quickly.
+	// the plots quickly.
 	earlySamples = 60
 	earlyPeriod  = 4 * time.Second
 	// minRateTime is the shortest interval for computing a rate, because packets arrive in bursts.
@@ -160,6 +161,7 @@ type meter map[cluster.GatewayID]reading
 type reading struct {
 	session.Gateway
 	rx, tx uint64 // rates in bytes per second, for the interval that ends at Gateway.At
+	rated  bool   // rx and tx are known
 }
 
 // next returns the meter updated with new counters. A new or restarted gateway has no rate until the following call.
@@ -174,24 +176,38 @@ func (m meter) next(living []session.Gateway) meter {
 			was.Sessions = g.Sessions
 			out[g.Node] = was
 		default:
-			out[g.Node] = reading{g, uint64(float64(g.Rx-was.Rx) / dt.Seconds()), uint64(float64(g.Tx-was.Tx) / dt.Seconds())}
+			out[g.Node] = reading{g, uint64(float64(g.Rx-was.Rx) / dt.Seconds()), uint64(float64(g.Tx-was.Tx) / dt.Seconds()), true}
 		}
 	}
 	return out
 }
 
-func (m meter) sample(now time.Time) api.LoadSample {
-	sum := api.LoadSample{Time: now.UTC().Truncate(time.Second)}
-	for _, r := range m {
+func (m meter) sample(now time.Time) loadSample {
+	sum := loadSample{api.LoadSample{Time: now.UTC().Truncate(time.Second)}, history.NewShares()}
+	for id, r := range m {
 		sum.Sessions, sum.Rx, sum.Tx = sum.Sessions+r.Sessions, sum.Rx+r.rx, sum.Tx+r.tx
+		if sum.shares.Devices[id] = float64(r.Sessions); r.rated {
+			sum.shares.Traffic[id] = float64(r.rx + r.tx)
+		}
 	}
 	return sum
+}
+
+// loadSample is a sample whose shares are kept by gateway ID, so that they follow a gateway that is renamed.
+type loadSample struct {
+	api.LoadSample // without ByGateway
+	shares         history.Shares
+}
+
+func (s loadSample) named(name func(cluster.GatewayID) string) api.LoadSample {
+	s.ByGateway = namedShares(s.shares, name)
+	return s.LoadSample
 }
 
 // loadHistory is the cluster's load, from the heartbeats of its gateways.
 type loadHistory struct {
 	mu       sync.Mutex // guards the fields below
-	samples  []api.LoadSample
+	samples  []loadSample
 	recorded time.Time // time of the last sample, by the monotonic clock
 	slow     meter     // rates as of the last sample
 	quick    meter     // rates as of the last call of update
@@ -205,7 +221,7 @@ func (h *loadHistory) update(now time.Time, living []session.Gateway, always boo
 	if always || len(h.samples) < earlySamples && time.Since(h.recorded) >= earlyPeriod {
 		h.slow, h.recorded = h.slow.next(living), time.Now()
 		sample := h.slow.sample(now)
-		h.samples = slices.DeleteFunc(h.samples, func(s api.LoadSample) bool { // also drops future samples after a clock change
+		h.samples = slices.DeleteFunc(h.samples, func(s loadSample) bool { // also drops future samples after a clock change
 			return !s.Time.Before(sample.Time) || sample.Time.Sub(s.Time) >= day
 		})
 		h.samples = append(h.samples[max(0, len(h.samples)-maxLoadSamples-earlySamples):], sample)
@@ -213,26 +229,42 @@ func (h *loadHistory) update(now time.Time, living []session.Gateway, always boo
 	return h.quick
 }
 
-// downsample returns at most limit samples. Each is the mean of a group of consecutive samples, with the time of the last.
-func downsample(samples []api.LoadSample, limit int) []api.LoadSample {
-	out := []api.LoadSample{}
+// downsample returns at most limit samples. Each is the mean of a group of consecutive samples, with the time of the last. A
+// gateway's share is unknown only if it is unknown in the whole group.
+func downsample(samples []loadSample, limit int) (out []loadSample) {
 	for some := range slices.Chunk(samples, max(1, (len(samples)+limit-1)/limit)) {
 		var sum api.LoadSample
+		n, shares := len(some), history.NewShares()
 		for _, s := range some {
 			sum = api.LoadSample{Time: s.Time, Sessions: sum.Sessions + s.Sessions, Rx: sum.Rx + s.Rx, Tx: sum.Tx + s.Tx}
+			for id, devices := range s.shares.Devices {
+				shares.Devices[id] += devices / float64(n)
+			}
+			for id, traffic := range s.shares.Traffic {
+				shares.Traffic[id] += traffic / float64(n)
+			}
 		}
-		n := len(some)
-		out = append(out, api.LoadSample{Time: sum.Time, Sessions: (sum.Sessions + n/2) / n, Rx: sum.Rx / uint64(n), Tx: sum.Tx / uint64(n)})
+		mean := api.LoadSample{Time: sum.Time, Sessions: (sum.Sessions + n/2) / n, Rx: sum.Rx / uint64(n), Tx: sum.Tx / uint64(n)}
+		out = append(out, loadSample{mean, shares})
 	}
 	return out
 }
 
 // Load implements [api.ListLoad].
 func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
+	names, _, err := s.membersEver()
+	if err != nil {
+		return nil, err
+	}
 	s.load.update(s.cfg.Now(), s.sessions.Gateways(), false)
 	s.load.mu.Lock()
-	defer s.load.mu.Unlock()
-	return downsample(s.load.samples, maxLoadAnswer), nil
+	samples := downsample(s.load.samples, maxLoadAnswer)
+	s.load.mu.Unlock()
+	out, name := make([]api.LoadSample, len(samples)), s.namer(names)
+	for i, sample := range samples {
+		out[i] = sample.named(name)
+	}
+	return out, nil
 }
 
 // loadLoop samples the cluster's load until ctx ends. The first sample is delayed until the other gateways have reported, so

@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -78,4 +79,28 @@ func FuzzDecodeProblems(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestLoadByGateway(t *testing.T) {
+	var h loadHistory
+	now := time.Now()
+	a, b := session.Gateway{Node: cluster.GatewayID{1}, Sessions: 4}, session.Gateway{Node: cluster.GatewayID{2}}
+	for _, alive := range []int{2, 2, 2, 1, 1, 1} { // b is idle, and then fails
+		now = now.Add(time.Minute)
+		a.At, b.At, a.Rx, a.Tx = now, now, a.Rx+600, a.Tx+1200
+		h.update(now, []session.Gateway{a, b}[:alive], true)
+	}
+	text := func(samples []loadSample) (all []string) {
+		for _, s := range samples {
+			all = append(all, fmt.Sprint(s.named(func(id cluster.GatewayID) string { return string('a' + rune(id[0]) - 1) }).ByGateway))
+		}
+		return all
+	}
+	const both, one = "{map[a:4 b:0] map[a:30 b:0]}", "{map[a:4] map[a:30]}"
+	if got, want := text(h.samples), []string{"{map[a:4 b:0] map[]}", both, both, one, one, one}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+	if got, want := text(downsample(h.samples[2:], 2)), []string{both, one}; !slices.Equal(got, want) {
+		t.Errorf("downsampled: got %q, want %q", got, want)
+	}
 }

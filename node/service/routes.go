@@ -139,6 +139,7 @@ func (s *Service) monitorRoutes(r *api.Router) {
 	api.ShowClusterKey.Serve(r, noInput(s.ClusterKey))
 	api.ShowOverview.Serve(r, noInput(s.Overview))
 	api.ListLoad.Serve(r, noInput(s.Load))
+	api.ListLinks.Serve(r, noInput(s.ListLinks))
 	api.Doctor.Serve(r, noInput(s.Doctor))
 	api.Monitor.Serve(r, s.Monitor)
 	api.Watch.Serve(r, s.Watch)

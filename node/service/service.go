@@ -139,6 +139,7 @@ type Service struct {
 	conflicts cached[conflictIndex]
 	stats     polled[session.Stats]
 	problems  sync.Map // mesh.GatewayID to *polled[[]api.Check]
+	links     sync.Map // mesh.GatewayID to *polled[linkReport]
 }
 
 var _ api.Starter = (*Service)(nil)
@@ -167,6 +168,7 @@ func (s *Service) Start(r Running) {
 	kindPool.Handle(r.Mesh, s.onPool)
 	kindDrain.Handle(r.Mesh, s.onDrain)
 	kindProblems.Handle(r.Mesh, s.onProblems)
+	kindLinks.Handle(r.Mesh, s.onLinks)
 }
 
 // Run trims the audit log, samples the cluster's load, resolves public names and maintains enrolled devices, until ctx ends.

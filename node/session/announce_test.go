@@ -16,7 +16,11 @@ func TestAnnouncements(t *testing.T) {
 	var told []string
 	m := &Manager{failover: newFailoverQueue(), cfg: Config{
 		Silenced: func() bool { return silenced },
-		Publish:  func(e api.Event) { told = append(told, e.Kind+": "+e.Text) },
+		Publish: func(e api.Event) {
+			if told = append(told, e.Kind+": "+e.Text); e.Isolation {
+				told = append(told, "by isolation")
+			}
+		},
 	}}
 	m.conditions.set(Starting, true)
 	m.announcements.why, m.announcements.last = map[Condition]string{}, whileStarting
@@ -30,12 +34,17 @@ func TestAnnouncements(t *testing.T) {
 	m.Set(Isolated, true)
 	m.Set(Isolated, false)
 	m.Set(Draining, false)
+	m.Set(Isolated, true)
+	m.Set(Isolated, false)
 	silenced = true
 	m.SilencedChanged()
 	want := []string{
 		"ready: it has started", "unready: no answer", "unready: no table", "unready: no answer",
 		"ready: it takes devices again (before: its probe of the network behind it has failed)",
-		"unready: it cannot reach other gateways and receives nothing from devices", "ready: it takes devices again (before: drained)",
+		"unready: it cannot reach other gateways and receives nothing from devices", "by isolation",
+		"ready: it takes devices again (before: drained)",
+		"unready: it cannot reach other gateways and receives nothing from devices", "by isolation",
+		"ready: it takes devices again (before: it cannot reach other gateways and receives nothing from devices)", "by isolation",
 		"unready: " + silencedReason,
 	}
 	if !slices.Equal(told, want) {

@@ -410,6 +410,8 @@ type announcements struct {
 	mu   sync.Mutex           // guards the fields below, and orders the events
 	why  map[Condition]string // see SetFault
 	last string               // last result of Manager.unready
+
+	lastCause Condition // the condition behind last
 }
 
 // Results of Manager.unready for which Manager.announce publishes no event.
@@ -440,8 +442,8 @@ func (m *Manager) announce() {
 	if reason == was || m.Has(Stopping) {
 		return
 	}
-	a.last = reason
-	e := api.Event{Kind: api.EventReady, GatewayID: m.self.String()}
+	e := api.Event{Kind: api.EventReady, GatewayID: m.self.String(), Isolation: cause == Isolated || reason == "" && a.lastCause == Isolated}
+	a.last, a.lastCause = reason, cause
 	switch {
 	case reason == whileStarting || reason == whileDrained:
 		return

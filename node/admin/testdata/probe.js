@@ -53,6 +53,22 @@ window.probe = (() => {
       return !!document.querySelector("h1") && !document.querySelector(".loading")
     },
 
+    // Returns the gateways whose bands are drawn along the bottom of the first plot, from left to right.
+    bands() {
+      const canvas = document.querySelector(".chart canvas"), area = document.querySelector(".chart .layer")
+      const legend = [...canvas.closest(".chart").querySelectorAll(".legend li")]
+      const byColour = new Map(legend.map(li => [getComputedStyle(li.firstChild).color, li.children[1].innerText]))
+      const copy = new OffscreenCanvas(canvas.width, canvas.height).getContext("2d") // reading a canvas often causes a warning
+      copy.drawImage(canvas, 0, 0)
+      const { data } = copy.getImageData(area.offsetLeft, area.offsetTop + area.offsetHeight - 3, area.offsetWidth, 1)
+      const found = []
+      for (let i = 0; i < data.length; i += 4) {
+        const name = byColour.get(`rgb(${data.slice(i, i + 3).join(", ")})`)
+        if (name && name != found.at(-1)) found.push(name)
+      }
+      return found
+    },
+
     async violations(options) {
       const { violations } = await axe.run(document, { resultTypes: ["violations"], preload: false, ...options })
       return violations.flatMap(v => v.nodes.map(n => `${v.id}: ${n.html.slice(0, 200)}: ${n.failureSummary}`))

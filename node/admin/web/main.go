@@ -48,9 +48,10 @@ func generate() (map[string][]byte, error) {
 			"@preact/signals":      "./third_party/signals/signals.mjs",
 			"@preact/signals-core": "./third_party/signals-core/signals-core.mjs",
 			"uqr":                  "./third_party/uqr/index.mjs",
+			"uplot":                "./third_party/uplot/uPlot.esm.js",
 		},
-		Banner: map[string]string{"js": "/*! With Preact (© Jason Miller), its signals (© Preact Team) and uqr (© Project Nayuki, " +
-			"Anthony Fu), under the MIT licence: node/admin/web/third_party */"},
+		Banner: map[string]string{"js": "/*! With Preact (© Jason Miller), its signals (© Preact Team), uqr (© Project Nayuki, " +
+			"Anthony Fu) and uPlot (© Leon Sorokin), under the MIT licence: node/admin/web/third_party */"},
 		Bundle: true, Format: esbuild.FormatESModule, Target: esbuild.ES2022, Charset: esbuild.CharsetUTF8,
 		MinifyWhitespace: true, MinifyIdentifiers: true, MinifySyntax: true,
 	})

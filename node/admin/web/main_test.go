@@ -12,7 +12,7 @@ import (
 )
 
 // maxPage bounds what a browser loads, in compressed bytes.
-const maxPage = 70_000
+const maxPage = 110_000
 
 func TestCommittedPageIsCurrentAndSmall(t *testing.T) {
 	files, err := generate()

@@ -187,7 +187,8 @@ func (m *Manager) send(ctx context.Context, r receiver, msg notify.Message) erro
 	}
 	kind := map[string]string{notify.Firing: api.EventFiring, notify.Resolved: api.EventAlertResolved}[msg.Status]
 	for _, a := range msg.Alerts {
-		m.cfg.Publish(api.Event{Kind: kind, Gateway: a.Gateway, GatewayID: a.GatewayID, Text: a.Text})
+		isolation := a.Rule == ruleDown || a.Rule == ruleCutOff
+		m.cfg.Publish(api.Event{Kind: kind, Gateway: a.Gateway, GatewayID: a.GatewayID, Text: a.Text, Isolation: isolation})
 	}
 	return nil
 }

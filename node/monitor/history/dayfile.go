@@ -222,7 +222,7 @@ type series uint64
 
 const (
 	gatewaySeries   series = 0 // the gateway's total traffic, and its events
-	connectedSeries series = 1 // its rx value counts connected device-seconds, which can be summed over gateways
+	connectedSeries series = 1 // rx counts connected device-seconds, which can be summed over gateways; tx is 1 if the gateway ran
 )
 
 func seriesOf(k cluster.Key) series {
@@ -278,12 +278,25 @@ type Event struct {
 	Version uint64            `cbor:"7,keyasint,omitempty"` // grows when Devices or Gap change
 	Former  uint64            `cbor:"8,keyasint,omitempty"` // for a rekeyed device: the series of its old key
 	Name    string            `cbor:"9,keyasint,omitempty"` // for a start: the gateway's name, which may outlive its store entry
+
+	Isolation bool `cbor:"10,keyasint,omitempty"` // see api.Event
 }
 
 // compareEvents orders events. Two versions of the same event compare equal.
 func compareEvents(a, b Event) int {
 	return cmp.Or(cmp.Compare(a.Time, b.Time), strings.Compare(a.Kind, b.Kind), slices.Compare(a.Gateway[:], b.Gateway[:]),
 		strings.Compare(a.Text, b.Text), cmp.Compare(a.Former, b.Former), strings.Compare(a.Name, b.Name))
+}
+
+// compareBools orders false before true.
+func compareBools(a, b bool) int {
+	switch {
+	case a == b:
+		return 0
+	case a:
+		return 1
+	}
+	return -1
 }
 
 func pointRow(interval int, rx, tx uint64) row {
@@ -311,7 +324,8 @@ func (r row) merge(o row) row {
 				return cmp.Or(cmp.Compare(a.Until, b.Until), a.Endpoint.Compare(b.Endpoint))
 			}),
 		Events: union(r.Events, o.Events, maxEvents, compareEvents, func(a, b Event) int {
-			return cmp.Or(cmp.Compare(a.Version, b.Version), cmp.Compare(a.Devices, b.Devices), cmp.Compare(a.Gap, b.Gap))
+			return cmp.Or(cmp.Compare(a.Version, b.Version), cmp.Compare(a.Devices, b.Devices), cmp.Compare(a.Gap, b.Gap),
+				compareBools(a.Isolation, b.Isolation))
 		}),
 	}
 	if len(r.Points) == 0 {

@@ -404,6 +404,9 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 	if !interval.Equal(r.interval) {
 		r.begin(interval)
 	}
+	if r.totals[connectedSeries].tx == 0 { // once per interval, so that an idle gateway differs from a gateway that is down
+		records = append(records, r.add(connectedSeries, total{tx: 1}))
+	}
 	return records, busy
 }
 

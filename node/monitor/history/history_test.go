@@ -225,7 +225,7 @@ func TestHistoryOutlivesItsGateway(t *testing.T) {
 		time.Sleep(tidyPeriod)
 		for _, g := range all {
 			g.has(2, "in the end")
-			if got, want := g.archive.list(dayFileID{Day: 1 << 20}), a.archive.list(dayFileID{Day: 1 << 20}); !slices.Equal(got, want) || len(got) != 2 {
+			if got, want := g.archive.list(dayFileID{Day: 1 << 20}), a.archive.list(dayFileID{Day: 1 << 20}); !slices.Equal(got, want) || len(got) != 2*len(all) { // two days
 				t.Errorf("blocks differ: %v, %v", got, want)
 			}
 		}
@@ -304,8 +304,8 @@ func TestHistoryGoesFirst(t *testing.T) {
 			a.carry(100)
 			skip(dayLength, a, b)
 		}
-		a.volume.Store(a.Size()/2 + 100)
-		time.Sleep(2 * tidyPeriod) // it does not fetch them back
+		a.volume.Store(a.Size()/2 + 400) // with room for the records of today
+		time.Sleep(2 * tidyPeriod)       // it does not fetch them back
 		a.has(2, "with room for half")
 		if len(a.Check()) == 0 {
 			t.Error("no warning about deleted days")
@@ -329,9 +329,11 @@ func TestHistoryGoesFirst(t *testing.T) {
 func TestUnwritableDirectory(t *testing.T) {
 	inBubble(t, 1, func(t *testing.T, all []*gateway) {
 		g := all[0]
-		if os.Remove(g.dir) != nil || os.WriteFile(g.dir, nil, 0o600) != nil {
+		g.stop()
+		if os.RemoveAll(g.dir) != nil || os.WriteFile(g.dir, nil, 0o600) != nil {
 			t.Fatal("cannot put a file in its place")
 		}
+		g.start()
 		g.carry(1)
 		if g.has(1, "in memory"); len(g.Check()) == 0 {
 			t.Error("no warning")

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"net/netip"
 	"slices"
-	"strings"
 	"time"
 
 	"gatemesh/cluster"
@@ -27,7 +26,18 @@ type Answer struct {
 	Events   []Incident      // for a device: its own events, and each gateway's events while that gateway served it
 	Sessions []SessionRecord // for a device only
 	Step     time.Duration
-	Traffic  []api.TrafficInterval // every interval that overlaps the queried period
+	Traffic  []api.TrafficInterval // every interval that overlaps the queried period; ByGateway is not set
+	Shares   []Shares              // one for each element of Traffic
+}
+
+// Shares is [api.Shares] by gateway ID.
+type Shares struct {
+	Devices, Traffic map[cluster.GatewayID]float64
+}
+
+// NewShares returns Shares with empty maps.
+func NewShares() Shares {
+	return Shares{Devices: map[cluster.GatewayID]float64{}, Traffic: map[cluster.GatewayID]float64{}}
 }
 
 // Read runs a query. On error it also returns what it could read. The caller must bound the number of intervals.
@@ -61,7 +71,7 @@ func (h *History) Read(q Query) (Answer, error) {
 	a.Events = slices.DeleteFunc(a.Events, func(e Incident) bool {
 		return max(e.Time, e.Until) < q.Since.UnixMilli() || e.Time > q.Until.UnixMilli()
 	})
-	a.Traffic = sumIntervals(q, traffic, connected)
+	a.Traffic, a.Shares = sumIntervals(q, traffic, connected)
 	if err = cmp.Or(err, err2); err != nil {
 		h.copies.damaged.Store(true)
 	}
@@ -85,27 +95,37 @@ func (h *History) readDevice(k cluster.Key, first day) (rows []dayRow, err error
 	return rows, err
 }
 
-// sumIntervals sums rows into the intervals of a query.
-func sumIntervals(q Query, traffic, connected []dayRow) []api.TrafficInterval {
+// sumIntervals sums rows into the intervals of a query, in total and by gateway.
+func sumIntervals(q Query, traffic, connected []dayRow) ([]api.TrafficInterval, []Shares) {
 	begin := q.Since.Truncate(q.Step).UTC()
 	intervals := make([]api.TrafficInterval, max(0, (q.Until.Sub(begin)+q.Step-1)/q.Step))
+	shares := make([]Shares, len(intervals))
 	for i := range intervals {
-		intervals[i].Time = begin.Add(time.Duration(i) * q.Step)
+		intervals[i].Time, shares[i] = begin.Add(time.Duration(i)*q.Step), NewShares()
 	}
-	each := func(rows []dayRow, add func(to *api.TrafficInterval, rx, tx uint64)) {
+	each := func(rows []dayRow, add func(i int, gateway cluster.GatewayID, rx, tx uint64)) {
 		for _, r := range rows {
 			offset, length := r.Day.start().Sub(begin), dayLength/time.Duration(r.intervals)
 			for interval := r.First; interval < r.end(); interval++ {
-				if at := offset + time.Duration(interval)*length; at >= 0 && int64(at/q.Step) < int64(len(intervals)) {
-					rx, tx := r.point(interval)
-					add(&intervals[at/q.Step], rx, tx)
+				rx, tx := r.point(interval) // both are zero where the gateway has recorded nothing
+				if at := offset + time.Duration(interval)*length; rx+tx > 0 && at >= 0 && int64(at/q.Step) < int64(len(intervals)) {
+					add(int(at/q.Step), r.Gateway, rx, tx)
 				}
 			}
 		}
 	}
-	each(traffic, func(to *api.TrafficInterval, rx, tx uint64) { to.Rx, to.Tx = to.Rx+rx, to.Tx+tx })
-	each(connected, func(to *api.TrafficInterval, seconds, _ uint64) { to.Devices += float64(seconds) / q.Step.Seconds() })
-	return intervals
+	each(traffic, func(i int, gateway cluster.GatewayID, rx, tx uint64) {
+		intervals[i].Rx += rx
+		intervals[i].Tx += tx
+		shares[i].Traffic[gateway] += float64(rx + tx)
+	})
+	each(connected, func(i int, gateway cluster.GatewayID, seconds, _ uint64) {
+		devices := float64(seconds) / q.Step.Seconds()
+		intervals[i].Devices += devices
+		shares[i].Devices[gateway] += devices
+		shares[i].Traffic[gateway] += 0 // the gateway ran, so its traffic is known even if it had none
+	})
+	return intervals, shares
 }
 
 // LastRun returns the approximate time of this gateway's last record, and whether the run that wrote the record ended with a
@@ -341,20 +361,8 @@ func markReplaced(all []Incident, replaced []bool, cut Incident) {
 			}
 		case e.Kind == api.EventUp && lost[l]:
 			replaced[i], back[l] = true, true
-		case about && repeatsCutOff(e.Event):
+		case about && e.Isolation: // an alert or a change of readiness that restates the cut-off
 			replaced[i] = true
 		}
 	}
-}
-
-// repeatsCutOff reports whether an event merely restates a cut-off: it is either side's alert about the cut-off, or it reports
-// that the gateway is isolated.
-func repeatsCutOff(e Event) bool {
-	switch e.Kind {
-	case api.EventFiring, api.EventAlertResolved:
-		return strings.Contains(e.Text, "is cut off")
-	case api.EventUnready, api.EventReady:
-		return strings.Contains(e.Text, "cannot reach other gateways")
-	}
-	return false
 }

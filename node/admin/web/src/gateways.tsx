@@ -8,7 +8,9 @@ import { confirm, expecting, Field, More } from "./form"
 import { count, duration, names, number } from "./format"
 import { AddGateway, JoinTokens, showAdoptionCode } from "./joining"
 import { gateways, overview, pageOf, useRead } from "./live"
+import { ClusterMap } from "./map"
 import { historyLink } from "./route"
+import { colourOf, roundUp } from "./series"
 import type { Drained, Gateway } from "./types"
 import { Badge, Checks, Facts, Heading, Icon, Loaded, Meter, Note, State, Trouble, When } from "./ui"
 
@@ -41,20 +43,34 @@ export const Version = ({ gateway: g }: { gateway: Gateway }) => (
   </>
 )
 
-export const GatewayLoad = ({ gateway: g }: { gateway: Gateway }) => (
-  <div class="load">
-    <span>
-      <a
-        href="#/devices"
-        aria-label={`${count(g.sessions, "device")} at ${g.name}`}
-        onClick={() => showDevices({ gateway: g.name })}>
-        {number(g.sessions)}
-      </a>
-      <span class="soft"> of {number(g.capacity)}</span>
-    </span>
-    <Meter value={g.sessions} of={g.capacity} label={"Load of " + g.name} />
-  </div>
-)
+/**
+ * Shows a gateway's devices. The bars of all gateways share a scale that fits the busiest gateway, so that they show the balance
+ * at any size. A tick marks the capacity if it is within that scale.
+ */
+export function GatewayLoad({ gateway: g }: { gateway: Gateway }) {
+  if (g.state != "alive") return <span class="soft">No data</span>
+  const scale = roundUp(Math.max(5, ...gateways.value.map(x => x.sessions))),
+    percent = (n: number, of: number) => (100 * n) / of
+  const full = g.capacity ? Math.floor(percent(g.sessions, g.capacity)) : 0
+  return (
+    <div class="load">
+      <span>
+        <a
+          href="#/devices"
+          aria-label={`${count(g.sessions, "device")} at ${g.name}`}
+          onClick={() => showDevices({ gateway: g.name })}>
+          {number(g.sessions)}
+        </a>
+        <span class="soft"> of {number(g.capacity)}</span>
+        {full >= 80 && <Badge tone={full >= 100 ? "warn" : "idle"}>{full} % full</Badge>}
+      </span>
+      <div class="bar" aria-hidden="true">
+        {g.sessions > 0 && <i style={{ width: percent(g.sessions, scale) + "%", background: colourOf(g.name) }} />}
+        {g.capacity <= scale && <b style={{ left: percent(g.capacity, scale) + "%" }} title="Capacity" />}
+      </div>
+    </div>
+  )
+}
 
 const edit = (g: Gateway) =>
   confirm(
@@ -286,6 +302,7 @@ export function Gateways() {
             <p>Not yet updated: {names(behind)}. Update one at a time; a gateway that is stopped hands its devices over first.</p>
           </Note>
         )}
+        <ClusterMap state={g => <GatewayState gateway={g} />} />
         <Loaded read={overview.value}>{() => all.map(g => <GatewayCard key={g.id} gateway={g} />)}</Loaded>
         <Evictions />
         {may.administer() && <JoinTokens />}

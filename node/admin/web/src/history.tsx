@@ -2,12 +2,13 @@
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks"
 import { may, urlOf } from "./api"
 import { What } from "./audit"
-import { Chart } from "./chart"
 import { valuesOf } from "./form"
 import { bytes, count, date, duration, localTime, moment, number, rate, seconds } from "./format"
 import { gateways, useRead } from "./live"
+import { Plots } from "./plot"
 import { around, go, historyLink, params } from "./route"
-import type { AuditRecord, History, LoadSample, SessionRecord } from "./types"
+import { bandsOf, deviceBands, marksOf, recordedSamples, type Sample, trimmed } from "./series"
+import type { AuditRecord, History, SessionRecord } from "./types"
 import { Card, type Children, Empty, Heading, Icon, Loaded, Note, Pager, pageSize, Said, Table, Trouble } from "./ui"
 
 const minute = 60_000,
@@ -23,19 +24,12 @@ const iso = (ms: number) => new Date(ms).toISOString().replace(".000", "")
 const linkWith = (changes: Record<string, string>) => historyLink({ ...params.value, ...changes })
 
 /** Shows a period of whole minutes, at least ten. A period that reaches the present stays live. */
-function zoom(since: number, until: number) {
+export function zoom(since: number, until: number) {
   const lacking = Math.max(0, 10 * minute - (until - since)) / 2
   const from = Math.floor(Math.min(since - lacking, Date.now() - 10 * minute) / minute) * minute,
     to = Math.ceil((until + lacking) / minute) * minute
   go(linkWith({ last: "", since: iso(from), until: to < Date.now() ? iso(to) : "" }))
 }
-
-/** Returns the traffic in bytes per second. The last interval may be incomplete. */
-export const samplesOf = (h?: History): LoadSample[] =>
-  (h?.traffic ?? []).map(s => {
-    const lasted = Math.min(h!.step, Math.max(10, (Date.now() - Date.parse(s.time)) / 1000))
-    return { time: s.time, sessions: s.devices, rx: s.rx / lasted, tx: s.tx / lasted }
-  })
 
 export function HistoryPage() {
   const { of = "", last = "", until = "" } = params.value
@@ -50,7 +44,7 @@ export function HistoryPage() {
       {read.error && read.error.code != "unreachable" ? (
         <Trouble error={read.error} />
       ) : (
-        <Loaded read={read}>{h => <Answer h={h} until={until} />}</Loaded>
+        <Loaded read={read}>{h => <Answer h={h} until={until} fit={!!span} />}</Loaded>
       )}
     </>
   )
@@ -127,21 +121,20 @@ const bearsOn = (r: AuditRecord, { device }: History) =>
   !/^(login |setting alert-)/.test(r.object) &&
   (!device || !r.object.startsWith("device ") || r.object.split(" ").includes(device))
 
-function Answer({ h, until }: { h: History; until: string }) {
+/** If `fit` is set, the plots leave out the time before the first data. */
+function Answer({ h, until, fit }: { h: History; until: string; fit: boolean }) {
   const audit = useRead(
     may.view() && urlOf("listAudit", { since: h.since, until, sort: "-time", limit: maxChanges }),
     { on: until ? [] : ["devices", "gateways", "other"], gap: 10_000, every: Infinity }, // the gateway reads the whole log
   )
   const changes = (audit.data ?? []).filter(r => bearsOn(r, h)),
-    samples = useMemo(() => samplesOf(h), [h])
-  const from = Date.parse(h.since),
-    to = Date.parse(h.until),
+    to = Date.parse(h.until)
+  const samples = useMemo(() => {
+    const all = recordedSamples(h, until ? Math.max(to, Date.now()) : to)
+    return fit ? trimmed(all) : all
+  }, [h, fit])
+  const from = Math.max(Date.parse(h.since), Math.min(samples[0]?.from ?? 0, to - minute)),
     span = to - from
-  const chart = {
-    samples,
-    marks: (h.events ?? []).filter(e => e.trouble).map(e => e.time),
-    past: { since: from, until: to, step: h.step * 1000, changes: changes.map(r => r.time), onZoom: zoom },
-  }
   const omitted = h.omitted + Math.max(0, audit.total - maxChanges)
   return (
     <div class="stack">
@@ -157,8 +150,8 @@ function Answer({ h, until }: { h: History; until: string }) {
             {until ? moment(to) : "now"}
           </h2>
           <small>
-            To zoom in, click or drag in a chart, or choose an event's time. Amber lines mark trouble
-            {may.view() && ", grey lines mark changes"}.
+            Point or use the arrow keys for values; click or drag to zoom in. Amber lines mark trouble
+            {may.view() && ", ticks on the axis mark changes"}.
           </small>
         </div>
         <div class="actions">
@@ -166,36 +159,47 @@ function Answer({ h, until }: { h: History; until: string }) {
           <button disabled={!until} onClick={() => zoom(to, to + span)}>
             Later
           </button>
+          <button disabled={span <= 11 * minute} onClick={() => zoom(from + span / 3, to - span / 3)}>
+            Zoom in
+          </button>
           <button onClick={() => zoom(from - span, to + span)}>Zoom out</button>
         </div>
       </div>
-      {samples.length > 0 && (
-        <div class={h.device ? "" : "columns"}>
-          {!h.device && (
-            <Chart
-              {...chart}
-              title="Connected devices"
-              step={1}
-              value={s => s.sessions}
-              format={number}
-              detail={() => `on average over ${duration(h.step * 1000)}`}
-            />
-          )}
-          <Chart
-            {...chart}
-            title="Traffic"
-            step={125}
-            value={s => s.rx + s.tx}
-            format={rate}
-            detail={s => `${rate(s.rx)} in, ${rate(s.tx)} out; ${bytes(h.rx + h.tx)} in all`}
-          />
-        </div>
-      )}
+      {samples.length > 0 && <HistoryPlots h={h} samples={samples} changes={changes} since={from} until={to} />}
       {h.device && <Sessions key={h.device + h.since} sessions={h.sessions ?? []} />}
       {audit.error?.code != "unreachable" && <Trouble error={audit.error} />}
       <Events h={h} changes={changes} />
       {omitted > 0 && <Note>Up to {number(omitted)} older entries are omitted. Choose a shorter or an earlier period.</Note>}
     </div>
+  )
+}
+
+function HistoryPlots({
+  h,
+  changes,
+  ...plot
+}: {
+  h: History
+  samples: Sample[]
+  changes: AuditRecord[]
+  since: number
+  until: number
+}) {
+  const bands = useMemo(
+    () => (h.device ? deviceBands(plot.samples) : bandsOf(plot.samples, h.gateway)),
+    [plot.samples, gateways.value.length],
+  )
+  const devices = (s: Sample) => (s.to - s.from < h.step * 1000 ? "now" : `on average over ${duration(h.step * 1000)}`),
+    traffic = (s: Sample) => `${rate(s.rx)} in, ${rate(s.tx)} out; ${bytes(h.rx + h.tx)} in the whole period`
+  return (
+    <Plots
+      {...plot}
+      bands={bands}
+      marks={useMemo(() => marksOf(h.events), [h])}
+      changes={changes.map(r => Date.parse(r.time))}
+      details={h.device ? { traffic } : { devices, traffic }}
+      onZoom={zoom}
+    />
   )
 }
 

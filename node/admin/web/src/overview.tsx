@@ -1,27 +1,25 @@
 // The overview: the cluster's health and failover assessment.
 import { may, urlOf } from "./api"
-import { Chart } from "./chart"
 import { showDevices } from "./devices"
 import { show } from "./dialog"
 import { AddDevice } from "./enrol"
 import { count, duration, names, number, rate } from "./format"
 import { GatewayLoad, GatewayState, Version } from "./gateways"
-import { samplesOf } from "./history"
+import { zoom } from "./history"
 import { AddGateway } from "./joining"
 import { overview, useRead } from "./live"
+import { Plots } from "./plot"
 import { around, historyLink } from "./route"
+import { bandsOf, lastDaySamples, marksOf } from "./series"
 import type { History, LoadSample, Loss, Move, Overview } from "./types"
 import { Card, Checks, Empty, type Finding, Icon, Loaded, Said, Table, useTitle, When } from "./ui"
 
 const causes: Record<string, string> = { failover: "failed", drain: "was drained", spread: "shared its load" }
 
-/** Prepends recorded history to the gateway's in-memory data, which only goes back to its start. */
-function lastDay(o: Overview, load: LoadSample[], h?: History) {
+/** Appends recorded moves to the gateway's in-memory moves, which only go back to its start. */
+function movesOf(o: Overview, h?: History) {
   const before = (a: { time: string }, b?: { time: string }, by = 0) => !b || Date.parse(a.time) + by < Date.parse(b.time)
-  const samples = [...load.filter(s => before(s, o.now)), o.now],
-    moves = o.moves ?? []
-  const earlier = samplesOf(h).filter(s => before(s, samples[0], h!.step * 1000)),
-    first = earlier.findIndex(s => s.sessions || s.rx)
+  const moves = o.moves ?? []
   const earlierMoves = (h?.events ?? [])
     .filter(e => Object.hasOwn(causes, e.kind) && before(e, moves.at(-1), 60_000)) // the two sources timestamp a migration differently
     .map((e): Move => ({
@@ -32,31 +30,28 @@ function lastDay(o: Overview, load: LoadSample[], h?: History) {
       devices: e.devices ?? 0,
       gap_ms: e.gap_ms ?? null,
     }))
-  return { samples: [...(first < 0 ? [] : earlier.slice(first)), ...samples], moves: [...moves, ...earlierMoves.reverse()] }
+  return [...moves, ...earlierMoves.reverse()]
 }
 
 export function OverviewPage() {
   useTitle("Overview")
-  const load = useRead(urlOf("listLoad"), { on: [], every: 60_000 }).data ?? [],
-    history = useRead(urlOf("showHistory"), { on: [], every: 300_000 }).data
+  const load = useRead(urlOf("listLoad"), { on: ["gateways"], gap: 5000, every: 30_000 }).data ?? [],
+    history = useRead(urlOf("showHistory"), { on: ["gateways"], gap: 5000, every: 300_000 }).data
   return (
     <Loaded read={overview.value}>
-      {o => {
-        const { samples, moves } = lastDay(o, load, history)
-        return (
-          <div class="stack">
-            <Assessment o={o} />
-            <Alarms o={o} />
-            <Load o={o} samples={samples} moves={moves} />
-            <Card title="Gateways" actions={may.view() && <a href="#/gateways">Details</a>}>
-              <GatewayTable o={o} />
-            </Card>
-            <Card title="Failovers and moves" actions={<a href="#/history">Full history</a>}>
-              <Moves moves={moves} />
-            </Card>
-          </div>
-        )
-      }}
+      {o => (
+        <div class="stack">
+          <Assessment o={o} />
+          <Alarms o={o} />
+          <Load o={o} load={load} history={history} />
+          <Card title="Gateways" actions={may.view() && <a href="#/gateways">Map and details</a>}>
+            <GatewayTable o={o} />
+          </Card>
+          <Card title="Failovers and moves" actions={<a href="#/history">Full history</a>}>
+            <Moves moves={movesOf(o, history)} />
+          </Card>
+        </div>
+      )}
     </Loaded>
   )
 }
@@ -128,29 +123,20 @@ function Alarms({ o }: { o: Overview }) {
   )
 }
 
-function Load({ o, samples, moves }: { o: Overview; samples: LoadSample[]; moves: Move[] }) {
-  const marks = moves.filter(m => m.cause == "failover").map(m => m.time)
+function Load({ o, load, history }: { o: Overview; load: LoadSample[]; history?: History }) {
+  const samples = lastDaySamples(o.now, load, history),
+    now = Date.parse(o.now.time)
   return (
-    <div class="columns">
-      <Chart
-        title="Connected devices"
-        samples={samples}
-        marks={marks}
-        step={1}
-        value={s => s.sessions}
-        format={number}
-        detail={() => `of ${number(o.status.devices)}`}
-      />
-      <Chart
-        title="Traffic"
-        samples={samples}
-        marks={marks}
-        step={125}
-        value={s => s.rx + s.tx}
-        format={rate}
-        detail={s => `${rate(s.rx)} in, ${rate(s.tx)} out`}
-      />
-    </div>
+    <Plots
+      live
+      samples={samples}
+      bands={bandsOf(samples)}
+      marks={marksOf(history?.events)}
+      since={Math.min(samples[0].from, now - 60_000)}
+      until={now}
+      details={{ devices: () => `of ${number(o.status.devices)}`, traffic: s => `${rate(s.rx)} in, ${rate(s.tx)} out` }}
+      onZoom={zoom}
+    />
   )
 }
 

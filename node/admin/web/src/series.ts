@@ -1,0 +1,164 @@
+// The data of the plots: samples by gateway, the gateways' colours, and the events to mark.
+import { gateways } from "./live"
+import type { History, HistoryEvent, LoadSample, Shares } from "./types"
+
+/** The load in an interval. Times are in milliseconds. */
+export interface Sample {
+  from: number
+  to: number
+  at?: number // the time of a single measurement; unset for an average over the interval
+  devices: Map<string, number> // by gateway; a missing gateway is unknown, not zero
+  traffic: Map<string, number> // likewise, in bits per second
+  rx: number // bytes per second
+  tx: number
+}
+
+export type Measure = "devices" | "traffic"
+
+function sampleOf(from: number, to: number, s: { rx: number; tx: number; by_gateway: Shares }, seconds: number): Sample {
+  const scaled = (shares: Shares["devices"], by: number) => new Map(Object.entries(shares ?? {}).map(([g, v]) => [g, v * by]))
+  const { devices, traffic } = s.by_gateway
+  return { from, to, devices: scaled(devices, 1), traffic: scaled(traffic, 8 / seconds), rx: s.rx / seconds, tx: s.tx / seconds }
+}
+
+/** Returns a sample for each interval. `now` is the gateway's time, at which the last interval may be incomplete. */
+export const recordedSamples = (h: History, now: number) =>
+  (h.traffic ?? []).map(s => {
+    const from = Date.parse(s.time),
+      lasted = Math.min(h.step * 1000, Math.max(10_000, now - from))
+    return sampleOf(from, from + lasted, s, lasted / 1000)
+  })
+
+/** A running gateway reports measurements that are at most six minutes apart. A longer distance is a gap. */
+const maxDistance = 7 * 60_000
+
+/** Returns a sample for each measurement, which reaches halfway to its neighbours. */
+function measuredSamples(load: LoadSample[]) {
+  const times = load.map(s => Date.parse(s.time))
+  const halfway = (at: number, other = at) => (Math.abs(other - at) > maxDistance ? at : (at + other) / 2)
+  return load.map((s, i) => ({
+    ...sampleOf(halfway(times[i], times[i - 1]), halfway(times[i], times[i + 1]), s, 1),
+    at: times[i],
+  }))
+}
+
+/** Puts a sample without data into each period between two samples. */
+const withGaps = (samples: Sample[]) =>
+  samples.flatMap((s, i): Sample[] =>
+    i && samples[i - 1].to < s.from
+      ? [{ from: samples[i - 1].to, to: s.from, devices: new Map(), traffic: new Map(), rx: 0, tx: 0 }, s]
+      : [s],
+  )
+
+/** Returns the last day. A gateway's measurements only go back to its start, so the history supplies the earlier samples. */
+export function lastDaySamples(now: LoadSample, load: LoadSample[], h?: History) {
+  const rated = (s: LoadSample) => Object.keys(s.by_gateway.traffic ?? {}).length > 0 // the first measurement has no rates
+  const measured = measuredSamples([...load.filter(s => rated(s) && Date.parse(s.time) < Date.parse(now.time)), now]),
+    start = measured[0].from
+  const recorded = (h ? recordedSamples(h, Infinity) : []).filter(s => s.from < start && s.to <= Date.parse(h!.until))
+  // The interval in which a new cluster started has no load before the first measurement.
+  const earlier = recorded.some(s => hasData(s) && s.to <= start) ? trimmed(recorded) : []
+  return withGaps([...earlier.map(s => ({ ...s, to: Math.min(s.to, start) })), ...measured])
+}
+
+const hasData = (s: Sample) => s.devices.size + s.traffic.size > 0
+
+/** Drops the samples before the first one that has data, unless none has. */
+export const trimmed = (samples: Sample[]) => samples.slice(Math.max(0, samples.findIndex(hasData)))
+
+export const total = (shares: Map<string, number>) => [...shares.values()].reduce((a, b) => a + b, 0)
+
+/** Returns the smallest of 1, 2, 5, 10, 20, … that is at least n. */
+export function roundUp(n: number) {
+  const power = 10 ** Math.floor(Math.log10(Math.max(n, 1)))
+  return [1, 2, 5, 10].map(f => f * power).find(round => round >= n)!
+}
+
+export const byName = (a: string, b: string) => a.localeCompare(b, "en", { numeric: true })
+
+/** The number of --series variables in plots.css. */
+const colours = 16
+
+/** Returns a gateway's CSS colour, which is the same in all views. `former` lists gateways that are no longer members. */
+export function colourOf(name: string, former: string[] = []) {
+  const members = gateways.value.map(g => g.name).sort(byName)
+  return `var(--series-${Math.max(0, [...members, ...former].indexOf(name)) % colours})`
+}
+
+/** One gateway in a plot. Between `since` and `until` it was a member, so a sample without it is missing data. */
+export interface Band {
+  name: string
+  colour: string
+  since: number
+  until: number
+}
+
+/** Returns the gateways that have data in the samples, and the members that should have. `only` selects one gateway. */
+export function bandsOf(samples: Sample[], only?: string): Band[] {
+  const periods = new Map<string, { since: number; until: number }>()
+  for (const s of samples)
+    for (const name of [...s.devices.keys(), ...s.traffic.keys()])
+      periods.set(name, { since: periods.get(name)?.since ?? s.from, until: s.to })
+  const former = [...periods.keys()].filter(name => !gateways.value.some(g => g.name == name)).sort(byName)
+  for (const g of gateways.value) {
+    const since = Math.min(periods.get(g.name)?.since ?? Infinity, g.admitted ? Date.parse(g.admitted) : Infinity)
+    if (since <= (samples.at(-1)?.to ?? 0)) periods.set(g.name, { since, until: Infinity })
+  }
+  return [...periods]
+    .filter(([name]) => !only || name == only)
+    .sort(([a], [b]) => byName(a, b))
+    .map(([name, period]) => ({ name, colour: colourOf(name, former), ...period }))
+}
+
+/** Returns the gateways that carried a device's traffic. A device uses one gateway at a time, so the others are not missing. */
+export const deviceBands = (samples: Sample[]) =>
+  bandsOf(samples)
+    .filter(b => samples.some(s => s.traffic.has(b.name)))
+    .map(b => ({ ...b, since: Infinity }))
+
+export const isMissing = (band: Band, s: Sample, measure: Measure) =>
+  !s[measure].has(band.name) && s.from >= band.since && s.to <= band.until
+
+/** An event on the time axis. */
+export interface Mark {
+  time: number
+  label: string
+  text: string
+  trouble: boolean
+}
+
+/** The labels of the kinds of event that are marked. Where labels compete for space, the earlier kind wins. */
+const labels: Record<string, string> = {
+  "cut off": "GATEWAY cut off",
+  failed: "GATEWAY failed",
+  failover: "Failover from GATEWAY",
+  unreachable: "GATEWAY unreachable",
+  suspended: "GATEWAY suspended",
+  unready: "GATEWAY not ready",
+  evicted: "GATEWAY evicted",
+  drain: "GATEWAY drained",
+  recovered: "GATEWAY restarted",
+  stopped: "GATEWAY stopped",
+  joined: "GATEWAY joined",
+  started: "GATEWAY started",
+  up: "GATEWAY is back",
+  spread: "Rebalanced",
+  firing: "Alert",
+  probe: "Probe of GATEWAY",
+  drained: "Drain incomplete",
+  expired: "Devices expired",
+}
+
+/** Returns the marks for events, the most important first. */
+export const marksOf = (events?: HistoryEvent[] | null): Mark[] =>
+  Object.entries(labels).flatMap(([kind, label]) =>
+    (events ?? [])
+      .filter(e => e.kind == kind)
+      .reverse()
+      .map(e => ({
+        time: Date.parse(e.time),
+        label: label.replace("GATEWAY", () => e.gateway ?? ""),
+        text: e.text,
+        trouble: e.trouble,
+      })),
+  )
