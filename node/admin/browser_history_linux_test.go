@@ -59,7 +59,7 @@ func TestBrowserHistoryAndAlerts(t *testing.T) {
 	p.inspect("Where it was connected", "by failover", "took over 1 device of paris")
 	p.choose("Time", "Last day")
 	p.until(`location.hash.includes("last=day")`)
-	p.goTo("history?of=till&since=" + time.Now().Add(-24*time.Hour).UTC().Format(time.RFC3339))
+	p.goTo("history?of=till&only=trouble&since=" + time.Now().Add(-24*time.Hour).UTC().Format(time.RFC3339))
 	p.must(run(p, chromedp.MouseClickXY(p.inPlot(0.5))))
 	p.see("Not connected in this period", "No trouble was recorded", "0 changes by administrators")
 	p.until(`probe.find("Until").control.value != ""`)
