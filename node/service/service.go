@@ -140,6 +140,7 @@ type Service struct {
 	stats     polled[session.Stats]
 	problems  sync.Map // mesh.GatewayID to *polled[[]api.Check]
 	progress  sync.Map // api.Caller.Login to *progress
+	links     sync.Map // mesh.GatewayID to *polled[linkReport]
 }
 
 var _ api.Starter = (*Service)(nil)
@@ -168,6 +169,7 @@ func (s *Service) Start(r Running) {
 	kindPool.Handle(r.Mesh, s.onPool)
 	kindDrain.Handle(r.Mesh, s.onDrain)
 	kindProblems.Handle(r.Mesh, s.onProblems)
+	kindLinks.Handle(r.Mesh, s.onLinks)
 }
 
 // Run trims the audit log, samples the cluster's load, resolves public names and maintains enrolled devices, until ctx ends.
