@@ -270,7 +270,7 @@ func Describe(cfg Config, c *Cluster) string {
 		step("change their notes for %s as fast as the cluster allows, with an audit record for each change", span(cfg.Duration))
 	}
 	step("remove the added devices; the history and the audit log keep their records")
-	step("add them to the gateway's list of the last 1,000 removals: a real device that drops off that list cannot be restored")
+	step("add them to the gateway's list of the last 1,000 removals, which may push real devices off that list; those devices can then no longer be restored")
 	return b.String()
 }
 
@@ -290,7 +290,8 @@ func (r *run) check(ctx context.Context) (err error) {
 		if err := checkDisks(r.members); err != nil {
 			return err
 		}
-		// Check the permission: not every role that may change devices may read the sync status.
+		// A Writes run reads the sync status. Check now that this is allowed, because some roles may change devices but not read the
+		// sync status.
 		return r.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error {
 			_, err := api.SyncStatus.Call(ctx, s, "", nil)
 			return err
@@ -306,8 +307,8 @@ func (r *run) check(ctx context.Context) (err error) {
 	return cmp.Or(checkRoom(r.Config, r.members), r.checkNotOnlyServer(r.Target))
 }
 
-// checkNotOnlyServer returns an error if the user would have to stop target although no other gateway's API is available. The
-// run could then not remove its devices.
+// checkNotOnlyServer returns an error if the user must stop target, and target is the only gateway whose API is available.
+// With target stopped, the run could not remove its devices.
 func (r *run) checkNotOnlyServer(target string) error {
 	if r.Kind != Failover || r.cluster.own != nil || len(r.cluster.servers) > 1 || target != r.cluster.asked() {
 		return nil

@@ -16,13 +16,13 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// An eviction is a field of an admission, named after the evicting gateway. Its value records the time, and which writes of the
-// evicted gateway were known then.
+// An eviction is a field of an admission, named after the evicting gateway. Its value records the time of the eviction and the
+// "known writes": those writes of the evicted gateway that the evicting gateway had received by then.
 //
-// Members refuse connections from an evicted gateway, so its later writes can arrive only through members that have not seen the
-// eviction yet. Such writes are kept, because the values that they overwrote are gone, and they are listed for review. But every
-// replica ignores such writes if they concern members, evictions, keys or passwords. Otherwise one side of a partition could
-// permanently admit gateways that the evicted gateway sponsored.
+// Members refuse connections from an evicted gateway. But further writes of that gateway can still arrive through a member that has
+// not seen the eviction yet. Every replica ignores such a late write if it concerns members, evictions, keys or passwords. Without
+// this rule, the evicted gateway could admit new members on its side of a partition, and they would stay members. All other late
+// writes take effect and are listed for review. They cannot be undone, because the values that they overwrote are gone.
 
 // Eviction permanently ends a gateway's membership.
 type Eviction struct {
@@ -50,8 +50,8 @@ type wireEviction struct {
 	Salt    []byte   `cbor:"5,keyasint,omitempty"` // random, so that nobody can guess the hash of the cell
 }
 
-// decodeEviction decodes an eviction; ok is false if the cell is not one. If the value is malformed, none of the evicted
-// gateway's writes count as known.
+// decodeEviction decodes the eviction of gateway n from cell c; ok is false if c is not an eviction. An eviction with a malformed
+// value still evicts n. Its knownWrites is then empty, so every write of n is treated as made after the eviction.
 func decodeEviction(n GatewayID, c *cell) (v Eviction, ok bool) {
 	by, isEviction := strings.CutPrefix(c.Field, fieldEvicted)
 	v = Eviction{Node: n, By: c.Stamp.Replica.Node(), At: c.Stamp.WallTime(), at: c.Stamp, hash: c.Hash(admissionRef(n))}
@@ -80,7 +80,7 @@ func decodeEviction(n GatewayID, c *cell) (v Eviction, ok bool) {
 	return v, true
 }
 
-// unseenAtEviction reports whether a write of the evicted gateway was not known when it was evicted.
+// unseenAtEviction reports whether c, a write of the evicted gateway, is missing from the eviction's known writes.
 func (v *Eviction) unseenAtEviction(c *cell) bool { return c.Seq > v.knownWrites[c.Stamp.Replica] }
 
 // EvictAndRotateKeys ends a gateway's membership, regardless of concurrent writes. It may return an error that wraps
@@ -165,7 +165,7 @@ func (t *tx) trustedGateways(v *evictionEffects, n GatewayID, since time.Time) (
 	all := [][]byte{}
 	for _, other := range admissionNodes(t) {
 		a, valid, err1 := v.admissionOf(t, other)
-		seen, err2 := crdt.ReadNumber(t, crdt.KeyAt(atFirstSeen, other[:])) // a.At comes from the sponsor, which may be compromised
+		seen, err2 := crdt.ReadNumber(t, crdt.KeyAt(atFirstSeen, other[:])) // own record of when it joined; a.At may be forged
 		if err := cmp.Or(err1, err2); err != nil {
 			return nil, err
 		}
@@ -198,8 +198,9 @@ func (s *Store) Evictions() ([]Eviction, error) {
 	return all, err
 }
 
-// Suspended returns the gateways that must be readmitted to be members, sorted by ID. A gateway is suspended if an eviction does
-// not list it as trusted, and its admission was written without knowledge of that eviction.
+// Suspended returns the gateways that must be readmitted to be members, sorted by ID. An eviction suspends every gateway
+// that it does not list as trusted. The exception is a gateway that was admitted, or readmitted, by a member that had
+// already seen the eviction.
 func (s *Store) Suspended() (all []Admission, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		return v.each(txn, func(a Admission, valid bool) {
@@ -211,9 +212,9 @@ func (s *Store) Suspended() (all []Admission, err error) {
 	return all, err
 }
 
-// ExclusionCause identifies the eviction or removal that excludes gateway n from the cluster. It returns the target of that
-// action (subject) and the gateway that issued it (by). The target is either n itself, or the gateway whose eviction suspended
-// n. The result ok is false if n is a member, or if no single eviction or removal is the cause.
+// ExclusionCause identifies the eviction or removal that excludes gateway n from the cluster. The result "subject" is the gateway
+// that was evicted or removed: either n itself, or the gateway whose eviction suspended n. The result "by" is the gateway that
+// issued the eviction or removal. The result "ok" is false if n is a member, or if no single eviction or removal is the cause.
 func (s *Store) ExclusionCause(n GatewayID) (subject, by GatewayID, ok bool, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		if x, evicted := v.evicted[n]; evicted {
@@ -238,7 +239,7 @@ func (s *Store) ExclusionCause(n GatewayID) (subject, by GatewayID, ok bool, err
 	return subject, by, ok, err
 }
 
-// WrittenEntity lists, for review, the fields of one entity that a given gateway was the last to write.
+// WrittenEntity lists, for review, the fields of one entity whose current values were written by a given gateway.
 type WrittenEntity struct {
 	Ref    Ref
 	Name   string    // "" if it has none
@@ -417,7 +418,8 @@ func (v Eviction) with(o *Eviction) Eviction {
 	return v
 }
 
-// hash identifies the set of all evictions and which of them are effective. It is nil if there are none.
+// hash returns a hash that covers all stored evictions and also records which of them are effective. It returns nil if there are no
+// evictions.
 func (v *evictionEffects) hash() []byte {
 	if len(v.hashes) == 0 {
 		return nil
@@ -433,8 +435,8 @@ func (v *evictionEffects) hash() []byte {
 	return h[:16]
 }
 
-// unseenAtEviction reports whether c was written by an evicted gateway and not known when it was evicted. c may be
-// nil.
+// unseenAtEviction reports whether c was written by an evicted gateway and is missing from the eviction's known writes. c
+// may be nil.
 func (v *evictionEffects) unseenAtEviction(c *cell) bool {
 	if c == nil {
 		return false
@@ -443,9 +445,9 @@ func (v *evictionEffects) unseenAtEviction(c *cell) bool {
 	return evicted && x.unseenAtEviction(c)
 }
 
-// ignored reports whether a cell about members, keys or passwords must be ignored. If the cell's writer was evicted, the cell is
-// ignored unless it was known at the time of the eviction. Otherwise the cell is ignored if the writer's admission is invalid,
-// even if the writer has since left. The cell may be nil.
+// ignored reports whether a cell about members, keys or passwords must be ignored. A cell of an evicted gateway is
+// ignored if it is missing from the eviction's known writes. A cell of any other gateway is ignored if that gateway's
+// admission is invalid, even if the gateway has since left. The cell may be nil.
 func (v *evictionEffects) ignored(s source, c *cell) (bool, error) {
 	if c == nil || len(v.evicted) == 0 {
 		return false, nil
@@ -477,13 +479,14 @@ func (v *evictionEffects) memberAdmission(s source, n GatewayID) (Admission, boo
 	return v.admissionOf(s, n)
 }
 
-// admissionOf returns the admission of a gateway, even if the gateway has left or was evicted, and whether it is
-// valid.
+// admissionOf returns the admission of a gateway, even if the gateway has left or was evicted, and whether the admission is valid.
 //
-// An admission is valid if two conditions hold. First, each eviction must list the gateway as trusted, or have been known to the
-// writer of the admission. Second, if no eviction lists the gateway, the writer must be the gateway itself, a valid member, or
-// an evicted gateway that wrote the admission before its eviction and whose evictor had received it. Gateways that only admitted
-// each other are not members.
+// Suppose that gateway B wrote the admission of gateway A. The admission is invalid if an eviction suspends A. An eviction suspends
+// A unless it lists A as trusted, or B knew the eviction when it wrote the admission.
+//
+// If no eviction suspends A, the first case that applies decides. If an eviction lists A as trusted, or if A admitted itself, the
+// admission is valid. If B was evicted, the admission is valid only if it is among the known writes of B's eviction. Otherwise the
+// admission is valid only if B's own admission is valid. So gateways that only admitted each other are not members.
 func (v *evictionEffects) admissionOf(s source, n GatewayID) (Admission, bool, error) {
 	var first Admission
 	for seen := map[GatewayID]bool{}; !seen[n]; {
@@ -517,9 +520,9 @@ func (v *evictionEffects) admissionOf(s source, n GatewayID) (Admission, bool, e
 	return first, false, nil
 }
 
-// screen checks gateway n against the evictions. The parameter "known" holds the hashes of the evictions recorded in n's
-// admission. The result "passes" is true if no eviction suspends n. The result "listed" is true if, in addition, at least one
-// eviction lists n as trusted.
+// screen checks gateway n against the evictions. The parameter "known" holds the hashes of the evictions recorded in n's admission.
+// The result "passes" is true if no eviction suspends n. The result "listed" is true if, in addition, at least one eviction lists n as
+// trusted.
 func (v *evictionEffects) screen(n GatewayID, known []uint64) (listed, passes bool) {
 	for _, x := range v.counted {
 		if x.suspends(n, known) {
@@ -536,10 +539,10 @@ func (v *Eviction) suspends(n GatewayID, known []uint64) bool {
 	return v.trusted != nil && !v.trusted[n] && !slices.Contains(known, v.hash)
 }
 
-// inCompromisedPeriod reports whether a cell may have been written with an evicted gateway's secrets. That is the case if the
-// writer had not seen the eviction, and the cell is stamped at or after Eviction.Since (or the time of the eviction, if that
-// field is zero). If Eviction.Since is set, the stamps of the evicted gateway itself are not trusted. The parameter known holds
-// the hashes of the evictions that the writer had seen.
+// inCompromisedPeriod reports whether a cell may have been written with an evicted gateway's secrets. The parameter known holds the
+// hashes of the evictions that the cell's writer had seen; only the other evictions are checked. The compromised period of an
+// eviction begins at Eviction.Since or, if that is zero, at the time of the eviction. If Eviction.Since is set, every cell of the
+// evicted gateway itself is in the period, because that gateway may have forged its stamps.
 func (v *evictionEffects) inCompromisedPeriod(c *cell, known []uint64) bool {
 	return slices.ContainsFunc(v.counted, func(x Eviction) bool {
 		late := !c.Stamp.WallTime().Before(cmp.Or(x.Since, x.At))
@@ -547,7 +550,7 @@ func (v *evictionEffects) inCompromisedPeriod(c *cell, known []uint64) bool {
 	})
 }
 
-// each calls fn for every gateway that has not departed, by node.
+// each calls fn for every gateway that has not departed, in order of gateway ID.
 func (v *evictionEffects) each(s source, fn func(a Admission, valid bool)) error {
 	for _, n := range admissionNodes(s) {
 		a, valid, err := v.memberAdmission(s, n)
@@ -561,7 +564,7 @@ func (v *evictionEffects) each(s source, fn func(a Admission, valid bool)) error
 	return nil
 }
 
-// admissionNodes returns the nodes of all admissions, valid or not, sorted.
+// admissionNodes returns the sorted IDs of all gateways that have an admission, valid or not.
 func admissionNodes(s source) (all []GatewayID) {
 	found := map[ref]struct{}{}
 	s.ListRefs(kindAdmission, found)

@@ -37,7 +37,7 @@ type SharedKey struct {
 	By         GatewayID
 	// Urgent is set if an older key has leaked. The older key is then removed without waiting for absent members.
 	Urgent  bool
-	Skipped []GatewayID // members that need not be waited for before older keys are removed, sorted
+	Skipped []GatewayID // older keys may be removed without waiting for these members; sorted
 	// Safe says that the key's creator knew all current evictions, so no evicted gateway has the key.
 	Safe bool
 
@@ -94,13 +94,13 @@ func (r *Keyring) UnsafeKinds() (kinds []KeyKind) {
 	return kinds
 }
 
-// Rotated reports whether a key was ever replaced, or is being replaced. Before that, members report nothing.
+// Rotated reports whether a key was ever replaced, or is being replaced. Until then, members do not report which keys they use.
 func (r *Keyring) Rotated() bool {
 	return len(r.Former) > 0 || slices.ContainsFunc(r.Keys, func(k SharedKey) bool { return k.Generation > 0 })
 }
 
-// RotationStep describes what a member must do next with the keys of one kind. Several members may take the same step, and a
-// step may be repeated.
+// RotationStep describes what a member must do next with the keys of one kind. Several members may take the same step, and a step may
+// be repeated.
 //
 //	install ── all present members accept it ──► use ── all use it, or a newer one ──► remove older keys
 type RotationStep struct {
@@ -110,9 +110,10 @@ type RotationStep struct {
 	WaitsFor []GatewayID // members that delay the removal of the oldest key, sorted; nil if there is only one key
 }
 
-// NextRotationStep returns the next step for the gateway self. The members slice lists all admitted gateways, and the present
-// function reports whether self is connected to a given gateway. Members with the same data reach the same result, so no leader
-// is needed. Absent members take no part. They get the valid keys when they return, over links that do not depend on these keys.
+// NextRotationStep returns the next step of a key rotation for the gateway with the ID self. The parameter "members" lists all
+// admitted gateways. The function "present" reports whether this gateway is connected to a given member. Members with the same data
+// reach the same result, so no leader is needed. Absent members take no part. They get the valid keys when they return, over links
+// that do not depend on these keys.
 func NextRotationStep(r *Keyring, kind KeyKind, self GatewayID, members []GatewayID, present func(GatewayID) bool) RotationStep {
 	t := RotationStep{Accept: r.Of(kind)}
 	if len(t.Accept) == 0 {
@@ -152,7 +153,7 @@ func (r *Keyring) installed(k *SharedKey, self GatewayID, members []GatewayID, p
 	return true
 }
 
-// waitingFor returns the members that block the removal of keys[old] because they use no newer key, sorted.
+// waitingFor returns, sorted, the members that block the removal of keys[old] because they do not use a newer key yet.
 func (r *Keyring) waitingFor(keys []SharedKey, old int, members []GatewayID, present func(GatewayID) bool) (waits []GatewayID) {
 	urgent, behind := false, []GatewayID(nil)
 	for _, k := range keys[:old] {
@@ -182,7 +183,7 @@ const (
 	fieldKeyStatus = "ring"
 
 	// maxGeneration limits a key's generation. maxGenerationStep limits the difference from the previous key's generation. Keys
-	// beyond these limits are ignored, because they could exhaust the generations.
+	// beyond these limits are ignored. Otherwise one key with a huge generation could leave no higher number for later keys.
 	maxGeneration     = 1 << 30 // fits the int of a 32-bit system
 	maxGenerationStep = 1000
 
@@ -191,8 +192,8 @@ const (
 )
 
 var (
-	// Keys are sent last: a gateway that received a new key before the eviction that caused it would forward it to the evicted
-	// gateway.
+	// A delta sends keys last, so that they arrive after any evictions. If a gateway received a new key before the eviction that
+	// caused the rotation, it could pass the new key on to the evicted gateway.
 	_ = declare(kind{
 		name: kindKey, Kind: crdt.Kind{SendLast: true}, automatic: true, audit: auditKey,
 		fields: []field{{name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"}},
@@ -499,7 +500,7 @@ func (s *Store) newKey(v *evictionEffects, r *Keyring, kind KeyKind, urgent bool
 		k.Generation = max(k.Generation, o.Generation)
 	}
 	k.Generation++
-	if urgent { // a safe key is newer than unsafe ones of any generation
+	if urgent { // clamp instead of failing: a safe key wins over unsafe keys regardless of generation
 		k.Generation = min(k.Generation, maxGeneration)
 	}
 	if k.Generation > maxGeneration {

@@ -14,8 +14,8 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// KindNetwork is the Ref.Kind of a network, whose ID is its name. The whole definition is one field, so that concurrent changes
-// cannot merge into an unvalidated network.
+// KindNetwork is the Ref.Kind of a network. The entity's ID is the network's name. The whole definition is stored in one field. With
+// several fields, concurrent changes could merge into a combination that no gateway has validated.
 const KindNetwork = "network"
 
 var networkKind = declare(kind{
@@ -148,10 +148,12 @@ func (s *Store) networksAfter(edits NetworkEdits) (all []Network, pool Pool, err
 	return all, pool, nil
 }
 
-// route computes each network's Routes, which are its Prefixes minus the pool and minus the longer prefixes of other networks
-// and branches. A default route gets all addresses that are not routed elsewhere. These include the Reserved prefixes of
-// branches, whose traffic would otherwise leave with a different public address. A default route excludes gateway addresses, so
-// that administrators can reach the gateways while the route's exits are down.
+// route computes each network's Routes. A network starts with its Prefixes, and loses the pool and the longer prefixes of other
+// networks and branches.
+//
+// A default route gets all addresses that are not routed elsewhere. That includes the prefixes from Branch.Reserved: traffic to them
+// would otherwise bypass the default route's exits, and leave with a different public address. A default route does not get the
+// gateways' own addresses, so that administrators can reach the gateways while the route's exits are down.
 func route(networks []Network, pool Pool, branches *branchTable, gateways []Gateway) {
 	taken := slices.Concat(pool.All(), branches.prefixes, branches.reserved)
 	for _, n := range networks {
@@ -314,7 +316,7 @@ func (n Network) check() error {
 	case len(n.Via) == 0:
 		return &NetworkError{n.Name, "has no gateway", "use --via to list the gateways that can reach it"}
 	case n.Routed && slices.ContainsFunc(n.Prefixes, IsDefaultRoute): // a routed default route would let the whole internet connect to devices
-		return &NetworkError{n.Name, "has a default route, which cannot be routed", "use --masquerade"}
+		return &NetworkError{n.Name, "has a default route, which works only with NAT", "use --masquerade"}
 	}
 	for i, p := range n.Prefixes {
 		if reason := unfitForNetwork(p); reason != "" {
@@ -422,9 +424,10 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 	return cmp.Or(err1, err2, checkBranchesStay(t.branches, before, gatewayObstacles(gateways, after)))
 }
 
-// checkBranchesStay returns an error if a change would leave a branch unrouted. That happens if the branch encloses a network
-// that contained a gateway's address and no longer does; see gatewayObstacles. The first two parameters describe the state
-// before the change, and the obstacles describe the state after it.
+// checkBranchesStay returns an error if a change of the named networks would stop a branch's prefix from being routed. A branch's
+// prefix may contain a gateway's address only if a smaller named network contains that address too (see gatewayObstacles). For
+// example, with a gateway at 10.1.0.5, a branch may have 10.0.0.0/8 only while a network such as 10.1.0.0/24 exists. The first two
+// parameters describe the state before the change, and obstacles describes the state after it.
 func checkBranchesStay(branches *branchTable, before []Network, obstacles []obstacle) error {
 	for _, o := range obstacles {
 		b, prefix, found := branches.find(o.blocks)
@@ -437,7 +440,7 @@ func checkBranchesStay(branches *branchTable, before []Network, obstacles []obst
 		if i >= 0 {
 			return &NetworkError{
 				before[i].Name,
-				fmt.Sprintf("must keep the gateway's address: otherwise %s of device %q is not routed, because it %s", prefix, b.Name, o.reason),
+				fmt.Sprintf("must still contain the gateway's address: otherwise %s of device %q is not routed, because it %s", prefix, b.Name, o.reason),
 				fmt.Sprintf("first run `gatemesh device set %s --networks`; `network remove` and `config apply` also take --force", b.Name),
 			}
 		}
@@ -473,8 +476,8 @@ func (t *tx) network(name string) (Network, error) {
 	return all[i], nil
 }
 
-// checkNetwork validates a change of a network against its previous value. Unchanged prefixes are not rechecked, so that a
-// network left overlapping by a partition can still be edited.
+// checkNetwork validates a change of a network against its previous value. It checks only prefixes that have changed. Concurrent
+// edits during a partition can leave networks that overlap, and such a network must remain editable.
 func (s *Store) checkNetwork(t *tx, was, n Network) error {
 	all, err := t.networks()
 	if err != nil {
@@ -511,9 +514,9 @@ func (s *Store) checkNetwork(t *tx, was, n Network) error {
 	return nil
 }
 
-// Ranges is a sorted list of the prefixes of the pool, networks and branches. An address belongs to the longest prefix that
-// contains it. Routes, source checks and rules are built from [Ranges.Remaining], so they never see overlapping prefixes. As a
-// result, traffic for an unreachable inner range never falls back to the enclosing range.
+// Ranges is a sorted list of the prefixes of the pool, networks and branches. An address belongs to the longest prefix that contains
+// it. [Ranges.Remaining] removes the overlaps, and routes, source checks and rules are built from its results. So if a nested prefix
+// is unreachable, its traffic does not fall back to the enclosing prefix.
 type Ranges []netip.Prefix
 
 // NewRanges returns the Ranges of the given prefixes. It adds the unroutable ranges, so that default routes exclude them.
@@ -526,8 +529,8 @@ func NewRanges(lists ...[]netip.Prefix) Ranges {
 	return all
 }
 
-// Remaining takes the prefixes of one network or branch, and returns what is left of them after subtracting all longer prefixes
-// that belong to others.
+// Remaining takes the prefixes of one network or branch, and subtracts all longer prefixes in r that are not among them. It returns
+// what is left.
 func (r Ranges) Remaining(own []netip.Prefix) (remaining []netip.Prefix) {
 	for _, p := range own {
 		inner := filter(r.within(p), func(q netip.Prefix) bool { return !slices.Contains(own, q) })

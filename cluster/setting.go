@@ -66,8 +66,8 @@ const (
 	SettingDeviceMTU        = "device-mtu"         // in bytes; empty: the device chooses
 )
 
-// SettingBranchSummary lists summary prefixes that configuration files route instead of the branches within them; see
-// ParseBranchSummary.
+// SettingBranchSummary lists prefixes that each cover several branches. A configuration file routes such a prefix instead of listing
+// the branches within it. See ParseBranchSummary.
 const SettingBranchSummary = "branch-summary"
 
 // SettingLoadBalancer describes the load balancer in front of gateways that share a public address.
@@ -140,8 +140,8 @@ var AdminSettings = []AdminSetting{
 		SettingAuditLevel, AuditAll, "", "changes that the audit log records: all, security or off",
 		oneOf(AuditAll, AuditSecurity, AuditOff),
 	},
-	{SettingBranchSummary, "", "none", "prefixes that cover all branches, so that a new branch needs no new configuration files", parses(ParseBranchSummary)},
-	{SettingClientBalancers, "", "none", "load balancers that clients on tagged devices try first: TAG=HOST:PORT, …", parses(ParseBalancers)},
+	{SettingBranchSummary, "", "none", "prefixes that cover all branches, so that adding a branch does not change other devices' files", parses(ParseBranchSummary)},
+	{SettingClientBalancers, "", "none", "load balancers that the client tries first, by device tag: TAG=HOST:PORT, …", parses(ParseBalancers)},
 	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs},
 	{SettingDeviceDNS, "", "none", "resolvers and search domains of new devices", parses(ParseDNS)},
 	{SettingDeviceMTU, "", "auto", "MTU of devices without --mtu; used in new configuration files and by the gateways", orNone(between(1280, 1420))},
@@ -404,8 +404,8 @@ func (s *Store) Directory(setting string) (d Directory, err error) {
 	return d, err
 }
 
-// suspendsDirectory computes Directory.Suspended. Without this check, an attacker who had configured their own directory could
-// log in again after the eviction. The cell may be nil.
+// suspendsDirectory computes Directory.Suspended. Without this check, an attacker could point the setting at their own directory from
+// a compromised gateway, and still log in after that gateway's eviction. The cell may be nil.
 func (v *evictionEffects) suspendsDirectory(s source, setting string, c *cell) (bool, error) {
 	if (setting == SettingLDAP || setting == SettingOIDC) && c != nil && len(c.Value) > 0 {
 		if _, known := decodeDirectory(c.Value); v.inCompromisedPeriod(c, known) {

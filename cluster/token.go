@@ -19,13 +19,13 @@ import (
 // gateway grants uses, and only while it runs on the disk on which the token was created. A use is written to disk before it is
 // granted.
 //
-// A store that was recreated, for example from a backup, has a new disk ID and cannot grant uses of earlier tokens. A
-// rolled-back disk keeps its ID, so two rules limit the damage. First, no use is granted until ConfirmTokens is called, which
-// happens once the gateway has caught up with a peer or knows that it has no peers. Second, a store changes its disk ID when it
-// receives a write by its own gateway that it does not have. So a token can be overused only if none of the peers contacted
-// since the rollback knows of the lost uses.
+// A store that was recreated, for example from a backup, has a new disk ID and cannot grant uses of earlier tokens. A disk that was
+// rolled back to a snapshot keeps its ID but may have forgotten uses. Two rules limit the damage. First, no use is granted until the
+// gateway has caught up with a peer or knows that it has no peers (see ConfirmTokens). Second, if a peer sends a write that this
+// gateway made but no longer has, the store detects the rollback and changes its disk ID. A token can still be overused, but only if none
+// of the peers contacted since the rollback knows of the forgotten uses.
 //
-// A use is a field named after the gateway that used the token, so repeating it does not count twice.
+// A use is a field named after the gateway that used the token, so a gateway that retries its join spends only one use.
 
 const (
 	kindToken    = "token"
@@ -109,7 +109,7 @@ func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, e
 	}
 	var id TokenID
 	_, _ = rand.Read(id[:])                                     // never fails, crypto/rand
-	if lead := s.SteadyNow().Sub(s.now()); lead > time.Second { // the expiry time refers to the wall clock as it is set now
+	if lead := s.SteadyNow().Sub(s.now()); lead > time.Second { // the clock was set back before this token; see TokenNow
 		s.tokenLeads.Store(id, lead)
 	}
 	w := wireMint{
@@ -171,9 +171,9 @@ func (s *Store) voidTokens(t *tx) error {
 	return nil
 }
 
-// SpendToken grants a node one use of a token, and returns when the use is durable. A node that has used the token before is
-// accepted again without spending another use. Errors: ErrNotFound (wrapped), *ElsewhereError, ErrSpent, ErrRevoked, ErrExpired,
-// ErrNoRights, ErrUnconfirmed, ErrWrongSecret.
+// SpendToken grants a joining gateway one use of a token, and returns when the use is durable. A gateway that has used the token
+// before is accepted again without spending another use. Errors: ErrNotFound (wrapped), *ElsewhereError, ErrSpent, ErrRevoked,
+// ErrExpired, ErrNoRights, ErrUnconfirmed, ErrWrongSecret.
 func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by GatewayID) (Token, error) {
 	now := s.now()
 	var tok Token
@@ -240,9 +240,9 @@ func (t *tx) revokeToken(id TokenID) error {
 	return t.Write(tokenRef(id), cell{Field: fieldRevoked, Rank: 1})
 }
 
-// RevokeTokensOf revokes all tokens that a gateway has issued, with the same atomicity as Apply. Call it only after the
-// gateway's eviction or removal has been committed. That gateway controls the number and size of its tokens, and must not be
-// able to delay its eviction or removal with them.
+// RevokeTokensOf revokes all tokens that a gateway has issued, with the same atomicity as Apply. Call it only after the gateway's
+// eviction or removal has been committed. If the eviction or removal shared a transaction with the revocations, the gateway could
+// delay it by creating many large tokens.
 func (s *Store) RevokeTokensOf(ctx context.Context, issuer GatewayID) error {
 	tokens, err := s.Tokens()
 	if err != nil {

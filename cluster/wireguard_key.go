@@ -38,7 +38,8 @@ func PublicKeyOf(private Key) Key {
 // WireGuardKeys are the valid WireGuard keys of the cluster. The first is the current one, which new files get.
 type WireGuardKeys []KeyPair
 
-// Index returns the position of a public key, or -1 if it is retired. Zero stands for the cluster's first key.
+// Index returns the position of a public key, or -1 if the key is retired. The zero Key stands for the cluster's original key
+// (generation 0).
 func (keys WireGuardKeys) Index(public Key) int {
 	return slices.IndexFunc(keys, func(k KeyPair) bool { return k.Public == public || public == Key{} && k.Generation == 0 })
 }
@@ -46,8 +47,8 @@ func (keys WireGuardKeys) Index(public Key) int {
 // Rotated reports whether the cluster has ever had more than its first key.
 func (keys WireGuardKeys) Rotated() bool { return len(keys) != 1 || keys[0].Generation > 0 }
 
-// WireGuardKeys returns the valid keys. The result is empty before a join, and briefly if the sides of a partition have retired
-// each other's keys.
+// WireGuardKeys returns the valid keys. The result is empty before a join. It is also briefly empty after a partition in which each
+// side retired the other side's keys.
 func (s *Store) WireGuardKeys() (keys WireGuardKeys, err error) {
 	r, err := s.Keyring()
 	if err != nil {

@@ -156,7 +156,7 @@ func (m *Mesh) runGossip(ctx context.Context) error {
 func (m *Mesh) runSerf(ctx context.Context) error {
 	m.resetGossip()
 	select {
-	case <-m.addrChanged: // discard a change from the time in single-gateway mode
+	case <-m.addrChanged: // discard a stale signal, sent while in single-gateway mode
 	default:
 	}
 	// serf sends events with its locks held. The buffer absorbs events that arrive after the loop below has returned.
@@ -165,7 +165,8 @@ func (m *Mesh) runSerf(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("start serf: %w", err)
 	}
-	// Only this goroutine calls serf, because Join holds a lock while it dials.
+	// Call serf only from this separate goroutine. serf's Join holds a lock while it dials, so any other caller could be blocked for
+	// that long.
 	asked := make(chan struct{})
 	m.spawn(func() {
 		defer close(asked)
@@ -353,8 +354,8 @@ func (m *Mesh) SetGossipKeys(keys [][32]byte) error {
 			return fmt.Errorf("install gossip key: %w", err)
 		}
 	}
-	// RemoveKey shifts the elements of a slice that memberlist may still be reading (see GetKeys), unless the removed key is the
-	// last element. UseKey moves a key to the front, so this loop leaves the old keys at the end.
+	// Remove keys only from the end of the keyring. Otherwise RemoveKey shifts the elements of a slice that memberlist may still be
+	// reading (see GetKeys). UseKey moves a key to the front, so after this loop the keys to remove are at the end.
 	for _, k := range slices.Backward(keys) {
 		if err := m.keyring.UseKey(k[:]); err != nil {
 			return fmt.Errorf("use gossip key: %w", err)

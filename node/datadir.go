@@ -103,8 +103,8 @@ func checkData(dir string) error {
 // serviceUser is the user in the systemd unit.
 const serviceUser = "gatemesh"
 
-const damageHint = "nothing was changed; restore a backup, or move the directory away and start with an empty one " +
-	"and --key or --join: the data is then copied from the other gateways"
+const damageHint = "nothing was changed; restore a backup, or move the directory away. " +
+	"If you then start with --key or --join, the data is copied from the other gateways"
 
 // openStore loads the gateway's identity key and opens the store.
 func (n *Node) openStore() (err error) {
@@ -247,7 +247,7 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 	if out = service.Summary(b); err == nil {
 		err = n.takePlace(ctx, &out)
 	}
-	if err == nil { // do this last: the gateway refuses to start without its admission, so a partial restore never runs
+	if err == nil { // admit last: without an admission the gateway cannot start, so a partial restore never runs
 		err = n.admitRestored(ctx, b.Cluster)
 	}
 	stop()

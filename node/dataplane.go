@@ -141,7 +141,7 @@ func (d *dataplane) run(ctx context.Context, engine *vpn.Gateway, sessions *sess
 			pause = reopenMin
 		}
 		sessions.SetFault(session.DataplaneDown, "its data plane has failed: "+err.Error())
-		log.Error("data plane failed; this gateway serves no devices until it is open again", "err", err, "hint", reopenHint(err))
+		log.Error("data plane failed; this gateway serves no devices until the data plane is open again", "err", err, "hint", reopenHint(err))
 		if pause = d.recover(ctx, engine, sessions, pause); ctx.Err() != nil {
 			return nil
 		}
@@ -337,8 +337,8 @@ func (d *dataplane) checkEcho() error {
 	return tun.CheckEcho()
 }
 
-// thisHost identifies the machine. It prefers the kernel's boot ID, which containers and namespaces share despite different host
-// names.
+// thisHost returns a string that identifies the machine. It prefers the kernel's boot ID to the host name, because containers and
+// namespaces on one machine have different host names but the same boot ID.
 func thisHost() string {
 	if id, err := os.ReadFile("/proc/sys/kernel/random/boot_id"); err == nil {
 		return string(id)

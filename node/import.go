@@ -27,8 +27,8 @@ type setup struct {
 	mtu  int    // bytes
 }
 
-// readSetup returns the setup that a start would use now. It ignores invalid settings, because replication does not validate
-// them.
+// readSetup returns the setup that the gateway would use if it started now. An invalid setting is replaced with its default. The
+// store may hold invalid settings, because replication does not validate them.
 func (n *Node) readSetup() (s setup, err error) {
 	number := func(name string, fallback int) int {
 		text, failure := n.store.AdminSetting(name)
@@ -83,8 +83,9 @@ func (n *Node) prepareImport() (setup, error) {
 	return s, n.checkImport(n.cfg.Import.Port, pool, 0)
 }
 
-// checkImport returns an error if the imported server's port or networks conflict with this host. The bound argument is the port
-// that the gateway already has open, or 0.
+// checkImport returns an error if this gateway cannot replace the imported WireGuard server. The gateway must be able to listen on
+// the server's port, and the server's address pool must not conflict with an address or route of this host. The parameter bound is
+// the port that the gateway already listens on, or 0. That port counts as available.
 func (n *Node) checkImport(port uint16, pool cluster.Pool, bound uint16) error {
 	if err := checkServerPort(&n.cfg, port, bound); err != nil {
 		return err
@@ -93,7 +94,7 @@ func (n *Node) checkImport(port uint16, pool cluster.Pool, bound uint16) error {
 		return nil
 	}
 	if err := n.pool.checkImported(pool); err != nil {
-		return api.Errorf(api.Unavailable, hintStopServer+"; otherwise remove that address or route", "%v", err)
+		return api.Errorf(api.Unavailable, hintStopServer+"; if the old server is already stopped, remove the conflicting address or route", "%v", err)
 	}
 	return nil
 }
@@ -101,7 +102,7 @@ func (n *Node) checkImport(port uint16, pool cluster.Pool, bound uint16) error {
 // checkServerPort is the part of checkImport that needs no store.
 func checkServerPort(cfg *Config, port, bound uint16) *api.Error {
 	if own, _ := cfg.listenPort(port); port != 0 && own != port {
-		hint := fmt.Sprintf("start it with --listen :%d; or, if that port is forwarded to %d, import with --port %[2]d", port, own)
+		hint := fmt.Sprintf("start this gateway with --listen :%d; or, if a router forwards the server's port to port %d, import with --port %[2]d", port, own)
 		return api.Errorf(api.Invalid, hint, "the server listens on port %d, but this gateway has --listen %s", port, cfg.Listen)
 	}
 	if port != bound {
@@ -165,8 +166,9 @@ func (n *Node) watchImports() <-chan struct{} {
 // the retry interval while the old server still holds the port.
 const restartPause = time.Second
 
-// restartAfterImport stops the gateway with ErrRestart when an import has changed its setup. The cluster had no devices, so all
-// gateways may restart at once. A later change by an administrator takes effect only at the next start.
+// restartAfterImport stops the gateway with ErrRestart when an import has changed its setup. All gateways may restart at once, because
+// only a cluster without devices accepts an import. If an administrator changes the setup later, the gateway does not restart by
+// itself.
 func (n *Node) restartAfterImport(ctx context.Context, imported <-chan struct{}, running setup) error {
 	var due <-chan time.Time
 	for {

@@ -60,9 +60,9 @@ func newPoolRouter(store *cluster.Store, log *slog.Logger) *poolRouter {
 	return r
 }
 
-// readHost finds the addresses within the given prefixes that the host depends on. Once a prefix is routed into the tunnel,
-// connections from that prefix come from devices. So the host's peers are detected only before the prefix is routed, and are
-// remembered afterwards.
+// readHost finds the addresses within the given prefixes that the host depends on. These include peers, the remote addresses of the
+// host's open connections. readHost looks for peers in a prefix only until that prefix is routed into the tunnel, because later
+// connections from the prefix come from devices. The peers found earlier are remembered.
 func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 	routed := func(u tun.Use) bool { return slices.ContainsFunc(r.plan.routed, u.Prefix.Overlaps) }
 	h = hostUses{servers: tun.NameServers(), read: time.Now()}
@@ -84,20 +84,21 @@ func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 			r.log.Warn("not all connections of this host could be checked against the pool", "err", err)
 		}
 		h.peers = append(h.peers, slices.DeleteFunc(peers, func(u tun.Use) bool {
-			_, err := r.store.DeviceIn(u.Prefix) // a device's connections outlive a restart of the gateway
+			_, err := r.store.DeviceIn(u.Prefix) // skip devices, whose connections may remain from before a restart
 			return err == nil || routed(u)
 		})...)
 	}
 	if len(h.peers) > maxPeers {
-		r.log.Warn("too many peers of this host are within the pool: some become unreachable", "peers", nameUses(h.peers[maxPeers:]))
+		r.log.Warn("this host has connections to too many addresses within the pool: some of those addresses become unreachable", "peers", nameUses(h.peers[maxPeers:]))
 		h.peers = h.peers[:maxPeers]
 	}
 	return h, nil
 }
 
-// members returns the mesh addresses of all gateways. After a restart they cannot be found among the host's open connections.
+// members returns the mesh addresses of all gateways. It reads them from the store, because just after a restart the host has no
+// open connections that would reveal them.
 func (r *poolRouter) members(pool cluster.Pool) (all []tun.Use, err error) {
-	inner := innerAddresses(pool) // skip these addresses, or a gateway that advertises one would break the pool on all other gateways
+	inner := innerAddresses(pool) // never exclude these, even if a gateway advertises one: that would break the pool
 	gateways, err := r.store.Gateways()
 	for _, g := range gateways {
 		for _, at := range g.Mesh {
@@ -130,8 +131,9 @@ func (r *poolRouter) check(prefix netip.Prefix) error {
 	return nil
 }
 
-// checkImported returns an error if this host cannot route the pool of an imported server. The server's clients must keep their
-// addresses, so only collisions found by planPool count. Open connections are ignored: they may be left over from those clients.
+// checkImported returns an error if this host cannot route the pool of an imported server. It is less strict than poolRouter.check,
+// because the server's clients must keep their addresses: it fails only for a collision that planPool finds. It ignores open
+// connections, which may be left over from those clients.
 func (r *poolRouter) checkImported(pool cluster.Pool) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -189,7 +191,7 @@ func (r *poolRouter) openTUN(c tun.Config) (*tun.Kernel, error) {
 		return nil, err
 	}
 	if len(r.plan.routed) == 0 {
-		return nil, api.Hintf("run with --dataplane userspace; `gatemesh cluster set pool PREFIX` then moves the pool",
+		return nil, api.Hintf("run with --dataplane userspace, then move the pool with `gatemesh cluster set pool PREFIX`",
 			"%w", r.plan.collisions[0])
 	}
 	c.Addresses, c.Masquerade, c.Outside = r.plan.own, r.plan.masquerade, prefixesOf(r.plan.outside)
@@ -251,7 +253,8 @@ func (r *poolRouter) update(ctx context.Context) {
 	if err == nil && !r.applied {
 		err = r.apply()
 	}
-	// Reserve name servers and next hops even outside the pool: a new prefix may arrive together with its first device.
+	// Reserve the addresses of name servers and next hops, so that no device gets them, even if they are outside the pool now.
+	// Another gateway may extend the pool and allocate one of these addresses before this gateway learns of the extension.
 	reserve := prefixesOf(slices.Concat(r.host.servers, r.plan.outside, r.host.hops))
 	c := r.diagnose(err)
 	r.mu.Unlock()
@@ -317,10 +320,10 @@ func (c collision) Error() string {
 // omitted, because it has working devices.
 func planPool(pool cluster.Pool, routed []netip.Prefix, uses []tun.Use) (plan poolPlan) {
 	for _, p := range pool.Prefixes {
-		c, own := collision{prefix: p}, slices.Concat(pool.Local(p)) // Linux treats the network address like any other
+		c, own := collision{prefix: p}, slices.Concat(pool.Local(p)) // omits the network address, which is not special on Linux
 		for _, u := range uses {
 			if u.Prefix.Bits() < p.Bits() && slices.Contains(pool.Imported, p) {
-				continue // the imported server's more specific route also overrode this route
+				continue // an imported prefix overrides a wider host route, as on the imported server
 			}
 			if u.Prefix == p || slices.ContainsFunc(own, u.Prefix.Contains) {
 				c.uses = append(c.uses, u)
@@ -406,15 +409,15 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 		return problem("the gateway retries automatically", "%v", failure)
 	}
 	if len(r.plan.collisions) > 0 {
-		c, effect := r.plan.collisions[0], "its devices reach nothing through this gateway"
+		c, effect := r.plan.collisions[0], "devices in that prefix reach nothing through this gateway"
 		if slices.Contains(r.plan.routed, c.prefix) {
 			effect = "the host cannot reach those addresses, and will not route the prefix after a restart"
 		}
-		return problem("run `gatemesh cluster set pool OTHER` and add those devices again, or run with --dataplane userspace",
+		return problem("move the pool with `gatemesh cluster set pool OTHER`, then remove and re-add the devices in that prefix, or run with --dataplane userspace",
 			"%v: %s", c, effect)
 	}
 	taken := slices.Clone(r.plan.outside)
-	for _, p := range r.plan.routed { // a device can get one of these addresses if the device and the prefix were added on different sides of a partition
+	for _, p := range r.plan.routed { // after a partition, a device may have one of the gateway's own addresses
 		own, broadcasts := r.pool.Local(p)
 		for _, a := range own {
 			taken = append(taken, tun.UseOf("inner address", a))
@@ -425,7 +428,7 @@ func (r *poolRouter) diagnose(failure error) api.Check {
 	}
 	for _, u := range taken {
 		if name, err := r.store.DeviceIn(u.Prefix); err == nil {
-			return problem("remove the device and add it again: it gets another address",
+			return problem("remove the device and add it again to give it another address",
 				"device %q has no IPv4 through this gateway: its address collides with this host's %s", name, u)
 		}
 	}

@@ -119,13 +119,13 @@ func (r *reconciler) countInstances() {
 	if !slices.ContainsFunc(members, func(i cluster.Instance) bool { return i.Node == r.self }) {
 		why = "it is no longer a member of its cluster"
 	} else if surplus {
-		why = fmt.Sprintf("max-instances allows %d of the %d running gateways, and this one was admitted last", limit, len(members))
+		why = fmt.Sprintf("max-instances allows %d of the %d running gateways, and this gateway was admitted last", limit, len(members))
 	}
 	switch changed := r.sessions.SetFault(session.Surplus, why); {
 	case changed && !surplus:
 		r.log.Info("within max-instances again; serving devices")
 	case changed && limit > 0: // otherwise this gateway is leaving the cluster
-		r.log.Warn("more gateways than max-instances allows, and this one was admitted last: it serves no devices",
+		r.log.Warn("the cluster has more gateways than max-instances allows; this gateway was admitted last, so it serves no devices",
 			"instances", len(members), "max", limit)
 	}
 }
@@ -146,9 +146,9 @@ type keyTracker struct {
 const (
 	recordDelay = 200 * time.Millisecond // batches handshakes into one write
 
-	// Each time a device switches to another cluster key, every gateway gets an audit record. So after maxChanges switches in a
-	// changePeriod, only switches to an older key are recorded. Those are still needed because they prevent the older key from
-	// being retired.
+	// maxChanges limits how many key switches of one device are recorded in a changePeriod, because each recorded switch adds an
+	// audit record at every gateway. The limit applies only to switches to a newer cluster key. A switch to an older key is always
+	// recorded, so that the older key is not retired while in use.
 	maxChanges   = 4
 	changePeriod = time.Hour
 )

@@ -49,8 +49,9 @@ func (kp *keypair) usable(now time.Duration) bool {
 	return kp != nil && !kp.expired(now) && kp.sealer.next.Load() < kp.sealer.limit.Load()
 }
 
-// stale reports whether the sender should start a handshake (whitepaper §6.2). A counter range ends long before
-// RekeyAfterMessages.
+// stale reports whether the sender should start a handshake (whitepaper §6.2). That is the case if kp's counter range is nearly used
+// up, or if this gateway initiated kp more than RekeyAfterTime ago. RekeyAfterMessages needs no check, because a counter range ends
+// long before it.
 func (kp *keypair) stale(now time.Duration) bool {
 	return kp.sealer.next.Load()+counterMargin > kp.sealer.limit.Load() || kp.initiator && now-kp.created > RekeyAfterTime
 }
@@ -164,7 +165,8 @@ func (s *sealer) advance(to counterRange, from uint64) bool {
 	return true
 }
 
-// setStopped stops or resumes sealing. Resuming is safe, because exported counters are above the limit.
+// setStopped stops or resumes sealing. Resuming cannot reuse a counter of the successor: this gateway stays below s.limit, and
+// exported ranges start at s.limit or higher.
 func (s *sealer) setStopped(stopped bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -349,8 +351,8 @@ func (w *window) grow(limit uint64) {
 }
 
 // A receiver index is a table slot with twelve random bits above it, so the packet path finds a keypair with two loads and no
-// lock. Slots are chosen at random too, so an index reveals nothing about the number of devices, and late packets do not hit the
-// slot's next keypair.
+// lock. Slots are chosen at random too, so an index reveals nothing about the number of devices. The random bits keep late
+// packets for a removed keypair from matching the next keypair in the same slot.
 //
 //	31        20 19     10 9       0
 //	│ random tag │  page  │  entry  │

@@ -45,7 +45,7 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		p.mu.Lock()
 		g.staticSecrets.put(p)
 		p.mu.Unlock()
-		if g.staticSecrets.noteSteered(in.device, g.now()) { // at most once a second: steering records no timestamp, so replays get here too
+		if g.staticSecrets.noteSteered(in.device, g.now()) { // at most once a second, because replays of a steered initiation get here too
 			g.handshakes.authentic()
 		}
 		g.refreshIfChanged(in.device, generation)
@@ -54,7 +54,7 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 	if !d.injected {
 		g.handshakes.authentic()
 	}
-	if g.fenced() { // an initiation that cannot be answered must not use up its timestamp
+	if g.fenced() { // return before recording the timestamp: the initiation cannot be answered
 		g.count.fenced.Add(1)
 		return
 	}
@@ -250,9 +250,9 @@ func (g *Gateway) markConfirmed(p *peer, from *endpoint) {
 	p.roamedEvent = nil // later address changes are reported after this event
 }
 
-// endpointChanged handles a message under kp whose source is not the confirmed address. The argument injected means that another
-// gateway received the message, so a NAT may block traffic from this gateway to that source. In that case the confirmed address
-// is kept, and a keepalive brings the device back.
+// endpointChanged handles a message under kp whose source is not the confirmed address. The argument "injected" is true if another
+// gateway received the message and passed it here. The device's NAT may then block traffic from this gateway to that source. So the
+// confirmed address is kept, and a keepalive is sent there to bring the device back to this gateway.
 func (g *Gateway) endpointChanged(kp *keypair, from *endpoint, injected bool) {
 	p := kp.peer
 	at := p.endpoint.Load()
@@ -282,9 +282,12 @@ func (g *Gateway) roam(p *peer, from *endpoint) {
 	g.moveEndpoint(p, from)
 }
 
-// noteCandidate is like roam, but for imported keys. The message may be a replay of a message sent to the former gateway, so its
-// source is only a candidate address. A handshake is started, and its initiation is also sent to the candidate. A device keeps
-// using the imported keys until it receives a message under the new keys, and it may roam just before that.
+// noteCandidate is like roam, but for a message under imported keys. The message may be a replay of a message sent to the former
+// gateway, so its source is only a candidate address. noteCandidate starts a handshake, and the initiation is also sent to the
+// candidate.
+//
+// The same is done shortly after the imported keys were renewed. The device keeps using the imported keys until it receives a
+// message under the new keys, and it may roam during that time.
 func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -293,15 +296,16 @@ func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 	case p.dead.Load():
 	case old == nil || old.leadsTo(from.addr):
 		g.moveEndpoint(p, from)
-	case current == nil || !current.imported.Load() && current.opener.hasAccepted(): // a message under older keys is late, or a replay
+	case current == nil || !current.imported.Load() && current.opener.hasAccepted(): // the device uses newer keys: late or replayed
 	default:
 		g.initiateToCandidate(p, from)
 	}
 }
 
-// A device whose clock went back is refused until an administrator resets its clock: see Device.ClockReset. After a reset,
-// previously recorded initiations look new, and replaying one would lock the device out again. So such a device's timestamp is
-// recorded only once the handshake is confirmed, which requires the initiator's ephemeral key.
+// A device whose clock went back is refused until an administrator resets its clock: see Device.ClockReset. After a reset, an
+// attacker could replay an initiation from before the clock went back, and its high timestamp would lock the device out again.
+// So after a reset, a timestamp is recorded only once its handshake is confirmed. An attacker cannot confirm a replay, because
+// that requires the initiator's ephemeral key.
 
 // maxUnconfirmed is how many unconfirmed timestamps a session remembers, so that a replayed initiation is not answered again.
 // Answering a replay would displace any handshake that the device has in progress.
@@ -369,11 +373,11 @@ func (f *initiationFilter) confirmTimestamp(ts Timestamp) {
 }
 
 // A NAT may drop a response, so the gateway repeats it on other routes until the device confirms. Each copy has its own
-// ephemeral key, and therefore its own alternate keypair. A client that accepts two copies then cannot reuse a counter under one
-// key. Copies are spaced out, because each costs three X25519 operations.
+// ephemeral key, and therefore its own alternate keypair. If the copies were identical, a client that accepts two of them
+// would restart its counter under the same key. Copies are spaced out, because each costs three X25519 operations.
 const (
-	// repeatGap is the delay before the first copy of a response is sent to a port, if the device sent its initiation to another
-	// gateway. The delay is short because behind a symmetric NAT only this copy arrives, and the device is waiting for it.
+	// repeatGap is the short delay between two copies. It applies if the device sent its initiation to another gateway and no copy
+	// has gone to this port yet. The device may then still be waiting: behind a symmetric NAT, no earlier copy can have arrived.
 	repeatGap = 5 * time.Millisecond
 	// repeatWait is the delay in all other cases, when an earlier copy has probably arrived.
 	repeatWait = 40 * time.Millisecond
@@ -479,9 +483,9 @@ func (g *Gateway) makeAlternate(p *peer) []byte {
 	return m[:]
 }
 
-// chooseAlternate handles the first packet under kp, if kp is an alternate keypair. Normally kp becomes the next keypair. But if
-// the device has already confirmed other keys, it has accepted two copies of the response and may use either keypair. In that
-// case a new handshake is started. Called with p.mu held.
+// chooseAlternate handles the first packet under kp, if kp is an alternate keypair. Normally kp becomes the next keypair. The
+// exception is a device that has already confirmed the keys of another copy of the response. That device has accepted two copies and
+// may use either keypair, so a new handshake is started. Called with p.mu held.
 func (g *Gateway) chooseAlternate(p *peer, kp *keypair) {
 	switch i := slices.Index(p.alternates, kp); {
 	case i < 0:

@@ -247,8 +247,9 @@ func (g *Gateway) announceTakeover(p *peer) {
 	p.timers.anySent()
 }
 
-// sendLastKeepalive sends an empty message under imported keys that are about to be replaced, to the device's latest source
-// address. Otherwise late packets from the former gateway under those keys could still make the device roam back.
+// sendLastKeepalive sends an empty message under imported keys that are about to be replaced, to the device's latest source address.
+// The message has a higher counter than any packet of the former gateway, so the device rejects such packets from then on. Otherwise
+// a late packet from the former gateway could still make the device roam back.
 func (g *Gateway) sendLastKeepalive(p *peer, to *endpoint) {
 	p.mu.Lock()
 	kp := p.current.Load()
@@ -267,10 +268,10 @@ func (g *Gateway) sendLastKeepalive(p *peer, to *endpoint) {
 }
 
 // confirmTakeover handles a message under the imported keypair kp. The first such message from the device's known address
-// confirms the takeover. Messages from other addresses do not count, because they may be delayed messages to the former gateway,
-// which may still be running. A device at another address must confirm the takeover with new keys. One weakness remains: an
-// attacker who forges the known address can replay a message that the former gateway did not receive, or received within the
-// last second. Called with p.mu held.
+// confirms the takeover. A message from another address does not: it may be a delayed message to the former gateway, which
+// may still be running. A device that has moved must confirm the takeover with new keys. One weakness remains. An attacker who
+// forges the known address can confirm the takeover with a replay, if the former gateway never received that message or
+// received it within the last second. Called with p.mu held.
 func (g *Gateway) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 	current := p.current.Load()
 	if at := p.endpoint.Load(); at != nil && !at.leadsTo(from.addr) {
@@ -356,8 +357,8 @@ func (h *importedSession) truncate(n int) {
 	}
 }
 
-// supersedes reports whether h is newer than other, that is, other was exported earlier by the same gateway or by an earlier
-// owner.
+// supersedes reports whether h is newer than other. Exports of one gateway are compared by sequence number, and exports of
+// different gateways by the creation time of their current keys.
 func (h *importedSession) supersedes(other *importedSession) bool {
 	if h.from == other.from {
 		return h.number >= other.number
@@ -369,9 +370,9 @@ func newImportedSessions() *importedSessions {
 	return &importedSessions{byDevice: make(map[Key]*importedSession), records: make(map[keyID]*keyRecord)}
 }
 
-// put stores an import, replacing the device's earlier import, and returns the time at which to call m.expire. The counters of
-// the import's previous keypair may overlap an earlier import if earlier owners had that keypair too. In that case only the
-// current keypair is kept.
+// put stores an import, replacing the device's earlier import, and returns the time at which to call m.expire. It refuses the import
+// if the counters of its current keypair overlap an earlier import. If only the counters of its previous keypair overlap, put drops
+// that keypair and stores the rest. Such an overlap can occur if earlier owners had that keypair too.
 func (m *importedSessions) put(h *importedSession) (next time.Duration, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

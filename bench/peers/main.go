@@ -24,7 +24,7 @@ type options struct {
 	only       []string
 	parts      string
 	json       string
-	programs   map[string]string // given instead of built, by the name of the gateway
+	programs   map[string]string // paths of prebuilt programs, by gateway name
 }
 
 func main() {
@@ -52,7 +52,7 @@ func exit(err error) {
 
 func parse() (o options) {
 	short := flag.Bool("short", false, "one round of runs of one second")
-	only := flag.String("only", "", "gateways to measure, of "+strings.Join(names(), ",")+"; the first one is what ratios are of")
+	only := flag.String("only", "", "gateways to measure, of "+strings.Join(names(), ",")+"; ratios are relative to the first gateway")
 	program := flag.String("program", "", "the gatemesh `program` to measure, instead of building this repository")
 	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
 	flag.StringVar(&o.parts, "parts", "traffic,handshakes,powercut", "what to measure; a power cut's name is a part, too")
@@ -117,8 +117,8 @@ func run(ctx context.Context, o options) (err error) {
 	return errors.Join(r.write(o.json), context.Cause(ctx), r.failures()) // keep the results so far
 }
 
-// round measures one gateway once. A failed measurement has no result in this round but does not end the run, because a
-// busy machine could otherwise waste an hour.
+// round measures one gateway once. A measurement that fails has no result in this round, but the run continues. Otherwise one
+// failure on a busy machine could waste an hour of measurements.
 func (l *lab) round(c candidate, round int, o options, r *result) {
 	add := func(metric string, value float64) { r.add(c.name, metric, round, value) }
 	if strings.Contains(o.parts, "traffic") {

@@ -80,8 +80,9 @@ func (m *tombstone) capBelow(v Vector) {
 
 func TombstoneKey(r Ref) []byte { return KeyAt(atTombstone, r) }
 
-// IsTombstone reports whether an entity is deleted. An entity that has edits but no generation cell also counts as deleted. Once
-// the version vector covers such edits, the entity must have been deleted and purged.
+// IsTombstone reports whether an entity is deleted. An entity whose fields belong to a generation also counts as deleted if its
+// generation cell is missing. That cell may merely be in transit. But a tombstone is purged only once the version vector covers its
+// cells, and by then a generation cell in transit would have arrived.
 func (e *Entity) IsTombstone() bool {
 	if e.Generation() > 0 {
 		return !e.Alive()
@@ -150,7 +151,7 @@ func (s *Store) AcknowledgeTombstones(ctx context.Context, maxAbsence time.Durat
 // purgeTombstones deletes the tombstones that all members have. Only the committer calls it.
 func (s *Store) purgeTombstones() error {
 	cut, err := s.purgeable()
-	if err == nil && len(cut) > 0 { // a request that is applied but not yet committed may have revived an entity
+	if err == nil && len(cut) > 0 { // commit pending requests first: they may have re-created a deleted entity
 		err = s.pipeline.drain()
 	}
 	for err == nil && len(cut) > 0 {
@@ -170,9 +171,9 @@ func (s *Store) purgeTombstones() error {
 	return err
 }
 
-// purgeable returns the vector that all members have acknowledged. If this replica still lacks writes that a member made before
-// its acknowledgement, the result is empty and purgeDue stays set, because those writes may admit another member. Missing writes
-// of departed members are ignored.
+// purgeable returns the vector that all members have acknowledged. To use a member's acknowledgement, this replica must have all
+// writes that the member made before it. A missing write might admit a new member, whose acknowledgement would be needed too. While
+// such a write is missing, the result is empty and purgeDue stays set. Missing writes of departed members are ignored.
 func (s *Store) purgeable() (cut Vector, err error) {
 	err = s.read(func(txn Snapshot) error {
 		t := s.NewTx(txn)
@@ -220,7 +221,7 @@ func (t *Tx) drop(r Ref, e *Entity, i int) error {
 	return t.account(r, &c, -1)
 }
 
-// fieldAck is the only field of an entity of KindAck. The entity's ID is a node, and only that node writes it.
+// fieldAck is the only field of an entity of KindAck. The entity's ID is a gateway's ID, and only that gateway writes the entity.
 const fieldAck = "have"
 
 // ack is a member's acknowledgement.
@@ -234,8 +235,10 @@ type ack struct {
 	departed     bool        // left, removed or evicted
 }
 
-// exclusion records that tombstones are purged without waiting for a member that has departed or was absent for too long. It
-// ends when the member acknowledges the cell that holds the exclusion; the member then knows that it needs a full sync.
+// exclusion records that tombstones are purged without waiting for a certain member, because that member has departed or was absent
+// for too long. Another member stores the exclusion in its own acknowledgement cell. The exclusion ends when the excluded member
+// acknowledges a vector that covers this cell. The excluded member has then seen the exclusion, and so knows that it needs a full
+// sync.
 type exclusion struct {
 	node    GatewayID
 	replica ReplicaID
@@ -366,7 +369,7 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbs
 	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[GatewayID]exclusion{}
 	err = s.eachTombstone(func(m tombstone) bool {
 		if m.cells[0].Generation >= t.Time {
-			m.capBelow(have) // do not acknowledge yet: re-creating the entity by our clock would give a lower generation
+			m.capBelow(have) // withhold the ack: after a purge, our clock could re-create the entity with a lower generation
 			return true
 		}
 		wanted = wanted || !m.covered(own.acknowledged)
@@ -406,9 +409,9 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbs
 	return s.writeAck(t, ack{acknowledged: have, excluded: slices.Collect(maps.Values(out)), rolledBack: slices.Collect(maps.Values(toSync))})
 }
 
-// noteRollback detects that a member's disk was rolled back, which shows as two concurrent acknowledgements from that member.
-// Other members may have purged tombstones based on the lost acknowledgement, and the member's next acknowledgement may hide the
-// rollback.
+// noteRollback adds a member to t.rolledBack if the member's disk was rolled back. The sign of a rollback is two concurrent
+// acknowledgements from one member: the member wrote the second after losing the first. Other members may have purged tombstones
+// because of the first acknowledgement. The rollback must be recorded now, because the member's next acknowledgement may hide it.
 func (t *Tx) noteRollback(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	if r.Kind() != KindAck || c.Field != fieldAck || len(r.ID()) != len(GatewayID{}) {
 		return
@@ -456,8 +459,8 @@ func (s *Store) writeAck(t *Tx, a ack) error {
 // maxEmptyReplicas limits the replicas without stored cells in an acknowledgement.
 const maxEmptyReplicas = 512
 
-// acknowledgeableVector returns the vector for our acknowledgement. It includes replicas whose cells are all gone
-// here, since other members may still have them.
+// acknowledgeableVector returns the vector for this replica's acknowledgement. Unlike vectorOf, it includes replicas that have no
+// cells left in this store, because other members may still store cells of those replicas.
 func (s *Store) acknowledgeableVector() Vector {
 	v := vectorOf(s.heads)
 	return withEmptyReplicas(v, s.heads, min(maxReplicas, len(v)+maxEmptyReplicas))

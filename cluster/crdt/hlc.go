@@ -11,8 +11,9 @@ const (
 	// MaxOffset is how far another gateway's stamp may push our clock ahead of the wall clock. It keeps one wrong
 	// clock from spreading through the cluster.
 	MaxOffset = 500 * time.Millisecond
-	// reserve is how far the stored ceiling is above the last stamp. It equals MaxOffset, so that peers accept the
-	// stamps of a gateway that restarts right after a crash.
+	// reserve is the margin by which the clock's ceiling, the upper bound on stamps that is stored on disk, exceeds the last stamp.
+	// After a crash, the clock resumes at the ceiling, so it may be ahead by this margin. The margin equals MaxOffset, so that peers
+	// still accept the stamps.
 	reserve = MaxOffset
 
 	MaxCount = 1 << 63 // upper bound of every number in a cell; larger means corrupt
@@ -45,7 +46,7 @@ func newClock(now func() time.Time, ceiling uint64) *clock {
 	return &clock{now: now, steady: newSteadyClock(now), last: ceiling, ceiling: ceiling}
 }
 
-// next returns the next time and whether it is above the ceiling.
+// next returns the next time and whether it is above the ceiling, the upper bound on stamps that is stored on disk.
 func (c *clock) next() (t uint64, above bool) {
 	wall := WallTime(c.now())
 	c.mu.Lock()
@@ -54,9 +55,9 @@ func (c *clock) next() (t uint64, above bool) {
 	return c.last, c.last > c.ceiling
 }
 
-// nextWithin returns the time for a write. The result does not exceed limit. After a wall clock that ran ahead is corrected,
-// clock.next still returns future times. In that case nextWithin uses the wall clock, and the write wins by its rank instead of
-// its stamp.
+// nextWithin returns the hybrid time for a write, at most limit. Normally that is the result of clock.next. But if the wall clock
+// ran far ahead and was then corrected, clock.next keeps returning times above the limit. nextWithin then uses the wall clock
+// instead. The write's stamp is then lower than earlier stamps, so the write must win by its rank.
 func (c *clock) nextWithin(limit uint64) uint64 {
 	t, _ := c.next()
 	if t <= limit {
@@ -116,15 +117,16 @@ func (s *Store) StampAfter(seen uint64) uint64 {
 // clock set back. Other gateways can push it at most 500 ms ahead of the wall clock.
 func (s *Store) Now() time.Time { return time.UnixMilli(int64(s.Stamp() >> 16)) }
 
-// steadyClock follows the wall clock, but ignores any backward steps since the store was opened. The wall clock may have been
-// wrong before such a step, so steadyClock is used only where a later time is the safer error. It is used to expire tokens, and
-// to avoid holding back changes from other gateways, such as the removal of a device.
+// steadyClock follows the wall clock, but ignores any backward steps since the store was opened. If such a step was a correction,
+// steadyClock is ahead of the true time. It is therefore used only where being ahead is safer than being behind: to expire tokens,
+// and to decide which received cells are held back. A clock that is behind would take current cells for future ones, and so could
+// hold back the removal of a device.
 type steadyClock struct {
 	wall   func() time.Time
 	opened time.Time // monotonic time at which the store was opened
 
 	mu     sync.Mutex // guards the fields below
-	origin time.Time  // greatest estimate so far of the wall time at opening
+	origin time.Time  // the latest of all estimates of the wall time at which the store was opened
 }
 
 func newSteadyClock(wall func() time.Time) *steadyClock {
@@ -144,10 +146,10 @@ func (c *steadyClock) now() time.Time {
 // SteadyNow returns the time of the wall clock as if it had not been set back since Open.
 func (s *Store) SteadyNow() time.Time { return s.clock.steady.now() }
 
-// A cell stamped more than maxClockLead ahead of the wall clock comes from a gateway with a wrong date (a wrong time zone is off
-// by less). The cell is stored, counted and forwarded as usual, because convergence must not depend on clocks. But it is held
-// back from readers until the clock catches up. Readers get the "shown copy", a local copy of the entity without the held cell.
-// If a replica never had the cell that the held cell replaced, the field reads as unset.
+// A cell stamped more than maxClockLead ahead of the wall clock comes from a gateway with a wrong date (a wrong time zone is off by
+// less). The cell is stored, hashed and forwarded as usual, because convergence must not depend on clocks. But it is held back from
+// readers until the clock catches up. Readers get the "shown copy", a local copy of the entity without the held cell. The field shows
+// the value that the held cell replaced, or is unset if this replica never had that value.
 //
 // A local edit must win over a held cell, but must not get a future stamp itself. It therefore takes a greater rank, and later
 // edits keep that rank. If the entity's generation cell is held, the shown copy is first rewritten in a new generation.
@@ -229,7 +231,8 @@ func (t *Tx) storeHeld(r Ref) {
 	t.SetKey(HeldKey(r), h.Encode())
 }
 
-// RestoreShown rewrites the shown copy in a new generation if the stored generation is held back.
+// RestoreShown does nothing unless the entity's stored generation is held back. In that case it starts a new generation, and writes
+// the fields that readers currently see into that generation.
 func (t *Tx) RestoreShown(r Ref) error {
 	e, h := t.entities[r], t.Held[r]
 	if h == nil || e.Generation() == h.Generation() {

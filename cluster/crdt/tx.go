@@ -51,9 +51,9 @@ func (s *Store) NewTx(read Source) *Tx {
 	return t
 }
 
-// DryRun runs a transaction outside the committer and commits nothing. The transaction sees the snapshot txn plus the writes in
-// the given overlay. On success, its own writes are added to that overlay, except the dots and the state hash, which no
-// transaction reads.
+// DryRun runs a transaction outside the committer and commits nothing. The transaction sees the snapshot txn plus the writes in the
+// given overlay. On success, its own writes are added to that overlay, except the dots and the state hash: later dry runs do not read
+// them.
 func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error {
 	t, now := s.NewTx(txn), s.clock.now()
 	t.group, t.Time, t.futureLimit, t.stampLimit = earlier, WallTime(now), futureLimit(now), futureLimit(now)
@@ -210,8 +210,8 @@ func (t *Tx) account(r Ref, c *Cell, n int) error {
 	h.Cells += uint64(n)
 	t.SetHead(c.Stamp.Replica, h)
 	if t.dry {
-		// Removing a cell that this transaction wrote needs no new key. A field that is written twice is counted twice, which
-		// only overestimates the size.
+		// A dry run only counts the dot's key. Do not count it when removing a cell that this transaction wrote, because the key was
+		// counted when the cell was added. A field that is written twice is still counted twice, which only overestimates the size.
 		if n > 0 || c.Stamp.Replica != t.Replica || c.Seq != t.seq {
 			t.dots++
 			t.dotBytes += dotKeySize(r, c) + entryOverhead
@@ -284,9 +284,9 @@ func (t *Tx) PutChanged(r Ref, fields map[string][]byte) error {
 	return nil
 }
 
-// NextGeneration returns the generation for creating an entity whose previous generation is old. The result is odd and not less
-// than the current hybrid time. It is therefore greater than the generation of any tombstone, even one that was purged
-// elsewhere.
+// NextGeneration returns the generation for creating an entity whose previous generation is old. The result is odd, greater than old,
+// and at least the current hybrid time. Using the time makes the result exceed the generation of an earlier tombstone, even if this
+// replica has already purged that tombstone.
 func NextGeneration(old, now uint64) uint64 { return max(old+1, now) | 1 }
 
 // Create starts a new generation of an entity, without fields, unless the entity exists.
@@ -307,8 +307,8 @@ func (t *Tx) Delete(r Ref) error {
 	return t.Write(r, Cell{Generation: e.Generation() + 1})
 }
 
-// Write stamps a cell and applies it. Generation 0 means the current one. c.Supersedes may list further superseded writes
-// besides those in the store.
+// Write stamps a cell and applies it. If c.Generation is 0, the entity's current generation is used. Write adds the overwritten
+// cells' stamps to c.Supersedes, and keeps any stamps that the caller has put there.
 func (t *Tx) Write(r Ref, c Cell) error {
 	if len(c.Value) > MaxValue || len(r.ID()) > MaxID || len(c.Field) > maxField {
 		return fmt.Errorf("%s %s: value %w: at most %d bytes", r.Kind(), c.Field, ErrTooLarge, MaxValue)

@@ -78,7 +78,7 @@ func verifyTables(dir string) error {
 	}
 	if info, err := f.Stat(); err == nil && info.Size() > end {
 		if file := unlistedTable(dir, m); file != "" {
-			err := fmt.Errorf("truncated at byte %d: it does not list %s, which has data that no other file has", end, file)
+			err := fmt.Errorf("truncated at byte %d: it does not list %s, which holds the only copy of some data", end, file)
 			return &DamageError{Dir: dir, File: badger.ManifestFilename, Err: err}
 		}
 	}
@@ -100,12 +100,13 @@ func verifyEmpty(dir string) error {
 	return &DamageError{Dir: dir, File: badger.ManifestFilename, Err: err}
 }
 
-// unlistedTable returns a table that is missing from the manifest and holds entries that no other file has, or "" if there is
-// none.
+// unlistedTable returns the name of a table that is missing from the manifest and holds entries that no other file has, or "" if
+// there is none.
 //
-// A crash between writing a table and updating the manifest also leaves an unlisted table, but in that case the table's data
-// still exists elsewhere. If a compaction wrote the table, its versions do not exceed those of the listed tables. If a flush
-// wrote it, its versions are not below the first version in the log.
+// A crash between writing a table and updating the manifest also leaves an unlisted table. That is harmless, because the table's
+// data exists elsewhere. The table's highest entry version tells the cases apart. If a compaction wrote the table, that version does
+// not exceed the highest version in the listed tables. If a flush of the log wrote it, that version is at least the first version in
+// the log.
 func unlistedTable(dir string, m badger.Manifest) string {
 	var named uint64
 	for id, t := range m.Tables {
@@ -216,9 +217,9 @@ func cutEntry(b []byte) (size int, meta byte, version uint64) {
 	return end + 4, b[0], version
 }
 
-// verifyLog distinguishes a log that a crash truncated (ok is true) from a damaged log, and returns the offset at which the
-// readable entries end. Badger writes a transaction only after the previous one is on disk. So after a crash, unreadable bytes
-// may be followed by entries of the same transaction, but not of a later one.
+// verifyLog reports whether a log is undamaged, and returns the offset at which its readable entries end. A log that a crash has cut
+// short counts as undamaged. Badger writes a transaction only after the previous one is on disk, so a crash can tear only the last
+// transaction. The log is therefore damaged if an entry of a later transaction follows unreadable bytes.
 func verifyLog(b []byte) (at int, ok bool) {
 	at = logHeader
 	var torn uint64 // version of the transaction that a crash may have cut off; 0 if unknown

@@ -1,7 +1,7 @@
 // Package admin serves the API and the web page over HTTPS.
 //
-//	/api/v1/…              the operations of node/api, each to those who may call it
-//	/api/v1/openapi.json   their description, to anybody with a login or token
+//	/api/v1/…              the operations of node/api, for callers with the required role
+//	/api/v1/openapi.json   their OpenAPI description, for anybody with a login or token
 //	/metrics               the same as /api/v1/metrics
 //	/healthz, …            Config.Open, to anybody
 //	/docs/…                the documentation, rendered from Markdown
@@ -51,7 +51,7 @@ const (
 	headerTimeout = 10 * time.Second // includes the TLS handshake
 	bodyTimeout   = 10 * time.Second // time to read the body of an unauthenticated request
 	maxHeader     = 32 << 10         // bytes
-	maxFrame      = 16 << 10         // bytes per HTTP/2 frame; buffered per connection, like maxUnread
+	maxFrame      = 16 << 10         // maximum bytes per HTTP/2 frame; each connection buffers this much, and maxUnread
 	maxUnread     = 128 << 10        // maximum bytes of unread request bodies
 )
 
@@ -77,7 +77,7 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 		return fmt.Errorf("admin port: %w", err)
 	case <-ctx.Done():
 	}
-	grace, cancel := context.WithTimeout(stopping, time.Second) // lets the request that caused the stop get its response
+	grace, cancel := context.WithTimeout(stopping, time.Second) // if a request has stopped the gateway, it still gets its response
 	defer cancel()
 	_ = srv.Shutdown(grace) // fails if requests take longer
 	if err := <-served; !errors.Is(err, http.ErrServerClosed) {

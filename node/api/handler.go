@@ -173,8 +173,8 @@ const IdempotencyHeader = "Idempotency-Key"
 // maxIdempotencyKey bounds the key, in bytes.
 const maxIdempotencyKey = 64
 
-// presharedKey matches responses that contain a preshared key. These must not be cached, because the key would stay on disk
-// after its device is removed. On a retry, the service rebuilds the response without repeating the write.
+// presharedKey matches responses that contain a preshared key. Such responses must not be cached, because the key would stay on disk
+// after its device is removed. If the client retries such a request, the service rebuilds the response without repeating the write.
 var presharedKey = regexp.MustCompile(`"preshared_key":\s*"[^"]`)
 
 // Request is a hash of a request and its idempotency key.
@@ -275,8 +275,8 @@ type Stored struct{ On, Of int }
 type Writes interface {
 	// Position returns a comparable value that differs after every change.
 	Position() any
-	// Stored waits up to 300 ms for one other gateway to store the recent changes. The argument is an earlier result of
-	// Position. Stored returns false if nothing has changed since that position.
+	// Stored waits up to 300 ms for one other gateway to store the recent changes. The parameter before is an earlier result of
+	// Position. The second result is false if nothing has changed since that position.
 	Stored(ctx context.Context, before any) (Stored, bool)
 }
 
@@ -357,8 +357,9 @@ func WithConn(ctx context.Context, c net.Conn) context.Context {
 	return context.WithValue(ctx, connKey{}, c)
 }
 
-// callerContext is cancelled when the caller no longer waits for the response. Its Err method polls the socket, because package
-// http detects a closed connection in a separate goroutine, which may run too late after a freeze.
+// callerContext is a context that is cancelled when the caller no longer waits for the response. Its Err method polls the socket
+// itself. Package http also detects a closed connection, but in a separate goroutine. When a frozen process resumes, the handler may
+// run before that goroutine does.
 type callerContext struct {
 	context.Context
 	cancel   context.CancelCauseFunc
@@ -393,7 +394,7 @@ func dropAbandoned(next http.Handler, log *slog.Logger) http.Handler {
 func (c *Client) unanswered(ctx context.Context, method string) error {
 	hint := "the gateway may be frozen, overloaded or waiting for its disk: look at its log"
 	if method != http.MethodGet {
-		hint = "the gateway will no longer start this change, but may have made it already: check before you repeat it"
+		hint = "check whether the change was made before you repeat the request; if the gateway has not started the change yet, it will not start it later"
 	}
 	return Hintf(hint, "no answer from the gateway at %s: %w", c.where, context.Cause(ctx))
 }

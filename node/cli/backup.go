@@ -87,7 +87,7 @@ func restoreCommand() *cli.Command {
 	return &cli.Command{
 		Name: "restore", Usage: "restore a backup", ArgsUsage: "FILE|-",
 		Description: "If a gateway is running, the backup is merged into its cluster: missing records are restored, newer ones are kept, and\n" +
-			"later deletions remain. Otherwise the backup is restored into an empty data directory, as a new gateway of the same\n" +
+			"later deletions are not undone. Otherwise the backup is restored into an empty data directory, as a new gateway of the same\n" +
 			"cluster. Start it with `gatemesh up`; it serves devices at once and contacts the cluster's other members.\n" +
 			"After the loss of all gateways, restore one with --as, and start the others with `gatemesh up --replace NAME`.",
 		Flags: []cli.Flag{
@@ -137,12 +137,12 @@ func restore(c *cli.Context, path string) error {
 		start := fmt.Sprintf("%s up --data %s", self(), quote(dir))
 		text := fmt.Sprintf("%s now holds a gateway of cluster %s, from the backup of %s: %s\n", dir, r.Cluster, made, count(r.Devices, "device"))
 		if r.Replaced != "" {
-			text += fmt.Sprintf("it has the name, settings and networks of %s\n"+
-				"if that gateway still runs, it stops permanently as soon as the new gateway reaches the cluster\n", api.OneLine(r.Replaced))
+			text += fmt.Sprintf("the new gateway has the name, settings and networks of %s\n"+
+				"if the old gateway still runs, it stops permanently as soon as the new gateway reaches the cluster\n", api.OneLine(r.Replaced))
 		}
 		text += "start it with: " + start + "\n"
 		if name := api.OneLine(r.FormerOnHost); name != "" {
-			text += fmt.Sprintf("%s ran on this host; if it is lost for good, empty the directory and restore with --as %s\n", name, quote(name))
+			text += fmt.Sprintf("%s ran on this host; if that gateway is lost for good, empty the directory and restore with --as %s\n", name, quote(name))
 		}
 		_, err = fmt.Fprint(c.App.Writer, text)
 		return err
@@ -208,8 +208,8 @@ var passphraseFlag = &cli.StringFlag{
 	Name: "passphrase-file", Usage: "`PATH` file with the passphrase; " + fmt.Sprintf(fromEnvOrAsked, passphraseEnv),
 }
 
-// readPassphrase returns the passphrase of a backup. The other argument is the name of a flag that can be used instead of a
-// passphrase; it appears in the hint.
+// readPassphrase returns the passphrase of a backup. The parameter other names a flag that can be used instead of a passphrase; that
+// flag is mentioned in the hint.
 func readPassphrase(c *cli.Context, other string, twice bool) (string, error) {
 	s := secret{
 		what: "passphrase", env: []string{passphraseEnv}, twice: twice,

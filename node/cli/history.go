@@ -67,8 +67,8 @@ func fittingStep(span time.Duration) (step time.Duration) {
 	return step
 }
 
-// timeFlag parses a flag that holds a past time. It returns the zero time if the flag is not set. A time of day without a date
-// resolves to its most recent occurrence that is not after the latest argument.
+// timeFlag parses a flag that holds a past time. It returns the zero time if the flag is not set. A time without a date, such as
+// 14:30, means its most recent occurrence that is not after the parameter latest.
 func timeFlag(c *cli.Context, name string, now, latest time.Time) (time.Time, error) {
 	text := c.String(name)
 	if text == "" {
@@ -131,7 +131,7 @@ func printHistory(w io.Writer, h api.History) error {
 		b.WriteString("No events.\n")
 	}
 	if h.Omitted > 0 {
-		fmt.Fprintf(&b, "%d older lines are left out; --until shows them.\n", h.Omitted)
+		fmt.Fprintf(&b, "%d older lines are left out; use an earlier --until to see them.\n", h.Omitted)
 	}
 	if h.Warning != "" {
 		fmt.Fprintf(&b, "warning: %s\n", h.Warning)

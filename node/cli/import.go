@@ -113,7 +113,8 @@ func importOptions(given upSettings) (opts importer.Options, err error) {
 	return opts, nil
 }
 
-// present prints the import plan and asks for confirmation. The user can stop a server that is still running before answering.
+// present prints the import plan and asks for confirmation. It does not fail merely because the old server is still running: the
+// user can stop that server before answering.
 func (q *importRequest) present(c *cli.Context, plan api.ImportPlan) error {
 	if o := plan.Obstacle; o != nil && !q.dryRun && (q.yes || o.Code != api.Unavailable) {
 		return o
@@ -300,7 +301,7 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 		add(nil, "Clients may reach more than before, because the hooks marked with ! are not run.")
 	}
 	if plan.Capacity > 0 {
-		add(nil, "A gateway serves only %d devices unless --capacity is set. If it is not set here, this gateway gets a capacity of %d; set the same on every other gateway.",
+		add(nil, "A gateway serves only %d devices unless --capacity is set. Unless you set that flag, the import gives this gateway a capacity of %d; set the same capacity on every other gateway.",
 			node.DefaultCapacity, plan.Capacity)
 	}
 	if len(plan.NoNAT) > 0 && plan.Userspace == "" {
@@ -309,27 +310,27 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	}
 	if masqueradesMore(&r.Server, plan.NoNAT) {
 		add(nil, "Gateways masquerade (NAT) addresses that the server's configuration did not masquerade: other hosts will see a gateway's address in place of a "+
-			"client's. If they have a route to the clients, prevent that with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
+			"client's. If those hosts have a route to the clients, turn NAT off with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
 	} else if slices.ContainsFunc(r.Hooks, importer.Hook.MayTranslate) && masqueradesMore(
 		&api.WireGuardServer{Peers: r.Server.Peers, NAT4: r.Masquerades}, plan.NoNAT) { // check again, assuming that those hooks set up no NAT
-		add(nil, "Gateways masquerade (NAT) all clients, in both IP versions; a hook of unknown effect may have done the same. "+
-			"If the server routed without NAT, restore that with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
+		add(nil, "Gateways masquerade (NAT) all clients, in both IP versions; gatemesh cannot tell whether the server's hooks did the same. "+
+			"If the server routed without NAT, turn NAT off with `gatemesh gateway set NAME --no-nat PREFIX,…`.")
 	}
 	add(nil, "New restrictions: clients cannot reach link-local addresses or cloud metadata services unless a rule allows them explicitly, "+
 		"and can never reach the host's loopback addresses. "+
-		"Packets with a client's address are accepted only from the tunnel, and ICMP errors only about a client's own flows. "+
+		"Packets with a client's address are accepted only from the tunnel. ICMP errors are accepted only if they concern a client's own flows. "+
 		"If IP forwarding was off on this host, only traffic from and to the tunnel is forwarded.")
-	add(nil, "Clients reach each other, and other hosts reach them, as long as no rule defaults are set. After `gatemesh rule default`, "+
+	add(nil, "Until you set defaults with `gatemesh rule default`, clients can reach each other and other hosts can reach the clients. After that, "+
 		"hosts connect to clients only from a routed network or by a rule.")
 	if len(askServer) > 0 {
 		add(askServer, "Every gateway has the server's address inside the tunnel, so run the server's services on every gateway. These clients use a DNS resolver at that address:")
 	} else if len(r.Server.Addresses) > 0 {
 		add(nil, "Every gateway has the address %s. If clients use a service there, such as DNS, run it on every gateway.", r.Server.Addresses[0].Addr())
 	}
-	add(nil, "Hosts in the LAN need a routed network (`gatemesh network add --routed`) to reach the server's address inside the tunnel, "+
-		"and, once there is a second gateway, to reach clients that another gateway serves.")
+	add(nil, "Hosts in the LAN need a routed network (`gatemesh network add --routed`) to reach the server's address inside the tunnel. "+
+		"Once there is a second gateway, they also need the routed network to reach clients that another gateway serves.")
 	add(nil, "While the gateway at the clients' configured endpoint is down, clients cannot start a connection, and clients behind a router "+
-		"are cut off. To prevent that, make that address a --virtual-address of the gateways, or renew their files with `gatemesh device file`.")
+		"are cut off. To prevent that, make that address a --virtual-address of the gateways, or renew the clients' files with `gatemesh device file`.")
 	return all
 }
 
@@ -382,7 +383,7 @@ func (r *importReport) writeServer(b *strings.Builder) {
 	fmt.Fprintf(b, "Server %s, read from %s\n\n", strings.TrimSpace(r.Interface+" ("+s.Kind+")"), strings.Join(files, ", "))
 	row := func(name, value string) { fmt.Fprintf(b, "  %-15s %s\n", name, cmp.Or(value, "unknown")) }
 	row("public key", s.PublicKey)
-	row("public address", cmp.Or(s.Public, "not in its files; new devices get this host's address, or that of `gatemesh up --public`"))
+	row("public address", cmp.Or(s.Public, "not in its files; new devices connect to this host's address, or to the address given with `gatemesh up --public`"))
 	row("in the tunnel", wgquick.Join(s.Addresses, false))
 	disabled := len(slices.DeleteFunc(slices.Clone(s.Peers), func(p api.WireGuardPeer) bool { return !p.Disabled }))
 	row("devices", fmt.Sprintf("%d, including %d disabled; new ones get addresses from %s", len(s.Peers), disabled, wgquick.Join(r.Plan.Pool, false)))

@@ -31,7 +31,7 @@ func upCommand() *cli.Command {
 	return &cli.Command{
 		Name:  "up",
 		Usage: "start a gateway",
-		Description: "Without flags it creates a cluster, or returns to the one that it is a member of. With --key it joins the cluster\n" +
+		Description: "Without flags it creates a cluster, or rejoins the cluster that it already belongs to. With --key it joins the cluster\n" +
 			"with that key, at --join or on the LAN. With a join token (`gatemesh token create`) it needs no key. Flags are\n" +
 			"saved in the data directory: a restart needs only --data.",
 		Flags: slices.Concat([]cli.Flag{configFlag}, gatewayFlags(), loginFlags(), []cli.Flag{
@@ -141,7 +141,7 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 		}
 		cfg.Log.Info("gateway restarts after its reset")
 		next := cfg.Reset()
-		if errors.Is(err, membership.ErrRejoined) { // keep --replace, which refers to the cluster named by --join
+		if errors.Is(err, membership.ErrRejoined) { // the gateway joins the cluster that --replace was meant for, so keep the flag
 			next.Replace = cfg.Replace
 		}
 		*cfg = next
@@ -168,7 +168,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	if given.c.Command.Name == benchGateway {
 		cfg.MDNS = node.MDNSOff
 	}
-	// Each of these special flag values is represented by an empty field.
+	// Config represents "off" and the default ACME URL as an empty field.
 	for field, zero := range map[*string]string{&cfg.Health: "off", &cfg.Admin: "off", &cfg.AdminACME: node.LetsEncrypt} {
 		if *field == zero {
 			*field = ""
@@ -178,7 +178,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		cfg.AdminKey = ""
 	}
 	switch {
-	case cfg.HealthMetrics && cfg.Health == "" && given.forThisStart("health-metrics") != "": // checked only if set for this start, so that a saved --health-metrics does not block --health none
+	case cfg.HealthMetrics && cfg.Health == "" && given.forThisStart("health-metrics") != "": // a saved flag must not block --health none
 		return cfg, usagef("--health-metrics needs a port, such as --health :8080")
 	case cfg.Ephemeral && cfg.Key == nil && cfg.Token == nil:
 		return cfg, usagef("--ephemeral needs --key or a join token, because the gateway joins anew at every start")
@@ -325,7 +325,7 @@ func (g greeting) printPage(w io.Writer, s node.Started, ask string) {
 	case link.URL != "":
 		fmt.Fprintf(w, "Or set everything up in a browser. This link works once, for 15 minutes:\n\n    %s\n\n", link.URL)
 	case s.SetupLink != nil:
-		fmt.Fprintf(w, "The web page is at %s. For the link that sets it up:\n\n    %s setup-link\n\n", s.Admin.URL, ask)
+		fmt.Fprintf(w, "The web page is at %s. To get a setup link:\n\n    %s setup-link\n\n", s.Admin.URL, ask)
 	default:
 		fmt.Fprintf(w, "The web page:\n\n    %s\n\n", s.Admin.URL)
 	}

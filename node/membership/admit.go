@@ -20,10 +20,10 @@ import (
 // win over later changes of other gateways, or lose against earlier ones.
 const maxClockSkew = time.Minute
 
-// Admit implements [mesh.Config.Admit]. It returns nil if the holder of key is a member, and otherwise the reason for refusing
-// it. A member that is not in the store yet may present a statement signed by the member that admitted it. Once the cluster has
-// evicted any gateway, a statement is no longer enough: its signer may have missed the eviction and accepted the stolen cluster
-// key.
+// Admit implements [mesh.Config.Admit]. It returns nil if the holder of key is a member, and otherwise the reason for
+// refusing it. A member that is not in the store yet may present a statement signed by the member that admitted it. Once
+// the cluster has evicted any gateway, a statement is no longer enough. The signer may not have known of the eviction,
+// and may have admitted a gateway that used the evicted gateway's cluster key.
 func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 	a, ok, err := m.store.Admitted(cluster.NodeOf(key))
 	if err != nil || ok {
@@ -47,7 +47,7 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 		return fmt.Errorf("not admitted, and no valid admission statement: %w", err)
 	}
 	if !newcomer.Equal(key) {
-		return errors.New("not admitted, and the statement is about another gateway")
+		return errors.New("not admitted, and its admission statement is about another gateway")
 	}
 	if _, evicted, err := m.store.Evicted(cluster.NodeOf(sponsor)); err != nil {
 		return err
@@ -56,7 +56,7 @@ func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
 		return mesh.ErrSuspended
 	}
 	if _, ok, err := m.store.Admitted(cluster.NodeOf(sponsor)); err != nil || !ok {
-		return errors.Join(errors.New("not admitted, and the statement is not from a member"), err)
+		return errors.Join(errors.New("not admitted, and its admission statement was not signed by a member"), err)
 	}
 	if evictions, err := m.store.Evictions(); err != nil || len(evictions) == 0 {
 		return err
@@ -142,13 +142,13 @@ func (m *Manager) checkJoinRules(c mesh.Newcomer) (limit int, err error) {
 	case !rules.permits(c.Addr.Addr()):
 		return 0, &mesh.RefusedError{
 			Reason: fmt.Sprintf("joins from %s are not allowed", c.Addr.Addr().Unmap()),
-			Hint:   "see `gatemesh cluster show` at a member; `gatemesh cluster set join-hosts` changes it",
+			Hint:   "at a member, see the allowed addresses with `gatemesh cluster show`, and change them with `gatemesh cluster set join-hosts`",
 		}
 	}
 	return rules.limit, m.checkInstanceLimit(rules.limit)
 }
 
-// startGrace is how long an admitted gateway counts as running before it has connected.
+// startGrace is how long a newly admitted gateway counts towards max-instances even though it has not connected yet.
 const startGrace = 30 * time.Second
 
 // checkInstanceLimit refuses a newcomer if the number of running members has reached max-instances.
@@ -167,9 +167,9 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 	}
 	for _, a := range all {
 		wasLinked := slices.ContainsFunc(peers, func(p mesh.Member) bool { return a.Key.Equal(p.Key) })
-		// Only gateways admitted later than this gateway can count as starting, because an earlier member may have run and
-		// stopped unnoticed. Admission times come from the sponsor's clock and may be skewed, so a newcomer that this gateway
-		// admitted always counts as later.
+		// A member that this gateway was never linked to may be starting. Assume so only if the member was admitted after this
+		// gateway, because an earlier member may have run and stopped before this gateway joined. A member that this gateway
+		// admitted is certainly later. For other members, compare the admission times, although they come from different clocks.
 		later := a.Sponsor == m.self || !a.At.Before(joined)
 		starting := !wasLinked && later && m.cfg.Now().Sub(a.At) < startGrace
 		if linked[cluster.NodeOf(a.Key)] || starting {
@@ -268,8 +268,9 @@ func (m *Manager) tokenSecrets(payload []byte) ([][32]byte, error) {
 // maxPending limits the number of remembered gateways that wait for approval.
 const maxPending = 64
 
-// pendingAdmissions lists gateways that are not in the store but presented an admission statement from a former member. The zero
-// value is an empty list.
+// pendingAdmissions lists gateways that wait for approval. Such a gateway is not in the store, and the admission statement that it
+// presented was rejected. A statement is rejected if its signer was evicted or removed, or if the cluster has evicted another
+// gateway (see Admit). The zero value is an empty list.
 type pendingAdmissions struct {
 	mu  sync.Mutex // guards all
 	all []cluster.Admission
@@ -414,8 +415,9 @@ func (m *Manager) onRedeem(ctx context.Context, _ mesh.GatewayID, r redeemReques
 	return redeemReply{}, err
 }
 
-// canRedeem reports whether this gateway may count uses of its own tokens. It must first have synced with another member since
-// its start, because its disk may have been restored to a state that lacks some uses.
+// canRedeem reports whether this gateway may count uses of its own tokens. It may do so if it is the only member, or if it has
+// synced with another member since its start. The sync is needed because this gateway's disk may have been restored to an older
+// state, in which some uses are missing.
 func (m *Manager) canRedeem() bool {
 	if m.store.TokensConfirmed() {
 		return true
@@ -438,7 +440,7 @@ func (m *Manager) WarnUnconfirmedTokens() {
 		}
 	}
 	if open > 0 && !m.canRedeem() {
-		m.log.Warn("join tokens issued here are refused until another gateway connects and confirms which are used",
+		m.log.Warn("join tokens issued here are refused until another gateway connects and confirms which tokens have been used",
 			"open", open)
 	}
 }

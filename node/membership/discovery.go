@@ -87,12 +87,12 @@ func sameKeys(a, b [][32]byte) bool {
 
 const (
 	lanScan   = 750 * time.Millisecond // long enough for two queries
-	mergeWait = 10 * time.Second       // wait after the start for other members to replicate recently added devices
+	mergeWait = 10 * time.Second       // delay before the first merge, so that new devices can arrive from other members
 )
 
-// scanPause returns the pause between two LAN scans. The parameter since is the time elapsed after the latest of three events:
-// the start, a change of the host's addresses, or the loss of a member. Every gateway answers every scan, so scans are frequent
-// only while they are likely to help.
+// scanPause returns the pause between two LAN scans. The parameter since is the time since the most recent of these
+// events: the start, a change of the host's addresses, or the loss of a member. Every gateway answers every scan, so
+// scans are frequent only while they are likely to help.
 func scanPause(searching bool, since time.Duration) time.Duration {
 	switch {
 	case searching && since < 10*time.Second:
@@ -113,8 +113,8 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 		}
 		unlinked := m.unlinkedMembers()
 		for _, g := range seen {
-			// Match by cluster ID to find recently admitted members. Match by gateway ID to find members that missed a key
-			// rotation.
+			// Recognise a member by either of two IDs. The cluster ID also finds recently admitted members. The gateway ID also
+			// finds members that missed a key rotation.
 			if m.inThisCluster(g) || slices.Contains(unlinked, cluster.GatewayID(g.ID)) {
 				m.mesh.SeenAt(g.ID, g.Addr)
 			}
@@ -124,7 +124,8 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 		if (alone || time.Since(began) > mergeWait) && m.mergeIntoOlder(ctx) {
 			return nil
 		}
-		// A gateway that was given a key and found no member may have searched before the network was up.
+		// Keep searching if this gateway was given a key but created its own cluster. It may have found no member only because the
+		// network was not up yet.
 		mayMerge := m.cfg.Key != nil && m.cluster.Created && m.store.CountDevices() == 0
 		searching := len(unlinked) > 0 || mayMerge || len(m.duplicates.list(time.Now())) > 0
 		select {
@@ -169,9 +170,9 @@ func (m *Manager) unlinkedMembers() []cluster.GatewayID {
 	})
 }
 
-// Two gateways that could not reach each other at their first start may have created two clusters with the same key. Each of
-// these duplicates would admit the other's newcomers, so members scan the LAN for duplicates. If the younger cluster has no
-// devices, its gateways join the older cluster. Otherwise an administrator has to decide.
+// Two gateways that could not reach each other at their first start may have created two clusters with the same key. Such clusters
+// are called duplicates. A newcomer with the key could end up in either cluster, so members scan the LAN for duplicates. If the
+// younger cluster has no devices, its gateways join the older cluster. Otherwise an administrator has to decide.
 const (
 	duplicateExpiry = 5 * time.Minute // how long a duplicate is remembered after it was last seen
 	maxDuplicates   = 16
@@ -400,7 +401,7 @@ func (m *Manager) withoutDirectLink() []cluster.GatewayID {
 // dialJoinAddresses resolves --join again: after a restart of all gateways only DNS may know their new addresses.
 func (m *Manager) dialJoinAddresses(ctx context.Context) {
 	if m.cfg.Join != "" {
-		addrs, _ := m.resolveList(ctx, m.cfg.Join) // a name may have been deleted with its gateway
+		addrs, _ := m.resolveList(ctx, m.cfg.Join) // ignore errors: the DNS name of a removed gateway may no longer exist
 		m.mesh.Connect(addrs)
 	}
 }

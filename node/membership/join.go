@@ -115,9 +115,9 @@ func (m *Manager) checkFlags(c Cluster) error {
 		return fmt.Errorf("read pool: %w", err)
 	}
 	p := m.cfg.Pool
-	replaced := slices.ContainsFunc(pool.Imported, p.Overlaps) // an import drops the earlier prefixes that it overlaps
+	replaced := slices.ContainsFunc(pool.Imported, p.Overlaps) // p may be missing from the pool because an import replaced it
 	if p.IsValid() && !replaced && !slices.Contains(pool.Prefixes, p.Masked()) {
-		return api.Hintf("omit --pool; `gatemesh cluster set pool PREFIX` changes the pool of a cluster",
+		return api.Hintf("omit --pool; to change the cluster's pool, run `gatemesh cluster set pool PREFIX`",
 			"the pool of this cluster is %s, not %s", c.Pool, p)
 	}
 	return nil
@@ -155,7 +155,7 @@ func (m *Manager) firstPool() netip.Prefix {
 	switch err := m.cfg.CheckPool(sharedAddresses); {
 	case err == nil:
 	case m.cfg.CheckPool(second) == nil:
-		m.log.Info("this host uses 100.64.0.0/10, so the pool uses a different range", "pool", secondPool, "reason", err)
+		m.log.Info("this host uses 100.64.0.0/10, so a different range was chosen for the pool", "pool", secondPool, "reason", err)
 		return second
 	default:
 		m.log.Warn("the pool is within 100.64.0.0/10, which this host also uses; if Tailscale runs here, create the cluster with another --pool",
@@ -409,9 +409,9 @@ func (m *Manager) checkNothingReceived() error {
 // clusterIDText formats a cluster ID for [datadir.Join].
 func clusterIDText(id []byte) string { return fmt.Sprintf("%x", id) }
 
-// checkSameCluster returns errPartialJoin if a member is in another cluster than the one whose partial data is in the store. The
-// check is needed because two clusters may have the same key. The parameter partial is the ID of the stored cluster. The
-// parameter id is the member's cluster ID, or empty if the member sent none.
+// checkSameCluster returns errPartialJoin if the store holds partial data of one cluster, and the member being joined is in another
+// cluster. The cluster key does not rule this out, because two clusters may have the same key. The parameter partial is the ID of
+// the cluster in the store. The parameter id is the member's cluster ID, or empty if the member sent none.
 func (m *Manager) checkSameCluster(partial string, id []byte) error {
 	if partial == "" || len(id) == 0 || clusterIDText(id) == partial {
 		return nil
@@ -446,8 +446,8 @@ func (m *Manager) storeIsEmpty() bool {
 // A gateway that is adopted, rejoins another cluster or merges into an older duplicate leaves its old cluster before it has any
 // data of the new cluster. Until that data arrives, the join can be reverted by restoring the old data.
 
-// revertibleTokenTimeout limits a revertible join that uses a token. It exceeds the lifetime of an adoption or login token. A
-// limit is needed because other tokens may be valid for weeks.
+// revertibleTokenTimeout limits a revertible join that uses a token. The token's own expiry is no useful limit, because
+// it may be weeks away. The timeout is long enough for the short-lived tokens of an adoption or a login.
 const revertibleTokenTimeout = boundTokenTTL + 2*maxClockSkew
 
 // joinIsRevertible reports whether dir has a pending join that can be reverted.
@@ -473,10 +473,10 @@ func (m *Manager) revertJoin(cause error) error {
 	if !joinIsRevertible(m.cfg.Dir) || !m.storeIsEmpty() {
 		return cause
 	}
-	m.log.Error("the adopting cluster refuses this gateway; it returns to its old cluster", "err", cause)
+	m.log.Error("cannot join the new cluster; this gateway returns to its old cluster", "err", cause)
 	why := datadir.Reverted{At: m.cfg.Now().UTC(), Reason: fmt.Sprintf("%.300s", api.HideSecrets(cause.Error()))}
 	if errors.Is(cause, context.DeadlineExceeded) {
-		why.Reason = "none of its gateways answered"
+		why.Reason = "no gateway of the other cluster answered"
 	}
 	saved := m.cfg.Dir.State().Join.Revert
 	if _, err := m.scheduleReset(datadir.Reset{Saved: saved, Revert: true, Reverted: why}, nil); err != nil {
@@ -492,8 +492,8 @@ func (m *Manager) CheckReverted() []api.Check {
 		return nil
 	}
 	return []api.Check{{
-		Name: "join", Result: api.Warn, Text: "this gateway could not join another cluster, and is back in its own: " + r.Reason,
-		Hint: "try again; if `gatemesh gateway list` in the other cluster shows it, remove it there",
+		Name: "join", Result: api.Warn, Text: "this gateway could not join another cluster, and is back in its old cluster: " + r.Reason,
+		Hint: "try again; if `gatemesh gateway list` in the other cluster shows this gateway, remove it there",
 	}}
 }
 
@@ -504,6 +504,6 @@ func (m *Manager) checkFlagsOrWarn(c Cluster) error {
 	if err == nil || m.cfg.Dir.State().Adopted == "" {
 		return err
 	}
-	m.log.Warn("ignoring a flag for another cluster: this gateway was adopted by its current cluster", "err", err)
+	m.log.Warn("ignoring a flag that refers to another cluster: this gateway was adopted by its current cluster", "err", err)
 	return nil
 }

@@ -23,7 +23,7 @@ import (
 const keyCheckInterval = 10 * time.Second
 
 // errNoKey means that no cluster key is valid. The members generate a new key as soon as they notice.
-var errNoKey = api.Errorf(api.Unavailable, "try again in a minute; `gatemesh key rotate cluster` makes one",
+var errNoKey = api.Errorf(api.Unavailable, "try again in a minute, or create a key with `gatemesh key rotate cluster`",
 	"no cluster key is valid")
 
 // clusterKeys returns the valid cluster keys, the newest first. It returns at least one key, or an error such as errNoKey.
@@ -74,7 +74,7 @@ func (m *Manager) checkKeyFlag() error {
 			"hint", "`gatemesh key show` prints the current one")
 		return nil
 	}
-	return api.Hintf("omit --key, or use another --data directory for another cluster",
+	return api.Hintf("omit --key; to start a gateway of a different cluster, use another --data directory",
 		"this gateway is in a cluster with another key")
 }
 
@@ -110,7 +110,7 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 	defer tick.Stop()
 	for late := false; ; {
 		due := tick.C
-		if m.mesh.IsSingleGateway() { // use the aligned timer only when alone, because members must not all time out at once
+		if m.mesh.IsSingleGateway() { // use the aligned timer only when alone: members would all act at once
 			due = loop.After(keyCheckInterval.Truncate(loop.Period))
 		}
 		if err := m.rotateStep(ctx, late); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
@@ -127,9 +127,9 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 	}
 }
 
-// rotateStep performs the next rotation step for each kind of key. Some steps are assigned to one member: the member that began
-// the rotation, or the member with the lowest ID. If the parameter late is true, the assigned member has had time to act, and
-// any member may perform the step.
+// rotateStep performs the next rotation step for each kind of key. Some steps are assigned to one member: the member that began the
+// rotation, or the member with the lowest ID. The parameter late is true if the assigned member has already had time to act. In that
+// case any member may perform the step.
 func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 	r, err := m.store.Keyring()
 	if err != nil {

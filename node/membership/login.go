@@ -21,7 +21,7 @@ const boundTokenTTL = 10 * time.Minute
 
 var errLogin = &mesh.RefusedError{
 	Reason: "wrong user name or password",
-	Hint: fmt.Sprintf("after %d wrong passwords a user is locked for %s at that gateway, for the client's address only",
+	Hint: fmt.Sprintf("after %d wrong passwords a user is locked for %s; the lock applies only at that gateway, and only to the client's address",
 		maxUserHostFailures, Minutes(loginLockout)),
 }
 
@@ -68,7 +68,7 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 		m.unauthenticated.Warn("login refused: the password is older than an eviction", who...)
 		return nil, &mesh.RefusedError{
 			Reason: "the password is older than the last eviction: the evicted gateway may know it",
-			Hint:   fmt.Sprintf("set another one at a member: `gatemesh user password %s`", user),
+			Hint:   fmt.Sprintf("set a new password at a member: `gatemesh user password %s`", user),
 		}
 	}
 	if _, err := m.checkJoinRules(c); err != nil {
@@ -93,8 +93,8 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 	return []byte(token.Secret.String()), nil
 }
 
-// waitLoginTurn sleeps for the given delay. A delayed login then also waits until no other delayed login of the same user is
-// being checked.
+// waitLoginTurn sleeps for the given delay. If the delay is not zero, it then also waits for the user's next turn (see
+// loginLimiter.takeTurn), so that the delayed logins of one user are spaced out.
 func (m *Manager) waitLoginTurn(ctx context.Context, user string, delay time.Duration) error {
 	err := loop.Sleep(ctx, delay)
 	for delay > 0 && err == nil && !m.logins.takeTurn(user, time.Now()) {
@@ -125,7 +125,7 @@ func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string) er
 		if required, err := m.store.RequiresTOTP(u.Role); required || err != nil {
 			return &mesh.RefusedError{
 				Reason: "administrators must use one-time codes, and the user has none",
-				Hint:   "set them up on the web page, or use a token: `gatemesh token create`",
+				Hint:   "set up one-time codes on the web page, or use a token: `gatemesh token create`",
 			}
 		}
 		return nil
@@ -232,10 +232,10 @@ func loginError(at netip.AddrPort, err error) error {
 	return err
 }
 
-// Too many wrong passwords from one address lock out that user at that address, or all users at that address. The lockout lasts
-// for loginLockout and applies only at this gateway. A global IPv6 address is counted by its /64, in which one host can use any
-// address. Wrong passwords from many addresses only delay further logins, because otherwise anybody could lock an administrator
-// out.
+// Too many wrong passwords for one user from one address lock out that user at that address. Too many in total from one
+// address lock out all users at that address. The lockout lasts for loginLockout and applies only at this gateway. All
+// global IPv6 addresses in a /64 are treated as one address, because one host can use any of them. Wrong passwords from
+// many addresses only delay further logins, because otherwise anybody could lock an administrator out.
 const (
 	maxUserHostFailures     = 3  // limit for one user from one address
 	maxHostFailures         = 10 // limit for all users from one address
@@ -265,7 +265,8 @@ func newLoginLimiter() *loginLimiter {
 }
 
 // takeTurn reports whether a delayed login of user may be checked now. If so, it blocks the user's other delayed logins for
-// delayedLoginInterval. There is no queue, so many wrong logins cannot starve the correct login.
+// delayedLoginInterval. Waiting logins poll takeTurn instead of queueing, so a correct login does not have to wait behind all
+// earlier wrong logins.
 func (l *loginLimiter) takeTurn(user string, now time.Time) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -293,7 +294,8 @@ func (l *loginLimiter) begin(user string, from netip.Addr, now time.Time) (locke
 	return 0, min(time.Duration(beyond)*loginDelayStep, maxLoginDelay)
 }
 
-// succeed records that the password was correct. Earlier failures still count for other users and addresses.
+// succeed records that the password was correct. It clears the failures of this user at this address, but not the totals
+// per address and per user.
 func (l *loginLimiter) succeed(user string, from netip.Addr) {
 	host, userHost := loginKeys(user, from)
 	l.userHost.Succeed(userHost)

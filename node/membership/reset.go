@@ -94,7 +94,7 @@ func (m *Manager) scheduleReset(r datadir.Reset, check func() error) (saved stri
 	if r.Saved == "" {
 		r.Saved = m.cfg.Dir.SavedName(m.cfg.Now())
 	}
-	m.store.ReplaceReadOnlyReason(errLeaving) // replace the reason, because errEvicted may be set and cleared meanwhile
+	m.store.ReplaceReadOnlyReason(errLeaving) // replace errEvicted, which could be cleared and leave the store writable
 	if check != nil {
 		err = check()
 	}
@@ -127,10 +127,11 @@ func (m *Manager) countCommittedDevices(ctx context.Context) (int, error) {
 	return m.store.CountDevices(), nil
 }
 
-// In a rejoin, a gateway that has just created its own cluster leaves it for another cluster. The gateway first schedules the
-// reset. While still running, it then asks a member of the other cluster to admit its next key. If the member refuses, the
-// operator sees the refusal and the reset can be cancelled. Otherwise the gateway restarts and joins as an existing member. The
-// order matters: if the admission came first, a crash could leave the other cluster with a member whose key nobody has.
+// In a rejoin, a gateway that has just created its own cluster leaves it for another cluster. The gateway first schedules
+// the reset. While still running, it then asks a member of the other cluster to admit its next key. If the member
+// refuses, the operator sees the refusal and the reset can be cancelled. Otherwise the gateway restarts and joins as an
+// existing member. The reset comes first because it saves the next key to disk. If the admission came first, a crash
+// could lose that key and leave the other cluster with a member that never starts.
 
 // rejoinTarget is a member of the other cluster and the credential to prove to it.
 type rejoinTarget struct {
@@ -159,7 +160,7 @@ func (m *Manager) Rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
 	}
 	if refusal := m.requestAdmission(ctx, to, next); refusal != nil {
 		if err := m.cancelReset(); err != nil {
-			m.cfg.Stop() // the join after the restart will be refused too, which reverts the reset
+			m.cfg.Stop() // the reset stays scheduled; after the restart, the refused join reverts it
 			return api.Joining{}, err
 		}
 		return api.Joining{}, rejoinError(refusal)
@@ -176,7 +177,7 @@ func checkJoin(j api.Join) error {
 	byLogin := j.Address != "" && j.Token == "" && j.Key == ""
 	switch {
 	case !byToken && !byKey && !byLogin:
-		return api.Errorf(api.Invalid, "give a join token; or the cluster key; or an address, a user and a password",
+		return api.Errorf(api.Invalid, "give one of these: a join token, the cluster key, or an address with a user and a password",
 			"the request must specify exactly one join method")
 	case len(j.Address) > 260 || api.HideSecrets(j.Address) != j.Address: // a DNS lookup would leak the secret
 		return api.Errorf(api.Invalid, addressHint, "the address is not HOST or HOST:PORT")
@@ -190,7 +191,7 @@ const addressHint = "give the mesh address of a running gateway, TCP port 7946 b
 
 // checkNothingToLose refuses to leave a cluster that is in use.
 func (m *Manager) checkNothingToLose(ctx context.Context) error {
-	const hint = "adopt it from the other cluster with `gatemesh gateway add`, which shows what would be lost"
+	const hint = "have the other cluster adopt this gateway: run `gatemesh gateway add` there; the command first shows what would be lost"
 	devices, err1 := m.countCommittedDevices(ctx)
 	members, err2 := m.Members()
 	switch {
@@ -254,7 +255,7 @@ func (m *Manager) targetOfToken(ctx context.Context, text string) (rejoinTarget,
 		return rejoinTarget{}, api.Errorf(api.Invalid, "copy the whole token that `gatemesh token create` prints: gmt1-…",
 			"that is not a join token, or mistyped")
 	case string(t.Cluster) == string(m.cluster.ID[:]):
-		return rejoinTarget{}, api.Errorf(api.Invalid, "create one in the other cluster", "the join token is for this gateway's own cluster")
+		return rejoinTarget{}, api.Errorf(api.Invalid, "create a join token in the other cluster", "the join token is for this gateway's own cluster")
 	}
 	at, err := m.reachableMember(ctx, t)
 	if err != nil {
@@ -328,9 +329,9 @@ func rejoinError(err error) error {
 // ErrRejoined or ErrStartAnew if the gateway must restart, and nil if the gateway stays in c. The old data is kept, as in
 // Rejoin.
 //
-// If an administrator has configured the current cluster, the gateway leaves it only if the credential belongs to another
-// cluster and that cluster has admitted the gateway. An adopted gateway never leaves, because its flags may refer to its former
-// cluster.
+// If an administrator has configured the current cluster, there are two more conditions: the key or token must belong to
+// another cluster, and that cluster must first admit the gateway. An adopted gateway never leaves, because its flags may
+// refer to its former cluster.
 func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 	token, key := m.cfg.Token, m.cfg.Key
 	if token == nil && key == nil || token != nil && string(token.Cluster) == string(c.ID[:]) ||
@@ -381,13 +382,13 @@ func (m *Manager) rejoinMember(ctx context.Context, foreign, configured bool) er
 			return ctx.Err()
 		case m.cfg.BootstrapExpect > 0 && configured:
 			return nil // checkFlags refuses the credential
-		case m.cfg.BootstrapExpect > 0: // the other gateways may be waiting for this one
+		case m.cfg.BootstrapExpect > 0: // restart as a candidate: the other gateways may be waiting for this one
 			return m.restartWithKey()
 		case m.cfg.Token != nil && m.cfg.Now().After(m.cfg.Token.expires().Add(maxClockSkew)):
 			return api.Hintf(newTokenHint, "the join token has expired, and no gateway answers: %w", err)
 		case err.Error() != logged:
 			logged = err.Error()
-			m.log.Warn("cannot reach a member, retrying", "err", err, "hint", "without --join this gateway stays in its own cluster")
+			m.log.Warn("cannot reach a member, retrying", "err", err, "hint", "to keep this gateway in its own cluster, start it without --join")
 		}
 		if err := loop.Sleep(ctx, joinRetryPause); err != nil {
 			return err
@@ -395,7 +396,8 @@ func (m *Manager) rejoinMember(ctx context.Context, foreign, configured bool) er
 	}
 }
 
-// ownKeyTimeout limits how long --join delays the start of a gateway whose --key is the key of its own cluster.
+// ownKeyTimeout limits the attempt to rejoin if --key is the key of the gateway's current cluster. The attempt delays the gateway's
+// start.
 const ownKeyTimeout = 5 * time.Second
 
 // tryRejoin tries each member once. It returns ErrRejoined after an admission, and otherwise the result of joinError.
@@ -432,7 +434,7 @@ func (m *Manager) rejoinVia(ctx context.Context, target joinTarget) error {
 	}
 	if refusal := m.requestAdmission(ctx, rejoinTarget{addr: target.addr, credential: m.credential(target)}, next); refusal != nil {
 		if m.cancelReset() != nil {
-			return ErrReset // the join after the restart will be refused too, which reverts the reset
+			return ErrReset // the reset stays scheduled; after the restart, the refused join reverts it
 		}
 		return refusal
 	}

@@ -32,17 +32,18 @@ type Advertised struct {
 	Site     string `json:"site,omitempty"`
 }
 
-// lastApplied is the base of the three-way merge: the flags and written values of the last start. It is stored in the gateway's
-// entry.
+// lastApplied holds the flags of the last start, and the values that the gateway itself last wrote. mergeThreeWay uses it
+// to detect what has changed since. It is stored in the gateway's entry.
 type lastApplied struct {
 	Flags Advertised `json:"asked"` // zero fields were not given
 	Wrote Advertised `json:"wrote"`
 }
 
-// mergeThreeWay chooses each setting at startup, like kubectl apply. If a flag differs from the last start, the flag wins.
-// Otherwise a value that an administrator has changed since the last start wins. The parameter own holds the flags with defaults
-// filled in, and the parameter stored holds the entry in the store. mergeThreeWay returns the values to write and the base for
-// the next merge.
+// mergeThreeWay chooses the value of each setting at startup, like kubectl apply. If a flag has changed since the last start, the
+// flag wins. Otherwise, if an administrator has changed the setting since the last start, the administrator's value wins.
+//
+// The parameter own holds the flags with defaults filled in, and the parameter stored holds the entry in the store. mergeThreeWay
+// returns the values to write and the base for the next merge.
 func mergeThreeWay(flags, own, stored Advertised, last lastApplied) (merged Advertised, now lastApplied) {
 	now = lastApplied{flags, last.Wrote}
 	merged.Name = mergeField(flags.Name, last.Flags.Name, own.Name, stored.Name, &now.Wrote.Name)
@@ -97,7 +98,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 		}
 		merged, now := mergeThreeWay(m.cfg.Flags, own, advertisedBy(*g), last)
 		if g.Applied == "" && (m.cfg.Token != nil && m.cfg.Token.Standby || m.cfg.Dir.State().Standby) {
-			merged.Standby = true // requested by the token or the operator; counts as an administrator's change
+			merged.Standby = true // requested by the token or the operator; kept like an administrator's change
 		}
 		text, _ := json.Marshal(now) // cannot fail for strings and numbers
 		*g = cluster.Gateway{

@@ -279,7 +279,8 @@ type candidate struct {
 }
 
 // orderExits returns the candidates that may carry flows, best first. A candidate whose probe fails is dropped only if another
-// candidate's probe succeeds. If all probes fail, the probe target may be down rather than the network.
+// candidate's probe succeeds. If all probes fail, the candidates are kept, because the network may work although its probe target is
+// down.
 func orderExits(all []candidate) []candidate {
 	exits := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return c.fitness == Unfit })
 	if slices.ContainsFunc(exits, func(c candidate) bool { return c.reachability == reached }) {
@@ -319,9 +320,9 @@ func (c candidate) health() string {
 	return api.ExitHealthy
 }
 
-// routesOf returns the engine's routes to a network. If an exit has its own address in the network, that address is routed to
-// that exit. Otherwise a packet sent through another exit would reach that address from the LAN, while the reply would go into
-// the tunnel. rp_filter forbids such asymmetric routes.
+// routesOf returns the engine's routes to a network. If exit A has its own address in the network, that address is routed only to A.
+// If a packet for that address went through exit B, A would receive the packet from the LAN but send the reply into the tunnel.
+// rp_filter forbids such asymmetric routes.
 func routesOf(prefixes []netip.Prefix, exits []candidate) (routes []vpn.Network) {
 	ids := make([]vpn.PartnerID, len(exits))
 	for i, e := range exits {
@@ -412,9 +413,9 @@ const (
 	answersToTrust = 3
 )
 
-// reachability is the result of a gateway's probes of a network. Gateways do not probe at the same moments, so there is an
-// intermediate state, doubtful. When the probe target dies or returns, all gateways enter that state before any gateway leaves
-// it, so no flows move between gateways.
+// reachability is the result of a gateway's probes of a network. The intermediate state, doubtful, keeps flows from moving when the
+// probe target itself dies or returns. Gateways probe at different moments, so they do not notice such a change together. But all of
+// them become doubtful before the first one completes the transition.
 //
 //	          missesToDoubt             missesToFail
 //	reached ───────────────► doubtful ──────────────► unreached

@@ -233,7 +233,7 @@ type finding uint8
 
 const (
 	harmless   finding = iota
-	unanswered         // answered earlier, but now misses even the host's own ping; the fault may be anywhere
+	unanswered         // answered earlier, but now even the host's own ping gets no reply; the fault may be anywhere
 	filtered           // dropped by this host, perhaps on purpose (the path never passed, other paths pass, or only ICMP may be filtered)
 	broken             // this host does not forward device packets, and its configuration shows why
 )
@@ -251,14 +251,14 @@ func findingOf(p path, all []path) finding {
 		return broken
 	case p.isBlocked() && (p.proven || !sibling && !isVouchedFor(p, all)):
 		return filtered
-	case p.proven && (p.Kind == tun.ToRouter && !p.isRemembered || p.Kind != tun.ToHost && !sibling): // a configured probe target has its own check
+	case p.proven && (p.Kind == tun.ToRouter && !p.isRemembered || p.Kind != tun.ToHost && !sibling): // tun.ToHost has its own check
 		return unanswered
 	}
 	return harmless
 }
 
-// isVouchedFor reports whether a configured probe target answers. If such a target answers, a firewall may legitimately block
-// path p.
+// isVouchedFor reports whether the failure of path p may be intended. That requires a configured probe target that answers in the
+// same IP family as p. The answer proves that the host forwards device traffic in general, so a firewall may be blocking only p.
 func isVouchedFor(p path, all []path) bool {
 	return p.Kind != tun.ToInner && p.cause == "" &&
 		slices.ContainsFunc(all, func(q path) bool { return q.Kind == tun.ToHost && q.size > 0 && q.To.Is4() == p.To.Is4() })
@@ -268,12 +268,14 @@ func isVouchedFor(p path, all []path) bool {
 type pathAssessment struct {
 	fault   string      // why devices should move to another gateway; "": no fault
 	lost    []networkID // networks of the broken paths
-	passing []networkID // networks that this gateway reaches; other gateways use this as evidence when deciding to evacuate
-	vouches bool        // this gateway is healthy enough for an evacuated peer to stay evacuated; always true if v.passing is not empty
+	passing []networkID // networks that this gateway reaches; evidence for a peer that considers evacuating
+	vouches bool        // healthy enough that an evacuated peer may stay evacuated; true if passing is not empty
 }
 
-// assessPaths summarizes a round. Making another gateway evacuate needs more evidence than keeping that gateway evacuated. An
-// unanswered path therefore clears v.passing, but clears v.vouches only if the host is confirmed to forward nothing.
+// assessPaths summarizes a round. A faulty peer uses the result to decide whether to evacuate its devices. To start an evacuation,
+// the peer needs this gateway's v.passing. To stay evacuated, it needs only v.vouches, which is the weaker condition.
+//
+// An unanswered path clears v.passing. It also clears v.vouches, but only if the host is confirmed to forward nothing.
 func assessPaths(all []path) (v pathAssessment) {
 	forwards := slices.ContainsFunc(all, func(p path) bool { return !p.isLink() && p.Kind != tun.ToInner && p.proven && !p.isDown() })
 	doubted, unfit := false, false
@@ -284,7 +286,8 @@ func assessPaths(all []path) (v pathAssessment) {
 		case filtered:
 			unfit = true
 		case unanswered:
-			// A neighbour that does not answer may itself be the faulty gateway. That gateway needs this gateway as its witness.
+			// An unanswered neighbour alone does not clear v.passing. The neighbour may be a faulty gateway, which can evacuate its
+			// devices only if this gateway reports passing networks.
 			doubted, unfit = doubted || p.Kind != tun.ToNeighbour, unfit || !forwards
 		case harmless:
 			if p.passes() && !slices.Contains(v.passing, p.network) {
@@ -298,8 +301,9 @@ func assessPaths(all []path) (v pathAssessment) {
 	return v
 }
 
-// isOutage reports whether a broken path counts as a failure of the gateway. Devices may not need the broken path. It is
-// therefore no failure as long as the host forwards on other paths and no other gateway is known to do better.
+// isOutage reports whether a broken path counts as a failure of the whole gateway. It does if the gateway has evacuated its devices
+// (the "away" flag), or if the host forwards on no path. In other cases the gateway may still be useful, because its devices may not
+// need the broken path.
 func isOutage(all []path, away bool) bool { return away || !slices.ContainsFunc(all, path.isForwarded) }
 
 // String describes the destination of the path.
@@ -328,7 +332,7 @@ func (p path) problem() string {
 	case p.Kind == tun.ToInner:
 		return text + ": the host's firewall drops it on input or output"
 	case p.control:
-		return text + ", but the host's own ping does: its firewall or NAT drops forwarded packets"
+		return text + ", but the host's own ping does: the host's firewall or NAT drops forwarded packets"
 	}
 	return fmt.Sprintf("%v has stopped answering pings, both from devices and from this host", p)
 }
@@ -351,7 +355,7 @@ func checkPaths(all []path, mtu int, evacuation evacuationState) (checks []api.C
 	case evacuation.away && !slices.ContainsFunc(checks, func(c api.Check) bool { return c.Result == api.Fail }):
 		checks = append(checks, api.Check{
 			Name: pathCheck, Result: api.Warn, Hint: "wait; the delay doubles each time the probes fail again soon after a recovery",
-			Text: fmt.Sprintf("probes through this host succeed again; this gateway takes devices after %v without a failure", evacuation.hold),
+			Text: fmt.Sprintf("probes through this host succeed again; this gateway takes devices again once no probe has failed for %v", evacuation.hold),
 		})
 	case len(checks) == 0 && len(passed) > 0:
 		checks = append(checks, api.Check{
@@ -378,7 +382,7 @@ func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok b
 	c.Text = p.problem()
 	switch f {
 	case broken:
-		c.Hint = "undo the host's last change (`nft list ruleset`, `ip rule`, `ip route`); if it is intended, restart the gateway"
+		c.Hint = "undo the last change to the host's firewall or routes (`nft list ruleset`, `ip rule`, `ip route`); if the change is intended, restart the gateway"
 		if outage {
 			c.Result = api.Fail
 		}
@@ -386,7 +390,7 @@ func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok b
 			c.Text += "; this gateway leaves its devices to other gateways"
 		}
 	case filtered:
-		c.Hint = fmt.Sprintf("see `nft list ruleset` and `ip rule`; if that is intended, let ICMP echo pass from %s, the source of these probes", p.From)
+		c.Hint = fmt.Sprintf("see `nft list ruleset` and `ip rule`; if the filtering is intended, let ICMP echo pass from %s, the source of these probes", p.From)
 	default:
 		c.Hint = "check that host, and the cable and switch on " + p.via
 	}
@@ -452,6 +456,6 @@ func checkUnprobed(all []path, subnets []tun.Path, explain func(tun.Path) string
 	}
 	return []api.Check{{
 		Name: pathCheck, Result: api.OK,
-		Text: "not probed: " + strings.Join(names, ", ") + ", where no address is known to answer; set one with `gatemesh gateway set NAME --probe`",
+		Text: "not probed: " + strings.Join(names, ", ") + ", where no address is known to answer pings; set a probe target with `gatemesh gateway set NAME --probe`",
 	}}
 }

@@ -32,8 +32,8 @@ import (
 )
 
 const (
-	// downGrace is how long packets for the devices of a dead gateway are dropped silently. Successors take over the devices
-	// meanwhile, and an ICMP error would abort connections that are being opened.
+	// downGrace is how long packets for the devices of a dead gateway are dropped without an ICMP error. During this time the
+	// successors take over the devices. An ICMP error would needlessly abort connections that are being opened.
 	downGrace = 5 * time.Second
 
 	resolveInterval = time.Minute // minimum time between lookups of a gateway's public name
@@ -282,7 +282,7 @@ func (t *Trunks) resolve(ctx context.Context, id cluster.GatewayID) (addrs []net
 
 // kindFallback is the mesh call that carries packets while the trunk to a gateway is down. Each packet has a 2-byte length
 // prefix.
-const kindFallback mesh.Message[[]byte] = "detour"
+const kindFallback mesh.Message[[]byte] = "trunk-fallback"
 
 // Packets share the mesh connection with heartbeats and must not delay them. So only one batch is in flight at a time, and its
 // size adapts to the delay that it causes, as in LEDBAT (RFC 6817).

@@ -95,15 +95,15 @@ func (s *Service) RemoveSilence(ctx context.Context, id string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.RemoveSilence(ctx, id) })
 }
 
-// receiverExposure returns the alert receiver secrets that an evicted gateway knows. Removed receivers count too, because that
-// gateway may have removed them.
+// receiverExposure returns the alert receiver secrets that an evicted gateway knows. Removed receivers count too: the evicted
+// gateway may have removed them itself, and their secrets may still be valid.
 func (s *Service) receiverExposure() ([]api.Exposure, error) {
 	all, err := s.store.AlertSettings()
 	for setting := range all {
 		if strings.HasPrefix(setting, alert.ReceiverPrefix) {
 			return []api.Exposure{{
 				What:   "passwords, keys and URLs of alert receivers",
-				Remedy: "replace them at each receiving service, then `gatemesh alert receiver remove` and `gatemesh alert receiver add`",
+				Remedy: "replace them at each receiving service, then run `gatemesh alert receiver remove` and `gatemesh alert receiver add`",
 			}}, err
 		}
 	}
@@ -141,7 +141,7 @@ func (s *Service) AlertChecks(q alert.Query) (own, shared []api.Check) {
 		}
 		return nil
 	}
-	// A disconnected gateway always lags in replication, and already has its own alert.
+	// Omit the replication check. A disconnected gateway always makes it fail, and that gateway already has its own alert.
 	own = slices.DeleteFunc(s.ownProblems(r), func(c api.Check) bool { return c.Name == "replication" })
 	var away []string
 	for _, m := range r.Mesh.Members() {
@@ -226,7 +226,7 @@ func (s *Service) checkFailedLogins(limit int) []api.Check {
 	}
 	failed := now.failed - g.failures[0].failed
 	return warnIf(failed >= uint64(limit), alert.CheckLogins,
-		"the gateway's log lists the source addresses; block them from the admin port", "%d logins have failed within 10 minutes", failed)
+		"the gateway's log lists the source addresses; block their access to the admin port", "%d logins have failed within 10 minutes", failed)
 }
 
 func (s *Service) checkCapacity(percent int) []api.Check {
@@ -237,7 +237,7 @@ func (s *Service) checkCapacity(percent int) []api.Check {
 		}
 	}
 	return warnIf(used > 0 && 100*used >= int64(percent)*room, alert.CheckCapacity,
-		"add a gateway, or see `gatemesh gateway set NAME --capacity`", "%d devices are connected, and the gateways have capacity for %d", used, room)
+		"add a gateway, or raise a gateway's capacity with `gatemesh gateway set NAME --capacity`", "%d devices are connected, and the gateways have capacity for %d", used, room)
 }
 
 // checkAPITokens warns of API tokens that expire soon. It skips short-lived tokens, which are meant to expire.
@@ -350,11 +350,11 @@ func mergeAlarms(all []api.Alarm, gateways int) []api.Alarm {
 // check returns the alarm for an absent gateway. self is the name of the reporting gateway.
 func (g absentGateway) check(self string) api.Check {
 	c := api.Check{Name: "gateway", Result: api.Fail}
-	remove := fmt.Sprintf("if it is gone for good, `gatemesh gateway remove %s`", g.name)
+	remove := fmt.Sprintf("if it is gone for good, run `gatemesh gateway remove %s`", g.name)
 	if g.stopped {
 		c.Text, c.Hint = g.name+" is not running", "start it; "+remove
 	} else {
-		c.Text = fmt.Sprintf("%s cannot see %s: it has failed, or the network between them is split", self, g.name)
+		c.Text = fmt.Sprintf("%s cannot see %s: that gateway has failed, or the network between the two is split", self, g.name)
 		c.Hint = "check its host and the network; " + remove
 	}
 	return c

@@ -34,8 +34,8 @@ type host struct {
 	defect         api.Alarm // a defect of one accepting gateway (see defectOf); zero if there is none
 }
 
-// need is something that keeps working as long as at least one of its provider gateways is alive. It is either a part of the
-// infrastructure or the connections of some devices.
+// A need is something that works as long as at least one of the gateways that provide it is alive. It is either a part of the
+// infrastructure, such as a network, or the connections of some devices.
 type need struct {
 	providers []cluster.GatewayID // the live gateways that provide the need; empty if the need has already failed
 	uncertain bool                // the need might still be met without the providers
@@ -166,11 +166,11 @@ func explainOutage(gateways []string, dead string, idle []string) (because, hint
 	switch {
 	case len(idle) > 0:
 		return fmt.Sprintf("without %s no gateway would take devices: %s %s drained or not ready", dead, listed(idle), byNumber(len(idle), "is", "are")),
-			"`gatemesh status` there says why; `gatemesh drain --undo` cancels a drain"
+			"run `gatemesh status` on those gateways to see why; to cancel a drain, run `gatemesh drain --undo`"
 	case len(gateways) > 1:
 		return listed(gateways) + " run on one host, and would fail together", "start a gateway on another machine"
 	}
-	return dead + " is the only running gateway", "start a second one on another machine; `gatemesh token create` prints the command"
+	return dead + " is the only running gateway", "start a second gateway on another machine; `gatemesh token create` prints the command"
 }
 
 // damage summarizes the failed needs. The hint applies to the first effect listed.
@@ -269,8 +269,8 @@ func (in infrastructure) living(match func(fileGateway) bool) (nodes []cluster.G
 	return nodes
 }
 
-// providers returns the exits that carry the network. An exit that has missed probes, or would masquerade a routed
-// network, counts only if there is no healthy exit.
+// providers returns the exits that carry the network. An exit that has missed probes, or would masquerade a routed network, is
+// included only if there is no healthy exit.
 func (n exitNetwork) providers() []cluster.GatewayID {
 	var healthy, used []cluster.GatewayID
 	for i, e := range n.exits {
@@ -287,14 +287,17 @@ func (n exitNetwork) providers() []cluster.GatewayID {
 	return used
 }
 
-// networkNeeds returns a need for the exits of each network. For a routed network without a virtual address, it also returns
-// needs for the next hop of the return route. The cluster cannot see the routes of a LAN, so any exit may be that next hop.
+// networkNeeds returns one need for each network, provided by the network's exits.
+//
+// A routed network also depends on the next hop of its return route. Unless that next hop can be a virtual address, it is one
+// particular exit. The cluster cannot see the LAN's routes to tell which exit it is, so networkNeeds adds an uncertain need for each
+// exit.
 func (in infrastructure) networkNeeds() (all []need) {
 	for _, n := range in.networks {
 		providers := n.providers()
 		all = append(all, need{
 			subject: fmt.Sprintf("network %q", n.Name), providers: providers,
-			hint: fmt.Sprintf("it needs working gateways on two hosts; see `gatemesh network show %s`", n.Name),
+			hint: fmt.Sprintf("the network needs working gateways on two hosts; see `gatemesh network show %s`", n.Name),
 		})
 		if !n.Routed || slices.ContainsFunc(n.Via, func(id cluster.GatewayID) bool { return in.hasVirtualNextHop(n, in.gateways.byNode(id)) }) {
 			continue
@@ -302,16 +305,17 @@ func (in infrastructure) networkNeeds() (all []need) {
 		for _, exit := range providers {
 			all = append(all, need{
 				subject: fmt.Sprintf("the route back from network %q", n.Name), providers: []cluster.GatewayID{exit}, uncertain: true,
-				hint: "start its gateways with the same --virtual-address inside a named network, and make that address the LAN's next hop",
+				hint: "start the network's gateways with the same --virtual-address inside a named network, and make that address the LAN's next hop",
 			})
 		}
 	}
 	return all
 }
 
-// hasVirtualNextHop reports whether an exit has a virtual address that a routed network can use as its next hop. For an on-link
-// network, the address must be on the same link. For a network beyond a router, the address must be inside any named network or
-// on such a network's link. This excludes the address that devices on the internet connect to.
+// hasVirtualNextHop reports whether an exit has a virtual address that the routed network n can use as its next hop. If n is on one
+// of the exit's links, the address must be on that link. If n is beyond a router, the address may be in any named network, or on a
+// link that overlaps one. The purpose of these conditions is to rule out a public virtual address, which serves devices on the
+// internet.
 func (in infrastructure) hasVirtualNextHop(n exitNetwork, exit fileGateway) bool {
 	linksOf := func(n exitNetwork) []netip.Prefix {
 		return slices.DeleteFunc(slices.Clone(exit.Links), func(link netip.Prefix) bool { return !slices.ContainsFunc(n.Prefixes, link.Overlaps) })

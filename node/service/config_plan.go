@@ -38,8 +38,8 @@ func withOmitted(want []api.ConfigDevice, have []cluster.Device) ([]api.ConfigDe
 	return want, nil
 }
 
-// withoutRemovals drops the removals from a plan. It fails if a remaining edit takes the name or an address of a device that is
-// now kept.
+// withoutRemovals drops the device removals from a plan, so that those devices stay. It fails if another edit gives the name or an
+// address of such a device to a different device.
 func withoutRemovals(edits []cluster.DeviceEdit) ([]cluster.DeviceEdit, error) {
 	names, addresses := map[string]bool{}, map[netip.Addr]string{}
 	for ; len(edits) > 0 && edits[0].New == nil; edits = edits[1:] {

@@ -71,7 +71,7 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 	case errors.As(err, &choice):
 		return api.Conflict{}, api.Errorf(api.Invalid, choice.Advice, "%v", choice)
 	case errors.As(err, &exists):
-		return api.Conflict{}, api.Errorf(api.Exists, "rename that device first, or take the winner", "%v", err)
+		return api.Conflict{}, api.Errorf(api.Exists, "rename that device first, or keep the current value (the winner)", "%v", err)
 	case errors.Is(err, cluster.ErrNotFound):
 		return api.Conflict{}, api.Errorf(api.NotFound, "`gatemesh conflicts` lists them", "no conflict has an id that begins with %q", id)
 	case err != nil:
@@ -114,7 +114,7 @@ func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
 		contested[c.Address] = true
 		why := "oldest assignment"
 		if !c.Keeps {
-			why = "an older assignment keeps the address; the device will get another one"
+			why = "another device was assigned the address earlier and keeps it; this device will get a new address"
 		}
 		why += fmt.Sprintf(" (%s, by %s)", c.At.Format(time.RFC3339), gatewayName(c.By, names))
 		out = append(out, api.Address{

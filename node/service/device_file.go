@@ -119,7 +119,7 @@ func withOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, e
 func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 	f := s.store.DeviceFile(d.Key)
 	if f.Endpoint == "" {
-		return api.Enrolment{}, api.Errorf(api.Unavailable, "see `gatemesh gateway list`, then `gatemesh device rekey` with --endpoint",
+		return api.Enrolment{}, api.Errorf(api.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)
 	}
 	e, err := s.commonEnrolment(f, d.Networks)
@@ -170,7 +170,7 @@ func (s *Service) fileSettings() (fileSettings, error) {
 // options.
 func (s fileSettings) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) api.Enrolment {
 	if len(own) > 0 {
-		f.DNS = cmp.Or(f.DNS, "none") // a branch router keeps its own resolver, because wg-quick fails on a DNS line without resolvconf
+		f.DNS = cmp.Or(f.DNS, "none") // a branch gets no DNS line by default: wg-quick fails on one without resolvconf
 	}
 	f.DNS = cmp.Or(f.DNS, s.dns)
 	dns, _ := cluster.ParseDNS(f.DNS) // replicated values are not validated; omit invalid ones
@@ -185,7 +185,8 @@ func (s fileSettings) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwor
 	return e
 }
 
-// mark returns the hash of the current settings for [cluster.DeviceFile.Settings].
+// mark returns the value for [cluster.DeviceFile.Settings]: a hash of the cluster's DNS and MTU settings, as far as file f uses
+// them. It returns 0 if f uses neither.
 func (s fileSettings) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64 {
 	var used string
 	if f.DNS == "" && len(own) == 0 {
@@ -445,6 +446,6 @@ func (s *Service) newEndpoint(r *Running, gateways fileGateways) (string, cluste
 		}
 	}
 	return "", cluster.GatewayID{}, api.Errorf(api.Unavailable,
-		"correct it with `gatemesh gateway set NAME --public HOST:PORT`; if only devices can resolve it, add it to /etc/hosts of the gateways",
+		"correct it with `gatemesh gateway set NAME --public HOST:PORT`; if only devices can resolve the name, add the name to /etc/hosts on the gateways",
 		"this gateway's public name %s does not resolve, so wg-quick would refuse the file", hostNameOf(own))
 }

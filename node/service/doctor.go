@@ -26,7 +26,7 @@ import (
 func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	r := s.running.Load()
 	all := []api.Check{CheckDirectory(s.cfg.Data), s.checkDisk(), s.checkDataplane(r)}
-	all = append(all, r.DNS.Probe(ctx)...) // DNS is probed first, because its probe detects loops
+	all = append(all, r.DNS.Probe(ctx)...) // before the passive checks, which report the loops that this probe finds
 	var paths []api.Check
 	var probes errgroup.Group
 	probes.Go(func() error { paths = r.Paths.Probe(ctx); return nil })
@@ -77,7 +77,7 @@ func (s *Service) gatewayChecks(r *Running) []api.Check {
 	if s.sessions.Has(session.Isolated) {
 		all = append(all, api.Check{
 			Name: "network", Result: api.Fail,
-			Text: "this gateway is isolated: other gateways are unreachable and no device traffic arrives; it leaves the devices to the others",
+			Text: "this gateway is isolated: other gateways are unreachable and no device traffic arrives; it leaves the devices to the other gateways",
 			Hint: "check this host's cable, switch and firewall; the gateway resumes automatically",
 		})
 	}
@@ -181,7 +181,7 @@ func (s *Service) checkDevices() (all []api.Check) {
 			c.Hint = fmt.Sprintf("`gatemesh device reset-clock %s` lets it connect again", a.Name)
 		default:
 			c.Text = fmt.Sprintf("device %s is used at two addresses at once: %s and %s", a.Name, vpn.AddrText(a.Addresses[0]), vpn.AddrText(a.Addresses[1]))
-			c.Hint = fmt.Sprintf("give each machine its own file with `gatemesh device add`; if one is not yours, `gatemesh device rekey %s`", a.Name)
+			c.Hint = fmt.Sprintf("give each machine its own file with `gatemesh device add`; if one of the machines is not yours, run `gatemesh device rekey %s`", a.Name)
 		}
 		all = append(all, c)
 	}
@@ -194,8 +194,8 @@ type dependents struct {
 	expires            time.Time
 }
 
-// checkDependents warns of devices that would be cut off if one gateway failed. The count is cached (see cacheTTL), because it
-// reads every session and each `device add` requests the status.
+// checkDependents warns of devices that would be cut off if one gateway failed. Counting them reads every session, and each `device
+// add` requests the status, so the count is cached (see cacheTTL).
 func (s *Service) checkDependents() []api.Check {
 	d := s.dependents.Load()
 	if begin := time.Now(); d == nil || !begin.Before(d.expires) {
@@ -208,7 +208,7 @@ func (s *Service) checkDependents() []api.Check {
 	if d.certain+d.uncertain == 0 {
 		return nil
 	}
-	hint := "`gatemesh device list` marks them; most need a new file, and `gatemesh device show NAME` says which kind"
+	hint := "`gatemesh device list` marks them; most need a new file, and `gatemesh device show NAME` says what each device needs"
 	if b := s.sessions.BalancerOf(s.self); b.Address != "" && !b.Checked {
 		hint = session.HealthCheckHint
 	}
@@ -249,7 +249,7 @@ func (s *Service) checkProxies(r *Running) []api.Check {
 	}
 	return []api.Check{{
 		Name: "proxies", Result: api.Warn,
-		Text: fmt.Sprintf("no answer from the WireGuard port of %s: devices without backup gateways are not sent there", strings.Join(names, ", ")),
+		Text: fmt.Sprintf("no answer from the WireGuard port of %s: this gateway forwards a device's traffic there only if the device has backup gateways", strings.Join(names, ", ")),
 		Hint: "allow UDP between the gateways' mesh addresses on their --listen ports",
 	}}
 }
@@ -296,7 +296,7 @@ func hostChecks(r *Running) []api.Check {
 		return []api.Check{checkUserspace(r.CheckEcho())}
 	}
 	all := []api.Check{CheckForwarding(h)}
-	if c := CheckFirewall(h); c.Result != api.OK { // only the probes can confirm that packets pass
+	if c := CheckFirewall(h); c.Result != api.OK { // report only problems; it takes a probe to confirm success
 		all = append(all, c)
 	}
 	return append(all, checkFlows(h.Interface, tun.DroppedFlows(h.Interface))...)
@@ -310,7 +310,7 @@ func checkFlows(name string, dropped uint64) []api.Check {
 	return []api.Check{{
 		Name: "flows", Result: api.Warn,
 		Text: fmt.Sprintf("devices on %s have reached their limit of flows, or open flows too fast; packets dropped: %d", name, dropped),
-		Hint: "`conntrack -L` shows whose flows they are; if net.netfilter.nf_conntrack_max is below 131072, raise it and restart the gateway",
+		Hint: "run `conntrack -L` to see which devices opened the flows; if net.netfilter.nf_conntrack_max is below 131072, raise it and restart the gateway",
 	}}
 }
 

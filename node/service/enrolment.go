@@ -101,7 +101,7 @@ func (s *Service) answerDevice(ctx context.Context, from string, r control.Devic
 		return control.DeviceAnswer{State: control.DeviceUnknown}, nil
 	case !proven:
 		failure := s.enrol(ctx, from, r)
-		if d, proven, err = s.provenDevice(r); err != nil || !proven { // a concurrent duplicate request may have added the device
+		if d, proven, err = s.provenDevice(r); err != nil || !proven { // even if enrol failed, a duplicate may have succeeded
 			return control.DeviceAnswer{}, errors.Join(failure, err)
 		}
 	}
@@ -142,7 +142,7 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 		Client: cluster.Client{Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups},
 	}
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
-	// A rule that names one of the tags may have been added since the key was created.
+	// Check the key's tags again. A rule added since the key was created may have made one of them privileged.
 	err = s.checkPrivileges(api.WithCaller(ctx, api.Caller{Role: role}), func(p privileges) error { return p.mayAssign("", g.Enrol.Tags) })
 	var d cluster.Device
 	if err == nil {
@@ -224,9 +224,9 @@ func (s *Service) enrolAddresses(given []string) ([]string, error) {
 	return all, nil
 }
 
-// enrolAddresses lists the addresses at which devices can enrol. The given addresses come first, then the cluster's public name
-// (if any), the running gateways and the stopped gateways. All devices try the addresses in this order, so most enrol at the
-// same gateway. That keeps the enrol key's use count exact.
+// enrolAddresses lists the addresses at which devices can enrol. The given addresses come first, then the cluster's public name (if
+// any), the running gateways and the stopped gateways. All devices try the addresses in this order, so most enrol at the same gateway.
+// That matters because only concurrent enrolments at different gateways can exceed an enrol key's limit.
 func (all fileGateways) enrolAddresses(given []string, public string) (addresses []string) {
 	candidates := slices.Clone(given)
 	publicHost, _, _ := net.SplitHostPort(public) // "" for none
@@ -314,8 +314,9 @@ func (s *Service) enrolledLoop(ctx context.Context) error {
 	}
 }
 
-// reviewDevice handles a changed device. If the device was replaced, it refunds the use of the enrol key. It makes the device's
-// name unique. It also adds the device to the lastSeen map or removes it from that map.
+// reviewDevice does three things for a changed device. If this gateway enrolled the device, but a concurrent enrolment at another
+// gateway replaced it, reviewDevice gives the use back to the enrol key. It makes the device's name unique. And it keeps the device
+// in the lastSeen map exactly while the device is subject to removal as an ephemeral device.
 func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[cluster.Key]time.Time) error {
 	d, err := s.store.Device(k)
 	if errors.Is(err, cluster.ErrNotFound) {
@@ -334,7 +335,8 @@ func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[
 			return err
 		}
 	}
-	// Keep a device that is disabled or has an expiry, because its client would enrol again after a removal.
+	// An ephemeral device that is disabled or has an expiry is never removed. Its client could otherwise enrol again, and so escape
+	// the restriction.
 	if _, known := lastSeen[k]; !d.Enrolment.Ephemeral || !d.Enabled || !d.Expires.IsZero() {
 		delete(lastSeen, k)
 	} else if !known {
@@ -366,8 +368,8 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 	return nil
 }
 
-// observe records which gateways are alive and which devices are connected, and returns the devices to remove. Idle time counts
-// only while a majority of gateways is alive, because without a majority this gateway may be partitioned.
+// observe records which gateways are alive and which devices are connected, and returns the devices to remove. Idle time accumulates
+// only while a majority of the gateways is alive. Otherwise this gateway may be cut off, and the devices may be connected elsewhere.
 func (w *ephemeralWatch) observe(now time.Time, gateways fileGateways, connected func(cluster.Key) bool) (remove []cluster.Key) {
 	alive := 0
 	for _, g := range gateways {

@@ -23,7 +23,7 @@ func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptio
 		return api.Eviction{}, api.Errorf(api.Invalid, "give the earliest time at which the gateway may have been stolen",
 			"%s is in the future", o.Since.UTC().Format(time.RFC3339))
 	}
-	all, err := s.store.AdmittedGateways() // includes removed gateways, whose disks may still be stolen
+	all, err := s.store.AdmittedGateways() // includes removed gateways, which can be evicted too if their disk is stolen
 	if err != nil {
 		return api.Eviction{}, err
 	}
@@ -166,16 +166,16 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 		{What: "gossip key", Remedy: "replaced", Done: true},
 		{
 			What:   "key of the certificate authority for the web page",
-			Remedy: "replaced; remove the old one from browsers and import `gatemesh certificate`",
+			Remedy: "replaced; remove the old CA certificate from browsers, and import the output of `gatemesh certificate`",
 		},
 		wireGuard,
 		{
 			What:   "hashes of the users' passwords, and all passwords that were entered on that gateway's web page",
-			Remedy: "`gatemesh user password NAME` for each, since the old ones are refused; directory users must change theirs",
+			Remedy: "the old passwords are refused: run `gatemesh user password NAME` for each user; directory users must change their passwords in the directory",
 		},
 		{What: "logins, API tokens, invitations and enrol keys", Remedy: "all revoked", Done: true},
-		{What: "secrets of one-time codes", Remedy: "`gatemesh user reset-totp NAME` for each user, who must then enable them again"},
-		{What: "preshared keys of the devices", Remedy: "`gatemesh device rekey`; or `gatemesh config apply` before you renew the files"},
+		{What: "secrets of one-time codes", Remedy: "run `gatemesh user reset-totp NAME` for each user; the user must then enable one-time codes again"},
+		{What: "preshared keys of the devices", Remedy: "run `gatemesh device rekey` for each device, or set new preshared keys with `gatemesh config apply` before you renew the files"},
 		{
 			What:   "an administrator's rights, at any gateway",
 			Remedy: "look for devices, rules, users and receivers that you do not know in `gatemesh audit list --since TIME`",
@@ -196,7 +196,7 @@ func (s *Service) checkSuspended() []api.Check {
 	}
 	return []api.Check{{
 		Name: "replication", Result: api.Warn, Text: "suspended gateways, which receive no changes: " + api.NameFew(names),
-		Hint: "`gatemesh gateway admit NAME` if it is yours, otherwise `gatemesh gateway evict NAME`",
+		Hint: "run `gatemesh gateway admit NAME` for each gateway that is yours, and `gatemesh gateway evict NAME` for the rest",
 	}}
 }
 
@@ -248,7 +248,7 @@ const minGatewayID = 6
 // RemoveGateway implements [api.RemoveGateway].
 func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGateway, error) {
 	if s.sessions.Has(session.Starting) {
-		return api.RemovedGateway{}, api.Errorf(api.Unavailable, "try again in a moment", "this gateway does not know yet which others are alive")
+		return api.RemovedGateway{}, api.Errorf(api.Unavailable, "try again in a moment", "this gateway does not know yet which other gateways are running")
 	}
 	g, err := s.findGone(ref)
 	if err == nil {
@@ -261,7 +261,8 @@ func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGat
 	return api.RemovedGateway{Name: g.Name, ID: g.Node.String()}, s.revokeTokensOf(ctx, g)
 }
 
-// findGone finds a gateway that is not alive, even if a running replacement has the same name.
+// findGone finds a gateway that is not alive. If a running gateway has the same name, such as a replacement, findGone ignores the
+// running one.
 func (s *Service) findGone(ref string) (cluster.Gateway, error) {
 	all, err := s.store.AdmittedGateways()
 	if err != nil {

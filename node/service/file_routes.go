@@ -21,7 +21,9 @@ type clusterRoutes struct {
 	ranges   cluster.Ranges // address ranges of the pool and the networks
 	gateways []netip.Addr   // the addresses that devices send to
 
-	// hash identifies the routes. It is a running sum over branches, so a file's hash shows which branches were added later.
+	// hash identifies the routes. It starts as the hash of the routes without branches, and the hash of each branch prefix is added
+	// to it, oldest first. A file stores the sum from the time when it was written. Finding that value among the partial sums shows
+	// which branches were added since.
 	hash     uint64
 	branches []netip.Prefix // oldest first; omits those covered by an older route
 	earlier  map[uint64]int // maps each past value of the hash field to len(branches) at that time
@@ -86,9 +88,9 @@ func (r clusterRoutes) chosen(f cluster.DeviceFile, own []cluster.BranchNetwork)
 
 // allowedIPs returns the AllowedIPs of a file; empty means all destinations.
 //
-// A default route is never split. wg-quick, NetworkManager and OpenWrt give local routes priority over a default route and
-// exempt the tunnel's own datagrams from it. For a split route wg-quick does neither, so packets for a gateway that joins later
-// would be routed into the tunnel.
+// A default route is never split. wg-quick, NetworkManager and OpenWrt treat a default route specially: local routes take priority
+// over it, and the tunnel's own datagrams bypass it. wg-quick does neither for the parts of a split route. Datagrams for a gateway
+// that joins later would then be routed into the tunnel itself.
 func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetwork) []netip.Prefix {
 	chosen, withCluster := r.chosen(f, own)
 	if !withCluster && len(own) == 0 {
@@ -139,7 +141,7 @@ func (r clusterRoutes) local(own []cluster.BranchNetwork) (all []netip.Prefix) {
 	return append(all, r.ranges.Remaining(unmapped)...)
 }
 
-// behind returns the result of r.local, plus the cluster-side prefixes to which those LAN prefixes are mapped.
+// behind returns all prefixes of the hosts behind a device: their LAN prefixes and, for a mapped LAN, its prefix in the cluster.
 func (r clusterRoutes) behind(own []cluster.BranchNetwork) []netip.Prefix {
 	mapped := slices.DeleteFunc(slices.Clone(own), func(n cluster.BranchNetwork) bool { return !n.LAN.IsValid() })
 	return append(r.local(own), r.ranges.Remaining(cluster.BranchPrefixesOf(mapped))...)
@@ -166,8 +168,8 @@ func (r clusterRoutes) ownHash(own []cluster.BranchNetwork) uint64 {
 	return hashPrefixes(r.behind(own))
 }
 
-// outdated reports whether a new file would have different routes because networks have changed. A newly added branch counts
-// only if the device needs a route to it.
+// outdated reports whether a new file would have different routes because networks have changed. A newly added branch makes the file
+// outdated only if the device needs a route to it.
 func (r clusterRoutes) outdated(f cluster.DeviceFile, own []cluster.BranchNetwork, needs func(branch netip.Prefix) bool) bool {
 	if f.Client != nil { // a gatemesh client updates its configuration itself
 		return false
@@ -186,17 +188,18 @@ func (r clusterRoutes) outdated(f cluster.DeviceFile, own []cluster.BranchNetwor
 	if len(own) == 0 || f.Endpoint == "" {
 		return false
 	}
-	// The file was written before the device became a branch, or by another server.
+	// The file has no hash of its routes: it was written before the device became a branch, or by another server. It is outdated if
+	// it routes the device's own networks into the tunnel.
 	overlapsOwn := func(p netip.Prefix) bool { return slices.ContainsFunc(r.behind(own), p.Overlaps) }
 	return len(f.AllowedIPs) == 0 || slices.ContainsFunc(f.AllowedIPs, overlapsOwn)
 }
 
-// hashPrefixes returns a hash of prefixes. The hash is odd, so that the value that mark derives from it is never 0.
+// hashPrefixes returns a hash of prefixes. The hash is odd, so that clusterRoutes.mark never returns 0 for it.
 func hashPrefixes(prefixes []netip.Prefix) uint64 {
 	var b []byte
 	for _, p := range prefixes {
 		b = append(p.AppendTo(b), ' ')
 	}
-	sum := sha256.Sum256(b) // not FNV, whose sums collide for similar prefixes
+	sum := sha256.Sum256(b) // not FNV: these hashes are added up, and sums of FNV hashes collide for similar prefixes
 	return binary.BigEndian.Uint64(sum[:]) | 1
 }

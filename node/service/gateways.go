@@ -221,7 +221,7 @@ func (s *Service) checkChange(g cluster.Gateway, c api.GatewayChange) error {
 		}
 		for _, other := range all {
 			if other.Node != g.Node && other.Name == *c.Name {
-				return api.Errorf(api.Exists, "choose another, or rename that gateway first", "gateway %s is called %q already",
+				return api.Errorf(api.Exists, "choose another name, or rename that gateway first", "gateway %s is called %q already",
 					other.Node, other.Name)
 			}
 		}
@@ -307,9 +307,9 @@ func checkRole(all []api.Gateway, id, role string) (text, hint string) {
 	case it.State != api.Alive:
 		return fmt.Sprintf("%s is not connected (%s)", it.Name, it.State), "start it first"
 	case !it.Serving && (it.ProbeState == api.ProbeFailing || it.ProbeState == api.ProbeRecovering):
-		return fmt.Sprintf("the probe of %s has failed", it.Name), "look at `gatemesh doctor` there"
+		return fmt.Sprintf("the probe of %s has failed", it.Name), "run `gatemesh doctor` on that gateway"
 	case !it.Serving:
-		return fmt.Sprintf("the data plane of %s does not work", it.Name), "look at its log and at `gatemesh doctor` there"
+		return fmt.Sprintf("the data plane of %s does not work", it.Name), "check that gateway's log, and run `gatemesh doctor` there"
 	}
 	return "", ""
 }
@@ -318,14 +318,14 @@ func checkRole(all []api.Gateway, id, role string) (text, hint string) {
 func parseProbe(s string) (netip.AddrPort, error) {
 	to := cluster.ParseProbe(s)
 	if !to.IsValid() && s != "" {
-		return to, api.Errorf(api.Invalid, "give an address for ping, such as 10.99.0.5, or for TCP 10.99.0.5:443 or [fd99::5]:443",
+		return to, api.Errorf(api.Invalid, "give an address to ping (10.99.0.5), or an address and a TCP port (10.99.0.5:443, [fd99::5]:443)",
 			"probe %.60q is not an address", s)
 	}
 	return to, nil
 }
 
-// parseGatewayProbe is like parseProbe, but also checks that the address can be probed. The check is needed because a gateway's
-// probe is not restricted to the prefixes of a network. It returns the zero value if s is nil.
+// parseGatewayProbe is like parseProbe, but also checks that the address can be probed. A network's probe needs no such check, because
+// it must lie within the network's prefixes. It returns the zero value if s is nil.
 func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 	if s == nil || *s == "" {
 		return netip.AddrPort{}, nil
@@ -353,7 +353,7 @@ const kindDrain mesh.Method[drainRequest, drainReply] = "drain"
 
 const (
 	maxLeftBehind = 5000        // maximum number of device names in a drainReply, so that it fits mesh.MaxAnswer
-	auditWait     = time.Second // timeout for an audit write. A hung disk is a reason to drain, so it must not block the drain.
+	auditWait     = time.Second // timeout for an audit write, so that a gateway with a hung disk can still be drained
 )
 
 type drainRequest struct {

@@ -137,14 +137,14 @@ func importError(err error) error {
 	var devices *cluster.HasDevicesError
 	var full *cluster.ReadOnlyError
 	switch {
-	case errors.As(err, &full): // replace its hint, which says that writing resumes automatically
+	case errors.As(err, &full): // replace the error's usual hint: an import does not resume automatically
 		return api.Errorf(api.Unavailable, "free space on the volume of the data directory, then repeat the import", "%v", err)
 	case errors.As(err, &devices):
 		return api.Errorf(api.Exists, "remove them first, or "+newCluster, "%v", err)
 	case errors.Is(err, cluster.ErrRetiredKey):
 		return api.Errorf(api.Invalid, newCluster, "%v", err)
 	case errors.Is(err, cluster.ErrDevicesChanged):
-		return api.Errorf(api.Unavailable, "remove the devices that were added during the import, and repeat it", "%v", err)
+		return api.Errorf(api.Unavailable, "remove the devices that were added during the import, then repeat the import", "%v", err)
 	}
 	return err
 }
@@ -207,7 +207,7 @@ func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan
 	}
 	for _, b := range p.im.ImportedBranches() {
 		if len(b.Unusable) > 0 {
-			p.warnf("%v: it is kept, but not routed (if two devices have the same prefix, `gatemesh status` will show which one)", b.Unusable[0])
+			p.warnf("%v: it is kept, but not routed (if two devices have the same prefix, `gatemesh status` will show which device is affected)", b.Unusable[0])
 		}
 	}
 	plan := api.ImportPlan{Pool: p.im.Pool.Prefixes[:1:1], Settings: map[string]string{}, Warnings: append([]string{}, p.warnings...)}
@@ -332,7 +332,7 @@ func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) clust
 	c := &peer.Client
 	with, err := withOptions(f, api.FileOptions{AllowedIPs: c.AllowedIPs, MTU: &c.MTU, DNS: new(strings.Join(c.DNS, ","))})
 	if err != nil {
-		p.warnf("a new file for %s will have the cluster's DNS, MTU and routes, not its own: %v", peer.Name, err)
+		p.warnf("a new file for %s will have the cluster's DNS, MTU and routes instead of the client's previous settings: %v", peer.Name, err)
 		return f
 	}
 	return with
@@ -370,7 +370,7 @@ type linkFunc func(netip.Prefix) (tun.Link, error)
 // it without NAT, and if replies to it will still reach this host. All other prefixes are masqueraded, which works in any
 // network.
 //
-// A public IPv4 prefix is no evidence of routing, because many servers use a public prefix that they do not own. An on-link IPv6
+// An IPv4 prefix does not qualify merely because it is public: many servers use a public prefix that they do not own. An on-link IPv6
 // prefix does not qualify either. It needs an NDP proxy, which is set up by hooks that gatemesh does not run.
 func routedByServer(server *api.WireGuardServer, imported []netip.Prefix, around linkFunc) []netip.Prefix {
 	return slices.DeleteFunc(append([]netip.Prefix{}, imported...), func(p netip.Prefix) bool {
@@ -401,7 +401,7 @@ func evaluateNoNAT(g cluster.Gateway, pool []netip.Prefix, kernel bool, around l
 	masquerade := fmt.Sprintf("masquerade with `gatemesh gateway set %s --no-nat none`", g.Name)
 	if !kernel {
 		return []api.Check{{
-			Name: "routes", Result: api.Warn, Text: "this gateway has --no-nat, but without a TUN interface all connections leave with its address",
+			Name: "routes", Result: api.Warn, Text: "this gateway has --no-nat, but without a TUN interface all connections leave with the gateway's address",
 			Hint: "run it as root, or " + masquerade,
 		}}
 	}
@@ -412,7 +412,7 @@ func evaluateNoNAT(g cluster.Gateway, pool []netip.Prefix, kernel bool, around l
 		if link, _ := around(p); link.Name != "" && !link.ProxyARP {
 			return []api.Check{{
 				Name: "routes", Result: api.Warn,
-				Text: fmt.Sprintf("%s is not masqueraded and is within the network on %s, where this host does not answer ARP for it", p, link.Name),
+				Text: fmt.Sprintf("%s is not masqueraded and is within the network on %s, but this host does not answer ARP for those addresses", p, link.Name),
 				Hint: fmt.Sprintf("set net/ipv4/conf/%s/proxy_arp=1, also in /etc/sysctl.d; or %s", link.Name, masquerade),
 			}}
 		}

@@ -172,8 +172,9 @@ func (s *Service) wireGuardKeys() ([]api.Key, error) {
 	return out, nil
 }
 
-// oldKeysOf returns the indexes of the old WireGuard keys that a device needs. A device needs the key that it uses now, and the
-// key in a newer configuration file that it may still load.
+// oldKeysOf returns the indexes of the old WireGuard keys that a device needs. A device needs the key that it uses now. If a
+// configuration file with a newer key has been written for the device, the device needs that key too, because it may still load the
+// file.
 func oldKeysOf(f cluster.DeviceFile, keys cluster.WireGuardKeys) []int {
 	inUse, written := keys.Index(f.KeyInUse), keys.Index(f.ClusterKey)
 	needed := []int{inUse}
@@ -220,10 +221,10 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	switch devices := api.DevicesOf(keys); {
 	case q.Force:
 	case len(devices) > 0:
-		return nil, api.Errorf(api.Unavailable, renewFilesHint+"; --force locks them out until then",
+		return nil, api.Errorf(api.Unavailable, renewFilesHint+"; --force locks the devices out until they have new files",
 			"devices that still need the old key (%d): %s", len(devices), api.NameFew(devices))
 	case len(enrolKeys) > 0:
-		return nil, api.Errorf(api.Unavailable, "create new enrol keys and revoke these with `gatemesh enrol-key revoke`; --force invalidates them",
+		return nil, api.Errorf(api.Unavailable, "create new enrol keys, and revoke the listed keys with `gatemesh enrol-key revoke`; or use --force, which invalidates the listed keys",
 			"enrol keys that still need the old key: %s", api.NameFew(enrolKeys))
 	case len(offline) > 0:
 		return nil, api.Errorf(api.Unavailable, "wait for them, or use --force",
@@ -288,11 +289,11 @@ func describeOldKeys(old []api.Key) (text, hint string) {
 		return text + "; no device needs it", "retire it with `gatemesh key retire wireguard`"
 	}
 	return fmt.Sprintf("%s; devices that need it (%d): %s", text, len(devices), api.NameFew(devices)),
-		renewFilesHint + ", then `gatemesh key retire wireguard`"
+		renewFilesHint + ", then run `gatemesh key retire wireguard`"
 }
 
-// wireGuardExposure describes what remains to be done about the WireGuard keys that evicted gateways know. It also returns the
-// devices whose files use such a key.
+// wireGuardExposure reports whether an evicted gateway knows a WireGuard private key of the cluster that is still valid. x tells
+// the administrator what remains to be done. files names the devices whose configuration files still need an exposed key.
 func (s *Service) wireGuardExposure() (x api.Exposure, files []string, err error) {
 	keys, err := s.wireGuardKeys()
 	exposed := slices.DeleteFunc(slices.Clone(keys), func(k api.Key) bool { return !k.Exposed })
@@ -301,9 +302,9 @@ func (s *Service) wireGuardExposure() (x api.Exposure, files []string, err error
 	case 0:
 		x.Remedy, x.Done = "replaced and retired", true
 	case len(keys):
-		x.Remedy = "not replaced until all gateways are updated; make sure that the evicted gateway no longer has its address"
+		x.Remedy = "not replaced until all gateways are updated; meanwhile, make sure that devices cannot reach the evicted gateway at its public address"
 	default:
-		x.Remedy = "replaced; the old one is valid until `gatemesh key retire wireguard`"
+		x.Remedy = "replaced; the old key is valid until you run `gatemesh key retire wireguard`"
 	}
 	return x, api.DevicesOf(exposed), err
 }

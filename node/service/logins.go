@@ -157,7 +157,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 	}
 	err = s.cfg.Access.AddOwnDevice(ctx, want, func(d api.NewDevice) error {
 		own, err := s.cfg.Access.OwnDevices(ctx)
-		if err == nil { // a rule that names one of the tags may have been added since the invitation was created
+		if err == nil { // check the tags again: a rule added since the invitation may have made one privileged
 			inviter := api.WithCaller(ctx, api.Caller{Role: own.InviterRole})
 			err = s.checkPrivileges(inviter, func(p privileges) error { return p.mayAssignDetails(d.Texts()) })
 		}
@@ -186,7 +186,7 @@ func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 		}
 		err = s.store.RemoveOwnDevice(ctx, d.Key, s.cfg.Now())
 		if errors.Is(err, cluster.ErrRestricted) {
-			return api.Errorf(api.Forbidden, "it cannot connect; ask an administrator to remove it", "%v", err)
+			return api.Errorf(api.Forbidden, "the device is already blocked from connecting; ask an administrator to remove it", "%v", err)
 		}
 		return deviceError(ref, err)
 	})
@@ -255,7 +255,7 @@ func (s *Service) TestDirectory(ctx context.Context, t api.DirectoryTest) ([]api
 	case d == api.Directory{}:
 		return nil, api.Errorf(api.Invalid, "`gatemesh directory ldap` or `gatemesh directory oidc` configures one", "there is no directory to test")
 	case t.Person != "" && d.LDAP == nil:
-		return nil, api.Errorf(api.Invalid, "have the person log in", "looking up a person requires an LDAP directory")
+		return nil, api.Errorf(api.Invalid, "to test a person's OpenID account, have the person log in", "looking up a person requires an LDAP directory")
 	case len(t.Person) > maxPassword:
 		return nil, api.Errorf(api.Invalid, "", "the person's name is too long")
 	}
@@ -285,17 +285,17 @@ func (s *Service) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (ap
 	return s.logins.count(s.cfg.Access.FinishOpenID(ctx, back))
 }
 
-// directoryExposure returns the directory secrets that an evicted gateway knows. Removed settings count too, because that
-// gateway may have removed them.
+// directoryExposure returns the directory secrets that an evicted gateway knows. Removed settings count too: the evicted gateway may
+// have removed them itself, and their secrets may still be valid.
 func (s *Service) directoryExposure() (all []api.Exposure, err error) {
 	for _, x := range []struct{ setting, what, remedy string }{
 		{
 			cluster.SettingLDAP, "bind password of the LDAP server, and passwords that people have typed at that gateway",
-			"change them on the LDAP server, then `gatemesh directory ldap --bind-password file:PATH`",
+			"change them on the LDAP server, then run `gatemesh directory ldap --bind-password file:PATH`",
 		},
 		{
 			cluster.SettingOIDC, "client secret and refresh tokens of the OpenID provider",
-			"revoke all refresh tokens of this client and replace the secret there, then `gatemesh directory oidc --client-secret file:PATH`",
+			"revoke all refresh tokens of this client and replace the secret at the provider, then run `gatemesh directory oidc --client-secret file:PATH`",
 		},
 	} {
 		_, written, err := s.store.Setting(x.setting)

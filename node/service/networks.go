@@ -179,7 +179,7 @@ func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Pr
 			return !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
 		})
 	}
-	hops := slices.Concat(within(virtual), virtual, within(own)) // a virtual address outside the network qualifies too, because the network may be behind a router
+	hops := slices.Concat(within(virtual), virtual, within(own)) // any virtual address may do: the network may be behind a router
 	routes := []api.LANRoute{}
 	for _, to := range devices {
 		if !n.Routed || !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Addr().Is4() == to.Addr().Is4() }) {
@@ -194,8 +194,8 @@ func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Pr
 	return routes
 }
 
-// networkProblems returns a network's problems. A gateway that is down is not reported if another gateway serves the network,
-// because other checks report it. ipv6Default is true if any network contains ::/0.
+// networkProblems returns a network's problems. As long as one gateway serves the network, gateways that are down are left to other
+// checks. The ipv6Default argument says whether any network contains ::/0.
 func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []api.Check {
 	all := []api.Check{}
 	add := func(result, hint, format string, args ...any) {
@@ -221,13 +221,13 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 		case e.Health == api.ExitProbeFails && !n.Probe.IsValid(): // the failing probe is the gateway's uplink probe, which has its own check
 		case e.Health == api.ExitProbeFails && e.Rank > 0:
 			add(api.Warn, "check the probed host, or choose another with "+set+" --probe`",
-				"does not answer any gateway's probe, so all gateways are used: %s", cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
+				"does not answer any gateway's probe, so no gateway is excluded: %s", cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
 			return all
 		case e.Health == api.ExitProbeFails:
-			add(api.Warn, "check the path from that host to "+n.Probe.Addr().String(),
+			add(api.Warn, "check the path from that gateway to "+n.Probe.Addr().String(),
 				"does not answer the probe of gateway %s, so that gateway is not used", e.Gateway)
 		case e.Health == api.ExitMasquerades:
-			add(api.Warn, "start it as root with --dataplane tun, or take it out with "+set+" --via`",
+			add(api.Warn, "start that gateway as root with --dataplane tun, or remove it from the network with "+set+" --via`",
 				"is routed, but gateway %s runs in userspace and would masquerade", e.Gateway)
 		}
 	}

@@ -153,13 +153,13 @@ func (s *Service) RenewRecoveryCodes(ctx context.Context, name string) (api.Reco
 	return codes, userError(name, err)
 }
 
-// checkNotLastAdmin prevents a web or API user from removing the last administrator. Directory users do not count, because their
-// server may be down. s.demoting must be held.
+// checkNotLastAdmin prevents a web or API user from removing the last administrator. Only local administrators are counted, not
+// directory users, because their server may be down. s.demoting must be held.
 func (s *Service) checkNotLastAdmin(ctx context.Context, name string) error {
 	users, err := s.store.Users()
 	admins := slices.DeleteFunc(users, func(u cluster.User) bool { return !access.IsAdmin(u) })
 	if api.CallerOf(ctx).Role != "" && len(admins) == 1 && admins[0].Name == name {
-		return api.Errorf(api.Invalid, "add another first, or run the command on a gateway's machine", "%s is the last administrator", name)
+		return api.Errorf(api.Invalid, "add another administrator first, or run the command on a gateway's machine", "%s is the last administrator", name)
 	}
 	return err
 }

@@ -13,48 +13,49 @@ import (
 	"gatemesh/vpn"
 )
 
-// assessment describes, for the administrator, what happens to a device if one gateway fails.
+// assessment describes, for the administrator, what happens to a device if one gateway fails. Assessments such as byProxy
+// and byPath say how the device stays connected. The other assessments say why the device may be cut off.
 type assessment struct{ outcome, reason, hint string }
 
-const newFileHint = "load a file with backup gateways on the device (`gatemesh device file NAME`), and let it reach their UDP ports;" +
-	" a device limited to one peer needs a --virtual-address"
+const newFileHint = "give the device a file that lists backup gateways (`gatemesh device file NAME`), and allow UDP to those gateways;" +
+	" if the device supports only one peer, give the gateways a --virtual-address"
 
 // HealthCheckHint is the advice for a load balancer without a health check.
-const HealthCheckHint = "use a load balancer that checks /readyz, and say so with `gatemesh cluster set load-balancer health-checked`"
+const HealthCheckHint = "use a load balancer that checks /readyz, then run `gatemesh cluster set load-balancer health-checked`"
 
 var (
 	byProxy    = assessment{api.Survives, "the device keeps sending to the same gateway", ""}
 	byVirtual  = assessment{api.Survives, "another gateway takes the virtual address", ""}
 	byRoaming  = assessment{api.Survives, "the device has switched to another gateway before", ""}
-	byClient   = assessment{api.Survives, "the device's client connects to another gateway by TCP", ""}
-	byPath     = assessment{api.Likely, "the device reaches a backup gateway, and nearly all clients can switch", ""}
-	untried    = assessment{api.Uncertain, "the device reaches no backup gateway; behind a NAT it needs one to fail over", newFileHint}
+	byClient   = assessment{api.Survives, "the device uses the gatemesh client over TCP, and that client reconnects to another gateway", ""}
+	byPath     = assessment{api.Likely, "the device reaches a backup gateway, and nearly all WireGuard clients can switch gateways", ""}
+	untried    = assessment{api.Uncertain, "the device reaches no backup gateway; a device behind a NAT cannot fail over without one", newFileHint}
 	missedPath = assessment{
 		api.Uncertain, "the device did not switch to a backup gateway, perhaps because of a stale NAT mapping",
 		"check again in a minute",
 	}
 	noPath    = assessment{api.CutOff, "other gateways cannot reach the device, as is usual behind a NAT", newFileHint}
-	noGateway = assessment{api.CutOff, "no other gateway takes devices", "start one, or see `gatemesh gateway list`"}
+	noGateway = assessment{api.CutOff, "no other gateway takes devices", "start another gateway, or see `gatemesh gateway list`"}
 	noRoaming = assessment{
 		api.CutOff, "the device's client sends only to the endpoint in its file",
-		"give two gateways a --virtual-address, and use it as the file's endpoint (`gatemesh device file NAME --endpoint HOST:PORT`)",
+		"give two gateways a --virtual-address, and use that address as the file's endpoint (`gatemesh device file NAME --endpoint HOST:PORT`)",
 	}
 
-	byBalancer    = assessment{api.Survives, "the load balancer moves the device when its health check has failed", ""}
+	byBalancer    = assessment{api.Survives, "the load balancer moves the device when the gateway fails the health check", ""}
 	noHealthCheck = assessment{api.CutOff, "a load balancer without a health check keeps sending to a gateway whose host is down", HealthCheckHint}
-	noBackend     = assessment{api.CutOff, "no other gateway behind the load balancer takes devices", "start one, or see `gatemesh gateway list`"}
+	noBackend     = assessment{api.CutOff, "no other gateway behind the load balancer takes devices", "start another gateway, or see `gatemesh gateway list`"}
 
-	// These assessments arise only during a drain.
+	// These assessments explain why a drain could not move a device. For behindNAT, see the top of public_address.go.
 	notMoved = assessment{
 		api.CutOff, "the load balancer has not moved the device to another gateway",
 		"take this gateway out of the load balancer, or have the balancer check /readyz and move existing flows",
 	}
-	noAnswer  = assessment{api.Uncertain, "the device has not answered another gateway", "it may be offline; it is retried until its keys expire"}
+	noAnswer  = assessment{api.Uncertain, "the device has not answered another gateway", "the device may be offline; the move is retried until the session's keys expire"}
 	behindNAT = assessment{
-		api.Uncertain, "the other gateways are behind a NAT or have private addresses, so the device could learn an address that is unreachable from other networks",
-		"give the gateways public addresses that work wherever the device's endpoint does, and load a file with backup gateways on the device" +
-			" (`gatemesh device file NAME`); with global addresses behind 1:1 NAT that keeps the port, `gatemesh cluster set gateway-nat one-to-one`" +
-			" may be enough; if their names resolve to the hosts' own LAN addresses, use `gatemesh cluster set gateway-nat absent`",
+		api.Uncertain, "the other gateways are behind a NAT or have private addresses; a device that switched to one could lose its connection when it changes networks",
+		"give each gateway a public address that the device can reach from every network it uses, and give the device a file that lists backup gateways" +
+			" (`gatemesh device file NAME`); if each gateway has a global address through a 1:1 NAT that preserves ports, running `gatemesh cluster set gateway-nat one-to-one`" +
+			" may be enough; if the gateways' public names resolve to their own LAN addresses, use `gatemesh cluster set gateway-nat absent`",
 	}
 )
 
@@ -115,8 +116,8 @@ func (m *Manager) failoverOptionsOf(row placement.Session, candidates []placemen
 	return f
 }
 
-// isDependent reports whether assessment p of device k deserves a warning. It returns false for noGateway, which has a separate
-// warning. It also returns false for a device that has backup gateways but no NAT mapping, because that device has most likely
+// isDependent reports whether to warn that device k, with assessment p, depends on a single gateway. Two cases get no such warning.
+// The assessment noGateway has a warning of its own. And a device that has a live backup gateway but no NAT mapping has most likely
 // just been switched off.
 func (m *Manager) isDependent(k cluster.Key, p assessment) bool {
 	if p == untried {
@@ -251,7 +252,7 @@ func hasKeys(row placement.Session, now time.Time) bool {
 	return now.Sub(row.Handshake) <= vpn.RejectAfterTime
 }
 
-// leftBehind takes the devices that a drain has not moved, and groups them by the reason.
+// leftBehind groups the given devices by the reason why a drain has not moved them.
 func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 	names, candidates := map[assessment][]string{}, m.servingCandidates()
 	for _, k := range devices {
@@ -264,7 +265,8 @@ func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 			p = notMoved
 		} else if p.outcome != api.CutOff && mustFollow && len(candidates) > 0 && !slices.ContainsFunc(candidates, direct) {
 			p = behindNAT
-		} else if p.outcome != api.CutOff && p != missedPath || p == noGateway && len(candidates) > 0 { // noGateway despite a candidate means that the only successor is still trying
+		} else if p.outcome != api.CutOff && p != missedPath || p == noGateway && len(candidates) > 0 {
+			// If there is a candidate, noGateway only means that the sole successor is still trying.
 			p = noAnswer
 		}
 		d, _ := m.store.Device(k) // the device may just have been removed
@@ -335,15 +337,16 @@ const (
 	// pathsWithin is the time that a newly connected device needs to open its NAT mappings, and for all gateways to learn of
 	// them.
 	pathsWithin = 3 * time.Second
-	// maxAsked is the maximum number of devices for which owners are queried, to find out whether those devices are switched
-	// off.
+	// maxAsked limits the number of devices for which HostDependencies asks the owners whether the device is switched off.
 	maxAsked = 512
 )
 
-// HostDependencies returns the connected devices that depend on one host, although other hosts accept devices. Unlike
-// Dependents, it includes devices that have backup gateways but no NAT mapping (a firewall may block it), unless their owners
-// report them as silent. It waits for those reports for at most a second, or until ctx ends. The living argument must be the
-// result of Gateways.
+// HostDependencies returns the connected devices that depend on one host, although other hosts accept devices. The "living" argument
+// must be the result of Gateways.
+//
+// Unlike Dependents, it includes a device that has backup gateways but no NAT mapping, because a firewall may be blocking the
+// mapping. Such a device may also just be switched off, so HostDependencies asks the owner, and omits the device if it is silent. It
+// waits for the owners for at most a second, or until ctx ends.
 func (m *Manager) HostDependencies(ctx context.Context, living []Gateway) (all []HostDependency) {
 	hosts, takers := map[cluster.GatewayID]uint64{}, []cluster.GatewayID(nil)
 	for _, g := range living {
@@ -369,7 +372,7 @@ func (m *Manager) HostDependencies(ctx context.Context, living []Gateway) (all [
 			continue
 		}
 		f := failoverOptions{gateway: true, roaming: row.Roaming, balancer: m.balancerOfRow(row)}
-		f.backend = !f.balancer.Checked // with a health check, only gateways behind the balancer count
+		f.backend = !f.balancer.Checked // with a health check, the device can move only to gateways behind the balancer
 		switch gateways, p := m.reachedBy(row, takers), f.assessment(); {
 		case slices.ContainsFunc(gateways, elsewhere):
 		case p != untried || m.isDependent(row.Device, p):

@@ -21,7 +21,7 @@ const (
 	// kindPacket carries a packet to the successor of its device: the device's key, then the packet.
 	kindPacket mesh.Message[[]byte] = "packet"
 	// kindKeepaliveRequest asks the successor of a device for another keepalive.
-	kindKeepaliveRequest mesh.Message[keepaliveRequest] = "knock"
+	kindKeepaliveRequest mesh.Message[keepaliveRequest] = "keepalive-request"
 )
 
 type keepaliveRequest struct {
@@ -168,7 +168,7 @@ func (m *Manager) onStillHeard(k cluster.Key) {
 		return // the device's successor has not answered yet
 	}
 	proxy := is == transferred && m.becomesProxy(k, to)
-	if proxy && m.Has(UplinkDown|HostBroken|Outdated) { // a faulty gateway must not decrypt; without keys it only proxies
+	if proxy && m.Has(UplinkDown|HostBroken|Outdated) { // a faulty gateway drops the keys, so that it only proxies and never decrypts
 		m.transition(k, none, drop)
 		return
 	}
@@ -241,10 +241,11 @@ func (q *misroutedQueue) put(index uint32, from vpn.Route, message []byte) {
 	}
 }
 
-// mayInitiate limits the handshakes triggered by misrouted messages to one per device per misroutedInterval. If another gateway
-// may still serve the device, the caller must pass a nonzero pause. mayInitiate then ignores the first message, and accepts only
-// a message that arrives after the pause. The reason is that the first message may have been in flight while the device rekeyed
-// elsewhere, and clients ignore an initiation within 50 ms of the previous one.
+// mayInitiate limits the handshakes triggered by misrouted messages to one per device per misroutedInterval.
+//
+// If another gateway may still serve the device, the caller must pass a nonzero pause. The first message then only starts the
+// pause, and a message after the pause triggers the handshake. The first message proves little: it may have been in flight while
+// the device rekeyed with another gateway. Also, clients ignore an initiation within 50 ms of the previous initiation.
 func (q *misroutedQueue) mayInitiate(k cluster.Key, pause time.Duration, now time.Time) bool {
 	last, ok := q.initiated[k]
 	if ok && now.Sub(last) < misroutedInterval {
@@ -324,15 +325,16 @@ func (m *Manager) routeMisrouted(p misroutedPacket, now time.Time) {
 		m.takeOver([]placement.Session{owner}, api.MoveFailover)
 		m.engine.InjectTransport(p.message, p.from, func(vpn.Key) vpn.Route { return vpn.Route{Addr: p.from, Local: p.local} })
 	case m.isBalanced(owner) && p.from == owner.Endpoint && m.misrouted.mayInitiate(owner.Device, 0, now):
-		owner.Proxy, owner.Local = m.self, p.local // the successor's handshake does not reach the device
+		owner.Proxy, owner.Local = m.self, p.local // act as the entry gateway, or the handshake would not reach the device
 		m.takeOver([]placement.Session{owner}, api.MoveFailover)
 	}
 }
 
-// rehandshakeAt starts a handshake with this gateway's device at the given address. It is called when that address sends a
-// message with keys that are in no table row. This means that the device negotiated the keys with an unreachable gateway, and
-// then roamed back because of a message from this gateway that was still in flight. That can happen only after a takeover or
-// during a partition.
+// rehandshakeAt starts a handshake with this gateway's device at the given address. It is called when a message from that address
+// uses keys that are in no table row.
+//
+// That happens only after a takeover or during a partition. The device first negotiates keys with a gateway B that this gateway
+// cannot reach. A delayed message from this gateway then makes the device roam back. The device now sends here, but with B's keys.
 func (m *Manager) rehandshakeAt(from netip.AddrPort, now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -357,7 +359,8 @@ func (m *Manager) onDatagram(from mesh.GatewayID, d datagram) error {
 	m.engine.InjectTransport(d.Message, d.From, func(k vpn.Key) vpn.Route { return m.routeThrough(cluster.GatewayID(from), k, d) })
 	index := binary.LittleEndian.Uint32(d.Message[4:])
 	if own, ok := m.table.ByIndex(index); ok && own.Owner == m.self && index != own.Index && index != own.Previous {
-		// The sender yielded to this gateway, but the device negotiated its keys with a third gateway.
+		// This gateway owns the device, but the device uses keys from another gateway's row. Queue the message, so that
+		// routeMisrouted can start a handshake.
 		m.misrouted.put(index, vpn.Route{Addr: d.From}, nil)
 	}
 	return nil

@@ -93,8 +93,9 @@ func (l *migrationLog) onMeshEvent(e mesh.Event) {
 	}
 }
 
-// begin records that this gateway takes over sessions. The continued argument lists the devices that keep their keys. These
-// count at once, because an idle device may stay silent for a long time. The other devices count when they respond.
+// begin records that this gateway takes over sessions. The continued argument lists the devices that keep their keys.
+// These devices are added to Migration.Devices at once, because an idle device may stay silent for a long time. The other
+// devices are added when they respond.
 func (l *migrationLog) begin(cause string, sessions []placement.Session, continued []cluster.Key) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -144,8 +145,8 @@ func (l *migrationLog) count(k cluster.Key, served bool) {
 	loop.Wake(l.wakeup)
 }
 
-// confirmed records that a device has responded to this gateway. Similarly, the method failed records that the device will never
-// respond, and withdrawn records that it has not responded yet.
+// confirmed records that a device has responded to this gateway. The two methods below record the other outcomes: "failed" that the
+// device will never respond, and "withdrawn" that its claim was withdrawn although it may still respond.
 func (l *migrationLog) confirmed(k cluster.Key) { l.settle(k, true, true) }
 func (l *migrationLog) failed(k cluster.Key)    { l.settle(k, false, true) }
 func (l *migrationLog) withdrawn(k cluster.Key) { l.settle(k, false, false) }

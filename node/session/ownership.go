@@ -14,10 +14,10 @@ import (
 // ownership is this gateway's relation to a device. It is a state machine without clock or I/O: its inputs are session table
 // rows and engine events, and its output is an action. The package documentation has a diagram.
 //
-// A takeover begins with a claim, because stock clients do not respond to the keepalive that announces it. A claim permits the
-// claimant to send. The previous owner stops sending, but keeps receiving until the claimant has heard the device and confirms.
-// If the claimant dies or does not reach the device, its counters may already exceed the previous owner's, so the previous owner
-// needs new keys to send again.
+// A takeover has two steps. Gateway B first claims the device from its owner A, which permits B to send. B confirms the
+// device only when it hears the device. That can take long, because stock clients do not respond to B's keepalive. In
+// between, A stops sending but keeps receiving. If B dies or does not reach the device, A needs new keys to send again,
+// because B may already have used higher message counters.
 type ownership uint8
 
 const (
@@ -60,10 +60,11 @@ func (o ownership) afterRow(self cluster.GatewayID, row placement.Session, known
 	return o, noAction
 }
 
-// afterHeard returns the next ownership and action when a device still sends to this gateway although another gateway has
-// claimed it. The duration is the time since the transfer. This gateway normally takes the device back, because behind a
-// filtering NAT no other gateway may be able to reach it. The caller sets letsGo to prevent that, if this gateway is stopping or
-// remains the device's proxy.
+// afterHeard returns the next ownership and action when a device still sends to this gateway although another gateway has claimed
+// it. The "since" argument is the time since the transfer.
+//
+// This gateway normally takes the device back, because the device's NAT may block all other gateways. The caller sets letsGo to
+// prevent that, if this gateway is stopping or remains the device's proxy.
 func (o ownership) afterHeard(since time.Duration, letsGo bool) (ownership, action) {
 	switch {
 	case o == transferred && (letsGo || since < successorGrace):
@@ -74,9 +75,11 @@ func (o ownership) afterHeard(since time.Duration, letsGo bool) (ownership, acti
 	return o, noAction
 }
 
-// confirmedBy reports whether a message from the device makes this gateway the owner. A message with new keys always does. A
-// message with imported keys does not if another gateway has since claimed the device: the message may have been in flight, and
-// the claimant's counters may exceed ours. If the device keeps sending here, afterHeard handles it.
+// confirmedBy reports whether a message from the device makes this gateway the owner. A message with newly negotiated keys always
+// does. A message with imported keys does only if no other gateway has claimed the device since the import.
+//
+// After such a claim, the message proves nothing, because it may be older than the claim. The imported keys are also unsafe for
+// sending, because the claiming gateway may have used higher counters. If the device keeps sending here, afterHeard handles it.
 func (o ownership) confirmedBy(imported bool) bool {
 	return !imported || o != passive && o != transferred
 }
@@ -143,15 +146,17 @@ func (m *Manager) onConfirmed(row placement.Session, e vpn.Event, takenOver bool
 	if m.Has(evacuating) {
 		loop.Wake(m.drainWakeup)
 	}
-	if !m.singleGateway() { // a first successor gets copies of all sessions anyway
+	if !m.singleGateway() { // when a second gateway joins, copyLoop copies all sessions anyway
 		m.copies.scheduleCopy(e.Device)
 	}
 	m.checkPreferred(e.Device)
 }
 
-// onSessionEnded cleans up after the engine has ended a session. The owned argument says whether the table still lists this
-// gateway as the owner. If an owned session was dropped, then two gateways confirmed the device simultaneously and both dropped
-// it. In that case onSessionEnded starts a new handshake, because otherwise no gateway would serve the device. m.mu is held.
+// onSessionEnded cleans up after the engine has ended a session. The "owned" flag says whether the table still lists this gateway as
+// the owner. m.mu is held.
+//
+// If the engine dropped a session that this gateway still owns, onSessionEnded starts a new handshake. This case arises when two
+// gateways confirm the device at the same time and both drop it. Without the handshake, no gateway would serve the device.
 func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	delete(m.ownership, e.Device)
 	delete(m.keepUntil, e.Device)
@@ -172,9 +177,11 @@ func (m *Manager) onSessionEnded(e vpn.Event, owned bool) {
 	}
 }
 
-// rowAfter returns the row to write for a device after an event, and whether to write it. The argument own is the last row that
-// this gateway wrote. The argument owner is the owner's row, and is valid only if owned is true. If this gateway is not the
-// owner, the row is marked as released and serves only to keep the device's timestamps for replay protection.
+// rowAfter returns the row to write for a device after an event, and whether to write it. The "own" argument is the last row that
+// this gateway wrote. The "owner" argument is the current owner's row, and is valid only if the "owned" flag is set.
+//
+// A gateway that neither owns the device nor has keys for it writes a released row. Such a row only preserves the device's
+// timestamps for replay protection.
 func rowAfter(self cluster.GatewayID, own, owner placement.Session, owned bool, e vpn.Event) (row placement.Session, write bool) {
 	ours := owned && owner.Owner == self
 	live := own.Device == e.Device && !own.Released // this gateway has keys, even if another one claimed the device
@@ -278,7 +285,7 @@ func (m *Manager) transition(device cluster.Key, next ownership, do action) {
 	case pause:
 		m.engine.Pause(device)
 	case drop:
-		if row, owned := m.table.Owner(device); owned { // the successor's row can overtake its acknowledgement: flush buffered packets
+		if row, owned := m.table.Owner(device); owned { // flush the buffer: the successor's row may precede its acknowledgement
 			m.forwarder.start(device, row.Owner, time.Now(), m.sendPacket)
 		}
 		m.forwarder.stop(device)

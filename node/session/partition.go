@@ -18,7 +18,7 @@ import (
 
 const (
 	heardWithin = 350 * time.Millisecond // a peer with a more recent heartbeat is on this side of a partition
-	sameSplit   = 5 * time.Second        // gateways that become unreachable within this time count as one side
+	sameSplit   = 5 * time.Second        // gateways that fail within this time are taken to be on one side of a partition
 	sampleSize  = 16                     // devices per sample; several, because some may be switched off
 
 	askInterval = 150 * time.Millisecond // between liveness requests while a decision depends on the reply
@@ -27,27 +27,27 @@ const (
 	replyLife   = time.Second            // how long a reply is valid, counted from its request
 )
 
-// sides compares the two sides of a possible partition: the gateways that this gateway hears, and the unreachable gateways,
-// which have stopped responding but may still be running. This is not a quorum, because each side serves any device that
-// contacts it. The comparison only keeps the sides from fighting over devices that reach both.
+// sides compares the two sides of a possible partition. This side is this gateway and the peers that it hears. The other side is
+// the unreachable gateways, which have stopped responding but may still be running. The comparison is not a quorum: each side
+// serves any device that contacts it. It only keeps the sides from fighting over devices that reach both.
 type sides struct {
 	anyUnreachable bool
 	hearsPeer      bool
 	outnumbered    bool // the other side is larger
 	inMinority     bool // the other side is larger, or equally large and has the lowest ID
-	mustYield      bool // this side is the minority, and a replying gateway is taking over or has a lower ID than any on this side
-	overtaken      bool // a gateway of the other side replies that it is taking over
+	mustYield      bool // inMinority, and a gateway there replies that it takes over, or replies and has a lower ID than all here
+	overtaken      bool // a gateway of the other side has answered a liveness request with vpn.TakingOver
 }
 
-// doubts reports whether this gateway must query the unreachable gateways before taking over their devices. A gateway on the
-// majority side need not query them.
+// doubts reports whether this gateway must send liveness requests to the unreachable gateways before it takes over their devices. It
+// must if it is on the minority side or hears no peer.
 func (s sides) doubts() bool { return s.anyUnreachable && (s.inMinority || !s.hearsPeer) }
 
 // replies holds other gateways' recent liveness replies, received through their trunks. It never contains vpn.NoReply.
 type replies map[mesh.GatewayID]vpn.Liveness
 
-// sidesOf compares the sides and returns the unreachable gateways. The before argument lists the gateways that were unreachable
-// last time. They still count as unreachable until they have synced.
+// sidesOf compares the sides and returns the unreachable gateways. The before argument lists the gateways that were
+// unreachable last time. Such a gateway stays unreachable, even if it is alive again, until it has synced.
 func sidesOf(self mesh.GatewayID, members []mesh.Member, before []mesh.GatewayID, replied replies) (s sides, unreachable []mesh.GatewayID) {
 	var last time.Time
 	for _, m := range members {
@@ -230,9 +230,10 @@ func (m *Manager) assess() partition {
 	return w.now
 }
 
-// noteInitiation handles an Initiating event in a cluster with a load balancer. An unanswered initiation normally suggests that
-// this gateway cannot receive. But an initiation cannot reach a device whose balancer flow leads to an unreachable gateway, so
-// only initiations to devices without a balancer are counted.
+// noteInitiation records an Initiating event for the partition state machine, in a cluster with a load balancer. The state machine
+// takes an unanswered initiation as a sign that this gateway cannot receive. For a device behind a balancer that conclusion would be
+// wrong, because the balancer may send the response to an unreachable gateway. So only initiations to devices without a balancer are
+// recorded.
 func (m *Manager) noteInitiation(e vpn.Event) {
 	row := placement.Session{Device: e.Device, Owner: m.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: e.Proxy}
 	if len(m.balancers.all()) > 0 && !m.isBalanced(row) {
@@ -289,9 +290,11 @@ func (m *Manager) askLoop(ctx context.Context) error {
 	return nil
 }
 
-// noteNonRoaming records whether this gateway owns a non-roaming device, for the next observations. A device with an unreachable
-// proxy does not count, because the proxy takes it over. The scan of all own rows is too slow for assess, and is skipped during
-// a failover.
+// noteNonRoaming records whether this gateway owns a non-roaming device, as input for the next observations. A device whose proxy is
+// unreachable does not count, because that proxy takes the device over.
+//
+// The check scans all of this gateway's rows, which is too slow for assess. It is skipped in the states in which this gateway may
+// take over devices.
 func (m *Manager) noteNonRoaming(p partition) {
 	nonRoaming := !p.mayClaim() && slices.ContainsFunc(m.table.OwnedBy(m.self), func(s placement.Session) bool {
 		return m.NonRoaming(s) && !p.isUnreachable(m.entryOf(s))
@@ -301,9 +304,10 @@ func (m *Manager) noteNonRoaming(p partition) {
 	m.partition.now.nonRoaming = nonRoaming
 }
 
-// heardBackupPeer records a message from a backup peer. If the device has just booted, the message counts like an initiation. A
-// keepalive proves less, because keepalives arrive no matter which gateway serves the device. It shows that this gateway can
-// receive, but not that the other gateways are dead.
+// heardBackupPeer records a message from a backup peer as evidence about a partition. If the device has just booted, the message
+// counts like an initiation from the device. A keepalive counts only like a successful network probe: it shows that this gateway can
+// receive. It does not show that the other gateways are dead, because backup peers send keepalives no matter which gateway serves
+// the device.
 func (m *Manager) heardBackupPeer(booted bool) {
 	w := &m.partition
 	w.mu.Lock()
@@ -378,7 +382,7 @@ func (m *Manager) onPartitionState(was partitionState, p partition) {
 	case p.state == connected && was == testingPeers: // the plans may rely on successors that have since become unreachable
 		m.planAgain(p)
 	case p.state == isolated:
-		m.log.Warn("isolated: no device and few or no gateways are reachable; leaving the devices to the other gateways",
+		m.log.Warn("isolated: this gateway reaches no device and few or no gateways; leaving the devices to the other gateways",
 			"hint", "check this host's network and firewall")
 		m.abandonTakeovers()
 		m.planAgain(p)
@@ -429,7 +433,7 @@ const (
 const (
 	leaveTime   = 300 * time.Millisecond  // time allowed for the minority side's devices to move to the majority side
 	listenTime  = 1500 * time.Millisecond // leaveTime plus steadyGap
-	tryTime     = 800 * time.Millisecond  // ends before the engine renews keys that were taken over
+	tryTime     = 800 * time.Millisecond  // length of the state trying; ends before the engine renews imported keys
 	rejoinTime  = 3 * time.Second         // the mesh reconnects within this time
 	firstRetry  = time.Minute             // first retry delay of an isolated gateway whose network works; it quadruples with each retry
 	maxRetries  = 3                       // retry limit for a gateway that may be unable to receive; the last retry is well before rehandshakeEnd
@@ -461,8 +465,8 @@ type isolation struct {
 	retries   int
 
 	witnessed  bool // a device was heard when this state was entered
-	woken      bool // a device ended the isolation; do not mute again, because the device may just be idle now
-	takenBack  bool // the last peer test's device was taken back, or this gateway got no response after a device ended its isolation
+	woken      bool // a device ended the isolation; stay unmuted even if that device goes idle
+	takenBack  bool // the last peerTest failed: its device was taken back, or no device responded while woken was set
 	passed     bool // the last test found the other gateways dead
 	hadToYield bool // sides.mustYield at the last observation
 
@@ -546,9 +550,9 @@ func (i *isolation) next(s observation, now time.Time) partitionState {
 	return i.state
 }
 
-// afterListening returns the state that follows the listening state, based on device traffic. If a majority side is alive, it
-// takes over this gateway's devices at once. So if steady traffic stops together with the heartbeats, there is a partition. If
-// the traffic continues, the peers have died.
+// afterListening returns the state that follows the listening state. It uses device traffic to tell whether the silent peers are
+// dead or only cut off. If they were alive and in the majority, they would take over this gateway's devices at once, and the traffic
+// here would stop together with the heartbeats. So traffic that continues means that the peers are dead.
 func (i *isolation) afterListening(s observation, now time.Time) partitionState {
 	age := now.Sub(i.since)
 	deserted := s.outnumbered && i.streak >= steadyCount && i.since.Sub(i.heard) < listenTime

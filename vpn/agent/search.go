@@ -34,8 +34,8 @@ const (
 	roundsPerPort = 4
 	// tcpDelay is how long the TCP attempts are delayed after the UDP attempts begin.
 	tcpDelay = 300 * time.Millisecond
-	// In the first round, the client waits for a response on an open TCP connection for tcpResponseWait plus the time that the
-	// dial took.
+	// tcpResponseWait limits how long the first round waits for a response on an open TCP connection. The time that the dial took is
+	// added to this limit.
 	tcpResponseWait = time.Second
 )
 
@@ -97,9 +97,9 @@ type round struct {
 
 // try runs the round. It reports whether the round ended early because the device woke from sleep or its network changed.
 //
-// TCP normally starts tcpDelay after UDP. But if UDP works in only one direction, or only for handshakes, the UDP copy of the
-// initiation always arrives first, and the TCP copy is dropped as a replay. Therefore every second pass (see State.pass) starts
-// with TCP, provided that the previous round reached a gateway over TCP.
+// A round sends the same initiation over UDP and, tcpDelay later, over TCP. The gateway accepts the first copy and drops the second
+// as a replay. So if UDP delivers the initiation but cannot carry the session, TCP never gets a chance. To cover that case, every
+// other pass through the endpoints (see State.pass) starts with TCP, provided that the previous round reached a gateway over TCP.
 func (r *round) try(number int, reachedByTCP bool) (interrupted bool) {
 	a := r.agent
 	state := a.store.State()
@@ -147,8 +147,8 @@ func (r *round) tryTCP(endpoints []string, number int) {
 	}
 }
 
-// attemptTCP connects to addr and sends the initiation. If no response arrives in the first round, it ends that round early, so
-// that a round that starts with TCP follows soon.
+// attemptTCP connects to addr and sends the initiation. In the first round, it ends the round early if no response arrives. The
+// search thus gets sooner to a round that tries TCP before UDP (see round.try).
 func (r *round) attemptTCP(addr netip.AddrPort, number int) {
 	began := time.Now()
 	err := r.agent.tcp.connect(r.ctx, addr)
@@ -314,8 +314,8 @@ func (a *Agent) resolve(ctx context.Context, endpoint string) ([]netip.AddrPort,
 	return addrs, nil
 }
 
-// maxFormer is the number of endpoints that the client remembers after they leave the gateway list. They are remembered because
-// the list has only running gateways, and after an outage a stopped gateway may be the first to restart.
+// maxFormer is the number of endpoints that the client remembers after they leave the gateway list. A gateway leaves the list when
+// it stops running. The client still needs its endpoint, because after an outage that gateway may be the first to restart.
 const maxFormer = 8
 
 // preferred returns the endpoint that is tried first; "": none.
@@ -331,9 +331,8 @@ func (s *State) order() []string {
 
 // plan returns the cluster key and the endpoint order for a search round, numbered from 0.
 //
-// Every second pass starts at a later endpoint. This protects against a gateway that receives the device's packets but cannot
-// send to the device. If that gateway were always tried first, the other gateways would always drop their copies of the
-// initiation as replays.
+// Every second pass starts at a later endpoint. Suppose gateway A receives the device's packets but cannot send to the device. If A
+// were always tried first, A would always accept the initiation, and the other gateways would drop their copies as replays.
 func (s *State) plan(round int) (key, []string) {
 	keys, order := s.clusterKeys(), s.order()
 	if pass := s.pass(round); pass%2 == 1 {

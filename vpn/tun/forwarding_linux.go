@@ -125,8 +125,7 @@ func forwardingPlan(master, conf string, state map[string]string) (plan forwardi
 	return plan
 }
 
-// mergeChanges returns all changes from the first list, followed by the changes from the second list whose Key is not in the
-// result yet.
+// mergeChanges appends the second list to a copy of the first. It skips a change if the result already has one with the same Key.
 func mergeChanges(a, b []sysctlChange) []sysctlChange {
 	merged := slices.Clone(a)
 	for _, c := range b {
@@ -311,8 +310,9 @@ func transitRules(mode Forwarding, changes []sysctlChange, h hostLinks, boot str
 		}
 		l.add("transit", "from guests", f.any(), iifname.in(guests), accept)
 		l.add("transit", "replies to guests", f.any(), oifname.in(guests), ctEstablished, accept)
-		// libvirt supports routed networks, and has its own firewall rules for its other networks. Docker has no such rules if
-		// forwarding was already on when Docker started.
+		// Accept all traffic to libvirt's bridges. libvirt's routed networks need this traffic, and libvirt itself protects its
+		// other networks. Docker's bridges get no such rule, because Docker does not protect its bridges if forwarding was already
+		// on when Docker started.
 		l.add("transit", "to virtual machines", f.any(), oifname.in(libvirt), accept)
 		l.add("transit", "forwarded ports", f.any(), ctDNAT, accept)
 		// With br_netfilter, bridged frames pass the forward hook too.
@@ -334,8 +334,9 @@ func guestRules(h hostLinks) (l ruleList) {
 	return l
 }
 
-// switchedOnComment returns the nft rule comment that marks forwarding as enabled by a gateway. The comment includes the boot
-// ID, because a saved ruleset may restore the rule after a reboot, when the host may be forwarding for other reasons.
+// switchedOnComment returns the nft rule comment that marks forwarding as enabled by a gateway. The comment includes the boot ID, so
+// that a mark from an earlier boot is not trusted. A saved ruleset may restore the rule after a reboot, but by then something other
+// than a gateway may have enabled forwarding.
 func (f ipFamily) switchedOnComment(boot string) string {
 	return fmt.Sprintf("gatemesh switched %s forwarding on in boot %.4x", f.name, sha256.Sum256([]byte(boot)))
 }
@@ -363,8 +364,8 @@ func switchedOnByGateways(boot string) (changes []sysctlChange, err error) {
 }
 
 // switchOff reverts the sysctl changes and returns those that it left in place. It leaves an IP family's changes in place if
-// guest bridges now depend on them. The manager of these bridges, such as Docker, found forwarding enabled and would not enable
-// it again.
+// guest bridges now depend on them. Such bridges would otherwise stay cut off: their manager, such as Docker, found
+// forwarding enabled and would not enable it again.
 func switchOff(changes []sysctlChange, h hostLinks) (kept []sysctlChange, err error) {
 	var reverted []sysctlChange
 	for _, c := range changes {

@@ -26,8 +26,8 @@ const (
 )
 
 // namespace is a lock on the calling thread's network namespace. It keeps other gateways from opening or closing a Kernel in
-// that namespace. The lock is a TUN interface named lockName, so taking it requires CAP_NET_ADMIN, which a file lock on the
-// namespace would not. It works across containers and users, and is released when the process exits.
+// that namespace. The lock is a TUN interface named lockName, so only a process with CAP_NET_ADMIN can take it; any user could
+// take a file lock. The lock works across containers and users, and is released when the process exits.
 type namespace struct {
 	file *os.File // keeps the lock interface alive
 	id   string   // namespace ID, unique until the next boot
@@ -188,8 +188,8 @@ func readLeftovers(c Config, ns *namespace) hostRecord {
 }
 
 // undoLeftovers reverts the changes of a killed gateway, whose interface the kernel has already removed. It returns the sysctl
-// changes that it leaves in place. If other gateways run in this namespace, all changes stay. Otherwise only the changes that
-// guest bridges depend on stay, and if there are any, the nft table stays too.
+// changes that it leaves in place. If other gateways run in this namespace, all sysctl changes stay. Otherwise only the changes that
+// guest bridges depend on stay. If guest bridges keep any change in place, the killed gateway's nft table stays too.
 func undoLeftovers(c Config, r hostRecord, others []gatewayLink, isolated []guest) (kept []sysctlChange, err error) {
 	for _, port := range slices.Compact([]uint16{r.Port, c.Port}) { // if another gateway now uses r.Port, it will restore its bypass rules
 		if port == 0 {

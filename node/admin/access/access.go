@@ -197,7 +197,7 @@ var (
 func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, error) {
 	if m.store.Outdated() {
 		return api.Caller{}, api.Errorf(api.Unavailable, "use another gateway, and free disk space on this one",
-			"this gateway's disk is full, and it cannot learn whether your login or API token was revoked")
+			"this gateway's disk is full, so the gateway cannot learn whether your login or API token was revoked")
 	}
 	id := cluster.GrantIDOf(token)
 	if strings.HasPrefix(token, apiTokenPrefix) {
@@ -267,8 +267,8 @@ func orEnded(err error) error {
 	return errEnded
 }
 
-// tokenHolder authenticates an API token. Unlike a login, the token stays valid while another gateway is unreachable, because a
-// program cannot log in again.
+// tokenHolder authenticates an API token. A login expires when another gateway stays unreachable (see contactLimit). A token does
+// not, because a program cannot log in again.
 func (m *Manager) tokenHolder(id cluster.GrantID) (api.Caller, error) {
 	g, err := m.store.Grant(cluster.GrantAPIToken, id)
 	switch {
@@ -288,9 +288,11 @@ func (m *Manager) tokenHolder(id cluster.GrantID) (api.Caller, error) {
 	return api.Caller{ID: id.String(), Name: g.Name, Role: role, Method: api.ByAPIToken, Login: id.String(), Expires: g.Expires}, nil
 }
 
-// contactLimit is how long a gateway keeps accepting logins that an unreachable member may have revoked. The limit does not
-// apply to logins created after contact was lost: the unreachable member either does not know those logins, or still replicates
-// through a third gateway.
+// contactLimit is how long a gateway keeps accepting a login after it has lost contact with another member. The limit exists because
+// that member may have revoked the login, and this gateway would not know.
+//
+// Logins created after contact was lost are exempt. If the member is really cut off, it does not know those logins, so it cannot
+// revoke them. If it still replicates through a third gateway, its revocations arrive that way.
 const contactLimit = 10 * time.Minute
 
 // contacts tracks which members are unreachable from this gateway.
@@ -334,7 +336,8 @@ func (m *Manager) followMembers() {
 	c.unheard = unheard
 }
 
-// unreachableAfter reports whether a member became unreachable after a login was created, and at least contactLimit ago.
+// unreachableAfter reports whether a login with the given creation time has exceeded contactLimit. That is the case if some member
+// became unreachable after the login was created, and has stayed unreachable for at least contactLimit.
 func (c *contacts) unreachableAfter(made, now time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

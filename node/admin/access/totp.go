@@ -23,17 +23,17 @@ const (
 	codeStep  = 30 // seconds
 	goodSteps = 1  // steps by which a code may be early or late
 	farSteps  = 21 // largest offset, in steps, that is reported as clock skew (10 minutes)
-	// Wrong codes are counted only after a correct password, so it is safe to lock the user out regardless of the source
-	// address. Known browsers have a separate count.
+	// Too many wrong codes lock the user out from every address. Strangers cannot cause a lockout, because a code is checked only
+	// after a correct password. Wrong codes from browsers in which the user has logged in before are counted separately.
 	maxCodeFailures = 5
 	codeLockout     = 15 * time.Minute
 )
 
 var (
 	errNoCode    = api.Errorf(api.NeedsCode, "your authenticator app shows it", "a one-time code is needed")
-	errWrongCode = api.Errorf(api.NeedsCode, "after a lost phone, use a recovery code, or have an administrator run `gatemesh user reset-totp NAME`",
+	errWrongCode = api.Errorf(api.NeedsCode, "if you have lost your phone, use a recovery code, or have an administrator run `gatemesh user reset-totp NAME`",
 		"the one-time code is wrong")
-	errUsedCode = api.Errorf(api.NeedsCode, "wait for the next one", "this one-time code was used before")
+	errUsedCode = api.Errorf(api.NeedsCode, "wait for the next code", "this one-time code was used before")
 )
 
 func stepAt(t time.Time) uint64 { return uint64(max(t.Unix()/codeStep, farSteps)) }
@@ -77,7 +77,7 @@ func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string, kn
 	}
 	now, source := m.cfg.Now(), fmt.Sprint(u.Seal, knownBrowser)
 	if locked := m.limits.codes.Begin(source, now); locked > 0 {
-		return api.Errorf(api.TooMany, "if you did not enter them, somebody knows your password: have it changed",
+		return api.Errorf(api.TooMany, "if you did not enter those codes, somebody knows your password: have your password changed",
 			"too many wrong one-time codes; try again in %s", membership.Minutes(locked))
 	}
 	err := m.spendCode(ctx, u, code, now)
@@ -92,7 +92,7 @@ func (m *Manager) spendCode(ctx context.Context, u cluster.User, code string, no
 		return m.useRecoveryCode(ctx, u.Name, hash)
 	}
 	step, refusal := matchCode(u.TOTP, code, now)
-	if step+goodSteps >= stepAt(now) { // consume an early code too, or a guesser could just wait and reuse it
+	if step+goodSteps >= stepAt(now) { // also consume a code refused as too early: a guesser could resend it once it is valid
 		if err := m.useCode(ctx, u.Name, step); err != nil {
 			return err
 		}
@@ -143,7 +143,7 @@ func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCo
 	case c.Secret == "":
 		err = m.checkCode(ctx, u, c.Code, true)
 	case u.TOTP != "":
-		err = api.Errorf(api.Exists, "disable them first, with a code from the old app", "you have one-time codes already")
+		err = api.Errorf(api.Exists, "first disable one-time codes, with a code from the old authenticator app", "you have one-time codes already")
 	default:
 		step, err = matchCode(c.Secret, c.Code, m.cfg.Now())
 		recovery, change.RecoveryCodes = newRecoveryCodes()

@@ -31,8 +31,8 @@ const (
 	clockMargin = 30 * day // extra validity before and after the period
 )
 
-// The CA is replaced when a gateway is evicted, never because it expires. Its validity therefore covers any time that a
-// gateway's clock may show.
+// The CA is valid from 1970 to 2100, which covers any time that a gateway's clock may show. The CA must not expire, because it is
+// replaced only when a gateway is evicted.
 var (
 	authorityBegins = time.Unix(0, 0)
 	authorityEnds   = time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)
@@ -67,9 +67,9 @@ func newAuthority(secret []byte, names []string) (a authority, err error) {
 	return a, err
 }
 
-// constrain sets the CA's name constraints to names, which must be sorted. In X.509 a permitted name also covers its subdomains,
-// so constrain excludes the subdomains explicitly. It cannot do that if a subdomain is itself in names. In that case the parent
-// name is not permitted and is returned in left, unless a wildcard (*.NAME) covers it.
+// constrain sets the CA's name constraints to names, which must be sorted. In X.509 a permitted name also covers its subdomains, so
+// constrain excludes the subdomains explicitly. That is impossible if names has both a name and its subdomain, such as example.com and
+// vpn.example.com. The parent name is then not permitted and is returned in left, unless a wildcard (*.NAME) covers it.
 func constrain(c *x509.Certificate, names []string) (permitted, left []string) {
 	c.PermittedDNSDomainsCritical = true
 	// A name type without a constraint would be unrestricted. RFC 2606 reserves the domain "invalid".
@@ -142,8 +142,7 @@ func (a authority) describe() api.Authority {
 	}
 }
 
-// periodAt returns the start of the certificate period that contains the time now. Periods are counted from the time given in
-// first.
+// periodAt returns the start of the certificate period that contains now. The parameter first is the start of the first period.
 func periodAt(now, first time.Time) time.Time {
 	first = first.Truncate(time.Second)
 	from := first.Add(now.Sub(first) / period * period)

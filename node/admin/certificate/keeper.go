@@ -5,9 +5,9 @@
 // published. A gateway's certificates are derived from the CA, the gateway's identity and the date. Signatures are
 // deterministic, so all gateways present the same CA without coordination, and a restart or a full disk changes no fingerprint.
 //
-// When the names change, the CA certificate changes but keeps its key and subject, so an older CA certificate still verifies the
-// names that it lists. Clients check every name in a certificate against the CA's constraints, so each name that can be added or
-// removed independently gets its own certificate.
+// When the names change, the CA certificate changes but keeps its key and subject, so an older CA certificate still verifies the names
+// that it lists. Each name that can be added or removed independently gets its own certificate. The reason is that clients reject a
+// whole certificate if any of its names violates the constraints of the CA certificate that they trust.
 package certificate
 
 import (
@@ -216,12 +216,12 @@ func (k *Keeper) Problems() (all []api.Check) {
 	}
 	is := k.issued.Load()
 	if is.stopgap != nil {
-		all = append(all, warning("`gatemesh doctor` says what to do; the fingerprint changes afterwards",
+		all = append(all, warning("`gatemesh doctor` says what to do; the certificate's fingerprint will change once the problem is fixed",
 			"the web page has a provisional certificate: %v", is.stopgap))
 	}
 	for _, name := range is.authority.left {
-		all = append(all, warning(fmt.Sprintf("if all its subdomains belong to the cluster, add *.%s to the setting admin-names", name),
-			"the cluster's CA does not cover %s, because it would then also be valid for all subdomains", name))
+		all = append(all, warning(fmt.Sprintf("if all those subdomains belong to the cluster, add *.%s to the setting admin-names", name),
+			"the cluster's CA does not cover %s, because the CA would then also be valid for all subdomains of that name", name))
 	}
 	return all
 }

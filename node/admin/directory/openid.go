@@ -33,7 +33,8 @@ type OpenID struct {
 // maxRefreshToken bounds Person.Handle, in bytes.
 const maxRefreshToken = 8 << 10
 
-// refreshTimeout is long because a timeout loses the new refresh token.
+// refreshTimeout limits a token refresh. It is long because the provider may consume the old refresh token even if the request times
+// out, and the new token is then lost.
 const refreshTimeout = 30 * time.Second
 
 // Source returns a hash of the settings that determine people's identities. A login becomes invalid when the hash changes.
@@ -65,7 +66,7 @@ func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, erro
 	return api.OpenIDStart{URL: p.client.AuthCodeURL(o.derive("state", secret), options...), Secret: secret}, nil
 }
 
-var errStale = api.Errorf(api.Unauthenticated, "log in again", "this login has taken too long, or has begun in another browser")
+var errStale = api.Errorf(api.Unauthenticated, "log in again", "this login has taken too long, or was started in another browser")
 
 // Finish handles the provider's callback and returns the authenticated person. The error is a [Fault], or has the code
 // Unauthenticated or Forbidden.
@@ -126,7 +127,7 @@ func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	if refusesToken(err) {
 		return Person{}, ErrGone
 	}
-	if failsForToken(err) { // test the provider with a random token, which a healthy provider refuses cleanly
+	if failsForToken(err) { // retry with a random token: if the provider refuses it normally, only this person is affected
 		if _, control := refresh(rand.Text()); refusesToken(control) {
 			return Person{}, ErrUnconfirmed
 		}
@@ -230,12 +231,13 @@ func (o OpenID) Test(ctx context.Context, origin string) []api.Check {
 	checks := []api.Check{passed("oidc", "%s answers; it must allow the redirect URI %s%s",
 		o.Issuer, cmp.Or(origin, "https://GATEWAY:PORT"), api.OpenIDCallbackPath)}
 	checks = append(checks, passed("oidc scopes", "logins request %s", strings.Join(p.client.Scopes, " ")))
-	// A provider verifies the client before the code, so a random code tests the client's credentials.
+	// Test the client's credentials by redeeming a random code. A provider verifies the client before the code, so invalid_grant
+	// means that the credentials were accepted.
 	p.client.RedirectURL = cmp.Or(origin, "https://localhost") + api.OpenIDCallbackPath
 	_, err = p.client.Exchange(ctx, rand.Text(), oauth2.VerifierOption(oauth2.GenerateVerifier()))
 	switch code := oauthError(err); {
 	case err == nil || code == "invalid_grant":
-		checks = append(checks, passed("oidc client", "the provider does not reject the client %s and its secret", o.ClientID))
+		checks = append(checks, passed("oidc client", "the provider does not reject the client %s or its secret in a test request", o.ClientID))
 	case code == "" || refusesClient(code):
 		checks = append(checks, o.fault(err).Check("oidc client"))
 	default:
@@ -352,8 +354,8 @@ func refusesClient(code string) bool {
 	return code == "invalid_client" || code == "unauthorized_client"
 }
 
-// refusesToken reports whether the token endpoint has refused a refresh token. RFC 6749, section 5.2, specifies invalid_grant,
-// but providers also use other codes. So any code counts, unless it concerns the client or the provider's own state.
+// refusesToken reports whether the token endpoint has refused a refresh token. RFC 6749, section 5.2, specifies invalid_grant, but
+// providers also use other codes. So every code is treated as a refusal, unless it concerns the client or the provider's own state.
 func refusesToken(err error) bool {
 	refused, ok := errors.AsType[*oauth2.RetrieveError](err)
 	if !ok || refused.Response.StatusCode > http.StatusForbidden || refusesClient(refused.ErrorCode) {

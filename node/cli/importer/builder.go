@@ -196,7 +196,8 @@ const (
 	warnDisabledKey = "%s is left out: it is disabled, and %s has the same key"
 )
 
-// merge applies a later section with the same public key. Settings that it omits are kept, except for the allowed IPs.
+// merge updates p from a later [Peer] section that has the same public key. The later section's allowed IPs always replace those of
+// p. For other settings, p keeps its value if the later section has none.
 func (p *peer) merge(later peer) {
 	p.allowed = later.allowed
 	p.Name, p.Note = cmp.Or(p.Name, later.Name), cmp.Or(p.Note, later.Note)
@@ -215,7 +216,7 @@ func (b *builder) finish() (Result, error) {
 		return Result{}, err
 	}
 	s := &b.Server
-	if own := b.byKey[s.PublicKey]; own != nil { // the server's key was read after the peers
+	if own := b.byKey[s.PublicKey]; own != nil { // add misses such a peer if the server's key was read after the peers
 		b.warnf(own.where, warnOwnKey, own)
 		b.remove(own)
 	}
@@ -278,7 +279,7 @@ func (h holders) release(p *peer) {
 	}
 }
 
-// of returns the allowed IPs that p still owns, with their host bits and without duplicates.
+// of returns the allowed IPs of p that no other peer has taken over. It keeps their host bits and removes duplicates.
 func (h holders) of(p *peer) (held []netip.Prefix) {
 	seen := map[netip.Prefix]bool{}
 	for _, prefix := range p.allowed {
@@ -296,7 +297,7 @@ func (b *builder) claim(p *peer) {
 		switch holder := b.holders[prefix]; {
 		case holder == nil || holder == p:
 		case p.Disabled:
-			b.warnf(p.where, "%s is disabled and loses %s, which %s has", p, prefix, holder)
+			b.warnf(p.where, "%s is disabled and is imported without %s, because %s has the same allowed IP", p, prefix, holder)
 			continue
 		default:
 			b.warnf(p.where, "%s loses %s to %s: if two peers list an allowed IP, the last one gets it", holder, prefix, p)
@@ -451,12 +452,12 @@ func enclose(a netip.Addr, clients []netip.Addr) netip.Prefix {
 func (b *builder) compare(other *builder) {
 	ours, theirs := &b.Server, other.Server
 	if differ(ours.PublicKey, theirs.PublicKey) {
-		b.warnf(other.path, "this file has a different server key, which is not imported")
+		b.warnf(other.path, "the server key in this file is different, and is not imported")
 	} else if ours.PrivateKey == "" && theirs.PrivateKey != "" {
 		ours.PrivateKey, ours.PublicKey = theirs.PrivateKey, theirs.PublicKey
 	}
 	if differ(ours.Port, theirs.Port) {
-		b.warnf(other.path, "the server has port %d here, but %d is imported", theirs.Port, cmp.Or(b.opts.Port, ours.Port))
+		b.warnf(other.path, "the server has port %d in this file, but port %d is imported", theirs.Port, cmp.Or(b.opts.Port, ours.Port))
 	}
 	for _, q := range other.peers {
 		if b.byKey[q.PublicKey] == nil && !q.Disabled {
@@ -483,7 +484,7 @@ func (b *builder) comparePeer(p, q *peer, allowed []netip.Prefix) {
 		p.PresharedKey, p.lacksPSK = q.PresharedKey, ""
 	}
 	if p.Disabled {
-		b.warnf(q.where, "%s is enabled here, but is imported as disabled (%s)", p, p.where)
+		b.warnf(q.where, "%s is enabled in this file, but is imported as disabled (%s)", p, p.where)
 		return
 	}
 	if p.PresharedKey != q.PresharedKey && q.lacksPSK == "" {
@@ -533,10 +534,10 @@ func (b *builder) applyRunning(path string) error {
 			continue
 		}
 		if p.PresharedKey == "" && p.lacksPSK == "" && q.PresharedKey != "" {
-			b.warnf(q.where, "%s gets the preshared key that the running server demands, though its files lack it", p)
+			b.warnf(q.where, "%s gets the preshared key that the running server uses, though the server's files lack that key", p)
 			p.PresharedKey = q.PresharedKey
 		}
-		if _, err := netip.ParseAddrPort(p.Endpoint); err == nil || p.Endpoint == "" { // keep a host name: its address may change
+		if _, err := netip.ParseAddrPort(p.Endpoint); err == nil || p.Endpoint == "" { // never replace a host name: its address may change
 			p.Endpoint = cmp.Or(q.Endpoint, p.Endpoint)
 		}
 	}

@@ -145,7 +145,7 @@ func (m *manager) chooseInterface(kind string, names, keys []string) (int, error
 	case amneziaLine.Match(m.contents[path]): // AmneziaWG can be detected only in the .conf file, not in the database
 		return 0, err
 	default:
-		m.warnf(m.database, "the running server may not have this database's latest changes, since its .conf file is invalid (%v)", err)
+		m.warnf(m.database, "the running server may not have this database's latest changes, because the server's .conf file is invalid (%v)", err)
 	}
 	return i, nil
 }
@@ -155,8 +155,8 @@ func (m *manager) ownConf() bool {
 	return m.conf != nil && m.conf.Server.PublicKey == m.Server.PublicKey
 }
 
-// crossCheck warns where the .conf file disagrees with the database. If the database lacks its write-ahead log, any disagreement
-// is an error.
+// crossCheck warns where the .conf file disagrees with the database. If the database lacks its write-ahead log, the database may be
+// outdated. The server's .conf file must then exist, and any disagreement is an error.
 func (m *manager) crossCheck() error {
 	earlier, where := m.Warnings, fileName(m.database)
 	if m.Warnings = nil; m.conf != nil {
@@ -170,7 +170,7 @@ func (m *manager) crossCheck() error {
 	case m.lacksLog && differs:
 		return refuseWithoutLog(where, "disagrees with "+m.conf.path)
 	case m.lacksLog:
-		m.warnf(where, "read without its write-ahead log (-wal), since %s has the same clients; if it was copied from a running server, names and expiry dates may be outdated", filepath.Base(m.conf.path))
+		m.warnf(where, "read without its write-ahead log (-wal), since %s has the same clients; if the database was copied from a running server, names and expiry dates may be outdated", filepath.Base(m.conf.path))
 	}
 	return nil
 }
@@ -217,7 +217,7 @@ func (m *manager) readSQLite() error {
 
 func refuseWithoutLog(path, consequence string) error {
 	name := filepath.Base(path)
-	hint := fmt.Sprintf("copy the server's whole directory, or run there `sqlite3 %s \"VACUUM INTO 'whole.db'\"` and import whole.db", name)
+	hint := fmt.Sprintf("copy the server's whole directory, or on the server run `sqlite3 %s \"VACUUM INTO 'whole.db'\"` and import whole.db", name)
 	return refusef(path, hint, "without its write-ahead log %s-wal the database %s", name, consequence)
 }
 
@@ -272,8 +272,8 @@ func readIfPresent(path string) ([]byte, error) {
 	return peek(path)
 }
 
-// rows returns the rows of a table. Callers should list as required only the columns that decide who may connect, because the
-// other columns vary between versions.
+// rows returns the rows of a table, and records an error if a required column is missing. Callers should require only the columns
+// that decide who may connect, because the other columns vary between versions of a manager.
 func (r *record) rows(db *sqlite.DB, table string, required ...string) []sqlite.Row {
 	rows, err := db.Rows(table, required...)
 	if err != nil {

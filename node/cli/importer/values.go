@@ -269,7 +269,7 @@ func nameInComments(lines []string) (name, note string) {
 	return name, note
 }
 
-const hintShowconf = "import what `wg showconf INTERFACE` prints while the server runs; that lacks names and disabled clients"
+const hintShowconf = "import what `wg showconf INTERFACE` prints while the server runs; that output lacks names and disabled clients"
 
 // record parses the values of a database row, a JSON object or a section, and keeps the first error.
 type record struct {
@@ -373,8 +373,8 @@ func (b *builder) setPublicAddress(text string) {
 	b.setPublic(host, port)
 }
 
-// client returns the client settings that differ from the server's defaults. The server does not depend on them, so an invalid
-// setting is dropped with a warning.
+// client returns those client settings that differ from the server's defaults. An invalid setting is dropped with a warning. It is
+// not an error, because the server works without these settings.
 func (r *record) client(dns []string, mtu string, routes ...string) (c api.ClientSettings) {
 	lines, defaults := r.b.record(r.where), r.b.Server.Defaults
 	if dns = splitList(sanitize(strings.Join(dns, ","))); len(dns) > 0 && !slices.Equal(dns, defaults.DNS) {

@@ -43,16 +43,21 @@ func (b *builder) readWGQuick(path string) (err error) {
 
 func (b *builder) refuseClient() error {
 	if server := b.serverOfClient(); server != nil && len(b.opts.Addresses) == 0 {
-		return refusef(server.where, "import the file of that server; if this is the server after all, give its --address",
+		return refusef(server.where, "import the file of that server; if this file does belong to a server, give the server's tunnel address with --address",
 			"this is a client's file: its peer is the server at %s", server.Endpoint)
 	}
 	return nil
 }
 
-// serverOfClient detects whether b holds a client's configuration. If so, it returns the peer that is the server; otherwise it
-// returns nil. In a client's configuration every peer has an endpoint. In addition, there is either no listen port, or a single
-// peer whose allowed IPs look like a server's. Such allowed IPs cover the client's own network, or include that network's first
-// address, or (if the file has no Address) contain only networks.
+// serverOfClient detects whether b holds a client's configuration instead of a server's. If so, it returns the peer that is the
+// server; otherwise it returns nil.
+//
+// A configuration is a client's if every peer has an endpoint and the file has no listen port. A file with a listen port is also a
+// client's if it has a single peer, that peer has an endpoint, and the peer's allowed IPs look like a server's.
+//
+// Allowed IPs look like a server's if they include a default route, cover the client's own address, or include the first address of
+// the client's network. The last two tests do not apply if the file's own address is that first address. In a file without an
+// Address line, it is enough that the allowed IPs include no single address.
 func (b *builder) serverOfClient() *peer {
 	routed := slices.DeleteFunc(slices.Clone(b.peers), func(p *peer) bool { return p.Disabled || len(p.allowed) == 0 })
 	if len(routed) == 0 || slices.ContainsFunc(routed, func(p *peer) bool { return p.Endpoint == "" }) {
@@ -92,8 +97,8 @@ func (b *builder) findConf(dir string) (string, error) {
 	return filepath.Join(dir, b.Interface+".conf"), nil
 }
 
-// confsIn returns the names of the server and client interfaces in dir. An invalid file counts as a server, so that another file
-// is not silently imported instead.
+// confsIn returns the names of the server and client interfaces in dir. An invalid file is listed as a server. If it were skipped,
+// another file might silently be imported in its place.
 func (b *builder) confsIn(dir string) (servers, clients []string, err error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {

@@ -53,7 +53,7 @@ func (m windowsManager) install(ctx context.Context, s Settings, undo *undoList)
 		return fmt.Errorf("encode settings: %w", err)
 	}
 	if err := private.MakeDir(m.data); err != nil {
-		return api.Hintf("move that directory away if gatemesh has not made it", "%w", err)
+		return api.Hintf("if gatemesh did not create that directory, move it elsewhere", "%w", err)
 	}
 	undo.removeIfNew(filepath.Dir(filepath.Dir(m.settings)), m.data)
 	program, err := WindowsService.CopyProgram()
@@ -67,7 +67,7 @@ func (m windowsManager) install(ctx context.Context, s Settings, undo *undoList)
 	if err := os.WriteFile(m.settings, settings, 0o600); err != nil {
 		return err
 	}
-	undo.add(func(ctx context.Context) error { // added before Create, because a failed Create may leave a service that could not be stopped
+	undo.add(func(ctx context.Context) error { // add this first: Create may fail and still leave a service behind
 		if err := WindowsService.Remove(ctx); !errors.Is(err, winservice.ErrNotInstalled) {
 			return err
 		}

@@ -21,8 +21,9 @@ const (
 	// gatherTime is how long a message is delayed. The delay lets related alerts be grouped, and lets other gateways take over
 	// the devices of a dead gateway first.
 	gatherTime = time.Second
-	// rankStep is how much longer a gateway waits before sending than the gateway ranked just before it. The step is long enough
-	// for that gateway to succeed or time out, and does not coincide with the start of any of its retries.
+	// rankStep staggers the senders: the gateway of rank n (see Manager.rank) waits n*rankStep longer than the first gateway. One
+	// step is long enough for the previous gateway's attempt to succeed or time out. The extra second keeps the next gateway from
+	// sending at the same moment as the previous gateway's first retry.
 	rankStep   = notify.Timeout + firstRetry + time.Second
 	firstRetry = 2 * time.Second // doubles with each retry
 	lastRetry  = 15 * time.Minute
@@ -243,13 +244,13 @@ func (m *Manager) Checks() (all []api.Check) {
 		if o := m.outboxes[r.key]; o != nil && o.failure != nil {
 			all = append(all, api.Check{
 				Name: checkReceivers, Result: api.Warn, Text: fmt.Sprintf("receiver %q gets no alerts: %v", r.Name, o.failure),
-				Hint: fmt.Sprintf("%s; then `gatemesh alert test %s`", o.failure.Hint, r.Name),
+				Hint: fmt.Sprintf("%s; then run `gatemesh alert test %s`", o.failure.Hint, r.Name),
 			})
 		}
 	}
 	for _, name := range m.settings.suspended {
 		all = append(all, api.Check{
-			Name: checkReceivers, Result: api.Warn, Hint: "add it again, or `gatemesh alert receiver remove " + name + "`",
+			Name: checkReceivers, Result: api.Warn, Hint: "add the receiver again, or remove it with `gatemesh alert receiver remove " + name + "`",
 			Text: fmt.Sprintf("receiver %q gets no alerts: it was configured by an evicted gateway or a newer gatemesh version", name),
 		})
 	}

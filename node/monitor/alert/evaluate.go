@@ -19,8 +19,8 @@ const (
 	// clearTime is how long a check must pass before its alert is resolved. A restarted process needs about that long to detect
 	// its problems again.
 	clearTime = time.Minute
-	// causeWindow limits which problems count as consequences of a gateway's death. A problem must begin within this time after
-	// the death, and stops counting as a consequence this long after the gateway's return.
+	// causeWindow limits which problems are treated as consequences of a gateway's death. The problem must begin within causeWindow
+	// after the death. Once the gateway has been back for causeWindow, the problem is no longer a consequence.
 	causeWindow = 3 * time.Minute
 	// goodbyeWindow is the maximum delay between two observations of the same gateway stop: one peer receives the goodbye
 	// message, and another peer detects a timeout.
@@ -111,12 +111,12 @@ func (m *Manager) problems() map[key]problem {
 	}
 	for id, name := range m.settings.members {
 		down, absent := key{Rule: ruleDown, Gateway: id}, key{Rule: ruleAbsent, Gateway: id}
-		remove := fmt.Sprintf("if it is gone for good, `gatemesh gateway remove %s`", name)
+		remove := fmt.Sprintf("if it is gone for good, run `gatemesh gateway remove %s`", name)
 		d, died := m.deaths[id]
 		switch p := m.peers[id]; {
 		case id == m.cfg.Self:
 		case m.notificationLog.firing(down) != nil:
-			delete(m.deaths, id) // otherwise the alert would be raised again if another gateway sees the return first
+			delete(m.deaths, id) // the alert exists; a leftover record would raise it again if another gateway resolves it first
 			if p == nil || !p.answered {
 				found[down] = problem{}
 			}
@@ -178,8 +178,8 @@ func (m *Manager) departed(id cluster.GatewayID) bool {
 	return gone && err == nil
 }
 
-// othersHave reports whether another gateway has just raised an alert for the same problem on that gateway's host. If so, both
-// alerts can share one message.
+// othersHave reports whether another gateway has just raised an alert for the same kind of problem on that gateway's own host. If
+// so, the alerts of both gateways can share one message.
 func (m *Manager) othersHave(k key) bool {
 	if k.isGone() || k.Gateway.IsZero() {
 		return false
@@ -192,8 +192,9 @@ func (m *Manager) othersHave(k key) bool {
 	return false
 }
 
-// decides reports whether this gateway is responsible for resolving an alert. An alert about a missing gateway is left to the
-// gateway that raised the alert. If another gateway resolved it, the alert would flap.
+// decides reports whether this gateway is responsible for resolving an alert. An alert about a missing gateway is resolved by the
+// gateway that raised it, as long as that gateway is connected. For example, A cannot reach C, but B can. If B resolved A's alert, A
+// would raise it again.
 func (m *Manager) decides(e *entry, r rule) bool {
 	switch {
 	case !e.Key.isGone() && e.Key.Gateway.IsZero():
@@ -235,8 +236,8 @@ func (m *Manager) raise(k key, r rule, p problem) {
 	m.changed(e)
 }
 
-// neverDied reports whether a gateway that is reported down is still running as the same process. After a partition heals, this
-// check keeps the side that could not send notifications from reporting the death of gateways that never stopped.
+// neverDied reports whether a gateway that is reported down is still running as the same process. During a partition, one side may
+// raise "down" alerts that it cannot deliver. After the partition heals, this check keeps those false alerts from being sent.
 func (m *Manager) neverDied(e *entry) bool {
 	run := m.run
 	if p := m.peers[e.Key.Gateway]; p != nil {
@@ -261,8 +262,9 @@ func (m *Manager) resolve(e *entry) {
 	m.changed(e)
 }
 
-// follows reports whether problem k, which began at the given time, may be a consequence of a gateway's death. A critical
-// problem counts as a consequence only if the message about the death mentions that problem.
+// follows reports whether problem k, which began at the given time, may be a consequence of a gateway's death. A consequence gets no
+// message of its own. So a critical problem counts as a consequence only if the message about the death will mention the problem.
+// That requires that the problem began within gatherTime of the death, and that the alert about the death is not silenced.
 func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
 	r, after := m.settings.rules.named(k.Rule), since.Sub(cause.since())
 	if r.Severity == critical && (after >= gatherTime || m.settings.silencing(cause, m.cfg.Now()) != "") {
@@ -271,9 +273,8 @@ func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
 	return cause.Key.Rule == ruleDown && r.follows && after > -time.Second && after < causeWindow
 }
 
-// causeOf returns the earliest alert of which e is a consequence, or nil. A death that turned out to be an orderly stop does not
-// count as a cause, because no message may have mentioned its consequences. The gateways that received the goodbye send the
-// alerts for those consequences.
+// causeOf returns the earliest "down" alert of which e is a consequence, or nil. It skips a "down" alert if the gateway in fact
+// stopped in an orderly way (see wasStopped). Such an alert may never be sent, so its consequences must be sent as separate alerts.
 func (m *Manager) causeOf(e *entry) (cause *entry) {
 	for id := range m.settings.members {
 		c := m.notificationLog.latest[key{Rule: ruleDown, Gateway: id}]
@@ -320,9 +321,9 @@ func (m *Manager) describe(e *entry) api.ClusterAlert {
 	return a
 }
 
-// A gateway is outnumbered if it loses more peers at once than it can still reach. An outnumbered gateway cannot tell whether
-// the lost peers are dead. It raises one alert about itself, and no alerts about those peers or the consequences of their
-// absence.
+// A gateway is outnumbered if the peers that it has lost at once outnumber the peers that it can still reach. Such a gateway cannot
+// know whether the lost peers are dead or it is cut off. It raises one alert about itself, and no alerts about those peers or the
+// consequences of their absence.
 
 // rejoinTime is how long the remaining links get to reconnect once a gateway is no longer outnumbered. Peers still missing after
 // that count as down.
@@ -353,8 +354,8 @@ func (m *Manager) evaluateCutOff(found map[key]problem, next *alarmClock) (doubt
 	was := m.cutOff
 	switch m.cutOff = len(names) > living; {
 	case m.cutOff:
-		text := fmt.Sprintf("gateway %s cannot reach %s: it is cut off, or they have all failed", m.ownName(), strings.Join(names, ", "))
-		found[k] = problem{text: notify.Line(text, maxText), hint: "check the status at one of them; check the network, and firewalls for the mesh port", first: since}
+		text := fmt.Sprintf("gateway %s cannot reach %s: either it is cut off, or those gateways have all failed", m.ownName(), strings.Join(names, ", "))
+		found[k] = problem{text: notify.Line(text, maxText), hint: "run `gatemesh status` at one of those gateways; check the network, and firewalls for the mesh port", first: since}
 	case was:
 		m.doubtEnds = next.now.Add(rejoinTime)
 		m.pollWithin(rejoinTime - gatherTime)

@@ -38,7 +38,7 @@ const (
 // rule is an api.AlertRule with its fixed properties.
 type rule struct {
 	api.AlertRule
-	checks   []string // names of the checks that the rule matches; nil matches any check if the result field is set
+	checks   []string // names of the matching checks; if nil and result is set, any name matches
 	result   string   // the result that a check must have; "" matches api.Warn and api.Fail
 	limit    int      // maximum value of Threshold
 	follows  bool     // the problem may be a consequence of a gateway's death
@@ -66,7 +66,7 @@ const warning, critical = api.SeverityWarning, api.SeverityCritical
 // catalogue lists the default rules. A check belongs to the first rule that matches it.
 var catalogue = []rule{
 	newRule(ruleDown, "cluster", critical, 0, "a gateway has died, or is cut off"),
-	newRule(ruleCutOff, "cluster", critical, 5, "a gateway cannot reach most others: it is cut off, or they have all failed"),
+	newRule(ruleCutOff, "cluster", critical, 5, "a gateway cannot reach most other gateways: either it is cut off, or those gateways have failed"),
 	newRule(ruleAbsent, "cluster", warning, 10*minute, "a gateway that was stopped or drained has not come back"),
 	newRule("gateway-relayed", "cluster", warning, 15*minute, "two gateways reach each other only through a third", "relay").consequence(),
 	newRule("gateway-setup", "cluster", warning, 15*minute, "a gateway's address, admin port or settings need attention",
@@ -103,7 +103,7 @@ var catalogue = []rule{
 	newRule("api-tokens-expire", "expiry", warning, minute, "a long-lived API token expires soon", CheckTokens).from(7, 365, "days").each(),
 	newRule("clock", "clock", warning, 5*minute, "the clocks of gateways differ by more than a second", "clock"),
 	newRule("failed-logins", "logins", warning, 0, "many logins fail at a gateway", CheckLogins).from(20, 1e6, "in 10 minutes"),
-	newRule("directory", "logins", warning, 5*minute, "a directory fails, or does not confirm owners of devices", api.ByLDAP, api.ByOIDC),
+	newRule("directory", "logins", warning, 5*minute, "a directory (LDAP or OpenID) fails, or does not confirm device owners", api.ByLDAP, api.ByOIDC),
 
 	newRule("other-failure", "cluster", critical, minute, "another check fails").only(api.Fail),
 	newRule("other-warning", "cluster", warning, 5*minute, "another check warns").only(api.Warn),
@@ -150,7 +150,7 @@ func (r rule) with(c api.AlertRuleChange) (rule, error) {
 	case min(r.Wait, r.Settle) < 0 || max(r.Wait, r.Settle) > maxWait:
 		return r, api.Errorf(api.Invalid, "use a time from 0 to 168h", "the delay for rule %s is out of range", r.Name)
 	case c.Threshold != nil && r.Unit == "":
-		return r, api.Errorf(api.Invalid, "`gatemesh alert rule list` shows which have one", "rule %s has no threshold", r.Name)
+		return r, api.Errorf(api.Invalid, "`gatemesh alert rule list` shows which rules have a threshold", "rule %s has no threshold", r.Name)
 	case c.Threshold != nil && (r.Threshold < 1 || r.Threshold > r.limit):
 		return r, api.Errorf(api.Invalid, "", "the threshold of rule %s is a number from 1 to %d (%s)", r.Name, r.limit, r.Unit)
 	}

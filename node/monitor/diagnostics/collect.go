@@ -209,8 +209,8 @@ type reportFile struct {
 	Problem string `json:"problem"` // why Content is missing or incomplete
 }
 
-// begin starts the read function in the background. The returned function waits for the result, or until ctx ends. A stuck read
-// is abandoned so that a hanging gateway still delivers its report, which is the most valuable one.
+// begin starts the read function in the background. The returned function waits for the result, or until ctx ends. A read that is
+// stuck is abandoned, so that a gateway that hangs still delivers a report. The report of such a gateway is the most useful one.
 func begin[T any](ctx context.Context, read func(context.Context) (T, error)) func() (T, error) {
 	var value T
 	var err error
@@ -258,6 +258,8 @@ func (c *Collector) report(ctx context.Context, o options) ([]byte, error) {
 	return b.Bytes(), err
 }
 
+// file returns one file of a report, with its secrets and names redacted. If the list of secrets and names could not be loaded
+// (s.blind), all texts in the file are hidden. Goroutine stacks are the exception, because they need no redaction.
 func (s *scrubber) file(name string, content any, err error) reportFile {
 	f := reportFile{Name: name}
 	if err == nil {
@@ -266,14 +268,14 @@ func (s *scrubber) file(name string, content any, err error) reportFile {
 	_, needsNoScrub := content.(stacks)
 	switch e, _ := content.(excerpt); {
 	case s.blind && !needsNoScrub:
-		f.Problem = "texts are hidden: the gateway cannot load the secrets and names to redact"
+		f.Problem = "texts are hidden, because the gateway cannot load the list of secrets and names that must be redacted"
 	case err != nil:
 		f.Problem = s.text(err.Error())
 	case e.dropped > 0:
-		f.Problem = fmt.Sprintf("%d lines of the most frequent messages were dropped", e.dropped)
+		f.Problem = fmt.Sprintf("%d lines were dropped to save space; they belong to the most frequent messages", e.dropped)
 	}
 	if len(f.Content) > maxFile {
-		f.Problem = fmt.Sprintf("only the last %d of %d bytes", maxFile, len(f.Content))
+		f.Problem = fmt.Sprintf("truncated to the last %d of %d bytes", maxFile, len(f.Content))
 		_, f.Content, _ = strings.Cut(f.Content[len(f.Content)-maxFile:], "\n")
 	}
 	return f
@@ -284,7 +286,8 @@ var (
 	fileName  = regexp.MustCompile(`^[a-z][a-z0-9-]{0,31}\.[a-z]{1,8}$`)
 )
 
-// decodeReport decodes a report, and ensures that its file names are safe as paths and its problem texts safe on a terminal.
+// decodeReport decodes a report. It ensures that the file names are safe to use as paths, and that the problem texts are
+// safe to print on a terminal.
 func decodeReport(report []byte) (files []reportFile, err error) {
 	r, err := gzip.NewReader(bytes.NewReader(report))
 	if err != nil {

@@ -147,8 +147,9 @@ func (a *archive) usage() (bytes int64, full bool) {
 	return a.size + a.journal.size, a.journal.size >= maxJournal || a.headRows >= maxHeadRows
 }
 
-// trusted returns the day from which retention is counted. After a gap in the records, the result lags behind today until three
-// new days have records. A temporary forward jump of the clock therefore deletes nothing.
+// trusted returns the day from which retention is counted. That is two days after the third most recent day that has records, and at
+// most today. After a forward jump of the clock, the result lags behind until three new days have records, so a temporary jump deletes
+// nothing.
 func (a *archive) trusted(today day) day {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
@@ -213,8 +214,8 @@ func (a *archive) rewrite(id dayFileID, keep retention, sources ...source) error
 	return err
 }
 
-// prune removes expired day files, and then the oldest ones until the size limit is met. It returns how many it removed for
-// space.
+// prune removes the expired day files. It then removes the oldest remaining files until the archive fits its size limit. It returns
+// how many files it removed before they had expired.
 func (a *archive) prune(keep retention) (early int, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

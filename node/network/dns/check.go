@@ -62,7 +62,7 @@ func checkResolver(r cluster.Resolver, d cluster.DNS, inner []netip.Addr, gatewa
 	return nil
 }
 
-// listensAt reports whether an address leads to the outside server of a gateway.
+// listensAt reports whether gateway g answers DNS queries for the cluster's public name at the given address.
 func listensAt(g cluster.Gateway, at netip.AddrPort) bool {
 	a := at.Addr()
 	if listen, err := netip.ParseAddrPort(g.DNS); err == nil && !listen.Addr().IsUnspecified() {
@@ -97,7 +97,7 @@ func (s *Server) Check() (all []api.Check) {
 		resolvers := v.forwarder.all()
 		if !slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.domain == "." }) {
 			all = append(all, api.Check{
-				Name: checkName, Result: api.Fail, Text: "this host has no resolver in " + s.host.path + "; devices cannot look up other names",
+				Name: checkName, Result: api.Fail, Text: "this host has no resolver in " + s.host.path + "; devices cannot look up names outside the cluster",
 				Hint: "set resolvers with `gatemesh dns set --resolvers`",
 			})
 		}
@@ -144,7 +144,7 @@ func (s *Server) checkPublic(v *view) (all []api.Check) {
 	return all
 }
 
-// Probe queries every resolver in use and returns the results. Loops that it detects are reported by Check.
+// Probe queries every resolver in use and returns the results. If it detects a forwarding loop, it leaves the report to Check.
 func (s *Server) Probe(ctx context.Context) []api.Check {
 	v := s.view.Load()
 	if !v.Inside {
@@ -162,8 +162,8 @@ func (s *Server) Probe(ctx context.Context) []api.Check {
 			switch code, err := v.forwarder.probe(ctx, r); {
 			case err != nil:
 				c.Text = fmt.Sprintf("%s does not answer: %v", r, err)
-				c.Hint = "if other gateways can reach it, add its network with `gatemesh network add`; " +
-					"a resolver on or behind a device needs gateways that run as root, and `gatemesh rule allow --from gateways --to DEVICE:udp/53,tcp/53`"
+				c.Hint = "if other gateways can reach the resolver, add the resolver's network with `gatemesh network add`; " +
+					"if the resolver is on or behind a device, run the gateways as root and run `gatemesh rule allow --from gateways --to DEVICE:udp/53,tcp/53`"
 			case r.health().loops:
 				return
 			case code != dns.RcodeSuccess && code != dns.RcodeNameError:
@@ -183,7 +183,7 @@ func (v *view) checkHiddenZone(ctx context.Context) api.Check {
 	if v.Domain == cluster.DefaultDNSDomain || v.inside.isShared(v.inside.domain) {
 		return api.Check{}
 	}
-	isForeignZone := func(rr dns.RR) bool { // a resolver may forward the domain to the cluster
+	isForeignZone := func(rr dns.RR) bool { // ignore the cluster's own SOA, which a resolver may be forwarding
 		record, ok := rr.(*dns.SOA)
 		return ok && strings.EqualFold(record.Hdr.Name, v.inside.domain) && record.Mbox != soaMailbox
 	}
@@ -192,8 +192,8 @@ func (v *view) checkHiddenZone(ctx context.Context) api.Check {
 		if err == nil && slices.ContainsFunc(m.Answer, isForeignZone) {
 			return api.Check{
 				Name: checkName, Result: api.Warn,
-				Text: fmt.Sprintf("%s has a zone %s, but devices cannot look up its names because the gateways answer for that domain", r, v.Domain),
-				Hint: fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers (devices with an owner then have no names)", v.Domain, cluster.Resolver{Domain: v.Domain, Addr: r.addr}),
+				Text: fmt.Sprintf("%s has a zone %s, but devices cannot look up names in that zone, because the gateways answer for the same domain themselves", r, v.Domain),
+				Hint: fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers (devices that belong to a person then have no DNS names)", v.Domain, cluster.Resolver{Domain: v.Domain, Addr: r.addr}),
 			}
 		}
 	}

@@ -57,10 +57,10 @@ func New(version string) *cli.Command {
 			&cli.BoolFlag{Name: "replace", Usage: "use KEY or FILE even if the state directory belongs to another device"},
 			&cli.BoolFlag{Name: "same-device", Usage: "keep the enrolled device although its hardware has changed; needed only once"},
 			&cli.StringFlag{Name: "interface", Usage: "`NAME` of the network interface", Value: host.DefaultName},
-			&cli.StringFlag{Name: "proxy", Usage: "`[ADDRESS:]PORT` run the proxy there, instead of an interface", Value: defaultProxy},
+			&cli.StringFlag{Name: "proxy", Usage: "`[ADDRESS:]PORT` run the proxy at this address instead of creating an interface", Value: defaultProxy},
 			&cli.StringSliceFlag{
 				Name: "forward", Aliases: []string{"L"},
-				Usage: "`[ADDRESS:]PORT:HOST:PORT` forward a local TCP port through the tunnel, instead of an interface; repeatable",
+				Usage: "`[ADDRESS:]PORT:HOST:PORT` forward a local TCP port through the tunnel instead of creating an interface; repeatable",
 			},
 			&cli.BoolFlag{Name: "no-browser", Usage: "only print the link when a login is required"},
 			&cli.BoolFlag{Name: "debug", Usage: "log more"},
@@ -121,8 +121,9 @@ func defaultState() (string, error) {
 	return filepath.Join(home, ".local", "state", stateName), err
 }
 
-// gcPercent overrides the default GOGC. Most of the heap consists of packet buffers that are never touched and so use no
-// physical memory. With the default, garbage could grow to the size of those buffers, and garbage does use physical memory.
+// gcPercent overrides the default GOGC to save physical memory. The garbage collector lets garbage grow in proportion to the live
+// heap. Here most of the live heap is packet buffers that are never touched, and so use no physical memory. With the default,
+// garbage would grow to the size of those buffers, and garbage does use physical memory.
 const gcPercent = 10
 
 func connect(c *cli.Context, version string) error {

@@ -46,9 +46,9 @@ type Config struct {
 	Login      Login          `cbor:"15,keyasint,omitzero"`
 }
 
-// Keep selects the settings that the client takes from its configuration file instead of from Config. A setting is selected if
-// the cluster did not write that file and has no value for the setting. The value in Config is then only a default, used if the
-// file has no routes or no MTU.
+// Keep selects the settings that the client takes from its configuration file instead of from Config. A setting is selected if two
+// conditions hold: the file was not written by the cluster, and the cluster has no value for the setting. For routes and MTU, the
+// client falls back to the value in Config if the file has no value.
 type Keep struct {
 	Routes bool `cbor:"1,keyasint,omitempty"`
 	DNS    bool `cbor:"2,keyasint,omitempty"` // also applies to Config.Domains

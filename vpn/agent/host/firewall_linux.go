@@ -28,8 +28,9 @@ var (
 	outputChain     = baseChain("output", nftables.ChainHookOutput, nftables.ChainPriorityMangle)
 	forwardChain    = baseChain("forward", nftables.ChainHookForward, nftables.ChainPriorityFilter)
 
-	// savedChain has no hook and only stores data: the comments of its rules hold the original sysctl values. The values thus
-	// exist as long as the rules that restrict forwarding. A copy is kept in runDir in case the ruleset is flushed.
+	// savedChain has no hook and only stores data: the comments of its rules hold the original sysctl values. The chain is in the
+	// same table as the rules that restrict forwarding, so the saved values exist for as long as those rules do. A copy of the
+	// values is kept in runDir in case the ruleset is flushed.
 	savedChain = &nftables.Chain{Table: nftTable, Name: "saved"}
 )
 
@@ -153,8 +154,8 @@ func replaceTable(rules []*nftables.Rule) error {
 	return nil
 }
 
-// bootID returns a tag that identifies the current boot. Saved sysctl values carry this tag, because a saved ruleset can bring
-// the table back after a reboot.
+// bootID returns a tag that identifies the current boot. Saved sysctl values carry this tag, so that values from an earlier boot can
+// be recognized. Such values can reappear if the host saves its nftables ruleset and loads it again after a reboot.
 func bootID() string {
 	id, _ := os.ReadFile("/proc/sys/kernel/random/boot_id") // on error, all boots get the same tag
 	return fmt.Sprintf("boot:%.8s", id)
@@ -185,7 +186,8 @@ func (l *ruleList) add(chain *nftables.Chain, comment string, parts ...[]expr.An
 }
 
 func (p firewallPlan) rules() (l ruleList) {
-	// Mark replies to WireGuard's own sockets too, or the reverse path filter would expect them on the tunnel interface.
+	// Copy the mark of WireGuard's own packets to their replies. For an unmarked reply, the reverse path filter would find the route
+	// through the tunnel, and would drop the reply because it arrived on another interface.
 	mark := binaryutil.NativeEndian.PutUint32(socketMark)
 	l.add(outputChain, "remember the mark", meta(expr.MetaKeyMARK, expr.CmpOpEq, mark),
 		[]expr.Any{&expr.Ct{Key: expr.CtKeyMARK, Register: 1, SourceRegister: true}})
@@ -207,8 +209,8 @@ func (p firewallPlan) rules() (l ruleList) {
 // addForwardRules permits forwarding between the tunnel and the branch's networks. The rules drop all other packets forwarded
 // from or to the tunnel. They also drop packets that the host forwards only because the client changed its sysctls.
 //
-// There is no rule that accepts established connections, because their packets would follow the default route when the branch's
-// link goes down.
+// There is deliberately no rule that accepts established connections. If the branch's link went down, such a rule would let
+// their packets leave by the default route.
 func (p firewallPlan) addForwardRules(l *ruleList) {
 	l.add(forwardChain, "clamp MSS", fromLink(p.tunnel), clampMSS)
 	l.add(forwardChain, "clamp MSS", toLink(p.tunnel), clampMSS)
@@ -359,7 +361,7 @@ func ownSysctls(current, saved sysctls) sysctls {
 		old, changed := saved[key]
 		switch {
 		case family == "ipv4" && name == "forwarding" && current[ipv4Forwarding] == "1":
-			// Somebody else has made the host a router, perhaps after the client's change.
+			// Keep the current value: somebody else has made the host a router, perhaps after the client's change.
 		case changed:
 			own[key] = old
 		case family == "ipv6" && name == "forwarding" && saved[ipv6Forwarding] != "":
@@ -394,9 +396,9 @@ func readSysctl(key string) (string, error) {
 	return strings.TrimSpace(string(b)), err
 }
 
-// writeSysctls writes the values that differ from the kernel's, skipping interfaces that no longer exist. IPv6 forwarding is
-// enabled last, so that accept_ra is already set and the default routes survive. It is disabled first, because disabling it
-// overwrites other settings.
+// writeSysctls writes the values that differ from the kernel's, skipping interfaces that no longer exist. The order matters for IPv6
+// forwarding. If forwarding is to be enabled, it is written last, so that accept_ra is already set and the default routes survive.
+// If forwarding is to be disabled, it is written first, because that write overwrites other settings.
 func writeSysctls(values sysctls) error {
 	keys := slices.Sorted(maps.Keys(values))
 	if i := slices.Index(keys, ipv6Forwarding); i >= 0 {

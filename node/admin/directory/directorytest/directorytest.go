@@ -8,12 +8,13 @@
 //	ursula  vpn-users      user
 //	nora    canteen        none
 //
-// A test is skipped if a program is missing, and so are those with the slow ActiveDirectory and OpenID. With
+// By default, a test is skipped if its server is not installed, or if it uses ActiveDirectory or OpenID, which are slow. With
 // GATEMESH_TEST=long nothing is skipped. On Debian that needs root and:
 //
 //	apt-get install --no-install-recommends slapd samba samba-ad-provision samba-dsdb-modules samba-vfs-modules nodejs npm
 //
-// Start servers outside of a synctest bubble. They can be used inside, where their certificates are valid, too.
+// Start servers outside of a synctest bubble. They can then be used inside the bubble, because their certificates are also valid at
+// its fake date.
 package directorytest
 
 import (
@@ -52,7 +53,7 @@ var people = []struct{ name, group, role string }{
 //go:embed ldap.sh ad.sh provider.mjs package.json package-lock.json
 var files embed.FS
 
-// need looks for programs, also where Debian puts those of root.
+// need calls testenv.Missing unless all the programs are installed. It searches PATH and /usr/sbin.
 func need(t testing.TB, programs ...string) {
 	t.Helper()
 	for _, name := range programs {
@@ -98,10 +99,10 @@ func freePorts(t testing.TB, n int) (ports []string) {
 type process struct {
 	dir, addr string
 	cmd       *exec.Cmd
-	ended     atomic.Bool // no channel, so that Stop works in a synctest bubble
+	ended     atomic.Bool // not a channel, so that Stop works in a synctest bubble
 }
 
-// start runs a command in place of the last one, and returns when it listens.
+// start stops the previous command, starts the given command, and waits until the server accepts connections.
 func (p *process) start(t testing.TB, command ...string) {
 	t.Helper()
 	p.Stop()

@@ -38,7 +38,7 @@ func (s Sender) mail(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 	if u.Scheme != "smtp" {
 		options = append(options, mail.WithTLSPolicy(mail.NoTLS))
 	}
-	if r.User != "" { // Check allows a login over TLS only. With a custom dialer, go-mail's auto-detection mistakes smtps for plain text
+	if r.User != "" { // go-mail's auto-detection mistakes our smtps for plain text, so name the methods; Check ensures TLS
 		options = append(options, mail.WithUsername(r.User), mail.WithPassword(r.Secret),
 			mail.WithOpportunisticSMTPAuth(mail.SMTPAuthPlain, mail.SMTPAuthLogin))
 	}
@@ -94,7 +94,7 @@ func explainMail(err error) error {
 // maxSyslog is the size that every receiver should accept, in bytes (RFC 5424 section 6.1).
 const maxSyslog = 2048
 
-// A server that refuses a message does so within refusalWait and a few round trips.
+// A syslog sender waits for a refusal for refusalWait plus a few round trips, and at most for maxRefusalWait.
 const refusalWait, maxRefusalWait = 300 * time.Millisecond, 3 * time.Second
 
 func (s Sender) syslog(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) error {
@@ -135,12 +135,12 @@ func awaitRefusal(c net.Conn, scheme string, wait time.Duration) error {
 	case errors.Is(err, os.ErrDeadlineExceeded):
 		return nil
 	case scheme == "tcp":
-		return api.Errorf(api.Unavailable, "if the port expects TLS, write tls://; else try the other --framing",
+		return api.Errorf(api.Unavailable, "if the port expects TLS, use tls://; otherwise try the other --framing",
 			"the server replied or closed the connection, so it did not accept the message")
 	case err == nil:
 		return api.Errorf(api.Unavailable, "check the port", "the server sent a reply, so it is not a syslog server")
 	case scheme == "tls":
-		return api.Errorf(api.Unavailable, "give a client certificate that the server trusts with --cert and --key; else try the other --framing",
+		return api.Errorf(api.Unavailable, "use --cert and --key to give a client certificate that the server trusts; otherwise try the other --framing",
 			"the server refuses the message: %v", err)
 	}
 	return err
@@ -166,7 +166,7 @@ const Refresh = time.Minute
 
 func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) error {
 	if m.Open > 0 && (r.Kind == api.ToPagerDuty || r.Kind == api.ToOpsgenie) {
-		return nil // the incident ends with the last of its alerts
+		return nil // keep the incident open until all of its alerts are resolved
 	}
 	req, err := newRequest(ctx, r, u, m)
 	if err != nil {
