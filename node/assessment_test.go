@@ -66,7 +66,7 @@ func TestAssessmentOfNetworks(t *testing.T) {
 		f.wantAssessment(true, "would have room")
 		f.gateways[0].Kill()
 		time.Sleep(time.Second)
-		f.wantAssessment(false, `without b, network "servers" would be unreachable; a is down already`, f.gateways[1:]...)
+		f.wantAssessment(false, `network "servers" would be unreachable if b failed; a is down already`, f.gateways[1:]...)
 		f.gateways[1].Kill()
 		time.Sleep(time.Second)
 		f.wantAssessment(false, `network "servers" is unreachable now`, f.gateways[2:]...)

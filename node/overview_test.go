@@ -79,7 +79,7 @@ func TestAssessmentComesTrue(t *testing.T) {
 		a := f.gateways[0]
 		f.devices = append(f.devices, f.repliesWithin(time.Second, f.Device(1, "blocked", a, a, nodetest.Behind(vpntest.Symmetric))))
 		time.Sleep(4 * time.Second)
-		f.wantAssessment(false, "without a, 1 device might be cut off (blocked)")
+		f.wantAssessment(false, "1 device might be cut off (blocked) if a failed")
 		if got := f.search(f.last(), api.DeviceQuery{State: "dependent"}); got != "blocked" {
 			f.t.Errorf("dependent: %q", got)
 		}
@@ -103,7 +103,7 @@ func TestAssessmentComesTrue(t *testing.T) {
 	})
 	withFleet(t, "too little room", 2, 0, func(f *fleet) {
 		f.homes(3, f.gateways...)
-		f.wantAssessment(false, "without a, b would have 3 devices but capacity for only 2")
+		f.wantAssessment(false, "b would have 3 devices but capacity for only 2 if a failed")
 	}, capacity(2))
 	withFleet(t, "one host", 2, 0, func(f *fleet) {
 		f.wantAssessment(false, "a and b run on one host")

@@ -143,20 +143,20 @@ func (m model) without(index int) hostFailure {
 		d.outcome, d.cutOff = endsService, h.devices
 		d.because, d.hint = explainOutage(h.gateways, dead, rest.gateways)
 	case d.outcome != fits:
-		d.because = fmt.Sprintf("without %s, %s", dead, d.because)
+		d.because = fmt.Sprintf("%s if %s failed", d.because, dead)
 	case h.devices > 0 && rest.defect.Gateway != "":
 		d.outcome, d.hint = mayCutOff, cmp.Or(rest.defect.Hint, "see `gatemesh doctor` there")
-		d.because = fmt.Sprintf("without %s, devices might move to %s, where %s", dead, rest.defect.Gateway, rest.defect.Text)
+		d.because = fmt.Sprintf("a failure of %s might move devices to %s, where %s", dead, rest.defect.Gateway, rest.defect.Text)
 	case load > rest.capacity:
 		d.outcome = overloads
-		d.because = fmt.Sprintf("without %s, %s would have %s but capacity for only %d", dead, accepting, countDevices(load), rest.capacity)
+		d.because = fmt.Sprintf("%s would have %s but capacity for only %d if %s failed", accepting, countDevices(load), rest.capacity, dead)
 		d.hint = fmt.Sprintf("add a gateway, or add capacity for %d more with `gatemesh gateway set NAME --capacity N`", load-rest.capacity)
 	case h.devices == 0 && load == 0:
-		d.because = fmt.Sprintf("without %s, %s would have room for %s", dead, accepting, countDevices(rest.capacity))
+		d.because = fmt.Sprintf("%s would have room for %s if %s failed", accepting, countDevices(rest.capacity), dead)
 	default:
 		percent := (100*load + rest.capacity - 1) / rest.capacity
-		d.because = fmt.Sprintf("without %s, %s would serve %s at %d %% of %s capacity",
-			dead, accepting, countDevices(load), percent, byNumber(len(rest.accepting), "its", "their"))
+		d.because = fmt.Sprintf("%s would serve %s at %d %% of %s capacity if %s failed",
+			accepting, countDevices(load), percent, byNumber(len(rest.accepting), "its", "their"), dead)
 	}
 	return d
 }
@@ -165,7 +165,7 @@ func (m model) without(index int) hostFailure {
 func explainOutage(gateways []string, dead string, idle []string) (because, hint string) {
 	switch {
 	case len(idle) > 0:
-		return fmt.Sprintf("without %s no gateway would take devices: %s %s drained or not ready", dead, listed(idle), byNumber(len(idle), "is", "are")),
+		return fmt.Sprintf("no gateway would accept devices if %s failed: %s %s drained or not ready", dead, listed(idle), byNumber(len(idle), "is", "are")),
 			"`gatemesh status` there says why; `gatemesh drain --undo` cancels a drain"
 	case len(gateways) > 1:
 		return listed(gateways) + " run on one host, and would fail together", "start a gateway on another machine"

@@ -28,14 +28,14 @@ func TestAssess(t *testing.T) {
 		because string
 	}{
 		{[]host{on("a", 5, 10)}, nil, "a", "a is the only running gateway"},
-		{[]host{on("a", 0, 10), on("b", 0, 10)}, nil, "", "without a, b would have room for 10 devices"},
-		{[]host{on("a", 6, 10), on("b", 4, 20)}, nil, "", "without b, a would serve 10 devices at 100 % of its capacity"},
-		{[]host{on("a", 6, 10), on("b", 5, 20)}, nil, "b", "without b, a would have 11 devices but capacity for only 10"},
-		{[]host{on("a", 9, 10), on("b", 9, 10), on("c", 0, 10)}, nil, "", "without a, b and c would serve 18 devices at 90 % of their capacity"},
+		{[]host{on("a", 0, 10), on("b", 0, 10)}, nil, "", "b would have room for 10 devices if a failed"},
+		{[]host{on("a", 6, 10), on("b", 4, 20)}, nil, "", "a would serve 10 devices at 100 % of its capacity if b failed"},
+		{[]host{on("a", 6, 10), on("b", 5, 20)}, nil, "b", "a would have 11 devices but capacity for only 10 if b failed"},
+		{[]host{on("a", 9, 10), on("b", 9, 10), on("c", 0, 10)}, nil, "", "b and c would serve 18 devices at 90 % of their capacity if a failed"},
 		{[]host{on("a b", 2, 20)}, nil, "a b", "a and b run on one host, and would fail together"},
-		{[]host{on("a b", 8, 20), on("c", 2, 10)}, nil, "", "without the host of a and b, c would serve 10 devices at 100 % of its capacity"},
-		{[]host{on("a b", 9, 20), on("c", 2, 10)}, nil, "a b", "without the host of a and b, c would have 11 devices but capacity for only 10"},
-		{[]host{on("a", 1, 10), drained("b", 1)}, nil, "a", "without a no gateway would take devices: b is drained or not ready"},
+		{[]host{on("a b", 8, 20), on("c", 2, 10)}, nil, "", "c would serve 10 devices at 100 % of its capacity if the host of a and b failed"},
+		{[]host{on("a b", 9, 20), on("c", 2, 10)}, nil, "a b", "c would have 11 devices but capacity for only 10 if the host of a and b failed"},
+		{[]host{on("a", 1, 10), drained("b", 1)}, nil, "a", "no gateway would accept devices if a failed: b is drained or not ready"},
 		{[]host{on("a", 1, 10)}, []absentGateway{{"b", true}}, "a", "a is the only running gateway; b is down already"},
 		{
 			[]host{on("a", 1, 10), on("b", 1, 10)},
@@ -72,16 +72,16 @@ func TestAssessNeeds(t *testing.T) {
 		defective string
 		because   string
 	}{
-		{[]need{thing("x", "a c"), thing("y", "c d")}, "", "without the host of a and b, c and d would serve 4 devices at 23 % of their capacity"},
-		{[]need{thing("x", "a b")}, "", "without the host of a and b, x would be unreachable"},
-		{[]need{thing("x", "c"), thing("y", "c"), thing("z", "c d")}, "", "without c, x and y would be unreachable"},
+		{[]need{thing("x", "a c"), thing("y", "c d")}, "", "c and d would serve 4 devices at 23 % of their capacity if the host of a and b failed"},
+		{[]need{thing("x", "a b")}, "", "x would be unreachable if the host of a and b failed"},
+		{[]need{thing("x", "c"), thing("y", "c"), thing("z", "c d")}, "", "x and y would be unreachable if c failed"},
 		{[]need{thing("x", "")}, "", "x is unreachable now"},
-		{[]need{devices(2, "c", true), devices(1, "d", false, "anna")}, "", "without d, 1 device would be cut off (anna)"},
+		{[]need{devices(2, "c", true), devices(1, "d", false, "anna")}, "", "1 device would be cut off (anna) if d failed"},
 		{
 			[]need{devices(4, "c", false), devices(1, "c", false, "anna"), devices(1, "c", true, "bob"), thing("x", "c")},
-			"", "without c, 5 devices would be cut off, and x would be unreachable, and 1 device might be cut off (bob)",
+			"", "5 devices would be cut off, and x would be unreachable, and 1 device might be cut off (bob) if c failed",
 		},
-		{nil, "d", "without the host of a and b, devices might move to d, where it is broken"},
+		{nil, "d", "a failure of the host of a and b might move devices to d, where it is broken"},
 	} {
 		name := func(n cluster.GatewayID) string { return string(n[:1]) }
 		hosts := hostsOf(living, name, func(n cluster.GatewayID) api.Check {

@@ -18,7 +18,7 @@ import (
 // socketDir is where wireguard-go listens for wg.
 const socketDir = "/var/run/wireguard"
 
-// WireGuardPort is where gateways listen for devices unless told otherwise.
+// WireGuardPort is where gateways listen for devices by default.
 const WireGuardPort = 51820
 
 // A Client is a node with a stock WireGuard client on it.
