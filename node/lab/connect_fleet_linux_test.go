@@ -42,7 +42,7 @@ func (c *fleetClient) Close() error                { return c.tun.Close() }
 func (c *fleetClient) Apply(s host.Settings) error { c.settings.Store(&s); return nil }
 
 // newFleetClient builds a client that enrols with key, and sends from the node.
-func newFleetClient(t *testing.T, node *labtest.Node, dir string, key *control.EnrolKey) *fleetClient {
+func newFleetClient(t *testing.T, node *labtest.Node, hostname, dir string, key *control.EnrolKey) *fleetClient {
 	t.Helper()
 	store, err := agent.OpenStore(dir, agent.OpenOptions{Key: key})
 	if err != nil {
@@ -60,7 +60,7 @@ func newFleetClient(t *testing.T, node *labtest.Node, dir string, key *control.E
 	c.settings.Store(&host.Settings{})
 	c.Agent, err = agent.New(store, agent.Options{
 		Network: c, Bind: node.Bind(), Dialer: agent.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
-		Report: control.Report{Version: "1", OS: "linux/amd64", Hostname: "kiosk"}, Log: slog.New(slog.DiscardHandler),
+		Report: control.Report{Version: "1", OS: "linux/amd64", Hostname: hostname}, Log: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -97,7 +97,7 @@ func TestLabConnectFleet(t *testing.T) {
 	for dir := t.TempDir(); len(clients) < n; {
 		site := lab.Node(fmt.Sprintf("site%d", len(clients)/10), labtest.Internet, 100+len(clients)/10)
 		for range 10 {
-			clients = append(clients, newFleetClient(t, site, filepath.Join(dir, strconv.Itoa(len(clients))), &key))
+			clients = append(clients, newFleetClient(t, site, "kiosk", filepath.Join(dir, strconv.Itoa(len(clients))), &key))
 		}
 	}
 	await := func(what string, done func(*fleetClient) bool) {

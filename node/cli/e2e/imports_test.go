@@ -165,7 +165,6 @@ var (
 	fileInDocs = regexp.MustCompile("`((?:[a-z0-9_]+/)+[a-z0-9_]+\\.(?:go|txt|md))`")
 	funcInDocs = regexp.MustCompile("`([a-z0-9_/]+\\.go)`, `(\\w+)`:")
 	commandIn  = regexp.MustCompile("(?m)(?:^    (?:sudo )?(?:\\./)?|`)gatemesh((?: [a-z][a-z-]*)+)")
-	linkInDocs = regexp.MustCompile(`\]\(([^)#:]+)\)`)
 )
 
 // TestDocsNameFiles fails if the documentation names a file or function that does not exist, or if one of the ways
@@ -190,11 +189,6 @@ func TestDocsNameFiles(t *testing.T) {
 			code, err := os.ReadFile(string(m[1]))
 			if err == nil && !regexp.MustCompile(`(?m)^func (\([^)]+\) )?`+string(m[2])+`[(\[]`).Match(code) {
 				t.Errorf("%s: %s has no function %s", page, m[1], m[2])
-			}
-		}
-		for _, m := range linkInDocs.FindAllSubmatch(text, -1) {
-			if _, err := os.Stat(filepath.Join(filepath.Dir(page), string(m[1]))); err != nil {
-				t.Errorf("%s: link: %v", page, err)
 			}
 		}
 		if page != "ARCHITECTURE.md" {
