@@ -80,7 +80,7 @@ func TestAssessmentComesTrue(t *testing.T) {
 		a := f.gateways[0]
 		f.devices = append(f.devices, f.repliesWithin(time.Second, f.Device(1, "blocked", a, a, nodetest.Behind(vpntest.Symmetric))))
 		time.Sleep(4 * time.Second)
-		f.wantAssessment(false, "without a, 1 device might be cut off (blocked)")
+		f.wantAssessment(false, "1 device might be cut off (blocked) if a failed")
 		if got := f.search(f.last(), api.DeviceQuery{State: "dependent"}); got != "blocked" {
 			f.t.Errorf("dependent: %q", got)
 		}

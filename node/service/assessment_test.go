@@ -35,7 +35,7 @@ func TestAssess(t *testing.T) {
 		{[]host{on("a b", 2, 20)}, nil, "a b", "a and b run on one host, and would fail together"},
 		{[]host{on("a b", 8, 20), on("c", 2, 10)}, nil, "", "c would serve 10 devices at 100 % of its capacity if the host of a and b failed"},
 		{[]host{on("a b", 9, 20), on("c", 2, 10)}, nil, "a b", "c would have 11 devices but capacity for only 10 if the host of a and b failed"},
-		{[]host{on("a", 1, 10), drained("b", 1)}, nil, "a", "without a no gateway would take devices: b is drained or not ready"},
+		{[]host{on("a", 1, 10), drained("b", 1)}, nil, "a", "no gateway would accept devices if a failed: b is drained or not ready"},
 		{[]host{on("a", 1, 10)}, []absentGateway{{"b", true}}, "a", "a is the only running gateway; b is down already"},
 		{
 			[]host{on("a", 1, 10), on("b", 1, 10)},
@@ -73,15 +73,15 @@ func TestAssessNeeds(t *testing.T) {
 		because   string
 	}{
 		{[]need{thing("x", "a c"), thing("y", "c d")}, "", "c and d would serve 4 devices at 23 % of their capacity if the host of a and b failed"},
-		{[]need{thing("x", "a b")}, "", "without the host of a and b, x would be unreachable"},
-		{[]need{thing("x", "c"), thing("y", "c"), thing("z", "c d")}, "", "without c, x and y would be unreachable"},
+		{[]need{thing("x", "a b")}, "", "x would be unreachable if the host of a and b failed"},
+		{[]need{thing("x", "c"), thing("y", "c"), thing("z", "c d")}, "", "x and y would be unreachable if c failed"},
 		{[]need{thing("x", "")}, "", "x is unreachable now"},
-		{[]need{devices(2, "c", true), devices(1, "d", false, "anna")}, "", "without d, 1 device would be cut off (anna)"},
+		{[]need{devices(2, "c", true), devices(1, "d", false, "anna")}, "", "1 device would be cut off (anna) if d failed"},
 		{
 			[]need{devices(4, "c", false), devices(1, "c", false, "anna"), devices(1, "c", true, "bob"), thing("x", "c")},
-			"", "without c, 5 devices would be cut off, and x would be unreachable, and 1 device might be cut off (bob)",
+			"", "5 devices would be cut off, and x would be unreachable, and 1 device might be cut off (bob) if c failed",
 		},
-		{nil, "d", "without the host of a and b, devices might move to d, where it is broken"},
+		{nil, "d", "a failure of the host of a and b might move devices to d, where it is broken"},
 	} {
 		name := func(n cluster.GatewayID) string { return string(n[:1]) }
 		hosts := hostsOf(living, name, func(n cluster.GatewayID) api.Check {
