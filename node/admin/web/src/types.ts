@@ -622,6 +622,7 @@ export interface Event {
   device_id?: string
   count?: number
   text?: string
+  isolation?: boolean
 }
 
 export interface EvictOptions {
@@ -753,6 +754,14 @@ export interface GatewayChange {
   site?: string | null
   probe?: string | null
   no_nat?: string | null
+}
+
+export interface GatewayLink {
+  from: string
+  to: string
+  state: string
+  relay: string
+  round_trip_ms: number | null
 }
 
 export interface Group {
@@ -906,6 +915,7 @@ export interface LoadSample {
   sessions: number
   rx: number
   tx: number
+  by_gateway: Shares
 }
 
 export interface Login {
@@ -1204,6 +1214,7 @@ export interface Operations {
   listGateways: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Gateway> }
   listGroups: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Group> }
   listInvitations: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Invitation> }
+  listLinks: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<GatewayLink> }
   listLoad: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<LoadSample> }
   listLogins: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Login> }
   listNetworks: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Network> }
@@ -1554,6 +1565,11 @@ export interface Setting {
   meaning: string
 }
 
+export interface Shares {
+  devices: Record<string, number> | null
+  traffic: Record<string, number> | null
+}
+
 export interface Side {
   value: string
   secret?: boolean
@@ -1673,6 +1689,7 @@ export interface TrafficInterval {
   rx: number
   tx: number
   devices: number
+  by_gateway: Shares
 }
 
 export interface Trunk {
