@@ -45,6 +45,10 @@ chaos duration="30m" seed="1":
 browser pattern="." *flags:
     GATEMESH_TEST=long go test -count=1 -timeout 0 -tags lab -v -run '{{pattern}}' ./node/admin {{flags}}
 
+# Make the README's screenshot and recording from a real cluster, after this long under load (root)
+images warmup="5m":
+    GATEMESH_TEST=long go test -count=1 -timeout 0 -tags lab -v -run 'TestBrowserImages$' ./node/admin -images.dir "$PWD/docs/images" -images.warmup {{warmup}}
+
 # Run every fuzzer for some seconds
 fuzz seconds="30":
     for p in $(go list ./...); do for f in $(go test -list '^Fuzz' $p | grep ^Fuzz); do go test -run='^$' -fuzz="^$f\$" -fuzztime={{seconds}}s $p || exit 1; done; done
