@@ -6,7 +6,7 @@ import { count } from "./format"
 import { useRead } from "./live"
 import { deviceLink } from "./route"
 import type { PersonDetails } from "./types"
-import { Card, Empty, Facts, Heading, Icon, Loaded, Note, Table, When } from "./ui"
+import { Badge, Card, Empty, Facts, Heading, Icon, Loaded, Note, Table, When } from "./ui"
 import { changeGroups, disableOrEnable, sources, userActions } from "./users"
 
 export function PersonPage({ id }: { id: string }) {
