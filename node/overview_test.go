@@ -196,12 +196,9 @@ func TestLinksAndSharesAfterAFailure(t *testing.T) {
 			if slices.Sort(got); err != nil || !slices.Equal(got, states) {
 				f.t.Errorf("links: %+v, %v; want %q", links, err, states)
 			}
-			intervals := f.history(a, "").Traffic
-			for _, shares := range []api.Shares{f.overview(a).Now.ByGateway, intervals[len(intervals)-1].ByGateway} {
-				sum := shares.Devices["a"] + shares.Devices["b"] + shares.Devices["c"]
-				if !slices.Equal(slices.Sorted(maps.Keys(shares.Devices)), gateways) || sum != float64(devices) {
-					f.t.Errorf("shares: %+v; want %d devices at %q", shares, devices, gateways)
-				}
+			now := f.overview(a).Now.ByGateway.Devices
+			if !slices.Equal(slices.Sorted(maps.Keys(now)), gateways) || now["a"]+now["b"]+now["c"] != float64(devices) {
+				f.t.Errorf("got %v, want %d devices at %q", now, devices, gateways)
 			}
 		}
 		time.Sleep(2 * time.Second)
@@ -209,6 +206,13 @@ func TestLinksAndSharesAfterAFailure(t *testing.T) {
 		f.last().Kill()
 		time.Sleep(12 * time.Second) // a cached reply is discarded after 10 s
 		want([]string{api.LinkDirect, api.LinkDown, api.LinkDown}, 3, "a", "b")
+
+		time.Sleep(time.Minute)
+		intervals := f.history(a, "").Traffic
+		mean := intervals[len(intervals)-1].ByGateway.Devices // c has run in this interval, which is not over
+		if sum := mean["a"] + mean["b"] + mean["c"]; len(mean) != 3 || sum < 1.5 || sum > 3.2 {
+			f.t.Errorf("averages so far: %v; want nearly 3 devices at three gateways", mean)
+		}
 	})
 }
 

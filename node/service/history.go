@@ -66,7 +66,10 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 	for i := range out.Traffic {
 		step := &out.Traffic[i]
 		if step.Devices = math.Round(step.Devices*10) / 10; q.Device == nil && step.Time.Add(a.Step).After(now) {
-			step.Devices, a.Shares[i].Devices = s.connectedAt(q.Gateway)
+			step.Devices = float64(s.connectedAt(q.Gateway))
+			for id := range a.Shares[i].Devices { // average over the part of the interval that has passed
+				a.Shares[i].Devices[id] *= a.Step.Seconds() / max(now.Sub(step.Time).Seconds(), 1)
+			}
 		}
 		step.ByGateway = namedShares(a.Shares[i], name)
 		out.Rx, out.Tx = out.Rx+step.Rx, out.Tx+step.Tx
@@ -207,24 +210,14 @@ func (s *Service) sessionRecords(q history.Query, all []history.SessionRecord, n
 	return some, out[max(0, len(out)-maxHistoryRows):]
 }
 
-// connectedAt counts the devices connected to a gateway, or to any gateway if the ID is zero. The map has the count of each such
-// gateway that is alive.
-func (s *Service) connectedAt(gateway cluster.GatewayID) (total float64, alive map[cluster.GatewayID]float64) {
-	alive = map[cluster.GatewayID]float64{}
-	for _, g := range s.sessions.Gateways() {
-		if gateway.IsZero() || g.Node == gateway {
-			alive[g.Node] = 0
-		}
-	}
+// connectedAt counts the devices connected to a gateway, or to any gateway if the ID is zero.
+func (s *Service) connectedAt(gateway cluster.GatewayID) (n int) {
 	for _, row := range s.sessions.Connected() {
 		if gateway.IsZero() || row.Owner == gateway {
-			total++
-		}
-		if _, ok := alive[row.Owner]; ok {
-			alive[row.Owner]++
+			n++
 		}
 	}
-	return total, alive
+	return n
 }
 
 // namedShares returns the API form of shares, rounded to one decimal. It adds up gateways that have the same name, such as a

@@ -6,7 +6,7 @@ import { clock, dayOfYear, seconds } from "./format"
 import { type Band, type Measure, roundUp, type Sample } from "./series"
 
 /** The space around the bands, in pixels. */
-export const margin = { top: 8, right: 16, bottom: 26, left: 62 }
+export const margin = { top: 8, right: 26, bottom: 26, left: 62 }
 
 export interface CanvasProps {
   samples: Sample[]

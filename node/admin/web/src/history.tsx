@@ -189,7 +189,8 @@ function HistoryPlots({
     () => (h.device ? deviceBands(plot.samples) : bandsOf(plot.samples, h.gateway)),
     [plot.samples, gateways.value.length],
   )
-  const devices = (s: Sample) => (s.to - s.from < h.step * 1000 ? "now" : `on average over ${duration(h.step * 1000)}`),
+  const devices = (s: Sample) =>
+      s.to - s.from < h.step * 1000 ? "on average so far" : `on average over ${duration(h.step * 1000)}`,
     traffic = (s: Sample) => `${rate(s.rx)} in, ${rate(s.tx)} out; ${bytes(h.rx + h.tx)} in the whole period`
   return (
     <Plots
