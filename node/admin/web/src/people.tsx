@@ -61,7 +61,7 @@ function Details({ person: p }: { person: PersonDetails }) {
           <Facts
             of={{
               "Name in rules": <code>{p.selector}</code>,
-              Groups: p.groups?.length ? p.groups.map(g => <Badge>{g}</Badge>) : <span class="soft">none</span>,
+              Groups: p.groups?.join(", ") || <span class="soft">none</span>,
               Rules: p.rules?.length ? (
                 p.rules.map(r => (
                   <div>
