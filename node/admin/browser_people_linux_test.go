@@ -39,9 +39,9 @@ func TestBrowserPeople(t *testing.T) {
 	anna.see("none for this person or their groups")
 
 	anna.goTo("")
-	anna.click("Settings", "Users", "Disable bob")
+	anna.click("Users", "Disable bob")
 	anna.see("This disables 3 devices")
-	anna.click("Disable user") // the fourth click
+	anna.click("Disable user") // the third click
 	anna.see("Disabled bob.")
 	if out := g.CLI("device", "list"); strings.Count(out, "disabled") != 3 {
 		t.Errorf("after offboarding:\n%s", out)
