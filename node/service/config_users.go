@@ -156,7 +156,8 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 	return err
 }
 
-// people returns a copy of all in which the local users are as after the edits.
+// people returns a copy of all in which the local users are as after the edits. A user whom the edits disable still counts as
+// enabled, so that an expectation cannot prevent the disabling, as in ChangeUser.
 func (p *userPlan) people(all cluster.People) cluster.People {
 	if len(p.edits) == 0 {
 		return all
@@ -168,7 +169,9 @@ func (p *userPlan) people(all cluster.People) cluster.People {
 		}
 	}
 	for id, u := range p.after {
-		out[id] = cluster.Person{ID: id, Source: cluster.SourceLocal, Name: u.Name, Groups: u.Groups, Disabled: u.Disabled}
+		was, exists := all[id]
+		disabled := (u.Disabled || u.Suspended) && (was.Disabled || !exists)
+		out[id] = cluster.Person{ID: id, Source: cluster.SourceLocal, Name: u.Name, Groups: u.Groups, Disabled: disabled}
 	}
 	return out
 }

@@ -163,8 +163,11 @@ func changedFields(was, is api.NewReceiver) (fields []string) {
 		}
 	}
 	for _, f := range [][3]string{
-		{"url", was.URL, is.URL}, {"secret", was.Secret, is.Secret}, {"ca", was.CA, is.CA},
-		{"certificate", was.Certificate, is.Certificate}, {"key", was.Key, is.Key},
+		{"url", was.URL, is.URL},
+		{"secret", was.Secret, is.Secret},
+		{"ca", was.CA, is.CA},
+		{"certificate", was.Certificate, is.Certificate},
+		{"key", was.Key, is.Key},
 	} {
 		if f[1] != f[2] {
 			fields = append(fields, f[0])
