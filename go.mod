@@ -59,6 +59,8 @@ require github.com/cloudflare/circl v1.6.5
 
 require github.com/coder/websocket v1.8.15
 
+require github.com/andybalholm/brotli v1.3.0
+
 require (
 	filippo.io/hpke v0.4.0 // indirect
 	github.com/Azure/go-ntlmssp v0.1.1 // indirect

@@ -2,12 +2,17 @@ package admin
 
 import (
 	"bytes"
+	"compress/gzip"
+	"io"
+	"net/http/httptest"
 	"net/url"
 	"os"
 	"regexp"
 	"strings"
 	"testing"
 	"testing/fstest"
+
+	"github.com/andybalholm/brotli"
 )
 
 // TestDocsLinks fails if a link in the rendered documentation, or a link from the page to it, leads nowhere.
@@ -64,6 +69,28 @@ func TestDocsInSubdirectories(t *testing.T) {
 	for _, want := range []string{`<img src="../images/map.png"`, `<a href="./">`, `href="../../app.css"`} {
 		if page := string(files["/docs/tutorials/"].plain); !strings.Contains(page, want) {
 			t.Errorf("the page lacks %s:\n%s", want, page)
+		}
+	}
+}
+
+func TestPageIsSentInAnAcceptedEncoding(t *testing.T) {
+	want := pageFiles()["/app.js"].plain
+	for accepted, encoding := range map[string]string{"": "", "gzip": "gzip", "gzip, deflate, br, zstd": "br"} {
+		r, w := httptest.NewRequest("GET", "/app.js", nil), httptest.NewRecorder()
+		r.Header.Set("Accept-Encoding", accepted)
+		serveFiles(pageFiles).ServeHTTP(w, r)
+		if got := w.Header().Get("Content-Encoding"); got != encoding {
+			t.Fatalf("with %q the encoding is %q, want %q", accepted, got, encoding)
+		}
+		var body io.Reader = w.Body
+		switch encoding {
+		case "br":
+			body = brotli.NewReader(body)
+		case "gzip":
+			body, _ = gzip.NewReader(body)
+		}
+		if got, err := io.ReadAll(body); err != nil || !bytes.Equal(got, want) {
+			t.Errorf("with %q: %d bytes, %v; want the %d bytes of app.js", accepted, len(got), err, len(want))
 		}
 	}
 }

@@ -309,7 +309,8 @@ var dist embed.FS
 
 // pageFile is a file of the page, ready to be sent.
 type pageFile struct {
-	plain, compressed []byte
+	plain, gzip       []byte
+	brotli            []byte // nil if there is no such version
 	etag, contentType string
 }
 
@@ -318,7 +319,7 @@ func newPageFile(plain []byte, contentType string) pageFile {
 	z := gzip.NewWriter(&compressed)
 	_, _ = z.Write(plain) // writing to memory cannot fail
 	_ = z.Close()
-	return pageFile{plain, compressed.Bytes(), fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain)), contentType}
+	return pageFile{plain: plain, gzip: compressed.Bytes(), etag: fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain)), contentType: contentType}
 }
 
 // pageFiles returns the page's files by URL path. It loads them on first use, so an unused page costs no memory.
@@ -326,13 +327,18 @@ var pageFiles = sync.OnceValue(func() map[string]pageFile {
 	files := map[string]pageFile{}
 	names, _ := fs.Glob(dist, "web/dist/*") // reading an embed.FS cannot fail
 	for _, name := range names {
+		if path.Ext(name) == ".br" {
+			continue
+		}
 		plain, _ := dist.ReadFile(name)
 		contentType := mime.TypeByExtension(path.Ext(name))
 		if path.Ext(name) == ".js" { // the Windows registry may map .js to text/plain
 			contentType = "text/javascript; charset=utf-8"
 		}
 		url := "/" + strings.TrimSuffix(path.Base(name), "index.html")
-		files[url] = newPageFile(plain, contentType)
+		f := newPageFile(plain, contentType)
+		f.brotli, _ = dist.ReadFile(name + ".br") // only the large files have one
+		files[url] = f
 	}
 	return files
 })
@@ -351,9 +357,13 @@ func (files serveFiles) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.Set("Cache-Control", "no-cache") // so that a gateway update shows immediately
 	h.Set("ETag", f.etag)
 	h.Set("Vary", "Accept-Encoding")
-	if strings.Contains(r.Header.Get("Accept-Encoding"), "gzip") {
+	switch accepted := r.Header.Get("Accept-Encoding"); {
+	case f.brotli != nil && strings.Contains(accepted, "br"):
+		h.Set("Content-Encoding", "br")
+		body = f.brotli
+	case strings.Contains(accepted, "gzip"):
 		h.Set("Content-Encoding", "gzip")
-		body = f.compressed
+		body = f.gzip
 	}
 	r.Header.Del("Range")
 	http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(body))

@@ -4,12 +4,14 @@
 package main
 
 import (
+	"bytes"
 	"errors"
 	"log"
 	"os"
 	"path/filepath"
 	"strings"
 
+	"github.com/andybalholm/brotli"
 	esbuild "github.com/evanw/esbuild/pkg/api"
 )
 
@@ -60,7 +62,20 @@ func generate() (map[string][]byte, error) {
 	}
 	files := map[string][]byte{"src/types.ts": []byte(typeScript(names))}
 	for _, f := range built.OutputFiles {
-		files["dist/"+filepath.Base(f.Path)] = f.Contents
+		name := "dist/" + filepath.Base(f.Path)
+		files[name] = f.Contents
+		if strings.HasPrefix(name, "dist/app.") {
+			files[name+".br"] = compress(f.Contents)
+		}
 	}
 	return files, nil
+}
+
+// compress returns content in the Brotli format (RFC 7932). The best compression is too slow for a gateway to do at run time.
+func compress(content []byte) []byte {
+	var b bytes.Buffer
+	w := brotli.NewWriterLevel(&b, brotli.BestCompression)
+	_, _ = w.Write(content) // writing to memory cannot fail
+	_ = w.Close()
+	return b.Bytes()
 }

@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"compress/gzip"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -24,19 +23,19 @@ func TestCommittedPageIsCurrentAndSmall(t *testing.T) {
 			t.Errorf("%s is stale: run `go generate ./node/admin`", name)
 		}
 	}
-	var sent bytes.Buffer
+	sent := 0
 	embedded, _ := filepath.Glob("dist/*")
 	for _, name := range embedded {
 		content, ok := files[filepath.ToSlash(name)]
 		if !ok {
 			t.Errorf("%s is not generated, but would be served: remove it", name)
 		}
-		z := gzip.NewWriter(&sent)
-		_, _ = z.Write(content) // nothing can fail in memory
-		_ = z.Close()
+		if _, ok := files[filepath.ToSlash(name)+".br"]; !ok { // otherwise a browser gets the compressed file
+			sent += len(content)
+		}
 	}
-	if t.Logf("%d bytes compressed", sent.Len()); sent.Len() > maxPage {
-		t.Errorf("the page has %d bytes compressed, more than %d", sent.Len(), maxPage)
+	if t.Logf("%d bytes compressed", sent); sent > maxPage {
+		t.Errorf("the page has %d bytes compressed, more than %d", sent, maxPage)
 	}
 }
 
