@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 	"strings"
+	"unicode"
 
 	"github.com/go-ldap/ldap/v3"
 )
@@ -16,10 +17,18 @@ func NormalDN(text string) (string, bool) {
 	}
 	for _, rdn := range dn.RDNs {
 		for _, a := range rdn.Attributes {
-			a.Value = strings.ToLower(a.Value)
+			a.Value = strings.Map(lowerCase, a.Value)
 		}
 	}
 	return dn.String(), true
+}
+
+// lowerCase is like unicode.ToLower, but keeps U+0130, a capital I with a dot. Directories distinguish that letter from "i".
+func lowerCase(r rune) rune {
+	if r == '\u0130' {
+		return r
+	}
+	return unicode.ToLower(r)
 }
 
 // ShortName returns the first value of a DN, such as "ops" for cn=ops,dc=example,dc=com. Other text is returned unchanged.
