@@ -39,6 +39,9 @@ type Owner struct {
 	// Groups are the person's groups in the directory, sorted and not qualified. They are empty while the directory does not
 	// confirm the person. See User for local groups.
 	Groups []string `cbor:"6,keyasint,omitempty"`
+	// Unverified is set by ChangeOwner if it finds an ignored write of an evicted gateway. The caller clears the field when the
+	// directory confirms the person. Until then, rules treat the person as disabled.
+	Unverified bool `cbor:"7,keyasint,omitempty"`
 }
 
 // PersonID returns 32 hex digits that identify a person across all login methods.
@@ -141,8 +144,8 @@ func (s *Store) ChangeOwner(ctx context.Context, method, person string, change f
 		if err != nil {
 			return err
 		}
-		if ignored { // this write must not validate groups that an evicted gateway wrote
-			o.Groups = nil
+		if ignored { // this write must not validate what an evicted gateway wrote
+			o.Groups, o.Unverified = nil, true
 		}
 		change(&o)
 		o.Method, o.Person = method, person

@@ -119,7 +119,7 @@ func (s *Store) People() (People, error) {
 			}
 			ignored, err := v.ignored(txn, e.Get(fieldValue))
 			if ignored {
-				o.Groups, o.Disabled = nil, true
+				o.Groups, o.Unverified = nil, true
 			}
 			all[o.ID] = o.AsPerson()
 			return err
@@ -129,7 +129,7 @@ func (s *Store) People() (People, error) {
 
 // AsPerson converts the record of a person in a directory.
 func (o Owner) AsPerson() Person {
-	p := Person{ID: o.ID, Source: o.Method, Name: o.Name, Disabled: o.Disabled}
+	p := Person{ID: o.ID, Source: o.Method, Name: o.Name, Disabled: o.Disabled || o.Unverified}
 	for _, group := range o.Groups {
 		p.Groups = append(p.Groups, Qualify(o.Method, group))
 	}

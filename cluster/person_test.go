@@ -33,6 +33,19 @@ func TestConcurrentGroupChanges(t *testing.T) {
 	wantPeople(t, a, "anna[dev sales]")
 }
 
+func TestNamesakeGetsNoConcurrentGroups(t *testing.T) {
+	c, ctx := newCrew(t, 2), t.Context()
+	a, b := c.all[0], c.all[1]
+	check(t, a.AddUser(ctx, "anna", RoleAdmin, "old", "dev"))
+	converge(t, a, b)
+	check(t, a.RemoveUser(ctx, "anna"))
+	check(t, a.AddUser(ctx, "anna", RoleAdmin, "new"))
+	c.clock.move(time.Minute)
+	check(t, b.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"ops"}}}))
+	converge(t, a, b)
+	wantPeople(t, b, "anna[]")
+}
+
 func TestEvictedGatewayGrantsNoGroups(t *testing.T) {
 	c, ctx := newCrew(t, 3), t.Context()
 	a, b, evicted := c.all[0], c.all[1], c.all[2]
@@ -50,13 +63,13 @@ func TestEvictedGatewayGrantsNoGroups(t *testing.T) {
 	converge(t, a, b)
 	wantPeople(t, a, "anna[staff] bob[]disabled carl[]disabled")
 
-	// Other changes by a member do not validate the groups.
+	// Other changes by a member validate neither the groups nor the person.
 	check(t, a.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"dev"}}}))
 	check(t, a.ChangeOwner(ctx, SourceLDAP, "carl", func(*Owner) {}))
-	wantPeople(t, a, "anna[dev staff] bob[]disabled carl[]")
+	wantPeople(t, a, "anna[dev staff] bob[]disabled carl[]disabled")
 
 	check(t, a.ChangeUser(ctx, "anna", joinOps))
-	wantPeople(t, a, "anna[dev ops staff] bob[]disabled carl[]")
+	wantPeople(t, a, "anna[dev ops staff] bob[]disabled carl[]disabled")
 }
 
 // A person chooses their name at some providers. No name may be read as the ID of another person, or as ports.

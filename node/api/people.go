@@ -18,7 +18,7 @@ type Person struct {
 	Source   string   `json:"source"`   // "local", "ldap" or "oidc"
 	Selector string   `json:"selector"` // names exactly this person in a rule
 	Groups   []string `json:"groups"`   // the Group.Name of each group, sorted
-	Disabled bool     `json:"disabled"` // the person's devices cannot connect
+	Disabled bool     `json:"disabled"` // no rule selects the person's devices by user or group
 	Devices  int      `json:"devices"`  // number of devices that the person owns
 }
 

@@ -372,6 +372,7 @@ func (m *Manager) copyToOwner(ctx context.Context, login string) error {
 	}
 	return m.store.ChangeOwner(ctx, g.Method, g.Person, func(o *cluster.Owner) {
 		o.Name, o.Disabled, o.Secret, o.Groups = g.Name, false, next.encode(), next.AllGroups
+		o.Unverified = false
 	})
 }
 
@@ -410,10 +411,17 @@ func (m *Manager) renewOwner(ctx context.Context, c api.Caller) error {
 // concurrently or during a partition. It also creates the record of a person to whom an administrator has assigned a first
 // device. logins must be sorted oldest first.
 func (m *Manager) adoptLatestLogins(ctx context.Context, logins []cluster.Grant) error {
+	if len(logins) == 0 {
+		return nil
+	}
+	resources, err := m.OwnedResources()
+	if err != nil {
+		return err
+	}
 	for _, g := range slices.Backward(logins) {
 		id := cluster.PersonID(g.Method, g.Person)
 		o, err := m.store.Owner(id)
-		if err == nil && (o.ID != "" || len(m.DevicesOf(id)) > 0) && g.Created.After(ownerStateOf(o).LoggedIn) {
+		if err == nil && (o.ID != "" || len(resources[id].Devices) > 0) && g.Created.After(ownerStateOf(o).LoggedIn) {
 			err = m.copyToOwner(ctx, g.ID.String())
 		}
 		if err != nil && !errors.Is(err, errEnded) {
@@ -454,7 +462,7 @@ func (m *Manager) recordAnswer(ctx context.Context, r recheckRound, q recheckQue
 			} else if v == undecided && next.Failures == 0 {
 				s.Issued = time.Time{}
 			}
-			o.Groups = s.groupsAfter(v, o.Groups, r.start)
+			o.Groups, o.Unverified = s.groupsAfter(v, o.Groups, r.start), o.Unverified && v != confirmed
 			s, o.Disabled = s.after(v, o.Disabled, r.grace)
 			if q.method == api.ByOIDC && o.Disabled && s.Unconfirmed >= retentionRounds {
 				s.Handle = ""

@@ -72,3 +72,24 @@ func TestGroupsOfRulesAreStoredFirst(t *testing.T) {
 		}
 	})
 }
+
+func TestOnlyTheDirectoryVerifiesAnOwner(t *testing.T) {
+	withGateway(t, func(t *testing.T, g gateway) {
+		const all = "anna bob carl"
+		p := g.newProvider()
+		logins := p.addOwners("anna", "bob", "carl")
+		for name := range strings.FieldsSeq(all) {
+			p.changeOwner(name, func(o *cluster.Owner, _ *ownerState) { o.Unverified = true })
+		}
+		p.answers["bob"], p.answers["carl"] = &directory.Fault{}, &directory.Fault{}
+		p.logIn("carl", "carl!")
+		p.round(all)
+		people, err := g.store.People()
+		must(t, err)
+		for _, l := range logins {
+			if got := people[l.ID].Disabled; got != (l.Name == "bob") {
+				t.Errorf("%s counts as disabled: %v", l.Name, got)
+			}
+		}
+	})
+}
