@@ -205,5 +205,8 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 	if err = s.changingDevices(ctx, force || !retags, after, write); err == nil && c.Networks != nil {
 		s.log.Info("networks behind device set", "device", devices[0].Name, "networks", c.Networks)
 	}
+	if err == nil && setsOwner {
+		s.cfg.Access.RegisterAssignedOwner(ctx, ownerAfter(cluster.Device{}, c.Details))
+	}
 	return err
 }

@@ -2,6 +2,7 @@ package access
 
 import (
 	"cmp"
+	"context"
 	"slices"
 	"time"
 
@@ -17,11 +18,33 @@ func (m *Manager) People() (cluster.People, error) {
 	d := m.usableDirectory()
 	for _, g := range slices.Backward(logins) { // the latest login first
 		id := cluster.PersonID(g.Method, g.Person)
-		if _, known := people[id]; !known && !g.Void && !m.expired(g) && m.directoryRole(d, g) != "" {
+		if _, known := people[id]; !known && m.isDirectoryLogin(d, g) {
 			people[id] = cluster.Owner{ID: id, Method: g.Method, Name: g.Name, Groups: directoryStatusOf(g).AllGroups}.AsPerson()
 		}
 	}
 	return people, cmp.Or(err1, err2)
+}
+
+// RegisterAssignedOwner is called after a device was assigned to the person with the given ID, which may be "". If the person is
+// in a directory and has no owner record, it creates the record from their latest login. Otherwise a person who logs out before the
+// next round would never be rechecked. It only logs errors, because the next round tries again.
+func (m *Manager) RegisterAssignedOwner(ctx context.Context, id string) {
+	if o, err := m.store.Owner(id); id == "" || err == nil && o.ID != "" {
+		return
+	}
+	logins, err := m.store.Grants(cluster.GrantLogin)
+	d := m.usableDirectory()
+	logins = slices.DeleteFunc(logins, func(g cluster.Grant) bool {
+		return cluster.PersonID(g.Method, g.Person) != id || !m.isDirectoryLogin(d, g)
+	})
+	if err := cmp.Or(err, m.adoptLatestLogins(context.WithoutCancel(ctx), logins)); err != nil {
+		m.cfg.Log.Error("cannot register the owner of a device", "err", err)
+	}
+}
+
+// isDirectoryLogin reports whether g is a valid login of a person in a directory.
+func (m *Manager) isDirectoryLogin(d api.Directory, g cluster.Grant) bool {
+	return !g.Void && !m.expired(g) && m.directoryRole(d, g) != ""
 }
 
 // RoleGroups returns the qualified names of the directory groups that have a role.
