@@ -22,7 +22,6 @@ type privileges struct {
 	rules    []cluster.Rule        // all rules
 	tagRoles map[string][]string   // see cluster.SettingTagRoles
 	isNamed  func(netip.Addr) bool // see cluster.Store.NamedByRules
-	people   cluster.People
 }
 
 // restrictedRole returns the caller's role; "" for an administrator and on the control socket.
@@ -56,7 +55,7 @@ func (s *Service) checkPrivileges(ctx context.Context, check func(privileges) er
 	if err != nil {
 		return err
 	}
-	return check(privileges{role, c.Rules, tagRoles, isNamed, c.People})
+	return check(privileges{role, c.Rules, tagRoles, isNamed})
 }
 
 // named reports whether the matches function returns true for the source or destination of any rule.
@@ -90,18 +89,6 @@ func (p privileges) mayAssignOwner(id string) error {
 		"the role %s may not choose this owner, because rules give access by user or group", p.role)
 }
 
-// namesOwner reports whether a rule names the person with the given ID, which may be "", or one of the person's groups. If the
-// person is in a directory and their groups are not known, any group of a directory counts.
-func (p privileges) namesOwner(id string) bool {
-	owner := p.people[id]
-	owner.ID = id
-	groupsUnknown := owner.Source != cluster.SourceLocal && len(owner.Groups) == 0
-	return id != "" && p.named(func(e cluster.Selector) bool {
-		source, _ := cluster.SplitSource(e.Group())
-		return e.Selects(owner) || groupsUnknown && e.Kind == cluster.SelectGroup && source != ""
-	})
-}
-
 // mayAssignDetails is mayAssign and mayAssignOwner for a new device. The write reports invalid details later.
 func (p privileges) mayAssignDetails(details map[string]string) error {
 	normal, _ := cluster.NormalDetails(details)
@@ -129,8 +116,8 @@ func (p privileges) mayGrantAccess(action string, d cluster.Device) error {
 		reason = "it has networks behind it"
 	case d.RuleID != "" && p.named(func(e cluster.Selector) bool { return e.Device == d.RuleID }):
 		reason = "a rule refers to it"
-	case p.namesOwner(d.OwnerID):
-		reason = "a rule refers to its owner, or to a group of its owner"
+	case p.mayAssignOwner(d.OwnerID) != nil:
+		reason = "it has an owner, and rules give access by user or group"
 	case refused:
 		hint, reason = refusal.Hint, refusal.Message
 	default:
