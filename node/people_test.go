@@ -2,6 +2,7 @@ package node_test
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -42,6 +43,16 @@ func wantRules(t *testing.T, g *nodetest.Gateway, want string) {
 	}
 }
 
+// wantExported checks that the exported configuration has a rule with the given source.
+func wantExported(t *testing.T, g *nodetest.Gateway, from string) {
+	t.Helper()
+	config, err := g.Config(t.Context(), false)
+	noError(t, err)
+	if !slices.ContainsFunc(config.Rules.Rules, func(r api.NewRule) bool { return r.From == from }) {
+		t.Errorf("no rule from %s in %+v", from, config.Rules.Rules)
+	}
+}
+
 func TestRulesFollowLDAPGroups(t *testing.T) {
 	t.Parallel()
 	s, dn := directorytest.OpenLDAP(t), directorytest.DN
@@ -61,9 +72,11 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		c.must(a.RevokeLogin(ctx, logins[0].Login))
 		c.Enrol(a, "desk")
 		c.must(a.SetDetails(ctx, api.DetailChange{Devices: []string{"desk"}, Details: api.Details{Owner: new(logins[1].ID + " vera")}}))
+		c.must(a.RevokeLogin(ctx, logins[1].Login)) // she must be rechecked without a login
 		allow(t, a, "group:ops", "server")
 		allow(t, a, "group:dev", "server")
 		time.Sleep(time.Second)
+		wantAllowed(t, true, "desk", "server", c.gateways...) // vera's first device was assigned to her
 		wantPings := func(want bool) {
 			t.Helper()
 			for _, d := range clients {
@@ -97,6 +110,8 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		wantAllowed(t, true, "local", "desk", a)
 		wantAllowed(t, false, "ursula.pc0", "desk", a)
 		wantRules(t, a, "group:local/ops")
+		allow(t, a, "user:ldap/ursula", "desk")
+		wantExported(t, a, "user:ldap/ursula@"+logins[0].ID)
 
 		s.Set(t, dn("ops"), "member", dn("alice"))
 		time.Sleep(time.Until(time.Now().Truncate(5 * time.Minute).Add(5*time.Minute + 300*time.Millisecond)))
@@ -104,7 +119,7 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		if !clients[0].Ping(nodetest.Inner, time.Second) {
 			t.Error("the client has lost its tunnel")
 		}
-		wantAllowed(t, true, "desk", "server", c.gateways...) // vera's first device was assigned to her
+		wantAllowed(t, true, "desk", "server", c.gateways...)
 
 		admin := s.Admin(t)
 		c.must(admin.Del(ldap.NewDelRequest(dn("dev"), nil)))
@@ -134,13 +149,19 @@ func TestRulesByLocalUserAndGroup(t *testing.T) {
 		w.Enrol(a, "printer")
 		w.Enrol(a, "server")
 		change(api.UserChange{Join: []string{"ops"}})
-		allow(t, a, "user:anna", "printer")
 		allow(t, a, "group:ops", "server")
 		change(api.UserChange{Leave: []string{"ops"}})
+		operator := api.WithCaller(ctx, api.Caller{Role: api.RoleOperator, Origin: pageOrigin})
+		if _, err := a.RekeyDevice(operator, "anna.pc", api.NewKey{PublicKey: newPublicKey()}); !refused(err, "the role operator may not") {
+			t.Errorf("rekey the device of a possible member: %v", err)
+		}
+		allow(t, a, "user:anna", "printer")
+		time.Sleep(300 * time.Millisecond)
+		wantExported(t, a, "user:local/anna")
+		wantExported(t, a, "group:local/ops")
 		want("anna.pc", true, false)
 
 		// An operator can neither choose the owner nor take over her device.
-		operator := api.WithCaller(ctx, api.Caller{Role: api.RoleOperator, Origin: pageOrigin})
 		ownedBy := func(id string) api.Details { return api.Details{Owner: new(id + " anna")} }
 		for what, err := range map[string]error{
 			"add":    second(a.AddDevice(operator, api.NewDevice{Name: "mine", PublicKey: newPublicKey(), Details: ownedBy(l.ID)})),

@@ -169,7 +169,7 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 	}
 	out := &api.ConfigRules{Defaults: ruleDefaults(c.Defaults), Rules: []api.NewRule{}}
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
-		out.Rules = append(out.Rules, writtenRule(c, r))
+		out.Rules = append(out.Rules, exportedRule(c, r))
 	}
 	slices.SortFunc(out.Rules, func(a, b api.NewRule) int {
 		return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(a.To, b.To), cmp.Compare(a.Expect, b.Expect))

@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/admin/directory"
 	"gatemesh/node/api"
+	"gatemesh/node/network"
 )
 
 // ListPeople implements [api.ListPeople].
@@ -166,6 +167,9 @@ func findPerson(people cluster.People, name string) (cluster.Person, error) {
 func findGroup(groups []api.Group, text string) (id string, err error) {
 	source, name := cluster.SplitSource(text)
 	dn, isDN := directory.NormalDN(name)
+	if source == cluster.SourceLDAP && isDN { // the short name of another group may imitate the DN
+		return cluster.Qualify(source, dn), nil
+	}
 	var found []api.Group
 	var selectors []string
 	for _, g := range groups {
@@ -179,8 +183,6 @@ func findGroup(groups []api.Group, text string) (id string, err error) {
 		return found[0].ID, nil
 	case len(found) > 1:
 		return "", api.Errorf(api.Ambiguous, "choose one of "+api.NameFew(selectors), "several groups are called %.70q", text)
-	case source == cluster.SourceLDAP && isDN:
-		return cluster.Qualify(source, dn), nil
 	case source == cluster.SourceOIDC:
 		return text, nil
 	}
@@ -216,6 +218,27 @@ func (e *ruleEnds) bindPeople(end cluster.Selector) (cluster.Selector, error) {
 	p, err := findPerson(people, end.Name)
 	end.Name, end.Person = cluster.Qualify(p.Source, p.Name), p.ID
 	return end, err
+}
+
+// exportedRule returns a rule for a configuration document. Such a document may be applied after a person or group has gone, and
+// must then not select a namesake. So local names have their source, and people in a directory, who may choose their name, have
+// their ID.
+func exportedRule(c *network.CompiledRules, r cluster.Rule) api.NewRule {
+	text := func(end cluster.Selector) string {
+		if end.Kind != cluster.SelectUser && end.Kind != cluster.SelectGroup {
+			return c.Text(end)
+		}
+		if p := c.People[end.Person]; p.Source == cluster.SourceLocal {
+			end.Name, end.Person = p.Name, ""
+		}
+		if source, _ := cluster.SplitSource(end.Name); source == "" && end.Person == "" {
+			end.Name = cluster.SourceLocal + "/" + end.Name
+		}
+		return end.String()
+	}
+	out := writtenRule(c, r)
+	out.From, out.To = text(r.From), text(r.To)
+	return out
 }
 
 // checkGroup refuses a group that is not among e.groups.

@@ -1,0 +1,15 @@
+package service
+
+import (
+	"testing"
+
+	"gatemesh/node/api"
+)
+
+func TestFindGroupIgnoresNameThatImitatesDN(t *testing.T) {
+	const want = "ldap/cn=ops,dc=example"
+	imitation := describeGroup(`ldap/cn=cn=ops\,dc=example,ou=teams,dc=example`)
+	if got, err := findGroup([]api.Group{imitation}, want); got != want || err != nil {
+		t.Errorf("got %q, %v; want %q", got, err, want)
+	}
+}
