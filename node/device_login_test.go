@@ -30,7 +30,7 @@ func withLoginFleet(t *testing.T, name string, gateways int, devices string, tes
 		f, ctx, g := loginFleet{plain, plain.devices[0], plain.devices[1]}, plain.t.Context(), plain.gateways[0]
 		succeeds(g.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd", Role: api.RoleUser, Groups: []string{"staff"}}))
 		owner := annaAt(f.t, g).ID + " anna"
-		f.ok(g.SetDetails(ctx, api.DetailChange{Devices: []string{"d1"}, Tag: []string{"laptop"}, Details: api.Details{Owner: &owner}}))
+		f.ok(errorOf(g.SetDetails(ctx, api.DetailChange{Devices: []string{"d1"}, Tag: []string{"laptop"}, Details: api.Details{Owner: &owner}})))
 		f.changeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Allow}})
 		f.wantOpen("without a requirement", true)
 		succeeds(g.RequireLogin(ctx, api.LoginRequirementChange{Devices: devices, Lifetime: 60}))
@@ -182,7 +182,7 @@ func TestDeviceLogin(t *testing.T) {
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
 		change := func(ctx context.Context, c api.DetailChange) error {
 			c.Devices = []string{"d1"}
-			return g.SetDetails(ctx, c)
+			return errorOf(g.SetDetails(ctx, c))
 		}
 		for _, c := range []api.DetailChange{
 			{Untag: []string{"laptop"}},
@@ -229,7 +229,7 @@ func (c *company) loggedIn(device string) (gateways string) {
 }
 
 func (c *company) requireLogin(device string, lifetime time.Duration) {
-	c.must(c.gateways[0].SetDetails(c.t.Context(), api.DetailChange{Devices: []string{device}, Tag: []string{"pc"}}))
+	c.must(errorOf(c.gateways[0].SetDetails(c.t.Context(), api.DetailChange{Devices: []string{device}, Tag: []string{"pc"}})))
 	succeeds(c.gateways[0].RequireLogin(c.t.Context(), api.LoginRequirementChange{Devices: "tag:pc", Lifetime: int(lifetime.Seconds()), Force: true}))
 }
 

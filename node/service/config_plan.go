@@ -168,10 +168,8 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 		return nil, err
 	}
 	out := &api.ConfigRules{Defaults: ruleDefaults(c.Defaults), Rules: []api.NewRule{}}
-	groups := s.ruleEnds(c).groups()
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
-		r.From, r.To = unambiguousGroup(groups, r.From), unambiguousGroup(groups, r.To)
-		out.Rules = append(out.Rules, writtenRule(c, r))
+		out.Rules = append(out.Rules, exportedRule(c, r))
 	}
 	slices.SortFunc(out.Rules, func(a, b api.NewRule) int {
 		return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(a.To, b.To), cmp.Compare(a.Expect, b.Expect))

@@ -176,16 +176,6 @@ func (p *userPlan) people(all cluster.People) cluster.People {
 	return out
 }
 
-// unambiguousGroup returns end, with the source "local" if its name alone would select a directory's group or be ambiguous.
-func unambiguousGroup(groups []api.Group, end cluster.Selector) cluster.Selector {
-	if source, _ := cluster.SplitSource(end.Name); end.Kind == cluster.SelectGroup && source == "" {
-		if id, _ := findGroup(groups, end.Name); id != end.Name {
-			end.Name = cluster.SourceLocal + "/" + end.Name
-		}
-	}
-	return end
-}
-
 // checkAdmins refuses a plan that takes away the last administrator, or the caller's own access. Force allows both, except that
 // the last administrator can be taken away only on the control socket, as in checkNotLastAdmin.
 func (s *Service) checkAdmins(ctx context.Context, p *userPlan, force bool) (err error) {

@@ -283,5 +283,8 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 	if err = s.changingDevices(ctx, force || !retags, after, write); err == nil && c.Networks != nil && len(devices) > 0 && !cluster.IsDryRun(ctx) {
 		s.log.Info("networks behind device set", "device", devices[0].Name, "networks", c.Networks)
 	}
+	if err == nil && setsOwner && !cluster.IsDryRun(ctx) {
+		s.cfg.Access.RegisterAssignedOwner(ctx, ownerAfter(cluster.Device{}, c.Details))
+	}
 	return err
 }

@@ -65,8 +65,10 @@ func TestSecretsStayWithTheirServer(t *testing.T) {
 }
 
 // localLDAP and localOpenID return clients for servers on loopback.
-func localLDAP(s api.LDAP) LDAP     { return LDAP{s, outbound.Dialer{AllowLocal: true}} }
-func localOpenID(s api.OIDC) OpenID { return OpenID{s, outbound.Dialer{AllowLocal: true}} }
+func localLDAP(s api.LDAP) LDAP { return LDAP{s, outbound.Dialer{AllowLocal: true}} }
+func localOpenID(s api.OIDC) OpenID {
+	return OpenID{OIDC: s, Dialer: outbound.Dialer{AllowLocal: true}}
+}
 
 func TestLocalServersAreRefused(t *testing.T) {
 	ldap := LDAP{LDAP: api.LDAP{URL: "ldaps://localhost:1"}}.Test(t.Context(), "")

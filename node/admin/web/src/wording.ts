@@ -108,6 +108,7 @@ const flags: [phrase: string, words: string][] = [
   ["--from and --to", "the sender and the recipients"],
   ["ports in --to", "ports in the destination"],
   ["with --cert and its unencrypted key with --key", "and its unencrypted key"],
+  ["use --cert and --key to give", "give"],
   [" with --cert and --key", ""],
   [" with --secret", ""],
   ["--user and --secret", "the user and the password"],
