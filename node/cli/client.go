@@ -296,9 +296,13 @@ func readSecretFile(path string) (string, error) {
 		return "", err
 	}
 	defer f.Close()
+	return readSecret(f)
+}
+
+func readSecret(f *os.File) (string, error) {
 	b, err := io.ReadAll(io.LimitReader(f, maxSecretFile+1))
 	if err == nil && len(b) > maxSecretFile {
-		err = fmt.Errorf("%s is larger than %d bytes", path, maxSecretFile)
+		err = fmt.Errorf("%s is larger than %d bytes", f.Name(), maxSecretFile)
 	}
 	return string(b), err
 }

@@ -25,6 +25,8 @@ import (
 
 var mergeFlag = &cli.BoolFlag{Name: "merge", Usage: "only add and change; keep everything that the file omits"}
 
+var secretsDirFlag = &cli.StringFlag{Name: "secrets-dir", Usage: "`DIR` the only directory that file:PATH may read", DefaultText: "the file's directory"}
+
 func configCommand() *cli.Command {
 	return &cli.Command{
 		Name: "config", Usage: "keep the cluster's configuration in a TOML file",
@@ -39,17 +41,17 @@ func configCommand() *cli.Command {
 			{
 				Name: "diff", Usage: "show what apply would change", ArgsUsage: "FILE|-",
 				Description: "The exit status is 0 without differences, 1 with differences, 2 after an error.",
-				Flags:       []cli.Flag{mergeFlag, jsonFlag}, Action: configDiff,
+				Flags:       []cli.Flag{mergeFlag, secretsDirFlag, jsonFlag}, Action: configDiff,
 			},
 			{
 				Name: "apply", Usage: "change the cluster to match a file", ArgsUsage: "FILE|-",
 				Description: "Devices are matched by key, else by name. Sections and fields that the file omits stay as they are,\n" +
 					"but without --merge a device needs its key, and is enabled unless the file says otherwise.\n" +
 					"If a section omits some of its objects, --merge keeps them and --remove removes them.\n" +
-					"A secret may be written as file:PATH, relative to the file, or as env:NAME. This command reads it, not the gateway.",
+					"A secret may be written as file:PATH or env:GATEMESH_SECRET_NAME. This command reads the secret, not the gateway.",
 				Flags: []cli.Flag{
 					&cli.BoolFlag{Name: "dry-run", Usage: "show the changes without making them"},
-					mergeFlag,
+					mergeFlag, secretsDirFlag,
 					&cli.BoolFlag{Name: "remove", Usage: "remove the objects that the file's sections omit"},
 					&cli.BoolFlag{Name: "force", Usage: "apply even if it locks you out, leaves no administrator, or removes a network that is in use"},
 					&cli.BoolFlag{Name: "detailed-exitcode", Usage: "exit with 3 if anything has changed, or would with --dry-run, and with 0 if not"},
@@ -228,6 +230,10 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 	if err != nil {
 		return out, err
 	}
+	secretsDir := c.String("secrets-dir")
+	if secretsDir == "" && path != "-" {
+		secretsDir = filepath.Dir(path)
+	}
 	err = ask(c, func(s *api.Client) error {
 		settings, err := api.ListSettings.Call(c.Context, s, "", nil)
 		if err != nil {
@@ -240,7 +246,7 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		slices.Sort(names)
 		cfg, err := fromFile(b, path, names)
 		if err == nil {
-			err = resolveReferences(&cfg, filepath.Dir(path))
+			err = resolveReferences(&cfg, secretsDir)
 		}
 		if err != nil {
 			return err

@@ -1,9 +1,10 @@
 package cli
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"reflect"
 	"strings"
 
@@ -18,7 +19,11 @@ const (
 	literalPrefix = "literal:" // the rest is the value, even if it starts with one of these prefixes
 )
 
-// resolveReferences replaces the references in cfg by their values. Relative paths start at dir.
+// secretEnvPrefix starts the name of every variable that a reference may read.
+const secretEnvPrefix = "GATEMESH_SECRET_"
+
+// resolveReferences replaces the references in cfg by their values. The author of a file may be somebody else, who could send
+// these values to a receiver. References therefore read only variables with secretEnvPrefix, and files within dir; "": no files.
 func resolveReferences(cfg *api.Config, dir string) error {
 	return replaceReferences(cfg, func(value string, f reflect.StructField) (string, error) {
 		return resolveReference(value, dir, f.Tag.Get("reference") == "line")
@@ -29,12 +34,12 @@ func resolveReferences(cfg *api.Config, dir string) error {
 // variable cannot clear a secret.
 func resolveReference(text, dir string, oneLine bool) (value string, err error) {
 	if name, ok := strings.CutPrefix(text, envReference); ok {
+		if !strings.HasPrefix(name, secretEnvPrefix) {
+			return "", api.Hintf("use a variable whose name starts with "+secretEnvPrefix, "a configuration file may not read %.200q", text)
+		}
 		value = os.Getenv(name)
 	} else if path, ok := strings.CutPrefix(text, fileReference); ok {
-		if !filepath.IsAbs(path) {
-			path = filepath.Join(dir, path)
-		}
-		if value, err = readSecretFile(path); err != nil {
+		if value, err = readSecretIn(dir, path); err != nil {
 			return "", err
 		}
 	} else {
@@ -47,6 +52,20 @@ func resolveReference(text, dir string, oneLine bool) (value string, err error) 
 		return "", api.Hintf("references are resolved on this machine, and in the environment of this command", "%.200s is empty or not set", text)
 	}
 	return value, nil
+}
+
+// readSecretIn reads a file within dir. It refuses a path or a symbolic link that leads out of dir.
+func readSecretIn(dir, path string) (string, error) {
+	const hint = "name the directory of the secrets with --secrets-dir, and write a path within that directory"
+	if dir == "" {
+		return "", api.Hintf(hint, "a configuration from standard input has no directory for %.200q", path)
+	}
+	f, err := os.OpenInRoot(dir, path)
+	if err != nil {
+		return "", api.Hintf(hint, "read %.200q in %s: %w", path, dir, cmp.Or(errors.Unwrap(err), err))
+	}
+	defer f.Close()
+	return readSecret(f)
 }
 
 // escapeReferences marks the values in cfg that would be read as references. Otherwise whoever can set a receiver's CA in the

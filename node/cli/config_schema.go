@@ -97,7 +97,7 @@ func tableSchema(t reflect.Type) *huma.Schema {
 		}
 		p := typeSchema(f.Type)
 		if p.Description = f.Tag.Get("help"); f.Tag.Get("reference") != "" {
-			p.Description += " (the value, file:PATH or env:NAME)"
+			p.Description += " (the value, file:PATH or env:" + secretEnvPrefix + "NAME)"
 		}
 		if s.Properties[tomlKey(f)] = p; f.Tag.Get("required") != "" {
 			s.Required = append(s.Required, tomlKey(f))

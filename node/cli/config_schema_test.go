@@ -2,6 +2,7 @@ package cli
 
 import (
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -25,6 +26,22 @@ func TestSchemaPage(t *testing.T) {
 	is, err := os.ReadFile(path)
 	if err != nil || strings.ReplaceAll(string(is), "\r\n", "\n") != want.String() {
 		t.Errorf("%s is not what the program prints (%v); run: go test ./node/cli -run TestSchemaPage -update", path, err)
+	}
+}
+
+// A file from somebody else must not send this machine's other secrets to a receiver.
+func TestReferencesAreConfined(t *testing.T) {
+	t.Setenv("GATEMESH_TOKEN", "canary")
+	dir, outside := t.TempDir(), filepath.Join(t.TempDir(), "token")
+	if err := os.WriteFile(outside, []byte("canary"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	up := filepath.Join("..", filepath.Base(filepath.Dir(outside)), "token")
+	_ = os.Symlink(up, filepath.Join(dir, "link")) // Windows may refuse
+	for _, text := range []string{"env:GATEMESH_TOKEN", "file:" + outside, "file:" + up, "file:link"} {
+		if value, err := resolveReference(text, dir, true); err == nil {
+			t.Errorf("%s is read as %q", text, value)
+		}
 	}
 }
 

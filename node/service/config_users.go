@@ -123,7 +123,7 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 			return err
 		}
 		if hash == "" {
-			return api.Errorf(api.Invalid, `write initial-password = "file:PATH" or "env:NAME"`, "a new user needs a password")
+			return api.Errorf(api.Invalid, `write initial-password = "file:PATH" or "env:GATEMESH_SECRET_NAME"`, "a new user needs a password")
 		}
 		old, w.Role, change.What = cluster.User{Name: w.Name, ID: edit.ID}, cmp.Or(w.Role, api.RoleUser), api.Added
 	} else if w.InitialPassword != "" { // the user may have been added since hashPasswords
