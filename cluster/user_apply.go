@@ -59,10 +59,7 @@ func (t *tx) editUser(edit UserEdit, now time.Time) error {
 	case edit.Remove:
 		return t.Delete(r)
 	}
-	// The password is written first, because that resets the fields that an evicted gateway wrote.
-	password, rest := UserChange{Verifier: edit.Verifier}, edit.UserChange
-	rest.Verifier = nil
-	return cmp.Or(err, t.changeUser(r, e, password), t.changeUser(r, e, rest))
+	return cmp.Or(err, t.changeUser(r, e, edit.UserChange))
 }
 
 // Owned lists what belongs to a person whom a [Change] may disable, enable or remove. The change disables or re-enables the

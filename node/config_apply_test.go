@@ -245,10 +245,13 @@ func TestConfigAfterAnEviction(t *testing.T) {
 		applyTwice(ctx, t, b, document(t, key, 1, ""), "")
 		applyRefused(ctx, t, b, document(t, key, 1, `,"uses":5`), "is suspended")
 		applyTwice(ctx, t, b, document(t, key, 2, ""), "changed enrol key kiosks tags: admins → none, secret")
-		applyTwice(ctx, t, b, document(t, `"users":[{"name":"eve","enabled":true,"password":"a long password"}]`),
-			"changed user eve enabled: true → true, password")
-		if l := succeeds(b.Login(ctx, api.Credentials{Name: "eve", Password: "a long password"})); l.Role != api.RoleUser {
-			t.Errorf("eve has the role %s", l.Role)
+		eve := document(t, `"users":[{"name":"eve","role":"admin","enabled":true,"password":"a long password"}]`)
+		applyTwice(ctx, t, b, eve, "")
+		if out := succeeds(b.ApplyConfig(ctx, eve)); !strings.Contains(fmt.Sprint(out.Warnings), "eve is suspended") {
+			t.Errorf("warnings: %v", out.Warnings)
+		}
+		if _, err := b.Login(ctx, api.Credentials{Name: "eve", Password: "a long password"}); err == nil {
+			t.Error("eve has logged in with a password that the evicted gateway knows")
 		}
 	})
 }

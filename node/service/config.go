@@ -113,7 +113,7 @@ func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map
 	if p, err = s.planDevicesAndNetworks(ctx, a, users, people); err != nil {
 		return p, err
 	}
-	p.change.Users, p.Changes = users.edits, append(p.Changes, users.changes...)
+	p.change.Users, p.Changes, p.Warnings = users.edits, append(p.Changes, users.changes...), append(p.Warnings, users.warnings...)
 	unlock, err := s.lockRules(ctx)
 	if err != nil {
 		return p, err

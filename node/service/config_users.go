@@ -61,7 +61,7 @@ func passwordHash(ctx context.Context, w api.ConfigUser, old cluster.User, dryRu
 	switch {
 	case w.Password != "" && w.InitialPassword != "":
 		return "", api.Errorf(api.Invalid, "keep either password or initial-password", "two passwords are given")
-	case password == "", w.InitialPassword != "" && old.ID != "":
+	case password == "", w.InitialPassword != "" && old.ID != "", old.Suspended:
 		return "", nil
 	}
 	if err := checkPassword(password); err != nil {
@@ -84,6 +84,8 @@ type userPlan struct {
 	changes []api.ConfigChange
 	before  map[string]cluster.User // all users, by owner ID
 	after   map[string]cluster.User // all users after the edits, by owner ID
+
+	warnings []string
 }
 
 // planUsers returns the validated edits that produce the users of a document. The hashes come from hashPasswords.
@@ -130,13 +132,15 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 		hash = ""
 	}
 	is := old
-	// A new password resets the role and the state that an evicted gateway wrote, so the document's values are written in any case.
-	resets := old.Suspended && hash != ""
-	if w.Role != "" && (w.Role != old.Role || resets) {
+	if old.Suspended { // setting a password would lift the suspension, but the evicted gateway may know the document's password
+		hash = ""
+		p.warnings = append(p.warnings, fmt.Sprintf("user %s is suspended; choose a new password with `gatemesh user password %[1]s`", w.Name))
+	}
+	if w.Role != "" && w.Role != old.Role {
 		is.Role, edit.Role, err = w.Role, &w.Role, access.CheckRole(w.Role)
 		change.Fields = append(change.Fields, api.FieldChangeText("role", old.Role, is.Role))
 	}
-	if w.Enabled != nil && (*w.Enabled == old.Disabled || resets) {
+	if w.Enabled != nil && *w.Enabled == old.Disabled {
 		is.Disabled, edit.Disabled = !*w.Enabled, new(!*w.Enabled)
 		change.Fields = append(change.Fields, api.FieldChangeText("enabled", strconv.FormatBool(!old.Disabled), strconv.FormatBool(*w.Enabled)))
 	}
@@ -146,8 +150,8 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 			change.Fields = append(change.Fields, api.FieldChangeText("groups", strings.Join(old.Groups, ","), strings.Join(is.Groups, ",")))
 		}
 	}
-	if hash != "" && (hash != old.Verifier || resets) {
-		edit.Verifier, is.Suspended = &hash, resets && (edit.Role == nil || edit.Disabled == nil)
+	if hash != "" && hash != old.Verifier {
+		edit.Verifier = &hash
 		change.Fields = append(change.Fields, "password")
 	}
 	if err == nil && len(change.Fields) > 0 {
