@@ -3,7 +3,11 @@ package node_test
 import (
 	"bytes"
 	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
 	"encoding/json"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -164,6 +168,14 @@ func TestConfigRefusesLockOut(t *testing.T) {
 	})
 }
 
+// certificateWithKey returns a PEM file that holds a certificate and its private key.
+func certificateWithKey() []byte {
+	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
+	der := succeeds(x509.CreateCertificate(rand.Reader, &x509.Certificate{}, &x509.Certificate{}, key.Public(), key))
+	return append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}),
+		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: succeeds(x509.MarshalPKCS8PrivateKey(key))})...)
+}
+
 func TestConfigReceiversAndEnrolKeys(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "receivers", 1, 0, func(f *fleet) {
@@ -180,6 +192,10 @@ func TestConfigReceiversAndEnrolKeys(t *testing.T) {
 		applyRefused(ctx, t, g, receiver(`"url":"hush","secret":"hush"`), `receiver "hook": the URL is missing`)
 		applyTwice(ctx, t, g, receiver(`"url":"https://b.example/hush","secret":"hush2"`),
 			"changed receiver hook server: https://a.example → https://b.example, url, secret")
+		applyTwice(ctx, t, g, receiver(fmt.Sprintf(`"certificate":%q,"key":%[1]q`, certificateWithKey())), "changed receiver hook certificate, key")
+		if export := string(succeeds(json.Marshal(succeeds(g.Config(ctx, false))))); strings.Contains(export, "PRIVATE KEY") {
+			t.Errorf("the export has a private key: %s", export)
+		}
 		if all := succeeds(g.ListReceivers(ctx)); len(all) != 1 || all[0].Server != "https://b.example" {
 			t.Errorf("%+v", all)
 		}

@@ -24,6 +24,11 @@ func (m *Manager) ConfigReceivers() (all []api.ConfigReceiver, err error) {
 		if hasSecretURL(r.NewReceiver) {
 			r.URL = ""
 		}
+		for _, pem := range []*string{&r.CA, &r.Certificate} {
+			if strings.Contains(*pem, "PRIVATE KEY") { // one PEM file often holds both a certificate and its key
+				*pem = ""
+			}
+		}
 		all = append(all, api.ConfigReceiver{
 			Name: r.Name, Kind: &r.Kind, URL: unless(r.URL, ""), User: unless(r.User, ""), CA: unless(r.CA, ""),
 			Certificate: unless(r.Certificate, ""), Framing: unless(r.Framing, ""), From: unless(r.From, ""), To: r.To,
