@@ -133,6 +133,20 @@ func TestConfigExportsLocalGroups(t *testing.T) {
 	})
 }
 
+// A group's short name means the same in the setting require-login as in a rule.
+func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "directory group", 1, 0, func(f *fleet) {
+		t, ctx, g := f.t, f.t.Context(), f.last()
+		store, _ := node.Inside(g.Node)
+		noError(t, store.ChangeOwner(ctx, api.ByOIDC, "1", func(o *cluster.Owner) { o.Name, o.Groups = "dora", []string{"staff"} }))
+		applyTwice(ctx, t, g, document(t, `"settings":{"require-login":"group:staff=12h","login-destinations":"192.0.2.7:tcp/443"},
+			"rules":{"rules":[{"from":"group:staff","to":"10.2.0.1","disabled":true}]}`),
+			"changed setting login-destinations none → 192.0.2.7:tcp/443; changed setting require-login none → group:oidc/staff=12h; "+
+				"added rule from group:oidc/staff to 10.2.0.1 disabled: false → true")
+	})
+}
+
 func removedRules(out api.ConfigApplied) string {
 	var all []string
 	for _, c := range out.Changes {

@@ -204,6 +204,10 @@ func checkRemovals(a api.ConfigApply, what string, names []string) error {
 func (s *Service) changedSettings(ctx context.Context, want map[string]string) (map[string][]byte, []api.ConfigChange, error) {
 	settings := map[string][]byte{}
 	var changes []api.ConfigChange
+	want, err := s.withLoginGroups(want)
+	if err != nil {
+		return nil, nil, err
+	}
 	for _, name := range slices.Sorted(maps.Keys(want)) {
 		setting, ok := cluster.FindAdminSetting(name)
 		if !ok {

@@ -3,6 +3,7 @@ package service
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 
 	"gatemesh/cluster"
@@ -99,4 +100,34 @@ func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySe
 	}
 	key.Secret = secret
 	return api.MintedEnrolKey{EnrolKey: described, Secret: key.Text(), Addresses: key.Addresses}, nil
+}
+
+// withLoginGroups returns the settings with the groups of new login requirements resolved as in rules. The short name of a
+// directory's group would otherwise mean a local group, and no device would need a login.
+func (s *Service) withLoginGroups(settings map[string]string) (map[string]string, error) {
+	want, _ := cluster.ParseLoginRequirements(settings[cluster.SettingRequireLogin]) // the caller reports invalid text
+	if len(want) == 0 {
+		return settings, nil
+	}
+	stored, err := s.store.AdminSetting(cluster.SettingRequireLogin)
+	people, err2 := s.cfg.Access.People()
+	if err := cmp.Or(err, err2); err != nil {
+		return nil, err
+	}
+	existing, _ := cluster.ParseLoginRequirements(stored) // unreadable text can be replaced
+	groups, settings := s.groups(people), maps.Clone(settings)
+	for i, r := range want {
+		if r.Devices.Kind != cluster.SelectGroup || existing.Index(r.Devices) >= 0 {
+			continue
+		}
+		id, err := findGroup(groups, r.Devices.Name)
+		if err != nil {
+			return nil, api.About("setting "+cluster.SettingRequireLogin, err)
+		}
+		if id != r.Devices.Group() {
+			want[i].Devices.Name = id
+			settings[cluster.SettingRequireLogin] = want.String()
+		}
+	}
+	return settings, nil
 }
