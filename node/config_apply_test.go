@@ -3,7 +3,11 @@ package node_test
 import (
 	"bytes"
 	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
 	"encoding/json"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -129,6 +133,20 @@ func TestConfigExportsLocalGroups(t *testing.T) {
 	})
 }
 
+// A group's short name means the same in the setting require-login as in a rule.
+func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "directory group", 1, 0, func(f *fleet) {
+		t, ctx, g := f.t, f.t.Context(), f.last()
+		store, _ := node.Inside(g.Node)
+		noError(t, store.ChangeOwner(ctx, api.ByOIDC, "1", func(o *cluster.Owner) { o.Name, o.Groups = "dora", []string{"staff"} }))
+		applyTwice(ctx, t, g, document(t, `"settings":{"require-login":"group:staff=12h","login-destinations":"192.0.2.7:tcp/443"},
+			"rules":{"rules":[{"from":"group:staff","to":"10.2.0.1","disabled":true}]}`),
+			"changed setting login-destinations none → 192.0.2.7:tcp/443; changed setting require-login none → group:oidc/staff=12h; "+
+				"added rule from group:oidc/staff to 10.2.0.1 disabled: false → true")
+	})
+}
+
 func removedRules(out api.ConfigApplied) string {
 	var all []string
 	for _, c := range out.Changes {
@@ -164,6 +182,14 @@ func TestConfigRefusesLockOut(t *testing.T) {
 	})
 }
 
+// certificateWithKey returns a PEM file that holds a certificate and its private key.
+func certificateWithKey() []byte {
+	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
+	der := succeeds(x509.CreateCertificate(rand.Reader, &x509.Certificate{}, &x509.Certificate{}, key.Public(), key))
+	return append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}),
+		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: succeeds(x509.MarshalPKCS8PrivateKey(key))})...)
+}
+
 func TestConfigReceiversAndEnrolKeys(t *testing.T) {
 	t.Parallel()
 	withFleet(t, "receivers", 1, 0, func(f *fleet) {
@@ -180,6 +206,10 @@ func TestConfigReceiversAndEnrolKeys(t *testing.T) {
 		applyRefused(ctx, t, g, receiver(`"url":"hush","secret":"hush"`), `receiver "hook": the URL is missing`)
 		applyTwice(ctx, t, g, receiver(`"url":"https://b.example/hush","secret":"hush2"`),
 			"changed receiver hook server: https://a.example → https://b.example, url, secret")
+		applyTwice(ctx, t, g, receiver(fmt.Sprintf(`"certificate":%q,"key":%[1]q`, certificateWithKey())), "changed receiver hook certificate, key")
+		if export := string(succeeds(json.Marshal(succeeds(g.Config(ctx, false))))); strings.Contains(export, "PRIVATE KEY") {
+			t.Errorf("the export has a private key: %s", export)
+		}
 		if all := succeeds(g.ListReceivers(ctx)); len(all) != 1 || all[0].Server != "https://b.example" {
 			t.Errorf("%+v", all)
 		}
@@ -245,10 +275,13 @@ func TestConfigAfterAnEviction(t *testing.T) {
 		applyTwice(ctx, t, b, document(t, key, 1, ""), "")
 		applyRefused(ctx, t, b, document(t, key, 1, `,"uses":5`), "is suspended")
 		applyTwice(ctx, t, b, document(t, key, 2, ""), "changed enrol key kiosks tags: admins → none, secret")
-		applyTwice(ctx, t, b, document(t, `"users":[{"name":"eve","enabled":true,"password":"a long password"}]`),
-			"changed user eve enabled: true → true, password")
-		if l := succeeds(b.Login(ctx, api.Credentials{Name: "eve", Password: "a long password"})); l.Role != api.RoleUser {
-			t.Errorf("eve has the role %s", l.Role)
+		eve := document(t, `"users":[{"name":"eve","role":"admin","enabled":true,"password":"a long password"}]`)
+		applyTwice(ctx, t, b, eve, "")
+		if out := succeeds(b.ApplyConfig(ctx, eve)); !strings.Contains(fmt.Sprint(out.Warnings), "eve is suspended") {
+			t.Errorf("warnings: %v", out.Warnings)
+		}
+		if _, err := b.Login(ctx, api.Credentials{Name: "eve", Password: "a long password"}); err == nil {
+			t.Error("eve has logged in with a password that the evicted gateway knows")
 		}
 	})
 }

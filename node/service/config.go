@@ -113,7 +113,7 @@ func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map
 	if p, err = s.planDevicesAndNetworks(ctx, a, users, people); err != nil {
 		return p, err
 	}
-	p.change.Users, p.Changes = users.edits, append(p.Changes, users.changes...)
+	p.change.Users, p.Changes, p.Warnings = users.edits, append(p.Changes, users.changes...), append(p.Warnings, users.warnings...)
 	unlock, err := s.lockRules(ctx)
 	if err != nil {
 		return p, err
@@ -204,6 +204,10 @@ func checkRemovals(a api.ConfigApply, what string, names []string) error {
 func (s *Service) changedSettings(ctx context.Context, want map[string]string) (map[string][]byte, []api.ConfigChange, error) {
 	settings := map[string][]byte{}
 	var changes []api.ConfigChange
+	want, err := s.withLoginGroups(want)
+	if err != nil {
+		return nil, nil, err
+	}
 	for _, name := range slices.Sorted(maps.Keys(want)) {
 		setting, ok := cluster.FindAdminSetting(name)
 		if !ok {
