@@ -213,6 +213,12 @@ func TestLinksAndSharesAfterAFailure(t *testing.T) {
 		if sum := mean["a"] + mean["b"] + mean["c"]; len(mean) != 3 || sum < 1.5 || sum > 3.2 {
 			f.t.Errorf("averages so far: %v; want nearly 3 devices at three gateways", mean)
 		}
+
+		time.Sleep(time.Until(time.Now().Truncate(5 * time.Minute).Add(5*time.Minute + 3*time.Second)))
+		intervals = f.history(a, "").Traffic
+		if got := intervals[len(intervals)-1].ByGateway.Devices; len(got) != 2 || got["a"]+got["b"] != 3 {
+			f.t.Errorf("3 s into an interval: %v; want 3 devices at two gateways", got)
+		}
 	})
 }
 

@@ -242,7 +242,7 @@ type TrafficInterval struct {
 	Devices float64   `json:"devices"` // average number of connected devices, or the current number if the interval is not over; 0 in a device's history
 
 	// ByGateway has the gateways whose records cover the interval. In a device's history it has only the gateways that carried
-	// the device's traffic. If the interval is not over, its Devices are the averages so far.
+	// the device's traffic. If the interval is not over, its Devices are the averages so far; in its first minute, the current numbers.
 	ByGateway Shares `json:"by_gateway"`
 }
 

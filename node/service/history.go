@@ -67,14 +67,31 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 		step := &out.Traffic[i]
 		if step.Devices = math.Round(step.Devices*10) / 10; q.Device == nil && step.Time.Add(a.Step).After(now) {
 			step.Devices = float64(s.connectedAt(q.Gateway))
-			for id := range a.Shares[i].Devices { // average over the part of the interval that has passed
-				a.Shares[i].Devices[id] *= a.Step.Seconds() / max(now.Sub(step.Time).Seconds(), 1)
-			}
+			s.adjustUnfinished(a.Shares[i].Devices, now.Sub(step.Time), a.Step)
 		}
 		step.ByGateway = namedShares(a.Shares[i], name)
 		out.Rx, out.Tx = out.Rx+step.Rx, out.Tx+step.Tx
 	}
 	return out, nil
+}
+
+// adjustUnfinished turns averages over a whole interval into averages over the elapsed part. During the first minute it uses the
+// current numbers instead: gateways record their devices only every 15 s, and by their own clocks, so an average would show a dip
+// or a peak that never happened.
+func (s *Service) adjustUnfinished(devices map[cluster.GatewayID]float64, elapsed, interval time.Duration) {
+	if elapsed >= time.Minute {
+		for id := range devices {
+			devices[id] *= interval.Seconds() / elapsed.Seconds()
+		}
+		return
+	}
+	current := map[cluster.GatewayID]float64{}
+	for _, row := range s.sessions.Connected() {
+		current[row.Owner]++
+	}
+	for id := range devices {
+		devices[id] = current[id]
+	}
 }
 
 // historyTime applies defaults to a query's time range and interval, and validates them.

@@ -191,7 +191,11 @@ function HistoryPlots({
     [plot.samples, gateways.value.length],
   )
   const devices = (s: Sample) =>
-      s.to - s.from < h.step * 1000 ? "on average so far" : `on average over ${duration(h.step * 1000)}`,
+      s.to - s.from < minute
+        ? "now"
+        : s.to - s.from < h.step * 1000
+          ? "on average so far"
+          : `on average over ${duration(h.step * 1000)}`,
     traffic = (s: Sample) => `${rate(s.rx)} in, ${rate(s.tx)} out; ${bytes(h.rx + h.tx)} in the whole period`
   return (
     <Plots
