@@ -180,6 +180,7 @@ type Access struct {
 	Ports         string   `json:"ports"`              // of TCP, UDP and ICMP: "all", "tcp/443,icmp" or "all except tcp/7443"
 	Why           []string `json:"why"`                // the rules and defaults that allow the flows
 	Inactive      bool     `json:"inactive,omitempty"` // the device at one end is disabled or expired, so it cannot connect now
+	Locked        bool     `json:"locked,omitempty"`   // some or all of the ports are blocked until a device's owner has logged in
 }
 
 // ShowDNS returns the DNS state. It queries each resolver, and so takes up to 2 s.

@@ -181,6 +181,9 @@ var accessTable = asTable(table.Row{"from", "to", "ports", "allowed by"}, func(a
 	if a.Inactive {
 		why += "; but the device is disabled or expired"
 	}
+	if a.Locked {
+		why += "; but the device's owner must log in first"
+	}
 	return table.Row{end(a.From, a.FromAddresses), end(a.To, a.ToAddresses), a.Ports, why}
 })
 

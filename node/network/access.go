@@ -19,6 +19,7 @@ type Access struct {
 	From, To Range
 	Ports    []cluster.Ports // sorted; adjacent ranges are joined
 	Grants   []Grant         // without duplicates
+	Locked   bool            // some or all of Ports are blocked until the owner of one end has logged in
 }
 
 // Grant is a reason for which the filter allows a flow.
@@ -129,6 +130,7 @@ func (c *CompiledRules) accessOf(from, to *Range, openings func(src, dst netip.A
 		} else {
 			a.Ports = append(a.Ports, p)
 		}
+		a.Locked = a.Locked || o.Locked
 		g := Grant{Reason: o.Reason}
 		if o.Reason == filter.ByRule {
 			g.Rule = c.origins[o.Rule]

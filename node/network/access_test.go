@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
+	"time"
 
 	"pgregory.net/rapid"
 
@@ -105,6 +106,21 @@ func TestAccessOmitsHostsWithoutFurtherPorts(t *testing.T) {
 		got = append(got, fmt.Sprint(a.To.Owner, " ", cluster.FormatPorts(a.Ports)))
 	}
 	if want := []string{"network:dmz tcp/443", "9.9.9.9 tcp/22,443", "gateways icmp,tcp/53,udp/53"}; err != nil || !slices.Equal(got, want) {
+		t.Errorf("got %q, %v; want %q", got, err, want)
+	}
+}
+
+func TestAccessOfLockedDevice(t *testing.T) {
+	s := ruleState(t, cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}, "tag:branch network:dmz:tcp/443")
+	s.LoginPolicy.Requirements = []cluster.LoginRequirement{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}}
+	s.Pages = []netip.AddrPort{netip.MustParseAddrPort("203.0.113.2:9000")}
+	list, err := s.Compile().Access(t.Context(), mustSelector(t, "100.64.0.9"), false, nil)
+	var got []string
+	for _, a := range list {
+		got = append(got, fmt.Sprint(a.To.Prefix, " ", cluster.FormatPorts(a.Ports), " ", a.Locked))
+	}
+	want := []string{"9.9.9.0/24 tcp/443 true", "100.64.0.1/32 icmp,tcp/53,udp/53 false", "203.0.113.2/32 tcp/9000 false"}
+	if err != nil || !slices.Equal(got, want) {
 		t.Errorf("got %q, %v; want %q", got, err, want)
 	}
 }

@@ -84,6 +84,7 @@ func describeAccess(c *network.CompiledRules, all []network.Access, inactive map
 			}
 			known[id], entries = e, append(entries, e)
 		}
+		e.Locked = e.Locked || a.Locked
 		e.from, e.to = append(e.from, a.From.Prefix), append(e.to, a.To.Prefix)
 	}
 	slices.SortStableFunc(entries, func(a, b *entry) int {
@@ -148,6 +149,8 @@ func grantText(c *network.CompiledRules, g network.Grant) string {
 	case g.Reason == filter.ByRule:
 		r := c.Rules[g.Rule]
 		return fmt.Sprintf("the rule from %s to %s", c.Text(r.From), c.Text(r.To))
+	case g.Reason == filter.ByPage:
+		return "a device that needs a login may always reach the web page"
 	case g.Reason == filter.ByInner:
 		return "ping and DNS are always allowed"
 	case c.Unset():

@@ -54,6 +54,7 @@ function AccessCard({ subject, inbound }: { subject: string; inbound?: boolean }
                 cell: a => (
                   <>
                     {a[peer]} {a.inactive && <Badge>device disabled or expired</Badge>}
+                    {a.locked && <Badge>after a login</Badge>}
                     {addresses(a, peer) != a[peer] && <small>{addresses(a, peer)}</small>}
                   </>
                 ),

@@ -21,6 +21,7 @@ export interface Access {
   ports: string
   why: Array<string> | null
   inactive?: boolean
+  locked?: boolean
 }
 
 export interface AddedGateway {
