@@ -16,7 +16,7 @@ import (
 
 // Access lists the ports on which one address range may open flows to another.
 type Access struct {
-	From, To Range
+	From, To *Range
 	Ports    []cluster.Ports // sorted; adjacent ranges are joined
 	Grants   []Grant         // without duplicates
 	Locked   bool            // some or all of Ports are blocked until the owner of one end has logged in
@@ -71,8 +71,10 @@ func CheckSubject(s cluster.Selector) error {
 	return nil
 }
 
-// maxAccess bounds the length of an access list.
-const maxAccess = 500_000
+const (
+	maxAccess      = 500_000    // bounds the length of an access list
+	maxAccessPairs = 10_000_000 // bounds the pairs of ranges that are evaluated for one list
+)
 
 // ErrTooMuchAccess means that an access list would be too long.
 var ErrTooMuchAccess = errors.New("the list is too long")
@@ -91,10 +93,11 @@ func (c *CompiledRules) Access(ctx context.Context, subject cluster.Selector, in
 		}
 		return c.accessOf(own, peer, openings)
 	}
-	for _, own := range ranges {
-		if !own.belongsTo(subject) {
-			continue
-		}
+	owned := slices.DeleteFunc(slices.Clone(ranges), func(r *Range) bool { return !r.belongsTo(subject) })
+	if len(owned) > maxAccessPairs/max(1, len(ranges)) {
+		return nil, ErrTooMuchAccess
+	}
+	for _, own := range owned {
 		for _, peer := range ranges {
 			if err := ctx.Err(); err != nil {
 				return nil, err
@@ -118,7 +121,7 @@ var protocolNames = map[uint8]string{filter.ICMP: "icmp", filter.TCP: "tcp", fil
 
 // accessOf returns the open ports between two ranges. There are none if no packet between the ranges would pass the filter.
 func (c *CompiledRules) accessOf(from, to *Range, openings func(src, dst netip.Addr) []filter.Opening) Access {
-	a, src, dst := Access{From: *from, To: *to}, from.sample, to.sample
+	a, src, dst := Access{From: from, To: to}, from.sample, to.sample
 	sameDevice := from.Owner.Kind == cluster.SelectDevice && from.Key == to.Key
 	if from == to || sameDevice || src.Is4() != dst.Is4() || !c.IsDevice(src) && !c.IsDevice(dst) {
 		return a

@@ -1,6 +1,7 @@
 package network
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -82,7 +83,7 @@ func rangeOf(ranges []*Range, a netip.Addr) (found *Range) {
 // listedPorts returns all ports that a reader of the list takes to be open between two ranges. An entry also covers the ranges
 // without a name inside its own ranges.
 func listedPorts(list []Access, from, to *Range) (open []cluster.Ports) {
-	covers := func(entry Range, r *Range) bool {
+	covers := func(entry, r *Range) bool {
 		for r.Prefix != entry.Prefix && r.isAnonymous() && !r.Local && r.parent != nil {
 			r = r.parent
 		}
@@ -122,5 +123,17 @@ func TestAccessOfLockedDevice(t *testing.T) {
 	want := []string{"9.9.9.0/24 tcp/443 true", "100.64.0.1/32 icmp,tcp/53,udp/53 false", "203.0.113.2/32 tcp/9000 false"}
 	if err != nil || !slices.Equal(got, want) {
 		t.Errorf("got %q, %v; want %q", got, err, want)
+	}
+}
+
+func TestAccessRefusesTooManyPairs(t *testing.T) {
+	s := ruleState(t, cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny})
+	var hosts []netip.Prefix
+	for a := netip.MustParseAddr("10.99.0.0"); len(hosts)*len(hosts) <= maxAccessPairs; a = a.Next() {
+		hosts = append(hosts, netip.PrefixFrom(a, 32))
+	}
+	s = s.WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{{Name: "hosts", Prefixes: hosts}}})
+	if _, err := s.Compile().Access(t.Context(), mustSelector(t, "network:hosts"), true, nil); !errors.Is(err, ErrTooMuchAccess) {
+		t.Errorf("got %v, want %v", err, ErrTooMuchAccess)
 	}
 }

@@ -17,6 +17,12 @@ import (
 
 // ListAccess implements [api.ListAccess].
 func (s *Service) ListAccess(ctx context.Context, q api.AccessQuery) ([]api.Access, error) {
+	select {
+	case s.listingAccess <- struct{}{}:
+		defer func() { <-s.listingAccess }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
 	c, err := s.rules()
 	if err != nil {
 		return nil, err
@@ -98,7 +104,7 @@ func describeAccess(c *network.CompiledRules, all []network.Access, inactive map
 	return out
 }
 
-func rangeName(r network.Range) string {
+func rangeName(r *network.Range) string {
 	if r.Local {
 		return "other local addresses"
 	}

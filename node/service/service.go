@@ -121,6 +121,7 @@ type Service struct {
 	adding        chan struct{}             // lock (capacity 1), held during AddDevices and Import
 	scrypt        chan struct{}             // lock (capacity 1), held while a key is derived from a passphrase
 	changingRules chan struct{}             // lock (capacity 1), held while a change is checked against the expectations and then written
+	listingAccess chan struct{}             // lock (capacity 1), held while an access list is computed, to bound memory and CPU
 	scraping      chan struct{}             // lock (capacity 1), held while metrics are gathered
 	removed       removedDevices
 	gauges        gauges
@@ -150,7 +151,8 @@ func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
 		adding: make(chan struct{}, 1), scrypt: make(chan struct{}, 1), changingRules: make(chan struct{}, 1),
-		scraping: make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),
+		listingAccess: make(chan struct{}, 1),
+		scraping:      make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),
 	}
 	s.collector = s.newCollector()
 	s.exposure.expensive, s.metrics.expensive = true, true
