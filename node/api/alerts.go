@@ -141,7 +141,7 @@ type Receiver struct {
 }
 
 // ReceiverChange changes the fields of a [NewReceiver] that are not nil. A stored secret is never sent to another address: a
-// change that sets URL or a new CA must set Secret too. A change that sets a new CA must also set URL if the stored URL has a path.
+// change that sets URL or changes CA must set Secret too. A change of CA must also set URL if the stored URL has a path.
 type ReceiverChange struct {
 	URL         *string   `json:"url,omitempty"`
 	User        *string   `json:"user,omitempty"`

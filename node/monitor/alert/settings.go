@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -72,12 +71,11 @@ func (r receiver) with(c api.ReceiverChange) (receiver, error) {
 // belong to another customer, and a new CA can vouch for any server. The new URL is not compared with the stored URL, because
 // the result would confirm a guess of the stored URL.
 func checkKeptSecrets(was api.NewReceiver, c api.ReceiverChange) error {
-	newCA := c.CA != nil && *c.CA != "" && *c.CA != was.CA
-	u, err := url.Parse(was.URL)
+	newCA := c.CA != nil && *c.CA != was.CA // removing the CA makes all CAs of the host trusted
 	switch {
 	case was.Secret != "" && c.Secret == nil && (c.URL != nil || newCA):
 		return api.Errorf(api.Invalid, "enter the password, key or token again", "the stored secret is not used with a new URL or certificate authority")
-	case newCA && c.URL == nil && (err != nil || u.RequestURI() != "/"):
+	case newCA && c.URL == nil && hasSecretURL(was):
 		return api.Errorf(api.Invalid, "enter the URL again", "the stored URL may contain a secret, so it is not used with a new certificate authority")
 	}
 	return nil

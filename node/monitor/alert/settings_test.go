@@ -20,6 +20,7 @@ func TestStoredSecretsGoToNoNewAddress(t *testing.T) {
 		"a guess of the URL":         {token, api.ReceiverChange{URL: &token.URL}, false},
 		"another host and secret":    {token, api.ReceiverChange{URL: new("https://new.example.com"), Secret: new("new")}, true},
 		"another CA":                 {token, api.ReceiverChange{CA: new("new")}, false},
+		"no CA":                      {token, api.ReceiverChange{CA: new("")}, false},
 		"another CA and secret":      {token, api.ReceiverChange{CA: new("new"), Secret: new("new")}, true},
 		"another CA for a path":      {path, api.ReceiverChange{CA: new("new")}, false},
 		"another URL without secret": {path, api.ReceiverChange{URL: new("https://new.example.com/new")}, true},
