@@ -22,18 +22,19 @@ import (
 // docFiles returns the rendered documentation by URL path. It renders on first use, so unread documentation costs no memory.
 var docFiles = sync.OnceValue(func() map[string]pageFile { return renderDocs(docs.Files) })
 
-// imageTypes are the content types of the documentation's images by file extension.
-var imageTypes = map[string]string{
+// assetTypes are the content types of the files that are served unchanged, by file extension.
+var assetTypes = map[string]string{
 	".gif": "image/gif", ".jpeg": "image/jpeg", ".jpg": "image/jpeg", ".png": "image/png", ".svg": "image/svg+xml", ".webp": "image/webp",
+	".json": "application/json",
 }
 
-// renderDocs returns the images of fsys, and an HTML page for each Markdown file. A page keeps its file's name, so that the links
+// renderDocs returns the assets of fsys, and an HTML page for each Markdown file. A page keeps its file's name, so that the links
 // between the files work unchanged. A directory shows its README.md. HTML in the files is omitted.
 func renderDocs(fsys fs.FS) map[string]pageFile {
 	names := map[string]string{} // the file for each URL path
 
 	_ = fs.WalkDir(fsys, ".", func(name string, _ fs.DirEntry, _ error) error { // reading an embed.FS cannot fail
-		if ext := path.Ext(name); ext == ".md" || imageTypes[ext] != "" {
+		if ext := path.Ext(name); ext == ".md" || assetTypes[ext] != "" {
 			names["/docs/"+name] = name
 		}
 		if dir, file := path.Split(name); file == "README.md" {
@@ -49,7 +50,7 @@ func renderDocs(fsys fs.FS) map[string]pageFile {
 	files := map[string]pageFile{}
 	for at, name := range names {
 		source, _ := fs.ReadFile(fsys, name)
-		if contentType := imageTypes[path.Ext(name)]; contentType != "" {
+		if contentType := assetTypes[path.Ext(name)]; contentType != "" {
 			files[at] = newPageFile(source, contentType)
 			continue
 		}
