@@ -38,7 +38,11 @@ function Fields({ rule: r }: { rule: Partial<Rule> }) {
         defaultValue={ports}
         required={!!r.expect}
         placeholder={r.expect ? "" : "All ports"}
-        hint={r.expect ? "One port, such as 443, udp/53 or icmp." : "Such as 443, 8000-8100, udp/53, icmp. TCP is the default."}
+        hint={
+          r.expect
+            ? "One port, such as 443, udp/53 or icmp."
+            : "Such as 443, 8000-8100, udp/53, icmp. Ports are TCP until udp/ appears, and UDP until tcp/ appears."
+        }
       />
       {r.expect && (
         <Choice

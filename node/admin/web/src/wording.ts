@@ -109,6 +109,7 @@ const flags: [phrase: string, words: string][] = [
   ["ports in --to", "ports in the destination"],
   ["with --cert and its unencrypted key with --key", "and its unencrypted key"],
   [" with --cert and --key", ""],
+  ["use --cert and --key to give", "give"],
   [" with --secret", ""],
   ["--user and --secret", "the user and the password"],
   ["with --ca", "under “Certificate authority”"],
@@ -144,7 +145,7 @@ const goErrors: [RegExp, string][] = [
   [/\bconnection refused/g, "the connection was refused"],
   [/\b(netip\.)?Parse(Prefix|AddrPort|Addr)\(("[^"]*")\): [^;]*/g, "$3 is not a valid address or prefix"],
   [/\bstrconv\.\w+: parsing ("[^"]*"): [^;]*/g, "$1 is not a valid number"],
-  [/\b(remote error: )?(tls|x509|http|net\/http|json|oidc|oauth2): /g, ""],
+  [/(^|[\s(])((remote error: )?(tls|x509|http|net\/http|json|oidc|oauth2): )+/g, "$1"], // not the end of a name, such as gw-tls
 ]
 
 /** Replaces errors of the Go library in a message. */
