@@ -17,6 +17,12 @@ import (
 
 // ListAccess implements [api.ListAccess].
 func (s *Service) ListAccess(ctx context.Context, q api.AccessQuery) ([]api.Access, error) {
+	select {
+	case s.listingAccess <- struct{}{}:
+		defer func() { <-s.listingAccess }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
 	c, err := s.rules()
 	if err != nil {
 		return nil, err
@@ -84,6 +90,7 @@ func describeAccess(c *network.CompiledRules, all []network.Access, inactive map
 			}
 			known[id], entries = e, append(entries, e)
 		}
+		e.Locked = e.Locked || a.Locked
 		e.from, e.to = append(e.from, a.From.Prefix), append(e.to, a.To.Prefix)
 	}
 	slices.SortStableFunc(entries, func(a, b *entry) int {
@@ -97,7 +104,7 @@ func describeAccess(c *network.CompiledRules, all []network.Access, inactive map
 	return out
 }
 
-func rangeName(r network.Range) string {
+func rangeName(r *network.Range) string {
 	if r.Local {
 		return "other local addresses"
 	}
@@ -148,6 +155,8 @@ func grantText(c *network.CompiledRules, g network.Grant) string {
 	case g.Reason == filter.ByRule:
 		r := c.Rules[g.Rule]
 		return fmt.Sprintf("the rule from %s to %s", c.Text(r.From), c.Text(r.To))
+	case g.Reason == filter.ByPage:
+		return "a device that needs a login may always reach the web page"
 	case g.Reason == filter.ByInner:
 		return "ping and DNS are always allowed"
 	case c.Unset():
