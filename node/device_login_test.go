@@ -3,6 +3,7 @@ package node_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/url"
 	"slices"
 	"strings"
@@ -135,6 +136,10 @@ func TestDeviceLogin(t *testing.T) {
 		}
 		if v := succeeds(g.TestRules(admin, api.RuleTest{From: "d2", To: page})); v.Allowed {
 			f.t.Errorf("the page is open to other devices: %+v", v)
+		}
+		rows := fmt.Sprint(succeeds(g.ListAccess(admin, api.AccessQuery{From: "d1"})))
+		if !strings.Contains(rows, "between devices but blocked until") || !strings.Contains(rows, "may always reach the web page") {
+			f.t.Errorf("the access table of a locked device: %s", rows)
 		}
 		anna := f.asAnna(g)
 		f.staysLocked("after a login to the page")

@@ -18,7 +18,12 @@ import (
 type Access struct {
 	From, To Range
 	Ports    []cluster.Ports // sorted; adjacent ranges are joined
+	OpenNow  []cluster.Ports // the part of Ports that is not blocked because one end is locked
 	Grants   []Grant         // without duplicates
+}
+
+func (a Access) samePorts(b Access) bool {
+	return slices.Equal(a.Ports, b.Ports) && slices.Equal(a.OpenNow, b.OpenNow)
 }
 
 // Grant is a reason for which the filter allows a flow.
@@ -101,8 +106,8 @@ func (c *CompiledRules) Access(ctx context.Context, subject cluster.Selector, in
 			a := between(own, peer)
 			switch {
 			case len(a.Ports) == 0:
-			case peer.isAnonymous() && peer.parent.listed() && !peer.Local && slices.Equal(a.Ports, between(own, peer.parent).Ports):
-			case own.parent.listed() && own.isAnonymous() && own.parent.belongsTo(subject) && slices.Equal(a.Ports, between(own.parent, peer).Ports):
+			case peer.isAnonymous() && peer.parent.listed() && !peer.Local && a.samePorts(between(own, peer.parent)):
+			case own.parent.listed() && own.isAnonymous() && own.parent.belongsTo(subject) && a.samePorts(between(own.parent, peer)):
 			case len(all) == maxAccess:
 				return nil, ErrTooMuchAccess
 			default:
@@ -124,10 +129,8 @@ func (c *CompiledRules) accessOf(from, to *Range, openings func(src, dst netip.A
 	}
 	for _, o := range openings(src, dst) {
 		p := cluster.Ports{Protocol: protocolNames[o.Protocol], First: o.First, Last: o.Last}
-		if n := len(a.Ports) - 1; n >= 0 && a.Ports[n].Protocol == p.Protocol && a.Ports[n].Last+1 == p.First {
-			a.Ports[n].Last = p.Last
-		} else {
-			a.Ports = append(a.Ports, p)
+		if a.Ports = appendPorts(a.Ports, p); o.Allowed {
+			a.OpenNow = appendPorts(a.OpenNow, p)
 		}
 		g := Grant{Reason: o.Reason}
 		if o.Reason == filter.ByRule {
@@ -138,6 +141,15 @@ func (c *CompiledRules) accessOf(from, to *Range, openings func(src, dst netip.A
 		}
 	}
 	return a
+}
+
+// appendPorts appends p, or joins p to the last range if the two are adjacent.
+func appendPorts(all []cluster.Ports, p cluster.Ports) []cluster.Ports {
+	if n := len(all) - 1; n >= 0 && all[n].Protocol == p.Protocol && all[n].Last+1 == p.First {
+		all[n].Last = p.Last
+		return all
+	}
+	return append(all, p)
 }
 
 // ranges divides the address space wherever a verdict may change, and returns the listed ranges in ascending order.
@@ -166,6 +178,11 @@ func (c *CompiledRules) ranges(subject cluster.Selector, devices []cluster.Devic
 			if end.Kind == cluster.SelectPrefix && !r.Disabled {
 				add(anonymous, []netip.Prefix{end.Prefix})
 			}
+		}
+	}
+	for _, to := range c.LoginPolicy.Destinations {
+		if to.Kind == cluster.SelectPrefix && len(c.logins) > 0 {
+			add(anonymous, []netip.Prefix{to.Prefix})
 		}
 	}
 	add(anonymous, c.Outside)

@@ -1,6 +1,9 @@
 package network
 
 import (
+	"fmt"
+	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
@@ -45,6 +48,33 @@ func TestLoginStates(t *testing.T) {
 		}
 		if state, required := s.Compile().Login(device); required != c.required || state.Locked() != c.locked {
 			t.Errorf("%s: required: %v, %+v", c.name, required, state)
+		}
+	}
+}
+
+func TestAccessOfLockedDevice(t *testing.T) {
+	shop := cluster.Device{Key: cluster.Key{1}, Name: "shop", Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.9")}}
+	for defaults, want := range map[cluster.Defaults][]string{
+		{Devices: cluster.Deny, Networks: cluster.Deny}: {
+			"9.9.9.0/24 tcp/22,443 now []", "9.9.9.9/32 tcp/22,443 now [tcp/443]", "203.0.113.2/32 tcp/7443 now [tcp/7443]",
+		},
+		{}: {"203.0.113.2/32 icmp,tcp,udp now [tcp/7443]"}, // without defaults, the page's port is not guarded
+	} {
+		s := ruleState(t, defaults, "tag:branch network:dmz:tcp/22,443")
+		s.Pages = []netip.AddrPort{netip.MustParseAddrPort("203.0.113.2:7443")}
+		s.LoginPolicy = cluster.LoginPolicy{
+			Requirements: cluster.LoginRequirements{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}},
+			Destinations: []cluster.Selector{mustSelector(t, "9.9.9.9:tcp/443")},
+		}
+		list, err := s.Compile().Access(t.Context(), mustSelector(t, "shop"), false, []cluster.Device{shop})
+		var got []string
+		for _, a := range list {
+			got = append(got, fmt.Sprintf("%s %s now [%s]", a.To.Prefix, cluster.FormatPorts(a.Ports), cluster.FormatPorts(a.OpenNow)))
+		}
+		for _, row := range want {
+			if !slices.Contains(got, row) {
+				t.Errorf("defaults %v: %q is not in %q, %v", defaults, row, got, err)
+			}
 		}
 	}
 }

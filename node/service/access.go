@@ -75,6 +75,11 @@ func describeAccess(c *network.CompiledRules, all []network.Access, inactive map
 		for i, g := range a.Grants {
 			why[i] = grantText(c, g)
 		}
+		if len(a.OpenNow) == 0 {
+			why = append(why, "but blocked until the device's owner has logged in")
+		} else if !slices.Equal(a.OpenNow, a.Ports) {
+			why = append(why, "but limited to "+openPortsText(a.OpenNow)+" until the device's owner has logged in")
+		}
 		id := identity{rangeName(a.From), rangeName(a.To), openPortsText(a.Ports), strings.Join(why, "\n")}
 		e := known[id]
 		if e == nil {
@@ -148,6 +153,8 @@ func grantText(c *network.CompiledRules, g network.Grant) string {
 	case g.Reason == filter.ByRule:
 		r := c.Rules[g.Rule]
 		return fmt.Sprintf("the rule from %s to %s", c.Text(r.From), c.Text(r.To))
+	case g.Reason == filter.ByPage:
+		return "a device that needs a login may always reach the web page"
 	case g.Reason == filter.ByInner:
 		return "ping and DNS are always allowed"
 	case c.Unset():

@@ -12,17 +12,21 @@ type Opening struct {
 }
 
 // Openings returns a function that lists the ICMP, TCP and UDP ports on which [Filter.Explain] allows a new flow between two
-// addresses, in ascending order. Addresses of the same class share a result, which the caller must not modify. The function is
-// not safe for concurrent use.
+// addresses, in ascending order. It includes the ports for which Decision.Locked is set. Addresses of the same class share a
+// result, which the caller must not modify. The function is not safe for concurrent use.
 func (f *Filter) Openings() func(src, dst netip.Addr) []Opening {
 	type pair struct {
 		src, dst *class
 		addr     netip.Addr // set if the verdict depends on the destination address, and not only on its class
 	}
 	known, starts := map[pair][]Opening{}, map[uint8][]uint16{ICMP: {0}, TCP: f.spanStarts(TCP), UDP: f.spanStarts(UDP)}
+	hasPage := map[netip.Addr]bool{}
+	for page := range f.pages {
+		hasPage[page.Addr()] = true
+	}
 	return func(src, dst netip.Addr) []Opening {
 		key := pair{src: f.classOf(src.Unmap()), dst: f.classOf(dst.Unmap())}
-		if key.dst.traits&special != 0 {
+		if key.dst.traits&special != 0 || hasPage[dst] {
 			key.addr = dst
 		}
 		all, ok := known[key]
@@ -50,6 +54,9 @@ func (f *Filter) spanStarts(protocol uint8) []uint16 {
 	for _, port := range f.guardedPorts {
 		starts = append(starts, port, port+1) // 65535 wraps to 0
 	}
+	for page := range f.pages {
+		starts = append(starts, page.Port(), page.Port()+1)
+	}
 	if r := f.protocols[protocol]; r != nil {
 		for port := 1; port < len(r.span); port++ {
 			if r.span[port] != r.span[port-1] {
@@ -68,7 +75,7 @@ func (f *Filter) openings(src, dst netip.Addr, protocol uint8, starts []uint16) 
 		last := starts[(i+1)%len(starts)] - 1 // the first span starts at 0, so the last span ends at 65535
 		d := f.Explain(src, dst, protocol, first)
 		switch {
-		case !d.Allowed:
+		case !d.Allowed && !d.Locked:
 		case d == previous:
 			all[len(all)-1].Last = last
 		default:
