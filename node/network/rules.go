@@ -46,7 +46,8 @@ type Rules struct {
 	current  *CompiledRules
 	host     OwnHost
 	gateways []cluster.Gateway
-	outdated bool // see SetOutdated
+	members  []cluster.Gateway // the entries of gateways that are admitted and have not left
+	outdated bool              // see SetOutdated
 
 	mu    sync.Mutex // guards stale
 	stale staleRules
@@ -295,6 +296,9 @@ func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 		if r.gateways, err = r.cfg.Store.Gateways(); err != nil {
 			return l, err
 		}
+		if r.members, err = r.cfg.Store.Members(); err != nil {
+			return l, err
+		}
 	}
 	pool, err := r.cfg.Store.PoolInUse()
 	own := r.host
@@ -302,7 +306,9 @@ func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 		_, err := r.cfg.Store.DeviceIn(hole) // if a device has the same address as the host, keep it under the rules
 		return !errors.Is(err, cluster.ErrNotFound)
 	})
-	return layoutOf(pool, r.gateways, own), err
+	l = layoutOf(pool, r.gateways, own)
+	l.addPages(r.members, r.cfg.Self, own.InnerAdminPort)
+	return l, err
 }
 
 // readRanges reloads the networks behind gateways and behind devices.

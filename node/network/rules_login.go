@@ -103,8 +103,9 @@ func (s RuleState) addLogin(p *filter.Policy, x selection, states map[cluster.Ke
 	}
 }
 
-// addPages sets l.Pages and l.InnerPage.
-func (l *Layout) addPages(gateways []cluster.Gateway, innerPort uint16) {
+// addPages sets l.Pages and l.InnerPage. These ports are open regardless of the rules, so only members that serve the page count.
+// If a gateway could not open its admin port, another program may be listening there.
+func (l *Layout) addPages(members []cluster.Gateway, self cluster.GatewayID, innerPort uint16) {
 	add := func(addresses []netip.Addr, port uint16) {
 		for _, a := range addresses {
 			if a = a.Unmap(); a.IsGlobalUnicast() && port != 0 {
@@ -112,10 +113,13 @@ func (l *Layout) addPages(gateways []cluster.Gateway, innerPort uint16) {
 			}
 		}
 	}
-	if add(l.Inner, innerPort); len(l.Pages) > 0 {
+	if slices.ContainsFunc(members, func(g cluster.Gateway) bool { return g.Node == self && g.Admin != "" }) {
+		add(l.Inner, innerPort)
+	}
+	if len(l.Pages) > 0 {
 		l.InnerPage = l.Pages[0]
 	}
-	for _, g := range gateways {
+	for _, g := range members {
 		if IsRemoteURL(g.Admin) {
 			addresses, _ := listensAt(g)
 			_, adminPort := listensAt(cluster.Gateway{Admin: g.Admin})

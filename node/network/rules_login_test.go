@@ -1,13 +1,19 @@
 package network
 
 import (
+	"context"
+	"crypto/ed25519"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"slices"
 	"testing"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"gatemesh/cluster"
+	"gatemesh/vpn/filter"
 )
 
 func TestLoginStates(t *testing.T) {
@@ -76,5 +82,42 @@ func TestAccessOfLockedDevice(t *testing.T) {
 				t.Errorf("defaults %v: %q is not in %q, %v", defaults, row, got, err)
 			}
 		}
+	}
+}
+
+func TestPagesAreThoseThatMembersServe(t *testing.T) {
+	check := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	key, log := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)).Public().(ed25519.PublicKey), slog.New(slog.DiscardHandler)
+	self := cluster.NodeOf(key)
+	store, err := cluster.Open(cluster.Config{Node: self, Log: log})
+	check(err)
+	ctx, cancel := context.WithCancel(t.Context())
+	var g errgroup.Group
+	defer func() { cancel(); _ = g.Wait(); store.Close() }()
+	g.Go(func() error { return store.Run(ctx) })
+	check(store.SetSettings(ctx, map[string][]byte{"pool": []byte("100.64.0.0/10"), "ula": []byte("fd00::/64")}))
+	check(store.Admit(ctx, cluster.Admission{Key: key, Name: "a", Sponsor: self, At: time.Unix(1e9, 0)}))
+	rules, err := NewRules(RulesConfig{
+		Store: store, Self: self, Log: log, Now: time.Now, SetFilter: func(*filter.Filter, bool) {},
+		Host: func() (OwnHost, error) { return OwnHost{InnerAdminPort: 7443}, nil },
+	})
+	check(err)
+	publish := func(id cluster.GatewayID, admin string) *CompiledRules {
+		check(store.EditGateway(ctx, id, func(g *cluster.Gateway) { g.Admin = admin }))
+		c, err := rules.Current()
+		check(err)
+		return c
+	}
+	if c := publish(cluster.GatewayID{9}, "https://192.0.2.9:22"); len(c.Pages) > 0 {
+		t.Errorf("no member serves the page, but these ports are open: %v", c.Pages)
+	}
+	c := publish(self, "https://192.0.2.1:7443")
+	if c.InnerPage.String() != "100.64.0.1:7443" || !slices.Contains(c.Pages, netip.MustParseAddrPort("192.0.2.1:7443")) {
+		t.Errorf("inner page %v, pages %v", c.InnerPage, c.Pages)
 	}
 }

@@ -230,7 +230,6 @@ func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout
 		add(addresses, g.Further, publishedLinks(g.Links, pool), ports)
 	}
 	l.Links = sortedPrefixes(l.Links)
-	l.addPages(gateways, own.InnerAdminPort)
 	slices.SortFunc(l.Gateways, netip.Addr.Compare)
 	slices.SortFunc(l.Guarded, netip.AddrPort.Compare)
 	l.Gateways, l.Guarded = slices.Compact(l.Gateways), slices.Compact(l.Guarded)
