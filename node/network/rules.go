@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -42,6 +43,8 @@ type Rules struct {
 	cfg             RulesConfig
 	wakeup, askHost chan struct{} // capacity 1
 
+	latest atomic.Pointer[CompiledRules] // see Latest
+
 	updating sync.Mutex // guards the fields below; taken before mu
 	current  *CompiledRules
 	host     OwnHost
@@ -72,6 +75,7 @@ func NewRules(cfg RulesConfig) (*Rules, error) {
 		cfg: cfg, wakeup: make(chan struct{}, 1), askHost: make(chan struct{}, 1),
 		current: RuleState{}.Compile(), host: host, stale: staleRules{all: true},
 	}
+	r.latest.Store(r.current)
 	cfg.Store.Subscribe(r.onChange)
 	_, err = r.Current()
 	return r, err
@@ -230,6 +234,7 @@ func (r *Rules) update(always bool) (*CompiledRules, error) {
 	default:
 		r.cfg.SetFilter(r.current.filter, r.current.Unset())
 	}
+	r.latest.Store(r.current)
 	return r.current, nil
 }
 

@@ -173,12 +173,8 @@ func (r *Rules) loginTimer(failed bool) <-chan time.Time {
 	return time.After(min(at.Sub(r.cfg.Now()), loginPoll))
 }
 
-// Latest returns the rules of the last successful update. Unlike Current, it does not read the store.
-func (r *Rules) Latest() *CompiledRules {
-	r.updating.Lock()
-	defer r.updating.Unlock()
-	return r.current
-}
+// Latest returns the rules of the last successful update. Unlike Current, it neither reads the store nor waits for an update.
+func (r *Rules) Latest() *CompiledRules { return r.latest.Load() }
 
 // Login returns the login state of a device, and whether the device needs a login.
 func (c *CompiledRules) Login(key cluster.Key) (state LoginState, required bool) {

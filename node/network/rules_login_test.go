@@ -120,4 +120,10 @@ func TestPagesAreThoseThatMembersServe(t *testing.T) {
 	if c.InnerPage.String() != "100.64.0.1:7443" || !slices.Contains(c.Pages, netip.MustParseAddrPort("192.0.2.1:7443")) {
 		t.Errorf("inner page %v, pages %v", c.InnerPage, c.Pages)
 	}
+
+	rules.updating.Lock() // a list of devices calls Latest for each device, and must not wait for updates
+	defer rules.updating.Unlock()
+	if rules.Latest() != c {
+		t.Error("Latest is outdated")
+	}
 }
