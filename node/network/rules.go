@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -42,11 +43,14 @@ type Rules struct {
 	cfg             RulesConfig
 	wakeup, askHost chan struct{} // capacity 1
 
+	latest atomic.Pointer[CompiledRules] // see Latest
+
 	updating sync.Mutex // guards the fields below; taken before mu
 	current  *CompiledRules
 	host     OwnHost
 	gateways []cluster.Gateway
-	outdated bool // see SetOutdated
+	members  []cluster.Gateway // the entries of gateways that are admitted and have not left
+	outdated bool              // see SetOutdated
 
 	mu    sync.Mutex // guards stale
 	stale staleRules
@@ -71,6 +75,7 @@ func NewRules(cfg RulesConfig) (*Rules, error) {
 		cfg: cfg, wakeup: make(chan struct{}, 1), askHost: make(chan struct{}, 1),
 		current: RuleState{}.Compile(), host: host, stale: staleRules{all: true},
 	}
+	r.latest.Store(r.current)
 	cfg.Store.Subscribe(r.onChange)
 	_, err = r.Current()
 	return r, err
@@ -229,6 +234,7 @@ func (r *Rules) update(always bool) (*CompiledRules, error) {
 	default:
 		r.cfg.SetFilter(r.current.filter, r.current.Unset())
 	}
+	r.latest.Store(r.current)
 	return r.current, nil
 }
 
@@ -295,6 +301,9 @@ func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 		if r.gateways, err = r.cfg.Store.Gateways(); err != nil {
 			return l, err
 		}
+		if r.members, err = r.cfg.Store.Members(); err != nil {
+			return l, err
+		}
 	}
 	pool, err := r.cfg.Store.PoolInUse()
 	own := r.host
@@ -302,7 +311,9 @@ func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
 		_, err := r.cfg.Store.DeviceIn(hole) // if a device has the same address as the host, keep it under the rules
 		return !errors.Is(err, cluster.ErrNotFound)
 	})
-	return layoutOf(pool, r.gateways, own), err
+	l = layoutOf(pool, r.gateways, own)
+	l.addPages(r.members, r.cfg.Self, own.InnerAdminPort)
+	return l, err
 }
 
 // readRanges reloads the networks behind gateways and behind devices.

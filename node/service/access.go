@@ -81,6 +81,11 @@ func describeAccess(c *network.CompiledRules, all []network.Access, inactive map
 		for i, g := range a.Grants {
 			why[i] = grantText(c, g)
 		}
+		if len(a.OpenNow) == 0 {
+			why = append(why, "but blocked until the device's owner has logged in")
+		} else if !slices.Equal(a.OpenNow, a.Ports) {
+			why = append(why, "but limited to "+openPortsText(a.OpenNow)+" until the device's owner has logged in")
+		}
 		id := identity{rangeName(a.From), rangeName(a.To), openPortsText(a.Ports), strings.Join(why, "\n")}
 		e := known[id]
 		if e == nil {
@@ -90,7 +95,6 @@ func describeAccess(c *network.CompiledRules, all []network.Access, inactive map
 			}
 			known[id], entries = e, append(entries, e)
 		}
-		e.Locked = e.Locked || a.Locked
 		e.from, e.to = append(e.from, a.From.Prefix), append(e.to, a.To.Prefix)
 	}
 	slices.SortStableFunc(entries, func(a, b *entry) int {
