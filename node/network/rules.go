@@ -20,6 +20,7 @@ import (
 
 const (
 	rulesPause        = 25 * time.Millisecond // minimum time between updates, to batch device changes
+	maxRulesPause     = 8 * rulesPause        // the pause after a slow update is longer, up to this limit
 	rulesHostInterval = loop.Period           // between reads of the host's addresses, and between retries after an error
 )
 
@@ -136,12 +137,14 @@ func (r *Rules) followChanges(ctx context.Context) {
 			}
 		case <-r.wakeup:
 		}
+		start := time.Now()
 		_, err := r.Current()
 		if err != nil && !failed && ctx.Err() == nil {
 			r.cfg.Log.Error("rules cannot be read: all device traffic is dropped", "err", err)
 		}
 		failed, published = err != nil, false
-		_ = loop.Sleep(ctx, rulesPause)
+		// Each update compiles all devices, so a change of many devices would otherwise keep this loop busy.
+		_ = loop.Sleep(ctx, min(rulesPause+8*time.Since(start), maxRulesPause))
 	}
 }
 
