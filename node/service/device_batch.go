@@ -15,6 +15,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
+	"gatemesh/node/network"
 )
 
 // PlanDevices implements [api.PlanDevices].
@@ -176,6 +177,9 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 		return api.Affected{}, err
 	}
 	out := s.affected(selected, c.DryRun)
+	if c.DryRun && isEmpty(change) { // the caller only resolves the selection
+		return out, nil
+	}
 	var devices []cluster.Device
 	for i, d := range selected {
 		skip := c.Approve && !d.Enrolment.Pending
@@ -216,6 +220,11 @@ func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices [
 		return change, checkCallerStays(ctx, devices, hintLeaveOut)
 	}
 	return change, nil
+}
+
+// isEmpty reports whether change c has no field set.
+func isEmpty(c cluster.DeviceChange) bool {
+	return c.Name == nil && c.Enabled == nil && c.Networks == nil && len(c.Details)+len(c.Tag)+len(c.Untag) == 0 && !c.ResetClock
 }
 
 // alters reports whether change c, whose details must be normalized, makes a difference to device d.
@@ -263,6 +272,21 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 	if err := mayRouteToDevice(ctx); err != nil && c.Networks != nil {
 		return err
 	}
+	_, setsTags := c.Details[cluster.DetailTags]
+	_, setsOwner := c.Details[cluster.DetailOwner]
+	retags := setsTags || setsOwner || len(c.Tag)+len(c.Untag) > 0
+	affectsRules := retags || c.Networks != nil
+	if affectsRules {
+		unlock, err := s.lockRules(ctx)
+		if err != nil {
+			return err
+		}
+		defer unlock()
+		// Check the current state. Otherwise a request that has waited for the lock could restore a tag that was revoked meanwhile.
+		if devices, err = s.currentDevices(devices); err != nil {
+			return err
+		}
+	}
 	if err := s.checkEach(ctx, devices, func(p privileges, d cluster.Device) error { return p.mayChange(d, c) }); err != nil {
 		return err
 	}
@@ -273,15 +297,27 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 		}
 		keys[i], after[i].Networks, after[i].OwnerID = d.Key, c.Networks, ownerAfter(d, c.Details)
 	}
-	write := func() error { return done(s.store.ChangeDevices(once(ctx), keys, c)) }
-	_, setsTags := c.Details[cluster.DetailTags]
-	_, setsOwner := c.Details[cluster.DetailOwner]
-	retags := setsTags || setsOwner || len(c.Tag)+len(c.Untag) > 0
-	if !retags && c.Networks == nil {
-		return write()
+	if affectsRules {
+		simulate := func(state network.RuleState) network.RuleState { return withDevices(state, after) }
+		if err := s.checkExpectations(ctx, force || !retags, simulate); err != nil {
+			return err
+		}
 	}
-	if err = s.changingDevices(ctx, force || !retags, after, write); err == nil && c.Networks != nil && len(devices) > 0 && !cluster.IsDryRun(ctx) {
+	if err = done(s.store.ChangeDevices(once(ctx), keys, c)); err == nil && c.Networks != nil && len(devices) > 0 && !cluster.IsDryRun(ctx) {
 		s.log.Info("networks behind device set", "device", devices[0].Name, "networks", c.Networks)
 	}
 	return err
+}
+
+// currentDevices reads the devices again. If a device was removed, the error wraps cluster.ErrNotFound.
+func (s *Service) currentDevices(devices []cluster.Device) ([]cluster.Device, error) {
+	current := make([]cluster.Device, len(devices))
+	for i, d := range devices {
+		r, err := s.store.DeviceRecord(d.Key)
+		if err != nil {
+			return nil, err
+		}
+		current[i] = r.Device
+	}
+	return current, nil
 }

@@ -145,8 +145,7 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if c.Enabled != nil && *c.Enabled != d.Enabled {
 		change.Enabled = c.Enabled
 	}
-	empty := change.Name == nil && change.Enabled == nil && change.Networks == nil && len(change.Details) == 0 && !change.ResetClock
-	if err == nil && !empty { // an empty change also succeeds on a read-only store
+	if err == nil && !isEmpty(change) { // an empty change also succeeds on a read-only store
 		err = s.changeDevices(ctx, []cluster.Device{d}, change, false)
 	}
 	if err != nil {
