@@ -1,9 +1,11 @@
 package node_test
 
 import (
+	"context"
 	"errors"
 	"net/netip"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -30,9 +32,21 @@ func (f *fleet) addTagged(name string, tags ...string) {
 	succeeds(f.gateways[0].AddDevice(f.t.Context(), api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: api.Details{Tags: tags}}))
 }
 
+// waitHook is a context that calls a function when a request first prepares to wait, for example for a lock.
+type waitHook struct {
+	context.Context
+	call func()
+}
+
+func (h waitHook) Done() <-chan struct{} {
+	h.call()
+	return h.Context.Done()
+}
+
 func TestDeviceSelection(t *testing.T) {
 	t.Parallel()
-	all, named := &api.DeviceQuery{}, func(refs ...string) api.DeviceSelection { return api.DeviceSelection{Devices: refs} }
+	all := &api.DeviceQuery{Page: api.Page{Search: "*"}}
+	named := func(refs ...string) api.DeviceSelection { return api.DeviceSelection{Devices: refs} }
 
 	withFleet(t, "filters and the rate", 1, 1, func(f *fleet) {
 		g, ctx, ownerID := f.gateways[0], f.t.Context(), strings.Repeat("0", 32)
@@ -60,6 +74,33 @@ func TestDeviceSelection(t *testing.T) {
 		f.wantFound(api.DeviceQuery{State: "disabled"}, "d1 laptop")
 		time.Sleep(10 * time.Minute)
 		f.wantFound(api.DeviceQuery{Seen: "1h", NotSeen: "5m"}, "d1")
+	})
+
+	withFleet(t, "empty selections, owners and concurrent changes", 1, 0, func(f *fleet) {
+		g, admin := f.gateways[0], f.t.Context()
+		f.addTagged("mine", "admins")
+		for _, sel := range []api.DeviceSelection{
+			{Filter: &api.DeviceQuery{}},
+			{Filter: &api.DeviceQuery{Page: api.Page{Search: " "}}, Except: []string{}},
+			{Filter: all, Devices: []string{}},
+		} {
+			f.wantRefusal(errorOf(g.RemoveDevices(admin, api.DeviceRemoval{DeviceSelection: sel, DryRun: true})), "no device is selected")
+		}
+
+		f.changeRules(g, api.RuleChange{Add: []api.NewRule{
+			{From: "tag:admins", To: "10.99.0.5"}, {From: "group:staff", To: "10.99.0.6"},
+		}, Force: true})
+		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
+		csv := "name,owner_id,public_key\nother," + strings.Repeat("0", 32) + "," + newPublicKey()
+		b := api.DeviceBatch{Devices: succeeds(api.ReadDeviceCSV(strings.NewReader(csv), "f"))}
+		f.wantRefusal(g.AddDevices(operator, b), "f:2: the role operator may not choose this owner")
+
+		// An administrator removes the tag while the operator's request waits for the lock.
+		waiting := waitHook{operator, sync.OnceFunc(func() {
+			succeeds(g.SetDetails(admin, api.DetailChange{Devices: []string{"mine"}, Untag: []string{"admins"}}))
+		})}
+		f.wantRefusal(errorOf(g.SetDetails(waiting, api.DetailChange{Devices: []string{"mine"}, Tag: []string{"admins"}})), "may not assign")
+		f.wantFound(api.DeviceQuery{Tag: "admins"}, "")
 	})
 
 	withFleet(t, "expectations, lock-outs and operators", 1, 0, func(f *fleet) {

@@ -19,7 +19,7 @@ import (
 
 // These operations convert between devices and CSV. They change nothing.
 var (
-	ExportDevices = op[DeviceSelection, DeviceExport]("POST /v1/batch/export", staff, "Export devices as CSV", untimed, largeBody, readOnly)
+	ExportDevices = op[DeviceSelection, DeviceExport]("POST /v1/batch/export", staff, "Export devices as CSV", untimed, selectionBody, readOnly)
 	// ParseDevices calls [ReadDeviceCSV], for clients that are not written in Go. Its output is the input of PlanDevices.
 	ParseDevices = op[CSVFile, []BatchDevice]("POST /v1/batch/parse", operators, "Read new devices from CSV", largeBody, readOnly)
 )

@@ -12,24 +12,28 @@ var (
 	// CheckFiles makes the checks of RenewDeviceFile or RekeyDevice for each device.
 	CheckFiles = op[FileCheck, Affected]("POST /v1/batch/check-files", operators,
 		"Check that many devices can get new configuration files", untimed, largeBody, readOnly)
-	SelectDevices = op[DeviceSelection, []Device]("POST /v1/batch/select", staff, "Show many devices", untimed, largeBody, readOnly)
+	SelectDevices = op[DeviceSelection, []Device]("POST /v1/batch/select", staff, "Show many devices", untimed, selectionBody, readOnly)
 	// ShowProgress describes the SetDetails or RemoveDevices that is running for the caller's login at this gateway.
 	ShowProgress = op[None, Progress]("GET /v1/batch/progress", operators, "Show the progress of your change of many devices")
 	// ShowDeviceFacets returns the values by which devices can be filtered.
 	ShowDeviceFacets = op[None, DeviceFacets]("GET /v1/device-facets", staff, "List the tags and owners of devices")
 )
 
-// DeviceSelection selects devices. Devices or Filter must be set. If both are, a device must match both. A selection without any
-// device is refused.
+// DeviceSelection selects devices. Devices or a field of Filter must be set. If both are, a device must match both. A selection
+// without any device is refused. The pattern * selects all devices.
 type DeviceSelection struct {
 	// Devices holds names, public keys or key prefixes, as for ShowDevice, and up to MaxPatterns patterns (see [IsPattern]). Each
-	// entry must match a device.
-	Devices []string `json:"devices,omitempty"`
-	// Filter selects the devices that ListDevices returns for this query. An empty query selects all devices.
+	// entry must match a device. An empty list that is not nil is refused, even with a Filter.
+	Devices []string `json:"devices,omitzero"`
+	// Filter selects the devices that ListDevices returns for this query.
 	Filter *DeviceQuery `json:"filter,omitempty"`
 	// Except leaves devices out. Its entries are like those of Devices.
 	Except []string `json:"except,omitempty"`
 }
+
+// selectionBody allows a request with MaxBatch names in both lists of a [DeviceSelection]. It is for operations that viewers may
+// call, for which largeBody would be too generous.
+func selectionBody(op *Operation) { op.maxBody = 8 << 20 }
 
 // MaxPatterns is the maximum number of patterns in a [DeviceSelection].
 const MaxPatterns = 100

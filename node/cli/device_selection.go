@@ -241,7 +241,7 @@ func deviceExportCommand() *cli.Command {
 	exportSome := cmd.Action
 	cmd.ArgsUsage, cmd.Action = "[NAME...]", func(c *cli.Context) error {
 		if filter, err := readFilter(c); err == nil && c.NArg() == 0 && !c.IsSet("file") {
-			return deviceExport(c, api.DeviceSelection{Filter: &filter, Except: c.StringSlice(exceptFlag.Name)})
+			return deviceExport(c, api.DeviceSelection{Devices: []string{"*"}, Filter: &filter, Except: c.StringSlice(exceptFlag.Name)})
 		}
 		return exportSome(c)
 	}

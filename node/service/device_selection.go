@@ -21,11 +21,15 @@ const maxPattern = 256
 
 // selectDevices returns the devices of a selection, sorted by name. On success there is at least one.
 func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([]cluster.Device, error) {
-	if len(sel.Devices) == 0 && sel.Filter == nil {
-		return nil, api.Errorf(api.Invalid, "give names, patterns, tag:NAME or a filter", "no device is selected")
+	if len(sel.Devices) == 0 && (sel.Devices != nil || !narrows(sel.Filter)) {
+		return nil, api.Errorf(api.Invalid, "give names, patterns, tag:NAME or a filter; the pattern * selects all devices", "no device is selected")
 	}
 	resolve := func(refs []string) (map[cluster.Key]bool, error) {
 		return resolveRefs(refs, s.store.Devices(), "device", "`gatemesh device list` lists them", func(ref string) (cluster.Key, error) {
+			if key, err := cluster.ParseKey(ref); err == nil { // unlike FindDevice, this does not read the database
+				_, err = s.store.DeviceRecord(key)
+				return key, deviceError(ref, err)
+			}
 			d, err := s.store.FindDevice(ref)
 			return d.Key, deviceError(ref, err)
 		})
@@ -37,7 +41,7 @@ func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([
 		return nil, err
 	}
 	all := s.store.Devices()
-	if sel.Filter != nil {
+	if narrows(sel.Filter) {
 		if all, _, err = s.findDevices(ctx, *sel.Filter); err != nil {
 			return nil, err
 		}
@@ -52,6 +56,11 @@ func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([
 		return nil, api.Errorf(api.NotFound, "nothing was changed; widen the selection", "no device matches")
 	}
 	return devices, nil
+}
+
+// narrows reports whether a filter, which may be nil, has any condition.
+func narrows(q *api.DeviceQuery) bool {
+	return q != nil && (strings.TrimSpace(q.Search) != "" || *q != api.DeviceQuery{Page: q.Page})
 }
 
 // resolveRefs returns the keys of the devices that refs select. Patterns are matched against all, and the find function looks up

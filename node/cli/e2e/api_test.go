@@ -436,7 +436,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"PATCH /v1/batch":                  {"", `{"devices":["` + me + `-kept"],"note":"a note"}`, 200},
 		"POST /v1/batch/plan":              {"", `{"devices":[` + device("planned") + `],"texts":true}`, 200},
 		"POST /v1/batch/check-files":       {"", `{"devices":["` + me + `-k*"]}`, 200},
-		"POST /v1/batch/export":            {"", `{"filter":{}}`, 200},
+		"POST /v1/batch/export":            {"", `{"devices":["*"]}`, 200},
 		"POST /v1/batch/parse":             {"", marshal(api.CSVFile{Content: []byte("name,tags\ntill,shop")}), 200},
 		"POST /v1/batch/remove":            {"", `{"devices":["` + me + `-k*"],"dry_run":true}`, 200},
 		"POST /v1/batch/restore":           {"", `{"devices":["nobody-*"]}`, 404},
