@@ -37,6 +37,8 @@ func TestBrowserSelection(t *testing.T) {
 	p.click("Close", "Overview")
 
 	p.click("Devices", "Select all 300", "Tag")
+	p.see("Tag 300 devices")
+	g.CLI("device", "add", "late") // matches the filter, but is not among the confirmed devices
 	p.press("shop") // the field has the focus
 	p.inspect("Tag 300 devices")
 	p.click("Save tags")
@@ -106,6 +108,7 @@ func TestSelectionAtScale(t *testing.T) {
 	p.click("Devices")
 	for _, tag := range []string{"first", "second"} {
 		p.click("Select all 20,000", "Tag")
+		p.see("Tag 20,000 devices")
 		p.press(tag)
 		p.must(eval[bool](p, `window.steps = new Set(), window.observer?.disconnect(),
 			window.observer = new MutationObserver(() => steps.add(probe.text(".progress"))),
