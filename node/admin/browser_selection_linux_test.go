@@ -39,7 +39,7 @@ func TestBrowserSelection(t *testing.T) {
 	p.click("Devices", "Select all 300", "Tag")
 	p.see("Tag 300 devices")
 	g.CLI("device", "add", "late") // matches the filter, but is not among the confirmed devices
-	p.press("shop") // the field has the focus
+	p.press("shop")                // the field has the focus
 	p.inspect("Tag 300 devices")
 	p.click("Save tags")
 	p.see("Changed the tags of 300 devices.")

@@ -66,6 +66,7 @@ func TestSecretsStayWithTheirServer(t *testing.T) {
 
 // localLDAP and localOpenID return clients for servers on loopback.
 func localLDAP(s api.LDAP) LDAP { return LDAP{s, outbound.Dialer{AllowLocal: true}} }
+
 func localOpenID(s api.OIDC) OpenID {
 	return OpenID{OIDC: s, Dialer: outbound.Dialer{AllowLocal: true}}
 }

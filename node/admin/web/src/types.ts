@@ -21,7 +21,6 @@ export interface Access {
   ports: string
   why: Array<string> | null
   inactive?: boolean
-  locked?: boolean
 }
 
 export interface AddedGateway {
