@@ -38,14 +38,9 @@ func TestBrowserSelection(t *testing.T) {
 
 	p.click("Devices", "Select all 300", "Tag")
 	p.see("Tag 300 devices")
-<<<<<<< ours
-	g.CLI("device", "add", "late") // matches the filter, but is not among the confirmed devices
-	p.press("shop")                // the field has the focus
-=======
 	p.press("shop") // the field has the focus
 	// This device matches the filter, but is not among the confirmed devices.
 	g.CLI("device", "add", "late")
->>>>>>> theirs
 	p.inspect("Tag 300 devices")
 	p.click("Save tags")
 	p.see("Changed the tags of 300 devices.")
