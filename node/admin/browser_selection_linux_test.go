@@ -37,7 +37,10 @@ func TestBrowserSelection(t *testing.T) {
 	p.click("Close", "Overview")
 
 	p.click("Devices", "Select all 300", "Tag")
+	p.see("Tag 300 devices")
 	p.press("shop") // the field has the focus
+	// This device matches the filter, but is not among the confirmed devices.
+	g.CLI("device", "add", "late")
 	p.inspect("Tag 300 devices")
 	p.click("Save tags")
 	p.see("Changed the tags of 300 devices.")
@@ -106,6 +109,7 @@ func TestSelectionAtScale(t *testing.T) {
 	p.click("Devices")
 	for _, tag := range []string{"first", "second"} {
 		p.click("Select all 20,000", "Tag")
+		p.see("Tag 20,000 devices")
 		p.press(tag)
 		p.must(eval[bool](p, `window.steps = new Set(), window.observer?.disconnect(),
 			window.observer = new MutationObserver(() => steps.add(probe.text(".progress"))),

@@ -163,9 +163,12 @@ const maxUndo = 1000
 
 const idsOf = (a: Affected) => (a.devices ?? []).map(d => d.id)
 
+/** Returns the devices that a selection has now, by a dry run of an empty change. */
+const resolve = (selection: DeviceSelection) => call("setDetails", { devices: null, ...selection, dry_run: true })
+
 /** Resolves the selection first, so that exactly the confirmed devices are removed even if more match by then. */
 async function remove(selection: DeviceSelection) {
-  const found = await call("removeDevices", { ...selection, dry_run: true, force: true })
+  const found = await resolve(selection)
   const devices = idsOf(found),
     what = count(devices.length, "device"),
     undoable = devices.length <= maxUndo
@@ -207,16 +210,21 @@ async function exportCSV(selection: DeviceSelection) {
 /** The bar above the list: how many of the total matches are selected, and the actions on them. */
 export function SelectionBar({ filter, total }: { filter: Filter; total: number }) {
   const { all, ids } = picked.value,
-    n = all ? Math.max(0, total - ids.length) : ids.length,
-    what = count(n, "device")
-  const selection = all ? { filter, except: ids } : { devices: ids }
+    n = all ? Math.max(0, total - ids.length) : ids.length
+  const selection = all ? { devices: ["*"], filter, except: ids } : { devices: ids }
+  // A dialog gets fixed devices, because the total may be out of date, and other devices may match by the time of the confirmation.
+  const opening = (dialog: (selection: DeviceSelection, what: string) => unknown) => () =>
+    attempt(async () => {
+      const devices = all ? idsOf(await resolve(selection)) : ids
+      dialog({ devices }, count(devices.length, "device"))
+    })
   const exporting: MenuItem = ["Export", () => attempt(() => exportCSV(selection))]
   const actions: MenuItem[] = may.operate()
     ? [
-        ["Tag", () => tag(selection, what)],
-        ["Disable", () => setEnabled(selection, what, false)],
-        ["Enable", () => setEnabled(selection, what, true)],
-        ["Set expiry", () => show(<SetExpiry selection={selection} what={what} />)],
+        ["Tag", opening(tag)],
+        ["Disable", opening((s, what) => setEnabled(s, what, false))],
+        ["Enable", opening((s, what) => setEnabled(s, what, true))],
+        ["Set expiry", opening((s, what) => show(<SetExpiry selection={s} what={what} />))],
         exporting,
         ["Remove", () => attempt(() => remove(selection)), true],
       ]
