@@ -64,8 +64,11 @@ type computer struct {
 func newReader(t *testing.T) *reader {
 	patient(t)
 	r := &reader{Lab: newLab(t), t: t, dir: t.TempDir(), machines: map[string]*computer{}}
-	r.install("gatemesh", fmt.Sprintf(`exec %q "$@"`, r.Node("build", 0, 0).Gateway("build", 0).Program()))
 	r.install("sudo", `exec "$@"`)
+	// A link, not a script: the program calls itself "gatemesh" in its hints only if that name in PATH leads to it.
+	if err := os.Symlink(r.Node("build", 0, 0).Gateway("build", 0).Program(), filepath.Join(r.dir, "bin", "gatemesh")); err != nil {
+		t.Fatal(err)
+	}
 	r.install("scp", `exec cp -p "$1" "$HOME/../${2%%:*}/${2#*:}"`)
 	r.write("hosts", "127.0.0.1 localhost\n192.0.2.1 gw1 vpn.example.org\n192.0.2.2 gw2\n192.0.2.3 gw3\n")
 	return r
