@@ -22,7 +22,19 @@ function AccessCard({ subject, inbound }: { subject: string; inbound?: boolean }
   })
   const addresses = (a: Access, end: "from" | "to") => a[`${end}_addresses`]
   const ownAddresses = [...new Set(read.data?.map(a => addresses(a, own)))] // shown once if they are the same in all rows
-  const why = (a: Access) => a.why?.map(text => <div>{capital(text)}</div>)
+  const why = (a: Access) =>
+    a.why?.map(text => (
+      <div>
+        {capital(text)
+          .split(/(?<=,)/)
+          .map(part => (
+            <>
+              {part}
+              <wbr />
+            </>
+          ))}
+      </div>
+    ))
   return (
     <Card
       title={inbound ? `Who can reach ${subject}?` : `What can ${subject} reach?`}

@@ -17,8 +17,15 @@ const spans = [
 const daysAgo = (n: number) => (n ? new Date(Date.now() - n * 86_400_000).toISOString() : "")
 
 function changeText({ field, before, after }: AuditChange) {
-  // Records have times in Unix milliseconds.
-  const value = (v: string) => (/^(created|started|expires)$/.test(field) && /^\d{13}$/.test(v) ? moment(+v) : v || "none")
+  // Records have times in Unix milliseconds, or in RFC 3339 for logins.
+  const isTime = (v: string) => /^(created|started|expires)$/.test(field) && /^(\d{13}|[\d-]{10}T[\d:]{8}Z)$/.test(v)
+  const value = (v: string) => (isTime(v) ? moment(+v || v) : v || "none")
+  // The ends of a rule are two selectors. The selector of a device has an ID after the name.
+  if (field == "ends")
+    return [before, after]
+      .filter(v => v)
+      .map(v => "from " + v.replace(" ", " to ").replace(/@[\da-f]{32}\b/g, ""))
+      .join(" → ")
   return before ? `${field}: ${value(before)} → ${value(after)}` : `${field}: ${value(after)}`
 }
 

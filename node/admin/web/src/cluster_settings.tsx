@@ -22,6 +22,7 @@ function display(value: string, { input, empty = "" }: SettingForm) {
   if (!value) return empty
   if ("number" in input)
     return input.unit ? `${number(+value)} ${+value == 1 ? input.unit.replace(/s$/, "") : input.unit}` : value
+  if ("lines" in input && input.commas) return value.split(/\s+/).join("\n")
   const labels = Object.fromEntries("ticks" in input ? input.ticks : [])
   return listOf(value)
     .map(item => labels[item] ?? item)
@@ -78,7 +79,9 @@ function change(s: Setting) {
       async run(v, sent) {
         await call("changeSettings", { [s.name]: entered(s, v) }, expecting({ [s.name]: s.value }, sent)).catch(e => {
           const { message, hint, code, fields } = asRefusal(e)
-          throw new Refusal(message.replace(`setting "${s.name}"`, `“${label}”`), hint, code, fields)
+          // The field shows the whole value, so the message need not repeat it before it quotes the faulty entry.
+          const brief = message.replace(/^setting "[^"]*" is "[^"]*"; (?=")/, "")
+          throw new Refusal(brief.replace(`setting "${s.name}"`, `“${label}”`), hint, code, fields)
         })
         return "Saved the setting."
       },

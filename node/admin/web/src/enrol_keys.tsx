@@ -62,7 +62,7 @@ const revoke = (k: EnrolKey) =>
 
 const name = (k: EnrolKey) => (
   <>
-    {k.name}
+    <span class="named">{k.name}</span>
     {[...(k.tags ?? []), k.approve && "approval", k.ephemeral && "ephemeral"].map(t => t && <Badge>{t}</Badge>)}
   </>
 )

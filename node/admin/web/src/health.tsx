@@ -82,7 +82,7 @@ export function Health() {
         actions={<Form submit="Run checks" run={() => call("doctor").then(setChecks)} />}>
         {checks && <Checks checks={checks} />}
       </Card>
-      <Card title="Copies" lead="Every gateway keeps all data.">
+      <Card title="Replication" lead="Every gateway keeps all data.">
         <Loaded read={useRead(urlOf("syncStatus"), { on: ["gateways"], gap: 1000, every: 4000 })}>
           {sync => (
             <Table
@@ -91,7 +91,7 @@ export function Health() {
               empty={alone}
               columns={[
                 { head: "Gateway", cell: p => p.name || p.id },
-                { head: "Its copy", cell: p => <CopyState peer={p} /> },
+                { head: "State", cell: p => <CopyState peer={p} /> },
                 { head: "Last report", class: "md", cell: p => <When time={p.last_seen} /> },
                 may.administer() && {
                   head: "Actions",
@@ -120,7 +120,7 @@ export function Health() {
               State: status.state + (status.reason && ": " + withoutGoErrors(status.reason)),
               "Free disk space": status.disk.free > 0 && bytes(status.disk.free),
               Certificate: status.admin && `from ${issuers[status.admin.issuer]}, until ${date(status.admin.expires)}`,
-              "Its SHA-256": status.admin && <code>{status.admin.fingerprint}</code>,
+              Fingerprint: status.admin && <code>{status.admin.fingerprint}</code>,
             }}
           />
         </Card>

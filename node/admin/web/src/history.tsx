@@ -196,7 +196,7 @@ function HistoryPlots({
         : s.to - s.from < h.step * 1000
           ? "on average so far"
           : `on average over ${duration(h.step * 1000)}`,
-    traffic = (s: Sample) => `${rate(s.rx)} in, ${rate(s.tx)} out; ${bytes(h.rx + h.tx)} in the whole period`
+    traffic = (s: Sample) => `${rate(s.rx)} in, ${rate(s.tx)} out; ${bytes(h.rx + h.tx)} in total`
   return (
     <Plots
       {...plot}

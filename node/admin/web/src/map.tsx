@@ -75,7 +75,7 @@ export function ClusterMap({ state }: { state: (g: Gateway) => Children }) {
                 </b>
                 <small>
                   {state(g)}
-                  {g.site && " · " + g.site}
+                  {g.site && <span class="md"> · {g.site}</span>}
                 </small>
               </Box>
             </li>
@@ -168,15 +168,14 @@ function Networks({ networks, rows, selected }: Layout & { networks: Network[] }
           return (
             <li key={n.name}>
               <a class="node network" href="#/networks" title={`${n.prefixes?.join(", ")}\n${exits}`}>
-                <b>
-                  {n.name} <span class="md soft">{n.prefixes?.join(", ")}</span>
-                </b>
+                <b>{n.name}</b>
                 <small>
                   <State
                     tone={n.faults == n.exits.length ? (n.exits.some(e => e.rank) ? "warn" : "fail") : n.faults ? "warn" : "ok"}>
                     {n.faults > 0 && `${n.exits.length - n.faults} of `}
                     {count(n.exits.length, "exit")}
                   </State>
+                  <span class="md"> · {n.prefixes?.join(", ")}</span>
                   <span class="unseen">({exits})</span>
                 </small>
               </a>

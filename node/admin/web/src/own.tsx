@@ -106,7 +106,7 @@ export function OwnDevices() {
                   cell: d => (
                     <>
                       {d.name}
-                      <small>{d.addresses?.[0]}</small>
+                      <small class="address">{d.addresses?.[0]}</small>
                     </>
                   ),
                 },

@@ -4,6 +4,7 @@ import { may, urlOf } from "./api"
 import { Field } from "./form"
 import { count } from "./format"
 import { useRead } from "./live"
+import type { Device } from "./types"
 
 /** The kinds of selectors. Addresses and prefixes can always be typed. */
 export type Kind = "group" | "user" | "tag" | "network" | "device" | "devices" | "gateways" | "internet" | "any"
@@ -26,6 +27,8 @@ const words = {
 export const deviceSelector = (name: string) =>
   /^(devices?|gateways|internet|any|tag|network|user|group|[\d.]+)$/.test(name) ? "device:" + name : name
 
+const isBranch = (d: Device) => !!d.networks?.length
+
 /** The most suggestions of one kind. */
 const perKind = 30
 
@@ -37,18 +40,19 @@ function useSuggestions(kinds: Kind[], text: string): Suggestion[] {
     people = useRead(wants("user") && may.administer() && urlOf("listPeople"), pace).data ?? [],
     tags = useRead(wants("tag") && urlOf("listRules"), pace).data?.tags ?? [],
     networks = useRead(wants("network") && urlOf("listNetworks"), pace).data ?? [],
-    devices = useRead(urlOf("listDevices", { q: text.replace(/^device:/, "").slice(0, 200), limit: perKind }), pace).data ?? []
+    search = text.replace(/^device:/, "").slice(0, 190),
+    devices = useRead(urlOf("listDevices", { q: search, limit: perKind }), pace).data ?? []
+  // Branches get their own search, or a large fleet would crowd them out. Every network of a branch contains a slash.
+  const branches = useRead(urlOf("listDevices", { q: search + " /", limit: perKind }), pace).data?.filter(isBranch) ?? []
   const all: Partial<Record<Kind, Suggestion[]>> = {
     group: groups.map(g => ({ selector: g.selector, about: "Devices of " + count(g.people, "member") })),
     user: people.map(p => ({ selector: p.selector, about: "Person with " + count(p.devices, "device") })),
     tag: tags.map(tag => ({ selector: "tag:" + tag, about: "Devices with this tag" })),
     network: networks.map(n => ({ selector: "network:" + n.name, about: n.prefixes?.join(", ") ?? "" })),
-    device: devices
-      .map(d => ({
-        selector: deviceSelector(d.name),
-        about: d.networks?.length ? "Branch with " + d.networks.join(", ") : "Device " + (d.addresses?.[0] ?? ""),
-      }))
-      .sort((a, b) => a.about[0].localeCompare(b.about[0])), // branches first
+    device: [...branches, ...devices.filter(d => !branches.some(b => b.id == d.id))].map(d => ({
+      selector: deviceSelector(d.name),
+      about: isBranch(d) ? "Branch with " + d.networks!.join(", ") : "Device " + (d.addresses?.[0] ?? ""),
+    })),
     ...Object.fromEntries(Object.entries(words).map(([selector, about]) => [selector, [{ selector, about }]])),
   }
   const matches = (s: Suggestion) => `${s.selector} ${s.about}`.toLowerCase().includes(text.toLowerCase())

@@ -356,7 +356,8 @@ export const APITokens = () => (
     title="API tokens"
     lead={
       <>
-        For scripts, and for the command on other machines. The API is described in <a href="api/v1/openapi.json">OpenAPI</a>.
+        For scripts, and for the command line on other machines. The API is described in <a href="api/v1/openapi.json">OpenAPI</a>
+        .
       </>
     }
     actions={

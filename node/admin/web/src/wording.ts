@@ -138,6 +138,7 @@ const flags: [phrase: string, words: string][] = [
 const goErrors: [RegExp, string][] = [
   [/\b(Get|Post|Put|Patch|Head) "[^"]*": |LDAP Result Code \d+ "Network Error": /g, ""],
   [/\b(dial|read|write) (tcp|udp|ip)[46]?( \S+)?: (\b(connect|read|write|sendto|recvfrom): )?/g, ""],
+  [/\bdial failed: /g, ""],
   [/\blookup (\S+?)( on \S+)?: no such host/g, "the name $1 was not found"],
   [/\blookup (\S+?)( on \S+)?: [^;]*/g, "the name $1 could not be looked up"],
   [/\b(context deadline exceeded|i\/o timeout)( \(Client\.Timeout[^)]*\))?/g, "no answer in time"],
