@@ -61,9 +61,9 @@ func TestBrowserFirstStart(t *testing.T) {
 	p.click("Go to the overview")
 	p.inspect("A single gateway failure can cause an outage.")
 	p.click("Devices")
-	p.inspect("1 device, 1 connected", phone.Addr.String())
+	p.inspect("1 device, 1 connected")
 	p.click("my-phone")
-	p.inspect("Served since")
+	p.inspect("Served since", phone.Addr.String())
 }
 
 func TestBrowserJoin(t *testing.T) {

@@ -62,7 +62,9 @@ func renderDocs(fsys fs.FS) map[string]pageFile {
 		var body bytes.Buffer
 		_ = markdown.Renderer().Render(&body, source, tree) // writing to memory cannot fail
 		// Markdown requires a header row even if it is empty, but an empty header confuses screen readers.
-		page := docPage(name, source, bytes.ReplaceAll(body.Bytes(), []byte("<th></th>"), []byte("<td></td>")))
+		// A wide table scrolls, so it must be focusable for people who use a keyboard.
+		accessible := strings.NewReplacer("<th></th>", "<td></td>", "<table>", `<table tabindex="0">`).Replace(body.String())
+		page := docPage(name, source, []byte(accessible))
 		files[at] = newPageFile(page, "text/html; charset=utf-8")
 	}
 	return files

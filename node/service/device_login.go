@@ -109,7 +109,7 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 	return r, cmp.Or(ends.checkExists(devices, ", or add --force"), err)
 }
 
-const noLoginPage = "no gateway serves a web page at which owners could log in"
+const noLoginPage = "no gateway serves the web page at an address that devices can reach, so owners cannot log in"
 
 // loginURL returns the URL of the page at which owners unlock their devices, or "" if no gateway serves the page.
 func (s *Service) loginURL(c *network.CompiledRules) (string, error) {
