@@ -144,6 +144,19 @@ func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
 			"rules":{"rules":[{"from":"group:staff","to":"10.2.0.1","disabled":true}]}`),
 			"changed setting login-destinations none → 192.0.2.7:tcp/443; changed setting require-login none → group:oidc/staff=12h; "+
 				"added rule from group:oidc/staff to 10.2.0.1 disabled: false → true")
+
+		// An unknown name may be a directory's group of which nobody has logged in yet.
+		apply := func(group string) (api.ConfigApplied, error) {
+			return g.ApplyConfig(ctx, document(t, `"settings":{"require-login":"group:%s=12h"}`, group))
+		}
+		f.wantRefusal(errorOf(apply("sales")), "no known person is in the group")
+		// The requirement keeps its group when nothing else names the group.
+		noError(t, store.ChangeOwner(ctx, api.ByOIDC, "1", func(o *cluster.Owner) { o.Groups = []string{"sales"} }))
+		succeeds(apply("sales"))
+		noError(t, store.ChangeOwner(ctx, api.ByOIDC, "1", func(o *cluster.Owner) { o.Groups = nil }))
+		if got, err := apply("sales"); err != nil || len(got.Changes) > 0 {
+			t.Errorf("after the last member has left: %v, %v; want no change", got.Changes, err)
+		}
 	})
 }
 

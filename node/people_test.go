@@ -58,9 +58,10 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 	s, dn := directorytest.OpenLDAP(t), directorytest.DN
 	s.AddGroup(t, "ops", "ursula") // has no role
 	s.AddGroup(t, "dev", "vera")
+	s.AddGroup(t, "qa", "alice")
 	withCompany(t, 3, api.Directory{LDAP: &s.Settings}, func(c *company) {
 		t, a, ctx := c.t, c.gateways[0], c.t.Context()
-		logins := c.logInAll("ursula", "vera")
+		logins := c.logInAll("ursula", "vera", "alice")
 		time.Sleep(100 * time.Millisecond)
 		server := c.Device(9, "server", a, a)
 		var clients []*nodetest.Device
@@ -75,7 +76,11 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		c.must(a.RevokeLogin(ctx, logins[1].Login)) // she must be rechecked without a login
 		allow(t, a, "group:ops", "server")
 		allow(t, a, "group:dev", "server")
+		succeeds(a.AddDevice(ctx, api.NewDevice{Name: "kiosk", PublicKey: newPublicKey(), Details: api.Details{Owner: new(logins[2].ID + " alice")}}))
+		c.must(a.RevokeLogin(ctx, logins[2].Login))
+		allow(t, a, "group:qa", "desk")
 		time.Sleep(time.Second)
+		wantAllowed(t, true, "kiosk", "desk", c.gateways...)  // alice's first device was added with her as the owner
 		wantAllowed(t, true, "desk", "server", c.gateways...) // vera's first device was assigned to her
 		wantPings := func(want bool) {
 			t.Helper()

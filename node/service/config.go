@@ -79,6 +79,13 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (out api.C
 	}
 	if !a.DryRun {
 		s.log.Info("configuration applied", "changes", len(p.Changes))
+		var owned []cluster.DesiredDevice
+		for _, e := range p.change.Devices {
+			if e.New != nil && e.New.Details[cluster.DetailOwner] != "" {
+				owned = append(owned, *e.New)
+			}
+		}
+		s.registerOwners(ctx, owned)
 		if len(p.change.EnrolKeys.Add) > 0 { // a device may use a new key at any gateway
 			s.Spread(ctx)
 		}
@@ -136,7 +143,7 @@ func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map
 
 // planDevicesAndNetworks returns the plan for a document's settings, networks and devices, which depend on each other.
 func (s *Service) planDevicesAndNetworks(ctx context.Context, a api.ConfigApply, users *userPlan, people peopleFunc) (p configPlan, err error) {
-	settings, changes, err := s.changedSettings(ctx, a.Config.Settings)
+	settings, changes, err := s.changedSettings(ctx, a.Config.Settings, people)
 	if err != nil {
 		return p, err
 	}
@@ -201,10 +208,10 @@ func checkRemovals(a api.ConfigApply, what string, names []string) error {
 }
 
 // changedSettings returns the settings in want that differ from the cluster's, and a description of each change.
-func (s *Service) changedSettings(ctx context.Context, want map[string]string) (map[string][]byte, []api.ConfigChange, error) {
+func (s *Service) changedSettings(ctx context.Context, want map[string]string, people peopleFunc) (map[string][]byte, []api.ConfigChange, error) {
 	settings := map[string][]byte{}
 	var changes []api.ConfigChange
-	want, err := s.withLoginGroups(want)
+	want, err := s.withLoginGroups(want, people)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -431,7 +438,7 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 			want[name] = ""
 		}
 	}
-	settings, changes, err := s.changedSettings(ctx, want)
+	settings, changes, err := s.changedSettings(ctx, want, s.cfg.Access.People)
 	if err != nil || len(settings) == 0 {
 		return out, err
 	}

@@ -103,14 +103,15 @@ func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySe
 }
 
 // withLoginGroups returns the settings with the groups of new login requirements resolved as in rules. The short name of a
-// directory's group would otherwise mean a local group, and no device would need a login.
-func (s *Service) withLoginGroups(settings map[string]string) (map[string]string, error) {
+// directory's group would otherwise mean a local group, and no device would need a login. For the same reason it refuses the
+// short name of an unknown group.
+func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc) (map[string]string, error) {
 	want, _ := cluster.ParseLoginRequirements(settings[cluster.SettingRequireLogin]) // the caller reports invalid text
 	if len(want) == 0 {
 		return settings, nil
 	}
 	stored, err := s.store.AdminSetting(cluster.SettingRequireLogin)
-	people, err2 := s.cfg.Access.People()
+	people, err2 := planned()
 	if err := cmp.Or(err, err2); err != nil {
 		return nil, err
 	}
@@ -121,6 +122,10 @@ func (s *Service) withLoginGroups(settings map[string]string) (map[string]string
 			continue
 		}
 		id, err := findGroup(groups, r.Devices.Name)
+		known := slices.ContainsFunc(groups, func(g api.Group) bool { return g.ID == id })
+		if source, _ := cluster.SplitSource(r.Devices.Name); err == nil && source == "" && !known {
+			err = unknownGroup(groups, r.Devices.Name, "; for an empty local group, write group:local/NAME")
+		}
 		if err != nil {
 			return nil, api.About("setting "+cluster.SettingRequireLogin, err)
 		}

@@ -101,12 +101,18 @@ func (s *Service) ListGroups(context.Context) ([]api.Group, error) {
 	return s.groups(people), nil
 }
 
-// groups returns the groups that have a member among people or a role, or that a rule names. They are sorted by name.
+// groups returns the groups that have a member among people or a role, or that a rule or a login requirement names. They are
+// sorted by name.
 func (s *Service) groups(people cluster.People) []api.Group {
 	members := map[string]int{}
 	known := s.cfg.Access.RoleGroups()
 	if c, err := s.rules(); err == nil { // a gateway that has not started has no rules
 		known = append(known, c.Groups()...)
+		for _, r := range c.LoginPolicy.Requirements {
+			if r.Devices.Kind == cluster.SelectGroup {
+				known = append(known, r.Devices.Group())
+			}
+		}
 	}
 	for _, id := range known {
 		members[id] = 0
@@ -257,4 +263,15 @@ func ownerAfter(d cluster.Device, details map[string]string) string {
 	}
 	id, _, _ := strings.Cut(text, " ")
 	return id
+}
+
+// registerOwners makes sure that the directory is asked about the owners of devices that have just been written.
+func (s *Service) registerOwners(ctx context.Context, devices []cluster.DesiredDevice) {
+	owners := map[string]bool{}
+	for _, d := range devices {
+		owners[ownerAfter(cluster.Device{}, d.Details)] = true
+	}
+	for id := range owners {
+		s.cfg.Access.RegisterAssignedOwner(ctx, id)
+	}
 }

@@ -605,7 +605,11 @@ func (s *Service) addingDevices(ctx context.Context, want []cluster.DesiredDevic
 	if len(devices) == 0 {
 		return write()
 	}
-	return s.changingDevices(ctx, true, devices, write)
+	if err := s.changingDevices(ctx, true, devices, write); err != nil || cluster.IsDryRun(ctx) {
+		return err
+	}
+	s.registerOwners(ctx, want)
+	return nil
 }
 
 // changingNetworks calls keepingExpectations for a write that makes the given network edits.
