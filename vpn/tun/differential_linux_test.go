@@ -115,7 +115,7 @@ func (d *differential) device(name string, device tun.Device) {
 		}
 	}()
 	d.t.Cleanup(func() {
-		d.must(device.Close())
+		d.must(closeTUN(device))
 		<-ended
 	})
 	d.up(name)

@@ -302,8 +302,17 @@ func (t *Kernel) undoForwarding(last bool) (kept []sysctlChange, err error) {
 	return kept, t.nat.install(transitRules(t.want.Forwarding, kept, links, t.boot))
 }
 
+// closeTUN closes a device of wireguard-go. If a link changes at that moment, the device's netlink listener may exit before Close
+// signals it. Close then reports the listener's closed pipe, although it has closed the device.
+func closeTUN(device tun.Device) error {
+	if err := device.Close(); !errors.Is(err, os.ErrClosed) {
+		return err
+	}
+	return nil
+}
+
 func (t *Kernel) closeDevice() error {
-	err := errors.Join(t.queues.close(), t.Device.Close())
+	err := errors.Join(t.queues.close(), closeTUN(t.Device))
 	if t.stopWatching != nil {
 		close(t.stopWatching)
 	}

@@ -255,7 +255,7 @@ func (h *Host) Close() error {
 	}
 	h.closed = true
 	err := h.undo()
-	_ = h.device.Close() // fails only if the caller has closed it
+	_ = h.device.Close() // the device is closed even if an error is reported
 	return err
 }
 

@@ -250,7 +250,7 @@ func TestKernelCrash(t *testing.T) {
 
 		h, err := Open(Config{})
 		must(t, err)
-		must(t, h.Device().Close())
+		_ = h.Device().Close() // see crash
 		if after := m.state(); after != before {
 			t.Errorf("before:\n%s\nafter:\n%s", before, after)
 		}

@@ -111,7 +111,7 @@ func (m machine) open(s Settings) *Host {
 
 // crash does what the kernel does for a killed process.
 func (m machine) crash(h *Host) {
-	must(m.t, h.Device().Close())
+	_ = h.Device().Close() // wireguard-go may report an error if a link changes meanwhile, but closes the device
 	h.dns.unlock()
 }
 
