@@ -145,7 +145,7 @@ func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
 			"changed setting login-destinations none → 192.0.2.7:tcp/443; changed setting require-login none → group:oidc/staff=12h; "+
 				"added rule from group:oidc/staff to 10.2.0.1 disabled: false → true")
 
-		// An unknown name may be a directory's group of which nobody has logged in yet.
+		// An unknown name may be a directory group whose members have not logged in yet.
 		apply := func(group string) (api.ConfigApplied, error) {
 			return g.ApplyConfig(ctx, document(t, `"settings":{"require-login":"group:%s=12h"}`, group))
 		}
@@ -157,6 +157,16 @@ func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
 		if got, err := apply("sales"); err != nil || len(got.Changes) > 0 {
 			t.Errorf("after the last member has left: %v, %v; want no change", got.Changes, err)
 		}
+
+		// A rule that names an empty local group does not make the short name valid.
+		succeeds(g.ApplyConfig(ctx, document(t, `"merge":true,"rules":{"rules":[{"from":"group:ops","to":"10.2.0.2"}]}`)))
+		f.wantRefusal(errorOf(apply("ops")), "no known person is in the group")
+		succeeds(apply("local/ops"))
+		exported := succeeds(g.Config(ctx, false))
+		if got := exported.Settings["require-login"]; got != "group:local/ops=12h" {
+			t.Errorf("exported require-login = %q, want the group with its source", got)
+		}
+		applyTwice(ctx, t, g, api.ConfigApply{Config: exported}, "")
 	})
 }
 

@@ -59,9 +59,10 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 	s.AddGroup(t, "ops", "ursula") // has no role
 	s.AddGroup(t, "dev", "vera")
 	s.AddGroup(t, "qa", "alice")
+	s.Set(t, dn("qa"), "member", dn("alice"), dn("oscar"))
 	withCompany(t, 3, api.Directory{LDAP: &s.Settings}, func(c *company) {
 		t, a, ctx := c.t, c.gateways[0], c.t.Context()
-		logins := c.logInAll("ursula", "vera", "alice")
+		logins := c.logInAll("ursula", "vera", "alice", "oscar")
 		time.Sleep(100 * time.Millisecond)
 		server := c.Device(9, "server", a, a)
 		var clients []*nodetest.Device
@@ -78,8 +79,11 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		allow(t, a, "group:dev", "server")
 		succeeds(a.AddDevice(ctx, api.NewDevice{Name: "kiosk", PublicKey: newPublicKey(), Details: api.Details{Owner: new(logins[2].ID + " alice")}}))
 		c.must(a.RevokeLogin(ctx, logins[2].Login))
+		succeeds(a.ApplyConfig(ctx, document(t, `"merge":true,"devices":[{"name":"till","key":%q,"owner":"%s oscar"}]`, newPublicKey(), logins[3].ID)))
+		c.must(a.RevokeLogin(ctx, logins[3].Login))
 		allow(t, a, "group:qa", "desk")
 		time.Sleep(time.Second)
+		wantAllowed(t, true, "till", "desk", c.gateways...) // oscar's first device came from a configuration file
 		wantAllowed(t, true, "kiosk", "desk", c.gateways...)  // alice's first device was added with her as the owner
 		wantAllowed(t, true, "desk", "server", c.gateways...) // vera's first device was assigned to her
 		wantPings := func(want bool) {

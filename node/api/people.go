@@ -3,7 +3,8 @@ package api
 // These operations show the people and groups that rules can name. A person in a directory is known while they are logged in,
 // and from their first device on.
 var (
-	// ListGroups returns the groups that have a known member or a role, or that a rule names. They are sorted by name.
+	// ListGroups returns the groups that have a known member or a role, or that a rule or a login requirement names.
+	// They are sorted by name.
 	ListGroups = list[None, Group]("GET /v1/groups", viewers, "List the groups that rules can name")
 	// ListPeople returns the local users and the known people in directories, sorted by name.
 	ListPeople = list[None, Person]("GET /v1/people", admins, "List the people that rules can name")

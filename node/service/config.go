@@ -41,6 +41,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		}
 		out.Settings[x.Name] = v
 	}
+	out.Settings[cluster.SettingRequireLogin] = exportedLoginRequirements(out.Settings[cluster.SettingRequireLogin])
 	rules, err := s.configRules()
 	if err != nil {
 		return out, err
@@ -74,18 +75,12 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (out api.C
 		return out, err
 	}
 	p, err := s.writeConfig(ctx, a, hashes)
+	s.cfg.Access.RegisterAssignedOwners(ctx, p.owners...) // also after an error, because a large change may have been written in part
 	if err != nil {
 		return out, err
 	}
 	if !a.DryRun {
 		s.log.Info("configuration applied", "changes", len(p.Changes))
-		var owned []cluster.DesiredDevice
-		for _, e := range p.change.Devices {
-			if e.New != nil && e.New.Details[cluster.DetailOwner] != "" {
-				owned = append(owned, *e.New)
-			}
-		}
-		s.registerOwners(ctx, owned)
 		if len(p.change.EnrolKeys.Add) > 0 { // a device may use a new key at any gateway
 			s.Spread(ctx)
 		}
@@ -97,6 +92,7 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (out api.C
 type configPlan struct {
 	api.ConfigApplied
 	change cluster.Change
+	owners []string // IDs of the owners that the change assigns; nil until the write begins
 }
 
 // writeConfig plans the change for a document, and writes it unless the request is a dry run. The hashes come from
@@ -137,6 +133,11 @@ func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map
 	}
 	if err := s.cfg.Access.SetCreator(ctx, p.change.EnrolKeys.Add); err != nil {
 		return p, err
+	}
+	for _, e := range p.change.Devices {
+		if e.New != nil {
+			p.owners = append(p.owners, ownerAfter(cluster.Device{}, e.New.Details))
+		}
 	}
 	return p, configError(s.store.Apply(ctx, p.change))
 }

@@ -103,8 +103,7 @@ func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySe
 }
 
 // withLoginGroups returns the settings with the groups of new login requirements resolved as in rules. The short name of a
-// directory's group would otherwise mean a local group, and no device would need a login. For the same reason it refuses the
-// short name of an unknown group.
+// directory's group would otherwise mean a local group, and no device would need a login.
 func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc) (map[string]string, error) {
 	want, _ := cluster.ParseLoginRequirements(settings[cluster.SettingRequireLogin]) // the caller reports invalid text
 	if len(want) == 0 {
@@ -118,21 +117,42 @@ func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc
 	existing, _ := cluster.ParseLoginRequirements(stored) // unreadable text can be replaced
 	groups, settings := s.groups(people), maps.Clone(settings)
 	for i, r := range want {
-		if r.Devices.Kind != cluster.SelectGroup || existing.Index(r.Devices) >= 0 {
+		if r.Devices.Kind != cluster.SelectGroup {
 			continue
 		}
-		id, err := findGroup(groups, r.Devices.Name)
-		known := slices.ContainsFunc(groups, func(g api.Group) bool { return g.ID == id })
-		if source, _ := cluster.SplitSource(r.Devices.Name); err == nil && source == "" && !known {
-			err = unknownGroup(groups, r.Devices.Name, "; for an empty local group, write group:local/NAME")
-		}
-		if err != nil {
+		if at := existing.Index(r.Devices); at >= 0 {
+			want[i].Devices = existing[at].Devices
+		} else if want[i].Devices.Name, err = findLoginGroup(groups, r.Devices.Name); err != nil {
 			return nil, api.About("setting "+cluster.SettingRequireLogin, err)
 		}
-		if id != r.Devices.Group() {
-			want[i].Devices.Name = id
-			settings[cluster.SettingRequireLogin] = want.String()
+	}
+	settings[cluster.SettingRequireLogin] = want.String()
+	return settings, nil
+}
+
+// findLoginGroup is like findGroup, but refuses a name without a source if it would mean a local group without members.
+func findLoginGroup(groups []api.Group, text string) (id string, err error) {
+	id, err = findGroup(groups, text)
+	written, _ := cluster.SplitSource(text)
+	found, _ := cluster.SplitSource(id)
+	hasMembers := slices.ContainsFunc(groups, func(g api.Group) bool { return g.ID == id && g.People > 0 })
+	if err == nil && written == "" && found == "" && !hasMembers {
+		return "", unknownGroup(groups, text, "; for an empty local group, write group:local/NAME")
+	}
+	return id, err
+}
+
+// exportedLoginRequirements returns the setting require-login for a configuration document. Local groups have their source, as
+// in exportedRule.
+func exportedLoginRequirements(stored string) string {
+	all, err := cluster.ParseLoginRequirements(stored)
+	if err != nil {
+		return stored
+	}
+	for i, r := range all {
+		if source, _ := cluster.SplitSource(r.Devices.Name); r.Devices.Kind == cluster.SelectGroup && source == "" {
+			all[i].Devices.Name = cluster.SourceLocal + "/" + r.Devices.Name
 		}
 	}
-	return settings, nil
+	return all.String()
 }

@@ -27,7 +27,7 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	if err := s.store.ChooseAddresses(want); err != nil {
 		return plan, batchError(b, err)
 	}
-	if err := s.addingDevices(ctx, want, func() error { return nil }); err != nil {
+	if err := s.addingDevices(cluster.WithDryRun(ctx), want, func() error { return nil }); err != nil {
 		return plan, err
 	}
 	settings, err1 := s.fileSettings()
@@ -307,7 +307,7 @@ func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c
 		s.log.Info("networks behind device set", "device", devices[0].Name, "networks", c.Networks)
 	}
 	if err == nil && setsOwner && !cluster.IsDryRun(ctx) {
-		s.cfg.Access.RegisterAssignedOwner(ctx, ownerAfter(cluster.Device{}, c.Details))
+		s.cfg.Access.RegisterAssignedOwners(ctx, ownerAfter(cluster.Device{}, c.Details))
 	}
 	return err
 }

@@ -111,7 +111,8 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 
 const noLoginPage = "no gateway serves the web page at an address that devices can reach, so owners cannot log in"
 
-// loginURL returns the URL of the page at which owners unlock their devices, or "" if no gateway serves the page.
+// loginURL returns the URL of the page at which owners unlock their devices, or "" if no gateway serves the page at an
+// address that devices can reach.
 func (s *Service) loginURL(c *network.CompiledRules) (string, error) {
 	gateways, err := s.store.Members()
 	return chooseLoginURL(gateways, s.self, c.InnerPage), err

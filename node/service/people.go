@@ -264,14 +264,3 @@ func ownerAfter(d cluster.Device, details map[string]string) string {
 	id, _, _ := strings.Cut(text, " ")
 	return id
 }
-
-// registerOwners makes sure that the directory is asked about the owners of devices that have just been written.
-func (s *Service) registerOwners(ctx context.Context, devices []cluster.DesiredDevice) {
-	owners := map[string]bool{}
-	for _, d := range devices {
-		owners[ownerAfter(cluster.Device{}, d.Details)] = true
-	}
-	for id := range owners {
-		s.cfg.Access.RegisterAssignedOwner(ctx, id)
-	}
-}

@@ -594,12 +594,13 @@ func withDevices(state network.RuleState, devices []cluster.Device) network.Rule
 // no rule can select such devices.
 func (s *Service) addingDevices(ctx context.Context, want []cluster.DesiredDevice, write func() error) error {
 	var devices []cluster.Device
+	var owners []string
 	for _, w := range want {
 		details, _ := cluster.NormalDetails(w.Details) // the write function reports invalid details itself
 		d := cluster.Device{Key: w.Key, Name: w.Name, Addresses: w.Addresses, Networks: w.Networks}
 		d.Tags, d.OwnerID = cluster.Tags(details[cluster.DetailTags]), ownerAfter(cluster.Device{}, details)
 		if d.Tags != "" || d.OwnerID != "" || len(d.Networks) > 0 {
-			devices = append(devices, d)
+			devices, owners = append(devices, d), append(owners, d.OwnerID)
 		}
 	}
 	if len(devices) == 0 {
@@ -608,7 +609,7 @@ func (s *Service) addingDevices(ctx context.Context, want []cluster.DesiredDevic
 	if err := s.changingDevices(ctx, true, devices, write); err != nil || cluster.IsDryRun(ctx) {
 		return err
 	}
-	s.registerOwners(ctx, want)
+	s.cfg.Access.RegisterAssignedOwners(ctx, owners...)
 	return nil
 }
 

@@ -3,6 +3,7 @@ package access
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"time"
 
@@ -25,17 +26,25 @@ func (m *Manager) People() (cluster.People, error) {
 	return people, cmp.Or(err1, err2)
 }
 
-// RegisterAssignedOwner is called after a device was assigned to the person with the given ID, which may be "". If the person is
-// in a directory and has no owner record, it creates the record from their latest login. Otherwise a person who logs out before the
-// next round would never be rechecked. It only logs errors, because the next round tries again.
-func (m *Manager) RegisterAssignedOwner(ctx context.Context, id string) {
-	if o, err := m.store.Owner(id); id == "" || err == nil && o.ID != "" {
+// RegisterAssignedOwners is called after devices were assigned to the people with the given IDs, which may repeat or be "". For each
+// person in a directory who has no owner record, it creates the record from their latest login. Otherwise a person who logs out before
+// the next round would never be rechecked. A person who is not logged in gets no record. Errors are only logged, because the next round
+// tries again.
+func (m *Manager) RegisterAssignedOwners(ctx context.Context, ids ...string) {
+	unregistered := map[string]bool{}
+	for _, id := range ids {
+		if _, seen := unregistered[id]; !seen && id != "" {
+			o, err := m.store.Owner(id)
+			unregistered[id] = err != nil || o.ID == ""
+		}
+	}
+	if maps.DeleteFunc(unregistered, func(_ string, missing bool) bool { return !missing }); len(unregistered) == 0 {
 		return
 	}
 	logins, err := m.store.Grants(cluster.GrantLogin)
 	d := m.usableDirectory()
 	logins = slices.DeleteFunc(logins, func(g cluster.Grant) bool {
-		return cluster.PersonID(g.Method, g.Person) != id || !m.isDirectoryLogin(d, g)
+		return !unregistered[cluster.PersonID(g.Method, g.Person)] || !m.isDirectoryLogin(d, g)
 	})
 	if err := cmp.Or(err, m.adoptLatestLogins(context.WithoutCancel(ctx), logins)); err != nil {
 		m.cfg.Log.Error("cannot register the owner of a device", "err", err)
