@@ -83,7 +83,7 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		c.must(a.RevokeLogin(ctx, logins[3].Login))
 		allow(t, a, "group:qa", "desk")
 		time.Sleep(time.Second)
-		wantAllowed(t, true, "till", "desk", c.gateways...) // oscar's first device came from a configuration file
+		wantAllowed(t, true, "till", "desk", c.gateways...)   // oscar's first device came from a configuration file
 		wantAllowed(t, true, "kiosk", "desk", c.gateways...)  // alice's first device was added with her as the owner
 		wantAllowed(t, true, "desk", "server", c.gateways...) // vera's first device was assigned to her
 		wantPings := func(want bool) {
