@@ -162,19 +162,25 @@ func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 	return all
 }
 
+// prefixMap is a [bart.Table]. A field of that type would make every importing package compile the table's methods again.
+type prefixMap[V any] interface {
+	Insert(netip.Prefix, V)
+	Lookup(netip.Addr) (V, bool)
+}
+
 // branchTable is the immutable result of resolving all claims.
 type branchTable struct {
 	all      []Branch // by name, then key
 	byKey    map[Key]Branch
-	holders  bart.Table[Key] // maps routed networks to their branch
-	prefixes []netip.Prefix  // Prefixes of all branches, oldest claim first
-	reserved []netip.Prefix  // Reserved prefixes of all branches
+	holders  prefixMap[Key] // maps routed networks to their branch
+	prefixes []netip.Prefix // Prefixes of all branches, oldest claim first
+	reserved []netip.Prefix // Reserved prefixes of all branches
 }
 
 // settleBranches decides which of the claimed networks are routed. It sorts the claims slice in place.
 func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 	slices.SortFunc(claims, func(a, b branchClaim) int { return cmp.Or(cmp.Compare(a.since, b.since), compareKeys(a.key, b.key)) })
-	t := &branchTable{byKey: make(map[Key]Branch, len(claims))}
+	t := &branchTable{byKey: make(map[Key]Branch, len(claims)), holders: new(bart.Table[Key])}
 	holders := map[netip.Prefix]*branchClaim{}
 	for _, c := range claims {
 		b := Branch{Key: c.key, Name: c.name}
@@ -381,7 +387,7 @@ func (s *Store) BranchID(a netip.Addr) string {
 // loadBranches builds the branch table from the claims that loadDevices recorded.
 func (s *Store) loadBranches() (err error) {
 	s.branches.writing = make(chan struct{}, 1)
-	s.branches.table.Store(&branchTable{})
+	s.branches.table.Store(settleBranches(nil, nil))
 	if len(s.branches.claims) > 0 {
 		_, err = s.settleBranches()
 	}

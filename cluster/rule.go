@@ -370,7 +370,7 @@ type ruleIndex struct {
 }
 
 // namedPrefixes is the immutable set of prefixes that rules name.
-type namedPrefixes struct{ prefixes bart.Table[netip.Prefix] }
+type namedPrefixes struct{ prefixes prefixMap[netip.Prefix] }
 
 // singlesOut reports whether a rule names the address specifically, and returns the rule's prefix. The parameter pool is the
 // prefix from which addresses of that family are allocated. A rule's prefix that covers the whole pool does not count, because
@@ -441,7 +441,7 @@ func (x *ruleIndex) note(id []byte, e *entity) {
 }
 
 func (x *ruleIndex) publish() {
-	n := new(namedPrefixes)
+	n := &namedPrefixes{new(bart.Table[netip.Prefix])}
 	for _, prefixes := range x.byRule {
 		for _, p := range prefixes {
 			n.prefixes.Insert(p, p.Masked())

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"github.com/gaissmai/bart"
 )
 
 var selectorTexts = map[string]string{ // what is written, and how it is shown; "": refused
@@ -188,7 +189,7 @@ func TestAllocationBesideLargeNamedPrefixes(t *testing.T) {
 	}
 
 	// Only the last address of a /64 is left, so the search must jump.
-	named, last := new(namedPrefixes), lastAddress(pool.ULA)
+	named, last := &namedPrefixes{new(bart.Table[netip.Prefix])}, lastAddress(pool.ULA)
 	for a, bits := pool.ULA.Addr(), 65; bits <= 128; bits++ {
 		p := netip.PrefixFrom(a, bits)
 		named.prefixes.Insert(p, p)

@@ -28,14 +28,13 @@
 package filter
 
 import (
+	"iter"
 	"math/bits"
 	"net/netip"
 	"slices"
 	"sync/atomic"
 	"time"
 	"unsafe"
-
-	"github.com/gaissmai/bart"
 )
 
 // Direction says which end of a packet is a device at this gateway. It takes precedence over how the Policy classifies that
@@ -59,12 +58,20 @@ func only(d Direction) directions { return 1 << d }
 // within reports whether s is a non-empty subset of other.
 func (s directions) within(other directions) bool { return s != 0 && s&^other == 0 }
 
+// prefixMap is a table of package bart. A field of the table's own type would make every importing package compile the table's
+// methods again.
+type prefixMap[V any] interface {
+	Insert(netip.Prefix, V)
+	Lookup(netip.Addr) (V, bool)
+	Subnets(netip.Prefix) iter.Seq2[netip.Prefix, V]
+}
+
 // Filter is a compiled Policy. Its rules are immutable; its methods take no lock, and allocate only to grow Flows. A nil Filter
 // passes everything.
 type Filter struct {
 	memo      memo
-	devices   bart.Fast[bool] // whether an address has the isDevice trait; a smaller and faster table than Filter.classes
-	classes   bart.Table[*class]
+	devices   prefixMap[bool] // whether an address has the isDevice trait; a smaller and faster table than Filter.classes
+	classes   prefixMap[*class]
 	nowhere   *class // the class of invalid addresses
 	protocols [256]*portRules
 	portless  ruleSet // the rules without Ports

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"net/netip"
 	"slices"
+
+	"github.com/gaissmai/bart"
 )
 
 // IP protocol numbers. ICMP stands for ICMPv6, too.
@@ -170,6 +172,7 @@ func Compile(p Policy) *Filter {
 	p = p.withExemptRules()
 	c := &compiler{words: (len(p.Rules) + 63) / 64, labels: map[netip.Prefix]*label{}}
 	f := &Filter{
+		devices: new(bart.Fast[bool]), classes: new(bart.Table[*class]),
 		memo: newMemo(), betweenDevices: p.BetweenDevices, withNetworks: p.WithNetworks, noServices: p.NoServices,
 		portless: c.noRules(), naming: c.noRules(), guarded: map[netip.AddrPort]bool{},
 	}

@@ -491,7 +491,7 @@ func (t *Kernel) updateHost(fault error) {
 var internet6 = netip.MustParsePrefix("2000::/3")
 
 // routes6 returns the IPv6 destinations of all routing tables, or nil if they cover the internet or cannot be read.
-func routes6() *bart.Lite {
+func routes6() *addressSet {
 	routes, err := allRoutes(netlink.FAMILY_V6)
 	if err != nil {
 		return nil
@@ -507,15 +507,18 @@ func routes6() *bart.Lite {
 		}
 		routed.Insert(dst)
 	}
-	return routed
+	return &addressSet{routed.Contains}
 }
+
+// addressSet is a [bart.Lite]. A field of that type would make every importing package compile the table's methods again.
+type addressSet struct{ contains func(netip.Addr) bool }
 
 // Refuses reports whether the host cannot forward the packet, which must be valid IPv6. The kernel does not report this
 // reliably. If IPv6 is disabled, it drops the packet silently. If there is no route, it sends ICMP errors for only the first few
 // packets of a burst.
 func (t *Kernel) Refuses(packet []byte) bool {
 	dst, routed := netip.AddrFrom16([16]byte(packet[24:])), t.routes6.Load()
-	return t.host.Load().IPv6Disabled || routed != nil && internet6.Contains(dst) && !routed.Contains(dst)
+	return t.host.Load().IPv6Disabled || routed != nil && internet6.Contains(dst) && !routed.contains(dst)
 }
 
 // resubscribePause is the delay before subscribing to netlink link updates again.

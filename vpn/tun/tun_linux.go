@@ -12,7 +12,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/gaissmai/bart"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
@@ -56,9 +55,9 @@ type Kernel struct {
 	bypassErr error // error from the last attempt to set up the bypass
 
 	host    atomic.Pointer[Host]
-	routes6 atomic.Pointer[bart.Lite] // see func routes6
-	sockets []*os.File                // netlink sockets from subscribe
-	changed chan struct{}             // signals that the host may have changed
+	routes6 atomic.Pointer[addressSet] // see func routes6
+	sockets []*os.File                 // netlink sockets from subscribe
+	changed chan struct{}              // signals that the host may have changed
 
 	events       chan tun.Event
 	stopWatching chan struct{}  // closed to stop followLink; nil if it is not running
