@@ -288,8 +288,8 @@ const maxLoginBody = 4 << 10
 
 func serveLogin[In any](mux *Router, o Op[In, Caller], login func(*http.Request, In) (NewLogin, error)) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		in, err := readBody[In](w, r, maxLoginBody)
-		if err != nil {
+		var in In
+		if err := readBody(w, r, maxLoginBody, &in); err != nil {
 			return err
 		}
 		l, err := login(r, in)
@@ -346,8 +346,8 @@ func ServeOpenID(mux *Router, s OpenIDLogins) {
 		return nil
 	})
 	mux.add(FinishOpenID.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		back, err := decodeQuery[OpenIDCallback](r.URL.Query())
-		if err != nil {
+		var back OpenIDCallback
+		if err := decodeQuery(r.URL.Query(), &back); err != nil {
 			return backToPage(w, r, err)
 		}
 		back.Secret = cookie(r, openIDCookie)

@@ -54,15 +54,15 @@ func NewClient(path string) *Client {
 func (c *Client) Close() { c.http.CloseIdleConnections() }
 
 // withTimeout limits ctx to the time that a client waits for the operation.
-func (op *Operation) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+func withTimeout(ctx context.Context, op *Operation) (context.Context, context.CancelFunc) {
 	if op.timeout == 0 {
 		return ctx, func() {}
 	}
 	return context.WithTimeoutCause(ctx, op.timeout, fmt.Errorf("gave up after %v", op.timeout))
 }
 
-// encode returns the path, with its query, and the JSON body of a request.
-func (op *Operation) encode(ref string, in any) (path string, body []byte, err error) {
+// encodeRequest returns the path, with its query, and the JSON body of a request.
+func encodeRequest(op *Operation, ref string, in any) (path string, body []byte, err error) {
 	path = strings.Replace(op.Path, "{ref}", url.PathEscape(ref), 1)
 	if _, none := in.(None); none {
 		return path, nil, nil
@@ -82,7 +82,7 @@ func (c *Client) call(ctx context.Context, op *Operation, ref string, in any) (*
 	if file, ok := in.(io.Reader); ok {
 		return c.send(ctx, op.Method, op.Path, file)
 	}
-	path, body, err := op.encode(ref, in)
+	path, body, err := encodeRequest(op, ref, in)
 	if err != nil {
 		return nil, err
 	}
@@ -154,20 +154,31 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 	return nil, e
 }
 
-// answer decodes a JSON response and closes its body.
-func answer[Out any](resp *http.Response) (out Out, err error) {
+// exchange implements [Op.Call]. It stores the response in the value that out points to.
+func (c *Client) exchange(ctx context.Context, op *Operation, ref string, in, out any) error {
+	ctx, cancel := withTimeout(ctx, op)
+	defer cancel()
+	resp, err := c.call(ctx, op, ref, in)
+	if err != nil {
+		return err
+	}
+	return answer(resp, out)
+}
+
+// answer decodes a JSON response into the value that out points to, and closes the body.
+func answer(resp *http.Response, out any) error {
 	defer resp.Body.Close()
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
 	if err == nil {
-		err = json.Unmarshal(body, &out)
+		err = json.Unmarshal(body, out)
 	}
 	if err != nil {
-		return out, fmt.Errorf("answer of the gateway: %w", err)
+		return fmt.Errorf("answer of the gateway: %w", err)
 	}
 	if bytes.Contains(body, []byte(`\n`)) || bytes.Contains(body, []byte(`\u000`)) { // in JSON, a line feed in a string is always escaped
-		joinLines(&out)
+		joinLines(out)
 	}
-	return out, nil
+	return nil
 }
 
 // dialing returns the dial error in err, or nil. After a dial error no request was sent.

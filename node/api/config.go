@@ -180,9 +180,9 @@ func download[In any](pattern string, who Audience, summary string, options ...o
 
 // Call copies the response to w. After an error the output is incomplete.
 func (o Download[In]) Call(ctx context.Context, c *Client, in In, w io.Writer) error {
-	ctx, cancel := o.withTimeout(ctx)
+	ctx, cancel := withTimeout(ctx, o.Operation)
 	defer cancel()
-	path, body, err := o.encode("", in)
+	path, body, err := encodeRequest(o.Operation, "", in)
 	if err != nil {
 		return err
 	}
@@ -202,7 +202,8 @@ func (o Download[In]) Call(ctx context.Context, c *Client, in In, w io.Writer) e
 // Serve registers a handler that streams its response.
 func (o Download[In]) Serve(mux *Router, f func(context.Context, In, io.Writer) error) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		in, err := readInput[In](o.Operation, w, r)
+		var in In
+		err := readInput(o.Operation, w, r, &in)
 		if err != nil {
 			return err
 		}

@@ -11,6 +11,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"reflect"
 	"regexp"
 	"strings"
 	"time"
@@ -88,26 +89,47 @@ func (m *Router) add(op *Operation, serve func(http.ResponseWriter, *http.Reques
 	m.mux.Handle(op.String(), h)
 }
 
-// readInput returns the input of a request: see [Op].
-func readInput[In any](op *Operation, w http.ResponseWriter, r *http.Request) (in In, err error) {
-	if file, ok := any(&in).(*io.Reader); ok {
-		*file = r.Body
-		return in, nil
-	}
-	if _, none := any(in).(None); none || op.In != nil {
-		return readBody[In](w, r, op.maxBody)
-	}
-	if in, err = decodeQuery[In](r.URL.Query()); err == nil {
-		_, err = readBody[None](w, r, maxBody)
-	}
-	return in, err
+// serve implements [Op.Serve]. f gets a pointer to the input.
+func (m *Router) serve(op *Operation, f func(ctx context.Context, ref string, in any) (any, error)) {
+	m.add(op, func(w http.ResponseWriter, r *http.Request) error {
+		in := reflect.New(op.input).Interface()
+		if err := readInput(op, w, r, in); err != nil {
+			return err
+		}
+		out, err := f(r.Context(), r.PathValue("ref"), in)
+		if err != nil || !op.Paged {
+			return replyWith(w, out, err)
+		}
+		var p Page
+		if err := decodeQuery(r.URL.Query(), &p); err != nil {
+			return err
+		}
+		page, total, err := selectPage(out, p)
+		return replyPage(w, page, total, err)
+	})
 }
 
-// readBody decodes a body of at most limit bytes. Its errors quote no value, since any may be a secret.
-func readBody[In any](w http.ResponseWriter, r *http.Request, limit int64) (in In, err error) {
+// readInput stores the input of a request in the value that in points to: see [Op].
+func readInput(op *Operation, w http.ResponseWriter, r *http.Request, in any) error {
+	if file, ok := in.(*io.Reader); ok {
+		*file = r.Body
+		return nil
+	}
+	if _, none := in.(*None); none || op.In != nil {
+		return readBody(w, r, op.maxBody, in)
+	}
+	if err := decodeQuery(r.URL.Query(), in); err != nil {
+		return err
+	}
+	return readBody(w, r, maxBody, new(None))
+}
+
+// readBody decodes a body of at most limit bytes into the value that in points to. Its errors quote no value, since any may be a
+// secret.
+func readBody(w http.ResponseWriter, r *http.Request, limit int64, in any) (err error) {
 	body := http.MaxBytesReader(w, r.Body, limit)
-	if _, none := any(in).(None); !none {
-		err = decode(body, &in)
+	if _, none := in.(*None); !none {
+		err = decode(body, in)
 	} else if r.ContentLength != 0 { // HTTP/2 resets a stream whose body is unread, and curl then drops the response
 		_, err = io.Copy(io.Discard, body)
 	}
@@ -117,21 +139,21 @@ func readBody[In any](w http.ResponseWriter, r *http.Request, limit int64) (in I
 	var mismatch *json.UnmarshalTypeError
 	switch {
 	case err == nil:
-		return in, nil
+		return nil
 	case errors.As(err, &refusal): // from a recheckedBody
-		return in, refusal
+		return refusal
 	case errors.As(err, &large):
-		return in, Errorf(Invalid, "", "request: it is longer than %d bytes", large.Limit)
+		return Errorf(Invalid, "", "request: it is longer than %d bytes", large.Limit)
 	case errors.As(err, &syntax):
-		return in, Errorf(Invalid, "", "request: it is not JSON, from byte %d", syntax.Offset)
+		return Errorf(Invalid, "", "request: it is not JSON, from byte %d", syntax.Offset)
 	case errors.As(err, &mismatch):
-		return in, Errorf(Invalid, "", "request: the value of %q has the wrong type", mismatch.Field)
+		return Errorf(Invalid, "", "request: the value of %q has the wrong type", mismatch.Field)
 	case errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF):
-		return in, Errorf(Invalid, "", "request: its JSON is missing or incomplete")
+		return Errorf(Invalid, "", "request: its JSON is missing or incomplete")
 	case errors.Is(err, errSecondValue) || strings.HasPrefix(err.Error(), "json: unknown field"):
-		return in, Errorf(Invalid, "", "request: %.100s", err)
+		return Errorf(Invalid, "", "request: %.100s", err)
 	}
-	return in, Errorf(Invalid, "", "request: an address, a prefix, a time or base64 in it is malformed")
+	return Errorf(Invalid, "", "request: an address, a prefix, a time or base64 in it is malformed")
 }
 
 var errSecondValue = errors.New("more than one JSON value")

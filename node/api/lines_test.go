@@ -37,7 +37,8 @@ func TestJoinLines(t *testing.T) {
 
 func TestAnswerJoinsLinesInEverySpelling(t *testing.T) {
 	for _, body := range []string{`"a\nb"`, `"a\u000ab"`, `"a\u000Ab"`} {
-		got, err := answer[string](&http.Response{Body: io.NopCloser(strings.NewReader(body))})
+		var got string
+		err := answer(&http.Response{Body: io.NopCloser(strings.NewReader(body))}, &got)
 		if err != nil || got != "a b" {
 			t.Errorf("%s is decoded as %q, %v", body, got, err)
 		}

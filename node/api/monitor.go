@@ -161,7 +161,8 @@ type MetricsQuery struct {
 // ServeMetrics serves [Metrics] in the format that the client accepts.
 func ServeMetrics(mux *Router, write func(context.Context, MetricsQuery, io.Writer) error) {
 	mux.add(Metrics.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		q, err := decodeQuery[MetricsQuery](r.URL.Query())
+		var q MetricsQuery
+		err := decodeQuery(r.URL.Query(), &q)
 		if err != nil {
 			return err
 		}

@@ -70,6 +70,7 @@ type Operation struct {
 	Paged        bool                  // the response has a TotalHeader
 	Stream       bool                  // the response is an endless stream of Out values
 
+	input                                reflect.Type  // the type parameter In of the Op
 	timeout                              time.Duration // client timeout; 0: none
 	maxBody                              int64         // maximum size of the request body, in bytes
 	httpsOnly, beforeStart, forTOTPSetup bool          // see the options of these names
@@ -105,7 +106,17 @@ func largeBody(op *Operation) { op.maxBody = maxConfig }
 func readOnly(op *Operation) { op.readOnly = true }
 
 // conditional adds the parameter "expect". Serve the operation with [ServeEdit].
-func conditional(op *Operation) { op.Query = append(op.Query, queryFields[expectQuery]()...) }
+func conditional(op *Operation) {
+	op.Query = append(op.Query, queryFields(reflect.TypeFor[expectQuery]())...)
+}
+
+// paged adds the parameters of a [Page], unless the input embeds a Page.
+func paged(op *Operation) {
+	op.Paged = true
+	if !op.input.Implements(reflect.TypeFor[interface{ Bounds(int) (int, int) }]()) {
+		op.Query = append(op.Query, queryFields(reflect.TypeFor[Page]())...)
+	}
+}
 
 // httpsOnly keeps the operation off the control socket.
 func httpsOnly(op *Operation) { op.httpsOnly = true }
@@ -127,21 +138,30 @@ var rawBytes = reflect.TypeFor[[]byte]()
 
 // Op is an operation with its input and output types. GET and DELETE send the input in the URL's query. Other methods send the
 // input as a JSON body, except that an [io.Reader] is sent unchanged.
-type Op[In, Out any] struct {
-	*Operation
-	page func(Out, Page) (Out, int, error) // selectPage for a list; else nil
-}
+//
+// The compiler compiles the methods of Op for every operation, again in every package that uses the operation. So they only
+// convert types, and leave the work to functions without type parameters.
+type Op[In, Out any] struct{ *Operation }
 
 // op declares an operation and adds it to All. The pattern is that of an [http.ServeMux].
 func op[In, Out any](pattern string, who Audience, summary string, options ...option) Op[In, Out] {
-	o := &Operation{Summary: summary, Audience: who, Out: reflect.TypeFor[Out](), timeout: answerTimeout, maxBody: maxBody}
+	return Op[In, Out]{declare(pattern, who, summary, reflect.TypeFor[In](), reflect.TypeFor[Out](), options)}
+}
+
+// list declares an operation that returns a list and accepts the parameters of a [Page].
+func list[In, T any](pattern string, who Audience, summary string, options ...option) Op[In, []T] {
+	return op[In, []T](pattern, who, summary, append(options, paged)...)
+}
+
+func declare(pattern string, who Audience, summary string, in, out reflect.Type, options []option) *Operation {
+	o := &Operation{Summary: summary, Audience: who, Out: out, input: in, timeout: answerTimeout, maxBody: maxBody}
 	o.Method, o.Path, _ = strings.Cut(pattern, " ")
-	switch in := reflect.TypeFor[In](); {
+	switch {
 	case in == reflect.TypeFor[None]():
 	case in == reflect.TypeFor[io.Reader]():
 		o.In = rawBytes
 	case o.Method == http.MethodGet || o.Method == http.MethodDelete:
-		o.Query = queryFields[In]()
+		o.Query = queryFields(in)
 	default:
 		o.In = in
 	}
@@ -149,54 +169,23 @@ func op[In, Out any](pattern string, who Audience, summary string, options ...op
 		set(o)
 	}
 	All = append(All, o)
-	return Op[In, Out]{Operation: o}
-}
-
-// list declares an operation that returns a list and accepts the parameters of a [Page].
-func list[In, T any](pattern string, who Audience, summary string, options ...option) Op[In, []T] {
-	o := op[In, []T](pattern, who, summary, options...)
-	o.Paged, o.page = true, selectPage[T]
-	if _, embedsPage := any(*new(In)).(interface{ Bounds(int) (int, int) }); !embedsPage {
-		o.Query = append(o.Query, queryFields[Page]()...)
-	}
 	return o
 }
 
 // Serve registers f as the operation's handler. f gets the path's {ref}, or "" if the path has none.
 func (o Op[In, Out]) Serve(mux *Router, f func(ctx context.Context, ref string, in In) (Out, error)) {
-	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		in, err := readInput[In](o.Operation, w, r)
-		if err != nil {
-			return err
-		}
-		out, err := f(r.Context(), r.PathValue("ref"), in)
-		if err != nil || !o.Paged {
-			return replyWith(w, out, err)
-		}
-		p, err := decodeQuery[Page](r.URL.Query())
-		if err != nil {
-			return err
-		}
-		out, total, err := o.page(out, p)
-		return replyPage(w, out, total, err)
-	})
+	mux.serve(o.Operation, func(ctx context.Context, ref string, in any) (any, error) { return f(ctx, ref, *in.(*In)) })
 }
 
 // Call sends the request and returns the response. ref is ignored if the path has no {ref}. A refusal is an [*Error].
 func (o Op[In, Out]) Call(ctx context.Context, c *Client, ref string, in In) (out Out, err error) {
-	ctx, cancel := o.withTimeout(ctx)
-	defer cancel()
-	resp, err := c.call(ctx, o.Operation, ref, in)
-	if err != nil {
-		return out, err
-	}
-	return answer[Out](resp)
+	err = c.exchange(ctx, o.Operation, ref, in, &out)
+	return out, err
 }
 
 // Do is Call for a caller that does not need the output.
 func (o Op[In, Out]) Do(ctx context.Context, c *Client, ref string, in In) error {
-	_, err := o.Call(ctx, c, ref, in)
-	return err
+	return c.exchange(ctx, o.Operation, ref, in, new(Out))
 }
 
 // Code is the kind of an [Error].

@@ -39,8 +39,8 @@ func (p Page) Bounds(n int) (from, to int) {
 // ServePage is like [Op.Serve], for a function that applies the [Page] itself and also returns the total number of matches.
 func ServePage[Q, T any](mux *Router, o Op[Q, []T], f func(context.Context, Q) ([]T, int, error)) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		q, err := readInput[Q](o.Operation, w, r)
-		if err != nil {
+		var q Q
+		if err := readInput(o.Operation, w, r, &q); err != nil {
 			return err
 		}
 		page, total, err := f(r.Context(), q)
@@ -61,14 +61,15 @@ func replyPage(w http.ResponseWriter, page any, total int, err error) error {
 }
 
 // selectPage searches the string fields of the items, sorts the matches by the field with the given JSON name, and returns one
-// page. It modifies the slice in place.
-func selectPage[T any](all []T, p Page) (page []T, total int, err error) {
-	fields := reflect.VisibleFields(reflect.TypeFor[T]())
-	if words := strings.Fields(strings.ToLower(p.Search)); len(words) > 0 {
-		all = slices.DeleteFunc(all, func(item T) bool {
-			text := searchText(reflect.ValueOf(item), fields)
-			return slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(text, w) })
-		})
+// page. The items and the page are slices of the same type.
+func selectPage(items any, p Page) (page any, total int, err error) {
+	all := reflect.ValueOf(items)
+	fields, words := reflect.VisibleFields(all.Type().Elem()), strings.Fields(strings.ToLower(p.Search))
+	var matches []reflect.Value
+	for _, item := range all.Seq2() {
+		if len(words) == 0 || containsAll(searchText(item, fields), words) {
+			matches = append(matches, item)
+		}
 	}
 	if name, descending := strings.CutPrefix(p.Sort, "-"); name != "" {
 		var names []string
@@ -82,15 +83,17 @@ func selectPage[T any](all []T, p Page) (page []T, total int, err error) {
 			return nil, 0, Errorf(Invalid, "sort by one of "+strings.Join(names, ", "), "this list cannot be sorted by %.40q", name)
 		}
 		at, compare := sortable[i].Index, comparer(sortable[i].Type)
-		slices.SortStableFunc(all, func(a, b T) int {
-			return compare(reflect.ValueOf(a).FieldByIndex(at), reflect.ValueOf(b).FieldByIndex(at))
-		})
+		slices.SortStableFunc(matches, func(a, b reflect.Value) int { return compare(a.FieldByIndex(at), b.FieldByIndex(at)) })
 		if descending {
-			slices.Reverse(all)
+			slices.Reverse(matches)
 		}
 	}
-	from, to := p.Bounds(len(all))
-	return all[from:to], len(all), nil
+	from, to := p.Bounds(len(matches))
+	return reflect.Append(reflect.Zero(all.Type()), matches[from:to]...).Interface(), len(matches), nil
+}
+
+func containsAll(text string, words []string) bool {
+	return !slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(text, w) })
 }
 
 func searchText(item reflect.Value, fields []reflect.StructField) string {
@@ -120,13 +123,13 @@ func comparer(t reflect.Type) func(a, b reflect.Value) int {
 const maxParameter = 8 << 10
 
 // queryFields returns the fields of a struct that have the tag "query".
-func queryFields[Q any]() []reflect.StructField {
-	return slices.DeleteFunc(reflect.VisibleFields(reflect.TypeFor[Q]()), func(f reflect.StructField) bool { return f.Tag.Get("query") == "" })
+func queryFields(t reflect.Type) []reflect.StructField {
+	return slices.DeleteFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool { return f.Tag.Get("query") == "" })
 }
 
-// decodeQuery fills the fields of a struct that have the tag "query": strings, booleans, times and counts.
-func decodeQuery[Q any](values url.Values) (q Q, err error) {
-	v := reflect.ValueOf(&q).Elem()
+// decodeQuery fills the fields with the tag "query" in the struct that q points to: strings, booleans, times and counts.
+func decodeQuery(values url.Values, q any) (err error) {
+	v := reflect.ValueOf(q).Elem()
 	for _, f := range reflect.VisibleFields(v.Type()) {
 		name := f.Tag.Get("query")
 		text, want := values.Get(name), ""
@@ -152,10 +155,10 @@ func decodeQuery[Q any](values url.Values) (q Q, err error) {
 			}
 		}
 		if want != "" {
-			return q, Errorf(Invalid, "give "+want, "the parameter %s is malformed", name)
+			return Errorf(Invalid, "give "+want, "the parameter %s is malformed", name)
 		}
 	}
-	return q, nil
+	return nil
 }
 
 // encodeQuery is the reverse of decodeQuery.
@@ -194,7 +197,8 @@ func ServeEdit[In, Out, Thing any](mux *Router, o Op[In, Out], edit func(context
 ) {
 	var conditional sync.Mutex // held from the comparison to the end of the edit
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
-		in, err := readInput[In](o.Operation, w, r)
+		var in In
+		err := readInput(o.Operation, w, r, &in)
 		if err != nil {
 			return err
 		}

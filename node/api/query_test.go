@@ -111,16 +111,16 @@ func FuzzQuery(f *testing.F) {
 	f.Fuzz(func(t *testing.T, query, expect string) {
 		_ = compareFields(expect, User{})
 		values, _ := url.ParseQuery(query)
-		q, err := decodeQuery[DeviceQuery](values)
-		if err != nil {
+		var q, again DeviceQuery
+		if decodeQuery(values, &q) != nil {
 			return
 		}
 		values, _ = url.ParseQuery(encodeQuery(q))
-		if again, err := decodeQuery[DeviceQuery](values); err != nil || again != q {
+		if err := decodeQuery(values, &again); err != nil || again != q {
 			t.Errorf("%+v came back as %+v, %v", q, again, err)
 		}
-		if page, total, err := selectPage(newThreeUsers().all, q.Page); err == nil && (len(page) > total || total > 3) {
-			t.Errorf("%d of %d", len(page), total)
+		if page, total, err := selectPage(newThreeUsers().all, q.Page); err == nil && (len(page.([]User)) > total || total > 3) {
+			t.Errorf("%v of %d", page, total)
 		}
 	})
 }

@@ -30,7 +30,29 @@ import (
 //
 // The read function validates and completes the input, and the show function prints the output. Either may be nil.
 func derive[In, Out any](op api.Op[In, Out], cmd cli.Command, read func(*cli.Context, *In) error, show printer[Out]) *cli.Command {
-	fields := inputFields[In]()
+	readInput := deriveFlags(&cmd, op.Operation, reflect.TypeFor[In]())
+	cmd.Action = func(c *cli.Context) error {
+		var in In
+		ref, err := readInput(c, &in, func() error {
+			if read == nil {
+				return nil
+			}
+			return read(c, &in)
+		})
+		if err != nil {
+			return err
+		}
+		return callAndPrint(c, op, ref, in, show)
+	}
+	return &cmd
+}
+
+// An inputReader stores a command's arguments and flags in the value that in points to, then calls complete, and returns the ref.
+type inputReader func(c *cli.Context, in any, complete func() error) (ref string, err error)
+
+// deriveFlags is the part of derive that needs no type parameters, and so is compiled only once.
+func deriveFlags(cmd *cli.Command, op *api.Operation, input reflect.Type) inputReader {
+	fields := inputFields(input)
 	var flags []cli.Flag
 	for _, f := range fields {
 		if f.Tag.Get("flag") != "" {
@@ -46,30 +68,27 @@ func derive[In, Out any](op api.Op[In, Out], cmd cli.Command, read func(*cli.Con
 		cmd.Flags = append(cmd.Flags, jsonFlag)
 	}
 	if op.Method == http.MethodGet && (op.Out.Kind() == reflect.Slice || cmd.Name == "list") {
-		watchable(&cmd)
+		watchable(cmd)
 	}
-	cmd.Action = func(c *cli.Context) error {
+	return func(c *cli.Context, in any, complete func() error) (string, error) {
 		args, err := arguments(c)
 		if err != nil {
-			return err
+			return "", err
 		}
-		var in In
+		v := reflect.ValueOf(in).Elem()
 		for _, f := range fields {
-			if err := readField(c, f, reflect.ValueOf(&in).Elem().FieldByIndex(f.Index)); err != nil {
-				return err
+			if err := readField(c, f, v.FieldByIndex(f.Index)); err != nil {
+				return "", err
 			}
 		}
-		if read != nil {
-			if err := read(c, &in); err != nil {
-				return err
-			}
+		if err := complete(); err != nil {
+			return "", err
 		}
-		if op.Method == http.MethodPatch && len(flags) > 1 && reflect.ValueOf(in).IsZero() {
-			return usagef("missing %s", anyOf(flags))
+		if op.Method == http.MethodPatch && len(flags) > 1 && v.IsZero() {
+			return "", usagef("missing %s", anyOf(flags))
 		}
-		return callAndPrint(c, op, firstOf(args), in, show)
+		return firstOf(args), nil
 	}
-	return &cmd
 }
 
 // fixedFormat removes --json and --watch from a derived command whose output has one format only.
@@ -93,8 +112,7 @@ func anyOf(flags []cli.Flag) string {
 }
 
 // inputFields returns the fields that flags and arguments set.
-func inputFields[In any]() []reflect.StructField {
-	t := reflect.TypeFor[In]()
+func inputFields(t reflect.Type) []reflect.StructField {
 	if t.Kind() != reflect.Struct {
 		return nil
 	}
@@ -239,9 +257,20 @@ func asTable[T any](head table.Row, row func(T) table.Row) printer[[]T] {
 // callAndPrint calls an operation and prints the result. With --json it prints JSON. Otherwise it prints text with the show
 // function, which may be nil. With --watch it repeats the call, and prints one JSON document per line or redraws the text.
 func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, in In, show printer[Out]) error {
+	call := func(s *api.Client) (any, error) { return op.Call(c.Context, s, ref, in) }
+	return printResult(c, op.Operation, call, func(o *output, v any) error {
+		if show == nil {
+			return nil
+		}
+		return show(o, v.(Out))
+	})
+}
+
+// printResult is the part of callAndPrint that needs no type parameters, and so is compiled only once.
+func printResult(c *cli.Context, op *api.Operation, call func(*api.Client) (any, error), show printer[any]) error {
 	return ask(c, func(s *api.Client) error {
 		once := func(stdout, notes io.Writer, encode func(io.Writer, any) error) error {
-			v, err := op.Call(c.Context, s, ref, in)
+			v, err := call(s)
 			if err != nil {
 				return err
 			}
@@ -249,10 +278,7 @@ func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, i
 			if givenAt(c, "json").Bool("json") {
 				o.stdout, o.notes, o.json = io.Discard, io.Discard, v
 			}
-			if show != nil {
-				err = show(o, v)
-			}
-			if o.json != nil {
+			if err = show(o, v); o.json != nil {
 				err = cmp.Or(encode(c.App.Writer, o.json), err)
 			}
 			return err
