@@ -337,7 +337,8 @@ func TestLabChaos(t *testing.T) {
 		found = c.complaints()
 	}
 	if len(found) > 0 {
-		t.Errorf("doctor in the end:\n%s\n%s", strings.Join(found, "\n"), c.gws[0].CLI("status"))
+		g := c.gws[0]
+		t.Errorf("doctor in the end:\n%s\n%s\n%s", strings.Join(found, "\n"), g.CLI("status"), g.CLI("device", "list"))
 	}
 	var table labtest.Table
 	table.Row("fault", "times", "longest silence p50", "max")
