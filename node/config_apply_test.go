@@ -161,6 +161,11 @@ func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
 		// A rule that names an empty local group does not make the short name valid.
 		succeeds(g.ApplyConfig(ctx, document(t, `"merge":true,"rules":{"rules":[{"from":"group:ops","to":"10.2.0.2"}]}`)))
 		f.wantRefusal(errorOf(apply("ops")), "no known person is in the group")
+		require := func(group string) (api.LoginPolicy, error) {
+			return g.RequireLogin(ctx, api.LoginRequirementChange{Devices: "group:" + group, Lifetime: 60})
+		}
+		f.wantRefusal(errorOf(require("ops")), "no known person is in the group")
+		f.wantRefusal(errorOf(require("local/ops")), "no gateway serves the web page") // the group is accepted
 		succeeds(apply("local/ops"))
 		exported := succeeds(g.Config(ctx, false))
 		if got := exported.Settings["require-login"]; got != "group:local/ops=12h" {

@@ -81,6 +81,7 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 	if err != nil || devices.Kind != cluster.SelectTag && devices.Kind != cluster.SelectGroup {
 		return r, api.Errorf(api.Invalid, "write tag:NAME or group:NAME", "%.80q is neither a tag nor a group", want.Devices)
 	}
+	written := devices.Name
 	if existing.Index(devices) < 0 { // resolve the short name of a directory group
 		if devices, err = ends.parse("devices", want.Devices); err != nil {
 			return r, err
@@ -98,6 +99,11 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 	}
 	if want.Force || exists {
 		return r, nil
+	}
+	if devices.Kind == cluster.SelectGroup {
+		if _, err := findLoginGroup(ends.groups(), written); err != nil {
+			return r, err
+		}
 	}
 	if described := describeRequirement(c, r); described.Ownerless > 0 {
 		return r, api.Errorf(api.Invalid, "give them an owner first, or add --force to lock them", "%s", described.Problem)
