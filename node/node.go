@@ -317,8 +317,10 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, BackupPeer: n.sessions.OnBackupPeer,
 		UnknownResponse: n.sessions.OnUnknownResponse, UnknownBackupPeers: n.sessions.OnUnknownBackupPeers, Virtual: n.sessions.IsVirtual,
 		Wanted: n.sessions.OnWanted,
-		Now:    n.store.Now, // monotonic across restarts; devices ignore older timestamps
+		Now:    n.store.Now,
 		Log:    n.log.With("component", "vpn"),
+
+		InitiationTime: n.store.DurableNow,
 	})
 	if err != nil {
 		return explainPort(err)

@@ -534,7 +534,7 @@ func (g *Gateway) initiateBackupPeer(k Key, addr netip.AddrPort) error {
 	if r.secret, err = t.secret(static); err != nil {
 		return err
 	}
-	m, out, err := t.identity.initiate(static, &r.secret, 0, stamp(g.cfg.Now()))
+	m, out, err := t.identity.initiate(static, &r.secret, 0, stamp(g.initiationTime()))
 	if err != nil {
 		return err
 	}

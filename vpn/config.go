@@ -32,9 +32,12 @@ type Config struct {
 	UnknownBackupPeers UnknownBackupPeersFunc // nil: none
 	Forward            ForwardFunc            // nil: packets for transferred devices are dropped
 	Unknown            UnknownFunc            // nil: messages under unknown receiver indices are dropped
-	Now                func() time.Time       // wall clock for TAI64N, events and sessions; nil: time.Now
+	Now                func() time.Time       // wall clock for events and sessions; nil: time.Now
 	Log                *slog.Logger           // nil: discarded
 
+	// InitiationTime returns the time for the TAI64N timestamp of an initiation. Devices ignore older timestamps, so the time should
+	// not go back even after a restart. The function must not block; nil: Now.
+	InitiationTime func() time.Time
 	// UnknownResponse is called, rate-limited, with the source of a response that matches no pending initiation. The source may
 	// be forged. The function must not block; nil: none.
 	UnknownResponse func(from netip.AddrPort)

@@ -359,6 +359,21 @@ func TestCookie(t *testing.T) {
 	}
 }
 
+func TestInitiationTime(t *testing.T) {
+	_, public := vpntest.NewKey()
+	g, date := idle(t, Device{Key: public}), time.Now().Add(time.Hour)
+	g.cfg.InitiationTime = func() time.Time { return date }
+	p, err := g.newPeer(Device{Key: public}, g.identities.current())
+	if err != nil {
+		t.Fatal(err)
+	}
+	p = g.addPeer(p)
+	to := newEndpoint(&vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})
+	if _, _, err := g.makeInitiation(p, to); err != nil || p.sent != stamp(date) {
+		t.Errorf("the initiation is dated %v, want %v: %v", TimeOf(p.sent), date, err)
+	}
+}
+
 func TestInitiationsPerDeviceAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		private, public := vpntest.NewKey()

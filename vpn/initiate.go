@@ -413,7 +413,14 @@ func (g *Gateway) retrySoon(p *peer) {
 
 // makeInitiation creates the next initiation to p and registers p for the response. The event reports the timestamp.
 func (g *Gateway) makeInitiation(p *peer, to *endpoint) ([initiationSize]byte, Event, error) {
-	return g.makeDatedInitiation(p, to, g.cfg.Now())
+	return g.makeDatedInitiation(p, to, g.initiationTime())
+}
+
+func (g *Gateway) initiationTime() time.Time {
+	if g.cfg.InitiationTime == nil {
+		return g.cfg.Now()
+	}
+	return g.cfg.InitiationTime()
 }
 
 // makeDatedInitiation is like makeInitiation with a given timestamp. If date is not after the last timestamp sent, the next

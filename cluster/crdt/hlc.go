@@ -113,9 +113,17 @@ func (s *Store) StampAfter(seen uint64) uint64 {
 	return max(t, seen+1)
 }
 
-// Now returns the time of the hybrid logical clock to the millisecond. It never goes back, even after a restart with the wall
-// clock set back. Other gateways can push it at most 500 ms ahead of the wall clock.
-func (s *Store) Now() time.Time { return time.UnixMilli(int64(s.Stamp() >> 16)) }
+// Now returns the time of the hybrid logical clock to the millisecond, and never writes to disk. The time does not go back while
+// the store is open. After a restart with the wall clock set back, it resumes no earlier than the last commit, [Store.Stamp] or
+// [Store.DurableNow]. Other gateways can push it at most 500 ms ahead of the wall clock.
+func (s *Store) Now() time.Time {
+	t, _ := s.clock.next()
+	return time.UnixMilli(int64(t >> 16))
+}
+
+// DurableNow is like Now, but the clock does not go back behind the result even after a restart. Like [Store.Stamp], it causes
+// up to two commits a second, in the background.
+func (s *Store) DurableNow() time.Time { return time.UnixMilli(int64(s.Stamp() >> 16)) }
 
 // steadyClock follows the wall clock, but ignores any backward steps since the store was opened. If such a step was a correction,
 // steadyClock is ahead of the true time. It is therefore used only where being ahead is safer than being behind: to expire tokens,

@@ -1,0 +1,30 @@
+package node_test
+
+import (
+	"testing"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/nodetest"
+)
+
+// A busy device causes commits only when it renews its keys, every two minutes: one commit for the clock's ceiling, and one for the
+// device's timestamp.
+func TestBusyDeviceRarelyWritesToDisk(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "single gateway", 1, 1, func(f *fleet) {
+		store, _ := node.Inside(f.last().Node)
+		time.Sleep(5 * time.Second)
+		_, before := store.Usage()
+		for end := time.Now().Add(150 * time.Second); time.Now().Before(end); time.Sleep(250 * time.Millisecond) {
+			for range 20 {
+				if !f.devices[0].Ping(nodetest.Inner, time.Second) {
+					f.t.Fatal("no reply")
+				}
+			}
+		}
+		if _, after := store.Usage(); after-before > 2 {
+			f.t.Errorf("%d commits in 150 s, want at most 2", after-before)
+		}
+	})
+}
