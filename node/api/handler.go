@@ -14,10 +14,16 @@ import (
 	"regexp"
 	"strings"
 	"time"
+
+	"gatemesh/node/memory"
 )
 
 // maxBody bounds a request's body, in bytes.
 const maxBody = 64 << 10
+
+// decodingOverhead estimates the memory that decoding takes, as a multiple of the body's size. The decoder's buffer grows by
+// doubling, and the decoded value comes on top.
+const decodingOverhead = 5
 
 // Service implements the operations.
 type Service interface {
@@ -105,6 +111,9 @@ func readInput[In any](op *Operation, w http.ResponseWriter, r *http.Request) (i
 
 // readBody decodes a body of at most limit bytes. Its errors quote no value, since any may be a secret.
 func readBody[In any](w http.ResponseWriter, r *http.Request, limit int64) (in In, err error) {
+	if err := memory.Check(r.Context(), decodingOverhead*min(r.ContentLength, limit)); err != nil {
+		return in, fmt.Errorf("request of %d bytes: %w", r.ContentLength, err)
+	}
 	body := http.MaxBytesReader(w, r.Body, limit)
 	if _, none := any(in).(None); !none {
 		err = decode(body, &in)

@@ -60,9 +60,9 @@ func backup(c *cli.Context, path string) error {
 
 // encryptBackup writes an encrypted backup to w. It verifies the backup while streaming, so an incomplete backup is an error.
 func encryptBackup(ctx context.Context, s *api.Client, w io.Writer, to []age.Recipient) (b api.Restored, err error) {
-	enc, err := age.Encrypt(w, to...)
+	enc, err := agefile.Encrypt(ctx, w, to...)
 	if err != nil {
-		return b, fmt.Errorf("encrypt backup: %w", err)
+		return b, fmt.Errorf("make backup: %w", err)
 	}
 	pr, pw := io.Pipe()
 	checked := make(chan error, 1)
@@ -115,7 +115,7 @@ func restore(c *cli.Context, path string) error {
 	if err != nil {
 		return err
 	}
-	plain, err := agefile.Decrypt(f, st.Size(), ids)
+	plain, err := agefile.Decrypt(c.Context, f, st.Size(), ids)
 	if err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}

@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,6 +20,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
 	"gatemesh/node/membership"
+	"gatemesh/node/memory"
 	"gatemesh/node/monitor/health"
 )
 
@@ -118,7 +120,13 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 	defer stop()
 	background.Go(func() { systemd.Run(ctx) })
 	background.Go(func() { loop.ReturnMemory(ctx) })
+	if err := memory.SetLimit(ctx); err != nil {
+		cfg.Log.Debug("cannot follow the cgroup's memory limit", "err", err) // many sandboxes have no cgroup file system
+	}
 	for {
+		// The store allocates a memory table of 10 MB, of which a small cluster uses little. If the table overlaps free pages that
+		// the runtime has not yet returned, the runtime clears the whole table, and so makes it resident.
+		debug.FreeOSMemory()
 		n, err := node.New(*cfg)
 		if err != nil {
 			return err

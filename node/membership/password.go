@@ -9,12 +9,16 @@ import (
 	"strings"
 
 	"golang.org/x/crypto/argon2"
+
+	"gatemesh/node/memory"
 )
 
 // Passwords are stored as Argon2id in the text form of its reference implementation,
-// $argon2id$v=19$m=65536,t=3,p=4$SALT$HASH, with the second recommended parameters of RFC 9106, section 4.
+// $argon2id$v=19$m=19456,t=10,p=4$SALT$HASH. Hashes are replicated, so the smallest gateway must be able to check them. The memory
+// is that of OWASP's recommendation (19 MiB, 2 passes). Five times the passes make the product of memory and passes about that
+// of the second recommendation of RFC 9106, section 4 (64 MiB, 3 passes).
 const (
-	argonTime    = 3
+	argonTime    = 10
 	argonThreads = 4
 	argonSalt    = 16 // bytes
 	argonHash    = 32
@@ -24,9 +28,9 @@ const (
 )
 
 // PasswordMemory is the Argon2 memory cost of a new hash, in KiB. Tests reduce it.
-var PasswordMemory uint32 = 64 << 10
+var PasswordMemory uint32 = 19 << 10
 
-// These semaphores limit the memory used for hashing. Logins at the mesh port have a separate slot. Unauthenticated
+// These semaphores limit the CPU used for hashing. Logins at the mesh port have a separate slot. Unauthenticated
 // clients can queue many logins there, and must not be able to delay logins at the admin port.
 var (
 	hashSlots     = make(chan struct{}, 2)
@@ -45,15 +49,19 @@ func dummyVerifier() verifier {
 	return verifier{argonTime, PasswordMemory, argonThreads, make([]byte, argonSalt), nil}
 }
 
-// derive returns the hash of a password. It waits for one of the slots.
-func (v verifier) derive(ctx context.Context, slots chan struct{}, password string) ([]byte, error) {
+// derive returns the hash of a password. It waits for one of the slots and for memory; see [memory.Run].
+func (v verifier) derive(ctx context.Context, slots chan struct{}, password string) (hash []byte, err error) {
 	select {
 	case slots <- struct{}{}:
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 	defer func() { <-slots }()
-	return argon2.IDKey([]byte(password), v.salt, v.time, v.memory, v.threads, argonHash), nil
+	err = memory.Run(ctx, int64(v.memory)<<10, func() error {
+		hash = argon2.IDKey([]byte(password), v.salt, v.time, v.memory, v.threads, argonHash)
+		return nil
+	})
+	return hash, err
 }
 
 // matches reports whether password is correct. It takes a tenth of a second or more.

@@ -13,7 +13,7 @@ import (
 func TestPassword(t *testing.T) {
 	ctx := t.Context()
 	text, err := HashPassword(ctx, "korrekt pferd")
-	if err != nil || !strings.HasPrefix(text, "$argon2id$v=19$m=65536,t=3,p=4$") || strings.Contains(text, "pferd") {
+	if err != nil || !strings.HasPrefix(text, "$argon2id$v=19$m=19456,t=10,p=4$") || strings.Contains(text, "pferd") {
 		t.Fatalf("%q, %v", text, err)
 	}
 	v, ok := parseVerifier(text)
@@ -33,7 +33,7 @@ func TestPassword(t *testing.T) {
 		t.Errorf("%+v costs other than %+v", v, dummyVerifier())
 	}
 	for _, s := range []string{
-		"", "x", strings.Replace(text, "m=65536", "m=99999999", 1), strings.Replace(text, "t=3", "t=999", 1),
+		"", "x", strings.Replace(text, "m=19456", "m=99999999", 1), strings.Replace(text, "t=10", "t=999", 1),
 		strings.Replace(text, "p=4", "p=0", 1),
 		strings.Replace(text, "argon2id", "argon2i", 1), text + "a", text + "$",
 	} {

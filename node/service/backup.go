@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"runtime/debug"
 	"time"
 
 	"filippo.io/age"
@@ -16,6 +15,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/api/agefile"
 	"gatemesh/node/membership"
+	"gatemesh/node/memory"
 )
 
 // Backup implements [api.Backup].
@@ -131,8 +131,8 @@ func (s *Service) EncryptedBackup(ctx context.Context, p api.Passphrase, w io.Wr
 	if err != nil {
 		return errNoPassphrase
 	}
-	var encrypted io.WriteCloser
-	if err := s.withScrypt(ctx, func() (err error) { encrypted, err = age.Encrypt(w, to); return err }); err != nil {
+	encrypted, err := agefile.Encrypt(ctx, w, to)
+	if err != nil {
 		return err
 	}
 	if err := s.Backup(ctx, encrypted); err != nil {
@@ -148,14 +148,10 @@ func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) 
 	if err != nil {
 		return api.Restored{}, errNoPassphrase
 	}
-	id.SetMaxWorkFactor(agefile.WorkFactor)
-	var plain *io.SectionReader
-	err = s.withScrypt(ctx, func() (err error) {
-		plain, err = agefile.Decrypt(bytes.NewReader(q.File), int64(len(q.File)), []age.Identity{id})
-		return decryptError(err)
-	})
+	id.SetMaxWorkFactor(agefile.AgeWorkFactor)
+	plain, err := agefile.Decrypt(ctx, bytes.NewReader(q.File), int64(len(q.File)), []age.Identity{id})
 	if err != nil {
-		return api.Restored{}, err
+		return api.Restored{}, decryptError(err)
 	}
 	b, err := readOwnBackup(plain, r.Cluster)
 	if err != nil {
@@ -169,21 +165,12 @@ func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) 
 	return out, nil
 }
 
-// withScrypt runs f, one call at a time. Afterwards it returns the freed memory to the OS immediately, because gateways run on
-// small machines.
-func (s *Service) withScrypt(ctx context.Context, f func() error) error {
-	select {
-	case s.scrypt <- struct{}{}:
-		defer func() { debug.FreeOSMemory(); <-s.scrypt }()
-		return f()
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
 // decryptError converts an error from [agefile.Decrypt] to an API error for the user who uploaded the file.
 func decryptError(err error) error {
+	var shortage *memory.ShortageError
 	switch {
+	case errors.As(err, &shortage):
+		return api.Errorf(api.Unavailable, shortage.Hint(), "the file %v", err)
 	case errors.Is(err, agefile.ErrForRecipients):
 		return api.Errorf(api.Invalid, "restore it with `gatemesh restore --identity-file PATH FILE`", "the file %v", err)
 	case errors.Is(err, agefile.ErrTooMuchWork):

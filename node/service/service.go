@@ -119,7 +119,6 @@ type Service struct {
 	resetting     sync.Mutex                // held while this gateway leaves its cluster, and until it stops
 	demoting      sync.Mutex                // held while counting the administrators and then demoting one of them
 	adding        chan struct{}             // lock (capacity 1), held during AddDevices and Import
-	scrypt        chan struct{}             // lock (capacity 1), held while a key is derived from a passphrase
 	changingRules chan struct{}             // lock (capacity 1), held while a change is checked against the expectations and then written
 	listingAccess chan struct{}             // lock (capacity 1), held while an access list is computed, to bound memory and CPU
 	scraping      chan struct{}             // lock (capacity 1), held while metrics are gathered
@@ -150,7 +149,7 @@ var _ api.Starter = (*Service)(nil)
 func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
-		adding: make(chan struct{}, 1), scrypt: make(chan struct{}, 1), changingRules: make(chan struct{}, 1),
+		adding: make(chan struct{}, 1), changingRules: make(chan struct{}, 1),
 		listingAccess: make(chan struct{}, 1),
 		scraping:      make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),
 	}

@@ -2,14 +2,17 @@
 package agefile
 
 import (
+	"context"
 	"errors"
 	"io"
 	"slices"
+	"strconv"
 	"strings"
 
 	"filippo.io/age"
 
 	"gatemesh/node/api"
+	"gatemesh/node/memory"
 )
 
 // These errors are wrapped by Decrypt. The caller is expected to print the file name before the message of any error from
@@ -20,9 +23,20 @@ var (
 	ErrTooMuchWork   = errors.New("takes too much memory to decrypt")
 )
 
-// WorkFactor is the base-2 logarithm of scrypt's cost for a new backup. The value is age's default, which takes 256 MiB;
-// each further step doubles the memory. Tests reduce it.
-var WorkFactor = 18
+// WorkFactor is the base-2 logarithm of scrypt's cost for a new backup. The value is OWASP's recommendation, and takes
+// 128 MiB on every host, so that a small gateway can restore the backup of a large gateway. Tests reduce it.
+var WorkFactor = 17
+
+// Work factors of files that the program age has encrypted. Each step doubles the memory.
+const (
+	AgeWorkFactor = 18 // its default
+	maxWorkFactor = 22 // age refuses more without deriving a key
+)
+
+const scrypt = "scrypt" // the type of a passphrase's stanza
+
+// scryptMemory returns the bytes that scrypt needs with age's block size, r = 8.
+func scryptMemory(workFactor int) int64 { return 1 << 10 << workFactor }
 
 // PassphraseRecipient returns the recipient that encrypts a backup with a passphrase. An empty passphrase is an error.
 func PassphraseRecipient(passphrase string) (age.Recipient, error) {
@@ -34,12 +48,60 @@ func PassphraseRecipient(passphrase string) (age.Recipient, error) {
 	return r, nil
 }
 
-// Decrypt returns a reader for the plaintext of f. length is the size of f in bytes. Errors are of type *api.Error. An error
-// from the reader names the chunk that failed authentication.
-func Decrypt(f io.ReaderAt, length int64, ids []age.Identity) (*io.SectionReader, error) {
-	r, size, err := age.DecryptReaderAt(f, length, ids...)
+// Encrypt is like [age.Encrypt], but derives the key of a [PassphraseRecipient] within the memory budget. If there is not enough
+// memory, it writes nothing and returns an *api.Error.
+func Encrypt(ctx context.Context, w io.Writer, to ...age.Recipient) (encrypted io.WriteCloser, err error) {
+	var size int64
+	if _, ok := to[0].(*age.ScryptRecipient); ok { // age allows no other recipient beside a passphrase
+		size = scryptMemory(WorkFactor)
+	}
+	err = memory.Run(ctx, size, func() error {
+		encrypted, err = age.Encrypt(w, to...)
+		return err
+	})
+	if _, short := errors.AsType[*memory.ShortageError](err); short {
+		return nil, api.Errorf(api.Unavailable, "use `gatemesh backup --recipient KEY FILE`, which needs little memory, or raise the memory limit",
+			"cannot encrypt with a passphrase: %v", err)
+	}
+	return encrypted, err
+}
+
+// budgetedIdentity derives the key of a passphrase within the memory budget.
+type budgetedIdentity struct {
+	age.Identity
+	ctx context.Context
+}
+
+func (id budgetedIdentity) Unwrap(stanzas []*age.Stanza) (key []byte, err error) {
+	var size int64
+	if _, ok := id.Identity.(*age.ScryptIdentity); ok && len(stanzas) == 1 && stanzas[0].Type == scrypt && len(stanzas[0].Args) == 2 {
+		if n, err := strconv.Atoi(stanzas[0].Args[1]); err == nil && n > 0 && n <= maxWorkFactor {
+			size = scryptMemory(n)
+		}
+	}
+	err = memory.Run(id.ctx, size, func() error {
+		key, err = id.Identity.Unwrap(stanzas)
+		return err
+	})
+	return key, err
+}
+
+// Decrypt returns a reader for the plaintext of f. length is the size of f in bytes. Errors are of type *api.Error, unless ctx has
+// ended. An error from the reader names the chunk that failed authentication.
+func Decrypt(ctx context.Context, f io.ReaderAt, length int64, ids []age.Identity) (*io.SectionReader, error) {
+	var budgeted []age.Identity
+	for _, id := range ids {
+		budgeted = append(budgeted, budgetedIdentity{id, ctx})
+	}
+	r, size, err := age.DecryptReaderAt(f, length, budgeted...)
 	var mismatch *age.NoIdentityMatchError
+	var shortage *memory.ShortageError
 	switch {
+	case err != nil && ctx.Err() != nil:
+		return nil, context.Cause(ctx)
+	case errors.As(err, &shortage):
+		return nil, api.Hintf("raise the memory limit, or decrypt the file with `age` on a larger machine and encrypt it again for a recipient",
+			"%w here: %w", ErrTooMuchWork, shortage)
 	case errors.As(err, &mismatch):
 		return nil, explainMismatch(mismatch, ids)
 	case err != nil && strings.Contains(err.Error(), "work factor too large"): // age has no error type for this
@@ -53,7 +115,6 @@ func Decrypt(f io.ReaderAt, length int64, ids []age.Identity) (*io.SectionReader
 
 // explainMismatch returns an error that says which kind of secret the backup needs.
 func explainMismatch(err *age.NoIdentityMatchError, ids []age.Identity) error {
-	const scrypt = "scrypt"
 	_, byPassphrase := ids[0].(*age.ScryptIdentity)
 	wanted := slices.Contains(err.StanzaTypes, scrypt)
 	switch {

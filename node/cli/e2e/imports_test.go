@@ -81,6 +81,7 @@ var mayImport = map[string][]string{
 	"cluster/crdt":          {"cluster/disk"},
 	"cluster/disk":          {},
 	"node/loop":             {},
+	"node/memory":           {},
 	"node/nodetest/testenv": {},
 	"cluster/placement":     {"cluster"},
 	"mesh":                  {"+mesh/meshtest"},
@@ -143,7 +144,7 @@ func TestImports(t *testing.T) {
 				return err
 			}
 			ours, ok := strings.CutPrefix(name, "gatemesh/")
-			if !ok || test && ours == pkg || ours == "node/loop" || ours == "node/nodetest/testenv" { // which every package may know
+			if !ok || test && ours == pkg || ours == "node/loop" || ours == "node/memory" || ours == "node/nodetest/testenv" { // which every package may know
 				continue
 			}
 			if !slices.Contains(allowed, ours) && !(test && slices.Contains(allowed, "+"+ours)) {

@@ -1,0 +1,126 @@
+package memory
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
+)
+
+const mib = 1 << 20
+
+// host simulates the memory of a machine. Garbage stays in use until it is collected.
+type host struct {
+	mu                         sync.Mutex
+	total, live, garbage, peak int64
+}
+
+func (h *host) budget() budget {
+	available := func() int64 {
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		return h.total - h.live - h.garbage
+	}
+	collect := func() {
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		h.garbage = 0
+	}
+	return budget{semaphore.NewWeighted(budgetSize), available, collect}
+}
+
+func (h *host) add(live, garbage int64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.live, h.garbage = h.live+live, h.garbage+garbage
+	h.peak = max(h.peak, h.live+h.garbage)
+}
+
+// work returns work that takes a second, and touches its memory only after a while.
+func (h *host) work(size int64) func() error {
+	return func() error {
+		time.Sleep(time.Second / 2)
+		h.add(size, 0)
+		time.Sleep(time.Second / 2)
+		h.add(-size, size)
+		return nil
+	}
+}
+
+func TestConcurrentWork(t *testing.T) {
+	for _, c := range []struct {
+		name        string
+		total, peak int64   // MiB
+		sizes       []int64 // MiB, in order of arrival
+		took        time.Duration
+	}{
+		{"hashes run together", 4096, 57, []int64{19, 19, 19}, time.Second},
+		{"a backup runs alone and is not overtaken", 4096, 128, []int64{19, 128, 19, 19}, 3 * time.Second},
+		{"work above the budget runs alone", 4096, 256, []int64{256, 256, 19}, 3 * time.Second},
+		{"on a small host hashes run alone", 60, 19, []int64{19, 19, 19}, 3 * time.Second},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				h := &host{total: c.total * mib}
+				b, began := h.budget(), time.Now()
+				var all errgroup.Group
+				for _, size := range c.sizes {
+					all.Go(func() error { return b.run(t.Context(), size*mib, h.work(size*mib)) })
+					synctest.Wait()
+				}
+				if err := all.Wait(); err != nil {
+					t.Fatal(err)
+				}
+				if took := time.Since(began); h.peak != c.peak*mib || took != c.took || h.garbage != 0 {
+					t.Errorf("peak of %d MiB, took %v, kept %d MiB; want %d MiB, %v, 0 MiB", h.peak/mib, took, h.garbage/mib, c.peak, c.took)
+				}
+			})
+		})
+	}
+}
+
+func TestShortage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := &host{total: 192 * mib, live: 20 * mib, garbage: 100 * mib}
+		b := h.budget()
+		run := func(size int64) error { return b.run(t.Context(), size*mib, h.work(size*mib)) }
+		if err := run(128); err != nil {
+			t.Errorf("with garbage in the way: %v", err)
+		}
+		err := run(256)
+		if _, ok := errors.AsType[*ShortageError](err); !ok || err.Error() != "not enough memory: 172 MiB available, 280 MiB needed" {
+			t.Errorf("more than the host has: %v", err)
+		}
+		h.add(140*mib, 0)
+		time.AfterFunc(time.Second, func() { h.add(-140*mib, 0) })
+		if err := run(128); err != nil {
+			t.Errorf("while another process needs the memory for a second: %v", err)
+		}
+		if h.peak > h.total {
+			t.Errorf("peak of %d MiB", h.peak/mib)
+		}
+	})
+}
+
+func TestWaitingEndsWithContext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := &host{total: 4096 * mib}
+		b := h.budget()
+		var first errgroup.Group
+		first.Go(func() error { return b.run(t.Context(), budgetSize, h.work(budgetSize)) })
+		synctest.Wait()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+		defer cancel()
+		if err := b.run(ctx, 19*mib, h.work(19*mib)); !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("got %v, want the context's error", err)
+		}
+		if err := first.Wait(); err != nil {
+			t.Error(err)
+		}
+	})
+}
