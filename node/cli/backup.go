@@ -115,7 +115,7 @@ func restore(c *cli.Context, path string) error {
 	if err != nil {
 		return err
 	}
-	plain, err := agefile.Decrypt(c.Context, f, st.Size(), ids)
+	plain, err := agefile.Decrypt(c.Context, f, st.Size(), ids, agefile.MaxWorkFactor)
 	if err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}

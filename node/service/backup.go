@@ -148,8 +148,7 @@ func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) 
 	if err != nil {
 		return api.Restored{}, errNoPassphrase
 	}
-	id.SetMaxWorkFactor(agefile.AgeWorkFactor)
-	plain, err := agefile.Decrypt(ctx, bytes.NewReader(q.File), int64(len(q.File)), []age.Identity{id})
+	plain, err := agefile.Decrypt(ctx, bytes.NewReader(q.File), int64(len(q.File)), []age.Identity{id}, agefile.AgeWorkFactor)
 	if err != nil {
 		return api.Restored{}, decryptError(err)
 	}

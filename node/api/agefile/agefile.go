@@ -7,7 +7,6 @@ import (
 	"io"
 	"slices"
 	"strconv"
-	"strings"
 
 	"filippo.io/age"
 
@@ -30,7 +29,7 @@ var WorkFactor = 17
 // Work factors of files that the program age has encrypted. Each step doubles the memory.
 const (
 	AgeWorkFactor = 18 // its default
-	maxWorkFactor = 22 // age refuses more without deriving a key
+	MaxWorkFactor = 22 // the most that it decrypts
 )
 
 const scrypt = "scrypt" // the type of a passphrase's stanza
@@ -69,13 +68,17 @@ func Encrypt(ctx context.Context, w io.Writer, to ...age.Recipient) (encrypted i
 // budgetedIdentity derives the key of a passphrase within the memory budget.
 type budgetedIdentity struct {
 	age.Identity
-	ctx context.Context
+	ctx           context.Context
+	maxWorkFactor int
 }
 
 func (id budgetedIdentity) Unwrap(stanzas []*age.Stanza) (key []byte, err error) {
 	var size int64
 	if _, ok := id.Identity.(*age.ScryptIdentity); ok && len(stanzas) == 1 && stanzas[0].Type == scrypt && len(stanzas[0].Args) == 2 {
-		if n, err := strconv.Atoi(stanzas[0].Args[1]); err == nil && n > 0 && n <= maxWorkFactor {
+		n, _ := strconv.Atoi(stanzas[0].Args[1]) // age refuses a malformed number
+		if n > id.maxWorkFactor {
+			return nil, ErrTooMuchWork
+		} else if n > 0 {
 			size = scryptMemory(n)
 		}
 	}
@@ -86,12 +89,13 @@ func (id budgetedIdentity) Unwrap(stanzas []*age.Stanza) (key []byte, err error)
 	return key, err
 }
 
-// Decrypt returns a reader for the plaintext of f. length is the size of f in bytes. Errors are of type *api.Error, unless ctx has
-// ended. An error from the reader names the chunk that failed authentication.
-func Decrypt(ctx context.Context, f io.ReaderAt, length int64, ids []age.Identity) (*io.SectionReader, error) {
+// Decrypt returns a reader for the plaintext of f. length is the size of f in bytes. A passphrase's work factor may be at most
+// maxWorkFactor, which must not exceed [MaxWorkFactor]. Errors are of type *api.Error, unless ctx has ended. An error from the reader
+// names the chunk that failed authentication.
+func Decrypt(ctx context.Context, f io.ReaderAt, length int64, ids []age.Identity, maxWorkFactor int) (*io.SectionReader, error) {
 	var budgeted []age.Identity
 	for _, id := range ids {
-		budgeted = append(budgeted, budgetedIdentity{id, ctx})
+		budgeted = append(budgeted, budgetedIdentity{id, ctx, maxWorkFactor})
 	}
 	r, size, err := age.DecryptReaderAt(f, length, budgeted...)
 	var mismatch *age.NoIdentityMatchError
@@ -104,7 +108,7 @@ func Decrypt(ctx context.Context, f io.ReaderAt, length int64, ids []age.Identit
 			"%w here: %w", ErrTooMuchWork, shortage)
 	case errors.As(err, &mismatch):
 		return nil, explainMismatch(mismatch, ids)
-	case err != nil && strings.Contains(err.Error(), "work factor too large"): // age has no error type for this
+	case errors.Is(err, ErrTooMuchWork):
 		return nil, api.Hintf("decrypt it with `age`, and encrypt it again with the default work factor", "%w", ErrTooMuchWork)
 	case err != nil:
 		return nil, api.Hintf("nothing was restored; use another copy of this backup",
