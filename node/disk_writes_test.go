@@ -28,3 +28,21 @@ func TestBusyDeviceRarelyWritesToDisk(t *testing.T) {
 		}
 	})
 }
+
+// The timestamps of the gateway's initiations must not go back after a restart, so each initiation raises the clock's ceiling on disk.
+func TestInitiationsRaiseClockCeiling(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "single gateway", 1, 1, func(f *fleet) {
+		store, _ := node.Inside(f.last().Node)
+		if !f.devices[0].Ping(nodetest.Inner, time.Second) {
+			f.t.Fatal("no reply")
+		}
+		f.devices[0].Close() // the reply stays unacknowledged, so after 15 s the gateway sends an initiation every 5 s
+		time.Sleep(12 * time.Second)
+		_, before := store.Usage()
+		time.Sleep(20 * time.Second)
+		if _, after := store.Usage(); after-before < 3 {
+			f.t.Errorf("%d commits during four initiations, want at least 3", after-before)
+		}
+	})
+}
