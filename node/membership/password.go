@@ -31,7 +31,7 @@ const (
 var PasswordMemory uint32 = 19 << 10
 
 // These semaphores limit the CPU used for hashing. Logins at the mesh port have a separate slot. Unauthenticated
-// clients can queue many logins there, and must not be able to delay logins at the admin port.
+// clients can queue many logins there, and must not be able to delay a login at the admin port by more than one hash.
 var (
 	hashSlots     = make(chan struct{}, 2)
 	meshHashSlots = make(chan struct{}, 1)

@@ -25,6 +25,11 @@ func TestPassword(t *testing.T) {
 			t.Errorf("%q: %v, %v", password, is, err)
 		}
 	}
+	other := verifier{time: 1, memory: 64, threads: 1, salt: v.salt}
+	other.hash, _ = other.derive(ctx, hashSlots, "korrekt pferd")
+	if is, err := CheckPassword(ctx, other.String(), "korrekt pferd"); !is || err != nil {
+		t.Errorf("a hash with other parameters: %v, %v", is, err)
+	}
 	// Nobody has a password, and says so in the time of others.
 	if is, err := dummyVerifier().matches(ctx, hashSlots, ""); is || err != nil {
 		t.Errorf("nobody: %v, %v", is, err)
