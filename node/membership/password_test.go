@@ -13,7 +13,7 @@ import (
 func TestPassword(t *testing.T) {
 	ctx := t.Context()
 	text, err := HashPassword(ctx, "korrekt pferd")
-	if err != nil || !strings.HasPrefix(text, "$argon2id$v=19$m=65536,t=3,p=4$") || strings.Contains(text, "pferd") {
+	if err != nil || !strings.HasPrefix(text, "$argon2id$v=19$m=19456,t=10,p=4$") || strings.Contains(text, "pferd") {
 		t.Fatalf("%q, %v", text, err)
 	}
 	v, ok := parseVerifier(text)
@@ -25,6 +25,11 @@ func TestPassword(t *testing.T) {
 			t.Errorf("%q: %v, %v", password, is, err)
 		}
 	}
+	other := verifier{time: 1, memory: 64, threads: 1, salt: v.salt}
+	other.hash, _ = other.derive(ctx, hashSlots, "korrekt pferd")
+	if is, err := CheckPassword(ctx, other.String(), "korrekt pferd"); !is || err != nil {
+		t.Errorf("a hash with other parameters: %v, %v", is, err)
+	}
 	// Nobody has a password, and says so in the time of others.
 	if is, err := dummyVerifier().matches(ctx, hashSlots, ""); is || err != nil {
 		t.Errorf("nobody: %v, %v", is, err)
@@ -33,7 +38,7 @@ func TestPassword(t *testing.T) {
 		t.Errorf("%+v costs other than %+v", v, dummyVerifier())
 	}
 	for _, s := range []string{
-		"", "x", strings.Replace(text, "m=65536", "m=99999999", 1), strings.Replace(text, "t=3", "t=999", 1),
+		"", "x", strings.Replace(text, "m=19456", "m=99999999", 1), strings.Replace(text, "t=10", "t=999", 1),
 		strings.Replace(text, "p=4", "p=0", 1),
 		strings.Replace(text, "argon2id", "argon2i", 1), text + "a", text + "$",
 	} {
