@@ -5,6 +5,10 @@
 //	just peers -last PROGRAM -parts powercut    # beside an earlier build
 //	cd bench/peers && go run . -short           # one quick round
 //
+// With -program, -wireguard-go and an -only list without the fork, it compiles nothing and runs in any directory. To get wireguard-go:
+//
+//	go build -C bench/peers -o PROGRAM golang.zx2c4.com/wireguard
+//
 // A gateway and a client run in a network namespace each, connected by a veth pair:
 //
 //	pf-c: iperf3 ─► client's TUN ─► stock wireguard-go ─┐ veth
@@ -17,4 +21,8 @@
 // To measure handshakes, a child process simulates the devices, each with its own UDP port. In the power cut scenario, the
 // devices connect to three gateways, in pf-g, pf-g2 and pf-g3. That scenario measures the time until a ping is answered, and
 // pins no process to a core.
+//
+// In the part "fleet", the child process plays 200 devices and a server, between which the gateway forwards UDP packets with NAT.
+// Each packet belongs to a random device and has a random size, and none is merged. The gateway is pinned to one core, the child
+// to another. A packet counts when it reaches the socket of the server or device.
 package main

@@ -27,6 +27,8 @@ type gateway struct {
 	public  [32]byte
 	inner   netip.Addr // its own, in the tunnel
 	address netip.Addr // of the first device, in the tunnel
+
+	addresses []netip.Addr // of all devices, in the tunnel; nil for OpenVPN
 }
 
 // device is a device that a gateway knows.
@@ -67,7 +69,11 @@ func (l *lab) startPlain(program string, core int, devices []device) (*gateway, 
 	if err := l.setUp(gatewayNS, gatewayTUN, conf.String(), netip.PrefixFrom(innerOf(-1), 16)); err != nil {
 		return nil, err
 	}
-	return &gateway{process: p, public: public, inner: innerOf(-1), address: innerOf(0)}, nil
+	g := &gateway{process: p, public: public, inner: innerOf(-1), address: innerOf(0)}
+	for i := range devices {
+		g.addresses = append(g.addresses, innerOf(i))
+	}
+	return g, nil
 }
 
 // wireguard starts a wireguard-go program.
@@ -123,7 +129,11 @@ func (l *lab) startGatemesh(program string, core int, devices []device) (*gatewa
 	if err != nil {
 		return nil, err
 	}
-	return &gateway{process: p, public: parseKey(files[0].PublicKey), inner: clusterInner, address: addressOf(files[0])}, nil
+	g := &gateway{process: p, public: parseKey(files[0].PublicKey), inner: clusterInner, address: addressOf(files[0])}
+	for _, file := range files {
+		g.addresses = append(g.addresses, addressOf(file))
+	}
+	return g, nil
 }
 
 // clusterInner is the address that every gateway of gatemesh has in the tunnel.

@@ -23,6 +23,7 @@ type job struct {
 	Server  [32]byte       // the public key that all devices send initiations to
 	Inner   netip.Addr     // of the gateway, in the tunnel
 	Phases  []int          // number of handshakes in each phase, round-robin over the devices; if empty, one power cut is run
+	Fleet   []fleetLoad    // if not empty, the devices connect at once, and each load is a phase
 }
 
 type playedDevice struct {
@@ -41,6 +42,8 @@ type outcome struct {
 	Done, Cookies int       // number of initiations answered with a response, and with a cookie
 	Seconds       float64   // of the phase
 	Waits         []float64 // power cut only: seconds from each device's scheduled start to its first ping reply; 5 on timeout
+
+	Sent, Delivered int // fleet only: packets
 }
 
 // loadChild is a process of this program in the client's namespace.
@@ -48,6 +51,8 @@ type loadChild struct {
 	cmd *exec.Cmd
 	in  io.WriteCloser
 	out *json.Decoder
+
+	linger time.Duration // how long CPU time is still counted after a phase
 }
 
 // startLoad starts the child process, and waits until the child has precomputed all handshake initiations. If the parameter core is
@@ -72,7 +77,7 @@ func (l *lab) startLoad(j job, core int) (*loadChild, error) {
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
-	c := &loadChild{cmd, in, json.NewDecoder(out)}
+	c := &loadChild{cmd, in, json.NewDecoder(out), bookkeeping}
 	var ready outcome
 	if err := errors.Join(json.NewEncoder(in).Encode(j), c.out.Decode(&ready)); err != nil {
 		c.end()
@@ -98,7 +103,7 @@ func (c *loadChild) phase(gateways ...*process) (got outcome, cpu time.Duration,
 	if err := c.out.Decode(&got); err != nil {
 		return got, 0, fmt.Errorf("load: %w", err)
 	}
-	time.Sleep(bookkeeping)
+	time.Sleep(c.linger)
 	after, err := totalCPU(gateways)
 	return got, after - before, err
 }

@@ -54,10 +54,11 @@ func parse() (o options) {
 	short := flag.Bool("short", false, "one round of runs of one second")
 	only := flag.String("only", "", "gateways to measure, of "+strings.Join(names(), ",")+"; ratios are relative to the first gateway")
 	program := flag.String("program", "", "the gatemesh `program` to measure, instead of building this repository")
+	wireguard := flag.String("wireguard-go", "", "the wireguard-go `program`, instead of building it")
 	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
-	flag.StringVar(&o.parts, "parts", "traffic,handshakes,powercut", "what to measure; a power cut's name is a part, too")
+	flag.StringVar(&o.parts, "parts", "traffic,fleet,handshakes,powercut", "what to measure; the name of a power cut or a fleet's load is a part, too")
 	flag.IntVar(&o.rounds, "rounds", 6, "rounds; an even number balances the order")
-	flag.IntVar(&o.seconds, "seconds", 3, "length of one iperf3 run")
+	flag.IntVar(&o.seconds, "seconds", 3, "length of one iperf3 run, and of one load of the fleet")
 	flag.IntVar(&o.handshakes, "handshakes", 5000, "handshakes of one run, beside the first one of each device")
 	flag.DurationVar(&o.settle, "settle", 3*time.Second, "rest before memory is read")
 	flag.StringVar(&o.json, "json", "", "file for all samples; -: stdout, instead of the table")
@@ -70,7 +71,7 @@ func parse() (o options) {
 		return nil
 	})
 	flag.Parse()
-	o.programs = map[string]string{"gatemesh": *program, "last": *last}
+	o.programs = map[string]string{"gatemesh": *program, "last": *last, "wireguard-go": *wireguard}
 	o.only = slices.DeleteFunc(names(), func(name string) bool { return name == "last" && *last == "" })
 	if *only != "" {
 		o.only = strings.Split(*only, ",")
@@ -128,6 +129,11 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 	}
 	if c.name == "openvpn" { // it has a different handshake
 		return
+	}
+	if loads := chosenLoads(o); len(loads) > 0 {
+		if err := l.fleet(c, loads, add); err != nil {
+			r.failed(c.name, round, fmt.Errorf("fleet: %w", err))
+		}
 	}
 	for _, cut := range powerCuts {
 		if c.name != "fork" && (slices.Contains(strings.Split(o.parts, ","), "powercut") || strings.Contains(o.parts, cut.name)) {

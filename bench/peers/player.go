@@ -53,6 +53,9 @@ func preparePhases(j job) (phases []func() (outcome, error), err error) {
 		}
 		players[i] = player{d, conn}
 	}
+	if len(j.Fleet) > 0 {
+		return fleetPhases(players, j)
+	}
 	now, made := time.Now(), 0
 	prepare := func(p player, server backup) preparedInitiation {
 		k := preparedInitiation{to: server.To, index: uint32(made)}

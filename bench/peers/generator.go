@@ -1,0 +1,312 @@
+package main
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"os"
+	"strings"
+	"time"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+
+	"gatemesh/vpn/vpntest"
+)
+
+// packetSizes are the sizes of the IP packets in the tunnel, in the proportions of the simple Internet mix (IMIX), 7:4:1.
+var packetSizes = [...]int{64, 64, 64, 64, 64, 64, 64, 576, 576, 576, 576, 1420}
+
+// serverAddr is the host behind the gateway with which the devices exchange UDP packets.
+var serverAddr = netip.AddrPortFrom(netip.MustParseAddr(clientOuter), 9000)
+
+const (
+	udpHeaders = 20 + 8                // IPv4 and UDP
+	drainTime  = 50 * time.Millisecond // the gateway's queues are empty if nothing is delivered for this long
+)
+
+// generator plays connected devices and their server. It must be cheaper per packet than any gateway, so it writes IP packets to the
+// link in batches, and lets the kernel count the packets that arrive. It belongs to one goroutine.
+type generator struct {
+	link    *link
+	server  *net.UDPConn
+	devices []connectedDevice
+	sinks   []*net.UDPConn // see discard
+}
+
+// connectedDevice is a device with a session and one UDP flow to the server.
+type connectedDevice struct {
+	player
+	session      *vpntest.Session
+	outer, inner netip.AddrPort // the source of its datagrams, and of the packets in them
+	translated   netip.AddrPort // the source that the server sees
+}
+
+// fleetPhases connects the devices and returns a phase for each load.
+func fleetPhases(players []player, j job) (phases []func() (outcome, error), err error) {
+	g, err := newGenerator(players, j.Server)
+	if err != nil {
+		return nil, err
+	}
+	err = g.discard(g.server)
+	for _, d := range g.devices {
+		err = errors.Join(err, g.discard(d.conn))
+	}
+	for _, load := range j.Fleet {
+		phases = append(phases, func() (outcome, error) { return g.run(load) })
+	}
+	return phases, err
+}
+
+// newGenerator connects each device to the gateway with that public key, and checks its flow in both directions.
+func newGenerator(players []player, gateway [32]byte) (g *generator, err error) {
+	g = &generator{devices: make([]connectedDevice, len(players))}
+	if g.server, err = net.ListenUDP("udp4", net.UDPAddrFromAddrPort(serverAddr)); err != nil {
+		return nil, err
+	}
+	for i, p := range players {
+		d := &g.devices[i]
+		d.player, d.outer = p, netip.AddrPortFrom(serverAddr.Addr(), uint16(clientPort+i))
+		d.inner = netip.AddrPortFrom(p.Address, uint16(20000+i))
+		if err := d.handshake(gateway, uint32(i)); err != nil {
+			return nil, fmt.Errorf("handshake of device %d: %w", i, err)
+		}
+		if err := d.openFlow(g.server); err != nil {
+			return nil, fmt.Errorf("open the flow of device %d: %w", i, err)
+		}
+	}
+	g.link, err = openLink(players[0].To.Addr())
+	return g, err
+}
+
+func (d *connectedDevice) handshake(gateway [32]byte, index uint32) error {
+	initiator, err := vpntest.NewInitiator(d.Private, gateway)
+	if err != nil {
+		return err
+	}
+	initiation, handshake, err := initiator.Initiate(index, time.Now())
+	if err != nil {
+		return err
+	}
+	if _, err := d.conn.WriteToUDPAddrPort(initiation, d.To); err != nil {
+		return err
+	}
+	response, _, err := receive(d.conn, vpntest.ResponseSize)
+	if err != nil {
+		return err
+	}
+	if d.session = handshake.Finish(response); d.session == nil {
+		return errors.New("the response does not authenticate")
+	}
+	return nil
+}
+
+// openFlow sends a packet to the server and an answer back.
+func (d *connectedDevice) openFlow(server *net.UDPConn) (err error) {
+	const size = 200
+	if _, err := d.conn.WriteToUDPAddrPort(d.session.Seal(nil, udpPacket(d.inner, serverAddr, size)), d.To); err != nil {
+		return err
+	}
+	var payload []byte
+	if payload, d.translated, err = receive(server, size-udpHeaders); err != nil {
+		return err
+	}
+	if _, err := server.WriteToUDPAddrPort(payload, d.translated); err != nil {
+		return err
+	}
+	_, _, err = receive(d.conn, vpntest.SealedSize(size))
+	return err
+}
+
+// receive waits for a datagram of that size, and skips others.
+func receive(conn *net.UDPConn, size int) ([]byte, netip.AddrPort, error) {
+	if err := conn.SetReadDeadline(time.Now().Add(retryAfter)); err != nil {
+		return nil, netip.AddrPort{}, err
+	}
+	for b := make([]byte, size+1); ; {
+		if n, from, err := conn.ReadFromUDPAddrPort(b); err != nil || n == size {
+			return b[:size], from, err
+		}
+	}
+}
+
+// run sends evenly spaced packets, each of a random device and size, so that a gateway can hardly merge any. It spins between packets.
+func (g *generator) run(load fleetLoad) (got outcome, err error) {
+	up, down := make([][len(packetSizes)][]byte, len(g.devices)), make([][len(packetSizes)][]byte, len(g.devices))
+	for i, d := range g.devices {
+		for k, size := range packetSizes {
+			up[i][k], down[i][k] = udpPacket(d.inner, serverAddr, size), udpPacket(serverAddr, d.translated, size)
+		}
+	}
+	before, err := g.delivered()
+	random := rand.New(rand.NewPCG(1, 2)) // every gateway gets the same sequence
+	for begin := time.Now(); err == nil && time.Since(begin) < load.Length; err = g.link.flush() {
+		due := got.Sent + linkBatch
+		if load.Rate > 0 {
+			due = min(due, int(time.Since(begin).Seconds()*float64(load.Rate)))
+		}
+		for ; got.Sent < due; got.Sent++ {
+			i, k := random.IntN(len(g.devices)), random.IntN(len(packetSizes))
+			if load.Up && (!load.Down || got.Sent%2 == 0) {
+				g.devices[i].send(g.link, up[i][k])
+			} else {
+				g.link.add(down[i][k])
+			}
+		}
+	}
+	for last := -1; err == nil && last != got.Delivered; {
+		time.Sleep(drainTime)
+		var total int
+		total, err = g.delivered()
+		last, got.Delivered = got.Delivered, total-before
+	}
+	return got, err
+}
+
+// send seals a packet and adds its datagram to the link's batch. The datagram has no UDP checksum, so the gateway's kernel verifies
+// none, as with a network card that has verified it.
+func (d *connectedDevice) send(l *link, packet []byte) {
+	b := d.session.Seal(l.buffer()[:udpHeaders], packet)
+	putHeaders(b, d.outer, d.To)
+	l.add(b)
+}
+
+// discard makes a socket drop all datagrams, which the kernel counts. On a veth pair the sender runs the receiver's network stack, so
+// the gateway would otherwise pay for queueing the datagrams and waking their reader.
+func (g *generator) discard(conn *net.UDPConn) error {
+	g.sinks = append(g.sinks, conn)
+	return control(conn, func(fd int) error {
+		dropAll := unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}}
+		return unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &dropAll)
+	})
+}
+
+// delivered returns how many datagrams have reached the sockets that discard.
+func (g *generator) delivered() (n int, err error) {
+	for _, conn := range g.sinks {
+		err = errors.Join(err, control(conn, func(fd int) error {
+			var info [unix.SK_MEMINFO_VARS]uint32
+			size := uint32(unsafe.Sizeof(info))
+			_, _, errno := unix.Syscall6(unix.SYS_GETSOCKOPT, uintptr(fd), unix.SOL_SOCKET, unix.SO_MEMINFO,
+				uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&size)), 0)
+			if errno != 0 {
+				return os.NewSyscallError("getsockopt", errno)
+			}
+			n += int(info[unix.SK_MEMINFO_DROPS])
+			return nil
+		}))
+	}
+	return n, err
+}
+
+func control(conn *net.UDPConn, f func(fd int) error) error {
+	raw, err := conn.SyscallConn()
+	if err != nil {
+		return err
+	}
+	closed := raw.Control(func(fd uintptr) { err = f(int(fd)) })
+	return errors.Join(closed, err)
+}
+
+// udpPacket returns an IPv4 packet of an even size with a UDP datagram of zeros.
+func udpPacket(from, to netip.AddrPort, size int) []byte {
+	b := make([]byte, size)
+	putHeaders(b, from, to)
+	binary.BigEndian.PutUint16(b[26:], checksum(b[12:], unix.IPPROTO_UDP+uint32(size-20)))
+	return b
+}
+
+// putHeaders writes the IPv4 and UDP headers of packet b, without a UDP checksum.
+func putHeaders(b []byte, from, to netip.AddrPort) {
+	const dontFragment, ttl = 0x40, 64
+	*(*[udpHeaders]byte)(b) = [udpHeaders]byte{0: 0x45, 6: dontFragment, 8: ttl, 9: unix.IPPROTO_UDP}
+	*(*[4]byte)(b[12:]), *(*[4]byte)(b[16:]) = from.Addr().As4(), to.Addr().As4()
+	binary.BigEndian.PutUint16(b[2:], uint16(len(b)))
+	binary.BigEndian.PutUint16(b[10:], checksum(b[:20], 0))
+	binary.BigEndian.PutUint16(b[20:], from.Port())
+	binary.BigEndian.PutUint16(b[22:], to.Port())
+	binary.BigEndian.PutUint16(b[24:], uint16(len(b)-20))
+}
+
+// checksum is the Internet checksum (RFC 1071) of an even number of bytes and an initial sum.
+func checksum(b []byte, sum uint32) uint16 {
+	for ; len(b) > 0; b = b[2:] {
+		sum += uint32(binary.BigEndian.Uint16(b))
+	}
+	sum = sum>>16 + sum&0xffff
+	return ^uint16(sum + sum>>16)
+}
+
+const linkBatch = 32 // packets per system call
+
+// link sends IP packets to the gateway through a packet socket, which bypasses the sender's network stack and allows any source port.
+type link struct {
+	fd       int
+	to       unix.RawSockaddrLinklayer
+	n        int // packets in the batch
+	buffers  [linkBatch][1500]byte
+	vectors  [linkBatch]unix.Iovec
+	messages [linkBatch]struct { // struct mmsghdr
+		unix.Msghdr
+		_ uint32
+	}
+}
+
+// openLink returns a link to a neighbour that is in the ARP table.
+func openLink(neighbour netip.Addr) (*link, error) {
+	table, err := os.ReadFile("/proc/net/arp")
+	if err != nil {
+		return nil, err
+	}
+	for line := range strings.Lines(string(table)) {
+		f := strings.Fields(line)
+		if len(f) != 6 || f[0] != neighbour.String() {
+			continue
+		}
+		mac, err1 := net.ParseMAC(f[3])
+		device, err2 := net.InterfaceByName(f[5])
+		fd, err3 := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
+		if err := errors.Join(err1, err2, err3); err != nil {
+			return nil, fmt.Errorf("open a packet socket: %w", err)
+		}
+		l := &link{fd: fd, to: unix.RawSockaddrLinklayer{Family: unix.AF_PACKET, Ifindex: int32(device.Index)}}
+		l.to.Protocol = binary.NativeEndian.Uint16(binary.BigEndian.AppendUint16(nil, unix.ETH_P_IP))
+		l.to.Halen = uint8(copy(l.to.Addr[:], mac))
+		for i := range l.messages {
+			m := &l.messages[i]
+			m.Name, m.Namelen, m.Iov = (*byte)(unsafe.Pointer(&l.to)), unix.SizeofSockaddrLinklayer, &l.vectors[i]
+			m.SetIovlen(1)
+		}
+		return l, nil
+	}
+	return nil, fmt.Errorf("%s is not in the ARP table", neighbour)
+}
+
+// buffer returns room for the next packet of the batch.
+func (l *link) buffer() []byte { return l.buffers[l.n][:] }
+
+// add adds a packet to the batch without copying it. A batch holds linkBatch packets.
+func (l *link) add(packet []byte) {
+	l.vectors[l.n].Base = &packet[0]
+	l.vectors[l.n].SetLen(len(packet))
+	l.n++
+}
+
+// flush sends the batch.
+func (l *link) flush() error {
+	for sent := 0; sent < l.n; {
+		n, _, errno := unix.Syscall6(unix.SYS_SENDMMSG, uintptr(l.fd), uintptr(unsafe.Pointer(&l.messages[sent])), uintptr(l.n-sent), 0, 0, 0)
+		switch errno {
+		case 0:
+			sent += int(n)
+		case unix.EINTR:
+		default:
+			return os.NewSyscallError("sendmmsg", errno)
+		}
+	}
+	l.n = 0
+	return nil
+}
