@@ -75,7 +75,7 @@ func writerOf(queues []tun.Queue, i int, udp bool) *tun.BatchWriter {
 
 // receiveSegments is receiveFrom for a socket that merges datagrams.
 func (g *Gateway) receiveSegments(ctx context.Context, socket udp.Socket, out *tun.BatchWriter, offers chan<- *part) error {
-	batch, t := udp.NewSegments(), &team{offers: offers}
+	batch, t := udp.NewBatch(), &team{offers: offers}
 	r := &receiver{g: g, super: out}
 	pause := backoff{log: g.cfg.Log}
 	for {
@@ -123,6 +123,7 @@ func (r *receiver) segments(s *udp.Segments, now time.Duration) {
 func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<- *part) error {
 	in := make([]byte, tun.VnetSize+1<<16)
 	t := &superTransmitter{transmitter: transmitter{g: g, team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
+	t.outbox.bind, _ = g.cfg.Bind.(udp.BatchBind)
 	pause := backoff{log: g.cfg.Log}
 	for {
 		n, err := q.ReadSuper(in, len(t.sizes) == 0)

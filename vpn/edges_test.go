@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"io"
+	"slices"
 
 	"golang.zx2c4.com/wireguard/conn"
 	wgtun "golang.zx2c4.com/wireguard/tun"
@@ -42,6 +43,7 @@ type mergingSocket struct {
 }
 
 func (s *mergingSocket) Receive(batch []udp.Segments) (int, error) {
+	batch = batch[:slices.IndexFunc(batch, func(b udp.Segments) bool { return b.Buffer == nil })]
 	n, err := s.from(s.buffers[:min(len(s.buffers), len(batch))], s.sizes, s.endpoints)
 	if err != nil {
 		return 0, err

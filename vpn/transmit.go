@@ -24,6 +24,8 @@ type transmitter struct {
 	out  [][]byte // sealed messages of the current run
 	team team
 	unreachables
+
+	outbox outbox
 }
 
 // transmit encrypts and sends the packets read from the TUN. It returns only if the TUN is closed or fails permanently; an error
@@ -84,6 +86,7 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 	}
 	t.sendHop(next, buffers[begin:], sizes[begin:], now)
 	t.writeUnreachables()
+	t.flushOutbox(now)
 }
 
 // sendHop seals and sends packets for one hop, or drops them; it skips those of size 0.
@@ -112,6 +115,7 @@ func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Dur
 func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.Duration) {
 	g := t.g
 	if p.paused.Load() {
+		t.flushOutbox(now)
 		for i, b := range buffers {
 			if n := sizes[i]; n > 0 {
 				g.forwardOrDrop(p, b[headerSize:headerSize+n])
@@ -122,6 +126,7 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 	p.toLAN(buffers, sizes)
 	kp := p.current.Load()
 	if t.team.shares() && kp.usable(now) && worthSharing(sizes) {
+		t.flushOutbox(now)
 		n := t.sendShared(p, kp, buffers, sizes, now)
 		buffers, sizes = buffers[n:], sizes[n:]
 	}
@@ -146,7 +151,7 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 		bytes += len(m)
 	}
 	if len(t.out) > 0 {
-		g.sendData(p, kp, t.out, bytes, true, now)
+		t.sendSealed(p, kp, bytes, now)
 	}
 }
 
@@ -170,7 +175,13 @@ func (g *Gateway) sendData(p *peer, kp *keypair, messages [][]byte, bytes int, d
 	if to == nil || p.dead.Load() || !g.send(messages, to) {
 		return false
 	}
-	g.count.txPackets.Add(uint64(len(messages)))
+	g.noteSent(p, kp, len(messages), bytes, data, now)
+	return true
+}
+
+// noteSent updates timers and counters after n transport messages were sent.
+func (g *Gateway) noteSent(p *peer, kp *keypair, n, bytes int, data bool, now time.Duration) {
+	g.count.txPackets.Add(uint64(n))
 	g.count.txBytes.Add(uint64(bytes))
 	p.txBytes.Add(uint64(bytes))
 	g.dueFlows.note(p)
@@ -186,7 +197,6 @@ func (g *Gateway) sendData(p *peer, kp *keypair, messages [][]byte, bytes int, d
 	if kp == nil || kp.stale(now) {
 		g.requestHandshake(p, now)
 	}
-	return true
 }
 
 // sendKeepalive sends an empty message if there are keys. It tries again soon if the send deadline has passed.

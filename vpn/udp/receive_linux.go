@@ -62,6 +62,22 @@ func (r *receiver) recvmmsg(fd uintptr) (packets, bytes int, ok bool) {
 
 // Receive implements Socket.
 func (r *receiver) Receive(batch []Segments) (int, error) {
+	n, err := r.read(batch, true)
+	for last := batch[:n]; len(last) == maxBuffers && n+maxBuffers <= len(batch); n += len(last) {
+		next := batch[n:][:maxBuffers]
+		for i, s := range last {
+			if next[i].Buffer = s.Buffer[s.N:]; len(next[i].Buffer) < bufferSize {
+				return n, nil
+			}
+		}
+		more, _ := r.read(next, false) // a lasting error occurs again in the next call
+		last = next[:more]
+	}
+	return n, err
+}
+
+// read fills buffers with one system call. If wait is false and no datagram is waiting, it returns 0.
+func (r *receiver) read(batch []Segments, wait bool) (int, error) {
 	r.want = min(len(batch), maxBuffers)
 	for i := range r.want {
 		r.vectors[i].Base = &batch[i].Buffer[0]
@@ -72,8 +88,15 @@ func (r *receiver) Receive(batch []Segments) (int, error) {
 		m.SetIovlen(1)
 		m.SetControllen(len(r.control[i].bytes()))
 	}
-	if err := r.reader.Wait(); err != nil {
+	call := r.reader.Try
+	if wait {
+		call = r.reader.Wait
+	}
+	if err := call(); err != nil {
 		return 0, err
+	}
+	if r.errno == unix.EAGAIN {
+		return 0, nil
 	}
 	if r.errno != 0 {
 		return 0, os.NewSyscallError("recvmmsg", r.errno)

@@ -11,6 +11,22 @@ type SegmentBind interface {
 	SegmentSockets() (sockets []Socket, families int)
 }
 
+// BatchBind is a conn.Bind that can send datagrams to different endpoints with one system call.
+type BatchBind interface {
+	// SendBatch sends up to MaxDatagrams leading datagrams and returns their number. It stops at a datagram that fails or would
+	// block, and may stop earlier. Pass the next datagram to Send, which waits and reports errors.
+	SendBatch([]Datagram) int
+}
+
+// Datagram is a message, which must not be empty, and its destination.
+type Datagram struct {
+	Message []byte
+	To      conn.Endpoint
+}
+
+// MaxDatagrams is how many datagrams SendBatch sends at most.
+const MaxDatagrams = 32
+
 // Socket is read by one goroutine.
 type Socket interface {
 	// Receive fills buffers and returns how many it filled. It returns the same errors as a conn.ReceiveFunc.
@@ -25,14 +41,25 @@ type Segments struct {
 	From   conn.Endpoint
 }
 
-// maxBuffers is how many buffers Receive fills at most.
-const maxBuffers = 8
+const (
+	maxBuffers = 8       // how many buffers one system call fills
+	maxReads   = 8       // system calls for one batch
+	bufferSize = 1 << 16 // room for any datagram, merged or not
+	unmerged   = 1500    // room for a usual datagram that is not merged
+)
 
-// NewSegments returns as many buffers as Receive fills at once, each as large as a datagram may be.
+// NewBatch returns the buffers of NewSegments, followed by Segments without a buffer. While more unmerged datagrams are waiting,
+// Receive reads them into the unused rest of the buffers, and sets Buffer of the following Segments. That makes long batches without
+// a large buffer for each datagram.
+func NewBatch() []Segments {
+	return append(NewSegments(), make([]Segments, (maxReads-1)*maxBuffers)...)
+}
+
+// NewSegments returns as many buffers as one system call fills, each with room for any datagram.
 func NewSegments() []Segments {
 	batch := make([]Segments, maxBuffers)
 	for i := range batch {
-		batch[i].Buffer = make([]byte, 1<<16)
+		batch[i].Buffer = make([]byte, bufferSize+(maxReads-1)*unmerged)
 	}
 	return batch
 }

@@ -182,19 +182,27 @@ func (b *Bind) Send(messages [][]byte, to conn.Endpoint) error {
 	if !ok {
 		return conn.ErrWrongEndpointType
 	}
+	socket, err := b.socketFor(ep)
+	if err != nil {
+		return err
+	}
+	return sendSegmented(&socket.segment, func(segment bool) error { return socket.send(messages, ep, segment) })
+}
+
+// socketFor returns a socket of the endpoint's address family.
+func (b *Bind) socketFor(ep *Endpoint) (*socket, error) {
 	s := b.open.Load()
 	if s == nil {
-		return net.ErrClosed
+		return nil, net.ErrClosed
 	}
 	sockets := s.v4
 	if ep.Addr().Is6() {
 		sockets = s.v6
 	}
 	if len(sockets) == 0 {
-		return unix.EAFNOSUPPORT
+		return nil, unix.EAFNOSUPPORT
 	}
-	socket := sockets[int(ep.Port())%len(sockets)]
-	return sendSegmented(&socket.segment, func(segment bool) error { return socket.send(messages, ep, segment) })
+	return sockets[int(ep.Port())%len(sockets)], nil
 }
 
 // sendSegmented calls send with segmentation offload, and disables the offload when the network card first refuses it.
