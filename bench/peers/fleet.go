@@ -14,7 +14,8 @@ const fleetSize = 200
 type fleetLoad struct {
 	Name     string
 	Up, Down bool // if both are set, the directions alternate
-	Rate     int  // packets per second in total; 0: as many as one core can send, which saturates the gateway
+	Rate     int  // packets per second in total; 0: as many as one core can send, which saturates a pinned gateway
+	Unpinned bool // the gateway may use all cores, including the generator's
 	Length   time.Duration
 }
 
@@ -25,13 +26,15 @@ var fleetLoads = []fleetLoad{
 	{Name: "fleet saturated", Up: true, Down: true},
 	{Name: "fleet saturated up", Up: true},
 	{Name: "fleet saturated down", Down: true},
+	{Name: "fleet 50k unpinned", Up: true, Down: true, Rate: 50_000, Unpinned: true},
+	{Name: "fleet unlimited unpinned", Up: true, Down: true, Unpinned: true},
 }
 
-// chosenLoads returns the loads that the options name.
-func chosenLoads(o options) (loads []fleetLoad) {
+// chosenLoads returns the loads that the options name, either the unpinned loads or the others.
+func chosenLoads(o options, unpinned bool) (loads []fleetLoad) {
 	parts := strings.Split(o.parts, ",")
 	for _, load := range fleetLoads {
-		if slices.Contains(parts, "fleet") || slices.Contains(parts, load.Name) {
+		if load.Unpinned == unpinned && (slices.Contains(parts, "fleet") || slices.Contains(parts, load.Name)) {
 			load.Length = time.Duration(o.seconds) * time.Second
 			loads = append(loads, load)
 		}
@@ -39,12 +42,15 @@ func chosenLoads(o options) (loads []fleetLoad) {
 	return loads
 }
 
-// fleet measures what packets cost a gateway that forwards them, with NAT, between many devices and a server. The gateway has one
-// core, and the generator has the other.
-func (l *lab) fleet(c candidate, loads []fleetLoad, add func(string, float64)) (err error) {
+// fleet measures what packets cost a gateway that forwards them, with NAT, between many devices and a server. The gateway is pinned
+// to the core unless that is negative. The generator is pinned to another core.
+func (l *lab) fleet(c candidate, core int, loads []fleetLoad, add func(string, float64)) (err error) {
+	if len(loads) == 0 {
+		return nil
+	}
 	defer l.stopAll()
 	devices := l.devicesOf(fleetSize)
-	g, err := c.start(l, gatewayCore, devices)
+	g, err := c.start(l, core, devices)
 	if err != nil {
 		return err
 	}

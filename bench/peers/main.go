@@ -56,7 +56,7 @@ func parse() (o options) {
 	program := flag.String("program", "", "the gatemesh `program` to measure, instead of building this repository")
 	wireguard := flag.String("wireguard-go", "", "the wireguard-go `program`, instead of building it")
 	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
-	flag.StringVar(&o.parts, "parts", "traffic,fleet,handshakes,powercut", "what to measure; the name of a power cut or a fleet's load is a part, too")
+	flag.StringVar(&o.parts, "parts", "traffic,unmerged,fleet,handshakes,powercut", "what to measure; the name of a power cut or a fleet's load is a part, too")
 	flag.IntVar(&o.rounds, "rounds", 6, "rounds; an even number balances the order")
 	flag.IntVar(&o.seconds, "seconds", 3, "length of one iperf3 run, and of one load of the fleet")
 	flag.IntVar(&o.handshakes, "handshakes", 5000, "handshakes of one run, beside the first one of each device")
@@ -130,8 +130,13 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 	if c.name == "openvpn" { // it has a different handshake
 		return
 	}
-	if loads := chosenLoads(o); len(loads) > 0 {
-		if err := l.fleet(c, loads, add); err != nil {
+	if strings.Contains(o.parts, "unmerged") {
+		if err := l.unmerged(c, o, add); err != nil {
+			r.failed(c.name, round, fmt.Errorf("unmerged: %w", err))
+		}
+	}
+	for _, core := range []int{gatewayCore, -1} {
+		if err := l.fleet(c, core, chosenLoads(o, core < 0), add); err != nil {
 			r.failed(c.name, round, fmt.Errorf("fleet: %w", err))
 		}
 	}
