@@ -22,8 +22,13 @@ type outboxEntry struct {
 	to      *endpoint
 }
 
-// sendSealed sends t.out, a run of sealed messages to a device, or adds it to the outbox.
-func (t *transmitter) sendSealed(p *peer, kp *keypair, bytes int, now time.Duration) {
+// outdated reports whether the device was removed, paused or rerouted after the message was collected.
+func (e outboxEntry) outdated() bool {
+	return e.peer.dead.Load() || e.peer.paused.Load() || e.peer.endpoint.Load() != e.to
+}
+
+// sendOrCollect sends t.out, a run of sealed messages to a device, or adds it to the outbox.
+func (t *transmitter) sendOrCollect(p *peer, kp *keypair, bytes int, now time.Duration) {
 	o, to := &t.outbox, p.endpoint.Load()
 	if o.bind == nil || len(t.out) > 1 || to == nil || to.via != nil || p.dead.Load() {
 		t.flushOutbox(now) // a device's messages stay in order
@@ -37,23 +42,31 @@ func (t *transmitter) sendSealed(p *peer, kp *keypair, bytes int, now time.Durat
 }
 
 // flushOutbox sends the collected messages. The first message that the bind does not send takes the ordinary path, which waits for
-// room in the socket, handles errors and streams, and counts what the send deadline has stopped.
+// room in the socket, handles errors and streams, and counts what the send deadline has stopped. Any length of time may pass in
+// such a wait, so the send deadline and the devices are checked before each system call.
 func (t *transmitter) flushOutbox(now time.Duration) {
 	g, o := t.g, &t.outbox
 	for i := 0; i < len(o.entries); i++ {
-		sent := i
-		if len(o.entries)-i > 1 && !g.fenced() {
-			sent += o.bind.SendBatch(o.datagrams[i:])
+		sent, end := i, i
+		for end < len(o.entries) && !o.entries[end].outdated() {
+			end++
+		}
+		if end-i > 1 && !g.fenced() {
+			sent += o.bind.SendBatch(o.datagrams[i:end])
 		}
 		for ; i < sent; i++ {
 			g.noteSent(o.entries[i].peer, o.entries[i].keypair, 1, len(o.datagrams[i].Message), true, now)
 		}
-		if i < len(o.entries) {
-			e, m := o.entries[i], o.datagrams[i].Message
-			if o.one[0] = m; g.send(o.one[:], e.to) {
-				g.noteSent(e.peer, e.keypair, 1, len(m), true, now)
-			}
+		if i == len(o.entries) {
+			break
 		}
+		e := o.entries[i]
+		if e.peer.paused.Load() && !e.peer.transferred.Load() { // a transfer must lose no packet, and a sealed packet cannot be forwarded
+			g.count.paused.Add(1)
+			continue
+		}
+		o.one[0] = o.datagrams[i].Message
+		g.sendData(e.peer, e.keypair, o.one[:], len(o.one[0]), true, now)
 	}
 	clear(o.entries) // do not retain removed devices
 	o.datagrams, o.entries = o.datagrams[:0], o.entries[:0]

@@ -93,3 +93,23 @@ func TestOutboxKeepsToTheSendDeadline(t *testing.T) {
 		t.Errorf("got %v; %d counted as sent, %d as fenced", d.got, s.TxPackets, s.Fenced)
 	}
 }
+
+// A late message could make a device roam back from its new gateway.
+func TestOutboxChecksDevicesAgain(t *testing.T) {
+	for _, c := range []struct {
+		name   string
+		change func(*Gateway, *peer)
+		want   []int
+	}{
+		{"paused", func(g *Gateway, p *peer) { g.Pause(p.key) }, []int{0, 1, 2, 3, 5}},
+		{"dropped", func(g *Gateway, p *peer) { g.Drop(p.key) }, []int{0, 1, 2, 3, 5}},
+		{"transferred", func(g *Gateway, p *peer) { g.Pause(p.key); p.transferred.Store(true) }, []int{0, 1, 2, 3, 4, 5}},
+	} {
+		d := newFleetDownload(t, 2)
+		d.onBatch = func() { c.change(d.g, d.g.allowed.lookup(fleetAddr(1))) }
+		d.send(0, 1, 2, 0, 1, 2)
+		if sent := d.g.Stats().TxPackets; !slices.Equal(d.got, c.want) || int(sent) != len(c.want) {
+			t.Errorf("%s: got %v, want %v; %d counted", c.name, d.got, c.want, sent)
+		}
+	}
+}

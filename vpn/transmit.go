@@ -151,7 +151,7 @@ func (t *transmitter) sendRun(p *peer, buffers [][]byte, sizes []int, now time.D
 		bytes += len(m)
 	}
 	if len(t.out) > 0 {
-		t.sendSealed(p, kp, bytes, now)
+		t.sendOrCollect(p, kp, bytes, now)
 	}
 }
 
