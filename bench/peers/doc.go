@@ -25,6 +25,7 @@
 // In the part "fleet", the child process plays 200 devices and a server, between which the gateway forwards UDP packets with NAT.
 // Each packet belongs to a random device and has a random size, and none is merged. The gateway is pinned to one core, the child
 // to another. In the unpinned loads the gateway may use both cores; it then slows the child down, and may not be saturated. A packet
-// counts when it reaches the socket of the server or device. The gateway's CPU time includes the kernel's forwarding, and on a veth
-// pair also the receiver's network stack.
+// counts when it reaches the socket of the server or device. On a veth pair the sender runs the receiver's network stack. So the
+// gateway's CPU time includes the kernel's work from the gateway's write to the final socket, but not the work before the gateway's
+// read. Forwarding, NAT and firewall rules therefore count in an upload, and not in a download.
 package main

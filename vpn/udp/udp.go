@@ -27,7 +27,8 @@ type Datagram struct {
 // MaxDatagrams is how many datagrams SendBatch sends at most.
 const MaxDatagrams = 32
 
-// Socket is read by one goroutine.
+// Socket is read by one goroutine. Its batches come from NewSegments or NewBatch. An implementation may ignore the entries that
+// NewBatch leaves without a buffer.
 type Socket interface {
 	// Receive fills buffers and returns how many it filled. It returns the same errors as a conn.ReceiveFunc.
 	Receive([]Segments) (int, error)
