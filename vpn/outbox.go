@@ -1,0 +1,73 @@
+package vpn
+
+import (
+	"time"
+
+	"gatemesh/vpn/udp"
+)
+
+// outbox collects single messages to different devices, to send them with one system call. Segmentation offload cannot do that: it
+// needs one destination. The zero value collects nothing.
+type outbox struct {
+	bind      udp.BatchBind
+	datagrams []udp.Datagram
+	entries   []outboxEntry // one for each datagram
+	one       [1][]byte     // holds a message that is sent alone
+}
+
+// outboxEntry is what is needed to account for a message, or to send it alone.
+type outboxEntry struct {
+	peer    *peer
+	keypair *keypair
+	to      *endpoint
+}
+
+// outdated reports whether the device was removed, paused or rerouted after the message was collected.
+func (e outboxEntry) outdated() bool {
+	return e.peer.dead.Load() || e.peer.paused.Load() || e.peer.endpoint.Load() != e.to
+}
+
+// sendOrCollect sends t.out, a run of sealed messages to a device, or adds it to the outbox.
+func (t *transmitter) sendOrCollect(p *peer, kp *keypair, bytes int, now time.Duration) {
+	o, to := &t.outbox, p.endpoint.Load()
+	if o.bind == nil || len(t.out) > 1 || to == nil || to.via != nil || p.dead.Load() {
+		t.flushOutbox(now) // a device's messages stay in order
+		t.g.sendData(p, kp, t.out, bytes, true, now)
+		return
+	}
+	o.datagrams, o.entries = append(o.datagrams, udp.Datagram{Message: t.out[0], To: to.form()}), append(o.entries, outboxEntry{p, kp, to})
+	if len(o.entries) == udp.MaxDatagrams {
+		t.flushOutbox(now)
+	}
+}
+
+// flushOutbox sends the collected messages. The first message that the bind does not send takes the ordinary path, which waits for
+// room in the socket, handles errors and streams, and counts what the send deadline has stopped. Any length of time may pass in
+// such a wait, so the send deadline and the devices are checked before each system call.
+func (t *transmitter) flushOutbox(now time.Duration) {
+	g, o := t.g, &t.outbox
+	for i := 0; i < len(o.entries); i++ {
+		sent, end := i, i
+		for end < len(o.entries) && !o.entries[end].outdated() {
+			end++
+		}
+		if end-i > 1 && !g.fenced() {
+			sent += o.bind.SendBatch(o.datagrams[i:end])
+		}
+		for ; i < sent; i++ {
+			g.noteSent(o.entries[i].peer, o.entries[i].keypair, 1, len(o.datagrams[i].Message), true, now)
+		}
+		if i == len(o.entries) {
+			break
+		}
+		e := o.entries[i]
+		if e.peer.paused.Load() && !e.peer.transferred.Load() { // a transfer must lose no packet, and a sealed packet cannot be forwarded
+			g.count.paused.Add(1)
+			continue
+		}
+		o.one[0] = o.datagrams[i].Message
+		g.sendData(e.peer, e.keypair, o.one[:], len(o.one[0]), true, now)
+	}
+	clear(o.entries) // do not retain removed devices
+	o.datagrams, o.entries = o.datagrams[:0], o.entries[:0]
+}
