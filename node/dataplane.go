@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"runtime/debug"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -68,7 +69,7 @@ func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	dialer := &net.Dialer{Timeout: 10 * time.Second}
 	dev, err := d.pool.openUserspace(tun.UserspaceConfig{
 		MTU: d.mtu, Dial: dialer.DialContext, Routed: tun.HostRoutes, Guards: d.guards, Branch: d.pool.store.BranchID,
-		Log: d.cfg.Log.With("component", "userspace"),
+		Memory: debug.SetMemoryLimit(-1), Log: d.cfg.Log.With("component", "userspace"),
 	})
 	if err != nil {
 		return nil, fmt.Errorf("open userspace stack: %w", err)

@@ -136,6 +136,11 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 			}
 		}
 	}
+	if strings.Contains(o.parts, "userspace") && (c.name == "gatemesh" || c.name == "last") {
+		if err := l.userspace(c.name, o, add); err != nil {
+			r.failed(c.name, round, fmt.Errorf("userspace: %w", err))
+		}
+	}
 	if !strings.Contains(o.parts, "handshakes") {
 		return
 	}

@@ -3,12 +3,15 @@ package tun
 // Splitter segments a super-packet read from a queue (GSO) and computes all checksums, as the kernel would (tcp_gso_segment,
 // __udp_gso_segment, inet_gso_segment). It retains the packet until the next Begin.
 type Splitter struct {
-	packet   []byte
-	protocol byte // 0 for a single packet
-	ip       int  // length of the IP header with its extensions
-	headers  int  // length of all headers
-	gso      int  // payload size of each packet except the last
-	done     int  // payload bytes emitted; -1 when finished
+	packet   []byte   // the headers, or the whole of a single packet
+	payload  []byte   // the payload that follows
+	more     [][]byte // further pieces of the payload
+	left     int      // payload bytes not yet emitted
+	protocol byte     // 0 for a single packet
+	ip       int      // length of the IP header with its extensions
+	headers  int      // length of all headers
+	gso      int      // payload size of each packet except the last
+	done     int      // payload bytes emitted; -1 when finished
 	id       uint16
 	seq      uint32
 	pseudo   uint64 // sum of the pseudo header without the length
@@ -50,11 +53,9 @@ func (s *Splitter) super(h vnetHeader, p []byte) error {
 	version := p[0] >> 4
 	t := h.gsoType &^ gsoECN
 	ip, want := int(h.checksumStart), 0
-	addresses := p[12:20]
 	switch {
 	case version == 4 && (t == gsoTCP4 || t == gsoUDP) && ip == int(p[0]&15)*4 && ip >= ipv4Header:
 	case version == 6 && (t == gsoTCP6 || t == gsoUDP) && ip >= ipv6Header && len(p) >= ip:
-		addresses = p[8:40]
 	default:
 		return errVnet
 	}
@@ -66,7 +67,6 @@ func (s *Splitter) super(h vnetHeader, p []byte) error {
 		}
 		// Ignore h.headers: for forwarded packets the kernel sets it to the length of the whole first packet.
 		s.protocol, s.headers, want = protocolTCP, ip+int(p[ip+12]>>4)*4, tcpChecksum
-		s.seq = be.Uint32(p[ip+4:])
 		if s.headers < ip+tcpHeader {
 			return errVnet
 		}
@@ -74,10 +74,53 @@ func (s *Splitter) super(h vnetHeader, p []byte) error {
 	if int(h.checksumOff) != want || h.gsoSize == 0 || len(p) <= s.headers || len(p) > 1<<16-1 {
 		return errVnet
 	}
-	s.packet, s.ip, s.gso, s.done = p, ip, int(h.gsoSize), 0
-	s.id = be.Uint16(p[4:])
-	s.pseudo = pseudoSum(addresses, s.protocol, 0)
+	s.payload, s.left = p[s.headers:], len(p)-s.headers
+	s.start(p[:s.headers], ip, int(h.gsoSize))
 	return nil
+}
+
+// beginTCP starts splitting a TCP packet that the userspace stack has built. The packet has size bytes, which are the
+// concatenation of pieces, and may have no payload. headers is scratch space with the length of the packet's headers.
+func (s *Splitter) beginTCP(pieces [][]byte, size int, headers []byte, ip, mss int) {
+	*s = Splitter{more: pieces, left: size, protocol: protocolTCP, headers: len(headers)}
+	s.take(headers)
+	s.start(headers, ip, mss)
+}
+
+// start reads the fields that differ between the packets from the super-packet's headers.
+func (s *Splitter) start(headers []byte, ip, gso int) {
+	s.packet, s.ip, s.gso, s.done = headers, ip, gso, 0
+	s.id = be.Uint16(headers[4:])
+	if s.protocol == protocolTCP {
+		s.seq = be.Uint32(headers[ip+4:])
+	}
+	s.pseudo = pseudoSum(addressesOf(headers), s.protocol, 0)
+}
+
+// addressesOf returns the source and destination address of an IP header.
+func addressesOf(p []byte) []byte {
+	if p[0]>>4 == 4 {
+		return p[12:20]
+	}
+	return p[8:40]
+}
+
+// take fills b with the next bytes of the payload and returns their sum.
+func (s *Splitter) take(b []byte) uint64 {
+	s.left -= len(b)
+	if len(b) <= len(s.payload) {
+		from := s.payload[:len(b)]
+		s.payload = s.payload[len(b):]
+		return copySum(b, from)
+	}
+	for rest := b; len(rest) > 0; {
+		if len(s.payload) == 0 {
+			s.payload, s.more = s.more[0], s.more[1:]
+		}
+		n := copy(rest, s.payload)
+		rest, s.payload = rest[n:], s.payload[n:]
+	}
+	return sum(b, 0)
 }
 
 // Size returns the length of the next packet, or 0 if none is left.
@@ -88,7 +131,7 @@ func (s *Splitter) Size() int {
 	case s.protocol == 0:
 		return len(s.packet)
 	}
-	return s.headers + min(s.gso, len(s.packet)-s.headers-s.done)
+	return s.headers + min(s.gso, s.left)
 }
 
 // Next writes the next packet to b, whose length must be Size.
@@ -98,10 +141,9 @@ func (s *Splitter) Next(b []byte) {
 		s.done = -1
 		return
 	}
-	payload := s.packet[s.headers+s.done:][:len(b)-s.headers]
-	copy(b, s.packet[:s.headers])
-	rest := copySum(b[s.headers:], payload)
-	last := s.headers+s.done+len(payload) == len(s.packet)
+	copy(b, s.packet)
+	rest := s.take(b[s.headers:])
+	last := s.left == 0
 	if b[0]>>4 == 4 {
 		be.PutUint16(b[2:], uint16(len(b)))
 		be.PutUint16(b[4:], s.id)
@@ -127,7 +169,7 @@ func (s *Splitter) Next(b []byte) {
 	le.PutUint16(t[field:], fold(s.pseudo+uint64(be16(len(t)))))
 	finishChecksum(b[s.ip:s.headers], field, rest)
 	s.id++
-	s.done += len(payload)
+	s.done += len(b) - s.headers
 	if last {
 		s.done = -1
 	}
@@ -316,13 +358,11 @@ func (s *super) finish() (h vnetHeader) {
 		flags: vnetNeedsChecksum, gsoType: gsoUDP, headers: uint16(s.headers),
 		gsoSize: uint16(s.gso), checksumStart: uint16(s.ip), checksumOff: udpChecksum,
 	}
-	addresses := p[12:20]
 	if s.ip == ipv4Header {
 		be.PutUint16(p[2:], uint16(s.size))
 		le.PutUint16(p[10:], 0)
 		le.PutUint16(p[10:], ^fold(sum(p[:ipv4Header], 0)))
 	} else {
-		addresses = p[8:40]
 		be.PutUint16(p[4:], uint16(s.size-ipv6Header))
 	}
 	t := p[s.ip:]
@@ -337,6 +377,6 @@ func (s *super) finish() (h vnetHeader) {
 	} else {
 		be.PutUint16(t[4:], uint16(s.size-s.ip))
 	}
-	le.PutUint16(t[h.checksumOff:], fold(pseudoSum(addresses, s.protocol, s.size-s.ip)))
+	le.PutUint16(t[h.checksumOff:], fold(pseudoSum(addressesOf(p), s.protocol, s.size-s.ip)))
 	return h
 }

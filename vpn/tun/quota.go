@@ -29,8 +29,7 @@ func (q *Quota) Take(src netip.Addr) (release func()) {
 	branch := q.branchOf(src)
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	left := q.all - q.used
-	if left <= 0 || q.byAddr[src] >= q.limit(left) || branch != "" && q.byBranch[branch] >= left {
+	if q.roomLocked(src, branch) <= 0 {
 		return nil
 	}
 	q.used++
@@ -43,6 +42,24 @@ func (q *Quota) Take(src netip.Addr) (release func()) {
 		decrement(q.byAddr, src)
 		decrement(q.byBranch, branch)
 	}
+}
+
+// room returns how far src is below its tightest limit, in units. The result is negative if the limit has fallen below what src
+// holds.
+func (q *Quota) room(src netip.Addr) int {
+	branch := q.branchOf(src)
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.roomLocked(src, branch)
+}
+
+func (q *Quota) roomLocked(src netip.Addr, branch string) int {
+	left := q.all - q.used
+	room := min(left, q.limit(left)-q.byAddr[src])
+	if branch != "" {
+		room = min(room, left-q.byBranch[branch])
+	}
+	return room
 }
 
 // limit returns the per-address limit, given the number of free units.

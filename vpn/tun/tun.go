@@ -5,7 +5,8 @@
 //	devices ◄─► gateway ◄─► Userspace ◄─► sockets     ◄─► networks of the host
 //
 // Both implement wireguard-go's tun.Device. Kernel is also a [MultiQueue]: it exchanges super-packets (GSO/GRO) of up to 64 KB,
-// each holding many packets of one flow. [BatchWriter] builds super-packets and [Splitter] segments them.
+// each holding many packets of one flow. [BatchWriter] builds super-packets and [Splitter] segments them. Userspace merges
+// and segments TCP inside its Write and Read.
 package tun
 
 import (

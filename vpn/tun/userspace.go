@@ -3,10 +3,9 @@ package tun
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
-	"io"
 	"log/slog"
+	"math"
 	"net"
 	"net/netip"
 	"os"
@@ -15,30 +14,22 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
-	"gvisor.dev/gvisor/pkg/buffer"
 	"gvisor.dev/gvisor/pkg/tcpip"
-	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
-	"gvisor.dev/gvisor/pkg/tcpip/link/channel"
 	"gvisor.dev/gvisor/pkg/tcpip/network/ipv4"
 	"gvisor.dev/gvisor/pkg/tcpip/network/ipv6"
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/icmp"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/udp"
-	"gvisor.dev/gvisor/pkg/waiter"
 )
 
-const (
-	userspaceNIC   = tcpip.NICID(1)
-	userspaceQueue = 2048 // packets queued for devices; the excess is dropped
-)
+const userspaceNIC = tcpip.NICID(1)
 
 // Limits on the host resources that devices can use, in total and per source address. Socket quotas shrink to fit the process's
-// file descriptor limit.
+// file descriptor limit, and the number of connections shrinks to fit UserspaceConfig.Memory.
 const (
 	maxConns, connsEach       = 4096, 256     // TCP connections; each needs a socket and two buffers
 	maxDials, dialsEach       = 1024, 64      // pending TCP dials; excess SYNs are dropped and retransmitted
@@ -75,6 +66,10 @@ type UserspaceConfig struct {
 	// the connections and flows. It must not block. If nil, there are no branches.
 	Branch func(netip.Addr) string
 
+	// Memory is the process's memory limit in bytes. It bounds the number of TCP connections and the total size of their
+	// buffers. 0 means no limit.
+	Memory int64
+
 	// Log receives failed connections at level Debug, and one warning if the host permits no echo requests. nil: none.
 	Log *slog.Logger
 }
@@ -100,15 +95,18 @@ type Userspace struct {
 
 	dialTimeout, connIdle time.Duration
 	conns, dials          *Quota // the conns quota also counts pending dials
+	buffers               *bufferPool
 	udp, echo             *translator
 	warnOfEcho            sync.Once
 
-	stack  *stack.Stack
-	link   *channel.Endpoint
-	events chan tun.Event
-	ctx    context.Context // canceled by Close
-	cancel context.CancelFunc
-	wg     sync.WaitGroup // counts the open connections
+	stack    *stack.Stack
+	link     *stackLink
+	ip4, ip6 stack.NetworkEndpoint // receive the packets of devices
+	reader   linkReader
+	events   chan tun.Event
+	ctx      context.Context // canceled by Close
+	cancel   context.CancelFunc
+	wg       sync.WaitGroup // counts the open connections
 
 	mu     sync.Mutex // guards closed
 	closed bool       // if set, new connections are refused
@@ -151,10 +149,10 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 		routed: c.Routed,
 		guards: c.Guards,
 		log:    c.Log,
-		link:   channel.New(userspaceQueue, uint32(c.MTU), ""),
+		link:   newStackLink(c.MTU),
 		events: make(chan tun.Event, 1),
 	}
-	u.setLimits(c.Branch)
+	u.setLimits(c.Branch, cmp.Or(c.Memory, math.MaxInt64))
 	u.ctx, u.cancel = context.WithCancel(context.Background())
 	u.stack = stack.New(stack.Options{
 		NetworkProtocols: []stack.NetworkProtocolFactory{
@@ -176,9 +174,11 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 	return u, nil
 }
 
-func (u *Userspace) setLimits(branch func(netip.Addr) string) {
+func (u *Userspace) setLimits(branch func(netip.Addr) string, memory int64) {
 	u.dialTimeout, u.connIdle = dialTimeout, connIdle
-	u.conns, u.dials = NewQuota(maxConns, connsEach, branch), NewQuota(maxDials, dialsEach, branch)
+	conns := int(min(maxConns, memory/connMemory))
+	u.conns, u.dials = NewQuota(conns, min(connsEach, conns/2), branch), NewQuota(maxDials, dialsEach, branch)
+	u.buffers = newBufferPool(int(min(maxPool, memory/poolDivisor)), branch)
 	flows := NewQuota(maxFlows, flowsEach, branch)
 	u.udp = newTranslator(openUDP, u.toDevice, NewQuota(maxMappings, mappingsEach, branch), flows)
 	u.echo = newTranslator(openEcho, u.toDevice, NewQuota(maxPings, pingsEach, branch), flows)
@@ -190,8 +190,8 @@ func (u *Userspace) setLimits(branch func(netip.Addr) string) {
 func (u *Userspace) configure() error {
 	sack := tcpip.TCPSACKEnabled(true)
 	cubic := tcpip.CongestionControlOption("cubic")
-	send := tcpip.TCPSendBufferSizeRangeOption{Min: minStackBuffer, Default: stackBuffer, Max: maxStackBuffer}
-	receive := tcpip.TCPReceiveBufferSizeRangeOption{Min: minStackBuffer, Default: stackBuffer, Max: maxStackBuffer}
+	send := tcpip.TCPSendBufferSizeRangeOption{Min: sendSizes.base, Default: sendSizes.base, Max: sendSizes.most}
+	receive := tcpip.TCPReceiveBufferSizeRangeOption{Min: receiveSizes.base, Default: receiveSizes.base, Max: receiveSizes.most}
 	for _, option := range []tcpip.SettableTransportProtocolOption{&sack, &cubic, &send, &receive} {
 		if err := u.stack.SetTransportProtocolOption(tcp.ProtocolNumber, option); err != nil {
 			return fmt.Errorf("set TCP option %T: %s", option, err)
@@ -200,6 +200,8 @@ func (u *Userspace) configure() error {
 	if err := u.stack.CreateNIC(userspaceNIC, u.link); err != nil {
 		return fmt.Errorf("create interface: %s", err)
 	}
+	u.ip4, _ = u.stack.GetNetworkEndpoint(userspaceNIC, ipv4.ProtocolNumber) // fails only for an unknown interface
+	u.ip6, _ = u.stack.GetNetworkEndpoint(userspaceNIC, ipv6.ProtocolNumber)
 	if err := u.stack.SetPromiscuousMode(userspaceNIC, true); err != nil {
 		return fmt.Errorf("enable promiscuous mode: %s", err)
 	}
@@ -210,7 +212,7 @@ func (u *Userspace) configure() error {
 		{Destination: header.IPv4EmptySubnet, NIC: userspaceNIC},
 		{Destination: header.IPv6EmptySubnet, NIC: userspaceNIC},
 	})
-	forwarder := tcp.NewForwarder(u.stack, stackBuffer, maxDials, u.handleSYN)
+	forwarder := tcp.NewForwarder(u.stack, receiveSizes.initial, maxDials, u.handleSYN)
 	u.stack.SetTransportProtocolHandler(tcp.ProtocolNumber, forwarder.HandlePacket)
 	u.stack.SetTransportProtocolHandler(udp.ProtocolNumber, u.handleUDP)
 	u.stack.SetTransportProtocolHandler(icmp.ProtocolNumber4, u.handleEcho)
@@ -247,49 +249,6 @@ func (u *Userspace) SetAddresses(addresses []netip.Addr) error {
 		}
 	}
 	return nil
-}
-
-// Read waits for packets to devices. It returns os.ErrClosed after Close.
-func (u *Userspace) Read(bufs [][]byte, sizes []int, offset int) (int, error) {
-	p := u.link.ReadContext(u.ctx)
-	if p == nil {
-		return 0, os.ErrClosed
-	}
-	n := 0
-	for ; p != nil; p = u.link.Read() {
-		size := 0
-		for _, s := range p.AsSlices() {
-			size += copy(bufs[n][offset+size:], s)
-		}
-		p.DecRef()
-		sizes[n] = size
-		if n++; n == len(bufs) {
-			break
-		}
-	}
-	return n, nil
-}
-
-// Write copies device packets into the stack. It drops invalid IP packets.
-func (u *Userspace) Write(bufs [][]byte, offset int) (int, error) {
-	if u.ctx.Err() != nil {
-		return 0, os.ErrClosed
-	}
-	for _, b := range bufs {
-		packet, _, dst, ok := ParseIP(b[offset:])
-		if !ok || dst.Is4() && packet[9] == protocolEcho6 {
-			continue
-		}
-		view := buffer.NewViewWithData(packet)
-		if dst.Is6() && !slices.Contains(*u.own.Load(), dst) && !relabelEcho6(view.AsSlice()) {
-			view.Release()
-			continue
-		}
-		p := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithView(view)})
-		u.link.InjectInbound(byFamily(dst, header.IPv4ProtocolNumber, header.IPv6ProtocolNumber), p)
-		p.DecRef()
-	}
-	return len(bufs), nil
 }
 
 // Close closes all connections and flows, and waits for their goroutines. It also unblocks Read. Close may be called more than
@@ -334,157 +293,6 @@ func (u *Userspace) Events() <-chan tun.Event { return u.events }
 
 // BatchSize returns the maximum number of packets per Read.
 func (u *Userspace) BatchSize() int { return conn.IdealBatchSize }
-
-const (
-	spliceBuffer   = 16 << 10  // copy buffer size in bytes, per direction
-	stackBuffer    = 256 << 10 // initial size of the stack's TCP buffers in bytes, per direction
-	minStackBuffer = 4 << 10
-	maxStackBuffer = 1 << 20
-)
-
-// handleSYN handles a device's SYN. It either refuses the SYN with an RST or dials the destination. The handshake with the
-// device completes only after the dial succeeds, so the device sees the same result as without a gateway. The stack calls
-// handleSYN in a new goroutine.
-func (u *Userspace) handleSYN(r *tcp.ForwarderRequest) {
-	id := r.ID()
-	device := fromStack(id.RemoteAddress)
-	destination := netip.AddrPortFrom(fromStack(id.LocalAddress), id.LocalPort)
-	var release, endDial func()
-	if u.permits(protocolTCP, device, destination) {
-		release, endDial = u.reserve(device)
-	}
-	if release == nil {
-		u.refused.Add(1)
-		r.Complete(true)
-		return
-	}
-	defer u.wg.Done()
-	defer release()
-	c, err := u.connect(r, destination)
-	endDial()
-	if err != nil {
-		u.failed.Add(1)
-		u.log.Debug("connection not made", "device", device, "destination", destination, "error", err)
-		return
-	}
-	u.dialed.Add(1)
-	c.run(u.ctx, u.connIdle)
-}
-
-// connect dials the destination and then completes or refuses the device's handshake.
-func (u *Userspace) connect(r *tcp.ForwarderRequest, destination netip.AddrPort) (c proxiedConn, err error) {
-	ctx, cancel := context.WithTimeout(u.ctx, u.dialTimeout)
-	host, err := u.dial(ctx, "tcp", destination.String())
-	cancel()
-	if err != nil {
-		r.Complete(true)
-		return c, fmt.Errorf("dial: %w", err)
-	}
-	var queue waiter.Queue
-	endpoint, failure := r.CreateEndpoint(&queue)
-	r.Complete(failure != nil)
-	if failure != nil {
-		reset(host)
-		return c, fmt.Errorf("device went away: %s", failure)
-	}
-	return proxiedConn{device: gonet.NewTCPConn(&queue, endpoint), endpoint: endpoint, host: host}, nil
-}
-
-// reserve takes one unit each from the connection and dial quotas, and increments u.wg. It returns the functions that release
-// the units, or nil functions if a limit is reached.
-func (u *Userspace) reserve(device netip.Addr) (release, endDial func()) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if u.closed {
-		return nil, nil
-	}
-	if endDial = u.dials.Take(device); endDial == nil {
-		return nil, nil
-	}
-	if release = u.conns.Take(device); release == nil {
-		endDial()
-		return nil, nil
-	}
-	u.wg.Add(1)
-	return release, endDial
-}
-
-// proxiedConn pairs a device's TCP connection with the host connection that carries it to the destination.
-type proxiedConn struct {
-	device   *gonet.TCPConn
-	endpoint tcpip.Endpoint // the gVisor endpoint underlying the device field
-	host     net.Conn
-}
-
-// run copies data in both directions until both reach EOF, either fails, the idle timeout expires, or ctx is done. EOF is passed
-// on to the other side as a FIN. In all other cases both connections are reset.
-func (c proxiedConn) run(ctx context.Context, idle time.Duration) {
-	defer c.device.Close()
-	defer c.host.Close()
-	defer context.AfterFunc(ctx, c.abort)()
-	timer := time.AfterFunc(idle, c.abort)
-	defer timer.Stop()
-
-	var g errgroup.Group
-	alive := func() { timer.Reset(idle) }
-	g.Go(func() error { return c.send(c.host, c.device, alive) })
-	g.Go(func() error { return c.send(c.device, c.host, alive) })
-	_ = g.Wait() // proxiedConn.send has handled the errors
-}
-
-// send copies one direction.
-func (c proxiedConn) send(dst, src net.Conn, alive func()) error {
-	err := copyData(dst, src, alive)
-	if err == nil {
-		err = closeWrite(dst)
-	}
-	if err != nil {
-		c.abort()
-	}
-	return err
-}
-
-// copyData copies from src until EOF. It calls alive after each read that returns data.
-func copyData(dst io.Writer, src io.Reader, alive func()) error {
-	buf := make([]byte, spliceBuffer)
-	for {
-		n, err := src.Read(buf)
-		if n > 0 {
-			alive()
-			if _, err := dst.Write(buf[:n]); err != nil {
-				return err
-			}
-		}
-		if errors.Is(err, io.EOF) {
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-	}
-}
-
-// abort closes both connections with RST.
-func (c proxiedConn) abort() {
-	c.endpoint.Abort()
-	reset(c.host)
-}
-
-// reset closes a host's connection, with RST if possible.
-func reset(host net.Conn) {
-	if l, ok := host.(interface{ SetLinger(sec int) error }); ok {
-		_ = l.SetLinger(0) // fails if it is closed already
-	}
-	host.Close()
-}
-
-// closeWrite half-closes dst, or closes it fully if it does not support that.
-func closeWrite(dst net.Conn) error {
-	if c, ok := dst.(interface{ CloseWrite() error }); ok {
-		return c.CloseWrite()
-	}
-	return dst.Close()
-}
 
 func fromStack(a tcpip.Address) netip.Addr {
 	addr, _ := netip.AddrFromSlice(a.AsSlice())

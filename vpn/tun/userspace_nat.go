@@ -494,7 +494,7 @@ func readDatagram(c *net.UDPConn, deliver func(inboundMessage)) error {
 	if err != nil {
 		return err
 	}
-	if err := awaitDatagram(raw); err != nil {
+	if err := awaitReadable(raw); err != nil {
 		return err
 	}
 	b := datagrams.Get().(*[1 << 16]byte)

@@ -28,8 +28,8 @@ func forbidBroadcast(fd uintptr) error {
 
 func reportRefusals(syscall.Conn) {}
 
-// awaitDatagram blocks until the socket is readable, or returns the socket's pending error.
-func awaitDatagram(raw syscall.RawConn) (err error) {
+// awaitReadable blocks until the socket is readable, or returns the socket's pending error.
+func awaitReadable(raw syscall.RawConn) (err error) {
 	failed := raw.Read(func(fd uintptr) bool {
 		for err = unix.EINTR; err == unix.EINTR; {
 			_, _, err = unix.Recvfrom(int(fd), make([]byte, 1), unix.MSG_PEEK)

@@ -38,9 +38,9 @@ func reportRefusals(c syscall.Conn) {
 	}
 }
 
-// awaitDatagram blocks until the socket is readable, or returns the socket's pending error. raw.Read peeks at the next datagram
+// awaitReadable blocks until the socket is readable, or returns the socket's pending error. raw.Read peeks at the next datagram
 // between two calls of its callback.
-func awaitDatagram(raw syscall.RawConn) error {
+func awaitReadable(raw syscall.RawConn) error {
 	calls := 0
 	err := raw.Read(func(uintptr) bool { calls++; return calls > 1 })
 	if errors.Is(err, windows.ERROR_MORE_DATA) {

@@ -646,7 +646,7 @@ func BenchmarkUserspace(b *testing.B) {
 	}
 }
 
-// One device's dials to where nobody answers are in nobody else's way, and what a connection holds is bounded.
+// One device's dials to where nobody answers are in nobody else's way.
 func TestUserspaceDialsPerDevice(t *testing.T) {
 	begun, release := make(chan struct{}, 1024), make(chan struct{})
 	u, err := NewUserspace(UserspaceConfig{Dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
@@ -661,16 +661,6 @@ func TestUserspaceDialsPerDevice(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer u.Close()
-	var send tcpip.TCPSendBufferSizeRangeOption
-	var receive tcpip.TCPReceiveBufferSizeRangeOption
-	for _, option := range []tcpip.GettableTransportProtocolOption{&send, &receive} {
-		if err := u.stack.TransportProtocolOption(tcp.ProtocolNumber, option); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if send.Max > 1<<20 || receive.Max > 1<<20 || send.Default > 256<<10 || receive.Default > 256<<10 {
-		t.Errorf("%+v, %+v", send, receive)
-	}
 	if dialsEach*4 > maxDials || dialsEach >= u.conns.each {
 		t.Errorf("%d dials of %d connections", dialsEach, u.conns.each)
 	}

@@ -1,0 +1,197 @@
+package tun
+
+import (
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"gvisor.dev/gvisor/pkg/buffer"
+	"gvisor.dev/gvisor/pkg/tcpip"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+	"gvisor.dev/gvisor/pkg/tcpip/link/channel"
+	"gvisor.dev/gvisor/pkg/tcpip/stack"
+)
+
+// The stack's cost is per packet, so TCP passes it as super-packets of up to 64 KB. Data is copied once in each direction.
+//
+//	Write ─► coalescer ─ headers, payload ─► stack
+//	Read  ◄─ Splitter  ◄─ stackLink ◄─────── stack
+
+// Limits of the queue of packets for devices. The excess is dropped.
+const (
+	linkPackets = 2048
+	linkBytes   = 2 * maxSendBuffer // one connection alone cannot overflow the queue
+)
+
+// stackLink is the stack's network interface. It queues the packets for devices, and offers TCP segmentation offload.
+type stackLink struct {
+	*channel.Endpoint
+	queued atomic.Int64 // bytes
+}
+
+func newStackLink(mtu int) *stackLink {
+	l := &stackLink{Endpoint: channel.New(linkPackets, uint32(mtu), "")}
+	l.SupportedGSOKind = stack.HostGSOSupported
+	return l
+}
+
+// GSOMaxSize implements stack.GSOEndpoint.
+func (*stackLink) GSOMaxSize() uint32 { return 1<<16 - 1 }
+
+// WritePackets implements stack.LinkWriter.
+func (l *stackLink) WritePackets(packets stack.PacketBufferList) (n int, err tcpip.Error) {
+	if l.queued.Load() < linkBytes {
+		n, err = l.Endpoint.WritePackets(packets)
+	}
+	for _, p := range packets.AsSlice()[:n] {
+		l.queued.Add(int64(p.Size()))
+	}
+	return n, err
+}
+
+// linkReader is the state of Userspace.Read between calls.
+type linkReader struct {
+	packet   *stack.PacketBuffer // the super-packet that is being split; nil: none
+	splitter Splitter
+	pieces   [][]byte
+	headers  [header.TCPTotalHeaderMaximumSize]byte
+}
+
+// Read waits for packets to devices. They fit the MTU and have complete checksums. It returns os.ErrClosed after Close.
+func (u *Userspace) Read(bufs [][]byte, sizes []int, offset int) (n int, err error) {
+	r := &u.reader
+	for ; n < len(bufs); n++ {
+		if r.packet == nil {
+			p := u.link.Read()
+			if p == nil && n > 0 {
+				break
+			}
+			if p == nil {
+				if p = u.link.ReadContext(u.ctx); p == nil {
+					return 0, os.ErrClosed
+				}
+			}
+			u.link.queued.Add(-int64(p.Size()))
+			r.begin(p)
+		}
+		sizes[n] = r.next(bufs[n][offset:])
+	}
+	return n, nil
+}
+
+// begin takes ownership of p.
+func (r *linkReader) begin(p *stack.PacketBuffer) {
+	r.packet, r.pieces = p, r.pieces[:0]
+	views, skip := p.AsViewList()
+	for v := views.Front(); v != nil; v = v.Next() {
+		if skip < v.Size() {
+			r.pieces = append(r.pieces, v.AsSlice()[skip:])
+		}
+		skip = max(0, skip-v.Size())
+	}
+	if gso := p.GSOOptions; gso.NeedsCsum { // set on nearly all TCP packets, whatever their size
+		r.splitter.beginTCP(r.pieces, p.Size(), r.headers[:p.HeaderSize()], int(gso.L3HdrLen), max(1, int(gso.MSS)))
+	}
+}
+
+// next writes the next packet to b and returns its length.
+func (r *linkReader) next(b []byte) (n int) {
+	if r.packet.GSOOptions.NeedsCsum {
+		n = r.splitter.Size()
+		if r.splitter.Next(b[:n]); r.splitter.Size() > 0 {
+			return n
+		}
+	} else {
+		for _, piece := range r.pieces {
+			n += copy(b[n:], piece)
+		}
+	}
+	r.packet.DecRef()
+	r.packet = nil
+	return n
+}
+
+var coalescers = sync.Pool{New: func() any { return new(coalescer) }}
+
+// Write copies device packets into the stack, and merges consecutive TCP segments. It drops invalid IP packets.
+func (u *Userspace) Write(bufs [][]byte, offset int) (int, error) {
+	if u.ctx.Err() != nil {
+		return 0, os.ErrClosed
+	}
+	c := coalescers.Get().(*coalescer)
+	defer coalescers.Put(c)
+	defer c.reset()
+	for _, b := range bufs {
+		if packet, _, _, ok := ParseIP(b[offset:]); ok && !corrupted(packet) {
+			c.add(packet)
+		}
+	}
+	for i := range c.supers[:c.n] {
+		if s := &c.supers[i]; s.protocol == protocolTCP {
+			u.injectSuper(s)
+		} else {
+			u.inject(s.pieces[0])
+		}
+	}
+	return len(bufs), nil
+}
+
+// corrupted reports whether p is a TCP segment that the coalescer accepts, has passed a router, and has a wrong checksum.
+//
+// The tunnel authenticates a packet only from the device on. A segment that the device has created itself needs no checksum. But
+// a segment that the device has forwarded may have been damaged before, and nobody else can notice, because the connection ends
+// here. Such a segment no longer has one of the usual initial TTLs, even if the device has translated the source address.
+func corrupted(p []byte) bool {
+	ttl := p[8]
+	if p[0]>>4 == 6 {
+		ttl = p[7]
+	}
+	if ttl == 64 || ttl == 128 || ttl == 255 {
+		return false
+	}
+	var s super
+	return s.describe(p) && s.protocol == protocolTCP && fold(sum(p[s.ip:], pseudoSum(addressesOf(p), protocolTCP, len(p)-s.ip))) != 0xffff
+}
+
+// injectSuper passes merged TCP segments to the stack, which does not verify their checksums. The headers get a buffer of their
+// own, because the stack copies the buffer that holds the headers several times.
+func (u *Userspace) injectSuper(s *super) {
+	first := s.pieces[0]
+	headers, payload := buffer.NewViewWithData(first[:s.headers]), buffer.NewView(s.size-s.headers)
+	_, _ = payload.Write(first[s.headers:]) // cannot fail
+	for _, piece := range s.pieces[1:] {
+		_, _ = payload.Write(piece)
+	}
+	s.pieces[0] = headers.AsSlice() // finish must not modify the caller's packet
+	s.finish()
+	packet, rest := buffer.MakeWithView(headers), buffer.MakeWithView(payload)
+	packet.Merge(&rest)
+	u.deliver(packet, s.ip == ipv4Header, true)
+}
+
+// inject passes a packet that ParseIP accepts to the stack, which verifies its checksums.
+func (u *Userspace) inject(packet []byte) {
+	_, _, dst, _ := ParseIP(packet)
+	if dst.Is4() && packet[9] == protocolEcho6 {
+		return
+	}
+	view := buffer.NewViewWithData(packet)
+	if dst.Is6() && !slices.Contains(*u.own.Load(), dst) && !relabelEcho6(view.AsSlice()) {
+		view.Release()
+		return
+	}
+	u.deliver(buffer.MakeWithView(view), dst.Is4(), false)
+}
+
+// deliver takes ownership of packet. It bypasses stackLink, which could declare checksums valid only for all packets or for none.
+func (u *Userspace) deliver(packet buffer.Buffer, is4, validChecksums bool) {
+	p := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: packet})
+	defer p.DecRef()
+	p.RXChecksumValidated = validChecksums
+	if is4 {
+		u.ip4.HandlePacket(p)
+	} else {
+		u.ip6.HandlePacket(p)
+	}
+}

@@ -1,0 +1,249 @@
+package tun
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+	"pgregory.net/rapid"
+)
+
+// However the stack's buffers divide a super-packet, the result is the packets that would have been sent one by one.
+func TestSplitPieces(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		whole := shape{
+			protocol: protocolTCP, ttl: 64, six: rapid.Bool().Draw(t, "six"), id: 0xfffe, seq: 1<<32 - 1000,
+			tcpOptions: rapid.ByteRange(0, 1).Draw(t, "options"), payload: rapid.IntRange(0, 5000).Draw(t, "payload"),
+			flags: tcpACK | rapid.SampledFrom([]byte{0, tcpPSH, tcpPSH | tcpFIN, tcpCWR, tcpECE, 0x04}).Draw(t, "flags"),
+		}
+		packet, mss := whole.build(), rapid.SampledFrom([]int{8, 535, 1200, 1341}).Draw(t, "mss")
+		headers, ip := len(packet)-whole.payload, ipv4Header
+		if whole.six {
+			ip = ipv6Header
+		}
+		var pieces [][]byte
+		for rest := packet; len(rest) > 0; {
+			n := rapid.IntRange(1, len(rest)).Draw(t, "piece")
+			pieces, rest = append(pieces, rest[:n]), rest[n:]
+		}
+		var s Splitter
+		s.beginTCP(pieces, len(packet), make([]byte, headers), ip, mss)
+		for done := 0; done == 0 || done < whole.payload; done += mss {
+			part := whole
+			part.payload, part.seq, part.id = min(mss, whole.payload-done), whole.seq+uint32(done), whole.id+uint16(done/mss)
+			if done > 0 {
+				part.flags &^= tcpCWR
+			}
+			if done+mss < whole.payload {
+				part.flags &^= tcpPSH | tcpFIN
+			}
+			want := part.build()
+			copy(want[headers:], packet[headers+done:])
+			got := make([]byte, s.Size())
+			if s.Next(got); !bytes.Equal(got, withChecksums(want)) {
+				t.Fatalf("packet at %d:\n%x\nwant\n%x", done, got, withChecksums(want))
+			}
+		}
+		if s.Size() != 0 {
+			t.Fatal("too many packets")
+		}
+	})
+}
+
+// The stack sends super-packets, and the device gets packets that fit its MSS and have correct checksums.
+func TestUserspaceSegments(t *testing.T) {
+	for _, c := range []struct {
+		to  netip.AddrPort
+		mtu int
+	}{{server4, 577}, {server4, 1420}, {server4, 9000}, {server6, 1280}, {server6, 1419}} {
+		t.Run(fmt.Sprint(c.to.Addr(), " ", c.mtu), func(t *testing.T) {
+			u, host := pipedUserspace(t)
+			var packets atomic.Uint64
+			d := newTestDevice(t, u, c.mtu, func(toDevice bool, p []byte) {
+				if !toDevice {
+					return
+				}
+				packets.Add(1)
+				if len(p) > min(c.mtu, DefaultMTU) || !bytes.Equal(p, withChecksums(p)) {
+					t.Errorf("packet of %d bytes is too large or has a wrong checksum: %x", len(p), p[:40])
+					host.Close()
+				}
+			}, device4, device6)
+			defer d.stop()
+			defer u.Close()
+			device, err := d.dial(c.to)
+			if err != nil {
+				t.Fatal(err)
+			}
+			data := RandomBytes(300_001)
+			go func() {
+				defer host.Close()
+				for rest, n := data, 1; len(rest) > 0; n = 3*n + 2 {
+					n = min(n, len(rest))
+					host.Write(rest[:n])
+					rest = rest[n:]
+				}
+			}()
+			device.SetDeadline(time.Now().Add(5 * time.Minute))
+			if got, err := io.ReadAll(device); err != nil || !bytes.Equal(got, data) {
+				t.Errorf("read %d bytes, %v; want the %d sent", len(got), err, len(data))
+			}
+			if sent := u.stack.Stats().TCP.SegmentsSent.Value(); sent >= packets.Load() {
+				t.Errorf("the stack has built %d packets for %d at the device", sent, packets.Load())
+			}
+		})
+	}
+}
+
+// pipedUserspace returns a Userspace for one connection, and the server's end of that connection.
+func pipedUserspace(t *testing.T) (*Userspace, net.Conn) {
+	local, remote := net.Pipe()
+	u, err := NewUserspace(UserspaceConfig{Dial: func(context.Context, string, string) (net.Conn, error) { return local, nil }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { u.Close() })
+	remote.SetDeadline(time.Now().Add(5 * time.Minute))
+	return u, remote
+}
+
+// scriptedDevice is one connection of a device whose segments the test builds.
+type scriptedDevice struct {
+	u    *Userspace
+	host net.Conn
+	next shape
+}
+
+func connectScripted(t *testing.T, six bool, ttl byte) *scriptedDevice {
+	d := &scriptedDevice{next: shape{protocol: protocolTCP, six: six, ttl: ttl, addressOffset: 7, flags: 0x02, window: 1 << 15}}
+	d.u, d.host = pipedUserspace(t)
+	d.u.Write([][]byte{d.next.build()}, 0)
+	bufs, sizes := [][]byte{make([]byte, DefaultMTU)}, []int{0}
+	if _, err := d.u.Read(bufs, sizes, 0); err != nil {
+		t.Fatal(err)
+	}
+	_, synAck := upperLayer(bufs[0][:sizes[0]])
+	d.next.seq, d.next.ack, d.next.flags = 1, header.TCP(synAck).SequenceNumber()+1, tcpACK
+	d.u.Write([][]byte{d.next.build()}, 0)
+	return d
+}
+
+// segments returns the next segments with these payload sizes, and their data.
+func (d *scriptedDevice) segments(sizes ...int) (packets [][]byte, data []byte) {
+	for _, n := range sizes {
+		d.next.payload, d.next.id = n, d.next.id+1
+		p := d.next.build()
+		packets, data = append(packets, p), append(data, p[len(p)-n:]...)
+		d.next.seq += uint32(n)
+	}
+	return packets, data
+}
+
+// write returns how many valid TCP segments the stack has got from the packets.
+func (d *scriptedDevice) write(packets ...[]byte) uint64 {
+	valid := d.u.stack.Stats().TCP.ValidSegmentsReceived
+	before := valid.Value()
+	d.u.Write(packets, 0)
+	return valid.Value() - before
+}
+
+func (d *scriptedDevice) expect(t *testing.T, want []byte) {
+	t.Helper()
+	got := make([]byte, len(want))
+	if _, err := io.ReadFull(d.host, got); err != nil || !bytes.Equal(got, want) {
+		t.Fatalf("the server has not got the %d bytes that were sent: %v", len(want), err)
+	}
+}
+
+func TestUserspaceMerges(t *testing.T) {
+	for _, six := range []bool{false, true} {
+		d := connectScripted(t, six, 64)
+		for _, c := range []struct {
+			sizes  []int
+			supers uint64
+		}{{[]int{1}, 1}, {[]int{1341, 1341, 1341, 7}, 1}, {[]int{535, 535, 3, 535, 1200}, 3}, {slices.Repeat([]int{9}, 100), 2}} {
+			packets, data := d.segments(c.sizes...)
+			first := bytes.Clone(packets[0])
+			if got := d.write(packets...); got != c.supers {
+				t.Errorf("IPv6 %v: sizes %v became %d packets, want %d", six, c.sizes, got, c.supers)
+			}
+			if !bytes.Equal(first, packets[0]) {
+				t.Error("Write has modified a packet")
+			}
+			d.expect(t, data)
+		}
+
+		packets, data := d.segments(101, 101, 101, 101, 101)
+		if got := d.write(packets[3], packets[4], packets[0], packets[1], packets[1], packets[2]); got != 3 {
+			t.Errorf("IPv6 %v: reordered and repeated segments became %d packets, want 3", six, got)
+		}
+		d.expect(t, data)
+
+		packets, data = d.segments(101, 101)
+		d.next.flags |= tcpFIN
+		last, end := d.segments(101)
+		d.write(append(packets, last...)...)
+		if got, err := io.ReadAll(d.host); err != nil || !bytes.Equal(got, append(data, end...)) {
+			t.Errorf("IPv6 %v: read %d bytes up to the FIN, %v", six, len(got), err)
+		}
+	}
+}
+
+// Only the data segments that a device has created itself are exempt from the checksum.
+func TestUserspaceChecksums(t *testing.T) {
+	damaged := func(p []byte, at int) []byte {
+		p = bytes.Clone(p)
+		p[at] ^= 1
+		return p
+	}
+	for _, six := range []bool{false, true} {
+		routed := connectScripted(t, six, 63)
+		packets, data := routed.segments(501, 501, 501)
+		if got := routed.write(packets[0], damaged(packets[1], 400), packets[2]); got != 2 {
+			t.Errorf("IPv6 %v: %d segments around a damaged one, want 2", six, got)
+		}
+		routed.write(packets[1])
+		routed.expect(t, data)
+
+		own := connectScripted(t, six, 64)
+		packets, _ = own.segments(0, 501)
+		if ack := packets[0]; own.write(damaged(ack, len(ack)-5)) != 0 {
+			t.Errorf("IPv6 %v: a damaged ACK was accepted", six)
+		}
+		if !six && own.write(damaged(packets[1], 10)) != 0 {
+			t.Error("a damaged IPv4 header was accepted")
+		}
+		if own.write(damaged(packets[1], 400)) != 1 {
+			t.Errorf("IPv6 %v: the checksum of a device's own segment was verified", six)
+		}
+	}
+}
+
+func TestUserspaceQueueIsBounded(t *testing.T) {
+	u, err := NewUserspace(UserspaceConfig{MTU: 65535})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer u.Close()
+	message := make([]byte, 60_000)
+	bufs, sizes := [][]byte{make([]byte, 1<<16)}, []int{0}
+	for range 2 {
+		for range 2 * linkBytes / len(message) {
+			u.toDevice(server4.Addr(), device4, protocolUDP, message)
+		}
+		if got, want := u.link.NumQueued(), linkBytes/(ipv4Header+len(message))+1; got != want {
+			t.Errorf("%d packets are queued, want %d", got, want)
+		}
+		for u.link.NumQueued() > 0 {
+			u.Read(bufs, sizes, 0)
+		}
+	}
+}
