@@ -190,9 +190,12 @@ func (u *Userspace) setLimits(branch func(netip.Addr) string, memory int64) {
 func (u *Userspace) configure() error {
 	sack := tcpip.TCPSACKEnabled(true)
 	cubic := tcpip.CongestionControlOption("cubic")
+	// RACK is off because of its tail loss probes. With few ACKs, the stack's estimate of the round trip time lags. The probes then
+	// come too early, and the stack shrinks the congestion window after each of them.
+	recovery := tcpip.TCPRecovery(0)
 	send := tcpip.TCPSendBufferSizeRangeOption{Min: sendSizes.base, Default: sendSizes.base, Max: sendSizes.most}
 	receive := tcpip.TCPReceiveBufferSizeRangeOption{Min: receiveSizes.base, Default: receiveSizes.base, Max: receiveSizes.most}
-	for _, option := range []tcpip.SettableTransportProtocolOption{&sack, &cubic, &send, &receive} {
+	for _, option := range []tcpip.SettableTransportProtocolOption{&sack, &cubic, &recovery, &send, &receive} {
 		if err := u.stack.SetTransportProtocolOption(tcp.ProtocolNumber, option); err != nil {
 			return fmt.Errorf("set TCP option %T: %s", option, err)
 		}

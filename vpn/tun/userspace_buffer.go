@@ -25,10 +25,10 @@ const (
 	poolDivisor = 8         // the pool is at most the memory limit divided by this
 	connMemory  = 128 << 10 // bytes of the memory limit for each connection that is allowed
 
-	maxSendBuffer = 4 << 20
+	maxSendBuffer = 8 << 20 // the stack refills the buffer when it is half empty
 	minCopy       = 4 << 10
-	maxCopy       = 60_000   // its segments fit one UDP_SEGMENT call after encryption
-	minHostBuffer = 16 << 10 // for the host's socket
+	maxCopy       = 60_000  // its segments fit one UDP_SEGMENT call after encryption
+	minHostBuffer = 8 << 10 // for the host's socket
 
 	reclaimInterval = time.Second
 )
@@ -106,12 +106,13 @@ type tcpBuffer struct {
 	sizes  bufferSizes
 	queue  tcpQueue
 
-	mu      sync.Mutex // guards the fields below
-	units   []func()   // each releases one unit of the pool
-	target  int        // the units that the queue was last asked to use; fewer than len(units) while the queue drains
-	copying int        // size of the copy buffer in use; 0: none
-	copied  int64      // bytes since the last reclaim
-	starved bool       // the pool once had no unit to give, so the kernel's buffer is limited too
+	mu       sync.Mutex // guards the fields below
+	units    []func()   // each releases one unit of the pool
+	target   int        // the units that the queue was last asked to use; -1: ask again
+	draining bool       // the content did not fit target, so units has not been reduced yet
+	copying  int        // size of the copy buffer in use; 0: none
+	copied   int64      // bytes since the last reclaim
+	starved  bool       // the pool once had no unit to give, so the kernel's buffer is limited too
 }
 
 func (b *tcpBuffer) bytes(units int) int { return b.sizes.base + units*bufferUnit }
@@ -149,7 +150,7 @@ func (b *tcpBuffer) beginCopy() int {
 	if target == 0 && !b.starved {
 		b.starved, b.target = true, -1
 	}
-	if target != b.target || target < held {
+	if target != b.target || b.draining {
 		b.resize(target)
 	}
 	size := b.copySize(target)
@@ -171,10 +172,11 @@ func (b *tcpBuffer) endCopy(n int) {
 // resize asks the queue to use target units, and releases the other units if they are unused. b.mu must be held.
 func (b *tcpBuffer) resize(target int) {
 	if b.starved && target != b.target {
-		b.queue.resizeHost(max(b.bytes(target), minHostBuffer))
+		b.queue.resizeHost(max(b.bytes(target)/2, minHostBuffer)) // Linux doubles the value
 	}
 	b.target = target
-	if b.queue.resize(b.bytes(target)) && b.copying <= b.copySize(target) {
+	b.draining = !b.queue.resize(b.bytes(target)) || b.copying > b.copySize(target)
+	if !b.draining {
 		b.release(target)
 	}
 }
@@ -215,7 +217,7 @@ func (q *sendQueue) resize(size int) bool {
 	return writable && !q.closed.Load() || finAcknowledged(q.endpoint)
 }
 
-// useful allows for the queue being refilled only when it is half empty.
+// useful leaves more than a congestion window in the half-empty queue.
 func (q *sendQueue) useful() int {
 	var info tcpip.TCPInfoOption
 	_ = q.endpoint.GetSockOpt(&info) // cannot fail for TCP

@@ -21,7 +21,7 @@ import (
 // Limits of the queue of packets for devices. The excess is dropped.
 const (
 	linkPackets = 2048
-	linkBytes   = 2 * maxSendBuffer // one connection alone cannot overflow the queue
+	linkBytes   = maxSendBuffer + 1<<20 // one connection alone cannot overflow the queue
 )
 
 // stackLink is the stack's network interface. It queues the packets for devices, and offers TCP segmentation offload.
