@@ -3,6 +3,7 @@
 //
 //	just peers                                  # everything
 //	just peers -last PROGRAM -parts powercut    # beside an earlier build
+//	just peers -last PROGRAM -parts userspace   # the data plane without root
 //	cd bench/peers && go run . -short           # one quick round
 //
 // A gateway and a client run in a network namespace each, connected by a veth pair:

@@ -23,7 +23,7 @@ const (
 	bufferUnit  = 32 << 10  // bytes that are borrowed at a time
 	maxPool     = 128 << 20 // bytes
 	poolDivisor = 8         // the pool is at most the memory limit divided by this
-	connMemory  = 128 << 10 // bytes of the memory limit for each connection that is allowed
+	connMemory  = 192 << 10 // bytes of the memory limit for each connection that is allowed
 
 	maxSendBuffer = 8 << 20 // the stack refills the buffer when it is half empty
 	minCopy       = 4 << 10

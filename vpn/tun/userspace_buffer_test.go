@@ -164,12 +164,12 @@ func TestSendBufferOutlivesClose(t *testing.T) {
 }
 
 func TestUserspaceFitsMemory(t *testing.T) {
-	u, err := NewUserspace(UserspaceConfig{Memory: 128 << 20})
+	u, err := NewUserspace(UserspaceConfig{Memory: 192 << 20})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer u.Close()
-	if pool := u.buffers.units.all * bufferUnit; u.conns.all > 1024 || pool != 16<<20 {
+	if pool := u.buffers.units.all * bufferUnit; u.conns.all > 1024 || pool != 24<<20 {
 		t.Errorf("%d connections and a pool of %d bytes", u.conns.all, pool)
 	}
 }
