@@ -3,6 +3,7 @@
 //
 //	just peers                                  # everything
 //	just peers -last PROGRAM -parts powercut    # beside an earlier build
+//	just peers -last PROGRAM -parts userspace   # the data plane without root
 //	cd bench/peers && go run . -short           # one quick round
 //
 // With -program, -wireguard-go and an -only list without the fork, it compiles nothing and runs in any directory. To get wireguard-go:
