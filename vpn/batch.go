@@ -88,6 +88,7 @@ func (g *Gateway) receiveSegments(ctx context.Context, socket udp.Socket, out *t
 		}
 		pause.succeeded()
 		now := g.now()
+		r.fair.setCongested(socket.Congested())
 		r.receiveBatch(t, batch[:n], now)
 		t.worked(now, g.now())
 	}
@@ -95,10 +96,12 @@ func (g *Gateway) receiveSegments(ctx context.Context, socket udp.Socket, out *t
 
 // receiveBatch handles the buffers of one read.
 func (r *receiver) receiveBatch(t *team, batch []udp.Segments, now time.Duration) {
-	bytes := 0
+	bytes, cost := 0, 0
 	for i := range batch {
-		bytes += batch[i].N
+		s := &batch[i]
+		bytes, cost = bytes+s.N, cost+costOfSegments(s)
 	}
+	defer r.fair.endBatch(cost)
 	if t.shares() && bytes >= minShared {
 		r.receiveShared(t, batch, now)
 		return
@@ -133,6 +136,7 @@ func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<-
 				return err
 			}
 		case n == 0:
+			t.standing = 0
 			t.flush()
 		default:
 			pause.succeeded()
@@ -150,6 +154,7 @@ type superTransmitter struct {
 	packets  [][]byte
 	sizes    []int
 	began    time.Duration // when the first packet was read
+	standing int           // packets read since the queue was last empty, except pieces of TCP super-packets; at most standingQueue
 }
 
 // take splits a super-packet, which starts with its vnet header, and collects the pieces.
@@ -158,7 +163,11 @@ func (t *superTransmitter) take(b []byte) {
 		t.g.count.badPacket.Add(1)
 		return
 	}
+	counts := !t.splitter.IsTCP() // TCP's windows fill few places of the queue, and would suffer from a burst of drops
 	for n := t.splitter.Size(); n > 0; n = t.splitter.Size() {
+		if counts && t.standing < standingQueue {
+			t.standing++
+		}
 		room := headerSize + padded(n, t.g.cfg.MTU) + tagSize
 		if t.used+room > len(t.buffer) || len(t.sizes) == maxSealed {
 			t.flush()
@@ -178,6 +187,7 @@ func (t *superTransmitter) flush() {
 	if t.used == 0 {
 		return
 	}
+	t.fair.setCongested(t.standing == standingQueue)
 	t.sendBatch(t.packets, t.sizes, t.g.now())
 	t.team.worked(t.began, t.g.now())
 	t.packets, t.sizes, t.used = t.packets[:0], t.sizes[:0], 0
@@ -374,7 +384,7 @@ func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 	}
 	index := le.Uint32(b[4:])
 	kp, p := g.indices.get(index), t.next(false)
-	if p == nil || kp == nil || kp.nextSameIndex() != nil || kp.expired(now) {
+	if p == nil || kp == nil || kp.nextSameIndex() != nil || kp.expired(now) || r.throttles(kp) {
 		return nil
 	}
 	for len(b) > 0 {

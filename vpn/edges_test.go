@@ -41,6 +41,8 @@ type mergingSocket struct {
 	endpoints []conn.Endpoint
 }
 
+func (s *mergingSocket) Congested() bool { return false }
+
 func (s *mergingSocket) Receive(batch []udp.Segments) (int, error) {
 	n, err := s.from(s.buffers[:min(len(s.buffers), len(batch))], s.sizes, s.endpoints)
 	if err != nil {

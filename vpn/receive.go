@@ -31,6 +31,7 @@ type receiver struct {
 	spare    []byte          // copy of a message to try it under several keys
 	reroute  func(Key) Route // see InjectTransport
 	proxy    proxying
+	fair     fairness
 
 	last    decision
 	onward  onward
@@ -141,6 +142,11 @@ func (r *receiver) transport(m []byte, from conn.Endpoint, now time.Duration) {
 		}
 		return
 	}
+	if r.throttles(kp) {
+		r.fair.dropped(costOf(len(m)))
+		g.count.throttled.Add(1)
+		return
+	}
 	kp, result := r.open(kp, m, now)
 	r.opened(kp, m, result, from, now)
 }
@@ -171,6 +177,7 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 	}
 	r.from = from
 	r.count++
+	r.fair.served(kp.peer, costOf(len(m)))
 	r.bytes += uint64(len(m))
 	if !kp.confirmed.Load() {
 		g.confirmKeypair(kp, newEndpoint(unmapEndpoint(from)))

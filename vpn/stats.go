@@ -51,6 +51,7 @@ type Stats struct {
 	NoSession           uint64 // packets for an address without a session
 	Unreachable         uint64 // ICMP errors sent about NoSession packets
 	Overflow            uint64 // packets dropped while they waited for keys
+	Throttled           uint64 // packets of the busiest devices that were dropped under overload
 	Fenced              uint64 // messages not sent because of the send deadline
 	SendErrors          uint64
 	ReceiveErrors       uint64 // errors from reading the socket
@@ -86,7 +87,7 @@ type counters struct {
 	exports, imports, importsRefused, takenOver                                            atomic.Uint64
 	forwarded, paused, transportInjected, unknownIndexDropped                              atomic.Uint64
 	sendErrors, receiveErrors, readErrors, writeErrors                                     atomic.Uint64
-	helped, lockWaits                                                                      atomic.Uint64
+	helped, lockWaits, throttled                                                           atomic.Uint64
 }
 
 // Stats returns the counters. It may be called at any time.
@@ -110,7 +111,7 @@ func (g *Gateway) Stats() Stats {
 		Forwarded: c.forwarded.Load(), Paused: c.paused.Load(), TransportInjected: c.transportInjected.Load(), UnknownIndexDropped: c.unknownIndexDropped.Load(),
 		Fenced: c.fenced.Load(), SendErrors: c.sendErrors.Load(), ReceiveErrors: c.receiveErrors.Load(),
 		ReadErrors: c.readErrors.Load(), WriteErrors: c.writeErrors.Load(), RequestsDropped: c.requestsDropped.Load(),
-		Helped: c.helped.Load(), LockWaits: c.lockWaits.Load(),
+		Helped: c.helped.Load(), LockWaits: c.lockWaits.Load(), Throttled: c.throttled.Load(),
 	}
 }
 

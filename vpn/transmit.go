@@ -23,6 +23,7 @@ type transmitter struct {
 	g    *Gateway
 	out  [][]byte // sealed messages of the current run
 	team team
+	fair fairness
 	unreachables
 }
 
@@ -83,6 +84,7 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 		}
 	}
 	t.sendHop(next, buffers[begin:], sizes[begin:], now)
+	t.fair.endBatch(len(buffers))
 	t.writeUnreachables()
 }
 
@@ -90,6 +92,9 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Duration) {
 	switch h.kind {
 	case toPeer:
+		if !t.admit(h.peer, len(buffers)) {
+			return
+		}
 		if t.g.mtuOf(h.peer) < t.g.cfg.MTU {
 			t.fitMTU(h.peer, buffers, sizes, now)
 		}

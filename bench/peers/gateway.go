@@ -24,9 +24,9 @@ type candidate struct {
 // gateway is a running gateway.
 type gateway struct {
 	*process
-	public  [32]byte
-	inner   netip.Addr // its own, in the tunnel
-	address netip.Addr // of the first device, in the tunnel
+	public    [32]byte
+	inner     netip.Addr   // its own, in the tunnel
+	addresses []netip.Addr // of the devices, in the tunnel
 }
 
 // device is a device that a gateway knows.
@@ -61,13 +61,15 @@ func (l *lab) startPlain(program string, core int, devices []device) (*gateway, 
 	}
 	var conf strings.Builder
 	fmt.Fprintf(&conf, "[Interface]\nPrivateKey = %s\nListenPort = %d\n", text(private), gatewayPort)
+	var addresses []netip.Addr
 	for i, d := range devices {
+		addresses = append(addresses, innerOf(i))
 		fmt.Fprintf(&conf, "[Peer]\nPublicKey = %s\nAllowedIPs = %s/32\nEndpoint = %s:%d\n", text(d.public), innerOf(i), clientOuter, clientPort+i)
 	}
 	if err := l.setUp(gatewayNS, gatewayTUN, conf.String(), netip.PrefixFrom(innerOf(-1), 16)); err != nil {
 		return nil, err
 	}
-	return &gateway{process: p, public: public, inner: innerOf(-1), address: innerOf(0)}, nil
+	return &gateway{process: p, public: public, inner: innerOf(-1), addresses: addresses}, nil
 }
 
 // wireguard starts a wireguard-go program.
@@ -101,7 +103,7 @@ func (l *lab) connect(g *gateway, d device) error {
 	}
 	conf := fmt.Sprintf("[Interface]\nPrivateKey = %s\nListenPort = %d\n[Peer]\nPublicKey = %s\nEndpoint = %s\nAllowedIPs = %s/32\n",
 		text(d.private), clientPort, text(g.public), outerOf(0), g.inner)
-	if err := l.setUp(clientNS, clientTUN, conf, netip.PrefixFrom(g.address, 32)); err != nil {
+	if err := l.setUp(clientNS, clientTUN, conf, netip.PrefixFrom(g.addresses[0], 32)); err != nil {
 		return err
 	}
 	_, err := l.in(clientNS, "", "ip", "route", "add", g.inner.String(), "dev", clientTUN)
@@ -123,7 +125,11 @@ func (l *lab) startGatemesh(program string, core int, devices []device) (*gatewa
 	if err != nil {
 		return nil, err
 	}
-	return &gateway{process: p, public: parseKey(files[0].PublicKey), inner: clusterInner, address: addressOf(files[0])}, nil
+	g := &gateway{process: p, public: parseKey(files[0].PublicKey), inner: clusterInner}
+	for _, file := range files {
+		g.addresses = append(g.addresses, addressOf(file))
+	}
+	return g, nil
 }
 
 // clusterInner is the address that every gateway of gatemesh has in the tunnel.

@@ -23,6 +23,7 @@ type job struct {
 	Server  [32]byte       // the public key that all devices send initiations to
 	Inner   netip.Addr     // of the gateway, in the tunnel
 	Phases  []int          // number of handshakes in each phase, round-robin over the devices; if empty, one power cut is run
+	Flood   *floodJob      // if not nil, it replaces Phases
 }
 
 type playedDevice struct {

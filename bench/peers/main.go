@@ -55,7 +55,7 @@ func parse() (o options) {
 	only := flag.String("only", "", "gateways to measure, of "+strings.Join(names(), ",")+"; ratios are relative to the first gateway")
 	program := flag.String("program", "", "the gatemesh `program` to measure, instead of building this repository")
 	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
-	flag.StringVar(&o.parts, "parts", "traffic,handshakes,powercut", "what to measure; a power cut's name is a part, too")
+	flag.StringVar(&o.parts, "parts", "traffic,flood,handshakes,powercut", "what to measure; other parts are a power cut's name, and delay: the round trips of traffic")
 	flag.IntVar(&o.rounds, "rounds", 6, "rounds; an even number balances the order")
 	flag.IntVar(&o.seconds, "seconds", 3, "length of one iperf3 run")
 	flag.IntVar(&o.handshakes, "handshakes", 5000, "handshakes of one run, beside the first one of each device")
@@ -121,13 +121,18 @@ func run(ctx context.Context, o options) (err error) {
 // failure on a busy machine could waste an hour of measurements.
 func (l *lab) round(c candidate, round int, o options, r *result) {
 	add := func(metric string, value float64) { r.add(c.name, metric, round, value) }
-	if strings.Contains(o.parts, "traffic") {
+	if strings.Contains(o.parts, "traffic") || strings.Contains(o.parts, "delay") {
 		if err := l.traffic(c, o, add); err != nil {
 			r.failed(c.name, round, fmt.Errorf("traffic: %w", err))
 		}
 	}
 	if c.name == "openvpn" { // it has a different handshake
 		return
+	}
+	if strings.Contains(o.parts, "flood") {
+		if err := l.flood(c, o, add); err != nil {
+			r.failed(c.name, round, fmt.Errorf("flood: %w", err))
+		}
 	}
 	for _, cut := range powerCuts {
 		if c.name != "fork" && (slices.Contains(strings.Split(o.parts, ","), "powercut") || strings.Contains(o.parts, cut.name)) {

@@ -48,7 +48,7 @@ func (l *lab) startOpenVPN(core int, _ []device) (*gateway, error) {
 	if err != nil {
 		return nil, err
 	}
-	g := &gateway{process: p, inner: openvpnGateway, address: openvpnClient}
+	g := &gateway{process: p, inner: openvpnGateway, addresses: []netip.Addr{openvpnClient}}
 	return g, l.until(c, "Initialization Sequence Completed", func() bool {
 		return strings.Contains(c.text(), "Initialization Sequence Completed")
 	})

@@ -45,6 +45,9 @@ type counts struct{ responses, cookies atomic.Int64 }
 // preparePhases opens the ports and makes all initiations.
 func preparePhases(j job) (phases []func() (outcome, error), err error) {
 	debug.SetGCPercent(400) // the player shares the machine with what it measures
+	if j.Flood != nil {
+		return prepareFlood(j)
+	}
 	players := make([]player, len(j.Devices))
 	for i, d := range j.Devices {
 		conn, err := net.ListenUDP("udp4", &net.UDPAddr{IP: net.ParseIP(clientOuter), Port: clientPort + i})

@@ -57,6 +57,9 @@ func (l *lab) traffic(c candidate, o options, add func(string, float64)) error {
 		return err
 	}
 	for _, f := range flows {
+		if f.args != evenly && !strings.Contains(o.parts, "traffic") { // the part "delay"
+			continue
+		}
 		if err := l.flow(g, f, o.seconds, add); err != nil {
 			return fmt.Errorf("%s: %w\n%s", f.metric, err, g.text())
 		}

@@ -436,7 +436,7 @@ func (p *peer) onTransport(m []byte, from netip.AddrPort, now time.Time) []byte 
 		if !k.usable(now) || k.local != le.Uint32(m[4:]) {
 			continue
 		}
-		packet, ok := k.open(m)
+		packet, ok := k.Open(m)
 		if !ok {
 			return nil
 		}

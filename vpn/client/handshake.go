@@ -173,8 +173,8 @@ func (s *Session) Seal(dst, packet []byte) []byte {
 	return s.send.Seal(dst[:at], s.nonce[:], dst[at:], nil)
 }
 
-// open decrypts a transport message in place, unless it is forged or was seen before. The packet keeps its padding.
-func (s *Session) open(m []byte) (packet []byte, ok bool) {
+// Open decrypts a transport message in place, unless it is forged or was seen before. The packet keeps its padding.
+func (s *Session) Open(m []byte) (packet []byte, ok bool) {
 	copy(s.nonce[4:], m[8:headerSize])
 	packet, err := s.receive.Open(m[headerSize:headerSize], s.nonce[:], m[headerSize:], nil)
 	if err != nil {

@@ -47,7 +47,11 @@ func (r *Reader) wait(fd uintptr) bool {
 	if r.waiting {
 		now := time.Since(start)
 		notePolled(now)
-		r.pacer.woke(now)
+		if processLoad.isBusy(now) {
+			r.pacer.woke(now)
+		} else { // a nap saves CPU time at the cost of latency
+			r.pacer = pacer{}
+		}
 	}
 	if r.waiting = !r.try(fd); r.waiting && r.pacer.naps() {
 		// Go's timers are unsuitable: the poller rounds them up to 1 ms, and wakes for each packet meanwhile.

@@ -36,6 +36,9 @@ func (s *Splitter) Begin(b []byte) error {
 	return s.super(h, p)
 }
 
+// IsTCP reports whether the packet of the last Begin is a TCP super-packet.
+func (s *Splitter) IsTCP() bool { return s.protocol == protocolTCP }
+
 // finishChecksum replaces the pseudo header sum at b[field:] with the final checksum. The rest argument is the sum of the data
 // that follows b in the packet.
 func finishChecksum(b []byte, field int, rest uint64) {

@@ -21,6 +21,10 @@ const (
 	udpOffloads = unix.TUN_F_USO4 | unix.TUN_F_USO6 // since Linux 6.2
 )
 
+// queueLength is how many packets each queue holds. During a flood, the default of 500 is used up in less than a millisecond without
+// a read, and then the packets of all devices are lost.
+const queueLength = 4096
+
 // queueSet holds the queues of an interface. Once a packet of a flow has been written to a queue, the kernel delivers that
 // flow's packets to the same queue. Other packets may arrive on any queue.
 type queueSet struct {

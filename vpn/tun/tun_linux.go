@@ -141,6 +141,9 @@ func (t *Kernel) open(c Config, ns *namespace, others []gatewayLink, inherited [
 	if err := netlink.LinkSetMTU(t.link, c.MTU); err != nil {
 		return fmt.Errorf("set MTU of %s: %w", name, err)
 	}
+	if err := netlink.LinkSetTxQLen(t.link, queueLength); err != nil {
+		return fmt.Errorf("set queue length of %s: %w", name, err)
+	}
 	c.Name = name
 	t.want = c
 	if c.family(netip.Addr.Is6) && !ipv6Enabled(name) {

@@ -26,6 +26,7 @@ type receiver struct {
 	reader  *poll.Reader
 	want, n int
 	errno   syscall.Errno
+	backlog backlog
 }
 
 // mmsghdr is struct mmsghdr (linux/socket.h).
@@ -54,6 +55,7 @@ func (r *receiver) recvmmsg(fd uintptr) (packets, bytes int, ok bool) {
 	if r.errno != 0 {
 		return 0, 0, r.errno != unix.EAGAIN
 	}
+	r.backlog.update(fd, r.n == r.want)
 	for i := range r.n {
 		bytes += int(r.messages[i].n)
 	}

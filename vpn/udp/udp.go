@@ -15,6 +15,8 @@ type SegmentBind interface {
 type Socket interface {
 	// Receive fills buffers and returns how many it filled. It returns the same errors as a conn.ReceiveFunc.
 	Receive([]Segments) (int, error)
+	// Congested reports whether the last Receive left so many datagrams waiting that the socket's buffer may soon overflow.
+	Congested() bool
 }
 
 // Segments is a buffer with consecutive datagrams from one sender.

@@ -1,0 +1,108 @@
+package vpn
+
+import "gatemesh/vpn/udp"
+
+// Packets wait for a goroutine in a queue of the kernel, which knows nothing of devices: a full queue drops the packets of all
+// devices alike. So a goroutine keeps its queue from filling up. While the queue is congested, the goroutine drops the packets of the
+// devices that it has served most, before the cipher and the write. Dropping is several times as fast as serving. The effect is that
+// of a queue for each device with drops from the longest queue, but no packet is copied or reordered.
+
+const (
+	fairWindow    = 1 << 14         // packets after which all counts are halved
+	minHeavy      = fairWindow / 64 // a device with a lower count loses nothing
+	calmWindows   = 4               // windows without congestion after which the counting stops
+	standingQueue = 512             // packets read from a TUN queue without a pause, after which the queue counts as congested
+)
+
+// fairness decides which packets one goroutine drops under overload. It counts packets only during and shortly after congestion.
+// The zero value drops nothing.
+//
+// Only authentic, fresh messages count for a device. All other packets count together, like one more device whose packets are never
+// dropped here: forgeries, replays, handshakes, and the traffic of trunks and proxies. If those packets cause the congestion, no device
+// is throttled for it.
+type fairness struct {
+	congested bool
+	counts    map[*peer]int // packets served recently; nil: not counting
+	others    int           // recent packets of no device
+	top       int           // the greatest of counts and others
+	assigned  int           // packets of the current batch that were served or dropped for a device
+	packets   int           // packets in the current window
+	calm      int           // windows since the last congestion
+}
+
+// setCongested records the state of the queue before a batch.
+func (f *fairness) setCongested(congested bool) {
+	if f.congested = congested; !congested {
+		return
+	}
+	if f.calm = 0; f.counts == nil {
+		f.counts = map[*peer]int{}
+	}
+}
+
+// throttles reports whether p's packets are to be dropped now.
+func (f *fairness) throttles(p *peer) bool {
+	return f.congested && f.counts[p] >= max(minHeavy, f.top*3/4)
+}
+
+// served records n packets of p that were not dropped.
+func (f *fairness) served(p *peer, n int) {
+	if f.counts != nil && p.trunk == nil {
+		count := f.counts[p] + n
+		f.counts[p], f.top, f.assigned = count, max(f.top, count), f.assigned+n
+	}
+}
+
+// dropped records n packets that were dropped because their device is throttled.
+func (f *fairness) dropped(n int) { f.assigned += n }
+
+// endBatch ends a batch of n packets of any kind.
+func (f *fairness) endBatch(n int) {
+	if f.counts == nil {
+		return
+	}
+	f.others += n - f.assigned
+	f.top, f.assigned = max(f.top, f.others), 0
+	if f.packets += n; f.packets < fairWindow {
+		return
+	}
+	if f.calm++; f.calm > calmWindows {
+		*f = fairness{}
+		return
+	}
+	f.packets, f.others, f.top = 0, f.others/2, f.top/2
+	for p, count := range f.counts {
+		if f.counts[p] = count / 2; count < 2 {
+			delete(f.counts, p)
+		}
+	}
+}
+
+// costOf returns the number of packets that a received datagram counts as. Otherwise a few forgeries of 64 KB could cause congestion
+// for which a device is throttled.
+func costOf(size int) int { return 1 + size/2048 }
+
+// costOfSegments is the sum of costOf over the datagrams of a buffer.
+func costOfSegments(s *udp.Segments) int {
+	if s.N <= s.Size {
+		return costOf(s.N)
+	}
+	return s.N/s.Size*costOf(s.Size) + min(s.N%s.Size, costOf(s.N%s.Size))
+}
+
+// throttles reports whether a message with the receiver index of kp is to be dropped unopened. A message that may confirm new keys is
+// never dropped, nor is a message whose index belongs to more than one keypair.
+func (r *receiver) throttles(kp *keypair) bool {
+	return r.fair.throttles(kp.peer) && kp.confirmed.Load() && kp.nextSameIndex() == nil
+}
+
+// admit reports whether a run of n packets for p is to be sent, and counts the run.
+func (t *transmitter) admit(p *peer, n int) bool {
+	if t.fair.throttles(p) {
+		t.fair.dropped(n)
+		t.g.count.throttled.Add(uint64(n))
+		return false
+	}
+	t.fair.served(p, n)
+	return true
+}
