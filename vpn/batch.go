@@ -128,7 +128,7 @@ func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<-
 	t := &superTransmitter{transmitter: transmitter{g: g, team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
 	pause := backoff{log: g.cfg.Log}
 	for {
-		n, err := q.ReadSuper(in, len(t.sizes) == 0)
+		n, err := q.ReadSuper(in, len(t.sizes) == 0 && t.backlog.packets == 0)
 		switch {
 		case err != nil:
 			t.flush()
@@ -136,7 +136,7 @@ func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<-
 				return err
 			}
 		case n == 0:
-			t.standing = 0
+			t.backlog = backlog{}
 			t.flush()
 		default:
 			pause.succeeded()
@@ -154,7 +154,7 @@ type superTransmitter struct {
 	packets  [][]byte
 	sizes    []int
 	began    time.Duration // when the first packet was read
-	standing int           // packets read since the queue was last empty, except pieces of TCP super-packets; at most standingQueue
+	backlog  backlog
 }
 
 // take splits a super-packet, which starts with its vnet header, and collects the pieces.
@@ -163,11 +163,10 @@ func (t *superTransmitter) take(b []byte) {
 		t.g.count.badPacket.Add(1)
 		return
 	}
-	counts := !t.splitter.IsTCP() // TCP's windows fill few places of the queue, and would suffer from a burst of drops
+	if t.throttles(b[tun.VnetSize:]) {
+		return
+	}
 	for n := t.splitter.Size(); n > 0; n = t.splitter.Size() {
-		if counts && t.standing < standingQueue {
-			t.standing++
-		}
 		room := headerSize + padded(n, t.g.cfg.MTU) + tagSize
 		if t.used+room > len(t.buffer) || len(t.sizes) == maxSealed {
 			t.flush()
@@ -187,7 +186,6 @@ func (t *superTransmitter) flush() {
 	if t.used == 0 {
 		return
 	}
-	t.fair.setCongested(t.standing == standingQueue)
 	t.sendBatch(t.packets, t.sizes, t.g.now())
 	t.team.worked(t.began, t.g.now())
 	t.packets, t.sizes, t.used = t.packets[:0], t.sizes[:0], 0

@@ -1,6 +1,9 @@
 package vpn
 
-import "gatemesh/vpn/udp"
+import (
+	"gatemesh/vpn/tun"
+	"gatemesh/vpn/udp"
+)
 
 // Packets wait for a goroutine in a queue of the kernel, which knows nothing of devices: a full queue drops the packets of all
 // devices alike. So a goroutine keeps its queue from filling up. While the queue is congested, the goroutine drops the packets of the
@@ -40,7 +43,7 @@ func (f *fairness) setCongested(congested bool) {
 	}
 }
 
-// throttles reports whether p's packets are to be dropped now.
+// throttles reports whether p's packets are to be dropped now. p may be nil.
 func (f *fairness) throttles(p *peer) bool {
 	return f.congested && f.counts[p] >= max(minHeavy, f.top*3/4)
 }
@@ -96,13 +99,31 @@ func (r *receiver) throttles(kp *keypair) bool {
 	return r.fair.throttles(kp.peer) && kp.confirmed.Load() && kp.nextSameIndex() == nil
 }
 
-// admit reports whether a run of n packets for p is to be sent, and counts the run.
-func (t *transmitter) admit(p *peer, n int) bool {
-	if t.fair.throttles(p) {
-		t.fair.dropped(n)
-		t.g.count.throttled.Add(uint64(n))
+// backlog is the state with which a superTransmitter recognises congestion. The length of a TUN queue cannot be read, so the queue
+// counts as congested from the time that it has delivered standingQueue packets without becoming empty, until it is empty.
+type backlog struct {
+	packets int // since the queue was last empty; at most standingQueue
+	drops   int // reads that were dropped since the last flush for that reason
+}
+
+// throttles counts the super-packet that the splitter has begun, and reports whether it is to be dropped unsplit.
+func (t *superTransmitter) throttles(packet []byte) bool {
+	b, n := &t.backlog, t.splitter.Count()
+	if !t.splitter.IsTCP() { // a TCP window takes few places in the queue, and TCP would suffer from a burst of drops
+		b.packets = min(b.packets+n, standingQueue)
+	}
+	if t.fair.setCongested(b.packets == standingQueue); !t.fair.congested {
 		return false
 	}
-	t.fair.served(p, n)
+	if _, _, dst, ok := tun.ParseIP(packet); !ok || !t.fair.throttles(t.g.allowed.lookup(dst)) {
+		return false
+	}
+	t.g.count.throttled.Add(uint64(n))
+	t.fair.dropped(n)
+	t.fair.endBatch(n)
+	if b.drops++; b.drops == maxSealed { // the packets of other devices must not wait for the end of the flood
+		b.drops = 0
+		t.flush()
+	}
 	return true
 }

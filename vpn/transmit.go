@@ -92,9 +92,7 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Duration) {
 	switch h.kind {
 	case toPeer:
-		if !t.admit(h.peer, len(buffers)) {
-			return
-		}
+		t.fair.served(h.peer, len(buffers))
 		if t.g.mtuOf(h.peer) < t.g.cfg.MTU {
 			t.fitMTU(h.peer, buffers, sizes, now)
 		}

@@ -25,7 +25,8 @@ const (
 	lateReply          = 500 * time.Millisecond // a reply that comes this long after the last ping is lost
 	floodSize          = 128                    // of the IP packets of a flood
 	floodBurst         = 64                     // packets per system call, and flows
-	floodPort          = 9                      // nothing listens there
+	floodPort          = 9                      // at the gateway's host
+	firstSourcePort    = 30000                  // at the flooding device
 )
 
 // flood is a kind of flood. Its sender uses a whole core, as the gateway does.
@@ -259,13 +260,17 @@ func (d connectedDevice) flood(f flood, inner netip.Addr, length time.Duration) 
 	var packets [floodBurst][]byte // of different flows, so that a gateway cannot merge them
 	for i := range packets {
 		udp := make([]byte, floodSize-20)
-		udp[0], udp[1], udp[3], udp[5] = 0x80, byte(i), floodPort, byte(len(udp))
+		binary.BigEndian.PutUint16(udp, uint16(firstSourcePort+i))
+		udp[3], udp[5] = floodPort, byte(len(udp))
 		packets[i] = vpntest.Packet(d.Address, inner, unix.IPPROTO_UDP, udp)
 	}
 	conn, to, size := d.conn, d.To, vpntest.SealedSize(floodSize)
 	if f.Down {
-		to, size = netip.AddrPortFrom(d.Address, floodPort), floodSize-20-8
-		if conn, err = listenIn(gatewayNS); err != nil {
+		to, size = netip.AddrPortFrom(d.Address, firstSourcePort), floodSize-20-8
+		if _, err := d.conn.WriteToUDPAddrPort(d.session.Seal(nil, packets[0]), d.To); err != nil { // the flood passes as the reply
+			return got, err
+		}
+		if conn, err = listenIn(gatewayNS, netip.AddrPortFrom(inner, floodPort)); err != nil {
 			return got, err
 		}
 	}
@@ -288,7 +293,7 @@ func (d connectedDevice) flood(f flood, inner netip.Addr, length time.Duration) 
 }
 
 // listenIn opens a UDP socket in a network namespace. The calling thread stays in that namespace.
-func listenIn(ns string) (*net.UDPConn, error) {
+func listenIn(ns string, addr netip.AddrPort) (*net.UDPConn, error) {
 	f, err := os.Open("/run/netns/" + ns)
 	if err != nil {
 		return nil, err
@@ -298,5 +303,5 @@ func listenIn(ns string) (*net.UDPConn, error) {
 	if err := unix.Setns(int(f.Fd()), unix.CLONE_NEWNET); err != nil {
 		return nil, fmt.Errorf("enter namespace %s: %w", ns, err)
 	}
-	return net.ListenUDP("udp4", nil)
+	return net.ListenUDP("udp4", net.UDPAddrFromAddrPort(addr))
 }

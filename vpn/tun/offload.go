@@ -36,6 +36,14 @@ func (s *Splitter) Begin(b []byte) error {
 	return s.super(h, p)
 }
 
+// Count returns the number of packets that the packet of the last Begin is split into.
+func (s *Splitter) Count() int {
+	if s.protocol == 0 {
+		return 1
+	}
+	return max(1, (len(s.packet)-s.headers+s.gso-1)/s.gso)
+}
+
 // IsTCP reports whether the packet of the last Begin is a TCP super-packet.
 func (s *Splitter) IsTCP() bool { return s.protocol == protocolTCP }
 
