@@ -132,9 +132,10 @@ func (l *lab) segmentBursts(g *gateway, down bool) (restore func() error, err er
 // merged there, so the estimate leaves out the headers that merging saves.
 func (g *gateway) carried(down bool) (float64, error) {
 	const received, sent = 0, 8 // columns of /proc/net/dev: bytes, followed by packets
-	column, headers, payload := received, 20+8, floodSize-20-8
+	const ethernetHeader = 14
+	column, headers, payload := received, udpHeaders, floodSize-udpHeaders
 	if down {
-		column, headers, payload = sent, 14+20+8, vpntest.SealedSize(floodSize)
+		column, headers, payload = sent, ethernetHeader+udpHeaders, vpntest.SealedSize(floodSize)
 	}
 	_, fields, err := g.counters(down)
 	if err != nil {
@@ -161,12 +162,6 @@ func (g *gateway) counters(outer bool) (name string, fields []string, err error)
 	return "", nil, errors.New("an interface of the gateway is missing")
 }
 
-// connectedDevice is a simulated device with a session.
-type connectedDevice struct {
-	player
-	session *vpntest.Session
-}
-
 // prepareFlood connects the devices of a job, and returns one phase for each flood that they take part in.
 func prepareFlood(j job) (phases []func() (outcome, error), err error) {
 	devices := make([]connectedDevice, len(j.Devices))
@@ -190,24 +185,8 @@ func connectDevice(d playedDevice, port int, server [32]byte) (c connectedDevice
 	if err != nil {
 		return c, err
 	}
-	initiator, err := vpntest.NewInitiator(d.Private, server)
-	if err != nil {
-		return c, err
-	}
-	initiation, handshake, err := initiator.Initiate(uint32(os.Getpid()), time.Now())
-	if err != nil {
-		return c, err
-	}
-	_, err = conn.WriteToUDPAddrPort(initiation, d.To)
-	err = errors.Join(err, conn.SetReadDeadline(time.Now().Add(retryAfter)))
 	c.player = player{d, conn}
-	for buf := make([]byte, 256); err == nil && c.session == nil; {
-		var n int
-		if n, err = conn.Read(buf); n == vpntest.ResponseSize {
-			c.session = handshake.Finish(buf[:n])
-		}
-	}
-	if err != nil {
+	if err := c.handshake(server, uint32(os.Getpid())); err != nil {
 		return c, err
 	}
 	_, err = conn.WriteToUDPAddrPort(c.session.Seal(nil, nil), d.To)
@@ -259,14 +238,11 @@ func (d connectedDevice) replies(begin time.Time, count int, length time.Duratio
 func (d connectedDevice) flood(f flood, inner netip.Addr, length time.Duration) (got outcome, err error) {
 	var packets [floodBurst][]byte // of different flows, so that a gateway cannot merge them
 	for i := range packets {
-		udp := make([]byte, floodSize-20)
-		binary.BigEndian.PutUint16(udp, uint16(firstSourcePort+i))
-		udp[3], udp[5] = floodPort, byte(len(udp))
-		packets[i] = vpntest.Packet(d.Address, inner, unix.IPPROTO_UDP, udp)
+		packets[i] = udpPacket(netip.AddrPortFrom(d.Address, uint16(firstSourcePort+i)), netip.AddrPortFrom(inner, floodPort), floodSize)
 	}
 	conn, to, size := d.conn, d.To, vpntest.SealedSize(floodSize)
 	if f.Down {
-		to, size = netip.AddrPortFrom(d.Address, firstSourcePort), floodSize-20-8
+		to, size = netip.AddrPortFrom(d.Address, firstSourcePort), floodSize-udpHeaders
 		if _, err := d.conn.WriteToUDPAddrPort(d.session.Seal(nil, packets[0]), d.To); err != nil { // the flood passes as the reply
 			return got, err
 		}
@@ -274,13 +250,7 @@ func (d connectedDevice) flood(f flood, inner netip.Addr, length time.Duration) 
 			return got, err
 		}
 	}
-	raw, err := conn.SyscallConn()
-	if err != nil {
-		return got, err
-	}
-	if e := raw.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_UDP, unix.UDP_SEGMENT, size) }); e != nil {
-		return got, e
-	}
+	err = control(conn, func(fd int) error { return unix.SetsockoptInt(fd, unix.SOL_UDP, unix.UDP_SEGMENT, size) })
 	begin, burst := time.Now(), make([]byte, floodBurst*size)
 	for ; err == nil && time.Since(begin) < length; got.Done += floodBurst {
 		for i := 0; i < floodBurst && !f.Down; i++ {
