@@ -21,8 +21,8 @@ const (
 	kernelPlaces = 4096
 )
 
-// sender is a source of packets from or to one device.
-type sender struct {
+// trafficSource sends packets from or to one device.
+type trafficSource struct {
 	load   float64 // multiple of what the goroutine can serve
 	forged bool    // its messages have the receiver index of the first sender, but are not authentic
 
@@ -36,16 +36,16 @@ type sender struct {
 type kernelQueue struct {
 	tun.Queue
 	g       *Gateway
-	senders []*sender
+	senders []*trafficSource
 	random  *rand.Rand
-	waiting []*sender
+	waiting []*trafficSource
 	reads   int
 	idle    int
 	now     int
 }
 
 // next returns the sender of the next packet. It returns nil if the queue is empty and wait is false, or if the simulation has ended.
-func (q *kernelQueue) next(wait bool) *sender {
+func (q *kernelQueue) next(wait bool) *trafficSource {
 	for {
 		c := &q.g.count
 		for end := q.idle + q.reads + (serveTime-1)*int(c.rxPackets.Load()+c.txPackets.Load()+c.forged.Load()); q.now < min(end, overloadTime); q.now++ {
@@ -103,7 +103,7 @@ func (q *kernelQueue) ReadSuper(b []byte, wait bool) (int, error) {
 }
 
 // overload runs the loop of one socket, or of one TUN queue, until it has handled the senders' packets.
-func overload(t *testing.T, down bool, senders []*sender) Stats {
+func overload(t *testing.T, down bool, senders []*trafficSource) Stats {
 	g := idle(t)
 	discardEdges(g)
 	for i, s := range senders {
@@ -123,13 +123,13 @@ func overload(t *testing.T, down bool, senders []*sender) Stats {
 }
 
 // served returns the number of the sender's packets that the gateway has passed on.
-func (s *sender) served() int {
+func (s *trafficSource) served() int {
 	return int(s.peer.rxBytes.Load()+s.peer.txBytes.Load()) / vpntest.SealedSize(len(s.packet))
 }
 
-func equalSenders(n int, load float64) (senders []*sender) {
+func equalSenders(n int, load float64) (senders []*trafficSource) {
 	for range n {
-		senders = append(senders, &sender{load: load})
+		senders = append(senders, &trafficSource{load: load})
 	}
 	return senders
 }
@@ -137,7 +137,7 @@ func equalSenders(n int, load float64) (senders []*sender) {
 func TestFloodCostsOtherDevicesNothing(t *testing.T) {
 	for name, down := range map[string]bool{"from a device": false, "to a device": true} {
 		for _, flooders := range []int{1, 3} {
-			floods, others := equalSenders(flooders, 3/float64(flooders)), append(equalSenders(20, 0.002), &sender{load: 0.04})
+			floods, others := equalSenders(flooders, 3/float64(flooders)), append(equalSenders(20, 0.002), &trafficSource{load: 0.04})
 			overload(t, down, slices.Concat(floods, others))
 			for _, s := range others {
 				if s.served() != s.sent {
@@ -154,8 +154,8 @@ func TestFloodCostsOtherDevicesNothing(t *testing.T) {
 }
 
 func TestForgeriesThrottleNoDevice(t *testing.T) {
-	victim := &sender{load: 0.5}
-	stats := overload(t, false, []*sender{victim, {load: 2, forged: true}})
+	victim := &trafficSource{load: 0.5}
+	stats := overload(t, false, []*trafficSource{victim, {load: 2, forged: true}})
 	if stats.Throttled != 0 || victim.lost == 0 || victim.served() < 4*minHeavy {
 		t.Errorf("%d packets throttled; the device has %d served and %d lost in the kernel", stats.Throttled, victim.served(), victim.lost)
 	}
@@ -171,8 +171,8 @@ func TestEqualDevicesAreNotThrottled(t *testing.T) {
 
 func TestBusyDeviceLosesNothingWithoutCongestion(t *testing.T) {
 	for _, down := range []bool{false, true} {
-		s := &sender{load: 0.8}
-		if overload(t, down, []*sender{s}); s.served() != s.sent {
+		s := &trafficSource{load: 0.8}
+		if overload(t, down, []*trafficSource{s}); s.served() != s.sent {
 			t.Errorf("down %v: %d of %d packets were served", down, s.served(), s.sent)
 		}
 	}
