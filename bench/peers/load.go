@@ -42,9 +42,9 @@ type backup struct {
 type outcome struct {
 	Done, Cookies int       // number of initiations answered with a response, and with a cookie
 	Seconds       float64   // of the phase
-	Waits         []float64 // power cut only: seconds from each device's scheduled start to its first ping reply; 5 on timeout
+	Waits         []float64 // power cut: seconds from each device's scheduled start to its first ping reply; 5 on timeout. See also pingAll
 
-	Sent, Delivered int // fleet only: packets
+	Sent, Delivered int // fleet and flood only: packets
 }
 
 // loadChild is a process of this program in the client's namespace.

@@ -46,7 +46,7 @@ type counts struct{ responses, cookies atomic.Int64 }
 func preparePhases(j job) (phases []func() (outcome, error), err error) {
 	debug.SetGCPercent(400) // the player shares the machine with what it measures
 	if j.Flood != nil {
-		return prepareFlood(j)
+		return floodPhases(j)
 	}
 	players := make([]player, len(j.Devices))
 	for i, d := range j.Devices {
