@@ -103,7 +103,7 @@ func (r *receiver) throttles(kp *keypair) bool {
 // counts as congested from the time that it has delivered standingQueue packets without becoming empty, until it is empty.
 type backlog struct {
 	packets int // since the queue was last empty; at most standingQueue
-	drops   int // reads that were dropped since the last flush for that reason
+	drops   int // dropped reads; every maxSealed-th flushes the collected packets
 }
 
 // throttles counts the super-packet that the splitter has begun, and reports whether it is to be dropped unsplit.

@@ -75,7 +75,8 @@ const (
 // batch. The pacer measures a fixed number of wake-ups at a time, called a round. It starts the naps after a round in which packets
 // arrived at short intervals, but each wake-up read only a few of them. The naps continue as long as they produce batches and the
 // stream keeps its rate. If the sender waits for replies, naps slow the stream down. The pacer then backs off, and each such failure
-// makes the backoff four times as long. The zero value is ready to use.
+// makes the backoff four times as long. The zero value is ready to use. A Reader uses its pacer only while the process is short of CPU
+// time; see load.
 type pacer struct {
 	wokeAt time.Duration
 	bytes  int // bytes read since wokeAt

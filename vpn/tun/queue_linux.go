@@ -21,7 +21,7 @@ const (
 	udpOffloads = unix.TUN_F_USO4 | unix.TUN_F_USO6 // since Linux 6.2
 )
 
-// queueLength is how many packets each queue holds. During a flood, the default of 500 is used up in less than a millisecond without
+// queueLength is how many packets each queue holds. During a flood, the default of 500 fills up within a few milliseconds without
 // a read, and then the packets of all devices are lost.
 const queueLength = 4096
 

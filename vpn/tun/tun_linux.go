@@ -142,7 +142,7 @@ func (t *Kernel) open(c Config, ns *namespace, others []gatewayLink, inherited [
 		return fmt.Errorf("set MTU of %s: %w", name, err)
 	}
 	if err := netlink.LinkSetTxQLen(t.link, queueLength); err != nil {
-		return fmt.Errorf("set queue length of %s: %w", name, err)
+		c.Log.Warn("the queue of the interface stays short: a flood towards one device may cost others packets", "interface", name, "error", err)
 	}
 	c.Name = name
 	t.want = c
