@@ -88,6 +88,7 @@ func (g *Gateway) receiveSegments(ctx context.Context, socket udp.Socket, out *t
 		}
 		pause.succeeded()
 		now := g.now()
+		r.fair.setCongested(socket.Congested())
 		r.receiveBatch(t, batch[:n], now)
 		t.worked(now, g.now())
 	}
@@ -95,10 +96,12 @@ func (g *Gateway) receiveSegments(ctx context.Context, socket udp.Socket, out *t
 
 // receiveBatch handles the buffers of one read.
 func (r *receiver) receiveBatch(t *team, batch []udp.Segments, now time.Duration) {
-	bytes := 0
+	bytes, cost := 0, 0
 	for i := range batch {
-		bytes += batch[i].N
+		s := &batch[i]
+		bytes, cost = bytes+s.N, cost+costOfSegments(s)
 	}
+	defer r.fair.endBatch(cost)
 	if t.shares() && bytes >= minShared {
 		r.receiveShared(t, batch, now)
 		return
@@ -126,7 +129,7 @@ func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<-
 	t.outbox.bind, _ = g.cfg.Bind.(udp.BatchBind)
 	pause := backoff{log: g.cfg.Log}
 	for {
-		n, err := q.ReadSuper(in, len(t.sizes) == 0)
+		n, err := q.ReadSuper(in, len(t.sizes) == 0 && t.backlog.packets == 0)
 		switch {
 		case err != nil:
 			t.flush()
@@ -134,6 +137,7 @@ func (g *Gateway) transmitSupers(ctx context.Context, q tun.Queue, offers chan<-
 				return err
 			}
 		case n == 0:
+			t.backlog = backlog{}
 			t.flush()
 		default:
 			pause.succeeded()
@@ -151,12 +155,16 @@ type superTransmitter struct {
 	packets  [][]byte
 	sizes    []int
 	began    time.Duration // when the first packet was read
+	backlog  backlog
 }
 
 // take splits a super-packet, which starts with its vnet header, and collects the pieces.
 func (t *superTransmitter) take(b []byte) {
 	if t.splitter.Begin(b) != nil {
 		t.g.count.badPacket.Add(1)
+		return
+	}
+	if t.throttles(b[tun.VnetSize:]) {
 		return
 	}
 	for n := t.splitter.Size(); n > 0; n = t.splitter.Size() {
@@ -375,7 +383,7 @@ func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 	}
 	index := le.Uint32(b[4:])
 	kp, p := g.indices.get(index), t.next(false)
-	if p == nil || kp == nil || kp.nextSameIndex() != nil || kp.expired(now) {
+	if p == nil || kp == nil || kp.nextSameIndex() != nil || kp.expired(now) || r.throttles(kp) {
 		return nil
 	}
 	for len(b) > 0 {

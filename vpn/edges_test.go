@@ -42,6 +42,8 @@ type mergingSocket struct {
 	endpoints []conn.Endpoint
 }
 
+func (s *mergingSocket) Congested() bool { return false }
+
 func (s *mergingSocket) Receive(batch []udp.Segments) (int, error) {
 	batch = batch[:slices.IndexFunc(batch, func(b udp.Segments) bool { return b.Buffer == nil })]
 	n, err := s.from(s.buffers[:min(len(s.buffers), len(batch))], s.sizes, s.endpoints)

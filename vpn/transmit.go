@@ -23,6 +23,7 @@ type transmitter struct {
 	g    *Gateway
 	out  [][]byte // sealed messages of the current run
 	team team
+	fair fairness
 	unreachables
 
 	outbox outbox
@@ -85,6 +86,7 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 		}
 	}
 	t.sendHop(next, buffers[begin:], sizes[begin:], now)
+	t.fair.endBatch(len(buffers))
 	t.writeUnreachables()
 	t.flushOutbox(now)
 }
@@ -93,6 +95,7 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Duration) {
 	switch h.kind {
 	case toPeer:
+		t.fair.served(h.peer, len(buffers))
 		if t.g.mtuOf(h.peer) < t.g.cfg.MTU {
 			t.fitMTU(h.peer, buffers, sizes, now)
 		}

@@ -29,4 +29,7 @@
 // counts when it reaches the socket of the server or device. On a veth pair the sender runs the receiver's network stack. So the
 // gateway's CPU time includes the kernel's work from the gateway's write to the final socket, but not the work before the gateway's
 // read. Forwarding, NAT and firewall rules therefore count in an upload, and not in a download.
+//
+// In the part "flood", one device floods that server with small UDP packets, or is flooded by the server, while 50 other devices ping
+// the gateway every 10 ms. The gateway is pinned. The part "delay" is a short form of "traffic", with only the round trips.
 package main

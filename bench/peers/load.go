@@ -24,6 +24,7 @@ type job struct {
 	Inner   netip.Addr     // of the gateway, in the tunnel
 	Phases  []int          // number of handshakes in each phase, round-robin over the devices; if empty, one power cut is run
 	Fleet   []fleetLoad    // if not empty, the devices connect at once, and each load is a phase
+	Flood   *floodJob      // if not nil, it replaces Phases
 }
 
 type playedDevice struct {
@@ -41,9 +42,9 @@ type backup struct {
 type outcome struct {
 	Done, Cookies int       // number of initiations answered with a response, and with a cookie
 	Seconds       float64   // of the phase
-	Waits         []float64 // power cut only: seconds from each device's scheduled start to its first ping reply; 5 on timeout
+	Waits         []float64 // power cut: seconds from each device's scheduled start to its first ping reply; 5 on timeout. See also pingAll
 
-	Sent, Delivered int // fleet only: packets
+	Sent, Delivered int // fleet and flood only: packets
 }
 
 // loadChild is a process of this program in the client's namespace.

@@ -56,7 +56,8 @@ func parse() (o options) {
 	program := flag.String("program", "", "the gatemesh `program` to measure, instead of building this repository")
 	wireguard := flag.String("wireguard-go", "", "the wireguard-go `program`, instead of building it")
 	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
-	flag.StringVar(&o.parts, "parts", "traffic,unmerged,fleet,handshakes,powercut", "what to measure; the name of a power cut or a fleet's load is a part, too")
+	flag.StringVar(&o.parts, "parts", "traffic,unmerged,fleet,flood,handshakes,powercut",
+		"what to measure; the name of a power cut or a fleet's load is a part, too, and so is delay: the round trips of traffic")
 	flag.IntVar(&o.rounds, "rounds", 6, "rounds; an even number balances the order")
 	flag.IntVar(&o.seconds, "seconds", 3, "length of one iperf3 run, and of one load of the fleet")
 	flag.IntVar(&o.handshakes, "handshakes", 5000, "handshakes of one run, beside the first one of each device")
@@ -122,7 +123,7 @@ func run(ctx context.Context, o options) (err error) {
 // failure on a busy machine could waste an hour of measurements.
 func (l *lab) round(c candidate, round int, o options, r *result) {
 	add := func(metric string, value float64) { r.add(c.name, metric, round, value) }
-	if strings.Contains(o.parts, "traffic") {
+	if strings.Contains(o.parts, "traffic") || strings.Contains(o.parts, "delay") {
 		if err := l.traffic(c, o, add); err != nil {
 			r.failed(c.name, round, fmt.Errorf("traffic: %w", err))
 		}
@@ -138,6 +139,11 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 	for _, core := range []int{gatewayCore, -1} {
 		if err := l.fleet(c, core, chosenLoads(o, core < 0), add); err != nil {
 			r.failed(c.name, round, fmt.Errorf("fleet: %w", err))
+		}
+	}
+	if strings.Contains(o.parts, "flood") {
+		if err := l.flood(c, o, add); err != nil {
+			r.failed(c.name, round, fmt.Errorf("flood: %w", err))
 		}
 	}
 	for _, cut := range powerCuts {

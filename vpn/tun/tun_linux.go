@@ -140,6 +140,9 @@ func (t *Kernel) open(c Config, ns *namespace, others []gatewayLink, inherited [
 	if err := netlink.LinkSetMTU(t.link, c.MTU); err != nil {
 		return fmt.Errorf("set MTU of %s: %w", name, err)
 	}
+	if err := netlink.LinkSetTxQLen(t.link, queueLength); err != nil {
+		c.Log.Warn("the queue of the interface stays short: a flood towards one device may cost others packets", "interface", name, "error", err)
+	}
 	c.Name = name
 	t.want = c
 	if c.family(netip.Addr.Is6) && !ipv6Enabled(name) {
