@@ -22,12 +22,14 @@ import (
 const (
 	linkPackets = 2048
 	linkBytes   = maxSendBuffer + 1<<20 // one connection alone cannot overflow the queue
+
+	minSegmentCost = 512 // bytes; see queueCost
 )
 
 // stackLink is the stack's network interface. It queues the packets for devices, and offers TCP segmentation offload.
 type stackLink struct {
 	*channel.Endpoint
-	queued atomic.Int64 // bytes
+	queued atomic.Int64 // sum of queueCost
 }
 
 func newStackLink(mtu int) *stackLink {
@@ -45,9 +47,19 @@ func (l *stackLink) WritePackets(packets stack.PacketBufferList) (n int, err tcp
 		n, err = l.Endpoint.WritePackets(packets)
 	}
 	for _, p := range packets.AsSlice()[:n] {
-		l.queued.Add(int64(p.Size()))
+		l.queued.Add(queueCost(p))
 	}
 	return n, err
+}
+
+// queueCost returns how many bytes p counts against linkBytes. Small segments count as minSegmentCost each. Otherwise a device
+// with a tiny MSS could queue millions of segments, and the packets of all other devices would wait behind them.
+func queueCost(p *stack.PacketBuffer) int64 {
+	segments := 0
+	if mss := int(p.GSOOptions.MSS); mss > 0 {
+		segments = p.Data().Size() / mss
+	}
+	return int64(max(p.Size(), segments*minSegmentCost))
 }
 
 // linkReader is the state of Userspace.Read between calls.
@@ -72,7 +84,7 @@ func (u *Userspace) Read(bufs [][]byte, sizes []int, offset int) (n int, err err
 					return 0, os.ErrClosed
 				}
 			}
-			u.link.queued.Add(-int64(p.Size()))
+			u.link.queued.Add(-queueCost(p))
 			r.begin(p)
 		}
 		sizes[n] = r.next(bufs[n][offset:])

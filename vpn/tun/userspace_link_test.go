@@ -12,7 +12,9 @@ import (
 	"testing"
 	"time"
 
+	"gvisor.dev/gvisor/pkg/buffer"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
+	"gvisor.dev/gvisor/pkg/tcpip/stack"
 	"pgregory.net/rapid"
 )
 
@@ -245,5 +247,25 @@ func TestUserspaceQueueIsBounded(t *testing.T) {
 		for u.link.NumQueued() > 0 {
 			u.Read(bufs, sizes, 0)
 		}
+	}
+}
+
+// The queue is bounded in segments too, because the device chooses the MSS.
+func TestUserspaceQueueBoundsSmallSegments(t *testing.T) {
+	const size, mss = 8000, 8
+	l := newStackLink(DefaultMTU)
+	defer l.Close()
+	p := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithData(make([]byte, size))})
+	p.GSOOptions = stack.GSO{Type: stack.GSOTCPv4, NeedsCsum: true, MSS: mss}
+	var packets stack.PacketBufferList
+	packets.PushBack(p)
+	defer packets.DecRef()
+	for range 100 {
+		if _, err := l.WritePackets(packets); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if segments := l.NumQueued() * size / mss; segments == 0 || segments > 20_000 {
+		t.Errorf("%d segments are queued, want 1 to 20,000", segments)
 	}
 }
