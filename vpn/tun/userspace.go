@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/time/rate"
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
 	"gvisor.dev/gvisor/pkg/tcpip"
@@ -70,7 +71,8 @@ type UserspaceConfig struct {
 	// buffers. 0 means no limit.
 	Memory int64
 
-	// Log receives failed connections at level Debug, and one warning if the host permits no echo requests. nil: none.
+	// Log receives failed connections at level Debug, one warning if the host permits no echo requests, and at most one warning
+	// an hour while connections are refused at their limit. nil: none.
 	Log *slog.Logger
 }
 
@@ -98,6 +100,7 @@ type Userspace struct {
 	buffers               *bufferPool
 	udp, echo             *translator
 	warnOfEcho            sync.Once
+	warnOfLimit           rate.Sometimes
 
 	stack    *stack.Stack
 	link     *stackLink
@@ -176,6 +179,7 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 
 func (u *Userspace) setLimits(branch func(netip.Addr) string, memory int64) {
 	u.dialTimeout, u.connIdle = dialTimeout, connIdle
+	u.warnOfLimit.Interval = time.Hour
 	conns := int(min(maxConns, memory/connMemory))
 	u.conns, u.dials = NewQuota(conns, min(connsEach, conns/2), branch), NewQuota(maxDials, dialsEach, branch)
 	u.buffers = newBufferPool(int(min(maxPool, memory/poolDivisor)), branch)

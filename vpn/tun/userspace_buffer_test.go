@@ -1,8 +1,11 @@
 package tun
 
 import (
+	"fmt"
+	"log/slog"
 	"net/netip"
 	"runtime"
+	"strings"
 	"testing"
 	"time"
 
@@ -171,5 +174,33 @@ func TestUserspaceFitsMemory(t *testing.T) {
 	defer u.Close()
 	if pool := u.buffers.units.all * bufferUnit; u.conns.all > 1024 || pool != 24<<20 {
 		t.Errorf("%d connections and a pool of %d bytes", u.conns.all, pool)
+	}
+}
+
+// A device cannot take all of the few connections that a small memory limit allows, and the log tells why it is refused.
+func TestUserspaceWarnsOfLimit(t *testing.T) {
+	var log strings.Builder
+	u, err := NewUserspace(UserspaceConfig{Memory: 256 * connMemory, Log: slog.New(slog.NewTextHandler(&log, nil))})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer u.Close()
+	limit := u.conns.all // lower than 256 if the process may open few files
+	reserve := func(device netip.Addr) bool {
+		release, endDial := u.reserve(device)
+		if release != nil {
+			endDial()
+			u.wg.Done()
+		}
+		return release != nil
+	}
+	for range limit {
+		reserve(device4)
+	}
+	if open := u.Stats().Open; limit > 256 || open == 0 || open > limit/2 || !reserve(device4.Next()) {
+		t.Errorf("one device has %d of %d connections, or another device was refused", open, limit)
+	}
+	if got := log.String(); strings.Count(got, "level=WARN") != 1 || !strings.Contains(got, fmt.Sprintf("limit=%d ", limit)) {
+		t.Errorf("want one warning with the limit, got %q", got)
 	}
 }

@@ -70,6 +70,9 @@ func (u *Userspace) connect(r *tcp.ForwarderRequest, destination netip.AddrPort)
 	return proxiedConn{device: gonet.NewTCPConn(&queue, endpoint), endpoint: endpoint, events: &queue, host: host, closing: new(atomic.Bool)}, nil
 }
 
+const connLimitHint = "one device gets only a share of the limit; if the limit is below 4096, raise the memory limit or `ulimit -Hn` " +
+	"and restart the gateway"
+
 // reserve takes one unit each from the connection and dial quotas, and increments u.wg. It returns the functions that release
 // the units, or nil functions if a limit is reached.
 func (u *Userspace) reserve(device netip.Addr) (release, endDial func()) {
@@ -83,6 +86,10 @@ func (u *Userspace) reserve(device netip.Addr) (release, endDial func()) {
 	}
 	if release = u.conns.Take(device); release == nil {
 		endDial()
+		u.warnOfLimit.Do(func() {
+			u.log.Warn("too many TCP connections through the userspace data plane", "device", device, "open", u.conns.inUse(),
+				"limit", u.conns.all, "hint", connLimitHint)
+		})
 		return nil, nil
 	}
 	u.wg.Add(1)
