@@ -56,7 +56,7 @@ func parse() (o options) {
 	program := flag.String("program", "", "the gatemesh `program` to measure, instead of building this repository")
 	wireguard := flag.String("wireguard-go", "", "the wireguard-go `program`, instead of building it")
 	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
-	flag.StringVar(&o.parts, "parts", "traffic,unmerged,fleet,flood,handshakes,powercut",
+	flag.StringVar(&o.parts, "parts", "traffic,userspace,unmerged,fleet,flood,handshakes,powercut",
 		"what to measure; the name of a power cut or a fleet's load is a part, too, and so is delay: the round trips of traffic")
 	flag.IntVar(&o.rounds, "rounds", 6, "rounds; an even number balances the order")
 	flag.IntVar(&o.seconds, "seconds", 3, "length of one iperf3 run, and of one load of the fleet")
