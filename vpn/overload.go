@@ -101,6 +101,9 @@ func (r *receiver) throttles(kp *keypair) bool {
 
 // backlog is the state with which a superTransmitter recognises congestion. The length of a TUN queue cannot be read, so the queue
 // counts as congested from the time that it has delivered standingQueue packets without becoming empty, until it is empty.
+//
+// The segments of TCP super-packets count negatively, and so are never dropped. A bulk transfer keeps the queue from becoming empty
+// although its window takes few places. The single packets in between must not add up to congestion, or the whole window would be lost.
 type backlog struct {
 	packets int // since the queue was last empty; at most standingQueue
 	drops   int // dropped reads; every maxSealed-th flushes the collected packets
@@ -109,7 +112,9 @@ type backlog struct {
 // throttles counts the super-packet that the splitter has begun, and reports whether it is to be dropped unsplit.
 func (t *superTransmitter) throttles(packet []byte) bool {
 	b, n := &t.backlog, t.splitter.Count()
-	if !t.splitter.IsTCP() { // a TCP window takes few places in the queue, and TCP would suffer from a burst of drops
+	if t.splitter.IsTCP() {
+		b.packets = max(b.packets-n, 0)
+	} else {
 		b.packets = min(b.packets+n, standingQueue)
 	}
 	if t.fair.setCongested(b.packets == standingQueue); !t.fair.congested {

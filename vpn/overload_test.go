@@ -2,6 +2,7 @@ package vpn
 
 import (
 	"context"
+	"encoding/binary"
 	"math/rand/v2"
 	"net"
 	"net/netip"
@@ -175,6 +176,44 @@ func TestBusyDeviceLosesNothingWithoutCongestion(t *testing.T) {
 		if overload(t, down, []*trafficSource{s}); s.served() != s.sent {
 			t.Errorf("down %v: %d of %d packets were served", down, s.served(), s.sent)
 		}
+	}
+}
+
+// A download that saturates the goroutine keeps the TUN queue from becoming empty, while single packets arrive in between.
+func TestBulkTCPIsNotThrottled(t *testing.T) {
+	g := idle(t)
+	discardEdges(g)
+	p, _ := live(t, g, heavyAddr)
+	tx := &superTransmitter{transmitter: transmitter{g: g}}
+	tx.fair.setCongested(true)
+	tx.fair.served(p, fairWindow)
+	throttles := func(b []byte) bool {
+		if err := tx.splitter.Begin(b); err != nil {
+			t.Fatal(err)
+		}
+		return tx.throttles(b[tun.VnetSize:])
+	}
+	single := append(make([]byte, tun.VnetSize), udpPacket("192.168.0.1", heavyAddr.String(), 7, 1, 4)...)
+	super := make([]byte, tun.VnetSize+20+20+4*1000)
+	super[1] = 1                  // TCP over IPv4
+	le.PutUint16(super[4:], 1000) // segment size
+	le.PutUint16(super[6:], 20)   // start of the TCP header
+	le.PutUint16(super[8:], 16)   // offset of the checksum
+	ip := super[tun.VnetSize:]
+	copy(ip, single[tun.VnetSize:][:20])
+	binary.BigEndian.PutUint16(ip[2:], uint16(len(ip)))
+	ip[9], ip[20+12] = 6, 5<<4 // protocol, and length of the TCP header
+
+	for i := range 2 * standingQueue {
+		if throttles(super) || throttles(single) {
+			t.Fatalf("the download was throttled after %d single packets", i)
+		}
+	}
+	for range standingQueue {
+		throttles(single)
+	}
+	if !throttles(single) || throttles(super) {
+		t.Error("a flood must lose its single packets, and no TCP super-packet")
 	}
 }
 
