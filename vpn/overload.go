@@ -21,8 +21,8 @@ const (
 // The zero value drops nothing.
 //
 // Only authentic, fresh messages count for a device. All other packets count together, like one more device whose packets are never
-// dropped here: forgeries, replays, handshakes, and the traffic of trunks and proxies. If those packets cause the congestion, no device
-// is throttled for it.
+// dropped here: forgeries, replays, handshakes, and the traffic of trunks and proxies. While those packets clearly outnumber a
+// device's packets, that device is not throttled.
 type fairness struct {
 	congested bool
 	counts    map[*peer]int // packets served recently; nil: not counting
