@@ -38,9 +38,9 @@ type backup struct {
 }
 
 type outcome struct {
-	Done, Cookies int       // number of initiations answered with a response, and with a cookie
+	Done, Cookies int       // number of first initiations answered with a response, and with a cookie
 	Seconds       float64   // of the phase
-	Waits         []float64 // power cut only: seconds from each device's scheduled start to its first ping reply; 5 on timeout
+	Waits         []float64 // power cut only: seconds from each device's scheduled start to its first ping reply; giveUpAfter if none came
 }
 
 // loadChild is a process of this program in the client's namespace.

@@ -19,7 +19,8 @@ import (
 
 const (
 	window       = 64               // concurrent handshakes: few enough that no gateway regards them as a flood
-	retryAfter   = 5 * time.Second  // how long a stock client waits for a response; a player gives up after this time
+	retryAfter   = 5 * time.Second  // how long a stock client waits for a response
+	giveUpAfter  = 4 * retryAfter   // after a power cut, a player retries for this long
 	timestampGap = time.Millisecond // between two initiations of one device
 	connectTime  = 2 * time.Second  // after a power cut, all devices start to connect within this time
 	pingInterval = time.Second
@@ -37,6 +38,7 @@ type preparedInitiation struct {
 	index      uint32
 	initiation []byte
 	handshake  *vpntest.Handshake
+	initiator  *vpntest.Initiator // creates retries
 }
 
 // counts accumulates the responses and cookies for an outcome while a phase runs.
@@ -56,9 +58,9 @@ func preparePhases(j job) (phases []func() (outcome, error), err error) {
 	now, made := time.Now(), 0
 	prepare := func(p player, server backup) preparedInitiation {
 		k := preparedInitiation{to: server.To, index: uint32(made)}
-		i, failed := vpntest.NewInitiator(p.Private, server.Public)
-		if failed == nil {
-			k.initiation, k.handshake, failed = i.Initiate(k.index, now.Add(time.Duration(made/len(players))*timestampGap))
+		var failed error
+		if k.initiator, failed = vpntest.NewInitiator(p.Private, server.Public); failed == nil {
+			k.initiation, k.handshake, failed = k.initiator.Initiate(k.index, now.Add(time.Duration(made/len(players))*timestampGap))
 		}
 		made, err = made+1, errors.Join(err, failed)
 		return k
@@ -104,22 +106,44 @@ func shake(players []player, prepared []preparedInitiation) (outcome, error) {
 	return outcome{Done: int(count.responses.Load()), Cookies: int(count.cookies.Load()), Seconds: time.Since(begin).Seconds()}, err
 }
 
+// bootTime returns when device i of n sends its first initiation, counted from the return of the power.
+func bootTime(i, n int) time.Duration { return connectTime * time.Duration(i) / time.Duration(n) }
+
 // bootAll starts the devices' handshakes at even intervals, without waiting for earlier handshakes to finish.
 func bootAll(players []player, prepared [][]preparedInitiation, inner netip.Addr) (outcome, error) {
 	var count counts
 	var group errgroup.Group
 	waits, begin := make([]float64, len(players)), time.Now()
 	for i, p := range players {
-		turn := begin.Add(connectTime * time.Duration(i) / time.Duration(len(players)))
+		turn := begin.Add(bootTime(i, len(players)))
 		time.Sleep(time.Until(turn))
 		group.Go(func() error {
-			took, err := p.connect(prepared[i], inner, turn, &count)
+			took, err := p.boot(prepared[i], inner, turn, &count)
 			waits[i] = took.Seconds()
 			return err
 		})
 	}
 	err := group.Wait()
 	return outcome{Done: int(count.responses.Load()), Cookies: int(count.cookies.Load()), Waits: waits}, err
+}
+
+// boot calls connect, and retries with new initiations every retryAfter until the device is served. It returns the time from begin
+// until a ping was answered, or giveUpAfter. A retry carries no cookie, and its responses are not counted.
+func (p player) boot(prepared []preparedInitiation, inner netip.Addr, begin time.Time, count *counts) (time.Duration, error) {
+	for waited := time.Duration(0); ; count = new(counts) {
+		took, err := p.connect(prepared, inner, begin.Add(waited), count)
+		if waited += min(took, retryAfter); err != nil || took < retryAfter || waited == giveUpAfter {
+			return waited, err
+		}
+		time.Sleep(time.Until(begin.Add(waited)))
+		for i := range prepared {
+			k := &prepared[i]
+			k.index += 1 << 24 // so that a late response is ignored
+			if k.initiation, k.handshake, err = k.initiator.Initiate(k.index, time.Now()); err != nil {
+				return 0, err
+			}
+		}
+	}
 }
 
 // connect sends the prepared initiations and confirms each response. The first initiation is for the cluster, and any others are for

@@ -22,6 +22,7 @@ var powerCuts = []powerCut{
 	{"cut at 3", 3, false},
 	{"cut at 1", 1, false}, // two thirds of the devices are steered to another gateway and use a proxy
 	{"cut with backups", 3, true},
+	{"usual cut", 1, true},
 }
 
 const (
@@ -53,7 +54,13 @@ func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float6
 	if err != nil {
 		return err
 	}
+	servedAt := make([]float64, n) // seconds since the power came back
+	for i, wait := range got.Waits {
+		servedAt[i] = bootTime(i, n).Seconds() + wait
+	}
+	slices.Sort(servedAt)
 	slices.Sort(got.Waits)
+	add(cut.name+", time until 99 % are served, ms", 1000*servedAt[n*99/100])
 	served, _ := slices.BinarySearch(got.Waits, servedWithin.Seconds())
 	add(cut.name+", served in 2 s, %", 100*float64(served)/float64(n))
 	add(cut.name+", p50, ms", 1000*got.Waits[n/2])
