@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/vpn/client"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -39,6 +40,7 @@ type preparedInitiation struct {
 	initiation []byte
 	handshake  *vpntest.Handshake
 	initiator  *vpntest.Initiator // creates retries
+	cookie     []byte             // for retries; nil: none
 }
 
 // counts accumulates the responses and cookies for an outcome while a phase runs.
@@ -128,19 +130,21 @@ func bootAll(players []player, prepared [][]preparedInitiation, inner netip.Addr
 }
 
 // boot calls connect, and retries with new initiations every retryAfter until the device is served. It returns the time from begin
-// until a ping was answered, or giveUpAfter. A retry carries no cookie, and its responses are not counted.
+// until a ping was answered, or giveUpAfter. The answers to retries are not counted.
 func (p player) boot(prepared []preparedInitiation, inner netip.Addr, begin time.Time, count *counts) (time.Duration, error) {
 	for waited := time.Duration(0); ; count = new(counts) {
 		took, err := p.connect(prepared, inner, begin.Add(waited), count)
 		if waited += min(took, retryAfter); err != nil || took < retryAfter || waited == giveUpAfter {
 			return waited, err
 		}
-		time.Sleep(time.Until(begin.Add(waited)))
 		for i := range prepared {
 			k := &prepared[i]
 			k.index += 1 << 24 // so that a late response is ignored
 			if k.initiation, k.handshake, err = k.initiator.Initiate(k.index, time.Now()); err != nil {
 				return 0, err
+			}
+			if k.cookie != nil {
+				client.PutMAC2(k.initiation, k.cookie)
 			}
 		}
 	}
@@ -196,7 +200,10 @@ func (p player) connect(prepared []preparedInitiation, inner netip.Addr, begin t
 		case m[0] == 3:
 			index := binary.LittleEndian.Uint32(m[4:])
 			open = slices.DeleteFunc(open, func(k preparedInitiation) bool { return k.index == index })
-			if count.cookies.Add(1); index == main {
+			if i := slices.IndexFunc(prepared, func(k preparedInitiation) bool { return k.index == index }); i >= 0 {
+				prepared[i].cookie = prepared[i].initiator.OpenCookie(m, prepared[i].initiation)
+			}
+			if count.cookies.Add(1); index == main && ping == nil {
 				return retryAfter, nil
 			}
 		case m[0] == 4 && session != nil && n == vpntest.SealedSize(len(ping)) && binary.LittleEndian.Uint32(m[4:]) == main:

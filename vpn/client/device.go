@@ -15,8 +15,6 @@ import (
 	"slices"
 	"sync"
 	"time"
-
-	"golang.org/x/crypto/chacha20poly1305"
 )
 
 // maxDatagram is large enough for any message that a gateway sends.
@@ -262,9 +260,9 @@ type peer struct {
 	retries      int        // number of retransmissions in the current handshake attempt
 	lastSent     time.Time  // when the last initiation or response was sent
 	lastIndex    uint32     // sender index of that message
-	lastMAC1     []byte
-	lastAnswered time.Time // when the peer's last initiation was answered
-	timestamp    []byte    // TAI64N timestamp of that initiation
+	lastMessage  []byte     // that message
+	lastAnswered time.Time  // when the peer's last initiation was answered
+	timestamp    []byte     // TAI64N timestamp of that initiation
 	cookie       []byte
 	cookieAt     time.Time
 }
@@ -363,22 +361,19 @@ func (p *peer) sendInitiation(now time.Time) {
 
 // writeHandshake sends an initiation or a response, with mac2 if there is a cookie.
 func (p *peer) writeHandshake(m []byte, now time.Time) {
-	at := len(m) - macSize
 	if p.cookie != nil && now.Sub(p.cookieAt) < cookieLife {
-		mac2 := mac(p.cookie, m[:at])
-		copy(m[at:], mac2[:])
+		PutMAC2(m, p.cookie)
 	}
-	p.lastSent, p.lastIndex, p.lastMAC1 = now, le.Uint32(m[4:]), m[at-macSize:at]
+	p.lastSent, p.lastIndex, p.lastMessage = now, le.Uint32(m[4:]), m
 	p.write(m, now)
 }
 
 // onCookie stores the cookie for the next initiation. It does not trigger an early retransmission.
 func (p *peer) onCookie(m []byte, now time.Time) {
-	if p.lastMAC1 == nil || le.Uint32(m[4:]) != p.lastIndex {
+	if p.lastMessage == nil || le.Uint32(m[4:]) != p.lastIndex {
 		return
 	}
-	key := labelled("cookie--", p.keys.server)
-	if cookie, err := must(chacha20poly1305.NewX(key[:])).Open(nil, m[8:32], m[32:], p.lastMAC1); err == nil {
+	if cookie := p.keys.OpenCookie(m, p.lastMessage); cookie != nil {
 		p.cookie, p.cookieAt = cookie, now
 		p.stats.Cookies++
 	}

@@ -31,7 +31,7 @@ const (
 
 var le = binary.LittleEndian
 
-// Initiator is a device's side of the handshakes with one peer, without timers and cookies. It is immutable and safe for
+// Initiator is a device's side of the handshakes with one peer, without timers. It is immutable and safe for
 // concurrent use.
 type Initiator struct {
 	static    KeyPair
@@ -98,6 +98,26 @@ func (h *Handshake) stamp(m []byte, at time.Time) []byte {
 func (i *Initiator) appendMACs(m []byte) []byte {
 	mac1 := mac(i.mac1[:], m)
 	return append(append(m, mac1[:]...), make([]byte, macSize)...)
+}
+
+// OpenCookie returns the cookie in a cookie reply to the handshake message sent, or nil if the reply is invalid.
+func (i *Initiator) OpenCookie(reply, sent []byte) []byte {
+	if len(reply) != cookieSize {
+		return nil
+	}
+	key, at := labelled("cookie--", i.server), len(sent)-macSize
+	cookie, err := must(chacha20poly1305.NewX(key[:])).Open(nil, reply[8:32], reply[32:], sent[at-macSize:at])
+	if err != nil {
+		return nil
+	}
+	return cookie
+}
+
+// PutMAC2 fills in mac2 of a handshake message, which proves that the sender has the cookie.
+func PutMAC2(m, cookie []byte) {
+	at := len(m) - macSize
+	mac2 := mac(cookie, m[:at])
+	copy(m[at:], mac2[:])
 }
 
 // Finish derives a session from the response to this handshake, or returns nil if the response is invalid. It costs two X25519
