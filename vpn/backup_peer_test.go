@@ -266,7 +266,7 @@ func TestBackupPeerUnderLoad(t *testing.T) {
 	s.handshake(append(m[:132], mac2[:]...))
 
 	for _, backupPeer := range []bool{false, true} {
-		d := newHandshakeMessage(m, &vpntest.Endpoint{AddrPort: router}, false)
+		d := newHandshakeMessage(m, &vpntest.Endpoint{AddrPort: router})
 		d.backupPeer = backupPeer
 		if replaced, _ := s.g.handshakes.put(&s.g.handshakes.priority, d, s.g.now()); replaced {
 			t.Error("a device's initiations to two keys displace each other")

@@ -169,7 +169,7 @@ func TestBadInput(t *testing.T) {
 		"data, another's address":        {"BadSource", func(v *victim) { v.hear(sealed(v.t, v.far, string(echoOf(innerOfVictim.Next())))) }},
 		"data, another family's address": {"BadSource", func(v *victim) { v.hear(sealed(v.t, v.far, string(echoOf(absent6)))) }},
 		"injected: no initiation":        {"Malformed", func(v *victim) { v.Inject(Key{}, message(typeResponse, responseSize), Route{Addr: intruder.AddrPort}) }},
-		"injected: no address":           {"Malformed", func(v *victim) { v.Inject(Key{}, v.initiation(), Route{Addr: netip.AddrPort{}}) }},
+		"injected: no address":           {"Malformed", func(v *victim) { v.Inject(Key{}, v.OpenInitiation(v.t, v.initiation()), Route{Addr: netip.AddrPort{}}) }},
 		"called at no address": {"RequestsDropped", func(v *victim) {
 			v.Initiate(v.scriptedDevice.identity.public, Route{Addr: netip.AddrPortFrom(innerOfVictim, 0)})
 		}},

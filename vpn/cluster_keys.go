@@ -40,8 +40,11 @@ func (c *clusterIdentities) find(match func(*clusterIdentity) bool) *clusterIden
 }
 
 // addressed reports whether mac1 of an initiation or response matches one of the keys.
-func (c *clusterIdentities) addressed(m []byte) bool {
-	return c.find(func(id *clusterIdentity) bool { return checkMAC1(&id.mac1Key, m) }) != nil
+func (c *clusterIdentities) addressed(m []byte) bool { return c.named(m) != nil }
+
+// named returns the key that matches mac1 of an initiation or response, or nil.
+func (c *clusterIdentities) named(m []byte) *clusterIdentity {
+	return c.find(func(id *clusterIdentity) bool { return checkMAC1(&id.mac1Key, m) })
 }
 
 // of returns the cluster key that m is addressed to. The caller must have checked m with c.addressed. If the key has been

@@ -115,7 +115,7 @@ func TestClusterKeysTimestampUnderOldKey(t *testing.T) {
 		c := r.client(1, r.a.addr, r.newFile)
 		forged := vpn.ForgeInitiation(r.private, c.key, time.Now().AddDate(100, 0, 0))
 		for range 2 {
-			r.a.Inject(vpn.Key{}, forged, vpn.Route{Addr: netip.MustParseAddrPort("198.51.100.66:666")})
+			r.a.Inject(c.key, r.a.OpenInitiation(t, forged), vpn.Route{Addr: netip.MustParseAddrPort("198.51.100.66:666")})
 			time.Sleep(time.Second)
 			c.ping(t)
 			time.Sleep(time.Second)

@@ -275,7 +275,7 @@ func TestCandidateWithoutSessionLeavesNothing(t *testing.T) {
 		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
 		c := w.client(1, a.addr)
 		c.ping(t)
-		b.Inject(c.key, w.messages(c.addr.Addr(), 1)[0].Payload, vpn.Route{Addr: netip.MustParseAddrPort("198.51.100.66:666")})
+		b.Inject(c.key, a.OpenInitiation(t, w.messages(c.addr.Addr(), 1)[0].Payload), vpn.Route{Addr: netip.MustParseAddrPort("198.51.100.66:666")})
 		time.Sleep(10 * time.Millisecond)
 		b.tun.Inject(vpntest.EchoRequest(inner4, c.ip4, 1, 1, nil))
 		time.Sleep(10 * time.Millisecond)

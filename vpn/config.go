@@ -83,9 +83,12 @@ type LookupFunc func(Key) (Device, bool)
 
 // SteerFunc decides which gateway answers an initiation from device k. It returns true for this gateway, and false if it has
 // forwarded the initiation to another gateway. The device is authenticated and the timestamp is newer than any known here, but
-// the source address may be forged, and other gateways may have received the same initiation. The 148 bytes are valid only
-// during the call. It runs in a handshake worker and delays other handshakes.
-type SteerFunc func(k Key, from Route, initiation []byte) bool
+// the source address may be forged, and other gateways may have received the same initiation. It runs in a handshake worker and
+// delays other handshakes.
+//
+// The argument "opened" is for Inject at the other gateway; see OpenedInitiationSize. It is valid only during the call. It contains
+// a secret: never log it, and send it only over an encrypted connection to an authenticated member.
+type SteerFunc func(k Key, from Route, opened []byte) bool
 
 // StaleFunc is called for an authentic initiation that was refused because its timestamp is too old. Either the initiation is a
 // replay, or the device's clock went back. The argument clock is that timestamp. The function runs in a handshake worker and

@@ -31,7 +31,7 @@ func TestCookieOfOursIsTaken(t *testing.T) {
 	if !checkMAC1(&p.gateway.mac1Key, m) || maker.checkMAC2(m, at, now) {
 		t.Fatal("mac1 is wrong, or mac2 is right already")
 	}
-	reply := maker.reply(newHandshakeMessage(m, &vpntest.Endpoint{AddrPort: at}, false), now)
+	reply := maker.reply(newHandshakeMessage(m, &vpntest.Endpoint{AddrPort: at}), now)
 	if messageType(reply[:]) != typeCookie || !bytes.Equal(reply[4:8], m[4:8]) {
 		t.Fatalf("%x is no cookie reply", reply)
 	}
@@ -113,7 +113,7 @@ func TestDevicesAreAuthenticatedBeforeSteering(t *testing.T) {
 	}
 	forger := vpntest.NewForger(g.identities.current().public, [][32]byte{public})
 	for range 3 {
-		g.handleHandshake(newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, false))
+		g.handleHandshake(newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}))
 	}
 	if s := g.Stats(); s.BadHandshake != 3 || s.UnknownDevice != 0 || len(g.allPeers()) != 0 {
 		t.Errorf("%+v", s)
@@ -141,9 +141,9 @@ func TestReplaysAreNotSteered(t *testing.T) {
 	}
 	device.Received = g.allPeers()[0].received
 	g.Drop(k.public)
-	for _, injected := range []bool{false, true} {
-		g.handleHandshake(newHandshakeMessage(d.message(), &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("198.51.100.66:666")}, injected))
-	}
+	g.handleHandshake(newHandshakeMessage(d.message(), intruder))
+	g.Inject(k.public, g.OpenInitiation(t, d.message()), Route{Addr: intruder.AddrPort})
+	g.handleHandshake(g.takeHandshake())
 	if s := g.Stats(); s.StaleTimestamp != 2 || len(out.sent) != 1 || asked != 1 || len(g.allPeers()) != 0 {
 		t.Errorf("%d answers, asked %d times, %d sessions: %+v", len(out.sent), asked, len(g.allPeers()), s)
 	}
@@ -166,7 +166,7 @@ func TestSteeredReplaysAreAFlood(t *testing.T) {
 		g.cfg.Steer = func(Key, Route, []byte) bool { return false }
 		m := k.initiation(t).message()
 		for i := range 2 * loadThreshold {
-			g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), 9)}, false)
+			g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), 9)})
 			if i%8 == 7 {
 				g.handleHandshake(g.takeHandshake())
 			}
@@ -199,7 +199,7 @@ func TestFloodInTheNameOfADevice(t *testing.T) {
 		live(t, g, netip.MustParseAddr("10.0.0.9"))
 		flood := vpntest.NewForger(g.identities.current().public, nil)
 		for range 20_000 {
-			g.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr}, false)
+			g.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
 		}
 		if n := g.handshakes.priority.size; n != 1 || !g.handshakes.underLoad(g.now()) {
 			t.Errorf("%d wait before others, under load: %v", n, g.handshakes.underLoad(g.now()))
@@ -210,7 +210,7 @@ func TestFloodInTheNameOfADevice(t *testing.T) {
 		replaced := g.count.replaced.Load()
 		time.Sleep(time.Second)
 		for range 100 {
-			g.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr}, false)
+			g.enqueue(flood.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
 		}
 		if n := g.count.replaced.Load() - replaced; g.handshakes.priority.size != 1 || n < priorityRate {
 			t.Errorf("%d wait before others, %d were replaced", g.handshakes.priority.size, n)

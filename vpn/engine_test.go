@@ -379,7 +379,7 @@ func TestInitiationsPerDeviceAreLimited(t *testing.T) {
 				t.Fatal(err)
 			}
 			putMAC1(&to.mac1Key, m[:])
-			g.handleHandshake(newHandshakeMessage(m[:], &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, false))
+			g.handleHandshake(newHandshakeMessage(m[:], &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}))
 		}
 		for range 5 {
 			initiation()

@@ -17,7 +17,7 @@ func from(addr netip.AddrPort, number uint32) *handshakeMessage {
 	var m [initiationSize]byte
 	le.PutUint32(m[:], typeInitiation)
 	le.PutUint32(m[4:], number)
-	return newHandshakeMessage(m[:], &vpntest.Endpoint{AddrPort: addr}, false)
+	return newHandshakeMessage(m[:], &vpntest.Endpoint{AddrPort: addr})
 }
 
 func number(d *handshakeMessage) uint32 { return le.Uint32(d.bytes[4:]) }
@@ -149,7 +149,8 @@ func TestNoQueueStarves(t *testing.T) {
 	}
 	got := map[byte]int{}
 	for range 850 {
-		got[taken(q).addr.Addr().As4()[1]]++
+		d, _ := q.take(1 + maxDeferral)
+		got[d.addr.Addr().As4()[1]]++
 	}
 	if want := map[byte]int{0: 600, 1: 100, 2: 100, 3: 50}; !maps.Equal(got, want) {
 		t.Errorf("%v, want %v", got, want)

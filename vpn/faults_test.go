@@ -52,7 +52,7 @@ func (k *scriptedDevice) initiation(tb testing.TB) *handshakeMessage {
 		tb.Fatal(err)
 	}
 	putMAC1(&k.to.mac1Key, m[:])
-	return newHandshakeMessage(m[:], &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, false)
+	return newHandshakeMessage(m[:], &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})
 }
 
 // kernelBind refuses batches as Linux does when segments exceed the path's MTU.

@@ -7,6 +7,7 @@ import (
 	"crypto/subtle"
 	"errors"
 	"runtime"
+	"slices"
 	"time"
 
 	"github.com/cloudflare/circl/dh/x25519"
@@ -85,6 +86,29 @@ func (in *incoming) openTimestamp(static *[32]byte) (ts Timestamp, err error) {
 		return Timestamp{}, errHandshake
 	}
 	return ts, nil
+}
+
+// OpenedInitiationSize is the length of an opened initiation. That is the initiation as received (148 bytes), followed by the
+// result of authenticating it: the chaining key (32), the transcript hash (32) and the timestamp (12). With these, another gateway
+// can respond without repeating two X25519 operations. The chaining key is secret, although session keys also depend on an
+// ephemeral key that the responder has yet to create.
+const OpenedInitiationSize = initiationSize + 32 + 32 + len(Timestamp{})
+
+// opened returns the opened form of the authenticated initiation m.
+func (in *incoming) opened(m []byte) []byte {
+	return slices.Concat(m, in.chain[:], in.hash[:], in.verified[:])
+}
+
+// parseOpened reverses incoming.opened for an initiation of the given device. It returns nil if b is malformed.
+func parseOpened(device Key, b []byte) *incoming {
+	if len(b) != OpenedInitiationSize || messageType(b[:initiationSize]) != typeInitiation {
+		return nil
+	}
+	state := b[initiationSize:]
+	return &incoming{
+		symmetric: symmetric{chain: [32]byte(state), hash: [32]byte(state[32:])},
+		device:    device, ephemeral: Key(b[8:40]), sender: le.Uint32(b[4:]), verified: Timestamp(state[64:]),
+	}
 }
 
 // respond creates the response, without MACs, and the keys. It consumes the handshake state and costs three X25519 operations.

@@ -71,7 +71,7 @@ func BenchmarkAnswer(b *testing.B) {
 		return g, k
 	}
 	respond := func(b *testing.B, g *Gateway, m []byte) {
-		g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}, false)
+		g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})
 		g.handleHandshake(g.takeHandshake())
 	}
 	b.Run("first", func(b *testing.B) {
@@ -164,7 +164,7 @@ func BenchmarkRefuse(b *testing.B) {
 		m := f.Next([16]byte{})
 		m[120] ^= 1
 		for b.Loop() {
-			g.enqueue(m, from, false)
+			g.enqueue(m, from)
 		}
 	})
 	b.Run("mac2", func(b *testing.B) { // wrong, and no place for a cookie reply
@@ -172,7 +172,7 @@ func BenchmarkRefuse(b *testing.B) {
 		loaded(g)
 		m := f.Next([16]byte{1})
 		for b.Loop() {
-			g.enqueue(m, from, false)
+			g.enqueue(m, from)
 		}
 	})
 	b.Run("unmatched response", func(b *testing.B) {
@@ -180,27 +180,27 @@ func BenchmarkRefuse(b *testing.B) {
 		m := make([]byte, responseSize)
 		le.PutUint32(m, typeResponse)
 		for b.Loop() {
-			g.enqueue(m, from, false)
+			g.enqueue(m, from)
 		}
 	})
 	b.Run("queue", func(b *testing.B) { // accepted for a worker, among many sources
 		g, f := gateway(b)
 		m := f.Next([16]byte{})
 		for i := 0; b.Loop(); i++ {
-			g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8 & 7), byte(i)}), 9)}, false)
+			g.enqueue(m, &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8 & 7), byte(i)}), 9)})
 		}
 	})
 	b.Run("unknown key", func(b *testing.B) {
 		g, f := gateway(b)
 		for b.Loop() {
-			g.enqueue(f.Next([16]byte{}), from, false)
+			g.enqueue(f.Next([16]byte{}), from)
 			g.handleHandshake(g.takeHandshake())
 		}
 	})
 	b.Run("known key", func(b *testing.B) {
 		g, f := gateway(b, name)
 		for b.Loop() {
-			g.enqueue(f.Next([16]byte{}), from, false)
+			g.enqueue(f.Next([16]byte{}), from)
 			g.handleHandshake(g.takeHandshake())
 		}
 		if g.Stats().BadHandshake == 0 {
@@ -218,7 +218,7 @@ func BenchmarkCookieReply(b *testing.B) {
 	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
 	b.ReportAllocs()
 	for b.Loop() {
-		g.enqueue(m, from, false)
+		g.enqueue(m, from)
 		g.sendCookie(g.handshakes.takeNeedCookie())
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"hash/maphash"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.zx2c4.com/wireguard/conn"
@@ -18,6 +19,13 @@ const (
 	loadLatch         = time.Second                // minimum time for which cookies stay required
 )
 
+// Limits of deferring the initiations of backup peers. See DeferBackupPeers.
+const (
+	backlogThreshold = 64                    // number of waiting regular initiations that counts as a backlog
+	deferTime        = 50 * time.Millisecond // how long one call of DeferBackupPeers lasts
+	maxDeferral      = maxWait - time.Second // an initiation that has waited this long is no longer deferred
+)
+
 // handshakeMessage is a received handshake message that waits for a worker. Its length and, if it has one, its mac1 are valid.
 type handshakeMessage struct {
 	bytes      [initiationSize]byte
@@ -25,12 +33,12 @@ type handshakeMessage struct {
 	from       conn.Endpoint
 	addr       netip.AddrPort // source address of the message
 	queued     time.Duration  // time of enqueuing, on the engine's clock
-	injected   bool           // passed here by another gateway: not to be steered again
+	injected   *incoming      // the initiation as another gateway has authenticated it; nil: received here, and may be steered
 	backupPeer bool           // addressed to the gateway key
 }
 
-func newHandshakeMessage(m []byte, from conn.Endpoint, injected bool) *handshakeMessage {
-	d := &handshakeMessage{from: from, addr: addrPort(from), injected: injected, size: len(m)}
+func newHandshakeMessage(m []byte, from conn.Endpoint) *handshakeMessage {
+	d := &handshakeMessage{from: from, addr: addrPort(from), size: len(m)}
 	copy(d.bytes[:], m)
 	return d
 }
@@ -48,6 +56,8 @@ func (d *handshakeMessage) sender() sender {
 //	steered   initiations that another gateway has passed here                                   ┘ that priority leaves
 //	backup    like regular, but from backup peers to the gateway key; these are less urgent      before all, one turn of 17
 //
+// During a backlog of authentic initiations, the backup queue gets no turn at all for up to 3 s; see DeferBackupPeers.
+//
 // A cookie delays a device by 5 s and helps only against forged initiations. After a power cut, thousands of authentic
 // initiations arrive at once, and queuing serves them better. So queue length alone does not indicate load. The gateway is under
 // load for one second
@@ -63,6 +73,7 @@ func (d *handshakeMessage) sender() sender {
 type handshakeQueue struct {
 	wake        chan struct{} // capacity 1: a message waits for a worker
 	wakeCookies chan struct{} // capacity 1: an initiation waits for a cookie reply
+	resume      *time.Timer   // fires when deferred initiations may be due
 
 	mu                                 sync.Mutex // guards the fields below
 	priority, regular, steered, backup fairQueue
@@ -72,11 +83,14 @@ type handshakeQueue struct {
 	loadedUntil                        time.Duration // on the engine's clock; 0: never under load
 	rejected                           int           // regular initiations rejected since loadedUntil was set
 	loadedTime                         time.Duration // sum of all time under load
+	deferredUntil                      time.Duration // on the engine's clock; see DeferBackupPeers
 }
 
 func newHandshakeQueue() *handshakeQueue {
+	resume := time.NewTimer(deferTime)
+	resume.Stop()
 	return &handshakeQueue{
-		wake: make(chan struct{}, 1), wakeCookies: make(chan struct{}, 1),
+		wake: make(chan struct{}, 1), wakeCookies: make(chan struct{}, 1), resume: resume,
 		priority: newFairQueue(priorityQueueSize), regular: newFairQueue(queueSize), steered: newFairQueue(queueSize),
 		backup: newFairQueue(queueSize), needCookie: newFairQueue(cookieQueue),
 	}
@@ -84,9 +98,9 @@ func newHandshakeQueue() *handshakeQueue {
 
 // enqueue passes a copy of a handshake message to the workers. It never blocks. Unsolicited replies and messages with a wrong
 // mac1 are dropped before they are queued.
-func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
+func (g *Gateway) enqueue(m []byte, from conn.Endpoint) {
 	kind := messageType(m)
-	backupPeer := !injected && !IsStream(addrPort(from)) && (g.backupPeers.addressed(m) || g.answeredTrunk(m) != nil)
+	backupPeer := !IsStream(addrPort(from)) && (g.backupPeers.addressed(m) || g.answeredTrunk(m) != nil)
 	if kind != typeInitiation && !backupPeer && g.awaitingPeer(m) == nil {
 		g.count.badHandshake.Add(1)
 		g.reportUnknownResponse(m, from)
@@ -101,12 +115,10 @@ func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 		g.count.initiationsReceived.Add(1)
 	}
 	now := g.now()
-	d := newHandshakeMessage(m, from, injected)
+	d := newHandshakeMessage(m, from)
 	d.backupPeer = backupPeer
 	queue, full := &g.handshakes.regular, &g.count.queueFull
 	switch {
-	case injected:
-		queue = &g.handshakes.steered
 	case kind != typeInitiation || g.hasPriority(d.addr, now):
 		queue = &g.handshakes.priority
 	case g.handshakes.underLoad(now) && !g.cookiesFor(d).checkMAC2(m, d.addr, time.Now()):
@@ -114,10 +126,17 @@ func (g *Gateway) enqueue(m []byte, from conn.Endpoint, injected bool) {
 			g.count.badCookie.Add(1)
 		}
 		queue, full = &g.handshakes.needCookie, &g.count.cookiesHeld
+	case backupPeer && g.isTrunkAddr(d.addr) && g.knownSources.allow(d.addr, now): // a trunk's handshake must not be deferred
+		queue = &g.handshakes.priority
 	case backupPeer:
 		queue = &g.handshakes.backup
 	}
-	replaced, dropped := g.handshakes.put(queue, d, now)
+	g.queueHandshake(queue, d, full)
+}
+
+// queueHandshake adds d to a queue, and counts a dropped message in full.
+func (g *Gateway) queueHandshake(queue *fairQueue, d *handshakeMessage, full *atomic.Uint64) {
+	replaced, dropped := g.handshakes.put(queue, d, g.now())
 	switch {
 	case replaced:
 		g.count.replaced.Add(1)
@@ -193,7 +212,11 @@ func (q *handshakeQueue) authentic() {
 func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	deferred := q.defersBackup(now)
 	for _, queue := range q.nextTurn() {
+		if deferred && queue == &q.backup {
+			continue
+		}
 		for d = queue.pop(); d != nil && now-d.queued > maxWait; d = queue.pop() {
 			expired++
 			if queue == &q.regular {
@@ -208,11 +231,23 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 		q.suspects = 0
 		return d, expired
 	}
-	if messageType(d.message()) == typeInitiation && !d.injected {
+	if d == nil { // only deferred initiations wait
+		q.resume.Reset(deferTime)
+		return nil, expired
+	}
+	if messageType(d.message()) == typeInitiation && d.injected == nil {
 		q.suspect()
 	}
 	wake(q.wake)
 	return d, expired
+}
+
+// defersBackup reports whether the next initiation of a backup peer must wait for a backlog, here or at another gateway. Nothing
+// is deferred under load, when a sender can renew its waiting initiation and would thus block the queue. Called with mu held.
+func (q *handshakeQueue) defersBackup(now time.Duration) bool {
+	next := q.backup.peek()
+	return next != nil && now-next.queued < maxDeferral && now >= q.loadedUntil &&
+		(now < q.deferredUntil || q.waiting(now) >= backlogThreshold)
 }
 
 // nextTurn returns the queues in the order in which to poll them. Called with mu held.
@@ -244,10 +279,31 @@ func (g *Gateway) Waiting() int {
 	q, now := g.handshakes, g.now()
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	return q.waiting(now)
+}
+
+// waiting implements Gateway.Waiting. Called with mu held.
+func (q *handshakeQueue) waiting(now time.Duration) int {
 	if q.suspects >= floodSuspects || now < q.loadedUntil {
 		return 0
 	}
 	return q.regular.size
+}
+
+// HasBacklog reports whether devices connect faster than this gateway handles their initiations. A flood is no backlog.
+func (g *Gateway) HasBacklog() bool { return g.Waiting() >= backlogThreshold }
+
+// DeferBackupPeers leaves the initiations of backup peers queued for the next 50 ms, except those that have waited for 3 s. Call it
+// while another gateway has a backlog. A gateway with a backlog of its own defers them without a call.
+//
+// A device initiates to all its peers at once. If a backup peer's handshake completes while the main initiation still waits at
+// another gateway, the device appears to have lost that gateway. The cluster then starts a handshake of its own, which cancels the
+// device's handshake. Each backup peer also causes a report that the busy gateway must process.
+func (g *Gateway) DeferBackupPeers() {
+	q, now := g.handshakes, g.now()
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.deferredUntil = now + deferTime
 }
 
 // takeNeedCookie returns the next initiation to answer with a cookie, or nil.
@@ -360,6 +416,14 @@ func (q *fairQueue) replace(d *handshakeMessage) bool {
 	return waiting != nil
 }
 
+// peek returns the message that pop would return, without removing it.
+func (q *fairQueue) peek() *handshakeMessage {
+	if len(q.turns) == 0 {
+		return nil
+	}
+	return q.turns[0].waiting[0]
+}
+
 // pop returns the next message, or nil if the queue is empty.
 func (q *fairQueue) pop() *handshakeMessage {
 	if len(q.turns) == 0 {
@@ -431,6 +495,11 @@ func (g *Gateway) hasPriority(addr netip.AddrPort, now time.Duration) bool {
 	if !s.has(addr) && g.channels.uplinksOf(addr).inUse == nil && g.channels.partnerAt(addr) == nil {
 		return false
 	}
+	return s.allow(addr, now)
+}
+
+// allow reports whether addr is within its rate of initiations with priority, and counts one initiation.
+func (s *knownSources) allow(addr netip.AddrPort, now time.Duration) bool {
 	slot := maphash.Comparable(s.seed, addr) % prioritySlots
 	s.mu.Lock()
 	defer s.mu.Unlock()

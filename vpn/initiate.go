@@ -12,20 +12,24 @@ import (
 	"gatemesh/vpn/poll"
 )
 
-// Inject answers an initiation from device k that another gateway has forwarded here. It responds on the given route, without
-// calling Config.Steer. It copies the message, never blocks, and drops the message if the queue is full.
-func (g *Gateway) Inject(k Key, initiation []byte, from Route) {
-	if messageType(initiation) != typeInitiation {
-		g.count.malformed.Add(1)
-		return
-	}
+// Inject answers an initiation from device k that a gateway has opened and passed to its SteerFunc. It responds on the given
+// route, without calling Config.Steer. It copies the message, never blocks, and drops the message if the queue is full.
+//
+// Inject checks the timestamp again, but does not authenticate the initiation again, so the message must come from a member. A
+// member gains nothing by lying: with the cluster key it can forge an initiation anyway, and only the device can complete the
+// handshake.
+func (g *Gateway) Inject(k Key, opened []byte, from Route) {
+	in := parseOpened(k, opened)
 	ep, err := g.endpointOf(k, from)
-	if err != nil {
+	if in == nil || err != nil {
 		g.count.malformed.Add(1)
 		return
 	}
 	g.count.initiationsInjected.Add(1)
-	g.enqueue(initiation, ep, true)
+	g.count.initiationsReceived.Add(1)
+	d := newHandshakeMessage(opened[:initiationSize], ep)
+	d.injected = in
+	g.queueHandshake(&g.handshakes.steered, d, &g.count.queueFull)
 }
 
 // parseEndpoint is for addresses that come from the cluster; the packet path does not use it.
@@ -192,6 +196,8 @@ func (g *Gateway) handshakeWorker(ctx context.Context) error {
 			if q, ok := g.initiations.take(); ok {
 				g.initiate(q)
 			}
+		case <-g.handshakes.resume.C:
+			wake(g.handshakes.wake)
 		case <-g.handshakes.wake:
 			if d := g.takeHandshake(); d != nil {
 				g.handleHandshake(d)

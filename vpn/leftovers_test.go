@@ -35,7 +35,7 @@ func TestRemovedDeviceLeavesNoSecret(t *testing.T) {
 		_, public := vpntest.NewKey()
 		g := idle(t, Device{Key: public})
 		forger := vpntest.NewForger(g.identities.current().public, [][32]byte{public})
-		d := newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr}, false)
+		d := newHandshakeMessage(forger.Next([16]byte{}), &vpntest.Endpoint{AddrPort: deviceAddr})
 		g.handleHandshake(d)
 		kept := g.staticSecrets.young[public]
 		if kept == nil || kept.secret == [32]byte{} {

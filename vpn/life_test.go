@@ -203,8 +203,9 @@ func TestSlowSteeringDoesNotStopData(t *testing.T) {
 			go other.Ping(inner4, 30*time.Second)
 		}
 		time.Sleep(time.Second)
+		opened := g.OpenInitiation(t, w.messages(c.addr.Addr(), 1)[0].Payload)
 		for range 40_000 { // overfill the queue
-			g.Inject(c.key, w.messages(c.addr.Addr(), 1)[0].Payload, vpn.Route{Addr: c.addr})
+			g.Inject(c.key, opened, vpn.Route{Addr: c.addr})
 		}
 		if lost := c.pings(20); lost != 0 {
 			t.Errorf("%d pings lost", lost)

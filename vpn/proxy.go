@@ -83,7 +83,7 @@ func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) 
 	case kind == typeTransport:
 		r.transport(m, c.device, now)
 	default:
-		r.g.enqueue(m, c.device, false)
+		r.g.enqueue(m, c.device)
 	}
 	return true
 }

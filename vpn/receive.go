@@ -114,7 +114,7 @@ func (r *receiver) datagram(buffer []byte, size int, from conn.Endpoint, now tim
 	case kind == typeTransport:
 		r.transport(m, from, now)
 	default:
-		g.enqueue(m, unmapEndpoint(from), false)
+		g.enqueue(m, unmapEndpoint(from))
 	}
 }
 

@@ -20,7 +20,11 @@ func TestCopiesOfResponseKeepApart(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			v := newVictim(t)
 			k := v.scriptedDevice.identity.public
-			v.enqueue(v.initiation(), intruder, c.injected)
+			if c.injected {
+				v.Inject(k, v.OpenInitiation(t, v.initiation()), Route{Addr: intruder.AddrPort})
+			} else {
+				v.enqueue(v.initiation(), intruder)
+			}
 			v.handleHandshake(v.takeHandshake())
 			v.RepeatResponse(k, Route{Addr: c.to})
 			var sent [3]uint64

@@ -15,11 +15,10 @@ var (
 
 // handleInitiation answers an initiation or steers it to another gateway. The cheapest checks come first: one X25519 decrypts
 // it, and at most one more authenticates the device. Only then come Config.Steer and the three X25519 operations of the
-// response.
+// response. An injected initiation costs only these three.
 func (g *Gateway) handleInitiation(d *handshakeMessage) {
-	m := d.message()
-	id := g.identities.of(m)
-	in, err := id.openInitiation(m)
+	m, injected := d.message(), d.injected != nil
+	id, in, err := g.openInitiation(d)
 	if err != nil {
 		g.count.badHandshake.Add(1)
 		return
@@ -30,7 +29,7 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		g.count.unknownDevice.Add(1)
 		return
 	}
-	p, err := g.authenticate(id, in, device)
+	p, err := g.authenticate(id, in, device, injected)
 	if err != nil {
 		g.refreshIfChanged(in.device, generation)
 		g.countRefused(err)
@@ -40,7 +39,7 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		return
 	}
 	from := newEndpoint(d.from)
-	if !d.injected && !g.cfg.Steer(in.device, from.route(), m) {
+	if !injected && !g.steer(in, m, from) {
 		g.count.initiationsSteered.Add(1)
 		p.mu.Lock()
 		g.staticSecrets.put(p)
@@ -51,7 +50,7 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		g.refreshIfChanged(in.device, generation)
 		return
 	}
-	if !d.injected {
+	if !injected {
 		g.handshakes.authentic()
 	}
 	if g.fenced() { // return before recording the timestamp: the initiation cannot be answered
@@ -67,10 +66,32 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 	p.rxBytes.Add(uint64(len(m)))
 	g.sendResponse(p, response, from)
 	var port uint16
-	if d.injected && (from.via == nil || from.direct != nil) {
+	if injected && (from.via == nil || from.direct != nil) {
 		port = from.addr.Port()
 	}
 	g.responded(p, port)
+}
+
+// openInitiation returns the cluster key that an initiation is addressed to, and the initiation with its device decrypted.
+func (g *Gateway) openInitiation(d *handshakeMessage) (id *clusterIdentity, in *incoming, err error) {
+	m := d.message()
+	if d.injected == nil {
+		id = g.identities.of(m)
+		in, err = id.openInitiation(m)
+		return id, in, err
+	}
+	// Nothing is decrypted here, so only mac1 reveals a key that this gateway lacks or has retired.
+	if id = g.identities.named(m); id == nil {
+		return nil, nil, errHandshake
+	}
+	return id, d.injected, nil
+}
+
+// steer calls Config.Steer for the authenticated initiation m, and reports whether this gateway responds.
+func (g *Gateway) steer(in *incoming, m []byte, from *endpoint) bool {
+	opened := in.opened(m)
+	defer clear(opened)
+	return g.cfg.Steer(in.device, from.route(), opened)
 }
 
 // countRefused counts an initiation that is not answered.
@@ -88,18 +109,19 @@ func (g *Gateway) countRefused(err error) {
 }
 
 // authenticate verifies that an initiation comes from the device it names, and refuses replays and floods. It returns the
-// device's peer without recording the initiation. If there is no peer, it returns a new, unpublished one, which costs one
-// X25519.
-func (g *Gateway) authenticate(id *clusterIdentity, in *incoming, d Device) (p *peer, err error) {
+// device's peer without recording the initiation. If there is no peer, it returns a new, unpublished one. The proof costs one
+// X25519 unless the static shared secret is known. It is skipped for an injected initiation, which another gateway has verified.
+func (g *Gateway) authenticate(id *clusterIdentity, in *incoming, d Device, injected bool) (p *peer, err error) {
 	if p = g.peer(d.Key); p == nil {
-		if p, err = g.newPeer(d, id); err != nil {
-			return nil, err
-		}
+		p = g.newPeerLazily(d)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.dead.Load() {
 		return nil, errDead
+	}
+	if injected {
+		return p, p.checkTimestamp(in.verified, d, g.now())
 	}
 	if err = p.ensureSecret(id); err != nil {
 		return p, err

@@ -99,13 +99,19 @@ func (g *Gateway) peer(k Key) *peer {
 
 // newPeer creates the state of a device. It costs one X25519 unless the secret is cached.
 func (g *Gateway) newPeer(d Device, id *clusterIdentity) (*peer, error) {
-	kept, _ := g.staticSecrets.get(d.Key)
-	p := &peer{staticKey: newStaticKey(d.Key), secret: kept.secret, secretOf: kept.of}
+	p := g.newPeerLazily(d)
 	if err := p.ensureSecret(id); err != nil {
 		return nil, err
 	}
-	p.setDevice(d)
 	return p, nil
+}
+
+// newPeerLazily is like newPeer, but leaves the static shared secret to a later ensureSecret unless the secret is cached.
+func (g *Gateway) newPeerLazily(d Device) *peer {
+	kept, _ := g.staticSecrets.get(d.Key)
+	p := &peer{staticKey: newStaticKey(d.Key), secret: kept.secret, secretOf: kept.of}
+	p.setDevice(d)
+	return p
 }
 
 // ensureSecret computes the static shared secret, with one X25519, unless p has it. Called with p.mu held, or before p

@@ -285,22 +285,20 @@ func (s *steering) expire(now time.Time) {
 }
 
 // steeredInitiation is an initiation that one gateway forwards to another. The receiver returns it if it cannot respond, because
-// it is full or does not know the device yet.
+// it is full or does not know the device yet. It contains a handshake secret, and must not be logged.
 type steeredInitiation struct {
 	From       netip.AddrPort `cbor:"1,keyasint"`
-	Initiation []byte         `cbor:"2,keyasint"`
+	Initiation []byte         `cbor:"2,keyasint"` // opened; see vpn.OpenedInitiationSize
 	Device     [32]byte       `cbor:"3,keyasint"`
 	Returned   bool           `cbor:"4,keyasint,omitempty"`
 	Local      netip.Addr     `cbor:"5,keyasint"`           // the address that the device sent it to
 	Channel    uint32         `cbor:"6,keyasint,omitempty"` // proxy channel for the response; 0: none
 	Load       int            `cbor:"7,keyasint,omitempty"` // the sender's sessions plus pending handshakes; 0: unknown
+	Backlog    bool           `cbor:"8,keyasint,omitempty"` // see vpn.Gateway.HasBacklog
 }
 
-// initiationSize is the length of a handshake initiation (WireGuard whitepaper, section 5.4.2).
-const initiationSize = 148
-
 func (i *steeredInitiation) Valid() bool {
-	return len(i.Initiation) == initiationSize && i.Initiation[0] == 1 && i.From.IsValid() && i.From.Port() != 0 &&
+	return len(i.Initiation) == vpn.OpenedInitiationSize && i.Initiation[0] == 1 && i.From.IsValid() && i.From.Port() != 0 &&
 		i.Load >= 0 && i.Load <= maxLoad
 }
 
@@ -351,13 +349,17 @@ func (m *Manager) Steer(device vpn.Key, route vpn.Route, initiation []byte) bool
 
 // sendInitiation sends i, with this gateway's load, to another gateway. It does not block.
 func (m *Manager) sendInitiation(to mesh.GatewayID, i steeredInitiation) error {
-	i.Load = m.engine.Count() + m.arriving()
+	i.Load, i.Backlog = m.engine.Count()+m.arriving(), m.engine.HasBacklog()
 	return kindInitiation.Send(m.mesh, to, i)
 }
 
 // onInitiation responds to an initiation that another gateway has forwarded, or returns it to that gateway.
 func (m *Manager) onInitiation(from mesh.GatewayID, i steeredInitiation) error {
+	defer clear(i.Initiation)
 	m.peers.noteLoad(cluster.GatewayID(from), i.Load, m.now())
+	if i.Backlog {
+		m.engine.DeferBackupPeers()
+	}
 	if i.Returned {
 		m.count.add(&m.count.Returned)
 		owner, _ := m.table.Owner(i.Device)

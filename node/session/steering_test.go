@@ -6,9 +6,30 @@ import (
 	"testing"
 	"time"
 
+	"github.com/fxamacker/cbor/v2"
+
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/mesh"
+	"gatemesh/vpn"
 )
+
+func FuzzDecodeSteeredInitiation(f *testing.F) {
+	for _, size := range []int{0, 148, vpn.OpenedInitiationSize, vpn.OpenedInitiationSize + 1} {
+		m := append([]byte{1}, make([]byte, size)...)[:size]
+		b, err := cbor.Marshal(steeredInitiation{From: netip.MustParseAddrPort("192.0.2.1:9"), Initiation: m, Backlog: true})
+		if err != nil {
+			f.Fatal(err)
+		}
+		f.Add(b)
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		i, err := mesh.Decode[steeredInitiation](b)
+		if err == nil && (len(i.Initiation) != vpn.OpenedInitiationSize || !i.From.IsValid() || i.Load < 0) {
+			t.Fatalf("%d bytes from %v, load %d", len(i.Initiation), i.From, i.Load)
+		}
+	})
+}
 
 func TestSteering(t *testing.T) {
 	self, b, c := cluster.GatewayID{1}, cluster.GatewayID{2}, cluster.GatewayID{3}

@@ -1,0 +1,177 @@
+package vpn
+
+import (
+	"bytes"
+	"context"
+	"net/netip"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/vpn/vpntest"
+)
+
+// OpenInitiation returns what g would pass to its SteerFunc for the initiation m, but does not refuse replays.
+func (g *Gateway) OpenInitiation(tb testing.TB, m []byte) []byte {
+	tb.Helper()
+	id := g.identities.of(m)
+	in, err := id.openInitiation(m)
+	if err != nil {
+		tb.Fatal(err)
+	}
+	secret, err := id.dh(in.device)
+	if err == nil {
+		in.verified, err = in.openTimestamp(&secret)
+	}
+	if err != nil {
+		tb.Fatal(err)
+	}
+	return in.opened(m)
+}
+
+func TestInjectedInitiation(t *testing.T) {
+	other, _ := vpntest.NewKey()
+	for name, c := range map[string]struct {
+		meanwhile func(*victim) error // runs while the initiation is queued
+		responses uint64
+	}{
+		"answered once":       {func(*victim) error { return nil }, 1},
+		"cluster key retired": {func(v *victim) error { return v.SetClusterKeys(ClusterKey{Private: other}) }, 0},
+		"device removed": {func(v *victim) error {
+			v.cfg.Lookup = func(Key) (Device, bool) { return Device{}, false }
+			return nil
+		}, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			v := newVictim(t)
+			k, opened := v.scriptedDevice.identity.public, v.OpenInitiation(t, v.initiation())
+			v.identities.current().scalar, v.identities.current().parsed = other, nil // decrypting the initiation again would fail
+			v.Inject(k, opened, Route{Addr: intruder.AddrPort})
+			v.Inject(k, opened, Route{Addr: intruder.AddrPort})
+			if err := c.meanwhile(v); err != nil {
+				t.Fatal(err)
+			}
+			for range 2 {
+				v.handleHandshake(v.takeHandshake())
+				time.Sleep(time.Second)
+			}
+			if s := v.Stats(); s.ResponsesSent != c.responses || s.StaleTimestamp != c.responses {
+				t.Errorf("%s: %d responses, %d replays", name, s.ResponsesSent, s.StaleTimestamp)
+			}
+			if p := v.peer(k); p != nil && p.secret != [32]byte{} {
+				t.Errorf("%s: the static shared secret was computed", name)
+			}
+		})
+	}
+}
+
+// FuzzInject checks that no injected message confirms a session, and that none is answered without the mac1 of a cluster key.
+func FuzzInject(f *testing.F) {
+	g := idle(f)
+	g.cfg.Bind = discardBind{g.cfg.Bind}
+	g.cfg.Lookup = func(k Key) (Device, bool) { return Device{Key: k}, true }
+	k := newScriptedDevice(f, g)
+	opened := g.OpenInitiation(f, k.initiation(f).message())
+	for _, seed := range [][]byte{nil, opened[:initiationSize], flip(opened, 0), flip(opened, 120), flip(opened, 150), append(opened, 0)} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		before, unchanged := g.Stats().ResponsesSent, bytes.Clone(b)
+		g.Inject(k.public, b, Route{Addr: intruder.AddrPort})
+		if d := g.takeHandshake(); d != nil {
+			g.handleHandshake(d)
+		}
+		valid := len(b) == OpenedInitiationSize && g.identities.addressed(b[:initiationSize])
+		if g.Stats().ResponsesSent > before && !valid || g.Count() != 0 || !bytes.Equal(b, unchanged) {
+			t.Fatalf("%+v", g.Stats())
+		}
+	})
+}
+
+func TestBackupPeersWaitForBacklog(t *testing.T) {
+	for name, c := range map[string]struct {
+		regular   int
+		authentic bool
+		now       time.Duration
+		before    int // regular initiations that are taken before the backup peer's
+	}{
+		"backlog":            {200, true, 1, 200 - backlogThreshold + 1},
+		"short queue":        {backlogThreshold - 1, true, 1, 0},
+		"waited long enough": {200, true, 1 + maxDeferral, 0},
+		"flood":              {200, false, 1, floodSuspects},
+	} {
+		q, backup := newHandshakeQueue(), initiationFrom(0)
+		q.put(&q.backup, backup, 1)
+		for n := range c.regular {
+			q.put(&q.regular, initiationFrom(1+n), 1)
+		}
+		before := 0
+		for d, _ := q.take(c.now); d != backup; d, _ = q.take(c.now) {
+			if before++; c.authentic {
+				q.authentic()
+			}
+		}
+		if before < c.before || before >= c.before+17 { // the backup queue has one turn of 17
+			t.Errorf("%s: the backup peer waited for %d initiations, want %d and its turn", name, before, c.before)
+		}
+	}
+}
+
+// TestDeferredBackupPeerIsAnswered has another gateway report a backlog for some time. No further message wakes the worker.
+func TestDeferredBackupPeerIsAnswered(t *testing.T) {
+	for name, c := range map[string]struct {
+		backlog, wait time.Duration
+		trunk, loaded bool
+	}{
+		"short backlog":   {backlog: time.Second, wait: time.Second},
+		"lasting backlog": {backlog: time.Minute, wait: maxDeferral},
+		"trunk":           {backlog: time.Minute, trunk: true},
+		"under load":      {backlog: time.Minute, loaded: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			private, _ := vpntest.NewKey()
+			gatewayKey, public := vpntest.NewKey()
+			g, err := New(Config{
+				PrivateKey: private, GatewayKey: gatewayKey, TUN: vpntest.NewTUN(0),
+				Bind:   vpntest.NewInternet(1).Bind(netip.MustParseAddr("192.0.2.1")),
+				Lookup: func(k Key) (Device, bool) { return Device{Key: k}, true },
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer g.Close()
+			k := newScriptedDevice(t, g)
+			if k.to, k.secret, err = k.newRemote(public); err != nil {
+				t.Fatal(err)
+			}
+			if c.trunk {
+				g.SetTrunks(Trunk{ID: PartnerID{1}, Key: k.public, Alive: true, Addrs: []netip.AddrPort{intruder.AddrPort}})
+			}
+			out := &recorder{Bind: g.cfg.Bind}
+			g.cfg.Bind = out
+			g.DeferBackupPeers()
+			g.enqueue(k.initiation(t).message(), intruder)
+			if c.loaded {
+				g.handshakes.loadedUntil = g.now() + time.Minute
+			}
+
+			ctx, cancel := context.WithCancel(t.Context())
+			var group errgroup.Group
+			group.Go(func() error { return g.handshakeWorker(ctx) })
+			var waited time.Duration
+			for synctest.Wait(); len(out.sent) == 0 && waited < maxWait; synctest.Wait() {
+				if waited < c.backlog {
+					g.DeferBackupPeers()
+				}
+				time.Sleep(deferTime / 2)
+				waited += deferTime / 2
+			}
+			cancel()
+			if err := group.Wait(); err != nil || waited < c.wait || waited > c.wait+2*deferTime {
+				t.Errorf("%s: answered after %v, want %v; error: %v", name, waited, c.wait, err)
+			}
+		})
+	}
+}
