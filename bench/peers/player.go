@@ -132,10 +132,10 @@ func bootAll(players []player, prepared [][]preparedInitiation, inner netip.Addr
 // boot calls connect, and retries with new initiations every retryAfter until the device is served. It returns the time from begin
 // until a ping was answered, or giveUpAfter. The answers to retries are not counted.
 func (p player) boot(prepared []preparedInitiation, inner netip.Addr, begin time.Time, count *counts) (time.Duration, error) {
-	for waited := time.Duration(0); ; count = new(counts) {
-		took, err := p.connect(prepared, inner, begin.Add(waited), count)
-		if waited += min(took, retryAfter); err != nil || took < retryAfter || waited == giveUpAfter {
-			return waited, err
+	for try := begin; try.Sub(begin) < giveUpAfter; try, count = time.Now(), new(counts) {
+		took, err := p.connect(prepared, inner, try, count)
+		if err != nil || took < retryAfter {
+			return min(try.Sub(begin)+took, giveUpAfter), err
 		}
 		for i := range prepared {
 			k := &prepared[i]
@@ -148,6 +148,7 @@ func (p player) boot(prepared []preparedInitiation, inner netip.Addr, begin time
 			}
 		}
 	}
+	return giveUpAfter, nil
 }
 
 // connect sends the prepared initiations and confirms each response. The first initiation is for the cluster, and any others are for
