@@ -40,9 +40,9 @@ type backup struct {
 }
 
 type outcome struct {
-	Done, Cookies int       // number of initiations answered with a response, and with a cookie
+	Done, Cookies int       // number of first initiations answered with a response, and with a cookie
 	Seconds       float64   // of the phase
-	Waits         []float64 // power cut: seconds from each device's scheduled start to its first ping reply; 5 on timeout. See also pingAll
+	Waits         []float64 // power cut: seconds from each device's scheduled start to its first ping reply, or giveUpAfter. See also pingAll
 
 	Sent, Delivered int // fleet and flood only: packets
 }
