@@ -13,6 +13,12 @@ type heartbeat struct {
 	Payload []byte `cbor:"2,keyasint,omitempty"`
 	Echo    uint64 `cbor:"3,keyasint,omitempty"` // last Seq received from the peer; 0 if none
 	Held    int64  `cbor:"4,keyasint,omitempty"` // microseconds between receiving that Seq and sending this heartbeat
+	Counter uint64 `cbor:"5,keyasint,omitempty"` // see Config.Counter
+
+	// The following fields are zero unless the sender has more than ringWatched links.
+	View      uint32 `cbor:"6,keyasint,omitempty"` // hash of the IDs of the sender and its linked peers
+	Late      []byte `cbor:"7,keyasint,omitempty"` // concatenated IDs of the ring peers whose heartbeats are late at the sender
+	Unwatched bool   `cbor:"8,keyasint,omitempty"` // the sender does not need every heartbeat of the receiver
 }
 
 // witnessQuery is the body of kindWitnessQuery. It asks the receiver, the witness, whether it still gets heartbeats from a peer.
@@ -33,6 +39,7 @@ const maxLateness = 50 * time.Millisecond
 // loop means that this process was suspended, and says nothing about the peers.
 func (m *Mesh) runHeartbeats(ctx context.Context) error {
 	var seq uint64
+	var payload []byte
 	last := time.Now()
 	due, interval, singleEnded := last, heartbeatInterval, m.SingleGatewayEnded()
 	timer := time.NewTimer(0)
@@ -61,18 +68,22 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		m.lastTick = now
 		m.mu.Unlock()
 		if m.IsSingleGateway() {
-			m.sendHeartbeats(seq) // there are no links, but Config.Heartbeat must still be called
+			m.nextPayload() // there are no links, but Config.Heartbeat must still be called
 			interval = loop.Until(loop.Period)
 			timer.Reset(interval)
 			continue
 		}
-		if interval = heartbeatInterval; !now.Before(due) {
-			seq++
-			m.sendHeartbeats(seq)
+		round := !now.Before(due)
+		if interval = heartbeatInterval; round {
+			payload = m.nextPayload()
 			m.singleMode.beat()
 			due = now.Add(heartbeatInterval)
 		}
-		wait := min(m.checkPeers(now), due.Sub(now))
+		plan, again := m.planHeartbeats(round, now)
+		if m.sendHeartbeats(plan, round, seq+1, payload) {
+			seq++
+		}
+		wait := min(m.checkPeers(now), again, due.Sub(now))
 		m.checkUnlinked(ctx, now)
 		timer.Reset(max(wait, time.Millisecond))
 	}
@@ -83,18 +94,33 @@ func (m *Mesh) HeartbeatNow() {
 	loop.Wake(m.beatNow)
 }
 
-// sendHeartbeats queues the next heartbeat on every link.
-func (m *Mesh) sendHeartbeats(seq uint64) {
-	var payload []byte
-	if m.cfg.Heartbeat != nil {
-		if payload = m.cfg.Heartbeat(); len(payload) > maxHeartbeat {
-			m.log.Error("heartbeat payload is too long", "bytes", len(payload))
-			payload = nil
+// nextPayload calls Config.Heartbeat.
+func (m *Mesh) nextPayload() []byte {
+	if m.cfg.Heartbeat == nil {
+		return nil
+	}
+	payload := m.cfg.Heartbeat()
+	if len(payload) > maxHeartbeat {
+		m.log.Error("heartbeat payload is too long", "bytes", len(payload))
+		return nil
+	}
+	return payload
+}
+
+// sendHeartbeats queues the planned heartbeats that are due, and reports whether there were any.
+func (m *Mesh) sendHeartbeats(plan []plannedHeartbeat, round bool, seq uint64, payload []byte) (sent bool) {
+	for _, b := range plan {
+		l := b.link
+		b.Seq, b.Payload, b.Counter = seq, payload, l.sentCounter
+		if m.cfg.Counter != nil && (round || b.due) {
+			b.Counter = m.cfg.Counter(l.id)
+		}
+		if b.due || b.Counter != l.sentCounter {
+			l.putHeartbeat(b.heartbeat)
+			l.sentCounter, sent = b.Counter, true
 		}
 	}
-	for _, l := range m.links() {
-		l.putHeartbeat(heartbeat{Seq: seq, Payload: payload})
-	}
+	return sent
 }
 
 // links returns the links of all linked peers.
@@ -159,16 +185,16 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 	var dead []*link
 	m.mu.Lock()
 	for _, p := range m.peers {
-		if !p.up || m.leaving { // after our goodbye, even live peers stop sending heartbeats
+		if !p.up || p.unwatched || m.leaving { // after our goodbye, even live peers stop sending heartbeats
 			continue
 		}
-		e := m.gatherEvidence(p, now)
-		f, again := evaluatePeer(e)
+		if left := max(suspectAfter(p.rtt)-now.Sub(p.lastHeard), p.spared.Sub(now)); left > 0 {
+			p.askedAt, wait = time.Time{}, min(wait, left)
+			continue
+		}
+		f, again := evaluatePeer(m.gatherEvidence(p, now))
 		switch f {
 		case peerAlive:
-			if e.silence < suspectAfter(p.rtt) {
-				p.askedAt = time.Time{}
-			}
 		case peerSuspected:
 			p.askedAt, p.replies = now, map[GatewayID]bool{}
 			suspected = append(suspected, p.id)
@@ -219,12 +245,12 @@ func (m *Mesh) askWitnesses(suspected []GatewayID, now time.Time) {
 
 // canWitness reports whether p is linked and not suspected.
 func (p *peer) canWitness(now time.Time) bool {
-	return p.link != nil && now.Sub(p.lastHeard) < suspectAfter(p.rtt)
+	return p.link != nil && (p.unwatched || now.Sub(p.lastHeard) < suspectAfter(p.rtt))
 }
 
 // isFresh reports whether p is linked and has sent a heartbeat recently.
 func (p *peer) isFresh(now time.Time) bool {
-	return p.link != nil && now.Sub(p.lastHeard) < freshHeartbeat+p.rtt
+	return p.link != nil && !p.presumed && now.Sub(p.lastHeard) < freshHeartbeat+p.rtt
 }
 
 // gatherEvidence collects the input of evaluatePeer. The caller holds m.mu.
@@ -297,7 +323,7 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 	if err := decode(body, &b); err != nil {
 		return err
 	}
-	if len(b.Payload) > maxHeartbeat {
+	if len(b.Payload) > maxHeartbeat || len(b.Late) > ringWatched*len(GatewayID{}) || len(b.Late)%len(GatewayID{}) != 0 {
 		return errFrame
 	}
 	now := time.Now()
@@ -308,7 +334,9 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 	if p == nil || p.link != l {
 		return nil
 	}
-	p.lastHeard, p.heartbeatAt, p.heartbeat = now, now, b.Payload
+	p.lastHeard, p.heartbeatAt, p.heartbeat, p.counter = now, now, b.Payload, b.Counter
+	p.presumed, p.spared, l.heard = false, time.Time{}, true
+	m.onWatchFields(p, b, now)
 	if measured {
 		p.rtt = smooth(p.rtt, rtt)
 	}

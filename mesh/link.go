@@ -63,6 +63,12 @@ type link struct {
 	neighbors     map[GatewayID]bool // members to which the peer can relay; guarded by Mesh.mu
 	sentNeighbors []byte             // the last kindNeighbors sent; guarded by Mesh.mu
 
+	unanswered    atomic.Pointer[time.Time] // when data was first sent after the last frame arrived; nil if none was
+	heard         bool                      // a heartbeat has arrived; guarded by Mesh.mu
+	theirs        watchRequest
+	sentUnwatched bool   // of the last heartbeat; used only by runHeartbeats
+	sentCounter   uint64 // likewise
+
 	mu        sync.Mutex // guards the fields below
 	closed    bool
 	cause     error
@@ -249,6 +255,7 @@ func (l *link) read(ctx context.Context, calls *errgroup.Group) error {
 		if l.blocked.Load() {
 			continue
 		}
+		l.unanswered.Store(nil)
 		switch k {
 		case kindHeartbeat:
 			err = l.mesh.onHeartbeat(l, body)

@@ -32,6 +32,9 @@
 //	  └── no heartbeat for max(600 ms, 4 RTT) ─┴► ask witnesses ─ one hears it ─► alive
 //	                                                 └ none does, or none there ─► Down
 //
+// In a cluster of more than four gateways, only three peers get every heartbeat of a gateway. These watchers tell all others when
+// a heartbeat is late, and then all gateways exchange all heartbeats for a while. See watch.go.
+//
 // [Down] is reported quickly and may be a false positive, so reactions to it must be safe if the peer still runs. A member that
 // is down is redialed forever.
 package mesh
@@ -112,7 +115,13 @@ type Config struct {
 
 	// Heartbeat returns the payload of the next heartbeat, at most 4 KiB. It is called every 200 ms
 	// and must not block. If it is nil, heartbeats are empty.
+	//
+	// In a cluster of more than four gateways, most peers get a heartbeat only rarely. See [Mesh.SendToAll].
 	Heartbeat func() []byte
+
+	// Counter returns a number for one peer, which that peer sees as Member.Counter. A changed number is sent with the next
+	// heartbeat. Counter must not block. It may be nil.
+	Counter func(peer GatewayID) uint64
 
 	// SingleGateway starts the mesh in single-gateway mode, for a cluster with no other gateway. In this mode gossip does not
 	// run, and Heartbeat and Advertise are called only every [loop.Period]. The mode ends when another gateway appears or
@@ -223,6 +232,7 @@ type Mesh struct {
 	blocked     map[GatewayID]struct{}       // see Block
 	rechecks    int                          // number of calls of Recheck
 	events      []Event
+	watch       watchState
 
 	lastTick   time.Time           // when the heartbeat loop last ran; zero before the first run
 	refusals   []Refusal           // oldest first

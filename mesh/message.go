@@ -59,6 +59,7 @@ func (m *Mesh) Send(to GatewayID, kind string, payload []byte) error {
 	if l == nil {
 		return ErrNotLinked
 	}
+	l.expectAnswer()
 	return l.put(encode(kindSend, message{Kind: kind, Payload: payload}))
 }
 
@@ -74,6 +75,7 @@ func (m *Mesh) Call(ctx context.Context, to GatewayID, kind string, payload []by
 	}
 	id, answers := l.registerCall()
 	defer l.forgetCall(id)
+	l.expectAnswer()
 	if err := l.put(encode(kindCall, message{Kind: kind, Payload: payload, ID: id})); err != nil {
 		return nil, err
 	}

@@ -80,7 +80,9 @@ type Member struct {
 	Synced        bool          // we have merged all state that the member had when the link came up
 	RTT           time.Duration // smoothed; 0 if not measured
 	Heartbeat     []byte        // payload of its last heartbeat; read-only
-	HeartbeatAge  time.Duration // time since that heartbeat
+	HeartbeatAge  time.Duration // time since that heartbeat, or since a later one that its watchers presumably got; 0 if Unwatched
+	Counter       uint64        // what its Config.Counter returned for this gateway, as of that heartbeat
+	Unwatched     bool          // other gateways watch it; its last heartbeat is valid until the next one, however old it is
 	Since         time.Time     // when Status last changed
 }
 
@@ -205,6 +207,8 @@ type peer struct {
 	rtt         time.Duration
 	heartbeat   []byte
 	heartbeatAt time.Time
+	counter     uint64
+	peerWatch
 
 	askedAt time.Time          // when witnesses were asked; zero if they were not
 	replies map[GatewayID]bool // the answer of each witness: whether it receives the peer's heartbeats
@@ -255,7 +259,12 @@ func (p *peer) member(now time.Time) Member {
 	if p.link != nil {
 		m.Protocol, m.Relay = p.link.proto, p.via
 	}
-	if !p.heartbeatAt.IsZero() {
+	m.Counter, m.Unwatched = p.counter, p.unwatched
+	switch {
+	case p.unwatched:
+	case p.presumed:
+		m.HeartbeatAge = now.Sub(p.lastHeard)
+	case !p.heartbeatAt.IsZero():
 		m.HeartbeatAge = now.Sub(p.heartbeatAt)
 	}
 	return m
@@ -349,6 +358,7 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	}
 	p.link, p.synced, p.left, p.down, p.exited, p.redialNow = l, false, false, false, false, false
 	p.lastHeard, p.askedAt, p.backoff, p.nextDial = now, time.Time{}, 0, time.Time{}
+	p.peerWatch = peerWatch{inRing: p.inRing}
 	rerouted := p.via != l.relayID()
 	p.rtt, p.via, p.hostRefused, p.relayAt, p.relayBackoff = l.rtt, l.relayID(), false, time.Time{}, 0
 	p.updateStatus(now)
@@ -397,6 +407,7 @@ func (m *Mesh) onLinkClosed(l *link) {
 		return
 	}
 	p.link, p.synced = nil, false
+	p.startWatching(time.Now())
 	p.updateStatus(time.Now())
 	if p.up {
 		p.nextDial = time.Now()
@@ -414,6 +425,7 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 	p.up, p.link, p.synced, p.askedAt = false, nil, false, time.Time{}
 	p.down, p.left = k == Down, k == Left
 	now := time.Now()
+	p.startWatching(now)
 	p.downSince, p.nextDial = now, now.Add(heartbeatInterval)
 	p.updateStatus(now)
 	m.queueEvent(k, p)

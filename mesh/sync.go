@@ -223,6 +223,8 @@ type stateSync struct {
 	theirsAt  time.Time // when the peer's last digest arrived
 	failures  uint64    // see Progress.FailedDeltas
 
+	sentUnsaved bool // the last digest that we sent was marked as unsaved
+
 	merging bool // a delta from the peer is arriving
 	behind  bool // Merge reported missing data
 	failed  bool // Merge failed for a part
@@ -284,6 +286,12 @@ func (r *stateSync) nextStep(ours []byte, now time.Time) step {
 		r.deltaBase, r.sending = r.theirs, true
 	}
 	return s
+}
+
+// isSettled reports whether both sides have announced the digest ours, with all data saved, and no delta is under way.
+func (r *stateSync) isSettled(ours []byte) bool {
+	return r.synced && r.known && bytes.Equal(r.theirs, ours) && bytes.Equal(r.sent, ours) &&
+		!r.unsaved && !r.sentUnsaved && !r.sending && r.inFlight.IsZero()
 }
 
 // hasWork reports whether nextStep could return anything.

@@ -99,6 +99,7 @@ func (x *syncConn) read() error {
 		if err != nil {
 			return fmt.Errorf("read bulk: %w", err)
 		}
+		x.link.unanswered.Store(nil)
 		switch k {
 		case kindDigest:
 			err = x.onDigest(body)
@@ -249,14 +250,28 @@ func (x *syncConn) write() error {
 		select {
 		case <-x.wakeWriter:
 		case <-period.C:
-			// While a delta is being merged, our digest is useless to the peer.
-			x.update("", func(r *stateSync) { r.periodic = !r.merging })
+			x.schedulePeriodic()
 			period.Reset(digestPeriod/2 + mrand.N(digestPeriod))
 		case <-x.done:
 			return nil
 		case <-x.link.done:
 			return nil
 		}
+	}
+}
+
+// schedulePeriodic makes the periodic digests due. A digest grows with the cluster, and so does the number of links. So a large
+// cluster omits a digest that would tell the peer nothing new.
+func (x *syncConn) schedulePeriodic() {
+	large := x.link.mesh.IsLarge()
+	for _, r := range x.states {
+		var ours []byte
+		if large {
+			ours = r.state.Digest()
+		}
+		x.mu.Lock()
+		r.periodic = !r.merging && !(large && r.isSettled(ours)) // while a delta is being merged, our digest is useless to the peer
+		x.mu.Unlock()
 	}
 }
 
@@ -283,6 +298,9 @@ func (x *syncConn) beginDeltas() ([]*deltaStream, error) {
 			if state, ok := r.state.(interface{ Unsaved() bool }); ok {
 				d.Unsaved = state.Unsaved() // call Unsaved after Digest, so that the flag covers everything in the digest
 			}
+			x.mu.Lock()
+			r.sentUnsaved = d.Unsaved
+			x.mu.Unlock()
 			if err := x.wire.write(bulkTimeout, encode(kindDigest, d)); err != nil {
 				return begun, fmt.Errorf("write bulk: %w", err)
 			}
@@ -312,6 +330,7 @@ func (x *syncConn) sendPart(s *deltaStream) (bool, error) {
 		// Send only to a peer that is still admitted. Recheck closes the link of a peer that was evicted or has left, but
 		// until then the peer must not receive later writes, such as new keys.
 		s.parts++
+		x.link.expectAnswer()
 		if err := x.wire.write(bulkTimeout, encode(kindPart, part{s.state.name, data})); err != nil {
 			s.stop()
 			return false, fmt.Errorf("write bulk: %w", err)

@@ -174,9 +174,27 @@ func (n *Node) newPaths(engine *vpn.Gateway, plane *dataplane) *network.Paths {
 // from serving devices. Such a gateway could not take the devices of a peer that evacuates.
 func (n *Node) reportUplink() (uplink, paths []byte) {
 	if n.membership.Silenced() {
+		n.probeReports.update(network.ProbeSummary{}, network.ProbeSummary{})
 		return nil, nil
 	}
+	n.probeReports.update(n.uplink.Summary(), n.paths.Summary())
 	return n.uplink.Heartbeat(), n.paths.Heartbeat()
+}
+
+// probeReports makes the mesh deliver probe reports between gateways that do not watch each other. Only reportUplink uses it.
+type probeReports struct {
+	mesh          *mesh.Mesh
+	uplink, paths network.ProbeSummary // as of the last heartbeat
+}
+
+func (r *probeReports) update(uplink, paths network.ProbeSummary) {
+	if uplink != r.uplink || paths != r.paths {
+		r.uplink, r.paths = uplink, paths
+		r.mesh.SendToAll()
+	}
+	if uplink.NeedsWitness || paths.NeedsWitness {
+		r.mesh.WatchAll()
+	}
 }
 
 // onPeerReport passes another gateway's heartbeat reports to the exit, uplink and path trackers.

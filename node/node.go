@@ -85,7 +85,8 @@ type Node struct {
 	liveness   *health.Liveness
 	changes    *reconciler
 
-	probeFaults probeFaults
+	probeFaults  probeFaults
+	probeReports probeReports
 
 	runCtx    context.Context    // cancelled to make Run return
 	endRun    context.CancelFunc // cancels runCtx
@@ -292,12 +293,13 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		ExclusionCause: n.membership.ExclusionCause,
 		Adoption:       n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
 		SingleGateway: n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address needs frequent heartbeats
-		Heartbeat:     n.sessions.Heartbeat, Events: n.onMeshEvent, Log: n.log.With("component", "mesh"),
+		Heartbeat:     n.sessions.Heartbeat, Counter: n.sessions.SteeredBy, Events: n.onMeshEvent, Log: n.log.With("component", "mesh"),
 	})
 	if err != nil {
 		return explainPort(err)
 	}
 	n.onClose("mesh", peers.Close)
+	n.probeReports.mesh = peers
 
 	tracker := newKeyTracker(n.store, n.log)
 	loop.Follow(n.store.Subscribe, cluster.OfKind("key", "admission"), tracker.changed)

@@ -21,7 +21,8 @@ type Network struct {
 	rejects map[netip.Addr]bool // see Reject
 	pipes   map[*pipe]bool
 	lan     lan
-	dials   int // number of dials that reached a listener
+	dials   int                // number of dials that reached a listener
+	sent    map[netip.Addr]int // see Sent
 }
 
 type direction struct{ from, to netip.Addr }
@@ -30,7 +31,8 @@ type direction struct{ from, to netip.Addr }
 // loss and jitter.
 func NewNetwork(seed uint64) *Network {
 	return &Network{
-		rng: rand.New(rand.NewPCG(seed, 0)), latency: 500 * time.Microsecond,
+		sent: map[netip.Addr]int{},
+		rng:  rand.New(rand.NewPCG(seed, 0)), latency: 500 * time.Microsecond,
 		hosts: map[netip.Addr]*Host{}, cuts: map[direction]bool{}, gone: map[netip.Addr]bool{},
 		pipes: map[*pipe]bool{}, rejects: map[netip.Addr]bool{}, lan: newLANState(),
 	}
@@ -55,6 +57,20 @@ func (n *Network) Dials() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.dials
+}
+
+// Bytes of the Ethernet, IPv4 and transport headers of one packet.
+const (
+	UDPOverhead = 14 + 20 + 8
+	tcpOverhead = 14 + 20 + 32
+)
+
+// Sent returns how many bytes a host has sent so far, except by multicast. It includes the headers of one packet for each write,
+// and of one acknowledgement for each write that a connection has received.
+func (n *Network) Sent(addr netip.Addr) int {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.sent[addr]
 }
 
 // Host starts a process at addr and returns its view of the network. If the address was in use, the

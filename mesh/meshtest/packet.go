@@ -60,6 +60,7 @@ func (p *packets) WriteTo(b []byte, addr net.Addr) (int, error) {
 	if p.done {
 		return 0, &net.OpError{Op: "write", Net: "udp", Err: net.ErrClosed}
 	}
+	n.sent[p.host.addr] += len(b) + UDPOverhead
 	if !n.passes(p.host.addr, to.Addr()) || n.lost() {
 		return len(b), nil
 	}

@@ -169,6 +169,8 @@ func (c *conn) Write(b []byte) (int, error) {
 			chunk := b[written:min(len(b), written+room)]
 			p.send(segment{data: append([]byte(nil), chunk...)})
 			written += len(chunk)
+			c.net.sent[p.from.addr] += len(chunk) + tcpOverhead
+			c.net.sent[p.to.addr] += tcpOverhead
 			c.net.mu.Unlock()
 			continue
 		}

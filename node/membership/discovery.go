@@ -92,15 +92,17 @@ const (
 
 // scanPause returns the pause between two LAN scans. The parameter since is the time since the most recent of these
 // events: the start, a change of the host's addresses, or the loss of a member. Every gateway answers every scan, so
-// scans are frequent only while they are likely to help.
-func scanPause(searching bool, since time.Duration) time.Duration {
+// scans are frequent only while they are likely to help, and the more gateways there are, the more rarely each scans otherwise.
+func scanPause(searching bool, since time.Duration, gateways int) time.Duration {
 	switch {
 	case searching && since < 10*time.Second:
 		return 250 * time.Millisecond
 	case searching && since < 10*time.Minute, since < 10*time.Second:
 		return 2 * time.Second
+	case searching:
+		return time.Minute
 	}
-	return time.Minute
+	return max(time.Minute, time.Duration(gateways)*15*time.Second)
 }
 
 // watchLAN scans the LAN for members whose address has changed, and for duplicate clusters.
@@ -133,7 +135,7 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 			return nil
 		case <-m.scanDue:
 			changed = time.Now()
-		case <-time.After(scanPause(searching, time.Since(changed))):
+		case <-time.After(scanPause(searching, time.Since(changed), len(m.Alive()))):
 		}
 	}
 }

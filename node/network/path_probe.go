@@ -172,6 +172,28 @@ func (p path) isDue(now time.Time) bool {
 	return p.proven || !p.isDown() || p.cause != "" || now.Sub(p.probed) > silentInterval-loop.Period/2
 }
 
+// A gateway with more than maxLinksAtOnce working links probes only linksPerRound of them in a round, so that the full-size
+// echoes do not grow with the cluster.
+const (
+	maxLinksAtOnce = 3
+	linksPerRound  = 2
+)
+
+// restingLinks returns the gateways whose links skip this round. Those are the most recently probed of the links that passed
+// their last probe.
+func restingLinks(paths []path) map[cluster.GatewayID]bool {
+	working := slices.DeleteFunc(slices.Clone(paths), func(p path) bool { return !p.isLink() || !p.fitted || p.misses+p.skipped > 0 })
+	if len(working) <= maxLinksAtOnce {
+		return nil
+	}
+	slices.SortStableFunc(working, func(a, b path) int { return a.probed.Compare(b.probed) })
+	resting := map[cluster.GatewayID]bool{}
+	for _, p := range working[linksPerRound:] {
+		resting[p.gateway] = true
+	}
+	return resting
+}
+
 // remembered returns the addresses that answered earlier and must still be probed, even if the host has since lost the interface
 // or route that led to them.
 func remembered(was []path, neighbours []netip.Addr, now time.Time) (all []netip.Addr) {

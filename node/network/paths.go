@@ -67,6 +67,8 @@ type Paths struct {
 	stale atomic.Bool                // the store or a peer's addresses have changed
 	shown atomic.Pointer[shownPaths] // for heartbeats; nil: nothing to report
 
+	needsWitness atomic.Bool // see ProbeSummary
+
 	turn    chan struct{} // capacity 1: held during a round; guards the field below
 	planned planInputs
 
@@ -192,8 +194,9 @@ func (p *Paths) sample(ctx context.Context, kernel PathKernel, paths []path, all
 	}
 	samples := make([]*sample, len(paths))
 	var probes sync.WaitGroup
+	resting := restingLinks(paths)
 	for i, to := range paths {
-		if all || to.isDue(time.Now()) {
+		if all || to.isDue(time.Now()) && !resting[to.gateway] {
 			probes.Go(func() { samples[i] = new(p.proberOf(to).run(ctx)) })
 		}
 	}
@@ -323,6 +326,7 @@ func (p *Paths) apply(paths []path, began time.Time, conclusive bool) {
 	if conclusive {
 		p.history, p.assessment = p.history.after(v.fault == "", began), v
 	}
+	p.needsWitness.Store(p.history.misses > 0)
 	if v.vouches || len(p.subnets) > 0 {
 		p.shown.Store(&shownPaths{encodeAddresses(p.subnets), p.history, v.passing, v.vouches})
 	} else {
@@ -418,6 +422,19 @@ func (p *Paths) Heartbeat() []byte {
 	default:
 		return s.addresses
 	}
+}
+
+// Summary returns the summary of what Heartbeat returns. It does not block.
+func (p *Paths) Summary() ProbeSummary {
+	s := ProbeSummary{NeedsWitness: p.needsWitness.Load()}
+	switch shown := p.shown.Load(); {
+	case shown == nil:
+	case shown.vouches:
+		s.report = string(shown.addresses.with(shown.passing, shown.history, shown.history.last.Add(maxAge)))
+	default:
+		s.report = string(shown.addresses)
+	}
+	return s
 }
 
 // Fails reports whether the host is known to drop the packets of devices.

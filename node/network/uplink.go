@@ -222,6 +222,20 @@ func (u *Uplink) Heartbeat() []byte {
 	return nil
 }
 
+// ProbeSummary is a heartbeat payload without the ages of the probes, which change all the time. It is comparable.
+type ProbeSummary struct {
+	NeedsWitness bool // the last probe failed, so this gateway needs current reports of the other gateways' probes
+	report       string
+}
+
+// Summary returns the summary of what Heartbeat returns. It does not block.
+func (u *Uplink) Summary() ProbeSummary {
+	if p := u.shown.Load(); p != nil && p.to.IsValid() {
+		return ProbeSummary{p.history.misses > 0, string(encodeUplink(p.to, p.history, p.history.last.Add(maxAge)))}
+	}
+	return ProbeSummary{}
+}
+
 // Fails reports whether this gateway's probe fails.
 func (u *Uplink) Fails() bool {
 	u.mu.Lock()

@@ -56,7 +56,7 @@ func TestPingWaitsForHeartbeatsAndFailover(t *testing.T) {
 	for _, stuck := range []string{"", "heartbeats", "failover"} {
 		synctest.Test(t, func(t *testing.T) {
 			m := &Manager{
-				failover: newFailoverQueue(), peers: newPeers(cluster.GatewayID{}), ownership: map[cluster.Key]ownership{{}: passive},
+				failover: newFailoverQueue(), peers: newPeers(), ownership: map[cluster.Key]ownership{{}: passive},
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()

@@ -204,6 +204,7 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 		case <-m.copies.wakeup:
 		case <-tick.C:
 			m.sendMinCounters()
+			m.probeUnwatched()
 			m.copyDueFlows(ctx, &gettingFlows, &calls)
 		}
 		candidates := m.peers.successorCandidates()

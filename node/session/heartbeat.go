@@ -2,29 +2,30 @@ package session
 
 import (
 	"errors"
+	"reflect"
 	"time"
 
 	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/mesh"
 	"gatemesh/node/loop"
 	"gatemesh/node/session/vip"
 )
 
 // loadReport is the payload of a heartbeat. It holds what other gateways need in order to steer devices to this one.
 type loadReport struct {
-	Sessions    int            `cbor:"1,keyasint"` // number of confirmed sessions
-	Capacity    int            `cbor:"2,keyasint"` // maximum number of sessions
-	Serving     bool           `cbor:"3,keyasint"` // see Manager.Ready
-	Draining    bool           `cbor:"4,keyasint"` // takes no new devices
-	Steered     []steeredCount `cbor:"5,keyasint"`
-	Incarnation uint64         `cbor:"6,keyasint,omitempty"`  // identifies the engine instance to which session copies are bound; 0 if it accepts no copies
-	ReadOnly    bool           `cbor:"7,keyasint,omitempty"`  // its disk is nearly full, so it accepts no changes
-	Standby     bool           `cbor:"8,keyasint,omitempty"`  // takes devices only while no active gateway has room
-	Full        bool           `cbor:"9,keyasint,omitempty"`  // see isFull
-	Clock       int64          `cbor:"10,keyasint,omitempty"` // its wall clock in microseconds since 1970; 0: unknown
-	Port        uint16         `cbor:"13,keyasint,omitempty"` // the WireGuard port
+	Sessions    int    `cbor:"1,keyasint"`            // number of confirmed sessions
+	Capacity    int    `cbor:"2,keyasint"`            // maximum number of sessions
+	Serving     bool   `cbor:"3,keyasint"`            // see Manager.Ready
+	Draining    bool   `cbor:"4,keyasint"`            // takes no new devices
+	Incarnation uint64 `cbor:"6,keyasint,omitempty"`  // identifies the engine instance to which session copies are bound; 0 if it accepts no copies
+	ReadOnly    bool   `cbor:"7,keyasint,omitempty"`  // its disk is nearly full, so it accepts no changes
+	Standby     bool   `cbor:"8,keyasint,omitempty"`  // takes devices only while no active gateway has room
+	Full        bool   `cbor:"9,keyasint,omitempty"`  // see isFull
+	Clock       int64  `cbor:"10,keyasint,omitempty"` // its wall clock in microseconds since 1970; 0: unknown
+	Port        uint16 `cbor:"13,keyasint,omitempty"` // the WireGuard port
 
 	Virtual []vip.Claim `cbor:"15,keyasint,omitempty"`
 
@@ -42,21 +43,8 @@ type loadReport struct {
 	Stopping bool               `cbor:"62,keyasint,omitempty"`
 }
 
-// steeredCount counts the devices that gateway From has steered to the reporting gateway. It includes only devices that
-// confirmed their keys, and starts at zero when the reporting gateway starts.
-type steeredCount struct {
-	From cluster.GatewayID `cbor:"1,keyasint"`
-	N    uint64            `cbor:"2,keyasint"`
-}
-
 // maxLoad bounds the device counts that another gateway reports.
 const maxLoad = 1 << 30
-
-// maxSteeredCounts is the maximum number of steeredCount entries in a report. A heartbeat has room for only 4 KiB.
-const maxSteeredCounts = 128
-
-// minSteeredCount is the least size of an encoded steeredCount in bytes.
-const minSteeredCount = 21
 
 var errReport = errors.New("load report is out of bounds")
 
@@ -72,23 +60,13 @@ func decodeReport(b []byte) (r loadReport, err error) {
 	if err := cbor.Unmarshal(b, &r); err != nil {
 		return loadReport{}, err
 	}
-	if min(r.Sessions, r.Capacity, r.Arriving) < 0 || max(r.Sessions, r.Capacity, r.Arriving) > maxLoad || len(r.Steered) > maxSteeredCounts {
+	if min(r.Sessions, r.Capacity, r.Arriving) < 0 || max(r.Sessions, r.Capacity, r.Arriving) > maxLoad {
 		return loadReport{}, errReport
 	}
 	if !vip.ValidClaims(r.Virtual) || r.Overflow > placement.MaxOverflow {
 		return loadReport{}, errReport
 	}
 	return r, nil
-}
-
-// steeredFrom returns the number of confirmed devices that the given gateway steered to the reporting gateway.
-func (r loadReport) steeredFrom(from cluster.GatewayID) uint64 {
-	for _, c := range r.Steered {
-		if c.From == from {
-			return c.N
-		}
-	}
-	return 0
 }
 
 // Heartbeat returns the payload of a heartbeat and renews the send lease (see fence). The mesh calls it for every heartbeat. In
@@ -107,17 +85,57 @@ func (m *Manager) Heartbeat() []byte {
 	sessions := m.engine.Count()
 	m.conditions.set(full, isFull(m.Has(full), sessions, capacity))
 	traffic := m.engine.Stats()
-	exit, steered := m.cfg.Exit(until.IsZero()), m.steering.steeredCounts()
+	exit := m.cfg.Exit(until.IsZero())
 	uplink, paths := m.cfg.Uplink()
-	steered = steered[:min(len(steered), maxSteeredCounts-(len(exit)+len(uplink)+len(paths))/minSteeredCount)]
-	return loadReport{
+	r := loadReport{
 		Sessions: sessions, Capacity: capacity, Serving: m.Ready(), Draining: m.Has(Draining),
-		Steered: steered, Exit: exit, Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
+		Exit: exit, Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
 		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(), Port: m.engine.Port(),
 		Virtual: m.cfg.Virtual.Heartbeat(), Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
 		Overflow: m.nextOverflow(sessions), Uplink: uplink, Paths: paths, Arriving: m.arriving(),
 		Address: m.addressKindOf(m.self), Stopping: m.Has(Stopping),
-	}.encode()
+	}
+	if m.mesh.IsLarge() {
+		m.peers.renewUnwatched(m.mesh.Members(), m.now())
+	}
+	if m.sentReport.isOutdatedBy(r, time.Now()) {
+		m.mesh.SendToAll()
+	}
+	return r.encode()
+}
+
+// SteeredBy is the callback for [mesh.Config.Counter]. It returns how many of the devices that a peer has steered to this gateway
+// have confirmed their keys since this gateway started.
+func (m *Manager) SteeredBy(peer mesh.GatewayID) uint64 {
+	return m.steering.confirmedFrom(cluster.GatewayID(peer))
+}
+
+// A gateway that carries at least busyTraffic bytes in trafficInterval reports its byte counters to all peers at that interval.
+const (
+	trafficInterval = time.Second
+	busyTraffic     = 32 << 10
+)
+
+// sentReport decides which reports must reach all peers, including those that do not watch this gateway. Only Manager.Heartbeat
+// uses it.
+type sentReport struct {
+	last    loadReport // without the fields that change by themselves
+	sampled time.Time  // start of the current trafficInterval
+	bytes   uint64     // Rx plus Tx at that time
+	busy    bool       // the previous trafficInterval was busy
+}
+
+// isOutdatedBy records r, and reports whether r must reach all peers. The fields Uplink and Paths are left to Config.Uplink.
+func (s *sentReport) isOutdatedBy(r loadReport, now time.Time) (outdated bool) {
+	if now.Sub(s.sampled) >= trafficInterval {
+		busy := r.Rx+r.Tx-s.bytes >= busyTraffic
+		outdated = busy || s.busy // one more report shows that the traffic has ended
+		s.sampled, s.bytes, s.busy = now, r.Rx+r.Tx, busy
+	}
+	r.Clock, r.Rx, r.Tx, r.Uplink, r.Paths = 0, 0, 0, nil, nil
+	outdated = outdated || !reflect.DeepEqual(r, s.last)
+	s.last = r
+	return outdated
 }
 
 // singleGateway reports whether the mesh is in single-gateway mode. It returns false before Attach.

@@ -71,7 +71,7 @@ type Config struct {
 	// datagram may be sent now.
 	Exit func(fenced bool) []byte
 	// Uplink returns data to include in a heartbeat: at most 128 bytes for uplink and 160 bytes for paths. Peers read them as
-	// Peer.Uplink and Peer.Paths.
+	// Peer.Uplink and Peer.Paths. If all peers must learn a change at once, Uplink must call [mesh.Mesh.SendToAll].
 	Uplink func() (uplink, paths []byte)
 
 	// IsLocal reports whether an address is assigned to this host.
@@ -125,6 +125,7 @@ type Manager struct {
 
 	channelRequests channelRequests
 	announcements   announcements
+	sentReport      sentReport
 
 	mu            sync.Mutex                          // makes updates of our table rows atomic, and guards the fields below
 	ownership     map[cluster.Key]ownership           // all states but active and none, which ownershipOf reads from the table
@@ -144,7 +145,7 @@ func New(cfg Config) *Manager {
 		cfg: cfg, self: cfg.Self, store: cfg.Store, now: cfg.Now, log: cfg.Log,
 		table:         placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
 		steering:      newSteering(cfg.Self, cfg.Store.Stamp()),
-		peers:         newPeers(cfg.Self),
+		peers:         newPeers(),
 		reports:       newPathReports(cfg.Self, time.Now()),
 		presences:     presenceQueue{wakeup: make(chan struct{}, 1)},
 		dialTargets:   dialTargets{wakeup: make(chan struct{}, 1), byKey: map[cluster.Key]*dialTarget{}},

@@ -14,8 +14,6 @@ import (
 
 // peers is what this gateway knows of the other gateways, from their links and heartbeats.
 type peers struct {
-	self cluster.GatewayID
-
 	mu          sync.Mutex // guards the fields below
 	loads       map[cluster.GatewayID]*peerState
 	alive       map[cluster.GatewayID]bool
@@ -37,14 +35,21 @@ type peerState struct {
 	loadReport
 	received time.Time // when the report arrived, by the monotonic clock
 	takes    time.Time // when the peer began to accept devices without interruption (monotonic clock); zero if it accepts none
+	steered  uint64    // see Manager.SteeredBy
 	estimate placement.PeerLoad
 	clock    clockSkew
 }
 
-func newPeers(self cluster.GatewayID) *peers {
+// updateEstimate passes the last report to the estimate, as a report that was made at the given time.
+func (l *peerState) updateEstimate(at time.Time) {
+	l.estimate.Report(at, l.Sessions, l.steered)
+	l.estimate.SetTotal(at, l.Sessions+l.Arriving)
+}
+
+func newPeers() *peers {
 	total, _ := suspended()
 	return &peers{
-		self: self, suspended: total, loads: map[cluster.GatewayID]*peerState{}, syncedChanged: make(chan struct{}),
+		suspended: total, loads: map[cluster.GatewayID]*peerState{}, syncedChanged: make(chan struct{}),
 		alive: map[cluster.GatewayID]bool{}, down: map[cluster.GatewayID]bool{}, unreachable: map[cluster.GatewayID]bool{},
 		returning: map[cluster.GatewayID]bool{}, synced: map[cluster.GatewayID]bool{}, leads: map[cluster.GatewayID]time.Duration{},
 		overflows: map[cluster.GatewayID]placement.Overflow{},
@@ -91,11 +96,24 @@ func (p *peers) onMeshEvent(e mesh.Event, now time.Time) {
 			l.takes = time.Now()
 		}
 		l.loadReport, l.received, p.overflows[id] = r, time.Now(), r.Overflow
-		l.estimate.Report(now.Add(-e.Member.RTT/2), r.Sessions, r.steeredFrom(p.self))
-		l.estimate.SetTotal(now.Add(-e.Member.RTT/2), r.Sessions+r.Arriving)
+		l.steered = e.Member.Counter
+		l.updateEstimate(now.Add(-e.Member.RTT / 2))
 		l.clock.observe(r.Clock, now, e.Member.RTT)
 		p.leads[id], _ = l.clock.offset()
 	case mesh.Stalled: // the fence detects stalls itself, in onHeartbeat
+	}
+}
+
+// renewUnwatched stands in for the heartbeats that unwatched peers have omitted because their reports have not changed. It is
+// called once per heartbeat interval.
+func (p *peers) renewUnwatched(members []mesh.Member, now time.Time) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, member := range members {
+		if l := p.loads[cluster.GatewayID(member.ID)]; l != nil && member.Unwatched {
+			l.updateEstimate(now.Add(-member.RTT / 2))
+			l.clock.skip()
+		}
 	}
 }
 
@@ -390,6 +408,13 @@ func (s *clockSkew) observe(clock int64, now time.Time, rtt time.Duration) {
 		s.newest = d
 	}
 	s.n, s.known = s.n+1, true
+}
+
+// skip counts an omitted heartbeat, so that rare heartbeats do not stretch the window.
+func (s *clockSkew) skip() {
+	if s.known {
+		s.n++
+	}
 }
 
 func (s *clockSkew) offset() (time.Duration, bool) {

@@ -40,7 +40,7 @@ func TestClockSkew(t *testing.T) {
 }
 
 func TestPartitionSuspected(t *testing.T) {
-	p, id := newPeers(cluster.GatewayID{1}), mesh.GatewayID{2}
+	p, id := newPeers(), mesh.GatewayID{2}
 	for _, step := range []struct {
 		kind mesh.EventKind
 		want bool

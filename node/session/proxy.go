@@ -74,6 +74,15 @@ func (m *Manager) probePartner(member mesh.Member) {
 	}
 }
 
+// probeUnwatched calls probePartner for the peers whose heartbeats are too rare to trigger it.
+func (m *Manager) probeUnwatched() {
+	for _, member := range m.mesh.Members() {
+		if member.Unwatched {
+			m.probePartner(member)
+		}
+	}
+}
+
 // openChannel opens a proxy channel in the engine and returns its number, or 0 on failure.
 func (m *Manager) openChannel(c vpn.Channel, number uint32) uint32 {
 	if !zoneless(c.Addr, c.Local) {

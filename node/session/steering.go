@@ -231,22 +231,17 @@ func (s *steering) wasSteered(device cluster.Key) bool {
 func (s *steering) confirmed(device cluster.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if a, ok := s.pendingHandshakes[device]; ok && a.from != s.self &&
-		(s.steeredConfirmed[a.from] > 0 || len(s.steeredConfirmed) < maxSteeredCounts) {
+	if a, ok := s.pendingHandshakes[device]; ok && a.from != s.self {
 		s.steeredConfirmed[a.from]++
 	}
 	delete(s.pendingHandshakes, device)
 }
 
-// steeredCounts returns how many devices from each other gateway were confirmed here.
-func (s *steering) steeredCounts() []steeredCount {
+// confirmedFrom returns how many devices from another gateway were confirmed here.
+func (s *steering) confirmedFrom(from cluster.GatewayID) uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	out := make([]steeredCount, 0, len(s.steeredConfirmed))
-	for from, n := range s.steeredConfirmed {
-		out = append(out, steeredCount{from, n})
-	}
-	return out
+	return s.steeredConfirmed[from]
 }
 
 // tidy frees the memory left over from a reconnect burst.

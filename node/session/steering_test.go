@@ -167,14 +167,10 @@ func TestCounts(t *testing.T) {
 		s.confirmed(cluster.Key{1})
 		s.confirmed(cluster.Key{3})
 	}
-	if got := (loadReport{Steered: s.steeredCounts()}); got.steeredFrom(b) != 1 || len(got.Steered) != 1 {
-		t.Fatalf("counted %+v, want one from b", got.Steered)
+	if s.confirmedFrom(b) != 1 || s.confirmedFrom(self) != 0 {
+		t.Fatalf("counted %v, want one from b", s.steeredConfirmed)
 	}
 	if len(s.pendingHandshakes) != 1 {
 		t.Fatalf("answering %v, want the second steered device", s.pendingHandshakes)
-	}
-	r, err := decodeReport(loadReport{Sessions: 3, Steered: s.steeredCounts()}.encode())
-	if err != nil || r.steeredFrom(b) != 1 || r.steeredFrom(self) != 0 {
-		t.Fatalf("%+v, %v", r, err)
 	}
 }

@@ -1,0 +1,216 @@
+package mesh
+
+import (
+	"encoding/binary"
+	"slices"
+	"time"
+
+	"gatemesh/node/loop"
+)
+
+// A gateway watches a peer by asking it for every heartbeat. While all is well, a gateway watches only the ringWatched peers that
+// follow it in the order of IDs, and relies on other gateways to watch the rest. So the cost of heartbeats does not grow with
+// the cluster. At the first sign of a fault, a gateway watches all peers and sends its heartbeats to all peers.
+//
+//	       a heartbeat is late, here or at a peer;
+//	       the view has changed, or differs from a peer's view
+//	ring ─────────────────────────────────────────────────────► all
+//	     ◄─────────────────────────────────────────────────────
+//	                  none of these for watchAllFor
+//
+// The view of a gateway is the set of its linked peers and itself. If all peers have the same view as this gateway, they all
+// compute the same ring. Then every peer has ringWatched watchers, and each watcher has a link on which to report a late
+// heartbeat. The report arrives long before the peer can be declared dead, and every gateway still decides that for itself.
+const (
+	ringWatched = 3
+	lateAfter   = heartbeatInterval + maxLateness // silence after which a watcher reports a peer as late
+	watchAllFor = time.Second
+
+	// The link to an unwatched peer may break although both ends are well. So the peer is watched until its next heartbeat if
+	// the link has been silent for pollInterval times the number of peers, or for answerTimeout after it carried data.
+	pollInterval  = time.Second
+	answerTimeout = time.Second
+)
+
+// watchState is the state from which a gateway decides which peers to watch. Mesh.mu guards it.
+type watchState struct {
+	view     uint32    // see heartbeat.View
+	allUntil time.Time // all peers are watched until this time
+	sendAll  bool      // see SendToAll
+}
+
+// peerWatch is the part of peer that says whether the peer is watched.
+type peerWatch struct {
+	inRing    bool      // the peer is one of the ringWatched peers that follow this gateway
+	late      bool      // this gateway reports the peer as late
+	unwatched bool      // the peer is linked and was asked not to send every heartbeat
+	presumed  bool      // peer.lastHeard is not the time of a heartbeat, but was set by startWatching or onReportedLate
+	spared    time.Time // the peer is not suspected before this time; zero once a heartbeat has arrived
+}
+
+// SendToAll makes the next heartbeat go to all peers, not only to those that watch this gateway. Config.Heartbeat calls it when
+// it returns a payload that all peers must learn. SendToAll does not block.
+func (m *Mesh) SendToAll() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.watch.sendAll = true
+}
+
+// WatchAll makes this gateway exchange all heartbeats with all peers for the next second. It does not block.
+func (m *Mesh) WatchAll() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.watch.allUntil = time.Now().Add(watchAllFor)
+}
+
+// IsLarge reports whether there are too many linked peers to watch all of them all the time.
+func (m *Mesh) IsLarge() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.watch.view != 0
+}
+
+// plannedHeartbeat is the next heartbeat of a link, without the fields that sendHeartbeats fills in.
+type plannedHeartbeat struct {
+	heartbeat
+	link *link
+	due  bool // if false, the peer needs the heartbeat only if its counter has changed
+}
+
+// planHeartbeats decides which peers to watch. It returns a heartbeat for each link, and when to call it again. The parameter
+// round is true once every heartbeatInterval. Between rounds, only heartbeats that carry news are due.
+func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbeat, again time.Duration) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	linked := make([]*peer, 0, len(m.peers))
+	for _, p := range m.peers {
+		if p.link != nil {
+			linked = append(linked, p)
+		}
+	}
+	m.updateRing(linked, now)
+	late, newlyLate, again := m.findLate(linked, now)
+	view := m.watch.view
+	if len(late) > 0 || slices.ContainsFunc(linked, func(p *peer) bool { return p.link.theirs.view != view }) {
+		m.watch.allUntil = now.Add(watchAllFor)
+	}
+	all := view == 0 || now.Before(m.watch.allUntil)
+	toAll := newlyLate || round && (all || m.watch.sendAll)
+	m.watch.sendAll = m.watch.sendAll && !round
+	plan = make([]plannedHeartbeat, len(linked))
+	for i, p := range linked {
+		l := p.link
+		if all || p.inRing || p.needsPoll(len(linked), now) {
+			p.startWatching(now)
+		} else if l.heard && !p.presumed && now.Sub(p.lastHeard) < lateAfter {
+			p.unwatched = true
+		}
+		due := toAll || round && !l.theirs.unwatched || l.theirs.waiting || l.sentUnwatched != p.unwatched
+		l.theirs.waiting, l.sentUnwatched = false, p.unwatched
+		plan[i] = plannedHeartbeat{heartbeat{View: view, Late: late, Unwatched: p.unwatched}, l, due}
+	}
+	return plan, again
+}
+
+// updateRing recomputes the view and, if the view has changed, the peers that follow this gateway. The caller holds m.mu.
+func (m *Mesh) updateRing(linked []*peer, now time.Time) {
+	var view uint32
+	if len(linked) > ringWatched {
+		view = binary.BigEndian.Uint32(m.self.id[:])
+		for _, p := range linked {
+			view ^= binary.BigEndian.Uint32(p.id[:])
+		}
+		view = max(view, 1)
+	}
+	if view == m.watch.view {
+		return
+	}
+	m.watch.view, m.watch.allUntil = view, now.Add(watchAllFor)
+	for _, p := range m.peers {
+		p.inRing = false
+	}
+	if view == 0 {
+		return
+	}
+	slices.SortFunc(linked, func(a, b *peer) int { return a.id.Compare(b.id) })
+	next, _ := slices.BinarySearchFunc(linked, m.self.id, func(p *peer, id GatewayID) int { return p.id.Compare(id) })
+	for i := range ringWatched {
+		linked[(next+i)%len(linked)].inRing = true
+	}
+}
+
+// findLate returns the value of heartbeat.Late, whether a peer was added to it, and how soon another peer may be late. Only ring
+// peers are reported. Otherwise jitter on any link would keep a large cluster watching all peers. The caller holds m.mu.
+func (m *Mesh) findLate(linked []*peer, now time.Time) (late []byte, added bool, again time.Duration) {
+	again = heartbeatInterval
+	for _, p := range linked {
+		was, left := p.late, lateAfter-now.Sub(p.lastHeard)
+		expected := p.inRing && !p.unwatched && !p.presumed
+		if p.late = expected && left <= 0; p.late {
+			late, added = append(late, p.id[:]...), added || !was
+		} else if expected {
+			again = min(again, left)
+		}
+	}
+	return late, added, again
+}
+
+// needsPoll reports whether the link to p has been silent for too long, given the number of linked peers.
+func (p *peer) needsPoll(peers int, now time.Time) bool {
+	sent := p.link.unanswered.Load()
+	return now.Sub(p.lastHeard) >= time.Duration(peers)*pollInterval || sent != nil && now.Sub(*sent) >= answerTimeout
+}
+
+// expectAnswer records that data was sent on the link. Any frame from the peer counts as the answer.
+func (l *link) expectAnswer() {
+	if l.unanswered.Load() == nil {
+		l.unanswered.Store(new(time.Now()))
+	}
+}
+
+// startWatching begins to watch an unwatched peer. The peer answers at once, so its next heartbeat is due after a round trip.
+// The peer may have run until now, so it is spared for the whole of suspectAfter: its fence has closed by then.
+func (p *peer) startWatching(now time.Time) {
+	if !p.unwatched {
+		return
+	}
+	p.unwatched, p.spared = false, now.Add(suspectAfter(p.rtt))
+	if previous := now.Add(min(p.rtt-heartbeatInterval, 0)); previous.After(p.lastHeard) {
+		p.lastHeard, p.presumed = previous, true
+	}
+}
+
+// onReportedLate handles a watcher's report that p has been silent since the given time. If p has not answered this gateway
+// either, the silence counts from that time, as if this gateway had watched p all along.
+func (p *peer) onReportedLate(since, now time.Time) {
+	p.startWatching(now)
+	if p.presumed && since.Before(p.lastHeard) {
+		p.lastHeard = since
+	}
+	if end := since.Add(suspectAfter(p.rtt)); end.Before(p.spared) {
+		p.spared = end
+	}
+}
+
+// watchRequest is what the last heartbeat on a link said about watching. Mesh.mu guards it.
+type watchRequest struct {
+	view      uint32
+	unwatched bool // the peer does not want every heartbeat
+	waiting   bool // the peer has just begun to watch this gateway, and waits for a heartbeat
+}
+
+// onWatchFields handles the fields of a heartbeat from p that concern watching. The caller holds m.mu.
+func (m *Mesh) onWatchFields(p *peer, b heartbeat, now time.Time) {
+	was := p.link.theirs
+	p.link.theirs = watchRequest{b.View, b.Unwatched, was.waiting || was.unwatched && !b.Unwatched}
+	since := now.Add(-lateAfter - min(p.rtt, heartbeatInterval)/2)
+	for id := range slices.Chunk(b.Late, len(GatewayID{})) {
+		if late := m.peers[GatewayID(id)]; late != nil {
+			late.onReportedLate(since, now)
+		}
+		m.watch.allUntil = now.Add(watchAllFor)
+	}
+	if len(b.Late) > 0 || p.link.theirs.waiting {
+		loop.Wake(m.witnessed)
+	}
+}

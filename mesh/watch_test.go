@@ -1,0 +1,214 @@
+package mesh_test
+
+import (
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"gatemesh/mesh"
+	"gatemesh/mesh/meshtest"
+	"gatemesh/node/nodetest/testenv"
+)
+
+// ring is an idle cluster, with its live gateways in the order of their IDs. So each gateway watches the next three.
+type ring struct {
+	t       *testing.T
+	net     *meshtest.Network
+	all     []*gateway
+	latency time.Duration
+
+	mu      sync.Mutex // guards the fields below, which are keyed by name
+	rounds  map[string]time.Time
+	frozen  map[string]bool
+	payload map[string]byte
+	counter uint64
+}
+
+// withRing runs a test on a ring of n gateways.
+func withRing(t *testing.T, n int, latency time.Duration, test func(*ring)) {
+	bubble(t, func(t *testing.T) {
+		r := &ring{t: t, latency: latency, net: meshtest.NewNetwork(1), rounds: map[string]time.Time{}, frozen: map[string]bool{}, payload: map[string]byte{}}
+		r.net.Latency(latency, 0)
+		r.all = startCluster(t, r.net, n, func(c *mesh.Config) {
+			time.Sleep(37 * time.Millisecond) // spreads the heartbeats over their interval
+			c.Heartbeat = func() []byte { return r.heartbeat(c.Name) }
+			c.Counter = func(mesh.GatewayID) uint64 { r.mu.Lock(); defer r.mu.Unlock(); return r.counter }
+		})
+		slices.SortFunc(r.all, func(a, b *gateway) int { return a.id().Compare(b.id()) })
+		r.settle()
+		test(r)
+	})
+}
+
+func (r *ring) heartbeat(name string) []byte {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !r.frozen[name] {
+		r.rounds[name] = time.Now()
+	}
+	return append(make([]byte, 60), r.payload[name]) // as long as a load report
+}
+
+// settle waits until all gateways are linked and watch three peers at most.
+func (r *ring) settle() {
+	r.t.Helper()
+	busy := func(g *gateway) bool {
+		return len(slices.DeleteFunc(g.mesh.Members(), func(m mesh.Member) bool { return m.Unwatched || !m.Linked })) > 3
+	}
+	for began := time.Now(); !meshed(r.all...) || slices.ContainsFunc(r.all, busy); time.Sleep(330 * time.Millisecond) {
+		if time.Since(began) > 30*time.Second {
+			r.t.Fatal("the cluster does not become idle")
+		}
+	}
+}
+
+// idleTraffic returns the mean bytes per second that a gateway sends.
+func (r *ring) idleTraffic() (sum int) {
+	const seconds = 16
+	for _, g := range r.all {
+		sum -= r.net.Sent(g.host)
+	}
+	time.Sleep(seconds * time.Second)
+	for _, g := range r.all {
+		sum += r.net.Sent(g.host)
+	}
+	return sum / seconds / len(r.all)
+}
+
+// silence makes the first n gateways fall silent at once, as in a freeze or a power cut. All others must declare each of them
+// down within limit, but not within 600 ms of its last heartbeat round, which the fence relies on.
+func (r *ring) silence(n int, limit time.Duration) {
+	r.t.Helper()
+	victims, at := r.all[:n], time.Now()
+	r.all = r.all[n:]
+	r.mu.Lock()
+	for _, v := range victims {
+		r.frozen[v.cfg.Name] = true
+		if round := r.rounds[v.cfg.Name]; at.Sub(round) <= r.latency { // Vanish drops this heartbeat, which a freeze would not
+			r.rounds[v.cfg.Name] = round.Add(-heartbeatInterval)
+		}
+		r.net.Vanish(v.host)
+	}
+	r.mu.Unlock()
+	time.Sleep(limit)
+	var slowest time.Duration
+	for _, v := range victims {
+		slowest = max(slowest, noticed(r.t, mesh.Down, v, at, 0, r.all...))
+		r.mu.Lock()
+		round := r.rounds[v.cfg.Name]
+		r.mu.Unlock()
+		for _, g := range r.all {
+			if d := g.told(mesh.Down, v, at)[0].at.Sub(round); d < 600*time.Millisecond {
+				r.t.Errorf("%s is down at %s only %v after its last round", v.cfg.Name, g.cfg.Name, d)
+			}
+		}
+		v.kill()
+	}
+	r.t.Logf("%d of %d silent: down everywhere after %v", n, n+len(r.all), slowest)
+	r.wantDown(n, at)
+}
+
+// wantDown checks that each gateway has declared exactly n gateways down since the given time.
+func (r *ring) wantDown(n int, since time.Time) {
+	r.t.Helper()
+	for _, g := range r.all {
+		if got := g.count(mesh.Down, nil, since); got != n {
+			r.t.Errorf("%s declared %d gateways down, want %d", g.cfg.Name, got, n)
+		}
+	}
+}
+
+func TestSixteenGateways(t *testing.T) {
+	const latency = 500 * time.Microsecond
+	var amongThree int
+	withRing(t, 3, latency, func(r *ring) { amongThree = r.idleTraffic() })
+	withRing(t, 16, latency, func(r *ring) {
+		got := r.idleTraffic()
+		if r.t.Logf("idle: %d B/s, among three %d B/s", got, amongThree); got > 2*amongThree {
+			r.t.Error("more than twice the traffic among three")
+		}
+		r.checkNews()
+
+		at := time.Now()
+		r.all[0].kill()
+		r.t.Log("killed: down everywhere after", noticed(r.t, mesh.Down, r.all[0], at, 10*time.Millisecond, r.all[1:]...))
+		r.all = r.all[1:]
+		r.settle()
+		r.silence(1, 610*time.Millisecond)
+		r.settle()
+		r.silence(7, 860*time.Millisecond) // four of them together with all their watchers
+		r.settle()
+		r.silence(6, 1060*time.Millisecond) // the survivor waits longer, because it hears nobody
+	})
+}
+
+// checkNews checks that a changed payload and a changed counter reach all gateways with the next heartbeat.
+func (r *ring) checkNews() {
+	from := r.all[0]
+	for _, step := range []mesh.Member{{Heartbeat: []byte{1}}, {Heartbeat: []byte{1}, Counter: 7}} {
+		r.mu.Lock()
+		r.payload[from.cfg.Name], r.counter = step.Heartbeat[0], step.Counter
+		r.mu.Unlock()
+		if step.Counter == 0 {
+			from.mesh.SendToAll()
+		}
+		time.Sleep(heartbeatInterval + time.Millisecond)
+		for _, g := range r.all[1:] {
+			if m := g.sees(from); m.Heartbeat[60] != 1 || m.Counter != step.Counter {
+				r.t.Errorf("%s has payload %d and counter %d, want 1 and %d", g.cfg.Name, m.Heartbeat[60], m.Counter, step.Counter)
+			}
+		}
+	}
+}
+
+// A link between two gateways that do not watch each other is replaced by a relayed link soon after it is used. A failure is
+// still detected in time over the relayed link.
+func TestUnwatchedLinkBreaks(t *testing.T) {
+	withRing(t, 8, time.Millisecond, func(r *ring) {
+		a, b, at := r.all[4], r.all[0], time.Now()
+		r.net.CutOneWay(hosts(a), hosts(b))
+		if err := a.mesh.Send(b.id(), "any", nil); err != nil {
+			r.t.Fatal(err)
+		}
+		time.Sleep(5 * time.Second)
+		if m := a.sees(b); m.Relay == (mesh.GatewayID{}) {
+			r.t.Errorf("no relay: %+v", m)
+		}
+		r.settle()
+		r.wantDown(0, at)
+		r.silence(1, 610*time.Millisecond)
+	})
+}
+
+// A gateway that only some others know is watched by those that know it, whatever their places in the ring.
+func TestViewsDiffer(t *testing.T) {
+	testenv.SkipUnlessLong(t, "needs a cluster of its own")
+	withRing(t, 8, time.Millisecond, func(r *ring) {
+		victim, knows := r.all[0], r.all[2]
+		for _, g := range r.all[1:] {
+			if g != knows {
+				g.mesh.Block(victim.id())
+			}
+		}
+		time.Sleep(5 * time.Second)
+		at := time.Now()
+		r.net.Vanish(victim.host)
+		noticed(r.t, mesh.Down, victim, at, 610*time.Millisecond, knows)
+	})
+}
+
+// Failures at every phase of the heartbeats, on a LAN and between distant sites.
+func TestSilenceAtEveryPhase(t *testing.T) {
+	testenv.SkipUnlessLong(t, "starts 24 clusters")
+	for _, latency := range []time.Duration{500 * time.Microsecond, 40 * time.Millisecond} {
+		for phase := range 4 {
+			for victims, limit := range map[int]time.Duration{1: 600, 8: 850, 15: 1050} {
+				withRing(t, 16, latency, func(r *ring) {
+					time.Sleep(time.Duration(phase) * heartbeatInterval / 4)
+					r.silence(victims, limit*time.Millisecond+5*latency)
+				})
+			}
+		}
+	}
+}

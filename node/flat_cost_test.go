@@ -1,0 +1,136 @@
+package node_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/mesh/meshtest"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/node/nodetest/testenv"
+	"gatemesh/vpn/vpntest"
+)
+
+// idleTraffic returns the mean bytes per second that each of n idle gateways sends, from its mesh port and its WireGuard port.
+func idleTraffic(t *testing.T, n int) (perSecond int) {
+	synctest.Test(t, func(t *testing.T) {
+		w := nodetest.New(t, 1)
+		var all []*nodetest.Gateway
+		for i := 1; i <= n; i++ {
+			all = append(all, w.Gateway(i, fmt.Sprint("g", i)))
+			if all[i-1].Start(); i == 1 {
+				w.WaitReady(time.Minute, all...)
+			}
+		}
+		time.Sleep(10 * time.Second)
+		w.WaitReady(time.Minute, all...)
+		time.Sleep(15 * time.Second)
+		var datagrams atomic.Int64
+		w.Internet.Tap(func(d vpntest.Datagram) { datagrams.Add(int64(len(d.Payload) + meshtest.UDPOverhead)) })
+		sent := func() (sum int) {
+			for _, g := range all {
+				sum += w.Net.Sent(g.Addr)
+			}
+			return sum
+		}
+		seconds, before := max(n, 30), sent() // every link is polled once in n seconds
+		time.Sleep(time.Duration(seconds) * time.Second)
+		mesh, wireGuard := (sent()-before)/seconds/n, int(datagrams.Load())/seconds/n
+		t.Logf("each of %d gateways: %d B/s from the mesh port, %d B/s from the WireGuard port", n, mesh, wireGuard)
+		perSecond = mesh + wireGuard
+	})
+	return perSecond
+}
+
+func TestIdleTrafficIsFlat(t *testing.T) {
+	testenv.SkipUnlessLong(t, "starts up to 128 gateways")
+	amongThree := idleTraffic(t, 3)
+	for _, c := range []struct{ gateways, factor int }{{16, 2}, {128, 4}} {
+		t.Run(fmt.Sprint(c.gateways), func(t *testing.T) {
+			if got := idleTraffic(t, c.gateways); got > c.factor*amongThree {
+				t.Errorf("%d B/s, more than %d times the %d B/s among three", got, c.factor, amongThree)
+			}
+		})
+	}
+}
+
+// withRing runs a long test on ten idle gateways, in the order of their IDs. So each watches only the next three.
+func withRing(t *testing.T, name string, test func(*fleet), change ...func(*node.Config)) {
+	withLongFleet(t, name, 0, 0, func(f *fleet) {
+		for i := range 10 {
+			f.gateways = append(f.gateways, f.Gateway(i+1, string(rune('a'+i))))
+			f.gateways[i].Start(change...)
+		}
+		f.WaitReady(15*time.Second, f.gateways...)
+		slices.SortFunc(f.gateways, func(a, b *nodetest.Gateway) int { return meshID(a).Compare(meshID(b)) })
+		time.Sleep(5 * time.Second) // longer than a load report is valid
+		test(f)
+	})
+}
+
+func TestUnwatchedGateways(t *testing.T) {
+	t.Parallel()
+	withRing(t, "devices are steered to them", func(f *fleet) {
+		for _, g := range f.gateways[:4] {
+			if _, err := g.Drain(f.t.Context(), api.Drain{}); err != nil {
+				f.t.Fatal(err)
+			}
+		}
+		time.Sleep(4 * time.Second)
+		f.devices = connected(f.t, f.World, 4, f.gateways[0])
+		for _, d := range f.devices {
+			if d.At(f.t, f.gateways[4:]...) == nil {
+				f.t.Errorf("%s is at a drained gateway", d.Name)
+			}
+		}
+	})
+	withRing(t, "one loses power", func(f *fleet) {
+		f.devices = connected(f.t, f.World, 16, f.gateways[0])
+		victim := f.devices[0].At(f.t, f.gateways...)
+		f.suffer(victim, 850*time.Millisecond, unharmed, func() {
+			victim.Disconnect()
+			time.Sleep(3 * time.Second)
+		})
+	})
+	withRing(t, "a minority is cut off", func(f *fleet) {
+		f.devices = connected(f.t, f.World, 16, f.gateways[0])
+		time.Sleep(2 * time.Second)
+		f.Net.Cut(f.sides(f.gateways[:3]...))
+		time.Sleep(5 * time.Second) // each side watches only its own ring again
+		for i, g := range f.gateways {
+			if got := node.Outnumbered(g.Node); got != (i < 3) {
+				f.t.Errorf("gateway %d is outnumbered: %v", i, got)
+			}
+		}
+	})
+	var cut atomic.Value // the name of a gateway
+	withRing(t, "one is the only witness of a failed probe", func(f *fleet) {
+		failing, witness := f.gateways[0], f.gateways[5]
+		for _, g := range []*nodetest.Gateway{failing, witness} {
+			if _, err := g.ChangeGateway(f.t.Context(), g.Name, api.GatewayChange{Probe: new(behind.String())}); err != nil {
+				f.t.Fatal(err)
+			}
+		}
+		for range 2 { // at different times between two polls
+			time.Sleep(25 * time.Second)
+			cut.Store(failing.Name)
+			f.Wait("evacuation", 2500*time.Millisecond, func() bool { return !failing.Ready(10) })
+			cut.Store("")
+		}
+	}, func(c *node.Config) {
+		c.ProbeExit = func(context.Context, netip.AddrPort) error {
+			if cut.Load() == c.Name {
+				return errors.New("no answer")
+			}
+			return nil
+		}
+	})
+}

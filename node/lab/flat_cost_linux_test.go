@@ -1,0 +1,116 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/node/lab/labtest"
+)
+
+// comparedBuilds returns the names of the builds to measure: this build, and the one of -lab.last if that names a program.
+func comparedBuilds(t *testing.T) []string {
+	if !labtest.Full() {
+		t.Skip("runs with -lab.full")
+	}
+	if *lastRelease == "" {
+		return []string{"this"}
+	}
+	return []string{"this", "last"}
+}
+
+// clusterOfBuild starts n gateways of a build in a lab of their own.
+func clusterOfBuild(t *testing.T, build string, n int) (*labtest.Lab, []*labtest.Gateway) {
+	lab, gws := newLab(t), make([]*labtest.Gateway, n)
+	for i := range gws {
+		if gws[i] = lab.Gateway(fmt.Sprint("gw", i+1)); build == "last" {
+			gws[i].Use(*lastRelease)
+		}
+	}
+	startCluster(lab, gws, func(g *labtest.Gateway) []string { return []string{"--name", g.Name, "--public", g.Public().String()} })
+	return lab, gws
+}
+
+// idleCost is what the gateways of a cluster have used together.
+type idleCost struct {
+	at    time.Time
+	bytes uint64 // sent and received
+	cpu   time.Duration
+}
+
+func costOf(gws []*labtest.Gateway) (c idleCost) {
+	for _, g := range gws {
+		c.bytes, c.cpu = c.bytes+trafficOf(g), c.cpu+g.Process.Footprint().CPU
+	}
+	c.at = time.Now()
+	return c
+}
+
+// TestLabFlatCost measures the traffic and the CPU time of an idle gateway among 3 and among 16, all at the same time.
+func TestLabFlatCost(t *testing.T) {
+	const settle, window = 15 * time.Second, 32 * time.Second
+	builds, sizes := comparedBuilds(t), []int{3, 16}
+	var lab *labtest.Lab
+	var clusters [][]*labtest.Gateway
+	for _, build := range builds {
+		for _, n := range sizes {
+			var gws []*labtest.Gateway
+			lab, gws = clusterOfBuild(t, build, n)
+			clusters = append(clusters, gws)
+		}
+	}
+	lab.Observe(settle)
+	var before []idleCost
+	for _, gws := range clusters {
+		before = append(before, costOf(gws))
+	}
+	lab.Observe(window)
+	var table labtest.Table
+	table.Row("build", "gateways", "B/s sent and received", "% of a core")
+	var traffic, cpu []float64
+	for i, gws := range clusters {
+		is, was := costOf(gws), before[i]
+		seconds := is.at.Sub(was.at).Seconds() * float64(len(gws))
+		traffic, cpu = append(traffic, float64(is.bytes-was.bytes)/seconds), append(cpu, 100*(is.cpu-was.cpu).Seconds()/seconds)
+		table.Row(builds[i/len(sizes)], len(gws), int(traffic[i]), fmt.Sprintf("%.2f", cpu[i]))
+	}
+	t.Log(&table)
+	lab.Measure(traffic[1] <= 2*traffic[0], "idle traffic among 16, at most 2 × that among 3: %.2f ×", traffic[1]/traffic[0])
+	lab.Measure(cpu[1] <= 2*cpu[0], "idle CPU among 16, at most 2 × that among 3: %.2f ×", cpu[1]/cpu[0])
+}
+
+// TestLabGapsAmongSixteen measures how long clients are cut off when one of 16 gateways is killed or frozen.
+func TestLabGapsAmongSixteen(t *testing.T) {
+	const rounds = 4
+	for _, build := range comparedBuilds(t) {
+		t.Run(build, func(t *testing.T) {
+			lab, gws := clusterOfBuild(t, build, 16)
+			clients := addClients(t, lab, gws[0], 8)
+			connect(t, lab, clients)
+			var gaps [2]labtest.Durations // after a kill, after a freeze
+			for i := range 2 * rounds {
+				counts, owner := owners(t, gws, clients)
+				victim := largest(counts)
+				p := startPings(lab, clients)
+				lab.Observe(2 * time.Second) // until each gateway watches only three others again
+				at := [...]func() time.Time{gws[victim].Kill, gws[victim].Freeze}[i%2]()
+				p.waitBack(at, func(c *labtest.Client) bool { return owner[c] == victim })
+				end := time.Now()
+				var longest time.Duration
+				for c, log := range p.stop() {
+					if gap, _ := log.Gap(at, end); owner[clients[c]] == victim {
+						longest = max(longest, gap)
+					}
+				}
+				if gaps[i%2] = append(gaps[i%2], longest); i%2 == 1 {
+					gws[victim].Kill()
+				}
+				gws = slices.Delete(gws, victim, victim+1)
+			}
+			t.Logf("gaps after a kill: %v; after a freeze: %v", []time.Duration(gaps[0]), []time.Duration(gaps[1]))
+		})
+	}
+}
