@@ -135,13 +135,17 @@ type Event struct {
 	Cause   []byte        // for RefusedByPeer: what the peer's Config.ExclusionCause returned; may be nil
 }
 
-// maxEvents bounds the event queue. When the queue is full, Heartbeat events are dropped; the next heartbeat supersedes them
-// anyway.
+// maxEvents bounds the event queue. When the queue is full, Heartbeat events are dropped, and all peers are watched so that
+// their next heartbeats make up for the loss.
 const maxEvents = 4096
 
 // queueEvent queues an event about p. The caller holds m.mu.
 func (m *Mesh) queueEvent(k EventKind, p *peer) {
-	if m.cfg.Events == nil || k == Heartbeat && len(m.events) >= maxEvents {
+	if m.cfg.Events == nil {
+		return
+	}
+	if k == Heartbeat && len(m.events) >= maxEvents {
+		m.watch.allUntil = time.Now().Add(watchAllFor)
 		return
 	}
 	m.events = append(m.events, Event{Kind: k, Member: p.member(time.Now())})

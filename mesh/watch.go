@@ -37,6 +37,18 @@ type watchState struct {
 	view     uint32    // see heartbeat.View
 	allUntil time.Time // all peers are watched until this time
 	sendAll  bool      // see SendToAll
+
+	firstReport, lastReport time.Time // bounds of the current series of reports of late peers
+}
+
+// noteReport records that peers are reported as late, and returns whether a new report must be sent at once. It need not, if
+// earlier reports have already made all peers watch each other. Otherwise an overload would multiply the heartbeats.
+func (w *watchState) noteReport(now time.Time) (urgent bool) {
+	if now.Sub(w.lastReport) > watchAllFor/2 {
+		w.firstReport = now
+	}
+	w.lastReport, w.allUntil = now, now.Add(watchAllFor)
+	return now.Sub(w.firstReport) <= lateAfter
 }
 
 // peerWatch is the part of peer that says whether the peer is watched.
@@ -91,11 +103,12 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 	m.updateRing(linked, now)
 	late, newlyLate, again := m.findLate(linked, now)
 	view := m.watch.view
-	if len(late) > 0 || slices.ContainsFunc(linked, func(p *peer) bool { return p.link.theirs.view != view }) {
+	urgent := len(late) > 0 && m.watch.noteReport(now) && newlyLate
+	if slices.ContainsFunc(linked, func(p *peer) bool { return p.link.theirs.view != view }) {
 		m.watch.allUntil = now.Add(watchAllFor)
 	}
 	all := view == 0 || now.Before(m.watch.allUntil)
-	toAll := newlyLate || round && (all || m.watch.sendAll)
+	toAll := urgent || round && (all || m.watch.sendAll)
 	m.watch.sendAll = m.watch.sendAll && !round
 	plan = make([]plannedHeartbeat, len(linked))
 	for i, p := range linked {
@@ -204,13 +217,14 @@ func (m *Mesh) onWatchFields(p *peer, b heartbeat, now time.Time) {
 	was := p.link.theirs
 	p.link.theirs = watchRequest{b.View, b.Unwatched, was.waiting || was.unwatched && !b.Unwatched}
 	since := now.Add(-lateAfter - min(p.rtt, heartbeatInterval)/2)
+	wake := p.link.theirs.waiting || len(b.Late) > 0 && !now.Before(m.watch.allUntil)
 	for id := range slices.Chunk(b.Late, len(GatewayID{})) {
 		if late := m.peers[GatewayID(id)]; late != nil {
 			late.onReportedLate(since, now)
 		}
 		m.watch.allUntil = now.Add(watchAllFor)
 	}
-	if len(b.Late) > 0 || p.link.theirs.waiting {
+	if wake {
 		loop.Wake(m.witnessed)
 	}
 }

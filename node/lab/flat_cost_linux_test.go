@@ -49,37 +49,31 @@ func costOf(gws []*labtest.Gateway) (c idleCost) {
 	return c
 }
 
-// TestLabFlatCost measures the traffic and the CPU time of an idle gateway among 3 and among 16, all at the same time.
+// TestLabFlatCost measures the traffic and the CPU time of an idle gateway among 3 and among 16, at the same time.
 func TestLabFlatCost(t *testing.T) {
-	const settle, window = 15 * time.Second, 32 * time.Second
-	builds, sizes := comparedBuilds(t), []int{3, 16}
-	var lab *labtest.Lab
-	var clusters [][]*labtest.Gateway
-	for _, build := range builds {
-		for _, n := range sizes {
-			var gws []*labtest.Gateway
-			lab, gws = clusterOfBuild(t, build, n)
-			clusters = append(clusters, gws)
-		}
+	const settle, window = 12 * time.Second, 30 * time.Second
+	for _, build := range comparedBuilds(t) {
+		t.Run(build, func(t *testing.T) {
+			_, few := clusterOfBuild(t, build, 3)
+			lab, many := clusterOfBuild(t, build, 16)
+			lab.Observe(settle)
+			before := []idleCost{costOf(few), costOf(many)}
+			lab.Observe(window)
+			var table labtest.Table
+			table.Row("gateways", "B/s sent and received", "% of a core")
+			var traffic, cpu [2]float64
+			for i, gws := range [][]*labtest.Gateway{few, many} {
+				is, was := costOf(gws), before[i]
+				seconds := is.at.Sub(was.at).Seconds() * float64(len(gws))
+				traffic[i], cpu[i] = float64(is.bytes-was.bytes)/seconds, 100*(is.cpu-was.cpu).Seconds()/seconds
+				table.Row(len(gws), int(traffic[i]), fmt.Sprintf("%.2f", cpu[i]))
+			}
+			if t.Log(&table); build == "this" {
+				lab.Measure(traffic[1] <= 2*traffic[0], "idle traffic among 16, at most 2 × that among 3: %.2f ×", traffic[1]/traffic[0])
+				lab.Measure(cpu[1] <= 2*cpu[0], "idle CPU among 16, at most 2 × that among 3: %.2f ×", cpu[1]/cpu[0])
+			}
+		})
 	}
-	lab.Observe(settle)
-	var before []idleCost
-	for _, gws := range clusters {
-		before = append(before, costOf(gws))
-	}
-	lab.Observe(window)
-	var table labtest.Table
-	table.Row("build", "gateways", "B/s sent and received", "% of a core")
-	var traffic, cpu []float64
-	for i, gws := range clusters {
-		is, was := costOf(gws), before[i]
-		seconds := is.at.Sub(was.at).Seconds() * float64(len(gws))
-		traffic, cpu = append(traffic, float64(is.bytes-was.bytes)/seconds), append(cpu, 100*(is.cpu-was.cpu).Seconds()/seconds)
-		table.Row(builds[i/len(sizes)], len(gws), int(traffic[i]), fmt.Sprintf("%.2f", cpu[i]))
-	}
-	t.Log(&table)
-	lab.Measure(traffic[1] <= 2*traffic[0], "idle traffic among 16, at most 2 × that among 3: %.2f ×", traffic[1]/traffic[0])
-	lab.Measure(cpu[1] <= 2*cpu[0], "idle CPU among 16, at most 2 × that among 3: %.2f ×", cpu[1]/cpu[0])
 }
 
 // TestLabGapsAmongSixteen measures how long clients are cut off when one of 16 gateways is killed or frozen.
