@@ -30,6 +30,9 @@ func Row(n *Node, device cluster.Key) placement.Session {
 // Outnumbered reports whether a gateway takes itself to be on the smaller side of a partition.
 func Outnumbered(n *Node) bool { return n.sessions.Outnumbered() }
 
+// Loads returns the loads by which a gateway steers devices.
+func Loads(n *Node) []placement.Load { return n.sessions.Loads() }
+
 // TestMain makes the derivation of keys from passwords cheap. The tests of the program use the real cost in a long run.
 func TestMain(m *testing.M) {
 	membership.PasswordMemory, agefile.WorkFactor = 64, 10

@@ -71,7 +71,7 @@ func withRing(t *testing.T, name string, test func(*fleet), change ...func(*node
 		}
 		f.WaitReady(15*time.Second, f.gateways...)
 		slices.SortFunc(f.gateways, func(a, b *nodetest.Gateway) int { return meshID(a).Compare(meshID(b)) })
-		time.Sleep(5 * time.Second) // longer than a load report is valid
+		time.Sleep(5 * time.Second)
 		test(f)
 	})
 }
@@ -84,7 +84,14 @@ func TestUnwatchedGateways(t *testing.T) {
 				f.t.Fatal(err)
 			}
 		}
-		time.Sleep(4 * time.Second)
+		for range 10 {
+			time.Sleep(time.Second)
+			for _, l := range node.Loads(f.gateways[0].Node) {
+				if l.Age > time.Second {
+					f.t.Fatalf("a load report is %v old", l.Age)
+				}
+			}
+		}
 		f.devices = connected(f.t, f.World, 4, f.gateways[0])
 		for _, d := range f.devices {
 			if d.At(f.t, f.gateways[4:]...) == nil {

@@ -4,7 +4,6 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
 	"gatemesh/mesh"
 )
 
