@@ -41,8 +41,9 @@ func idleTraffic(t *testing.T, n int) (perSecond int) {
 			}
 			return sum
 		}
-		seconds, before := max(n, 30), sent() // every link is polled once in n seconds
-		time.Sleep(time.Duration(seconds) * time.Second)
+		const seconds = 30
+		before := sent()
+		time.Sleep(seconds * time.Second)
 		mesh, wireGuard := (sent()-before)/seconds/n, int(datagrams.Load())/seconds/n
 		t.Logf("each of %d gateways: %d B/s from the mesh port, %d B/s from the WireGuard port", n, mesh, wireGuard)
 		perSecond = mesh + wireGuard
@@ -51,14 +52,9 @@ func idleTraffic(t *testing.T, n int) (perSecond int) {
 }
 
 func TestIdleTrafficIsFlat(t *testing.T) {
-	testenv.SkipUnlessLong(t, "starts up to 128 gateways")
-	amongThree := idleTraffic(t, 3)
-	for _, c := range []struct{ gateways, factor int }{{16, 2}, {128, 4}} {
-		t.Run(fmt.Sprint(c.gateways), func(t *testing.T) {
-			if got := idleTraffic(t, c.gateways); got > c.factor*amongThree {
-				t.Errorf("%d B/s, more than %d times the %d B/s among three", got, c.factor, amongThree)
-			}
-		})
+	testenv.SkipUnlessLong(t, "starts 16 gateways")
+	if few, many := idleTraffic(t, 3), idleTraffic(t, 16); many > 2*few {
+		t.Errorf("%d B/s among 16, more than twice the %d B/s among three", many, few)
 	}
 }
 

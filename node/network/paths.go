@@ -266,6 +266,10 @@ func (p *Paths) findPaths(kernel PathKernel, alive []cluster.GatewayID, was []pa
 	if err != nil {
 		return nil, nil, err
 	}
+	// Only the first neighbours are probed. Start after this gateway, or all gateways would probe the same neighbours.
+	if own := slices.IndexFunc(gateways, func(g cluster.Gateway) bool { return g.Node == p.cfg.Self }); own > 0 && len(alive) > maxLinksAtOnce {
+		gateways = slices.Concat(gateways[own:], gateways[:own])
+	}
 	query, names := tun.PathQuery{Taken: p.isTaken}, map[netip.Addr]string{}
 	for _, g := range gateways {
 		if g.Node == p.cfg.Self && g.Probe.IsValid() {

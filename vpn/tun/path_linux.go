@@ -88,6 +88,11 @@ func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
 
 func (l *pathList) addSubnet(s subnet, neighbours []netip.Addr) {
 	n := 0
+	for _, p := range l.all { // neighbours that are probed as hosts count too, or each call would add more
+		if p.Kind == ToHost && s.address.Contains(p.To) && slices.Contains(neighbours, p.To) {
+			n++
+		}
+	}
 	for _, a := range neighbours {
 		// Policy routing may choose an interface other than the subnet's.
 		if n < maxNeighbours && s.address.Contains(a) && l.add(ToNeighbour, a, routeOf(a).name) {

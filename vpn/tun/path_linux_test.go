@@ -34,3 +34,21 @@ func TestNeighbourFollowsPolicyRoute(t *testing.T) {
 		t.Errorf("%+v; want the neighbour on g1, and the subnet", l.all)
 	}
 }
+
+// Neighbours that are asked for again as hosts count toward the limit.
+func TestPathsToNeighboursStayBounded(t *testing.T) {
+	lan := subnet{"g0", netip.MustParsePrefix("203.0.113.1/24")}
+	l := pathList{subnets: []subnet{lan}, sources: map[bool]netip.Addr{true: netip.MustParseAddr("100.64.0.0")}}
+	var neighbours []netip.Addr
+	for i := range 2 * maxNeighbours {
+		if neighbours = append(neighbours, netip.AddrFrom4([4]byte{203, 0, 113, byte(10 + i)})); i >= maxNeighbours {
+			l.all = append(l.all, Path{Kind: ToHost, To: neighbours[i]})
+		}
+	}
+	l.addSubnet(lan, neighbours)
+	for _, p := range l.all {
+		if p.Kind == ToNeighbour {
+			t.Errorf("%v is probed too", p.To)
+		}
+	}
+}
