@@ -26,7 +26,7 @@ import (
 //	pf-c: iperf3 ─► stock wireguard-go ─► (relay) ─► pf-g: gateway ─► socket ─► pf-g2: iperf3
 const (
 	serverNS   = "pf-g2"
-	serverAddr = "10.98.0.2"
+	iperfAddr  = "10.98.0.2"
 	relayPort  = 51000
 	relayDelay = 10 * time.Millisecond // in each direction
 )
@@ -37,7 +37,7 @@ func (l *lab) userspace(program string, o options, add func(string, float64)) (e
 	defer func() { err = errors.Join(err, l.ip("-n "+gatewayNS+" link del server0")) }()
 	if err := l.ip(
 		"link add server0 netns "+gatewayNS+" type veth peer name server0 netns "+serverNS,
-		"-n "+gatewayNS+" addr add 10.98.0.1/24 dev server0", "-n "+serverNS+" addr add "+serverAddr+"/24 dev server0",
+		"-n "+gatewayNS+" addr add 10.98.0.1/24 dev server0", "-n "+serverNS+" addr add "+iperfAddr+"/24 dev server0",
 		"-n "+gatewayNS+" link set server0 up", "-n "+serverNS+" link set server0 up",
 	); err != nil {
 		return err
@@ -46,7 +46,7 @@ func (l *lab) userspace(program string, o options, add func(string, float64)) (e
 	if err != nil {
 		return err
 	}
-	server, err := l.start(serverNS, -1, nil, "iperf3", "-s", "--forceflush", "-B", serverAddr)
+	server, err := l.start(serverNS, -1, nil, "iperf3", "-s", "--forceflush", "-B", iperfAddr)
 	if err != nil {
 		return err
 	}
@@ -115,7 +115,7 @@ func (l *lab) startUserspace(program string) (*gateway, error) {
 	if err != nil {
 		return nil, err
 	}
-	g := &gateway{process: p, public: parseKey(files[0].PublicKey), inner: netip.MustParseAddr(serverAddr), address: addressOf(files[0])}
+	g := &gateway{process: p, public: parseKey(files[0].PublicKey), inner: netip.MustParseAddr(iperfAddr), address: addressOf(files[0])}
 	return g, l.connect(g, devices[0])
 }
 
