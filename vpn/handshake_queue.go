@@ -22,6 +22,7 @@ const (
 // Limits of deferring the initiations of backup peers. See DeferBackupPeers.
 const (
 	backlogThreshold = 64                    // number of waiting regular initiations that counts as a backlog
+	minCredit        = 16                    // value of handshakeQueue.credit that a backlog requires
 	deferTime        = 50 * time.Millisecond // how long one call of DeferBackupPeers lasts
 	maxDeferral      = maxWait - time.Second // an initiation that has waited this long is no longer deferred
 )
@@ -84,6 +85,7 @@ type handshakeQueue struct {
 	rejected                           int           // regular initiations rejected since loadedUntil was set
 	loadedTime                         time.Duration // sum of all time under load
 	deferredUntil                      time.Duration // on the engine's clock; see DeferBackupPeers
+	credit                             int           // number of authentic initiations minus other initiations, since the regular queue was last empty
 }
 
 func newHandshakeQueue() *handshakeQueue {
@@ -206,6 +208,7 @@ func (q *handshakeQueue) authentic() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.suspects = max(q.suspects-2, 0) // undo the increment in handshakeQueue.take, and subtract 1 more for being authentic
+	q.credit = min(q.credit+2, 2*minCredit)
 }
 
 // take returns the next message for a worker, or nil. expired counts the messages dropped after maxWait.
@@ -227,6 +230,9 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 			break
 		}
 	}
+	if q.regular.size == 0 {
+		q.credit = 0
+	}
 	if q.priority.size+q.regular.size+q.steered.size+q.backup.size == 0 {
 		q.suspects = 0
 		return d, expired
@@ -237,6 +243,7 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 	}
 	if messageType(d.message()) == typeInitiation && d.injected == nil {
 		q.suspect()
+		q.credit = max(q.credit-1, 0)
 	}
 	wake(q.wake)
 	return d, expired
@@ -247,7 +254,7 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 func (q *handshakeQueue) defersBackup(now time.Duration) bool {
 	next := q.backup.peek()
 	return next != nil && now-next.queued < maxDeferral && now >= q.loadedUntil &&
-		(now < q.deferredUntil || q.waiting(now) >= backlogThreshold)
+		(now < q.deferredUntil || q.hasBacklog(now))
 }
 
 // nextTurn returns the queues in the order in which to poll them. Called with mu held.
@@ -291,7 +298,18 @@ func (q *handshakeQueue) waiting(now time.Duration) int {
 }
 
 // HasBacklog reports whether devices connect faster than this gateway handles their initiations. A flood is no backlog.
-func (g *Gateway) HasBacklog() bool { return g.Waiting() >= backlogThreshold }
+func (g *Gateway) HasBacklog() bool {
+	q, now := g.handshakes, g.now()
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.hasBacklog(now)
+}
+
+// hasBacklog implements Gateway.HasBacklog. Anyone can fill the queue, so most recent initiations must also have been authentic.
+// One device cannot achieve that, because its initiations count as authentic only at a limited rate. Called with mu held.
+func (q *handshakeQueue) hasBacklog(now time.Duration) bool {
+	return q.credit >= minCredit && q.waiting(now) >= backlogThreshold
+}
 
 // DeferBackupPeers leaves the initiations of backup peers queued for the next 50 ms, except those that have waited for 3 s. Call it
 // while another gateway has a backlog. A gateway with a backlog of its own defers them without a call.

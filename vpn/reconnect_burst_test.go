@@ -100,7 +100,7 @@ func TestBackupPeersWaitForBacklog(t *testing.T) {
 		"backlog":            {200, true, 1, 200 - backlogThreshold + 1},
 		"short queue":        {backlogThreshold - 1, true, 1, 0},
 		"waited long enough": {200, true, 1 + maxDeferral, 0},
-		"flood":              {200, false, 1, floodSuspects},
+		"flood":              {200, false, 1, 0},
 	} {
 		q, backup := newHandshakeQueue(), initiationFrom(0)
 		q.put(&q.backup, backup, 1)
@@ -115,6 +115,28 @@ func TestBackupPeersWaitForBacklog(t *testing.T) {
 		}
 		if before < c.before || before >= c.before+17 { // the backup queue has one turn of 17
 			t.Errorf("%s: the backup peer waited for %d initiations, want %d and its turn", name, before, c.before)
+		}
+	}
+}
+
+// TestForgedBurstIsNoBacklog sends bursts that are too short to count as a flood. Each burst begins with an authentic initiation.
+func TestForgedBurstIsNoBacklog(t *testing.T) {
+	q := newHandshakeQueue()
+	for range 2 * minCredit { // ordinary traffic
+		q.put(&q.regular, initiationFrom(0), 1)
+		q.take(1)
+		q.authentic()
+	}
+	for burst := range 3 {
+		for n := range 2 * backlogThreshold {
+			q.put(&q.regular, initiationFrom(n), 1)
+		}
+		q.take(1)
+		q.authentic()
+		for ; q.regular.size > 0; q.take(1) {
+			if q.hasBacklog(1) {
+				t.Fatalf("burst %d: %d forged initiations count as a backlog", burst, q.regular.size)
+			}
 		}
 	}
 }
