@@ -3,6 +3,7 @@ package vpn
 import (
 	"hash/maphash"
 	"net/netip"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -86,6 +87,8 @@ type handshakeQueue struct {
 	loadedTime                         time.Duration // sum of all time under load
 	deferredUntil                      time.Duration // on the engine's clock; see DeferBackupPeers
 	credit                             int           // number of authentic initiations minus other initiations, since the regular queue was last empty
+	overdue                            bool          // an initiation in the backup queue has waited for maxDeferral
+	nextSearch                         time.Duration // when overdue is next updated, on the engine's clock
 }
 
 func newHandshakeQueue() *handshakeQueue {
@@ -253,8 +256,15 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 // is deferred under load, when a sender can renew its waiting initiation and would thus block the queue. Called with mu held.
 func (q *handshakeQueue) defersBackup(now time.Duration) bool {
 	next := q.backup.peek()
-	return next != nil && now-next.queued < maxDeferral && now >= q.loadedUntil &&
-		(now < q.deferredUntil || q.hasBacklog(now))
+	if next == nil || now-next.queued >= maxDeferral || now < q.loadedUntil || now >= q.deferredUntil && !q.hasBacklog(now) {
+		return false
+	}
+	// Sources take turns, so an older initiation may wait behind the next initiation. The search is slow, so its result is cached.
+	if now >= q.nextSearch {
+		q.overdue = slices.ContainsFunc(q.backup.turns, func(s *source) bool { return now-s.waiting[0].queued >= maxDeferral })
+		q.nextSearch = now + deferTime
+	}
+	return !q.overdue
 }
 
 // nextTurn returns the queues in the order in which to poll them. Called with mu held.

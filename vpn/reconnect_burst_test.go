@@ -119,6 +119,24 @@ func TestBackupPeersWaitForBacklog(t *testing.T) {
 	}
 }
 
+// TestDeferralIsBoundedForEverySource has a source with a recent initiation take its turn before a source with an old initiation.
+func TestDeferralIsBoundedForEverySource(t *testing.T) {
+	q := newHandshakeQueue()
+	q.deferredUntil = time.Minute
+	a, b := netip.MustParseAddr("203.0.113.1"), netip.MustParseAddr("203.0.113.2")
+	old := from(netip.AddrPortFrom(b, 2), 0)
+	q.put(&q.backup, from(netip.AddrPortFrom(a, 1), 0), 1)
+	q.put(&q.backup, from(netip.AddrPortFrom(b, 1), 0), 1)
+	q.put(&q.backup, old, 1)
+	q.put(&q.backup, from(netip.AddrPortFrom(a, 2), 0), maxDeferral)
+	for range 4 {
+		if d, _ := q.take(1 + maxDeferral); d == old {
+			return
+		}
+	}
+	t.Errorf("an initiation is still deferred after %v", maxDeferral)
+}
+
 // TestForgedBurstIsNoBacklog sends bursts that are too short to count as a flood. Each burst begins with an authentic initiation.
 func TestForgedBurstIsNoBacklog(t *testing.T) {
 	q := newHandshakeQueue()
