@@ -41,6 +41,7 @@ type preparedInitiation struct {
 	handshake  *vpntest.Handshake
 	initiator  *vpntest.Initiator // creates retries
 	cookie     []byte             // for retries; nil: none
+	connected  bool               // a backup peer has completed its handshake, and does not retry
 }
 
 // counts accumulates the responses and cookies for an outcome while a phase runs.
@@ -139,6 +140,9 @@ func (p player) boot(prepared []preparedInitiation, inner netip.Addr, begin time
 		}
 		for i := range prepared {
 			k := &prepared[i]
+			if k.connected {
+				continue
+			}
 			k.index += 1 << 24 // so that a late response is ignored
 			if k.initiation, k.handshake, err = k.initiator.Initiate(k.index, time.Now()); err != nil {
 				return 0, err
@@ -155,17 +159,18 @@ func (p player) boot(prepared []preparedInitiation, inner netip.Addr, begin time
 // backup peers. connect returns the time from begin until a ping to the address inner was answered. If inner is the zero address, it
 // returns the time until the cluster's response arrived instead. On failure it returns retryAfter.
 func (p player) connect(prepared []preparedInitiation, inner netip.Addr, begin time.Time, count *counts) (time.Duration, error) {
-	for _, k := range prepared {
+	open := slices.DeleteFunc(slices.Clone(prepared), func(k preparedInitiation) bool { return k.connected })
+	for _, k := range open {
 		if _, err := p.conn.WriteToUDPAddrPort(k.initiation, k.to); err != nil {
 			return 0, err
 		}
 	}
 	var (
-		took, main, open = retryAfter, prepared[0].index, slices.Clone(prepared)
-		session          *vpntest.Session // with the cluster
-		gateway          netip.AddrPort   // that it was heard from
-		ping             []byte           // nil: a keepalive
-		buf              = make([]byte, 256)
+		took, main = retryAfter, prepared[0].index
+		session    *vpntest.Session // with the cluster
+		gateway    netip.AddrPort   // that it was heard from
+		ping       []byte           // nil: a keepalive
+		buf        = make([]byte, 256)
 	)
 	if inner.IsValid() {
 		ping = vpntest.EchoRequest(p.Address, inner, 1, 1, nil)
@@ -194,6 +199,8 @@ func (p player) connect(prepared []preparedInitiation, inner netip.Addr, begin t
 			}
 			if count.responses.Add(1); index == main {
 				session, gateway, content = s, from, ping
+			} else {
+				prepared[slices.IndexFunc(prepared, func(k preparedInitiation) bool { return k.index == index })].connected = true
 			}
 			if _, err = p.conn.WriteToUDPAddrPort(s.Seal(nil, content), from); index == main && ping == nil {
 				took = time.Since(begin)
