@@ -54,7 +54,7 @@ func (w *watchState) noteReport(now time.Time) (urgent bool) {
 // peerWatch is the part of peer that says whether the peer is watched.
 type peerWatch struct {
 	inRing    bool      // the peer is one of the ringWatched peers that follow this gateway
-	late      bool      // this gateway reports the peer as late
+	late      bool      // the peer is watched and its heartbeat is late, see findLate
 	unwatched bool      // the peer is linked and was asked not to send every heartbeat
 	presumed  bool      // peer.lastHeard is not the time of a heartbeat, but was set by startWatching or onReportedLate
 	spared    time.Time // the peer is not suspected before this time; zero once a heartbeat has arrived
@@ -103,12 +103,17 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 	m.updateRing(linked, now)
 	late, newlyLate, again := m.findLate(linked, now)
 	view := m.watch.view
-	urgent := len(late) > 0 && m.watch.noteReport(now) && newlyLate
+	anyLate := slices.ContainsFunc(linked, func(p *peer) bool { return p.late })
+	urgent := anyLate && m.watch.noteReport(now) && newlyLate
 	if slices.ContainsFunc(linked, func(p *peer) bool { return p.link.theirs.view != view }) {
 		m.watch.allUntil = now.Add(watchAllFor)
 	}
 	all := view == 0 || now.Before(m.watch.allUntil)
+	if anyLate {
+		view = 0 // differs from the peers' views, so they watch all peers and can act as witnesses
+	}
 	toAll := urgent || round && (all || m.watch.sendAll)
+	news := round && m.watch.sendAll
 	m.watch.sendAll = m.watch.sendAll && !round
 	plan = make([]plannedHeartbeat, len(linked))
 	for i, p := range linked {
@@ -117,6 +122,9 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 			p.startWatching(now)
 		} else if l.heard && !p.presumed && now.Sub(p.lastHeard) < lateAfter {
 			p.unwatched = true
+		}
+		if news && p.unwatched { // if the news is lost, the peer must not rely on the previous payload until the next poll
+			l.expectAnswer()
 		}
 		due := toAll || round && !l.theirs.unwatched || l.theirs.waiting || l.sentUnwatched != p.unwatched
 		l.theirs.waiting, l.sentUnwatched = false, p.unwatched
@@ -152,17 +160,25 @@ func (m *Mesh) updateRing(linked []*peer, now time.Time) {
 	}
 }
 
-// findLate returns the value of heartbeat.Late, whether a peer was added to it, and how soon another peer may be late. Only ring
-// peers are reported. Otherwise jitter on any link would keep a large cluster watching all peers. The caller holds m.mu.
+// findLate returns the value of heartbeat.Late, whether a peer has become late, and how soon another peer may be late. Only ring
+// peers are late after lateAfter and listed in heartbeat.Late. Other watched peers get more time, or jitter on any link would keep
+// a large cluster watching all peers. The caller holds m.mu.
 func (m *Mesh) findLate(linked []*peer, now time.Time) (late []byte, added bool, again time.Duration) {
 	again = heartbeatInterval
 	for _, p := range linked {
-		was, left := p.late, lateAfter-now.Sub(p.lastHeard)
-		expected := p.inRing && !p.unwatched && !p.presumed
+		listed, limit := p.inRing && !p.presumed, freshHeartbeat
+		if listed {
+			limit = lateAfter
+		}
+		was, left := p.late, limit-now.Sub(p.lastHeard)
+		expected := m.watch.view != 0 && !p.unwatched
 		if p.late = expected && left <= 0; p.late {
-			late, added = append(late, p.id[:]...), added || !was
+			added = added || !was
 		} else if expected {
 			again = min(again, left)
+		}
+		if p.late && listed {
+			late = append(late, p.id[:]...)
 		}
 	}
 	return late, added, again
@@ -217,7 +233,7 @@ func (m *Mesh) onWatchFields(p *peer, b heartbeat, now time.Time) {
 	was := p.link.theirs
 	p.link.theirs = watchRequest{b.View, b.Unwatched, was.waiting || was.unwatched && !b.Unwatched}
 	since := now.Add(-lateAfter - min(p.rtt, heartbeatInterval)/2)
-	wake := p.link.theirs.waiting || len(b.Late) > 0 && !now.Before(m.watch.allUntil)
+	wake := p.link.theirs.waiting || b.View != m.watch.view && !now.Before(m.watch.allUntil)
 	for id := range slices.Chunk(b.Late, len(GatewayID{})) {
 		if late := m.peers[GatewayID(id)]; late != nil {
 			late.onReportedLate(since, now)

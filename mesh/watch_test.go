@@ -1,6 +1,7 @@
 package mesh_test
 
 import (
+	"net/netip"
 	"slices"
 	"sync"
 	"testing"
@@ -178,6 +179,70 @@ func TestUnwatchedLinkBreaks(t *testing.T) {
 		r.settle()
 		r.wantDown(0, at)
 		r.silence(1, 610*time.Millisecond)
+	})
+}
+
+// A gateway that reaches neither a peer nor the peer's watchers needs other witnesses, or it would declare a live peer dead.
+func TestCutOffFromPeerAndItsWatchers(t *testing.T) {
+	testenv.SkipUnlessLong(t, "needs clusters of its own")
+	for _, cut := range []func(n *meshtest.Network, a, b []netip.Addr){(*meshtest.Network).Cut, (*meshtest.Network).CutOneWay} {
+		withRing(t, 11, time.Millisecond, func(r *ring) {
+			a, b, at := r.all[0], r.all[7], time.Now()
+			cut(r.net, hosts(a), hosts(r.all[4:8]...)) // neither end of these links watches the other end
+			if err := a.mesh.Send(b.id(), "any", nil); err != nil {
+				r.t.Fatal(err)
+			}
+			time.Sleep(15 * time.Second)
+			r.wantDown(0, at)
+			if m := a.sees(b); m.Relay == (mesh.GatewayID{}) {
+				r.t.Errorf("no relay: %+v", m)
+			}
+		})
+	}
+}
+
+// A changed payload that is lost on a broken link between unwatched gateways arrives through a relay, before the next poll.
+func TestNewsOnBrokenLink(t *testing.T) {
+	testenv.SkipUnlessLong(t, "needs a cluster of its own")
+	withRing(t, 12, time.Millisecond, func(r *ring) {
+		a, b := r.all[0], r.all[6]
+		a.mesh.WatchAll() // postpones the polls of its links
+		time.Sleep(1500 * time.Millisecond)
+		r.net.Cut(hosts(a), hosts(b))
+		r.mu.Lock()
+		r.payload[a.cfg.Name] = 1
+		r.mu.Unlock()
+		a.mesh.SendToAll()
+		r.t.Log("arrived after", within(r.t, 5*time.Second, "the new payload", func() bool { return b.sees(a).Heartbeat[60] == 1 }))
+	})
+}
+
+// A partition separates a gateway, its watchers and the peers that it watches from the rest. When a gateway declares the first
+// peer down, the ages of the heartbeats must already tell the two sides apart.
+func TestPartitionAroundGateway(t *testing.T) {
+	testenv.SkipUnlessLong(t, "starts 16 gateways")
+	const heardWithin = 350 * time.Millisecond // as in package session
+	withRing(t, 16, time.Millisecond, func(r *ring) {
+		at := time.Now()
+		r.net.Cut(hosts(r.all[:7]...), hosts(r.all[7:]...))
+		for ; time.Since(at) < 900*time.Millisecond; time.Sleep(10 * time.Millisecond) {
+			for i, g := range r.all {
+				if g.count(mesh.Down, nil, at) == 0 {
+					continue
+				}
+				for j, other := range r.all {
+					m := g.sees(other)
+					if heard := m.Linked && m.HeartbeatAge < heardWithin; i != j && heard != (i < 7 == (j < 7)) {
+						r.t.Fatalf("after %v, gateway %d hears gateway %d: %v", time.Since(at), i, j, heard)
+					}
+				}
+			}
+		}
+		minority, majority := r.all[:7], r.all[7:]
+		r.all = minority
+		r.wantDown(len(majority), at)
+		r.all = majority
+		r.wantDown(len(minority), at)
 	})
 }
 
