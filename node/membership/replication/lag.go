@@ -34,7 +34,6 @@ type lag struct {
 	digest      []byte    // the member's last digest, kept after it disconnects; nil if none has arrived
 	saved       []byte    // the member's last digest whose changes were all on disk; nil if none has arrived
 	lastSeen    time.Time // when the last digest arrived
-	lastInSync  time.Time // when the member was last found in sync; in a large cluster, such a member sends no digests
 	failures    uint64    // number of failed exchanges since the link came up
 	oldFailures uint64    // the value of the failures field when the member was last in sync
 	inSync      bool
@@ -62,9 +61,6 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 	l.behind = !l.inSync && !l.lastSeen.IsZero() && isBehind(l.digest)
 	if l.since.IsZero() || wasInSync != l.inSync || wasBehind != l.behind {
 		l.since = now
-	}
-	if l.inSync {
-		l.lastInSync = now
 	}
 	if l.inSync || l.failures < l.oldFailures {
 		l.oldFailures = l.failures

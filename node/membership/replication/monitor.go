@@ -209,7 +209,7 @@ func (m *Monitor) Peers(names map[cluster.GatewayID]string) (all []api.SyncPeer,
 			Revocations: l.revocations,
 		}
 		if !l.lastSeen.IsZero() {
-			p.LastSeen = new(second(slices.MaxFunc([]time.Time{l.lastSeen, l.lastInSync}, time.Time.Compare)))
+			p.LastSeen = new(second(l.lastSeen))
 			if p.Behind, p.Ahead, err = m.cfg.Store.Missing(l.digest); err != nil {
 				return all, err
 			}
