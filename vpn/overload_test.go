@@ -19,7 +19,7 @@ import (
 const (
 	serveTime    = 6 // of a packet that is not dropped, including its read
 	overloadTime = 100_000
-	kernelPlaces = 1024
+	kernelPlaces = 4096
 )
 
 // trafficSource sends packets from or to one device.

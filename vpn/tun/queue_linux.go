@@ -23,7 +23,7 @@ const (
 
 // queueLength is how many packets each queue holds. During a flood, the default of 500 fills up within a few milliseconds without
 // a read, and then the packets of all devices are lost.
-const queueLength = 1024
+const queueLength = 4096
 
 // queueSet holds the queues of an interface. Once a packet of a flow has been written to a queue, the kernel delivers that
 // flow's packets to the same queue. Other packets may arrive on any queue.
