@@ -3,6 +3,7 @@ package vpn
 import (
 	"bytes"
 	"net/netip"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -15,12 +16,14 @@ import (
 // recorder is a bind that keeps what would leave.
 type recorder struct {
 	conn.Bind
-	sent [][]byte
+	sent  [][]byte
+	count atomic.Int64 // len(sent), for a test that reads while the gateway runs
 }
 
 func (r *recorder) Send(bufs [][]byte, _ conn.Endpoint) error {
 	for _, b := range bufs {
 		r.sent = append(r.sent, bytes.Clone(b))
+		r.count.Add(1)
 	}
 	return nil
 }

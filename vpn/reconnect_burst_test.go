@@ -201,7 +201,7 @@ func TestDeferredBackupPeerIsAnswered(t *testing.T) {
 			var group errgroup.Group
 			group.Go(func() error { return g.handshakeWorker(ctx) })
 			var waited time.Duration
-			for synctest.Wait(); len(out.sent) == 0 && waited < maxWait; synctest.Wait() {
+			for synctest.Wait(); out.count.Load() == 0 && waited < maxWait; synctest.Wait() {
 				if waited < c.backlog {
 					g.DeferBackupPeers()
 				}
