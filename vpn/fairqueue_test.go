@@ -149,7 +149,7 @@ func TestNoQueueStarves(t *testing.T) {
 	}
 	got := map[byte]int{}
 	for range 850 {
-		d, _ := q.take(1 + maxDeferral)
+		d, _ := q.take(1)
 		got[d.addr.Addr().As4()[1]]++
 	}
 	if want := map[byte]int{0: 600, 1: 100, 2: 100, 3: 50}; !maps.Equal(got, want) {

@@ -3,7 +3,6 @@ package vpn
 import (
 	"hash/maphash"
 	"net/netip"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -25,7 +24,7 @@ const (
 	backlogThreshold = 64                    // number of waiting regular initiations that counts as a backlog
 	minCredit        = 16                    // value of handshakeQueue.credit that a backlog requires
 	deferTime        = 50 * time.Millisecond // how long one call of DeferBackupPeers lasts
-	maxDeferral      = maxWait - time.Second // an initiation that has waited this long is no longer deferred
+	maxDeferral      = 2 * RekeyTimeout      // after a backlog has lasted this long, nothing is deferred
 )
 
 // handshakeMessage is a received handshake message that waits for a worker. Its length and, if it has one, its mac1 are valid.
@@ -58,7 +57,7 @@ func (d *handshakeMessage) sender() sender {
 //	steered   initiations that another gateway has passed here                                   ┘ that priority leaves
 //	backup    like regular, but from backup peers to the gateway key; these are less urgent      before all, one turn of 17
 //
-// During a backlog of authentic initiations, the backup queue gets no turn at all for up to 3 s; see DeferBackupPeers.
+// During a backlog of authentic initiations, the backup queue gets no turn at all for up to 10 s; see DeferBackupPeers.
 //
 // A cookie delays a device by 5 s and helps only against forged initiations. After a power cut, thousands of authentic
 // initiations arrive at once, and queuing serves them better. So queue length alone does not indicate load. The gateway is under
@@ -66,7 +65,8 @@ func (d *handshakeMessage) sender() sender {
 //
 //   - when loadThreshold initiations wait and most recent ones failed authentication or came from an already queued sender;
 //   - when a queue is full;
-//   - whenever loadThreshold initiations were rejected: sent a cookie, replaced, or dropped after maxWait.
+//   - whenever loadThreshold initiations were rejected: sent a cookie, replaced, or dropped after maxWait while most recent
+//     ones failed authentication.
 //
 // Under load, and always in the priority queue, a new initiation replaces a waiting one from the same address and port. Each
 // address and port thus takes at most one slot, which is enough because a device needs only one response. An attacker who
@@ -87,8 +87,7 @@ type handshakeQueue struct {
 	loadedTime                         time.Duration // sum of all time under load
 	deferredUntil                      time.Duration // on the engine's clock; see DeferBackupPeers
 	credit                             int           // number of authentic initiations minus other initiations, since the regular queue was last empty
-	overdue                            bool          // an initiation in the backup queue has waited for maxDeferral
-	nextSearch                         time.Duration // when overdue is next updated, on the engine's clock
+	backlogBegan, backlogSeen          time.Duration // start and last sign of the latest backlog, on the engine's clock
 }
 
 func newHandshakeQueue() *handshakeQueue {
@@ -179,7 +178,10 @@ func (q *handshakeQueue) put(queue *fairQueue, d *handshakeMessage, now time.Dur
 	defer q.mu.Unlock()
 	d.queued = now
 	unproven := queue == &q.regular || queue == &q.backup
-	if unproven && queue.newest[d.sender()] != nil {
+	if waiting := queue.newest[d.sender()]; unproven && waiting != nil {
+		if now-waiting.queued > maxWait { // an ordinary retry
+			return queue.replace(d), false
+		}
 		q.suspect()
 	}
 	one := now < q.loadedUntil || queue == &q.priority && messageType(d.message()) == typeInitiation
@@ -225,7 +227,7 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 		}
 		for d = queue.pop(); d != nil && now-d.queued > maxWait; d = queue.pop() {
 			expired++
-			if queue == &q.regular {
+			if queue == &q.regular && q.credit < minCredit {
 				q.rejected++
 			}
 		}
@@ -255,16 +257,14 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 // defersBackup reports whether the next initiation of a backup peer must wait for a backlog, here or at another gateway. Nothing
 // is deferred under load, when a sender can renew its waiting initiation and would thus block the queue. Called with mu held.
 func (q *handshakeQueue) defersBackup(now time.Duration) bool {
-	next := q.backup.peek()
-	if next == nil || now-next.queued >= maxDeferral || now < q.loadedUntil || now >= q.deferredUntil && !q.hasBacklog(now) {
+	if now < q.loadedUntil || now >= q.deferredUntil && !q.hasBacklog(now) {
 		return false
 	}
-	// Sources take turns, so an older initiation may wait behind the next initiation. The search is slow, so its result is cached.
-	if now >= q.nextSearch {
-		q.overdue = slices.ContainsFunc(q.backup.turns, func(s *source) bool { return now-s.waiting[0].queued >= maxDeferral })
-		q.nextSearch = now + deferTime
+	if now-q.backlogSeen > RekeyTimeout { // a shorter pause would not let every backup peer retry
+		q.backlogBegan = now
 	}
-	return !q.overdue
+	q.backlogSeen = now
+	return now-q.backlogBegan < maxDeferral
 }
 
 // nextTurn returns the queues in the order in which to poll them. Called with mu held.
@@ -321,8 +321,9 @@ func (q *handshakeQueue) hasBacklog(now time.Duration) bool {
 	return q.credit >= minCredit && q.waiting(now) >= backlogThreshold
 }
 
-// DeferBackupPeers leaves the initiations of backup peers queued for the next 50 ms, except those that have waited for 3 s. Call it
-// while another gateway has a backlog. A gateway with a backlog of its own defers them without a call.
+// DeferBackupPeers leaves the initiations of backup peers queued for the next 50 ms, unless backlogs have lasted for 10 s.
+// Call it while another gateway has a backlog. A gateway with a backlog of its own defers them without a call. A deferred initiation
+// may expire; the device repeats it after 5 s.
 //
 // A device initiates to all its peers at once. If a backup peer's handshake completes while the main initiation still waits at
 // another gateway, the device appears to have lost that gateway. The cluster then starts a handshake of its own, which cancels the
@@ -442,14 +443,6 @@ func (q *fairQueue) replace(d *handshakeMessage) bool {
 		*waiting = *d
 	}
 	return waiting != nil
-}
-
-// peek returns the message that pop would return, without removing it.
-func (q *fairQueue) peek() *handshakeMessage {
-	if len(q.turns) == 0 {
-		return nil
-	}
-	return q.turns[0].waiting[0]
 }
 
 // pop returns the next message, or nil if the queue is empty.

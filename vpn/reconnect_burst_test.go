@@ -97,10 +97,10 @@ func TestBackupPeersWaitForBacklog(t *testing.T) {
 		now       time.Duration
 		before    int // regular initiations that are taken before the backup peer's
 	}{
-		"backlog":            {200, true, 1, 200 - backlogThreshold + 1},
-		"short queue":        {backlogThreshold - 1, true, 1, 0},
-		"waited long enough": {200, true, 1 + maxDeferral, 0},
-		"flood":              {200, false, 1, 0},
+		"backlog":        {200, true, 1, 200 - backlogThreshold + 1},
+		"short queue":    {backlogThreshold - 1, true, 1, 0},
+		"almost expired": {200, true, maxWait, 200 - backlogThreshold + 1},
+		"flood":          {200, false, 1, 0},
 	} {
 		q, backup := newHandshakeQueue(), initiationFrom(0)
 		q.put(&q.backup, backup, 1)
@@ -119,22 +119,32 @@ func TestBackupPeersWaitForBacklog(t *testing.T) {
 	}
 }
 
-// TestDeferralIsBoundedForEverySource has a source with a recent initiation take its turn before a source with an old initiation.
-func TestDeferralIsBoundedForEverySource(t *testing.T) {
-	q := newHandshakeQueue()
-	q.deferredUntil = time.Minute
-	a, b := netip.MustParseAddr("203.0.113.1"), netip.MustParseAddr("203.0.113.2")
-	old := from(netip.AddrPortFrom(b, 2), 0)
-	q.put(&q.backup, from(netip.AddrPortFrom(a, 1), 0), 1)
-	q.put(&q.backup, from(netip.AddrPortFrom(b, 1), 0), 1)
-	q.put(&q.backup, old, 1)
-	q.put(&q.backup, from(netip.AddrPortFrom(a, 2), 0), maxDeferral)
-	for range 4 {
-		if d, _ := q.take(1 + maxDeferral); d == old {
-			return
+// TestSlowGatewaySendsNoCookies has more devices boot than a gateway can answer before their initiations expire. Each device also
+// initiates to a backup peer, and repeats both initiations until they are answered.
+func TestSlowGatewaySendsNoCookies(t *testing.T) {
+	const devices, boot, cost = 6000, 2 * time.Second, 2 * time.Millisecond
+	for _, authentic := range []bool{true, false} {
+		q, answered := newHandshakeQueue(), map[sender]bool{}
+		for now := cost; now < 8*RekeyTimeout && len(answered) < 2*devices; now += cost {
+			const perStep = int(devices * cost / boot)
+			first := int((now-cost)%RekeyTimeout/cost) * perStep
+			for n := first; n < min(first+perStep, devices); n++ {
+				for _, queue := range []*fairQueue{&q.regular, &q.backup} {
+					d := initiationFrom(n)
+					if d.backupPeer = queue == &q.backup; !answered[d.sender()] {
+						q.put(queue, d, now)
+					}
+				}
+			}
+			if d, _ := q.take(now); d != nil && authentic {
+				q.authentic()
+				answered[d.sender()] = true
+			}
+		}
+		if loaded := q.timeLoaded(time.Hour) > 0; loaded == authentic || authentic && len(answered) < 2*devices {
+			t.Errorf("authentic %v: under load %v, %d initiations answered", authentic, loaded, len(answered))
 		}
 	}
-	t.Errorf("an initiation is still deferred after %v", maxDeferral)
 }
 
 // TestForgedBurstIsNoBacklog sends bursts that are too short to count as a flood. Each burst begins with an authentic initiation.
@@ -201,12 +211,14 @@ func TestDeferredBackupPeerIsAnswered(t *testing.T) {
 			var group errgroup.Group
 			group.Go(func() error { return g.handshakeWorker(ctx) })
 			var waited time.Duration
-			for synctest.Wait(); out.count.Load() == 0 && waited < maxWait; synctest.Wait() {
+			for synctest.Wait(); out.count.Load() == 0 && waited < 2*maxDeferral; synctest.Wait() {
 				if waited < c.backlog {
 					g.DeferBackupPeers()
 				}
 				time.Sleep(deferTime / 2)
-				waited += deferTime / 2
+				if waited += deferTime / 2; waited%RekeyTimeout == 0 {
+					g.enqueue(k.initiation(t).message(), intruder)
+				}
 			}
 			cancel()
 			if err := group.Wait(); err != nil || waited < c.wait || waited > c.wait+2*deferTime {
