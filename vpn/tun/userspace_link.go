@@ -55,11 +55,15 @@ func (l *stackLink) WritePackets(packets stack.PacketBufferList) (n int, err tcp
 // queueCost returns how many bytes p counts against linkBytes. Small segments count as minSegmentCost each. Otherwise a device
 // with a tiny MSS could queue millions of segments, and the packets of all other devices would wait behind them.
 func queueCost(p *stack.PacketBuffer) int64 {
-	segments := 0
+	return int64(max(p.Size(), (segmentsOf(p)-1)*minSegmentCost))
+}
+
+// segmentsOf returns the number of packets that p is split into.
+func segmentsOf(p *stack.PacketBuffer) int {
 	if mss := int(p.GSOOptions.MSS); mss > 0 {
-		segments = p.Data().Size() / mss
+		return max(1, (p.Data().Size()+mss-1)/mss)
 	}
-	return int64(max(p.Size(), segments*minSegmentCost))
+	return 1
 }
 
 // linkReader is the state of Userspace.Read between calls.
@@ -86,6 +90,9 @@ func (u *Userspace) Read(bufs [][]byte, sizes []int, offset int) (n int, err err
 			}
 			u.link.queued.Add(-queueCost(p))
 			r.begin(p)
+			if n > 0 && n+segmentsOf(p) > len(bufs) { // keep the segments together, so that one system call can send them
+				break
+			}
 		}
 		sizes[n] = r.next(bufs[n][offset:])
 	}

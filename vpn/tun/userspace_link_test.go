@@ -269,3 +269,27 @@ func TestUserspaceQueueBoundsSmallSegments(t *testing.T) {
 		t.Errorf("%d segments are queued, want 1 to 20,000", segments)
 	}
 }
+
+func TestReadKeepsSegmentsTogether(t *testing.T) {
+	const mss, segments = 100, 3
+	u, _ := pipedUserspace(t)
+	var packets stack.PacketBufferList
+	defer packets.DecRef()
+	for range 3 {
+		b := shape{protocol: protocolTCP, ttl: 64, flags: tcpACK, payload: segments*mss - 1}.build()
+		headers := len(b) - (segments*mss - 1)
+		p := stack.NewPacketBuffer(stack.PacketBufferOptions{ReserveHeaderBytes: headers, Payload: buffer.MakeWithData(b[headers:])})
+		copy(p.NetworkHeader().Push(headers), b)
+		p.GSOOptions = stack.GSO{Type: stack.GSOTCPv4, NeedsCsum: true, MSS: mss, L3HdrLen: ipv4Header}
+		packets.PushBack(p)
+	}
+	if _, err := u.link.WritePackets(packets); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range []struct{ room, want int }{{5, 3}, {2, 2}, {4, 4}} {
+		bufs := slices.Repeat([][]byte{make([]byte, DefaultMTU)}, c.room)
+		if n, err := u.Read(bufs, make([]int, c.room), 0); n != c.want || err != nil {
+			t.Fatalf("read %d packets into %d buffers, want %d; error: %v", n, c.room, c.want, err)
+		}
+	}
+}

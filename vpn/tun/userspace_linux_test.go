@@ -3,6 +3,7 @@ package tun
 import (
 	"bytes"
 	"errors"
+	"io"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -308,4 +309,42 @@ func TestUserspaceEcho(t *testing.T) {
 	if err := CheckEcho(); !errors.Is(err, errNoEcho) || strings.Count(log.String(), "sysctl -w net.ipv4.ping_group_range") != 1 {
 		t.Errorf("CheckEcho: %v; want one hint in the log:\n%s", err, log.String())
 	}
+}
+
+// A transfer that ends with a full buffer must neither block in Read, where it would hold the buffer, nor spin.
+func TestStreamReaderAfterFullBuffer(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	host, err := net.Dial("tcp", l.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer host.Close()
+	server, err := l.Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer server.Close()
+	r, await := hostReader(host)
+	expect := func(want int, wantErr error) {
+		t.Helper()
+		n, err := 0, await()
+		if err == nil {
+			n, err = r.Read(make([]byte, 4))
+		}
+		if n != want || !errors.Is(err, wantErr) {
+			t.Fatalf("read %d bytes, %v; want %d, %v", n, err, want, wantErr)
+		}
+	}
+	server.Write([]byte("full"))
+	expect(4, nil)
+	host.SetReadDeadline(time.Now()) // makes every wait fail
+	expect(0, nil)
+	expect(0, os.ErrDeadlineExceeded)
+	host.SetReadDeadline(time.Time{})
+	server.Close()
+	expect(0, io.EOF)
 }

@@ -125,7 +125,8 @@ func (c proxiedConn) run(ctx context.Context, idle time.Duration, up, down *tcpB
 	}
 	var g errgroup.Group
 	g.Go(func() error {
-		err := copyData(c.device, c.host, awaitHost(c.host), down, alive)
+		host, awaitHost := hostReader(c.host)
+		err := copyData(c.device, host, awaitHost, down, alive)
 		c.closing.Store(true)
 		c.finish(c.device, err)
 		return nil
@@ -150,14 +151,15 @@ func (c proxiedConn) finish(dst net.Conn, err error) {
 	}
 }
 
-// awaitHost returns a function that blocks until host is readable. If host is not a socket, the function returns at once.
-func awaitHost(host net.Conn) func() error {
+// hostReader returns a reader of host, and a function that blocks until host is probably readable. If host is not a socket, the
+// function returns at once.
+func hostReader(host net.Conn) (r io.Reader, await func() error) {
 	if socket, ok := host.(syscall.Conn); ok {
 		if raw, err := socket.SyscallConn(); err == nil {
-			return func() error { return awaitReadable(raw) }
+			return socketReader(host, raw)
 		}
 	}
-	return func() error { return nil }
+	return host, func() error { return nil }
 }
 
 // copyData copies from src until EOF, and calls alive after each read that returns data. It calls await before each read, so that
