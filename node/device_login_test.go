@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gatemesh/cluster"
@@ -159,6 +160,18 @@ func TestDeviceLogin(t *testing.T) {
 		succeeds(g.ChangeSettings(admin, map[string]string{cluster.SettingTOTPRoles: api.RoleUser}))
 		wantRefused(f.asAnna(g), "requires one-time codes")
 		f.staysLocked("after refused requests")
+	})
+
+	withLoginFleet(t, "locks a new device from its first packet", 1, "tag:laptop", func(f loginFleet) {
+		g := f.gateways[0]
+		f.Enrol(g, "d3") // the filter is updated, and then not for a while
+		synctest.Wait()
+		private, e := f.Enrol(g, "d4")
+		f.ok(errorOf(g.SetDetails(f.t.Context(), api.DetailChange{Devices: []string{"d4"}, Tag: []string{"laptop"}})))
+		d := f.Connect(4, private, e, g)
+		if d.Ping(f.server.Inner, time.Second) || !d.Ping(nodetest.Inner, time.Second) {
+			f.t.Error("the device is not locked, or has no session")
+		}
 	})
 
 	withLoginFleet(t, "is revoked", 2, "tag:laptop", func(f loginFleet) {

@@ -176,6 +176,21 @@ func (r *Rules) loginTimer(failed bool) <-chan time.Time {
 // Latest returns the rules of the last successful update. Unlike Current, it neither reads the store nor waits for an update.
 func (r *Rules) Latest() *CompiledRules { return r.latest.Load() }
 
+// Include makes sure that the filter knows a device as it is stored, if logins are required. Call it before the device gets a
+// session. Run updates the filter only after a pause, and until then a new device would be allowed what needs a login.
+func (r *Rules) Include(key cluster.Key) {
+	latest := r.Latest()
+	if len(latest.LoginPolicy.Requirements) == 0 {
+		return
+	}
+	if d, err := r.cfg.Store.Device(key); err != nil || selectableOf(d).equal(latest.Selectable[key]) {
+		return
+	}
+	r.onChange([]cluster.Ref{{Kind: "device", ID: cluster.KeyString(key)}}) // the store may not have reported the change yet
+
+	_, _ = r.Current() // after an error the filter denies everything, and Run reports the error
+}
+
 // Login returns the login state of a device, and whether the device needs a login.
 func (c *CompiledRules) Login(key cluster.Key) (state LoginState, required bool) {
 	state, required = c.logins[key]
