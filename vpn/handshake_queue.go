@@ -87,6 +87,7 @@ type handshakeQueue struct {
 	loadedTime                         time.Duration // sum of all time under load
 	deferredUntil                      time.Duration // on the engine's clock; see DeferBackupPeers
 	credit                             int           // number of authentic initiations minus other initiations, since the regular queue was last empty
+	gatewayDown                        bool          // see SetGatewayDown
 	backlogBegan, backlogSeen          time.Duration // start and last sign of the latest backlog, on the engine's clock
 }
 
@@ -179,7 +180,7 @@ func (q *handshakeQueue) put(queue *fairQueue, d *handshakeMessage, now time.Dur
 	d.queued = now
 	unproven := queue == &q.regular || queue == &q.backup
 	if waiting := queue.newest[d.sender()]; unproven && waiting != nil {
-		if now-waiting.queued > maxWait { // an ordinary retry
+		if now-waiting.queued > maxWait && now >= q.loadedUntil { // an ordinary retry
 			return queue.replace(d), false
 		}
 		q.suspect()
@@ -255,9 +256,9 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 }
 
 // defersBackup reports whether the next initiation of a backup peer must wait for a backlog, here or at another gateway. Nothing
-// is deferred under load, when a sender can renew its waiting initiation and would thus block the queue. Called with mu held.
+// is deferred under load, because a flood is no backlog. Called with mu held.
 func (q *handshakeQueue) defersBackup(now time.Duration) bool {
-	if now < q.loadedUntil || now >= q.deferredUntil && !q.hasBacklog(now) {
+	if q.backup.size == 0 || q.gatewayDown || now < q.loadedUntil || now >= q.deferredUntil && !q.hasBacklog(now) {
 		return false
 	}
 	if now-q.backlogSeen > RekeyTimeout { // a shorter pause would not let every backup peer retry
@@ -333,6 +334,15 @@ func (g *Gateway) DeferBackupPeers() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.deferredUntil = now + deferTime
+}
+
+// SetGatewayDown says whether another gateway of the cluster is down. If so, backup peers are never deferred: they are the only way to
+// find the devices that send their main initiations to that gateway.
+func (g *Gateway) SetGatewayDown(is bool) {
+	q := g.handshakes
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.gatewayDown = is
 }
 
 // takeNeedCookie returns the next initiation to answer with a cookie, or nil.

@@ -186,9 +186,9 @@ type staticSecretCache struct {
 }
 
 type cachedSecret struct {
-	secret  [32]byte
-	of      *clusterIdentity
-	steered time.Duration // see noteSteered
+	secret     [32]byte
+	of         *clusterIdentity
+	unanswered time.Duration // see noteUnanswered
 }
 
 func (r *staticSecretCache) get(k Key) (d cachedSecret, ok bool) {
@@ -221,16 +221,16 @@ func (r *staticSecretCache) put(p *peer) {
 	}
 }
 
-// noteSteered records that an initiation from device k was steered to another gateway. It returns true at most once a second for
+// noteUnanswered records that an initiation from device k was not answered here. It returns true at most once a second for
 // each device. Call it right after r.put.
-func (r *staticSecretCache) noteSteered(k Key, now time.Duration) bool {
+func (r *staticSecretCache) noteUnanswered(k Key, now time.Duration) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	d := r.young[k]
-	if d == nil || now-d.steered < time.Second {
+	if d == nil || now-d.unanswered < time.Second {
 		return false
 	}
-	d.steered = now
+	d.unanswered = now
 	return true
 }
 

@@ -120,7 +120,8 @@ func TestBackupPeersWaitForBacklog(t *testing.T) {
 }
 
 // TestSlowGatewaySendsNoCookies has more devices boot than a gateway can answer before their initiations expire. Each device also
-// initiates to a backup peer, and repeats both initiations until they are answered.
+// initiates to a backup peer, and repeats both initiations until they are answered. The same initiations cause cookies if they fail
+// authentication.
 func TestSlowGatewaySendsNoCookies(t *testing.T) {
 	const devices, boot, cost = 6000, 2 * time.Second, 2 * time.Millisecond
 	for _, authentic := range []bool{true, false} {
@@ -145,6 +146,39 @@ func TestSlowGatewaySendsNoCookies(t *testing.T) {
 			t.Errorf("authentic %v: under load %v, %d initiations answered", authentic, loaded, len(answered))
 		}
 	}
+}
+
+func TestDeferralRestartsOnlyAfterPause(t *testing.T) {
+	for pause, want := range map[time.Duration]bool{RekeyTimeout - time.Second: false, RekeyTimeout + time.Second: true} {
+		q, now := newHandshakeQueue(), time.Minute
+		q.deferredUntil = time.Hour
+		q.put(&q.backup, initiationFrom(0), now)
+		for end := now + maxDeferral; q.defersBackup(now) && now <= end; {
+			now += time.Second
+		}
+		if got := q.defersBackup(now + pause); got != want {
+			t.Errorf("deferred after a pause of %v: %v", pause, got)
+		}
+	}
+}
+
+// A fenced gateway records no timestamp, so it cannot recognise replays.
+func TestReplaysToFencedGatewayAreNoBacklog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v := newVictim(t)
+		time.Sleep(2 * time.Second)
+		v.SetSendDeadline(time.Now().Add(-time.Second))
+		m := v.initiation()
+		for n := range 4 * backlogThreshold {
+			v.enqueue(m, &vpntest.Endpoint{AddrPort: netip.AddrPortFrom(intruder.Addr(), uint16(1+n))})
+		}
+		for range 2 * minCredit {
+			v.handleHandshake(v.takeHandshake())
+		}
+		if s := v.Stats(); s.Fenced != 2*minCredit || v.HasBacklog() {
+			t.Errorf("%d initiations met the fence; backlog: %v", s.Fenced, v.HasBacklog())
+		}
+	})
 }
 
 // TestForgedBurstIsNoBacklog sends bursts that are too short to count as a flood. Each burst begins with an authentic initiation.
@@ -172,12 +206,13 @@ func TestForgedBurstIsNoBacklog(t *testing.T) {
 // TestDeferredBackupPeerIsAnswered has another gateway report a backlog for some time. No further message wakes the worker.
 func TestDeferredBackupPeerIsAnswered(t *testing.T) {
 	for name, c := range map[string]struct {
-		backlog, wait time.Duration
-		trunk, loaded bool
+		backlog, wait              time.Duration
+		trunk, loaded, gatewayDown bool
 	}{
 		"short backlog":   {backlog: time.Second, wait: time.Second},
 		"lasting backlog": {backlog: time.Minute, wait: maxDeferral},
 		"trunk":           {backlog: time.Minute, trunk: true},
+		"gateway down":    {backlog: time.Minute, gatewayDown: true},
 		"under load":      {backlog: time.Minute, loaded: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -201,6 +236,7 @@ func TestDeferredBackupPeerIsAnswered(t *testing.T) {
 			}
 			out := &recorder{Bind: g.cfg.Bind}
 			g.cfg.Bind = out
+			g.SetGatewayDown(c.gatewayDown)
 			g.DeferBackupPeers()
 			g.enqueue(k.initiation(t).message(), intruder)
 			if c.loaded {

@@ -41,21 +41,19 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 	from := newEndpoint(d.from)
 	if !injected && !g.steer(in, m, from) {
 		g.count.initiationsSteered.Add(1)
-		p.mu.Lock()
-		g.staticSecrets.put(p)
-		p.mu.Unlock()
-		if g.staticSecrets.noteSteered(in.device, g.now()) { // at most once a second, because replays of a steered initiation get here too
-			g.handshakes.authentic()
-		}
+		g.noteUnanswered(p)
 		g.refreshIfChanged(in.device, generation)
+		return
+	}
+	if g.fenced() { // return before recording the timestamp: the initiation cannot be answered
+		if g.count.fenced.Add(1); !injected {
+			g.noteUnanswered(p)
+			g.refreshIfChanged(in.device, generation)
+		}
 		return
 	}
 	if !injected {
 		g.handshakes.authentic()
-	}
-	if g.fenced() { // return before recording the timestamp: the initiation cannot be answered
-		g.count.fenced.Add(1)
-		return
 	}
 	p, response, err := g.acceptInitiation(id, in, p, device, from)
 	g.refreshIfChanged(in.device, generation)
@@ -70,6 +68,17 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		port = from.addr.Port()
 	}
 	g.responded(p, port)
+}
+
+// noteUnanswered records an authentic initiation that this gateway does not answer. Its timestamp is not recorded, so its replays
+// get here too. The queue therefore counts at most one such initiation a second for each device as authentic.
+func (g *Gateway) noteUnanswered(p *peer) {
+	p.mu.Lock()
+	g.staticSecrets.put(p)
+	p.mu.Unlock()
+	if g.staticSecrets.noteUnanswered(p.key, g.now()) {
+		g.handshakes.authentic()
+	}
 }
 
 // openInitiation returns the cluster key that an initiation is addressed to, and the initiation with its device decrypted.

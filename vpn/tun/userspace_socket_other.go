@@ -3,10 +3,7 @@
 package tun
 
 import (
-	"io"
-	"net"
 	"net/netip"
-	"syscall"
 
 	"golang.org/x/sys/unix"
 )
@@ -24,7 +21,3 @@ func prepareSocket(fd int, _ netip.Addr) error {
 func setTTL(int, netip.Addr, uint8) error { return nil }
 
 func readICMPError(int, []byte) (inboundMessage, bool) { return inboundMessage{}, false }
-
-func socketReader(host net.Conn, raw syscall.RawConn) (r io.Reader, await func() error) {
-	return host, func() error { return awaitReadable(raw) }
-}

@@ -3,9 +3,7 @@ package tun
 import (
 	"errors"
 	"fmt"
-	"io"
 	"math"
-	"net"
 	"net/netip"
 	"slices"
 	"sync"
@@ -159,7 +157,3 @@ func (s *echoSocket) receive(deliver func(inboundMessage)) {
 }
 
 func (s *echoSocket) close() { s.once.Do(func() { close(s.closed) }) }
-
-func socketReader(host net.Conn, raw syscall.RawConn) (r io.Reader, await func() error) {
-	return host, func() error { return awaitReadable(raw) }
-}
