@@ -13,8 +13,10 @@ import (
 	"time"
 
 	"github.com/ncruces/go-sqlite3"
+	_ "github.com/ncruces/go-sqlite3/embed" // SQLite as WebAssembly; docs/design/decisions.md explains the version
 	"github.com/ncruces/go-sqlite3/util/vfsutil"
 	"github.com/ncruces/go-sqlite3/vfs"
+	"github.com/tetratelabs/wazero"
 )
 
 // Limits for reading one table.
@@ -24,6 +26,13 @@ const (
 	maxBytes = 64 << 20 // applies to SQLite's memory and, separately, to the returned rows
 	maxTime  = time.Minute
 )
+
+// wazero compiles SQLite when the first database is opened, which takes about 2 s. It uses its interpreter instead on 32-bit
+// systems, and where memory may not be executable, as in our systemd unit.
+func init() {
+	const wasmPage = 64 << 10
+	sqlite3.RuntimeConfig = wazero.NewRuntimeConfig().WithMemoryLimitPages(maxBytes / wasmPage)
+}
 
 // DB is a read-only database, as of its last commit.
 type DB struct {
@@ -114,7 +123,7 @@ func (db *DB) connect(f func(*sqlite3.Conn) error) (err error) {
 	name := rand.Text()
 	vfs.Register(name, db.files)
 	defer vfs.Unregister(name)
-	ctx, cancel := context.WithTimeout(sqlite3.WithMaxMemory(context.Background(), maxBytes), maxTime)
+	ctx, cancel := context.WithTimeout(context.Background(), maxTime)
 	defer cancel()
 	c, err := sqlite3.OpenContext(ctx, "file:db?vfs="+name)
 	if err != nil {
