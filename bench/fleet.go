@@ -289,7 +289,7 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 // with `gatemesh device add`.
 func (r *run) plan(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
 	err = r.api.askAt(ctx, 0, time.Minute, func(ctx context.Context, s *api.Client) (err error) {
-		plan, err = api.PlanDevices.Call(ctx, s, "", b)
+		plan, err = api.Call(ctx, s, api.PlanDevices, "", b)
 		return err
 	})
 	if err == nil && (len(plan.Batch.Devices) != len(b.Devices) || len(plan.Backups) != len(b.Devices)) {
@@ -309,7 +309,7 @@ func (r *run) add(ctx context.Context, b api.DeviceBatch) (api.DevicePlan, error
 		r.ids = append(r.ids, d.PublicKey)
 	}
 	err = r.api.askAt(context.WithoutCancel(ctx), 0, time.Minute, func(ctx context.Context, s *api.Client) error {
-		return api.AddDevices.Do(ctx, s, "", plan.Batch)
+		return api.Do(ctx, s, api.AddDevices, "", plan.Batch)
 	})
 	r.unsure = err != nil && refusal(err) == ""
 	return plan, err
@@ -400,7 +400,7 @@ func (c *Cluster) removeEach(ctx context.Context, ids []string, removed *atomic.
 			caller := c.newCaller()
 			defer caller.close()
 			for i := int(next.Add(1)) - 1; i < len(ids) && !failed.Load(); i = int(next.Add(1)) - 1 {
-				err := caller.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error { return api.RemoveDevice.Do(ctx, s, ids[i], nil) })
+				err := caller.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) error { return api.Do(ctx, s, api.RemoveDevice, ids[i], nil) })
 				if err == nil {
 					removed.Add(1)
 				} else if refusal(err) != api.NotFound {

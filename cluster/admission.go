@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 // Fields of an admission.
@@ -165,7 +166,7 @@ func (s *Store) Admissions() ([]Admission, error) {
 			}
 		})
 	})
-	slices.SortFunc(as, func(a, b Admission) int {
+	sorting.Sort(as, func(a, b Admission) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(string(a.Key), string(b.Key)))
 	})
 	return as, err
@@ -378,7 +379,7 @@ type Instance struct {
 // admission loses. The input may be in any order. If a member is listed twice, only its earliest admission is used.
 func Serving(members []Instance, limit int) []GatewayID {
 	members = slices.Clone(members)
-	slices.SortFunc(members, func(a, b Instance) int {
+	sorting.Sort(members, func(a, b Instance) int {
 		return cmp.Or(a.At.Compare(b.At), bytes.Compare(a.Node[:], b.Node[:]), cmp.Compare(a.Limit, b.Limit))
 	})
 	seen := map[GatewayID]bool{}

@@ -15,6 +15,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 // Settings of the audit log, and the default.
@@ -335,7 +336,7 @@ type AuditQuery struct {
 // that it does not return are neither decoded nor kept in memory.
 func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 	trim := func() {
-		slices.SortFunc(found, compareAuditRecords)
+		sorting.Sort(found, compareAuditRecords)
 		if q.Last > 0 && len(found) > q.Last {
 			found = slices.Delete(found, 0, len(found)-q.Last)
 			q.Since = found[0].Time
@@ -343,7 +344,7 @@ func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 	}
 	err = s.View(func(txn snapshot) error {
 		prefix := append(crdt.KeyAt(crdt.AtEntity, crdt.KindPrefix(kindAudit)), byte(auditIDSize))
-		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true}) // newest first, so that the cutoff q.Since soon excludes old records
+		it := crdt.NewIterator(txn, badger.IteratorOptions{Prefix: prefix, Reverse: true}) // newest first, so that the cutoff q.Since soon excludes old records
 		defer it.Close()
 		for it.Seek(slices.Concat(prefix, bytes.Repeat([]byte{0xff}, auditIDSize))); it.Valid(); it.Next() {
 			err := it.Item().Value(func(b []byte) error {

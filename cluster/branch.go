@@ -14,9 +14,9 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/gaissmai/bart"
-
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/prefixmap"
+	"gatemesh/node/sorting"
 )
 
 // A branch is a device with networks behind it. Prefixes may nest, see Ranges. Duplicate prefixes are rejected on write, but a
@@ -162,7 +162,7 @@ func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 	return all
 }
 
-// prefixMap is a [bart.Table]. A field of that type would make every importing package compile the table's methods again.
+// prefixMap is a [prefixmap.Map]. A field of that type would make every importing package compile the map's methods again.
 type prefixMap[V any] interface {
 	Insert(netip.Prefix, V)
 	Lookup(netip.Addr) (V, bool)
@@ -179,8 +179,8 @@ type branchTable struct {
 
 // settleBranches decides which of the claimed networks are routed. It sorts the claims slice in place.
 func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
-	slices.SortFunc(claims, func(a, b branchClaim) int { return cmp.Or(cmp.Compare(a.since, b.since), compareKeys(a.key, b.key)) })
-	t := &branchTable{byKey: make(map[Key]Branch, len(claims)), holders: new(bart.Table[Key])}
+	sorting.Sort(claims, func(a, b branchClaim) int { return cmp.Or(cmp.Compare(a.since, b.since), compareKeys(a.key, b.key)) })
+	t := &branchTable{byKey: make(map[Key]Branch, len(claims)), holders: prefixmap.New[Key]()}
 	holders := map[netip.Prefix]*branchClaim{}
 	for _, c := range claims {
 		b := Branch{Key: c.key, Name: c.name}
@@ -201,7 +201,7 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 		t.all, t.prefixes, t.reserved = append(t.all, b), append(t.prefixes, b.Prefixes...), append(t.reserved, b.Reserved()...)
 	}
 	t.route(obstacles)
-	slices.SortFunc(t.all, func(a, b Branch) int { return cmp.Or(strings.Compare(a.Name, b.Name), compareKeys(a.Key, b.Key)) })
+	sorting.Sort(t.all, func(a, b Branch) int { return cmp.Or(strings.Compare(a.Name, b.Name), compareKeys(a.Key, b.Key)) })
 	return t
 }
 

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 // Change is a set of writes that are accepted or refused together. They are made in the order of the fields.
@@ -256,7 +257,7 @@ type rememberedKey struct {
 
 func (o *idempotencyLog) load(txn snapshot) error {
 	o.at = map[IdempotencyKey]uint64{}
-	it := txn.NewIterator(crdt.Prefixed([]byte{atIdempotency}))
+	it := crdt.NewIterator(txn, crdt.Prefixed([]byte{atIdempotency}))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		b, err := it.Item().ValueCopy(nil)
@@ -265,7 +266,7 @@ func (o *idempotencyLog) load(txn snapshot) error {
 		}
 		o.note(string(it.Item().Key()), b)
 	}
-	slices.SortFunc(o.order, func(a, b rememberedKey) int { return cmp.Compare(a.at, b.at) })
+	sorting.Sort(o.order, func(a, b rememberedKey) int { return cmp.Compare(a.at, b.at) })
 	return nil
 }
 

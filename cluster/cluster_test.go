@@ -216,7 +216,7 @@ func contents(t testing.TB, s *Store) map[string][]byte {
 	t.Helper()
 	all := map[string][]byte{}
 	check(t, s.View(func(txn snapshot) error {
-		it := txn.NewIterator(badger.DefaultIteratorOptions)
+		it := crdt.NewIterator(txn, badger.DefaultIteratorOptions)
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			k := it.Item().KeyCopy(nil)

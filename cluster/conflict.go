@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 var _ = declare(kind{name: crdt.KindConflict, flags: unreviewed, audit: func(rec *AuditRecord, _ []byte, _, _ *entity) {
@@ -76,7 +77,7 @@ func (s *Store) sortedConflicts(prefix string) (all []Conflict, err error) {
 		all, err = readConflicts(txn, prefix)
 		return err
 	})
-	slices.SortFunc(all, func(a, b Conflict) int { return cmp.Or(a.order.Compare(b.order), strings.Compare(a.ID, b.ID)) })
+	sorting.Sort(all, func(a, b Conflict) int { return cmp.Or(a.order.Compare(b.order), strings.Compare(a.ID, b.ID)) })
 	return all, err
 }
 
@@ -155,7 +156,7 @@ func derivedID(reason Reason, what string) string {
 
 // sameNames finds names that several devices have.
 func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
-	it := txn.NewIterator(crdt.KeysOnly(nameKey(prefix)))
+	it := crdt.NewIterator(txn, crdt.KeysOnly(nameKey(prefix)))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		if it.Item().ValueSize() <= int64(len(Key{})) {

@@ -136,7 +136,7 @@ func (t *tx) allocateMissing(key Key, fields map[string][]byte) error {
 // device's key. The real index is updated only at the end of the transaction, so it does not list the new device yet. With the real
 // index, deviceOf would omit the device's addresses from the result.
 type allocating struct {
-	*tx
+	reader
 	key Key
 }
 
@@ -144,7 +144,7 @@ func (c allocating) Get(key []byte) ([]byte, error) {
 	if len(key) > 0 && key[0] == atAddress {
 		return c.key[:], nil
 	}
-	return c.tx.Get(key)
+	return c.reader.Get(key)
 }
 
 func (t *tx) checkNameFree(name string, but Key) error {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 // An enrol key is a grant that lets devices add themselves at any gateway. Its uses are tracked in a grow-only counter. Each
@@ -264,7 +265,7 @@ func nameLosers(r reader, name string) (losers []Key, err error) {
 		}
 	}
 	if len(enrolled) == len(keys) {
-		slices.SortStableFunc(enrolled, func(a, b Device) int { return a.Created.Compare(b.Created) })
+		sorting.Stable(enrolled, func(a, b Device) int { return a.Created.Compare(b.Created) })
 		enrolled = enrolled[1:]
 	}
 	for _, d := range enrolled {

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 // An eviction is a field of an admission, named after the evicting gateway. Its value records the time of the eviction and the
@@ -190,7 +191,7 @@ func (s *Store) Evicted(n GatewayID) (v Eviction, ok bool, err error) {
 func (s *Store) Evictions() ([]Eviction, error) {
 	var all []Eviction
 	err := s.viewMembership(func(_ snapshot, v *evictionEffects) error {
-		all = slices.SortedFunc(maps.Values(v.evicted), func(a, b Eviction) int {
+		all = sorting.Sorted(maps.Values(v.evicted), func(a, b Eviction) int {
 			return cmp.Or(b.At.Compare(a.At), bytes.Compare(a.Node[:], b.Node[:]))
 		})
 		return nil
@@ -294,7 +295,7 @@ func (s *Store) WritesBy(n GatewayID, since time.Time) ([]WrittenEntity, error) 
 		slices.Sort(w.Fields)
 		all = append(all, *w)
 	}
-	slices.SortFunc(all, func(a, b WrittenEntity) int {
+	sorting.Sort(all, func(a, b WrittenEntity) int {
 		return cmp.Or(b.At.Compare(a.At), strings.Compare(a.Ref.Kind, b.Ref.Kind), strings.Compare(a.Ref.ID, b.Ref.ID))
 	})
 	return all[:min(len(all), maxWrittenEntities)], err
@@ -316,7 +317,7 @@ type evictionEffects struct {
 // cachedEffects caches the effects for one version of the admissions.
 type cachedEffects struct {
 	version uint64
-	evictionEffects
+	effects evictionEffects
 }
 
 // viewMembership reads one committed state together with its eviction effects.
@@ -335,7 +336,7 @@ func (s *Store) viewMembership(fn func(txn snapshot, v *evictionEffects) error) 
 			j = &cachedEffects{version, v}
 			s.effects.Store(j)
 		}
-		return fn(txn, &j.evictionEffects)
+		return fn(txn, &j.effects)
 	})
 }
 
@@ -382,7 +383,7 @@ func readEvictionEffects(s source) (evictionEffects, error) {
 	if err != nil {
 		return v, err
 	}
-	slices.SortFunc(all, func(a, b written) int { return a.at.Compare(b.at) })
+	sorting.Sort(all, func(a, b written) int { return a.at.Compare(b.at) })
 	for _, x := range all {
 		ignored, err := v.ignored(s, x.c)
 		if err != nil {

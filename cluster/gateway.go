@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 // Gateway is a gateway's record: what it reports about itself, and what an administrator may change from any gateway. Each field
@@ -273,7 +274,7 @@ func (s *Store) Gateways() ([]Gateway, error) {
 			return nil
 		})
 	})
-	slices.SortFunc(gs, func(a, b Gateway) int {
+	sorting.Sort(gs, func(a, b Gateway) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Node.String(), b.Node.String()))
 	})
 	return gs, err

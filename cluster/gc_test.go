@@ -349,7 +349,7 @@ func rollback(t *testing.T, s *Store, now func() time.Time) (revive func() *Stor
 	t.Helper()
 	group := crdt.Overlay{}
 	check(t, s.View(func(txn snapshot) error {
-		it := txn.NewIterator(badger.DefaultIteratorOptions)
+		it := crdt.NewIterator(txn, badger.DefaultIteratorOptions)
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			v, err := it.Item().ValueCopy(nil)

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 // A grant gives access to the holder of a secret. It is stored under the hash of the secret, and revoked by deleting it.
@@ -243,7 +244,7 @@ func (s *Store) Grants(kind GrantKind) (all []Grant, err error) {
 			return err
 		})
 	})
-	slices.SortFunc(all, func(a, b Grant) int { return cmp.Or(a.Created.Compare(b.Created), bytes.Compare(a.ID[:], b.ID[:])) })
+	sorting.Sort(all, func(a, b Grant) int { return cmp.Or(a.Created.Compare(b.Created), bytes.Compare(a.ID[:], b.ID[:])) })
 	return all, err
 }
 

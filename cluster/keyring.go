@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 // KeyKind is the purpose of a key that all gateways share.
@@ -168,7 +169,7 @@ func (r *Keyring) waitingFor(keys []SharedKey, old int, members []GatewayID, pre
 			waits = append(waits, m)
 		}
 	}
-	slices.SortFunc(waits, func(a, b GatewayID) int { return bytes.Compare(a[:], b[:]) })
+	sorting.Sort(waits, func(a, b GatewayID) int { return bytes.Compare(a[:], b[:]) })
 	return slices.Compact(waits)
 }
 
@@ -366,7 +367,7 @@ func (r *Keyring) retire(k SharedKey) {
 
 // order sorts the keys, newest first, and drops invalid ones.
 func (r *Keyring) order() {
-	slices.SortFunc(r.Keys, func(a, b SharedKey) int { return cmp.Compare(a.Generation, b.Generation) })
+	sorting.Sort(r.Keys, func(a, b SharedKey) int { return cmp.Compare(a.Generation, b.Generation) })
 	last := map[KeyKind]uint64{}
 	r.Keys = slices.DeleteFunc(r.Keys, func(k SharedKey) bool {
 		before, later := last[k.Kind]
@@ -383,7 +384,7 @@ func (r *Keyring) order() {
 		}
 	}
 	r.Keys = slices.DeleteFunc(r.Keys, func(k SharedKey) bool { return k.Kind == JoinKey && covered && !k.Safe })
-	slices.SortFunc(r.Keys, func(a, b SharedKey) int {
+	sorting.Sort(r.Keys, func(a, b SharedKey) int {
 		if a.newer(&b) {
 			return -1
 		}
@@ -400,7 +401,7 @@ func (s *Store) ReportKeys(ctx context.Context, held map[KeyKind]KeyStatus) erro
 			continue
 		}
 		w := wireKeyStatus{Kind: string(kind), Uses: h.Uses[:]}
-		slices.SortFunc(h.Accepts, func(a, b KeyID) int { return bytes.Compare(a[:], b[:]) })
+		sorting.Sort(h.Accepts, func(a, b KeyID) int { return bytes.Compare(a[:], b[:]) })
 		for _, id := range h.Accepts {
 			w.Accepts = append(w.Accepts, bytes.Clone(id[:]))
 		}

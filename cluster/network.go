@@ -12,6 +12,7 @@ import (
 	"go4.org/netipx"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 // KindNetwork is the Ref.Kind of a network. The entity's ID is the network's name. The whole definition is stored in one field. With
@@ -144,7 +145,7 @@ func (s *Store) networksAfter(edits NetworkEdits) (all []Network, pool Pool, err
 		return nil, pool, err
 	}
 	shadow(all, pool.All())
-	slices.SortFunc(all, func(a, b Network) int { return strings.Compare(a.Name, b.Name) })
+	sorting.Sort(all, func(a, b Network) int { return strings.Compare(a.Name, b.Name) })
 	return all, pool, nil
 }
 
@@ -194,7 +195,7 @@ func (v *evictionEffects) networks(s source) (all []Network, err error) {
 		all, created[n.Name] = append(all, n), e.Generation()
 		return err
 	})
-	slices.SortStableFunc(all, func(a, b Network) int { return cmp.Compare(created[a.Name], created[b.Name]) })
+	sorting.Stable(all, func(a, b Network) int { return cmp.Compare(created[a.Name], created[b.Name]) })
 	return all, err
 }
 
@@ -525,7 +526,7 @@ func NewRanges(lists ...[]netip.Prefix) Ranges {
 	for _, r := range notForNetworks {
 		all = append(all, r.prefix)
 	}
-	slices.SortFunc(all, netip.Prefix.Compare)
+	sorting.Sort(all, netip.Prefix.Compare)
 	return all
 }
 

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 // The sources of people and groups. A directory's source equals its [Owner.Method].
@@ -81,7 +82,7 @@ func (all People) Find(text string) (found []Person) {
 			found, enabled[p.Source] = append(found, p), enabled[p.Source] || !p.Disabled
 		}
 	}
-	slices.SortFunc(found, func(a, b Person) int {
+	sorting.Sort(found, func(a, b Person) int {
 		return cmp.Or(strings.Compare(a.Source, b.Source), strings.Compare(a.ID, b.ID))
 	})
 	return slices.DeleteFunc(found, func(p Person) bool { return p.Disabled && enabled[p.Source] })

@@ -12,9 +12,9 @@ import (
 	"strings"
 	"sync/atomic"
 
-	"github.com/gaissmai/bart"
-
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/prefixmap"
+	"gatemesh/node/sorting"
 )
 
 // Ref.Kind of rules and of expectations.
@@ -156,7 +156,7 @@ func (s *Store) Rulebook() (b Rulebook, err error) {
 		return cmp.Or(err, read(KindRule, &b.Rules), read(KindExpectation, &b.Expectations))
 	})
 	for _, rules := range [][]Rule{b.Rules, b.Expectations} {
-		slices.SortStableFunc(rules, func(a, b Rule) int { return cmp.Compare(created[a.ID], created[b.ID]) })
+		sorting.Stable(rules, func(a, b Rule) int { return cmp.Compare(created[a.ID], created[b.ID]) })
 	}
 	return b, err
 }
@@ -441,7 +441,7 @@ func (x *ruleIndex) note(id []byte, e *entity) {
 }
 
 func (x *ruleIndex) publish() {
-	n := &namedPrefixes{new(bart.Table[netip.Prefix])}
+	n := &namedPrefixes{prefixmap.New[netip.Prefix]()}
 	for _, prefixes := range x.byRule {
 		for _, p := range prefixes {
 			n.prefixes.Insert(p, p.Masked())

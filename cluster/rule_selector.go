@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"gatemesh/node/sorting"
 )
 
 // SelectorKind is the type of a [Selector], spelled as users write it.
@@ -186,7 +188,7 @@ func parsePorts(text string) (all []Ports, err error) {
 	if len(all) > maxPorts {
 		return nil, fmt.Errorf("it has more than %d ports and ranges", maxPorts)
 	}
-	slices.SortFunc(all, func(a, b Ports) int {
+	sorting.Sort(all, func(a, b Ports) int {
 		return cmp.Or(strings.Compare(a.Protocol, b.Protocol), cmp.Compare(a.First, b.First), cmp.Compare(a.Last, b.Last))
 	})
 	return slices.Compact(all), nil

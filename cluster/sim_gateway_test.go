@@ -60,7 +60,7 @@ func imageOf(s *Store, version uint64) (image, error) {
 		o := badger.DefaultIteratorOptions
 		o.PrefetchValues = false
 		o.AllVersions = version < math.MaxUint64
-		it := txn.NewIterator(o)
+		it := crdt.NewIterator(txn, o)
 		defer it.Close()
 		var at []byte
 		for it.Rewind(); it.Valid(); it.Next() {
@@ -86,7 +86,7 @@ func imageOf(s *Store, version uint64) (image, error) {
 // versionOf returns the number of the last commit.
 func versionOf(s *Store) (v uint64) {
 	_ = s.View(func(txn snapshot) error {
-		v = txn.ReadTs()
+		v = txn.Version()
 		return nil
 	})
 	return v

@@ -119,8 +119,9 @@ type Store struct {
 	now    func() time.Time // wall clock
 	random io.Reader
 
-	confirmed  atomic.Bool // tokens may be used, see ConfirmTokens
-	tokenLeads sync.Map    // TokenID to time.Duration: how far SteadyNow was ahead of the wall clock at the token's creation
+	confirmed    atomic.Bool // tokens may be used, see ConfirmTokens
+	tokenLeadsMu sync.Mutex
+	tokenLeads   map[TokenID]time.Duration // how far SteadyNow was ahead of the wall clock at the token's creation
 
 	devices        deviceTable
 	readOnlyReason atomic.Pointer[ReadOnlyReason] // nil: changes are accepted
@@ -143,6 +144,7 @@ type Store struct {
 func Open(cfg Config) (_ *Store, err error) {
 	cfg = cfg.WithDefaults()
 	s := &Store{node: cfg.Node, log: cfg.Log, now: cfg.Now, random: cfg.Random, addressConflicts: addressConflicts{}}
+	s.tokenLeads = map[TokenID]time.Duration{}
 	s.branches.claims = map[Key]branchClaim{}
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
 		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: admittedNodes,

@@ -8,11 +8,11 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 // A join token has a limited number of uses in the whole cluster, even during a partition. To enforce that, only the issuing
@@ -110,7 +110,9 @@ func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, e
 	var id TokenID
 	_, _ = rand.Read(id[:])                                     // never fails, crypto/rand
 	if lead := s.SteadyNow().Sub(s.now()); lead > time.Second { // the clock was set back before this token; see TokenNow
-		s.tokenLeads.Store(id, lead)
+		s.tokenLeadsMu.Lock()
+		s.tokenLeads[id] = lead
+		s.tokenLeadsMu.Unlock()
 	}
 	w := wireMint{
 		Issuer: s.node[:], Hash: hash[:], Uses: uint64(uses), Minted: s.now().UnixMilli(),
@@ -294,7 +296,7 @@ func (s *Store) Tokens() (all []Token, err error) {
 		}
 		return nil
 	})
-	slices.SortFunc(all, func(a, b Token) int {
+	sorting.Sort(all, func(a, b Token) int {
 		return cmp.Or(a.Minted.Compare(b.Minted), strings.Compare(a.ID.String(), b.ID.String()))
 	})
 	return all, err
@@ -356,7 +358,8 @@ func tokenOf(id TokenID, w *wireMint, e *entity) Token {
 // opened.
 func (s *Store) TokenNow(id TokenID) time.Time {
 	now, wall := s.SteadyNow(), s.now()
-	stored, _ := s.tokenLeads.Load(id)
-	lead, _ := stored.(time.Duration)
+	s.tokenLeadsMu.Lock()
+	lead := s.tokenLeads[id]
+	s.tokenLeadsMu.Unlock()
 	return wall.Add((now.Sub(wall) - lead).Truncate(time.Second))
 }

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/node/sorting"
 )
 
 const (
@@ -286,7 +287,7 @@ func (s *Store) Users() (all []User, err error) {
 			return err
 		})
 	})
-	slices.SortFunc(all, func(a, b User) int { return strings.Compare(a.Name, b.Name) })
+	sorting.Sort(all, func(a, b User) int { return strings.Compare(a.Name, b.Name) })
 	return all, err
 }
 

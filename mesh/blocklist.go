@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 )
 
 // Config.Admit returns these errors for former members. ErrEvicted is permanent; after ErrSuspended the gateway may be admitted
@@ -221,6 +222,6 @@ func (m *Mesh) Refusals() []Refusal {
 		p := m.peers[r.ID]
 		return p != nil && p.link != nil
 	})
-	slices.SortFunc(out, func(a, b Refusal) int { return cmp.Compare(a.At.UnixNano(), b.At.UnixNano()) })
+	sorting.Sort(out, func(a, b Refusal) int { return cmp.Compare(a.At.UnixNano(), b.At.UnixNano()) })
 	return out
 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 )
 
 // Network opens sockets. [System] uses the operating system; package meshtest has an in-memory implementation. Methods may be
@@ -135,7 +136,7 @@ func rankedAddrs() (all []netip.Prefix) {
 			}
 		}
 	}
-	slices.SortStableFunc(all, func(a, b netip.Prefix) int { return cmp.Compare(rank[b], rank[a]) })
+	sorting.Stable(all, func(a, b netip.Prefix) int { return cmp.Compare(rank[b], rank[a]) })
 	return all
 }
 

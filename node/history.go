@@ -87,7 +87,7 @@ func (n *Node) startHistory(engine *vpn.Gateway, peers *mesh.Mesh) {
 // servedCounter wraps the engine so that Count includes only the devices that this gateway serves. Each device is then counted at
 // only one gateway, and the history can sum the counts of all gateways.
 type servedCounter struct {
-	*vpn.Gateway
+	history.Engine
 	sessions *session.Manager
 }
 

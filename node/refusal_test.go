@@ -22,7 +22,7 @@ import (
 
 // twoParts is a request in two JSON objects. The fields of invalid are added to those of valid, or replace them.
 type twoParts struct {
-	op             fmt.Stringer
+	op             *api.Operation
 	ref            string
 	valid, invalid string
 	// refusal is set if the valid part cannot be sent alone. It is a part of the message, to show which part was refused.
@@ -46,59 +46,63 @@ func requestsInTwoParts() []twoParts {
 	server.PrivateKey, server.Public = "", "old.example.org:51820"
 	ldap := `"ldap":{"url":"ldaps://10.9.9.9","bind_dn":"cn=a","bind_password":"b","base_dn":"dc=c","groups":{"*":"user"}}`
 	return []twoParts{
-		{api.ImportServer, "", `{"server":` + string(succeeds(json.Marshal(server))) + `}`, `{}`, "private"},
-		{api.AddDevice, "", device("one"), `{"keepalive":70000}`, ""},
-		{api.AddDevice, "", device("two"), `{"networks":["127.0.0.0/8"]}`, ""},
-		{api.ChangeDevice, "two", `{"networks":["10.30.0.0/16"]}`, `{"name":"one"}`, ""},
-		{api.ChangeDevice, "two", `{"name":"three","enabled":false}`, `{"call_at":"nowhere"}`, ""},
-		{api.SetDetails, "", `{"devices":["one"],"networks":["10.31.0.0/16"]}`, `{"keepalive":70000}`, ""},
-		{api.SetDetails, "", `{"devices":["one"],"note":"n","tag":["staff"]}`, `{"devices":["one","nobody"]}`, ""},
-		{api.SetDetails, "", `{"devices":["o*","tag:staff"],"enabled":false}`, `{"filter":{"seen":"lately"}}`, ""},
-		{api.AddDevice, "", device("brief"), `{"name":"one"}`, ""},
-		{api.RemoveDevices, "", `{"devices":["brief"]}`, `{"devices":["brief","nobody-*"]}`, ""},
-		{api.RestoreDevices, "", `{"devices":["brief"]}`, `{"devices":["brief","nobody"]}`, ""},
-		{api.RemoveDevices, "", `{"devices":["br*"]}`, `{"filter":{"state":"none"}}`, ""},
-		{api.RekeyDevice, "one", `{"public_key":"` + newPublicKey() + `"}`, `{"file":{"mtu":1}}`, ""},
-		{api.RenewDeviceFile, "one", `{"mtu":1280}`, `{"dns":"no such!"}`, ""},
-		{api.AddOwnDevice, "", device("laptop"), `{"name":"-"}`, ""},
-		{api.ApplyConfig, "", config(1), config(6), ""},
-		{api.AddNetwork, "", `{"name":"lan","prefixes":["10.99.0.0/24"],"via":["a"]}`, `{"probe":"10.1.1.1"}`, ""},
-		{api.ChangeNetwork, "lan", `{"prefixes":["10.99.0.0/16"]}`, `{"via":["nobody"]}`, ""},
-		{api.ChangeRules, "", `{"add":[{"from":"one","to":"any:icmp"}]}`, `{"remove":["0123456789"]}`, ""},
-		{api.RequireLogin, "", `{"devices":"tag:kiosk","lifetime":3600,"force":true}`, `{"lifetime":1}`, ""},
-		{api.ChangeSettings, "", `{"device-mtu":"1380"}`, `{"pool":"10.99.0.0/16"}`, ""},
-		{api.ChangeGateway, "b", `{"site":"berlin"}`, `{"name":"a"}`, ""},
-		{api.RotateKey, "gossip", `{"skip":["b"]}`, `{"skip":["b","nobody"]}`, ""},
-		{api.AddUser, "", `{"name":"ben","password":"a long password"}`, `{"role":"king"}`, ""},
-		{api.ChangeUser, "ben", `{"disabled":true}`, `{"role":"king"}`, ""},
-		{api.ChangeUser, "ben", `{"role":"viewer","join":["ops"]}`, `{"leave":["dev"]}`, ""},
-		{api.AddUser, "", `{"name":"cleo","password":"a long password"}`, `{"groups":["No Group"]}`, ""},
-		{api.CreateAPIToken, "", `{"name":"robot","role":"viewer"}`, `{"ttl":-1}`, ""},
-		{api.CreateToken, "", `{"label":"next"}`, `{"address":["no such!"]}`, ""},
-		{api.CreateEnrolKey, "", `{"name":"fleet"}`, `{"tags":["No Tag"]}`, ""},
-		{api.CreateInvitation, "", `{"device":"guest"}`, `{"expires":"soon"}`, ""},
-		{api.SetDirectory, "", `{` + ldap + `}`, `{"oidc":{"issuer":"no URL"}}`, ""},
-		{api.ChangeAlertRule, "cpu", `{"threshold":80}`, `{"severity":"dire"}`, ""},
-		{api.AddReceiver, "", `{"name":"log","kind":"syslog","url":"udp://10.9.9.9:9"}`, `{"categories":["none"]}`, ""},
-		{api.ChangeReceiver, "log", `{"url":"udp://10.9.9.8:9"}`, `{"severity":"dire"}`, ""},
-		{api.AddSilence, "", `{"seconds":60}`, `{"rule":"none"}`, ""},
-		{api.SetTOTP, "", `{"password":"korrekt pferd","secret":"` + strings.Repeat("A", 32) + `"}`, `{"code":"no"}`, "code"},
-		{api.ChangeOwnPassword, "", `{"old":"korrekt pferd","new":"another password"}`, `{"new":"short"}`, ""},
+		{api.ImportServer.Operation, "", `{"server":` + string(succeeds(json.Marshal(server))) + `}`, `{}`, "private"},
+		{api.AddDevice.Operation, "", device("one"), `{"keepalive":70000}`, ""},
+		{api.AddDevice.Operation, "", device("two"), `{"networks":["127.0.0.0/8"]}`, ""},
+		{api.ChangeDevice.Operation, "two", `{"networks":["10.30.0.0/16"]}`, `{"name":"one"}`, ""},
+		{api.ChangeDevice.Operation, "two", `{"name":"three","enabled":false}`, `{"call_at":"nowhere"}`, ""},
+		{api.SetDetails.Operation, "", `{"devices":["one"],"networks":["10.31.0.0/16"]}`, `{"keepalive":70000}`, ""},
+		{api.SetDetails.Operation, "", `{"devices":["one"],"note":"n","tag":["staff"]}`, `{"devices":["one","nobody"]}`, ""},
+		{api.SetDetails.Operation, "", `{"devices":["o*","tag:staff"],"enabled":false}`, `{"filter":{"seen":"lately"}}`, ""},
+		{api.AddDevice.Operation, "", device("brief"), `{"name":"one"}`, ""},
+		{api.RemoveDevices.Operation, "", `{"devices":["brief"]}`, `{"devices":["brief","nobody-*"]}`, ""},
+		{api.RestoreDevices.Operation, "", `{"devices":["brief"]}`, `{"devices":["brief","nobody"]}`, ""},
+		{api.RemoveDevices.Operation, "", `{"devices":["br*"]}`, `{"filter":{"state":"none"}}`, ""},
+		{api.RekeyDevice.Operation, "one", `{"public_key":"` + newPublicKey() + `"}`, `{"file":{"mtu":1}}`, ""},
+		{api.RenewDeviceFile.Operation, "one", `{"mtu":1280}`, `{"dns":"no such!"}`, ""},
+		{api.AddOwnDevice.Operation, "", device("laptop"), `{"name":"-"}`, ""},
+		{api.ApplyConfig.Operation, "", config(1), config(6), ""},
+		{api.AddNetwork.Operation, "", `{"name":"lan","prefixes":["10.99.0.0/24"],"via":["a"]}`, `{"probe":"10.1.1.1"}`, ""},
+		{api.ChangeNetwork.Operation, "lan", `{"prefixes":["10.99.0.0/16"]}`, `{"via":["nobody"]}`, ""},
+		{api.ChangeRules.Operation, "", `{"add":[{"from":"one","to":"any:icmp"}]}`, `{"remove":["0123456789"]}`, ""},
+		{api.RequireLogin.Operation, "", `{"devices":"tag:kiosk","lifetime":3600,"force":true}`, `{"lifetime":1}`, ""},
+		{api.ChangeSettings.Operation, "", `{"device-mtu":"1380"}`, `{"pool":"10.99.0.0/16"}`, ""},
+		{api.ChangeGateway.Operation, "b", `{"site":"berlin"}`, `{"name":"a"}`, ""},
+		{api.RotateKey.Operation, "gossip", `{"skip":["b"]}`, `{"skip":["b","nobody"]}`, ""},
+		{api.AddUser.Operation, "", `{"name":"ben","password":"a long password"}`, `{"role":"king"}`, ""},
+		{api.ChangeUser.Operation, "ben", `{"disabled":true}`, `{"role":"king"}`, ""},
+		{api.ChangeUser.Operation, "ben", `{"role":"viewer","join":["ops"]}`, `{"leave":["dev"]}`, ""},
+		{api.AddUser.Operation, "", `{"name":"cleo","password":"a long password"}`, `{"groups":["No Group"]}`, ""},
+		{api.CreateAPIToken.Operation, "", `{"name":"robot","role":"viewer"}`, `{"ttl":-1}`, ""},
+		{api.CreateToken.Operation, "", `{"label":"next"}`, `{"address":["no such!"]}`, ""},
+		{api.CreateEnrolKey.Operation, "", `{"name":"fleet"}`, `{"tags":["No Tag"]}`, ""},
+		{api.CreateInvitation.Operation, "", `{"device":"guest"}`, `{"expires":"soon"}`, ""},
+		{api.SetDirectory.Operation, "", `{` + ldap + `}`, `{"oidc":{"issuer":"no URL"}}`, ""},
+		{api.ChangeAlertRule.Operation, "cpu", `{"threshold":80}`, `{"severity":"dire"}`, ""},
+		{api.AddReceiver.Operation, "", `{"name":"log","kind":"syslog","url":"udp://10.9.9.9:9"}`, `{"categories":["none"]}`, ""},
+		{api.ChangeReceiver.Operation, "log", `{"url":"udp://10.9.9.8:9"}`, `{"severity":"dire"}`, ""},
+		{api.AddSilence.Operation, "", `{"seconds":60}`, `{"rule":"none"}`, ""},
+		{api.SetTOTP.Operation, "", `{"password":"korrekt pferd","secret":"` + strings.Repeat("A", 32) + `"}`, `{"code":"no"}`, "code"},
+		{api.ChangeOwnPassword.Operation, "", `{"old":"korrekt pferd","new":"another password"}`, `{"new":"short"}`, ""},
 	}
 }
 
 // withoutTwoParts lists, by reason, the operations with a body that have no request in requestsInTwoParts.
-var withoutTwoParts = map[string][]fmt.Stringer{
+var withoutTwoParts = map[string][]*api.Operation{
 	"it changes no configuration": {
-		api.PlanDevices, api.InspectGateway, api.TestReceivers, api.TestDirectory, api.EncryptedBackup, api.ShowAdoptionCode, api.DrainGateway,
-		api.PrintEnrolKey,
-		api.CheckFiles, api.SelectDevices, api.ExportDevices, api.ParseDevices,
+		api.PlanDevices.Operation, api.InspectGateway.Operation, api.TestReceivers.Operation, api.TestDirectory.Operation,
+		api.EncryptedBackup.Operation, api.ShowAdoptionCode.Operation, api.DrainGateway.Operation, api.PrintEnrolKey.Operation,
+		api.CheckFiles.Operation, api.SelectDevices.Operation, api.ExportDevices.Operation, api.ParseDevices.Operation,
 	},
 	"it has one value, perhaps with force": {
-		api.SetPolicy, api.Prefer, api.SetRole, api.SetPassword, api.ResolveConflict, api.RetireKey, api.ResetGateway,
+		api.SetPolicy.Operation, api.Prefer.Operation, api.SetRole.Operation, api.SetPassword.Operation, api.ResolveConflict.Operation,
+		api.RetireKey.Operation, api.ResetGateway.Operation,
 	},
-	"it has only credentials": {api.LogIn, api.LogInWithCode, api.RenewOwnRecoveryCodes, api.AddGateway, api.JoinCluster},
-	"it has one file, which is read to its end before the first write": {api.Restore, api.RestoreEncrypted},
+	"it has only credentials": {
+		api.LogIn.Operation, api.LogInWithCode.Operation, api.RenewOwnRecoveryCodes.Operation, api.AddGateway.Operation,
+		api.JoinCluster.Operation,
+	},
+	"it has one file, which is read to its end before the first write": {api.Restore.Operation, api.RestoreEncrypted.Operation},
 }
 
 // A request with a valid and an invalid part is refused and changes nothing. The valid part alone changes the store.
@@ -143,8 +147,8 @@ func TestRefusedRequestsChangeNothing(t *testing.T) {
 		}
 		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "first", PublicKey: newPublicKey()}, {Name: "second", PublicKey: newPublicKey()}}}
 		planned := string(succeeds(json.Marshal(succeeds(a.PlanDevices(t.Context(), batch)).Batch)))
-		check(twoParts{api.AddDevices, "", planned, strings.Replace(planned, `"second"`, `"one"`, 1), ""})
-		check(twoParts{api.EvictGateway, "b", `{}`, `{"since":"2999-01-01T00:00:00Z"}`, ""}) // last: it ends all logins
+		check(twoParts{api.AddDevices.Operation, "", planned, strings.Replace(planned, `"second"`, `"one"`, 1), ""})
+		check(twoParts{api.EvictGateway.Operation, "b", `{}`, `{"since":"2999-01-01T00:00:00Z"}`, ""}) // last: it ends all logins
 		_ = b.Failure(time.Minute)
 
 		for _, op := range slices.Concat(slices.Collect(maps.Values(withoutTwoParts))...) {

@@ -116,7 +116,7 @@ func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) ho
 // mapping.
 func (g *Gateway) exitHop(flows *filter.Flows, p *filter.Packet, now time.Duration) hop {
 	pinned := flows.Exit(p, now)
-	exits, named := g.routes.networks.lookup(p.Dst).([]exit)
+	exits, named := g.routes.networks.Lookup(p.Dst).([]exit)
 	var t *trunk
 	switch i := slices.IndexFunc(exits, func(e exit) bool { return e.name == pinned }); {
 	case i >= 0:
@@ -143,7 +143,7 @@ func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) 
 	f := g.routes.policy.Load()
 	h := g.deviceHop(p.Dst).filtered(f, p, now)
 	switch {
-	case h.kind == toPeer && !f.IsDevice(p.Src) && g.routes.networks.lookup(p.Src) == nil:
+	case h.kind == toPeer && !f.IsDevice(p.Src) && g.routes.networks.Lookup(p.Src) == nil:
 		// The source is neither a device nor in a network, so no route would lead replies back to the sending gateway. Pin the flow
 		// to this trunk instead. An example of such a source is an inner address, which is the same at all gateways.
 		h.peer.flows.Pin(p, filter.ToDevice, filter.ExitOf(from.id), now)

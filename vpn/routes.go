@@ -7,8 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/gaissmai/bart"
-
+	"gatemesh/node/prefixmap"
 	"gatemesh/vpn/filter"
 	"gatemesh/vpn/tun"
 )
@@ -17,7 +16,7 @@ import (
 type routes struct {
 	policy   atomic.Pointer[policy]
 	owners   prefixTable[trunk] // addresses of devices at other gateways
-	networks trie               // the values are of type []exit
+	networks prefixmap.Atomic   // the values are of type []exit
 	resolver atomic.Pointer[resolver]
 
 	mu sync.Mutex // serializes writers of owners
@@ -92,7 +91,7 @@ type Network struct {
 // SetNetworks replaces all networks. self is this gateway's ID. A new flow takes the nearest exit, and keeps that exit for as
 // long as it is listed. Packets for other addresses go to this gateway's TUN.
 func (g *Gateway) SetNetworks(self PartnerID, networks []Network) {
-	t := new(bart.Table[any])
+	t := prefixmap.New[any]()
 	for _, n := range networks {
 		exits := make([]exit, len(n.Exits))
 		for i, id := range n.Exits {
@@ -102,7 +101,7 @@ func (g *Gateway) SetNetworks(self PartnerID, networks []Network) {
 		}
 		t.Insert(n.Prefix, exits)
 	}
-	g.routes.networks.table.Store(t)
+	g.routes.networks.Replace(t)
 }
 
 // QueryFunc receives a device's UDP or TCP packet for port 53 of the resolver. The packet path calls it from several goroutines;
@@ -167,41 +166,6 @@ func canonical(prefixes []netip.Prefix) []netip.Prefix {
 	return out
 }
 
-// trie is a copy-on-write longest-prefix-match table. Readers take no lock; the caller must serialize writers. The zero value is
-// empty. The table's type is hidden, because every importing package would otherwise compile the table's methods again.
-type trie struct {
-	table atomic.Value // *bart.Table[any]
-}
-
-// lookup returns the value of the longest prefix that contains addr, or nil.
-func (t *trie) lookup(addr netip.Addr) (v any) {
-	if table, ok := t.table.Load().(*bart.Table[any]); ok {
-		v, _ = table.Lookup(addr)
-	}
-	return v
-}
-
-// get returns the value of exactly that prefix, or nil.
-func (t *trie) get(p netip.Prefix) (v any) {
-	if table, ok := t.table.Load().(*bart.Table[any]); ok {
-		v, _ = table.Get(p)
-	}
-	return v
-}
-
-// set changes the value of a prefix; nil removes the prefix.
-func (t *trie) set(p netip.Prefix, v any) {
-	table, ok := t.table.Load().(*bart.Table[any])
-	if !ok {
-		table = new(bart.Table[any])
-	}
-	if v == nil {
-		t.table.Store(table.DeletePersist(p))
-	} else {
-		t.table.Store(table.InsertPersist(p, v))
-	}
-}
-
 // prefixTable is a longest-prefix-match table. Readers take no lock; the caller must serialize writers. The zero value is empty.
 //
 // Each update of the copy-on-write trie copies a path, about 4 KB with thousands of devices. Nearly all prefixes are single
@@ -209,7 +173,7 @@ func (t *trie) set(p netip.Prefix, v any) {
 type prefixTable[T any] struct {
 	buckets  atomic.Pointer[hostBuckets[T]] // nil: there are none yet
 	hosts    int                            // number of entries in buckets
-	networks trie                           // the values are of type *T
+	networks prefixmap.Atomic               // the values are of type *T
 }
 
 // hostBuckets is a chained hash table of single addresses. Its length is a power of two.
@@ -238,7 +202,7 @@ func (b hostBuckets[T]) find(addr netip.Addr) (*host[T], *atomic.Pointer[host[T]
 // lookup returns nil if no prefix contains the address.
 func (t *prefixTable[T]) lookup(addr netip.Addr) (v *T) {
 	if v = t.hostValue(addr); v == nil {
-		v, _ = t.networks.lookup(addr).(*T)
+		v, _ = t.networks.Lookup(addr).(*T)
 	}
 	return v
 }
@@ -257,7 +221,7 @@ func (t *prefixTable[T]) get(p netip.Prefix) (v *T) {
 	if p.IsSingleIP() {
 		return t.hostValue(p.Addr())
 	}
-	v, _ = t.networks.get(p).(*T)
+	v, _ = t.networks.Get(p).(*T)
 	return v
 }
 
@@ -270,9 +234,9 @@ func (t *prefixTable[T]) set(p netip.Prefix, v *T) {
 	case p.IsSingleIP():
 		t.setHost(p.Addr(), v)
 	case v == nil:
-		t.networks.set(p, nil)
+		t.networks.Set(p, nil)
 	default:
-		t.networks.set(p, v)
+		t.networks.Set(p, v)
 	}
 }
 

@@ -12,6 +12,8 @@ import (
 	"slices"
 
 	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/node/sorting"
 )
 
 // maxReplicas limits a vector, so that its encoding fits 64 KiB.
@@ -53,7 +55,7 @@ type WireDigest struct {
 
 func (v Vector) Wire(stateHash uint64) WireDigest {
 	w := WireDigest{StateHash: stateHash}
-	for _, a := range slices.SortedFunc(maps.Keys(v), compareReplicas) {
+	for _, a := range sorting.Sorted(maps.Keys(v), compareReplicas) {
 		w.Replicas = append(w.Replicas, a[:]...)
 		w.Seqs = append(w.Seqs, v[a])
 	}
@@ -103,7 +105,7 @@ func DecodeDigest(b []byte) (Vector, error) {
 // ReadHeads reads the heads of all replicas.
 func ReadHeads(txn Snapshot) (map[ReplicaID]Head, error) {
 	heads := map[ReplicaID]Head{}
-	it := txn.NewIterator(Prefixed([]byte{AtHead}))
+	it := NewIterator(txn, Prefixed([]byte{AtHead}))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
 		k := it.Item().Key()
@@ -132,7 +134,7 @@ func (s *Store) KnownWritesOf(t *Tx, n GatewayID) (Vector, error) {
 			heads[a] = h
 		}
 	}
-	all := slices.SortedFunc(maps.Keys(heads), func(a, b ReplicaID) int {
+	all := sorting.Sorted(maps.Keys(heads), func(a, b ReplicaID) int {
 		return cmp.Or(cmp.Compare(heads[b].Cells, heads[a].Cells), compareReplicas(a, b))
 	})
 	known := Vector{}
@@ -238,7 +240,7 @@ type packer struct {
 
 // addMissing adds the cells that the given version vector does not cover, replica by replica.
 func (p *packer) addMissing(txn Snapshot, from Vector) error {
-	it := txn.NewIterator(KeysOnly([]byte{AtDot}))
+	it := NewIterator(txn, KeysOnly([]byte{AtDot}))
 	defer it.Close()
 	var at ReplicaID
 	var seq uint64

@@ -7,6 +7,8 @@ import (
 	"maps"
 	"slices"
 	"time"
+
+	"gatemesh/node/sorting"
 )
 
 // DefaultMaxAbsence is how long members wait for an absent one before they purge tombstones without it.
@@ -109,7 +111,7 @@ func (t *Tx) reindexTombstone(r Ref) error {
 // eachTombstone calls fn for each committed tombstone until it returns false.
 func (s *Store) eachTombstone(fn func(tombstone) bool) error {
 	return s.read(func(txn Snapshot) error {
-		it := txn.NewIterator(KeysOnly([]byte{atTombstone}))
+		it := NewIterator(txn, KeysOnly([]byte{atTombstone}))
 		defer it.Close()
 		for it.Rewind(); it.Valid(); it.Next() {
 			r, _, ok := CutRef(it.Item().KeyCopy(nil)[1:])
@@ -315,7 +317,7 @@ func (a ack) encode() ([]byte, error) {
 }
 
 func encodeExclusions(all []exclusion) (out []wireExclusion) {
-	slices.SortFunc(all, func(a, b exclusion) int { return bytes.Compare(a.node[:], b.node[:]) })
+	sorting.Sort(all, func(a, b exclusion) int { return bytes.Compare(a.node[:], b.node[:]) })
 	for _, o := range all {
 		e := wireExclusion{Node: o.node[:], Seq: o.seq}
 		if o.seq > 0 {
@@ -468,7 +470,7 @@ func (s *Store) acknowledgeableVector() Vector {
 
 // withEmptyReplicas adds replicas without stored cells to a vector, up to limit entries.
 func withEmptyReplicas(v Vector, heads map[ReplicaID]Head, limit int) Vector {
-	for _, a := range slices.SortedFunc(maps.Keys(heads), compareReplicas) {
+	for _, a := range sorting.Sorted(maps.Keys(heads), compareReplicas) {
 		if h := heads[a]; h.Seq > 0 && h.Cells == 0 && len(v) < limit {
 			v[a] = h.Seq
 		}

@@ -14,8 +14,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
-
 	"gatemesh/cluster/disk"
 	"gatemesh/node/loop"
 )
@@ -70,7 +68,7 @@ type Store struct {
 	dir    string
 	node   GatewayID
 	log    *slog.Logger
-	db     *badger.DB
+	db     io.Closer // a *badger.DB; see badgerTxn
 	clock  *clock
 	random io.Reader // source of incarnations
 	part   int       // size limit of the parts that Delta makes
@@ -273,7 +271,7 @@ func (s *Store) Changed() <-chan struct{} { return s.changed }
 // IsEmpty reports whether the store has no entities.
 func (s *Store) IsEmpty() (blank bool, err error) {
 	err = s.View(func(txn Snapshot) error {
-		it := txn.NewIterator(KeysOnly([]byte{AtEntity}))
+		it := NewIterator(txn, KeysOnly([]byte{AtEntity}))
 		defer it.Close()
 		it.Rewind()
 		blank = !it.Valid()

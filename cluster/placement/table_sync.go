@@ -13,6 +13,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 )
 
 const (
@@ -87,7 +88,7 @@ func (t *Table) known() []*writerRows {
 			cs = append(cs, c)
 		}
 	}
-	slices.SortFunc(cs, func(a, b *writerRows) int { return a.compare(b.writer) })
+	sorting.Sort(cs, func(a, b *writerRows) int { return a.compare(b.writer) })
 	return cs
 }
 

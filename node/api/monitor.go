@@ -68,9 +68,9 @@ const maxEvent = 64 << 10
 type Stream[T any] struct{ *Operation }
 
 func stream[T any](pattern string, who Audience, summary string, options ...option) Stream[T] {
-	o := op[None, T](pattern, who, summary, options...)
+	o := op[None, T](pattern, who, summary, options...).Operation
 	o.Stream = true
-	return Stream[T](o)
+	return Stream[T]{o}
 }
 
 // Call passes each value to f. It returns nil when ctx ends or the gateway stops.

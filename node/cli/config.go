@@ -235,7 +235,7 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		secretsDir = filepath.Dir(path)
 	}
 	err = ask(c, func(s *api.Client) error {
-		settings, err := api.ListSettings.Call(c.Context, s, "", nil)
+		settings, err := api.Call(c.Context, s, api.ListSettings, "", nil)
 		if err != nil {
 			return err
 		}
@@ -251,7 +251,7 @@ func applyFile(c *cli.Context, dryRun bool) (out api.ConfigApplied, err error) {
 		if err != nil {
 			return err
 		}
-		out, err = api.ApplyConfig.Call(c.Context, s, "", api.ConfigApply{
+		out, err = api.Call(c.Context, s, api.ApplyConfig, "", api.ConfigApply{
 			Config: cfg, DryRun: dryRun, Remove: c.Bool("remove"), Merge: merge, Force: c.Bool("force"),
 		})
 		return err
@@ -451,7 +451,7 @@ func clusterSet(c *cli.Context) error {
 		return usagef("missing NAME VALUE")
 	}
 	return ask(c, func(s *api.Client) error {
-		out, err := api.ChangeSettings.Call(c.Context, s, "", values)
+		out, err := api.Call(c.Context, s, api.ChangeSettings, "", values)
 		if err != nil {
 			return err
 		}

@@ -30,28 +30,11 @@ import (
 //
 // The read function validates and completes the input, and the show function prints the output. Either may be nil.
 func derive[In, Out any](op api.Op[In, Out], cmd cli.Command, read func(*cli.Context, *In) error, show printer[Out]) *cli.Command {
-	readInput := deriveFlags(&cmd, op.Operation, reflect.TypeFor[In]())
-	cmd.Action = func(c *cli.Context) error {
-		var in In
-		ref, err := readInput(c, &in, func() error {
-			if read == nil {
-				return nil
-			}
-			return read(c, &in)
-		})
-		if err != nil {
-			return err
-		}
-		return callAndPrint(c, op, ref, in, show)
-	}
-	return &cmd
+	return deriveUntyped(op.Operation, reflect.TypeFor[In](), &cmd, reflect.ValueOf(read), reflect.ValueOf(show))
 }
 
-// An inputReader stores a command's arguments and flags in the value that in points to, then calls complete, and returns the ref.
-type inputReader func(c *cli.Context, in any, complete func() error) (ref string, err error)
-
-// deriveFlags is the part of derive that needs no type parameters, and so is compiled only once.
-func deriveFlags(cmd *cli.Command, op *api.Operation, input reflect.Type) inputReader {
+// deriveUntyped implements derive. It has no type parameters, and so is compiled once and not for each operation.
+func deriveUntyped(op *api.Operation, input reflect.Type, cmd *cli.Command, read, show reflect.Value) *cli.Command {
 	fields := inputFields(input)
 	var flags []cli.Flag
 	for _, f := range fields {
@@ -70,25 +53,35 @@ func deriveFlags(cmd *cli.Command, op *api.Operation, input reflect.Type) inputR
 	if op.Method == http.MethodGet && (op.Out.Kind() == reflect.Slice || cmd.Name == "list") {
 		watchable(cmd)
 	}
-	return func(c *cli.Context, in any, complete func() error) (string, error) {
+	cmd.Action = func(c *cli.Context) error {
 		args, err := arguments(c)
 		if err != nil {
-			return "", err
+			return err
 		}
-		v := reflect.ValueOf(in).Elem()
+		in := reflect.New(input).Elem()
 		for _, f := range fields {
-			if err := readField(c, f, v.FieldByIndex(f.Index)); err != nil {
-				return "", err
+			if err := readField(c, f, in.FieldByIndex(f.Index)); err != nil {
+				return err
 			}
 		}
-		if err := complete(); err != nil {
-			return "", err
+		if err := callIfSet(read, c, in.Addr()); err != nil {
+			return err
 		}
-		if op.Method == http.MethodPatch && len(flags) > 1 && v.IsZero() {
-			return "", usagef("missing %s", anyOf(flags))
+		if op.Method == http.MethodPatch && len(flags) > 1 && in.IsZero() {
+			return usagef("missing %s", anyOf(flags))
 		}
-		return firstOf(args), nil
+		return callAndPrintUntyped(c, op, firstOf(args), in.Interface(), show)
 	}
+	return cmd
+}
+
+// callIfSet calls f, a function with two parameters that returns an error. It returns nil if the function is nil.
+func callIfSet(f reflect.Value, first any, second reflect.Value) error {
+	if f.IsNil() {
+		return nil
+	}
+	err, _ := reflect.TypeAssert[error](f.Call([]reflect.Value{reflect.ValueOf(first), second})[0])
+	return err
 }
 
 // fixedFormat removes --json and --watch from a derived command whose output has one format only.
@@ -257,28 +250,23 @@ func asTable[T any](head table.Row, row func(T) table.Row) printer[[]T] {
 // callAndPrint calls an operation and prints the result. With --json it prints JSON. Otherwise it prints text with the show
 // function, which may be nil. With --watch it repeats the call, and prints one JSON document per line or redraws the text.
 func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, in In, show printer[Out]) error {
-	call := func(s *api.Client) (any, error) { return op.Call(c.Context, s, ref, in) }
-	return printResult(c, op.Operation, call, func(o *output, v any) error {
-		if show == nil {
-			return nil
-		}
-		return show(o, v.(Out))
-	})
+	return callAndPrintUntyped(c, op.Operation, ref, in, reflect.ValueOf(show))
 }
 
-// printResult is the part of callAndPrint that needs no type parameters, and so is compiled only once.
-func printResult(c *cli.Context, op *api.Operation, call func(*api.Client) (any, error), show printer[any]) error {
+// callAndPrintUntyped implements callAndPrint. It has no type parameters, and so is compiled once and not for each operation.
+func callAndPrintUntyped(c *cli.Context, op *api.Operation, ref string, in any, show reflect.Value) error {
 	return ask(c, func(s *api.Client) error {
 		once := func(stdout, notes io.Writer, encode func(io.Writer, any) error) error {
-			v, err := call(s)
+			out := reflect.New(op.Out)
+			err := s.Exchange(c.Context, op, ref, in, out.Interface())
 			if err != nil {
 				return err
 			}
 			o := &output{Context: c, client: s, stdout: stdout, notes: notes}
 			if givenAt(c, "json").Bool("json") {
-				o.stdout, o.notes, o.json = io.Discard, io.Discard, v
+				o.stdout, o.notes, o.json = io.Discard, io.Discard, out.Elem().Interface()
 			}
-			if err = show(o, v); o.json != nil {
+			if err = callIfSet(show, o, out.Elem()); o.json != nil {
 				err = cmp.Or(encode(c.App.Writer, o.json), err)
 			}
 			return err

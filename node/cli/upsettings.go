@@ -14,6 +14,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/sorting"
 )
 
 // configEnv is the environment variable that may hold the content of a --config file, encoded in base64.
@@ -65,7 +66,7 @@ func (s upSettings) read(b []byte, where string) error {
 	if err := decodeTOML(b, where, &all, keys); err != nil {
 		return err
 	}
-	found := slices.SortedFunc(maps.Keys(all), func(a, c string) int { return lineOf(b, a) - lineOf(b, c) })
+	found := sorting.Sorted(maps.Keys(all), func(a, c string) int { return lineOf(b, a) - lineOf(b, c) })
 	for _, key := range found {
 		if !slices.Contains(keys, key) {
 			return unknownKey(where, lineOf(b, key), key, keys)

@@ -20,6 +20,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 )
 
 // Gateways that start together with the same key, --join and --bootstrap-expect elect one gateway to create the cluster.
@@ -81,7 +82,7 @@ func newRound(targets []joinTarget, results []error) (r round) {
 			r.failure = err
 		}
 	}
-	slices.SortFunc(r.candidates, mesh.GatewayID.Compare)
+	sorting.Sort(r.candidates, mesh.GatewayID.Compare)
 	r.candidates = slices.Compact(r.candidates)
 	return r
 }

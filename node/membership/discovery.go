@@ -21,6 +21,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
 	"gatemesh/node/membership/datadir"
+	"gatemesh/node/sorting"
 )
 
 // discoveryConfig returns the configuration for LAN discovery under a cluster key. port is this gateway's mesh port; 0 means the
@@ -247,7 +248,7 @@ func (t *duplicateClusters) list(now time.Time) []duplicateCluster {
 			all = append(all, x)
 		}
 	}
-	slices.SortFunc(all, func(a, b duplicateCluster) int {
+	sorting.Sort(all, func(a, b duplicateCluster) int {
 		if a.olderThan(b.created, b.id) {
 			return -1
 		}

@@ -11,6 +11,7 @@ import (
 	"go4.org/netipx"
 
 	"gatemesh/cluster"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn/filter"
 )
 
@@ -209,7 +210,7 @@ func (c *CompiledRules) ranges(subject cluster.Selector, devices []cluster.Devic
 
 // nest sorts ranges, sets their parents, and moves the sample of each range past the ranges inside it.
 func nest(all []*Range) []*Range {
-	slices.SortFunc(all, func(a, b *Range) int {
+	sorting.Sort(all, func(a, b *Range) int {
 		return cmp.Or(a.Prefix.Addr().Compare(b.Prefix.Addr()), cmp.Compare(a.Prefix.Bits(), b.Prefix.Bits()))
 	})
 	var around *Range

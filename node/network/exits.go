@@ -24,6 +24,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 )
 
@@ -286,7 +287,7 @@ func orderExits(all []candidate) []candidate {
 	if slices.ContainsFunc(exits, func(c candidate) bool { return c.reachability == reached }) {
 		exits = slices.DeleteFunc(exits, func(c candidate) bool { return c.reachability == unreached })
 	}
-	slices.SortFunc(exits, func(a, b candidate) int {
+	sorting.Sort(exits, func(a, b candidate) int {
 		return cmp.Or(
 			cmp.Compare(a.reachability, b.reachability), -cmp.Compare(a.willing(), b.willing()),
 			cmp.Compare(a.distance, b.distance), cmp.Compare(a.rtt, b.rtt), bytes.Compare(a.node[:], b.node[:]),

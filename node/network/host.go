@@ -13,11 +13,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/gaissmai/bart"
-
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
+	"gatemesh/node/prefixmap"
 	"gatemesh/vpn/tun"
 )
 
@@ -151,9 +150,9 @@ type clash struct {
 // The remote address of an open connection is excluded only if the connection is older than the branch's route, and only until the
 // connection closes. Newer connections already run through the tunnel.
 func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (plan hostPlan) {
-	var routed bart.Lite
+	routed := prefixmap.New[bool]()
 	for _, p := range was.Branches {
-		routed.Insert(p)
+		routed.Insert(p, true)
 	}
 	for _, b := range branches {
 		plan.ByDevice = append(plan.ByDevice, b.Networks)
@@ -168,7 +167,10 @@ func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (pla
 			}
 			keep(use.Local, netip.Prefix.IsValid)
 			keep(use.Remote, func(q netip.Prefix) bool { return q.Bits() >= claimedBits(b, p) })
-			keep(use.Peers, func(q netip.Prefix) bool { return !routed.Contains(q.Addr()) || slices.Contains(was.Kept, q) })
+			keep(use.Peers, func(q netip.Prefix) bool {
+				_, wasRouted := routed.Lookup(q.Addr())
+				return !wasRouted || slices.Contains(was.Kept, q)
+			})
 		}
 	}
 	return plan

@@ -9,6 +9,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 )
 
@@ -48,7 +49,7 @@ func NewOwners(cfg OwnersConfig) *Owners {
 
 // SetRoutable sets the other gateways that have a trunk. Devices at any other gateway are unreachable. It retains the slice.
 func (o *Owners) SetRoutable(gateways []cluster.GatewayID) {
-	slices.SortFunc(gateways, func(a, b cluster.GatewayID) int { return slices.Compare(a[:], b[:]) })
+	sorting.Sort(gateways, func(a, b cluster.GatewayID) int { return slices.Compare(a[:], b[:]) })
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.gateways = gateways

@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 	"gatemesh/vpn/tun"
 )
@@ -186,7 +187,7 @@ func restingLinks(paths []path) map[cluster.GatewayID]bool {
 	if len(working) <= maxLinksAtOnce {
 		return nil
 	}
-	slices.SortStableFunc(working, func(a, b path) int { return a.probed.Compare(b.probed) })
+	sorting.Stable(working, func(a, b path) int { return a.probed.Compare(b.probed) })
 	resting := map[cluster.GatewayID]bool{}
 	for _, p := range working[linksPerRound:] {
 		resting[p.gateway] = true

@@ -18,6 +18,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 	"gatemesh/vpn/tun"
 )
@@ -238,7 +239,7 @@ func (p *Paths) proberOf(to path) prober {
 func (p *Paths) plan(kernel PathKernel) []path {
 	p.mu.Lock()
 	was := slices.Clone(p.paths)
-	alive := slices.SortedFunc(maps.Keys(p.peers), func(a, b cluster.GatewayID) int { return bytes.Compare(a[:], b[:]) })
+	alive := sorting.Sorted(maps.Keys(p.peers), func(a, b cluster.GatewayID) int { return bytes.Compare(a[:], b[:]) })
 	p.mu.Unlock()
 	stale := p.stale.Swap(false) || kernel != p.planned.kernel || !slices.Equal(alive, p.planned.peers)
 	if kernel != nil { // replan after a missed probe too: a device may have taken the probe's source address

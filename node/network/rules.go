@@ -16,6 +16,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn/filter"
 )
 
@@ -461,7 +462,7 @@ func (c *CompiledRules) Test(from, to cluster.Selector) []Outcome {
 			index[class{d, src.Is4()}], all = len(all), append(all, o)
 		}
 	}
-	slices.SortFunc(all, func(a, b Outcome) int { return a.From.Compare(b.From) })
+	sorting.Sort(all, func(a, b Outcome) int { return a.From.Compare(b.From) })
 	return all
 }
 

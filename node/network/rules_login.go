@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn/filter"
 )
 
@@ -126,7 +127,7 @@ func (l *Layout) addPages(members []cluster.Gateway, self cluster.GatewayID, inn
 			add(addresses, adminPort[0])
 		}
 	}
-	slices.SortFunc(l.Pages, netip.AddrPort.Compare)
+	sorting.Sort(l.Pages, netip.AddrPort.Compare)
 	l.Pages = slices.Compact(l.Pages)
 }
 

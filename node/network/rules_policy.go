@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn/filter"
 )
 
@@ -179,7 +180,7 @@ func mayBeLink(p netip.Prefix) bool {
 }
 
 func sortedPrefixes(all []netip.Prefix) []netip.Prefix {
-	slices.SortFunc(all, netip.Prefix.Compare)
+	sorting.Sort(all, netip.Prefix.Compare)
 	return slices.Compact(all)
 }
 
@@ -230,8 +231,8 @@ func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout
 		add(addresses, g.Further, publishedLinks(g.Links, pool), ports)
 	}
 	l.Links = sortedPrefixes(l.Links)
-	slices.SortFunc(l.Gateways, netip.Addr.Compare)
-	slices.SortFunc(l.Guarded, netip.AddrPort.Compare)
+	sorting.Sort(l.Gateways, netip.Addr.Compare)
+	sorting.Sort(l.Guarded, netip.AddrPort.Compare)
 	l.Gateways, l.Guarded = slices.Compact(l.Gateways), slices.Compact(l.Guarded)
 	return l
 }
@@ -257,7 +258,7 @@ func furtherAddresses(g cluster.Gateway, host []netip.Addr, pool cluster.Pool) (
 			further = append(further, a)
 		}
 	}
-	slices.SortFunc(further, netip.Addr.Compare)
+	sorting.Sort(further, netip.Addr.Compare)
 	further = slices.Compact(further)
 	return further[:min(len(further), maxPublished)]
 }

@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/network"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn/filter"
 )
 
@@ -97,7 +98,7 @@ func describeAccess(c *network.CompiledRules, all []network.Access, inactive map
 		}
 		e.from, e.to = append(e.from, a.From.Prefix), append(e.to, a.To.Prefix)
 	}
-	slices.SortStableFunc(entries, func(a, b *entry) int {
+	sorting.Stable(entries, func(a, b *entry) int {
 		return cmp.Or(cmp.Compare(a.devices, b.devices), strings.Compare(a.From, b.From), strings.Compare(a.To, b.To))
 	})
 	out := make([]api.Access, len(entries))
@@ -117,7 +118,7 @@ func rangeName(r *network.Range) string {
 
 // addressesText sorts prefixes in place, and formats them as in rules.
 func addressesText(prefixes []netip.Prefix) string {
-	slices.SortFunc(prefixes, netip.Prefix.Compare)
+	sorting.Sort(prefixes, netip.Prefix.Compare)
 	var texts []string
 	for _, p := range slices.Compact(prefixes) {
 		texts = append(texts, cluster.Selector{Kind: cluster.SelectPrefix, Prefix: p}.String())

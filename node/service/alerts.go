@@ -13,6 +13,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/monitor/alert"
+	"gatemesh/node/sorting"
 )
 
 // ListAlerts implements [api.ListAlerts].
@@ -343,7 +344,7 @@ func mergeAlarms(all []api.Alarm, gateways int) []api.Alarm {
 			merged = append(merged, a)
 		}
 	}
-	slices.SortStableFunc(merged, func(a, b api.Alarm) int { return cmp.Compare(b2i(b.Result == api.Fail), b2i(a.Result == api.Fail)) })
+	sorting.Stable(merged, func(a, b api.Alarm) int { return cmp.Compare(b2i(b.Result == api.Fail), b2i(a.Result == api.Fail)) })
 	return merged
 }
 

@@ -13,6 +13,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/network/dns"
 	"gatemesh/node/session/vip"
+	"gatemesh/node/sorting"
 )
 
 // model describes what devices depend on and which gateways provide it.
@@ -98,7 +99,7 @@ func assess(m model) assessment {
 			v.losses = append(v.losses, l)
 		}
 	}
-	slices.SortFunc(v.losses, func(a, b api.Loss) int { return cmp.Compare(a.Gateway, b.Gateway) })
+	sorting.Sort(v.losses, func(a, b api.Loss) int { return cmp.Compare(a.Gateway, b.Gateway) })
 	v.yes, v.because, v.hint = worst.outcome == fits, worst.because, worst.hint
 	var unseen, stopped []string
 	for _, g := range m.absent {
@@ -397,7 +398,7 @@ func (in infrastructure) virtualNeeds() (all []need) {
 	for _, v := range in.virtual {
 		providers[v.Addr] = slices.DeleteFunc(append(slices.Clone(v.Next), v.Holder), cluster.GatewayID.IsZero)
 	}
-	for _, a := range slices.SortedFunc(maps.Keys(providers), netip.Addr.Compare) {
+	for _, a := range sorting.Sorted(maps.Keys(providers), netip.Addr.Compare) {
 		all = append(all, need{
 			subject: "virtual address " + a.String(), providers: providers[a],
 			hint: "start gateways on two hosts of that network with the same --virtual-address",

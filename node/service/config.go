@@ -22,6 +22,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
 	"gatemesh/node/network"
+	"gatemesh/node/sorting"
 )
 
 // Config implements [api.ExportConfig].
@@ -59,7 +60,7 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		}
 		out.Devices = append(out.Devices, c)
 	}
-	slices.SortFunc(out.Devices, func(a, b api.ConfigDevice) int {
+	sorting.Sort(out.Devices, func(a, b api.ConfigDevice) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Key, b.Key))
 	})
 	return out, err

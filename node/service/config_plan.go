@@ -9,6 +9,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/network"
+	"gatemesh/node/sorting"
 )
 
 // withOmitted returns a copy of the wanted devices, with missing keys and enabled states filled in from the existing devices.
@@ -171,7 +172,7 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
 		out.Rules = append(out.Rules, exportedRule(c, r))
 	}
-	slices.SortFunc(out.Rules, func(a, b api.NewRule) int {
+	sorting.Sort(out.Rules, func(a, b api.NewRule) int {
 		return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(a.To, b.To), cmp.Compare(a.Expect, b.Expect))
 	})
 	return out, nil

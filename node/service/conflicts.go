@@ -6,12 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"slices"
 	"strings"
 	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/sorting"
 )
 
 // ListConflicts implements [api.ListConflicts].
@@ -131,7 +131,7 @@ func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
 			})
 		}
 	}
-	slices.SortStableFunc(out, func(a, b api.Address) int {
+	sorting.Stable(out, func(a, b api.Address) int {
 		x, _ := netip.ParseAddr(a.Address)
 		y, _ := netip.ParseAddr(b.Address)
 		return cmp.Or(x.Compare(y), cmp.Compare(b2i(b.Keeps), b2i(a.Keeps)), strings.Compare(a.ID, b.ID))

@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/network"
+	"gatemesh/node/sorting"
 )
 
 // RemoveDevice implements [api.RemoveDevice].
@@ -200,7 +201,7 @@ func (s *Service) RestoreDevices(ctx context.Context, r api.DeviceRestoration) (
 			removed = append(removed, d.RemovedDevice)
 		}
 	}
-	slices.SortFunc(removed, func(a, b cluster.RemovedDevice) int { return cmp.Compare(a.Name, b.Name) })
+	sorting.Sort(removed, func(a, b cluster.RemovedDevice) int { return cmp.Compare(a.Name, b.Name) })
 	return s.restoreDevices(withDryRun(ctx, r.DryRun), removed)
 }
 

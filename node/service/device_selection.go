@@ -14,6 +14,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/sorting"
 )
 
 // maxPattern bounds a pattern, in bytes.
@@ -260,5 +261,5 @@ func (s *Service) ShowDeviceFacets(context.Context) (api.DeviceFacets, error) {
 		}
 	}
 	byName := func(a, b api.Facet) int { return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Value, b.Value)) }
-	return api.DeviceFacets{Tags: slices.SortedFunc(maps.Values(tags), byName), Owners: slices.SortedFunc(maps.Values(owners), byName)}, nil
+	return api.DeviceFacets{Tags: sorting.Sorted(maps.Values(tags), byName), Owners: sorting.Sorted(maps.Values(owners), byName)}, nil
 }

@@ -19,6 +19,7 @@ import (
 	"gatemesh/node/membership"
 	"gatemesh/node/monitor/alert"
 	"gatemesh/node/monitor/diagnostics"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 	"gatemesh/vpn/tun"
 )
@@ -77,7 +78,7 @@ func (s *Service) Diagnostics(ctx context.Context, q api.DiagnosticsQuery) (api.
 		if err != nil {
 			return api.Archive{}, err
 		}
-		slices.SortFunc(members, func(a, b cluster.Gateway) int { return strings.Compare(a.Name, b.Name) })
+		sorting.Sort(members, func(a, b cluster.Gateway) int { return strings.Compare(a.Name, b.Name) })
 		for _, g := range members {
 			call := func(ctx context.Context, q diagnostics.Request) ([]byte, error) {
 				return diagnostics.Kind.Call(ctx, r.Mesh, mesh.GatewayID(g.Node), q)

@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/session"
+	"gatemesh/node/sorting"
 )
 
 // reviewPeriod is the period before an eviction for which the evicted gateway's writes are listed.
@@ -152,7 +153,7 @@ func (s *Service) addGateways(e *api.Eviction, evicted cluster.GatewayID, names 
 				Sponsor: gatewayName(a.Sponsor, names),
 			})
 		}
-		slices.SortStableFunc(all, func(a, b api.JoinedGateway) int { return b.Joined.Compare(a.Joined) })
+		sorting.Stable(all, func(a, b api.JoinedGateway) int { return b.Joined.Compare(a.Joined) })
 		return all
 	}
 	e.Suspended, e.Members = describe(suspended), describe(members)

@@ -15,6 +15,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/monitor/history"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 )
 
@@ -53,7 +54,7 @@ func (s *Service) History(_ context.Context, want api.HistoryQuery) (api.History
 			a.Events = append(a.Events, e)
 		}
 	}
-	slices.SortStableFunc(a.Events, func(a, b history.Incident) int { return cmp.Compare(a.Time, b.Time) })
+	sorting.Stable(a.Events, func(a, b history.Incident) int { return cmp.Compare(a.Time, b.Time) })
 	for _, e := range a.Events[max(0, len(a.Events)-maxHistoryRows):] {
 		out.Events = append(out.Events, describeIncident(e, name))
 	}

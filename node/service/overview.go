@@ -14,6 +14,7 @@ import (
 	"gatemesh/node/loop"
 	"gatemesh/node/monitor/history"
 	"gatemesh/node/session"
+	"gatemesh/node/sorting"
 )
 
 // overviewAge is how long an overview is cached. The cache is invalidated sooner if the gateways change, or if anything in the
@@ -80,7 +81,7 @@ func (s *Service) absentGateways(r *Running, living []session.Gateway, names map
 			absent = append(absent, absentGateway{gatewayName(id, names), m.Exited || m.Status == mesh.Left})
 		}
 	}
-	slices.SortFunc(absent, func(a, b absentGateway) int { return cmp.Compare(a.name, b.name) })
+	sorting.Sort(absent, func(a, b absentGateway) int { return cmp.Compare(a.name, b.name) })
 	return absent, err
 }
 
@@ -140,7 +141,7 @@ func hostsOf(living []session.Gateway, name func(cluster.GatewayID) string, defe
 		slices.Sort(h.gateways)
 		byID[g.Host] = h
 	}
-	return slices.SortedFunc(maps.Values(byID), func(a, b host) int { return slices.Compare(a.gateways, b.gateways) })
+	return sorting.Sorted(maps.Values(byID), func(a, b host) int { return slices.Compare(a.gateways, b.gateways) })
 }
 
 const (

@@ -12,6 +12,7 @@ import (
 	"gatemesh/node/admin/directory"
 	"gatemesh/node/api"
 	"gatemesh/node/network"
+	"gatemesh/node/sorting"
 )
 
 // ListPeople implements [api.ListPeople].
@@ -32,7 +33,7 @@ func (s *Service) ListPeople(context.Context) ([]api.Person, error) {
 	for id, p := range people {
 		all = append(all, describePerson(namesakes[p.Name], p, len(owned[id].Devices)))
 	}
-	slices.SortFunc(all, func(a, b api.Person) int { return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.ID, b.ID)) })
+	sorting.Sort(all, func(a, b api.Person) int { return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.ID, b.ID)) })
 	return all, nil
 }
 
@@ -134,7 +135,7 @@ func (s *Service) groups(people cluster.People) []api.Group {
 			all[i].Selector = cluster.Selector{Kind: cluster.SelectGroup, Name: g.Source + "/" + g.Name}.String()
 		}
 	}
-	slices.SortStableFunc(all, func(a, b api.Group) int { return strings.Compare(a.Name, b.Name) })
+	sorting.Stable(all, func(a, b api.Group) int { return strings.Compare(a.Name, b.Name) })
 	return all
 }
 

@@ -12,6 +12,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 )
 
@@ -114,7 +115,7 @@ func (m *Manager) watchAlternation(row placement.Session) {
 	m.symptoms.mu.Unlock()
 	if twice && row.Owner == m.self {
 		a := Alarm{Device: row.Device, Problem: api.UsedTwice, Addresses: [...]netip.AddrPort{t.last, t.other}}
-		slices.SortFunc(a.Addresses[:], netip.AddrPort.Compare)
+		sorting.Sort(a.Addresses[:], netip.AddrPort.Compare)
 		m.announceAlarm(a)
 	}
 }
@@ -190,7 +191,9 @@ func (m *Manager) Alarms() []Alarm {
 	m.endAlarms()
 	m.alarms.mu.Lock()
 	defer m.alarms.mu.Unlock()
-	return slices.SortedStableFunc(slices.Values(m.alarms.raised), func(a, b Alarm) int { return cmp.Compare(a.Name, b.Name) })
+	sorted := slices.Clone(m.alarms.raised)
+	sorting.Stable(sorted, func(a, b Alarm) int { return cmp.Compare(a.Name, b.Name) })
+	return sorted
 }
 
 const (

@@ -10,6 +10,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 )
 
@@ -272,7 +273,7 @@ func (m *Manager) leftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 		d, _ := m.store.Device(k) // the device may just have been removed
 		names[p] = append(names[p], cmp.Or(d.Name, cluster.KeyString(k)))
 	}
-	for _, p := range slices.SortedFunc(maps.Keys(names), func(a, b assessment) int { return cmp.Compare(a.reason, b.reason) }) {
+	for _, p := range sorting.Sorted(maps.Keys(names), func(a, b assessment) int { return cmp.Compare(a.reason, b.reason) }) {
 		slices.Sort(names[p])
 		all = append(all, api.LeftBehind{Devices: names[p], Reason: p.reason, Hint: p.hint})
 	}
@@ -310,7 +311,7 @@ func (m *Manager) Gateways() []Gateway {
 		Sessions: m.engine.Count(), Capacity: capacity,
 		Run: m.engine.Incarnation(), Rx: traffic.RxBytes, Tx: traffic.TxBytes, At: time.Now(),
 	})
-	slices.SortFunc(all, func(a, b Gateway) int { return slices.Compare(a.Node[:], b.Node[:]) })
+	sorting.Sort(all, func(a, b Gateway) int { return slices.Compare(a.Node[:], b.Node[:]) })
 	return all
 }
 
@@ -392,7 +393,7 @@ func (m *Manager) HostDependencies(ctx context.Context, living []Gateway) (all [
 			}
 		}
 	}
-	slices.SortFunc(all, func(a, b HostDependency) int { return cmp.Compare(b.Hint, a.Hint) }) // the same order at all gateways
+	sorting.Sort(all, func(a, b HostDependency) int { return cmp.Compare(b.Hint, a.Hint) }) // the same order at all gateways
 	return all
 }
 

@@ -20,6 +20,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/node/loop"
 	"gatemesh/node/session/vip"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 )
 
@@ -117,7 +118,7 @@ func (m *Manager) initiators() (nodes []cluster.GatewayID) {
 	if err != nil {
 		m.log.Error("read admissions", "err", err)
 	}
-	slices.SortStableFunc(members, func(a, b cluster.Admission) int { return a.At.Compare(b.At) })
+	sorting.Stable(members, func(a, b cluster.Admission) int { return a.At.Compare(b.At) })
 	serving := m.servingCandidates()
 	for _, a := range members {
 		n := cluster.NodeOf(a.Key)

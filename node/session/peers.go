@@ -3,13 +3,13 @@ package session
 import (
 	"bytes"
 	"context"
-	"slices"
 	"sync"
 	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/sorting"
 )
 
 // peers is what this gateway knows of the other gateways, from their links and heartbeats.
@@ -285,7 +285,7 @@ func (p *peers) successorCandidates() []successor {
 			out = append(out, successor{l.candidate(id), l.Incarnation})
 		}
 	}
-	slices.SortFunc(out, func(a, b successor) int { return bytes.Compare(a.Node[:], b.Node[:]) })
+	sorting.Sort(out, func(a, b successor) int { return bytes.Compare(a.Node[:], b.Node[:]) })
 	return out
 }
 

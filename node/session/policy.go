@@ -14,6 +14,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 )
 
@@ -423,7 +424,7 @@ func (m *Manager) give(ctx context.Context, to successor, n int, before time.Tim
 		return
 	}
 	traffic := func(k cluster.Key) uint64 { return sessions[k].RxBytes + sessions[k].TxBytes }
-	slices.SortFunc(devices, func(a, b cluster.Key) int { return cmp.Compare(traffic(a), traffic(b)) })
+	sorting.Sort(devices, func(a, b cluster.Key) int { return cmp.Compare(traffic(a), traffic(b)) })
 	devices = devices[:min(n, len(devices))]
 	m.log.Info("moving devices to a gateway that has joined", "to", to.Node, "devices", len(devices))
 	m.drainLingering(ctx, devices, []successor{to})

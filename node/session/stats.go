@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/mesh"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 )
 
@@ -263,7 +264,7 @@ func (m *Manager) onStatsRequest(_ context.Context, _ mesh.GatewayID, payload []
 	page := slices.DeleteFunc(m.ownSessionStats(devices), func(s sessionStats) bool {
 		return bytes.Compare(s.Device[:], payload[:size]) <= 0
 	})
-	slices.SortFunc(page, func(a, b sessionStats) int { return bytes.Compare(a.Device[:], b.Device[:]) })
+	sorting.Sort(page, func(a, b sessionStats) int { return bytes.Compare(a.Device[:], b.Device[:]) })
 	return page[:min(len(page), statsPageSize)], nil
 }
 

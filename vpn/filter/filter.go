@@ -28,13 +28,14 @@
 package filter
 
 import (
-	"iter"
 	"math/bits"
 	"net/netip"
 	"slices"
 	"sync/atomic"
 	"time"
 	"unsafe"
+
+	"gatemesh/node/prefixmap"
 )
 
 // Direction says which end of a packet is a device at this gateway. It takes precedence over how the Policy classifies that
@@ -58,20 +59,18 @@ func only(d Direction) directions { return 1 << d }
 // within reports whether s is a non-empty subset of other.
 func (s directions) within(other directions) bool { return s != 0 && s&^other == 0 }
 
-// prefixMap is a table of package bart. A field of the table's own type would make every importing package compile the table's
-// methods again.
-type prefixMap[V any] interface {
-	Insert(netip.Prefix, V)
-	Lookup(netip.Addr) (V, bool)
-	Subnets(netip.Prefix) iter.Seq2[netip.Prefix, V]
+// addressSet is a [bart.Fast]. A field of that type would make every importing package compile the table's methods again.
+type addressSet interface {
+	Insert(netip.Prefix, bool)
+	Lookup(netip.Addr) (bool, bool)
 }
 
 // Filter is a compiled Policy. Its rules are immutable; its methods take no lock, and allocate only to grow Flows. A nil Filter
 // passes everything.
 type Filter struct {
 	memo      memo
-	devices   prefixMap[bool] // whether an address has the isDevice trait; a smaller and faster table than Filter.classes
-	classes   prefixMap[*class]
+	devices   addressSet // whether an address has the isDevice trait; a smaller and faster table than Filter.classes
+	classes   prefixmap.Map[*class]
 	nowhere   *class // the class of invalid addresses
 	protocols [256]*portRules
 	portless  ruleSet // the rules without Ports

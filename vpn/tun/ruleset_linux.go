@@ -15,6 +15,8 @@ import (
 	"github.com/google/nftables/xt"
 	"github.com/mdlayher/netlink"
 	"golang.org/x/sys/unix"
+
+	"gatemesh/node/sorting"
 )
 
 // rulesetTimeout limits the lifetime of a ruleset, because the library may wait forever for replies to a rejected batch.
@@ -89,7 +91,7 @@ func (s *ruleset) set(t *nftables.Table, name string) set {
 		found.elements, err = s.conn.GetSetElements(head)
 	}
 	s.fail("set "+name, err)
-	slices.SortFunc(found.elements, func(a, b nftables.SetElement) int {
+	sorting.Sort(found.elements, func(a, b nftables.SetElement) int {
 		if a.IntervalEnd { // sort an interval's end before the start of the next
 			return cmp.Or(bytes.Compare(a.Key, b.Key), -1)
 		}

@@ -13,12 +13,12 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gaissmai/bart"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/node/loop"
+	"gatemesh/node/prefixmap"
 )
 
 // SetPrefixes replaces Config.Addresses, Masquerade and Outside, and applies them to the host. Connections of unchanged prefixes
@@ -491,12 +491,12 @@ func (t *Kernel) updateHost(fault error) {
 var internet6 = netip.MustParsePrefix("2000::/3")
 
 // routes6 returns the IPv6 destinations of all routing tables, or nil if they cover the internet or cannot be read.
-func routes6() *addressSet {
+func routes6() *prefixmap.Map[bool] {
 	routes, err := allRoutes(netlink.FAMILY_V6)
 	if err != nil {
 		return nil
 	}
-	routed := new(bart.Lite)
+	routed := prefixmap.New[bool]()
 	for _, r := range routes {
 		if r.Type != unix.RTN_UNICAST && r.Type != unix.RTN_LOCAL {
 			continue
@@ -505,20 +505,21 @@ func routes6() *addressSet {
 		if !ok || dst.Bits() <= internet6.Bits() && dst.Overlaps(internet6) {
 			return nil
 		}
-		routed.Insert(dst)
+		routed.Insert(dst, true)
 	}
-	return &addressSet{routed.Contains}
+	return &routed
 }
-
-// addressSet is a [bart.Lite]. A field of that type would make every importing package compile the table's methods again.
-type addressSet struct{ contains func(netip.Addr) bool }
 
 // Refuses reports whether the host cannot forward the packet, which must be valid IPv6. The kernel does not report this
 // reliably. If IPv6 is disabled, it drops the packet silently. If there is no route, it sends ICMP errors for only the first few
 // packets of a burst.
 func (t *Kernel) Refuses(packet []byte) bool {
 	dst, routed := netip.AddrFrom16([16]byte(packet[24:])), t.routes6.Load()
-	return t.host.Load().IPv6Disabled || routed != nil && internet6.Contains(dst) && !routed.contains(dst)
+	if disabled := t.host.Load().IPv6Disabled; disabled || routed == nil || !internet6.Contains(dst) {
+		return disabled
+	}
+	_, found := routed.Lookup(dst)
+	return !found
 }
 
 // resubscribePause is the delay before subscribing to netlink link updates again.

@@ -16,6 +16,8 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/tun"
+
+	"gatemesh/node/prefixmap"
 )
 
 // Kernel is a TUN interface through which the kernel routes device packets:
@@ -55,9 +57,9 @@ type Kernel struct {
 	bypassErr error // error from the last attempt to set up the bypass
 
 	host    atomic.Pointer[Host]
-	routes6 atomic.Pointer[addressSet] // see func routes6
-	sockets []*os.File                 // netlink sockets from subscribe
-	changed chan struct{}              // signals that the host may have changed
+	routes6 atomic.Pointer[prefixmap.Map[bool]] // see func routes6
+	sockets []*os.File                          // netlink sockets from subscribe
+	changed chan struct{}                       // signals that the host may have changed
 
 	events       chan tun.Event
 	stopWatching chan struct{}  // closed to stop followLink; nil if it is not running

@@ -9,6 +9,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/admin/directory"
 	"gatemesh/node/api"
+	"gatemesh/node/sorting"
 )
 
 // A device login unlocks one device that needs a login of its owner. It is a grant of its own, because its lifetime is
@@ -130,7 +131,7 @@ func (m *Manager) allLogins() ([]cluster.Grant, error) {
 	pages, err1 := m.store.Grants(cluster.GrantLogin)
 	devices, err2 := m.store.Grants(cluster.GrantDeviceLogin)
 	all := slices.Concat(pages, devices)
-	slices.SortStableFunc(all, func(a, b cluster.Grant) int { return a.Created.Compare(b.Created) })
+	sorting.Stable(all, func(a, b cluster.Grant) int { return a.Created.Compare(b.Created) })
 	return all, errors.Join(err1, err2)
 }
 

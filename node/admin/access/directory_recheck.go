@@ -20,6 +20,7 @@ import (
 	"gatemesh/node/admin/directory"
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 )
 
 // Only one gateway queries the directory in each round, because a provider may treat a refresh token that is used twice as
@@ -542,7 +543,7 @@ func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) 
 	if len(left) == 0 {
 		return checks, err
 	}
-	names := slices.SortedFunc(maps.Keys(left), func(a, b string) int { return cmp.Or(left[a]-left[b], strings.Compare(a, b)) })
+	names := sorting.Sorted(maps.Keys(left), func(a, b string) int { return cmp.Or(left[a]-left[b], strings.Compare(a, b)) })
 	return append(checks, api.Check{
 		Name: r.method, Result: api.Warn, Text: "the directory does not confirm these people, so they count as in no group, and their devices will be disabled: " + someNames(names),
 		Hint: fmt.Sprintf("the first devices are disabled within %d h; run `gatemesh directory test`, and have these people log in again; if they have left, "+

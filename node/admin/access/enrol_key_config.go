@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/sorting"
 )
 
 // ConfigEnrolKeys returns the enrol keys for a configuration document, sorted by name, or nil if there are none. Of several keys
@@ -23,7 +24,7 @@ func (m *Manager) ConfigEnrolKeys() (out []api.ConfigEnrolKey, err error) {
 			Approve: &g.Enrol.Approve, Ephemeral: &g.Enrol.Ephemeral,
 		})
 	}
-	slices.SortStableFunc(out, func(a, b api.ConfigEnrolKey) int { return strings.Compare(a.Name, b.Name) })
+	sorting.Stable(out, func(a, b api.ConfigEnrolKey) int { return strings.Compare(a.Name, b.Name) })
 	return slices.CompactFunc(out, func(a, b api.ConfigEnrolKey) bool { return a.Name == b.Name }), err
 }
 

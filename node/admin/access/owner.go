@@ -14,6 +14,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
 	"gatemesh/node/membership"
+	"gatemesh/node/sorting"
 )
 
 // OwnDevices describes the caller's own devices and how many are allowed.
@@ -47,7 +48,7 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 			return own, err
 		}
 	}
-	slices.SortFunc(own.Devices, func(a, b cluster.Device) int { return strings.Compare(a.Name, b.Name) })
+	sorting.Sort(own.Devices, func(a, b cluster.Device) int { return strings.Compare(a.Name, b.Name) })
 	return own, err
 }
 

@@ -82,6 +82,8 @@ var mayImport = map[string][]string{
 	"cluster/disk":          {},
 	"node/loop":             {},
 	"node/memory":           {},
+	"node/prefixmap":        {},
+	"node/sorting":          {},
 	"node/nodetest/testenv": {},
 	"cluster/placement":     {"cluster"},
 	"mesh":                  {"+mesh/meshtest"},
@@ -105,6 +107,9 @@ var mayImport = map[string][]string{
 	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy", "node/cli/winservice"},
 	"vpn/agent/gatemesh-connect": {"vpn/agent", "vpn/agent/command", "+vpn/agent/control"},
 }
+
+// helpers are the packages that every package may import.
+var helpers = []string{"node/loop", "node/memory", "node/prefixmap", "node/sorting", "node/nodetest/testenv"}
 
 // TestImports holds the arrows between the packages, and fails for a package
 // that has no place in the picture.
@@ -144,7 +149,7 @@ func TestImports(t *testing.T) {
 				return err
 			}
 			ours, ok := strings.CutPrefix(name, "gatemesh/")
-			if !ok || test && ours == pkg || ours == "node/loop" || ours == "node/memory" || ours == "node/nodetest/testenv" { // which every package may know
+			if !ok || test && ours == pkg || slices.Contains(helpers, ours) {
 				continue
 			}
 			if !slices.Contains(allowed, ours) && !(test && slices.Contains(allowed, "+"+ours)) {

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"gatemesh/node/api"
+	"gatemesh/node/sorting"
 )
 
 const (
@@ -372,7 +373,7 @@ func divide(allowed, server []netip.Prefix) (addrs []netip.Addr, networks []neti
 			networks = append(networks, p.Masked())
 		}
 	}
-	slices.SortStableFunc(addrs, ipv4First)
+	sorting.Stable(addrs, ipv4First)
 	return addrs, networks
 }
 
@@ -407,7 +408,7 @@ func (b *builder) serverAddresses() (own []netip.Prefix) {
 			b.warnf(b.path, "the server's address is not specified: assuming %s; %s", p, remedy)
 		}
 	}
-	slices.SortStableFunc(own, func(a, b netip.Prefix) int { return ipv4First(a.Addr(), b.Addr()) })
+	sorting.Stable(own, func(a, b netip.Prefix) int { return ipv4First(a.Addr(), b.Addr()) })
 	return own
 }
 
@@ -418,7 +419,7 @@ func (b *builder) guessAddresses(clients []netip.Addr) (own []netip.Prefix) {
 		if len(addrs) == 0 {
 			continue
 		}
-		slices.SortFunc(addrs, netip.Addr.Compare)
+		sorting.Sort(addrs, netip.Addr.Compare)
 		network := enclose(addrs[(len(addrs)-1)/2], addrs).Masked()
 		free := network.Addr().Next()
 		for b.holders[single(free)] != nil {
@@ -501,7 +502,7 @@ func (h holders) sorted(p *peer) []netip.Prefix {
 	for i := range held {
 		held[i] = held[i].Masked()
 	}
-	slices.SortFunc(held, netip.Prefix.Compare)
+	sorting.Sort(held, netip.Prefix.Compare)
 	return held
 }
 

@@ -15,6 +15,7 @@ import (
 	"strings"
 
 	"gatemesh/node/cli/importer/sqlite"
+	"gatemesh/node/sorting"
 )
 
 // usualPort is the managers' default listen port.
@@ -57,7 +58,7 @@ func (m *manager) readWGEasy14() error {
 	oldestFirst := func(a, b string) int {
 		return cmp.Or(cmp.Compare(file.Clients[a].CreatedAt, file.Clients[b].CreatedAt), cmp.Compare(a, b))
 	}
-	for _, id := range slices.SortedFunc(maps.Keys(file.Clients), oldestFirst) {
+	for _, id := range sorting.Sorted(maps.Keys(file.Clients), oldestFirst) {
 		c := file.Clients[id]
 		r := m.record(server.where + ", client " + quote(cmp.Or(c.Name, id)))
 		p := peer{allowed: r.allowed(c.Address)}

@@ -21,6 +21,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 )
 
 // State is the name under which gateways exchange the cluster's configuration, see [mesh.Config].
@@ -217,7 +218,7 @@ func (m *Monitor) Peers(names map[cluster.GatewayID]string) (all []api.SyncPeer,
 		}
 		all = append(all, p)
 	}
-	slices.SortFunc(all, func(a, b api.SyncPeer) int {
+	sorting.Sort(all, func(a, b api.SyncPeer) int {
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 	})
 	return all, nil

@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/monitor/alert/notify"
+	"gatemesh/node/sorting"
 )
 
 // ConfigReceivers returns the receivers for a configuration document, sorted by name and without secrets, or nil if there are
@@ -38,7 +39,7 @@ func (m *Manager) ConfigReceivers() (all []api.ConfigReceiver, err error) {
 	for _, name := range s.suspended {
 		all = append(all, api.ConfigReceiver{Name: name})
 	}
-	slices.SortFunc(all, func(a, b api.ConfigReceiver) int { return strings.Compare(a.Name, b.Name) })
+	sorting.Sort(all, func(a, b api.ConfigReceiver) int { return strings.Compare(a.Name, b.Name) })
 	return all, nil
 }
 

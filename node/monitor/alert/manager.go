@@ -21,6 +21,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
 	"gatemesh/node/monitor/alert/notify"
+	"gatemesh/node/sorting"
 )
 
 // Config configures a Manager. All fields are required.
@@ -214,6 +215,6 @@ func (m *Manager) List(q api.AlertQuery) ([]api.ClusterAlert, error) {
 		}
 		return -slices.Index(api.Severities, a.Severity)
 	}
-	slices.SortStableFunc(all, func(a, b api.ClusterAlert) int { return place(a) - place(b) })
+	sorting.Stable(all, func(a, b api.ClusterAlert) int { return place(a) - place(b) })
 	return all, nil
 }

@@ -24,6 +24,7 @@ import (
 	"gatemesh/node/loop"
 	"gatemesh/node/membership/datadir"
 	"gatemesh/node/monitor/alert/notify"
+	"gatemesh/node/sorting"
 )
 
 // Limits of the notification log.
@@ -220,7 +221,7 @@ func (l *notificationLog) sorted(fits func(*entry) bool) (all []*entry) {
 			all = append(all, e)
 		}
 	}
-	slices.SortFunc(all, compareEntries)
+	sorting.Sort(all, compareEntries)
 	return all
 }
 
@@ -354,7 +355,7 @@ func (m *Manager) living() []cluster.GatewayID {
 // list. If that is this gateway, rank returns -1.
 func (m *Manager) rank(but cluster.GatewayID) int {
 	all := slices.DeleteFunc(m.living(), func(id cluster.GatewayID) bool { return id == but })
-	slices.SortFunc(all, compareNodes)
+	sorting.Sort(all, compareNodes)
 	return slices.Index(all, m.cfg.Self)
 }
 

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"gatemesh/node/sorting"
 )
 
 // Limits of a [Log]. Sizes are in bytes.
@@ -130,7 +132,7 @@ func (l *Log) Read(context.Context) (any, error) {
 		}
 	}
 	l.mu.Unlock()
-	slices.SortFunc(e.lines, func(a, b line) int { return cmp.Compare(a.number, b.number) })
+	sorting.Sort(e.lines, func(a, b line) int { return cmp.Compare(a.number, b.number) })
 	return e, nil
 }
 

@@ -22,6 +22,7 @@ import (
 	"unicode/utf8"
 
 	"gatemesh/node/api"
+	"gatemesh/node/sorting"
 )
 
 // Known lists the secrets and names that may appear in a gateway's texts.
@@ -63,7 +64,7 @@ func newScrubber(o options, known Known) *scrubber {
 			forms = append(forms, encodings(secret)...)
 		}
 	}
-	slices.SortFunc(forms, func(a, b string) int { return cmp.Compare(len(b), len(a)) }) // longest first: one may be a prefix of another
+	sorting.Sort(forms, func(a, b string) int { return cmp.Compare(len(b), len(a)) }) // longest first: one may be a prefix of another
 	for _, f := range forms {
 		pairs = append(pairs, f, "[secret]")
 	}

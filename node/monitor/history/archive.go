@@ -17,6 +17,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/membership/datadir"
+	"gatemesh/node/sorting"
 )
 
 // maxHeadRows is the number of rows in the head that triggers a compaction. If the compaction cannot write and the head grows to
@@ -219,7 +220,7 @@ func (a *archive) rewrite(id dayFileID, keep retention, sources ...source) error
 func (a *archive) prune(keep retention) (early int, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for _, id := range slices.SortedFunc(maps.Keys(a.dayFiles), dayFileID.compare) {
+	for _, id := range sorting.Sorted(maps.Keys(a.dayFiles), dayFileID.compare) {
 		if id.Day >= keep.first {
 			if a.size+a.journal.size <= keep.bytes {
 				break
@@ -317,7 +318,7 @@ func (a *archive) within(gateway cluster.GatewayID, first, last day) []dayFileID
 	ids = slices.DeleteFunc(ids, func(id dayFileID) bool {
 		return id.Day < first || id.Day > last || !gateway.IsZero() && id.Gateway != gateway
 	})
-	slices.SortFunc(ids, dayFileID.compare)
+	sorting.Sort(ids, dayFileID.compare)
 	return slices.Compact(ids)
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
+	"gatemesh/node/sorting"
 )
 
 // A day file is written sequentially and only ever replaced as a whole. Reading one device takes a binary search of the index:
@@ -357,7 +358,7 @@ func union[T any](a, b []T, limit int, order, version func(T, T) int) []T {
 		return a
 	}
 	all := slices.Concat(a, b)
-	slices.SortFunc(all, func(x, y T) int {
+	sorting.Sort(all, func(x, y T) int {
 		if c := order(x, y); c != 0 {
 			return c
 		}

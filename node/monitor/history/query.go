@@ -8,6 +8,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/sorting"
 )
 
 // maxKeys bounds how many keys of one device, current and former, a query reads.
@@ -57,7 +58,7 @@ func (h *History) Read(q Query) (Answer, error) {
 		a.Sessions = joinSessions(traffic, a.Events)
 		a.Sessions = slices.DeleteFunc(a.Sessions, func(s SessionRecord) bool { return s.Until.Add(sessionSlack).Before(q.Since) || s.From.After(q.Until) })
 		a.Events = append(concerning(a.Events, a.Sessions), joinEvents(traffic)...)
-		slices.SortStableFunc(a.Events, func(a, b Incident) int { return cmp.Compare(a.Time, b.Time) })
+		sorting.Stable(a.Events, func(a, b Incident) int { return cmp.Compare(a.Time, b.Time) })
 	} else {
 		connected, err2 = h.archive.read(connectedSeries, q.Gateway, first, last)
 		traffic = gateways
@@ -192,7 +193,7 @@ func joinEvents(rows []dayRow) []Incident {
 			}
 		}
 	}
-	slices.SortStableFunc(all, byTime)
+	sorting.Stable(all, byTime)
 	type subject struct {
 		kind, text string
 		gateway    cluster.GatewayID
@@ -231,7 +232,7 @@ func joinSessions(rows []dayRow, events []Incident) []SessionRecord {
 			all = append(all, SessionRecord{Gateway: r.Gateway, From: time.UnixMilli(s.From).UTC(), Until: time.UnixMilli(s.Until).UTC(), Endpoint: s.Endpoint})
 		}
 	}
-	slices.SortFunc(all, func(a, b SessionRecord) int {
+	sorting.Sort(all, func(a, b SessionRecord) int {
 		return cmp.Or(a.From.Compare(b.From), slices.Compare(a.Gateway[:], b.Gateway[:]), b.Until.Compare(a.Until))
 	})
 	all = slices.CompactFunc(all, func(a, b SessionRecord) bool { return a.From.Equal(b.From) && a.Gateway == b.Gateway }) // duplicates from sessions that span midnight
@@ -309,7 +310,7 @@ func joinCutOffs(all []Incident) []Incident {
 			cuts = append(cuts, e)
 		}
 	}
-	slices.SortStableFunc(cuts, byTime)
+	sorting.Stable(cuts, byTime)
 	return cuts
 }
 

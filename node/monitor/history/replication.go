@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/mesh"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 )
 
 // Mesh message kinds. Versions without a history ignore them.
@@ -134,7 +135,7 @@ func (h *History) onList(_ context.Context, _ mesh.GatewayID, before dayFileID) 
 func (a *archive) list(before dayFileID) (page []listed) {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
-	for _, id := range slices.Backward(slices.SortedFunc(maps.Keys(a.dayFiles), dayFileID.compare)) {
+	for _, id := range slices.Backward(sorting.Sorted(maps.Keys(a.dayFiles), dayFileID.compare)) {
 		if id.compare(before) < 0 && len(page) < listLength {
 			page = append(page, listed{ID: id, Summary: a.dayFiles[id]})
 		}

@@ -19,6 +19,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
+	"gatemesh/node/sorting"
 )
 
 const (
@@ -305,7 +306,9 @@ func byHealth(all []*resolver, now time.Time) []*resolver {
 		}
 		return time.Time{}
 	}
-	return slices.SortedStableFunc(slices.Values(all), func(a, b *resolver) int { return failed(a).Compare(failed(b)) })
+	sorted := slices.Clone(all)
+	sorting.Stable(sorted, func(a, b *resolver) int { return failed(a).Compare(failed(b)) })
+	return sorted
 }
 
 // To detect a loop, a resolver is queried for the name RANDOM.gatemesh-loop within the resolver's domain. Only a gateway's inside

@@ -21,6 +21,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 )
 
 const (
@@ -195,7 +196,7 @@ func rankAddresses(loads []placement.Load, addresses map[cluster.GatewayID][]net
 	share := func(l placement.Load) float64 { return float64(l.Sessions+l.Pending) / float64(max(l.Capacity, 1)) }
 	loads = slices.DeleteFunc(slices.Clone(loads), func(l placement.Load) bool { return len(addresses[l.Node]) == 0 })
 	rand.Shuffle(len(loads), func(i, j int) { loads[i], loads[j] = loads[j], loads[i] })
-	slices.SortStableFunc(loads, func(a, b placement.Load) int {
+	sorting.Stable(loads, func(a, b placement.Load) int {
 		return cmp.Or(cmp.Compare(class(a), class(b)), cmp.Compare(share(a), share(b)))
 	})
 	for _, l := range loads {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/node/sorting"
 )
 
 // MaxAddresses bounds the virtual addresses of one gateway.
@@ -72,7 +73,7 @@ func (all claims) status(addr netip.Addr) Status {
 			s.Next = append(s.Next, n)
 		}
 	}
-	slices.SortFunc(s.Next, func(a, b cluster.GatewayID) int {
+	sorting.Sort(s.Next, func(a, b cluster.GatewayID) int {
 		return cmp.Or(cmp.Compare(all[b].Priority, all[a].Priority), bytes.Compare(a[:], b[:]))
 	})
 	return s

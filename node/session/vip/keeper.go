@@ -34,6 +34,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
+	"gatemesh/node/sorting"
 )
 
 // Config is what a Keeper needs. Its functions must not block.
@@ -173,7 +174,7 @@ func (k *Keeper) put(from cluster.GatewayID, c Claim) bool {
 func (k *Keeper) publish() {
 	maps.DeleteFunc(k.claims, func(_ netip.Addr, all claims) bool { return len(all) == 0 })
 	var status []Status
-	for _, addr := range slices.SortedFunc(maps.Keys(k.claims), netip.Addr.Compare) {
+	for _, addr := range sorting.Sorted(maps.Keys(k.claims), netip.Addr.Compare) {
 		status = append(status, k.claims[addr].status(addr))
 	}
 	if was := k.status.Swap(&status); !slices.EqualFunc(*was, status, Status.Equal) {

@@ -18,6 +18,8 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+
+	"gatemesh/node/sorting"
 )
 
 // DefaultName is the default name of the TUN interface. macOS allows only names of the form utunN, so on macOS DefaultName
@@ -122,7 +124,7 @@ func masked(prefixes []netip.Prefix) (all []netip.Prefix) {
 	for _, p := range prefixes {
 		all = append(all, p.Masked())
 	}
-	slices.SortFunc(all, netip.Prefix.Compare)
+	sorting.Sort(all, netip.Prefix.Compare)
 	return slices.Compact(all)
 }
 

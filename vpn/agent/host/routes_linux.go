@@ -10,6 +10,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"go4.org/netipx"
 	"golang.org/x/sys/unix"
+
+	"gatemesh/node/sorting"
 )
 
 // One policy rule per IP family makes the kernel look up all packets without socketMark in routeTable, before it tries the main
@@ -183,7 +185,7 @@ func (p routePlan) shortestFirst() (prefixes []netip.Prefix) {
 	for to := range p {
 		prefixes = append(prefixes, to)
 	}
-	slices.SortFunc(prefixes, func(a, b netip.Prefix) int { return a.Bits() - b.Bits() })
+	sorting.Sort(prefixes, func(a, b netip.Prefix) int { return a.Bits() - b.Bits() })
 	return prefixes
 }
 

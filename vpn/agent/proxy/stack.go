@@ -24,6 +24,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/udp"
 
+	"gatemesh/node/sorting"
 	"gatemesh/vpn/agent/host"
 )
 
@@ -302,6 +303,6 @@ func reachable(s host.Settings, addresses []netip.Addr) (routed []netip.Addr, er
 	if len(routed) == 0 {
 		return nil, errNotRouted
 	}
-	slices.SortStableFunc(routed, func(a, b netip.Addr) int { return a.BitLen() - b.BitLen() })
+	sorting.Stable(routed, func(a, b netip.Addr) int { return a.BitLen() - b.BitLen() })
 	return routed, nil
 }
