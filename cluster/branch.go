@@ -162,19 +162,13 @@ func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 	return all
 }
 
-// prefixMap is a [prefixmap.Map]. A field of that type would make every importing package compile the map's methods again.
-type prefixMap[V any] interface {
-	Insert(netip.Prefix, V)
-	Lookup(netip.Addr) (V, bool)
-}
-
 // branchTable is the immutable result of resolving all claims.
 type branchTable struct {
 	all      []Branch // by name, then key
 	byKey    map[Key]Branch
-	holders  prefixMap[Key] // maps routed networks to their branch
-	prefixes []netip.Prefix // Prefixes of all branches, oldest claim first
-	reserved []netip.Prefix // Reserved prefixes of all branches
+	holders  prefixmap.Map[Key] // maps routed networks to their branch
+	prefixes []netip.Prefix     // Prefixes of all branches, oldest claim first
+	reserved []netip.Prefix     // Reserved prefixes of all branches
 }
 
 // settleBranches decides which of the claimed networks are routed. It sorts the claims slice in place.
