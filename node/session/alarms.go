@@ -191,9 +191,7 @@ func (m *Manager) Alarms() []Alarm {
 	m.endAlarms()
 	m.alarms.mu.Lock()
 	defer m.alarms.mu.Unlock()
-	sorted := slices.Clone(m.alarms.raised)
-	sorting.Stable(sorted, func(a, b Alarm) int { return cmp.Compare(a.Name, b.Name) })
-	return sorted
+	return sorting.SortedStable(slices.Values(m.alarms.raised), func(a, b Alarm) int { return cmp.Compare(a.Name, b.Name) })
 }
 
 const (

@@ -12,7 +12,6 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
 	"gatemesh/node/loop"
-	"gatemesh/node/sorting"
 )
 
 // While a gateway is unreachable, and shortly after, an owner starts a new handshake (a re-handshake) with each of its
@@ -122,7 +121,7 @@ func (r *rehandshakes) due(p partition, silences iter.Seq2[cluster.Key, time.Dur
 			overdue[k], due = silence+time.Duration(d.attempts)*time.Hour, append(due, k)
 		}
 	}
-	sorting.Sort(due, func(a, b cluster.Key) int { return cmp.Compare(overdue[a], overdue[b]) })
+	slices.SortFunc(due, func(a, b cluster.Key) int { return cmp.Compare(overdue[a], overdue[b]) })
 	n := min(len(due), rehandshakeBatch)
 	r.backlog = urgent && slices.ContainsFunc(due[n:], func(k cluster.Key) bool { return r.devices[k].at.IsZero() })
 	due = due[:n]

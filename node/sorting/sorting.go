@@ -27,3 +27,10 @@ func Sorted[E any](seq iter.Seq[E], cmp func(a, b E) int) []E {
 	Sort(s, cmp)
 	return s
 }
+
+// SortedStable is like [slices.SortedStableFunc].
+func SortedStable[E any](seq iter.Seq[E], cmp func(a, b E) int) []E {
+	s := slices.Collect(seq)
+	Stable(s, cmp)
+	return s
+}

@@ -19,7 +19,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
-	"gatemesh/node/sorting"
 )
 
 const (
@@ -306,9 +305,7 @@ func byHealth(all []*resolver, now time.Time) []*resolver {
 		}
 		return time.Time{}
 	}
-	sorted := slices.Clone(all)
-	sorting.Stable(sorted, func(a, b *resolver) int { return failed(a).Compare(failed(b)) })
-	return sorted
+	return slices.SortedStableFunc(slices.Values(all), func(a, b *resolver) int { return failed(a).Compare(failed(b)) })
 }
 
 // To detect a loop, a resolver is queried for the name RANDOM.gatemesh-loop within the resolver's domain. Only a gateway's inside
