@@ -98,7 +98,7 @@ func (all People) Selector(p Person) Selector {
 }
 
 // People returns the local users, and the people in directories who have an [Owner] record. Ignored writes of an evicted
-// gateway grant nothing: such a group membership is left out, and a person whom such a write enables counts as disabled.
+// gateway grant nothing: such a group membership is left out, and a person enabled by such a write counts as disabled.
 func (s *Store) People() (People, error) {
 	all := People{}
 	return all, s.viewMembership(func(txn snapshot, v *evictionEffects) error {

@@ -62,7 +62,7 @@ func (t *tx) editUser(edit UserEdit, now time.Time) error {
 	return cmp.Or(err, t.changeUser(r, e, edit.UserChange))
 }
 
-// Owned lists what belongs to a person whom a [Change] may disable, enable or remove. The change disables or re-enables the
+// Owned lists what belongs to a person that a [Change] may disable, enable or remove. The change disables or re-enables the
 // devices, as SetOwnedDevices does. If the person ends up disabled or removed, it also revokes the invitations and join tokens.
 type Owned struct {
 	Owner        string // Owner.ID

@@ -101,7 +101,7 @@ func connected(t *testing.T, w *nodetest.World, n int, entry *nodetest.Gateway) 
 	return devices
 }
 
-// atRest fails the test unless all gateways agree with the clients about who serves whom, and every ping is answered.
+// atRest fails the test unless all gateways agree with the clients about which gateway serves each device, and every ping is answered.
 func atRest(t *testing.T, devices []*nodetest.Device, gateways ...*nodetest.Gateway) {
 	t.Helper()
 	agree(t, devices, gateways...)

@@ -189,7 +189,7 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 	case cfg.HealthMetrics && cfg.Health == "" && given.forThisStart("health-metrics") != "": // a saved flag must not block --health none
 		return cfg, usagef("--health-metrics needs a port, such as --health :8080")
 	case cfg.Ephemeral && cfg.Key == nil && cfg.Token == nil:
-		return cfg, usagef("--ephemeral needs --key or a join token, because the gateway joins anew at every start")
+		return cfg, usagef("--ephemeral needs --key or a join token, because the gateway joins again at every start")
 	}
 	return cfg, nil
 }

@@ -107,7 +107,7 @@ func (o *office) watchDirect() {
 func (o *office) renewFiles(all bool) {
 	clients := o.remote
 	if all {
-		o.checkDenied() // the guests' pings start anew
+		o.checkDenied() // the guests' pings start again
 		clients = slices.Concat(o.direct, o.remote, o.guests)
 	}
 	for _, c := range clients {

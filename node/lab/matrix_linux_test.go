@@ -17,7 +17,7 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// TestLabMatrix probes every cell of the table "Who reaches whom" in docs/networks.md: by IPv4 and IPv6, with TCP, UDP and
+// TestLabMatrix probes every cell of the table "Which traffic passes" in docs/networks.md: by IPv4 and IPv6, with TCP, UDP and
 // ICMP, on both data planes, in a new cluster, with both defaults at deny, and with a rule to the internet.
 func TestLabMatrix(t *testing.T) {
 	rows := readMatrix(t)
@@ -68,7 +68,7 @@ func readMatrix(t *testing.T) (rows []matrixRow) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, section, _ := strings.Cut(string(page), "\n## Who reaches whom\n")
+	_, section, _ := strings.Cut(string(page), "\n## Which traffic passes\n")
 	_, table, _ := strings.Cut(section, "\n| from \\ to |")
 	table, _, _ = strings.Cut(table, "\n\n")
 	sources := []string{atNeighbour, atMasqueraded, atRouted, atDevice, atBranch}

@@ -33,7 +33,7 @@ type companyRule struct {
 	ports    []string // none: all
 }
 
-// TestLabNetworks compares who reaches whom with what the rules say, in a company of three sites, after each kind of change.
+// TestLabNetworks compares the traffic that passes with what the rules say, in a company of three sites, after each kind of change.
 func TestLabNetworks(t *testing.T) {
 	for _, mode := range []string{"root", "userspace"} {
 		t.Run(mode, func(t *testing.T) {

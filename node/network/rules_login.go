@@ -30,7 +30,7 @@ type LoginState struct {
 func (s LoginState) Locked() bool { return s.Until.IsZero() }
 
 // needingLogin returns the devices to which a requirement's selector applies. Unlike in a rule, a group includes its disabled
-// members, and a directory's group includes the owners for whom no group is known. Otherwise a device would be unlocked when its
+// members, and a directory's group includes the owners without a known group. Otherwise a device would be unlocked when its
 // owner loses access.
 func (s RuleState) needingLogin(devices cluster.Selector, x selection) (keys []cluster.Key) {
 	if devices.Kind != cluster.SelectGroup {

@@ -160,7 +160,7 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 	return err
 }
 
-// people returns a copy of all in which the local users are as after the edits. A user whom the edits disable still counts as
+// people returns a copy of all in which the local users are as after the edits. A user disabled by the edits still counts as
 // enabled, so that an expectation cannot prevent the disabling, as in ChangeUser.
 func (p *userPlan) people(all cluster.People) cluster.People {
 	if len(p.edits) == 0 {

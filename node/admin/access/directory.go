@@ -224,7 +224,7 @@ func (m *Manager) directoryRole(d api.Directory, g cluster.Grant) string {
 	return ""
 }
 
-// admit creates a login for a person whom a directory has authenticated.
+// admit creates a login for a person authenticated by a directory.
 func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p directory.Person) (l api.NewLogin, err error) {
 	from, roles := m.serverOf(d, method)
 	g := cluster.Grant{Method: method, Person: p.ID, Name: p.Name, Details: loginDetails(p)}

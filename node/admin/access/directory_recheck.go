@@ -31,7 +31,7 @@ const (
 )
 
 // RunRechecks periodically rechecks directory accounts, until ctx is done. It revokes the logins and disables the devices of
-// people whom the directory no longer accepts, and updates the groups of the others.
+// people that the directory no longer accepts, and updates the groups of the others.
 func (m *Manager) RunRechecks(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "directory"})
 	for {
@@ -309,7 +309,7 @@ func (m *Manager) RevokeRoleless(ctx context.Context) error {
 	return err
 }
 
-// An owner whom the directory explicitly denies is disabled at once. An owner whom the directory merely fails to confirm is disabled
+// An owner that the directory explicitly denies is disabled at once. An owner that the directory merely fails to confirm is disabled
 // only after a grace period (see [cluster.SettingOwnerGraceHours]). The grace period exists because a refused refresh token does not
 // prove that the person has left. The token may have been revoked, it may be an old one restored from a backup, or its replacement
 // may have been in a response that was lost. A refused token counts as a denial only if few other owners are refused at the same
@@ -422,7 +422,7 @@ func (m *Manager) renewOwner(ctx context.Context, c api.Caller) error {
 }
 
 // adoptLatestLogins repairs owner records that lack the person's latest login, because another gateway wrote the record
-// concurrently or during a partition. It also creates the record of a person to whom an administrator has assigned a first
+// concurrently or during a partition. It also creates the record of a person who has been assigned a first
 // device. logins must be sorted oldest first.
 func (m *Manager) adoptLatestLogins(ctx context.Context, logins []cluster.Grant) error {
 	if len(logins) == 0 {

@@ -114,7 +114,7 @@ func (p *provider) rounds(n int, want string) {
 	}
 }
 
-// wantNamed checks whom the status names as unconfirmed.
+// wantNamed checks which people the status names as unconfirmed.
 func (p *provider) wantNamed(want string) {
 	p.g.t.Helper()
 	var got string
