@@ -159,23 +159,19 @@ func printPlanned(c *cli.Context, devices []api.BatchDevice) error {
 
 // newDevices returns the devices in --csv, or else those of namedDevices.
 func newDevices(c *cli.Context) ([]api.BatchDevice, error) {
-	path, r := c.String("csv"), c.App.Reader
+	path := c.String("csv")
 	switch {
 	case path == "":
 		return namedDevices(c)
 	case c.NArg() > 0 || c.IsSet("file"):
 		return nil, usagef("--csv cannot be used with NAME or --file")
-	case path == "-":
-		path = "standard input"
-	default:
-		f, err := os.Open(path)
-		if err != nil {
-			return nil, err
-		}
-		defer f.Close()
-		r = f
 	}
-	devices, err := api.ReadDeviceCSV(r, path)
+	r, name, err := openInput(c, path)
+	if err != nil {
+		return nil, err
+	}
+	defer r.Close()
+	devices, err := api.ReadDeviceCSV(r, name)
 	for _, d := range devices {
 		if d.Expires != nil {
 			*d.Expires = fixedExpiry(*d.Expires, time.Local)
@@ -195,24 +191,29 @@ func namedDevices(c *cli.Context) (all []api.BatchDevice, err error) {
 		}
 		all = append(all, api.BatchDevice{Where: fmt.Sprintf("name %d", i+1), Name: name})
 	}
-	path, r := c.String("file"), c.App.Reader
+	path := c.String("file")
 	switch {
 	case path == "" && len(all) == 0:
 		return nil, usagef("missing NAME")
 	case path == "":
 		return all, nil
-	case path == "-":
-		path = "standard input"
-	default:
-		f, err := os.Open(path)
-		if err != nil {
-			return nil, err
-		}
-		defer f.Close()
-		r = f
 	}
-	listed, err := readNames(r, path)
+	r, name, err := openInput(c, path)
+	if err != nil {
+		return nil, err
+	}
+	defer r.Close()
+	listed, err := readNames(r, name)
 	return append(all, listed...), err
+}
+
+// openInput opens the file at path, or standard input if path is "-". It also returns the name to use in messages.
+func openInput(c *cli.Context, path string) (r io.ReadCloser, name string, err error) {
+	if path == "-" {
+		return io.NopCloser(c.App.Reader), "standard input", nil
+	}
+	r, err = os.Open(path)
+	return r, path, err
 }
 
 // readNames reads a list of names in UTF-8, or in UTF-16 as PowerShell writes it. It rejects lines that could contain a key,
