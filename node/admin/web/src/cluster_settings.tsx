@@ -16,13 +16,16 @@ const formOf = (s: Setting): SettingForm =>
     empty: capital(s.empty),
   }
 
+/** Splits text at spaces and control characters. */
+const wordsOf = (text: string) => text.split(/[\0- ]+/)
+
 /** Formats a value of a setting for reading. */
 function display(value: string, { input, empty = "" }: SettingForm) {
   if ("choices" in input) return input.choices.find(c => c[0] == value)?.[1] ?? value
   if (!value) return empty
   if ("number" in input)
     return input.unit ? `${number(+value)} ${+value == 1 ? input.unit.replace(/s$/, "") : input.unit}` : value
-  if ("lines" in input && input.commas) return value.split(/[\0- ]+/).join("\n")
+  if ("lines" in input && input.commas) return wordsOf(value).join("\n")
   const labels = Object.fromEntries("ticks" in input ? input.ticks : [])
   return listOf(value)
     .map(item => labels[item] ?? item)
@@ -37,7 +40,7 @@ function Input({ setting: s }: { setting: Setting }) {
   if ("choices" in input) return <Choice stacked label={label} name={s.name} options={input.choices} initial={s.value} />
   if ("text" in input) return <Field {...field} placeholder={input.text} />
   if ("lines" in input) {
-    const lines = (input.commas ? s.value.split(/[\0- ]+/) : listOf(s.value)).join("\n")
+    const lines = (input.commas ? wordsOf(s.value) : listOf(s.value)).join("\n")
     return <Lines {...field} rows={4} defaultValue={lines} placeholder={input.lines} hint={"One entry per line. " + usual} />
   }
   if ("number" in input) {
@@ -59,11 +62,7 @@ function Input({ setting: s }: { setting: Setting }) {
 function entered(s: Setting, v: Values) {
   const { input } = formOf(s)
   if ("ticks" in input) return Object.keys(v).join(",")
-  if ("lines" in input && input.commas)
-    return v[s.name]
-      .trim()
-      .split(/[\0- ]+/)
-      .join(" ")
+  if ("lines" in input && input.commas) return wordsOf(v[s.name].trim()).join(" ")
   return "lines" in input ? listOf(v[s.name]).join(",") : v[s.name]
 }
 
