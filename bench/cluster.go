@@ -252,9 +252,24 @@ func (p *process) socket() string { return filepath.Join(p.data, "s") }
 
 // Start starts a cluster in which each gateway has capacity for the given number of devices. command must run `gatemesh up`
 // inside [Tethered], with the flags that Start appends. The caller must close the cluster.
-func Start(ctx context.Context, command []string, gateways, devices int, progress *Progress) (_ *Cluster, err error) {
+func Start(ctx context.Context, command []string, gateways, devices int, progress *Progress) (*Cluster, error) {
 	progress.show(func() string { return "starting " + count(gateways, "gateway") })
 	defer progress.show(nil)
+	for attempt := 1; ; attempt++ {
+		c, err := startOnce(ctx, command, gateways, devices)
+		if err == nil || attempt == startAttempts || !strings.Contains(err.Error(), portTaken) {
+			return c, err
+		}
+	}
+}
+
+// Another socket may take a port between freePorts and the start of its gateway. Start then tries again with other ports.
+const (
+	startAttempts = 5
+	portTaken     = " is not free: " // part of the error with which the gateway exits
+)
+
+func startOnce(ctx context.Context, command []string, gateways, devices int) (_ *Cluster, err error) {
 	dir, err := os.MkdirTemp("", dirPrefix)
 	if err != nil {
 		return nil, api.Hintf("set TMPDIR to another directory", "create a directory for the gateways: %w", err)
@@ -274,7 +289,7 @@ func Start(ctx context.Context, command []string, gateways, devices int, progres
 	}
 	for _, p := range slices.Backward(c.own.all) {
 		c.servers = slices.Insert(c.servers, 0, server{p.name, p.socket()})
-		err := p.await(ctx, func(s *api.Client) bool {
+		err := c.own.await(ctx, p, func(s *api.Client) bool {
 			all, _ := api.ListGateways.Call(ctx, s, "", nil)
 			c.status, _ = api.ShowStatus.Call(ctx, s, "", nil)
 			unready := func(g api.Gateway) bool {
@@ -314,7 +329,7 @@ func (ps *processes) startAll(ctx context.Context, command []string, gateways in
 			continue
 		}
 		var key api.ClusterKey
-		if err := p.await(ctx, func(s *api.Client) bool { key, _ = api.ShowClusterKey.Call(ctx, s, "", nil); return key.Key != "" }); err != nil {
+		if err := ps.await(ctx, p, func(s *api.Client) bool { key, _ = api.ShowClusterKey.Call(ctx, s, "", nil); return key.Key != "" }); err != nil {
 			return err
 		}
 		env = append(slices.Clip(env), "GATEMESH_KEY="+key.Key, "GATEMESH_JOIN="+p.mesh)
@@ -339,23 +354,30 @@ func (p *process) start() error {
 	return nil
 }
 
-// await polls a starting gateway until ready returns true.
-func (p *process) await(ctx context.Context, ready func(*api.Client) bool) error {
-	s, ended := api.NewClient(p.socket()), false
+// await polls the starting gateway p until ready returns true. It fails as soon as any gateway exits.
+func (ps *processes) await(ctx context.Context, p *process, ready func(*api.Client) bool) error {
+	s, exited := api.NewClient(p.socket()), -1
 	defer s.Close()
 	done := until(ctx, startTimeout, func() bool {
-		select {
-		case <-p.ended:
-			ended = true
-		default:
-		}
-		return ended || ready(s)
+		exited = slices.IndexFunc(ps.all, (*process).hasExited)
+		return exited >= 0 || ready(s)
 	})
-	if done && !ended {
+	if exited >= 0 {
+		p = ps.all[exited]
+	} else if done {
 		return nil
 	}
 	p.kill()
 	return api.Hintf("try again, or set TMPDIR to a short path with room for its data", "gateway %s did not start: %s", p.name, p.log.reason())
+}
+
+func (p *process) hasExited() bool {
+	select {
+	case <-p.ended:
+		return true
+	default:
+		return false
+	}
 }
 
 // kill kills the process and waits for it to exit.

@@ -280,6 +280,7 @@ func explainPort(err error) error {
 	return err
 }
 
+// portInUse returns the error for a port that cannot be opened. Package bench recognizes the words "is not free".
 func portInUse(network, addr, flag string, err error) error {
 	for errors.Unwrap(err) != nil { // keep only the end of "listen udp :51820: bind: address already in use"
 		err = errors.Unwrap(err)
