@@ -122,7 +122,7 @@ func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc
 		}
 		if at := existing.Index(r.Devices); at >= 0 {
 			want[i].Devices = existing[at].Devices
-		} else if want[i].Devices.Name, err = findLoginGroup(groups, r.Devices.Name); err != nil {
+		} else if want[i].Devices.Name, err = findLoginGroup(groups, r.Devices.Name, "write group:local/NAME"); err != nil {
 			return nil, api.About("setting "+cluster.SettingRequireLogin, err)
 		}
 	}
@@ -131,13 +131,14 @@ func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc
 }
 
 // findLoginGroup is like findGroup, but refuses a name without a source if it would mean a local group without members.
-func findLoginGroup(groups []api.Group, text string) (id string, err error) {
+// ifEmpty is the hint for a caller who does mean that group.
+func findLoginGroup(groups []api.Group, text, ifEmpty string) (id string, err error) {
 	id, err = findGroup(groups, text)
 	written, _ := cluster.SplitSource(text)
 	found, _ := cluster.SplitSource(id)
 	hasMembers := slices.ContainsFunc(groups, func(g api.Group) bool { return g.ID == id && g.People > 0 })
 	if err == nil && written == "" && found == "" && !hasMembers {
-		return "", unknownGroup(groups, text, "; for an empty local group, write group:local/NAME")
+		return "", unknownGroup(groups, text, "; for an empty local group, "+ifEmpty)
 	}
 	return id, err
 }

@@ -101,7 +101,7 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 		return r, nil
 	}
 	if devices.Kind == cluster.SelectGroup {
-		if _, err := findLoginGroup(ends.groups(), written); err != nil {
+		if _, err := findLoginGroup(ends.groups(), written, "add --force"); err != nil {
 			return r, err
 		}
 	}
