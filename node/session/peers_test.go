@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/mesh"
 )
 
@@ -35,6 +36,36 @@ func TestClockSkew(t *testing.T) {
 	}
 	if d, _ := s.offset(); d != -time.Second {
 		t.Errorf("after it was set: %v", d)
+	}
+}
+
+func TestRenewUnwatched(t *testing.T) {
+	p, now := newPeers(), time.Now()
+	unwatched, watched := mesh.Member{ID: mesh.GatewayID{1}, Unwatched: true}, mesh.Member{ID: mesh.GatewayID{2}}
+	report := func(m mesh.Member, ahead time.Duration) {
+		m.Heartbeat = loadReport{Clock: now.Add(ahead).UnixMicro()}.encode()
+		p.onMeshEvent(mesh.Event{Kind: mesh.Heartbeat, Member: m}, now)
+	}
+	members := []mesh.Member{unwatched, watched}
+	for _, m := range members {
+		p.onMeshEvent(mesh.Event{Kind: mesh.Up, Member: m}, now)
+		report(m, time.Minute)
+	}
+	for range 2 { // two polls, after the peer's clock was corrected
+		report(unwatched, 0)
+		for range skewWindow {
+			now = now.Add(200 * time.Millisecond)
+			p.renewUnwatched(members, now)
+		}
+	}
+	for _, l := range p.peerLoads(now) {
+		if current, want := l.Age == 0, mesh.GatewayID(l.Node) == unwatched.ID; current != want {
+			t.Errorf("report of %v is %v old, want current: %v", l.Node, l.Age, want)
+		}
+	}
+	report(unwatched, 0)
+	if lead := p.leads[cluster.GatewayID(unwatched.ID)]; lead > time.Second {
+		t.Errorf("the corrected clock still seems %v ahead", lead)
 	}
 }
 
