@@ -1,7 +1,6 @@
 package mesh
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"crypto/ed25519"
@@ -284,7 +283,6 @@ func peerKey(s tls.ConnectionState) (ed25519.PublicKey, error) {
 type wire struct {
 	conn  *tls.Conn
 	raw   net.Conn
-	r     *bufio.Reader
 	proto string
 	key   ed25519.PublicKey // the public key of the other side
 	via   *link             // link to the relay; nil if the connection is direct
@@ -314,7 +312,6 @@ func (i identity) handshake(ctx context.Context, raw net.Conn, client bool, prot
 		raw.Close()
 		return nil, fmt.Errorf("handshake: %w", err)
 	}
-	w.r = bufio.NewReaderSize(conn, 16<<10)
 	return w, nil
 }
 
@@ -344,7 +341,7 @@ func (w *wire) read(limit int, timeout time.Duration) (kind, []byte, error) {
 	if err := w.conn.SetReadDeadline(deadline); err != nil {
 		return 0, nil, err
 	}
-	return readFrame(w.r, limit)
+	return readFrame(w.conn, limit)
 }
 
 // readFirst returns the body of the first frame, which must be of kind want.

@@ -80,7 +80,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 			due = now.Add(heartbeatInterval)
 		}
 		plan, again := m.planHeartbeats(round, now)
-		if m.sendHeartbeats(plan, round, seq+1, payload) {
+		if m.sendHeartbeats(plan, seq+1, payload) {
 			seq++
 		}
 		wait := min(m.checkPeers(now), again, due.Sub(now))
@@ -108,11 +108,11 @@ func (m *Mesh) nextPayload() []byte {
 }
 
 // sendHeartbeats queues the planned heartbeats that are due, and reports whether there were any.
-func (m *Mesh) sendHeartbeats(plan []plannedHeartbeat, round bool, seq uint64, payload []byte) (sent bool) {
+func (m *Mesh) sendHeartbeats(plan []plannedHeartbeat, seq uint64, payload []byte) (sent bool) {
 	for _, b := range plan {
 		l := b.link
 		b.Seq, b.Payload, b.Counter = seq, payload, l.sentCounter
-		if m.cfg.Counter != nil && (round || b.due) {
+		if m.cfg.Counter != nil {
 			b.Counter = m.cfg.Counter(l.id)
 		}
 		if b.due || b.Counter != l.sentCounter {
@@ -257,7 +257,7 @@ func (p *peer) isFresh(now time.Time) bool {
 func (m *Mesh) gatherEvidence(p *peer, now time.Time) evidence {
 	e := evidence{
 		silence: now.Sub(p.lastHeard), rtt: p.rtt, linked: p.link != nil,
-		gossipDead: (p.gossip == gossipFailed || p.gossip == gossipLeft) && len(relaysTo(p.id, m.directPeers(), now)) == 0,
+		gossipDead: (p.gossip == gossipFailed || p.gossip == gossipLeft) && !hasRelay(p.id, m.directPeers(), now),
 		asked:      !p.askedAt.IsZero(),
 	}
 	if e.asked {

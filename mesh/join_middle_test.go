@@ -47,7 +47,7 @@ func between(t *testing.T, key ed25519.PrivateKey, member netip.AddrPort) (at ne
 		}
 		pass := func(from, to *wire, count *atomic.Int32) {
 			for {
-				k, body, err := readFrame(from.r, joinLimit)
+				k, body, err := readFrame(from.conn, joinLimit)
 				if err != nil {
 					from.close()
 					to.close()

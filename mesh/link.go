@@ -52,16 +52,16 @@ type link struct {
 	out        chan []byte    // queued frames
 	heartbeats chan heartbeat // buffered 1: the next heartbeat
 	final      chan []byte    // buffered 1: the last frame of the link
-	inbox      chan message   // closed by the reader
+	inbox      chan *message  // closed by the reader
 	done       chan struct{}
 
 	blocked  atomic.Bool // ignore incoming frames, see block
 	expiring atomic.Bool // the link will close after leaveGrace, unless the peer is admitted again
 
-	relayConns    atomic.Int32       // number of relay connections that are open or being dialed
-	calledBack    chan *relayConn    // unbuffered: passes incoming relay connections to requestRelayConn
-	neighbors     map[GatewayID]bool // members to which the peer can relay; guarded by Mesh.mu
-	sentNeighbors []byte             // the last kindNeighbors sent; guarded by Mesh.mu
+	relayConns    atomic.Int32    // number of relay connections that are open or being dialed
+	calledBack    chan *relayConn // unbuffered: passes incoming relay connections to requestRelayConn
+	neighbors     idSet           // members to which the peer can relay; guarded by Mesh.mu
+	sentNeighbors []byte          // the last kindNeighbors sent; guarded by Mesh.mu
 
 	unanswered    atomic.Pointer[time.Time] // when data was first sent after the last frame arrived; nil if none was
 	heard         bool                      // a heartbeat has arrived; guarded by Mesh.mu
@@ -91,7 +91,7 @@ func newLink(m *Mesh, w *wire, theirs hello, dialer GatewayID, addr netip.AddrPo
 		proto: proto,
 		mesh:  m, id: IDOf(w.key), key: w.key, hello: theirs, dialer: dialer, addr: addr, control: w,
 		out: make(chan []byte, queueLen), heartbeats: make(chan heartbeat, 1), final: make(chan []byte, 1),
-		inbox: make(chan message, inboxLen), done: make(chan struct{}),
+		inbox: make(chan *message, inboxLen), done: make(chan struct{}),
 		calls: map[uint64]chan answer{}, calledBack: make(chan *relayConn),
 	}
 }

@@ -233,6 +233,7 @@ type Mesh struct {
 	rechecks    int                          // number of calls of Recheck
 	events      []Event
 	watch       watchState
+	neighbors   neighborList
 
 	lastTick   time.Time           // when the heartbeat loop last ran; zero before the first run
 	refusals   []Refusal           // oldest first

@@ -167,7 +167,7 @@ func (l *link) onSend(body []byte) error {
 		return err
 	}
 	select {
-	case l.inbox <- q:
+	case l.inbox <- &q:
 	default:
 		l.mesh.log.Debug("message dropped", "peer", l.id, "kind", q.Kind)
 	}

@@ -230,6 +230,7 @@ type peer struct {
 	relayAt      time.Time // when to dial it through a relay; zero if no relay is available or needed
 	relayBackoff time.Duration
 	relayDialing bool
+	listed       listing // in Mesh.neighbors
 }
 
 // status returns the Status to report for p.

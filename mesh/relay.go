@@ -37,30 +37,91 @@ func joinIDs(ids []GatewayID) (b []byte) {
 	return b
 }
 
-func splitIDs(b []byte) (map[GatewayID]bool, error) {
+// idSet is a sorted list of IDs.
+type idSet []GatewayID
+
+func (s idSet) has(id GatewayID) bool {
+	_, found := slices.BinarySearchFunc(s, id, GatewayID.Compare)
+	return found
+}
+
+func splitIDs(b []byte) (idSet, error) {
 	if len(b)%len(GatewayID{}) != 0 || len(b) > maxPeers*len(GatewayID{}) {
 		return nil, fmt.Errorf("%w: list of members out of bounds", errFrame)
 	}
-	ids := map[GatewayID]bool{}
+	ids := make(idSet, 0, len(b)/len(GatewayID{}))
 	for id := range slices.Chunk(b, len(GatewayID{})) {
-		ids[GatewayID(id)] = true
+		ids = append(ids, GatewayID(id))
 	}
+	slices.SortFunc(ids, GatewayID.Compare)
 	return ids, nil
 }
 
-// sendNeighbors sends kindNeighbors to the peers that do not have the current list. The caller holds m.mu.
-func (m *Mesh) sendNeighbors(now time.Time) {
+// listing says which field of neighbors names a peer.
+type listing uint8
+
+const (
+	unlisted listing = iota
+	listedHeard
+	listedRefused
+)
+
+func (p *peer) listing(now time.Time) listing {
+	switch {
+	case p.isDirect() && p.canWitness(now):
+		return listedHeard
+	case p.hostRefused:
+		return listedRefused
+	}
+	return unlisted
+}
+
+// neighborList is the kindNeighbors that this gateway announces. Mesh.mu guards it.
+type neighborList struct {
+	frame   []byte
+	size    int       // number of IDs in frame
+	grownAt time.Time // when frame was last replaced only to add members
+}
+
+// updateNeighbors keeps m.neighbors current. A loss is announced at once, because failure detection waits for it. Additions are
+// announced at most once per heartbeatInterval. Otherwise each of n gateways that start together would send n lists of up to n
+// members to n peers. The caller holds m.mu.
+func (m *Mesh) updateNeighbors(now time.Time) {
+	list := &m.neighbors
+	kept, grown, newlyRefused := 0, false, false
+	for _, p := range m.peers {
+		switch is := p.listing(now); {
+		case is == unlisted:
+		case is == p.listed:
+			kept++
+		case is == listedHeard:
+			grown = true
+		default:
+			newlyRefused = true
+		}
+	}
+	if kept == list.size && !newlyRefused {
+		if !grown || now.Sub(list.grownAt) < heartbeatInterval {
+			return
+		}
+		list.grownAt = now
+	}
 	var heard, refused []GatewayID
 	for id, p := range m.peers {
-		if p.link.isDirect() && p.canWitness(now) {
+		if p.listed = p.listing(now); p.listed == listedHeard {
 			heard = append(heard, id)
-		} else if p.hostRefused {
+		} else if p.listed == listedRefused {
 			refused = append(refused, id)
 		}
 	}
-	frame := encode(kindNeighbors, neighbors{joinIDs(heard), joinIDs(refused)})
-	for _, p := range m.peers {
-		if l := p.link; l.isDirect() && !bytes.Equal(l.sentNeighbors, frame) && l.put(frame) == nil {
+	list.frame, list.size = encode(kindNeighbors, neighbors{joinIDs(heard), joinIDs(refused)}), len(heard)+len(refused)
+}
+
+// sendNeighbors sends kindNeighbors to the peers that do not have the current list. The caller holds m.mu.
+func (m *Mesh) sendNeighbors(directPeers []*peer) {
+	frame := m.neighbors.frame
+	for _, p := range directPeers {
+		if l := p.link; bytes.Equal(l.sentNeighbors, frame) || l.put(frame) == nil {
 			l.sentNeighbors = frame
 		}
 	}
@@ -81,14 +142,14 @@ func (m *Mesh) onNeighbors(l *link, body []byte) error {
 	if err != nil {
 		return err
 	}
-	delete(heard, m.self.id)
+	heard = slices.DeleteFunc(heard, func(id GatewayID) bool { return id == m.self.id })
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	l.neighbors = heard
-	for id := range heard {
+	for _, id := range heard {
 		m.peer(id)
 	}
-	for id := range refused {
+	for _, id := range refused {
 		if p := m.peers[id]; p != nil && p.up && p.via == l.id { // only the relay can dial that host
 			p.hostRefused = true
 		}
@@ -98,18 +159,24 @@ func (m *Mesh) onNeighbors(l *link, body []byte) error {
 }
 
 // directPeers returns the directly linked peers, which can act as relays. The caller holds m.mu.
-func (m *Mesh) directPeers() (list []*peer) {
+func (m *Mesh) directPeers() []*peer {
+	list := make([]*peer, 0, len(m.peers))
 	for _, p := range m.peers {
-		if p.link.isDirect() {
+		if p.isDirect() {
 			list = append(list, p)
 		}
 	}
 	return list
 }
 
-// relaysTo returns the peers in directPeers that can currently relay to the gateway id. The caller holds Mesh.mu.
-func relaysTo(id GatewayID, directPeers []*peer, now time.Time) []*peer {
-	return slices.DeleteFunc(slices.Clone(directPeers), func(p *peer) bool { return !p.canWitness(now) || !p.link.neighbors[id] })
+// canRelayTo reports whether p, which is linked directly, can currently relay to the gateway id. The caller holds Mesh.mu.
+func (p *peer) canRelayTo(id GatewayID, now time.Time) bool {
+	return p.link.neighbors.has(id) && p.canWitness(now)
+}
+
+// hasRelay reports whether any of directPeers can currently relay to the gateway id. The caller holds Mesh.mu.
+func hasRelay(id GatewayID, directPeers []*peer, now time.Time) bool {
+	return slices.ContainsFunc(directPeers, func(p *peer) bool { return p.canRelayTo(id, now) })
 }
 
 // onHostRefused records that a connection to p's listen address was refused. Either p's process is gone or a firewall rejected
@@ -128,22 +195,23 @@ func (m *Mesh) onHostRefused(p *peer) {
 func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
 	var gone []GatewayID
 	m.mu.Lock()
-	m.sendNeighbors(now)
 	directPeers := m.directPeers()
+	m.updateNeighbors(now)
+	m.sendNeighbors(directPeers)
 	for id, p := range m.peers {
 		if p.link != nil || p.left || m.leaving {
 			continue
 		}
-		if relays := relaysTo(id, directPeers, now); len(relays) > 0 {
-			m.relayWhenDue(ctx, p, relays, now)
+		if hasRelay(id, directPeers, now) {
+			m.relayWhenDue(ctx, p, directPeers, now)
 			continue
 		}
 		p.relayAt, p.relayBackoff = time.Time{}, 0
 		if p.up && p.hostRefused {
 			gone = append(gone, id)
 		}
-		named := slices.ContainsFunc(directPeers, func(c *peer) bool { return c.link.neighbors[id] })
-		if !named && p.key == nil && len(p.addrs) == 0 && p.gossip == gossipUnknown && !p.dialLocked {
+		names := func(c *peer) bool { return c.link.neighbors.has(id) }
+		if p.key == nil && len(p.addrs) == 0 && p.gossip == gossipUnknown && !p.dialLocked && !slices.ContainsFunc(directPeers, names) {
 			delete(m.peers, id) // the peer was known only from a relay's neighbor list
 		}
 	}
@@ -167,14 +235,15 @@ func (p *peer) relayDelay(self GatewayID) (d time.Duration) {
 }
 
 // relayWhenDue dials p through a relay if an attempt is due. The first attempt uses the relay with the lowest RTT. Later
-// attempts use a random relay, with backoff. The caller holds m.mu.
-func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, relays []*peer, now time.Time) {
+// attempts use a random relay, with backoff. At least one of directPeers must be able to relay to p. The caller holds m.mu.
+func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, directPeers []*peer, now time.Time) {
 	if p.relayAt.IsZero() {
 		p.relayAt = now.Add(p.relayDelay(m.self.id))
 	}
 	if p.relayDialing || now.Before(p.relayAt) {
 		return
 	}
+	relays := slices.DeleteFunc(slices.Clone(directPeers), func(c *peer) bool { return !c.canRelayTo(p.id, now) })
 	via := slices.MinFunc(relays, func(a, b *peer) int { return cmp.Compare(a.rtt, b.rtt) }).link
 	if p.relayBackoff > 0 {
 		via = relays[mrand.N(len(relays))].link
@@ -197,6 +266,9 @@ func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, relays []*peer, now ti
 
 // isDirect reports whether l, which may be nil, is a link without a relay.
 func (l *link) isDirect() bool { return l != nil && l.control.via == nil }
+
+// isDirect reports whether p has a link without a relay.
+func (p *peer) isDirect() bool { return p.link != nil && p.via == (GatewayID{}) }
 
 // relayID returns the relay of l; zero if l is direct.
 func (l *link) relayID() GatewayID {
@@ -240,9 +312,6 @@ type relayConn struct {
 func newRelayConn(w *wire) *relayConn {
 	return &relayConn{Conn: w.conn, wire: w, closed: make(chan struct{})}
 }
-
-// Read implements [net.Conn].
-func (g *relayConn) Read(b []byte) (int, error) { return g.wire.r.Read(b) }
 
 // CloseWrite closes the sending direction.
 func (g *relayConn) CloseWrite() error {

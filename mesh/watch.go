@@ -90,7 +90,7 @@ type plannedHeartbeat struct {
 }
 
 // planHeartbeats decides which peers to watch. It returns a heartbeat for each link, and when to call it again. The parameter
-// round is true once every heartbeatInterval. Between rounds, only heartbeats that carry news are due.
+// round is true once every heartbeatInterval. Between rounds, it returns only the heartbeats that carry news.
 func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbeat, again time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -115,8 +115,10 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 	toAll := urgent || round && (all || m.watch.sendAll)
 	news := round && m.watch.sendAll
 	m.watch.sendAll = m.watch.sendAll && !round
-	plan = make([]plannedHeartbeat, len(linked))
-	for i, p := range linked {
+	if round {
+		plan = make([]plannedHeartbeat, 0, len(linked))
+	}
+	for _, p := range linked {
 		l := p.link
 		if all || p.inRing || p.needsPoll(len(linked), now) {
 			p.startWatching(now)
@@ -128,7 +130,9 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 		}
 		due := toAll || round && !l.theirs.unwatched || l.theirs.waiting || l.sentUnwatched != p.unwatched
 		l.theirs.waiting, l.sentUnwatched = false, p.unwatched
-		plan[i] = plannedHeartbeat{heartbeat{View: view, Late: late, Unwatched: p.unwatched}, l, due}
+		if round || due {
+			plan = append(plan, plannedHeartbeat{heartbeat{View: view, Late: late, Unwatched: p.unwatched}, l, due})
+		}
 	}
 	return plan, again
 }
