@@ -16,7 +16,7 @@ type heartbeat struct {
 	Counter uint64 `cbor:"5,keyasint,omitempty"` // see Config.Counter
 
 	// The following fields are zero unless the sender has more than ringWatched links.
-	View      uint32 `cbor:"6,keyasint,omitempty"` // hash of the IDs of the sender and its linked peers; 0 while a peer is late
+	View      uint32 `cbor:"6,keyasint,omitempty"` // hash of the IDs of the sender and its linked peers; 0 if a peer was just late
 	Late      []byte `cbor:"7,keyasint,omitempty"` // concatenated IDs of the ring peers whose heartbeats are late at the sender
 	Unwatched bool   `cbor:"8,keyasint,omitempty"` // the sender does not need every heartbeat of the receiver
 }

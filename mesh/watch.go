@@ -109,7 +109,7 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 		m.watch.allUntil = now.Add(watchAllFor)
 	}
 	all := view == 0 || now.Before(m.watch.allUntil)
-	if anyLate {
+	if now.Sub(m.watch.lastReport) <= heartbeatInterval { // a peer that is late only between two rounds counts too
 		view = 0 // differs from the peers' views, so they watch all peers and can act as witnesses
 	}
 	toAll := urgent || round && (all || m.watch.sendAll)
