@@ -2,6 +2,8 @@ package mesh_test
 
 import (
 	"net/netip"
+	"runtime"
+	"runtime/debug"
 	"slices"
 	"sync"
 	"testing"
@@ -32,14 +34,34 @@ func withRing(t *testing.T, n int, latency time.Duration, test func(*ring)) {
 		r := &ring{t: t, latency: latency, net: meshtest.NewNetwork(1), rounds: map[string]time.Time{}, frozen: map[string]bool{}, payload: map[string]byte{}}
 		r.net.Latency(latency, 0)
 		r.all = startCluster(t, r.net, n, func(c *mesh.Config) {
-			time.Sleep(37 * time.Millisecond) // spreads the heartbeats over their interval
+			if n <= 16 { // a large cluster starts at once, because each later start makes all gateways watch each other
+				time.Sleep(37 * time.Millisecond) // spreads the heartbeats over their interval
+			}
 			c.Heartbeat = func() []byte { return r.heartbeat(c.Name) }
 			c.Counter = func(mesh.GatewayID) uint64 { r.mu.Lock(); defer r.mu.Unlock(); return r.counter }
 		})
 		slices.SortFunc(r.all, func(a, b *gateway) int { return a.id().Compare(b.id()) })
+		if n > 16 {
+			r.introduce()
+		}
 		r.settle()
 		test(r)
 	})
+}
+
+// introduce tells the gateways each other's addresses, as LAN discovery does. Gossip would take seconds, during which all gateways
+// watch each other.
+func (r *ring) introduce() {
+	for batch := range slices.Chunk(r.all, 16) { // fewer than a gateway dials at once
+		for _, g := range r.all {
+			for _, to := range batch {
+				if g.id().Compare(to.id()) < 0 {
+					g.mesh.SeenAt(to.id(), to.addr())
+				}
+			}
+		}
+		time.Sleep(20 * r.latency)
+	}
 }
 
 func (r *ring) heartbeat(name string) []byte {
@@ -64,13 +86,13 @@ func (r *ring) settle() {
 	}
 }
 
-// idleTraffic returns the mean bytes per second that a gateway sends.
+// idleTraffic returns the mean bytes per second that a gateway sends, without TCP keepalives.
 func (r *ring) idleTraffic() (sum int) {
-	const seconds = 16
+	seconds := max(len(r.all), 16) // every link is polled once
 	for _, g := range r.all {
 		sum -= r.net.Sent(g.host)
 	}
-	time.Sleep(seconds * time.Second)
+	time.Sleep(time.Duration(seconds) * time.Second)
 	for _, g := range r.all {
 		sum += r.net.Sent(g.host)
 	}
@@ -141,6 +163,47 @@ func TestSixteenGateways(t *testing.T) {
 		r.silence(7, 860*time.Millisecond) // four of them together with all their watchers
 		r.settle()
 		r.silence(6, 1060*time.Millisecond) // the survivor waits longer, because it hears nobody
+	})
+}
+
+// 128 gateways that start together form a cluster, stay cheap while idle, and detect a failure as fast as 16 do.
+func TestLargeCluster(t *testing.T) {
+	testenv.SkipUnlessLong(t, "makes 16,000 TLS connections")
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(2800 << 20))
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // saves a quarter of the CPU time
+	const latency = 500 * time.Microsecond
+	var amongThree int
+	withRing(t, 3, latency, func(r *ring) { amongThree = r.idleTraffic() })
+	withRing(t, 128, latency, func(r *ring) {
+		r.t.Logf("formed with %d connections and %d kB from one gateway", r.net.Dials(), r.net.Sent(r.all[0].host)/1000)
+		got, keepalives := r.idleTraffic(), r.net.Keepalives(r.all[0].host)
+		r.t.Logf("idle: %d B/s and at most %d B/s of TCP keepalives, among three %d B/s", got, keepalives, amongThree)
+		if got+keepalives > 4*amongThree {
+			r.t.Error("more than four times the traffic among three")
+		}
+		r.silence(1, 610*time.Millisecond)
+	})
+}
+
+// Heartbeats that arrive 300 ms apart are late only between neighbors in the ring. On any other link they must not keep the
+// cluster watching all peers.
+func TestOnlyRingNeighborsAreLate(t *testing.T) {
+	testenv.SkipUnlessLong(t, "needs a cluster of its own")
+	withRing(t, 8, time.Millisecond, func(r *ring) {
+		watcher, bystander := r.all[0], r.all[2]
+		for _, sender := range []int{4, 1} {
+			watcher.mesh.WatchAll()
+			from, to := hosts(r.all[sender]), hosts(watcher)
+			for range 15 {
+				r.net.CutOneWay(from, to)
+				time.Sleep(298 * time.Millisecond)
+				r.net.Heal(from, to)
+				time.Sleep(2 * time.Millisecond)
+			}
+			if watchesAll := !bystander.sees(r.all[7]).Unwatched; watchesAll != (sender <= 3) {
+				r.t.Errorf("with jitter from gateway %d to gateway 0, a third gateway watches all: %v", sender, watchesAll)
+			}
+		}
 	})
 }
 

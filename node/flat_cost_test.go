@@ -3,6 +3,7 @@ package node_test
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -19,8 +20,11 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// idleTraffic returns the mean bytes per second that each of n idle gateways sends, from its mesh port and its WireGuard port.
-func idleTraffic(t *testing.T, n int) (perSecond int) {
+var flatGateways = flag.Int("flat.gateways", 32, "size of the largest cluster in TestIdleTrafficIsFlat; more than 16")
+
+// idleTraffic returns the mean bytes per second that each of n idle gateways sends from its mesh port and its WireGuard port, and
+// an upper bound for its TCP keepalives. Multicast DNS is not counted.
+func idleTraffic(t *testing.T, n int) (perSecond, keepalives int) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 1)
 		var all []*nodetest.Gateway
@@ -30,8 +34,12 @@ func idleTraffic(t *testing.T, n int) (perSecond int) {
 				w.WaitReady(time.Minute, all...)
 			}
 		}
-		time.Sleep(10 * time.Second)
-		w.WaitReady(time.Minute, all...)
+		unready := func(g *nodetest.Gateway) bool { return !g.Ready(n) }
+		for began := time.Now(); slices.ContainsFunc(all, unready); time.Sleep(5 * time.Second) { // WaitReady polls too often
+			if time.Since(began) > time.Minute {
+				t.Fatalf("%d gateways do not form one cluster", n)
+			}
+		}
 		time.Sleep(15 * time.Second)
 		var datagrams atomic.Int64
 		w.Internet.Tap(func(d vpntest.Datagram) { datagrams.Add(int64(len(d.Payload) + meshtest.UDPOverhead)) })
@@ -41,20 +49,31 @@ func idleTraffic(t *testing.T, n int) (perSecond int) {
 			}
 			return sum
 		}
-		const seconds = 30
+		seconds := max(n, 30) // every link is polled once
 		before := sent()
-		time.Sleep(seconds * time.Second)
+		time.Sleep(time.Duration(seconds) * time.Second)
 		mesh, wireGuard := (sent()-before)/seconds/n, int(datagrams.Load())/seconds/n
-		t.Logf("each of %d gateways: %d B/s from the mesh port, %d B/s from the WireGuard port", n, mesh, wireGuard)
-		perSecond = mesh + wireGuard
+		perSecond, keepalives = mesh+wireGuard, w.Net.Keepalives(all[0].Addr)
+		t.Logf("each of %d gateways: %d B/s from the mesh port, %d B/s from the WireGuard port, at most %d B/s of TCP keepalives",
+			n, mesh, wireGuard, keepalives)
 	})
-	return perSecond
+	return perSecond, keepalives
 }
 
+// 128 whole gateways need more than a test may use, so their traffic is extrapolated unless -flat.gateways is 128. What still grows
+// with the cluster is linear: TCP keepalives, the probes of WireGuard ports, and serf's exchange of member lists.
 func TestIdleTrafficIsFlat(t *testing.T) {
-	testenv.SkipUnlessLong(t, "starts 16 gateways")
-	if few, many := idleTraffic(t, 3), idleTraffic(t, 16); many > 2*few {
-		t.Errorf("%d B/s among 16, more than twice the %d B/s among three", many, few)
+	testenv.SkipUnlessLong(t, "starts dozens of gateways")
+	withKeepalives := func(perSecond, keepalives int) int { return perSecond + keepalives }
+	few, _ := idleTraffic(t, 3) // digests keep these connections busy, so there are no keepalives
+	some := withKeepalives(idleTraffic(t, 16))
+	if some > 2*few {
+		t.Errorf("%d B/s among 16, more than twice the %d B/s among three", some, few)
+	}
+	n := *flatGateways
+	many := some + (withKeepalives(idleTraffic(t, n))-some)*(128-16)/(n-16)
+	if t.Logf("among 128: %d B/s, among three %d B/s", many, few); many > 4*few {
+		t.Error("more than four times the traffic among three")
 	}
 }
 

@@ -65,8 +65,28 @@ const (
 	tcpOverhead = 14 + 20 + 32
 )
 
-// Sent returns how many bytes a host has sent so far, except by multicast. It includes the headers of one packet for each write,
-// and of one acknowledgement for each write that a connection has received.
+// The TCP settings of [mesh.System].
+const (
+	segmentSize       = 1200 - 12 // the timestamp option takes 12 bytes
+	keepaliveInterval = 15 * time.Second
+)
+
+// Keepalives returns an upper bound for the bytes per second that TCP keepalives would add to Sent. It assumes that all open
+// connections of the host are idle, and that both ends of each connection probe and answer.
+func (n *Network) Keepalives(addr netip.Addr) int {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	conns := 0
+	for p := range n.pipes {
+		if p.from.addr == addr && p.writer == nil {
+			conns++
+		}
+	}
+	return conns * 2 * tcpOverhead / int(keepaliveInterval/time.Second)
+}
+
+// Sent returns how many bytes a host has sent so far, except by multicast. It includes the headers of each packet, and one
+// acknowledgement for each TCP segment that the host has received.
 func (n *Network) Sent(addr netip.Addr) int {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -169,8 +169,9 @@ func (c *conn) Write(b []byte) (int, error) {
 			chunk := b[written:min(len(b), written+room)]
 			p.send(segment{data: append([]byte(nil), chunk...)})
 			written += len(chunk)
-			c.net.sent[p.from.addr] += len(chunk) + tcpOverhead
-			c.net.sent[p.to.addr] += tcpOverhead
+			headers := (len(chunk) + segmentSize - 1) / segmentSize * tcpOverhead
+			c.net.sent[p.from.addr] += len(chunk) + headers
+			c.net.sent[p.to.addr] += headers
 			c.net.mu.Unlock()
 			continue
 		}
