@@ -80,15 +80,6 @@ func (n *Node) newRules(engine *vpn.Gateway, peers *mesh.Mesh, dataplane string)
 	})
 }
 
-// lookupDevice is the engine's [vpn.LookupFunc].
-func (n *Node) lookupDevice(k vpn.Key) (vpn.Device, bool) {
-	d, ok := n.sessions.Lookup(k)
-	if ok {
-		n.rules.Include(k)
-	}
-	return d, ok
-}
-
 // hostAddresses returns a function that caches readAddresses until the host's network changes. It is not safe for concurrent
 // use.
 func (n *Node) hostAddresses() func() (network.OwnHost, error) {

@@ -331,13 +331,13 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	gatewayKey, _ := datadir.GatewayKey(n.key)
 	engine, err := vpn.New(vpn.Config{
 		ClusterKeys: keys, GatewayKey: gatewayKey, Port: setup.port, MTU: setup.mtu, Bind: n.cfg.Bind, TUN: plane.device,
-		Lookup: n.lookupDevice, Steer: n.sessions.Steer, Control: n.clients.Answer, ControlAddrs: control.ServerAddrs(),
+		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Control: n.clients.Answer, ControlAddrs: control.ServerAddrs(),
 		Notify:  func(e vpn.Event) { n.sessions.OnEvent(e); tracker.onEvent(e); n.clients.OnEvent(e) },
 		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.sessions.OnStale, BackupPeer: n.sessions.OnBackupPeer,
 		UnknownResponse: n.sessions.OnUnknownResponse, UnknownBackupPeers: n.sessions.OnUnknownBackupPeers, Virtual: n.sessions.IsVirtual,
-		Wanted: n.sessions.OnWanted,
-		Now:    n.store.Now,
-		Log:    n.log.With("component", "vpn"),
+		Wanted: n.sessions.OnWanted, BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
+		Now: n.store.Now,
+		Log: n.log.With("component", "vpn"),
 
 		InitiationTime: n.store.DurableNow,
 	})

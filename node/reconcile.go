@@ -96,7 +96,7 @@ func (n *Node) setOutdated(is bool) {
 }
 
 // countInstances enforces max-instances: if too many gateways run, the most recently admitted ones stop serving devices until
-// the count is within the limit again.
+// the count is within the limit again. It also tells the engine whether all gateways run.
 func (r *reconciler) countInstances() {
 	limit, err := r.store.MaxInstances()
 	admissions, err2 := r.store.Admissions()
@@ -114,6 +114,7 @@ func (r *reconciler) countInstances() {
 			members = append(members, cluster.Instance{Node: id, At: a.At, Limit: a.Limit})
 		}
 	}
+	r.engine.SetGatewayDown(len(members) < len(admissions))
 	surplus := !slices.Contains(cluster.Serving(members, limit), r.self)
 	var why string
 	if !slices.ContainsFunc(members, func(i cluster.Instance) bool { return i.Node == r.self }) {

@@ -26,6 +26,7 @@ type Config struct {
 	Portable           bool                   // disable Linux-specific batching, for comparison
 	Lookup             LookupFunc             // required
 	Steer              SteerFunc              // nil: every initiation is answered here
+	BeforeHandshake    func(Key)              // called without locks before an enrolled device is sent a response or initiation; may block; nil: none
 	Stale              StaleFunc              // nil: none
 	Notify             func(Event)            // receives events from several goroutines; must not block or call Close; nil: none
 	BackupPeer         BackupPeerFunc         // nil: none

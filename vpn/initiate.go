@@ -270,6 +270,7 @@ func (g *Gateway) initiate(q initiationRequest) {
 		g.Drop(q.key)
 		return
 	}
+	g.beforeHandshake(q.key)
 	p, err := g.peerToInitiate(q, d)
 	if err != nil {
 		g.initiations.cancel(q.key)

@@ -55,6 +55,7 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 	if !injected {
 		g.handshakes.authentic()
 	}
+	g.beforeHandshake(in.device)
 	p, response, err := g.acceptInitiation(id, in, p, device, from)
 	g.refreshIfChanged(in.device, generation)
 	if err != nil {
@@ -68,6 +69,12 @@ func (g *Gateway) handleInitiation(d *handshakeMessage) {
 		port = from.addr.Port()
 	}
 	g.responded(p, port)
+}
+
+func (g *Gateway) beforeHandshake(device Key) {
+	if g.cfg.BeforeHandshake != nil {
+		g.cfg.BeforeHandshake(device)
+	}
 }
 
 // noteUnanswered records an authentic initiation that this gateway does not answer. Its timestamp is not recorded, so its replays

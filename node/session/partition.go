@@ -214,7 +214,6 @@ func (m *Manager) assess() partition {
 	w.received, w.unknown, w.sent, w.deviceBooted = received, unknown, c.InitiationsSent, false
 
 	m.engine.DeferRenewals(w.now.inMinority)
-	m.engine.SetGatewayDown(!w.now.failed.IsZero() || slices.ContainsFunc(members, func(p mesh.Member) bool { return p.Status != mesh.Alive }))
 	if m.Set(Isolated, w.now.muted); w.now.muted {
 		m.engine.SetSendDeadline(time.Time{})
 	} else {
