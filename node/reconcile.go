@@ -37,6 +37,7 @@ type reconciler struct {
 }
 
 func newReconciler(n *Node, engine *vpn.Gateway, peers *mesh.Mesh) *reconciler {
+	engine.SetGatewayDown(true) // until countInstances has seen all gateways
 	return &reconciler{
 		self: n.self, store: n.store, engine: engine, mesh: peers, sessions: n.sessions, membership: n.membership, events: n.events,
 		log: n.log, devices: loop.NewPending[cluster.Key](),
