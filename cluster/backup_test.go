@@ -46,7 +46,7 @@ func TestBackup(t *testing.T) {
 		}
 		check(t, s.SetSettings(t.Context(), big))
 	}
-	check(t, s.SaveTimestamps(t.Context(), map[Key]Received{testKey(1): taiOf(1)}))
+	check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(1): {Received: taiOf(1)}}))
 	b := backupOf(t, s)
 	to := openReplica(t, 1)
 	got, err := to.Restore(t.Context(), bytes.NewReader(b))

@@ -480,6 +480,7 @@ func (t *tx) reindex(r ref) error {
 		} else {
 			n--
 			t.DeleteKey(timestampKey(key))
+			t.DeleteKey(lastRouteKey(key))
 		}
 		t.SetNumber(metaDevices, n)
 	}

@@ -56,7 +56,7 @@ func TestTableIsLoaded(t *testing.T) {
 	add(t, s, "removed", testKey(1))
 	check(t, s.RemoveDevice(t.Context(), testKey(1)))
 	check(t, s.SetSettings(t.Context(), map[string][]byte{SettingDeviceMTU: []byte("1300")}))
-	check(t, s.SaveTimestamps(t.Context(), map[Key]Received{testKey(0): taiOf(5)}))
+	check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(0): {Received: taiOf(5)}}))
 	want := must(s.Access(testKey(0)))
 	check(t, s.Close())
 	s = open(t, cfg)
@@ -76,7 +76,7 @@ func TestAccessFollowsChanges(t *testing.T) {
 	s.Subscribe(func([]Ref) { seen, seenErr = s.Access(k) })
 	soundTable(t, s)
 
-	check(t, s.SaveTimestamps(ctx, map[Key]Received{k: taiOf(5)}))
+	check(t, s.SaveContacts(ctx, map[Key]Contact{k: {Received: taiOf(5)}}))
 	if a := must(s.Access(k)); a.Received != taiOf(5) {
 		t.Errorf("after a handshake: %+v", a)
 	}
@@ -84,7 +84,7 @@ func TestAccessFollowsChanges(t *testing.T) {
 	if seen.Received.Reset == 0 || seen.Received.Timestamp != [12]byte{} {
 		t.Errorf("after a reset: %+v", seen)
 	}
-	check(t, s.SaveTimestamps(ctx, map[Key]Received{k: taiOf(6)})) // from before the reset
+	check(t, s.SaveContacts(ctx, map[Key]Contact{k: {Received: taiOf(6)}})) // from before the reset
 	soundTable(t, s)
 	check(t, s.SetDeviceFile(ctx, k, DeviceFile{Endpoint: "a:1", Backups: []BackupGateway{{testNode(1), "b:1"}}}))
 	if !slices.Equal(seen.Backups, []GatewayID{testNode(1)}) || !seen.Enabled {
@@ -110,7 +110,9 @@ func TestTimestampsFollowUncommittedWrites(t *testing.T) {
 	for _, before := range [][2]crdt.Overlay{{writes, nil}, {nil, writes}} {
 		inner, mine := crdt.TestHooks{}.TxAfter(before[0], before[1])
 		t1 := &tx{Tx: inner}
-		check(t, t1.saveTimestamps([]Key{removed, newer}, map[Key]Received{removed: taiOf(5), newer: taiOf(5)}, &c, time.Now()))
+		for _, k := range []Key{removed, newer} {
+			check(t, t1.saveContact(k, Contact{Received: taiOf(5)}, &c, time.Now()))
+		}
 		if len(mine) != 0 {
 			t.Errorf("written: %q", mine)
 		}

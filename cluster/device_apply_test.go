@@ -106,7 +106,7 @@ func TestDesiredAddresses(t *testing.T) {
 	}
 	seq := func() uint64 {
 		t.Helper()
-		check(t, s.SaveTimestamps(t.Context(), map[Key]Received{testKey(9): {}})) // the committer has resolved conflicts before this returns
+		check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(9): {Received: taiOf(1)}})) // the committer has resolved conflicts before this returns
 		var heads map[crdt.ReplicaID]crdt.Head
 		check(t, s.View(func(txn snapshot) (err error) {
 			heads, err = crdt.ReadHeads(txn)

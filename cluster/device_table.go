@@ -3,7 +3,6 @@ package cluster
 import (
 	"bytes"
 	"cmp"
-	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -43,7 +42,7 @@ type deviceTable struct {
 
 	mu         sync.RWMutex // guards the fields below
 	byKey      map[Key]*DeviceRecord
-	received   map[Key]Received // see SaveTimestamps
+	received   map[Key]Received // see SaveContacts
 	lastSeen   map[Key]int64    // see LastSeen; Unix seconds
 	defaultMTU int              // SettingDeviceMTU; 0: not set
 	changed    map[Key]bool     // devices changed since the sorted slice was built; nil forces a full rebuild
@@ -253,7 +252,7 @@ type Access struct {
 	Addresses    []netip.Prefix // Device.Addresses, each as a prefix of full length
 	Backups      []GatewayID    // backup gateways of the device's client or, without one, of its last configuration file
 	Endpoint     netip.Addr     // endpoint in the last configuration file; invalid if that is a host name or unknown
-	Received     Received       // see SaveTimestamps; Timestamp is zero if none was received since the last clock reset
+	Received     Received       // see SaveContacts; Timestamp is zero if none was received since the last clock reset
 	Expires      time.Time      // zero: never
 	Keepalive    uint16         // in seconds; 0: never
 	MTU          uint16         // from its configuration file, or else SettingDeviceMTU; 0 if neither is set
@@ -291,9 +290,6 @@ func (s *Store) Access(key Key) (Access, error) {
 	}
 	return a, nil
 }
-
-// timestampsPerWrite limits the timestamps in one transaction of SaveTimestamps, so that other writes do not wait long.
-const timestampsPerWrite = 2048
 
 func timestampKey(k Key) []byte { return crdt.KeyAt(atTimestamp, k[:]) }
 
@@ -333,20 +329,7 @@ func (t *tx) resetClock(key Key, e *entity, now time.Time) error {
 	return t.Write(deviceRef(key), cell{Field: fieldClockReset, Rank: rank, Value: []byte(formatTime(now))})
 }
 
-// SaveTimestamps stores the greatest TAI64N received from each device, on this disk only, so that replayed handshake
-// initiations are recognized after a restart. It ignores values below the stored one, and devices that do not exist.
-// Removing a device removes its timestamp.
-func (s *Store) SaveTimestamps(ctx context.Context, clocks map[Key]Received) error {
-	now := s.now()
-	for keys := range slices.Chunk(slices.Collect(maps.Keys(clocks)), timestampsPerWrite) {
-		if err := s.submit(ctx, func(t *tx) error { return t.saveTimestamps(keys, clocks, &s.devices, now) }); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// LastSeen returns when SaveTimestamps last stored a newer timestamp of a device, or the zero time if it never did. That is when
+// LastSeen returns when SaveContacts last stored a newer timestamp of a device, or the zero time if it never did. That is when
 // this gateway learned of the device's last handshake initiation.
 func (s *Store) LastSeen(key Key) time.Time {
 	s.devices.mu.RLock()
@@ -355,26 +338,4 @@ func (s *Store) LastSeen(key Key) time.Time {
 		return time.Unix(at, 0)
 	}
 	return time.Time{}
-}
-
-// saveTimestamps stores the timestamps of keys, each followed by the current time.
-// It reads the database only for devices with uncommitted changes.
-func (t *tx) saveTimestamps(keys []Key, clocks map[Key]Received, committed *deviceTable, now time.Time) error {
-	for _, k := range keys {
-		committed.mu.RLock()
-		exists, known := committed.byKey[k] != nil, committed.received[k]
-		committed.mu.RUnlock()
-		if r := deviceRef(k); t.Uncommitted(crdt.EntityKey(r)) || t.Uncommitted(crdt.HeldKey(r)) || t.Uncommitted(timestampKey(k)) {
-			e, err1 := crdt.ReadShown(t, r)
-			b, err2 := t.Get(timestampKey(k))
-			if err := cmp.Or(err1, err2); err != nil {
-				return err
-			}
-			exists, known = e.Alive(), decodeReceived(b)
-		}
-		if exists && clocks[k].After(known) {
-			t.SetKey(timestampKey(k), binary.AppendVarint(clocks[k].encode(), now.Unix()))
-		}
-	}
-	return nil
 }

@@ -65,6 +65,7 @@ var encoder, decoder = crdt.Encoder, crdt.Decoder
 //	l key                      a device that lacks an address of a family
 //	o key                      an idempotency key, see change.go
 //	t key                      last TAI64N received from a device, see device_table.go
+//	r key                      last route of a connected device, see device_contact.go
 //	j node                     when this replica first had a gateway's admission, in Unix milliseconds
 const (
 	atName            = 'n'
@@ -72,6 +73,7 @@ const (
 	atAddressConflict = 'x'
 	atMissingAddress  = 'l'
 	atTimestamp       = 't'
+	atLastRoute       = 'r'
 	atIdempotency     = 'o'
 	atFirstSeen       = 'j'
 )

@@ -13,8 +13,6 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/fxamacker/cbor/v2"
-
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/membership"
@@ -215,9 +213,6 @@ func CheckBackup(r io.Reader) (api.Restored, error) { return service.CheckBackup
 // ExplainBackup adds a hint to an error of [CheckBackup].
 func ExplainBackup(err error) error { return service.ExplainBackup(err) }
 
-// endpointsName is the file in the data directory that holds cluster.Backup.Endpoints, in CBOR.
-const endpointsName = "endpoints"
-
 // RestoreInto creates a data directory from a backup that has already been checked. The directory must be empty or missing. The
 // result is a new gateway in the backup's cluster. The new gateway starts alone, and the old members admit it once they respond.
 // If cfg.Replace is set, the new gateway replaces the gateway named there. On error the directory is left unchanged.
@@ -261,7 +256,7 @@ func (n *Node) restoreInto(ctx context.Context, r io.Reader) (cluster.Backup, er
 	}
 	b, err := n.store.Restore(ctx, r)
 	if err == nil {
-		err = errors.Join(n.store.MarkRestored(ctx), n.saveEndpoints(b.Endpoints))
+		err = errors.Join(n.store.MarkRestored(ctx), n.saveEndpoints(ctx, b.Endpoints))
 	}
 	return b, err
 }
@@ -313,30 +308,14 @@ func (n *Node) takePlace(ctx context.Context, out *api.Restored) (err error) {
 	return err
 }
 
-func (n *Node) saveEndpoints(all map[cluster.Key]netip.AddrPort) error {
-	b, err := cbor.Marshal(all)
-	if err == nil && len(all) > 0 {
-		err = datadir.WriteFile(filepath.Join(n.cfg.Data, endpointsName), b)
+// saveEndpoints stores the endpoints from a backup as last routes, so that the restored gateway contacts the devices when it starts.
+func (n *Node) saveEndpoints(ctx context.Context, all map[cluster.Key]netip.AddrPort) error {
+	contacts, now := make(map[cluster.Key]cluster.Contact, len(all)), n.cfg.Now()
+	for k, at := range all {
+		contacts[k] = cluster.Contact{Route: cluster.LastRoute{Endpoint: at, Handshake: now}}
 	}
-	if err != nil {
+	if err := n.store.SaveContacts(ctx, contacts); err != nil {
 		return fmt.Errorf("save the addresses of devices: %w", err)
 	}
 	return nil
-}
-
-// reconnectRestored initiates handshakes with the devices that were connected when the backup was made. If ctx ends first, the next
-// start retries.
-func (n *Node) reconnectRestored(ctx context.Context) {
-	path := filepath.Join(n.cfg.Data, endpointsName)
-	var all map[cluster.Key]netip.AddrPort
-	b, err := os.ReadFile(path)
-	if err == nil {
-		err = cbor.Unmarshal(b, &all)
-	}
-	if err == nil && n.sessions.DialRestored(ctx, all) == nil {
-		err = os.Remove(path)
-	}
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		n.log.Warn("cannot initiate handshakes with the devices in the backup", "err", err)
-	}
 }

@@ -46,3 +46,26 @@ func TestInitiationsRaiseClockCeiling(t *testing.T) {
 		}
 	})
 }
+
+// A device that changes its address every second causes a few commits at once, and then one a minute. Its last address is saved.
+func TestRoamingDeviceRarelyWritesToDisk(t *testing.T) {
+	t.Parallel()
+	withFleet(t, "single gateway", 1, 1, func(f *fleet) {
+		store, _ := node.Inside(f.last().Node)
+		d := f.devices[0]
+		time.Sleep(5 * time.Second)
+		_, before := store.Usage()
+		for range 30 {
+			d.Move(d.Addr.Next(), "")
+			f.repliesWithin(time.Second, d)
+			time.Sleep(time.Second)
+		}
+		time.Sleep(40 * time.Second)
+		if _, after := store.Usage(); after-before > 4 {
+			f.t.Errorf("%d commits in 70 s, want at most 4", after-before)
+		}
+		if route := succeeds(store.LastRoutes())[f.row(d).Device]; route.Endpoint.Addr() != d.Addr {
+			f.t.Errorf("stored %v, but the device is at %v", route.Endpoint, d.Addr)
+		}
+	})
+}

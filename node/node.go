@@ -456,7 +456,8 @@ func (n *Node) isAlone() bool {
 // readyWait bounds the wait for a peer's state at startup. After it, the gateway serves devices even if no peer has responded.
 const readyWait = 2 * time.Second
 
-// becomeReady starts serving devices once this gateway has synced with its peers, and then completes a restore or replacement.
+// becomeReady starts serving devices once this gateway has synced with its peers, and then contacts the devices that were
+// connected before the start, and completes a replacement.
 func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error {
 	wait := readyWait
 	if n.isAlone() {
@@ -474,7 +475,7 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 		n.cfg.Ready()
 	}
 	var g errgroup.Group
-	g.Go(func() error { n.reconnectRestored(ctx); return nil })
+	g.Go(func() error { n.sessions.Reconnect(ctx); return nil })
 	n.membership.ReplaceAtStart(ctx, n.cfg.Replace)
 	return g.Wait()
 }

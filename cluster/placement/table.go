@@ -97,7 +97,8 @@ type Table struct {
 	newest      map[cluster.GatewayID]*writerRows
 	devices     map[cluster.Key][]*row    // rows of a device, one per writer
 	indices     map[uint32]cluster.Key    // devices by Index and Previous
-	risen       map[cluster.Key]struct{}  // devices with a greater Received since the last RisenTimestamps
+	unsaved     map[cluster.Key]struct{}  // devices whose contact has changed since the last TakeContacts
+	urgent      bool                      // a device in unsaved has done more than roam
 	counts      map[cluster.GatewayID]int // number of devices that a gateway owns
 	turnover    uint64                    // see Turnover
 	oldest      time.Time                 // rows with an earlier handshake are ignored
@@ -117,7 +118,7 @@ func NewTable(self cluster.GatewayID, incarnation uint64, log *slog.Logger) *Tab
 		self:    writer{self, incarnation},
 		writers: map[writer]*writerRows{}, newest: map[cluster.GatewayID]*writerRows{},
 		devices: map[cluster.Key][]*row{}, counts: map[cluster.GatewayID]int{},
-		indices: map[uint32]cluster.Key{}, risen: map[cluster.Key]struct{}{},
+		indices: map[uint32]cluster.Key{}, unsaved: map[cluster.Key]struct{}{},
 	}
 	t.writerOf(t.self)
 	return t
@@ -333,7 +334,7 @@ func (t *Table) recount(k cluster.Key, n int) {
 func (t *Table) setRow(c *writerRows, s Session, seq uint64) {
 	was := t.owner(s.Device)
 	t.recount(s.Device, -1)
-	t.noteTimestamp(s)
+	defer t.noteContact(s.Device, t.contact(s.Device))
 	r := c.rows[s.Device]
 	if r == nil {
 		r = &row{writer: c}
@@ -487,40 +488,52 @@ func (t *Table) removeIndices(s Session) {
 	}
 }
 
-// noteTimestamp marks the device for RisenTimestamps if s raises its greatest received TAI64N. t.mu is held.
-func (t *Table) noteTimestamp(s Session) {
-	var known cluster.Received
-	for _, r := range t.devices[s.Device] {
-		known = known.Max(r.received())
+// contact returns what the table knows of a device that must outlast a restart of all gateways. t.mu is held.
+func (t *Table) contact(k cluster.Key) (c cluster.Contact) {
+	for _, r := range t.devices[k] {
+		c.Received = c.Received.Max(r.received())
 	}
-	if s.received().After(known) {
-		t.risen[s.Device] = struct{}{}
+	switch r := t.latest(k); {
+	case r == nil || !r.Endpoint.IsValid(): // no handshake has been completed
+	case r.Released:
+		c.Ended = true
+	default:
+		c.Route = cluster.LastRoute{Endpoint: r.Endpoint, Local: r.Local, Entry: r.Entry(), Handshake: r.Handshake}
+	}
+	return c
+}
+
+// noteContact marks a device for TakeContacts if its contact differs from the given earlier one. t.mu is held.
+func (t *Table) noteContact(k cluster.Key, was cluster.Contact) {
+	if is := t.contact(k); is != was {
+		t.unsaved[k] = struct{}{}
+		t.urgent = t.urgent || is.Received != was.Received || is.Ended != was.Ended || !is.Route.Handshake.Equal(was.Route.Handshake)
 	}
 }
 
-// RisenTimestamps returns the greatest TAI64N timestamp received from each device, but only for devices whose timestamp has
-// increased since the last call. The caller should store the result with Store.SaveTimestamps.
-func (t *Table) RisenTimestamps() map[cluster.Key]cluster.Received {
+// TakeContacts returns the contacts that have changed since the last call, to be stored with [cluster.Store.SaveContacts]. If devices
+// have only roamed, it calls saveRoaming, and keeps the changes for a later call unless that returns true. saveRoaming must not call
+// the table.
+func (t *Table) TakeContacts(saveRoaming func() bool) map[cluster.Key]cluster.Contact {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	out := make(map[cluster.Key]cluster.Received, len(t.risen))
-	for k := range t.risen {
-		var received cluster.Received
-		for _, r := range t.devices[k] {
-			received = received.Max(r.received())
-		}
-		out[k] = received
+	if len(t.unsaved) == 0 || !t.urgent && !saveRoaming() {
+		return nil
 	}
-	t.risen = map[cluster.Key]struct{}{} // clear would not free the memory after a reconnect burst
+	out := make(map[cluster.Key]cluster.Contact, len(t.unsaved))
+	for k := range t.unsaved {
+		out[k] = t.contact(k)
+	}
+	t.unsaved, t.urgent = map[cluster.Key]struct{}{}, false // clear would not free the memory after a reconnect burst
 	return out
 }
 
-// KeepRisen makes the next RisenTimestamps return these devices again. Call it if storing their timestamps failed.
-func (t *Table) KeepRisen(clocks map[cluster.Key]cluster.Received) {
+// KeepUnsaved makes the next TakeContacts return these devices again. Call it if storing their contacts failed.
+func (t *Table) KeepUnsaved(contacts map[cluster.Key]cluster.Contact) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for k := range clocks {
-		t.risen[k] = struct{}{}
+	for k := range contacts {
+		t.unsaved[k], t.urgent = struct{}{}, true
 	}
 }
 

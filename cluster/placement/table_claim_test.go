@@ -84,14 +84,14 @@ func TestByIndex(t *testing.T) {
 	find(11, -1)
 }
 
-func TestRisenTimestamps(t *testing.T) {
+func TestContactsHaveRisenTimestamps(t *testing.T) {
 	a, b := table(0, 1), table(1, 1)
 	s := session(0, 5)
 	s.Received = tai(3)
 	a.Put(s)
 	meet(t, a, b)
 	for _, x := range []*Table{a, b} {
-		if got := x.RisenTimestamps(); len(got) != 1 || got[testKey(0)].Timestamp != tai(3) {
+		if got := x.TakeContacts(nil); len(got) != 1 || got[testKey(0)].Received.Timestamp != tai(3) {
 			t.Errorf("renewed %v", got)
 		}
 	}
@@ -99,7 +99,7 @@ func TestRisenTimestamps(t *testing.T) {
 	s.Received = tai(2)
 	b.Put(s)
 	meet(t, a, b)
-	if got := b.RisenTimestamps(); len(got) != 0 {
+	if got := b.TakeContacts(nil); len(got) != 0 {
 		t.Errorf("renewed again: %v", got)
 	}
 }

@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"maps"
-	"math/rand/v2"
 	"net"
 	"net/netip"
 	"slices"
@@ -14,7 +12,6 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"golang.org/x/time/rate"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
@@ -72,10 +69,8 @@ func (m *Manager) dialRound(ctx context.Context, lookups *errgroup.Group, now ti
 	if len(m.dialTargets.byKey) == 0 {
 		return next
 	}
-	virtual := m.cfg.Virtual.All()
-	electing := slices.ContainsFunc(virtual, func(v vip.Status) bool { return v.Holder.IsZero() && len(v.Next) > 0 })
-	p := m.assess()
-	if !m.Ready() || m.cfg.Silenced() || electing || p.mustYield || p.state == yielding {
+	virtual, p := m.cfg.Virtual.All(), m.assess()
+	if !m.mayDial(p) {
 		return now
 	}
 	candidates, left := m.initiators(), dialBatch
@@ -110,6 +105,12 @@ func (m *Manager) dialRound(ctx context.Context, lookups *errgroup.Group, now ti
 		}
 	}
 	return next
+}
+
+// mayDial reports whether this gateway may initiate handshakes with devices that no gateway serves.
+func (m *Manager) mayDial(p partition) bool {
+	electing := slices.ContainsFunc(m.cfg.Virtual.All(), func(v vip.Status) bool { return v.Holder.IsZero() && len(v.Next) > 0 })
+	return m.Ready() && !m.cfg.Silenced() && !electing && !p.mustYield && p.state != yielding
 }
 
 // initiators returns the gateways that accept devices, the oldest member first.
@@ -156,7 +157,11 @@ func (m *Manager) dialEndpoint(ctx context.Context, k cluster.Key, endpoint stri
 		}
 		return
 	}
-	route := m.dialRoute(addrs, attempt)
+	m.dialUnserved(k, m.dialRoute(addrs, attempt))
+}
+
+// dialUnserved sends one initiation to a device, unless a gateway serves the device or is about to.
+func (m *Manager) dialUnserved(k cluster.Key, route vpn.Route) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if row, owned := m.table.Owner(k); owned && m.lives(row.Owner) || m.steering.underWay(k, m.now()) {
@@ -378,106 +383,4 @@ func (m *Manager) OnWanted(a netip.Addr) bool {
 		loop.Wake(m.dialTargets.wakeup)
 	}
 	return ok && c.ours.Load()
-}
-
-// After the loss of all gateways, running devices keep sending to their last gateway, whose address may never respond again. The new
-// gateway must therefore contact the devices. For this purpose a backup file includes the devices' addresses, and a gateway that is
-// restored from the file initiates handshakes to them.
-
-const (
-	restoredDials     = 10 // attempts per device, dialRetry apart
-	maxCandidatePorts = 16 // per IP address
-)
-
-// candidatePorts helps a restored gateway reach devices behind a symmetric NAT (RFC 4787, section 4.1). For such a device, the port
-// in the backup file is open only to the device's last gateway. But the device's backup peer still sends to this gateway, and its
-// source port is open to this gateway. candidatePorts collects those source ports. The messages cannot be authenticated, so a port
-// is collected only if the backup file contains the sender's IP address.
-type candidatePorts struct {
-	mu    sync.Mutex // guards the fields below
-	byIP  map[netip.Addr][]uint16
-	known map[netip.AddrPort]bool // addresses that are in the backup, or in use by a device that has reconnected
-}
-
-func newCandidatePorts(endpoints map[cluster.Key]netip.AddrPort) *candidatePorts {
-	s := &candidatePorts{byIP: map[netip.Addr][]uint16{}, known: map[netip.AddrPort]bool{}}
-	for _, at := range endpoints {
-		s.byIP[at.Addr()], s.known[at] = nil, true
-	}
-	return s
-}
-
-func (s *candidatePorts) add(from netip.AddrPort) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	ports, wanted := s.byIP[from.Addr()]
-	if wanted && !s.known[from] && from.Port() != 0 && len(ports) < maxCandidatePorts && !slices.Contains(ports, from.Port()) {
-		s.byIP[from.Addr()] = append(ports, from.Port())
-	}
-}
-
-// exclude notes that the device at an address has come back.
-func (s *candidatePorts) exclude(at netip.AddrPort) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if ports, wanted := s.byIP[at.Addr()]; wanted {
-		s.byIP[at.Addr()], s.known[at] = slices.DeleteFunc(ports, func(p uint16) bool { return p == at.Port() }), true
-	}
-}
-
-// target returns the address for a handshake attempt. Most attempts use one of the collected ports. Those could be forged, so every
-// fourth attempt uses the port from the backup file. dialRoute changes the source address on every third attempt. Because the two
-// periods differ, each port is tried from each source address.
-func (s *candidatePorts) target(last netip.AddrPort, attempt int) netip.AddrPort {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if ports := s.byIP[last.Addr()]; len(ports) > 0 && attempt%4 != 0 {
-		return netip.AddrPortFrom(last.Addr(), ports[rand.N(len(ports))])
-	}
-	return last
-}
-
-// Endpoints returns the UDP addresses of the devices that have a session anywhere. The caller owns the map.
-func (m *Manager) Endpoints() map[cluster.Key]netip.AddrPort {
-	all := map[cluster.Key]netip.AddrPort{}
-	for row := range m.table.Owned() {
-		if row.Endpoint.IsValid() && !vpn.IsStream(row.Endpoint) {
-			all[row.Device] = row.Endpoint
-		}
-	}
-	return all
-}
-
-// DialRestored initiates handshakes with the devices at these addresses until a gateway serves them, for about a minute. It
-// takes ownership of the map, and returns an error only if ctx has ended.
-func (m *Manager) DialRestored(ctx context.Context, endpoints map[cluster.Key]netip.AddrPort) error {
-	rounds := rate.NewLimiter(rate.Every(dialRetry), 1)
-	calls := rate.NewLimiter(rate.Every(dialInterval/dialBatch), dialBatch)
-	ports := newCandidatePorts(endpoints)
-	m.engine.WatchUnknownSources(ports.add)
-	defer m.engine.WatchUnknownSources(nil)
-	for attempt := 0; attempt < restoredDials && len(endpoints) > 0; {
-		if err := rounds.Wait(ctx); err != nil {
-			return err
-		}
-		if !m.Ready() || m.cfg.Silenced() {
-			continue
-		}
-		maps.DeleteFunc(endpoints, func(k cluster.Key, _ netip.AddrPort) bool {
-			row, owned := m.table.Owner(k)
-			served := owned && m.lives(row.Owner)
-			if served {
-				ports.exclude(row.Endpoint)
-			}
-			return served
-		})
-		for k, at := range endpoints {
-			if err := calls.Wait(ctx); err != nil {
-				return err
-			}
-			m.dialEndpoint(ctx, k, ports.target(at, attempt).String(), attempt)
-		}
-		attempt++
-	}
-	return nil
 }

@@ -69,7 +69,7 @@ func (m *Manager) Undrain() (devices int) {
 	return len(had)
 }
 
-// Shutdown transfers all devices to other gateways before the process exits, and saves their timestamps. It takes at most about
+// Shutdown transfers all devices to other gateways before the process exits, and saves their contacts. It takes at most about
 // 10 s, or 35 s behind a load balancer. Run must still be running.
 func (m *Manager) Shutdown(ctx context.Context) {
 	// Stay longer if this gateway proxies a device whose owner normally must not send to it directly. When the proxy stops, that
@@ -87,8 +87,8 @@ func (m *Manager) Shutdown(ctx context.Context) {
 		_ = loop.Sleep(ctx, linger)
 	}
 	m.logLeftBehind()
-	if err := m.saveTimestamps(ctx, m.table.RisenTimestamps()); err != nil {
-		m.log.Warn("cannot save the devices' timestamps", "err", err)
+	if err := m.saveContacts(ctx, m.table.TakeContacts(func() bool { return true })); err != nil {
+		m.log.Warn("cannot save the devices' timestamps and endpoints", "err", err)
 	}
 }
 

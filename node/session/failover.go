@@ -201,7 +201,7 @@ func (m *Manager) failoverLoop(ctx context.Context) error {
 			was = p.state
 		}
 		for _, device := range append(scheduler.due(p, m.engine.Silences(), now), m.failover.dueRehandshakes(now)...) {
-			if m.isActive(device) && scheduler.wanted(p, now) {
+			if m.isActive(device) && scheduler.wanted(p, now) && !m.Has(testingAbsent) {
 				m.engine.Rehandshake(device, m.peers.lead())
 			}
 		}

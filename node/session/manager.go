@@ -221,7 +221,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	g.Go(func() error { return m.holderLoop(ctx) })
 	g.Go(func() error { return m.drainLoop(ctx) })
 	g.Go(func() error { return m.misroutedLoop(ctx) })
-	g.Go(func() error { return m.timestampLoop(ctx) })
+	g.Go(func() error { return m.contactLoop(ctx) })
 	g.Go(func() error { return m.migrationLoop(ctx) })
 	select {
 	case <-ctx.Done():
@@ -283,6 +283,7 @@ const (
 	Isolated                            // the gateway hears no device and cannot reach other gateways, so it sends nothing
 
 	demoted        // the gateway became a standby, and moves all its devices to active gateways
+	testingAbsent  // Reconnect runs a peer test, whose result a re-handshake would falsify
 	full           // see isFull
 	leavingProxies // some devices must leave their proxy
 	spreading      // some devices may have to be rebalanced to a new gateway

@@ -246,6 +246,8 @@ const (
 	recheckCount   = 3                      // attempts of the second initiation
 )
 
+const takenBackWarning = "a device was taken back by an unreachable gateway, so that gateway is still running; leaving the devices to the other gateways"
+
 // peerTestResult is the outcome of a peerTest.
 type peerTestResult uint8
 
@@ -256,7 +258,7 @@ const (
 	peerTestUnanswered                // no device has answered
 )
 
-// peerTest is the state of one test of whether the unreachable gateways are dead. Only failoverLoop uses it.
+// peerTest is the state of one test of whether the unreachable gateways are dead. It belongs to one goroutine.
 type peerTest struct {
 	began      time.Time // when the search for a device began or, once t.tested is set, when the rechecks began
 	next       time.Time // time of the next attempt
@@ -291,7 +293,7 @@ func (m *Manager) runPeerTest(t *peerTest, planned []plannedTakeover, p partitio
 		return t
 	}
 	if result == peerTestTakenBack {
-		m.log.Warn("a device was taken back by an unreachable gateway, so that gateway is still running; leaving the devices to the other gateways")
+		m.log.Warn(takenBackWarning)
 	}
 	m.endTestHandshakes(t.initiated, result == peerTestPassed)
 	m.partition.mu.Lock()

@@ -110,7 +110,7 @@ func (m *Manager) ConnectedAt(k cluster.Key) (gateway cluster.GatewayID, ok bool
 // LastHandshake returns the time of a device's last handshake, whether or not it is still connected. For a device that the session
 // table no longer has, it returns [cluster.Store.LastSeen].
 func (m *Manager) LastHandshake(k cluster.Key) time.Time {
-	if row, ok := m.table.Latest(k); ok && !row.Handshake.IsZero() {
+	if row, ok := m.table.Latest(k); ok && row.Endpoint.IsValid() { // a row without an endpoint may record an unanswered initiation
 		return row.Handshake
 	}
 	return m.store.LastSeen(k)

@@ -1,0 +1,94 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"net/netip"
+	"testing"
+	"time"
+)
+
+// Timestamps survive a restart, only grow, and are removed with their device.
+func TestSaveTimestamps(t *testing.T) {
+	cfg := Config{Dir: t.TempDir(), Node: testNode(0), Log: quiet}
+	s, stop := start(t, cfg)
+	withPool(t, s, "10.0.0.0/24")
+	ctx := context.Background()
+	add(t, s, "d0", testKey(0))
+	add(t, s, "d1", testKey(1))
+	digest := s.Digest()
+	check(t, s.SaveContacts(ctx, map[Key]Contact{testKey(0): {Received: taiOf(5)}, testKey(1): {Received: taiOf(6)}, testKey(2): {Received: taiOf(7)}}))
+	check(t, s.SaveContacts(ctx, map[Key]Contact{testKey(0): {Received: taiOf(4)}}))
+	check(t, s.SaveContacts(ctx, nil))
+	if !bytes.Equal(digest, s.Digest()) {
+		t.Error("clocks are replicated")
+	}
+	stop()
+	s = open(t, cfg)
+	want := func(device int, n byte) {
+		t.Helper()
+		if a, _ := s.Access(testKey(device)); a.Received != taiOf(n) {
+			t.Errorf("device %d: %x, want %d", device, a.Received, n)
+		}
+	}
+	want(0, 5)
+	want(1, 6)
+	want(2, 0) // never added
+	if s.LastSeen(testKey(0)).IsZero() || !s.LastSeen(testKey(2)).IsZero() {
+		t.Errorf("after a restart, last seen at %v and %v", s.LastSeen(testKey(0)), s.LastSeen(testKey(2)))
+	}
+	check(t, s.RemoveDevice(ctx, testKey(1)))
+	want(1, 0)
+	want(0, 5)
+	if before := s.Now(); s.Now().Before(before) {
+		t.Error("time goes back")
+	}
+}
+
+// taiOf returns a TAI64N that ends with n.
+func taiOf(n byte) (b Received) {
+	b.Timestamp[11] = n
+	return b
+}
+
+func TestTimestampOfEarlierVersion(t *testing.T) {
+	want := taiOf(5)
+	if got := decodeReceived(want.Timestamp[:]); got != want {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+// A route is written only if it has changed or is an hour old. It survives a restart, and goes with its session or its device.
+func TestSaveRoutes(t *testing.T) {
+	cfg := Config{Dir: t.TempDir(), Node: testNode(0), Log: quiet}
+	s, stop := start(t, cfg)
+	withPool(t, s, "10.0.0.0/24")
+	route := LastRoute{netip.MustParseAddrPort("[2001:db8::1]:7"), netip.MustParseAddr("2001:db8::2"), testNode(1), time.Unix(1e9, 0)}
+	for i := range 3 {
+		add(t, s, fmt.Sprint("d", i), testKey(i))
+	}
+	for i := range 4 {
+		check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(i): {Route: route}}))
+	}
+	writes := func(c Contact) bool {
+		_, before := s.Usage()
+		check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(0): c}))
+		_, after := s.Usage()
+		return after != before
+	}
+	if route.Handshake = route.Handshake.Add(routeRefresh / 2); writes(Contact{Route: route}) || writes(Contact{}) {
+		t.Error("an unchanged route was written")
+	}
+	if route.Handshake = route.Handshake.Add(routeRefresh / 2); !writes(Contact{Route: route}) {
+		t.Error("an old route was not refreshed")
+	}
+	check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(1): {Ended: true}}))
+	check(t, s.RemoveDevice(t.Context(), testKey(2)))
+	stop()
+	routes, err := open(t, cfg).LastRoutes()
+	check(t, err)
+	if got := routes[testKey(0)]; len(routes) != 1 || got.replaces(route) {
+		t.Errorf("routes %v, want only %v", routes, route)
+	}
+}
