@@ -311,6 +311,7 @@ func (c *chaos) complaints() (all []string) {
 // writes, and a rule flips. No acknowledged write is lost, and every client comes back. A removed rule lets nothing pass from
 // when the cluster is whole again, also during later faults; the rest of the fault in which it was removed is not checked. A fault
 // explains each alert, a long death has an alert, every alert is resolved, and doctor finds nothing in the end.
+// Masqueraded connections survive when gateways are briefly away.
 func TestLabChaos(t *testing.T) {
 	patient(t)
 	c := newOffice(t)

@@ -26,6 +26,10 @@ type office struct {
 	remote []*officeClient // behind routers
 	guests []*officeClient // may reach the server only while guestRule exists
 
+	worker     *labtest.Client // holds connections to peer open during each fault
+	workerFile string          // a path
+	peer       *labtest.ConnectionServer
+
 	guestRule string    // its ID; "": there is none
 	denied    time.Time // since when the guests have been seen to get no answers; zero: they are allowed
 }
@@ -40,7 +44,8 @@ type officeClient struct {
 func newOffice(t *testing.T) *office {
 	o := &office{chaos: startChaos(t, 5, officeExits)}
 	g := o.gws[0]
-	o.server, o.hook = o.lab.Host("server").LAN, newWebhook(t, o.lab, g)
+	o.peer, o.hook = o.lab.Host("server").ServeConnections(), newWebhook(t, o.lab, g)
+	o.server = o.peer.LAN
 	g.CLI("alert", "rule", "set", "devices-stranded", "--off") // evictions do strand the writeLog's devices, which get no new files
 	for rule := range explanations {
 		g.CLI("alert", "rule", "set", rule, "--settle", "0s") // or an alert that has come three times would hide the next ones
@@ -58,6 +63,9 @@ func newOffice(t *testing.T) *office {
 	for _, name := range []string{"guest1", "guest2"} {
 		o.guests = append(o.guests, o.addClient(name, o.lab.Home(name, labtest.NoRouter).Node, "guest"))
 	}
+	o.worker, o.workerFile = o.lab.Client("worker", labtest.Config{}), filepath.Join(t.TempDir(), "worker.conf")
+	o.loadWorker("device", "add", "worker", "--tag", "staff")
+	o.worker.Up()
 	g.CLI("rule", "allow", "--from", "tag:staff", "--to", "network:servers")
 	g.CLI("rule", "default", "--networks", "deny")
 	o.waitRemote()
@@ -109,6 +117,7 @@ func (o *office) renewFiles(all bool) {
 	if all {
 		o.checkDenied() // the guests' pings start again
 		clients = slices.Concat(o.direct, o.remote, o.guests)
+		o.loadWorker("device", "file", "worker", "--from", o.workerFile)
 	}
 	for _, c := range clients {
 		c.ping.Stop()
@@ -125,6 +134,43 @@ func (o *office) renewFiles(all bool) {
 	}
 }
 
+// loadWorker gives the worker the file that a command prints.
+func (o *office) loadWorker(command ...string) {
+	file := o.gws[0].CLI(command...)
+	conf, err := labtest.ParseConfig(file)
+	o.must(err)
+	o.must(os.WriteFile(o.workerFile, []byte(file), 0o600))
+	o.worker.Configure(conf)
+}
+
+// briefFault is how long a fault may last for its connections to be required to survive. Flows wait 10 s for their exit, and the
+// exit's process needs some of that time to start.
+const briefFault = 5 * time.Second
+
+// keepsConnections lists the kinds of fault that cost no masqueraded connection if they are brief.
+var keepsConnections = []string{"kill", "kill two", "stop", "freeze", "one link"}
+
+// holdConnections opens masqueraded connections. The returned function checks and closes them after a fault of the given length.
+func (o *office) holdConnections(f faultKind) (check func(lasted time.Duration)) {
+	var connections []*labtest.Connection
+	for _, p := range labtest.Patterns {
+		c, err := o.peer.Open(o.worker.Node, o.server, p, recoverLimit)
+		o.must(err)
+		connections = append(connections, c)
+	}
+	o.lab.Observe(1500 * time.Millisecond) // the successor learns of the flows
+	return func(lasted time.Duration) {
+		defer closeAll(connections)
+		if slices.Contains(keepsConnections, f.name) && lasted < briefFault {
+			lost, _ := summarize(labtest.Check(connections, hangLimit))
+			o.lab.Must(len(lost) == 0, "%s for %v: 0 connections through %v lost: %s", f.name, labtest.Round(lasted), connections[0].Source, describeLost(lost))
+		} else {
+			lost, _ := summarize(labtest.Check(connections, 2*time.Second))
+			o.t.Logf("%s   connections that are lost or still stalled: %d of %d", clock(), len(lost), len(connections))
+		}
+	}
+}
+
 func (o *office) waitRemote() {
 	now := time.Now()
 	for _, c := range o.remote {
@@ -132,16 +178,20 @@ func (o *office) waitRemote() {
 	}
 }
 
-// undergo is [chaos.suffer] for one kind of fault, during which the rule flips. It also returns the longest silence of a client
+// undergo is [chaos.suffer] for one kind of fault, during which the rule flips and connections are open.
+// It also returns the longest silence of a client
 // behind a router; zero if these clients need new files.
 func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRouters time.Duration) {
+	checkConnections, lasted := o.holdConnections(f), time.Duration(0)
 	from, witness, flipped := time.Now(), o.another(g), false
 	o.midway = func() { flipped = flipped || !witness.Process.Ended() && o.flipRule(witness) }
 	its, others = o.suffer(g, func() {
-		if f.run(g); f.name == "eviction" {
+		f.run(g)
+		if lasted = time.Since(from); f.name == "eviction" {
 			o.gws[0].CLI("network", "set", "servers", "--via", o.exits())
 		}
 	})
+	checkConnections(lasted)
 	if f.name == "address" || f.name == "eviction" {
 		o.renewFiles(f.name == "eviction")
 	} else {

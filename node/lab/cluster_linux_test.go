@@ -40,6 +40,8 @@ func newLab(t *testing.T) *labtest.Lab {
 		TestLabConfigSpread, // revocation
 		TestLabNetworks,     // rules, on both data planes
 		TestLabDiskFull,
+		TestLabConnections, // open connections survive maintenance
+		TestLabConnectionsNATAddress,
 	)
 	return labtest.New(t)
 }

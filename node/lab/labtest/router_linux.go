@@ -116,8 +116,6 @@ func (n *Node) routeFor(name string, addr netip.Prefix) (*Node, error) {
 func (h *Home) RestartRouter() {
 	h.lab.tb.Helper()
 	for _, r := range h.routers {
-		if err := r.nl.ConntrackTableFlush(netlink.ConntrackTable); err != nil {
-			h.lab.tb.Fatalf("%s: forget flows: %v", r.Name, err)
-		}
+		r.ForgetConnections()
 	}
 }
