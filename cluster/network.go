@@ -31,6 +31,7 @@ type Network struct {
 	Via      []GatewayID    // the members that offer the network
 	Probe    netip.AddrPort // probe target, or zero for none; port 0 means ICMP echo, any other port TCP
 	Routed   bool           // packets keep the device's address, instead of being masqueraded
+	NAT      []netip.Addr   // virtual addresses that replace the exit's own address, at most one for each IP version; IPv4 first
 
 	Routes   []netip.Prefix // the parts of Prefixes that are routed to the gateways in Via; see route
 	Shadowed []Overlap      // prefixes without effect, after changes on both sides of a partition
@@ -54,7 +55,7 @@ func (n Network) AllPrefixes() []netip.Prefix {
 
 func networkRef(name string) ref { return networkKind.ref([]byte(name)) }
 
-// encode returns words such as "10.99.0.0/24 via=ID probe=10.99.0.5:0 routed".
+// encode returns words such as "10.99.0.0/24 via=ID probe=10.99.0.5:0 nat=10.99.0.250".
 func (n Network) encode() []byte {
 	b := []byte(joinPrefixes(n.Prefixes, " "))
 	for _, via := range n.Via {
@@ -65,6 +66,9 @@ func (n Network) encode() []byte {
 	}
 	if n.Routed {
 		b = append(b, " routed"...)
+	}
+	for _, a := range n.NAT {
+		b = fmt.Append(b, " nat=", a.String())
 	}
 	return b
 }
@@ -82,6 +86,10 @@ func decodeNetwork(name string, value []byte) Network {
 			n.Probe, _ = netip.ParseAddrPort(text)
 		case "routed":
 			n.Routed = true
+		case "nat":
+			if a, err := netip.ParseAddr(text); err == nil && !slices.ContainsFunc(n.NAT, sameVersion(a)) {
+				n.NAT = append(n.NAT, a)
+			}
 		default:
 			if p, err := netip.ParsePrefix(word); err == nil && unfitForNetwork(p) == "" && len(n.Prefixes) < MaxNetworkPrefixes {
 				n.Prefixes = append(n.Prefixes, p)
@@ -92,7 +100,12 @@ func decodeNetwork(name string, value []byte) Network {
 		n.Probe = netip.AddrPort{}
 	}
 	n.Routed = n.Routed && !slices.ContainsFunc(n.Prefixes, IsDefaultRoute)
+	n.NAT = filter(n.NAT, func(a netip.Addr) bool { return n.contains(a) && !n.Routed })
 	return n
+}
+
+func sameVersion(a netip.Addr) func(netip.Addr) bool {
+	return func(b netip.Addr) bool { return a.Is4() == b.Is4() }
 }
 
 // contains reports whether a is a routable address within one of the prefixes.
@@ -335,7 +348,23 @@ func (n Network) check() error {
 			n.Name, fmt.Sprintf("does not contain its probe address %s", n.Probe.Addr()), "choose a host in " + joinPrefixes(n.Prefixes, " or "),
 		}
 	}
-	return checkName(n.Name)
+	return cmp.Or(n.checkNAT(), checkName(n.Name))
+}
+
+func (n Network) checkNAT() error {
+	for i, a := range n.NAT {
+		switch {
+		case n.Routed:
+			return &NetworkError{n.Name, "cannot both be routed and have a NAT address", "use --masquerade, or --nat-address none"}
+		case !n.contains(a):
+			return &NetworkError{
+				n.Name, fmt.Sprintf("does not contain its NAT address %s", a), "choose a free address in " + joinPrefixes(n.Prefixes, " or "),
+			}
+		case slices.ContainsFunc(n.NAT[:i], sameVersion(a)):
+			return &NetworkError{n.Name, "has two NAT addresses of one IP version", "omit " + a.String()}
+		}
+	}
+	return nil
 }
 
 // AddNetwork adds a network. Errors: *ExistsError with the field "network", *NameError, *NetworkError, *LimitError.

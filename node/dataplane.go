@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/netip"
 	"os"
@@ -19,6 +20,7 @@ import (
 
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/loop"
 	"gatemesh/node/network"
 	"gatemesh/node/service"
 	"gatemesh/node/session"
@@ -37,9 +39,10 @@ type dataplane struct {
 	kind   string       // DataplaneTUN or DataplaneUserspace
 	device wgtun.Device // the device opened at startup
 
-	engine   atomic.Pointer[vpn.Gateway] // nil until the run method is called
-	kernel   atomic.Pointer[tun.Kernel]  // the current kernel TUN device; nil: none
-	reported tun.Host                    // the state last passed to onHost
+	engine    atomic.Pointer[vpn.Gateway]   // nil until the run method is called
+	kernel    atomic.Pointer[tun.Kernel]    // the current kernel TUN device; nil: none
+	userspace atomic.Pointer[tun.Userspace] // the current userspace stack; nil: none
+	reported  tun.Host                      // the state last passed to onHost
 }
 
 // openDataplane opens a TUN device if that is configured and permitted, and otherwise the userspace stack.
@@ -74,8 +77,32 @@ func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open userspace stack: %w", err)
 	}
+	d.userspace.Store(dev)
 	return dev, nil
 }
+
+// resetLinger is the time that the engine gets to send the resets of resetConnections.
+const resetLinger = 200 * time.Millisecond
+
+// resetConnections ends the TCP connections of the userspace stack, which cannot outlast the process. The engine must still run,
+// so that the devices get the resets.
+func (d *dataplane) resetConnections(ctx context.Context) {
+	if u := d.userspace.Load(); u != nil && u.ResetConnections() > 0 {
+		_ = loop.Sleep(ctx, resetLinger)
+	}
+}
+
+// cleanAfterReset removes what the data plane has left in the kernel, if this gateway has left its cluster.
+func (n *Node) cleanAfterReset() error {
+	if n.plane.kernel.Load() == nil || n.membership.Outcome() == nil {
+		return nil
+	}
+	return CleanHost(n.cfg.Data, n.log)
+}
+
+// CleanHost removes what the stopped or killed gateway with the given data directory has left in the kernel. It does nothing
+// without the privileges for a TUN device.
+func CleanHost(data string, log *slog.Logger) error { return tun.Clean(data, log) }
 
 // guards implements tun.UserspaceConfig.Guards.
 func (d *dataplane) guards(protocol uint8, src netip.Addr, dst netip.AddrPort) bool {

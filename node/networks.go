@@ -20,6 +20,7 @@ import (
 	"gatemesh/node/session"
 	"gatemesh/node/session/vip"
 	"gatemesh/vpn"
+	"gatemesh/vpn/conntrack"
 	"gatemesh/vpn/tun"
 )
 
@@ -41,7 +42,22 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 			return p.Port, p.Incarnation
 		},
 	})
-	return []func(context.Context) error{runOwners, n.trunks.Run, n.exits.Run, n.uplink.Run, n.paths.Run, n.host.Run}
+	return []func(context.Context) error{runOwners, n.trunks.Run, n.exits.Run, n.uplink.Run, n.paths.Run, n.host.Run, n.natSync.Run}
+}
+
+// newNATSync creates the component that copies NAT mappings. The mesh must not be running yet.
+func (n *Node) newNATSync(peers *mesh.Mesh) *network.NATSync {
+	s := network.NewNATSync(network.NATSyncConfig{Table: n.cfg.mappingTable(), Mesh: peers, Log: n.log})
+	network.KindMappings.Handle(peers, s.OnMappings)
+	return s
+}
+
+// mappingTable returns the kernel's table, unless a test has given the gateway a TUN device of its own.
+func (c *Config) mappingTable() network.MappingTable {
+	if c.TUN != nil {
+		return network.NoMappings{}
+	}
+	return conntrack.Table{}
 }
 
 // reportExit implements [session.Config.Exit]. A fenced gateway keeps the flows for which it is the exit. A fence lasts seconds at
@@ -203,6 +219,23 @@ func (n *Node) onPeerReport(e mesh.Event) {
 	n.exits.OnPeer(e, p.Exit)
 	n.uplink.OnPeer(e, p.Uplink, p.Serving && !p.Draining, p.Full)
 	n.paths.OnPeer(e, p.Paths, p.Serving && !p.Draining, p.Full)
+}
+
+// holdersOf implements [network.ExitsConfig.Holders].
+func (n *Node) holdersOf(a netip.Addr) (holder cluster.GatewayID, next []cluster.GatewayID) {
+	v, _ := n.virtual.Lookup(a)
+	return v.Holder, v.Next
+}
+
+// virtualFitness implements [vip.Config.Fitness]. The holder of a NAT address is the exit for all other gateways, so the holder
+// must reach both the network and those gateways.
+func (n *Node) virtualFitness(a netip.Addr) vip.Fitness {
+	f := n.sessions.Fitness()
+	isNAT, unsuited := n.exits.NATRole(a)
+	if f.Cedes = isNAT && f.Yields; unsuited {
+		f.Priority = min(f.Priority, vip.Leaving)
+	}
+	return f
 }
 
 // validateVirtual checks the virtual addresses and their hook.

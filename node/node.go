@@ -76,6 +76,8 @@ type Node struct {
 	virtual    *vip.Keeper
 	exits      *network.Exits
 	host       *network.Host
+	natSync    *network.NATSync
+	plane      *dataplane
 	trunks     *network.Trunks
 	rules      *network.Rules
 	uplink     *network.Uplink
@@ -117,7 +119,7 @@ func New(cfg Config) (*Node, error) {
 	}
 	n.openHistory()
 	n.pool, n.host = newPoolRouter(n.store, n.log), network.NewHost(n.self, n.store, n.log)
-	n.exits = network.NewExits(network.ExitsConfig{Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Log: n.log})
+	n.exits = network.NewExits(network.ExitsConfig{Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Log: n.log, Holders: n.holdersOf})
 	n.uplink = n.newUplink()
 	n.membership = membership.New(membership.Config{
 		Data: cfg.Data, Dir: n.dir, Identity: n.key, Store: n.store, Listen: cfg.Mesh, Version: cfg.Version,
@@ -135,9 +137,9 @@ func New(cfg Config) (*Node, error) {
 	})
 	n.virtual = vip.New(vip.Config{
 		Self: n.self, Addresses: cfg.Virtual, Hook: cfg.VirtualHook, Open: cfg.Link, Log: n.log,
-		Fitness:       func() vip.Fitness { return n.sessions.Fitness() },
+		Fitness:       n.virtualFitness,
 		ClaimsChanged: func() { n.sessions.OnOwnClaims() },
-		StatusChanged: func() { n.sessions.OnHolders() },
+		StatusChanged: func() { n.sessions.OnHolders(); n.exits.Update() },
 	})
 	n.sessions = session.New(session.Config{
 		Self: n.self, Store: n.store, Virtual: n.virtual, Now: cfg.Now, Log: n.log, Host: hostID(cfg.Host),
@@ -224,6 +226,7 @@ func (n *Node) Run(ctx context.Context) error {
 		case <-n.runCtx.Done():
 			if n.connected.Load() {
 				n.sessions.Shutdown(gctx)
+				n.plane.resetConnections(gctx)
 			}
 		}
 		if n.connected.Load() {
@@ -328,6 +331,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	if err != nil {
 		return err
 	}
+	n.plane = plane
+	n.onClose("host", n.cleanAfterReset) // runs after the engine has closed the data plane
 	gatewayKey, _ := datadir.GatewayKey(n.key)
 	engine, err := vpn.New(vpn.Config{
 		ClusterKeys: keys, GatewayKey: gatewayKey, Port: setup.port, MTU: setup.mtu, Bind: n.cfg.Bind, TUN: plane.device,
@@ -353,7 +358,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	replicas.Attach()
 	n.paths = n.newPaths(engine, plane)
 	n.sessions.Attach(engine, peers)
-	if err := n.exits.Attach(engine.SetNetworks); err != nil {
+	n.natSync = n.newNATSync(peers)
+	if err := n.exits.Attach(engine.SetExits, n.natSync.Set); err != nil {
 		return err
 	}
 	followers := n.followNetworks(engine, peers)
@@ -385,7 +391,7 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	n.service.Start(service.Running{
 		Cluster: joined, Dataplane: plane.kind, Host: plane.host, CheckEcho: plane.checkEcho,
 		Engine: engine, Mesh: peers, Replication: replicas, Rules: n.rules, Uplink: n.uplink, DNS: names, Alerts: n.alerts,
-		CheckPool: n.checkPool, PoolState: n.pool.lastCheck, Exits: n.exits.Describe, CheckRoutes: n.host.Check, MTU: setup.mtu,
+		CheckPool: n.checkPool, PoolState: n.pool.lastCheck, Exits: n.exits.Describe, CheckRoutes: n.host.Check, CheckNAT: n.natSync.Check, MTU: setup.mtu,
 		CheckImport:  func(port uint16, pool cluster.Pool) error { return n.checkImport(port, pool, engine.Port()) },
 		CheckRestart: func() []api.Check { return n.checkRestart(setup) },
 		Admin:        web.describe, CheckAdmin: web.check, Authority: web.authority, CheckDevicePort: tcp.check, Paths: n.paths,

@@ -34,6 +34,8 @@ type flowSuccessor struct {
 
 // dueFlows is the set of peers with flows that are not yet copied to their successor.
 type dueFlows struct {
+	wake chan struct{} // capacity 1; see FlowsChanged
+
 	mu    sync.Mutex // lock order: after peer.mu
 	peers map[*peer]struct{}
 }
@@ -58,6 +60,7 @@ func (d *dueFlows) add(p *peer) {
 		d.peers = map[*peer]struct{}{}
 	}
 	d.peers[p] = struct{}{}
+	wake(d.wake)
 }
 
 // direct sets p's successor. All of p's flows become due if the successor has changed, or if the argument again is true.
@@ -108,6 +111,9 @@ func (d *dueFlows) lost(peers []*peer) {
 	}
 }
 
+// FlowsChanged returns a channel that receives a value when FlowsDue may have become true. It supports only one receiver.
+func (g *Gateway) FlowsChanged() <-chan struct{} { return g.dueFlows.wake }
+
 // FlowsDue reports whether ExportFlows may have flows to send to the given incarnation.
 func (g *Gateway) FlowsDue(to uint64) bool { return len(g.dueFlows.list(to)) > 0 }
 
@@ -115,7 +121,7 @@ func (g *Gateway) FlowsDue(to uint64) bool { return len(g.dueFlows.list(to)) > 0
 // (see [Gateway.Incarnation]). If devices are given, ExportFlows exports their flows and makes that gateway their successor.
 // Otherwise it exports the flows of all devices that were last exported to that gateway.
 //
-// A chunk has at most size bytes; size must be at least 112. Chunks are secret input for ImportFlows, and send must not retain them.
+// A chunk has at most size bytes; size must be at least 149. Chunks are secret input for ImportFlows, and send must not retain them.
 // ExportFlows returns at the first error from send; unsent flows stay due.
 func (g *Gateway) ExportFlows(to uint64, size int, send func(chunk []byte) error, devices ...Key) error {
 	var peers []*peer
@@ -218,8 +224,8 @@ func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flo
 }
 
 // giveTo merges the imported flows into p. The copy is kept until p has keys, because the handshake may fail and the device may
-// stay with its current owner. Called with p.mu held.
-func (m *importedFlows) giveTo(p *peer, now time.Duration) {
+// stay with its current owner. giveTo reports whether there was a copy. Called with p.mu held.
+func (m *importedFlows) giveTo(p *peer, now time.Duration) bool {
 	m.mu.Lock()
 	c := m.byDevice[p.key]
 	if p.current.Load() != nil {
@@ -229,6 +235,7 @@ func (m *importedFlows) giveTo(p *peer, now time.Duration) {
 	if c != nil {
 		p.flows.Adopt(&c.Flows, now)
 	}
+	return c != nil
 }
 
 // expire removes the copies that were not renewed. It returns the time of the next call, or 0 if no copies remain.

@@ -16,8 +16,7 @@ import (
 //	a device that is served here   its session
 //	a device at another gateway    the trunk to that one
 //	a device without a session     nowhere; the sender gets an ICMP error
-//	a network                      the exit of its flow, else the nearest: a trunk, or the TUN
-//	anything else                  the TUN, unless its flow arrived on a trunk
+//	anything else                  the exit of its flow: a trunk, or the TUN; see exitHop
 //
 // The filter runs at the gateway that serves a device, because the device's flows are there. It checks packets both from and to
 // the device.
@@ -37,6 +36,8 @@ const (
 	denied hopKind = iota
 	badSource
 	unreachable
+	exitAway // dropped, because the exit of its flow is expected back
+	exitLost // answered with a TCP reset
 	toTUN
 	toResolver
 	toControl
@@ -60,10 +61,19 @@ func (g *Gateway) deviceHop(dst netip.Addr) hop {
 
 // filtered returns h, or a dropping hop if h leads to a local device and the filter denies the packet.
 func (h hop) filtered(f *policy, p *filter.Packet, now time.Duration) hop {
-	if h.kind == toPeer && !f.Pass(p, filter.ToDevice, &h.peer.flows, now) {
+	if h.kind == toPeer && !f.admits(h.peer, p, filter.ToDevice, now) {
 		return hop{}
 	}
 	return h
+}
+
+// admits reports whether the filter lets a packet pass to a local device, and records the end of a TCP connection.
+func (f *policy) admits(to *peer, p *filter.Packet, d filter.Direction, now time.Duration) bool {
+	passes := f.Pass(p, d, &to.flows, now)
+	if passes && p.Closes() {
+		to.flows.End(p, filter.ToDevice, now)
+	}
+	return passes
 }
 
 // loops reports whether p is addressed to the outer endpoint of h's device. That happens if the device's endpoint is an address that
@@ -105,34 +115,11 @@ func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) ho
 	h := g.deviceHop(p.Dst)
 	switch {
 	case h.kind == unreachable && !forDevice:
-		return g.exitHop(&from.flows, p, now)
+		return g.routes.exits.Load().exitHop(&from.flows, p, now)
 	case f.hairpin:
 		return hop{kind: toTUN}
 	}
 	return h.filtered(f, p, now)
-}
-
-// exitHop returns the next hop towards an address behind gateways. A flow keeps its exit, because only that exit has its NAT
-// mapping.
-func (g *Gateway) exitHop(flows *filter.Flows, p *filter.Packet, now time.Duration) hop {
-	pinned := flows.Exit(p, now)
-	exits, named := g.routes.networks.Lookup(p.Dst).([]exit)
-	var t *trunk
-	switch i := slices.IndexFunc(exits, func(e exit) bool { return e.name == pinned }); {
-	case i >= 0:
-		t = exits[i].trunk
-	case len(exits) > 0:
-		t = exits[0].trunk
-		flows.Pin(p, filter.FromDevice, exits[0].name, now)
-	case named:
-		return hop{kind: unreachable}
-	case pinned != 0:
-		t = g.trunkOf(pinned)
-	}
-	if t == nil {
-		return hop{kind: toTUN}
-	}
-	return hop{kind: toTrunk, trunk: t}
 }
 
 // fromGateway returns the next hop for a packet from a trunk.
@@ -143,10 +130,8 @@ func (g *Gateway) fromGateway(from *trunk, p *filter.Packet, now time.Duration) 
 	f := g.routes.policy.Load()
 	h := g.deviceHop(p.Dst).filtered(f, p, now)
 	switch {
-	case h.kind == toPeer && !f.IsDevice(p.Src) && g.routes.networks.Lookup(p.Src) == nil:
-		// The source is neither a device nor in a network, so no route would lead replies back to the sending gateway. Pin the flow
-		// to this trunk instead. An example of such a source is an inner address, which is the same at all gateways.
-		h.peer.flows.Pin(p, filter.ToDevice, filter.ExitOf(from.id), now)
+	case h.kind == toPeer && !f.IsDevice(p.Src):
+		g.routes.exits.Load().pinToSender(&h.peer.flows, p, from.id, now)
 	case h.trunk == from: // each gateway thinks that the other one serves the device
 		return hop{kind: unreachable}
 	case h.kind != unreachable || f.IsDevice(p.Dst):
@@ -169,7 +154,7 @@ func (g *Gateway) fromHost(p *filter.Packet, now time.Duration) hop {
 		return hop{}
 	case f.hairpin:
 		return h.filtered(f, p, now)
-	case h.kind == toPeer && f.Pass(p, filter.FromNetwork, &h.peer.flows, now):
+	case h.kind == toPeer && f.admits(h.peer, p, filter.FromNetwork, now):
 	case f.IsDevice(p.Src): // a spoofed source would get that device's permissions
 		return hop{kind: badSource}
 	case h.kind == toPeer:
@@ -216,8 +201,11 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 	}
 	switch h, packet := last.hop, m[headerSize:][:n]; {
 	case h.kind == toTUN && p.Src.Is6() && g.refuses(packet), h.kind == unreachable && !g.wanted(packet):
-		r.finishRun(now) // update the endpoint first, so that the error goes to the device's current address
-		g.refuse(from, packet, now)
+		r.finishRun(now)                               // update the endpoint first, so that the error goes to the device's current address
+		g.reply(from, tun.Unreachable(packet, 0), now) // so that the application falls back to IPv4 at once
+	case h.kind == exitLost:
+		r.finishRun(now)
+		g.reply(from, tun.Reset(packet), now)
 	case h.kind == toResolver, h.kind == toControl:
 		r.answer(h.kind, from, packet, now)
 	default:
@@ -387,18 +375,19 @@ func (g *Gateway) refuses(packet []byte) bool {
 	return ok && dev.Refuses(packet)
 }
 
-// refuse sends a device an ICMP unreachable error, so that the application falls back to IPv4 at once. It needs no rate limit:
-// the packet was authenticated, and only its sender gets the error.
-func (g *Gateway) refuse(p *peer, packet []byte, now time.Duration) {
-	if b := tun.Unreachable(packet, 0); b != nil {
-		if m := p.mappings.Load(); m != nil {
-			m.ToLAN(b)
-		}
-		g.stage(p, b, now)
+// reply sends a device the ICMP error or TCP reset for one of its packets, unless the answer is nil. It needs no rate limit: the
+// packet was authenticated, and only its sender gets the answer.
+func (g *Gateway) reply(p *peer, answer []byte, now time.Duration) {
+	if answer == nil {
+		return
 	}
+	if m := p.mappings.Load(); m != nil {
+		m.ToLAN(answer)
+	}
+	g.stage(p, answer, now)
 }
 
-// refuseByTrunk is like refuse, but is used at an exit for a device that another gateway serves.
+// refuseByTrunk sends an ICMP unreachable error from an exit to a device that another gateway serves.
 func (r *receiver) refuseByTrunk(from *trunk, packet []byte, now time.Duration) {
 	if b := tun.Unreachable(packet, 0); b != nil {
 		r.forward(hop{kind: toTrunk, trunk: from}, withRoom(b), len(b), now)

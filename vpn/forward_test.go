@@ -34,7 +34,9 @@ func TestNextHop(t *testing.T) {
 	policy := openPolicy()
 	g.SetFilter(filter.Compile(policy), false)
 	g.SetOwners(Owner{[]netip.Prefix{prefix("10.0.0.3/32"), prefix("10.0.0.4/32")}, far})
-	exits := func(ids ...PartnerID) { g.SetNetworks(self, []Network{{prefix("10.99.0.0/24"), ids}}) }
+	exits := func(ids ...PartnerID) {
+		g.SetExits(Exits{Self: self, Networks: []Network{{Prefix: prefix("10.99.0.0/24"), Exits: ids}}})
+	}
 	by := func(id PartnerID) hop { return hop{kind: toTrunk, trunk: g.trunkTo(id)} }
 	check := func(what string, from any, src, dst string, port byte, want hop) {
 		t.Helper()

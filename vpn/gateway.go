@@ -54,6 +54,7 @@ type Gateway struct {
 	imports            *importedSessions
 	importedFlows      importedFlows
 	dueFlows           dueFlows
+	tickles            tickles
 	unknownIndices     *unknownIndexLimiter
 	handshakes         *handshakeQueue
 	identities         clusterIdentities
@@ -136,6 +137,7 @@ func New(cfg Config) (*Gateway, error) {
 		peers:          make(map[Key]*peer),
 	}
 	g.routes.init()
+	g.dueFlows.wake, g.tickles.wake = make(chan struct{}, 1), make(chan struct{}, 1)
 	var random [8]byte
 	rand.Read(random[:])
 	g.dev.Store(&cfg.TUN)
@@ -200,6 +202,7 @@ func (g *Gateway) Run(ctx context.Context) error {
 	}
 	group.Go(func() error { return g.sendCookies(ctx) })
 	group.Go(func() error { return g.runTimers(ctx) })
+	group.Go(func() error { return g.runTickles(ctx) })
 	group.Go(func() error { return g.notify(ctx) })
 	group.Go(func() error { return g.watchTUN(ctx) })
 	group.Go(func() error { return g.watchBackupPeers(ctx) })

@@ -4,6 +4,7 @@ import (
 	"iter"
 	"time"
 
+	"gatemesh/vpn/filter"
 	"gatemesh/vpn/tun"
 )
 
@@ -142,6 +143,18 @@ func (g *Gateway) Deliver(k Key, packet []byte) bool {
 	}
 	(&transmitter{g: g}).sendRun(p, [][]byte{withRoom(packet)}, []int{len(packet)}, g.now())
 	return true
+}
+
+// DeliverFrom is like Deliver, for a packet from the gateway that has just transferred the device. A connection that the device
+// opened during the transfer leaves at that gateway, so DeliverFrom pins the connection there.
+func (g *Gateway) DeliverFrom(from PartnerID, k Key, packet []byte) bool {
+	var parsed filter.Packet
+	if p := g.peer(k); p != nil && parsed.Parse(packet) > 0 && parsed.SYN && !g.routes.policy.Load().IsDevice(parsed.Src) {
+		if !p.flows.IsPinned(&parsed, filter.ToDevice, g.now()) {
+			g.routes.exits.Load().pinToSender(&p.flows, &parsed, from, g.now())
+		}
+	}
+	return g.Deliver(k, packet)
 }
 
 // Keepalive sends an empty message to the device now, if there are keys. A device always sends to the gateway from which it last

@@ -16,7 +16,7 @@ import (
 type routes struct {
 	policy   atomic.Pointer[policy]
 	owners   prefixTable[trunk] // addresses of devices at other gateways
-	networks prefixmap.Atomic   // the values are of type []exit
+	exits    atomic.Pointer[exitTable]
 	resolver atomic.Pointer[resolver]
 
 	mu sync.Mutex // serializes writers of owners
@@ -27,12 +27,6 @@ type policy struct {
 	hairpin bool // see SetFilter
 }
 
-// exit is a gateway that reaches a network.
-type exit struct {
-	name  filter.Exit
-	trunk *trunk // nil: this gateway
-}
-
 type resolver struct {
 	addresses []netip.Addr
 	query     QueryFunc
@@ -40,6 +34,7 @@ type resolver struct {
 
 func (r *routes) init() {
 	r.policy.Store(&policy{hairpin: true})
+	r.exits.Store(newExitTable(Exits{}, nil))
 	r.resolver.Store(new(resolver))
 }
 
@@ -80,28 +75,6 @@ func (g *Gateway) SetOwners(changes ...Owner) {
 	for prefix, t := range last {
 		r.owners.set(prefix, t)
 	}
-}
-
-// Network is a range of addresses behind gateways.
-type Network struct {
-	Prefix netip.Prefix
-	Exits  []PartnerID // the gateways that can currently reach the network, nearest first; empty if it is unreachable
-}
-
-// SetNetworks replaces all networks. self is this gateway's ID. A new flow takes the nearest exit, and keeps that exit for as
-// long as it is listed. Packets for other addresses go to this gateway's TUN.
-func (g *Gateway) SetNetworks(self PartnerID, networks []Network) {
-	t := prefixmap.New[any]()
-	for _, n := range networks {
-		exits := make([]exit, len(n.Exits))
-		for i, id := range n.Exits {
-			if exits[i].name = filter.ExitOf(id); id != self {
-				exits[i].trunk = g.trunkTo(id)
-			}
-		}
-		t.Insert(n.Prefix, exits)
-	}
-	g.routes.networks.Replace(t)
 }
 
 // QueryFunc receives a device's UDP or TCP packet for port 53 of the resolver. The packet path calls it from several goroutines;

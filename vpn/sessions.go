@@ -182,7 +182,9 @@ func (g *Gateway) assignAddresses(p *peer, changed bool) {
 
 // route routes the device's addresses to p, even if another peer had them. Called with p.mu held.
 func (g *Gateway) route(p *peer) {
-	g.importedFlows.giveTo(p, g.now()) // do this first, because packets may arrive as soon as the route exists
+	if g.importedFlows.giveTo(p, g.now()) { // do this first, because packets may arrive as soon as the route exists
+		wake(g.tickles.wake)
+	}
 	p.routed = true
 	g.allowed.insert(p, p.addresses)
 }

@@ -59,8 +59,7 @@ type trunkTable struct {
 
 // trunkIndex has the trunks of members.
 type trunkIndex struct {
-	byKey  map[Key]*trunk
-	byExit map[filter.Exit]*trunk // only trunks to members that are alive
+	byKey map[Key]*trunk
 }
 
 // openTrunks enables trunks if there is a gateway key, and wraps Config.Lookup so that a gateway's key never matches a device.
@@ -97,9 +96,6 @@ func (t *trunkTable) to(id PartnerID) *trunk {
 	return t.byID[id]
 }
 
-// trunkOf returns the trunk to the live gateway with exit e, or nil. It takes no lock.
-func (g *Gateway) trunkOf(e filter.Exit) *trunk { return g.trunks.index.Load().byExit[e] }
-
 // SetTrunks replaces the set of gateways that have a trunk to this gateway. The keys of all other trunks are erased before it
 // returns. A trunk sends nothing until there is a packet for it. A device with the key of one of these gateways is treated as
 // unknown.
@@ -113,7 +109,7 @@ func (g *Gateway) setTrunks(members []Trunk) (added []Key) {
 	table := &g.trunks
 	table.mu.Lock()
 	defer table.mu.Unlock()
-	old, index := table.index.Load(), &trunkIndex{byKey: map[Key]*trunk{}, byExit: map[filter.Exit]*trunk{}}
+	old, index := table.index.Load(), &trunkIndex{byKey: map[Key]*trunk{}}
 	gone := maps.Clone(table.byID)
 	for _, m := range members {
 		if table.identity == nil || index.byKey[m.Key] != nil || m.Key == table.identity.public {
@@ -124,9 +120,6 @@ func (g *Gateway) setTrunks(members []Trunk) (added []Key) {
 		delete(gone, m.ID)
 		if index.byKey[m.Key] = t; old.byKey[m.Key] == nil {
 			added = append(added, m.Key)
-		}
-		if m.Alive {
-			index.byExit[filter.ExitOf(m.ID)] = t
 		}
 	}
 	table.index.Store(index)
@@ -159,6 +152,9 @@ func (g *Gateway) setMember(t *trunk, m Trunk) {
 		t.nextAttempt.Store(0)
 	}
 	t.member.Store(&trunkMember{m, p})
+	if old.Incarnation != 0 && m.Incarnation != old.Incarnation { // the member's host may have lost its NAT mappings
+		g.ProbeConnections(m.ID)
+	}
 }
 
 func (g *Gateway) endTrunk(t *trunk) {

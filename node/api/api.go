@@ -18,6 +18,8 @@ var (
 	// DrainGateway moves a gateway's devices to other gateways, or undoes a drain. It returns when all movable devices have
 	// moved.
 	DrainGateway = op[Drain, Drained]("POST /v1/drain", admins, "Move a gateway's devices to others", untimed)
+	// ShowConnections asks every connected gateway, and so takes up to 2 s.
+	ShowConnections = op[None, Connections]("GET /v1/gateways/{ref}/connections", staff, "Count the open connections that leave at a gateway")
 )
 
 // These operations manage devices. In a path, {ref} is a device's name, its public key, or a unique prefix of that key.
@@ -211,6 +213,16 @@ type Drained struct {
 	Left  int `json:"left"`  // devices that have not moved yet
 
 	LeftBehind []LeftBehind `json:"left_behind,omitempty"` // the devices counted in Left
+
+	Connections Connections `json:"connections,omitzero"` // those that still leave at the gateway; omitted after an undo
+}
+
+// Connections counts the connections of devices that depend on one gateway, because only that gateway has their NAT mappings.
+// Connections are established TCP connections, and UDP flows other than DNS that were used in the last minute.
+type Connections struct {
+	GatewayID  string   `json:"gateway_id"`
+	Open       int      `json:"open"`
+	Unanswered []string `json:"unanswered"` // gateways that did not answer; their devices' connections are missing from Open
 }
 
 // Device is a device and where it is connected.

@@ -21,17 +21,27 @@ type Overview struct {
 	Status   Status    `json:"status"`
 	Gateways []Gateway `json:"gateways"`
 	// CanLoseOne reports whether the cluster would survive the failure of any one gateway now. That means that every connected
-	// device would keep its connection, its access to networks, and name resolution.
+	// device would keep its tunnel, its access to networks, and name resolution.
 	CanLoseOne bool   `json:"can_lose_one"`
 	Because    string `json:"because"` // completes "You can(not) lose any one gateway, because …"
 	Hint       string `json:"hint"`    // how to make CanLoseOne true
 	Losses     []Loss `json:"losses"`  // one per live gateway; gateways on the same host fail together
-	Moves      []Move `json:"moves"`   // recent migrations that this gateway has seen, newest first
+	// Connections says what that failure would do to the connections inside the tunnels.
+	Connections ConnectionVerdict `json:"connections"`
+	Moves       []Move            `json:"moves"` // recent migrations that this gateway has seen, newest first
 	// Alarms lists three things: the Problems of each live gateway, the gateways that have failed, and the open replication alerts.
 	Alarms    []Alarm    `json:"alarms"`
 	Conflicts int        `json:"conflicts"`
 	Now       LoadSample `json:"now"`
 	Traffic   []Traffic  `json:"traffic"` // each live gateway's share of Now
+}
+
+// ConnectionVerdict says which open connections survive the failure of any one gateway. Connections between devices always do.
+type ConnectionVerdict struct {
+	Survive   bool     `json:"survive"`   // all connections survive, whatever their destination
+	Protected []string `json:"protected"` // the networks whose connections survive
+	Text      string   `json:"text"`
+	Hint      string   `json:"hint"` // the next step that would protect more connections; "" if there is none
 }
 
 // Loss is what would happen if one gateway died now.

@@ -26,6 +26,8 @@ type NewNetwork struct {
 	Via      []string       `json:"via" flag:"via GATEWAYS" help:"gateways that reach the network, separated by commas"`                                                                 // names or IDs
 	Probe    string         `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"host in the network that the gateways check by ping, or by TCP with a port; or none" empty:"none"` // "": none
 	Routed   bool           `json:"routed" flag:"routed" help:"no NAT: the network's hosts see the device's address, and its router needs a return route"`
+
+	NATAddresses []string `json:"nat_addresses,omitempty" flag:"nat-address ADDRESS" repeat:"true" help:"virtual address to translate to, so that connections survive the failure of a gateway; one for each IP version, or none"`
 }
 
 // Network is a named range of addresses behind gateways.
@@ -40,7 +42,7 @@ type Network struct {
 const (
 	ExitHealthy     = "healthy"
 	ExitDraining    = "draining"    // the gateway is draining or starting. It keeps its flows, but new flows use other exits.
-	ExitMasquerades = "masquerades" // no new flows: the network is routed, but a userspace gateway always uses NAT
+	ExitMasquerades = "masquerades" // no new flows: the network is routed or has a NAT address, but a userspace gateway uses its own address
 	ExitUnsure      = "unsure"      // no new flows: its probe result has just changed
 	ExitProbeFails  = "probe fails"
 	ExitUnavailable = "unavailable" // it runs, but carries no packets
@@ -68,6 +70,8 @@ type NetworkChange struct {
 	Via      *[]string       `json:"via,omitempty" flag:"via GATEWAYS" help:"gateways that reach the network, separated by commas"`
 	Probe    *string         `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"host in the network that the gateways check by ping, or by TCP with a port; or none" empty:"none"`
 	Routed   *bool           `json:"routed,omitempty" flag:"routed" help:"no NAT: the network's hosts see the device's address, and its router needs a return route"`
+
+	NATAddresses *[]string `json:"nat_addresses,omitempty" flag:"nat-address ADDRESS" repeat:"true" help:"virtual address to translate to, so that connections survive the failure of a gateway; one for each IP version, or none"`
 }
 
 // These operations control which flows are allowed between devices and networks. A rule's source or destination is a device's

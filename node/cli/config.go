@@ -86,6 +86,8 @@ type networkTable struct {
 	Via      []string       `toml:"via" help:"gateways that reach the network"`
 	Probe    string         `toml:"probe,omitempty" help:"host that the gateways check by ping, or by TCP with a port"`
 	Routed   bool           `toml:"routed,omitempty" help:"do not masquerade the addresses of devices"`
+
+	NATAddresses []string `toml:"nat-addresses,omitempty" help:"virtual addresses to translate to, so that connections survive the failure of a gateway"`
 }
 
 // fileDevice is a device in the TOML file. Expires has type any so that it can also hold a TOML date.

@@ -92,6 +92,9 @@ func networkMode(n api.Network) string {
 	if n.Routed {
 		return "routed"
 	}
+	if len(n.NATAddresses) > 0 {
+		return "translated to " + strings.Join(n.NATAddresses, ",")
+	}
 	return "masqueraded"
 }
 

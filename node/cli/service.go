@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -37,6 +39,11 @@ func serviceCommand() *cli.Command {
 				Flags: serviceFlags(), Action: withoutArgs(serviceInstall),
 			},
 			{Name: "uninstall", Usage: "stop the gateway and remove the service; its data and the program stay", Action: withoutArgs(serviceUninstall)},
+			{
+				Name: "cleanup", Usage: "remove what the stopped gateway has left in the kernel",
+				Description: "A gateway that stops with open connections leaves a small nft table, so that the connections continue after its next\n" +
+					"start. `service uninstall`, `gateway reset` and removing the package clean up, too.", Action: withoutArgs(serviceCleanup),
+			},
 			{
 				Name: "status", Usage: "show the state of the service and of its gateway", Flags: []cli.Flag{jsonFlag},
 				Description: "The exit status is 1 unless the service runs and its gateway answers.", Action: withoutArgs(serviceStatus),
@@ -173,11 +180,25 @@ func serviceUninstall(c *cli.Context) error {
 	if err == nil {
 		err = in.Uninstall(c.Context)
 	}
+	if err == nil {
+		err = serviceCleanup(c)
+	}
 	if err != nil {
 		return err
 	}
 	_, err = fmt.Fprintf(c.App.Writer, "The service and its settings are removed. The program and the data in %s stay.\n", in.Data)
 	return err
+}
+
+func serviceCleanup(c *cli.Context) error {
+	if os.Geteuid() > 0 { // -1 on Windows
+		return api.Hintf("run this with sudo", "this user cannot change the host's firewall")
+	}
+	data, _, err := dataDir(os.Getenv("GATEMESH_DATA"))
+	if err != nil {
+		return err
+	}
+	return node.CleanHost(data, slog.New(slog.NewTextHandler(c.App.ErrWriter, nil)))
 }
 
 func serviceStatus(c *cli.Context) error {

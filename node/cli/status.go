@@ -77,6 +77,11 @@ func statusText(st api.Status, o api.Overview) string {
 		row("failover", "a single gateway failure can cause an outage, because %s", o.Because)
 		row("", "hint: %s", o.Hint)
 	}
+	if c := o.Connections; c.Text != "" {
+		if row("", "%s", c.Text); c.Hint != "" {
+			row("", "hint: %s", c.Hint)
+		}
+	}
 	for _, v := range st.Virtual {
 		row("virtual", "%s", virtualText(v))
 	}

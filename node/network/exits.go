@@ -4,21 +4,15 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"crypto/rand"
 	"encoding/binary"
 	"fmt"
 	"hash/fnv"
 	"log/slog"
 	"maps"
-	"net"
 	"net/netip"
 	"slices"
 	"sync"
 	"time"
-
-	"golang.org/x/net/icmp"
-	"golang.org/x/net/ipv4"
-	"golang.org/x/net/ipv6"
 
 	"gatemesh/cluster"
 	"gatemesh/mesh"
@@ -34,27 +28,30 @@ type ExitsConfig struct {
 	Store *cluster.Store
 	Probe func(context.Context, netip.AddrPort) error // see [Probe]
 	Log   *slog.Logger
+
+	// Holders returns the gateway that holds a virtual address, or zero, and the other live gateways that can hold the address, in
+	// the order of takeover. It must not block.
+	Holders func(netip.Addr) (holder cluster.GatewayID, next []cluster.GatewayID)
 }
 
-// Exits probes the networks that this gateway offers, and sets the engine's exit gateways for each network.
+// Exits probes the networks that this gateway offers. It tells the engine the exits of each network, and which gateways still carry
+// the flows that are pinned to them.
 type Exits struct {
 	cfg     ExitsConfig
 	changed chan struct{} // capacity 1: the store has changed
-	set     func(vpn.PartnerID, []vpn.Network)
+	waiting chan struct{} // capacity 1: nextLoss has changed
+	set     func(vpn.Exits)
+	setNAT  func([]NATAddress)
+	started time.Time
 
 	mu       sync.Mutex // guards the fields below, and serializes calls of set
 	networks []cluster.Network
 	gateways map[cluster.GatewayID]cluster.Gateway
-	peers    map[cluster.GatewayID]exitPeer // live peers only
+	peers    map[cluster.GatewayID]exitPeer // includes this gateway
 	probes   map[string]*probe              // by network
 	fitness  Fitness
-	cutOff   bool       // see Heartbeat
-	report   exitReport // replaced, never modified
-}
-
-type exitPeer struct {
-	report exitReport
-	rtt    time.Duration // see steadyRTT
+	cutOff   bool      // see Heartbeat
+	nextLoss time.Time // when the next gateway that is away counts as lost; zero: none is away
 }
 
 // probe is the probe of one network at this gateway.
@@ -68,15 +65,15 @@ type probe struct {
 // NewExits returns an Exits, which is idle until Attach is called.
 func NewExits(cfg ExitsConfig) *Exits {
 	return &Exits{
-		cfg: cfg, changed: make(chan struct{}, 1), fitness: Reluctant,
+		cfg: cfg, changed: make(chan struct{}, 1), waiting: make(chan struct{}, 1), started: time.Now(), fitness: Reluctant,
 		peers: map[cluster.GatewayID]exitPeer{}, probes: map[string]*probe{},
 	}
 }
 
-// Attach installs the initial routes by calling set, which is [vpn.Gateway.SetNetworks]. Call it before the engine and the mesh
-// run.
-func (x *Exits) Attach(set func(vpn.PartnerID, []vpn.Network)) error {
-	x.set = set
+// Attach installs the initial routes by calling set, which is [vpn.Gateway.SetExits]. setNAT is [NATSync.Set]. Call Attach before
+// the engine and the mesh run.
+func (x *Exits) Attach(set func(vpn.Exits), setNAT func([]NATAddress)) error {
+	x.set, x.setNAT = set, setNAT
 	loop.Follow(x.cfg.Store.Subscribe, changesNetworks, x.changed)
 	return x.read()
 }
@@ -100,14 +97,30 @@ func (x *Exits) Run(ctx context.Context) error {
 				probes.Go(func() { x.probeLoop(running, name, p) })
 			}
 		}
-		x.mu.Unlock()
-		if !loop.Wait(ctx, x.changed, nil) {
-			return nil
+		var loss <-chan time.Time
+		if !x.nextLoss.IsZero() {
+			loss = time.After(time.Until(x.nextLoss))
 		}
-		if err := x.read(); err != nil && ctx.Err() == nil {
-			x.cfg.Log.Error("follow networks", "err", err)
+		x.mu.Unlock()
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-x.waiting:
+		case <-loss:
+			x.Update()
+		case <-x.changed:
+			if err := x.read(); err != nil && ctx.Err() == nil {
+				x.cfg.Log.Error("follow networks", "err", err)
+			}
 		}
 	}
+}
+
+// Update recomputes the engine's exits. Call it when the result of ExitsConfig.Holders has changed.
+func (x *Exits) Update() {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.publish()
 }
 
 func (x *Exits) read() error {
@@ -181,7 +194,7 @@ func (x *Exits) Heartbeat(f Fitness, cutOff bool) []byte {
 		x.fitness, x.cutOff = f, cutOff
 		x.publish()
 	}
-	return x.report
+	return x.peers[x.cfg.Self].report
 }
 
 // OnPeer handles a mesh event. For a heartbeat, report is the result of the peer's Heartbeat; OnPeer retains it.
@@ -189,56 +202,134 @@ func (x *Exits) OnPeer(e mesh.Event, report []byte) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	id := cluster.GatewayID(e.Member.ID)
-	was := x.peers[id]
-	var is exitPeer
+	was := x.peer(id)
+	is := was
 	switch e.Kind {
 	case mesh.Heartbeat:
-		is = exitPeer{report, steadyRTT(was.rtt, e.Member.RTT)}
-		x.peers[id] = is
-	case mesh.Down, mesh.Left:
-		delete(x.peers, id)
+		is = was.reporting(report, time.Now())
+		is.rtt = steadyRTT(was.rtt, e.Member.RTT)
+	case mesh.Down:
+		is = was.down(e.Member.Exited, CanRoute(x.gateways[id]), time.Now())
+	case mesh.Left:
+		is = exitPeer{}
 	default:
 		return
 	}
-	if !bytes.Equal(is.report, was.report) || len(is.report) > 0 && is.rtt != was.rtt {
+	x.peers[id] = is
+	if e.Kind != mesh.Heartbeat || !bytes.Equal(is.report, was.report) || (is.rtt != was.rtt && x.offersNetwork(id)) {
 		x.publish()
 	}
 }
 
-// publish recomputes this gateway's report and the engine's routes. The caller holds x.mu.
+// peer returns what is known about a gateway. A gateway that has not been heard since this process started may be restarting
+// too. The caller holds x.mu.
+func (x *Exits) peer(id cluster.GatewayID) exitPeer {
+	if p, ok := x.peers[id]; ok {
+		return p
+	}
+	return exitPeer{lostAt: x.started.Add(restartWait)}
+}
+
+func (x *Exits) offersNetwork(id cluster.GatewayID) bool {
+	return slices.ContainsFunc(x.networks, func(n cluster.Network) bool { return slices.Contains(n.Via, id) })
+}
+
+// publish recomputes this gateway's report and the engine's exits. The caller holds x.mu.
 func (x *Exits) publish() {
-	x.report = nil
-	if slices.ContainsFunc(x.networks, func(n cluster.Network) bool { return slices.Contains(n.Via, x.cfg.Self) }) {
-		x.report = exitReport{byte(x.fitness)}
-		for _, n := range x.networks {
-			if x.cutOff && slices.Contains(n.Via, x.cfg.Self) {
-				x.report = x.report.with(n.Name, unreached)
-			} else if p := x.probes[n.Name]; p != nil {
-				x.report = x.report.with(n.Name, p.history.reachability)
-			}
+	now := time.Now()
+	x.peers[x.cfg.Self] = x.peer(x.cfg.Self).reporting(x.ownReport(), now)
+	exits := vpn.Exits{Self: x.cfg.Self, Gateways: map[vpn.PartnerID]vpn.ExitState{}}
+	var nextLoss time.Time
+	for id, g := range x.gateways {
+		p := x.peer(id)
+		exits.Gateways[id], exits.NoNAT = p.state(now), append(exits.NoNAT, g.NoNAT...)
+		if p.state(now) == vpn.ExitAway && (nextLoss.IsZero() || p.lostAt.Before(nextLoss)) {
+			nextLoss = p.lostAt
 		}
 	}
-	var routes []vpn.Network
 	for _, n := range x.networks {
-		routes = append(routes, routesOf(n.Routes, orderExits(x.candidates(n)))...)
+		exits.Networks = append(exits.Networks, routesOf(n, orderExits(x.candidates(n)), x.holders(n))...)
 	}
-	x.set(vpn.PartnerID(x.cfg.Self), routes)
+	x.setNAT(x.ownNATAddresses())
+	x.set(exits)
+	if !nextLoss.Equal(x.nextLoss) {
+		x.nextLoss = nextLoss
+		loop.Wake(x.waiting)
+	}
+}
+
+// ownReport returns this gateway's heartbeat payload. The caller holds x.mu.
+func (x *Exits) ownReport() exitReport {
+	report := exitReport{byte(x.fitness)}
+	if x.cutOff {
+		report[0] |= cutOffBit
+	}
+	for _, n := range x.networks {
+		if x.cutOff && slices.Contains(n.Via, x.cfg.Self) {
+			report = report.with(n.Name, unreached)
+		} else if p := x.probes[n.Name]; p != nil {
+			report = report.with(n.Name, p.history.reachability)
+		}
+	}
+	return report
+}
+
+// ownNATAddresses returns the NAT addresses that this gateway can hold and translate to. The caller holds x.mu.
+func (x *Exits) ownNATAddresses() (all []NATAddress) {
+	own := x.gateways[x.cfg.Self]
+	for _, a := range own.Virtual {
+		if !CanRoute(own) || !slices.ContainsFunc(x.networks, func(n cluster.Network) bool { return slices.Contains(n.NAT, a) }) {
+			continue
+		}
+		holder, next := x.cfg.Holders(a)
+		peers := slices.DeleteFunc(append([]cluster.GatewayID{holder}, next...), func(id cluster.GatewayID) bool {
+			return id == x.cfg.Self || id.IsZero() || !CanRoute(x.gateways[id])
+		})
+		all = append(all, NATAddress{Address: a, Holds: holder == x.cfg.Self, Peers: peers})
+	}
+	return all
+}
+
+// holders returns the gateways that hold or can hold each NAT address of a network, best first. It omits an address that none of the
+// network's gateways has as a virtual address any more, so that those gateways masquerade instead. The caller holds x.mu.
+func (x *Exits) holders(n cluster.Network) map[netip.Addr][]cluster.GatewayID {
+	all := map[netip.Addr][]cluster.GatewayID{}
+	for _, a := range n.NAT {
+		if slices.ContainsFunc(n.Via, func(id cluster.GatewayID) bool { return slices.Contains(x.gateways[id].Virtual, a) }) {
+			holder, next := x.cfg.Holders(a)
+			all[a] = slices.DeleteFunc(append([]cluster.GatewayID{holder}, next...), cluster.GatewayID.IsZero)
+		}
+	}
+	return all
+}
+
+// NATRole reports whether an address is the NAT address of a network, and whether another gateway should hold the address. That
+// is so if this gateway is no longer among the network's exits, as after a failed probe, or if it cannot translate to the address.
+func (x *Exits) NATRole(a netip.Addr) (isNAT, unsuited bool) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for _, n := range x.networks {
+		if slices.Contains(n.NAT, a) {
+			suited := func(c candidate) bool { return c.node == x.cfg.Self && !c.masquerades }
+			isNAT, unsuited = true, unsuited || !slices.ContainsFunc(orderExits(x.candidates(n)), suited)
+		}
+	}
+	return isNAT, unsuited
 }
 
 // candidates returns the gateways of a network, in the order of Via. The caller holds x.mu.
 func (x *Exits) candidates(n cluster.Network) []candidate {
 	all := make([]candidate, len(n.Via))
 	for i, id := range n.Via {
-		g, distance := x.gateways[id], 2
-		peer, alive := x.peers[id]
+		g, peer, distance := x.gateways[id], x.peers[id], 2
 		if id == x.cfg.Self {
-			peer, alive, distance = exitPeer{report: x.report}, true, 0
+			distance = 0
 		} else if g.Site != "" && g.Site == x.gateways[x.cfg.Self].Site {
 			distance = 1
 		}
 		all[i] = candidate{
-			node: id, alive: alive, fitness: peer.report.fitness(), reachability: peer.report.reachability(n.Name),
-			distance: distance, rtt: peer.rtt, mesh: g.Mesh, masquerades: n.Routed && !CanRoute(g),
+			node: id, alive: peer.alive, fitness: peer.report.fitness(), reachability: peer.report.reachability(n.Name),
+			distance: distance, rtt: peer.rtt, mesh: g.Mesh, masquerades: (n.Routed || len(n.NAT) > 0) && !CanRoute(g),
 		}
 	}
 	return all
@@ -254,6 +345,9 @@ func (x *Exits) Describe(n cluster.Network) []api.Exit {
 	defer x.mu.Unlock()
 	all := x.candidates(n)
 	exits, out := orderExits(all), make([]api.Exit, len(all))
+	if len(n.NAT) > 0 {
+		exits = inOrderOf(x.holders(n)[n.NAT[0]], exits)
+	}
 	for i, c := range all {
 		out[i] = api.Exit{
 			ID: c.node.String(), Health: c.health(),
@@ -266,6 +360,13 @@ func (x *Exits) Describe(n cluster.Network) []api.Exit {
 	return out
 }
 
+// inOrderOf moves the exits that are in the list of gateways to the front, in the order of that list.
+func inOrderOf(gateways []cluster.GatewayID, exits []candidate) []candidate {
+	rank := func(c candidate) uint { return uint(slices.Index(gateways, c.node)) } // -1 is last
+	sorting.Stable(exits, func(a, b candidate) int { return cmp.Compare(rank(a), rank(b)) })
+	return exits
+}
+
 // candidate is a gateway that offers a network, as this gateway sees it.
 type candidate struct {
 	node         cluster.GatewayID
@@ -276,7 +377,7 @@ type candidate struct {
 	rtt          time.Duration
 	mesh         []netip.AddrPort
 
-	masquerades bool // the network is routed, but the gateway now runs in userspace and so masquerades
+	masquerades bool // the network is routed or has a NAT address, but the gateway now runs in userspace and so masquerades
 }
 
 // orderExits returns the candidates that may carry flows, best first. A candidate whose probe fails is dropped only if another
@@ -324,13 +425,29 @@ func (c candidate) health() string {
 // routesOf returns the engine's routes to a network. If exit A has its own address in the network, that address is routed only to A.
 // If a packet for that address went through exit B, A would receive the packet from the LAN but send the reply into the tunnel.
 // rp_filter forbids such asymmetric routes.
-func routesOf(prefixes []netip.Prefix, exits []candidate) (routes []vpn.Network) {
+//
+// The holders map has the gateways that can use each NAT address of the network, best first. Those gateways replace the exits for
+// the address's IP version.
+func routesOf(n cluster.Network, exits []candidate, holders map[netip.Addr][]cluster.GatewayID) (routes []vpn.Network) {
+	mode := vpn.Masqueraded
+	if n.Routed {
+		mode = vpn.Routed
+	}
 	ids := make([]vpn.PartnerID, len(exits))
 	for i, e := range exits {
 		ids[i] = vpn.PartnerID(e.node)
 	}
-	for _, p := range prefixes {
-		routes = append(routes, vpn.Network{Prefix: p, Exits: ids})
+	for _, p := range n.Routes {
+		route := vpn.Network{Prefix: p, Exits: ids, Mode: mode}
+		for address, gateways := range holders {
+			if address.Is4() == p.Addr().Is4() {
+				route.Exits, route.Mode = nil, vpn.SharedNAT
+				for _, id := range gateways {
+					route.Exits = append(route.Exits, id)
+				}
+			}
+		}
+		routes = append(routes, route)
 		for i, e := range exits {
 			for _, at := range e.mesh {
 				if a := at.Addr(); p.Contains(a) && !p.IsSingleIP() {
@@ -360,15 +477,18 @@ const (
 	Fit
 )
 
-// exitReport is the heartbeat payload of a gateway that offers networks. An empty report means that the gateway is not an exit.
+// exitReport is a gateway's heartbeat payload. An empty report means that the gateway is not an exit.
 //
-//	fitness    1 byte
+//	fitness    1 byte, with the bit cutOffBit
 //	then for each network whose probe is not answered:
 //	hash       4 bytes, of the network's name
 //	reach      1 byte
 type exitReport []byte
 
-const reportEntry = 5 // bytes
+const (
+	reportEntry = 5    // bytes
+	cutOffBit   = 0x80 // see Exits.Heartbeat
+)
 
 func nameHash(name string) uint32 {
 	h := fnv.New32a()
@@ -389,8 +509,10 @@ func (r exitReport) fitness() Fitness {
 	if len(r)%reportEntry != 1 || len(r) > 1+cluster.MaxNamedNetworks*reportEntry {
 		return Unfit
 	}
-	return min(Fitness(r[0]), Fit)
+	return min(Fitness(r[0]&^cutOffBit), Fit)
 }
+
+func (r exitReport) cutOff() bool { return len(r) > 0 && r[0]&cutOffBit != 0 }
 
 func (r exitReport) reachability(name string) reachability {
 	if r.fitness() == Unfit {
@@ -405,110 +527,55 @@ func (r exitReport) reachability(name string) reachability {
 	return reached
 }
 
+// How long the flows that are pinned to a gateway wait for it. Waiting saves the connections if the gateway returns, and delays
+// their reset if it does not.
 const (
-	probeInterval = time.Second // also the probe timeout
-
-	// Numbers of consecutive probe results that change the reachability:
-	missesToDoubt  = 2
-	missesToFail   = 4
-	answersToTrust = 3
+	restartWait = 15 * time.Second // the process has exited but its host responds, so the kernel still has the NAT mappings
+	silenceWait = 3 * time.Second  // the gateway may be frozen or powered off
 )
 
-// reachability is the result of a gateway's probes of a network. The intermediate state, doubtful, keeps flows from moving when the
-// probe target itself dies or returns. Gateways probe at different moments, so they do not notice such a change together. But all of
-// them become doubtful before the first one completes the transition.
-//
-//	          missesToDoubt             missesToFail
-//	reached ───────────────► doubtful ──────────────► unreached
-//	        ◄───────────────          ◄──────────────
-//	          answersToTrust             one answer
-type reachability uint8
-
-const (
-	reached  reachability = iota // also the state of a network that has no probe
-	doubtful                     // also the state before the first probe
-	unreached
-)
-
-// probeHistory derives the reachability of a network from probe results. It uses no clock.
-type probeHistory struct {
-	reachability    reachability
-	answers, misses int // numbers of consecutive answers and misses
+// exitPeer is what this gateway knows about a gateway as an exit. The zero value is a lost gateway. Its methods read no clock.
+type exitPeer struct {
+	alive  bool
+	report exitReport    // replaced, never modified; empty unless alive
+	rtt    time.Duration // see steadyRTT
+	lostAt time.Time     // while the gateway carries no flows: when they are given up
 }
 
-// newProbeHistory returns a history in which a single answer marks the network as reachable.
-func newProbeHistory() probeHistory {
-	return probeHistory{reachability: doubtful, answers: answersToTrust - 1}
-}
+// carries reports whether the gateway forwards the flows that are pinned to it.
+func (p exitPeer) carries() bool { return p.report.fitness() != Unfit && !p.report.cutOff() }
 
-func (h probeHistory) after(answered bool) probeHistory {
-	if answered {
-		h = probeHistory{reachability: min(h.reachability, doubtful), answers: min(h.answers+1, answersToTrust)}
-	} else {
-		h = probeHistory{reachability: h.reachability, misses: min(h.misses+1, missesToFail)}
-	}
+func (p exitPeer) state(now time.Time) vpn.ExitState {
 	switch {
-	case h.answers == answersToTrust:
-		h.reachability = reached
-	case h.misses == missesToFail:
-		h.reachability = unreached
-	case h.misses >= missesToDoubt:
-		h.reachability = max(h.reachability, doubtful)
+	case p.carries():
+		return vpn.ExitUp
+	case now.Before(p.lostAt):
+		return vpn.ExitAway
 	}
-	return h
+	return vpn.ExitLost
 }
 
-// Probe returns nil if the target accepts a TCP connection before ctx ends. For port 0 it sends an ICMP echo request instead.
-func Probe(ctx context.Context, to netip.AddrPort) error {
-	if to.Port() == 0 {
-		return ping(ctx, to.Addr())
+// reporting returns p after a heartbeat. The flows of a gateway that is cut off do not wait, because its probe has already failed
+// for seconds.
+func (p exitPeer) reporting(r exitReport, now time.Time) exitPeer {
+	switch {
+	case r.cutOff():
+		p.lostAt = now
+	case p.carries():
+		p.lostAt = now.Add(silenceWait)
 	}
-	c, err := new(net.Dialer).DialContext(ctx, "tcp", to.String())
-	if err != nil {
-		return err
-	}
-	return c.Close()
+	p.alive, p.report = true, r
+	return p
 }
 
-func ping(ctx context.Context, to netip.Addr) error {
-	c, addr, err := listenICMP(to)
-	if err != nil {
-		return fmt.Errorf("the gateway's user is not permitted to ping; probe a TCP port instead: %w", err)
+// down returns p after the gateway was declared down. exited is [mesh.Member.Exited]. inKernel is false if the gateway's process
+// holds its NAT mappings.
+func (p exitPeer) down(exited, inKernel bool, now time.Time) exitPeer {
+	switch {
+	case p.state(now) == vpn.ExitLost, exited && !inKernel:
+		return exitPeer{}
+	case exited:
+		return exitPeer{lostAt: now.Add(restartWait)}
 	}
-	defer c.Close()
-	defer context.AfterFunc(ctx, func() { c.Close() })()
-	var request, reply icmp.Type = ipv4.ICMPTypeEcho, ipv4.ICMPTypeEchoReply
-	if to.Is6() {
-		request, reply = ipv6.ICMPTypeEchoRequest, ipv6.ICMPTypeEchoReply
-	}
-	nonce := []byte(rand.Text()) // the kernel may choose the identifier
-	b, err := (&icmp.Message{Type: request, Body: &icmp.Echo{ID: 1, Seq: 1, Data: nonce}}).Marshal(nil)
-	if err == nil {
-		_, err = c.WriteTo(b, addr)
-	}
-	for b = make([]byte, 256); err == nil; {
-		var n int
-		n, _, err = c.ReadFrom(b)
-		if m, bad := icmp.ParseMessage(reply.Protocol(), b[:n]); bad == nil && m.Type == reply && bytes.HasSuffix(b[:n], nonce) {
-			return nil
-		}
-	}
-	if ctx.Err() != nil {
-		return fmt.Errorf("%s does not answer ICMP echo", to)
-	}
-	return err
-}
-
-// listenICMP opens an unprivileged ICMP socket (macOS; Linux within ping_group_range), or else a raw socket. It also returns the
-// destination as the address type that the socket expects.
-func listenICMP(to netip.Addr) (*icmp.PacketConn, net.Addr, error) {
-	datagram, raw, local := "udp4", "ip4:icmp", "0.0.0.0"
-	if to.Is6() {
-		datagram, raw, local = "udp6", "ip6:ipv6-icmp", "::"
-	}
-	if c, err := icmp.ListenPacket(datagram, local); err == nil {
-		return c, &net.UDPAddr{IP: to.AsSlice()}, nil
-	}
-	c, err := icmp.ListenPacket(raw, local)
-	return c, &net.IPAddr{IP: to.AsSlice()}, err
+	return exitPeer{lostAt: now.Add(silenceWait)}
 }

@@ -36,7 +36,7 @@ func TestOrderExits(t *testing.T) {
 
 func TestExitsOwnAddress(t *testing.T) {
 	mesh := []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:7946"), netip.MustParseAddrPort("10.99.0.2:7946")}
-	routes := routesOf([]netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, []candidate{{}, {node: cluster.GatewayID{2}, mesh: mesh}})
+	routes := routesOf(cluster.Network{Routes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}}, []candidate{{}, {node: cluster.GatewayID{2}, mesh: mesh}}, nil)
 	if len(routes) != 2 || routes[1].Prefix.String() != "10.99.0.2/32" || len(routes[1].Exits) != 1 || routes[1].Exits[0][0] != 2 {
 		t.Error(routes)
 	}

@@ -116,7 +116,7 @@ func (h *Host) replan(starting bool) (hostPlan, error) {
 	}
 	plan := planBranches(branches, use, h.plan)
 	plan.addRouted(networks, h.self, len(own.Virtual) > 0)
-	plan.NoNAT = own.NoNAT
+	plan.NoNAT, plan.NATAddresses = own.NoNAT, natAddresses(networks, own)
 	return plan, cmp.Or(err1, err2, err3)
 }
 
@@ -199,6 +199,18 @@ func (p *hostPlan) addRouted(networks []cluster.Network, self cluster.GatewayID,
 			p.RoutedByOthers = append(p.RoutedByOthers, n.Routes...)
 		}
 	}
+}
+
+// natAddresses returns the NAT addresses of the networks that a gateway can hold.
+func natAddresses(networks []cluster.Network, g cluster.Gateway) (all []tun.NATAddress) {
+	for _, n := range networks {
+		for _, a := range n.NAT {
+			if slices.Contains(g.Virtual, a) {
+				all = append(all, tun.NATAddress{Address: a, To: n.Routes})
+			}
+		}
+	}
+	return all
 }
 
 func (p *hostPlan) keep(c clash) {

@@ -356,9 +356,7 @@ func (in infrastructure) resolverNeeds() (all []need) {
 // providersOf returns the live gateways that address a depends on. These are the gateways whose host has the address, or else
 // the exits of the network that contains it. The second result is false if neither case applies.
 func (in infrastructure) providersOf(a netip.Addr) (nodes []cluster.GatewayID, depends bool) {
-	has := func(g fileGateway) bool {
-		return slices.Contains(g.Further, a) || slices.ContainsFunc(g.Mesh, func(m netip.AddrPort) bool { return m.Addr() == a })
-	}
+	has := func(g fileGateway) bool { return hasAddress(g.Gateway, a) }
 	if !a.IsLoopback() && slices.ContainsFunc(in.gateways, has) {
 		return in.living(has), true
 	}
@@ -396,7 +394,7 @@ func (in infrastructure) virtualNeeds() (all []need) {
 		}
 	}
 	for _, v := range in.virtual {
-		providers[v.Addr] = slices.DeleteFunc(append(slices.Clone(v.Next), v.Holder), cluster.GatewayID.IsZero)
+		providers[v.Addr] = in.holdersOf(v.Addr)
 	}
 	for _, a := range sorting.Sorted(maps.Keys(providers), netip.Addr.Compare) {
 		all = append(all, need{

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
@@ -111,7 +112,7 @@ func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) 
 				continue
 			}
 		}
-		if err := checkRouted(n, gateways); err != nil {
+		if err := checkModes(n, gateways); err != nil {
 			return plan, err
 		}
 		plan.Put, plan.changes = append(plan.Put, n), append(plan.changes, c)
@@ -159,6 +160,7 @@ func changedFields(was, is api.NewNetwork) (fields []string) {
 	field("via", was.Via, is.Via)
 	field("probe", was.Probe, is.Probe)
 	field("routed", was.Routed, is.Routed)
+	field("nat-addresses", strings.Join(was.NATAddresses, ","), strings.Join(is.NATAddresses, ","))
 	return fields
 }
 

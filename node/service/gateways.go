@@ -396,7 +396,9 @@ func (s *Service) drainSelf(ctx context.Context, undo bool) (api.Drained, error)
 		return api.Drained{}, err
 	}
 	audit("drain")
-	return s.sessions.Drain(ctx), nil
+	drained := s.sessions.Drain(ctx)
+	drained.Connections = s.countConnections(ctx, connectionQuery{Exit: s.self, Probe: true})
+	return drained, nil
 }
 
 func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, undo bool) (api.Drained, error) {

@@ -10,7 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/network"
+	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 	"gatemesh/vpn/tun"
 )
@@ -37,7 +37,7 @@ func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Netw
 		return api.Network{}, err
 	}
 	n, err := parseNetwork(want, gateways)
-	if err = cmp.Or(err, checkRouted(n, gateways)); err == nil {
+	if err = cmp.Or(err, checkModes(n, gateways)); err == nil {
 		err = s.changingNetworks(ctx, cluster.NetworkEdits{Put: []cluster.Network{n}}, func() error { return s.store.AddNetwork(ctx, n) })
 	}
 	if err != nil {
@@ -57,10 +57,11 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 		want := definitionOf(*n, gateways)
 		want.Prefixes, want.Via = *cmp.Or(c.Prefixes, &want.Prefixes), *cmp.Or(c.Via, &want.Via)
 		want.Probe, want.Routed = *cmp.Or(c.Probe, &want.Probe), *cmp.Or(c.Routed, &want.Routed)
-		if *n, err = parseNetwork(want, gateways); err != nil || c.Via == nil && c.Routed == nil {
+		want.NATAddresses = *cmp.Or(c.NATAddresses, &want.NATAddresses)
+		if *n, err = parseNetwork(want, gateways); err != nil || (c.Via == nil && c.Routed == nil && c.NATAddresses == nil) {
 			return err
 		}
-		return checkRouted(*n, gateways)
+		return checkModes(*n, gateways)
 	}
 	var edits cluster.NetworkEdits
 	if c.Prefixes != nil {
@@ -103,6 +104,17 @@ func parseNetwork(want api.NewNetwork, gateways []cluster.Gateway) (cluster.Netw
 			n.Via = append(n.Via, g.Node)
 		}
 	}
+	for _, text := range want.NATAddresses {
+		a, err := netip.ParseAddr(text)
+		switch {
+		case text == "none" && len(want.NATAddresses) == 1:
+		case err != nil || a.Zone() != "":
+			return n, api.Errorf(api.Invalid, "write it like 10.99.0.250, without a prefix length", "%.60q is not a NAT address", text)
+		default:
+			n.NAT = append(n.NAT, a)
+		}
+	}
+	sorting.Sort(n.NAT, netip.Addr.Compare)
 	probe, err := parseProbe(want.Probe)
 	n.Probe = probe
 	return n, err
@@ -118,6 +130,9 @@ func definitionOf(n cluster.Network, gateways []cluster.Gateway) api.NewNetwork 
 		}
 		out.Via = append(out.Via, ref)
 	}
+	for _, a := range n.NAT {
+		out.NATAddresses = append(out.NATAddresses, a.String())
+	}
 	out.Probe = cluster.ProbeText(n.Probe)
 	return out
 }
@@ -128,16 +143,6 @@ func gatewayOf(id cluster.GatewayID, gateways []cluster.Gateway) cluster.Gateway
 		return gateways[i]
 	}
 	return cluster.Gateway{}
-}
-
-func checkRouted(n cluster.Network, gateways []cluster.Gateway) error {
-	for _, id := range n.Via {
-		if g := gatewayOf(id, gateways); n.Routed && !network.CanRoute(g) {
-			return api.Errorf(api.Invalid, "use --masquerade, or start that gateway as root with --dataplane tun",
-				"network %q cannot be routed via gateway %s, which runs in userspace and can only masquerade", n.Name, g.Name)
-		}
-	}
-	return nil
 }
 
 func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
@@ -158,7 +163,7 @@ func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
 		for j := range d.Exits {
 			d.Exits[j].Gateway = d.Via[j]
 		}
-		d.Problems = networkProblems(n, d.Exits, ipv6Default)
+		d.Problems = append(networkProblems(n, d.Exits, ipv6Default), natProblems(n, gateways)...)
 		all[i] = d
 	}
 	return all, cmp.Or(err1, err2)
@@ -227,8 +232,26 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 			add(api.Warn, "check the path from that gateway to "+n.Probe.Addr().String(),
 				"does not answer the probe of gateway %s, so that gateway is not used", e.Gateway)
 		case e.Health == api.ExitMasquerades:
+			mode := "has a NAT address"
+			if n.Routed {
+				mode = "is routed"
+			}
 			add(api.Warn, "start that gateway as root with --dataplane tun, or remove it from the network with "+set+" --via`",
-				"is routed, but gateway %s runs in userspace and would masquerade", e.Gateway)
+				"%s, but gateway %s runs in userspace and would masquerade", mode, e.Gateway)
+		}
+	}
+	return all
+}
+
+// natProblems reports the gateways of a network that have been started without the virtual address that is its NAT address.
+func natProblems(n cluster.Network, gateways []cluster.Gateway) (all []api.Check) {
+	for _, a := range n.NAT {
+		if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
+			all = append(all, api.Check{
+				Name: "networks", Result: api.Warn,
+				Text: fmt.Sprintf("network %q has the NAT address %s, which is not a virtual address of %s", n.Name, a, listed(lacking)),
+				Hint: fmt.Sprintf("restart %s with that --virtual-address, or run `gatemesh network set %s --nat-address none`", listed(lacking), n.Name),
+			})
 		}
 	}
 	return all
@@ -248,7 +271,7 @@ func (s *Service) checkNetworks(r *Running) []api.Check {
 		all = append(all, api.Check{Name: "networks", Result: api.OK, Text: "every network has a working gateway"})
 	}
 	host, _ := r.Host()
-	return slices.Concat(all, r.CheckRoutes(), checkStateful(host), checkBypass(host))
+	return slices.Concat(all, r.CheckRoutes(), r.CheckNAT(), checkStateful(host), checkBypass(host))
 }
 
 // checkNetworkConflicts reports networks that were changed on both sides of a partition. It scans all device names.

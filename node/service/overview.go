@@ -46,13 +46,15 @@ func (s *Service) newOverview(ctx context.Context, r *Running, living []session.
 		return o, err
 	}
 	name := func(n cluster.GatewayID) string { return gatewayName(n, names) }
-	defect := func(n cluster.GatewayID) (c api.Check) {
+	problemsOf := func(n cluster.GatewayID) []api.Check {
 		if answer := problems[n.String()]; answer != nil {
-			c = defectOf(answer())
+			return answer()
 		}
-		return c
+		return nil
 	}
-	v := assess(model{o.Status.Gateway, hostsOf(living, name, defect), absent, slices.Concat(devices.needs, in.needs())})
+	hosts := hostsOf(living, name, func(n cluster.GatewayID) api.Check { return defectOf(problemsOf(n)) })
+	v := assess(model{o.Status.Gateway, hosts, absent, slices.Concat(devices.needs, in.needs())})
+	o.Connections = in.assessConnections(hosts, problemsOf)
 	if v.yes && slices.ContainsFunc(living, func(g session.Gateway) bool { return s.sessions.BalancerOf(g.Node).Checked }) {
 		v.because += "; devices return when the load balancer's health check has failed"
 	}

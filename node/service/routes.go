@@ -57,6 +57,7 @@ func (s *Service) deviceRoutes(r *api.Router) {
 func (s *Service) gatewayRoutes(r *api.Router) {
 	api.Serve(r, api.ListGateways, noInput(s.ListGateways))
 	api.Serve(r, api.DrainGateway, byInput(s.Drain))
+	api.Serve(r, api.ShowConnections, byRef(s.Connections))
 	api.ServeEdit(r, api.ChangeGateway, s.ChangeGateway, func(ctx context.Context, ref string) (api.Gateway, error) {
 		return s.ChangeGateway(ctx, ref, api.GatewayChange{})
 	})

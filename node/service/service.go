@@ -89,6 +89,7 @@ type Running struct {
 	PoolState func() api.Check         // reports conflicts between the pool and this host
 
 	Exits       func(cluster.Network) []api.Exit // the state of a network's exits
+	CheckNAT    func() []api.Check               // reports why NAT mappings are not copied
 	CheckRoutes func() []api.Check               // reports networks that this host does not route
 
 	MTU          int                                        // MTU of the data plane, in bytes
@@ -169,6 +170,7 @@ func (s *Service) Start(r Running) {
 	diagnostics.Kind.Handle(r.Mesh, s.collector.Handle)
 	kindPool.Handle(r.Mesh, s.onPool)
 	kindDrain.Handle(r.Mesh, s.onDrain)
+	kindConnections.Handle(r.Mesh, s.onConnections)
 	kindProblems.Handle(r.Mesh, s.onProblems)
 	kindLinks.Handle(r.Mesh, s.onLinks)
 }

@@ -28,7 +28,8 @@ const (
 // sessionCopies schedules the copying of this gateway's sessions to their successors. A session is copied when it gets new keys,
 // and when its successor changes because a gateway joins, leaves, fills up or drains. It reads no clock and does no I/O.
 type sessionCopies struct {
-	wakeup chan struct{} // capacity 1
+	wakeup        chan struct{} // capacity 1
+	newSuccessors chan struct{} // capacity 1; wakes flowLoop
 
 	mu       sync.Mutex // guards the fields below
 	due      map[cluster.Key]attempt
@@ -45,8 +46,8 @@ type attempt struct {
 
 func newSessionCopies() *sessionCopies {
 	return &sessionCopies{
-		wakeup: make(chan struct{}, 1),
-		due:    map[cluster.Key]attempt{}, copied: map[cluster.Key]successor{}, inFlight: map[cluster.GatewayID]bool{},
+		wakeup: make(chan struct{}, 1), newSuccessors: make(chan struct{}, 1),
+		due: map[cluster.Key]attempt{}, copied: map[cluster.Key]successor{}, inFlight: map[cluster.GatewayID]bool{},
 	}
 }
 
@@ -191,7 +192,6 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 	defer tick.Stop()
 	var calls errgroup.Group // no error is returned
 	defer func() { _ = calls.Wait() }()
-	var gettingFlows sync.Map
 	var known []successor
 	var holders []vip.Status
 	var sites *policy
@@ -205,12 +205,12 @@ func (m *Manager) copyLoop(ctx context.Context) error {
 		case <-tick.C:
 			m.sendMinCounters()
 			m.probeUnwatched()
-			m.copyDueFlows(ctx, &gettingFlows, &calls)
 		}
 		candidates := m.peers.successorCandidates()
 		now, p, o := m.cfg.Virtual.All(), m.policies.current.Load(), m.overflowOf(m.self)
 		if !slices.Equal(candidates, known) || !slices.EqualFunc(now, holders, vip.Status.Equal) || p != sites || o != overflow {
 			known, holders, sites, overflow = candidates, now, p, o
+			loop.Wake(m.copies.newSuccessors)
 			for _, s := range m.table.OwnedBy(m.self) {
 				m.copies.ensureCopy(s.Device, m.successorOf(s.Device, candidates))
 			}
@@ -321,18 +321,43 @@ const (
 	finalFlowChunk = mesh.MaxMessage / 8 // leaves room for the exports in a transfer
 )
 
-// copyDueFlows starts copying the flows that have changed. busy holds the successors whose previous copy is still in flight.
-func (m *Manager) copyDueFlows(ctx context.Context, busy *sync.Map, calls *errgroup.Group) {
-	for _, to := range m.peers.successorCandidates() {
-		if !m.engine.FlowsDue(to.incarnation) {
-			continue
+// The pause between two rounds of flow copies. A connection that is younger than the pause may not survive a crash of its owner.
+// The pause grows with the number of successors, which bounds the rate of calls in a large cluster.
+const (
+	minFlowPause     = 100 * time.Millisecond
+	maxFlowPause     = time.Second
+	flowPausePerCall = 20 * time.Millisecond
+)
+
+// flowLoop copies the flows that have changed to the successors. It sleeps while no flow changes.
+func (m *Manager) flowLoop(ctx context.Context) error {
+	var calls errgroup.Group // no error is returned
+	defer func() { _ = calls.Wait() }()
+	var inFlight sync.Map
+	for {
+		due := 0
+		for _, to := range m.peers.successorCandidates() {
+			if !m.engine.FlowsDue(to.incarnation) {
+				continue
+			}
+			due++
+			if _, busy := inFlight.LoadOrStore(to.Node, true); !busy {
+				calls.Go(func() error {
+					defer inFlight.Delete(to.Node)
+					m.copyFlows(ctx, to)
+					return nil
+				})
+			}
 		}
-		if _, is := busy.LoadOrStore(to.Node, true); !is {
-			calls.Go(func() error {
-				defer busy.Delete(to.Node)
-				m.copyFlows(ctx, to)
-				return nil
-			})
+		if loop.Sleep(ctx, min(max(time.Duration(due)*flowPausePerCall, minFlowPause), maxFlowPause)) != nil {
+			return nil
+		}
+		if due == 0 {
+			select {
+			case <-ctx.Done():
+			case <-m.engine.FlowsChanged():
+			case <-m.copies.newSuccessors:
+			}
 		}
 	}
 }

@@ -149,13 +149,13 @@ func (m *Manager) sendPacket(to cluster.GatewayID, k cluster.Key, packet []byte)
 }
 
 // onPacket sends a forwarded packet to its device.
-func (m *Manager) onPacket(_ mesh.GatewayID, payload []byte) error {
+func (m *Manager) onPacket(from mesh.GatewayID, payload []byte) error {
 	var k cluster.Key
 	if len(payload) <= len(k) {
 		return errors.New("not a packet")
 	}
 	copy(k[:], payload)
-	m.engine.Deliver(k, payload[len(k):])
+	m.engine.DeliverFrom(from, k, payload[len(k):])
 	return nil
 }
 

@@ -230,6 +230,7 @@ func (m *Manager) Run(ctx context.Context) error {
 		g.Go(func() error { return m.askLoop(ctx) })
 		g.Go(func() error { return m.reportLoop(ctx) })
 		g.Go(func() error { return m.copyLoop(ctx) })
+		g.Go(func() error { return m.flowLoop(ctx) })
 		g.Go(func() error { return m.channelLoop(ctx) })
 	}
 	return g.Wait()

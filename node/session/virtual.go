@@ -22,7 +22,7 @@ const (
 	reliefPoll = 150 * time.Millisecond
 )
 
-// Fitness is the callback for [vip.Config.Fitness].
+// Fitness returns how fit this gateway is to hold the virtual addresses that devices send to.
 func (m *Manager) Fitness() vip.Fitness {
 	p := m.assess()
 	s := vip.Fitness{Priority: vip.Active, Split: p.anyUnreachable, Yields: p.inMinority, Unsure: p.outnumbered || !p.mayClaim(), Isolated: p.muted}

@@ -19,13 +19,14 @@ type Exit uint16
 func ExitOf(id [16]byte) Exit { return max(1, Exit(id[0])<<8|Exit(id[1])) }
 
 // Flows tracks the recent flows of one device: the initiator of each flow, and the exit to which it is pinned. The zero value is
-// empty and has the size of two pointers. Flows is safe for concurrent use.
+// empty and has the size of three pointers. Flows is safe for concurrent use.
 //
 // A flow expires after 150 to 180 s of silence, an established TCP connection after a day. When the table is full, new flows
 // evict the device's least recently used flows.
 type Flows struct {
-	table   atomic.Pointer[table] // nil: empty
-	changed atomic.Bool           // see Changed
+	table   atomic.Pointer[table]    // nil: empty
+	tuples  atomic.Pointer[tupleSet] // nil: there has been no connection
+	changed atomic.Bool              // see Changed
 }
 
 // purpose separates the two kinds of entries, so that an exit pin never admits a packet.
@@ -126,6 +127,12 @@ func (t *Flows) Exit(p *Packet, now time.Duration) Exit {
 	return e.exit()
 }
 
+// IsPinned reports whether a packet's flow is pinned to an exit.
+func (t *Flows) IsPinned(p *Packet, d Direction, now time.Duration) bool {
+	s, _ := t.find(p, d, forPin, now)
+	return s != nil
+}
+
 // Pin pins a packet's flow to an exit. An ICMP error pins nothing, because any router on the path may have sent it.
 func (t *Flows) Pin(p *Packet, d Direction, to Exit, now time.Duration) {
 	if p.kind == icmpError {
@@ -135,12 +142,18 @@ func (t *Flows) Pin(p *Packet, d Direction, to Exit, now time.Duration) {
 		t.keepPin(s, e, p, d, to, now)
 		return
 	}
-	t.put(p, d, forPin, newEntry(now, to, nextState(0, p)))
+	e := newEntry(now, to, nextState(0, p))
+	t.noteConnection(p, d, e)
+	t.put(p, d, forPin, e)
 	t.pinFragments(p, d, to, now)
 }
 
-func (t *Flows) keepPin(s *slot, e entry, p *Packet, d Direction, to Exit, now time.Duration) {
-	t.refresh(s, e, newEntry(now, to, nextState(e&stateBits, p)))
+func (t *Flows) keepPin(s *slot, old entry, p *Packet, d Direction, to Exit, now time.Duration) {
+	e := newEntry(now, to, nextState(old&stateBits, p))
+	if e&stateBits != old&stateBits {
+		t.noteConnection(p, d, e)
+	}
+	t.refresh(s, old, e)
 	t.pinFragments(p, d, to, now)
 }
 
@@ -187,14 +200,18 @@ func (t *Flows) update(s *slot, old, e entry) {
 
 func (t *Flows) put(p *Packet, d Direction, why purpose, e entry) {
 	for stored := false; !stored; {
-		tab := t.table.Load()
-		if tab == nil {
-			t.table.CompareAndSwap(nil, newTable(newHashKey(), minSlots))
-			continue
-		}
+		tab := t.ensureTable()
 		stored = t.store(tab, tab.key.hash(p, d, uint64(why)), e, e.time())
 	}
 	t.changed.Store(true)
+}
+
+// ensureTable returns the table, which it creates if there is none.
+func (t *Flows) ensureTable() *table {
+	if t.table.Load() == nil {
+		t.table.CompareAndSwap(nil, newTable(newHashKey(), minSlots))
+	}
+	return t.table.Load()
 }
 
 // store puts an entry into tab, or makes room for it. It reports whether the entry is in the current table.
@@ -235,6 +252,7 @@ func (t *Flows) Tidy(now time.Duration) {
 		return
 	}
 	tab.tidied.Store(int64(now))
+	t.tuples.Load().tidy(tab, now)
 	living := 0
 	for range tab.all(now) {
 		living++
@@ -256,7 +274,7 @@ const (
 	window   = 16      // slots probed per lookup
 	minSlots = window  // 256 bytes
 	ownSlots = 1 << 10 // number of slots guaranteed to every device (16 KiB)
-	maxSlots = 1 << 17 // 2 MiB, for some 60,000 flows
+	maxSlots = 1 << 18 // 4 MiB, for some 60,000 flows with their pins
 
 	maxSharedSlots = 1 << 24 // total for all larger tables: 256 MiB
 )
@@ -448,11 +466,15 @@ func halves(a *netip.Addr) *[2]uint64 { return (*[2]uint64)(unsafe.Pointer(a)) }
 
 // The format of a copy. All integers are big endian.
 //
-//	hash key 64 │ flow…        flow: hash 8 │ age in seconds 3 │ state 1 │ exit or initiator 2
-const flowSize = 14
+//	hash key 64 │ flow…        flow: hash 8 │ age in seconds 3 │ state 1 │ exit or initiator 2 │ tuple 37, if state has withTuple
+const (
+	flowSize    = 14 // without a tuple
+	stateOffset = 11
+	withTuple   = 1 << 2
+)
 
-// MinCopy is the size of a copy of one flow, in bytes.
-const MinCopy = hashKeySize + flowSize
+// MinCopy is the size in bytes that suffices for a copy of any one flow.
+const MinCopy = hashKeySize + flowSize + tupleSize
 
 var errMalformed = errors.New("malformed flow table export")
 
@@ -480,7 +502,12 @@ func (t *Flows) Copies(all bool, size int, now time.Duration) iter.Seq[[]byte] {
 				continue
 			}
 			s.entry.CompareAndSwap(uint64(e), uint64(e&^uncopied))
-			if b = appendFlow(b, hash, e, now); len(b)+flowSize > size {
+			b = appendFlow(b, hash, e, now)
+			if u, ok := t.tuples.Load().get(hash); ok && u.isOpen(e) {
+				b[len(b)-flowSize+stateOffset] |= withTuple
+				b = append(b, u[:]...)
+			}
+			if len(b)+flowSize+tupleSize > size {
 				if !yield(b) {
 					return
 				}
@@ -502,25 +529,46 @@ func appendFlow(b []byte, hash uint64, e entry, now time.Duration) []byte {
 // Merge adds the flows in a piece from Copies; the two clocks need not agree. If the piece comes from a different Flows than
 // earlier pieces, the earlier flows are discarded. A malformed piece changes nothing.
 func (t *Flows) Merge(piece []byte, now time.Duration) error {
-	if len(piece) < MinCopy || (len(piece)-hashKeySize)%flowSize != 0 {
+	if len(piece) <= hashKeySize {
 		return errMalformed
 	}
+	for b := piece[hashKeySize:]; len(b) > 0; b = b[sizeOfFlow(b):] {
+		if len(b) < flowSize || len(b) < sizeOfFlow(b) {
+			return errMalformed
+		}
+	}
 	key := decodeHashKey(piece)
-	for b := piece[hashKeySize:]; len(b) > 0; b = b[flowSize:] {
+	for b := piece[hashKeySize:]; len(b) > 0; b = b[sizeOfFlow(b):] {
 		used := now.Truncate(time.Second) - time.Duration(be.Uint32(b[8:])>>8)*time.Second
-		t.merge(key, be.Uint64(b), newEntry(used, Exit(be.Uint16(b[12:])), entry(b[11])<<12&stateBits), now)
+		hash, e := be.Uint64(b), newEntry(used, Exit(be.Uint16(b[12:])), entry(b[stateOffset])<<12&stateBits)
+		if t.merge(key, hash, e, now); sizeOfFlow(b) > flowSize && e.lives(now) {
+			t.addTuple(hash, tuple(b[flowSize:]), now)
+		}
 	}
 	return nil
+}
+
+// sizeOfFlow returns the size of the encoded flow at the start of b.
+func sizeOfFlow(b []byte) int {
+	if b[stateOffset]&withTuple != 0 {
+		return flowSize + tupleSize
+	}
+	return flowSize
 }
 
 // Adopt adds the flows of another Flows to t, like Merge.
 func (t *Flows) Adopt(from *Flows, now time.Duration) {
 	tab := from.table.Load()
-	if tab == nil || t.table.CompareAndSwap(nil, tab) {
+	if tab == nil {
 		return
 	}
-	for hash, e := range tab.all(now) {
-		t.merge(tab.key, hash, e, now)
+	if !t.table.CompareAndSwap(nil, tab) {
+		for hash, e := range tab.all(now) {
+			t.merge(tab.key, hash, e, now)
+		}
+	}
+	for hash, u := range from.tuples.Load().clone() {
+		t.addTuple(hash, u, now)
 	}
 }
 

@@ -123,7 +123,9 @@ func TestCopies(t *testing.T) {
 			if err := copied.Merge(piece, now+skew); err != nil || len(piece) > 200 {
 				t.Fatalf("%d bytes: %v", len(piece), err)
 			}
-			flows += (len(piece) - hashKeySize) / flowSize
+			for b := piece[hashKeySize:]; len(b) > 0; b = b[sizeOfFlow(b):] {
+				flows++
+			}
 		}
 		return flows
 	}
@@ -164,7 +166,7 @@ func FuzzMerge(f *testing.F) {
 		if err := flows.Merge(piece, start); err != nil && flows.table.Load() != nil {
 			t.Fatalf("changed in spite of %v", err)
 		}
-		for b := range flows.Copies(true, len(piece), start) {
+		for b := range flows.Copies(true, max(len(piece), MinCopy), start) {
 			if err := again.Merge(b, start); err != nil {
 				t.Fatal(err)
 			}
@@ -172,5 +174,6 @@ func FuzzMerge(f *testing.F) {
 		for b := range flows.Copies(true, len(piece), start+longLife) {
 			t.Fatalf("%x lives for ever", b)
 		}
+		flows.Connections(start)
 	})
 }

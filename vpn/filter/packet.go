@@ -246,6 +246,15 @@ func (p *Packet) About() (netip.Addr, bool) {
 	return netip.AddrFrom16(p.quote.dst).Unmap(), true
 }
 
+// Starts reports whether a packet depends on no earlier packet of its flow: it is a SYN without ACK, an echo request, or a DNS
+// query by UDP.
+func (p *Packet) Starts() bool {
+	return p.kind == opening || (p.Protocol == UDP && p.DstPort == dnsPort)
+}
+
+// Closes reports whether a packet is a TCP segment with FIN or RST.
+func (p *Packet) Closes() bool { return p.flags&closing != 0 }
+
 // quoted returns the packet that an ICMP error quotes.
 func (p *Packet) quoted() Packet {
 	dst, _ := p.About()

@@ -71,6 +71,10 @@ func everyRule() ruleList {
 			Branches: mustPrefixes("10.20.0.0/24 10.20.1.0/24 10.30.0.0/23 fd00:20::/48"), Kept: mustPrefixes("10.30.1.0/24"),
 			ByDevice: [][]netip.Prefix{mustPrefixes("10.20.0.0/24 10.20.1.0/24"), mustPrefixes("10.30.0.0/23 fd00:20::/48")},
 			Routed:   mustPrefixes("192.0.2.0/24 2001:db8::/64"),
+			NATAddresses: []NATAddress{
+				{netip.MustParseAddr("10.99.0.250"), mustPrefixes("10.99.0.0/24 fd99::/64")},
+				{netip.MustParseAddr("fd99::250"), mustPrefixes("10.99.0.0/24 fd99::/64")},
+			},
 		},
 	}
 	links := hostLinks{
@@ -81,7 +85,7 @@ func everyRule() ruleList {
 	changes := []sysctlChange{
 		{"net/ipv4/ip_forward", "0", "1"}, {"net/ipv4/conf/eth1/forwarding", "1", "1"}, {"net/ipv6/conf/all/forwarding", "0", "1"},
 	}
-	return slices.Concat(transitRules(ForwardAuto, changes, links, "boot"), guestRules(links), otherExitRules(c.Networks, links),
+	return slices.Concat(replyRules(), transitRules(ForwardAuto, changes, links, "boot"), guestRules(links), otherExitRules(c.Networks, links),
 		tunnelRules(c), flowRules(c, flowLimits{8192, 32768}))
 }
 

@@ -14,9 +14,11 @@ import (
 	"github.com/google/nftables/expr"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"gatemesh/vpn/conntrack"
 )
 
-// nat is the nft table of one interface. Its rules come from tunnelRules, transitRules and flowRules.
+// nat is the nft table of one interface. Its rules come from replyRules, tunnelRules, transitRules and flowRules.
 type nat struct {
 	name  string // interface name
 	table string
@@ -61,14 +63,23 @@ func isGatewayTable(t *nftables.Table) bool {
 var chains = []nftables.Chain{
 	baseChain("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw),
 	baseChain("flows", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityMangle), // after connection tracking
-	baseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityMangle),
+	baseChain("input", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityMangle),
+	forwardChain,
 	baseChain("output", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityMangle),
-	baseChain("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource),
+	postroutingChain,
+	replyChain,
 	{Name: "admit"},   // first packets of flows from the tunnel
 	{Name: "spoofed"}, // packets from outside with the source address of a device
 	{Name: "inner"},   // packets from outside to the gateway's address in the tunnel
 	{Name: "transit"}, // forwarded packets that neither come from a tunnel nor go into one
 }
+
+// The chains that the table of open connections has too.
+var (
+	forwardChain     = baseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityMangle)
+	postroutingChain = baseChain("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource)
+	replyChain       = nftables.Chain{Name: "translated"} // packets of translated flows that neither come from a tunnel nor go into one
+)
 
 func baseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, priority *nftables.ChainPriority) nftables.Chain {
 	return nftables.Chain{Name: name, Type: kind, Hooknum: hook, Priority: priority}
@@ -267,6 +278,7 @@ func tunnelRules(c Config) (l ruleList) {
 	for _, f := range ipFamilies {
 		l.checkAddresses(c, f)
 		l.masquerade(c, f)
+		l.guardNATAddresses(c, f)
 	}
 	return l
 }
@@ -331,7 +343,32 @@ func (l *ruleList) masquerade(c Config, f ipFamily) {
 	// retransmit the FIN for minutes.
 	l.add("forward", "FIN of an unknown flow", fromTunnel, leaving, ctInvalid, sources, tcpFin, rejectAsTCP)
 	l.add("forward", "no NAT possible", fromTunnel, leaving, ctNoFlow, sources, f.notIn(daddr, c.Networks.Routed), drop)
-	l.add("postrouting", "NAT", sources, f.notIn(saddr, c.Outside), leaving, masquerade)
+	translate := func(purpose string, terms ...term) {
+		l.add("postrouting", purpose, append([]term{sources, f.notIn(saddr, c.Outside), leaving}, terms...)...)
+	}
+	if !c.noLabels {
+		translate("label", setLabel(conntrack.Translated))
+	}
+	for _, n := range c.Networks.NATAddresses {
+		if f.is(n.Address) {
+			translate("NAT address", f.in(daddr, n.To), isTCP, f.snat(n.Address))
+			translate("NAT address", f.in(daddr, n.To), isUDP, f.snat(n.Address))
+		}
+	}
+	translate("NAT", masquerade)
+}
+
+// guardNATAddresses drops the packets for a NAT address whose mapping has not been copied here yet. The host would answer such a
+// segment with a reset, and such a datagram would take the port away from its flow.
+func (l *ruleList) guardNATAddresses(c Config, f ipFamily) {
+	var addresses []netip.Prefix
+	for _, n := range c.Networks.NATAddresses {
+		addresses = append(addresses, netip.PrefixFrom(n.Address, n.Address.BitLen()))
+	}
+	to := f.in(daddr, addresses)
+	l.add("input", "devices", to, udpTo(c.Port), accept)
+	l.add("input", "segment without a mapping", to, toNATPorts("tcp", unix.IPPROTO_TCP), tcpWithoutBareSyn, ctNewOrInvalid, counter, drop)
+	l.add("input", "datagram without a mapping", to, toNATPorts("udp", unix.IPPROTO_UDP), ctNewOrInvalid, counter, drop)
 }
 
 // Flow limits. All flows share the host's conntrack table, and flows to the same server share 64,000 NAT ports.

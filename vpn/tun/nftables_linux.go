@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 	"net"
 	"net/netip"
 	"slices"
@@ -17,6 +18,8 @@ import (
 	"github.com/mdlayher/netlink"
 	"go4.org/netipx"
 	"golang.org/x/sys/unix"
+
+	"gatemesh/vpn/conntrack"
 )
 
 const (
@@ -260,11 +263,20 @@ var (
 	tcpSyn = tcpFlagWithoutReset("syn", 0x02)
 	tcpFin = tcpFlagWithoutReset("fin", 0x01)
 
-	ctInvalid     = ctBits("ct state invalid", expr.CtKeySTATE, expr.CtStateBitINVALID, isNot)
-	ctNoFlow      = ctBits("ct state invalid,untracked", expr.CtKeySTATE, expr.CtStateBitINVALID|expr.CtStateBitUNTRACKED, isNot)
-	ctEstablished = ctBits("ct state established,related", expr.CtKeySTATE, expr.CtStateBitESTABLISHED|expr.CtStateBitRELATED, isNot)
-	ctDNAT        = ctBits("ct status dnat", expr.CtKeySTATUS, statusDNAT, isNot)
-	ctUnconfirmed = ctBits("ct status & confirmed == 0", expr.CtKeySTATUS, statusConfirmed, is)
+	isTCP = newTerm("meta l4proto tcp", loadMeta(expr.MetaKeyL4PROTO), is.compare([]byte{unix.IPPROTO_TCP}))
+	isUDP = newTerm("meta l4proto udp", loadMeta(expr.MetaKeyL4PROTO), is.compare([]byte{unix.IPPROTO_UDP}))
+
+	// tcpWithoutBareSyn must follow a term that matches only TCP.
+	tcpWithoutBareSyn = newTerm("tcp flags & (syn | ack) != syn",
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 13, Len: 1}, keepBits([]byte{0x12}), isNot.compare([]byte{0x02}))
+
+	ctInvalid      = ctBits("ct state invalid", expr.CtKeySTATE, expr.CtStateBitINVALID, isNot)
+	ctNoFlow       = ctBits("ct state invalid,untracked", expr.CtKeySTATE, expr.CtStateBitINVALID|expr.CtStateBitUNTRACKED, isNot)
+	ctEstablished  = ctBits("ct state established,related", expr.CtKeySTATE, expr.CtStateBitESTABLISHED|expr.CtStateBitRELATED, isNot)
+	ctNewOrInvalid = ctBits("ct state invalid,new", expr.CtKeySTATE, expr.CtStateBitINVALID|expr.CtStateBitNEW, isNot)
+	ctOriginal     = newTerm("ct direction original", &expr.Ct{Key: expr.CtKeyDIRECTION, Register: 1}, is.compare([]byte{0}))
+	ctDNAT         = ctBits("ct status dnat", expr.CtKeySTATUS, statusDNAT, isNot)
+	ctUnconfirmed  = ctBits("ct status & confirmed == 0", expr.CtKeySTATUS, statusConfirmed, is)
 
 	notOfRoot = newTerm("meta skuid != 0", loadMeta(expr.MetaKeySKUID), isNot.compare(native32(0)))
 
@@ -315,6 +327,32 @@ func udpTo(port uint16) term {
 	}
 	return newTerm(fmt.Sprintf("udp dport %d", port), loadMeta(expr.MetaKeyL4PROTO), is.compare([]byte{unix.IPPROTO_UDP}),
 		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}, is.compare(be.AppendUint16(nil, port)))
+}
+
+// toNATPorts matches the packets of a protocol for the ports that mappings of a NAT address use.
+func toNATPorts(name string, protocol byte) term {
+	return newTerm(fmt.Sprintf("%s dport >= %d", name, conntrack.FirstPort), loadMeta(expr.MetaKeyL4PROTO), is.compare([]byte{protocol}),
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2},
+		&expr.Cmp{Op: expr.CmpOpGte, Register: 1, Data: be.AppendUint16(nil, conntrack.FirstPort)})
+}
+
+// snat translates the source to a NAT address. Unlike those of masquerade, its conntrack entries stay when the address is removed.
+func (f ipFamily) snat(a netip.Addr) term {
+	return newTerm(fmt.Sprintf("snat %s to %s-%d", f.header, netip.AddrPortFrom(a, conntrack.FirstPort), math.MaxUint16),
+		&expr.Immediate{Register: 1, Data: a.AsSlice()},
+		&expr.Immediate{Register: 2, Data: be.AppendUint16(nil, conntrack.FirstPort)},
+		&expr.Immediate{Register: 3, Data: be.AppendUint16(nil, math.MaxUint16)},
+		&expr.NAT{Type: expr.NATTypeSourceNAT, Family: uint32(f.number), RegAddrMin: 1, RegProtoMin: 2, RegProtoMax: 3, Specified: true})
+}
+
+func hasLabel(l conntrack.Label) term {
+	return newTerm(fmt.Sprintf("ct label %d", l),
+		&expr.Ct{Key: expr.CtKeyLABELS, Register: 1}, keepBits(l.Bits()), isNot.compare(make([]byte, len(l.Bits()))))
+}
+
+func setLabel(l conntrack.Label) term {
+	return newTerm(fmt.Sprintf("ct label set %d", l),
+		&expr.Immediate{Register: 1, Data: l.Bits()}, &expr.Ct{Key: expr.CtKeyLABELS, Register: 1, SourceRegister: true})
 }
 
 // ctBits returns a term that tests bits of a flow's conntrack state or status. The term masks the value with the given bits, and

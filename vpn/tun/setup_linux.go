@@ -255,6 +255,9 @@ func (t *Kernel) ensureTable(c Config) (changed bool, err error) {
 		return false, err
 	}
 	rules := slices.Concat(transitRules(c.Forwarding, t.changes, links, t.boot), guestRules(links), otherExitRules(c.Networks, links), tunnelRules(c))
+	if !c.noLabels {
+		rules = append(replyRules(), rules...)
+	}
 	if t.limited {
 		rules = append(rules, flowRules(c, hostFlowLimits())...)
 	}

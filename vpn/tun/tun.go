@@ -96,6 +96,8 @@ type Config struct {
 
 	// Log receives warnings. nil: none.
 	Log *slog.Logger
+
+	noLabels bool // the kernel has no conntrack labels; set by Open
 }
 
 // Host is a snapshot of the host's ability to forward device packets for a Kernel.
@@ -199,13 +201,23 @@ type Networks struct {
 	// NoNAT are sources that are never masqueraded. Unlike with Routed, their flows are tracked, so the host's own firewall and
 	// NAT apply as they would to a plain WireGuard server.
 	NoNAT []netip.Prefix
+
+	// NATAddresses replace the host's own address in the source NAT of TCP and UDP.
+	NATAddresses []NATAddress
+}
+
+// NATAddress is a virtual address that devices get as their source. The host need not hold the address at the moment.
+type NATAddress struct {
+	Address netip.Addr
+	To      []netip.Prefix // the destinations for which the address is used; those of the other IP version are ignored
 }
 
 // Equal reports whether both have the same prefixes in the same order.
 func (n Networks) Equal(o Networks) bool {
 	return slices.Equal(n.Branches, o.Branches) && slices.Equal(n.Kept, o.Kept) && slices.Equal(n.Routed, o.Routed) &&
 		slices.Equal(n.RoutedByOthers, o.RoutedByOthers) && slices.Equal(n.NoNAT, o.NoNAT) &&
-		slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal)
+		slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal) &&
+		slices.EqualFunc(n.NATAddresses, o.NATAddresses, func(a, b NATAddress) bool { return a.Address == b.Address && slices.Equal(a.To, b.To) })
 }
 
 // tunnelled returns Branches without Kept.

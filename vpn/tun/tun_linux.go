@@ -108,6 +108,9 @@ func open(c Config) (_ *Kernel, err error) {
 	}
 	left := readLeftovers(c, ns)
 	isolated = append(slices.DeleteFunc(isolated, func(g guest) bool { return slices.Contains(left.Isolated, g) }), left.Isolated...)
+	if left.Interface != "" { // undoLeftovers removes the killed gateway's table
+		keepConnections(c.Log)
+	}
 	inherited, err := undoLeftovers(c, left, others, isolated)
 	if err != nil {
 		return nil, fmt.Errorf("clean up after a killed gateway: %w", err)
@@ -126,6 +129,9 @@ func open(c Config) (_ *Kernel, err error) {
 		if err := removeTable(left.Interface); err != nil {
 			return nil, errors.Join(err, t.undo())
 		}
+	}
+	if err := connectionsTable.remove(); err != nil { // the new table has the same rules
+		return nil, errors.Join(err, t.undo())
 	}
 	return t, nil
 }
@@ -146,6 +152,10 @@ func (t *Kernel) open(c Config, ns *namespace, others []gatewayLink, inherited [
 		c.Log.Warn("the queue of the interface stays short: a flood towards one device may cost others packets", "interface", name, "error", err)
 	}
 	c.Name = name
+	if err := connectionsBatch().check(); err != nil {
+		c.Log.Warn("open connections will not survive a restart of this gateway; the kernel may lack conntrack labels", "error", err)
+		c.noLabels = true
+	}
 	t.want = c
 	if c.family(netip.Addr.Is6) && !ipv6Enabled(name) {
 		c.Log.Warn("IPv6 is disabled on this host: devices get IPv4 only", "interface", name)
@@ -217,6 +227,8 @@ func (t *Kernel) forwardEvents() error {
 // Close removes the interface and the nft table. If no other gateway is left in this network namespace, it restores the
 // kernel settings. Read returns an error afterwards. Close may be called more than once.
 //
+// If translated connections are open, a small nft table stays, so that they continue after the next Open. [Clean] removes it.
+//
 // If containers or virtual machines now depend on forwarding that a gateway enabled, forwarding stays enabled, along with the
 // rules that drop other transit traffic.
 //
@@ -270,6 +282,7 @@ func (t *Kernel) undo() error {
 			others++
 		}
 	}
+	keepConnections(t.want.Log)
 	kept, err := t.undoForwarding(others == 0 && err == nil)
 	if err := errors.Join(append(errs, err)...); err != nil {
 		return err

@@ -5,6 +5,7 @@ package tun
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"runtime"
 
@@ -18,6 +19,9 @@ type Kernel struct{ tun.Device }
 func Open(Config) (*Kernel, error) {
 	return nil, fmt.Errorf("open TUN on %s: %w", runtime.GOOS, ErrUnsupported)
 }
+
+// Clean returns nil: only Linux has a kernel data plane.
+func Clean(string, *slog.Logger) error { return nil }
 
 // Available returns ErrUnsupported.
 func Available() error { return ErrUnsupported }

@@ -109,6 +109,8 @@ type Userspace struct {
 	events   chan tun.Event
 	ctx      context.Context // canceled by Close
 	cancel   context.CancelFunc
+	connCtx  context.Context // canceled by Close and ResetConnections
+	endConns context.CancelFunc
 	wg       sync.WaitGroup // counts the open connections
 
 	mu     sync.Mutex // guards closed
@@ -157,6 +159,7 @@ func NewUserspace(c UserspaceConfig) (*Userspace, error) {
 	}
 	u.setLimits(c.Branch, cmp.Or(c.Memory, math.MaxInt64))
 	u.ctx, u.cancel = context.WithCancel(context.Background())
+	u.connCtx, u.endConns = context.WithCancel(u.ctx)
 	u.stack = stack.New(stack.Options{
 		NetworkProtocols: []stack.NetworkProtocolFactory{
 			// Accept loopback destinations here, so that handleSYN can refuse them with an RST.
@@ -225,6 +228,13 @@ func (u *Userspace) configure() error {
 	u.stack.SetTransportProtocolHandler(icmp.ProtocolNumber4, u.handleEcho)
 	u.stack.SetTransportProtocolHandler(protocolEcho6, u.handleEcho)
 	return nil
+}
+
+// ResetConnections resets all TCP connections on both sides, and refuses further connections. It returns the number of connections,
+// and does not wait: the resets for the devices come from Read.
+func (u *Userspace) ResetConnections() int {
+	defer u.endConns()
+	return u.conns.inUse()
 }
 
 // SetAddresses replaces UserspaceConfig.Addresses. Existing connections survive. It returns os.ErrClosed after Close.

@@ -48,12 +48,12 @@ func (u *Userspace) handleSYN(r *tcp.ForwarderRequest) {
 	defer up.close()
 	down := u.buffers.open(device, sendSizes, &sendQueue{endpoint: c.endpoint, host: c.host, mtu: u.mtu, closed: c.closing})
 	defer down.close()
-	c.run(u.ctx, u.connIdle, up, down)
+	c.run(u.connCtx, u.connIdle, up, down)
 }
 
 // connect dials the destination and then completes or refuses the device's handshake.
 func (u *Userspace) connect(r *tcp.ForwarderRequest, destination netip.AddrPort) (c proxiedConn, err error) {
-	ctx, cancel := context.WithTimeout(u.ctx, u.dialTimeout)
+	ctx, cancel := context.WithTimeout(u.connCtx, u.dialTimeout)
 	host, err := u.dial(ctx, "tcp", destination.String())
 	cancel()
 	if err != nil {

@@ -106,6 +106,7 @@ type Fitness struct {
 	Priority Priority
 	Split    bool // another gateway is unreachable and may still be running
 	Yields   bool // this gateway is on the minority side of a partition, so it sends no periodic announcements
+	Cedes    bool // this gateway gives the address up while another gateway keeps probing for it
 	Unsure   bool // the unreachable gateways may be healthy, so this gateway takes no address
 	Isolated bool // this gateway hears no device either, so it gives up its addresses
 }
@@ -143,7 +144,7 @@ type election struct {
 	held      time.Time // when another gateway was last known to hold the address
 	needed    time.Time // time of the last unanswered request for the address
 
-	rival, senior, foreign, asker sighting // senior: a rival with a lower MAC
+	rival, senior, foreign, asker, prober sighting // senior: a rival with a lower MAC
 }
 
 // sighting is a series of frames of one kind from one host.
@@ -168,6 +169,7 @@ func (e *election) hear(f Frame, now time.Time) {
 	switch f.Kind {
 	case Probe:
 		e.defend = e.own.Holds
+		e.prober.add(MAC{}, now, 2*patrolInterval) // treat all probing gateways as one host
 	case Announcement:
 		e.held, e.insist = now, now.Add(leftover)
 		e.rival.add(f.From, now, objectionTime)
@@ -199,7 +201,7 @@ func (e *election) step(v view, now time.Time) (do actions) {
 	if now.Sub(e.needed) < neededTime {
 		v.Unsure, v.Isolated = false, false
 	}
-	if e.own.Priority = v.Priority; v.Isolated {
+	if e.own.Priority = v.Priority; v.Isolated || (v.Cedes && e.isWanted(now)) {
 		e.own.Priority = Unfit
 	}
 	all, term, claimed, contested := claims{e.self: e.own}, e.own.Term, false, false
@@ -229,6 +231,12 @@ func (e *election) step(v view, now time.Time) (do actions) {
 		e.renewed, e.announced, e.probed = time.Time{}, time.Time{}, now
 	}
 	return e.withPeriodic(do, v.Fitness, now)
+}
+
+// isWanted reports whether another gateway tries to take the address, or holds it and patrols. A single probe does not count,
+// because a gateway also probes when it starts.
+func (e *election) isWanted(now time.Time) bool {
+	return e.prober.within(2*patrolInterval, now) && e.prober.span() >= repeatInterval
 }
 
 // mayTake reports whether to take the address now, and begins or ends the probing.

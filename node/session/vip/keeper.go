@@ -45,7 +45,7 @@ type Config struct {
 	Open      OpenFunc       // nil: use the real host
 	Log       *slog.Logger
 
-	Fitness       func() Fitness
+	Fitness       func(netip.Addr) Fitness
 	ClaimsChanged func() // called when a heartbeat should be sent at once
 	StatusChanged func() // called when the result of All has changed
 }
@@ -187,7 +187,7 @@ func (k *Keeper) view(addr netip.Addr) view {
 	v := view{peers: maps.Clone(k.claims[addr]), heartbeat: k.heartbeat}
 	k.mu.Unlock()
 	delete(v.peers, k.cfg.Self)
-	v.Fitness = k.cfg.Fitness() // read after the claims, so that it reflects any failure that removed a claim
+	v.Fitness = k.cfg.Fitness(addr) // read after the claims, so that it reflects any failure that removed a claim
 	return v
 }
 

@@ -35,9 +35,16 @@ const Fields = ({ network: n }: { network?: Network }) => (
       name="mode"
       initial={n?.routed ? "routed" : "masquerade"}
       options={[
-        ["masquerade", "The gateway's address", "Masqueraded: nothing to set up, but connections break if that gateway fails."],
+        ["masquerade", "The gateway's address", "Masqueraded: nothing to set up, but without a NAT address, connections end if that gateway fails."],
         ["routed", "The device's address", "Routed: the network needs a route back, which is shown afterwards."],
       ]}
+    />
+    <Field
+      label="NAT addresses"
+      name="nat"
+      placeholder="10.99.0.250"
+      defaultValue={n?.nat_addresses?.join(", ")}
+      hint="A virtual address of these gateways to masquerade with. Connections then survive a gateway's failure, but all traffic to the network passes one gateway."
     />
   </>
 )
@@ -46,7 +53,8 @@ function entered(v: Values) {
   const prefixes = listOf(v.prefixes),
     wrong = prefixes.find(p => !/^[\da-f:.]+\/\d+$/i.test(p))
   if (wrong) throw new Refusal(`"${wrong}" is not a prefix`, "write it like 10.99.0.0/24")
-  return { prefixes, via: gateways.value.map(g => g.id).filter(id => v["via " + id]), probe: v.probe, routed: v.mode == "routed" }
+  const via = gateways.value.map(g => g.id).filter(id => v["via " + id])
+  return { prefixes, via, probe: v.probe, routed: v.mode == "routed", nat_addresses: listOf(v.nat) }
 }
 
 const addNetwork = () =>
@@ -62,7 +70,7 @@ const editNetwork = (n: Network) =>
       const want = entered(v),
         was = { ...n, via: n.exits?.map(e => e.id), probe: n.probe ?? "" }
       const text = (value: unknown) => [value].flat().sort().join()
-      const changed = (["prefixes", "via", "probe", "routed"] as const).filter(f => text(want[f]) != text(was[f]))
+      const changed = (["prefixes", "via", "probe", "routed", "nat_addresses"] as const).filter(f => text(want[f]) != text(was[f]))
       const pick = (from: typeof want | Network) => Object.fromEntries(changed.map(f => [f, from[f] ?? null]))
       if (!changed.length) return close()
       await call("changeNetwork", n.name, pick(want), expecting(pick(n), s))
@@ -85,6 +93,9 @@ const ExitState = ({ exit: e }: { exit: Exit }) => (
     </State>
   </div>
 )
+
+const modeOf = (n: Network) =>
+  n.routed ? "routed" : n.nat_addresses?.length ? "translated to " + n.nat_addresses.join(", ") : "masqueraded"
 
 function NetworkCard() {
   return (
@@ -114,7 +125,7 @@ function NetworkCard() {
                     <>
                       {n.name}
                       <small>
-                        {[n.prefixes?.join(", "), n.routed ? "routed" : "masqueraded", n.probe && "probe " + n.probe]
+                        {[n.prefixes?.join(", "), modeOf(n), n.probe && "probe " + n.probe]
                           .filter(s => s)
                           .join(" · ")}
                       </small>

@@ -80,6 +80,14 @@ function Assessment({ o }: { o: Overview }) {
             <Said text={o.hint} />
           </p>
         )}
+        <p>
+          <Said text={o.connections.text.replace(/^o/, "O") + "."} />
+        </p>
+        {o.connections.hint && (
+          <p class="hint">
+            <Said text={o.connections.hint} />
+          </p>
+        )}
         {(alone || unused) && (
           <div class="actions">
             {unused && (

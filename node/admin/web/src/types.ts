@@ -359,6 +359,19 @@ export interface Conflict {
   ids?: Array<string> | null
 }
 
+export interface ConnectionVerdict {
+  survive: boolean
+  protected: Array<string> | null
+  text: string
+  hint: string
+}
+
+export interface Connections {
+  gateway_id: string
+  open: number
+  unanswered: Array<string> | null
+}
+
 export interface Credentials {
   name: string
   password: string
@@ -556,6 +569,7 @@ export interface Drained {
   moved: number
   left: number
   left_behind?: Array<LeftBehind> | null
+  connections?: Connections
 }
 
 export interface DuplicateCluster {
@@ -1027,6 +1041,7 @@ export interface Network {
   via: Array<string> | null
   probe?: string
   routed: boolean
+  nat_addresses?: Array<string> | null
   exits: Array<Exit> | null
   routes: Array<LANRoute> | null
   problems: Array<Check> | null
@@ -1037,6 +1052,7 @@ export interface NetworkChange {
   via?: Array<string> | null | null
   probe?: string | null
   routed?: boolean | null
+  nat_addresses?: Array<string> | null | null
 }
 
 export interface NewAPIToken {
@@ -1093,6 +1109,7 @@ export interface NewNetwork {
   via: Array<string> | null
   probe?: string
   routed: boolean
+  nat_addresses?: Array<string> | null
 }
 
 export interface NewOwnDevice {
@@ -1279,6 +1296,7 @@ export interface Operations {
   showAuthority: { args: []; out: Authority }
   showCaller: { args: []; out: Caller }
   showClusterKey: { args: []; out: ClusterKey }
+  showConnections: { args: [ref: string]; out: Connections }
   showDNS: { args: []; out: DNS }
   showDevice: { args: [ref: string]; out: Device }
   showDeviceFacets: { args: []; out: DeviceFacets }
@@ -1309,6 +1327,7 @@ export interface Overview {
   because: string
   hint: string
   losses: Array<Loss> | null
+  connections: ConnectionVerdict
   moves: Array<Move> | null
   alarms: Array<Alarm> | null
   conflicts: number

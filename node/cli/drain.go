@@ -1,0 +1,116 @@
+package cli
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/urfave/cli/v2"
+
+	"gatemesh/node/api"
+	"gatemesh/node/loop"
+)
+
+const (
+	drainPoll     = time.Second
+	drainProgress = 10 * time.Second // between two lines of progress
+)
+
+func drainCommand() *cli.Command {
+	return derive(api.DrainGateway, cli.Command{
+		Name: "drain", Usage: "move a gateway's devices to the other gateways", ArgsUsage: "[GATEWAY]",
+		Description: "For maintenance. The gateway serves no devices until --undo or a restart. No packets are lost. The command returns\n" +
+			"when the other gateways have reached the devices; devices that cannot be moved yet are retried. Stopping\n" +
+			"`gatemesh up` with Ctrl-C or SIGTERM drains it, too. GATEWAY is a name or an ID; the default is this gateway.\n\n" +
+			"Open connections still leave at the drained gateway. They survive a restart of gatemesh with a TUN device, but\n" +
+			"not a reboot of its host: before a reboot, use --wait.",
+		Flags: []cli.Flag{
+			&cli.BoolFlag{Name: "wait", Usage: "also wait until no open connection leaves at the gateway"},
+			&cli.StringFlag{Name: "timeout", Usage: "`DURATION` with --wait: give up after this time, with exit status 1", Value: "15m"},
+		},
+	}, readDrain, printDrained)
+}
+
+func readDrain(c *cli.Context, d *api.Drain) error {
+	switch _, err := parseSeconds(c.String("timeout")); {
+	case c.NArg() == 1 && d.Gateway == "":
+		return usagef("GATEWAY is empty")
+	case d.Undo && c.Bool("wait"):
+		return usagef("--undo and --wait exclude each other")
+	case c.IsSet("timeout") && !c.Bool("wait"):
+		return usagef("--timeout needs --wait")
+	case err != nil:
+		return usagef("--timeout: %v", err)
+	}
+	return nil
+}
+
+func printDrained(o *output, d api.Drained) error {
+	it, arg := "this gateway", ""
+	if name := o.Args().First(); name != "" {
+		it, arg = "gateway "+name, " "+quote(name)
+	}
+	if o.Bool("undo") {
+		return o.printf("%s serves devices again\n", it)
+	}
+	err := o.printf("moved %d\nleft  %d\n%sopen  %s\n", d.Moved, d.Left, leftBehindText(d.LeftBehind), connectionsText(d.Connections))
+	o.notef("%s accepts no devices until a restart or `gatemesh drain --undo%s`.\n", strings.ToUpper(it[:1])+it[1:], arg)
+	switch {
+	case err != nil:
+		return err
+	case d.Left > 0:
+		return api.Hintf("these devices keep working while "+it+" runs; stopping that gateway may disconnect them", "%s left behind", count(d.Left, "device"))
+	case o.Bool("wait"):
+		return waitForConnections(o, d, it)
+	case d.Connections.Open > 0:
+		o.notef("A reboot would end the open connections; `gatemesh drain --wait%s` waits for them.\n", arg)
+	}
+	return nil
+}
+
+// connectionsText returns a text such as "3 connections".
+func connectionsText(c api.Connections) string {
+	if len(c.Unanswered) > 0 {
+		return fmt.Sprintf("at least %s; no answer from %s", count(c.Open, "connection"), api.NameFew(c.Unanswered))
+	}
+	return count(c.Open, "connection")
+}
+
+// waitForConnections polls until every gateway has answered that no connection leaves at the drained gateway.
+func waitForConnections(o *output, d api.Drained, it string) (err error) {
+	seconds, _ := parseSeconds(o.String("timeout")) // readDrain has checked it
+	began, timeout := time.Now(), time.Duration(seconds)*time.Second
+	for noted := began.Add(-drainProgress); d.Connections.Open > 0 || len(d.Connections.Unanswered) > 0; o.asJSON(d) {
+		if time.Since(began) >= timeout {
+			return api.Hintf("wait again, or reboot anyway: their programs must then reconnect",
+				"after %s, %s still has %s", o.String("timeout"), it, connectionsText(d.Connections))
+		}
+		if time.Since(noted) >= drainProgress {
+			noted = time.Now()
+			o.notef("waiting for %s, at most %v more\n", connectionsText(d.Connections), (timeout - time.Since(began)).Round(time.Second))
+		}
+		if err = loop.Sleep(o.ctx(), drainPoll); err == nil {
+			d.Connections, err = api.Call(o.ctx(), o.client, api.ShowConnections, d.Connections.GatewayID, nil)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return o.printf("no open connection leaves at %s\n", it)
+}
+
+// maxNames is the maximum number of devices listed per reason.
+const maxNames = 20
+
+func leftBehindText(all []api.LeftBehind) (text string) {
+	for _, l := range all {
+		names := strings.Join(l.Devices[:min(len(l.Devices), maxNames)], ", ")
+		if more := max(0, len(l.Devices)-maxNames) + l.Unnamed; l.Unnamed > 0 {
+			names += fmt.Sprintf(" and %d more", more)
+		} else if more > 0 {
+			names += fmt.Sprintf(" and %d more (--json names all)", more)
+		}
+		text += fmt.Sprintf("      %s: %s\n      hint: %s\n", names, l.Reason, l.Hint)
+	}
+	return text
+}
