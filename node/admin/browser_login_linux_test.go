@@ -4,6 +4,7 @@ package admin_test
 
 import (
 	"maps"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -15,6 +16,19 @@ import (
 
 	"gatemesh/node/admin/directory/directorytest"
 )
+
+func TestBrowserLoginLink(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	g.CLI("user", "add", "--password-file", s.file("password", []byte(password)), "anna")
+	link := regexp.MustCompile(`https://\S+`).FindString(g.CLI("user", "login-link", "anna"))
+	first, second := s.person("anna", g), s.person("eve", g)
+	first.open(link)
+	first.see("anna Administrator")
+	first.see("Failovers and moves")
+	second.open(link)
+	second.see("The link was used before")
+}
 
 func TestBrowserOneTimeCodes(t *testing.T) {
 	s := newSite(t)

@@ -59,6 +59,9 @@ var (
 		"Change a user's role or groups, disable or enable them, or switch their one-time codes off", conditional)
 	// RenewRecoveryCodes replaces all recovery codes of a user who has one-time codes.
 	RenewRecoveryCodes = op[None, RecoveryCodes]("POST /v1/users/{ref}/recovery", admins, "Replace a user's recovery codes")
+	// CreateLoginLink returns a link that logs its first visitor in as a user, without password or one-time code. The link works
+	// at this gateway, for SetupTime. It replaces any previous login link.
+	CreateLoginLink = op[None, Link]("POST /v1/users/{ref}/login-link", socketOnly, "Create a link that logs a user in")
 	// ListLogins returns the valid logins, oldest first.
 	ListLogins  = list[None, Login]("GET /v1/logins", admins, "List active logins", beforeStart)
 	RevokeLogin = op[None, None]("DELETE /v1/logins/{ref}", admins, "End a login")
@@ -224,7 +227,7 @@ type Invitation struct {
 }
 
 // Link is a single-use link that opens the web page without a password. Its code is in the URL fragment, which browsers do not
-// send: https://HOST/#/setup/gms1-… or https://HOST/#/invite/gmi1-….
+// send: https://HOST/#/setup/gms1-…, https://HOST/#/login/gmu1-… or https://HOST/#/invite/gmi1-….
 type Link struct {
 	URL     string    `json:"url"`
 	Expires time.Time `json:"expires"`

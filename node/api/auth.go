@@ -200,7 +200,7 @@ var (
 	ShowLoginMethods = op[None, LoginMethods]("GET /v1/login", Anybody, "List the ways to log in", httpsOnly)
 	ShowCaller       = op[None, Caller]("GET /v1/me", people, "Show the authenticated caller", httpsOnly, forTOTPSetup)
 	LogIn            = op[Credentials, Caller]("POST /v1/login", Anybody, "Log in with a password", httpsOnly)
-	LogInWithCode    = op[LinkCode, Caller]("POST /v1/login/code", Anybody, "Log in with the code of a setup link or an invitation", httpsOnly)
+	LogInWithCode    = op[LinkCode, Caller]("POST /v1/login/code", Anybody, "Log in with the code of a link", httpsOnly)
 	LogOut           = op[None, None]("DELETE /v1/login", people, "Log out", httpsOnly, forTOTPSetup)
 	BeginOpenID      = op[None, None]("GET /v1/login/oidc", Anybody, "Redirect to the OpenID provider", httpsOnly, redirects)
 	FinishOpenID     = op[OpenIDCallback, None]("GET /v1/login/oidc/callback", Anybody, "Complete an OpenID login", httpsOnly, redirects)
@@ -212,7 +212,7 @@ type Logins interface {
 	// Unauthenticated, NeedsCode, Forbidden (none of the person's groups has a role), TooMany and Unavailable (the directory is
 	// unavailable).
 	Login(ctx context.Context, c Credentials) (NewLogin, error)
-	// LoginWithCode redeems the code of a setup link or an invitation.
+	// LoginWithCode redeems the code of a setup link, a login link or an invitation.
 	LoginWithCode(ctx context.Context, c LinkCode) (NewLogin, error)
 	RevokeLogin(ctx context.Context, ref string) error
 }

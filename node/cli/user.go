@@ -51,6 +51,10 @@ func userCommand() *cli.Command {
 				Description: offboardHelp,
 				Flags:       []cli.Flag{yesFlag},
 			}, func(c *cli.Context, _ *api.None) error { return confirmOffboarding(c, "Remove") }, nil),
+			derive(api.CreateLoginLink, cli.Command{
+				Name: "login-link", Usage: "print a link that logs a user in without a password", ArgsUsage: name,
+				Description: "Run it on a gateway's machine. The link works once, at that gateway, for 15 minutes. A new link revokes the previous link.",
+			}, nil, func(o *output, link api.Link) error { return printLink(o, link, "Open this link") }),
 			derive(api.ListLogins, cli.Command{Name: "logins", Usage: "list who is logged in"}, nil, loginTable),
 			{Name: "logout", Usage: "end a login, or all logins of a person", ArgsUsage: "ID|NAME", Action: withArg(logOut)},
 		},

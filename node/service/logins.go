@@ -79,6 +79,16 @@ func (s *Service) SetupLink(ctx context.Context) (api.Link, error) {
 	return s.cfg.Access.SetupLink(ctx, origin)
 }
 
+// CreateLoginLink implements [api.CreateLoginLink].
+func (s *Service) CreateLoginLink(ctx context.Context, name string) (api.Link, error) {
+	origin, err := s.pageOrigin(ctx)
+	if err != nil {
+		return api.Link{}, err
+	}
+	link, err := s.cfg.Access.CreateLoginLink(ctx, name, origin)
+	return link, userError(name, err)
+}
+
 // pageOrigin returns the origin of the web page. That is the origin of the caller's request if it has one, and otherwise this
 // gateway's admin URL.
 func (s *Service) pageOrigin(ctx context.Context) (string, error) {

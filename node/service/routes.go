@@ -114,6 +114,7 @@ func (s *Service) accountRoutes(r *api.Router) {
 	api.Serve(r, api.RemoveUser, actionByRef(s.RemoveUser))
 	api.ServeEdit(r, api.ChangeUser, s.ChangeUser, s.userByName)
 	api.Serve(r, api.RenewRecoveryCodes, byRef(s.RenewRecoveryCodes))
+	api.Serve(r, api.CreateLoginLink, byRef(s.CreateLoginLink))
 	api.Serve(r, api.ListLogins, noInput(s.ListLogins))
 	api.Serve(r, api.RevokeLogin, actionByRef(s.RevokeLogin))
 	api.Serve(r, api.ChangeOwnPassword, actionByInput(s.ChangeOwnPassword))

@@ -47,6 +47,7 @@ type Manager struct {
 	adding   sync.Mutex // held from counting a person's devices until the new one is stored
 	granting sync.Mutex // held from counting grants until the new one is stored
 
+	loginLink   loginLink
 	offboardDue chan struct{} // capacity 1; wakes RunOffboarding
 }
 
@@ -110,6 +111,7 @@ const (
 	loginPrefix      = "gml1-"
 	apiTokenPrefix   = "gma1-"
 	setupPrefix      = "gms1-"
+	loginLinkPrefix  = "gmu1-"
 	invitationPrefix = "gmi1-"
 	browserPrefix    = "gmb1-"
 )

@@ -248,6 +248,43 @@ func TestSetupLink(t *testing.T) {
 	})
 }
 
+func TestLoginLink(t *testing.T) {
+	withGateway(t, func(t *testing.T, g gateway) {
+		link := func() api.LinkCode {
+			l, err := g.CreateLoginLink(g.ctx, "anna", "https://a")
+			must(t, err)
+			return codeIn(l)
+		}
+		g.addUser("anna", api.RoleViewer)
+		for name, void := range map[string]func(api.LinkCode){
+			"expired":  func(api.LinkCode) { time.Sleep(api.SetupTime) },
+			"replaced": func(api.LinkCode) { link() },
+			"used": func(code api.LinkCode) {
+				l, err := g.LoginWithCode(g.ctx, code)
+				must(t, err)
+				g.hasRole(l.Token, api.RoleViewer)
+			},
+			"meant for a former user": func(api.LinkCode) {
+				must(t, g.store.RemoveUser(g.ctx, "anna"))
+				g.addUser("anna", api.RoleViewer)
+			},
+		} {
+			code := link()
+			g.hasRole(code.Code, "")
+			void(code)
+			if _, err := g.LoginWithCode(g.ctx, code); codeOf(err) != api.Unauthenticated {
+				t.Errorf("a link that is %s: got %v, want a refusal", name, err)
+			}
+		}
+		code := link()
+		must(t, g.store.ChangeUser(g.ctx, "anna", cluster.UserChange{Disabled: new(true)}))
+		_, err := g.LoginWithCode(g.ctx, code)
+		refused(t, err, api.Unauthenticated, "link")
+		_, err = g.CreateLoginLink(g.ctx, "anna", "https://a")
+		refused(t, err, api.Invalid, "disabled")
+	})
+}
+
 func TestAPITokens(t *testing.T) {
 	withGateway(t, func(t *testing.T, g gateway) {
 		want := api.NewAPIToken{Name: "ci", Role: api.RoleOperator, TTL: 60}

@@ -87,9 +87,12 @@ func (m *Manager) LoginMethods(context.Context) (methods api.LoginMethods, err e
 
 // LoginWithCode implements [api.Logins]. The codes cannot be guessed, so attempts are not rate-limited.
 func (m *Manager) LoginWithCode(ctx context.Context, c api.LinkCode) (l api.NewLogin, err error) {
-	if strings.HasPrefix(c.Code, invitationPrefix) {
+	switch {
+	case strings.HasPrefix(c.Code, invitationPrefix):
 		l, err = m.spendInvitation(ctx, c.Code)
-	} else {
+	case strings.HasPrefix(c.Code, loginLinkPrefix):
+		l, err = m.spendLoginLink(ctx, c.Code)
+	default:
 		l, err = m.spendSetupLink(ctx, c.Code)
 	}
 	if err != nil {
@@ -205,6 +208,11 @@ func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c 
 	if err := m.checkCode(ctx, u, c.Code, who.browser != ""); err != nil { // last, because it consumes the code
 		return api.NewLogin{}, err
 	}
+	return m.storeUserLogin(ctx, u)
+}
+
+// storeUserLogin stores a login for a local user who has been authenticated.
+func (m *Manager) storeUserLogin(ctx context.Context, u cluster.User) (api.NewLogin, error) {
 	state := cluster.GrantState{Role: u.Role, Seal: u.Seal}
 	return m.logIn(ctx, cluster.Grant{Method: api.ByPassword, Person: u.ID, Name: u.Name, GrantState: state})
 }

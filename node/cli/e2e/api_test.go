@@ -352,8 +352,10 @@ func TestAuthorisation(t *testing.T) {
 	if !strings.HasPrefix(resp.Header.Get("Content-Type"), "application/openmetrics-text") || !bytes.HasSuffix(body, []byte("# EOF\n")) {
 		t.Errorf("no OpenMetrics: %s, %v", resp.Status, resp.Header)
 	}
-	if resp, _ := g.request(tokens[api.RoleAdmin], http.MethodPost, "/api/v1/setup-link", ""); resp.StatusCode != http.StatusForbidden {
-		t.Errorf("a setup link over the network: %s", resp.Status)
+	for _, path := range []string{"/api/v1/setup-link", "/api/v1/users/admin/login-link"} {
+		if resp, _ := g.request(tokens[api.RoleAdmin], http.MethodPost, path, ""); resp.StatusCode != http.StatusForbidden {
+			t.Errorf("%s over the network: %s", path, resp.Status)
+		}
 	}
 	if resp, _ := g.request(tokens[api.RoleAdmin], http.MethodPost, "/api/v1/drain", "{}", "Sec-Fetch-Site", "same-site"); resp.StatusCode != http.StatusForbidden {
 		t.Errorf("a request from another site: %s", resp.Status)

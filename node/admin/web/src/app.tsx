@@ -27,7 +27,7 @@ import { Rules } from "./rules"
 import { Settings } from "./settings"
 import { Brand, type Children, Empty, Entrance, Heading, Icon, type IconName, Note, Trouble } from "./ui"
 import { Users } from "./users"
-import { SetupLink, Wizard, wizardStep } from "./wizard"
+import { OpenedLink, Wizard, wizardStep } from "./wizard"
 
 function App() {
   const [error, setError] = useState<Refusal>()
@@ -44,7 +44,7 @@ function App() {
         <OtherGateways />
       </Entrance>
     ) : null
-  if (link.value?.kind == "setup") return <SetupLink key={link.value.code} code={link.value.code} />
+  if (link.value && link.value.kind != "invite") return <OpenedLink key={link.value.code} {...link.value} />
   if (link.value || caller?.method == "invitation") return <Invited key={link.value?.code} />
   if (caller?.totp_missing) return <TOTPMissing />
   if (wizardStep.value == "joined" || caller?.method == "setup link" || (wizardStep.value == "device" && may.administer()))

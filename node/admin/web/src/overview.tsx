@@ -12,7 +12,7 @@ import { Plots } from "./plot"
 import { around, historyLink } from "./route"
 import { bandsOf, lastDaySamples, marksOf } from "./series"
 import type { History, LoadSample, Loss, Move, Overview } from "./types"
-import { Card, Checks, Empty, type Finding, Icon, Loaded, Said, Table, useTitle, When } from "./ui"
+import { Card, Checks, Empty, type Finding, Icon, Loaded, Note, Said, Table, useTitle, When } from "./ui"
 
 const causes: Record<string, string> = { failover: "failed", drain: "was drained", spread: "shared its load" }
 
@@ -42,6 +42,7 @@ export function OverviewPage() {
       {o => (
         <div class="stack">
           <Assessment o={o} />
+          <RecentFailover o={o} />
           <Alarms o={o} />
           <Load o={o} load={load} history={history} />
           <Card title="Gateways" actions={may.view() && <a href="#/gateways">Map and details</a>}>
@@ -96,6 +97,22 @@ function Assessment({ o }: { o: Overview }) {
         )}
       </div>
     </header>
+  )
+}
+
+/** How long a failover stays at the top of the page, in milliseconds. */
+const recent = 5 * 60_000
+
+function RecentFailover({ o }: { o: Overview }) {
+  const m = o.moves?.find(m => m.cause == "failover")
+  if (!m || Date.parse(o.now.time) - Date.parse(m.time) > recent) return null
+  return (
+    <Note>
+      <b>{movedText(m)}</b>
+      <p>
+        {m.from} failed <When time={m.time} />.
+      </p>
+    </Note>
   )
 }
 
@@ -194,6 +211,11 @@ const GatewayTable = ({ o }: { o: Overview }) => (
   />
 )
 
+function movedText(m: Move) {
+  const gap = m.gap_ms == null ? "" : m.gap_ms ? ` after a gap of ${duration(m.gap_ms)}` : " without a gap"
+  return `${count(m.devices, "device")} moved to ${names(m.to) || "other gateways"}${gap}.`
+}
+
 function Moves({ moves }: { moves: Move[] }) {
   if (!moves.length)
     return (
@@ -201,7 +223,6 @@ function Moves({ moves }: { moves: Move[] }) {
         <p>When devices change their gateway, you see here why and how fast.</p>
       </Empty>
     )
-  const gap = (ms: number | null) => (ms == null ? "" : ms ? ` after a gap of ${duration(ms)}` : " without a gap")
   return (
     <ul class="list">
       {moves.slice(0, 8).map(m => (
@@ -211,10 +232,7 @@ function Moves({ moves }: { moves: Move[] }) {
           </a>
           <div>
             <b>{m.from}</b> {causes[m.cause] ?? m.cause}
-            <small>
-              {count(m.devices, "device")} moved to {names(m.to) || "other gateways"}
-              {gap(m.gap_ms)}.
-            </small>
+            <small>{movedText(m)}</small>
           </div>
         </li>
       ))}

@@ -8,7 +8,7 @@ export const route = signal<string[]>([])
 /** The query parameters of the route. */
 export const params = signal<Record<string, string | undefined>>({})
 
-/** The code of a setup link or an invitation that was opened. */
+/** The code of a setup link, a login link or an invitation that was opened. */
 export const link = signal<{ kind: string; code: string } | undefined>(undefined)
 
 function decode(part: string) {
@@ -23,7 +23,7 @@ function read() {
   const [where, search] = location.hash.slice(2).split("?"),
     parts = where.split("/").map(decode)
   params.value = Object.fromEntries(new URLSearchParams(search))
-  if ((parts[0] == "setup" || parts[0] == "invite") && parts[1]) {
+  if (["setup", "login", "invite"].includes(parts[0]) && parts[1]) {
     history.replaceState(null, "", "#/") // a secret belongs neither on the screen nor in a bookmark
     link.value = { kind: parts[0], code: parts[1] }
     route.value = [""]

@@ -1189,6 +1189,7 @@ export interface Operations {
   createAPIToken: { args: [body: Input<NewAPIToken>]; out: MintedAPIToken }
   createEnrolKey: { args: [body: Input<NewEnrolKey>]; out: MintedEnrolKey }
   createInvitation: { args: [body: Input<NewInvitation>]; out: Link }
+  createLoginLink: { args: [ref: string]; out: Link }
   createToken: { args: [body: Input<NewToken>]; out: MintedToken }
   diagnostics: { args: [query?: { keep_names?: boolean }]; out: Archive }
   doctor: { args: []; out: Array<Check> }

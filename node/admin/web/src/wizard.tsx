@@ -21,12 +21,12 @@ function goTo(step: Step) {
   wizardStep.value = step
 }
 
-/** Redeems the code of a setup link. */
-export function SetupLink({ code }: { code: string }) {
+/** Redeems the code of a setup link, which starts the wizard, or of a login link. */
+export function OpenedLink({ kind, code }: { kind: string; code: string }) {
   useEffect(() => {
     logIn("logInWithCode", { code })
       .then(
-        () => goTo("cluster"),
+        () => goTo(kind == "setup" ? "cluster" : ""),
         e => me.value || (loginReason.value = asRefusal(e)),
       )
       .finally(() => (link.value = undefined))

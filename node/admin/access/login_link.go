@@ -1,0 +1,65 @@
+package access
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// loginLink is the latest link that logs a local user in. It exists only in this gateway's memory.
+type loginLink struct {
+	mu      sync.Mutex      // guards the fields below
+	id      cluster.GrantID // hash of the link's code
+	user    cluster.User    // as stored when the link was created
+	expires time.Time       // zero if there is no link
+}
+
+// CreateLoginLink implements [api.CreateLoginLink] for the page at origin.
+func (m *Manager) CreateLoginLink(ctx context.Context, name, origin string) (api.Link, error) {
+	u, err := m.store.User(name)
+	if err != nil {
+		return api.Link{}, err
+	}
+	if !mayUseLoginLink(u) {
+		return api.Link{}, api.Errorf(api.Invalid, "see `gatemesh user enable` and `gatemesh user password`", "%s is disabled, or needs a new password", u.Name)
+	}
+	if err := m.store.RecordAudit(ctx, "add", "login link for "+u.Name); err != nil {
+		return api.Link{}, err
+	}
+	l, code := &m.loginLink, newSecret(loginLinkPrefix)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.id, l.user, l.expires = cluster.GrantIDOf(code), u, m.setupEnd()
+	return api.Link{URL: origin + "/#/login/" + code, Expires: l.expires}, nil
+}
+
+func mayUseLoginLink(u cluster.User) bool { return !u.Disabled && !u.Suspended && !u.Stale }
+
+// spendLoginLink creates the same login as the user's password would. Whatever ends the user's logins also voids the link.
+func (m *Manager) spendLoginLink(ctx context.Context, code string) (api.NewLogin, error) {
+	errSpent := api.Errorf(api.Unauthenticated,
+		"log in, or run `gatemesh user login-link NAME` on the gateway's machine for a new link", "the link was used before, or has expired")
+	linked, ok := m.loginLink.spend(cluster.GrantIDOf(code), m.cfg.Now())
+	if !ok {
+		return api.NewLogin{}, errSpent
+	}
+	u, err := m.store.User(linked.Name)
+	if err != nil || u.Seal != linked.Seal || !mayUseLoginLink(u) {
+		return api.NewLogin{}, errSpent
+	}
+	return m.storeUserLogin(ctx, u)
+}
+
+// spend invalidates the link and returns its user, if id identifies a link that is still valid.
+func (l *loginLink) spend(id cluster.GrantID, now time.Time) (cluster.User, bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.id != id || !now.Before(l.expires) {
+		return cluster.User{}, false
+	}
+	l.expires = time.Time{}
+	return l.user, true
+}
