@@ -2,6 +2,7 @@
 //
 // It is the load generator behind `gatemesh bench`, see docs/bench.md. [Start] starts a cluster of child processes and [Reach]
 // connects to a running cluster. [Run] then adds devices through the API, measures with them over UDP, and removes them again.
+// [Demo] uses the same parts for `gatemesh demo`.
 //
 // Its test files have Go benchmarks:
 //
@@ -26,13 +27,11 @@
 package bench
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"io"
 	"net/netip"
 	"runtime"
 	"slices"
@@ -130,7 +129,7 @@ func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
 	}
 	err := r.check(ctx)
 	if err == nil {
-		err = r.measure(ctx)
+		err = r.measure(ctx, r.workload)
 	}
 	if ctx.Err() != nil && (err == nil || errors.Is(err, ctx.Err())) {
 		err = errInterrupted
@@ -160,8 +159,8 @@ func (r *run) printError(err error) {
 	}
 }
 
-// measure enrols and starts the devices, starts watching the gateways, and runs the measurement for r.Kind.
-func (r *run) measure(ctx context.Context) (err error) {
+// measure enrols and starts the devices, starts watching the gateways, and runs the workload.
+func (r *run) measure(ctx context.Context, workload func(context.Context) error) (err error) {
 	background, stop := context.WithCancel(context.WithoutCancel(ctx))
 	var g errgroup.Group
 	defer func() {
@@ -178,9 +177,11 @@ func (r *run) measure(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	g.Go(func() error { r.watch(background); return nil })
+	if r.Kind != demoKind { // the demo shows the gateways itself
+		g.Go(func() error { r.watch(background); return nil })
+	}
 	if r.Kind == Writes {
-		return r.writes(ctx)
+		return workload(ctx)
 	}
 	r.Progress.show(func() string { return "preparing the devices" })
 	if err := r.fleet.configure(ctx, files, r.Ping); err != nil {
@@ -189,7 +190,14 @@ func (r *run) measure(ctx context.Context) (err error) {
 	for _, d := range r.fleet.devices {
 		g.Go(func() error { return d.Run(background) })
 	}
+	return workload(ctx)
+}
+
+// workload runs the measurement for r.Kind.
+func (r *run) workload(ctx context.Context) error {
 	switch r.Kind {
+	case Writes:
+		return r.writes(ctx)
 	case Connect:
 		return r.connect(ctx)
 	case Traffic:
@@ -363,102 +371,4 @@ func names(gateways []api.Gateway) string {
 		all = append(all, g.Name)
 	}
 	return strings.Join(all, ", ")
-}
-
-// maxQueued is how many bytes are buffered while the output blocks. Further text is dropped.
-const maxQueued = 64 << 10
-
-// Progress shows the user what a run is doing: as one updating line on a terminal, and otherwise as a new line every few
-// seconds. Only Run writes to the output, so a blocked output cannot keep a run from undoing its changes.
-type Progress struct {
-	out   io.Writer
-	width int // terminal width; 0 if out is not a terminal
-	wake  chan struct{}
-
-	mu     sync.Mutex // guards the fields below
-	queue  bytes.Buffer
-	status func() string // nil when idle
-	shown  int           // length of the status line on the terminal
-	lines  int           // lines written for this status, if out is not a terminal
-	since  time.Time     // when this status was set
-}
-
-// NewProgress returns a Progress that writes to out. width is the terminal's width, or 0 if out is not a terminal.
-func NewProgress(out io.Writer, width int) *Progress {
-	return &Progress{out: out, width: width, wake: make(chan struct{}, 1)}
-}
-
-// Run writes queued messages and updates the status line until ctx is done, and then flushes the rest.
-func (p *Progress) Run(ctx context.Context) {
-	ticker := time.NewTicker(200 * time.Millisecond)
-	defer ticker.Stop()
-	for ctx.Err() == nil {
-		select {
-		case <-ctx.Done():
-		case <-p.wake:
-			p.flush()
-		case <-ticker.C:
-			p.mu.Lock()
-			p.draw()
-			p.mu.Unlock()
-		}
-	}
-	p.show(nil)
-	p.flush()
-}
-
-func (p *Progress) flush() {
-	p.mu.Lock()
-	text := p.queue.String()
-	p.queue.Reset()
-	p.mu.Unlock()
-	if text != "" {
-		_, _ = io.WriteString(p.out, text) // there is nowhere to report an error
-	}
-}
-
-// printf queues text for Run. The caller holds mu.
-func (p *Progress) printf(format string, args ...any) {
-	if p.queue.Len() < maxQueued {
-		fmt.Fprintf(&p.queue, format, args...)
-	}
-	loop.Wake(p.wake)
-}
-
-// show sets the function that returns the status line. That function may be called from any goroutine.
-func (p *Progress) show(status func() string) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.erase()
-	p.status, p.lines, p.since = status, 0, time.Now()
-	p.draw()
-}
-
-// say prints a permanent line.
-func (p *Progress) say(format string, args ...any) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.erase()
-	p.printf("%s\n", printable(fmt.Sprintf(format, args...)))
-}
-
-func (p *Progress) draw() {
-	switch {
-	case p.status == nil:
-	case p.width > 0: // no escape sequences: some Windows consoles lack them
-		line := []rune(printable(p.status()))
-		line = line[:min(len(line), p.width-1)]
-		p.printf("\r%-*s", p.shown, string(line))
-		p.shown = len(line)
-	case time.Since(p.since) >= time.Second/2+time.Duration(p.lines*p.lines)*2*time.Second: // growing intervals, since a run may take hours
-		p.printf("%s\n", printable(p.status()))
-		p.lines++
-	}
-}
-
-func (p *Progress) erase() {
-	if p.shown > 0 {
-		p.printf("\r%s\r", strings.Repeat(" ", p.shown))
-		p.shown = 0
-	}
 }

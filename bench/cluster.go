@@ -232,6 +232,7 @@ const (
 	stopWithoutRun = 3 * time.Second // time for a graceful shutdown after the run's process has exited
 	minCapacity    = 1024            // a gateway's default capacity
 	dirPrefix      = "gatemesh-bench-"
+	dirMarker      = "temporary" // a file in each directory that Start has created
 )
 
 // processes holds the gateway processes that Start has started.
@@ -243,20 +244,29 @@ type processes struct {
 type process struct {
 	name, data string
 	mesh       string
+	args, env  []string // args begins with the program
 	cmd        *exec.Cmd
+	killed     bool // this process has killed the gateway
 	log        logTail
 	ended      chan struct{} // closed when the process has exited; log may be read afterwards
 }
 
 func (p *process) socket() string { return filepath.Join(p.data, "s") }
 
-// Start starts a cluster in which each gateway has capacity for the given number of devices. command must run `gatemesh up`
-// inside [Tethered], with the flags that Start appends. The caller must close the cluster.
-func Start(ctx context.Context, command []string, gateways, devices int, progress *Progress) (*Cluster, error) {
-	progress.show(func() string { return "starting " + count(gateways, "gateway") })
+// Setup describes a temporary cluster.
+type Setup struct {
+	Command  []string // must run `gatemesh up` inside [Tethered], with the flags that Start appends
+	Gateways int
+	Devices  int  // each gateway has capacity for at least this many devices
+	Pages    bool // the gateways serve the web page, on loopback
+}
+
+// Start starts a temporary cluster. The caller must close the cluster.
+func Start(ctx context.Context, setup Setup, progress *Progress) (*Cluster, error) {
+	progress.show(func() string { return "starting " + count(setup.Gateways, "gateway") })
 	defer progress.show(nil)
 	for attempt := 1; ; attempt++ {
-		c, err := startOnce(ctx, command, gateways, devices)
+		c, err := startOnce(ctx, setup)
 		if err == nil || attempt == startAttempts || !strings.Contains(err.Error(), portTaken) {
 			return c, err
 		}
@@ -269,7 +279,7 @@ const (
 	portTaken     = " is not free: " // part of the error with which the gateway exits
 )
 
-func startOnce(ctx context.Context, command []string, gateways, devices int) (_ *Cluster, err error) {
+func startOnce(ctx context.Context, setup Setup) (_ *Cluster, err error) {
 	dir, err := os.MkdirTemp("", dirPrefix)
 	if err != nil {
 		return nil, api.Hintf("set TMPDIR to another directory", "create a directory for the gateways: %w", err)
@@ -283,8 +293,10 @@ func startOnce(ctx context.Context, command []string, gateways, devices int) (_ 
 			err = errors.Join(err, c.Close())
 		}
 	}()
-	command = append(slices.Clip(command), "--dataplane", "userspace", "--admin", "off", "--capacity", strconv.Itoa(max(devices, minCapacity)))
-	if err := c.own.startAll(ctx, command, gateways); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, dirMarker), nil, 0o600); err != nil {
+		return nil, fmt.Errorf("mark the directory of the gateways: %w", err)
+	}
+	if err := c.own.startAll(ctx, setup); err != nil {
 		return nil, err
 	}
 	for _, p := range slices.Backward(c.own.all) {
@@ -295,7 +307,7 @@ func startOnce(ctx context.Context, command []string, gateways, devices int) (_ 
 			unready := func(g api.Gateway) bool {
 				return !takesDevices(g) || g.ID != c.status.ID && g.Trunk.State != api.TrunkDirect
 			}
-			return c.status.Ready && len(all) == gateways && !slices.ContainsFunc(all, unready)
+			return c.status.Ready && len(all) == setup.Gateways && !slices.ContainsFunc(all, unready)
 		})
 		if err != nil {
 			return nil, err
@@ -305,8 +317,8 @@ func startOnce(ctx context.Context, command []string, gateways, devices int) (_ 
 }
 
 // startAll starts one gateway that creates the cluster, and then the others, which join it.
-func (ps *processes) startAll(ctx context.Context, command []string, gateways int) error {
-	ports, err := freePorts(2 * gateways)
+func (ps *processes) startAll(ctx context.Context, setup Setup) error {
+	ports, err := freePorts(3 * setup.Gateways)
 	if err != nil {
 		return err
 	}
@@ -314,16 +326,19 @@ func (ps *processes) startAll(ctx context.Context, command []string, gateways in
 	env := slices.DeleteFunc(os.Environ(), func(v string) bool {
 		return strings.HasPrefix(v, "GATEMESH_") || strings.HasPrefix(v, "NOTIFY_SOCKET=")
 	})
-	for i := range gateways {
-		p := &process{name: fmt.Sprint("gw", i+1), mesh: "127.0.0.1:" + ports[2*i], ended: make(chan struct{})}
+	for i := range setup.Gateways {
+		p := &process{name: fmt.Sprint("gw", i+1), mesh: "127.0.0.1:" + ports[3*i], env: env}
 		p.data = filepath.Join(ps.dir, p.name)
-		p.cmd = exec.Command(command[0], slices.Concat(command[1:], []string{
-			"--name", p.name, "--data", p.data, "--socket", p.socket(), "--mesh", p.mesh,
-			"--listen", ":" + ports[2*i+1], "--public", "127.0.0.1:" + ports[2*i+1],
-		})...)
-		p.cmd.Env = env
+		listen, admin := ":"+ports[3*i+1], "off"
+		if setup.Pages {
+			admin = "127.0.0.1:" + ports[3*i+2]
+		}
+		p.args = slices.Concat(setup.Command, []string{
+			"--name", p.name, "--data", p.data, "--socket", p.socket(), "--mesh", p.mesh, "--listen", listen, "--public", "127.0.0.1" + listen,
+			"--admin", admin, "--dataplane", "userspace", "--capacity", strconv.Itoa(max(setup.Devices, minCapacity)),
+		})
 		if err := p.start(); err != nil {
-			return fmt.Errorf("start a gateway: %w", err)
+			return err
 		}
 		if ps.all = append(ps.all, p); i > 0 {
 			continue
@@ -337,29 +352,33 @@ func (ps *processes) startAll(ctx context.Context, command []string, gateways in
 	return nil
 }
 
+// start starts the gateway, for the first time or after it has exited.
 func (p *process) start() error {
-	p.cmd.Stderr = &p.log
-	p.cmd.SysProcAttr = ownGroup() // Ctrl-C must reach only the run, which stops its gateways itself
+	cmd, ended := exec.Command(p.args[0], p.args[1:]...), make(chan struct{})
+	cmd.Env, cmd.Stderr = p.env, &p.log
+	cmd.SysProcAttr = ownGroup() // Ctrl-C must reach only the run, which stops its gateways itself
 	// Nothing is written to this pipe. The OS closes it when this process exits for any reason, which stops the gateway.
-	if _, err := p.cmd.StdinPipe(); err != nil {
-		return err
+	_, err := cmd.StdinPipe()
+	if err == nil {
+		err = cmd.Start()
 	}
-	if err := p.cmd.Start(); err != nil {
-		return err
+	if err != nil {
+		return fmt.Errorf("start gateway %s: %w", p.name, err)
 	}
+	p.cmd, p.ended, p.killed = cmd, ended, false
 	go func() {
-		_ = p.cmd.Wait() // the log has the reason
-		close(p.ended)
+		_ = cmd.Wait() // the log has the reason
+		close(ended)
 	}()
 	return nil
 }
 
-// await polls the starting gateway p until ready returns true. It fails as soon as any gateway exits.
+// await polls the starting gateway p until ready returns true. It fails as soon as any gateway exits by itself.
 func (ps *processes) await(ctx context.Context, p *process, ready func(*api.Client) bool) error {
 	s, exited := api.NewClient(p.socket()), -1
 	defer s.Close()
 	done := until(ctx, startTimeout, func() bool {
-		exited = slices.IndexFunc(ps.all, (*process).hasExited)
+		exited = slices.IndexFunc(ps.all, func(p *process) bool { return p.hasExited() && !p.killed })
 		return exited >= 0 || ready(s)
 	})
 	if exited >= 0 {
@@ -382,16 +401,17 @@ func (p *process) hasExited() bool {
 
 // kill kills the process and waits for it to exit.
 func (p *process) kill() {
+	p.killed = true
 	_ = p.cmd.Process.Kill() // it may have exited already
 	<-p.ended
 }
 
-// kill kills the named gateway. It deletes the gateway's data at once, because the data would be left behind if this process
-// were killed next.
-func (ps *processes) kill(name string) {
-	p := ps.all[slices.IndexFunc(ps.all, func(p *process) bool { return p.name == name })]
-	p.kill()
-	_ = os.RemoveAll(p.data) // close tries again
+// named returns the process of a gateway, or nil if the gateway is not one of these processes.
+func (ps *processes) named(name string) *process {
+	if i := slices.IndexFunc(ps.all, func(p *process) bool { return p.name == name }); i >= 0 {
+		return ps.all[i]
+	}
+	return nil
 }
 
 func (ps *processes) close() error {
@@ -445,26 +465,27 @@ func (w *logTail) reason() string {
 	return string(lines[len(lines)-1])
 }
 
-// Tethered runs a gateway inside a child process that Start has created. It stops the gateway when tether, the standard input of
-// the process, is closed. Tethered creates the directory data and deletes it afterwards; it never deletes a directory that
-// existed before. The directory must be inside the temporary directory of a run, which is removed by the last gateway to exit.
+// Tethered runs a gateway inside a child process that Start has created. The directory data must be inside the temporary
+// directory of a run. When tether, the standard input of the process, is closed, the run's process has exited. Tethered then stops
+// the gateway and deletes the whole temporary directory, which may also hold the data of gateways that were killed.
 func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(context.Context) error) error {
-	if !strings.HasPrefix(filepath.Base(filepath.Dir(data)), dirPrefix) || data != filepath.Clean(data) {
+	dir := filepath.Dir(data)
+	if _, err := os.Lstat(filepath.Join(dir, dirMarker)); err != nil || !strings.HasPrefix(filepath.Base(dir), dirPrefix) || data != filepath.Clean(data) {
 		return fmt.Errorf("%q is not in the temporary directory of a benchmark run", data)
 	}
-	if err := os.Mkdir(data, 0o700); err != nil {
-		return err
-	}
-	remove := func() {
-		_ = os.RemoveAll(data)            // there is nowhere to report an error
-		_ = os.Remove(filepath.Dir(data)) // succeeds for the last gateway
-	}
-	defer remove()
 	signal.Ignore(syscall.SIGPIPE) // the log is also a pipe to the run
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
+	var orphaned atomic.Bool
+	remove := func() {
+		if orphaned.Load() {
+			_ = os.RemoveAll(dir) // fails while other gateways still write, but succeeds for the last gateway
+		}
+	}
+	defer remove()
 	go func() { // the read cannot be interrupted, so this goroutine may run until the process exits
 		_, _ = io.Copy(io.Discard, tether)
+		orphaned.Store(true)
 		stop()
 		time.Sleep(stopWithoutRun)
 		remove()

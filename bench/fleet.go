@@ -85,6 +85,15 @@ func (d *fleetDevice) read() record {
 
 func (f *fleet) now() time.Duration { return max(1, time.Since(f.epoch)) }
 
+// resetGaps forgets the devices' gaps, before another outage is measured.
+func (f *fleet) resetGaps() {
+	for _, d := range f.devices {
+		d.mu.Lock()
+		d.gap = 0
+		d.mu.Unlock()
+	}
+}
+
 // open opens a socket for each device.
 func (f *fleet) open(n int, loopback bool) error {
 	var local *net.UDPAddr
@@ -256,6 +265,9 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 	all := api.DeviceBatch{File: r.File, Details: api.Details{
 		Tags: []string{tag}, Note: new("added by `gatemesh bench`"), Expires: new(time.Now().Add(life).UTC().Format(time.RFC3339)),
 	}}
+	if r.Kind == demoKind {
+		all.Details = api.Details{Note: new("simulated by `gatemesh demo`")}
+	}
 	keys := make([]client.KeyPair, r.Devices)
 	if err := inParallel(ctx, len(keys), func(i int) error { keys[i] = client.NewKeyPair(); return nil }); err != nil {
 		return nil, err

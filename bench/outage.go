@@ -70,7 +70,7 @@ func (r *run) kill(_ context.Context, target api.Gateway) (string, error) {
 	r.killed = target.Name
 	r.mu.Unlock()
 	r.note("killed gateway %s", target.Name)
-	r.cluster.own.kill(target.Name)
+	r.cluster.own.named(target.Name).kill()
 	return target.Name, nil
 }
 
@@ -215,10 +215,9 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 	r.Progress.show(func() string {
 		return fmt.Sprintf("pinging: %s without answers", count(len(silent(devices, gone)), "device"))
 	})
-	until(ctx, r.Timeout, func() bool { return len(silent(devices, gone)) == 0 })
-	settling := f.now()
-	if loop.Sleep(ctx, settleTime(interval)) != nil {
-		return o, ctx.Err()
+	settling, err := r.awaitRecovery(ctx, devices, gone, settleTime(interval))
+	if err != nil {
+		return o, err
 	}
 	stop()
 	pinger.Wait()
@@ -231,6 +230,14 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 	r.result.Title = fmt.Sprintf("%s pinging every %s while %s %s", count(len(devices), "device"), span(interval), o.gateway, verb)
 	r.reportOutage(o, interval)
 	return o, nil
+}
+
+// awaitRecovery waits until each device has a reply to a ping sent after its gateway was gone, or until the timeout. It then waits
+// for the duration settle, so that a second gap is measured too, and returns when that period began.
+func (r *run) awaitRecovery(ctx context.Context, devices []*fleetDevice, gone, settle time.Duration) (time.Duration, error) {
+	until(ctx, r.Timeout, func() bool { return len(silent(devices, gone)) == 0 })
+	settling := r.fleet.now()
+	return settling, loop.Sleep(ctx, settle)
 }
 
 // chooseTarget returns the gateway to take down. If no gateway is named, it picks the gateway that serves the most devices of

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net/netip"
 	"os"
 	"os/signal"
@@ -19,7 +20,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// benchGateway is the hidden command with which a benchmark starts its temporary gateways.
+// benchGateway is the hidden command with which a benchmark or the demo starts its temporary gateways.
 const benchGateway = "own-gateway"
 
 func benchCommand() *cli.Command {
@@ -75,7 +76,7 @@ func benchRun(c *cli.Context) (err error) {
 		return api.Hintf("name a file in a directory that you may write to", "--report: %w", err)
 	}
 	var result *bench.Result
-	err = withProgress(c, func(ctx context.Context, p *bench.Progress) (err error) {
+	err = withProgress(c.Context, c.App.ErrWriter, func(ctx context.Context, p *bench.Progress) (err error) {
 		cfg.Progress = p
 		cluster, err := benchCluster(ctx, c, cfg)
 		if err != nil {
@@ -90,16 +91,15 @@ func benchRun(c *cli.Context) (err error) {
 	return err
 }
 
-// withProgress runs f with a progress display. Neither SIGHUP nor SIGPIPE kills the process, because f has to clean up.
-func withProgress(c *cli.Context, f func(context.Context, *bench.Progress) error) error {
+// withProgress runs f with a progress display on out. Neither SIGHUP nor SIGPIPE kills the process, because f has to clean up.
+func withProgress(ctx context.Context, out io.Writer, f func(context.Context, *bench.Progress) error) error {
 	signal.Ignore(syscall.SIGPIPE)
-	ctx := c.Context
 	if !signal.Ignored(syscall.SIGHUP) { // under nohup it stays ignored
 		var stop func()
 		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
 		defer stop()
 	}
-	p := bench.NewProgress(unescaped(c.App.ErrWriter), terminalWidth(c.App.ErrWriter))
+	p := bench.NewProgress(unescaped(out), terminalWidth(out))
 	showing, stop := context.WithCancel(context.WithoutCancel(ctx))
 	var shown sync.WaitGroup
 	defer shown.Wait()
@@ -117,11 +117,11 @@ func namesCluster(c *cli.Context) bool {
 
 func benchCluster(ctx context.Context, c *cli.Context, cfg bench.Config) (*bench.Cluster, error) {
 	if !namesCluster(c) {
-		program, err := os.Executable()
+		command, err := gatewayCommandLine()
 		if err != nil {
-			return nil, fmt.Errorf("find this program to start gateways: %w", err)
+			return nil, err
 		}
-		return bench.Start(ctx, []string{program, "bench", benchGateway}, c.Int("gateways"), cfg.Devices, cfg.Progress)
+		return bench.Start(ctx, bench.Setup{Command: command, Gateways: c.Int("gateways"), Devices: cfg.Devices}, cfg.Progress)
 	}
 	cluster, err := reachCluster(ctx, c)
 	if err != nil || c.Bool("yes") {
@@ -133,6 +133,15 @@ func benchCluster(ctx context.Context, c *cli.Context, cfg bench.Config) (*bench
 		own = "add --gateways 3, because an environment variable selects the running cluster"
 	}
 	return nil, api.Hintf("add --yes to proceed; for a temporary cluster "+own, "nothing was done: a benchmark of a running cluster needs confirmation")
+}
+
+// gatewayCommandLine returns the command that runs a temporary gateway.
+func gatewayCommandLine() ([]string, error) {
+	program, err := os.Executable()
+	if err != nil {
+		return nil, fmt.Errorf("find this program to start gateways: %w", err)
+	}
+	return []string{program, "bench", benchGateway}, nil
 }
 
 func reachCluster(ctx context.Context, c *cli.Context) (*bench.Cluster, error) {
@@ -183,7 +192,7 @@ func benchClean(c *cli.Context, run string) error {
 		return usagef("%.64q is not the name of a run, such as bench-abcdef", run)
 	}
 	var removed int
-	err := withProgress(c, func(ctx context.Context, p *bench.Progress) error {
+	err := withProgress(c.Context, c.App.ErrWriter, func(ctx context.Context, p *bench.Progress) error {
 		cluster, err := reachCluster(ctx, c)
 		if err == nil {
 			removed, err = bench.Clean(ctx, cluster, run, p)

@@ -141,7 +141,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 	app := &cli.App{
 		Name:           programName,
 		Usage:          "a peer-to-peer mesh of WireGuard gateways",
-		Description:    "`gatemesh up` starts a gateway. The other commands talk to the gateway that runs on this machine,\nor the one at --server.",
+		Description:    "`gatemesh demo` shows a failover. `gatemesh up` starts a gateway. The other commands talk to the gateway\nthat runs on this machine, or the one at --server.",
 		HideHelp:       true, // Main prints the help
 		HideVersion:    true,
 		Writer:         stdout,
@@ -166,7 +166,7 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 			historyCommand(), alertCommand(), auditCommand(), conflictsCommand(), syncCommand(),
 			resyncCommand(), backupCommand(), restoreCommand(),
 		}},
-		{"Other", []*cli.Command{benchCommand(), metricsCommand(), diagnosticsCommand(), versionCommand()}},
+		{"Other", []*cli.Command{demoCommand(), benchCommand(), metricsCommand(), diagnosticsCommand(), versionCommand()}},
 	} {
 		for _, c := range group.commands {
 			c.Category = group.category

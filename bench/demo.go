@@ -1,0 +1,288 @@
+package bench
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/node/api"
+	"gatemesh/node/loop"
+)
+
+// Keys of a [Demo].
+const (
+	KeyKill  = 'k'
+	KeyStart = 's'
+	KeyLink  = 'l'
+	KeyQuit  = 'q'
+)
+
+const (
+	demoKind     = "demo" // also the prefix of the devices' names, and the name of the administrator
+	demoGateways = 3
+	demoDevices  = 60
+	demoInterval = 20 * time.Millisecond  // time between a device's pings
+	demoPingSize = 512                    // bytes
+	demoTimeout  = 30 * time.Second       // how long to wait for a device that gets no reply
+	demoSettle   = time.Second            // see awaitRecovery
+	demoRefresh  = 200 * time.Millisecond // time between queries for the panel
+)
+
+// Demo shows a failover in a temporary cluster. It kills a gateway and starts it again, by itself and on request.
+type Demo struct {
+	Command  []string      // see Setup
+	Program  string        // how the user calls this program, for hints
+	Duration time.Duration // time from the devices' first replies to the end; 0 means MaxDuration
+	Keys     <-chan byte   // the keys that the user presses; nil if there is no keyboard
+}
+
+// demoRun holds the state of a running demo.
+type demoRun struct {
+	*run
+	demo    Demo
+	devices []*fleetDevice // the devices that were served at the start
+	page    string         // name of the gateway that the latest link leads to
+
+	panelMu sync.Mutex // guards panel
+	panel   panel
+}
+
+// Run plays the demo until its duration has passed or ctx is cancelled, which is no error. It then kills the gateways and deletes
+// their data. It fails if a device is not served again after a failover.
+func (demo Demo) Run(ctx context.Context, progress *Progress) error {
+	c, err := Start(ctx, Setup{Command: demo.Command, Gateways: demoGateways, Devices: demoDevices, Pages: true}, progress)
+	if errors.Is(err, errInterrupted) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	cfg := Config{Kind: demoKind, Devices: demoDevices, Timeout: demoTimeout, Progress: progress}
+	d := &demoRun{run: &run{Config: cfg, name: demoKind, cluster: c, api: c.newCaller()}, demo: demo}
+	defer d.api.close()
+	d.fleet.epoch = time.Now()
+	if err = d.check(ctx); err == nil {
+		err = d.measure(ctx, d.play)
+	}
+	if ctx.Err() != nil {
+		err = nil
+	}
+	progress.show(nil)
+	if err = errors.Join(err, c.Close()); err == nil {
+		progress.print(farewell(demo.Program)...)
+	}
+	return err
+}
+
+// play connects the devices, and keeps their pings and the panel running while the script and the user act.
+func (d *demoRun) play(ctx context.Context) (err error) {
+	if d.devices, err = d.connectAll(ctx); err != nil {
+		return err
+	}
+	ctx, stop := context.WithCancel(ctx)
+	var g errgroup.Group
+	defer func() { stop(); _ = g.Wait() }() // the goroutines return no errors
+	d.fleet.countPings()
+	g.Go(func() error {
+		d.sendPings(ctx, d.devices, math.MaxInt64, float64(demoInterval)/float64(len(d.devices)), demoPingSize)
+		return nil
+	})
+	if err := d.introduce(ctx); err != nil {
+		return err
+	}
+	d.panel = newPanel(d.members, d.owners(ctx, d.devices), d.demo.Keys != nil)
+	if d.Progress.width > 0 {
+		g.Go(func() error { d.refresh(ctx); return nil })
+	}
+	d.Progress.showPanel(d.panelLines)
+	return d.follow(ctx, script(time.Now(), d.demo.Duration))
+}
+
+// introduce adds an administrator, and prints what is running, the cluster's verdict and the link to the page.
+func (d *demoRun) introduce(ctx context.Context) error {
+	var overview api.Overview
+	err := d.api.askAt(ctx, 0, slowAnswer, func(ctx context.Context, s *api.Client) (err error) {
+		if overview, err = api.Call(ctx, s, api.ShowOverview, "", nil); err != nil {
+			return err
+		}
+		return api.Do(ctx, s, api.AddUser, "", api.NewUser{Name: demoKind, Password: rand.Text()}) // nobody learns the password
+	})
+	if err != nil {
+		return fmt.Errorf("prepare the web page: %w", err)
+	}
+	d.Progress.print(introduction(len(d.members), len(d.devices), overview.Because)...)
+	if d.Progress.width == 0 { // the output may be a log that others read
+		d.page = d.cluster.servers[0].gateway
+		d.Progress.print(linkCommand(d.demo.Program, d.cluster.servers[0].address)...)
+		return nil
+	}
+	return d.printLink(ctx)
+}
+
+// printLink prints a new link that logs its visitor in.
+func (d *demoRun) printLink(ctx context.Context) error {
+	var link api.Link
+	var status api.Status
+	err := d.api.ask(ctx, slowAnswer, func(ctx context.Context, s *api.Client) (err error) {
+		if link, err = api.Call(ctx, s, api.CreateLoginLink, demoKind, nil); err == nil {
+			status, err = api.Call(ctx, s, api.ShowStatus, "", nil)
+		}
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("create a link to the web page: %w", err)
+	}
+	d.page = status.Gateway
+	d.Progress.print(linkLines(link, status.Admin)...)
+	return nil
+}
+
+// A step is a key that the demo presses by itself.
+type step struct {
+	at  time.Time
+	key byte
+}
+
+// script returns the steps of a demo. The last step ends the demo.
+func script(began time.Time, duration time.Duration) []step {
+	const killAfter, startAfter = 6 * time.Second, 14 * time.Second
+	if duration == 0 {
+		duration = MaxDuration
+	}
+	return []step{
+		{began.Add(min(killAfter, duration/4)), KeyKill},
+		{began.Add(min(startAfter, duration*2/3)), KeyStart},
+		{began.Add(duration), KeyQuit},
+	}
+}
+
+// follow performs the steps and the user's keys, one at a time. Once the user has killed or started a gateway, only the last step
+// remains.
+func (d *demoRun) follow(ctx context.Context, steps []step) (err error) {
+	for err == nil {
+		d.changePanel(func(p *panel) { p.next = steps[0] })
+		var key byte
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(time.Until(steps[0].at)):
+			key, steps = steps[0].key, steps[1:]
+		case key = <-d.demo.Keys:
+			if key == KeyKill || key == KeyStart {
+				steps = steps[len(steps)-1:]
+			}
+		}
+		d.changePanel(func(p *panel) { p.next = step{} })
+		switch key {
+		case KeyKill:
+			err = d.killGateway(ctx)
+		case KeyStart:
+			err = d.startGateway(ctx)
+		case KeyLink:
+			d.Progress.print("")
+			err = d.printLink(ctx)
+		case KeyQuit:
+			return nil
+		}
+	}
+	return err
+}
+
+// killGateway kills the busiest gateway, and prints what its devices have observed. The gateway that serves the page is the last
+// choice, and the only running gateway is never killed.
+func (d *demoRun) killGateway(ctx context.Context) error {
+	before := d.owners(ctx, d.devices)
+	gateways, err := d.api.gateways(ctx)
+	if err != nil {
+		return fmt.Errorf("list the gateways: %w", err)
+	}
+	gateways = slices.DeleteFunc(gateways, func(g api.Gateway) bool {
+		p := d.cluster.own.named(g.Name)
+		return p == nil || p.hasExited() || !takesDevices(g)
+	})
+	target, err := chooseTarget(gateways, before, "", d.page)
+	if err != nil || len(gateways) < 2 {
+		d.printEvent(fmt.Sprintf("No other gateway could take over. Press %c to start a gateway.", KeyStart))
+		return nil
+	}
+	d.fleet.resetGaps()
+	d.cluster.own.named(target.Name).kill()
+	gone := d.fleet.now()
+	d.changePanel(func(p *panel) { p.states[target.Name] = stateKilled })
+	d.printEvent(killedLine(target.Name, servedBy(target.Name, before)))
+	settling, err := d.awaitRecovery(ctx, d.devices, gone, demoSettle)
+	if err != nil {
+		return err
+	}
+	o := outage{gateway: target.Name, stopped: d.fleet.now()}
+	o.sortDevices(d.devices, before, settling)
+	d.printEvent(outageLines(o, before, d.owners(ctx, d.devices))...)
+	return d.checkRecovery(o)
+}
+
+// startGateway starts a gateway that has exited, with the data that it has left, and waits until the gateway accepts devices.
+func (d *demoRun) startGateway(ctx context.Context) error {
+	own := d.cluster.own
+	var p *process
+	for _, candidate := range slices.Backward(own.all) {
+		if candidate.hasExited() {
+			p = candidate
+			p.kill() // the user may have stopped the gateway, which await would take for a failed start
+		}
+	}
+	if p == nil {
+		d.printEvent(fmt.Sprintf("All gateways are running. Press %c to kill a gateway.", KeyKill))
+		return nil
+	}
+	d.changePanel(func(panel *panel) { panel.states[p.name] = stateStarting })
+	if err := p.start(); err != nil {
+		return err
+	}
+	err := own.await(ctx, p, func(s *api.Client) bool {
+		status, _ := api.Call(ctx, s, api.ShowStatus, "", nil)
+		gateways, _ := d.api.gateways(ctx)
+		return status.Ready && slices.ContainsFunc(gateways, func(g api.Gateway) bool { return g.Name == p.name && takesDevices(g) })
+	})
+	if err != nil {
+		return err
+	}
+	d.changePanel(func(panel *panel) { panel.states[p.name] = api.Alive })
+	d.printEvent(startedLine(p.name))
+	return nil
+}
+
+func (d *demoRun) printEvent(lines ...string) { d.Progress.print(eventLines(time.Now(), lines)...) }
+
+func (d *demoRun) changePanel(change func(*panel)) {
+	d.panelMu.Lock()
+	defer d.panelMu.Unlock()
+	change(&d.panel)
+}
+
+// refresh keeps the panel's gateways and owners current, until ctx is done.
+func (d *demoRun) refresh(ctx context.Context) {
+	c := d.cluster.newCaller()
+	defer c.close()
+	for loop.Sleep(ctx, demoRefresh) == nil {
+		gateways, _ := c.gateways(ctx) // while no gateway answers, the panel shows that the devices get no replies
+		devices, _ := c.devices(ctx, d.name)
+		d.changePanel(func(p *panel) { p.update(gateways, devices) })
+	}
+}
+
+func (d *demoRun) panelLines() []string {
+	const patience = 5 * demoInterval
+	replies := replies{pings: d.fleet.pings.Load().answered.Load(), silent: map[string]bool{}}
+	for _, device := range silent(d.devices, d.fleet.now()-patience) {
+		replies.silent[device.id] = true
+	}
+	d.panelMu.Lock()
+	defer d.panelMu.Unlock()
+	return d.panel.lines(replies, time.Now())
+}

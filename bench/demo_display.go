@@ -1,0 +1,192 @@
+package bench
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/jedib0t/go-pretty/v6/text"
+
+	"gatemesh/node/api"
+)
+
+func introduction(gateways, devices int, verdict string) []string {
+	title := text.Bold.Sprintf("%s and %s run on this machine.", count(gateways, "real gateway"), count(devices, "simulated WireGuard device"))
+	return append([]string{title}, strings.Split(wrap("Cluster verdict: "+verdict+"."), "\n")...)
+}
+
+func linkLines(link api.Link, port *api.AdminPort) []string {
+	lines := []string{"Watch in a browser. This link logs you in, once:", "  " + text.Colors{text.Bold, text.Underline}.Sprint(printable(link.URL))}
+	if port != nil {
+		lines = append(lines, text.Faint.Sprint("The browser warns of the certificate. Its SHA-256 fingerprint must be"),
+			"  "+text.Faint.Sprint(printable(port.Fingerprint)))
+	}
+	return append(lines, "")
+}
+
+func linkCommand(program, socket string) []string {
+	return []string{"For a link to the web page, run:", fmt.Sprintf("  %s --socket %q user login-link %s", program, socket, demoKind), ""}
+}
+
+func farewell(program string) []string {
+	return []string{"", "The gateways are stopped, and their data is deleted. To start your own gateway:", "  " + text.Bold.Sprint(program, " up")}
+}
+
+// eventLines puts the time before the first line, and indents the other lines.
+func eventLines(at time.Time, lines []string) (all []string) {
+	prefix := text.Faint.Sprint(at.Format(time.TimeOnly))
+	for _, line := range lines {
+		all, prefix = append(all, prefix+"  "+line), strings.Repeat(" ", len(time.TimeOnly))
+	}
+	return all
+}
+
+func killedLine(gateway string, devices int) string {
+	return text.FgRed.Sprint("Killed ", gateway) + ", which served " + count(devices, "device") + "."
+}
+
+func startedLine(gateway string) string { return "Started " + gateway + " again. It accepts devices." }
+
+// outageLines describes a failover. The maps before and after have the gateway of each device, by device ID.
+func outageLines(o outage, before, after map[string]string) []string {
+	moved := map[string]int{}
+	for id, gateway := range before {
+		if to := after[id]; gateway == o.gateway && to != o.gateway && to != "" {
+			moved[to]++
+		}
+	}
+	var targets []string
+	for _, name := range slices.Sorted(maps.Keys(moved)) {
+		targets = append(targets, fmt.Sprint(moved[name], " by ", printable(name)))
+	}
+	served, colour := share(o.gaps.Count, o.moved, "device")+" served again", text.FgGreen
+	if o.gaps.Count < o.moved {
+		colour = text.FgRed
+	}
+	if served = colour.Sprint(served); len(targets) > 0 {
+		served += ": " + strings.Join(targets, ", ")
+	}
+	lines := []string{served + "."}
+	if o.gaps.Count > 0 {
+		gap := text.Bold.Sprint("Longest gap between replies: ", ms(o.gaps.Max))
+		if o.others.Count > 0 {
+			gap += "; " + ms(o.others.Max) + " for the other devices"
+		}
+		lines = append(lines, gap+".")
+	}
+	return lines
+}
+
+// States of a gateway that the demo knows before the cluster does.
+const (
+	stateKilled   = "killed"
+	stateStarting = "starting"
+)
+
+// panel is the part of the demo's display that changes: a row for each gateway, with a dot for each of its devices.
+type panel struct {
+	gateways []string          // names, in the order of the rows
+	states   map[string]string // by gateway name: stateKilled, stateStarting, or a state of an api.Gateway
+	first    map[string]string // by device ID: the gateway that served the device first, and gives the device's dot its colour
+	owners   map[string]string // by device ID: the gateway that serves the device; "" if none does
+	next     step              // zero while a step is performed
+	keyboard bool
+}
+
+// replies is what the devices observe at the moment.
+type replies struct {
+	pings  int64           // number of answered pings
+	silent map[string]bool // IDs of the devices that get no replies
+}
+
+func newPanel(gateways []api.Gateway, owners map[string]string, keyboard bool) panel {
+	p := panel{states: map[string]string{}, first: owners, owners: map[string]string{}, keyboard: keyboard}
+	maps.Copy(p.owners, owners)
+	p.update(gateways, nil)
+	p.gateways = slices.Sorted(maps.Keys(p.states))
+	return p
+}
+
+// update records what the cluster reports.
+func (p *panel) update(gateways []api.Gateway, devices []api.Device) {
+	for _, g := range gateways {
+		if state := p.states[g.Name]; state != stateKilled && state != stateStarting {
+			p.states[g.Name] = g.State
+		}
+	}
+	for _, d := range devices {
+		if _, simulated := p.owners[d.ID]; simulated {
+			p.owners[d.ID] = d.Gateway
+		}
+	}
+}
+
+func (p *panel) lines(r replies, now time.Time) []string {
+	lines := []string{""}
+	for _, name := range p.gateways {
+		lines = append(lines, p.row(name, r.silent))
+	}
+	lines = append(lines, "", fmt.Sprintf("  %s get replies. Each pings every %s; %d pings answered.",
+		share(len(p.owners)-len(r.silent), len(p.owners), "device"), span(demoInterval), r.pings))
+	lines = append(lines, "  "+text.FgYellow.Sprint(p.countdown(now)))
+	if p.keyboard {
+		key := func(key rune, effect string) string { return text.ReverseVideo.Sprintf(" %c ", key) + " " + effect }
+		lines = append(lines, "  "+strings.Join([]string{
+			key(KeyKill, "kill a gateway"), key(KeyStart, "start it again"), key(KeyLink, "new link"), key(KeyQuit, "quit"),
+		}, "   "))
+	}
+	return lines
+}
+
+// row shows a gateway's state and devices. A hollow dot is a device that gets no replies.
+func (p *panel) row(gateway string, silent map[string]bool) string {
+	var ids []string
+	for id, owner := range p.owners {
+		if owner == gateway {
+			ids = append(ids, id)
+		}
+	}
+	order := func(id string) string { // the gateway's first devices stay in place, and the others follow
+		return strings.TrimPrefix(p.first[id], gateway) + " " + id
+	}
+	slices.SortFunc(ids, func(a, b string) int { return cmp.Compare(order(a), order(b)) })
+	var dots strings.Builder
+	for _, id := range ids {
+		if silent[id] {
+			dots.WriteString(text.FgRed.Sprint("○"))
+		} else {
+			dots.WriteString(p.colour(p.first[id]).Sprint("●"))
+		}
+	}
+	state, colour := p.states[gateway], text.FgRed
+	switch state {
+	case api.Alive:
+		colour = text.FgGreen
+	case stateStarting:
+		colour = text.FgYellow
+	}
+	return fmt.Sprintf("  %s %s %2d %s", p.colour(gateway).Sprint(printable(gateway)), colour.Sprintf("%-8s", printable(state)), len(ids), &dots)
+}
+
+func (p *panel) colour(gateway string) text.Color {
+	colours := []text.Color{text.FgCyan, text.FgHiBlue, text.FgMagenta} // similar to the colours on the page
+	return colours[max(0, slices.Index(p.gateways, gateway))%len(colours)]
+}
+
+// countdown announces the next step, or returns "".
+func (p *panel) countdown(now time.Time) string {
+	left := fmt.Sprintf("%.0f s", max(1, math.Ceil(p.next.at.Sub(now).Seconds())))
+	switch {
+	case p.next.key == KeyKill:
+		return "A gateway will be killed in " + left + "."
+	case p.next.key == KeyStart:
+		return "The gateway will be started again in " + left + "."
+	case p.next.key == KeyQuit && !p.keyboard:
+		return "The demo ends in " + left + "."
+	}
+	return ""
+}
