@@ -57,6 +57,7 @@ func (s *Service) deviceRoutes(r *api.Router) {
 func (s *Service) gatewayRoutes(r *api.Router) {
 	api.Serve(r, api.ListGateways, noInput(s.ListGateways))
 	api.Serve(r, api.DrainGateway, byInput(s.Drain))
+	api.Serve(r, api.ShowConnections, byRef(s.Connections))
 	api.ServeEdit(r, api.ChangeGateway, s.ChangeGateway, func(ctx context.Context, ref string) (api.Gateway, error) {
 		return s.ChangeGateway(ctx, ref, api.GatewayChange{})
 	})
@@ -114,6 +115,7 @@ func (s *Service) accountRoutes(r *api.Router) {
 	api.Serve(r, api.RemoveUser, actionByRef(s.RemoveUser))
 	api.ServeEdit(r, api.ChangeUser, s.ChangeUser, s.userByName)
 	api.Serve(r, api.RenewRecoveryCodes, byRef(s.RenewRecoveryCodes))
+	api.Serve(r, api.CreateLoginLink, byRef(s.CreateLoginLink))
 	api.Serve(r, api.ListLogins, noInput(s.ListLogins))
 	api.Serve(r, api.RevokeLogin, actionByRef(s.RevokeLogin))
 	api.Serve(r, api.ChangeOwnPassword, actionByInput(s.ChangeOwnPassword))
