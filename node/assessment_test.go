@@ -94,7 +94,8 @@ func TestAssessmentAfterRedirection(t *testing.T) {
 }
 
 // assessmentScore counts kills by their prediction. Might is a "no" that says that it is not certain.
-type assessmentScore struct{ Yes, WrongYes, No, WrongNo, Might, WrongMight int }
+// Protected and Unprotected count open connections by the prediction for their network, and Ended those that a kill has ended.
+type assessmentScore struct{ Yes, WrongYes, No, WrongNo, Might, WrongMight, Protected, Unprotected, Ended int }
 
 // randomCluster is a cluster together with the world around it: LANs, resolvers and the hosts that gateways share.
 type randomCluster struct {
@@ -106,6 +107,9 @@ type randomCluster struct {
 	resolvers bool
 	public    bool
 	queries   atomic.Int64
+
+	clients tcpClients
+	tcp     tcpServers
 }
 
 type randomGateway struct {
@@ -114,6 +118,7 @@ type randomGateway struct {
 	capacity                  int
 	standby, virtual, nameDNS bool
 	tun                       atomic.Pointer[vpntest.TUN] // nil: it is dead
+	kernel                    natHost
 }
 
 // randomLAN is a network behind gateways, with one server.
@@ -122,6 +127,11 @@ type randomLAN struct {
 	via      []*randomGateway
 	attached []*randomGateway // those of via whose cable is plugged in
 	routed   bool
+	nat      bool // the virtual address is its NAT address
+}
+
+func (l randomLAN) usesVirtual() bool {
+	return (l.routed || l.nat) && slices.ContainsFunc(l.via, func(g *randomGateway) bool { return g.virtual })
 }
 
 func (c *randomCluster) chance(percent int) bool { return c.random.IntN(100) < percent }
@@ -197,6 +207,9 @@ func (c *randomCluster) plan() {
 		if lan.attached = lan.via; len(lan.via) > 1 && !lan.routed && c.chance(25) {
 			lan.attached = lan.via[1:]
 		}
+		if first := !slices.ContainsFunc(c.lans, randomLAN.usesVirtual); first && lan.usesVirtual() && len(c.members)%2 == 1 {
+			lan.routed, lan.nat = false, slices.Equal(lan.via, holders)
+		}
 		c.lans = append(c.lans, lan)
 	}
 }
@@ -208,6 +221,7 @@ func (c *randomCluster) start(g *randomGateway) {
 	g.Start(func(cfg *node.Config) {
 		cfg.TUN, cfg.Dataplane, cfg.Host, cfg.Capacity, cfg.Standby = tun, node.DataplaneTUN, g.host, g.capacity, g.standby
 		cfg.ProbeExit = func(_ context.Context, to netip.AddrPort) error { return c.reach(g, to.Addr()) }
+		cfg.Mappings = &g.kernel
 		answersQueries(cfg)
 		dial := cfg.DialDNS
 		cfg.DialDNS = func(ctx context.Context, network, address string) (net.Conn, error) {
@@ -242,10 +256,14 @@ func (c *randomCluster) answer(g *randomGateway, tun *vpntest.TUN, packet []byte
 	}
 	for _, lan := range c.lans {
 		reply, back := vpntest.EchoReply(packet, lan.server), tun
+		s, isTCP := parseSegment(packet)
+		if isTCP && s.dst.Addr() == lan.server {
+			reply = c.answerSegment(g, lan, s)
+		}
 		if reply == nil || !slices.Contains(lan.attached, g) {
 			continue
 		}
-		if lan.routed && slices.ContainsFunc(lan.via, func(g *randomGateway) bool { return g.virtual }) {
+		if lan.usesVirtual() && (lan.routed || isTCP) {
 			back = c.holderTUN()
 		} else if lan.routed {
 			back = lan.via[0].tun.Load()
@@ -254,6 +272,17 @@ func (c *randomCluster) answer(g *randomGateway, tun *vpntest.TUN, packet []byte
 			back.Inject(reply)
 		}
 	}
+}
+
+// answerSegment returns a server's answer to a segment that leaves at a gateway, or nil.
+func (c *randomCluster) answerSegment(g *randomGateway, lan randomLAN, s segment) []byte {
+	source := s.src
+	if lan.nat {
+		source, _ = g.kernel.translate(s, nodetest.Virtual)
+	} else if !lan.routed {
+		source, _ = g.kernel.translate(s, g.Addr)
+	}
+	return c.tcp.answer(s, source)
 }
 
 // holderTUN returns nil if no living gateway has the virtual address.
@@ -284,9 +313,12 @@ func (c *randomCluster) configure() {
 		}
 		for _, g := range lan.via {
 			n.Via = append(n.Via, g.Name)
-			if lan.routed && g.virtual {
+			if lan.usesVirtual() {
 				n.Prefixes, nextHop = append(n.Prefixes, nextHop...), nil
 			}
+		}
+		if lan.nat {
+			n.NATAddresses = []string{nodetest.Virtual.String()}
 		}
 		succeeds(c.last().AddNetwork(c.t.Context(), n))
 		c.t.Logf("network %+v, %d gateways attached", n, len(lan.attached))
@@ -454,8 +486,10 @@ func (c *randomCluster) killEach(score *assessmentScore) {
 		victims := slices.DeleteFunc(c.living(), func(g *randomGateway) bool { return g.host != host })
 		time.Sleep(5 * time.Second) // probes of exits take 4 s to fail
 		before, said := c.probe(), c.predict(victims[0].Name)
+		open := c.openConnections()
 		c.kill(victims)
 		lost := c.missing(before, recoveryTime)
+		c.scoreConnections(score, open, lost)
 		if c.overloaded() {
 			lost = append(lost, "capacity")
 		}
@@ -465,6 +499,7 @@ func (c *randomCluster) killEach(score *assessmentScore) {
 		}
 		for _, g := range victims {
 			c.Net.Return(g.Addr)
+			g.kernel.reboot()
 			c.start(g)
 		}
 		c.Wait("the host is back", time.Minute, func() bool {
@@ -472,6 +507,41 @@ func (c *randomCluster) killEach(score *assessmentScore) {
 			return err == nil && s.Gateways == len(c.living())
 		})
 		c.missing(before, 3*time.Second)
+	}
+}
+
+// openConnections connects each device to each LAN. The result says whether some gateway calls the connection protected.
+func (c *randomCluster) openConnections() map[*tcpClient]bool {
+	var protected []string
+	for _, g := range c.living() {
+		protected = append(protected, c.overview(g.Gateway).Connections.Protected...)
+	}
+	open := map[*tcpClient]bool{}
+	for i, lan := range c.lans {
+		for _, d := range c.devices {
+			if conn := c.clients.dial(d, lan.server); conn != nil {
+				open[conn] = slices.Contains(protected, fmt.Sprint("lan", i))
+			}
+		}
+	}
+	time.Sleep(200 * time.Millisecond)
+	return open
+}
+
+// scoreConnections checks that the protected connections work, unless their device has lost its tunnel.
+func (c *randomCluster) scoreConnections(s *assessmentScore, open map[*tcpClient]bool, lost []string) {
+	for conn, protected := range open {
+		switch {
+		case slices.Contains(lost, fmt.Sprint(conn.device.Name, " reaches ", nodetest.Inner)):
+		case protected:
+			if s.Protected++; !conn.works() {
+				c.t.Errorf("wrong yes: the connection from %s to %s has ended", conn.device.Name, conn.remote)
+			}
+		case conn.works():
+			s.Unprotected++
+		default:
+			s.Unprotected, s.Ended = s.Unprotected+1, s.Ended+1
+		}
 	}
 }
 

@@ -132,19 +132,20 @@ type Config struct {
 	MDNS string
 
 	// The remaining fields are test hooks. Zero values select the real system.
-	Network mesh.Network
-	LAN     discovery.LAN
-	Bind    conn.Bind
-	TUN     wgtun.Device
-	OpenTUN func() (wgtun.Device, error)                        // opens another device when the TUN field's device has failed; if nil, reopening fails
-	Control net.Listener                                        // listener to use instead of the control socket
-	Probe   func(ctx context.Context, toward []netip.Addr) bool // see session.Config
-	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
-	DialDNS func(ctx context.Context, network, address string) (net.Conn, error) // dials upstream resolvers
-	Link    vip.OpenFunc
-	Host    string // identifies the machine; gateways with the same Host fail together
-	Now     func() time.Time
-	Disk    func(dir string) (free, total uint64, err error) // returns the free and total bytes of the store's volume
+	Network  mesh.Network
+	LAN      discovery.LAN
+	Bind     conn.Bind
+	TUN      wgtun.Device
+	Mappings network.MappingTable                                // the NAT mappings of the TUN field's host
+	OpenTUN  func() (wgtun.Device, error)                        // opens another device when the TUN field's device has failed; if nil, reopening fails
+	Control  net.Listener                                        // listener to use instead of the control socket
+	Probe    func(ctx context.Context, toward []netip.Addr) bool // see session.Config
+	Resolve  func(ctx context.Context, network, host string) ([]netip.Addr, error)
+	DialDNS  func(ctx context.Context, network, address string) (net.Conn, error) // dials upstream resolvers
+	Link     vip.OpenFunc
+	Host     string // identifies the machine; gateways with the same Host fail together
+	Now      func() time.Time
+	Disk     func(dir string) (free, total uint64, err error) // returns the free and total bytes of the store's volume
 
 	ProbeExit func(context.Context, netip.AddrPort) error // see network.Probe; used for the probes of networks and of the uplink
 

@@ -93,7 +93,7 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 		time.Sleep(time.Second)
 		want("at first", first, first, 0)
 
-		first.Kill()
+		first.Kill() // in userspace, so its flows do not wait for it
 		time.Sleep(900 * time.Millisecond)
 		want("its exit has died", second, second, 0)
 		first.start()

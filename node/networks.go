@@ -47,17 +47,9 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 
 // newNATSync creates the component that copies NAT mappings. The mesh must not be running yet.
 func (n *Node) newNATSync(peers *mesh.Mesh) *network.NATSync {
-	s := network.NewNATSync(network.NATSyncConfig{Table: n.cfg.mappingTable(), Mesh: peers, Log: n.log})
+	s := network.NewNATSync(network.NATSyncConfig{Table: cmp.Or[network.MappingTable](n.cfg.Mappings, conntrack.Table{}), Mesh: peers, Log: n.log})
 	network.KindMappings.Handle(peers, s.OnMappings)
 	return s
-}
-
-// mappingTable returns the kernel's table, unless a test has given the gateway a TUN device of its own.
-func (c *Config) mappingTable() network.MappingTable {
-	if c.TUN != nil {
-		return network.NoMappings{}
-	}
-	return conntrack.Table{}
 }
 
 // reportExit implements [session.Config.Exit]. A fenced gateway keeps the flows for which it is the exit. A fence lasts seconds at

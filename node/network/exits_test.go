@@ -11,6 +11,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/nodetest/testenv"
+	"gatemesh/vpn"
 	"gatemesh/vpn/tun"
 )
 
@@ -130,6 +131,32 @@ func TestPlanHasAllRoutedNetworks(t *testing.T) {
 		plan.addRouted(networks, self, virtual)
 		if got := fmt.Sprint(plan.Routed, plan.RoutedByOthers); got != want {
 			t.Errorf("with a virtual address: %t; got %s, want %s", virtual, got, want)
+		}
+	}
+}
+
+func TestExitStates(t *testing.T) {
+	now := time.Now()
+	fit, unfit, cutOff := exitReport{byte(Fit)}, exitReport{byte(Unfit)}, exitReport{byte(Reluctant) | cutOffBit}
+	up := exitPeer{}.reporting(fit, now.Add(-time.Hour))
+	for name, c := range map[string]struct {
+		peer  exitPeer
+		waits time.Duration
+	}{
+		"silent":                  {up.down(false, true, now), silenceWait},
+		"exited":                  {up.down(true, true, now), restartWait},
+		"exited in userspace":     {up.down(true, false, now), 0},
+		"silent in userspace":     {up.down(false, false, now), silenceWait},
+		"unfit":                   {up.reporting(unfit, now), silenceWait},
+		"back, but unfit":         {up.down(true, true, now).reporting(unfit, now.Add(time.Second)), restartWait},
+		"cut off":                 {up.reporting(cutOff, now), 0},
+		"exited when it was lost": {up.reporting(cutOff, now).down(true, true, now), 0},
+	} {
+		if c.peer.state(now.Add(c.waits)) != vpn.ExitLost || (c.waits > 0 && c.peer.state(now.Add(c.waits-1)) != vpn.ExitAway) {
+			t.Errorf("%s: %+v, want flows to wait for %v", name, c.peer, c.waits)
+		}
+		if c.peer.reporting(fit, now.Add(time.Hour)).state(now.Add(time.Hour)) != vpn.ExitUp {
+			t.Errorf("%s: the gateway does not carry flows again", name)
 		}
 	}
 }

@@ -40,21 +40,6 @@ type MappingTable interface {
 	Apply(changes []conntrack.Change, holds func(netip.Addr) bool) error
 }
 
-// NoMappings is the MappingTable of a data plane that does not use the kernel's NAT.
-type NoMappings struct{}
-
-// Watch waits until ctx ends.
-func (NoMappings) Watch(ctx context.Context, _ []netip.Addr, _ func(conntrack.Change), _ func()) error {
-	<-ctx.Done()
-	return nil
-}
-
-// Dump returns nothing.
-func (NoMappings) Dump(netip.Addr, bool) ([]conntrack.Mapping, error) { return nil, nil }
-
-// Apply does nothing.
-func (NoMappings) Apply([]conntrack.Change, func(netip.Addr) bool) error { return nil }
-
 // NATSyncConfig configures a NATSync. All fields are required.
 type NATSyncConfig struct {
 	Table MappingTable

@@ -276,3 +276,25 @@ func TestIsolatedGatewayAnswersRepeatedRequest(t *testing.T) {
 		g.inbox = append(g.inbox, Frame{Question, MAC{9}})
 	}
 }
+
+func TestHolderCedes(t *testing.T) {
+	m := newSegmentModel(1, 2, 3)
+	m.run(5 * time.Second)
+	holder := m.gateways[0]
+	m.gateways[1].dead, m.gateways[2].dead, holder.Cedes = true, true, true
+	m.run(3 * time.Second)
+	m.broadcast(m.gateways[1], Probe) // as a gateway does when it starts
+	if m.run(100 * time.Millisecond); !m.served() || m.router != holder {
+		t.Error("the address is given up although no gateway wants it")
+	}
+
+	m = newSegmentModel(1, 2, 3)
+	m.run(5 * time.Second)
+	m.moves, holder = 0, m.gateways[0]
+	holder.side, holder.Cedes = 1, true
+	for _, after := range []time.Duration{2500 * time.Millisecond, 30 * time.Second} {
+		if m.run(after); !m.served() || m.router != m.gateways[1] || m.moves != 1 {
+			t.Errorf("after a mesh cut: served %v by %v after %d moves", m.served(), m.router.mac, m.moves)
+		}
+	}
+}

@@ -1,0 +1,288 @@
+package node_test
+
+import (
+	"net/netip"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/conntrack"
+	"gatemesh/vpn/vpntest"
+)
+
+var officeServer = netip.MustParseAddr("10.0.0.200")
+
+// office is three gateways with a kernel data plane on one LAN, and a device with an open connection to a server there.
+type office struct {
+	*fleet
+	clients    tcpClients
+	servers    tcpServers
+	hosts      map[*nodetest.Gateway]*officeHost
+	change     func(*node.Config)
+	natAddress atomic.Bool
+
+	exit, other *nodetest.Gateway // the gateway at which the connection began, and another
+	conn        *tcpClient
+}
+
+type officeHost struct {
+	natHost
+	tun atomic.Pointer[vpntest.TUN]
+}
+
+// withOffice runs a subtest. The network is declared unless it is nil, and change may alter each gateway's configuration.
+func withOffice(t *testing.T, name string, network *api.NewNetwork, change func(*node.Config), test func(*office)) {
+	withFleet(t, name, 0, 0, func(f *fleet) {
+		o := &office{fleet: f, hosts: map[*nodetest.Gateway]*officeHost{}, change: change}
+		for i := range 3 {
+			f.gateways = append(f.gateways, f.Gateway(i+1, string(rune('a'+i))))
+			o.hosts[f.last()] = new(officeHost)
+		}
+		for _, g := range f.gateways {
+			o.start(g)
+		}
+		f.WaitReady(15*time.Second, f.gateways...)
+		if network != nil {
+			succeeds(f.last().AddNetwork(f.t.Context(), *network))
+			o.natAddress.Store(len(network.NATAddresses) > 0)
+		}
+		f.devices = connected(f.t, f.World, 1, f.gateways[0])
+		if o.exit = o.owner(); o.natAddress.Load() {
+			o.exit = f.holder()
+		}
+		o.other = f.gateways[(slices.Index(f.gateways, o.exit)+1)%3]
+		o.conn = o.open()
+		time.Sleep(200 * time.Millisecond)
+		test(o)
+	})
+}
+
+func (o *office) owner() *nodetest.Gateway { return o.devices[0].At(o.t, o.gateways...) }
+
+func (o *office) start(g *nodetest.Gateway) {
+	h, tun := o.hosts[g], vpntest.NewTUN(0)
+	tun.Handle(func(packet []byte) {
+		if reply := vpntest.EchoReply(packet, nodetest.Inner, officeServer); reply != nil {
+			tun.Inject(reply)
+		} else if s, ok := parseSegment(packet); ok {
+			o.forward(g, s)
+		}
+	})
+	h.tun.Store(tun)
+	g.Start(func(c *node.Config) {
+		if c.TUN, c.Dataplane, c.Mappings = tun, node.DataplaneTUN, h; o.change != nil {
+			o.change(c)
+		}
+	})
+}
+
+// forward takes a segment from a gateway's host to the server, and the answer back to the host that has its source address.
+func (o *office) forward(from *nodetest.Gateway, s segment) {
+	address := from.Addr
+	if o.natAddress.Load() {
+		address = nodetest.Virtual
+	}
+	source, ok := o.hosts[from].translate(s, address)
+	answer := o.servers.answer(s, source)
+	for g, h := range o.hosts {
+		if ok && answer != nil && (source.Addr() == g.Addr || (source.Addr() == nodetest.Virtual && g.HasVirtual())) {
+			if _, known := h.translate(segment{s.src, s.dst, flagACK}, address); known {
+				h.tun.Load().Inject(answer)
+			}
+		}
+	}
+}
+
+func (o *office) open() *tcpClient {
+	o.t.Helper()
+	c := o.clients.dial(o.devices[0], officeServer)
+	if c == nil {
+		o.t.Fatal("a new connection fails")
+	}
+	return c
+}
+
+// busy sends on the connection for a while, so that the gateways see its segments during a fault.
+func (o *office) busy(d time.Duration) {
+	for end := time.Now().Add(d); time.Now().Before(end); {
+		o.conn.works()
+	}
+}
+
+func (o *office) wantWorks(when string) {
+	o.t.Helper()
+	if _, reset := o.conn.state(); !o.conn.works() {
+		o.t.Fatalf("%s: the connection does not work; it was reset: %v", when, !reset.IsZero())
+	}
+}
+
+// wantReset waits without sending, and checks that the connection is reset in the given interval after the call.
+func (o *office) wantReset(earliest, latest time.Duration) {
+	o.t.Helper()
+	began := time.Now()
+	time.Sleep(latest)
+	if _, reset := o.conn.state(); reset.IsZero() || reset.Sub(began) < earliest {
+		o.t.Errorf("the connection was reset: %v, after %v; want after %v to %v", !reset.IsZero(), reset.Sub(began), earliest, latest)
+	}
+}
+
+func (o *office) wantOpen(at *nodetest.Gateway, want int) {
+	o.t.Helper()
+	if got := succeeds(o.other.Connections(o.t.Context(), at.Name)); got.Open != want || len(got.Unanswered) > 0 {
+		o.t.Errorf("connections at %s: %+v, want %d", at.Name, got, want)
+	}
+}
+
+func lanNetwork(natAddresses ...string) *api.NewNetwork {
+	return &api.NewNetwork{
+		Name: "servers", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.0.0.192/26")}, Via: []string{"a", "b", "c"}, NATAddresses: natAddresses,
+	}
+}
+
+func TestConnectionsSurviveMaintenance(t *testing.T) {
+	t.Parallel()
+	for name, network := range map[string]*api.NewNetwork{"default": nil, "declared": lanNetwork()} {
+		withOffice(t, name, network, nil, func(o *office) {
+			o.exit.Kill()
+			o.busy(time.Second)
+			o.open() // a new connection does not wait
+			o.busy(5 * time.Second)
+			o.start(o.exit)
+			o.busy(1500 * time.Millisecond)
+			o.wantWorks("after a crash and a start")
+
+			o.exit.Disconnect()
+			o.busy(2 * time.Second)
+			o.exit.Reconnect()
+			o.busy(3 * time.Second)
+			o.wantWorks("after 2 s of silence")
+
+			for _, g := range o.gateways {
+				g.Stop()
+				o.busy(300 * time.Millisecond)
+				o.start(g)
+				o.busy(1500 * time.Millisecond)
+				o.wantWorks("after a restart of " + g.Name)
+			}
+		})
+	}
+}
+
+func TestLostConnectionsEnd(t *testing.T) {
+	t.Parallel()
+	withOffice(t, "power off", nil, nil, func(o *office) {
+		o.exit.Disconnect()
+		o.wantReset(3*time.Second, 4500*time.Millisecond)
+	})
+	withOffice(t, "the process stays dead", lanNetwork(), nil, func(o *office) {
+		o.exit.Kill()
+		o.wantReset(15*time.Second, 16*time.Second)
+	})
+	withOffice(t, "the process had the mappings", nil, func(c *node.Config) { c.Dataplane = node.DataplaneUserspace }, func(o *office) {
+		o.exit.Kill()
+		o.wantReset(0, time.Second)
+	})
+	withOffice(t, "its exit no longer serves the network", lanNetwork(), nil, func(o *office) {
+		succeeds(o.other.ChangeNetwork(o.t.Context(), "servers", api.NetworkChange{Via: &[]string{o.other.Name}}))
+		o.wantReset(0, time.Second)
+	})
+}
+
+func TestDrainCountsConnections(t *testing.T) {
+	t.Parallel()
+	withOffice(t, "until they end", nil, nil, func(o *office) {
+		forgotten, closed := o.open(), o.open()
+		forgotten.forget()
+		if got := succeeds(o.other.Drain(o.t.Context(), api.Drain{Gateway: o.exit.Name})); got.Moved != 1 || got.Connections.Open != 3 {
+			o.t.Errorf("the drain says %+v", got)
+		}
+		o.wantWorks("after the drain")
+		o.open()
+		time.Sleep(time.Second)
+		o.wantOpen(o.exit, 2)
+		o.wantOpen(o.owner(), 1)
+		closed.send(flagFIN | flagACK)
+		o.hosts[o.exit].tun.Load().Inject(segment{o.conn.remote, o.conn.local, flagRST}.packet())
+		time.Sleep(100 * time.Millisecond)
+		o.wantOpen(o.exit, 0)
+	})
+}
+
+func (o *office) wantVerdict(protected bool, hint string) {
+	o.t.Helper()
+	time.Sleep(time.Second) // the overview is cached
+	if v := o.overview(o.other).Connections; slices.Contains(v.Protected, "servers") != protected || !strings.Contains(v.Hint, hint) || v.Survive {
+		o.t.Errorf("the verdict is %+v; want protected %v, and a hint with %q", v, protected, hint)
+	}
+}
+
+func TestNATAddress(t *testing.T) {
+	t.Parallel()
+	network := lanNetwork(nodetest.Virtual.String())
+	withOffice(t, "each holder is powered off", network, nodetest.WithVirtual, func(o *office) {
+		o.wantVerdict(true, "")
+		o.wantOpen(o.exit, 0)
+		for range 3 {
+			holder := o.holder()
+			holder.Disconnect()
+			holder.Kill()
+			o.hosts[holder].reboot()
+			o.busy(1500 * time.Millisecond)
+			o.wantWorks("without " + holder.Name)
+			o.busy(4 * time.Second)
+			holder.Reconnect()
+			o.start(holder)
+			o.busy(5 * time.Second)
+		}
+	})
+	withOffice(t, "the holder loses the mesh", network, nodetest.WithVirtual, func(o *office) {
+		o.Net.Cut(o.sides(o.exit))
+		o.busy(3 * time.Second)
+		o.wantWorks("during the partition")
+		o.heal()
+		o.busy(4 * time.Second)
+		o.wantWorks("after the partition")
+	})
+	withOffice(t, "a full table", network, nodetest.WithVirtual, func(o *office) {
+		h := o.hosts[o.other]
+		h.mu.Lock()
+		h.applyErr = conntrack.ErrFull
+		h.mu.Unlock()
+		o.conn = o.open()
+		o.wantWorks("with a full table at a peer")
+		o.wantVerdict(false, "at "+o.other.Name+": raise net.netfilter.nf_conntrack_max")
+		if alarms := o.overview(o.exit).Alarms; !slices.ContainsFunc(alarms, func(a api.Alarm) bool { return a.Name == "nat" && a.Gateway == o.other.Name }) {
+			o.t.Errorf("alarms: %+v", alarms)
+		}
+	})
+	withOffice(t, "the setting", lanNetwork(), nodetest.WithVirtual, func(o *office) {
+		o.wantVerdict(false, "run `gatemesh network set servers --nat-address 10.0.0.250`")
+		set := func(prefix string, addresses ...string) error {
+			_, err := o.other.ChangeNetwork(o.t.Context(), "servers", api.NetworkChange{
+				Prefixes: &[]netip.Prefix{netip.MustParsePrefix(prefix)}, NATAddresses: &addresses,
+			})
+			return err
+		}
+		for want, err := range map[string]error{
+			"is taken by gateway a":                   set("10.0.0.0/24", o.gateways[0].Addr.String()),
+			"is not a virtual address of a, b and c":  set("10.0.0.0/24", "10.0.0.251"),
+			"does not contain its NAT address":        set("10.0.1.0/24", "10.0.0.250"),
+			"has two NAT addresses of one IP version": set("10.0.0.0/24", "10.0.0.250", "10.0.0.250"),
+			`"10.0.0.250/24" is not a NAT address`:    set("10.0.0.0/24", "10.0.0.250/24"),
+		} {
+			if err == nil || !strings.Contains(err.Error(), want) {
+				o.t.Errorf("got %v, want an error that says %q", err, want)
+			}
+		}
+		if err := set("10.0.0.192/26", "10.0.0.250"); err != nil {
+			o.t.Fatal(err)
+		}
+		o.wantVerdict(true, "")
+		o.wantWorks("a connection that is older than the setting")
+	})
+}

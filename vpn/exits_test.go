@@ -1,0 +1,114 @@
+package vpn
+
+import (
+	"net/netip"
+	"testing"
+
+	"gatemesh/vpn/filter"
+	"gatemesh/vpn/vpntest"
+)
+
+const flagSYN, flagACK = 0x02, 0x10
+
+func tcpPacket(src, dst string, from, to, flags byte) []byte {
+	header := []byte{1: from, 3: to, 12: 5 << 4, 13: flags, 19: 0}
+	return vpntest.Packet(netip.MustParseAddr(src), netip.MustParseAddr(dst), filter.TCP, header)
+}
+
+func parse(packet []byte) *filter.Packet {
+	p := new(filter.Packet)
+	p.Parse(packet)
+	return p
+}
+
+// A flow has begun at another gateway, and its device is served here now.
+func TestPinnedFlows(t *testing.T) {
+	const device, server = "10.0.0.2", "192.0.2.9"
+	self, exit := PartnerID{1}, PartnerID{2}
+	here, away, lost, there := toTUN, exitAway, exitLost, toTrunk
+	named := func(mode NetworkMode, exits ...PartnerID) []Network {
+		return []Network{{netip.MustParsePrefix("192.0.2.0/24"), exits, mode}}
+	}
+	for name, c := range map[string]struct {
+		state    ExitState
+		networks []Network
+		noNAT    []netip.Prefix
+		tcp, udp hopKind
+		counted  int
+	}{
+		"up":                    {state: ExitUp, tcp: there, udp: there, counted: 2},
+		"away":                  {state: ExitAway, tcp: away, udp: away, counted: 2},
+		"lost":                  {state: ExitLost, tcp: lost, udp: here},
+		"still an exit":         {state: ExitUp, networks: named(Masqueraded, self, exit), tcp: there, udp: there, counted: 2},
+		"no longer an exit":     {state: ExitUp, networks: named(Masqueraded, self), tcp: lost, udp: here},
+		"the only exit is away": {state: ExitAway, networks: named(Masqueraded), tcp: away, udp: away, counted: 2},
+		"routed":                {state: ExitAway, networks: named(Routed, self), tcp: here, udp: here},
+		"without NAT":           {state: ExitLost, noNAT: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")}, tcp: here, udp: here},
+		"older than shared NAT": {state: ExitUp, networks: named(SharedNAT, self), tcp: there, udp: there, counted: 2},
+	} {
+		g := idle(t)
+		g.SetFilter(filter.Compile(openPolicy()), false)
+		anna, _ := live(t, g, netip.MustParseAddr(device))
+		next := func(packet []byte) hopKind { return g.fromDevice(anna, parse(packet), g.now()).kind }
+		segment, datagram := tcpPacket(device, server, 1, 22, flagACK), udpPacket(device, server, 1, 7, 0)
+		query, ping := udpPacket(device, server, 1, dnsPort, 0), vpntest.EchoRequest(netip.MustParseAddr(device), netip.MustParseAddr(server), 1, 1, nil)
+		g.SetExits(Exits{Self: self, Networks: named(Masqueraded, exit)})
+		for _, packet := range [][]byte{tcpPacket(device, server, 1, 22, flagSYN), segment, datagram, query, ping} {
+			next(packet)
+		}
+
+		g.SetExits(Exits{Self: self, Networks: c.networks, NoNAT: c.noNAT, Gateways: map[PartnerID]ExitState{self: ExitUp, exit: c.state}})
+		if got := g.ConnectionsByExit(anna.key)[exit]; got != c.counted {
+			t.Errorf("%s: %d connections at the exit, want %d", name, got, c.counted)
+		}
+		if tcp, udp := next(segment), next(datagram); tcp != c.tcp || udp != c.udp {
+			t.Errorf("%s: the hops are %d for TCP and %d for UDP, want %d and %d", name, tcp, udp, c.tcp, c.udp)
+		}
+		fresh := next(udpPacket(device, server, 2, 7, 0))
+		syn := tcpPacket(device, server, 1, 22, flagSYN)
+		for _, packet := range [][]byte{query, ping, syn} {
+			if got := next(packet); got != fresh {
+				t.Errorf("%s: %x takes hop %d, but a new flow takes %d", name, packet, got, fresh)
+			}
+		}
+		if got := next(segment); got != fresh && fresh != unreachable {
+			t.Errorf("%s: a new connection from the same port takes hop %d, want %d", name, got, fresh)
+		}
+	}
+}
+
+func TestSharedNATFollowsTheHolder(t *testing.T) {
+	g, self, other := idle(t), PartnerID{1}, PartnerID{2}
+	g.SetFilter(filter.Compile(openPolicy()), false)
+	anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
+	for _, step := range []struct {
+		exits []PartnerID
+		want  hopKind
+	}{{[]PartnerID{other, self}, toTrunk}, {[]PartnerID{self, other}, toTUN}, {[]PartnerID{other}, toTrunk}} {
+		g.SetExits(Exits{Self: self, Networks: []Network{{netip.MustParsePrefix("192.0.2.0/24"), step.exits, SharedNAT}}})
+		if got := g.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), g.now()); got.kind != step.want {
+			t.Errorf("with the exits %v: hop %d, want %d", step.exits, got.kind, step.want)
+		}
+	}
+}
+
+// The SYN has left at the former gateway, after that gateway had exported the device's flows.
+func TestConnectionOpenedDuringATransfer(t *testing.T) {
+	self, former := PartnerID{1}, PartnerID{2}
+	synACK := tcpPacket("192.0.2.9", "10.0.0.2", 22, 1, flagSYN|flagACK)
+	for name, arrive := range map[string]func(*Gateway, *peer){
+		"forwarded":  func(g *Gateway, p *peer) { g.DeliverFrom(former, p.key, synACK) },
+		"by a trunk": func(g *Gateway, _ *peer) { g.fromGateway(g.trunkTo(former), parse(synACK), g.now()) },
+	} {
+		for _, networks := range [][]Network{nil, {{Prefix: netip.MustParsePrefix("192.0.2.0/24"), Exits: []PartnerID{self, former}}}} {
+			g := idle(t)
+			g.SetFilter(filter.Compile(openPolicy()), false)
+			g.SetExits(Exits{Self: self, Networks: networks, Gateways: map[PartnerID]ExitState{former: ExitUp}})
+			anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
+			arrive(g, anna)
+			if got := g.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), g.now()); got.trunk != g.trunkTo(former) {
+				t.Errorf("%s, with %d networks: the connection continues by hop %d", name, len(networks), got.kind)
+			}
+		}
+	}
+}

@@ -1,0 +1,42 @@
+package tun
+
+import (
+	"net/netip"
+	"testing"
+
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+)
+
+func TestReset(t *testing.T) {
+	for _, ends := range [][2]string{{"10.0.0.2:40000", "192.0.2.9:22"}, {"[fd00::2]:40000", "[2001:db8::9]:22"}} {
+		device, server := netip.MustParseAddrPort(ends[0]), netip.MustParseAddrPort(ends[1])
+		segment := func(flags header.TCPFlags) []byte {
+			return emptySegment(device.Addr(), server.Addr(), &header.TCPFields{
+				SrcPort: device.Port(), DstPort: server.Port(), SeqNum: 1, AckNum: 4711, Flags: flags,
+			})
+		}
+		packet, src, dst, ok := ParseIP(Reset(segment(header.TCPFlagAck)))
+		if !ok {
+			t.Fatal("no reset")
+		}
+		_, payload := upperLayer(packet)
+		h := header.TCP(payload)
+		if netip.AddrPortFrom(src, h.SourcePort()) != server || netip.AddrPortFrom(dst, h.DestinationPort()) != device ||
+			h.Flags() != header.TCPFlagRst || h.SequenceNumber() != 4711 || !h.IsChecksumValid(toStack(src), toStack(dst), 0, 0) {
+			t.Errorf("the reset is %x", packet)
+		}
+		if Reset(segment(header.TCPFlagSyn)) != nil || Reset(segment(header.TCPFlagRst|header.TCPFlagAck)) != nil {
+			t.Error("a SYN or a reset is answered")
+		}
+	}
+}
+
+func FuzzReset(f *testing.F) {
+	f.Add(Tickle(netip.MustParseAddrPort("10.0.0.2:1"), netip.MustParseAddrPort("192.0.2.9:2"), 3))
+	f.Add(Tickle(netip.MustParseAddrPort("[fd00::2]:1"), netip.MustParseAddrPort("[fd00::9]:2"), 3))
+	f.Fuzz(func(t *testing.T, packet []byte) {
+		if answer := Reset(packet); len(answer) > len(packet) || Reset(answer) != nil {
+			t.Errorf("%x is answered with %x", packet, answer)
+		}
+	})
+}
