@@ -5,6 +5,7 @@ package lab_test
 import (
 	"slices"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -41,16 +42,13 @@ var (
 		}
 		return away
 	}}
-	moveEvent = siteEvent{
-		name: "move to a preferred gateway",
-		happen: func(s *serverSite, g *labtest.Gateway) time.Duration {
-			to := s.others(g)[0].Name
-			g.CLI("policy", "prefer", to, "--tag", "staff")
-			s.waitOwner(g, to)
-			return 0
-		},
-		undo: func(_ *serverSite, g *labtest.Gateway) { g.CLI("policy", "remove", "--tag", "staff") },
-	}
+	// All devices have just been gathered at one gateway, so some will move back by themselves.
+	rebalanceEvent = siteEvent{name: "rebalancing", happen: func(s *serverSite, g *labtest.Gateway) time.Duration {
+		for _, o := range s.others(g) {
+			s.waitOwner(g, o.Name)
+		}
+		return 0
+	}}
 	joinEvent = siteEvent{
 		name: "a gateway joins, and gets devices",
 		happen: func(s *serverSite, g *labtest.Gateway) time.Duration {
@@ -67,7 +65,7 @@ var (
 		},
 	}
 
-	maintenanceEvents = []siteEvent{drainEvent, restartEvent, crashEvent, freezeEvent, rollingEvent, moveEvent, joinEvent}
+	maintenanceEvents = []siteEvent{drainEvent, restartEvent, crashEvent, freezeEvent, rollingEvent, rebalanceEvent, joinEvent}
 	loneEvents        = []siteEvent{{name: "lone crash", happen: crashEvent.happen}, {name: "lone restart", happen: restartEvent.happen}}
 )
 
@@ -166,7 +164,6 @@ func (s *serverSite) play(events []siteEvent) {
 			connections := s.openAt(g)
 			outcomes = append(outcomes, undergo(s, e, g, connections)...)
 			closeAll(connections)
-			s.restore(e, g)
 		}
 		var stalls labtest.Durations
 		for _, o := range outcomes {
@@ -234,7 +231,7 @@ func (s *serverSite) checkLostConnectionsEnd() {
 	s.lab.Measure(len(hanging) == 0 && took.P(1) <= 5*time.Second, "power off: lost connections end within 5 s: %v", took)
 	closeAll(connections)
 	s.waitClients()
-	s.powerOn(g)
+	s.undo = func() { s.powerOn(g) }
 }
 
 // TestLabConnectionsNATAddress is like TestLabConnections for a network with NAT addresses, whose connections survive the death
@@ -243,16 +240,29 @@ func TestLabConnectionsNATAddress(t *testing.T) {
 	patient(t)
 	s := newServerSite(t, 3, true)
 	s.addClients()
-	events := firstUnlessLong(1, failureEvents)
-	s.play(events)
-	if len(events) < len(failureEvents) {
-		return
-	}
+	s.play(firstUnlessLong(1, failureEvents))
+}
+
+// TestLabConnectionsElsewhere has the holder of the NAT addresses fail while other gateways serve the devices.
+func TestLabConnectionsElsewhere(t *testing.T) {
+	patient(t)
+	s := newServerSite(t, 3, true)
+	s.addClients()
 	for _, e := range []siteEvent{powerOffEvent, meshLossEvent} {
 		s.playAtAnotherOwner(e)
 	}
-	s.playWithMany(10_000)
-	s.measureYoungestSurvivor()
+}
+
+// TestLabConnectionsMany powers the holder of the NAT addresses off while 10,000 connections are open, and while connections are
+// being opened. It opens fewer if the limit on open files is too low for both ends.
+func TestLabConnectionsMany(t *testing.T) {
+	s := newServerSite(t, 3, true)
+	s.addClients()
+	const otherFiles = 200
+	var files syscall.Rlimit
+	s.must(syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files))
+	s.playWithMany(int(min(10_000, (files.Cur-otherFiles)/2)))
+	s.measureOldestLost()
 }
 
 // playAtAnotherOwner plays an event at the holder of the NAT addresses, while other gateways serve the devices.
@@ -265,7 +275,6 @@ func (s *serverSite) playAtAnotherOwner(e siteEvent) {
 	connections := s.openAt(g)
 	undergo(s, e, g, connections)
 	closeAll(connections)
-	s.restore(e, g)
 	g.CLI("policy", "remove", "--tag", "staff")
 }
 
@@ -291,12 +300,11 @@ func (s *serverSite) playWithMany(n int) {
 	s.must(opening.Wait())
 	undergo(s, e, g, connections)
 	closeAll(connections)
-	s.restore(e, g)
 }
 
-// measureYoungestSurvivor opens connections up to the moment at which the holder loses power, and logs the age of the oldest that
+// measureOldestLost opens connections up to the moment at which the holder loses power, and logs the age of the oldest that
 // is lost.
-func (s *serverSite) measureYoungestSurvivor() {
+func (s *serverSite) measureOldestLost() {
 	const interval = 2 * time.Millisecond
 	g := s.prepare()
 	s.settle()
@@ -323,5 +331,4 @@ func (s *serverSite) measureYoungestSurvivor() {
 	s.lab.Must(lost < len(connections), "connections that were opened just before a power off survive: %d of %d", len(connections)-lost, len(connections))
 	s.lab.Measure(oldest <= time.Second, "age of the oldest lost connection ≤ 1 s: %v", labtest.Round(oldest))
 	closeAll(connections)
-	s.powerOn(g)
 }

@@ -46,6 +46,7 @@ type serverSite struct {
 	clients []*labtest.Node // where connections begin
 	nat     bool            // the LAN is a network with NAT addresses
 	turn    int             // number of events so far
+	undo    func()          // restores the site after the last event; nil: nothing to do
 }
 
 type siteServer struct {
@@ -278,12 +279,16 @@ type siteEvent struct {
 	name string
 	// happen returns for how long the gateway's process was away, if connections have to wait for that process.
 	happen func(s *serverSite, g *labtest.Gateway) (away time.Duration)
-	// undo restores the site after the connections have been checked. It may be nil.
+	// undo restores the site before the next event. It may be nil.
 	undo func(s *serverSite, g *labtest.Gateway)
 }
 
-// prepare chooses the gateway for the next event, and moves the devices there.
+// prepare undoes the last event, chooses the gateway for the next event, and moves the devices there.
 func (s *serverSite) prepare() *labtest.Gateway {
+	if s.undo != nil {
+		s.undo()
+		s.undo = nil
+	}
 	g := s.gws[s.turn%len(s.gws)]
 	s.turn++
 	s.gather(g)
@@ -299,6 +304,9 @@ func undergo[P labtest.Prober](s *serverSite, e siteEvent, g *labtest.Gateway, c
 	s.settle()
 	s.t.Logf("%s %s: %s", clock(), e.name, g.Name)
 	away := e.happen(s, g)
+	if e.undo != nil {
+		s.undo = func() { e.undo(s, g) }
+	}
 	s.settle()
 	outcomes := labtest.Check(connections, hangLimit)
 	lost, stall := summarize(outcomes)
@@ -310,13 +318,6 @@ func undergo[P labtest.Prober](s *serverSite, e siteEvent, g *labtest.Gateway, c
 	s.lab.Measure(stall.Stall <= target, "%s: stall ≤ %v: %v (%s)", e.name, labtest.Round(target), labtest.Round(stall.Stall), stall.Name)
 	s.checkLeaks(s.gws...)
 	return outcomes
-}
-
-// restore undoes an event.
-func (s *serverSite) restore(e siteEvent, g *labtest.Gateway) {
-	if e.undo != nil {
-		e.undo(s, g)
-	}
 }
 
 // summarize returns the lost connections, and the connection with the longest stall.

@@ -61,7 +61,6 @@ func playPrograms(s *serverSite, events []siteEvent) {
 			for _, p := range programs {
 				p.stop()
 			}
-			s.restore(e, g)
 		}
 		head = append(head, e.name)
 		for name, outcomes := range results {
