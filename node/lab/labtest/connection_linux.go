@@ -35,6 +35,7 @@ const (
 	sendInterval   = 50 * time.Millisecond
 	busyChunk      = 1000 // bytes per sendInterval
 	downloadChunk  = 4000
+	probeBatch     = 100 // connections per sendInterval; thousands at once would overflow the queues on the way
 )
 
 // A ConnectionServer is the far end of Connections, at all addresses of a node.
@@ -306,8 +307,10 @@ type Prober interface {
 // within limit hangs.
 func Check[P Prober](connections []P, limit time.Duration) []Outcome {
 	var pending []func() (Outcome, bool)
-	for _, c := range connections {
-		pending = append(pending, c.Probe())
+	for i, c := range connections {
+		if pending = append(pending, c.Probe()); i%probeBatch == probeBatch-1 {
+			time.Sleep(sendInterval)
+		}
 	}
 	outcomes, end := make([]Outcome, len(pending)), time.Now().Add(limit)
 	for i, outcome := range pending {
