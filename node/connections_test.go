@@ -11,6 +11,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/conntrack"
 	"gatemesh/vpn/vpntest"
 )
@@ -171,6 +172,19 @@ func TestConnectionsSurviveMaintenance(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestSleepingDeviceKeepsItsExit(t *testing.T) {
+	testenv.SkipUnlessLong(t, "ten minutes on the fake clock")
+	t.Parallel()
+	withOffice(t, "after a move", nil, nil, func(o *office) {
+		succeeds(o.exit.Drain(t.Context(), api.Drain{}))
+		o.Internet.Down(o.devices[0].Addr, true)
+		time.Sleep(11 * time.Minute)
+		o.Internet.Down(o.devices[0].Addr, false)
+		o.repliesWithin(20*time.Second, o.devices[0])
+		o.wantWorks("after its session has expired")
+	})
 }
 
 func TestLostConnectionsEnd(t *testing.T) {

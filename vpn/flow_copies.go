@@ -23,6 +23,8 @@ const (
 	// A copy is kept for as long as a silent device can be taken over. Each export renews it.
 	flowCopyLifetime = eraseAfter + time.Minute
 	flowCopySweep    = time.Minute
+
+	pinLifetime = 24 * time.Hour // see keepPins; for this long a device returns to its last gateway
 )
 
 // flowSuccessor identifies the gateway to which a peer's flows are copied.
@@ -191,7 +193,26 @@ func (g *Gateway) ImportFlows(chunk []byte) error {
 	return nil
 }
 
-// importedFlows are the flows of devices that other gateways serve.
+// keepPins keeps the flows of a device whose session has expired, if some of its connections leave at other gateways. The device
+// may only be asleep.
+func (g *Gateway) keepPins(p *peer, now time.Duration) {
+	elsewhere := false
+	g.eachConnection([]*peer{p}, func(_ *peer, _ filter.Connection, e exit) { elsewhere = elsewhere || e.trunk != nil })
+	m := &g.importedFlows
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if !elsewhere || m.byDevice[p.key] != nil || len(m.byDevice) >= maxImportedSessions/2 { // copies from other gateways come first
+		return
+	}
+	if m.byDevice == nil {
+		m.byDevice = map[Key]*flowCopy{}
+	}
+	c := &flowCopy{until: now + pinLifetime}
+	c.Adopt(&p.flows, now)
+	m.byDevice[p.key] = c
+}
+
+// importedFlows are the flows of devices that this gateway does not serve at the moment.
 type importedFlows struct {
 	mu       sync.Mutex // lock order: after peer.mu
 	byDevice map[Key]*flowCopy

@@ -227,6 +227,7 @@ func (g *Gateway) fireTimers(p *peer, now time.Duration) {
 		g.requestHandshake(p, now)
 	}
 	if g.expire(p, now) {
+		g.keepPins(p, now)
 		g.endSession(p, false)
 		return
 	}
