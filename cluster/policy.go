@@ -12,6 +12,8 @@ import (
 // Settings that decide which gateway serves a device.
 const (
 	SettingPolicy = "policy"
+	// SettingRebalance is "on" if gateways move connected devices to even out their loads, and "off" otherwise.
+	SettingRebalance = "rebalance"
 	// SettingPreferences holds all preferences; see ParsePreferences. They are stored in one cell because their order matters.
 	// Of two concurrent edits, one list wins and the other is listed as a conflict.
 	SettingPreferences = "policy-preferences"

@@ -169,6 +169,7 @@ var AdminSettings = []AdminSetting{
 	{SettingPolicy, LeastLoaded, "", "how gateways share devices: least-loaded, round-robin or weighted", oneOf(Policies...)},
 	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh policy`", parses(ParsePreferences)},
 	{SettingPool, "", "", "prefix from which new devices get addresses; existing devices keep theirs", checkPool},
+	{SettingRebalance, "on", "", "whether connected devices move to gateways and sites that join or return: on or off", oneOf("on", "off")},
 	{SettingRequireLogin, "", "none", "devices that need a login of their owner, and its lifetime: tag:NAME=12h group:NAME=7d …", parses(ParseLoginRequirements)},
 	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; unlisted tags used in rules need an administrator", parses(ParseTagRoles)},
 	{SettingTOTPRoles, "", "none", "roles whose local users must use one-time codes, such as admin,operator", checkRoles},

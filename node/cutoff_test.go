@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/node"
 	"gatemesh/node/nodetest"
 	"gatemesh/node/nodetest/testenv"
@@ -119,6 +120,7 @@ func TestCutOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 61)
 		s := newSplit(t, w)
+		set(t, s.all[0], cluster.SettingRebalance, "off") // so that only the split moves devices
 		time.AfterFunc(time.Second, func() { s.cut(w) })
 		seen := watch(t, s.devices, testenv.Size(20*time.Second, 50*time.Second), s.all...)
 		t.Logf("longest gap %v, %d pings lost", seen.gap, seen.lost)

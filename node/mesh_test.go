@@ -155,11 +155,14 @@ func TestVanish(t *testing.T) {
 		t.Logf("all devices answered %v after the host vanished", time.Since(at))
 		time.Sleep(30 * time.Second)
 		gone.Reconnect()
-		if longest := silence(devices, 30*time.Second); longest > time.Second {
+		if longest := silence(devices, 40*time.Second); longest > time.Second {
 			t.Errorf("a device was silent for %v after the host was back", longest)
 		}
 		w.WaitReady(15*time.Second, a, b, c)
 		agree(t, devices, a, b, c)
+		if at := count(t, devices, a, b, c); at[gone.Name] != 2 {
+			t.Errorf("%s has not got its share back: %v", gone.Name, at)
+		}
 	})
 }
 
@@ -195,7 +198,7 @@ func TestBlink(t *testing.T) {
 			}
 			linked <- time.Since(back)
 		}()
-		if longest := silence(devices, 30*time.Second); longest > time.Second {
+		if longest := silence(devices, 40*time.Second); longest > time.Second {
 			t.Errorf("a device was silent for %v after the networks were back", longest)
 		}
 		took := <-linked

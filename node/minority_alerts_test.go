@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/monitor/alert/notify"
 	"gatemesh/node/nodetest"
@@ -51,6 +52,7 @@ func TestAlertsOfAMinority(t *testing.T) {
 			run = withAlerts
 		}
 		run(t, "blocked "+way, testenv.Size(3, 4), func(a *alerted) {
+			set(a.t, a.last(), cluster.SettingRebalance, "off") // the return of the devices would be a second event
 			g, began := a.last(), time.Now()
 			a.devices = connected(a.t, a.World, testenv.Size(0, 4), g)
 			lan := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}

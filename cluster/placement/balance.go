@@ -98,33 +98,6 @@ func ActiveHasRoom(own Load, peers []Load) bool {
 	return slices.ContainsFunc(peers, func(l Load) bool { return l.Node != own.Node && !l.Standby && l.hasRoom() })
 }
 
-// Owed returns how many sessions this gateway should transfer to the given peer, so that all active gateways end up equally loaded
-// relative to their capacity. Each overloaded gateway fills a part of the peer's shortfall, in proportion to its own excess, so no
-// coordination is needed. Owed returns 0 if this gateway's excess is less than two sessions or less than 1/16 of its sessions,
-// because a transfer breaks a device's connections.
-func Owed(own Load, peers []Load, to cluster.GatewayID) int {
-	active := slices.DeleteFunc(append(slices.Clone(peers), own), func(l Load) bool {
-		return l.Standby || l.Draining || l.Capacity <= 0 || l.Age >= MaxLoadAge
-	})
-	var sessions, capacity, excess, lack float64
-	for _, l := range active {
-		sessions, capacity = sessions+float64(l.Sessions), capacity+float64(l.Capacity)
-	}
-	above := func(l Load) float64 {
-		return float64(l.Sessions) - min(sessions, capacity)*float64(l.Capacity)/capacity
-	}
-	for _, l := range active {
-		excess += max(above(l), 0)
-		if l.Node == to {
-			lack = -above(l)
-		}
-	}
-	if !slices.Contains(active, own) || lack <= 0 || above(own) < max(2, float64(own.Sessions)/16) {
-		return 0
-	}
-	return int(math.Round(lack * above(own) / excess))
-}
-
 // share returns the expected load relative to the capacity.
 func (l Load) share() float64 { return (l.expected() + float64(l.Arriving)) / float64(l.Capacity) }
 

@@ -378,27 +378,3 @@ func TestSuccessors(t *testing.T) {
 		t.Error("a successor without candidates")
 	}
 }
-
-func TestOwed(t *testing.T) {
-	for _, c := range []struct {
-		loads []Load // own first, the newcomer last
-		want  int
-	}{
-		{[]Load{{Sessions: 50}, {}}, 25},
-		{[]Load{{Sessions: 3}, {}}, 0},
-		{[]Load{{Sessions: 530}, {Sessions: 470}}, 0},
-		{[]Load{{Sessions: 30}, {Sessions: 30}, {}}, 10},
-		{[]Load{{Sessions: 10}, {Sessions: 50}, {}}, 0},
-		{[]Load{{Sessions: 40}, {Capacity: 3000}}, 30},
-		{[]Load{{Sessions: 5000}, {}}, 1000},
-		{[]Load{{Sessions: 50}, {Draining: true}, {}}, 25},
-		{[]Load{{Sessions: 50}, {Standby: true}}, 0},
-	} {
-		for i := range c.loads {
-			c.loads[i].Node[0], c.loads[i].Capacity = byte(i), max(c.loads[i].Capacity, 1000)
-		}
-		if got := Owed(c.loads[0], c.loads[1:], c.loads[len(c.loads)-1].Node); got != c.want {
-			t.Errorf("%+v: %d, want %d", c.loads, got, c.want)
-		}
-	}
-}

@@ -25,6 +25,7 @@ type Session struct {
 	Endpoint  netip.AddrPort    // confirmed address of the device, as the entry gateway sees it
 	Proxy     cluster.GatewayID // gateway that forwards the device's datagrams; zero: it sends to the owner
 	Local     netip.Addr        // entry gateway's address that the device sends to; invalid: unknown
+	Home      cluster.GatewayID // gateway that received the device's first handshake; zero: unknown, or that gateway has no site
 	Roaming   Roaming
 	Since     time.Time // to the millisecond, like the Handshake field
 	Handshake time.Time // time of the last handshake; determines when the row expires

@@ -71,6 +71,7 @@ type wireRow struct {
 	Proxy     []byte  `cbor:"14,keyasint,omitempty"`
 	Local     []byte  `cbor:"15,keyasint,omitempty"`
 	Roaming   Roaming `cbor:"16,keyasint,omitempty"`
+	Home      []byte  `cbor:"17,keyasint,omitempty"`
 }
 
 func (w wireWriter) writer() (writer, error) {
@@ -200,6 +201,9 @@ func wireOf(r *row) wireRow {
 	if !r.Proxy.IsZero() {
 		w.Proxy = slices.Clone(r.Proxy[:])
 	}
+	if !r.Home.IsZero() {
+		w.Home = slices.Clone(r.Home[:])
+	}
 	if r.Endpoint.IsValid() {
 		w.Endpoint, _ = r.Endpoint.MarshalBinary() // never fails, netip
 	}
@@ -237,12 +241,14 @@ func (w wireRow) session(owner cluster.GatewayID) (Session, error) {
 	s.Local, _ = netip.AddrFromSlice(w.Local)
 	if len(w.Device) != len(s.Device) || len(w.Endpoint) > 64 || max(w.Seq, w.Epoch, w.Reset) >= maxNumber ||
 		len(w.Proxy) != 0 && len(w.Proxy) != len(s.Proxy) || len(w.Local) != 0 && !s.Local.IsValid() ||
-		len(w.Received) != 0 && len(w.Received) != 12 || len(w.Sent) != 0 && len(w.Sent) != 12 {
+		len(w.Received) != 0 && len(w.Received) != 12 || len(w.Sent) != 0 && len(w.Sent) != 12 ||
+		len(w.Home) != 0 && len(w.Home) != len(s.Home) {
 		return Session{}, fmt.Errorf("%w: session out of bounds", cluster.ErrInvalidPart)
 	}
 	s.Device = cluster.Key(w.Device)
 	copy(s.Received[:], w.Received)
 	copy(s.Proxy[:], w.Proxy)
+	copy(s.Home[:], w.Home)
 	copy(s.Sent[:], w.Sent)
 	if len(w.Endpoint) > 0 {
 		if err := s.Endpoint.UnmarshalBinary(w.Endpoint); err != nil {

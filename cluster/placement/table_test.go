@@ -33,7 +33,7 @@ func session(device int, epoch uint64) Session {
 		Device: testKey(device), Epoch: epoch, Since: wallStart, Handshake: wallStart,
 		Endpoint: netip.MustParseAddrPort("192.0.2.7:1234"), Claimed: epoch%3 == 0,
 		Index: uint32(epoch % 7), Previous: uint32(epoch % 5), // few, so that some are equal
-		Proxy: testNode(9), Local: netip.MustParseAddr("192.0.2.100"), Roaming: Roaming(epoch % 4),
+		Proxy: testNode(9), Home: testNode(8), Local: netip.MustParseAddr("192.0.2.100"), Roaming: Roaming(epoch % 4),
 	}
 }
 

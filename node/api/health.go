@@ -64,7 +64,7 @@ type Traffic struct {
 const (
 	MoveFailover = "failover" // their gateway failed or was isolated
 	MoveDrain    = "drain"    // their gateway was drained
-	MoveSpread   = "spread"   // rebalancing: devices moved to a new gateway, or from a standby to an active gateway
+	MoveSpread   = "spread"   // rebalancing: devices moved to a gateway below its share, to their site, or from a standby to an active gateway
 )
 
 // Move is a migration: a group of devices that changed gateways for the same cause.

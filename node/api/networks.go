@@ -214,7 +214,7 @@ type NameServer struct {
 // These operations decide which gateway serves a device.
 var (
 	ShowPolicy = op[None, Policy]("GET /v1/policy", staff, "Show how devices are distributed among gateways")
-	// SetPolicy sets how new connections are distributed. It does not move connected devices.
+	// SetPolicy sets how new connections are distributed. Rebalancing follows the policy, too.
 	SetPolicy = op[PolicyChange, Policy]("PUT /v1/policy", admins, "Choose the policy")
 	// Prefer appends a preference for a tag, or updates the tag's existing preference in place.
 	Prefer           = op[NewPreference, Policy]("PUT /v1/preferences/{ref}", admins, "Set the preferred gateway or site for the devices with a tag")

@@ -242,7 +242,8 @@ func policyCommand() *cli.Command {
 			derive(api.SetPolicy, cli.Command{
 				Name: "set", Usage: "choose how new connections are distributed among the gateways", ArgsUsage: "POLICY",
 				Description: "least-loaded: lowest load relative to capacity. round-robin: each gateway in turn. weighted: in turn, in\n" +
-					"proportion to the capacities (`gatemesh gateway set NAME --capacity N`). Connected devices stay where they are.",
+					"proportion to the capacities (`gatemesh gateway set NAME --capacity N`). Connected devices move only if\n" +
+					"a gateway is far from its share. `gatemesh cluster set rebalance off` prevents that.",
 			}, nil, toStdout(printPolicy)),
 			{
 				Name: "prefer", Usage: "set the preferred gateway or site for the devices with a tag", ArgsUsage: "GATEWAY|site:SITE",

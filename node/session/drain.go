@@ -216,7 +216,7 @@ func (m *Manager) isTransferred(k cluster.Key) bool {
 
 // mayTransferAny reports whether this gateway may transfer devices at all.
 func (m *Manager) mayTransferAny() bool {
-	return m.Has(evacuating|leavingProxies|spreading|returning) || m.isStandby()
+	return m.Has(evacuating|leavingProxies|rebalancing) || m.isStandby()
 }
 
 // drainLoop transfers devices while this gateway evacuates, rebalances, has misplaced devices or is a standby. Each device is
@@ -225,17 +225,25 @@ func (m *Manager) mayTransferAny() bool {
 func (m *Manager) drainLoop(ctx context.Context) error {
 	timer := time.NewTimer(drainPause)
 	defer timer.Stop()
-	var spread time.Time // time of the last rebalancing round
-	var misplacedDue <-chan time.Time
+	var misplacedDue, rebalanceDue <-chan time.Time
+	var round rebalanceRound
+	clustered := m.mesh.SingleGatewayEnded()
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-m.drainWakeup:
 		case <-timer.C:
+		case <-clustered:
+			clustered, rebalanceDue = nil, time.After(rebalanceInterval)
+			continue
+		case <-rebalanceDue:
+			round = m.rebalance(ctx, round)
+			rebalanceDue = time.After(rebalanceInterval)
+			continue
 		case <-m.misplaced.wakeup:
 			if misplacedDue == nil {
-				misplacedDue = time.After(spreadInterval)
+				misplacedDue = time.After(rebalanceInterval)
 			}
 			continue
 		case <-misplacedDue:
@@ -252,11 +260,6 @@ func (m *Manager) drainLoop(ctx context.Context) error {
 			m.leaveProxies(ctx)
 		case m.isStandby():
 			m.returnToActive(ctx)
-		case m.Has(spreading):
-			if time.Since(spread) >= spreadInterval {
-				m.spread(ctx)
-				spread = time.Now()
-			}
 		default:
 			continue
 		}

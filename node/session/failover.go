@@ -384,7 +384,6 @@ func (m *Manager) OnPeer(e mesh.Event) {
 		m.probePartner(e.Member)
 	case mesh.Synced:
 		m.cancelFailover(id)
-		m.conditions.set(spreading, true)
 		loop.Wake(m.drainWakeup)
 		if m.peers.hasReturned(id) {
 			m.keepaliveAll()

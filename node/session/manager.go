@@ -286,8 +286,7 @@ const (
 	demoted        // the gateway became a standby, and moves all its devices to active gateways
 	full           // see isFull
 	leavingProxies // some devices must leave their proxy
-	spreading      // some devices may have to be rebalanced to a new gateway
-	returning      // devices are being transferred to their preferred gateways
+	rebalancing    // devices are being transferred to balance the load, or to their preferred gateways
 
 	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Outdated | Draining            // all devices move to other gateways
 	unready    = Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | Isolated // the gateway accepts no devices

@@ -329,6 +329,13 @@ func (c *counters) gatewayDown(gateway cluster.GatewayID) {
 	c.Losses[gateway]++
 }
 
+// wasDown reports whether another gateway has gone down since this gateway started.
+func (c *counters) wasDown(gateway cluster.GatewayID) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.Losses[gateway] > 0
+}
+
 // served counts one device of a migration. The migrationLog's lock is held.
 func (c *counters) served(a *Migration) {
 	c.mu.Lock()

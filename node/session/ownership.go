@@ -2,6 +2,7 @@ package session
 
 import (
 	"bytes"
+	"cmp"
 	"time"
 
 	"gatemesh/cluster"
@@ -103,7 +104,8 @@ func (m *Manager) OnEvent(e vpn.Event) {
 		m.onStillHeard(e.Device)
 	case !write || e.Kind == vpn.Confirmed && !m.ownershipOf(e.Device).confirmedBy(e.Imported):
 	case e.Kind == vpn.Confirmed:
-		row.Roaming = m.learnRoute(e)
+		last, _ := m.table.Latest(e.Device)
+		row.Roaming, row.Home = m.learnRoute(e), m.learnHome(e, cmp.Or(owner, last))
 		m.onConfirmed(row, e, owned && owner.Owner != m.self)
 	case e.Kind == vpn.Roamed:
 		row.Roaming = m.learnRoute(e)

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"maps"
 	"reflect"
 	"slices"
 	"sync"
@@ -14,13 +13,13 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/loop"
-	"gatemesh/node/sorting"
 	"gatemesh/vpn"
 )
 
 // policy is an immutable snapshot of the placement settings in the store.
 type policy struct {
 	name        string
+	rebalance   bool // see cluster.SettingRebalance
 	preferences cluster.Preferences
 	gateways    map[cluster.GatewayID]cluster.Gateway // only Name and Site are set
 }
@@ -176,11 +175,12 @@ func (m *Manager) readPolicy() ([]cluster.Key, error) {
 	members, err3 := m.store.Members()
 	balancer, err4 := m.store.AdminSetting(cluster.SettingLoadBalancer)
 	nat, err5 := m.store.AdminSetting(cluster.SettingGatewayNAT)
-	if err := cmp.Or(err1, err2, err3, err4, err5); err != nil {
+	rebalance, err6 := m.store.AdminSetting(cluster.SettingRebalance)
+	if err := cmp.Or(err1, err2, err3, err4, err5, err6); err != nil {
 		return nil, err
 	}
 	m.updateBalancers(members, balancer)
-	next := &policy{name, preferences, map[cluster.GatewayID]cluster.Gateway{}}
+	next := &policy{name, rebalance == "on", preferences, map[cluster.GatewayID]cluster.Gateway{}}
 	for _, g := range members {
 		next.gateways[g.Node] = cluster.Gateway{Name: g.Name, Site: g.Site}
 		if g.Node == m.self {
@@ -234,26 +234,38 @@ func (m *Manager) comesHome(k cluster.Key, owner cluster.GatewayID) bool {
 	return site != nil && !site(owner) && m.policies.preferred(k) == nil && placement.ActiveHasRoom(m.ownLoad(), nil)
 }
 
-// homeOf returns the gateway that determines a device's site when the device contacts all its backup gateways. This is the
-// gateway in the device's configuration file, or else the device's last owner.
+// homeOf returns the gateway that determines a device's site. This is the gateway in the device's configuration file, or else the
+// gateway at which the device connected, or else the device's last owner.
 func (m *Manager) homeOf(row placement.Session) cluster.GatewayID {
 	for _, g := range m.policies.current.Load().gateways {
 		if g.Site != "" { // without sites the result does not matter
 			file := m.store.DeviceFile(row.Device) // the device may just have been removed
-			return cmp.Or(file.Gateway, row.Owner)
+			return cmp.Or(file.Gateway, row.Home, row.Owner)
 		}
 	}
 	return row.Owner
 }
 
+// learnHome returns the Home of a device that has confirmed keys here. The "last" argument is the device's latest row. The
+// home changes only if the device itself starts a new session.
+func (m *Manager) learnHome(e vpn.Event, last placement.Session) cluster.GatewayID {
+	entry, pending := m.steering.receivedBy(e.Device)
+	switch served := last.Owner == m.self && !last.Released; {
+	case served || !pending || e.Initiator || e.Imported:
+		return last.Home
+	case m.policies.current.Load().gateways[entry].Site == "":
+		return cluster.GatewayID{}
+	}
+	return entry
+}
+
 // If a device prefers another gateway, its owner transfers it there as in a drain. Successors ignore preferences, so gateways
 // need not agree on them.
 const (
-	// stableAfter is how long a preferred gateway must have continuously accepted devices before devices are returned to it. A
-	// transfer breaks connections, so devices must not follow a flapping gateway.
+	// stableAfter is how long a gateway must have continuously accepted devices before devices are returned to it, so that devices
+	// do not follow a flapping gateway.
 	stableAfter = 30 * time.Second
-	// returnAgain is the delay before retrying the transfer of a device to a preferred gateway, if the device did not stay
-	// there.
+	// returnAgain is the delay before retrying the transfer of a device to a gateway, if the device did not stay there.
 	returnAgain = 10 * time.Minute
 )
 
@@ -265,7 +277,7 @@ type misplaced struct {
 	given map[returnAttempt]time.Time // time of each attempt; only drainLoop uses it
 }
 
-// returnAttempt identifies the transfer of a device to a preferred gateway. The "since" field is the time at which that gateway
+// returnAttempt identifies the transfer of a device to a gateway, other than by a drain. The "since" field is when that gateway
 // began to accept devices. It changes when the gateway restarts, so a transfer after a restart counts as a new attempt.
 type returnAttempt struct {
 	device cluster.Key
@@ -296,7 +308,7 @@ func (m *Manager) returnTargets() (all []*returnTarget) {
 		r, _ := m.peers.report(s.Node)
 		since, room := m.peers.takesSince(s.Node), r.Capacity-r.Sessions
 		if !s.Standby && !s.Full && room > 0 && !since.IsZero() && time.Since(since) >= stableAfter {
-			all = append(all, &returnTarget{s, since, min(max(room/len(linked), 1), spreadBatch)})
+			all = append(all, &returnTarget{s, since, min(max(room/len(linked), 1), placement.MaxBatch)})
 		}
 	}
 	return all
@@ -304,7 +316,7 @@ func (m *Manager) returnTargets() (all []*returnTarget) {
 
 // returnMisplaced transfers devices to the gateways that they prefer, and reports whether any must be checked again later.
 func (m *Manager) returnMisplaced(ctx context.Context) (left bool) {
-	maps.DeleteFunc(m.misplaced.given, func(_ returnAttempt, at time.Time) bool { return time.Since(at) >= returnAgain })
+	m.misplaced.expire()
 	returnTargets, chosen := m.returnTargets(), map[*returnTarget][]cluster.Key{}
 	for key := range m.misplaced.keys.Range {
 		k := key.(cluster.Key)
@@ -323,14 +335,9 @@ func (m *Manager) returnMisplaced(ctx context.Context) (left bool) {
 			chosen[to], to.room = append(chosen[to], k), to.room-1
 		}
 	}
-	m.conditions.set(returning, true)
-	defer m.conditions.set(returning, false)
 	for to, devices := range chosen {
 		m.log.Info("moving devices to a gateway that they prefer", "to", to.Node, "devices", len(devices))
-		m.drainLingering(ctx, devices, []successor{to.successor})
-		for _, k := range slices.DeleteFunc(devices, m.isActive) {
-			m.misplaced.given[returnAttempt{k, to.Node, to.since}] = time.Now()
-		}
+		m.give(ctx, devices, to.successor, to.since)
 	}
 	return left
 }
@@ -353,79 +360,4 @@ func (m *Manager) returnTargetFor(k cluster.Key, preferred placement.Group, retu
 		return returnTargets[i]
 	}
 	return nil
-}
-
-// When a gateway joins, the existing gateways transfer a share of their devices to it. Steering alone would leave the new gateway
-// idle: it places a device only when the device connects, and a device with a keepalive never reconnects. Devices move only from an
-// older member to a newer one, so they never move back. They move only shortly after the new gateway's admission, so a later restart
-// of that gateway moves nothing.
-const (
-	spreadAfter    = 5 * time.Second // delay after admission, so that gateways that start together get their shares at once
-	spreadUntil    = 5 * time.Minute
-	spreadInterval = 2 * time.Second // pause between rounds, so that the new loads can be reported
-	spreadBatch    = 512             // maximum devices transferred to one gateway per round
-)
-
-// spread transfers devices to gateways that have just joined. If there are no such gateways, it clears the spreading condition.
-func (m *Manager) spread(ctx context.Context) {
-	m.conditions.set(spreading, false) // clear first: another gateway may join meanwhile
-	admitted := m.newcomers()
-	if len(admitted) == 0 {
-		return
-	}
-	m.conditions.set(spreading, true)
-	own, peers := m.ownLoad(), m.peers.peerLoads(m.now())
-	own.Sessions = min(own.Sessions, m.table.Count(m.self)) // exclude the sessions that were just transferred
-	if site := m.policies.current.Load().siteOf(m.self); site != nil {
-		peers = within(site, peers) // rebalance only within the site
-	}
-	for _, to := range m.linkedSuccessors() {
-		at, isNew := admitted[to.Node]
-		if !isNew || m.store.Now().Sub(at) < spreadAfter || !m.proxiesWell(to.Node) {
-			continue
-		}
-		if n := min(placement.Owed(own, peers, to.Node), spreadBatch); n > 0 {
-			m.give(ctx, to, n, at)
-		}
-	}
-}
-
-// newcomers returns the admission times of the members that joined recently and later than this gateway.
-func (m *Manager) newcomers() map[cluster.GatewayID]time.Time {
-	own, _, err := m.store.Admitted(m.self)
-	all, err2 := m.store.Admissions()
-	if err = cmp.Or(err, err2); err != nil {
-		m.log.Error("read admissions", "err", err)
-		return nil
-	}
-	admitted := map[cluster.GatewayID]time.Time{}
-	for _, a := range all {
-		if a.At.After(own.At) && m.store.Now().Sub(a.At) < spreadUntil {
-			admitted[cluster.NodeOf(a.Key)] = a.At
-		}
-	}
-	return admitted
-}
-
-// give transfers up to n devices to another gateway. It picks devices that connected before the given time and prefer no other
-// gateway. In addition, each device must be behind a load balancer, or the receiving gateway must be allowed to send to it
-// directly. Devices with the least traffic go first, because they have the fewest connections to lose.
-func (m *Manager) give(ctx context.Context, to successor, n int, before time.Time) {
-	sessions := map[cluster.Key]vpn.Session{}
-	for _, s := range m.engine.Sessions() {
-		sessions[s.Device] = s
-	}
-	devices := m.activeDevices(func(row placement.Session) bool {
-		preferred := m.policies.preferred(row.Device)
-		return sessions[row.Device].Confirmed && !row.Claimed && row.Since.Before(before) && (preferred == nil || preferred(to.Node)) &&
-			(m.isBalanced(row) || m.maySendDirectly(to.Node, row))
-	})
-	if len(devices) == 0 {
-		return
-	}
-	traffic := func(k cluster.Key) uint64 { return sessions[k].RxBytes + sessions[k].TxBytes }
-	sorting.Sort(devices, func(a, b cluster.Key) int { return cmp.Compare(traffic(a), traffic(b)) })
-	devices = devices[:min(n, len(devices))]
-	m.log.Info("moving devices to a gateway that has joined", "to", to.Node, "devices", len(devices))
-	m.drainLingering(ctx, devices, []successor{to})
 }

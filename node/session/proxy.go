@@ -526,11 +526,12 @@ func (m *Manager) keepNonRoaming(k cluster.Key, successor cluster.GatewayID) boo
 }
 
 // becomesProxy reports whether this gateway should proxy a transferred device that still sends here, instead of taking it back.
-// Other successors with a NAT mapping are tried first. m.mu is held.
+// A drain or a standby first tries other successors with a NAT mapping. m.mu is held.
 func (m *Manager) becomesProxy(k cluster.Key, successor cluster.GatewayID) bool {
 	row, _ := m.table.Owner(k)
 	untried := func(n cluster.GatewayID) bool {
 		return n != successor && m.peers.accepts(n) && !slices.Contains(m.missed[k], n) && m.maySendDirectly(n, row)
 	}
-	return row.Proxy == m.self && (m.NonRoaming(row) || !slices.ContainsFunc(m.paths.gateways(k), untried))
+	triesOthers := m.Has(evacuating) || m.isStandby()
+	return row.Proxy == m.self && (!triesOthers || m.NonRoaming(row) || !slices.ContainsFunc(m.paths.gateways(k), untried))
 }

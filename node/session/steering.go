@@ -219,12 +219,18 @@ func (s *steering) underWay(device cluster.Key, now time.Time) bool {
 	return ok && now.Sub(d.at).Abs() < retryGap
 }
 
-// wasSteered reports whether another gateway steered the device's pending handshake here.
-func (s *steering) wasSteered(device cluster.Key) bool {
+// receivedBy returns the gateway that received the initiation of a device's pending handshake, and false if none is pending.
+func (s *steering) receivedBy(device cluster.Key) (cluster.GatewayID, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	a, ok := s.pendingHandshakes[device]
-	return ok && a.from != s.self
+	return a.from, ok
+}
+
+// wasSteered reports whether another gateway steered the device's pending handshake here.
+func (s *steering) wasSteered(device cluster.Key) bool {
+	from, ok := s.receivedBy(device)
+	return ok && from != s.self
 }
 
 // confirmed removes the pending handshake of a device, and counts it if another gateway steered it here.

@@ -61,7 +61,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
   "Distribution of devices": {
     policy: {
       label: "Balancing policy",
-      help: "Chooses the gateway for a device that connects. Connected devices are not moved.",
+      help: "Chooses the gateway for a device that connects.",
       input: {
         choices: [
           ["least-loaded", "Least loaded"],
@@ -69,6 +69,11 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
           ["weighted", "Weighted by capacity"],
         ],
       },
+    },
+    rebalance: {
+      label: "Rebalance connected devices",
+      help: "A gateway or site that joins or returns gradually gets its share of the connected devices.",
+      input: onOff,
     },
     "policy-preferences": {
       label: "Preferred gateways",

@@ -1,0 +1,236 @@
+package placement
+
+import (
+	"bytes"
+	"cmp"
+	"math"
+	"slices"
+
+	"gatemesh/cluster"
+)
+
+const (
+	// tolerance is the fraction of its share by which a gateway's load may deviate before rebalancing begins.
+	tolerance = 1.0 / 16
+	// minDeviation is the deviation, in sessions, below which rebalancing does not begin in a small cluster.
+	minDeviation = 2
+
+	// A gateway moves an eighth of its sessions in one round, but at least minBatch and at most MaxBatch.
+	batchDivisor = 8
+	minBatch     = 8
+	// MaxBatch is the greatest number of devices that a gateway moves in one round.
+	MaxBatch = 512
+)
+
+// Route says how a target would reach a device after a move.
+type Route uint8
+
+// The values of Route, from the best to the worst.
+const (
+	Direct  Route = iota // the device is known to follow the target, or already sends to the target
+	Untried              // the device may follow the target; otherwise its entry gateway becomes its proxy
+	Proxied              // the device's entry gateway becomes its proxy
+)
+
+// Transfer is a move of a device from this gateway to a target.
+type Transfer struct {
+	Device cluster.Key
+	To     cluster.GatewayID
+	Route  Route
+
+	FlowsThere int    // open flows that leave at the target, and so cross no trunk after the move
+	FlowsHere  int    // open flows that leave at this gateway, and so cross a trunk after the move
+	Traffic    uint64 // bytes of the session so far
+}
+
+// compareTransfers orders moves from the most to the least useful.
+func compareTransfers(a, b Transfer) int {
+	class := func(t Transfer) int {
+		switch {
+		case t.Route == Proxied:
+			return 2
+		case t.FlowsThere == 0:
+			return 1
+		}
+		return 0
+	}
+	return cmp.Or(
+		cmp.Compare(class(a), class(b)),
+		cmp.Compare(a.Route, b.Route),
+		cmp.Compare(a.FlowsHere-a.FlowsThere, b.FlowsHere-b.FlowsThere),
+		cmp.Compare(a.Traffic, b.Traffic),
+		bytes.Compare(a.Device[:], b.Device[:]),
+	)
+}
+
+// Balance is one gateway's view of a group of gateways that share their devices. Gateways that plan from the same loads never
+// fill a target beyond its share, although they do not coordinate. The methods of Balance do not modify Loads.
+type Balance struct {
+	Self   cluster.GatewayID
+	Loads  []Load // including this gateway's; standby and draining gateways, and outdated loads, are ignored
+	Policy string // under cluster.RoundRobin shares are equal, as far as capacities allow; otherwise they follow the capacities
+	// Exact makes a deviation of one session enough for a move. Otherwise some gateway must deviate from its share by 1/16, and
+	// by two sessions. For hysteresis, the caller sets Exact until a rebalancing that has begun is complete.
+	Exact bool
+}
+
+// active returns the loads that take part, ordered by ID.
+func (b Balance) active() []Load {
+	loads := slices.DeleteFunc(slices.Clone(b.Loads), func(l Load) bool {
+		return l.Standby || l.Draining || l.Capacity <= 0 || l.Age >= MaxLoadAge
+	})
+	slices.SortFunc(loads, func(a, b Load) int { return bytes.Compare(a.Node[:], b.Node[:]) })
+	return loads
+}
+
+// shares returns the fair number of sessions for each of the loads. No share exceeds its gateway's capacity.
+func shares(loads []Load, policy string) []float64 {
+	weight := func(l Load) float64 {
+		if policy == cluster.RoundRobin {
+			return 1
+		}
+		return float64(l.Capacity)
+	}
+	var sessions, weights float64
+	order := make([]int, len(loads))
+	for i, l := range loads {
+		sessions, weights, order[i] = sessions+float64(l.Sessions), weights+weight(l), i
+	}
+	slices.SortStableFunc(order, func(i, j int) int { return cmp.Compare(loads[i].Capacity, loads[j].Capacity) })
+	out := make([]float64, len(loads))
+	for _, i := range order { // what a small gateway cannot take is shared among the larger gateways
+		out[i] = min(sessions*weight(loads[i])/weights, float64(loads[i].Capacity))
+		sessions, weights = sessions-out[i], weights-weight(loads[i])
+	}
+	return out
+}
+
+// surpluses returns by how many sessions each load exceeds its share, negative for a shortfall. Shares are rounded up for the
+// gateways that are furthest above them, so that rounding causes no move.
+func surpluses(loads []Load, shares []float64) []int {
+	const epsilon = 1e-6 // floating-point error in a share
+	surplus := make([]int, len(loads))
+	var fractional []int
+	var remainder float64
+	for i, l := range loads {
+		whole := math.Floor(shares[i] + epsilon)
+		surplus[i] = l.Sessions - int(whole)
+		if fraction := shares[i] - whole; fraction > epsilon {
+			fractional, remainder = append(fractional, i), remainder+fraction
+		}
+	}
+	slices.SortStableFunc(fractional, func(i, j int) int { return cmp.Compare(surplus[j], surplus[i]) })
+	for _, i := range fractional[:int(math.Round(remainder))] {
+		surplus[i]--
+	}
+	return surplus
+}
+
+// isTolerable reports whether all loads are so close to their shares that no rebalancing should begin.
+func isTolerable(loads []Load, shares []float64) bool {
+	for i, l := range loads {
+		if math.Abs(float64(l.Sessions)-shares[i]) >= max(minDeviation, tolerance*shares[i]) {
+			return false
+		}
+	}
+	return true
+}
+
+// Owed returns how many sessions this gateway should transfer to each other gateway, so that all gateways end up with their
+// shares. The map has no zero values. Each gateway with a surplus fills a part of each shortfall, in proportion to its surplus.
+func (b Balance) Owed() map[cluster.GatewayID]int {
+	loads, owed := b.active(), map[cluster.GatewayID]int{}
+	fair := shares(loads, b.Policy)
+	if !b.Exact && isTolerable(loads, fair) {
+		return owed
+	}
+	surplus, total := surpluses(loads, fair), int64(0)
+	for _, n := range surplus {
+		total += int64(max(n, 0))
+	}
+	for to := range loads {
+		shortfall := int64(-surplus[to])
+		if shortfall <= 0 {
+			continue
+		}
+		var sum, filled int64 // rounding the running sum makes the parts add up to the shortfall exactly
+		for from, l := range loads {
+			if surplus[from] <= 0 {
+				continue
+			}
+			sum += int64(surplus[from])
+			part := shortfall*sum/total - filled
+			filled, surplus[from] = filled+part, surplus[from]-int(part)
+			if l.Node == b.Self && part > 0 {
+				owed[loads[to].Node] = int(part)
+			}
+		}
+		total -= shortfall
+	}
+	return owed
+}
+
+// Plan chooses the moves of one round from the possible moves, which it reorders. Each device moves at most once.
+//
+// A gateway that is below its share, but is the target of no possible move, is left out, so that the other gateways still even
+// out their loads. The gateways in the group "awaited" are the exception: they will soon be targets, so their shares are reserved.
+func (b Balance) Plan(possible []Transfer, awaited Group) []Transfer {
+	targets := map[cluster.GatewayID]bool{b.Self: true}
+	for _, m := range possible {
+		targets[m.To] = true
+	}
+	loads := b.active()
+	b.Loads = nil
+	for i, surplus := range surpluses(loads, shares(loads, b.Policy)) {
+		if l := loads[i]; surplus >= 0 || targets[l.Node] || awaited(l.Node) {
+			b.Loads = append(b.Loads, l)
+		}
+	}
+	return b.choose(possible, b.Owed())
+}
+
+// PlanReturn is like Plan, for devices that belong at their targets whatever the loads. This gateway uses only its part of each
+// target's room, because all other gateways may return devices to the same target at the same time.
+func (b Balance) PlanReturn(possible []Transfer) []Transfer {
+	loads, room := b.active(), map[cluster.GatewayID]int{}
+	for _, to := range loads {
+		others := slices.DeleteFunc(slices.Clone(loads), func(l Load) bool { return l.Node == to.Node })
+		if rank := slices.IndexFunc(others, func(l Load) bool { return l.Node == b.Self }); rank >= 0 {
+			room[to.Node] = max(to.Capacity-to.Sessions+rank, 0) / len(others)
+		}
+	}
+	return b.choose(possible, room)
+}
+
+// choose returns the most useful moves, up to a batch. The quota limits the moves to each target, and is used up. Among equally
+// useful targets, a device goes to the least loaded.
+func (b Balance) choose(possible []Transfer, quota map[cluster.GatewayID]int) (chosen []Transfer) {
+	loads := map[cluster.GatewayID]*Load{}
+	for _, l := range b.active() {
+		loads[l.Node] = &Load{Sessions: l.Sessions, Capacity: l.Capacity}
+	}
+	if loads[b.Self] == nil {
+		return nil
+	}
+	batch := min(max(loads[b.Self].Sessions/batchDivisor, minBatch), MaxBatch)
+	slices.SortStableFunc(possible, compareTransfers)
+	moved := map[cluster.Key]bool{}
+	for i := 0; i < len(possible) && len(chosen) < batch; i++ {
+		best := possible[i]
+		if moved[best.Device] || quota[best.To] <= 0 {
+			continue
+		}
+		for _, m := range possible[i+1:] {
+			if compareTransfers(m, best) != 0 {
+				break
+			}
+			if quota[m.To] > 0 && loads[m.To].share() < loads[best.To].share() {
+				best = m
+			}
+		}
+		chosen, moved[best.Device] = append(chosen, best), true
+		quota[best.To]--
+		loads[best.To].Sessions++
+	}
+	return chosen
+}
