@@ -38,7 +38,7 @@ const recoveryTime = 30 * time.Second
 // after with what the gateways had predicted. Nothing here uses the assessment's model.
 func TestAssessmentAgainstKills(t *testing.T) {
 	t.Parallel()
-	seeds := []uint64{2, 11} // two cheap clusters
+	seeds := []uint64{2, 11, 33} // cheap clusters; the last has a NAT address
 	if n := cmp.Or(*assessmentClusters, testenv.Size(0, 16)); n > 0 {
 		seeds = nil
 		for i := range uint64(n) {
