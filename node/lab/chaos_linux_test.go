@@ -323,7 +323,11 @@ func TestLabChaos(t *testing.T) {
 			c.rnd.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
 		}
 		f, g := faults[len(all)%len(faults)], c.victim()
-		t.Logf("%s %s: %s", clock(), f.name, g.Name)
+		exit := c.openConnections()
+		if firstTime := len(silences[f.name]) == 0; keepsConnections[f.name] > 0 && (firstTime || c.rnd.IntN(2) == 0) {
+			g = exit
+		}
+		t.Logf("%s %s: %s; connections leave at %s", clock(), f.name, g.Name, exit.Name)
 		its, others, behindRouters := c.undergo(f, g)
 		t.Logf("%s   silence of its clients %v, of others %v, behind routers %v",
 			clock(), labtest.Round(its), labtest.Round(others), labtest.Round(behindRouters))

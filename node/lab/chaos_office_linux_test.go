@@ -26,9 +26,10 @@ type office struct {
 	remote []*officeClient // behind routers
 	guests []*officeClient // may reach the server only while guestRule exists
 
-	worker     *labtest.Client // holds connections to peer open during each fault
-	workerFile string          // a path
-	peer       *labtest.ConnectionServer
+	worker      *labtest.Client // holds connections to peer open during each fault
+	workerFile  string          // a path
+	peer        *labtest.ConnectionServer
+	connections []*labtest.Connection
 
 	guestRule string    // its ID; "": there is none
 	denied    time.Time // since when the guests have been seen to get no answers; zero: they are allowed
@@ -143,32 +144,34 @@ func (o *office) loadWorker(command ...string) {
 	o.worker.Configure(conf)
 }
 
-// briefFault is how long a fault may last for its connections to be required to survive. Flows wait 10 s for their exit, and the
-// exit's process needs some of that time to start.
-const briefFault = 5 * time.Second
+// keepsConnections holds the kinds of fault that cost no masqueraded connection, with the time for which they may last. Flows wait
+// 15 s for an exit whose process has ended, and 3 s for an exit that is silent. The rest of that time is for the exit to recover.
+var keepsConnections = map[string]time.Duration{
+	"kill": 9 * time.Second, "kill two": 9 * time.Second, "stop": 9 * time.Second, "one link": 9 * time.Second, "freeze": 2 * time.Second,
+}
 
-// keepsConnections lists the kinds of fault that cost no masqueraded connection if they are brief.
-var keepsConnections = []string{"kill", "kill two", "stop", "freeze", "one link"}
-
-// holdConnections opens masqueraded connections. The returned function checks and closes them after a fault of the given length.
-func (o *office) holdConnections(f faultKind) (check func(lasted time.Duration)) {
-	var connections []*labtest.Connection
+// openConnections opens the worker's connections for the next fault, and returns the gateway at which they leave.
+func (o *office) openConnections() (exit *labtest.Gateway) {
+	o.connections = nil
 	for _, p := range labtest.Patterns {
 		c, err := o.peer.Open(o.worker.Node, o.server, p, recoverLimit)
 		o.must(err)
-		connections = append(connections, c)
+		o.connections = append(o.connections, c)
 	}
 	o.lab.Observe(1500 * time.Millisecond) // the successor learns of the flows
-	return func(lasted time.Duration) {
-		defer closeAll(connections)
-		if slices.Contains(keepsConnections, f.name) && lasted < briefFault {
-			lost, _ := summarize(labtest.Check(connections, hangLimit))
-			o.lab.Must(len(lost) == 0, "%s for %v: 0 connections through %v lost: %s", f.name, labtest.Round(lasted), connections[0].Source, describeLost(lost))
-		} else {
-			lost, _ := summarize(labtest.Check(connections, 2*time.Second))
-			o.t.Logf("%s   connections that are lost or still stalled: %d of %d", clock(), len(lost), len(connections))
-		}
+	return o.gws[slices.IndexFunc(o.gws, func(g *labtest.Gateway) bool { return g.LAN == o.connections[0].Source })]
+}
+
+// checkConnections checks and closes the worker's connections after a fault.
+func (o *office) checkConnections(f faultKind, lasted time.Duration) {
+	defer closeAll(o.connections)
+	if lasted < keepsConnections[f.name] {
+		lost, _ := summarize(labtest.Check(o.connections, hangLimit))
+		o.lab.Must(len(lost) == 0, "%s for %v: 0 connections lost: %s", f.name, labtest.Round(lasted), describeLost(lost))
+		return
 	}
+	lost, _ := summarize(labtest.Check(o.connections, 2*time.Second))
+	o.t.Logf("%s   connections that are lost or still stalled: %d of %d", clock(), len(lost), len(o.connections))
 }
 
 func (o *office) waitRemote() {
@@ -182,7 +185,7 @@ func (o *office) waitRemote() {
 // It also returns the longest silence of a client
 // behind a router; zero if these clients need new files.
 func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRouters time.Duration) {
-	checkConnections, lasted := o.holdConnections(f), time.Duration(0)
+	var lasted time.Duration
 	from, witness, flipped := time.Now(), o.another(g), false
 	o.midway = func() { flipped = flipped || !witness.Process.Ended() && o.flipRule(witness) }
 	its, others = o.suffer(g, func() {
@@ -191,7 +194,7 @@ func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRo
 			o.gws[0].CLI("network", "set", "servers", "--via", o.exits())
 		}
 	})
-	checkConnections(lasted)
+	o.checkConnections(f, lasted)
 	if f.name == "address" || f.name == "eviction" {
 		o.renewFiles(f.name == "eviction")
 	} else {

@@ -128,6 +128,11 @@ func (s *serverSite) addStock(name string, router labtest.Router, flags ...strin
 	return home.Node
 }
 
+// addMovable connects a stock client that a gateway which joins later can reach, and may take.
+func (s *serverSite) addMovable(name string) *labtest.Node {
+	return s.addStock(name, labtest.FullCone, "--no-backup-gateways")
+}
+
 // addClients adds stock clients behind two kinds of router, a host behind a branch, and our own client.
 func (s *serverSite) addClients() {
 	branch, host := s.addStock("branch", labtest.PortKept, "--networks", "10.20.0.0/24,fd20::/64"), s.lab.Node("behind-branch", 0, 0)
@@ -145,7 +150,7 @@ func (s *serverSite) addClients() {
 	own.Start("connect", nil, "unshare", "--mount", "sh", "-ec", privateEtc, etc,
 		s.gws[0].Program(), "connect", "--state", filepath.Join(s.t.TempDir(), "state"), conf)
 
-	s.clients = []*labtest.Node{s.addStock("laptop", labtest.PortKept), s.addStock("desk", labtest.FullCone), host, own.Node}
+	s.clients = []*labtest.Node{s.addStock("laptop", labtest.PortKept), s.addMovable("desk"), host, own.Node}
 	s.waitClients()
 }
 

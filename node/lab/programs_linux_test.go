@@ -41,7 +41,7 @@ func TestLabPrograms(t *testing.T) {
 
 // playPrograms plays each event with freshly started programs, five times with -lab.full, and logs each program's longest stall.
 func playPrograms(s *serverSite, events []siteEvent) {
-	s.clients = []*labtest.Node{s.addStock("laptop", labtest.FullCone)}
+	s.clients = []*labtest.Node{s.addMovable("laptop")}
 	for _, name := range []string{"other1", "other2", "other3"} { // a gateway that joins gets only a surplus of devices
 		s.addStock(name, labtest.PortKept)
 	}
