@@ -55,7 +55,7 @@ func (m Mapping) reply() tuple    { return tuple{m.Protocol, m.Remote, m.NAT} }
 type entry struct {
 	original, reply tuple
 	zoned           bool          // the entry belongs to another program's conntrack zone
-	translated      bool          // it has the label Translated; events omit labels
+	labelled        bool          // it has the label Translated; events omit labels
 	timeout         time.Duration // remaining lifetime
 	tcpState        uint8         // 0 if an event omits the state
 	liberal         bool          // the kernel does not check TCP windows
@@ -71,6 +71,9 @@ func (e entry) isCopyable() bool {
 }
 
 func (e entry) isDNS() bool { return e.original.protocol == UDP && e.original.dst.Port() == 53 }
+
+// isOurs reports whether a gateway has translated the flow. In their own zones, programs such as OVN use all labels as one number.
+func (e entry) isOurs() bool { return e.labelled && !e.zoned }
 
 // isOpen reports whether the entry is that of a TCP connection that can carry data, or of a UDP flow other than DNS.
 func (e entry) isOpen() bool {
@@ -100,7 +103,7 @@ func decodeEntry(b []byte) (e entry, err error) {
 			e.zoned = true
 		case ctaLabels:
 			labels := d.Bytes()
-			e.translated = len(labels) > int(Translated/8) && labels[Translated/8]&(1<<(Translated%8)) != 0
+			e.labelled = len(labels) > int(Translated/8) && labels[Translated/8]&(1<<(Translated%8)) != 0
 		case ctaProtoinfo:
 			d.Nested(e.decodeProtoinfo)
 		}
@@ -208,10 +211,9 @@ func encodeLiberal(e *encoder, state uint8) {
 	})
 }
 
-// encodeCopy encodes the state that a copy of a mapping has.
+// encodeCopy encodes the lifetime and the TCP state of a copy.
 func encodeCopy(e *encoder, m Mapping, lifetime time.Duration) {
 	e.Uint32(ctaTimeout, uint32(lifetime/time.Second))
-	e.Uint32(ctaStatus, statusConfirmed|statusSeenReply|statusAssured)
 	if m.Protocol == TCP {
 		encodeLiberal(e, tcpEstablished)
 	}

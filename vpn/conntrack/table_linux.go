@@ -121,7 +121,8 @@ func (Table) Apply(changes []Change, holds func(netip.Addr) bool) error {
 		return err
 	}
 	defer c.Close()
-	return c.apply(changes, holds, readSetting("nf_conntrack_max", math.MaxInt32)/4*3-readSetting("nf_conntrack_count", 0))
+	limit := cmp.Or(readSetting("nf_conntrack_max", 0), math.MaxInt32) // 0: unlimited
+	return c.apply(changes, holds, limit/4*3-readSetting("nf_conntrack_count", 0))
 }
 
 // apply implements Apply, for a table with room for that many more entries.
@@ -161,7 +162,7 @@ func (Table) HasTranslated() (found bool, err error) {
 	}
 	defer c.Close()
 	err = c.dump(unix.AF_UNSPEC, func(e entry) bool {
-		found = e.translated && e.isOpen()
+		found = e.isOurs() && e.isOpen()
 		return !found
 	})
 	if err != nil {
@@ -179,7 +180,7 @@ func (Table) DeleteTranslated() error {
 	defer c.Close()
 	var all []tuple
 	err = c.dump(unix.AF_UNSPEC, func(e entry) bool {
-		if e.translated && (e.original.protocol == TCP || e.original.protocol == UDP) {
+		if e.isOurs() && (e.original.protocol == TCP || e.original.protocol == UDP) {
 			all = append(all, e.original)
 		}
 		return true
@@ -312,25 +313,20 @@ func (c conn) makeLiberal(m Mapping) error {
 	return c.write(0, m, func(e *encoder) { encodeLiberal(e, 0) })
 }
 
-// renew turns an existing entry into a copy with the given lifetime.
+// renew turns an existing entry into a copy with the given lifetime. It sends no status, because the kernel refuses a status that
+// lacks certain bits of the entry, such as that of an FTP data connection.
 func (c conn) renew(m Mapping, lifetime time.Duration) error {
 	return c.write(0, m, func(e *encoder) { encodeCopy(e, m, lifetime) })
 }
 
 // create adds a copy. The error is unix.EEXIST if another entry has one of its tuples.
 func (c conn) create(m Mapping, lifetime time.Duration) error {
-	create := func(labels []byte) error {
-		return c.write(netlink.Create|netlink.Excl, m, func(e *encoder) {
-			encodeCopy(e, m, lifetime)
-			if encodeNAT(e, m); labels != nil {
-				e.Bytes(ctaLabels, labels)
-			}
-		})
-	}
-	err := create(Translated.Bits())
-	if errors.Is(err, unix.EOPNOTSUPP) { // a kernel without labels
-		err = create(nil)
-	}
+	err := c.write(netlink.Create|netlink.Excl, m, func(e *encoder) {
+		encodeCopy(e, m, lifetime)
+		encodeNAT(e, m)
+		e.Uint32(ctaStatus, statusConfirmed|statusSeenReply|statusAssured)
+		e.Bytes(ctaLabels, Translated.Bits()) // the kernel ignores the label unless an nft rule uses labels
+	})
 	if errors.Is(err, unix.ENOMEM) {
 		return ErrFull
 	}
