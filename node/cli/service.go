@@ -42,7 +42,8 @@ func serviceCommand() *cli.Command {
 			{
 				Name: "cleanup", Usage: "remove what the stopped gateway has left in the kernel",
 				Description: "A gateway that stops with open connections leaves a small nft table, so that the connections continue after its next\n" +
-					"start. `service uninstall`, `gateway reset` and removing the package clean up, too.", Action: withoutArgs(serviceCleanup),
+					"start. `service uninstall`, `gateway reset` and removing the package clean up, too. If the gateway ran with --data,\n" +
+					"set GATEMESH_DATA to that directory.", Action: withoutArgs(serviceCleanup),
 			},
 			{
 				Name: "status", Usage: "show the state of the service and of its gateway", Flags: []cli.Flag{jsonFlag},
@@ -181,7 +182,7 @@ func serviceUninstall(c *cli.Context) error {
 		err = in.Uninstall(c.Context)
 	}
 	if err == nil {
-		err = serviceCleanup(c)
+		err = cleanHost(c, in.Data)
 	}
 	if err != nil {
 		return err
@@ -198,6 +199,10 @@ func serviceCleanup(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
+	return cleanHost(c, data)
+}
+
+func cleanHost(c *cli.Context, data string) error {
 	return node.CleanHost(data, slog.New(slog.NewTextHandler(c.App.ErrWriter, nil)))
 }
 

@@ -6,6 +6,8 @@ import (
 	"log/slog"
 	"slices"
 
+	"github.com/google/nftables"
+
 	"gatemesh/vpn/conntrack"
 )
 
@@ -20,7 +22,7 @@ import (
 var connectionsTable = &nat{table: "gatemesh-open-connections"}
 
 // tunnelledElsewhere is the conntrack label of a translated flow whose device now sends through another interface, such as that of
-// wg-quick.
+// wg-quick. The rules cannot tell such a tunnel from an uplink until the device has sent a packet of the flow through the tunnel.
 const tunnelledElsewhere conntrack.Label = 109
 
 // replyRules returns the rules that drop the replies of translated flows unless they go into a tunnel.
@@ -45,12 +47,14 @@ func connectionsBatch() *batch {
 	return b
 }
 
-// keepConnections writes connectionsTable if a translated connection is open. It must be called before a gateway's table is
-// removed. A failure costs only those connections, so it is logged.
+// keepConnections writes connectionsTable if a translated connection is open, and removes the table otherwise. It must be called
+// before a gateway's table is removed. A failure costs only those connections, so it is logged.
 func keepConnections(log *slog.Logger) {
 	open, err := conntrack.Table{}.HasTranslated()
 	if open {
 		err = connectionsBatch().commit()
+	} else if err == nil { // another gateway of this host may have written the table
+		err = connectionsTable.remove()
 	}
 	if err != nil {
 		log.Warn("cannot keep the NAT of open connections", "error", err)
@@ -84,8 +88,29 @@ func clean(c Config) error {
 	if !slices.ContainsFunc(running, func(n gatewayLink) bool { return n.link.Attrs().Name == left.Interface }) {
 		_, err = undoLeftovers(c, left, running, left.Isolated)
 	}
-	if len(running) == 0 {
-		err = errors.Join(err, conntrack.Table{}.DeleteTranslated())
+	if err = errors.Join(err, connectionsTable.remove()); len(running) > 0 {
+		return err
 	}
-	return errors.Join(err, connectionsTable.remove())
+	if err == nil && left.Interface == "" {
+		err = warnOfOtherTables(c)
+	}
+	return errors.Join(err, conntrack.Table{}.DeleteTranslated())
+}
+
+// warnOfOtherTables logs a table of a killed gateway whose record is not in c.StateDir. The table must stay, because the table may be
+// all that keeps the host from forwarding for anybody.
+func warnOfOtherTables(c Config) error {
+	s, err := openRuleset()
+	if err != nil {
+		return err
+	}
+	defer s.close()
+	tables, err := s.conn.ListTablesOfFamily(nftables.TableFamilyINet)
+	if err != nil {
+		return fmt.Errorf("list nft tables: %w", err)
+	}
+	if i := slices.IndexFunc(tables, isGatewayTable); i >= 0 {
+		c.Log.Warn("the nft table of a gateway with another data directory stays", "table", tables[i].Name, "data", c.StateDir)
+	}
+	return nil
 }

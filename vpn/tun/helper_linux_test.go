@@ -15,12 +15,15 @@ import (
 	"os"
 	"os/exec"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/net/icmp"
 	"golang.org/x/net/ipv6"
 	"golang.org/x/sys/unix"
@@ -45,6 +48,7 @@ type tunOrder struct {
 	Config  Config
 	Device  []netip.Addr   // open: addresses of the device
 	Stock   bool           // open: the device is a stock one behind a Gateway, else it is at the TUN itself
+	Relay   bool           // open: the device is a namespace, whose TUN is the helper's file 3
 	To      netip.AddrPort // dial
 	Limit   time.Duration  // dial: only connect, and give up after this; 0: no
 	Packets [][]byte       // send: from the device
@@ -92,8 +96,9 @@ type tunHelper struct {
 
 type helperTUN struct {
 	*Kernel
-	device *testDevice // nil if stock
+	device *testDevice // nil if stock or relay is set
 	stock  StockDevice // nil if not
+	relay  *os.File    // the TUN of a device in a namespace; nil if there is no such device
 	mss    atomic.Int32
 
 	repairs repairs
@@ -109,6 +114,9 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		}
 		if o.Stock {
 			x.stock = StartStockDevice(h.t, x.Kernel, o.Device...)
+		} else if o.Relay {
+			x.relay = os.NewFile(3, "device")
+			x.startRelay()
 		} else { // which offers more than the tunnel bears
 			x.device = newTestDevice(h.t, x.Kernel, 1500, x.capture, o.Device...)
 		}
@@ -172,6 +180,9 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		if x.stock != nil {
 			return a, x.stock.Stop()
 		}
+		if x.relay != nil {
+			return a, errors.Join(x.relay.Close(), x.Close())
+		}
 		err := x.Close()
 		x.device.stop()
 		if again := x.Close(); !errors.Is(again, err) {
@@ -199,12 +210,14 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		if err != nil {
 			return a, err
 		}
-		defer c.Close()
+		port := uint16(c.LocalAddr().(*net.TCPAddr).Port)
 		if o.To.Port() == echoPort {
-			return a, echo(c)
+			return a, errors.Join(echo(c), c.Close(), awaitClosed(port))
 		}
 		text, err := io.ReadAll(c)
-		return tunAnswer{Text: string(text), MSS: x.mss.Load()}, err
+		return tunAnswer{Text: string(text), MSS: x.mss.Load()}, errors.Join(err, c.Close(), awaitClosed(port))
+	case "clean":
+		return a, Clean(o.Config.StateDir, slog.New(slog.NewTextHandler(os.Stderr, nil)))
 	case "serve":
 		for port, serve := range map[int]func(net.Conn){wordsPort: serveWords, echoPort: serveEcho} {
 			l, err := net.Listen("tcp", fmt.Sprint(":", port))
@@ -250,6 +263,50 @@ func (x *helperTUN) dial(to netip.AddrPort) (*gonet.TCPConn, error) {
 		return x.stock.Dial(to)
 	}
 	return x.device.dial(to)
+}
+
+// awaitClosed waits until the kernel has seen both FINs of the connection from a device's port. Until then, Close would leave a table
+// for the connection.
+func awaitClosed(port uint16) error {
+	isOpen := func(f *netlink.ConntrackFlow) bool {
+		tcp, ok := f.ProtoInfo.(*netlink.ProtoInfoTCP)
+		return ok && f.Forward.SrcPort == port && tcp.State >= nl.TCP_CONNTRACK_ESTABLISHED && tcp.State <= nl.TCP_CONNTRACK_CLOSE_WAIT
+	}
+	for deadline := time.Now().Add(30 * time.Second); time.Now().Before(deadline); time.Sleep(5 * time.Millisecond) {
+		if flows, err := netlink.ConntrackTableList(netlink.ConntrackTable, unix.AF_UNSPEC); err == nil && !slices.ContainsFunc(flows, isOpen) {
+			return nil
+		}
+	}
+	return fmt.Errorf("the connection from port %d stays open", port)
+}
+
+// startRelay carries packets between the Kernel and the device's TUN, until they are closed.
+func (x *helperTUN) startRelay() {
+	const offset = 16
+	go func() {
+		for b := make([]byte, 1<<16); ; {
+			n, err := x.relay.Read(b[offset:])
+			if err != nil {
+				return
+			}
+			_, _ = x.Write([][]byte{b[:offset+n]}, offset) // an error shows as a loss
+		}
+	}()
+	go func() {
+		packets, sizes := make([][]byte, x.BatchSize()), make([]int, x.BatchSize())
+		for i := range packets {
+			packets[i] = make([]byte, 2048)
+		}
+		for {
+			n, err := x.Read(packets, sizes, offset)
+			if err != nil {
+				return
+			}
+			for i := range n {
+				_, _ = x.relay.Write(packets[i][offset:][:sizes[i]])
+			}
+		}
+	}()
 }
 
 // echo checks that everything sent comes back.
@@ -354,6 +411,12 @@ func (s *safeBuffer) String() string {
 // startHelper runs a helper in namespace ns, by way of prefix if there is one.
 func startHelper(t *testing.T, ns string, prefix ...string) *tunProcess {
 	t.Helper()
+	return startHelperWithFiles(t, ns, nil, prefix...)
+}
+
+// startHelperWithFiles is like startHelper. The helper inherits the files, from number 3 on.
+func startHelperWithFiles(t *testing.T, ns string, files []*os.File, prefix ...string) *tunProcess {
+	t.Helper()
 	self, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)
@@ -362,7 +425,7 @@ func startHelper(t *testing.T, ns string, prefix ...string) *tunProcess {
 	args = append(args, self, "-test.run=^TestTUNHelper$", "-test.timeout=120s")
 	h := &tunProcess{t: t, cmd: exec.Command("ip", args...), stderr: new(safeBuffer)}
 	h.cmd.Env = append(os.Environ(), helperVariable+"=1")
-	h.cmd.Stderr = h.stderr
+	h.cmd.Stderr, h.cmd.ExtraFiles = h.stderr, files
 	if h.in, err = h.cmd.StdinPipe(); err != nil {
 		t.Fatal(err)
 	}

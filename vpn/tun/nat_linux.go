@@ -343,11 +343,13 @@ func (l *ruleList) masquerade(c Config, f ipFamily) {
 	// retransmit the FIN for minutes.
 	l.add("forward", "FIN of an unknown flow", fromTunnel, leaving, ctInvalid, sources, tcpFin, rejectAsTCP)
 	l.add("forward", "no NAT possible", fromTunnel, leaving, ctNoFlow, sources, f.notIn(daddr, c.Networks.Routed), drop)
+	// Only flows from the tunnel get the label. The table of a killed gateway also translates the flows of another tunnel with the
+	// same pool, and replyRules must not drop their replies. Before Linux 5.5, postrouting cannot match the input interface.
+	if !c.noLabels {
+		l.add("forward", "label", fromTunnel, ctUnconfirmed, leaving, sources, setLabel(conntrack.Translated))
+	}
 	translate := func(purpose string, terms ...term) {
 		l.add("postrouting", purpose, append([]term{sources, f.notIn(saddr, c.Outside), leaving}, terms...)...)
-	}
-	if !c.noLabels {
-		translate("label", setLabel(conntrack.Translated))
 	}
 	for _, n := range c.Networks.NATAddresses {
 		if f.is(n.Address) {

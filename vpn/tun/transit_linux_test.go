@@ -51,26 +51,34 @@ func newRouterNet(t *testing.T, name string) *routerNet {
 	return n
 }
 
-// listen opens a UDP socket at an endpoint.
-func (n *testNet) listen(at endpoint) *net.UDPConn {
+// within calls f on a thread in a namespace. The sockets that f opens stay in that namespace.
+func (n *testNet) within(name string, f func() error) {
 	n.t.Helper()
-	var c *net.UDPConn
 	result := make(chan error)
 	go func() {
 		runtime.LockOSThread() // never unlocked: the thread ends with the goroutine
-		ns, err := netns.GetFromName(at.ns)
+		ns, err := netns.GetFromName(name)
 		if err == nil {
 			defer ns.Close()
 			err = netns.Set(ns)
 		}
 		if err == nil {
-			c, err = net.ListenUDP("udp", &net.UDPAddr{IP: net.ParseIP(at.addr)})
+			err = f()
 		}
 		result <- err
 	}()
 	if err := <-result; err != nil {
 		n.t.Fatal(err)
 	}
+}
+
+// listen opens a UDP socket at an endpoint.
+func (n *testNet) listen(at endpoint) (c *net.UDPConn) {
+	n.t.Helper()
+	n.within(at.ns, func() (err error) {
+		c, err = net.ListenUDP("udp", &net.UDPAddr{IP: net.ParseIP(at.addr)})
+		return err
+	})
 	n.t.Cleanup(func() { c.Close() })
 	return c
 }
