@@ -1,6 +1,7 @@
 package network
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -80,14 +81,16 @@ type NATSync struct {
 	addresses []NATAddress
 	taken     map[netip.Addr]bool // addresses that this gateway has taken since their last dump
 	queues    map[cluster.GatewayID]*natQueue
-	failures  [3]natFailure // by step
+	failures  [natSteps]natFailure
 }
 
 // The steps of a NATSync that can fail.
 const (
-	watching = iota
-	dumping
-	applying
+	stepWatch = iota
+	stepDump
+	stepApply
+	stepSend
+	natSteps
 )
 
 // natFailure is the last error of a step. It is reported until the step should have run again.
@@ -174,8 +177,8 @@ func (s *NATSync) updateQueues(ctx context.Context, g *errgroup.Group) (addresse
 
 func (s *NATSync) watch(ctx context.Context, addresses []netip.Addr) {
 	for len(addresses) > 0 {
-		s.noteFailure(watching, s.cfg.Table.Watch(ctx, addresses, s.onChange, func() { loop.Wake(s.dump) }))
-		if loop.Sleep(ctx, natRefresh) != nil {
+		s.noteFailure(stepWatch, s.cfg.Table.Watch(ctx, addresses, s.onChange, func() { loop.Wake(s.dump) }))
+		if loop.Sleep(ctx, natRetry) != nil {
 			return
 		}
 	}
@@ -219,7 +222,7 @@ func (s *NATSync) dumpLoop(ctx context.Context) {
 
 func (s *NATSync) dumpAddress(a NATAddress, takeOver bool) {
 	all, err := s.cfg.Table.Dump(a.Address, takeOver)
-	s.noteFailure(dumping, err)
+	s.noteFailure(stepDump, err)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err != nil {
@@ -233,8 +236,10 @@ func (s *NATSync) dumpAddress(a NATAddress, takeOver bool) {
 	}
 }
 
-// send sends a peer's queue until ctx ends.
+// send sends a peer's queue until ctx ends. The next dump makes up for a failed call. Failures are reported once they have lasted for
+// natRefresh, because calls also fail just before a peer is declared down.
 func (s *NATSync) send(ctx context.Context, to cluster.GatewayID, q *natQueue) {
+	var failingSince time.Time
 	for loop.Wait(ctx, q.wake, nil) {
 		s.mu.Lock()
 		batch := q.take(natBatch)
@@ -245,9 +250,14 @@ func (s *NATSync) send(ctx context.Context, to cluster.GatewayID, q *natQueue) {
 		call, cancel := context.WithTimeout(ctx, natTimeout)
 		err := KindMappings.Call(call, s.cfg.Mesh, mesh.GatewayID(to), encodeChanges(batch))
 		cancel()
-		if err != nil {
+		if err == nil {
+			failingSince = time.Time{}
+		} else {
 			s.cfg.Log.Debug("NAT mappings not copied", "gateway", to, "err", err)
 			loop.Wake(s.dump)
+			if failingSince = cmp.Or(failingSince, time.Now()); time.Since(failingSince) >= natRefresh {
+				s.noteFailure(stepSend, fmt.Errorf("send NAT mappings to gateway %s: %w", to, err))
+			}
 		}
 		_ = loop.Sleep(ctx, natPause)
 	}
@@ -271,7 +281,7 @@ func (s *NATSync) OnMappings(_ mesh.GatewayID, payload []byte) error {
 			return fmt.Errorf("%s is not a NAT address of this gateway", c.NAT.Addr())
 		}
 	}
-	s.noteFailure(applying, s.cfg.Table.Apply(changes, func(a netip.Addr) bool { return holds[a] }))
+	s.noteFailure(stepApply, s.cfg.Table.Apply(changes, func(a netip.Addr) bool { return holds[a] }))
 	return nil
 }
 
@@ -297,13 +307,15 @@ const CheckNAT = "nat"
 func (s *NATSync) Check() []api.Check {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, f := range s.failures {
+	for step, f := range s.failures {
 		if !f.isRecent() || len(s.addresses) == 0 {
 			continue
 		}
 		hint := "the kernel needs the module nf_conntrack_netlink, and net.netfilter.nf_conntrack_events must not be 0"
 		if errors.Is(f.err, conntrack.ErrFull) {
 			hint = "raise net.netfilter.nf_conntrack_max on this host"
+		} else if step == stepSend {
+			hint = "check that gateway's log and its connection to this gateway"
 		}
 		return []api.Check{{Name: CheckNAT, Result: api.Warn, Text: "open connections may not survive a failover: " + f.err.Error(), Hint: hint}}
 	}
