@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
+	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/conntrack"
 )
 
@@ -171,7 +172,7 @@ func (n *deviceNet) pushWhileAway(all []connection) {
 
 func TestConnectionsSurviveRestart(t *testing.T) {
 	for name, end := range endings {
-		for _, forwards := range []bool{true, false} {
+		for _, forwards := range testenv.Size([]bool{true}, []bool{true, false}) {
 			t.Run(fmt.Sprintf("%s, host forwards %v", name, forwards), func(t *testing.T) {
 				n := newDeviceNet(t, forwards)
 				gw := n.start()
@@ -200,7 +201,8 @@ func TestAnotherTunnelTakesOver(t *testing.T) {
 			gw := n.start()
 			old := n.connect()
 			end(gw)
-			n.in("nft", `table inet theirs { chain c { type nat hook postrouting priority srcnat; oifname "g0" masquerade; }; }`)
+			// With equal priorities, either NAT chain may be the first to see a flow.
+			n.in("nft", `table inet theirs { chain c { type nat hook postrouting priority srcnat + 1; oifname "g0" masquerade; }; }`)
 			wg := n.addTUN(n.gw, "wg0", "10.101.0.1/16", "fd00:1::1/64")
 			go io.Copy(struct{ io.Writer }{wg}, struct{ io.Reader }{n.tun}) // one packet at a time, until the files are closed
 			go io.Copy(struct{ io.Writer }{n.tun}, struct{ io.Reader }{wg})
