@@ -306,6 +306,7 @@ func (n *deviceNet) changeNATAddresses(verb string) {
 
 func TestNATAddress(t *testing.T) {
 	n, gw, addresses := newNATAddressNet(t)
+	n.in("nft", "table inet router { chain out { type nat hook postrouting priority srcnat; masquerade; }; }")
 	all := n.connect()
 	for _, c := range all {
 		if from := netip.MustParseAddrPort(c.server.RemoteAddr().String()); !slices.Contains(addresses, from.Addr()) || from.Port() < conntrack.FirstPort {

@@ -66,6 +66,8 @@ var chains = []nftables.Chain{
 	baseChain("input", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityMangle),
 	forwardChain,
 	baseChain("output", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityMangle),
+	// The first NAT rule that matches decides. A NAT address must come before a router's own masquerade rule.
+	baseChain("nat_address", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, new(*nftables.ChainPriorityNATSource-1)),
 	postroutingChain,
 	replyChain,
 	{Name: "admit"},   // first packets of flows from the tunnel
@@ -348,16 +350,16 @@ func (l *ruleList) masquerade(c Config, f ipFamily) {
 	if !c.noLabels {
 		l.add("forward", "label", fromTunnel, ctUnconfirmed, leaving, sources, setLabel(conntrack.Translated))
 	}
-	translate := func(purpose string, terms ...term) {
-		l.add("postrouting", purpose, append([]term{sources, f.notIn(saddr, c.Outside), leaving}, terms...)...)
+	translate := func(chain, purpose string, terms ...term) {
+		l.add(chain, purpose, append([]term{sources, f.notIn(saddr, c.Outside), leaving}, terms...)...)
 	}
 	for _, n := range c.Networks.NATAddresses {
 		if f.is(n.Address) {
-			translate("NAT address", f.in(daddr, n.To), isTCP, f.snat(n.Address))
-			translate("NAT address", f.in(daddr, n.To), isUDP, f.snat(n.Address))
+			translate("nat_address", "NAT address", f.in(daddr, n.To), isTCP, f.snat(n.Address))
+			translate("nat_address", "NAT address", f.in(daddr, n.To), isUDP, f.snat(n.Address))
 		}
 	}
-	translate("NAT", masquerade)
+	translate("postrouting", "NAT", masquerade)
 }
 
 // guardNATAddresses drops the packets for a NAT address whose mapping has not been copied here yet. The host would answer such a
