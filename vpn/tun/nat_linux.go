@@ -66,6 +66,8 @@ var chains = []nftables.Chain{
 	baseChain("input", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityMangle),
 	forwardChain,
 	baseChain("output", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityMangle),
+	// The first NAT rule that matches decides. A NAT address must come before a router's own masquerade rule.
+	baseChain("nat_address", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, new(*nftables.ChainPriorityNATSource-1)),
 	postroutingChain,
 	replyChain,
 	{Name: "admit"},   // first packets of flows from the tunnel
@@ -343,19 +345,21 @@ func (l *ruleList) masquerade(c Config, f ipFamily) {
 	// retransmit the FIN for minutes.
 	l.add("forward", "FIN of an unknown flow", fromTunnel, leaving, ctInvalid, sources, tcpFin, rejectAsTCP)
 	l.add("forward", "no NAT possible", fromTunnel, leaving, ctNoFlow, sources, f.notIn(daddr, c.Networks.Routed), drop)
-	translate := func(purpose string, terms ...term) {
-		l.add("postrouting", purpose, append([]term{sources, f.notIn(saddr, c.Outside), leaving}, terms...)...)
-	}
+	// Only flows from the tunnel get the label. The table of a killed gateway also translates the flows of another tunnel with the
+	// same pool, and replyRules must not drop their replies. Before Linux 5.5, postrouting cannot match the input interface.
 	if !c.noLabels {
-		translate("label", setLabel(conntrack.Translated))
+		l.add("forward", "label", fromTunnel, ctUnconfirmed, leaving, sources, setLabel(conntrack.Translated))
+	}
+	translate := func(chain, purpose string, terms ...term) {
+		l.add(chain, purpose, append([]term{sources, f.notIn(saddr, c.Outside), leaving}, terms...)...)
 	}
 	for _, n := range c.Networks.NATAddresses {
 		if f.is(n.Address) {
-			translate("NAT address", f.in(daddr, n.To), isTCP, f.snat(n.Address))
-			translate("NAT address", f.in(daddr, n.To), isUDP, f.snat(n.Address))
+			translate("nat_address", "NAT address", f.in(daddr, n.To), isTCP, f.snat(n.Address))
+			translate("nat_address", "NAT address", f.in(daddr, n.To), isUDP, f.snat(n.Address))
 		}
 	}
-	translate("NAT", masquerade)
+	translate("postrouting", "NAT", masquerade)
 }
 
 // guardNATAddresses drops the packets for a NAT address whose mapping has not been copied here yet. The host would answer such a
