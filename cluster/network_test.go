@@ -98,7 +98,29 @@ func TestNetworksAfterPartition(t *testing.T) {
 	want(same + "second [10.99.0.0/24 10.98.0.0/24] 1 [" + pool + "]\n")
 }
 
+func TestNetworkNATEncoding(t *testing.T) {
+	const prefixes = "10.99.0.0/24 fd99::/64"
+	n := testNetwork("n", prefixes, 0)
+	n.NAT = []netip.Addr{netip.MustParseAddr("10.99.0.250"), netip.MustParseAddr("fd99::250")}
+	if got := decodeNetwork("n", n.encode()); !reflect.DeepEqual(got, n) {
+		t.Errorf("%v becomes %v", n, got)
+	}
+	for words, want := range map[string]string{
+		"nat=10.99.0.250 nat=10.99.0.251": "[10.99.0.250]",
+		"nat=10.98.0.250 nat=fd99::250":   "[fd99::250]",
+		"nat=10.99.0.250 routed":          "[]",
+		"nat= nat=10.99.0.250/24":         "[]",
+		"nat=fd99::250%eth0":              "[]",
+		"nat=::ffff:10.99.0.250":          "[]",
+	} {
+		if got := fmt.Sprint(decodeNetwork("n", []byte(prefixes+" "+words)).NAT); got != want {
+			t.Errorf("%q has the NAT addresses %s, want %s", words, got, want)
+		}
+	}
+}
+
 func FuzzDecodeNetwork(f *testing.F) {
+	f.Add([]byte("10.99.0.0/24 fd99::/64 nat=10.99.0.250 nat=fd99::250"))
 	n := testNetwork("n", "10.99.0.0/24 fd99::/64 0.0.0.0/0", 0)
 	n.Probe, n.Routed = netip.MustParseAddrPort("[fd99::5]:0"), true
 	f.Add(n.encode())

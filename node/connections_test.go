@@ -27,6 +27,8 @@ type office struct {
 	change     func(*node.Config)
 	natAddress atomic.Bool
 
+	resetsUnknown atomic.Bool // a segment without a mapping is answered with a reset, and not dropped
+
 	exit, other *nodetest.Gateway // the gateway at which the connection began, and another
 	conn        *tcpClient
 }
@@ -89,6 +91,9 @@ func (o *office) forward(from *nodetest.Gateway, s segment) {
 		address = nodetest.Virtual
 	}
 	source, ok := o.hosts[from].translate(s, address)
+	if !ok && s.flags&flagRST == 0 && o.resetsUnknown.Load() {
+		o.hosts[from].tun.Load().Inject(segment{s.dst, s.src, flagRST}.packet())
+	}
 	answer := o.servers.answer(s, source)
 	for g, h := range o.hosts {
 		if ok && answer != nil && (source.Addr() == g.Addr || (source.Addr() == nodetest.Virtual && g.HasVirtual())) {

@@ -1,6 +1,8 @@
 package vpn
 
 import (
+	"bytes"
+	"cmp"
 	"net/netip"
 	"slices"
 	"time"
@@ -23,11 +25,14 @@ type Exits struct {
 	// Networks are the address ranges that only certain gateways reach. A new flow to any other address leaves at this gateway.
 	Networks []Network
 
-	// Gateways has the state of each gateway, including this one. A missing gateway is lost.
-	Gateways map[PartnerID]ExitState
+	// Gateways describes each gateway, including this one. A missing gateway is lost.
+	Gateways map[PartnerID]Exit
+}
 
-	// NoNAT lists the device addresses that gateways may not masquerade. Their flows are never reset.
-	NoNAT []netip.Prefix
+// Exit describes a gateway at which flows can leave.
+type Exit struct {
+	State ExitState
+	NoNAT []netip.Prefix // the device addresses that the gateway does not masquerade
 }
 
 // ExitState says whether a gateway carries the flows that are pinned to it.
@@ -60,7 +65,7 @@ const (
 // SetExits replaces the exits. It does not retain e. Before the first call, all flows leave at this gateway.
 func (g *Gateway) SetExits(e Exits) {
 	g.routes.exits.Store(newExitTable(e, g.trunkTo))
-	wake(g.tickles.wake)
+	g.tickles.request(func(r *tickleRequest) { r.allPeers = true })
 }
 
 // exitTable is the packet path's form of Exits. It is immutable.
@@ -68,7 +73,6 @@ type exitTable struct {
 	networks  prefixmap.Map[*network]
 	elsewhere network // all addresses outside the networks
 	gateways  map[filter.Exit]exit
-	noNAT     []netip.Prefix
 }
 
 type network struct {
@@ -82,6 +86,12 @@ type exit struct {
 	name  filter.Exit
 	state ExitState
 	trunk *trunk // nil: this gateway
+	noNAT []netip.Prefix
+}
+
+// keepsSource reports whether the exit forwards a device's packets without masquerading them.
+func (e *exit) keepsSource(device netip.Addr) bool {
+	return slices.ContainsFunc(e.noNAT, func(p netip.Prefix) bool { return p.Contains(device) })
 }
 
 func (e *exit) hop() hop {
@@ -93,7 +103,7 @@ func (e *exit) hop() hop {
 
 func newExitTable(e Exits, trunkTo func(PartnerID) *trunk) *exitTable {
 	exitOf := func(id PartnerID, state ExitState) exit {
-		x := exit{id: id, name: filter.ExitOf(id), state: state}
+		x := exit{id: id, name: filter.ExitOf(id), state: state, noNAT: slices.Clone(e.Gateways[id].NoNAT)}
 		if id != e.Self {
 			x.trunk = trunkTo(id)
 		}
@@ -101,10 +111,12 @@ func newExitTable(e Exits, trunkTo func(PartnerID) *trunk) *exitTable {
 	}
 	t := &exitTable{
 		networks: prefixmap.New[*network](), elsewhere: network{exits: []exit{exitOf(e.Self, ExitUp)}},
-		gateways: map[filter.Exit]exit{}, noNAT: slices.Clone(e.NoNAT),
+		gateways: map[filter.Exit]exit{},
 	}
-	for id, state := range e.Gateways {
-		if x := exitOf(id, state); state >= t.gateways[x.name].state { // two gateways may have the same name
+	for id, g := range e.Gateways {
+		x := exitOf(id, g.State)
+		other := t.gateways[x.name] // if two gateways have the same name, the choice must not change from one table to the next
+		if cmp.Or(cmp.Compare(x.state, other.state), bytes.Compare(x.id[:], other.id[:])) > 0 {
 			t.gateways[x.name] = x
 		}
 	}
@@ -140,10 +152,17 @@ func (t *exitTable) pinned(n *network, name filter.Exit) exit {
 	return e
 }
 
-// masquerades reports whether a pinned flow from a device's address to network n depends on its exit. In a SharedNAT network, only
-// the flows that are older than that mode have pins.
-func (t *exitTable) masquerades(n *network, device netip.Addr) bool {
-	return n.mode != Routed && !slices.ContainsFunc(t.noNAT, func(p netip.Prefix) bool { return p.Contains(device) })
+// needs reports whether a flow from a device's address to the network works only at the exit e to which it is pinned. That is so
+// unless both e and the exit for new flows keep the device's address. Nothing is known about a gateway that has left the cluster, so
+// the new exit alone decides then. In a SharedNAT network, only the flows that are older than that mode have pins.
+func (n *network) needs(e exit, device netip.Addr) bool {
+	switch {
+	case n.mode == Routed:
+		return false
+	case len(n.exits) == 0:
+		return !e.keepsSource(device)
+	}
+	return !n.exits[0].keepsSource(device) || (e.id != PartnerID{} && !e.keepsSource(device))
 }
 
 // exitHop returns the next hop for a device's packet to an address behind gateways, and pins the packet's flow.
@@ -153,7 +172,7 @@ func (t *exitTable) exitHop(flows *filter.Flows, p *filter.Packet, now time.Dura
 		switch e := t.pinned(n, name); {
 		case e.state == ExitUp:
 			return e.hop()
-		case p.Protocol == filter.ICMP || !t.masquerades(n, p.Src):
+		case p.Protocol == filter.ICMP || !n.needs(e, p.Src):
 		case e.state == ExitAway:
 			return hop{kind: exitAway}
 		case p.Protocol == filter.TCP:
@@ -176,16 +195,26 @@ func (t *exitTable) exitHop(flows *filter.Flows, p *filter.Packet, now time.Dura
 // pinToSender pins the flow of a packet for a device to the gateway that sent the packet, if replies might otherwise leave at
 // another exit. That is so for a source outside the networks, such as the inner address, which is the same at all gateways. It is
 // also so for a connection whose SYN left before the device moved here.
+//
+// A flow that is pinned to a third gateway stays there, because the sender may be a former owner that only passes the packet on.
 func (t *exitTable) pinToSender(flows *filter.Flows, p *filter.Packet, from PartnerID, now time.Duration) {
-	if n := t.networkOf(p.Src); n == &t.elsewhere || (p.SYN && n.mode == Masqueraded) {
-		flows.Pin(p, filter.ToDevice, filter.ExitOf(from), now)
+	n, name := t.networkOf(p.Src), filter.ExitOf(from)
+	if n != &t.elsewhere && (!p.SYN || n.mode != Masqueraded) {
+		return
 	}
+	if was := flows.PinnedTo(p, filter.ToDevice, now); was != name && was != 0 && !p.Starts() {
+		if e := t.pinned(n, was); e.trunk != nil && e.state != ExitLost {
+			name = was
+		}
+	}
+	flows.Pin(p, filter.ToDevice, name, now)
 }
 
 // exitOf returns the exit on which a connection depends. ok is false if any exit can continue the connection.
 func (t *exitTable) exitOf(c filter.Connection) (e exit, ok bool) {
 	n := t.networkOf(c.Remote.Addr())
-	return t.pinned(n, c.Exit), c.Exit != 0 && t.masquerades(n, c.Device.Addr())
+	e = t.pinned(n, c.Exit)
+	return e, c.Exit != 0 && n.needs(e, c.Device.Addr())
 }
 
 // ConnectionsByExit counts the open connections of a device that this gateway serves, by the exit on which they depend. Connections

@@ -32,7 +32,7 @@ func TestPinnedFlows(t *testing.T) {
 	for name, c := range map[string]struct {
 		state    ExitState
 		networks []Network
-		noNAT    []netip.Prefix
+		noNAT    []PartnerID // the gateways that do not masquerade the device
 		tcp, udp hopKind
 		counted  int
 	}{
@@ -43,7 +43,9 @@ func TestPinnedFlows(t *testing.T) {
 		"no longer an exit":     {state: ExitUp, networks: named(Masqueraded, self), tcp: lost, udp: here},
 		"the only exit is away": {state: ExitAway, networks: named(Masqueraded), tcp: away, udp: away, counted: 2},
 		"routed":                {state: ExitAway, networks: named(Routed, self), tcp: here, udp: here},
-		"without NAT":           {state: ExitLost, noNAT: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")}, tcp: here, udp: here},
+		"without NAT":           {state: ExitLost, noNAT: []PartnerID{self, exit}, tcp: here, udp: here},
+		"NAT only at the exit":  {state: ExitAway, noNAT: []PartnerID{self}, tcp: away, udp: away, counted: 2},
+		"NAT only here":         {state: ExitAway, noNAT: []PartnerID{exit}, tcp: away, udp: away, counted: 2},
 		"older than shared NAT": {state: ExitUp, networks: named(SharedNAT, self), tcp: there, udp: there, counted: 2},
 	} {
 		g := idle(t)
@@ -57,7 +59,11 @@ func TestPinnedFlows(t *testing.T) {
 			next(packet)
 		}
 
-		g.SetExits(Exits{Self: self, Networks: c.networks, NoNAT: c.noNAT, Gateways: map[PartnerID]ExitState{self: ExitUp, exit: c.state}})
+		gateways := map[PartnerID]Exit{self: {State: ExitUp}, exit: {State: c.state}}
+		for _, id := range c.noNAT {
+			gateways[id] = Exit{gateways[id].State, []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")}}
+		}
+		g.SetExits(Exits{Self: self, Networks: c.networks, Gateways: gateways})
 		if got := g.ConnectionsByExit(anna.key)[exit]; got != c.counted {
 			t.Errorf("%s: %d connections at the exit, want %d", name, got, c.counted)
 		}
@@ -103,12 +109,40 @@ func TestConnectionOpenedDuringATransfer(t *testing.T) {
 		for _, networks := range [][]Network{nil, {{Prefix: netip.MustParsePrefix("192.0.2.0/24"), Exits: []PartnerID{self, former}}}} {
 			g := idle(t)
 			g.SetFilter(filter.Compile(openPolicy()), false)
-			g.SetExits(Exits{Self: self, Networks: networks, Gateways: map[PartnerID]ExitState{former: ExitUp}})
+			g.SetExits(Exits{Self: self, Networks: networks, Gateways: map[PartnerID]Exit{former: {State: ExitUp}}})
 			anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
 			arrive(g, anna)
 			if got := g.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), g.now()); got.trunk != g.trunkTo(former) {
 				t.Errorf("%s, with %d networks: the connection continues by hop %d", name, len(networks), got.kind)
 			}
+		}
+	}
+}
+
+// The device has moved twice. Its exit has not learned of the second move, so the former owner passes a segment on.
+func TestRelayedPacketKeepsThePin(t *testing.T) {
+	g, self, exit, former := idle(t), PartnerID{1}, PartnerID{2}, PartnerID{3}
+	g.SetFilter(filter.Compile(openPolicy()), false)
+	g.SetExits(Exits{Self: self, Gateways: map[PartnerID]Exit{self: {State: ExitUp}, exit: {State: ExitUp}, former: {State: ExitUp}}})
+	anna, _ := live(t, g, netip.MustParseAddr("10.0.0.2"))
+	for _, step := range []struct {
+		from  PartnerID
+		flags byte
+		want  PartnerID
+	}{{exit, flagACK, exit}, {former, flagACK, exit}, {former, flagSYN, former}} {
+		g.fromGateway(g.trunkTo(step.from), parse(tcpPacket("192.0.2.9", "10.0.0.2", 22, 1, step.flags)), g.now())
+		if got := g.fromDevice(anna, parse(tcpPacket("10.0.0.2", "192.0.2.9", 1, 22, flagACK)), g.now()); got.trunk != g.trunkTo(step.want) {
+			t.Errorf("after flags %#x from gateway %d, the device's segment does not go to gateway %d", step.flags, step.from[0], step.want[0])
+		}
+	}
+}
+
+func TestExitsWithTheSameName(t *testing.T) {
+	g, first, second := idle(t), PartnerID{2, 2, 1}, PartnerID{2, 2, 2}
+	for range 50 {
+		table := newExitTable(Exits{Gateways: map[PartnerID]Exit{first: {State: ExitUp}, second: {State: ExitUp}}}, g.trunkTo)
+		if got := table.pinned(&table.elsewhere, filter.ExitOf(first)).id; got != second {
+			t.Fatalf("the name stands for %x, want always %x", got, second)
 		}
 	}
 }

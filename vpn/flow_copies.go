@@ -245,8 +245,8 @@ func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flo
 }
 
 // giveTo merges the imported flows into p. The copy is kept until p has keys, because the handshake may fail and the device may
-// stay with its current owner. giveTo reports whether there was a copy. Called with p.mu held.
-func (m *importedFlows) giveTo(p *peer, now time.Duration) bool {
+// stay with its current owner. Called with p.mu held.
+func (m *importedFlows) giveTo(p *peer, now time.Duration) {
 	m.mu.Lock()
 	c := m.byDevice[p.key]
 	if p.current.Load() != nil {
@@ -256,7 +256,6 @@ func (m *importedFlows) giveTo(p *peer, now time.Duration) bool {
 	if c != nil {
 		p.flows.Adopt(&c.Flows, now)
 	}
-	return c != nil
 }
 
 // expire removes the copies that were not renewed. It returns the time of the next call, or 0 if no copies remain.

@@ -150,7 +150,7 @@ func (g *Gateway) Deliver(k Key, packet []byte) bool {
 func (g *Gateway) DeliverFrom(from PartnerID, k Key, packet []byte) bool {
 	var parsed filter.Packet
 	if p := g.peer(k); p != nil && parsed.Parse(packet) > 0 && parsed.SYN && !g.routes.policy.Load().IsDevice(parsed.Src) {
-		if !p.flows.IsPinned(&parsed, filter.ToDevice, g.now()) {
+		if p.flows.PinnedTo(&parsed, filter.ToDevice, g.now()) == 0 {
 			g.routes.exits.Load().pinToSender(&p.flows, &parsed, from, g.now())
 		}
 	}

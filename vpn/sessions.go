@@ -182,8 +182,9 @@ func (g *Gateway) assignAddresses(p *peer, changed bool) {
 
 // route routes the device's addresses to p, even if another peer had them. Called with p.mu held.
 func (g *Gateway) route(p *peer) {
-	if g.importedFlows.giveTo(p, g.now()) { // do this first, because packets may arrive as soon as the route exists
-		wake(g.tickles.wake)
+	g.importedFlows.giveTo(p, g.now()) // do this first, because packets may arrive as soon as the route exists
+	if p.flows.HasConnections() {      // they may have been lost while the device was elsewhere or out of reach
+		g.tickles.request(func(r *tickleRequest) { r.peers[p] = true })
 	}
 	p.routed = true
 	g.allowed.insert(p, p.addresses)

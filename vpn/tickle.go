@@ -2,6 +2,8 @@ package vpn
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -16,6 +18,8 @@ import (
 //
 // A tickle does not harm a connection that works. It also reveals a connection that the device has forgotten: the device then answers
 // with a reset.
+//
+// A device that is out of reach misses its tickles. So each handshake repeats the tickles of the device's lost connections.
 const (
 	tickleTries  = 3
 	tickleRetry  = 600 * time.Millisecond // Linux answers one such segment per connection in 500 ms
@@ -26,30 +30,41 @@ const (
 
 // tickles holds the requests to runTickles.
 type tickles struct {
-	wake chan struct{} // capacity 1: connections may have been lost, or there are exits to probe
+	wake chan struct{} // capacity 1: there is a request
 
-	mu    sync.Mutex // guards the field below
-	probe map[PartnerID]bool
+	mu      sync.Mutex // guards the field below; lock order: last
+	pending tickleRequest
+}
+
+// tickleRequest says whose connections to examine. The connections whose exit is lost are always tickled.
+type tickleRequest struct {
+	allPeers bool
+	peers    map[*peer]bool
+	exits    map[PartnerID]bool // exits whose connections are tickled although they are not lost
+}
+
+// request calls add to extend the pending request. It does not block.
+func (t *tickles) request(add func(*tickleRequest)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.pending.peers == nil {
+		t.pending.peers, t.pending.exits = map[*peer]bool{}, map[PartnerID]bool{}
+	}
+	add(&t.pending)
+	wake(t.wake)
+}
+
+func (t *tickles) take() (r tickleRequest) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r, t.pending = t.pending, tickleRequest{}
+	return r
 }
 
 // ProbeConnections tickles the TCP connections that leave at an exit, for the devices that this gateway serves. A connection ends
 // if its device or its exit no longer knows the connection. ProbeConnections does not block.
 func (g *Gateway) ProbeConnections(exit PartnerID) {
-	t := &g.tickles
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.probe == nil {
-		t.probe = map[PartnerID]bool{}
-	}
-	t.probe[exit] = true
-	wake(t.wake)
-}
-
-func (t *tickles) takeProbes() (exits map[PartnerID]bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	exits, t.probe = t.probe, nil
-	return exits
+	g.tickles.request(func(r *tickleRequest) { r.allPeers, r.exits[exit] = true, true })
 }
 
 // tickleQueue holds the connections that are being tickled.
@@ -86,10 +101,14 @@ func (g *Gateway) runTickles(ctx context.Context) error {
 }
 
 func (g *Gateway) queueTickles(queue tickleQueue) {
-	probe := g.tickles.takeProbes()
-	g.eachConnection(g.allPeers(), func(p *peer, c filter.Connection, e exit) {
+	r := g.tickles.take()
+	peers := slices.Collect(maps.Keys(r.peers))
+	if r.allPeers {
+		peers = g.allPeers()
+	}
+	g.eachConnection(peers, func(p *peer, c filter.Connection, e exit) {
 		key := deviceConnection{p, c}
-		if _, queued := queue[key]; !queued && c.Protocol == filter.TCP && (e.state == ExitLost || probe[e.id]) {
+		if _, queued := queue[key]; !queued && c.Protocol == filter.TCP && (e.state == ExitLost || r.exits[e.id]) {
 			queue[key] = tickleAttempt{}
 		}
 	})

@@ -76,19 +76,25 @@ func connectionsText(c api.Connections) string {
 	return count(c.Open, "connection")
 }
 
-// waitForConnections polls until every gateway has answered that no connection leaves at the drained gateway.
+// waitForConnections polls until every gateway has answered that no connection leaves at the drained gateway. It needs that
+// answer twice in a row, because no gateway counts the connections of a device while the device moves.
 func waitForConnections(o *output, d api.Drained, it string) (err error) {
 	seconds, _ := parseSeconds(o.String("timeout")) // readDrain has checked it
 	began, timeout := time.Now(), time.Duration(seconds)*time.Second
-	for noted := began.Add(-drainProgress); d.Connections.Open > 0 || len(d.Connections.Unanswered) > 0; o.asJSON(d) {
-		if time.Since(began) >= timeout {
-			return api.Hintf("wait again, or reboot anyway: their programs must then reconnect",
+	for noted, wasNone := began.Add(-drainProgress), false; ; o.asJSON(d) {
+		none := d.Connections.Open == 0 && len(d.Connections.Unanswered) == 0
+		switch {
+		case none && wasNone:
+			return o.printf("no open connection leaves at %s\n", it)
+		case none:
+		case time.Since(began) >= timeout:
+			return api.Hintf("wait again, or reboot anyway: the connections' programs must then reconnect",
 				"after %s, %s still has %s", o.String("timeout"), it, connectionsText(d.Connections))
-		}
-		if time.Since(noted) >= drainProgress {
+		case time.Since(noted) >= drainProgress:
 			noted = time.Now()
 			o.notef("waiting for %s, at most %v more\n", connectionsText(d.Connections), (timeout - time.Since(began)).Round(time.Second))
 		}
+		wasNone = none
 		if err = loop.Sleep(o.ctx(), drainPoll); err == nil {
 			d.Connections, err = api.Call(o.ctx(), o.client, api.ShowConnections, d.Connections.GatewayID, nil)
 		}
@@ -96,7 +102,6 @@ func waitForConnections(o *output, d api.Drained, it string) (err error) {
 			return err
 		}
 	}
-	return o.printf("no open connection leaves at %s\n", it)
 }
 
 // maxNames is the maximum number of devices listed per reason.

@@ -42,7 +42,6 @@ type Exits struct {
 	waiting chan struct{} // capacity 1: nextLoss has changed
 	set     func(vpn.Exits)
 	setNAT  func([]NATAddress)
-	started time.Time
 
 	mu       sync.Mutex // guards the fields below, and serializes calls of set
 	networks []cluster.Network
@@ -51,6 +50,7 @@ type Exits struct {
 	probes   map[string]*probe              // by network
 	fitness  Fitness
 	cutOff   bool      // see Heartbeat
+	started  time.Time // when this gateway started, or last stopped being Unfit
 	nextLoss time.Time // when the next gateway that is away counts as lost; zero: none is away
 }
 
@@ -190,11 +190,25 @@ func (x *Exits) onProbe(name string, p *probe, err error) {
 func (x *Exits) Heartbeat(f Fitness, cutOff bool) []byte {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	if x.fitness == Unfit && f != Unfit {
+		x.restartWaits()
+	}
 	if f != x.fitness || cutOff != x.cutOff {
 		x.fitness, x.cutOff = f, cutOff
 		x.publish()
 	}
 	return x.peers[x.cfg.Self].report
+}
+
+// restartWaits gives all gateways as much time to return as after this gateway's start. The caller holds x.mu.
+func (x *Exits) restartWaits() {
+	x.started = time.Now()
+	for id, p := range x.peers {
+		if !p.report.cutOff() {
+			p.lostAt = x.started.Add(restartWait)
+			x.peers[id] = p
+		}
+	}
 }
 
 // OnPeer handles a mesh event. For a heartbeat, report is the result of the peer's Heartbeat; OnPeer retains it.
@@ -238,15 +252,8 @@ func (x *Exits) offersNetwork(id cluster.GatewayID) bool {
 func (x *Exits) publish() {
 	now := time.Now()
 	x.peers[x.cfg.Self] = x.peer(x.cfg.Self).reporting(x.ownReport(), now)
-	exits := vpn.Exits{Self: x.cfg.Self, Gateways: map[vpn.PartnerID]vpn.ExitState{}}
-	var nextLoss time.Time
-	for id, g := range x.gateways {
-		p := x.peer(id)
-		exits.Gateways[id], exits.NoNAT = p.state(now), append(exits.NoNAT, g.NoNAT...)
-		if p.state(now) == vpn.ExitAway && (nextLoss.IsZero() || p.lostAt.Before(nextLoss)) {
-			nextLoss = p.lostAt
-		}
-	}
+	gateways, nextLoss := x.exitStates(now)
+	exits := vpn.Exits{Self: x.cfg.Self, Gateways: gateways}
 	for _, n := range x.networks {
 		exits.Networks = append(exits.Networks, routesOf(n, orderExits(x.candidates(n)), x.holders(n))...)
 	}
@@ -256,6 +263,31 @@ func (x *Exits) publish() {
 		x.nextLoss = nextLoss
 		loop.Wake(x.waiting)
 	}
+}
+
+// exitStates returns the gateways for the engine, and the next value of x.nextLoss. The caller holds x.mu.
+func (x *Exits) exitStates(now time.Time) (all map[vpn.PartnerID]vpn.Exit, nextLoss time.Time) {
+	all = map[vpn.PartnerID]vpn.Exit{}
+	for id, p := range x.peers {
+		if p.carries() { // its entry may not be in the store yet
+			all[id] = vpn.Exit{State: vpn.ExitUp}
+		}
+	}
+	for id, g := range x.gateways {
+		p := x.peer(id)
+		e := vpn.Exit{State: p.state(now)}
+		if CanRoute(g) {
+			e.NoNAT = g.NoNAT
+		}
+		switch {
+		case e.State == vpn.ExitLost && x.fitness == Unfit: // this gateway may be the one that is cut off, as when the LAN's switch restarts
+			e.State = vpn.ExitAway
+		case e.State == vpn.ExitAway && (nextLoss.IsZero() || p.lostAt.Before(nextLoss)):
+			nextLoss = p.lostAt
+		}
+		all[id] = e
+	}
+	return all, nextLoss
 }
 
 // ownReport returns this gateway's heartbeat payload. The caller holds x.mu.

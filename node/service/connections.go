@@ -168,8 +168,8 @@ func connectionsText(v api.ConnectionVerdict, userspace []string) string {
 	}
 	text := "open connections survive restarts and updates, but end if the gateway at which they leave fails"
 	if len(userspace) > 0 {
-		text = fmt.Sprintf("open connections survive a drain, but end if the gateway at which they leave fails, "+
-			"or if it stops and runs in userspace, as %s %s", listed(userspace), byNumber(len(userspace), "does", "do"))
+		text = fmt.Sprintf("open connections end if the gateway at which they leave fails, and also at a restart of %s, which %s in userspace",
+			listed(userspace), byNumber(len(userspace), "runs", "run"))
 	}
 	if len(v.Protected) == 0 {
 		return text
@@ -192,7 +192,7 @@ func (in infrastructure) stepToProtect(n exitNetwork, hosts []host, problemsOf f
 		return fmt.Sprintf("network %q needs working gateways on two hosts; see `gatemesh network show %s`", n.Name, n.Name)
 	}
 	if n.Routed {
-		if slices.ContainsFunc(inKernel, func(id cluster.GatewayID) bool { return in.hasVirtualNextHop(n, in.gateways.byNode(id)) }) {
+		if !onOneHost(slices.DeleteFunc(inKernel, func(id cluster.GatewayID) bool { return !in.hasVirtualNextHop(n, in.gateways.byNode(id)) })) {
 			return ""
 		}
 		return fmt.Sprintf("start the gateways of network %q with the same --virtual-address, and make that address the LAN's next hop", n.Name)

@@ -33,6 +33,9 @@ func (t *Flows) Connections(now time.Duration) (all []Connection) {
 	return all
 }
 
+// HasConnections is a cheap test that returns false if Connections would certainly return nothing.
+func (t *Flows) HasConnections() bool { return t.tuples.Load() != nil }
+
 // End records that the TCP connection of a packet has ended. The pin stays for the connection's last segments.
 func (t *Flows) End(p *Packet, d Direction, now time.Duration) {
 	if s, e := t.find(p, d, forPin, now); s != nil {

@@ -127,10 +127,10 @@ func (t *Flows) Exit(p *Packet, now time.Duration) Exit {
 	return e.exit()
 }
 
-// IsPinned reports whether a packet's flow is pinned to an exit.
-func (t *Flows) IsPinned(p *Packet, d Direction, now time.Duration) bool {
-	s, _ := t.find(p, d, forPin, now)
-	return s != nil
+// PinnedTo returns the exit to which a packet's flow is pinned, or 0. Unlike [Flows.Exit], it does not refresh the pin.
+func (t *Flows) PinnedTo(p *Packet, d Direction, now time.Duration) Exit {
+	_, e := t.find(p, d, forPin, now)
+	return e.exit()
 }
 
 // Pin pins a packet's flow to an exit. An ICMP error pins nothing, because any router on the path may have sent it.
@@ -276,7 +276,7 @@ const (
 	ownSlots = 1 << 10 // number of slots guaranteed to every device (16 KiB)
 	maxSlots = 1 << 18 // 4 MiB, for some 60,000 flows with their pins
 
-	maxSharedSlots = 1 << 24 // total for all larger tables: 256 MiB
+	maxSharedSlots = 1 << 24 // total for all larger tables: 256 MiB, and up to one tuple for every two slots
 )
 
 // sharedSlots counts the slots of all tables larger than ownSlots until the garbage collector frees them. It is global because

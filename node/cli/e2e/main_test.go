@@ -85,6 +85,7 @@ func inNamespace(command ...string) *exec.Cmd {
 //	eventually RE ARGS   run gatemesh with ARGS until its stdout has a match of RE, whatever its exit status
 //	exits STATUS ARGS    run gatemesh with ARGS, and check its exit status
 //	validates FILE       check a configuration file against the published JSON Schema
+//	tcp STEP …           open, use and end a connection through a tunnel; see tcpCommand
 //
 // the conditions [root], [netns] (root in a network namespace of its own) and [long] (GATEMESH_TEST=long), and free
 // ports in $PORT1 … $PORT6.
@@ -106,6 +107,7 @@ func TestScripts(t *testing.T) {
 			}
 			// After the script's processes have ended, which is later than e.Defer.
 			e.T().(testing.TB).Cleanup(func() { _ = os.RemoveAll(short) })
+			e.Values["tcp"] = new(tunnelledConnection)
 			e.Setenv("D", short)
 			e.Setenv("HOME", short)
 			e.Setenv("GATEMESH_TEST", os.Getenv("GATEMESH_TEST"))
@@ -131,6 +133,7 @@ func TestScripts(t *testing.T) {
 			"eventually": eventually,
 			"exits":      exits,
 			"validates":  validates,
+			"tcp":        tcpCommand,
 		},
 	})
 }
