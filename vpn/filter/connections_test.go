@@ -91,3 +91,25 @@ func BenchmarkConnectionMemory(b *testing.B) {
 		runtime.KeepAlive(all)
 	}
 }
+
+// Ages are whole seconds, so the later of two copies of an entry can seem to be the older one.
+func TestLaterCopyWinsDespiteRounding(t *testing.T) {
+	const ms = time.Millisecond
+	var owner, successor Flows
+	p := Packet{Src: netip.MustParseAddr("10.0.0.2"), Dst: netip.MustParseAddr("192.0.2.9"), SrcPort: 1, DstPort: 22, Protocol: TCP, SYN: true}
+	copyAt := func(now time.Duration) {
+		for piece := range owner.Copies(false, 1000, now) {
+			if err := successor.Merge(piece, now+500*ms); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	owner.Pin(&p, FromDevice, 7, 10950*ms)
+	copyAt(10950 * ms)
+	p.SYN, p.kind = false, following
+	owner.Exit(&p, 10960*ms)
+	copyAt(11050 * ms)
+	if got := successor.Connections(12 * time.Second); len(got) != 1 {
+		t.Errorf("the successor has the connections %v, want one", got)
+	}
+}

@@ -540,12 +540,27 @@ func (t *Flows) Merge(piece []byte, now time.Duration) error {
 	key := decodeHashKey(piece)
 	for b := piece[hashKeySize:]; len(b) > 0; b = b[sizeOfFlow(b):] {
 		used := now.Truncate(time.Second) - time.Duration(be.Uint32(b[8:])>>8)*time.Second
-		hash, e := be.Uint64(b), newEntry(used, Exit(be.Uint16(b[12:])), entry(b[stateOffset])<<12&stateBits)
+		hash := be.Uint64(b)
+		e := newEntry(t.notBeforeLastCopy(hash, used, now), Exit(be.Uint16(b[12:])), entry(b[stateOffset])<<12&stateBits)
 		if t.merge(key, hash, e, now); sizeOfFlow(b) > flowSize && e.lives(now) {
 			t.addTuple(hash, tuple(b[flowSize:]), now)
 		}
 	}
 	return nil
+}
+
+// copyTolerance is the error of a copied entry's time of last use, from rounding on both clocks and from the time in transit.
+const copyTolerance = 2 * time.Second
+
+// notBeforeLastCopy corrects the time of last use of an entry that has just arrived. If the entry seemed to be older than its earlier
+// copy, the table would keep that copy, and so miss that a connection has been established or closed.
+func (t *Flows) notBeforeLastCopy(hash uint64, used, now time.Duration) time.Duration {
+	if tab := t.table.Load(); tab != nil {
+		if s, old := tab.find(hash, now); s != nil && old.time()-used <= copyTolerance {
+			return max(used, old.time())
+		}
+	}
+	return used
 }
 
 // sizeOfFlow returns the size of the encoded flow at the start of b.
