@@ -127,10 +127,10 @@ func (t *Flows) Exit(p *Packet, now time.Duration) Exit {
 	return e.exit()
 }
 
-// IsPinned reports whether a packet's flow is pinned to an exit.
-func (t *Flows) IsPinned(p *Packet, d Direction, now time.Duration) bool {
-	s, _ := t.find(p, d, forPin, now)
-	return s != nil
+// PinnedTo returns the exit to which a packet's flow is pinned, or 0. Unlike [Flows.Exit], it does not refresh the pin.
+func (t *Flows) PinnedTo(p *Packet, d Direction, now time.Duration) Exit {
+	_, e := t.find(p, d, forPin, now)
+	return e.exit()
 }
 
 // Pin pins a packet's flow to an exit. An ICMP error pins nothing, because any router on the path may have sent it.
@@ -276,7 +276,7 @@ const (
 	ownSlots = 1 << 10 // number of slots guaranteed to every device (16 KiB)
 	maxSlots = 1 << 18 // 4 MiB, for some 60,000 flows with their pins
 
-	maxSharedSlots = 1 << 24 // total for all larger tables: 256 MiB
+	maxSharedSlots = 1 << 24 // total for all larger tables: 256 MiB, and up to one tuple for every two slots
 )
 
 // sharedSlots counts the slots of all tables larger than ownSlots until the garbage collector frees them. It is global because
@@ -540,12 +540,27 @@ func (t *Flows) Merge(piece []byte, now time.Duration) error {
 	key := decodeHashKey(piece)
 	for b := piece[hashKeySize:]; len(b) > 0; b = b[sizeOfFlow(b):] {
 		used := now.Truncate(time.Second) - time.Duration(be.Uint32(b[8:])>>8)*time.Second
-		hash, e := be.Uint64(b), newEntry(used, Exit(be.Uint16(b[12:])), entry(b[stateOffset])<<12&stateBits)
+		hash := be.Uint64(b)
+		e := newEntry(t.notBeforeLastCopy(hash, used, now), Exit(be.Uint16(b[12:])), entry(b[stateOffset])<<12&stateBits)
 		if t.merge(key, hash, e, now); sizeOfFlow(b) > flowSize && e.lives(now) {
 			t.addTuple(hash, tuple(b[flowSize:]), now)
 		}
 	}
 	return nil
+}
+
+// copyTolerance is the error of a copied entry's time of last use, from rounding on both clocks and from the time in transit.
+const copyTolerance = 2 * time.Second
+
+// notBeforeLastCopy corrects the time of last use of an entry that has just arrived. If the entry seemed to be older than its earlier
+// copy, the table would keep that copy, and so miss that a connection has been established or closed.
+func (t *Flows) notBeforeLastCopy(hash uint64, used, now time.Duration) time.Duration {
+	if tab := t.table.Load(); tab != nil {
+		if s, old := tab.find(hash, now); s != nil && old.time()-used <= copyTolerance {
+			return max(used, old.time())
+		}
+	}
+	return used
 }
 
 // sizeOfFlow returns the size of the encoded flow at the start of b.
