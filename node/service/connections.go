@@ -223,18 +223,20 @@ func (in infrastructure) stepToProtect(n exitNetwork, hosts []host, problemsOf f
 
 // stepToNATAddress says how to give a network a NAT address for the IP version of one of its prefixes.
 func (in infrastructure) stepToNATAddress(n exitNetwork, p netip.Prefix) string {
-	set := "`gatemesh network set " + n.Name
-	for _, a := range n.NAT {
-		set += " --nat-address " + a.String()
+	command := func(address string) string {
+		if len(n.NAT) > 0 { // the address of the other IP version
+			return fmt.Sprintf("`gatemesh network set %s --nat-address %s --nat-address %s`", n.Name, n.NAT[0], address)
+		}
+		return fmt.Sprintf("`gatemesh network set %s --nat-address %s`", n.Name, address)
 	}
 	for _, v := range in.virtual {
 		lacks := func(id cluster.GatewayID) bool { return !slices.Contains(in.gateways.byNode(id).Virtual, v.Addr) }
 		inside := func(q netip.Prefix) bool { return q.Contains(v.Addr) }
 		if v.Addr.Is4() == p.Addr().Is4() && slices.ContainsFunc(n.Prefixes, inside) && !slices.ContainsFunc(n.Via, lacks) {
-			return "run " + set + " --nat-address " + v.Addr.String() + "`"
+			return "run " + command(v.Addr.String())
 		}
 	}
-	return fmt.Sprintf("start the network's gateways with a free address in %s as --virtual-address, then run %s --nat-address ADDRESS`", p, set)
+	return fmt.Sprintf("start the network's gateways with a free address in %s as --virtual-address, then run %s", p, command("ADDRESS"))
 }
 
 // holdersOf returns the live gateways that hold a virtual address or can hold it.

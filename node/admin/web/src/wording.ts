@@ -119,6 +119,7 @@ const flags: [phrase: string, words: string][] = [
   ["--framing", "framing"],
   ["--category", "the category"],
   ["use --masquerade", "let its servers see the gateway's address"],
+  ["or --nat-address none", "or remove its NAT addresses"],
   ["use --via to list", "select"],
   ["list only current members in --via", "select only current members"],
   ["--allowed-ips", "“Routed through the tunnel”"],
