@@ -35,7 +35,11 @@ const Fields = ({ network: n }: { network?: Network }) => (
       name="mode"
       initial={n?.routed ? "routed" : "masquerade"}
       options={[
-        ["masquerade", "The gateway's address", "Masqueraded: nothing to set up, but without a NAT address, connections end if that gateway fails."],
+        [
+          "masquerade",
+          "The gateway's address",
+          "Masqueraded: nothing to set up, but without a NAT address, connections end if that gateway fails.",
+        ],
         ["routed", "The device's address", "Routed: the network needs a route back, which is shown afterwards."],
       ]}
     />
@@ -70,7 +74,9 @@ const editNetwork = (n: Network) =>
       const want = entered(v),
         was = { ...n, via: n.exits?.map(e => e.id), probe: n.probe ?? "" }
       const text = (value: unknown) => [value].flat().sort().join()
-      const changed = (["prefixes", "via", "probe", "routed", "nat_addresses"] as const).filter(f => text(want[f]) != text(was[f]))
+      const changed = (["prefixes", "via", "probe", "routed", "nat_addresses"] as const).filter(
+        f => text(want[f]) != text(was[f]),
+      )
       const pick = (from: typeof want | Network) => Object.fromEntries(changed.map(f => [f, from[f] ?? null]))
       if (!changed.length) return close()
       await call("changeNetwork", n.name, pick(want), expecting(pick(n), s))
@@ -125,9 +131,7 @@ function NetworkCard() {
                     <>
                       {n.name}
                       <small>
-                        {[n.prefixes?.join(", "), modeOf(n), n.probe && "probe " + n.probe]
-                          .filter(s => s)
-                          .join(" · ")}
+                        {[n.prefixes?.join(", "), modeOf(n), n.probe && "probe " + n.probe].filter(s => s).join(" · ")}
                       </small>
                       {n.routes?.map(r => (
                         <small>
