@@ -183,7 +183,7 @@ func TestSleepingDeviceKeepsItsExit(t *testing.T) {
 	testenv.SkipUnlessLong(t, "ten minutes on the fake clock")
 	t.Parallel()
 	withOffice(t, "after a move", nil, nil, func(o *office) {
-		succeeds(o.exit.Drain(t.Context(), api.Drain{}))
+		succeeds(o.exit.Drain(o.t.Context(), api.Drain{}))
 		o.Internet.Down(o.devices[0].Addr, true)
 		time.Sleep(11 * time.Minute)
 		o.Internet.Down(o.devices[0].Addr, false)
