@@ -171,6 +171,7 @@ func TestStartTakesNoDevices(t *testing.T) {
 	t.Parallel()
 	restart := func(name string, limit int, cut func(f *fleet, it, others []netip.Addr)) {
 		withFleet(t, name, 3, 9, func(f *fleet) {
+			set(f.t, f.gateways[0], cluster.SettingRebalance, "off") // rebalancing would give the gateway devices later
 			g, silence := f.last(), 300*time.Millisecond+time.Duration(limit)*time.Second/2
 			var seen *tapped
 			f.suffer(g, silence, silence, func() {

@@ -226,6 +226,7 @@ func TestUplink(t *testing.T) {
 		time.Sleep(time.Second)
 		u.cut[0].Store(true)
 		u.reachWithin(3 * time.Second)
+		time.Sleep(300 * time.Millisecond) // a device can move before the next heartbeat reports the failure
 		all, err := u.last().ListNetworks(u.t.Context())
 		for _, n := range all {
 			if used := n.Exits[0].Rank > 0; used != (n.Name == "office") {
