@@ -106,6 +106,22 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 			f.t.Errorf("initiations: %v", got)
 		}
 	})
+	withBalancer(t, "not behind a load balancer", "health-checked", 2, 1, func(f *fleet, _ *balancer) {
+		f.cutPower()
+		seen := tap(f.World)
+		for _, g := range f.gateways {
+			g.Start(behindBalancer)
+		}
+		f.WaitReady(15*time.Second, f.gateways...)
+		time.Sleep(2 * time.Second)
+		if got := initiationsTo(seen); got[balancerAddr.Addr()] > 0 {
+			f.t.Errorf("initiations: %v", got)
+		}
+		for end := time.Now().Add(20 * time.Second); time.Now().Before(end); time.Sleep(time.Second) {
+			f.devices[0].Ping(nodetest.Inner, 100*time.Millisecond) // until the device gives up its keys
+		}
+		f.allReplyAfter(0)
+	})
 	withFleet(t, "not after a day", 1, 1, func(f *fleet) {
 		f.cutPower()
 		f.last().Skew(25 * time.Hour)

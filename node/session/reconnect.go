@@ -193,6 +193,8 @@ func (r *reconnection) rows(attempt int) (rows []placement.Session) {
 			continue
 		case last.Entry.IsZero():
 			route = m.dialRoute([]netip.AddrPort{r.ports.target(last.Endpoint, attempt)}, attempt)
+		case m.isBalanced(row): // if the balancer has dropped the flow, an initiation would lead the device past the balancer
+			continue
 		case m.reconnectInitiator(row, candidates, attempt) != m.self:
 			continue
 		case m.entryOf(row) != m.self:
