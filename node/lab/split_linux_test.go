@@ -163,6 +163,7 @@ func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
 	lab := newLab(t)
 	gws := gatewaysOf(t, lab, 4)
 	blocked, hook := gws[3], newWebhook(t, lab, gws[0])
+	gws[0].CLI("cluster", "set", "rebalance", "off") // so that only the block moves devices
 	if role == "standby" {
 		gws[0].CLI("gateway", "demote", blocked.Name)
 	}
