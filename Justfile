@@ -43,11 +43,11 @@ chaos duration="30m" seed="1":
 
 # Run the tests of the web page in Chromium (root)
 browser pattern="." *flags:
-    GATEMESH_TEST=long go test -count=1 -timeout 0 -tags lab -v -run '{{pattern}}' ./node/admin {{flags}}
+    GATEMESH_TEST=long go test -count=1 -timeout 0 -tags lab -v -run '{{pattern}}' ./node/internal/admin {{flags}}
 
 # Make the README's screenshot and recording from a real cluster, after this long under load (root)
 images warmup="5m":
-    GATEMESH_TEST=long go test -count=1 -timeout 0 -tags lab -v -run 'TestBrowserImages$' ./node/admin -images.dir "$PWD/docs/images" -images.warmup {{warmup}}
+    GATEMESH_TEST=long go test -count=1 -timeout 0 -tags lab -v -run 'TestBrowserImages$' ./node/internal/admin -images.dir "$PWD/docs/images" -images.warmup {{warmup}}
 
 # Run every fuzzer for some seconds
 fuzz seconds="30":

@@ -19,8 +19,8 @@ import (
 	"syscall"
 	"time"
 
+	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
 )
 
 // API timeouts, after which the next gateway is tried.
@@ -112,7 +112,7 @@ func (c *caller) ask(ctx context.Context, within time.Duration, f request) (firs
 	for i := range c.servers {
 		server := (from + i) % len(c.servers)
 		err := c.askAt(ctx, server, within, f)
-		if code := refusal(err); err == nil || code != "" && code != api.Unavailable {
+		if code := refusal(err); err == nil || (code != "" && code != api.Unavailable) {
 			c.current.CompareAndSwap(int32(from), int32(server))
 			return err
 		}
@@ -305,7 +305,7 @@ func startOnce(ctx context.Context, setup Setup) (_ *Cluster, err error) {
 			all, _ := api.Call(ctx, s, api.ListGateways, "", nil)
 			c.status, _ = api.Call(ctx, s, api.ShowStatus, "", nil)
 			unready := func(g api.Gateway) bool {
-				return !takesDevices(g) || g.ID != c.status.ID && g.Trunk.State != api.TrunkDirect
+				return !takesDevices(g) || (g.ID != c.status.ID && g.Trunk.State != api.TrunkDirect)
 			}
 			return c.status.Ready && len(all) == setup.Gateways && !slices.ContainsFunc(all, unready)
 		})

@@ -14,8 +14,6 @@ import (
 	"gatemesh/mesh/meshtest"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
-	"gatemesh/node/service"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -23,11 +21,11 @@ import (
 var inner = netip.MustParseAddr("100.64.0.1")
 
 // gateways starts n gateways on loopback, in userspace mode, as one cluster.
-func gateways(b *testing.B, n int) []*service.Service {
+func gateways(b *testing.B, n int) []*node.Node {
 	b.Helper()
 	lan := meshtest.NewNetwork(1) // unused: the gateways get an address to join
-	key := membership.NewClusterKey()
-	var all []*service.Service
+	key := node.ClusterKey{1}
+	var all []*node.Node
 	join := ""
 	for i := range n {
 		lan.Host(meshtest.Addr(i + 1))
@@ -59,11 +57,11 @@ func gateways(b *testing.B, n int) []*service.Service {
 		if s := <-started; i == 0 {
 			join = s.Mesh.String()
 		}
-		all = append(all, g.Service())
+		all = append(all, g)
 	}
 	for _, g := range all {
 		await(b, func() bool {
-			s, err := g.Status(context.Background())
+			s, err := g.Service().Status(context.Background())
 			return err == nil && s.Gateways == n
 		})
 	}
@@ -96,7 +94,7 @@ func BenchmarkConnect(b *testing.B) {
 				devices++
 				private, public := vpntest.NewKey()
 				at := time.Now()
-				e, err := all[0].AddDevice(ctx, api.NewDevice{
+				e, err := all[0].Service().AddDevice(ctx, api.NewDevice{
 					Name: fmt.Sprintf("d%d", devices), PublicKey: base64.StdEncoding.EncodeToString(public[:]), NoPresharedKey: true,
 				})
 				if err != nil {
@@ -105,7 +103,7 @@ func BenchmarkConnect(b *testing.B) {
 				add += time.Since(at)
 				at = time.Now()
 				for _, g := range all[1:] {
-					await(b, func() bool { s, err := g.Status(ctx); return err == nil && s.Devices == devices })
+					await(b, func() bool { s, err := g.Service().Status(ctx); return err == nil && s.Devices == devices })
 				}
 				spread += time.Since(at)
 				reply += connect(b, private, e)

@@ -22,8 +22,8 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/checksum"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
+	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
 	"gatemesh/vpn/client"
 )
 
@@ -342,7 +342,7 @@ func (r *run) cleanUp(ctx context.Context) error {
 	switch {
 	case err != nil:
 		return api.Hintf("remove them with `"+r.cleanCommand()+"`", "%w", err)
-	case r.unsure || r.cluster.current.Load() != 0 && removed < len(r.ids):
+	case r.unsure || (r.cluster.current.Load() != 0 && removed < len(r.ids)):
 		return api.Hintf("when the gateway is back, remove the devices with `"+r.cleanCommand()+"`",
 			"gateway %s stopped responding, and may have devices of this run that the other gateways do not know", r.cluster.servers[0].gateway)
 	}

@@ -9,8 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
 )
 
 const (
@@ -245,7 +245,7 @@ func (r *run) awaitRecovery(ctx context.Context, devices []*fleetDevice, gone, s
 // its devices.
 func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked string) (api.Gateway, error) {
 	gateways = slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool {
-		return !takesDevices(g) || servedBy(g.Name, owners) == 0 || named != "" && g.Name != named
+		return !takesDevices(g) || servedBy(g.Name, owners) == 0 || (named != "" && g.Name != named)
 	})
 	if len(gateways) == 0 {
 		return api.Gateway{}, api.Hintf("use more --devices, or another --target", "%s serves none of the run's devices", cmp.Or(named, "the cluster"))

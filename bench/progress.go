@@ -11,7 +11,7 @@ import (
 
 	"github.com/jedib0t/go-pretty/v6/text"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 // maxQueued is how many bytes are buffered while the output blocks. Further text is dropped.

@@ -117,7 +117,7 @@ func TestSlowGeneratorSaysSo(t *testing.T) {
 		{Result{Kind: Connect, Generator: Generator{Lag: 30}}, "spreads out the handshakes"},
 	} {
 		c.Seconds, c.Generator.Cores = 10, 2
-		if got := bottleneck(&c.Result); !strings.Contains(got, c.want) || c.want == "" && got != "" {
+		if got := bottleneck(&c.Result); !strings.Contains(got, c.want) || (c.want == "" && got != "") {
 			t.Errorf("%+v: %q", c.Generator, got)
 		}
 	}

@@ -10,8 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
 )
 
 const (

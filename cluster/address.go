@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 // Sizes of an address pool.
@@ -193,10 +194,10 @@ func (t *tx) reservations() (reservations, error) {
 	}
 	t.hostReservations = reservations{}
 	return t.hostReservations, crdt.EachIn(t.Committed(), kindGateway, func(id []byte, e *entity) error {
-		if len(id) != len(GatewayID{}) || len(e.Value(fieldReserved)) == 0 {
+		if len(id) != len(gateway.ID{}) || len(e.Value(fieldReserved)) == 0 {
 			return nil
 		}
-		if gone, err := v.departed(t.Committed(), GatewayID(id)); err != nil || gone {
+		if gone, err := v.departed(t.Committed(), gateway.ID(id)); err != nil || gone {
 			return err
 		}
 		for _, p := range splitPrefixes(e.Value(fieldReserved)) {
@@ -325,7 +326,7 @@ func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 		}
 		shown := t.Shown(deviceRef(k))
 		c := claimOf(shown, a)
-		if k == keeper || c == nil || shown.Generation() != e.Generation() || !all && c.Stamp.Replica.Node() != t.Replica.Node() {
+		if k == keeper || c == nil || shown.Generation() != e.Generation() || (!all && c.Stamp.Replica.Node() != t.Replica.Node()) {
 			continue
 		}
 		if err := t.ListConflict(crdt.PlacedCell{Ref: deviceRef(k), Cell: *c}); err != nil { // the device needs a new configuration
@@ -379,8 +380,8 @@ type AddressClaim struct {
 	Address netip.Addr
 	Device  Key
 	Name    string
-	Keeps   bool      // this claim is the oldest and keeps the address
-	By      GatewayID // gateway that assigned it
+	Keeps   bool       // this claim is the oldest and keeps the address
+	By      gateway.ID // gateway that assigned it
 	At      time.Time
 }
 

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
 )
 
 // Fields of an admission.
@@ -53,9 +53,9 @@ func auditAdmission(rec *AuditRecord, _ []byte, was, is *entity) {
 
 // Admission makes a gateway a member.
 type Admission struct {
-	Key       ed25519.PublicKey // the gateway's key; its ID is NodeOf(Key)
+	Key       ed25519.PublicKey // the gateway's key; its ID is gateway.IDOf(Key)
 	Name      string            // at the time of admission; at most 255 bytes
-	Sponsor   GatewayID
+	Sponsor   gateway.ID
 	At        time.Time // to the millisecond
 	Statement []byte    // the sponsor's signature, see SignAdmission; at most 4 KiB
 	Limit     int       // the setting max-instances, as known to the admitting gateway; 0: no limit
@@ -74,7 +74,7 @@ type wireAdmission struct {
 	KnownEvictions []uint64 `cbor:"7,keyasint,omitempty"`
 }
 
-func admissionRef(n GatewayID) ref { return crdt.RefOf(kindAdmission, n[:]) }
+func admissionRef(n gateway.ID) ref { return crdt.RefOf(kindAdmission, n[:]) }
 
 // Admit records an admission and replaces an earlier one of the same key. It returns ErrEvicted if the gateway was
 // evicted.
@@ -85,7 +85,7 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 	if err := cmp.Or(checkLength("gateway's name", len(a.Name), 255), checkLength("statement", len(a.Statement), 4<<10)); err != nil {
 		return fmt.Errorf("admit: %w", err)
 	}
-	n, w := NodeOf(a.Key), wireAdmission{
+	n, w := gateway.IDOf(a.Key), wireAdmission{
 		Key: a.Key, Name: a.Name, Sponsor: a.Sponsor[:], At: a.At.UnixMilli(), Statement: a.Statement,
 		Limit: max(a.Limit, 0),
 	}
@@ -116,7 +116,7 @@ func (t *tx) indexAdmission(r ref) error {
 
 // Admitted returns the admission of a gateway, and whether the admission is valid. For a suspended gateway, it returns the admission
 // with ok set to false; see Suspended.
-func (s *Store) Admitted(n GatewayID) (a Admission, ok bool, err error) {
+func (s *Store) Admitted(n gateway.ID) (a Admission, ok bool, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) (err error) {
 		a, ok, err = v.memberAdmission(txn, n)
 		return err
@@ -130,7 +130,7 @@ func hasEviction(e *entity) bool {
 }
 
 // Departed reports whether a gateway was a member and has left, or was removed or evicted.
-func (s *Store) Departed(n GatewayID) (yes bool, err error) {
+func (s *Store) Departed(n gateway.ID) (yes bool, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) (err error) {
 		yes, err = v.departed(txn, n)
 		return err
@@ -166,7 +166,7 @@ func (s *Store) Admissions() ([]Admission, error) {
 			}
 		})
 	})
-	sorting.Sort(as, func(a, b Admission) int {
+	slices.SortFunc(as, func(a, b Admission) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(string(a.Key), string(b.Key)))
 	})
 	return as, err
@@ -179,15 +179,15 @@ func decodeAdmission(id []byte, e *entity) (Admission, bool) {
 	if c == nil || decoder.Unmarshal(c.Value, &w) != nil {
 		return Admission{}, false
 	}
-	if len(w.Key) != ed25519.PublicKeySize || len(w.Sponsor) != len(GatewayID{}) {
+	if len(w.Key) != ed25519.PublicKeySize || len(w.Sponsor) != len(gateway.ID{}) {
 		return Admission{}, false
 	}
-	n := NodeOf(w.Key)
+	n := gateway.IDOf(w.Key)
 	if string(n[:]) != string(id) {
 		return Admission{}, false
 	}
 	return Admission{
-		Key: w.Key, Name: w.Name, Sponsor: GatewayID(w.Sponsor),
+		Key: w.Key, Name: w.Name, Sponsor: gateway.ID(w.Sponsor),
 		At: time.UnixMilli(w.At).UTC(), Statement: w.Statement, Limit: max(w.Limit, 0),
 		knownEvictions: w.KnownEvictions,
 	}, true
@@ -249,7 +249,7 @@ func isUnauthorized(id []byte, c *cell) bool {
 	if !ok {
 		of, ok = strings.CutPrefix(c.Field, fieldRemoved)
 	}
-	return c.Generation > 0 || ok && of != by.String()
+	return c.Generation > 0 || (ok && of != by.String())
 }
 
 // A removal is a field of an admission, named after the removing gateway. It acts like Leave on behalf of a dead gateway. Unlike
@@ -268,8 +268,8 @@ func hasRemoval(e *entity) bool {
 
 // addRemovals records the effective removals. v must already hold all evictions, so that an evicted gateway cannot remove
 // others.
-func (v *evictionEffects) addRemovals(s source, cells map[GatewayID][]cell) error {
-	v.removed = map[GatewayID]crdt.Stamp{}
+func (v *evictionEffects) addRemovals(s source, cells map[gateway.ID][]cell) error {
+	v.removed = map[gateway.ID]crdt.Stamp{}
 	for n, all := range cells {
 		for i := range all {
 			ignored, err := v.ignored(s, &all[i])
@@ -286,11 +286,11 @@ func (v *evictionEffects) addRemovals(s source, cells map[GatewayID][]cell) erro
 
 // RemoveGateway permanently ends the membership of another gateway, so that no member waits for that gateway any more. A removed
 // gateway can still be evicted. The error wraps ErrNotFound if n has no admission or is this gateway.
-func (s *Store) RemoveGateway(ctx context.Context, n GatewayID) error {
+func (s *Store) RemoveGateway(ctx context.Context, n gateway.ID) error {
 	return s.update(ctx, func(t *tx) error { return s.removeGateway(t, n) })
 }
 
-func (s *Store) removeGateway(t *tx, n GatewayID) error {
+func (s *Store) removeGateway(t *tx, n gateway.ID) error {
 	e, err := t.Entity(admissionRef(n))
 	if err != nil {
 		return err
@@ -302,9 +302,9 @@ func (s *Store) removeGateway(t *tx, n GatewayID) error {
 }
 
 // Removals returns the removal time of each removed gateway. It omits gateways that were also evicted. The caller owns the map.
-func (s *Store) Removals() (all map[GatewayID]time.Time, err error) {
+func (s *Store) Removals() (all map[gateway.ID]time.Time, err error) {
 	err = s.viewMembership(func(_ snapshot, v *evictionEffects) error {
-		all = make(map[GatewayID]time.Time, len(v.removed))
+		all = make(map[gateway.ID]time.Time, len(v.removed))
 		for n, at := range v.removed {
 			all[n] = at.WallTime()
 		}
@@ -316,7 +316,7 @@ func (s *Store) Removals() (all map[GatewayID]time.Time, err error) {
 // ReplaceGateway makes this gateway take the place of the gateway with the ID old. In one transaction, it calls edit to copy
 // settings from the old gateway's record, makes this gateway an exit of the old gateway's networks, and removes the old gateway.
 // The edit function may be called several times and must have no side effects. The error may wrap ErrNotFound.
-func (s *Store) ReplaceGateway(ctx context.Context, old GatewayID, edit func(own *Gateway, old Gateway)) error {
+func (s *Store) ReplaceGateway(ctx context.Context, old gateway.ID, edit func(own *Gateway, old Gateway)) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := t.Entity(gatewayRef(old))
 		if err != nil {
@@ -368,7 +368,7 @@ func ParseMaxInstances(value []byte) (int, error) {
 
 // Instance describes a running member for Serving.
 type Instance struct {
-	Node  GatewayID
+	Node  gateway.ID
 	At    time.Time // time of admission, to the millisecond
 	Limit int       // the setting max-instances, as known to the admitting gateway; 0: no limit
 }
@@ -377,13 +377,13 @@ type Instance struct {
 // order is within the current limit, or within the limit that applied when it was admitted. Lowering the limit therefore
 // stops no serving gateway. A limit of 0 means no limit. If both sides of a partition filled the last slot, the later
 // admission loses. The input may be in any order. If a member is listed twice, only its earliest admission is used.
-func Serving(members []Instance, limit int) []GatewayID {
+func Serving(members []Instance, limit int) []gateway.ID {
 	members = slices.Clone(members)
-	sorting.Sort(members, func(a, b Instance) int {
+	slices.SortFunc(members, func(a, b Instance) int {
 		return cmp.Or(a.At.Compare(b.At), bytes.Compare(a.Node[:], b.Node[:]), cmp.Compare(a.Limit, b.Limit))
 	})
-	seen := map[GatewayID]bool{}
-	var serving []GatewayID
+	seen := map[gateway.ID]bool{}
+	var serving []gateway.ID
 	for _, m := range members {
 		if seen[m.Node] {
 			continue

@@ -15,7 +15,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
 )
 
 // Settings of the audit log, and the default.
@@ -58,7 +58,7 @@ func actorOf(ctx context.Context) *Actor {
 // AuditRecord describes what one transaction changed in one entity. The records that a gateway writes in one run, from a start to
 // the next stop, form a hash chain. The first record of a chain links to the last record of the previous run.
 type AuditRecord struct {
-	Origin  GatewayID
+	Origin  gateway.ID
 	Run     uint64 // incarnation of the origin
 	Seq     uint64 // sequence number within the run, starting at 1
 	Time    time.Time
@@ -215,7 +215,7 @@ func (t *tx) audit(by Actor) error {
 	}
 	for _, r := range t.Changed() {
 		rec := auditRecordOf(r, t.Before(r), t.Shown(r))
-		if rec.Action == "" || level == AuditSecurity && rec.Level != AuditSecurity {
+		if rec.Action == "" || (level == AuditSecurity && rec.Level != AuditSecurity) {
 			continue
 		}
 		rec.Actor = by
@@ -297,7 +297,7 @@ func fieldChanges(r ref, was, is *entity) (all []FieldChange) {
 	slices.Sort(fields)
 	for _, f := range slices.Compact(fields) {
 		a, b := was.Get(f), is.Get(f)
-		if f == "" || hasFlag(r, f, unaudited) || a != nil && b != nil && string(a.Value) == string(b.Value) {
+		if f == "" || hasFlag(r, f, unaudited) || (a != nil && b != nil && string(a.Value) == string(b.Value)) {
 			continue
 		}
 		all = append(all, FieldChange{f, auditText(r, a), auditText(r, b)})
@@ -336,7 +336,7 @@ type AuditQuery struct {
 // that it does not return are neither decoded nor kept in memory.
 func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 	trim := func() {
-		sorting.Sort(found, compareAuditRecords)
+		slices.SortFunc(found, compareAuditRecords)
 		if q.Last > 0 && len(found) > q.Last {
 			found = slices.Delete(found, 0, len(found)-q.Last)
 			q.Since = found[0].Time
@@ -375,12 +375,12 @@ func compareAuditRecords(a, b AuditRecord) int {
 
 // appendIfWanted appends the record with the given ID and cell value to found if it matches q.
 func (q *AuditQuery) appendIfWanted(found []AuditRecord, id, value []byte) []AuditRecord {
-	outside := func(t time.Time) bool { return t.Before(q.Since) || !q.Until.IsZero() && t.After(q.Until) }
+	outside := func(t time.Time) bool { return t.Before(q.Since) || (!q.Until.IsZero() && t.After(q.Until)) }
 	if t, ok := peekAuditTime(value); ok && outside(t) {
 		return found
 	}
 	r, err := decodeAuditRecord(id, value)
-	if err != nil || outside(r.Time) || q.Security && r.Level != AuditSecurity {
+	if err != nil || outside(r.Time) || (q.Security && r.Level != AuditSecurity) {
 		return found
 	}
 	return append(found, r)

@@ -46,7 +46,7 @@ func TestSearchAudit(t *testing.T) {
 		if q.Last > 0 {
 			want = want[max(0, len(want)-q.Last):]
 		}
-		if got, err := a.SearchAudit(q); err != nil || len(got)+len(want) > 0 && !reflect.DeepEqual(got, want) {
+		if got, err := a.SearchAudit(q); err != nil || (len(got)+len(want) > 0 && !reflect.DeepEqual(got, want)) {
 			t.Fatalf("got %v, %v, want %v", got, err, want)
 		}
 	})

@@ -11,11 +11,12 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 // AuditFault names an audit record that is missing or was altered.
 type AuditFault struct {
-	Origin GatewayID
+	Origin gateway.ID
 	Run    uint64
 	Seq    uint64
 	Reason string // "is damaged", "is missing", …
@@ -78,7 +79,7 @@ func eachAuditRecord(txn snapshot, fn func(AuditRecord, error) error) error {
 
 // chain identifies the records that a gateway wrote in one run.
 type chain struct {
-	origin GatewayID
+	origin gateway.ID
 	run    uint64
 }
 
@@ -94,7 +95,7 @@ func (s *Store) VerifyAudit() (records int, faults []AuditFault, err error) {
 	if err != nil {
 		return 0, nil, err
 	}
-	v := verifier{cuts: cuts, hashes: map[[32]byte]GatewayID{}}
+	v := verifier{cuts: cuts, hashes: map[[32]byte]gateway.ID{}}
 	for c, cut := range cuts {
 		v.hashes[cut.hash] = c.origin
 	}
@@ -127,7 +128,7 @@ func chainOf(a crdt.ReplicaID) chain { return chain{a.Node(), a.Incarnation()} }
 // verifier checks records that come chain by chain, in order.
 type verifier struct {
 	cuts   map[chain]cutPoint
-	hashes map[[32]byte]GatewayID // hashes of the valid records and of each chain's last deleted record
+	hashes map[[32]byte]gateway.ID // hashes of the valid records and of each chain's last deleted record
 	faults []AuditFault
 	firsts []AuditRecord // records with seq 1
 

@@ -39,7 +39,7 @@ func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
 		if k, _, err = readAuthorityKey(t, &v); err != nil || k.Safe {
 			return err
 		}
-		if _, valid, err := v.memberAdmission(t, s.node); err != nil || !valid && len(v.evicted) > 0 {
+		if _, valid, err := v.memberAdmission(t, s.node); err != nil || (!valid && len(v.evicted) > 0) {
 			return cmp.Or(err, ErrNotMember)
 		}
 		if k, err = s.newKey(&v, &Keyring{}, authorityKey, true); err != nil {
@@ -97,7 +97,7 @@ func ParseAdminNames(s string) (names []string, err error) {
 	for _, f := range splitList(s) {
 		host, zone := strings.CutPrefix(f, "*.")
 		name, ok := CertificateName(host)
-		if !ok || zone && !(hostName.MatchString(name) && strings.Contains(name, ".")) {
+		if !ok || (zone && !(hostName.MatchString(name) && strings.Contains(name, "."))) {
 			return nil, fmt.Errorf("%q is neither an address nor a name such as vpn.example.com or *.vpn.example.com", f)
 		}
 		if zone {

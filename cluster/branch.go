@@ -15,8 +15,7 @@ import (
 	"sync/atomic"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/prefixmap"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/prefixmap"
 )
 
 // A branch is a device with networks behind it. Prefixes may nest, see Ranges. Duplicate prefixes are rejected on write, but a
@@ -173,7 +172,7 @@ type branchTable struct {
 
 // settleBranches decides which of the claimed networks are routed. It sorts the claims slice in place.
 func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
-	sorting.Sort(claims, func(a, b branchClaim) int { return cmp.Or(cmp.Compare(a.since, b.since), compareKeys(a.key, b.key)) })
+	slices.SortFunc(claims, func(a, b branchClaim) int { return cmp.Or(cmp.Compare(a.since, b.since), compareKeys(a.key, b.key)) })
 	t := &branchTable{byKey: make(map[Key]Branch, len(claims)), holders: prefixmap.New[Key]()}
 	holders := map[netip.Prefix]*branchClaim{}
 	for _, c := range claims {
@@ -195,7 +194,7 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 		t.all, t.prefixes, t.reserved = append(t.all, b), append(t.prefixes, b.Prefixes...), append(t.reserved, b.Reserved()...)
 	}
 	t.route(obstacles)
-	sorting.Sort(t.all, func(a, b Branch) int { return cmp.Or(strings.Compare(a.Name, b.Name), compareKeys(a.Key, b.Key)) })
+	slices.SortFunc(t.all, func(a, b Branch) int { return cmp.Or(strings.Compare(a.Name, b.Name), compareKeys(a.Key, b.Key)) })
 	return t
 }
 

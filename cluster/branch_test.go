@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"gatemesh/internal/gateway"
 )
 
 func setBehind(t *testing.T, s *Store, device int, networks string) error {
@@ -46,7 +48,7 @@ func TestBranchRefusals(t *testing.T) {
 	check(t, s.PutGateway(t.Context(), Gateway{
 		Node: testNode(0), Name: "gw", Public: "192.0.2.1:51820", Mesh: []netip.AddrPort{netip.MustParseAddrPort("[fd01::1]:7946")},
 	}))
-	servers := Network{Name: "servers", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []GatewayID{testNode(0)}}
+	servers := Network{Name: "servers", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []gateway.ID{testNode(0)}}
 	check(t, s.AddNetwork(t.Context(), servers))
 	for network, reason := range map[string]string{
 		"10.20.0.0/16":                `"br2" is also behind device "br1"`,
@@ -137,7 +139,7 @@ func TestBranchYieldsToCluster(t *testing.T) {
 	converge(t, a, b)
 	check(t, setBehind(t, a, 1, "10.20.0.0/24 10.21.0.0/24 10.22.0.0/24 10.23.0.0/24"))
 	check(t, setPool(t, b, "10.20.0.0/24"))
-	check(t, b.AddNetwork(t.Context(), Network{Name: "n", Prefixes: splitPrefixes([]byte("10.21.0.0/24")), Via: []GatewayID{testNode(1)}}))
+	check(t, b.AddNetwork(t.Context(), Network{Name: "n", Prefixes: splitPrefixes([]byte("10.21.0.0/24")), Via: []gateway.ID{testNode(1)}}))
 	check(t, b.PutGateway(t.Context(), Gateway{Node: testNode(1), Name: "gw", Public: "10.22.0.1:1"}))
 	converge(t, a, b)
 	wantBranches(t, "br1 10.23.0.0/24 !10.20.0.0/24 !10.21.0.0/24 !10.22.0.0/24", a, b)
@@ -197,7 +199,7 @@ func wantHolders(t *testing.T, s *Store, holders map[string]string) {
 
 func addNetwork(t *testing.T, s *Store, name, prefixes string) {
 	t.Helper()
-	check(t, s.AddNetwork(t.Context(), Network{Name: name, Prefixes: splitPrefixes([]byte(prefixes)), Via: []GatewayID{testNode(0)}}))
+	check(t, s.AddNetwork(t.Context(), Network{Name: name, Prefixes: splitPrefixes([]byte(prefixes)), Via: []gateway.ID{testNode(0)}}))
 }
 
 func TestLongestPrefixWins(t *testing.T) {

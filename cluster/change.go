@@ -12,7 +12,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
 )
 
 // Change is a set of writes that are accepted or refused together. They are made in the order of the fields.
@@ -266,7 +265,7 @@ func (o *idempotencyLog) load(txn snapshot) error {
 		}
 		o.note(string(it.Item().Key()), b)
 	}
-	sorting.Sort(o.order, func(a, b rememberedKey) int { return cmp.Compare(a.at, b.at) })
+	slices.SortFunc(o.order, func(a, b rememberedKey) int { return cmp.Compare(a.at, b.at) })
 	return nil
 }
 

@@ -92,7 +92,7 @@ func TestFutureIsNotShown(t *testing.T) {
 				lookThrough(t, s)
 			}
 			converge(t, fast, a, b)
-			if got, want := shownState(t, b, key), shownState(t, fast, key); got != want || got == before && name != "new" {
+			if got, want := shownState(t, b, key), shownState(t, fast, key); got != want || (got == before && name != "new") {
 				t.Errorf("then shows %q, want %q", got, want)
 			}
 			if list := sameConflicts(t, a, b); len(list) > 0 {

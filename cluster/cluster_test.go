@@ -21,6 +21,7 @@ import (
 	"go.uber.org/goleak"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 func TestMain(m *testing.M) {
@@ -40,8 +41,8 @@ func TestMain(m *testing.M) {
 var quiet = slog.New(slog.NewTextHandler(io.Discard, nil))
 
 // testNode returns the i-th node.
-func testNode(i int) GatewayID {
-	var n GatewayID
+func testNode(i int) gateway.ID {
+	var n gateway.ID
 	binary.BigEndian.PutUint64(n[:], uint64(i)+1)
 	return n
 }
@@ -402,7 +403,7 @@ func (s *Store) Network(name string) (Network, error) {
 }
 
 // Evict is EvictAndRotateKeys without new keys.
-func (s *Store) Evict(ctx context.Context, n GatewayID) error {
+func (s *Store) Evict(ctx context.Context, n gateway.ID) error {
 	return s.update(ctx, func(t *tx) error {
 		_, err := s.evict(t, n, time.Time{})
 		return err

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
 )
 
 var _ = declare(kind{name: crdt.KindConflict, flags: unreviewed, audit: func(rec *AuditRecord, _ []byte, _, _ *entity) {
@@ -48,11 +48,11 @@ type Conflict struct {
 
 // ConflictSide describes one of the two writes in a conflict. The zero value means that the write does not exist or is unknown.
 type ConflictSide struct {
-	Text    string    // the value
-	Secret  bool      // the value is a secret and left out
-	Omitted bool      // the value was too large to keep
-	Node    GatewayID // writer
-	At      time.Time // by the writer's clock
+	Text    string     // the value
+	Secret  bool       // the value is a secret and left out
+	Omitted bool       // the value was too large to keep
+	Node    gateway.ID // writer
+	At      time.Time  // by the writer's clock
 }
 
 // Conflicts returns all conflicts, the oldest first.
@@ -77,7 +77,7 @@ func (s *Store) sortedConflicts(prefix string) (all []Conflict, err error) {
 		all, err = readConflicts(txn, prefix)
 		return err
 	})
-	sorting.Sort(all, func(a, b Conflict) int { return cmp.Or(a.order.Compare(b.order), strings.Compare(a.ID, b.ID)) })
+	slices.SortFunc(all, func(a, b Conflict) int { return cmp.Or(a.order.Compare(b.order), strings.Compare(a.ID, b.ID)) })
 	return all, err
 }
 
@@ -188,7 +188,7 @@ func futureConflict(r ref, e, shown *entity) Conflict {
 	c := Conflict{ID: derivedID(Future, string(r)), Reason: Future, Ref: publicRef(r), Name: titleOf(r, shown)}
 	for i := range e.Cells {
 		o := &e.Cells[i]
-		if s := shown.Get(o.Field); s != nil && s.Compare(o) == 0 || o.Stamp.Compare(c.order) < 0 {
+		if s := shown.Get(o.Field); (s != nil && s.Compare(o) == 0) || o.Stamp.Compare(c.order) < 0 {
 			continue
 		}
 		c.order, c.Field, c.Other, c.Stands = o.Stamp, labelOf(r, o.Field), sideOf(r, o), ConflictSide{}

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 // conflictsOf returns the conflicts as text, without their IDs.

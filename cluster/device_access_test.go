@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 // soundTable compares the table of devices with the database.
@@ -87,7 +88,7 @@ func TestAccessFollowsChanges(t *testing.T) {
 	check(t, s.SaveContacts(ctx, map[Key]Contact{k: {Received: taiOf(6)}})) // from before the reset
 	soundTable(t, s)
 	check(t, s.SetDeviceFile(ctx, k, DeviceFile{Endpoint: "a:1", Backups: []BackupGateway{{testNode(1), "b:1"}}}))
-	if !slices.Equal(seen.Backups, []GatewayID{testNode(1)}) || !seen.Enabled {
+	if !slices.Equal(seen.Backups, []gateway.ID{testNode(1)}) || !seen.Enabled {
 		t.Errorf("with a new file: %+v", seen)
 	}
 	check(t, s.RemoveDevice(ctx, k))

@@ -117,7 +117,7 @@ func (w *DesiredDevice) differs(d *Device) bool {
 		}
 	}
 	return w.Key != d.Key || w.Name != d.Name || w.Enabled != d.Enabled ||
-		w.PresharedKey != nil && *w.PresharedKey != d.PresharedKey ||
+		(w.PresharedKey != nil && *w.PresharedKey != d.PresharedKey) ||
 		w.ChangesAddresses(d) || w.ChangesNetworks(d)
 }
 

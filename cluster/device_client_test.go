@@ -4,14 +4,16 @@ import (
 	"bytes"
 	"slices"
 	"testing"
+
+	"gatemesh/internal/gateway"
 )
 
 func TestClientReplacesTheBackupsOfItsFile(t *testing.T) {
 	ctx, s, k := t.Context(), withPool(t, openReplica(t, 0), "10.0.0.0/16"), testKey(0)
 	check(t, second(s.AddDeviceWithFile(ctx, "laptop", k, testFile, nil)))
-	has := func(client bool, backup GatewayID) {
+	has := func(client bool, backup gateway.ID) {
 		t.Helper()
-		if a, err := s.Access(k); err != nil || a.HasClient != client || !slices.Equal(a.Backups, []GatewayID{backup}) {
+		if a, err := s.Access(k); err != nil || a.HasClient != client || !slices.Equal(a.Backups, []gateway.ID{backup}) {
 			t.Errorf("%+v, %v; want client: %v, backup %v", a, err, client, backup)
 		}
 	}

@@ -10,6 +10,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"gatemesh/internal/gateway"
 )
 
 // Names of the details, in cells, the audit log and conflicts.
@@ -116,7 +118,7 @@ func (d Details) ownerText() string { return strings.TrimSpace(d.OwnerID + " " +
 
 func (d *Details) parseOwner(s string) error {
 	id, name, _ := strings.Cut(s, " ")
-	if _, err := ParseNode(id); err != nil || new(Details).parseNote(name) != nil {
+	if _, err := gateway.ParseID(id); err != nil || new(Details).parseNote(name) != nil {
 		return errors.New("want a person's ID of 32 hex digits, a space, and their name")
 	}
 	d.OwnerID, d.Owner = id, name

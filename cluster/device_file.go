@@ -9,6 +9,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"gatemesh/internal/gateway"
 )
 
 // fieldFile is a DeviceFile in CBOR. It is one cell, so that concurrent writes are not mixed.
@@ -22,7 +24,7 @@ const MaxBackups = 3
 type DeviceFile struct {
 	ClusterKey Key             `cbor:"1,keyasint"`           // public half of the cluster's WireGuard key
 	Endpoint   string          `cbor:"2,keyasint"`           // host:port of the cluster's peer; "": unknown, as after an import
-	Gateway    GatewayID       `cbor:"3,keyasint"`           // gateway at Endpoint; zero if none, as for a virtual address
+	Gateway    gateway.ID      `cbor:"3,keyasint"`           // gateway at Endpoint; zero if none, as for a virtual address
 	Backups    []BackupGateway `cbor:"4,keyasint,omitempty"` // at most MaxBackups
 
 	// Options chosen by the administrator.
@@ -58,12 +60,12 @@ type DeviceFile struct {
 
 // BackupGateway is a gateway that a configuration file lists as a backup peer.
 type BackupGateway struct {
-	Node     GatewayID `cbor:"1,keyasint"`
-	Endpoint string    `cbor:"2,keyasint"` // host:port
+	Node     gateway.ID `cbor:"1,keyasint"`
+	Endpoint string     `cbor:"2,keyasint"` // host:port
 }
 
 // Names reports whether a gateway is one of the file's backup gateways.
-func (f DeviceFile) Names(n GatewayID) bool {
+func (f DeviceFile) Names(n gateway.ID) bool {
 	return slices.ContainsFunc(f.Backups, func(b BackupGateway) bool { return b.Node == n })
 }
 
@@ -239,7 +241,7 @@ func ParseBalancers(s string) (all Balancers, err error) {
 	for _, entry := range entries {
 		tag, endpoint, _ := strings.Cut(entry, "=")
 		_, notIP := netip.ParseAddrPort(endpoint)
-		if new(Details).parseEndpoint(endpoint) != nil || strings.Contains(endpoint, "%") || endpoint[0] == '[' && notIP != nil {
+		if new(Details).parseEndpoint(endpoint) != nil || strings.Contains(endpoint, "%") || (endpoint[0] == '[' && notIP != nil) {
 			return nil, fmt.Errorf("%.80q is not TAG=HOST:PORT", entry)
 		}
 		if err := CheckTag(tag); err != nil {

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 // maxSharedFiles bounds deviceTable.files.
@@ -250,7 +251,7 @@ func (x *deviceTable) takeChanged() (fresh []*DeviceRecord, changed map[Key]bool
 type Access struct {
 	PresharedKey Key            // zero: none
 	Addresses    []netip.Prefix // Device.Addresses, each as a prefix of full length
-	Backups      []GatewayID    // backup gateways of the device's client or, without one, of its last configuration file
+	Backups      []gateway.ID   // backup gateways of the device's client or, without one, of its last configuration file
 	Endpoint     netip.Addr     // endpoint in the last configuration file; invalid if that is a host name or unknown
 	Received     Received       // see SaveContacts; Timestamp is zero if none was received since the last clock reset
 	Expires      time.Time      // zero: never

@@ -80,7 +80,7 @@ func TestNames(t *testing.T) {
 		strings.Repeat("x", 64): false,
 	} {
 		var bad *NameError
-		if err := checkName(name); (err == nil) != ok || err != nil && !errors.As(err, &bad) {
+		if err := checkName(name); (err == nil) != ok || (err != nil && !errors.As(err, &bad)) {
 			t.Errorf("%q: %v", name, err)
 		}
 	}

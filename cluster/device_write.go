@@ -18,7 +18,7 @@ import (
 // with a letter or digit.
 func checkName(name string) error {
 	alphanumeric := func(c byte) bool {
-		return '0' <= c && c <= '9' || 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z'
+		return ('0' <= c && c <= '9') || ('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z')
 	}
 	ok := name != "" && len(name) <= MaxName && alphanumeric(name[0]) && alphanumeric(name[len(name)-1])
 	for i := 0; ok && i < len(name); i++ {

@@ -12,7 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 // TestAcknowledgedWriteIsOnDisk checks that a write is in Badger's write-ahead log when the call returns, and that the
@@ -31,7 +31,7 @@ func TestAcknowledgedWriteIsOnDisk(t *testing.T) {
 				if (ext == ".mem" || ext == ".vlog") && dirty > 0 {
 					t.Errorf("write %d is acknowledged while %d KiB of %s are not on the disk", i, dirty, filepath.Base(path))
 				}
-				logged = logged || ext == ".mem" && bytes.Contains(startOfFile(t, path), value)
+				logged = logged || (ext == ".mem" && bytes.Contains(startOfFile(t, path), value))
 			}
 			if !logged {
 				t.Errorf("write %d is acknowledged, but is in no memory-mapped write-ahead log", i)

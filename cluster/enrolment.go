@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
 )
 
 // An enrol key is a grant that lets devices add themselves at any gateway. Its uses are tracked in a grow-only counter. Each
@@ -192,7 +191,7 @@ func (s *Store) RefundIfReplaced(ctx context.Context, id GrantID, device Key) (r
 func nameOfHost(host string) string {
 	label, _, _ := strings.Cut(strings.ToLower(host), ".")
 	name := strings.Map(func(r rune) rune {
-		if 'a' <= r && r <= 'z' || '0' <= r && r <= '9' {
+		if ('a' <= r && r <= 'z') || ('0' <= r && r <= '9') {
 			return r
 		}
 		return '-'
@@ -265,7 +264,7 @@ func nameLosers(r reader, name string) (losers []Key, err error) {
 		}
 	}
 	if len(enrolled) == len(keys) {
-		sorting.Stable(enrolled, func(a, b Device) int { return a.Created.Compare(b.Created) })
+		slices.SortStableFunc(enrolled, func(a, b Device) int { return a.Created.Compare(b.Created) })
 		enrolled = enrolled[1:]
 	}
 	for _, d := range enrolled {

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
 )
 
 // An eviction is a field of an admission, named after the evicting gateway. Its value records the time of the eviction and the
@@ -27,16 +27,16 @@ import (
 
 // Eviction permanently ends a gateway's membership.
 type Eviction struct {
-	Node GatewayID
+	Node gateway.ID
 	Name string // at the time of its admission
-	By   GatewayID
+	By   gateway.ID
 	At   time.Time // to the millisecond
 	// Since is the earliest time of compromise, as given by the administrator; zero if not given.
 	Since       time.Time
 	at          crdt.Stamp
 	knownWrites crdt.Vector
-	trusted     map[GatewayID]bool // see wireEviction.Trusted; nil: unknown
-	hash        uint64             // of the cell that holds the eviction
+	trusted     map[gateway.ID]bool // see wireEviction.Trusted; nil: unknown
+	hash        uint64              // of the cell that holds the eviction
 }
 
 // wireEviction is the value of an eviction in CBOR.
@@ -53,7 +53,7 @@ type wireEviction struct {
 
 // decodeEviction decodes the eviction of gateway n from cell c; ok is false if c is not an eviction. An eviction with a malformed
 // value still evicts n. Its knownWrites is then empty, so every write of n is treated as made after the eviction.
-func decodeEviction(n GatewayID, c *cell) (v Eviction, ok bool) {
+func decodeEviction(n gateway.ID, c *cell) (v Eviction, ok bool) {
 	by, isEviction := strings.CutPrefix(c.Field, fieldEvicted)
 	v = Eviction{Node: n, By: c.Stamp.Replica.Node(), At: c.Stamp.WallTime(), at: c.Stamp, hash: c.Hash(admissionRef(n))}
 	if !isEviction || by != v.By.String() || v.By == n {
@@ -71,11 +71,11 @@ func decodeEviction(n GatewayID, c *cell) (v Eviction, ok bool) {
 		v.knownWrites = known
 	}
 	if w.Trusted != nil {
-		v.trusted = map[GatewayID]bool{}
+		v.trusted = map[gateway.ID]bool{}
 	}
 	for _, b := range w.Trusted {
-		if len(b) == len(GatewayID{}) {
-			v.trusted[GatewayID(b)] = true
+		if len(b) == len(gateway.ID{}) {
+			v.trusted[gateway.ID(b)] = true
 		}
 	}
 	return v, true
@@ -95,7 +95,7 @@ func (v *Eviction) unseenAtEviction(c *cell) bool { return c.Seq > v.knownWrites
 // the others joined, so it suspends them all.
 //
 // The secrets of invalid keys are overwritten afterwards, since they may be too many for one transaction.
-func (s *Store) EvictAndRotateKeys(ctx context.Context, n GatewayID, since time.Time) error {
+func (s *Store) EvictAndRotateKeys(ctx context.Context, n gateway.ID, since time.Time) error {
 	var ended []SharedKey
 	err := s.update(ctx, func(t *tx) error {
 		done, err := s.evict(t, n, since)
@@ -122,7 +122,7 @@ func (s *Store) EvictAndRotateKeys(ctx context.Context, n GatewayID, since time.
 }
 
 // evict writes the eviction of n. It returns false if n is already evicted.
-func (s *Store) evict(t *tx, n GatewayID, since time.Time) (done bool, err error) {
+func (s *Store) evict(t *tx, n gateway.ID, since time.Time) (done bool, err error) {
 	v, err := readEvictionEffects(t)
 	if err != nil {
 		return false, err
@@ -162,7 +162,7 @@ func (s *Store) evict(t *tx, n GatewayID, since time.Time) (done bool, err error
 
 // trustedGateways returns wireEviction.Trusted for the eviction of n. It includes gateways that have left, so that what they
 // wrote stays valid.
-func (t *tx) trustedGateways(v *evictionEffects, n GatewayID, since time.Time) ([][]byte, error) {
+func (t *tx) trustedGateways(v *evictionEffects, n gateway.ID, since time.Time) ([][]byte, error) {
 	all := [][]byte{}
 	for _, other := range admissionNodes(t) {
 		a, valid, err1 := v.admissionOf(t, other)
@@ -179,7 +179,7 @@ func (t *tx) trustedGateways(v *evictionEffects, n GatewayID, since time.Time) (
 }
 
 // Evicted returns the eviction of a gateway, and whether there is one.
-func (s *Store) Evicted(n GatewayID) (v Eviction, ok bool, err error) {
+func (s *Store) Evicted(n gateway.ID) (v Eviction, ok bool, err error) {
 	err = s.viewMembership(func(_ snapshot, all *evictionEffects) error {
 		v, ok = all.evicted[n]
 		return nil
@@ -191,7 +191,7 @@ func (s *Store) Evicted(n GatewayID) (v Eviction, ok bool, err error) {
 func (s *Store) Evictions() ([]Eviction, error) {
 	var all []Eviction
 	err := s.viewMembership(func(_ snapshot, v *evictionEffects) error {
-		all = sorting.Sorted(maps.Values(v.evicted), func(a, b Eviction) int {
+		all = slices.SortedFunc(maps.Values(v.evicted), func(a, b Eviction) int {
 			return cmp.Or(b.At.Compare(a.At), bytes.Compare(a.Node[:], b.Node[:]))
 		})
 		return nil
@@ -216,7 +216,7 @@ func (s *Store) Suspended() (all []Admission, err error) {
 // ExclusionCause identifies the eviction or removal that excludes gateway n from the cluster. The result "subject" is the gateway
 // that was evicted or removed: either n itself, or the gateway whose eviction suspended n. The result "by" is the gateway that
 // issued the eviction or removal. The result "ok" is false if n is a member, or if no single eviction or removal is the cause.
-func (s *Store) ExclusionCause(n GatewayID) (subject, by GatewayID, ok bool, err error) {
+func (s *Store) ExclusionCause(n gateway.ID) (subject, by gateway.ID, ok bool, err error) {
 	err = s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		if x, evicted := v.evicted[n]; evicted {
 			subject, by, ok = n, x.By, true
@@ -257,13 +257,13 @@ const maxWrittenEntities = 1000
 // WritesBy lists the entities with current cells that gateway n wrote at or after the given time. Suspect cells are included
 // regardless of their time. The result is sorted newest first, and has at most 1000 entities. It omits the audit log and what
 // the gateway wrote about itself.
-func (s *Store) WritesBy(n GatewayID, since time.Time) ([]WrittenEntity, error) {
+func (s *Store) WritesBy(n gateway.ID, since time.Time) ([]WrittenEntity, error) {
 	found := map[ref]*WrittenEntity{}
 	err := s.viewMembership(func(txn snapshot, v *evictionEffects) (err error) {
 		var last ref
 		var e *entity // the entity that was read last; a transaction's cells of one entity are adjacent
 		crdt.EachDot(txn, n[:], nil, func(r ref, field string) bool {
-			if string(r.ID()) == string(n[:]) && kindOf(r).automatic || hasFlag(r, field, unreviewed) {
+			if (string(r.ID()) == string(n[:]) && kindOf(r).automatic) || hasFlag(r, field, unreviewed) {
 				return true
 			}
 			if r != last {
@@ -274,7 +274,7 @@ func (s *Store) WritesBy(n GatewayID, since time.Time) ([]WrittenEntity, error) 
 			}
 			c := e.Get(field)
 			var beyond bool
-			if beyond, err = v.ignored(txn, c); err != nil || c == nil || !beyond && c.Stamp.WallTime().Before(since) {
+			if beyond, err = v.ignored(txn, c); err != nil || c == nil || (!beyond && c.Stamp.WallTime().Before(since)) {
 				return err == nil
 			}
 			w := found[r]
@@ -295,7 +295,7 @@ func (s *Store) WritesBy(n GatewayID, since time.Time) ([]WrittenEntity, error) 
 		slices.Sort(w.Fields)
 		all = append(all, *w)
 	}
-	sorting.Sort(all, func(a, b WrittenEntity) int {
+	slices.SortFunc(all, func(a, b WrittenEntity) int {
 		return cmp.Or(b.At.Compare(a.At), strings.Compare(a.Ref.Kind, b.Ref.Kind), strings.Compare(a.Ref.ID, b.Ref.ID))
 	})
 	return all[:min(len(all), maxWrittenEntities)], err
@@ -305,13 +305,13 @@ func (s *Store) WritesBy(n GatewayID, since time.Time) ([]WrittenEntity, error) 
 type evictionEffects struct {
 	// Evictions, keyed by the evicted gateway. If a gateway was evicted several times, its entry has the union of the known
 	// writes.
-	evicted map[GatewayID]Eviction
+	evicted map[gateway.ID]Eviction
 	// All effective evictions, including repeated evictions of one gateway.
 	counted []Eviction
 	// Hashes of all evictions, even ignored ones, sorted. Only a gateway that received an eviction can know its hash.
 	hashes []uint64
 	// The stamps of the removals of gateways that were not evicted.
-	removed map[GatewayID]crdt.Stamp
+	removed map[gateway.ID]crdt.Stamp
 }
 
 // cachedEffects caches the effects for one version of the admissions.
@@ -352,23 +352,23 @@ func (t *tx) raiseAdmissionsVersion() error {
 // earlier eviction invalidates. So neither an evicted gateway nor the gateways that it admitted can retaliate with an eviction
 // of their own.
 func readEvictionEffects(s source) (evictionEffects, error) {
-	v := evictionEffects{evicted: map[GatewayID]Eviction{}}
+	v := evictionEffects{evicted: map[gateway.ID]Eviction{}}
 	type written struct {
 		Eviction
 		c *cell
 	}
 	var all []written
 	var hashes []uint64
-	removals := map[GatewayID][]cell{}
+	removals := map[gateway.ID][]cell{}
 	err := crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) error {
-		if len(id) != len(GatewayID{}) || !hasEviction(e) && !hasRemoval(e) {
+		if len(id) != len(gateway.ID{}) || (!hasEviction(e) && !hasRemoval(e)) {
 			return nil
 		}
 		for i := range e.Cells {
 			if isRemoval(&e.Cells[i]) {
-				removals[GatewayID(id)] = append(removals[GatewayID(id)], e.Cells[i])
+				removals[gateway.ID(id)] = append(removals[gateway.ID(id)], e.Cells[i])
 			}
-			x, ok := decodeEviction(GatewayID(id), &e.Cells[i])
+			x, ok := decodeEviction(gateway.ID(id), &e.Cells[i])
 			if !ok {
 				continue
 			}
@@ -383,7 +383,7 @@ func readEvictionEffects(s source) (evictionEffects, error) {
 	if err != nil {
 		return v, err
 	}
-	sorting.Sort(all, func(a, b written) int { return a.at.Compare(b.at) })
+	slices.SortFunc(all, func(a, b written) int { return a.at.Compare(b.at) })
 	for _, x := range all {
 		ignored, err := v.ignored(s, x.c)
 		if err != nil {
@@ -462,7 +462,7 @@ func (v *evictionEffects) ignored(s source, c *cell) (bool, error) {
 }
 
 // departed reports whether a gateway was a member and has left, or was removed or evicted.
-func (v *evictionEffects) departed(s source, n GatewayID) (bool, error) {
+func (v *evictionEffects) departed(s source, n gateway.ID) (bool, error) {
 	_, removed := v.removed[n]
 	if _, evicted := v.evicted[n]; evicted || removed {
 		return true, nil
@@ -473,7 +473,7 @@ func (v *evictionEffects) departed(s source, n GatewayID) (bool, error) {
 
 // memberAdmission returns the admission of a gateway and whether it is valid. It returns the zero Admission if the
 // gateway has departed, or was never admitted.
-func (v *evictionEffects) memberAdmission(s source, n GatewayID) (Admission, bool, error) {
+func (v *evictionEffects) memberAdmission(s source, n gateway.ID) (Admission, bool, error) {
 	if gone, err := v.departed(s, n); err != nil || gone {
 		return Admission{}, false, err
 	}
@@ -488,9 +488,9 @@ func (v *evictionEffects) memberAdmission(s source, n GatewayID) (Admission, boo
 // If no eviction suspends A, the first case that applies decides. If an eviction lists A as trusted, or if A admitted itself, the
 // admission is valid. If B was evicted, the admission is valid only if it is among the known writes of B's eviction. Otherwise the
 // admission is valid only if B's own admission is valid. So gateways that only admitted each other are not members.
-func (v *evictionEffects) admissionOf(s source, n GatewayID) (Admission, bool, error) {
+func (v *evictionEffects) admissionOf(s source, n gateway.ID) (Admission, bool, error) {
 	var first Admission
-	for seen := map[GatewayID]bool{}; !seen[n]; {
+	for seen := map[gateway.ID]bool{}; !seen[n]; {
 		seen[n] = true
 		e, err := s.Entity(admissionRef(n))
 		if err != nil {
@@ -524,7 +524,7 @@ func (v *evictionEffects) admissionOf(s source, n GatewayID) (Admission, bool, e
 // screen checks gateway n against the evictions. The parameter "known" holds the hashes of the evictions recorded in n's admission.
 // The result "passes" is true if no eviction suspends n. The result "listed" is true if, in addition, at least one eviction lists n as
 // trusted.
-func (v *evictionEffects) screen(n GatewayID, known []uint64) (listed, passes bool) {
+func (v *evictionEffects) screen(n gateway.ID, known []uint64) (listed, passes bool) {
 	for _, x := range v.counted {
 		if x.suspends(n, known) {
 			return false, false
@@ -536,7 +536,7 @@ func (v *evictionEffects) screen(n GatewayID, known []uint64) (listed, passes bo
 
 // suspends reports whether the eviction suspends gateway n. The parameter known holds the hashes of the evictions recorded in
 // n's admission. An eviction that cannot be decoded suspends nobody.
-func (v *Eviction) suspends(n GatewayID, known []uint64) bool {
+func (v *Eviction) suspends(n gateway.ID, known []uint64) bool {
 	return v.trusted != nil && !v.trusted[n] && !slices.Contains(known, v.hash)
 }
 
@@ -547,7 +547,7 @@ func (v *Eviction) suspends(n GatewayID, known []uint64) bool {
 func (v *evictionEffects) inCompromisedPeriod(c *cell, known []uint64) bool {
 	return slices.ContainsFunc(v.counted, func(x Eviction) bool {
 		late := !c.Stamp.WallTime().Before(cmp.Or(x.Since, x.At))
-		return !slices.Contains(known, x.hash) && (late || !x.Since.IsZero() && c.Stamp.Replica.Node() == x.Node)
+		return !slices.Contains(known, x.hash) && (late || (!x.Since.IsZero() && c.Stamp.Replica.Node() == x.Node))
 	})
 }
 
@@ -566,27 +566,27 @@ func (v *evictionEffects) each(s source, fn func(a Admission, valid bool)) error
 }
 
 // admissionNodes returns the sorted IDs of all gateways that have an admission, valid or not.
-func admissionNodes(s source) (all []GatewayID) {
+func admissionNodes(s source) (all []gateway.ID) {
 	found := map[ref]struct{}{}
 	s.ListRefs(kindAdmission, found)
 	for _, r := range slices.Sorted(maps.Keys(found)) {
-		if len(r.ID()) == len(GatewayID{}) {
-			all = append(all, GatewayID(r.ID()))
+		if len(r.ID()) == len(gateway.ID{}) {
+			all = append(all, gateway.ID(r.ID()))
 		}
 	}
 	return all
 }
 
 // admittedNodes implements [crdt.Schema.Members].
-func admittedNodes(s source) (departed map[GatewayID]bool, err error) {
+func admittedNodes(s source) (departed map[gateway.ID]bool, err error) {
 	v, err := readEvictionEffects(s)
 	if err != nil {
 		return nil, err
 	}
-	departed = map[GatewayID]bool{}
+	departed = map[gateway.ID]bool{}
 	return departed, crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) (err error) {
 		if _, ok := decodeAdmission(id, e); ok {
-			departed[GatewayID(id)], err = v.departed(s, GatewayID(id))
+			departed[gateway.ID(id)], err = v.departed(s, gateway.ID(id))
 		}
 		return err
 	})

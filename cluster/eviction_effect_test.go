@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 // admittedAt checks who is a member according to some replicas.
@@ -84,8 +85,8 @@ func TestKeysOfTheEvicted(t *testing.T) {
 	if made, err := a.ReplaceUnsafeKeys(ctx); err != nil || len(made) != 0 {
 		t.Errorf("made %v, %v", made, err)
 	}
-	members := []GatewayID{memberNode(0), memberNode(3)}
-	next := NextRotationStep(ring(t, a), GossipKey, memberNode(0), members, func(GatewayID) bool { return false })
+	members := []gateway.ID{memberNode(0), memberNode(3)}
+	next := NextRotationStep(ring(t, a), GossipKey, memberNode(0), members, func(gateway.ID) bool { return false })
 	if next.Use != gossip[0].ID {
 		t.Errorf("uses %v", next.Use)
 	}
@@ -193,7 +194,7 @@ func TestRevenge(t *testing.T) {
 		check(t, e.Evict(ctx, memberNode(n)))
 	}
 	// A field that belongs to one gateway is accepted only from that one.
-	for _, by := range []GatewayID{memberNode(0), memberNode(1)} {
+	for _, by := range []gateway.ID{memberNode(0), memberNode(1)} {
 		check(t, e.update(ctx, func(t *tx) error {
 			return t.Put(admissionRef(memberNode(2)), fieldEvicted+by.String(), nil)
 		}))

@@ -12,6 +12,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 // keyed creates the first keys of a crew.
@@ -53,7 +54,7 @@ func TestRotateKeys(t *testing.T) {
 		if len(keys) != 3 || keys[2].Generation != 0 || !keys[0].newer(&keys[1]) || keys[0].Generation != keys[1].Generation {
 			t.Fatalf("keys after two rotations at once: %v", keys)
 		}
-		if got := keys[slices.IndexFunc(keys, func(k SharedKey) bool { return k.ID == b.ID })]; !slices.Equal(got.Skipped, []GatewayID{memberNode(2)}) {
+		if got := keys[slices.IndexFunc(keys, func(k SharedKey) bool { return k.ID == b.ID })]; !slices.Equal(got.Skipped, []gateway.ID{memberNode(2)}) {
 			t.Errorf("left behind: %v", got.Skipped)
 		}
 		if h := r.Status[memberNode(0)][GossipKey]; h.Uses != a.ID || len(h.Accepts) != 2 || !r.Rotated() {
@@ -114,7 +115,7 @@ func TestEvictAndRotateKeys(t *testing.T) {
 		if as, err := s.Admissions(); err != nil || len(as) != 4 {
 			t.Errorf("at %d: %d admissions, %v", i, len(as), err)
 		}
-		if list, err := s.Suspended(); err != nil || len(list) != 1 || NodeOf(list[0].Key) != memberNode(9) {
+		if list, err := s.Suspended(); err != nil || len(list) != 1 || gateway.IDOf(list[0].Key) != memberNode(9) {
 			t.Errorf("at %d: suspended %v, %v", i, list, err)
 		}
 		v, err := s.Evictions()
@@ -176,7 +177,7 @@ func FuzzKeyring(f *testing.F) {
 			t.Errorf("read %v", k)
 		}
 		decodeKeyStatus(e)
-		if _, ok := decodeEviction(GatewayID{}, &c); !ok {
+		if _, ok := decodeEviction(gateway.ID{}, &c); !ok {
 			t.Error("an eviction that cannot be read is none")
 		}
 	})

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 // A kind of a later format is not written before all admitted gateways understand it.
@@ -18,11 +19,11 @@ func TestFormatGate(t *testing.T) {
 	put := func() error {
 		return s.update(ctx, func(t *tx) error { return t.Put(crdt.RefOf(kind, []byte{1}), fieldValue, []byte("blue")) })
 	}
-	admit := func(i int, name string) GatewayID {
+	admit := func(i int, name string) gateway.ID {
 		a := memberAdmission(i)
 		a.Name = name
 		check(t, s.Admit(ctx, a))
-		return NodeOf(a.Key)
+		return gateway.IDOf(a.Key)
 	}
 	old, young := admit(1, "old"), admit(2, "young")
 	check(t, s.PutGateway(ctx, Gateway{Node: young, Name: "young", Format: 3}))

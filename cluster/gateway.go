@@ -13,13 +13,13 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
 )
 
 // Gateway is a gateway's record: what it reports about itself, and what an administrator may change from any gateway. Each field
 // is replicated separately.
 type Gateway struct {
-	Node     GatewayID
+	Node     gateway.ID
 	Name     string
 	Public   string           // host:port that devices connect to; "" if unknown
 	Mesh     []netip.AddrPort // addresses at which other gateways may reach it
@@ -83,7 +83,7 @@ const kindGateway = "gateway" // the ID is the gateway's
 
 var gatewayTable = declareTable(
 	kind{
-		name: kindGateway, Kind: crdt.Kind{IDSize: len(GatewayID{})}, automatic: true, fields: []field{{name: fieldReserved, flags: public}},
+		name: kindGateway, Kind: crdt.Kind{IDSize: len(gateway.ID{})}, automatic: true, fields: []field{{name: fieldReserved, flags: public}},
 		audit: func(rec *AuditRecord, _ []byte, _, _ *entity) { rec.Level = AuditAll },
 	},
 	columnOf(fieldName, public|conflicts, asText, func(g *Gateway) *string { return &g.Name }),
@@ -217,18 +217,18 @@ func parseTime(s string) time.Time {
 	return time.UnixMilli(ms).UTC()
 }
 
-func gatewayRef(n GatewayID) ref { return crdt.RefOf(kindGateway, n[:]) }
+func gatewayRef(n gateway.ID) ref { return crdt.RefOf(kindGateway, n[:]) }
 
 // EditGateway applies edit to a gateway's record in one transaction. edit may be called several times, and must have no side
 // effects.
-func (s *Store) EditGateway(ctx context.Context, n GatewayID, edit func(*Gateway)) error {
+func (s *Store) EditGateway(ctx context.Context, n gateway.ID, edit func(*Gateway)) error {
 	if n.IsZero() {
 		return fmt.Errorf("gateway without a node: %w", ErrNotFound)
 	}
 	return s.update(ctx, func(t *tx) error { return t.editGateway(n, edit) })
 }
 
-func (t *tx) editGateway(n GatewayID, edit func(*Gateway)) error {
+func (t *tx) editGateway(n gateway.ID, edit func(*Gateway)) error {
 	e, err := t.Entity(gatewayRef(n))
 	if err != nil {
 		return err
@@ -244,7 +244,7 @@ func (t *tx) editGateway(n GatewayID, edit func(*Gateway)) error {
 }
 
 // Gateway returns a gateway, or an error that wraps ErrNotFound.
-func (s *Store) Gateway(n GatewayID) (g Gateway, err error) {
+func (s *Store) Gateway(n gateway.ID) (g Gateway, err error) {
 	err = s.View(func(txn snapshot) error {
 		e, err := crdt.ReadEntity(txn, gatewayRef(n))
 		if err != nil {
@@ -264,17 +264,17 @@ func (s *Store) Gateways() ([]Gateway, error) {
 	var gs []Gateway
 	err := s.viewMembership(func(txn snapshot, v *evictionEffects) error {
 		return crdt.EachOf(txn, kindGateway, func(id []byte, e *entity) error {
-			if len(id) != len(GatewayID{}) {
+			if len(id) != len(gateway.ID{}) {
 				return nil
 			}
-			_, removed := v.removed[GatewayID(id)]
-			if _, evicted := v.evicted[GatewayID(id)]; !evicted && !removed {
-				gs = append(gs, gatewayOf(GatewayID(id), e))
+			_, removed := v.removed[gateway.ID(id)]
+			if _, evicted := v.evicted[gateway.ID(id)]; !evicted && !removed {
+				gs = append(gs, gatewayOf(gateway.ID(id), e))
 			}
 			return nil
 		})
 	})
-	sorting.Sort(gs, func(a, b Gateway) int {
+	slices.SortFunc(gs, func(a, b Gateway) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Node.String(), b.Node.String()))
 	})
 	return gs, err
@@ -289,9 +289,9 @@ func (s *Store) AdmittedGateways() (all []Gateway, err error) {
 			if !ok {
 				return nil
 			}
-			entry, err := crdt.ReadEntity(txn, gatewayRef(GatewayID(id)))
-			if _, evicted := v.evicted[GatewayID(id)]; err == nil && !evicted {
-				g := gatewayOf(GatewayID(id), entry)
+			entry, err := crdt.ReadEntity(txn, gatewayRef(gateway.ID(id)))
+			if _, evicted := v.evicted[gateway.ID(id)]; err == nil && !evicted {
+				g := gatewayOf(gateway.ID(id), entry)
 				g.Name = cmp.Or(g.Name, a.Name)
 				all = append(all, g)
 			}
@@ -302,7 +302,7 @@ func (s *Store) AdmittedGateways() (all []Gateway, err error) {
 }
 
 // GatewayNames returns the names of all gateways, including removed and evicted ones.
-func (s *Store) GatewayNames() (map[GatewayID]string, error) {
+func (s *Store) GatewayNames() (map[gateway.ID]string, error) {
 	gateways, err := s.AdmittedGateways()
 	if err != nil {
 		return nil, err
@@ -311,7 +311,7 @@ func (s *Store) GatewayNames() (map[GatewayID]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	names := make(map[GatewayID]string, len(gateways))
+	names := make(map[gateway.ID]string, len(gateways))
 	for _, v := range gone {
 		names[v.Node] = v.Name
 	}
@@ -321,7 +321,7 @@ func (s *Store) GatewayNames() (map[GatewayID]string, error) {
 	return names, nil
 }
 
-func gatewayOf(n GatewayID, e *entity) Gateway {
+func gatewayOf(n gateway.ID, e *entity) Gateway {
 	g := gatewayTable.decode(e)
 	g.Node = n
 	return g

@@ -15,7 +15,8 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 )
 
 // crew is the members of one cluster with one fake wall clock.
@@ -39,7 +40,7 @@ func newCrew(t *testing.T, n int) *crew {
 	return c
 }
 
-func memberNode(i int) GatewayID { return NodeOf(memberAdmission(i).Key) }
+func memberNode(i int) gateway.ID { return gateway.IDOf(memberAdmission(i).Key) }
 
 func memberAdmission(i int) Admission {
 	return Admission{Key: testSigner(i).Public().(ed25519.PublicKey), At: wallStart}

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 // Golden data: the parts of a delta in format 1, one per line in hex, and the resulting store as text. Later versions
@@ -132,7 +133,7 @@ func goldenText(t *testing.T, s *Store) string {
 	}
 	for _, a := range as {
 		_, _, _, err := VerifyAdmission(a.Statement, [16]byte{1})
-		fmt.Fprintf(&b, "admission %s %s by %s at %s, statement %v\n", NodeOf(a.Key), a.Name, a.Sponsor, a.At.Format(time.RFC3339), err)
+		fmt.Fprintf(&b, "admission %s %s by %s at %s, statement %v\n", gateway.IDOf(a.Key), a.Name, a.Sponsor, a.At.Format(time.RFC3339), err)
 	}
 	for _, k := range ts {
 		fmt.Fprintf(&b, "token %s of %s for %s, %q, %d of %d spent by %v, expires %s, revoked %v\n",

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
 )
 
 // A grant gives access to the holder of a secret. It is stored under the hash of the secret, and revoked by deleting it.
@@ -75,7 +75,7 @@ func GrantIDOf(secret string) GrantID {
 
 // ParseGrantID reads what String wrote. ok is false for any other text.
 func ParseGrantID(s string) (id GrantID, ok bool) {
-	n, err := ParseNode(s)
+	n, err := gateway.ParseID(s)
 	return GrantID(n), err == nil
 }
 
@@ -244,7 +244,7 @@ func (s *Store) Grants(kind GrantKind) (all []Grant, err error) {
 			return err
 		})
 	})
-	sorting.Sort(all, func(a, b Grant) int { return cmp.Or(a.Created.Compare(b.Created), bytes.Compare(a.ID[:], b.ID[:])) })
+	slices.SortFunc(all, func(a, b Grant) int { return cmp.Or(a.Created.Compare(b.Created), bytes.Compare(a.ID[:], b.ID[:])) })
 	return all, err
 }
 

@@ -12,19 +12,21 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"gatemesh/internal/gateway"
 )
 
 func TestNode(t *testing.T) {
-	n := NodeOf(testSigner(0).Public().(ed25519.PublicKey))
-	text, err := json.Marshal(map[string]GatewayID{"n": n})
+	n := gateway.IDOf(testSigner(0).Public().(ed25519.PublicKey))
+	text, err := json.Marshal(map[string]gateway.ID{"n": n})
 	check(t, err)
-	var back map[string]GatewayID
+	var back map[string]gateway.ID
 	check(t, json.Unmarshal(text, &back))
-	if back["n"] != n || len(n.String()) != 32 || n.IsZero() || !(GatewayID{}).IsZero() {
+	if back["n"] != n || len(n.String()) != 32 || n.IsZero() || !(gateway.ID{}).IsZero() {
 		t.Errorf("%s", text)
 	}
 	for _, bad := range []string{"", n.String()[1:], n.String() + "0", "X" + n.String()[1:], "ABCDEF" + n.String()[6:]} {
-		if _, err := ParseNode(bad); err == nil {
+		if _, err := gateway.ParseID(bad); err == nil {
 			t.Errorf("%q was read", bad)
 		}
 	}
@@ -164,7 +166,7 @@ func TestAdmissions(t *testing.T) {
 		t.Error(err)
 	}
 	pull(t, storeState{b}, storeState{a})
-	got, ok, err := b.Admitted(NodeOf(key))
+	got, ok, err := b.Admitted(gateway.IDOf(key))
 	if err != nil || !ok || fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("got %v, %v, %v", got, ok, err)
 	}
@@ -177,7 +179,7 @@ func TestAdmissions(t *testing.T) {
 	}
 	// An admission under another node's ID is ignored.
 	check(t, a.update(ctx, func(tx *tx) error {
-		e, err := tx.Entity(admissionRef(NodeOf(key)))
+		e, err := tx.Entity(admissionRef(gateway.IDOf(key)))
 		if err != nil {
 			return err
 		}
@@ -266,7 +268,7 @@ func TestAddresses(t *testing.T) {
 		"224.0.0.0/8": false, "127.0.0.0/8": false, "169.254.0.0/16": false, "0.0.0.0/8": false, "240.0.0.0/8": false,
 	} {
 		var bad *PoolError
-		if err := ValidatePool(netip.MustParsePrefix(text)); (err == nil) != ok || err != nil && !errors.As(err, &bad) {
+		if err := ValidatePool(netip.MustParsePrefix(text)); (err == nil) != ok || (err != nil && !errors.As(err, &bad)) {
 			t.Errorf("%s: %v", text, err)
 		}
 	}

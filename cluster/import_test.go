@@ -36,7 +36,7 @@ func TestPoolFit(t *testing.T) {
 		}
 		note := strings.Join(notes, "; ")
 		if got := fmt.Sprint(pool.All(), pool.Own); got != x.want || !slices.Equal(lost, addrsOf(x.lost)) ||
-			!strings.Contains(note, x.note) || x.note == "" && note != "" {
+			!strings.Contains(note, x.note) || (x.note == "" && note != "") {
 			t.Errorf("%s with %s: %s, lost %v, notes %q; want %s", x.server, x.peers, got, lost, notes, x.want)
 		}
 	}

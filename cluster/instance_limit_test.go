@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/gateway"
 )
 
 func TestServingAfterASplit(t *testing.T) {
@@ -17,7 +19,7 @@ func TestServingAfterASplit(t *testing.T) {
 	first := []Instance{at(0, 0, 3), at(1, 1, 3)}
 	left, right := at(2, 20, 3), at(3, 10, 3) // each side admitted the last one
 	got := Serving(append(first, left, right), 3)
-	if want := []GatewayID{testNode(0), testNode(1), testNode(3)}; !slices.Equal(got, want) {
+	if want := []gateway.ID{testNode(0), testNode(1), testNode(3)}; !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 	if got := Serving(append(first, left, right), 4); len(got) != 4 {

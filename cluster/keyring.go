@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
 )
 
 // KeyKind is the purpose of a key that all gateways share.
@@ -35,10 +35,10 @@ type SharedKey struct {
 	Secret     [32]byte
 	Generation uint64 // 0 for a cluster's first key; otherwise greater than all generations that the creator knew
 	Made       time.Time
-	By         GatewayID
+	By         gateway.ID
 	// Urgent is set if an older key has leaked. The older key is then removed without waiting for absent members.
 	Urgent  bool
-	Skipped []GatewayID // older keys may be removed without waiting for these members; sorted
+	Skipped []gateway.ID // older keys may be removed without waiting for these members; sorted
 	// Safe says that the key's creator knew all current evictions, so no evicted gateway has the key.
 	Safe bool
 
@@ -69,7 +69,7 @@ type Keyring struct {
 	Keys      []SharedKey       // valid keys, newest first
 	Former    map[KeyID]KeyKind // keys that are no longer valid
 	Undeleted []SharedKey       // former keys whose secrets are not deleted yet
-	Status    map[GatewayID]map[KeyKind]KeyStatus
+	Status    map[gateway.ID]map[KeyKind]KeyStatus
 }
 
 // Of returns the keys of a kind, newest first.
@@ -105,17 +105,17 @@ func (r *Keyring) Rotated() bool {
 //
 //	install ── all present members accept it ──► use ── all use it, or a newer one ──► remove older keys
 type RotationStep struct {
-	Accept   []SharedKey // keys to accept, newest first
-	Use      KeyID       // key to encrypt with
-	Remove   []KeyID     // keys to remove after the member has reported that it uses a newer key
-	WaitsFor []GatewayID // members that delay the removal of the oldest key, sorted; nil if there is only one key
+	Accept   []SharedKey  // keys to accept, newest first
+	Use      KeyID        // key to encrypt with
+	Remove   []KeyID      // keys to remove after the member has reported that it uses a newer key
+	WaitsFor []gateway.ID // members that delay the removal of the oldest key, sorted; nil if there is only one key
 }
 
 // NextRotationStep returns the next step of a key rotation for the gateway with the ID self. The parameter "members" lists all
 // admitted gateways. The function "present" reports whether this gateway is connected to a given member. Members with the same data
 // reach the same result, so no leader is needed. Absent members take no part. They get the valid keys when they return, over links
 // that do not depend on these keys.
-func NextRotationStep(r *Keyring, kind KeyKind, self GatewayID, members []GatewayID, present func(GatewayID) bool) RotationStep {
+func NextRotationStep(r *Keyring, kind KeyKind, self gateway.ID, members []gateway.ID, present func(gateway.ID) bool) RotationStep {
 	t := RotationStep{Accept: r.Of(kind)}
 	if len(t.Accept) == 0 {
 		return t
@@ -123,7 +123,7 @@ func NextRotationStep(r *Keyring, kind KeyKind, self GatewayID, members []Gatewa
 	oldest := len(t.Accept) - 1
 	using := oldest
 	for i, k := range t.Accept {
-		if k.ID == r.Status[self][kind].Uses || i < oldest && r.installed(&k, self, members, present) {
+		if k.ID == r.Status[self][kind].Uses || (i < oldest && r.installed(&k, self, members, present)) {
 			using = i
 			break
 		}
@@ -142,7 +142,7 @@ func NextRotationStep(r *Keyring, kind KeyKind, self GatewayID, members []Gatewa
 }
 
 // installed reports whether all present members accept a key.
-func (r *Keyring) installed(k *SharedKey, self GatewayID, members []GatewayID, present func(GatewayID) bool) bool {
+func (r *Keyring) installed(k *SharedKey, self gateway.ID, members []gateway.ID, present func(gateway.ID) bool) bool {
 	for _, m := range members {
 		if m == self || slices.Contains(k.Skipped, m) || !present(m) {
 			continue
@@ -155,10 +155,10 @@ func (r *Keyring) installed(k *SharedKey, self GatewayID, members []GatewayID, p
 }
 
 // waitingFor returns, sorted, the members that block the removal of keys[old] because they do not use a newer key yet.
-func (r *Keyring) waitingFor(keys []SharedKey, old int, members []GatewayID, present func(GatewayID) bool) (waits []GatewayID) {
-	urgent, behind := false, []GatewayID(nil)
+func (r *Keyring) waitingFor(keys []SharedKey, old int, members []gateway.ID, present func(gateway.ID) bool) (waits []gateway.ID) {
+	urgent, behind := false, []gateway.ID(nil)
 	for _, k := range keys[:old] {
-		urgent, behind = urgent || k.Urgent || k.Safe && !keys[old].Safe, append(behind, k.Skipped...)
+		urgent, behind = urgent || k.Urgent || (k.Safe && !keys[old].Safe), append(behind, k.Skipped...)
 	}
 	for _, m := range members {
 		uses := r.Status[m][keys[old].Kind].Uses
@@ -169,7 +169,7 @@ func (r *Keyring) waitingFor(keys []SharedKey, old int, members []GatewayID, pre
 			waits = append(waits, m)
 		}
 	}
-	sorting.Sort(waits, func(a, b GatewayID) int { return bytes.Compare(a[:], b[:]) })
+	slices.SortFunc(waits, func(a, b gateway.ID) int { return bytes.Compare(a[:], b[:]) })
 	return slices.Compact(waits)
 }
 
@@ -230,8 +230,8 @@ func KeyIDOf(kind KeyKind, secret [32]byte) KeyID {
 	return KeyID(h.Sum(nil)[:16])
 }
 
-func keyRef(id KeyID) ref          { return crdt.RefOf(kindKey, id[:]) }
-func keyStatusRef(n GatewayID) ref { return crdt.RefOf(kindKeyStatus, n[:]) }
+func keyRef(id KeyID) ref           { return crdt.RefOf(kindKey, id[:]) }
+func keyStatusRef(n gateway.ID) ref { return crdt.RefOf(kindKeyStatus, n[:]) }
 
 // wireKey is the value of fieldSecret in CBOR. A deleted key has only the kind.
 type wireKey struct {
@@ -262,14 +262,14 @@ func decodeSharedKey(id []byte, e *entity) (k SharedKey, gone, ok bool) {
 	if c.Rank > 0 {
 		return k, true, true
 	}
-	if len(w.Secret) != len(k.Secret) || len(w.By) != len(GatewayID{}) || w.Generation == 0 || w.Generation > maxGeneration {
+	if len(w.Secret) != len(k.Secret) || len(w.By) != len(gateway.ID{}) || w.Generation == 0 || w.Generation > maxGeneration {
 		return k, false, false
 	}
-	k.Secret, k.By = [32]byte(w.Secret), GatewayID(w.By)
+	k.Secret, k.By = [32]byte(w.Secret), gateway.ID(w.By)
 	k.Generation, k.Made, k.Urgent, k.knownEvictions = w.Generation, time.UnixMilli(w.Made).UTC(), w.Urgent, w.KnownEvictions
 	for i := range e.Cells {
 		text, cut := strings.CutPrefix(e.Cells[i].Field, fieldSkipped)
-		if n, err := ParseNode(text); cut && err == nil {
+		if n, err := gateway.ParseID(text); cut && err == nil {
 			k.Skipped = append(k.Skipped, n)
 		}
 	}
@@ -310,7 +310,7 @@ func (s *Store) Keyring() (r Keyring, err error) {
 // readKeyring reads the valid keys. It ignores keys written by evicted gateways or invalid members (see
 // evictionEffects.ignored). Once there is a safe cluster key, it also ignores unsafe cluster keys.
 func readKeyring(s source, v *evictionEffects) (Keyring, error) {
-	r := Keyring{Former: map[KeyID]KeyKind{}, Status: map[GatewayID]map[KeyKind]KeyStatus{}}
+	r := Keyring{Former: map[KeyID]KeyKind{}, Status: map[gateway.ID]map[KeyKind]KeyStatus{}}
 	err := crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)
 		if !ok || k.Kind == authorityKey {
@@ -352,8 +352,8 @@ func readKeyring(s source, v *evictionEffects) (Keyring, error) {
 	}
 	r.order()
 	return r, crdt.EachIn(s, kindKeyStatus, func(id []byte, e *entity) error {
-		if len(id) == len(GatewayID{}) {
-			r.Status[GatewayID(id)] = decodeKeyStatus(e)
+		if len(id) == len(gateway.ID{}) {
+			r.Status[gateway.ID(id)] = decodeKeyStatus(e)
 		}
 		return nil
 	})
@@ -367,7 +367,7 @@ func (r *Keyring) retire(k SharedKey) {
 
 // order sorts the keys, newest first, and drops invalid ones.
 func (r *Keyring) order() {
-	sorting.Sort(r.Keys, func(a, b SharedKey) int { return cmp.Compare(a.Generation, b.Generation) })
+	slices.SortFunc(r.Keys, func(a, b SharedKey) int { return cmp.Compare(a.Generation, b.Generation) })
 	last := map[KeyKind]uint64{}
 	r.Keys = slices.DeleteFunc(r.Keys, func(k SharedKey) bool {
 		before, later := last[k.Kind]
@@ -384,7 +384,7 @@ func (r *Keyring) order() {
 		}
 	}
 	r.Keys = slices.DeleteFunc(r.Keys, func(k SharedKey) bool { return k.Kind == JoinKey && covered && !k.Safe })
-	sorting.Sort(r.Keys, func(a, b SharedKey) int {
+	slices.SortFunc(r.Keys, func(a, b SharedKey) int {
 		if a.newer(&b) {
 			return -1
 		}
@@ -401,7 +401,7 @@ func (s *Store) ReportKeys(ctx context.Context, held map[KeyKind]KeyStatus) erro
 			continue
 		}
 		w := wireKeyStatus{Kind: string(kind), Uses: h.Uses[:]}
-		sorting.Sort(h.Accepts, func(a, b KeyID) int { return bytes.Compare(a[:], b[:]) })
+		slices.SortFunc(h.Accepts, func(a, b KeyID) int { return bytes.Compare(a[:], b[:]) })
 		for _, id := range h.Accepts {
 			w.Accepts = append(w.Accepts, bytes.Clone(id[:]))
 		}
@@ -421,7 +421,7 @@ const maxDeletedKeys = 100
 
 // RotateKey creates a key that replaces all existing keys of its kind. The parameter urgent sets [SharedKey.Urgent], and the
 // parameter behind sets [SharedKey.Skipped]. RotateKey returns a *LimitError if there are already MaxKeys keys.
-func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind ...GatewayID) (k SharedKey, err error) {
+func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind ...gateway.ID) (k SharedKey, err error) {
 	err = s.update(ctx, func(t *tx) error {
 		v, r, err := t.keyring()
 		if err != nil {
@@ -524,11 +524,11 @@ func (t *tx) addKey(k *SharedKey) error {
 }
 
 // SkipMembers allows keys older than id to be removed without waiting for the given members.
-func (s *Store) SkipMembers(ctx context.Context, id KeyID, members ...GatewayID) error {
+func (s *Store) SkipMembers(ctx context.Context, id KeyID, members ...gateway.ID) error {
 	return s.update(ctx, func(t *tx) error { return t.skipMembers(id, members) })
 }
 
-func (t *tx) skipMembers(id KeyID, members []GatewayID) error {
+func (t *tx) skipMembers(id KeyID, members []gateway.ID) error {
 	e, err := t.Entity(keyRef(id))
 	if err != nil {
 		return err

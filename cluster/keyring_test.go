@@ -8,11 +8,13 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/gateway"
 )
 
 // ringOf returns a keyring with keys of the given generations; says and with add to it.
 func ringOf(generations ...uint64) *Keyring {
-	r := &Keyring{Former: map[KeyID]KeyKind{}, Status: map[GatewayID]map[KeyKind]KeyStatus{}}
+	r := &Keyring{Former: map[KeyID]KeyKind{}, Status: map[gateway.ID]map[KeyKind]KeyStatus{}}
 	for _, g := range generations {
 		r.Keys = append(r.Keys, SharedKey{ID: KeyID{byte(g)}, Kind: GossipKey, Generation: g})
 	}
@@ -35,7 +37,7 @@ func (r *Keyring) with(i int, change func(*SharedKey)) *Keyring {
 
 func TestNextRotationStep(t *testing.T) {
 	urgent := func(k *SharedKey) { k.Urgent = true }
-	behind := func(i int) func(*SharedKey) { return func(k *SharedKey) { k.Skipped = []GatewayID{testNode(i)} } }
+	behind := func(i int) func(*SharedKey) { return func(k *SharedKey) { k.Skipped = []gateway.ID{testNode(i)} } }
 	for _, c := range []struct {
 		name    string
 		ring    *Keyring
@@ -58,8 +60,8 @@ func TestNextRotationStep(t *testing.T) {
 		{"a newer one counts", ringOf(3, 2, 1).says(0, 3, 1, 2, 3).says(1, 3, 1, 2, 3).says(2, 2, 1, 2), []int{0, 1}, 3, []uint64{1}, nil},
 		{"urgent then ordinary", ringOf(3, 2, 1).with(1, urgent).says(0, 3, 1, 2, 3).says(1, 3, 1, 2, 3), []int{0, 1}, 3, []uint64{1}, nil},
 	} {
-		next := NextRotationStep(c.ring, GossipKey, testNode(0), []GatewayID{testNode(0), testNode(1), testNode(2)},
-			func(n GatewayID) bool {
+		next := NextRotationStep(c.ring, GossipKey, testNode(0), []gateway.ID{testNode(0), testNode(1), testNode(2)},
+			func(n gateway.ID) bool {
 				return slices.ContainsFunc(c.present, func(i int) bool { return testNode(i) == n })
 			})
 		var waits, remove []string
@@ -79,9 +81,9 @@ func TestNextRotationStep(t *testing.T) {
 type ringReplica struct {
 	keys   map[KeyID]SharedKey
 	gone   map[KeyID]bool
-	held   map[GatewayID]KeyStatus
-	order  map[GatewayID]int // versions of the statuses
-	behind map[KeyID]map[GatewayID]bool
+	held   map[gateway.ID]KeyStatus
+	order  map[gateway.ID]int // versions of the statuses
+	behind map[KeyID]map[gateway.ID]bool
 }
 
 func (a *ringReplica) merge(b *ringReplica) {
@@ -94,7 +96,7 @@ func (a *ringReplica) merge(b *ringReplica) {
 	}
 	for id, ns := range b.behind {
 		if a.behind[id] == nil {
-			a.behind[id] = map[GatewayID]bool{}
+			a.behind[id] = map[gateway.ID]bool{}
 		}
 		maps.Copy(a.behind[id], ns)
 	}
@@ -127,18 +129,18 @@ func TestKeyringLaws(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := rapid.IntRange(2, 5).Draw(t, "members")
 		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0))
-		var members []GatewayID
+		var members []gateway.ID
 		var all []*ringReplica
 		first := SharedKey{ID: KeyID{1}, Kind: GossipKey}
 		for i := range n {
 			members = append(members, testNode(i))
 			all = append(all, &ringReplica{
-				map[KeyID]SharedKey{first.ID: first}, map[KeyID]bool{}, map[GatewayID]KeyStatus{}, map[GatewayID]int{}, map[KeyID]map[GatewayID]bool{},
+				map[KeyID]SharedKey{first.ID: first}, map[KeyID]bool{}, map[gateway.ID]KeyStatus{}, map[gateway.ID]int{}, map[KeyID]map[gateway.ID]bool{},
 			})
 		}
 		side := make([]int, n) // side of the partition
-		sees := func(i int) func(GatewayID) bool {
-			return func(o GatewayID) bool { return side[slices.Index(members, o)] == side[i] }
+		sees := func(i int) func(gateway.ID) bool {
+			return func(o gateway.ID) bool { return side[slices.Index(members, o)] == side[i] }
 		}
 		truth := make([]KeyStatus, n) // what each member really accepts and uses
 		for i := range truth {
@@ -185,7 +187,7 @@ func TestKeyringLaws(t *testing.T) {
 				side[i] = rng.IntN(2)
 			case op == 2 && rng.IntN(3) == 0:
 				newest := all[i].ring().Keys[0]
-				all[i].merge(&ringReplica{behind: map[KeyID]map[GatewayID]bool{newest.ID: {members[j]: true}}})
+				all[i].merge(&ringReplica{behind: map[KeyID]map[gateway.ID]bool{newest.ID: {members[j]: true}}})
 				forced = true
 			case op < 10 && side[i] == side[j]:
 				all[i].merge(all[j])

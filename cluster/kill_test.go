@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 var kills = flag.Int("cluster.kills", testenv.Size(3, 20), "how often TestKill kills")

@@ -12,6 +12,7 @@ import (
 	"unicode/utf8"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 // A kind declares one type of entity to the store. The declaration drives replication, the audit log, conflicts, the review of
@@ -97,7 +98,7 @@ func (k *kind) ref(id []byte) ref { return crdt.RefOf(k.name, id) }
 // field returns the declaration of a field, or the zero value.
 func (k *kind) field(name string) field {
 	for _, f := range k.fields {
-		if prefix, wild := strings.CutSuffix(f.name, "*"); f.name == name || wild && strings.HasPrefix(name, prefix) {
+		if prefix, wild := strings.CutSuffix(f.name, "*"); f.name == name || (wild && strings.HasPrefix(name, prefix)) {
 			return f
 		}
 	}
@@ -282,12 +283,12 @@ func (s *Store) WithoutFormat(format int) (older []Admission, err error) {
 	if err != nil {
 		return nil, err
 	}
-	understood := map[GatewayID]int{}
+	understood := map[gateway.ID]int{}
 	for _, g := range gateways {
 		understood[g.Node] = g.Format
 	}
 	for _, a := range admitted {
-		if understood[NodeOf(a.Key)] < format {
+		if understood[gateway.IDOf(a.Key)] < format {
 			older = append(older, a)
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 // shownOf returns all that the audit log and conflicts show of a value in a field.
@@ -38,7 +39,7 @@ func TestFieldsAreSecretUnlessPublic(t *testing.T) {
 		}
 	}
 	for _, name := range append(sortedKeys(kinds), "from-a-newer-version") {
-		for _, size := range []int{len(GatewayID{}), len(Key{})} {
+		for _, size := range []int{len(gateway.ID{}), len(Key{})} {
 			r := crdt.RefOf(name, slices.Repeat([]byte{'a'}, size))
 			for _, field := range names {
 				if text := shownOf(r, field, value); kindOf(r).field(field).flags&public == 0 && strings.Contains(text, value) {

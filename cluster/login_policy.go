@@ -44,7 +44,7 @@ type LoginRequirement struct {
 // NewLoginRequirement returns an error unless the selector is a tag or a group, and the lifetime is within the limits.
 func NewLoginRequirement(devices Selector, lifetime time.Duration) (LoginRequirement, error) {
 	switch {
-	case devices.Kind != SelectTag && devices.Kind != SelectGroup || len(devices.Ports) > 0:
+	case (devices.Kind != SelectTag && devices.Kind != SelectGroup) || len(devices.Ports) > 0:
 		return LoginRequirement{}, fmt.Errorf("%.80q is not tag:NAME or group:NAME", devices)
 	case lifetime < MinLoginLifetime || lifetime > MaxLoginLifetime || lifetime%time.Minute != 0:
 		return LoginRequirement{}, fmt.Errorf("the lifetime of a login must be whole minutes from 1m to %s", LifetimeText(MaxLoginLifetime))

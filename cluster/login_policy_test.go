@@ -18,7 +18,7 @@ func TestParseLoginRequirements(t *testing.T) {
 		"devices=1h":                        "error",
 	} {
 		all, err := ParseLoginRequirements(text)
-		if got := all.String(); err != nil && want != "error" || err == nil && got != want {
+		if got := all.String(); (err != nil && want != "error") || (err == nil && got != want) {
 			t.Errorf("%q: got %q, %v; want %q", text, got, err, want)
 		}
 	}

@@ -12,7 +12,7 @@ import (
 	"go4.org/netipx"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
 )
 
 // KindNetwork is the Ref.Kind of a network. The entity's ID is the network's name. The whole definition is stored in one field. With
@@ -28,7 +28,7 @@ var networkKind = declare(kind{
 type Network struct {
 	Name     string
 	Prefixes []netip.Prefix // prefixes in effect: not taken by another network, and not within the pool
-	Via      []GatewayID    // the members that offer the network
+	Via      []gateway.ID   // the members that offer the network
 	Probe    netip.AddrPort // probe target, or zero for none; port 0 means ICMP echo, any other port TCP
 	Routed   bool           // packets keep the device's address, instead of being masqueraded
 	NAT      []netip.Addr   // virtual addresses that replace the exit's own address, at most one for each IP version; IPv4 first
@@ -79,7 +79,7 @@ func decodeNetwork(name string, value []byte) Network {
 	for word := range strings.FieldsSeq(string(value)) {
 		switch key, text, _ := strings.Cut(word, "="); key {
 		case "via":
-			if via, err := ParseNode(text); err == nil && len(n.Via) < MaxVia && !slices.Contains(n.Via, via) {
+			if via, err := gateway.ParseID(text); err == nil && len(n.Via) < MaxVia && !slices.Contains(n.Via, via) {
 				n.Via = append(n.Via, via)
 			}
 		case "probe":
@@ -158,7 +158,7 @@ func (s *Store) networksAfter(edits NetworkEdits) (all []Network, pool Pool, err
 		return nil, pool, err
 	}
 	shadow(all, pool.All())
-	sorting.Sort(all, func(a, b Network) int { return strings.Compare(a.Name, b.Name) })
+	slices.SortFunc(all, func(a, b Network) int { return strings.Compare(a.Name, b.Name) })
 	return all, pool, nil
 }
 
@@ -200,7 +200,7 @@ func (v *evictionEffects) networks(s source) (all []Network, err error) {
 			return nil
 		}
 		n := decodeNetwork(string(id), e.Value(fieldValue))
-		n.Via = filter(n.Via, func(via GatewayID) bool {
+		n.Via = filter(n.Via, func(via gateway.ID) bool {
 			gone, failed := v.departed(s, via)
 			err = cmp.Or(err, failed)
 			return !gone
@@ -208,7 +208,7 @@ func (v *evictionEffects) networks(s source) (all []Network, err error) {
 		all, created[n.Name] = append(all, n), e.Generation()
 		return err
 	})
-	sorting.Stable(all, func(a, b Network) int { return cmp.Compare(created[a.Name], created[b.Name]) })
+	slices.SortStableFunc(all, func(a, b Network) int { return cmp.Compare(created[a.Name], created[b.Name]) })
 	return all, err
 }
 
@@ -555,7 +555,7 @@ func NewRanges(lists ...[]netip.Prefix) Ranges {
 	for _, r := range notForNetworks {
 		all = append(all, r.prefix)
 	}
-	sorting.Sort(all, netip.Prefix.Compare)
+	slices.SortFunc(all, netip.Prefix.Compare)
 	return all
 }
 

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 const (
@@ -73,7 +74,7 @@ func (e *OwnerDisabledError) Hint() string {
 var _ = declare(kind{name: kindOwner, fields: []field{{name: fieldValue}}, audit: auditOwner})
 
 func ownerRef(id string) ref {
-	n, _ := ParseNode(id) // an invalid ID refers to no record
+	n, _ := gateway.ParseID(id) // an invalid ID refers to no record
 	return crdt.RefOf(kindOwner, n[:])
 }
 

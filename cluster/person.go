@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
 )
 
 // The sources of people and groups. A directory's source equals its [Owner.Method].
@@ -46,7 +45,7 @@ type Person struct {
 
 // Selects reports whether s is a user or group selector that names p or one of p's groups. It ignores p.Disabled.
 func (s Selector) Selects(p Person) bool {
-	return s.Kind == SelectUser && s.Person == p.ID && p.ID != "" || s.Kind == SelectGroup && slices.Contains(p.Groups, s.Group())
+	return (s.Kind == SelectUser && s.Person == p.ID && p.ID != "") || (s.Kind == SelectGroup && slices.Contains(p.Groups, s.Group()))
 }
 
 // Groups returns the qualified names of the groups that rules and expectations name, sorted.
@@ -82,7 +81,7 @@ func (all People) Find(text string) (found []Person) {
 			found, enabled[p.Source] = append(found, p), enabled[p.Source] || !p.Disabled
 		}
 	}
-	sorting.Sort(found, func(a, b Person) int {
+	slices.SortFunc(found, func(a, b Person) int {
 		return cmp.Or(strings.Compare(a.Source, b.Source), strings.Compare(a.ID, b.ID))
 	})
 	return slices.DeleteFunc(found, func(p Person) bool { return p.Disabled && enabled[p.Source] })
@@ -115,7 +114,7 @@ func (s *Store) People() (People, error) {
 		})
 		return cmp.Or(users, crdt.EachOf(txn, kindOwner, func(id []byte, e *entity) error {
 			o := decodeOwner(e)
-			if o.Method != SourceLDAP && o.Method != SourceOIDC || o.ID != fmt.Sprintf("%x", id) {
+			if (o.Method != SourceLDAP && o.Method != SourceOIDC) || o.ID != fmt.Sprintf("%x", id) {
 				return nil
 			}
 			ignored, err := v.ignored(txn, e.Get(fieldValue))

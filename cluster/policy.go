@@ -7,6 +7,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"gatemesh/internal/gateway"
 )
 
 // Settings that decide which gateway serves a device.
@@ -72,7 +74,7 @@ func (p Preference) Target() string {
 
 // Includes reports whether a gateway is preferred. The zero Preference includes none.
 func (p Preference) Includes(g Gateway) bool {
-	return p.Gateway != "" && p.Gateway == g.Name || p.Site != "" && p.Site == g.Site
+	return (p.Gateway != "" && p.Gateway == g.Name) || (p.Site != "" && p.Site == g.Site)
 }
 
 // Preferences is ordered by precedence, and has at most one entry per tag.
@@ -135,7 +137,7 @@ func (s *Store) EditPreferences(ctx context.Context, edit func(Preferences) Pref
 }
 
 // ChangeGateway edits a gateway and, if its name changes, updates the preferences that name it.
-func (s *Store) ChangeGateway(ctx context.Context, n GatewayID, edit func(*Gateway)) error {
+func (s *Store) ChangeGateway(ctx context.Context, n gateway.ID, edit func(*Gateway)) error {
 	return s.update(ctx, func(t *tx) error {
 		var was, is string
 		if err := t.editGateway(n, func(g *Gateway) { was = g.Name; edit(g); is = g.Name }); err != nil || was == is {
@@ -176,6 +178,6 @@ func (s *Store) Members() ([]Gateway, error) {
 	gateways, err := s.Gateways()
 	admitted, err2 := s.Admissions()
 	return filter(gateways, func(g Gateway) bool {
-		return slices.ContainsFunc(admitted, func(a Admission) bool { return NodeOf(a.Key) == g.Node })
+		return slices.ContainsFunc(admitted, func(a Admission) bool { return gateway.IDOf(a.Key) == g.Node })
 	}), cmp.Or(err, err2)
 }

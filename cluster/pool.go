@@ -90,7 +90,7 @@ func (p Pool) checkAddress(a netip.Addr) string {
 		switch own, broadcasts := p.Local(q); {
 		case slices.Contains(broadcasts, a):
 			return "is the broadcast address"
-		case slices.Contains(own, a) || a == q.Addr() && !anyContains(p.Imported, a):
+		case slices.Contains(own, a) || (a == q.Addr() && !anyContains(p.Imported, a)):
 			return "is reserved and cannot be assigned to a device"
 		}
 	}
@@ -152,7 +152,7 @@ func (s *Store) PoolInUse() (Pool, error) {
 	imported := func(q netip.Prefix) bool { return slices.Contains(p.Imported, q) }
 	serverInUse := slices.ContainsFunc(used, imported)
 	p.Prefixes = filter(p.Prefixes, func(q netip.Prefix) bool {
-		return q == p.Prefixes[0] || slices.Contains(used, q) || (serverInUse || q.Addr().Is6()) && imported(q) && len(p.Gateway(q)) > 0
+		return q == p.Prefixes[0] || slices.Contains(used, q) || ((serverInUse || q.Addr().Is6()) && imported(q) && len(p.Gateway(q)) > 0)
 	})
 	return p, nil
 }
@@ -213,7 +213,7 @@ func poolOf(r reader, e *entity) (p Pool, err error) {
 		return p, err
 	}
 	ula, err := netip.ParsePrefix(string(text))
-	if err != nil || !ula.Addr().Is6() || ula.Bits() != 64 && e.Get(fieldImported) == nil {
+	if err != nil || !ula.Addr().Is6() || (ula.Bits() != 64 && e.Get(fieldImported) == nil) {
 		return p, fmt.Errorf("setting %q is not an IPv6 /64: %w", settingULA, ErrNoPool)
 	}
 	p.ULA = ula.Masked()
@@ -331,7 +331,7 @@ func (p *Pool) makeRoom(family func(netip.Addr) bool, peers []netip.Addr, fallba
 }
 
 func hasRoom(q netip.Prefix) bool {
-	return ValidatePool(q) == nil || q.Addr().Is6() && q.Bits() <= maxPoolBits6
+	return ValidatePool(q) == nil || (q.Addr().Is6() && q.Bits() <= maxPoolBits6)
 }
 
 // networkAround returns the /64 or /24 that contains the first address. The /24 is widened one bit at a time, up to a /16, as

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"net/netip"
 	"testing"
+
+	"gatemesh/internal/gateway"
 )
 
 func setPool(t *testing.T, s *Store, prefix string) error {
@@ -89,7 +91,7 @@ func TestPoolPrefixesOverlap(t *testing.T) {
 
 func TestPoolSparesReservedAddresses(t *testing.T) {
 	member := memberAdmission(1)
-	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/29"), open(t, Config{Node: NodeOf(member.Key)})
+	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/29"), open(t, Config{Node: gateway.IDOf(member.Key)})
 	check(t, a.Admit(t.Context(), member))
 	check(t, b.Reserve(t.Context(), []netip.Prefix{netip.MustParsePrefix("10.0.0.2/32"), netip.MustParsePrefix("10.0.0.4/31")}))
 	check(t, b.PutGateway(t.Context(), Gateway{Node: b.node, Name: "b"}))

@@ -4,13 +4,14 @@ import (
 	"cmp"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
 // MissingRevocations counts the entities for which the given gateway lacks a change that may revoke access. Such changes are a
 // removal, a disabled device or user, a changed tag or password, a default of deny, an eviction, and a revoked key or token. The
 // first digest describes what the gateway has. A change is counted only if the second digest (upTo) covers it, and if the gateway
 // did not write the change itself. At most 10,000 cells are examined.
-func (s *Store) MissingRevocations(gateway GatewayID, digest, upTo []byte) (int, error) {
+func (s *Store) MissingRevocations(gateway gateway.ID, digest, upTo []byte) (int, error) {
 	theirs, err1 := crdt.DecodeDigest(digest)
 	limit, err2 := crdt.DecodeDigest(upTo)
 	if err := cmp.Or(err1, err2); err != nil {

@@ -13,8 +13,7 @@ import (
 	"sync/atomic"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/prefixmap"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/prefixmap"
 )
 
 // Ref.Kind of rules and of expectations.
@@ -88,7 +87,7 @@ func NewRule(from, to Selector, note string, expect Verdict) (Rule, error) {
 	}
 	h := sha256.New()
 	for _, s := range []Selector{from, to} {
-		if s.Kind == SelectDevice && s.Device == "" || s.Kind == SelectUser && s.Person == "" {
+		if (s.Kind == SelectDevice && s.Device == "") || (s.Kind == SelectUser && s.Person == "") {
 			return r, fmt.Errorf("%s %q: %w", s.Kind, s.Name, ErrNotFound)
 		}
 		if s.Device != "" || s.Person != "" {
@@ -156,7 +155,7 @@ func (s *Store) Rulebook() (b Rulebook, err error) {
 		return cmp.Or(err, read(KindRule, &b.Rules), read(KindExpectation, &b.Expectations))
 	})
 	for _, rules := range [][]Rule{b.Rules, b.Expectations} {
-		sorting.Stable(rules, func(a, b Rule) int { return cmp.Compare(created[a.ID], created[b.ID]) })
+		slices.SortStableFunc(rules, func(a, b Rule) int { return cmp.Compare(created[a.ID], created[b.ID]) })
 	}
 	return b, err
 }

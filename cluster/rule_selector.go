@@ -9,8 +9,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-
-	"gatemesh/node/sorting"
 )
 
 // SelectorKind is the type of a [Selector], spelled as users write it.
@@ -84,7 +82,7 @@ func ParseSelector(text string) (s Selector, err error) {
 			host = strings.TrimSuffix(host, "]")
 		}
 		var ok bool
-		if s, ok, err = parseAddressSelector(host); !ok || !hasPorts && !strings.HasSuffix(text, "]") {
+		if s, ok, err = parseAddressSelector(host); !ok || (!hasPorts && !strings.HasSuffix(text, "]")) {
 			err = errors.New("want an address or prefix in the brackets, as in [fd00::5]:tcp/443")
 		}
 	case hasPorts && slices.Contains(namedKinds, kind):
@@ -188,7 +186,7 @@ func parsePorts(text string) (all []Ports, err error) {
 	if len(all) > maxPorts {
 		return nil, fmt.Errorf("it has more than %d ports and ranges", maxPorts)
 	}
-	sorting.Sort(all, func(a, b Ports) int {
+	slices.SortFunc(all, func(a, b Ports) int {
 		return cmp.Or(strings.Compare(a.Protocol, b.Protocol), cmp.Compare(a.First, b.First), cmp.Compare(a.Last, b.Last))
 	})
 	return slices.Compact(all), nil

@@ -8,7 +8,8 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/prefixmap"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/prefixmap"
 )
 
 var selectorTexts = map[string]string{ // what is written, and how it is shown; "": refused
@@ -26,7 +27,7 @@ var selectorTexts = map[string]string{ // what is written, and how it is shown; 
 
 func TestParseSelector(t *testing.T) {
 	for text, want := range selectorTexts {
-		if s, err := ParseSelector(text); (err != nil) != (want == "") || err == nil && s.String() != want {
+		if s, err := ParseSelector(text); (err != nil) != (want == "") || (err == nil && s.String() != want) {
 			t.Errorf("%q is read as %q, %v; want %q", text, s, err, want)
 		}
 	}
@@ -110,7 +111,7 @@ func TestDefaultsOfNewAndImportedClusters(t *testing.T) {
 func TestRulesBesideOtherVersions(t *testing.T) {
 	s, ctx, old, narrowed := openReplica(t, 0), t.Context(), allowAll("tag:a"), allowAll("tag:b")
 	check(t, s.ChangeRules(ctx, RuleChange{Put: []Rule{old, narrowed}}))
-	id := must(ParseNode(narrowed.ID))
+	id := must(gateway.ParseID(narrowed.ID))
 	check(t, s.update(ctx, func(t *tx) error { return t.Put(crdt.RefOf(KindRule, id[:]), "until", []byte("noon")) }))
 	check(t, s.ChangeRules(ctx, RuleChange{Remove: []string{old.ID}}))
 	if b := must(s.Rulebook()); len(b.Rules) != 0 || len(b.Unreadable) != 1 {

@@ -20,7 +20,7 @@ type annals struct {
 // death is the deletion of a generation, and which disks ever had it.
 type death struct {
 	crdt.PlacedCell
-	had map[*gateway]bool
+	had map[*testGateway]bool
 }
 
 // authored is what one replica wrote.
@@ -45,24 +45,24 @@ func (j *annals) of(a crdt.ReplicaID) *authored {
 // acknowledged is a cell whose writer was told that it is durable.
 type acknowledged struct {
 	crdt.PlacedCell
-	by      *gateway
+	by      *testGateway
 	what    string
 	away    bool // the writer's disk was rolled back
 	excused bool // no disk has it any more
 }
 
 // covers reports whether a disk has a cell, or one that supersedes it.
-func (g *gateway) covers(r *crdt.PlacedCell) bool {
+func (g *testGateway) covers(r *crdt.PlacedCell) bool {
 	e := g.entity(r.Ref)
 	if r.Cell.Generation < e.Generation() {
 		return true
 	}
 	c := e.Get(r.Cell.Field)
-	return c != nil && c.Compare(&r.Cell) >= 0 || r.Cell.Generation > 0 && g.buried(r.Ref, r.Cell.Generation)
+	return (c != nil && c.Compare(&r.Cell) >= 0) || (r.Cell.Generation > 0 && g.buried(r.Ref, r.Cell.Generation))
 }
 
 // acknowledge checks that an edit is on its writer's disk, and remembers it.
-func (w *world) acknowledge(g *gateway, what string, wants []want) {
+func (w *world) acknowledge(g *testGateway, what string, wants []want) {
 	for _, x := range wants {
 		e := g.entity(x.ref)
 		if !x.ok(e) {
@@ -79,12 +79,12 @@ func (w *world) excuse() {
 	for i := range w.acked {
 		a := &w.acked[i]
 		a.away = a.away || !a.by.covers(&a.PlacedCell)
-		a.excused = a.excused || !slices.ContainsFunc(w.all, func(g *gateway) bool { return g.covers(&a.PlacedCell) })
+		a.excused = a.excused || !slices.ContainsFunc(w.all, func(g *testGateway) bool { return g.covers(&a.PlacedCell) })
 	}
 }
 
 // examine checks the invariants that must always hold for a gateway.
-func (w *world) examine(g *gateway) {
+func (w *world) examine(g *testGateway) {
 	w.known(g)
 	w.bury()
 	w.vector(g)
@@ -110,7 +110,7 @@ func (w *world) examine(g *gateway) {
 
 // known checks that every cell on a disk was written by its replica and that no dot was used twice, and records new
 // cells.
-func (w *world) known(g *gateway) {
+func (w *world) known(g *testGateway) {
 	own := map[crdt.ReplicaID]uint64{} // heads before
 	for k, v := range g.disk {
 		if k[0] != crdt.AtDot {
@@ -139,7 +139,7 @@ func (w *world) known(g *gateway) {
 		by.dots[k] = &dotRecord{c.Raw}
 		by.cells[seq] = append(by.cells[seq], crdt.PlacedCell{Ref: r, Cell: *c})
 		if field == "" && c.Generation%2 == 0 {
-			w.journal.deaths = append(w.journal.deaths, death{crdt.PlacedCell{Ref: r, Cell: *c}, map[*gateway]bool{}})
+			w.journal.deaths = append(w.journal.deaths, death{crdt.PlacedCell{Ref: r, Cell: *c}, map[*testGateway]bool{}})
 		}
 		by.head = max(by.head, seq)
 	}
@@ -153,7 +153,7 @@ func (w *world) known(g *gateway) {
 func name(a crdt.ReplicaID) string { return fmt.Sprintf("%x/%x", a[7:8], a[16:18]) }
 
 // vector checks that a gateway has everything that its version vector claims.
-func (w *world) vector(g *gateway) {
+func (w *world) vector(g *testGateway) {
 	for _, a := range w.journal.authors {
 		h := crdt.DecodeHead(g.disk[string(crdt.HeadKey(a))])
 		by := w.journal.of(a)
@@ -183,7 +183,7 @@ func (w *world) equal() {
 		}
 	}
 	for r, d := range left[0].cells {
-		if d.entity.Alive() && slices.ContainsFunc(left, func(g *gateway) bool { return g.buried(r, d.entity.Generation()) }) {
+		if d.entity.Alive() && slices.ContainsFunc(left, func(g *testGateway) bool { return g.buried(r, d.entity.Generation()) }) {
 			w.fail("%q came back", r)
 		}
 	}
@@ -202,7 +202,7 @@ func (w *world) equal() {
 func (w *world) sameCells() {
 	left := w.living()
 	for _, g := range left[1:] {
-		for _, pair := range [][2]*gateway{{g, left[0]}, {left[0], g}} {
+		for _, pair := range [][2]*testGateway{{g, left[0]}, {left[0], g}} {
 			for r, d := range pair[0].cells {
 				if !bytes.Equal(d.raw, pair[1].disk[string(crdt.EntityKey(r))]) {
 					w.fail("after quiet, %q differs between gateways %d and %d", r, g.i, left[0].i)
@@ -213,7 +213,7 @@ func (w *world) sameCells() {
 }
 
 // addresses checks that no two devices share an address, and that each has one of each family.
-func (w *world) addresses(g *gateway) {
+func (w *world) addresses(g *testGateway) {
 	seen := map[netip.Addr]string{}
 	for _, d := range g.store.Devices() {
 		if len(d.Addresses) != len(families) {

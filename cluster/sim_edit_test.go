@@ -23,7 +23,7 @@ func wantValue(r ref, field string, value []byte) want {
 }
 
 // edit makes a random change of any kind.
-func (w *world) edit(g *gateway) {
+func (w *world) edit(g *testGateway) {
 	if g.store == nil || g.full {
 		return
 	}
@@ -47,7 +47,7 @@ func (w *world) edit(g *gateway) {
 }
 
 // draw chooses a random edit.
-func (w *world) draw(g *gateway) (what string, wants []want, do func() error) {
+func (w *world) draw(g *testGateway) (what string, wants []want, do func() error) {
 	ctx, s := context.Background(), g.store
 	i, j := w.rnd.IntN(w.weather.devices), w.rnd.IntN(w.weather.devices)
 	k, other := testKey(i), testKey(j)

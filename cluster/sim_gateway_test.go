@@ -15,13 +15,14 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/internal/gateway"
 )
 
-// gateway is one replica of a history: a disk, and a process while it runs.
-type gateway struct {
+// testGateway is one replica of a history: a disk, and a process while it runs.
+type testGateway struct {
 	w      *world
 	i      int
-	node   GatewayID
+	node   gateway.ID
 	skew   atomic.Int64 // nanoseconds; the committer looks at its clock also after an answer
 	side   int          // of the partition
 	full   bool
@@ -65,7 +66,7 @@ func imageOf(s *Store, version uint64) (image, error) {
 		var at []byte
 		for it.Rewind(); it.Valid(); it.Next() {
 			item := it.Item()
-			if item.Version() > version || at != nil && bytes.Equal(at, item.Key()) {
+			if item.Version() > version || (at != nil && bytes.Equal(at, item.Key())) {
 				continue
 			}
 			at = item.KeyCopy(at[:0])
@@ -93,17 +94,17 @@ func versionOf(s *Store) (v uint64) {
 }
 
 // Read provides the randomness for the gateway's incarnations.
-func (g *gateway) Read(b []byte) (int, error) {
+func (g *testGateway) Read(b []byte) (int, error) {
 	for i := range b {
 		b[i] = byte(g.rnd.Uint32())
 	}
 	return len(b), nil
 }
 
-func (g *gateway) now() time.Time { return g.w.now().Add(time.Duration(g.skew.Load())) }
+func (g *testGateway) now() time.Time { return g.w.now().Add(time.Duration(g.skew.Load())) }
 
 // start opens the store from the disk.
-func (g *gateway) start() {
+func (g *testGateway) start() {
 	s, err := Open(Config{Node: g.node, Now: g.now, Log: quiet, Random: g})
 	g.w.check(err)
 	hooks(s).SetPartSize(g.w.weather.part)
@@ -125,7 +126,7 @@ func (g *gateway) start() {
 }
 
 // halt ends the process. The disk stays as it was at the last look.
-func (g *gateway) halt() {
+func (g *testGateway) halt() {
 	if g.store == nil {
 		return
 	}
@@ -137,7 +138,7 @@ func (g *gateway) halt() {
 }
 
 // settle waits until the committer is idle.
-func (g *gateway) settle() {
+func (g *testGateway) settle() {
 	s := g.store
 	patient := func(*tx) error {
 		for a, due := range s.addressConflicts {
@@ -167,7 +168,7 @@ func (g *gateway) settle() {
 }
 
 // look waits for the committer, then records and checks the disk.
-func (g *gateway) look() {
+func (g *testGateway) look() {
 	g.settle()
 	v := versionOf(g.store)
 	if v == g.version {
@@ -181,12 +182,12 @@ func (g *gateway) look() {
 }
 
 // see records and checks the contents of a disk.
-func (g *gateway) see(m image) {
+func (g *testGateway) see(m image) {
 	g.take(m)
 	g.w.examine(g)
 }
 
-func (g *gateway) take(m image) {
+func (g *testGateway) take(m image) {
 	g.disk = m
 	cells := make(map[ref]*decoded, len(g.cells))
 	for k, raw := range m {
@@ -206,7 +207,7 @@ func (g *gateway) take(m image) {
 }
 
 // entity returns an entity on the disk, empty if there is none.
-func (g *gateway) entity(r ref) *entity {
+func (g *testGateway) entity(r ref) *entity {
 	if d := g.cells[r]; d != nil {
 		return d.entity
 	}
@@ -215,7 +216,7 @@ func (g *gateway) entity(r ref) *entity {
 
 // risky does something that commits. At random the process dies at one of the commits, or after the last one but
 // before the answer. It reports whether the process survived.
-func (g *gateway) risky(do func()) bool {
+func (g *testGateway) risky(do func()) bool {
 	before := versionOf(g.store)
 	do()
 	if g.w.over || !g.w.chance(0.04) {
@@ -235,7 +236,7 @@ func (g *gateway) risky(do func()) bool {
 }
 
 // later restarts the process after a while.
-func (g *gateway) later() {
+func (g *testGateway) later() {
 	g.w.after(g.w.upTo(pick(g.w, 0, time.Second, time.Minute, 40*24*time.Hour)), func() {
 		if g.store == nil && !g.dead {
 			g.w.note("gateway %d starts", g.i)
@@ -245,7 +246,7 @@ func (g *gateway) later() {
 }
 
 // replace gives the gateway another disk.
-func (g *gateway) replace(m image) {
+func (g *testGateway) replace(m image) {
 	g.halt()
 	g.lives = map[ref]uint64{}
 	g.take(m)
@@ -268,8 +269,8 @@ func (w *world) begin() {
 		if w.weather.even {
 			skew = 0
 		}
-		g := &gateway{
-			w: w, i: i, node: NodeOf(testSigner(i).Public().(ed25519.PublicKey)),
+		g := &testGateway{
+			w: w, i: i, node: gateway.IDOf(testSigner(i).Public().(ed25519.PublicKey)),
 			heard: map[int][]byte{}, lives: map[ref]uint64{}, calm: true,
 		}
 		g.skew.Store(int64(skew))
@@ -293,7 +294,7 @@ func (w *world) begin() {
 }
 
 // crash kills a process.
-func (w *world) crash(g *gateway) {
+func (w *world) crash(g *testGateway) {
 	if g.store == nil {
 		return
 	}
@@ -303,7 +304,7 @@ func (w *world) crash(g *gateway) {
 }
 
 // save copies a disk.
-func (w *world) save(g *gateway) {
+func (w *world) save(g *testGateway) {
 	if g.dead {
 		return
 	}
@@ -315,7 +316,7 @@ func (w *world) save(g *gateway) {
 }
 
 // restore starts a gateway with an older copy of a disk: mostly of its own.
-func (w *world) restore(g *gateway) {
+func (w *world) restore(g *testGateway) {
 	of := g
 	if w.chance(0.2) {
 		of = pick(w, w.all...)
@@ -339,7 +340,7 @@ func (w *world) restore(g *gateway) {
 }
 
 // die removes a gateway with its disk for good. Two always stay.
-func (w *world) die(g *gateway) {
+func (w *world) die(g *testGateway) {
 	if left := w.living(); len(left) < 3 || g.dead || !w.chance(0.3) {
 		return
 	}
@@ -350,7 +351,7 @@ func (w *world) die(g *gateway) {
 	w.evict(g)
 }
 
-func (w *world) living() (left []*gateway) {
+func (w *world) living() (left []*testGateway) {
 	for _, g := range w.all {
 		if !g.dead {
 			left = append(left, g)
@@ -360,13 +361,13 @@ func (w *world) living() (left []*gateway) {
 }
 
 // fill fills a disk or frees it.
-func (w *world) fill(g *gateway) {
+func (w *world) fill(g *testGateway) {
 	g.full = !g.full
 	w.note("gateway %d is full: %v", g.i, g.full)
 }
 
 // jump sets a wall clock.
-func (w *world) jump(g *gateway) {
+func (w *world) jump(g *testGateway) {
 	skew := pick(w, 0, 0, w.upTo(10*time.Second), -w.upTo(time.Hour), w.upTo(time.Hour))
 	g.skew.Store(int64(skew))
 	g.calm = false
@@ -374,10 +375,10 @@ func (w *world) jump(g *gateway) {
 }
 
 // sleep lets much time pass.
-func (w *world) sleep(*gateway) { w.wait(w.upTo(pick(w, time.Hour, 48*time.Hour))) }
+func (w *world) sleep(*testGateway) { w.wait(w.upTo(pick(w, time.Hour, 48*time.Hour))) }
 
 // split partitions the gateways, mostly into two groups.
-func (w *world) split(*gateway) {
+func (w *world) split(*testGateway) {
 	sides := 2 + w.rnd.IntN(2)
 	text := ""
 	for _, g := range w.all {
@@ -387,7 +388,7 @@ func (w *world) split(*gateway) {
 	w.note("split%s", text)
 }
 
-func (w *world) heal(*gateway) {
+func (w *world) heal(*testGateway) {
 	w.note("healed")
 	for _, g := range w.all {
 		g.side = 0
@@ -395,7 +396,7 @@ func (w *world) heal(*gateway) {
 }
 
 // impatient ends the delay after which any gateway resolves address conflicts.
-func (w *world) impatient(g *gateway) {
+func (w *world) impatient(g *testGateway) {
 	if g.store == nil || g.full {
 		return
 	}
@@ -404,7 +405,7 @@ func (w *world) impatient(g *gateway) {
 	g.look()
 }
 
-func (g *gateway) impatient() {
+func (g *testGateway) impatient() {
 	s := g.store
 	g.w.check(s.submit(context.Background(), func(*tx) error {
 		for a, due := range s.addressConflicts {

@@ -9,7 +9,7 @@ import (
 )
 
 // collect lets a gateway acknowledge tombstones and purge those that all have.
-func (w *world) collect(g *gateway) {
+func (w *world) collect(g *testGateway) {
 	if g.store == nil || g.full {
 		return
 	}
@@ -18,7 +18,7 @@ func (w *world) collect(g *gateway) {
 }
 
 // evict ends the membership of a gateway that is gone for good.
-func (w *world) evict(dead *gateway) {
+func (w *world) evict(dead *testGateway) {
 	for _, g := range w.living() {
 		if g.store == nil || g.full {
 			continue
@@ -48,7 +48,7 @@ func (w *world) bury() {
 }
 
 // buried reports whether a disk knows of a deletion, once on all disks, that ended a generation.
-func (g *gateway) buried(r ref, life uint64) bool {
+func (g *testGateway) buried(r ref, life uint64) bool {
 	return slices.ContainsFunc(g.w.gone[r], func(d crdt.PlacedCell) bool {
 		return life <= d.Cell.Generation && crdt.DecodeHead(g.disk[string(crdt.HeadKey(d.Cell.Stamp.Replica))]).Seq >= d.Cell.Seq
 	})

@@ -9,7 +9,7 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-func (w *world) linked(a, b *gateway) bool {
+func (w *world) linked(a, b *testGateway) bool {
 	return a != b && a.store != nil && b.store != nil && a.side == b.side
 }
 
@@ -22,9 +22,9 @@ func (w *world) lag() time.Duration {
 }
 
 // ask sends a gateway's digest to a random other one, which answers with a delta.
-func (w *world) ask(g *gateway) { w.askOf(g, pick(w, w.all...)) }
+func (w *world) ask(g *testGateway) { w.askOf(g, pick(w, w.all...)) }
 
-func (w *world) askOf(g, of *gateway) {
+func (w *world) askOf(g, of *testGateway) {
 	if !w.linked(g, of) || w.chance(w.weather.loss) {
 		return
 	}
@@ -38,7 +38,7 @@ func (w *world) askOf(g, of *gateway) {
 }
 
 // push sends what others lack according to their last known digests.
-func (w *world) push(g *gateway) {
+func (w *world) push(g *testGateway) {
 	for _, to := range w.all {
 		if w.linked(g, to) && w.chance(0.6) {
 			w.send(g, to, g.heard[to.i])
@@ -47,7 +47,7 @@ func (w *world) push(g *gateway) {
 }
 
 // send sends a delta. The connection may break before its end.
-func (w *world) send(g, to *gateway, digest []byte) {
+func (w *world) send(g, to *testGateway, digest []byte) {
 	end := -1
 	if w.chance(w.weather.tear) {
 		end = w.rnd.IntN(4)
@@ -68,7 +68,7 @@ func (w *world) send(g, to *gateway, digest []byte) {
 }
 
 // post sends a part, at random twice, late or never.
-func (w *world) post(g, to *gateway, part []byte, what string, lag time.Duration) {
+func (w *world) post(g, to *testGateway, part []byte, what string, lag time.Duration) {
 	if w.chance(w.weather.loss / 2) {
 		return
 	}
@@ -81,7 +81,7 @@ func (w *world) post(g, to *gateway, part []byte, what string, lag time.Duration
 	w.after(lag, func() { w.deliver(g, to, part, what) })
 }
 
-func (w *world) deliver(from, to *gateway, part []byte, what string) {
+func (w *world) deliver(from, to *testGateway, part []byte, what string) {
 	if to.store == nil || to.side != from.side || to.full {
 		return
 	}
@@ -98,7 +98,7 @@ func (w *world) deliver(from, to *gateway, part []byte, what string) {
 }
 
 // pull transfers a complete delta at once.
-func (w *world) pull(g, from *gateway) {
+func (w *world) pull(g, from *testGateway) {
 	for part, err := range from.store.Delta(g.store.Digest()) {
 		w.check(err)
 		_, err = g.store.Merge(part)
@@ -147,7 +147,7 @@ func (w *world) repair() {
 }
 
 // page copies cells of differing buckets.
-func (w *world) page(from, to *gateway) {
+func (w *world) page(from, to *testGateway) {
 	theirs, err := from.store.BucketHashes()
 	ours, behind := to.store.BucketHashes()
 	if err != nil || behind != nil {

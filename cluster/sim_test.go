@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 var (
@@ -110,7 +110,7 @@ type world struct {
 
 	over    bool // no gateway is lost any more
 	weather weather
-	all     []*gateway
+	all     []*testGateway
 	journal annals
 	acked   []acknowledged
 	gone    map[ref][]crdt.PlacedCell // tombstones that were on all disks at some time
@@ -237,7 +237,7 @@ type events []happening
 
 func (e events) Len() int { return len(e) }
 func (e events) Less(i, j int) bool {
-	return e[i].at < e[j].at || e[i].at == e[j].at && e[i].n < e[j].n
+	return e[i].at < e[j].at || (e[i].at == e[j].at && e[i].n < e[j].n)
 }
 func (e events) Swap(i, j int) { e[i], e[j] = e[j], e[i] }
 func (e *events) Push(x any)   { *e = append(*e, x.(happening)) }
@@ -267,7 +267,7 @@ func (w *world) wait(d time.Duration) {
 // actions are the random events, with their weights.
 var actions = []struct {
 	often int
-	do    func(*world, *gateway)
+	do    func(*world, *testGateway)
 }{
 	{60, (*world).edit},
 	{35, (*world).ask},

@@ -17,12 +17,12 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/disk"
+	"gatemesh/internal/gateway"
 )
 
 // The names of package crdt that are part of this package's API.
 type (
 	Config       = crdt.Config
-	GatewayID    = crdt.GatewayID
 	Mark         = crdt.Mark
 	BucketHashes = crdt.BucketHashes
 	FormatError  = crdt.FormatError
@@ -36,8 +36,6 @@ const (
 
 // See package crdt.
 var (
-	NodeOf           = crdt.NodeOf
-	ParseNode        = crdt.ParseNode
 	SameVector       = crdt.SameVector
 	ErrClosed        = crdt.ErrClosed
 	ErrInvalidPart   = crdt.ErrInvalidPart
@@ -116,7 +114,7 @@ func compareRefs(a, b Ref) int {
 type Store struct {
 	*crdt.Store
 
-	node   GatewayID
+	node   gateway.ID
 	log    *slog.Logger
 	now    func() time.Time // wall clock
 	random io.Reader
@@ -284,7 +282,7 @@ func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
 	err = s.View(func(txn snapshot) error {
 		return crdt.EachEntity(txn, nil, func(r ref, _ *entity) error {
 			isInitial := r.Kind() == kindSetting && slices.Contains(initial, string(r.ID()))
-			configured = configured || !kindOf(r).automatic && !isInitial
+			configured = configured || (!kindOf(r).automatic && !isInitial)
 			return nil
 		})
 	})

@@ -8,11 +8,12 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
 )
 
 // A join token has a limited number of uses in the whole cluster, even during a partition. To enforce that, only the issuing
@@ -53,7 +54,7 @@ var (
 )
 
 // ElsewhereError says that only the token's issuer can grant a use.
-type ElsewhereError struct{ Issuer GatewayID }
+type ElsewhereError struct{ Issuer gateway.ID }
 
 func (e *ElsewhereError) Error() string {
 	return "token can be used at its issuer " + e.Issuer.String() + " only"
@@ -67,12 +68,12 @@ func (id TokenID) String() string { return hex.EncodeToString(id[:]) }
 // Token permits an action a limited number of times.
 type Token struct {
 	ID      TokenID
-	Issuer  GatewayID
+	Issuer  gateway.ID
 	Purpose string // set by the caller; at most 255 bytes
 	Note    string // an administrator's text; at most 255 bytes
 	Uses    int    // allowed in total
 	Spent   int
-	UsedBy  []GatewayID // sorted
+	UsedBy  []gateway.ID // sorted
 	Minted  time.Time
 	Expires time.Time
 	Revoked bool
@@ -176,7 +177,7 @@ func (s *Store) voidTokens(t *tx) error {
 // SpendToken grants a joining gateway one use of a token, and returns when the use is durable. A gateway that has used the token
 // before is accepted again without spending another use. Errors: ErrNotFound (wrapped), *ElsewhereError, ErrSpent, ErrRevoked,
 // ErrExpired, ErrNoRights, ErrUnconfirmed, ErrWrongSecret.
-func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by GatewayID) (Token, error) {
+func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by gateway.ID) (Token, error) {
 	now := s.now()
 	var tok Token
 	err := s.update(ctx, func(t *tx) error {
@@ -207,7 +208,7 @@ func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by Ga
 }
 
 // checkUse returns why a use is refused, nil if it is granted.
-func (s *Store) checkUse(w *wireMint, e *entity, disk []byte, hash [32]byte, by GatewayID, now time.Time) error {
+func (s *Store) checkUse(w *wireMint, e *entity, disk []byte, hash [32]byte, by gateway.ID, now time.Time) error {
 	tok := tokenOf(TokenID{}, w, e)
 	switch {
 	case tok.Issuer != s.node:
@@ -245,7 +246,7 @@ func (t *tx) revokeToken(id TokenID) error {
 // RevokeTokensOf revokes all tokens that a gateway has issued, with the same atomicity as Apply. Call it only after the gateway's
 // eviction or removal has been committed. If the eviction or removal shared a transaction with the revocations, the gateway could
 // delay it by creating many large tokens.
-func (s *Store) RevokeTokensOf(ctx context.Context, issuer GatewayID) error {
+func (s *Store) RevokeTokensOf(ctx context.Context, issuer gateway.ID) error {
 	tokens, err := s.Tokens()
 	if err != nil {
 		return err
@@ -296,7 +297,7 @@ func (s *Store) Tokens() (all []Token, err error) {
 		}
 		return nil
 	})
-	sorting.Sort(all, func(a, b Token) int {
+	slices.SortFunc(all, func(a, b Token) int {
 		return cmp.Or(a.Minted.Compare(b.Minted), strings.Compare(a.ID.String(), b.ID.String()))
 	})
 	return all, err
@@ -307,7 +308,7 @@ func decodeToken(e *entity) (w wireMint, ok bool) {
 	if !e.Alive() || decoder.Unmarshal(e.Value(fieldMint), &w) != nil {
 		return w, false
 	}
-	return w, len(w.Issuer) == len(GatewayID{}) && len(w.Disk) == len(TokenID{}) && len(w.Hash) == 32 && w.Uses >= 1 && w.Uses <= MaxUses
+	return w, len(w.Issuer) == len(gateway.ID{}) && len(w.Disk) == len(TokenID{}) && len(w.Hash) == 32 && w.Uses >= 1 && w.Uses <= MaxUses
 }
 
 // auditToken sets the record's action, and uses the token's note as its object.
@@ -340,12 +341,12 @@ func readToken(s source, id TokenID) (wireMint, *entity, error) {
 
 func tokenOf(id TokenID, w *wireMint, e *entity) Token {
 	tok := Token{
-		ID: id, Issuer: GatewayID(w.Issuer), Purpose: w.Purpose, Note: w.Note, Uses: int(w.Uses),
+		ID: id, Issuer: gateway.ID(w.Issuer), Purpose: w.Purpose, Note: w.Note, Uses: int(w.Uses),
 		Minted: time.UnixMilli(w.Minted).UTC(), Expires: time.UnixMilli(w.Expires).UTC(), Revoked: e.Get(fieldRevoked) != nil,
 	}
 	for i := range e.Cells {
 		text, ok := strings.CutPrefix(e.Cells[i].Field, fieldUsed)
-		if n, err := ParseNode(text); ok && err == nil {
+		if n, err := gateway.ParseID(text); ok && err == nil {
 			tok.UsedBy = append(tok.UsedBy, n)
 		}
 	}

@@ -14,7 +14,8 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 )
 
 var secretHash = sha256.Sum256([]byte("secret"))
@@ -62,7 +63,7 @@ func TestTokens(t *testing.T) {
 	converge(t, a, b)
 	want := Token{
 		ID: id, Issuer: testNode(0), Purpose: "join", Note: "for the branch office", Uses: 2, Spent: 2,
-		UsedBy: []GatewayID{testNode(10), testNode(11)}, Minted: wallStart, Expires: wallStart.Add(time.Hour),
+		UsedBy: []gateway.ID{testNode(10), testNode(11)}, Minted: wallStart, Expires: wallStart.Add(time.Hour),
 	}
 	for _, s := range []*Store{a, b} {
 		if got, err := s.Tokens(); err != nil || len(got) != 1 || !reflect.DeepEqual(got[0], want) {

@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/node/sorting"
 )
 
 const (
@@ -287,7 +286,7 @@ func (s *Store) Users() (all []User, err error) {
 			return err
 		})
 	})
-	sorting.Sort(all, func(a, b User) int { return strings.Compare(a.Name, b.Name) })
+	slices.SortFunc(all, func(a, b User) int { return strings.Compare(a.Name, b.Name) })
 	return all, err
 }
 

@@ -41,7 +41,7 @@ type WireGuardKeys []KeyPair
 // Index returns the position of a public key, or -1 if the key is retired. The zero Key stands for the cluster's original key
 // (generation 0).
 func (keys WireGuardKeys) Index(public Key) int {
-	return slices.IndexFunc(keys, func(k KeyPair) bool { return k.Public == public || public == Key{} && k.Generation == 0 })
+	return slices.IndexFunc(keys, func(k KeyPair) bool { return k.Public == public || (public == Key{} && k.Generation == 0) })
 }
 
 // Rotated reports whether the cluster has ever had more than its first key.

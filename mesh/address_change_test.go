@@ -31,7 +31,7 @@ func TestAddressChanges(t *testing.T) {
 			})
 			d.close()
 			time.Sleep(3 * time.Minute)
-			for _, o := range []*gateway{a, c} {
+			for _, o := range []*testGateway{a, c} {
 				if k := o.count(mesh.Down, b, at); !meshed(a, b, c) || k > 1 || o.count(mesh.Down, nil, at) != k+1 {
 					t.Errorf("%s: %+v", o.cfg.Name, o.told(mesh.Down, nil, at))
 				}

@@ -9,6 +9,8 @@ import (
 	"fmt"
 	"net/netip"
 	"time"
+
+	"gatemesh/internal/gateway"
 )
 
 // In an adoption, a member takes over a gateway that belongs to no cluster or to another cluster. An administrator reads a code
@@ -52,7 +54,7 @@ type Adoptee interface {
 type AdoptConfig struct {
 	Key     ed25519.PrivateKey // this gateway's private key
 	Secret  [32]byte           // the secret of the adoption code; never sent over the network
-	Gateway GatewayID          // the expected gateway; nothing is sent to any other gateway; zero accepts any gateway
+	Gateway gateway.ID         // the expected gateway; nothing is sent to any other gateway; zero accepts any gateway
 	Network Network            // nil means System
 }
 
@@ -98,12 +100,12 @@ func parseOfferBody(body []byte) (offerBody, error) {
 // returned by decide, or a wrapped network error. After a network error the offer may have been accepted.
 func Adopt(
 	ctx context.Context, cfg AdoptConfig, addr netip.AddrPort,
-	decide func(id GatewayID, about []byte) (offer []byte, err error),
+	decide func(id gateway.ID, about []byte) (offer []byte, err error),
 ) ([]byte, error) {
 	var answer []byte
 	err := withTLS(ctx, cfg.Key, cfg.Network, addr, protoAdopt, func(w *wire, self identity) (err error) {
-		if cfg.Gateway != (GatewayID{}) && IDOf(w.key) != cfg.Gateway {
-			return &WrongGatewayError{Want: cfg.Gateway, Got: IDOf(w.key)}
+		if cfg.Gateway != (gateway.ID{}) && gateway.IDOf(w.key) != cfg.Gateway {
+			return &WrongGatewayError{Want: cfg.Gateway, Got: gateway.IDOf(w.key)}
 		}
 		answer, err = cfg.adopt(w, self, decide)
 		return err
@@ -114,7 +116,7 @@ func Adopt(
 	return answer, nil
 }
 
-func (cfg AdoptConfig) adopt(w *wire, self identity, decide func(GatewayID, []byte) ([]byte, error)) ([]byte, error) {
+func (cfg AdoptConfig) adopt(w *wire, self identity, decide func(gateway.ID, []byte) ([]byte, error)) ([]byte, error) {
 	code := Credential{Kind: credentialAdoption, Secret: cfg.Secret}
 	proof, err := code.prove(w, memberSide, w.key, self.public())
 	if err != nil {
@@ -140,7 +142,7 @@ func (cfg AdoptConfig) adopt(w *wire, self identity, decide func(GatewayID, []by
 	if !hmac.Equal(theirs.Proof, expected) {
 		return nil, ErrWrongCode
 	}
-	offer, err := decide(IDOf(w.key), theirs.About)
+	offer, err := decide(gateway.IDOf(w.key), theirs.About)
 	if err != nil || offer == nil {
 		return nil, err
 	}
@@ -181,7 +183,7 @@ func (m *Mesh) serveAdopt(ctx context.Context, s *unauthenticatedConn, w *wire) 
 	about, err := c.Proven(s.from.Addr())
 	if err != nil {
 		w.refuseFor(err)
-		return fmt.Errorf("describe this gateway to %s: %w", IDOf(w.key), err)
+		return fmt.Errorf("describe this gateway to %s: %w", gateway.IDOf(w.key), err)
 	}
 	if err := w.write(adoptFrameTimeout, encode(kindProof, proofBody{proof, about})); err != nil {
 		return fmt.Errorf("send proof: %w", err)
@@ -199,7 +201,7 @@ func (m *Mesh) serveAdopt(ctx context.Context, s *unauthenticatedConn, w *wire) 
 	cancel()
 	if err != nil {
 		w.refuseFor(err)
-		return fmt.Errorf("accept the offer of %s: %w", IDOf(w.key), err)
+		return fmt.Errorf("accept the offer of %s: %w", gateway.IDOf(w.key), err)
 	}
 	defer c.Answered()
 	if err := w.write(adoptFrameTimeout, encode(kindOfferAccepted, offerBody{answer})); err != nil {

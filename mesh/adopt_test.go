@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 )
@@ -63,8 +64,8 @@ func (c *adoptee) Accept(_ context.Context, secret [32]byte, offer []byte) ([]by
 
 func (c *adoptee) Answered() { c.taken.Add(1) }
 
-func offering(text string) func(mesh.GatewayID, []byte) ([]byte, error) {
-	return func(mesh.GatewayID, []byte) ([]byte, error) {
+func offering(text string) func(gateway.ID, []byte) ([]byte, error) {
+	return func(gateway.ID, []byte) ([]byte, error) {
 		if text == "" {
 			return nil, nil
 		}
@@ -84,8 +85,8 @@ func TestAdopt(t *testing.T) {
 			c.taken.Load() != 0 {
 			t.Errorf("looked: %q, %v, %v", got, err, c.offers)
 		}
-		var seen mesh.GatewayID
-		got, err := mesh.Adopt(t.Context(), cfg, a.addr(), func(id mesh.GatewayID, about []byte) ([]byte, error) {
+		var seen gateway.ID
+		got, err := mesh.Adopt(t.Context(), cfg, a.addr(), func(id gateway.ID, about []byte) ([]byte, error) {
 			seen = id
 			return append(about, " offer"...), nil
 		})
@@ -126,7 +127,7 @@ func TestAdopt(t *testing.T) {
 			t.Errorf("offer refused: %v, %d taken", err, c.taken.Load())
 		}
 		stop := errors.New("changed my mind")
-		_, err = mesh.Adopt(t.Context(), cfg, a.addr(), func(mesh.GatewayID, []byte) ([]byte, error) { return nil, stop })
+		_, err = mesh.Adopt(t.Context(), cfg, a.addr(), func(gateway.ID, []byte) ([]byte, error) { return nil, stop })
 		if !errors.Is(err, stop) {
 			t.Error(err)
 		}
@@ -153,7 +154,7 @@ func TestAdoptIsCutOff(t *testing.T) {
 			t.Errorf("%d offers, %d taken", len(c.offers), c.taken.Load())
 		}
 		// If it breaks before the offer, nothing happens.
-		_, err := mesh.Adopt(t.Context(), cfg, a.addr(), func(mesh.GatewayID, []byte) ([]byte, error) {
+		_, err := mesh.Adopt(t.Context(), cfg, a.addr(), func(gateway.ID, []byte) ([]byte, error) {
 			n.Vanish(a.host)
 			return []byte("offer"), nil
 		})

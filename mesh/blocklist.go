@@ -10,8 +10,8 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/node/loop"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 // Config.Admit returns these errors for former members. ErrEvicted is permanent; after ErrSuspended the gateway may be admitted
@@ -26,9 +26,9 @@ var (
 // gossip and is no longer dialed. It is reported as Left, even if it was Down. Data received from it but not yet merged is
 // discarded. Each call replaces the previous list, so a member that is no longer listed may reconnect. Block does not wait and
 // may be called before Run.
-func (m *Mesh) Block(ids ...GatewayID) {
+func (m *Mesh) Block(ids ...gateway.ID) {
 	m.mu.Lock()
-	maps.DeleteFunc(m.blocked, func(id GatewayID, _ struct{}) bool { return !slices.Contains(ids, id) })
+	maps.DeleteFunc(m.blocked, func(id gateway.ID, _ struct{}) bool { return !slices.Contains(ids, id) })
 	m.mu.Unlock()
 	for _, id := range ids {
 		m.mu.Lock()
@@ -106,7 +106,7 @@ func (m *Mesh) expel(l *link, why reason) {
 	l.block(why)
 }
 
-func (m *Mesh) isBlocked(id GatewayID) bool {
+func (m *Mesh) isBlocked(id gateway.ID) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	_, blocked := m.blocked[id]
@@ -142,7 +142,7 @@ func (l *link) block(why reason) {
 }
 
 // exclusionCause returns refusal.Cause for a peer that is refused for this reason. The caller does not hold m.mu.
-func (m *Mesh) exclusionCause(peer GatewayID, why reason) []byte {
+func (m *Mesh) exclusionCause(peer gateway.ID, why reason) []byte {
 	if m.cfg.ExclusionCause == nil || !why.excludes() {
 		return nil
 	}
@@ -176,7 +176,7 @@ func (m *Mesh) onRefusal(peer ed25519.PublicKey, body []byte) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.cfg.Events != nil && len(m.events) < maxEvents {
-		member := Member{ID: IDOf(peer), Key: peer}
+		member := Member{ID: gateway.IDOf(peer), Key: peer}
 		m.events = append(m.events, Event{
 			Kind: RefusedByPeer, Member: member, Evicted: no.code != refusedSuspended, Removed: no.code == refusedRemoved,
 			Cause: no.cause,
@@ -192,14 +192,14 @@ const maxRefusals = 64
 // Refusal says why there is no link with the gateway at an address.
 type Refusal struct {
 	Addr   netip.AddrPort
-	ID     GatewayID // zero if unknown
-	Reason string    // human-readable
+	ID     gateway.ID // zero if unknown
+	Reason string     // human-readable
 	ByUs   bool
 	At     time.Time // time of the latest refusal
 }
 
 // recordRefusal remembers err if it is a refusal worth showing.
-func (m *Mesh) recordRefusal(a netip.AddrPort, id GatewayID, err error, byUs bool) {
+func (m *Mesh) recordRefusal(a netip.AddrPort, id gateway.ID, err error, byUs bool) {
 	var no *RefusedError
 	if !errors.As(err, &no) || no.code == refusedDuplicate || no.code == refusedSelf || no.code == refusedLeaving ||
 		no.code == refusedLink || !a.IsValid() {
@@ -222,6 +222,6 @@ func (m *Mesh) Refusals() []Refusal {
 		p := m.peers[r.ID]
 		return p != nil && p.link != nil
 	})
-	sorting.Sort(out, func(a, b Refusal) int { return cmp.Compare(a.At.UnixNano(), b.At.UnixNano()) })
+	slices.SortFunc(out, func(a, b Refusal) int { return cmp.Compare(a.At.UnixNano(), b.At.UnixNano()) })
 	return out
 }

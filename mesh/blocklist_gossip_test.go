@@ -5,16 +5,18 @@ import (
 	"testing"
 
 	"github.com/hashicorp/memberlist"
+
+	"gatemesh/internal/gateway"
 )
 
 // serf cannot bring back a blocked member, whichever of its processes it reports.
 func TestBlockedInGossip(t *testing.T) {
 	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 	m := &Mesh{
-		blocked: map[GatewayID]struct{}{}, peers: map[GatewayID]*peer{}, pruneNames: make(chan string, 64),
+		blocked: map[gateway.ID]struct{}{}, peers: map[gateway.ID]*peer{}, pruneNames: make(chan string, 64),
 		gossipNodes: map[string]gossipNode{},
 	}
-	id := IDOf(key.Public().(ed25519.PublicKey))
+	id := gateway.IDOf(key.Public().(ed25519.PublicKey))
 	filter := aliveFilter{m}
 	alive := &memberlist.Node{Name: nodeName(id, 7)}
 	if err := filter.NotifyAlive(alive); err != nil || m.peer(id) == nil {

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 )
@@ -15,19 +16,19 @@ import (
 // roll is the list of evicted members that the gateways of a test share.
 type roll struct {
 	mu      sync.Mutex
-	evicted map[mesh.GatewayID]bool
+	evicted map[gateway.ID]bool
 }
 
 func (r *roll) admit(k ed25519.PublicKey, _ []byte) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.evicted[mesh.IDOf(k)] {
+	if r.evicted[gateway.IDOf(k)] {
 		return mesh.ErrEvicted
 	}
 	return nil
 }
 
-func (r *roll) evict(id mesh.GatewayID) {
+func (r *roll) evict(id gateway.ID) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.evicted[id] = true
@@ -38,7 +39,7 @@ func (r *roll) evict(id mesh.GatewayID) {
 func TestBlock(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
-		known := &roll{evicted: map[mesh.GatewayID]bool{}}
+		known := &roll{evicted: map[gateway.ID]bool{}}
 		list := startCluster(t, net, 3, func(c *mesh.Config) {
 			if c.Name != "g3" { // the evicted one does not know it
 				c.Admit = known.admit
@@ -64,7 +65,7 @@ func TestBlock(t *testing.T) {
 		unseen := func(d time.Duration) {
 			t.Helper()
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
-				for _, g := range []*gateway{a, b} {
+				for _, g := range []*testGateway{a, b} {
 					if m := g.sees(c); m.ID == c.id() {
 						t.Fatalf("%s sees it: %+v", g.cfg.Name, m)
 					}
@@ -93,11 +94,11 @@ func TestBlock(t *testing.T) {
 func TestEvictedIsNotAnswered(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		net := meshtest.NewNetwork(1)
-		known := &roll{evicted: map[mesh.GatewayID]bool{}}
+		known := &roll{evicted: map[gateway.ID]bool{}}
 		admit := func(c *mesh.Config) { c.Admit = known.admit }
 		a, b := build(t, net, "a", 1, admit), build(t, net, "b", 2)
-		for _, g := range []*gateway{a, b} {
-			g.mesh.Handle("ask", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) { return []byte("secret"), nil })
+		for _, g := range []*testGateway{a, b} {
+			g.mesh.Handle("ask", func(context.Context, gateway.ID, []byte) ([]byte, error) { return []byte("secret"), nil })
 			g.launch()
 		}
 		b.mesh.Connect(addrs(a))

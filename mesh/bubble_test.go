@@ -15,12 +15,13 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 )
 
-// gateway is one mesh in a synctest bubble, with the events it reported.
-type gateway struct {
+// testGateway is one mesh in a synctest bubble, with the events it reported.
+type testGateway struct {
 	t     *testing.T
 	net   *meshtest.Network
 	host  netip.Addr
@@ -55,9 +56,9 @@ func testLog(name string) *slog.Logger {
 }
 
 // build creates the gateway called name on host i of n. change may modify its Config.
-func build(t *testing.T, n *meshtest.Network, name string, i int, change ...func(*mesh.Config)) *gateway {
+func build(t *testing.T, n *meshtest.Network, name string, i int, change ...func(*mesh.Config)) *testGateway {
 	t.Helper()
-	g := &gateway{t: t, net: n, host: meshtest.Addr(i), key: key(name), state: newHistory(name), ended: make(chan error, 1)}
+	g := &testGateway{t: t, net: n, host: meshtest.Addr(i), key: key(name), state: newHistory(name), ended: make(chan error, 1)}
 	g.cfg = mesh.Config{
 		Key: g.key, Name: name, Version: "test", Cluster: [16]byte{1}, GossipKey: [32]byte{2},
 		Secrets: keys([32]byte{3}),
@@ -85,7 +86,7 @@ func build(t *testing.T, n *meshtest.Network, name string, i int, change ...func
 }
 
 // launch runs the gateway.
-func (g *gateway) launch() {
+func (g *testGateway) launch() {
 	var ctx context.Context
 	ctx, g.stop = context.WithCancel(g.t.Context())
 	go func() { g.ended <- g.mesh.Run(ctx) }()
@@ -97,7 +98,7 @@ func (g *gateway) launch() {
 }
 
 // start builds and launches a gateway.
-func start(t *testing.T, n *meshtest.Network, name string, i int, change ...func(*mesh.Config)) *gateway {
+func start(t *testing.T, n *meshtest.Network, name string, i int, change ...func(*mesh.Config)) *testGateway {
 	t.Helper()
 	g := build(t, n, name, i, change...)
 	g.launch()
@@ -109,7 +110,7 @@ func keys(some ...[32]byte) func(string, []byte) ([][32]byte, error) {
 	return func(string, []byte) ([][32]byte, error) { return some, nil }
 }
 
-func addrs(list ...*gateway) []netip.AddrPort {
+func addrs(list ...*testGateway) []netip.AddrPort {
 	var a []netip.AddrPort
 	for _, g := range list {
 		a = append(a, g.addr())
@@ -118,9 +119,9 @@ func addrs(list ...*gateway) []netip.AddrPort {
 }
 
 // startCluster starts n gateways. All but the first know the address of the first.
-func startCluster(t *testing.T, net *meshtest.Network, n int, change ...func(*mesh.Config)) []*gateway {
+func startCluster(t *testing.T, net *meshtest.Network, n int, change ...func(*mesh.Config)) []*testGateway {
 	t.Helper()
-	var list []*gateway
+	var list []*testGateway
 	for i := 1; i <= n; i++ {
 		g := start(t, net, fmt.Sprint("g", i), i, change...)
 		if i > 1 {
@@ -131,15 +132,15 @@ func startCluster(t *testing.T, net *meshtest.Network, n int, change ...func(*me
 	return list
 }
 
-func (g *gateway) addr() netip.AddrPort { return g.mesh.Addr() }
-func (g *gateway) id() mesh.GatewayID   { return gatewayID(g.key) }
+func (g *testGateway) addr() netip.AddrPort { return g.mesh.Addr() }
+func (g *testGateway) id() gateway.ID       { return gatewayID(g.key) }
 
-func gatewayID(key ed25519.PrivateKey) mesh.GatewayID {
-	return mesh.IDOf(key.Public().(ed25519.PublicKey))
+func gatewayID(key ed25519.PrivateKey) gateway.ID {
+	return gateway.IDOf(key.Public().(ed25519.PublicKey))
 }
 
 // close stops the gateway in an orderly way.
-func (g *gateway) close() {
+func (g *testGateway) close() {
 	g.t.Helper()
 	if err := g.mesh.Close(); err != nil {
 		g.t.Errorf("close: %v", err)
@@ -153,14 +154,14 @@ func (g *gateway) close() {
 }
 
 // kill stops the gateway like kill -9.
-func (g *gateway) kill() {
+func (g *testGateway) kill() {
 	g.net.Kill(g.host)
 	g.stop()
 	<-g.ended
 	_ = g.mesh.Close()
 }
 
-func closeAll(list ...*gateway) {
+func closeAll(list ...*testGateway) {
 	var wg sync.WaitGroup
 	for _, g := range list {
 		wg.Go(g.close)
@@ -169,7 +170,7 @@ func closeAll(list ...*gateway) {
 }
 
 // sees returns how g sees other.
-func (g *gateway) sees(other *gateway) mesh.Member {
+func (g *testGateway) sees(other *testGateway) mesh.Member {
 	for _, m := range g.mesh.Members() {
 		if m.ID == other.id() {
 			return m
@@ -179,11 +180,11 @@ func (g *gateway) sees(other *gateway) mesh.Member {
 }
 
 // count returns the number of events of a kind about other since a time.
-func (g *gateway) count(kind mesh.EventKind, other *gateway, since time.Time) int {
+func (g *testGateway) count(kind mesh.EventKind, other *testGateway, since time.Time) int {
 	return len(g.told(kind, other, since))
 }
 
-func (g *gateway) told(kind mesh.EventKind, other *gateway, since time.Time) []timed {
+func (g *testGateway) told(kind mesh.EventKind, other *testGateway, since time.Time) []timed {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	var list []timed
@@ -209,9 +210,9 @@ func within(t *testing.T, d time.Duration, what string, f func() bool) time.Dura
 }
 
 // meshed reports whether all gateways see each other linked, alive and synced.
-func meshed(list ...*gateway) bool {
+func meshed(list ...*testGateway) bool {
 	for _, g := range list {
-		good := map[mesh.GatewayID]bool{g.id(): true}
+		good := map[gateway.ID]bool{g.id(): true}
 		for _, m := range g.mesh.Members() {
 			good[m.ID] = m.Status == mesh.Alive && m.Linked && m.Synced
 		}
@@ -224,7 +225,7 @@ func meshed(list ...*gateway) bool {
 	return true
 }
 
-func hosts(list ...*gateway) []netip.Addr {
+func hosts(list ...*testGateway) []netip.Addr {
 	var a []netip.Addr
 	for _, g := range list {
 		a = append(a, g.host)

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 )
@@ -26,7 +27,7 @@ func TestCallAfterStall(t *testing.T) {
 		n := meshtest.NewNetwork(1)
 		a, b := start(t, n, "a", 1, stall), build(t, n, "b", 2, stall)
 		defer closeAll(a, b)
-		b.mesh.Handle("count", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) { handled.Add(1); return nil, nil })
+		b.mesh.Handle("count", func(context.Context, gateway.ID, []byte) ([]byte, error) { handled.Add(1); return nil, nil })
 		b.launch()
 		a.mesh.Connect(addrs(b))
 		within(t, 5*time.Second, "linked", func() bool { return meshed(a, b) })

@@ -7,6 +7,8 @@ import (
 	"net/netip"
 	"runtime"
 	"testing"
+
+	"gatemesh/internal/gateway"
 )
 
 // body returns the frame without its header.
@@ -79,7 +81,7 @@ func FuzzUnauthenticatedFrames(f *testing.F) {
 			}
 		}
 		var no *RefusedError
-		if err := parseRefusal(b); err == nil || errors.As(err, &no) && len(no.Reason)+len(no.Hint) > 2*maxReason+100 {
+		if err := parseRefusal(b); err == nil || (errors.As(err, &no) && len(no.Reason)+len(no.Hint) > 2*maxReason+100) {
 			t.Fatalf("refusal %v", err)
 		}
 		if h, err := parseJoinHello(b); err == nil && (len(h.Proof) != 32 || len(h.Name) > maxNameLen ||
@@ -100,14 +102,14 @@ func FuzzMembersFrames(f *testing.F) {
 	f.Add(body(encode(kindHeartbeat, heartbeat{Seq: 1, Payload: []byte("p"), Echo: 3, Held: 4})))
 	f.Add(body(encode(kindWitnessQuery, witnessQuery{make([]byte, 16)})))
 	f.Add(body(encode(kindWitnessReply, witnessReply{make([]byte, 16), true})))
-	f.Add(body(encode(kindNeighbors, neighbors{joinIDs([]GatewayID{{1}, {2}}), joinIDs([]GatewayID{{3}})})))
+	f.Add(body(encode(kindNeighbors, neighbors{joinIDs([]gateway.ID{{1}, {2}}), joinIDs([]gateway.ID{{3}})})))
 	f.Add(body(encode(kindCall, message{"kind", []byte("p"), 9})))
 	f.Add(body(encode(kindAnswer, answer{9, outcomeError, []byte("text")})))
 	f.Add(body(encode(kindDigest, digest{Name: "config", Have: []byte("d"), Want: true, Ack: true, Ask: true})))
 	f.Add(body(encode(kindPart, part{"config", []byte("data")})))
 	f.Add(body(encode(kindEnd, end{"config", true})))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		m := &Mesh{peers: map[GatewayID]*peer{}}
+		m := &Mesh{peers: map[gateway.ID]*peer{}}
 		l := &link{mesh: m, calls: map[uint64]chan answer{}, out: make(chan []byte, 4)}
 		_ = m.onWitnessQuery(l, b)
 		_ = m.onWitnessReply(l, b)
@@ -131,7 +133,7 @@ func FuzzMembersFrames(f *testing.F) {
 }
 
 func FuzzParseNodeName(f *testing.F) {
-	f.Add(nodeName(GatewayID{1, 2}, 3))
+	f.Add(nodeName(gateway.ID{1, 2}, 3))
 	f.Add("g1")
 	f.Fuzz(func(t *testing.T, s string) {
 		if id, boot, ok := parseNodeName(s); ok && nodeName(id, boot) != s {

@@ -13,7 +13,8 @@ import (
 	"syscall"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 var errAnotherGateway = errors.New("connected to an unexpected gateway")
@@ -24,12 +25,12 @@ func isConnRefused(err error) bool {
 	// the portable errors.
 	var errno syscall.Errno
 	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.ECONNRESET) ||
-		errors.As(err, &errno) && (errno == 10061 || errno == 10054)
+		(errors.As(err, &errno) && (errno == 10061 || errno == 10054))
 }
 
 // dialLink dials the address, establishes a link and returns the ID of the remote gateway. It returns no error if that gateway
 // is already linked, or if a preferred link replaces the new link.
-func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Duration) (GatewayID, error) {
+func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Duration) (gateway.ID, error) {
 	m.mu.Lock()
 	m.dialing[a]++
 	m.mu.Unlock()
@@ -38,7 +39,7 @@ func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Dura
 	if m.dialing[a]--; m.dialing[a] == 0 {
 		delete(m.dialing, a)
 	}
-	if id != (GatewayID{}) {
+	if id != (gateway.ID{}) {
 		if len(m.idAt) >= maxAddrs {
 			clear(m.idAt)
 		}
@@ -52,17 +53,17 @@ func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Dura
 	return id, err
 }
 
-func (m *Mesh) dialControl(ctx context.Context, a netip.AddrPort, timeout time.Duration) (GatewayID, error) {
+func (m *Mesh) dialControl(ctx context.Context, a netip.AddrPort, timeout time.Duration) (gateway.ID, error) {
 	w, err := m.dialWire(ctx, a, timeout)
 	if err != nil {
-		return GatewayID{}, err
+		return gateway.ID{}, err
 	}
 	return m.openLink(ctx, w, a)
 }
 
 // openLink turns a connection that this gateway dialed into a link, or closes the connection.
-func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (GatewayID, error) {
-	id := IDOf(w.key)
+func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (gateway.ID, error) {
+	id := gateway.IDOf(w.key)
 	if id == m.self.id {
 		w.close()
 		return id, nil
@@ -114,19 +115,19 @@ func (m *Mesh) dialWire(ctx context.Context, a netip.AddrPort, timeout time.Dura
 
 // lockDial reserves the right to establish a link to id. It returns false if another attempt is in progress, or if the
 // existing link is to be kept.
-func (m *Mesh) lockDial(id GatewayID, w *wire) bool {
+func (m *Mesh) lockDial(id gateway.ID, w *wire) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	p := m.peer(id)
-	if p == nil || p.dialLocked || m.leaving || p.link != nil && !p.link.yieldsTo(w, m.self.id) ||
-		p.link != nil && p.link.dialer == m.self.id && p.link.isDirect() == (w.via == nil) {
+	if p == nil || p.dialLocked || m.leaving || (p.link != nil && !p.link.yieldsTo(w, m.self.id)) ||
+		(p.link != nil && p.link.dialer == m.self.id && p.link.isDirect() == (w.via == nil)) {
 		return false
 	}
 	p.dialLocked = true
 	return true
 }
 
-func (m *Mesh) unlockDial(id GatewayID) {
+func (m *Mesh) unlockDial(id gateway.ID) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if p := m.peers[id]; p != nil {
@@ -183,7 +184,7 @@ func (m *Mesh) refuse(w *wire, theirs hello, code reason) error {
 		e.Reason += fmt.Sprintf(": the peer supports protocol version %s, this gateway %s", versionRange(theirs.ProtoMin, theirs.ProtoMax),
 			versionRange(protoMin, protoMax))
 	}
-	w.refuseWith(refusal{Code: code, Text: clipText(text, maxReason), Cause: m.exclusionCause(IDOf(w.key), code)})
+	w.refuseWith(refusal{Code: code, Text: clipText(text, maxReason), Cause: m.exclusionCause(gateway.IDOf(w.key), code)})
 	return e
 }
 
@@ -195,12 +196,12 @@ func (m *Mesh) checkHello(w *wire, theirs hello) reason {
 		return refusedVersion
 	case !bytes.Equal(theirs.Cluster, m.cfg.Cluster[:]):
 		return refusedCluster
-	case IDOf(w.key) == m.self.id:
+	case gateway.IDOf(w.key) == m.self.id:
 		return refusedSelf
 	}
 	if m.cfg.Admit != nil {
 		if err := m.cfg.Admit(w.key, theirs.Voucher); err != nil {
-			m.limitedLog.Warn("peer not admitted", "peer", IDOf(w.key), "name", theirs.Name, "err", err)
+			m.limitedLog.Warn("peer not admitted", "peer", gateway.IDOf(w.key), "name", theirs.Name, "err", err)
 			if errors.Is(err, ErrRemoved) {
 				return refusedRemoved
 			}
@@ -309,7 +310,7 @@ func (m *Mesh) Connect(addrs []netip.AddrPort) {
 // SeenAt tells the mesh that gateway id may be listening at the given address. The mesh dials the address once, unless it
 // already has a direct link to that gateway. A wrong address is harmless, because links are authenticated. SeenAt does not
 // block.
-func (m *Mesh) SeenAt(id GatewayID, a netip.AddrPort) {
+func (m *Mesh) SeenAt(id gateway.ID, a netip.AddrPort) {
 	if id == m.self.id || m.isBlocked(id) || m.linkTo(id).isDirect() {
 		return
 	}
@@ -383,7 +384,7 @@ func (m *Mesh) dialPeers(ctx context.Context, now time.Time) time.Time {
 	var due []*peer
 	m.mu.Lock()
 	for _, p := range m.peers {
-		if m.leaving || !p.wantsLink() || p.dials > 0 && (!p.redialNow || p.dials > 1) {
+		if m.leaving || !p.wantsLink() || (p.dials > 0 && (!p.redialNow || p.dials > 1)) {
 			continue
 		}
 		if p.nextDial.IsZero() {
@@ -489,7 +490,7 @@ func (p *peer) scheduleDial(pause time.Duration) {
 
 type dialResult struct {
 	addr netip.AddrPort
-	id   GatewayID // the ID of the gateway that answered
+	id   gateway.ID // the ID of the gateway that answered
 	err  error
 }
 
@@ -503,7 +504,7 @@ func (m *Mesh) dialStaggered(ctx context.Context, addrs []netip.AddrPort, timeou
 	for i, a := range addrs {
 		m.spawn(func() {
 			if err := loop.Sleep(staggered, time.Duration(i)*addrStagger); err != nil {
-				all <- dialResult{a, GatewayID{}, err}
+				all <- dialResult{a, gateway.ID{}, err}
 				return
 			}
 			id, err := m.dialLink(ctx, a, timeout)

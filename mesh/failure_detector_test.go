@@ -3,6 +3,8 @@ package mesh
 import (
 	"testing"
 	"time"
+
+	"gatemesh/internal/gateway"
 )
 
 func TestEvaluatePeer(t *testing.T) {
@@ -36,8 +38,8 @@ func TestEvaluatePeer(t *testing.T) {
 }
 
 func TestReplacesLink(t *testing.T) {
-	replacesLink := func(a, b GatewayID) bool { return (&link{dialer: b, control: &wire{}}).yieldsTo(&wire{}, a) }
-	if low, high := (GatewayID{1}), (GatewayID{2}); !replacesLink(low, high) || replacesLink(high, low) || !replacesLink(low, low) {
+	replacesLink := func(a, b gateway.ID) bool { return (&link{dialer: b, control: &wire{}}).yieldsTo(&wire{}, a) }
+	if low, high := (gateway.ID{1}), (gateway.ID{2}); !replacesLink(low, high) || replacesLink(high, low) || !replacesLink(low, low) {
 		t.Error("the lower dialer is to win, and the newer of two")
 	}
 }

@@ -6,13 +6,13 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // three returns three gateways that have been meshed for a while.
-func three(t *testing.T, n *meshtest.Network, change ...func(*mesh.Config)) (a, b, c *gateway) {
+func three(t *testing.T, n *meshtest.Network, change ...func(*mesh.Config)) (a, b, c *testGateway) {
 	t.Helper()
 	g := startCluster(t, n, 3, change...)
 	within(t, 5*time.Second, "meshed", func() bool { return meshed(g...) })
@@ -22,7 +22,7 @@ func three(t *testing.T, n *meshtest.Network, change ...func(*mesh.Config)) (a, 
 
 // noticed waits until all watchers report an event of victim, and returns how long the last one
 // took.
-func noticed(t *testing.T, kind mesh.EventKind, victim *gateway, since time.Time, limit time.Duration, watchers ...*gateway) time.Duration {
+func noticed(t *testing.T, kind mesh.EventKind, victim *testGateway, since time.Time, limit time.Duration, watchers ...*testGateway) time.Duration {
 	t.Helper()
 	within(t, limit, kind.String(), func() bool {
 		for _, w := range watchers {
@@ -94,7 +94,7 @@ func TestVanishedIsDownWithinASecond(t *testing.T) {
 	for _, alone := range []bool{false, true} {
 		bubble(t, func(t *testing.T) {
 			n := meshtest.NewNetwork(1)
-			var a, b, c *gateway
+			var a, b, c *testGateway
 			if alone {
 				g := startCluster(t, n, 2)
 				a, b, c = g[0], g[1], g[0]
@@ -155,7 +155,7 @@ func TestAsymmetricCutDoesNotFlap(t *testing.T) {
 
 			n.Heal(hosts(a), hosts(b))
 			within(t, 10*time.Second, "linked again", func() bool { return meshed(a, b, c) })
-			for _, g := range []*gateway{a, b, c} {
+			for _, g := range []*testGateway{a, b, c} {
 				if k := g.count(mesh.Down, nil, at); k != 0 {
 					t.Errorf("%d times down", k)
 				}
@@ -225,7 +225,7 @@ func TestRestartAtTheSameAddress(t *testing.T) {
 			cfg.KnownAddrs = func() []netip.AddrPort { return []netip.AddrPort{a.addr(), c.addr()} }
 		})
 		within(t, 5*time.Second, "meshed", func() bool { return meshed(a, b, c) })
-		for _, g := range []*gateway{a, c} {
+		for _, g := range []*testGateway{a, c} {
 			if d, u := g.count(mesh.Down, b, at), g.count(mesh.Up, b, at); d != 1 || u != 1 {
 				t.Errorf("%d times down, %d times up", d, u)
 			}
@@ -307,11 +307,11 @@ func TestManyWithLossAndLatency(t *testing.T) {
 		}
 		at = time.Now()
 		g[5].kill()
-		others := append(append([]*gateway(nil), g[:5]...), g[6:]...)
+		others := append(append([]*testGateway(nil), g[:5]...), g[6:]...)
 		t.Log("down after", noticed(t, mesh.Down, g[5], at, 100*time.Millisecond, others...))
 		at = time.Now()
 		n.Vanish(g[6].host)
-		others = append(append([]*gateway(nil), g[:5]...), g[7:]...)
+		others = append(append([]*testGateway(nil), g[:5]...), g[7:]...)
 		t.Log("vanished: down after", noticed(t, mesh.Down, g[6], at, time.Second, others...))
 		n.Return(g[6].host)
 		closeAll(append(others, g[6])...)

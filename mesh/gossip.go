@@ -18,7 +18,8 @@ import (
 	"github.com/hashicorp/memberlist"
 	"github.com/hashicorp/serf/serf"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 // Tags of serf members.
@@ -39,26 +40,26 @@ const (
 
 // gossipNode is one serf node. It represents one process of a member.
 type gossipNode struct {
-	id     GatewayID
+	id     gateway.ID
 	boot   uint64
 	status gossipStatus
 }
 
 // nodeName returns the serf name of a process. The name changes with each start, because serf treats a known name at a new
 // address as a conflict, and would keep the state of the old process.
-func nodeName(id GatewayID, boot uint64) string {
+func nodeName(id gateway.ID, boot uint64) string {
 	return fmt.Sprintf("%s-%016x", id, boot)
 }
 
 // parseNodeName is the inverse of nodeName and accepts no other form.
-func parseNodeName(s string) (GatewayID, uint64, bool) {
+func parseNodeName(s string) (gateway.ID, uint64, bool) {
 	if len(s) != 32+1+16 || s[32] != '-' {
-		return GatewayID{}, 0, false
+		return gateway.ID{}, 0, false
 	}
-	id, ok := parseID(s[:32])
-	boot, err := strconv.ParseUint(s[33:], 16, 64)
-	if !ok || err != nil || nodeName(id, boot) != s {
-		return GatewayID{}, 0, false
+	id, idErr := gateway.ParseID(s[:32])
+	boot, bootErr := strconv.ParseUint(s[33:], 16, 64)
+	if idErr != nil || bootErr != nil || nodeName(id, boot) != s {
+		return gateway.ID{}, 0, false
 	}
 	return id, boot, true
 }
@@ -132,7 +133,7 @@ func (o supersededTimeout) ReconnectTimeout(member *serf.Member, timeout time.Du
 	o.m.mu.Lock()
 	defer o.m.mu.Unlock()
 	p := o.m.peers[id]
-	if id == o.m.self.id || p != nil && (p.gossip == gossipAlive || p.link != nil) && p.gossipBoot != 0 && p.gossipBoot != boot {
+	if id == o.m.self.id || (p != nil && (p.gossip == gossipAlive || p.link != nil) && p.gossipBoot != 0 && p.gossipBoot != boot) {
 		return time.Minute
 	}
 	return timeout

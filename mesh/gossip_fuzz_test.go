@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"gatemesh/internal/gateway"
 )
 
 // gossiper is memberlist as [Mesh] configures it, without a network.
@@ -27,8 +29,8 @@ func newGossiper(tb testing.TB) *gossiper {
 	log := slog.New(slog.DiscardHandler)
 	m := &Mesh{
 		log: log, limitedLog: NewLimitedLog(log),
-		self: identity{id: GatewayID{1}}, gossipBoot: 2, addr: netip.MustParseAddrPort("192.0.2.1:7946"), keyring: keyring,
-		peers: map[GatewayID]*peer{}, gossipNodes: map[string]gossipNode{}, idAt: map[netip.AddrPort]GatewayID{},
+		self: identity{id: gateway.ID{1}}, gossipBoot: 2, addr: netip.MustParseAddrPort("192.0.2.1:7946"), keyring: keyring,
+		peers: map[gateway.ID]*peer{}, gossipNodes: map[string]gossipNode{}, idAt: map[netip.AddrPort]gateway.ID{},
 	}
 	g := &gossiper{t: newTransport(&port{network: System, udp: noPackets{}}, m.addr, label(m.cfg.Cluster), m.onDatagram)}
 	m.transport = g.t

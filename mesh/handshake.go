@@ -16,6 +16,8 @@ import (
 	"strings"
 	"time"
 	"unicode"
+
+	"gatemesh/internal/gateway"
 )
 
 // class is the purpose of a connection of a link.
@@ -224,7 +226,7 @@ const handshakeTimeout = 5 * time.Second
 // identity is a gateway's key with the self-signed certificate that TLS 1.3 requires. Only the key
 // matters; names and dates of certificates are ignored.
 type identity struct {
-	id   GatewayID
+	id   gateway.ID
 	key  ed25519.PrivateKey
 	cert tls.Certificate
 }
@@ -234,7 +236,7 @@ func newIdentity(key ed25519.PrivateKey) (identity, error) {
 		return identity{}, errors.New("key is not an Ed25519 private key")
 	}
 	public := key.Public().(ed25519.PublicKey)
-	id := IDOf(public)
+	id := gateway.IDOf(public)
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1),
 		Subject:      pkix.Name{CommonName: id.String()},

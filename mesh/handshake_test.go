@@ -15,7 +15,7 @@ import (
 
 // duringHandshake calls change at each step of the making of a link between g and other, for both as
 // the dialer. Each call gets new gateways and comes just before g checks its address.
-func duringHandshake(t *testing.T, configure func(*mesh.Config), change func(t *testing.T, g, other *gateway)) {
+func duringHandshake(t *testing.T, configure func(*mesh.Config), change func(t *testing.T, g, other *testGateway)) {
 	const latency = 10 * time.Millisecond
 	for _, role := range []string{"dials", "accepts"} {
 		for elapsed := latency / 2; elapsed < 10*latency; elapsed += latency {
@@ -45,7 +45,7 @@ func TestAddressChangesDuringHandshake(t *testing.T) {
 	duringHandshake(t, func(c *mesh.Config) {
 		public.Store(new(netip.AddrPort))
 		c.Advertise = func() netip.AddrPort { return *public.Load() }
-	}, func(t *testing.T, g, other *gateway) {
+	}, func(t *testing.T, g, other *testGateway) {
 		to := netip.AddrPortFrom(meshtest.Addr(40), 7946)
 		public.Store(&to)
 		within(t, 2*time.Second, "linked, and known by the new address", func() bool {
@@ -64,7 +64,7 @@ func TestSuspensionDuringHandshake(t *testing.T) {
 			}
 			return nil
 		}
-	}, func(t *testing.T, g, other *gateway) {
+	}, func(t *testing.T, g, other *testGateway) {
 		suspended.Store(true)
 		g.mesh.Recheck()
 		time.Sleep(time.Second)

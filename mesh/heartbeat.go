@@ -4,7 +4,8 @@ import (
 	"context"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 // heartbeat is the body of kindHeartbeat.
@@ -137,7 +138,7 @@ func (m *Mesh) links() []*link {
 }
 
 // linkTo returns the link to id, or nil if there is none.
-func (m *Mesh) linkTo(id GatewayID) *link {
+func (m *Mesh) linkTo(id gateway.ID) *link {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if p := m.peers[id]; p != nil {
@@ -181,7 +182,7 @@ func (m *Mesh) discountDelay(late time.Duration, now time.Time) {
 // checkPeers runs the failure detector on all peers that are up, and returns when to run it again.
 func (m *Mesh) checkPeers(now time.Time) time.Duration {
 	wait := heartbeatInterval
-	var suspected, gone []GatewayID
+	var suspected, gone []gateway.ID
 	var dead []*link
 	m.mu.Lock()
 	for _, p := range m.peers {
@@ -196,7 +197,7 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 		switch f {
 		case peerAlive:
 		case peerSuspected:
-			p.askedAt, p.replies = now, map[GatewayID]bool{}
+			p.askedAt, p.replies = now, map[gateway.ID]bool{}
 			suspected = append(suspected, p.id)
 		case peerLinkBroken:
 			if l := p.link; l != nil {
@@ -224,7 +225,7 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 }
 
 // askWitnesses asks all unsuspected peers whether they still receive heartbeats from the suspected peers.
-func (m *Mesh) askWitnesses(suspected []GatewayID, now time.Time) {
+func (m *Mesh) askWitnesses(suspected []gateway.ID, now time.Time) {
 	var witnesses []*link
 	m.mu.Lock()
 	for _, p := range m.peers {
@@ -288,11 +289,11 @@ func (m *Mesh) onWitnessQuery(l *link, body []byte) error {
 	if err := decode(body, &q); err != nil {
 		return err
 	}
-	if len(q.ID) != len(GatewayID{}) {
+	if len(q.ID) != len(gateway.ID{}) {
 		return errFrame
 	}
 	m.mu.Lock()
-	p := m.peers[GatewayID(q.ID)]
+	p := m.peers[gateway.ID(q.ID)]
 	hear := p != nil && p.isFresh(time.Now())
 	m.mu.Unlock()
 	_ = l.put(encode(kindWitnessReply, witnessReply{q.ID, hear}))
@@ -305,12 +306,12 @@ func (m *Mesh) onWitnessReply(l *link, body []byte) error {
 	if err := decode(body, &t); err != nil {
 		return err
 	}
-	if len(t.ID) != len(GatewayID{}) {
+	if len(t.ID) != len(gateway.ID{}) {
 		return errFrame
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if p := m.peers[GatewayID(t.ID)]; p != nil && !p.askedAt.IsZero() {
+	if p := m.peers[gateway.ID(t.ID)]; p != nil && !p.askedAt.IsZero() {
 		p.replies[l.id] = t.Hear
 		loop.Wake(m.witnessed)
 	}
@@ -323,7 +324,7 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 	if err := decode(body, &b); err != nil {
 		return err
 	}
-	if len(b.Payload) > maxHeartbeat || len(b.Late) > ringWatched*len(GatewayID{}) || len(b.Late)%len(GatewayID{}) != 0 {
+	if len(b.Payload) > maxHeartbeat || len(b.Late) > ringWatched*len(gateway.ID{}) || len(b.Late)%len(gateway.ID{}) != 0 {
 		return errFrame
 	}
 	now := time.Now()

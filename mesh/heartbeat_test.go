@@ -48,7 +48,7 @@ func TestStalled(t *testing.T) {
 			if a.count(mesh.Down, b, at) == 0 || c.count(mesh.Down, b, at) == 0 {
 				t.Error("its peers did not give it up")
 			}
-			for _, o := range []*gateway{a, c} {
+			for _, o := range []*testGateway{a, c} {
 				if b.count(mesh.Down, o, at) != 0 {
 					t.Error("it gave up a peer because it was suspended itself")
 				}

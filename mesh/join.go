@@ -11,6 +11,8 @@ import (
 	"log/slog"
 	"net/netip"
 	"time"
+
+	"gatemesh/internal/gateway"
 )
 
 // joinState is the name of the state that a newcomer receives in full.
@@ -33,7 +35,7 @@ var (
 
 // NotMemberError wraps ErrNotMember. It is returned if the remote gateway has proven the credential but cannot admit other
 // gateways.
-type NotMemberError struct{ ID GatewayID }
+type NotMemberError struct{ ID gateway.ID }
 
 // Error implements error.
 func (e *NotMemberError) Error() string { return ErrNotMember.Error() }
@@ -155,7 +157,7 @@ func (cfg JoinConfig) join(w *wire, self identity) (_ []byte, err error) {
 	authenticated = true
 	body, err := w.expect(kindAccept, joinLimit)
 	if errors.Is(err, ErrNotMember) {
-		return nil, &NotMemberError{IDOf(w.key)}
+		return nil, &NotMemberError{gateway.IDOf(w.key)}
 	}
 	if err != nil {
 		return nil, err
@@ -269,7 +271,7 @@ func (w *wire) receive(s State) error {
 const replyMargin = 5 * time.Second
 
 // WrongGatewayError means that the gateway at an address does not have the expected key.
-type WrongGatewayError struct{ Want, Got GatewayID }
+type WrongGatewayError struct{ Want, Got gateway.ID }
 
 // Error implements error.
 func (e *WrongGatewayError) Error() string {
@@ -277,13 +279,13 @@ func (e *WrongGatewayError) Error() string {
 }
 
 // Identify returns the ID of the gateway at addr, as proven by TLS. Nothing else is sent.
-func Identify(ctx context.Context, key ed25519.PrivateKey, network Network, addr netip.AddrPort) (id GatewayID, err error) {
+func Identify(ctx context.Context, key ed25519.PrivateKey, network Network, addr netip.AddrPort) (id gateway.ID, err error) {
 	err = withTLS(ctx, key, network, addr, protoJoin, func(w *wire, _ identity) error {
-		id = IDOf(w.key)
+		id = gateway.IDOf(w.key)
 		return nil
 	})
 	if err != nil {
-		return GatewayID{}, fmt.Errorf("identify the gateway at %s: %w", addr, err)
+		return gateway.ID{}, fmt.Errorf("identify the gateway at %s: %w", addr, err)
 	}
 	return id, nil
 }
@@ -389,7 +391,7 @@ func (m *Mesh) acceptNewcomer(ctx context.Context, w *wire, n Newcomer) error {
 		return nil
 	case err != nil:
 		w.refuseFor(err)
-		return fmt.Errorf("admit %s: %w", IDOf(n.Key), err)
+		return fmt.Errorf("admit %s: %w", gateway.IDOf(n.Key), err)
 	}
 	if err := w.write(joinFrameTimeout, encode(kindAccept, acceptBody{data})); err != nil {
 		return fmt.Errorf("send answer: %w", err)

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 )
@@ -41,7 +42,7 @@ func TestKeyThatIsNotAdmitted(t *testing.T) {
 		c := start(t, n, "c", 3, func(cfg *mesh.Config) { cfg.Voucher = nil })
 		c.mesh.Connect(addrs(a, b))
 		time.Sleep(time.Minute)
-		for _, g := range []*gateway{a, b} {
+		for _, g := range []*testGateway{a, b} {
 			if g.sees(c).Linked || g.count(mesh.Up, c, time.Time{}) != 0 {
 				t.Error("linked to one that is not admitted")
 			}
@@ -71,7 +72,7 @@ func TestAdmittedLate(t *testing.T) {
 		newcomer := gatewayID(key("c"))
 		a := start(t, n, "a", 1, func(c *mesh.Config) {
 			c.Admit = func(key ed25519.PublicKey, _ []byte) error {
-				if mesh.IDOf(key) == newcomer && !heard.Load() {
+				if gateway.IDOf(key) == newcomer && !heard.Load() {
 					return errors.New("not a member")
 				}
 				return nil
@@ -200,7 +201,7 @@ func TestJoinRefused(t *testing.T) {
 		if _, _, err := mesh.Join(t.Context(), cfg, a.addr()); !errors.As(err, &no) || !strings.Contains(no.Reason, "3 of 3") {
 			t.Errorf("policy: %v", err)
 		}
-		for _, g := range []*gateway{b, c, d} {
+		for _, g := range []*testGateway{b, c, d} {
 			if _, _, err := mesh.Join(t.Context(), cfg, g.addr()); !errors.Is(err, mesh.ErrNotMember) {
 				t.Errorf("nobody to admit: %v", err)
 			}

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"gatemesh/internal/gateway"
 )
 
 const (
@@ -40,11 +42,11 @@ var (
 //	        ◄ writer ─── digests, deltas
 type link struct {
 	mesh    *Mesh
-	id      GatewayID
+	id      gateway.ID
 	key     ed25519.PublicKey
 	hello   hello // the peer's hello
 	proto   uint  // version of the protocol on this link
-	dialer  GatewayID
+	dialer  gateway.ID
 	addr    netip.AddrPort // remote address; the peer's listener if we dialed; zero if relayed
 	control *wire
 	rtt     time.Duration // measured by the handshake; 0 if not measured
@@ -85,11 +87,11 @@ type sentHeartbeat struct {
 	at  time.Time
 }
 
-func newLink(m *Mesh, w *wire, theirs hello, dialer GatewayID, addr netip.AddrPort) *link {
+func newLink(m *Mesh, w *wire, theirs hello, dialer gateway.ID, addr netip.AddrPort) *link {
 	proto, _ := commonVersion(theirs.ProtoMin, theirs.ProtoMax)
 	return &link{
 		proto: proto,
-		mesh:  m, id: IDOf(w.key), key: w.key, hello: theirs, dialer: dialer, addr: addr, control: w,
+		mesh:  m, id: gateway.IDOf(w.key), key: w.key, hello: theirs, dialer: dialer, addr: addr, control: w,
 		out: make(chan []byte, queueLen), heartbeats: make(chan heartbeat, 1), final: make(chan []byte, 1),
 		inbox: make(chan *message, inboxLen), done: make(chan struct{}),
 		calls: map[uint64]chan answer{}, calledBack: make(chan *relayConn),

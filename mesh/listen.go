@@ -13,7 +13,8 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 // tlsHandshake is the first byte of a TLS connection: the content type of a
@@ -162,7 +163,7 @@ func (m *Mesh) serveConn(ctx context.Context, s *unauthenticatedConn) {
 	}
 	w.close()
 	if err != nil && ctx.Err() == nil {
-		m.log.Debug("connection ended", "from", s.from, "peer", IDOf(w.key), "proto", w.proto, "err", err)
+		m.log.Debug("connection ended", "from", s.from, "peer", gateway.IDOf(w.key), "proto", w.proto, "err", err)
 	}
 }
 
@@ -180,7 +181,7 @@ func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, auth
 	}
 	if code := m.checkDialer(w, theirs); code != 0 {
 		err := m.refuse(w, theirs, code)
-		m.recordRefusal(from, IDOf(w.key), err, true)
+		m.recordRefusal(from, gateway.IDOf(w.key), err, true)
 		return err
 	}
 	ours := m.ownHello(theirs.Class, [16]byte(theirs.Link))
@@ -208,7 +209,7 @@ func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, auth
 		release() // a relay connection closes with its link
 		return l.acceptRelayConn(ctx, w, theirs.Class)
 	}
-	l := newLink(m, w, theirs, IDOf(w.key), from)
+	l := newLink(m, w, theirs, gateway.IDOf(w.key), from)
 	if !m.installLink(l, ours) {
 		w.refuse(refusedDuplicate, "")
 		return nil
@@ -224,7 +225,7 @@ func (m *Mesh) checkDialer(w *wire, theirs hello) reason {
 	if code := m.checkHello(w, theirs); code != 0 {
 		return code
 	}
-	id := IDOf(w.key)
+	id := gateway.IDOf(w.key)
 	m.mu.Lock()
 	leaving := m.leaving
 	var l *link
@@ -248,7 +249,7 @@ func (m *Mesh) checkDialer(w *wire, theirs hello) reason {
 // linkFor returns the link to which an additional connection belongs, by the link ID in its hello. It returns nil if that link
 // is gone.
 func (m *Mesh) linkFor(w *wire, theirs hello) *link {
-	l := m.linkTo(IDOf(w.key))
+	l := m.linkTo(gateway.IDOf(w.key))
 	if l == nil || l.dialer != l.id || l.control.via != w.via ||
 		string(l.hello.Link) != string(theirs.Link) || l.hello.Boot != theirs.Boot {
 		return nil

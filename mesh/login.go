@@ -7,6 +7,8 @@ import (
 	"net/netip"
 	"time"
 	"unicode/utf8"
+
+	"gatemesh/internal/gateway"
 )
 
 // In a login, a newcomer sends an administrator's name and password to a member and receives a join token. A man in the middle
@@ -24,7 +26,7 @@ const (
 // LoginConfig configures Login.
 type LoginConfig struct {
 	Key            ed25519.PrivateKey // this gateway's private key
-	Member         GatewayID          // the expected member; nothing is sent to any other gateway
+	Member         gateway.ID         // the expected member; nothing is sent to any other gateway
 	Name, Version  string
 	User, Password string  // at most 64 and 256 bytes
 	Code           string  // the user's one-time code or a recovery code, at most 32 bytes; "": none
@@ -79,8 +81,8 @@ func Login(ctx context.Context, cfg LoginConfig, addr netip.AddrPort) ([]byte, e
 	}
 	var grant []byte
 	err := withTLS(ctx, cfg.Key, cfg.Network, addr, protoLogin, func(w *wire, _ identity) error {
-		if IDOf(w.key) != cfg.Member {
-			return &WrongGatewayError{Want: cfg.Member, Got: IDOf(w.key)}
+		if gateway.IDOf(w.key) != cfg.Member {
+			return &WrongGatewayError{Want: cfg.Member, Got: gateway.IDOf(w.key)}
 		}
 		err := w.write(joinFrameTimeout, encode(kindLogin, loginBody{
 			ProtoMin: protoMin, ProtoMax: protoMax, Name: clip(cfg.Name), Version: clip(cfg.Version),

@@ -55,6 +55,8 @@ import (
 
 	"github.com/hashicorp/memberlist"
 	"golang.org/x/sync/errgroup"
+
+	"gatemesh/internal/gateway"
 )
 
 // DefaultListen is the port of the mesh.
@@ -93,7 +95,7 @@ type Config struct {
 
 	// ExclusionCause returns an explanation of at most 256 bytes for an evicted, removed or suspended peer. The peer receives
 	// the explanation as Event.Cause. ExclusionCause may be nil, and may return nil.
-	ExclusionCause func(peer GatewayID) []byte
+	ExclusionCause func(peer gateway.ID) []byte
 
 	// Admit returns nil if the holder of the key is a cluster member, and otherwise the reason for refusing the peer. The peer is
 	// notified if the reason is ErrEvicted or ErrSuspended. The voucher is the peer's Config.Voucher: its proof of admission, which
@@ -121,7 +123,7 @@ type Config struct {
 
 	// Counter returns a number for one peer, which that peer sees as Member.Counter. A changed number is sent with the next
 	// heartbeat. Counter must not block. It may be nil.
-	Counter func(peer GatewayID) uint64
+	Counter func(peer gateway.ID) uint64
 
 	// SingleGateway starts the mesh in single-gateway mode, for a cluster with no other gateway. In this mode gossip does not
 	// run, and Heartbeat and Advertise are called only every [loop.Period]. The mode ends when another gateway appears or
@@ -225,12 +227,12 @@ type Mesh struct {
 	state       runState
 	stop        context.CancelFunc // cancels Run
 	leaving     bool               // a goodbye was sent; no new links
-	peers       map[GatewayID]*peer
-	gossipNodes map[string]gossipNode        // by serf name
-	idAt        map[netip.AddrPort]GatewayID // the gateway that answered at an address
-	dialing     map[netip.AddrPort]int       // dials in progress, by address
-	blocked     map[GatewayID]struct{}       // see Block
-	rechecks    int                          // number of calls of Recheck
+	peers       map[gateway.ID]*peer
+	gossipNodes map[string]gossipNode         // by serf name
+	idAt        map[netip.AddrPort]gateway.ID // the gateway that answered at an address
+	dialing     map[netip.AddrPort]int        // dials in progress, by address
+	blocked     map[gateway.ID]struct{}       // see Block
+	rechecks    int                           // number of calls of Recheck
 	events      []Event
 	watch       watchState
 	neighbors   neighborList
@@ -270,14 +272,14 @@ func New(cfg Config) (*Mesh, error) {
 		cfg: cfg, self: self, boot: boot, gossipBoot: boot, port: p, log: cfg.Log, limitedLog: NewLimitedLog(cfg.Log),
 		stateNames: slices.Sorted(maps.Keys(cfg.States)), handlers: map[string]Handler{},
 		mergeSlots: map[string]chan struct{}{}, leaveRequests: make(chan chan error),
-		pruneNames: make(chan string, 64), blocked: map[GatewayID]struct{}{},
+		pruneNames: make(chan string, 64), blocked: map[gateway.ID]struct{}{},
 		connects: make(chan []netip.AddrPort, 16), dialDue: make(chan struct{}, 1),
 		gossipJoins: make(chan netip.AddrPort, 64), merged: make(chan struct{}, 1), eventsReady: make(chan struct{}, 1),
 		witnessed: make(chan struct{}, 1), addrChanged: make(chan struct{}, 1),
 		beatNow:   make(chan struct{}, 1),
 		sightings: make(chan netip.AddrPort, maxDials), done: make(chan struct{}),
-		peers: map[GatewayID]*peer{}, gossipNodes: map[string]gossipNode{},
-		idAt: map[netip.AddrPort]GatewayID{}, dialing: map[netip.AddrPort]int{}, singleMode: newSingleMode(cfg.SingleGateway),
+		peers: map[gateway.ID]*peer{}, gossipNodes: map[string]gossipNode{},
+		idAt: map[netip.AddrPort]gateway.ID{}, dialing: map[netip.AddrPort]int{}, singleMode: newSingleMode(cfg.SingleGateway),
 	}
 	for _, name := range m.stateNames {
 		m.mergeSlots[name] = make(chan struct{}, maxMerges)
@@ -301,7 +303,7 @@ func (m *Mesh) Addr() netip.AddrPort {
 }
 
 // ID returns the ID of this gateway.
-func (m *Mesh) ID() GatewayID { return m.self.id }
+func (m *Mesh) ID() gateway.ID { return m.self.id }
 
 // Run runs the mesh until ctx ends, Close is called or a component fails. Then it notifies the peers of the shutdown. Run may be
 // called once. It returns nil if ctx has ended.

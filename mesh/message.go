@@ -11,6 +11,8 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 	"golang.org/x/sync/errgroup"
+
+	"gatemesh/internal/gateway"
 )
 
 // Limits of messages.
@@ -44,14 +46,14 @@ func (e *RemoteError) Error() string { return e.Text }
 // Messages sent over one link are handled sequentially, in order. If too many are queued, new messages are dropped. Calls are
 // handled concurrently, up to a limit, and their ctx is cancelled when the link closes. A call that was pending while this
 // process was suspended is not handled.
-type Handler func(ctx context.Context, from GatewayID, payload []byte) ([]byte, error)
+type Handler func(ctx context.Context, from gateway.ID, payload []byte) ([]byte, error)
 
 // Handle sets the handler for a kind of message. It must be called before Run.
 func (m *Mesh) Handle(kind string, fn Handler) { m.handlers[kind] = fn }
 
 // Send queues a message for a member. It never blocks and does not keep payload. A nil error does
 // not mean that the message arrives. Errors are ErrNotLinked, ErrBusy and ErrTooLong.
-func (m *Mesh) Send(to GatewayID, kind string, payload []byte) error {
+func (m *Mesh) Send(to gateway.ID, kind string, payload []byte) error {
 	if len(payload) > MaxMessage || len(kind) > maxNameLen {
 		return ErrTooLong
 	}
@@ -65,7 +67,7 @@ func (m *Mesh) Send(to GatewayID, kind string, payload []byte) error {
 
 // Call sends a message and waits for the answer. Errors are those of Send, ErrUnknownKind, *RemoteError and the error of ctx.
 // After ErrNotLinked it is unknown whether the peer has handled the call.
-func (m *Mesh) Call(ctx context.Context, to GatewayID, kind string, payload []byte) ([]byte, error) {
+func (m *Mesh) Call(ctx context.Context, to gateway.ID, kind string, payload []byte) ([]byte, error) {
 	if len(payload) > MaxMessage || len(kind) > maxNameLen {
 		return nil, ErrTooLong
 	}
@@ -140,7 +142,7 @@ func parseAnswer(body []byte) (answer, error) {
 	if err := decode(body, &a); err != nil {
 		return answer{}, err
 	}
-	if len(a.Payload) > MaxAnswer || a.Outcome != outcomeDone && !utf8.Valid(a.Payload) {
+	if len(a.Payload) > MaxAnswer || (a.Outcome != outcomeDone && !utf8.Valid(a.Payload)) {
 		return answer{}, fmt.Errorf("%w: answer out of bounds", errFrame)
 	}
 	return a, nil
@@ -205,7 +207,7 @@ func (l *link) abandoned() bool {
 	l.mesh.mu.Unlock()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.closed || !tick.IsZero() && time.Since(tick) > stallGap
+	return l.closed || (!tick.IsZero() && time.Since(tick) > stallGap)
 }
 
 func (l *link) handleCall(ctx context.Context, q message) answer {

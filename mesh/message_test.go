@@ -9,15 +9,16 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 )
 
 // pair returns two linked gateways. set prepares each before it runs.
-func pair(t *testing.T, n *meshtest.Network, set func(*gateway)) (a, b *gateway) {
+func pair(t *testing.T, n *meshtest.Network, set func(*testGateway)) (a, b *testGateway) {
 	t.Helper()
 	a, b = build(t, n, "a", 1), build(t, n, "b", 2)
-	for _, g := range []*gateway{a, b} {
+	for _, g := range []*testGateway{a, b} {
 		set(g)
 		g.launch()
 	}
@@ -30,8 +31,8 @@ func TestSendKeepsItsOrder(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var got []string
-		a, b := pair(t, meshtest.NewNetwork(1), func(g *gateway) {
-			g.mesh.Handle("note", func(_ context.Context, from mesh.GatewayID, p []byte) ([]byte, error) {
+		a, b := pair(t, meshtest.NewNetwork(1), func(g *testGateway) {
+			g.mesh.Handle("note", func(_ context.Context, from gateway.ID, p []byte) ([]byte, error) {
 				mu.Lock()
 				defer mu.Unlock()
 				got = append(got, fmt.Sprint(from, " ", string(p)))
@@ -64,8 +65,8 @@ func TestSendKeepsItsOrder(t *testing.T) {
 func TestSendNeverBlocks(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
-		a, b := pair(t, n, func(g *gateway) {
-			g.mesh.Handle("note", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
+		a, b := pair(t, n, func(g *testGateway) {
+			g.mesh.Handle("note", func(context.Context, gateway.ID, []byte) ([]byte, error) {
 				time.Sleep(time.Second)
 				return nil, nil
 			})
@@ -73,7 +74,7 @@ func TestSendNeverBlocks(t *testing.T) {
 		if err := a.mesh.Send(b.id(), "note", make([]byte, mesh.MaxMessage+1)); !errors.Is(err, mesh.ErrTooLong) {
 			t.Errorf("too long: %v", err)
 		}
-		if err := a.mesh.Send(mesh.GatewayID{9}, "note", nil); !errors.Is(err, mesh.ErrNotLinked) {
+		if err := a.mesh.Send(gateway.ID{9}, "note", nil); !errors.Is(err, mesh.ErrNotLinked) {
 			t.Errorf("nobody: %v", err)
 		}
 		n.CutOneWay(hosts(a), hosts(b)) // b no longer receives anything
@@ -97,18 +98,18 @@ func TestSendNeverBlocks(t *testing.T) {
 func TestCall(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n := meshtest.NewNetwork(1)
-		a, b := pair(t, n, func(g *gateway) {
-			g.mesh.Handle("echo", func(_ context.Context, _ mesh.GatewayID, p []byte) ([]byte, error) { return p, nil })
-			g.mesh.Handle("large", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
+		a, b := pair(t, n, func(g *testGateway) {
+			g.mesh.Handle("echo", func(_ context.Context, _ gateway.ID, p []byte) ([]byte, error) { return p, nil })
+			g.mesh.Handle("large", func(context.Context, gateway.ID, []byte) ([]byte, error) {
 				return make([]byte, mesh.MaxAnswer), nil
 			})
-			g.mesh.Handle("larger", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
+			g.mesh.Handle("larger", func(context.Context, gateway.ID, []byte) ([]byte, error) {
 				return make([]byte, mesh.MaxAnswer+1), nil
 			})
-			g.mesh.Handle("fail", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) {
+			g.mesh.Handle("fail", func(context.Context, gateway.ID, []byte) ([]byte, error) {
 				return nil, errors.New("no such device")
 			})
-			g.mesh.Handle("hang", func(ctx context.Context, _ mesh.GatewayID, _ []byte) ([]byte, error) {
+			g.mesh.Handle("hang", func(ctx context.Context, _ gateway.ID, _ []byte) ([]byte, error) {
 				<-ctx.Done()
 				return nil, ctx.Err()
 			})
@@ -130,7 +131,7 @@ func TestCall(t *testing.T) {
 		if _, err := a.mesh.Call(ctx, b.id(), "nonsense", nil); !errors.Is(err, mesh.ErrUnknownKind) {
 			t.Errorf("unknown: %v", err)
 		}
-		if _, err := a.mesh.Call(ctx, mesh.GatewayID{9}, "echo", nil); !errors.Is(err, mesh.ErrNotLinked) {
+		if _, err := a.mesh.Call(ctx, gateway.ID{9}, "echo", nil); !errors.Is(err, mesh.ErrNotLinked) {
 			t.Errorf("nobody: %v", err)
 		}
 		short, cancel := context.WithTimeout(ctx, time.Second)
@@ -163,9 +164,9 @@ func TestCall(t *testing.T) {
 // Many large messages do not delay heartbeats so much that a peer looks dead.
 func TestHeartbeatsGoBeforeMessages(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		a, b := pair(t, meshtest.NewNetwork(1), func(g *gateway) {
+		a, b := pair(t, meshtest.NewNetwork(1), func(g *testGateway) {
 			g.cfg.Heartbeat = nil
-			g.mesh.Handle("note", func(context.Context, mesh.GatewayID, []byte) ([]byte, error) { return nil, nil })
+			g.mesh.Handle("note", func(context.Context, gateway.ID, []byte) ([]byte, error) { return nil, nil })
 		})
 		at := time.Now()
 		for time.Since(at) < time.Second {

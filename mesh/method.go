@@ -6,6 +6,8 @@ import (
 	"fmt"
 
 	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/internal/gateway"
 )
 
 // ErrMalformed means that a payload cannot be decoded or is not valid. The error never quotes the payload.
@@ -13,12 +15,12 @@ var ErrMalformed = errors.New("malformed payload")
 
 // A Caller makes calls to other members. [Mesh] implements it.
 type Caller interface {
-	Call(ctx context.Context, to GatewayID, kind string, payload []byte) ([]byte, error)
+	Call(ctx context.Context, to gateway.ID, kind string, payload []byte) ([]byte, error)
 }
 
 // A Sender sends messages to other members. [Mesh] implements it.
 type Sender interface {
-	Send(to GatewayID, kind string, payload []byte) error
+	Send(to gateway.ID, kind string, payload []byte) error
 }
 
 // A Mux passes messages and calls to their handlers. [Mesh] implements it.
@@ -32,8 +34,8 @@ type Method[Req, Resp any] string
 
 // Handle sets the function that answers the method. The function gets only valid requests; see [Handler] for concurrency and
 // errors.
-func (k Method[Req, Resp]) Handle(m Mux, fn func(ctx context.Context, from GatewayID, request Req) (Resp, error)) {
-	m.Handle(string(k), func(ctx context.Context, from GatewayID, payload []byte) ([]byte, error) {
+func (k Method[Req, Resp]) Handle(m Mux, fn func(ctx context.Context, from gateway.ID, request Req) (Resp, error)) {
+	m.Handle(string(k), func(ctx context.Context, from gateway.ID, payload []byte) ([]byte, error) {
 		request, err := Decode[Req](payload)
 		wipe[Req](payload)
 		if err != nil {
@@ -48,7 +50,7 @@ func (k Method[Req, Resp]) Handle(m Mux, fn func(ctx context.Context, from Gatew
 }
 
 // Call calls the method on a member. It returns the errors of [Mesh.Call], or ErrMalformed if the response is invalid.
-func (k Method[Req, Resp]) Call(ctx context.Context, c Caller, to GatewayID, request Req) (response Resp, err error) {
+func (k Method[Req, Resp]) Call(ctx context.Context, c Caller, to gateway.ID, request Req) (response Resp, err error) {
 	payload, err := encodePayload(request)
 	if err != nil {
 		return response, err
@@ -65,14 +67,14 @@ func (k Method[Req, Resp]) Call(ctx context.Context, c Caller, to GatewayID, req
 type Message[T any] string
 
 // Handle sets the function that receives the message. The function gets only valid messages.
-func (k Message[T]) Handle(m Mux, fn func(from GatewayID, message T) error) {
-	Method[T, struct{}](k).Handle(m, func(_ context.Context, from GatewayID, message T) (struct{}, error) {
+func (k Message[T]) Handle(m Mux, fn func(from gateway.ID, message T) error) {
+	Method[T, struct{}](k).Handle(m, func(_ context.Context, from gateway.ID, message T) (struct{}, error) {
 		return struct{}{}, fn(from, message)
 	})
 }
 
 // Send queues the message for a member, as [Mesh.Send] does. It never blocks.
-func (k Message[T]) Send(s Sender, to GatewayID, message T) error {
+func (k Message[T]) Send(s Sender, to gateway.ID, message T) error {
 	payload, err := encodePayload(message)
 	if err != nil {
 		return err
@@ -82,7 +84,7 @@ func (k Message[T]) Send(s Sender, to GatewayID, message T) error {
 }
 
 // Call sends the message and waits until the member has handled it. Errors are those of [Mesh.Call].
-func (k Message[T]) Call(ctx context.Context, c Caller, to GatewayID, message T) error {
+func (k Message[T]) Call(ctx context.Context, c Caller, to gateway.ID, message T) error {
 	_, err := Method[T, struct{}](k).Call(ctx, c, to, message)
 	return err
 }
@@ -108,7 +110,7 @@ func Decode[T any](payload []byte) (T, error) {
 		*p = payload
 	default:
 		checked, ok := p.(interface{ Valid() bool })
-		if payloadMode.Unmarshal(payload, p) != nil || ok && !checked.Valid() {
+		if payloadMode.Unmarshal(payload, p) != nil || (ok && !checked.Valid()) {
 			return zero, fmt.Errorf("%w: not a %T", ErrMalformed, zero)
 		}
 	}

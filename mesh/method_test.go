@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"testing"
+
+	"gatemesh/internal/gateway"
 )
 
 // loopback answers calls with its own handlers, and keeps both copies of the last request.
@@ -15,7 +17,7 @@ type loopback struct {
 
 func (l *loopback) Handle(kind string, fn Handler) { l.handlers[kind] = fn }
 
-func (l *loopback) Call(ctx context.Context, to GatewayID, kind string, payload []byte) ([]byte, error) {
+func (l *loopback) Call(ctx context.Context, to gateway.ID, kind string, payload []byte) ([]byte, error) {
 	l.sent, l.received = payload, bytes.Clone(payload)
 	return l.handlers[kind](ctx, to, l.received)
 }
@@ -27,15 +29,15 @@ func (r *secretRequest) Valid() bool { return len(r.Secret) > 0 }
 func TestMethod(t *testing.T) {
 	const reveal Method[secretRequest, []byte] = "reveal"
 	l := &loopback{handlers: map[string]Handler{}}
-	reveal.Handle(l, func(_ context.Context, _ GatewayID, r secretRequest) ([]byte, error) { return r.Secret, nil })
+	reveal.Handle(l, func(_ context.Context, _ gateway.ID, r secretRequest) ([]byte, error) { return r.Secret, nil })
 	secret := []byte("s3cr3t")
-	if got, err := reveal.Call(t.Context(), l, GatewayID{}, secretRequest{secret}); err != nil || !bytes.Equal(got, secret) {
+	if got, err := reveal.Call(t.Context(), l, gateway.ID{}, secretRequest{secret}); err != nil || !bytes.Equal(got, secret) {
 		t.Errorf("got %q, %v", got, err)
 	}
 	if bytes.Contains(l.sent, secret) || bytes.Contains(l.received, secret) {
 		t.Errorf("the secret stays in memory: sent %q, received %q", l.sent, l.received)
 	}
-	if _, err := reveal.Call(t.Context(), l, GatewayID{}, secretRequest{}); !errors.Is(err, ErrMalformed) {
+	if _, err := reveal.Call(t.Context(), l, gateway.ID{}, secretRequest{}); !errors.Is(err, ErrMalformed) {
 		t.Errorf("an invalid request: %v", err)
 	}
 }

@@ -4,14 +4,16 @@ import (
 	"bytes"
 	"testing"
 	"time"
+
+	"gatemesh/internal/gateway"
 )
 
 func TestNeighborListDelaysOnlyAdditions(t *testing.T) {
-	m, now := &Mesh{peers: map[GatewayID]*peer{}}, time.Now()
+	m, now := &Mesh{peers: map[gateway.ID]*peer{}}, time.Now()
 	add := func(id byte) {
-		m.peers[GatewayID{id}] = &peer{link: &link{}, lastHeard: now}
+		m.peers[gateway.ID{id}] = &peer{link: &link{}, lastHeard: now}
 	}
-	want := func(when string, heard, refused []GatewayID) {
+	want := func(when string, heard, refused []gateway.ID) {
 		t.Helper()
 		m.updateNeighbors(now)
 		if frame := encode(kindNeighbors, neighbors{joinIDs(heard), joinIDs(refused)}); !bytes.Equal(m.neighbors.frame, frame) {
@@ -19,18 +21,18 @@ func TestNeighborListDelaysOnlyAdditions(t *testing.T) {
 		}
 	}
 	add(1)
-	want("first addition", []GatewayID{{1}}, nil)
+	want("first addition", []gateway.ID{{1}}, nil)
 	add(2)
 	add(3)
-	want("further additions", []GatewayID{{1}}, nil)
+	want("further additions", []gateway.ID{{1}}, nil)
 	now = now.Add(heartbeatInterval)
-	want("after the interval", []GatewayID{{1}, {2}, {3}}, nil)
-	m.peers[GatewayID{1}].link = nil
-	want("link closed", []GatewayID{{2}, {3}}, nil)
-	m.peers[GatewayID{1}].hostRefused = true
-	want("connection refused", []GatewayID{{2}, {3}}, []GatewayID{{1}})
-	delete(m.peers, GatewayID{2})
-	want("peer forgotten", []GatewayID{{3}}, []GatewayID{{1}})
+	want("after the interval", []gateway.ID{{1}, {2}, {3}}, nil)
+	m.peers[gateway.ID{1}].link = nil
+	want("link closed", []gateway.ID{{2}, {3}}, nil)
+	m.peers[gateway.ID{1}].hostRefused = true
+	want("connection refused", []gateway.ID{{2}, {3}}, []gateway.ID{{1}})
+	delete(m.peers, gateway.ID{2})
+	want("peer forgotten", []gateway.ID{{3}}, []gateway.ID{{1}})
 	now = now.Add(minSuspectAfter)
-	want("peer silent", nil, []GatewayID{{1}})
+	want("peer silent", nil, []gateway.ID{{1}})
 }

@@ -12,8 +12,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/node/loop"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/loop"
 )
 
 // Network opens sockets. [System] uses the operating system; package meshtest has an in-memory implementation. Methods may be
@@ -136,7 +135,7 @@ func rankedAddrs() (all []netip.Prefix) {
 			}
 		}
 	}
-	sorting.Stable(all, func(a, b netip.Prefix) int { return cmp.Compare(rank[b], rank[a]) })
+	slices.SortStableFunc(all, func(a, b netip.Prefix) int { return cmp.Compare(rank[b], rank[a]) })
 	return all
 }
 

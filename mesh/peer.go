@@ -4,41 +4,13 @@ import (
 	"bytes"
 	"context"
 	"crypto/ed25519"
-	"crypto/sha256"
-	"encoding/hex"
 	"net/netip"
 	"slices"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
-
-// GatewayID identifies a gateway: the first 16 bytes of the SHA-256 of its Ed25519 public key.
-type GatewayID [16]byte
-
-// IDOf returns the ID of the holder of key.
-func IDOf(key ed25519.PublicKey) GatewayID {
-	sum := sha256.Sum256(key)
-	return GatewayID(sum[:16])
-}
-
-// String returns 32 hexadecimal digits.
-func (id GatewayID) String() string { return hex.EncodeToString(id[:]) }
-
-// Compare orders IDs like [bytes.Compare].
-func (id GatewayID) Compare(other GatewayID) int { return bytes.Compare(id[:], other[:]) }
-
-// parseID is the inverse of String and accepts no other form.
-func parseID(s string) (GatewayID, bool) {
-	var id GatewayID
-	if len(s) != hex.EncodedLen(len(id)) {
-		return GatewayID{}, false
-	}
-	if _, err := hex.Decode(id[:], []byte(s)); err != nil || id.String() != s {
-		return GatewayID{}, false
-	}
-	return id, true
-}
 
 // Status is the status of a member as seen by this gateway.
 type Status uint8
@@ -67,13 +39,13 @@ func (s Status) String() string {
 
 // Member is another gateway, as this one sees it.
 type Member struct {
-	ID            GatewayID
+	ID            gateway.ID
 	Key           ed25519.PublicKey // nil until the first link
 	Name, Version string
 	Addr          netip.AddrPort // its advertised listen address
 	Status        Status
 	Linked        bool          // a link to it is up
-	Relay         GatewayID     // the member that relays the link; zero if the link is direct or absent
+	Relay         gateway.ID    // the member that relays the link; zero if the link is direct or absent
 	Exited        bool          // the member is Failed and known not to run: it said goodbye, or its host refuses connections
 	Stopped       bool          // the member exited with a goodbye and did not crash
 	Protocol      uint          // version of the protocol on the link; 0 without a link
@@ -186,7 +158,7 @@ const (
 
 // peer is this gateway's state for another gateway. Mesh.mu guards all fields.
 type peer struct {
-	id            GatewayID
+	id            gateway.ID
 	key           ed25519.PublicKey
 	name, version string
 	boot          uint64           // boot number of the last linked process
@@ -214,8 +186,8 @@ type peer struct {
 	counter     uint64
 	peerWatch
 
-	askedAt time.Time          // when witnesses were asked; zero if they were not
-	replies map[GatewayID]bool // the answer of each witness: whether it receives the peer's heartbeats
+	askedAt time.Time           // when witnesses were asked; zero if they were not
+	replies map[gateway.ID]bool // the answer of each witness: whether it receives the peer's heartbeats
 
 	downSince   time.Time // when it went down; valid while down
 	dials       int       // dials in progress
@@ -226,8 +198,8 @@ type peer struct {
 	nextDial    time.Time // when to dial it again
 	hostRefused bool      // since the last link closed, the peer's host has refused a TCP connection from us or our relay
 
-	via          GatewayID // the relay of the last link; zero if that link was direct
-	relayAt      time.Time // when to dial it through a relay; zero if no relay is available or needed
+	via          gateway.ID // the relay of the last link; zero if that link was direct
+	relayAt      time.Time  // when to dial it through a relay; zero if no relay is available or needed
 	relayBackoff time.Duration
 	relayDialing bool
 	listed       listing // in Mesh.neighbors
@@ -299,7 +271,7 @@ func (p *peer) addAddr(a netip.AddrPort, first bool) {
 
 // peer returns the entry of id and creates it if needed. It returns nil if id is blocked or there
 // are too many peers. The caller holds m.mu.
-func (m *Mesh) peer(id GatewayID) *peer {
+func (m *Mesh) peer(id gateway.ID) *peer {
 	p := m.peers[id]
 	if _, blocked := m.blocked[id]; p == nil && !blocked && len(m.peers) < maxPeers {
 		p = &peer{id: id, since: time.Now()}
@@ -396,7 +368,7 @@ func (m *Mesh) endIfOutdated(l *link, ours hello) {
 // yieldsTo reports whether a new link over w replaces the working link l. Both ends must reach the same decision. A direct link
 // wins over a relayed link. Otherwise the link whose dialer has the lower ID wins. If both links have the same dialer, the newer
 // link wins, because a gateway redials only after it has lost the first link.
-func (l *link) yieldsTo(w *wire, dialer GatewayID) bool {
+func (l *link) yieldsTo(w *wire, dialer gateway.ID) bool {
 	if direct := w.via == nil; direct != l.isDirect() {
 		return direct
 	}
@@ -440,7 +412,7 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 
 // markGone records that a peer has exited. It does nothing unless l is the peer's current link; pass nil for a peer without a
 // link. The caller must not hold m.mu.
-func (m *Mesh) markGone(id GatewayID, l *link, k EventKind, why string) {
+func (m *Mesh) markGone(id gateway.ID, l *link, k EventKind, why string) {
 	m.mu.Lock()
 	p := m.peers[id]
 	gone := p != nil && p.up && p.link == l

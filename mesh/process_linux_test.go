@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 )
 
@@ -93,7 +94,7 @@ func TestProcessFrozenAndKilled(t *testing.T) {
 		}
 		return n == 2
 	}
-	victim := mesh.IDOf(key("p1").Public().(ed25519.PublicKey))
+	victim := gateway.IDOf(key("p1").Public().(ed25519.PublicKey))
 	until := func(kind mesh.EventKind) {
 		t.Helper()
 		for timeout := time.After(30 * time.Second); ; {

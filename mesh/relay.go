@@ -14,7 +14,8 @@ import (
 	"sync"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 // How long direct dials are tried before a relay is used.
@@ -29,8 +30,8 @@ type neighbors struct {
 	Refused []byte `cbor:"2,keyasint,omitempty"` // see peer.hostRefused
 }
 
-func joinIDs(ids []GatewayID) (b []byte) {
-	slices.SortFunc(ids, GatewayID.Compare)
+func joinIDs(ids []gateway.ID) (b []byte) {
+	slices.SortFunc(ids, gateway.ID.Compare)
 	for _, id := range ids {
 		b = append(b, id[:]...)
 	}
@@ -38,22 +39,22 @@ func joinIDs(ids []GatewayID) (b []byte) {
 }
 
 // idSet is a sorted list of IDs.
-type idSet []GatewayID
+type idSet []gateway.ID
 
-func (s idSet) has(id GatewayID) bool {
-	_, found := slices.BinarySearchFunc(s, id, GatewayID.Compare)
+func (s idSet) has(id gateway.ID) bool {
+	_, found := slices.BinarySearchFunc(s, id, gateway.ID.Compare)
 	return found
 }
 
 func splitIDs(b []byte) (idSet, error) {
-	if len(b)%len(GatewayID{}) != 0 || len(b) > maxPeers*len(GatewayID{}) {
+	if len(b)%len(gateway.ID{}) != 0 || len(b) > maxPeers*len(gateway.ID{}) {
 		return nil, fmt.Errorf("%w: list of members out of bounds", errFrame)
 	}
-	ids := make(idSet, 0, len(b)/len(GatewayID{}))
-	for id := range slices.Chunk(b, len(GatewayID{})) {
-		ids = append(ids, GatewayID(id))
+	ids := make(idSet, 0, len(b)/len(gateway.ID{}))
+	for id := range slices.Chunk(b, len(gateway.ID{})) {
+		ids = append(ids, gateway.ID(id))
 	}
-	slices.SortFunc(ids, GatewayID.Compare)
+	slices.SortFunc(ids, gateway.ID.Compare)
 	return ids, nil
 }
 
@@ -106,7 +107,7 @@ func (m *Mesh) updateNeighbors(now time.Time) {
 		}
 		list.grownAt = now
 	}
-	var heard, refused []GatewayID
+	var heard, refused []gateway.ID
 	for id, p := range m.peers {
 		if p.listed = p.listing(now); p.listed == listedHeard {
 			heard = append(heard, id)
@@ -142,7 +143,7 @@ func (m *Mesh) onNeighbors(l *link, body []byte) error {
 	if err != nil {
 		return err
 	}
-	heard = slices.DeleteFunc(heard, func(id GatewayID) bool { return id == m.self.id })
+	heard = slices.DeleteFunc(heard, func(id gateway.ID) bool { return id == m.self.id })
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	l.neighbors = heard
@@ -170,12 +171,12 @@ func (m *Mesh) directPeers() []*peer {
 }
 
 // canRelayTo reports whether p, which is linked directly, can currently relay to the gateway id. The caller holds Mesh.mu.
-func (p *peer) canRelayTo(id GatewayID, now time.Time) bool {
+func (p *peer) canRelayTo(id gateway.ID, now time.Time) bool {
 	return p.link.neighbors.has(id) && p.canWitness(now)
 }
 
 // hasRelay reports whether any of directPeers can currently relay to the gateway id. The caller holds Mesh.mu.
-func hasRelay(id GatewayID, directPeers []*peer, now time.Time) bool {
+func hasRelay(id gateway.ID, directPeers []*peer, now time.Time) bool {
 	return slices.ContainsFunc(directPeers, func(p *peer) bool { return p.canRelayTo(id, now) })
 }
 
@@ -193,7 +194,7 @@ func (m *Mesh) onHostRefused(p *peer) {
 // checkUnlinked looks for a relay to each peer that has no link. A peer is down if its host refuses connections and no member
 // can relay to it.
 func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
-	var gone []GatewayID
+	var gone []gateway.ID
 	m.mu.Lock()
 	directPeers := m.directPeers()
 	m.updateNeighbors(now)
@@ -222,10 +223,10 @@ func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
 }
 
 // relayDelay returns how long to wait between finding a relay and using it. The gateway with the lower ID dials first.
-func (p *peer) relayDelay(self GatewayID) (d time.Duration) {
+func (p *peer) relayDelay(self gateway.ID) (d time.Duration) {
 	if p.key == nil {
 		d = relayNewAfter
-	} else if p.via == (GatewayID{}) {
+	} else if p.via == (gateway.ID{}) {
 		d = relayKnownAfter
 	}
 	if self.Compare(p.id) > 0 {
@@ -268,12 +269,12 @@ func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, directPeers []*peer, n
 func (l *link) isDirect() bool { return l != nil && l.control.via == nil }
 
 // isDirect reports whether p has a link without a relay.
-func (p *peer) isDirect() bool { return p.link != nil && p.via == (GatewayID{}) }
+func (p *peer) isDirect() bool { return p.link != nil && p.via == (gateway.ID{}) }
 
 // relayID returns the relay of l; zero if l is direct.
-func (l *link) relayID() GatewayID {
+func (l *link) relayID() gateway.ID {
 	if l.isDirect() {
-		return GatewayID{}
+		return gateway.ID{}
 	}
 	return l.control.via.id
 }
@@ -332,15 +333,15 @@ type relayTo struct {
 	ID []byte `cbor:"1,keyasint"`
 }
 
-func parseRelayTo(body []byte) (GatewayID, error) {
+func parseRelayTo(body []byte) (gateway.ID, error) {
 	var to relayTo
 	if err := decode(body, &to); err != nil {
-		return GatewayID{}, err
+		return gateway.ID{}, err
 	}
-	if len(to.ID) != len(GatewayID{}) {
-		return GatewayID{}, errFrame
+	if len(to.ID) != len(gateway.ID{}) {
+		return gateway.ID{}, errFrame
 	}
-	return GatewayID(to.ID), nil
+	return gateway.ID(to.ID), nil
 }
 
 // reserveRelayConn takes a slot for a relay connection. holdRelayConn releases the slot.
@@ -502,7 +503,7 @@ func splice(a, b *relayConn) {
 }
 
 // dialThrough opens an authenticated connection to a member, with the peer of l as the relay.
-func (l *link) dialThrough(ctx context.Context, to GatewayID) (*wire, error) {
+func (l *link) dialThrough(ctx context.Context, to gateway.ID) (*wire, error) {
 	g, err := l.openRelayConn(ctx, encode(kindRelayTo, relayTo{to[:]}))
 	if err != nil {
 		return nil, err
@@ -511,7 +512,7 @@ func (l *link) dialThrough(ctx context.Context, to GatewayID) (*wire, error) {
 	if err != nil {
 		return nil, err
 	}
-	if IDOf(w.key) != to {
+	if gateway.IDOf(w.key) != to {
 		w.close()
 		return nil, errAnotherGateway
 	}

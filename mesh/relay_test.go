@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 )
@@ -33,19 +34,19 @@ func firewalled(rule func(from, to netip.Addr) error) func(*mesh.Config) {
 	return func(c *mesh.Config) { c.Network = firewall{c.Network, rule} }
 }
 
-func relayed(a, b, via *gateway) bool {
+func relayed(a, b, via *testGateway) bool {
 	return meshed(a, b) && a.sees(b).Relay == via.id() && b.sees(a).Relay == via.id()
 }
 
 // apart returns two gateways that could never reach each other, and their relay.
-func apart(t *testing.T, n *meshtest.Network, change ...func(*mesh.Config)) (a, b, relay *gateway) {
+func apart(t *testing.T, n *meshtest.Network, change ...func(*mesh.Config)) (a, b, relay *testGateway) {
 	t.Helper()
 	n.Cut([]netip.Addr{meshtest.Addr(2)}, []netip.Addr{meshtest.Addr(3)})
 	relay, a, b = three(t, n, change...)
 	return a, b, relay
 }
 
-func neverDown(t *testing.T, a, b *gateway) {
+func neverDown(t *testing.T, a, b *testGateway) {
 	t.Helper()
 	if k := a.count(mesh.Down, b, time.Time{}) + b.count(mesh.Down, a, time.Time{}); k != 0 {
 		t.Errorf("%d times down", k)
@@ -68,16 +69,16 @@ func TestRelayBehindNAT(t *testing.T) {
 				return syscall.EHOSTUNREACH
 			})
 			a, b, c := build(t, n, "a", 1, nat), build(t, n, "b", 2, nat), build(t, n, "c", 3, nat)
-			b.mesh.Handle("ask", func(_ context.Context, from mesh.GatewayID, _ []byte) ([]byte, error) {
+			b.mesh.Handle("ask", func(_ context.Context, from gateway.ID, _ []byte) ([]byte, error) {
 				return append(from[:], make([]byte, mesh.MaxAnswer-len(from))...), nil
 			})
-			for _, g := range []*gateway{a, b, c} {
+			for _, g := range []*testGateway{a, b, c} {
 				g.launch()
 				g.mesh.Connect(addrs(a, b, c))
 			}
 			t.Log(name, "behind NAT: relayed after", within(t, 3*time.Second, "relayed", func() bool { return relayed(a, b, c) }))
 			time.Sleep(time.Minute)
-			if got, err := a.mesh.Call(t.Context(), b.id(), "ask", nil); len(got) != mesh.MaxAnswer || mesh.GatewayID(got) != a.id() {
+			if got, err := a.mesh.Call(t.Context(), b.id(), "ask", nil); len(got) != mesh.MaxAnswer || gateway.ID(got) != a.id() {
 				t.Errorf("an answer of %d bytes: %v", len(got), err)
 			}
 			if k := a.count(mesh.Synced, b, time.Time{}); k != 1 {
@@ -116,7 +117,7 @@ func TestRelayComesAndGoes(t *testing.T) {
 			reject.Store(false)
 			n.Heal(hosts(a), hosts(b))
 			back := within(t, 9*time.Second, how+": direct", func() bool {
-				return meshed(a, b) && a.sees(b).Relay == mesh.GatewayID{} && b.sees(a).Relay == mesh.GatewayID{}
+				return meshed(a, b) && a.sees(b).Relay == gateway.ID{} && b.sees(a).Relay == gateway.ID{}
 			})
 			t.Log(how, "relayed after", there, "direct after", back)
 			neverDown(t, a, b)
@@ -129,11 +130,11 @@ func TestRelayComesAndGoes(t *testing.T) {
 var deaths = []struct {
 	name  string
 	limit time.Duration
-	do    func(*gateway)
+	do    func(*testGateway)
 }{
-	{"stopped", 20 * time.Millisecond, (*gateway).close},
-	{"killed", 100 * time.Millisecond, (*gateway).kill},
-	{"vanished", time.Second, func(g *gateway) { g.net.Vanish(g.host) }},
+	{"stopped", 20 * time.Millisecond, (*testGateway).close},
+	{"killed", 100 * time.Millisecond, (*testGateway).kill},
+	{"vanished", time.Second, func(g *testGateway) { g.net.Vanish(g.host) }},
 }
 
 func TestDeathBehindRelay(t *testing.T) {
@@ -208,7 +209,7 @@ func TestRelayKeepsEvictedOut(t *testing.T) {
 func TestRelayIsBounded(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		a, b, c := three(t, meshtest.NewNetwork(1))
-		kept := func(to mesh.GatewayID) bool {
+		kept := func(to gateway.ID) bool {
 			conn, err := a.mesh.OpenRelayConn(t.Context(), c.id(), to)
 			if err != nil {
 				return false
@@ -217,7 +218,7 @@ func TestRelayIsBounded(t *testing.T) {
 			_, err = conn.Read(make([]byte, 1))
 			return errors.Is(err, os.ErrDeadlineExceeded)
 		}
-		if kept(mesh.GatewayID{1}) {
+		if kept(gateway.ID{1}) {
 			t.Error("relayed to a stranger")
 		}
 		relayConns := 0

@@ -7,17 +7,17 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // startBurst starts n gateways within a second, each with the address of one that started earlier. It
 // returns how long after the last start all were linked.
-func startBurst(t *testing.T, net *meshtest.Network, n int) ([]*gateway, time.Duration) {
+func startBurst(t *testing.T, net *meshtest.Network, n int) ([]*testGateway, time.Duration) {
 	t.Helper()
 	rng := rand.New(rand.NewPCG(5, uint64(n)))
-	var list []*gateway
+	var list []*testGateway
 	for i := 1; i <= n; i++ {
 		g := start(t, net, fmt.Sprint("g", i), i)
 		if i > 1 {

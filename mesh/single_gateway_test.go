@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
-	"gatemesh/node/loop"
 )
 
 // In single-gateway mode heartbeats are rare, and the gaps do not count as stalls. Before the first peer is up,
@@ -15,7 +15,7 @@ import (
 func TestSingleGatewayMode(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		n, began := meshtest.NewNetwork(1), time.Now()
-		var a *gateway
+		var a *testGateway
 		var singleBeats, singleEnded atomic.Int64
 		a = build(t, n, "a", 1, func(c *mesh.Config) {
 			c.SingleGateway = true

@@ -8,7 +8,8 @@ import (
 	mrand "math/rand/v2"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 // State is data that all members replicate. Merge must be commutative, associative and idempotent,
@@ -35,7 +36,7 @@ type State interface {
 
 // Progress is the replication progress of a linked peer for one state.
 type Progress struct {
-	Peer     GatewayID
+	Peer     gateway.ID
 	Digest   []byte    // the peer's last digest, read-only; nil if none has arrived on this link
 	DigestAt time.Time // when Digest arrived; zero if no digest has arrived
 	// Unsaved reports that some of the data described by Digest is only in the peer's memory. A State signals this with an
@@ -270,8 +271,8 @@ func (r *stateSync) nextStep(ours []byte, now time.Time) step {
 	var s step
 	differ := !r.known || !bytes.Equal(r.theirs, ours)
 	fresh := !bytes.Equal(r.sent, ours) // the peer has not seen this digest
-	s.want, s.ack, s.ask = r.ask || r.periodic && !r.synced, r.ack, r.periodic || r.offer
-	s.digest = r.ask || r.ack || r.periodic || differ && (r.digestAsked || fresh && (r.offer || r.digestCame))
+	s.want, s.ack, s.ask = r.ask || (r.periodic && !r.synced), r.ack, r.periodic || r.offer
+	s.digest = r.ask || r.ack || r.periodic || (differ && (r.digestAsked || (fresh && (r.offer || r.digestCame))))
 	r.ask, r.ack, r.offer, r.periodic, r.digestAsked = false, false, false, false, false
 	if s.digest {
 		r.sent = ours
@@ -279,7 +280,7 @@ func (r *stateSync) nextStep(ours []byte, now time.Time) step {
 	if r.sending || !r.inFlight.IsZero() || !r.known {
 		return s // changed, digestCame and owesEnd stay set for a later step
 	}
-	s.delta = differ && (r.changed || (r.digestCame || r.owesEnd) && !r.stuck)
+	s.delta = differ && (r.changed || ((r.digestCame || r.owesEnd) && !r.stuck))
 	s.from, s.end = r.theirs, r.owesEnd
 	r.changed, r.digestCame, r.owesEnd = false, false, false
 	if s.delta {
@@ -297,5 +298,5 @@ func (r *stateSync) isSettled(ours []byte) bool {
 // hasWork reports whether nextStep could return anything.
 func (r *stateSync) hasWork() bool {
 	return r.ask || r.ack || r.offer || r.periodic || r.digestAsked ||
-		(r.changed || r.digestCame || r.owesEnd) && !r.sending && r.inFlight.IsZero() && r.known
+		((r.changed || r.digestCame || r.owesEnd) && !r.sending && r.inFlight.IsZero() && r.known)
 }

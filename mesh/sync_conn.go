@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 // syncConn synchronizes states over one bulk connection.

@@ -51,7 +51,7 @@ func TestNextStep(t *testing.T) {
 		r := c.r
 		got := r.nextStep(c.ours, now)
 		if got.digest != c.want.digest || got.want != c.want.want || got.ack != c.want.ack || got.ask != c.want.ask ||
-			got.delta != c.want.delta || got.end != c.want.end || got.delta && string(got.from) != string(c.want.from) {
+			got.delta != c.want.delta || got.end != c.want.end || (got.delta && string(got.from) != string(c.want.from)) {
 			t.Errorf("%s: %+v", name, got)
 		}
 		if c.check != nil && !c.check(&r) {

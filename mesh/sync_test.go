@@ -81,7 +81,7 @@ func TestSlowPeerBlocksNobody(t *testing.T) {
 		if b.state.merges > 40 {
 			t.Errorf("%d parts for a peer that takes one at a time", b.state.merges)
 		}
-		for _, g := range []*gateway{a, b, c} {
+		for _, g := range []*testGateway{a, b, c} {
 			if k := g.count(mesh.Down, nil, at); k != 0 {
 				t.Errorf("%d times down", k)
 			}

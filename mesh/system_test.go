@@ -11,6 +11,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 )
 
@@ -41,7 +42,7 @@ func onLoopback(t *testing.T, name string) (*mesh.Mesh, *history) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.Handle("echo", func(_ context.Context, _ mesh.GatewayID, p []byte) ([]byte, error) { return p, nil })
+	m.Handle("echo", func(_ context.Context, _ gateway.ID, p []byte) ([]byte, error) { return p, nil })
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		if err := m.Run(t.Context()); err != nil {

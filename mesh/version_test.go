@@ -22,7 +22,7 @@ func TestCommonVersion(t *testing.T) {
 		{1, 1, 0, false, "too old: you support protocol version 1, the other side 2"},
 	} {
 		version, ok := commonVersion(x.oldest, x.newest)
-		if ok != x.ok || ok && version != x.version {
+		if ok != x.ok || (ok && version != x.version) {
 			t.Errorf("%d to %d: %d, %v", x.oldest, x.newest, version, ok)
 		}
 		if text := versionMismatch(x.oldest, x.newest); !ok && protoMax == protoMin && !strings.Contains(text, x.text) {

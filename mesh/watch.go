@@ -5,7 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 // A gateway watches a peer by asking it for every heartbeat. While all is well, a gateway watches only the ringWatched peers that
@@ -112,7 +113,7 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 	if now.Sub(m.watch.lastReport) <= heartbeatInterval { // a peer that is late only between two rounds counts too
 		view = 0 // differs from the peers' views, so they watch all peers and can act as witnesses
 	}
-	toAll := urgent || round && (all || m.watch.sendAll)
+	toAll := urgent || (round && (all || m.watch.sendAll))
 	news := round && m.watch.sendAll
 	m.watch.sendAll = m.watch.sendAll && !round
 	if round {
@@ -128,7 +129,7 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 		if news && p.unwatched { // if the news is lost, the peer must not rely on the previous payload until the next poll
 			l.expectAnswer()
 		}
-		due := toAll || round && !l.theirs.unwatched || l.theirs.waiting || l.sentUnwatched != p.unwatched
+		due := toAll || (round && !l.theirs.unwatched) || l.theirs.waiting || l.sentUnwatched != p.unwatched
 		l.theirs.waiting, l.sentUnwatched = false, p.unwatched
 		if round || due {
 			plan = append(plan, plannedHeartbeat{heartbeat{View: view, Late: late, Unwatched: p.unwatched}, l, due})
@@ -158,7 +159,7 @@ func (m *Mesh) updateRing(linked []*peer, now time.Time) {
 		return
 	}
 	slices.SortFunc(linked, func(a, b *peer) int { return a.id.Compare(b.id) })
-	next, _ := slices.BinarySearchFunc(linked, m.self.id, func(p *peer, id GatewayID) int { return p.id.Compare(id) })
+	next, _ := slices.BinarySearchFunc(linked, m.self.id, func(p *peer, id gateway.ID) int { return p.id.Compare(id) })
 	for i := range ringWatched {
 		linked[(next+i)%len(linked)].inRing = true
 	}
@@ -191,7 +192,7 @@ func (m *Mesh) findLate(linked []*peer, now time.Time) (late []byte, added bool,
 // needsPoll reports whether the link to p has been silent for too long, given the number of linked peers.
 func (p *peer) needsPoll(peers int, now time.Time) bool {
 	sent := p.link.unanswered.Load()
-	return now.Sub(p.lastHeard) >= time.Duration(peers)*pollInterval || sent != nil && now.Sub(*sent) >= answerTimeout
+	return now.Sub(p.lastHeard) >= time.Duration(peers)*pollInterval || (sent != nil && now.Sub(*sent) >= answerTimeout)
 }
 
 // expectAnswer records that data was sent on the link. Any frame from the peer counts as the answer.
@@ -235,11 +236,11 @@ type watchRequest struct {
 // onWatchFields handles the fields of a heartbeat from p that concern watching. The caller holds m.mu.
 func (m *Mesh) onWatchFields(p *peer, b heartbeat, now time.Time) {
 	was := p.link.theirs
-	p.link.theirs = watchRequest{b.View, b.Unwatched, was.waiting || was.unwatched && !b.Unwatched}
+	p.link.theirs = watchRequest{b.View, b.Unwatched, was.waiting || (was.unwatched && !b.Unwatched)}
 	since := now.Add(-lateAfter - min(p.rtt, heartbeatInterval)/2)
-	wake := p.link.theirs.waiting || b.View != m.watch.view && !now.Before(m.watch.allUntil)
-	for id := range slices.Chunk(b.Late, len(GatewayID{})) {
-		if late := m.peers[GatewayID(id)]; late != nil {
+	wake := p.link.theirs.waiting || (b.View != m.watch.view && !now.Before(m.watch.allUntil))
+	for id := range slices.Chunk(b.Late, len(gateway.ID{})) {
+		if late := m.peers[gateway.ID(id)]; late != nil {
 			late.onReportedLate(since, now)
 		}
 		m.watch.allUntil = now.Add(watchAllFor)

@@ -9,16 +9,17 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // ring is an idle cluster, with its live gateways in the order of their IDs. So each gateway watches the next three.
 type ring struct {
 	t       *testing.T
 	net     *meshtest.Network
-	all     []*gateway
+	all     []*testGateway
 	latency time.Duration
 
 	mu      sync.Mutex // guards the fields below, which are keyed by name
@@ -38,9 +39,9 @@ func withRing(t *testing.T, n int, latency time.Duration, test func(*ring)) {
 				time.Sleep(37 * time.Millisecond) // spreads the heartbeats over their interval
 			}
 			c.Heartbeat = func() []byte { return r.heartbeat(c.Name) }
-			c.Counter = func(mesh.GatewayID) uint64 { r.mu.Lock(); defer r.mu.Unlock(); return r.counter }
+			c.Counter = func(gateway.ID) uint64 { r.mu.Lock(); defer r.mu.Unlock(); return r.counter }
 		})
-		slices.SortFunc(r.all, func(a, b *gateway) int { return a.id().Compare(b.id()) })
+		slices.SortFunc(r.all, func(a, b *testGateway) int { return a.id().Compare(b.id()) })
 		if n > 16 {
 			r.introduce()
 		}
@@ -76,7 +77,7 @@ func (r *ring) heartbeat(name string) []byte {
 // settle waits until all gateways are linked and watch three peers at most.
 func (r *ring) settle() {
 	r.t.Helper()
-	busy := func(g *gateway) bool {
+	busy := func(g *testGateway) bool {
 		return len(slices.DeleteFunc(g.mesh.Members(), func(m mesh.Member) bool { return m.Unwatched || !m.Linked })) > 3
 	}
 	for began := time.Now(); !meshed(r.all...) || slices.ContainsFunc(r.all, busy); time.Sleep(330 * time.Millisecond) {
@@ -236,7 +237,7 @@ func TestUnwatchedLinkBreaks(t *testing.T) {
 			r.t.Fatal(err)
 		}
 		time.Sleep(5 * time.Second)
-		if m := a.sees(b); m.Relay == (mesh.GatewayID{}) {
+		if m := a.sees(b); m.Relay == (gateway.ID{}) {
 			r.t.Errorf("no relay: %+v", m)
 		}
 		r.settle()
@@ -257,7 +258,7 @@ func TestCutOffFromPeerAndItsWatchers(t *testing.T) {
 			}
 			time.Sleep(15 * time.Second)
 			r.wantDown(0, at)
-			if m := a.sees(b); m.Relay == (mesh.GatewayID{}) {
+			if m := a.sees(b); m.Relay == (gateway.ID{}) {
 				r.t.Errorf("no relay: %+v", m)
 			}
 		})

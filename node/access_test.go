@@ -43,7 +43,7 @@ func annaAt(t *testing.T, g *nodetest.Gateway) api.NewLogin {
 // letsIn checks that a gateway accepts a secret, or else refuses it with some words.
 func letsIn(t *testing.T, g *nodetest.Gateway, secret, orSays string) {
 	t.Helper()
-	if _, err := g.Authenticate(t.Context(), secret); orSays == "" && err != nil || orSays != "" && !refused(err, orSays) {
+	if _, err := g.Authenticate(t.Context(), secret); (orSays == "" && err != nil) || (orSays != "" && !refused(err, orSays)) {
 		t.Errorf("%s: %v, want %q", g.Name, err, orSays)
 	}
 }

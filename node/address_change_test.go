@@ -9,10 +9,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // A gateway gets another address while it runs. Then all restart, and find each other at the current addresses.

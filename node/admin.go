@@ -21,13 +21,14 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 	"gatemesh/mesh"
-	"gatemesh/node/admin"
-	"gatemesh/node/admin/certificate"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
-	"gatemesh/node/membership"
-	"gatemesh/node/monitor/health"
+	"gatemesh/node/internal/admin"
+	"gatemesh/node/internal/admin/certificate"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/monitor/health"
 )
 
 // serveAdmin answers requests on the admin port until ctx ends.
@@ -57,7 +58,7 @@ func (c *Config) validateAdmin() error {
 	domain, valid := cluster.CertificateName(c.AdminDomain)
 	directory, notURL := url.Parse(c.AdminACME)
 	switch {
-	case err != nil || port == 0 || host != "" && host != "localhost" && notAddr != nil:
+	case err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil):
 		return api.Hintf("use --admin "+DefaultAdmin+", --admin ADDRESS:PORT or --admin off",
 			"admin address %.80q is not [ADDR]:PORT", c.Admin)
 	case (c.AdminCert == "") != (c.AdminKey == ""):
@@ -131,7 +132,7 @@ func adminAddress(listen string, own netip.Addr) (host string, port uint16) {
 	switch a, _ := netip.ParseAddr(host); {
 	case host != "" && !a.IsUnspecified():
 		return host, port
-	case own.IsGlobalUnicast() || own.Is4() && own.IsLinkLocalUnicast(): // browsers reject IPv6 zones in URLs
+	case own.IsGlobalUnicast() || (own.Is4() && own.IsLinkLocalUnicast()): // browsers reject IPv6 zones in URLs
 		return own.String(), port
 	}
 	return "localhost", port
@@ -146,7 +147,7 @@ const (
 // after startup are only warnings, because devices do not need the port.
 type adminPort struct {
 	cfg          *Config
-	self         cluster.GatewayID
+	self         gateway.ID
 	store        *cluster.Store
 	mesh         *mesh.Mesh
 	dataplane    string
@@ -292,7 +293,7 @@ func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
 	for _, v := range p.cfg.Virtual {
 		own.Virtual = append(own.Virtual, v.Addr())
 	}
-	if err != nil || p.published != nil && *p.published == own.Admin {
+	if err != nil || (p.published != nil && *p.published == own.Admin) {
 		return own, nil
 	}
 	err = p.store.EditGateway(ctx, p.self, func(g *cluster.Gateway) {

@@ -16,7 +16,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
+	"gatemesh/node/internal/membership"
 	"gatemesh/node/nodetest"
 )
 

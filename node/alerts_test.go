@@ -17,11 +17,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/monitor/alert/notify"
+	"gatemesh/node/internal/monitor/alert/notify"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // alerted is a fleet whose gateways send to webhooks in memory.

@@ -87,7 +87,7 @@ func (b *balancer) listen(port uint16, handle func(from netip.AddrPort, datagram
 
 func (b *balancer) fromDevice(device netip.AddrPort, datagram []byte) {
 	flow := b.flows[device]
-	if flow == nil || b.timeout > 0 && time.Since(flow.used) > b.timeout || flow.backend == nil && !b.keepPort {
+	if flow == nil || (b.timeout > 0 && time.Since(flow.used) > b.timeout) || (flow.backend == nil && !b.keepPort) {
 		flow = &balancerFlow{}
 		flow.socket = b.listen(0, func(from netip.AddrPort, answer []byte) {
 			switch {

@@ -7,9 +7,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // Many gateways start in the same second, with nothing but the same key.
@@ -37,7 +37,7 @@ func oneOf(t *testing.T, all ...*nodetest.Gateway) string {
 	name := ""
 	for _, g := range all {
 		s, err := g.Status(context.Background())
-		if err != nil || !s.Ready || s.Gateways != len(all) || name != "" && s.Cluster != name {
+		if err != nil || !s.Ready || s.Gateways != len(all) || (name != "" && s.Cluster != name) {
 			return ""
 		}
 		name = s.Cluster

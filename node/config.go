@@ -18,10 +18,10 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
-	"gatemesh/node/network"
-	"gatemesh/node/network/outbound"
-	"gatemesh/node/session/vip"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn/tun"
 )
 
@@ -52,29 +52,32 @@ const (
 	MDNSOff  = "off"  // nowhere
 )
 
+// ClusterKey is the secret by which the gateways of a cluster recognise each other.
+type ClusterKey = membership.ClusterKey
+
 // Config holds the startup options of a gateway. The comments give the meaning of zero values.
 type Config struct {
-	Data      string                 // data directory; required
-	Name      string                 // gateway name; "": the host name, made unique
-	Listen    string                 // UDP :PORT for devices; "": the cluster's setting, or else DefaultPort
-	Public    string                 // host:port that devices connect to; "": the host of MeshPublic or Mesh, or this host
-	Mesh      string                 // [host]:port for other gateways, TCP and UDP; "": DefaultMesh
-	Key       *membership.ClusterKey // join the LAN cluster that has this key, or else create it; nil: create a new cluster
-	Join      string                 // comma-separated host[:port] of members to join; "": searches the LAN
-	Token     *membership.JoinToken  // replaces Key and Join; may be nil
-	Login     *membership.Login      // obtains a join token from the member at Join; may be nil
-	Capacity  int                    // maximum number of devices served; 0: DefaultCapacity
-	Replace   string                 // name or ID of a dead gateway to replace when joining, or in RestoreInto
-	Standby   bool                   // takes devices only while no active gateway has free capacity
-	Site      string                 // location, such as berlin; "": none
-	Pool      netip.Prefix           // IPv4 addresses for devices of a new cluster; zero: DefaultPool
-	Dataplane string                 // one of the constants above; "": DataplaneAuto
-	Socket    string                 // path of the control socket; "": SocketName in Data
-	Version   string                 // version of this program
-	Horizon   time.Duration          // longest absence after which a gateway still receives deletions; < 1 s: 30 days
-	Log       *slog.Logger           // nil: no log
-	Started   func(Started)          // called once the cluster is known; may be nil
-	Ready     func()                 // called once the gateway serves devices; may be nil
+	Data      string                // data directory; required
+	Name      string                // gateway name; "": the host name, made unique
+	Listen    string                // UDP :PORT for devices; "": the cluster's setting, or else DefaultPort
+	Public    string                // host:port that devices connect to; "": the host of MeshPublic or Mesh, or this host
+	Mesh      string                // [host]:port for other gateways, TCP and UDP; "": DefaultMesh
+	Key       *ClusterKey           // join the LAN cluster that has this key, or else create it; nil: create a new cluster
+	Join      string                // comma-separated host[:port] of members to join; "": searches the LAN
+	Token     *membership.JoinToken // replaces Key and Join; may be nil
+	Login     *membership.Login     // obtains a join token from the member at Join; may be nil
+	Capacity  int                   // maximum number of devices served; 0: DefaultCapacity
+	Replace   string                // name or ID of a dead gateway to replace when joining, or in RestoreInto
+	Standby   bool                  // takes devices only while no active gateway has free capacity
+	Site      string                // location, such as berlin; "": none
+	Pool      netip.Prefix          // IPv4 addresses for devices of a new cluster; zero: DefaultPool
+	Dataplane string                // one of the constants above; "": DataplaneAuto
+	Socket    string                // path of the control socket; "": SocketName in Data
+	Version   string                // version of this program
+	Horizon   time.Duration         // longest absence after which a gateway still receives deletions; < 1 s: 30 days
+	Log       *slog.Logger          // nil: no log
+	Started   func(Started)         // called once the cluster is known; may be nil
+	Ready     func()                // called once the gateway serves devices; may be nil
 
 	// If BootstrapExpect is not 0, the gateways listed in Join create the cluster once this many of them respond and all are
 	// new.

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

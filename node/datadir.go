@@ -14,10 +14,11 @@ import (
 	"path/filepath"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
-	"gatemesh/node/membership/datadir"
-	"gatemesh/node/service"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/service"
 )
 
 // open opens the data directory, and carries out a reset that was scheduled before the last stop.
@@ -118,7 +119,7 @@ func (n *Node) openStore() (err error) {
 	if err := errors.Join(os.MkdirAll(store, 0o700), os.Chmod(store, 0o700)); err != nil {
 		return unwritable(err)
 	}
-	n.self = cluster.NodeOf(n.key.Public().(ed25519.PublicKey))
+	n.self = gateway.IDOf(n.key.Public().(ed25519.PublicKey))
 	n.store, err = cluster.Open(cluster.Config{
 		Dir: store, Node: n.self, Now: cfg.Now, Disk: cfg.Disk, Log: n.log.With("component", "cluster"),
 	})

@@ -18,12 +18,12 @@ import (
 	"golang.org/x/sync/errgroup"
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
-	"gatemesh/node/network"
-	"gatemesh/node/service"
-	"gatemesh/node/session"
+	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 	"gatemesh/vpn/filter"
 	"gatemesh/vpn/tun"
@@ -57,7 +57,7 @@ func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup)
 		switch d.device, err = d.openTUN(); {
 		case err == nil:
 			return d, nil
-		case cfg.Dataplane == DataplaneTUN || !errors.Is(err, tun.ErrNoPermission) && !errors.Is(err, tun.ErrUnsupported):
+		case cfg.Dataplane == DataplaneTUN || (!errors.Is(err, tun.ErrNoPermission) && !errors.Is(err, tun.ErrUnsupported)):
 			return nil, explainTUN(err, cfg.Container)
 		case tun.Privileged():
 			cfg.Log.Warn("no TUN device; using the userspace data plane", "err", err)
@@ -161,7 +161,7 @@ func (d *dataplane) run(ctx context.Context, engine *vpn.Gateway, sessions *sess
 	for {
 		started := time.Now()
 		err := d.serve(ctx, engine, sessions)
-		if ctx.Err() != nil || !errors.Is(err, vpn.ErrTUN) && !errors.Is(err, vpn.ErrSocket) {
+		if ctx.Err() != nil || (!errors.Is(err, vpn.ErrTUN) && !errors.Is(err, vpn.ErrSocket)) {
 			return err
 		}
 		failed := time.Now()
@@ -223,7 +223,7 @@ func (d *dataplane) recover(ctx context.Context, engine *vpn.Gateway, sessions *
 // triesTUN reports whether openDataplane will try to open a TUN device and has a chance of succeeding.
 func (c *Config) triesTUN() bool {
 	return c.TUN == nil && (c.Dataplane == DataplaneTUN ||
-		c.Dataplane == DataplaneAuto && tun.Privileged())
+		(c.Dataplane == DataplaneAuto && tun.Privileged()))
 }
 
 // checkPool returns an error if adding prefix to the pool would conflict with this host's addresses or routes.

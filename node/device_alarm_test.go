@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

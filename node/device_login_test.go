@@ -12,11 +12,11 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
-	"gatemesh/node/admin/directory/directorytest"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/directory/directorytest"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // loginFleet is a fleet in which anna's device needs her login, which lasts a minute. The rules let it reach the server.

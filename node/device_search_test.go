@@ -19,7 +19,7 @@ import (
 func (f *fleet) search(at *nodetest.Gateway, q api.DeviceQuery) string {
 	f.t.Helper()
 	page, total, err := at.SearchDevices(f.t.Context(), q)
-	if err != nil || q.Limit == 0 && total != len(page) {
+	if err != nil || (q.Limit == 0 && total != len(page)) {
 		f.t.Fatalf("%+v: %d of %d, %v", q, len(page), total, err)
 	}
 	var names []string

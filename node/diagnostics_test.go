@@ -27,12 +27,12 @@ import (
 	"github.com/pquerna/otp/totp"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
-	"gatemesh/node/admin/directory/directorytest"
 	"gatemesh/node/api"
-	"gatemesh/node/membership/datadir"
+	"gatemesh/node/internal/admin/directory/directorytest"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // diagnosticsAt returns the archive of a gateway, and its files by GATEWAY/NAME.
@@ -53,7 +53,7 @@ func diagnosticsAt(t *testing.T, g *nodetest.Gateway, keepNames bool) (api.Archi
 			t.Fatal(err)
 		}
 		b, err := io.ReadAll(r)
-		if err != nil || path.Ext(f.Name) == ".json" && !json.Valid(b) {
+		if err != nil || (path.Ext(f.Name) == ".json" && !json.Valid(b)) {
 			t.Fatalf("%s: %v\n%s", f.Name, err, b)
 		}
 		files[strings.TrimPrefix(f.Name, "gatemesh-diagnostics/")] = string(b)
@@ -234,7 +234,7 @@ func (p *planted) misuse(g *nodetest.Gateway) {
 			log.Error("request", "err", cmp.Or(err, errors.New("accepted")))
 		}
 		log.Warn("careless", "value", secret, "user", secret, "url", "https://hooks.test/"+hex.EncodeToString([]byte(secret)))
-		if slices.Contains(p.typed, kind) || kind == "hook" && g != p.gateways[0] {
+		if slices.Contains(p.typed, kind) || (kind == "hook" && g != p.gateways[0]) {
 			continue
 		}
 		for _, before := range []string{"", "a", "a:"} {

@@ -16,8 +16,8 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/admin/directory/directorytest"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/directory/directorytest"
 	"gatemesh/node/nodetest"
 )
 

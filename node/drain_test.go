@@ -7,9 +7,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

@@ -11,12 +11,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
+	"gatemesh/node/internal/membership"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

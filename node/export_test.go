@@ -8,15 +8,16 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/api/agefile"
-	"gatemesh/node/membership"
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/node/internal/membership"
 )
 
 // Invite makes a join token that only the gateway with this key can use.
 func Invite(ctx context.Context, n *Node, key ed25519.PublicKey) (*membership.JoinToken, error) {
-	id := cluster.NodeOf(key)
+	id := gateway.IDOf(key)
 	made, err := n.membership.IssueToken(ctx, api.NewToken{TTL: 600, Uses: 1, Label: "test"}, "", &id)
 	return &made.Secret, err
 }

@@ -12,9 +12,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -411,7 +411,7 @@ func history(t *testing.T, seed uint64) {
 	w.Wait("one cluster of all gateways", 20*time.Second, func() bool {
 		return !slices.ContainsFunc(all, func(g *nodetest.Gateway) bool {
 			s, err := g.Status(context.Background())
-			return err != nil || s.Gateways != len(all) || !s.Ready && s.State != "draining"
+			return err != nil || s.Gateways != len(all) || (!s.Ready && s.State != "draining")
 		})
 	})
 	time.Sleep(30 * time.Second)

@@ -12,11 +12,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh/meshtest"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

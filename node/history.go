@@ -14,19 +14,20 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/disk"
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/membership/datadir"
-	"gatemesh/node/monitor/history"
-	"gatemesh/node/session"
+	"gatemesh/node/internal/monitor/history"
+	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 )
 
 // eventRecorder writes gateway and mesh events to the history.
 type eventRecorder struct {
 	*history.History
-	self      cluster.GatewayID
-	downPeers sync.Map // mesh.GatewayID of the gateways that are down
+	self      gateway.ID
+	downPeers sync.Map // gateway.ID of the gateways that are down
 }
 
 func (n *Node) openHistory() {
@@ -125,13 +126,13 @@ func (c *eventRecorder) onEvent(e api.Event) {
 	default:
 		return
 	}
-	about, _ := cluster.ParseNode(e.GatewayID) // zero: none
+	about, _ := gateway.ParseID(e.GatewayID) // zero: none
 	c.Record(history.Event{Kind: e.Kind, Gateway: about, Text: e.Text, Devices: e.Count, Isolation: e.Isolation})
 }
 
 func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {
 	c.OnMeshEvent(e)
-	about := cluster.GatewayID(e.Member.ID)
+	about := e.Member.ID
 	switch e.Kind {
 	case mesh.Down:
 		down := history.Event{Kind: api.EventFailed, Gateway: about, Text: "it stopped responding; its host or the network has failed"}

@@ -13,8 +13,8 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/service"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/service"
 	"gatemesh/vpn/vpntest"
 )
 

@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
-	"gatemesh/node/service"
+	"gatemesh/node/internal/service"
 	"gatemesh/vpn/tun"
 )
 

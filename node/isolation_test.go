@@ -11,12 +11,11 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
-	"gatemesh/mesh"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // fleet is gateways with connected devices.
@@ -61,10 +60,10 @@ func withLongFleet(t *testing.T, name string, gateways, devices int, test func(*
 
 func (f *fleet) last() *nodetest.Gateway { return f.gateways[len(f.gateways)-1] }
 
-func meshID(g *nodetest.Gateway) mesh.GatewayID {
+func meshID(g *nodetest.Gateway) gateway.ID {
 	s, _ := g.Status(context.Background())
-	id, _ := cluster.ParseNode(s.ID)
-	return mesh.GatewayID(id)
+	id, _ := gateway.ParseID(s.ID)
+	return id
 }
 
 // sides returns the addresses of some gateways, and those of the others.

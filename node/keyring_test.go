@@ -11,7 +11,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
+	"gatemesh/node/internal/membership"
 	"gatemesh/node/nodetest"
 )
 

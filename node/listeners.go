@@ -17,16 +17,16 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/loop"
+	"gatemesh/internal/private"
 	"gatemesh/mesh"
-	"gatemesh/node/admin"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
-	"gatemesh/node/membership"
-	"gatemesh/node/membership/private"
-	"gatemesh/node/monitor/health"
-	"gatemesh/node/network/dns"
-	"gatemesh/node/session"
-	"gatemesh/node/session/deviceport"
+	"gatemesh/node/internal/admin"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/monitor/health"
+	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/deviceport"
 	"gatemesh/vpn"
 	"gatemesh/vpn/agent/control"
 )
@@ -110,7 +110,7 @@ const meshAddressHint = "bring the host's network up, or start with --mesh " + D
 func isAddressMissing(err error) bool {
 	const windows = syscall.Errno(10049) // WSAEADDRNOTAVAIL, which package syscall does not map
 	var dns *net.DNSError
-	return errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, windows) || errors.As(err, &dns) && !dns.IsNotFound
+	return errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, windows) || (errors.As(err, &dns) && !dns.IsNotFound)
 }
 
 // waitForMeshAddress blocks until the host has the address of Config.Mesh. At boot the gateway may start before DHCP completes.
@@ -136,7 +136,7 @@ func (c *Config) validateHealth() error {
 		return nil
 	}
 	host, port, err := membership.SplitPort(c.Health)
-	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || host != "" && host != "localhost" && notAddr != nil {
+	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
 		return api.Hintf("use --health :8080, --health ADDRESS:PORT or --health none", "health address %.80q is not [ADDR]:PORT", c.Health)
 	}
 	c.Health = net.JoinHostPort(host, strconv.Itoa(int(port)))
@@ -227,7 +227,7 @@ func (h gatewayHealth) Components() []health.Component {
 		health.Check("membership", h.n.membership.Silenced() || has(session.Surplus), "the cluster does not let it serve devices"),
 		health.Check("mesh", has(session.Isolated), "it cannot reach other gateways and receives nothing from devices"),
 		health.Check("dataplane", has(session.DataplaneDown), "its TUN device or its socket has failed"),
-		health.Check("host", has(session.HostBroken) || h.n.connected.Load() && h.n.paths.Fails(), "it does not forward the packets of devices"),
+		health.Check("host", has(session.HostBroken) || (h.n.connected.Load() && h.n.paths.Fails()), "it does not forward the packets of devices"),
 		health.Check("probe", h.n.uplink.Fails(), "its probe target does not answer"),
 		health.Check("disk", h.n.store.Room().ReadOnly, "it is nearly full; changes are refused"),
 	}
@@ -256,7 +256,7 @@ func (c *Config) validateDNS() error {
 	host, port, err := membership.SplitPort(c.DNS)
 	a, notIP := netip.ParseAddr(host)
 	switch {
-	case err != nil || port == 0 || host != "" && notIP != nil:
+	case err != nil || port == 0 || (host != "" && notIP != nil):
 		return api.Hintf("use --dns ADDRESS:53, --dns :53 or --dns none", "DNS address %.80q is not [ADDRESS]:PORT", c.DNS)
 	case hasAddr(c.Virtual, a):
 		return api.Hintf(fmt.Sprintf("use --dns :%d, which also answers on the virtual address while this gateway holds it", port), "%s is a virtual address", a)
@@ -317,7 +317,7 @@ func (c *Config) validateTCP() error {
 		return nil
 	}
 	host, port, err := membership.SplitPort(c.TCP)
-	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || host != "" && host != "localhost" && notAddr != nil {
+	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
 		return api.Hintf("use --tcp :443, --tcp ADDRESS:PORT, --tcp auto or --tcp off", "TCP address %.80q is not [ADDR]:PORT", c.TCP)
 	}
 	c.TCP = net.JoinHostPort(host, strconv.Itoa(int(port)))

@@ -78,7 +78,7 @@ func TestLocalReceiversAndDirectoriesAreNotAdded(t *testing.T) {
 				Name: "SSO", Issuer: "https://" + host, ClientID: "gatemesh", ClientSecret: "secret", Groups: groups,
 			}})
 			for what, err := range map[string]error{"receiver": receiver, "LDAP": ldap, "OpenID": oidc} {
-				if local := i < 4; local && !wantsLocalFlag(err) || !local && err != nil {
+				if local := i < 4; (local && !wantsLocalFlag(err)) || (!local && err != nil) {
 					f.t.Errorf("%s at %s: %v", what, host, err)
 				}
 			}

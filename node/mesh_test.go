@@ -10,10 +10,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
-	"gatemesh/node/monitor/alert/notify"
+	"gatemesh/node/internal/monitor/alert/notify"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 func cutOff(names ...string) string   { return about(notify.Firing, "gateway-cut-off", names...) }

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"gatemesh/cluster/placement"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 

@@ -11,10 +11,10 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -147,7 +147,7 @@ func within(d time.Duration) allowance { return func(*tenant) time.Duration { re
 // without allows d, and any loss to the devices that can reach only g.
 func (h *natHistory) without(g *nodetest.Gateway, d time.Duration) allowance {
 	return func(r *tenant) time.Duration {
-		if g != h.gateways[0] || h.virtual || r.roaming == vpntest.Follows && (r.nat == "" || r.backups) {
+		if g != h.gateways[0] || h.virtual || (r.roaming == vpntest.Follows && (r.nat == "" || r.backups)) {
 			return d
 		}
 		return forever
@@ -214,7 +214,7 @@ func (h *natHistory) kill(g *nodetest.Gateway) {
 				outcome = failure.Outcome
 			}
 		}
-		if cut := allowed(r) == forever; cut && outcome == api.Survives || !cut && outcome == api.CutOff {
+		if cut := allowed(r) == forever; (cut && outcome == api.Survives) || (!cut && outcome == api.CutOff) {
 			h.t.Errorf("kill %s: %q is foretold of %s", g.Name, outcome, h.describe(r))
 		}
 	}

@@ -11,14 +11,14 @@ import (
 	"sync"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
-	"gatemesh/node/membership"
-	"gatemesh/node/network"
-	"gatemesh/node/session"
-	"gatemesh/node/session/vip"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/conntrack"
 	"gatemesh/vpn/tun"
@@ -37,7 +37,7 @@ func (n *Node) followNetworks(engine *vpn.Gateway, peers *mesh.Mesh) []func(cont
 	}
 	n.trunks = network.NewTrunks(network.TrunksConfig{
 		Self: n.self, Store: n.store, Engine: engine, Mesh: peers, Log: n.log, Resolve: n.cfg.Resolve, Routable: owners.SetRoutable,
-		Report: func(id cluster.GatewayID) (uint16, uint64) {
+		Report: func(id gateway.ID) (uint16, uint64) {
 			p := n.sessions.Peer(id)
 			return p.Port, p.Incarnation
 		},
@@ -207,14 +207,14 @@ func (r *probeReports) update(uplink, paths network.ProbeSummary) {
 
 // onPeerReport passes another gateway's heartbeat reports to the exit, uplink and path trackers.
 func (n *Node) onPeerReport(e mesh.Event) {
-	p := n.sessions.Peer(cluster.GatewayID(e.Member.ID))
+	p := n.sessions.Peer(e.Member.ID)
 	n.exits.OnPeer(e, p.Exit)
 	n.uplink.OnPeer(e, p.Uplink, p.Serving && !p.Draining, p.Full)
 	n.paths.OnPeer(e, p.Paths, p.Serving && !p.Draining, p.Full)
 }
 
 // holdersOf implements [network.ExitsConfig.Holders].
-func (n *Node) holdersOf(a netip.Addr) (holder cluster.GatewayID, next []cluster.GatewayID) {
+func (n *Node) holdersOf(a netip.Addr) (holder gateway.ID, next []gateway.ID) {
 	v, _ := n.virtual.Lookup(a)
 	return v.Holder, v.Next
 }
@@ -243,7 +243,7 @@ func (c *Config) validateVirtual() error {
 	public, _ := netip.ParseAddrPort(c.MeshPublic)
 	for i, p := range c.Virtual {
 		a := p.Addr()
-		reserved := p.Bits() < a.BitLen()-1 && (a == p.Masked().Addr() || a.Is4() && !p.Contains(a.Next()))
+		reserved := p.Bits() < a.BitLen()-1 && (a == p.Masked().Addr() || (a.Is4() && !p.Contains(a.Next())))
 		switch {
 		case !vip.Usable(a) || reserved:
 			return api.Hintf(hint, "%s cannot be a virtual address", p)

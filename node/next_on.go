@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 // runNext simulates a future version for mixed-version tests. It writes the contents of the file "next" in the data directory to the

@@ -35,23 +35,24 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
-	"gatemesh/node/admin/access"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
-	"gatemesh/node/membership"
-	"gatemesh/node/membership/datadir"
-	"gatemesh/node/membership/replication"
-	"gatemesh/node/monitor/alert"
-	"gatemesh/node/monitor/alert/notify"
-	"gatemesh/node/monitor/diagnostics"
-	"gatemesh/node/monitor/health"
-	"gatemesh/node/network"
-	"gatemesh/node/service"
-	"gatemesh/node/session"
-	"gatemesh/node/session/follow"
-	"gatemesh/node/session/vip"
+	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/replication"
+	"gatemesh/node/internal/monitor/alert"
+	"gatemesh/node/internal/monitor/alert/notify"
+	"gatemesh/node/internal/monitor/diagnostics"
+	"gatemesh/node/internal/monitor/health"
+	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/follow"
+	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/agent/control"
 )
@@ -62,7 +63,7 @@ type Node struct {
 	log     *slog.Logger
 	dir     *datadir.Dir
 	key     ed25519.PrivateKey
-	self    cluster.GatewayID
+	self    gateway.ID
 	store   *cluster.Store
 	closers []closer
 
@@ -488,7 +489,7 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 
 // onMeshEvent dispatches a mesh event to the components that track other gateways.
 func (n *Node) onMeshEvent(e mesh.Event) {
-	id := cluster.GatewayID(e.Member.ID)
+	id := e.Member.ID
 	switch e.Kind {
 	case mesh.Up:
 		n.log.Info("gateway up", "gateway", e.Member.Name, "id", id, "addr", e.Member.Addr)
@@ -528,8 +529,8 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile),
 		Mesh: peers, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
 		Look: n.service.AlertChecks, Silenced: n.membership.Silenced,
-		Moves: func(names map[cluster.GatewayID]string) []api.Move {
-			return n.sessions.Moves(func(id cluster.GatewayID) string { return names[id] })
+		Moves: func(names map[gateway.ID]string) []api.Move {
+			return n.sessions.Moves(func(id gateway.ID) string { return names[id] })
 		},
 	})
 	alert.Kind.Handle(peers, m.OnCall)

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/admin/directory/directorytest"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/directory/directorytest"
 	"gatemesh/node/nodetest"
 )
 
@@ -284,7 +284,7 @@ func TestOwnerKeepsRestrictedDevices(t *testing.T) {
 				t.Errorf("remove %s: %v", name, err)
 			}
 			again, err := a.AddOwnDevice(anna, api.NewOwnDevice{Name: name, PublicKey: e.Device.ID})
-			if err != nil || again.Device.Enabled && !again.Device.Expired {
+			if err != nil || (again.Device.Enabled && !again.Device.Expired) {
 				t.Errorf("the %s device can connect again: %v", name, err)
 			}
 		}

@@ -6,8 +6,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // One gateway receives nothing from another, while a third reaches both. None is considered dead, no device changes its

@@ -4,7 +4,7 @@ import (
 	"os"
 	"testing"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 func TestRootKeepsOutOfTheServicesDirectory(t *testing.T) {

@@ -9,8 +9,8 @@ import (
 
 	"github.com/go-ldap/ldap/v3"
 
-	"gatemesh/node/admin/directory/directorytest"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/directory/directorytest"
 	"gatemesh/node/nodetest"
 )
 

@@ -13,7 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
+	"gatemesh/node/internal/membership"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
 )

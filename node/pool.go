@@ -16,8 +16,8 @@ import (
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
 	"gatemesh/vpn/tun"
 )
 

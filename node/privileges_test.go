@@ -162,7 +162,7 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 		for _, d := range devices {
 			check := func(what string, err error) {
 				e, _ := errors.AsType[*api.Error](err)
-				if d.Name == "plain" && err != nil || d.Name != "plain" && (e == nil || e.Code != api.Forbidden) {
+				if (d.Name == "plain" && err != nil) || (d.Name != "plain" && (e == nil || e.Code != api.Forbidden)) {
 					f.t.Errorf("%s %s: %v", what, d.Name, err)
 				}
 			}

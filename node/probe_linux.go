@@ -9,7 +9,7 @@ import (
 
 	"github.com/vishvananda/netlink"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 const probeTimeout = 500 * time.Millisecond

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -26,7 +26,7 @@ func (f *fleet) grow() {
 func (f *fleet) sessions() []int {
 	counts := make([]int, len(f.gateways))
 	for i, g := range f.gateways {
-		id := cluster.GatewayID(meshID(g))
+		id := meshID(g)
 		for _, d := range f.devices {
 			if f.row(d).Owner == id {
 				counts[i]++

@@ -13,17 +13,18 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 	"gatemesh/mesh"
-	"gatemesh/node/loop"
-	"gatemesh/node/membership"
-	"gatemesh/node/service"
-	"gatemesh/node/session"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 )
 
 // reconciler applies store changes, local or replicated, to the running components.
 type reconciler struct {
-	self       cluster.GatewayID
+	self       gateway.ID
 	store      *cluster.Store
 	engine     *vpn.Gateway
 	mesh       *mesh.Mesh
@@ -111,7 +112,7 @@ func (r *reconciler) countInstances() {
 	var members []cluster.Instance
 	running := r.membership.Running()
 	for _, a := range admissions {
-		if id := cluster.NodeOf(a.Key); running[id] {
+		if id := gateway.IDOf(a.Key); running[id] {
 			members = append(members, cluster.Instance{Node: id, At: a.At, Limit: a.Limit})
 		}
 	}
@@ -226,7 +227,7 @@ func (t *keyTracker) record(ctx context.Context) error {
 	}
 	maps.DeleteFunc(inUse, func(device, key cluster.Key) bool {
 		was, is := t.keys.Index(t.store.DeviceFile(device).KeyInUse), t.keys.Index(key)
-		return is == was || is < was && t.changes[device] >= maxChanges
+		return is == was || (is < was && t.changes[device] >= maxChanges)
 	})
 	if err := t.store.SetKeysInUse(ctx, inUse); err != nil {
 		return err

@@ -7,10 +7,10 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -136,7 +136,7 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 				_, key := vpntest.NewKey()
 				all = append(all, api.ConfigDevice{Name: fmt.Sprint("d", i), Key: cluster.KeyString(key)})
 				at := netip.AddrPortFrom(netip.MustParseAddr("10.1.0.1"), uint16(i+1))
-				contacts[key] = cluster.Contact{Route: cluster.LastRoute{Endpoint: at, Entry: cluster.GatewayID(meshID(f.last())), Handshake: time.Now()}}
+				contacts[key] = cluster.Contact{Route: cluster.LastRoute{Endpoint: at, Entry: meshID(f.last()), Handshake: time.Now()}}
 			}
 			return all
 		})

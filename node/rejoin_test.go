@@ -9,10 +9,10 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/mesh"
+	"gatemesh/internal/gateway"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
+	"gatemesh/node/internal/membership"
 	"gatemesh/node/nodetest"
 )
 
@@ -125,7 +125,7 @@ func TestJoinClusterRefused(t *testing.T) {
 }
 
 // isBack fails unless x gives up its join, is what it was, and says why.
-func isBack(f *fleet, x *nodetest.Gateway, was mesh.GatewayID, why string) {
+func isBack(f *fleet, x *nodetest.Gateway, was gateway.ID, why string) {
 	if err := x.Ended(15 * time.Minute); !errors.Is(err, membership.ErrReset) {
 		f.t.Fatal(err)
 	}

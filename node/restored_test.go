@@ -13,10 +13,10 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -271,7 +271,7 @@ func TestAuditReachesAll(t *testing.T) {
 		admitted := false
 		for _, r := range records {
 			other := map[string]string{"a": "b", "b": "a"}[r.Gateway] // either may have begun the cluster
-			admitted = admitted || r.Actor == "gateway "+r.Gateway && r.Action == "admit" && strings.HasPrefix(r.Object, "admission "+other+" ")
+			admitted = admitted || (r.Actor == "gateway "+r.Gateway && r.Action == "admit" && strings.HasPrefix(r.Object, "admission "+other+" "))
 		}
 		if !admitted {
 			t.Errorf("nothing tells that one admitted the other: %+v", records)

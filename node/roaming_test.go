@@ -74,7 +74,7 @@ func TestPhoneLeavesOffice(t *testing.T) {
 func (f *fleet) drainLeaves(left bool) {
 	f.t.Helper()
 	d := succeeds(f.gateways[0].Drain(f.t.Context(), api.Drain{}))
-	if left != (d.Left == 1) || left && !strings.Contains(d.LeftBehind[0].Hint, "gateway-nat one-to-one") {
+	if left != (d.Left == 1) || (left && !strings.Contains(d.LeftBehind[0].Hint, "gateway-nat one-to-one")) {
 		f.t.Errorf("drain: %+v; want the device left behind a NAT: %t", d, left)
 	}
 }

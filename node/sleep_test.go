@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
@@ -22,7 +22,7 @@ func TestWakeAtLastGateway(t *testing.T) {
 		}
 		with(t, name, 2, 0, func(f *fleet) {
 			var boots []func(...nodetest.Option) *nodetest.Device
-			var last []cluster.GatewayID
+			var last []gateway.ID
 			for i := range 6 {
 				boots = append(boots, f.oldFile(i+1))
 				f.devices = append(f.devices, f.repliesWithin(time.Second, boots[i](kind)))

@@ -180,7 +180,7 @@ func TestDeletionsForgotten(t *testing.T) {
 		w.Wait("each alarm was of a lag or a revocation, and is resolved", 10*time.Second, func() bool {
 			return !slices.ContainsFunc(gateways, func(g *nodetest.Gateway) bool {
 				return slices.ContainsFunc(syncOf(t, g).Alerts, func(x api.Alert) bool {
-					return x.Kind != api.AlertLag && x.Kind != api.AlertRevocation || x.Resolved == nil
+					return (x.Kind != api.AlertLag && x.Kind != api.AlertRevocation) || x.Resolved == nil
 				})
 			})
 		})

@@ -29,10 +29,10 @@ func TestAPITokensFollowTheirMaker(t *testing.T) {
 				"parent": {parent, ofParent}, "child": {child, ofChild}, "socket": {ofSocket, api.RoleAdmin},
 			} {
 				caller, err := b.Authenticate(ctx, c.secret)
-				if caller.Role != c.role || c.role == "" && !refused(err, "anna") {
+				if caller.Role != c.role || (c.role == "" && !refused(err, "anna")) {
 					t.Errorf("%s: %s has the role %q, want %q: %v", when, name, caller.Role, c.role, err)
 				}
-				if shown := listed[name]; (shown.State == api.TokenOpen) != (c.role != "") || c.role != "" && shown.Role != c.role {
+				if shown := listed[name]; (shown.State == api.TokenOpen) != (c.role != "") || (c.role != "" && shown.Role != c.role) {
 					t.Errorf("%s: listed as %+v", when, shown)
 				}
 			}

@@ -15,12 +15,13 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
+	"gatemesh/node/internal/membership"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 var races = flag.Int("races", testenv.Size(12, 60), "races of a token that is used twice at once")
@@ -61,7 +62,7 @@ func idOf(t *testing.T, g *nodetest.Gateway) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
-	id, err := cluster.ParseNode(s.ID)
+	id, err := gateway.ParseID(s.ID)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -110,7 +110,7 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 		}{{file, stolen, stolen, nil}, {renewed, stolen, nil, nil}, {renewed, a, a, []*nodetest.Gateway{stolen}}} {
 			d := w.Connect(i+1, private, c.file, c.first, nodetest.Behind(vpntest.PortKept), nodetest.Spares(c.spares...))
 			time.Sleep(6 * time.Second)
-			if replied := d.Ping(nodetest.Inner, time.Second); replied != (c.by != nil) || replied && d.At(t, c.by) == nil {
+			if replied := d.Ping(nodetest.Inner, time.Second); replied != (c.by != nil) || (replied && d.At(t, c.by) == nil) {
 				t.Errorf("case %d: reply %v, from %v", i, replied, d.Peer(t).Endpoint)
 			}
 			d.Close()

@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // TestARM runs the builds for ARM under qemu-user. Each joins a gateway of this machine's architecture, takes over that

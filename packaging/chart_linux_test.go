@@ -16,8 +16,8 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // kubernetes is a kube-apiserver with its etcd, and nothing that would run pods.
@@ -108,7 +108,7 @@ func (k *kubernetes) checkValues() {
 		out, err := k.try("helm template -n strict vpn packaging/helm/gatemesh --set '" + values +
 			"' | kubectl -n strict create --dry-run=server --warnings-as-errors -f -")
 		accepted := strings.Contains(out, "statefulset.apps/vpn-gatemesh created")
-		if (err == nil) != (refusal == "") || !strings.Contains(out, refusal) || !accepted && strings.Contains(refusal, "PodSecurity") {
+		if (err == nil) != (refusal == "") || !strings.Contains(out, refusal) || (!accepted && strings.Contains(refusal, "PodSecurity")) {
 			k.t.Errorf("with %s: %v, want %q:\n%s", values, err, refusal, out)
 		}
 	}

@@ -15,8 +15,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 const (

@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // sectionBlocks is pageBlocks for a test that runs all n blocks of a section.

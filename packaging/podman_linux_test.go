@@ -14,8 +14,8 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // podmanHost is a machine of a lab with a podman of its own. Its images, containers and volumes are in memory, and in

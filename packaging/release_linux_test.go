@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 // The tags of the releases that the tests build.

@@ -14,8 +14,8 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 const wineLimit = 3 * time.Minute
@@ -49,13 +49,13 @@ func buildForWine(t *testing.T, dir string) {
 	changed := strings.Replace(string(source), "windows.SIO_UDP_NETRESET", "syscall.SIO_UDP_CONNRESET", 1)
 	const fallback = "\nimport _ \"unsafe\"\n//go:linkname fallback internal/syscall/windows.TestDeleteatFallback\n" +
 		"var fallback bool\nfunc init() { fallback = true }\n"
-	overlay := writeFile(t, filepath.Join(dir, "overlay.json"), fmt.Sprintf(`{"Replace": {%q: %q, "wine.go": %q, "node/membership/private/wine_test.go": %q}}`,
+	overlay := writeFile(t, filepath.Join(dir, "overlay.json"), fmt.Sprintf(`{"Replace": {%q: %q, "wine.go": %q, "internal/private/wine_test.go": %q}}`,
 		original, writeFile(t, filepath.Join(dir, "net.go"), changed),
 		writeFile(t, filepath.Join(dir, "main.go"), "package main"+fallback),
 		writeFile(t, filepath.Join(dir, "private.go"), "package private"+fallback)))
 	flags := []string{"-trimpath", "-ldflags=-s -w -checklinkname=0", "-overlay", overlay, "-o", dir}
 	goTool(slices.Concat([]string{"build"}, flags, []string{".", "./vpn/agent/gatemesh-connect"})...)
-	goTool(slices.Concat([]string{"test", "-c", "-vet=off"}, flags, []string{"./node/membership/private"})...)
+	goTool(slices.Concat([]string{"test", "-c", "-vet=off"}, flags, []string{"./internal/private"})...)
 }
 
 // wine is a Windows host.
@@ -109,7 +109,7 @@ func TestWindows(t *testing.T) {
 	linux, windows, server := lab.Gateway("gw1"), lab.Gateway("gw2"), lab.Host("server")
 	w := startWine(t, windows.Node)
 	if out := w.shell("private.test.exe -test.v"); strings.Contains(out, "SKIP") {
-		t.Errorf("tests of node/membership/private were skipped:\n%s", out)
+		t.Errorf("tests of internal/private were skipped:\n%s", out)
 	}
 	linux.Start("--name", linux.Name, "--public", linux.Public().String())
 	linux.WaitReady()

@@ -423,7 +423,7 @@ func (g *Gateway) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time
 // retransmission timer too late and repeats the handshake. (3) The keys have expired, as keys from a resumption do.
 func dueForRekey(age, silence time.Duration) bool {
 	const slack = 2 * rekeyTimeoutJitter
-	return age >= RekeyAfterTime && silence < RekeyTimeout+slack || (age-RekeyTimeout).Abs() < slack || age >= RejectAfterTime
+	return (age >= RekeyAfterTime && silence < RekeyTimeout+slack) || (age-RekeyTimeout).Abs() < slack || age >= RejectAfterTime
 }
 
 // fresh reports whether to accept a keepalive with the given counter and source address. The argument open is the current
@@ -591,7 +591,7 @@ func (t *backupPeerTable) reopen(r *resumption, k *keys, now time.Duration) bool
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	h := t.byDevice[r.device]
-	if t.resuming[r.local] != r || h != nil && h.addr.IsValid() {
+	if t.resuming[r.local] != r || (h != nil && h.addr.IsValid()) {
 		return false
 	}
 	if h == nil {

@@ -52,7 +52,7 @@ func (g *Gateway) initiateToCandidate(p *peer, from *endpoint) {
 	known := p.candidate
 	if known == nil {
 		p.candidateAttempts = 0
-	} else if age < candidateInterval<<(p.candidateAttempts-1) || age < candidateRetry && known.route() == from.route() {
+	} else if age < candidateInterval<<(p.candidateAttempts-1) || (age < candidateRetry && known.route() == from.route()) {
 		if p.candidateAttempts == maxCandidateAttempts {
 			p.candidate = from // for the next retransmission
 		}

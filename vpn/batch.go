@@ -378,7 +378,7 @@ func (r *receiver) receiveShared(t *team, batch []udp.Segments, now time.Duratio
 // tried under a second keypair. Both need the intact message, but a failed decryption in the part would overwrite it.
 func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 	g, b := r.g, s.Buffer[:s.N]
-	if len(b) < keepaliveSize || g.channels.proxying.Load() && g.channels.uplinksOf(addrPort(s.From)) != (uplinks{}) {
+	if len(b) < keepaliveSize || (g.channels.proxying.Load() && g.channels.uplinksOf(addrPort(s.From)) != (uplinks{})) {
 		return nil
 	}
 	index := le.Uint32(b[4:])

@@ -160,7 +160,7 @@ func FuzzProxy(f *testing.F) {
 		for _, from := range []conn.Endpoint{partnerAddr, proxiedAddr} {
 			for i, d := range p.hear(m, from) {
 				down := d.To == proxiedAddr.AddrPort && from == partnerAddr && le.Uint32(m)>>8 == testNumber && messageType(d.Payload) != 0
-				if i > 0 || len(d.Payload) != len(m) || !down && d.To != partnerAddr.AddrPort {
+				if i > 0 || len(d.Payload) != len(m) || (!down && d.To != partnerAddr.AddrPort) {
 					t.Errorf("for %v: %v", from, d)
 				}
 			}

@@ -85,7 +85,7 @@ func (e *endpoint) route() Route {
 
 // leadsTo reports whether messages to e go to that address of the device.
 func (e *endpoint) leadsTo(addr netip.AddrPort) bool {
-	return e.addr == addr || e.direct != nil && e.direct.addr == addr
+	return e.addr == addr || (e.direct != nil && e.direct.addr == addr)
 }
 
 // answers reports whether e is still the right endpoint for replying to a message from the given source.
@@ -173,7 +173,7 @@ func (g *Gateway) sendHeld(p *peer) {
 	p.mu.Lock()
 	h := p.held
 	p.held = nil
-	awaited := h != nil && (p.next != nil && p.next.local == h.index || p.pending != nil && p.pending.local == h.index)
+	awaited := h != nil && ((p.next != nil && p.next.local == h.index) || (p.pending != nil && p.pending.local == h.index))
 	p.mu.Unlock()
 	switch {
 	case !awaited:

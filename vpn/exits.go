@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/node/prefixmap"
+	"gatemesh/internal/prefixmap"
 	"gatemesh/vpn/filter"
 )
 

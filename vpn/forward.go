@@ -48,7 +48,7 @@ const (
 // deviceHop returns the next hop towards the device with address dst, or unreachable.
 func (g *Gateway) deviceHop(dst netip.Addr) hop {
 	p := g.allowed.lookup(dst)
-	if p == nil || p.paused.Load() && !p.transferred.Load() { // a transferred peer forwards its packets itself, in order
+	if p == nil || (p.paused.Load() && !p.transferred.Load()) { // a transferred peer forwards its packets itself, in order
 		if t := g.routes.owners.lookup(dst); t != nil {
 			return hop{kind: toTrunk, trunk: t}
 		}
@@ -95,8 +95,8 @@ func (g *Gateway) isControl(a netip.Addr) bool {
 func (g *Gateway) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop {
 	f := g.routes.policy.Load()
 	about, isError := p.About()
-	foreign := g.allowed.lookup(p.Src) != from || isError && g.allowed.lookup(about) != from
-	if foreign && !g.isControl(p.Dst) || g.isControl(p.Src) { // a client may send control requests from its former address
+	foreign := g.allowed.lookup(p.Src) != from || (isError && g.allowed.lookup(about) != from)
+	if (foreign && !g.isControl(p.Dst)) || g.isControl(p.Src) { // a client may send control requests from its former address
 		return hop{kind: badSource}
 	}
 	if g.isControl(p.Dst) {

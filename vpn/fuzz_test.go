@@ -182,7 +182,7 @@ func FuzzTUN(f *testing.F) {
 			tt.Fatalf("%d messages for %x", len(out.sent), b)
 		}
 		for _, m := range out.sent {
-			if plain, v := far.opener.open(m); v != opened || !bytes.HasPrefix(plain, packet) || len(plain)%paddingMultiple != 0 && len(plain) != defaultMTU && len(packet) <= defaultMTU {
+			if plain, v := far.opener.open(m); v != opened || !bytes.HasPrefix(plain, packet) || (len(plain)%paddingMultiple != 0 && len(plain) != defaultMTU && len(packet) <= defaultMTU) {
 				tt.Errorf("%v: %x", v, plain)
 			}
 		}

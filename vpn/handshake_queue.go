@@ -185,16 +185,16 @@ func (q *handshakeQueue) put(queue *fairQueue, d *handshakeMessage, now time.Dur
 		}
 		q.suspect()
 	}
-	one := now < q.loadedUntil || queue == &q.priority && messageType(d.message()) == typeInitiation
+	one := now < q.loadedUntil || (queue == &q.priority && messageType(d.message()) == typeInitiation)
 	replaced = one && queue.replace(d)
-	if queue == &q.needCookie || replaced && unproven {
+	if queue == &q.needCookie || (replaced && unproven) {
 		q.rejected++
 	}
 	if !replaced {
 		dropped = !queue.push(d)
 	}
 	flood := q.regular.size+q.backup.size >= loadThreshold && q.suspects >= floodSuspects
-	if flood || dropped && unproven || q.rejected >= loadThreshold {
+	if flood || (dropped && unproven) || q.rejected >= loadThreshold {
 		q.loadedTime += now + loadLatch - max(now, q.loadedUntil)
 		q.loadedUntil, q.rejected = now+loadLatch, 0
 	}
@@ -258,7 +258,7 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 // defersBackup reports whether the next initiation of a backup peer must wait for a backlog, here or at another gateway. Nothing
 // is deferred under load, because a flood is no backlog. Called with mu held.
 func (q *handshakeQueue) defersBackup(now time.Duration) bool {
-	if q.backup.size == 0 || q.gatewayDown || now < q.loadedUntil || now >= q.deferredUntil && !q.hasBacklog(now) {
+	if q.backup.size == 0 || q.gatewayDown || now < q.loadedUntil || (now >= q.deferredUntil && !q.hasBacklog(now)) {
 		return false
 	}
 	if now-q.backlogSeen > RekeyTimeout { // a shorter pause would not let every backup peer retry

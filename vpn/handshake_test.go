@@ -234,7 +234,7 @@ func TestTimestamps(t *testing.T) {
 		{"end of time", at, last, zero, false},
 	} {
 		got, ok := nextSent(c.now, c.floor)
-		if ok != c.possible || ok && (got != c.want || !after(got, c.floor)) {
+		if ok != c.possible || (ok && (got != c.want || !after(got, c.floor))) {
 			t.Errorf("%s: %x, %v", c.name, got, ok)
 		}
 	}

@@ -232,7 +232,7 @@ func (d *download) batch() {
 // check requires that the device has got the first n packets, in order.
 func (d *download) check(t *testing.T, n int) {
 	t.Helper()
-	if len(d.got) != n || !slices.IsSorted(d.got) || n > 0 && d.got[n-1] != n-1 {
+	if len(d.got) != n || !slices.IsSorted(d.got) || (n > 0 && d.got[n-1] != n-1) {
 		t.Errorf("%d packets of %d; sorted: %v", len(d.got), n, slices.IsSorted(d.got))
 	}
 }

@@ -359,7 +359,7 @@ func (g *Gateway) beginInitiation(p *peer, q initiationRequest, d Device) (to []
 	g.applyDevice(p, d)
 	sent := time.Duration(p.sentHandshake.Load())
 	recent := sent != 0 && now-sent < RekeyTimeout
-	if recent && (q.target == nil || p.target != nil && p.target.route() == q.target.route()) {
+	if recent && (q.target == nil || (p.target != nil && p.target.route() == q.target.route())) {
 		g.retryAfterTimeout(p, q, sent)
 		return nil, false
 	}
@@ -390,7 +390,7 @@ func (q initiationRequest) resetAttempts(p *peer) {
 // retryAfterTimeout schedules a retransmission if a handshake is needed and none is scheduled. It is due RekeyTimeout after our
 // last initiation or response. Called with p.mu held.
 func (g *Gateway) retryAfterTimeout(p *peer, q initiationRequest, sent time.Duration) {
-	if p.timers.retransmit.Load() != 0 || !q.retry && q.target == nil && len(p.staged) == 0 {
+	if p.timers.retransmit.Load() != 0 || (!q.retry && q.target == nil && len(p.staged) == 0) {
 		return
 	}
 	q.resetAttempts(p)

@@ -53,7 +53,7 @@ func (kp *keypair) usable(now time.Duration) bool {
 // up, or if this gateway initiated kp more than RekeyAfterTime ago. RekeyAfterMessages needs no check, because a counter range ends
 // long before it.
 func (kp *keypair) stale(now time.Duration) bool {
-	return kp.sealer.next.Load()+counterMargin > kp.sealer.limit.Load() || kp.initiator && now-kp.created > RekeyAfterTime
+	return kp.sealer.next.Load()+counterMargin > kp.sealer.limit.Load() || (kp.initiator && now-kp.created > RekeyAfterTime)
 }
 
 // erase overwrites both keys, once running seal and open calls have finished. A helper's part erases its own copy after use.

@@ -80,7 +80,7 @@ func (m *machine) share(n int) (e effort) {
 	done, byHelper := make([]time.Duration, n), make([]time.Duration, n)
 	begun := 0 // parts begin in their order
 	for i := range n {
-		for begun <= i || done[i] > m.now && begun < n {
+		for begun <= i || (done[i] > m.now && begun < n) {
 			h := slices.Index(free, slices.Min(free))
 			if begun > 0 && free[h] <= m.now {
 				if byHelper[begun] = cipherTime; crowded && m.random.IntN(10) == 0 {
@@ -122,7 +122,7 @@ func TestSimulatedHeavyDevice(t *testing.T) {
 		carried := m.run(c.rate)
 		shared := float64(m.shared) / float64(m.carried)
 		t.Logf("%-20s offered %.1f cores, carried %.2f, %.1f %% shared, %d lost", c.name, c.rate, carried, 100*shared, m.lost)
-		if carried < c.carried || shared > c.mostShared || c.losesNoDatagram && m.lost > 0 {
+		if carried < c.carried || shared > c.mostShared || (c.losesNoDatagram && m.lost > 0) {
 			t.Errorf("%s: not as expected", c.name)
 		}
 	}

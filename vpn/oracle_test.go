@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )

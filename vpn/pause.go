@@ -137,7 +137,7 @@ func (g *Gateway) Deliver(k Key, packet []byte) bool {
 		return false
 	}
 	packet, _, dst, ok := tun.ParseIP(packet)
-	if !ok || g.allowed.lookup(dst) != p && !p.inLAN(dst) { // the former gateway may already have translated the destination to a LAN address
+	if !ok || (g.allowed.lookup(dst) != p && !p.inLAN(dst)) { // the former gateway may already have translated the destination to a LAN address
 		g.count.badPacket.Add(1)
 		return false
 	}

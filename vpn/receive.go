@@ -182,7 +182,7 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 	if !kp.confirmed.Load() {
 		g.confirmKeypair(kp, newEndpoint(unmapEndpoint(from)))
 	}
-	if len(m) == keepaliveSize || kp.peer.trunk != nil && g.handleLiveness(kp.peer, m[headerSize:len(m)-tagSize]) {
+	if len(m) == keepaliveSize || (kp.peer.trunk != nil && g.handleLiveness(kp.peer, m[headerSize:len(m)-tagSize])) {
 		return
 	}
 	r.data = true
@@ -320,9 +320,9 @@ func (s *unknownIndexLimiter) allow(from netip.AddrPort, behindBalancer bool, no
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return now < s.lifted || s.sources[source].take(sourceRate, sourceBurst, now) &&
+	return now < s.lifted || (s.sources[source].take(sourceRate, sourceBurst, now) &&
 		(!behindBalancer || s.addresses[address].take(addressRate, addressBurst, now)) &&
-		s.total.take(unknownRate, unknownRate/10, now)
+		s.total.take(unknownRate, unknownRate/10, now))
 }
 
 // ExpectUnknown suspends the rate limits for Config.Unknown for the duration d. During that time, Config.Unknown must limit its

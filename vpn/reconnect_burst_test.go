@@ -84,7 +84,7 @@ func FuzzInject(f *testing.F) {
 			g.handleHandshake(d)
 		}
 		valid := len(b) == OpenedInitiationSize && g.identities.addressed(b[:initiationSize])
-		if g.Stats().ResponsesSent > before && !valid || g.Count() != 0 || !bytes.Equal(b, unchanged) {
+		if (g.Stats().ResponsesSent > before && !valid) || g.Count() != 0 || !bytes.Equal(b, unchanged) {
 			t.Fatalf("%+v", g.Stats())
 		}
 	})
@@ -142,7 +142,7 @@ func TestSlowGatewaySendsNoCookies(t *testing.T) {
 				answered[d.sender()] = true
 			}
 		}
-		if loaded := q.timeLoaded(time.Hour) > 0; loaded == authentic || authentic && len(answered) < 2*devices {
+		if loaded := q.timeLoaded(time.Hour) > 0; loaded == authentic || (authentic && len(answered) < 2*devices) {
 			t.Errorf("authentic %v: under load %v, %d initiations answered", authentic, loaded, len(answered))
 		}
 	}

@@ -151,7 +151,7 @@ func TestReopenIsForFailedGateways(t *testing.T) {
 		refused := func(when string, want error) {
 			t.Helper()
 			dev := vpntest.NewTUN(0)
-			if err := g.Reopen(dev); err == nil || want != nil && !errors.Is(err, want) {
+			if err := g.Reopen(dev); err == nil || (want != nil && !errors.Is(err, want)) {
 				t.Errorf("Reopen %s: %v", when, err)
 			}
 			if _, err := dev.Write([][]byte{{}}, 0); !errors.Is(err, os.ErrClosed) {

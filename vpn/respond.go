@@ -334,7 +334,7 @@ func (g *Gateway) noteCandidate(p *peer, from *endpoint) {
 	case p.dead.Load():
 	case old == nil || old.leadsTo(from.addr):
 		g.moveEndpoint(p, from)
-	case current == nil || !current.imported.Load() && current.opener.hasAccepted(): // the device uses newer keys: late or replayed
+	case current == nil || (!current.imported.Load() && current.opener.hasAccepted()): // the device uses newer keys: late or replayed
 	default:
 		g.initiateToCandidate(p, from)
 	}

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"gatemesh/node/prefixmap"
+	"gatemesh/internal/prefixmap"
 	"gatemesh/vpn/filter"
 	"gatemesh/vpn/tun"
 )

@@ -87,7 +87,7 @@ func (g *Gateway) Export(k Key, to uint64, final bool) ([]byte, error) {
 // held.
 func (g *Gateway) exportSession(p *peer, to uint64, final bool, now time.Duration) (s exportedSession, err error) {
 	current := p.current.Load()
-	if p.dead.Load() || p.paused.Load() && !p.transferred.Load() || current == nil || current.expired(now) {
+	if p.dead.Load() || (p.paused.Load() && !p.transferred.Load()) || current == nil || current.expired(now) {
 		return s, ErrNoSession
 	}
 	if final && (p.handshakePending(now) || current.unreported.Load()) { // a Confirmed event after the export would undo the transfer
@@ -98,7 +98,7 @@ func (g *Gateway) exportSession(p *peer, to uint64, final bool, now time.Duratio
 		s.address = ep.addr
 	}
 	for _, kp := range [...]*keypair{current, p.previous} {
-		if kp == nil || kp.expired(now) || !kp.confirmed.Load() && !kp.imported.Load() {
+		if kp == nil || kp.expired(now) || (!kp.confirmed.Load() && !kp.imported.Load()) {
 			continue
 		}
 		if kp.created > current.created || kp.identity != current.identity { // an export starts with the newest keypair and uses one cluster key
@@ -117,7 +117,7 @@ func (g *Gateway) exportSession(p *peer, to uint64, final bool, now time.Duratio
 
 // handshakePending reports whether the device's reply to one of our handshake messages may be in flight. Called with mu held.
 func (p *peer) handshakePending(now time.Duration) bool {
-	return p.next != nil && now-p.next.created < handshakeReplyTime || p.pending != nil && now-p.pending.created < handshakeReplyTime
+	return (p.next != nil && now-p.next.created < handshakeReplyTime) || (p.pending != nil && now-p.pending.created < handshakeReplyTime)
 }
 
 // exportKeypair is exportSession for one keypair.

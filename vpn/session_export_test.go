@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 	"gatemesh/vpn/vpntest"
 
 	"golang.zx2c4.com/wireguard/conn"
@@ -75,7 +75,7 @@ func TestCounterRanges(t *testing.T) {
 		for n := 1; ; n++ {
 			piece, ok := r.subrange(n)
 			if !ok {
-				if n != maxSubranges+1 && r.depth < maxRangeDepth || r.depth == maxRangeDepth && n != 1 {
+				if (n != maxSubranges+1 && r.depth < maxRangeDepth) || (r.depth == maxRangeDepth && n != 1) {
 					t.Errorf("%s: %d pieces", path, n-1)
 				}
 				return

@@ -225,7 +225,7 @@ func (g *Gateway) announceTakeover(p *peer) {
 	p.mu.Lock()
 	to, current := p.endpoint.Load(), p.current.Load()
 	for _, kp := range [...]*keypair{p.previous, current} {
-		if kp == nil || !kp.usable(now) || !kp.imported.Load() && kp != current {
+		if kp == nil || !kp.usable(now) || (!kp.imported.Load() && kp != current) {
 			continue
 		}
 		if m, ok := kp.sealer.seal(make([]byte, keepaliveSize), 0); ok {
@@ -277,7 +277,7 @@ func (g *Gateway) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 	if at := p.endpoint.Load(); at != nil && !at.leadsTo(from.addr) {
 		return
 	}
-	if kp != current && kp != p.previous || kp.confirmed.Swap(true) || !current.imported.Load() {
+	if (kp != current && kp != p.previous) || kp.confirmed.Swap(true) || !current.imported.Load() {
 		return
 	}
 	for _, kp := range [...]*keypair{current, p.previous} { // the device uses only one of the two
@@ -383,7 +383,7 @@ func (m *importedSessions) put(h *importedSession) (next time.Duration, err erro
 	if old != nil && old.supersedes(h) {
 		return 0, errReplaced
 	}
-	if m.closed || old == nil && len(m.byDevice) >= maxImportedSessions || len(m.records)+h.n > maxKeyRecords {
+	if m.closed || (old == nil && len(m.byDevice) >= maxImportedSessions) || len(m.records)+h.n > maxKeyRecords {
 		return 0, errFull
 	}
 	if m.overlaps(&h.pairs[0]) {

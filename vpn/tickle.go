@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 	"gatemesh/vpn/filter"
 	"gatemesh/vpn/tun"
 )

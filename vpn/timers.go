@@ -88,7 +88,7 @@ func (t *timers) next() (at time.Duration) {
 
 // earliest is the earlier one of two deadlines; 0 means none.
 func earliest(a, b time.Duration) time.Duration {
-	if a == 0 || b != 0 && b < a {
+	if a == 0 || (b != 0 && b < a) {
 		return b
 	}
 	return a
@@ -326,7 +326,7 @@ func (g *Gateway) expire(p *peer, now time.Duration) (forget bool) {
 // p.mu held.
 func (g *Gateway) clearSource(p *peer) {
 	old := p.endpoint.Load()
-	if old == nil || !old.src.IsValid() || old.via != nil || g.cfg.Virtual != nil && g.cfg.Virtual(old.src) {
+	if old == nil || !old.src.IsValid() || old.via != nil || (g.cfg.Virtual != nil && g.cfg.Virtual(old.src)) {
 		return
 	}
 	if ep, err := g.parseEndpoint(old.addr); err == nil {

@@ -140,7 +140,7 @@ func (g *Gateway) setMember(t *trunk, m Trunk) {
 	p := old.peer
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	restarted := m.Alive && !old.Alive || m.Incarnation != old.Incarnation
+	restarted := (m.Alive && !old.Alive) || m.Incarnation != old.Incarnation
 	if restarted {
 		// The member has restarted and may have lost the keys, so stop sending under them until the member is heard again. Do not
 		// erase the keys: they may have been negotiated after the restart, in which case the member is using them.
@@ -190,7 +190,7 @@ func (g *Gateway) TrunkStats(id PartnerID) TrunkStats {
 		s.Direct = true
 	case p.attempts > 1 && now-time.Duration(t.nextAttempt.Load()) < trunkIdle: // handshakes fail
 	default:
-		s.Direct = reaches || p.attempts == 0 && p.endpoint.Load() != nil
+		s.Direct = reaches || (p.attempts == 0 && p.endpoint.Load() != nil)
 	}
 	return s
 }
@@ -261,7 +261,7 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 		to.viaFallback.Add(viaFallback)
 		to.dropped.Add(dropped)
 	}
-	if viaFallback > 0 && (kp == nil || mtu == 0) || kp != nil && kp.dueAtTrunk(now) {
+	if (viaFallback > 0 && (kp == nil || mtu == 0)) || (kp != nil && kp.dueAtTrunk(now)) {
 		g.requestTrunk(m.peer, now)
 	}
 }
@@ -288,7 +288,7 @@ const ipv6Fragment = 44 // RFC 8200, section 4.5
 func (g *Gateway) isTrunkAddr(addr netip.AddrPort) bool {
 	for _, t := range g.trunks.index.Load().byKey {
 		if m := t.member.Load(); m != nil {
-			if at := m.peer.endpoint.Load(); at != nil && at.addr == addr || slices.Contains(m.Addrs, addr) {
+			if at := m.peer.endpoint.Load(); (at != nil && at.addr == addr) || slices.Contains(m.Addrs, addr) {
 				return true
 			}
 		}

@@ -296,7 +296,7 @@ func (g *Gateway) sendLiveness(p *peer, kind byte, l Liveness, asked time.Durati
 
 // handleLiveness reports whether the content of a trunk's message is a request or a reply, and handles it.
 func (g *Gateway) handleLiveness(p *peer, content []byte) bool {
-	if len(content) != livenessSize || content[0] != livenessRequest && content[0] != livenessReply {
+	if len(content) != livenessSize || (content[0] != livenessRequest && content[0] != livenessReply) {
 		return false
 	}
 	r := livenessResult{Liveness(content[1]), time.Duration(le.Uint64(content[8:]))}

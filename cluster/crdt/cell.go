@@ -3,16 +3,16 @@ package crdt
 import (
 	"bytes"
 	"cmp"
-	"crypto/ed25519"
 	"crypto/sha256"
 	"encoding/binary"
-	"encoding/hex"
 	"fmt"
 	"slices"
 	"sort"
 	"time"
 
 	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/internal/gateway"
 )
 
 // Limits of replicated data.
@@ -52,13 +52,13 @@ func must[T any](v T, err error) T {
 // ReplicaID identifies one run of a gateway's store: 16 bytes of gateway ID, then 8 bytes of incarnation.
 type ReplicaID [24]byte
 
-func NewReplicaID(n GatewayID, incarnation uint64) (a ReplicaID) {
+func NewReplicaID(n gateway.ID, incarnation uint64) (a ReplicaID) {
 	copy(a[:], n[:])
 	binary.BigEndian.PutUint64(a[16:], incarnation)
 	return a
 }
 
-func (a ReplicaID) Node() GatewayID     { return GatewayID(a[:16]) }
+func (a ReplicaID) Node() gateway.ID    { return gateway.ID(a[:16]) }
 func (a ReplicaID) Incarnation() uint64 { return binary.BigEndian.Uint64(a[16:]) }
 
 // Stamp orders writes: by hybrid time, then by replica. The zero stamp is before all others.
@@ -91,7 +91,7 @@ const maxSupersedes = 16
 func newestPerNode(stamps ...[]Stamp) (all []Stamp) {
 	for _, s := range slices.Concat(stamps...) {
 		i, ok := slices.BinarySearchFunc(all, s, func(a, b Stamp) int {
-			return bytes.Compare(a.Replica[:len(GatewayID{})], b.Replica[:len(GatewayID{})])
+			return bytes.Compare(a.Replica[:len(gateway.ID{})], b.Replica[:len(gateway.ID{})])
 		})
 		switch {
 		case !ok:
@@ -320,42 +320,4 @@ func DecodeEntity(b []byte) (e *Entity, err error) {
 		}
 	}
 	return e, nil
-}
-
-// GatewayID identifies a gateway: the first 16 bytes of the SHA-256 of its Ed25519 public key.
-type GatewayID [16]byte
-
-// NodeOf returns the gateway ID of a public key.
-func NodeOf(key ed25519.PublicKey) GatewayID {
-	sum := sha256.Sum256(key)
-	return GatewayID(sum[:16])
-}
-
-// ParseNode parses a gateway ID: 32 lower-case hex digits.
-func ParseNode(s string) (GatewayID, error) {
-	var n GatewayID
-	b, err := hex.DecodeString(s)
-	if err != nil || len(b) != len(n) || hex.EncodeToString(b) != s {
-		return GatewayID{}, fmt.Errorf("node %q: want 32 lower-case hex digits", s)
-	}
-	return GatewayID(b), nil
-}
-
-// String returns 32 hex digits.
-func (n GatewayID) String() string { return hex.EncodeToString(n[:]) }
-
-// IsZero reports whether n is the zero GatewayID, which stands for no gateway.
-func (n GatewayID) IsZero() bool { return n == GatewayID{} }
-
-// MarshalText implements encoding.TextMarshaler.
-func (n GatewayID) MarshalText() ([]byte, error) { return []byte(n.String()), nil }
-
-// UnmarshalText implements encoding.TextUnmarshaler.
-func (n *GatewayID) UnmarshalText(text []byte) error {
-	v, err := ParseNode(string(text))
-	if err != nil {
-		return err
-	}
-	*n = v
-	return nil
 }

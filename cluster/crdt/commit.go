@@ -12,7 +12,7 @@ import (
 
 	"github.com/dgraph-io/badger/v4"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 const (
@@ -326,7 +326,7 @@ func (p *pipeline) apply(r *request) {
 	if t.applied != nil {
 		t.applied()
 	}
-	g.push = g.push || r.local && len(t.refs) > 0 || t.seq > 0 // a merge may add conflicts
+	g.push = g.push || (r.local && len(t.refs) > 0) || t.seq > 0 // a merge may add conflicts
 	for at := range t.refs {
 		g.changes = append(g.changes, ChangedEntity{at, t.Shown(at), t.entities[at]})
 	}

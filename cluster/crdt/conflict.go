@@ -7,8 +7,6 @@ import (
 	"slices"
 
 	"github.com/fxamacker/cbor/v2"
-
-	"gatemesh/node/sorting"
 )
 
 // A conflict records a write that was overwritten by a concurrent write. The replica that merges both writes stores the conflict in
@@ -165,7 +163,7 @@ func (s *Store) trimConflicts() error {
 	if err != nil || len(old) <= MaxConflicts {
 		return err
 	}
-	sorting.Sort(old, func(a, b PlacedCell) int {
+	slices.SortFunc(old, func(a, b PlacedCell) int {
 		return bytes.Compare(append(a.Cell.Stamp.Append(nil), a.Ref...), append(b.Cell.Stamp.Append(nil), b.Ref...))
 	})
 	old = old[:len(old)-MaxConflicts]

@@ -13,13 +13,15 @@ import (
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
+
+	"gatemesh/internal/gateway"
 )
 
 var quiet = slog.New(slog.NewTextHandler(io.Discard, nil))
 
 // testNode returns the i-th node.
-func testNode(i int) GatewayID {
-	var n GatewayID
+func testNode(i int) gateway.ID {
+	var n gateway.ID
 	binary.BigEndian.PutUint64(n[:], uint64(i)+1)
 	return n
 }
@@ -35,7 +37,7 @@ func testSchema() Schema {
 	return Schema{
 		Kinds:           Kinds{"setting": {HoldBack: true, Flags: func(string) Flags { return ListConflicts }}},
 		MayWrite:        func(string) error { return nil },
-		Members:         func(Source) (map[GatewayID]bool, error) { return nil, nil },
+		Members:         func(Source) (map[gateway.ID]bool, error) { return nil, nil },
 		OwnWritesLost:   func(*Tx) error { return nil },
 		Finish:          func(*Tx) error { return nil },
 		Committed:       func(Overlay, []ChangedEntity) {},

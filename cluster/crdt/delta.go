@@ -13,7 +13,7 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
 )
 
 // maxReplicas limits a vector, so that its encoding fits 64 KiB.
@@ -55,7 +55,7 @@ type WireDigest struct {
 
 func (v Vector) Wire(stateHash uint64) WireDigest {
 	w := WireDigest{StateHash: stateHash}
-	for _, a := range sorting.Sorted(maps.Keys(v), compareReplicas) {
+	for _, a := range slices.SortedFunc(maps.Keys(v), compareReplicas) {
 		w.Replicas = append(w.Replicas, a[:]...)
 		w.Seqs = append(w.Seqs, v[a])
 	}
@@ -123,7 +123,7 @@ func ReadHeads(txn Snapshot) (map[ReplicaID]Head, error) {
 
 // KnownWritesOf returns the version vector of a gateway's writes. It omits incarnations without stored cells. If more than
 // maxReplicas incarnations remain, it omits those with the fewest cells.
-func (s *Store) KnownWritesOf(t *Tx, n GatewayID) (Vector, error) {
+func (s *Store) KnownWritesOf(t *Tx, n gateway.ID) (Vector, error) {
 	heads := map[ReplicaID]Head{}
 	for a := range s.heads {
 		h, err := t.head(a)
@@ -134,7 +134,7 @@ func (s *Store) KnownWritesOf(t *Tx, n GatewayID) (Vector, error) {
 			heads[a] = h
 		}
 	}
-	all := sorting.Sorted(maps.Keys(heads), func(a, b ReplicaID) int {
+	all := slices.SortedFunc(maps.Keys(heads), func(a, b ReplicaID) int {
 		return cmp.Or(cmp.Compare(heads[b].Cells, heads[a].Cells), compareReplicas(a, b))
 	})
 	known := Vector{}

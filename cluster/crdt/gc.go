@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
 )
 
 // DefaultMaxAbsence is how long members wait for an absent one before they purge tombstones without it.
@@ -18,15 +18,15 @@ const DefaultMaxAbsence = 30 * 24 * time.Hour
 const purgeBatch = 256
 
 // members maps every gateway that was admitted to its last acknowledgement.
-type members map[GatewayID]ack
+type members map[gateway.ID]ack
 
 // awaited returns the members whose acknowledgement is needed: those that no other member has excluded.
-func (m members) awaited() (nodes []GatewayID) {
+func (m members) awaited() (nodes []gateway.ID) {
 	for n, own := range m {
 		out := false
 		for by, a := range m {
 			o, absent := a.exclusionOf(n)
-			out = out || absent && by != n && !own.ends(o)
+			out = out || (absent && by != n && !own.ends(o))
 		}
 		if !out {
 			nodes = append(nodes, n)
@@ -242,7 +242,7 @@ type ack struct {
 // acknowledges a vector that covers this cell. The excluded member has then seen the exclusion, and so knows that it needs a full
 // sync.
 type exclusion struct {
-	node    GatewayID
+	node    gateway.ID
 	replica ReplicaID
 	seq     uint64
 }
@@ -251,7 +251,7 @@ type exclusion struct {
 func (a ack) ends(o exclusion) bool { return a.acknowledged[o.replica] >= o.seq }
 
 // exclusionOf returns the exclusion of a member, if there is one.
-func (a ack) exclusionOf(n GatewayID) (exclusion, bool) {
+func (a ack) exclusionOf(n gateway.ID) (exclusion, bool) {
 	i := slices.IndexFunc(a.excluded, func(o exclusion) bool { return o.node == n })
 	if i < 0 {
 		return exclusion{}, false
@@ -273,7 +273,7 @@ type wireExclusion struct {
 	Seq     uint64
 }
 
-func ackRef(n GatewayID) Ref { return RefOf(KindAck, n[:]) }
+func ackRef(n gateway.ID) Ref { return RefOf(KindAck, n[:]) }
 
 // decodeAck reads an acknowledgement. A malformed one counts as empty.
 func decodeAck(e *Entity) ack {
@@ -297,11 +297,11 @@ func decodeAck(e *Entity) ack {
 func (a ack) decodeExclusions(all []wireExclusion) (out []exclusion) {
 	for _, o := range all {
 		switch {
-		case len(o.Node) != len(GatewayID{}):
+		case len(o.Node) != len(gateway.ID{}):
 		case len(o.Replica) == 0:
-			out = append(out, exclusion{GatewayID(o.Node), a.replica, a.seq})
+			out = append(out, exclusion{gateway.ID(o.Node), a.replica, a.seq})
 		case len(o.Replica) == len(ReplicaID{}):
-			out = append(out, exclusion{GatewayID(o.Node), ReplicaID(o.Replica), o.Seq})
+			out = append(out, exclusion{gateway.ID(o.Node), ReplicaID(o.Replica), o.Seq})
 		}
 	}
 	return out
@@ -317,7 +317,7 @@ func (a ack) encode() ([]byte, error) {
 }
 
 func encodeExclusions(all []exclusion) (out []wireExclusion) {
-	sorting.Sort(all, func(a, b exclusion) int { return bytes.Compare(a.node[:], b.node[:]) })
+	slices.SortFunc(all, func(a, b exclusion) int { return bytes.Compare(a.node[:], b.node[:]) })
 	for _, o := range all {
 		e := wireExclusion{Node: o.node[:], Seq: o.seq}
 		if o.seq > 0 {
@@ -354,7 +354,7 @@ func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
 }
 
 // acknowledgeWith is like acknowledge, but also marks members as rolled back.
-func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbsence time.Duration, force bool) error {
+func (s *Store) acknowledgeWith(t *Tx, rolledBack map[gateway.ID]struct{}, maxAbsence time.Duration, force bool) error {
 	all, err := s.members(t)
 	if err != nil {
 		return err
@@ -368,7 +368,7 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbs
 	if age := uint64(maxAbsence.Milliseconds()) << 16; maxAbsence > 0 && age < t.Time {
 		old = t.Time - age
 	}
-	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[GatewayID]exclusion{}
+	wanted, out := force || own.seq == 0 || !slices.Contains(awaited, s.node), map[gateway.ID]exclusion{}
 	err = s.eachTombstone(func(m tombstone) bool {
 		if m.cells[0].Generation >= t.Time {
 			m.capBelow(have) // withhold the ack: after a purge, our clock could re-create the entity with a lower generation
@@ -399,7 +399,7 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbs
 			out[o.node] = o
 		}
 	}
-	toSync := map[GatewayID]exclusion{}
+	toSync := map[gateway.ID]exclusion{}
 	for _, o := range own.rolledBack {
 		if a, ok := all[o.node]; ok && !a.ends(o) {
 			toSync[o.node] = o
@@ -415,7 +415,7 @@ func (s *Store) acknowledgeWith(t *Tx, rolledBack map[GatewayID]struct{}, maxAbs
 // acknowledgements from one member: the member wrote the second after losing the first. Other members may have purged tombstones
 // because of the first acknowledgement. The rollback must be recorded now, because the member's next acknowledgement may hide it.
 func (t *Tx) noteRollback(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
-	if r.Kind() != KindAck || c.Field != fieldAck || len(r.ID()) != len(GatewayID{}) {
+	if r.Kind() != KindAck || c.Field != fieldAck || len(r.ID()) != len(gateway.ID{}) {
 		return
 	}
 	unseen := slices.ContainsFunc(gone, func(g Cell) bool { return !c.saw(&g) })
@@ -426,9 +426,9 @@ func (t *Tx) noteRollback(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 		return
 	}
 	if t.rolledBack == nil {
-		t.rolledBack = map[GatewayID]struct{}{}
+		t.rolledBack = map[gateway.ID]struct{}{}
 	}
-	t.rolledBack[GatewayID(r.ID())] = struct{}{}
+	t.rolledBack[gateway.ID(r.ID())] = struct{}{}
 }
 
 // syncRolledBack triggers a full sync of each member whose disk was rolled back. If that member is this replica, it marks itself
@@ -470,7 +470,7 @@ func (s *Store) acknowledgeableVector() Vector {
 
 // withEmptyReplicas adds replicas without stored cells to a vector, up to limit entries.
 func withEmptyReplicas(v Vector, heads map[ReplicaID]Head, limit int) Vector {
-	for _, a := range sorting.Sorted(maps.Keys(heads), compareReplicas) {
+	for _, a := range slices.SortedFunc(maps.Keys(heads), compareReplicas) {
 		if h := heads[a]; h.Seq > 0 && h.Cells == 0 && len(v) < limit {
 			v[a] = h.Seq
 		}

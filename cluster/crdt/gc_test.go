@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/internal/gateway"
 )
 
 // TestStable: the common vector is the greatest that no awaited member is below.
@@ -47,7 +49,7 @@ func TestStable(t *testing.T) {
 			left := false
 			for by, a := range all {
 				for _, o := range a.excluded {
-					left = left || by != n && o.node == n && own.acknowledged[o.replica] < o.seq
+					left = left || (by != n && o.node == n && own.acknowledged[o.replica] < o.seq)
 				}
 			}
 			if left == slices.Contains(counted, n) {
@@ -67,7 +69,7 @@ func FuzzAck(f *testing.F) {
 			return
 		}
 		a := decodeAck(&Entity{Cells: []Cell{{Field: fieldAck, Seq: 1, Value: b}}})
-		if len(a.acknowledged) > maxReplicas || len(a.excluded) > MaxValue/len(GatewayID{}) {
+		if len(a.acknowledged) > maxReplicas || len(a.excluded) > MaxValue/len(gateway.ID{}) {
 			t.Fatal(len(a.acknowledged), len(a.excluded))
 		}
 	})
@@ -79,7 +81,7 @@ func TestPurgeSparesRevived(t *testing.T) {
 	revive, armed := newRequest(func(t *Tx) error { return t.Create(r) }), false
 	var s *Store
 	schema := testSchema()
-	schema.Members = func(Source) (map[GatewayID]bool, error) { return map[GatewayID]bool{testNode(0): false}, nil }
+	schema.Members = func(Source) (map[gateway.ID]bool, error) { return map[gateway.ID]bool{testNode(0): false}, nil }
 	schema.Changed = func(changes []ChangedEntity) {
 		if armed && len(changes) > 0 { // in the committer, after the acknowledgement
 			armed = false

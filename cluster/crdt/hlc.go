@@ -4,7 +4,7 @@ import (
 	"sync"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 const (

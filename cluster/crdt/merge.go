@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster/disk"
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 // PlacedCell is a cell with its entity.
@@ -287,7 +287,7 @@ func (s *Store) detectRollback(t *Tx, rs []PlacedCell) error {
 		if err != nil {
 			return err
 		}
-		if c := e.Get(r.Cell.Field); r.Cell.Seq <= h.Seq || c != nil && c.Compare(&r.Cell) == 0 {
+		if c := e.Get(r.Cell.Field); r.Cell.Seq <= h.Seq || (c != nil && c.Compare(&r.Cell) == 0) {
 			continue
 		}
 		return s.schema.OwnWritesLost(t)

@@ -15,7 +15,8 @@ import (
 	"time"
 
 	"gatemesh/cluster/disk"
-	"gatemesh/node/loop"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 // Format is the version of the key layout in Badger, see layout.go. Version 1 was never released.
@@ -43,7 +44,7 @@ func (e *FormatError) Error() string {
 // Config configures a store.
 type Config struct {
 	Dir  string           // directory, created if missing; "" keeps everything in memory
-	Node GatewayID        // this gateway
+	Node gateway.ID       // this gateway
 	Now  func() time.Time // wall clock; nil means time.Now
 	Log  *slog.Logger     // nil means slog.Default
 	// Disk returns the free and total bytes of the volume that holds Dir; nil means disk.Measure.
@@ -66,7 +67,7 @@ func (c Config) WithDefaults() Config {
 type Store struct {
 	schema Schema
 	dir    string
-	node   GatewayID
+	node   gateway.ID
 	log    *slog.Logger
 	db     io.Closer // a *badger.DB; see badgerTxn
 	clock  *clock
@@ -304,7 +305,7 @@ type Schema struct {
 	MayWrite func(kind string) error
 	// Members returns every gateway that was admitted, and whether it has departed. Tombstones are kept until the members have
 	// acknowledged them.
-	Members func(Source) (departed map[GatewayID]bool, err error)
+	Members func(Source) (departed map[gateway.ID]bool, err error)
 	// OwnWritesLost is called when a merge receives writes of this gateway that are missing from this disk.
 	OwnWritesLost func(*Tx) error
 	// Finish updates local indexes at the end of each transaction, local or merged. It must not write cells.

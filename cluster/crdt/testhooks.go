@@ -1,6 +1,10 @@
 package crdt
 
-import "time"
+import (
+	"time"
+
+	"gatemesh/internal/gateway"
+)
 
 // TestHooks exposes store internals to simulators and fault injection in other packages.
 type TestHooks struct{ Store *Store }
@@ -43,7 +47,7 @@ func (h TestHooks) GrowBallast() { h.Store.volume.GrowBallast() }
 func (TestHooks) Purge(t *Tx, gone ...Ref) error { return t.purge(gone) }
 
 // Excludes reports whether the acknowledgement of one member excludes another member.
-func (TestHooks) Excludes(s Source, by, member GatewayID) (bool, error) {
+func (TestHooks) Excludes(s Source, by, member gateway.ID) (bool, error) {
 	e, err := s.Entity(ackRef(by))
 	if err != nil {
 		return false, err

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+
+	"gatemesh/internal/gateway"
 )
 
 // Tx is one transaction in the committer. It sees the writes of earlier transactions in its group.
@@ -24,13 +26,13 @@ type Tx struct {
 	written     int             // bytes of local cells
 	shownBefore map[Ref]*Entity // entities as readers saw them before the transaction
 	entities    map[Ref]*Entity
-	Held        map[Ref]*Entity        // shown copies of entities with held cells
-	refs        map[Ref]struct{}       // changed entities
-	heads       map[ReplicaID]txHead   // heads read so far; finish writes the changed ones
-	hashes      uint64                 // XOR of the hashes of added and removed cells
-	losses      []PlacedCell           // writes that lost to concurrent ones
-	applied     func()                 // see OnApplied; may be nil
-	rolledBack  map[GatewayID]struct{} // members whose disk was rolled back; may be nil
+	Held        map[Ref]*Entity         // shown copies of entities with held cells
+	refs        map[Ref]struct{}        // changed entities
+	heads       map[ReplicaID]txHead    // heads read so far; finish writes the changed ones
+	hashes      uint64                  // XOR of the hashes of added and removed cells
+	losses      []PlacedCell            // writes that lost to concurrent ones
+	applied     func()                  // see OnApplied; may be nil
+	rolledBack  map[gateway.ID]struct{} // members whose disk was rolled back; may be nil
 
 	dry            bool // in a dry run, cells are not hashed, and dot keys are counted but not written
 	dots, dotBytes int  // number and size in bytes of the dot keys that a dry run did not write

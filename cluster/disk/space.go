@@ -15,7 +15,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 // On a full volume, a write to a sparse memory-mapped file kills the process. That repeats at every start, since opening also
@@ -85,7 +85,7 @@ func limitsOf(total uint64) (minFree, ballast uint64) {
 
 // nextReadOnly returns the read-only state after a measurement. Between minFree and resumeFree the state does not change.
 func nextReadOnly(was bool, free, minFree, resumeFree uint64) bool {
-	return free < minFree || was && free < resumeFree
+	return free < minFree || (was && free < resumeFree)
 }
 
 // Check measures the free space, and returns a *ReadOnlyError if writes must be refused. Otherwise it starts a background

@@ -21,7 +21,7 @@ func TestModeLaw(t *testing.T) {
 		was := rapid.Bool().Draw(t, "was")
 		free := rapid.Uint64Range(0, total).Draw(t, "free")
 		now := nextReadOnly(was, free, low, back)
-		if free < low && !now || free >= back && now || free >= low && free < back && now != was {
+		if (free < low && !now) || (free >= back && now) || (free >= low && free < back && now != was) {
 			t.Fatalf("free %d of %d: %v after %v", free, total, now, was)
 		}
 	})

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 )
 
 const (
@@ -26,7 +27,7 @@ const (
 
 // Load is what is known about a gateway's load. For the local gateway, Arriving, Growth and Age are zero.
 type Load struct {
-	Node     cluster.GatewayID
+	Node     gateway.ID
 	Sessions int           // number of sessions in the gateway's report
 	Pending  int           // devices steered to the gateway that its report does not include yet
 	Arriving int           // handshakes in progress; included when loads are compared, but not checked against Capacity
@@ -59,7 +60,7 @@ func (l Load) hasRoom() bool {
 // has room, and a standby gateway sends every device to an active gateway that has room. The random choice keeps gateways with
 // the same reports from all sending to the same peer (Mitzenmacher, The Power of Two Choices, 2001). The generator rnd must not
 // be used concurrently.
-func Choose(own Load, peers []Load, rnd *rand.Rand) (target cluster.GatewayID, here bool) {
+func Choose(own Load, peers []Load, rnd *rand.Rand) (target gateway.ID, here bool) {
 	full := own.isFull()
 	standby := false
 	best := draw(peers, own.Node, -1, standby, rnd)
@@ -70,7 +71,7 @@ func Choose(own Load, peers []Load, rnd *rand.Rand) (target cluster.GatewayID, h
 	if best < 0 {
 		return own.Node, true
 	}
-	away := full || own.Standby && !standby
+	away := full || (own.Standby && !standby)
 	if own.Sessions < drawTwoBelow || away {
 		if second := draw(peers, own.Node, best, standby, rnd); second >= 0 && peers[second].share() < peers[best].share() {
 			best = second
@@ -103,7 +104,7 @@ func (l Load) share() float64 { return (l.expected() + float64(l.Arriving)) / fl
 
 // draw returns the index of a random peer with room, weighted by capacity, or -1 if there is none. It considers only peers whose
 // Standby field equals standby. It never picks this gateway or the peer at the excluded index.
-func draw(peers []Load, self cluster.GatewayID, but int, standby bool, rnd *rand.Rand) int {
+func draw(peers []Load, self gateway.ID, but int, standby bool, rnd *rand.Rand) int {
 	chosen, total := -1, 0
 	for i := range peers {
 		p := &peers[i]
@@ -175,7 +176,7 @@ func (o *PeerLoad) Report(at time.Time, sessions int, counted uint64) {
 
 // Load returns the peer's estimated load at the given time. If a steered device never appears in the peer's reports, that
 // device drops out of the estimate after between MaxLoadAge and 2*MaxLoadAge.
-func (o *PeerLoad) Load(n cluster.GatewayID, capacity int, draining bool, at time.Time) Load {
+func (o *PeerLoad) Load(n gateway.ID, capacity int, draining bool, at time.Time) Load {
 	l := Load{
 		Node: n, Sessions: o.sessions, Growth: o.growth, Age: MaxLoadAge,
 		Capacity: capacity, Draining: draining,
@@ -201,7 +202,7 @@ const reachSlack = 8
 // directly. Any other peer may need a proxy, so it is kept only if it is much less loaded. Its load must be below half of the lowest
 // load among this gateway and the peers that reach the device. This exception lets a new gateway get devices whose configuration
 // files do not list it. All peers are kept unless this gateway, or a peer that reaches the device, is active and has room.
-func Reaching(own Load, peers []Load, reaches func(cluster.GatewayID) bool) []Load {
+func Reaching(own Load, peers []Load, reaches func(gateway.ID) bool) []Load {
 	least := own
 	for _, l := range peers {
 		if reaches(l.Node) && compareLoads(l, least) < 0 {
@@ -219,9 +220,9 @@ func Reaching(own Load, peers []Load, reaches func(cluster.GatewayID) bool) []Lo
 
 // LeastLoaded returns the gateway with the lowest load relative to its capacity, or false if loads is empty. It prefers active
 // gateways with room, then standby gateways with room, then full gateways, then draining gateways. So no device is refused.
-func LeastLoaded(loads []Load) (cluster.GatewayID, bool) {
+func LeastLoaded(loads []Load) (gateway.ID, bool) {
 	if len(loads) == 0 {
-		return cluster.GatewayID{}, false
+		return gateway.ID{}, false
 	}
 	return slices.MinFunc(loads, compareLoads).Node, true
 }
@@ -246,14 +247,14 @@ func compareLoads(a, b Load) int {
 const maxCredit = 8
 
 // Group is a set of gateways, such as those of a site.
-type Group func(cluster.GatewayID) bool
+type Group func(gateway.ID) bool
 
 // Criteria holds the inputs, other than load, for choosing a device's gateway.
 type Criteria struct {
-	Policy  string            // one of cluster.Policies; any other means cluster.LeastLoaded
-	Groups  []Group           // in order of preference; the first group that has an active gateway with room limits the choice
-	Reaches Group             // gateways known to reach the device (see Reaching); nil means all
-	Last    cluster.GatewayID // previous owner, which may still have the device's connection state; zero: none
+	Policy  string     // one of cluster.Policies; any other means cluster.LeastLoaded
+	Groups  []Group    // in order of preference; the first group that has an active gateway with room limits the choice
+	Reaches Group      // gateways known to reach the device (see Reaching); nil means all
+	Last    gateway.ID // previous owner, which may still have the device's connection state; zero: none
 }
 
 // PrefersLast reports whether Placer.Initiator would choose the previous owner, w.Last. It modifies loads.
@@ -294,18 +295,18 @@ func (w Criteria) narrow(loads []Load) []Load {
 // Placer applies the placement policy at one gateway and holds the round-robin state. Each gateway distributes the devices that
 // contact it, so the shares are right without coordination. Placer reads no clock and is not safe for concurrent use.
 type Placer struct {
-	self   cluster.GatewayID
-	credit map[cluster.GatewayID]float64 // round-robin credit, in devices
+	self   gateway.ID
+	credit map[gateway.ID]float64 // round-robin credit, in devices
 }
 
 // NewPlacer returns the Placer of a gateway.
-func NewPlacer(self cluster.GatewayID) *Placer {
-	return &Placer{self: self, credit: map[cluster.GatewayID]float64{}}
+func NewPlacer(self gateway.ID) *Placer {
+	return &Placer{self: self, credit: map[gateway.ID]float64{}}
 }
 
 // Place is like Choose, but also applies the criteria w. Draining, full and standby gateways are treated as in Choose. It
 // modifies peers.
-func (p *Placer) Place(w Criteria, own Load, peers []Load, rnd *rand.Rand) (target cluster.GatewayID, here bool) {
+func (p *Placer) Place(w Criteria, own Load, peers []Load, rnd *rand.Rand) (target gateway.ID, here bool) {
 	loads := w.narrow(append(peers, own))
 	if w.returnsToLast(loads) && (w.Last == own.Node || w.Reaches == nil || w.Reaches(w.Last)) {
 		return w.Last, w.Last == own.Node
@@ -327,7 +328,7 @@ func (p *Placer) Place(w Criteria, own Load, peers []Load, rnd *rand.Rand) (targ
 
 // Initiator chooses the gateway that initiates a handshake with a device. It is like LeastLoaded, but also applies the criteria
 // w. It modifies loads.
-func (p *Placer) Initiator(w Criteria, loads []Load) (cluster.GatewayID, bool) {
+func (p *Placer) Initiator(w Criteria, loads []Load) (gateway.ID, bool) {
 	if loads = w.narrow(loads); w.returnsToLast(loads) {
 		return w.Last, true
 	}
@@ -342,9 +343,9 @@ func (p *Placer) Initiator(w Criteria, loads []Load) (cluster.GatewayID, bool) {
 //
 // It implements nginx's smooth weighted round-robin: every gateway earns its share of credit, and the candidate with the most credit
 // is chosen and pays one credit. A gateway without room keeps its credit but earns none, so it gets no burst of devices later.
-func (p *Placer) turn(policy string, all, some []Load) (cluster.GatewayID, bool) {
+func (p *Placer) turn(policy string, all, some []Load) (gateway.ID, bool) {
 	if policy != cluster.RoundRobin && policy != cluster.Weighted {
-		return cluster.GatewayID{}, false
+		return gateway.ID{}, false
 	}
 	standby := !slices.ContainsFunc(all, func(l Load) bool { return !l.Standby && l.hasRoom() })
 	weight := func(l Load) float64 {
@@ -358,7 +359,7 @@ func (p *Placer) turn(policy string, all, some []Load) (cluster.GatewayID, bool)
 	}
 	some = slices.DeleteFunc(slices.Clone(some), func(l Load) bool { return weight(l) == 0 })
 	if len(some) == 0 {
-		return cluster.GatewayID{}, false
+		return gateway.ID{}, false
 	}
 	var total float64
 	for _, l := range all {
@@ -376,8 +377,8 @@ func (p *Placer) turn(policy string, all, some []Load) (cluster.GatewayID, bool)
 
 // compareFromSelf orders gateway IDs cyclically, starting at this gateway, so that different gateways start their
 // round-robin at different positions.
-func (p *Placer) compareFromSelf(a, b cluster.GatewayID) int {
-	wraps := func(n cluster.GatewayID) bool { return bytes.Compare(n[:], p.self[:]) < 0 }
+func (p *Placer) compareFromSelf(a, b gateway.ID) int {
+	wraps := func(n gateway.ID) bool { return bytes.Compare(n[:], p.self[:]) < 0 }
 	if wraps(a) != wraps(b) {
 		return bytes.Compare(b[:], a[:])
 	}

@@ -8,7 +8,8 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 )
 
 // simulation runs gateways that place devices with Placer and PeerLoad, on a clock of its own. Reports are made every
@@ -22,14 +23,14 @@ type simulation struct {
 	redirects int
 	arrivals  int
 	delay     func(*rand.Rand) time.Duration // of a report; nil: reports are never delivered
-	paths     func() []cluster.GatewayID     // that a new device holds open; nil: every gateway reaches it
+	paths     func() []gateway.ID            // that a new device holds open; nil: every gateway reaches it
 	unreached int                            // devices sent to a gateway without a path
 	policy    string
 	groups    func(entry int) []Group // of a Wish; nil: none
 }
 
 type simGateway struct {
-	node      cluster.GatewayID
+	node      gateway.ID
 	placer    *Placer
 	capacity  int
 	sessions  int
@@ -49,7 +50,7 @@ type eventQueue []event
 
 func (q eventQueue) Len() int { return len(q) }
 func (q eventQueue) Less(i, j int) bool {
-	return q[i].at < q[j].at || q[i].at == q[j].at && q[i].order < q[j].order
+	return q[i].at < q[j].at || (q[i].at == q[j].at && q[i].order < q[j].order)
 }
 func (q eventQueue) Swap(i, j int) { q[i], q[j] = q[j], q[i] }
 func (q *eventQueue) Push(x any)   { *q = append(*q, x.(event)) }
@@ -124,10 +125,10 @@ func (s *simulation) arrive(at time.Duration, entry int) {
 				peers = append(peers, g.peerLoads[i].Load(p.node, p.capacity, false, s.wall()))
 			}
 		}
-		reaches := func(cluster.GatewayID) bool { return true }
+		reaches := func(gateway.ID) bool { return true }
 		if s.paths != nil {
 			open := s.paths()
-			reaches = func(n cluster.GatewayID) bool { return slices.Contains(open, n) }
+			reaches = func(n gateway.ID) bool { return slices.Contains(open, n) }
 		}
 		wish := Criteria{Policy: s.policy, Reaches: reaches}
 		if s.groups != nil {
@@ -350,7 +351,7 @@ func TestSuccessors(t *testing.T) {
 	for i, capacity := range []int{100, 100, 200, 0, 100} {
 		alive = append(alive, Candidate{Node: testNode(i), Capacity: capacity})
 	}
-	count := map[cluster.GatewayID]int{}
+	count := map[gateway.ID]int{}
 	const n = 20_000
 	for i := range n {
 		k := cluster.Key{byte(i), byte(i >> 8), byte(i >> 16)}
@@ -374,7 +375,7 @@ func TestSuccessors(t *testing.T) {
 			t.Errorf("node %d takes over %.3f, want %.2f", i, got, want)
 		}
 	}
-	if len(Successors(cluster.Key{}, cluster.GatewayID{}, nil)) != 0 {
+	if len(Successors(cluster.Key{}, gateway.ID{}, nil)) != 0 {
 		t.Error("a successor without candidates")
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 )
 
 var (
@@ -17,7 +18,7 @@ var (
 )
 
 // testNode returns the i-th gateway.
-func testNode(i int) (n cluster.GatewayID) {
+func testNode(i int) (n gateway.ID) {
 	binary.BigEndian.PutUint64(n[:], uint64(i)+1)
 	return n
 }

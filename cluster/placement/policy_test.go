@@ -8,10 +8,11 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 )
 
 func groupOf(gateways ...int) Group {
-	return func(n cluster.GatewayID) bool {
+	return func(n gateway.ID) bool {
 		return slices.ContainsFunc(gateways, func(i int) bool { return testNode(i) == n })
 	}
 }
@@ -52,8 +53,8 @@ func TestPolicyShares(t *testing.T) {
 	const devices = 3000
 	mixed, sites := []int{2000, 2000, 4000, 8000}, []Group{groupOf(0, 1), groupOf(0, 1), groupOf(2, 3), groupOf(2, 3)}
 	twoPaths := func(s *simulation) {
-		s.paths = func() []cluster.GatewayID {
-			return []cluster.GatewayID{testNode(0), testNode(1 + s.rnd.IntN(3)), testNode(1 + s.rnd.IntN(3))}
+		s.paths = func() []gateway.ID {
+			return []gateway.ID{testNode(0), testNode(1 + s.rnd.IntN(3)), testNode(1 + s.rnd.IntN(3))}
 		}
 	}
 	busy := func(s *simulation) { s.gateways[2].sessions = 1500 }
@@ -133,17 +134,17 @@ func TestNoPolicyChoosesTheUnfit(t *testing.T) {
 		}
 		target, here := placer.Place(w, loads[0], slices.Clone(loads[1:]), rnd)
 		caller, _ := placer.Initiator(w, slices.Clone(loads))
-		isFit := func(n cluster.GatewayID) bool {
+		isFit := func(n gateway.ID) bool {
 			return slices.ContainsFunc(fit, func(l Load) bool { return l.Node == n })
 		}
-		if here != (target == testNode(0)) || len(fit) == 0 && !here || len(fit) > 0 && (!isFit(target) || !isFit(caller)) {
+		if here != (target == testNode(0)) || (len(fit) == 0 && !here) || (len(fit) > 0 && (!isFit(target) || !isFit(caller))) {
 			t.Fatalf("%s chose %s and the caller %s of %+v", w.Policy, target, caller, loads)
 		}
 	}
 }
 
 func TestTurnsAfterAnAbsence(t *testing.T) {
-	placer, got := NewPlacer(testNode(0)), map[cluster.GatewayID]int{}
+	placer, got := NewPlacer(testNode(0)), map[gateway.ID]int{}
 	for i := range 106 {
 		peers := []Load{{Node: testNode(1), Capacity: 9}, {Node: testNode(2), Capacity: 9, Draining: i < 100}}
 		if target, _ := placer.Place(Criteria{Policy: cluster.RoundRobin}, Load{Node: testNode(0), Capacity: 9}, peers, nil); i >= 100 {

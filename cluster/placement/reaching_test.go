@@ -4,14 +4,14 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 )
 
 // Devices all connect to the first gateway, and keep NAT mappings open for three of the first few others.
 func TestPlacementAlongNATMappings(t *testing.T) {
 	run := func(gateways, named, devices int, span time.Duration) *simulation {
 		s := simulate(1, equalGateways(gateways, 4096)...)
-		s.paths = func() (open []cluster.GatewayID) {
+		s.paths = func() (open []gateway.ID) {
 			for _, i := range s.rnd.Perm(named)[:min(named, 3)] {
 				open = append(open, testNode(i+1))
 			}
@@ -36,7 +36,7 @@ func TestPlacementAlongNATMappings(t *testing.T) {
 
 func TestReachingPassesOverStandby(t *testing.T) {
 	own, active := Load{Node: testNode(0), Capacity: 10, Standby: true}, Load{Node: testNode(1), Capacity: 10}
-	if len(Reaching(own, []Load{active}, func(cluster.GatewayID) bool { return false })) != 1 {
+	if len(Reaching(own, []Load{active}, func(gateway.ID) bool { return false })) != 1 {
 		t.Error("a standby gateway keeps a device although an active one has room")
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 )
 
 const (
@@ -35,7 +36,7 @@ const (
 // Transfer is a move of a device from this gateway to a target.
 type Transfer struct {
 	Device cluster.Key
-	To     cluster.GatewayID
+	To     gateway.ID
 	Route  Route
 
 	FlowsThere int    // open flows that leave at the target, and so cross no trunk after the move
@@ -66,7 +67,7 @@ func compareTransfers(a, b Transfer) int {
 // Balance is one gateway's view of a group of gateways that share their devices. Gateways that plan from the same loads never
 // fill a target beyond its share, although they do not coordinate. The methods of Balance do not modify Loads.
 type Balance struct {
-	Self   cluster.GatewayID
+	Self   gateway.ID
 	Loads  []Load // including this gateway's; standby and draining gateways, and outdated loads, are ignored
 	Policy string // under cluster.RoundRobin shares are equal, as far as capacities allow; otherwise they follow the capacities
 	// Exact makes a deviation of one session enough for a move. Otherwise some gateway must deviate from its share by 1/16, and
@@ -138,8 +139,8 @@ func isTolerable(loads []Load, shares []float64) bool {
 
 // Owed returns how many sessions this gateway should transfer to each other gateway, so that all gateways end up with their
 // shares. The map has no zero values. Each gateway with a surplus fills a part of each shortfall, in proportion to its surplus.
-func (b Balance) Owed() map[cluster.GatewayID]int {
-	loads, owed := b.active(), map[cluster.GatewayID]int{}
+func (b Balance) Owed() map[gateway.ID]int {
+	loads, owed := b.active(), map[gateway.ID]int{}
 	fair := shares(loads, b.Policy)
 	if !b.Exact && isTolerable(loads, fair) {
 		return owed
@@ -175,7 +176,7 @@ func (b Balance) Owed() map[cluster.GatewayID]int {
 // A gateway that is below its share, but is the target of no possible move, is left out, so that the other gateways still even
 // out their loads. The gateways in the group "awaited" are the exception: they will soon be targets, so their shares are reserved.
 func (b Balance) Plan(possible []Transfer, awaited Group) []Transfer {
-	targets := map[cluster.GatewayID]bool{b.Self: true}
+	targets := map[gateway.ID]bool{b.Self: true}
 	for _, m := range possible {
 		targets[m.To] = true
 	}
@@ -192,7 +193,7 @@ func (b Balance) Plan(possible []Transfer, awaited Group) []Transfer {
 // PlanReturn is like Plan, for devices that belong at their targets whatever the loads. This gateway uses only its part of each
 // target's room, because all other gateways may return devices to the same target at the same time.
 func (b Balance) PlanReturn(possible []Transfer) []Transfer {
-	loads, room := b.active(), map[cluster.GatewayID]int{}
+	loads, room := b.active(), map[gateway.ID]int{}
 	for _, to := range loads {
 		others := slices.DeleteFunc(slices.Clone(loads), func(l Load) bool { return l.Node == to.Node })
 		if rank := slices.IndexFunc(others, func(l Load) bool { return l.Node == b.Self }); rank >= 0 {
@@ -204,8 +205,8 @@ func (b Balance) PlanReturn(possible []Transfer) []Transfer {
 
 // choose returns the most useful moves, up to a batch. The quota limits the moves to each target, and is used up. Among equally
 // useful targets, a device goes to the least loaded.
-func (b Balance) choose(possible []Transfer, quota map[cluster.GatewayID]int) (chosen []Transfer) {
-	loads := map[cluster.GatewayID]*Load{}
+func (b Balance) choose(possible []Transfer, quota map[gateway.ID]int) (chosen []Transfer) {
+	loads := map[gateway.ID]*Load{}
 	for _, l := range b.active() {
 		loads[l.Node] = &Load{Sessions: l.Sessions, Capacity: l.Capacity}
 	}

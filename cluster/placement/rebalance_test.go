@@ -8,6 +8,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 )
 
 // loadsOf returns gateways with the given sessions and a capacity of 1000.
@@ -41,7 +42,7 @@ func countByTarget(n int, transfers []Transfer) []int {
 	return counts
 }
 
-func nobody(cluster.GatewayID) bool { return false }
+func nobody(gateway.ID) bool { return false }
 
 func TestOwed(t *testing.T) {
 	for _, c := range []struct {
@@ -102,7 +103,7 @@ func TestPlanOrder(t *testing.T) {
 }
 
 func TestPlan(t *testing.T) {
-	third := func(n cluster.GatewayID) bool { return n == testNode(2) }
+	third := func(n gateway.ID) bool { return n == testNode(2) }
 	for _, c := range []struct {
 		name      string
 		got, want []int

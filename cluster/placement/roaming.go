@@ -3,7 +3,7 @@ package placement
 import (
 	"net/netip"
 
-	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 )
 
 // Roaming records how a device reacted the last time that a gateway other than its entry gateway sent to it directly. The
@@ -51,7 +51,7 @@ func (s Session) RoamingAt(at netip.AddrPort) Roaming {
 }
 
 // Entry returns the entry gateway, which the device sends to: its proxy if it has one, otherwise its owner.
-func (s Session) Entry() cluster.GatewayID {
+func (s Session) Entry() gateway.ID {
 	if s.Proxy.IsZero() {
 		return s.Owner
 	}
@@ -63,7 +63,7 @@ func (s Session) Entry() cluster.GatewayID {
 // gateway is full or draining. Or it is a standby gateway and the target is active. Or it would still be more loaded than the target
 // after losing an eighth of its sessions and two more.
 func WorthProxying(own, target Load) bool {
-	if own.isFull() || own.Standby && !target.Standby {
+	if own.isFull() || (own.Standby && !target.Standby) {
 		return true
 	}
 	own.Sessions -= own.Sessions/8 + 2

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 
 	"pgregory.net/rapid"
 )
@@ -13,7 +13,7 @@ import (
 // Standby gateways get devices only if no active one has room.
 func TestPlaceStandby(t *testing.T) {
 	self, b, c, s := testNode(0), testNode(1), testNode(2), testNode(3)
-	load := func(n cluster.GatewayID, sessions int, standby bool) Load {
+	load := func(n gateway.ID, sessions int, standby bool) Load {
 		return Load{Node: n, Sessions: sessions, Capacity: 10, Standby: standby}
 	}
 	draining, old := load(b, 0, false), load(b, 0, false)
@@ -21,7 +21,7 @@ func TestPlaceStandby(t *testing.T) {
 	for name, x := range map[string]struct {
 		own   Load
 		peers []Load
-		want  cluster.GatewayID
+		want  gateway.ID
 	}{
 		"an active one has room":          {load(self, 9, false), []Load{load(s, 0, true)}, self},
 		"it is full":                      {load(self, 10, false), []Load{load(s, 0, true)}, s},
@@ -75,7 +75,7 @@ func TestSuccessorsLaws(t *testing.T) {
 		all := drawWeighted(t)
 		device, dead := testKey(rapid.IntRange(0, 99).Draw(t, "device")), testNode(rapid.IntRange(0, 8).Draw(t, "dead"))
 		rank := Successors(device, dead, all)
-		at := func(n cluster.GatewayID) Candidate {
+		at := func(n gateway.ID) Candidate {
 			return all[slices.IndexFunc(all, func(w Candidate) bool { return w.Node == n })]
 		}
 		usable := filter(all, func(w Candidate) bool { return w.Node != dead && w.Capacity > 0 })
@@ -108,7 +108,7 @@ func TestSuccessorsLaws(t *testing.T) {
 		}
 		gone := rank[rapid.IntRange(0, len(rank)-1).Draw(t, "gone")]
 		less := filter(all, func(w Candidate) bool { return w.Node != gone })
-		want := filter(rank, func(n cluster.GatewayID) bool { return n != gone })
+		want := filter(rank, func(n gateway.ID) bool { return n != gone })
 		if got := Successors(device, dead, less); !slices.Equal(got, want) {
 			t.Fatalf("without %v: %v, want %v", gone, got, want)
 		}

@@ -9,11 +9,12 @@ import (
 	"slices"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 )
 
 // Candidate is a gateway that may take over devices.
 type Candidate struct {
-	Node     cluster.GatewayID
+	Node     gateway.ID
 	Capacity int
 	Standby  bool // takes over only if no active gateway has room
 	Full     bool // as reported by the gateway; a full active gateway ranks after standby gateways with room
@@ -38,9 +39,9 @@ func (w Candidate) rank(spare bool) int {
 // devices in proportion to its capacity. Adding or removing a gateway does not reassign the devices of other gateways. Active
 // gateways come before standby gateways, unless they are full and a standby gateway has room. The dead gateway and gateways
 // without capacity are omitted.
-func Successors(device cluster.Key, dead cluster.GatewayID, alive []Candidate) []cluster.GatewayID {
+func Successors(device cluster.Key, dead gateway.ID, alive []Candidate) []gateway.ID {
 	type ranked struct {
-		node  cluster.GatewayID
+		node  gateway.ID
 		class int
 		score float64
 	}
@@ -57,7 +58,7 @@ func Successors(device cluster.Key, dead cluster.GatewayID, alive []Candidate) [
 	slices.SortFunc(rank, func(a, b ranked) int {
 		return cmp.Or(cmp.Compare(a.class, b.class), cmp.Compare(b.score, a.score), bytes.Compare(a.node[:], b.node[:]))
 	})
-	nodes := make([]cluster.GatewayID, len(rank))
+	nodes := make([]gateway.ID, len(rank))
 	for i, r := range rank {
 		nodes[i] = r.node
 	}
@@ -66,7 +67,7 @@ func Successors(device cluster.Key, dead cluster.GatewayID, alive []Candidate) [
 
 // Prefer moves the gateways that satisfy the predicate to the front of the slice, and otherwise preserves the order. It modifies
 // the slice and returns it.
-func Prefer(ranked []cluster.GatewayID, reaches func(cluster.GatewayID) bool) []cluster.GatewayID {
+func Prefer(ranked []gateway.ID, reaches func(gateway.ID) bool) []gateway.ID {
 	front := 0
 	for i, n := range ranked {
 		if reaches(n) {
@@ -79,7 +80,7 @@ func Prefer(ranked []cluster.GatewayID, reaches func(cluster.GatewayID) bool) []
 }
 
 // uniform hashes a device and a gateway to a number strictly between 0 and 1. All versions must agree on it.
-func uniform(device cluster.Key, n cluster.GatewayID) float64 {
+func uniform(device cluster.Key, n gateway.ID) float64 {
 	const label = "gatemesh heir v1"
 	var b [len(label) + 32 + 32]byte
 	copy(b[:], label)
@@ -117,7 +118,7 @@ func (o Overflow) Next(sessions int, site []Load) Overflow {
 
 // includes reports whether a device is among those that leave the site.
 func (o Overflow) includes(device cluster.Key) bool {
-	return o > 0 && uniform(device, cluster.GatewayID{}) < float64(o)/float64(MaxOverflow)
+	return o > 0 && uniform(device, gateway.ID{}) < float64(o)/float64(MaxOverflow)
 }
 
 // Site describes the site of a gateway whose devices are being taken over.
@@ -135,19 +136,19 @@ type Site struct {
 //
 // The original first successor ends up first or second. So the takeover is delayed by at most one rank even if gateways disagree
 // about sites, which happens while a change of site replicates.
-func (s Site) First(device cluster.Key, ranked []cluster.GatewayID, candidates []Candidate, open Group) []cluster.GatewayID {
+func (s Site) First(device cluster.Key, ranked []gateway.ID, candidates []Candidate, open Group) []gateway.ID {
 	if len(ranked) < 2 {
 		return ranked
 	}
-	candidate := func(n cluster.GatewayID) Candidate {
+	candidate := func(n gateway.ID) Candidate {
 		return candidates[slices.IndexFunc(candidates, func(c Candidate) bool { return c.Node == n })]
 	}
 	first, stays := candidate(ranked[0]), !s.Overflow.includes(device)
-	Prefer(ranked, func(n cluster.GatewayID) bool {
+	Prefer(ranked, func(n gateway.ID) bool {
 		c := candidate(n)
 		return s.Has(n) == stays && !c.Full && (!c.Standby || first.Standby) && (open(n) || !open(first.Node))
 	})
-	Prefer(ranked[1:], func(n cluster.GatewayID) bool { return n == first.Node })
+	Prefer(ranked[1:], func(n gateway.ID) bool { return n == first.Node })
 	return ranked
 }
 
@@ -155,13 +156,13 @@ func (s Site) First(device cluster.Key, ranked []cluster.GatewayID, candidates [
 // same site. If possible, it includes at least one gateway of another site, so that the device survives the loss of a site. Both
 // site rules favor only gateways for which the function "fit" returns true. The function "site" returns "" for a gateway without a
 // site. Backups modifies the given slice.
-func Backups(ranked []cluster.GatewayID, n int, site func(cluster.GatewayID) string, fit Group) []cluster.GatewayID {
+func Backups(ranked []gateway.ID, n int, site func(gateway.ID) string, fit Group) []gateway.ID {
 	if len(ranked) <= n {
 		return ranked
 	}
 	if home := site(ranked[0]); home != "" {
-		Prefer(ranked[1:], func(g cluster.GatewayID) bool { return fit(g) && site(g) == home })
-		elsewhere := func(g cluster.GatewayID) bool { return fit(g) && site(g) != home }
+		Prefer(ranked[1:], func(g gateway.ID) bool { return fit(g) && site(g) == home })
+		elsewhere := func(g gateway.ID) bool { return fit(g) && site(g) != home }
 		if i := slices.IndexFunc(ranked, elsewhere); i >= n {
 			ranked[n-1] = ranked[i]
 		}

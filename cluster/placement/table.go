@@ -10,22 +10,23 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/node/loop"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 // Session is a row of the Table. It records that a gateway serves, or has served, a device.
 type Session struct {
 	Device    cluster.Key
-	Owner     cluster.GatewayID
-	Epoch     uint64            // see Store.Stamp; the row with the greatest (Epoch, Owner) owns the device
-	Claimed   bool              // the device was taken over, and the new owner has received nothing from it yet
-	Released  bool              // the owner stopped serving: keys expired, device removed or transferred
-	Index     uint32            // receiver index of the owner's current keys; 0: none
-	Previous  uint32            // receiver index of the previous keys, which late messages may use; 0: none
-	Endpoint  netip.AddrPort    // confirmed address of the device, as the entry gateway sees it
-	Proxy     cluster.GatewayID // gateway that forwards the device's datagrams; zero: it sends to the owner
-	Local     netip.Addr        // entry gateway's address that the device sends to; invalid: unknown
-	Home      cluster.GatewayID // gateway that received the device's first handshake; zero: unknown, or that gateway has no site
+	Owner     gateway.ID
+	Epoch     uint64         // see Store.Stamp; the row with the greatest (Epoch, Owner) owns the device
+	Claimed   bool           // the device was taken over, and the new owner has received nothing from it yet
+	Released  bool           // the owner stopped serving: keys expired, device removed or transferred
+	Index     uint32         // receiver index of the owner's current keys; 0: none
+	Previous  uint32         // receiver index of the previous keys, which late messages may use; 0: none
+	Endpoint  netip.AddrPort // confirmed address of the device, as the entry gateway sees it
+	Proxy     gateway.ID     // gateway that forwards the device's datagrams; zero: it sends to the owner
+	Local     netip.Addr     // entry gateway's address that the device sends to; invalid: unknown
+	Home      gateway.ID     // gateway that received the device's first handshake; zero: unknown, or that gateway has no site
 	Roaming   Roaming
 	Since     time.Time // to the millisecond, like the Handshake field
 	Handshake time.Time // time of the last handshake; determines when the row expires
@@ -47,7 +48,7 @@ func (s *Session) MergeReceived(r cluster.Received) {
 
 // writer identifies one run of a gateway. Only that gateway writes its rows.
 type writer struct {
-	node        cluster.GatewayID
+	node        gateway.ID
 	incarnation uint64
 }
 
@@ -95,14 +96,14 @@ type Table struct {
 	mu          sync.Mutex // guards the fields below and the rows
 	self        writer
 	writers     map[writer]*writerRows
-	newest      map[cluster.GatewayID]*writerRows
-	devices     map[cluster.Key][]*row    // rows of a device, one per writer
-	indices     map[uint32]cluster.Key    // devices by Index and Previous
-	unsaved     map[cluster.Key]struct{}  // devices whose contact has changed since the last TakeContacts
-	urgent      bool                      // a device in unsaved has done more than roam
-	counts      map[cluster.GatewayID]int // number of devices that a gateway owns
-	turnover    uint64                    // see Turnover
-	oldest      time.Time                 // rows with an earlier handshake are ignored
+	newest      map[gateway.ID]*writerRows
+	devices     map[cluster.Key][]*row   // rows of a device, one per writer
+	indices     map[uint32]cluster.Key   // devices by Index and Previous
+	unsaved     map[cluster.Key]struct{} // devices whose contact has changed since the last TakeContacts
+	urgent      bool                     // a device in unsaved has done more than roam
+	counts      map[gateway.ID]int       // number of devices that a gateway owns
+	turnover    uint64                   // see Turnover
+	oldest      time.Time                // rows with an earlier handshake are ignored
 	subscribers []func(Session)
 	moves       []cluster.Key // see TakeMoves
 	moved       chan struct{} // capacity 1; nil until WatchMoves is called
@@ -110,15 +111,15 @@ type Table struct {
 
 // NewTable returns an empty table. The incarnation must be greater than the one used at the previous start; a current stamp is
 // suitable.
-func NewTable(self cluster.GatewayID, incarnation uint64, log *slog.Logger) *Table {
+func NewTable(self gateway.ID, incarnation uint64, log *slog.Logger) *Table {
 	if log == nil {
 		log = slog.Default()
 	}
 	t := &Table{
 		log: log, changed: make(chan struct{}, 1),
 		self:    writer{self, incarnation},
-		writers: map[writer]*writerRows{}, newest: map[cluster.GatewayID]*writerRows{},
-		devices: map[cluster.Key][]*row{}, counts: map[cluster.GatewayID]int{},
+		writers: map[writer]*writerRows{}, newest: map[gateway.ID]*writerRows{},
+		devices: map[cluster.Key][]*row{}, counts: map[gateway.ID]int{},
 		indices: map[uint32]cluster.Key{}, unsaved: map[cluster.Key]struct{}{},
 	}
 	t.writerOf(t.self)
@@ -202,11 +203,11 @@ func (t *Table) latest(k cluster.Key) (best *row) {
 }
 
 func (r *row) outranks(o *row) bool {
-	return r.Epoch > o.Epoch || r.Epoch == o.Epoch && bytes.Compare(r.Owner[:], o.Owner[:]) > 0
+	return r.Epoch > o.Epoch || (r.Epoch == o.Epoch && bytes.Compare(r.Owner[:], o.Owner[:]) > 0)
 }
 
 // OwnedBy returns the sessions that a gateway owns, unsorted.
-func (t *Table) OwnedBy(n cluster.GatewayID) []Session {
+func (t *Table) OwnedBy(n gateway.ID) []Session {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	c := t.newest[n]
@@ -238,7 +239,7 @@ func (t *Table) Owned() iter.Seq[Session] {
 }
 
 // Count returns the number of devices that a gateway owns, in constant time.
-func (t *Table) Count(n cluster.GatewayID) int {
+func (t *Table) Count(n gateway.ID) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.counts[n]
@@ -518,7 +519,7 @@ func (t *Table) noteContact(k cluster.Key, was cluster.Contact) {
 func (t *Table) TakeContacts(saveRoaming func() bool) map[cluster.Key]cluster.Contact {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if len(t.unsaved) == 0 || !t.urgent && !saveRoaming() {
+	if len(t.unsaved) == 0 || (!t.urgent && !saveRoaming()) {
 		return nil
 	}
 	out := make(map[cluster.Key]cluster.Contact, len(t.unsaved))
@@ -554,7 +555,7 @@ func (t *Table) ClaimWithdrawn(s Session) bool {
 // Move holds the current owner of a device whose owner may have changed.
 type Move struct {
 	Device cluster.Key
-	Owner  cluster.GatewayID // zero: nobody
+	Owner  gateway.ID // zero: nobody
 }
 
 // WatchMoves returns a channel that receives a value when TakeMoves has results. The first results cover all devices. Later

@@ -48,7 +48,7 @@ func TestByIndex(t *testing.T) {
 		t.Helper()
 		meet(t, a, b)
 		for _, x := range []*Table{a, b} {
-			if s, ok := x.ByIndex(index); ok != (device >= 0) || ok && s.Device != testKey(device) {
+			if s, ok := x.ByIndex(index); ok != (device >= 0) || (ok && s.Device != testKey(device)) {
 				t.Errorf("index %d is of %+v, %v, want device %d", index, s, ok, device)
 			}
 			consistent(t, x)

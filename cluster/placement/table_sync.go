@@ -12,8 +12,8 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
-	"gatemesh/node/loop"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 const (
@@ -75,10 +75,10 @@ type wireRow struct {
 }
 
 func (w wireWriter) writer() (writer, error) {
-	if len(w.Node) != len(cluster.GatewayID{}) || max(w.From, w.To, w.Incarnation) >= maxNumber || w.From > w.To {
+	if len(w.Node) != len(gateway.ID{}) || max(w.From, w.To, w.Incarnation) >= maxNumber || w.From > w.To {
 		return writer{}, fmt.Errorf("%w: writer out of bounds", cluster.ErrInvalidPart)
 	}
-	return writer{cluster.GatewayID(w.Node), w.Incarnation}, nil
+	return writer{gateway.ID(w.Node), w.Incarnation}, nil
 }
 
 // known returns the writers that a digest lists, sorted: each gateway's latest run, and earlier ones that have rows.
@@ -89,7 +89,7 @@ func (t *Table) known() []*writerRows {
 			cs = append(cs, c)
 		}
 	}
-	sorting.Sort(cs, func(a, b *writerRows) int { return a.compare(b.writer) })
+	slices.SortFunc(cs, func(a, b *writerRows) int { return a.compare(b.writer) })
 	return cs
 }
 
@@ -232,7 +232,7 @@ func fromMillis(ms int64) time.Time {
 }
 
 // session decodes a row.
-func (w wireRow) session(owner cluster.GatewayID) (Session, error) {
+func (w wireRow) session(owner gateway.ID) (Session, error) {
 	s := Session{
 		Owner: owner, Epoch: w.Epoch, Released: w.Released,
 		Since: fromMillis(w.Since), Handshake: fromMillis(w.Handshake),
@@ -240,9 +240,9 @@ func (w wireRow) session(owner cluster.GatewayID) (Session, error) {
 	}
 	s.Local, _ = netip.AddrFromSlice(w.Local)
 	if len(w.Device) != len(s.Device) || len(w.Endpoint) > 64 || max(w.Seq, w.Epoch, w.Reset) >= maxNumber ||
-		len(w.Proxy) != 0 && len(w.Proxy) != len(s.Proxy) || len(w.Local) != 0 && !s.Local.IsValid() ||
-		len(w.Received) != 0 && len(w.Received) != 12 || len(w.Sent) != 0 && len(w.Sent) != 12 ||
-		len(w.Home) != 0 && len(w.Home) != len(s.Home) {
+		(len(w.Proxy) != 0 && len(w.Proxy) != len(s.Proxy)) || (len(w.Local) != 0 && !s.Local.IsValid()) ||
+		(len(w.Received) != 0 && len(w.Received) != 12) || (len(w.Sent) != 0 && len(w.Sent) != 12) ||
+		(len(w.Home) != 0 && len(w.Home) != len(s.Home)) {
 		return Session{}, fmt.Errorf("%w: session out of bounds", cluster.ErrInvalidPart)
 	}
 	s.Device = cluster.Key(w.Device)

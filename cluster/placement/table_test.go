@@ -12,10 +12,11 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 
 	"pgregory.net/rapid"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 func tai(n byte) (b [12]byte) {
@@ -73,7 +74,7 @@ func answers(s *Table, devices, nodes int) string {
 // consistent fails unless the counters and lists match Owner.
 func consistent(t testing.TB, s *Table) {
 	t.Helper()
-	want := map[cluster.GatewayID]int{}
+	want := map[gateway.ID]int{}
 	for k := range s.devices {
 		if o, ok := s.Owner(k); ok {
 			want[o.Owner]++
@@ -104,7 +105,7 @@ func consistent(t testing.TB, s *Table) {
 			last = r.seq
 			n++
 		}
-		if n != len(c.rows) || c.last != nil && c.last.seq != last {
+		if n != len(c.rows) || (c.last != nil && c.last.seq != last) {
 			t.Fatalf("column %v: %d linked, %d rows", at, n, len(c.rows))
 		}
 	}
@@ -463,7 +464,7 @@ func FuzzSessionDigest(f *testing.F) {
 // A confirmation owns the device even if its stamp is older than known epochs, since another gateway's clock may be
 // fast.
 func TestConfirmOvertakes(t *testing.T) {
-	a, b := NewTable(cluster.GatewayID{1}, 1, nil), NewTable(cluster.GatewayID{2}, 1, nil)
+	a, b := NewTable(gateway.ID{1}, 1, nil), NewTable(gateway.ID{2}, 1, nil)
 	at := time.UnixMilli(1000)
 	k := cluster.Key{7}
 	b.Put(Session{Device: k, Epoch: 1 << 40, Handshake: at})
@@ -479,7 +480,7 @@ func TestConfirmOvertakes(t *testing.T) {
 		t.Fatal("another's row is our own")
 	}
 	a.Confirm(Session{Device: k, Handshake: at}, 5)
-	if s, ok := a.Owner(k); !ok || s.Owner != (cluster.GatewayID{1}) || s.Epoch != 1<<40+1 {
+	if s, ok := a.Owner(k); !ok || s.Owner != (gateway.ID{1}) || s.Epoch != 1<<40+1 {
 		t.Fatalf("owner %+v, %v", s, ok)
 	}
 	if s, ok := a.Own(k); !ok || s.Epoch != 1<<40+1 {

@@ -4,14 +4,14 @@ import (
 	"bytes"
 	"testing"
 
-	"gatemesh/mesh"
+	"gatemesh/internal/gateway"
 
 	"github.com/pion/mdns/v2"
 )
 
 func FuzzOpenBeacon(f *testing.F) {
 	key := beaconKey([32]byte{3})
-	f.Add(beacon{roleMember, mesh.GatewayID{1}, 2, 3, [8]byte{4}, 5}.seal(key, 7946))
+	f.Add(beacon{roleMember, gateway.ID{1}, 2, 3, [8]byte{4}, 5}.seal(key, 7946))
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		h, err := openBeacon(key, b, 7946)
@@ -32,7 +32,7 @@ func FuzzOpenBeacon(f *testing.F) {
 }
 
 func TestTXTRoundTrip(t *testing.T) {
-	b := beacon{roleMember, mesh.GatewayID{1}, 2, 3, [8]byte{4}, 5}.seal(beaconKey([32]byte{3}), 7946)
+	b := beacon{roleMember, gateway.ID{1}, 2, 3, [8]byte{4}, 5}.seal(beaconKey([32]byte{3}), 7946)
 	got, ok := parseTXT(encodeTXT(b))
 	if !ok || !bytes.Equal(got, b) || len(b) > 64 {
 		t.Errorf("%x, %v", got, ok)

@@ -22,8 +22,8 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/mesh"
-	"gatemesh/node/loop"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
 )
 
 const (
@@ -114,7 +114,7 @@ type finder struct {
 	conn  Conn
 	key   []byte
 	port  uint16
-	id    mesh.GatewayID
+	id    gateway.ID
 	boot  uint64
 	count uint32
 	log   *slog.Logger
@@ -138,7 +138,7 @@ func (cfg Config) open() (*finder, error) {
 	if len(cfg.Key) != ed25519.PrivateKeySize {
 		return nil, errors.New("key is not an Ed25519 private key")
 	}
-	self := mesh.IDOf(cfg.Key.Public().(ed25519.PublicKey))
+	self := gateway.IDOf(cfg.Key.Public().(ed25519.PublicKey))
 	var boot [8]byte
 	if _, err := rand.Read(boot[:]); err != nil {
 		return nil, fmt.Errorf("generate process number: %w", err)
@@ -245,7 +245,7 @@ func (f *finder) elect(ctx context.Context, seen <-chan receivedBeacon) ([]netip
 // Gateway is a gateway that announces itself on the LAN.
 type Gateway struct {
 	Addr   netip.AddrPort // where it listens
-	ID     mesh.GatewayID // as claimed by the beacon; zero if the beacon is malformed
+	ID     gateway.ID     // as claimed by the beacon; zero if the beacon is malformed
 	Ours   bool           // the gateway has our cluster key; if false, the fields below are zero
 	Member bool           // the gateway belongs to a cluster; if false, it is looking for a cluster
 
@@ -315,7 +315,7 @@ const (
 // until a timeout passes without a higher count or a different boot number. Continued replays can stall the election.
 type beacon struct {
 	role  role
-	id    mesh.GatewayID
+	id    gateway.ID
 	boot  uint64 // boot number of the process
 	count uint32 // increases with each beacon of the process
 	// Members only: the first bytes of the cluster's ID, and its creation time in Unix seconds.
@@ -378,7 +378,7 @@ func openBeacon(key, b []byte, port uint16) (beacon, error) {
 }
 
 // beaconID returns the sender ID in a beacon, which must have the right length.
-func beaconID(b []byte) mesh.GatewayID { return mesh.GatewayID(b[2:18]) }
+func beaconID(b []byte) gateway.ID { return gateway.ID(b[2:18]) }
 
 // election decides which of several gateways that start with the same cluster key creates the
 // cluster: the one with the lowest ID.
@@ -389,9 +389,9 @@ func beaconID(b []byte) mesh.GatewayID { return mesh.GatewayID(b[2:18]) }
 //
 // Times are measured from the start of this gateway.
 type election struct {
-	self          mesh.GatewayID
+	self          gateway.ID
 	foundingSince time.Duration // 0 if not a founder
-	others        map[mesh.GatewayID]*candidate
+	others        map[gateway.ID]*candidate
 }
 
 type candidate struct {
@@ -401,7 +401,7 @@ type candidate struct {
 
 // observe records the beacon of another candidate or founder.
 func (e *election) observe(h beacon, now time.Duration) {
-	if h.id == e.self || h.role != roleCandidate && h.role != roleFounder {
+	if h.id == e.self || (h.role != roleCandidate && h.role != roleFounder) {
 		return
 	}
 	s := e.others[h.id]
@@ -409,7 +409,7 @@ func (e *election) observe(h beacon, now time.Duration) {
 	case s == nil && len(e.others) >= maxCandidates:
 	case s == nil:
 		if e.others == nil {
-			e.others = map[mesh.GatewayID]*candidate{}
+			e.others = map[gateway.ID]*candidate{}
 		}
 		e.others[h.id] = &candidate{h, now}
 	case s.beacon.boot != h.boot, h.count > s.beacon.count:

@@ -4,11 +4,11 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/mesh"
+	"gatemesh/internal/gateway"
 )
 
 func TestElection(t *testing.T) {
-	low, mid, high := mesh.GatewayID{1}, mesh.GatewayID{2}, mesh.GatewayID{3}
+	low, mid, high := gateway.ID{1}, gateway.ID{2}, gateway.ID{3}
 	at := func(e *election, ms time.Duration) (role, bool) { return e.decide(ms * time.Millisecond) }
 	expect := func(what string, as, wantAs role, begin, want bool) {
 		t.Helper()
@@ -38,12 +38,12 @@ func TestElection(t *testing.T) {
 
 	e = election{self: mid}
 	for i := range 1000 {
-		e.observe(beacon{role: roleCandidate, id: mesh.GatewayID{0, byte(i), byte(i >> 8)}, count: 1}, 0)
+		e.observe(beacon{role: roleCandidate, id: gateway.ID{0, byte(i), byte(i >> 8)}, count: 1}, 0)
 	}
 	if len(e.others) > maxCandidates {
 		t.Errorf("%d starters are remembered", len(e.others))
 	}
-	e.observe(beacon{role: roleCandidate, id: mesh.GatewayID{0, 1}, count: 1}, 2*time.Second) // replayed
+	e.observe(beacon{role: roleCandidate, id: gateway.ID{0, 1}, count: 1}, 2*time.Second) // replayed
 	if as, _ = at(&e, 3100); as != roleFounder {
 		t.Error("a count that does not rise is taken for life")
 	}

@@ -16,7 +16,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/mesh"
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh/discovery"
 	"gatemesh/mesh/meshtest"
 )
@@ -135,8 +135,8 @@ func TestLowestStarterVanishes(t *testing.T) {
 	})
 }
 
-func idOf(i int) mesh.GatewayID {
-	return mesh.IDOf(seededKey(fmt.Sprint("s", i)).Public().(ed25519.PublicKey))
+func idOf(i int) gateway.ID {
+	return gateway.IDOf(seededKey(fmt.Sprint("s", i)).Public().(ed25519.PublicKey))
 }
 
 func seededKey(seed string) ed25519.PrivateKey {

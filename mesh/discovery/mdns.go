@@ -18,8 +18,8 @@ import (
 	"golang.org/x/net/ipv4"
 	"golang.org/x/net/ipv6"
 
+	"gatemesh/internal/loop"
 	"gatemesh/mesh"
-	"gatemesh/node/loop"
 )
 
 const (

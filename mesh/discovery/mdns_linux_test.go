@@ -16,8 +16,8 @@ import (
 
 	"golang.org/x/net/dns/dnsmessage"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh/discovery"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // init runs the test binary as another gateway if MESH_TEST is set.

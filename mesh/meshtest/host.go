@@ -74,7 +74,7 @@ func (h *Host) bind(addr string, taken func(uint16) bool) (uint16, error) {
 	if err != nil {
 		return 0, err
 	}
-	if ip, err := netip.ParseAddr(host); host != "" && (err != nil || ip != h.addr && !ip.IsUnspecified()) {
+	if ip, err := netip.ParseAddr(host); host != "" && (err != nil || (ip != h.addr && !ip.IsUnspecified())) {
 		return 0, os.NewSyscallError("bind", syscall.EADDRNOTAVAIL)
 	}
 	p, err := strconv.ParseUint(service, 10, 16)

@@ -241,7 +241,7 @@ func (n *Network) Break(a, b netip.Addr) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for p := range n.pipes {
-		if p.from.addr == a && p.to.addr == b || p.from.addr == b && p.to.addr == a {
+		if (p.from.addr == a && p.to.addr == b) || (p.from.addr == b && p.to.addr == a) {
 			p.reset(p.from)
 		}
 	}

@@ -14,7 +14,7 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 // WebService is a [Service] that can be offered over HTTPS.

@@ -20,7 +20,7 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/node/membership/private"
+	"gatemesh/internal/private"
 )
 
 // maxAnswer is the maximum size of a response that a client reads, in bytes.
@@ -321,7 +321,7 @@ func joinLinesIn(v reflect.Value) {
 		}
 	case reflect.Struct:
 		for i := range v.NumField() {
-			if f := v.Type().Field(i); (f.IsExported() || f.Anonymous && f.Type.Kind() == reflect.Struct) && f.Tag.Get("multiline") == "" {
+			if f := v.Type().Field(i); (f.IsExported() || (f.Anonymous && f.Type.Kind() == reflect.Struct)) && f.Tag.Get("multiline") == "" {
 				joinLinesIn(v.Field(i))
 			}
 		}

@@ -75,7 +75,7 @@ func FuzzWriteDeviceCSV(f *testing.F) {
 		}
 		// Only a comma is always quoted, so a spreadsheet that expects another separator may split inside a cell.
 		cells := strings.FieldsFunc(text.String(), func(r rune) bool {
-			return strings.ContainsRune(";\t\r\n", r) || r == ',' && !strings.Contains(note, ",")
+			return strings.ContainsRune(";\t\r\n", r) || (r == ',' && !strings.Contains(note, ","))
 		})
 		for _, cell := range cells {
 			if strings.IndexAny(strings.TrimLeft(cell, ` "`), "=+-@＝＋－＠") == 0 {

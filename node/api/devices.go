@@ -101,7 +101,7 @@ func (n *BranchNetwork) UnmarshalText(text []byte) error {
 	first, second, mapped := strings.Cut(string(text), "=")
 	prefix, err1 := netip.ParsePrefix(first)
 	lan, err2 := netip.ParsePrefix(second)
-	if err1 != nil || mapped && err2 != nil {
+	if err1 != nil || (mapped && err2 != nil) {
 		return fmt.Errorf("%.100q is not a prefix such as 10.20.0.0/16, or a mapping such as 10.77.5.0/24=192.168.1.0/24", text)
 	}
 	*n = BranchNetwork{prefix, lan}
@@ -229,7 +229,7 @@ func (o FileOptions) Check() error {
 		return fmt.Errorf("--allowed-ips takes up to %d prefixes; add any others to the configuration file by hand", maxAllowedIPs)
 	case ipv4Only && slices.ContainsFunc(o.AllowedIPs, func(p netip.Prefix) bool { return p.Addr().Is6() }):
 		return errors.New("--allowed-ips has an IPv6 prefix; it cannot be used with --ipv4-only")
-	case o.MTU != nil && *o.MTU != 0 && (*o.MTU > maxMTU || *o.MTU < minMTU4 || *o.MTU < minMTU6 && !ipv4Only):
+	case o.MTU != nil && *o.MTU != 0 && (*o.MTU > maxMTU || *o.MTU < minMTU4 || (*o.MTU < minMTU6 && !ipv4Only)):
 		return fmt.Errorf("--mtu is %d; use %d to %d, or from %d with --ipv4-only", *o.MTU, minMTU6, maxMTU, minMTU4)
 	}
 	return nil

@@ -16,7 +16,7 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/node/memory"
+	"gatemesh/internal/memory"
 )
 
 // maxBody bounds a request's body, in bytes.

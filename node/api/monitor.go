@@ -86,7 +86,7 @@ func (o Stream[T]) Call(ctx context.Context, c *Client, f func(T) error) error {
 		lines.N = maxEvent
 		var e T
 		if err := d.Decode(&e); err != nil {
-			if ctx.Err() != nil || errors.Is(err, io.EOF) && lines.N > 0 {
+			if ctx.Err() != nil || (errors.Is(err, io.EOF) && lines.N > 0) {
 				return nil // cancelled, or the gateway is stopping
 			}
 			return fmt.Errorf("events of the gateway: %w", err)

@@ -4,7 +4,7 @@
 // call, the OpenAPI description and the web page's types are derived from that declaration. [Handler] serves the operations on
 // the control socket, and [RemoteHandler] over HTTPS.
 //
-// To add an operation, declare it here, write its method in node/service, and connect the two in node/service/routes.go.
+// To add an operation, declare it here, write its method in node/internal/service, and connect the two in node/internal/service/routes.go.
 package api
 
 import (

@@ -67,7 +67,7 @@ func TestRequestDoesNotOutlastItsLogin(t *testing.T) {
 				slow := io.MultiReader(strings.NewReader(body[:sent]), pause(func() { s.ended = ends }), strings.NewReader(body[sent:]))
 				r := httptest.NewRequest(http.MethodPost, "/v1/users", slow)
 				r.Header.Set(IdempotencyHeader, key)
-				if status, _ := s.serve(r); s.added == ends || ends && status != http.StatusUnauthorized {
+				if status, _ := s.serve(r); s.added == ends || (ends && status != http.StatusUnauthorized) {
 					t.Errorf("key %q, login ends after %d bytes: %v; status %d, user added: %v", key, sent, ends, status, s.added)
 				}
 			}

@@ -192,7 +192,7 @@ func readReceiver(c *cli.Context, r *api.NewReceiver) error {
 // readReceiverSecrets reads only the secrets that this kind of receiver needs. The gateway rejects unknown kinds.
 func readReceiverSecrets(c *cli.Context, r *api.NewReceiver) (err error) {
 	isSecret := slices.Contains([]string{api.ToWebhook, api.ToSlack, api.ToTeams, api.ToDiscord, api.ToNtfy}, r.Kind)
-	if isSecret || strings.HasPrefix(r.URL, "file:") || r.URL == "" && os.Getenv(receiverURL.env[0]) != "" {
+	if isSecret || strings.HasPrefix(r.URL, "file:") || (r.URL == "" && os.Getenv(receiverURL.env[0]) != "") {
 		if r.URL, err = receiverURL.readUnlessKept(c, "url", false); err != nil {
 			return err
 		}

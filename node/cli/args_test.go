@@ -68,7 +68,7 @@ func TestEveryCommandIsDescribed(t *testing.T) {
 	check = func(path, commands []*cli.Command) {
 		for _, c := range commands {
 			path := append(path[:len(path):len(path)], c)
-			if c.Usage == "" || c.Action == nil && len(c.Subcommands) == 0 {
+			if c.Usage == "" || (c.Action == nil && len(c.Subcommands) == 0) {
 				t.Errorf("%s: has no description, or nothing to do", name(path))
 			}
 			for _, f := range c.Flags {

@@ -13,10 +13,10 @@ import (
 	"filippo.io/age"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/datadir"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/agefile"
-	"gatemesh/node/membership/datadir"
 )
 
 func backupCommand() *cli.Command {

@@ -112,7 +112,7 @@ func withProgress(ctx context.Context, out io.Writer, f func(context.Context, *b
 // ignored if --gateways is given.
 func namesCluster(c *cli.Context) bool {
 	inEnvironment := c.String(serverFlag.Name) != "" || c.String(socketFlag.Name) != ""
-	return c.Bool("running") || hasFlag(c, serverFlag) || hasFlag(c, socketFlag) || inEnvironment && !c.IsSet("gateways")
+	return c.Bool("running") || hasFlag(c, serverFlag) || hasFlag(c, socketFlag) || (inEnvironment && !c.IsSet("gateways"))
 }
 
 func benchCluster(ctx context.Context, c *cli.Context, cfg bench.Config) (*bench.Cluster, error) {

@@ -181,7 +181,7 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 	}
 	for _, k := range f.EnrolKeys {
 		at, ok := expiryInFile(k.Expires)
-		if !ok || at != nil && *at == "" {
+		if !ok || (at != nil && *at == "") {
 			return cfg, fmt.Errorf("%s: enrol key %q: expires must be a date or a time", where, k.Name)
 		} else if at != nil {
 			k.ConfigEnrolKey.Expires = *at

@@ -22,9 +22,9 @@ import (
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 
+	"gatemesh/internal/datadir"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
-	"gatemesh/node/membership/datadir"
 )
 
 // maxNamesFile bounds a list of names, in bytes.
@@ -353,7 +353,7 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 	}
 	for _, d := range b.Devices {
 		text, _ := os.ReadFile(dir.file(d))
-		if f, err := wgquick.Parse(string(text)); err != nil || !f.HasKeyOf(d.PublicKey) && !wgquick.AsksForKeyOf(string(text), d.PublicKey) {
+		if f, err := wgquick.Parse(string(text)); err != nil || (!f.HasKeyOf(d.PublicKey) && !wgquick.AsksForKeyOf(string(text), d.PublicKey)) {
 			return api.Hintf("restore the file, or delete "+dir.journal()+" to abandon the run", "%q is missing or has another key", dir.file(d))
 		}
 	}

@@ -142,7 +142,7 @@ func TestBatchKeepsPrivateKeys(t *testing.T) {
 			add := func(args ...string) bool {
 				return Main(slices.Concat([]string{"gatemesh", "--socket", "socket", "device", "add"}, args), io.Discard, &said) == exitOK
 			}
-			if add("a", "b") || c.resume && add("c", "d") || add("--resume") != c.resume {
+			if add("a", "b") || (c.resume && add("c", "d")) || add("--resume") != c.resume {
 				t.Fatal(said.String())
 			}
 			devices, _ := g.ListDevices(t.Context(), "", api.DeviceQuery{})

@@ -16,9 +16,9 @@ import (
 	"github.com/mdp/qrterminal/v3"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/datadir"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
-	"gatemesh/node/membership/datadir"
 )
 
 // Limits, in bytes.
@@ -149,7 +149,7 @@ func deviceFile(c *cli.Context, sel api.DeviceSelection) error {
 	if err != nil {
 		return err
 	}
-	if info, err := os.Stat(c.String("update")); !isSingle(c, sel) || err == nil && info.IsDir() {
+	if info, err := os.Stat(c.String("update")); !isSingle(c, sel) || (err == nil && info.IsDir()) {
 		return renewFiles(c, sel, options)
 	}
 	ref := sel.Devices[0]
@@ -193,7 +193,7 @@ func readOldFile(c *cli.Context) (wgquick.File, error) {
 	update := c.String("update")
 	path := cmp.Or(update, c.String("from"))
 	switch {
-	case update == "-" || update != "" && (c.IsSet("from") || c.Bool("qr")):
+	case update == "-" || (update != "" && (c.IsSet("from") || c.Bool("qr"))):
 		return wgquick.File{}, usagef("--update rewrites a file; it cannot be used with standard input, --from or --qr")
 	case path == "":
 		return wgquick.File{}, nil

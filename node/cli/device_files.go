@@ -7,9 +7,9 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/datadir"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
-	"gatemesh/node/membership/datadir"
 )
 
 // checkFiles resolves a selection, and has the gateway check that each device can get a new configuration file. It returns the

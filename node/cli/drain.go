@@ -7,8 +7,8 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
 )
 
 const (

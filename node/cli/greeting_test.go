@@ -6,7 +6,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
+	"gatemesh/node/internal/membership"
 )
 
 // On a terminal the first start prints the command for the next gateway. The scripts test it without one.

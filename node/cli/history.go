@@ -219,7 +219,7 @@ func changesText(changes []api.AuditChange) string {
 // auditValue formats a field's value for display. Records store times as Unix milliseconds.
 func auditValue(field, value string) string {
 	ms, err := strconv.ParseInt(value, 10, 64)
-	if err != nil || field != "created" && field != "started" {
+	if err != nil || (field != "created" && field != "started") {
 		return value
 	}
 	return time.UnixMilli(ms).Format(time.DateTime)

@@ -19,11 +19,11 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/loop"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/cli/importer"
-	"gatemesh/node/loop"
 )
 
 const importName = "import"
@@ -289,7 +289,7 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	}
 	var askServer []string
 	for _, p := range r.Server.Peers {
-		if slices.ContainsFunc(p.Client.DNS, isServer) || len(p.Client.DNS) == 0 && slices.ContainsFunc(r.Server.Defaults.DNS, isServer) {
+		if slices.ContainsFunc(p.Client.DNS, isServer) || (len(p.Client.DNS) == 0 && slices.ContainsFunc(r.Server.Defaults.DNS, isServer)) {
 			askServer = append(askServer, p.Name)
 		}
 	}
@@ -338,7 +338,7 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 // translate.
 func masqueradesMore(s *api.WireGuardServer, noNAT []netip.Prefix) bool {
 	newlyTranslated := func(a netip.Addr) bool {
-		return (a.Is4() && !s.NAT4 || a.Is6() && !s.NAT6) && !slices.ContainsFunc(noNAT, func(p netip.Prefix) bool { return p.Contains(a) })
+		return ((a.Is4() && !s.NAT4) || (a.Is6() && !s.NAT6)) && !slices.ContainsFunc(noNAT, func(p netip.Prefix) bool { return p.Contains(a) })
 	}
 	return slices.ContainsFunc(s.Peers, func(p api.WireGuardPeer) bool { return slices.ContainsFunc(p.Addresses, newlyTranslated) })
 }

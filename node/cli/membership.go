@@ -14,7 +14,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
+	"gatemesh/node/internal/membership"
 )
 
 func adoptionCodeCommand() *cli.Command {

@@ -17,8 +17,8 @@ import (
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/datadir"
 	"gatemesh/node/api"
-	"gatemesh/node/membership/datadir"
 )
 
 // derive completes a command that calls one operation:
@@ -139,7 +139,7 @@ func readField(c *cli.Context, f reflect.StructField, v reflect.Value) error {
 	arg := slices.Index(strings.Fields(c.Command.ArgsUsage), f.Tag.Get("arg"))
 	text := c.Args().Get(max(arg, 0))
 	if arg < 0 {
-		if name == "" || !c.IsSet(name) && f.Tag.Get("preset") == "" {
+		if name == "" || (!c.IsSet(name) && f.Tag.Get("preset") == "") {
 			return nil
 		}
 		text = c.String(name)

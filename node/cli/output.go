@@ -22,7 +22,7 @@ import (
 	"github.com/urfave/cli/v2"
 	"golang.org/x/term"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 var jsonFlag = &cli.BoolFlag{Name: "json", Usage: "print JSON"}
@@ -170,7 +170,7 @@ func escapeControls(text []byte) (out, rest []byte) {
 	out = make([]byte, 0, len(text))
 	for len(text) > 0 && utf8.FullRune(text) {
 		r, size := utf8.DecodeRune(text)
-		if controlsTerminal(r) || r == utf8.RuneError && size == 1 {
+		if controlsTerminal(r) || (r == utf8.RuneError && size == 1) {
 			out = fmt.Appendf(out, `\u%04x`, r)
 		} else {
 			out = append(out, text[:size]...)
@@ -182,7 +182,7 @@ func escapeControls(text []byte) (out, rest []byte) {
 
 // controlsTerminal reports whether r is in C0 or C1 (ECMA-48), is DEL, or changes the direction of text (UAX #9).
 func controlsTerminal(r rune) bool {
-	return unicode.IsControl(r) && r != '\n' && r != '\t' || r >= utf8.RuneSelf && unicode.Is(unicode.Bidi_Control, r)
+	return (unicode.IsControl(r) && r != '\n' && r != '\t') || (r >= utf8.RuneSelf && unicode.Is(unicode.Bidi_Control, r))
 }
 
 // unescaped returns the writer behind w, for binary data and for this program's own control sequences.

@@ -8,9 +8,9 @@ import (
 	"os"
 	"path/filepath"
 
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/private"
 	"gatemesh/node/api"
-	"gatemesh/node/membership/datadir"
-	"gatemesh/node/membership/private"
 )
 
 // savedFlags holds the flag values from the gateway's last successful start, by flag name. They let the gateway restart without

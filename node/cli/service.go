@@ -15,10 +15,10 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/loop"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/cli/installer"
-	"gatemesh/node/loop"
 )
 
 const (

@@ -13,7 +13,7 @@ import (
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node/cli/installer"
-	"gatemesh/node/membership"
+	"gatemesh/node/internal/membership"
 )
 
 // The unit of systemd gets its settings as variables whose names follow from those of the flags.

@@ -17,9 +17,9 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/datadir"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/membership/datadir"
 )
 
 func statusCommand() *cli.Command {

@@ -13,7 +13,7 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
+	"gatemesh/node/internal/membership"
 )
 
 func tokenCommand() *cli.Command {

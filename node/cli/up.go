@@ -16,12 +16,12 @@ import (
 
 	"github.com/urfave/cli/v2"
 
+	"gatemesh/internal/loop"
+	"gatemesh/internal/memory"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/loop"
-	"gatemesh/node/membership"
-	"gatemesh/node/memory"
-	"gatemesh/node/monitor/health"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/monitor/health"
 )
 
 // env returns the environment variable of a flag, such as GATEMESH_ADMIN_URL for admin-url.

@@ -14,7 +14,6 @@ import (
 
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/sorting"
 )
 
 // configEnv is the environment variable that may hold the content of a --config file, encoded in base64.
@@ -66,7 +65,7 @@ func (s upSettings) read(b []byte, where string) error {
 	if err := decodeTOML(b, where, &all, keys); err != nil {
 		return err
 	}
-	found := sorting.Sorted(maps.Keys(all), func(a, c string) int { return lineOf(b, a) - lineOf(b, c) })
+	found := slices.SortedFunc(maps.Keys(all), func(a, c string) int { return lineOf(b, a) - lineOf(b, c) })
 	for _, key := range found {
 		if !slices.Contains(keys, key) {
 			return unknownKey(where, lineOf(b, key), key, keys)

@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/node/membership"
 )
 
 // unplugged returns a gateway whose one interface is down and has no address, as early in a boot.

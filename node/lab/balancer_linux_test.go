@@ -18,9 +18,9 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // balancerHost is the number of the balancer's addresses. docs/install.md has the same.

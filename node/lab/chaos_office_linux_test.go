@@ -187,7 +187,7 @@ func (o *office) waitRemote() {
 func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRouters time.Duration) {
 	var lasted time.Duration
 	from, witness, flipped := time.Now(), o.another(g), false
-	o.midway = func() { flipped = flipped || !witness.Process.Ended() && o.flipRule(witness) }
+	o.midway = func() { flipped = flipped || (!witness.Process.Ended() && o.flipRule(witness)) }
 	its, others = o.suffer(g, func() {
 		f.run(g)
 		if lasted = time.Since(from); f.name == "eviction" {

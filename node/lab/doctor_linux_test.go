@@ -257,7 +257,7 @@ func TestLabDoctor(t *testing.T) {
 			}
 		}
 		table.Row(cells...)
-		d.Measure(named > 0 && named <= 10*time.Second || back > 0 && back <= 10*time.Second, "%s: named or served within 10 s", name)
+		d.Measure((named > 0 && named <= 10*time.Second) || (back > 0 && back <= 10*time.Second), "%s: named or served within 10 s", name)
 	}
 	defer func() { t.Log("\n", &table) }()
 	for _, o := range slices.Concat(hostFaults[3:4], hostFaults[:3], hostFaults[4:]) { // the trunk first: the clients are still apart

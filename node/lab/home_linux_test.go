@@ -101,7 +101,7 @@ func drainAsFarAsPossible(t *testing.T, g *labtest.Gateway) {
 	t.Helper()
 	var result struct{ Moved, Left int }
 	out, err := g.TryCLI("drain", "--json")
-	if json.Unmarshal([]byte(out), &result) != nil || err != nil && result.Left == 0 {
+	if json.Unmarshal([]byte(out), &result) != nil || (err != nil && result.Left == 0) {
 		t.Fatalf("drain %s: %v: %s", g.Name, err, out)
 	}
 	t.Logf("drained %s: %+v", g.Name, result)

@@ -256,7 +256,7 @@ type matrixProbe struct {
 
 // silent reports whether the probe need only arrive. The mesh's UDP port answers no stranger.
 func (p *matrixProbe) silent() bool {
-	return p.oneWay || p.to == atGatewayPorts && p.target.Protocol == "udp"
+	return p.oneWay || (p.to == atGatewayPorts && p.target.Protocol == "udp")
 }
 
 // probes returns those of a row. Each round has a port of its own, by which an arrival is known.
@@ -351,7 +351,7 @@ func (m *matrixLab) evaluate(probes []*matrixProbe) (leaks, missing []string) {
 		switch {
 		case !p.open && (arrived || p.answered):
 			leaks = append(leaks, "not closed: "+line)
-		case p.open && (!arrived || !p.answered && !p.silent()):
+		case p.open && (!arrived || (!p.answered && !p.silent())):
 			missing = append(missing, "not open: "+line)
 		}
 	}

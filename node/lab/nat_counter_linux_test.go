@@ -8,8 +8,8 @@ import (
 	"sync"
 	"testing"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/node/nodetest/testenv"
 )
 
 // TestLabNATCounters boots devices again and again and watches their counters, because gateways repeat responses.

@@ -91,7 +91,7 @@ func startNATRun(t *testing.T, files []fileKind, results natResults) *natRun {
 	}
 	for _, f := range files {
 		steered := func(r *resident) bool {
-			return r.file == f && r.entry == n.gws[0] && (f == fileNew && r.home.Router == labtest.Symmetric || r.dependsOn(r.entry))
+			return r.file == f && r.entry == n.gws[0] && ((f == fileNew && r.home.Router == labtest.Symmetric) || r.dependsOn(r.entry))
 		}
 		if f != fileLast && !slices.ContainsFunc(n.served, steered) {
 			t.Errorf("%s file: no device behind a NAT was steered", f)
@@ -252,7 +252,7 @@ func TestLabNATBalance(t *testing.T) {
 				return
 			}
 			lab.Must(slices.Min(served) >= 17 && slices.Max(served) <= 23, "%s file: 20 ± 3 devices at each gateway: %v", f, served)
-			if slices.Min(served) == 0 || f == fileNew && slices.Min(sending) == 0 {
+			if slices.Min(served) == 0 || (f == fileNew && slices.Min(sending) == 0) {
 				t.Errorf("a gateway has no device: %v are served, %v send there", served, sending)
 			}
 		})

@@ -115,7 +115,7 @@ type cell struct {
 // allows is what the documentation promises.
 func (c *threeSites) allows(x cell) bool {
 	for _, r := range c.rules {
-		if !slices.Contains(x.from.selectors, r.from) || len(r.ports) > 0 && !slices.Contains(r.ports, x.ports) {
+		if !slices.Contains(x.from.selectors, r.from) || (len(r.ports) > 0 && !slices.Contains(r.ports, x.ports)) {
 			continue
 		}
 		if r.to == x.target.Addr().String() {
@@ -135,7 +135,7 @@ func (c *threeSites) cells(servedBy map[string]string) (all []cell) {
 		own := uint16(c.round*len(sources) + i)
 		for _, to := range c.ends {
 			atHome := slices.Contains(from.selectors, "branch") && slices.Contains(to.selectors, "branch")
-			if from == to || atHome || from.kind != endDevice && to.kind != endDevice {
+			if from == to || atHome || (from.kind != endDevice && to.kind != endDevice) {
 				continue // no tunnel lies between them
 			}
 			if g := c.gateways[to.name]; g != nil && g.Process == nil {

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/lab/labtest"
 )
@@ -61,7 +62,7 @@ func TestLabManyDevices(t *testing.T) {
 	first.Start("--name", first.Name)
 	first.WaitReady()
 	key := first.Key()
-	self, err := cluster.ParseNode(first.Gateways()[0].ID)
+	self, err := gateway.ParseID(first.Gateways()[0].ID)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -166,7 +167,7 @@ func poll(t *testing.T, limit time.Duration, ok func() bool) {
 }
 
 // fillStore adds devices to the store of a gateway that is not running.
-func fillStore(t *testing.T, g *labtest.Gateway, self cluster.GatewayID, n int) {
+func fillStore(t *testing.T, g *labtest.Gateway, self gateway.ID, n int) {
 	t.Helper()
 	s, err := cluster.Open(cluster.Config{Dir: filepath.Join(g.Data, "store"), Node: self})
 	if err != nil {

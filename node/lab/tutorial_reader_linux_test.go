@@ -199,7 +199,7 @@ func (r *reader) runStep(position string, step tutorialStep) {
 		r.Within(stepLimit, func() bool {
 			out, err = results[name]()
 			missing = missingLine(out, step.output)
-			if expected() || !foreground && !tutorialQuery.MatchString(command) {
+			if expected() || (!foreground && !tutorialQuery.MatchString(command)) {
 				return true
 			}
 			r.Observe(250 * time.Millisecond)

@@ -4,7 +4,7 @@ import (
 	"encoding/base64"
 	"net/netip"
 
-	"gatemesh/node/membership/datadir"
+	"gatemesh/internal/datadir"
 	"gatemesh/vpn/vpntest"
 )
 

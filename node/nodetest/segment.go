@@ -6,7 +6,7 @@ import (
 	"sync"
 
 	"gatemesh/node"
-	"gatemesh/node/session/vip"
+	"gatemesh/node/internal/session/vip"
 	"gatemesh/vpn/vpntest"
 )
 

@@ -14,12 +14,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/mesh/meshtest"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/membership"
-	"gatemesh/node/nodetest/testenv"
-	"gatemesh/node/service"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/service"
 	"gatemesh/vpn/vpntest"
 )
 

@@ -35,8 +35,8 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
 
-	"gatemesh/node/loop"
-	"gatemesh/node/membership/private"
+	"gatemesh/internal/loop"
+	"gatemesh/internal/private"
 	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/agent/host"
 	"gatemesh/vpn/udp"

@@ -12,9 +12,9 @@ import (
 
 	"golang.zx2c4.com/wireguard/device"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/vpntest"

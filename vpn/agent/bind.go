@@ -451,7 +451,7 @@ func (d Dialer) DialContext(ctx context.Context, network, address string) (net.C
 	}
 	proxy, err := d.Proxy(&http.Request{URL: &url.URL{Scheme: "https", Host: address}})
 	switch {
-	case err != nil || proxy != nil && proxy.Scheme != "http" && proxy.Scheme != "https": // err may quote the password
+	case err != nil || (proxy != nil && proxy.Scheme != "http" && proxy.Scheme != "https"): // err may quote the password
 		return nil, errors.New("HTTPS_PROXY is not a URL such as http://proxy.example.org:3128")
 	case proxy == nil:
 		return d.Direct(ctx, network, address)

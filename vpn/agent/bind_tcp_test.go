@@ -9,9 +9,9 @@ import (
 
 	"golang.zx2c4.com/wireguard/device"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/vpntest"
 )
@@ -134,7 +134,7 @@ func TestReturnsToUDP(t *testing.T) {
 				}
 				w.keepsAnswering(16*time.Second, time.Second) // the gateway closes the connection
 				w.expectTransport(agent.TransportUDP)
-				if d := w.shown(); strings.HasSuffix(d.Endpoint, "/tcp") || d.Reach.Proxy != "" || gateways > 1 && len(d.Reach.NATMappings) < 2 {
+				if d := w.shown(); strings.HasSuffix(d.Endpoint, "/tcp") || d.Reach.Proxy != "" || (gateways > 1 && len(d.Reach.NATMappings) < 2) {
 					w.t.Errorf("at %s: %+v", d.Endpoint, d.Reach)
 				}
 			})

@@ -13,7 +13,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -160,7 +160,7 @@ func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceState, error
 	pin, addresses := state.devicePort()
 	config := control.TLSConfig(distinct([]control.Pin{pin, state.Enrolment.NamedPin})...)
 	answer, err := a.askGateways(ctx, config, addresses, state.deviceRequest(a.options.Report))
-	if err != nil || !answer.State.Exists() || state.newer != nil && answer.State != control.DeviceActive {
+	if err != nil || !answer.State.Exists() || (state.newer != nil && answer.State != control.DeviceActive) {
 		return answer.State, err
 	}
 	state.accept(answer)
@@ -249,7 +249,7 @@ func (c portConnection) ask(r control.DeviceRequest) (control.DeviceAnswer, erro
 	}
 	_ = c.conn.SetDeadline(time.Now().Add(answerTimeout)) // if conn is closed, the request fails too
 	answer, err := control.AskDevice(c.conn, r)
-	if _, known := rejections[answer.State]; err != nil || !known && answer.State != control.DeviceActive {
+	if _, known := rejections[answer.State]; err != nil || (!known && answer.State != control.DeviceActive) {
 		return control.DeviceAnswer{}, errPortBusy
 	}
 	return answer, nil
@@ -271,7 +271,7 @@ func (a *Agent) connectToPort(ctx context.Context, config *tls.Config, address s
 	}
 	_ = raw.Close() // err takes precedence
 	_, notTLS := errors.AsType[tls.RecordHeaderError](err)
-	if alert, ok := errors.AsType[*net.OpError](err); ok && alert.Op == "remote error" || notTLS || errors.Is(err, control.ErrOtherServer) {
+	if alert, ok := errors.AsType[*net.OpError](err); (ok && alert.Op == "remote error") || notTLS || errors.Is(err, control.ErrOtherServer) {
 		return nil, errOtherServer
 	}
 	return nil, errPortBusy

@@ -83,7 +83,7 @@ func (s *State) devicePort() (control.Pin, []string) {
 // deliberately removed from the cluster.
 func (s *State) deviceRequest(report control.Report) control.DeviceRequest {
 	var enrolKey *control.EnrolKey
-	if e := &s.Enrolment; s.enrolling() || e.Ephemeral && !e.Barred {
+	if e := &s.Enrolment; s.enrolling() || (e.Ephemeral && !e.Barred) {
 		enrolKey = &e.Key
 	}
 	return control.NewDeviceRequest(s.PrivateKey, s.PresharedKey, enrolKey, report)
@@ -137,7 +137,7 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 	moved, before := e.Machine.differs(o.Machine), previous.Enrolment
 	back := moved && !before.Machine.differs(o.Machine) && (o.SameDevice || before.Machine.sharesMAC(o.Machine))
 	switch {
-	case e.Copied && before.exists() && (back || o.SameDevice && !moved):
+	case e.Copied && before.exists() && (back || (o.SameDevice && !moved)):
 		// Restore only the device's keys: the previous configuration may contain retired cluster keys.
 		state := o.reenrolledState(saved, State{})
 		state.PrivateKey, state.PresharedKey = previous.PrivateKey, previous.PresharedKey
@@ -241,7 +241,7 @@ func (m Machine) differs(now Machine) bool {
 	if !uuids && !macs {
 		return m.ID != "" && now.ID != "" && m.ID != now.ID
 	}
-	return uuids && m.UUID != now.UUID || macs && !m.sharesMAC(now)
+	return (uuids && m.UUID != now.UUID) || (macs && !m.sharesMAC(now))
 }
 
 func (m Machine) sharesMAC(other Machine) bool {

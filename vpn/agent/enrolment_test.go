@@ -23,10 +23,10 @@ import (
 
 	"golang.zx2c4.com/wireguard/tun"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/nodetest"
-	"gatemesh/node/nodetest/testenv"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/agent/host"
@@ -270,7 +270,7 @@ func TestFleetEnrolsWhileTheIssuerIsDead(t *testing.T) {
 		}
 		ratio := float64(max(load["b"], load["c"], load["d"])) * 3 / float64(n)
 		f.t.Logf("sessions %v, max/mean %.3f, %d address conflicts", load, ratio, len(conflicts))
-		if len(names) != n || len(addresses) != 2*n || !names["kiosk"] || load["b"]+load["c"]+load["d"] != n || testenv.Long() && ratio > 1.05 {
+		if len(names) != n || len(addresses) != 2*n || !names["kiosk"] || load["b"]+load["c"]+load["d"] != n || (testenv.Long() && ratio > 1.05) {
 			f.t.Errorf("%d names and %d addresses for %d clients, sessions %v", len(names), len(addresses), n, load)
 		}
 		keys, err := f.gateways[1].ListEnrolKeys(f.t.Context())

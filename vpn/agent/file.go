@@ -178,7 +178,7 @@ func (f *File) addPeers(peers []*filePeer) error {
 func CheckEndpoint(s string) error {
 	host, portText, err := net.SplitHostPort(s)
 	port, _ := parseNumber(portText)
-	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || notAddr != nil && !isHostName(host) || !printable(s) {
+	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (notAddr != nil && !isHostName(host)) || !printable(s) {
 		return errors.New("expected HOST:PORT")
 	}
 	return nil

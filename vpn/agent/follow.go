@@ -11,7 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/agent/host"
 )

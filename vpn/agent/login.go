@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 	"gatemesh/vpn/agent/control"
 )
 

@@ -11,7 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -84,7 +84,7 @@ func (a *Agent) check(ctx context.Context) *control.Pong {
 	for start := time.Now(); ; {
 		received := a.tap.received.Load()
 		down := func() bool { return a.tcp.isDown(a.tunnel.clusterPeer().endpoint) }
-		if !r.pingEvery(gap, 1) || !down() && !r.pingEvery(gap, 1) {
+		if !r.pingEvery(gap, 1) || (!down() && !r.pingEvery(gap, 1)) {
 			return r.finish()
 		}
 		if down() || a.tap.received.Load() == received || time.Since(start) >= congestionWait {

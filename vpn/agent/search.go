@@ -16,8 +16,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/node/loop"
-	"gatemesh/node/sorting"
+	"gatemesh/internal/loop"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -309,7 +308,7 @@ func (a *Agent) resolve(ctx context.Context, endpoint string) ([]netip.AddrPort,
 	a.save(func(s *State) {
 		resolved := map[string][]netip.AddrPort{}
 		maps.Copy(resolved, s.Resolved)
-		resolved[endpoint] = sorting.Sorted(slices.Values(addrs), netip.AddrPort.Compare) // sorted, because DNS rotates the addresses
+		resolved[endpoint] = slices.SortedFunc(slices.Values(addrs), netip.AddrPort.Compare) // sorted, because DNS rotates the addresses
 		s.Resolved = resolved
 	})
 	return addrs, nil

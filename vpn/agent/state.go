@@ -15,8 +15,8 @@ import (
 	"slices"
 	"sync"
 
-	"gatemesh/node/membership/datadir"
-	"gatemesh/node/membership/private"
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/private"
 	"gatemesh/vpn/agent/control"
 )
 

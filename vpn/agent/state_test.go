@@ -131,7 +131,7 @@ func TestStoreImport(t *testing.T) {
 	if err := errors.Join(s.update(func(s *State) { s.Last = "learned:1" }), s.Close()); err != nil {
 		t.Fatal(err)
 	}
-	if info, err := os.Stat(filepath.Join(dir, stateFile)); err != nil || runtime.GOOS != "windows" && info.Mode().Perm() != 0o600 {
+	if info, err := os.Stat(filepath.Join(dir, stateFile)); err != nil || (runtime.GOOS != "windows" && info.Mode().Perm() != 0o600) {
 		t.Errorf("%v, %v", info, err)
 	}
 	for _, o := range []OpenOptions{{}, {File: file}} {

@@ -18,7 +18,7 @@ import (
 	"golang.zx2c4.com/wireguard/device"
 	"golang.zx2c4.com/wireguard/tun"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 // defaultKeepalive is the keepalive interval in seconds. Some NAT routers drop a mapping after 30 s.

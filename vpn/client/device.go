@@ -191,7 +191,7 @@ func (d *Device) addressed(m []byte) bool {
 // wakeBy makes the timer fire no later than the given time. It leaves the timer alone if the timer is already due earlier. Most
 // packets only postpone a deadline, so they seldom reset the timer.
 func (d *Device) wakeBy(at time.Time) {
-	if at.IsZero() || !d.wake.IsZero() && !at.Before(d.wake) {
+	if at.IsZero() || (!d.wake.IsZero() && !at.Before(d.wake)) {
 		return
 	}
 	if d.wake = at; d.timer == nil {
@@ -401,7 +401,7 @@ func (p *peer) onResponse(m []byte, from netip.AddrPort, now time.Time) {
 // onInitiation answers an initiation if this peer sent it. A client keeps only one handshake, so its own pending handshake is
 // discarded.
 func (p *peer) onInitiation(c *peerInitiation, from netip.AddrPort, now time.Time) {
-	if c.initiatorKey != p.keys.server || !p.lastAnswered.IsZero() && now.Sub(p.lastAnswered) <= initiationGap {
+	if c.initiatorKey != p.keys.server || (!p.lastAnswered.IsZero() && now.Sub(p.lastAnswered) <= initiationGap) {
 		return
 	}
 	m, timestamp, s := p.keys.respond(c, p.timestamp, rand.Uint32())

@@ -21,7 +21,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/checksum"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 const patience = 30 * time.Second

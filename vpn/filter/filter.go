@@ -35,7 +35,7 @@ import (
 	"time"
 	"unsafe"
 
-	"gatemesh/node/prefixmap"
+	"gatemesh/internal/prefixmap"
 )
 
 // Direction says which end of a packet is a device at this gateway. It takes precedence over how the Policy classifies that
@@ -212,7 +212,7 @@ func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d 
 	switch {
 	case dst.traits&(isNAT64|isDevice) == isNAT64:
 		return f.decideTranslated(src, *dst.addr, protocol, to)
-	case dst.traits&isInner != 0 && (dns || protocol == ICMP && (to == 0 || to == somePort)):
+	case dst.traits&isInner != 0 && (dns || (protocol == ICMP && (to == 0 || to == somePort))):
 		return Decision{Allowed: !f.noServices, Reason: ByInner}, true
 	case f.guardsPort(dst, protocol, to):
 		d.Reason = ByGuard
@@ -240,7 +240,7 @@ func (f *Filter) decideTranslated(src *class, dst netip.Addr, protocol uint8, to
 	if d = f.decideByRules(src, end{behind, &embedded}, protocol, to); d.Reason == ByInner { // the packet would leave the gateway
 		d = Decision{Allowed: f.withNetworks, Reason: ByNetworks}
 	}
-	return d, d.guarded() || wellKnownNAT64.Contains(dst) && (d.Allowed || behind.traits&isPublic == 0)
+	return d, d.guarded() || (wellKnownNAT64.Contains(dst) && (d.Allowed || behind.traits&isPublic == 0))
 }
 
 func (f *Filter) guardsPort(dst end, protocol uint8, to port) bool {

@@ -284,7 +284,7 @@ const (
 var sharedSlots atomic.Int64
 
 func mayGrow(slots int) bool {
-	return slots < ownSlots || slots < maxSlots && sharedSlots.Load()+int64(2*slots) <= maxSharedSlots
+	return slots < ownSlots || (slots < maxSlots && sharedSlots.Load()+int64(2*slots) <= maxSharedSlots)
 }
 
 // entry is the packed state of a flow; 0: empty.
@@ -315,7 +315,7 @@ func (e entry) time() time.Duration                 { return time.Duration(int32
 func (e entry) age(now time.Duration) time.Duration { return now - e.time() }
 
 func (e entry) lives(now time.Duration) bool {
-	return e != 0 && (e.age(now) < shortLife || e&stateBits == established && e.age(now) < longLife)
+	return e != 0 && (e.age(now) < shortLife || (e&stateBits == established && e.age(now) < longLife))
 }
 
 // slot holds an entry. A writer claims the slot by swapping the entry, and then sets the hash. Each entry contains the top bits of
@@ -498,7 +498,7 @@ func (t *Flows) Copies(all bool, size int, now time.Duration) iter.Seq[[]byte] {
 		for i := range tab.slots {
 			s := &tab.slots[i]
 			hash, e := s.load(now)
-			if e == 0 || !all && e&uncopied == 0 {
+			if e == 0 || (!all && e&uncopied == 0) {
 				continue
 			}
 			s.entry.CompareAndSwap(uint64(e), uint64(e&^uncopied))

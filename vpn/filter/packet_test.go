@@ -101,7 +101,7 @@ func FuzzPass(f *testing.F) {
 		var p Packet
 		n := p.Parse(b)
 		packet, src, dst, ok := tun.ParseIP(b)
-		if ok != (n > 0) || ok && (n != len(packet) || src != p.Src || dst != p.Dst) {
+		if ok != (n > 0) || (ok && (n != len(packet) || src != p.Src || dst != p.Dst)) {
 			t.Fatalf("%d bytes, %+v; ParseIP: %d, %v", n, p, len(packet), ok)
 		}
 		if !ok {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/gaissmai/bart"
 
-	"gatemesh/node/prefixmap"
+	"gatemesh/internal/prefixmap"
 )
 
 // IP protocol numbers. ICMP stands for ICMPv6, too.

@@ -53,7 +53,7 @@ func (r *reference) host(a netip.Addr) host {
 func (r *reference) has(s Set, h host) bool {
 	internet := !h.device && longest(h.Addr, public) >= 0 && !slices.Contains(r.Inner, h.Addr) &&
 		longest(h.Addr, private, anyHost, linkLocal, metadata, s.Except) < 0
-	return longest(h.Addr, s.Prefixes) >= 0 || s.Devices && h.device || s.Internet && internet
+	return longest(h.Addr, s.Prefixes) >= 0 || (s.Devices && h.device) || (s.Internet && internet)
 }
 
 func (r *reference) explain(src, dst host, protocol uint8, port uint16) Decision {
@@ -78,7 +78,7 @@ func (r *reference) explain(src, dst host, protocol uint8, port uint16) Decision
 			continue
 		}
 		ports := len(rule.Ports) == 0 || slices.ContainsFunc(rule.Ports, func(p Ports) bool {
-			return p.Protocol == protocol && (!hasPorts(protocol) || p.First <= port && port <= p.Last)
+			return p.Protocol == protocol && (!hasPorts(protocol) || (p.First <= port && port <= p.Last))
 		})
 		if ports && (rule.Names || !d.guarded()) && r.has(r.Sets[rule.From], src) && r.has(r.Sets[rule.To], dst) {
 			return Decision{Allowed: true, Reason: ByRule, Rule: i}
@@ -97,7 +97,7 @@ func (r *reference) pass(f flow, d Direction, opens bool, now time.Duration) boo
 	var allowed, own [2]bool
 	allowed[d], allowed[d.opposite()], own[d] = forth.Allowed, back.Allowed, true
 	was := r.records[f]
-	known := now < was.used+shortLife || was.established && now < was.used+longLife
+	known := now < was.used+shortLife || (was.established && now < was.used+longLife)
 	stands := known && (allowed[0] || !was.opened[0]) && (allowed[1] || !was.opened[1])
 	switch {
 	case forth.guarded():
@@ -111,7 +111,7 @@ func (r *reference) pass(f flow, d Direction, opens bool, now time.Duration) boo
 		return stands
 	case f.protocol == TCP:
 		passes := forth.Allowed || back.Allowed
-		if forth.Allowed || passes && d == FromDevice {
+		if forth.Allowed || (passes && d == FromDevice) {
 			r.records[f] = record{allowed, false, now}
 		}
 		return passes
@@ -219,7 +219,7 @@ func TestAgainstReference(t *testing.T) {
 					asked = FromNetwork
 				}
 				this := packetAt{f, asked, opens, now}
-				passes := passed[this] || (asked != FromNetwork || !dst.device) && r.pass(f, d, opens, now)
+				passes := passed[this] || ((asked != FromNetwork || !dst.device) && r.pass(f, d, opens, now))
 				passed[this] = passes
 				for range 2 { // the second time from memory
 					if got, device := filter.Evaluate(&p, asked, flows, now); got != passes || device != dst.device {

@@ -47,7 +47,7 @@ func (l *load) measure(now, used time.Duration, processors int) {
 		return
 	}
 	percent := (used - l.used) / (period / 100) / time.Duration(processors)
-	l.busy.Store(percent >= busyFrom || percent >= busyUntil && l.busy.Load())
+	l.busy.Store(percent >= busyFrom || (percent >= busyUntil && l.busy.Load()))
 	l.began.Store(int64(now))
 	l.used = used
 }

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 func TestBypass(t *testing.T) {

@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 	"gatemesh/vpn/conntrack"
 )
 

@@ -135,7 +135,7 @@ func (d *differential) collect(drains bool, read func() ([][]byte, error)) (pack
 		for _, p := range some {
 			_, src, _, ok := ParseIP(p)
 			switch {
-			case !ok || src != netip.MustParseAddr("10.1.0.9") && src != netip.MustParseAddr("fd01::9"): // the kernel's own
+			case !ok || (src != netip.MustParseAddr("10.1.0.9") && src != netip.MustParseAddr("fd01::9")): // the kernel's own
 			case len(p) == len(mark) && bytes.Equal(p[12:], mark[12:]):
 				seen = true
 			default:

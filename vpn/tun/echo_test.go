@@ -25,7 +25,7 @@ func FuzzEchoResponse(f *testing.F) {
 			mtu    int
 			ok     bool
 		}{{reply, 0, true}, {tooBig, 1280, true}, {request, 0, false}, {Unreachable(request, 0), 0, false}} {
-			if id, mtu, ok := EchoResponse(c.packet); ok != c.ok || mtu != c.mtu || ok && id != 0x01020304 {
+			if id, mtu, ok := EchoResponse(c.packet); ok != c.ok || mtu != c.mtu || (ok && id != 0x01020304) {
 				f.Errorf("%x: %#x, %d, %v", c.packet, id, mtu, ok)
 			}
 			f.Add(c.packet)

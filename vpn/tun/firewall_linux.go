@@ -111,7 +111,7 @@ func openFirewall(cfg Config) (changed bool, err error) {
 				pools = untracked
 			}
 			opened, failure := s.openChain(c, p, pools)
-			changed, err = changed || opened && failure == nil, cmp.Or(err, failure)
+			changed, err = changed || (opened && failure == nil), cmp.Or(err, failure)
 		}
 	}
 	return changed, cmp.Or(err, s.err)

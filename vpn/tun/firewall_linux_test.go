@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 const (

@@ -283,7 +283,7 @@ func (f ipFamily) routers(changes []sysctlChange) (names []string) {
 		rest, ok := strings.CutPrefix(c.Key, f.conf())
 		name, setting, _ := strings.Cut(rest, "/")
 		// In IPv6, the per-interface "forwarding" setting does not enable forwarding.
-		if ok && name != "default" && (setting == "force_forwarding" || setting == "forwarding" && f.name == "ipv4") {
+		if ok && name != "default" && (setting == "force_forwarding" || (setting == "forwarding" && f.name == "ipv4")) {
 			names = append(names, name)
 		}
 	}
@@ -292,7 +292,7 @@ func (f ipFamily) routers(changes []sysctlChange) (names []string) {
 
 // restricts reports whether the family's transit traffic is dropped.
 func (m Forwarding) restricts(f ipFamily, changes []sysctlChange) bool {
-	return m == ForwardTunnel || m == ForwardAuto && f.switchedOn(changes)
+	return m == ForwardTunnel || (m == ForwardAuto && f.switchedOn(changes))
 }
 
 // transitRules returns the rules that drop transit traffic. They exempt traffic of guest bridges, and traffic that the host

@@ -36,7 +36,7 @@ func Unreachable(packet []byte, offset int) []byte {
 func TooBig(packet []byte, mtu int) []byte {
 	const dontFragment = 0x40
 	_, dst, src, ok := ParseIP(packet) // swapped, because the error travels in the opposite direction
-	if !ok || src.Is4() && packet[6]&dontFragment == 0 || src.Is6() && mtu < maxErrorSize6 {
+	if !ok || (src.Is4() && packet[6]&dontFragment == 0) || (src.Is6() && mtu < maxErrorSize6) {
 		return nil
 	}
 	b := Unreachable(packet, 0)
@@ -58,7 +58,7 @@ func answerable(a netip.Addr) bool {
 func unreachable4(packet []byte, offset int) []byte {
 	header := int(packet[0]&15) * 4
 	laterFragment := be.Uint16(packet[6:])&0x1fff != 0
-	if header < ipv4Header || header >= len(packet) || laterFragment || packet[9] == protocolICMP && isError4(packet[header]) {
+	if header < ipv4Header || header >= len(packet) || laterFragment || (packet[9] == protocolICMP && isError4(packet[header])) {
 		return nil
 	}
 	const quote = ipv4Header + 8 // offset of the quoted packet

@@ -149,7 +149,7 @@ func (n *nat) holds(rules ruleList) bool {
 	same := func(h *nftables.Rule, r rule) bool { return hasComment(h, r.comment) }
 	for _, c := range chains {
 		chain, err := s.conn.ListChain(table, c.Name)
-		if err != nil || c.Hooknum != nil && (chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept) {
+		if err != nil || (c.Hooknum != nil && (chain.Policy == nil || *chain.Policy != nftables.ChainPolicyAccept)) {
 			return false
 		}
 		want := slices.DeleteFunc(slices.Clone(rules), func(r rule) bool { return r.chain != c.Name })

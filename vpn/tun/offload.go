@@ -227,7 +227,7 @@ type super struct {
 // add adds a packet. The caller must not modify the packet until reset is called.
 func (c *coalescer) add(p []byte) {
 	var in super
-	if !in.describe(p) || in.protocol == protocolUDP && !c.udp {
+	if !in.describe(p) || (in.protocol == protocolUDP && !c.udp) {
 		// p cannot be merged. Later packets of its flow must not overtake it.
 		if in.ip > 0 {
 			c.latest[flowSlot(p, in.ip)] = 0

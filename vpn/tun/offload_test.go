@@ -335,7 +335,7 @@ func FuzzSplit(f *testing.F) {
 				}
 			}
 			payload += len(p)
-			if len(p) > len(b)-VnetSize || i < len(packets)-1 && len(p) != len(packets[0]) {
+			if len(p) > len(b)-VnetSize || (i < len(packets)-1 && len(p) != len(packets[0])) {
 				t.Fatalf("packet %d of %d has %d bytes", i, len(packets), len(p))
 			}
 			if _, _, _, ok := ParseIP(p); !ok && p[0]>>4 == 4 {

@@ -235,8 +235,8 @@ func (m Mappings) translate(b []byte, fromLAN bool) {
 	if len(icmp) <= icmpHeader || icmp[icmpHeader]>>4 != packet[0]>>4 {
 		return
 	}
-	if src.Is4() && protocol == protocolICMP && slices.Contains([]byte{3, 11, 12}, icmp[0]) ||
-		src.Is6() && protocol == protocolICMPv6 && icmp[0] < 128 {
+	if (src.Is4() && protocol == protocolICMP && slices.Contains([]byte{3, 11, 12}, icmp[0])) ||
+		(src.Is6() && protocol == protocolICMPv6 && icmp[0] < 128) {
 		quote := icmp[icmpHeader:]
 		before := checksumWord(quote)
 		m.rewrite(quote, !fromLAN, fromLAN)
@@ -310,7 +310,7 @@ func upperLayer(packet []byte) (protocol byte, payload []byte) {
 		if len(payload) >= n && protocol != fragment {
 			n += 8 * int(payload[1])
 		}
-		if n > len(payload) || protocol == fragment && be.Uint16(payload[2:])>>3 != 0 {
+		if n > len(payload) || (protocol == fragment && be.Uint16(payload[2:])>>3 != 0) {
 			return 0, nil
 		}
 		protocol, payload = payload[0], payload[n:]

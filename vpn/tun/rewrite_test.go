@@ -55,7 +55,7 @@ func TestDecrementTTL(t *testing.T) {
 	for _, v6 := range []bool{false, true} {
 		for ttl := range 256 {
 			got := synWith(v6, uint8(ttl))
-			if ok := DecrementTTL(got); ok != (ttl > 1) || ok && !bytes.Equal(got, synWith(v6, uint8(ttl-1))) {
+			if ok := DecrementTTL(got); ok != (ttl > 1) || (ok && !bytes.Equal(got, synWith(v6, uint8(ttl-1)))) {
 				t.Errorf("IPv6 %v, TTL %d: %v, %x", v6, ttl, ok, got)
 			}
 		}

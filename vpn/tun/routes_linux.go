@@ -12,7 +12,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"gatemesh/node/prefixmap"
+	"gatemesh/internal/prefixmap"
 )
 
 // OverlappingRoutes returns the host's routes and addresses, from all routing tables, that overlap prefix. If prefix were used
@@ -32,7 +32,7 @@ func OverlappingRoutes(prefix netip.Prefix, own string) ([]Use, error) {
 	for _, local := range []bool{false, true} { // skip host addresses inside a route that is already listed
 		for _, r := range routes {
 			dst, ok := routeOverlap(r, prefix)
-			if !ok || (r.Type == unix.RTN_LOCAL) != local || local && withinAny(dst.Addr(), found) {
+			if !ok || (r.Type == unix.RTN_LOCAL) != local || (local && withinAny(dst.Addr(), found)) {
 				continue
 			}
 			found = append(found, dst)
@@ -61,7 +61,7 @@ func otherRoutes(family int, own string) ([]netlink.Route, map[int]string, error
 		return nil, nil, err
 	}
 	names, err := linkNames()
-	ours := func(r netlink.Route) bool { return isBypassTable(r.Table) || own != "" && names[r.LinkIndex] == own }
+	ours := func(r netlink.Route) bool { return isBypassTable(r.Table) || (own != "" && names[r.LinkIndex] == own) }
 	return slices.DeleteFunc(routes, ours), names, err
 }
 
@@ -274,7 +274,7 @@ func isBypassTable(table int) bool { return table&^0xffff == bypassTables }
 // not fail the setup, because few devices need the bypass.
 func (t *Kernel) ensureBypass(c Config) (changed bool, err error) {
 	branches := c.Networks.tunnelled()
-	if c.Port == 0 || len(branches) == 0 && !t.bypassed {
+	if c.Port == 0 || (len(branches) == 0 && !t.bypassed) {
 		return false, nil
 	}
 	failure := setBypass(c.Port, t.link.Attrs(), branches)

@@ -15,8 +15,6 @@ import (
 	"github.com/google/nftables/xt"
 	"github.com/mdlayher/netlink"
 	"golang.org/x/sys/unix"
-
-	"gatemesh/node/sorting"
 )
 
 // rulesetTimeout limits the lifetime of a ruleset, because the library may wait forever for replies to a rejected batch.
@@ -91,7 +89,7 @@ func (s *ruleset) set(t *nftables.Table, name string) set {
 		found.elements, err = s.conn.GetSetElements(head)
 	}
 	s.fail("set "+name, err)
-	sorting.Sort(found.elements, func(a, b nftables.SetElement) int {
+	slices.SortFunc(found.elements, func(a, b nftables.SetElement) int {
 		if a.IntervalEnd { // sort an interval's end before the start of the next
 			return cmp.Or(bytes.Compare(a.Key, b.Key), -1)
 		}
@@ -209,7 +207,7 @@ func (b *registers) within(at int, from, to []byte) match {
 		most[i] |= ^b.known[at+i]
 	}
 	switch {
-	case bytes.Compare(most, from) < 0 || to != nil && bytes.Compare(least, to) >= 0:
+	case bytes.Compare(most, from) < 0 || (to != nil && bytes.Compare(least, to) >= 0):
 		return never
 	case bytes.Compare(least, from) >= 0 && (to == nil || bytes.Compare(most, to) < 0):
 		return always

@@ -17,8 +17,8 @@ import (
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/tun"
 
-	"gatemesh/node/loop"
-	"gatemesh/node/prefixmap"
+	"gatemesh/internal/loop"
+	"gatemesh/internal/prefixmap"
 )
 
 // SetPrefixes replaces Config.Addresses, Masquerade and Outside, and applies them to the host. Connections of unchanged prefixes
@@ -162,7 +162,7 @@ func (t *Kernel) ensureRoutes(c Config) (changed bool, err error) {
 		dst, _ := prefixOf(r.Dst)
 		if _, ok := want[dst]; ok {
 			delete(want, dst)
-		} else if _, was := t.routes[dst]; was || r.Protocol == unix.RTPROT_KERNEL && slices.ContainsFunc(c.Addresses, isSource) {
+		} else if _, was := t.routes[dst]; was || (r.Protocol == unix.RTPROT_KERNEL && slices.ContainsFunc(c.Addresses, isSource)) {
 			stale = append(stale, r)
 		}
 	}
@@ -505,7 +505,7 @@ func routes6() *prefixmap.Map[bool] {
 			continue
 		}
 		dst, ok := prefixOf(r.Dst)
-		if !ok || dst.Bits() <= internet6.Bits() && dst.Overlaps(internet6) {
+		if !ok || (dst.Bits() <= internet6.Bits() && dst.Overlaps(internet6)) {
 			return nil
 		}
 		routed.Insert(dst, true)

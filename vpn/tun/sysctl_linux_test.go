@@ -97,7 +97,7 @@ func TestAlias(t *testing.T) {
 		}
 		got, ok := parseAlias(alias)
 		want := changes[:min(len(changes), 7)] // 34 bytes each
-		if !ok || len(got) != len(want) || len(want) > 0 && cmp.Diff(want, got) != "" {
+		if !ok || len(got) != len(want) || (len(want) > 0 && cmp.Diff(want, got) != "") {
 			t.Errorf("alias %q of %d changes: parsed as %v", alias, len(changes), got)
 		}
 	}
@@ -178,7 +178,7 @@ func FuzzRecord(f *testing.F) {
 			t.Errorf("interface %q", r.Interface)
 		}
 		for _, c := range r.Changes {
-			if !strings.HasPrefix(c.Key, "net/ipv") || strings.Contains(c.Key, "..") && filepath.Clean(c.Key) != c.Key {
+			if !strings.HasPrefix(c.Key, "net/ipv") || (strings.Contains(c.Key, "..") && filepath.Clean(c.Key) != c.Key) {
 				t.Errorf("key %q", c.Key)
 			}
 			text, _ := c.MarshalText()

@@ -17,7 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/tun"
 
-	"gatemesh/node/prefixmap"
+	"gatemesh/internal/prefixmap"
 )
 
 // Kernel is a TUN interface through which the kernel routes device packets:

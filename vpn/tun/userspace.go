@@ -364,7 +364,7 @@ func (u *Userspace) Refuses(packet []byte) bool {
 	ip, segment := header.IPv6(packet), header.TCP(packet[header.IPv6MinimumSize:])
 	syn := ip.TransportProtocol() == header.TCPProtocolNumber && len(segment) >= header.TCPMinimumSize &&
 		segment.Flags().Contains(header.TCPFlagSyn)
-	if u.routed == nil || !syn && ip.TransportProtocol() != header.ICMPv6ProtocolNumber {
+	if u.routed == nil || (!syn && ip.TransportProtocol() != header.ICMPv6ProtocolNumber) {
 		return false
 	}
 	dst := fromStack(ip.DestinationAddress())

@@ -214,7 +214,7 @@ func (q *sendQueue) resize(size int) bool {
 	}
 	// After CloseWrite, an endpoint counts as writable whatever it holds.
 	writable := q.endpoint.Readiness(waiter.WritableEvents)&waiter.WritableEvents != 0
-	return writable && !q.closed.Load() || finAcknowledged(q.endpoint)
+	return (writable && !q.closed.Load()) || finAcknowledged(q.endpoint)
 }
 
 // useful leaves more than a congestion window in the half-empty queue.

@@ -58,7 +58,7 @@ func TestBuffersAreShared(t *testing.T) {
 	total := 0
 	for i, b := range buffers {
 		got := b.queue.(*fakeQueue).size
-		if total += got - sendSizes.base; got < 128<<10 || i > 8 && got < 1<<20 {
+		if total += got - sendSizes.base; got < 128<<10 || (i > 8 && got < 1<<20) {
 			t.Errorf("connection %d has %d bytes", i, got)
 		}
 		b.close()

@@ -19,7 +19,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 	"gvisor.dev/gvisor/pkg/waiter"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 // onOwnHost runs the test again in a process with a network of its own, and reports whether this is that process. There

@@ -376,7 +376,7 @@ func relabelEcho6(packet []byte) bool {
 		switch protocol := packet[next]; {
 		case protocol == protocolExperiment || protocol == protocolEcho6:
 			return false
-		case protocol != protocolICMPv6 && !isExtension(protocol) || protocol == 51: // the stack stops parsing at an authentication header
+		case (protocol != protocolICMPv6 && !isExtension(protocol)) || protocol == 51: // the stack stops parsing at an authentication header
 			return true
 		case at+8 > len(packet):
 			return false

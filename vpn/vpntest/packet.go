@@ -35,7 +35,7 @@ func EchoRequest(src, dst netip.Addr, id, seq uint16, payload []byte) []byte {
 func EchoReply(packet []byte, addrs ...netip.Addr) []byte {
 	src, dst, protocol, icmp, ok := Parse(packet)
 	kind, known := echo[protocol]
-	if !ok || !known || len(icmp) < 8 || icmp[0] != kind.request || len(addrs) > 0 && !slices.Contains(addrs, dst) {
+	if !ok || !known || len(icmp) < 8 || icmp[0] != kind.request || (len(addrs) > 0 && !slices.Contains(addrs, dst)) {
 		return nil
 	}
 	reply := slices.Clone(icmp)

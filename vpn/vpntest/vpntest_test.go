@@ -25,7 +25,7 @@ func socket(t *testing.T, n *Internet, at netip.AddrPort) (*Bind, func() []Datag
 	b := n.Bind(at.Addr())
 	b.Batch = 4
 	fns, port, err := b.Open(at.Port())
-	if err != nil || at.Port() != 0 && port != at.Port() {
+	if err != nil || (at.Port() != 0 && port != at.Port()) {
 		t.Fatalf("port %d: %v", port, err)
 	}
 	t.Cleanup(func() { b.Close() })
@@ -234,7 +234,7 @@ func TestEcho(t *testing.T) {
 			if dst.Is6() {
 				header, pseudo = nil, append(bytes.Clone(p[8:40]), 0, 0, 0, byte(len(p)-40), 0, 0, 0, 58)
 			}
-			if _, _, _, icmp, ok := Parse(p); !ok || dst.Is4() && checksum(header) != 0 || checksum(append(pseudo, icmp...)) != 0 {
+			if _, _, _, icmp, ok := Parse(p); !ok || (dst.Is4() && checksum(header) != 0) || checksum(append(pseudo, icmp...)) != 0 {
 				t.Errorf("checksum of %x", p)
 			}
 		}

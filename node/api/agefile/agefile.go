@@ -10,8 +10,8 @@ import (
 
 	"filippo.io/age"
 
+	"gatemesh/internal/memory"
 	"gatemesh/node/api"
-	"gatemesh/node/memory"
 )
 
 // These errors are wrapped by Decrypt. The caller is expected to print the file name before the message of any error from

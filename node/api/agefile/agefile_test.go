@@ -10,7 +10,7 @@ import (
 
 	"filippo.io/age"
 
-	"gatemesh/node/memory"
+	"gatemesh/internal/memory"
 )
 
 // A work factor above the maximum is refused at once. It must not take the memory budget, for which logins would then wait.

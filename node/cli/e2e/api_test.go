@@ -533,7 +533,7 @@ func checkAudit(g *httpsGateway) {
 		}
 	}
 	for _, r := range records {
-		if r.Actor == "unknown" && strings.HasPrefix(r.Source, "https") || strings.Contains(marshal(r), testPassword) {
+		if (r.Actor == "unknown" && strings.HasPrefix(r.Source, "https")) || strings.Contains(marshal(r), testPassword) {
 			g.t.Errorf("audit record %+v", r)
 		}
 	}

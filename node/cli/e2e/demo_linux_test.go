@@ -17,7 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 // demoPatience bounds each wait, so that a broken demo fails the test instead of hanging.

@@ -20,104 +20,104 @@ import (
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
 	".":            {"node/cli"},
-	"node/cli/e2e": {"+node/cli", "+node/api", "+node/api/agefile", "+node/membership"},
-	"node/cli":     {"bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/membership", "node/membership/datadir", "node/monitor/health", "node/cli/installer", "node/membership/private", "vpn/agent", "vpn/agent/command"},
+	"node/cli/e2e": {"+node/cli", "+node/api", "+node/api/agefile", "+node/internal/membership"},
+	"node/cli":     {"bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/internal/membership", "internal/datadir", "node/internal/monitor/health", "node/cli/installer", "internal/private", "vpn/agent", "vpn/agent/command"},
 	"node": {
-		"node/service", "node/session", "node/session/vip", "node/membership", "node/membership/replication", "node/membership/datadir", "node/api",
-		"node/admin", "node/admin/access", "node/admin/certificate", "node/network", "node/network/dns", "+node/admin/directory/directorytest",
-		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/conntrack", "vpn/filter", "vpn/tun", "node/monitor/diagnostics", "node/monitor/health", "node/monitor/history", "cluster/disk",
-		"node/session/follow", "node/session/deviceport", "node/membership/private", "vpn/agent/control",
-		"node/monitor/alert", "node/monitor/alert/notify", "node/network/outbound", "+cluster/placement", "+node/api/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
+		"node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "internal/datadir", "node/api",
+		"node/internal/admin", "node/internal/admin/access", "node/internal/admin/certificate", "node/internal/network", "node/internal/network/dns", "+node/internal/admin/directory/directorytest",
+		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/conntrack", "vpn/filter", "vpn/tun", "node/internal/monitor/diagnostics", "node/internal/monitor/health", "node/internal/monitor/history", "cluster/disk",
+		"node/internal/session/follow", "node/internal/session/deviceport", "internal/private", "vpn/agent/control",
+		"node/internal/monitor/alert", "node/internal/monitor/alert/notify", "node/internal/network/outbound", "+cluster/placement", "+node/api/agefile", "+node/nodetest", "+vpn/vpntest", "+mesh/meshtest",
 	},
-	"node/service": {
-		"node/api/wgquick", "node/api/agefile", "node/network", "node/network/dns", "node/monitor/metrics", "node/monitor/history", "node/monitor/alert", "node/network/outbound",
-		"node/admin/access", "node/admin/directory", "node/session", "node/membership", "node/session/vip", "node/membership/replication", "node/membership/datadir", "node/api",
-		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/monitor/diagnostics", "vpn/agent/control",
-		"node/session/deviceport",
+	"node/internal/service": {
+		"node/api/wgquick", "node/api/agefile", "node/internal/network", "node/internal/network/dns", "node/internal/monitor/metrics", "node/internal/monitor/history", "node/internal/monitor/alert", "node/internal/network/outbound",
+		"node/internal/admin/access", "node/internal/admin/directory", "node/internal/session", "node/internal/membership", "node/internal/session/vip", "node/internal/membership/replication", "internal/datadir", "node/api",
+		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/internal/monitor/diagnostics", "vpn/agent/control",
+		"node/internal/session/deviceport",
 	},
-	"node/session":                {"node/api", "node/session/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
-	"node/network":                {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/conntrack", "vpn/filter", "vpn/tun"},
-	"node/network/dns":            {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/tun"},
-	"node/session/follow":         {"cluster", "vpn", "vpn/agent/control"},
-	"node/session/deviceport":     {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
-	"node/monitor/history":        {"node/api", "node/membership/datadir", "cluster", "mesh", "vpn"},
-	"node/membership/replication": {"node/api", "cluster", "mesh"},
-	"node/monitor/metrics":        {"node/api", "node/network/dns", "node/monitor/health", "node/session", "vpn"},
-	"node/session/vip":            {"node/api", "cluster"},
-	"node/admin/access":           {"node/api", "node/admin/directory", "node/network/outbound", "node/membership", "cluster"},
-	"node/api":                    {"node/membership/private"},
-	"node/admin":                  {"docs", "node/api", "+vpn/vpntest", "+node/lab/labtest", "+node/admin/directory/directorytest"},
-	"node/admin/web":              {"node/api", "+cluster"},
-	"node/admin/certificate":      {"node/api", "node/membership/datadir", "cluster"},
-	"node/cli/importer":           {"node/api", "node/cli/importer/sqlite"},
-	"node/cli/importer/sqlite":    {},
-	"node/membership/datadir":     {"node/membership/private"},
-	"node/membership/private":     {},
-	"node/monitor/health":         {},
-	"node/monitor/diagnostics":    {"node/api", "mesh"},
+	"node/internal/session":                {"node/api", "node/internal/session/vip", "cluster", "cluster/placement", "mesh", "vpn", "+vpn/vpntest"},
+	"node/internal/network":                {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/conntrack", "vpn/filter", "vpn/tun"},
+	"node/internal/network/dns":            {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/tun"},
+	"node/internal/session/follow":         {"cluster", "vpn", "vpn/agent/control"},
+	"node/internal/session/deviceport":     {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
+	"node/internal/monitor/history":        {"node/api", "internal/datadir", "cluster", "mesh", "vpn"},
+	"node/internal/membership/replication": {"node/api", "cluster", "mesh"},
+	"node/internal/monitor/metrics":        {"node/api", "node/internal/network/dns", "node/internal/monitor/health", "node/internal/session", "vpn"},
+	"node/internal/session/vip":            {"node/api", "cluster"},
+	"node/internal/admin/access":           {"node/api", "node/internal/admin/directory", "node/internal/network/outbound", "node/internal/membership", "cluster"},
+	"node/api":                             {"internal/private"},
+	"node/internal/admin":                  {"docs", "node/api", "+vpn/vpntest", "+node/lab/labtest", "+node/internal/admin/directory/directorytest"},
+	"node/internal/admin/web":              {"node/api", "+cluster"},
+	"node/internal/admin/certificate":      {"node/api", "internal/datadir", "cluster"},
+	"node/cli/importer":                    {"node/api", "node/cli/importer/sqlite"},
+	"node/cli/importer/sqlite":             {},
+	"internal/datadir":                     {"internal/private"},
+	"internal/private":                     {},
+	"node/internal/monitor/health":         {},
+	"node/internal/monitor/diagnostics":    {"node/api", "mesh"},
 
-	"node/monitor/alert":        {"node/monitor/alert/notify", "node/api", "node/membership/datadir", "cluster", "mesh"},
-	"node/monitor/alert/notify": {"node/api", "node/network/outbound"},
-	"node/network/outbound":     {"node/api", "vpn/filter"},
+	"node/internal/monitor/alert":        {"node/internal/monitor/alert/notify", "node/api", "internal/datadir", "cluster", "mesh"},
+	"node/internal/monitor/alert/notify": {"node/api", "node/internal/network/outbound"},
+	"node/internal/network/outbound":     {"node/api", "vpn/filter"},
 
-	"node/cli/installer":  {"node/api", "node/membership/datadir", "node/membership/private", "node/cli/winservice", "packaging"},
-	"node/cli/winservice": {},
+	"node/cli/installer":  {"node/api", "internal/datadir", "internal/private", "internal/winservice", "packaging"},
+	"internal/winservice": {},
 	"docs":                {},
 	"packaging":           {"+node/lab/labtest"},
 
 	"vpn/agent/host":  {},
 	"vpn/agent/proxy": {"vpn/agent/host"},
 
-	"node/admin/directory":               {"node/api", "node/network/outbound", "+node/admin/directory/directorytest"},
-	"node/admin/directory/directorytest": {"node/api"},
+	"node/internal/admin/directory":               {"node/api", "node/internal/network/outbound", "+node/internal/admin/directory/directorytest"},
+	"node/internal/admin/directory/directorytest": {"node/api"},
 
-	"node/membership":       {"node/api", "node/membership/datadir", "cluster", "mesh", "mesh/discovery"},
-	"node/nodetest":         {"node", "node/service", "node/session/vip", "node/api", "node/membership", "node/membership/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
-	"node/api/agefile":      {"node/api"},
-	"node/api/wgquick":      {"node/api"},
-	"node/lab":              {"+node/lab/labtest", "+node/api", "+node/membership", "+cluster", "+cluster/disk", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host", "+vpn/vpntest"},
-	"node/lab/labtest":      {},
-	"cluster":               {"cluster/crdt", "cluster/disk"},
-	"cluster/crdt":          {"cluster/disk"},
-	"cluster/disk":          {},
-	"node/loop":             {},
-	"node/memory":           {},
-	"node/prefixmap":        {},
-	"node/sorting":          {},
-	"node/nodetest/testenv": {},
-	"cluster/placement":     {"cluster"},
-	"mesh":                  {"+mesh/meshtest"},
-	"mesh/discovery":        {"mesh", "+mesh/meshtest"},
-	"mesh/meshtest":         {"mesh", "mesh/discovery"},
-	"vpn":                   {"vpn/filter", "vpn/poll", "vpn/tun", "vpn/udp", "+vpn/vpntest"},
-	"vpn/conntrack":         {},
-	"vpn/tun":               {"vpn/conntrack", "vpn/poll", "+vpn", "+vpn/vpntest"},
-	"vpn/filter":            {"vpn/tun", "+vpn/vpntest"},
-	"vpn/udp":               {"vpn/poll"},
-	"vpn/poll":              {},
-	"vpn/wsconn":            {},
-	"vpn/client":            {"+vpn/vpntest"},
-	"vpn/vpntest":           {"vpn", "vpn/client"},
-	"bench":                 {"node/api", "vpn/client", "+node", "+node/service", "+node/membership", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
+	"node/internal/membership": {"node/api", "internal/datadir", "cluster", "mesh", "mesh/discovery"},
+	"node/nodetest":            {"node", "node/internal/service", "node/internal/session/vip", "node/api", "node/internal/membership", "internal/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
+	"node/api/agefile":         {"node/api"},
+	"node/api/wgquick":         {"node/api"},
+	"node/lab":                 {"+node/lab/labtest", "+node/api", "+node/internal/membership", "+cluster", "+cluster/disk", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host", "+vpn/vpntest"},
+	"node/lab/labtest":         {},
+	"cluster":                  {"cluster/crdt", "cluster/disk"},
+	"cluster/crdt":             {"cluster/disk"},
+	"cluster/disk":             {},
+	"internal/loop":            {},
+	"internal/memory":          {},
+	"internal/prefixmap":       {},
+	"internal/gateway":         {},
+	"internal/testenv":         {},
+	"cluster/placement":        {"cluster"},
+	"mesh":                     {"+mesh/meshtest"},
+	"mesh/discovery":           {"mesh", "+mesh/meshtest"},
+	"mesh/meshtest":            {"mesh", "mesh/discovery"},
+	"vpn":                      {"vpn/filter", "vpn/poll", "vpn/tun", "vpn/udp", "+vpn/vpntest"},
+	"vpn/conntrack":            {},
+	"vpn/tun":                  {"vpn/conntrack", "vpn/poll", "+vpn", "+vpn/vpntest"},
+	"vpn/filter":               {"vpn/tun", "+vpn/vpntest"},
+	"vpn/udp":                  {"vpn/poll"},
+	"vpn/poll":                 {},
+	"vpn/wsconn":               {},
+	"vpn/client":               {"+vpn/vpntest"},
+	"vpn/vpntest":              {"vpn", "vpn/client"},
+	"bench":                    {"node/api", "vpn/client", "+node", "+node/internal/service", "+node/internal/membership", "+mesh/meshtest", "+vpn", "+vpn/vpntest"},
 
 	"vpn/agent/control": {},
 	"vpn/agent": {
-		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn", "node/membership/datadir", "node/membership/private",
+		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn", "internal/datadir", "internal/private",
 		"+node", "+node/nodetest", "+node/api", "+node/api/wgquick", "+vpn/vpntest",
 	},
-	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy", "node/cli/winservice"},
+	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy", "internal/winservice"},
 	"vpn/agent/gatemesh-connect": {"vpn/agent", "vpn/agent/command", "+vpn/agent/control"},
 }
 
 // helpers are the packages that every package may import.
-var helpers = []string{"node/loop", "node/memory", "node/prefixmap", "node/sorting", "node/nodetest/testenv"}
+var helpers = []string{"internal/gateway", "internal/loop", "internal/memory", "internal/prefixmap", "internal/testenv"}
 
 // TestImports holds the arrows between the packages, and fails for a package
 // that has no place in the picture.
 func TestImports(t *testing.T) {
 	seen := map[string]bool{}
 	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() && path != "." && strings.HasPrefix(d.Name(), ".") || d.Name() == "testdata" {
+		if err != nil || (d.IsDir() && path != "." && strings.HasPrefix(d.Name(), ".")) || d.Name() == "testdata" {
 			if d != nil && d.IsDir() {
 				return filepath.SkipDir
 			}
@@ -150,7 +150,7 @@ func TestImports(t *testing.T) {
 				return err
 			}
 			ours, ok := strings.CutPrefix(name, "gatemesh/")
-			if !ok || test && ours == pkg || slices.Contains(helpers, ours) {
+			if !ok || (test && ours == pkg) || slices.Contains(helpers, ours) {
 				continue
 			}
 			if !slices.Contains(allowed, ours) && !(test && slices.Contains(allowed, "+"+ours)) {
@@ -247,7 +247,7 @@ func TestSecurityNamesTests(t *testing.T) {
 func TestHintsNameCommands(t *testing.T) {
 	found := 0
 	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() || strings.HasSuffix(path, "_test.go") || filepath.Ext(path) != ".go" && filepath.Ext(path) != ".md" {
+		if err != nil || d.IsDir() || strings.HasSuffix(path, "_test.go") || (filepath.Ext(path) != ".go" && filepath.Ext(path) != ".md") {
 			return err
 		}
 		text, err := os.ReadFile(path)

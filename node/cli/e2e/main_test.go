@@ -26,10 +26,10 @@ import (
 	"github.com/pelletier/go-toml/v2"
 	"github.com/rogpeppe/go-internal/testscript"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api/agefile"
 	"gatemesh/node/cli"
-	"gatemesh/node/membership"
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/node/internal/membership"
 )
 
 // inside is set in the environment of the tests' own network namespace.

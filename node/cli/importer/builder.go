@@ -12,7 +12,6 @@ import (
 	"strings"
 
 	"gatemesh/node/api"
-	"gatemesh/node/sorting"
 )
 
 const (
@@ -351,7 +350,7 @@ func (b *builder) claimHostBits(p *peer) {
 	for _, prefix := range b.holders.of(p) {
 		addr := single(prefix.Addr())
 		holder := b.holders[addr]
-		if prefix != prefix.Masked() && contains(b.Server.Addresses, prefix.Addr()) && (holder == nil || holder.Disabled && !p.Disabled) {
+		if prefix != prefix.Masked() && contains(b.Server.Addresses, prefix.Addr()) && (holder == nil || (holder.Disabled && !p.Disabled)) {
 			p.allowed = append(p.allowed, addr)
 			b.holders[addr] = p
 		}
@@ -367,13 +366,13 @@ func divide(allowed, server []netip.Prefix) (addrs []netip.Addr, networks []neti
 		has[p.Addr().BitLen()] = has[p.Addr().BitLen()] || inside(p)
 	}
 	for _, p := range allowed {
-		if a := p.Addr(); inside(p) || p.IsSingleIP() && usable(a) && !has[a.BitLen()] {
+		if a := p.Addr(); inside(p) || (p.IsSingleIP() && usable(a) && !has[a.BitLen()]) {
 			addrs, has[a.BitLen()] = append(addrs, a), true
 		} else {
 			networks = append(networks, p.Masked())
 		}
 	}
-	sorting.Stable(addrs, ipv4First)
+	slices.SortStableFunc(addrs, ipv4First)
 	return addrs, networks
 }
 
@@ -408,7 +407,7 @@ func (b *builder) serverAddresses() (own []netip.Prefix) {
 			b.warnf(b.path, "the server's address is not specified: assuming %s; %s", p, remedy)
 		}
 	}
-	sorting.Stable(own, func(a, b netip.Prefix) int { return ipv4First(a.Addr(), b.Addr()) })
+	slices.SortStableFunc(own, func(a, b netip.Prefix) int { return ipv4First(a.Addr(), b.Addr()) })
 	return own
 }
 
@@ -419,7 +418,7 @@ func (b *builder) guessAddresses(clients []netip.Addr) (own []netip.Prefix) {
 		if len(addrs) == 0 {
 			continue
 		}
-		sorting.Sort(addrs, netip.Addr.Compare)
+		slices.SortFunc(addrs, netip.Addr.Compare)
 		network := enclose(addrs[(len(addrs)-1)/2], addrs).Masked()
 		free := network.Addr().Next()
 		for b.holders[single(free)] != nil {
@@ -502,7 +501,7 @@ func (h holders) sorted(p *peer) []netip.Prefix {
 	for i := range held {
 		held[i] = held[i].Masked()
 	}
-	sorting.Sort(held, netip.Prefix.Compare)
+	slices.SortFunc(held, netip.Prefix.Compare)
 	return held
 }
 
@@ -517,7 +516,7 @@ func (b *builder) applyRunning(path string) error {
 		b.Server.PrivateKey, b.Server.PublicKey, b.Server.Port = "", "", 0
 	}
 	shared := slices.ContainsFunc(running.peers, func(q *peer) bool { return b.byKey[q.PublicKey] != nil })
-	if differ(b.Server.PublicKey, running.Server.PublicKey) || b.Server.PublicKey == "" && len(b.peers) > 0 && !shared {
+	if differ(b.Server.PublicKey, running.Server.PublicKey) || (b.Server.PublicKey == "" && len(b.peers) > 0 && !shared) {
 		return refusef(running.path, "run `wg showconf` for the interface that you are importing", "this is not the same server as %s", b.path)
 	}
 	saves := slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Key == "SaveConfig" }) // SaveConfig is in Hooks only if it is true

@@ -292,7 +292,7 @@ func splitSections(file, text string) (sections []*section, err error) {
 			l = l.uncommented()
 		}
 		switch key, _ := l.setting(); {
-		case key == "[peer]" || key == "[interface]" && !disabled:
+		case key == "[peer]" || (key == "[interface]" && !disabled):
 			last = &section{heading: l, isPeer: key == "[peer]", disabled: disabled, above: comments}
 			if sections = append(sections, last); !disabled {
 				live = last

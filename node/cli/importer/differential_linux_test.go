@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 var randomFiles = flag.Int("wg.files", 10, "random files that TestLikeWG gives to wg")

@@ -146,7 +146,7 @@ func (b *builder) normalForm(words []string) string {
 
 // isInterface reports whether name, as used in a hook, refers to the server's interface.
 func (b *builder) isInterface(name string) bool {
-	return name == "%i" || name == b.Interface || b.Interface == "" && strings.HasPrefix(name, "wg") && name != "wg"
+	return name == "%i" || name == b.Interface || (b.Interface == "" && strings.HasPrefix(name, "wg") && name != "wg")
 }
 
 // Regexp fragments that match iptables, nft and ufw syntax.
@@ -249,7 +249,7 @@ var (
 // files do not show a command's outcome, followHooks fails unless Options.Running is set.
 func (b *builder) followHooks() error {
 	for i, h := range b.Hooks {
-		if h.Key != "PostUp" && (h.Key != "PreUp" || len(h.words) == 5 && h.words[3] == "private-key") {
+		if h.Key != "PostUp" && (h.Key != "PreUp" || (len(h.words) == 5 && h.words[3] == "private-key")) {
 			continue // a missing private key is reported elsewhere
 		}
 		command := strings.Join(h.words, " ")

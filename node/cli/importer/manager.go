@@ -71,7 +71,7 @@ func (m *manager) refuseNeighbours(dir string) error {
 	if err == nil && m.opts.Interface == "" {
 		names = slices.DeleteFunc(names, func(name string) bool {
 			conf, _ := newBuilder(dir, m.opts).parseConf(filepath.Join(dir, name+".conf"))
-			return name == m.Interface || conf != nil && conf.Server.PublicKey == m.Server.PublicKey
+			return name == m.Interface || (conf != nil && conf.Server.PublicKey == m.Server.PublicKey)
 		})
 		_, err = m.choose(dir, append([]string{m.Interface}, names...))
 	}

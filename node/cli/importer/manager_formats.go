@@ -15,7 +15,6 @@ import (
 	"strings"
 
 	"gatemesh/node/cli/importer/sqlite"
-	"gatemesh/node/sorting"
 )
 
 // usualPort is the managers' default listen port.
@@ -58,7 +57,7 @@ func (m *manager) readWGEasy14() error {
 	oldestFirst := func(a, b string) int {
 		return cmp.Or(cmp.Compare(file.Clients[a].CreatedAt, file.Clients[b].CreatedAt), cmp.Compare(a, b))
 	}
-	for _, id := range sorting.Sorted(maps.Keys(file.Clients), oldestFirst) {
+	for _, id := range slices.SortedFunc(maps.Keys(file.Clients), oldestFirst) {
 		c := file.Clients[id]
 		r := m.record(server.where + ", client " + quote(cmp.Or(c.Name, id)))
 		p := peer{allowed: r.allowed(c.Address)}
@@ -350,7 +349,7 @@ func readManagerConfig(b *builder, path string) (found bool, err error) {
 	}
 	text, err := b.readText(path)
 	isPortal := portalConfig.MatchString(text)
-	if err != nil || !isPortal && !accessConfig.MatchString(text) {
+	if err != nil || (!isPortal && !accessConfig.MatchString(text)) {
 		return false, err
 	}
 	config, err := b.readYAML(path)
@@ -480,7 +479,7 @@ func (m *manager) accessNetwork(r *record, setting string, usual netip.Prefix) {
 		}
 	}
 	switch {
-	case setting == "0" || setting == "" && len(clients) == 0 && len(m.peers) > 0 || len(m.opts.Addresses) > 0:
+	case setting == "0" || (setting == "" && len(clients) == 0 && len(m.peers) > 0) || len(m.opts.Addresses) > 0:
 	case setting != "":
 		r.addNetworks(setting)
 	case !slices.ContainsFunc(clients, func(a netip.Addr) bool { return !usual.Contains(a) }):
@@ -501,7 +500,7 @@ func (m *manager) accessClients(r *record, config yamlNode) {
 	search := accessSetting(config, "clientConfig.dnsSearchDomain", "WG_CLIENTCONFIG_DNS_SEARCH_DOMAIN")
 	routes := accessSetting(config, "vpn.allowedIPs", "WG_VPN_ALLOWED_IPS")
 	m.Server.Defaults = r.client([]string{dns, search}, accessSetting(config, "clientConfig.mtu", "WG_CLIENTCONFIG_MTU"), routes)
-	if list := splitList(routes); len(list) > 0 && (!slices.Contains(list, "0.0.0.0/0") || hasIPv6(m.Server.Addresses) && !slices.Contains(list, "::/0")) {
+	if list := splitList(routes); len(list) > 0 && (!slices.Contains(list, "0.0.0.0/0") || (hasIPv6(m.Server.Addresses) && !slices.Contains(list, "::/0"))) {
 		r.restriction("vpn.allowedIPs", routes)
 	}
 }

@@ -39,7 +39,7 @@ func readNetworkd(b *builder, path string) (found bool, err error) {
 			names, paths = append(names, name), append(paths, file)
 		}
 	}
-	if err != nil || len(names) == 0 && named == "" {
+	if err != nil || (len(names) == 0 && named == "") {
 		return false, err
 	}
 	i, err := b.choose(path, names)
@@ -286,7 +286,7 @@ func (b *builder) readINI(path string) (f ini, err error) {
 			l.code, l.comment = strings.TrimLeft(l.comment, "#; \t"), ""
 		}
 		switch isPeer := l.code == "[WireGuardPeer]"; {
-		case isPeer || !disabled && l.code[0] == '[' && strings.HasSuffix(l.code, "]"):
+		case isPeer || (!disabled && l.code[0] == '[' && strings.HasSuffix(l.code, "]")):
 			name := l.code[1 : len(l.code)-1]
 			isPeer = isPeer || strings.HasPrefix(name, nmPeerPrefix)
 			last = &section{heading: confLine{number: l.number, spaced: l.spaced}, isPeer: isPeer, disabled: disabled, above: comments}
@@ -320,7 +320,7 @@ func (b *builder) readINILines(path string) (lines []confLine, err error) {
 	for i, l := range split {
 		text := strings.TrimSpace(l.code + " " + l.comment)
 		isComment := text == "" || text[0] == '#' || text[0] == ';'
-		continues := isComment || strings.HasSuffix(text, `\`) && !strings.HasSuffix(text, `\\`)
+		continues := isComment || (strings.HasSuffix(text, `\`) && !strings.HasSuffix(text, `\\`))
 		if isComment {
 			lines = append(lines, confLine{number: l.number, comment: text, spaced: l.spaced})
 		} else {

@@ -94,7 +94,7 @@ func splitList(text string) []string {
 }
 
 // isBlank is like isspace(3): a no-break space is not blank.
-func isBlank(r rune) bool { return r == ' ' || '\t' <= r && r <= '\r' }
+func isBlank(r rune) bool { return r == ' ' || ('\t' <= r && r <= '\r') }
 
 func parsePort(where, text string) (uint16, error) {
 	port, err := strconv.ParseUint(strings.TrimPrefix(text, "+"), 10, 16)
@@ -114,7 +114,7 @@ func parseEndpoint(where, text string) (string, error) {
 		host = host[1 : len(host)-1]
 	}
 	addr, err := netip.ParseAddr(host)
-	if len(host) > 254 || err != nil && !hostName.MatchString(host) || addr.Zone() != "" && !hostName.MatchString(addr.Zone()) {
+	if len(host) > 254 || (err != nil && !hostName.MatchString(host)) || (addr.Zone() != "" && !hostName.MatchString(addr.Zone())) {
 		return "", refusef(where, "write it like 192.0.2.1:51820 or [2001:db8::1]:51820", "the endpoint %s is not HOST:PORT", quote(text))
 	}
 	port, err := parsePort(where, text[colon+1:])
@@ -152,7 +152,7 @@ func sanitize(text string) string { return printable(replaceKeys(text, "(hidden)
 
 // replaceKeys replaces the keys in text. It skips the slow regexp for the many texts that cannot contain a key.
 func replaceKeys(text, with string) string {
-	if len(text) < 43 || len(text) < 64 && !strings.Contains(text, "=") {
+	if len(text) < 43 || (len(text) < 64 && !strings.Contains(text, "=")) {
 		return text
 	}
 	return wholeKey.ReplaceAllString(text, with)
@@ -217,7 +217,7 @@ func assignNames(peers []*peer) {
 	names, owners := make([]string, len(peers)), map[string]*peer{}
 	for i, p := range peers {
 		names[i] = p.String()
-		if owner := owners[strings.ToLower(names[i])]; owner == nil || owner.Disabled && !p.Disabled {
+		if owner := owners[strings.ToLower(names[i])]; owner == nil || (owner.Disabled && !p.Disabled) {
 			owners[strings.ToLower(names[i])] = p
 		}
 	}

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 // variant is a sample after some edits.

@@ -67,11 +67,11 @@ func (b *builder) serverOfClient() *peer {
 	everything := slices.ContainsFunc(server.allowed, func(p netip.Prefix) bool { return p.Bits() <= 1 })
 	part := slices.ContainsFunc(b.Server.Addresses, func(own netip.Prefix) bool {
 		first := enclose(own.Addr(), nil).Masked().Addr().Next()
-		return contains(server.allowed, own.Addr()) && own.Addr() != own.Masked().Addr().Next() ||
-			slices.Contains(server.allowed, single(first)) && own.Addr() != first
+		return (contains(server.allowed, own.Addr()) && own.Addr() != own.Masked().Addr().Next()) ||
+			(slices.Contains(server.allowed, single(first)) && own.Addr() != first)
 	})
 	networks := len(b.Server.Addresses) == 0 && !slices.ContainsFunc(server.allowed, netip.Prefix.IsSingleIP)
-	if b.Server.Port == 0 || len(routed) == 1 && (everything || part || networks) {
+	if b.Server.Port == 0 || (len(routed) == 1 && (everything || part || networks)) {
 		return server
 	}
 	return nil

@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/membership/datadir"
+	"gatemesh/internal/datadir"
 	"gatemesh/packaging"
 )
 

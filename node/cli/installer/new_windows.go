@@ -10,9 +10,9 @@ import (
 	"github.com/pelletier/go-toml/v2"
 	"golang.org/x/sys/windows"
 
+	"gatemesh/internal/private"
+	"gatemesh/internal/winservice"
 	"gatemesh/node/api"
-	"gatemesh/node/cli/winservice"
-	"gatemesh/node/membership/private"
 )
 
 // WindowsService is the gateway's service.

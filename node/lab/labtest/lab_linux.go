@@ -21,7 +21,7 @@ import (
 
 	"github.com/vishvananda/netns"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 var (

@@ -16,7 +16,7 @@ func (n *Node) RecordAll(network int, port uint16) *Recording {
 	n.lab.tb.Helper()
 	return n.Record(network, func(packet []byte) bool {
 		header := int(packet[0]&15) * 4
-		if p := packet[9]; p != unix.IPPROTO_TCP && p != unix.IPPROTO_UDP || len(packet) < header+8 {
+		if p := packet[9]; (p != unix.IPPROTO_TCP && p != unix.IPPROTO_UDP) || len(packet) < header+8 {
 			return false
 		}
 		return binary.BigEndian.Uint16(packet[header:]) == port || binary.BigEndian.Uint16(packet[header+2:]) == port

@@ -284,7 +284,7 @@ func openNetwork(c *cli.Context, config proxy.Config, o *agent.Options) (func(co
 			o.Log.Info("created the network interface", "interface", h.Name())
 			return h.Run, nil
 		}
-		if c.IsSet("interface") || !errors.Is(err, host.ErrNoPermission) && !errors.Is(err, host.ErrUnsupported) {
+		if c.IsSet("interface") || (!errors.Is(err, host.ErrNoPermission) && !errors.Is(err, host.ErrUnsupported)) {
 			return nil, &agent.Error{Err: err, Hint: "with --proxy " + defaultProxy + " the client needs no interface"}
 		}
 		o.Log.Info("no network interface; only programs that use the proxy reach the tunnel", "reason", err)

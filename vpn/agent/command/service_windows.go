@@ -12,7 +12,7 @@ import (
 	"github.com/urfave/cli/v2"
 	"golang.org/x/sys/windows"
 
-	"gatemesh/node/cli/winservice"
+	"gatemesh/internal/winservice"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/host"
 )

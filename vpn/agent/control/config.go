@@ -82,7 +82,7 @@ func validEndpoint(s string) bool {
 	host, port, _ := net.SplitHostPort(s) // both are empty after an error
 	a, _ := netip.ParseAddr(host)
 	n, err := strconv.ParseUint(port, 10, 16)
-	return err == nil && n != 0 && len(s) <= maxName && (hostName.MatchString(host) || a.IsValid() && a.Zone() == "")
+	return err == nil && n != 0 && len(s) <= maxName && (hostName.MatchString(host) || (a.IsValid() && a.Zone() == ""))
 }
 
 // Valid reports whether a client accepts the gateway.

@@ -14,7 +14,7 @@ import (
 	"github.com/godbus/dbus/v5"
 	"golang.org/x/sys/unix"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 func (m machine) checkServers(h *Host, inFile, outside string) {

@@ -18,8 +18,6 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
-
-	"gatemesh/node/sorting"
 )
 
 // DefaultName is the default name of the TUN interface. macOS allows only names of the form utunN, so on macOS DefaultName
@@ -124,7 +122,7 @@ func masked(prefixes []netip.Prefix) (all []netip.Prefix) {
 	for _, p := range prefixes {
 		all = append(all, p.Masked())
 	}
-	sorting.Sort(all, netip.Prefix.Compare)
+	slices.SortFunc(all, netip.Prefix.Compare)
 	return slices.Compact(all)
 }
 

@@ -23,7 +23,7 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 // linkAlias marks the client's interface. Only one client can run per network namespace, because the routing and nftables tables
@@ -186,7 +186,7 @@ func (h *Host) repair(networkChanged bool) {
 		return
 	}
 	var err error
-	if networkChanged || h.failed || h.firewall.plan.tunnel != "" && !h.firewall.plan.installed() {
+	if networkChanged || h.failed || (h.firewall.plan.tunnel != "" && !h.firewall.plan.installed()) {
 		err = h.reconcile()
 	} else {
 		err = h.dns.apply(h.dns.plan)

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 // Host manages the TUN interface and the client's changes to the host. Its methods may be called concurrently.

@@ -20,7 +20,7 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
 
-	"gatemesh/node/loop"
+	"gatemesh/internal/loop"
 )
 
 // system is a TUN interface on Windows or macOS, with the functions that configure it. Addresses and routes disappear with the

@@ -10,8 +10,6 @@ import (
 	"github.com/vishvananda/netlink"
 	"go4.org/netipx"
 	"golang.org/x/sys/unix"
-
-	"gatemesh/node/sorting"
 )
 
 // One policy rule per IP family makes the kernel look up all packets without socketMark in routeTable, before it tries the main
@@ -87,7 +85,7 @@ func readNetwork(ignore string) (network, error) {
 	routes, err := listRoutes(unix.RT_TABLE_MAIN)
 	for _, r := range routes {
 		to, hops := destination(r), r.MultiPath
-		if r.Type != unix.RTN_UNICAST || !to.IsValid() || to.Addr().Is6() && to.Addr().IsLinkLocalUnicast() {
+		if r.Type != unix.RTN_UNICAST || !to.IsValid() || (to.Addr().Is6() && to.Addr().IsLinkLocalUnicast()) {
 			continue
 		}
 		if len(hops) == 0 {
@@ -185,7 +183,7 @@ func (p routePlan) shortestFirst() (prefixes []netip.Prefix) {
 	for to := range p {
 		prefixes = append(prefixes, to)
 	}
-	sorting.Sort(prefixes, func(a, b netip.Prefix) int { return a.Bits() - b.Bits() })
+	slices.SortFunc(prefixes, func(a, b netip.Prefix) int { return a.Bits() - b.Bits() })
 	return prefixes
 }
 

@@ -229,8 +229,8 @@ func TestDestinations(t *testing.T) {
 		conn = w.connect(w.Addr().String())
 		fmt.Fprintf(conn, "CONNECT %s HTTP/1.1\r\nHost: %[1]s\r\n\r\nearly", c.to)
 		answer, err := exchange(conn, "")
-		if c.status == 0 && answer != "HTTP/1.1 200 Connection established\r\n\r\nearlybye" ||
-			c.status != 0 && (!strings.HasPrefix(answer, fmt.Sprint("HTTP/1.1 ", c.status)) || !strings.Contains(answer, c.text)) {
+		if (c.status == 0 && answer != "HTTP/1.1 200 Connection established\r\n\r\nearlybye") ||
+			(c.status != 0 && (!strings.HasPrefix(answer, fmt.Sprint("HTTP/1.1 ", c.status)) || !strings.Contains(answer, c.text))) {
 			t.Errorf("CONNECT to %s: %q, %v", c.to, answer, err)
 		}
 	}

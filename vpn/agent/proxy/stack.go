@@ -24,7 +24,6 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/udp"
 
-	"gatemesh/node/sorting"
 	"gatemesh/vpn/agent/host"
 )
 
@@ -303,6 +302,6 @@ func reachable(s host.Settings, addresses []netip.Addr) (routed []netip.Addr, er
 	if len(routed) == 0 {
 		return nil, errNotRouted
 	}
-	sorting.Stable(routed, func(a, b netip.Addr) int { return a.BitLen() - b.BitLen() })
+	slices.SortStableFunc(routed, func(a, b netip.Addr) int { return a.BitLen() - b.BitLen() })
 	return routed, nil
 }

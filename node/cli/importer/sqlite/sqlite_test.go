@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/node/nodetest/testenv"
+	"gatemesh/internal/testenv"
 )
 
 // written has SQLite run a script, and returns its files as they are before it closes them.

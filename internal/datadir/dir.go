@@ -1,0 +1,279 @@
+// Package datadir stores a gateway's local, unreplicated state.
+//
+//	node.key       Ed25519 seed of its identity; a gateway that loses it is a new gateway
+//	store/         replicated data, see package cluster
+//	history/       events and traffic, see package history; it may be deleted
+//	state.json     the version of the directory, and the [State]: pending membership changes
+//	running        which process has the store open
+//	flags.json     flags of the last start that succeeded
+//	endpoints      after a restore: the addresses of the connected devices, until handshakes are initiated
+//	adoption-code  code with which another cluster may adopt this gateway
+//
+// The store records whether the gateway is in a cluster. A [State] records operations that must be completed first, and
+// conditions that prevent the gateway from starting. A State is in one [Phase], and each [Transition] is one durable step:
+//
+//	         BeginJoin                FinishJoin
+//	stable ─────────────► joining ────────────────► stable, as a member
+//	         BeginRestore             FinishRestore
+//	stable ─────────────► restored ───────────────► stable, admitted by a member that the backup knows
+//	         BeginReset               FinishReset
+//	any ────────────────► resetting ──────────────► stable or joining, as a new gateway; or what it was before
+//	         Evict
+//	any ────────────────► evicted                   does not start again before ForgetEviction
+//
+// Several phases can be pending at once, such as a reset that was recorded during a join. The order of precedence is resetting,
+// evicted, restored, joining; the other phases stay pending. A reset moves them into a separate directory, together with the
+// gateway's other old data.
+package datadir
+
+import (
+	"bytes"
+	"crypto/ecdh"
+	"crypto/ed25519"
+	"crypto/hkdf"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+
+	"gatemesh/internal/private"
+)
+
+const (
+	stateFile    = "state.json"
+	stateVersion = 1
+)
+
+// ErrOlderBuild means that a build from before the first release wrote the data directory. Such builds wrote no version into
+// state.json, or no state.json at all.
+var ErrOlderBuild = errors.New("written by an older build of gatemesh, whose data this version cannot read")
+
+// ErrNewerVersion means that state.json has a newer version than this program supports.
+var ErrNewerVersion = errors.New("a newer version of gatemesh wrote it")
+
+// Dir is an open data directory. It is safe for concurrent use.
+type Dir struct {
+	path string
+
+	mu    sync.Mutex // guards state; also held while state.json is written
+	state State
+}
+
+// wireState is the content of state.json.
+type wireState struct {
+	Version int   `json:"version"`
+	Phase   Phase `json:"phase"` // informational; derived from State
+	State
+}
+
+// Check returns an error, such as [ErrOlderBuild], if this version cannot use a data directory. The directory may be missing.
+// Check changes nothing and needs no lock.
+func Check(path string) error {
+	if exists(filepath.Join(path, StoreDir)) && !exists(filepath.Join(path, stateFile)) {
+		return ErrOlderBuild
+	}
+	_, err := readState(path)
+	return err
+}
+
+// Create creates a data directory with an empty state, unless state.json exists. Call it before the store is created.
+func Create(path string) error {
+	file := filepath.Join(path, stateFile)
+	if err := private.MakeDir(path); err != nil || exists(file) {
+		return err
+	}
+	b, err := State{}.encode()
+	if err == nil {
+		err = place(file, content(b), os.Link)
+	}
+	if errors.Is(err, fs.ErrExist) {
+		return nil // another process was faster
+	}
+	return err
+}
+
+// Open reads the state of a data directory. Only the process that holds the store's lock may call it.
+func Open(path string) (*Dir, error) {
+	for _, name := range []string{stateFile, IdentityFile, FlagsFile, AdoptionFile} {
+		left, _ := filepath.Glob(filepath.Join(path, "."+name+"-*")) // the pattern is valid
+		for _, f := range left {
+			_ = os.Remove(f) // left by a crash; harmless if it stays
+		}
+	}
+	s, err := readState(path)
+	if err != nil {
+		return nil, err
+	}
+	return &Dir{path: path, state: s}, nil
+}
+
+// readState returns the zero State if the directory has no state.json.
+func readState(dir string) (s State, err error) {
+	b, ok, err := readSmall(filepath.Join(dir, stateFile))
+	if ok && err == nil {
+		s, err = parseState(b)
+	}
+	if err != nil && !errors.Is(err, ErrOlderBuild) {
+		err = fmt.Errorf("read %s: %w", stateFile, err)
+	}
+	return s, err
+}
+
+func parseState(b []byte) (State, error) {
+	var w wireState
+	switch err := json.Unmarshal(b, &w); {
+	case err != nil:
+		return State{}, err
+	case w.Version < stateVersion:
+		return State{}, ErrOlderBuild
+	case w.Version > stateVersion:
+		return State{}, ErrNewerVersion
+	}
+	return w.State, w.check()
+}
+
+func (s State) encode() ([]byte, error) {
+	b, err := json.MarshalIndent(wireState{stateVersion, s.Phase(), s}, "", "  ")
+	if err == nil && len(b) >= maxFile {
+		err = errTooLarge
+	}
+	return append(b, '\n'), err
+}
+
+// write durably writes s to state.json in dir.
+func (s State) write(dir string) error {
+	b, err := s.encode()
+	if err != nil {
+		return err
+	}
+	return WriteFile(filepath.Join(dir, stateFile), b)
+}
+
+// State returns the current state.
+func (d *Dir) State() State {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.state
+}
+
+// Apply performs a transition. The new state is durable when Apply returns; after an error the state is unchanged.
+func (d *Dir) Apply(t Transition) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	next := d.state
+	if err := t(&next); err != nil {
+		return err
+	}
+	if err := next.check(); err != nil {
+		return err
+	}
+	return d.set(next)
+}
+
+// set replaces the state. d.mu is held.
+func (d *Dir) set(next State) error {
+	was, err := d.state.encode()
+	if err != nil {
+		return err
+	}
+	if is, err := next.encode(); err != nil || bytes.Equal(is, was) {
+		return err
+	}
+	if err := next.write(d.path); err != nil {
+		_ = d.state.write(d.path) // the file may have been replaced before the error
+		return fmt.Errorf("write state: %w", err)
+	}
+	d.state = next
+	return nil
+}
+
+// Names in a data directory.
+const (
+	IdentityFile = "node.key"      // the gateway's Ed25519 seed, in hex
+	StoreDir     = "store"         // replicated data
+	HistoryDir   = "history"       // events and traffic
+	FlagsFile    = "flags.json"    // flags of the last start that succeeded
+	AdoptionFile = "adoption-code" // code with which another cluster may adopt the gateway
+)
+
+// Identity reads the gateway's key from a data directory, or creates the key at the first start. Reading and creating may both
+// fail with an [fs.PathError].
+func Identity(dir string) (ed25519.PrivateKey, error) {
+	path := filepath.Join(dir, IdentityFile)
+	b, ok, err := readSmall(path)
+	if err != nil {
+		return nil, fmt.Errorf("read identity: %w", err)
+	}
+	if !ok {
+		seed, key := NewSeed()
+		err := place(path, content([]byte(seed+"\n")), os.Link)
+		if errors.Is(err, fs.ErrExist) {
+			return Identity(dir) // another process was faster
+		}
+		if err != nil {
+			return nil, fmt.Errorf("write identity: %w", err)
+		}
+		return key, nil
+	}
+	seed, err := parseSeed(string(b))
+	if err != nil {
+		return nil, fmt.Errorf("read identity: %s does not hold a key", path)
+	}
+	return ed25519.NewKeyFromSeed(seed), nil
+}
+
+// NewSeed generates a gateway identity key. It also returns the key's seed in hex, for [Reset].
+func NewSeed() (string, ed25519.PrivateKey) {
+	seed := make([]byte, ed25519.SeedSize)
+	rand.Read(seed)
+	return hex.EncodeToString(seed), ed25519.NewKeyFromSeed(seed)
+}
+
+func parseSeed(text string) ([]byte, error) {
+	seed, err := hex.DecodeString(strings.TrimSpace(text))
+	if err != nil || len(seed) != ed25519.SeedSize {
+		return nil, errors.New("not a key")
+	}
+	return seed, nil
+}
+
+// GatewayKey derives the gateway's own WireGuard key from its identity (RFC 5869). Device configuration files hold the public
+// key, so the derivation must never change.
+func GatewayKey(identity ed25519.PrivateKey) (private, public [32]byte) {
+	secret, err := hkdf.Key(sha256.New, identity.Seed(), nil, "gatemesh gateway key v1", len(private))
+	if err != nil {
+		panic(err) // the length is right
+	}
+	k, err := ecdh.X25519().NewPrivateKey(secret)
+	if err != nil {
+		panic(err) // any 32 bytes are a valid key
+	}
+	return [32]byte(secret), [32]byte(k.PublicKey().Bytes())
+}
+
+// lockInfoFile is the file that names the process that has the store open. A second process uses it for its error message. The
+// file is only informational; the store has its own lock.
+const lockInfoFile = "running"
+
+// WriteLockInfo records that this process, the gateway called name, has the store open.
+func WriteLockInfo(dir, name string) error {
+	return os.WriteFile(filepath.Join(dir, lockInfoFile), fmt.Appendf(nil, "gateway %s, process %d\n", name, os.Getpid()), 0o600)
+}
+
+// LockInfo returns the line that WriteLockInfo wrote, at most 200 bytes. If that line is not available, it returns "another
+// process".
+func LockInfo(dir string) string {
+	b, _, err := readSmall(filepath.Join(dir, lockInfoFile))
+	line, _, _ := strings.Cut(string(b), "\n")
+	if err != nil || line == "" || len(line) > 200 {
+		return "another process"
+	}
+	return line
+}

@@ -1,0 +1,401 @@
+package access
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pquerna/otp/totp"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/directory"
+	"gatemesh/node/internal/membership"
+)
+
+const password = "korrekt pferd"
+
+// testGateway is a Manager with a store of its own.
+type testGateway struct {
+	*Manager
+	t   *testing.T
+	ctx context.Context // of a caller who is not logged in
+}
+
+func withGateway(t *testing.T, test func(*testing.T, testGateway)) {
+	was := membership.PasswordMemory
+	membership.PasswordMemory = 64
+	defer func() { membership.PasswordMemory = was }()
+	synctest.Test(t, func(t *testing.T) {
+		log := slog.New(slog.DiscardHandler)
+		store, err := cluster.Open(cluster.Config{Node: gateway.ID{1}, Log: log})
+		must(t, err)
+		defer store.Close()
+		go store.Run(t.Context())
+		must(t, store.SetSettings(t.Context(), map[string][]byte{"pool": []byte("10.0.0.0/24"), "ula": []byte("fd00::/64")}))
+		m := New(Config{
+			Self: gateway.ID{1}, Store: store, Keys: func() ([][32]byte, error) { return [][32]byte{{7}}, nil },
+			Spread: func(context.Context) {}, Now: time.Now, Log: log, Warn: log.Warn,
+		})
+		test(t, testGateway{m, t, api.WithCaller(t.Context(), api.Caller{Address: netip.MustParseAddr("192.0.2.1")})})
+	})
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func codeOf(err error) api.Code {
+	var e *api.Error
+	if errors.As(err, &e) {
+		return e.Code
+	}
+	return ""
+}
+
+func refused(t *testing.T, err error, code api.Code, part string) {
+	t.Helper()
+	if codeOf(err) != code || !strings.Contains(err.Error(), part) {
+		t.Errorf("got %v (%s), want %q (%s)", err, codeOf(err), part, code)
+	}
+}
+
+func (g testGateway) addUser(name, role string) {
+	hash, err := membership.HashPassword(g.ctx, password)
+	must(g.t, errors.Join(err, g.store.AddUser(g.ctx, name, role, hash)))
+}
+
+// logInAs returns a login of a user, and the context of its requests.
+func (g testGateway) logInAs(name string) (api.NewLogin, context.Context) {
+	g.t.Helper()
+	l, err := g.Login(g.ctx, api.Credentials{Name: name, Password: password})
+	must(g.t, err)
+	return l, api.WithCaller(g.ctx, l.Caller)
+}
+
+// hasRole checks the role of a secret; "": it is refused.
+func (g testGateway) hasRole(secret, want string) {
+	g.t.Helper()
+	if c, err := g.Authenticate(g.ctx, secret); c.Role != want || (want == "" && codeOf(err) != api.Unauthenticated) {
+		g.t.Errorf("role %q, want %q; %v", c.Role, want, err)
+	}
+}
+
+func codeIn(link api.Link) api.LinkCode {
+	return api.LinkCode{Code: link.URL[strings.LastIndex(link.URL, "/")+1:]}
+}
+
+func TestLoginsFollowTheirUser(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		g.addUser("anna", api.RoleAdmin)
+		first, _ := g.logInAs("anna")
+		second, anna := g.logInAs("anna")
+		for _, secret := range []string{"", first.Login, first.Browser, first.Token + "a", apiTokenPrefix + first.Token[5:]} {
+			g.hasRole(secret, "")
+		}
+		viewer := api.RoleViewer
+		must(t, g.store.ChangeUser(g.ctx, "anna", cluster.UserChange{Role: &viewer}))
+		g.hasRole(first.Token, api.RoleViewer)
+
+		refused(t, g.ChangeOwnPassword(anna, api.PasswordChange{Old: "falsch", New: password}), api.Invalid, "password is wrong")
+		must(t, g.ChangeOwnPassword(anna, api.PasswordChange{Old: password, New: password}))
+		g.hasRole(first.Token, "")
+		g.hasRole(second.Token, api.RoleViewer)
+		err := g.ChangeOwnPassword(api.WithCaller(g.ctx, first.Caller), api.PasswordChange{Old: password, New: password})
+		refused(t, err, api.Unauthenticated, "ended")
+
+		u, err := g.store.User("anna")
+		must(t, errors.Join(err, g.store.RemoveUser(g.ctx, "anna"), g.store.AddUser(g.ctx, "anna", u.Role, u.Verifier)))
+		g.hasRole(second.Token, "")
+		third, _ := g.logInAs("anna")
+		if all, err := g.ListLogins(g.ctx); err != nil || len(all) != 1 || third.ID == second.ID {
+			t.Errorf("another anna: %+v, %v", all, err)
+		}
+		for range maxPersonLogins {
+			g.hasRole(third.Token, api.RoleViewer)
+			time.Sleep(time.Second)
+			second, _ = g.logInAs("anna")
+		}
+		g.hasRole(third.Token, "")
+		g.cfg.Now = func() time.Time { return time.Now().Add(12 * time.Hour) }
+		g.hasRole(second.Token, "")
+	})
+}
+
+func TestKnownBrowserGetsPastTheLock(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		g.addUser("anna", api.RoleAdmin)
+		g.addUser("eve", api.RoleUser)
+		anna, _ := g.logInAs("anna")
+		eve, _ := g.logInAs("eve")
+		for _, name := range []string{"anna", "nobody"} {
+			for range maxNameFailures {
+				_, err := g.Login(g.ctx, api.Credentials{Name: name, Password: "falsch"})
+				refused(t, err, api.Unauthenticated, "wrong name or password")
+			}
+			for _, cookie := range []string{"", eve.Browser, anna.Browser + "0"} {
+				_, err := g.Login(g.ctx, api.Credentials{Name: name, Password: password, Browser: cookie})
+				refused(t, err, api.TooMany, "locked for another 10 minutes")
+			}
+		}
+		_, err := g.Login(g.ctx, api.Credentials{Name: "anna", Password: password, Browser: anna.Browser})
+		must(t, err)
+	})
+}
+
+func TestSlowDirectoryDelaysNoUser(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		silent := func() error { <-g.ctx.Done(); return g.ctx.Err() }
+		g.addUser("anna", api.RoleAdmin)
+		for i := range 2 * maxHostFailures { // from her office
+			who := attempt{name: fmt.Sprint("person", i), host: "192.0.2.1"}
+			go g.limits.try(g.ctx, who, g.limits.directory, silent)
+		}
+		synctest.Wait()
+		began := time.Now()
+		if g.logInAs("anna"); time.Since(began) > 0 {
+			t.Errorf("she has waited %v", time.Since(began))
+		}
+	})
+}
+
+func TestOneTimeCodes(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		g.addUser("anna", api.RoleAdmin)
+		other, _ := g.logInAs("anna")
+		own, anna := g.logInAs("anna")
+		s, err := g.NewTOTP(anna)
+		must(t, err)
+		code := func(off time.Duration) string {
+			c, err := totp.GenerateCode(s.Secret, time.Now().Add(off))
+			must(t, err)
+			return c
+		}
+		logIn := func(password, code, browser string) error {
+			_, err := g.Login(g.ctx, api.Credentials{Name: "anna", Password: password, Code: code, Browser: browser})
+			return err
+		}
+		setTOTP := func(c api.TOTPChange) error {
+			_, err := g.SetTOTP(anna, c)
+			return err
+		}
+		refused(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: "x"}), api.Invalid, "code is wrong")
+		must(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: code(0)}))
+		g.hasRole(other.Token, "")
+		g.hasRole(own.Token, api.RoleAdmin)
+		refused(t, logIn(password, "", ""), api.NeedsCode, "is needed")
+		refused(t, logIn(password, code(0), ""), api.NeedsCode, "used before")
+		refused(t, logIn("falsch", code(5*time.Minute), ""), api.Unauthenticated, "wrong name or password")
+		refused(t, logIn(password, code(-10*time.Minute), ""), api.NeedsCode, "about 10 minutes behind the gateway's")
+		refused(t, logIn(password, code(time.Minute), ""), api.NeedsCode, "about 1 minute ahead of the gateway's")
+		time.Sleep(time.Minute)
+		refused(t, logIn(password, code(0), ""), api.NeedsCode, "used before")
+		must(t, logIn(password, code(30*time.Second), ""))
+
+		time.Sleep(2 * time.Minute)
+		for range maxCodeFailures {
+			refused(t, logIn(password, "x", ""), api.NeedsCode, "code is wrong")
+		}
+		refused(t, logIn(password, code(0), ""), api.TooMany, "one-time codes")
+		must(t, logIn(password, code(0), own.Browser))
+
+		refused(t, setTOTP(api.TOTPChange{Password: password}), api.Invalid, "is needed")
+		refused(t, setTOTP(api.TOTPChange{Password: password, Secret: s.Secret, Code: code(0)}), api.Exists, "already")
+		must(t, setTOTP(api.TOTPChange{Password: password, Code: code(30 * time.Second)}))
+		must(t, logIn(password, "", ""))
+		g.hasRole(other.Token, "")
+	})
+}
+
+func TestSetupLink(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		link := func() api.LinkCode {
+			l, err := g.SetupLink(g.ctx, "https://a")
+			must(t, err)
+			return codeIn(l)
+		}
+		useless := func(c api.LinkCode) {
+			t.Helper()
+			_, err := g.LoginWithCode(g.ctx, c)
+			refused(t, err, api.Unauthenticated, "link")
+			g.hasRole(c.Code, "")
+		}
+		useless(api.LinkCode{})
+		expired := link()
+		time.Sleep(api.SetupTime)
+		useless(expired)
+		replaced, last := link(), link()
+		useless(replaced)
+		l, err := g.LoginWithCode(g.ctx, last)
+		must(t, err)
+		useless(last)
+		g.addUser("bob", api.RoleViewer)
+		g.hasRole(l.Token, api.RoleAdmin)
+		g.addUser("anna", api.RoleAdmin)
+		_, err = g.SetupLink(g.ctx, "https://a")
+		refused(t, err, api.Exists, "has an administrator")
+		must(t, g.store.RemoveUser(g.ctx, "anna"))
+		g.hasRole(l.Token, "")
+	})
+}
+
+func TestLoginLink(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		link := func() api.LinkCode {
+			l, err := g.CreateLoginLink(g.ctx, "anna", "https://a")
+			must(t, err)
+			return codeIn(l)
+		}
+		g.addUser("anna", api.RoleViewer)
+		for name, void := range map[string]func(api.LinkCode){
+			"expired":  func(api.LinkCode) { time.Sleep(api.SetupTime) },
+			"replaced": func(api.LinkCode) { link() },
+			"used": func(code api.LinkCode) {
+				l, err := g.LoginWithCode(g.ctx, code)
+				must(t, err)
+				g.hasRole(l.Token, api.RoleViewer)
+			},
+			"meant for a former user": func(api.LinkCode) {
+				must(t, g.store.RemoveUser(g.ctx, "anna"))
+				g.addUser("anna", api.RoleViewer)
+			},
+		} {
+			code := link()
+			g.hasRole(code.Code, "")
+			void(code)
+			if _, err := g.LoginWithCode(g.ctx, code); codeOf(err) != api.Unauthenticated {
+				t.Errorf("a link that is %s: got %v, want a refusal", name, err)
+			}
+		}
+		code := link()
+		must(t, g.store.ChangeUser(g.ctx, "anna", cluster.UserChange{Disabled: new(true)}))
+		_, err := g.LoginWithCode(g.ctx, code)
+		refused(t, err, api.Unauthenticated, "link")
+		_, err = g.CreateLoginLink(g.ctx, "anna", "https://a")
+		refused(t, err, api.Invalid, "disabled")
+	})
+}
+
+func TestAPITokens(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		want := api.NewAPIToken{Name: "ci", Role: api.RoleOperator, TTL: 60}
+		first, err := g.CreateAPIToken(g.ctx, want)
+		must(t, err)
+		g.hasRole(first.Secret, api.RoleOperator)
+		_, err = g.CreateAPIToken(g.ctx, want)
+		refused(t, err, api.Exists, `"ci"`)
+		time.Sleep(time.Minute)
+		g.hasRole(first.Secret, "")
+		second, err := g.CreateAPIToken(g.ctx, want)
+		must(t, errors.Join(err, g.RevokeAPIToken(g.ctx, "ci")))
+		g.hasRole(second.Secret, "")
+		for reason, bad := range map[string]api.NewAPIToken{
+			`"user" is not a valid role`: {Name: "x", Role: api.RoleUser},
+			`"" is not a valid role`:     {Name: "x"},
+			"out of range":               {Name: "x", Role: api.RoleAdmin, TTL: -1},
+		} {
+			_, err = g.CreateAPIToken(g.ctx, bad)
+			refused(t, err, api.Invalid, reason)
+		}
+	})
+}
+
+func (g testGateway) addOwn(ctx context.Context, name string, i byte) error {
+	key := cluster.Key{i, 9}
+	return g.AddOwnDevice(ctx, api.NewOwnDevice{Name: name, PublicKey: cluster.KeyString(key)}, func(d api.NewDevice) error {
+		_, err := g.store.AddDesiredDevice(ctx, cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts()})
+		return err
+	})
+}
+
+func (g testGateway) owns(ctx context.Context, want string) {
+	g.t.Helper()
+	own, err := g.OwnDevices(ctx)
+	var names []string
+	for _, d := range own.Devices {
+		names = append(names, d.Name)
+	}
+	if got := strings.Join(names, " "); got != want || err != nil {
+		g.t.Errorf("has %q, want %q; %v", got, want, err)
+	}
+}
+
+func TestOwnDevices(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		must(t, g.store.SetSettings(g.ctx, map[string][]byte{cluster.SettingOwnDevices: []byte("2")}))
+		g.addUser("anna", api.RoleUser)
+		_, anna := g.logInAs("anna")
+		d := api.Directory{OIDC: &api.OIDC{Groups: map[string]string{api.EveryGroup: api.RoleUser}}}
+		must(t, g.SetDirectory(g.ctx, d))
+		l, err := g.admit(g.ctx, d, api.ByOIDC, directory.Person{ID: "7", Name: "Anna@example.org\n"})
+		must(t, err)
+		if l.Expires.After(time.Now().Add(uncheckedLogin)) {
+			t.Errorf("a login that cannot be rechecked lasts until %v", l.Expires)
+		}
+		namesake := api.WithCaller(g.ctx, l.Caller)
+
+		must(t, errors.Join(g.addOwn(anna, "laptop", 1), g.addOwn(anna, "laptop", 1), g.addOwn(namesake, "laptop", 2)))
+		refused(t, g.addOwn(namesake, "mine", 1), api.Invalid, "key cannot be used")
+		refused(t, g.addOwn(anna, "b.laptop", 3), api.Invalid, "name")
+		must(t, g.addOwn(anna, "phone", 3))
+		refused(t, g.addOwn(anna, "tablet", 4), api.Forbidden, "limit of devices")
+		refused(t, g.addOwn(api.WithCaller(g.ctx, api.Caller{ID: l.ID, Method: api.ByAPIToken}), "x", 4), api.Forbidden, "may not")
+		g.owns(anna, "anna.laptop anna.phone")
+		g.owns(namesake, "anna.laptop_"+l.ID[:6])
+
+		_, err = g.store.RekeyDeviceWithFile(g.ctx, cluster.Key{1, 9}, cluster.Key{5, 9}, nil, cluster.DeviceFile{})
+		must(t, errors.Join(err, g.store.ChangeDevices(g.ctx, []cluster.Key{{3, 9}}, cluster.DeviceChange{Details: map[string]string{cluster.DetailOwner: ""}})))
+		g.owns(anna, "anna.laptop")
+	})
+}
+
+func TestInvitation(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		invite := func(name string) api.LinkCode {
+			link, err := g.CreateInvitation(g.ctx, api.NewInvitation{Device: name, TTL: 60, Details: api.Details{Note: new("n")}}, "https://a")
+			must(t, err)
+			return codeIn(link)
+		}
+		code, late := invite("guest"), invite("late")
+		l, err := g.LoginWithCode(g.ctx, code)
+		must(t, err)
+		_, err = g.LoginWithCode(g.ctx, code)
+		refused(t, err, api.Unauthenticated, "used before")
+		time.Sleep(time.Minute)
+		_, err = g.LoginWithCode(g.ctx, late)
+		refused(t, err, api.Unauthenticated, "expired")
+
+		guest := api.WithCaller(g.ctx, l.Caller)
+		must(t, g.addOwn(guest, "other", 1))
+		g.owns(guest, "guest")
+		if d, err := g.store.FindDevice("guest"); err != nil || d.Note != "n" || g.store.RemoveDevice(g.ctx, d.Key) != nil {
+			t.Fatalf("%+v, %v", d, err)
+		}
+		refused(t, g.addOwn(guest, "", 2), api.Forbidden, "one device")
+		g.hasRole(l.Token, api.RoleUser)
+		must(t, g.RevokeInvitation(g.ctx, "guest"))
+		g.hasRole(l.Token, "")
+	})
+}
+
+func FuzzNamePrefix(f *testing.F) {
+	for _, s := range []string{"Anna@example.org", "", "@", "..", "Jürgen Müller", `CORP\anna`, strings.Repeat("a.", 40)} {
+		f.Add(s)
+	}
+	f.Fuzz(func(t *testing.T, person string) {
+		if p := namePrefix(person); len(p)+24+7 > cluster.MaxName || notInName.MatchString(strings.ReplaceAll(p, "-", "")) ||
+			strings.ContainsAny(p[:1], "-.") {
+			t.Errorf("%q", p)
+		}
+	})
+}

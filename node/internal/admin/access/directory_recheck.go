@@ -1,0 +1,561 @@
+package access
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/directory"
+)
+
+// Only one gateway queries the directory in each round, because a provider may treat a refresh token that is used twice as
+// stolen, and revoke it.
+const (
+	recheckEvery = 5 * time.Minute
+	recheckFor   = 4 * time.Minute // leaves time to replicate new tokens before the next round
+	maxFailures  = 3               // this many rounds with directory.ErrUnconfirmed count as a refusal
+)
+
+// RunRechecks periodically rechecks directory accounts, until ctx is done. It revokes the logins and disables the devices of
+// people that the directory no longer accepts, and updates the groups of the others.
+func (m *Manager) RunRechecks(ctx context.Context) error {
+	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "directory"})
+	for {
+		round := m.cfg.Now().Truncate(recheckEvery).Add(recheckEvery)
+		if loop.Sleep(ctx, round.Sub(m.cfg.Now())) != nil {
+			return nil
+		}
+		if err := m.recheckAll(ctx, round); err != nil && ctx.Err() == nil {
+			m.cfg.Log.Error("recheck directory accounts", "err", err)
+		}
+	}
+}
+
+func (m *Manager) recheckAll(ctx context.Context, round time.Time) error {
+	d, err := m.Directory()
+	if err != nil {
+		return err
+	}
+	var methods errgroup.Group
+	for method := range directorySettings {
+		from, roles := m.serverOf(d, method)
+		methods.Go(func() error {
+			return m.recheckDirectory(ctx, recheckRound{method: method, server: from, roles: roles, start: round})
+		})
+	}
+	return methods.Wait()
+}
+
+// recheckRound is one round of rechecks against one directory.
+type recheckRound struct {
+	method string
+	server server // nil if the directory is not configured
+	roles  map[string]string
+	start  time.Time
+
+	// recheckDirectory sets the fields below.
+	source string // server.Source()
+	grace  int    // the grace period of owners, in rounds
+}
+
+// recheckDirectory runs one round against one directory. Every gateway probes the directory and updates its warnings. Only the
+// gateway chosen for the round rechecks people. It skips the recheck if its store is read-only, because a recheck may yield a new
+// refresh token, which must be stored.
+func (m *Manager) recheckDirectory(ctx context.Context, r recheckRound) error {
+	hours, err := m.intSetting(cluster.SettingOwnerGraceHours)
+	if err != nil {
+		return err
+	}
+	r.grace = hours * roundsPerHour
+	var fault error
+	if r.server != nil {
+		r.source, fault = r.server.Source(), r.server.Probe(ctx)
+	}
+	if fault == nil && rechecker(m.recheckers(), r.start) == m.cfg.Self && m.store.Refusal() == nil {
+		fault = m.askAll(ctx, r)
+	}
+	m.noteFault(ctx, r.method, fault)
+	if _, noted := errors.AsType[*directory.Fault](fault); noted {
+		fault = nil
+	}
+	warnings, err := m.ownerWarnings(r)
+	m.faults.mu.Lock()
+	m.faults.ofOwners[r.method] = warnings
+	m.faults.mu.Unlock()
+	return errors.Join(fault, err)
+}
+
+// recheckers returns this gateway and the gateways reachable from it.
+func (m *Manager) recheckers() []gateway.ID {
+	all := []gateway.ID{m.cfg.Self}
+	m.contacts.mu.Lock()
+	defer m.contacts.mu.Unlock()
+	for n := range m.contacts.unheard {
+		if m.contacts.heard[n] {
+			all = append(all, n)
+		}
+	}
+	return all
+}
+
+// rechecker chooses the gateway that rechecks people in a round, by rendezvous hashing. The choice varies by round, so that a
+// gateway that cannot reach the directory does not block rechecks forever.
+func rechecker(gateways []gateway.ID, round time.Time) gateway.ID {
+	weight := func(n gateway.ID) []byte {
+		sum := sha256.Sum256(fmt.Append(nil, n, round.Unix()))
+		return sum[:]
+	}
+	return slices.MaxFunc(gateways, func(a, b gateway.ID) int { return bytes.Compare(weight(a), weight(b)) })
+}
+
+// recheckQuery is one recheck of a directory status, on behalf of a login, an owner, or both.
+type recheckQuery struct {
+	method, person, name string
+	login                cluster.GrantID // may no longer exist, if the query is only for an owner
+	directoryStatus      directoryStatus
+	verify               bool          // a refusal may disable an owner
+	isolated             bool          // if set, a refusal is taken as proof that the owner has left; see isolatedRefusals
+	devices              []cluster.Key // the owner's devices
+}
+
+// recheckQueries returns the queries of a round, one per directory reference.
+func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheckQuery, error) {
+	logins, err := m.store.Grants(cluster.GrantLogin)
+	logins = slices.DeleteFunc(logins, func(g cluster.Grant) bool {
+		return g.Method != r.method || g.Void || m.expired(g) || directoryStatusOf(g).Source != r.source
+	})
+	if err := cmp.Or(err, m.adoptLatestLogins(ctx, logins)); err != nil {
+		return nil, err
+	}
+	byLogin := map[cluster.GrantID]recheckQuery{}
+	for _, g := range logins {
+		if s := directoryStatusOf(g); s.Handle != "" && m.mayAsk(r, g.Created) {
+			byLogin[g.ID] = recheckQuery{method: g.Method, person: g.Person, name: g.Name, login: g.ID, directoryStatus: s}
+		}
+	}
+	owners, resources, err := m.ownersOf(r.method)
+	isolated := isolatedRefusals(owners, r.start)
+	for _, o := range owners {
+		s := ownerStateOf(o)
+		id, _ := cluster.ParseGrantID(s.Login)
+		q, loggedIn := byLogin[id]
+		if !loggedIn {
+			q = recheckQuery{method: o.Method, person: o.Person, name: o.Name, login: id, directoryStatus: s.directoryStatus}
+		}
+		switch h, holds := resources[o.ID]; {
+		case !m.mayAsk(r, s.LoggedIn):
+		case holds || loggedIn:
+			q.verify, q.isolated, q.devices = !o.Disabled, slices.Contains(isolated, o.ID), h.Devices
+			byLogin[id] = q
+		case s.Handle != "" && r.method == api.ByOIDC && m.cfg.Now().Sub(s.LoggedIn) >= tokenRetention && err == nil:
+			q.directoryStatus.Handle = "" // drop a refresh token that is no longer needed
+			err = m.recordAnswer(ctx, r, q, q.directoryStatus, undecided)
+		case len(o.Groups) > 0 && err == nil: // the person is not rechecked, so the groups would become stale
+			err = m.store.ChangeOwner(ctx, o.Method, o.Person, func(o *cluster.Owner) { o.Groups = nil })
+		}
+	}
+	return slices.Collect(maps.Values(byLogin)), err
+}
+
+// mayAsk reports whether this gateway may recheck a login that was created at the given time. The answer is false only for OpenID,
+// on the minority side of a partition, for a login from before the partition. Both sides have the refresh token of such a login, and
+// the provider would revoke the token if both used it. So only the majority side uses that token.
+func (m *Manager) mayAsk(r recheckRound, loggedIn time.Time) bool {
+	othersHaveIt := m.contacts.unreachableAfter(loggedIn, m.cfg.Now().Add(contactLimit))
+	return r.method != api.ByOIDC || !othersHaveIt || m.contacts.reachesMajority(m.cfg.Self)
+}
+
+// canAsk reports whether s can be rechecked with the directory. A refresh token is sent only to the provider that issued it.
+func (r recheckRound) canAsk(s directoryStatus) bool {
+	return r.server != nil && s.Handle != "" && (r.method != api.ByOIDC || s.Source == r.source)
+}
+
+// askAll runs the queries of a round and returns the first error. It starts no further query once the round has lasted for
+// recheckFor.
+func (m *Manager) askAll(ctx context.Context, r recheckRound) error {
+	all, err := m.recheckQueries(ctx, r)
+	if err != nil {
+		return err
+	}
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] }) // there may not be time for all
+	var asking errgroup.Group
+	asking.SetLimit(directorySlots)
+	for _, q := range all {
+		if ctx.Err() == nil && m.cfg.Now().Before(r.start.Add(recheckFor)) {
+			asking.Go(func() error { return m.ask(ctx, r, q) })
+		}
+	}
+	return asking.Wait()
+}
+
+// recheckResult is what a directory's response means for a person.
+type recheckResult int
+
+const (
+	undecided recheckResult = iota // no usable response
+	confirmed
+	unconfirmed // revokes the login, and counts towards the owner's grace period
+	denied      // explicit refusal: also disables the owner at once
+)
+
+// evaluate turns a directory's response into the new directory status and a result. The result is never denied; only Manager.ask
+// decides on a denial.
+func (r recheckRound) evaluate(q recheckQuery, p directory.Person, err error) (directoryStatus, recheckResult) {
+	s := q.directoryStatus
+	s.Handle = cmp.Or(p.Handle, s.Handle)
+	switch {
+	case errors.Is(err, directory.ErrGone):
+		return s, unconfirmed
+	case errors.Is(err, directory.ErrUnconfirmed):
+		if s.Failures = min(s.Failures+1, maxFailures); s.Failures == maxFailures {
+			return s, unconfirmed
+		}
+		return s, undecided
+	case err != nil:
+		return s, undecided
+	}
+	if s.Groups, s.Failures = p.Groups, 0; p.ID != q.person || directory.Role(r.roles, p.Groups) == "" {
+		return s, unconfirmed
+	}
+	s.AllGroups = p.AllGroups
+	s.Source = r.source // an LDAP reference stays valid when the server's URL changes
+	return s, confirmed
+}
+
+// ask runs one query and applies the result to the login and the owner. It returns a store error or the directory's fault, if
+// any.
+func (m *Manager) ask(ctx context.Context, r recheckRound, q recheckQuery) error {
+	if !r.canAsk(q.directoryStatus) {
+		return m.recordAnswer(ctx, r, q, q.directoryStatus, unconfirmed)
+	}
+	p, fault := r.server.Recheck(ctx, q.directoryStatus.Handle)
+	p.AllGroups = m.boundedGroups(r.method, p.AllGroups)
+	next, v := r.evaluate(q, p, fault)
+	found := fault == nil
+	if v == unconfirmed || errors.Is(fault, directory.ErrUnconfirmed) {
+		fault = nil
+	}
+	storing := context.WithoutCancel(ctx) // a new refresh token must not be lost
+	err := m.updateLogin(storing, r, q, next, v)
+	if v == unconfirmed && q.verify {
+		isOwn := func(g cluster.Grant) bool { return g.Method == q.method && g.Person == q.person }
+		err = cmp.Or(err, m.revokeDeviceLogins(storing, isOwn))
+	}
+	if v == unconfirmed && q.verify && next.Source == r.source && (q.isolated || r.server.VerifyRefusal(ctx, found) == nil) {
+		v = denied
+	}
+	return cmp.Or(err, m.recordAnswer(storing, r, q, next, v), fault)
+}
+
+// updateLogin applies a recheck result to the login, if the login still exists.
+func (m *Manager) updateLogin(ctx context.Context, r recheckRound, q recheckQuery, next directoryStatus, v recheckResult) error {
+	g, err := m.store.Grant(cluster.GrantLogin, q.login)
+	switch {
+	case err != nil || directoryStatusOf(g).Source != r.source:
+	case v == unconfirmed:
+		m.cfg.Log.Info("login ended: the directory does not confirm the person", "name", q.name, "method", q.method)
+		err = m.store.RevokeGrants(ctx, cluster.GrantLogin, q.login)
+	default:
+		err = m.store.ChangeGrant(ctx, cluster.GrantLogin, q.login, func(state *cluster.GrantState) error {
+			state.Role, state.Secret = directory.Role(r.roles, next.Groups), next.encode()
+			return nil
+		})
+	}
+	if errors.Is(err, cluster.ErrNotFound) {
+		return nil
+	}
+	return err
+}
+
+// RevokeRoleless deletes the logins that have no role under the current settings. Authentication already rejects these logins,
+// but they would become valid again if the old settings were restored.
+func (m *Manager) RevokeRoleless(ctx context.Context) error {
+	d, err := m.Directory()
+	if err != nil {
+		return err
+	}
+	roleless := func(g cluster.Grant) bool {
+		return directorySettings[g.Method] != "" && !m.expired(g) && m.directoryRole(d, g) == ""
+	}
+	if err := m.revokeDeviceLogins(ctx, roleless); err != nil {
+		return err
+	}
+	all, err := m.store.Grants(cluster.GrantLogin)
+	var ids []cluster.GrantID
+	for _, g := range all {
+		if roleless(g) {
+			ids = append(ids, g.ID)
+		}
+	}
+	for some := range slices.Chunk(ids, 100) { // limits the transaction size
+		if err == nil {
+			err = m.store.RevokeGrants(ctx, cluster.GrantLogin, some...)
+		}
+	}
+	return err
+}
+
+// An owner that the directory explicitly denies is disabled at once. An owner that the directory merely fails to confirm is disabled
+// only after a grace period (see [cluster.SettingOwnerGraceHours]). The grace period exists because a refused refresh token does not
+// prove that the person has left. The token may have been revoked, it may be an old one restored from a backup, or its replacement
+// may have been in a response that was lost. A refused token counts as a denial only if few other owners are refused at the same
+// time; see isolatedRefusals.
+//
+// The grace period is counted in recheck rounds, not in wall time, so it pauses while the directory is unreachable.
+const (
+	roundsPerHour = int(time.Hour / recheckEvery)
+	// tokenRetention is how long a refresh token is kept for an owner who is disabled or has no owned resources.
+	tokenRetention  = 30 * day
+	retentionRounds = int(tokenRetention / recheckEvery)
+)
+
+// ownerState is what a directory last reported about an owner. It is stored as JSON in the Secret of the owner's record.
+type ownerState struct {
+	directoryStatus
+	// Login is the ID of the login from which the status was copied. A refresh token must be used only once, so while that login
+	// exists, a single recheck covers both the login and the owner.
+	Login    string    `json:"login"`
+	LoggedIn time.Time `json:"logged_in"`
+	// Unconfirmed counts the rounds in which the directory did not confirm the person. A confirmation or a login resets the
+	// count.
+	Unconfirmed int `json:"unconfirmed,omitempty"`
+	// Issued is when the OpenID provider last issued or accepted the refresh token. It is zero if a later response from the
+	// provider may have been lost.
+	Issued time.Time `json:"issued,omitzero"`
+}
+
+// isolatedRefusals returns the IDs of the owners whose next refusal counts as a denial. These are the owners whose token was valid
+// within the last hour and has since been refused twice.
+//
+// Refusals can also come from a fault of the provider. Such a fault affects many owners, and waiting for two refusals gives it time
+// to show. So if more than two owners and more than a tenth of all owners were refused recently, isolatedRefusals assumes a fault
+// and returns nil.
+func isolatedRefusals(owners []cluster.Owner, now time.Time) []string {
+	var ids []string
+	recent := 0
+	for _, o := range owners {
+		s := ownerStateOf(o)
+		if o.Disabled || s.Unconfirmed == 0 || now.Sub(s.Issued) > time.Hour {
+			continue
+		}
+		if recent++; s.Unconfirmed == 2 {
+			ids = append(ids, o.ID)
+		}
+	}
+	if recent > max(2, len(owners)/10) {
+		return nil
+	}
+	return ids
+}
+
+func ownerStateOf(o cluster.Owner) (s ownerState) {
+	_ = json.Unmarshal(o.Secret, &s) // on error Source stays empty, so the person is unconfirmed
+	return s
+}
+
+func (s ownerState) encode() []byte {
+	s.AllGroups = nil       // stored as cluster.Owner.Groups
+	b, _ := json.Marshal(s) // cannot fail
+	return b
+}
+
+// copyToOwner copies the directory status of a login to the person's owner record, and enables the record.
+func (m *Manager) copyToOwner(ctx context.Context, login string) error {
+	id, _ := cluster.ParseGrantID(login)
+	g, err := m.store.Grant(cluster.GrantLogin, id)
+	if err != nil {
+		return orEnded(err)
+	}
+	next := ownerState{directoryStatus: directoryStatusOf(g), Login: login, LoggedIn: g.Created}
+	if g.Method == api.ByOIDC && next.Handle != "" {
+		next.Issued = g.Created
+	}
+	return m.store.ChangeOwner(ctx, g.Method, g.Person, func(o *cluster.Owner) {
+		o.Name, o.Disabled, o.Secret, o.Groups = g.Name, false, next.encode(), next.AllGroups
+		o.Unverified = false
+	})
+}
+
+// registerOwner is called before the caller gets a device, an invitation or a token. It creates an owner record for a directory
+// account, so that the account is still rechecked after the login has expired.
+func (m *Manager) registerOwner(ctx context.Context) error {
+	c := api.CallerOf(ctx)
+	if directorySettings[c.Method] == "" {
+		return nil
+	}
+	o, err := m.store.Owner(c.ID)
+	if o.Disabled {
+		return api.Errorf(api.Forbidden, "log out, and log in again", "the directory has not confirmed your account")
+	}
+	if err != nil || o.ID != "" { // keep an existing record: the caller's login may be older
+		return err
+	}
+	return m.copyToOwner(ctx, c.Login)
+}
+
+// renewOwner is called after a directory has accepted a login. It re-enables the devices that were disabled along with the
+// person.
+func (m *Manager) renewOwner(ctx context.Context, c api.Caller) error {
+	keys := m.DevicesOf(c.ID)
+	if o, err := m.store.Owner(c.ID); err != nil || (o.ID == "" && len(keys) == 0) {
+		return err
+	}
+	ctx = actAs(ctx, c.Name, c.Method)
+	if err := m.copyToOwner(ctx, c.Login); err != nil {
+		return err
+	}
+	return m.store.SetOwnedDevices(ctx, keys)
+}
+
+// adoptLatestLogins repairs owner records that lack the person's latest login, because another gateway wrote the record
+// concurrently or during a partition. It also creates the record of a person who has been assigned a first
+// device. logins must be sorted oldest first.
+func (m *Manager) adoptLatestLogins(ctx context.Context, logins []cluster.Grant) error {
+	if len(logins) == 0 {
+		return nil
+	}
+	resources, err := m.OwnedResources()
+	if err != nil {
+		return err
+	}
+	for _, g := range slices.Backward(logins) {
+		id := cluster.PersonID(g.Method, g.Person)
+		o, err := m.store.Owner(id)
+		if err == nil && (o.ID != "" || len(resources[id].Devices) > 0) && g.Created.After(ownerStateOf(o).LoggedIn) {
+			err = m.copyToOwner(ctx, g.ID.String())
+		}
+		if err != nil && !errors.Is(err, errEnded) {
+			return err
+		}
+	}
+	return nil
+}
+
+// after returns the owner's state following a round with result v, and whether the owner is disabled in that state. The grace
+// period is given in rounds.
+func (s ownerState) after(v recheckResult, disabled bool, grace int) (ownerState, bool) {
+	switch {
+	case v == undecided:
+		return s, disabled
+	case v == confirmed:
+		s.Unconfirmed = 0
+		return s, false
+	case disabled && s.Unconfirmed >= retentionRounds:
+		return s, true
+	}
+	s.Unconfirmed++
+	return s, disabled || v == denied || s.Unconfirmed > grace
+}
+
+// recordAnswer stores a recheck result in the owner's record, provided that the record still refers to the rechecked login, and
+// enables or disables the owner's devices to match.
+func (m *Manager) recordAnswer(ctx context.Context, r recheckRound, q recheckQuery, next directoryStatus, v recheckResult) error {
+	was, err := m.store.Owner(cluster.PersonID(q.method, q.person))
+	if err != nil || ownerStateOf(was).Login != q.login.String() {
+		return err
+	}
+	var disabled bool
+	err = m.store.ChangeOwner(ctx, q.method, q.person, func(o *cluster.Owner) {
+		if s := ownerStateOf(*o); s.Login == q.login.String() { // otherwise the person has logged in again meanwhile
+			if s.directoryStatus = next; v == confirmed && q.method == api.ByOIDC {
+				s.Issued = r.start
+			} else if v == undecided && next.Failures == 0 {
+				s.Issued = time.Time{}
+			}
+			o.Groups, o.Unverified = s.groupsAfter(v, o.Groups, r.start), o.Unverified && v != confirmed
+			s, o.Disabled = s.after(v, o.Disabled, r.grace)
+			if q.method == api.ByOIDC && o.Disabled && s.Unconfirmed >= retentionRounds {
+				s.Handle = ""
+			}
+			o.Secret = s.encode()
+		}
+		disabled = o.Disabled
+	})
+	switch {
+	case err != nil:
+		return err
+	case disabled && !was.Disabled:
+		m.cfg.Log.Info("owner disabled", "name", q.name, "method", q.method, "explicit", v == denied)
+		return m.ApplyOwnerState(ctx, was.ID)
+	case v == confirmed: // also completes an update that a crash interrupted
+		return m.store.SetOwnedDevices(ctx, q.devices)
+	}
+	return nil
+}
+
+// ownersOf returns the owners who log in by method and, if there are any, the owned resources of all people.
+func (m *Manager) ownersOf(method string) ([]cluster.Owner, map[string]OwnedResources, error) {
+	owners, err := m.store.Owners()
+	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { return o.Method != method })
+	if err != nil || len(owners) == 0 {
+		return nil, nil, err
+	}
+	resources, err := m.OwnedResources()
+	return owners, resources, err
+}
+
+// ownersWithExposedTokens returns the names of the owners whose refresh token comes from a login that predates an eviction.
+func (m *Manager) ownersWithExposedTokens() (names []string, err error) {
+	evictions, err1 := m.store.Evictions()
+	owners, err2 := m.store.Owners()
+	for _, o := range owners {
+		s := ownerStateOf(o)
+		later := func(e cluster.Eviction) bool { return !e.At.Before(s.LoggedIn) }
+		if o.Method == api.ByOIDC && s.Handle != "" && slices.ContainsFunc(evictions, later) {
+			names = append(names, o.Name)
+		}
+	}
+	return names, cmp.Or(err1, err2)
+}
+
+// ownerWarnings returns a warning if any owners are in their grace period, and another warning if this gateway is not allowed to
+// recheck owners.
+func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) {
+	owners, resources, err := m.ownersOf(r.method)
+	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { _, holds := resources[o.ID]; return o.Disabled || !holds })
+	if r.method == api.ByOIDC && len(owners) > 0 && !m.contacts.reachesMajority(m.cfg.Self) {
+		checks = append(checks, api.Check{
+			Name: r.method, Result: api.Warn, Hint: "bring the other gateways back, or remove them with `gatemesh gateway remove NAME`",
+			Text: "this gateway cannot reach a majority of the gateways, so it does not recheck device owners with the OpenID provider",
+		})
+	}
+	left := map[string]int{} // remaining rounds, by name
+	for _, o := range owners {
+		if s := ownerStateOf(o); s.Unconfirmed > 0 {
+			left[o.Name] = max(r.grace-s.Unconfirmed, 0)
+		}
+	}
+	if len(left) == 0 {
+		return checks, err
+	}
+	names := slices.SortedFunc(maps.Keys(left), func(a, b string) int { return cmp.Or(left[a]-left[b], strings.Compare(a, b)) })
+	return append(checks, api.Check{
+		Name: r.method, Result: api.Warn, Text: "the directory does not confirm these people, so they count as in no group, and their devices will be disabled: " + someNames(names),
+		Hint: fmt.Sprintf("the first devices are disabled within %d h; run `gatemesh directory test`, and have these people log in again; if they have left, "+
+			"`gatemesh device disable` disables a device at once", left[names[0]]/roundsPerHour+1),
+	}), err
+}
+
+// someNames lists the first 20 names, for a warning.
+func someNames(names []string) string {
+	const most = 20
+	if len(names) > most {
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), len(names)-most)
+	}
+	return strings.Join(names, ", ")
+}

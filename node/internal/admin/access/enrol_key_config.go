@@ -1,0 +1,207 @@
+package access
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// ConfigEnrolKeys returns the enrol keys for a configuration document, sorted by name, or nil if there are none. Of several keys
+// with one name, which concurrent requests can create, it returns the oldest.
+func (m *Manager) ConfigEnrolKeys() (out []api.ConfigEnrolKey, err error) {
+	all, err := m.store.Grants(cluster.GrantEnrolKey)
+	for _, g := range all {
+		out = append(out, api.ConfigEnrolKey{
+			Name: g.Name, Expires: g.Expires.Format(time.RFC3339), Uses: &g.Enrol.Uses, Tags: append([]string{}, g.Enrol.Tags.List()...),
+			Approve: &g.Enrol.Approve, Ephemeral: &g.Enrol.Ephemeral,
+		})
+	}
+	slices.SortStableFunc(out, func(a, b api.ConfigEnrolKey) int { return strings.Compare(a.Name, b.Name) })
+	return slices.CompactFunc(out, func(a, b api.ConfigEnrolKey) bool { return a.Name == b.Name }), err
+}
+
+// EnrolKeyPlan holds the changes of enrol keys that a configuration document requires.
+type EnrolKeyPlan struct {
+	cluster.EnrolKeyEdits // the keys in Add lack their creator; see SetCreator
+
+	Changes  []api.ConfigChange
+	Removed  []string // names
+	Warnings []string
+}
+
+// LockGrants blocks the creation of other enrol keys until the caller has written an [EnrolKeyPlan] and calls unlock.
+func (m *Manager) LockGrants() (unlock func()) {
+	m.granting.Lock()
+	return m.granting.Unlock
+}
+
+// PlanEnrolKeys returns the changes that produce the wanted keys. It revokes the other keys unless merge is set. The parameter
+// "pinned" is as for CreateEnrolKey. The error may be a [cluster.Refusal].
+func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool, pinned cluster.KeyID) (plan EnrolKeyPlan, err error) {
+	all, err := m.store.Grants(cluster.GrantEnrolKey)
+	if err != nil {
+		return plan, err
+	}
+	omitted, nameOf := map[string][]cluster.Grant{}, map[cluster.GrantID]string{}
+	for _, g := range all {
+		omitted[g.Name], nameOf[g.ID] = append(omitted[g.Name], g), g.Name
+	}
+	for _, w := range want {
+		if id := cluster.GrantIDOf(w.Secret); w.Secret != "" {
+			if other, taken := nameOf[id]; taken && other != w.Name {
+				return plan, api.Errorf(api.Invalid, "give each key its own secret", "enrol key %.70q has the secret of %.70q", w.Name, other)
+			}
+			nameOf[id] = w.Name
+		}
+		if err := m.planEnrolKey(&plan, w, omitted[w.Name], pinned); err != nil {
+			return plan, api.About(fmt.Sprintf("enrol key %.70q", w.Name), err)
+		}
+		delete(omitted, w.Name)
+	}
+	for _, g := range all {
+		if omitted[g.Name] != nil && !merge {
+			plan.Revoke, plan.Removed = append(plan.Revoke, g.ID), append(plan.Removed, g.Name)
+			plan.Changes = append(plan.Changes, api.ConfigChange{What: api.Removed, Object: "enrol key " + g.Name})
+		}
+	}
+	if len(all)+len(plan.Add)-len(plan.Revoke) > max(maxEnrolKeys, len(all)) {
+		return plan, api.Errorf(api.Invalid, "remove some", "a cluster has at most %d enrol keys", maxEnrolKeys)
+	}
+	return plan, m.store.TryEnrolKeys(plan.EnrolKeyEdits)
+}
+
+// planEnrolKey adds the changes for one key to the plan. The parameter "named" holds the existing keys with its name, oldest
+// first.
+func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named []cluster.Grant, pinned cluster.KeyID) error {
+	id := cluster.GrantIDOf(w.Secret)
+	matches := func(g cluster.Grant) bool { return w.Secret == "" || g.ID == id }
+	kept := slices.IndexFunc(named, matches)
+	old := cluster.Grant{Kind: cluster.GrantEnrolKey, Name: w.Name, Enrol: cluster.EnrolTerms{Uses: 1}}
+	if len(named) > 0 {
+		old = named[max(kept, 0)]
+	}
+	base := old
+	if kept < 0 && old.Void { // an evicted gateway may have written the terms, so a replacement inherits only the restriction
+		base.Expires, base.Enrol = time.Time{}, cluster.EnrolTerms{Uses: 1, Approve: old.Enrol.Approve}
+	}
+	g, err := m.withConfig(base, w)
+	if err != nil {
+		return err
+	}
+	change := api.ConfigChange{What: api.Changed, Object: "enrol key " + w.Name}
+	for _, f := range cluster.EnrolKeyChanges(old, g) {
+		change.Fields = append(change.Fields, api.FieldChangeText(f.Field, f.Before, f.After))
+	}
+	switch {
+	case kept >= 0 && old.Void && len(change.Fields) > 0:
+		return api.Errorf(api.Invalid, "give it a new secret", "it is suspended, and cannot be changed")
+	case kept >= 0 && len(change.Fields) > 0:
+		plan.Change = append(plan.Change, g)
+	case kept >= 0:
+		if m.enrolKey(old).State == api.TokenSuspended {
+			plan.Warnings = append(plan.Warnings, fmt.Sprintf("enrol key %s is suspended; give it a new secret", w.Name))
+		}
+	case len(named) == 0 && w.Expires != "" && m.expired(g): // the file may outlast the key, which is deleted after grantRetention
+		plan.Warnings = append(plan.Warnings, fmt.Sprintf("enrol key %.70q has expired, and is not added", w.Name))
+		return nil
+	default:
+		if err := m.checkNewEnrolKey(g, w.Secret); err != nil {
+			return err
+		}
+		g.Enrol.WireGuard = pinned
+		created := m.cfg.Now().UTC().Truncate(time.Millisecond)
+		plan.Add = append(plan.Add, cluster.Grant{Kind: g.Kind, ID: id, Name: g.Name, Created: created, Expires: g.Expires, Enrol: g.Enrol})
+	}
+	replaced := slices.DeleteFunc(slices.Clone(named), matches)
+	for _, g := range replaced {
+		plan.Revoke = append(plan.Revoke, g.ID)
+	}
+	if len(named) == 0 {
+		change.What, change.Fields = api.Added, nil
+	} else if len(replaced) > 0 {
+		change.Fields = append(change.Fields, "secret")
+	} else if len(change.Fields) == 0 {
+		return nil
+	}
+	plan.Changes = append(plan.Changes, change)
+	return nil
+}
+
+// withConfig returns g with the expiry and the terms that c sets.
+func (m *Manager) withConfig(g cluster.Grant, c api.ConfigEnrolKey) (_ cluster.Grant, err error) {
+	if c.Expires != "" {
+		at, err := time.Parse(time.RFC3339, c.Expires)
+		if err != nil || at.After(m.cfg.Now().Add(maxEnrolKeyLife)) {
+			return g, api.Errorf(api.Invalid, "write a date within 10 years, such as 2030-12-31", "its expiry is not valid")
+		}
+		g.Expires = at.UTC().Truncate(time.Second)
+	}
+	if c.Uses != nil {
+		if g.Enrol.Uses = *c.Uses; *c.Uses < 1 || *c.Uses > api.MaxEnrolUses {
+			return g, api.Errorf(api.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses), "it cannot have %d uses", *c.Uses)
+		}
+	}
+	if c.Approve != nil {
+		g.Enrol.Approve = *c.Approve
+	}
+	if c.Ephemeral != nil {
+		g.Enrol.Ephemeral = *c.Ephemeral
+	}
+	if c.Tags != nil {
+		g.Enrol.Tags, err = cluster.Tags("").With(c.Tags, nil)
+	}
+	return g, err
+}
+
+// enrolSecret matches the secrets that a document may choose. The shortest is as long as the result of newSecret, because a
+// key's ID is a fast hash of the secret and is not kept secret. The longest is the limit of clients.
+var enrolSecret = regexp.MustCompile(`^[!-~]{26,64}$`)
+
+func (m *Manager) checkNewEnrolKey(g cluster.Grant, secret string) error {
+	const hint = "save the output of `openssl rand -hex 16` in a file, and write secret = \"file:PATH\""
+	switch {
+	case secret == "":
+		return api.Errorf(api.Invalid, hint, "it does not exist, and has no secret")
+	case !enrolSecret.MatchString(secret):
+		return api.Errorf(api.Invalid, hint, "its secret must have 26 to 64 ASCII characters, without spaces")
+	case m.expired(g):
+		return api.Errorf(api.Invalid, "write a date, such as expires = 2030-12-31", "a new key needs an expiry in the future")
+	}
+	return nil
+}
+
+// SetCreator records the caller as the creator of new enrol keys.
+func (m *Manager) SetCreator(ctx context.Context, keys []cluster.Grant) (err error) {
+	for i := range keys {
+		g := &keys[i]
+		g.From, g.Role = creator(ctx), api.CallerOf(ctx).Role
+		if g.Person, err = m.Maker(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// EnrolKeyWithSecret returns the open enrol key that ref names, and the ID of its WireGuard key. It fails unless secret is the
+// key's secret.
+func (m *Manager) EnrolKeyWithSecret(ref, secret string) (key api.EnrolKey, pinned cluster.KeyID, err error) {
+	all, err := m.store.Grants(cluster.GrantEnrolKey)
+	g, notFound := find(all, ref, "enrol key", "`gatemesh enrol-key list`")
+	if err := cmp.Or(err, notFound); err != nil {
+		return key, pinned, err
+	}
+	if g.ID != cluster.GrantIDOf(secret) {
+		return key, pinned, api.Errorf(api.Invalid, "give the secret that the configuration file names", "that is not the secret of enrol key %s", g.Name)
+	}
+	if key = m.enrolKey(g); key.State != api.TokenOpen {
+		return key, pinned, api.Errorf(api.Invalid, "`gatemesh enrol-key list` shows its uses and expiry", "enrol key %s is %s", g.Name, key.State)
+	}
+	return key, g.Enrol.WireGuard, nil
+}

@@ -1,0 +1,72 @@
+package access
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pquerna/otp/totp"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+func TestRecoveryCodes(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		g.addUser("anna", api.RoleAdmin)
+		own, anna := g.logInAs("anna")
+		_, err := g.RenewRecoveryCodes(g.ctx, "anna")
+		refused(t, err, api.Invalid, "has no one-time codes")
+		switchOn := func() []string {
+			s, err := g.NewTOTP(anna)
+			must(t, err)
+			code, err := totp.GenerateCode(s.Secret, time.Now())
+			must(t, err)
+			recovery, err := g.SetTOTP(anna, api.TOTPChange{Password: password, Secret: s.Secret, Code: code})
+			must(t, err)
+			return recovery.Codes
+		}
+		logIn := func(password, code string) error {
+			_, err := g.Login(g.ctx, api.Credentials{Name: "anna", Password: password, Code: code})
+			return err
+		}
+		first := switchOn()
+		refused(t, logIn("falsch", first[0]), api.Unauthenticated, "wrong name or password")
+		for g.writes.take(own.ID, loginWrites, time.Now()) == nil {
+		}
+		refused(t, logIn(password, first[0]), api.TooMany, "too many logins") // and spends no code
+		clear(g.writes.buckets)
+		must(t, logIn(password, strings.ToUpper(first[0])))
+		refused(t, logIn(password, first[0]), api.NeedsCode, "used before")
+		if c, err := g.Authenticate(g.ctx, own.Token); err != nil || c.RecoveryCodes != cluster.RecoveryCodes-1 {
+			t.Errorf("%+v, %v", c, err)
+		}
+
+		_, err = g.RenewOwnRecoveryCodes(anna, api.Confirmation{Password: password})
+		refused(t, err, api.Invalid, "is needed")
+		second, err := g.RenewOwnRecoveryCodes(anna, api.Confirmation{Password: password, Code: first[1]})
+		must(t, err)
+		refused(t, logIn(password, first[2]), api.NeedsCode, "is wrong")
+
+		// After a lost phone, a recovery code lets the user set up another.
+		_, err = g.SetTOTP(anna, api.TOTPChange{Password: password, Code: second.Codes[0]})
+		must(t, err)
+		third := switchOn()
+		for _, old := range second.Codes[1 : 1+maxCodeFailures] {
+			refused(t, logIn(password, old), api.NeedsCode, "is wrong")
+		}
+		refused(t, logIn(password, third[0]), api.TooMany, "one-time codes")
+	})
+}
+
+func TestRequiredCodesDoNotCoverLDAP(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		must(t, g.SetDirectory(g.ctx, api.Directory{LDAP: &api.LDAP{Groups: map[string]string{"cn=helpdesk": api.RoleOperator}}}))
+		for roles, warnings := range map[string]int{"admin": 0, "admin,operator": 1} {
+			must(t, g.store.SetSettings(g.ctx, map[string][]byte{cluster.SettingTOTPRoles: []byte(roles)}))
+			if checks := g.CheckDirectories(); len(checks) != warnings {
+				t.Errorf("%s: %+v", roles, checks)
+			}
+		}
+	})
+}

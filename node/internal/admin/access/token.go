@@ -1,0 +1,366 @@
+package access
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/directory"
+)
+
+const maxAPITokens = 1000
+
+// CreateAPIToken implements [api.CreateAPIToken]. It may return a *cluster.NameError.
+func (m *Manager) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (out api.MintedAPIToken, err error) {
+	if err := checkRole(t.Role, []string{api.RoleAdmin, api.RoleOperator, api.RoleViewer}); err != nil {
+		return out, err
+	}
+	ttl, err := lifetime(t.TTL, 90*day, 3650*day)
+	if err != nil {
+		return out, err
+	}
+	g := cluster.Grant{Kind: cluster.GrantAPIToken, Name: t.Name, From: creator(ctx), GrantState: cluster.GrantState{Role: t.Role}}
+	if g.Person, err = m.Maker(ctx); err != nil {
+		return out, err
+	}
+	secret := newSecret(apiTokenPrefix)
+	if err := m.grantNamed(ctx, &g, secret, ttl, maxAPITokens, "API token"); err != nil {
+		return out, err
+	}
+	m.cfg.Log.Info("API token created", "name", g.Name, "role", g.Role, "id", g.ID)
+	return api.MintedAPIToken{APIToken: m.apiToken(g), Secret: secret}, nil
+}
+
+// Maker returns the ID of the person to record as the creator of a new API token or join token. That person is the caller or, if the
+// caller uses an API token, the creator of that API token. Maker returns "" if there is no such person.
+func (m *Manager) Maker(ctx context.Context) (string, error) {
+	c := api.CallerOf(ctx)
+	if c.Method != api.ByAPIToken {
+		return c.ID, m.registerOwner(ctx)
+	}
+	id, _ := cluster.ParseGrantID(c.Login)
+	parent, err := m.store.Grant(cluster.GrantAPIToken, id)
+	if err != nil {
+		return "", orEnded(err)
+	}
+	return parent.Person, nil
+}
+
+// tokenRole returns the effective role of an API token, which never exceeds its creator's current role. If no role remains, the
+// error is an *api.Error.
+func (m *Manager) tokenRole(g cluster.Grant) (string, error) {
+	if g.Person == "" {
+		return g.Role, nil
+	}
+	o, err := m.store.Owner(g.Person)
+	switch {
+	case err != nil:
+		return "", err
+	case o.ID == "": // created with the setup link
+		return g.Role, nil
+	case o.Disabled:
+		return "", api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because its creator %s is disabled or removed", o.Name)
+	}
+	makerRole, err := m.ownerRole(o)
+	switch {
+	case err != nil:
+		return "", err
+	case makerRole == api.RoleAdmin || makerRole == g.Role:
+		return g.Role, nil
+	case g.Role == api.RoleAdmin && (makerRole == api.RoleOperator || makerRole == api.RoleViewer):
+		return makerRole, nil
+	}
+	return "", api.Errorf(api.Unauthenticated, makeToken, "the API token is suspended, because its creator %s no longer has the role %s",
+		o.Name, g.Role)
+}
+
+// ownerRole returns a person's current role, or "" for none. For a directory account, the role follows from the groups that the
+// directory last reported.
+func (m *Manager) ownerRole(o cluster.Owner) (string, error) {
+	if o.Method == cluster.MethodPassword {
+		u, err := m.store.User(o.Name)
+		return u.Role, err
+	}
+	_, roles := m.serverOf(m.usableDirectory(), o.Method)
+	return directory.Role(roles, ownerStateOf(o).Groups), nil
+}
+
+// CheckAPITokenMakers warns about API tokens that are suspended because their creator was demoted, disabled or removed. Programs
+// may still depend on them.
+func (m *Manager) CheckAPITokenMakers() []api.Check {
+	all, _ := m.store.Grants(cluster.GrantAPIToken) // other checks report store errors
+	var names []string
+	for _, g := range all {
+		if _, err := m.tokenRole(g); err != nil && m.isOpen(g) {
+			o, _ := m.store.Owner(g.Person)
+			names = append(names, g.Name+" ("+o.Name+")")
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "token makers", Result: api.Warn,
+		Text: "these API tokens are suspended, because their creators are demoted, disabled or removed: " + someNames(names),
+		Hint: "revoke them with `gatemesh api-token revoke NAME`, and create new ones for the programs that are still needed",
+	}}
+}
+
+// grantNamed stores a grant, unless there are too many of its kind or a usable grant has the same name. An unusable grant with
+// that name is replaced.
+func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret string, ttl time.Duration, most int, what string) error {
+	defer m.cfg.Spread(ctx)
+	m.granting.Lock()
+	defer m.granting.Unlock()
+	all, err := m.store.Grants(g.Kind)
+	if err != nil {
+		return err
+	}
+	switch i := slices.IndexFunc(all, func(o cluster.Grant) bool { return o.Name == g.Name }); {
+	case i >= 0 && m.isOpen(all[i]):
+		return api.Errorf(api.Exists, "choose another name, or revoke the existing one first", "there is an %s %q already", what, g.Name)
+	case i >= 0:
+		if err := m.store.RevokeGrants(ctx, g.Kind, all[i].ID); err != nil {
+			return err
+		}
+	case len(all) >= most:
+		return api.Errorf(api.Unavailable, "revoke some", "there are %d %ss, which is the maximum", len(all), what)
+	}
+	return m.grant(ctx, g, secret, ttl)
+}
+
+// isOpen reports whether the secret of an API token, an invitation or an enrol key can still be used.
+func (m *Manager) isOpen(g cluster.Grant) bool {
+	return !g.Void && !m.expired(g) && g.SpentBy == "" && (g.Kind != cluster.GrantEnrolKey || g.Used < g.Enrol.Uses)
+}
+
+// EndedByEviction returns three sorted lists of names: the API tokens that evictions have invalidated, the unused invitations
+// that evictions have invalidated, and the people whose OpenID refresh token was stored before an eviction.
+func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err error) {
+	names := func(kind cluster.GrantKind, counts func(cluster.Grant) bool) []string {
+		all, failed := m.store.Grants(kind)
+		err = cmp.Or(err, failed)
+		out := []string{}
+		for _, g := range all {
+			if g.Void && counts(g) {
+				out = append(out, g.Name)
+			}
+		}
+		slices.Sort(out)
+		return slices.Compact(out)
+	}
+	unused := func(g cluster.Grant) bool { return !m.expired(g) && g.SpentBy == "" }
+	tokens, invitations = names(cluster.GrantAPIToken, unused), names(cluster.GrantInvitation, unused)
+	people = names(cluster.GrantLogin, func(g cluster.Grant) bool { return g.Method == api.ByOIDC && directoryStatusOf(g).Handle != "" })
+	owners, failed := m.ownersWithExposedTokens()
+	people = append(people, owners...)
+	slices.Sort(people)
+	return tokens, invitations, slices.Compact(people), cmp.Or(err, failed)
+}
+
+// ListAPITokens implements [api.ListAPITokens].
+func (m *Manager) ListAPITokens(context.Context) ([]api.APIToken, error) {
+	all, err := m.store.Grants(cluster.GrantAPIToken)
+	out := make([]api.APIToken, 0, len(all))
+	for _, g := range all {
+		out = append(out, m.apiToken(g))
+	}
+	return out, err
+}
+
+// RevokeAPIToken implements [api.RevokeAPIToken].
+func (m *Manager) RevokeAPIToken(ctx context.Context, ref string) error {
+	return m.revoke(ctx, cluster.GrantAPIToken, ref, "API token", "`gatemesh api-token list`")
+}
+
+func (m *Manager) apiToken(g cluster.Grant) api.APIToken {
+	t := api.APIToken{
+		ID: g.ID.String(), Name: g.Name, Role: g.Role, State: api.TokenOpen, CreatedBy: g.From,
+		Created: g.Created.Truncate(time.Second), Expires: g.Expires,
+	}
+	switch role, err := m.tokenRole(g); {
+	case !g.Void && m.expired(g):
+		t.State = api.TokenExpired
+	case g.Void || err != nil:
+		t.State = api.TokenSuspended
+	default:
+		t.Role = role
+	}
+	return t
+}
+
+const (
+	maxEnrolKeys    = 1000
+	maxEnrolKeyLife = 3650 * day
+)
+
+// CreateEnrolKey stores an enrol key and returns its secret. The parameter "pinned" identifies a WireGuard key of the cluster.
+// Retiring that WireGuard key invalidates the enrol key. The error may be a *cluster.NameError or a *cluster.DetailError.
+func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey, pinned cluster.KeyID) (out api.EnrolKey, secret string, err error) {
+	ttl, err := lifetime(k.TTL, 30*day, maxEnrolKeyLife)
+	if err != nil {
+		return out, "", err
+	}
+	if k.Uses < 0 || k.Uses > api.MaxEnrolUses {
+		return out, "", api.Errorf(api.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses), "a key cannot have %d uses", k.Uses)
+	}
+	tags, err := cluster.Tags("").With(k.Tags, nil)
+	if err != nil {
+		return out, "", err
+	}
+	secret = newSecret("")
+	g := cluster.Grant{
+		Kind: cluster.GrantEnrolKey, Name: cmp.Or(k.Name, "key-"+cluster.GrantIDOf(secret).String()[:8]), From: creator(ctx),
+		Enrol:      cluster.EnrolTerms{Uses: cmp.Or(k.Uses, 1), Tags: tags, Approve: k.Approve, Ephemeral: k.Ephemeral, WireGuard: pinned},
+		GrantState: cluster.GrantState{Role: api.CallerOf(ctx).Role},
+	}
+	if g.Person, err = m.Maker(ctx); err != nil {
+		return out, "", err
+	}
+	if err := m.grantNamed(ctx, &g, secret, ttl, maxEnrolKeys, "enrol key"); err != nil {
+		return out, "", err
+	}
+	m.cfg.Log.Info("enrol key created", "name", g.Name, "uses", g.Enrol.Uses, "id", g.ID)
+	return m.enrolKey(g), secret, nil
+}
+
+// ListEnrolKeys implements [api.ListEnrolKeys].
+func (m *Manager) ListEnrolKeys(context.Context) ([]api.EnrolKey, error) {
+	all, err := m.store.Grants(cluster.GrantEnrolKey)
+	out := make([]api.EnrolKey, 0, len(all))
+	for _, g := range all {
+		out = append(out, m.enrolKey(g))
+	}
+	return out, err
+}
+
+// RevokeEnrolKey implements [api.RevokeEnrolKey].
+func (m *Manager) RevokeEnrolKey(ctx context.Context, ref string) error {
+	return m.revoke(ctx, cluster.GrantEnrolKey, ref, "enrol key", "`gatemesh enrol-key list`")
+}
+
+// CheckEnrolKey returns the effective role of an enrol key, which never exceeds its creator's current role, or "" for a key
+// created on the control socket. It returns the errors of [cluster.Grant.CheckEnrolment], and also ErrRevoked if the creator may
+// no longer add devices.
+func (m *Manager) CheckEnrolKey(g cluster.Grant) (role string, err error) {
+	role, err = m.tokenRole(g)
+	if _, suspended := errors.AsType[*api.Error](err); suspended || role == api.RoleViewer {
+		return "", cluster.ErrRevoked
+	}
+	return role, cmp.Or(err, g.CheckEnrolment(m.cfg.Now()))
+}
+
+func (m *Manager) enrolKey(g cluster.Grant) api.EnrolKey {
+	k := api.EnrolKey{
+		ID: g.ID.String(), Name: g.Name, State: api.TokenOpen, Uses: g.Enrol.Uses, Spent: g.Used, Tags: g.Enrol.Tags.List(),
+		Approve: g.Enrol.Approve, Ephemeral: g.Enrol.Ephemeral, CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
+	}
+	switch _, err := m.CheckEnrolKey(g); {
+	case errors.Is(err, cluster.ErrRevoked):
+		k.State = api.TokenSuspended
+	case errors.Is(err, cluster.ErrExpired):
+		k.State = api.TokenExpired
+	case errors.Is(err, cluster.ErrSpent):
+		k.State = api.TokenUsed
+	}
+	return k
+}
+
+const (
+	maxInvitations = 5000
+	invitedTime    = time.Hour // time to add the device after opening the link
+)
+
+var errInvitation = api.Errorf(api.Unauthenticated, "ask the sender for a new invitation",
+	"the invitation was used before, was revoked, or has expired")
+
+// CreateInvitation implements [api.CreateInvitation] for the page at origin. It may return a *cluster.NameError or a
+// *cluster.DetailError.
+func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, origin string) (api.Link, error) {
+	ttl, err := lifetime(i.TTL, 3*day, 30*day)
+	if err != nil {
+		return api.Link{}, err
+	}
+	details, err := cluster.NormalDetails(i.Texts())
+	if err != nil {
+		return api.Link{}, err
+	}
+	if d, err := m.store.FindDevice(i.Device); err == nil && d.Name == i.Device {
+		return api.Link{}, &cluster.ExistsError{Field: "name", Value: d.Name, ID: cluster.KeyString(d.Key)}
+	}
+	if err := m.registerOwner(ctx); err != nil {
+		return api.Link{}, err
+	}
+	g := cluster.Grant{Kind: cluster.GrantInvitation, Name: i.Device, From: creator(ctx), Person: api.CallerOf(ctx).ID, Details: details}
+	g.Role = api.CallerOf(ctx).Role
+	code := newSecret(invitationPrefix)
+	if err := m.grantNamed(ctx, &g, code, ttl, maxInvitations, "invitation"); err != nil {
+		return api.Link{}, err
+	}
+	return api.Link{URL: origin + "/#/invite/" + code, Expires: g.Expires}, nil
+}
+
+// ListInvitations implements [api.ListInvitations].
+func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
+	all, err := m.store.Grants(cluster.GrantInvitation)
+	out := []api.Invitation{}
+	for _, g := range all {
+		if m.isOpen(g) {
+			out = append(out, api.Invitation{
+				ID: g.ID.String(), Device: g.Name, CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
+			})
+		}
+	}
+	return out, err
+}
+
+// RevokeInvitation implements [api.RevokeInvitation]. If the invitation has been redeemed, the resulting login ends too.
+func (m *Manager) RevokeInvitation(ctx context.Context, ref string) error {
+	return m.revoke(ctx, cluster.GrantInvitation, ref, "invitation", "`gatemesh device invitations`")
+}
+
+// spendInvitation redeems an invitation for a login, and records the login in the invitation. If two gateways redeem the same
+// invitation concurrently, one write wins everywhere. The losing login becomes invalid once the gateways have synchronised.
+func (m *Manager) spendInvitation(ctx context.Context, code string) (api.NewLogin, error) {
+	i, err := m.store.Grant(cluster.GrantInvitation, cluster.GrantIDOf(code))
+	if errors.Is(err, cluster.ErrNotFound) || (err == nil && !m.isOpen(i)) {
+		return api.NewLogin{}, errInvitation
+	} else if err != nil {
+		return api.NewLogin{}, err
+	}
+	token := newSecret(loginPrefix)
+	ctx = actAs(context.WithoutCancel(ctx), i.Name, api.ByInvitation)
+	err = m.store.ChangeGrant(ctx, i.Kind, i.ID, func(s *cluster.GrantState) error {
+		if s.SpentBy != "" {
+			return errInvitation
+		}
+		s.SpentBy = cluster.GrantIDOf(token).String()
+		return nil
+	})
+	if errors.Is(err, cluster.ErrNotFound) {
+		return api.NewLogin{}, errInvitation
+	} else if err != nil {
+		return api.NewLogin{}, err
+	}
+	g := cluster.Grant{Method: api.ByInvitation, Person: i.ID.String(), Name: i.Name, GrantState: cluster.GrantState{Role: api.RoleUser}}
+	return m.storeLogin(ctx, g, token, invitedTime)
+}
+
+// invitationOf returns the invitation that the caller has redeemed.
+func (m *Manager) invitationOf(c api.Caller) (cluster.Grant, error) {
+	id, _ := cluster.ParseGrantID(c.Login)
+	g, err := m.store.Grant(cluster.GrantLogin, id)
+	if err == nil {
+		id, _ = cluster.ParseGrantID(g.Person)
+		g, err = m.store.Grant(cluster.GrantInvitation, id)
+	}
+	if err != nil || g.SpentBy != c.Login {
+		return g, orEnded(err)
+	}
+	return g, nil
+}

@@ -1,0 +1,237 @@
+package access
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/pquerna/otp/hotp"
+	"github.com/pquerna/otp/totp"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+)
+
+// One-time codes follow RFC 6238 with the parameters that all apps support: SHA-1, six digits, a 30-second step.
+const (
+	codeStep  = 30 // seconds
+	goodSteps = 1  // steps by which a code may be early or late
+	farSteps  = 21 // largest offset, in steps, that is reported as clock skew (10 minutes)
+	// Too many wrong codes lock the user out from every address. Strangers cannot cause a lockout, because a code is checked only
+	// after a correct password. Wrong codes from browsers in which the user has logged in before are counted separately.
+	maxCodeFailures = 5
+	codeLockout     = 15 * time.Minute
+)
+
+var (
+	errNoCode    = api.Errorf(api.NeedsCode, "your authenticator app shows it", "a one-time code is needed")
+	errWrongCode = api.Errorf(api.NeedsCode, "if you have lost your phone, use a recovery code, or have an administrator run `gatemesh user reset-totp NAME`",
+		"the one-time code is wrong")
+	errUsedCode = api.Errorf(api.NeedsCode, "wait for the next code", "this one-time code was used before")
+)
+
+func stepAt(t time.Time) uint64 { return uint64(max(t.Unix()/codeStep, farSteps)) }
+
+// matchCode returns the time step nearest to now that matches code, or 0. The error is nil only if the code is valid now.
+func matchCode(secret, code string, now time.Time) (step uint64, err error) {
+	code, present := strings.ReplaceAll(code, " ", ""), stepAt(now)
+	for off := range uint64(farSteps + 1) {
+		for _, step := range []uint64{present - off, present + off} {
+			if !hotp.Validate(code, step, secret) {
+				continue
+			}
+			if off <= goodSteps {
+				return step, nil
+			}
+			way := "behind"
+			if step > present {
+				way = "ahead of"
+			}
+			return step, api.Errorf(api.NeedsCode,
+				"correct the clock that is wrong; the gateway's time is "+now.UTC().Format("15:04:05 MST"),
+				"a clock is off: your authenticator's clock is about %s %s the gateway's",
+				membership.Minutes(time.Duration(off/2)*time.Minute), way)
+		}
+	}
+	return 0, errWrongCode
+}
+
+// CheckCode verifies and consumes a one-time code or recovery code. The user must already have entered the correct password. It
+// returns nil if the user needs no code. A refusal is an *api.Error with the code NeedsCode or TooMany.
+func (m *Manager) CheckCode(ctx context.Context, u cluster.User, code string) error {
+	return m.checkCode(ctx, u, code, false)
+}
+
+func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string, knownBrowser bool) error {
+	if u.TOTP == "" {
+		return nil
+	}
+	if code == "" {
+		return errNoCode
+	}
+	now, source := m.cfg.Now(), fmt.Sprint(u.Seal, knownBrowser)
+	if locked := m.limits.codes.Begin(source, now); locked > 0 {
+		return api.Errorf(api.TooMany, "if you did not enter those codes, somebody knows your password: have your password changed",
+			"too many wrong one-time codes; try again in %s", membership.Minutes(locked))
+	}
+	err := m.spendCode(ctx, u, code, now)
+	if err == nil {
+		m.limits.codes.Succeed(source)
+	}
+	return err
+}
+
+func (m *Manager) spendCode(ctx context.Context, u cluster.User, code string, now time.Time) error {
+	if hash, ok := hashRecoveryCode(code); ok {
+		return m.useRecoveryCode(ctx, u.Name, hash)
+	}
+	step, refusal := matchCode(u.TOTP, code, now)
+	if step+goodSteps >= stepAt(now) { // also consume a code refused as too early: a guesser could resend it once it is valid
+		if err := m.useCode(ctx, u.Name, step); err != nil {
+			return err
+		}
+	}
+	return refusal
+}
+
+func (m *Manager) useCode(ctx context.Context, name string, step uint64) error {
+	err := m.store.UseCode(ctx, name, step, stepAt(m.cfg.Now())-farSteps) // other gateways' clocks may be behind
+	switch {
+	case errors.Is(err, cluster.ErrCodeUsed):
+		return errUsedCode
+	case errors.Is(err, cluster.ErrNotFound):
+		return errWrongPassword
+	}
+	return err
+}
+
+// NewTOTP implements [api.NewTOTP].
+func (m *Manager) NewTOTP(ctx context.Context) (api.TOTPSecret, error) {
+	u, err := m.self(ctx)
+	if err != nil {
+		return api.TOTPSecret{}, err
+	}
+	key, err := totp.Generate(totp.GenerateOpts{Issuer: "gatemesh", AccountName: u.Name})
+	if err != nil {
+		return api.TOTPSecret{}, fmt.Errorf("generate a secret: %w", err)
+	}
+	return api.TOTPSecret{Secret: key.Secret(), URL: key.URL()}, nil
+}
+
+// totpSecret matches the secrets that NewTOTP generates: 160 bits in base32.
+var totpSecret = regexp.MustCompile(`^[A-Z2-7]{32}$`)
+
+// SetTOTP implements [api.SetTOTP]. It ends the user's other logins.
+func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCodes, error) {
+	if c.Secret != "" && !totpSecret.MatchString(c.Secret) {
+		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "POST /api/v1/me/totp generates one", "that is not a secret for one-time codes")
+	}
+	u, err := m.confirmSelf(ctx, c.Password)
+	if err != nil {
+		return api.RecoveryCodes{}, err
+	}
+	var step uint64
+	var recovery api.RecoveryCodes
+	change := cluster.UserChange{TOTP: &c.Secret}
+	switch {
+	case c.Secret == "":
+		err = m.checkCode(ctx, u, c.Code, true)
+	case u.TOTP != "":
+		err = api.Errorf(api.Exists, "first disable one-time codes, with a code from the old authenticator app", "you have one-time codes already")
+	default:
+		step, err = matchCode(c.Secret, c.Code, m.cfg.Now())
+		recovery, change.RecoveryCodes = newRecoveryCodes()
+	}
+	if err == nil {
+		err = m.changeSelf(ctx, change)
+	}
+	if err == nil && step > 0 {
+		err = m.useCode(ctx, u.Name, step)
+	}
+	if err != nil {
+		return api.RecoveryCodes{}, keepLogin(err)
+	}
+	return recovery, nil
+}
+
+// keepLogin converts a NeedsCode error to Invalid, so that the client does not conclude that its login has expired.
+func keepLogin(err error) error {
+	if refused, ok := errors.AsType[*api.Error](err); ok && refused.Code == api.NeedsCode {
+		return api.Errorf(api.Invalid, refused.Hint, "%s", refused.Message)
+	}
+	return err
+}
+
+// A recovery code can be used once in place of a one-time code. It has 16 base32 characters; with 80 random bits it needs no
+// slow hash.
+const recoveryCodeLength = 16
+
+var errWrongRecoveryCode = api.Errorf(api.NeedsCode, "each code works once; an administrator can generate new ones: `gatemesh user recovery-codes NAME`",
+	"the recovery code is wrong, or was used before")
+
+// newRecoveryCodes returns codes for the user, and their hashes for the store.
+func newRecoveryCodes() (codes api.RecoveryCodes, hashes [][]byte) {
+	for range cluster.RecoveryCodes {
+		c := strings.ToLower(rand.Text())
+		code := c[:4] + "-" + c[4:8] + "-" + c[8:12] + "-" + c[12:recoveryCodeLength]
+		hash, _ := hashRecoveryCode(code)
+		codes.Codes, hashes = append(codes.Codes, code), append(hashes, hash)
+	}
+	return codes, hashes
+}
+
+// hashRecoveryCode hashes a code, ignoring case, spaces and hyphens. ok is false if the length is wrong for a recovery code.
+func hashRecoveryCode(typed string) (hash []byte, ok bool) {
+	code := strings.NewReplacer("-", "", " ", "").Replace(strings.ToLower(typed))
+	sum := sha256.Sum256([]byte("gatemesh recovery code v1\x00" + code))
+	return sum[:], len(code) == recoveryCodeLength
+}
+
+func (m *Manager) useRecoveryCode(ctx context.Context, name string, hash []byte) error {
+	ctx = cluster.WithActor(ctx, cluster.Actor{Name: name, Source: "recovery code"})
+	switch err := m.store.UseRecoveryCode(ctx, name, hash); {
+	case errors.Is(err, cluster.ErrNoRecoveryCode):
+		return errWrongRecoveryCode
+	case errors.Is(err, cluster.ErrNotFound):
+		return errWrongPassword
+	case err != nil:
+		return err
+	}
+	m.cfg.Log.Info("recovery code used", "user", name)
+	m.cfg.Spread(ctx)
+	return nil
+}
+
+// RenewRecoveryCodes implements [api.RenewRecoveryCodes]. It may return an error that wraps cluster.ErrNotFound.
+func (m *Manager) RenewRecoveryCodes(ctx context.Context, name string) (api.RecoveryCodes, error) {
+	u, err := m.store.User(name)
+	if err != nil {
+		return api.RecoveryCodes{}, err
+	}
+	if u.TOTP == "" {
+		return api.RecoveryCodes{}, api.Errorf(api.Invalid, "the user must first enable one-time codes on the web page", "%s has no one-time codes", name)
+	}
+	codes, hashes := newRecoveryCodes()
+	if err := m.store.ChangeUser(ctx, name, cluster.UserChange{RecoveryCodes: hashes}); err != nil {
+		return api.RecoveryCodes{}, err
+	}
+	return codes, nil
+}
+
+// RenewOwnRecoveryCodes implements [api.RenewOwnRecoveryCodes].
+func (m *Manager) RenewOwnRecoveryCodes(ctx context.Context, c api.Confirmation) (api.RecoveryCodes, error) {
+	u, err := m.confirmSelf(ctx, c.Password)
+	if err == nil {
+		err = keepLogin(m.checkCode(ctx, u, c.Code, true))
+	}
+	if err != nil {
+		return api.RecoveryCodes{}, err
+	}
+	return m.RenewRecoveryCodes(ctx, u.Name)
+}

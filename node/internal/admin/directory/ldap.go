@@ -1,0 +1,580 @@
+package directory
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode"
+
+	ber "github.com/go-asn1-ber/asn1-ber"
+	"github.com/go-ldap/ldap/v3"
+
+	"gatemesh/node/api"
+	"gatemesh/node/internal/network/outbound"
+)
+
+// LDAP is a client for an LDAP server; its settings must be valid. Each call opens its own connections and takes at most five
+// seconds.
+type LDAP struct {
+	api.LDAP
+	Dialer outbound.Dialer
+}
+
+const (
+	placeholder = "{name}"
+	// defaultFilter matches users (not computers) in Active Directory, and entries by uid on other servers.
+	defaultFilter = "(|(&(sAMAccountType=805306368)(|(sAMAccountName={name})(userPrincipalName={name})))" +
+		"(&(uid={name})(|(nsUniqueId=*)(entryUUID=*))))"
+)
+
+// Source returns a hash of the settings that determine people's identities. A login becomes invalid when the hash changes.
+func (l LDAP) Source() string { return digest(api.ByLDAP, l.URL, l.BaseDN, l.Filter) }
+
+// Login checks a password. Before sending the password to the server, Login calls mayTry with the person's ID. It passes the ID
+// and not the name because several spellings of a name match one entry, and the server counts their failures together.
+//
+// The error is [ErrWrongPassword], a [Fault], or an error with the code Forbidden. Forbidden is returned only if the password
+// was correct.
+func (l LDAP) Login(ctx context.Context, name, password string, mayTry func(id string) bool) (Person, error) {
+	if password == "" { // the server would accept it as an anonymous bind
+		return Person{}, ErrNotAsked
+	}
+	if strings.ContainsFunc(name, unicode.IsControl) { // Samba reads a name only up to a NUL
+		return Person{}, ErrNotAsked
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	c, err := l.connect(ctx)
+	if err != nil {
+		return Person{}, ldapFault(ctx, err)
+	}
+	e, err := l.find(c, l.byName(name))
+	switch {
+	case errors.Is(err, errSeveral):
+		return Person{}, l.dummyBind(ctx, "several entries have the name")
+	case err != nil:
+		return Person{}, ldapFault(ctx, err)
+	case e == nil:
+		return Person{}, l.dummyBind(ctx, "no entry has the name")
+	case !mayTry(e.id()):
+		return Person{}, l.dummyBind(ctx, "too many wrong passwords for the entry")
+	}
+	if err := l.bind(ctx, e.DN, password); err != nil {
+		return Person{}, err
+	}
+	if e.disabled(time.Now()) {
+		return Person{}, refusals["533"]
+	}
+	p, err := l.person(c, e)
+	if err != nil {
+		return Person{}, ldapFault(ctx, err)
+	}
+	if Role(l.Groups, p.Groups) == "" {
+		return Person{}, noRole(p.Name)
+	}
+	return p, nil
+}
+
+// Probe returns a [Fault] unless the server accepts the service account.
+func (l LDAP) Probe(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if _, err := l.connect(ctx); err != nil {
+		return ldapFault(ctx, err)
+	}
+	return nil
+}
+
+// Recheck looks up the current state of the person with the given Handle. The error is [ErrGone] or a [Fault].
+func (l LDAP) Recheck(ctx context.Context, handle string) (Person, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	c, err := l.connect(ctx)
+	if err != nil {
+		return Person{}, ldapFault(ctx, err)
+	}
+	e, err := l.find(c, "(&"+handleFilter(handle)+l.filter("*")+")")
+	if err != nil {
+		return Person{}, ldapFault(ctx, err)
+	}
+	if e == nil || e.disabled(time.Now()) {
+		return Person{}, ErrGone
+	}
+	p, err := l.person(c, e)
+	if err != nil {
+		return Person{}, ldapFault(ctx, err)
+	}
+	return p, nil
+}
+
+// VerifyRefusal checks that a person's refusal was not caused by wrong settings or by missing permissions of the service account. It
+// returns a [Fault] if either may be the cause. It always checks that the filter matches at least one person.
+//
+// The parameter found is true if the refused person exists but has no role. VerifyRefusal then also checks that every configured
+// group exists and that group memberships are readable.
+func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
+	const hint = "check the settings and the bind account's read permissions"
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	c, err := l.connect(ctx)
+	if err != nil {
+		return ldapFault(ctx, err)
+	}
+	anybody := l.filter("*")
+	if found {
+		anybody = "(&" + anybody + "(memberOf=*))"
+	}
+	if e, err := l.find(c, anybody); err != nil && !errors.Is(err, errSeveral) {
+		return ldapFault(ctx, err)
+	} else if err == nil && e == nil {
+		return &Fault{ldapServer + " returns no user entries", "no entry below the base DN matches " + printable(anybody, maxText), hint}
+	}
+	for group := range l.Groups {
+		if !found || group == api.EveryGroup {
+			continue
+		}
+		if e, err := read(c, group, "1.1"); err != nil { // no attributes
+			return ldapFault(ctx, err)
+		} else if e == nil {
+			return &Fault{ldapServer + " does not have one of the configured groups", printable(group, maxText), hint}
+		}
+	}
+	return nil
+}
+
+func (l LDAP) filter(value string) string {
+	return strings.ReplaceAll(cmp.Or(l.Filter, defaultFilter), placeholder, value)
+}
+
+// byName returns the search filter for a login name, which may have the form DOMAIN\name.
+func (l LDAP) byName(name string) string {
+	if _, short, ok := strings.Cut(name, `\`); ok {
+		name = short
+	}
+	return l.filter(ldap.EscapeFilter(strings.TrimSpace(name)))
+}
+
+// dummyBind refuses a login with ErrWrongPassword and the given reason. It first binds with a random DN, so that the refusal takes
+// about as long as one for a wrong password.
+func (l LDAP) dummyBind(ctx context.Context, why string) error {
+	if f, ok := errors.AsType[*Fault](l.bind(ctx, "cn="+rand.Text()+","+l.BaseDN, rand.Text())); ok {
+		return f
+	}
+	return fmt.Errorf("%w: %s", ErrWrongPassword, why)
+}
+
+// bind checks a password. It uses a separate connection, because after a failed bind the identity of a connection depends on the
+// server implementation.
+func (l LDAP) bind(ctx context.Context, dn, password string) error {
+	c, err := l.dial(ctx)
+	if err != nil {
+		return ldapFault(ctx, err)
+	}
+	defer c.Close()
+	answer, err := c.SimpleBind(ldap.NewSimpleBindRequest(dn, password, []ldap.Control{ldap.NewControlBeheraPasswordPolicy()}))
+	if answer == nil || ldap.IsErrorAnyOf(err, ldap.ErrorNetwork, ldap.LDAPResultBusy, ldap.LDAPResultUnavailable) {
+		return ldapFault(ctx, err)
+	}
+	return bindError(answer.Controls, err)
+}
+
+// refusals maps Active Directory error codes to errors. It holds only the codes that the server returns after a correct
+// password. The server returns code 775 (account locked) to anybody, so that code is treated as ErrWrongPassword.
+var refusals = map[string]*api.Error{
+	"530": api.Errorf(api.Forbidden, "ask your account's administrator", "your account may not log in at this time"),
+	"531": api.Errorf(api.Forbidden, "ask your account's administrator", "your account may log in at certain computers only"),
+	"532": api.Errorf(api.Forbidden, "change it, then log in again", "your password has expired"),
+	"533": api.Errorf(api.Forbidden, "ask your account's administrator", "your account is disabled"),
+	"701": api.Errorf(api.Forbidden, "ask your account's administrator", "your account has expired"),
+	"773": api.Errorf(api.Forbidden, "change it, then log in again", "your password must be changed"),
+}
+
+var reasonInText = regexp.MustCompile(`, data ([0-9a-f]+),`)
+
+// bindError converts a bind response to an error, or nil. OpenLDAP accepts a bind whose password must be changed, and reports
+// that in a control.
+func bindError(controls []ldap.Control, err error) error {
+	if policy, ok := ldap.FindControl(controls, ldap.ControlTypeBeheraPasswordPolicy).(*ldap.ControlBeheraPasswordPolicy); ok {
+		switch {
+		case policy.Error == ldap.BeheraPasswordExpired || policy.Grace >= 0:
+			return refusals["532"]
+		case policy.Error == ldap.BeheraChangeAfterReset:
+			return refusals["773"]
+		case policy.Error >= 0:
+			return fmt.Errorf("%w: %s", ErrWrongPassword, policy.ErrorString)
+		}
+	}
+	if err == nil {
+		return nil
+	}
+	switch m := reasonInText.FindStringSubmatch(err.Error()); {
+	case m != nil && refusals[m[1]] != nil:
+		return refusals[m[1]]
+	case m != nil && m[1] == "775":
+		return fmt.Errorf("%w: the account is locked", ErrWrongPassword)
+	}
+	return fmt.Errorf("%w: %s", ErrWrongPassword, printable(err.Error(), maxText))
+}
+
+const ldapServer = "the LDAP server"
+
+// dial returns a TLS connection. It is closed when ctx is done, which also aborts pending requests.
+func (l LDAP) dial(ctx context.Context) (*ldap.Conn, error) {
+	u, err := url.Parse(l.URL)
+	if err != nil {
+		return nil, err
+	}
+	port := "636"
+	if u.Scheme == "ldap" {
+		port = "389"
+	}
+	raw, err := l.Dialer.DialContext(ctx, "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), port)))
+	if err != nil {
+		return nil, err
+	}
+	context.AfterFunc(ctx, func() { raw.Close() })
+	limited := limitedConn{raw, io.LimitReader(raw, maxAnswer)}
+	if u.Scheme == "ldap" {
+		if err := startTLS(limited); err != nil {
+			return nil, err
+		}
+	}
+	config := trust(l.CA)
+	config.ServerName = u.Hostname()
+	secure := tls.Client(limited, config)
+	if err := secure.Handshake(); err != nil {
+		return nil, err
+	}
+	c := ldap.NewConn(secure, true)
+	c.Start()
+	return c, nil
+}
+
+type limitedConn struct {
+	net.Conn
+	r io.Reader
+}
+
+func (c limitedConn) Read(b []byte) (int, error) { return c.r.Read(b) }
+
+// startTLSRequest is message 1 with the extended request of RFC 4511, section 4.14.1.
+const startTLSRequest = "\x30\x1d\x02\x01\x01\x77\x18\x80\x161.3.6.1.4.1.1466.20037"
+
+// startTLS sends the StartTLS request. It does not use go-ldap's StartTLS method, which would also run the handshake and turn
+// certificate errors into plain text.
+func startTLS(c io.ReadWriter) error {
+	if _, err := io.WriteString(c, startTLSRequest); err != nil {
+		return err
+	}
+	answer, err := ber.ReadPacket(io.LimitReader(c, 4<<10))
+	if err != nil {
+		return err
+	}
+	if err := ldap.GetLDAPError(answer); err != nil {
+		return &Fault{
+			ldapServer + " offers no encryption", printable(err.Error(), maxText),
+			"install a certificate on the server, or use ldaps://; no password is sent without TLS",
+		}
+	}
+	return nil
+}
+
+// connect returns a connection that is bound as the service account.
+func (l LDAP) connect(ctx context.Context) (*ldap.Conn, error) {
+	c, err := l.dial(ctx)
+	if err != nil {
+		return nil, err
+	}
+	err = c.Bind(l.BindDN, l.BindPassword)
+	if ldap.IsErrorAnyOf(err, ldap.LDAPResultInvalidCredentials, ldap.LDAPResultInvalidDNSyntax) {
+		err = &Fault{
+			ldapServer + " refuses the gateway's own account", printable(err.Error(), maxText),
+			"check bind DN and bind password, and that the account is enabled",
+		}
+	}
+	return c, err
+}
+
+// ldapFault converts err to a Fault. If ctx is done, it reports ctx's error instead, because err then only says that the
+// connection was closed.
+func ldapFault(ctx context.Context, err error) *Fault {
+	return explain(ldapServer, cmp.Or(ctx.Err(), err))
+}
+
+// errSeveral means that more than one entry matches.
+var errSeveral = errors.New("several entries match")
+
+// searchOne returns the single matching entry, or nil if none matches. The size limit is enforced in the client, as Samba
+// ignores it.
+func searchOne(c *ldap.Conn, base string, scope int, filter string, attributes ...string) (*ldap.Entry, error) {
+	found, err := c.Search(&ldap.SearchRequest{
+		BaseDN: base, Scope: scope, Filter: filter, Attributes: attributes, SizeLimit: 1, EnforceSizeLimit: true,
+	})
+	switch {
+	case exceedsSizeLimit(err):
+		return nil, errSeveral
+	case err != nil || len(found.Entries) == 0:
+		return nil, err
+	}
+	return found.Entries[0], nil
+}
+
+// exceedsSizeLimit reports whether the server or go-ldap has stopped a search at its size limit.
+func exceedsSizeLimit(err error) bool {
+	return errors.Is(err, ldap.ErrSizeLimitExceeded) || ldap.IsErrorWithCode(err, ldap.LDAPResultSizeLimitExceeded)
+}
+
+// read returns the entry with the given DN, or nil if this server has none.
+func read(c *ldap.Conn, dn string, attributes ...string) (*ldap.Entry, error) {
+	e, err := searchOne(c, dn, ldap.ScopeBaseObject, "(objectClass=*)", attributes...)
+	if ldap.IsErrorAnyOf(err, ldap.LDAPResultNoSuchObject, ldap.LDAPResultReferral, ldap.LDAPResultInvalidDNSyntax) {
+		return nil, nil
+	}
+	return e, err
+}
+
+// entry is the LDAP entry of a person.
+type entry struct{ *ldap.Entry }
+
+// personAttributes are the attributes requested in a search for a person.
+var personAttributes = []string{
+	"objectGUID", "nsUniqueId", "entryUUID", "sAMAccountName", "uid", "cn", "memberOf",
+	"userAccountControl", "accountExpires", "pwdAccountLockedTime", "pwdEndTime", "nsAccountLock",
+}
+
+var errNoHandle = &Fault{
+	ldapServer + " provides no unique ID for people", "an entry has none of objectGUID, entryUUID and nsUniqueId",
+	"let the bind account read one of these attributes",
+}
+
+// find returns the single person that matches filter, or nil if none does.
+func (l LDAP) find(c *ldap.Conn, filter string) (*entry, error) {
+	found, err := searchOne(c, l.BaseDN, ldap.ScopeWholeSubtree, filter, personAttributes...)
+	if found == nil {
+		return nil, err
+	}
+	e := &entry{found}
+	if h := e.handle(); h == "" || len(h) > maxName {
+		return nil, errNoHandle
+	}
+	return e, nil
+}
+
+func (e *entry) get(attribute string) string { return e.GetEqualFoldAttributeValue(attribute) }
+
+// Prefixes of Person.Handle for Active Directory and 389 Directory Server.
+const guidPrefix, nsPrefix = "guid:", "ns:"
+
+// handle returns the entry's stable ID. It prefers nsUniqueId to entryUUID, because 389 Directory Server may add entryUUID later
+// or hide it from readers.
+func (e *entry) handle() string {
+	if guid := e.GetEqualFoldRawAttributeValue("objectGUID"); len(guid) > 0 {
+		return guidPrefix + hex.EncodeToString(guid)
+	}
+	if id := e.get("nsUniqueId"); id != "" {
+		return nsPrefix + id
+	}
+	return e.get("entryUUID")
+}
+
+func handleFilter(handle string) string {
+	if digits, ok := strings.CutPrefix(handle, guidPrefix); ok {
+		guid, _ := hex.DecodeString(digits) // a malformed GUID matches nobody
+		return "(objectGUID=" + ldap.EscapeFilter(string(guid)) + ")"
+	}
+	if id, ok := strings.CutPrefix(handle, nsPrefix); ok {
+		return "(nsUniqueId=" + ldap.EscapeFilter(id) + ")"
+	}
+	return "(entryUUID=" + ldap.EscapeFilter(handle) + ")"
+}
+
+func (e *entry) id() string { return digest(api.ByLDAP, e.handle()) }
+
+// disabled reports whether the account is disabled or has expired. A lockout after wrong passwords does not count, since anybody
+// can cause one.
+func (e *entry) disabled(now time.Time) bool {
+	const (
+		accountDisable = 2           // bit of userAccountControl
+		unixEpoch      = 11644473600 // seconds from 1601 to 1970; accountExpires counts 100 ns since 1601, and 0 means never
+	)
+	flags, _ := strconv.ParseInt(e.get("userAccountControl"), 10, 64)
+	expires, _ := strconv.ParseInt(e.get("accountExpires"), 10, 64)
+	end, err := time.Parse("20060102150405Z0700", e.get("pwdEndTime"))
+	return flags&accountDisable != 0 || (expires > 0 && expires/1e7-unixEpoch <= now.Unix()) || // Active Directory
+		e.get("pwdAccountLockedTime") == "000001010000Z" || (err == nil && !end.After(now)) || // OpenLDAP
+		strings.EqualFold(e.get("nsAccountLock"), "true") // 389 Directory Server, FreeIPA
+}
+
+// person converts an entry to a Person. Groups are read from the person's entry, because a group's member list may still contain
+// the DN of a deleted person, and that DN can be reused.
+func (l LDAP) person(c *ldap.Conn, e *entry) (Person, error) {
+	p := Person{ID: e.id(), Name: firstName(e.get("sAMAccountName"), e.get("uid"), e.get("cn"), e.DN), Handle: e.handle()}
+	sids, err := securityGroups(c, e)
+	if err != nil {
+		return Person{}, err
+	}
+	direct := e.GetEqualFoldAttributeValues("memberOf")
+	for _, group := range slices.Sorted(maps.Keys(l.Groups)) {
+		if group == api.EveryGroup {
+			continue
+		}
+		member := slices.ContainsFunc(direct, func(dn string) bool { return sameDN(dn, group) })
+		if !member && len(sids) > 0 {
+			g, err := read(c, group, "objectSid")
+			if err != nil {
+				return Person{}, err
+			}
+			member = g != nil && slices.Contains(sids, g.GetEqualFoldAttributeValue("objectSid"))
+		}
+		if member {
+			p.Groups = append(p.Groups, group)
+		}
+	}
+	nested, err := l.groupsBySID(c, e, sids)
+	if err != nil {
+		return Person{}, err
+	}
+	p.AllGroups = normalDNs(slices.Concat(direct, nested, p.Groups))
+	return p, nil
+}
+
+// securityGroups returns the SIDs of a person's Active Directory groups. The result includes nested groups and the primary
+// group. The alternatives are incomplete: memberOf omits nested groups, and the "in chain" matching rule omits the primary
+// group.
+func securityGroups(c *ldap.Conn, e *entry) ([]string, error) {
+	if !strings.HasPrefix(e.handle(), guidPrefix) {
+		return nil, nil
+	}
+	computed, err := read(c, e.DN, "tokenGroups")
+	if computed == nil {
+		return nil, err
+	}
+	return computed.GetEqualFoldAttributeValues("tokenGroups"), nil
+}
+
+func sameDN(a, b string) bool {
+	x, errA := ldap.ParseDN(a)
+	y, errB := ldap.ParseDN(b)
+	return errA == nil && errB == nil && x.EqualFold(y)
+}
+
+// Test checks the settings step by step. If name is not empty, it also looks up that person.
+func (l LDAP) Test(ctx context.Context, name string) []api.Check {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	c, err := l.connect(ctx)
+	if err != nil {
+		return []api.Check{ldapFault(ctx, err).Check("ldap")}
+	}
+	checks := []api.Check{passed("ldap", "%s has a trusted certificate and accepts %s", l.URL, l.BindDN)}
+	exists := func(check, dn, hint string) {
+		switch e, err := read(c, dn, "1.1"); { // no attributes
+		case err != nil:
+			checks = append(checks, ldapFault(ctx, err).Check(check))
+		case e == nil:
+			checks = append(checks, api.Check{Name: check, Result: api.Fail, Text: "the server has no " + dn, Hint: hint})
+		default:
+			checks = append(checks, passed(check, "%s exists", dn))
+		}
+	}
+	exists("ldap base", l.BaseDN, "check the base DN, and that the bind account may read it")
+	for _, group := range slices.Sorted(maps.Keys(l.Groups)) {
+		if group != api.EveryGroup {
+			exists("ldap group", group, "check the group's DN, and that the bind account may read it")
+		}
+	}
+	checks = append(checks, l.testPeople(ctx, c))
+	if name != "" {
+		checks = append(checks, l.testPerson(ctx, c, name))
+	}
+	return checks
+}
+
+// testPeople checks that somebody could log in: the filter matches an entry, and the bind account can read its ID and groups.
+func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
+	const check = "ldap people"
+	e, err := l.anybody(c, l.filter("*"))
+	switch {
+	case err != nil:
+		return ldapFault(ctx, err).Check(check)
+	case e == nil:
+		return api.Check{
+			Name: check, Result: api.Fail, Text: "the filter finds no person below the base DN, so nobody can log in",
+			Hint: "check the filter, and that the bind account may read uid and one of entryUUID and nsUniqueId",
+		}
+	case e.handle() == "":
+		return errNoHandle.Check(check)
+	case l.Groups[api.EveryGroup] != "" || strings.HasPrefix(e.handle(), guidPrefix): // memberOf lacks nested and primary groups
+		return passed(check, "the filter finds people, such as %s", printable(e.DN, maxText))
+	}
+	var groups strings.Builder
+	for _, group := range slices.Sorted(maps.Keys(l.Groups)) {
+		groups.WriteString("(memberOf=" + ldap.EscapeFilter(group) + ")")
+	}
+	if e, err = l.anybody(c, "(&"+l.filter("*")+"(|"+groups.String()+"))"); err != nil {
+		return ldapFault(ctx, err).Check(check)
+	} else if e == nil || e.get("memberOf") == "" {
+		return api.Check{
+			Name: check, Result: api.Fail, Text: "no person's memberOf attribute lists a group that has a role, so nobody can log in",
+			Hint: "add a member to such a group; OpenLDAP needs the memberof overlay, and 389 Directory Server needs the MemberOf plugin",
+		}
+	}
+	return passed(check, "at least one person has a role, such as %s", printable(e.DN, maxText))
+}
+
+// anybody returns a matching entry, or nil. It skips the bind account, which may have permission to read only its own entry.
+func (l LDAP) anybody(c *ldap.Conn, filter string) (*entry, error) {
+	found, err := c.Search(&ldap.SearchRequest{
+		BaseDN: l.BaseDN, Scope: ldap.ScopeWholeSubtree, Filter: filter, Attributes: personAttributes, SizeLimit: 2, EnforceSizeLimit: true,
+	})
+	if err != nil && !exceedsSizeLimit(err) {
+		return nil, err
+	}
+	for _, e := range found.Entries {
+		if !sameDN(e.DN, l.BindDN) {
+			return &entry{e}, nil
+		}
+	}
+	return nil, nil
+}
+
+func (l LDAP) testPerson(ctx context.Context, c *ldap.Conn, name string) api.Check {
+	const check = "ldap person"
+	say := func(result, hint, format string, args ...any) api.Check {
+		return api.Check{Name: check, Result: result, Text: printable(fmt.Sprintf(format, args...), 4*maxText), Hint: hint}
+	}
+	e, err := l.find(c, l.byName(name))
+	switch {
+	case errors.Is(err, errSeveral):
+		return say(api.Fail, "narrow the filter or the base DN", "several entries match %q, so none of them can log in", name)
+	case err != nil:
+		return ldapFault(ctx, err).Check(check)
+	case e == nil:
+		return say(api.Fail, "check the name, the filter and the base DN", "no entry matches %q", name)
+	case e.disabled(time.Now()):
+		return say(api.Warn, "", "%s is disabled or has expired", e.DN)
+	}
+	p, err := l.person(c, e)
+	if err != nil {
+		return ldapFault(ctx, err).Check(check)
+	}
+	role := Role(l.Groups, p.Groups)
+	if role == "" {
+		return say(api.Warn, "give a role to one of the person's groups; OpenLDAP needs the memberof overlay", "%s has no role; memberOf: %s",
+			e.DN, cmp.Or(strings.Join(e.GetEqualFoldAttributeValues("memberOf"), "; "), "none"))
+	}
+	return say(api.OK, "", "%s has the role %s, through the group %s", e.DN, role, cmp.Or(strings.Join(p.Groups, "; "), api.EveryGroup))
+}

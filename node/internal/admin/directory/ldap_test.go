@@ -1,0 +1,400 @@
+package directory
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"errors"
+	"io"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/go-ldap/ldap/v3"
+
+	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/directory/directorytest"
+)
+
+const password = directorytest.Password
+
+var dn = directorytest.DN
+
+func always(string) bool { return true }
+
+func login(t *testing.T, l LDAP, name string) Person {
+	t.Helper()
+	p, err := l.Login(t.Context(), name, password, always)
+	if err != nil {
+		t.Fatalf("%q: %v", name, err)
+	}
+	return p
+}
+
+// wantSent checks the part of an error that the API sends.
+func wantSent(t *testing.T, err error, code api.Code, text string) {
+	t.Helper()
+	e, ok := errors.AsType[*api.Error](err)
+	if !ok || e.Code != code || !strings.Contains(e.Message, text) || strings.Contains(e.Message+e.Hint, "127.") {
+		t.Errorf("got %v, sent as %+v; want %s, %q and no address", err, e, code, text)
+	}
+}
+
+func wantWrong(t *testing.T, l LDAP, name, password string) {
+	t.Helper()
+	if _, err := l.Login(t.Context(), name, password, always); !errors.Is(err, ErrWrongPassword) {
+		t.Errorf("%q with %q: %v", name, password, err)
+	}
+}
+
+// wantRefused checks that a reason is told, and only for the right password.
+func wantRefused(t *testing.T, l LDAP, name, reason string) {
+	t.Helper()
+	_, err := l.Login(t.Context(), name, password, always)
+	wantSent(t, err, api.Forbidden, reason)
+	wantWrong(t, l, name, "wrong")
+}
+
+func wantCheck(t *testing.T, checks []api.Check, result, text string) {
+	t.Helper()
+	if !slices.ContainsFunc(checks, func(c api.Check) bool { return c.Result == result && strings.Contains(c.Text, text) }) {
+		t.Errorf("no %s with %q in %+v", result, text, checks)
+	}
+}
+
+func wantRecheck(t *testing.T, l LDAP, p Person, want error) Person {
+	t.Helper()
+	now, err := l.Recheck(t.Context(), p.Handle)
+	if !errors.Is(err, want) || (err == nil && now.ID != p.ID) {
+		t.Errorf("recheck of %+v: %+v, %v; want %v", p, now, err, want)
+	}
+	return now
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// testServer is what holds for both kinds.
+func testServer(t *testing.T, s *directorytest.LDAPServer) {
+	l := localLDAP(s.Settings)
+	must(t, Validate(api.Directory{LDAP: &s.Settings}))
+	admin := s.Admin(t)
+	defer admin.Close()
+	t.Run("roles", func(t *testing.T) {
+		for name, want := range map[string]string{"alice": "admin", "oscar": "operator", "vera": "viewer", "ursula": "user"} {
+			if p := login(t, l, name); Role(l.Groups, p.Groups) != want || p.Name != name {
+				t.Errorf("%s is %+v", name, p)
+			}
+		}
+		wantRefused(t, l, "nora", `"nora" is in no group`)
+		open := l
+		open.Groups = map[string]string{api.EveryGroup: api.RoleUser, "CN=VPN-Admins, CN=Users, DC=lab, DC=test": api.RoleAdmin}
+		a, n := login(t, open, "alice"), login(t, open, "nora")
+		if Role(open.Groups, a.Groups) != "admin" || Role(open.Groups, n.Groups) != "user" {
+			t.Errorf("%+v, %+v", a, n)
+		}
+	})
+	t.Run("StartTLS", func(t *testing.T) {
+		plain := l
+		plain.URL = s.StartTLS
+		login(t, plain, "alice")
+	})
+	t.Run("strangers", func(t *testing.T) {
+		wantWrong(t, l, "alice", "wrong")
+		wantWrong(t, l, "alice", "")
+		for _, name := range []string{"nobody", "", "ali*", "alice)(cn=*", "alice\x00", `x\`, "\xff"} {
+			wantWrong(t, l, name, password)
+		}
+	})
+	t.Run("spellings are one person and share a limit", func(t *testing.T) {
+		id := login(t, l, "alice").ID
+		for _, name := range []string{"ALICE", " alice ", `LAB\alice`} {
+			if p := login(t, l, name); p.ID != id || p.Name != "alice" {
+				t.Errorf("%q is %+v", name, p)
+			}
+			if _, err := l.Login(t.Context(), name, password, func(asked string) bool { return asked != id }); !errors.Is(err, ErrWrongPassword) {
+				t.Errorf("%q beyond the limit: %v", name, err)
+			}
+		}
+	})
+	t.Run("several entries", func(t *testing.T) {
+		wide := l
+		wide.Filter = "(sn={name})"
+		wantWrong(t, wide, "Lab", password)
+		wantCheck(t, wide.Test(t.Context(), "Lab"), api.Fail, "several entries")
+	})
+	t.Run("recheck", func(t *testing.T) {
+		s.AddPerson(t, "rita", password)
+		s.Set(t, dn("vpn-viewers"), "member", dn("vera"), dn("rita"))
+		p := login(t, l, "rita")
+		s.Set(t, dn("vpn-operators"), "member", dn("oscar"), dn("rita"))
+		must(t, admin.ModifyDN(ldap.NewModifyDNRequest(dn("rita"), "cn=rita2", true, "")))
+		if now := wantRecheck(t, l, p, nil); Role(l.Groups, now.Groups) != api.RoleOperator {
+			t.Errorf("after a promotion: %+v", now)
+		}
+		narrow := l
+		narrow.Filter = "(&(cn={name})(sn=Staff))"
+		wantRecheck(t, narrow, p, ErrGone)
+		s.Disable(t, "rita2")
+		wantRecheck(t, l, p, ErrGone)
+	})
+	t.Run("settings that explain a refusal", func(t *testing.T) {
+		blind, misspelt := l, l
+		blind.Filter, misspelt.Groups = "(&(cn={name})(sn=Nobody))", map[string]string{dn("vpn-usres"): api.RoleUser}
+		must(t, errors.Join(l.VerifyRefusal(t.Context(), true), misspelt.VerifyRefusal(t.Context(), false)))
+		wantSent(t, blind.VerifyRefusal(t.Context(), false), api.Unavailable, "returns no user entries")
+		wantSent(t, misspelt.VerifyRefusal(t.Context(), true), api.Unavailable, "one of the configured groups")
+		groupless := l
+		groupless.Filter = "(&(cn={name})(!(memberOf=*)))"
+		must(t, groupless.VerifyRefusal(t.Context(), false))
+		wantSent(t, groupless.VerifyRefusal(t.Context(), true), api.Unavailable, "returns no user entries")
+	})
+	t.Run("a successor inherits nothing", func(t *testing.T) {
+		s.AddPerson(t, "sam", password)
+		s.Set(t, dn("vpn-admins"), "member", dn("alice"), dn("sam"))
+		p := login(t, l, "sam")
+		must(t, admin.Del(ldap.NewDelRequest(dn("sam"), nil)))
+		s.AddPerson(t, "sam", password)
+		wantRecheck(t, l, p, ErrGone)
+		wantRefused(t, l, "sam", "in no group")
+	})
+	t.Run("expired password", func(t *testing.T) {
+		s.AddPerson(t, "emil", password)
+		s.ExpirePassword(t, "emil")
+		wantRefused(t, l, "emil", "your password has expired")
+	})
+	t.Run("test", func(t *testing.T) {
+		checks := l.Test(t.Context(), "oscar")
+		wantCheck(t, checks, api.OK, "has the role operator")
+		if slices.ContainsFunc(checks, func(c api.Check) bool { return c.Result != api.OK }) {
+			t.Errorf("%+v", checks)
+		}
+		wantCheck(t, l.Test(t.Context(), "nora"), api.Warn, "canteen")
+		wrong := l
+		wrong.Groups = map[string]string{dn("typo"): api.RoleAdmin}
+		wantCheck(t, wrong.Test(t.Context(), ""), api.Fail, "the server has no cn=typo")
+		wrong.BindPassword = "wrong"
+		wantCheck(t, wrong.Test(t.Context(), ""), api.Fail, "refuses the gateway's own account")
+	})
+	t.Run("wrong certificate", func(t *testing.T) {
+		other, _ := directorytest.Certificate(t, "127.0.0.1")
+		for _, url := range []string{l.URL, s.StartTLS} {
+			wrong := l
+			wrong.URL, wrong.CA = url, string(other)
+			_, err := wrong.Login(t.Context(), "alice", password, always)
+			wantSent(t, err, api.Unavailable, "the certificate of the LDAP server is not trusted")
+			wantCheck(t, wrong.Test(t.Context(), ""), api.Fail, "which this gateway does not know")
+		}
+	})
+}
+
+func TestOpenLDAP(t *testing.T) {
+	t.Parallel()
+	s := directorytest.OpenLDAP(t)
+	l := localLDAP(s.Settings)
+	testServer(t, s)
+	t.Run("nobody has a role", func(t *testing.T) {
+		s.AddGroup(t, "machines", "gatemesh")
+		empty := l
+		empty.Groups = map[string]string{dn("machines"): api.RoleUser}
+		wantCheck(t, empty.Test(t.Context(), ""), api.Fail, "no person's memberOf")
+	})
+	t.Run("nsUniqueId instead of entryUUID", func(t *testing.T) {
+		s.AddPerson(t, "limited", password)
+		limited := l
+		limited.BindDN, limited.BindPassword = dn("limited"), password
+		wantCheck(t, limited.Test(t.Context(), ""), api.Fail, "finds no person")
+		custom := limited
+		custom.Filter = "(uid={name})"
+		wantCheck(t, custom.Test(t.Context(), ""), api.Fail, "provides no unique ID")
+		s.Set(t, dn("oscar"), "objectClass", "inetOrgPerson", "extensibleObject")
+		s.Set(t, dn("oscar"), "nsUniqueId", "5d2e8a01-1dd211b2-80c3a7f1-00000000")
+		wantCheck(t, limited.Test(t.Context(), ""), api.OK, "such as cn=oscar")
+		wantRecheck(t, l, login(t, limited, "oscar"), nil)
+	})
+	t.Run("more people than one search returns", func(t *testing.T) {
+		admin := s.Admin(t)
+		defer admin.Close()
+		for i := range 510 {
+			name := "crowd" + strconv.Itoa(i)
+			must(t, admin.Add(&ldap.AddRequest{DN: dn(name), Attributes: []ldap.Attribute{
+				{Type: "objectClass", Vals: []string{"inetOrgPerson"}}, {Type: "sn", Vals: []string{"Lab"}},
+			}}))
+		}
+		s.AddPerson(t, "zoe", password)
+		s.Set(t, dn("vpn-users"), "member", dn("ursula"), dn("zoe"))
+		wantRecheck(t, l, login(t, l, "zoe"), nil)
+	})
+	t.Run("a lock is not told and ends no login", func(t *testing.T) {
+		p := login(t, l, "zoe")
+		for range 20 {
+			wantWrong(t, l, "zoe", "wrong")
+		}
+		wantWrong(t, l, "zoe", password)
+		wantRecheck(t, l, p, nil)
+	})
+	t.Run("password policy", func(t *testing.T) {
+		s.Set(t, "cn=policy,dc=lab,dc=test", "pwdMustChange", "TRUE")
+		s.Set(t, dn("vera"), "pwdReset", "TRUE")
+		wantRefused(t, l, "vera", "your password must be changed")
+	})
+	t.Run("another name than the certificate's", func(t *testing.T) {
+		wrong := l
+		wrong.URL = strings.Replace(l.URL, "127.0.0.1", "localhost", 1)
+		wantCheck(t, wrong.Test(t.Context(), ""), api.Fail, "localhost")
+	})
+	t.Run("down", func(t *testing.T) {
+		p := login(t, l, "alice")
+		s.Stop()
+		_, err := l.Login(t.Context(), "alice", password, always)
+		wantSent(t, err, api.Unavailable, "the LDAP server cannot be reached")
+		_, err = l.Recheck(t.Context(), p.Handle)
+		wantSent(t, err, api.Unavailable, "the LDAP server cannot be reached")
+		wantWrong(t, l, "alice", "") // refused before the server is asked
+	})
+}
+
+func TestActiveDirectory(t *testing.T) {
+	t.Parallel()
+	s := directorytest.ActiveDirectory(t)
+	l := localLDAP(s.Settings)
+	testServer(t, s)
+	t.Run("principal name", func(t *testing.T) {
+		if a, b := login(t, l, "alice"), login(t, l, "alice@lab.test"); a.ID != b.ID {
+			t.Errorf("%+v, %+v", a, b)
+		}
+	})
+	t.Run("nested and primary groups", func(t *testing.T) {
+		s.AddGroup(t, "staff", "canteen")
+		wide := l
+		wide.Groups = map[string]string{
+			dn("staff"): api.RoleViewer, dn("Domain Users"): api.RoleUser, dn("Domain Admins"): api.RoleAdmin, dn("gone"): api.RoleAdmin,
+		}
+		if p := login(t, wide, "nora"); !slices.Equal(p.Groups, []string{dn("Domain Users"), dn("staff")}) {
+			t.Errorf("%+v", p)
+		}
+		wide.Groups = map[string]string{api.EveryGroup: api.RoleUser}
+		all := login(t, wide, "nora").AllGroups
+		for _, group := range []string{"canteen", "domain users", "staff"} {
+			if !slices.Contains(all, dn(group)) {
+				t.Errorf("%s is missing from the groups without a role: %q", group, all)
+			}
+		}
+	})
+	t.Run("computers are no people", func(t *testing.T) {
+		wantCheck(t, l.Test(t.Context(), "DC1$"), api.Fail, "no entry matches")
+	})
+	t.Run("reasons", func(t *testing.T) {
+		s.Set(t, dn("vera"), "pwdLastSet", "0")
+		wantRefused(t, l, "vera", "your password must be changed")
+		p := login(t, l, "oscar")
+		s.Set(t, dn("oscar"), "accountExpires", "130000000000000000") // in 2012
+		wantRefused(t, l, "oscar", "your account has expired")
+		wantRecheck(t, l, p, ErrGone)
+		s.Disable(t, "ursula")
+		wantRefused(t, l, "ursula", "your account is disabled")
+	})
+	t.Run("a lock is not told and ends no login", func(t *testing.T) {
+		p := login(t, l, "alice")
+		s.Set(t, l.BaseDN, "lockoutThreshold", "2")
+		wantWrong(t, l, "alice", "wrong")
+		wantWrong(t, l, "alice", "wrong")
+		_, err := l.Login(t.Context(), "alice", password, always)
+		if !errors.Is(err, ErrWrongPassword) || !strings.Contains(err.Error(), "locked") {
+			t.Error(err)
+		}
+		wantRecheck(t, l, p, nil)
+	})
+	t.Run("Samba's own certificate", func(t *testing.T) {
+		s.UseOwnCertificate(t)
+		wantCheck(t, localLDAP(s.Settings).Test(t.Context(), ""), api.Fail, "Samba's self-signed certificate")
+	})
+}
+
+// misbehave returns the settings of a server that treats one connection in some way, and a function that waits for that.
+func misbehave(t *testing.T, scheme string, treat func(net.Conn)) (LDAP, func()) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+	t.Cleanup(func() { listener.Close() })
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		if c, err := listener.Accept(); err == nil {
+			defer c.Close()
+			treat(c)
+		}
+	}()
+	return localLDAP(api.LDAP{URL: scheme + "://" + listener.Addr().String(), BindDN: "cn=gatemesh", BindPassword: "B1nd.secret"}), func() { <-done }
+}
+
+func TestLDAPWithoutTLSGetsNoPassword(t *testing.T) {
+	var heard []byte
+	l, wait := misbehave(t, "ldap", func(c net.Conn) {
+		io.WriteString(c, "\x30\x0c\x02\x01\x01\x78\x07\x0a\x01\x02\x04\x00\x04\x00") // protocolError
+		heard, _ = io.ReadAll(c)
+	})
+	_, err := l.Login(t.Context(), "alice", password, always)
+	wantSent(t, err, api.Unavailable, "offers no encryption")
+	if wait(); !bytes.Equal(heard, []byte(startTLSRequest)) {
+		t.Errorf("the server has heard %q", heard)
+	}
+}
+
+func TestSilentLDAPServer(t *testing.T) {
+	t.Parallel()
+	certificate, key := directorytest.Certificate(t, "127.0.0.1")
+	pair, err := tls.X509KeyPair(certificate, key)
+	must(t, err)
+	secure := func(c net.Conn) net.Conn { return tls.Server(c, &tls.Config{Certificates: []tls.Certificate{pair}}) }
+	for name, c := range map[string]struct {
+		scheme string
+		treat  func(net.Conn)
+		limit  time.Duration
+		want   string
+	}{
+		"at StartTLS":      {"ldap", func(c net.Conn) { io.Copy(io.Discard, c) }, 200 * time.Millisecond, "does not answer in time"},
+		"at the handshake": {"ldaps", func(c net.Conn) { io.Copy(io.Discard, c) }, 200 * time.Millisecond, "does not answer in time"},
+		"at the bind":      {"ldaps", func(c net.Conn) { io.Copy(io.Discard, secure(c)) }, time.Hour, "does not answer in time"},
+		"endless": {"ldaps", func(c net.Conn) {
+			c = secure(c)
+			c.Read(make([]byte, 100))
+			io.WriteString(c, "\x30\x84\x7f\x00\x00\x00\x04\x84\x70\x00\x00\x00")
+			if n, _ := io.CopyN(c, rand.Reader, 64*maxAnswer); n == 64*maxAnswer {
+				t.Error("the whole answer was read")
+			}
+		}, time.Hour, "gives no usable answer"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			l, wait := misbehave(t, c.scheme, c.treat)
+			l.CA = string(certificate)
+			ctx, cancel := context.WithTimeout(t.Context(), c.limit)
+			defer cancel()
+			_, err := l.Login(ctx, "alice", password, always)
+			wantSent(t, err, api.Unavailable, c.want)
+			wait() // for the connection to be closed
+		})
+	}
+}
+
+// FuzzName shows that no name changes the structure of a filter.
+func FuzzName(f *testing.F) {
+	for _, seed := range []string{"alice", "*", "a)(uid=*", `LAB\a\2a`, "{name}", "\xff\x00"} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, name string) {
+		for _, filter := range []string{localLDAP(api.LDAP{Filter: "(uid={name})"}).byName(name), handleFilter(name)} {
+			if p, err := ldap.CompileFilter(filter); err != nil || p.Tag != ldap.FilterEqualityMatch {
+				t.Errorf("%q: %v", filter, err)
+			}
+		}
+	})
+}

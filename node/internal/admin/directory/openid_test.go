@@ -1,0 +1,238 @@
+package directory
+
+import (
+	"crypto/rand"
+	"crypto/rsa"
+	"encoding/json"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/coreos/go-oidc/v3/oidc"
+	"github.com/coreos/go-oidc/v3/oidc/oidctest"
+
+	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/directory/directorytest"
+)
+
+const origin = "https://vpn.lab.test:7443"
+
+func TestOpenIDProvider(t *testing.T) {
+	t.Parallel()
+	p := directorytest.OpenID(t, origin)
+	o := localOpenID(p.Settings)
+	must(t, Validate(api.Directory{OIDC: &p.Settings}))
+	begin := func(t *testing.T) api.OpenIDStart {
+		start, err := o.Begin(t.Context(), origin)
+		must(t, err)
+		return start
+	}
+	login := func(t *testing.T, name string) Person {
+		person, err := o.Finish(t.Context(), origin, p.Visit(t, begin(t), name))
+		must(t, err)
+		return person
+	}
+	t.Run("groups from the user info, and a refresh token", func(t *testing.T) {
+		if got := login(t, "oscar"); got.Name != "oscar" || Role(o.Groups, got.Groups) != api.RoleOperator || got.Handle == "" {
+			t.Errorf("%+v", got)
+		}
+	})
+	t.Run("refused", func(t *testing.T) {
+		_, err := o.Finish(t.Context(), origin, p.Visit(t, begin(t), "nora"))
+		wantSent(t, err, api.Forbidden, `"nora" is in no group`)
+		_, err = o.Finish(t.Context(), origin, p.Visit(t, begin(t), "stranger"))
+		wantSent(t, err, api.Forbidden, "Lab has denied you access")
+	})
+	t.Run("a code is good once, in the browser that has asked", func(t *testing.T) {
+		back, other := p.Visit(t, begin(t), "alice"), begin(t).Secret
+		for _, forged := range []api.OpenIDCallback{
+			{Code: back.Code, State: back.State, Secret: other},
+			{Code: back.Code, State: o.derive("state", "")},
+			{Code: back.Code, State: o.derive("state", other), Secret: other},
+		} {
+			_, err := o.Finish(t.Context(), origin, forged)
+			wantSent(t, err, api.Unauthenticated, "another browser")
+		}
+		back = p.Visit(t, begin(t), "alice")
+		_, err := o.Finish(t.Context(), origin, back)
+		must(t, err)
+		_, err = o.Finish(t.Context(), origin, back)
+		wantSent(t, err, api.Unauthenticated, "too long")
+	})
+	t.Run("recheck", func(t *testing.T) {
+		first := login(t, "vera")
+		p.SetGroups(t, "vera", "vpn-admins", "vpn-viewers", "no role", "not\nprintable")
+		second, err := o.Recheck(t.Context(), first.Handle)
+		if got := strings.Join(second.AllGroups, ","); got != "no role,vpn-admins,vpn-viewers" {
+			t.Errorf("all groups: %q", got)
+		}
+		if err != nil || second.ID != first.ID || second.Handle == first.Handle || Role(o.Groups, second.Groups) != api.RoleAdmin {
+			t.Errorf("%+v, %v", second, err)
+		}
+		p.SetGroups(t, "vera")
+		if _, err := o.Recheck(t.Context(), second.Handle); !errors.Is(err, ErrGone) {
+			t.Errorf("after removal: %v", err)
+		}
+	})
+	t.Run("test", func(t *testing.T) {
+		wantCheck(t, o.Test(t.Context(), origin), api.OK, origin+api.OpenIDCallbackPath)
+		wantCheck(t, o.Test(t.Context(), ""), api.OK, "does not reject")
+		wrong := o
+		wrong.ClientSecret = "wrong"
+		wantCheck(t, wrong.Test(t.Context(), origin), api.Fail, "refuses the gateway's own account")
+		wrong.Issuer += "/"
+		wantCheck(t, wrong.Test(t.Context(), origin), api.Fail, fmt.Sprintf("it reports the issuer %q", o.Issuer))
+	})
+	t.Run("new key, then down", func(t *testing.T) {
+		p.Restart(t)
+		person := login(t, "alice")
+		p.Stop()
+		_, err := o.Recheck(t.Context(), person.Handle)
+		wantSent(t, err, api.Unavailable, "the OpenID provider cannot be reached")
+	})
+}
+
+// TestOpenIDAnswers has a provider give the answers that a real one cannot be made to give.
+func TestOpenIDAnswers(t *testing.T) {
+	t.Parallel()
+	key, err := rsa.GenerateKey(rand.Reader, 2048)
+	must(t, err)
+	published := []oidctest.PublicKey{{PublicKey: key.Public(), KeyID: "1", Algorithm: oidc.RS256}}
+	var answers map[string]any
+	var keys *oidctest.Server
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/keys" {
+			keys.ServeHTTP(w, r)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		json.NewEncoder(w).Encode(answers[r.URL.Path])
+	}))
+	defer server.Close()
+	o := localOpenID(api.OIDC{
+		Name: "Lab", Issuer: server.URL, ClientID: "gatemesh", ClientSecret: "secret", GroupsClaim: "realm.roles",
+		CA:     string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})),
+		Groups: map[string]string{"vpn": api.RoleAdmin},
+	})
+	back := api.OpenIDCallback{Code: "code", State: o.derive("state", "s"), Secret: "s"}
+	for _, c := range []struct { // in this order: the key is withdrawn after it has been used
+		name              string
+		id, info, offered claims
+		withdrawn         bool
+		want              string // in the error
+	}{
+		{name: "good"},
+		{name: "withdrawn key", withdrawn: true, want: "signature"},
+		{name: "expired", id: claims{"exp": time.Now().Unix() - 2}, want: "clocks"},
+		{name: "other nonce", id: claims{"nonce": "x"}, want: "another login"},
+		{name: "other audience", id: claims{"aud": "x"}, want: "audience"},
+		{name: "other party", id: claims{"azp": "x"}, want: "another client"},
+		{name: "other issuer", id: claims{"iss": server.URL + "/"}, want: "different provider"},
+		{name: "other subject", info: claims{"sub": "2"}, want: "another person"},
+		{name: "group called *", info: claims{"realm": claims{"roles": "*"}}, want: "in no group"},
+		{name: "other groups", info: claims{"realm": claims{"roles": []any{"staff", "a\nb"}}}, want: "has sent the groups: staff, a b"},
+		{name: "no groups", info: claims{"realm": nil}, want: `has sent no claim "realm.roles"`},
+		{name: "huge", info: claims{"x": strings.Repeat("x", maxAnswer)}, want: "too large"},
+		{name: "plain endpoint", offered: claims{"token_endpoint": "http://127.0.0.1:1/token"}, want: "is not https"},
+	} {
+		with := func(base, changes claims) claims { maps.Copy(base, changes); return base }
+		id, err := json.Marshal(with(claims{
+			"iss": server.URL, "aud": "gatemesh", "sub": "1", "exp": time.Now().Unix() + 3600, "nonce": o.derive("nonce", "s"),
+		}, c.id))
+		must(t, err)
+		answers = map[string]any{
+			"/.well-known/openid-configuration": with(claims{
+				"issuer": server.URL, "authorization_endpoint": server.URL + "/auth", "token_endpoint": server.URL + "/token",
+				"jwks_uri": server.URL + "/keys", "userinfo_endpoint": server.URL + "/me",
+			}, c.offered),
+			"/token": claims{"access_token": "a", "id_token": oidctest.SignIDToken(key, "1", oidc.RS256, string(id))},
+			"/me":    with(claims{"sub": "1", "preferred_username": "al\x1b\nice", "realm": claims{"roles": []any{1, "vpn"}}}, c.info),
+		}
+		if keys = (&oidctest.Server{PublicKeys: published}); c.withdrawn {
+			keys.PublicKeys = nil
+		}
+		p, err := o.Finish(t.Context(), origin, back)
+		if (c.want == "" && (err != nil || p.Name != "al ice")) || (c.want != "" && (err == nil || !strings.Contains(err.Error(), c.want))) {
+			t.Errorf("%s: %+v, %v", c.name, p, err)
+		}
+	}
+	answers["/.well-known/openid-configuration"].(claims)["token_endpoint"] = server.URL + "/token"
+	answers["/.well-known/openid-configuration"].(claims)["scopes_supported"] = []string{"openid", "profile", "phone"}
+	for want, scopes := range map[string][]string{
+		"scope=openid+profile&":               nil,
+		"scope=openid+groups+offline_access&": {"groups", "openid", "offline_access"},
+	} {
+		o.Scopes = scopes
+		if start, err := o.Begin(t.Context(), origin); err != nil || !strings.Contains(start.URL, want) {
+			t.Errorf("with the scopes %q: %s, %v", scopes, start.URL, err)
+		}
+	}
+	o.CA = ""
+	_, err = o.Begin(t.Context(), origin)
+	wantSent(t, err, api.Unavailable, "the certificate of the OpenID provider is not trusted")
+}
+
+// TestRefreshTokenRefusals has a provider answer for one refresh token and for all others.
+func TestRefreshTokenRefusals(t *testing.T) {
+	t.Parallel()
+	type answer struct {
+		status int
+		code   string
+	}
+	var known, unknown answer
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		self, a := "http://"+r.Host, unknown
+		if r.FormValue("refresh_token") == "known" {
+			a = known
+		}
+		switch {
+		case r.URL.Path == "/me" && known.code == "no groups":
+			json.NewEncoder(w).Encode(claims{"sub": "anna"})
+		case r.URL.Path == "/me":
+			w.WriteHeader(http.StatusUnauthorized)
+		case r.URL.Path != "/token":
+			json.NewEncoder(w).Encode(claims{
+				"issuer": self, "authorization_endpoint": self + "/auth", "token_endpoint": self + "/token",
+				"jwks_uri": self + "/keys", "userinfo_endpoint": self + "/me",
+			})
+		case a.status == http.StatusOK:
+			json.NewEncoder(w).Encode(claims{"access_token": "a"})
+		default:
+			w.WriteHeader(a.status)
+			json.NewEncoder(w).Encode(claims{"error": a.code})
+		}
+	}))
+	defer server.Close()
+	o, refusal := localOpenID(api.OIDC{Issuer: server.URL, ClientID: "gatemesh", ClientSecret: "secret"}), answer{400, "invalid_request"}
+	for _, c := range []struct {
+		known, unknown answer
+		want           error // nil: a Fault
+	}{
+		{answer{400, "invalid_grant"}, refusal, ErrGone},
+		{refusal, refusal, ErrGone},
+		{answer{403, "access_denied"}, refusal, ErrGone},
+		{answer{500, "invalid_request"}, refusal, ErrUnconfirmed},
+		{answer{401, ""}, refusal, ErrUnconfirmed},
+		{answer{200, ""}, refusal, ErrUnconfirmed}, // the user info is refused
+		{answer{500, "server_error"}, answer{500, "server_error"}, nil},
+		{answer{401, "invalid_client"}, answer{401, "invalid_client"}, nil},
+		{answer{401, "access_denied"}, answer{401, "access_denied"}, nil},
+		{answer{200, "no groups"}, refusal, ErrGone},
+		{answer{403, ""}, answer{403, ""}, nil},
+		{answer{429, "too_many_requests"}, refusal, nil},
+		{answer{503, ""}, refusal, nil},
+	} {
+		known, unknown = c.known, c.unknown
+		_, err := o.Recheck(t.Context(), "known")
+		if _, fault := errors.AsType[*Fault](err); fault != (c.want == nil) || (!fault && !errors.Is(err, c.want)) {
+			t.Errorf("%v, others %v: %v, want %v", c.known, c.unknown, err, c.want)
+		}
+	}
+}

@@ -1,0 +1,370 @@
+// Package admin serves the API and the web page over HTTPS.
+//
+//	/api/v1/…              the operations of node/api, for callers with the required role
+//	/api/v1/openapi.json   their OpenAPI description, for anybody with a login or token
+//	/metrics               the same as /api/v1/metrics
+//	/healthz, …            Config.Open, to anybody
+//	/docs/…                the documentation, rendered from Markdown
+//	/                      the page: web/src, bundled into web/dist by `go generate`
+//
+// The page uses nothing but the API.
+package admin
+
+import (
+	"bytes"
+	"compress/gzip"
+	"context"
+	"crypto/sha256"
+	"crypto/tls"
+	"embed"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"mime"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"path"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"gatemesh/node/api"
+)
+
+// Config is what a Server needs. All fields but Proxy are required.
+type Config struct {
+	Service  api.WebService
+	TLS      *tls.Config
+	Identify func(context.Context, api.Caller) context.Context // see api.RemoteHandler
+	Version  string                                            // of this program
+	Log      *slog.Logger
+	Open     map[string]http.Handler // handlers that need no login, by pattern
+	Proxy    Proxy
+}
+
+// Limits for untrusted clients.
+const (
+	headerTimeout = 10 * time.Second // includes the TLS handshake
+	bodyTimeout   = 10 * time.Second // time to read the body of an unauthenticated request
+	maxHeader     = 32 << 10         // bytes
+	maxFrame      = 16 << 10         // maximum bytes per HTTP/2 frame; each connection buffers this much, and maxUnread
+	maxUnread     = 128 << 10        // maximum bytes of unread request bodies
+)
+
+// Serve answers requests on l until ctx ends, and closes l.
+func Serve(ctx context.Context, l net.Listener, cfg Config) error {
+	stopping, stop := context.WithCancel(context.WithoutCancel(ctx))
+	defer stop()
+	srv := &http.Server{
+		Handler: endReads(ctx, Handler(cfg)), TLSConfig: cfg.TLS,
+		ReadHeaderTimeout: headerTimeout, IdleTimeout: time.Minute, MaxHeaderBytes: maxHeader,
+		HTTP2: &http.HTTP2Config{
+			MaxConcurrentStreams: 32, MaxReadFrameSize: maxFrame, MaxReceiveBufferPerConnection: maxUnread,
+			SendPingTimeout: 30 * time.Second, WriteByteTimeout: 30 * time.Second,
+		},
+		BaseContext: func(net.Listener) context.Context { return stopping },
+		ErrorLog:    slog.NewLogLogger(cfg.Log.Handler(), slog.LevelDebug), // mostly browsers that distrust the certificate
+	}
+	defer srv.Close() // closes the remaining connections, even if the listener has failed
+	served := make(chan error, 1)
+	go func() { served <- srv.ServeTLS(limitConnections(l), "", "") }()
+	select {
+	case err := <-served:
+		return fmt.Errorf("admin port: %w", err)
+	case <-ctx.Done():
+	}
+	grace, cancel := context.WithTimeout(stopping, time.Second) // if a request has stopped the gateway, it still gets its response
+	defer cancel()
+	_ = srv.Shutdown(grace) // fails if requests take longer
+	if err := <-served; !errors.Is(err, http.ErrServerClosed) {
+		return fmt.Errorf("admin port: %w", err)
+	}
+	return nil
+}
+
+// endReads cancels GET requests as soon as ctx ends, so that no stream delays shutdown.
+func endReads(ctx context.Context, next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodGet {
+			reading, cancel := context.WithCancel(r.Context())
+			defer cancel()
+			defer context.AfterFunc(ctx, cancel)()
+			r = r.WithContext(reading)
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// contentSecurityPolicy lets the page load its own files and call its own gateway, and nothing else.
+const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
+	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+
+// Handler returns the handler that Serve uses.
+func Handler(cfg Config) http.Handler {
+	operations := api.RemoteHandler(cfg.Service, cfg.Identify, cfg.Log)
+	document := sync.OnceValues(func() ([]byte, error) { return describe(cfg.Version) })
+	mux := newMux(cfg.Open)
+	mux.Handle("/api/", http.StripPrefix("/api", operations))
+	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) { // Prometheus's default path
+		r = r.Clone(r.Context())
+		r.URL.Path, r.URL.RawPath = "/v1/metrics", ""
+		operations.ServeHTTP(w, r)
+	})
+	mux.HandleFunc("GET /api/v1/openapi.json", func(w http.ResponseWriter, r *http.Request) {
+		var b []byte
+		_, err := cfg.Service.Authenticate(r.Context(), api.TokenOf(r))
+		if err == nil {
+			b, err = document()
+		}
+		if err != nil {
+			api.Refuse(w, err)
+			return
+		}
+		w.Header().Set("Content-Type", "application/openapi+json")
+		_, _ = w.Write(b) // fails only if the client has disconnected
+	})
+	mux.Handle("/docs/", serveFiles(docFiles))
+	mux.Handle("/", serveFiles(pageFiles))
+
+	sameOrigin := http.NewCrossOriginProtection()
+	sameOrigin.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		api.Refuse(w, api.Errorf(api.Forbidden, "use the gateway's own page", "the request comes from another site"))
+	}))
+	if u := cfg.Proxy.URL; u != nil { // the proxy may send another Host
+		_ = sameOrigin.AddTrustedOrigin("https://" + u.Host) // fails only without a host
+	}
+	next := cfg.Proxy.unwrap(sameOrigin.Handler(mux))
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		h := w.Header()
+		h.Set("Content-Security-Policy", contentSecurityPolicy)
+		h.Set("X-Content-Type-Options", "nosniff")
+		h.Set("Referrer-Policy", "no-referrer")
+		h.Set("Cross-Origin-Opener-Policy", "same-origin")
+		h.Set("Cross-Origin-Resource-Policy", "same-origin")
+		h.Set("Cache-Control", "no-store")
+		if r.ContentLength != 0 {
+			if _, err := cfg.Service.Authenticate(r.Context(), api.TokenOf(r)); err != nil {
+				_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(bodyTimeout)) // fails only in tests
+			}
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// maxConnections limits the memory and file descriptors that clients of the admin port can consume.
+const maxConnections = 512
+
+// fairListener keeps at most maxConnections connections open. At the limit, it finds the host with the most connections and
+// closes that host's oldest connection. One host's idle connections therefore cannot lock other hosts out.
+type fairListener struct {
+	net.Listener
+	mu     sync.Mutex                   // guards the fields below
+	byHost map[netip.Prefix][]*fairConn // the oldest first
+	open   int
+}
+
+type fairConn struct {
+	net.Conn
+	l    *fairListener
+	host netip.Prefix
+}
+
+func limitConnections(l net.Listener) net.Listener {
+	return &fairListener{Listener: l, byHost: map[netip.Prefix][]*fairConn{}}
+}
+
+func (l *fairListener) Accept() (net.Conn, error) {
+	inner, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	from, _ := netip.ParseAddrPort(inner.RemoteAddr().String())
+	addr := from.Addr().Unmap()
+	host, _ := addr.Prefix(min(addr.BitLen(), 64)) // one IPv6 host can have any address of a /64
+	c := &fairConn{inner, l, host}
+	if victim := l.add(c); victim != nil {
+		_ = victim.Close()
+	}
+	return c, nil
+}
+
+// add registers c and returns the connection to close to make room for it, if any.
+func (l *fairListener) add(c *fairConn) (victim *fairConn) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.open >= maxConnections {
+		most := 0
+		for _, conns := range l.byHost {
+			if len(conns) > most {
+				most, victim = len(conns), conns[0]
+			}
+		}
+	}
+	l.byHost[c.host] = append(l.byHost[c.host], c)
+	l.open++
+	return victim
+}
+
+func (c *fairConn) Close() error {
+	l := c.l
+	l.mu.Lock()
+	if i := slices.Index(l.byHost[c.host], c); i >= 0 {
+		l.open--
+		if l.byHost[c.host] = slices.Delete(l.byHost[c.host], i, i+1); len(l.byHost[c.host]) == 0 {
+			delete(l.byHost, c.host)
+		}
+	}
+	l.mu.Unlock()
+	return c.Conn.Close()
+}
+
+// plainTimeout is the write and idle timeout of a plain HTTP port.
+const plainTimeout = time.Minute
+
+// ServePlain serves routes on l without TLS or authentication until ctx ends, and closes l. routes maps [http.ServeMux] patterns
+// to handlers.
+func ServePlain(ctx context.Context, l net.Listener, routes map[string]http.Handler, log *slog.Logger) error {
+	srv := &http.Server{
+		Handler: newMux(routes), ReadTimeout: headerTimeout, WriteTimeout: plainTimeout, IdleTimeout: plainTimeout, MaxHeaderBytes: maxHeader,
+		ErrorLog: slog.NewLogLogger(log.Handler(), slog.LevelDebug),
+	}
+	defer srv.Close()
+	defer context.AfterFunc(ctx, func() { srv.Close() })()
+	if err := srv.Serve(limitConnections(l)); ctx.Err() == nil {
+		return fmt.Errorf("plain port: %w", err)
+	}
+	return nil
+}
+
+func newMux(routes map[string]http.Handler) *http.ServeMux {
+	mux := http.NewServeMux()
+	for pattern, h := range routes {
+		mux.Handle(pattern, h)
+	}
+	return mux
+}
+
+// Proxy describes a reverse proxy in front of the admin port. The zero value means no proxy.
+type Proxy struct {
+	// URL is the page's public URL: https, a host, and a path without a trailing slash. If it is nil, the request's host is
+	// used.
+	URL *url.URL
+	// Trusted lists the addresses whose X-Forwarded-For header is trusted. No other forwarding header is read.
+	Trusted []netip.Prefix
+}
+
+// unwrap returns a handler that restores the real client address of each request. The handler also strips the path of p.URL from
+// the request path, unless the proxy has already done so.
+func (p Proxy) unwrap(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		ctx, handler := r.Context(), next
+		if p.URL != nil {
+			ctx = api.WithPageURL(ctx, p.URL.String())
+			switch path := p.URL.Path; {
+			case path == "":
+			case r.URL.Path == path: // the page's links are relative
+				handler = http.RedirectHandler(path+"/", http.StatusSeeOther)
+			case strings.HasPrefix(r.URL.Path, path+"/"):
+				handler = http.StripPrefix(path, next)
+			}
+		}
+		r = r.WithContext(ctx)
+		if peer, err := netip.ParseAddrPort(r.RemoteAddr); err == nil {
+			r.RemoteAddr = netip.AddrPortFrom(p.client(peer.Addr(), r.Header.Values("X-Forwarded-For")), peer.Port()).String()
+		}
+		handler.ServeHTTP(w, r)
+	})
+}
+
+// client returns the address of the real client, given the connection's remote address (peer) and the X-Forwarded-For header.
+// Each proxy appends the address from which it received the request. So the header is read backwards, for as long as the entries
+// were added by trusted proxies. The client may have forged the earlier entries.
+func (p Proxy) client(peer netip.Addr, forwardedFor []string) netip.Addr {
+	for list := strings.Join(forwardedFor, ","); p.trusts(peer); {
+		comma := strings.LastIndexByte(list, ',')
+		entry := strings.TrimSpace(list[comma+1:])
+		a, err := netip.ParseAddr(entry)
+		if withPort, notWithPort := netip.ParseAddrPort(entry); notWithPort == nil {
+			a = withPort.Addr()
+		} else if err != nil {
+			break
+		}
+		peer, list = a.Unmap().WithZone(""), list[:max(comma, 0)]
+	}
+	return peer
+}
+
+func (p Proxy) trusts(a netip.Addr) bool {
+	return slices.ContainsFunc(p.Trusted, func(t netip.Prefix) bool { return t.Contains(a.Unmap().WithZone("")) })
+}
+
+//go:generate go run -C web .
+
+//go:embed web/dist
+var dist embed.FS
+
+// pageFile is a file of the page, ready to be sent.
+type pageFile struct {
+	plain, gzip       []byte
+	brotli            []byte // nil if there is no such version
+	etag, contentType string
+}
+
+func newPageFile(plain []byte, contentType string) pageFile {
+	var compressed bytes.Buffer
+	z := gzip.NewWriter(&compressed)
+	_, _ = z.Write(plain) // writing to memory cannot fail
+	_ = z.Close()
+	return pageFile{plain: plain, gzip: compressed.Bytes(), etag: fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain)), contentType: contentType}
+}
+
+// pageFiles returns the page's files by URL path. It loads them on first use, so an unused page costs no memory.
+var pageFiles = sync.OnceValue(func() map[string]pageFile {
+	files := map[string]pageFile{}
+	names, _ := fs.Glob(dist, "web/dist/*") // reading an embed.FS cannot fail
+	for _, name := range names {
+		if path.Ext(name) == ".br" {
+			continue
+		}
+		plain, _ := dist.ReadFile(name)
+		contentType := mime.TypeByExtension(path.Ext(name))
+		if path.Ext(name) == ".js" { // the Windows registry may map .js to text/plain
+			contentType = "text/javascript; charset=utf-8"
+		}
+		url := "/" + strings.TrimSuffix(path.Base(name), "index.html")
+		f := newPageFile(plain, contentType)
+		f.brotli, _ = dist.ReadFile(name + ".br") // only the large files have one
+		files[url] = f
+	}
+	return files
+})
+
+// serveFiles is a handler for the files that the function returns by URL path.
+type serveFiles func() map[string]pageFile
+
+func (files serveFiles) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	f, ok := files()[r.URL.Path]
+	if !ok || (r.Method != http.MethodGet && r.Method != http.MethodHead) {
+		http.NotFound(w, r)
+		return
+	}
+	h, body := w.Header(), f.plain
+	h.Set("Content-Type", f.contentType)
+	h.Set("Cache-Control", "no-cache") // so that a gateway update shows immediately
+	h.Set("ETag", f.etag)
+	h.Set("Vary", "Accept-Encoding")
+	switch accepted := r.Header.Get("Accept-Encoding"); {
+	case f.brotli != nil && strings.Contains(accepted, "br"):
+		h.Set("Content-Encoding", "br")
+		body = f.brotli
+	case strings.Contains(accepted, "gzip"):
+		h.Set("Content-Encoding", "gzip")
+		body = f.gzip
+	}
+	r.Header.Del("Range")
+	http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(body))
+}

@@ -1,0 +1,81 @@
+// Web builds the page: it writes src/types.ts from the operations of node/api, and bundles src into dist.
+//
+//	go generate ./node/internal/admin
+package main
+
+import (
+	"bytes"
+	"errors"
+	"log"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/andybalholm/brotli"
+	esbuild "github.com/evanw/esbuild/pkg/api"
+)
+
+func main() {
+	files, err := generate()
+	if err != nil {
+		log.Fatal(err)
+	}
+	for name, content := range files {
+		if err := os.WriteFile(name, content, 0o644); err != nil {
+			log.Fatal(err)
+		}
+	}
+}
+
+// generate returns all generated files by their path. It reads the working directory, which must be this package's.
+func generate() (map[string][]byte, error) {
+	dir, err := os.Getwd()
+	if err != nil {
+		return nil, err
+	}
+	names, err := operationNames()
+	if err != nil {
+		return nil, err
+	}
+	built := esbuild.Build(esbuild.BuildOptions{
+		AbsWorkingDir: dir,
+		EntryPoints:   []string{"src/app.tsx", "src/app.css", "src/index.html", "src/icon.svg"},
+		Loader:        map[string]esbuild.Loader{".html": esbuild.LoaderCopy, ".svg": esbuild.LoaderCopy},
+		Outdir:        "dist",
+		Define:        map[string]string{"routes": routeTable(names)},
+		Alias: map[string]string{
+			"preact":               "./third_party/preact/preact.mjs",
+			"preact/hooks":         "./third_party/preact/hooks.mjs",
+			"preact/jsx-runtime":   "./third_party/preact/jsxRuntime.mjs",
+			"@preact/signals":      "./third_party/signals/signals.mjs",
+			"@preact/signals-core": "./third_party/signals-core/signals-core.mjs",
+			"uqr":                  "./third_party/uqr/index.mjs",
+			"uplot":                "./third_party/uplot/uPlot.esm.js",
+		},
+		Banner: map[string]string{"js": "/*! With Preact (© Jason Miller), its signals (© Preact Team), uqr (© Project Nayuki, " +
+			"Anthony Fu) and uPlot (© Leon Sorokin), under the MIT licence: node/internal/admin/web/third_party */"},
+		Bundle: true, Format: esbuild.FormatESModule, Target: esbuild.ES2022, Charset: esbuild.CharsetUTF8,
+		MinifyWhitespace: true, MinifyIdentifiers: true, MinifySyntax: true,
+	})
+	if faults := append(built.Errors, built.Warnings...); len(faults) > 0 {
+		return nil, errors.New(strings.Join(esbuild.FormatMessages(faults, esbuild.FormatMessagesOptions{}), ""))
+	}
+	files := map[string][]byte{"src/types.ts": []byte(typeScript(names))}
+	for _, f := range built.OutputFiles {
+		name := "dist/" + filepath.Base(f.Path)
+		files[name] = f.Contents
+		if strings.HasPrefix(name, "dist/app.") {
+			files[name+".br"] = compress(f.Contents)
+		}
+	}
+	return files, nil
+}
+
+// compress returns content in the Brotli format (RFC 7932). The best compression is too slow for a gateway to do at run time.
+func compress(content []byte) []byte {
+	var b bytes.Buffer
+	w := brotli.NewWriterLevel(&b, brotli.BestCompression)
+	_, _ = w.Write(content) // writing to memory cannot fail
+	_ = w.Close()
+	return b.Bytes()
+}

@@ -1,0 +1,1792 @@
+// Code generated from node/api by `go generate ./node/internal/admin`. DO NOT EDIT.
+
+/** A request may leave out any field. */
+export type Input<T> = { [K in keyof T]?: Input<T[K]> }
+
+export interface APIToken {
+  id: string
+  name: string
+  role: string
+  state: string
+  created_by: string
+  created: string
+  expires: string
+}
+
+export interface Access {
+  from: string
+  from_addresses: string
+  to: string
+  to_addresses: string
+  ports: string
+  why: Array<string> | null
+  inactive?: boolean
+}
+
+export interface AddedGateway {
+  name: string
+  id: string
+  saved: string
+  joined: boolean
+}
+
+export interface Address {
+  address: string
+  device: string
+  id: string
+  keeps: boolean
+  contested: boolean
+  why: string
+}
+
+export interface AdminPort {
+  url: string
+  proxied: boolean
+  issuer: string
+  fingerprint: string
+  authority: string
+  expires: string
+}
+
+export interface AdoptionCode {
+  code: string
+  mesh: string
+  fingerprint: string
+}
+
+export interface AdoptionCodeQuery {
+  renew: boolean
+}
+
+export interface Affected {
+  devices: Array<AffectedDevice> | null
+  dry_run: boolean
+}
+
+export interface AffectedDevice {
+  name: string
+  id: string
+  unchanged?: boolean
+  expired?: boolean
+}
+
+export interface Alarm {
+  name: string
+  result: string
+  text: string
+  hint: string
+  gateway: string
+}
+
+export interface Alert {
+  kind: string
+  gateway: string
+  id: string
+  text: string
+  since: string
+  resolved: string | null
+}
+
+export interface AlertRule {
+  name: string
+  category: string
+  meaning: string
+  enabled: boolean
+  severity: string
+  wait_seconds: number
+  settle_seconds: number
+  threshold: number
+  unit: string
+  changed: boolean
+}
+
+export interface AlertRuleChange {
+  reset?: boolean
+  enabled?: boolean | null
+  severity?: string | null
+  wait_seconds?: number | null
+  settle_seconds?: number | null
+  threshold?: number | null
+}
+
+export interface Archive {
+  made: string
+  gateways: Array<ArchivedGateway> | null
+  privacy: Array<string> | null
+  zip?: string
+}
+
+export interface ArchivedFile {
+  name: string
+  size: number
+  problem?: string
+}
+
+export interface ArchivedGateway {
+  name: string
+  problem?: string
+  files: Array<ArchivedFile> | null
+}
+
+export interface AuditChange {
+  field: string
+  before: string
+  after: string
+}
+
+export interface AuditFault {
+  gateway: string
+  origin: string
+  run: string
+  seq: number
+  reason: string
+}
+
+export interface AuditRecord {
+  time: string
+  gateway: string
+  origin: string
+  run: string
+  seq: number
+  level: string
+  actor: string
+  source: string
+  action: string
+  object: string
+  changes?: Array<AuditChange> | null
+  previous: string
+  hash: string
+}
+
+export interface AuditReport {
+  records: number
+  faults: Array<AuditFault> | null
+}
+
+export interface Authority {
+  certificate: string
+  fingerprint: string
+  names: Array<string> | null
+  expires: string
+}
+
+export interface BackupGateway {
+  name: string
+  public_key: string
+  endpoint: string
+}
+
+export interface BatchDevice {
+  where: string
+  name: string
+  public_key: string
+  addresses?: Array<string> | null
+  preshared_key?: string
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
+  networks?: Array<string> | null
+  disabled?: boolean
+}
+
+export interface CSVFile {
+  name: string
+  content: string
+}
+
+export interface Caller {
+  id: string
+  name: string
+  role: string
+  method: string
+  login: string
+  expires: string
+  totp: boolean
+  totp_missing: boolean
+  recovery_codes: number
+}
+
+export interface Candidate {
+  fingerprint: string
+  name: string
+  version: string
+  cluster: string
+  devices: number
+  gateways: number
+  connected: number
+}
+
+export interface Change {
+  topics: Array<string> | null
+}
+
+export interface Check {
+  name: string
+  result: string
+  text: string
+  hint: string
+}
+
+export interface ClientSettings {
+  dns?: Array<string> | null
+  mtu?: number
+  allowed_ips?: Array<string> | null
+}
+
+export interface ClusterAlert {
+  id: string
+  rule: string
+  category: string
+  severity: string
+  gateway: string
+  gateway_id: string
+  text: string
+  hint: string
+  since: string
+  resolved: string | null
+  details?: Array<string> | null
+  cause?: string
+  silenced_by?: string
+  sent_to?: Array<string> | null
+}
+
+export interface ClusterKey {
+  key: string
+}
+
+export interface Config {
+  settings: Record<string, string> | null
+  networks?: Array<NewNetwork> | null
+  devices: Array<ConfigDevice> | null
+  rules?: ConfigRules | null
+  users?: Array<ConfigUser> | null
+  receivers?: Array<ConfigReceiver> | null
+  enrol_keys?: Array<ConfigEnrolKey> | null
+}
+
+export interface ConfigApplied {
+  changes: Array<ConfigChange> | null
+  warnings?: Array<string> | null
+}
+
+export interface ConfigApply {
+  config: Config
+  dry_run: boolean
+  remove: boolean
+  merge?: boolean
+  force?: boolean
+}
+
+export interface ConfigChange {
+  what: string
+  object: string
+  fields?: Array<string> | null
+}
+
+export interface ConfigDevice {
+  name: string
+  key: string
+  addresses?: Array<string> | null
+  exact_addresses?: boolean
+  networks?: Array<string> | null
+  enabled: boolean | null
+  preshared_key?: string | null
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
+}
+
+export interface ConfigEnrolKey {
+  name: string
+  secret?: string
+  expires?: string
+  uses?: number | null
+  tags?: Array<string> | null
+  approve?: boolean | null
+  ephemeral?: boolean | null
+}
+
+export interface ConfigReceiver {
+  name: string
+  kind?: string | null
+  url?: string | null
+  user?: string | null
+  secret?: string | null
+  ca?: string | null
+  certificate?: string | null
+  key?: string | null
+  framing?: string | null
+  from?: string | null
+  to?: Array<string> | null
+  categories?: Array<string> | null
+  severity?: string | null
+}
+
+export interface ConfigRules {
+  defaults: RuleDefaults
+  rules: Array<NewRule> | null
+}
+
+export interface ConfigUser {
+  name: string
+  role?: string
+  enabled?: boolean | null
+  groups?: Array<string> | null
+  password?: string
+  initial_password?: string
+}
+
+export interface Confirmation {
+  password: string
+  code: string
+}
+
+export interface Conflict {
+  id: string
+  reason: string
+  kind: string
+  object: string
+  name: string
+  field: string
+  stands: Side
+  other: Side
+  ids?: Array<string> | null
+}
+
+export interface ConnectionVerdict {
+  survive: boolean
+  protected: Array<string> | null
+  text: string
+  hint: string
+}
+
+export interface Connections {
+  gateway_id: string
+  open: number
+  unanswered: Array<string> | null
+}
+
+export interface Credentials {
+  name: string
+  password: string
+  code?: string
+}
+
+export interface DNS {
+  inside: boolean
+  domain: string
+  addresses: Array<string> | null
+  resolvers: Array<string> | null
+  public_name: string
+  public_port: number
+  public_addresses: Array<string> | null
+  servers: Array<NameServer> | null
+  records: Array<string> | null
+  checks: Array<Check> | null
+}
+
+export interface DetailChange {
+  devices: Array<string> | null
+  filter?: DeviceQuery | null
+  except?: Array<string> | null
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
+  tag?: Array<string> | null
+  untag?: Array<string> | null
+  enabled?: boolean | null
+  approve?: boolean
+  reset_clock?: boolean
+  force?: boolean
+  dry_run?: boolean
+  name?: string | null
+  networks?: Array<string> | null
+}
+
+export interface Device {
+  name: string
+  id: string
+  addresses: Array<string> | null
+  networks?: Array<string> | null
+  unrouted?: Array<string> | null
+  gateway: string
+  endpoint: string
+  last_handshake: string | null
+  since: string | null
+  rx_bytes: number
+  tx_bytes: number
+  enabled: boolean
+  problems: Array<string> | null
+  conflicts?: Array<string> | null
+  rate?: number | null
+  silent?: boolean
+  note?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  tags?: Array<string> | null
+  owner: string
+  owner_id: string
+  expires: string | null
+  expired: boolean
+  file: DeviceFile | null
+  reach: Reach | null
+  client?: DeviceClient | null
+  enrolment?: DeviceEnrolment | null
+  login?: DeviceLogin | null
+  preference?: Preference | null
+}
+
+export interface DeviceBatch {
+  devices: Array<BatchDevice> | null
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
+  file?: FileOptions
+  texts?: boolean
+  no_preshared_keys?: boolean
+  gateways?: string
+}
+
+export interface DeviceChange {
+  name?: string | null
+  enabled?: boolean | null
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
+  networks?: Array<string> | null
+  reset_clock?: boolean
+}
+
+export interface DeviceClient {
+  version: string
+  os: string
+  hostname: string
+}
+
+export interface DeviceEnrolment {
+  key: string
+  ephemeral: boolean
+  pending: boolean
+}
+
+export interface DeviceExport {
+  csv: string
+  devices: number
+}
+
+export interface DeviceFacets {
+  tags: Array<Facet> | null
+  owners: Array<Facet> | null
+}
+
+export interface DeviceFile {
+  endpoint: string
+  backup_gateways: Array<string> | null
+  no_backup_gateways: boolean
+}
+
+export interface DeviceLogin {
+  lifetime: number
+  until: string | null
+  id: string
+}
+
+export interface DevicePlan {
+  batch: DeviceBatch
+  common: Enrolment
+  backup_gateways: Array<Array<BackupGateway> | null> | null
+  texts?: Array<string> | null
+  branches?: Record<string, Enrolment> | null
+}
+
+export interface DeviceQuery {
+  q?: string
+  state?: string
+  gateway?: string
+  site?: string
+  tag?: string
+  owner?: string
+  seen?: string
+  not_seen?: string
+}
+
+export interface DeviceRemoval {
+  devices?: Array<string> | null
+  filter?: DeviceQuery | null
+  except?: Array<string> | null
+  dry_run?: boolean
+  force?: boolean
+}
+
+export interface DeviceRestoration {
+  devices: Array<string> | null
+  dry_run?: boolean
+}
+
+export interface DeviceSelection {
+  devices?: Array<string> | null
+  filter?: DeviceQuery | null
+  except?: Array<string> | null
+}
+
+export interface Directory {
+  ldap: LDAP | null
+  oidc: OIDC | null
+}
+
+export interface DirectoryTest {
+  directory: Directory
+  person?: string
+}
+
+export interface Disk {
+  read_only: boolean
+  free: number
+  needed: number
+}
+
+export interface Drain {
+  undo: boolean
+  gateway?: string
+}
+
+export interface Drained {
+  moved: number
+  left: number
+  left_behind?: Array<LeftBehind> | null
+  connections?: Connections
+}
+
+export interface DuplicateCluster {
+  cluster: string
+  created: string
+  gateway: string
+  older: boolean
+}
+
+export interface EncryptedRestore {
+  file: string
+  passphrase: string
+  dry_run: boolean
+}
+
+export interface EnrolKey {
+  id: string
+  name: string
+  state: string
+  uses: number
+  spent: number
+  tags?: Array<string> | null
+  approve: boolean
+  ephemeral: boolean
+  created_by: string
+  created: string
+  expires: string
+}
+
+export interface EnrolKeySecret {
+  secret: string
+  addresses?: Array<string> | null
+}
+
+export interface Enrolment {
+  device: Device
+  public_key: string
+  preshared_key: string
+  endpoint: string
+  allowed_ips: Array<string> | null
+  dns: Array<string> | null
+  inside_dns: boolean
+  keepalive: number
+  mtu: number
+  ipv4_only: boolean
+  backup_gateways: Array<BackupGateway> | null
+  follows_networks?: boolean
+  text?: string
+}
+
+export interface Error {
+  code: string
+  message: string
+  hint?: string
+  fields?: Array<StaleField> | null
+}
+
+export interface Event {
+  time: string
+  kind: string
+  gateway?: string
+  gateway_id?: string
+  device?: string
+  device_id?: string
+  count?: number
+  text?: string
+  isolation?: boolean
+}
+
+export interface EvictOptions {
+  since?: string
+}
+
+export interface Eviction {
+  name: string
+  id: string
+  at: string
+  by: string
+  tokens: number
+  written: Array<Written> | null
+  since: string | null
+  suspended: Array<JoinedGateway> | null
+  members: Array<JoinedGateway> | null
+  api_tokens: Array<string> | null
+  invitations: Array<string> | null
+  refresh_tokens: Array<string> | null
+  exposed: Array<Exposure> | null
+  passwords: Array<string> | null
+  files: Array<string> | null
+}
+
+export interface Exit {
+  gateway: string
+  id: string
+  health: string
+  rank: number
+  problem?: string
+}
+
+export interface Exposure {
+  what: string
+  remedy: string
+  done: boolean
+}
+
+export interface Facet {
+  value: string
+  name: string
+  devices: number
+}
+
+export interface Failure {
+  gateway: string
+  down: boolean
+  outcome: string
+  successor: string
+  reason: string
+  hint: string
+}
+
+export interface FileCheck {
+  devices?: Array<string> | null
+  filter?: DeviceQuery | null
+  except?: Array<string> | null
+  file?: FileOptions
+  rekey?: boolean
+  public_key?: string
+}
+
+export interface FileOptions {
+  endpoint?: string | null
+  allowed_ips?: Array<string> | null
+  dns?: string | null
+  mtu?: number | null
+  ipv4_only?: boolean | null
+  no_backup_gateways?: boolean | null
+  allow_cluster?: boolean
+}
+
+export interface FlowVerdict {
+  from: string
+  to: string
+  allowed: boolean
+  why: string
+  rule: string
+  alike: number
+}
+
+export interface Gateway {
+  name: string
+  id: string
+  state: string
+  serving: boolean
+  draining: boolean
+  read_only: boolean
+  sessions: number
+  capacity: number
+  public: string
+  mesh: string
+  admin: string
+  dataplane: string
+  version: string
+  os: string
+  arch: string
+  hostname: string
+  started: string
+  role: string
+  site: string
+  probe: string
+  probe_state: string
+  no_nat: Array<string> | null
+  addresses: Array<string> | null
+  holds: Array<string> | null
+  admitted_by: string
+  admitted: string | null
+  since: string | null
+  round_trip_ms: number | null
+  clock_offset_ms: number | null
+  protocol: number
+  relay: string
+  format: number
+  trunk: Trunk
+}
+
+export interface GatewayAt {
+  address: string
+  code: string
+  fingerprint?: string
+  force?: boolean
+}
+
+export interface GatewayChange {
+  public?: string | null
+  name?: string | null
+  capacity?: number | null
+  site?: string | null
+  probe?: string | null
+  no_nat?: string | null
+}
+
+export interface GatewayLink {
+  from: string
+  to: string
+  state: string
+  relay: string
+  round_trip_ms: number | null
+}
+
+export interface Group {
+  id: string
+  name: string
+  source: string
+  selector: string
+  people: number
+}
+
+export interface History {
+  device?: string
+  gateway?: string
+  since: string
+  until: string
+  events: Array<HistoryEvent> | null
+  sessions: Array<SessionRecord> | null
+  omitted: number
+  step: number
+  traffic: Array<TrafficInterval> | null
+  rx: number
+  tx: number
+  warning?: string
+}
+
+export interface HistoryEvent {
+  time: string
+  kind: string
+  trouble: boolean
+  gateway?: string
+  text: string
+  by: Array<string> | null
+  devices?: number
+  gap_ms?: number | null
+}
+
+export interface Import {
+  server: WireGuardServer
+  dry_run: boolean
+}
+
+export interface ImportPlan {
+  pool: Array<string> | null
+  no_nat: Array<string> | null
+  settings: Record<string, string> | null
+  capacity: number
+  warnings: Array<string> | null
+  userspace: string
+  obstacle?: Error | null
+}
+
+export interface Invitation {
+  id: string
+  device: string
+  created_by: string
+  created: string
+  expires: string
+}
+
+export interface Join {
+  token?: string
+  key?: string
+  address?: string
+  user?: string
+  password?: string
+  code?: string
+  fingerprint?: string
+  standby?: boolean
+}
+
+export interface JoinedGateway {
+  name: string
+  id: string
+  joined: string
+  sponsor: string
+}
+
+export interface Joining {
+  accepted: boolean
+  fingerprint: string
+}
+
+export interface Key {
+  kind: string
+  id: string
+  state: string
+  made: string | null
+  by: string
+  held: number
+  used: number
+  of: number
+  urgent: boolean
+  skipped: Array<string> | null
+  public_key?: string
+  exposed?: boolean
+  devices?: Array<string> | null
+}
+
+export interface KeyRing {
+  gateway: string
+  keys: Array<Key> | null
+  status: Array<KeyStatus> | null
+  wireguard: Array<Key> | null
+}
+
+export interface KeyStatus {
+  kind: string
+  rotating: boolean
+  waiting_for: Array<KeyWait> | null
+}
+
+export interface KeyWait {
+  name: string
+  id: string
+  online: boolean
+}
+
+export interface LANRoute {
+  to: string
+  via: string
+}
+
+export interface LDAP {
+  url: string
+  ca?: string
+  bind_dn: string
+  bind_password?: string
+  base_dn: string
+  filter?: string
+  groups: Record<string, string> | null
+}
+
+export interface LeftBehind {
+  devices: Array<string> | null
+  unnamed?: number
+  reason: string
+  hint: string
+}
+
+export interface Link {
+  url: string
+  expires: string
+}
+
+export interface LinkCode {
+  code: string
+}
+
+export interface LoadSample {
+  time: string
+  sessions: number
+  rx: number
+  tx: number
+  by_gateway: Shares
+}
+
+export interface Login {
+  id: string
+  name: string
+  role: string
+  method: string
+  address: string
+  device?: string
+  created: string
+  expires: string
+}
+
+export interface LoginMethods {
+  setup: boolean
+  ldap: boolean
+  oidc: string
+}
+
+export interface LoginPolicy {
+  requirements: Array<LoginRequirement> | null
+  destinations: Array<string> | null
+  url: string
+}
+
+export interface LoginRequirement {
+  devices: string
+  lifetime: number
+  selected: number
+  locked: number
+  ownerless: number
+  problem?: string
+}
+
+export interface LoginRequirementChange {
+  devices: string
+  lifetime: number
+  force?: boolean
+}
+
+export interface Loss {
+  gateway: string
+  safe: boolean
+  devices: number
+  cut_off: number
+  reason: string
+}
+
+export interface MintedAPIToken {
+  id: string
+  name: string
+  role: string
+  state: string
+  created_by: string
+  created: string
+  expires: string
+  token: string
+}
+
+export interface MintedEnrolKey {
+  id: string
+  name: string
+  state: string
+  uses: number
+  spent: number
+  tags?: Array<string> | null
+  approve: boolean
+  ephemeral: boolean
+  created_by: string
+  created: string
+  expires: string
+  key: string
+  addresses: Array<string> | null
+}
+
+export interface MintedToken {
+  id: string
+  state: string
+  label: string
+  gateway: string
+  issuer: string
+  uses: number
+  spent: number
+  used_by: Array<string> | null
+  host: string
+  standby: boolean
+  created: string
+  expires: string
+  token: string
+}
+
+export interface Move {
+  time: string
+  cause: string
+  from: string
+  to: Array<string> | null
+  devices: number
+  gap_ms: number | null
+}
+
+export interface NameServer {
+  gateway: string
+  listen: string
+}
+
+export interface Network {
+  name: string
+  prefixes: Array<string> | null
+  via: Array<string> | null
+  probe?: string
+  routed: boolean
+  nat_addresses?: Array<string> | null
+  exits: Array<Exit> | null
+  routes: Array<LANRoute> | null
+  problems: Array<Check> | null
+}
+
+export interface NetworkChange {
+  prefixes?: Array<string> | null | null
+  via?: Array<string> | null | null
+  probe?: string | null
+  routed?: boolean | null
+  nat_addresses?: Array<string> | null | null
+}
+
+export interface NewAPIToken {
+  name: string
+  role: string
+  ttl: number
+}
+
+export interface NewDevice {
+  name: string
+  public_key: string
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
+  networks?: Array<string> | null
+  file?: FileOptions
+  no_preshared_key?: boolean
+  dry_run?: boolean
+}
+
+export interface NewEnrolKey {
+  name?: string
+  ttl?: number
+  uses?: number
+  tags?: Array<string> | null
+  approve?: boolean
+  ephemeral?: boolean
+  addresses?: Array<string> | null
+}
+
+export interface NewInvitation {
+  device: string
+  note?: string | null
+  expires?: string | null
+  call_at?: string | null
+  keepalive?: number | null
+  owner?: string | null
+  tags?: Array<string> | null
+  ttl: number
+}
+
+export interface NewKey {
+  public_key: string
+  file?: FileOptions
+  no_preshared_key?: boolean
+}
+
+export interface NewNetwork {
+  name: string
+  prefixes: Array<string> | null
+  via: Array<string> | null
+  probe?: string
+  routed: boolean
+  nat_addresses?: Array<string> | null
+}
+
+export interface NewOwnDevice {
+  name: string
+  public_key: string
+}
+
+export interface NewPreference {
+  prefer: string
+  force?: boolean
+}
+
+export interface NewReceiver {
+  name: string
+  kind: string
+  url?: string
+  user?: string
+  secret?: string
+  ca?: string
+  certificate?: string
+  key?: string
+  framing?: string
+  from?: string
+  to?: Array<string> | null
+  categories?: Array<string> | null
+  severity?: string
+}
+
+export interface NewRule {
+  from: string
+  to: string
+  expect?: string
+  note?: string
+  disabled?: boolean
+}
+
+export interface NewSilence {
+  rule?: string
+  category?: string
+  gateway?: string
+  seconds: number
+  comment?: string
+}
+
+export interface NewToken {
+  ttl: number
+  uses: number
+  host?: string
+  standby?: boolean
+  label?: string
+  address?: Array<string> | null
+}
+
+export interface NewUser {
+  name: string
+  role?: string
+  password: string
+  groups?: Array<string> | null
+}
+
+export interface OIDC {
+  name: string
+  issuer: string
+  ca?: string
+  client_id: string
+  client_secret?: string
+  groups_claim?: string
+  scopes?: Array<string> | null
+  groups: Record<string, string> | null
+}
+
+export interface Operations {
+  addDevice: { args: [body: Input<NewDevice>]; out: Enrolment }
+  addDevices: { args: [body: Input<DeviceBatch>]; out: unknown }
+  addGateway: { args: [body: Input<GatewayAt>]; out: AddedGateway }
+  addNetwork: { args: [body: Input<NewNetwork>]; out: Network }
+  addOwnDevice: { args: [body: Input<NewOwnDevice>]; out: Enrolment }
+  addReceiver: { args: [body: Input<NewReceiver>]; out: Receiver }
+  addSilence: { args: [body: Input<NewSilence>]; out: Silence }
+  addUser: { args: [body: Input<NewUser>]; out: User }
+  applyConfig: { args: [body: Input<ConfigApply>]; out: ConfigApplied }
+  backup: { args: []; out: string }
+  beginOpenID: { args: []; out: unknown }
+  changeAlertRule: { args: [ref: string, body: Input<AlertRuleChange>]; out: AlertRule }
+  changeDevice: { args: [ref: string, body: Input<DeviceChange>, query?: { expect?: string }]; out: Device }
+  changeGateway: { args: [ref: string, body: Input<GatewayChange>, query?: { expect?: string }]; out: Gateway }
+  changeNetwork: { args: [ref: string, body: Input<NetworkChange>, query?: { expect?: string }]; out: Network }
+  changeOwnPassword: { args: [body: Input<PasswordChange>]; out: unknown }
+  changeReceiver: { args: [ref: string, body: Input<ReceiverChange>]; out: Receiver }
+  changeRules: { args: [body: Input<RuleChange>]; out: RulesChanged }
+  changeSettings: { args: [body: Input<Record<string, string> | null>, query?: { expect?: string }]; out: ConfigApplied }
+  changeUser: { args: [ref: string, body: Input<UserChange>, query?: { expect?: string }]; out: User }
+  checkFiles: { args: [body: Input<FileCheck>]; out: Affected }
+  createAPIToken: { args: [body: Input<NewAPIToken>]; out: MintedAPIToken }
+  createEnrolKey: { args: [body: Input<NewEnrolKey>]; out: MintedEnrolKey }
+  createInvitation: { args: [body: Input<NewInvitation>]; out: Link }
+  createLoginLink: { args: [ref: string]; out: Link }
+  createToken: { args: [body: Input<NewToken>]; out: MintedToken }
+  diagnostics: { args: [query?: { keep_names?: boolean }]; out: Archive }
+  doctor: { args: []; out: Array<Check> }
+  drainGateway: { args: [body: Input<Drain>]; out: Drained }
+  encryptedBackup: { args: [body: Input<Passphrase>]; out: string }
+  evictGateway: { args: [ref: string, body: Input<EvictOptions>]; out: Eviction }
+  exportConfig: { args: [query?: { secrets?: boolean }]; out: Config }
+  exportDevices: { args: [body: Input<DeviceSelection>]; out: DeviceExport }
+  finishOpenID: { args: [query?: { code?: string; state?: string; error?: string }]; out: unknown }
+  importServer: { args: [body: Input<Import>]; out: ImportPlan }
+  inspectGateway: { args: [body: Input<GatewayAt>]; out: Candidate }
+  joinCluster: { args: [body: Input<Join>]; out: Joining }
+  listAPITokens: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<APIToken> }
+  listAccess: { args: [query?: { from?: string; to?: string; q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Access> }
+  listAddresses: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Address> }
+  listAlertRules: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<AlertRule> }
+  listAlerts: { args: [query?: { all?: boolean }]; out: Array<ClusterAlert> }
+  listAudit: { args: [query?: { since?: string; until?: string; level?: string; last?: number; q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<AuditRecord> }
+  listConflicts: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Conflict> }
+  listDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number; state?: string; gateway?: string; site?: string; tag?: string; owner?: string; seen?: string; not_seen?: string }]; out: Array<Device> }
+  listEnrolKeys: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<EnrolKey> }
+  listEvictions: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Eviction> }
+  listGateways: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Gateway> }
+  listGroups: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Group> }
+  listInvitations: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Invitation> }
+  listLinks: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<GatewayLink> }
+  listLoad: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<LoadSample> }
+  listLogins: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Login> }
+  listNetworks: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Network> }
+  listOwnDevices: { args: []; out: OwnDeviceList }
+  listPeople: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Person> }
+  listReceivers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Receiver> }
+  listRules: { args: []; out: Rulebook }
+  listSettings: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Setting> }
+  listSilences: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Silence> }
+  listTokens: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Token> }
+  listUsers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<User> }
+  logIn: { args: [body: Input<Credentials>]; out: Caller }
+  logInDevice: { args: [ref: string]; out: DeviceLogin }
+  logInWithCode: { args: [body: Input<LinkCode>]; out: Caller }
+  logOut: { args: []; out: unknown }
+  logOutDevice: { args: [ref: string]; out: unknown }
+  metrics: { args: [query?: { devices?: boolean }]; out: string }
+  monitor: { args: []; out: Event }
+  newTOTP: { args: []; out: TOTPSecret }
+  parseDevices: { args: [body: Input<CSVFile>]; out: Array<BatchDevice> }
+  planDevices: { args: [body: Input<DeviceBatch>]; out: DevicePlan }
+  prefer: { args: [ref: string, body: Input<NewPreference>]; out: Policy }
+  printEnrolKey: { args: [ref: string, body: Input<EnrolKeySecret>]; out: MintedEnrolKey }
+  readmitGateway: { args: [ref: string]; out: Readmitted }
+  rekeyDevice: { args: [ref: string, body: Input<NewKey>]; out: Enrolment }
+  removeDevice: { args: [ref: string]; out: unknown }
+  removeDevices: { args: [body: Input<DeviceRemoval>]; out: Affected }
+  removeGateway: { args: [ref: string]; out: RemovedGateway }
+  removeNetwork: { args: [ref: string, query?: { force?: boolean }]; out: unknown }
+  removeOwnDevice: { args: [ref: string]; out: unknown }
+  removePreference: { args: [ref: string]; out: Policy }
+  removeReceiver: { args: [ref: string]; out: unknown }
+  removeSilence: { args: [ref: string]; out: unknown }
+  removeUser: { args: [ref: string]; out: unknown }
+  renewDeviceFile: { args: [ref: string, body: Input<FileOptions>]; out: Enrolment }
+  renewOwnRecoveryCodes: { args: [body: Input<Confirmation>]; out: RecoveryCodes }
+  renewRecoveryCodes: { args: [ref: string]; out: RecoveryCodes }
+  requireLogin: { args: [body: Input<LoginRequirementChange>]; out: LoginPolicy }
+  resetGateway: { args: [body: Input<Reset>]; out: ResetDone }
+  resolveConflict: { args: [ref: string, body: Input<Resolution>]; out: Conflict }
+  restore: { args: [body: Input<string>]; out: Restored }
+  restoreDevice: { args: [ref: string]; out: Device }
+  restoreDevices: { args: [body: Input<DeviceRestoration>]; out: Affected }
+  restoreEncrypted: { args: [body: Input<EncryptedRestore>]; out: Restored }
+  resync: { args: [ref: string]; out: Resynced }
+  retireKey: { args: [ref: string, body: Input<Retirement>]; out: Array<Key> }
+  revokeAPIToken: { args: [ref: string]; out: unknown }
+  revokeEnrolKey: { args: [ref: string]; out: unknown }
+  revokeInvitation: { args: [ref: string]; out: unknown }
+  revokeLogin: { args: [ref: string]; out: unknown }
+  revokeToken: { args: [ref: string]; out: Token }
+  rotateKey: { args: [ref: string, body: Input<Rotation>]; out: KeyRing }
+  selectDevices: { args: [body: Input<DeviceSelection>]; out: Array<Device> }
+  setDetails: { args: [body: Input<DetailChange>]; out: Affected }
+  setDirectory: { args: [body: Input<Directory>, query?: { expect?: string }]; out: Directory }
+  setPassword: { args: [ref: string, body: Input<Password>]; out: unknown }
+  setPolicy: { args: [body: Input<PolicyChange>]; out: Policy }
+  setRole: { args: [ref: string, body: Input<RoleChange>]; out: RoleChanged }
+  setTOTP: { args: [body: Input<TOTPChange>]; out: RecoveryCodes }
+  setupLink: { args: []; out: Link }
+  showAdoptionCode: { args: [body: Input<AdoptionCodeQuery>]; out: AdoptionCode }
+  showAuthority: { args: []; out: Authority }
+  showCaller: { args: []; out: Caller }
+  showClusterKey: { args: []; out: ClusterKey }
+  showConnections: { args: [ref: string]; out: Connections }
+  showDNS: { args: []; out: DNS }
+  showDevice: { args: [ref: string]; out: Device }
+  showDeviceFacets: { args: []; out: DeviceFacets }
+  showDirectory: { args: []; out: Directory }
+  showHistory: { args: [query?: { of?: string; since?: string; until?: string; step?: number }]; out: History }
+  showKeyRing: { args: []; out: KeyRing }
+  showLoginMethods: { args: []; out: LoginMethods }
+  showLoginPolicy: { args: []; out: LoginPolicy }
+  showNetwork: { args: [ref: string]; out: Network }
+  showOverview: { args: []; out: Overview }
+  showPerson: { args: [ref: string]; out: PersonDetails }
+  showPolicy: { args: []; out: Policy }
+  showPoolConfig: { args: [query?: { secrets?: boolean }]; out: PoolConfig }
+  showProgress: { args: []; out: Progress }
+  showStatus: { args: []; out: Status }
+  syncStatus: { args: []; out: Sync }
+  testDirectory: { args: [body: Input<DirectoryTest>]; out: Array<Check> }
+  testReceivers: { args: [body: Input<ReceiverTest>]; out: Array<Check> }
+  testRules: { args: [query?: { from?: string; to?: string }]; out: RuleVerdict }
+  verifyAudit: { args: []; out: AuditReport }
+  watch: { args: []; out: Change }
+}
+
+export interface Overview {
+  status: Status
+  gateways: Array<Gateway> | null
+  can_lose_one: boolean
+  because: string
+  hint: string
+  losses: Array<Loss> | null
+  connections: ConnectionVerdict
+  moves: Array<Move> | null
+  alarms: Array<Alarm> | null
+  conflicts: number
+  now: LoadSample
+  traffic: Array<Traffic> | null
+}
+
+export interface OwnDeviceList {
+  devices: Array<Device> | null
+  limit: number
+  invited: string
+  current?: string
+  fresh_login?: boolean
+}
+
+export interface Passphrase {
+  passphrase: string
+}
+
+export interface Password {
+  password: string
+}
+
+export interface PasswordChange {
+  old: string
+  new: string
+}
+
+export interface Person {
+  id: string
+  name: string
+  source: string
+  selector: string
+  groups: Array<string> | null
+  disabled: boolean
+  devices: number
+}
+
+export interface PersonDetails {
+  id: string
+  name: string
+  source: string
+  selector: string
+  groups: Array<string> | null
+  disabled: boolean
+  devices: number
+  user: User | null
+  owned: Array<Device> | null
+  rules: Array<Rule> | null
+}
+
+export interface Policy {
+  policy: string
+  preferences: Array<Preference> | null
+  sites: Array<Site> | null
+}
+
+export interface PolicyChange {
+  policy: string
+}
+
+export interface PoolConfig {
+  key: string
+  join: string
+  listen: string
+  mesh: string
+  capacity: number
+  dataplane: string
+  cluster: string
+}
+
+export interface Preference {
+  tag: string
+  prefer: string
+  gateways: Array<string> | null
+  problem: string
+}
+
+export interface Problem {
+  title: string
+  status: number
+  detail: string
+  code: string
+  hint?: string
+  fields?: Array<StaleField> | null
+}
+
+export interface Progress {
+  done: number
+  total: number
+}
+
+export interface Reach {
+  proxy: string
+  virtual_address: string
+  balancer: string
+  nat_mappings: Array<string> | null
+  failures: Array<Failure> | null
+  dependent: boolean
+}
+
+export interface Readmitted {
+  name: string
+  id: string
+}
+
+export interface Receiver {
+  name: string
+  kind: string
+  server: string
+  to?: Array<string> | null
+  categories?: Array<string> | null
+  severity: string
+  problem?: string
+  from?: string
+  framing?: string
+  has_secret?: boolean
+  has_tls?: boolean
+}
+
+export interface ReceiverChange {
+  url?: string | null
+  user?: string | null
+  secret?: string | null
+  ca?: string | null
+  certificate?: string | null
+  key?: string | null
+  framing?: string | null
+  from?: string | null
+  to?: Array<string> | null | null
+  categories?: Array<string> | null | null
+  severity?: string | null
+}
+
+export interface ReceiverTest {
+  receiver?: string
+}
+
+export interface RecoveryCodes {
+  codes: Array<string> | null
+}
+
+export interface RemovedGateway {
+  name: string
+  id: string
+}
+
+export interface Reset {
+  force: boolean
+}
+
+export interface ResetDone {
+  cluster: string
+  saved: string
+  moved: number
+  left: number
+  notified: number
+}
+
+export interface Resolution {
+  take: string
+}
+
+export interface Restored {
+  cluster: string
+  made: string
+  version: string
+  records: number
+  devices: number
+  before: number
+  after: number
+  replaced?: string
+  former_on_host?: string
+}
+
+export interface Resynced {
+  buckets: number
+  received: number
+  sent: number
+}
+
+export interface Retirement {
+  force?: boolean
+}
+
+export interface RoleChange {
+  role: string
+  force: boolean
+}
+
+export interface RoleChanged {
+  gateway: Gateway
+  warning: string
+}
+
+export interface Rotation {
+  skip?: Array<string> | null
+}
+
+export interface Rule {
+  id: string
+  from: string
+  to: string
+  expect?: string
+  note?: string
+  disabled?: boolean
+  problem?: string
+}
+
+export interface RuleChange {
+  add?: Array<NewRule> | null
+  remove?: Array<string> | null
+  enable?: Array<string> | null
+  disable?: Array<string> | null
+  defaults?: RuleDefaults
+  force?: boolean
+}
+
+export interface RuleDefaults {
+  devices?: string
+  networks?: string
+}
+
+export interface RuleVerdict {
+  allowed: boolean
+  flows: Array<FlowVerdict> | null
+}
+
+export interface Rulebook {
+  defaults: RuleDefaults
+  rules: Array<Rule> | null
+  expectations: Array<Rule> | null
+  tags?: Array<string> | null
+}
+
+export interface RulesChanged {
+  added: Array<Rule> | null
+  defaults: RuleDefaults
+}
+
+export interface SessionRecord {
+  gateway: string
+  from: string
+  until: string | null
+  endpoint: string
+  cause: string
+}
+
+export interface Setting {
+  name: string
+  value: string
+  default: string
+  empty: string
+  meaning: string
+}
+
+export interface Shares {
+  devices: Record<string, number> | null
+  traffic: Record<string, number> | null
+}
+
+export interface Side {
+  value: string
+  secret?: boolean
+  gateway: string
+  at: string | null
+}
+
+export interface Silence {
+  id: string
+  rule: string
+  category: string
+  gateway: string
+  gateway_id: string
+  until: string
+  comment: string
+}
+
+export interface Site {
+  name: string
+  gateways: Array<string> | null
+}
+
+export interface StaleField {
+  field: string
+  expected: unknown
+  current: unknown
+}
+
+export interface Status {
+  cluster: string
+  gateway: string
+  id: string
+  ready: boolean
+  not_ready: string
+  state: string
+  reason: string
+  gateways: number
+  devices: number
+  sessions: number
+  dataplane: string
+  public_key: string
+  pool: string
+  version: string
+  role: string
+  site: string
+  protocol: string
+  format: number
+  virtual_addresses: Array<VirtualAddress> | null
+  failed: Array<string> | null
+  stopped: Array<string> | null
+  older: Array<string> | null
+  auth_failures: number
+  disk: Disk
+  duplicates?: Array<DuplicateCluster> | null
+  problems: Array<Check> | null
+  admin: AdminPort | null
+  earlier_pools: Array<string> | null
+  private_endpoint: string
+  container: boolean
+}
+
+export interface Sync {
+  gateway: string
+  peers: Array<SyncPeer> | null
+  alerts: Array<Alert> | null
+  deletions: number
+}
+
+export interface SyncPeer {
+  name: string
+  id: string
+  linked: boolean
+  in_sync: boolean
+  behind: number
+  ahead: number
+  revocations: number
+  differs: boolean
+  since: string
+  last_seen: string | null
+  failed: number
+}
+
+export interface TOTPChange {
+  password: string
+  secret: string
+  code: string
+}
+
+export interface TOTPSecret {
+  secret: string
+  url: string
+}
+
+export interface Token {
+  id: string
+  state: string
+  label: string
+  gateway: string
+  issuer: string
+  uses: number
+  spent: number
+  used_by: Array<string> | null
+  host: string
+  standby: boolean
+  created: string
+  expires: string
+}
+
+export interface Traffic {
+  gateway: string
+  rx: number
+  tx: number
+}
+
+export interface TrafficInterval {
+  time: string
+  rx: number
+  tx: number
+  devices: number
+  by_gateway: Shares
+}
+
+export interface Trunk {
+  state: string
+  rx_bytes: number
+  tx_bytes: number
+  mesh_bytes: number
+  dropped: number
+}
+
+export interface User {
+  id: string
+  name: string
+  role: string
+  created: string
+  totp: boolean
+  totp_missing: boolean
+  recovery_codes: number
+  disabled: boolean
+  groups: Array<string> | null
+  devices: Array<string> | null
+  invitations: number
+  join_tokens: number
+  api_tokens: Array<string> | null
+  enrol_keys?: Array<string> | null
+}
+
+export interface UserChange {
+  role?: string | null
+  reset_totp?: boolean
+  disabled?: boolean | null
+  groups?: Array<string> | null
+  join?: Array<string> | null
+  leave?: Array<string> | null
+  force?: boolean
+}
+
+export interface VirtualAddress {
+  address: string
+  holder: string
+  next: Array<string> | null
+}
+
+export interface WireGuardPeer {
+  name: string
+  note: string
+  public_key: string
+  preshared_key: string
+  addresses: Array<string> | null
+  networks: Array<string> | null
+  endpoint: string
+  keepalive: number
+  disabled: boolean
+  created?: string
+  expires?: string
+  client?: ClientSettings
+}
+
+export interface WireGuardServer {
+  kind: string
+  private_key: string
+  public_key: string
+  port: number
+  public: string
+  mtu: number
+  addresses: Array<string> | null
+  nat4?: boolean
+  nat6?: boolean
+  defaults: ClientSettings
+  peers: Array<WireGuardPeer> | null
+}
+
+export interface Written {
+  kind: string
+  name: string
+  id: string
+  fields: Array<string> | null
+  at: string
+  unseen_at_eviction: boolean
+}

@@ -1,0 +1,135 @@
+package main
+
+import (
+	"cmp"
+	"encoding"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"reflect"
+	"regexp"
+	"slices"
+	"strings"
+
+	"gatemesh/node/api"
+)
+
+// declaration matches the name and the pattern in the declaration of an operation.
+var declaration = regexp.MustCompile(`(\w+) += (?:op|list|stream|download)\[.*?\]\("([A-Z]+ /v1/[^"]*)"`)
+
+// operationNames returns the page's name for each operation, by pattern. The name is that of the operation's variable in node/api,
+// with a lower-case first letter. It is read from the source, because reflection cannot see variable names.
+func operationNames() (map[string]string, error) {
+	names := map[string]string{}
+	files, _ := filepath.Glob("../../../api/*.go") // the pattern is valid
+	for _, file := range files {
+		source, err := os.ReadFile(file)
+		if err != nil {
+			return nil, err
+		}
+		for _, m := range declaration.FindAllStringSubmatch(string(source), -1) {
+			names[m[2]] = strings.ToLower(m[1][:1]) + m[1][1:]
+		}
+	}
+	for _, op := range api.All {
+		if names[op.String()] == "" {
+			return nil, fmt.Errorf("found no variable for %s in node/api", op)
+		}
+	}
+	return names, nil
+}
+
+// routeTable returns a JavaScript object with the method and path of each operation, by name.
+func routeTable(names map[string]string) string {
+	routes := map[string]string{}
+	for pattern, name := range names {
+		routes[name] = strings.Replace(pattern, " /v1", " ", 1)
+	}
+	text, _ := json.Marshal(routes) // cannot fail for strings
+	return string(text)
+}
+
+// typeScript declares the arguments and the output of each operation, and their types as encoding/json writes them.
+func typeScript(names map[string]string) string {
+	all := declarations{}
+	all.name(reflect.TypeFor[api.Problem]())
+	var lines []string
+	for _, op := range api.All {
+		out := "unknown"
+		if op.Out != nil && op.Out != reflect.TypeFor[api.None]() {
+			out = strings.TrimSuffix(all.name(op.Out), " | null")
+		}
+		lines = append(lines, fmt.Sprintf("  %s: { args: [%s]; out: %s }\n", names[op.String()], all.arguments(op), out))
+	}
+	slices.Sort(lines)
+	all["Operations"] = strings.Join(lines, "")
+	text := "// Code generated from node/api by `go generate ./node/internal/admin`. DO NOT EDIT.\n\n" +
+		"/** A request may leave out any field. */\nexport type Input<T> = { [K in keyof T]?: Input<T[K]> }\n"
+	for _, name := range slices.Sorted(maps.Keys(all)) {
+		text += fmt.Sprintf("\nexport interface %s {\n%s}\n", name, all[name])
+	}
+	return text
+}
+
+// declarations holds the fields of structs by their name.
+type declarations map[string]string
+
+// arguments returns the TypeScript parameters that follow an operation's name in a call: ref, body and query. Parameters that the
+// operation does not have are omitted.
+func (d declarations) arguments(op *api.Operation) string {
+	var args, query []string
+	if op.HasRef() {
+		args = append(args, "ref: string")
+	}
+	if op.In != nil {
+		args = append(args, "body: Input<"+d.name(op.In)+">")
+	}
+	for _, f := range op.Query {
+		query = append(query, f.Tag.Get("query")+"?: "+d.name(f.Type))
+	}
+	if query != nil {
+		args = append(args, "query?: { "+strings.Join(query, "; ")+" }")
+	}
+	return strings.Join(args, ", ")
+}
+
+// name returns the TypeScript name of the type t. It adds the struct types that t contains to d.
+func (d declarations) name(t reflect.Type) string {
+	switch k := t.Kind(); {
+	case k == reflect.Pointer:
+		return d.name(t.Elem()) + " | null"
+	case k == reflect.String || t == reflect.TypeFor[[]byte]() || t.Implements(reflect.TypeFor[encoding.TextMarshaler]()):
+		return "string"
+	case k == reflect.Bool:
+		return "boolean"
+	case k == reflect.Interface:
+		return "unknown"
+	case k == reflect.Slice:
+		return "Array<" + d.name(t.Elem()) + "> | null"
+	case k == reflect.Map:
+		return "Record<string, " + d.name(t.Elem()) + "> | null"
+	case k != reflect.Struct:
+		return "number"
+	}
+	if _, known := d[t.Name()]; !known {
+		d[t.Name()] = "" // a struct may contain itself
+		d[t.Name()] = d.fields(t)
+	}
+	return t.Name()
+}
+
+func (d declarations) fields(t reflect.Type) (text string) {
+	for _, f := range reflect.VisibleFields(t) {
+		name, options, _ := strings.Cut(f.Tag.Get("json"), ",")
+		if f.Anonymous || !f.IsExported() || name == "-" {
+			continue
+		}
+		if name = cmp.Or(name, f.Name); strings.Contains(options, "omit") {
+			name += "?"
+		}
+		text += fmt.Sprintf("  %s: %s\n", name, d.name(f.Type))
+	}
+	return text
+}

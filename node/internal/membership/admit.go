@@ -1,0 +1,487 @@
+package membership
+
+import (
+	"cmp"
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+)
+
+// maxClockSkew is the maximum difference between a newcomer's clock and ours. With a greater skew, the newcomer's changes would
+// win over later changes of other gateways, or lose against earlier ones.
+const maxClockSkew = time.Minute
+
+// Admit implements [mesh.Config.Admit]. It returns nil if the holder of key is a member, and otherwise the reason for
+// refusing it. A member that is not in the store yet may present a statement signed by the member that admitted it. Once
+// the cluster has evicted any gateway, a statement is no longer enough. The signer may not have known of the eviction,
+// and may have admitted a gateway that used the evicted gateway's cluster key.
+func (m *Manager) Admit(key ed25519.PublicKey, statement []byte) error {
+	a, ok, err := m.store.Admitted(gateway.IDOf(key))
+	if err != nil || ok {
+		return err
+	}
+	if a.Key != nil {
+		return mesh.ErrSuspended
+	}
+	if _, evicted, err := m.store.Evicted(gateway.IDOf(key)); err != nil || evicted {
+		return cmp.Or(err, mesh.ErrEvicted)
+	}
+	removals, err := m.store.Removals()
+	if _, removed := removals[gateway.IDOf(key)]; err != nil || removed {
+		return cmp.Or(err, mesh.ErrRemoved)
+	}
+	if left, err := m.store.Departed(gateway.IDOf(key)); err != nil || left {
+		return cmp.Or(err, errors.New("the gateway has left the cluster"))
+	}
+	newcomer, sponsor, at, err := cluster.VerifyAdmission(statement, m.cluster.ID)
+	if err != nil {
+		return fmt.Errorf("not admitted, and no valid admission statement: %w", err)
+	}
+	if !newcomer.Equal(key) {
+		return errors.New("not admitted, and its admission statement is about another gateway")
+	}
+	if _, evicted, err := m.store.Evicted(gateway.IDOf(sponsor)); err != nil {
+		return err
+	} else if _, removed := removals[gateway.IDOf(sponsor)]; evicted || removed {
+		m.pending.add(cluster.Admission{Key: newcomer, Sponsor: gateway.IDOf(sponsor), At: at})
+		return mesh.ErrSuspended
+	}
+	if _, ok, err := m.store.Admitted(gateway.IDOf(sponsor)); err != nil || !ok {
+		return errors.Join(errors.New("not admitted, and its admission statement was not signed by a member"), err)
+	}
+	if evictions, err := m.store.Evictions(); err != nil || len(evictions) == 0 {
+		return err
+	}
+	m.pending.add(cluster.Admission{Key: newcomer, Sponsor: gateway.IDOf(sponsor), At: at})
+	return errors.New("the gateway's admission has not been replicated here yet")
+}
+
+// Accept implements [mesh.Config.Accept]: it admits a newcomer that has proven its credential, if the join rules permit it, and
+// returns the cluster ID. An existing member is accepted regardless of the rules, so that it can finish an interrupted join. A
+// refusal is a *mesh.RefusedError.
+func (m *Manager) Accept(ctx context.Context, c mesh.Newcomer) ([]byte, error) {
+	if c.Key.Equal(m.publicKey()) {
+		return nil, mesh.ErrNotMember // this gateway dialed itself, at another gateway's former address
+	}
+	return m.cluster.ID[:], m.admitNewcomer(ctx, c)
+}
+
+func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
+	id := gateway.IDOf(c.Key)
+	if _, ok, err := m.store.Admitted(id); err != nil || ok {
+		return err
+	}
+	if gone, err := m.store.Departed(id); err != nil || gone {
+		return errOrRefusal(err, "this gateway was evicted from the cluster, was removed or has left it", rejoinHint)
+	}
+	limit, err := m.checkJoinRules(c)
+	if err != nil {
+		return err
+	}
+	if c.Kind == mesh.CredentialToken {
+		if err := m.validateAndRedeem(ctx, id, c); err != nil {
+			return err
+		}
+	}
+	m.admitMu.Lock()
+	defer m.admitMu.Unlock()
+	if err := m.checkInstanceLimit(limit); err != nil { // check again, because other gateways may have joined meanwhile
+		return err
+	}
+	if err := m.admit(ctx, c.Key, c.Name, limit); err != nil {
+		return fmt.Errorf("record admission: %w", err)
+	}
+	m.log.Info("gateway admitted", "gateway", c.Name, "id", id, "addr", c.Addr, "by", c.Kind)
+	return nil
+}
+
+// admit records that a gateway is a member. limit is the current max-instances setting, or 0 if there is no limit.
+func (m *Manager) admit(ctx context.Context, key ed25519.PublicKey, name string, limit int) error {
+	now := m.cfg.Now()
+	return m.store.Admit(ctx, cluster.Admission{
+		Key: key, Name: name, Sponsor: m.self, At: now, Limit: limit,
+		Statement: cluster.SignAdmission(m.cfg.Identity, m.cluster.ID, key, now),
+	})
+}
+
+func errOrRefusal(err error, reason, hint string) error {
+	if err != nil {
+		return err
+	}
+	return &mesh.RefusedError{Reason: reason, Hint: hint}
+}
+
+// checkJoinRules applies the cluster's rules to a newcomer. It returns the current max-instances setting, or 0 if there is no
+// limit.
+func (m *Manager) checkJoinRules(c mesh.Newcomer) (limit int, err error) {
+	rules, err := m.joinRules()
+	if err != nil {
+		return 0, err
+	}
+	now := m.cfg.Now().UTC()
+	switch gap := c.Time.Sub(now); {
+	case !c.Time.IsZero() && gap.Abs() > maxClockSkew:
+		return 0, &mesh.RefusedError{
+			Reason: fmt.Sprintf("the clocks differ by %v: it is %s at the joining gateway and %s at %s", gap.Abs().Round(time.Second),
+				c.Time.Format(time.RFC3339), now.Format(time.RFC3339), m.name),
+			Hint: "correct the wrong clock, preferably with NTP",
+		}
+	case !rules.open:
+		return 0, &mesh.RefusedError{
+			Reason: "joins are switched off in this cluster", Hint: "allow them with `gatemesh cluster set joins on` at a member",
+		}
+	case !rules.permits(c.Addr.Addr()):
+		return 0, &mesh.RefusedError{
+			Reason: fmt.Sprintf("joins from %s are not allowed", c.Addr.Addr().Unmap()),
+			Hint:   "at a member, see the allowed addresses with `gatemesh cluster show`, and change them with `gatemesh cluster set join-hosts`",
+		}
+	}
+	return rules.limit, m.checkInstanceLimit(rules.limit)
+}
+
+// startGrace is how long a newly admitted gateway counts towards max-instances even though it has not connected yet.
+const startGrace = 30 * time.Second
+
+// checkInstanceLimit refuses a newcomer if the number of running members has reached max-instances.
+func (m *Manager) checkInstanceLimit(limit int) error {
+	all, err := m.store.Admissions()
+	if err != nil || limit == 0 || len(all) < limit {
+		return err
+	}
+	if m.cfg.Starting != nil && m.cfg.Starting() {
+		return errors.New("the member has just started and does not know yet how many gateways are running") // not a RefusedError, so the newcomer retries
+	}
+	linked, peers, running := m.Running(), m.mesh.Members(), 0
+	var joined time.Time
+	if i := slices.IndexFunc(all, func(a cluster.Admission) bool { return gateway.IDOf(a.Key) == m.self }); i >= 0 {
+		joined = all[i].At
+	}
+	for _, a := range all {
+		wasLinked := slices.ContainsFunc(peers, func(p mesh.Member) bool { return a.Key.Equal(p.Key) })
+		// A member that this gateway was never linked to may be starting. Assume so only if the member was admitted after this
+		// gateway, because an earlier member may have run and stopped before this gateway joined. A member that this gateway
+		// admitted is certainly later. For other members, compare the admission times, although they come from different clocks.
+		later := a.Sponsor == m.self || !a.At.Before(joined)
+		starting := !wasLinked && later && m.cfg.Now().Sub(a.At) < startGrace
+		if linked[gateway.IDOf(a.Key)] || starting {
+			running++
+		}
+	}
+	if running < limit {
+		return nil
+	}
+	return &mesh.RefusedError{
+		Reason: fmt.Sprintf("max-instances is reached: %d of %d", running, limit),
+		Hint:   "raise it with `gatemesh cluster set max-instances`, or stop a gateway first",
+	}
+}
+
+// joinRules are the cluster's settings about who may join.
+type joinRules struct {
+	open  bool
+	hosts []netip.Prefix // prefixes from which gateways may join; empty means anywhere
+	limit int            // max-instances; 0: none
+}
+
+func (r joinRules) permits(a netip.Addr) bool {
+	inside := func(p netip.Prefix) bool { return p.Contains(a.Unmap()) }
+	return len(r.hosts) == 0 || slices.ContainsFunc(r.hosts, inside)
+}
+
+// joinRules reads the rules. If join-hosts cannot be read, nobody may join.
+func (m *Manager) joinRules() (r joinRules, err error) {
+	joins, err := m.store.AdminSetting(cluster.SettingJoins)
+	if err != nil {
+		return r, err
+	}
+	hosts, err := m.store.AdminSetting(cluster.SettingJoinHosts)
+	if err != nil {
+		return r, err
+	}
+	if r.hosts, err = cluster.ParseHosts(hosts); err != nil {
+		return r, fmt.Errorf("setting %s: %w", cluster.SettingJoinHosts, err)
+	}
+	r.open = joins != "off"
+	r.limit, err = m.store.MaxInstances()
+	return r, err
+}
+
+// Secrets implements [mesh.Config.Secrets]: it returns the valid secrets for a newcomer's credential. Unauthenticated clients
+// can trigger the call.
+func (m *Manager) Secrets(kind string, id []byte) ([][32]byte, error) {
+	switch kind {
+	case mesh.CredentialKey:
+		keys, err := m.clusterKeys()
+		return keys, m.refuseWithoutKey(err)
+	case mesh.CredentialToken:
+		return m.tokenSecrets(id)
+	}
+	return nil, &mesh.RefusedError{Reason: fmt.Sprintf("this gateway does not support the credential kind %.20q", kind)}
+}
+
+// refuseWithoutKey turns an error of clusterKeys into a refusal that reveals no details to the newcomer.
+func (m *Manager) refuseWithoutKey(err error) error {
+	if err == nil {
+		return nil
+	}
+	m.unauthenticated.Warn("cannot accept joins: no valid cluster key", "err", err)
+	return &mesh.RefusedError{Reason: "this gateway has no valid cluster key yet", Hint: "try again in a minute"}
+}
+
+// tokenSecrets returns the secret of the join token with this payload. The payload has not been verified yet.
+func (m *Manager) tokenSecrets(payload []byte) ([][32]byte, error) {
+	c, err := parseTokenPayload(payload)
+	if err != nil {
+		return nil, &mesh.RefusedError{Reason: "malformed join token", Hint: newTokenHint}
+	}
+	if string(c.Cluster) != string(m.cluster.ID[:]) {
+		return nil, &mesh.RefusedError{Reason: "the join token is for another cluster", Hint: newTokenHint}
+	}
+	keys, err := m.clusterKeys()
+	if err != nil {
+		return nil, m.refuseWithoutKey(err)
+	}
+	var out [][32]byte
+	for _, k := range keys {
+		if slices.Equal(keyName(k), c.Key) {
+			out = append(out, tokenSecret(k, payload))
+		}
+	}
+	if out == nil {
+		return nil, &mesh.RefusedError{
+			Reason: "the join token is void: the cluster key was replaced after it was issued",
+			Hint:   newTokenHint,
+		}
+	}
+	return out, nil
+}
+
+// maxPending limits the number of remembered gateways that wait for approval.
+const maxPending = 64
+
+// pendingAdmissions lists gateways that wait for approval. Such a gateway is not in the store, and the admission statement that it
+// presented was rejected. A statement is rejected if its signer was evicted or removed, or if the cluster has evicted another
+// gateway (see Admit). The zero value is an empty list.
+type pendingAdmissions struct {
+	mu  sync.Mutex // guards all
+	all []cluster.Admission
+}
+
+// add remembers a gateway. If the list is full, the oldest entry is dropped.
+func (w *pendingAdmissions) add(a cluster.Admission) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if slices.ContainsFunc(w.all, func(o cluster.Admission) bool { return o.Key.Equal(a.Key) }) {
+		return
+	}
+	if len(w.all) == maxPending {
+		w.all = slices.Delete(w.all, 0, 1)
+	}
+	w.all = append(w.all, a)
+}
+
+// Pending returns the gateways that an eviction has suspended, from the store and from pendingAdmissions. They are not members
+// until Approve admits them again.
+func (m *Manager) Pending() ([]cluster.Admission, error) {
+	all, err := m.store.Suspended()
+	if err != nil {
+		return nil, err
+	}
+	m.pending.mu.Lock()
+	called := slices.Clone(m.pending.all)
+	m.pending.mu.Unlock()
+	for _, a := range called {
+		known, _, err := m.store.Admitted(gateway.IDOf(a.Key))
+		if err != nil {
+			return nil, err
+		}
+		if known.Key == nil {
+			all = append(all, a)
+		}
+	}
+	return all, nil
+}
+
+// Approve admits a gateway that Pending returned, with this gateway as the sponsor.
+func (m *Manager) Approve(ctx context.Context, a cluster.Admission) error {
+	return m.admit(ctx, a.Key, a.Name, 0)
+}
+
+// The uses of a join token are counted at the gateway that issued it, because two members that cannot reach each other
+// could otherwise both accept the last use. The other members ask the issuer.
+
+// kindRedeem asks the issuer of a join token to count a use by a newcomer that has proven the token.
+const kindRedeem mesh.Method[redeemRequest, redeemReply] = "spend"
+
+const (
+	redeemTimeout = 5 * time.Second
+	confirmWait   = 3 * time.Second // time allowed for a freshly started issuer to sync with another member
+	confirmPause  = 100 * time.Millisecond
+)
+
+// redeemRequest is the payload of a kindRedeem.
+type redeemRequest struct {
+	Token []byte `cbor:"1,keyasint"` // the token's ID, 16 bytes
+	By    []byte `cbor:"2,keyasint"` // the newcomer's ID, 16 bytes
+}
+
+func (r *redeemRequest) Valid() bool {
+	return len(r.Token) == len(cluster.TokenID{}) && len(r.By) == len(gateway.ID{})
+}
+
+// redeemReply is the answer to a kindRedeem. An empty reply means that the use was counted.
+type redeemReply struct {
+	Reason string `cbor:"1,keyasint,omitempty"`
+	Hint   string `cbor:"2,keyasint,omitempty"`
+}
+
+// validateAndRedeem checks the terms of a token that a newcomer has proven, and counts the use. A refusal is a
+// *mesh.RefusedError.
+func (m *Manager) validateAndRedeem(ctx context.Context, newcomer gateway.ID, c mesh.Newcomer) error {
+	payload, err := parseTokenPayload(c.ID)
+	if err != nil {
+		return err
+	}
+	host, err := payload.host()
+	if err != nil {
+		return err
+	}
+	if len(payload.For) > 0 && string(payload.For) != string(newcomer[:]) {
+		return &mesh.RefusedError{Reason: "the join token is for another gateway", Hint: newTokenHint}
+	}
+	if host.IsValid() && !host.Contains(c.Addr.Addr().Unmap()) {
+		return &mesh.RefusedError{
+			Reason: fmt.Sprintf("the join token may be used from %s, not from %s", host, c.Addr.Addr().Unmap()),
+			Hint:   newTokenHint,
+		}
+	}
+	if m.cfg.Now().After(payload.expires().Add(maxClockSkew)) {
+		return &mesh.RefusedError{
+			Reason: "the join token has expired at " + payload.expires().Format(time.RFC3339), Hint: newTokenHint,
+		}
+	}
+	token := cluster.TokenID(payload.ID)
+	if t, err := m.store.Token(token); err == nil && t.Revoked { // the issuer may not know of the revocation yet
+		return redeemRefusal(cluster.ErrRevoked)
+	}
+	if _, ok, err := m.store.Admitted(payload.issuer()); err != nil || !ok {
+		return errOrRefusal(err, "the gateway that issued the join token is no longer a member", newTokenHint)
+	}
+	return m.redeemAtIssuer(ctx, payload.issuer(), token, newcomer)
+}
+
+// redeemAtIssuer counts the use of a token by a newcomer.
+func (m *Manager) redeemAtIssuer(ctx context.Context, issuer gateway.ID, id cluster.TokenID, by gateway.ID) error {
+	if issuer == m.self {
+		return m.redeemLocally(ctx, id, by)
+	}
+	ctx, cancel := context.WithTimeout(ctx, redeemTimeout)
+	defer cancel()
+	reply, err := kindRedeem.Call(ctx, m.mesh, issuer, redeemRequest{id[:], by[:]})
+	if _, ok := errors.AsType[*mesh.RemoteError](err); ok || errors.Is(err, mesh.ErrMalformed) {
+		return fmt.Errorf("ask the token's issuer: %w", err)
+	}
+	if err != nil {
+		name := issuer.String()
+		if g, err := m.store.Gateway(issuer); err == nil {
+			name = cmp.Or(g.Name, name)
+		}
+		return &mesh.RefusedError{
+			Reason: fmt.Sprintf("gateway %s, which issued the join token and counts its uses, cannot be reached", name),
+			Hint:   "try again when it is back, or create a token at another gateway",
+		}
+	}
+	if reply.Reason != "" {
+		return &mesh.RefusedError{Reason: reply.Reason, Hint: reply.Hint}
+	}
+	return nil
+}
+
+// onRedeem counts a use of a token at the request of another member.
+func (m *Manager) onRedeem(ctx context.Context, _ gateway.ID, r redeemRequest) (redeemReply, error) {
+	err := m.redeemLocally(ctx, cluster.TokenID(r.Token), gateway.ID(r.By))
+	if refused, ok := errors.AsType[*mesh.RefusedError](err); ok {
+		return redeemReply{refused.Reason, refused.Hint}, nil
+	}
+	return redeemReply{}, err
+}
+
+// canRedeem reports whether this gateway may count uses of its own tokens. It may do so if it is the only member, or if it has
+// synced with another member since its start. The sync is needed because this gateway's disk may have been restored to an older
+// state, in which some uses are missing.
+func (m *Manager) canRedeem() bool {
+	if m.store.TokensConfirmed() {
+		return true
+	}
+	all, err := m.store.Admissions()
+	return err == nil && len(all) < 2
+}
+
+// WarnUnconfirmedTokens logs a warning if valid tokens of this gateway cannot be used yet.
+func (m *Manager) WarnUnconfirmedTokens() {
+	all, err := m.store.Tokens()
+	if err != nil {
+		m.log.Error("read tokens", "err", err)
+		return
+	}
+	open := 0
+	for _, t := range all {
+		if t.Issuer == m.self && !t.Revoked && t.Spent < t.Uses && m.cfg.Now().Before(t.Expires) {
+			open++
+		}
+	}
+	if open > 0 && !m.canRedeem() {
+		m.log.Warn("join tokens issued here are refused until another gateway connects and confirms which tokens have been used",
+			"open", open)
+	}
+}
+
+// redeemLocally counts a use of a token that this gateway has issued. Just after the start it waits up to confirmWait for the
+// first sync.
+func (m *Manager) redeemLocally(ctx context.Context, id cluster.TokenID, by gateway.ID) error {
+	if m.canRedeem() {
+		m.store.ConfirmTokens()
+	}
+	for end := time.Now().Add(confirmWait); ; {
+		_, err := m.store.SpendToken(ctx, id, [32]byte{}, by)
+		if !errors.Is(err, cluster.ErrUnconfirmed) || time.Now().After(end) {
+			return redeemRefusal(err)
+		}
+		if err := loop.Sleep(ctx, confirmPause); err != nil {
+			return err
+		}
+	}
+}
+
+// redeemRefusal turns an error of the store into a refusal for the newcomer.
+func redeemRefusal(err error) error {
+	no := &mesh.RefusedError{Hint: newTokenHint}
+	switch {
+	case errors.Is(err, cluster.ErrNotFound):
+		no.Reason = "the join token is unknown to the gateway that issued it"
+	case errors.Is(err, cluster.ErrSpent):
+		no.Reason = "the join token is used up"
+	case errors.Is(err, cluster.ErrRevoked):
+		no.Reason = "the join token was revoked"
+	case errors.Is(err, cluster.ErrExpired):
+		no.Reason = "the join token has expired"
+	case errors.Is(err, cluster.ErrNoRights):
+		no.Reason = "the join token is void: the gateway that issued it was later restored from an older state"
+	case errors.Is(err, cluster.ErrUnconfirmed):
+		no.Reason = "the gateway that issued the join token has not connected to another gateway since it started"
+		no.Hint = "start another gateway of the cluster, or join with --key"
+	default:
+		return err
+	}
+	return no
+}

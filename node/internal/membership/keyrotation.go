@@ -1,0 +1,232 @@
+package membership
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/node/api"
+)
+
+// The gossip key and the cluster key can be rotated while the cluster runs. The valid keys are in the store. There is no leader:
+// each member performs its own steps when they are due (cluster.NextRotationStep), and records which keys it accepts and uses. A
+// member that was offline receives the current keys over its links, which depend on neither key.
+
+// keyCheckInterval is how often the keys are checked when nothing has changed. The periodic check helps, for example, when the
+// member responsible for the next step does not perform it.
+const keyCheckInterval = 10 * time.Second
+
+// errNoKey means that no cluster key is valid. The members generate a new key as soon as they notice.
+var errNoKey = api.Errorf(api.Unavailable, "try again in a minute, or create a key with `gatemesh key rotate cluster`",
+	"no cluster key is valid")
+
+// clusterKeys returns the valid cluster keys, the newest first. It returns at least one key, or an error such as errNoKey.
+func (m *Manager) clusterKeys() ([][32]byte, error) {
+	r, err := m.store.Keyring()
+	if err != nil {
+		return nil, fmt.Errorf("read cluster keys: %w", err)
+	}
+	keys := secretsOf(r.Of(cluster.JoinKey))
+	if len(keys) == 0 {
+		return nil, errNoKey
+	}
+	return keys, nil
+}
+
+// ClusterKey returns the newest valid cluster key.
+func (m *Manager) ClusterKey() (ClusterKey, error) {
+	keys, err := m.clusterKeys()
+	if err != nil {
+		return ClusterKey{}, err
+	}
+	return keys[0], nil
+}
+
+func secretsOf(keys []cluster.SharedKey) [][32]byte {
+	out := make([][32]byte, len(keys))
+	for i, k := range keys {
+		out[i] = k.Secret
+	}
+	return out
+}
+
+// checkKeyFlag returns an error if --key never was a key of this cluster. A replaced key only causes a warning.
+func (m *Manager) checkKeyFlag() error {
+	if m.cfg.Key == nil {
+		return nil
+	}
+	r, err := m.store.Keyring()
+	if err != nil {
+		return fmt.Errorf("read cluster keys: %w", err)
+	}
+	id := cluster.KeyIDOf(cluster.JoinKey, *m.cfg.Key)
+	if slices.ContainsFunc(r.Keys, func(k cluster.SharedKey) bool { return k.ID == id }) {
+		return nil
+	}
+	if _, was := r.Former[id]; was {
+		m.log.Warn("--key is an old key of this cluster; gateways cannot join with it",
+			"hint", "`gatemesh key show` prints the current one")
+		return nil
+	}
+	return api.Hintf("omit --key; to start a gateway of a different cluster, use another --data directory",
+		"this gateway is in a cluster with another key")
+}
+
+// GossipKeys returns the gossip keys. The first key encrypts outgoing gossip.
+func (m *Manager) GossipKeys() ([][32]byte, error) {
+	r, err := m.store.Keyring()
+	if err != nil {
+		return nil, fmt.Errorf("read gossip keys: %w", err)
+	}
+	keys := r.Of(cluster.GossipKey)
+	if len(keys) == 0 {
+		return nil, errors.New("this cluster has no gossip key")
+	}
+	// Do not encrypt with the newest key: other members may not have it yet.
+	return inUseFirst(keys, r.Status[m.self][cluster.GossipKey].Uses), nil
+}
+
+// inUseFirst returns the secrets of keys, newest first, except that the key with the given ID is moved to the front. If there is
+// no such key, the oldest key is moved to the front instead. The list of keys must not be empty.
+func inUseFirst(keys []cluster.SharedKey, id cluster.KeyID) [][32]byte {
+	out := secretsOf(keys)
+	i := slices.IndexFunc(keys, func(k cluster.SharedKey) bool { return k.ID == id })
+	if i < 0 {
+		i = len(keys) - 1
+	}
+	use := out[i]
+	return slices.Insert(slices.Delete(out, i, i+1), 0, use)
+}
+
+// rotateKeys takes the steps of key rotations that are due for this member.
+func (m *Manager) rotateKeys(ctx context.Context) error {
+	tick := time.NewTicker(keyCheckInterval)
+	defer tick.Stop()
+	for late := false; ; {
+		due := tick.C
+		if m.mesh.IsSingleGateway() { // use the aligned timer only when alone: members would all act at once
+			due = loop.After(keyCheckInterval.Truncate(loop.Period))
+		}
+		if err := m.rotateStep(ctx, late); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
+			m.log.Warn("key rotation failed", "err", err)
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-m.keysChanged:
+			late = false
+		case <-due:
+			late = true
+		}
+	}
+}
+
+// rotateStep performs the next rotation step for each kind of key. Some steps are assigned to one member: the member that began the
+// rotation, or the member with the lowest ID. The parameter late is true if the assigned member has already had time to act. In that
+// case any member may perform the step.
+func (m *Manager) rotateStep(ctx context.Context, late bool) error {
+	r, err := m.store.Keyring()
+	if err != nil {
+		return fmt.Errorf("read keys: %w", err)
+	}
+	members, err := m.Members()
+	if err != nil {
+		return fmt.Errorf("read admissions: %w", err)
+	}
+	if !slices.Contains(members, m.self) {
+		return nil
+	}
+	alive := m.Alive()
+	lowest := !slices.ContainsFunc(members, func(id gateway.ID) bool {
+		return alive[id] && bytes.Compare(id[:], m.self[:]) < 0
+	})
+	kinds := r.KindsToReplace()
+	if len(kinds) > 0 && (lowest || late) && !m.Silenced() {
+		if _, err := m.store.ReplaceUnsafeKeys(ctx); err != nil {
+			return fmt.Errorf("generate new keys: %w", err)
+		}
+		m.log.Warn("replacing keys that an evicted gateway may know", "kinds", kinds)
+		if r, err = m.store.Keyring(); err != nil {
+			return fmt.Errorf("read keys: %w", err)
+		}
+	}
+	if !r.Rotated() {
+		return nil
+	}
+	status := map[cluster.KeyKind]cluster.KeyStatus{}
+	var switched []cluster.KeyKind
+	var remove []cluster.SharedKey
+	if lowest || late {
+		remove = append(remove, r.Undeleted...)
+	}
+	for _, kind := range cluster.KeyKinds {
+		step := cluster.NextRotationStep(&r, kind, m.self, members, func(id gateway.ID) bool { return alive[id] })
+		if len(step.Accept) == 0 {
+			continue
+		}
+		if kind == cluster.GossipKey {
+			if err := m.mesh.SetGossipKeys(inUseFirst(step.Accept, step.Use)); err != nil {
+				return err
+			}
+		}
+		s := cluster.KeyStatus{Uses: step.Use}
+		for _, k := range step.Accept {
+			s.Accepts = append(s.Accepts, k.ID)
+			mine := step.Accept[0].By == m.self || !alive[step.Accept[0].By]
+			if slices.Contains(step.Remove, k.ID) && (mine || late) {
+				remove = append(remove, k)
+			}
+		}
+		status[kind] = s
+		if r.Status[m.self][kind].Uses != s.Uses && s.Uses != step.Accept[len(step.Accept)-1].ID {
+			switched = append(switched, kind)
+		}
+	}
+	loop.Wake(m.announceChanged)
+	if err := m.store.ReportKeys(ctx, status); err != nil {
+		return fmt.Errorf("record which keys are in use: %w", err)
+	}
+	for _, kind := range switched {
+		m.log.Info("key in use", "kind", kind, "key", status[kind].Uses)
+		m.publishRotated("uses %s key %s", kind, status[kind].Uses)
+	}
+	if err := m.store.RemoveKeys(ctx, remove...); err != nil {
+		return fmt.Errorf("remove keys: %w", err)
+	}
+	for _, k := range remove {
+		m.log.Info("key removed", "kind", k.Kind, "key", k.ID)
+		m.publishRotated("removed %s key %s", k.Kind, k.ID)
+	}
+	return nil
+}
+
+func (m *Manager) publishRotated(format string, kind cluster.KeyKind, id cluster.KeyID) {
+	m.cfg.Publish(api.Event{Kind: api.EventRotated, GatewayID: m.self.String(), Text: fmt.Sprintf(format, kind, id)})
+}
+
+// blockEvicted disconnects the members that were evicted or removed.
+func (m *Manager) blockEvicted() error {
+	evictions, err := m.store.Evictions()
+	if err != nil {
+		return err
+	}
+	ids := make([]gateway.ID, len(evictions))
+	for i, v := range evictions {
+		ids[i] = v.Node
+	}
+	removals, err := m.store.Removals()
+	if err != nil {
+		return err
+	}
+	for n := range removals {
+		ids = append(ids, n)
+	}
+	m.mesh.Block(ids...)
+	return nil
+}

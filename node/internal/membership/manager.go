@@ -1,0 +1,436 @@
+// Package membership joins a gateway to a cluster, admits other gateways, rotates the cluster's keys, and ends the gateway's
+// membership.
+//
+//	                 token, key, login, or a member on the LAN
+//	empty directory ───────────────────────────────────────────► member ──► evicted (ends)
+//	      ▲    └── nobody found: creates a cluster ────────────────►│
+//	      │                                                         │ reset by an administrator,
+//	      │                                                         │ adopted by another cluster, or
+//	      └──── old data is kept in before-TIME in the directory ◄──┘ merged into an older duplicate
+//
+// A member is a gateway whose admission is in the replicated store, written by another member ([Manager.Accept]). There is no
+// leader: every member admits newcomers, and every member performs its steps of a key rotation when they are due. Only the uses
+// of a join token are counted in one place, at the gateway that issued the token.
+//
+// join.go is the newcomer's side of a join, and admit.go the member's side. adopt.go has both sides of an adoption.
+package membership
+
+import (
+	"cmp"
+	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base32"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/mesh/discovery"
+	"gatemesh/node/api"
+)
+
+// Config configures a Manager. Its functions may be called concurrently and must not block.
+type Config struct {
+	Data     string             // the data directory
+	Dir      *datadir.Dir       // the opened data directory
+	Identity ed25519.PrivateKey // the gateway's own key
+	Store    *cluster.Store     // the caller must run and close the store
+	Listen   string             // [host]:port of the mesh
+	Version  string             // of this program
+	Network  mesh.Network       // nil: the host's network
+	LAN      discovery.LAN      // nil: multicast DNS
+	Now      func() time.Time
+	Log      *slog.Logger
+
+	// MeshPublic is the public host:port that is forwarded to the Listen address, or "" if there is none.
+	MeshPublic string
+
+	// How to join if the gateway is in no cluster yet. If none of these fields is set, the gateway creates a cluster.
+	Key   *ClusterKey  // the cluster key; unless Join is set, the gateway looks for members on the LAN
+	Join  string       // host[:port] of members, separated by commas; needs Key or Login
+	Token *JoinToken   // a join token, used instead of Key and Join
+	Login *Login       // credentials for obtaining a token from the member named in Join
+	Pool  netip.Prefix // the address pool of a new cluster; if zero, firstPool chooses it
+
+	// BootstrapExpect lets the gateways listed in Join create the cluster. They do so once this many of them answer and none is
+	// a member yet. Zero disables bootstrapping.
+	BootstrapExpect int
+	// Ephemeral marks a gateway whose data directory is not persistent.
+	Ephemeral bool
+	// Resolve looks up the host names in Join and in the public addresses of members, as [net.Resolver.LookupNetIP] does. It may block.
+	Resolve lookupFunc
+
+	// Flags holds the gateway's command-line settings. A zero field was not given, except for Capacity, which is required.
+	Flags Advertised
+
+	// CheckCode verifies and consumes the one-time code of a user who logs in to add a gateway. It blocks on the store.
+	CheckCode func(ctx context.Context, u cluster.User, code string) error
+	// CheckPool returns an error if this host cannot use a prefix as the pool of a new cluster.
+	CheckPool func(netip.Prefix) error
+	// Starting reports whether the gateway is still looking for the other members after its start. It may be nil, which
+	// means false.
+	Starting func() bool
+	// RoleChanged is called when the gateway became a standby or an active gateway.
+	RoleChanged func(standby bool)
+	// SilencedChanged is called when [Manager.Silenced] has changed.
+	SilencedChanged func()
+	// Publish sends an event to the subscribers.
+	Publish func(api.Event)
+	// Stop asks the process to stop this gateway. [Manager.Outcome] then reports what to do next.
+	Stop func()
+}
+
+// DefaultPool is the pool of inner IPv4 addresses for a new cluster. It is the first quarter of 100.64.0.0/10. The pool avoids the
+// second half of that range, where clouds run package mirrors and metadata services. It is large so that the two sides of a
+// partition are unlikely to assign the same address.
+const DefaultPool = "100.64.0.0/12"
+
+// secondPool replaces DefaultPool on a host that already uses 100.64.0.0/10. Such a host may run Tailscale, which drops packets from
+// that whole range unless they arrive on Tailscale's own interface.
+const secondPool = "10.71.0.0/16"
+
+// DefaultCapacity is the default maximum number of devices that a gateway serves.
+const DefaultCapacity = 1024
+
+// Manager manages one gateway's membership. Call Join, then Start, then Run.
+type Manager struct {
+	cfg     Config // Key, Join and Token change while joining
+	store   *cluster.Store
+	log     *slog.Logger
+	self    gateway.ID
+	started time.Time
+
+	partialJoinCluster string // hex ID of the cluster whose data an interrupted join left in the store; "" if none or unknown
+
+	// Set by Join.
+	name    string // the gateway's name at this start; Self returns the current name
+	cluster Cluster
+	seeds   []netip.AddrPort // members that were reached while joining
+
+	// Set by Start.
+	mesh       *mesh.Mesh
+	devicePort uint16
+
+	ownEntry     atomic.Pointer[Advertised] // copy of this gateway's store entry; nil until it is written
+	publishLater bool                       // the entry could not be written because the disk was full
+
+	meshPublic atomic.Pointer[lookup] // never nil
+	published  addresses              // the addresses last written to the store entry; used by Start, then by watchOwnAddress
+
+	admitMu         sync.Mutex // held while the members are counted and one is added
+	pending         pendingAdmissions
+	logins          *loginLimiter
+	unauthenticated *mesh.LimitedLog // for warnings that unauthenticated clients can cause
+
+	eviction   *evictionWatch
+	duplicates duplicateClusters
+
+	resetMu sync.Mutex // held while a reset is scheduled
+
+	// Wake-up channels of capacity 1.
+	keysChanged     chan struct{} // for rotateKeys
+	announceChanged chan struct{} // for announce
+	entryChanged    chan struct{} // for watchOwnEntry
+	addressChanged  chan struct{} // for watchOwnAddress
+	scanDue         chan struct{} // for watchLAN
+	linksChanged    chan struct{} // for redialMembers
+}
+
+// New returns a Manager for the gateway that owns cfg.Store. It does no I/O.
+func New(cfg Config) *Manager {
+	if joinIsRevertible(cfg.Dir) { // the flags refer to the old cluster
+		cfg.Key, cfg.Join, cfg.Token, cfg.Login, cfg.Pool = nil, "", nil, nil, netip.Prefix{}
+	}
+	m := &Manager{
+		cfg: cfg, store: cfg.Store, log: cfg.Log, self: gateway.IDOf(cfg.Identity.Public().(ed25519.PublicKey)),
+		started: cfg.Now(),
+		logins:  newLoginLimiter(), unauthenticated: mesh.NewLimitedLog(cfg.Log), eviction: newEvictionWatch(),
+		keysChanged: make(chan struct{}, 1), announceChanged: make(chan struct{}, 1), entryChanged: make(chan struct{}, 1),
+		addressChanged: make(chan struct{}, 1), scanDue: make(chan struct{}, 1), linksChanged: make(chan struct{}, 1),
+	}
+	m.meshPublic.Store(&lookup{})
+	return m
+}
+
+func (m *Manager) publicKey() ed25519.PublicKey { return m.cfg.Identity.Public().(ed25519.PublicKey) }
+
+// Join returns the gateway's cluster. If the gateway is in no cluster, Join first joins or creates one, and may block for as
+// long as no member answers. An *api.Error has a hint for the user.
+func (m *Manager) Join(ctx context.Context) (Cluster, error) {
+	if err := m.chooseName(); err != nil {
+		return Cluster{}, err
+	}
+	var err error
+	if m.cluster, m.seeds, err = m.joinOrCreate(ctx); err != nil {
+		return Cluster{}, err
+	}
+	m.resolveMeshPublic(ctx)
+	return m.cluster, m.chooseName() // choose the name again, now that the other gateways' names are known
+}
+
+// Start attaches the manager to the mesh and publishes this gateway's entry. It must be called before the mesh runs and before
+// OnChange. devicePort is the UDP port at which devices reach the gateway.
+func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) error {
+	m.mesh, m.devicePort = to, devicePort
+	keys, err := m.GossipKeys()
+	if err == nil {
+		err = cmp.Or(to.SetGossipKeys(keys), m.blockEvicted())
+	}
+	if err != nil {
+		return err
+	}
+	kindRedeem.Handle(to, m.onRedeem)
+	to.Connect(m.seeds)
+	m.published = addresses{to.Addr(), m.publicAddress()}
+	err = m.publishSelf(ctx)
+	if m.publishLater = errors.Is(err, cluster.ErrReadOnly); m.publishLater {
+		return nil
+	}
+	return err
+}
+
+// Run runs the manager's background tasks until ctx ends. It returns an error if the gateway must stop, for example because it
+// was evicted.
+func (m *Manager) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	for _, work := range []func(context.Context) error{
+		m.readmitAfterRestore, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
+		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable, m.removeEphemeral, m.redialMembers,
+	} {
+		g.Go(func() error { return work(ctx) })
+	}
+	return g.Wait()
+}
+
+// OnChange handles changes in the store. It does not block.
+func (m *Manager) OnChange(refs []cluster.Ref) {
+	members := false
+	for _, r := range refs {
+		members = members || slices.Contains([]string{"admission", "key", "ring"}, r.Kind)
+		if r.Kind == "gateway" && r.ID == m.self.String() {
+			loop.Wake(m.entryChanged)
+		}
+	}
+	if !members {
+		return
+	}
+	if err := m.blockEvicted(); err != nil {
+		m.log.Error("read evictions", "err", err)
+	}
+	m.mesh.Recheck()
+	loop.Wake(m.keysChanged)
+	loop.Wake(m.linksChanged)
+	loop.Wake(m.eviction.changed)
+}
+
+// Members returns the admitted gateways.
+func (m *Manager) Members() ([]gateway.ID, error) {
+	admissions, err := m.store.Admissions()
+	out := make([]gateway.ID, len(admissions))
+	for i, a := range admissions {
+		out[i] = gateway.IDOf(a.Key)
+	}
+	return out, err
+}
+
+// Alive returns the gateways that are up, this one included.
+func (m *Manager) Alive() map[gateway.ID]bool {
+	out := map[gateway.ID]bool{m.self: true}
+	for _, peer := range m.mesh.Members() {
+		if peer.Status == mesh.Alive {
+			out[peer.ID] = true
+		}
+	}
+	return out
+}
+
+// Running returns this gateway and the linked gateways. Unlike Alive, it ignores gossip. For a few seconds, gossip may report a
+// stopped gateway as alive to a gateway that has just joined.
+func (m *Manager) Running() map[gateway.ID]bool {
+	out := map[gateway.ID]bool{m.self: true}
+	for _, peer := range m.mesh.Members() {
+		if peer.Linked {
+			out[peer.ID] = true
+		}
+	}
+	return out
+}
+
+// KnownAddresses implements [mesh.Config.KnownAddrs]: it returns every address at which another member was ever seen.
+func (m *Manager) KnownAddresses() []netip.AddrPort {
+	gateways, err := m.store.Gateways()
+	if err != nil {
+		m.log.Error("read gateways", "err", err)
+		return nil
+	}
+	var out []netip.AddrPort
+	for _, g := range gateways {
+		if gone, err := m.store.Departed(g.Node); g.Node != m.self && !gone && err == nil {
+			out = append(out, g.Mesh...)
+		}
+	}
+	return out
+}
+
+// Cluster holds the identity of a cluster. It is fixed when the cluster is created, replicated like any setting, and known only
+// to members. Keys that can be rotated are not part of it, see keyrotation.go.
+type Cluster struct {
+	ID   [16]byte
+	Pool netip.Prefix // the pool for new devices at this start; the only field that can change, see [cluster.Store.Pool]
+	ULA  netip.Prefix // inner IPv6 addresses of devices
+
+	Created, Joined bool // whether the gateway created or joined the cluster at this start
+}
+
+// Names of the settings.
+const (
+	settingCluster   = "cluster"
+	settingKey       = "key"
+	settingGossip    = "gossip"
+	settingWireGuard = "wireguard"
+	settingULA       = "ula"
+)
+
+// ClusterName returns the display name of a cluster: the first half of its ID, in hex.
+func ClusterName(id [16]byte) string { return hex.EncodeToString(id[:8]) }
+
+// newCluster returns a cluster with a random ID.
+func newCluster(pool netip.Prefix) Cluster {
+	c := Cluster{Pool: pool.Masked(), Created: true}
+	rand.Read(c.ID[:])
+	// RFC 4193, section 3.2.2: fd, 40 random bits, a 16-bit subnet (0).
+	ula := [16]byte{0: 0xfd}
+	copy(ula[1:6], c.ID[:5])
+	c.ULA = netip.PrefixFrom(netip.AddrFrom16(ula), 64)
+	return c
+}
+
+// settings returns the first settings of a new cluster, with a random gossip key and WireGuard key.
+func (c *Cluster) settings(key ClusterKey) map[string][]byte {
+	gossip, wireGuard := make([]byte, 32), make([]byte, 32)
+	rand.Read(wireGuard)
+	rand.Read(gossip)
+	return map[string][]byte{
+		settingCluster:      c.ID[:],
+		settingKey:          key[:],
+		settingGossip:       gossip,
+		settingWireGuard:    wireGuard,
+		cluster.SettingPool: []byte(c.Pool.String()),
+		settingULA:          []byte(c.ULA.String()),
+	}
+}
+
+// checkSame returns an error if a member reports a different cluster ID. id is empty if the member sent none.
+func (c *Cluster) checkSame(id []byte) error {
+	if len(id) > 0 && string(id) != string(c.ID[:]) {
+		return fmt.Errorf("the gateway that answers is in a different cluster, %x, which has the same key", id)
+	}
+	return nil
+}
+
+// LoadCluster reads the cluster that self is a member of. ok is false if self is in no cluster, or if a join was interrupted. A
+// gateway whose admission is suspended is still a member.
+func LoadCluster(store *cluster.Store, self gateway.ID) (c Cluster, ok bool, err error) {
+	a, _, err := store.Admitted(self)
+	if err != nil || a.Key == nil {
+		return c, false, err
+	}
+	r, err := store.Keyring()
+	if err != nil || len(r.Of(cluster.GossipKey)) == 0 || (len(r.Of(cluster.JoinKey)) == 0 && !r.Rotated()) {
+		return c, false, err
+	}
+	ok = true
+	read := func(name string, parse func([]byte) error) {
+		if err != nil || !ok {
+			return
+		}
+		var b []byte
+		if b, ok, err = store.Setting(name); err == nil && ok {
+			if err = parse(b); err != nil {
+				err = fmt.Errorf("setting %q: %w", name, err)
+			}
+		}
+	}
+	fixed := func(into []byte) func([]byte) error {
+		return func(b []byte) error {
+			if copy(into, b) != len(into) {
+				return fmt.Errorf("invalid length of %d bytes", len(b))
+			}
+			return nil
+		}
+	}
+	prefix := func(into *netip.Prefix) func([]byte) error {
+		return func(b []byte) (err error) {
+			*into, err = netip.ParsePrefix(string(b))
+			return err
+		}
+	}
+	read(settingCluster, fixed(c.ID[:]))
+	read(settingWireGuard, func([]byte) error { return nil }) // empty once the first key is retired
+	read(cluster.SettingPool, prefix(&c.Pool))
+	read(settingULA, prefix(&c.ULA))
+	return c, ok && err == nil, err
+}
+
+// ClusterKey is the 256-bit secret of a cluster. Any gateway that knows it can join.
+type ClusterKey [32]byte
+
+// ErrKey is returned for a text that is not a cluster key.
+var ErrKey = errors.New("not a cluster key")
+
+const keyPrefix = "gmk1-"
+
+// textEncoding is the base32 encoding of keys, tokens and codes.
+var textEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
+
+// NewClusterKey returns a random key.
+func NewClusterKey() (k ClusterKey) {
+	rand.Read(k[:])
+	return k
+}
+
+// String returns the text form of the key: gmk1-, then base32 of the key and a four-byte checksum.
+func (k ClusterKey) String() string {
+	sum := clusterKeyChecksum(k)
+	return keyPrefix + textEncoding.EncodeToString(append(k[:], sum[:]...))
+}
+
+// ParseClusterKey parses the output of [ClusterKey.String]. It ignores letter case and surrounding white space.
+func ParseClusterKey(s string) (k ClusterKey, err error) {
+	s = strings.ToLower(strings.TrimSpace(s))
+	text, ok := strings.CutPrefix(s, keyPrefix)
+	if !ok || len(text) != textEncoding.EncodedLen(len(k)+4) {
+		return k, ErrKey
+	}
+	b, err := textEncoding.DecodeString(text)
+	if err != nil || textEncoding.EncodeToString(b) != text {
+		return k, ErrKey
+	}
+	copy(k[:], b)
+	if sum := clusterKeyChecksum(k); string(sum[:]) != string(b[len(k):]) {
+		return ClusterKey{}, ErrKey
+	}
+	return k, nil
+}
+
+// clusterKeyChecksum detects typing errors. It is not a security measure.
+func clusterKeyChecksum(k ClusterKey) (sum [4]byte) {
+	h := sha256.Sum256(append([]byte("gatemesh cluster key 1"), k[:]...))
+	copy(sum[:], h[:])
+	return sum
+}

@@ -1,0 +1,205 @@
+package replication
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+)
+
+const (
+	lagLimit     = 30 * time.Second // a gateway that is behind for longer is reported
+	failureLimit = 3                // consecutive failed exchanges that raise an alert
+
+	// A member's digest (the summary of the changes that it has) may be 7.5 s old, because it is not sent after every
+	// change. So a revocation that is missing from the last digest is not reported at once. It is reported if a digest
+	// that arrives at least revocationGrace later still lacks it, or after revocationLimit in any case.
+	revocationGrace = time.Second
+	revocationLimit = 10 * time.Second
+)
+
+// lagTable tracks how far each member has replicated the cluster's configuration.
+type lagTable struct {
+	mu    sync.Mutex // guards peers
+	peers map[gateway.ID]*lag
+}
+
+// lag is the replication progress of one member.
+type lag struct {
+	linked      bool
+	digest      []byte    // the member's last digest, kept after it disconnects; nil if none has arrived
+	saved       []byte    // the member's last digest whose changes were all on disk; nil if none has arrived
+	lastSeen    time.Time // when the last digest arrived
+	failures    uint64    // number of failed exchanges since the link came up
+	oldFailures uint64    // the value of the failures field when the member was last in sync
+	inSync      bool
+	behind      bool      // the member is known to lack changes that this gateway has
+	since       time.Time // when inSync or behind last changed
+
+	revocations int       // number of overdue revocations that the member lacks
+	expected    []byte    // our digest when the member began to lack a revocation; nil if it lacks none
+	expectedAt  time.Time // when expected was set
+}
+
+// update updates l from the peer's progress. isBehind reports whether a digest lacks changes that this gateway has.
+func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]byte) bool, now time.Time) {
+	wasInSync, wasBehind := l.inSync, l.behind
+	l.linked = linked
+	if linked && !p.DigestAt.IsZero() {
+		l.digest, l.lastSeen, l.failures = p.Digest, p.DigestAt, p.FailedDeltas
+		if !p.Unsaved {
+			l.saved = p.Digest
+		}
+	} else if !linked && l.digest != nil { // the peer may have restarted and lost its unsaved changes
+		l.digest = l.saved
+	}
+	l.inSync = linked && !l.lastSeen.IsZero() && bytes.Equal(l.digest, ours)
+	l.behind = !l.inSync && !l.lastSeen.IsZero() && isBehind(l.digest)
+	if l.since.IsZero() || wasInSync != l.inSync || wasBehind != l.behind {
+		l.since = now
+	}
+	if l.inSync || l.failures < l.oldFailures {
+		l.oldFailures = l.failures
+	}
+}
+
+// behindTooLong reports whether the peer has been behind for longer than lagLimit.
+func (l *lag) behindTooLong(now time.Time) bool { return l.behind && now.Sub(l.since) > lagLimit }
+
+// updateRevocations updates the number of overdue revocations that the peer lacks. It must be called after update. The parameter
+// ours is this gateway's current digest. The function missing takes a current or earlier digest of this gateway, and returns how
+// many of the revocations covered by that digest the peer lacks.
+func (l *lag) updateRevocations(missing func(upTo []byte) int, ours []byte, now time.Time) {
+	lacks := 0
+	if l.behind {
+		lacks = missing(ours)
+	}
+	l.revocations = 0
+	switch {
+	case lacks == 0:
+		l.expected = nil
+	case l.expected == nil || missing(l.expected) == 0:
+		l.expected, l.expectedAt = ours, now
+	case l.lastSeen.Sub(l.expectedAt) > revocationGrace, now.Sub(l.expectedAt) > revocationLimit,
+		!l.linked && now.Sub(l.expectedAt) > revocationGrace:
+		l.revocations = lacks
+	}
+}
+
+func (l *lag) revocationText() string {
+	what := "1 revocation"
+	if l.revocations != 1 {
+		what = fmt.Sprintf("%d revocations", l.revocations)
+	}
+	if !l.linked {
+		return "it lacks " + what + " and is not connected; if it is still running, it still allows the revoked access"
+	}
+	return "it lacks " + what + " and may still allow the revoked access"
+}
+
+// keepsFailing reports whether exchanges with the peer fail repeatedly.
+func (l *lag) keepsFailing() bool {
+	return l.linked && !l.inSync && l.failures-l.oldFailures >= failureLimit
+}
+
+// hasDiverged reports whether the peer has the same version vector but different data, for too long to be explained by an
+// exchange in progress.
+func (l *lag) hasDiverged(ours []byte, now time.Time) bool {
+	return l.linked && !l.inSync && !l.lastSeen.IsZero() && now.Sub(l.since) > lagLimit &&
+		cluster.SameVector(l.digest, ours)
+}
+
+// update updates the table from the progress of all members, drops former members, and returns a copy of the table.
+func (t *lagTable) update(
+	members []gateway.ID, progress []mesh.Progress, ours []byte, isBehind func([]byte) bool,
+	revocations func(n gateway.ID, digest, upTo []byte) int, now time.Time,
+) map[gateway.ID]lag {
+	linked := map[gateway.ID]mesh.Progress{}
+	for _, p := range progress {
+		linked[p.Peer] = p
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	peers, out := map[gateway.ID]*lag{}, map[gateway.ID]lag{}
+	for _, n := range members {
+		l := t.peers[n]
+		if l == nil {
+			l = &lag{}
+		}
+		p, ok := linked[n]
+		l.update(p, ok, ours, isBehind, now)
+		l.updateRevocations(func(upTo []byte) int { return revocations(n, l.digest, upTo) }, ours, now)
+		peers[n], out[n] = l, *l
+	}
+	t.peers = peers
+	return out
+}
+
+// alertKind identifies a problem with another gateway's replica.
+type alertKind string
+
+const (
+	alertLag        alertKind = "lag"        // the peer has been behind for too long
+	alertRevocation alertKind = "revocation" // the peer lacks a change that revokes a permission
+	alertPush       alertKind = "push"       // exchanges with the peer fail
+	alertDivergence alertKind = "divergence" // the peer has the same changes but different data
+)
+
+// alert is a replication problem to report to an administrator. It stays listed for alertRetention after it is resolved.
+type alert struct {
+	kind     alertKind
+	peer     gateway.ID
+	text     string
+	since    time.Time
+	resolved time.Time // zero while the alert is active
+}
+
+const (
+	maxAlerts      = 256
+	alertRetention = 24 * time.Hour // how long an alert stays listed after it is resolved
+)
+
+// alertLog holds the alerts since this process started, oldest first.
+type alertLog struct {
+	mu   sync.Mutex // guards list
+	list []alert
+}
+
+// set raises or resolves an alert. ok is false if the alert was already in that state.
+func (l *alertLog) set(kind alertKind, peer gateway.ID, active bool, text string, now time.Time) (changed alert, ok bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	i := slices.IndexFunc(l.list, func(a alert) bool { return a.kind == kind && a.peer == peer && a.resolved.IsZero() })
+	switch {
+	case active && i >= 0:
+		l.list[i].text = text
+		return alert{}, false
+	case active:
+		l.list = slices.DeleteFunc(l.list, func(a alert) bool {
+			return !a.resolved.IsZero() && (len(l.list) >= maxAlerts || now.Sub(a.resolved) > alertRetention)
+		})
+		changed = alert{kind: kind, peer: peer, text: text, since: now}
+		if len(l.list) < maxAlerts {
+			l.list = append(l.list, changed)
+		}
+		return changed, true
+	case i >= 0:
+		l.list[i].resolved = now
+		return l.list[i], true
+	}
+	return alert{}, false
+}
+
+// recent returns the alerts that are active or were resolved within the last day.
+func (l *alertLog) recent(now time.Time) []alert {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(l.list), func(a alert) bool {
+		return !a.resolved.IsZero() && now.Sub(a.resolved) > alertRetention
+	})
+}

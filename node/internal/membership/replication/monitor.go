@@ -1,0 +1,352 @@
+// Package replication monitors how far the other gateways have replicated the cluster's configuration. It raises alerts, repairs
+// differences that normal replication does not remove, and acknowledges tombstones so that they can be deleted once all gateways
+// have them.
+package replication
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+)
+
+// State is the name under which gateways exchange the cluster's configuration, see [mesh.Config].
+const State = "config"
+
+const (
+	lagInterval         = 2 * time.Second  // time between two measurements of the peers' lag
+	acknowledgeInterval = 10 * time.Minute // time between two acknowledgements of deletions, with jitter
+	repairPause         = 10 * time.Minute // minimum time between two repairs of one peer
+)
+
+// Config configures a Monitor. All fields are required.
+type Config struct {
+	Self  gateway.ID
+	Store *cluster.Store
+	Mesh  *mesh.Mesh
+	// Horizon is how long an absent gateway delays the deletion of tombstones.
+	Horizon time.Duration
+	Publish func(api.Event)
+	// Outdated is a callback. Its argument says whether this gateway lacks changes because its store refused them, see
+	// [cluster.Store.Outdated].
+	Outdated func(bool)
+	Log      *slog.Logger
+}
+
+// Monitor compares the replicas of all gateways with this one.
+type Monitor struct {
+	cfg       Config
+	lags      lagTable
+	alerts    alertLog
+	repairing sync.Mutex // held while a repair runs
+}
+
+// New returns a Monitor. The caller must call Attach to register the handlers with the mesh.
+func New(cfg Config) *Monitor { return &Monitor{cfg: cfg} }
+
+// Run runs the monitor until ctx ends, and then returns nil.
+func (m *Monitor) Run(ctx context.Context) error {
+	var g errgroup.Group
+	g.Go(func() error { m.watch(ctx); return nil })
+	g.Go(func() error { m.acknowledge(ctx); return nil })
+	g.Go(func() error { m.followOutdated(ctx); return nil })
+	return g.Wait()
+}
+
+// watch raises and resolves alerts, and repairs replicas that have diverged.
+func (m *Monitor) watch(ctx context.Context) {
+	loop.Wait(ctx, m.cfg.Mesh.SingleGatewayEnded(), nil)
+	tick := time.Tick(lagInterval)
+	repaired := map[gateway.ID]time.Time{}
+	for loop.Wait(ctx, nil, tick) {
+		for peer, l := range m.measure() {
+			now := time.Now()
+			diverged := l.hasDiverged(m.cfg.Store.Digest(), now)
+			m.alert(alertLag, peer, l.behindTooLong(now), "it has been behind for more than "+lagLimit.String())
+			m.alert(alertRevocation, peer, l.revocations > 0, l.revocationText())
+			m.alert(alertPush, peer, l.keepsFailing(), "changes cannot be exchanged with it")
+			m.alert(alertDivergence, peer, diverged, "its data differs although it has received the same changes")
+			if diverged && now.Sub(repaired[peer]) > repairPause {
+				repaired[peer] = now
+				if _, err := m.Repair(ctx, peer); err != nil && !errors.Is(err, cluster.ErrReadOnly) {
+					m.cfg.Log.Warn("replica repair failed", "peer", peer, "err", err)
+				}
+			}
+		}
+	}
+}
+
+// measure returns the lag of all other members, and resolves alerts about former members.
+func (m *Monitor) measure() map[gateway.ID]lag {
+	admissions, err := m.cfg.Store.Admissions()
+	if err != nil {
+		m.cfg.Log.Error("read admissions", "err", err)
+		return nil
+	}
+	var others []gateway.ID
+	for _, a := range admissions {
+		if node := gateway.IDOf(a.Key); node != m.cfg.Self {
+			others = append(others, node)
+		}
+	}
+	for _, a := range m.alerts.recent(time.Now()) {
+		if !slices.Contains(others, a.peer) {
+			m.alert(a.kind, a.peer, false, "")
+		}
+	}
+	isBehind := func(digest []byte) bool {
+		cells, _, err := m.cfg.Store.Missing(digest)
+		return err == nil && cells > 0
+	}
+	revocations := func(peer gateway.ID, digest, upTo []byte) int {
+		n, _ := m.cfg.Store.MissingRevocations(peer, digest, upTo) // isBehind has already parsed the digest
+		return n
+	}
+	return m.lags.update(others, m.cfg.Mesh.Progress(State), m.cfg.Store.Digest(), isBehind, revocations, time.Now())
+}
+
+// alert raises or resolves an alert. It logs and publishes only changes of the alert's state.
+func (m *Monitor) alert(kind alertKind, peer gateway.ID, active bool, text string) {
+	a, changed := m.alerts.set(kind, peer, active, text, time.Now())
+	if !changed {
+		return
+	}
+	event := api.Event{Kind: api.EventAlert, GatewayID: peer.String(), Text: string(kind) + ": " + a.text}
+	if active {
+		m.cfg.Log.Error("replication alert", "kind", kind, "peer", peer, "why", text)
+	} else {
+		event.Kind = api.EventAlertEnded
+		m.cfg.Log.Info("replication alert resolved", "kind", kind, "peer", peer, "after", a.resolved.Sub(a.since))
+	}
+	m.cfg.Publish(event)
+}
+
+// acknowledge periodically records which tombstones this gateway has. A tombstone is deleted once all members have it.
+func (m *Monitor) acknowledge(ctx context.Context) {
+	for {
+		period := min(acknowledgeInterval, m.cfg.Horizon/10)
+		if loop.Sleep(ctx, period/2+rand.N(period)) != nil {
+			return
+		}
+		err := m.cfg.Store.AcknowledgeTombstones(ctx, m.cfg.Horizon)
+		if err != nil && !errors.Is(err, cluster.ErrReadOnly) && ctx.Err() == nil {
+			m.cfg.Log.Warn("cannot acknowledge deletions", "err", err)
+		}
+	}
+}
+
+// Copies returns how many other gateways have saved to disk all local writes up to mark.
+func (m *Monitor) Copies(mark cluster.Mark) (n int) {
+	for _, p := range m.cfg.Mesh.Progress(State) {
+		if p.Digest != nil && mark.In(p.Digest) && !p.Unsaved {
+			n++
+		}
+	}
+	return n
+}
+
+// Applied reports whether all linked gateways have applied all local writes up to mark.
+func (m *Monitor) Applied(mark cluster.Mark) bool {
+	return !slices.ContainsFunc(m.cfg.Mesh.Progress(State), func(p mesh.Progress) bool { return !mark.In(p.Digest) })
+}
+
+// followOutdated calls Config.Outdated when the store begins to refuse changes from other gateways, and when the store has
+// caught up.
+func (m *Monitor) followOutdated(ctx context.Context) {
+	for {
+		var again <-chan time.Time
+		if m.cfg.Store.Outdated() { // poll: the disk may have filled up again after the store reported free space
+			again = time.After(lagInterval)
+		}
+		if !loop.Wait(ctx, m.cfg.Store.OutdatedChanged(), again) {
+			return
+		}
+		if !m.cfg.Store.Room().ReadOnly {
+			limited, cancel := context.WithTimeout(ctx, lagLimit)
+			_ = m.cfg.Mesh.Resync(limited) // ignore errors, so that a silent peer cannot keep this gateway out of service
+			cancel()
+			m.cfg.Store.CaughtUp()
+		}
+		m.cfg.Outdated(m.cfg.Store.Outdated())
+	}
+}
+
+// Status returns the lag of the other gateways, and the alerts that are active or were resolved within the last day. It does not
+// set the name of this gateway.
+func (m *Monitor) Status() (api.Sync, error) {
+	out := api.Sync{Peers: []api.SyncPeer{}, Alerts: []api.Alert{}}
+	names, err := m.cfg.Store.GatewayNames()
+	if err != nil {
+		return out, err
+	}
+	if out.Deletions, err = m.cfg.Store.CountTombstones(); err != nil {
+		return out, err
+	}
+	out.Alerts = m.Alerts(names)
+	out.Peers, err = m.Peers(names)
+	return out, err
+}
+
+// Peers returns the Peers field of Status, without the cost of counting tombstones. names maps gateway IDs to names.
+func (m *Monitor) Peers(names map[gateway.ID]string) (all []api.SyncPeer, err error) {
+	all = []api.SyncPeer{}
+	for node, l := range m.measure() {
+		p := api.SyncPeer{
+			Name: names[node], ID: node.String(), Linked: l.linked, InSync: l.inSync, Failed: l.failures, Since: second(l.since),
+			Revocations: l.revocations,
+		}
+		if !l.lastSeen.IsZero() {
+			p.LastSeen = new(second(l.lastSeen))
+			if p.Behind, p.Ahead, err = m.cfg.Store.Missing(l.digest); err != nil {
+				return all, err
+			}
+			p.Differs = p.Behind == 0 && p.Ahead == 0 && !bytes.Equal(l.digest, m.cfg.Store.Digest())
+		}
+		all = append(all, p)
+	}
+	slices.SortFunc(all, func(a, b api.SyncPeer) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
+	})
+	return all, nil
+}
+
+// Alerts returns the Alerts field of Status, without reading the store. names maps gateway IDs to names.
+func (m *Monitor) Alerts(names map[gateway.ID]string) []api.Alert {
+	all := []api.Alert{}
+	for _, a := range m.alerts.recent(time.Now()) {
+		x := api.Alert{Kind: string(a.kind), Gateway: names[a.peer], ID: a.peer.String(), Text: a.text, Since: second(a.since)}
+		if !a.resolved.IsZero() {
+			x.Resolved = new(second(a.resolved))
+		}
+		all = append(all, x)
+	}
+	return all
+}
+
+func second(t time.Time) time.Time { return t.UTC().Truncate(time.Second) }
+
+// Kinds of calls that repair replicas with the same changes but different data. The initiator compares the hashes of all
+// buckets, fetches the cells of the buckets that differ, and then asks the peer to do the same.
+const (
+	kindBuckets mesh.Method[struct{}, []uint64] = "buckets" // returns the hashes of all buckets
+	kindPage    mesh.Method[pageRequest, page]  = "page"    // returns the cells of some buckets, page by page
+	kindRepair  mesh.Method[struct{}, int]      = "repair"  // makes the receiver fetch the differing cells from the caller
+)
+
+const (
+	repairTimeout = 10 * time.Minute
+	maxCursor     = 512 // maximum size of page.Next in bytes
+)
+
+var (
+	errMalformed = errors.New("malformed repair message")
+	errRunning   = errors.New("a repair is already running")
+)
+
+// pageRequest is the body of kindPage.
+type pageRequest struct {
+	Buckets []byte `cbor:"1,keyasint"`
+	After   []byte `cbor:"2,keyasint,omitempty"`
+}
+
+func (r *pageRequest) Valid() bool {
+	return len(r.Buckets) <= len(cluster.BucketHashes{}) && len(r.After) <= maxCursor
+}
+
+// page is the answer to a kindPage.
+type page struct {
+	Part []byte `cbor:"1,keyasint"`
+	Next []byte `cbor:"2,keyasint,omitempty"` // empty on the last page
+}
+
+// Repair exchanges the differing cells with a peer, in both directions. It fails if another repair is running.
+func (m *Monitor) Repair(ctx context.Context, peer gateway.ID) (r api.Resynced, err error) {
+	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
+	defer cancel()
+	if r.Buckets, r.Received, err = m.fetch(ctx, peer); err != nil {
+		return r, err
+	}
+	r.Sent, err = kindRepair.Call(ctx, m.cfg.Mesh, peer, struct{}{})
+	if err == nil && (r.Buckets > 0 || r.Sent > 0) {
+		m.cfg.Log.Warn("replica mismatch repaired", "peer", peer, "buckets", r.Buckets, "received", r.Received, "sent", r.Sent)
+	}
+	return r, err
+}
+
+// fetch merges the peer's cells from the buckets that differ. It returns the number of differing buckets and the number of
+// entities that changed locally.
+func (m *Monitor) fetch(ctx context.Context, peer gateway.ID) (differ, changed int, err error) {
+	if !m.repairing.TryLock() {
+		return 0, 0, errRunning
+	}
+	defer m.repairing.Unlock()
+	theirs, err := kindBuckets.Call(ctx, m.cfg.Mesh, peer, struct{}{})
+	if err != nil {
+		return 0, 0, err
+	}
+	if len(theirs) != len(cluster.BucketHashes{}) {
+		return 0, 0, fmt.Errorf("%w: buckets", errMalformed)
+	}
+	ours, err := m.cfg.Store.BucketHashes()
+	if err != nil {
+		return 0, 0, err
+	}
+	buckets := ours.Diff((*cluster.BucketHashes)(theirs))
+	for after := []byte(nil); len(buckets) > 0; {
+		got, err := kindPage.Call(ctx, m.cfg.Mesh, peer, pageRequest{buckets, after})
+		if err != nil {
+			return 0, 0, err
+		}
+		some, err := m.cfg.Store.RepairCells(got.Part)
+		if err != nil {
+			return 0, 0, err
+		}
+		changed += some
+		if len(got.Next) == 0 {
+			break
+		}
+		if slices.Compare(got.Next, after) <= 0 {
+			return 0, 0, fmt.Errorf("%w: pages are out of order", errMalformed)
+		}
+		after = got.Next
+	}
+	return len(buckets), changed, nil
+}
+
+// Attach registers the handlers for the calls of other gateways. The mesh must not be running yet.
+func (m *Monitor) Attach() {
+	kindBuckets.Handle(m.cfg.Mesh, m.onBuckets)
+	kindPage.Handle(m.cfg.Mesh, m.onPage)
+	kindRepair.Handle(m.cfg.Mesh, m.onRepair)
+}
+
+func (m *Monitor) onBuckets(context.Context, gateway.ID, struct{}) ([]uint64, error) {
+	b, err := m.cfg.Store.BucketHashes()
+	return b[:], err
+}
+
+func (m *Monitor) onPage(_ context.Context, _ gateway.ID, of pageRequest) (page, error) {
+	part, next, err := m.cfg.Store.RepairPage(of.Buckets, of.After)
+	return page{part, next}, err
+}
+
+func (m *Monitor) onRepair(ctx context.Context, from gateway.ID, _ struct{}) (int, error) {
+	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
+	defer cancel()
+	_, changed, err := m.fetch(ctx, from)
+	return changed, err
+}

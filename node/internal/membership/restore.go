@@ -1,0 +1,224 @@
+package membership
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+)
+
+// readmitPause is how long a restored gateway waits before it retries the members listed in its backup.
+const readmitPause = 5 * time.Second
+
+// checkRestoreComplete returns an error if a restore into the data directory was interrupted. It is called only if the
+// gateway is not a member. A complete restore makes the gateway a member, so any recorded restore must be incomplete.
+func (m *Manager) checkRestoreComplete() error {
+	if m.cfg.Dir.State().Restored != "" {
+		return api.Hintf("empty the directory, and restore the backup again",
+			"a restore into %s was interrupted", m.cfg.Data)
+	}
+	return nil
+}
+
+// readmitAfterRestore runs after this gateway was restored from a backup. If the cluster has other members, it asks one of them
+// to admit this gateway again. The gateway proves the cluster key like a newcomer and receives the changes made since the
+// backup. Until it is admitted, the gateway serves devices alone.
+func (m *Manager) readmitAfterRestore(ctx context.Context) error {
+	if m.cfg.Dir.State().Restored == "" {
+		return nil
+	}
+	members := m.KnownAddresses() // read now: gateways that join here later are unknown to the old cluster
+	ids := m.unlinkedMembers()
+	m.log.Info("restored from a backup; contacting the cluster's members", "addresses", len(members))
+	isMember := func(n gateway.ID) bool { gone, err := m.store.Departed(n); return err != nil || !gone }
+	allReplaced := func() bool { return len(ids) > 0 && !slices.ContainsFunc(ids, isMember) }
+	for logged := false; len(members) > 0 && !allReplaced(); {
+		err := m.requestReadmission(ctx, append(m.findOnLAN(ctx, ids), members...))
+		if err == nil {
+			break
+		}
+		if errors.Is(err, mesh.ErrWrongKey) && !logged {
+			logged = true
+			m.log.Warn("the cluster key was replaced since the backup; to return to the cluster, join it with a new data directory", "err", err)
+		}
+		if refused, ok := errors.AsType[*mesh.RefusedError](err); ok && refused.Final && !logged {
+			logged = true
+			m.log.Warn("the cluster refuses this gateway", "err", err, "hint", refused.Hint)
+		}
+		if loop.Sleep(ctx, readmitPause) != nil {
+			return nil
+		}
+	}
+	return m.cfg.Dir.Apply(datadir.FinishRestore)
+}
+
+// findOnLAN returns the addresses at which the given gateways announce themselves now.
+func (m *Manager) findOnLAN(ctx context.Context, ids []gateway.ID) (addrs []netip.AddrPort) {
+	seen, _ := m.ScanLAN(ctx, lanScan) // watchLAN logs the same error
+	for _, g := range seen {
+		if g.Ours && slices.Contains(ids, g.ID) && len(addrs) < maxResolved {
+			addrs = append(addrs, g.Addr)
+		}
+	}
+	return addrs
+}
+
+// requestReadmission tries the members in turn until one admits this gateway.
+func (m *Manager) requestReadmission(ctx context.Context, members []netip.AddrPort) error {
+	var errs []error
+	for _, a := range members {
+		err := m.requestReadmissionAt(ctx, a)
+		if err == nil {
+			m.log.Info("admitted by a member that the backup lists", "addr", a)
+			m.mesh.Connect([]netip.AddrPort{a})
+			return nil
+		}
+		errs = append(errs, err)
+	}
+	return errors.Join(errs...)
+}
+
+func (m *Manager) requestReadmissionAt(ctx context.Context, a netip.AddrPort) error {
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+	defer cancel()
+	key, err := m.ClusterKey()
+	if err != nil {
+		return err
+	}
+	_, _, err = mesh.Join(ctx, mesh.JoinConfig{
+		Key: m.cfg.Identity, Credential: mesh.Credential{Secret: key}, Name: m.name, Version: m.cfg.Version,
+		Format: cluster.Format, Network: m.cfg.Network, State: m.store, Log: m.log.With("component", "mesh"),
+		Accepted: m.cluster.checkSame,
+	}, a)
+	return err
+}
+
+// In a replacement, a new gateway takes over the name, public address, capacity, role, site and networks of a dead gateway,
+// which is removed. It cannot take over the gateway key, which no other gateway and no backup has.
+
+const (
+	// replaceWait is how long a gateway must be absent before a newcomer replaces it. The newcomer needs this time to find the
+	// other members.
+	replaceWait = 10 * time.Second
+	replacePoll = 250 * time.Millisecond
+)
+
+// inherit copies the settings of the replaced gateway (old) to the new gateway (own), except for settings that the new
+// gateway has from flags. mergeThreeWay treats the copied settings as an administrator's changes, so they last until a
+// flag changes. A public address that the replaced gateway detected automatically is not copied.
+func inherit(own *cluster.Gateway, old cluster.Gateway) {
+	if own.Applied == "" { // the new gateway has never started
+		usual := Advertised{Capacity: DefaultCapacity}
+		text, _ := json.Marshal(lastApplied{usual, usual}) // cannot fail for strings and numbers
+		own.Applied, own.Format = string(text), cluster.Format
+	}
+	flags, was := lastAppliedBy(*own).Flags, lastAppliedBy(old)
+	if flags.Name == "" {
+		own.Name = old.Name
+	}
+	if detected := was.Flags.Public == "" && old.Public == was.Wrote.Public; flags.Public == "" && !detected {
+		own.Public = old.Public
+	}
+	if flags.Capacity == DefaultCapacity {
+		own.Capacity = old.Capacity
+	}
+	if flags.Site == "" {
+		own.Site = old.Site
+	}
+	own.Standby = own.Standby || old.Standby
+}
+
+// otherMembers returns the entries of the members other than self.
+func otherMembers(store *cluster.Store, self gateway.ID) ([]cluster.Gateway, error) {
+	all, err := store.Members()
+	if err != nil {
+		return nil, fmt.Errorf("read gateways: %w", err)
+	}
+	return slices.DeleteFunc(all, func(g cluster.Gateway) bool { return g.Node == self }), nil
+}
+
+// findOther returns the member other than self whose name or ID is ref. Errors have a hint.
+func findOther(store *cluster.Store, self gateway.ID, ref string) (cluster.Gateway, error) {
+	all, err := otherMembers(store, self)
+	if err != nil {
+		return cluster.Gateway{}, err
+	}
+	g, err := cluster.MatchGateway(all, ref)
+	if errors.Is(err, cluster.ErrNotFound) {
+		var names []string
+		for _, other := range all {
+			names = append(names, api.OneLine(other.Name))
+		}
+		return g, api.Errorf(api.NotFound, "the gateways are: "+strings.Join(names, ", "), "there is no gateway %q to replace", ref)
+	}
+	return g, err
+}
+
+// Replace makes this gateway (self), which must be stopped, replace the member whose name or ID is ref. It returns that member's
+// name.
+func Replace(ctx context.Context, store *cluster.Store, self gateway.ID, ref string) (string, error) {
+	old, err := findOther(store, self, ref)
+	if err != nil {
+		return "", err
+	}
+	return old.Name, store.ReplaceGateway(ctx, old.Node, inherit)
+}
+
+// FormerOnHost returns the name of another member that had the given host name or one of the given addresses. It returns ""
+// unless exactly one member matches.
+func FormerOnHost(store *cluster.Store, self gateway.ID, hostname string, addrs []netip.Addr) (string, error) {
+	all, err := otherMembers(store, self)
+	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool {
+		return (hostname == "" || g.Hostname != hostname) && !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool {
+			return !a.Addr().IsLoopback() && slices.Contains(addrs, a.Addr())
+		})
+	})
+	if len(all) != 1 {
+		return "", err
+	}
+	return all[0].Name, nil
+}
+
+// ReplaceAtStart makes this gateway replace the member whose name or ID is ref, unless that member turns out to be alive. It
+// acts only if the gateway joined the cluster during this start, because the --replace flag may remain in a service's settings.
+// A failure is logged, and the gateway keeps running.
+func (m *Manager) ReplaceAtStart(ctx context.Context, ref string) {
+	if ref == "" {
+		return
+	}
+	old, err := findOther(m.store, m.self, ref)
+	if !m.cluster.Joined {
+		if err != nil {
+			return // replaced at an earlier start
+		}
+		err = errors.New("--replace works only when a gateway first joins a cluster; reset this gateway and join again")
+	}
+	for end := time.Now().Add(replaceWait); err == nil && time.Now().Before(end); {
+		if err = loop.Sleep(ctx, replacePoll); m.Alive()[old.Node] {
+			err = errors.New("the gateway to replace is alive")
+		}
+	}
+	if err == nil && len(m.Alive()) == 1 {
+		err = errors.New("this gateway reaches no member, and cannot tell whether the gateway to replace is dead")
+	}
+	if err == nil {
+		err = m.store.ReplaceGateway(cluster.WithActor(ctx, cluster.Actor{Name: "up --replace"}), old.Node, inherit)
+	}
+	switch {
+	case err == nil:
+		m.log.Info("gateway replaced", "gateway", old.Name, "id", old.Node)
+	case ctx.Err() == nil:
+		m.log.Error("gateway not replaced", "gateway", ref, "err", err)
+	}
+}

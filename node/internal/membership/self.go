@@ -1,0 +1,418 @@
+package membership
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/loop"
+	"gatemesh/node/api"
+)
+
+const roomCheckInterval = 5 * time.Second // time between attempts to write this gateway's entry while the disk is full
+
+// Advertised holds a gateway's replicated settings, which an administrator can change at any gateway.
+type Advertised struct {
+	Name     string `json:"name,omitempty"`
+	Public   string `json:"public,omitempty"` // host:port for devices
+	Capacity int    `json:"capacity,omitempty"`
+	Standby  bool   `json:"standby,omitempty"`
+	Site     string `json:"site,omitempty"`
+}
+
+// lastApplied holds the flags of the last start, and the values that the gateway itself last wrote. mergeThreeWay uses it
+// to detect what has changed since. It is stored in the gateway's entry.
+type lastApplied struct {
+	Flags Advertised `json:"asked"` // zero fields were not given
+	Wrote Advertised `json:"wrote"`
+}
+
+// mergeThreeWay chooses the value of each setting at startup, like kubectl apply. If a flag has changed since the last start, the
+// flag wins. Otherwise, if an administrator has changed the setting since the last start, the administrator's value wins.
+//
+// The parameter own holds the flags with defaults filled in, and the parameter stored holds the entry in the store. mergeThreeWay
+// returns the values to write and the base for the next merge.
+func mergeThreeWay(flags, own, stored Advertised, last lastApplied) (merged Advertised, now lastApplied) {
+	now = lastApplied{flags, last.Wrote}
+	merged.Name = mergeField(flags.Name, last.Flags.Name, own.Name, stored.Name, &now.Wrote.Name)
+	merged.Public = mergeField(flags.Public, last.Flags.Public, own.Public, stored.Public, &now.Wrote.Public)
+	merged.Capacity = mergeField(flags.Capacity, last.Flags.Capacity, own.Capacity, stored.Capacity, &now.Wrote.Capacity)
+	merged.Standby = mergeField(flags.Standby, last.Flags.Standby, own.Standby, stored.Standby, &now.Wrote.Standby)
+	merged.Site = mergeField(flags.Site, last.Flags.Site, own.Site, stored.Site, &now.Wrote.Site)
+	return merged, now
+}
+
+func mergeField[T comparable](flag, lastFlag, own, stored T, wrote *T) T {
+	if flag == lastFlag && stored != *wrote {
+		return stored
+	}
+	*wrote = own
+	return own
+}
+
+// Self returns this gateway's advertised settings.
+func (m *Manager) Self() Advertised {
+	if o := m.ownEntry.Load(); o != nil {
+		return *o
+	}
+	o := m.cfg.Flags
+	o.Name = m.name
+	return o
+}
+
+func advertisedBy(g cluster.Gateway) Advertised {
+	return Advertised{g.Name, g.Public, g.Capacity, g.Standby, g.Site}
+}
+
+func lastAppliedBy(g cluster.Gateway) (t lastApplied) {
+	_ = json.Unmarshal([]byte(g.Applied), &t) // treat malformed data as empty
+	return t
+}
+
+// publishSelf writes this gateway's entry in the store, and applies what an administrator has changed in it.
+func (m *Manager) publishSelf(ctx context.Context) error {
+	host, err := os.Hostname()
+	if err != nil {
+		host = ""
+	}
+	_, gatewayKey := datadir.GatewayKey(m.cfg.Identity)
+	own := m.cfg.Flags
+	own.Name, own.Public = m.name, m.publicAddress()
+	err = m.store.EditGateway(ctx, m.self, func(g *cluster.Gateway) {
+		own, last, addrs := own, lastAppliedBy(*g), []netip.AddrPort{m.mesh.Addr()}
+		if addrs[0].Addr().IsLoopback() && m.mesh.Addrs().Missing && len(g.Mesh) > 0 && !g.Mesh[0].Addr().IsLoopback() {
+			// Until the network is up, the addresses of the last start are the best guess.
+			addrs, own.Public = g.Mesh, cmp.Or(m.cfg.Flags.Public, last.Wrote.Public)
+		}
+		merged, now := mergeThreeWay(m.cfg.Flags, own, advertisedBy(*g), last)
+		if g.Applied == "" && ((m.cfg.Token != nil && m.cfg.Token.Standby) || m.cfg.Dir.State().Standby) {
+			merged.Standby = true // requested by the token or the operator; kept like an administrator's change
+		}
+		text, _ := json.Marshal(now) // cannot fail for strings and numbers
+		*g = cluster.Gateway{
+			Node: m.self, Name: merged.Name, Public: merged.Public, Capacity: merged.Capacity, Standby: merged.Standby,
+			Site: merged.Site, Applied: string(text), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
+			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
+			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey, Ephemeral: m.cfg.Ephemeral,
+			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, DNS: g.DNS, Further: g.Further, // package node writes these
+			Links: g.Links, HealthPort: g.HealthPort, Probe: g.Probe, TCP: g.TCP, AdminURL: g.AdminURL, NoNAT: g.NoNAT,
+		}
+	})
+	if err != nil {
+		m.ownEntry.CompareAndSwap(nil, &own)
+		return fmt.Errorf("write own entry: %w", err)
+	}
+	return m.applyOwnEntry()
+}
+
+// publishWhenWritable writes this gateway's entry as soon as possible if the disk was full at the start.
+func (m *Manager) publishWhenWritable(ctx context.Context) error {
+	for m.publishLater && loop.Sleep(ctx, roomCheckInterval) == nil {
+		switch err := m.publishSelf(ctx); {
+		case errors.Is(err, cluster.ErrReadOnly):
+		case ctx.Err() != nil:
+			return nil
+		default:
+			return err
+		}
+	}
+	return nil
+}
+
+// applyOwnEntry applies this gateway's store entry, which an administrator may have changed.
+func (m *Manager) applyOwnEntry() error {
+	g, err := m.store.Gateway(m.self)
+	if err != nil {
+		return fmt.Errorf("read own entry: %w", err)
+	}
+	is, was := advertisedBy(g), m.Self()
+	if is.Capacity < 1 {
+		is.Capacity = was.Capacity // the stored value is invalid; no gateway of this version writes it
+	}
+	if m.ownEntry.Swap(&is) == nil || is == was {
+		return nil
+	}
+	role := "active"
+	if is.Standby {
+		role = "standby"
+	}
+	m.log.Info("settings of this gateway changed", "name", is.Name, "public", is.Public, "capacity", is.Capacity, "role", role,
+		"site", is.Site)
+	if is.Standby != was.Standby {
+		m.cfg.RoleChanged(is.Standby)
+	}
+	return nil
+}
+
+// watchOwnEntry applies changes that administrators make to this gateway's entry.
+func (m *Manager) watchOwnEntry(ctx context.Context) error {
+	for loop.Wait(ctx, m.entryChanged, nil) {
+		if err := m.applyOwnEntry(); err != nil {
+			m.log.Error("apply own entry", "err", err)
+		}
+	}
+	return nil
+}
+
+// chooseName sets the gateway's name for this start. The first choice is the name from the flag, or an administrator's later
+// change to it. The second choice is the previous name. The last choice is the host name, with a suffix if another gateway
+// already has that name.
+func (m *Manager) chooseName() error {
+	gateways, err := m.store.Gateways()
+	if err != nil {
+		return fmt.Errorf("read gateways: %w", err)
+	}
+	name := Hostname()
+	var mine cluster.Gateway
+	for _, g := range gateways {
+		switch {
+		case g.Node == m.self:
+			mine = g
+		case g.Name == name:
+			name += "-" + m.self.String()[:4]
+		}
+	}
+	switch {
+	case m.cfg.Flags.Name != "":
+		name = m.cfg.Flags.Name
+	case mine.Name != "":
+		name = mine.Name
+	}
+	own := m.cfg.Flags
+	own.Name = name
+	merged, _ := mergeThreeWay(m.cfg.Flags, own, advertisedBy(mine), lastAppliedBy(mine))
+	m.name = merged.Name
+	return nil
+}
+
+// Hostname returns the host name, converted to a valid gateway name.
+func Hostname() string {
+	h, err := os.Hostname()
+	if err != nil || h == "" {
+		return "gateway"
+	}
+	h, _, _ = strings.Cut(h, ".")
+	h = strings.Map(func(r rune) rune {
+		if InvalidInName(r) {
+			return '-'
+		}
+		return r
+	}, h)
+	return h[:min(len(h), 48)]
+}
+
+// InvalidInName reports whether r is forbidden in a gateway name.
+func InvalidInName(r rune) bool {
+	return !((r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z') || (r >= '0' && r <= '9') || r == '-' || r == '_' || r == '.')
+}
+
+const (
+	resolveInterval = 30 * time.Second // time between lookups of the name in Config.MeshPublic
+	resolveRetry    = 2 * time.Second  // time before a failed lookup is retried
+)
+
+// OnAddrsChanged implements [mesh.Config.AddrsChanged].
+func (m *Manager) OnAddrsChanged() {
+	loop.Wake(m.addressChanged)
+	loop.Wake(m.scanDue)
+}
+
+// watchOwnAddress rewrites this gateway's store entry when its addresses change, so that other gateways and new devices find it.
+// It logs when an address problem starts and ends.
+func (m *Manager) watchOwnAddress(ctx context.Context) error {
+	for problem := ""; ; {
+		switch c := m.CheckAddress(); {
+		case c.Result != api.OK && c.Text != problem:
+			problem = c.Text
+			m.log.Warn("this gateway may be unreachable from other hosts", "reason", c.Text, "hint", c.Hint)
+		case c.Result == api.OK && problem != "":
+			problem = ""
+			m.log.Info("this gateway has a usable address now")
+		}
+		var retry <-chan time.Time
+		if err := m.publishAddresses(ctx); err != nil && ctx.Err() == nil {
+			if !errors.Is(err, cluster.ErrReadOnly) {
+				m.log.Warn("new address not published yet, retrying", "err", err)
+			}
+			retry = time.After(roomCheckInterval)
+		}
+		if !loop.Wait(ctx, m.addressChanged, retry) {
+			return nil
+		}
+	}
+}
+
+// addresses are the default addresses that a gateway advertises to other gateways and to devices.
+type addresses struct {
+	mesh   netip.AddrPort
+	public string
+}
+
+// publishAddresses rewrites this gateway's store entry if the addresses have changed since the last write.
+func (m *Manager) publishAddresses(ctx context.Context) error {
+	is := addresses{m.mesh.Addr(), m.publicAddress()}
+	if is == m.published {
+		return nil
+	}
+	if err := m.publishSelf(ctx); err != nil {
+		return err
+	}
+	m.published = is
+	m.log.Info("address of this gateway changed", "mesh", is.mesh, "public", m.Self().Public)
+	return nil
+}
+
+// publicAddress returns the default endpoint for devices: --public if set, else the host of --mesh-public, else this host's
+// address. An administrator can override it in the store.
+func (m *Manager) publicAddress() string {
+	if m.cfg.Flags.Public != "" {
+		return m.cfg.Flags.Public
+	}
+	if host, _, err := net.SplitHostPort(m.cfg.MeshPublic); err == nil {
+		return net.JoinHostPort(host, strconv.Itoa(int(m.devicePort)))
+	}
+	return netip.AddrPortFrom(m.mesh.Addrs().Default, m.devicePort).String()
+}
+
+// PublicIsGiven reports whether an administrator has set this gateway's public address, by flag or in the store.
+func (m *Manager) PublicIsGiven() bool {
+	return m.cfg.Flags.Public != "" || m.Self().Public != m.publicAddress()
+}
+
+// sharedAddresses is the carrier-grade NAT range (RFC 6598), which clouds and container networks also use.
+var sharedAddresses = netip.MustParsePrefix("100.64.0.0/10")
+
+// PrivateEndpoint returns the endpoint for devices if it was detected automatically and is a private address. Otherwise it
+// returns "".
+func (m *Manager) PrivateEndpoint() string {
+	public := m.Self().Public
+	at, err := netip.ParseAddrPort(public)
+	if err != nil || m.cfg.Flags.Public != "" || m.cfg.MeshPublic != "" || public != m.publicAddress() ||
+		(!at.Addr().IsPrivate() && !sharedAddresses.Contains(at.Addr())) {
+		return ""
+	}
+	return public
+}
+
+// CheckAddress checks whether the gateway has a usable address to advertise. It does no I/O.
+func (m *Manager) CheckAddress() api.Check {
+	own := m.mesh.Addrs()
+	c := api.Check{Name: api.AddressCheck, Result: api.Warn, Hint: "bring the host's network up; the gateway detects the new address automatically"}
+	switch at := own.Local.Addr(); {
+	case own.Missing && own.Fixed:
+		c.Text = fmt.Sprintf("this host no longer has %s, the address of --mesh", at)
+		c.Hint = fmt.Sprintf("restore the address, or restart with --mesh :%d to use the host's current address", own.Local.Port())
+	case own.Missing:
+		c.Text = "this host has no address that other machines can reach"
+	case m.meshPublic.Load().failed:
+		c.Text = fmt.Sprintf("--mesh-public %s resolves to no usable address; advertising %s", m.cfg.MeshPublic, m.mesh.Addr())
+		c.Hint = "check that name and this host's resolver; the gateway keeps retrying"
+	case at.IsLinkLocalUnicast() && !own.Fixed:
+		c.Text = fmt.Sprintf("this host has only the link-local address %s, which nobody beyond its LAN can reach", at)
+	default:
+		c.Result, c.Text, c.Hint = api.OK, "this host has "+at.String(), ""
+	}
+	return c
+}
+
+// lookup is the result of resolving Config.MeshPublic.
+type lookup struct {
+	addr   netip.AddrPort // the last usable answer; zero: none
+	failed bool           // the last lookup failed
+}
+
+// MeshPublic returns the resolved address of Config.MeshPublic, or zero if there is none. It implements [mesh.Config.Advertise].
+func (m *Manager) MeshPublic() netip.AddrPort { return m.meshPublic.Load().addr }
+
+// resolveMeshPublic resolves Config.MeshPublic. It keeps the current address if the answer still contains that address, or if
+// the answer has no usable address.
+func (m *Manager) resolveMeshPublic(ctx context.Context) {
+	if m.cfg.MeshPublic == "" {
+		return
+	}
+	addrs, err := resolve(ctx, m.cfg.MeshPublic)
+	addrs = slices.DeleteFunc(addrs, func(a netip.AddrPort) bool { return !a.Addr().IsGlobalUnicast() })
+	now := lookup{m.MeshPublic(), err != nil || len(addrs) == 0}
+	if !now.failed && !slices.Contains(addrs, now.addr) {
+		now.addr = slices.MinFunc(addrs, netip.AddrPort.Compare) // prefer IPv4, which port forwards use
+	}
+	m.meshPublic.Store(&now)
+	loop.Wake(m.addressChanged)
+}
+
+// watchMeshPublic resolves the name in Config.MeshPublic periodically, because routers with a port forward often have a dynamic
+// address.
+func (m *Manager) watchMeshPublic(ctx context.Context) error {
+	if _, err := netip.ParseAddrPort(m.cfg.MeshPublic); err == nil || m.cfg.MeshPublic == "" {
+		return nil
+	}
+	for {
+		pause := resolveInterval
+		if m.meshPublic.Load().failed {
+			pause = resolveRetry
+		}
+		if loop.Sleep(ctx, pause) != nil {
+			return nil
+		}
+		m.resolveMeshPublic(ctx)
+	}
+}
+
+// CheckName returns an *api.Error if name is not a valid gateway name. "" is invalid.
+func CheckName(name string) error {
+	if name == "" || len(name) > 63 || strings.ContainsFunc(name, InvalidInName) {
+		return api.Errorf(api.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "%q is not a valid gateway name", name)
+	}
+	return nil
+}
+
+// CheckPublic returns an *api.Error if address is not a valid endpoint for devices.
+func CheckPublic(address string) error {
+	host, _, err := SplitPort(address)
+	if _, notIP := netip.ParseAddr(host); err != nil || host == "" || (notIP != nil && strings.ContainsFunc(host, InvalidInName)) {
+		return api.Errorf(api.Invalid, "use --public HOST:PORT with the address that devices connect to", "public address %q is not HOST:PORT", address)
+	}
+	return nil
+}
+
+// CheckMeshPublic returns an *api.Error if address is not a valid mesh address for gateways on other machines.
+func CheckMeshPublic(address string) error {
+	const hint = "use --mesh-public HOST:PORT with the address that other gateways connect to"
+	host, port, err := SplitPort(address)
+	ip, notIP := netip.ParseAddr(host)
+	switch {
+	case err != nil, port == 0, host == "", len(host) > 253, notIP != nil && strings.ContainsFunc(host, InvalidInName):
+		return api.Errorf(api.Invalid, hint, "public mesh address %.80q is not HOST:PORT", address)
+	case notIP == nil && (!ip.IsGlobalUnicast() || ip.Zone() != ""):
+		return api.Errorf(api.Invalid, hint, "other gateways cannot reach %q", address)
+	}
+	return nil
+}
+
+// CheckSite returns an *api.Error if site is not a valid site name. "" is valid and means no site.
+func CheckSite(site string) error {
+	if err := cluster.CheckSite(site); err != nil && site != "" {
+		return api.Errorf(api.Invalid, "use lowercase letters, digits, '-', '_' and '.', 32 at most", "%v", err)
+	}
+	return nil
+}
+
+// CheckCapacity returns an *api.Error if n is not a valid capacity.
+func CheckCapacity(n int) error {
+	if n < 1 || n > 1<<20 {
+		return api.Errorf(api.Invalid, "give --capacity a number from 1 to 1048576", "capacity %d is out of range", n)
+	}
+	return nil
+}

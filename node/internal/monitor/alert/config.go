@@ -1,0 +1,182 @@
+package alert
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/alert/notify"
+)
+
+// ConfigReceivers returns the receivers for a configuration document, sorted by name and without secrets, or nil if there are
+// none. A suspended receiver has only its name.
+func (m *Manager) ConfigReceivers() (all []api.ConfigReceiver, err error) {
+	s, err := readSettings(m.cfg.Store)
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range s.receivers {
+		if hasSecretURL(r.NewReceiver) {
+			r.URL = ""
+		}
+		for _, pem := range []*string{&r.CA, &r.Certificate} {
+			if strings.Contains(*pem, "PRIVATE KEY") { // one PEM file often holds both a certificate and its key
+				*pem = ""
+			}
+		}
+		all = append(all, api.ConfigReceiver{
+			Name: r.Name, Kind: &r.Kind, URL: unless(r.URL, ""), User: unless(r.User, ""), CA: unless(r.CA, ""),
+			Certificate: unless(r.Certificate, ""), Framing: unless(r.Framing, ""), From: unless(r.From, ""), To: r.To,
+			Categories: r.Categories, Severity: new(cmp.Or(r.Severity, warning)),
+		})
+	}
+	for _, name := range s.suspended {
+		all = append(all, api.ConfigReceiver{Name: name})
+	}
+	slices.SortFunc(all, func(a, b api.ConfigReceiver) int { return strings.Compare(a.Name, b.Name) })
+	return all, nil
+}
+
+// hasSecretURL reports whether a receiver's URL has more than the scheme and the host, which [notify.Server] shows anyway.
+func hasSecretURL(r api.NewReceiver) bool {
+	u, err := url.Parse(r.URL)
+	return err != nil || (r.URL != "" && strings.TrimSuffix(r.URL, "/") != u.Scheme+"://"+u.Host)
+}
+
+// ReceiverPlan holds the receiver changes that a configuration document requires.
+type ReceiverPlan struct {
+	Settings map[string]cluster.Directory // for [cluster.Change]
+	Changes  []api.ConfigChange
+	Removed  []string // names
+}
+
+// LockSettings blocks other changes of receivers until the caller has written a [ReceiverPlan] and calls unlock.
+func (m *Manager) LockSettings() (unlock func()) {
+	m.changing.Lock()
+	return func() {
+		m.stale.Store(true)
+		m.changing.Unlock()
+	}
+}
+
+// PlanReceivers returns the changes that produce the wanted receivers. It removes the other receivers unless merge is set. It
+// calls checkURL for each new URL.
+func (m *Manager) PlanReceivers(want []api.ConfigReceiver, merge bool, checkURL func(string) error) (ReceiverPlan, error) {
+	plan := ReceiverPlan{Settings: map[string]cluster.Directory{}}
+	s, err := readSettings(m.cfg.Store)
+	if err != nil {
+		return plan, err
+	}
+	count := len(s.receivers)
+	for _, w := range want {
+		old := receiver{Added: m.cfg.Now().UTC()}
+		change := api.ConfigChange{What: api.Added, Object: "receiver " + w.Name}
+		if i := slices.IndexFunc(s.receivers, func(r receiver) bool { return r.Name == w.Name }); i >= 0 {
+			old, change.What = s.receivers[i], api.Changed
+		} else if w.Kind == nil && slices.Contains(s.suspended, w.Name) {
+			continue
+		} else {
+			count++
+		}
+		r := receiver{NewReceiver: withConfig(old.NewReceiver, w), Added: old.Added}
+		if change.What == api.Changed {
+			if change.Fields = changedFields(old.NewReceiver, r.NewReceiver); len(change.Fields) == 0 {
+				continue
+			}
+		}
+		err := cmp.Or(checkReceiver(r.NewReceiver), checkKeptSecret(old.NewReceiver, r.NewReceiver, w))
+		if err == nil && r.URL != old.URL {
+			err = checkURL(r.URL)
+		}
+		if err != nil {
+			return plan, api.About(fmt.Sprintf("receiver %.70q", w.Name), err)
+		}
+		value, err := json.Marshal(r)
+		if err != nil {
+			return plan, err
+		}
+		plan.Settings[ReceiverPrefix+r.Name] = cluster.Directory{Summary: r.summary(), Settings: value}
+		plan.Changes = append(plan.Changes, change)
+	}
+	for _, name := range s.receiverNames() {
+		if merge || slices.ContainsFunc(want, func(w api.ConfigReceiver) bool { return w.Name == name }) {
+			continue
+		}
+		plan.Settings[ReceiverPrefix+name], plan.Removed = cluster.Directory{}, append(plan.Removed, name)
+		plan.Changes = append(plan.Changes, api.ConfigChange{What: api.Removed, Object: "receiver " + name})
+		if !slices.Contains(s.suspended, name) {
+			count--
+		}
+	}
+	if count > max(maxReceivers, len(s.receivers)) {
+		return plan, api.Errorf(api.Invalid, "to reach more destinations, forward alerts through an Alertmanager", "a cluster has at most %d receivers", maxReceivers)
+	}
+	return plan, nil
+}
+
+// withConfig returns r with the fields that c sets.
+func withConfig(r api.NewReceiver, c api.ConfigReceiver) api.NewReceiver {
+	for field, value := range map[*string]*string{
+		&r.Name: &c.Name, &r.Kind: c.Kind, &r.URL: c.URL, &r.User: c.User, &r.Secret: c.Secret, &r.CA: c.CA,
+		&r.Certificate: c.Certificate, &r.Key: c.Key, &r.Framing: c.Framing, &r.From: c.From, &r.Severity: c.Severity,
+	} {
+		if value != nil {
+			*field = *value
+		}
+	}
+	if c.To != nil {
+		r.To = c.To
+	}
+	if c.Categories != nil {
+		r.Categories = slices.Compact(slices.Sorted(slices.Values(c.Categories)))
+	}
+	return r
+}
+
+// checkKeptSecret refuses a change that could send a stored secret to somebody else. Another path on the same host may belong to
+// another customer, and a new CA can vouch for any server.
+func checkKeptSecret(was, is api.NewReceiver, c api.ConfigReceiver) error {
+	sameServer := was.Kind == is.Kind && was.URL == is.URL && was.CA == is.CA
+	switch {
+	case was.Secret != "" && c.Secret == nil && (!sameServer || was.User != is.User):
+		return api.Errorf(api.Invalid, `give the secret again, or remove it with secret = ""`, "its stored secret is for another server or user")
+	case hasSecretURL(was) && c.URL == nil && !sameServer:
+		return api.Errorf(api.Invalid, "give the URL again", "its stored URL may contain a secret, and is not used with another kind or CA")
+	}
+	return nil
+}
+
+// changedFields describes the differences between two receivers without revealing secrets.
+func changedFields(was, is api.NewReceiver) (fields []string) {
+	for _, f := range [][3]string{
+		{"kind", was.Kind, is.Kind},
+		{"server", notify.Server(was), notify.Server(is)},
+		{"user", was.User, is.User},
+		{"framing", was.Framing, is.Framing},
+		{"from", was.From, is.From},
+		{"to", strings.Join(was.To, ","), strings.Join(is.To, ",")},
+		{"categories", cmp.Or(strings.Join(was.Categories, ","), "all"), cmp.Or(strings.Join(is.Categories, ","), "all")},
+		{"severity", cmp.Or(was.Severity, warning), cmp.Or(is.Severity, warning)},
+	} {
+		if f[1] != f[2] {
+			fields = append(fields, api.FieldChangeText(f[0], f[1], f[2]))
+		}
+	}
+	for _, f := range [][3]string{
+		{"url", was.URL, is.URL},
+		{"secret", was.Secret, is.Secret},
+		{"ca", was.CA, is.CA},
+		{"certificate", was.Certificate, is.Certificate},
+		{"key", was.Key, is.Key},
+	} {
+		if f[1] != f[2] {
+			fields = append(fields, f[0])
+		}
+	}
+	return fields
+}

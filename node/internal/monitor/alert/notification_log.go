@@ -1,0 +1,493 @@
+package alert
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/alert/notify"
+)
+
+// Limits of the notification log.
+const (
+	retention     = 30 * day // how long resolved alerts are kept
+	keptResolved  = 256
+	maxEntries    = 2048
+	maxText       = 400 // maximum text length, in characters
+	maxMessages   = 4
+	maxDeliveries = 2 * maxReceivers
+
+	day = 24 * time.Hour
+)
+
+// key identifies a problem.
+type key struct {
+	Rule    string     `cbor:"1,keyasint"`
+	Gateway gateway.ID `cbor:"2,keyasint"`           // zero: the whole cluster
+	Thing   string     `cbor:"3,keyasint,omitempty"` // the subject, such as a network, a receiver or an unknown check
+}
+
+func (k key) isGone() bool { return k.Rule == ruleDown || k.Rule == ruleCutOff || k.Rule == ruleAbsent }
+
+// entry is one occurrence of a problem. Replicas of an entry converge in any merge order.
+type entry struct {
+	Key      key    `cbor:"1,keyasint"`
+	Episode  uint64 `cbor:"2,keyasint"`
+	Raised   raised `cbor:"3,keyasint"`
+	Resolved int64  `cbor:"4,keyasint,omitempty"` // Unix milliseconds; 0: firing
+	// Moot is set if the alert no longer needs to be sent to receivers that have not heard of it. That is the case if the alert was
+	// resolved while it was suppressed, or if the gateway that it reports as down never died.
+	Moot       bool                `cbor:"5,keyasint,omitempty"`
+	Deliveries map[string]delivery `cbor:"6,keyasint,omitempty"` // by receiver key
+
+	id string
+}
+
+// raised holds the details recorded when an alert was raised. If several gateways raised it, the earliest wins.
+type raised struct {
+	Since    int64      `cbor:"1,keyasint"` // milliseconds since 1970
+	By       gateway.ID `cbor:"2,keyasint"`
+	Run      uint64     `cbor:"3,keyasint,omitempty"` // run ID of the gateway that is gone; 0: unknown
+	Category string     `cbor:"4,keyasint"`
+	Severity string     `cbor:"5,keyasint"`
+	Name     string     `cbor:"6,keyasint,omitempty"` // name of Key.Gateway
+	Text     string     `cbor:"7,keyasint"`
+	Hint     string     `cbor:"8,keyasint,omitempty"`
+}
+
+// delivery records what a receiver has been sent about an alert.
+type delivery struct {
+	Messages string `cbor:"1,keyasint"`           // IDs of the "firing" messages, sorted and space-separated; several only after a partition
+	Resolved bool   `cbor:"2,keyasint,omitempty"` // a resolution was sent for every ID in Messages
+}
+
+func (t delivery) ids() []string { return strings.Fields(t.Messages) }
+
+func (t delivery) merge(o delivery) delivery {
+	ids := slices.Compact(slices.Sorted(slices.Values(append(t.ids(), o.ids()...))))
+	all := strings.Join(ids[:min(len(ids), maxMessages)], " ")
+	return delivery{all, (t.Resolved && t.Messages == all) || (o.Resolved && o.Messages == all)}
+}
+
+func (e *entry) fires() bool      { return e.Resolved == 0 }
+func (e *entry) since() time.Time { return time.UnixMilli(e.Raised.Since).UTC() }
+
+func (e *entry) resolve(now time.Time) { e.Resolved = max(now.UnixMilli(), e.Raised.Since) }
+
+// markDelivered records a delivery to a receiver, and reports whether the entry changed.
+func (e *entry) markDelivered(receiver string, t delivery) bool {
+	was := e.Deliveries[receiver]
+	t = was.merge(t)
+	if e.Deliveries == nil {
+		e.Deliveries = map[string]delivery{}
+	}
+	e.Deliveries[receiver] = t
+	if len(e.Deliveries) > maxDeliveries {
+		delete(e.Deliveries, slices.Max(slices.Collect(maps.Keys(e.Deliveries))))
+	}
+	return t != was
+}
+
+func (e *entry) public() api.ClusterAlert {
+	r := e.Raised
+	a := api.ClusterAlert{
+		ID: e.id, Rule: e.Key.Rule, Category: r.Category, Severity: r.Severity, Gateway: r.Name, Text: r.Text, Hint: r.Hint, Since: e.since(),
+	}
+	if !e.Key.Gateway.IsZero() {
+		a.GatewayID = e.Key.Gateway.String()
+	}
+	if !e.fires() {
+		a.Resolved = new(time.UnixMilli(max(e.Resolved, r.Since)).UTC())
+	}
+	return a
+}
+
+var (
+	validName     = regexp.MustCompile(`^[a-zA-Z0-9][\w-]{0,39}$`)
+	validMessages = regexp.MustCompile(`^\w{1,16}( \w{1,16}){0,3}$`)
+)
+
+// valid checks an entry that comes from a peer or from the file. It reports whether the entry is within the limits and its texts
+// are safe to put in a header or print on a terminal.
+func (e *entry) valid() bool {
+	const year9999 = 253402300799999
+	r := e.Raised
+	ok := validName.MatchString(e.Key.Rule) && validName.MatchString(r.Category) && slices.Contains(api.Severities, r.Severity) &&
+		r.Since > 0 && e.Resolved >= 0 && max(r.Since, e.Resolved) < year9999 && e.Episode < 1<<62 && len(e.Deliveries) <= maxDeliveries
+	for _, text := range []string{e.Key.Thing, r.Name, r.Text, r.Hint} {
+		ok = ok && text == notify.Line(text, maxText)
+	}
+	for receiver, t := range e.Deliveries {
+		ok = ok && (receiver == history || validName.MatchString(receiver)) && validMessages.MatchString(t.Messages)
+	}
+	return ok
+}
+
+// notificationLog holds a cluster's alerts and their delivery state.
+type notificationLog struct {
+	cluster string
+	entries map[string]*entry // by ID
+	latest  map[key]*entry
+}
+
+func newNotificationLog(cluster string) *notificationLog {
+	return &notificationLog{cluster: cluster, entries: map[string]*entry{}, latest: map[key]*entry{}}
+}
+
+func digest(parts ...string) string {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%q", parts))
+	return hex.EncodeToString(sum[:8])
+}
+
+func (l *notificationLog) idOf(k key, episode uint64) string {
+	return digest(l.cluster, k.Rule, k.Gateway.String(), k.Thing, fmt.Sprint(episode))
+}
+
+// firing returns the firing alert for a problem, or nil.
+func (l *notificationLog) firing(k key) *entry {
+	if e := l.latest[k]; e != nil && e.fires() {
+		return e
+	}
+	return nil
+}
+
+// raise starts the next episode (occurrence) of a problem, or returns nil if the log is full. Gateways that raise the same problem
+// concurrently get the same alert ID. If the log has no earlier episode of the problem, the episode number is derived from the
+// current day. A fixed first number could repeat the ID of an alert that has been pruned.
+func (l *notificationLog) raise(k key, r raised) *entry {
+	episode := uint64(r.Since/day.Milliseconds()) << 20
+	if last := l.latest[k]; last != nil {
+		episode = last.Episode + 1
+	}
+	e, _ := l.merge(entry{Key: k, Episode: episode, Raised: r})
+	return e
+}
+
+// merge merges a replica of an entry into the log. It returns the log's own entry and reports whether that entry changed. If the
+// log is full, it returns nil.
+func (l *notificationLog) merge(in entry) (e *entry, changed bool) {
+	id := l.idOf(in.Key, in.Episode)
+	if e = l.entries[id]; e == nil {
+		if len(l.entries) >= maxEntries {
+			return nil, false
+		}
+		e, changed = &entry{Key: in.Key, Episode: in.Episode, Raised: in.Raised, id: id}, true
+		l.entries[id] = e
+	}
+	if a, b := in.Raised, e.Raised; cmp.Or(cmp.Compare(a.Since, b.Since), compareNodes(a.By, b.By)) < 0 {
+		e.Raised, changed = a, true
+	}
+	if in.Resolved > e.Resolved || (in.Moot && !e.Moot) {
+		e.Resolved, e.Moot, changed = max(e.Resolved, in.Resolved), e.Moot || in.Moot, true
+	}
+	for receiver, t := range in.Deliveries {
+		changed = e.markDelivered(receiver, t) || changed
+	}
+	if last := l.latest[e.Key]; last == nil || last.Episode < e.Episode {
+		l.latest[e.Key] = e
+	}
+	return e, changed
+}
+
+// flaps reports whether a problem has occurred three times within the last hour.
+func (l *notificationLog) flaps(e *entry, now time.Time) bool {
+	third := l.entries[l.idOf(e.Key, e.Episode-2)]
+	return third != nil && now.Sub(third.since()) < time.Hour
+}
+
+// sorted returns the entries that match the predicate, oldest first.
+func (l *notificationLog) sorted(fits func(*entry) bool) (all []*entry) {
+	for _, e := range l.entries {
+		if fits(e) {
+			all = append(all, e)
+		}
+	}
+	slices.SortFunc(all, compareEntries)
+	return all
+}
+
+func compareEntries(a, b *entry) int {
+	return cmp.Or(cmp.Compare(a.Raised.Since, b.Raised.Since), cmp.Compare(a.id, b.id))
+}
+
+// prune deletes resolved alerts that are too old or exceed keptResolved. The last episode of a problem is kept for at least two
+// days, even beyond keptResolved. If it were deleted sooner, notificationLog.raise could use its episode number again.
+func (l *notificationLog) prune(now time.Time) {
+	resolved := l.sorted(func(e *entry) bool { return !e.fires() })
+	for i, e := range resolved {
+		age, last := now.Sub(time.UnixMilli(e.Resolved)), l.latest[e.Key] == e
+		if age > retention || (len(resolved)-i > keptResolved && (!last || age > 2*day)) {
+			delete(l.entries, e.id)
+			if last {
+				delete(l.latest, e.Key)
+			}
+		}
+	}
+}
+
+func compareNodes(a, b gateway.ID) int { return slices.Compare(a[:], b[:]) }
+
+// Kind is the mesh call that replicates entries of the notification log. Request and response are both an update.
+const Kind mesh.Method[update, update] = "alerts"
+
+const (
+	maxUpdate   = 20 << 10 // size limit in bytes; the last entry of an update may exceed it
+	callTimeout = 5 * time.Second
+	callRetry   = time.Second
+)
+
+// update is a batch of notification log entries. It is also the file format.
+type update struct {
+	Run     uint64            `cbor:"1,keyasint,omitempty"`
+	Cluster string            `cbor:"2,keyasint,omitempty"` // set only in the file
+	Entries []cbor.RawMessage `cbor:"3,keyasint,omitempty"`
+	More    bool              `cbor:"4,keyasint,omitempty"`
+	Reached []string          `cbor:"5,keyasint,omitempty"` // keys of receivers that a test has reached
+}
+
+// validEntries leaves out the entries that are not valid.
+func (u update) validEntries() (entries []entry) {
+	for _, raw := range u.Entries {
+		if e, err := mesh.Decode[entry](raw); err == nil && e.valid() {
+			entries = append(entries, e)
+		}
+	}
+	return entries
+}
+
+func encode(v any) []byte {
+	b, _ := cbor.Marshal(v) // cannot fail for these types
+	return b
+}
+
+// peer is the replication state for another gateway, for the life of one link.
+type peer struct {
+	answered bool // the peer's run ID is known
+	heard    bool // the peer has sent its whole log
+	run      uint64
+
+	unsent  map[string]bool // IDs of the entries not yet sent to the peer
+	reached []string        // receiver keys to send in update.Reached
+	greeted bool            // a call to the peer has succeeded
+	busy    bool
+	retry   time.Time
+}
+
+// OnPeer handles a mesh event. The draining flag means that the peer was draining. The doubtful flag means that this gateway,
+// rather than the peer, may be cut off. OnPeer may block during a pass of Run.
+func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
+	if e.Kind == mesh.Heartbeat {
+		return
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	defer loop.Wake(m.wakeup)
+	id := e.Member.ID
+	switch p := m.peers[id]; e.Kind {
+	case mesh.Up, mesh.Synced: // also after a link was replaced: the peer may have restarted
+		fresh := &peer{unsent: map[string]bool{}}
+		if p != nil {
+			fresh.answered, fresh.heard, fresh.run = p.answered, p.heard, p.run
+		}
+		m.peers[id] = fresh
+		for id := range m.notificationLog.entries {
+			fresh.unsent[id] = true
+		}
+	case mesh.Down, mesh.Left:
+		delete(m.peers, id)
+		if p != nil && e.Member.Stopped {
+			m.goodbyes[id] = goodbye{p.run, m.cfg.Now()}
+		}
+		if p != nil && e.Kind == mesh.Down && !e.Member.Stopped && !draining {
+			m.deaths[id] = death{p.run, time.Now(), doubtful}
+			if doubtful {
+				m.doubtEnds = time.Now().Add(rejoinTime)
+			}
+			m.pollWithin(gatherTime / 2) // to detect the consequences
+		}
+		for _, e := range m.notificationLog.entries { // resend recent entries: the lost peer may not have sent its changes to all
+			if e.fires() || m.cfg.Now().Sub(time.UnixMilli(e.Resolved)) < time.Minute {
+				m.changed(e)
+			}
+		}
+	case mesh.RefusedByPeer:
+		m.onRefused(id)
+	case mesh.Stalled:
+		m.started = time.Now()
+		for _, p := range m.peers {
+			p.heard = false
+		}
+	default:
+	}
+}
+
+// living returns the live gateways, including this one.
+func (m *Manager) living() []gateway.ID {
+	all := []gateway.ID{m.cfg.Self}
+	for id, p := range m.peers {
+		if p.answered {
+			all = append(all, id)
+		}
+	}
+	return all
+}
+
+// rank returns this gateway's position among the live gateways, sorted by ID. The parameter but names a gateway to leave out of that
+// list. If that is this gateway, rank returns -1.
+func (m *Manager) rank(but gateway.ID) int {
+	all := slices.DeleteFunc(m.living(), func(id gateway.ID) bool { return id == but })
+	slices.SortFunc(all, compareNodes)
+	return slices.Index(all, m.cfg.Self)
+}
+
+// changed schedules an entry to be saved and sent to all peers.
+func (m *Manager) changed(e *entry) {
+	for _, p := range m.peers {
+		p.unsent[e.id] = true
+	}
+	loop.Wake(m.unsaved)
+}
+
+// share starts a call to each peer that has pending updates.
+func (m *Manager) share(ctx context.Context, tasks *sync.WaitGroup, next *alarmClock) {
+	for id, p := range m.peers {
+		if p.busy || (p.greeted && len(p.unsent)+len(p.reached) == 0) || !next.reached(p.retry) {
+			continue
+		}
+		u, size := update{Run: m.run, Reached: p.reached}, 0
+		p.reached = nil
+		var ids []string
+		for id := range p.unsent {
+			if e := m.notificationLog.entries[id]; e != nil {
+				b := encode(e)
+				u.Entries, ids, size = append(u.Entries, b), append(ids, id), size+len(b)
+			}
+			if delete(p.unsent, id); size > maxUpdate {
+				break
+			}
+		}
+		u.More, p.busy = len(p.unsent) > 0, true
+		tasks.Go(func() { m.call(ctx, id, p, u, ids) })
+	}
+}
+
+func (m *Manager) call(ctx context.Context, to gateway.ID, p *peer, u update, ids []string) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	u, err := Kind.Call(ctx, m.cfg.Mesh, to, u)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	defer loop.Wake(m.wakeup)
+	p.busy = false
+	if err == nil {
+		p.greeted, p.answered, p.run = true, true, u.Run
+		return
+	}
+	p.retry = time.Now().Add(callRetry)
+	for _, id := range ids {
+		p.unsent[id] = true
+	}
+}
+
+// OnCall handles Kind.
+func (m *Manager) OnCall(_ context.Context, from gateway.ID, u update) (update, error) {
+	entries := u.validEntries()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	defer loop.Wake(m.wakeup)
+	for _, in := range entries {
+		m.merge(in)
+	}
+	for _, key := range u.Reached {
+		m.reached(key)
+	}
+	if p := m.peers[from]; p != nil && !u.More {
+		p.heard = true
+	}
+	return update{Run: m.run}, nil
+}
+
+// merge merges an entry from another gateway.
+func (m *Manager) merge(in entry) {
+	var was map[string]delivery
+	known := m.notificationLog.entries[m.notificationLog.idOf(in.Key, in.Episode)]
+	if known != nil {
+		was = maps.Clone(known.Deliveries)
+	}
+	e, changed := m.notificationLog.merge(in)
+	if !changed {
+		return
+	}
+	loop.Wake(m.unsaved)
+	// Another gateway has already raised the alert, so delete the local record of the death. Otherwise this gateway could raise the
+	// alert again: if it has just started, it may evaluate the death only after the alert was resolved.
+	if e.Key.Rule == ruleDown && ((known == nil && e.fires()) || e.Raised.Run == m.deaths[e.Key.Gateway].run) {
+		delete(m.deaths, e.Key.Gateway)
+	}
+	if known == nil && e.fires() && !e.Key.isGone() {
+		m.pollWithin(gatherTime / 4) // see othersHave
+	}
+	for _, r := range m.settings.receivers {
+		if o := m.outboxes[r.key]; o != nil && e.Deliveries[r.key] != was[r.key] {
+			o.failure = nil
+		}
+	}
+}
+
+func (m *Manager) load() {
+	b, err := os.ReadFile(m.cfg.File)
+	var u update
+	if err == nil {
+		err = cbor.Unmarshal(b, &u)
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		m.cfg.Log.Warn("cannot read the saved alerts", "err", err)
+	}
+	if u.Cluster == m.cfg.Cluster {
+		for _, e := range u.validEntries() {
+			m.notificationLog.merge(e)
+		}
+	}
+}
+
+// saveLoop writes the notification log after changes. It runs separately, so that a slow or full disk delays no alert.
+func (m *Manager) saveLoop(ctx context.Context) {
+	var retry <-chan time.Time
+	for loop.Wait(ctx, m.unsaved, retry) {
+		err := m.save()
+		if err != nil && retry == nil {
+			m.cfg.Log.Warn("alerts not saved", "err", err)
+		}
+		if retry = nil; err != nil {
+			retry = time.After(pollPeriod)
+		}
+	}
+}
+
+func (m *Manager) save() error {
+	u := update{Cluster: m.cfg.Cluster}
+	m.mu.Lock()
+	for _, e := range m.notificationLog.entries {
+		u.Entries = append(u.Entries, encode(e))
+	}
+	m.mu.Unlock()
+	return datadir.WriteFile(m.cfg.File, encode(u))
+}

@@ -1,0 +1,117 @@
+package alert
+
+import (
+	"math/rand/v2"
+	"reflect"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+)
+
+func raisedAt(at time.Time, by byte) raised {
+	return raised{Since: at.UnixMilli(), By: gateway.ID{by}, Category: "disk", Severity: critical, Text: "full"}
+}
+
+func TestCopiesMergeInAnyOrder(t *testing.T) {
+	k, now := key{Rule: "disk-full"}, time.Now()
+	copies := []entry{
+		{Key: k, Episode: 1, Raised: raisedAt(now, 2), Deliveries: map[string]delivery{"a": {Messages: "y"}}},
+		{Key: k, Episode: 1, Raised: raisedAt(now, 1), Deliveries: map[string]delivery{"a": {"z", true}, "b": {Messages: "z"}}, Resolved: 5},
+		{Key: k, Episode: 1, Raised: raisedAt(now.Add(time.Second), 0), Resolved: 7, Moot: true},
+		{Key: k, Episode: 2, Raised: raisedAt(now, 3)},
+	}
+	want := entry{Key: k, Episode: 1, Raised: raisedAt(now, 1), Resolved: 7, Moot: true, Deliveries: map[string]delivery{"a": {"y z", false}, "b": {Messages: "z"}}}
+	for range 50 {
+		rand.Shuffle(len(copies), reflect.Swapper(copies))
+		l := newNotificationLog("c")
+		for i, e := range slices.Concat(copies, copies) {
+			if _, changed := l.merge(e); changed && i >= len(copies) {
+				t.Fatalf("%+v is news twice", e)
+			}
+		}
+		if want.id = l.idOf(k, 1); !reflect.DeepEqual(*l.entries[want.id], want) || l.firing(k).Episode != 2 {
+			t.Fatalf("%+v after %+v", l.entries[want.id], copies)
+		}
+	}
+}
+
+func TestNotificationLogIsBoundedAndRepeatsNoID(t *testing.T) {
+	l, ids, now := newNotificationLog("c"), map[string]bool{}, time.Now()
+	for i := range 600 {
+		if now = now.Add(time.Minute); i%400 == 0 {
+			now = now.Add(2 * retention)
+		}
+		l.prune(now)
+		e := l.raise(key{Rule: "disk-full"}, raisedAt(now, 1))
+		if e.resolve(now); ids[e.id] || len(l.entries) > keptResolved+1 {
+			t.Fatalf("episode %d: ID %s, %d entries", i, e.id, len(l.entries))
+		}
+		ids[e.id] = true
+	}
+}
+
+func TestEveryProblemHasARule(t *testing.T) {
+	found := problemsOf(catalogue, gateway.ID{}, []api.Check{
+		{Name: "disk", Result: api.OK},
+		{Name: "new", Result: api.Warn, Text: "one\n"},
+		{Name: "new", Result: api.Warn, Text: "two"},
+		{Name: "forwarding", Result: api.Fail, Text: "broken"},
+		{Name: "networks", Result: api.Fail, Text: `network "a" is unreachable`},
+		{Name: "networks", Result: api.Warn, Text: `network "b" is slow`},
+		{Name: "devices", Result: api.Warn, Text: "device x is locked out"},
+		{Name: "devices", Result: api.Warn, Text: "device x is used twice"},
+		{Name: CheckDependents, Result: api.Warn, Text: "its rule is off"},
+	})
+	want := map[key]problem{
+		{Rule: "other-warning", Thing: "new"}:          {text: "one; two"},
+		{Rule: "device-trouble", Thing: "x is locked"}: {text: "device x is locked out"},
+		{Rule: "device-trouble", Thing: "x is used"}:   {text: "device x is used twice"},
+		{Rule: "not-serving"}:                          {text: "broken"},
+		{Rule: "network-unreachable", Thing: "a"}:      {text: `network "a" is unreachable`},
+		{Rule: "network-degraded", Thing: "b"}:         {text: `network "b" is slow`},
+	}
+	if !reflect.DeepEqual(found, want) {
+		t.Errorf("%+v", found)
+	}
+	for _, r := range catalogue {
+		if changed, err := r.with(api.AlertRuleChange{}); err != nil || changed.Changed || checkCategory(r.Category) != nil {
+			t.Errorf("%+v: %v", r, err)
+		}
+	}
+}
+
+func FuzzUpdate(f *testing.F) {
+	e := entry{Key: key{Rule: ruleDown}, Raised: raisedAt(time.Now(), 1), Deliveries: map[string]delivery{history: {Messages: "a"}}}
+	f.Add(encode(update{Entries: []cbor.RawMessage{encode(e)}}))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		u, _ := mesh.Decode[update](b)
+		l := newNotificationLog("c")
+		for _, in := range u.validEntries() {
+			if e, _ := l.merge(in); e != nil && (!e.valid() || len(encode(e)) > 32<<10-maxUpdate) {
+				t.Errorf("%+v", e)
+			}
+		}
+	})
+}
+
+func TestDeathThatOthersHaveReported(t *testing.T) {
+	dead := gateway.ID{2}
+	m := &Manager{
+		notificationLog: newNotificationLog("c"), deaths: map[gateway.ID]death{dead: {run: 7}},
+		settings: &settings{rules: catalogue, members: map[gateway.ID]string{dead: "b"}},
+	}
+	e := entry{Key: key{Rule: ruleDown, Gateway: dead}, Episode: 1, Raised: raisedAt(time.Now(), 1), Resolved: 1}
+	for _, run := range []uint64{5, 7} {
+		e.Episode, e.Raised.Run = e.Episode+1, run
+		m.merge(e)
+		if _, raises := m.problems()[e.Key]; raises != (run != 7) {
+			t.Errorf("after a resolved alert about run %d, the death of run 7 raises one: %v", run, raises)
+		}
+	}
+}

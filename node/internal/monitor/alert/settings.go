@@ -1,0 +1,386 @@
+package alert
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/alert/notify"
+)
+
+// Each receiver, changed rule and silence is one setting of the store, in JSON.
+const (
+	ReceiverPrefix = cluster.AlertPrefix + "receiver:"
+	rulePrefix     = cluster.AlertPrefix + "rule:"
+	silencePrefix  = cluster.AlertPrefix + "silence:"
+)
+
+const (
+	maxReceivers = 16
+	maxSilence   = 90 * day
+)
+
+type receiver struct {
+	api.NewReceiver
+	Added time.Time `json:"added"`
+
+	key string // key in the notification log; a re-added receiver with the same name gets a new key
+}
+
+// takes reports whether an alert is for this receiver. An alert about a failing receiver goes only to the other receivers.
+func (r receiver) takes(e *entry) bool {
+	return (len(r.Categories) == 0 || slices.Contains(r.Categories, e.Raised.Category)) &&
+		(r.Severity != critical || e.Raised.Severity == critical) && (e.Key.Rule != ruleReceiver || e.Key.Thing != r.Name)
+}
+
+func (r receiver) public() api.Receiver {
+	return api.Receiver{
+		Name: r.Name, Kind: r.Kind, Server: notify.Server(r.NewReceiver), To: r.To, Categories: r.Categories,
+		Severity: cmp.Or(r.Severity, warning), From: r.From, Framing: r.Framing,
+		HasSecret: r.Secret != "", HasTLS: r.CA != "" || r.Certificate != "",
+	}
+}
+
+// summary describes a receiver for the audit log, without secrets.
+func (r receiver) summary() string {
+	return strings.Join(slices.Concat([]string{r.Kind, notify.Server(r.NewReceiver)}, r.To, r.Categories, strings.Fields(r.Severity)), " ")
+}
+
+// with returns the receiver after a change. The receiver keeps its key, so it is still told when its firing alerts are resolved.
+func (r receiver) with(c api.ReceiverChange) (receiver, error) {
+	was := r.NewReceiver
+	for field, value := range map[*string]*string{
+		&r.URL: c.URL, &r.User: c.User, &r.Secret: c.Secret, &r.CA: c.CA, &r.Certificate: c.Certificate, &r.Key: c.Key,
+		&r.Framing: c.Framing, &r.From: c.From, &r.Severity: c.Severity,
+	} {
+		*field = *cmp.Or(value, field)
+	}
+	r.To = *cmp.Or(c.To, &r.To)
+	r.Categories = slices.Compact(slices.Sorted(slices.Values(*cmp.Or(c.Categories, &r.Categories))))
+	return r, cmp.Or(checkReceiver(r.NewReceiver), checkKeptSecrets(was, c))
+}
+
+// checkKeptSecrets returns an error if a change could send a stored secret to somebody else. Another path on the same host may
+// belong to another customer, and a new CA can vouch for any server. The new URL is not compared with the stored URL, because
+// the result would confirm a guess of the stored URL.
+func checkKeptSecrets(was api.NewReceiver, c api.ReceiverChange) error {
+	newCA := c.CA != nil && *c.CA != was.CA // removing the CA makes all CAs of the host trusted
+	switch {
+	case was.Secret != "" && c.Secret == nil && (c.URL != nil || newCA):
+		return api.Errorf(api.Invalid, "enter the password, key or token again", "the stored secret is not used with a new URL or certificate authority")
+	case newCA && c.URL == nil && hasSecretURL(was):
+		return api.Errorf(api.Invalid, "enter the URL again", "the stored URL may contain a secret, so it is not used with a new certificate authority")
+	}
+	return nil
+}
+
+// settings is a snapshot of the alert configuration in the store.
+type settings struct {
+	members   map[gateway.ID]string // gateway names
+	rules     rules
+	receivers []receiver
+	suspended []string // names of receivers that are ignored as untrusted or unreadable
+	silences  []api.Silence
+}
+
+// current returns the settings, and reads them again if they have changed.
+func (m *Manager) current() (*settings, error) {
+	m.reading.Lock()
+	defer m.reading.Unlock()
+	if m.stale.Swap(false) {
+		s, err := readSettings(m.cfg.Store)
+		if err != nil {
+			m.stale.Store(true)
+			return nil, err
+		}
+		m.mu.Lock()
+		m.settings = s
+		m.mu.Unlock()
+	}
+	return m.settings, nil
+}
+
+func readSettings(store *cluster.Store) (*settings, error) {
+	admissions, err1 := store.Admissions()
+	names, err2 := store.GatewayNames()
+	stored, err3 := store.AlertSettings()
+	if err := cmp.Or(err1, err2, err3); err != nil {
+		return nil, err
+	}
+	s := &settings{members: map[gateway.ID]string{}, rules: slices.Clone(catalogue)}
+	for _, a := range admissions {
+		id := gateway.IDOf(a.Key)
+		s.members[id] = notify.Line(cmp.Or(names[id], a.Name, id.String()), 63)
+	}
+	for i, r := range s.rules {
+		var c api.AlertRuleChange
+		if json.Unmarshal(stored[rulePrefix+r.Name].Settings, &c) != nil {
+			continue
+		}
+		if changed, err := r.with(c); err == nil {
+			s.rules[i] = changed
+		}
+	}
+	for _, setting := range slices.Sorted(maps.Keys(stored)) {
+		var r receiver
+		var silence api.Silence
+		switch name, isReceiver := strings.CutPrefix(setting, ReceiverPrefix); {
+		case strings.HasPrefix(setting, silencePrefix) && json.Unmarshal(stored[setting].Settings, &silence) == nil:
+			s.silences = append(s.silences, silence)
+		case !isReceiver || !validName.MatchString(name) || (stored[setting].Settings == nil && !stored[setting].Suspended):
+		case json.Unmarshal(stored[setting].Settings, &r) == nil && r.Name == name && checkReceiver(r.NewReceiver) == nil:
+			r.key = digest(r.Name, fmt.Sprint(r.Added.UnixMilli()))
+			s.receivers = append(s.receivers, r)
+		default:
+			s.suspended = append(s.suspended, name)
+		}
+	}
+	return s, nil
+}
+
+// change writes the setting that f returns. If f returns a nil value, the setting is removed. The summary that f returns goes to
+// the audit log.
+func (m *Manager) change(ctx context.Context, f func(*settings) (setting, summary string, value any, err error)) error {
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	m.stale.Store(true) // force a reread: the store may not have signalled the previous change yet
+	s, err := m.current()
+	if err != nil {
+		return err
+	}
+	setting, summary, value, err := f(s)
+	d := cluster.Directory{Summary: summary}
+	if err == nil && value != nil {
+		d.Settings, err = json.Marshal(value)
+	}
+	if err != nil {
+		return err
+	}
+	defer m.stale.Store(true)
+	return m.cfg.Store.SetDirectories(ctx, map[string]cluster.Directory{setting: d})
+}
+
+// Rules implements [api.ListAlertRules].
+func (m *Manager) Rules() (all []api.AlertRule, err error) {
+	s, err := m.current()
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range s.rules {
+		all = append(all, r.AlertRule)
+	}
+	return all, nil
+}
+
+// ChangeRule implements [api.ChangeAlertRule]. Only the fields that differ from the defaults are stored, so the other fields
+// follow the defaults of later versions.
+func (m *Manager) ChangeRule(ctx context.Context, name string, c api.AlertRuleChange) (api.AlertRule, error) {
+	var r rule
+	err := m.change(ctx, func(s *settings) (string, string, any, error) {
+		if err := checkRule(name); err != nil {
+			return "", "", nil, err
+		}
+		was, usual := s.rules.named(name), rules(catalogue).named(name)
+		if c.Reset {
+			was = usual
+		}
+		var err error
+		if r, err = was.with(c); err != nil || !r.Changed {
+			return rulePrefix + name, "", nil, err
+		}
+		stored := api.AlertRuleChange{
+			Enabled: unless(r.Enabled, usual.Enabled), Severity: unless(r.Severity, usual.Severity), Wait: unless(r.Wait, usual.Wait),
+			Settle: unless(r.Settle, usual.Settle), Threshold: unless(r.Threshold, usual.Threshold),
+		}
+		summary, err := json.Marshal(stored)
+		return rulePrefix + name, string(summary), stored, err
+	})
+	return r.AlertRule, err
+}
+
+func unless[T comparable](v, usual T) *T {
+	if v == usual {
+		return nil
+	}
+	return &v
+}
+
+// Receivers implements [api.ListReceivers].
+func (m *Manager) Receivers() ([]api.Receiver, error) {
+	s, err := m.current()
+	if err != nil {
+		return nil, err
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	all := []api.Receiver{}
+	for _, r := range s.receivers {
+		shown := r.public()
+		for _, e := range m.notificationLog.sorted(func(e *entry) bool { return e.fires() && e.Key.Rule == ruleReceiver && e.Key.Thing == r.Name }) {
+			shown.Problem = notify.Summary(e.public())
+		}
+		if o := m.outboxes[r.key]; o != nil && o.failure != nil {
+			shown.Problem = o.failure.Message
+		}
+		all = append(all, shown)
+	}
+	for _, name := range s.suspended {
+		all = append(all, api.Receiver{Name: name, Problem: "it was configured by an evicted gateway or a newer gatemesh version"})
+	}
+	return all, nil
+}
+
+func checkCategory(name string) error {
+	return oneOf("category", name, api.AlertCategories, "use one of "+strings.Join(api.AlertCategories, ", "))
+}
+
+func checkReceiver(r api.NewReceiver) error {
+	if !validName.MatchString(r.Name) {
+		return api.Errorf(api.Invalid, "use letters, digits, '-' and '_', 40 at most", "that is not a valid receiver name")
+	}
+	for _, c := range r.Categories {
+		if err := checkCategory(c); err != nil {
+			return err
+		}
+	}
+	return cmp.Or(oneOf("severity", cmp.Or(r.Severity, warning), api.Severities, "use warning or critical"), notify.Check(r))
+}
+
+// AddReceiver implements [api.AddReceiver].
+func (m *Manager) AddReceiver(ctx context.Context, n api.NewReceiver) error {
+	n.Categories = slices.Compact(slices.Sorted(slices.Values(n.Categories)))
+	r := receiver{NewReceiver: n, Added: m.cfg.Now().UTC()}
+	return m.change(ctx, func(s *settings) (string, string, any, error) {
+		err := checkReceiver(n)
+		switch {
+		case err != nil:
+		case slices.ContainsFunc(s.receivers, func(o receiver) bool { return o.Name == n.Name }):
+			err = api.Errorf(api.Exists, "remove it first, or choose another name", "receiver %q exists already", n.Name)
+		case len(s.receivers) >= maxReceivers:
+			err = api.Errorf(api.Invalid, "remove one; to reach more destinations, forward alerts through an Alertmanager", "there are %d receivers already", maxReceivers)
+		}
+		return ReceiverPrefix + n.Name, r.summary(), r, err
+	})
+}
+
+// ChangeReceiver implements [api.ChangeReceiver].
+func (m *Manager) ChangeReceiver(ctx context.Context, name string, c api.ReceiverChange) error {
+	return m.change(ctx, func(s *settings) (string, string, any, error) {
+		i := slices.IndexFunc(s.receivers, func(r receiver) bool { return r.Name == name })
+		switch {
+		case slices.Contains(s.suspended, name): // saving it would make an evicted gateway's receiver trusted
+			return "", "", nil, api.Errorf(api.Invalid, "remove it, and add it again", "receiver %q is suspended", name)
+		case i < 0:
+			return "", "", nil, s.noReceiver(name)
+		}
+		r, err := s.receivers[i].with(c)
+		return ReceiverPrefix + name, r.summary(), r, err
+	})
+}
+
+func (s *settings) receiverNames() []string {
+	names := slices.Clone(s.suspended)
+	for _, r := range s.receivers {
+		names = append(names, r.Name)
+	}
+	return names
+}
+
+func (s *settings) noReceiver(name string) error {
+	return notFound("receiver", name, s.receiverNames(), "`gatemesh alert receiver list` lists them")
+}
+
+// RemoveReceiver implements [api.RemoveReceiver].
+func (m *Manager) RemoveReceiver(ctx context.Context, name string) error {
+	return m.change(ctx, func(s *settings) (_, _ string, _ any, err error) {
+		if !slices.Contains(s.receiverNames(), name) {
+			err = s.noReceiver(name)
+		}
+		return ReceiverPrefix + name, "", nil, err
+	})
+}
+
+// silencing returns the ID of a silence that suppresses an alert, or "".
+func (s *settings) silencing(e *entry, now time.Time) string {
+	fits := func(want, is string) bool { return want == "" || want == is }
+	for _, x := range s.silences {
+		if now.Before(x.Until) && fits(x.Rule, e.Key.Rule) && fits(x.Category, e.Raised.Category) && fits(x.GatewayID, e.Key.Gateway.String()) {
+			return x.ID
+		}
+	}
+	return ""
+}
+
+// Silences implements [api.ListSilences].
+func (m *Manager) Silences() ([]api.Silence, error) {
+	s, err := m.current()
+	if err != nil {
+		return nil, err
+	}
+	return s.lasting(m.cfg.Now()), nil
+}
+
+func (s *settings) lasting(now time.Time) []api.Silence {
+	return slices.DeleteFunc(append([]api.Silence{}, s.silences...), func(x api.Silence) bool { return !now.Before(x.Until) })
+}
+
+// AddSilence implements [api.AddSilence]. The ID is derived from what is silenced, so that expired silences do not pile up in
+// the store.
+func (m *Manager) AddSilence(ctx context.Context, n api.NewSilence) (x api.Silence, err error) {
+	err = m.change(ctx, func(s *settings) (_, _ string, _ any, err error) {
+		x, err = s.newSilence(n, m.cfg.Now())
+		summary := x.Rule + " " + x.Category + " " + x.Gateway + " until " + x.Until.Format(time.RFC3339) + " " + x.Comment
+		return silencePrefix + x.ID, notify.Line(summary, maxText), x, err
+	})
+	return x, err
+}
+
+func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, err error) {
+	if n.Seconds < 1 || n.Seconds > int(maxSilence.Seconds()) {
+		return x, api.Errorf(api.Invalid, "to disable a rule, use `gatemesh alert rule set NAME --off`", "a silence must last between 1 second and 90 days")
+	}
+	if n.Rule != "" {
+		err = checkRule(n.Rule)
+	}
+	if n.Category != "" {
+		err = cmp.Or(err, checkCategory(n.Category))
+	}
+	if is := s.rules.named(n.Rule).Category; err == nil && n.Rule != "" && n.Category != "" && is != n.Category {
+		err = api.Errorf(api.Invalid, "leave out --category", "rule %s belongs to the category %s", n.Rule, is)
+	}
+	x = api.Silence{
+		Rule: n.Rule, Category: n.Category, Until: now.Add(seconds(n.Seconds)).UTC().Truncate(time.Second), Comment: notify.Line(n.Comment, 200),
+	}
+	for id, name := range s.members {
+		if n.Gateway == name || n.Gateway == id.String() {
+			x.Gateway, x.GatewayID = name, id.String()
+		}
+	}
+	if n.Gateway != x.Gateway && n.Gateway != x.GatewayID {
+		err = cmp.Or(err, notFound("gateway", n.Gateway, slices.Sorted(maps.Values(s.members)), "`gatemesh gateway list` lists them"))
+	}
+	x.ID = digest(x.Rule, x.Category, x.GatewayID)[:8]
+	return x, err
+}
+
+// RemoveSilence implements [api.RemoveSilence].
+func (m *Manager) RemoveSilence(ctx context.Context, id string) error {
+	return m.change(ctx, func(s *settings) (_, _ string, _ any, err error) {
+		var ids []string
+		for _, x := range s.lasting(m.cfg.Now()) {
+			ids = append(ids, x.ID)
+		}
+		if !slices.Contains(ids, id) {
+			err = notFound("silence", id, ids, "`gatemesh alert silences` lists them")
+		}
+		return silencePrefix + id, "", nil, err
+	})
+}

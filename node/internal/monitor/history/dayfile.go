@@ -1,0 +1,446 @@
+package history
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"math/bits"
+	"net/netip"
+	"slices"
+	"sort"
+	"strings"
+	"time"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+)
+
+// A day file is written sequentially and only ever replaced as a whole. Reading one device takes a binary search of the index:
+//
+//	rows      CBOR, by series
+//	index     for each row: series (8 bytes), where the row ends (4)
+//	trailer   number of rows (4), intervals per day (2), format (2), CRC-32C of all before it (4)
+
+const (
+	entrySize     = 12
+	trailerSize   = 12
+	dayFileFormat = 1
+	maxDayFile    = 256 << 20 // in bytes; enough for 200,000 devices
+	maxRow        = 8 << 20   // bytes
+)
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+// dayFileID identifies a day file.
+type dayFileID struct {
+	_       struct{} `cbor:",toarray"`
+	Day     day
+	Gateway gateway.ID
+}
+
+func (id dayFileID) String() string {
+	return id.Day.start().Format(time.DateOnly) + "_" + id.Gateway.String()
+}
+
+func parseDayFileID(name string) (id dayFileID, ok bool) {
+	date, node, _ := strings.Cut(name, "_")
+	t, err := time.Parse(time.DateOnly, date)
+	n, err2 := gateway.ParseID(node)
+	id = dayFileID{Day: dayOf(t), Gateway: n}
+	return id, err == nil && err2 == nil && id.String() == name
+}
+
+// compare orders older day files first.
+func (id dayFileID) compare(o dayFileID) int {
+	return cmp.Or(cmp.Compare(id.Day, o.Day), slices.Compare(id.Gateway[:], o.Gateway[:]))
+}
+
+// summary is the metadata by which gateways compare their copies of a day file.
+type summary struct {
+	_         struct{} `cbor:",toarray"`
+	Size      int64
+	Intervals int // fineIntervals or coarseIntervals
+	Sum       uint32
+}
+
+// dayFile is an open day file, which holds one gateway's rows for one day.
+type dayFile struct {
+	summary
+	file  io.ReaderAt
+	index io.ReaderAt
+	rows  int
+}
+
+func openDayFile(file io.ReaderAt, size int64) (*dayFile, error) {
+	var t [trailerSize]byte
+	if size < trailerSize || size > maxDayFile {
+		return nil, errMalformed
+	}
+	if _, err := file.ReadAt(t[:], size-trailerSize); err != nil {
+		return nil, err
+	}
+	s := summary{Size: size, Intervals: int(binary.BigEndian.Uint16(t[4:])), Sum: binary.BigEndian.Uint32(t[8:])}
+	indexSize := int64(binary.BigEndian.Uint32(t[:])) * entrySize
+	if indexSize > size-trailerSize || (s.Intervals != fineIntervals && s.Intervals != coarseIntervals) || binary.BigEndian.Uint16(t[6:]) != dayFileFormat {
+		return nil, errMalformed
+	}
+	return &dayFile{s, file, io.NewSectionReader(file, size-trailerSize-indexSize, indexSize), int(indexSize / entrySize)}, nil
+}
+
+func (b *dayFile) entry(i int) (s series, end int64, err error) {
+	if i < 0 {
+		return 0, 0, nil
+	}
+	var e [entrySize]byte
+	_, err = b.index.ReadAt(e[:], int64(i)*entrySize)
+	return series(binary.BigEndian.Uint64(e[:])), int64(binary.BigEndian.Uint32(e[8:])), err
+}
+
+// row returns the row of a series, or the zero row if there is none.
+func (b *dayFile) row(s series) (r row, err error) {
+	among := b.rows
+	if s <= connectedSeries { // these two series sort first, and every query reads one, so narrow the search
+		among = min(among, int(s)+1)
+	}
+	i, found := sort.Find(among, func(i int) int {
+		at, _, e := b.entry(i)
+		err = cmp.Or(err, e)
+		return cmp.Compare(s, at)
+	})
+	if err != nil || !found {
+		return row{}, err
+	}
+	_, begin, err := b.entry(i - 1)
+	_, end, err2 := b.entry(i)
+	if err != nil || err2 != nil || end <= begin || end-begin > maxRow || end > b.Size {
+		return row{}, cmp.Or(err, err2, errMalformed)
+	}
+	encoded := make([]byte, end-begin)
+	if _, err := b.file.ReadAt(encoded, begin); err != nil {
+		return row{}, err
+	}
+	if cbor.Unmarshal(encoded, &r) != nil || r.check(b.Intervals) != nil {
+		return row{}, errMalformed
+	}
+	return r, nil
+}
+
+// source supplies rows for writing a day file.
+type source struct {
+	intervals int
+	series    []series
+	row       func(series) (row, error)
+}
+
+// source verifies the file's checksum, loads its index into memory, and returns its rows as a source.
+func (b *dayFile) source() (source, error) {
+	sum := crc32.New(castagnoli)
+	if _, err := io.Copy(sum, io.NewSectionReader(b.file, 0, b.Size-crc32.Size)); err != nil {
+		return source{}, err
+	}
+	if sum.Sum32() != b.Sum {
+		return source{}, fmt.Errorf("%w: wrong checksum", errMalformed)
+	}
+	index := make([]byte, b.rows*entrySize)
+	if _, err := b.index.ReadAt(index, 0); err != nil && (b.rows > 0 || !errors.Is(err, io.EOF)) {
+		return source{}, err
+	}
+	b.index = bytes.NewReader(index)
+	src := source{intervals: b.Intervals, row: b.row}
+	for e := range slices.Chunk(index, entrySize) {
+		src.series = append(src.series, series(binary.BigEndian.Uint64(e)))
+	}
+	return src, nil
+}
+
+// writeDayFile merges sources into a day file with the given number of intervals, or fewer if a source has fewer.
+func writeDayFile(to io.Writer, intervals int, sources ...source) (summary, error) {
+	var all []series
+	for _, src := range sources {
+		all, intervals = append(all, src.series...), min(intervals, src.intervals)
+	}
+	slices.Sort(all)
+	all = slices.Compact(all)
+	sum := crc32.New(castagnoli)
+	w, index, size := io.MultiWriter(to, sum), make([]byte, 0, len(all)*entrySize+trailerSize), 0
+	for _, s := range all {
+		var merged row
+		for _, src := range sources {
+			r, err := src.row(s)
+			if err != nil {
+				return summary{}, err
+			}
+			if src.intervals > intervals {
+				r = r.coarse()
+			}
+			merged = merged.merge(r)
+		}
+		n, err := w.Write(encode(merged))
+		if err != nil {
+			return summary{}, err
+		}
+		if size += n; size+cap(index) > maxDayFile {
+			return summary{}, fmt.Errorf("the day file would exceed %d bytes", maxDayFile)
+		}
+		index = binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(index, uint64(s)), uint32(size))
+	}
+	index = binary.BigEndian.AppendUint32(index, uint32(len(all)))
+	index = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(index, uint16(intervals)), dayFileFormat)
+	if _, err := w.Write(index); err != nil {
+		return summary{}, err
+	}
+	_, err := to.Write(sum.Sum(nil))
+	return summary{Size: int64(size + len(index) + crc32.Size), Intervals: intervals, Sum: sum.Sum32()}, err
+}
+
+// Resolutions at which traffic is kept: fine for recent days, coarse for older ones.
+const (
+	FineInterval   = 5 * time.Minute
+	CoarseInterval = time.Hour
+)
+
+const (
+	dayLength       = 24 * time.Hour
+	fineIntervals   = int(dayLength / FineInterval)
+	coarseIntervals = int(dayLength / CoarseInterval)
+
+	// Limits per row; the newest entries are kept.
+	maxSessions = 128
+	maxEvents   = 4096
+	maxText     = 600 // bytes
+
+	lastMillisecond = 253_402_214_400_000 // in the year 9999; later times cannot be encoded as JSON
+)
+
+// series identifies a row: a device by the first 8 bytes of its key, or one of the constants below.
+type series uint64
+
+const (
+	gatewaySeries   series = 0 // the gateway's total traffic, and its events
+	connectedSeries series = 1 // rx counts connected device-seconds, which can be summed over gateways; tx is 1 if the gateway ran
+)
+
+func seriesOf(k cluster.Key) series {
+	return max(series(binary.BigEndian.Uint64(k[:])), connectedSeries+1)
+}
+
+// amount is an order-preserving 16-bit float: exact below 2,048, and within 0.05 % above.
+type amount uint16
+
+const maxAmount amount = 41 << 10 // one petabyte; the cap keeps sums from overflowing
+
+func amountOf(n uint64) amount {
+	shift := bits.Len64(n) - 11
+	if shift <= 0 {
+		return amount(n)
+	}
+	return min(amount(shift<<10)+amount((n>>(shift-1)+1)>>1), maxAmount)
+}
+
+func (a amount) value() uint64 {
+	if a = min(a, maxAmount); a < 1<<11 {
+		return uint64(a)
+	}
+	return uint64(a&1023|1024) << (a>>10 - 1)
+}
+
+// row holds one gateway's records of one series for one day.
+type row struct {
+	_        struct{}        `cbor:",toarray"`
+	First    int             // the interval of the first point
+	Points   []byte          // two amounts per interval: from and to the device
+	Sessions []storedSession // sorted by From
+	Events   []Event         // sorted by compareEvents
+}
+
+const pointSize = 4
+
+// storedSession is a session as one gateway recorded it. Times are Unix milliseconds.
+type storedSession struct {
+	_           struct{} `cbor:",toarray"`
+	From, Until int64
+	Endpoint    netip.AddrPort
+}
+
+// Event is something that a gateway did or saw.
+type Event struct {
+	Time    int64         `cbor:"1,keyasint"`           // milliseconds since 1970
+	Kind    string        `cbor:"2,keyasint"`           // an event kind of api.Event, or a cause of api.Move
+	Gateway gateway.ID    `cbor:"3,keyasint"`           // the gateway concerned; zero: none
+	Text    string        `cbor:"4,keyasint,omitempty"` // at most 600 bytes
+	Devices int           `cbor:"5,keyasint,omitempty"`
+	Gap     time.Duration `cbor:"6,keyasint,omitempty"` // see api.Move
+	Version uint64        `cbor:"7,keyasint,omitempty"` // grows when Devices or Gap change
+	Former  uint64        `cbor:"8,keyasint,omitempty"` // for a rekeyed device: the series of its old key
+	Name    string        `cbor:"9,keyasint,omitempty"` // for a start: the gateway's name, which may outlive its store entry
+
+	Isolation bool `cbor:"10,keyasint,omitempty"` // see api.Event
+}
+
+// compareEvents orders events. Two versions of the same event compare equal.
+func compareEvents(a, b Event) int {
+	return cmp.Or(cmp.Compare(a.Time, b.Time), strings.Compare(a.Kind, b.Kind), slices.Compare(a.Gateway[:], b.Gateway[:]),
+		strings.Compare(a.Text, b.Text), cmp.Compare(a.Former, b.Former), strings.Compare(a.Name, b.Name))
+}
+
+// compareBools orders false before true.
+func compareBools(a, b bool) int {
+	switch {
+	case a == b:
+		return 0
+	case a:
+		return 1
+	}
+	return -1
+}
+
+func pointRow(interval int, rx, tx uint64) row {
+	b := binary.BigEndian.AppendUint16(make([]byte, 0, pointSize), uint16(amountOf(rx)))
+	return row{First: interval, Points: binary.BigEndian.AppendUint16(b, uint16(amountOf(tx)))}
+}
+
+// end returns the interval after the last point.
+func (r row) end() int { return r.First + len(r.Points)/pointSize }
+
+func (r row) point(interval int) (rx, tx uint64) {
+	if interval < r.First || interval >= r.end() {
+		return 0, 0
+	}
+	p := r.Points[(interval-r.First)*pointSize:]
+	return amount(binary.BigEndian.Uint16(p)).value(), amount(binary.BigEndian.Uint16(p[2:])).value()
+}
+
+// merge returns the least upper bound of two rows, modifying neither. It is commutative, associative and idempotent.
+func (r row) merge(o row) row {
+	out := row{
+		Sessions: union(r.Sessions, o.Sessions, maxSessions,
+			func(a, b storedSession) int { return cmp.Compare(a.From, b.From) },
+			func(a, b storedSession) int {
+				return cmp.Or(cmp.Compare(a.Until, b.Until), a.Endpoint.Compare(b.Endpoint))
+			}),
+		Events: union(r.Events, o.Events, maxEvents, compareEvents, func(a, b Event) int {
+			return cmp.Or(cmp.Compare(a.Version, b.Version), cmp.Compare(a.Devices, b.Devices), cmp.Compare(a.Gap, b.Gap),
+				compareBools(a.Isolation, b.Isolation))
+		}),
+	}
+	if len(r.Points) == 0 {
+		r, o = o, r
+	}
+	if len(o.Points) == 0 {
+		if len(r.Points) > 0 {
+			out.First, out.Points = r.First, r.Points
+		}
+		return out
+	}
+	out.First = min(r.First, o.First)
+	out.Points = make([]byte, (max(r.end(), o.end())-out.First)*pointSize)
+	copy(out.Points[(r.First-out.First)*pointSize:], r.Points)
+	to := out.Points[(o.First-out.First)*pointSize:]
+	for i := 0; i < len(o.Points); i += 2 {
+		binary.BigEndian.PutUint16(to[i:], max(binary.BigEndian.Uint16(to[i:]), binary.BigEndian.Uint16(o.Points[i:])))
+	}
+	return out
+}
+
+// union merges two sorted lists and keeps the last elements, at most limit of them. Of two elements that the order function finds
+// equal, union keeps only the one that the version function ranks higher.
+func union[T any](a, b []T, limit int, order, version func(T, T) int) []T {
+	switch {
+	case len(a) == 0:
+		return b
+	case len(b) == 0:
+		return a
+	}
+	all := slices.Concat(a, b)
+	slices.SortFunc(all, func(x, y T) int {
+		if c := order(x, y); c != 0 {
+			return c
+		}
+		return version(y, x)
+	})
+	all = slices.CompactFunc(all, func(x, y T) bool { return order(x, y) == 0 })
+	return all[max(0, len(all)-limit):]
+}
+
+// coarse downsamples a row from fine to coarse intervals.
+func (r row) coarse() row {
+	const n = fineIntervals / coarseIntervals
+	out := row{First: r.First / n, Sessions: r.Sessions, Events: r.Events}
+	for hour := out.First; len(r.Points) > 0 && hour*n < r.end(); hour++ {
+		var sumRx, sumTx uint64
+		for i := range n {
+			rx, tx := r.point(hour*n + i)
+			sumRx, sumTx = sumRx+rx, sumTx+tx
+		}
+		out.Points = append(out.Points, pointRow(0, sumRx, sumTx).Points...)
+	}
+	return out
+}
+
+var errMalformed = errors.New("malformed record")
+
+// check validates a row from a file or a peer, for a day with the given number of intervals.
+func (r row) check(intervals int) error {
+	isTime := func(ms int64) bool { return ms >= 0 && ms < lastMillisecond }
+	ok := r.First >= 0 && r.First < intervals && r.end() <= intervals && len(r.Points)%pointSize == 0 &&
+		len(r.Sessions) <= maxSessions && len(r.Events) <= maxEvents
+	for _, s := range r.Sessions {
+		ok = ok && isTime(s.From) && isTime(s.Until) && s.Endpoint.Addr().Zone() == ""
+	}
+	for _, e := range r.Events {
+		ok = ok && isTime(e.Time) && len(e.Kind) <= 32 && len(e.Text) <= maxText && len(e.Name) <= maxText &&
+			e.Devices >= 0 && e.Devices < 1<<24 && e.Gap >= 0
+	}
+	if !ok {
+		return errMalformed
+	}
+	return nil
+}
+
+// encoding is deterministic, so that day files can be compared by checksum.
+var encoding, _ = cbor.EncOptions{NilContainers: cbor.NilContainerAsEmpty}.EncMode()
+
+func encode(v any) []byte {
+	b, err := encoding.Marshal(v)
+	if err != nil {
+		panic(err) // structs of numbers and text always encode
+	}
+	return b
+}
+
+// record is a partial row, as written to the journal and sent to other gateways. It always uses fine intervals.
+type record struct {
+	_      struct{} `cbor:",toarray"`
+	Day    day
+	Series series
+	Row    row
+}
+
+func (r record) valid() bool {
+	return r.Day >= 0 && int64(r.Day) < lastMillisecond/dayLength.Milliseconds() && r.Row.check(fineIntervals) == nil
+}
+
+// decodeRecords decodes a sequence of records.
+func decodeRecords(b []byte) (all []record, err error) {
+	for len(b) > 0 {
+		var r record
+		if b, err = cbor.UnmarshalFirst(b, &r); err != nil || !r.valid() {
+			return nil, errMalformed
+		}
+		all = append(all, r)
+	}
+	return all, nil
+}
+
+// day counts days since 1970, in UTC.
+type day int32
+
+func dayOf(t time.Time) day { return day(max(t.Unix(), 0) / int64(dayLength.Seconds())) }
+
+func (d day) start() time.Time { return time.Unix(int64(d)*int64(dayLength.Seconds()), 0).UTC() }

@@ -1,0 +1,112 @@
+package history
+
+import (
+	"bytes"
+	"math"
+	"net/netip"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"gatemesh/internal/gateway"
+)
+
+func TestAmounts(t *testing.T) {
+	for a := range maxAmount {
+		if amountOf(a.value()) != a || a.value() >= (a+1).value() {
+			t.Fatalf("amount %d is %d, the next %d", a, a.value(), (a + 1).value())
+		}
+	}
+	rapid.Check(t, func(t *rapid.T) {
+		n := rapid.Uint64Max(1e15).Draw(t, "n")
+		if got := amountOf(n).value(); math.Abs(float64(got)-float64(n)) > float64(n)/2048 {
+			t.Fatalf("%d became %d", n, got)
+		}
+	})
+	if amountOf(math.MaxUint64) != maxAmount || amount(math.MaxUint16).value() != maxAmount.value() {
+		t.Error("amounts have no ceiling")
+	}
+}
+
+var anyRow = rapid.Custom(func(t *rapid.T) (r row) {
+	small := rapid.Int64Range(0, 3)
+	for range rapid.IntRange(0, 5).Draw(t, "parts") {
+		r = r.merge(rapid.SampledFrom([]row{
+			pointRow(rapid.IntRange(0, fineIntervals-1).Draw(t, "step")%rapid.SampledFrom([]int{2, fineIntervals}).Draw(t, "within"),
+				rapid.Uint64().Draw(t, "rx"), rapid.Uint64().Draw(t, "tx")),
+			{Sessions: []storedSession{{
+				From: small.Draw(t, "from"), Until: small.Draw(t, "until"),
+				Endpoint: netip.AddrPortFrom(netip.IPv6Loopback(), uint16(small.Draw(t, "port"))),
+			}}},
+			{Events: []Event{{Time: small.Draw(t, "time"), Version: uint64(small.Draw(t, "version")), Devices: int(small.Draw(t, "devices"))}}},
+		}).Draw(t, "part"))
+	}
+	return r
+})
+
+// Equal rows must be equal bytes: else gateways would fetch each other's blocks for ever.
+func TestRowsAreACRDT(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		a, b, c := anyRow.Draw(t, "a"), anyRow.Draw(t, "b"), anyRow.Draw(t, "c")
+		before := encode(a)
+		for law, sides := range map[string][2]row{
+			"commutative": {a.merge(b), b.merge(a)},
+			"associative": {a.merge(b).merge(c), a.merge(b.merge(c))},
+			"idempotent":  {a.merge(a), a},
+			"a late part adds nothing to an hour that has it": {a.merge(b).coarse().merge(a.coarse()), a.merge(b).coarse().merge(row{})},
+		} {
+			if !bytes.Equal(encode(sides[0]), encode(sides[1])) {
+				t.Fatalf("not %s: %+v", law, sides)
+			}
+		}
+		if !bytes.Equal(before, encode(a)) {
+			t.Fatal("merge changed a row")
+		}
+	})
+}
+
+func FuzzRecords(f *testing.F) {
+	r := pointRow(287, 1, 1<<40).merge(row{Sessions: []storedSession{{From: 1, Until: 2}}, Events: []Event{{Kind: "failover", Devices: 1}}})
+	f.Add(encode(record{Day: 20_000, Row: r}))
+	f.Add(encode(record{Row: row{First: math.MaxInt, Points: make([]byte, 8)}}))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		records, _ := decodeRecords(b)
+		var merged row
+		for _, r := range records {
+			merged = merged.merge(r.Row)
+		}
+		if merged.check(fineIntervals) != nil || merged.coarse().check(coarseIntervals) != nil {
+			t.Errorf("records merge to a row that cannot be read again: %+v", merged)
+		}
+		rows := []dayRow{{dayFileID{Gateway: gateway.ID{1}}, fineIntervals, merged}}
+		events := joinEvents(rows)
+		concerning(events, joinSessions(rows, events))
+	})
+}
+
+func FuzzDayFile(f *testing.F) {
+	var seed bytes.Buffer
+	_, _ = writeDayFile(&seed, fineIntervals, source{fineIntervals, []series{0, 7}, func(series) (row, error) { return pointRow(3, 4, 5), nil }})
+	f.Add(seed.Bytes())
+	f.Fuzz(func(t *testing.T, data []byte) {
+		b, err := openDayFile(bytes.NewReader(data), int64(len(data)))
+		if err != nil {
+			return
+		}
+		_, _ = b.row(7)
+		src, err := b.source()
+		var out bytes.Buffer
+		if err == nil {
+			_, err = writeDayFile(&out, coarseIntervals, src)
+		}
+		if err != nil {
+			return
+		}
+		if b, err = openDayFile(bytes.NewReader(out.Bytes()), int64(out.Len())); err == nil {
+			_, err = b.source()
+		}
+		if err != nil {
+			t.Errorf("a merged block cannot be read: %v", err)
+		}
+	})
+}

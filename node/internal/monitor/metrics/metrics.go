@@ -1,0 +1,389 @@
+// Package metrics exports a gateway's counters in the Prometheus format. It keeps no state and does nothing between scrapes:
+// each component keeps its own counters, and a [Snapshot] collects their values.
+package metrics
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+	"github.com/prometheus/common/expfmt"
+
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/health"
+	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/session"
+	"gatemesh/vpn"
+)
+
+// process has the metrics of the Go runtime and of the process, under their usual names.
+var process = sync.OnceValue(func() prometheus.Gatherer {
+	r := prometheus.NewRegistry()
+	r.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	return r
+})
+
+// Encode returns the metrics of a snapshot and of this process. The format "" is Prometheus text.
+func Encode(s *Snapshot, format expfmt.Format) ([]byte, error) {
+	own := prometheus.NewRegistry()
+	own.MustRegister(collector{s}) // cannot fail for an unchecked collector
+	families, err := own.Gather()
+	if err != nil {
+		return nil, fmt.Errorf("gather metrics: %w", err)
+	}
+	more, _ := process().Gather() // metrics that the system lacks are omitted
+	var b bytes.Buffer
+	enc := expfmt.NewEncoder(&b, cmp.Or(format, expfmt.NewFormat(expfmt.TypeTextPlain)))
+	for _, f := range append(families, more...) {
+		if err := enc.Encode(f); err != nil {
+			return nil, fmt.Errorf("encode metrics: %w", err)
+		}
+	}
+	if c, ok := enc.(expfmt.Closer); ok { // OpenMetrics needs a final line
+		err = c.Close()
+	}
+	return b.Bytes(), err
+}
+
+// collector is an unchecked [prometheus.Collector]: it describes no metrics in advance.
+type collector struct{ *Snapshot }
+
+func (collector) Describe(chan<- *prometheus.Desc) {}
+
+func (c collector) Collect(to chan<- prometheus.Metric) {
+	out := sink(to)
+	out.gateway(c.Snapshot)
+	out.problems(c.Checks)
+	out.engine(c.Engine)
+	out.sessions(c.Sessions)
+	out.store(c.Store)
+	out.peers(c.Peers)
+	out.networks(c.Networks)
+	out.names(c.DNS)
+	out.devices(c.Devices)
+}
+
+// sink emits metrics, prefixing their names with "gatemesh_".
+type sink chan<- prometheus.Metric
+
+// family adds one series to a metric, given a value for each label.
+type family func(v float64, labels ...string)
+
+func describe(name, help string, labels ...string) *prometheus.Desc {
+	return prometheus.NewDesc("gatemesh_"+name, help, labels, nil)
+}
+
+func (out sink) family(kind prometheus.ValueType, d *prometheus.Desc) family {
+	return func(v float64, labels ...string) {
+		for i, l := range labels { // some labels come from other gateways, and invalid UTF-8 would fail the scrape
+			labels[i] = strings.ToValidUTF8(l, "?")
+		}
+		out <- prometheus.MustNewConstMetric(d, kind, v, labels...)
+	}
+}
+
+func (out sink) gauge(name, help string, labels ...string) family {
+	return out.family(prometheus.GaugeValue, describe(name, help, labels...))
+}
+
+func (out sink) counter(name, help string, labels ...string) family {
+	return out.family(prometheus.CounterValue, describe(name, help, labels...))
+}
+
+// count adds a counter without labels.
+func (out sink) count(name, help string, n uint64) { out.counter(name, help)(float64(n)) }
+
+// countBy adds a counter with one label.
+func (out sink) countBy(name, help, label string, counts map[string]uint64) {
+	add := out.counter(name, help, label)
+	for value, n := range counts {
+		add(float64(n), value)
+	}
+}
+
+func bit(b bool) float64 {
+	if b {
+		return 1
+	}
+	return 0
+}
+
+func timestamp(t time.Time) float64 { return float64(t.Unix()) }
+
+// Snapshot holds a gateway's metric values at one moment.
+type Snapshot struct {
+	Name, ID, Cluster, Site, Dataplane, Version string
+
+	State     session.State
+	Connected int // devices at this gateway
+	Capacity  int
+	Checks    []api.Check
+
+	Dependent int // connected devices in the cluster that one gateway's failure would cut off
+
+	Certificate time.Time         // expiry of the admin port's certificate; zero: the port is not open
+	Logins      map[string]uint64 // by outcome
+	Virtual     map[string]bool   // by virtual address: whether this gateway holds it
+
+	Engine   vpn.Stats
+	Sessions session.Counters
+	DNS      dns.Counters
+	Store    Store
+	Alerts   Alerts
+	Peers    []Peer // all other members, alive or not
+	Networks []api.Network
+	Devices  []Device // nil unless requested
+}
+
+// Alerts counts the cluster's firing alerts, and this gateway's delivery attempts.
+type Alerts struct {
+	Warning, Critical int
+	Sent, Failed      uint64
+}
+
+// Store describes this gateway's replica of the store.
+type Store struct {
+	Devices, WireGuardKeys int
+	Size, Commits          uint64
+	HistorySize            int64
+	ReadOnly               bool
+	DiskFree, DiskSize     uint64 // free space and size of the store's volume, in bytes; DiskSize is 0 if unknown
+}
+
+// Peer is another gateway as this one sees it.
+type Peer struct {
+	Name    string // unique among peers
+	Up      bool
+	Relayed bool
+	RTT     time.Duration // 0: unknown
+	Losses  uint64
+
+	ClockKnown  bool
+	ClockOffset time.Duration // positive if the peer's clock is ahead
+
+	Lacks int           // cells that this gateway has and the peer lacks
+	Lag   time.Duration // how long the peer has lacked cells
+	Trunk vpn.TrunkStats
+}
+
+// Device is a device that this gateway serves.
+type Device struct {
+	Name, Key string
+	vpn.Session
+}
+
+func (out sink) gateway(s *Snapshot) {
+	out.gauge("build_info", "Always 1; the labels describe the program.", "version", "goversion")(1, s.Version, runtime.Version())
+	out.gauge("gateway_info", "Always 1; the labels describe this gateway.", "gateway", "id", "mesh", "site", "dataplane")(
+		1, s.Name, s.ID, s.Cluster, s.Site, s.Dataplane)
+	state := out.gauge("state", "1 for the current state of this gateway. The gateway takes new devices while active or standby.", "state")
+	for _, name := range health.Roles {
+		state(bit(name == string(s.State)), name)
+	}
+	out.gauge("connected_devices", "Devices that have a session with this gateway.")(float64(s.Connected))
+	out.gauge("capacity_devices", "Maximum number of devices that this gateway serves.")(float64(s.Capacity))
+	out.gauge("dependent_devices", "Connected devices in the cluster that are known to lose their connection if one gateway fails.")(float64(s.Dependent))
+
+	holds := out.gauge("virtual_address_held", "1 if this gateway holds the virtual address.", "address")
+	for address, held := range s.Virtual {
+		holds(bit(held), address)
+	}
+	if !s.Certificate.IsZero() {
+		out.gauge("certificate_expiry_timestamp_seconds", "When the certificate of the admin port expires.")(timestamp(s.Certificate))
+	}
+	out.countBy("logins_total", "Login attempts at this gateway.", "outcome", s.Logins)
+
+	firing := out.gauge("alerts_firing", "Firing alerts in the cluster, including silenced ones.", "severity")
+	firing(float64(s.Alerts.Warning), api.SeverityWarning)
+	firing(float64(s.Alerts.Critical), api.SeverityCritical)
+	out.countBy("alert_deliveries_total", "Attempts of this gateway to send a message to a receiver.", "outcome",
+		map[string]uint64{"sent": s.Alerts.Sent, "failed": s.Alerts.Failed})
+}
+
+// problems emits the number of warnings and failures for each check name. A check's text would be a bad label, because it
+// contains device names and changing numbers.
+func (out sink) problems(checks []api.Check) {
+	type problem struct{ check, result string }
+	counts := map[problem]float64{}
+	for _, c := range checks {
+		for _, result := range []string{api.Warn, api.Fail} {
+			counts[problem{c.Name, result}] += bit(c.Result == result)
+		}
+	}
+	add := out.gauge("problems", "Number of warnings and failures; run gatemesh doctor for details. Checks without problems may be omitted.", "check", "result")
+	for p, n := range counts {
+		add(n, p.check, p.result)
+	}
+}
+
+func (out sink) store(s Store) {
+	out.gauge("configured_devices", "Devices of the cluster, connected or not.")(float64(s.Devices))
+	out.gauge("wireguard_keys", "WireGuard keys of the cluster. More than 1: an old key is still accepted.")(float64(s.WireGuardKeys))
+	out.gauge("store_size_bytes", "Disk space used by the store, including its reserve.")(float64(s.Size))
+	out.gauge("history_size_bytes", "Disk space used by the history.")(float64(s.HistorySize))
+	out.count("store_commits_total", "Commits to disk; each holds one or more local or replicated changes.", s.Commits)
+	out.gauge("store_read_only", "1 while changes are refused because the disk is nearly full.")(bit(s.ReadOnly))
+	if s.DiskSize > 0 {
+		out.gauge("disk_free_bytes", "Free space on the volume of the data directory.")(float64(s.DiskFree))
+		out.gauge("disk_size_bytes", "Size of the volume of the data directory.")(float64(s.DiskSize))
+	}
+}
+
+func (out sink) networks(all []api.Network) {
+	gateways := out.gauge("network_gateways", "Gateways that offer the network.", "network")
+	healthy := out.gauge("network_healthy_gateways", "Gateways of the network that are up, accept new flows and have no failing probe.", "network")
+	reachable := out.gauge("network_reachable", "1 if this gateway can route to the network through some gateway, healthy or not.", "network")
+	for _, n := range all {
+		well := 0.0
+		for _, e := range n.Exits {
+			well += bit(e.Health == api.ExitHealthy)
+		}
+		gateways(float64(len(n.Exits)), n.Name)
+		healthy(well, n.Name)
+		reachable(bit(slices.ContainsFunc(n.Exits, func(e api.Exit) bool { return e.Rank > 0 })), n.Name)
+	}
+}
+
+func (out sink) names(c dns.Counters) {
+	out.countBy("dns_queries_total", "DNS queries from devices inside the tunnel.", "outcome", map[string]uint64{
+		"own": c.Own, "cached": c.Cached, "forwarded": c.Forwarded, "failed": c.Failed, "busy": c.Busy,
+	})
+	out.count("dns_public_queries_total", "Queries answered outside the tunnel.", c.Public)
+}
+
+func (out sink) engine(s vpn.Stats) {
+	out.packets(s)
+	out.handshakes(s)
+	out.countBy("session_copies_total", "Copies of session keys for failover, by action.", "action", map[string]uint64{
+		"exported": s.Exports, "imported": s.Imports, "refused": s.ImportsRefused, "continued": s.TakenOver,
+	})
+	out.countBy("injected_messages_total", "Device messages that arrived over the mesh.", "type", map[string]uint64{
+		"initiation": s.InitiationsInjected, "transport": s.TransportInjected,
+	})
+	out.countBy("proxied_messages_total", "Messages that this gateway passed on as a proxy.", "to", map[string]uint64{
+		"owner": s.PassedToOwners, "device": s.PassedToDevices,
+	})
+	out.countBy("io_errors_total", "Failed operations on the UDP socket and the TUN interface.", "operation", map[string]uint64{
+		"udp_receive": s.ReceiveErrors, "udp_send": s.SendErrors, "tun_read": s.ReadErrors, "tun_write": s.WriteErrors,
+	})
+}
+
+func (out sink) packets(s vpn.Stats) {
+	out.count("received_packets_total", "Authenticated transport messages from devices, including keepalives.", s.RxPackets)
+	out.count("received_bytes_total", "Size of the messages from devices, without UDP and IP headers.", s.RxBytes)
+	out.count("sent_packets_total", "Transport messages to devices, including keepalives.", s.TxPackets)
+	out.count("sent_bytes_total", "Size of the messages to devices, without UDP and IP headers.", s.TxBytes)
+	out.countBy("dropped_packets_total", "Dropped datagrams and packets, except handshakes, which are counted by outcome.", "reason",
+		map[string]uint64{
+			"malformed": s.Malformed, "unknown_session": s.UnknownIndex, "proxied_in_vain": s.PassedInVain, "expired_keys": s.Expired,
+			"forged": s.Forged, "replayed": s.Replayed, "not_ip": s.BadPacket, "wrong_source": s.BadSource, "denied": s.Denied,
+			"no_session": s.NoSession, "waiting_for_keys": s.Overflow, "fenced": s.Fenced, "other_owner": s.Paused, "overload": s.Throttled,
+		})
+	out.count("forwarded_packets_total", "Packets forwarded to a device's new gateway just after a transfer.", s.Forwarded)
+	out.count("unreachable_errors_total", "ICMP errors about packets for an address without a session.", s.Unreachable)
+	out.count("ignored_strays_total", "Messages for an unknown session that were dropped by the rate limit, without a search for the session's gateway.", s.UnknownIndexDropped)
+	out.count("helped_packets_total", "Transport messages that a saturated CPU core passed to another core for encryption or decryption.", s.Helped)
+	out.count("lock_waits_total", "Times that a core waited for a session key in use by another core.", s.LockWaits)
+	out.count("pinhole_keepalives_total", "Keepalives from devices that use this gateway as a backup gateway.", s.BackupPeerKeepalives)
+}
+
+func (out sink) handshakes(s vpn.Stats) {
+	out.countBy("handshakes_total", "Handshakes, by how they ended at this gateway.", "outcome", map[string]uint64{
+		"confirmed": s.Confirmed, "passed_on": s.InitiationsSteered, "given_up": s.GivenUp,
+		"unknown_device": s.UnknownDevice, "old_timestamp": s.StaleTimestamp, "wrong_gateway_key": s.BadMAC, "invalid": s.BadHandshake,
+		"too_frequent": s.TooFrequent, "needs_cookie": s.BadCookie, "replaced": s.Replaced, "queue_full": s.QueueFull,
+		"not_started": s.RequestsDropped,
+	})
+	out.countBy("handshake_messages_received_total", "Received handshake messages that were addressed to this cluster.", "type", map[string]uint64{
+		"initiation": s.InitiationsReceived, "response": s.ResponsesReceived, "cookie": s.CookiesReceived,
+	})
+	out.countBy("handshake_messages_sent_total", "Handshake messages that this gateway sent.", "type", map[string]uint64{
+		"initiation": s.InitiationsSent, "response": s.ResponsesSent, "cookie": s.CookiesSent, "pinhole_response": s.BackupPeerResponses,
+	})
+	out.count("withheld_cookies_total", "Cookie replies that were not sent because there were too many.", s.CookiesHeld)
+	out.counter("under_load_seconds_total", "Time during which handshake load was so high that unknown addresses needed a cookie.")(s.UnderLoad.Seconds())
+}
+
+func (out sink) sessions(c session.Counters) {
+	out.countBy("steering_decisions_total", "Handshake initiations from devices, by steering decision.", "decision", map[string]uint64{
+		"here": c.AnsweredHere, "passed_on": c.PassedOn, "not_passed_on": c.NotPassedOn,
+	})
+	out.count("steering_returns_total", "Handshake initiations that were forwarded to another gateway and returned unanswered.", c.Returned)
+	out.count("failovers_total", "Gateway failures after which this gateway took over devices.", c.Failovers)
+	out.countBy("taken_devices_total", "Devices that this gateway took over: by failover, or handed over by their gateway.", "cause",
+		map[string]uint64{
+			api.MoveFailover: c.Taken[api.MoveFailover], api.MoveDrain: c.Taken[api.MoveDrain], api.MoveSpread: c.Taken[api.MoveSpread],
+		})
+	out.count("abandoned_takeovers_total", "Takeovers abandoned because the device did not answer or its gateway came back.", c.Abandoned)
+
+	buckets := map[float64]uint64{}
+	for i, bound := range session.GapBounds {
+		buckets[bound.Seconds()] = c.Gaps[i]
+	}
+	gap := describe("failover_gap_seconds", "Time from a failed gateway's last heartbeat until this gateway served the device, per device.")
+	out <- prometheus.MustNewConstHistogram(gap, c.GapCount, c.GapSum.Seconds(), buckets)
+}
+
+func (out sink) devices(all []Device) {
+	var (
+		received  = out.counter("device_received_bytes_total", "Bytes received from the device during its session at this gateway.", "device", "key")
+		sent      = out.counter("device_sent_bytes_total", "Bytes sent to the device during its session at this gateway.", "device", "key")
+		handshake = out.gauge("device_handshake_timestamp_seconds", "Time of the device's last handshake.", "device", "key")
+	)
+	for _, d := range all {
+		received(float64(d.RxBytes), d.Name, d.Key)
+		sent(float64(d.TxBytes), d.Name, d.Key)
+		if !d.Handshake.IsZero() {
+			handshake(timestamp(d.Handshake), d.Name, d.Key)
+		}
+	}
+}
+
+func (out sink) peers(all []Peer) {
+	var (
+		up      = out.gauge("peer_up", "1 if this gateway receives heartbeats from the other gateway.", "peer")
+		losses  = out.counter("peer_losses_total", "Times that the other gateway died, stopped or was cut off.", "peer")
+		relayed = out.gauge("peer_relayed", "1 if the connection runs through a third gateway.", "peer")
+		rtt     = out.gauge("peer_round_trip_seconds", "Smoothed round-trip time of the mesh connection.", "peer")
+		clock   = out.gauge("peer_clock_offset_seconds", "How far the other gateway's clock is ahead of this gateway's clock.", "peer")
+
+		lacks = out.gauge("replication_missing_cells", "Changed fields that the other gateway has not yet confirmed receiving, counted up to 10,000.", "peer")
+		lag   = out.gauge("replication_lag_seconds", "Time for which the other gateway has been behind in replication. It may take up to 8 s to confirm a change.", "peer")
+
+		direct   = out.gauge("trunk_direct", "1 if packets for the other gateway travel by WireGuard, 0 if by the mesh fallback.", "peer")
+		received = out.counter("trunk_received_bytes_total", "Bytes of device traffic received from the other gateway.", "peer")
+		sent     = out.counter("trunk_sent_bytes_total", "Bytes of device traffic sent to the other gateway.", "peer")
+		fallback = out.counter("trunk_detour_bytes_total", "Bytes sent to the other gateway by the mesh fallback.", "peer")
+		dropped  = out.counter("trunk_dropped_packets_total", "Packets for the other gateway that were dropped.", "peer")
+	)
+	for _, p := range all {
+		up(bit(p.Up), p.Name)
+		losses(float64(p.Losses), p.Name)
+		lacks(float64(p.Lacks), p.Name)
+		lag(p.Lag.Seconds(), p.Name)
+		received(float64(p.Trunk.RxBytes), p.Name)
+		sent(float64(p.Trunk.TxBytes), p.Name)
+		fallback(float64(p.Trunk.FallbackBytes), p.Name)
+		dropped(float64(p.Trunk.Dropped), p.Name)
+		if !p.Up { // do not export stale measurements
+			continue
+		}
+		relayed(bit(p.Relayed), p.Name)
+		if p.RTT > 0 {
+			rtt(p.RTT.Seconds(), p.Name)
+		}
+		if p.ClockKnown {
+			clock(p.ClockOffset.Seconds(), p.Name)
+		}
+		if p.Trunk.Up {
+			direct(bit(p.Trunk.Direct), p.Name)
+		}
+	}
+}

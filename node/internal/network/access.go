@@ -1,0 +1,226 @@
+package network
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"net/netip"
+	"slices"
+
+	"go4.org/netipx"
+
+	"gatemesh/cluster"
+	"gatemesh/vpn/filter"
+)
+
+// Access lists the ports on which one address range may open flows to another.
+type Access struct {
+	From, To *Range
+	Ports    []cluster.Ports // sorted; adjacent ranges are joined
+	OpenNow  []cluster.Ports // the part of Ports that is not blocked because one end is locked
+	Grants   []Grant         // without duplicates
+}
+
+func (a Access) samePorts(b Access) bool {
+	return slices.Equal(a.Ports, b.Ports) && slices.Equal(a.OpenNow, b.OpenNow)
+}
+
+// Grant is a reason for which the filter allows a flow.
+type Grant struct {
+	Reason filter.Reason
+	Rule   int // index in CompiledRules.Rules, if Reason is filter.ByRule
+}
+
+// Range is a prefix without the longer prefixes inside it that belong to another Range. The filter treats all addresses of a
+// Range alike.
+type Range struct {
+	Prefix netip.Prefix
+	// Owner is the device, network, gateways or internet that the prefix belongs to. For any other prefix it selects the prefix.
+	Owner cluster.Selector
+	Key   cluster.Key // set if Owner is a device
+	Local bool        // a private range, or a public link of a gateway; it is not part of the internet around it
+
+	sample netip.Addr // the first address of the range; outside Prefix if the range is empty
+	parent *Range     // the range with the longest prefix that contains Prefix; nil: none
+}
+
+// listed reports whether a range appears in an access list.
+func (r *Range) listed() bool { return r != nil && r.Owner.Kind != "" && r.Prefix.Contains(r.sample) }
+
+// isAnonymous reports whether a range has no other name than its prefix.
+func (r *Range) isAnonymous() bool { return r.Owner.Kind == cluster.SelectPrefix }
+
+// belongsTo reports whether the subject of an access list includes a range.
+func (r *Range) belongsTo(subject cluster.Selector) bool {
+	if subject.Kind == cluster.SelectPrefix {
+		return r.Prefix == subject.Prefix
+	}
+	local := false
+	for ; r != nil && r.isAnonymous(); r = r.parent {
+		local = local || r.Local
+	}
+	if r == nil || (local && (r.Prefix.Bits() == 0 || r.Owner.Kind == cluster.SelectInternet)) {
+		return false
+	}
+	return r.Owner.Kind == subject.Kind && r.Owner.Name == subject.Name
+}
+
+// CheckSubject returns an error unless a selector can be the subject of [CompiledRules.Access].
+func CheckSubject(s cluster.Selector) error {
+	kinds := []cluster.SelectorKind{cluster.SelectDevice, cluster.SelectNetwork, cluster.SelectGateways, cluster.SelectInternet}
+	if len(s.Ports) > 0 || (!s.Prefix.IsSingleIP() && !slices.Contains(kinds, s.Kind)) {
+		return errors.New("it must be one device, network or address, gateways or internet, without ports")
+	}
+	return nil
+}
+
+const (
+	maxAccess      = 500_000    // bounds the length of an access list
+	maxAccessPairs = 10_000_000 // bounds the pairs of ranges that are evaluated for one list
+)
+
+// ErrTooMuchAccess means that an access list would be too long.
+var ErrTooMuchAccess = errors.New("the list is too long")
+
+// Access asks the filter what the subject can reach or, if inbound is set, who can reach the subject. The subject must pass
+// CheckSubject, and a device is identified by its name. The devices argument lists all devices, with at least their keys, names
+// and addresses.
+//
+// The result is in the order of addresses, and has only flows from or to devices. A range without a name, such as a host that a
+// rule names, is omitted if it has the same open ports as the range around it.
+func (c *CompiledRules) Access(ctx context.Context, subject cluster.Selector, inbound bool, devices []cluster.Device) (all []Access, err error) {
+	ranges, openings := c.ranges(subject, devices), c.filter.Openings()
+	between := func(own, peer *Range) Access {
+		if inbound {
+			return c.accessOf(peer, own, openings)
+		}
+		return c.accessOf(own, peer, openings)
+	}
+	owned := slices.DeleteFunc(slices.Clone(ranges), func(r *Range) bool { return !r.belongsTo(subject) })
+	if len(owned) > maxAccessPairs/max(1, len(ranges)) {
+		return nil, ErrTooMuchAccess
+	}
+	for _, own := range owned {
+		for _, peer := range ranges {
+			if err := ctx.Err(); err != nil {
+				return nil, err
+			}
+			a := between(own, peer)
+			switch {
+			case len(a.Ports) == 0:
+			case peer.isAnonymous() && peer.parent.listed() && !peer.Local && a.samePorts(between(own, peer.parent)):
+			case own.parent.listed() && own.isAnonymous() && own.parent.belongsTo(subject) && a.samePorts(between(own.parent, peer)):
+			case len(all) == maxAccess:
+				return nil, ErrTooMuchAccess
+			default:
+				all = append(all, a)
+			}
+		}
+	}
+	return all, nil
+}
+
+var protocolNames = map[uint8]string{filter.ICMP: "icmp", filter.TCP: "tcp", filter.UDP: "udp"}
+
+// accessOf returns the open ports between two ranges. There are none if no packet between the ranges would pass the filter.
+func (c *CompiledRules) accessOf(from, to *Range, openings func(src, dst netip.Addr) []filter.Opening) Access {
+	a, src, dst := Access{From: from, To: to}, from.sample, to.sample
+	sameDevice := from.Owner.Kind == cluster.SelectDevice && from.Key == to.Key
+	if from == to || sameDevice || src.Is4() != dst.Is4() || (!c.IsDevice(src) && !c.IsDevice(dst)) {
+		return a
+	}
+	for _, o := range openings(src, dst) {
+		p := cluster.Ports{Protocol: protocolNames[o.Protocol], First: o.First, Last: o.Last}
+		if a.Ports = appendPorts(a.Ports, p); o.Allowed {
+			a.OpenNow = appendPorts(a.OpenNow, p)
+		}
+		g := Grant{Reason: o.Reason}
+		if o.Reason == filter.ByRule {
+			g.Rule = c.origins[o.Rule]
+		}
+		if !slices.Contains(a.Grants, g) {
+			a.Grants = append(a.Grants, g)
+		}
+	}
+	return a
+}
+
+// appendPorts appends p, or joins p to the last range if the two are adjacent.
+func appendPorts(all []cluster.Ports, p cluster.Ports) []cluster.Ports {
+	if n := len(all) - 1; n >= 0 && all[n].Protocol == p.Protocol && all[n].Last+1 == p.First {
+		all[n].Last = p.Last
+		return all
+	}
+	return append(all, p)
+}
+
+// ranges divides the address space wherever a verdict may change, and returns the listed ranges in ascending order.
+func (c *CompiledRules) ranges(subject cluster.Selector, devices []cluster.Device) []*Range {
+	byPrefix := map[netip.Prefix]*Range{}
+	add := func(r Range, prefixes []netip.Prefix) { // a later call takes precedence
+		for _, p := range prefixes {
+			r.Prefix, r.sample = p, p.Addr()
+			if byPrefix[p] = new(r); r.isAnonymous() {
+				byPrefix[p].Owner.Prefix = p
+			}
+		}
+	}
+	of := func(kind cluster.SelectorKind, name string) Range {
+		return Range{Owner: cluster.Selector{Kind: kind, Name: name}}
+	}
+	unlisted, anonymous := Range{}, of(cluster.SelectPrefix, "")
+	public, private, special := filter.WellKnownPrefixes()
+
+	add(unlisted, appendSingles(special, c.Further))
+	for _, at := range c.Guarded {
+		add(unlisted, appendSingles(nil, []netip.Addr{at.Addr()}))
+	}
+	for _, r := range c.Rules {
+		for _, end := range []cluster.Selector{r.From, r.To} {
+			if end.Kind == cluster.SelectPrefix && !r.Disabled {
+				add(anonymous, []netip.Prefix{end.Prefix})
+			}
+		}
+	}
+	for _, to := range c.LoginPolicy.Destinations {
+		if to.Kind == cluster.SelectPrefix && len(c.logins) > 0 {
+			add(anonymous, []netip.Prefix{to.Prefix})
+		}
+	}
+	add(anonymous, c.Outside)
+	add(Range{Owner: anonymous.Owner, Local: true}, slices.Concat(private, slices.DeleteFunc(slices.Clone(c.Links), func(p netip.Prefix) bool { return p.Addr().IsPrivate() })))
+	add(of(cluster.SelectInternet, ""), public)
+	for name, prefixes := range c.Networks {
+		add(of(cluster.SelectNetwork, name), prefixes)
+	}
+	add(unlisted, append(allPrefixes(c.Reserved), c.Pool...)) // addresses that no device has
+	if subject.Kind == cluster.SelectPrefix {
+		add(anonymous, []netip.Prefix{subject.Prefix})
+	}
+	for _, d := range devices {
+		r := of(cluster.SelectDevice, d.Name)
+		r.Key = d.Key
+		add(r, appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses))
+	}
+	add(of(cluster.SelectGateways, ""), appendSingles(nil, c.Gateways))
+	return slices.DeleteFunc(nest(slices.Collect(maps.Values(byPrefix))), func(r *Range) bool { return !r.listed() })
+}
+
+// nest sorts ranges, sets their parents, and moves the sample of each range past the ranges inside it.
+func nest(all []*Range) []*Range {
+	slices.SortFunc(all, func(a, b *Range) int {
+		return cmp.Or(a.Prefix.Addr().Compare(b.Prefix.Addr()), cmp.Compare(a.Prefix.Bits(), b.Prefix.Bits()))
+	})
+	var around *Range
+	for _, r := range all {
+		for around != nil && !around.Prefix.Contains(r.Prefix.Addr()) {
+			around = around.parent
+		}
+		if around != nil && r.Prefix.Contains(around.sample) {
+			around.sample = netipx.PrefixLastIP(r.Prefix).Next()
+		}
+		r.parent, around = around, r
+	}
+	return all
+}

@@ -1,0 +1,233 @@
+package dns
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/miekg/dns"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+)
+
+const checkName = "dns"
+
+// CheckSettings returns an *api.Error if the given setting changes would break the name servers.
+func (s *Server) CheckSettings(changes map[string][]byte) error {
+	next, err := s.cfg.Store.DNS(changes)
+	gateways, err2 := s.cfg.Store.Gateways()
+	pool, err3 := s.pool()
+	if err = cmp.Or(err, err2, err3); err != nil {
+		return err
+	}
+	changed := func(name string) bool { _, ok := changes[name]; return ok }
+	if changed(cluster.SettingDNSResolvers) || changed(cluster.SettingDNSDomain) {
+		for _, r := range next.Resolvers {
+			if err := checkResolver(r, next, pool.InnerAddresses(), gateways); err != nil {
+				return err
+			}
+		}
+	}
+	if !changed(cluster.SettingDNSPublicName) || next.PublicName == "" {
+		return nil
+	}
+	var problems []*api.Error
+	for _, g := range gateways {
+		if p := leftOut(g, next); p != nil {
+			problems = append(problems, p)
+		}
+	}
+	if len(problems) > 0 && len(problems) == len(gateways) {
+		return problems[0]
+	}
+	return nil
+}
+
+func checkResolver(r cluster.Resolver, d cluster.DNS, inner []netip.Addr, gateways []cluster.Gateway) error {
+	const hint = "use a resolver outside the cluster; if none is set, each gateway uses its host's resolver"
+	if r.Addr.Port() == port && slices.Contains(inner, r.Addr.Addr()) {
+		return api.Errorf(api.Invalid, hint, "resolver %s is the cluster's own name server in the tunnel, which would cause a loop", r)
+	}
+	for _, g := range gateways {
+		if listensAt(g, r.Addr) && (d.PublicName == "" || r.Domain != d.PublicName) {
+			return api.Errorf(api.Invalid, hint, "resolver %s is gateway %s, which answers for the cluster's public name only", r, g.Name)
+		}
+	}
+	return nil
+}
+
+// listensAt reports whether gateway g answers DNS queries for the cluster's public name at the given address.
+func listensAt(g cluster.Gateway, at netip.AddrPort) bool {
+	a := at.Addr()
+	if listen, err := netip.ParseAddrPort(g.DNS); err == nil && !listen.Addr().IsUnspecified() {
+		return listen == at
+	}
+	public, _, _ := publicHost(g)
+	own := a == public || a.IsLoopback() || slices.Contains(g.Virtual, a) ||
+		slices.ContainsFunc(g.Mesh, func(m netip.AddrPort) bool { return m.Addr() == a })
+	return own && strings.HasSuffix(g.DNS, fmt.Sprintf(":%d", at.Port()))
+}
+
+// LeadsTo reports whether the cluster's public name can resolve to gateway g.
+func LeadsTo(d cluster.DNS, g cluster.Gateway) bool { return leftOut(g, d) == nil }
+
+// leftOut returns the reason why the public name cannot resolve to gateway g, or nil if it can.
+func leftOut(g cluster.Gateway, d cluster.DNS) *api.Error {
+	switch _, name, port := publicHost(g); {
+	case name != "" && within(name, d.PublicName+"."):
+		return api.Errorf(api.Invalid, "give the gateway its own address with `gatemesh gateway set "+g.Name+" --public ADDRESS:PORT`",
+			"%s cannot resolve to gateway %s, because that gateway uses the same name as its public address", d.PublicName, g.Name)
+	case port != d.PublicPort:
+		return api.Errorf(api.Invalid, "DNS records carry no port: use the same port on all gateways, and give it as `--public-name NAME:PORT`",
+			"%s:%d cannot point to gateway %s, whose public port is %d", d.PublicName, d.PublicPort, g.Name, port)
+	}
+	return nil
+}
+
+// Check returns the problems that are known without sending any query.
+func (s *Server) Check() (all []api.Check) {
+	v := s.view.Load()
+	if v.Inside {
+		resolvers := v.forwarder.all()
+		if !slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.domain == "." }) {
+			all = append(all, api.Check{
+				Name: checkName, Result: api.Fail, Text: "this host has no resolver in " + s.host.path + "; devices cannot look up names outside the cluster",
+				Hint: "set resolvers with `gatemesh dns set --resolvers`",
+			})
+		}
+		for _, r := range resolvers {
+			if r.health().loops {
+				all = append(all, api.Check{
+					Name: checkName, Result: api.Fail, Text: r.String() + " passes queries back to the cluster, which causes a loop", Hint: loopHint,
+				})
+			}
+		}
+	}
+	return append(all, s.checkPublic(v)...)
+}
+
+// checkPublic checks that running gateways answer for the public name, and that the name can lead to every gateway.
+func (s *Server) checkPublic(v *view) (all []api.Check) {
+	warn := func(text, hint string) {
+		all = append(all, api.Check{Name: checkName, Result: api.Warn, Text: text, Hint: hint})
+	}
+	if v.PublicName == "" {
+		if s.cfg.Outside != nil {
+			warn("--dns is set, but the cluster has no public name", "use `gatemesh dns set --public-name NAME`, or start with --dns none")
+		}
+		return all
+	}
+	alive, serving := map[gateway.ID]bool{}, 0
+	for _, l := range s.cfg.Loads() {
+		alive[l.Node] = true
+	}
+	for _, g := range v.gateways {
+		if p := leftOut(g, v.DNS); p != nil {
+			warn(p.Message, p.Hint)
+		}
+		if g.DNS != "" && alive[g.Node] {
+			serving++
+		}
+	}
+	const hint = "start two gateways or more with `gatemesh up --dns ADDRESS:53`; `gatemesh dns show` prints the records for your zone"
+	if serving == 0 {
+		warn("no running gateway answers for "+v.PublicName+", which new configuration files use", hint)
+	} else if serving == 1 && len(v.gateways) > 1 {
+		warn("only one running gateway answers for "+v.PublicName, hint)
+	}
+	return all
+}
+
+// Probe queries every resolver in use and returns the results. If it detects a forwarding loop, it leaves the report to Check.
+func (s *Server) Probe(ctx context.Context) []api.Check {
+	v := s.view.Load()
+	if !v.Inside {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, attemptWait)
+	defer cancel()
+	resolvers := v.forwarder.all()
+	all := make([]api.Check, len(resolvers)+1)
+	var wg sync.WaitGroup
+	wg.Go(func() { all[len(resolvers)] = v.checkHiddenZone(ctx) })
+	for i, r := range resolvers {
+		wg.Go(func() {
+			c := api.Check{Name: checkName, Result: api.Warn}
+			switch code, err := v.forwarder.probe(ctx, r); {
+			case err != nil:
+				c.Text = fmt.Sprintf("%s does not answer: %v", r, err)
+				c.Hint = "if other gateways can reach the resolver, add the resolver's network with `gatemesh network add`; " +
+					"if the resolver is on or behind a device, run the gateways as root and run `gatemesh rule allow --from gateways --to DEVICE:udp/53,tcp/53`"
+			case r.health().loops:
+				return
+			case code != dns.RcodeSuccess && code != dns.RcodeNameError:
+				c.Text, c.Hint = fmt.Sprintf("%s answers %s", r, dns.RcodeToString[code]), "configure the resolver to accept queries from the gateways' addresses"
+			default:
+				c.Result, c.Text = api.OK, r.String()+" answers"
+			}
+			all[i] = c
+		})
+	}
+	wg.Wait()
+	return slices.DeleteFunc(all, func(c api.Check) bool { return c.Name == "" })
+}
+
+// checkHiddenZone warns if the cluster's domain shadows a zone that the resolvers know. Otherwise it returns the zero Check.
+func (v *view) checkHiddenZone(ctx context.Context) api.Check {
+	if v.Domain == cluster.DefaultDNSDomain || v.inside.isShared(v.inside.domain) {
+		return api.Check{}
+	}
+	isForeignZone := func(rr dns.RR) bool { // ignore the cluster's own SOA, which a resolver may be forwarding
+		record, ok := rr.(*dns.SOA)
+		return ok && strings.EqualFold(record.Hdr.Name, v.inside.domain) && record.Mbox != soaMailbox
+	}
+	for _, r := range byHealth(v.forwarder.resolversFor(v.inside.domain), time.Now()) {
+		m, err := v.forwarder.exchange(ctx, r, question{name: v.inside.domain, kind: dns.TypeSOA})
+		if err == nil && slices.ContainsFunc(m.Answer, isForeignZone) {
+			return api.Check{
+				Name: checkName, Result: api.Warn,
+				Text: fmt.Sprintf("%s has a zone %s, but devices cannot look up names in that zone, because the gateways answer for the same domain themselves", r, v.Domain),
+				Hint: fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers (devices that belong to a person then have no DNS names)", v.Domain, cluster.Resolver{Domain: v.Domain, Addr: r.addr}),
+			}
+		}
+	}
+	return api.Check{}
+}
+
+// Status describes both servers. It takes up to 2 s.
+func (s *Server) Status(ctx context.Context) (api.DNS, error) {
+	if err := s.catchUp(); err != nil {
+		return api.DNS{}, err
+	}
+	v := s.view.Load()
+	out := api.DNS{
+		Inside: v.Inside, Domain: v.Domain, Addresses: v.inside.inner, Resolvers: []string{},
+		PublicName: v.PublicName, PublicAddresses: []netip.Addr{}, Servers: []api.NameServer{}, Records: []string{},
+		Checks: append([]api.Check{}, s.Probe(ctx)...),
+	}
+	out.Checks = append(out.Checks, s.Check()...)
+	for _, r := range v.Resolvers {
+		out.Resolvers = append(out.Resolvers, r.String())
+	}
+	for _, g := range v.gateways {
+		if g.DNS != "" {
+			out.Servers = append(out.Servers, api.NameServer{Gateway: g.Name, Listen: g.DNS})
+		}
+	}
+	if z := s.publicZone(); z.name != "" {
+		out.PublicPort, out.PublicAddresses = v.PublicPort, append(out.PublicAddresses, z.addresses...)
+		for _, server := range z.servers {
+			if out.Records = append(out.Records, server.delegation(z.name).String()); server.glue.IsValid() {
+				out.Records = append(out.Records, server.address(server.name).String())
+			}
+		}
+	}
+	return out, nil
+}

@@ -1,0 +1,542 @@
+package dns
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/miekg/dns"
+	"golang.org/x/sync/singleflight"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+)
+
+const (
+	attemptWait = 2 * time.Second  // timeout for one resolver
+	forwardWait = 4 * time.Second  // timeout for all resolvers together; stub resolvers give up after 5 s
+	healthLife  = 30 * time.Second // how long a resolver's failure is remembered
+
+	// After deadAfter consecutive failures, a resolver counts as dead until healthLife has passed. One query makes at most two
+	// attempts, so one query alone cannot mark a resolver dead.
+	//
+	// Queries still try a dead resolver, but only once and with the shorter timeout deadWait. The resolver may in fact work, and
+	// have failed only on names that are slow to resolve.
+	deadAfter = 3
+	deadWait  = 500 * time.Millisecond
+
+	maxCached     = 4096 // maximum number of cached answers
+	maxCachedSize = 2048 // maximum size of a cached answer, in bytes
+	maxCachedLife = 300  // maximum time that an answer is cached, in seconds
+)
+
+// forwarder forwards queries to resolvers. Identical questions share one upstream query. This also stops forwarding loops: a
+// question that comes back joins the pending query instead of being forwarded again.
+type forwarder struct {
+	chosen   []*resolver        // configured for the cluster
+	host     func() []*resolver // used for names that no configured resolver covers
+	exchange exchangeFunc
+	limits   limits
+	log      *slog.Logger
+
+	asking singleflight.Group
+
+	mu    sync.Mutex // guards cache
+	cache map[question]cachedAnswer
+}
+
+func (s *Server) newForwarder(chosen []cluster.Resolver) *forwarder {
+	f := &forwarder{host: s.host.get, exchange: s.exchange, limits: s.limits, log: s.cfg.Log, cache: map[question]cachedAnswer{}}
+	for _, r := range chosen {
+		f.chosen = append(f.chosen, &resolver{domain: r.Domain + ".", addr: r.Addr})
+	}
+	return f
+}
+
+// exchangeFunc queries one resolver.
+type exchangeFunc func(context.Context, *resolver, question) (*dns.Msg, error)
+
+// question is the part of a query that is passed on to resolvers.
+type question struct {
+	name      string
+	kind      uint16
+	dnssec    bool // DO: signatures are wanted
+	unchecked bool // CD: skip signature validation
+}
+
+func (r *request) question() question {
+	return question{r.name, r.kind, r.edns != nil && r.edns.Do(), r.CheckingDisabled}
+}
+
+// message returns a query with a random ID.
+func (q question) message() *dns.Msg {
+	m := new(dns.Msg).SetQuestion(q.name, q.kind).SetEdns0(maxDatagram, q.dnssec)
+	m.CheckingDisabled, m.AuthenticatedData = q.unchecked, true
+	return m
+}
+
+type cachedAnswer struct {
+	answer      *dns.Msg // read only
+	from, until time.Time
+}
+
+// cached returns the reply from the cache, or nil.
+func (f *forwarder) cached(r *request) *dns.Msg {
+	f.mu.Lock()
+	c := f.cache[r.question()]
+	f.mu.Unlock()
+	if now := time.Now(); now.Before(c.until) {
+		return r.forwarded(c.answer, now.Sub(c.from))
+	}
+	return nil
+}
+
+func (f *forwarder) remember(q question, m *dns.Msg) {
+	life := lifetime(m)
+	if life == 0 || m.Len() > maxCachedSize {
+		return
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if len(f.cache) >= maxCached {
+		for random := range f.cache {
+			delete(f.cache, random)
+			break
+		}
+	}
+	now := time.Now()
+	f.cache[q] = cachedAnswer{m, now, now.Add(life)}
+}
+
+// lifetime returns how long an answer may be cached (RFC 2308, section 5).
+func lifetime(m *dns.Msg) time.Duration {
+	seconds, known := uint32(maxCachedLife), len(m.Answer) > 0 && m.Rcode == dns.RcodeSuccess
+	for _, rr := range slices.Concat(m.Answer, m.Ns, m.Extra) {
+		if soa, ok := rr.(*dns.SOA); ok {
+			seconds, known = min(seconds, soa.Minttl), true
+		}
+		if h := rr.Header(); h.Rrtype != dns.TypeOPT {
+			seconds = min(seconds, h.Ttl)
+		}
+	}
+	if !known {
+		return 0
+	}
+	return time.Duration(seconds) * time.Second
+}
+
+var errBusy = errors.New("too many queries are waiting for a resolver")
+
+// forward returns a resolver's answer, which is read only, or nil if all resolvers have failed. The only error is errBusy.
+func (f *forwarder) forward(ctx context.Context, from netip.Addr, q question) (*dns.Msg, error) {
+	key := q.name + string([]byte{byte(q.kind >> 8), byte(q.kind), bit(q.dnssec), bit(q.unchecked)})
+	answer, err, _ := f.asking.Do(key, func() (any, error) {
+		resolvers, quota := byHealth(f.resolversFor(q.name), time.Now()), f.limits.retries
+		if slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.health().failures < deadAfter }) {
+			quota = f.limits.sockets
+		}
+		release := quota.Take(from)
+		if release == nil {
+			return nil, errBusy
+		}
+		defer release()
+		return f.ask(ctx, resolvers, q), nil
+	})
+	m, _ := answer.(*dns.Msg)
+	return m, err
+}
+
+func bit(b bool) byte {
+	if b {
+		return 1
+	}
+	return 0
+}
+
+// ask tries the resolvers in order, and retries those that timed out while time remains. It returns nil if all fail.
+func (f *forwarder) ask(ctx context.Context, resolvers []*resolver, q question) *dns.Msg {
+	deadline := time.Now().Add(forwardWait)
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
+	for next := resolvers; len(next) > 0 && ctx.Err() == nil && time.Now().Before(deadline); next = next[1:] {
+		r, began := next[0], time.Now()
+		if r.health().loops && f.loops(ctx, r) {
+			continue
+		}
+		m, err := f.try(ctx, r, q)
+		if err == nil && (m.Rcode == dns.RcodeSuccess || m.Rcode == dns.RcodeNameError) {
+			f.remember(q, m)
+			return m
+		}
+		if silent := time.Since(began) >= attemptWait; !f.loops(ctx, r) && silent {
+			next = append(next, r)
+		}
+	}
+	return nil
+}
+
+// try queries one resolver and updates its health.
+func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
+	began := time.Now()
+	wait, dead := attemptWait, r.health().isDead(began)
+	if dead {
+		wait = deadWait
+	}
+	ctx, cancel := context.WithTimeout(ctx, wait)
+	defer cancel()
+	m, err := f.exchange(ctx, r, q)
+	r.update(func(h *health) {
+		if err == nil {
+			h.failed, h.failures = time.Time{}, 0
+		} else if !dead && !began.Before(h.failed) { // count overlapping attempts once, and do not prolong the dead state
+			h.failed, h.failures = time.Now(), min(h.failures+1, deadAfter)
+		}
+	})
+	return m, err
+}
+
+// resolversFor returns the configured resolvers whose domain is the longest match for the given name. If no domain matches, it
+// returns the host's resolvers. The name is never sent to any other resolver.
+func (f *forwarder) resolversFor(name string) (best []*resolver) {
+	for _, r := range f.chosen {
+		switch {
+		case !within(name, r.domain):
+		case len(best) == 0 || len(r.domain) > len(best[0].domain):
+			best = append(best[:0], r)
+		case r.domain == best[0].domain:
+			best = append(best, r)
+		}
+	}
+	if len(best) == 0 {
+		return f.host()
+	}
+	return best
+}
+
+// all returns the resolvers that are in use.
+func (f *forwarder) all() []*resolver {
+	if slices.ContainsFunc(f.chosen, func(r *resolver) bool { return r.domain == "." }) {
+		return f.chosen
+	}
+	return slices.Concat(f.chosen, f.host())
+}
+
+// forwarded builds the reply from a resolver's answer, with TTLs reduced by age. A nil answer yields SERVFAIL.
+func (r *request) forwarded(answer *dns.Msg, age time.Duration) *dns.Msg {
+	m := r.reply(dns.RcodeServerFailure)
+	if m.RecursionAvailable = true; answer == nil {
+		return m
+	}
+	aged := func(records []dns.RR) (copies []dns.RR) {
+		for _, rr := range records {
+			if rr.Header().Rrtype == dns.TypeOPT {
+				continue
+			}
+			rr = dns.Copy(rr)
+			h := rr.Header()
+			if h.Ttl -= uint32(age.Seconds()); strings.EqualFold(h.Name, r.name) {
+				h.Name = r.Question[0].Name
+			}
+			copies = append(copies, rr)
+		}
+		return copies
+	}
+	m.Rcode, m.Answer, m.Ns, m.Extra = answer.Rcode, aged(answer.Answer), aged(answer.Ns), append(aged(answer.Extra), m.Extra...)
+	m.AuthenticatedData = answer.AuthenticatedData && (r.AuthenticatedData || r.question().dnssec) // RFC 6840, section 5.8
+	return m
+}
+
+// resolver is an upstream name server.
+type resolver struct {
+	domain string
+	addr   netip.AddrPort
+	ofHost bool // from resolv.conf, not from the cluster's settings
+
+	mu    sync.Mutex // guards state
+	state health
+}
+
+// health is the observed state of a resolver.
+type health struct {
+	failed   time.Time // time of the last failure; zero if the resolver has answered since then
+	failures int       // attempts since its last answer, at most deadAfter
+	probed   time.Time // when it was last checked for a loop
+	loops    bool      // it passes queries on to the inside server
+	exit     int       // index of the exit gateway to try first, among the exits of the resolver's network
+}
+
+func (h health) isDead(now time.Time) bool {
+	return h.failures >= deadAfter && now.Sub(h.failed) < healthLife
+}
+
+func (r *resolver) String() string {
+	text := "resolver " + cluster.Resolver{Domain: strings.TrimSuffix(r.domain, "."), Addr: r.addr}.String()
+	if r.ofHost {
+		text += " of this host"
+	}
+	return text
+}
+
+func (r *resolver) health() health { return r.update(func(*health) {}) }
+
+// update applies change and returns the previous health.
+func (r *resolver) update(change func(*health)) (was health) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	was = r.state
+	change(&r.state)
+	return was
+}
+
+// byHealth returns a copy of the resolver list in which recently failed resolvers come last, ordered by time of failure.
+func byHealth(all []*resolver, now time.Time) []*resolver {
+	failed := func(r *resolver) time.Time {
+		if at := r.health().failed; now.Sub(at) < healthLife {
+			return at
+		}
+		return time.Time{}
+	}
+	return slices.SortedStableFunc(slices.Values(all), func(a, b *resolver) int { return failed(a).Compare(failed(b)) })
+}
+
+// To detect a loop, a resolver is queried for the name RANDOM.gatemesh-loop within the resolver's domain. Only a gateway's inside
+// server answers that name, so an answer proves that the resolver forwards queries back to the cluster. A marker in ordinary queries
+// would not work, because stub resolvers drop options that they do not recognize.
+const (
+	probeLabel = "gatemesh-loop"
+	probeWait  = 500 * time.Millisecond // timeout for a probe sent during a device's query
+	loopHint   = "make that resolver forward elsewhere, or choose other resolvers with `gatemesh dns set --resolvers`"
+)
+
+func isProbe(name string) bool {
+	_, rest, _ := strings.Cut(name, ".")
+	return strings.HasPrefix(rest, probeLabel+".")
+}
+
+func answerProbe(r *request) *dns.Msg {
+	m := r.reply(dns.RcodeSuccess)
+	m.Answer = []dns.RR{&dns.TXT{Hdr: r.owner(dns.TypeTXT), Txt: []string{probeLabel}}}
+	return m
+}
+
+// loops reports whether a resolver forwards queries back to the cluster. It sends a probe unless there is a recent result.
+func (f *forwarder) loops(ctx context.Context, r *resolver) bool {
+	due := false
+	r.update(func(h *health) {
+		if due = time.Since(h.probed) >= healthLife && ctx.Err() == nil; due {
+			h.probed = time.Now()
+		}
+	})
+	if due {
+		ctx, cancel := context.WithTimeout(ctx, probeWait)
+		defer cancel()
+		_, _ = f.probe(ctx, r) // no answer means no loop
+	}
+	return r.health().loops
+}
+
+// probe tests a resolver for a loop, and logs a newly detected one. It returns the answer's rcode.
+func (f *forwarder) probe(ctx context.Context, r *resolver) (code int, err error) {
+	name := strings.ToLower(rand.Text()) + "." + probeLabel + "." + strings.TrimPrefix(r.domain, ".")
+	m, err := f.exchange(ctx, r, question{name: name, kind: dns.TypeTXT, unchecked: true})
+	if err != nil {
+		return 0, err
+	}
+	loops := slices.ContainsFunc(m.Answer, func(rr dns.RR) bool {
+		txt, ok := rr.(*dns.TXT)
+		return ok && slices.Equal(txt.Txt, []string{probeLabel})
+	})
+	if was := r.update(func(h *health) { h.probed, h.loops = time.Now(), loops }); loops && !was.loops {
+		f.log.Warn("DNS loop: a resolver passes queries back to the cluster, so it is skipped", "resolver", r.addr, "hint", loopHint)
+	}
+	return m.Rcode, nil
+}
+
+// hostResolvers caches the name servers listed in a resolv.conf(5) file.
+type hostResolvers struct {
+	path string
+
+	mu   sync.Mutex // guards the fields below
+	read time.Time
+	all  []*resolver
+}
+
+const (
+	resolvConf     = "/etc/resolv.conf"
+	resolvConfLife = 5 * time.Second
+)
+
+// get returns the host's resolvers, or nil if the file is missing, as on Windows. The slice is read only.
+func (h *hostResolvers) get() []*resolver {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if time.Since(h.read) < resolvConfLife {
+		return h.all
+	}
+	text, _ := os.ReadFile(h.path)
+	var all []*resolver
+	for line := range strings.Lines(string(text)) {
+		var server string
+		_, _ = fmt.Sscanf(strings.TrimSpace(line), "nameserver %s", &server) // other lines leave it empty
+		a, err := netip.ParseAddr(server)
+		if err != nil {
+			continue
+		}
+		r := &resolver{domain: ".", addr: netip.AddrPortFrom(a, port), ofHost: true}
+		if i := slices.IndexFunc(h.all, func(old *resolver) bool { return old.addr == r.addr }); i >= 0 {
+			r = h.all[i] // keep its health state
+		}
+		all = append(all, r)
+	}
+	h.read, h.all = time.Now(), all
+	return all
+}
+
+// kindQuery is the mesh call that relays a query through another gateway. The request is the resolver's address and port, a
+// space, and the query; the response is the resolver's answer.
+const kindQuery mesh.Method[[]byte, []byte] = "dns"
+
+// exchange queries a resolver, directly or through the gateways that offer the resolver's network. If this gateway offers the
+// network, it is tried first. The other gateways are tried next, because this host may have lost its link to the network.
+func (s *Server) exchange(ctx context.Context, r *resolver, q question) (*dns.Msg, error) {
+	via := exitsTo(r.addr.Addr(), s.view.Load().networks)
+	if r.ofHost || len(via) == 0 {
+		return s.exchangeHere(ctx, r.addr, q)
+	}
+	if i := slices.Index(via, s.cfg.Self); i > 0 {
+		via = slices.Concat(via[i:], via[:i])
+	}
+	query, err := q.message().Pack()
+	if err != nil {
+		return nil, err
+	}
+	payload, first := append([]byte(r.addr.String()+" "), query...), r.health().exit
+	for i := 0; i < len(via) && (i == 0 || ctx.Err() == nil); i++ {
+		var m *dns.Msg
+		if exit := via[(first+i)%len(via)]; exit == s.cfg.Self {
+			m, err = s.exchangeHere(ctx, r.addr, q)
+		} else {
+			m, err = s.exchangeAt(ctx, exit, payload)
+		}
+		if err == nil {
+			return m, nil
+		}
+		r.update(func(h *health) { h.exit = (first + i + 1) % len(via) })
+	}
+	return nil, fmt.Errorf("query through the gateways of the resolver's network: %w", err)
+}
+
+// exchangeAt sends a request of kindQuery to another gateway.
+func (s *Server) exchangeAt(ctx context.Context, exit gateway.ID, payload []byte) (*dns.Msg, error) {
+	b, err := kindQuery.Call(ctx, s.cfg.Mesh, exit, payload)
+	if err != nil {
+		return nil, err
+	}
+	m := new(dns.Msg)
+	return m, m.Unpack(b)
+}
+
+// exitsTo returns the gateways that offer the network of an address.
+func exitsTo(a netip.Addr, networks []cluster.Network) []gateway.ID {
+	for _, n := range networks {
+		if slices.ContainsFunc(n.Routes, func(p netip.Prefix) bool { return p.Contains(a) }) {
+			return n.Via
+		}
+	}
+	return nil
+}
+
+// onQuery handles kindQuery. It only queries resolvers that are configured for the cluster.
+func (s *Server) onQuery(ctx context.Context, _ gateway.ID, payload []byte) ([]byte, error) {
+	address, query, _ := strings.Cut(string(payload), " ")
+	at, _ := netip.ParseAddrPort(address)
+	r := parse([]byte(query))
+	if r == nil || r.fault != 0 || !slices.ContainsFunc(s.view.Load().Resolvers, func(c cluster.Resolver) bool { return c.Addr == at }) {
+		return nil, errors.New("not a query for one of the cluster's resolvers")
+	}
+	ctx, cancel := context.WithTimeout(ctx, attemptWait)
+	defer cancel()
+	m, err := s.exchangeHere(ctx, at, r.question())
+	if err != nil {
+		return nil, err
+	}
+	m.Compress = true
+	return m.Pack()
+}
+
+// exchangeHere queries from this host over UDP, and retries over TCP if the answer is truncated.
+func (s *Server) exchangeHere(ctx context.Context, at netip.AddrPort, q question) (*dns.Msg, error) {
+	query := q.message()
+	m, err := s.roundTrip(ctx, "udp", at, query)
+	if err == nil && m.Rcode == dns.RcodeFormatError { // no EDNS support: RFC 6891, section 7
+		query.Extra = nil
+		m, err = s.roundTrip(ctx, "udp", at, query)
+	}
+	if err == nil && m.Truncated {
+		return s.roundTrip(ctx, "tcp", at, query)
+	}
+	return m, err
+}
+
+// roundTrip sends one query from a new socket, so that a forger must guess the port as well as the ID (RFC 5452, section 9).
+func (s *Server) roundTrip(ctx context.Context, network string, at netip.AddrPort, query *dns.Msg) (*dns.Msg, error) {
+	b, err := query.Pack()
+	if err != nil {
+		return nil, err
+	}
+	c, err := s.cfg.Dial(ctx, network, at.String())
+	if err != nil {
+		return nil, err
+	}
+	defer c.Close()
+	defer context.AfterFunc(ctx, func() { _ = c.SetDeadline(time.Now()) })()
+	read := func() ([]byte, error) { return readMessage(c, dns.MaxMsgSize) }
+	if network == "udp" {
+		read = func() ([]byte, error) { return readDatagram(c) }
+		_, err = c.Write(b)
+	} else {
+		err = writeMessage(c, b)
+	}
+	for err == nil {
+		if b, err = read(); err == nil {
+			if m := answerTo(query, b); m != nil {
+				return m, nil
+			}
+		}
+	}
+	return nil, err
+}
+
+func readDatagram(c net.Conn) ([]byte, error) {
+	b := make([]byte, maxDatagram+1)
+	n, err := c.Read(b)
+	if n > maxDatagram { // some resolvers exceed the advertised size
+		const truncatedBit = 0x02
+		b[2] |= truncatedBit
+	}
+	return b[:n], err
+}
+
+// answerTo parses b and returns the message if it answers the given query, or else nil. A truncated message need not parse
+// completely.
+func answerTo(query *dns.Msg, b []byte) *dns.Msg {
+	m, q := new(dns.Msg), query.Question[0]
+	if err := m.Unpack(b); (err != nil && !m.Truncated) || !m.Response || m.Id != query.Id {
+		return nil
+	}
+	if (len(m.Question) == 0 && (m.Rcode == dns.RcodeFormatError || m.Rcode == dns.RcodeRefused)) ||
+		(len(m.Question) == 1 && m.Question[0].Qtype == q.Qtype && strings.EqualFold(m.Question[0].Name, q.Name)) {
+		return m
+	}
+	return nil
+}

@@ -1,0 +1,261 @@
+package dns
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/miekg/dns"
+	"gvisor.dev/gvisor/pkg/tcpip/checksum"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+)
+
+var (
+	ip     = netip.MustParseAddr
+	ipPort = netip.MustParseAddrPort
+)
+
+func ips(all ...string) (out []netip.Addr) {
+	for _, s := range all {
+		out = append(out, ip(s))
+	}
+	return out
+}
+
+// testServer returns an inside server without a store. Resolvers are given as in the setting.
+func testServer(resolvers string) *Server {
+	s := &Server{
+		cfg: Config{Log: slog.New(slog.DiscardHandler)}, limits: newLimits(noBranch),
+		queries: make(chan waitingQuery, maxWaiting), segments: make(chan []byte, segmentQueue),
+	}
+	v := &view{inside: insideZone{
+		domain: "mesh.test.", public: "vpn.mesh.test.", inner: ips("100.64.0.1", "fd00::1"), hosts: new(hosts),
+		pool: []netip.Prefix{netip.MustParsePrefix("100.64.0.0/10"), netip.MustParsePrefix("fd00::/64")},
+	}}
+	v.Inside = true
+	v.Resolvers, _ = cluster.ParseResolvers(resolvers)
+	v.Domain = "mesh.test"
+	v.forwarder, v.inside.shared = s.newForwarder(v.Resolvers), sharedDomains(v.DNS)
+	for i, d := range []cluster.Device{
+		{Name: "GWA", Addresses: ips("100.64.0.2")},
+		{Name: "printer", Addresses: ips("100.64.0.3"), Details: cluster.Details{OwnerID: "1"}},
+		{Name: "Anna.Laptop", Addresses: ips("100.64.0.4", "fd00::4")},
+		{Name: "anna_laptop", Addresses: ips("100.64.0.5")},
+		{Name: "Printer", Addresses: ips("100.64.0.6")},
+		{Name: "WPAD", Addresses: ips("100.64.0.7"), Details: cluster.Details{OwnerID: "1"}},
+		{Name: "bare"},
+		{Name: "vpn", Addresses: ips("100.64.0.9")},
+	} {
+		d.Key, d.Created = cluster.Key{31: byte(100 - i)}, time.Unix(int64(i), 0)
+		v.inside.hosts.set(d.Key, deviceHost(d))
+	}
+	g := cluster.Gateway{Node: gateway.ID{1}, Name: "gwa", Mesh: []netip.AddrPort{ipPort("192.0.2.1:7946"), ipPort("127.0.0.1:7946")}}
+	v.inside.hosts.set(gatewayID(g.Node), gatewayHost(g))
+	s.view.Store(v)
+	return s
+}
+
+func query(name string, kind uint16, change ...func(*dns.Msg)) []byte {
+	m := new(dns.Msg).SetQuestion(name, kind)
+	for _, f := range change {
+		f(m)
+	}
+	b, err := m.Pack()
+	if err != nil {
+		panic(err)
+	}
+	return b
+}
+
+func withEDNS(m *dns.Msg) { m.SetEdns0(4096, false) }
+
+// summary returns the code of an answer, the data of its records, and the owner of its SOA.
+func summary(b []byte) string {
+	var m dns.Msg
+	if b == nil {
+		return "none"
+	} else if err := m.Unpack(b); err != nil {
+		return err.Error()
+	}
+	words := []string{dns.RcodeToString[m.Rcode]}
+	if m.Truncated {
+		words = append(words, "truncated")
+	}
+	for _, rr := range m.Answer {
+		words = append(words, dns.Field(rr, 1))
+	}
+	for _, rr := range m.Ns {
+		words = append(words, "in", rr.Header().Name)
+	}
+	return strings.Join(words, " ")
+}
+
+func packetOf(from string, payload []byte) []byte {
+	d := datagram{netip.AddrPortFrom(ip(from), 4000), ipPort("100.64.0.1:53"), payload}
+	if d.from.Addr().Is6() {
+		d.to = ipPort("[fd00::1]:53")
+	}
+	return d.appendTo(nil)
+}
+
+// askAtOnce returns the answer that the packet path gives, or nil.
+func askAtOnce(s *Server, from string, payload []byte) []byte {
+	_, d := parsePacket(s.query(nil, packetOf(from, payload)))
+	return d.payload
+}
+
+func reverse(a string) string {
+	name, _ := dns.ReverseAddr(a)
+	return name
+}
+
+func TestOwnNames(t *testing.T) {
+	s := testServer("")
+	for _, c := range []struct {
+		why   string
+		query []byte
+		want  string
+	}{
+		{"the older of two", query("anna-laptop.mesh.test.", dns.TypeA), "NOERROR 100.64.0.4"},
+		{"IPv6", query("anna-laptop.mesh.test.", dns.TypeAAAA, withEDNS), "NOERROR fd00::4"},
+		{"a gateway before an older device", query("gwa.mesh.test.", dns.TypeA), "NOERROR 192.0.2.1"},
+		{"an administrator's before a person's", query("printer.mesh.test.", dns.TypeA), "NOERROR 100.64.0.6"},
+		{"reserved", query("wpad.mesh.test.", dns.TypeA), "NXDOMAIN in mesh.test."},
+		{"one label only", query("anna.laptop.mesh.test.", dns.TypeA), "NXDOMAIN in mesh.test."},
+		{"other type", query("gwa.mesh.test.", dns.TypeAAAA), "NOERROR in mesh.test."},
+		{"no address", query("bare.mesh.test.", dns.TypeA), "NOERROR in mesh.test."},
+		{"the server", query("mesh.test.", dns.TypeA), "NOERROR 100.64.0.1"},
+		{"PTR", query(reverse("100.64.0.4"), dns.TypePTR), "NOERROR anna-laptop.mesh.test."},
+		{"PTR of IPv6", query(reverse("fd00::4"), dns.TypePTR), "NOERROR anna-laptop.mesh.test."},
+		{"PTR of a gateway", query(reverse("192.0.2.1"), dns.TypePTR), "NOERROR gwa.mesh.test."},
+		{"PTR of the server", query(reverse("100.64.0.1"), dns.TypePTR), "NOERROR mesh.test."},
+		{"PTR of who lost its name", query(reverse("100.64.0.2"), dns.TypePTR), "NXDOMAIN in 64.100.in-addr.arpa."},
+		{"free address", query(reverse("fd00::99"), dns.TypePTR), "NXDOMAIN in 0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa."},
+		{"foreign address", query(reverse("192.0.2.2"), dns.TypePTR), "none"},
+		{"the public name", query("vpn.mesh.test.", dns.TypeA), "none"},
+		{"a dot within a label", query(`gwa\.mesh.test.`, dns.TypeA), "none"},
+		{"transfer", query("mesh.test.", dns.TypeAXFR), "REFUSED"},
+		{"update", query("mesh.test.", dns.TypeSOA, func(m *dns.Msg) { m.Opcode = dns.OpcodeUpdate }), "NOTIMP"},
+		{"EDNS 1", query("mesh.test.", dns.TypeA, withEDNS, func(m *dns.Msg) { m.IsEdns0().SetVersion(1) }), dns.RcodeToString[16]},
+		{"cut off", query("mesh.test.", dns.TypeA)[:23], "FORMERR"},
+		{"an answer", query("mesh.test.", dns.TypeA, func(m *dns.Msg) { m.Response = true }), "none"},
+	} {
+		for _, from := range []string{"100.64.0.4", "fd00::4"} {
+			if got := summary(askAtOnce(s, from, c.query)); got != c.want {
+				t.Errorf("%s, from %s: %s, want %s", c.why, from, got, c.want)
+			}
+		}
+	}
+	var m dns.Msg
+	const mixed = "GwA.mESh.tEst."
+	if err := m.Unpack(askAtOnce(s, "100.64.0.4", query(mixed, dns.TypeA, withEDNS))); err != nil || len(m.Answer) != 1 ||
+		m.Question[0].Name != mixed || m.Answer[0].Header().Name != mixed || m.IsEdns0() == nil || !m.Authoritative || !m.RecursionAvailable {
+		t.Errorf("%v, %v", &m, err)
+	}
+	s.view.Load().inside.hosts.set(cluster.Key{31: 98}, nil)
+	if got := summary(askAtOnce(s, "100.64.0.4", query("anna-laptop.mesh.test.", dns.TypeA))); got != "NOERROR 100.64.0.5" {
+		t.Errorf("after the older one was removed: %s", got)
+	}
+}
+
+func TestSharedDomain(t *testing.T) {
+	const forwarded = "none"
+	for _, c := range []struct{ resolvers, name, want string }{
+		{"mesh.test=10.0.0.1", "anna-laptop.mesh.test.", "NOERROR 100.64.0.4"},
+		{"mesh.test=10.0.0.1", "wiki.mesh.test.", forwarded},
+		{"mesh.test=10.0.0.1", "mesh.test.", forwarded},
+		{"mesh.test=10.0.0.1", "mail.mesh.test.", forwarded}, // a person has chosen that name
+		{"mesh.test=10.0.0.1", reverse("100.64.0.10"), "NXDOMAIN in 64.100.in-addr.arpa."},
+		{"ad.mesh.test=10.0.0.1", "dc.ad.mesh.test.", forwarded},
+		{"ad.mesh.test=10.0.0.1", "mail.mesh.test.", "NOERROR 100.64.0.10"},
+		{"ad.mesh.test=10.0.0.1", "wiki.mesh.test.", "NXDOMAIN in mesh.test."},
+		{"10.0.0.1,test=10.0.0.1", "wiki.mesh.test.", "NXDOMAIN in mesh.test."},
+	} {
+		s := testServer(c.resolvers)
+		d := cluster.Device{Key: cluster.Key{1, 2}, Name: "mail", Addresses: ips("100.64.0.10"), Details: cluster.Details{OwnerID: "1"}}
+		s.view.Load().inside.hosts.set(d.Key, deviceHost(d))
+		if got := summary(askAtOnce(s, "100.64.0.4", query(c.name, dns.TypeA))); got != c.want {
+			t.Errorf("%s with %s: %s, want %s", c.name, c.resolvers, got, c.want)
+		}
+	}
+}
+
+func TestWaitingIsBounded(t *testing.T) {
+	s, q := testServer(""), query("example.org.", dns.TypeA)
+	const devices = 200
+	var admitted []int // of each device; the limit falls as the queue fills
+	for device := range devices {
+		n := 0
+		for n <= maxWaitingOfEach && summary(askAtOnce(s, fmt.Sprintf("100.64.1.%d", device), q)) != "SERVFAIL" {
+			n++
+		}
+		admitted = append(admitted, n)
+	}
+	if admitted[0] != maxWaitingOfEach || admitted[maxWaiting/maxWaitingOfEach] == 0 || len(s.queries) != maxWaiting {
+		t.Fatalf("%d queries wait: %v", len(s.queries), admitted)
+	}
+	if got := summary(askAtOnce(s, "100.64.2.1", q)); got != "SERVFAIL" {
+		t.Errorf("beyond the limit of all: %s", got)
+	}
+	if got := summary(askAtOnce(s, "100.64.1.0", query("gwa.mesh.test.", dns.TypeA))); got != "NOERROR 192.0.2.1" {
+		t.Errorf("own name meanwhile: %s", got)
+	}
+	if got := s.Counters(); got != (Counters{Own: 1, Busy: devices + 1}) {
+		t.Errorf("counted %+v", got)
+	}
+}
+
+// FuzzPacket: whatever a device sends, an answer is one valid datagram back to where it came from, behind what was there.
+func FuzzPacket(f *testing.F) {
+	f.Add(packetOf("100.64.0.4", query("gwa.mesh.test.", dns.TypeANY, withEDNS)))
+	f.Add(packetOf("fd00::4", query(reverse("fd00::4"), dns.TypePTR)))
+	f.Add(packetOf("fd00::4", query("x.gatemesh-loop.", dns.TypeTXT)))
+	syn := packetOf("fd00::4", []byte{0, 0, 0, 0, 5 << 4, byte(header.TCPFlagSyn), 1, 0, 0, 0, 0, 0})
+	header.IPv6(syn).SetNextHeader(uint8(header.TCPProtocolNumber))
+	f.Add(syn)
+	s := testServer("")
+	stack, err := newTCPStack()
+	if err != nil {
+		f.Fatal(err)
+	}
+	f.Cleanup(stack.close)
+	f.Fuzz(func(t *testing.T, packet []byte) {
+		b := s.query([]byte("head"), packet)
+		select {
+		case segment := <-s.segments:
+			stack.receive(segment)
+		case q := <-s.queries:
+			q.release()
+			pack(s.forward(context.Background(), q.answer.to.Addr(), q.request), q.datagramSize())
+		default:
+		}
+		if b == nil {
+			return
+		}
+		_, asked := parsePacket(packet)
+		_, d := parsePacket(b[4:])
+		var m dns.Msg
+		if err := m.Unpack(d.payload); err != nil || !m.Response || string(b[:4]) != "head" || len(b[4:]) > header.IPv6MinimumMTU ||
+			d.from != asked.to || d.to != asked.from {
+			t.Fatalf("%x: %v", b, err)
+		}
+		udp := header.UDP(b[len(b)-len(d.payload)-header.UDPMinimumSize:])
+		if !udp.IsChecksumValid(toStack(d.from.Addr()), toStack(d.to.Addr()), checksum.Checksum(d.payload, 0)) {
+			t.Fatalf("wrong checksum: %x", b)
+		}
+	})
+}
+
+func BenchmarkOwnName(b *testing.B) {
+	s, packet, room := testServer(""), packetOf("100.64.0.4", query("gwa.mesh.test.", dns.TypeA, withEDNS)), make([]byte, 0, 2048)
+	for b.Loop() {
+		s.query(room, packet)
+	}
+}

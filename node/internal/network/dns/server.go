@@ -1,0 +1,413 @@
+// Package dns implements a gateway's two name servers: the inside server for devices in the tunnel, and the outside server for
+// the cluster's public name.
+//
+//	device ─► engine ─► query ─┬─ UDP ───────────┬─► inside ─┬─ hosts: devices and gateways, from memory
+//	                           └─ TCP: tcpStack ─┘           └─ forwarder ─► resolvers, or the gateway that reaches them
+//
+//	anybody ─► --dns, UDP and TCP ─► publicZone: the healthy gateways, and nothing else
+//
+// The inside server has no socket: the engine passes packets to it. It therefore works with both data planes, and does not
+// compete for port 53 with a resolver on the host. Names in this package are lower case and end in a dot.
+package dns
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/miekg/dns"
+	"golang.org/x/sync/errgroup"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
+)
+
+// Engine carries the packets of devices, as [vpn.Gateway] does.
+type Engine interface {
+	SetResolver([]netip.Addr, vpn.QueryFunc)
+	Send(packet []byte)
+}
+
+// Mesh reaches other gateways, as [mesh.Mesh] does.
+type Mesh interface {
+	mesh.Mux
+	mesh.Caller
+}
+
+// Config configures a Server. All fields but Outside and Dial are required.
+type Config struct {
+	Self    gateway.ID
+	Store   *cluster.Store
+	Engine  Engine
+	Mesh    Mesh                    // must not run yet
+	Outside *Sockets                // Run closes them; nil: there is no outside server
+	Loads   func() []placement.Load // returns the loads of all live gateways
+	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
+	Dial    func(ctx context.Context, network, address string) (net.Conn, error) // dials resolvers; nil means net.Dialer
+	Log     *slog.Logger
+}
+
+// Server runs the inside and outside name servers of a gateway. While both are disabled it is idle and caches no devices.
+type Server struct {
+	cfg     Config
+	view    atomic.Pointer[view]
+	host    hostResolvers
+	outside outside
+	count   counters
+
+	limits   limits
+	queries  chan waitingQuery
+	segments chan []byte // TCP packets of devices
+
+	wakeup   chan struct{} // capacity 1
+	applying sync.Mutex    // held while the view is rebuilt; taken before mu
+	mu       sync.Mutex    // guards changes
+	changes  changes
+}
+
+// view is a read-only snapshot of the relevant store contents.
+type view struct {
+	cluster.DNS
+	gateways  []cluster.Gateway
+	networks  []cluster.Network
+	inside    insideZone // has no hosts while the inside server is off
+	forwarder *forwarder
+}
+
+// changes records the store changes that are not yet in the view.
+type changes struct {
+	devices map[string]struct{} // keys in base64
+	others  bool
+}
+
+// New returns a Server. It answers local names at once; forwarding and TCP need Run.
+func New(cfg Config) (*Server, error) {
+	if cfg.Dial == nil {
+		cfg.Dial = new(net.Dialer).DialContext
+	}
+	s := &Server{
+		cfg: cfg, host: hostResolvers{path: resolvConf}, outside: outside{lookup: make(chan struct{}, 1)},
+		queries:  make(chan waitingQuery, maxWaiting),
+		segments: make(chan []byte, segmentQueue), wakeup: make(chan struct{}, 1),
+	}
+	s.limits = newLimits(cfg.Store.BranchID)
+	s.view.Store(new(view))
+	kindQuery.Handle(cfg.Mesh, s.onQuery)
+	cfg.Store.Subscribe(s.onChange)
+	if err := s.readView(); err != nil {
+		return nil, fmt.Errorf("read names: %w", err)
+	}
+	return s, nil
+}
+
+// Run applies store changes and answers queries until ctx ends.
+func (s *Server) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return s.followLoop(ctx) })
+	g.Go(func() error { return s.forwardLoop(ctx) })
+	g.Go(func() error { return s.segmentLoop(ctx) })
+	if o := s.cfg.Outside; o != nil {
+		g.Go(func() error { return s.lookupLoop(ctx) })
+		g.Go(func() error { s.serveUDP(ctx, o.UDP); return nil })
+		g.Go(func() error { serveTCP(ctx, o.TCP, subscriber, noBranch, s.answerOutside); return nil })
+	}
+	return g.Wait()
+}
+
+// onChange is called by the store after each commit. It does not block.
+func (s *Server) onChange(refs []cluster.Ref) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, ref := range refs {
+		switch ref.Kind {
+		case "device":
+			if s.changes.devices == nil {
+				s.changes.devices = map[string]struct{}{}
+			}
+			s.changes.devices[ref.ID] = struct{}{}
+		case "setting", "gateway", "admission", cluster.KindNetwork, cluster.KindBranch:
+			s.changes.others = true
+		default:
+			continue
+		}
+		loop.Wake(s.wakeup)
+	}
+}
+
+func (s *Server) followLoop(ctx context.Context) error {
+	for loop.Wait(ctx, s.wakeup, nil) {
+		if err := s.catchUp(); err != nil && ctx.Err() == nil {
+			s.cfg.Log.Error("cannot read names; trying again", "err", err)
+			_ = loop.Sleep(ctx, time.Second)
+		}
+	}
+	return nil
+}
+
+// catchUp brings the view up to date. After an error the changes remain pending.
+func (s *Server) catchUp() error {
+	s.applying.Lock()
+	defer s.applying.Unlock()
+	s.mu.Lock()
+	c := s.changes
+	s.changes = changes{}
+	s.mu.Unlock()
+	err := s.apply(c)
+	if err != nil {
+		refs := []cluster.Ref{{Kind: "setting"}}
+		for id := range c.devices {
+			refs = append(refs, cluster.Ref{Kind: "device", ID: id})
+		}
+		s.onChange(refs)
+	}
+	return err
+}
+
+func (s *Server) apply(c changes) error {
+	z := &s.view.Load().inside
+	if z.hosts != nil && len(c.devices) > 0 {
+		for id := range c.devices {
+			if err := s.readDevice(z.hosts, id); err != nil {
+				return err
+			}
+		}
+		pool, err := s.pool() // removing the last device of an old prefix also changes the pool
+		c.others = c.others || err != nil || !slices.Equal(pool.All(), z.pool)
+	}
+	if !c.others {
+		return nil
+	}
+	return s.readView()
+}
+
+func (s *Server) readDevice(into *hosts, id string) error {
+	key, _ := base64.StdEncoding.DecodeString(id) // avoids cluster.ParseKey, which costs an X25519 operation
+	if len(key) != len(cluster.Key{}) {
+		return nil
+	}
+	d, err := s.cfg.Store.Device(cluster.Key(key))
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+		return err
+	}
+	into.set(cluster.Key(key), deviceHost(d))
+	return nil
+}
+
+// pool returns the prefixes in use; none while the cluster's data has not arrived.
+func (s *Server) pool() (cluster.Pool, error) {
+	p, err := s.cfg.Store.PoolInUse()
+	if errors.Is(err, cluster.ErrNoPool) {
+		return cluster.Pool{}, nil
+	}
+	return p, err
+}
+
+// readView rebuilds the view. It reads the devices only when the inside server has just been enabled.
+func (s *Server) readView() error {
+	store, old, v := s.cfg.Store, s.view.Load(), new(view)
+	var errs [4]error
+	var pool cluster.Pool
+	v.DNS, errs[0] = store.DNS(nil)
+	v.gateways, errs[1] = store.Gateways()
+	v.networks, errs[2] = store.Networks()
+	pool, errs[3] = s.pool()
+	if err := cmp.Or(errs[:]...); err != nil {
+		return err
+	}
+	v.inside = insideZone{domain: v.Domain + ".", inner: pool.InnerAddresses(), pool: pool.All(), shared: sharedDomains(v.DNS)}
+	if v.PublicName != "" {
+		v.inside.public = v.PublicName + "."
+	}
+	if v.forwarder = old.forwarder; v.forwarder == nil || v.Inside != old.Inside || !slices.Equal(v.Resolvers, old.Resolvers) {
+		v.forwarder = s.newForwarder(v.Resolvers)
+	}
+	var answered []netip.Addr
+	if v.Inside {
+		if err := s.readHosts(v, old); err != nil {
+			return err
+		}
+		answered = v.inside.inner
+	}
+	s.view.Store(v)
+	s.cfg.Engine.SetResolver(answered, s.query)
+	loop.Wake(s.outside.lookup)
+	return nil
+}
+
+// readHosts sets the hosts of a new view. Devices are taken from the old view if it has them, and otherwise from the store.
+func (s *Server) readHosts(v, old *view) error {
+	all := old.inside.hosts
+	if all == nil {
+		all = new(hosts)
+		for _, d := range s.cfg.Store.Devices() {
+			all.set(d.Key, deviceHost(d.Device))
+		}
+	}
+	for _, g := range old.gateways {
+		if !slices.ContainsFunc(v.gateways, func(o cluster.Gateway) bool { return o.Node == g.Node }) {
+			all.set(gatewayID(g.Node), nil)
+		}
+	}
+	for _, g := range v.gateways {
+		all.set(gatewayID(g.Node), gatewayHost(g))
+	}
+	v.inside.hosts = all
+	return nil
+}
+
+// Counters holds query counts since New.
+type Counters struct {
+	Own       uint64 // device queries answered or refused locally
+	Cached    uint64 // answered from the cache
+	Forwarded uint64 // answered by a resolver
+	Failed    uint64 // no resolver answered
+	Busy      uint64 // rejected: too many pending queries
+
+	Public uint64 // answered outside the tunnel
+}
+
+type counters struct{ own, cached, forwarded, failed, busy, public atomic.Uint64 }
+
+// Counters may be called at any time.
+func (s *Server) Counters() Counters {
+	c := &s.count
+	return Counters{c.own.Load(), c.cached.Load(), c.forwarded.Load(), c.failed.Load(), c.busy.Load(), c.public.Load()}
+}
+
+// forward queries the resolvers and counts the outcome.
+func (s *Server) forward(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
+	m, err := s.view.Load().forwarder.forward(ctx, from, r.question())
+	switch {
+	case err != nil:
+		s.count.busy.Add(1)
+	case m == nil:
+		s.count.failed.Add(1)
+	default:
+		s.count.forwarded.Add(1)
+	}
+	return r.forwarded(m, 0)
+}
+
+// Limits on pending forwarded queries, in total and per source address. Identical queries share one socket.
+const (
+	maxWaiting, maxWaitingOfEach = 4096, 512
+	maxSockets, maxSocketsOfEach = 1024, 64
+	maxRetries, maxRetriesOfEach = 256, 32
+)
+
+// limits divides the forwarding resources among query sources.
+type limits struct {
+	waiting *tun.Quota // limits the queries waiting to be forwarded
+	sockets *tun.Quota // limits the distinct questions in flight
+	retries *tun.Quota // used instead of the sockets quota if all resolvers for a question are dead
+}
+
+func newLimits(branchOf func(netip.Addr) string) limits {
+	return limits{
+		waiting: tun.NewQuota(maxWaiting, maxWaitingOfEach, branchOf),
+		sockets: tun.NewQuota(maxSockets, maxSocketsOfEach, branchOf),
+		retries: tun.NewQuota(maxRetries, maxRetriesOfEach, branchOf),
+	}
+}
+
+// waitingQuery is a UDP query that waits to be forwarded.
+type waitingQuery struct {
+	*request
+	answer  datagram // without its payload
+	release func()   // releases its quota
+}
+
+// query is a [vpn.QueryFunc].
+func (s *Server) query(answer, packet []byte) []byte {
+	protocol, d := parsePacket(packet)
+	if protocol == header.TCPProtocolNumber {
+		select {
+		case s.segments <- slices.Clone(packet):
+		default: // dropped; TCP retransmits
+		}
+		return nil
+	}
+	r := parse(d.payload)
+	if r == nil {
+		return nil
+	}
+	back := datagram{from: d.to, to: d.from}
+	m := s.answerAtOnce(r)
+	if m == nil {
+		if release := s.limits.waiting.Take(d.from.Addr()); release != nil {
+			s.queries <- waitingQuery{r, back, release} // never blocks: the capacity is maxWaiting
+			return nil
+		}
+		s.count.busy.Add(1)
+		m = r.forwarded(nil, 0)
+	}
+	back.payload = pack(m, r.datagramSize())
+	return back.appendTo(answer)
+}
+
+// answerAtOnce returns a local or cached answer, or nil if the query must be forwarded.
+func (s *Server) answerAtOnce(r *request) (m *dns.Msg) {
+	switch v := s.view.Load(); {
+	case r.fault != 0:
+		m = r.reply(r.fault)
+	case v.inside.hosts == nil: // the inside server was just disabled
+		m = r.reply(dns.RcodeRefused)
+	case isProbe(r.name):
+		m = answerProbe(r)
+	default:
+		if m = v.inside.answer(r); m == nil {
+			if m = v.forwarder.cached(r); m != nil {
+				s.count.cached.Add(1)
+			}
+			return m
+		}
+	}
+	s.count.own.Add(1)
+	m.RecursionAvailable = true
+	return m
+}
+
+// forwardLoop forwards the queries that came over UDP.
+func (s *Server) forwardLoop(ctx context.Context) error {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	for q := range loop.Receive(ctx, s.queries) {
+		wg.Go(func() {
+			defer q.release()
+			q.answer.payload = pack(s.forward(ctx, q.answer.to.Addr(), q.request), q.datagramSize())
+			s.cfg.Engine.Send(q.answer.appendTo(nil))
+		})
+	}
+	return nil
+}
+
+// answerInside answers a query that came over TCP.
+func (s *Server) answerInside(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
+	if m := s.answerAtOnce(r); m != nil {
+		return m
+	}
+	release := s.limits.waiting.Take(from)
+	if release == nil {
+		s.count.busy.Add(1)
+		return r.forwarded(nil, 0)
+	}
+	defer release()
+	return s.forward(ctx, from, r)
+}
+
+func noBranch(netip.Addr) string { return "" }

@@ -1,0 +1,200 @@
+package dns
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"sync"
+	"time"
+
+	"github.com/miekg/dns"
+	"gvisor.dev/gvisor/pkg/buffer"
+	"gvisor.dev/gvisor/pkg/tcpip"
+	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+	"gvisor.dev/gvisor/pkg/tcpip/link/channel"
+	"gvisor.dev/gvisor/pkg/tcpip/network/ipv4"
+	"gvisor.dev/gvisor/pkg/tcpip/network/ipv6"
+	"gvisor.dev/gvisor/pkg/tcpip/stack"
+	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
+
+	"gatemesh/internal/loop"
+	"gatemesh/vpn/tun"
+)
+
+// Limits of TCP, for each of the two servers. RFC 7766, section 6.2.
+const (
+	maxConns       = 512
+	maxConnsOfEach = 16              // per source
+	connIdle       = 5 * time.Second // timeout for each read and each write
+	connLife       = time.Minute     // after this age, no further query is read from a connection
+
+	segmentQueue = 256             // packets, in each direction
+	stackBuffer  = 32 << 10        // bytes for each direction of a connection
+	stackLinger  = 2 * time.Second // how long the stack remembers a closed connection
+)
+
+type answerFunc func(ctx context.Context, from netip.Addr, r *request) *dns.Msg
+
+// serveTCP serves the connections of l until ctx ends, and then closes l.
+func serveTCP(ctx context.Context, l net.Listener, source func(netip.Addr) netip.Addr, branchOf func(netip.Addr) string, answer answerFunc) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	context.AfterFunc(ctx, func() { l.Close() })
+	conns := tun.NewQuota(maxConns, maxConnsOfEach, branchOf)
+	for ctx.Err() == nil {
+		c, err := l.Accept()
+		if err != nil {
+			_ = loop.Sleep(ctx, 100*time.Millisecond) // descriptors may have run out
+			continue
+		}
+		from := source(addrOf(c.RemoteAddr()))
+		release := conns.Take(from)
+		if release == nil {
+			c.Close()
+			continue
+		}
+		wg.Go(func() {
+			defer release()
+			defer c.Close()
+			defer context.AfterFunc(ctx, func() { c.Close() })()
+			serveConn(c, func(r *request) *dns.Msg { return answer(ctx, from, r) })
+		})
+	}
+}
+
+// addrOf returns the IP address of a, or zero for nil. A gVisor connection has a nil address after a reset.
+func addrOf(a net.Addr) netip.Addr {
+	at, _ := netip.ParseAddrPort(fmt.Sprint(a))
+	return at.Addr().Unmap()
+}
+
+// serveConn answers queries sequentially.
+func serveConn(c net.Conn, answer func(*request) *dns.Msg) {
+	for began := time.Now(); time.Since(began) < connLife; {
+		_ = c.SetDeadline(time.Now().Add(connIdle)) // fails only if it is closed
+		b, err := readMessage(c, maxDatagram)
+		r := parse(b)
+		if err != nil || r == nil {
+			return
+		}
+		b = pack(answer(r), dns.MaxMsgSize)
+		_ = c.SetDeadline(time.Now().Add(connIdle))
+		if writeMessage(c, b) != nil {
+			return
+		}
+	}
+}
+
+// readMessage reads a message of at most limit bytes from a stream. RFC 1035, section 4.2.2.
+func readMessage(r io.Reader, limit int) ([]byte, error) {
+	var size uint16
+	if err := binary.Read(r, binary.BigEndian, &size); err != nil {
+		return nil, err
+	}
+	if int(size) > limit {
+		return nil, fmt.Errorf("message of %d bytes is longer than %d", size, limit)
+	}
+	b := make([]byte, size)
+	_, err := io.ReadFull(r, b)
+	return b, err
+}
+
+func writeMessage(w io.Writer, b []byte) error {
+	_, err := w.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(b))), b...))
+	return err
+}
+
+// segmentLoop feeds the TCP packets of devices to a network stack, which it creates on the first packet.
+func (s *Server) segmentLoop(ctx context.Context) error {
+	var packet []byte
+	select {
+	case <-ctx.Done():
+		return nil
+	case packet = <-s.segments:
+	}
+	t, err := newTCPStack()
+	if err != nil {
+		return fmt.Errorf("build stack for DNS over TCP: %w", err)
+	}
+	defer t.close()
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { serveTCP(ctx, t.listener, netip.Addr.Unmap, s.cfg.Store.BranchID, s.answerInside) })
+	wg.Go(func() { t.sendAll(ctx, s.cfg.Engine.Send) })
+	for {
+		t.receive(packet)
+		select {
+		case <-ctx.Done():
+			return nil
+		case packet = <-s.segments:
+		}
+	}
+}
+
+// tcpStack accepts connections to port 53 of any address.
+type tcpStack struct {
+	stack    *stack.Stack
+	link     *channel.Endpoint
+	listener net.Listener
+}
+
+func newTCPStack() (*tcpStack, error) {
+	const nic = 1
+	t := &tcpStack{link: channel.New(segmentQueue, header.IPv6MinimumMTU, ""), stack: stack.New(stack.Options{
+		NetworkProtocols:   []stack.NetworkProtocolFactory{ipv4.NewProtocol, ipv6.NewProtocol},
+		TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocol},
+	})}
+	t.stack.SetRouteTable([]tcpip.Route{{Destination: header.IPv4EmptySubnet, NIC: nic}, {Destination: header.IPv6EmptySubnet, NIC: nic}})
+	set := func(o tcpip.SettableTransportProtocolOption) tcpip.Error {
+		return t.stack.SetTransportProtocolOption(tcp.ProtocolNumber, o)
+	}
+	for _, err := range []tcpip.Error{
+		set(&tcpip.TCPSendBufferSizeRangeOption{Min: tcp.MinBufferSize, Default: stackBuffer, Max: stackBuffer}),
+		set(&tcpip.TCPReceiveBufferSizeRangeOption{Min: tcp.MinBufferSize, Default: stackBuffer, Max: stackBuffer}),
+		set(new(tcpip.TCPLingerTimeoutOption(stackLinger))), set(new(tcpip.TCPTimeWaitTimeoutOption(stackLinger))),
+		set(new(tcpip.TCPAlwaysUseSynCookies(true))), // half-open connections use no memory
+		t.stack.CreateNIC(nic, t.link), t.stack.SetPromiscuousMode(nic, true), t.stack.SetSpoofing(nic, true),
+	} {
+		if err != nil {
+			t.close()
+			return nil, fmt.Errorf("%s", err)
+		}
+	}
+	l, err := gonet.ListenTCP(t.stack, tcpip.FullAddress{Port: port}, ipv6.ProtocolNumber) // accepts IPv4 too
+	if err != nil {
+		t.close()
+		return nil, err
+	}
+	t.listener = l
+	return t, nil
+}
+
+// receive injects a valid IP packet into the stack.
+func (t *tcpStack) receive(packet []byte) {
+	protocol := header.IPv6ProtocolNumber
+	if header.IPVersion(packet) == header.IPv4Version {
+		protocol = header.IPv4ProtocolNumber
+	}
+	p := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithData(packet)})
+	t.link.InjectInbound(protocol, p)
+	p.DecRef()
+}
+
+// sendAll passes the stack's packets to send until ctx ends.
+func (t *tcpStack) sendAll(ctx context.Context, send func([]byte)) {
+	for p := t.link.ReadContext(ctx); p != nil; p = t.link.ReadContext(ctx) {
+		v := p.ToView()
+		send(v.AsSlice())
+		v.Release()
+		p.DecRef()
+	}
+}
+
+func (t *tcpStack) close() {
+	t.stack.Destroy()
+	t.link.Close()
+}

@@ -1,0 +1,245 @@
+package network
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/internal/prefixmap"
+	"gatemesh/node/api"
+	"gatemesh/vpn/tun"
+)
+
+const (
+	hostInterval = time.Minute            // between reads of the host's routes, while there are branches
+	hostPause    = 100 * time.Millisecond // minimum time between updates, to batch branch additions
+)
+
+// Host maintains the kernel's routes and NAT rules. Branch networks are routed into the tunnel, except for addresses that the
+// host itself uses, and routed networks are exempt from masquerading. Without a kernel TUN device it does nothing.
+type Host struct {
+	self    gateway.ID
+	store   *cluster.Store
+	log     *slog.Logger
+	changed chan struct{}             // capacity 1
+	problem atomic.Pointer[api.Check] // nil: none
+
+	mu      sync.Mutex // guards the fields below
+	kernel  *tun.Kernel
+	plan    hostPlan
+	applied bool // plan has been applied to kernel
+}
+
+// NewHost returns a Host, which is idle until Attach is called.
+func NewHost(self gateway.ID, store *cluster.Store, log *slog.Logger) *Host {
+	h := &Host{self: self, store: store, log: log, changed: make(chan struct{}, 1)}
+	loop.Follow(store.Subscribe, changesNetworks, h.changed)
+	return h
+}
+
+// Attach configures a newly opened interface, which replaces the previous one. Check reports any problem.
+func (h *Host) Attach(k *tun.Kernel) {
+	h.mu.Lock()
+	h.applied = h.plan.Equal(tun.Networks{})
+	first := h.kernel == nil
+	h.kernel = k
+	h.mu.Unlock()
+	h.update(first)
+	loop.Wake(h.changed)
+}
+
+// Run applies changes of the store and the host until ctx ends.
+func (h *Host) Run(ctx context.Context) error {
+	for {
+		var again <-chan time.Time
+		if h.problem.Load() != nil {
+			again = time.After(hostInterval / 12) // notice a fix quickly
+		} else if len(h.store.Branches()) > 0 {
+			again = time.After(hostInterval)
+		}
+		if !loop.Wait(ctx, h.changed, again) {
+			return nil
+		}
+		h.update(false)
+		_ = loop.Sleep(ctx, hostPause)
+	}
+}
+
+// update brings the kernel in line with the store and the host. If the "starting" flag is set, the host's open connections to branch
+// addresses do not count as uses by the host. Those connections went through the tunnel of the previous process.
+func (h *Host) update(starting bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.kernel == nil {
+		return
+	}
+	plan, err := h.replan(starting)
+	if err == nil {
+		if !h.applied || !plan.Equal(h.plan.Networks) {
+			err = h.kernel.SetNetworks(plan.Networks)
+		}
+		h.plan, h.applied = plan, err == nil
+	}
+	if errors.Is(err, os.ErrClosed) || errors.Is(err, cluster.ErrClosed) {
+		return // the next interface gets the plan
+	}
+	c := h.plan.check(err)
+	if was := h.problem.Swap(c); c != nil && (was == nil || *was != *c) {
+		h.log.Warn("this host cannot route all networks", "reason", c.Text, "hint", c.Hint)
+	}
+}
+
+func (h *Host) replan(starting bool) (hostPlan, error) {
+	networks, err1 := h.store.Networks()
+	own, err2 := h.store.Gateway(h.self)
+	if errors.Is(err2, cluster.ErrNotFound) { // at the first start
+		err2 = nil
+	}
+	var use tun.HostUse
+	var err3 error
+	branches := h.store.Branches()
+	if len(branches) > 0 {
+		use, err3 = tun.ReadHostUse(h.kernel.Host().Interface)
+	}
+	if starting {
+		use.Peers = nil
+	}
+	plan := planBranches(branches, use, h.plan)
+	plan.addRouted(networks, h.self, len(own.Virtual) > 0)
+	plan.NoNAT, plan.NATAddresses = own.NoNAT, natAddresses(networks, own)
+	return plan, cmp.Or(err1, err2, err3)
+}
+
+// Check reports networks that this host cannot route. It does not block.
+func (h *Host) Check() []api.Check {
+	if c := h.problem.Load(); c != nil {
+		return []api.Check{*c}
+	}
+	return nil
+}
+
+// hostPlan is the kernel configuration for the networks, with the conflicts found in it.
+type hostPlan struct {
+	tun.Networks
+	clashes []clash
+}
+
+// clash is a part of a branch network that the host itself uses.
+type clash struct {
+	device  string
+	network netip.Prefix
+	use     tun.Use
+}
+
+// planBranches decides which branch addresses are routed into the tunnel. It excludes the addresses that the host itself uses, with
+// two limits.
+//
+// A host route via a router causes an exclusion only if it is at least as specific as the branch's prefix. The branch overrides a
+// wider route, just as it overrides the default route.
+//
+// The remote address of an open connection is excluded only if the connection is older than the branch's route, and only until the
+// connection closes. Newer connections already run through the tunnel.
+func planBranches(branches []cluster.Branch, use tun.HostUse, was hostPlan) (plan hostPlan) {
+	routed := prefixmap.New[bool]()
+	for _, p := range was.Branches {
+		routed.Insert(p, true)
+	}
+	for _, b := range branches {
+		plan.ByDevice = append(plan.ByDevice, b.Networks)
+		for _, p := range b.Networks {
+			plan.Branches = append(plan.Branches, p)
+			keep := func(uses []tun.Use, counts func(netip.Prefix) bool) {
+				for _, u := range uses {
+					if u.Prefix.Overlaps(p) && counts(u.Prefix) {
+						plan.keep(clash{b.Name, p, u})
+					}
+				}
+			}
+			keep(use.Local, netip.Prefix.IsValid)
+			keep(use.Remote, func(q netip.Prefix) bool { return q.Bits() >= claimedBits(b, p) })
+			keep(use.Peers, func(q netip.Prefix) bool {
+				_, wasRouted := routed.Lookup(q.Addr())
+				return !wasRouted || slices.Contains(was.Kept, q)
+			})
+		}
+	}
+	return plan
+}
+
+// claimedBits returns the length of the longest configured prefix of branch b that contains the given prefix.
+func claimedBits(b cluster.Branch, part netip.Prefix) (bits int) {
+	for _, p := range b.Prefixes {
+		if cluster.Covers(p, part) {
+			bits = max(bits, p.Bits())
+		}
+	}
+	return bits
+}
+
+// addRouted adds the routed networks to the plan: to p.Routed if this gateway carries their traffic, and otherwise to
+// p.RoutedByOthers. A gateway carries the traffic of the networks for which it is an exit. A gateway with a virtual address carries
+// that of all routed networks, because return traffic may be routed to the virtual address.
+func (p *hostPlan) addRouted(networks []cluster.Network, self gateway.ID, virtual bool) {
+	for _, n := range networks {
+		switch {
+		case !n.Routed:
+		case virtual || slices.Contains(n.Via, self):
+			p.Routed = append(p.Routed, n.Routes...)
+		default:
+			p.RoutedByOthers = append(p.RoutedByOthers, n.Routes...)
+		}
+	}
+}
+
+// natAddresses returns the NAT addresses of the networks that a gateway can hold.
+func natAddresses(networks []cluster.Network, g cluster.Gateway) (all []tun.NATAddress) {
+	for _, n := range networks {
+		for _, a := range n.NAT {
+			if slices.Contains(g.Virtual, a) {
+				all = append(all, tun.NATAddress{Address: a, To: n.Routes})
+			}
+		}
+	}
+	return all
+}
+
+func (p *hostPlan) keep(c clash) {
+	part := c.use.Prefix
+	if part.Bits() < c.network.Bits() {
+		part = c.network
+	}
+	if !slices.ContainsFunc(p.Kept, func(q netip.Prefix) bool { return q.Bits() <= part.Bits() && q.Overlaps(part) }) {
+		p.Kept, p.clashes = append(p.Kept, part), append(p.clashes, c)
+	}
+}
+
+// check returns the first problem, or nil. failure is the error of the last update, or nil.
+func (p hostPlan) check(failure error) *api.Check {
+	if failure != nil {
+		return &api.Check{Name: "routes", Result: api.Fail, Text: failure.Error(), Hint: "the gateway retries automatically"}
+	}
+	if len(p.clashes) == 0 {
+		return nil
+	}
+	c := p.clashes[0]
+	text := fmt.Sprintf("network %s of device %q collides with this host's %s: %s reaches no network through this gateway",
+		c.network, c.device, c.use, p.Kept[0])
+	if len(p.clashes) > 1 {
+		text += fmt.Sprintf(" (and %d more)", len(p.clashes)-1)
+	}
+	return &api.Check{
+		Name: "routes", Result: api.Warn, Text: text,
+		Hint: "give the branch another range with `gatemesh device set --networks`, or change the host's network",
+	}
+}

@@ -1,0 +1,404 @@
+package network
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
+)
+
+// fakeHost is a gateway whose host has the tunnel and a router.
+type fakeHost struct {
+	*Paths
+	drops, routerSilent, overloaded, away, hasLeft atomic.Bool // drops: forwarding is off on eth0
+	overruns, echoes                               atomic.Uint64
+
+	extra    atomic.Pointer[tun.Path]   // a third path
+	filtered atomic.Pointer[netip.Addr] // the firewall drops the pings of devices for this address
+	down     atomic.Pointer[string]     // an interface
+	host     atomic.Pointer[tun.Host]
+	busy     atomic.Bool // the TUN drops other packets
+
+	neighbour atomic.Pointer[tun.Path]   // a fourth path
+	silent    atomic.Pointer[netip.Addr] // answers nobody
+}
+
+func (h *fakeHost) isSilent(a netip.Addr) bool {
+	silent := h.silent.Load()
+	return silent != nil && *silent == a
+}
+
+func (h *fakeHost) EchoHost(_ context.Context, _, to netip.Addr, _ int) bool {
+	if h.echoes.Add(1); h.overloaded.Load() || h.busy.Load() {
+		h.overruns.Add(1)
+	}
+	switch filtered := h.filtered.Load(); {
+	case h.overloaded.Load() || (filtered != nil && *filtered == to) || h.isSilent(to):
+		return false
+	case to == fakeRouter:
+		return !h.drops.Load() && !h.routerSilent.Load()
+	}
+	return to == fakeInner || fakeKernel{h}.Explain(*h.extra.Load()) == ""
+}
+
+func (*fakeHost) EchoPartner(context.Context, vpn.PartnerID, int) bool { return true }
+func (*fakeHost) SetLinkMTU(vpn.PartnerID, int)                        {}
+
+// addRouter gives the host a second router, in a /24 or /120.
+func (h *fakeHost) addRouter(address, name string) {
+	to := netip.MustParseAddr(address)
+	h.extra.Store(&tun.Path{Kind: tun.ToRouter, To: to, Interface: name, Subnet: netip.PrefixFrom(to, to.BitLen()-8).Masked()})
+}
+
+// fakeKernel is the PathKernel of a fakeHost.
+type fakeKernel struct{ *fakeHost }
+
+var fakeInner, fakeRouter = netip.MustParseAddr("100.64.0.1"), netip.MustParseAddr("192.0.2.254")
+
+func (k fakeKernel) Paths(tun.PathQuery) ([]tun.Path, error) {
+	all := []tun.Path{{Kind: tun.ToInner, To: fakeInner, Interface: "gatemesh0"}, {Kind: tun.ToRouter, To: fakeRouter, Interface: "eth0"}}
+	if extra := k.extra.Load(); extra != nil {
+		all = append(all, *extra)
+	}
+	if neighbour := k.neighbour.Load(); neighbour != nil {
+		all = append(all, *neighbour)
+	}
+	return all, nil
+}
+
+func (k fakeKernel) Explain(p tun.Path) string {
+	switch down := k.down.Load(); {
+	case down != nil && *down == p.Interface:
+		return p.Interface + " is down"
+	case k.drops.Load() && p.Interface == "eth0":
+		return "forwarding is off"
+	}
+	return ""
+}
+
+func (k fakeKernel) Overruns() uint64 { return k.overruns.Load() }
+
+// want checks the result of the first check, and whether the gateway has left.
+func (h *fakeHost) want(t *testing.T, result, text string, away bool) {
+	t.Helper()
+	if c := h.Check(); len(c) == 0 || c[0].Result != result || !strings.Contains(c[0].Text, text) || h.away.Load() != away {
+		t.Errorf("%v, away %v; want %s: %s, away %v", c, h.away.Load(), result, text, away)
+	}
+}
+
+// hasMissed reports whether a path has had no reply in the last round.
+func (h *fakeHost) hasMissed() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return slices.ContainsFunc(h.paths, func(p path) bool { return p.empty > 0 })
+}
+
+func newFakeHost(store *cluster.Store, self gateway.ID) *fakeHost {
+	h := new(fakeHost)
+	h.host.Store(new(tun.Host))
+	h.Paths = NewPaths(PathsConfig{
+		Self: self, Store: store, Engine: h, MTU: 1420, Log: slog.New(slog.DiscardHandler),
+		Kernel: func() (PathKernel, tun.Host) { return fakeKernel{h}, *h.host.Load() }, HostChanged: func() bool { return true },
+		Away: func(why string) { h.away.Store(why != ""); h.hasLeft.Store(true) },
+		Ping: func(_ context.Context, to netip.AddrPort) error {
+			if h.routerSilent.Load() || h.isSilent(to.Addr()) {
+				return errors.New("no answer")
+			}
+			return nil
+		},
+	})
+	return h
+}
+
+// withTwoHosts runs a test with two gateways that exchange heartbeats. Their first round is still to come.
+func withTwoHosts(t *testing.T, name string, test func(t *testing.T, a, b *fakeHost)) {
+	t.Run(name, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			store, err := cluster.Open(cluster.Config{Node: gateway.ID{1}, Log: slog.New(slog.DiscardHandler)})
+			if err != nil {
+				t.Fatal(err)
+			}
+			ctx, cancel := context.WithCancel(t.Context())
+			var running sync.WaitGroup
+			defer func() { cancel(); running.Wait(); store.Close() }()
+			hosts := []*fakeHost{newFakeHost(store, gateway.ID{1}), newFakeHost(store, gateway.ID{2})}
+			for i, h := range hosts {
+				running.Go(func() { _ = h.Run(ctx) })
+				running.Go(func() {
+					for ; ctx.Err() == nil; time.Sleep(200 * time.Millisecond) {
+						e := mesh.Event{Kind: mesh.Heartbeat, Member: mesh.Member{ID: h.cfg.Self}}
+						hosts[1-i].OnPeer(e, h.Heartbeat(), !h.away.Load(), false)
+					}
+				})
+			}
+			test(t, hosts[0], hosts[1])
+		})
+	})
+}
+
+func TestPaths(t *testing.T) {
+	const settled = 10 * time.Second
+	withTwoHosts(t, "one host breaks, then the other", func(t *testing.T, a, b *fakeHost) {
+		if c := a.Check(); len(c) > 0 {
+			t.Errorf("before any probe: %v", c)
+		}
+		time.Sleep(settled)
+		a.want(t, api.OK, "router 192.0.2.254 on eth0", false)
+		a.drops.Store(true)
+		time.Sleep(settled)
+		a.want(t, api.Fail, "forwarding is off", true)
+		b.drops.Store(true)
+		time.Sleep(settled)
+		a.want(t, api.Fail, "forwarding is off", false)
+		b.want(t, api.Fail, "forwarding is off", false)
+	})
+	withTwoHosts(t, "it returns after the repair", func(t *testing.T, a, _ *fakeHost) {
+		time.Sleep(settled)
+		a.drops.Store(true)
+		time.Sleep(settled)
+		a.drops.Store(false)
+		time.Sleep(settled / 2)
+		a.want(t, api.Warn, "this host succeed again", true)
+		time.Sleep(recoverFor + settled/2)
+		a.want(t, api.OK, "", false)
+	})
+	withTwoHosts(t, "both break", func(t *testing.T, a, b *fakeHost) {
+		time.Sleep(settled)
+		a.drops.Store(true)
+		b.drops.Store(true)
+		a.Probe(t.Context())
+		a.want(t, api.Fail, "forwarding is off", false)
+		if time.Sleep(time.Minute); a.hasLeft.Load() || b.hasLeft.Load() {
+			t.Error("a gateway has left")
+		}
+	})
+	withTwoHosts(t, "a host that never passed pings", func(t *testing.T, a, b *fakeHost) {
+		a.drops.Store(true)
+		time.Sleep(settled)
+		b.drops.Store(true)
+		time.Sleep(time.Minute)
+		a.want(t, api.Warn, "forwarding is off", false)
+		b.want(t, api.Fail, "forwarding is off", false)
+	})
+	withTwoHosts(t, "silent routers", func(t *testing.T, a, b *fakeHost) {
+		a.routerSilent.Store(true)
+		time.Sleep(settled)
+		b.routerSilent.Store(true)
+		before := a.echoes.Load()
+		time.Sleep(time.Minute)
+		a.want(t, api.OK, "answered by this gateway at 100.64.0.1", false)
+		b.want(t, api.Warn, "has stopped answering", false)
+		if n := a.echoes.Load() - before; n > 45 {
+			t.Errorf("%d echoes in a minute", n)
+		}
+	})
+	withTwoHosts(t, "overload", func(t *testing.T, a, _ *fakeHost) {
+		time.Sleep(settled)
+		a.overloaded.Store(true)
+		time.Sleep(time.Minute)
+		if c := a.Check(); len(c) > 0 || a.hasLeft.Load() {
+			t.Errorf("%v, has left %v; want neither ok nor a problem", c, a.hasLeft.Load())
+		}
+		if c := a.Probe(t.Context()); len(c) != 1 || c[0].Result != api.Warn {
+			t.Errorf("doctor says %v", c)
+		}
+	})
+	withTwoHosts(t, "an outage under load", func(t *testing.T, a, _ *fakeHost) {
+		time.Sleep(settled)
+		a.busy.Store(true)
+		a.drops.Store(true)
+		time.Sleep(settled)
+		a.want(t, api.Fail, "forwarding is off", true)
+	})
+	withTwoHosts(t, "IPv6 is prohibited", func(t *testing.T, a, b *fakeHost) {
+		a.addRouter("2001:db8::1", "eth0")
+		b.addRouter("2001:db8::1", "eth0")
+		a.filtered.Store(&a.extra.Load().To)
+		a.host.Store(&tun.Host{Blocking: []string{"six"}, Blocking6: []string{"six"}})
+		time.Sleep(time.Minute)
+		a.want(t, api.Warn, "chain six", false)
+		a.filtered.Store(&fakeRouter)
+		time.Sleep(time.Minute)
+		a.want(t, api.Warn, "drops forwarded packets", false) // the chain is not the cause
+	})
+	withTwoHosts(t, "a chain drops all", func(t *testing.T, a, _ *fakeHost) {
+		a.filtered.Store(&fakeRouter)
+		a.host.Store(&tun.Host{Blocking: []string{"four"}, Blocking4: []string{"four"}})
+		time.Sleep(2 * settled)
+		a.want(t, api.Fail, "chain four", true)
+	})
+	for router, result := range map[string]string{"10.0.1.2": api.Fail, "10.0.2.1": api.Warn} {
+		withTwoHosts(t, "a second interface is lost, and the witness reaches "+router, func(t *testing.T, a, b *fakeHost) {
+			a.addRouter("10.0.1.1", "eth1")
+			b.addRouter(router, "eth1")
+			time.Sleep(settled)
+			a.down.Store(new("eth1"))
+			time.Sleep(settled)
+			if a.want(t, result, "eth1 is down", result == api.Fail); a.Fails() != (result == api.Fail) {
+				t.Errorf("fails: %v", a.Fails())
+			}
+		})
+	}
+	withTwoHosts(t, "the witness has lost its router", func(t *testing.T, a, b *fakeHost) {
+		time.Sleep(settled)
+		b.routerSilent.Store(true)
+		a.filtered.Store(&fakeInner)
+		a.down.Store(new("gatemesh0"))
+		time.Sleep(time.Minute)
+		a.want(t, api.Warn, "gatemesh0 is down", false)
+	})
+	withTwoHosts(t, "the witness probes the interface that is lost", func(t *testing.T, a, b *fakeHost) {
+		a.addRouter("10.0.1.1", "eth1")
+		b.addRouter("10.0.1.1", "eth1")
+		addressOfA := netip.MustParseAddr("2001:db8::a")
+		b.neighbour.Store(&tun.Path{Kind: tun.ToNeighbour, To: addressOfA, Interface: "eth1"})
+		time.Sleep(settled)
+		a.down.Store(new("eth1"))
+		b.silent.Store(&addressOfA)
+		time.Sleep(2 * settled)
+		a.want(t, api.Fail, "eth1 is down", true)
+		b.want(t, api.Warn, "has stopped answering", false)
+	})
+	withTwoHosts(t, "the witness misses one round, then forwards nothing", func(t *testing.T, a, b *fakeHost) {
+		time.Sleep(settled)
+		a.drops.Store(true)
+		time.Sleep(settled)
+		a.hasLeft.Store(false)
+		b.routerSilent.Store(true)
+		for !b.hasMissed() {
+			time.Sleep(100 * time.Millisecond)
+		}
+		b.routerSilent.Store(false)
+		if time.Sleep(settled); a.hasLeft.Load() {
+			t.Error("the broken gateway has taken devices again")
+		}
+		a.want(t, api.Fail, "forwarding is off", true)
+		b.routerSilent.Store(true)
+		time.Sleep(2 * settled)
+		a.want(t, api.Fail, "forwarding is off", false)
+	})
+	withTwoHosts(t, "the witness loses one of two routers, then breaks", func(t *testing.T, a, b *fakeHost) {
+		b.addRouter("10.0.1.1", "eth1")
+		time.Sleep(settled)
+		a.drops.Store(true)
+		time.Sleep(settled)
+		b.silent.Store(&b.extra.Load().To)
+		time.Sleep(time.Minute)
+		a.want(t, api.Fail, "forwarding is off", true)
+		b.drops.Store(true)
+		time.Sleep(2 * settled)
+		a.want(t, api.Fail, "forwarding is off", false)
+		b.want(t, api.Fail, "forwarding is off", false)
+	})
+	withTwoHosts(t, "nobody leaves for a witness with a silent router", func(t *testing.T, a, b *fakeHost) {
+		b.addRouter("10.0.1.1", "eth1")
+		time.Sleep(settled)
+		b.silent.Store(&b.extra.Load().To)
+		time.Sleep(settled)
+		a.drops.Store(true)
+		time.Sleep(time.Minute)
+		a.want(t, api.Fail, "forwarding is off", false)
+	})
+	for _, to := range []netip.Addr{fakeInner, fakeRouter} {
+		withTwoHosts(t, "ICMP is filtered for "+to.String(), func(t *testing.T, a, _ *fakeHost) {
+			time.Sleep(settled)
+			a.filtered.Store(&to)
+			time.Sleep(time.Minute)
+			if a.want(t, api.Warn, "firewall", false); a.Fails() {
+				t.Error("the health check fails")
+			}
+		})
+	}
+	withTwoHosts(t, "a remembered address is routed elsewhere", func(t *testing.T, a, _ *fakeHost) {
+		a.addRouter("10.0.1.1", "eth1")
+		time.Sleep(settled)
+		lan := *a.extra.Load()
+		a.extra.Store(&tun.Path{Kind: tun.ToHost, To: lan.To, Interface: "eth0"}) // where a stranger would answer
+		a.down.Store(new("eth1"))
+		time.Sleep(settled)
+		a.want(t, api.Warn, "eth1 is down", false)
+		a.extra.Store(&tun.Path{Kind: tun.ToHost, To: lan.To, Interface: "bond0", Subnet: lan.Subnet})
+		time.Sleep(settled)
+		a.want(t, api.OK, "10.0.1.1 on bond0", false)
+	})
+	withTwoHosts(t, "a cancelled round", func(t *testing.T, a, _ *fakeHost) {
+		h := newFakeHost(a.cfg.Store, gateway.ID{3})
+		h.Probe(t.Context())
+		h.drops.Store(true)
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		h.cfg.Kernel = func() (PathKernel, tun.Host) { cancel(); return nil, tun.Host{} }
+		h.Probe(ctx)
+		if h.Probe(t.Context()); len(h.Check()) > 0 {
+			t.Errorf("without a kernel: %v", h.Check())
+		}
+	})
+}
+
+func TestSubnetBehindAPolicyRouteIsProbed(t *testing.T) {
+	subnet := tun.Path{Kind: tun.ToSubnet, To: netip.MustParseAddr("10.0.1.1"), Interface: "eth1", Subnet: netip.MustParsePrefix("10.0.1.0/24")}
+	neighbour := path{Path: tun.Path{Kind: tun.ToNeighbour, To: netip.MustParseAddr("10.0.1.7"), Interface: "eth2"}}
+	for size, want := range map[int]int{1420: 0, 0: 1} {
+		all := []path{neighbour.after(sample{size: size}, 1420, time.Time{})}
+		if c := checkUnprobed(all, []tun.Path{subnet}, func(tun.Path) string { return "routed to eth2" }); len(c) != want {
+			t.Errorf("after a reply of %d bytes: %v", size, c)
+		}
+	}
+}
+
+func TestLinkMTUNeedsAgreement(t *testing.T) {
+	for _, c := range []struct{ first, second, want int }{{1312, 1312, 1312}, {1312, 1216, 0}, {64, 64, 0}} {
+		link := path{gateway: gateway.ID{1}}
+		link = link.after(sample{size: c.first}, 1420, time.Time{}).after(sample{size: c.second}, 1420, time.Time{})
+		if link.mtu != c.want {
+			t.Errorf("%+v: MTU %d", c, link.mtu)
+		}
+	}
+}
+
+func TestLateReplyCounts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		echo := func(ctx context.Context, _ int) bool {
+			select {
+			case <-ctx.Done():
+				return false
+			case <-time.After(1400 * time.Millisecond):
+				return true
+			}
+		}
+		if s := (prober{echo: echo, full: 1420, smaller: linkSizes}).run(t.Context()); s.size != 1420 {
+			t.Errorf("%+v", s)
+		}
+	})
+}
+
+func FuzzPathReport(f *testing.F) {
+	own := []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")}
+	r := encodeAddresses([]tun.Path{{Own: own[0]}, {Own: own[1]}}).with([]networkID{7}, uplinkHistory{state: api.ProbeAnswered}, time.Now())
+	addresses, passing, history := r.split()
+	if _, w := decodeUplink(history, time.Now()); !slices.Equal(decodeAddresses(addresses), own) ||
+		!slices.Equal(passing, []networkID{7}) || w.state != api.ProbeAnswered {
+		f.Errorf("%x: %v, %+v", r, decodeAddresses(addresses), w)
+	}
+	f.Add([]byte(r))
+	f.Add([]byte{2, 255, 0})
+	f.Fuzz(func(t *testing.T, b []byte) {
+		if addresses, _, _ := pathReport(b).split(); len(decodeAddresses(addresses)) > maxReportedAddresses {
+			t.Error("too many addresses")
+		}
+	})
+}

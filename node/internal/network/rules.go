@@ -1,0 +1,573 @@
+package network
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/vpn/filter"
+)
+
+const (
+	rulesPause        = 25 * time.Millisecond // minimum time between updates, to batch device changes
+	maxRulesPause     = 8 * rulesPause        // the pause after a slow update is longer, up to this limit
+	rulesHostInterval = loop.Period           // between reads of the host's addresses, and between retries after an error
+)
+
+// RulesConfig configures Rules. All fields are required.
+type RulesConfig struct {
+	Store     *cluster.Store
+	Self      gateway.ID
+	SetFilter func(f *filter.Filter, hairpin bool) // the engine's SetFilter
+	Host      func() (OwnHost, error)              // may be slow: it reads all routes
+	Log       *slog.Logger
+
+	Now           func() time.Time                      // the wall clock
+	DeviceLogins  func() ([]cluster.DeviceLogin, error) // returns the valid device logins, in a stable order
+	LoginsChanged func()                                // is called after the login state of a device has changed; must not block
+}
+
+// Rules keeps the engine's filter in line with the store and the host. It holds the tagged, owned and named devices in
+// memory, and reads only what has changed.
+type Rules struct {
+	cfg             RulesConfig
+	wakeup, askHost chan struct{} // capacity 1
+
+	latest atomic.Pointer[CompiledRules] // see Latest
+
+	updating sync.Mutex // guards the fields below; taken before mu
+	current  *CompiledRules
+	host     OwnHost
+	gateways []cluster.Gateway
+	members  []cluster.Gateway // the entries of gateways that are admitted and have not left
+	outdated bool              // see SetOutdated
+
+	mu    sync.Mutex // guards stale
+	stale staleRules
+}
+
+// staleRules says what has changed since the last update.
+type staleRules struct {
+	all                bool
+	rulebook, networks bool
+	gateways, people   bool
+	logins             bool
+	devices            map[cluster.Key]struct{}
+}
+
+// NewRules installs the initial filter in the engine.
+func NewRules(cfg RulesConfig) (*Rules, error) {
+	host, err := cfg.Host()
+	if err != nil {
+		return nil, fmt.Errorf("read rules: %w", err)
+	}
+	r := &Rules{
+		cfg: cfg, wakeup: make(chan struct{}, 1), askHost: make(chan struct{}, 1),
+		current: RuleState{}.Compile(), host: host, stale: staleRules{all: true},
+	}
+	r.latest.Store(r.current)
+	cfg.Store.Subscribe(r.onChange)
+	_, err = r.Current()
+	return r, err
+}
+
+// onChange is called by the store before a write is acknowledged. It does not block.
+func (r *Rules) onChange(refs []cluster.Ref) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, ref := range refs {
+		switch ref.Kind {
+		case "device":
+			if r.stale.devices == nil {
+				r.stale.devices = map[cluster.Key]struct{}{}
+			}
+			if key, err := cluster.ParseKey(ref.ID); err == nil {
+				r.stale.devices[key] = struct{}{}
+			}
+		case cluster.KindRule, cluster.KindExpectation:
+			r.stale.rulebook = true
+		case "setting":
+			r.stale.rulebook, r.stale.networks = true, true
+		case cluster.KindNetwork, cluster.KindBranch:
+			r.stale.networks = true
+		case string(cluster.GrantDeviceLogin):
+			r.stale.logins = true
+		case "user", "owner":
+			r.stale.people = true
+		case "gateway", "admission":
+			r.stale.gateways = true
+			r.stale.people = r.stale.people || ref.Kind == "admission" // an eviction may void group memberships
+			loop.Wake(r.askHost)
+		default:
+			continue
+		}
+		loop.Wake(r.wakeup)
+	}
+}
+
+// Run applies changes until ctx ends.
+func (r *Rules) Run(ctx context.Context) error {
+	var g errgroup.Group
+	g.Go(func() error { r.followHost(ctx); return nil })
+	g.Go(func() error { r.followChanges(ctx); return nil })
+	return g.Wait()
+}
+
+func (r *Rules) followChanges(ctx context.Context) {
+	tick := loop.After(rulesHostInterval)
+	for failed, published := false, false; ; {
+		published = published || r.publishAddresses(ctx)
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick:
+			tick = loop.After(rulesHostInterval)
+			if !failed {
+				continue
+			}
+		case <-r.loginTimer(failed):
+			if !r.Latest().loginChangeDue(r.cfg.Now()) {
+				continue
+			}
+		case <-r.wakeup:
+		}
+		start := time.Now()
+		_, err := r.Current()
+		if err != nil && !failed && ctx.Err() == nil {
+			r.cfg.Log.Error("rules cannot be read: all device traffic is dropped", "err", err)
+		}
+		failed, published = err != nil, false
+		// Each update compiles all devices, so a change of many devices would otherwise keep this loop busy.
+		_ = loop.Sleep(ctx, min(rulesPause+8*time.Since(start), maxRulesPause))
+	}
+}
+
+// publishAddresses writes the host's additional addresses and on-link prefixes to this gateway's store entry. The other gateways
+// need them for their own filters, because devices can reach those addresses through any gateway. A failure is not logged: a
+// read-only store reports its own state, and the next tick retries.
+func (r *Rules) publishAddresses(ctx context.Context) (done bool) {
+	r.updating.Lock()
+	gateways, host := r.gateways, r.host
+	r.updating.Unlock()
+	for _, g := range gateways {
+		if g.Node != r.cfg.Self {
+			continue
+		}
+		pool, err := r.cfg.Store.PoolInUse()
+		further, links := furtherAddresses(g, host.Addresses, pool), publishedLinks(host.Links, pool)
+		if err == nil && (!slices.Equal(further, g.Further) || !slices.Equal(links, g.Links)) {
+			err = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *cluster.Gateway) { stored.Further, stored.Links = further, links })
+		}
+		return err == nil
+	}
+	return false
+}
+
+// followHost reads the host's addresses periodically and when a gateway's entry changes. It runs in its own goroutine and reads
+// without a lock, so that it never delays a revocation. On error the previous result stays in effect.
+func (r *Rules) followHost(ctx context.Context) {
+	for loop.Wait(ctx, r.askHost, loop.After(rulesHostInterval)) {
+		if host, err := r.cfg.Host(); err == nil && r.setHost(host) {
+			loop.Wake(r.wakeup)
+		}
+	}
+}
+
+func (r *Rules) setHost(is OwnHost) (changed bool) {
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	was := r.host
+	r.host = is
+	return !slices.Equal(is.Addresses, was.Addresses) || !slices.Equal(is.Links, was.Links) ||
+		!slices.Equal(is.Ports, was.Ports) || !slices.Equal(is.Outside, was.Outside)
+}
+
+// Current applies all changes that the store has acknowledged and returns the rules. The engine enforces these rules, except
+// that it denies all flows while the store is outdated or unreadable.
+func (r *Rules) Current() (*CompiledRules, error) {
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	return r.update(false)
+}
+
+// SetOutdated makes the engine deny all flows while the store may be missing a revocation. It does not affect Current.
+func (r *Rules) SetOutdated(is bool) {
+	r.updating.Lock()
+	defer r.updating.Unlock()
+	if is == r.outdated {
+		return
+	}
+	r.outdated = is
+	if _, err := r.update(true); err != nil {
+		loop.Wake(r.wakeup) // Run reports the error and tries again
+	}
+}
+
+// update sets the engine's filter if the rules have changed. If always is true, it sets the filter regardless. The caller holds
+// r.updating.
+func (r *Rules) update(always bool) (*CompiledRules, error) {
+	stale := r.swapStale(staleRules{})
+	state, differs, err := r.read(r.current.RuleState, stale)
+	if err != nil {
+		r.swapStale(staleRules{all: true})
+		r.denyAll()
+		return nil, fmt.Errorf("read rules: %w", err)
+	}
+	if differs {
+		earlier := r.current
+		if r.current = state.Compile(); !maps.Equal(r.current.logins, earlier.logins) {
+			defer r.cfg.LoginsChanged()
+		}
+	}
+	switch {
+	case !differs && !always:
+	case r.outdated:
+		r.denyAll()
+	default:
+		r.cfg.SetFilter(r.current.filter, r.current.Unset())
+	}
+	r.latest.Store(r.current)
+	return r.current, nil
+}
+
+// denyAll installs a filter that denies everything, even the gateway's own services, because any device may have been disabled.
+func (r *Rules) denyAll() {
+	closed := cluster.Rulebook{Defaults: cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}}
+	s := RuleState{Rulebook: closed, Branches: r.current.Branches, Layout: r.current.Layout}
+	p, _ := s.policy(s.selection())
+	p.NoServices = true
+	r.cfg.SetFilter(filter.Compile(p), false)
+}
+
+func (r *Rules) swapStale(next staleRules) (last staleRules) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	last, r.stale = r.stale, next
+	return last
+}
+
+// read returns s with its stale parts reloaded, and whether the result may differ from s.
+func (r *Rules) read(s RuleState, stale staleRules) (_ RuleState, differs bool, err error) {
+	store, keys := r.cfg.Store, slices.Collect(maps.Keys(stale.devices))
+	if stale.all {
+		s, keys = RuleState{}, store.SelectableDevices()
+	}
+	devices := make([]cluster.Device, len(keys))
+	for i, key := range keys {
+		if devices[i], err = store.Device(key); err != nil && !errors.Is(err, cluster.ErrNotFound) {
+			return s, false, err
+		}
+		devices[i].Key = key
+	}
+	s, differs = s.WithDevices(devices...)
+	if stale.all || stale.people {
+		people, err := store.People()
+		if err != nil {
+			return s, false, err
+		}
+		s.People, differs = people, differs || !people.Equal(s.People)
+	}
+	loginsDiffer, err := r.readLogins(&s, stale)
+	if err != nil {
+		return s, false, err
+	}
+	differs = differs || loginsDiffer
+	layout, err := r.readLayout(stale.all || stale.gateways)
+	if err != nil {
+		return s, false, err
+	}
+	stale.networks = stale.networks || !slices.Equal(layout.Pool, s.Pool) // the pool takes precedence over networks
+	s.Layout, differs = layout, differs || !layout.equal(s.Layout)
+	if stale.all || stale.rulebook {
+		s.Rulebook, err = store.Rulebook()
+	}
+	if err == nil && (stale.all || stale.networks) {
+		err = s.readRanges(store)
+	}
+	return s, differs || stale.all || stale.rulebook || stale.networks, err
+}
+
+// readLayout returns the current layout. It always rereads the pool, whose prefixes in use change as devices come and go.
+func (r *Rules) readLayout(gateways bool) (l Layout, err error) {
+	if gateways {
+		if r.gateways, err = r.cfg.Store.Gateways(); err != nil {
+			return l, err
+		}
+		if r.members, err = r.cfg.Store.Members(); err != nil {
+			return l, err
+		}
+	}
+	pool, err := r.cfg.Store.PoolInUse()
+	own := r.host
+	own.Outside = slices.DeleteFunc(slices.Clone(own.Outside), func(hole netip.Prefix) bool {
+		_, err := r.cfg.Store.DeviceIn(hole) // if a device has the same address as the host, keep it under the rules
+		return !errors.Is(err, cluster.ErrNotFound)
+	})
+	l = layoutOf(pool, r.gateways, own)
+	l.addPages(r.members, r.cfg.Self, own.InnerAdminPort)
+	return l, err
+}
+
+// readRanges reloads the networks behind gateways and behind devices.
+func (s *RuleState) readRanges(store *cluster.Store) error {
+	s.Networks, s.Routed = map[string][]netip.Prefix{}, map[string][]netip.Prefix{}
+	s.Branches, s.Reserved = map[cluster.Key][]netip.Prefix{}, map[cluster.Key][]netip.Prefix{}
+	all, err := store.NetworksWithoutRoutes()
+	for _, n := range all {
+		if s.Networks[n.Name] = n.Prefixes; n.Routed {
+			s.Routed[n.Name] = n.Prefixes
+		}
+	}
+	for _, b := range store.Branches() {
+		s.Branches[b.Key], s.Reserved[b.Key] = b.Prefixes, b.Reserved()
+	}
+	return err
+}
+
+// CompiledRules is a RuleState with its compiled filter. It is immutable.
+type CompiledRules struct {
+	RuleState
+	// Broken returns the expectations that do not hold, the oldest first. The slice is shared.
+	Broken func() []Breach
+
+	filter   *filter.Filter
+	selected selection
+	origins  []int
+
+	logins      map[cluster.Key]LoginState // of the devices that need a login
+	loginChange time.Time                  // when an entry of logins may next change by itself; zero: never
+}
+
+// Compile resolves and compiles the rules.
+func (s RuleState) Compile() *CompiledRules {
+	c := &CompiledRules{RuleState: s, selected: s.selection()}
+	var p filter.Policy
+	p, c.origins = s.policy(c.selected)
+	c.logins, c.loginChange = s.loginStates(c.selected)
+	s.addLogin(&p, c.selected, c.logins)
+	c.filter, c.Broken = filter.Compile(p), sync.OnceValue(c.breaches)
+	return c
+}
+
+// Tags returns the tags in use, sorted.
+func (c *CompiledRules) Tags() []string { return slices.Sorted(maps.Keys(c.selected.byTag)) }
+
+// Selected returns the keys of the devices that a device, tag, user or group selector selects, in no order. The slice is shared.
+func (c *CompiledRules) Selected(s cluster.Selector) []cluster.Key { return c.selected.keys(s) }
+
+// Exists reports whether the device, tag, person, group or network that a selector names exists.
+func (c *CompiledRules) Exists(s cluster.Selector) bool {
+	switch s.Kind {
+	case cluster.SelectDevice, cluster.SelectTag:
+		return len(c.selected.keys(s)) > 0
+	case cluster.SelectUser:
+		_, ok := c.People[s.Person]
+		return ok
+	case cluster.SelectGroup:
+		_, ok := c.selected.byGroup[s.Group()]
+		return ok
+	case cluster.SelectNetwork:
+		_, ok := c.Networks[s.Name]
+		return ok
+	default:
+		return true
+	}
+}
+
+// Text formats a selector for display. A device is shown by its current name; a deleted device by its ID, because another device
+// may now have the name. The same holds for a person. A local group is shown with its source once people in a directory own
+// devices, because the directory may have a group of the same name.
+func (c *CompiledRules) Text(s cluster.Selector) string {
+	if keys := c.selected.keys(s); s.Kind == cluster.SelectDevice && len(keys) > 0 {
+		s.Name, s.Device = c.Selectable[keys[0]].Name, ""
+	}
+	if p, ok := c.People[s.Person]; ok {
+		current := c.People.Selector(p)
+		s.Name, s.Person = current.Name, current.Person
+	}
+	if source, _ := cluster.SplitSource(s.Name); s.Kind == cluster.SelectGroup && source == "" && c.selected.hasDirectory {
+		s.Name = cluster.SourceLocal + "/" + s.Name
+	}
+	return s.String()
+}
+
+// IsDevice reports whether an address belongs to a device or to a network behind a device.
+func (c *CompiledRules) IsDevice(a netip.Addr) bool { return c.filter.IsDevice(a) }
+
+// Outcome is the decision about a new flow.
+type Outcome struct {
+	From, To netip.Addr
+	Port     cluster.Ports // one port, or ICMP
+	Allowed  bool          // by the rules, once the owners have logged in
+	Locked   bool          // the flow is allowed, but blocked until the owner of one of its ends has logged in
+	Reason   filter.Reason
+	Rule     cluster.Rule // the first matching rule, if Reason is filter.ByRule
+	Alike    int          // number of other address pairs with the same decision
+}
+
+// CheckFlow returns an error unless the source and destination of a test or expectation describe a finite set of flows.
+func CheckFlow(from, to cluster.Selector) error {
+	single := func(s cluster.Selector) bool { return s.Kind == cluster.SelectDevice || s.Prefix.IsSingleIP() }
+	switch {
+	case !single(from) && from.Kind != cluster.SelectTag && from.Kind != cluster.SelectUser && from.Kind != cluster.SelectGroup:
+		return errors.New("the source must be a device, a tag, a user, a group or one address")
+	case !single(to):
+		return errors.New("the destination must be a device or one address")
+	case len(to.Ports) != 1 || (to.Ports[0].Protocol != "icmp" && to.Ports[0].First != to.Ports[0].Last):
+		return errors.New("the destination needs one port, or icmp")
+	}
+	return nil
+}
+
+// Test evaluates the flows between two selectors. It uses the devices' own addresses, not the networks behind the devices. It
+// returns one Outcome for each IP version and decision. The result is empty if there are no flows or CheckFlow fails.
+func (c *CompiledRules) Test(from, to cluster.Selector) []Outcome {
+	if CheckFlow(from, to) != nil {
+		return nil
+	}
+	type class struct {
+		filter.Decision
+		is4 bool
+	}
+	var all []Outcome
+	index, port, sources := map[class]int{}, to.Ports[0], c.addresses(from)
+	for _, dst := range c.addresses(to) {
+		for _, src := range sources {
+			if src.Is4() != dst.Is4() || src == dst {
+				continue
+			}
+			d := c.filter.Explain(src, dst, protocolNumbers[port.Protocol], port.First)
+			if i, ok := index[class{d, src.Is4()}]; ok {
+				if all[i].Alike++; src.Less(all[i].From) { // keep the example deterministic
+					all[i].From, all[i].To = src, dst
+				}
+				continue
+			}
+			o := Outcome{From: src, To: dst, Port: port, Allowed: d.Allowed || d.Locked, Locked: d.Locked, Reason: d.Reason}
+			if d.Reason == filter.ByRule {
+				o.Rule = c.Rules[c.origins[d.Rule]]
+			}
+			index[class{d, src.Is4()}], all = len(all), append(all, o)
+		}
+	}
+	slices.SortFunc(all, func(a, b Outcome) int { return a.From.Compare(b.From) })
+	return all
+}
+
+func (c *CompiledRules) addresses(s cluster.Selector) (all []netip.Addr) {
+	if s.Kind == cluster.SelectPrefix {
+		return []netip.Addr{s.Prefix.Addr()}
+	}
+	for _, key := range c.selected.keys(s) {
+		all = append(all, c.Selectable[key].Addresses...)
+	}
+	return all
+}
+
+// Allows reports whether the rules allow a new TCP connection.
+func (c *CompiledRules) Allows(from netip.Addr, to netip.AddrPort) bool {
+	return c.filter.Explain(from, to.Addr(), filter.TCP, to.Port()).Allowed
+}
+
+// Peers returns a function that reports whether a flow may be opened between a device and a branch's prefix, in either
+// direction. The function is not safe for concurrent use.
+func (c *CompiledRules) Peers() func(d *cluster.Device, branch netip.Prefix) bool {
+	var last *cluster.Key
+	var device filter.Party
+	branches := map[netip.Prefix]filter.Party{}
+	return func(d *cluster.Device, branch netip.Prefix) bool {
+		if last == nil || *last != d.Key {
+			last, device = new(d.Key), c.filter.PartyOf(appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses)...)
+		}
+		party, known := branches[branch]
+		if !known {
+			party = c.filter.PartyOf(branch)
+			branches[branch] = party
+		}
+		return c.filter.Connects(device, party)
+	}
+}
+
+// Breach is a violated expectation, with an example flow.
+type Breach struct {
+	Expectation cluster.Rule
+	Outcome
+}
+
+func (c *CompiledRules) breaches() (all []Breach) {
+	for _, e := range c.Expectations {
+		outcomes := c.Test(e.From, e.To)
+		if i := slices.IndexFunc(outcomes, func(o Outcome) bool { return o.Allowed != (e.Expect == cluster.Allow) }); i >= 0 {
+			all = append(all, Breach{e, outcomes[i]})
+		}
+	}
+	return all
+}
+
+// Effect says what a rule adds to the defaults.
+type Effect int
+
+// The effects of a rule.
+const (
+	Opens         Effect = iota
+	NeverAsked           // neither end is a device, and only the flows of devices are filtered
+	AllowedAnyway        // the defaults already allow these flows
+)
+
+// Effect returns the effect of a rule.
+func (c *CompiledRules) Effect(r cluster.Rule) Effect {
+	fromDevices, fromOthers := c.sides(r.From)
+	toDevices, toOthers := c.sides(r.To)
+	_, names := c.named(r.To)
+	switch {
+	case !fromDevices && !toDevices:
+		return NeverAsked
+	case names, fromDevices && toDevices && c.Devices == cluster.Deny,
+		((fromDevices && toOthers) || (fromOthers && toDevices)) && c.Defaults.Networks == cluster.Deny,
+		fromOthers && toDevices && !c.Unset() && !c.isRouted(r.From):
+		return Opens
+	}
+	return AllowedAnyway
+}
+
+// isRouted reports whether all addresses of a selector are within a routed network, and the selector is not a gateway's address.
+func (c *CompiledRules) isRouted(s cluster.Selector) bool {
+	if s.Kind == cluster.SelectNetwork {
+		return len(c.Routed[s.Name]) > 0
+	}
+	if s.Prefix.IsSingleIP() && slices.Contains(c.unrouted(), s.Prefix.Addr()) {
+		return false
+	}
+	return slices.ContainsFunc(c.inbound(c.selected), func(p netip.Prefix) bool { return p.Overlaps(s.Prefix) && p.Bits() <= s.Prefix.Bits() })
+}
+
+// sides reports whether a selector may match device addresses, and whether it may match other addresses.
+func (c *CompiledRules) sides(s cluster.Selector) (devices, others bool) {
+	switch s.Kind {
+	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectUser, cluster.SelectGroup, cluster.SelectDevices:
+		return true, false
+	case cluster.SelectAny:
+		return true, true
+	case cluster.SelectPrefix:
+		if s.Prefix.IsSingleIP() {
+			return c.IsDevice(s.Prefix.Addr()), !c.IsDevice(s.Prefix.Addr())
+		}
+		all := append(allPrefixes(c.selected.branches), c.Pool...)
+		covers := func(p netip.Prefix) bool { return p.Overlaps(s.Prefix) && p.Bits() <= s.Prefix.Bits() }
+		return slices.ContainsFunc(all, s.Prefix.Overlaps), !slices.ContainsFunc(all, covers)
+	default:
+		return false, true
+	}
+}

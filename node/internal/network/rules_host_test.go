@@ -1,0 +1,60 @@
+package network
+
+import (
+	"context"
+	"log/slog"
+	"net/netip"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/vpn/filter"
+)
+
+func TestRevocationDoesNotWaitForTheHost(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		check := func(err error) {
+			t.Helper()
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		log := slog.New(slog.DiscardHandler)
+		store, err := cluster.Open(cluster.Config{Node: gateway.ID{1}, Log: log})
+		check(err)
+		ctx, cancel := context.WithCancel(t.Context())
+		var g errgroup.Group
+		defer func() { cancel(); store.Close(); _ = g.Wait() }()
+		g.Go(func() error { return store.Run(ctx) })
+		check(store.SetSettings(ctx, map[string][]byte{"pool": []byte("100.64.0.0/10"), "ula": []byte("fd00::/64")}))
+
+		var current atomic.Pointer[filter.Filter]
+		var asked atomic.Int32
+		rules, err := NewRules(RulesConfig{
+			Store: store, Log: log, Now: time.Now, SetFilter: func(f *filter.Filter, _ bool) { current.Store(f) },
+			Host: func() (OwnHost, error) {
+				if asked.Add(1) > 1 {
+					<-ctx.Done()
+				}
+				return OwnHost{}, nil
+			},
+		})
+		check(err)
+		g.Go(func() error { return rules.Run(ctx) })
+		allowed := func() bool {
+			return current.Load().Explain(netip.MustParseAddr("100.64.0.9"), netip.MustParseAddr("10.9.0.5"), filter.TCP, 22).Allowed
+		}
+		if time.Sleep(2 * rulesHostInterval); asked.Load() != 2 || !allowed() {
+			t.Fatalf("the host was asked %d times; allowed: %v", asked.Load(), allowed())
+		}
+		check(store.ChangeRules(ctx, cluster.RuleChange{Defaults: cluster.Defaults{Networks: cluster.Deny}}))
+		if time.Sleep(time.Second); allowed() {
+			t.Error("the revocation waits for the host")
+		}
+	})
+}

@@ -1,0 +1,130 @@
+package network
+
+import (
+	"context"
+	"crypto/ed25519"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/vpn/filter"
+)
+
+func TestLoginStates(t *testing.T) {
+	now, device := time.Unix(1e9, 0), cluster.Key{1}
+	group := func(name string, lifetime time.Duration) cluster.LoginRequirement {
+		return cluster.LoginRequirement{Devices: cluster.Selector{Kind: cluster.SelectGroup, Name: name}, Lifetime: lifetime}
+	}
+	people := cluster.People{
+		"member":    {Source: cluster.SourceOIDC, Groups: []string{"oidc/ops"}},
+		"both":      {Source: cluster.SourceOIDC, Groups: []string{"oidc/admins", "oidc/ops"}},
+		"outsider":  {Source: cluster.SourceOIDC, Groups: []string{"oidc/sales"}},
+		"disabled":  {Source: cluster.SourceOIDC, Groups: []string{"oidc/ops"}, Disabled: true},
+		"groupless": {Source: cluster.SourceOIDC},
+		"local":     {Source: cluster.SourceLocal},
+	}
+	for _, c := range []struct {
+		name, owner, loginOf string
+		age                  time.Duration // of the login
+		required, locked     bool
+	}{
+		{"logged in", "member", "member", 2 * time.Hour, true, false},
+		{"login has ended", "member", "member", 12 * time.Hour, true, true},
+		{"the shortest lifetime applies", "both", "both", 2 * time.Hour, true, true},
+		{"login of a former owner", "member", "outsider", 0, true, true},
+		{"login from a slightly fast clock", "member", "member", -time.Minute, true, false},
+		{"login from the future", "member", "member", -time.Hour, true, true},
+		{"in another group", "outsider", "", 0, false, true},
+		{"local user", "local", "", 0, false, true},
+		{"disabled member", "disabled", "", 0, true, true},
+		{"no known group", "groupless", "", 0, true, true},
+		{"unknown person", "stranger", "", 0, true, true},
+	} {
+		created := now.Add(-c.age)
+		s := RuleState{
+			Now: now, People: people, Selectable: map[cluster.Key]Selectable{device: {OwnerID: c.owner}},
+			LoginPolicy:  cluster.LoginPolicy{Requirements: cluster.LoginRequirements{group("oidc/ops", 12*time.Hour), group("oidc/admins", time.Hour)}},
+			DeviceLogins: []cluster.DeviceLogin{{Device: device, OwnerID: c.loginOf, Created: created, Expires: created.Add(12 * time.Hour)}},
+		}
+		if state, required := s.Compile().Login(device); required != c.required || state.Locked() != c.locked {
+			t.Errorf("%s: required: %v, %+v", c.name, required, state)
+		}
+	}
+}
+
+func TestAccessOfLockedDevice(t *testing.T) {
+	shop := cluster.Device{Key: cluster.Key{1}, Name: "shop", Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.9")}}
+	for defaults, want := range map[cluster.Defaults][]string{
+		{Devices: cluster.Deny, Networks: cluster.Deny}: {
+			"9.9.9.0/24 tcp/22,443 now []", "9.9.9.9/32 tcp/22,443 now [tcp/443]", "203.0.113.2/32 tcp/7443 now [tcp/7443]",
+		},
+		{}: {"203.0.113.2/32 icmp,tcp,udp now [tcp/7443]"}, // without defaults, the page's port is not guarded
+	} {
+		s := ruleState(t, defaults, "tag:branch network:dmz:tcp/22,443")
+		s.Pages = []netip.AddrPort{netip.MustParseAddrPort("203.0.113.2:7443")}
+		s.LoginPolicy = cluster.LoginPolicy{
+			Requirements: cluster.LoginRequirements{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}},
+			Destinations: []cluster.Selector{mustSelector(t, "9.9.9.9:tcp/443")},
+		}
+		list, err := s.Compile().Access(t.Context(), mustSelector(t, "shop"), false, []cluster.Device{shop})
+		var got []string
+		for _, a := range list {
+			got = append(got, fmt.Sprintf("%s %s now [%s]", a.To.Prefix, cluster.FormatPorts(a.Ports), cluster.FormatPorts(a.OpenNow)))
+		}
+		for _, row := range want {
+			if !slices.Contains(got, row) {
+				t.Errorf("defaults %v: %q is not in %q, %v", defaults, row, got, err)
+			}
+		}
+	}
+}
+
+func TestPagesAreThoseThatMembersServe(t *testing.T) {
+	check := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	key, log := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)).Public().(ed25519.PublicKey), slog.New(slog.DiscardHandler)
+	self := gateway.IDOf(key)
+	store, err := cluster.Open(cluster.Config{Node: self, Log: log})
+	check(err)
+	ctx, cancel := context.WithCancel(t.Context())
+	var g errgroup.Group
+	defer func() { cancel(); _ = g.Wait(); store.Close() }()
+	g.Go(func() error { return store.Run(ctx) })
+	check(store.SetSettings(ctx, map[string][]byte{"pool": []byte("100.64.0.0/10"), "ula": []byte("fd00::/64")}))
+	check(store.Admit(ctx, cluster.Admission{Key: key, Name: "a", Sponsor: self, At: time.Unix(1e9, 0)}))
+	rules, err := NewRules(RulesConfig{
+		Store: store, Self: self, Log: log, Now: time.Now, SetFilter: func(*filter.Filter, bool) {},
+		Host: func() (OwnHost, error) { return OwnHost{InnerAdminPort: 7443}, nil },
+	})
+	check(err)
+	publish := func(id gateway.ID, admin string) *CompiledRules {
+		check(store.EditGateway(ctx, id, func(g *cluster.Gateway) { g.Admin = admin }))
+		c, err := rules.Current()
+		check(err)
+		return c
+	}
+	if c := publish(gateway.ID{9}, "https://192.0.2.9:22"); len(c.Pages) > 0 {
+		t.Errorf("no member serves the page, but these ports are open: %v", c.Pages)
+	}
+	c := publish(self, "https://192.0.2.1:7443")
+	if c.InnerPage.String() != "100.64.0.1:7443" || !slices.Contains(c.Pages, netip.MustParseAddrPort("192.0.2.1:7443")) {
+		t.Errorf("inner page %v, pages %v", c.InnerPage, c.Pages)
+	}
+
+	rules.updating.Lock() // a list of devices calls Latest for each device, and must not wait for updates
+	defer rules.updating.Unlock()
+	if rules.Latest() != c {
+		t.Error("Latest is outdated")
+	}
+}

@@ -1,0 +1,514 @@
+package network
+
+import (
+	"maps"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strconv"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/vpn/filter"
+)
+
+// RuleState holds the rules and everything they refer to. Copies share its maps and slices, which are read only.
+type RuleState struct {
+	cluster.Rulebook
+	Selectable map[cluster.Key]Selectable
+	People     cluster.People
+	Branches   map[cluster.Key][]netip.Prefix
+	Networks   map[string][]netip.Prefix
+	Routed     map[string][]netip.Prefix      // the entries of Networks that are not masqueraded
+	Reserved   map[cluster.Key][]netip.Prefix // see [cluster.Branch.Reserved]
+	Layout
+
+	LoginPolicy  cluster.LoginPolicy
+	DeviceLogins []cluster.DeviceLogin
+	Now          time.Time // the time for which DeviceLogins are evaluated
+}
+
+// Selectable is a device that has tags or an owner, or is named by a rule.
+type Selectable struct {
+	Name, RuleID string
+	Tags         cluster.Tags
+	Addresses    []netip.Addr
+	OwnerID      string
+}
+
+func (d Selectable) equal(o Selectable) bool {
+	return d.Name == o.Name && d.RuleID == o.RuleID && d.Tags == o.Tags && d.OwnerID == o.OwnerID && slices.Equal(d.Addresses, o.Addresses)
+}
+
+// selectableOf returns the zero value for a device that no rule can select.
+func selectableOf(d cluster.Device) Selectable {
+	if d.Tags == "" && d.OwnerID == "" && d.RuleID == "" {
+		return Selectable{}
+	}
+	return Selectable{d.Name, d.RuleID, d.Tags, d.Addresses, d.OwnerID}
+}
+
+// WithDevices returns the state with devices updated, and whether it differs from s. Pass a deleted device with only its key
+// set.
+func (s RuleState) WithDevices(devices ...cluster.Device) (_ RuleState, differs bool) {
+	for _, d := range devices {
+		is := selectableOf(d)
+		if is.equal(s.Selectable[d.Key]) {
+			continue
+		}
+		if !differs {
+			was := s.Selectable
+			s.Selectable, differs = make(map[cluster.Key]Selectable, len(was)+1), true
+			maps.Copy(s.Selectable, was)
+		}
+		if s.Selectable[d.Key] = is; is.equal(Selectable{}) {
+			delete(s.Selectable, d.Key)
+		}
+	}
+	return s, differs
+}
+
+// WithPerson returns the state with a person added or replaced.
+func (s RuleState) WithPerson(p cluster.Person) RuleState {
+	was := s.People
+	s.People = make(cluster.People, len(was)+1)
+	maps.Copy(s.People, was)
+	s.People[p.ID] = p
+	return s
+}
+
+// WithNetworks returns the state after networks were edited.
+func (s RuleState) WithNetworks(edits cluster.NetworkEdits) RuleState {
+	for _, name := range edits.Remove {
+		s.Networks, s.Routed = withEntry(s.Networks, name, nil), withEntry(s.Routed, name, nil)
+	}
+	for _, n := range edits.Put {
+		var routed []netip.Prefix
+		if n.Routed {
+			routed = n.Prefixes
+		}
+		s.Networks, s.Routed = withEntry(s.Networks, n.Name, n.Prefixes), withEntry(s.Routed, n.Name, routed)
+	}
+	return s
+}
+
+// WithBranch returns the state with the networks behind a device replaced. It assumes that all of them are usable.
+func (s RuleState) WithBranch(key cluster.Key, prefixes []netip.Prefix) RuleState {
+	s.Branches, s.Reserved = withEntry(s.Branches, key, prefixes), withEntry(s.Reserved, key, nil)
+	return s
+}
+
+func withEntry[K comparable](m map[K][]netip.Prefix, key K, prefixes []netip.Prefix) map[K][]netip.Prefix {
+	if slices.Equal(m[key], prefixes) {
+		return m
+	}
+	changed := map[K][]netip.Prefix{}
+	maps.Copy(changed, m)
+	if changed[key] = prefixes; len(prefixes) == 0 {
+		delete(changed, key)
+	}
+	return changed
+}
+
+// Layout says which addresses belong to devices and which to gateways.
+type Layout struct {
+	Pool, Outside []netip.Prefix   // see the fields Devices and Outside of [filter.Policy]
+	Inner         []netip.Addr     // see the field Inner of [filter.Policy]
+	Gateways      []netip.Addr     // all known routable gateway addresses, including Inner
+	Further       []netip.Addr     // the other addresses of the gateways' hosts
+	Guarded       []netip.AddrPort // the gateways' mesh and admin ports
+	Links         []netip.Prefix   // the on-link prefixes of the gateways' hosts
+	Pages         []netip.AddrPort // where devices can reach the web page
+	InnerPage     netip.AddrPort   // the preferred entry of Pages inside the tunnel; zero: none
+}
+
+func (l Layout) equal(o Layout) bool {
+	return slices.Equal(l.Pool, o.Pool) && slices.Equal(l.Outside, o.Outside) && slices.Equal(l.Inner, o.Inner) &&
+		slices.Equal(l.Gateways, o.Gateways) && slices.Equal(l.Guarded, o.Guarded) && slices.Equal(l.Links, o.Links) &&
+		slices.Equal(l.Further, o.Further) && slices.Equal(l.Pages, o.Pages) && l.InnerPage == o.InnerPage
+}
+
+// OwnHost describes this gateway's host, including details that other gateways do not know.
+type OwnHost struct {
+	Addresses []netip.Addr   // of all interfaces
+	Links     []netip.Prefix // on-link prefixes, starting with those that contain its addresses
+	Ports     []uint16       // listen ports for gateways and administrators
+	Outside   []netip.Prefix // parts of the pool that are excluded from the tunnel
+
+	InnerAdminPort uint16 // port of the web page at the addresses inside the tunnel; 0: it is not served there
+}
+
+// HostWith returns an OwnHost with Addresses and Links computed from the given interface addresses and on-link routes. Routes
+// that contain no address of the host come last in Links, because a neighbour can add such routes by router advertisements.
+func HostWith(addresses, routes []netip.Prefix) (h OwnHost) {
+	for _, p := range addresses {
+		h.Addresses = append(h.Addresses, p.Addr())
+	}
+	var ranks [4][]netip.Prefix
+	for i, p := range slices.Concat(addresses, routes) {
+		var rank int
+		switch {
+		case !mayBeLink(p), p.Addr().IsPrivate() && p.IsSingleIP(): // skip private single addresses: they have no broadcast address
+			continue
+		case i < len(addresses) && !p.Addr().IsPrivate():
+			rank = 0
+		case !p.Addr().IsPrivate() && slices.ContainsFunc(h.Addresses, p.Contains):
+			rank = 1
+		case i < len(addresses):
+			rank = 2
+		default:
+			rank = 3
+		}
+		ranks[rank] = append(ranks[rank], p.Masked())
+	}
+	seen := map[netip.Prefix]bool{}
+	for _, rank := range ranks {
+		for _, p := range sortedPrefixes(rank) {
+			if !seen[p] {
+				seen[p], h.Links = true, append(h.Links, p)
+			}
+		}
+	}
+	return h
+}
+
+// mayBeLink reports whether a prefix is routable, and no wider than /8 for IPv4 or /32 for IPv6. A wider prefix is a default
+// route, part of one, or forged.
+func mayBeLink(p netip.Prefix) bool {
+	return p.Addr().IsGlobalUnicast() && p.Bits() >= p.Addr().BitLen()/4
+}
+
+func sortedPrefixes(all []netip.Prefix) []netip.Prefix {
+	slices.SortFunc(all, netip.Prefix.Compare)
+	return slices.Compact(all)
+}
+
+// sharedAddresses returns the addresses on which a host receives packets although they are not assigned to the host. For an IPv4
+// link, these are the all-ones and the older all-zeros broadcast addresses (RFC 1122 §3.3.6). For an IPv6 link, it is the
+// subnet-router anycast address (RFC 4291 §2.6.1).
+func sharedAddresses(links []netip.Prefix) (all []netip.Addr) {
+	for _, p := range links {
+		if p.Addr().BitLen()-p.Bits() < 2 { // RFC 3021, RFC 6164
+			continue
+		}
+		if all = append(all, p.Addr()); p.Addr().Is4() {
+			all = append(all, cluster.Broadcast(p))
+		}
+	}
+	return all
+}
+
+// selfAddresses reach the local host on some systems, regardless of its interface addresses.
+var selfAddresses = []netip.Addr{
+	netip.IPv4Unspecified(), netip.IPv6Unspecified(), netip.MustParseAddr("127.0.0.1"), netip.IPv6Loopback(),
+}
+
+func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout {
+	l := Layout{Pool: pool.All(), Outside: own.Outside}
+	for _, p := range l.Pool {
+		inner, _ := pool.Local(p)
+		l.Inner = append(l.Inner, inner...)
+	}
+	// A host's further addresses go into Layout.Further, but not into Layout.Gateways. They may be private, and at another site the
+	// same private address may belong to a different host.
+	add := func(addresses, further []netip.Addr, links []netip.Prefix, ports []uint16) {
+		for _, a := range slices.Concat(addresses, l.Inner) {
+			if a = a.Unmap().WithZone(""); a.IsGlobalUnicast() {
+				l.Gateways = append(l.Gateways, a)
+			}
+		}
+		for _, a := range slices.Concat(addresses, l.Inner, further, sharedAddresses(links)) {
+			for _, port := range ports {
+				l.Guarded = append(l.Guarded, netip.AddrPortFrom(a.Unmap().WithZone(""), port))
+			}
+		}
+		l.Links, l.Further = append(l.Links, links...), append(l.Further, further...)
+	}
+	add(slices.Concat(own.Addresses, selfAddresses), nil, own.Links, own.Ports)
+	for _, g := range gateways {
+		addresses, ports := listensAt(g)
+		add(addresses, g.Further, publishedLinks(g.Links, pool), ports)
+	}
+	l.Links = sortedPrefixes(l.Links)
+	slices.SortFunc(l.Gateways, netip.Addr.Compare)
+	slices.SortFunc(l.Guarded, netip.AddrPort.Compare)
+	l.Gateways, l.Guarded = slices.Compact(l.Gateways), slices.Compact(l.Guarded)
+	return l
+}
+
+// maxPublished is the maximum number of addresses or prefixes in one field of a gateway's store entry.
+const maxPublished = 64
+
+// publishedLinks returns the on-link prefixes of a host that other gateways take into account.
+func publishedLinks(links []netip.Prefix, pool cluster.Pool) []netip.Prefix {
+	links = slices.DeleteFunc(slices.Clone(links), func(p netip.Prefix) bool { return !mayBeLink(p) || slices.Contains(pool.All(), p) })
+	return links[:min(len(links), maxPublished)]
+}
+
+// furtherAddresses returns the host's routable addresses that are not already known from the gateway's entry or the pool.
+func furtherAddresses(g cluster.Gateway, host []netip.Addr, pool cluster.Pool) (further []netip.Addr) {
+	known, _ := listensAt(g)
+	for _, p := range pool.All() {
+		inner, _ := pool.Local(p)
+		known = append(known, inner...)
+	}
+	for _, a := range host {
+		if a = a.Unmap(); a.IsGlobalUnicast() && !slices.Contains(known, a) {
+			further = append(further, a)
+		}
+	}
+	slices.SortFunc(further, netip.Addr.Compare)
+	further = slices.Compact(further)
+	return further[:min(len(further), maxPublished)]
+}
+
+// listensAt returns the addresses in a gateway's entry, and its mesh and admin ports. Host names are not looked up.
+func listensAt(g cluster.Gateway) (addresses []netip.Addr, ports []uint16) {
+	addresses = slices.Clone(g.Virtual)
+	for _, at := range g.Mesh {
+		addresses, ports = append(addresses, at.Addr()), append(ports, at.Port())
+	}
+	if at, err := netip.ParseAddrPort(g.Public); err == nil {
+		addresses = append(addresses, at.Addr())
+	}
+	if g.HealthPort != 0 {
+		ports = append(ports, g.HealthPort)
+	}
+	if admin, err := url.Parse(g.Admin); err == nil && admin.Host != "" {
+		if a, err := netip.ParseAddr(admin.Hostname()); err == nil {
+			addresses = append(addresses, a)
+		}
+		port, err := strconv.ParseUint(admin.Port(), 10, 16)
+		if err != nil {
+			port = 443
+		}
+		ports = append(ports, uint16(port))
+	}
+	return addresses, ports
+}
+
+// selection indexes the devices that rules can select, and holds the addresses of each network and branch.
+type selection struct {
+	byTag, byRuleID map[string][]cluster.Key
+	byOwner         map[string][]cluster.Key // only for people who exist and are enabled
+	byGroup         map[string][]cluster.Key // has an entry for each group with a member, even without devices
+	hasDirectory    bool                     // some person is in a directory
+	ranges          cluster.Ranges
+	branches        map[cluster.Key][]netip.Prefix
+	routed          []netip.Prefix
+}
+
+func (s RuleState) selection() selection {
+	x := selection{byTag: map[string][]cluster.Key{}, byRuleID: map[string][]cluster.Key{}, branches: map[cluster.Key][]netip.Prefix{}}
+	x.ranges = cluster.NewRanges(s.Pool, allPrefixes(s.Networks), allPrefixes(s.Branches), allPrefixes(s.Reserved))
+	for key, prefixes := range s.Branches {
+		x.branches[key] = x.ranges.Remaining(prefixes)
+	}
+	x.routed = x.ranges.Remaining(allPrefixes(s.Routed))
+	x.byOwner, x.byGroup = map[string][]cluster.Key{}, map[string][]cluster.Key{}
+	for key, d := range s.Selectable {
+		if owner, ok := s.People[d.OwnerID]; ok && !owner.Disabled {
+			x.byOwner[d.OwnerID] = append(x.byOwner[d.OwnerID], key)
+		}
+		for _, tag := range d.Tags.List() {
+			x.byTag[tag] = append(x.byTag[tag], key)
+		}
+		if d.RuleID != "" { // two devices share a RuleID if a device got a new key on both sides of a partition
+			x.byRuleID[d.RuleID] = append(x.byRuleID[d.RuleID], key)
+		}
+	}
+	for id, p := range s.People {
+		x.hasDirectory = x.hasDirectory || p.Source != cluster.SourceLocal
+		for _, group := range p.Groups {
+			x.byGroup[group] = append(x.byGroup[group], x.byOwner[id]...)
+		}
+	}
+	return x
+}
+
+func allPrefixes[K comparable](m map[K][]netip.Prefix) []netip.Prefix {
+	return slices.Concat(slices.Collect(maps.Values(m))...)
+}
+
+func (x selection) keys(s cluster.Selector) []cluster.Key {
+	switch s.Kind {
+	case cluster.SelectTag:
+		return x.byTag[s.Name]
+	case cluster.SelectDevice:
+		return x.byRuleID[s.Device]
+	case cluster.SelectUser:
+		return x.byOwner[s.Person]
+	case cluster.SelectGroup:
+		return x.byGroup[s.Group()]
+	default:
+		return nil
+	}
+}
+
+// policy resolves the rules into a filter policy. origins maps each policy rule to its index in s.Rules.
+func (s RuleState) policy(x selection) (p filter.Policy, origins []int) {
+	p = filter.Policy{
+		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner, Routed: s.inbound(x), Unrouted: s.unrouted(),
+		BetweenDevices: s.Devices != cluster.Deny, WithNetworks: s.Defaults.Networks != cluster.Deny, Guarded: s.guarded(),
+	}
+	for _, networks := range x.branches {
+		p.Devices = append(p.Devices, networks...)
+	}
+	sets := map[string]int{}
+	set := func(end cluster.Selector) int {
+		end.Ports = nil
+		text := end.String()
+		if _, ok := sets[text]; !ok {
+			sets[text], p.Sets = len(p.Sets), append(p.Sets, s.set(end, x))
+		}
+		return sets[text]
+	}
+	for i, r := range s.Rules {
+		if r.Disabled {
+			continue
+		}
+		from, to := set(r.From), set(r.To)
+		p.Rules, origins = append(p.Rules, filter.Rule{From: from, To: to, Ports: filterPorts(r.To.Ports)}), append(origins, i)
+		if ports, ok := s.named(r.To); ok {
+			p.Rules, origins = append(p.Rules, filter.Rule{From: from, To: to, Ports: ports, Names: true}), append(origins, i)
+		}
+	}
+	return p, origins
+}
+
+var everywhere = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0)}
+
+// inbound returns the source prefixes that may connect to devices under the default policy for networks. These are the routed
+// networks. If no defaults are set, as after an import, every source is allowed, as it was on the imported server.
+func (s RuleState) inbound(x selection) []netip.Prefix {
+	if s.Unset() {
+		return everywhere
+	}
+	return x.routed
+}
+
+// unrouted returns the addresses that RuleState.inbound must not allow, even if they are within its prefixes. These are the
+// gateways' addresses, because any program on a gateway's host can send from them.
+func (s RuleState) unrouted() []netip.Addr {
+	if s.Unset() {
+		return nil
+	}
+	return slices.Concat(s.Gateways, s.Further)
+}
+
+func (s RuleState) guarded() []netip.AddrPort {
+	if s.Unset() {
+		return nil
+	}
+	return s.Guarded
+}
+
+func (s RuleState) set(end cluster.Selector, x selection) (set filter.Set) {
+	switch end.Kind {
+	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectUser, cluster.SelectGroup:
+		for _, key := range x.keys(end) {
+			set.Prefixes = append(appendSingles(set.Prefixes, s.Selectable[key].Addresses), x.branches[key]...)
+		}
+	case cluster.SelectNetwork:
+		set = s.networkSet(s.Networks[end.Name], x)
+	case cluster.SelectPrefix:
+		set.Prefixes = []netip.Prefix{end.Prefix}
+	case cluster.SelectDevices:
+		set.Devices = true
+	case cluster.SelectGateways:
+		set.Prefixes = appendSingles(nil, s.Gateways)
+	case cluster.SelectInternet:
+		set = s.internet()
+	case cluster.SelectAny:
+		set.Prefixes = everywhere
+	}
+	return set
+}
+
+func (s RuleState) internet() filter.Set {
+	except := appendSingles(slices.Clone(s.Links), slices.Concat(s.Gateways, s.Further))
+	return filter.Set{Internet: true, Except: append(except, slices.DeleteFunc(allPrefixes(s.Networks), cluster.IsDefaultRoute)...)}
+}
+
+// networkSet returns the addresses of a network. A default route stands only for the internet addresses of its IP version. It
+// therefore does not open private ranges that no network lists.
+func (s RuleState) networkSet(prefixes []netip.Prefix, x selection) (set filter.Set) {
+	if slices.ContainsFunc(prefixes, cluster.IsDefaultRoute) {
+		set = s.internet()
+		for _, p := range everywhere {
+			if !slices.Contains(prefixes, p) {
+				set.Except = append(set.Except, p)
+			}
+		}
+	}
+	set.Prefixes = x.ranges.Remaining(slices.DeleteFunc(slices.Clone(prefixes), cluster.IsDefaultRoute))
+	return set
+}
+
+func appendSingles(prefixes []netip.Prefix, addresses []netip.Addr) []netip.Prefix {
+	for _, a := range addresses {
+		prefixes = append(prefixes, netip.PrefixFrom(a, a.BitLen()))
+	}
+	return prefixes
+}
+
+var protocolNumbers = map[string]uint8{"icmp": filter.ICMP, "tcp": filter.TCP, "udp": filter.UDP}
+
+func filterPorts(ports []cluster.Ports) (all []filter.Ports) {
+	for _, p := range ports {
+		all = append(all, filter.Ports{Protocol: protocolNumbers[p.Protocol], First: p.First, Last: p.Last})
+	}
+	return all
+}
+
+// named returns the ports that a rule with the given destination opens although they are normally closed, and reports whether there
+// are any. Two kinds of destination are normally closed, and a rule must name them explicitly. A link-local address is opened only
+// by a link-local prefix. A guarded port, such as a gateway's mesh or admin port, is opened only by its exact number, together with
+// a selector for the gateways or for a single address.
+func (s RuleState) named(to cluster.Selector) (ports []filter.Ports, ok bool) {
+	var guarded []uint16
+	for _, at := range s.guarded() {
+		if to.Kind == cluster.SelectGateways || to.Prefix.Contains(at.Addr()) {
+			guarded = append(guarded, at.Port())
+		}
+	}
+	if to.Kind == cluster.SelectGateways || to.Prefix.IsSingleIP() {
+		ports = slices.DeleteFunc(filterPorts(to.Ports), func(p filter.Ports) bool {
+			return p.First != p.Last || !slices.Contains(guarded, p.First)
+		})
+	}
+	if !filter.IsLinkLocal(to.Prefix) {
+		return ports, len(ports) > 0
+	}
+	if len(guarded) == 0 {
+		return filterPorts(to.Ports), true
+	}
+	ports = append(ports, withoutPorts(filterPorts(to.Ports), guarded)...)
+	return ports, len(ports) > 0
+}
+
+// withoutPorts removes the given ports from the TCP and UDP ranges. An empty list of ranges stands for all of TCP, UDP and ICMP.
+func withoutPorts(ranges []filter.Ports, ports []uint16) []filter.Ports {
+	if len(ranges) == 0 {
+		for _, protocol := range []uint8{filter.ICMP, filter.TCP, filter.UDP} {
+			ranges = append(ranges, filter.Ports{Protocol: protocol, Last: 65535})
+		}
+	}
+	for _, port := range ports {
+		var rest []filter.Ports
+		for _, r := range ranges {
+			if r.Protocol == filter.ICMP || port < r.First || port > r.Last {
+				rest = append(rest, r)
+				continue
+			}
+			if port > r.First {
+				rest = append(rest, filter.Ports{Protocol: r.Protocol, First: r.First, Last: port - 1})
+			}
+			if port < r.Last {
+				rest = append(rest, filter.Ports{Protocol: r.Protocol, First: port + 1, Last: r.Last})
+			}
+		}
+		ranges = rest
+	}
+	return ranges
+}

@@ -1,0 +1,400 @@
+// Package network maintains the engine's routes and packet filter. Each component tracks one source of state, independently of
+// the others:
+//
+//	members of the mesh      ─► Trunks ─► which gateways have a tunnel to this one
+//	the session table        ─► Owners ─► which of them serves a device
+//	networks, probes, health ─► Exits  ─► which of them reach a network, nearest first
+//	rules, tags              ─► Rules  ─► the compiled filter
+//	branches, networks       ─► Host   ─► the kernel's routes and NAT
+//
+// See docs/networks.md for the administrator's view.
+package network
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/vpn"
+)
+
+const (
+	// downGrace is how long packets for the devices of a dead gateway are dropped without an ICMP error. During this time the
+	// successors take over the devices. An ICMP error would needlessly abort connections that are being opened.
+	downGrace = 5 * time.Second
+
+	resolveInterval = time.Minute // minimum time between lookups of a gateway's public name
+	resolveTimeout  = 5 * time.Second
+	maxResolved     = 4
+)
+
+// TrunksConfig configures Trunks. All fields are required.
+type TrunksConfig struct {
+	Self   gateway.ID
+	Store  *cluster.Store
+	Engine *vpn.Gateway
+	Mesh   *mesh.Mesh
+	Log    *slog.Logger
+
+	// Report returns the WireGuard port and the engine's incarnation from a gateway's last heartbeat. It returns 0 if there has
+	// been no heartbeat.
+	Report func(gateway.ID) (port uint16, incarnation uint64)
+	// Resolve is [net.Resolver.LookupNetIP].
+	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
+	// Routable receives the gateways to which packets can be routed. It must not block.
+	Routable func([]gateway.ID)
+}
+
+// Trunks configures the engine's trunks to other gateways, and runs the mesh fallback for trunks that are down.
+type Trunks struct {
+	cfg     TrunksConfig
+	changed chan struct{} // capacity 1
+
+	mu         sync.Mutex // guards the fields below
+	stale      bool       // members have changed in the store
+	peerStates map[gateway.ID]peerState
+	named      map[gateway.ID][]netip.AddrPort // what public names resolve to
+}
+
+// peerState is what the mesh has reported about a gateway.
+type peerState struct {
+	alive       bool
+	down        time.Time // when it went down
+	addr        netip.Addr
+	port        uint16
+	incarnation uint64
+}
+
+// NewTrunks must be called before the mesh runs.
+func NewTrunks(cfg TrunksConfig) *Trunks {
+	t := &Trunks{
+		cfg: cfg, changed: make(chan struct{}, 1), stale: true,
+		peerStates: map[gateway.ID]peerState{}, named: map[gateway.ID][]netip.AddrPort{},
+	}
+	cfg.Store.Subscribe(t.onChange)
+	kindFallback.Handle(cfg.Mesh, func(from gateway.ID, payload []byte) error {
+		packets, err := splitBatch(payload)
+		cfg.Engine.FromFallback(from, packets)
+		return err
+	})
+	return t
+}
+
+func (t *Trunks) onChange(refs []cluster.Ref) {
+	if slices.ContainsFunc(refs, cluster.OfKind("gateway", "admission")) {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.stale = true
+		loop.Wake(t.changed)
+	}
+}
+
+// OnMeshEvent tracks the other gateways. TrunksConfig.Report must already reflect the event. It does not block.
+func (t *Trunks) OnMeshEvent(e mesh.Event) {
+	id := e.Member.ID
+	port, incarnation := t.cfg.Report(id)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s := t.peerStates[id]
+	switch e.Kind {
+	case mesh.Up:
+		s.alive, s.addr = true, e.Member.Addr.Addr().Unmap()
+	case mesh.Down, mesh.Left:
+		s.alive, s.down = false, time.Now()
+	case mesh.Heartbeat:
+		if port != 0 {
+			s.addr, s.port, s.incarnation = e.Member.Addr.Addr().Unmap(), port, incarnation
+		}
+	default:
+	}
+	if s != t.peerStates[id] {
+		t.peerStates[id] = s
+		loop.Wake(t.changed)
+	}
+}
+
+// trunkEnd is the gateway at the far end of a trunk, with its mesh fallback.
+type trunkEnd struct {
+	cluster.Gateway
+	meshFallback *meshFallback
+	stop         context.CancelFunc
+}
+
+// Run maintains the trunks until ctx ends, then returns nil. It fails if the store cannot be read.
+func (t *Trunks) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error {
+		ends := map[gateway.ID]*trunkEnd{}
+		for {
+			if err := t.readMembers(ctx, g, ends); err != nil {
+				return fmt.Errorf("read gateways for trunks: %w", err)
+			}
+			select {
+			case <-t.apply(ends):
+			case <-t.changed:
+			case <-ctx.Done():
+				return nil
+			}
+		}
+	})
+	return g.Wait()
+}
+
+// readMembers updates the map of trunk ends from the store, if the members have changed.
+func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[gateway.ID]*trunkEnd) error {
+	t.mu.Lock()
+	stale := t.stale
+	t.stale = false
+	t.mu.Unlock()
+	if !stale {
+		return nil
+	}
+	gateways, err := t.cfg.Store.Gateways()
+	if err != nil {
+		return err
+	}
+	members := map[gateway.ID]bool{}
+	for _, gw := range gateways {
+		_, admitted, err := t.cfg.Store.Admitted(gw.Node)
+		if err != nil {
+			return err
+		}
+		if !admitted || gw.Node == t.cfg.Self || !gw.HasGatewayKey() {
+			continue
+		}
+		if members[gw.Node] = true; ends[gw.Node] == nil {
+			ends[gw.Node] = t.start(ctx, g, gw.Node)
+		}
+		ends[gw.Node].Gateway = gw
+	}
+	for id, end := range ends {
+		if !members[id] {
+			end.stop()
+			delete(ends, id)
+		}
+	}
+	return nil
+}
+
+func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id gateway.ID) *trunkEnd {
+	ctx, stop := context.WithCancel(ctx)
+	used := make(chan struct{}, 1)
+	d := newMeshFallback(func(ctx context.Context, batch []byte) error {
+		loop.Wake(used)
+		return kindFallback.Call(ctx, t.cfg.Mesh, id, batch)
+	})
+	g.Go(func() error { d.run(ctx); return nil })
+	g.Go(func() error { t.resolveWhenUsed(ctx, id, used); return nil })
+	return &trunkEnd{meshFallback: d, stop: stop}
+}
+
+// apply sets the engine's trunks. It returns a channel that fires when the next downGrace ends, or nil if none is running.
+func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
+	var trunks []vpn.Trunk
+	var routable []gateway.ID
+	wait := 2 * downGrace
+	t.mu.Lock()
+	for id, end := range ends {
+		s := t.peerStates[id]
+		trunks = append(trunks, vpn.Trunk{
+			ID: id, Key: end.WireGuard, Alive: s.alive, Incarnation: s.incarnation,
+			Addrs: append(trunkAddrs(s, end.Public), t.named[id]...), Fallback: end.meshFallback.put,
+		})
+		if s.alive {
+			routable = append(routable, id)
+		} else if left := time.Until(s.down.Add(downGrace)); left > 0 {
+			routable, wait = append(routable, id), min(wait, left)
+		}
+	}
+	t.mu.Unlock()
+	t.cfg.Engine.SetTrunks(trunks...)
+	t.cfg.Routable(routable)
+	if wait > downGrace {
+		return nil
+	}
+	return time.After(wait)
+}
+
+// trunkAddrs returns the candidate addresses of a gateway's WireGuard port: that port on the gateway's mesh address, and the
+// gateway's public address.
+func trunkAddrs(s peerState, public string) (addrs []netip.AddrPort) {
+	if s.port != 0 {
+		addrs = append(addrs, netip.AddrPortFrom(s.addr, s.port))
+	}
+	if at, err := netip.ParseAddrPort(public); err == nil {
+		addrs = append(addrs, at)
+	}
+	return addrs
+}
+
+// resolveWhenUsed resolves a gateway's public name while the mesh fallback is in use and the trunk is not answering.
+func (t *Trunks) resolveWhenUsed(ctx context.Context, id gateway.ID, used <-chan struct{}) {
+	var last time.Time
+	for loop.Wait(ctx, used, nil) {
+		if time.Since(last) < resolveInterval || t.cfg.Engine.Reaches(id) {
+			continue
+		}
+		last = time.Now()
+		addrs, err := t.resolve(ctx, id)
+		if err != nil {
+			t.cfg.Log.Debug("public address of gateway not resolved", "gateway", id, "err", err)
+			continue
+		}
+		t.mu.Lock()
+		t.named[id] = addrs
+		t.mu.Unlock()
+		loop.Wake(t.changed)
+	}
+}
+
+// resolve looks up the gateway's public address. It returns nil unless that address is a host name.
+func (t *Trunks) resolve(ctx context.Context, id gateway.ID) (addrs []netip.AddrPort, err error) {
+	gw, err := t.cfg.Store.Gateway(id)
+	if err != nil {
+		return nil, err
+	}
+	host, service, _ := net.SplitHostPort(gw.Public)
+	port, _ := strconv.ParseUint(service, 10, 16)
+	if a, _ := netip.ParseAddr(host); a.IsValid() || port == 0 {
+		return nil, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+	found, err := t.cfg.Resolve(ctx, "ip", host)
+	for _, a := range found[:min(len(found), maxResolved)] {
+		addrs = append(addrs, netip.AddrPortFrom(a.Unmap(), uint16(port)))
+	}
+	return addrs, err
+}
+
+// kindFallback is the mesh call that carries packets while the trunk to a gateway is down. Each packet has a 2-byte length
+// prefix.
+const kindFallback mesh.Message[[]byte] = "trunk-fallback"
+
+// Packets share the mesh connection with heartbeats and must not delay them. So only one batch is in flight at a time, and its
+// size adapts to the delay that it causes, as in LEDBAT (RFC 6817).
+const (
+	fallbackQueue     = 128 << 10 // bytes queued; further packets are dropped
+	minBatch          = 4 << 10   // bytes
+	maxBatch          = mesh.MaxMessage
+	fallbackDelay     = 50 * time.Millisecond // tolerated delay above the fastest batch
+	fallbackIdleReset = 10 * time.Second      // idle time after which pacing restarts, as the route may have changed
+	fallbackTimeout   = 5 * time.Second       // for one batch
+)
+
+var errMalformedBatch = errors.New("malformed batch of packets")
+
+// meshFallback carries packets to one gateway over the mesh connection while the trunk is down.
+type meshFallback struct {
+	send    func(ctx context.Context, batch []byte) error // returns when the batch has arrived
+	waiting chan struct{}                                 // capacity 1
+
+	mu    sync.Mutex // guards the field below
+	queue []byte     // encoded as a batch
+}
+
+func newMeshFallback(send func(context.Context, []byte) error) *meshFallback {
+	return &meshFallback{send: send, waiting: make(chan struct{}, 1)}
+}
+
+// put queues a packet, and returns false if it does not fit. The engine calls it through [vpn.Trunk].
+func (d *meshFallback) put(packet []byte) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if n := 2 + len(packet); n > maxBatch || len(d.queue)+n > fallbackQueue {
+		return false
+	}
+	d.queue = append(binary.BigEndian.AppendUint16(d.queue, uint16(len(packet))), packet...)
+	loop.Wake(d.waiting)
+	return true
+}
+
+// take moves the oldest queued packets to batch: at least one, and as many as fit into size bytes.
+func (d *meshFallback) take(batch []byte, size int) []byte {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	n := 0
+	for n < len(d.queue) {
+		end := n + 2 + int(binary.BigEndian.Uint16(d.queue[n:]))
+		if n > 0 && end > size {
+			loop.Wake(d.waiting)
+			break
+		}
+		n = end
+	}
+	batch = append(batch, d.queue[:n]...)
+	d.queue = d.queue[:copy(d.queue, d.queue[n:])]
+	return batch
+}
+
+func (d *meshFallback) run(ctx context.Context) {
+	var batch []byte
+	var p pace
+	var last time.Time
+	for loop.Wait(ctx, d.waiting, nil) {
+		if time.Since(last) > fallbackIdleReset {
+			p = newPace()
+		}
+		if batch = d.take(batch[:0], p.size); len(batch) == 0 {
+			continue
+		}
+		last = time.Now()
+		call, cancel := context.WithTimeout(ctx, fallbackTimeout)
+		if err := d.send(call, batch); err != nil { // the packets are lost
+			p = newPace()
+		} else {
+			p = p.after(len(batch), time.Since(last))
+		}
+		cancel()
+	}
+}
+
+// pace is the congestion control state that determines the size of the next batch.
+type pace struct {
+	size    int // bytes
+	fastest time.Duration
+}
+
+func newPace() pace { return pace{minBatch, fallbackTimeout} }
+
+// after returns the updated pace following a batch of n bytes that took the given time to deliver.
+func (p pace) after(n int, took time.Duration) pace {
+	p.fastest = min(p.fastest, took)
+	switch delay := took - p.fastest; {
+	case delay > fallbackDelay:
+		p.size = max(p.size/2, minBatch)
+	case delay < fallbackDelay/2:
+		p.size = min(max(p.size, 2*n), maxBatch)
+	}
+	return p
+}
+
+// splitBatch returns the packets of a batch. They alias batch.
+func splitBatch(batch []byte) (packets [][]byte, err error) {
+	const shortest = 20 // an IPv4 header
+	for len(batch) >= 2 {
+		end := 2 + int(binary.BigEndian.Uint16(batch))
+		if end < 2+shortest || end > len(batch) {
+			break
+		}
+		packets, batch = append(packets, batch[2:end]), batch[end:]
+	}
+	if len(batch) > 0 {
+		return nil, errMalformedBatch
+	}
+	return packets, nil
+}

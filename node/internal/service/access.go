@@ -1,0 +1,172 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/network"
+	"gatemesh/vpn/filter"
+)
+
+// ListAccess implements [api.ListAccess].
+func (s *Service) ListAccess(ctx context.Context, q api.AccessQuery) ([]api.Access, error) {
+	select {
+	case s.listingAccess <- struct{}{}:
+		defer func() { <-s.listingAccess }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	c, err := s.rules()
+	if err != nil {
+		return nil, err
+	}
+	subject, err := s.accessSubject(c, q)
+	if err != nil {
+		return nil, err
+	}
+	var devices []cluster.Device
+	inactive, now := map[cluster.Key]bool{}, s.cfg.Now()
+	for _, d := range s.store.Devices() {
+		devices = append(devices, cluster.Device{Key: d.Key, Name: d.Name, Addresses: d.Addresses})
+		if !d.Enabled || d.ExpiredAt(now) {
+			inactive[d.Key] = true
+		}
+	}
+	all, err := c.Access(ctx, subject, q.To != "", devices)
+	if errors.Is(err, network.ErrTooMuchAccess) {
+		return nil, api.Errorf(api.Invalid, "ask about one address", "%v", err)
+	}
+	return describeAccess(c, all, inactive), err
+}
+
+// accessSubject parses the source or destination that a query asks about.
+func (s *Service) accessSubject(c *network.CompiledRules, q api.AccessQuery) (cluster.Selector, error) {
+	if (q.From == "") == (q.To == "") {
+		return cluster.Selector{}, api.Errorf(api.Invalid, "", "give either a source or a destination")
+	}
+	which, text, ends := "from", q.From, s.ruleEnds(c)
+	if q.To != "" {
+		which, text = "to", q.To
+	}
+	subject, err := ends.parse(which, text)
+	if err != nil {
+		return subject, err
+	}
+	if err := network.CheckSubject(subject); err != nil {
+		return subject, api.Errorf(api.Invalid, "", "%s %.80q: %v", which, text, err)
+	}
+	return subject, ends.checkExists(subject, "")
+}
+
+// describeAccess returns one entry for all ranges of the same two owners that have the same ports and reasons. Devices come
+// last, sorted by name.
+func describeAccess(c *network.CompiledRules, all []network.Access, inactive map[cluster.Key]bool) []api.Access {
+	type identity struct{ from, to, ports, why string }
+	type entry struct {
+		api.Access
+		from, to []netip.Prefix
+		devices  int // number of ends that are devices
+	}
+	var entries []*entry
+	known := map[identity]*entry{}
+	for _, a := range all {
+		why := make([]string, len(a.Grants))
+		for i, g := range a.Grants {
+			why[i] = grantText(c, g)
+		}
+		if len(a.OpenNow) == 0 {
+			why = append(why, "but blocked until the device's owner has logged in")
+		} else if !slices.Equal(a.OpenNow, a.Ports) {
+			why = append(why, "but limited to "+openPortsText(a.OpenNow)+" until the device's owner has logged in")
+		}
+		id := identity{rangeName(a.From), rangeName(a.To), openPortsText(a.Ports), strings.Join(why, "\n")}
+		e := known[id]
+		if e == nil {
+			e = &entry{
+				Access:  api.Access{From: id.from, To: id.to, Ports: id.ports, Why: why, Inactive: inactive[a.From.Key] || inactive[a.To.Key]},
+				devices: b2i(a.From.Owner.Kind == cluster.SelectDevice) + b2i(a.To.Owner.Kind == cluster.SelectDevice),
+			}
+			known[id], entries = e, append(entries, e)
+		}
+		e.from, e.to = append(e.from, a.From.Prefix), append(e.to, a.To.Prefix)
+	}
+	slices.SortStableFunc(entries, func(a, b *entry) int {
+		return cmp.Or(cmp.Compare(a.devices, b.devices), strings.Compare(a.From, b.From), strings.Compare(a.To, b.To))
+	})
+	out := make([]api.Access, len(entries))
+	for i, e := range entries {
+		e.FromAddresses, e.ToAddresses = addressesText(e.from), addressesText(e.to)
+		out[i] = e.Access
+	}
+	return out
+}
+
+func rangeName(r *network.Range) string {
+	if r.Local {
+		return "other local addresses"
+	}
+	return r.Owner.String()
+}
+
+// addressesText sorts prefixes in place, and formats them as in rules.
+func addressesText(prefixes []netip.Prefix) string {
+	slices.SortFunc(prefixes, netip.Prefix.Compare)
+	var texts []string
+	for _, p := range slices.Compact(prefixes) {
+		texts = append(texts, cluster.Selector{Kind: cluster.SelectPrefix, Prefix: p}.String())
+	}
+	return strings.Join(texts, ", ")
+}
+
+// openPortsText formats sorted, disjoint ports. If most ports are open, it lists the closed ports instead.
+func openPortsText(open []cluster.Ports) string {
+	const ports = 1 << 16
+	var closed []cluster.Ports
+	count := 0
+	for _, protocol := range []string{"icmp", "tcp", "udp"} {
+		next := 0
+		for _, p := range open {
+			if p.Protocol != protocol {
+				continue
+			}
+			if int(p.First) > next {
+				closed = append(closed, cluster.Ports{Protocol: protocol, First: uint16(next), Last: p.First - 1})
+			}
+			next, count = int(p.Last)+1, count+int(p.Last-p.First)+1
+		}
+		if next < ports {
+			closed = append(closed, cluster.Ports{Protocol: protocol, First: uint16(next), Last: ports - 1})
+		}
+	}
+	switch {
+	case len(closed) == 0:
+		return "all"
+	case count > 5*ports/2:
+		return "all except " + cluster.FormatPorts(closed)
+	}
+	return cluster.FormatPorts(open)
+}
+
+func grantText(c *network.CompiledRules, g network.Grant) string {
+	switch {
+	case g.Reason == filter.ByRule:
+		r := c.Rules[g.Rule]
+		return fmt.Sprintf("the rule from %s to %s", c.Text(r.From), c.Text(r.To))
+	case g.Reason == filter.ByPage:
+		return "a device that needs a login may always reach the web page"
+	case g.Reason == filter.ByInner:
+		return "ping and DNS are always allowed"
+	case c.Unset():
+		return "no defaults are set"
+	case g.Reason == filter.ByDevices:
+		return "the default between devices"
+	}
+	return "the default for networks"
+}

@@ -1,0 +1,105 @@
+package service
+
+import (
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"strconv"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/node/api"
+)
+
+const (
+	day             = 24 * time.Hour
+	auditTrimPeriod = time.Hour
+	otherAuditExtra = 7 * day // extra retention for other gateways' records, which they normally delete themselves
+)
+
+// Actor is the audit log's actor for actions that the gateway takes on its own.
+var Actor = cluster.Actor{Name: "gateway"}
+
+// audit records a request that does not modify the store. A failure is logged and does not fail the request.
+func (s *Service) audit(ctx context.Context, action, object string) {
+	if err := s.store.RecordAudit(ctx, action, object); err != nil && !errors.Is(err, cluster.ErrReadOnly) { // the store logs ErrReadOnly itself
+		s.log.Error("write audit", "action", action, "object", object, "err", err)
+	}
+}
+
+// auditLoop deletes audit records that are older than the setting audit-days, until ctx ends.
+func (s *Service) auditLoop(ctx context.Context) error {
+	for loop.Sleep(ctx, auditTrimPeriod) == nil {
+		text, err := s.store.AdminSetting(cluster.SettingAuditDays)
+		days := 0
+		if err == nil {
+			days, err = strconv.Atoi(text)
+		}
+		if err == nil && days > 0 {
+			own := s.cfg.Now().Add(-time.Duration(days) * day)
+			_, err = s.store.CutAudit(ctx, own, own.Add(-otherAuditExtra))
+		}
+		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
+			s.log.Error("trim audit log", "err", err)
+		}
+	}
+	return nil
+}
+
+// ListAudit implements [api.ListAudit].
+func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRecord, error) {
+	if q.Level != "" && q.Level != "all" && q.Level != "security" {
+		return nil, api.Errorf(api.Invalid, "use all or security", "there is no level %q", q.Level)
+	}
+	names, err := s.store.GatewayNames()
+	if err != nil {
+		return nil, err
+	}
+	found, err := s.store.SearchAudit(cluster.AuditQuery{
+		Since: q.Since, Until: q.Until, Security: q.Level == cluster.AuditSecurity, Last: q.Last,
+	})
+	out := make([]api.AuditRecord, len(found))
+	for i, r := range found {
+		out[i] = auditRecord(r, names)
+	}
+	return out, err
+}
+
+func auditRecord(r cluster.AuditRecord, names map[gateway.ID]string) api.AuditRecord {
+	a := api.AuditRecord{
+		Time: r.Time, Gateway: gatewayName(r.Origin, names), Origin: r.Origin.String(), Run: runText(r.Run), Seq: r.Seq,
+		Level: r.Level, Actor: r.Actor.Name, Source: r.Actor.Source, Action: r.Action, Object: r.Object,
+		Previous: hex.EncodeToString(r.Before[:]), Hash: hex.EncodeToString(r.Hash[:]),
+	}
+	if r.Actor == Actor {
+		a.Actor = "gateway " + a.Gateway
+	}
+	for _, c := range r.Changes {
+		a.Changes = append(a.Changes, api.AuditChange(c))
+	}
+	return a
+}
+
+func runText(run uint64) string { return fmt.Sprintf("%016x", run) }
+
+// VerifyAudit implements [api.VerifyAudit].
+func (s *Service) VerifyAudit(context.Context) (api.AuditReport, error) {
+	names, err := s.store.GatewayNames()
+	if err != nil {
+		return api.AuditReport{}, err
+	}
+	records, faults, err := s.store.VerifyAudit()
+	if err != nil {
+		return api.AuditReport{}, err
+	}
+	out := api.AuditReport{Records: records, Faults: []api.AuditFault{}}
+	for _, f := range faults {
+		out.Faults = append(out.Faults, api.AuditFault{
+			Gateway: gatewayName(f.Origin, names), Origin: f.Origin.String(), Run: runText(f.Run), Seq: f.Seq, Reason: f.Reason,
+		})
+	}
+	return out, nil
+}

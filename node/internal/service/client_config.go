@@ -1,0 +1,227 @@
+package service
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"reflect"
+	"slices"
+	"strconv"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/session/deviceport"
+	"gatemesh/vpn/agent/control"
+)
+
+// maxEnrolments bounds the cache of a ClientConfigs. Most devices share a few entries, but each branch has its own.
+const maxEnrolments = 256
+
+var defaultRoutes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
+
+// ClientConfigs builds configurations for gatemesh clients, using the same code as for configuration files. Every gateway builds
+// the same result. It is not safe for concurrent use.
+type ClientConfigs struct {
+	service    *Service
+	settings   clientSettings
+	enrolments map[string]api.Enrolment // cache, keyed by file options
+	logins     clientLogins
+}
+
+// clientSettings holds the inputs common to all client configurations.
+type clientSettings struct {
+	fileSettings
+	key        cluster.Key
+	pin        control.Pin
+	balancers  cluster.Balancers
+	gatewayMTU int // 0: not set
+	loginURL   string
+}
+
+// ClientConfigs returns a builder. Call its Refresh first.
+func (s *Service) ClientConfigs() *ClientConfigs {
+	return &ClientConfigs{service: s, enrolments: map[string]api.Enrolment{}}
+}
+
+// Refresh reloads the settings common to all configurations and reports whether they changed.
+func (c *ClientConfigs) Refresh() (changed bool, err error) {
+	s := c.service
+	files, err1 := s.fileSettings()
+	key, err2 := s.currentKey()
+	balancers, err3 := s.store.AdminSetting(cluster.SettingClientBalancers)
+	mtu, err4 := s.store.AdminSetting(cluster.SettingGatewayMTU)
+	keys, err5 := s.store.WireGuardKeys()
+	gateways, err6 := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
+	loginURL, err7 := c.refreshLogins()
+	if err := cmp.Or(err1, err2, err3, err4, err5, err6, err7); err != nil {
+		return false, err
+	}
+	files.gateways = gateways
+	next := clientSettings{fileSettings: files, key: key, loginURL: loginURL}
+	if i := keys.Index(key); i >= 0 {
+		next.pin = deviceport.PinOf(keys[i].Secret)
+	}
+	next.balancers, _ = cluster.ParseBalancers(balancers) // checked when it was set
+	next.gatewayMTU, _ = strconv.Atoi(mtu)                // 0 if empty
+	if reflect.DeepEqual(next, c.settings) {
+		return false, nil
+	}
+	c.settings = next
+	clear(c.enrolments)
+	return true, nil
+}
+
+// For returns the configuration and backup gateways of device d, whose last configuration file is f. It does not read the store.
+// The configuration's slices are read-only.
+func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Config, []cluster.BackupGateway) {
+	s := &c.settings
+	recorded := f
+	f.Endpoint, f.Gateway = s.gateways.endpoint(f)
+	from := f // the file whose endpoint decides which addresses the device can reach
+	if f.Endpoint == "" {
+		f.Endpoint, from = publicEndpointOf(s.names), recorded
+		from.Endpoint = cmp.Or(recorded.Endpoint, f.Endpoint)
+	}
+	backups := s.gateways.clientBackups(d.Key, from)
+	e := c.enrolment(f, d.Networks)
+	config := control.Config{
+		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
+		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
+		Networks: s.routes.local(d.Networks), Login: c.loginOf(d),
+	}
+	for _, n := range d.Networks {
+		if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
+			config.Claimed = append(config.Claimed, n.Local())
+		}
+	}
+	if recorded.Imported || recorded.Endpoint == "" { // the cluster did not generate this file
+		config.Keep = control.Keep{
+			Routes: len(f.AllowedIPs)+len(s.routes.setting) == 0 && !f.AllowCluster && !s.routes.settingCluster,
+			DNS:    len(e.DNS) == 0 && f.DNS == "" && s.dns == "", MTU: e.MTU == 0,
+		}
+	}
+	for _, a := range d.Addresses {
+		if a.Is4() || !f.IPv4Only {
+			config.Addresses = append(config.Addresses, netip.PrefixFrom(a, a.BitLen()))
+		}
+	}
+	for _, text := range e.DNS {
+		if a, err := netip.ParseAddr(text); err != nil {
+			config.Domains = append(config.Domains, text)
+		} else if a = a.Unmap(); a.Is4() || !f.IPv4Only {
+			config.DNS = append(config.DNS, a)
+		}
+	}
+	return config, backups
+}
+
+// clientBackups chooses a client's backup gateways. Once the client has acknowledged a backup gateway, that gateway is kept while it
+// is a member. If it is dead, it is replaced only when a live gateway is available. This protects clients when this gateway is cut
+// off: it then sees all other gateways as dead, and would otherwise drop them all.
+func (all fileGateways) clientBackups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
+	dead := func(b cluster.BackupGateway) bool { return !all.byNode(b.Node).alive }
+	if !all.byNode(f.Gateway).alive {
+		f.Gateway = gateway.ID{}
+	}
+	fresh := slices.DeleteFunc(all.backups(device, f), dead)
+	if f.Client == nil || len(all) == 1 || all.namesOneSite(f) {
+		return fresh
+	}
+	candidates := all.candidates(f)
+	for _, b := range f.Client.Backups {
+		if slices.ContainsFunc(candidates, func(c placement.Candidate) bool { return c.Node == b.Node }) {
+			chosen = append(chosen, cluster.BackupGateway{Node: b.Node, Endpoint: all.byNode(b.Node).Public})
+		}
+	}
+	for _, b := range fresh {
+		switch i := slices.IndexFunc(chosen, dead); {
+		case slices.Contains(chosen, b):
+		case len(chosen) < cluster.MaxBackups:
+			chosen = append(chosen, b)
+		case i >= 0:
+			chosen[i] = b
+		}
+	}
+	return chosen
+}
+
+// enrolment is like [fileSettings.enrolment] but makes the allowed IPs explicit. Only the allowed IPs, DNS and MTU of the result
+// are valid.
+func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) api.Enrolment {
+	options := fmt.Sprintf("%q %q %v %v %v %d %v", f.Endpoint, f.DNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
+	e, ok := c.enrolments[options]
+	if ok {
+		return e
+	}
+	e = c.settings.enrolment(f, own)
+	unusable := func(p netip.Prefix) bool { return (f.IPv4Only && !p.Addr().Is4()) || p.Addr().Is4In6() }
+	if e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable); len(e.AllowedIPs) == 0 { // same default as in a configuration file
+		e.AllowedIPs = slices.DeleteFunc(slices.Clone(defaultRoutes), unusable)
+	}
+	if len(c.enrolments) < maxEnrolments {
+		c.enrolments[options] = e
+	}
+	return e
+}
+
+// gatewaysFor lists the endpoints at which a device can reach the cluster. The endpoint in the device's file comes first, unless
+// it is a gateway's own endpoint. It is followed by the running gateways in successor order, the virtual addresses, the public
+// name, and the dead backup gateways.
+func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, backups []cluster.BackupGateway) (all []control.Gateway) {
+	add := func(g control.Gateway) {
+		if !g.Valid() { // retry without the TCP address, which is optional
+			g.TCP = ""
+		}
+		if ip, ok := parseEndpoint(g.Endpoint); ok && reachable(ip, f) && g.Valid() {
+			all = append(all, g)
+		}
+	}
+	addShared := func(endpoint string) {
+		if !slices.ContainsFunc(all, func(g control.Gateway) bool { return g.Endpoint == endpoint }) {
+			add(control.Gateway{Name: endpoint, Endpoint: endpoint})
+		}
+	}
+	if f.Gateway.IsZero() {
+		addShared(f.Endpoint)
+	}
+	var running []placement.Candidate
+	var shared []string
+	for _, g := range s.gateways {
+		if g.alive {
+			running = append(running, placement.Candidate{Node: g.Node, Capacity: max(g.Capacity, 1), Standby: g.Standby})
+			shared = append(shared, g.virtualEndpoints()...)
+		}
+	}
+	for _, n := range placement.Successors(device, gateway.ID{}, running) {
+		g := s.gateways.byNode(n)
+		backup := slices.ContainsFunc(backups, func(b cluster.BackupGateway) bool { return b.Node == n })
+		add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: backup, TCP: g.TCPEndpoint()})
+	}
+	for _, endpoint := range append(shared, publicEndpointOf(s.names)) {
+		addShared(endpoint)
+	}
+	for _, b := range backups {
+		if g := s.gateways.byNode(b.Node); !g.alive {
+			add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: true, Down: true})
+		}
+	}
+	return all
+}
+
+// virtualEndpoints returns the gateway's virtual addresses, each with the gateway's public port. It returns nil if the public
+// address is not an address of the gateway's host. Devices then come through a router, and cannot be assumed to reach the virtual
+// addresses.
+func (g fileGateway) virtualEndpoints() (all []string) {
+	public, err := netip.ParseAddrPort(g.Public)
+	if err != nil || !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool { return a.Addr() == g.ip }) {
+		return nil
+	}
+	for _, a := range g.Virtual {
+		if a.Is4() == g.ip.Is4() {
+			all = append(all, netip.AddrPortFrom(a, public.Port()).String())
+		}
+	}
+	return all
+}

@@ -1,0 +1,128 @@
+package service
+
+import (
+	"fmt"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/vpn/agent/control"
+)
+
+// configsOf returns a builder for running gateways at these endpoints, and a number of networks.
+func configsOf(networks int, endpoints ...string) *ClientConfigs {
+	c := &ClientConfigs{enrolments: map[string]api.Enrolment{}, settings: clientSettings{key: cluster.Key{1}}}
+	var members []cluster.Gateway
+	for i, endpoint := range endpoints {
+		id := byte(i + 1)
+		members = append(members, cluster.Gateway{Node: gateway.ID{id}, Name: fmt.Sprint("g", id), Public: endpoint, Capacity: 1, WireGuard: cluster.Key{id}})
+	}
+	c.settings.gateways = newFileGateways(members, func(gateway.ID) bool { return true })
+	c.settings.routes.settingCluster = true
+	for i := range networks {
+		c.settings.routes.networks = append(c.settings.routes.networks, netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 25))
+	}
+	return c
+}
+
+func TestEndpointsOfAClient(t *testing.T) {
+	for _, c := range []struct {
+		public, host string
+		file         cluster.DeviceFile
+		want         string
+	}{
+		{"192.0.2.1:7", "192.0.2.1:8", cluster.DeviceFile{}, "[192.0.2.1:7 192.0.2.100:7]"},
+		{"192.0.2.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "192.0.2.100:7"}, "[192.0.2.100:7 192.0.2.1:7]"},
+		{"203.0.113.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "lb.example.org:7"}, "[lb.example.org:7 203.0.113.1:7]"},
+		{"203.0.113.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: gateway.ID{9}}, "[203.0.113.1:7]"},
+		{"[2001:db8::1]:7", "192.0.2.1:8", cluster.DeviceFile{IPv4Only: true}, "[]"},
+		{"127.0.0.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: gateway.ID{9}}, "[]"},
+		{"bad\nname:7", "192.0.2.1:8", cluster.DeviceFile{}, "[]"},
+	} {
+		configs := configsOf(1, c.public)
+		g := &configs.settings.gateways[0]
+		g.Mesh, g.Virtual = []netip.AddrPort{netip.MustParseAddrPort(c.host)}, []netip.Addr{netip.MustParseAddr("192.0.2.100")}
+		config, _ := configs.For(cluster.Device{}, c.file)
+		var got []string
+		for _, g := range config.Gateways {
+			got = append(got, g.Endpoint)
+		}
+		if fmt.Sprint(got) != c.want {
+			t.Errorf("%q with %+v: %v, want %s", c.public, c.file, got, c.want)
+		}
+	}
+}
+
+func TestBackupsOfAClientAreStable(t *testing.T) {
+	configs := configsOf(1, "192.0.2.1:7", "192.0.2.2:7", "192.0.2.3:7", "192.0.2.4:7")
+	all, f := configs.settings.gateways, cluster.DeviceFile{Client: &cluster.Client{}}
+	for _, g := range all[:3] {
+		f.Client.Backups = append(f.Client.Backups, cluster.BackupGateway{Node: g.Node, Endpoint: g.Public})
+	}
+	for _, step := range [][2]string{{"1234", "123"}, {"1", "123"}, {"134", "143"}, {"1234", "143"}} { // living gateways, backups
+		for i := range all {
+			all[i].alive = strings.Contains(step[0], fmt.Sprint(i+1))
+		}
+		_, f.Client.Backups = configs.For(cluster.Device{}, f)
+		got := ""
+		for _, b := range f.Client.Backups {
+			got += fmt.Sprint(b.Node[0])
+		}
+		if got != step[1] {
+			t.Errorf("while %s live: backups %s, want %s", step[0], got, step[1])
+		}
+	}
+}
+
+func TestImportedFileKeepsWhatIsNotSet(t *testing.T) {
+	configs := configsOf(0, "192.0.2.1:7")
+	check := func(f cluster.DeviceFile, want control.Keep) {
+		t.Helper()
+		clear(configs.enrolments)
+		if config, _ := configs.For(cluster.Device{}, f); config.Keep != want {
+			t.Errorf("%+v keeps %+v, want %+v", f, config.Keep, want)
+		}
+	}
+	check(cluster.DeviceFile{Imported: true, MTU: 1300}, control.Keep{DNS: true})
+	configs.settings.routes.settingCluster = false
+	check(cluster.DeviceFile{Imported: true, Endpoint: "192.0.2.1:7"}, control.Keep{Routes: true, DNS: true, MTU: true})
+	check(cluster.DeviceFile{Endpoint: "192.0.2.1:7"}, control.Keep{})
+}
+
+func TestFileOfAClientIsNeverOutdated(t *testing.T) {
+	s := configsOf(1, "192.0.2.1:7", "192.0.2.2:7").settings
+	for _, client := range []*cluster.Client{nil, {}} {
+		f := cluster.DeviceFile{Endpoint: "192.0.2.9:7", Gateway: gateway.ID{9}, Routes: 2, Client: client}
+		if problem, outdated := s.gateways.problem(f), s.routes.outdated(f, nil, nil); (problem != "") != (client == nil) || outdated != (client == nil) {
+			t.Errorf("client %v: problem %q, old routes: %v", client, problem, outdated)
+		}
+	}
+}
+
+// One change for 1,000 clients, with 5 gateways and 200 networks.
+func BenchmarkClientConfigs(b *testing.B) {
+	configs := configsOf(200, "192.0.2.1:7", "192.0.2.2:7", "192.0.2.3:7", "192.0.2.4:7", "192.0.2.5:7")
+	for b.Loop() {
+		clear(configs.enrolments)
+		for i := range 1000 {
+			d := cluster.Device{Key: cluster.Key{byte(i), byte(i >> 8)}, Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.2")}}
+			config, _ := configs.For(d, cluster.DeviceFile{})
+			if _, err := control.Encode(config); err != nil {
+				b.Fatal(err)
+			}
+		}
+	}
+}
+
+func TestNetworksOfABranchAroundAnother(t *testing.T) {
+	prefix, configs := netip.MustParsePrefix, configsOf(0, "192.0.2.1:7")
+	configs.settings.routes.ranges = cluster.NewRanges([]netip.Prefix{prefix("10.128.0.0/9")})
+	own := []cluster.BranchNetwork{{Prefix: prefix("10.0.0.0/8")}, {Prefix: prefix("172.16.5.0/24"), LAN: prefix("192.168.1.0/24")}}
+	config, _ := configs.For(cluster.Device{Networks: own}, cluster.DeviceFile{})
+	if got := fmt.Sprint(config.Networks, config.Claimed); got != "[192.168.1.0/24 10.0.0.0/9] [10.0.0.0/8 192.168.1.0/24]" {
+		t.Errorf("networks and claimed prefixes: %s", got)
+	}
+}

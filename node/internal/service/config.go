@@ -1,0 +1,500 @@
+package service
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/network"
+)
+
+// Config implements [api.ExportConfig].
+func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) {
+	if secrets {
+		s.audit(ctx, "show", "preshared keys of all devices")
+	}
+	out := api.Config{Settings: map[string]string{}, Devices: []api.ConfigDevice{}}
+	networks, err := s.configNetworks()
+	if out.Networks = networks; err != nil {
+		return out, err
+	}
+	for _, x := range cluster.AdminSettings {
+		v, err := s.store.AdminSetting(x.Name)
+		if err != nil {
+			return out, err
+		}
+		out.Settings[x.Name] = v
+	}
+	out.Settings[cluster.SettingRequireLogin] = exportedLoginRequirements(out.Settings[cluster.SettingRequireLogin])
+	rules, err := s.configRules()
+	if err != nil {
+		return out, err
+	}
+	out.Rules = rules
+	if err := s.exportSections(&out); err != nil {
+		return out, err
+	}
+	for _, d := range s.store.Devices() {
+		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: new(d.Enabled), Details: apiDetails(d.Texts())}
+		c.Exact, c.Networks = d.Exact, convertNetworks[api.BranchNetwork](d.Networks)
+		c.Addresses = addressTexts(d.Device)
+		if secrets {
+			c.PresharedKey = new(cluster.KeyText(d.PresharedKey))
+		}
+		out.Devices = append(out.Devices, c)
+	}
+	slices.SortFunc(out.Devices, func(a, b api.ConfigDevice) int {
+		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Key, b.Key))
+	})
+	return out, err
+}
+
+// ApplyConfig implements [api.ApplyConfig].
+func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (out api.ConfigApplied, err error) {
+	if err := checkSections(a.Config); err != nil {
+		return out, err
+	}
+	hashes, err := s.hashPasswords(ctx, a)
+	if err != nil {
+		return out, err
+	}
+	p, err := s.writeConfig(ctx, a, hashes)
+	s.cfg.Access.RegisterAssignedOwners(ctx, p.owners...) // also after an error, because a large change may have been written in part
+	if err != nil {
+		return out, err
+	}
+	if !a.DryRun {
+		s.log.Info("configuration applied", "changes", len(p.Changes))
+		if len(p.change.EnrolKeys.Add) > 0 { // a device may use a new key at any gateway
+			s.Spread(ctx)
+		}
+	}
+	return p.ConfigApplied, nil
+}
+
+// configPlan is the change that a configuration document requires, and its description.
+type configPlan struct {
+	api.ConfigApplied
+	change cluster.Change
+	owners []string // IDs of the owners that the change assigns; nil until the write begins
+}
+
+// writeConfig plans the change for a document, and writes it unless the request is a dry run. The hashes come from
+// hashPasswords. Each lock is taken before its section is planned, because the plan depends on what exists.
+func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map[string]string) (p configPlan, err error) {
+	if a.Config.Users != nil {
+		s.demoting.Lock()
+		defer s.demoting.Unlock()
+	}
+	users, err := s.planUsers(a, hashes)
+	if err == nil && !a.DryRun {
+		err = s.checkAdmins(ctx, users, a.Force)
+	}
+	if err != nil {
+		return p, err
+	}
+	people := sync.OnceValues(func() (cluster.People, error) {
+		all, err := s.cfg.Access.People()
+		return users.people(all), err
+	})
+	if p, err = s.planDevicesAndNetworks(ctx, a, users, people); err != nil {
+		return p, err
+	}
+	p.change.Users, p.Changes, p.Warnings = users.edits, append(p.Changes, users.changes...), append(p.Warnings, users.warnings...)
+	unlock, err := s.lockRules(ctx)
+	if err != nil {
+		return p, err
+	}
+	defer unlock()
+	if a.Config.Receivers != nil {
+		defer s.running.Load().Alerts.LockSettings()()
+	}
+	if a.Config.EnrolKeys != nil {
+		defer s.cfg.Access.LockGrants()()
+	}
+	if err := cmp.Or(s.addRules(ctx, &p, a, users, people), s.addReceivers(&p, a), s.addEnrolKeys(&p, a)); err != nil || a.DryRun {
+		return p, err
+	}
+	if err := s.cfg.Access.SetCreator(ctx, p.change.EnrolKeys.Add); err != nil {
+		return p, err
+	}
+	for _, e := range p.change.Devices {
+		if e.New != nil {
+			p.owners = append(p.owners, ownerAfter(cluster.Device{}, e.New.Details))
+		}
+	}
+	return p, configError(s.store.Apply(ctx, p.change))
+}
+
+// planDevicesAndNetworks returns the plan for a document's settings, networks and devices, which depend on each other.
+func (s *Service) planDevicesAndNetworks(ctx context.Context, a api.ConfigApply, users *userPlan, people peopleFunc) (p configPlan, err error) {
+	settings, changes, err := s.changedSettings(ctx, a.Config.Settings, people)
+	if err != nil {
+		return p, err
+	}
+	edits, err := s.changedDevices(a, settings, people)
+	if err != nil {
+		return p, configError(err)
+	}
+	owned, err := s.planOwned(a, users, edits)
+	if err == nil && !a.Force && !a.DryRun {
+		err = s.checkCallersDevice(ctx, owned)
+	}
+	if edits = owned.edits; err != nil {
+		return p, err
+	}
+	networks, err := s.planNetworks(a)
+	if err == nil {
+		err = s.checkTogether(networks.NetworkEdits, edits, settings, a.Force || a.DryRun)
+	}
+	if err != nil {
+		return p, err
+	}
+	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch) // without Force, the write checks the branches again
+	p.change = cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Owned: owned.owned}
+	p.Changes, p.Warnings = append(append([]api.ConfigChange{}, changes...), networks.changes...), owned.warnings
+	var removed []string
+	for _, e := range edits {
+		p.Changes = append(p.Changes, describeEdit(e))
+		if e.New == nil {
+			removed = append(removed, e.Old.Name)
+		}
+	}
+	return p, checkRemovals(a, "devices", removed)
+}
+
+// addRules adds a document's rules to p, and checks all of p against the expectations. The caller must hold s.changingRules.
+func (s *Service) addRules(ctx context.Context, p *configPlan, a api.ConfigApply, users *userPlan, people peopleFunc) error {
+	rules, err := s.planConfigRules(a, p.change.Devices, people)
+	if err != nil {
+		return err
+	}
+	changes, removed := rules.describe()
+	p.change.Rules, p.Changes = rules.change, append(p.Changes, changes...)
+	if err := checkRemovals(a, "rules", removed); err != nil {
+		return err
+	}
+	if err := checkUnnamed(rules.rules, rules.rules.With(rules.change).Rules, p.change.Networks.Remove...); err != nil && !a.Force && !a.DryRun {
+		return err
+	}
+	simulate := simulateConfig(p.change.Networks, p.change.Devices, rules)
+	return s.checkExpectations(ctx, a.Force || a.DryRun, func(state network.RuleState) network.RuleState {
+		state.People = users.people(state.People)
+		return simulate(state)
+	})
+}
+
+func checkRemovals(a api.ConfigApply, what string, names []string) error {
+	if len(names) == 0 || a.Remove || a.DryRun {
+		return nil
+	}
+	return api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
+		"%d %s are not in the file: %s", len(names), what, api.NameFew(names))
+}
+
+// changedSettings returns the settings in want that differ from the cluster's, and a description of each change.
+func (s *Service) changedSettings(ctx context.Context, want map[string]string, people peopleFunc) (map[string][]byte, []api.ConfigChange, error) {
+	settings := map[string][]byte{}
+	var changes []api.ConfigChange
+	want, err := s.withLoginGroups(want, people)
+	if err != nil {
+		return nil, nil, err
+	}
+	for _, name := range slices.Sorted(maps.Keys(want)) {
+		setting, ok := cluster.FindAdminSetting(name)
+		if !ok {
+			var names []string
+			for _, x := range cluster.AdminSettings {
+				names = append(names, x.Name)
+			}
+			return nil, nil, api.Errorf(api.Invalid, "the settings are "+strings.Join(names, ", "), "there is no setting %q", name)
+		}
+		if err := setting.Check(want[name]); err != nil {
+			return nil, nil, api.Errorf(api.Invalid, "", "setting %q %v", name, err)
+		}
+		is, err := s.store.AdminSetting(name)
+		if err != nil {
+			return nil, nil, err
+		}
+		if is != want[name] {
+			settings[name] = []byte(want[name])
+			changes = append(changes, api.ConfigChange{
+				What: api.Changed, Object: "setting " + name,
+				Fields: []string{cmp.Or(is, "none") + " → " + cmp.Or(want[name], "none")},
+			})
+		}
+	}
+	if err := s.running.Load().DNS.CheckSettings(settings); err != nil {
+		return nil, nil, err
+	}
+	resolvers, _ := cluster.ParseResolvers(string(settings[cluster.SettingDNSResolvers])) // checked above
+	for _, r := range resolvers {
+		if err := s.cfg.Outbound.CheckResolver(r.Addr); err != nil {
+			return nil, nil, err
+		}
+	}
+	if prefix, ok := settings[cluster.SettingPool]; ok {
+		return settings, changes, s.checkNewPool(ctx, string(prefix))
+	}
+	return settings, changes, nil
+}
+
+// changedDevices returns the edits that make the cluster's devices match the document in a. It assumes that the given settings
+// have been applied.
+func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, people peopleFunc) ([]cluster.DeviceEdit, error) {
+	if a.Config.Devices == nil {
+		return nil, nil
+	}
+	have := make([]cluster.Device, 0, s.store.CountDevices())
+	for _, d := range s.store.Devices() { // removals are listed in this order
+		have = append(have, d.Device)
+	}
+	want := a.Config.Devices
+	if a.Merge {
+		var err error
+		if want, err = withOmitted(want, have); err != nil {
+			return nil, err
+		}
+	}
+	desired, now := make([]cluster.DesiredDevice, len(want)), s.cfg.Now()
+	for i, w := range want {
+		if err := s.ownerByName(&w, people); err != nil {
+			return nil, err
+		}
+		d, err := parseDesired(w)
+		if err != nil {
+			return nil, err
+		}
+		d.Created = now // a rule identifies a new device by its key and creation time
+		desired[i] = d
+	}
+	pool, err := s.store.Pool()
+	if err != nil {
+		return nil, err
+	}
+	if prefix, err := cluster.ParsePool(string(settings[cluster.SettingPool])); err == nil {
+		pool = pool.With(prefix)
+	}
+	edits, err := cluster.PlanDevices(have, desired, pool)
+	if err != nil || !a.Merge {
+		return edits, err
+	}
+	return withoutRemovals(edits)
+}
+
+func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
+	d = cluster.DesiredDevice{Name: w.Name, Enabled: w.Enabled == nil || *w.Enabled, Exact: w.Exact}
+	d.Networks = convertNetworks[cluster.BranchNetwork](w.Networks)
+	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(cluster.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
+		return d, api.Errorf(api.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24", w.Name, cluster.MaxNetworks)
+	}
+	if w.Key == "" {
+		return d, api.Errorf(api.Invalid, "add --merge to change a device by its name alone", "device %q has no key", w.Name)
+	}
+	if d.Key, err = cluster.ParseKey(w.Key); err != nil {
+		return d, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints",
+			"device %q: its key is not a WireGuard public key", w.Name)
+	}
+	if d.Details, err = cluster.NormalDetails(w.Texts()); err != nil {
+		return d, fmt.Errorf("device %q: %w", w.Name, err)
+	}
+	for _, s := range w.Addresses {
+		a, err := netip.ParseAddr(s)
+		if err != nil {
+			return d, api.Errorf(api.Invalid, "", "device %q: %q is not an address", w.Name, s)
+		}
+		d.Addresses = append(d.Addresses, a)
+	}
+	if w.PresharedKey == nil {
+		return d, nil
+	}
+	d.PresharedKey = new(cluster.Key)
+	if *w.PresharedKey == "" {
+		return d, nil
+	}
+	if *d.PresharedKey, err = parseSecretKey(*w.PresharedKey); err != nil { // never quote the text: it is a secret
+		return d, api.Errorf(api.Invalid, "give the 44 characters that `wg genpsk` prints", "device %q: the preshared key is not valid", w.Name)
+	}
+	return d, nil
+}
+
+// describeEdit describes an edit without revealing secrets.
+func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
+	switch {
+	case e.New == nil:
+		return api.ConfigChange{What: api.Removed, Object: "device " + e.Old.Name}
+	case e.Old == nil:
+		return api.ConfigChange{What: api.Added, Object: "device " + e.New.Name}
+	}
+	c := api.ConfigChange{What: api.Changed, Object: "device " + e.Old.Name}
+	field := func(name string, differs bool, was, is any) {
+		if differs {
+			c.Fields = append(c.Fields, fmt.Sprintf("%s: %v → %v", name, was, is))
+		}
+	}
+	field("name", e.Old.Name != e.New.Name, e.Old.Name, e.New.Name)
+	field("key", e.Old.Key != e.New.Key, cluster.KeyString(e.Old.Key), cluster.KeyString(e.New.Key))
+	field("addresses", e.New.ChangesAddresses(e.Old), e.Old.Addresses, e.New.Addresses)
+	field("networks", e.New.ChangesNetworks(e.Old), e.Old.Networks, e.New.Networks)
+	field("enabled", e.Old.Enabled != e.New.Enabled, e.Old.Enabled, e.New.Enabled)
+	had := e.Old.Texts()
+	for _, name := range slices.Sorted(maps.Keys(e.New.Details)) {
+		was, is := had[name], e.New.Details[name]
+		field(name, was != is, cmp.Or(was, "none"), cmp.Or(is, "none"))
+	}
+	if k := e.New.PresharedKey; k != nil && !bytes.Equal(k[:], e.Old.PresharedKey[:]) {
+		c.Fields = append(c.Fields, "preshared key")
+	}
+	return c
+}
+
+// configError converts a store error to an API error.
+func configError(err error) error {
+	var exists *cluster.ExistsError
+	switch {
+	case errors.As(err, &exists) && exists.Field != "user":
+		return api.Errorf(api.Invalid, "names and keys are unique", "%s %s is in the file twice", exists.Field, exists.Value)
+	case exists != nil, errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, cluster.ErrNotFound): // added, changed or removed since the plan
+		return api.Errorf(api.Unavailable, "look at `gatemesh config diff` and apply again", "%v", err)
+	}
+	return deviceError("", err)
+}
+
+// PoolConfig implements [api.ShowPoolConfig].
+func (s *Service) PoolConfig(ctx context.Context, secrets bool) (api.PoolConfig, error) {
+	r := s.running.Load()
+	key := ""
+	if secrets {
+		s.audit(ctx, "show", "cluster key")
+		k, err := s.membership.ClusterKey()
+		if err != nil {
+			return api.PoolConfig{}, err
+		}
+		key = k.String()
+	}
+	_, port, err := membership.SplitPort(s.cfg.Mesh)
+	if err != nil {
+		return api.PoolConfig{}, err
+	}
+	members, err := s.store.Members()
+	if err != nil {
+		return api.PoolConfig{}, err
+	}
+	join := r.Mesh.Addr().String()
+	for _, g := range members {
+		if g.Node != s.self && len(g.Mesh) > 0 {
+			join += "," + g.Mesh[0].String()
+		}
+	}
+	return api.PoolConfig{
+		Key: key, Join: join, Mesh: ":" + strconv.Itoa(int(port)),
+		Listen:   cmp.Or(s.cfg.Listen, ":"+strconv.Itoa(int(r.Engine.Port()))),
+		Capacity: s.cfg.Capacity, Dataplane: s.cfg.Dataplane, Cluster: membership.ClusterName(r.Cluster.ID),
+	}, nil
+}
+
+func parseSecretKey(s string) (k cluster.Key, err error) {
+	b, err := base64.StdEncoding.Strict().DecodeString(s)
+	if err == nil && len(b) != len(k) {
+		err = fmt.Errorf("%d bytes", len(b))
+	}
+	copy(k[:], b)
+	return k, err
+}
+
+// ListSettings implements [api.ListSettings].
+func (s *Service) ListSettings(context.Context) ([]api.Setting, error) {
+	out := make([]api.Setting, 0, len(cluster.AdminSettings))
+	for _, x := range cluster.AdminSettings {
+		v, err := s.store.AdminSetting(x.Name)
+		if err != nil {
+			return nil, err
+		}
+		out = append(out, api.Setting{Name: x.Name, Value: v, Default: x.Default, Empty: x.Empty, Meaning: x.Meaning})
+	}
+	return out, nil
+}
+
+// ChangeSettings implements [api.ChangeSettings].
+func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (api.ConfigApplied, error) {
+	out := api.ConfigApplied{Changes: []api.ConfigChange{}}
+	for name, v := range want {
+		if x, ok := cluster.FindAdminSetting(name); ok && x.Empty != "" && v == x.Empty {
+			want[name] = ""
+		}
+	}
+	settings, changes, err := s.changedSettings(ctx, want, s.cfg.Access.People)
+	if err != nil || len(settings) == 0 {
+		return out, err
+	}
+	if err := done(s.store.SetSettings(once(ctx), settings)); err != nil {
+		return out, deviceError("", err)
+	}
+	s.log.Info("settings changed", "changes", len(changes))
+	out.Changes = changes
+	return out, nil
+}
+
+// kindPool is the mesh call that checks whether a peer's host can route the prefix in the request. The reply is empty if the
+// host can, and otherwise holds the reason.
+const kindPool mesh.Method[[]byte, []byte] = "pool"
+
+// poolWait is the timeout for replies to kindPool.
+const poolWait = 2 * time.Second
+
+// checkNewPool refuses a prefix that any gateway's host already uses. A gateway that does not reply is skipped. If its host has a
+// collision, that gateway reports the collision later, when the new pool reaches it.
+func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
+	r := s.running.Load()
+	refusal := func(gateway string, answer []byte) error {
+		if len(answer) == 0 {
+			return nil
+		}
+		return api.Errorf(api.Invalid, "choose another prefix", "gateway %s refuses: %.400q", gateway, answer)
+	}
+	ctx, cancel := context.WithTimeout(ctx, poolWait)
+	defer cancel()
+	answer, err := s.onPool(ctx, s.self, []byte(prefix))
+	if err != nil {
+		return err
+	}
+	if err := refusal(s.membership.Self().Name, answer); err != nil {
+		return err
+	}
+	var g errgroup.Group
+	for _, m := range r.Mesh.Members() {
+		g.Go(func() error {
+			answer, _ := kindPool.Call(ctx, r.Mesh, m.ID, []byte(prefix))
+			return refusal(m.Name, answer)
+		})
+	}
+	return g.Wait()
+}
+
+func (s *Service) onPool(_ context.Context, _ gateway.ID, payload []byte) ([]byte, error) {
+	prefix, err := cluster.ParsePool(string(payload))
+	if err != nil {
+		return nil, err
+	}
+	if reason := s.running.Load().CheckPool(prefix); reason != nil {
+		return []byte(reason.Error()), nil
+	}
+	return nil, nil
+}

@@ -1,0 +1,145 @@
+package service
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+)
+
+// A peopleFunc returns the people that exist after a document is applied.
+type peopleFunc = func() (cluster.People, error)
+
+// ownerByName replaces an owner's name in w by the owner's ID and name. A device whose owner already has that name keeps its
+// owner, so a later user with the name of a removed user does not inherit devices.
+func (s *Service) ownerByName(w *api.ConfigDevice, people peopleFunc) error {
+	if w.Owner == nil || *w.Owner == "" {
+		return nil
+	}
+	id, _, _ := strings.Cut(*w.Owner, " ")
+	if _, err := gateway.ParseID(id); err == nil {
+		return nil
+	}
+	if key, err := cluster.ParseKey(w.Key); err == nil {
+		if d, err := s.store.Device(key); err == nil && d.Owner == *w.Owner {
+			w.Owner = nil
+			return nil
+		}
+	}
+	all, err := people()
+	if err != nil {
+		return err
+	}
+	person, err := findPerson(all, *w.Owner)
+	w.Owner = new(person.ID + " " + person.Name)
+	return api.About(fmt.Sprintf("owner of device %.70q", w.Name), err)
+}
+
+// ownedPlan holds the effects of disabled, enabled and removed owners on a document's devices.
+type ownedPlan struct {
+	edits    []cluster.DeviceEdit // the device edits, none of which enables the device of a disabled owner
+	owned    []cluster.Owned
+	disabled map[string]bool // by owner ID, after the change
+	warnings []string
+}
+
+// planOwned makes the devices of a document follow their owners. The device of a disabled owner stays disabled whatever the
+// document says. A device that the document lists as disabled stays disabled when its owner is enabled. Without these two
+// rules, applying the document a second time would change the devices again.
+func (s *Service) planOwned(a api.ConfigApply, users *userPlan, edits []cluster.DeviceEdit) (p ownedPlan, err error) {
+	owners, err := s.store.Owners()
+	if err != nil {
+		return p, err
+	}
+	p.disabled = map[string]bool{}
+	for _, o := range owners {
+		p.disabled[o.ID] = o.Disabled
+	}
+	gains := map[string][]cluster.Device{} // for each owner whose devices must be updated, the edited devices
+	for _, e := range users.edits {
+		if id := ownerID(cluster.User{ID: e.ID}); e.Remove || e.Disabled != nil {
+			p.disabled[id], gains[id] = e.Remove || *e.Disabled, nil
+		}
+	}
+	var held []string
+	for _, e := range edits {
+		if e.New != nil {
+			d := edited(e)
+			if p.disabled[d.OwnerID] && e.Old != nil && !e.Old.Enabled && e.New.Enabled {
+				if e.New.Enabled, held = false, append(held, d.Name); len(describeEdit(e).Fields) == 0 {
+					continue
+				}
+			}
+			if _, ok := gains[d.OwnerID]; ok || p.disabled[d.OwnerID] {
+				gains[d.OwnerID] = append(gains[d.OwnerID], d)
+			}
+		}
+		p.edits = append(p.edits, e)
+	}
+	if len(held) > 0 {
+		p.warnings = []string{"these devices stay disabled, because their owners are disabled or removed: " + api.NameFew(held)}
+	}
+	if len(gains) > 0 {
+		p.owned, err = s.ownedAfter(a.Config.Devices, p, gains)
+	}
+	return p, err
+}
+
+// ownedAfter returns what each owner in gains owns after the device edits of p. The map gains holds each owner's edited devices.
+func (s *Service) ownedAfter(want []api.ConfigDevice, p ownedPlan, gains map[string][]cluster.Device) (all []cluster.Owned, err error) {
+	resources, err := s.cfg.Access.OwnedResources()
+	isEdited, listedOff := map[cluster.Key]bool{}, map[string]bool{}
+	for _, e := range p.edits {
+		if e.Old != nil {
+			isEdited[e.Old.Key] = true
+		}
+	}
+	for _, w := range want {
+		listedOff[w.Name] = w.Enabled != nil && !*w.Enabled
+	}
+	for _, id := range slices.Sorted(maps.Keys(gains)) {
+		owned, devices := resources[id].Of(id), gains[id]
+		for _, key := range owned.Devices {
+			if d, err := s.store.Device(key); err == nil && !isEdited[key] {
+				devices = append(devices, d)
+			}
+		}
+		owned.Devices = nil
+		for _, d := range devices {
+			if owned.Devices = append(owned.Devices, d.Key); listedOff[d.Name] && !p.disabled[id] {
+				owned.KeepDisabled = append(owned.KeepDisabled, d.Key)
+			}
+		}
+		all = append(all, owned)
+	}
+	return all, err
+}
+
+// checkCallersDevice refuses a plan that disconnects the device through which the caller reaches this gateway.
+func (s *Service) checkCallersDevice(ctx context.Context, p ownedPlan) error {
+	from := api.CallerOf(ctx).Address
+	if !from.IsValid() {
+		return nil
+	}
+	for _, d := range s.store.Devices() {
+		if !d.Enabled || !slices.Contains(d.Addresses, from) {
+			continue
+		}
+		disconnects := p.disabled[d.OwnerID]
+		if i := slices.IndexFunc(p.edits, func(e cluster.DeviceEdit) bool { return e.Old != nil && e.Old.Key == d.Key }); i >= 0 {
+			is := p.edits[i].New
+			disconnects = is == nil || !is.Enabled || p.disabled[ownerAfter(d.Device, is.Details)] ||
+				is.Key != d.Key || (is.PresharedKey != nil && *is.PresharedKey != d.PresharedKey)
+		}
+		if disconnects {
+			return api.Errorf(api.Invalid, "apply the file from elsewhere, or add --force",
+				"this change would lock you out: it disconnects %s, through which you reach this gateway", d.Name)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,309 @@
+package service
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/network"
+)
+
+// withOmitted returns a copy of the wanted devices, with missing keys and enabled states filled in from the existing devices.
+func withOmitted(want []api.ConfigDevice, have []cluster.Device) ([]api.ConfigDevice, error) {
+	byKey, byName := map[string]cluster.Device{}, map[string][]cluster.Device{}
+	for _, d := range have {
+		byKey[cluster.KeyString(d.Key)], byName[d.Name] = d, append(byName[d.Name], d)
+	}
+	want = slices.Clone(want)
+	for i := range want {
+		w := &want[i]
+		old, known := byKey[w.Key]
+		if same := byName[w.Name]; !known && len(same) == 1 {
+			old, known = same[0], true
+		}
+		if w.Key == "" && !known {
+			return nil, api.Errorf(api.Invalid, "check the name; `gatemesh device add` makes keys for new devices",
+				"device %q has no key in the file, and %d devices have that name", w.Name, len(byName[w.Name]))
+		}
+		if w.Key == "" {
+			w.Key = cluster.KeyString(old.Key)
+		}
+		if w.Enabled == nil && known {
+			w.Enabled = &old.Enabled
+		}
+	}
+	return want, nil
+}
+
+// withoutRemovals drops the device removals from a plan, so that those devices stay. It fails if another edit gives the name or an
+// address of such a device to a different device.
+func withoutRemovals(edits []cluster.DeviceEdit) ([]cluster.DeviceEdit, error) {
+	names, addresses := map[string]bool{}, map[netip.Addr]string{}
+	for ; len(edits) > 0 && edits[0].New == nil; edits = edits[1:] {
+		stays := edits[0].Old
+		names[stays.Name] = true
+		for _, a := range stays.Addresses {
+			addresses[a] = stays.Name
+		}
+	}
+	for _, e := range edits {
+		if names[e.New.Name] {
+			return nil, api.Errorf(api.Exists, "rename one of them", "the name %q is already used by a device that is not in the file", e.New.Name)
+		}
+		for _, a := range e.New.Addresses {
+			if other, ok := addresses[a]; ok {
+				return nil, &cluster.AddressError{Device: e.New.Name, Address: a, Reason: "belongs to " + other}
+			}
+		}
+	}
+	return edits, nil
+}
+
+// configNetworks returns the networks for a configuration document, or nil if there are none.
+func (s *Service) configNetworks() (all []api.NewNetwork, err error) {
+	gateways, err := s.store.Gateways()
+	if err != nil {
+		return nil, err
+	}
+	networks, err := s.store.Networks()
+	for _, n := range networks {
+		all = append(all, definitionOf(n, gateways))
+	}
+	return all, err
+}
+
+// networkPlan holds the network changes that a configuration document requires.
+type networkPlan struct {
+	cluster.NetworkEdits
+	changes []api.ConfigChange
+}
+
+// planNetworks returns the validated edits that produce the networks of a configuration document.
+func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) {
+	if a.Config.Networks == nil {
+		return plan, nil
+	}
+	gateways, err := s.store.Gateways()
+	if err != nil {
+		return plan, err
+	}
+	omitted, err := s.configNetworks()
+	if err != nil {
+		return plan, err
+	}
+	for i, want := range a.Config.Networks {
+		same := func(n api.NewNetwork) bool { return n.Name == want.Name }
+		if slices.ContainsFunc(a.Config.Networks[:i], same) {
+			return plan, api.Errorf(api.Invalid, "names are unique", "network %.70q is in the file twice", want.Name)
+		}
+		n, err := parseNetwork(want, gateways)
+		if err != nil {
+			return plan, err
+		}
+		c := api.ConfigChange{What: api.Added, Object: "network " + n.Name}
+		if j := slices.IndexFunc(omitted, same); j >= 0 {
+			c.What, c.Fields = api.Changed, changedFields(omitted[j], definitionOf(n, gateways))
+			if omitted = slices.Delete(omitted, j, j+1); len(c.Fields) == 0 {
+				continue
+			}
+		}
+		if err := checkModes(n, gateways); err != nil {
+			return plan, err
+		}
+		plan.Put, plan.changes = append(plan.Put, n), append(plan.changes, c)
+	}
+	for _, n := range omitted {
+		if !a.Merge {
+			plan.Remove = append(plan.Remove, n.Name)
+			plan.changes = append(plan.changes, api.ConfigChange{What: api.Removed, Object: "network " + n.Name})
+		}
+	}
+	if len(plan.Remove) > 0 && !a.Remove && !a.DryRun {
+		return plan, api.Errorf(api.Invalid, "add --merge to keep them, or --remove to remove them",
+			"%d networks are not in the file: %s", len(plan.Remove), api.NameFew(plan.Remove))
+	}
+	plan.Force = true // checkTogether validates the resulting branches
+	return plan, networkError("", s.store.TryNetworks(plan.NetworkEdits))
+}
+
+// checkTogether checks the networks, the branches and the pool of a document against each other. If force is set, it accepts a
+// change that makes a remaining branch unusable.
+func (s *Service) checkTogether(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, settings map[string][]byte, force bool) error {
+	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // an unchanged pool yields the zero prefix, which covers nothing
+	for _, n := range networks.Put {
+		if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return cluster.Covers(pool, p) }); i >= 0 {
+			return api.Errorf(api.Invalid, "ranges must not overlap: choose another range",
+				"network %q cannot have %s, which overlaps the address pool (%s)", n.Name, n.Prefixes[i], pool)
+		}
+	}
+	networks.Force = force
+	return networkError("", s.store.CheckBranches(edits, settings, networks))
+}
+
+// changesBranch reports whether an edit removes a branch or changes its networks.
+func changesBranch(e cluster.DeviceEdit) bool {
+	return e.Old != nil && len(e.Old.Networks) > 0 && (e.New == nil || (e.New.Networks != nil && !slices.Equal(e.New.Networks, e.Old.Networks)))
+}
+
+func changedFields(was, is api.NewNetwork) (fields []string) {
+	field := func(name string, was, is any) {
+		if a, b := fmt.Sprint(was), fmt.Sprint(is); a != b {
+			fields = append(fields, fmt.Sprintf("%s: %s → %s", name, cmp.Or(a, "none"), cmp.Or(b, "none")))
+		}
+	}
+	field("prefixes", was.Prefixes, is.Prefixes)
+	field("via", was.Via, is.Via)
+	field("probe", was.Probe, is.Probe)
+	field("routed", was.Routed, is.Routed)
+	field("nat-addresses", strings.Join(was.NATAddresses, ","), strings.Join(is.NATAddresses, ","))
+	return fields
+}
+
+// configRules returns the rules for a configuration document, or nil if the cluster has neither rules nor defaults.
+func (s *Service) configRules() (*api.ConfigRules, error) {
+	c, err := s.rules()
+	if err != nil || (c.Unset() && len(c.Rules)+len(c.Expectations) == 0) {
+		return nil, err
+	}
+	out := &api.ConfigRules{Defaults: ruleDefaults(c.Defaults), Rules: []api.NewRule{}}
+	for _, r := range slices.Concat(c.Rules, c.Expectations) {
+		out.Rules = append(out.Rules, exportedRule(c, r))
+	}
+	slices.SortFunc(out.Rules, func(a, b api.NewRule) int {
+		return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(a.To, b.To), cmp.Compare(a.Expect, b.Expect))
+	})
+	return out, nil
+}
+
+// planConfigRules returns the rule changes that a configuration document requires, assuming that edits are applied. The document
+// may name tags and networks that do not exist, because exported rules can do so too. The plan always includes the document's
+// defaults. The reason is that a new cluster's defaults are not stored, so an import would drop them.
+func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit, people peopleFunc) (*rulePlan, error) {
+	c, err := s.rules()
+	if err != nil {
+		return nil, err
+	}
+	p := &rulePlan{ruleEnds: s.ruleEnds(c), anyTag: true, anyNetwork: true}
+	want := a.Config.Rules
+	if want == nil {
+		return p, nil
+	}
+	if n := cluster.MaxRules + cluster.MaxExpectations; len(want.Rules) > max(n, len(c.Rules)+len(c.Expectations)) {
+		return nil, api.Errorf(api.Invalid, "", "a cluster has at most %d rules and %d expectations", cluster.MaxRules, cluster.MaxExpectations)
+	}
+	p.find, p.people = findAfter(edits, s.deviceCalled), people
+	if err := cmp.Or(p.setDefaults(want.Defaults), p.add(want.Rules)); err != nil {
+		return nil, err
+	}
+	have, wanted := map[string]cluster.Rule{}, map[string]bool{}
+	for _, r := range p.change.Put {
+		wanted[r.ID] = true
+	}
+	for _, r := range slices.Concat(c.Rules, c.Expectations) {
+		if have[r.ID] = r; !wanted[r.ID] && !a.Merge {
+			p.change.Remove = append(p.change.Remove, r.ID)
+		}
+	}
+	p.change.Put = slices.DeleteFunc(p.change.Put, func(r cluster.Rule) bool {
+		old, ok := have[r.ID]
+		return ok && old.Note == r.Note && old.Expect == r.Expect && old.Disabled == r.Disabled
+	})
+	return p, p.checkLimits()
+}
+
+// findAfter returns a function that finds devices by the names that they have after edits.
+func findAfter(edits []cluster.DeviceEdit, find func(string) (cluster.Device, error)) func(string) (cluster.Device, error) {
+	after, freed := map[string]cluster.Device{}, map[string]bool{}
+	for _, e := range edits {
+		if e.Old != nil {
+			freed[e.Old.Name] = true
+		}
+		if e.New != nil {
+			after[e.New.Name] = edited(e)
+		}
+	}
+	return func(name string) (cluster.Device, error) {
+		d, ok := after[name]
+		switch {
+		case ok:
+			return d, nil
+		case freed[name]:
+			return d, api.Errorf(api.Invalid, "change that rule, too", "a rule names device %q, which the file removes or renames", name)
+		}
+		return find(name)
+	}
+}
+
+// edited returns the device after edit e, which must not be a removal. Only the fields that rules use are updated.
+func edited(e cluster.DeviceEdit) (d cluster.Device) {
+	if d.Created = e.New.Created; e.Old != nil {
+		d = *e.Old
+	}
+	kept := slices.DeleteFunc(slices.Clone(d.Addresses), func(a netip.Addr) bool {
+		return e.New.Exact || slices.ContainsFunc(e.New.Addresses, func(b netip.Addr) bool { return a.Is4() == b.Is4() })
+	})
+	d.Key, d.Name, d.Addresses = e.New.Key, e.New.Name, append(kept, e.New.Addresses...)
+	if e.New.Networks != nil {
+		d.Networks = e.New.Networks
+	}
+	if text, ok := e.New.Details[cluster.DetailTags]; ok {
+		d.Tags = cluster.Tags(text)
+	}
+	d.OwnerID = ownerAfter(d, e.New.Details)
+	return d
+}
+
+// simulateConfig returns a function that applies the network edits, device edits and rule plan to a RuleState.
+func simulateConfig(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p *rulePlan) func(network.RuleState) network.RuleState {
+	var devices []cluster.Device
+	for _, e := range edits {
+		if e.Old != nil && (e.New == nil || e.New.Key != e.Old.Key) {
+			devices = append(devices, cluster.Device{Key: e.Old.Key, Networks: []cluster.BranchNetwork{}})
+		}
+		if e.New != nil {
+			devices = append(devices, edited(e))
+		}
+	}
+	return func(s network.RuleState) network.RuleState {
+		return p.simulate(withDevices(s.WithNetworks(networks), devices))
+	}
+}
+
+// describe returns the changes of a plan, and separately the rules that it removes.
+func (p *rulePlan) describe() (changes []api.ConfigChange, removed []string) {
+	c := p.rules
+	if is := c.With(p.change).Defaults; is != c.Defaults {
+		changes = append(changes, api.ConfigChange{What: api.Changed, Object: "defaults of rules", Fields: []string{
+			fmt.Sprintf("devices: %s → %s", cmp.Or(c.Devices, "none"), is.Devices),
+			fmt.Sprintf("networks: %s → %s", cmp.Or(c.Defaults.Networks, "none"), is.Networks),
+		}})
+	}
+	have := map[string]cluster.Rule{}
+	for _, r := range slices.Concat(c.Rules, c.Expectations) {
+		have[r.ID] = r
+	}
+	for _, r := range p.change.Put {
+		r.From.Device, r.To.Device = "", "" // print the device names used in the file
+		r.From.Person, r.To.Person = "", ""
+		change := api.ConfigChange{What: api.Added, Object: fmt.Sprintf("rule from %s to %s", r.From, r.To)}
+		if r.Expect != "" {
+			change.Object = fmt.Sprintf("expectation %s from %s to %s", r.Expect, r.From, r.To)
+		}
+		if _, ok := have[r.ID]; ok {
+			change.What = api.Changed
+		}
+		if was := have[r.ID].Disabled; was != r.Disabled {
+			change.Fields = []string{fmt.Sprintf("disabled: %v → %v", was, r.Disabled)}
+		}
+		changes = append(changes, change)
+	}
+	for _, id := range p.change.Remove {
+		removed = append(removed, ruleText(c, have[id]))
+		changes = append(changes, api.ConfigChange{What: api.Removed, Object: ruleText(c, have[id])})
+	}
+	return changes, removed
+}

@@ -1,0 +1,148 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+)
+
+// ListConflicts implements [api.ListConflicts].
+func (s *Service) ListConflicts(context.Context) ([]api.Conflict, error) {
+	names, err := s.store.GatewayNames()
+	if err != nil {
+		return nil, err
+	}
+	all, err := s.store.Conflicts()
+	out := make([]api.Conflict, 0, len(all))
+	for _, c := range all {
+		out = append(out, conflict(c, names))
+	}
+	return out, err
+}
+
+// conflictIndex holds the number of conflicts and their IDs by device.
+type conflictIndex struct {
+	count    int
+	byDevice map[cluster.Key][]string
+}
+
+func newConflictIndex(all []cluster.Conflict) conflictIndex {
+	x := conflictIndex{len(all), map[cluster.Key][]string{}}
+	for _, c := range all {
+		for _, id := range c.Devices() {
+			if k, err := cluster.ParseKey(id); err == nil {
+				x.byDevice[k] = append(x.byDevice[k], c.ID)
+			}
+		}
+	}
+	return x
+}
+
+// indexConflicts returns the conflict index. It is cached until the store changes, because building it scans all device names.
+func (s *Service) indexConflicts(ctx context.Context) (conflictIndex, error) {
+	return s.conflicts.get(ctx, s.changes.read(), day, func() (conflictIndex, error) {
+		all, err := s.store.Conflicts()
+		return newConflictIndex(all), err
+	})
+}
+
+// ResolveConflict implements [api.ResolveConflict].
+func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resolution) (api.Conflict, error) {
+	if r.Take != api.TakeWinner && r.Take != api.TakeOther {
+		return api.Conflict{}, api.Errorf(api.Invalid, "choose winner or other", "%q is not a valid choice for a conflict", r.Take)
+	}
+	names, err := s.store.GatewayNames()
+	if err != nil {
+		return api.Conflict{}, err
+	}
+	c, err := s.store.ResolveConflict(once(ctx), id, r.Take == api.TakeOther)
+	err = done(err)
+	var choice *cluster.ChoiceError
+	var exists *cluster.ExistsError
+	switch {
+	case errors.As(err, &choice):
+		return api.Conflict{}, api.Errorf(api.Invalid, choice.Advice, "%v", choice)
+	case errors.As(err, &exists):
+		return api.Conflict{}, api.Errorf(api.Exists, "rename that device first, or keep the current value (the winner)", "%v", err)
+	case errors.Is(err, cluster.ErrNotFound):
+		return api.Conflict{}, api.Errorf(api.NotFound, "`gatemesh conflicts` lists them", "no conflict has an id that begins with %q", id)
+	case err != nil:
+		return api.Conflict{}, deviceError(id, err)
+	}
+	s.log.Info("conflict resolved", "id", c.ID, "kind", c.Ref.Kind, "object", c.Ref.ID, "field", c.Field, "take", r.Take)
+	return conflict(c, names), nil
+}
+
+// conflict converts a conflict to its API form, omitting secret values.
+func conflict(c cluster.Conflict, names map[gateway.ID]string) api.Conflict {
+	return api.Conflict{
+		ID: c.ID, Reason: string(c.Reason), Kind: c.Ref.Kind, Object: c.Ref.ID, Name: cmp.Or(c.Name, c.Ref.ID), Field: c.Field, IDs: c.IDs,
+		Stands: side(c.Stands, names), Other: side(c.Other, names),
+	}
+}
+
+func side(s cluster.ConflictSide, names map[gateway.ID]string) api.Side {
+	out := api.Side{Value: s.Text, Secret: s.Secret}
+	if s.Node.IsZero() {
+		return out
+	}
+	out.Gateway, out.At = gatewayName(s.Node, names), &s.At
+	return out
+}
+
+// ListAddresses implements [api.ListAddresses].
+func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
+	names, err := s.store.GatewayNames()
+	if err != nil {
+		return nil, err
+	}
+	conflicts, err := s.store.AddressConflicts()
+	if err != nil {
+		return nil, err
+	}
+	contested := map[netip.Addr]bool{}
+	out := []api.Address{}
+	for _, c := range conflicts {
+		contested[c.Address] = true
+		why := "oldest assignment"
+		if !c.Keeps {
+			why = "another device was assigned the address earlier and keeps it; this device will get a new address"
+		}
+		why += fmt.Sprintf(" (%s, by %s)", c.At.Format(time.RFC3339), gatewayName(c.By, names))
+		out = append(out, api.Address{
+			Address: c.Address.String(), Device: c.Name, ID: cluster.KeyString(c.Device), Keeps: c.Keeps, Contested: true, Why: why,
+		})
+	}
+	for _, d := range s.store.Devices() {
+		for _, a := range d.Addresses {
+			if contested[a] {
+				continue
+			}
+			out = append(out, api.Address{
+				Address: a.String(), Device: d.Name, ID: cluster.KeyString(d.Key), Keeps: true, Why: "no other device has it",
+			})
+		}
+	}
+	slices.SortStableFunc(out, func(a, b api.Address) int {
+		x, _ := netip.ParseAddr(a.Address)
+		y, _ := netip.ParseAddr(b.Address)
+		return cmp.Or(x.Compare(y), cmp.Compare(b2i(b.Keeps), b2i(a.Keeps)), strings.Compare(a.ID, b.ID))
+	})
+	return out, nil
+}
+
+func b2i(b bool) int {
+	if b {
+		return 1
+	}
+	return 0
+}

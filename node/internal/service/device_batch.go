@@ -1,0 +1,326 @@
+package service
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/api/wgquick"
+	"gatemesh/node/internal/network"
+)
+
+// PlanDevices implements [api.PlanDevices].
+func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
+	want, err := s.parseBatch(ctx, b)
+	if err != nil {
+		return plan, err
+	}
+	if err := s.store.ChooseAddresses(want); err != nil {
+		return plan, batchError(b, err)
+	}
+	if err := s.addingDevices(cluster.WithDryRun(ctx), want, func() error { return nil }); err != nil {
+		return plan, err
+	}
+	settings, err1 := s.fileSettings()
+	gateways, err2 := s.store.Gateways()
+	if err := cmp.Or(err1, err2); err != nil {
+		return plan, err
+	}
+	plan.Common, plan.Branches = settings.enrolment(want[0].File, nil), map[string]api.Enrolment{}
+	if i := slices.IndexFunc(want, func(w cluster.DesiredDevice) bool { return len(w.Networks) == 0 }); i > 0 {
+		plan.Common = settings.enrolment(want[i].File, nil)
+	}
+	plan.Batch = api.DeviceBatch{Details: b.Details, File: b.File, Gateways: hashGateways(want)}
+	for i, d := range b.Devices {
+		d.Addresses, d.PresharedKey = nil, cluster.KeyText(*newPresharedKey(b.NoPresharedKeys))
+		for _, a := range want[i].Addresses {
+			d.Addresses = append(d.Addresses, a.String())
+		}
+		if len(d.Networks) > 0 {
+			plan.Branches[d.Name] = settings.enrolment(want[i].File, want[i].Networks)
+		}
+		plan.Batch.Devices, plan.Backups = append(plan.Batch.Devices, d), append(plan.Backups, backupsOf(want[i].File, gateways))
+		if b.Texts {
+			plan.Texts = append(plan.Texts, wgquick.Template(plan.Enrolment(i)))
+		}
+	}
+	return plan, nil
+}
+
+// AddDevices implements [api.AddDevices].
+func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
+	// Process one batch at a time. Otherwise a retry could arrive while its first attempt is still adding devices, and be refused.
+	// The client would then discard the configuration files of devices that the first attempt goes on to add.
+	select {
+	case s.adding <- struct{}{}:
+		defer func() { <-s.adding }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	want, err := s.parseBatch(ctx, b)
+	if err != nil {
+		return err
+	}
+	// Devices are added in order. If the last one exists, this is a retry after a lost response.
+	if _, err := s.store.Device(want[len(want)-1].Key); err == nil {
+		return nil
+	}
+	if !bytes.Equal(b.Gateways, hashGateways(want)) {
+		return api.Errorf(api.Invalid, "plan again", "the gateways have changed since the files were written")
+	}
+	if err := s.addingDevices(ctx, want, func() error { return s.store.AddDevices(ctx, want) }); errors.Is(err, cluster.ErrDevicesChanged) {
+		return api.Errorf(api.Exists, "plan again", "%v", err)
+	} else if err != nil {
+		return configError(err)
+	}
+	s.log.Info("devices added", "count", len(want))
+	return nil
+}
+
+// parseBatch returns the devices of a batch with their configuration files. On success there is at least one.
+func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.DesiredDevice, error) {
+	if n := len(b.Devices); n == 0 || n > api.MaxBatch {
+		return nil, api.Errorf(api.Invalid, "", "%d devices; give 1 to %d at once", n, api.MaxBatch)
+	}
+	file, gateways, err := s.planCommonFile(cluster.Key{}, b.File, nil)
+	if err != nil {
+		return nil, err
+	}
+	if file.Endpoint == "" {
+		return nil, api.Errorf(api.Unavailable, "see `gatemesh gateway list`, or give --endpoint", "no gateway has a valid endpoint")
+	}
+	if _, err := cluster.NormalDetails(b.Details.Texts()); err != nil {
+		return nil, deviceError("", err)
+	}
+	want, seen := make([]cluster.DesiredDevice, 0, len(b.Devices)), map[string]string{}
+	for i, d := range b.Devices {
+		if first, ok := seen[d.Name]; ok {
+			return nil, api.Errorf(api.Invalid, "no device was added; remove one of the two", "%s: %.64q repeats %s", d.Where, d.Name, first)
+		}
+		w, err := parseBatchDevice(d, b.Details)
+		if w.File = file; err == nil && len(w.Networks) > 0 {
+			if err = mayRouteToDevice(ctx); err == nil {
+				w.File, _, err = s.planCommonFile(w.Key, b.File, w.Networks)
+			}
+		}
+		if err != nil {
+			return nil, batchError(b, &cluster.BatchError{Index: i, Err: err})
+		}
+		w.File.Backups = gateways.backups(w.Key, w.File)
+		want, seen[d.Name] = append(want, w), d.Where
+	}
+	return want, s.checkPrivileges(ctx, func(p privileges) error {
+		for i, w := range want {
+			if err := cmp.Or(p.mayAssignDetails(w.Details), p.mayUse(w.Addresses)); err != nil {
+				return batchError(b, &cluster.BatchError{Index: i, Err: err})
+			}
+		}
+		return nil
+	})
+}
+
+// parseBatchDevice returns a device of a batch that has the given common details.
+func parseBatchDevice(d api.BatchDevice, common api.Details) (cluster.DesiredDevice, error) {
+	if d.Tags != nil {
+		d.Tags = slices.Concat(d.Tags, common.Tags)
+	}
+	texts := common.Texts()
+	maps.Copy(texts, d.Texts())
+	w, err := parseDesired(api.ConfigDevice{
+		Name: d.Name, Key: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks, Enabled: new(!d.Disabled), PresharedKey: &d.PresharedKey,
+	})
+	if err == nil {
+		w.Details, err = cluster.NormalDetails(texts)
+	}
+	return w, err
+}
+
+// hashGateways returns [api.DeviceBatch.Gateways].
+func hashGateways(want []cluster.DesiredDevice) []byte {
+	h := sha256.New()
+	for _, w := range want {
+		fmt.Fprintf(h, "%x %q %v\n", w.File.ClusterKey[:], w.File.Endpoint, w.File.Backups)
+	}
+	return h.Sum(nil)
+}
+
+// batchError is like deviceError but adds the device's position in the input.
+func batchError(b api.DeviceBatch, err error) error {
+	var refused *cluster.BatchError
+	var e *api.Error
+	if !errors.As(err, &refused) || !errors.As(deviceError("", refused.Err), &e) {
+		return deviceError("", err)
+	}
+	if errors.Is(err, cluster.ErrPoolFull) {
+		e.Message = fmt.Sprintf("the pool has room for only %d of %d devices", refused.Index, len(b.Devices))
+	}
+	return api.Errorf(e.Code, strings.TrimSuffix("no device was added; "+e.Hint, "; "), "%s: %.200s", b.Devices[refused.Index].Where, e.Message)
+}
+
+// SetDetails implements [api.SetDetails].
+func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affected, error) {
+	selected, err := s.selectDevices(ctx, api.DeviceSelection{Devices: c.Devices, Filter: c.Filter, Except: c.Except})
+	if err != nil {
+		return api.Affected{}, s.unlessRepeated(ctx, err)
+	}
+	change, err := s.parseChange(ctx, c, selected)
+	if err != nil {
+		return api.Affected{}, err
+	}
+	out := s.affected(selected, c.DryRun)
+	if c.DryRun && isEmpty(change) { // the caller only resolves the selection
+		return out, nil
+	}
+	var devices []cluster.Device
+	for i, d := range selected {
+		skip := c.Approve && !d.Enrolment.Pending
+		out.Devices[i].Unchanged = skip || !alters(change, d)
+		// Enabling needs privileges, so it skips enabled devices. Other changes are written even to unchanged devices, because the
+		// write may override a concurrent change at another gateway.
+		if enables := change.Enabled != nil && *change.Enabled; !enables || !out.Devices[i].Unchanged {
+			devices = append(devices, d)
+		}
+	}
+	ctx, end := s.trackProgress(withDryRun(ctx, c.DryRun), len(devices))
+	defer end()
+	return out, selectionError(s.changeDevices(ctx, devices, change, c.Force))
+}
+
+// parseChange returns the store's form of c, after the checks that depend on the selected devices as a whole.
+func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices []cluster.Device) (cluster.DeviceChange, error) {
+	details, err := cluster.NormalDetails(c.Texts())
+	change := cluster.DeviceChange{
+		Name: c.Name, Enabled: c.Enabled, Details: details, Tag: c.Tag, Untag: c.Untag, ResetClock: c.ResetClock,
+		Networks: convertNetworks[cluster.BranchNetwork](c.Networks),
+	}
+	if c.Approve {
+		change.Enabled = new(true)
+	}
+	expires, notATime := time.Parse(time.RFC3339, details[cluster.DetailExpires])
+	endsAccess := (change.Enabled != nil && !*change.Enabled) || (notATime == nil && !expires.After(s.cfg.Now()))
+	switch d := devices[0]; {
+	case err != nil:
+		return change, deviceError("", err)
+	case c.Networks != nil && len(devices) > 1:
+		return change, api.Errorf(api.Invalid, "select a single device", "a network can be behind only one device")
+	case c.Name != nil && len(devices) > 1:
+		return change, api.Errorf(api.Invalid, "select a single device", "%d devices cannot have the same name", len(devices))
+	case c.Approve && len(devices) == 1 && !d.Enabled && !d.Enrolment.Pending:
+		return change, api.Errorf(api.Invalid, "`gatemesh device enable` lets it connect again", "%s does not await approval: it is disabled", d.Name)
+	case endsAccess && !c.Force:
+		return change, checkCallerStays(ctx, devices, hintLeaveOut)
+	}
+	return change, nil
+}
+
+// isEmpty reports whether change c has no field set.
+func isEmpty(c cluster.DeviceChange) bool {
+	return c.Name == nil && c.Enabled == nil && c.Networks == nil && len(c.Details)+len(c.Tag)+len(c.Untag) == 0 && !c.ResetClock
+}
+
+// alters reports whether change c, whose details must be normalized, makes a difference to device d.
+func alters(c cluster.DeviceChange, d cluster.Device) bool {
+	if len(c.Details) > 0 {
+		has := d.AllTexts()
+		for name, text := range c.Details {
+			if name != cluster.DetailTags && text != has[name] {
+				return true
+			}
+		}
+	}
+	tags, err := c.TagsOf(d.Details)
+	return err != nil || tags != d.Tags || c.ResetClock || (c.Name != nil && *c.Name != d.Name) ||
+		(c.Enabled != nil && *c.Enabled != d.Enabled) || (c.Networks != nil && !slices.Equal(c.Networks, d.Networks))
+}
+
+// selectionError is like deviceError, for a write to selected devices.
+func selectionError(err error) error {
+	if errors.Is(err, cluster.ErrNotFound) {
+		return api.Errorf(api.NotFound, "it was removed meanwhile; try again without it", "%v", err)
+	}
+	return deviceError("", err)
+}
+
+// mayChange returns an error if the caller may not make change c to device d. The caller may not add a tag that its role cannot
+// assign. It also may not enable a privileged device or extend that device's lifetime.
+func (p privileges) mayChange(d cluster.Device, c cluster.DeviceChange) error {
+	set, err1 := cluster.DeviceChange{Details: c.Details}.TagsOf(d.Details)
+	after, err2 := c.TagsOf(d.Details)
+	err := cmp.Or(err1, err2, p.mayAssign(d.Tags, set), p.mayAssign(d.Tags, after), p.mayLiftLimits(d, c.Details))
+	if owner := ownerAfter(d, c.Details); err == nil && owner != d.OwnerID {
+		err = p.mayAssignOwner(owner)
+	}
+	err = cmp.Or(err, p.mayKeepLogin(d, after, ownerAfter(d, c.Details)))
+	if err == nil && c.Enabled != nil && *c.Enabled {
+		return p.mayGrantAccess("enable", d)
+	}
+	return err
+}
+
+// changeDevices applies change c to the devices in one transaction. It refuses the change if the caller may not make it, or if
+// it would break an expectation. Unless force is set, it also refuses tag and owner changes that would lock the caller out.
+func (s *Service) changeDevices(ctx context.Context, devices []cluster.Device, c cluster.DeviceChange, force bool) (err error) {
+	if err := mayRouteToDevice(ctx); err != nil && c.Networks != nil {
+		return err
+	}
+	_, setsTags := c.Details[cluster.DetailTags]
+	_, setsOwner := c.Details[cluster.DetailOwner]
+	retags := setsTags || setsOwner || len(c.Tag)+len(c.Untag) > 0
+	affectsRules := retags || c.Networks != nil
+	if affectsRules {
+		unlock, err := s.lockRules(ctx)
+		if err != nil {
+			return err
+		}
+		defer unlock()
+		// Check the current state. Otherwise a request that has waited for the lock could restore a tag that was revoked meanwhile.
+		if devices, err = s.currentDevices(devices); err != nil {
+			return err
+		}
+	}
+	if err := s.checkEach(ctx, devices, func(p privileges, d cluster.Device) error { return p.mayChange(d, c) }); err != nil {
+		return err
+	}
+	keys, after := make([]cluster.Key, len(devices)), slices.Clone(devices)
+	for i, d := range devices {
+		if after[i].Tags, err = c.TagsOf(d.Details); err != nil {
+			return err
+		}
+		keys[i], after[i].Networks, after[i].OwnerID = d.Key, c.Networks, ownerAfter(d, c.Details)
+	}
+	if affectsRules {
+		simulate := func(state network.RuleState) network.RuleState { return withDevices(state, after) }
+		if err := s.checkExpectations(ctx, force || !retags, simulate); err != nil {
+			return err
+		}
+	}
+	if err = done(s.store.ChangeDevices(once(ctx), keys, c)); err == nil && c.Networks != nil && len(devices) > 0 && !cluster.IsDryRun(ctx) {
+		s.log.Info("networks behind device set", "device", devices[0].Name, "networks", c.Networks)
+	}
+	if err == nil && setsOwner && !cluster.IsDryRun(ctx) {
+		s.cfg.Access.RegisterAssignedOwners(ctx, ownerAfter(cluster.Device{}, c.Details))
+	}
+	return err
+}
+
+// currentDevices reads the devices again. If a device was removed, the error wraps cluster.ErrNotFound.
+func (s *Service) currentDevices(devices []cluster.Device) ([]cluster.Device, error) {
+	current := make([]cluster.Device, len(devices))
+	for i, d := range devices {
+		r, err := s.store.DeviceRecord(d.Key)
+		if err != nil {
+			return nil, err
+		}
+		current[i] = r.Device
+	}
+	return current, nil
+}

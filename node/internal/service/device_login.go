@@ -1,0 +1,322 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/netip"
+	"net/url"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/network"
+	"gatemesh/vpn/agent/control"
+)
+
+// ShowLoginPolicy implements [api.ShowLoginPolicy].
+func (s *Service) ShowLoginPolicy(context.Context) (api.LoginPolicy, error) {
+	c, err := s.rules()
+	if err != nil {
+		return api.LoginPolicy{}, err
+	}
+	out := api.LoginPolicy{Requirements: []api.LoginRequirement{}, Destinations: []string{}}
+	for _, r := range c.LoginPolicy.Requirements {
+		out.Requirements = append(out.Requirements, describeRequirement(c, r))
+	}
+	for _, to := range c.LoginPolicy.Destinations {
+		out.Destinations = append(out.Destinations, to.String())
+	}
+	out.URL, err = s.loginURL(c)
+	return out, err
+}
+
+func describeRequirement(c *network.CompiledRules, r cluster.LoginRequirement) api.LoginRequirement {
+	out := api.LoginRequirement{Devices: c.Text(r.Devices), Lifetime: int(r.Lifetime / time.Second), Problem: missingEnd(c, r.Devices)}
+	var ownerless []string
+	for _, key := range c.NeedingLogin(r) {
+		out.Selected++
+		if state, _ := c.Login(key); state.Locked() {
+			out.Locked++
+		}
+		if d := c.Selectable[key]; d.OwnerID == "" {
+			ownerless = append(ownerless, d.Name)
+		}
+	}
+	if out.Ownerless = len(ownerless); out.Ownerless > 0 {
+		slices.Sort(ownerless)
+		out.Problem = "nobody can log in for devices without an owner: " + api.NameFew(ownerless)
+	}
+	return out
+}
+
+// RequireLogin implements [api.RequireLogin].
+func (s *Service) RequireLogin(ctx context.Context, want api.LoginRequirementChange) (api.LoginPolicy, error) {
+	err := s.doOnce(ctx, func(ctx context.Context) error {
+		r, err := s.planRequirement(want)
+		if err != nil {
+			return err
+		}
+		simulate := func(state network.RuleState) network.RuleState {
+			state.LoginPolicy.Requirements = state.LoginPolicy.Requirements.With(r)
+			return state
+		}
+		return s.keepingExpectations(ctx, want.Force, simulate, func() error { return deviceError("", s.store.SetLoginRequirement(ctx, r)) })
+	})
+	if err != nil {
+		return api.LoginPolicy{}, err
+	}
+	return s.ShowLoginPolicy(ctx)
+}
+
+// planRequirement checks a change, and returns the argument for [cluster.Store.SetLoginRequirement].
+func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.LoginRequirement, err error) {
+	c, err := s.rules()
+	if err != nil {
+		return r, err
+	}
+	ends, existing := s.ruleEnds(c), c.LoginPolicy.Requirements
+	devices, err := cluster.ParseSelector(want.Devices)
+	if err != nil || (devices.Kind != cluster.SelectTag && devices.Kind != cluster.SelectGroup) {
+		return r, api.Errorf(api.Invalid, "write tag:NAME or group:NAME", "%.80q is neither a tag nor a group", want.Devices)
+	}
+	written := devices.Name
+	if existing.Index(devices) < 0 { // resolve the short name of a directory group
+		if devices, err = ends.parse("devices", want.Devices); err != nil {
+			return r, err
+		}
+	}
+	exists := existing.Index(devices) >= 0
+	if want.Lifetime == 0 && !exists {
+		return r, api.Errorf(api.NotFound, "`gatemesh rule login list` lists the requirements", "no login is required for %s", devices)
+	} else if want.Lifetime == 0 {
+		return cluster.LoginRequirement{Devices: devices}, nil
+	}
+	seconds := min(max(want.Lifetime, 0), int(2*cluster.MaxLoginLifetime/time.Second)) // prevents an overflow
+	if r, err = cluster.NewLoginRequirement(devices, time.Duration(seconds)*time.Second); err != nil {
+		return r, api.Errorf(api.Invalid, "", "%v", err)
+	}
+	if want.Force || exists {
+		return r, nil
+	}
+	if devices.Kind == cluster.SelectGroup {
+		if _, err := findLoginGroup(ends.groups(), written, "add --force"); err != nil {
+			return r, err
+		}
+	}
+	if described := describeRequirement(c, r); described.Ownerless > 0 {
+		return r, api.Errorf(api.Invalid, "give them an owner first, or add --force to lock them", "%s", described.Problem)
+	}
+	page, err := s.loginURL(c)
+	if err == nil && page == "" {
+		err = api.Errorf(api.Invalid, "start a gateway with --admin :7443, or add --force", "%s", noLoginPage)
+	}
+	return r, cmp.Or(ends.checkExists(devices, ", or add --force"), err)
+}
+
+const noLoginPage = "no gateway serves the web page at an address that devices can reach, so owners cannot log in"
+
+// loginURL returns the URL of the page at which owners unlock their devices, or "" if no gateway serves the page at an
+// address that devices can reach.
+func (s *Service) loginURL(c *network.CompiledRules) (string, error) {
+	gateways, err := s.store.Members()
+	return chooseLoginURL(gateways, s.self, c.InnerPage), err
+}
+
+// chooseLoginURL prefers a host name, because a reverse proxy or a trusted certificate works only under that name. The next
+// choice is the address inside the tunnel, which survives a failover. inner is zero if the page is not served there.
+func chooseLoginURL(gateways []cluster.Gateway, self gateway.ID, inner netip.AddrPort) (chosen string) {
+	for _, g := range gateways {
+		page := cmp.Or(g.AdminURL, g.Admin)
+		if !network.IsRemoteURL(page) {
+			continue
+		}
+		if g.Node != self {
+			chosen = cmp.Or(chosen, page)
+			continue
+		}
+		u, _ := url.Parse(page) // IsRemoteURL has parsed it
+		if _, err := netip.ParseAddr(u.Hostname()); err == nil && g.AdminURL == "" && inner.IsValid() {
+			return "https://" + inner.String()
+		}
+		return page
+	}
+	return chosen
+}
+
+// checkLoginPolicy warns of requirements that have no effect, and of devices that cannot be unlocked.
+func (s *Service) checkLoginPolicy() (all []api.Check) {
+	c, err := s.rules()
+	if err != nil || len(c.LoginPolicy.Requirements) == 0 {
+		return nil // checkRules reports the error
+	}
+	warn := func(text, hint string) {
+		all = append(all, api.Check{Name: "login", Result: api.Warn, Text: text, Hint: hint})
+	}
+	for _, r := range c.LoginPolicy.Requirements {
+		d, hint := describeRequirement(c, r), "check the name, or remove the requirement"
+		if d.Ownerless > 0 {
+			hint = "give them an owner, or remove the tag"
+		}
+		if d.Problem != "" {
+			warn(fmt.Sprintf("%s requires a login, but %s", d.Devices, d.Problem), hint)
+		}
+	}
+	if page, err := s.loginURL(c); err == nil && page == "" {
+		warn(noLoginPage, "start a gateway with --admin :7443")
+	}
+	return all
+}
+
+// deviceLogin returns the API form of a device's login state, or nil if the device needs no login. The rules may be nil.
+func deviceLogin(c *network.CompiledRules, key cluster.Key) *api.DeviceLogin {
+	if c == nil {
+		return nil
+	}
+	state, required := c.Login(key)
+	if !required {
+		return nil
+	}
+	out := &api.DeviceLogin{Lifetime: int(state.Lifetime / time.Second)}
+	if !state.Locked() {
+		out.Until, out.ID = &state.Until, state.Login.String()
+	}
+	return out
+}
+
+// latestLogin is deviceLogin for lists of devices: it does not wait for changes to be applied.
+func (s *Service) latestLogin(key cluster.Key) *api.DeviceLogin {
+	if r := s.running.Load(); r != nil && r.Rules != nil {
+		return deviceLogin(r.Rules.Latest(), key)
+	}
+	return nil
+}
+
+// describeOwnLogins sets the fields of list that help the caller to log in for their devices.
+func (s *Service) describeOwnLogins(ctx context.Context, list *api.OwnDeviceList, devices []cluster.Device) {
+	c, err := s.rules()
+	if err != nil || len(c.LoginPolicy.Requirements) == 0 { // checkRules reports the error
+		return
+	}
+	caller := api.CallerOf(ctx)
+	list.FreshLogin = s.cfg.Access.IsFresh(caller)
+	for _, d := range devices {
+		if comesFrom(c, caller, d) {
+			list.Current = d.Name
+		}
+	}
+}
+
+// comesFrom reports whether a request has come through the tunnel of device d. The local address matters, because outside the
+// tunnel another host may have the same address as the device.
+func comesFrom(c *network.CompiledRules, caller api.Caller, d cluster.Device) bool {
+	return slices.Contains(d.Addresses, caller.Address) && slices.Contains(c.Inner, caller.Local.Addr().Unmap())
+}
+
+// findOwnDevice returns the caller's device with the given name or key. Another person's device gets the same error as a device
+// that does not exist.
+func (s *Service) findOwnDevice(ctx context.Context, ref string) (cluster.Device, error) {
+	own, err := s.cfg.Access.OwnDevices(ctx)
+	if err != nil {
+		return cluster.Device{}, err
+	}
+	i := slices.IndexFunc(own.Devices, func(d cluster.Device) bool { return d.Name == ref || cluster.KeyString(d.Key) == ref })
+	if i < 0 {
+		return cluster.Device{}, api.Errorf(api.NotFound, "use its whole name, or its id", "no device of yours is called %q", ref)
+	}
+	return own.Devices[i], nil
+}
+
+// LogInDevice implements [api.LogInDevice]. A repeated request only renews the login.
+func (s *Service) LogInDevice(ctx context.Context, ref string) (api.DeviceLogin, error) {
+	d, err := s.findOwnDevice(ctx, ref)
+	if err == nil {
+		err = s.logInDevice(ctx, d)
+	}
+	if err != nil {
+		return api.DeviceLogin{}, err
+	}
+	c, err := s.rules()
+	return *cmp.Or(deviceLogin(c, d.Key), new(api.DeviceLogin)), err
+}
+
+func (s *Service) logInDevice(ctx context.Context, d cluster.Device) error {
+	c, err := s.rules()
+	if err != nil {
+		return err
+	}
+	state, required := c.Login(d.Key)
+	switch {
+	case !required:
+		return api.Errorf(api.Invalid, "", "%s needs no login", d.Name)
+	case !d.Enabled || s.sessions.Expired(d):
+		return api.Errorf(api.Forbidden, "ask an administrator", "%s is disabled or has expired", d.Name)
+	}
+	return s.cfg.Access.LogInDevice(ctx, d, state.Lifetime)
+}
+
+// LogOutDevice implements [api.LogOutDevice].
+func (s *Service) LogOutDevice(ctx context.Context, ref string) error {
+	d, err := s.findOwnDevice(ctx, ref)
+	if err != nil {
+		return err
+	}
+	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.LogOutDevice(ctx, d.Key) })
+}
+
+// mayKeepLogin returns an error if a change could lift a device's login requirement, or let another person log in for it. The
+// arguments are the device, and its tags and owner after the change.
+func (p privileges) mayKeepLogin(d cluster.Device, tags cluster.Tags, ownerID string) error {
+	const hint = "it needs the role admin"
+	for _, r := range p.compiled.LoginPolicy.Requirements {
+		if tag := r.Devices.Name; r.Devices.Kind == cluster.SelectTag && d.Tags.Has(tag) && !tags.Has(tag) {
+			return api.Errorf(api.Forbidden, hint, "the role %s may not remove the tag %s, which requires a login", p.role, tag)
+		}
+	}
+	if _, required := p.compiled.Login(d.Key); required && ownerID != d.OwnerID {
+		return api.Errorf(api.Forbidden, hint, "the role %s may not change the owner of %s, which needs its owner's login", p.role, d.Name)
+	}
+	return nil
+}
+
+// clientLogins provides the login state for the configurations of clients.
+type clientLogins struct {
+	rules   *network.CompiledRules // nil until the rules have been read
+	changed []cluster.Key          // see ClientConfigs.ChangedLogins
+}
+
+// refreshLogins reads the login states, and returns the URL of the page. If the rules cannot be read, the states stay as they are.
+func (c *ClientConfigs) refreshLogins() (page string, err error) {
+	rules, err := c.service.rules()
+	if err != nil {
+		return c.settings.loginURL, nil // Rules reports the error
+	}
+	c.logins = clientLogins{rules, append(c.logins.changed, rules.ChangedLogins(c.logins.rules)...)}
+	if len(rules.LoginPolicy.Requirements) == 0 {
+		return "", nil
+	}
+	return c.service.loginURL(rules)
+}
+
+// ChangedLogins returns the devices whose login state Refresh has changed since the last call.
+func (c *ClientConfigs) ChangedLogins() (keys []cluster.Key) {
+	keys, c.logins.changed = c.logins.changed, nil
+	return keys
+}
+
+// loginOf returns [control.Config.Login].
+func (c *ClientConfigs) loginOf(d cluster.Device) (l control.Login) {
+	state := deviceLogin(c.logins.rules, d.Key)
+	if state == nil {
+		return l
+	}
+	if l.Lifetime = int64(state.Lifetime); state.Until != nil {
+		l.Until = state.Until.Unix()
+	}
+	if link := c.settings.loginURL + "/#/connect/" + url.PathEscape(d.Name); control.ValidLink(link) {
+		l.Link = link
+	}
+	return l
+}

@@ -1,0 +1,231 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/session"
+)
+
+const (
+	maxSearchWords = 16
+	minKeyWord     = 4 // minimum length for matching a key prefix; shorter words match too often by chance
+)
+
+// SearchDevices implements [api.ListDevices]. Traffic counters and Since may be some seconds old.
+func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
+	found, v, err := s.findDevices(ctx, q)
+	if err != nil {
+		return nil, 0, err
+	}
+	from, to := q.Bounds(len(found))
+	return s.devices(found[from:to], v), len(found), nil
+}
+
+// findDevices returns the devices that match q on all pages, in the order of q.
+func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*cluster.DeviceRecord, v deviceView, err error) {
+	words := strings.Fields(strings.ToLower(q.Search))
+	order, descending := strings.CutPrefix(q.Sort, "-")
+	if err := checkQuery(q, words, order); err != nil {
+		return nil, v, err
+	}
+	stats := s.stats.start(ctx, func(ctx context.Context) session.Stats {
+		stats := s.sessions.Stats(ctx)
+		stats.MeasureRates(s.stats.last())
+		return stats
+	})
+	conflicts, err := s.indexConflicts(ctx)
+	if err != nil {
+		return nil, v, err
+	}
+	if v, err = s.deviceView(s.sessions.Reuse(stats()), conflicts); err != nil {
+		return nil, v, err
+	}
+	var connected map[cluster.Key]placement.Session
+	if q.State+q.Gateway+q.Site+q.Seen+q.NotSeen != "" || order == "gateway" {
+		connected = s.sessions.Connected()
+	}
+	inState, err1 := s.stateFilter(ctx, q.State, v, connected)
+	atGateway, err2 := s.gatewayFilter(q, v, connected)
+	wasSeen, err3 := s.seenFilter(q, connected)
+	if err := cmp.Or(err1, err2, err3); err != nil {
+		return nil, v, err
+	}
+	for _, d := range s.store.Devices() {
+		owned := q.Owner == "" || d.OwnerID == q.Owner || d.Owner == q.Owner
+		if owned && (q.Tag == "" || d.Tags.Has(q.Tag)) && matches(d, words) && atGateway(d) && inState(d) && wasSeen(d) {
+			found = append(found, d)
+		}
+	}
+	s.sortDevices(found, order, descending, v, connected)
+	return found, v, nil
+}
+
+// gatewayFilter returns a predicate for the fields Gateway and Site of q.
+func (s *Service) gatewayFilter(
+	q api.DeviceQuery, v deviceView, connected map[cluster.Key]placement.Session,
+) (func(*cluster.DeviceRecord) bool, error) {
+	sites := map[gateway.ID]string{}
+	if q.Site != "" {
+		gateways, err := s.store.Gateways()
+		if err != nil {
+			return nil, err
+		}
+		for _, g := range gateways {
+			sites[g.Node] = g.Site
+		}
+	}
+	return func(d *cluster.DeviceRecord) bool {
+		return (q.Gateway == "" || v.names[connected[d.Key].Owner] == q.Gateway) && (q.Site == "" || sites[connected[d.Key].Owner] == q.Site)
+	}, nil
+}
+
+// seenFilter returns a predicate for the fields Seen and NotSeen of q.
+func (s *Service) seenFilter(q api.DeviceQuery, connected map[cluster.Key]placement.Session) (func(*cluster.DeviceRecord) bool, error) {
+	seen, ok1 := api.ParseSpan(cmp.Or(q.Seen, "0"))
+	notSeen, ok2 := api.ParseSpan(cmp.Or(q.NotSeen, "0"))
+	if !ok1 || !ok2 {
+		return nil, api.Errorf(api.Invalid, "give a duration such as 12h or 30d", "the time since devices were last seen is malformed")
+	}
+	now := s.cfg.Now()
+	within := func(d *cluster.DeviceRecord, span time.Duration) bool {
+		_, isConnected := connected[d.Key]
+		return isConnected || s.sessions.LastHandshake(d.Key).After(now.Add(-span))
+	}
+	return func(d *cluster.DeviceRecord) bool {
+		return (q.Seen == "" || within(d, seen)) && (q.NotSeen == "" || !within(d, notSeen))
+	}, nil
+}
+
+func checkQuery(q api.DeviceQuery, words []string, order string) error {
+	switch {
+	case len(words) > maxSearchWords:
+		return api.Errorf(api.Invalid, "use fewer words", "a search has at most %d words", maxSearchWords)
+	case q.State != "" && !slices.Contains(api.DeviceStates, q.State):
+		return api.Errorf(api.Invalid, "use one of "+strings.Join(api.DeviceStates, ", "), "devices have no state %.40q", q.State)
+	case order != "" && !slices.Contains(api.DeviceSorts, order):
+		return api.Errorf(api.Invalid, "sort by one of "+strings.Join(api.DeviceSorts, ", "), "devices cannot be sorted by %.40q", order)
+	case q.Offset < 0 || q.Limit < 0:
+		return api.Errorf(api.Invalid, "use 0 or a positive number", "offset or limit is negative")
+	}
+	return nil
+}
+
+// matches reports whether the device matches all lower-case words. A word matches as a substring (see contains), as a prefix of
+// the key, or as a pattern (see [api.IsPattern]).
+func matches(d *cluster.DeviceRecord, words []string) bool {
+	for _, w := range words {
+		if api.IsPattern(w) && len(w) <= maxPattern && matchesPattern(w, strings.ToLower(d.Name), d.Tags) {
+			continue
+		}
+		if !contains(d, w) && (len(w) < minKeyWord || !strings.HasPrefix(strings.ToLower(cluster.KeyString(d.Key)), w)) {
+			return false
+		}
+	}
+	return true
+}
+
+// contains reports whether a word, in lower case, is in the device's name, note, owner, tags, addresses or networks.
+func contains(d *cluster.DeviceRecord, word string) bool {
+	has := func(s string) bool { return strings.Contains(strings.ToLower(s), word) }
+	return has(d.Name) || has(d.Note) || has(d.Owner) || has(string(d.Tags)) ||
+		slices.ContainsFunc(d.Addresses, func(a netip.Addr) bool { return has(a.String()) }) ||
+		slices.ContainsFunc(d.Networks, func(p cluster.BranchNetwork) bool { return has(p.String()) })
+}
+
+// stateFilter returns a predicate that reports whether a device is in state, one of [api.DeviceStates].
+func (s *Service) stateFilter(
+	ctx context.Context, state string, v deviceView, connected map[cluster.Key]placement.Session,
+) (func(*cluster.DeviceRecord) bool, error) {
+	isConnected := func(d *cluster.DeviceRecord) bool { _, ok := connected[d.Key]; return ok }
+	switch state {
+	case "":
+		return func(*cluster.DeviceRecord) bool { return true }, nil
+	case "connected":
+		return isConnected, nil
+	case "offline":
+		return func(d *cluster.DeviceRecord) bool {
+			return d.Enabled && !isConnected(d) && !s.sessions.Expired(d.Device)
+		}, nil
+	case "pending":
+		return func(d *cluster.DeviceRecord) bool { return d.Enrolment.Pending }, nil
+	case "disabled":
+		return func(d *cluster.DeviceRecord) bool { return !d.Enabled && !d.Enrolment.Pending }, nil
+	case "stranded":
+		return func(d *cluster.DeviceRecord) bool { return s.isStranded(d, v.gateways) }, nil
+	case "expired":
+		return func(d *cluster.DeviceRecord) bool { return s.sessions.Expired(d.Device) }, nil
+	}
+	e, err := s.deviceNeeds(ctx, s.sessions.Gateways())
+	if state == "dependent" {
+		return func(d *cluster.DeviceRecord) bool { return e.dependent[d.Key] }, err
+	}
+	soon := s.cfg.Now().Add(api.ExpiryWarning)
+	return func(d *cluster.DeviceRecord) bool {
+		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || v.keys.Index(d.File.KeyInUse) != 0 {
+			return true
+		}
+		return d.Enabled && !s.sessions.Expired(d.Device) && (d.ExpiredAt(soon) || len(s.fileProblems(d, v.gateways.problem(*d.File), &v)) > 0)
+	}, err
+}
+
+// sortDevices stably sorts devices by order, which is one of [api.DeviceSorts]. The devices must already be sorted by name.
+// Devices that have no value for the sort field come last in both directions.
+func (s *Service) sortDevices(
+	devices []*cluster.DeviceRecord, order string, descending bool, v deviceView, connected map[cluster.Key]placement.Session,
+) {
+	switch order {
+	case "address":
+		sortBy(devices, descending, netip.Addr.Compare, func(d *cluster.DeviceRecord) netip.Addr { return cmp.Or(d.Addresses...) })
+	case "gateway":
+		sortBy(devices, descending, strings.Compare, func(d *cluster.DeviceRecord) string { return v.names[connected[d.Key].Owner] })
+	case "last_handshake":
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(s.sessions.LastHandshake(d.Key).Unix(), 0) })
+	case "traffic":
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) uint64 { return v.stats.Traffic(d.Key) })
+	case "rate":
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) float64 { rate, _ := v.stats.Rate(d.Key); return rate })
+	case "expires":
+		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(d.Expires.Unix()+1, 0) })
+	default:
+		if descending {
+			slices.Reverse(devices)
+		}
+	}
+}
+
+// sortBy sorts devices by the result of the key function, which it calls once per device. Devices with a zero result come last.
+func sortBy[K comparable](devices []*cluster.DeviceRecord, descending bool, compare func(a, b K) int, key func(*cluster.DeviceRecord) K) {
+	type keyed struct {
+		key K
+		was int
+	}
+	var with []keyed
+	var without []*cluster.DeviceRecord
+	for i, d := range devices {
+		if k := key(d); k != *new(K) {
+			with = append(with, keyed{k, i})
+		} else {
+			without = append(without, d)
+		}
+	}
+	slices.SortFunc(with, func(a, b keyed) int {
+		if descending {
+			return cmp.Or(compare(b.key, a.key), a.was-b.was)
+		}
+		return cmp.Or(compare(a.key, b.key), a.was-b.was)
+	})
+	unsorted := slices.Clone(devices)
+	for i, k := range with {
+		devices[i] = unsorted[k.was]
+	}
+	copy(devices[len(with):], without)
+}

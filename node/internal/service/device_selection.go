@@ -1,0 +1,264 @@
+package service
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"net/netip"
+	"path"
+	"slices"
+	"strings"
+	"sync/atomic"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// maxPattern bounds a pattern, in bytes.
+const maxPattern = 256
+
+// selectDevices returns the devices of a selection, sorted by name. On success there is at least one.
+func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([]cluster.Device, error) {
+	if len(sel.Devices) == 0 && (sel.Devices != nil || !narrows(sel.Filter)) {
+		return nil, api.Errorf(api.Invalid, "give names, patterns, tag:NAME or a filter; the pattern * selects all devices", "no device is selected")
+	}
+	resolve := func(refs []string) (map[cluster.Key]bool, error) {
+		return resolveRefs(refs, s.store.Devices(), "device", "`gatemesh device list` lists them", func(ref string) (cluster.Key, error) {
+			if key, err := cluster.ParseKey(ref); err == nil { // unlike FindDevice, this does not read the database
+				_, err = s.store.DeviceRecord(key)
+				return key, deviceError(ref, err)
+			}
+			d, err := s.store.FindDevice(ref)
+			return d.Key, deviceError(ref, err)
+		})
+	}
+	named, err1 := resolve(sel.Devices)
+	except, err2 := resolve(sel.Except)
+	err := cmp.Or(err1, err2)
+	if err != nil {
+		return nil, err
+	}
+	all := s.store.Devices()
+	if narrows(sel.Filter) {
+		if all, _, err = s.findDevices(ctx, *sel.Filter); err != nil {
+			return nil, err
+		}
+	}
+	var devices []cluster.Device
+	for _, d := range all {
+		if (len(sel.Devices) == 0 || named[d.Key]) && !except[d.Key] {
+			devices = append(devices, d.Device)
+		}
+	}
+	if len(devices) == 0 {
+		return nil, api.Errorf(api.NotFound, "nothing was changed; widen the selection", "no device matches")
+	}
+	return devices, nil
+}
+
+// narrows reports whether a filter, which may be nil, has any condition.
+func narrows(q *api.DeviceQuery) bool {
+	return q != nil && (strings.TrimSpace(q.Search) != "" || *q != api.DeviceQuery{Page: q.Page})
+}
+
+// resolveRefs returns the keys of the devices that refs select. Patterns are matched against all, and the find function looks up
+// the other entries. The noun and the hint are for the error about a pattern that matches nothing.
+func resolveRefs(
+	refs []string, all []*cluster.DeviceRecord, noun, hint string, find func(ref string) (cluster.Key, error),
+) (map[cluster.Key]bool, error) {
+	if len(refs) > api.MaxBatch {
+		return nil, api.Errorf(api.Invalid, "use a pattern or a tag", "%d names; give at most %d at once", len(refs), api.MaxBatch)
+	}
+	keys, patterns := map[cluster.Key]bool{}, 0
+	for _, ref := range refs {
+		if !api.IsPattern(ref) {
+			key, err := find(ref)
+			if err != nil {
+				return nil, err
+			}
+			keys[key] = true
+			continue
+		}
+		if patterns++; patterns > api.MaxPatterns {
+			return nil, api.Errorf(api.Invalid, "split the request", "a request has at most %d patterns and tags", api.MaxPatterns)
+		}
+		if _, err := path.Match(ref, ""); err != nil || len(ref) > maxPattern {
+			return nil, api.Errorf(api.Invalid, "write it like till-*, till-0? or till-[1-5]", "%.70q is not a valid pattern", ref)
+		}
+		found := false
+		for _, d := range all {
+			if matchesPattern(ref, d.Name, d.Tags) {
+				keys[d.Key], found = true, true
+			}
+		}
+		if !found {
+			return nil, api.Errorf(api.NotFound, "nothing was changed; "+hint, "no %s matches %.70q", noun, ref)
+		}
+	}
+	return keys, nil
+}
+
+// matchesPattern reports whether a device matches a pattern; see [api.IsPattern]. A malformed pattern matches nothing.
+func matchesPattern(pattern, name string, tags cluster.Tags) bool {
+	if tag, ok := strings.CutPrefix(pattern, "tag:"); ok {
+		return tags.Has(tag)
+	}
+	ok, _ := path.Match(pattern, name)
+	return ok
+}
+
+// affected returns the result of a request that has selected the devices.
+func (s *Service) affected(devices []cluster.Device, dryRun bool) api.Affected {
+	out := api.Affected{Devices: make([]api.AffectedDevice, len(devices)), DryRun: dryRun}
+	for i, d := range devices {
+		out.Devices[i] = api.AffectedDevice{Name: d.Name, ID: cluster.KeyString(d.Key), Expired: s.sessions.Expired(d)}
+	}
+	return out
+}
+
+// unlessRepeated returns the error of a selection, or nil if the request has already been executed. The first attempt may have
+// renamed, removed or restored the devices, so that the selection no longer matches.
+func (s *Service) unlessRepeated(ctx context.Context, err error) error {
+	return s.doOnce(ctx, func(context.Context) error { return err })
+}
+
+func withDryRun(ctx context.Context, dryRun bool) context.Context {
+	if dryRun {
+		return cluster.WithDryRun(ctx)
+	}
+	return ctx
+}
+
+// checkCallerStays returns an error if the caller's request has come through the tunnel of one of the devices, which are about to
+// lose their access.
+func checkCallerStays(ctx context.Context, devices []cluster.Device, hint string) error {
+	from := api.CallerOf(ctx).Address
+	for _, d := range devices {
+		behind := slices.ContainsFunc(cluster.BranchPrefixesOf(d.Networks), func(p netip.Prefix) bool { return p.Contains(from) })
+		if behind || slices.Contains(d.Addresses, from) {
+			return api.Errorf(api.Invalid, hint, "this change would lock you out: you reach this gateway through the tunnel of %s", d.Name)
+		}
+	}
+	return nil
+}
+
+const hintLeaveOut = "leave that device out, or add --force"
+
+// progress is the state of a running change of many devices.
+type progress struct {
+	done  atomic.Int64
+	total int
+}
+
+// trackProgress returns a context whose writes ShowProgress reports, until the caller calls end.
+func (s *Service) trackProgress(ctx context.Context, total int) (_ context.Context, end func()) {
+	login, p := api.CallerOf(ctx).Login, &progress{total: total}
+	s.progress.Store(login, p)
+	return cluster.WithProgress(ctx, func(done int) { p.done.Store(int64(done)) }), func() { s.progress.CompareAndDelete(login, p) }
+}
+
+// ShowProgress implements [api.ShowProgress].
+func (s *Service) ShowProgress(ctx context.Context) (api.Progress, error) {
+	value, _ := s.progress.Load(api.CallerOf(ctx).Login)
+	if p, ok := value.(*progress); ok {
+		return api.Progress{Done: int(p.done.Load()), Total: p.total}, nil
+	}
+	return api.Progress{}, nil
+}
+
+// SelectDevices implements [api.SelectDevices].
+func (s *Service) SelectDevices(ctx context.Context, sel api.DeviceSelection) ([]api.Device, error) {
+	devices, err := s.selectDevices(ctx, sel)
+	if err != nil {
+		return nil, err
+	}
+	conflicts, err := s.indexConflicts(ctx)
+	if err != nil {
+		return nil, err
+	}
+	v, err := s.deviceView(s.sessions.Stats(ctx), conflicts)
+	if err != nil {
+		return nil, err
+	}
+	var records []*cluster.DeviceRecord
+	for _, d := range devices {
+		if r, err := s.store.DeviceRecord(d.Key); err == nil { // else it was removed meanwhile
+			records = append(records, r)
+		}
+	}
+	return s.devices(records, v), nil
+}
+
+// ExportDevices implements [api.ExportDevices].
+func (s *Service) ExportDevices(ctx context.Context, sel api.DeviceSelection) (api.DeviceExport, error) {
+	devices, err := s.SelectDevices(ctx, sel)
+	if err != nil {
+		return api.DeviceExport{}, err
+	}
+	var text strings.Builder
+	if err := api.WriteDeviceCSV(&text, devices); err != nil {
+		return api.DeviceExport{}, fmt.Errorf("write CSV: %w", err)
+	}
+	return api.DeviceExport{CSV: text.String(), Devices: len(devices)}, nil
+}
+
+// parseDevices implements [api.ParseDevices].
+func parseDevices(_ context.Context, f api.CSVFile) ([]api.BatchDevice, error) {
+	return api.ReadDeviceCSV(bytes.NewReader(f.Content), fmt.Sprintf("%.60s", cmp.Or(f.Name, "CSV")))
+}
+
+// CheckFiles implements [api.CheckFiles].
+func (s *Service) CheckFiles(ctx context.Context, c api.FileCheck) (api.Affected, error) {
+	devices, err := s.selectDevices(ctx, c.DeviceSelection)
+	if err == nil && c.Rekey {
+		err = s.checkEach(ctx, devices, func(p privileges, d cluster.Device) error { return p.mayGrantAccess("rekey", d) })
+	}
+	if err == nil && c.Rekey && len(devices) > 1 {
+		err = checkCallerStays(ctx, devices, "leave that device out, and rekey it separately")
+	}
+	if err == nil && c.PublicKey != "" {
+		var key cluster.Key
+		if key, err = parseDeviceKey(c.PublicKey); err == nil {
+			_, err = s.store.RekeyDeviceWithFile(cluster.WithDryRun(ctx), devices[0].Key, key, nil, cluster.DeviceFile{})
+			err = deviceError(devices[0].Name, err)
+		}
+	}
+	for i := 0; err == nil && i < len(devices); i++ {
+		d := devices[i]
+		_, err = s.planFile(d.Key, d.Key, c.File, d.Networks)
+		err = cmp.Or(deviceError(d.Name, err), ctx.Err())
+	}
+	return s.affected(devices, true), cmp.Or(err, s.store.Refusal())
+}
+
+// checkEach is like checkPrivileges, for a check of each device. It returns the first error.
+func (s *Service) checkEach(ctx context.Context, devices []cluster.Device, check func(privileges, cluster.Device) error) error {
+	return s.checkPrivileges(ctx, func(p privileges) error {
+		for _, d := range devices {
+			if err := check(p, d); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// ShowDeviceFacets implements [api.ShowDeviceFacets].
+func (s *Service) ShowDeviceFacets(context.Context) (api.DeviceFacets, error) {
+	tags, owners := map[string]api.Facet{}, map[string]api.Facet{}
+	count := func(in map[string]api.Facet, value, name string) {
+		in[value] = api.Facet{Value: value, Name: name, Devices: in[value].Devices + 1}
+	}
+	for _, d := range s.store.Devices() {
+		for _, tag := range d.Tags.List() {
+			count(tags, tag, tag)
+		}
+		if d.OwnerID != "" {
+			count(owners, d.OwnerID, d.Owner)
+		}
+	}
+	byName := func(a, b api.Facet) int { return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Value, b.Value)) }
+	return api.DeviceFacets{Tags: slices.SortedFunc(maps.Values(tags), byName), Owners: slices.SortedFunc(maps.Values(owners), byName)}, nil
+}

@@ -1,0 +1,317 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/session"
+	"gatemesh/vpn"
+)
+
+// ListDevices implements [api.ListDevices].
+func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
+	conflicts, err := s.indexConflicts(ctx)
+	if err != nil {
+		return nil, err
+	}
+	v, err := s.deviceView(s.sessions.Stats(ctx), conflicts)
+	if err != nil {
+		return nil, err
+	}
+	return s.devices(s.store.Devices(), v), nil
+}
+
+// ShowDevice implements [api.ShowDevice].
+func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error) {
+	d, err := s.store.FindDevice(ref)
+	if err != nil {
+		return api.Device{}, deviceError(ref, err)
+	}
+	conflicts, err := s.store.ConflictsAbout(d)
+	if err != nil {
+		return api.Device{}, err
+	}
+	v, err := s.deviceView(s.sessions.Stats(ctx, d.Key), newConflictIndex(conflicts))
+	if err != nil {
+		return api.Device{}, err
+	}
+	out := s.devices([]*cluster.DeviceRecord{{Device: d, File: new(s.store.DeviceFile(d.Key))}}, v)[0]
+	out.Preference, err = s.preferenceOf(ctx, d)
+	return out, err
+}
+
+// deviceView holds the shared state needed to describe any device.
+type deviceView struct {
+	fileSettings
+	names     map[gateway.ID]string
+	keys      cluster.WireGuardKeys
+	stats     session.Stats
+	conflicts map[cluster.Key][]string
+	peers     func(*cluster.Device, netip.Prefix) bool // reports whether the rules allow traffic between a device and a branch prefix
+}
+
+func (s *Service) deviceView(stats session.Stats, conflicts conflictIndex) (deviceView, error) {
+	names, err1 := s.store.GatewayNames()
+	settings, err2 := s.fileSettings()
+	keys, err3 := s.store.WireGuardKeys()
+	peers := func(*cluster.Device, netip.Prefix) bool { return true } // fallback, so that listing works if the rules cannot be read
+	if rules, err := s.rules(); err == nil {
+		peers = rules.Peers()
+	}
+	return deviceView{settings, names, keys, stats, conflicts.byDevice, peers}, cmp.Or(err1, err2, err3)
+}
+
+// devices returns the full API form of each device.
+func (s *Service) devices(some []*cluster.DeviceRecord, v deviceView) []api.Device {
+	out := make([]api.Device, len(some))
+	problems := map[*cluster.DeviceFile]string{} // most devices share one of a few files
+	for i, d := range some {
+		problem, ok := problems[d.File]
+		if !ok {
+			problem = v.gateways.problem(*d.File)
+			problems[d.File] = problem
+		}
+		o := &out[i]
+		*o = s.device(d.Device, v.names, v.stats)
+		addKey(o, d.File, v.keys)
+		addFile(o, d.File, &v)
+		if o.Enabled && !o.Expired {
+			o.Problems = append(o.Problems, s.fileProblems(d, problem, &v)...)
+		}
+		addBranch(o, s.store.Branch(d.Key))
+		o.Conflicts = v.conflicts[d.Key]
+	}
+	return out
+}
+
+// AddDevice implements [api.AddDevice].
+func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment, error) {
+	key, err := parseDeviceKey(d.PublicKey)
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	if err := s.checkPrivileges(ctx, func(p privileges) error { return p.mayAssignDetails(d.Texts()) }); err != nil {
+		return api.Enrolment{}, err
+	}
+	added, err := s.addDevice(withDryRun(ctx, d.DryRun), key, d)
+	if err != nil || d.DryRun {
+		return api.Enrolment{}, err
+	}
+	return s.enrolment(added)
+}
+
+func (s *Service) addDevice(ctx context.Context, key cluster.Key, d api.NewDevice) (cluster.Device, error) {
+	if err := mayRouteToDevice(ctx); err != nil && len(d.Networks) > 0 {
+		return cluster.Device{}, err
+	}
+	networks := convertNetworks[cluster.BranchNetwork](d.Networks)
+	f, err := s.planFile(key, key, d.File, networks)
+	if err != nil {
+		return cluster.Device{}, err
+	}
+	var added cluster.Device
+	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts(), Networks: networks, File: f}
+	want.PresharedKey = newPresharedKey(d.NoPresharedKey)
+	err = s.addingDevices(ctx, []cluster.DesiredDevice{want}, func() (err error) {
+		added, err = s.store.AddDesiredDevice(once(ctx), want)
+		return err
+	})
+	if errors.Is(err, cluster.ErrRepeated) {
+		added, err = s.store.Device(key)
+	}
+	if err != nil || cluster.IsDryRun(ctx) {
+		return added, deviceError(d.Name, err)
+	}
+	s.log.Info("device added", "device", added.Name, "addresses", added.Addresses)
+	return added, nil
+}
+
+// ChangeDevice implements [api.ChangeDevice].
+func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChange) (api.Device, error) {
+	d, err := s.findOnce(ctx, ref)
+	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // a retry: the device is already renamed
+		d, err = s.store.FindDevice(*c.Name)
+	}
+	change := cluster.DeviceChange{Details: c.Texts(), Networks: convertNetworks[cluster.BranchNetwork](c.Networks), ResetClock: c.ResetClock}
+	if c.Name != nil && *c.Name != d.Name {
+		change.Name = c.Name
+	}
+	if c.Enabled != nil && *c.Enabled != d.Enabled {
+		change.Enabled = c.Enabled
+	}
+	if err == nil && !isEmpty(change) { // an empty change also succeeds on a read-only store
+		err = s.changeDevices(ctx, []cluster.Device{d}, change, false)
+	}
+	if err != nil {
+		return api.Device{}, deviceError(ref, err)
+	}
+	return s.ShowDevice(ctx, cluster.KeyString(d.Key))
+}
+
+// RekeyDevice implements [api.RekeyDevice].
+func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (api.Enrolment, error) {
+	key, err := parseDeviceKey(k.PublicKey)
+	if err != nil {
+		return api.Enrolment{}, err
+	}
+	d, err := s.findOnce(ctx, ref)
+	if err == nil {
+		err = s.checkPrivileges(ctx, func(p privileges) error { return p.mayGrantAccess("rekey", d) })
+	}
+	var f cluster.DeviceFile
+	if err == nil {
+		f, err = s.planFile(d.Key, key, k.File, d.Networks)
+	}
+	if former := d.Key; err == nil {
+		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == cluster.Key{}) // a device without a preshared key gets none, because its client may not support one
+		if d, err = s.store.RekeyDeviceWithFile(once(ctx), former, key, psk, f); err == nil {
+			s.cfg.History.Rekeyed(former, key)
+		}
+	}
+	if errors.Is(err, cluster.ErrRepeated) {
+		d, err = s.store.Device(key)
+	}
+	if err != nil {
+		return api.Enrolment{}, deviceError(ref, err)
+	}
+	return s.enrolment(d)
+}
+
+// parseDeviceKey parses a public key. The error does not quote s, which may be a mistyped private key.
+func parseDeviceKey(s string) (cluster.Key, error) {
+	k, err := cluster.ParseKey(s)
+	if err != nil {
+		return k, api.Errorf(api.Invalid, "give the 44 characters that `wg pubkey` prints", "the key is not a WireGuard public key")
+	}
+	return k, nil
+}
+
+// device returns the API form of a stored device, including its session.
+func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats session.Stats) api.Device {
+	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
+	out.Networks = convertNetworks[api.BranchNetwork](d.Networks)
+	v := s.sessions.Device(d.Key, stats)
+	if v.Connected {
+		out.Gateway, out.Endpoint, out.Silent = names[v.Gateway], vpn.AddrText(v.Endpoint), v.Silent
+	}
+	if v.Connected || v.CutOff {
+		out.Reach = s.sessions.Reach(d.Key, stats, func(n gateway.ID) string { return gatewayName(n, names) })
+	}
+	if !v.Since.IsZero() {
+		out.Since = new(v.Since)
+	}
+	out.RxBytes, out.TxBytes = v.RxBytes, v.TxBytes
+	out.Problems = append([]string{}, v.Problems...)
+	out.Details, out.Login = apiDetails(d.AllTexts()), s.latestLogin(d.Key)
+	out.Tags, out.Owner, out.OwnerID, out.Expired = d.Tags.List(), d.Owner, d.OwnerID, s.sessions.Expired(d)
+	if !d.Expires.IsZero() {
+		out.Expires = new(d.Expires)
+	}
+	if e := d.Enrolment; e != (cluster.Enrolment{}) {
+		out.Enrolment = &api.DeviceEnrolment{Key: e.Key.String(), Ephemeral: e.Ephemeral, Pending: e.Pending}
+	}
+	if d.Enabled && !out.Expired && d.ExpiredAt(s.cfg.Now().Add(api.ExpiryWarning)) {
+		out.Problems = append(out.Problems, api.ExpiresSoon)
+	}
+	if rate, ok := stats.Rate(d.Key); ok && v.Connected {
+		out.Rate = &rate
+	}
+	if v.Handshake.IsZero() {
+		v.Handshake = s.sessions.LastHandshake(d.Key)
+	}
+	if !v.Handshake.IsZero() {
+		out.LastHandshake = new(v.Handshake.UTC().Truncate(time.Second))
+	}
+	return out
+}
+
+// storeError converts a store error to an [api.Error] with a code and a hint. The noun argument is the kind of entity, spelled
+// as on the command line, and ref is the entity's name in the request. Unrecognized errors and nil are returned unchanged.
+func storeError(noun, ref string, err error) error {
+	switch refusal, refused := errors.AsType[cluster.Refusal](err); {
+	case errors.Is(err, cluster.ErrNotFound):
+		return api.Errorf(api.NotFound, "`gatemesh "+noun+" list` lists them", "no %s is called %.70q", noun, ref)
+	case refused:
+		code, hint := refusal.Refusal()
+		return api.Errorf(api.Code(code), hint, "%v", err)
+	case errors.Is(err, cluster.ErrTooLarge):
+		return api.Errorf(api.Invalid, "make it smaller", "%v", err)
+	}
+	return err
+}
+
+func deviceError(ref string, err error) error  { return storeError("device", ref, err) }
+func gatewayError(ref string, err error) error { return storeError("gateway", ref, err) }
+func networkError(ref string, err error) error { return storeError("network", ref, err) }
+func userError(ref string, err error) error    { return storeError("user", ref, err) }
+
+func addressTexts(d cluster.Device) []string {
+	texts := make([]string, len(d.Addresses))
+	for i, a := range d.Addresses {
+		texts[i] = a.String()
+	}
+	return texts
+}
+
+// apiDetails converts a device's stored details to their API form. Stored details are valid, so the error is ignored.
+func apiDetails(texts map[string]string) api.Details {
+	d, _ := api.DetailsOf(texts)
+	return d
+}
+
+// mayRouteToDevice returns an error unless the caller may set the networks behind a device. Only administrators may, because
+// such a network attracts other devices' traffic.
+func mayRouteToDevice(ctx context.Context) error {
+	if role := restrictedRole(ctx); role != "" {
+		return api.Errorf(api.Forbidden, "it needs the role admin", "the role %s may not set the networks behind a device", role)
+	}
+	return nil
+}
+
+// convertNetworks converts between the API and store types. It preserves the difference between nil and empty.
+func convertNetworks[To, From api.BranchNetwork | cluster.BranchNetwork](networks []From) []To {
+	if networks == nil {
+		return nil
+	}
+	all := make([]To, len(networks))
+	for i, n := range networks {
+		all[i] = To(n)
+	}
+	return all
+}
+
+// addBranch records in d which of the device's networks are not routed.
+func addBranch(d *api.Device, b cluster.Branch) {
+	for _, e := range b.Unusable {
+		d.Unrouted = append(d.Unrouted, fmt.Sprint(e.Network, " ", e.Reason))
+	}
+	if len(d.Unrouted) > 0 {
+		d.Problems = append(d.Problems, api.NetworkUnrouted)
+	}
+}
+
+// checkBranches reports the networks behind devices that are not routed.
+func (s *Service) checkBranches() (all []api.Check) {
+	for _, b := range s.store.Branches() {
+		if len(b.Unusable) == 0 {
+			continue
+		}
+		c := api.Check{
+			Name: "branches", Result: api.Warn, Text: b.Unusable[0].Error() + ", and is not routed",
+			Hint: fmt.Sprintf("remove the conflict, or change the network with `gatemesh device set %s --networks LIST`", b.Name),
+		}
+		if len(all) == maxDeviceChecks {
+			c.Text, c.Hint = "further devices have networks that are not routed", "`gatemesh device list` marks them"
+			return append(all, c)
+		}
+		all = append(all, c)
+	}
+	return all
+}

@@ -1,0 +1,304 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"net/url"
+	"os"
+	"path"
+	"runtime"
+	"runtime/debug"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/monitor/alert"
+	"gatemesh/node/internal/monitor/diagnostics"
+	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
+)
+
+// OwnDiagnostics holds the diagnostics inputs that come from neither the store nor the running components.
+type OwnDiagnostics struct {
+	Log     *diagnostics.Log
+	Name    string         // configured gateway name; may be empty
+	Flags   map[string]any // without secrets
+	Hosts   []string       // the values of flags that are HOST[:PORT]
+	Secrets []string       // secrets that are not in the store
+}
+
+// newCollector returns a collector for all files of this gateway's diagnostics.
+func (s *Service) newCollector() *diagnostics.Collector {
+	own := s.cfg.Diagnostics
+	return diagnostics.New(diagnostics.Config{Known: s.knownWords, Now: s.cfg.Now, Parts: []diagnostics.Part{
+		part("version.json", s.versions),
+		part("flags.json", func(context.Context) (any, error) { return own.Flags, nil }),
+		partAfterStart(s, "settings.json", s.settingValues),
+		part("status.json", s.Status),
+		part("gateways.json", s.ListGateways),
+		partAfterStart(s, "doctor.json", s.Doctor),
+		partAfterStart(s, "sync.json", s.SyncStatus),
+		partAfterStart(s, "networks.json", s.ListNetworks),
+		part("rules.json", s.ListRules),
+		partAfterStart(s, "engine.json", s.engineCounters),
+		part("metrics.txt", s.metricsText),
+		partAfterStart(s, "history.json", s.lastEvents),
+		partAfterStart(s, "alerts.json", s.lastAlerts),
+		part("host.txt", s.describeHost),
+		part("log.txt", own.Log.Read),
+		part("goroutines.txt", diagnostics.Goroutines),
+	}})
+}
+
+func part[T any](name string, read func(context.Context) (T, error)) diagnostics.Part {
+	return diagnostics.Part{Name: name, Read: func(ctx context.Context) (any, error) { return read(ctx) }}
+}
+
+// partAfterStart is like [part], for a read function that must not be called before Start.
+func partAfterStart[T any](s *Service, name string, read func(context.Context) (T, error)) diagnostics.Part {
+	return diagnostics.Part{Name: name, Read: func(ctx context.Context) (any, error) {
+		if err := s.Started(); err != nil {
+			return nil, err
+		}
+		return read(ctx)
+	}}
+}
+
+// Diagnostics implements [api.Diagnostics]. A gateway that has not joined its cluster yet reports only about itself.
+func (s *Service) Diagnostics(ctx context.Context, q api.DiagnosticsQuery) (api.Archive, error) {
+	gateways := []diagnostics.Gateway{{Name: s.ownName()}}
+	if r := s.running.Load(); r != nil {
+		members, err := s.store.AdmittedGateways()
+		if err != nil {
+			return api.Archive{}, err
+		}
+		slices.SortFunc(members, func(a, b cluster.Gateway) int { return strings.Compare(a.Name, b.Name) })
+		for _, g := range members {
+			call := func(ctx context.Context, q diagnostics.Request) ([]byte, error) {
+				return diagnostics.Kind.Call(ctx, r.Mesh, g.Node, q)
+			}
+			if g.Node != s.self {
+				gateways = append(gateways, diagnostics.Gateway{Name: cmp.Or(g.Name, g.Node.String()), Call: call})
+			}
+		}
+		brief, cancel := context.WithTimeout(ctx, auditWait)
+		defer cancel()
+		s.audit(brief, "show", "diagnostics")
+	}
+	return s.collector.Collect(ctx, gateways, q.KeepNames)
+}
+
+func (s *Service) ownName() string {
+	if s.running.Load() == nil {
+		return cmp.Or(s.cfg.Diagnostics.Name, membership.Hostname())
+	}
+	return s.membership.Self().Name
+}
+
+func (s *Service) versions(context.Context) (map[string]any, error) {
+	all := map[string]any{
+		"version": s.cfg.Version, "protocol": protocolText(), "format": cluster.Format, "id": s.self.String(),
+		"go": runtime.Version(), "os": runtime.GOOS, "arch": runtime.GOARCH, "cpus": runtime.GOMAXPROCS(0),
+		"started": s.cfg.Started, "now": s.cfg.Now(), "phase": s.membership.Phase(),
+	}
+	if info, ok := debug.ReadBuildInfo(); ok {
+		for _, x := range info.Settings {
+			if x.Key == "vcs.revision" {
+				all["revision"] = x.Value[:min(len(x.Value), 12)]
+			}
+		}
+	}
+	return all, nil
+}
+
+func (s *Service) settingValues(ctx context.Context) (map[string]string, error) {
+	all, err := s.ListSettings(ctx)
+	values := map[string]string{}
+	for _, x := range all {
+		values[x.Name] = x.Value
+	}
+	return values, err
+}
+
+func (s *Service) engineCounters(context.Context) (vpn.Stats, error) {
+	return s.running.Load().Engine.Stats(), nil
+}
+
+func (s *Service) metricsText(ctx context.Context) (diagnostics.Metrics, error) {
+	b, err := s.scrape(ctx, api.MetricsQuery{})
+	return diagnostics.Metrics(b), err
+}
+
+// lastEvents returns the history events of the last day.
+func (s *Service) lastEvents(ctx context.Context) ([]api.HistoryEvent, error) {
+	h, err := s.History(ctx, api.HistoryQuery{})
+	return h.Events, err
+}
+
+// lastAlerts returns the alerts that are firing or were resolved in the last day, with the changed alert rules, the receivers
+// and the silences.
+func (s *Service) lastAlerts(ctx context.Context) (map[string]any, error) {
+	alerts, err1 := s.ListAlerts(ctx, api.AlertQuery{All: true})
+	rules, err2 := s.ListAlertRules(ctx)
+	receivers, err3 := s.ListReceivers(ctx)
+	silences, err4 := s.ListSilences(ctx)
+	return map[string]any{
+		"alerts":    slices.DeleteFunc(alerts, func(a api.ClusterAlert) bool { return a.Resolved != nil && s.cfg.Now().Sub(*a.Resolved) > day }),
+		"rules":     slices.DeleteFunc(rules, func(r api.AlertRule) bool { return !r.Changed }),
+		"receivers": receivers, "silences": silences,
+	}, cmp.Or(err1, err2, err3, err4)
+}
+
+func (s *Service) describeHost(context.Context) (diagnostics.Text, error) {
+	var h tun.Host
+	if r := s.running.Load(); r != nil {
+		h, _ = r.Host()
+	}
+	return diagnostics.Text(tun.Describe(h)), nil
+}
+
+// knownWords returns the secrets and names to redact from this gateway's diagnostics.
+func (s *Service) knownWords(context.Context) (k diagnostics.Known, err error) {
+	k.Secrets, k.Public = slices.Clone(s.cfg.Diagnostics.Secrets), []string{s.ownName()}
+	err = errors.Join(s.knownKeys(&k), s.knownPeople(&k), s.knownDevices(&k), s.knownFormer(&k), s.knownPlaces(&k), s.knownReceivers(&k))
+	return k, err
+}
+
+// knownKeys adds the cluster's keys. Preshared keys are too numerous to search for, and are recognized by their format instead.
+func (s *Service) knownKeys(k *diagnostics.Known) error {
+	ring, err := s.store.Keyring()
+	for _, key := range slices.Concat(ring.Keys, ring.Undeleted) {
+		k.Secrets = append(k.Secrets, string(key.Secret[:]))
+	}
+	return err
+}
+
+// knownPeople adds the names and secrets of users, active logins and directories.
+func (s *Service) knownPeople(k *diagnostics.Known) error {
+	users, err := s.store.Users()
+	for _, u := range users {
+		k.Names, k.Secrets = append(k.Names, u.Name), append(k.Secrets, u.Verifier, u.TOTP)
+	}
+	logins, err2 := s.store.Grants(cluster.GrantLogin)
+	for _, g := range logins {
+		k.Names = append(k.Names, g.Name)
+	}
+	d, err3 := s.cfg.Access.Directory()
+	if l := d.LDAP; l != nil {
+		k.Secrets = append(k.Secrets, l.BindPassword)
+		knownServer(k, l.URL)
+		for rdn := range strings.SplitSeq(l.BindDN+","+l.BaseDN, ",") { // DNs reveal the company's domain
+			_, value, _ := strings.Cut(rdn, "=")
+			k.Names = append(k.Names, value)
+		}
+	}
+	if o := d.OIDC; o != nil {
+		k.Secrets, k.Names = append(k.Secrets, o.ClientSecret), append(k.Names, o.Name)
+		knownServer(k, o.Issuer)
+	}
+	return errors.Join(err, err2, err3)
+}
+
+// knownDevices adds the devices, which are often named after people.
+func (s *Service) knownDevices(k *diagnostics.Known) error {
+	for _, d := range s.store.Devices() {
+		k.Names = append(k.Names, d.Name, d.Owner)
+		knownHosts(k, d.Endpoint)
+	}
+	book, err := s.store.Rulebook()
+	for _, r := range slices.Concat(book.Rules, book.Expectations) {
+		for _, end := range []cluster.Selector{r.From, r.To} {
+			if end.Kind == cluster.SelectDevice { // the device may have been removed
+				k.Names = append(k.Names, end.Name)
+			}
+		}
+	}
+	return err
+}
+
+// knownFormer adds former names of devices and receivers, which still appear in the history and in resolved alerts.
+func (s *Service) knownFormer(k *diagnostics.Known) error {
+	for r, err := range s.store.AuditRecords() {
+		if _, altered := errors.AsType[cluster.AuditFault](err); err != nil && !altered {
+			return err
+		}
+		_, receiver, isReceiver := strings.Cut(r.Object, alert.ReceiverPrefix)
+		for _, c := range r.Changes {
+			if isReceiver {
+				k.Names = append(k.Names, receiver)
+				for word := range strings.FieldsSeq(c.After) {
+					knownServer(k, strings.Trim(word, `",`))
+				}
+			}
+			if c.Field == "name" && c.Before != "" && strings.HasPrefix(r.Object, "device ") {
+				k.Names = append(k.Names, c.Before)
+			}
+		}
+	}
+	return nil
+}
+
+// knownPlaces adds the names of gateways, sites, networks and hosts to k.
+func (s *Service) knownPlaces(k *diagnostics.Known) error {
+	hostname, _ := os.Hostname() // if this fails, the diagnostics cannot contain the hostname either
+	knownHosts(k, hostname)
+	knownHosts(k, s.cfg.Diagnostics.Hosts...)
+	gateways, err := s.store.Gateways()
+	for _, g := range gateways {
+		k.Public = append(k.Public, g.Name, g.Site)
+		knownHosts(k, g.Hostname, g.Public)
+	}
+	networks, err2 := s.store.Networks()
+	for _, n := range networks {
+		k.Public = append(k.Public, n.Name)
+	}
+	for _, name := range []string{cluster.SettingAdminNames, cluster.SettingDeviceDNS, cluster.SettingDNSDomain, cluster.SettingDNSResolvers} {
+		value, _, failure := s.store.Setting(name)
+		knownHosts(k, strings.FieldsFunc(string(value), func(r rune) bool { return strings.ContainsRune(", =", r) })...)
+		err = errors.Join(err, failure)
+	}
+	return errors.Join(err, err2)
+}
+
+// knownReceivers adds the alert receivers. A webhook's URL is a secret.
+func (s *Service) knownReceivers(k *diagnostics.Known) error {
+	stored, err := s.store.AlertSettings()
+	for name, setting := range stored {
+		var r api.NewReceiver
+		if !strings.HasPrefix(name, alert.ReceiverPrefix) || json.Unmarshal(setting.Settings, &r) != nil {
+			continue
+		}
+		k.Secrets, k.Names = append(k.Secrets, r.Secret, r.Key), append(k.Names, r.Name, r.User)
+		knownServer(k, r.URL)
+		if u, err := url.Parse(r.URL); err == nil {
+			k.Secrets = append(k.Secrets, u.RequestURI())
+			if last := path.Base(u.Path); strings.Trim(last, "abcdefghijklmnopqrstuvwxyz") != "" { // skip plain words such as "alerts"
+				k.Secrets = append(k.Secrets, last)
+			}
+			for _, values := range u.Query() {
+				k.Secrets = append(k.Secrets, values...)
+			}
+		}
+	}
+	return err
+}
+
+// knownHosts adds to k each host name that has no dot, because such names cannot be recognized by their format. Each of hosts
+// has the form HOST[:PORT].
+func knownHosts(k *diagnostics.Known, hosts ...string) {
+	for _, h := range hosts {
+		if name, _, _ := strings.Cut(h, ":"); name != "" && !strings.Contains(name, ".") && strings.Count(h, ":") < 2 {
+			k.Names = append(k.Names, name)
+		}
+	}
+}
+
+func knownServer(k *diagnostics.Known, address string) {
+	if u, err := url.Parse(address); err == nil {
+		knownHosts(k, u.Host)
+	}
+}

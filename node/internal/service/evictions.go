@@ -1,0 +1,297 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/session"
+)
+
+// reviewPeriod is the period before an eviction for which the evicted gateway's writes are listed.
+const reviewPeriod = 30 * day
+
+// EvictGateway implements [api.EvictGateway].
+func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptions) (api.Eviction, error) {
+	if o.Since.After(s.cfg.Now()) {
+		return api.Eviction{}, api.Errorf(api.Invalid, "give the earliest time at which the gateway may have been stolen",
+			"%s is in the future", o.Since.UTC().Format(time.RFC3339))
+	}
+	all, err := s.store.AdmittedGateways() // includes removed gateways, which can be evicted too if their disk is stolen
+	if err != nil {
+		return api.Eviction{}, err
+	}
+	g, err := cluster.MatchGateway(all, ref)
+	if errors.Is(err, cluster.ErrNotFound) {
+		if v, ok := s.findEvicted(ref); ok {
+			return api.Eviction{}, api.Errorf(api.Exists, "`gatemesh gateway evicted` shows what to review",
+				"%s was evicted on %s", cmp.Or(v.Name, ref), v.At.Format(time.RFC3339))
+		}
+	}
+	if err != nil {
+		return api.Eviction{}, gatewayError(ref, err)
+	}
+	if g.Node == s.self {
+		hint := "evict it from another gateway, or leave the cluster with `gatemesh gateway reset`"
+		return api.Eviction{}, api.Errorf(api.Invalid, hint, "%s is this gateway itself", g.Name)
+	}
+	if err := s.store.EvictAndRotateKeys(ctx, g.Node, o.Since); err != nil {
+		return api.Eviction{}, gatewayError(ref, err)
+	}
+	s.log.Warn("gateway evicted", "gateway", g.Name, "id", g.Node)
+	if err := s.revokeTokensOf(ctx, g); err != nil {
+		return api.Eviction{}, err
+	}
+	v, _, err := s.store.Evicted(g.Node)
+	if err != nil {
+		return api.Eviction{}, err
+	}
+	return s.eviction(v)
+}
+
+// findEvicted finds an eviction by the name or the ID of the gateway.
+func (s *Service) findEvicted(ref string) (cluster.Eviction, bool) {
+	all, err := s.store.Evictions()
+	if err != nil {
+		return cluster.Eviction{}, false
+	}
+	i := slices.IndexFunc(all, func(v cluster.Eviction) bool { return v.Name == ref || v.Node.String() == ref })
+	if i < 0 {
+		return cluster.Eviction{}, false
+	}
+	return all[i], true
+}
+
+// ListEvictions implements [api.ListEvictions].
+func (s *Service) ListEvictions(context.Context) ([]api.Eviction, error) {
+	all, err := s.store.Evictions()
+	out := make([]api.Eviction, 0, len(all))
+	for _, v := range all {
+		e, err := s.eviction(v)
+		if err != nil {
+			return nil, err
+		}
+		out = append(out, e)
+	}
+	return out, err
+}
+
+// eviction returns an eviction with everything that an administrator should review after it.
+func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
+	names, err := s.store.GatewayNames()
+	if err != nil {
+		return api.Eviction{}, err
+	}
+	written, err := s.store.WritesBy(v.Node, v.At.Add(-reviewPeriod))
+	if err != nil {
+		return api.Eviction{}, err
+	}
+	tokens, err := s.store.Tokens()
+	if err != nil {
+		return api.Eviction{}, err
+	}
+	users, err := s.store.Users()
+	if err != nil {
+		return api.Eviction{}, err
+	}
+	wireGuard, files, err := s.wireGuardExposure()
+	if err != nil {
+		return api.Eviction{}, err
+	}
+	directories, err1 := s.directoryExposure()
+	receivers, err2 := s.receiverExposure()
+	if err := cmp.Or(err1, err2); err != nil {
+		return api.Eviction{}, err
+	}
+	e := api.Eviction{
+		Name: v.Name, ID: v.Node.String(), At: v.At.Truncate(time.Second), By: gatewayName(v.By, names),
+		Written: []api.Written{}, Exposed: exposedSecrets(wireGuard), Passwords: []string{},
+		Files: files,
+	}
+	e.Exposed = slices.Insert(e.Exposed, len(e.Exposed)-1, append(directories, receivers...)...)
+	for _, u := range users {
+		if u.Stale || u.Suspended {
+			e.Passwords = append(e.Passwords, u.Name)
+		}
+	}
+	for _, w := range written {
+		e.Written = append(e.Written, api.Written{
+			Kind: w.Ref.Kind, Name: w.Name, ID: w.Ref.ID, Fields: w.Fields, At: w.At.Truncate(time.Second), UnseenAtEviction: w.Suspect,
+		})
+	}
+	for _, t := range tokens {
+		if t.Issuer == v.Node && t.Revoked {
+			e.Tokens++
+		}
+	}
+	if !v.Since.IsZero() {
+		e.Since = new(v.Since.Truncate(time.Second))
+	}
+	e.APITokens, e.Invitations, e.RefreshTokens, err = s.cfg.Access.EndedByEviction()
+	err = cmp.Or(err, s.addGateways(&e, v.Node, names))
+	return e, err
+}
+
+// addGateways adds the suspended gateways and the members to an eviction report.
+func (s *Service) addGateways(e *api.Eviction, evicted gateway.ID, names map[gateway.ID]string) error {
+	suspended, err1 := s.membership.Pending()
+	members, err2 := s.store.Admissions()
+	names[evicted] = e.Name
+	describe := func(admissions []cluster.Admission) []api.JoinedGateway {
+		all := []api.JoinedGateway{}
+		for _, a := range admissions {
+			n := gateway.IDOf(a.Key)
+			all = append(all, api.JoinedGateway{
+				Name: cmp.Or(names[n], a.Name), ID: n.String(), Joined: a.At.Truncate(time.Second),
+				Sponsor: gatewayName(a.Sponsor, names),
+			})
+		}
+		slices.SortStableFunc(all, func(a, b api.JoinedGateway) int { return b.Joined.Compare(a.Joined) })
+		return all
+	}
+	e.Suspended, e.Members = describe(suspended), describe(members)
+	return cmp.Or(err1, err2)
+}
+
+// exposedSecrets returns the secrets that every gateway knows, including an evicted one.
+func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
+	return []api.Exposure{
+		{What: "cluster key, and with it all join tokens", Remedy: "replaced; make new tokens", Done: true},
+		{What: "gossip key", Remedy: "replaced", Done: true},
+		{
+			What:   "key of the certificate authority for the web page",
+			Remedy: "replaced; remove the old CA certificate from browsers, and import the output of `gatemesh certificate`",
+		},
+		wireGuard,
+		{
+			What:   "hashes of the users' passwords, and all passwords that were entered on that gateway's web page",
+			Remedy: "the old passwords are refused: run `gatemesh user password NAME` for each user; directory users must change their passwords in the directory",
+		},
+		{What: "logins, API tokens, invitations and enrol keys", Remedy: "all revoked", Done: true},
+		{What: "secrets of one-time codes", Remedy: "run `gatemesh user reset-totp NAME` for each user; the user must then enable one-time codes again"},
+		{What: "preshared keys of the devices", Remedy: "run `gatemesh device rekey` for each device, or set new preshared keys with `gatemesh config apply` before you renew the files"},
+		{
+			What:   "an administrator's rights, at any gateway",
+			Remedy: "look for devices, rules, users and receivers that you do not know in `gatemesh audit list --since TIME`",
+		},
+		{What: "names, addresses and settings", Remedy: "cannot be undone"},
+	}
+}
+
+// checkSuspended warns of suspended gateways. They receive no revocations, and a group of them may keep serving devices.
+func (s *Service) checkSuspended() []api.Check {
+	all, err := s.store.Suspended()
+	if err != nil || len(all) == 0 { // other checks report store errors
+		return nil
+	}
+	var names []string
+	for _, a := range all {
+		names = append(names, cmp.Or(a.Name, gateway.IDOf(a.Key).String()))
+	}
+	return []api.Check{{
+		Name: "replication", Result: api.Warn, Text: "suspended gateways, which receive no changes: " + api.NameFew(names),
+		Hint: "run `gatemesh gateway admit NAME` for each gateway that is yours, and `gatemesh gateway evict NAME` for the rest",
+	}}
+}
+
+// ReadmitGateway implements [api.ReadmitGateway].
+func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitted, error) {
+	suspended, err := s.membership.Pending()
+	if err != nil {
+		return api.Readmitted{}, err
+	}
+	a, err := findSuspended(suspended, ref)
+	if err == nil {
+		err = s.membership.Approve(ctx, a)
+	}
+	if err != nil {
+		return api.Readmitted{}, err
+	}
+	return api.Readmitted{Name: a.Name, ID: gateway.IDOf(a.Key).String()}, nil
+}
+
+// findSuspended returns the gateway whose name or ID is ref. If there is none, it returns the gateway whose ID begins with ref.
+func findSuspended(all []cluster.Admission, ref string) (cluster.Admission, error) {
+	id := func(a cluster.Admission) string { return gateway.IDOf(a.Key).String() }
+	filter := func(is func(cluster.Admission) bool) []cluster.Admission {
+		return slices.DeleteFunc(slices.Clone(all), func(a cluster.Admission) bool { return !is(a) })
+	}
+	found := filter(func(a cluster.Admission) bool { return a.Name == ref || id(a) == ref })
+	if len(found) == 0 && len(ref) >= minGatewayID {
+		found = filter(func(a cluster.Admission) bool { return strings.HasPrefix(id(a), ref) })
+	}
+	switch len(found) {
+	case 0:
+		return cluster.Admission{}, api.Errorf(api.NotFound, "`gatemesh gateway evicted` lists them",
+			"no suspended gateway is called %q", ref)
+	case 1:
+		return found[0], nil
+	}
+	candidates := []string{}
+	for _, a := range found {
+		candidates = append(candidates, fmt.Sprintf("%s (%s)", cmp.Or(a.Name, "without a name"), id(a)))
+	}
+	slices.Sort(candidates)
+	return cluster.Admission{}, api.Errorf(api.Ambiguous, "use one of these ids", "%q is ambiguous: %s", ref,
+		api.NameFew(candidates))
+}
+
+// minGatewayID is the shortest ID prefix that identifies a gateway.
+const minGatewayID = 6
+
+// RemoveGateway implements [api.RemoveGateway].
+func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGateway, error) {
+	if s.sessions.Has(session.Starting) {
+		return api.RemovedGateway{}, api.Errorf(api.Unavailable, "try again in a moment", "this gateway does not know yet which other gateways are running")
+	}
+	g, err := s.findGone(ref)
+	if err == nil {
+		err = s.store.RemoveGateway(ctx, g.Node)
+	}
+	if err != nil {
+		return api.RemovedGateway{}, gatewayError(ref, err)
+	}
+	s.log.Info("gateway removed", "gateway", g.Name, "id", g.Node)
+	return api.RemovedGateway{Name: g.Name, ID: g.Node.String()}, s.revokeTokensOf(ctx, g)
+}
+
+// findGone finds a gateway that is not alive. If a running gateway has the same name, such as a replacement, findGone ignores the
+// running one.
+func (s *Service) findGone(ref string) (cluster.Gateway, error) {
+	all, err := s.store.AdmittedGateways()
+	if err != nil {
+		return cluster.Gateway{}, err
+	}
+	removed, err := s.store.Removals()
+	if err != nil {
+		return cluster.Gateway{}, err
+	}
+	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool { _, ok := removed[g.Node]; return ok })
+	alive := s.membership.Alive()
+	gone := slices.DeleteFunc(slices.Clone(all), func(g cluster.Gateway) bool { return alive[g.Node] })
+	if g, err := cluster.MatchGateway(gone, ref); !errors.Is(err, cluster.ErrNotFound) {
+		return g, err
+	}
+	g, err := cluster.MatchGateway(all, ref)
+	if err != nil {
+		return g, err
+	}
+	return g, api.Errorf(api.Invalid, "run `gatemesh gateway reset` on it; if it is compromised, use `gatemesh gateway evict`",
+		"%s is alive", g.Name)
+}
+
+// revokeTokensOf revokes the join tokens of a gateway that has just been evicted or removed. It continues if the caller
+// disconnects, because the request cannot be repeated.
+func (s *Service) revokeTokensOf(ctx context.Context, g cluster.Gateway) error {
+	if err := s.store.RevokeTokensOf(context.WithoutCancel(ctx), g.Node); err != nil {
+		return fmt.Errorf("%s is no longer a member, but its join tokens could not be revoked: %w", g.Name, err)
+	}
+	return nil
+}

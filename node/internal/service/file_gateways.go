@@ -1,0 +1,297 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+)
+
+// fileGateways lists the cluster members. Its methods choose the gateways for a device's configuration file.
+type fileGateways []fileGateway
+
+type fileGateway struct {
+	cluster.Gateway
+	alive    bool
+	ip       netip.Addr // IP address in Gateway.Public; zero if Public has a host name
+	distinct bool       // has a gateway key and a valid endpoint that no other live gateway shares
+
+	unresolved bool // its endpoint is a host name that does not exist
+}
+
+func newFileGateways(members []cluster.Gateway, alive func(gateway.ID) bool) (all fileGateways) {
+	for _, g := range members {
+		ip, valid := parseEndpoint(g.Public)
+		shared := slices.ContainsFunc(members, func(o cluster.Gateway) bool {
+			return o.Node != g.Node && o.Public == g.Public && alive(o.Node)
+		})
+		all = append(all, fileGateway{Gateway: g, alive: alive(g.Node), ip: ip, distinct: valid && !shared && g.HasGatewayKey()})
+	}
+	return all
+}
+
+// parseEndpoint reports whether s is a HOST:PORT that a device can send to; ip is zero for a host name.
+func parseEndpoint(s string) (ip netip.Addr, ok bool) {
+	host, port, err := membership.SplitPort(s)
+	if err != nil || port == 0 || host == "" || !strings.HasPrefix(s, net.JoinHostPort(host, "")) {
+		return ip, false
+	}
+	if ip, err = netip.ParseAddr(host); err == nil {
+		return ip, ip.Zone() == "" && !ip.IsUnspecified() && !ip.IsMulticast()
+	}
+	return ip, len(host) <= 253 && !strings.ContainsFunc(host, membership.InvalidInName)
+}
+
+// byNode returns the member with ID n, or the zero value.
+func (all fileGateways) byNode(n gateway.ID) fileGateway {
+	if i := slices.IndexFunc(all, func(g fileGateway) bool { return g.Node == n }); i >= 0 {
+		return all[i]
+	}
+	return fileGateway{}
+}
+
+// byEndpoint returns the member with that endpoint, preferring a live one, or the zero value.
+func (all fileGateways) byEndpoint(endpoint string) (found fileGateway) {
+	for _, g := range all {
+		if g.Public == endpoint && !found.alive {
+			found = g
+		}
+	}
+	return found
+}
+
+// namesMember reports whether a file refers to any member of the cluster. Dead members count too, because this gateway may be cut
+// off and then sees live members as dead.
+func (all fileGateways) namesMember(f cluster.DeviceFile) bool {
+	return !all.byNode(f.Gateway).Node.IsZero() || !all.byEndpoint(f.Endpoint).Node.IsZero() ||
+		slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return !all.byNode(b.Node).Node.IsZero() })
+}
+
+// endpoint returns the main endpoint for the file that replaces f, and the gateway to which that endpoint belongs. If f's endpoint
+// belongs to a live gateway, the result is that gateway's current address. If it belongs to no gateway, it is returned unchanged. A
+// result of "" means that f's endpoint is no longer usable, and the caller must choose a new one.
+func (all fileGateways) endpoint(f cluster.DeviceFile) (string, gateway.ID) {
+	switch g := all.byNode(f.Gateway); {
+	case f.Gateway.IsZero():
+		if at := all.byEndpoint(f.Endpoint); !at.unresolved { // an unresolved name stays as given, and is not tied to a gateway
+			f.Gateway = at.Node
+		}
+	case g.alive && !g.unresolved:
+		f.Endpoint = g.Public
+	default:
+		f.Endpoint = ""
+	}
+	if _, ok := parseEndpoint(f.Endpoint); !ok {
+		return "", gateway.ID{}
+	}
+	return f.Endpoint, f.Gateway
+}
+
+// reachable reports whether a device with file f can send to ip. A zero ip stands for a host name.
+func reachable(ip netip.Addr, f cluster.DeviceFile) bool {
+	if ip.IsLoopback() && f.Endpoint != "" {
+		if first, _ := parseEndpoint(f.Endpoint); !first.IsLoopback() {
+			return false
+		}
+	}
+	return !ip.Is6() || !f.IPv4Only
+}
+
+// candidates returns the possible backup gateways for file f. Their addresses have the same IP version as f's endpoint, because
+// wireguard-go corrupts IPv6 addresses when it also sends over IPv4.
+func (all fileGateways) candidates(f cluster.DeviceFile) (some []placement.Candidate) {
+	first, _ := parseEndpoint(f.Endpoint)
+	ipv4 := first.Is4() || (!first.IsValid() && slices.ContainsFunc(all, func(g fileGateway) bool {
+		return g.distinct && g.ip.Is4() && !g.ip.IsLoopback()
+	}))
+	for _, g := range all {
+		mixed := (g.ip.Is6() && ipv4) || (g.ip.Is4() && first.Is6())
+		if g.distinct && reachable(g.ip, f) && !mixed && !f.NoBackups && !g.Ephemeral {
+			some = append(some, placement.Candidate{Node: g.Node, Capacity: g.Capacity, Standby: g.Standby})
+		}
+	}
+	return some
+}
+
+// backups chooses a file's backup gateways. If there is only one gateway, the file has none.
+//
+// The first choice is the gateway of the main endpoint. After the device has moved away, its main peer no longer sends to that
+// gateway, so only a backup peer keeps the NAT mapping open. The next choices are the device's successors, preferably live ones and
+// from more than one site.
+func (all fileGateways) backups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
+	ranked := placement.Successors(device, gateway.ID{}, all.candidates(f))
+	if len(all) == 1 || slices.Equal(ranked, []gateway.ID{f.Gateway}) {
+		return nil
+	}
+	placement.Prefer(ranked, func(n gateway.ID) bool { return all.byNode(n).alive })
+	placement.Prefer(ranked, func(n gateway.ID) bool { return n == f.Gateway })
+	site := func(n gateway.ID) string { return all.byNode(n).Site }
+	for _, n := range placement.Backups(ranked, cluster.MaxBackups, site, func(n gateway.ID) bool { return all.byNode(n).alive }) {
+		chosen = append(chosen, cluster.BackupGateway{Node: n, Endpoint: all.byNode(n).Public})
+	}
+	return chosen
+}
+
+// namesOneSite reports whether all backup gateways of a file are at one site although a live gateway at another site is
+// available.
+func (all fileGateways) namesOneSite(f cluster.DeviceFile) bool {
+	if len(f.Backups) == 0 {
+		return false
+	}
+	site := all.byNode(f.Backups[0].Node).Site
+	if site == "" || slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return all.byNode(b.Node).Site != site }) {
+		return false
+	}
+	return slices.ContainsFunc(all.candidates(f), func(c placement.Candidate) bool {
+		g := all.byNode(c.Node)
+		return g.alive && g.Site != site
+	})
+}
+
+// problem returns the most serious reason to replace a file (one of [api.FileProblems]), or "".
+func (all fileGateways) problem(f cluster.DeviceFile) string {
+	if f.Client != nil { // a gatemesh client updates its configuration itself
+		return ""
+	}
+	named := f.Backups
+	if !f.Gateway.IsZero() && all.byEndpoint(f.Endpoint).Node.IsZero() { // any member at that endpoint is acceptable
+		named = append(slices.Clip(named), cluster.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
+	}
+	moved, living := false, 0
+	for _, b := range named {
+		switch g := all.byNode(b.Node); {
+		case g.Node.IsZero():
+			return api.FileNamesFormer
+		case g.Public != b.Endpoint:
+			moved = true
+		case g.alive && g.HasGatewayKey():
+			living++
+		}
+	}
+	dead := func(c placement.Candidate) bool { return !all.byNode(c.Node).alive }
+	switch {
+	case moved:
+		return api.FileOldEndpoint
+	case living < 2 && len(slices.DeleteFunc(all.candidates(f), dead)) >= 2, all.namesOneSite(f):
+		return api.FileLacksBackups
+	}
+	return ""
+}
+
+// strands reports whether a file names only gateways that are not running. It returns false for an endpoint that belongs to no
+// single gateway, such as a virtual address.
+func (all fileGateways) strands(f cluster.DeviceFile) bool {
+	lives := func(b cluster.BackupGateway) bool { return all.byNode(b.Node).alive }
+	return f.Client == nil && !f.Gateway.IsZero() && !all.byNode(f.Gateway).alive && !all.byEndpoint(f.Endpoint).alive &&
+		!slices.ContainsFunc(f.Backups, lives)
+}
+
+// isStranded reports whether a device is allowed to connect, but its file names no running gateway.
+func (s *Service) isStranded(d *cluster.DeviceRecord, gateways fileGateways) bool {
+	return d.Enabled && gateways.strands(*d.File) && !s.sessions.Expired(d.Device)
+}
+
+// strandedCount is the number of stranded devices whose files name a former gateway.
+type strandedCount struct {
+	cached[int]
+	some atomic.Bool // the last count was nonzero, so device changes may lower it
+}
+
+// checkStranded reports devices that were cut off by the removal of a gateway. A gateway that is merely down has its own alarm.
+// Counting reads every device, so the count is cached until the gateways change.
+func (s *Service) checkStranded() []api.Check {
+	state := [2]any{s.gatewayVersion(s.sessions.Gateways())}
+	if s.stranded.some.Load() {
+		state[1] = s.changes.read().devices
+	}
+	n, _ := s.stranded.get(context.Background(), state, time.Hour, s.countStranded) // other checks report store errors
+	s.stranded.some.Store(n > 0)
+	return warnIf(n > 0, "files", "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`",
+		"%s cannot connect any more: %s a former gateway but no running one", countDevices(n), byNumber(n, "its file names", "their files name"))
+}
+
+func (s *Service) countStranded() (n int, err error) {
+	gateways, err1 := s.fileGateways()
+	ever, err2 := s.store.AdmittedGateways()
+	evictions, err3 := s.store.Evictions()
+	if err := cmp.Or(err1, err2, err3); err != nil || len(ever)+len(evictions) <= len(gateways) { // there is no former gateway
+		return 0, err
+	}
+	for _, d := range s.store.Devices() {
+		if s.isStranded(d, gateways) && gateways.problem(*d.File) == api.FileNamesFormer && !gateways.namesMember(*d.File) {
+			n++
+		}
+	}
+	return n, err
+}
+
+func (s *Service) virtualAddresses() ([]api.VirtualAddress, error) {
+	names, err := s.store.GatewayNames()
+	out := []api.VirtualAddress{}
+	for _, v := range s.cfg.Virtual.All() {
+		a := api.VirtualAddress{Address: v.Addr.String(), Next: []string{}}
+		if !v.Holder.IsZero() {
+			a.Holder = gatewayName(v.Holder, names)
+		}
+		for _, n := range v.Next {
+			a.Next = append(a.Next, gatewayName(n, names))
+		}
+		out = append(out, a)
+	}
+	return out, err
+}
+
+// heldBy returns the virtual addresses that a gateway holds.
+func (s *Service) heldBy(n gateway.ID) []string {
+	held := []string{}
+	for _, v := range s.cfg.Virtual.All() {
+		if v.Holder == n {
+			held = append(held, v.Addr.String())
+		}
+	}
+	return held
+}
+
+// checkVirtual reports whether each virtual address works and would survive its holder's failure.
+func (s *Service) checkVirtual() (all []api.Check) {
+	for _, v := range s.cfg.Virtual.All() {
+		c := api.Check{Name: "virtual", Result: api.OK, Text: fmt.Sprintf("%s is held, and another gateway can take it", v.Addr)}
+		switch p := s.cfg.Virtual.Problem(v.Addr); {
+		case p != nil:
+			c.Result, c.Text, c.Hint = api.Fail, p.Message, p.Hint
+		case v.Holder.IsZero():
+			c.Result, c.Text = api.Warn, fmt.Sprintf("no connected gateway holds virtual address %s", v.Addr)
+			c.Hint = "run `gatemesh doctor` at the gateways that were started with it"
+		case len(v.Next) == 0:
+			c.Result, c.Text = api.Warn, fmt.Sprintf("no second gateway can take virtual address %s", v.Addr)
+			c.Hint = "start another gateway on that network with the same --virtual-address"
+		}
+		all = append(all, c)
+	}
+	return all
+}
+
+// defaultEndpoint returns the default endpoint for configuration files, and the gateway that owns the address. If the public
+// address is the host's own and a virtual address is in the same prefix, the virtual address is used instead. An address that an
+// administrator configured is not replaced.
+func (s *Service) defaultEndpoint(r *Running) (string, gateway.ID) {
+	public := s.membership.Self().Public
+	own := netip.AddrPortFrom(r.Mesh.Addrs().Default, r.Engine.Port())
+	for _, p := range s.cfg.Virtual.Own() {
+		if public == own.String() && p.Contains(own.Addr()) {
+			return netip.AddrPortFrom(p.Addr(), own.Port()).String(), gateway.ID{}
+		}
+	}
+	return public, s.self
+}

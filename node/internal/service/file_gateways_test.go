@@ -1,0 +1,136 @@
+package service
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+)
+
+// gatewaysOf makes gateways of words like "a" (at a:1), "b=HOST:PORT", "c-dead", "d-keyless", "e-standby" and "f-triple".
+func gatewaysOf(words string) fileGateways {
+	var members []cluster.Gateway
+	for w := range strings.SplitSeq(words, " ") {
+		g := cluster.Gateway{Node: gateway.ID{w[0]}, Public: w[:1] + ":1", Capacity: 100, WireGuard: cluster.Key{w[0]}}
+		if _, public, ok := strings.Cut(w, "="); ok {
+			g.Public = public
+		}
+		switch w[1:] {
+		case "-keyless":
+			g.WireGuard = cluster.Key{}
+		case "-standby":
+			g.Standby = true
+		case "-triple":
+			g.Capacity *= 3
+		}
+		members = append(members, g)
+	}
+	return newFileGateways(members, func(n gateway.ID) bool { return !strings.Contains(words, string(n[:1])+"-dead") })
+}
+
+var fileAtA = cluster.DeviceFile{Endpoint: "a:1", Gateway: gateway.ID{'a'}}
+
+func TestBackupGateways(t *testing.T) {
+	virtual := cluster.DeviceFile{Endpoint: "192.0.2.100:1"}
+	for _, c := range []struct {
+		gateways string
+		file     cluster.DeviceFile
+		want     string // sorted
+	}{
+		{"a", fileAtA, ""},
+		{"a", virtual, ""},
+		{"a b", fileAtA, "ab"},
+		{"a b", virtual, "ab"},
+		{"a b", cluster.DeviceFile{NoBackups: true}, ""},
+		{"a b-keyless", fileAtA, ""},
+		{"a b-dead", fileAtA, "ab"},
+		{"a b-dead c d", fileAtA, "acd"},
+		{"a-standby b-standby c d", fileAtA, "acd"},
+		{"a b=a:1 c=a:1", fileAtA, ""},
+		{"a b-dead c=b:1", fileAtA, "ac"},
+		{"a b c=127.0.0.1:1 d= e=0.0.0.0:1 f=f:0 g=[fe80::1%eth0]:1 h=[h]:1", fileAtA, "ab"},
+		{"a b c=c\nPostUp=reboot#:1", fileAtA, "ab"},
+		{"a b c=[2001:db8::1]:1", fileAtA, "abc"},
+		{"a b c=[2001:db8::1]:1", cluster.DeviceFile{IPv4Only: true}, "ab"},
+		{"a b=192.0.2.2:1 c=[2001:db8::1]:1", fileAtA, "ab"},
+		{"a b c=[2001:db8::1]:1", virtual, "ab"},
+		{"a b=192.0.2.2:1 c=[2001:db8::1]:1", cluster.DeviceFile{Endpoint: "[2001:db8::100]:1"}, "ac"},
+	} {
+		for device := range byte(20) {
+			var got []byte
+			for _, b := range gatewaysOf(c.gateways).backups(cluster.Key{device}, c.file) {
+				got = append(got, b.Node[0])
+			}
+			if slices.Sort(got); string(got) != c.want {
+				t.Fatalf("%q, endpoint %q: backups %q, want %q", c.gateways, c.file.Endpoint, got, c.want)
+			}
+		}
+	}
+}
+
+func TestBackupsByCapacity(t *testing.T) {
+	all, first := gatewaysOf("a b c d e-triple"), map[byte]int{}
+	for i := range 6000 {
+		first[all.backups(cluster.Key{byte(i), byte(i >> 8)}, fileAtA)[1].Node[0]]++
+	}
+	for g, want := range map[byte]int{'b': 1000, 'c': 1000, 'd': 1000, 'e': 3000} {
+		if got := first[g]; got < want*9/10 || got > want*11/10 {
+			t.Errorf("%c is the first choice for %d devices, want about %d", g, got, want)
+		}
+	}
+}
+
+// A file is written at gateway a, then the cluster changes. The next file, written at b, never has a problem.
+func TestFileProblem(t *testing.T) {
+	for _, c := range []struct{ then, now, problem, endpoint string }{
+		{"a", "a", "", "a:1"},
+		{"a", "a b-keyless", "", "a:1"},
+		{"a", "a b", api.FileLacksBackups, "a:1"},
+		{"a", "b", api.FileNamesFormer, "b:1"},
+		{"a", "b=a:1", "", "a:1"},
+		{"a", "a=x:1", api.FileOldEndpoint, "x:1"},
+		{"a b", "a b c", "", "a:1"},
+		{"a b", "a-dead b", "", "b:1"},
+		{"a b", "a-dead b c", api.FileLacksBackups, "b:1"},
+		{"a b c", "a b c-dead d", "", "a:1"},
+		{"a b c", "a b c=x:1", api.FileOldEndpoint, "a:1"},
+		{"a b c", "a=x:1 b", api.FileNamesFormer, "x:1"},
+	} {
+		f, now := fileAtA, gatewaysOf(c.now)
+		f.Backups = gatewaysOf(c.then).backups(cluster.Key{}, f)
+		if got := now.problem(f); got != c.problem {
+			t.Errorf("%q, then %q: problem %q, want %q", c.then, c.now, got, c.problem)
+		}
+		if f.Endpoint, f.Gateway = now.endpoint(f); f.Endpoint == "" {
+			b := now.byNode(gateway.ID{'b'})
+			f.Endpoint, f.Gateway = b.Public, b.Node
+		}
+		f.Backups = now.backups(cluster.Key{}, f)
+		if got := now.problem(f); got != "" || f.Endpoint != c.endpoint {
+			t.Errorf("%q, then %q: the next file has endpoint %s and problem %q", c.then, c.now, f.Endpoint, got)
+		}
+	}
+	if got := gatewaysOf("a b").problem(cluster.DeviceFile{}); got != api.FileLacksBackups {
+		t.Errorf("no recorded file: problem %q", got)
+	}
+}
+
+func TestBackupGatewaysOutliveASite(t *testing.T) {
+	all := gatewaysOf("a b c d e f")
+	for i, site := range []string{"berlin", "berlin", "berlin", "berlin", "munich", "paris"} {
+		all[i].Site = site
+	}
+	for device := range byte(50) {
+		f := fileAtA
+		f.Backups = all.backups(cluster.Key{device}, f)
+		if b := f.Backups; len(b) != 3 || b[0].Node[0] != 'a' || b[1].Node[0] > 'd' || b[2].Node[0] < 'e' || all.problem(f) != "" {
+			t.Fatalf("backups %v, problem %q", b, all.problem(f))
+		}
+		if f.Backups = f.Backups[:2]; all.problem(f) != api.FileLacksBackups {
+			t.Fatalf("a file that names one site has the problem %q", all.problem(f))
+		}
+	}
+}

@@ -1,0 +1,205 @@
+package service
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/binary"
+	"net/netip"
+	"slices"
+
+	"go4.org/netipx"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/prefixmap"
+)
+
+// clusterRoutes holds the routes that the keyword "cluster" expands to in a device's allowed IPs. Its methods decide which
+// destinations a configuration file routes into the tunnel.
+type clusterRoutes struct {
+	pool     []netip.Prefix
+	networks []netip.Prefix // networks behind gateways and devices, without default routes
+	ranges   cluster.Ranges // address ranges of the pool and the networks
+	gateways []netip.Addr   // the addresses that devices send to
+
+	// hash identifies the routes. It starts as the hash of the routes without branches, and the hash of each branch prefix is added
+	// to it, oldest first. A file stores the sum from the time when it was written. Finding that value among the partial sums shows
+	// which branches were added since.
+	hash     uint64
+	branches []netip.Prefix // oldest first; omits those covered by an older route
+	earlier  map[uint64]int // maps each past value of the hash field to len(branches) at that time
+
+	setting        []netip.Prefix // the prefixes in the setting device-allowed-ips
+	settingCluster bool           // device-allowed-ips contains "cluster"
+}
+
+// clusterRoutes returns the cluster's routes. The coming argument lists the prefixes of a branch that is being added, which are
+// included in the result.
+func (s *Service) clusterRoutes(gateways fileGateways, coming ...netip.Prefix) (r clusterRoutes, err error) {
+	pool, err1 := s.store.PoolInUse()
+	networks, err2 := s.store.NetworksWithoutRoutes()
+	setting, err3 := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
+	summaryText, err4 := s.store.AdminSetting(cluster.SettingBranchSummary)
+	summary, _ := cluster.ParseBranchSummary(summaryText) // both settings were validated when set
+	r.setting, r.settingCluster, _ = cluster.ParseAllowedIPs(setting)
+	for _, n := range networks {
+		r.networks = append(r.networks, n.Prefixes...)
+	}
+	for _, g := range gateways {
+		r.gateways = append(append(r.gateways, g.ip), g.Virtual...)
+	}
+	usable, reserved := s.store.BranchPrefixes()
+	branches := slices.Concat(usable, coming)
+	r.pool, r.networks = pool.All(), slices.DeleteFunc(r.networks, cluster.IsDefaultRoute)
+	r.ranges = cluster.NewRanges(r.pool, r.networks, branches, reserved)
+	r.networks = append(r.networks, summary...)
+	r.addBranches(branches)
+	return r, cmp.Or(err1, err2, err3, err4)
+}
+
+// addBranches appends the branch prefixes, oldest first, to r.networks and computes the hashes.
+func (r *clusterRoutes) addBranches(prefixes []netip.Prefix) {
+	r.hash = hashPrefixes(r.allowedIPs(cluster.DeviceFile{AllowCluster: true}, nil))
+	r.earlier = map[uint64]int{r.hash: 0}
+	routed := prefixmap.New[bool]()
+	for _, p := range r.networks {
+		routed.Insert(p, true)
+	}
+	for _, p := range prefixes {
+		if _, covered := routed.LookupPrefix(p); !covered {
+			routed.Insert(p, true)
+			r.branches, r.hash = append(r.branches, p), r.hash+hashPrefixes([]netip.Prefix{p})<<1
+			r.earlier[r.hash] = len(r.branches)
+		}
+	}
+	r.networks = append(r.networks, r.branches...)
+}
+
+// chosen returns a file's destinations. They come from the file's options, or else from the cluster setting. The own argument
+// lists the networks behind the device. By default a branch gets the cluster's routes and no default route.
+func (r clusterRoutes) chosen(f cluster.DeviceFile, own []cluster.BranchNetwork) (prefixes []netip.Prefix, withCluster bool) {
+	switch {
+	case f.AllowCluster || len(f.AllowedIPs) > 0:
+		return f.AllowedIPs, f.AllowCluster
+	case len(own) > 0:
+		return slices.DeleteFunc(slices.Clone(r.setting), cluster.IsDefaultRoute), true
+	}
+	return r.setting, r.settingCluster
+}
+
+// allowedIPs returns the AllowedIPs of a file; empty means all destinations.
+//
+// A default route is never split. wg-quick, NetworkManager and OpenWrt treat a default route specially: local routes take priority
+// over it, and the tunnel's own datagrams bypass it. wg-quick does neither for the parts of a split route. Datagrams for a gateway
+// that joins later would then be routed into the tunnel itself.
+func (r clusterRoutes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetwork) []netip.Prefix {
+	chosen, withCluster := r.chosen(f, own)
+	if !withCluster && len(own) == 0 {
+		return chosen
+	}
+	if withCluster {
+		chosen = slices.Concat(chosen, r.networks, r.pool)
+	}
+	var outside, inside netipx.IPSetBuilder
+	unusable := func(p netip.Prefix) bool { // an import may have left branch prefixes that lie within the pool
+		return slices.ContainsFunc(r.pool, func(q netip.Prefix) bool { return cluster.Covers(q, p) })
+	}
+	for _, p := range slices.DeleteFunc(r.behind(own), unusable) {
+		outside.AddPrefix(p)
+	}
+	endpoint, _ := parseEndpoint(f.Endpoint)
+	for _, a := range append([]netip.Addr{endpoint}, r.gateways...) {
+		if a.IsValid() && !slices.ContainsFunc(r.pool, func(p netip.Prefix) bool { return p.Contains(a) }) {
+			outside.Add(a)
+		}
+	}
+	for _, p := range chosen {
+		inside.AddPrefix(p)
+	}
+	inside.RemoveSet(setOf(&outside))
+	for _, p := range chosen {
+		if cluster.IsDefaultRoute(p) {
+			inside.AddPrefix(p)
+		}
+	}
+	left := setOf(&inside).Prefixes()
+	if !slices.ContainsFunc(left, func(p netip.Prefix) bool { return p.Addr().Is4() || !f.IPv4Only }) {
+		return r.pool // an empty list would mean all destinations
+	}
+	return left
+}
+
+// local returns the prefixes that the hosts behind a device use on their LAN.
+func (r clusterRoutes) local(own []cluster.BranchNetwork) (all []netip.Prefix) {
+	var unmapped []netip.Prefix
+	for _, n := range own {
+		if n.LAN.IsValid() {
+			all = append(all, n.LAN)
+		} else if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
+			unmapped = append(unmapped, n.Prefix)
+		}
+	}
+	return append(all, r.ranges.Remaining(unmapped)...)
+}
+
+// behind returns all prefixes of the hosts behind a device: their LAN prefixes and, for a mapped LAN, its prefix in the cluster.
+func (r clusterRoutes) behind(own []cluster.BranchNetwork) []netip.Prefix {
+	mapped := slices.DeleteFunc(slices.Clone(own), func(n cluster.BranchNetwork) bool { return !n.LAN.IsValid() })
+	return append(r.local(own), r.ranges.Remaining(cluster.BranchPrefixesOf(mapped))...)
+}
+
+func setOf(b *netipx.IPSetBuilder) *netipx.IPSet {
+	set, _ := b.IPSet() // the error only reports invalid prefixes, which are omitted
+	return set
+}
+
+// mark returns the hash of the current routes for [cluster.DeviceFile.Routes].
+func (r clusterRoutes) mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64 {
+	switch _, withCluster := r.chosen(f, own); {
+	case withCluster:
+		return r.hash + r.ownHash(own)<<1
+	case len(own) > 0:
+		return r.ownHash(own)
+	}
+	return 0
+}
+
+// ownHash hashes the prefixes that a file omits because they are behind the device.
+func (r clusterRoutes) ownHash(own []cluster.BranchNetwork) uint64 {
+	return hashPrefixes(r.behind(own))
+}
+
+// outdated reports whether a new file would have different routes because networks have changed. A newly added branch makes the file
+// outdated only if the device needs a route to it.
+func (r clusterRoutes) outdated(f cluster.DeviceFile, own []cluster.BranchNetwork, needs func(branch netip.Prefix) bool) bool {
+	if f.Client != nil { // a gatemesh client updates its configuration itself
+		return false
+	}
+	if f.Routes != 0 {
+		ownHash := r.ownHash(own)
+		had, known := r.earlier[f.Routes-ownHash<<1]
+		if !known {
+			return f.Routes != ownHash
+		}
+		return slices.ContainsFunc(r.branches[had:], func(p netip.Prefix) bool {
+			covers := func(q netip.Prefix) bool { return cluster.Covers(q, p) }
+			return (p.Addr().Is4() || !f.IPv4Only) && needs(p) && !slices.ContainsFunc(f.AllowedIPs, covers)
+		})
+	}
+	if len(own) == 0 || f.Endpoint == "" {
+		return false
+	}
+	// The file has no hash of its routes: it was written before the device became a branch, or by another server. It is outdated if
+	// it routes the device's own networks into the tunnel.
+	overlapsOwn := func(p netip.Prefix) bool { return slices.ContainsFunc(r.behind(own), p.Overlaps) }
+	return len(f.AllowedIPs) == 0 || slices.ContainsFunc(f.AllowedIPs, overlapsOwn)
+}
+
+// hashPrefixes returns a hash of prefixes. The hash is odd, so that clusterRoutes.mark never returns 0 for it.
+func hashPrefixes(prefixes []netip.Prefix) uint64 {
+	var b []byte
+	for _, p := range prefixes {
+		b = append(p.AppendTo(b), ' ')
+	}
+	sum := sha256.Sum256(b) // not FNV: these hashes are added up, and sums of FNV hashes collide for similar prefixes
+	return binary.BigEndian.Uint64(sum[:]) | 1
+}

@@ -1,0 +1,440 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/session"
+)
+
+// ListGateways implements [api.ListGateways].
+func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
+	r, err := s.started()
+	if err != nil {
+		return nil, err
+	}
+	known, err := s.store.Gateways()
+	if err != nil {
+		return nil, err
+	}
+	admissions, err := s.store.Admissions()
+	if err != nil {
+		return nil, err
+	}
+	names, err := s.store.GatewayNames()
+	if err != nil {
+		return nil, err
+	}
+	suspended, err := s.store.Suspended()
+	if err != nil {
+		return nil, err
+	}
+	admitted := map[gateway.ID]cluster.Admission{}
+	for _, a := range admissions {
+		admitted[gateway.IDOf(a.Key)] = a
+	}
+	members := map[gateway.ID]mesh.Member{}
+	for _, m := range r.Mesh.Members() {
+		members[m.ID] = m
+	}
+	out := make([]api.Gateway, 0, len(known))
+	for _, g := range known {
+		l := s.gateway(r, g, members)
+		if a, ok := admitted[g.Node]; ok {
+			l.Admitted, l.AdmittedBy = &a.At, gatewayName(a.Sponsor, names)
+		}
+		if slices.ContainsFunc(suspended, func(a cluster.Admission) bool { return gateway.IDOf(a.Key) == g.Node }) {
+			l.State, l.Serving = api.Suspended, false
+		}
+		if relay := members[g.Node].Relay; !relay.IsZero() {
+			l.Relay = gatewayName(relay, names)
+		}
+		out = append(out, l)
+	}
+	return out, nil
+}
+
+// gatewayName returns the name of a gateway, or its ID if none is known.
+func gatewayName(id gateway.ID, names map[gateway.ID]string) string {
+	return cmp.Or(names[id], id.String())
+}
+
+// gateway returns the API form of a gateway, combining data from the store, its heartbeats and the mesh.
+func (s *Service) gateway(r *Running, g cluster.Gateway, members map[gateway.ID]mesh.Member) api.Gateway {
+	out := api.Gateway{
+		Name: g.Name, ID: g.Node.String(), State: api.Failed, Capacity: g.Capacity, Public: g.Public, Site: g.Site,
+		Version: g.Version, OS: g.OS, Arch: g.Arch, Hostname: g.Hostname, Started: g.Started,
+		Role: roleOf(g.Standby), Addresses: []string{}, Format: max(1, g.Format), Holds: s.heldBy(g.Node),
+	}
+	out.Probe, out.ProbeState = cluster.ProbeText(g.Probe), r.Uplink.State(g)
+	out.NoNAT = append([]netip.Prefix{}, g.NoNAT...)
+	out.Trunk = trunkOf(r.Engine.TrunkStats(g.Node))
+	out.Admin, out.Dataplane = cmp.Or(g.AdminURL, g.Admin), g.Dataplane
+	for _, a := range g.Mesh {
+		out.Addresses = append(out.Addresses, a.String())
+	}
+	if len(g.Mesh) > 0 {
+		out.Mesh = g.Mesh[0].String()
+	}
+	if g.Node == s.self {
+		out.State, out.Serving, out.Draining = api.Alive, s.sessions.Ready(), s.sessions.Has(session.Draining)
+		out.Sessions, out.ReadOnly, out.Since = r.Engine.Count(), s.store.Room().ReadOnly, &s.cfg.Started
+		return out
+	}
+	m, ok := members[g.Node]
+	if gone, err := s.store.Departed(g.Node); err == nil && gone {
+		out.State = api.Left
+		return out
+	}
+	if !ok {
+		return out
+	}
+	out.Since, out.Protocol = &m.Since, m.Protocol
+	switch m.Status {
+	case mesh.Alive:
+		peer := s.sessions.Peer(g.Node)
+		out.State, out.Serving, out.Draining = api.Alive, peer.Serving, peer.Draining
+		out.Sessions, out.ReadOnly = peer.Sessions, peer.ReadOnly
+		out.Mesh = m.Addr.String()
+		if m.Linked && m.RTT > 0 {
+			out.RoundTrip = milliseconds(m.RTT)
+		}
+		if peer.ClockKnown {
+			out.ClockOffset = milliseconds(peer.ClockOffset)
+		}
+	case mesh.Left:
+		out.State = api.Left
+	default:
+		if m.Stopped {
+			out.State = api.Stopped
+		}
+	}
+	return out
+}
+
+func milliseconds(d time.Duration) *float64 {
+	return new(float64(d.Microseconds()) / 1000)
+}
+
+// protocolText returns the protocol versions that this program speaks, such as "2" or "2-3".
+func protocolText() string {
+	oldest, newest := mesh.Protocol()
+	if oldest == newest {
+		return fmt.Sprint(oldest)
+	}
+	return fmt.Sprintf("%d-%d", oldest, newest)
+}
+
+// Compatibility returns the protocol versions that this program speaks, such as "2-3", and the newest data format that
+// it understands.
+func Compatibility() (protocol string, format int) { return protocolText(), cluster.Format }
+
+// oneGateway returns the ListGateways entry for id.
+func (s *Service) oneGateway(ctx context.Context, id gateway.ID) (api.Gateway, error) {
+	all, err := s.ListGateways(ctx)
+	if err != nil {
+		return api.Gateway{}, err
+	}
+	for _, g := range all {
+		if g.ID == id.String() {
+			return g, nil
+		}
+	}
+	return api.Gateway{}, gatewayError(id.String(), cluster.ErrNotFound)
+}
+
+// ChangeGateway implements [api.ChangeGateway].
+func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayChange) (api.Gateway, error) {
+	r := s.running.Load()
+	g, err := s.store.FindGateway(ref)
+	if err != nil {
+		return api.Gateway{}, gatewayError(ref, err)
+	}
+	if err := s.checkChange(g, c); err != nil {
+		return api.Gateway{}, err
+	}
+	if c.Public != nil && *c.Public != g.Public {
+		if err := s.checkResolves(ctx, *c.Public); err != nil {
+			return api.Gateway{}, err
+		}
+	}
+	probe, err := parseGatewayProbe(c.Probe)
+	if err == nil {
+		err = s.cfg.Outbound.CheckProbe(probe)
+	}
+	if err != nil {
+		return api.Gateway{}, err
+	}
+	noNAT, err := parseNoNAT(c.NoNAT)
+	if err != nil {
+		return api.Gateway{}, err
+	}
+	err = s.store.ChangeGateway(ctx, g.Node, func(g *cluster.Gateway) {
+		if c.NoNAT != nil {
+			g.NoNAT = noNAT
+		}
+		if c.Probe != nil {
+			g.Probe = probe
+		}
+		if c.Name != nil {
+			g.Name = *c.Name
+		}
+		if c.Public != nil {
+			g.Public = *c.Public
+		}
+		if c.Capacity != nil {
+			g.Capacity = *c.Capacity
+		}
+		if c.Site != nil {
+			g.Site = *c.Site
+		}
+	})
+	if err != nil {
+		return api.Gateway{}, err
+	}
+	s.log.Info("gateway changed", "gateway", g.Name, "id", g.Node)
+	s.waitForProbe(ctx, r, cluster.Gateway{Node: g.Node, Probe: probe})
+	return s.oneGateway(ctx, g.Node)
+}
+
+// checkChange refuses values that a gateway would reject at startup.
+func (s *Service) checkChange(g cluster.Gateway, c api.GatewayChange) error {
+	if c.Name != nil {
+		if *c.Name == "" {
+			return api.Errorf(api.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "a gateway's name cannot be empty")
+		}
+		all, err := s.store.Gateways()
+		if err != nil {
+			return err
+		}
+		for _, other := range all {
+			if other.Node != g.Node && other.Name == *c.Name {
+				return api.Errorf(api.Exists, "choose another name, or rename that gateway first", "gateway %s is called %q already",
+					other.Node, other.Name)
+			}
+		}
+		if err := membership.CheckName(*c.Name); err != nil {
+			return err
+		}
+	}
+	if c.Public != nil {
+		if err := membership.CheckPublic(*c.Public); err != nil {
+			return err
+		}
+	}
+	if c.Site != nil {
+		if err := membership.CheckSite(*c.Site); err != nil {
+			return err
+		}
+	}
+	if c.Capacity != nil {
+		return membership.CheckCapacity(*c.Capacity)
+	}
+	return nil
+}
+
+const (
+	reportWait = time.Second // time to wait for the first heartbeat of a gateway that has just connected
+	reportPoll = 50 * time.Millisecond
+)
+
+// SetRole implements [api.SetRole].
+func (s *Service) SetRole(ctx context.Context, ref string, c api.RoleChange) (api.RoleChanged, error) {
+	out := api.RoleChanged{}
+	if c.Role != api.Active && c.Role != api.Standby {
+		return out, api.Errorf(api.Invalid, "use active or standby", "there is no role %q", c.Role)
+	}
+	g, err := s.store.FindGateway(ref)
+	if err != nil {
+		return out, gatewayError(ref, err)
+	}
+	for end := time.Now().Add(reportWait); g.Node != s.self && time.Now().Before(end); {
+		if p := s.sessions.Peer(g.Node); !p.Alive || p.Reported || loop.Sleep(ctx, reportPoll) != nil {
+			break
+		}
+	}
+	all, err := s.ListGateways(ctx)
+	if err != nil {
+		return out, err
+	}
+	objection, hint := checkRole(all, g.Node.String(), c.Role)
+	if objection != "" && !c.Force {
+		return out, api.Errorf(api.Unavailable, hint+", or override this with --force", "%s", objection)
+	}
+	out.Warning = objection
+	standby := c.Role == api.Standby
+	if standby != g.Standby {
+		if err := s.store.EditGateway(ctx, g.Node, func(g *cluster.Gateway) { g.Standby = standby }); err != nil {
+			return out, err
+		}
+		s.log.Info("role changed", "gateway", g.Name, "id", g.Node, "role", c.Role, "despite", objection)
+	}
+	out.Gateway, err = s.oneGateway(ctx, g.Node)
+	return out, err
+}
+
+// checkRole returns an objection to a role change and a hint, or "" if there is none. An active gateway gets devices
+// immediately, so its data plane must work. The last active gateway that serves devices must stay active.
+func checkRole(all []api.Gateway, id, role string) (text, hint string) {
+	others := false
+	var it api.Gateway
+	for _, g := range all {
+		if g.ID == id {
+			it = g
+		} else if g.State == api.Alive && g.Serving && !g.Draining && g.Role == api.Active {
+			others = true
+		}
+	}
+	switch {
+	case it.Role == role:
+		return "", ""
+	case role == api.Standby && !others:
+		return fmt.Sprintf("%s is the only active gateway that serves devices", it.Name), "promote another one first"
+	case role == api.Standby:
+		return "", ""
+	case it.State != api.Alive:
+		return fmt.Sprintf("%s is not connected (%s)", it.Name, it.State), "start it first"
+	case !it.Serving && (it.ProbeState == api.ProbeFailing || it.ProbeState == api.ProbeRecovering):
+		return fmt.Sprintf("the probe of %s has failed", it.Name), "run `gatemesh doctor` on that gateway"
+	case !it.Serving:
+		return fmt.Sprintf("the data plane of %s does not work", it.Name), "check that gateway's log, and run `gatemesh doctor` there"
+	}
+	return "", ""
+}
+
+// parseProbe parses ADDRESS[:PORT]. It returns the zero value for "".
+func parseProbe(s string) (netip.AddrPort, error) {
+	to := cluster.ParseProbe(s)
+	if !to.IsValid() && s != "" {
+		return to, api.Errorf(api.Invalid, "give an address to ping (10.99.0.5), or an address and a TCP port (10.99.0.5:443, [fd99::5]:443)",
+			"probe %.60q is not an address", s)
+	}
+	return to, nil
+}
+
+// parseGatewayProbe is like parseProbe, but also checks that the address can be probed. A network's probe needs no such check, because
+// it must lie within the network's prefixes. It returns the zero value if s is nil.
+func parseGatewayProbe(s *string) (netip.AddrPort, error) {
+	if s == nil || *s == "" {
+		return netip.AddrPort{}, nil
+	}
+	to, err := parseProbe(*s)
+	a := to.Addr().Unmap()
+	if err == nil && (to.Addr().Zone() != "" || (!a.IsGlobalUnicast() && !a.IsLoopback() && !(a.Is4() && a.IsLinkLocalUnicast()))) {
+		err = api.Errorf(api.Invalid, "choose a host that devices need, or the router in front of it", "%.60q cannot be probed", *s)
+	}
+	return netip.AddrPortFrom(a, to.Port()), err
+}
+
+// waitForProbe waits until gateway g has run its configured probe, so that a typo is visible immediately. It does not wait for a
+// gateway that is down.
+func (s *Service) waitForProbe(ctx context.Context, r *Running, g cluster.Gateway) {
+	for end := time.Now().Add(network.ProbeSettleTime); r.Uplink.State(g) == api.ProbeUnknown && time.Now().Before(end); {
+		if (g.Node != s.self && !s.sessions.Peer(g.Node).Alive) || loop.Sleep(ctx, reportPoll) != nil {
+			return
+		}
+	}
+}
+
+// kindDrain is the mesh call that makes a peer start or undo a drain.
+const kindDrain mesh.Method[drainRequest, drainReply] = "drain"
+
+const (
+	maxLeftBehind = 5000        // maximum number of device names in a drainReply, so that it fits mesh.MaxAnswer
+	auditWait     = time.Second // timeout for an audit write, so that a gateway with a hung disk can still be drained
+)
+
+type drainRequest struct {
+	Undo bool          `json:"undo"`
+	By   cluster.Actor `json:"by"`
+}
+
+type drainReply struct {
+	Drained api.Drained `json:"drained"`
+	Refusal *api.Error  `json:"refusal"`
+}
+
+// Drain implements [api.DrainGateway].
+func (s *Service) Drain(ctx context.Context, d api.Drain) (api.Drained, error) {
+	r := s.running.Load()
+	if d.Gateway != "" {
+		g, err := s.store.FindGateway(d.Gateway)
+		if err != nil {
+			return api.Drained{}, gatewayError(d.Gateway, err)
+		}
+		if g.Node != s.self {
+			return drainPeer(ctx, r.Mesh, g, d.Undo)
+		}
+	}
+	return s.drainSelf(ctx, d.Undo)
+}
+
+// drainSelf drains this gateway or undoes the drain. It waits for the result until ctx ends; the drain continues regardless.
+func (s *Service) drainSelf(ctx context.Context, undo bool) (api.Drained, error) {
+	audit := func(action string) {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditWait)
+		defer cancel()
+		s.audit(ctx, action, fmt.Sprintf("gateway %s %s", s.membership.Self().Name, s.self))
+	}
+	if undo {
+		audit("undrain")
+		return api.Drained{Left: s.sessions.Undrain()}, nil
+	}
+	if err := s.sessions.CheckDrain(); err != nil {
+		return api.Drained{}, err
+	}
+	audit("drain")
+	drained := s.sessions.Drain(ctx)
+	drained.Connections = s.countConnections(ctx, connectionQuery{Exit: s.self, Probe: true})
+	return drained, nil
+}
+
+func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, undo bool) (api.Drained, error) {
+	by := cluster.ActorOf(ctx)
+	by.Name = strings.ToValidUTF8(by.Name, "\uFFFD") // CBOR requires UTF-8; an account name may be in any encoding
+	reply, err := kindDrain.Call(ctx, peers, g.Node, drainRequest{undo, by})
+	const look = "`gatemesh gateway list` shows whether it is running, and whether it is draining"
+	switch {
+	case errors.Is(err, mesh.ErrNotLinked):
+		return api.Drained{}, api.Errorf(api.Unavailable, look, "gateway %s is not connected to this one", g.Name)
+	case err != nil:
+		return api.Drained{}, api.Errorf(api.Unavailable, look, "no result from gateway %s: %.200v", g.Name, err)
+	case reply.Refusal != nil:
+		return api.Drained{}, api.Errorf(api.Unavailable, reply.Refusal.Hint, "gateway %s: %.200s", g.Name, reply.Refusal.Message)
+	}
+	return reply.Drained, nil
+}
+
+func (s *Service) onDrain(ctx context.Context, _ gateway.ID, q drainRequest) (drainReply, error) {
+	if q.By != (cluster.Actor{}) {
+		ctx = cluster.WithActor(ctx, q.By)
+	}
+	drained, err := s.drainSelf(ctx, q.Undo)
+	reply := drainReply{Drained: nameAtMost(drained, maxLeftBehind)}
+	if err != nil && !errors.As(err, &reply.Refusal) {
+		return drainReply{}, err
+	}
+	return reply, nil
+}
+
+// nameAtMost limits d to n device names, split evenly among the LeftBehind reasons, and counts the omitted devices.
+func nameAtMost(d api.Drained, n int) api.Drained {
+	for i, l := range d.LeftBehind {
+		named := min(len(l.Devices), n/len(d.LeftBehind))
+		d.LeftBehind[i].Devices, d.LeftBehind[i].Unnamed = l.Devices[:named], len(l.Devices)-named
+	}
+	return d
+}

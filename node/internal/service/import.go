@@ -1,0 +1,421 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/vpn/tun"
+)
+
+// Import implements [api.ImportServer].
+func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, error) {
+	r := s.running.Load()
+	select {
+	case s.adding <- struct{}{}:
+		defer func() { <-s.adding }()
+	case <-ctx.Done():
+		return api.ImportPlan{}, ctx.Err()
+	}
+	im, plan, err := s.planImport(q)
+	if err != nil {
+		return plan, err
+	}
+	if _, kernel := r.Host(); !kernel {
+		plan.Userspace = UserspaceReason(s.cfg.Dataplane)
+	}
+	switch err = s.checkImport(r, &im, q.Server.Port); {
+	case q.DryRun && errors.As(err, &plan.Obstacle):
+		return plan, nil
+	case q.DryRun || err != nil:
+		return plan, err
+	}
+	ctx = context.WithoutCancel(ctx) // a partial import is useless
+	capacity := plan.Capacity
+	if s.membership.Self().Capacity != membership.DefaultCapacity {
+		capacity = 0
+	}
+	return plan, s.install(ctx, &im, q.Server.Public, plan.NoNAT, capacity)
+}
+
+// ImportAtStart is Import for a gateway that is not running yet. The caller must have checked the host.
+func (s *Service) ImportAtStart(ctx context.Context, server api.WireGuardServer) error {
+	im, plan, err := s.planImport(api.Import{Server: server})
+	if err == nil {
+		err = s.store.CheckImport(&im)
+	}
+	if err != nil {
+		return importError(err)
+	}
+	return s.install(ctx, &im, server.Public, plan.NoNAT, 0)
+}
+
+// UserspaceReason explains why a gateway uses the userspace data plane, given its configured data plane.
+func UserspaceReason(configured string) string {
+	if configured == "userspace" {
+		return "it has --dataplane userspace"
+	}
+	return "the TUN data plane needs Linux and root"
+}
+
+func (s *Service) planImport(q api.Import) (cluster.Import, api.ImportPlan, error) {
+	pool, err := s.store.Pool()
+	if err != nil {
+		return cluster.Import{}, api.ImportPlan{}, err
+	}
+	im, plan, err := PlanImport(q, pool)
+	if err != nil {
+		return im, plan, err
+	}
+	d, err := s.store.DefaultsAfterImport()
+	if !d.Unset() {
+		plan.Warnings = append(plan.Warnings, fmt.Sprintf("this cluster keeps its rules and its defaults (between devices: %s; networks: %s): "+
+			"other hosts connect to clients only from a routed network or by a rule, and the gateways' mesh and admin ports are closed to clients",
+			d.Devices, d.Networks))
+	}
+	return im, plan, err
+}
+
+// checkImport returns an error if the running cluster cannot import a server now.
+func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16) error {
+	last, err := s.store.ImportState()
+	if err != nil {
+		return err
+	}
+	if last == (cluster.ImportState{PublicKey: im.PublicKey, Done: true}) && s.store.CountDevices() > 0 {
+		return api.Errorf(api.Exists, "`gatemesh device list` shows its clients, and `gatemesh device add` adds further ones",
+			"this server has been imported already")
+	}
+	if err := s.store.CheckImport(im); err != nil {
+		return importError(err)
+	}
+	offline, err := s.offlineMembers(r.Mesh.Members())
+	if err != nil {
+		return err
+	}
+	if len(offline) > 0 {
+		return api.Errorf(api.Unavailable, "wait for them, or run `gatemesh gateway remove NAME`",
+			"gateways that are offline may have devices: %s", api.NameFew(offline))
+	}
+	return r.CheckImport(port, im.Pool)
+}
+
+// install writes an import to the store. This gateway takes the server's place, so it routes the prefixes that the server
+// routed. It also gets the server's public address, unless an address was configured for the gateway. If capacity is 0, the
+// gateway's capacity is unchanged.
+func (s *Service) install(ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix, capacity int) error {
+	if _, valid := parseEndpoint(public); !valid || s.cfg.KnowsPublic {
+		public = ""
+	}
+	if public != "" || len(noNAT) > 0 || capacity > 0 {
+		im.Gateway = func(g *cluster.Gateway) {
+			g.Public, g.Capacity = cmp.Or(public, g.Public), cmp.Or(capacity, g.Capacity)
+			if len(noNAT) > 0 {
+				g.NoNAT = noNAT
+			}
+		}
+	}
+	if err := s.store.Import(ctx, im); err != nil {
+		return importError(err)
+	}
+	s.log.Info("server imported", "devices", len(im.Devices), "pool", im.Pool.All(), "no_nat", noNAT)
+	return nil
+}
+
+// importError converts a store error to an API error.
+func importError(err error) error {
+	const newCluster = "import into a new cluster: `gatemesh up --import PATH --data DIR`, with an empty DIR"
+	var devices *cluster.HasDevicesError
+	var full *cluster.ReadOnlyError
+	switch {
+	case errors.As(err, &full): // replace the error's usual hint: an import does not resume automatically
+		return api.Errorf(api.Unavailable, "free space on the volume of the data directory, then repeat the import", "%v", err)
+	case errors.As(err, &devices):
+		return api.Errorf(api.Exists, "remove them first, or "+newCluster, "%v", err)
+	case errors.Is(err, cluster.ErrRetiredKey):
+		return api.Errorf(api.Invalid, newCluster, "%v", err)
+	case errors.Is(err, cluster.ErrDevicesChanged):
+		return api.Errorf(api.Unavailable, "remove the devices that were added during the import, then repeat the import", "%v", err)
+	}
+	return err
+}
+
+// checkImported reports an unfinished import.
+func (s *Service) checkImported() []api.Check {
+	last, err := s.store.ImportState()
+	switch {
+	case err != nil:
+		return []api.Check{{Name: "import", Result: api.Fail, Text: err.Error()}}
+	case last.Done || last == cluster.ImportState{}:
+		return nil
+	}
+	return []api.Check{{
+		Name: "import", Result: api.Fail, Text: "the import of a server has not finished, so its clients cannot reach anything",
+		Hint: "if it was interrupted, run `gatemesh import` with the same server again",
+	}}
+}
+
+// maxPeers bounds the peers of an imported server.
+const maxPeers = 1 << 18
+
+// importPlanner converts a WireGuard server to a cluster.Import. An unsupported value is an error if a client needs it in order
+// to connect. If the value affects only future configuration files, it is dropped with a warning.
+type importPlanner struct {
+	im       cluster.Import
+	warnings []string
+	dryRun   bool
+}
+
+func (p *importPlanner) warnf(format string, args ...any) {
+	p.warnings = append(p.warnings, fmt.Sprintf(format, args...))
+}
+
+// PlanImport plans the import of a server into a cluster with the given pool. It reads no state except this host's interfaces.
+// Errors are of type *api.Error.
+func PlanImport(q api.Import, pool cluster.Pool) (cluster.Import, api.ImportPlan, error) {
+	server := &q.Server
+	p := importPlanner{im: cluster.Import{Settings: map[string][]byte{}}, dryRun: q.DryRun}
+	refuse := func(err error) (cluster.Import, api.ImportPlan, error) {
+		return cluster.Import{}, api.ImportPlan{}, api.Errorf(api.Invalid, "correct the server's files", "%v", err)
+	}
+	if len(server.Peers) > maxPeers || len(server.Addresses) > maxPeers {
+		return refuse(fmt.Errorf("the server has more than %d peers or addresses", maxPeers))
+	}
+	if err := p.planKey(server); err != nil {
+		return refuse(err)
+	}
+	p.im.Pool, p.warnings = FitPool(server, pool)
+	p.planSettings(server)
+	for i := range server.Peers {
+		d, err := p.planDevice(&server.Peers[i], server.Public)
+		if err != nil {
+			return refuse(fmt.Errorf("peer %.80q: %w", server.Peers[i].Name, err))
+		}
+		p.im.Devices = append(p.im.Devices, d)
+	}
+	if err := p.im.Check(); err != nil {
+		return refuse(err)
+	}
+	for _, b := range p.im.ImportedBranches() {
+		if len(b.Unusable) > 0 {
+			p.warnf("%v: it is kept, but not routed (if two devices have the same prefix, `gatemesh status` will show which device is affected)", b.Unusable[0])
+		}
+	}
+	plan := api.ImportPlan{Pool: p.im.Pool.Prefixes[:1:1], Settings: map[string]string{}, Warnings: append([]string{}, p.warnings...)}
+	if slices.Contains(p.im.Pool.Imported, p.im.Pool.ULA) {
+		plan.Pool = append(plan.Pool, p.im.Pool.ULA)
+	}
+	plan.NoNAT = routedByServer(server, p.im.Pool.Imported, tun.LinkAround)
+	if n, step := len(server.Peers), membership.DefaultCapacity; n > step {
+		plan.Capacity = (n/step + 1) * step
+	}
+	for name, value := range p.im.Settings {
+		plan.Settings[name] = string(value)
+	}
+	return p.im, plan, nil
+}
+
+// FitPool is [cluster.Pool.Fit] for a server.
+func FitPool(server *api.WireGuardServer, pool cluster.Pool) (cluster.Pool, []string) {
+	var addresses []netip.Addr
+	for i := range server.Peers {
+		addresses = append(addresses, server.Peers[i].Addresses...)
+	}
+	return pool.Fit(server.Addresses, addresses)
+}
+
+// planKey parses the server's keys. Errors never quote a key.
+func (p *importPlanner) planKey(server *api.WireGuardServer) (err error) {
+	if p.dryRun {
+		p.im.PublicKey, _ = cluster.ParseKey(server.PublicKey) // the server's files may lack it
+		return nil
+	}
+	if p.im.PrivateKey, err = parseSecretKey(server.PrivateKey); err != nil || p.im.PrivateKey == (cluster.Key{}) {
+		return fmt.Errorf("the server's private key: %w", cluster.ErrInvalidKey)
+	}
+	if p.im.PublicKey = cluster.PublicKeyOf(p.im.PrivateKey); cluster.KeyString(p.im.PublicKey) != server.PublicKey {
+		return fmt.Errorf("the server's public key: %w: it does not match the private key", cluster.ErrInvalidKey)
+	}
+	return nil
+}
+
+func (p *importPlanner) planSettings(server *api.WireGuardServer) {
+	mtu, note := cluster.FitMTU(server.MTU)
+	if note != "" {
+		p.warnf("%s", note)
+	}
+	var routes []string
+	for _, q := range server.Defaults.AllowedIPs {
+		routes = append(routes, q.String())
+	}
+	for _, s := range [][2]string{
+		{cluster.SettingDeviceAllowedIPs, strings.Join(routes, ",")},
+		{cluster.SettingDeviceDNS, strings.Join(server.Defaults.DNS, ",")},
+		{cluster.SettingDeviceMTU, strconv.Itoa(server.Defaults.MTU)},
+		{cluster.SettingGatewayMTU, mtu},
+		{cluster.SettingGatewayPort, strconv.Itoa(int(server.Port))},
+	} {
+		name, value := s[0], s[1]
+		if value == "" || value == "0" {
+			continue
+		}
+		setting, _ := cluster.FindAdminSetting(name)
+		if err := setting.Check(value); err != nil {
+			p.warnf("%s was not imported: the server's value %.200v", name, err)
+			continue
+		}
+		p.im.Settings[name] = []byte(value)
+	}
+}
+
+// planDevice converts a peer to a device. endpoint is the endpoint in the peer's configuration file, or "" if unknown.
+func (p *importPlanner) planDevice(peer *api.WireGuardPeer, endpoint string) (d cluster.DesiredDevice, err error) {
+	d = cluster.DesiredDevice{
+		Name: peer.Name, Exact: true, Networks: cluster.Unmapped(peer.Networks), Enabled: !peer.Disabled, Created: peer.Created,
+		PresharedKey: new(cluster.Key), Details: p.planDetails(peer), File: p.planFile(peer, endpoint),
+	}
+	if d.Key, err = cluster.ParseKey(peer.PublicKey); err != nil {
+		return d, err
+	}
+	if peer.PresharedKey != "" && !p.dryRun {
+		if *d.PresharedKey, err = parseSecretKey(peer.PresharedKey); err != nil {
+			return d, fmt.Errorf("its preshared key: %w", cluster.ErrInvalidKey)
+		}
+	}
+	var misfits []*cluster.AddressError
+	d.Addresses, misfits = p.im.Pool.Sort(d.Name, peer.Addresses)
+	for _, m := range misfits {
+		p.warnf("%s loses its address %s, which %s", d.Name, m.Address, m.Reason)
+	}
+	if slices.Contains(peer.Networks, netip.Prefix{}) {
+		return d, errors.New("one of its networks is empty")
+	}
+	if len(d.Networks) > cluster.MaxNetworks {
+		p.warnf("%s keeps only the first %d of its %d networks", d.Name, cluster.MaxNetworks, len(d.Networks))
+		d.Networks = d.Networks[:cluster.MaxNetworks]
+	}
+	return d, nil
+}
+
+// planDetails returns a peer's details, including empty ones, so that a repeated import can clear a detail.
+func (p *importPlanner) planDetails(peer *api.WireGuardPeer) map[string]string {
+	want := cluster.Details{Note: peer.Note, Expires: peer.Expires, Endpoint: peer.Endpoint, Keepalive: peer.Keepalive}
+	if epoch := time.Unix(0, 0); !want.Expires.IsZero() && want.Expires.Before(epoch) {
+		want.Expires = epoch
+	}
+	texts := map[string]string{cluster.DetailNote: "", cluster.DetailExpires: "", cluster.DetailEndpoint: "", cluster.DetailKeepalive: ""}
+	for name, text := range want.Texts() {
+		if _, err := cluster.NormalDetails(map[string]string{name: text}); err != nil && name != cluster.DetailExpires {
+			p.warnf("%s is imported without its %s: %v", peer.Name, name, err)
+			continue
+		}
+		texts[name] = text
+	}
+	return texts
+}
+
+// planFile returns what is known about a peer's configuration file.
+func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) cluster.DeviceFile {
+	f := cluster.DeviceFile{ClusterKey: p.im.PublicKey, Imported: true}
+	if _, ok := parseEndpoint(endpoint); ok {
+		f.Endpoint = endpoint
+	}
+	c := &peer.Client
+	with, err := withOptions(f, api.FileOptions{AllowedIPs: c.AllowedIPs, MTU: &c.MTU, DNS: new(strings.Join(c.DNS, ","))})
+	if err != nil {
+		p.warnf("a new file for %s will have the cluster's DNS, MTU and routes instead of the client's previous settings: %v", peer.Name, err)
+		return f
+	}
+	return with
+}
+
+// maxNoNAT is the number of prefixes that a gateway can exempt from NAT. It equals the limit for a pool.
+const maxNoNAT = 64
+
+// globalIPv6 is the range from which global unicast addresses are allocated.
+var globalIPv6 = netip.MustParsePrefix("2000::/3")
+
+// parseNoNAT reads [api.GatewayChange.NoNAT], which may be nil.
+func parseNoNAT(text *string) (all []netip.Prefix, err error) {
+	if text == nil || *text == "" {
+		return nil, nil
+	}
+	const hint = "give prefixes of the pool or of branches, such as 192.168.7.208/28,2001:db8:8::/64; 0.0.0.0/0,::/0 means all addresses"
+	for s := range strings.SplitSeq(*text, ",") {
+		p, err := netip.ParsePrefix(strings.TrimSpace(s))
+		switch {
+		case err != nil || p != p.Masked() || p.Addr().Is4In6():
+			return nil, api.Errorf(api.Invalid, hint, "%.60q is not a prefix without host bits", s)
+		case len(all) == maxNoNAT:
+			return nil, api.Errorf(api.Invalid, "give wider prefixes", "a gateway exempts at most %d prefixes from NAT", maxNoNAT)
+		}
+		all = append(all, p)
+	}
+	return all, nil
+}
+
+// linkFunc is the type of [tun.LinkAround].
+type linkFunc func(netip.Prefix) (tun.Link, error)
+
+// routedByServer returns the imported prefixes that should be exempt from NAT. A prefix qualifies if the server evidently routed
+// it without NAT, and if replies to it will still reach this host. All other prefixes are masqueraded, which works in any
+// network.
+//
+// An IPv4 prefix does not qualify merely because it is public: many servers use a public prefix that they do not own. An on-link IPv6
+// prefix does not qualify either. It needs an NDP proxy, which is set up by hooks that gatemesh does not run.
+func routedByServer(server *api.WireGuardServer, imported []netip.Prefix, around linkFunc) []netip.Prefix {
+	return slices.DeleteFunc(append([]netip.Prefix{}, imported...), func(p netip.Prefix) bool {
+		link, err := around(p)
+		if p.Addr().Is4() {
+			return server.NAT4 || !link.ProxyARP
+		}
+		return server.NAT6 || !globalIPv6.Contains(p.Addr()) || link.Name != "" || err != nil
+	})
+}
+
+// checkNoNAT warns if this gateway masquerades prefixes that are exempt from NAT, or if replies to them cannot reach it.
+func (s *Service) checkNoNAT(r *Running) []api.Check {
+	own, err := s.store.Gateway(s.self)
+	if errors.Is(err, cluster.ErrNotFound) || (err == nil && len(own.NoNAT) == 0) {
+		return nil
+	}
+	pool, err2 := s.store.PoolInUse()
+	if err = cmp.Or(err, err2); err != nil {
+		return []api.Check{{Name: "routes", Result: api.Fail, Text: err.Error()}}
+	}
+	_, kernel := r.Host()
+	return evaluateNoNAT(own, pool.All(), kernel, tun.LinkAround)
+}
+
+// evaluateNoNAT implements checkNoNAT for a gateway with exempt prefixes. kernel is true if it has a TUN interface.
+func evaluateNoNAT(g cluster.Gateway, pool []netip.Prefix, kernel bool, around linkFunc) []api.Check {
+	masquerade := fmt.Sprintf("masquerade with `gatemesh gateway set %s --no-nat none`", g.Name)
+	if !kernel {
+		return []api.Check{{
+			Name: "routes", Result: api.Warn, Text: "this gateway has --no-nat, but without a TUN interface all connections leave with the gateway's address",
+			Hint: "run it as root, or " + masquerade,
+		}}
+	}
+	for _, p := range pool {
+		if !p.Addr().Is4() || !slices.ContainsFunc(g.NoNAT, p.Overlaps) {
+			continue
+		}
+		if link, _ := around(p); link.Name != "" && !link.ProxyARP {
+			return []api.Check{{
+				Name: "routes", Result: api.Warn,
+				Text: fmt.Sprintf("%s is not masqueraded and is within the network on %s, but this host does not answer ARP for those addresses", p, link.Name),
+				Hint: fmt.Sprintf("set net/ipv4/conf/%s/proxy_arp=1, also in /etc/sysctl.d; or %s", link.Name, masquerade),
+			}}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,317 @@
+package service
+
+import (
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+)
+
+// KeyRing implements [api.ShowKeyRing].
+func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
+	r, err := s.store.Keyring()
+	if err != nil {
+		return api.KeyRing{}, err
+	}
+	names, err := s.store.GatewayNames()
+	if err != nil {
+		return api.KeyRing{}, err
+	}
+	members, err := s.membership.Members()
+	if err != nil {
+		return api.KeyRing{}, err
+	}
+	online := s.membership.Alive()
+	out := api.KeyRing{Gateway: s.membership.Self().Name, Keys: []api.Key{}, Status: []api.KeyStatus{}}
+	for _, kind := range cluster.KeyKinds {
+		t := cluster.NextRotationStep(&r, kind, s.self, members, func(m gateway.ID) bool { return online[m] })
+		status := api.KeyStatus{Kind: string(kind), Rotating: len(t.Accept) > 1, WaitingFor: []api.KeyWait{}}
+		for _, m := range t.WaitsFor {
+			status.WaitingFor = append(status.WaitingFor, api.KeyWait{Name: names[m], ID: m.String(), Online: online[m]})
+		}
+		out.Status = append(out.Status, status)
+		state := api.KeyNew
+		for _, k := range t.Accept {
+			if k.ID == t.Use {
+				state = api.KeyInUse
+			}
+			out.Keys = append(out.Keys, showKey(k, state, &r, members, names))
+			if k.ID == t.Use {
+				state = api.KeyOld
+			}
+		}
+	}
+	out.WireGuard, err = s.wireGuardKeys()
+	return out, err
+}
+
+func showKey(k cluster.SharedKey, state string, r *cluster.Keyring, members []gateway.ID, names map[gateway.ID]string) api.Key {
+	out := api.Key{
+		Kind: string(k.Kind), ID: k.ID.String(), State: state, Of: len(members), Urgent: k.Urgent, Skipped: []string{},
+	}
+	if k.Generation > 0 {
+		made := k.Made.Truncate(time.Second)
+		out.Made, out.By = &made, gatewayName(k.By, names)
+	}
+	for _, m := range k.Skipped {
+		out.Skipped = append(out.Skipped, gatewayName(m, names))
+	}
+	for _, m := range members {
+		h, said := r.Status[m][k.Kind]
+		if slices.Contains(h.Accepts, k.ID) || (!said && k.Generation == 0) {
+			out.Held++
+		}
+		if h.Uses == k.ID || (!said && k.Generation == 0) {
+			out.Used++
+		}
+	}
+	return out
+}
+
+// RotateKey implements [api.RotateKey].
+func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (api.KeyRing, error) {
+	k := cluster.KeyKind(kind)
+	if k == cluster.WireGuardKey {
+		return s.rotateWireGuardKey(ctx, q)
+	}
+	if !slices.Contains(cluster.KeyKinds, k) {
+		return api.KeyRing{}, api.Errorf(api.Invalid, "use gossip, cluster or wireguard", "there are no keys of kind %q", kind)
+	}
+	members, err := s.membership.Members()
+	if err != nil {
+		return api.KeyRing{}, err
+	}
+	var skip []gateway.ID
+	for _, ref := range q.Skip {
+		g, err := s.store.FindGateway(ref)
+		if err != nil {
+			return api.KeyRing{}, gatewayError(ref, err)
+		}
+		if g.Node == s.self || !slices.Contains(members, g.Node) {
+			hint := "specify an offline member; `gatemesh key status` shows which gateways the rotation is waiting for"
+			return api.KeyRing{}, api.Errorf(api.Invalid, hint, "%s cannot be skipped", g.Name)
+		}
+		skip = append(skip, g.Node)
+	}
+	r, err := s.store.Keyring()
+	if err != nil {
+		return api.KeyRing{}, err
+	}
+	if held := r.Of(k); len(skip) > 0 && len(held) > 1 {
+		err = s.store.SkipMembers(ctx, held[0].ID, skip...)
+	} else {
+		_, err = s.store.RotateKey(ctx, k, false, skip...)
+	}
+	if _, ok := errors.AsType[*cluster.LimitError](err); ok {
+		hint := "wait for the gateways that `gatemesh key status` names, or skip them with --force"
+		return api.KeyRing{}, api.Errorf(api.Unavailable, hint, "%d %s keys are valid already", cluster.MaxKeys, kind)
+	}
+	if err != nil {
+		return api.KeyRing{}, err
+	}
+	return s.KeyRing(ctx)
+}
+
+const renewFilesHint = "renew the files with `gatemesh device file NAME --update FILE` and load them on the devices"
+
+var errNoWireGuardKey = api.Errorf(api.Unavailable, "`gatemesh key rotate wireguard` makes one", "no WireGuard key is valid")
+
+// currentKey returns the public key that new files get.
+func (s *Service) currentKey() (cluster.Key, error) {
+	keys, err := s.store.WireGuardKeys()
+	if err != nil {
+		return cluster.Key{}, err
+	}
+	if len(keys) == 0 {
+		return cluster.Key{}, errNoWireGuardKey
+	}
+	return keys[0].Public, nil
+}
+
+// addKey adds a problem to d if the device does not use the cluster's current WireGuard key.
+func addKey(d *api.Device, f *cluster.DeviceFile, keys cluster.WireGuardKeys) {
+	switch i := keys.Index(f.KeyInUse); {
+	case i < 0:
+		d.Problems = append(d.Problems, api.FileRetiredKey)
+	case i > 0:
+		d.Problems = append(d.Problems, api.FileOldKey)
+	}
+}
+
+// wireGuardKeys returns the valid keys, the current one first. It reads all devices if there are old keys.
+func (s *Service) wireGuardKeys() ([]api.Key, error) {
+	keys, err := s.store.WireGuardKeys()
+	if err != nil {
+		return nil, err
+	}
+	names, err := s.store.GatewayNames()
+	if err != nil {
+		return nil, err
+	}
+	out := make([]api.Key, len(keys))
+	for i, k := range keys {
+		out[i] = showKey(k.SharedKey, api.KeyOld, nil, nil, names)
+		out[i].PublicKey, out[i].Exposed = cluster.KeyString(k.Public), !k.Safe
+		out[0].State = api.KeyInUse
+	}
+	if len(keys) < 2 {
+		return out, nil
+	}
+	devices := s.store.Devices()
+	for _, d := range devices {
+		for _, i := range oldKeysOf(*d.File, keys) {
+			out[i].Devices = append(out[i].Devices, d.Name)
+		}
+	}
+	return out, nil
+}
+
+// oldKeysOf returns the indexes of the old WireGuard keys that a device needs. A device needs the key that it uses now. If a
+// configuration file with a newer key has been written for the device, the device needs that key too, because it may still load the
+// file.
+func oldKeysOf(f cluster.DeviceFile, keys cluster.WireGuardKeys) []int {
+	inUse, written := keys.Index(f.KeyInUse), keys.Index(f.ClusterKey)
+	needed := []int{inUse}
+	if f.Endpoint != "" && (written < inUse || inUse < 0) {
+		needed = append(needed, written)
+	}
+	return slices.DeleteFunc(needed, func(i int) bool { return i <= 0 })
+}
+
+func (s *Service) rotateWireGuardKey(ctx context.Context, q api.Rotation) (api.KeyRing, error) {
+	if len(q.Skip) > 0 {
+		return api.KeyRing{}, api.Errorf(api.Invalid, "omit --force", "rotating the WireGuard key does not wait for gateways, so there are none to skip")
+	}
+	k, err := s.store.RotateKey(ctx, cluster.WireGuardKey, false)
+	if _, ok := errors.AsType[*cluster.LimitError](err); ok {
+		hint := "retire one with `gatemesh key retire ID`; `gatemesh key list` shows which are unused"
+		return api.KeyRing{}, api.Errorf(api.Unavailable, hint, "at most %d WireGuard keys may be valid", cluster.MaxKeys)
+	}
+	if err != nil {
+		return api.KeyRing{}, err
+	}
+	s.log.Info("WireGuard key created", "key", k.ID)
+	return s.KeyRing(ctx)
+}
+
+// RetireKey implements [api.RetireKey].
+func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) ([]api.Key, error) {
+	r := s.running.Load()
+	keys, err := s.wireGuardKeys()
+	if err != nil {
+		return nil, err
+	}
+	if keys, err = keysToRetire(keys, ref); err != nil {
+		return nil, err
+	}
+	offline, err := s.offlineMembers(r.Mesh.Members())
+	if err != nil {
+		return nil, err
+	}
+	enrolKeys, err := s.enrolKeysOf(keys)
+	if err != nil {
+		return nil, err
+	}
+	switch devices := api.DevicesOf(keys); {
+	case q.Force:
+	case len(devices) > 0:
+		return nil, api.Errorf(api.Unavailable, renewFilesHint+"; --force locks the devices out until they have new files",
+			"devices that still need the old key (%d): %s", len(devices), api.NameFew(devices))
+	case len(enrolKeys) > 0:
+		return nil, api.Errorf(api.Unavailable, "create new enrol keys, and revoke the listed keys with `gatemesh enrol-key revoke`; or use --force, which invalidates the listed keys",
+			"enrol keys that still need the old key: %s", api.NameFew(enrolKeys))
+	case len(offline) > 0:
+		return nil, api.Errorf(api.Unavailable, "wait for them, or use --force",
+			"gateways that are offline may have given out files with the old key: %s", api.NameFew(offline))
+	}
+	ids := make([]cluster.KeyID, len(keys))
+	for i, k := range keys {
+		hex.Decode(ids[i][:], []byte(k.ID))
+	}
+	if err := s.store.RetireWireGuardKeys(ctx, ids...); err != nil {
+		return nil, err
+	}
+	s.log.Info("WireGuard keys retired", "keys", ids)
+	return keys, nil
+}
+
+// minKeyID is the shortest ID prefix that identifies a key.
+const minKeyID = 12
+
+// keysToRetire returns the old keys that ref names, or an *api.Error if there is none.
+func keysToRetire(keys []api.Key, ref string) ([]api.Key, error) {
+	const rotate = "`gatemesh key rotate wireguard` makes a new one"
+	i := slices.IndexFunc(keys, func(k api.Key) bool { return len(ref) >= minKeyID && strings.HasPrefix(k.ID, ref) })
+	switch {
+	case ref == api.KeyWireGuard && len(keys) < 2:
+		return nil, api.Errorf(api.NotFound, rotate, "there is no old WireGuard key")
+	case ref == api.KeyWireGuard:
+		return keys[1:], nil
+	case i < 0: // do not quote ref: it may be a secret
+		return nil, api.Errorf(api.NotFound, "use wireguard or an ID from `gatemesh key list`; old keys of other kinds are retired automatically",
+			"no WireGuard key has that ID")
+	case i == 0:
+		return nil, api.Errorf(api.Invalid, rotate, "%s is the current WireGuard key", ref)
+	}
+	return keys[i : i+1], nil
+}
+
+// checkWireGuardKeys reports an unfinished key rotation.
+func (s *Service) checkWireGuardKeys() []api.Check {
+	keys, err := s.wireGuardKeys()
+	c := api.Check{Name: "keys", Result: api.Warn}
+	switch {
+	case err != nil:
+		c.Result, c.Text = api.Fail, err.Error()
+	case len(keys) == 0:
+		c.Result, c.Text, c.Hint = api.Fail, errNoWireGuardKey.Message, errNoWireGuardKey.Hint
+	case len(keys) > 1:
+		c.Text, c.Hint = describeOldKeys(keys[1:])
+	default:
+		return nil
+	}
+	return []api.Check{c}
+}
+
+func describeOldKeys(old []api.Key) (text, hint string) {
+	text = "an old WireGuard key is still valid"
+	if slices.ContainsFunc(old, func(k api.Key) bool { return k.Exposed }) {
+		text += ", and an evicted gateway knows it"
+	}
+	devices := api.DevicesOf(old)
+	if len(devices) == 0 {
+		return text + "; no device needs it", "retire it with `gatemesh key retire wireguard`"
+	}
+	return fmt.Sprintf("%s; devices that need it (%d): %s", text, len(devices), api.NameFew(devices)),
+		renewFilesHint + ", then run `gatemesh key retire wireguard`"
+}
+
+// wireGuardExposure reports whether an evicted gateway knows a WireGuard private key of the cluster that is still valid. x tells
+// the administrator what remains to be done. files names the devices whose configuration files still need an exposed key.
+func (s *Service) wireGuardExposure() (x api.Exposure, files []string, err error) {
+	keys, err := s.wireGuardKeys()
+	exposed := slices.DeleteFunc(slices.Clone(keys), func(k api.Key) bool { return !k.Exposed })
+	x.What = "WireGuard private key of the cluster"
+	switch len(exposed) {
+	case 0:
+		x.Remedy, x.Done = "replaced and retired", true
+	case len(keys):
+		x.Remedy = "not replaced until all gateways are updated; meanwhile, make sure that devices cannot reach the evicted gateway at its public address"
+	default:
+		x.Remedy = "replaced; the old key is valid until you run `gatemesh key retire wireguard`"
+	}
+	return x, api.DevicesOf(exposed), err
+}
+
+// Authority implements [api.ShowAuthority].
+func (s *Service) Authority(ctx context.Context) (api.Authority, error) {
+	r := s.running.Load()
+	return r.Authority(cluster.WithActor(ctx, Actor)) // audit any write as the gateway's, not the caller's
+}

@@ -1,0 +1,219 @@
+package service
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+)
+
+// AdoptionCode implements [api.ShowAdoptionCode].
+func (s *Service) AdoptionCode(ctx context.Context, q api.AdoptionCodeQuery) (api.AdoptionCode, error) {
+	r := s.running.Load()
+	code, renewed, err := s.membership.AdoptionCode(q.Renew)
+	if known, ok := errors.AsType[*api.Error](err); ok {
+		return api.AdoptionCode{}, api.Errorf(api.Unavailable, known.Hint, "%v", err)
+	}
+	if err != nil {
+		return api.AdoptionCode{}, err
+	}
+	action := "show"
+	if renewed {
+		action = "renew"
+	}
+	s.audit(ctx, action, "adoption code")
+	return api.AdoptionCode{
+		Code: code.String(), Mesh: r.Mesh.Addr().String(), Fingerprint: r.Mesh.ID().String(),
+	}, nil
+}
+
+// InspectGateway implements [api.InspectGateway].
+func (s *Service) InspectGateway(ctx context.Context, a api.GatewayAt) (api.Candidate, error) {
+	return s.membership.InspectGateway(ctx, a)
+}
+
+// AddGateway implements [api.AddGateway].
+func (s *Service) AddGateway(ctx context.Context, a api.GatewayAt) (api.AddedGateway, error) {
+	return s.membership.AddGateway(ctx, a)
+}
+
+// minTokenRef is the shortest ID prefix that identifies a token.
+const minTokenRef = 6
+
+// CreateToken implements [api.CreateToken].
+func (s *Service) CreateToken(ctx context.Context, want api.NewToken) (out api.MintedToken, err error) {
+	maker, err := s.cfg.Access.Maker(ctx)
+	if err != nil {
+		return out, err
+	}
+	t, err := s.membership.IssueToken(ctx, want, maker, nil)
+	if err != nil {
+		return out, deviceError("", err)
+	}
+	names, err := s.store.GatewayNames()
+	out.Secret = t.Secret.String()
+	out.Token, _ = s.membership.DescribeToken(t.Token, names)
+	return out, err
+}
+
+// ListTokens implements [api.ListTokens].
+func (s *Service) ListTokens(context.Context) ([]api.Token, error) {
+	all, err := s.store.Tokens()
+	if err != nil {
+		return nil, err
+	}
+	names, err := s.store.GatewayNames()
+	out := []api.Token{}
+	for _, t := range all {
+		if d, ok := s.membership.DescribeToken(t, names); ok {
+			out = append(out, d)
+		}
+	}
+	return out, err
+}
+
+// RevokeToken implements [api.RevokeToken].
+func (s *Service) RevokeToken(ctx context.Context, ref string) (out api.Token, err error) {
+	id, err := s.findToken(ref)
+	if err != nil {
+		return out, err
+	}
+	if err := done(s.store.RevokeToken(once(ctx), id)); err != nil {
+		return out, deviceError(ref, err)
+	}
+	s.log.Info("join token revoked", "id", id)
+	t, err := s.store.Token(id)
+	if err != nil {
+		return out, err
+	}
+	names, err := s.store.GatewayNames()
+	out, _ = s.membership.DescribeToken(t, names)
+	return out, err
+}
+
+// findToken returns the join token whose ID begins with ref.
+func (s *Service) findToken(ref string) (id cluster.TokenID, err error) {
+	all, err := s.store.Tokens()
+	if err != nil {
+		return id, err
+	}
+	var found []string
+	for _, t := range all {
+		_, join := s.membership.DescribeToken(t, nil)
+		if join && len(ref) >= minTokenRef && strings.HasPrefix(t.ID.String(), strings.ToLower(ref)) {
+			id, found = t.ID, append(found, t.ID.String())
+		}
+	}
+	switch len(found) {
+	case 0:
+		return id, api.Errorf(api.NotFound, "`gatemesh token list` lists them", "no token has an id that begins with %q", ref)
+	case 1:
+		return id, nil
+	}
+	return id, api.Errorf(api.Ambiguous, "use one of these ids", "%q is ambiguous: %s", ref, api.NameFew(found))
+}
+
+const (
+	leaveWait   = 5 * time.Second        // time to wait for the last writes to replicate
+	answerGrace = 500 * time.Millisecond // time allowed for sending the response before the gateway stops
+	stopNotice  = 500 * time.Millisecond // time to wait for heartbeats from gateways that are stopping at the same time
+)
+
+// ResetGateway implements [api.ResetGateway]. The reset is written to disk before the other gateways are notified. If the
+// process exits between these steps, the gateway still starts as a new gateway next time. The other gateways then report the old
+// gateway as missing until it is removed.
+func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetDone, err error) {
+	r := s.running.Load()
+	others := 0
+	for _, m := range r.Mesh.Members() {
+		if m.Status == mesh.Alive {
+			others++
+		}
+	}
+	if others > 0 && !q.Force {
+		return out, api.Errorf(api.Unavailable, "add --force; this gateway's devices then move to the other gateways first",
+			"%d other gateways are connected", others)
+	}
+	if err := s.store.Refusal(); err != nil {
+		return out, err
+	}
+	if !s.resetting.TryLock() {
+		return out, api.Errorf(api.Unavailable, "wait until it has finished", "the gateway is leaving already")
+	}
+	out.Cluster = membership.ClusterName(r.Cluster.ID)
+	out.Moved, out.Left = s.sessions.Evacuate(ctx)
+	if out.Saved, err = s.membership.Reset(ctx); err != nil {
+		s.resetting.Unlock()
+		return out, err
+	}
+	ctx = context.WithoutCancel(ctx) // the reset is irreversible, so finish even if the caller is gone
+	out.Notified = s.leaveMesh(ctx, r, others)
+	s.log.Warn("this gateway left its cluster and stops", "cluster", out.Cluster, "notified", out.Notified, "saved", out.Saved)
+	time.AfterFunc(answerGrace, s.cfg.Stop)
+	return out, nil
+}
+
+// LeaveAtStop ends the membership of an ephemeral gateway that is stopping. The gateway leaves only if another gateway that
+// keeps running has all of its changes. Otherwise it stays a member, because its data directory may hold the only copy of those
+// changes.
+func (s *Service) LeaveAtStop(ctx context.Context) {
+	r, err := s.started()
+	if err != nil || s.store.Refusal() != nil || loop.Sleep(ctx, stopNotice) != nil {
+		return
+	}
+	others, staying := 0, 0
+	for _, m := range r.Mesh.Members() {
+		if m.Linked {
+			others++
+			if !s.sessions.Peer(m.ID).Draining {
+				staying++
+			}
+		}
+	}
+	if staying == 0 || s.awaitCopies(ctx, r, others) <= others-staying {
+		s.log.Warn("this ephemeral gateway stays a member: no remaining gateway is known to have its changes")
+		return
+	}
+	if err := s.membership.ResetAtStop(ctx); err != nil {
+		s.log.Warn("this ephemeral gateway could not leave its cluster; the others remove it later", "err", err)
+		return
+	}
+	s.log.Info("this ephemeral gateway left its cluster", "notified", s.leaveMesh(ctx, r, others))
+}
+
+// JoinCluster implements [api.JoinCluster].
+func (s *Service) JoinCluster(ctx context.Context, j api.Join) (api.Joining, error) {
+	out, err := s.membership.Rejoin(ctx, j)
+	if out.Accepted {
+		time.AfterFunc(answerGrace, s.cfg.Stop)
+	}
+	return out, err
+}
+
+// leaveMesh waits up to leaveWait for the last writes to replicate to all other gateways, then leaves the mesh. It returns the
+// number of gateways that have the writes.
+func (s *Service) leaveMesh(ctx context.Context, r *Running, others int) (told int) {
+	told = s.awaitCopies(ctx, r, others)
+	if err := r.Mesh.Leave(ctx); err != nil {
+		s.log.Warn("mesh leave failed", "err", err)
+	}
+	return told
+}
+
+// awaitCopies waits up to leaveWait for this gateway's last writes to reach the wanted number of other gateways. It returns the
+// number of gateways that have the writes.
+func (s *Service) awaitCopies(ctx context.Context, r *Running, want int) int {
+	mark := s.store.Mark()
+	for end := time.Now().Add(leaveWait); ; {
+		copies := r.Replication.Copies(mark)
+		if copies >= want || !time.Now().Before(end) || loop.Sleep(ctx, storedPoll) != nil {
+			return copies
+		}
+	}
+}

@@ -1,0 +1,172 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/monitor/metrics"
+)
+
+// Metrics implements [api.Metrics].
+func (s *Service) Metrics(ctx context.Context, q api.MetricsQuery, w io.Writer) error {
+	b, err := s.scrape(ctx, q)
+	if err == nil {
+		_, err = w.Write(b)
+	}
+	return err
+}
+
+// SharedMetrics is like Metrics, for unauthenticated callers. The result is cached, so that requests cost at most 1 % of a core
+// (see cacheTTL). It has the format [api.MetricsText], and the caller must not modify it.
+func (s *Service) SharedMetrics(ctx context.Context) ([]byte, error) {
+	return s.metrics.get(ctx, nil, 0, func() ([]byte, error) { return s.scrape(ctx, api.MetricsQuery{}) })
+}
+
+// scrape collects and encodes the metrics. Calls are serialized to use at most one core. The result is buffered, so a slow
+// reader blocks no other caller.
+func (s *Service) scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error) {
+	r, err := s.started()
+	if err != nil {
+		return nil, err
+	}
+	select {
+	case s.scraping <- struct{}{}:
+		defer func() { <-s.scraping }()
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
+	m, err := s.snapshot(r)
+	if err == nil && q.Devices {
+		m.Devices = s.deviceMetrics(r)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return metrics.Encode(m, q.Format)
+}
+
+// snapshot collects the metrics without reading devices from the store or querying other gateways.
+func (s *Service) snapshot(r *Running) (*metrics.Snapshot, error) {
+	own := s.membership.Self()
+	m := &metrics.Snapshot{
+		Name: own.Name, ID: s.self.String(), Cluster: membership.ClusterName(r.Cluster.ID), Site: own.Site,
+		Dataplane: r.Dataplane, Version: s.cfg.Version, Connected: r.Engine.Count(), Capacity: own.Capacity,
+		Checks: slices.Concat(s.ownProblems(r), s.lightClusterChecks(), []api.Check{s.checkVersions()}),
+		Logins: s.logins.byOutcome(), Virtual: map[string]bool{},
+		Engine: r.Engine.Stats(), Sessions: s.sessions.Counters(), DNS: r.DNS.Counters(),
+	}
+	m.State, _ = s.sessions.State()
+	m.Alerts = metrics.Alerts(r.Alerts.Stats())
+	m.Dependent = s.sessions.CertainDependents()
+	if admin := r.Admin(); admin != nil {
+		m.Certificate = admin.Expires
+	}
+	for _, v := range s.cfg.Virtual.All() {
+		m.Virtual[v.Addr.String()] = v.Holder == s.self
+	}
+	var err1, err2, err3 error
+	m.Store, err1 = s.storeMetrics()
+	m.Peers, err2 = s.peerMetrics(r, m.Sessions.Losses)
+	m.Networks, err3 = s.describeNetworks(r)
+	return m, cmp.Or(err1, err2, err3)
+}
+
+func (s *Service) storeMetrics() (metrics.Store, error) {
+	keys, err := s.store.WireGuardKeys()
+	m := metrics.Store{Devices: s.store.CountDevices(), WireGuardKeys: len(keys), ReadOnly: s.store.Room().ReadOnly}
+	m.Size, m.Commits = s.store.Usage()
+	m.HistorySize = s.cfg.History.Size()
+	if free, size, err := cluster.MeasureDisk(s.cfg.Data); err == nil {
+		m.DiskFree, m.DiskSize = free, size
+	}
+	return m, err
+}
+
+func (s *Service) peerMetrics(r *Running, losses map[gateway.ID]uint64) (all []metrics.Peer, err error) {
+	gateways, err := s.store.AdmittedGateways()
+	if err != nil {
+		return nil, err
+	}
+	names, members := distinctNames(gateways), r.Mesh.Members()
+	replicas, err := r.Replication.Peers(names)
+	for id, name := range names {
+		i := slices.IndexFunc(replicas, func(p api.SyncPeer) bool { return p.ID == id.String() })
+		if i < 0 { // this gateway, or not a member
+			continue
+		}
+		report := s.sessions.Peer(id)
+		p := metrics.Peer{
+			Name: name, Losses: losses[id], ClockKnown: report.ClockKnown, ClockOffset: report.ClockOffset,
+			Lacks: replicas[i].Behind, Trunk: r.Engine.TrunkStats(id),
+		}
+		if p.Lacks > 0 {
+			p.Lag = max(time.Since(replicas[i].Since), 0).Truncate(time.Second) // Since has a resolution of one second
+		}
+		if i := slices.IndexFunc(members, func(m mesh.Member) bool { return m.ID == id }); i >= 0 {
+			p.Up, p.RTT, p.Relayed = members[i].Status == mesh.Alive, members[i].RTT, members[i].Relay != gateway.ID{}
+		}
+		all = append(all, p)
+	}
+	return all, err
+}
+
+// distinctNames returns the gateways' names, with the ID appended to duplicates. Two series with the same labels would fail a
+// scrape.
+func distinctNames(gateways []cluster.Gateway) map[gateway.ID]string {
+	names, uses := map[gateway.ID]string{}, map[string]int{}
+	for _, g := range gateways {
+		uses[g.Name]++
+	}
+	for _, g := range gateways {
+		if names[g.Node] = g.Name; uses[g.Name] > 1 || g.Name == "" {
+			names[g.Node] += "/" + g.Node.String()
+		}
+	}
+	return names
+}
+
+func (s *Service) deviceMetrics(r *Running) (all []metrics.Device) {
+	for _, d := range s.store.Devices() {
+		if session := r.Engine.Session(d.Key); session.Confirmed {
+			all = append(all, metrics.Device{Name: d.Name, Key: cluster.KeyString(d.Key), Session: session})
+		}
+	}
+	return all
+}
+
+// loginCounts counts login attempts by outcome.
+type loginCounts struct{ accepted, needsCode, refused, locked, failed atomic.Uint64 }
+
+// count records the outcome of a login and returns its arguments unchanged.
+func (c *loginCounts) count(l api.NewLogin, err error) (api.NewLogin, error) {
+	switch refusal, _ := errors.AsType[*api.Error](err); {
+	case err == nil:
+		c.accepted.Add(1)
+	case refusal == nil || refusal.Code == api.Unavailable || refusal.Code == api.Internal:
+		c.failed.Add(1)
+	case refusal.Code == api.NeedsCode:
+		c.needsCode.Add(1)
+	case refusal.Code == api.TooMany:
+		c.locked.Add(1)
+	default:
+		c.refused.Add(1)
+	}
+	return l, err
+}
+
+func (c *loginCounts) byOutcome() map[string]uint64 {
+	return map[string]uint64{
+		"accepted": c.accepted.Load(), "needs_code": c.needsCode.Load(), "refused": c.refused.Load(),
+		"locked": c.locked.Load(), "error": c.failed.Load(),
+	}
+}

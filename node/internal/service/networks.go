@@ -1,0 +1,333 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
+)
+
+// ListNetworks implements [api.ListNetworks].
+func (s *Service) ListNetworks(context.Context) ([]api.Network, error) {
+	r := s.running.Load()
+	return s.describeNetworks(r)
+}
+
+// ShowNetwork implements [api.ShowNetwork].
+func (s *Service) ShowNetwork(ctx context.Context, name string) (api.Network, error) {
+	all, err := s.ListNetworks(ctx)
+	if i := slices.IndexFunc(all, func(n api.Network) bool { return n.Name == name }); i >= 0 {
+		return all[i], nil
+	}
+	return api.Network{}, cmp.Or(err, networkError(name, cluster.ErrNotFound))
+}
+
+// AddNetwork implements [api.AddNetwork].
+func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Network, error) {
+	gateways, err := s.store.Gateways()
+	if err != nil {
+		return api.Network{}, err
+	}
+	n, err := parseNetwork(want, gateways)
+	if err = cmp.Or(err, checkModes(n, gateways)); err == nil {
+		err = s.changingNetworks(ctx, cluster.NetworkEdits{Put: []cluster.Network{n}}, func() error { return s.store.AddNetwork(ctx, n) })
+	}
+	if err != nil {
+		return api.Network{}, networkError(want.Name, err)
+	}
+	s.log.Info("network added", "name", n.Name)
+	return s.ShowNetwork(ctx, n.Name)
+}
+
+// ChangeNetwork implements [api.ChangeNetwork].
+func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkChange) (api.Network, error) {
+	gateways, err := s.store.Gateways()
+	if err != nil {
+		return api.Network{}, err
+	}
+	edit := func(n *cluster.Network) (err error) {
+		want := definitionOf(*n, gateways)
+		want.Prefixes, want.Via = *cmp.Or(c.Prefixes, &want.Prefixes), *cmp.Or(c.Via, &want.Via)
+		want.Probe, want.Routed = *cmp.Or(c.Probe, &want.Probe), *cmp.Or(c.Routed, &want.Routed)
+		want.NATAddresses = *cmp.Or(c.NATAddresses, &want.NATAddresses)
+		if *n, err = parseNetwork(want, gateways); err != nil || (c.Via == nil && c.Routed == nil && c.NATAddresses == nil) {
+			return err
+		}
+		return checkModes(*n, gateways)
+	}
+	var edits cluster.NetworkEdits
+	if c.Prefixes != nil {
+		edits.Put = []cluster.Network{{Name: name, Prefixes: *c.Prefixes}}
+	}
+	if err := s.changingNetworks(ctx, edits, func() error { return s.store.EditNetwork(ctx, name, edit) }); err != nil {
+		return api.Network{}, networkError(name, err)
+	}
+	s.log.Info("network changed", "name", name)
+	return s.ShowNetwork(ctx, name)
+}
+
+// RemoveNetwork implements [api.RemoveNetwork].
+func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) error {
+	c, err := s.rules()
+	if err != nil {
+		return err
+	}
+	if _, exists := c.Networks[name]; exists && !force {
+		err = checkUnnamed(c, c.Rules, name)
+	}
+	if err == nil {
+		err = s.changingNetworks(ctx, cluster.NetworkEdits{Remove: []string{name}}, func() error { return s.store.RemoveNetwork(ctx, name, force) })
+	}
+	if err != nil {
+		return networkError(name, err)
+	}
+	s.log.Info("network removed", "name", name)
+	return nil
+}
+
+func parseNetwork(want api.NewNetwork, gateways []cluster.Gateway) (cluster.Network, error) {
+	n := cluster.Network{Name: want.Name, Prefixes: want.Prefixes, Routed: want.Routed}
+	for _, ref := range want.Via {
+		g, err := cluster.MatchGateway(gateways, ref)
+		if err != nil {
+			return n, gatewayError(ref, err)
+		}
+		if !slices.Contains(n.Via, g.Node) {
+			n.Via = append(n.Via, g.Node)
+		}
+	}
+	for _, text := range want.NATAddresses {
+		a, err := netip.ParseAddr(text)
+		switch {
+		case text == "none" && len(want.NATAddresses) == 1:
+		case err != nil || a.Zone() != "":
+			return n, api.Errorf(api.Invalid, "write it like 10.99.0.250, without a prefix length", "%.60q is not a NAT address", text)
+		default:
+			n.NAT = append(n.NAT, a)
+		}
+	}
+	slices.SortFunc(n.NAT, netip.Addr.Compare)
+	probe, err := parseProbe(want.Probe)
+	n.Probe = probe
+	return n, err
+}
+
+// definitionOf is the inverse of parseNetwork. It uses a gateway's ID if the name is ambiguous.
+func definitionOf(n cluster.Network, gateways []cluster.Gateway) api.NewNetwork {
+	out := api.NewNetwork{Name: n.Name, Prefixes: n.AllPrefixes(), Via: []string{}, Routed: n.Routed}
+	for _, id := range n.Via {
+		ref := gatewayOf(id, gateways).Name
+		if g, _ := cluster.MatchGateway(gateways, ref); g.Node != id {
+			ref = id.String()
+		}
+		out.Via = append(out.Via, ref)
+	}
+	for _, a := range n.NAT {
+		out.NATAddresses = append(out.NATAddresses, a.String())
+	}
+	out.Probe = cluster.ProbeText(n.Probe)
+	return out
+}
+
+// gatewayOf returns the gateway with the given ID, or the zero Gateway.
+func gatewayOf(id gateway.ID, gateways []cluster.Gateway) cluster.Gateway {
+	if i := slices.IndexFunc(gateways, func(g cluster.Gateway) bool { return g.Node == id }); i >= 0 {
+		return gateways[i]
+	}
+	return cluster.Gateway{}
+}
+
+func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
+	networks, err := s.store.Networks()
+	if err != nil || len(networks) == 0 {
+		return []api.Network{}, err
+	}
+	gateways, err1 := s.store.Gateways()
+	pool, err2 := s.store.PoolInUse()
+	devices := pool.All()
+	for _, b := range s.store.Branches() {
+		devices = append(devices, b.Prefixes...)
+	}
+	ipv6Default := slices.ContainsFunc(networks, func(n cluster.Network) bool { return slices.Contains(n.Prefixes, defaultRoutes[1]) })
+	all := make([]api.Network, len(networks))
+	for i, n := range networks {
+		d := api.Network{NewNetwork: definitionOf(n, gateways), Exits: r.Exits(n), Routes: lanRoutes(n, gateways, devices)}
+		for j := range d.Exits {
+			d.Exits[j].Gateway = d.Via[j]
+		}
+		d.Problems = append(networkProblems(n, d.Exits, ipv6Default), natProblems(n, gateways)...)
+		all[i] = d
+	}
+	return all, cmp.Or(err1, err2)
+}
+
+// lanRoutes returns the routes that a routed network needs to reach the devices.
+func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Prefix) []api.LANRoute {
+	var virtual, own []netip.Addr
+	for _, id := range n.Via {
+		g := gatewayOf(id, gateways)
+		virtual = append(virtual, g.Virtual...)
+		for _, at := range g.Mesh {
+			own = append(own, at.Addr())
+		}
+	}
+	within := func(all []netip.Addr) []netip.Addr {
+		return slices.DeleteFunc(slices.Clone(all), func(a netip.Addr) bool {
+			return !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
+		})
+	}
+	hops := slices.Concat(within(virtual), virtual, within(own)) // any virtual address may do: the network may be behind a router
+	routes := []api.LANRoute{}
+	for _, to := range devices {
+		if !n.Routed || !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Addr().Is4() == to.Addr().Is4() }) {
+			continue
+		}
+		route := api.LANRoute{To: to}
+		if i := slices.IndexFunc(hops, func(a netip.Addr) bool { return a.Is4() == to.Addr().Is4() }); i >= 0 {
+			route.Via = hops[i]
+		}
+		routes = append(routes, route)
+	}
+	return routes
+}
+
+// networkProblems returns a network's problems. As long as one gateway serves the network, gateways that are down are left to other
+// checks. The ipv6Default argument says whether any network contains ::/0.
+func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []api.Check {
+	all := []api.Check{}
+	add := func(result, hint, format string, args ...any) {
+		text := fmt.Sprintf("network %q ", n.Name) + fmt.Sprintf(format, args...)
+		all = append(all, api.Check{Name: "networks", Result: result, Text: text, Hint: hint})
+	}
+	set := "`gatemesh network set " + n.Name
+	for _, o := range n.Shadowed {
+		add(api.Fail, "change it with "+set+" --prefixes`, or remove it", "has the prefix %s, which has no effect: it overlaps %s (%s)",
+			o.Prefix, o.With, o.Other)
+	}
+	if slices.Contains(n.Prefixes, defaultRoutes[0]) && !ipv6Default {
+		add(api.Warn, "add ::/0 with "+set+" --prefixes`; an exit without IPv6 rejects IPv6 traffic, so programs fall back to IPv4",
+			"has only an IPv4 default route: IPv6 traffic exits at each device's own gateway")
+	}
+	if len(exits) == 0 {
+		add(api.Fail, "choose other gateways with "+set+" --via`", "is unreachable: its gateways have left the cluster")
+	} else if !slices.ContainsFunc(exits, func(e api.Exit) bool { return e.Rank > 0 }) {
+		add(api.Fail, "start one of them, or choose others with "+set+" --via`", "is unreachable: none of its gateways forwards traffic")
+	}
+	for _, e := range exits {
+		switch {
+		case e.Health == api.ExitProbeFails && !n.Probe.IsValid(): // the failing probe is the gateway's uplink probe, which has its own check
+		case e.Health == api.ExitProbeFails && e.Rank > 0:
+			add(api.Warn, "check the probed host, or choose another with "+set+" --probe`",
+				"does not answer any gateway's probe, so no gateway is excluded: %s", cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
+			return all
+		case e.Health == api.ExitProbeFails:
+			add(api.Warn, "check the path from that gateway to "+n.Probe.Addr().String(),
+				"does not answer the probe of gateway %s, so that gateway is not used", e.Gateway)
+		case e.Health == api.ExitMasquerades:
+			mode := "has a NAT address"
+			if n.Routed {
+				mode = "is routed"
+			}
+			add(api.Warn, "start that gateway as root with --dataplane tun, or remove it from the network with "+set+" --via`",
+				"%s, but gateway %s runs in userspace and would masquerade", mode, e.Gateway)
+		}
+	}
+	return all
+}
+
+// natProblems reports the gateways of a network that have been started without the virtual address that is its NAT address.
+func natProblems(n cluster.Network, gateways []cluster.Gateway) (all []api.Check) {
+	for _, a := range n.NAT {
+		if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
+			all = append(all, api.Check{
+				Name: "networks", Result: api.Warn,
+				Text: fmt.Sprintf("network %q has the NAT address %s, which is not a virtual address of %s", n.Name, a, listed(lacking)),
+				Hint: fmt.Sprintf("restart %s with that --virtual-address, or run `gatemesh network set %s --nat-address none`", listed(lacking), n.Name),
+			})
+		}
+	}
+	return all
+}
+
+// checkNetworks reports the state of the networks as this gateway sees it, and routing problems on its host.
+func (s *Service) checkNetworks(r *Running) []api.Check {
+	networks, err := s.describeNetworks(r)
+	if err != nil {
+		return []api.Check{{Name: "networks", Result: api.Fail, Text: err.Error()}}
+	}
+	var all []api.Check
+	for _, n := range networks {
+		all = append(all, n.Problems...)
+	}
+	if len(all) == 0 && len(networks) > 0 {
+		all = append(all, api.Check{Name: "networks", Result: api.OK, Text: "every network has a working gateway"})
+	}
+	host, _ := r.Host()
+	return slices.Concat(all, r.CheckRoutes(), r.CheckNAT(), checkStateful(host), checkBypass(host))
+}
+
+// checkNetworkConflicts reports networks that were changed on both sides of a partition. It scans all device names.
+func (s *Service) checkNetworkConflicts() (all []api.Check) {
+	conflicts, _ := s.store.Conflicts() // checkNetworks reports store errors
+	for _, c := range conflicts {
+		if c.Ref.Kind == cluster.KindNetwork {
+			all = append(all, api.Check{
+				Name: "networks", Result: api.Warn, Hint: "see `gatemesh conflicts`",
+				Text: fmt.Sprintf("network %q was changed at two gateways while they were disconnected; one change is lost", c.Ref.ID),
+			})
+		}
+	}
+	return all
+}
+
+// checkStateful warns if the firewall passes device traffic in general, but drops the traffic to and from routed networks.
+func checkStateful(h tun.Host) []api.Check {
+	if len(h.Stateful) == 0 || len(h.Blocking) > 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "firewall", Result: api.Warn,
+		Text: "the firewall drops the packets of routed networks, which are not tracked: chain " + api.NameFew(h.Stateful),
+		Hint: "start with `gatemesh up --open-firewall`, or accept `ct state untracked` from and to " + h.Interface + " in that chain",
+	}}
+}
+
+func trunkOf(s vpn.TrunkStats) api.Trunk {
+	t := api.Trunk{State: api.TrunkNone, RxBytes: s.RxBytes, TxBytes: s.TxBytes, MeshBytes: s.FallbackBytes, Dropped: s.Dropped}
+	if s.Direct {
+		t.State = api.TrunkDirect
+	} else if s.Up {
+		t.State = api.TrunkMesh
+	}
+	return t
+}
+
+// checkTrunks warns of trunks that are using the mesh fallback and have carried packets over it.
+func (s *Service) checkTrunks(r *Running) []api.Check {
+	gateways, err := s.store.Gateways()
+	if err != nil {
+		return []api.Check{{Name: "trunks", Result: api.Fail, Text: err.Error()}}
+	}
+	var names []string
+	for _, g := range gateways {
+		if t := trunkOf(r.Engine.TrunkStats(g.Node)); t.State == api.TrunkMesh && t.MeshBytes > 0 {
+			names = append(names, g.Name)
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return []api.Check{{
+		Name: "trunks", Result: api.Warn,
+		Text: fmt.Sprintf("packets for %s use the slower mesh fallback: WireGuard gets no answer", strings.Join(names, ", ")),
+		Hint: "allow UDP to the --listen port, at the mesh address or the --public address of either gateway",
+	}}
+}

@@ -1,0 +1,280 @@
+package service
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/history"
+	"gatemesh/node/internal/session"
+)
+
+// overviewAge is how long an overview is cached. The cache is invalidated sooner if the gateways change, or if anything in the
+// store other than devices changes.
+const overviewAge = time.Second
+
+// Overview implements [api.ShowOverview]. The slices in the result are shared, and the caller must not modify them.
+func (s *Service) Overview(ctx context.Context) (api.Overview, error) {
+	r := s.running.Load()
+	living := s.sessions.Gateways()
+	state := [...]any{s.gatewayVersion(living), s.changes.read().other}
+	return s.overview.get(ctx, state, overviewAge, func() (api.Overview, error) { return s.newOverview(ctx, r, living) })
+}
+
+func (s *Service) newOverview(ctx context.Context, r *Running, living []session.Gateway) (o api.Overview, err error) {
+	problems := s.askProblems(ctx, r) // start first, so that the replies arrive in the meantime
+	if o.Status, err = s.Status(ctx); err != nil {
+		return o, err
+	}
+	if o.Gateways, err = s.ListGateways(ctx); err != nil {
+		return o, err
+	}
+	names, err1 := s.store.GatewayNames()
+	absent, err2 := s.absentGateways(r, living, names)
+	conflicts, err3 := s.indexConflicts(ctx)
+	devices, err4 := s.deviceNeeds(ctx, living)
+	in, err5 := s.infrastructure(r)
+	if err := cmp.Or(err1, err2, err3, err4, err5); err != nil {
+		return o, err
+	}
+	name := func(n gateway.ID) string { return gatewayName(n, names) }
+	problemsOf := func(n gateway.ID) []api.Check {
+		if answer := problems[n.String()]; answer != nil {
+			return answer()
+		}
+		return nil
+	}
+	hosts := hostsOf(living, name, func(n gateway.ID) api.Check { return defectOf(problemsOf(n)) })
+	v := assess(model{o.Status.Gateway, hosts, absent, slices.Concat(devices.needs, in.needs())})
+	o.Connections = in.assessConnections(hosts, problemsOf)
+	if v.yes && slices.ContainsFunc(living, func(g session.Gateway) bool { return s.sessions.BalancerOf(g.Node).Checked }) {
+		v.because += "; devices return when the load balancer's health check has failed"
+	}
+	o.CanLoseOne, o.Because, o.Hint, o.Losses = v.yes, v.because, v.hint, v.losses
+	o.Moves, o.Conflicts = s.sessions.Moves(name), conflicts.count
+	o.Alarms = s.alarms(o.Status, o.Gateways, absent, problems)
+	rates := s.load.update(s.cfg.Now(), living, false)
+	o.Now, o.Traffic = rates.sample(s.cfg.Now()).named(name), []api.Traffic{}
+	for _, g := range living {
+		o.Traffic = append(o.Traffic, api.Traffic{Gateway: name(g.Node), Rx: rates[g.Node].rx, Tx: rates[g.Node].tx})
+	}
+	return o, nil
+}
+
+// absentGateways returns the members that are not connected and are missing from the list of live gateways. The result is sorted
+// by name.
+func (s *Service) absentGateways(r *Running, living []session.Gateway, names map[gateway.ID]string) (absent []absentGateway, err error) {
+	admissions, err := s.store.Admissions()
+	members := map[gateway.ID]mesh.Member{}
+	for _, m := range r.Mesh.Members() {
+		members[m.ID] = m
+	}
+	for _, a := range admissions {
+		id := gateway.IDOf(a.Key)
+		if m := members[id]; !m.Linked && !slices.ContainsFunc(living, func(g session.Gateway) bool { return g.Node == id }) {
+			absent = append(absent, absentGateway{gatewayName(id, names), m.Exited || m.Status == mesh.Left})
+		}
+	}
+	slices.SortFunc(absent, func(a, b absentGateway) int { return cmp.Compare(a.name, b.name) })
+	return absent, err
+}
+
+// deviceNeeds describes the device connections that depend on a single host.
+type deviceNeeds struct {
+	needs     []need
+	dependent map[cluster.Key]bool
+}
+
+// deviceNeeds returns the devices that depend on a single host. It reads every session, so the result is cached until it expires
+// or the gateways change.
+func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (deviceNeeds, error) {
+	return s.exposure.get(ctx, s.gatewayVersion(living), overviewAge, func() (deviceNeeds, error) {
+		d := deviceNeeds{dependent: map[cluster.Key]bool{}}
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*pollWait) // other callers share the result
+		defer cancel()
+		for _, e := range s.sessions.HostDependencies(ctx, living) {
+			for _, k := range e.Devices {
+				d.dependent[k] = true
+			}
+			d.needs = append(d.needs, need{
+				providers: e.Gateways, uncertain: e.Uncertain, hint: e.Hint, devices: len(e.Devices), names: s.fewNames(e.Devices),
+			})
+		}
+		return d, nil
+	})
+}
+
+// fewDevices is the maximum number of device names in a message.
+const fewDevices = 3
+
+// fewNames returns the sorted names of devices, or nil if there are more than fewDevices.
+func (s *Service) fewNames(devices []cluster.Key) (names []string) {
+	if len(devices) > fewDevices {
+		return nil
+	}
+	for _, k := range devices {
+		d, _ := s.store.Device(k) // it may just have been removed
+		names = append(names, cmp.Or(d.Name, cluster.KeyString(k)))
+	}
+	slices.Sort(names)
+	return names
+}
+
+// hostsOf groups gateways by their machine. The hosts are sorted by name.
+func hostsOf(living []session.Gateway, name func(gateway.ID) string, defect func(gateway.ID) api.Check) []host {
+	byID := map[uint64]host{}
+	for _, g := range living {
+		h := byID[g.Host]
+		h.nodes, h.gateways, h.devices = append(h.nodes, g.Node), append(h.gateways, name(g.Node)), h.devices+g.Sessions
+		if g.Takes {
+			h.accepting, h.capacity, h.load = append(h.accepting, name(g.Node)), h.capacity+g.Capacity, h.load+g.Sessions
+			if c := defect(g.Node); c.Text != "" {
+				h.defect = api.Alarm{Gateway: name(g.Node), Check: c}
+			}
+		}
+		slices.Sort(h.gateways)
+		byID[g.Host] = h
+	}
+	return slices.SortedFunc(maps.Values(byID), func(a, b host) int { return slices.Compare(a.gateways, b.gateways) })
+}
+
+const (
+	loadPeriod     = time.Minute
+	maxLoadSamples = int(day / loadPeriod)
+	maxLoadAnswer  = 288 // maximum number of samples in a response: one per five minutes of a day
+	// earlySamples is the number of samples up to which a gateway also takes a sample whenever the web page polls. This fills
+	// the plots quickly.
+	earlySamples = 60
+	earlyPeriod  = 4 * time.Second
+	// minRateTime is the shortest interval for computing a rate, because packets arrive in bursts.
+	minRateTime = time.Second
+)
+
+// meter turns the byte counters of gateways into rates.
+type meter map[gateway.ID]reading
+
+type reading struct {
+	session.Gateway
+	rx, tx uint64 // rates in bytes per second, for the interval that ends at Gateway.At
+	rated  bool   // rx and tx are known
+}
+
+// next returns the meter updated with new counters. A new or restarted gateway has no rate until the following call.
+func (m meter) next(living []session.Gateway) meter {
+	out := meter{}
+	for _, g := range living {
+		was, known := m[g.Node]
+		switch dt := g.At.Sub(was.At); {
+		case !known || g.Run != was.Run || g.Rx < was.Rx || g.Tx < was.Tx:
+			out[g.Node] = reading{Gateway: g}
+		case dt < minRateTime:
+			was.Sessions = g.Sessions
+			out[g.Node] = was
+		default:
+			out[g.Node] = reading{g, uint64(float64(g.Rx-was.Rx) / dt.Seconds()), uint64(float64(g.Tx-was.Tx) / dt.Seconds()), true}
+		}
+	}
+	return out
+}
+
+func (m meter) sample(now time.Time) loadSample {
+	sum := loadSample{api.LoadSample{Time: now.UTC().Truncate(time.Second)}, history.NewShares()}
+	for id, r := range m {
+		sum.Sessions, sum.Rx, sum.Tx = sum.Sessions+r.Sessions, sum.Rx+r.rx, sum.Tx+r.tx
+		if sum.shares.Devices[id] = float64(r.Sessions); r.rated {
+			sum.shares.Traffic[id] = float64(r.rx + r.tx)
+		}
+	}
+	return sum
+}
+
+// loadSample is a sample whose shares are kept by gateway ID, so that they follow a gateway that is renamed.
+type loadSample struct {
+	api.LoadSample // without ByGateway
+	shares         history.Shares
+}
+
+func (s loadSample) named(name func(gateway.ID) string) api.LoadSample {
+	s.ByGateway = namedShares(s.shares, name)
+	return s.LoadSample
+}
+
+// loadHistory is the cluster's load, from the heartbeats of its gateways.
+type loadHistory struct {
+	mu       sync.Mutex // guards the fields below
+	samples  []loadSample
+	recorded time.Time // time of the last sample, by the monotonic clock
+	slow     meter     // rates as of the last sample
+	quick    meter     // rates as of the last call of update
+}
+
+// update returns the rates since the previous call. It records a sample if one is due, or if the always argument is true.
+func (h *loadHistory) update(now time.Time, living []session.Gateway, always bool) meter {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.quick = h.quick.next(living)
+	if always || (len(h.samples) < earlySamples && time.Since(h.recorded) >= earlyPeriod) {
+		h.slow, h.recorded = h.slow.next(living), time.Now()
+		sample := h.slow.sample(now)
+		h.samples = slices.DeleteFunc(h.samples, func(s loadSample) bool { // also drops future samples after a clock change
+			return !s.Time.Before(sample.Time) || sample.Time.Sub(s.Time) >= day
+		})
+		h.samples = append(h.samples[max(0, len(h.samples)-maxLoadSamples-earlySamples):], sample)
+	}
+	return h.quick
+}
+
+// downsample returns at most limit samples. Each is the mean of a group of consecutive samples, with the time of the last. A
+// gateway's share is unknown only if it is unknown in the whole group.
+func downsample(samples []loadSample, limit int) (out []loadSample) {
+	for some := range slices.Chunk(samples, max(1, (len(samples)+limit-1)/limit)) {
+		var sum api.LoadSample
+		n, shares := len(some), history.NewShares()
+		for _, s := range some {
+			sum = api.LoadSample{Time: s.Time, Sessions: sum.Sessions + s.Sessions, Rx: sum.Rx + s.Rx, Tx: sum.Tx + s.Tx}
+			for id, devices := range s.shares.Devices {
+				shares.Devices[id] += devices / float64(n)
+			}
+			for id, traffic := range s.shares.Traffic {
+				shares.Traffic[id] += traffic / float64(n)
+			}
+		}
+		mean := api.LoadSample{Time: sum.Time, Sessions: (sum.Sessions + n/2) / n, Rx: sum.Rx / uint64(n), Tx: sum.Tx / uint64(n)}
+		out = append(out, loadSample{mean, shares})
+	}
+	return out
+}
+
+// Load implements [api.ListLoad].
+func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
+	names, _, err := s.membersEver()
+	if err != nil {
+		return nil, err
+	}
+	s.load.update(s.cfg.Now(), s.sessions.Gateways(), false)
+	s.load.mu.Lock()
+	samples := downsample(s.load.samples, maxLoadAnswer)
+	s.load.mu.Unlock()
+	out, name := make([]api.LoadSample, len(samples)), s.namer(names)
+	for i, sample := range samples {
+		out[i] = sample.named(name)
+	}
+	return out, nil
+}
+
+// loadLoop samples the cluster's load until ctx ends. The first sample is delayed until the other gateways have reported, so
+// that it does not look like an outage.
+func (s *Service) loadLoop(ctx context.Context) error {
+	for wait := earlyPeriod; loop.Sleep(ctx, wait) == nil; wait = loadPeriod {
+		s.load.update(s.cfg.Now(), s.sessions.Gateways(), true)
+	}
+	return nil
+}

@@ -1,0 +1,106 @@
+package service
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/session"
+)
+
+func TestLoadOfTwoDays(t *testing.T) {
+	var h loadHistory
+	now, g := time.Now(), session.Gateway{Sessions: 7, Rx: 1 << 40}
+	for minute := range 2 * maxLoadSamples {
+		now = now.Add(time.Minute)
+		g.At, g.Rx = now, g.Rx+60_000
+		living := []session.Gateway{g}
+		switch minute % 100 {
+		case 10: // it restarts
+			g.Run, g.Rx = g.Run+1, 0
+		case 20: // another one is back after a split, with all that it has ever carried
+			living = append(living, session.Gateway{Node: gateway.ID{1}, Rx: uint64(minute) << 40, At: now})
+		}
+		h.update(now, living, true)
+	}
+	load := downsample(h.samples, maxLoadAnswer)
+	if len(load) != maxLoadAnswer || now.Sub(load[0].Time) < 23*time.Hour || now.Sub(load[0].Time) > day {
+		t.Errorf("%d samples since %v", len(load), now.Sub(load[0].Time))
+	}
+	for _, s := range load {
+		if s.Sessions != 7 || s.Rx > 1000 || s.Rx < 800 {
+			t.Fatalf("%+v", s)
+		}
+	}
+}
+
+func TestFrozenPeerDelaysOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var p polled[int]
+		var asked atomic.Int32
+		begin := time.Now()
+		for range 100 {
+			p.start(t.Context(), func(ctx context.Context) int { asked.Add(1); <-ctx.Done(); return 0 })()
+			time.Sleep(100 * time.Millisecond)
+		}
+		time.Sleep(pollTimeout)
+		if waited := time.Since(begin) - 10*time.Second - pollTimeout; waited != pollWait || asked.Load() > 6 {
+			t.Errorf("waited %v, asked %d times", waited, asked.Load())
+		}
+	})
+}
+
+func TestMergeAlarms(t *testing.T) {
+	warn, fail := api.Check{Text: "both", Result: api.Warn}, api.Check{Text: "one", Result: api.Fail}
+	got := mergeAlarms([]api.Alarm{{Check: warn, Gateway: "a"}, {Check: warn, Gateway: "b"}, {Check: fail, Gateway: "b"}}, 2)
+	if want := []api.Alarm{{Check: fail, Gateway: "b"}, {Check: warn}}; !slices.Equal(got, want) {
+		t.Errorf("%+v", got)
+	}
+}
+
+func FuzzDecodeProblems(f *testing.F) {
+	seed, _ := cbor.Marshal(slices.Repeat([]api.Check{{Result: api.OK, Text: "a\n\x1b" + strings.Repeat("b", 700)}}, 40))
+	f.Add(seed)
+	f.Fuzz(func(t *testing.T, b []byte) {
+		all, _ := mesh.Decode[[]api.Check](b)
+		for i, c := range sanitizeProblems(all) {
+			if i >= maxProblems || c.Result == api.OK || strings.ContainsAny(c.Name+c.Text+c.Hint, "\n\x1b") || len([]rune(c.Text)) > maxProblemText {
+				t.Fatalf("%d: %+v", i, c)
+			}
+		}
+	})
+}
+
+func TestLoadByGateway(t *testing.T) {
+	var h loadHistory
+	now := time.Now()
+	a, b := session.Gateway{Node: gateway.ID{1}, Sessions: 4}, session.Gateway{Node: gateway.ID{2}}
+	for _, alive := range []int{2, 2, 2, 1, 1, 1} { // b is idle, and then fails
+		now = now.Add(time.Minute)
+		a.At, b.At, a.Rx, a.Tx = now, now, a.Rx+600, a.Tx+1200
+		h.update(now, []session.Gateway{a, b}[:alive], true)
+	}
+	text := func(samples []loadSample) (all []string) {
+		for _, s := range samples {
+			all = append(all, fmt.Sprint(s.named(func(id gateway.ID) string { return string('a' + rune(id[0]) - 1) }).ByGateway))
+		}
+		return all
+	}
+	const both, one = "{map[a:4 b:0] map[a:30 b:0]}", "{map[a:4] map[a:30]}"
+	if got, want := text(h.samples), []string{"{map[a:4 b:0] map[]}", both, both, one, one, one}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+	if got, want := text(downsample(h.samples[2:], 2)), []string{both, one}; !slices.Equal(got, want) {
+		t.Errorf("downsampled: got %q, want %q", got, want)
+	}
+}

@@ -1,0 +1,356 @@
+// Package service implements [api.Service], the administration API. A request reads or writes the store, or calls another
+// component of the gateway. Nothing here decides how devices are served.
+package service
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/access"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/replication"
+	"gatemesh/node/internal/monitor/alert"
+	"gatemesh/node/internal/monitor/diagnostics"
+	"gatemesh/node/internal/monitor/history"
+	"gatemesh/node/internal/network"
+	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/session/vip"
+	"gatemesh/vpn"
+	"gatemesh/vpn/tun"
+)
+
+// Config holds the dependencies that a Service has from the start. All fields but Network are required.
+type Config struct {
+	Self       gateway.ID
+	Store      *cluster.Store
+	Membership *membership.Manager
+	Sessions   *session.Manager
+	Events     *Events
+	Virtual    *vip.Keeper
+	Access     *access.Manager
+	History    *history.History
+	Outbound   outbound.Dialer // validates server addresses before they are stored
+
+	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error) // as [net.Resolver.LookupNetIP]
+
+	Data      string // the data directory
+	Listen    string // address for devices, as configured; "": the cluster's port
+	Mesh      string // address for other gateways, as configured
+	Capacity  int    // as configured
+	Dataplane string // as configured
+	Version   string // of this program
+	Started   time.Time
+	Now       func() time.Time
+	Log       *slog.Logger
+	Stop      func()       // stops this gateway
+	Network   mesh.Network // nil: the host's network
+
+	Diagnostics OwnDiagnostics
+
+	// KnowsPublic is true if a public or virtual address was configured.
+	KnowsPublic bool
+	// Container is true if the gateway runs in a container.
+	Container bool
+
+	// NoUDP is true if devices do not reach this gateway over the host's network, as in tests.
+	NoUDP bool
+}
+
+// Running holds the components that exist only after the gateway has joined a cluster.
+type Running struct {
+	Cluster     membership.Cluster
+	Dataplane   string                  // the data plane in use
+	Host        func() (tun.Host, bool) // returns false if the data plane is not TUN
+	CheckEcho   func() error            // returns an error if the userspace data plane cannot carry ping
+	Engine      *vpn.Gateway
+	Mesh        *mesh.Mesh
+	Replication *replication.Monitor
+	Rules       *network.Rules
+	Uplink      *network.Uplink
+	Paths       *network.Paths
+	DNS         *dns.Server
+	Alerts      *alert.Manager
+
+	CheckPool func(netip.Prefix) error // returns an error if this host cannot route an additional prefix
+	PoolState func() api.Check         // reports conflicts between the pool and this host
+
+	Exits       func(cluster.Network) []api.Exit // the state of a network's exits
+	CheckNAT    func() []api.Check               // reports why NAT mappings are not copied
+	CheckRoutes func() []api.Check               // reports networks that this host does not route
+
+	MTU          int                                        // MTU of the data plane, in bytes
+	CheckImport  func(port uint16, pool cluster.Pool) error // returns an error if this host cannot use a server's port or networks
+	CheckRestart func() []api.Check                         // warns if the port or MTU differs from the cluster's
+
+	Admin      func() *api.AdminPort // returns nil if the port is off or in use
+	CheckAdmin func() []api.Check    // checks the admin port and its certificate
+	Authority  func(context.Context) (api.Authority, error)
+
+	CheckDevicePort func() []api.Check // checks the TCP port for devices
+}
+
+// Service implements [api.Service]. Until Start is called it refuses most requests with [api.Unavailable].
+type Service struct {
+	cfg        Config
+	self       gateway.ID
+	store      *cluster.Store
+	membership *membership.Manager
+	sessions   *session.Manager
+	log        *slog.Logger
+	limitedLog *mesh.LimitedLog // rate-limited, for messages that devices can trigger
+
+	enrolledHere sync.Map // maps a device's cluster.Key to the cluster.GrantID of its enrol key, if this process counted the use
+
+	running       atomic.Pointer[Running]   // nil until Start
+	waiting       atomic.Pointer[api.Error] // see SetWaiting
+	resetting     sync.Mutex                // held while this gateway leaves its cluster, and until it stops
+	demoting      sync.Mutex                // held while counting the administrators and then demoting one of them
+	adding        chan struct{}             // lock (capacity 1), held during AddDevices and Import
+	changingRules chan struct{}             // lock (capacity 1), held while a change is checked against the expectations and then written
+	listingAccess chan struct{}             // lock (capacity 1), held while an access list is computed, to bound memory and CPU
+	scraping      chan struct{}             // lock (capacity 1), held while metrics are gathered
+	removed       removedDevices
+	gauges        gauges
+	logins        loginCounts
+	collector     *diagnostics.Collector
+
+	dependents atomic.Pointer[dependents] // the last count; nil: none yet
+
+	hostNames hostNames
+	stranded  strandedCount
+	changes   storeChanges
+	load      loadHistory
+	overview  cached[api.Overview]
+	exposure  cached[deviceNeeds]
+	metrics   cached[[]byte]
+	conflicts cached[conflictIndex]
+	stats     polled[session.Stats]
+	problems  sync.Map // gateway.ID to *polled[[]api.Check]
+	progress  sync.Map // api.Caller.Login to *progress
+	links     sync.Map // gateway.ID to *polled[linkReport]
+}
+
+var _ api.Starter = (*Service)(nil)
+
+// New returns a Service, which can accept requests immediately.
+func New(cfg Config) *Service {
+	s := &Service{
+		cfg: cfg, self: cfg.Self, store: cfg.Store, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
+		adding: make(chan struct{}, 1), changingRules: make(chan struct{}, 1),
+		listingAccess: make(chan struct{}, 1),
+		scraping:      make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),
+	}
+	s.collector = s.newCollector()
+	s.exposure.expensive, s.metrics.expensive = true, true
+	cfg.Store.Subscribe(s.changes.count)
+	s.hostNames.changed = make(chan struct{}, 1)
+	loop.Follow(cfg.Store.Subscribe, changesHostNames, s.hostNames.changed)
+	return s
+}
+
+// Start enables all API requests and registers the mesh handlers. The mesh must not be running yet.
+func (s *Service) Start(r Running) {
+	s.running.Store(&r)
+	kindReach.Handle(r.Mesh, s.onReach)
+	kindMalformed.Handle(r.Mesh, s.onMalformed)
+	diagnostics.Kind.Handle(r.Mesh, s.collector.Handle)
+	kindPool.Handle(r.Mesh, s.onPool)
+	kindDrain.Handle(r.Mesh, s.onDrain)
+	kindConnections.Handle(r.Mesh, s.onConnections)
+	kindProblems.Handle(r.Mesh, s.onProblems)
+	kindLinks.Handle(r.Mesh, s.onLinks)
+}
+
+// Run trims the audit log, samples the cluster's load, resolves public names and maintains enrolled devices, until ctx ends.
+// Start must have been called.
+func (s *Service) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return s.auditLoop(ctx) })
+	g.Go(func() error { return s.loadLoop(ctx) })
+	g.Go(func() error { return s.enrolledLoop(ctx) })
+	g.Go(func() error { return s.lookupLoop(ctx) })
+	return g.Wait()
+}
+
+// SetWaiting makes requests fail with the given error, which says what the gateway's startup is waiting for. A nil error clears
+// it.
+func (s *Service) SetWaiting(why *api.Error) { s.waiting.Store(why) }
+
+// Started implements [api.Starter]. It returns an error until Start has been called, which keeps most operation handlers from running
+// too early.
+func (s *Service) Started() error {
+	_, err := s.started()
+	return err
+}
+
+// started returns the running components, or an *api.Error if the gateway is still starting.
+func (s *Service) started() (*Running, error) {
+	if why := s.waiting.Load(); why != nil {
+		return nil, why
+	}
+	r := s.running.Load()
+	if r == nil {
+		text := "the gateway is still starting"
+		if s.membership.Phase() == datadir.Joining {
+			text += ": it has not joined its cluster yet"
+		}
+		return nil, api.Errorf(api.Unavailable, "wait until `gatemesh status` says that it is ready", "%s", text)
+	}
+	return r, nil
+}
+
+// cacheTTL returns how long to cache a result, given the time that it took to compute. The TTL is chosen so that continuous
+// requests cost 1 % of a core.
+func cacheTTL(took time.Duration) time.Duration { return min(100*took, 10*time.Second) }
+
+// cached holds a computed result that all callers share. The zero value is an empty cache.
+type cached[T any] struct {
+	expensive bool // if true, a result is kept for at least cacheTTL
+
+	once sync.Once
+	turn chan struct{} // capacity 1; a cancelable lock that guards the fields below
+
+	value   T
+	state   any
+	expires time.Time
+}
+
+// get returns the cached result if it is younger than maxAge and was computed for the same state. Otherwise it calls compute.
+// The state argument must be comparable. Errors are not cached. The caller must not modify the result.
+func (c *cached[T]) get(ctx context.Context, state any, maxAge time.Duration, compute func() (T, error)) (value T, err error) {
+	c.once.Do(func() { c.turn = make(chan struct{}, 1) })
+	select {
+	case c.turn <- struct{}{}:
+		defer func() { <-c.turn }()
+	case <-ctx.Done():
+		return value, context.Cause(ctx)
+	}
+	begin := time.Now()
+	if state == c.state && begin.Before(c.expires) {
+		return c.value, nil
+	}
+	if value, err = compute(); err == nil {
+		if c.expensive {
+			maxAge = max(maxAge, cacheTTL(time.Since(begin)))
+		}
+		c.value, c.state, c.expires = value, state, begin.Add(maxAge)
+	}
+	return value, err
+}
+
+const (
+	pollAfter   = 2 * time.Second        // age at which a reply is refreshed
+	pollForget  = 10 * time.Second       // age at which a reply is discarded
+	pollTimeout = time.Second            // timeout of the request
+	pollWait    = 150 * time.Millisecond // how long callers wait if no reply is cached
+)
+
+// polled caches a reply from other gateways. Callers get the previous reply during a refresh, so a slow gateway does not block
+// them. The zero value is an empty cache.
+type polled[T any] struct {
+	mu    sync.Mutex // guards the fields below
+	value T
+	began time.Time     // start of the last request
+	done  chan struct{} // closed when that request completes
+	fresh bool          // the value field holds a usable reply
+}
+
+// start begins a refresh if one is due. The returned function yields the reply, or the zero value if none arrives in time.
+func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (answer func() T) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if age := time.Since(p.began); age >= pollAfter {
+		if age >= pollForget {
+			p.value, p.fresh = *new(T), false
+		}
+		done := make(chan struct{})
+		p.began, p.done = time.Now(), done
+		go func() { // runs for at most pollTimeout; later callers use the reply too
+			defer close(done)
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), pollTimeout)
+			defer cancel()
+			value := ask(ctx)
+			p.mu.Lock()
+			defer p.mu.Unlock()
+			p.value, p.fresh = value, true
+		}()
+	}
+	fresh, done, giveUp := p.fresh, p.done, p.began.Add(pollWait)
+	return func() T {
+		if !fresh {
+			select {
+			case <-done:
+			case <-time.After(time.Until(giveUp)):
+			}
+		}
+		return p.last()
+	}
+}
+
+// last returns the cached reply, or the zero value if there is none.
+func (p *polled[T]) last() T {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.value
+}
+
+var _ api.AnswerCache = (*Service)(nil)
+
+// CachedAnswer implements [api.AnswerCache].
+func (s *Service) CachedAnswer(_ context.Context, r api.Request) ([]byte, error) {
+	return s.store.Answer(cluster.IdempotencyKey(r))
+}
+
+// CacheAnswer implements [api.AnswerCache]. A response is not saved if it is too large or the disk is full; the request still
+// executes only once.
+func (s *Service) CacheAnswer(ctx context.Context, r api.Request, answer []byte) error {
+	err := s.store.SaveAnswer(ctx, cluster.IdempotencyKey(r), answer)
+	if errors.Is(err, cluster.ErrReadOnly) || errors.Is(err, cluster.ErrTooLarge) {
+		return nil // the store logs ErrReadOnly itself
+	}
+	return err
+}
+
+// once adds the request's idempotency key to ctx. The store then executes the request's transaction only once, even if the
+// request is repeated.
+func once(ctx context.Context) context.Context {
+	if r, ok := api.RequestOf(ctx); ok {
+		return cluster.WithIdempotencyKey(ctx, cluster.IdempotencyKey(r))
+	}
+	return ctx
+}
+
+// findOnce is like FindDevice, for a request that may be a retry. An earlier attempt of the request may have renamed or removed
+// the device. If the device is not found and the request has already been executed, findOnce returns cluster.ErrRepeated.
+func (s *Service) findOnce(ctx context.Context, ref string) (cluster.Device, error) {
+	d, err := s.store.FindDevice(ref)
+	if r, ok := api.RequestOf(ctx); ok && errors.Is(err, cluster.ErrNotFound) {
+		if done, e := s.store.Done(cluster.IdempotencyKey(r)); e != nil || done {
+			return d, errors.Join(e, cluster.ErrRepeated)
+		}
+	}
+	return d, err
+}
+
+// done turns cluster.ErrRepeated into success.
+func done(err error) error {
+	if errors.Is(err, cluster.ErrRepeated) {
+		return nil
+	}
+	return err
+}

@@ -1,0 +1,177 @@
+package service
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/datadir"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/session"
+)
+
+// Status implements [api.ShowStatus].
+func (s *Service) Status(context.Context) (api.Status, error) {
+	r, err := s.started()
+	if err != nil {
+		return api.Status{}, err
+	}
+	public, _ := s.currentKey() // checkWireGuardKeys reports the error
+	own := s.membership.Self()
+	out := api.Status{
+		Cluster: membership.ClusterName(r.Cluster.ID), Gateway: own.Name, ID: s.self.String(),
+		Gateways: 1, Devices: s.store.CountDevices(), Sessions: r.Engine.Count(), Dataplane: r.Dataplane,
+		PublicKey: cluster.KeyString(public), Version: s.cfg.Version,
+		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
+		Site: own.Site, Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{}, Admin: r.Admin(),
+		Problems: slices.DeleteFunc(append(s.passiveChecks(r), s.checkRevocations(r)), func(c api.Check) bool { return c.Result == api.OK }),
+	}
+	out.PrivateEndpoint, out.Container = s.privateEndpoint(), s.cfg.Container
+	state, reason := s.sessions.State()
+	out.Ready, out.NotReady = state == session.StateActive || state == session.StateStandby, reason
+	if reason == "" && s.membership.Phase() == datadir.Restored {
+		reason = "restored from a backup; no other member of its cluster has admitted it yet"
+	}
+	out.State, out.Reason = string(state), reason
+	pool, err := s.store.PoolInUse()
+	if err != nil {
+		return api.Status{}, err
+	}
+	out.Pool, out.EarlierPools = pool.Prefixes[0].String(), []string{}
+	for _, p := range pool.Prefixes[1:] {
+		out.EarlierPools = append(out.EarlierPools, p.String())
+	}
+	older, err := s.store.WithoutFormat(cluster.Format)
+	if err != nil {
+		return api.Status{}, err
+	}
+	for _, a := range older {
+		out.Older = append(out.Older, a.Name)
+	}
+	peers := r.Mesh.Members()
+	for _, m := range peers {
+		if m.Status == mesh.Alive {
+			out.Gateways++
+			out.Sessions += s.sessions.Peer(m.ID).Sessions
+		}
+	}
+	if out.Virtual, err = s.virtualAddresses(); err != nil {
+		return api.Status{}, err
+	}
+	out.Failed, out.Stopped, err = s.missingMembers(peers)
+	return out, err
+}
+
+// privateEndpoint returns the value for [api.Status.PrivateEndpoint].
+func (s *Service) privateEndpoint() string {
+	if s.cfg.KnowsPublic {
+		return ""
+	}
+	return s.membership.PrivateEndpoint()
+}
+
+// offlineMembers returns the names of the other members that are not alive according to peers.
+func (s *Service) offlineMembers(peers []mesh.Member) ([]string, error) {
+	failed, stopped, err := s.missingMembers(peers)
+	return append(failed, stopped...), err
+}
+
+// missingMembers is like offlineMembers but separates failed from stopped gateways.
+func (s *Service) missingMembers(peers []mesh.Member) (failed, stopped []string, err error) {
+	admissions, err := s.store.Admissions()
+	if err != nil {
+		return nil, nil, err
+	}
+	names, err := s.store.GatewayNames()
+	failed, stopped = []string{}, []string{}
+	for _, a := range admissions {
+		id := gateway.IDOf(a.Key)
+		switch i := slices.IndexFunc(peers, func(m mesh.Member) bool { return m.ID == id }); {
+		case id == s.self, i >= 0 && peers[i].Status == mesh.Alive:
+		case i >= 0 && peers[i].Stopped:
+			stopped = append(stopped, names[id])
+		default:
+			failed = append(failed, names[id])
+		}
+	}
+	return failed, stopped, err
+}
+
+// ClusterKey implements [api.ShowClusterKey].
+func (s *Service) ClusterKey(ctx context.Context) (api.ClusterKey, error) {
+	s.audit(ctx, "show", "cluster key")
+	key, err := s.membership.ClusterKey()
+	if err != nil {
+		return api.ClusterKey{}, err
+	}
+	return api.ClusterKey{Key: key.String()}, nil
+}
+
+func (s *Service) disk() api.Disk {
+	r := s.store.Room()
+	return api.Disk{ReadOnly: r.ReadOnly, Free: r.Free, Needed: r.Needed}
+}
+
+func roleOf(standby bool) string {
+	if standby {
+		return api.Standby
+	}
+	return api.Active
+}
+
+const (
+	storedWait = 300 * time.Millisecond // how long a response waits for a change to replicate
+	storedPoll = 5 * time.Millisecond
+)
+
+// SyncStatus implements [api.SyncStatus].
+func (s *Service) SyncStatus(context.Context) (api.Sync, error) {
+	r := s.running.Load()
+	out, err := r.Replication.Status()
+	out.Gateway = s.membership.Self().Name
+	return out, err
+}
+
+// Resync implements [api.Resync].
+func (s *Service) Resync(ctx context.Context, ref string) (api.Resynced, error) {
+	r := s.running.Load()
+	g, err := s.store.FindGateway(ref)
+	if err != nil {
+		return api.Resynced{}, gatewayError(ref, err)
+	}
+	if g.Node == s.self {
+		return api.Resynced{}, api.Errorf(api.Invalid, "choose another gateway; `gatemesh gateway list` shows them", "%s is this gateway itself", g.Name)
+	}
+	done, err := r.Replication.Repair(ctx, g.Node)
+	if err != nil {
+		return api.Resynced{}, api.Errorf(api.Unavailable, "check with `gatemesh sync status` whether that gateway is connected", "exchange with %s: %v", g.Name, err)
+	}
+	return done, nil
+}
+
+// Position implements [api.Writes].
+func (s *Service) Position() any { return s.store.Mark() }
+
+// Stored implements [api.Writes].
+func (s *Service) Stored(ctx context.Context, before any) (api.Stored, bool) {
+	r, mark := s.running.Load(), s.store.Mark()
+	if r == nil || before == any(mark) {
+		return api.Stored{}, false
+	}
+	admissions, err := s.store.Admissions()
+	if err != nil {
+		return api.Stored{}, false
+	}
+	of := max(len(admissions), 1)
+	for end := time.Now().Add(storedWait); ; {
+		on := 1 + r.Replication.Copies(mark)
+		if on > 1 || of == 1 || !time.Now().Before(end) || loop.Sleep(ctx, storedPoll) != nil {
+			return api.Stored{On: min(on, of), Of: of}, true
+		}
+	}
+}

@@ -1,0 +1,255 @@
+package session
+
+import (
+	"cmp"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/vpn"
+)
+
+// Both message kinds carry an Alarm. They are resent with each new symptom, so a lost message does no harm.
+const (
+	kindAlarm   mesh.Message[Alarm] = "device-alarm"   // to all gateways
+	kindLockout mesh.Message[Alarm] = "device-lockout" // to the device's owner, which knows whether it is connected
+)
+
+const (
+	maxAlarms      = 1024
+	lockoutSilence = 30 * time.Second // longer than a device's keepalive
+)
+
+// alarmLife is how long an alarm stays raised after its last symptom.
+var alarmLife = map[string]time.Duration{
+	api.ClockWentBack: 10 * time.Minute, // long, because a device without a keepalive stops retrying after 90 s
+	api.UsedTwice:     alternationWindow,
+}
+
+// Alarm is a problem of a device that only an administrator can solve.
+type Alarm struct {
+	Device    cluster.Key       `cbor:"1,keyasint"`
+	Problem   string            `cbor:"2,keyasint"` // api.ClockWentBack or api.UsedTwice
+	Addresses [2]netip.AddrPort `cbor:"3,keyasint"` // for UsedTwice: the two source addresses
+	Received  cluster.Received  `cbor:"4,keyasint"` // for ClockWentBack: the timestamp that the device must exceed
+	Name      string            `cbor:"-"`
+
+	until time.Time
+}
+
+// Valid reports whether the problem is known, and strips the IPv6 zones from the addresses. [mesh.Decode] calls it.
+func (a *Alarm) Valid() bool {
+	for i, at := range a.Addresses { // strip zones, which may be arbitrary text
+		a.Addresses[i] = netip.AddrPortFrom(at.Addr().WithZone(""), at.Port())
+	}
+	return alarmLife[a.Problem] != 0
+}
+
+// symptoms tracks, per device, the observations that can raise an alarm.
+type symptoms struct {
+	mu          sync.Mutex // guards the fields below
+	refusals    map[cluster.Key]refusals
+	alternation map[cluster.Key]alternation
+}
+
+func newSymptoms() *symptoms {
+	return &symptoms{refusals: map[cluster.Key]refusals{}, alternation: map[cluster.Key]alternation{}}
+}
+
+func (s *symptoms) expire(now time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.DeleteFunc(s.refusals, func(_ cluster.Key, r refusals) bool { return now.Sub(r.at) > maxRetryGap })
+	maps.DeleteFunc(s.alternation, func(_ cluster.Key, t alternation) bool { return now.Sub(t.at) > vpn.RejectAfterTime })
+	s.refusals, s.alternation = shrunk(s.refusals), shrunk(s.alternation)
+}
+
+type alarms struct {
+	mu     sync.Mutex // guards the field below
+	raised []Alarm
+}
+
+// OnStale is the engine's [vpn.StaleFunc].
+func (m *Manager) OnStale(d vpn.Device, clock time.Time) {
+	if clock.Equal(vpn.TimeOf(d.Received)) { // a duplicate: `gatemesh connect` sends each initiation to several gateways
+		return
+	}
+	m.symptoms.mu.Lock()
+	r := m.symptoms.refusals[d.Key]
+	lockedOut := r.observe(clock, time.Now())
+	m.symptoms.refusals[d.Key] = r
+	m.symptoms.mu.Unlock()
+	if !lockedOut {
+		return
+	}
+	a := Alarm{Device: d.Key, Problem: api.ClockWentBack, Received: cluster.Received{Reset: d.ClockReset, Timestamp: d.Received}}
+	if row, owned := m.table.Owner(d.Key); owned && row.Owner != m.self && m.peers.isAlive(row.Owner) {
+		m.sendAlarm(row.Owner, kindLockout, a)
+		return
+	}
+	m.announceIfSilent(a)
+}
+
+// announceIfSilent announces the alarm unless the device was heard recently. This keeps replayed initiations from raising an
+// alarm for a connected device.
+func (m *Manager) announceIfSilent(a Alarm) {
+	if !m.engine.HeardWithin(a.Device, lockoutSilence) {
+		m.announceAlarm(a)
+	}
+}
+
+// watchAlternation examines each confirmed row, from any gateway, to detect two machines that use the same key. The third address
+// change raises the alarm. Only the owner in that row announces it, because the other gateways may have missed a row.
+func (m *Manager) watchAlternation(row placement.Session) {
+	m.symptoms.mu.Lock()
+	t := m.symptoms.alternation[row.Device]
+	twice := t.observe(row, time.Now())
+	m.symptoms.alternation[row.Device] = t
+	m.symptoms.mu.Unlock()
+	if twice && row.Owner == m.self {
+		a := Alarm{Device: row.Device, Problem: api.UsedTwice, Addresses: [...]netip.AddrPort{t.last, t.other}}
+		slices.SortFunc(a.Addresses[:], netip.AddrPort.Compare)
+		m.announceAlarm(a)
+	}
+}
+
+func (m *Manager) announceAlarm(a Alarm) {
+	m.raiseAlarm(a)
+	for _, member := range m.mesh.Members() {
+		m.sendAlarm(member.ID, kindAlarm, a)
+	}
+}
+
+func (m *Manager) sendAlarm(to gateway.ID, kind mesh.Message[Alarm], a Alarm) {
+	if err := kind.Send(m.mesh, to, a); err != nil {
+		m.log.Debug("device alarm not sent", "to", to, "err", err)
+	}
+}
+
+func alarmHandler(f func(Alarm)) func(gateway.ID, Alarm) error {
+	return func(_ gateway.ID, a Alarm) error { f(a); return nil }
+}
+
+// raiseAlarm starts or prolongs an alarm at this gateway.
+func (m *Manager) raiseAlarm(a Alarm) {
+	a.until = time.Now().Add(alarmLife[a.Problem])
+	if !m.refreshAlarm(&a) {
+		return
+	}
+	m.alarms.mu.Lock()
+	defer m.alarms.mu.Unlock()
+	i := slices.IndexFunc(m.alarms.raised, func(o Alarm) bool { return o.Device == a.Device && o.Problem == a.Problem })
+	switch {
+	case i >= 0:
+		m.alarms.raised[i] = a
+	case len(m.alarms.raised) < maxAlarms:
+		m.alarms.raised = append(m.alarms.raised, a)
+		log := m.log.With("device", a.Name, "problem", a.Problem)
+		if a.Problem == api.UsedTwice {
+			log = log.With("addresses", a.Addresses)
+		}
+		log.Warn("device alarm raised")
+	}
+}
+
+// refreshAlarm sets the device's name in a and reports whether the alarm still applies.
+func (m *Manager) refreshAlarm(a *Alarm) bool {
+	d, err := m.store.Device(a.Device)
+	if err != nil || !m.allowed(d) || time.Now().After(a.until) {
+		return false
+	}
+	a.Name = d.Name
+	received, _ := m.table.Timestamps(d.Key)
+	saved, err := m.store.Access(d.Key)
+	return a.Problem != api.ClockWentBack || err != nil || !received.Max(saved.Received).After(a.Received)
+}
+
+// endAlarms removes the alarms whose cause is gone.
+func (m *Manager) endAlarms() {
+	m.alarms.mu.Lock()
+	defer m.alarms.mu.Unlock()
+	rest := m.alarms.raised[:0]
+	for _, a := range m.alarms.raised {
+		if m.refreshAlarm(&a) {
+			rest = append(rest, a)
+		} else {
+			m.log.Info("device alarm ended", "device", a.Name, "problem", a.Problem)
+		}
+	}
+	m.alarms.raised = rest
+}
+
+// Alarms returns up to 1,024 alarms of the whole cluster, sorted by device name. The caller owns the slice.
+func (m *Manager) Alarms() []Alarm {
+	m.endAlarms()
+	m.alarms.mu.Lock()
+	defer m.alarms.mu.Unlock()
+	return slices.SortedStableFunc(slices.Values(m.alarms.raised), func(a, b Alarm) int { return cmp.Compare(a.Name, b.Name) })
+}
+
+const (
+	lockoutRefusals = 3                // consecutive refusals that indicate a lockout
+	maxRetryGap     = 30 * time.Second // a device retries after 5 s and renews its keys after 120 s
+	retryJitter     = time.Second      // allowed variation of the network delay
+)
+
+// refusals tracks a device's initiations that were refused for their timestamps, to tell a locked-out device from a replay attack. A
+// locked-out device retries every few seconds, and its timestamps advance at the rate of our clock. Replayed initiations look
+// different: their timestamps repeat, or are minutes apart like those of a healthy device.
+type refusals struct {
+	n         int
+	at, clock time.Time // our time and the device's timestamp at the last counted refusal
+}
+
+// observe records a refusal and reports whether the device seems to be locked out. It returns true at most once per retryGap.
+func (r *refusals) observe(clock, now time.Time) bool {
+	gap := now.Sub(r.at)
+	switch {
+	case gap < retryGap:
+		return false
+	case gap > maxRetryGap || clock.Sub(r.clock.Add(gap)).Abs() >= retryJitter:
+		r.n = 0
+	}
+	r.n, r.at, r.clock = r.n+1, now, clock
+	return r.n >= lockoutRefusals
+}
+
+// alternationWindow is the time within which three address changes, each with new keys, show that two machines use the same private
+// key. Only one of two such machines gets replies. After 15 s without a reply, the other machine starts a handshake and takes the
+// session, and so on. A single device that roams does not look like this, because it changes its address without a handshake.
+const alternationWindow = time.Minute
+
+// alternation tracks the addresses from which a device confirms new keys.
+type alternation struct {
+	entry       gateway.ID
+	index       uint32
+	at          time.Time // when the last keys were confirmed
+	last, other netip.AddrPort
+	changes     [3]time.Time // times of the switches between last and other, newest first
+}
+
+// observe records a confirmed row, and reports whether it is the third switch between two addresses within alternationWindow.
+func (t *alternation) observe(row placement.Session, now time.Time) bool {
+	if row.Index == t.index {
+		return false
+	}
+	moved := row.Entry() != t.entry
+	t.entry, t.index, t.at = row.Entry(), row.Index, now
+	switch {
+	case row.Endpoint == t.last:
+		return false
+	case row.Endpoint != t.other,
+		moved && row.Endpoint.Addr() == t.last.Addr(): // a symmetric NAT uses a different port for each gateway
+		clear(t.changes[:])
+	}
+	t.last, t.other = row.Endpoint, t.last
+	t.changes = [...]time.Time{now, t.changes[0], t.changes[1]}
+	return now.Sub(t.changes[2]) <= alternationWindow
+}

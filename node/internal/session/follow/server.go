@@ -1,0 +1,461 @@
+// Package follow implements the gateway side of the protocol that keeps clients' configurations up to date (vpn/agent/control,
+// docs/client-protocol.md). It caches the configuration of each client that this gateway serves, answers requests from the
+// cache, pushes changes, and stores what clients report.
+package follow
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/loop"
+	"gatemesh/vpn"
+	"gatemesh/vpn/agent/control"
+)
+
+// Configs builds the configurations of clients. It is called from one goroutine only.
+type Configs interface {
+	// Refresh reads what all configurations have in common, and reports whether that has changed.
+	Refresh() (changed bool, err error)
+	// ChangedLogins returns the devices whose login state Refresh has changed since the last call.
+	ChangedLogins() []cluster.Key
+	// For returns the configuration of a device, and the backup gateways in it.
+	For(cluster.Device, cluster.DeviceFile) (control.Config, []cluster.BackupGateway)
+}
+
+// Engine sends a packet to a device, if this gateway serves it.
+type Engine interface {
+	Deliver(k vpn.Key, packet []byte) bool
+}
+
+// Config is what a Server needs. All fields are required.
+type Config struct {
+	Store   *cluster.Store
+	Configs Configs
+	Name    func() string // returns this gateway's name
+	Log     *slog.Logger
+}
+
+// Server answers clients' requests. Except for Run, its methods block only to read the store.
+type Server struct {
+	cfg     Config
+	arrived chan struct{} // capacity 1; signaled when the unread or pushing map has a new entry
+	changed chan struct{} // capacity 1: the store or the running gateways have changed
+	unsaved chan struct{} // capacity 1; signaled when the saving map has a new entry
+
+	mu      sync.Mutex // guards the fields below, and the clients
+	name    string
+	pool    []netip.Prefix // the address pool, including its earlier prefixes
+	stale   bool           // Configs needs a Refresh
+	clients map[cluster.Key]*client
+	unread  map[cluster.Key]*client // clients whose device must be read from the store
+	pushing map[cluster.Key]*client
+	saving  map[cluster.Key]*client
+}
+
+// New returns a Server. Subscribe OnChange to the store, and register Answer and OnEvent with the engine.
+func New(cfg Config) *Server {
+	return &Server{
+		cfg: cfg, arrived: make(chan struct{}, 1), changed: make(chan struct{}, 1), unsaved: make(chan struct{}, 1), stale: true,
+		clients: map[cluster.Key]*client{}, unread: map[cluster.Key]*client{},
+		pushing: map[cluster.Key]*client{}, saving: map[cluster.Key]*client{},
+	}
+}
+
+// Answer is the engine's [vpn.ControlFunc]. It never reads the store: a device's first requests are queued until Run has read
+// its record.
+func (s *Server) Answer(k vpn.Key, answer, packet []byte) []byte {
+	r, ok := control.ParseRequest(packet)
+	if !ok {
+		return nil
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c := s.clientOf(k)
+	if c.device == nil {
+		if len(c.waiting) < maxWaiting {
+			c.waiting = append(c.waiting, r)
+		}
+		return nil
+	}
+	return s.answer(c, r, answer)
+}
+
+// clientOf returns the client of a device, and adds it if it is new. s.mu is held.
+func (s *Server) clientOf(k cluster.Key) *client {
+	c := s.clients[k]
+	if c == nil {
+		c = newClient(k)
+		s.clients[k], s.unread[k] = c, c
+		loop.Wake(s.arrived)
+	}
+	return c
+}
+
+// answer appends the response to r, if any, to b. s.mu is held, and c.device is set.
+func (s *Server) answer(c *client, r control.Request, b []byte) []byte {
+	now := time.Now()
+	switch from := c.senderOf(r.Source, s.pool); {
+	case from == fromUnknown && c.fetches.AllowN(now, 1): // answer pings too: a client fetches only after a pong
+		return r.AppendAnswer(b, s.name, c.config)
+	case from != fromDevice || !c.allows(r, now):
+		return b
+	}
+	c.silent = 0
+	if !c.heard || (r.Ping && r.Has != c.has) { // the client has started, or fetched a configuration
+		c.heard, c.pushesLeft = true, maxPushes
+		c.nextPush = now.Add(pushInterval) // the response already carries the version
+	}
+	if r.Ping {
+		c.has = r.Has
+	} else {
+		c.nextPush = now.Add(pushInterval)
+	}
+	if r.Report != nil {
+		c.setReport(r.Report)
+	}
+	s.schedule(c)
+	return r.AppendAnswer(b, s.name, c.config)
+}
+
+// schedule queues a client for the pushes and the write that it needs. s.mu is held.
+func (s *Server) schedule(c *client) {
+	if c.needsPush() && (s.pushing[c.key] == nil || c.nextPush.IsZero()) { // the push is new, or is due at once
+		s.pushing[c.key] = c
+		loop.Wake(s.arrived)
+	}
+	if _, unsaved := c.record(); unsaved && s.saving[c.key] == nil {
+		s.saving[c.key] = c
+		loop.Wake(s.unsaved)
+	}
+}
+
+// Serving notifies the Server that this gateway has completed a handshake with the devices, or has taken them over. It schedules
+// pushes to the devices that are recorded as running our client.
+func (s *Server) Serving(devices ...cluster.Key) {
+	for _, k := range devices {
+		if a, err := s.cfg.Store.Access(k); err != nil || !a.HasClient {
+			continue
+		}
+		s.mu.Lock()
+		c := s.clientOf(k)
+		c.onServing()
+		s.schedule(c)
+		s.mu.Unlock()
+	}
+}
+
+// OnEvent handles an engine event.
+func (s *Server) OnEvent(e vpn.Event) {
+	switch e.Kind {
+	case vpn.Confirmed:
+		s.Serving(e.Device)
+	case vpn.Ended:
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.forget(e.Device)
+	default:
+	}
+}
+
+// forget removes a device's client. s.mu is held.
+func (s *Server) forget(k cluster.Key) {
+	delete(s.clients, k)
+	delete(s.unread, k)
+	delete(s.pushing, k)
+	delete(s.saving, k)
+}
+
+// OnChange is called by the store after each commit.
+func (s *Server) OnChange(refs []cluster.Ref) {
+	s.mu.Lock()
+	s.markStale() // even a device's networks can change all clients' routes
+	idle := len(s.clients) == 0
+	s.mu.Unlock()
+	if idle {
+		return
+	}
+	for _, k := range cluster.DeviceKeys(refs) {
+		s.markUnread(k)
+	}
+}
+
+// markUnread schedules a reload of a device from the store, if it has a client.
+func (s *Server) markUnread(k cluster.Key) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if c := s.clients[k]; c != nil {
+		s.unread[k] = c
+		loop.Wake(s.changed)
+	}
+}
+
+// GatewaysChanged notifies the Server that a gateway may have started or stopped.
+func (s *Server) GatewaysChanged() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.markStale()
+}
+
+// LoginsChanged notifies the Server that a device may have been locked or unlocked.
+func (s *Server) LoginsChanged() { s.GatewaysChanged() }
+
+// markStale schedules a Refresh. It wakes Run only if there are clients. s.mu is held.
+func (s *Server) markStale() {
+	if s.stale = true; len(s.clients) > 0 {
+		loop.Wake(s.changed)
+	}
+}
+
+const (
+	changeDelay = 50 * time.Millisecond  // batches changes, and lets them reach the other gateways
+	saveDelay   = 500 * time.Millisecond // batches records into one write
+	retryDelay  = 5 * time.Second        // wait after a store error, or after a device has reached its write limit
+)
+
+// Run keeps the configurations current, pushes them and records reports, until ctx ends.
+func (s *Server) Run(ctx context.Context, engine Engine) error {
+	var g errgroup.Group
+	g.Go(func() error { s.updateLoop(ctx, engine); return nil })
+	g.Go(func() error { s.saveLoop(ctx); return nil })
+	return g.Wait()
+}
+
+func (s *Server) updateLoop(ctx context.Context, engine Engine) {
+	var collected, again <-chan time.Time
+	failing := false
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-s.changed:
+			if collected == nil {
+				collected = time.After(changeDelay)
+			}
+			continue
+		case <-collected:
+			collected = nil
+		case <-s.arrived:
+		case <-again:
+		}
+		var err error
+		if collected == nil || s.hasNewClient() {
+			err = s.update(engine)
+		}
+		if err != nil && !failing && ctx.Err() == nil {
+			s.cfg.Log.Warn("cannot update the configurations of clients; retrying", "err", err)
+		}
+		failing, again = err != nil, nil
+		if next := s.push(engine); !next.IsZero() {
+			again = time.After(time.Until(next))
+		} else if failing {
+			again = time.After(retryDelay)
+		}
+	}
+}
+
+// hasNewClient reports whether a client waits for its first configuration.
+func (s *Server) hasNewClient() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.unread {
+		if c.device == nil {
+			return true
+		}
+	}
+	return false
+}
+
+// update rebuilds the configurations that may have changed. If reading the shared settings fails, it continues with the previous
+// ones, so that pings are still answered.
+func (s *Server) update(engine Engine) (err error) {
+	s.mu.Lock()
+	refresh := s.stale && len(s.clients) > 0
+	s.stale = s.stale && !refresh
+	unread := s.unread
+	s.unread = map[cluster.Key]*client{}
+	s.mu.Unlock()
+
+	var others []*client
+	if refresh {
+		others, err = s.refresh()
+	}
+	for _, c := range unread {
+		err = cmp.Or(err, s.read(c, engine))
+	}
+	for _, c := range others {
+		if unread[c.key] == nil && c.device != nil { // no lock needed: only this goroutine writes c.device and c.file
+			s.build(c, c.device, c.file, engine)
+		}
+	}
+	return err
+}
+
+// refresh reads what all configurations have in common. If that has changed, it returns all clients, and otherwise
+// the clients whose login state has changed.
+func (s *Server) refresh() ([]*client, error) {
+	changed, err := s.cfg.Configs.Refresh()
+	name, logins := s.cfg.Name(), s.cfg.Configs.ChangedLogins()
+	pool, poolErr := s.cfg.Store.Pool()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err = cmp.Or(err, poolErr); poolErr == nil {
+		s.pool = pool.All()
+	}
+	s.name, s.stale = name, s.stale || err != nil
+	if changed {
+		return slices.Collect(maps.Values(s.clients)), err
+	}
+	var some []*client
+	for _, k := range logins {
+		if c := s.clients[k]; c != nil {
+			some = append(some, c)
+		}
+	}
+	return some, err
+}
+
+// read reads a client's device, and builds its configuration.
+func (s *Server) read(c *client, engine Engine) error {
+	d, err := s.cfg.Store.Device(c.key)
+	if err == nil {
+		d.PresharedKey = cluster.Key{}
+		s.build(c, &d, s.cfg.Store.DeviceFile(c.key), engine)
+		return nil
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch {
+	case s.clients[c.key] != c:
+	case errors.Is(err, cluster.ErrNotFound):
+		s.forget(c.key)
+	default:
+		s.unread[c.key] = c
+		return err
+	}
+	return nil
+}
+
+// build replaces a client's configuration, and answers the requests that were queued before it had one.
+func (s *Server) build(c *client, d *cluster.Device, f cluster.DeviceFile, engine Engine) {
+	config, backups := s.cfg.Configs.For(*d, f)
+	encoded, err := control.Encode(config)
+	if err != nil && (c.device == nil || c.config.Version() != 0) { // warn only once
+		s.cfg.Log.Warn("cannot build the configuration of a client; it keeps its current configuration", "device", d.Name, "err", err)
+	}
+	for _, packet := range s.install(c, d, f, encoded, backups) {
+		engine.Deliver(c.key, packet)
+	}
+}
+
+// install is the part of build that needs the lock. It returns the answers.
+func (s *Server) install(
+	c *client, d *cluster.Device, f cluster.DeviceFile, config control.Encoded, backups []cluster.BackupGateway,
+) (answers [][]byte) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.clients[c.key] != c { // the client's session has ended meanwhile
+		return nil
+	}
+	pushed := c.versionToPush()
+	c.device, c.file, c.config, c.backups = d, f, config, backups
+	c.setReport(c.report)
+	if c.versionToPush() != pushed {
+		c.restartPushes()
+	}
+	for _, r := range c.waiting {
+		if packet := s.answer(c, r, nil); packet != nil {
+			answers = append(answers, packet)
+		}
+	}
+	c.waiting = nil
+	s.schedule(c)
+	return answers
+}
+
+// push sends the pushes that are due. It returns when the next one is due, or the zero time if there is none.
+func (s *Server) push(engine Engine) (next time.Time) {
+	type push struct {
+		key     cluster.Key
+		to      netip.Addr
+		version uint64
+	}
+	var due []push
+	now := time.Now()
+	s.mu.Lock()
+	for k, c := range s.pushing {
+		if !c.needsPush() {
+			delete(s.pushing, k)
+			continue
+		}
+		if !now.Before(c.nextPush) {
+			c.countPush(now)
+			due = append(due, push{k, c.device.Addresses[0], c.versionToPush()}) // a valid configuration has an address
+		}
+		if next.IsZero() || c.nextPush.Before(next) {
+			next = c.nextPush
+		}
+	}
+	s.mu.Unlock()
+	for _, p := range due {
+		if !engine.Deliver(p.key, control.Push(p.to, p.version)) { // its session may have ended before the client was added
+			s.mu.Lock()
+			if c := s.clients[p.key]; c != nil && !c.heard { // if the client has sent a request, its session is only paused
+				s.forget(p.key)
+			}
+			s.mu.Unlock()
+		}
+	}
+	return next
+}
+
+// saveLoop stores what clients have reported. After a failed write, each client's next ping triggers a retry.
+func (s *Server) saveLoop(ctx context.Context) {
+	var due, retry <-chan time.Time
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-s.unsaved:
+			if due == nil {
+				due = time.After(saveDelay)
+			}
+			continue
+		case <-due:
+		case <-retry:
+		}
+		records, postponed := s.takeRecords()
+		if due, retry = nil, nil; postponed {
+			retry = time.After(retryDelay)
+		}
+		if err := s.cfg.Store.SetClients(ctx, records); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
+			s.cfg.Log.Warn("cannot record what clients have reported", "err", err)
+		}
+	}
+}
+
+// takeRecords returns the records to write now, and whether the rate limit has postponed any other records.
+func (s *Server) takeRecords() (records map[cluster.Key]*cluster.Client, postponed bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	records = map[cluster.Key]*cluster.Client{}
+	for k, c := range s.saving {
+		if r, unsaved := c.record(); unsaved {
+			if !c.saves.Allow() {
+				continue
+			}
+			records[k] = r
+		}
+		delete(s.saving, k)
+	}
+	return records, len(s.saving) > 0
+}

@@ -1,0 +1,246 @@
+package session
+
+import (
+	"errors"
+	"reflect"
+	"time"
+
+	"github.com/fxamacker/cbor/v2"
+
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/node/internal/session/vip"
+)
+
+// loadReport is the payload of a heartbeat. It holds what other gateways need in order to steer devices to this one.
+type loadReport struct {
+	Sessions    int    `cbor:"1,keyasint"`            // number of confirmed sessions
+	Capacity    int    `cbor:"2,keyasint"`            // maximum number of sessions
+	Serving     bool   `cbor:"3,keyasint"`            // see Manager.Ready
+	Draining    bool   `cbor:"4,keyasint"`            // takes no new devices
+	Incarnation uint64 `cbor:"6,keyasint,omitempty"`  // identifies the engine instance to which session copies are bound; 0 if it accepts no copies
+	ReadOnly    bool   `cbor:"7,keyasint,omitempty"`  // its disk is nearly full, so it accepts no changes
+	Standby     bool   `cbor:"8,keyasint,omitempty"`  // takes devices only while no active gateway has room
+	Full        bool   `cbor:"9,keyasint,omitempty"`  // see isFull
+	Clock       int64  `cbor:"10,keyasint,omitempty"` // its wall clock in microseconds since 1970; 0: unknown
+	Port        uint16 `cbor:"13,keyasint,omitempty"` // the WireGuard port
+
+	Virtual []vip.Claim `cbor:"15,keyasint,omitempty"`
+
+	// The following fields are used for the cluster overview.
+	Host uint64 `cbor:"16,keyasint,omitempty"` // see Config.Host
+	Rx   uint64 `cbor:"17,keyasint,omitempty"` // bytes from devices, in this Incarnation
+	Tx   uint64 `cbor:"18,keyasint,omitempty"`
+
+	Overflow placement.Overflow `cbor:"23,keyasint,omitempty"`
+	Exit     []byte             `cbor:"27,keyasint,omitempty"` // see Config.Exit
+	Uplink   []byte             `cbor:"31,keyasint,omitempty"` // see Config.Uplink
+	Arriving int                `cbor:"40,keyasint,omitempty"` // see Manager.arriving
+	Paths    []byte             `cbor:"53,keyasint,omitempty"` // see Config.Uplink
+	Address  addressKind        `cbor:"61,keyasint,omitempty"` // the kind of the gateway's public address
+	Stopping bool               `cbor:"62,keyasint,omitempty"`
+}
+
+// maxLoad bounds the device counts that another gateway reports.
+const maxLoad = 1 << 30
+
+var errReport = errors.New("load report is out of bounds")
+
+func (r loadReport) encode() []byte {
+	b, err := cbor.Marshal(r)
+	if err != nil {
+		panic(err) // a struct of numbers always encodes
+	}
+	return b
+}
+
+func decodeReport(b []byte) (r loadReport, err error) {
+	if err := cbor.Unmarshal(b, &r); err != nil {
+		return loadReport{}, err
+	}
+	if min(r.Sessions, r.Capacity, r.Arriving) < 0 || max(r.Sessions, r.Capacity, r.Arriving) > maxLoad {
+		return loadReport{}, errReport
+	}
+	if !vip.ValidClaims(r.Virtual) || r.Overflow > placement.MaxOverflow {
+		return loadReport{}, errReport
+	}
+	return r, nil
+}
+
+// Heartbeat returns the payload of a heartbeat and renews the send lease (see fence). The mesh calls it for every heartbeat. In
+// single-gateway mode, that happens only every few seconds and after refreshHeartbeat.
+func (m *Manager) Heartbeat() []byte {
+	until, asleep := m.peers.onHeartbeat(time.Now())
+	m.engine.AdvanceClock(asleep)
+	if m.singleGateway() {
+		until = time.Now().Add(singleGatewayLease)
+	}
+	if m.cfg.Silenced() {
+		until = time.Time{}
+	}
+	m.renewLease(until)
+	capacity, standby := m.cfg.Offer()
+	sessions := m.engine.Count()
+	m.conditions.set(full, isFull(m.Has(full), sessions, capacity))
+	traffic := m.engine.Stats()
+	exit := m.cfg.Exit(until.IsZero())
+	uplink, paths := m.cfg.Uplink()
+	r := loadReport{
+		Sessions: sessions, Capacity: capacity, Serving: m.Ready(), Draining: m.Has(Draining),
+		Exit: exit, Incarnation: m.engine.Incarnation(), ReadOnly: m.store.Room().ReadOnly,
+		Standby: standby, Full: m.Has(full), Clock: m.now().UnixMicro(), Port: m.engine.Port(),
+		Virtual: m.cfg.Virtual.Heartbeat(), Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
+		Overflow: m.nextOverflow(sessions), Uplink: uplink, Paths: paths, Arriving: m.arriving(),
+		Address: m.addressKindOf(m.self), Stopping: m.Has(Stopping),
+	}
+	if m.mesh.IsLarge() {
+		m.peers.renewUnwatched(m.mesh.Members(), m.now())
+	}
+	if m.sentReport.isOutdatedBy(r, time.Now()) {
+		m.mesh.SendToAll()
+	}
+	return r.encode()
+}
+
+// SteeredBy is the callback for [mesh.Config.Counter]. It returns how many of the devices that a peer has steered to this gateway
+// have confirmed their keys since this gateway started.
+func (m *Manager) SteeredBy(peer gateway.ID) uint64 {
+	return m.steering.confirmedFrom(peer)
+}
+
+// A gateway that carries at least busyTraffic bytes in trafficInterval reports its byte counters to all peers at that interval.
+const (
+	trafficInterval = time.Second
+	busyTraffic     = 32 << 10
+)
+
+// sentReport decides which reports must reach all peers, including those that do not watch this gateway. Only Manager.Heartbeat
+// uses it.
+type sentReport struct {
+	last    loadReport // without the fields that change by themselves
+	sampled time.Time  // start of the current trafficInterval
+	bytes   uint64     // Rx plus Tx at that time
+	busy    bool       // the previous trafficInterval was busy
+}
+
+// isOutdatedBy records r, and reports whether r must reach all peers. The fields Uplink and Paths are left to Config.Uplink.
+func (s *sentReport) isOutdatedBy(r loadReport, now time.Time) (outdated bool) {
+	if now.Sub(s.sampled) >= trafficInterval {
+		busy := r.Rx+r.Tx-s.bytes >= busyTraffic
+		outdated = busy || s.busy // one more report shows that the traffic has ended
+		s.sampled, s.bytes, s.busy = now, r.Rx+r.Tx, busy
+	}
+	r.Clock, r.Rx, r.Tx, r.Uplink, r.Paths = 0, 0, 0, nil, nil
+	outdated = outdated || !reflect.DeepEqual(r, s.last)
+	s.last = r
+	return outdated
+}
+
+// singleGateway reports whether the mesh is in single-gateway mode. It returns false before Attach.
+func (m *Manager) singleGateway() bool { return m.mesh != nil && m.mesh.IsSingleGateway() }
+
+// refreshHeartbeat triggers a heartbeat in single-gateway mode, so that a state change takes effect without a delay of seconds.
+// It does not block.
+func (m *Manager) refreshHeartbeat() {
+	if m.singleGateway() {
+		m.mesh.HeartbeatNow()
+	}
+}
+
+// catchUpAfterSleep advances the engine's clock after a host suspend, before new keys are created. Otherwise, in single-gateway
+// mode, the next heartbeat would add the suspended time to the age of the new keys.
+func (m *Manager) catchUpAfterSleep() {
+	if m.singleGateway() && m.peers.hasSlept(time.Now()) {
+		m.mesh.HeartbeatNow()
+		time.Sleep(20 * time.Millisecond)
+	}
+}
+
+// isFull reports whether a gateway has no room. Once full, a gateway stays full until 5% of its capacity is free. This margin avoids
+// frequent changes between full and not full. Each change makes the other gateways recompute their devices' successors and copy the
+// sessions again.
+func isFull(was bool, sessions, capacity int) bool {
+	if was {
+		return sessions > capacity-max(1, capacity/20)
+	}
+	return sessions >= capacity
+}
+
+// No datagram is sent to a device unless this gateway's heartbeat ran within the last fenceLease. Other gateways take over after
+// a longer silence (600 ms, see package mesh), so this gateway has stopped sending by then.
+const (
+	fenceLease  = 500 * time.Millisecond
+	fencePause  = 150 * time.Millisecond // after a lapsed lease, time to read queued datagrams before sending again
+	fenceGap    = time.Second            // a longer gap requires a sync with all peers
+	fenceResync = 3 * time.Second        // maximum wait for that sync
+
+	// singleGatewayLease replaces fenceLease in single-gateway mode, where no gateway could take over.
+	singleGatewayLease = 2 * loop.Period
+)
+
+// fence computes the deadline for sending datagrams. It reads no clock, and the caller must serialize access.
+//
+//	  heartbeat in time
+//	 ┌───┐
+//	 ▼   │    late, and there are peers
+//	open ───────────────► closed
+//	 ▲                      │
+//	 └──────────────────────┘ the pause is over and, after a long gap,
+//	                          all peers have synced or fenceResync is over
+type fence[ID comparable] struct {
+	last    time.Time       // time of the last heartbeat
+	pause   time.Time       // nothing may be sent before this time
+	waiting map[ID]struct{} // peers that have not synced since the gap
+	resync  time.Time       // deadline for the waiting peers to sync
+}
+
+// onHeartbeat records a heartbeat, given the current time and the live peers. It returns the deadline for sending datagrams, or
+// the zero time if none may be sent.
+func (f *fence[ID]) onHeartbeat(now time.Time, alive []ID) (until time.Time) {
+	// While a host is suspended, the monotonic clock stops and the wall clock does not. Setting the wall clock forward therefore
+	// also causes a pause.
+	gap := max(monotonicAndWall(f.last, now))
+	if gap > fenceLease && len(alive) > 0 {
+		f.pause = now.Add(fencePause)
+		if gap > fenceGap {
+			f.resync = now.Add(fenceResync)
+			f.waiting = make(map[ID]struct{}, len(alive))
+			for _, id := range alive {
+				f.waiting[id] = struct{}{}
+			}
+		}
+	}
+	f.last = now
+	if now.Before(f.pause) || (len(f.waiting) > 0 && now.Before(f.resync)) {
+		return time.Time{}
+	}
+	f.waiting = nil
+	return now.Add(fenceLease)
+}
+
+// peerSynced ends the wait for a peer that has synced or is gone.
+func (f *fence[ID]) peerSynced(id ID) { delete(f.waiting, id) }
+
+// minSleep is the smallest difference between the wall and monotonic clocks that counts as a host suspend. Clock slewing causes
+// a far smaller difference between two heartbeats.
+const minSleep = time.Second
+
+// slept estimates how long the host was suspended, or frozen by its hypervisor, from the time elapsed on both clocks. It
+// is used only where the function suspended is not available. The estimate mistakes a forward step of the wall clock for
+// a suspend, and keys then expire early.
+func slept(monotonic, wall time.Duration) time.Duration {
+	if d := wall - monotonic; d > minSleep {
+		return d
+	}
+	return 0
+}
+
+// monotonicAndWall returns the time between two moments, by the monotonic clock and by the wall clock. Both results are zero if
+// the first moment is the zero time.
+func monotonicAndWall(from, to time.Time) (monotonic, wall time.Duration) {
+	if from.IsZero() {
+		return 0, 0
+	}
+	return to.Sub(from), to.Round(0).Sub(from.Round(0))
+}

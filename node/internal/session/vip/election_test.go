@@ -1,0 +1,300 @@
+package vip
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"gatemesh/internal/gateway"
+)
+
+var testAddr = netip.MustParseAddr("192.0.2.100")
+
+// segmentModel is gateways on one segment, their kernels, and a router that believes the last announcement.
+type segmentModel struct {
+	now      time.Time
+	gateways []*modelGateway
+	router   *modelGateway
+	foreign  bool // a host that is no gateway has the address
+	moves    int
+}
+
+type modelGateway struct {
+	election
+	view
+	dead, frozen, unplugged bool
+	side                    int // heartbeats pass within a side
+	woken                   bool
+	heard                   map[gateway.ID]time.Time
+	inbox                   []Frame
+	kernel                  time.Time // has the address until
+}
+
+func newSegmentModel(macs ...byte) *segmentModel {
+	m := &segmentModel{now: time.Unix(1e9, 0)}
+	for i, mac := range macs {
+		g := &modelGateway{election: election{self: gateway.ID{byte(i + 1)}, mac: MAC{mac}}}
+		g.start()
+		m.gateways = append(m.gateways, g)
+	}
+	return m
+}
+
+func (g *modelGateway) start() {
+	*g = modelGateway{
+		election: election{self: g.self, mac: g.mac, own: Claim{Addr: testAddr}}, side: g.side,
+		view: view{Fitness: Fitness{Priority: Active}, peers: claims{}}, heard: map[gateway.ID]time.Time{},
+	}
+}
+
+func (g *modelGateway) runs() bool { return !g.dead && !g.frozen }
+
+func (m *segmentModel) run(d time.Duration) {
+	for end := m.now.Add(d); m.now.Before(end); m.now = m.now.Add(hurriedStep) {
+		for _, g := range m.gateways {
+			if g.runs() {
+				m.turn(g)
+			}
+		}
+	}
+}
+
+func (m *segmentModel) turn(g *modelGateway) {
+	for n := range g.peers {
+		if m.now.Sub(g.heard[n]) >= 600*time.Millisecond {
+			delete(g.peers, n)
+			g.woken = true
+		}
+	}
+	if m.now.Sub(g.heartbeat) >= 200*time.Millisecond {
+		m.heartbeat(g)
+	}
+	if !g.woken && len(g.inbox) == 0 && !g.hurried(g.stepped) {
+		return
+	}
+	for _, f := range g.inbox {
+		g.hear(f, m.now)
+	}
+	g.inbox, g.woken = nil, false
+	was := g.own
+	do := g.step(g.view, m.now)
+	if do.remove {
+		g.kernel = time.Time{}
+	}
+	if do.renew {
+		g.kernel = m.now.Add(Lifetime + 250*time.Millisecond)
+	}
+	if do.announce {
+		m.broadcast(g, Announcement)
+	}
+	if do.probe {
+		m.broadcast(g, Probe)
+	}
+	if g.own != was {
+		m.heartbeat(g)
+	}
+}
+
+func (m *segmentModel) heartbeat(g *modelGateway) {
+	g.heartbeat, g.woken = m.now, true
+	for _, o := range m.gateways {
+		if o != g && o.side == g.side && o.runs() {
+			o.woken = o.woken || o.peers[g.self] != g.own
+			o.peers[g.self], o.heard[g.self] = g.own, m.now
+		}
+	}
+}
+
+func (m *segmentModel) broadcast(g *modelGateway, kind Kind) {
+	if g.unplugged {
+		return
+	}
+	if kind == Announcement && m.router != g {
+		m.router, m.moves = g, m.moves+1
+	}
+	if kind == Probe && m.foreign {
+		g.inbox = append(g.inbox, Frame{Answer, MAC{0xf0}})
+	}
+	for _, o := range m.gateways {
+		if o == g || o.unplugged {
+			continue
+		}
+		o.inbox = append(o.inbox, Frame{kind, g.mac})
+		if kind == Probe && o.kernel.After(m.now) {
+			g.inbox = append(g.inbox, Frame{Answer, o.mac})
+		}
+	}
+}
+
+// served reports whether the router sends to a holder that runs.
+func (m *segmentModel) served() bool {
+	return m.router != nil && m.router.runs() && m.router.own.Holds && m.router.kernel.After(m.now)
+}
+
+func (m *segmentModel) kernels() (n int) {
+	for _, g := range m.gateways {
+		if g.kernel.After(m.now) {
+			n++
+		}
+	}
+	return n
+}
+
+// TestElectionHistories: after any faults the address comes to rest at one gateway, to which the router sends.
+func TestElectionHistories(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		m := newSegmentModel(rapid.Permutation([]byte{1, 2, 3, 4}).Draw(t, "MACs")...)
+		rest := time.Second
+		for range rapid.IntRange(1, 12).Draw(t, "faults") {
+			g := m.gateways[rapid.IntRange(0, 3).Draw(t, "gateway")]
+			switch rapid.SampledFrom([]string{"kill", "start", "freeze", "split", "unplug", "role"}).Draw(t, "fault") {
+			case "kill":
+				g.dead = true
+			case "start":
+				g.start()
+			case "freeze":
+				g.frozen = !g.frozen
+			case "split":
+				g.side = rapid.IntRange(0, 2).Draw(t, "side")
+			case "unplug":
+				g.unplugged, g.side, rest = true, 3, remindInterval
+			case "role":
+				g.Priority = Priority(rapid.IntRange(1, 3).Draw(t, "priority"))
+			}
+			m.run(time.Duration(rapid.IntRange(0, 80).Draw(t, "pause")) * 50 * time.Millisecond)
+		}
+		alive := false
+		for _, g := range m.gateways {
+			g.unplugged, alive = false, alive || g.runs()
+		}
+		if m.run(3 * time.Second); m.kernels() > 1 {
+			t.Fatalf("%d hosts have the address after 3 s", m.kernels())
+		}
+		m.run(rest)
+		moves := m.moves
+		if m.run(4 * time.Second); m.moves != moves || m.served() != alive {
+			t.Fatalf("%d moves without a fault; served: %v, a gateway runs: %v", m.moves-moves, m.served(), alive)
+		}
+	})
+}
+
+// TestElectionMovesOnce: the next in line takes over within a second, and the former holder does not take it back.
+func TestElectionMovesOnce(t *testing.T) {
+	for name, c := range map[string]struct {
+		fault, mend func(*modelGateway)
+		moves       int
+	}{
+		"kill":     {func(g *modelGateway) { g.dead = true }, (*modelGateway).start, 1},
+		"freeze":   {func(g *modelGateway) { g.frozen = true }, func(g *modelGateway) { g.frozen = false }, 1},
+		"drain":    {func(g *modelGateway) { g.Priority = Leaving }, func(g *modelGateway) { g.Priority = Active }, 1},
+		"isolated": {func(g *modelGateway) { g.Isolated = true }, func(g *modelGateway) { g.Isolated = false }, 1},
+		"mesh cut": {func(g *modelGateway) { g.side = 1 }, func(g *modelGateway) { g.side = 0 }, 0},
+	} {
+		m := newSegmentModel(1, 2, 3)
+		m.run(5 * time.Second)
+		m.moves = 0
+		for _, change := range []func(*modelGateway){c.fault, c.mend} {
+			change(m.gateways[0])
+			if m.run(time.Second); !m.served() || m.moves != c.moves || m.router != m.gateways[c.moves] {
+				t.Errorf("%s: served %v by %v after %d moves", name, m.served(), m.router.mac, m.moves)
+			}
+		}
+	}
+}
+
+// The announcements of a holder that has just left make it no rival.
+func TestFreshHolderDrains(t *testing.T) {
+	m := newSegmentModel(1, 2)
+	m.run(time.Second)
+	term := m.gateways[0].own.Term
+	m.gateways[0].Priority = Leaving
+	if m.run(time.Second); m.gateways[1].own.Term != term+1 {
+		t.Errorf("the address was taken %d times", m.gateways[1].own.Term-term)
+	}
+}
+
+// The heartbeat of a third gateway that knows of the next holder overtakes that holder's own.
+func TestNewsByThirdGateway(t *testing.T) {
+	m := newSegmentModel(1, 2, 3)
+	m.run(5 * time.Second)
+	old, next, third := m.gateways[0], m.gateways[1], m.gateways[2]
+	old.Priority, old.woken = Leaving, true
+	m.turn(old)
+	stale := next.own
+	m.turn(next)
+	m.turn(third)
+	old.peers[next.self] = stale
+	if m.turn(old); m.router != next {
+		t.Error("the holder that leaves took the address back")
+	}
+}
+
+// A holder that is slow to answer a probe keeps the address, when a former one thaws and when the mesh is cut.
+func TestBusyHolder(t *testing.T) {
+	m := newSegmentModel(1, 2)
+	former, holder := m.gateways[0], m.gateways[1]
+	busy := func(when string, d time.Duration) {
+		holder.frozen = true
+		if m.run(d); former.own.Holds {
+			t.Fatal("the address was taken after", when)
+		}
+		holder.frozen = false
+		m.run(time.Second)
+	}
+	m.run(time.Second)
+	former.frozen = true
+	m.run(4 * time.Second)
+	former.frozen = false
+	busy("a thaw", 300*time.Millisecond)
+	former.side, former.Split, former.peers, former.woken = 1, true, claims{}, true
+	busy("a cut", 100*time.Millisecond)
+}
+
+func TestElectionWaitsForForeignHost(t *testing.T) {
+	m := newSegmentModel(1, 2)
+	m.foreign = true
+	if m.run(10 * time.Second); m.moves > 0 {
+		t.Error("the address was taken from a foreign host")
+	}
+	m.foreign = false
+	if m.run(time.Second); !m.served() {
+		t.Error("the address is free and was not taken")
+	}
+}
+
+// A last survivor that hears no device would otherwise never hear those that know only the virtual address.
+func TestIsolatedGatewayAnswersRepeatedRequest(t *testing.T) {
+	m := newSegmentModel(1)
+	g := m.gateways[0]
+	g.Unsure, g.Isolated = true, true
+	for questions := range 3 {
+		if m.run(time.Second); m.served() != (questions == 2) {
+			t.Errorf("served after %d questions: %v", questions, m.served())
+		}
+		g.inbox = append(g.inbox, Frame{Question, MAC{9}})
+	}
+}
+
+func TestHolderCedes(t *testing.T) {
+	m := newSegmentModel(1, 2, 3)
+	m.run(5 * time.Second)
+	holder := m.gateways[0]
+	m.gateways[1].dead, m.gateways[2].dead, holder.Cedes = true, true, true
+	m.run(3 * time.Second)
+	m.broadcast(m.gateways[1], Probe) // as a gateway does when it starts
+	if m.run(100 * time.Millisecond); !m.served() || m.router != holder {
+		t.Error("the address is given up although no gateway wants it")
+	}
+
+	m = newSegmentModel(1, 2, 3)
+	m.run(5 * time.Second)
+	m.moves, holder = 0, m.gateways[0]
+	holder.side, holder.Cedes = 1, true
+	for _, after := range []time.Duration{2500 * time.Millisecond, 30 * time.Second} {
+		if m.run(after); !m.served() || m.router != m.gateways[1] || m.moves != 1 {
+			t.Errorf("after a mesh cut: served %v by %v after %d moves", m.served(), m.router.mac, m.moves)
+		}
+	}
+}
