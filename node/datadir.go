@@ -14,10 +14,10 @@ import (
 	"path/filepath"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/service"
 )
 

@@ -27,11 +27,11 @@ import (
 	"github.com/pquerna/otp/totp"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/directory/directorytest"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/nodetest"
 )
 

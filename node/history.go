@@ -14,10 +14,10 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/disk"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"

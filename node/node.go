@@ -35,7 +35,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -43,6 +42,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/access"
 	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/membership/replication"
 	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/monitor/alert/notify"

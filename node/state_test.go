@@ -7,9 +7,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/internal/datadir"
 	"gatemesh/node"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/nodetest"
 )
 

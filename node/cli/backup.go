@@ -13,7 +13,7 @@ import (
 	"filippo.io/age"
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/agefile"
@@ -49,7 +49,7 @@ func backup(c *cli.Context, path string) error {
 		if path == "-" {
 			err = write(unescaped(c.App.Writer))
 		} else {
-			err = datadir.ReplaceFile(path, write)
+			err = atomicfile.Replace(path, write)
 		}
 		if err == nil {
 			fmt.Fprintf(c.App.ErrWriter, "backup of cluster %s: %s, %d records\n", b.Cluster, count(b.Devices, "device"), b.Records)

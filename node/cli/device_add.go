@@ -22,7 +22,7 @@ import (
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
 )
@@ -266,14 +266,14 @@ func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgqui
 	if err != nil {
 		return err
 	}
-	var files []datadir.File
+	var files []atomicfile.File
 	for i, d := range plan.Batch.Devices {
-		files = append(files, datadir.File{Name: filepath.Base(dir.file(d)), Content: []byte(wgquick.Text(plan.Enrolment(i), keys[i]))})
+		files = append(files, atomicfile.File{Name: filepath.Base(dir.file(d)), Content: []byte(wgquick.Text(plan.Enrolment(i), keys[i]))})
 	}
-	if err := datadir.CreateFiles(ctx, string(dir), files); err != nil {
+	if err := atomicfile.CreateAll(ctx, string(dir), files); err != nil {
 		return err
 	}
-	err = datadir.CreateFiles(ctx, string(dir), []datadir.File{{Name: filepath.Base(dir.journal()), Content: journal}})
+	err = atomicfile.CreateAll(ctx, string(dir), []atomicfile.File{{Name: filepath.Base(dir.journal()), Content: journal}})
 	if err != nil {
 		dir.remove(plan.Batch.Devices)
 	}

@@ -16,7 +16,7 @@ import (
 	"github.com/mdp/qrterminal/v3"
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
 )
@@ -278,7 +278,7 @@ func replaceFile(c *cli.Context, path, text string) error {
 	if err != nil {
 		return err
 	}
-	if err := datadir.WriteFile(target, []byte(text)); err != nil {
+	if err := atomicfile.Write(target, []byte(text)); err != nil {
 		return err
 	}
 	fmt.Fprintf(c.App.ErrWriter, "Updated %s. Load it on the device.\n", path)

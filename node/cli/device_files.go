@@ -7,7 +7,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
 )
@@ -111,12 +111,12 @@ func rekeyInto(c *cli.Context, s *api.Client, d api.AffectedDevice, options api.
 	if err != nil {
 		return err
 	}
-	if err := datadir.CreateFiles(c.Context, filepath.Dir(path), []datadir.File{{Name: filepath.Base(path)}}); err != nil {
+	if err := atomicfile.CreateAll(c.Context, filepath.Dir(path), []atomicfile.File{{Name: filepath.Base(path)}}); err != nil {
 		return err
 	}
 	e, err := api.Call(c.Context, s, api.RekeyDevice, d.ID, api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
 	if err == nil {
-		err = datadir.WriteFile(path, []byte(wgquick.Text(e, file)))
+		err = atomicfile.Write(path, []byte(wgquick.Text(e, file)))
 	}
 	if err != nil {
 		_ = os.Remove(path) // it is empty

@@ -17,7 +17,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/node/api"
 )
 
@@ -216,7 +216,7 @@ func (o *output) notef(format string, args ...any) { fmt.Fprintf(o.notes, format
 // export calls write with the file that --out names, or else with standard output.
 func (o *output) export(write func(io.Writer) error) error {
 	if path := o.String("out"); path != "" {
-		return datadir.ReplaceFile(path, write)
+		return atomicfile.Replace(path, write)
 	}
 	return write(o.stdout)
 }

@@ -8,9 +8,10 @@ import (
 	"os"
 	"path/filepath"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/private"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 // savedFlags holds the flag values from the gateway's last successful start, by flag name. They let the gateway restart without
@@ -42,5 +43,5 @@ func (r savedFlags) save(dir string) error {
 	if old, err := os.ReadFile(path); err == nil && bytes.Equal(old, b) {
 		return nil
 	}
-	return datadir.WriteFile(path, b)
+	return atomicfile.Write(path, b)
 }

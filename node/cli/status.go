@@ -17,7 +17,7 @@ import (
 
 	"github.com/urfave/cli/v2"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/node"
 	"gatemesh/node/api"
 )
@@ -312,7 +312,7 @@ func diagnostics(c *cli.Context) error {
 		_, err = unescaped(c.App.Writer).Write(content)
 		return err
 	}
-	if err := datadir.CreateFiles(c.Context, filepath.Dir(path), []datadir.File{{Name: filepath.Base(path), Content: content}}); err != nil {
+	if err := atomicfile.CreateAll(c.Context, filepath.Dir(path), []atomicfile.File{{Name: filepath.Base(path), Content: content}}); err != nil {
 		return err
 	}
 	fmt.Fprintf(c.App.ErrWriter, "wrote %s (zip, %s)\n", path, bytesText(uint64(len(content))))

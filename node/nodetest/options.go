@@ -4,7 +4,7 @@ import (
 	"encoding/base64"
 	"net/netip"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/vpn/vpntest"
 )
 

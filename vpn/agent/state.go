@@ -15,7 +15,7 @@ import (
 	"slices"
 	"sync"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/private"
 	"gatemesh/vpn/agent/control"
 )
@@ -303,7 +303,7 @@ func (s *Store) update(change func(*State)) error {
 	} else if err := s.keepCopy(); err != nil {
 		return err
 	}
-	if err := datadir.WriteFile(filepath.Join(s.dir, name), text); err != nil {
+	if err := atomicfile.Write(filepath.Join(s.dir, name), text); err != nil {
 		return err
 	}
 	if s.written = text; name == stateFile {
@@ -322,7 +322,7 @@ func (s *Store) keepCopy() error {
 	}
 	text, err := ReadFile(filepath.Join(s.dir, stateFile), maxStateSize)
 	if err == nil {
-		err = datadir.WriteFile(filepath.Join(s.dir, s.keepAs), text)
+		err = atomicfile.Write(filepath.Join(s.dir, s.keepAs), text)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err

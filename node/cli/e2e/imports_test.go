@@ -21,9 +21,9 @@ import (
 var mayImport = map[string][]string{
 	".":            {"node/cli"},
 	"node/cli/e2e": {"+node/cli", "+node/api", "+node/api/agefile", "+node/internal/membership"},
-	"node/cli":     {"bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/internal/membership", "internal/datadir", "node/internal/monitor/health", "node/cli/installer", "internal/private", "vpn/agent", "vpn/agent/command"},
+	"node/cli":     {"bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/internal/membership", "node/internal/membership/datadir", "node/internal/monitor/health", "node/cli/installer", "internal/private", "vpn/agent", "vpn/agent/command"},
 	"node": {
-		"node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "internal/datadir", "node/api",
+		"node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"node/internal/admin", "node/internal/admin/access", "node/internal/admin/certificate", "node/internal/network", "node/internal/network/dns", "+node/internal/admin/directory/directorytest",
 		"cluster", "mesh", "mesh/discovery", "vpn", "vpn/conntrack", "vpn/filter", "vpn/tun", "node/internal/monitor/diagnostics", "node/internal/monitor/health", "node/internal/monitor/history", "cluster/disk",
 		"node/internal/session/follow", "node/internal/session/deviceport", "internal/private", "vpn/agent/control",
@@ -31,7 +31,7 @@ var mayImport = map[string][]string{
 	},
 	"node/internal/service": {
 		"node/api/wgquick", "node/api/agefile", "node/internal/network", "node/internal/network/dns", "node/internal/monitor/metrics", "node/internal/monitor/history", "node/internal/monitor/alert", "node/internal/network/outbound",
-		"node/internal/admin/access", "node/internal/admin/directory", "node/internal/session", "node/internal/membership", "node/internal/session/vip", "node/internal/membership/replication", "internal/datadir", "node/api",
+		"node/internal/admin/access", "node/internal/admin/directory", "node/internal/session", "node/internal/membership", "node/internal/session/vip", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
 		"cluster", "cluster/placement", "mesh", "mesh/discovery", "vpn", "vpn/filter", "vpn/tun", "node/internal/monitor/diagnostics", "vpn/agent/control",
 		"node/internal/session/deviceport",
 	},
@@ -40,27 +40,28 @@ var mayImport = map[string][]string{
 	"node/internal/network/dns":            {"node/api", "cluster", "cluster/placement", "mesh", "vpn", "vpn/tun"},
 	"node/internal/session/follow":         {"cluster", "vpn", "vpn/agent/control"},
 	"node/internal/session/deviceport":     {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
-	"node/internal/monitor/history":        {"node/api", "internal/datadir", "cluster", "mesh", "vpn"},
+	"node/internal/monitor/history":        {"node/api", "cluster", "mesh", "vpn"},
 	"node/internal/membership/replication": {"node/api", "cluster", "mesh"},
+	"node/internal/membership/datadir":     {"internal/private"},
 	"node/internal/monitor/metrics":        {"node/api", "node/internal/network/dns", "node/internal/monitor/health", "node/internal/session", "vpn"},
 	"node/internal/session/vip":            {"node/api", "cluster"},
 	"node/internal/admin/access":           {"node/api", "node/internal/admin/directory", "node/internal/network/outbound", "node/internal/membership", "cluster"},
 	"node/api":                             {"internal/private"},
 	"node/internal/admin":                  {"docs", "node/api", "+vpn/vpntest", "+node/lab/labtest", "+node/internal/admin/directory/directorytest"},
 	"node/internal/admin/web":              {"node/api", "+cluster"},
-	"node/internal/admin/certificate":      {"node/api", "internal/datadir", "cluster"},
+	"node/internal/admin/certificate":      {"node/api", "cluster"},
 	"node/cli/importer":                    {"node/api", "node/cli/importer/sqlite"},
 	"node/cli/importer/sqlite":             {},
-	"internal/datadir":                     {"internal/private"},
+	"internal/atomicfile":                  {},
 	"internal/private":                     {},
 	"node/internal/monitor/health":         {},
 	"node/internal/monitor/diagnostics":    {"node/api", "mesh"},
 
-	"node/internal/monitor/alert":        {"node/internal/monitor/alert/notify", "node/api", "internal/datadir", "cluster", "mesh"},
+	"node/internal/monitor/alert":        {"node/internal/monitor/alert/notify", "node/api", "cluster", "mesh"},
 	"node/internal/monitor/alert/notify": {"node/api", "node/internal/network/outbound"},
 	"node/internal/network/outbound":     {"node/api", "vpn/filter"},
 
-	"node/cli/installer":  {"node/api", "internal/datadir", "internal/private", "internal/winservice", "packaging"},
+	"node/cli/installer":  {"node/api", "node/internal/membership/datadir", "internal/private", "internal/winservice", "packaging"},
 	"internal/winservice": {},
 	"docs":                {},
 	"packaging":           {"+node/lab/labtest"},
@@ -71,8 +72,8 @@ var mayImport = map[string][]string{
 	"node/internal/admin/directory":               {"node/api", "node/internal/network/outbound", "+node/internal/admin/directory/directorytest"},
 	"node/internal/admin/directory/directorytest": {"node/api"},
 
-	"node/internal/membership": {"node/api", "internal/datadir", "cluster", "mesh", "mesh/discovery"},
-	"node/nodetest":            {"node", "node/internal/service", "node/internal/session/vip", "node/api", "node/internal/membership", "internal/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
+	"node/internal/membership": {"node/api", "node/internal/membership/datadir", "cluster", "mesh", "mesh/discovery"},
+	"node/nodetest":            {"node", "node/internal/service", "node/internal/session/vip", "node/api", "node/internal/membership", "node/internal/membership/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
 	"node/api/agefile":         {"node/api"},
 	"node/api/wgquick":         {"node/api"},
 	"node/lab":                 {"+node/lab/labtest", "+node/api", "+node/internal/membership", "+cluster", "+cluster/disk", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host", "+vpn/vpntest"},
@@ -102,7 +103,7 @@ var mayImport = map[string][]string{
 
 	"vpn/agent/control": {},
 	"vpn/agent": {
-		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn", "internal/datadir", "internal/private",
+		"vpn/agent/control", "vpn/agent/host", "vpn/udp", "vpn/wsconn", "internal/private",
 		"+node", "+node/nodetest", "+node/api", "+node/api/wgquick", "+vpn/vpntest",
 	},
 	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/proxy", "internal/winservice"},
@@ -110,7 +111,7 @@ var mayImport = map[string][]string{
 }
 
 // helpers are the packages that every package may import.
-var helpers = []string{"internal/gateway", "internal/loop", "internal/memory", "internal/prefixmap", "internal/testenv"}
+var helpers = []string{"internal/atomicfile", "internal/gateway", "internal/loop", "internal/memory", "internal/prefixmap", "internal/testenv"}
 
 // TestImports holds the arrows between the packages, and fails for a package
 // that has no place in the picture.

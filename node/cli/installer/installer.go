@@ -13,8 +13,8 @@ import (
 	"path/filepath"
 	"slices"
 
-	"gatemesh/internal/datadir"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 // State is the state of the service.

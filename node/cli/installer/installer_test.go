@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/packaging"
 )
 

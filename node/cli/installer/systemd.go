@@ -15,8 +15,8 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/internal/datadir"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/packaging"
 )
 

@@ -19,11 +19,12 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 const (
@@ -518,7 +519,7 @@ func readAdoptionCode(dir string) (AdoptionCode, error) {
 // renewAdoptionCode writes a new code to a data directory.
 func renewAdoptionCode(dir string) (AdoptionCode, error) {
 	c := NewAdoptionCode()
-	if err := datadir.WriteFile(filepath.Join(dir, datadir.AdoptionFile), []byte(c.String()+"\n")); err != nil {
+	if err := atomicfile.Write(filepath.Join(dir, datadir.AdoptionFile), []byte(c.String()+"\n")); err != nil {
 		return "", fmt.Errorf("save adoption code: %w", err)
 	}
 	return c, nil

@@ -10,8 +10,8 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
-	"gatemesh/internal/datadir"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 func TestAdoptionCodeText(t *testing.T) {

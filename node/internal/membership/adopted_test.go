@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/internal/datadir"
 	"gatemesh/mesh"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 // A code that is renewed after it was proven is no longer valid.

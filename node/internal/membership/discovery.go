@@ -16,12 +16,12 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 // discoveryConfig returns the configuration for LAN discovery under a cluster key. port is this gateway's mesh port; 0 means the

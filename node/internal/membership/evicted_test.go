@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 func TestEvaluateRefusals(t *testing.T) {

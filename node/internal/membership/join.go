@@ -12,11 +12,11 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 const (

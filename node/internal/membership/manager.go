@@ -36,12 +36,12 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 // Config configures a Manager. Its functions may be called concurrently and must not block.

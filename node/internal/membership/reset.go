@@ -13,12 +13,12 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 // ErrReset means that the gateway has given up its cluster. The caller must reopen the same data directory, without any cluster

@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 // Only one reset can be scheduled, and no earlier data is overwritten.

@@ -16,9 +16,9 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 const roomCheckInterval = 5 * time.Second // time between attempts to write this gateway's entry while the disk is full

@@ -15,8 +15,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/internal/datadir"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 	"gatemesh/vpn/tun"

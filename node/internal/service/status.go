@@ -6,12 +6,12 @@ import (
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/internal/datadir"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/session"
 )
 

@@ -23,7 +23,7 @@ import (
 
 	"golang.org/x/crypto/acme"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 )
@@ -235,7 +235,7 @@ func (a *fromACME) renew(ctx context.Context) {
 	}
 	switch {
 	case err == nil:
-		if err := datadir.WriteFile(a.file, text); err != nil {
+		if err := atomicfile.Write(a.file, text); err != nil {
 			a.log.Warn("cannot save the certificate; a new one will be ordered at the next start", "err", err)
 		}
 		a.is.Store(&externalCert{cert: &cert})

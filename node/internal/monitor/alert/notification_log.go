@@ -18,7 +18,7 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -489,5 +489,5 @@ func (m *Manager) save() error {
 		u.Entries = append(u.Entries, encode(e))
 	}
 	m.mu.Unlock()
-	return datadir.WriteFile(m.cfg.File, encode(u))
+	return atomicfile.Write(m.cfg.File, encode(u))
 }

@@ -15,7 +15,7 @@ import (
 	"strings"
 	"sync"
 
-	"gatemesh/internal/datadir"
+	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/gateway"
 )
 
@@ -194,7 +194,7 @@ func (a *archive) rewrite(id dayFileID, keep retention, sources ...source) error
 		return err
 	}
 	var written summary
-	err := datadir.ReplaceFile(a.path(id), func(w io.Writer) error {
+	err := atomicfile.Replace(a.path(id), func(w io.Writer) error {
 		intact := false
 		err := a.withDayFile(id, func(b *dayFile) error {
 			old, err := b.source()

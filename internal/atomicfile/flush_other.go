@@ -1,5 +1,5 @@
 //go:build !linux
 
-package datadir
+package atomicfile
 
 func flushVolume(string) {}

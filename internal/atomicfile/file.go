@@ -1,4 +1,5 @@
-package datadir
+// Package atomicfile writes files that only their owner may read, so that a crash leaves no partial file and loses no completed write.
+package atomicfile
 
 import (
 	"bufio"
@@ -13,15 +14,28 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// WriteFile atomically replaces the file at path with b: a crash leaves either the old or the new content. Only the owner may
+// Write atomically replaces the file at path with b: a crash leaves either the old or the new content. Only the owner may
 // read the file.
-func WriteFile(path string, b []byte) error { return place(path, content(b), os.Rename) }
+func Write(path string, b []byte) error { return place(path, content(b), os.Rename) }
 
-// ReplaceFile is like WriteFile, but the content comes from the write callback. If the callback fails, the file at path is
+// Replace is like Write, but the content comes from the write callback. If the callback fails, the file at path is
 // unchanged.
-func ReplaceFile(path string, write func(io.Writer) error) error {
+func Replace(path string, write func(io.Writer) error) error {
 	return place(path, write, os.Rename)
 }
+
+// Create is like Write, but fails with [fs.ErrExist] if the file exists.
+func Create(path string, b []byte) error { return place(path, content(b), os.Link) }
+
+// RemoveLeftovers deletes the temporary files that a crash left while path was written. No other process may be writing path.
+func RemoveLeftovers(path string) {
+	left, _ := filepath.Glob(filepath.Join(filepath.Dir(path), tempPattern(path))) // a malformed pattern matches nothing
+	for _, f := range left {
+		_ = os.Remove(f) // harmless if the file stays
+	}
+}
+
+func tempPattern(path string) string { return "." + filepath.Base(path) + "-*" }
 
 func content(b []byte) func(io.Writer) error {
 	return func(w io.Writer) error {
@@ -33,7 +47,7 @@ func content(b []byte) func(io.Writer) error {
 // place durably writes a temporary file next to path, and then puts the file at path by calling move, which is os.Rename or
 // os.Link.
 func place(path string, write func(io.Writer) error, move func(from, to string) error) error {
-	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+"-*")
+	f, err := os.CreateTemp(filepath.Dir(path), tempPattern(path))
 	if err != nil {
 		return fmt.Errorf("write file: %w", err)
 	}
@@ -51,18 +65,18 @@ func place(path string, write func(io.Writer) error, move func(from, to string) 
 	if err := move(f.Name(), path); err != nil {
 		return fmt.Errorf("write file: %w", err)
 	}
-	return syncDir(filepath.Dir(path))
+	return SyncDir(filepath.Dir(path))
 }
 
-// File is a file for CreateFiles to create.
+// File is a file for CreateAll to create.
 type File struct {
 	Name    string
 	Content []byte
 }
 
-// CreateFiles durably creates files in dir. It also creates dir if necessary. Only the owner may read the files. CreateFiles
+// CreateAll durably creates files in dir. It also creates dir if necessary. Only the owner may read the files. CreateAll
 // fails if a file already exists. After any error it removes the files that it has created.
-func CreateFiles(ctx context.Context, dir string, files []File) (err error) {
+func CreateAll(ctx context.Context, dir string, files []File) (err error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
@@ -102,33 +116,11 @@ func syncFiles(dir string, paths []string) error {
 			return errors.Join(f.Sync(), f.Close())
 		})
 	}
-	return errors.Join(g.Wait(), syncDir(dir))
+	return errors.Join(g.Wait(), SyncDir(dir))
 }
 
-// maxFile is the size limit of readSmall, in bytes.
-const maxFile = 64 << 10
-
-var errTooLarge = fmt.Errorf("file is larger than %d bytes", maxFile)
-
-// readSmall reads a file of at most maxFile bytes. ok is false if the file does not exist.
-func readSmall(path string) (b []byte, ok bool, err error) {
-	f, err := os.Open(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, false, nil
-	}
-	if err != nil {
-		return nil, false, err
-	}
-	defer f.Close()
-	b, err = io.ReadAll(io.LimitReader(f, maxFile+1))
-	if err == nil && len(b) > maxFile {
-		err = errTooLarge
-	}
-	return b, true, err
-}
-
-// remove deletes a file durably, if it is there.
-func remove(path string) error {
+// Remove deletes a file durably, if it is there.
+func Remove(path string) error {
 	err := os.Remove(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -136,10 +128,5 @@ func remove(path string) error {
 	if err != nil {
 		return err
 	}
-	return syncDir(filepath.Dir(path))
-}
-
-func exists(path string) bool {
-	_, err := os.Lstat(path)
-	return err == nil
+	return SyncDir(filepath.Dir(path))
 }

@@ -37,12 +37,14 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
 	"sync"
 
+	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/private"
 )
 
@@ -91,7 +93,7 @@ func Create(path string) error {
 	}
 	b, err := State{}.encode()
 	if err == nil {
-		err = place(file, content(b), os.Link)
+		err = atomicfile.Create(file, b)
 	}
 	if errors.Is(err, fs.ErrExist) {
 		return nil // another process was faster
@@ -102,10 +104,7 @@ func Create(path string) error {
 // Open reads the state of a data directory. Only the process that holds the store's lock may call it.
 func Open(path string) (*Dir, error) {
 	for _, name := range []string{stateFile, IdentityFile, FlagsFile, AdoptionFile} {
-		left, _ := filepath.Glob(filepath.Join(path, "."+name+"-*")) // the pattern is valid
-		for _, f := range left {
-			_ = os.Remove(f) // left by a crash; harmless if it stays
-		}
+		atomicfile.RemoveLeftovers(filepath.Join(path, name))
 	}
 	s, err := readState(path)
 	if err != nil {
@@ -153,7 +152,7 @@ func (s State) write(dir string) error {
 	if err != nil {
 		return err
 	}
-	return WriteFile(filepath.Join(dir, stateFile), b)
+	return atomicfile.Write(filepath.Join(dir, stateFile), b)
 }
 
 // State returns the current state.
@@ -213,7 +212,7 @@ func Identity(dir string) (ed25519.PrivateKey, error) {
 	}
 	if !ok {
 		seed, key := NewSeed()
-		err := place(path, content([]byte(seed+"\n")), os.Link)
+		err := atomicfile.Create(path, []byte(seed+"\n"))
 		if errors.Is(err, fs.ErrExist) {
 			return Identity(dir) // another process was faster
 		}
@@ -276,4 +275,31 @@ func LockInfo(dir string) string {
 		return "another process"
 	}
 	return line
+}
+
+// maxFile is the size limit of readSmall, in bytes.
+const maxFile = 64 << 10
+
+var errTooLarge = fmt.Errorf("file is larger than %d bytes", maxFile)
+
+// readSmall reads a file of at most maxFile bytes. ok is false if the file does not exist.
+func readSmall(path string) (b []byte, ok bool, err error) {
+	f, err := os.Open(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, false, nil
+	}
+	if err != nil {
+		return nil, false, err
+	}
+	defer f.Close()
+	b, err = io.ReadAll(io.LimitReader(f, maxFile+1))
+	if err == nil && len(b) > maxFile {
+		err = errTooLarge
+	}
+	return b, true, err
+}
+
+func exists(path string) bool {
+	_, err := os.Lstat(path)
+	return err == nil
 }

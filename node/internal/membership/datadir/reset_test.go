@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"gatemesh/internal/atomicfile"
 )
 
 // lay makes the files of a data directory.
@@ -112,19 +114,19 @@ func TestResetIsCutShort(t *testing.T) {
 
 // A crash after any step of a reset, or of its way back, loses nothing; the next start finishes it.
 func TestResetCrashes(t *testing.T) {
-	sync := syncDir
-	defer func() { syncDir = sync }()
+	sync := atomicfile.SyncDir
+	defer func() { atomicfile.SyncDir = sync }()
 	type crash struct{}
 	// run calls f and stops it after the given number of steps. It returns whether f ended before.
 	run := func(steps int, f func()) (ended bool) {
-		syncDir = func(string) error {
+		atomicfile.SyncDir = func(string) error {
 			if steps--; steps < 0 {
 				panic(crash{})
 			}
 			return nil
 		}
 		defer func() {
-			syncDir = func(string) error { return nil }
+			atomicfile.SyncDir = func(string) error { return nil }
 			if r := recover(); r != nil && r != any(crash{}) {
 				panic(r)
 			}

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"gatemesh/internal/atomicfile"
 )
 
 // State is a gateway's persistent membership state. The zero value means that nothing is pending. The values behind its pointers
@@ -272,10 +274,10 @@ func (d *Dir) replace(r Reset, saved string) error {
 			return err
 		}
 	}
-	if err := remove(filepath.Join(d.path, AdoptionFile)); err != nil {
+	if err := atomicfile.Remove(filepath.Join(d.path, AdoptionFile)); err != nil {
 		return err
 	}
-	if err := WriteFile(filepath.Join(d.path, IdentityFile), []byte(r.Seed+"\n")); err != nil {
+	if err := atomicfile.Write(filepath.Join(d.path, IdentityFile), []byte(r.Seed+"\n")); err != nil {
 		return err
 	}
 	return d.set(d.state.afterReset())
@@ -288,7 +290,7 @@ func (d *Dir) revert(r Reset, saved string) error {
 		if err := d.restoreSaved(saved); err != nil {
 			return err
 		}
-		if err := errors.Join(os.RemoveAll(done), os.Rename(saved, done), syncDir(d.path)); err != nil {
+		if err := errors.Join(os.RemoveAll(done), os.Rename(saved, done), atomicfile.SyncDir(d.path)); err != nil {
 			return err
 		}
 	}
@@ -315,7 +317,7 @@ func (d *Dir) restoreSaved(saved string) error {
 	for _, name := range []string{IdentityFile, FlagsFile, AdoptionFile} {
 		b, ok, err := readSmall(filepath.Join(saved, name))
 		if err == nil && ok {
-			err = WriteFile(filepath.Join(d.path, name), b)
+			err = atomicfile.Write(filepath.Join(d.path, name), b)
 		}
 		if err != nil {
 			return err
@@ -338,7 +340,7 @@ func copyOnce(from, to string) error {
 	if err != nil || !ok {
 		return err
 	}
-	return WriteFile(to, b)
+	return atomicfile.Write(to, b)
 }
 
 // moveStore moves a directory. If the destination exists, an earlier attempt has already moved the directory. In that
@@ -350,5 +352,5 @@ func moveStore(from, to string) error {
 	if !exists(from) {
 		return nil
 	}
-	return errors.Join(os.Rename(from, to), syncDir(filepath.Dir(to)), syncDir(filepath.Dir(from)))
+	return errors.Join(os.Rename(from, to), atomicfile.SyncDir(filepath.Dir(to)), atomicfile.SyncDir(filepath.Dir(from)))
 }

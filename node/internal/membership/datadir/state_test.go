@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/internal/atomicfile"
 )
 
 var (
@@ -97,10 +99,10 @@ func TestRefusedTransitions(t *testing.T) {
 func TestUnwritableState(t *testing.T) {
 	dir := t.TempDir()
 	d := open(t, dir)
-	sync := syncDir
-	defer func() { syncDir = sync }()
+	sync := atomicfile.SyncDir
+	defer func() { atomicfile.SyncDir = sync }()
 	full, calls := errors.New("full"), 0
-	syncDir = func(string) error {
+	atomicfile.SyncDir = func(string) error {
 		if calls++; calls == 1 { // state.json was replaced, but not durably
 			return full
 		}

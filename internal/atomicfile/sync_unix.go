@@ -1,14 +1,14 @@
 //go:build !windows
 
-package datadir
+package atomicfile
 
 import (
 	"errors"
 	"os"
 )
 
-// syncDir makes a rename in dir durable. Tests replace it to stop after each step.
-var syncDir = func(dir string) error {
+// SyncDir makes a rename in dir durable. Tests replace it to stop after each step.
+var SyncDir = func(dir string) error {
 	d, err := os.Open(dir)
 	if err != nil {
 		return err
