@@ -216,6 +216,7 @@ func TestDrainCountsConnections(t *testing.T) {
 	t.Parallel()
 	withOffice(t, "until they end", nil, nil, func(o *office) {
 		forgotten, closed := o.open(), o.open()
+		time.Sleep(50 * time.Millisecond) // a connection counts from its last ACK, which is still on its way
 		forgotten.forget()
 		if got := succeeds(o.other.Drain(o.t.Context(), api.Drain{Gateway: o.exit.Name})); got.Moved != 1 || got.Connections.Open != 3 {
 			o.t.Errorf("the drain says %+v", got)
