@@ -12,6 +12,7 @@ import (
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/api/agefile"
+	"gatemesh/node/internal/admin/access"
 	"gatemesh/node/internal/membership"
 )
 
@@ -36,7 +37,7 @@ func Loads(n *Node) []placement.Load { return n.sessions.Loads() }
 
 // TestMain makes the derivation of keys from passwords cheap. The tests of the program use the real cost in a long run.
 func TestMain(m *testing.M) {
-	membership.PasswordMemory, agefile.WorkFactor = 64, 10
+	access.PasswordMemory, agefile.WorkFactor = 64, 10
 	testenv.Oversubscribe()
 	m.Run()
 }

@@ -151,10 +151,10 @@ func TestJoinByLogin(t *testing.T) {
 				t.Errorf("wrong: %v", err)
 			}
 		}
-		if err := try(a, "anna", "korrekt pferd anna"); !says(err, "locked after too many wrong passwords, for another 10 minutes") {
+		if err := try(a, "anna", "korrekt pferd anna"); !says(err, "too many wrong passwords came from your address; it is locked for another 10 minutes") {
 			t.Errorf("locked: %v", err)
 		}
-		if lines := w.Logged("login refused: wrong name or password"); lines != 1 {
+		if lines := w.Logged("login of a new gateway refused"); lines != 1 {
 			t.Errorf("%d lines are logged", lines)
 		}
 		y := w.Gateway(4, "y") // what comes from elsewhere locks nobody here

@@ -130,7 +130,9 @@ func New(cfg Config) (*Node, error) {
 		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby, Site: cfg.Site},
 		CheckPool: n.checkFirstPool,
 		// These callbacks are not called before Run.
-		CheckCode:       func(ctx context.Context, u cluster.User, code string) error { return n.access.CheckCode(ctx, u, code) },
+		Authorize: func(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) error {
+			return n.access.AuthorizeJoin(ctx, from, c, permitted)
+		},
 		Starting:        func() bool { return n.sessions.Has(session.Starting) },
 		RoleChanged:     func(standby bool) { n.sessions.RoleChanged(standby) },
 		SilencedChanged: func() { n.sessions.SilencedChanged() },
@@ -155,7 +157,7 @@ func New(cfg Config) (*Node, error) {
 	})
 	n.access = access.New(access.Config{
 		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, Spread: func(ctx context.Context) { n.service.Spread(ctx) },
-		Dialer: cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn,
+		Dialer: cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn, TokenMaker: membership.TokenMaker,
 	})
 	n.service = service.New(service.Config{
 		Self: n.self, Store: n.store, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,

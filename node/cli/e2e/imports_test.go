@@ -20,7 +20,7 @@ import (
 // our packages may know. "+" before a name: in its tests only.
 var mayImport = map[string][]string{
 	".":            {"node/cli"},
-	"node/cli/e2e": {"+node/cli", "+node/api", "+node/api/agefile", "+node/internal/membership"},
+	"node/cli/e2e": {"+node/cli", "+node/api", "+node/api/agefile", "+node/internal/admin/access", "+node/internal/membership"},
 	"node/cli":     {"bench", "node", "node/api/wgquick", "node/api/agefile", "node/api", "node/cli/importer", "node/internal/membership", "node/internal/membership/datadir", "node/internal/monitor/health", "node/cli/installer", "internal/private", "vpn/agent", "vpn/agent/command"},
 	"node": {
 		"node/internal/service", "node/internal/session", "node/internal/session/vip", "node/internal/membership", "node/internal/membership/replication", "node/internal/membership/datadir", "node/api",
@@ -45,7 +45,7 @@ var mayImport = map[string][]string{
 	"node/internal/membership/datadir":     {"internal/private"},
 	"node/internal/monitor/metrics":        {"node/api", "node/internal/network/dns", "node/internal/monitor/health", "node/internal/session", "vpn"},
 	"node/internal/session/vip":            {"node/api", "cluster"},
-	"node/internal/admin/access":           {"node/api", "node/internal/admin/directory", "node/internal/network/outbound", "node/internal/membership", "cluster"},
+	"node/internal/admin/access":           {"node/api", "node/internal/admin/directory", "node/internal/network/outbound", "cluster"},
 	"node/api":                             {"internal/private"},
 	"node/internal/admin":                  {"docs", "node/api", "+vpn/vpntest", "+node/lab/labtest", "+node/internal/admin/directory/directorytest"},
 	"node/internal/admin/web":              {"node/api", "+cluster"},
@@ -72,7 +72,7 @@ var mayImport = map[string][]string{
 	"node/internal/admin/directory":               {"node/api", "node/internal/network/outbound", "+node/internal/admin/directory/directorytest"},
 	"node/internal/admin/directory/directorytest": {"node/api"},
 
-	"node/internal/membership": {"node/api", "node/internal/membership/datadir", "cluster", "mesh", "mesh/discovery"},
+	"node/internal/membership": {"node/api", "node/internal/admin/access", "node/internal/membership/datadir", "cluster", "mesh", "mesh/discovery"},
 	"node/nodetest":            {"node", "node/internal/service", "node/internal/session/vip", "node/api", "node/internal/membership", "node/internal/membership/datadir", "mesh/discovery", "mesh/meshtest", "vpn/vpntest"},
 	"node/api/agefile":         {"node/api"},
 	"node/api/wgquick":         {"node/api"},

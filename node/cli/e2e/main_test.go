@@ -29,7 +29,7 @@ import (
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api/agefile"
 	"gatemesh/node/cli"
-	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/admin/access"
 )
 
 // inside is set in the environment of the tests' own network namespace.
@@ -53,7 +53,7 @@ func TestMain(m *testing.M) {
 		}
 	}
 	if !testenv.Long() {
-		membership.PasswordMemory, agefile.WorkFactor = 64, 10
+		access.PasswordMemory, agefile.WorkFactor = 64, 10
 	}
 	testenv.Oversubscribe()
 	testscript.Main(m, map[string]func(){

@@ -24,6 +24,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/admin/access"
 	"gatemesh/node/internal/membership/datadir"
 )
 
@@ -270,7 +271,7 @@ func parseAdoptionOffer(b []byte) (o adoptionOffer, err error) {
 // adoptionHandler answers members of other clusters that want to adopt this gateway.
 type adoptionHandler struct {
 	m        *Manager
-	failures FailureCounter
+	failures access.FailureCounter
 	nextKey  ed25519.PrivateKey // the key with which the gateway would join
 	seed     string             // the seed of nextKey
 
@@ -280,7 +281,7 @@ type adoptionHandler struct {
 
 // Adoption returns the handler for [mesh.Config.Adoption].
 func (m *Manager) Adoption() mesh.Adoptee {
-	h := &adoptionHandler{m: m, failures: FailureCounter{Limit: maxCodeFailures, Lockout: codeLockout}}
+	h := &adoptionHandler{m: m, failures: access.FailureCounter{Limit: maxCodeFailures, Lockout: codeLockout}}
 	h.seed, h.nextKey = datadir.NewSeed()
 	return h
 }
@@ -299,7 +300,7 @@ func (h *adoptionHandler) Code(from netip.Addr) ([32]byte, error) {
 	if wait := h.failures.Begin(from.Unmap().String(), h.m.cfg.Now()); wait > 0 {
 		h.m.unauthenticated.Warn("adoption refused: too many wrong codes", "from", from)
 		return [32]byte{}, &mesh.RefusedError{
-			Reason: "too many wrong adoption codes; try again in " + Minutes(wait),
+			Reason: "too many wrong adoption codes; try again in " + access.Minutes(wait),
 			Hint:   "run `gatemesh adoption-code` at that gateway to see the code",
 		}
 	}

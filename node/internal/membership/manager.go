@@ -78,8 +78,8 @@ type Config struct {
 	// Flags holds the gateway's command-line settings. A zero field was not given, except for Capacity, which is required.
 	Flags Advertised
 
-	// CheckCode verifies and consumes the one-time code of a user who logs in to add a gateway. It blocks on the store.
-	CheckCode func(ctx context.Context, u cluster.User, code string) error
+	// Authorize checks the credentials of a user who logs in to add a gateway, as [access.Manager.AuthorizeJoin] does. It may block.
+	Authorize func(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) error
 	// CheckPool returns an error if this host cannot use a prefix as the pool of a new cluster.
 	CheckPool func(netip.Prefix) error
 	// Starting reports whether the gateway is still looking for the other members after its start. It may be nil, which
@@ -134,7 +134,6 @@ type Manager struct {
 
 	admitMu         sync.Mutex // held while the members are counted and one is added
 	pending         pendingAdmissions
-	logins          *loginLimiter
 	unauthenticated *mesh.LimitedLog // for warnings that unauthenticated clients can cause
 
 	eviction   *evictionWatch
@@ -158,8 +157,8 @@ func New(cfg Config) *Manager {
 	}
 	m := &Manager{
 		cfg: cfg, store: cfg.Store, log: cfg.Log, self: gateway.IDOf(cfg.Identity.Public().(ed25519.PublicKey)),
-		started: cfg.Now(),
-		logins:  newLoginLimiter(), unauthenticated: mesh.NewLimitedLog(cfg.Log), eviction: newEvictionWatch(),
+		started:         cfg.Now(),
+		unauthenticated: mesh.NewLimitedLog(cfg.Log), eviction: newEvictionWatch(),
 		keysChanged: make(chan struct{}, 1), announceChanged: make(chan struct{}, 1), entryChanged: make(chan struct{}, 1),
 		addressChanged: make(chan struct{}, 1), scanDue: make(chan struct{}, 1), linksChanged: make(chan struct{}, 1),
 	}

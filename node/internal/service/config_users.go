@@ -12,7 +12,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/access"
-	"gatemesh/node/internal/membership"
 )
 
 // configUsers returns the users for a configuration document, or nil if there are none. It leaves out the fields of a suspended
@@ -68,14 +67,14 @@ func passwordHash(ctx context.Context, w api.ConfigUser, old cluster.User, dryRu
 		return "", err
 	}
 	if old.ID != "" {
-		if same, err := membership.CheckPassword(ctx, old.Verifier, password); err != nil || same {
+		if same, err := access.CheckPassword(ctx, old.Verifier, password); err != nil || same {
 			return old.Verifier, err
 		}
 	}
 	if dryRun {
 		return "new", nil
 	}
-	return membership.HashPassword(ctx, password)
+	return access.HashPassword(ctx, password)
 }
 
 // userPlan holds the user changes that a configuration document requires.

@@ -10,7 +10,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/access"
-	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network"
 )
 
@@ -198,7 +197,7 @@ func (s *Service) newPassword(ctx context.Context, password string) (string, err
 	if err := checkPassword(password); err != nil {
 		return "", err
 	}
-	return membership.HashPassword(ctx, password)
+	return access.HashPassword(ctx, password)
 }
 
 func checkPassword(password string) error {

@@ -30,10 +30,12 @@ type Config struct {
 	// Spread waits briefly for local writes to replicate to the connected gateways, since the next request may go to any of
 	// them.
 	Spread func(context.Context)
-	Dialer outbound.Dialer // for connections to directories
-	Now    func() time.Time
-	Log    *slog.Logger
-	Warn   func(msg string, args ...any) // rate-limited log for events that unauthenticated clients can trigger
+	// TokenMaker returns the [cluster.PersonID] of the person who created a join token, or "".
+	TokenMaker func(cluster.Token) string
+	Dialer     outbound.Dialer // for connections to directories
+	Now        func() time.Time
+	Log        *slog.Logger
+	Warn       func(msg string, args ...any) // rate-limited log for events that unauthenticated clients can trigger
 }
 
 // Manager authenticates people and programs. Its methods take the [api.Caller] from their context.

@@ -17,7 +17,6 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/directory"
-	"gatemesh/node/internal/membership"
 )
 
 const password = "korrekt pferd"
@@ -30,9 +29,9 @@ type testGateway struct {
 }
 
 func withGateway(t *testing.T, test func(*testing.T, testGateway)) {
-	was := membership.PasswordMemory
-	membership.PasswordMemory = 64
-	defer func() { membership.PasswordMemory = was }()
+	was := PasswordMemory
+	PasswordMemory = 64
+	defer func() { PasswordMemory = was }()
 	synctest.Test(t, func(t *testing.T) {
 		log := slog.New(slog.DiscardHandler)
 		store, err := cluster.Open(cluster.Config{Node: gateway.ID{1}, Log: log})
@@ -71,7 +70,7 @@ func refused(t *testing.T, err error, code api.Code, part string) {
 }
 
 func (g testGateway) addUser(name, role string) {
-	hash, err := membership.HashPassword(g.ctx, password)
+	hash, err := HashPassword(g.ctx, password)
 	must(g.t, errors.Join(err, g.store.AddUser(g.ctx, name, role, hash)))
 }
 

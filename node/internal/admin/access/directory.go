@@ -14,7 +14,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin/directory"
-	"gatemesh/node/internal/membership"
 )
 
 // directorySettings maps each directory login method to the name of its setting.
@@ -290,7 +289,7 @@ func (m *Manager) askProvider(ctx context.Context, ask func(directory.OpenID) er
 	if d.OIDC == nil {
 		return d, api.Errorf(api.NotFound, "log in with name and password", "the cluster has no OpenID provider")
 	}
-	who := attempt{host: membership.HostOf(api.CallerOf(ctx).Address)}
+	who := attempt{host: hostOf(api.CallerOf(ctx).Address)}
 	err := m.limits.provider.do(ctx, m.limits.rank(who), func() error { return ask(m.OpenID(*d.OIDC)) })
 	if err != nil {
 		m.cfg.Warn("OpenID login refused", "from", who.host, "err", err)

@@ -18,7 +18,6 @@ import (
 	"golang.org/x/time/rate"
 
 	"gatemesh/node/api"
-	"gatemesh/node/internal/membership"
 )
 
 // Wrong passwords lock out the client that sent them, never the account; otherwise anybody could lock an administrator out. A client
@@ -42,33 +41,40 @@ type attempt struct {
 // limits holds this gateway's login rate limits.
 type limits struct {
 	now               func() time.Time
-	hashes, directory *lane                     // separate, so that a slow directory cannot delay or lock out local users
-	provider          *queue                    // requests to the OpenID provider
-	entries           membership.FailureCounter // wrong passwords, by source and LDAP entry
-	arrivals          membership.FailureCounter
-	names             membership.FailureCounter
-	codes             membership.FailureCounter // wrong one-time codes, by user
+	hashes, directory *lane          // separate, so that a slow directory cannot delay or lock out local users
+	joins             *lane          // passwords at the mesh port: separate from hashes, except for the failures
+	provider          *queue         // requests to the OpenID provider
+	entries           FailureCounter // wrong passwords, by source and LDAP entry
+	arrivals          FailureCounter
+	names             FailureCounter
+	codes             FailureCounter // wrong one-time codes, by user
 }
 
-// lane is the queue and the per-address failure counter for one method of checking passwords.
+// lane is the queue, the per-address failure counter and the limits for one method of checking passwords.
 type lane struct {
 	queue
-	hosts membership.FailureCounter
-}
-
-func newLane(slots int, rest func(time.Duration) time.Duration) *lane {
-	return &lane{queue{free: slots, rest: rest}, membership.FailureCounter{Limit: maxHostFailures, Lockout: lockout}}
+	hosts                *FailureCounter
+	nameLimit, hostLimit int
 }
 
 func newLimits(now func() time.Time) *limits {
+	local := &FailureCounter{Lockout: lockout}
 	return &limits{
-		now: now, hashes: newLane(1, restAfterHash), directory: newLane(directorySlots, restAfterDirectory),
-		provider: &queue{free: directorySlots, rest: restAfterDirectory},
-		entries:  membership.FailureCounter{Limit: maxNameFailures, Lockout: lockout},
-		arrivals: membership.FailureCounter{Lockout: lockout},
-		names:    membership.FailureCounter{Limit: maxNameFailures, Lockout: lockout},
-		codes:    membership.FailureCounter{Limit: maxCodeFailures, Lockout: codeLockout},
+		now:       now,
+		hashes:    &lane{queue{free: 1, rest: restAfterHash}, local, maxNameFailures, maxHostFailures},
+		joins:     &lane{queue{free: 1, rest: restAfterJoin}, local, maxJoinNameFailures, maxJoinHostFailures},
+		directory: &lane{queue{free: directorySlots, rest: restAfterDirectory}, &FailureCounter{Lockout: lockout}, maxNameFailures, maxHostFailures},
+		provider:  &queue{free: directorySlots, rest: restAfterDirectory},
+		entries:   FailureCounter{Limit: maxNameFailures, Lockout: lockout},
+		arrivals:  FailureCounter{Lockout: lockout},
+		names:     FailureCounter{Limit: maxNameFailures, Lockout: lockout},
+		codes:     FailureCounter{Limit: maxCodeFailures, Lockout: codeLockout},
 	}
+}
+
+// restAfterJoin allows one password per second at the mesh port, from all sources together.
+func restAfterJoin(took time.Duration) time.Duration {
+	return max(restAfterHash(took), time.Second-took)
 }
 
 func restAfterHash(took time.Duration) time.Duration {
@@ -93,10 +99,7 @@ func (l *limits) rank(a attempt) func() int {
 		source, lead = "browser of "+strings.ToLower(a.name), browserLead // all cookies of a name share one count
 	}
 	l.arrivals.Begin(source, l.now())
-	return func() int {
-		n, _ := l.arrivals.Failures(source, l.now())
-		return n - lead
-	}
+	return func() int { return l.arrivals.Failures(source, l.now()) - lead }
 }
 
 // try runs the check function through the queue, unless the source is locked out. If check returns errWrongPassword, that counts
@@ -108,10 +111,10 @@ func (l *limits) try(ctx context.Context, a attempt, q *lane, check func() error
 	}
 	rank := l.rank(a)
 	if a.browser == "" {
-		if locked := q.hosts.Begin(a.host, now); locked > 0 {
+		if locked := q.hosts.beginWithin(q.hostLimit, a.host, now); locked > 0 {
 			return lockedError(locked)
 		}
-		if locked := l.names.Begin(name, now); locked > 0 {
+		if locked := l.names.beginWithin(q.nameLimit, name, now); locked > 0 {
 			q.hosts.Cancel(a.host)
 			return lockedError(locked)
 		}
@@ -133,7 +136,7 @@ func (l *limits) try(ctx context.Context, a attempt, q *lane, check func() error
 
 func lockedError(d time.Duration) error {
 	return api.Errorf(api.TooMany, "wait, use a browser in which you have logged in before, or log in at another gateway",
-		"too many wrong passwords came from your address; it is locked for another %s", membership.Minutes(d))
+		"too many wrong passwords came from your address; it is locked for another %s", Minutes(d))
 }
 
 // markBrowser returns a cookie that proves that the named person has logged in, or "" if no key is available. id is the local

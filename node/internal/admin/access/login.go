@@ -10,7 +10,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/membership"
 )
 
 // When one of these limits is exceeded, the oldest login is revoked. Refusing the new login instead would let anybody with a
@@ -173,7 +172,7 @@ func (m *Manager) Login(ctx context.Context, c api.Credentials) (l api.NewLogin,
 	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
 		return l, err
 	}
-	who := attempt{name: c.Name, host: membership.HostOf(api.CallerOf(ctx).Address)}
+	who := attempt{name: c.Name, host: hostOf(api.CallerOf(ctx).Address)}
 	if m.knowsBrowser(c.Browser, c.Name, u.ID) {
 		who.browser = c.Browser
 	}
@@ -222,7 +221,7 @@ func (m *Manager) checkPassword(ctx context.Context, who attempt, u cluster.User
 		u.Verifier = ""
 	}
 	return m.limits.try(ctx, who, m.limits.hashes, func() error {
-		ok, err := membership.CheckPassword(ctx, u.Verifier, password)
+		ok, err := CheckPassword(ctx, u.Verifier, password)
 		if err == nil && !ok {
 			return errWrongPassword
 		}
@@ -253,7 +252,7 @@ func (m *Manager) confirmSelf(ctx context.Context, password string) (cluster.Use
 	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
 		return u, err
 	}
-	err = m.checkPassword(ctx, attempt{name: u.Name, host: membership.HostOf(c.Address), browser: c.Login}, u, password)
+	err = m.checkPassword(ctx, attempt{name: u.Name, host: hostOf(c.Address), browser: c.Login}, u, password)
 	if errors.Is(err, errWrongPassword) { // not Unauthenticated: the login is still valid
 		m.cfg.Warn("change of an account refused: wrong password", "user", u.Name, "from", c.Address)
 		err = api.Errorf(api.Invalid, "enter the password that you logged in with", "the password is wrong")
@@ -279,7 +278,7 @@ func (m *Manager) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) e
 	}
 	var hash string
 	err = m.limits.hashes.do(ctx, m.limits.rank(attempt{name: u.Name, browser: u.ID}), func() (err error) {
-		hash, err = membership.HashPassword(ctx, c.New)
+		hash, err = HashPassword(ctx, c.New)
 		return err
 	})
 	if err != nil {

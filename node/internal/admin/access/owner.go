@@ -13,7 +13,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/membership"
 )
 
 // OwnDevices describes the caller's own devices and how many are allowed.
@@ -206,7 +205,7 @@ func (m *Manager) addJoinTokens(all map[string]OwnedResources) error {
 	const leeway = 2 * time.Minute // covers clock skew, and the minute for which the issuer accepts an expired token
 	tokens, err := m.store.Tokens()
 	for _, t := range tokens {
-		if maker := membership.TokenMaker(t); maker != "" && !t.Revoked && t.Spent < t.Uses && m.cfg.Now().Before(t.Expires.Add(leeway)) {
+		if maker := m.cfg.TokenMaker(t); maker != "" && !t.Revoked && t.Spent < t.Uses && m.cfg.Now().Before(t.Expires.Add(leeway)) {
 			h := all[maker]
 			h.JoinTokens = append(h.JoinTokens, t.ID)
 			all[maker] = h

@@ -15,7 +15,6 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/membership"
 )
 
 // One-time codes follow RFC 6238 with the parameters that all apps support: SHA-1, six digits, a 30-second step.
@@ -56,18 +55,14 @@ func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 			return step, api.Errorf(api.NeedsCode,
 				"correct the clock that is wrong; the gateway's time is "+now.UTC().Format("15:04:05 MST"),
 				"a clock is off: your authenticator's clock is about %s %s the gateway's",
-				membership.Minutes(time.Duration(off/2)*time.Minute), way)
+				Minutes(time.Duration(off/2)*time.Minute), way)
 		}
 	}
 	return 0, errWrongCode
 }
 
-// CheckCode verifies and consumes a one-time code or recovery code. The user must already have entered the correct password. It
+// checkCode verifies and consumes a one-time code or recovery code. The user must already have entered the correct password. It
 // returns nil if the user needs no code. A refusal is an *api.Error with the code NeedsCode or TooMany.
-func (m *Manager) CheckCode(ctx context.Context, u cluster.User, code string) error {
-	return m.checkCode(ctx, u, code, false)
-}
-
 func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string, knownBrowser bool) error {
 	if u.TOTP == "" {
 		return nil
@@ -78,7 +73,7 @@ func (m *Manager) checkCode(ctx context.Context, u cluster.User, code string, kn
 	now, source := m.cfg.Now(), fmt.Sprint(u.Seal, knownBrowser)
 	if locked := m.limits.codes.Begin(source, now); locked > 0 {
 		return api.Errorf(api.TooMany, "if you did not enter those codes, somebody knows your password: have your password changed",
-			"too many wrong one-time codes; try again in %s", membership.Minutes(locked))
+			"too many wrong one-time codes; try again in %s", Minutes(locked))
 	}
 	err := m.spendCode(ctx, u, code, now)
 	if err == nil {

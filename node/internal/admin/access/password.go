@@ -1,4 +1,4 @@
-package membership
+package access
 
 import (
 	"context"
@@ -30,12 +30,19 @@ const (
 // PasswordMemory is the Argon2 memory cost of a new hash, in KiB. Tests reduce it.
 var PasswordMemory uint32 = 19 << 10
 
-// These semaphores limit the CPU used for hashing. Logins at the mesh port have a separate slot. Unauthenticated
-// clients can queue many logins there, and must not be able to delay a login at the admin port by more than one hash.
-var (
-	hashSlots     = make(chan struct{}, 2)
-	meshHashSlots = make(chan struct{}, 1)
-)
+// hashSlots limits the CPU that [CheckPassword] and [HashPassword] use.
+var hashSlots = make(chan struct{}, 2)
+
+// inHashSlot waits for one of the hashSlots, and runs hash in it.
+func inHashSlot(ctx context.Context, hash func() error) error {
+	select {
+	case hashSlots <- struct{}{}:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	defer func() { <-hashSlots }()
+	return hash()
+}
 
 // verifier is a parsed password hash.
 type verifier struct {
@@ -49,14 +56,8 @@ func dummyVerifier() verifier {
 	return verifier{argonTime, PasswordMemory, argonThreads, make([]byte, argonSalt), nil}
 }
 
-// derive returns the hash of a password. It waits for one of the slots and for memory; see [memory.Run].
-func (v verifier) derive(ctx context.Context, slots chan struct{}, password string) (hash []byte, err error) {
-	select {
-	case slots <- struct{}{}:
-	case <-ctx.Done():
-		return nil, ctx.Err()
-	}
-	defer func() { <-slots }()
+// derive returns the hash of a password. It waits for memory; see [memory.Run].
+func (v verifier) derive(ctx context.Context, password string) (hash []byte, err error) {
 	err = memory.Run(ctx, int64(v.memory)<<10, func() error {
 		hash = argon2.IDKey([]byte(password), v.salt, v.time, v.memory, v.threads, argonHash)
 		return nil
@@ -65,15 +66,19 @@ func (v verifier) derive(ctx context.Context, slots chan struct{}, password stri
 }
 
 // matches reports whether password is correct. It takes a tenth of a second or more.
-func (v verifier) matches(ctx context.Context, slots chan struct{}, password string) (bool, error) {
-	got, err := v.derive(ctx, slots, password)
+func (v verifier) matches(ctx context.Context, password string) (bool, error) {
+	got, err := v.derive(ctx, password)
 	return err == nil && len(v.hash) > 0 && subtle.ConstantTimeCompare(got, v.hash) == 1, err
 }
 
 // CheckPassword reports whether password matches hash, a result of HashPassword. If hash is empty or malformed, CheckPassword
 // returns false after the same time that a real check takes.
-func CheckPassword(ctx context.Context, hash, password string) (bool, error) {
-	return verifierOrDummy(hash).matches(ctx, hashSlots, password)
+func CheckPassword(ctx context.Context, hash, password string) (ok bool, err error) {
+	err = inHashSlot(ctx, func() (err error) {
+		ok, err = verifierOrDummy(hash).matches(ctx, password)
+		return err
+	})
+	return ok, err
 }
 
 func verifierOrDummy(hash string) verifier {
@@ -88,8 +93,10 @@ func HashPassword(ctx context.Context, password string) (string, error) {
 	v := dummyVerifier()
 	v.salt = make([]byte, argonSalt)
 	rand.Read(v.salt)
-	var err error
-	v.hash, err = v.derive(ctx, hashSlots, password)
+	err := inHashSlot(ctx, func() (err error) {
+		v.hash, err = v.derive(ctx, password)
+		return err
+	})
 	return v.String(), err
 }
 

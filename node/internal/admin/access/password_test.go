@@ -1,14 +1,10 @@
-package membership
+package access
 
 import (
 	"context"
-	"log/slog"
 	"strings"
 	"testing"
 	"time"
-
-	"gatemesh/cluster"
-	"gatemesh/internal/gateway"
 )
 
 func TestPassword(t *testing.T) {
@@ -22,17 +18,17 @@ func TestPassword(t *testing.T) {
 		t.Fatalf("%q is not read", text)
 	}
 	for password, want := range map[string]bool{"korrekt pferd": true, "korrekt Pferd": false, "": false} {
-		if is, err := v.matches(ctx, hashSlots, password); is != want || err != nil {
+		if is, err := v.matches(ctx, password); is != want || err != nil {
 			t.Errorf("%q: %v, %v", password, is, err)
 		}
 	}
 	other := verifier{time: 1, memory: 64, threads: 1, salt: v.salt}
-	other.hash, _ = other.derive(ctx, hashSlots, "korrekt pferd")
+	other.hash, _ = other.derive(ctx, "korrekt pferd")
 	if is, err := CheckPassword(ctx, other.String(), "korrekt pferd"); !is || err != nil {
 		t.Errorf("a hash with other parameters: %v, %v", is, err)
 	}
 	// Nobody has a password, and says so in the time of others.
-	if is, err := dummyVerifier().matches(ctx, hashSlots, ""); is || err != nil {
+	if is, err := dummyVerifier().matches(ctx, ""); is || err != nil {
 		t.Errorf("nobody: %v, %v", is, err)
 	}
 	if v.time != dummyVerifier().time || v.memory != dummyVerifier().memory || v.threads != dummyVerifier().threads {
@@ -61,7 +57,7 @@ func TestHashesAtOnce(t *testing.T) {
 	}()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
-	if _, err := dummyVerifier().matches(ctx, hashSlots, "x"); err == nil {
+	if _, err := CheckPassword(ctx, "", "x"); err == nil {
 		t.Error("one more was hashed")
 	}
 }
@@ -75,22 +71,4 @@ func FuzzParseVerifier(f *testing.F) {
 			t.Fatalf("%q: %+v", s, v)
 		}
 	})
-}
-
-// Logins at the mesh port, which strangers can send, and those at the admin port do not wait for each other.
-func TestMeshLoginsHaveTheirOwnHashSlot(t *testing.T) {
-	store, err := cluster.Open(cluster.Config{Node: gateway.ID{1}, Log: slog.New(slog.DiscardHandler)})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer store.Close()
-	for range cap(hashSlots) {
-		hashSlots <- struct{}{}
-		defer func() { <-hashSlots }()
-	}
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
-	defer cancel()
-	if _, _, err := (&Manager{store: store}).checkPassword(ctx, "anna", "wrong"); err != nil {
-		t.Errorf("a login at the mesh port needs a slot of the admin port: %v", err)
-	}
 }

@@ -1,7 +1,8 @@
-package membership
+package access
 
 import (
 	"fmt"
+	"net/netip"
 	"testing"
 	"time"
 )
@@ -40,10 +41,10 @@ func TestFailureCounter(t *testing.T) {
 			t.Fatalf("%d: wait %v", i, wait)
 		}
 	}
-	if one, all := tr.Failures(fmt.Sprint(maxSources), at); one != 1 || all != maxSources+100 || len(tr.bySource) != maxSources {
-		t.Errorf("%d and %d wrong, %d names are kept", one, all, len(tr.bySource))
+	if one := tr.Failures(fmt.Sprint(maxSources), at); one != 1 || len(tr.bySource) != maxSources {
+		t.Errorf("%d wrong, %d names are kept", one, len(tr.bySource))
 	}
-	if one, _ := tr.Failures("1", at); one != 0 {
+	if tr.Failures("1", at) != 0 {
 		t.Error("the oldest is not the one that is forgotten")
 	}
 	if tr.Begin("x", at.Add(time.Hour)) != 0 || len(tr.bySource) != 1 {
@@ -68,6 +69,20 @@ func TestFailureCounter(t *testing.T) {
 	} {
 		if got := Minutes(c.d); got != c.want {
 			t.Errorf("%v: %s", c.d, got)
+		}
+	}
+}
+
+// One host has any address of its network. The addresses of a LAN are separate hosts.
+func TestHostOf(t *testing.T) {
+	for same, pairs := range map[bool]map[string]string{
+		true:  {"2001:db8::1": "2001:db8::bad:2", "192.0.2.1": "::ffff:192.0.2.1", "fe80::1%eth0": "fe80::1"},
+		false: {"2001:db8::1": "2001:db8:0:1::1", "192.0.2.1": "192.0.2.2", "fe80::1": "fe80::2", "fd00::1": "fd00::2"},
+	} {
+		for first, second := range pairs {
+			if (hostOf(netip.MustParseAddr(first)) == hostOf(netip.MustParseAddr(second))) != same {
+				t.Errorf("%s and %s are one host: want %v", first, second, same)
+			}
 		}
 	}
 }

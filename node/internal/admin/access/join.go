@@ -1,0 +1,74 @@
+package access
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// A password at the mesh port yields all secrets of the cluster, and nobody types it there often. So the limits are lower than at the
+// admin port. Both ports count the same failures: a source that is locked out at one port is locked out at the other.
+const (
+	maxJoinNameFailures = 3
+	maxJoinHostFailures = 10
+)
+
+var errWrongJoinPassword = api.Errorf(api.Unauthenticated,
+	fmt.Sprintf("after %d wrong passwords a user is locked for %s; the lock applies only at that gateway, and only to the client's address",
+		maxJoinNameFailures, Minutes(lockout)),
+	"wrong user name or password")
+
+// AuthorizeJoin returns nil if c are the credentials of a local administrator, who may add a gateway from the given address. It calls
+// permitted after the password was found correct and before the one-time code is consumed, and returns any error from that call. Other
+// refusals are an *api.Error, with the code NeedsCode if the one-time code is missing or wrong.
+func (m *Manager) AuthorizeJoin(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) error {
+	u, err := m.store.User(c.Name)
+	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+		return err
+	}
+	if err := m.checkJoinPassword(ctx, attempt{name: c.Name, host: hostOf(from)}, u, c.Password); err != nil {
+		return err
+	}
+	if u.Stale {
+		return api.Errorf(api.Forbidden, "set a new password at a member: `gatemesh user password "+u.Name+"`",
+			"the password is older than the last eviction: the evicted gateway may know it")
+	}
+	if err := permitted(); err != nil {
+		return err
+	}
+	required, err := m.store.RequiresTOTP(u.Role)
+	if err != nil {
+		return err
+	}
+	if required && u.TOTP == "" {
+		return api.Errorf(api.Forbidden, "set up one-time codes on the web page, or use a token: `gatemesh token create`",
+			"administrators must use one-time codes, and the user has none")
+	}
+	return m.checkCode(ctx, u, c.Code, false)
+}
+
+// checkJoinPassword checks that u is an administrator with this password. It takes the same time for any other User.
+func (m *Manager) checkJoinPassword(ctx context.Context, who attempt, u cluster.User, password string) error {
+	if !IsAdmin(u) {
+		u.Verifier = ""
+	}
+	// The lane hashes one password at a time. It takes none of the hashSlots, so that strangers cannot delay logins at the admin port.
+	err := m.limits.try(ctx, who, m.limits.joins, func() error {
+		ok, err := verifierOrDummy(u.Verifier).matches(ctx, password)
+		if err == nil && !ok {
+			return errWrongPassword
+		}
+		return err
+	})
+	if errors.Is(err, errWrongPassword) {
+		return errWrongJoinPassword
+	}
+	if limited, ok := errors.AsType[*api.Error](err); ok {
+		return api.Errorf(limited.Code, "wait, log in at another gateway, or use a token: `gatemesh token create`", "%s", limited.Message)
+	}
+	return err
+}

@@ -1,0 +1,96 @@
+package access
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+)
+
+// join tries a password at the mesh port.
+func (g testGateway) join(from, name, password string) error {
+	return g.AuthorizeJoin(g.ctx, netip.MustParseAddr(from), api.Credentials{Name: name, Password: password}, func() error { return nil })
+}
+
+func TestLockoutCoversBothPorts(t *testing.T) {
+	const here, elsewhere = "192.0.2.1", "192.0.2.2" // the requests of g.ctx come from the first
+	atMesh := func(g testGateway, name, password string) error { return g.join(here, name, password) }
+	atAdmin := func(g testGateway, name, password string) error {
+		_, err := g.Login(g.ctx, api.Credentials{Name: name, Password: password})
+		return err
+	}
+	anna, many := func(int) string { return "anna" }, func(i int) string { return fmt.Sprint("user", i) }
+	for _, c := range []struct {
+		guess func(g testGateway, name, password string) error
+		name  func(int) string
+		limit int
+	}{{atMesh, anna, 3}, {atMesh, many, 10}, {atAdmin, anna, maxNameFailures}, {atAdmin, many, maxHostFailures}} {
+		withGateway(t, func(t *testing.T, g testGateway) {
+			g.addUser("anna", api.RoleAdmin)
+			for i := range c.limit {
+				refused(t, c.guess(g, c.name(i), "falsch"), api.Unauthenticated, "name or password")
+			}
+			refused(t, atAdmin(g, "anna", password), api.TooMany, "locked for another 10 minutes")
+			refused(t, atMesh(g, "anna", password), api.TooMany, "locked for another 10 minutes")
+			must(t, g.join(elsewhere, "anna", password))
+			time.Sleep(lockout)
+			must(t, errors.Join(atMesh(g, "anna", password), atAdmin(g, "anna", password)))
+		})
+	}
+}
+
+func TestOnlyAdministratorsAddGateways(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		disabled := true
+		g.addUser("anna", api.RoleAdmin)
+		g.addUser("otto", api.RoleOperator)
+		must(t, g.store.ChangeUser(g.ctx, "anna", cluster.UserChange{Disabled: &disabled}))
+		for _, name := range []string{"anna", "otto", "nobody"} {
+			refused(t, g.join("192.0.2.1", name, password), api.Unauthenticated, "wrong user name or password")
+		}
+	})
+}
+
+// Guesses from many addresses are checked one per second, and lock nobody out.
+func TestGuessesAtTheMeshPortAreSlow(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		g.addUser("anna", api.RoleAdmin)
+		var guessers sync.WaitGroup
+		var checked atomic.Int64
+		for i := range 200 {
+			guessers.Go(func() {
+				if codeOf(g.join(fmt.Sprint("198.51.100.", i%100), "anna", "falsch")) == api.Unauthenticated {
+					checked.Add(1)
+				}
+			})
+		}
+		time.Sleep(1500 * time.Millisecond)
+		began := time.Now()
+		g.logInAs("anna")
+		if waited := time.Since(began); waited > 0 {
+			t.Errorf("a login at the admin port has waited for %v", waited)
+		}
+		must(t, g.join("192.0.2.1", "anna", password))
+		guessers.Wait()
+		if most := int64(maxWait/time.Second) + 1; checked.Load() > most || checked.Load() < most/2 {
+			t.Errorf("%d of 200 guesses were checked, at most %d may be", checked.Load(), most)
+		}
+	})
+}
+
+// Logins at the mesh port, which strangers can send, and those at the admin port do not wait for each other.
+func TestMeshLoginsHaveTheirOwnHashSlot(t *testing.T) {
+	withGateway(t, func(t *testing.T, g testGateway) {
+		for range cap(hashSlots) {
+			hashSlots <- struct{}{}
+			defer func() { <-hashSlots }()
+		}
+		refused(t, g.join("192.0.2.1", "anna", "falsch"), api.Unauthenticated, "wrong user name or password")
+	})
+}
